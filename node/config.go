@@ -197,8 +197,8 @@ func (c *Config) validate() error {
 	}
 	for _, name := range c.LogKeys {
 		if c.Replica == nil || fsm.ValidateKeyName(name) != nil {
-			return badConfig("LogKeys %.80q: each entry must be a key name without a version, and Replica must be set",
-				name)
+			return badConfig("LogKeys %.80q: each entry must be a key name without a version; "+
+				"LogKeys also requires Replica", name)
 		}
 	}
 	if c.AuditKeep != 0 && c.AuditKeep < MinAuditKeep {

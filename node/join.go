@@ -107,7 +107,8 @@ func (n *Node) sendJoinRequest(ctx context.Context, cluster dkek.ClusterID,
 	}
 	var response joinResponse
 	if err := local.WireDecoder.Unmarshal(responseBody, &response); err != nil {
-		return joinResponse{}, fmt.Errorf("node: join: invalid response from the cluster: %w", err)
+		return joinResponse{}, fmt.Errorf("node: join: invalid response from the cluster: %w; "+
+			"check that this node runs the same release as the members", err)
 	}
 	return response, nil
 }
@@ -134,7 +135,7 @@ func (n *Node) admitMember(ctx context.Context, request transport.JoinRequest) (
 	var body joinRequest
 	if err := local.WireDecoder.Unmarshal(request.Body, &body); err != nil {
 		return joinResponse{}, &transport.RemoteError{Code: transport.CodeMalformed,
-			Message: "the join request is malformed"}
+			Message: "the join request is malformed: check that the joining node runs the same release as the members"}
 	}
 	if body.Cluster != n.Cluster() {
 		return joinResponse{}, &fsm.Error{
@@ -366,9 +367,10 @@ func (n *Node) checkInitFeatures(options InitOptions, hostUpToDate bool) error {
 	// LogKeys are the keys with which the host encrypts its log, and no key can be used during a rebuild.
 	logNeedsKey := hosted && len(n.config.LogKeys) > 0
 	if len(options.RebuiltFrom) > 0 && (mayHaveOlderBuilds || logNeedsKey) {
-		return local.BadRequest("cannot rebuild a cluster on a host program's Raft log if the log needs a key " +
-			"(Config.LogKeys), or without a plan that covers all the program's servers: " +
-			"import the DKEK and the keys step by step instead")
+		return local.BadRequest("cannot rebuild a cluster on a host program's Raft log this way: " +
+			"import the DKEK and the keys step by step instead. " +
+			"A rebuild requires a plan that covers all the program's servers. " +
+			"It is impossible if the log needs a key (Config.LogKeys)")
 	}
 	return nil
 }

@@ -50,7 +50,8 @@ func (d decrypter) Decrypt(_ io.Reader, ciphertext []byte, options crypto.Decryp
 	case *rsa.PKCS1v15DecryptOptions:
 		sessionKeyLen = o.SessionKeyLen
 	default:
-		return nil, local.BadRequest("unsupported decryption options of type %T", options)
+		return nil, local.BadRequest("unsupported decryption options of type %T: "+
+			"use *rsa.OAEPOptions or *rsa.PKCS1v15DecryptOptions", options)
 	}
 	plaintext, err := d.key.perform(d.key.ctx, use)
 	if sessionKeyLen <= 0 {

@@ -140,7 +140,7 @@ func (n *Node) writeResealFile(present, next *secret.Bytes) error {
 // verified. It must not be called once anything has been re-encrypted.
 func (n *Node) undoBeginReseal(verifiedAt *time.Time) error {
 	if err := n.local.Files().Remove(resealFile); err != nil {
-		return fmt.Errorf("the next start may still require the new seal secret: %w", err)
+		return fmt.Errorf("keep both secrets, because the next start may still require the new seal secret: %w", err)
 	}
 	return n.saveSealCopyTime(verifiedAt)
 }

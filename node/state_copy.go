@@ -178,7 +178,7 @@ func (n *Node) loadStateCopy() {
 	if err != nil {
 		n.local.Logger().Warn(
 			"cannot read the local copy of the cluster state: "+
-				"keys are unavailable until the host program attaches its Raft log",
+				"keys are unavailable until the host program attaches its Raft log, which has the same data",
 			"file", stateCopyFile, "reason", err)
 		return
 	}

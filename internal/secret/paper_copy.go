@@ -118,7 +118,7 @@ func parsePaperCopy(text []byte) (*Bytes, error) {
 	})
 	if badLines != nil {
 		key.Wipe()
-		return nil, fmt.Errorf("the paper copy has a wrong digit in line %s of %d",
+		return nil, fmt.Errorf("the paper copy has a wrong digit in line %s of %d: compare your input with the paper",
 			strings.Join(badLines, " and "), paperCopyLines)
 	}
 	return key, nil

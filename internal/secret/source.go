@@ -110,8 +110,8 @@ func readSecretFile(path string, redact func(path string) string) (*Bytes, error
 	}
 	// Group access is allowed, because a daemon may share a secret with its operators.
 	if mode := info.Mode(); hasUnixPermissions && mode.IsRegular() && mode.Perm()&0o007 != 0 {
-		return nil, fmt.Errorf("%s has mode %04o and is open to every user: run chmod o= on the file or, "+
-			"if that has no effect, mount its disk with -o umask=077; assume that others have read the secret",
+		return nil, fmt.Errorf("%s has mode %04o and is open to every user: run chmod o= on the file, and "+
+			"assume that others have read the secret; if chmod has no effect, mount its disk with -o umask=077",
 			path, mode.Perm())
 	}
 	return readSecret(file, file.Name())
@@ -164,7 +164,8 @@ func readSecret(r io.Reader, name string) (*Bytes, error) {
 		return nil, err
 	}
 	if n > maxSourceSize {
-		return nil, fmt.Errorf("%s: longer than %d bytes, which is the limit for a secret", name, maxSourceSize)
+		return nil, fmt.Errorf("%s: longer than %d bytes, which is the limit for a secret: "+
+			"check that this is the right file", name, maxSourceSize)
 	}
 
 	content := parseSecretText(buffer[:n])

@@ -23,8 +23,8 @@ func (r *remote) UseBatch(ctx context.Context, op batch.Operation, items []api.I
 		// caller falls back to individual requests.
 		return 0, nil, nil
 	case len(results) > len(items):
-		return 0, nil, fmt.Errorf("agent: %s: invalid response from the cluster: %d results for %d items",
-			op.Verb, len(results), len(items))
+		return 0, nil, fmt.Errorf("agent: %s: invalid response from the cluster: %d results for %d items; "+
+			"this is a bug in the node", op.Verb, len(results), len(items))
 	}
 	return version, results, err
 }

@@ -151,7 +151,8 @@ func (v *Verifier) checkLinks(c *chain) {
 			continue // a restore may fork the chain
 		}
 		if sibling, ok := siblings[parentHash]; ok {
-			r.addProblem("%s: two different records have the number %d, at %s and at %s, and no restore explains that",
+			r.addProblem("%s: two different records have the number %d, at %s and at %s, and no restore explains that"+
+				": one of them may be forged, so compare them with another sink's copy",
 				c, l.seq, v.location(sibling.pos), v.location(l.pos))
 		}
 		siblings[parentHash] = l

@@ -208,7 +208,8 @@ func (v *Verifier) checkStart(c, previous *chain, fromStart bool) {
 	case first.previous == dkek.Hash{} || previous.run > c.previousRun:
 		// c has no hash with which to check the end of previous: either the node crashed, or c continues a run
 		// that is older than previous.
-		r.addNote("%s: the node did not shut down cleanly, so nothing proves that record %d was the last",
+		r.addNote("%s: the node did not shut down cleanly, so nothing proves that record %d was the last; "+
+			"this is expected after a crash or a power failure",
 			previous, previous.last().seq)
 	case first.previous != previous.last().hash:
 		r.addProblem("%s: the last records are missing or were rewritten: "+
@@ -228,7 +229,7 @@ func (v *Verifier) addCoverageNotes() {
 	if _, hasUses := unanchored[KindUse]; !hasUses {
 		v.report.Notes = append(v.report.Notes,
 			"the files have no record of a key operation or of a node's start, so they are not the complete "+
-				"output of an audit sink")
+				"output of an audit sink: to check key operations too, pass all of the sink's files")
 	}
 	if unanchored[KindChange] {
 		v.report.Notes = append(v.report.Notes,

@@ -104,7 +104,8 @@ func (c Code) validate() error {
 	unprintable := func(r rune) bool { return !unicode.IsPrint(r) }
 	for _, text := range []string{c.DeviceKind, c.DeviceSerial} {
 		if text == "" || !utf8.ValidString(text) || strings.ContainsFunc(text, unprintable) {
-			return errors.New("the device's kind or serial number is empty or not printable")
+			return errors.New("the device's kind or serial number is empty or not printable: " +
+				"run nodectl node setup on that node to get a new code")
 		}
 	}
 	return nil

@@ -174,12 +174,13 @@ func checkMembers(members []Member) error {
 		validIDs := fsm.ValidateName(m.Name) == nil && len(m.ID) == idDigits && len(m.Fingerprint) == fingerprintDigits
 		flagsConflict := (m.Stolen && !m.Leaves) || (m.Joins && m.Leaves)
 		if !validIDs || flagsConflict {
-			return fmt.Errorf("member %d of the plan is malformed", i+1)
+			return fmt.Errorf("member %d of the plan is malformed, so the plan cannot be used: create a new plan", i+1)
 		}
 		for _, other := range members[:i] {
 			namesConflict := m.Name == other.Name && m.Leaves == other.Leaves
 			if m.ID == other.ID || m.Fingerprint == other.Fingerprint || namesConflict {
-				return fmt.Errorf("the members %s and %s of the plan have the same name, ID or key", other.Name, m.Name)
+				return fmt.Errorf("the members %s and %s of the plan have the same name, ID or key: "+
+					"list each node once, under a name of its own", other.Name, m.Name)
 			}
 		}
 	}

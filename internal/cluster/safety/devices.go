@@ -228,7 +228,8 @@ func (r Refills) DescribeFailing() (texts []string) {
 	for _, d := range r.Hardware {
 		if d.Loaded.Failed > 0 {
 			texts = append(texts, fmt.Sprintf("the device of %s cannot load %s, so step 3 of the rekey will erase "+
-				"no further device after this one: see that node's log for the cause", d.Name, d.describeFailedKeys()))
+				"no further device after this one: see that node's log for the cause, and fix it first",
+				d.Name, d.describeFailedKeys()))
 		}
 	}
 	return texts

@@ -234,7 +234,8 @@ func assessScratchDevices(st *api.Status) finding {
 	}
 	if incompatible != nil && without == nil {
 		f.caveat = "a drill or reshare will fail on " + list(incompatible) +
-			" unless the scratch device supports one of the cluster's keys (the node's own device does not)"
+			" unless the scratch device supports one of the cluster's keys; " +
+			"the node's own device supports none, so use a different model as the scratch device"
 	}
 	return f
 }

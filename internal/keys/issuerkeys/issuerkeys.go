@@ -78,7 +78,8 @@ func ParseSet(content []byte) (keys []Key, skipped []string, err error) {
 		return nil, nil, errors.New(`not a JWK set: expected a JSON object with a "keys" array`)
 	}
 	if len(set.Keys) > MaxSet {
-		return nil, nil, fmt.Errorf("the JWK set has more than %d keys", MaxSet)
+		return nil, nil, fmt.Errorf("the JWK set has more than %d keys: use a set with only the issuer's signing keys",
+			MaxSet)
 	}
 	for i, entry := range set.Keys {
 		if key, err := parseJWK(entry); err != nil {
@@ -109,7 +110,7 @@ func parseJWK(entry []byte) (Key, error) {
 	isEd25519 := jwk.Kty == "OKP" && jwk.Crv == "Ed25519"
 	switch {
 	case jwk.D != "" || jwk.Kty == "oct":
-		return key, errors.New("expected a public key, found a private or secret key")
+		return key, errors.New("expected a public key, found a private or secret key, which only the issuer may have")
 	case jwk.Use != "" && jwk.Use != "sig" && jwk.Use != "jwt-svid": // SPIFFE uses "jwt-svid"
 		return key, fmt.Errorf(`field "use" must be "sig", not %.20q`, jwk.Use)
 	case jwk.Kty != "RSA" && !isSupportedEC && !isEd25519:
@@ -173,7 +174,8 @@ func parsePEM(content []byte) (keys []Key, err error) {
 				key.Public = certificate.PublicKey
 			}
 		default:
-			return nil, fmt.Errorf("PEM block %d is neither a public key nor a certificate", i+1)
+			return nil, fmt.Errorf("PEM block %d is neither a public key nor a certificate: "+
+				"use a copy of the file without that block", i+1)
 		}
 		if err != nil || !Supported(key.Public) {
 			return nil, fmt.Errorf("PEM block %d is damaged or has an unsupported key type: %s", i+1, typesHint)

@@ -112,7 +112,8 @@ func (p *Parts) parseValue(digits []byte, parsed *part) (err error) {
 func parseHex(digits []byte, name string) (uint64, error) {
 	digits = bytes.TrimPrefix(digits, []byte("0x"))
 	if len(digits) == 0 || len(digits) > 2*valueSize || len(digits)%2 == 1 {
-		return 0, fmt.Errorf("the %s should have %d digits, but has %d", name, 2*valueSize, len(digits))
+		return 0, fmt.Errorf("the %s should have %d digits, but has %d: check for a missing or extra digit",
+			name, 2*valueSize, len(digits))
 	}
 	var number [valueSize]byte
 	defer secret.Wipe(number[:])

@@ -36,7 +36,8 @@ func (p *Parts) Add(text *secret.Bytes) error {
 			return
 		}
 		if parsed.lines < len(Labels) {
-			err = fmt.Errorf("the %s is missing", lineNames[parsed.lines])
+			err = fmt.Errorf("the %s is missing: a password part must have all three lines that sc-hsm-tool printed",
+				lineNames[parsed.lines])
 			return
 		}
 		value := secret.New(valueSize)

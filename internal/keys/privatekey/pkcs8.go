@@ -116,8 +116,8 @@ func DecryptPBES2(der []byte, passphrases PassphraseFunc, parse func(plain []byt
 func CheckRounds(rounds *big.Int) error {
 	switch {
 	case !rounds.IsInt64():
-		return fmt.Errorf("the file requires a %d-bit number of key derivation rounds, but the limit is %d rounds",
-			rounds.BitLen(), maxRounds)
+		return fmt.Errorf("the file requires a %d-bit number of key derivation rounds, but the limit is %d rounds: "+
+			"the file is probably damaged", rounds.BitLen(), maxRounds)
 	case rounds.Int64() > maxRounds:
 		return fmt.Errorf("the file requires %d rounds of key derivation, but the limit is %d: "+
 			"re-encrypt the file with fewer rounds", rounds, maxRounds)

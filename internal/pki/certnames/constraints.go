@@ -80,7 +80,7 @@ func readSubtrees(s cryptobyte.String) (all []subtree, ok bool) {
 func CheckConstraints(names []Name, constraints []byte) (warning string, err error) {
 	subtrees, ok := readSubtrees(constraints)
 	if !ok {
-		return "has name constraints that cannot be parsed", nil
+		return "has name constraints that cannot be parsed, so clients may reject the certificates below it", nil
 	}
 	for _, n := range names {
 		// A name is restricted if any permitted subtree applies to it, and must then be inside one of them.
@@ -93,7 +93,7 @@ func CheckConstraints(names []Name, constraints []byte) (warning string, err err
 			if !certain || s.bounded {
 				inside = !s.excluded // assume the result that allows the name
 				warning = fmt.Sprintf("has a constraint on the %s that cannot be checked, "+
-					"or that verifiers interpret differently", n)
+					"or that verifiers interpret differently: some clients may reject that name, so test yours", n)
 			}
 			if s.excluded {
 				excluded = excluded || inside

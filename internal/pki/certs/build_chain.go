@@ -62,7 +62,8 @@ func BuildChain(public []byte, all []*x509.Certificate) (chain Chain, others []*
 	case len(leaves) == 0 && len(all) == 1:
 		return nil, nil, fmt.Errorf("the certificate of %s is for another key", QuotedSubject(all[0]))
 	case len(leaves) == 0:
-		return nil, nil, fmt.Errorf("none of the %d certificates is for this key", len(all))
+		return nil, nil, fmt.Errorf("none of the %d certificates is for this key: "+
+			"include the certificate that was issued for this key version", len(all))
 	}
 
 	s := newSearch(all)

@@ -103,7 +103,7 @@ func TLSCertificate(key crypto.Signer, der [][]byte) (tls.Certificate, error) {
 		return tls.Certificate{}, err
 	}
 	if len(chain) == 0 {
-		return tls.Certificate{}, errors.New("the key has no certificate")
+		return tls.Certificate{}, errors.New("the key has no certificate: store one with nodectl key certificate set")
 	}
 	return tls.Certificate{Certificate: der, PrivateKey: key, Leaf: chain[0]}, nil
 }

@@ -87,7 +87,8 @@ func DecodeRequest(content []byte) (*x509.CertificateRequest, error) {
 	if err := CheckSignature(request.Raw, request.PublicKey); errors.Is(err, ErrUnsupportedAlgorithm) {
 		return nil, fmt.Errorf("cannot verify the certificate request: %w", err)
 	} else if err != nil {
-		return nil, fmt.Errorf("the certificate request is not signed by its own key: %w", err)
+		return nil, fmt.Errorf("the certificate request is not signed by its own key: %w; "+
+			"it may be damaged or altered, so ask for a new request", err)
 	}
 	return request, nil
 }

@@ -13,8 +13,8 @@ import (
 // has one link for each certificate.
 const maxSlowLinks = 32
 
-var errTooManyLinks = fmt.Errorf("more than %d signatures on Brainpool curves, secp256k1 or P-192 would have to "+
-	"be checked: pass only the certificates of one chain", maxSlowLinks)
+var errTooManyLinks = fmt.Errorf("too many certificates: more than %d signatures on Brainpool curves, secp256k1 or "+
+	"P-192 would have to be checked: pass only the certificates of one chain", maxSlowLinks)
 
 // verifier checks which certificate has issued which. It caches the results, because the search for a chain
 // visits each link many times. The zero value is ready to use.

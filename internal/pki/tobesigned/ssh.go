@@ -121,7 +121,7 @@ func (r *report) addSSHPeriod(from, until uint64) {
 	case from >= year10000:
 		r.warn("valid",
 			fmt.Sprintf("from Unix time %d until %d, which is so far in the future that programs interpret it "+
-				"differently", from, until))
+				"differently: some may accept the certificate today, so do not approve it", from, until))
 	case until == math.MaxUint64:
 		r.warn("valid", "from "+formatTime(at(from))+" FOR EVER")
 	case until >= year10000:

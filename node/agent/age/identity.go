@@ -96,7 +96,7 @@ func (i *Identity) unwrap(tagged []stanza) ([]byte, error) {
 		recipient, public, err := recipientOf(version)
 		if err != nil { // a destroyed version has no public key
 			destroyedErr = fmt.Errorf("age: cannot decrypt: the file was encrypted either to another key or to %s, "+
-				"which is %s", ref, version.State)
+				"which is %s; try your other identities", ref, version.State)
 			continue
 		}
 		for _, s := range tagged {
@@ -163,7 +163,7 @@ func recipientOf(version api.KeyVersion) (*tag.Recipient, *ecdsa.PublicKey, erro
 	}
 	point, ok := public.(*ecdsa.PublicKey)
 	if !ok || point.Curve != elliptic.P256() {
-		return nil, nil, errors.New("age: not a P-256 key")
+		return nil, nil, errors.New("age: not a P-256 key: use a key of type ecdsa-p256")
 	}
 	raw, err := point.Bytes()
 	if err != nil {

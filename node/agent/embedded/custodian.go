@@ -188,6 +188,6 @@ func checkSize(input []byte, limit int, additional []byte) error {
 	return &api.Error{Code: api.CodeTooLarge,
 		Message: fmt.Sprintf("the input is longer than %d bytes, or the additional data is longer than %d bytes",
 			limit, api.MaxMessage),
-		Hint: "sign a digest instead, or encrypt the data locally with a random data key and have the cluster " +
-			"encrypt that key"}
+		Hint: "to sign large data, sign a digest instead; to encrypt it, use a random data key locally " +
+			"and have the cluster encrypt that key"}
 }

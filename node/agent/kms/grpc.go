@@ -113,13 +113,14 @@ func readMessage(body io.Reader) ([]byte, error) {
 	framed, err := io.ReadAll(io.LimitReader(body, headerBytes+maxMessageBytes+1))
 	switch {
 	case err != nil:
-		return nil, statusErrorf(canceled, "the request body could not be read completely")
+		return nil, statusErrorf(canceled, "the request body could not be read completely: send the request again")
 	case len(framed) > headerBytes+maxMessageBytes:
 		return nil, statusErrorf(resourceExhausted, "the request is longer than %d bytes", maxMessageBytes)
 	case len(framed) < headerBytes || uint64(binary.BigEndian.Uint32(framed[1:])) != uint64(len(framed)-headerBytes):
 		return nil, statusErrorf(invalidArgument, "malformed request: the body is not a single gRPC message")
 	case framed[0] != uncompressed:
-		return nil, statusErrorf(unimplemented, "compressed messages are not supported")
+		return nil, statusErrorf(unimplemented,
+			"compressed messages are not supported: turn off gRPC compression in the client")
 	}
 	return framed[headerBytes:], nil
 }

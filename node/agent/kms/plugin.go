@@ -87,7 +87,8 @@ func (p *plugin) refreshVersion(ctx context.Context) (advanceErr, err error) {
 	}
 	if active.isZero() {
 		return nil, statusErrorf(failedPrecondition,
-			"key %s has no usable version: run nodectl key enable or nodectl key rotate", p.config.Key)
+			"key %s has no usable version: run nodectl key enable if a version is disabled; "+
+				"otherwise create one with nodectl key rotate", p.config.Key)
 	}
 	if advanceErr != nil {
 		return advanceErr, nil

@@ -87,5 +87,6 @@ func (p *plugin) dispatch(ctx context.Context, method string, request []byte) ([
 		plaintext, err := p.decrypt(ctx, ciphertext, keyID)
 		return fields{1: plaintext}.encode(), err
 	}
-	return nil, statusErrorf(unimplemented, "%.80q is not a method of KMS v2", method)
+	return nil, statusErrorf(unimplemented,
+		"%.80q is not a method of KMS v2: set apiVersion: v2 for this provider in the EncryptionConfiguration", method)
 }

@@ -55,7 +55,7 @@ func (x *exchange) markForReport(subject string) { x.usesCluster, x.subject = tr
 // it after decoding the last argument.
 func (x *exchange) endRequest() error {
 	if x.in.malformed || len(x.in.rest) > 0 {
-		return refuse(ckrArgumentsBad, "the request is malformed")
+		return refuse(ckrArgumentsBad, "the request is malformed: the application's p11-kit may be incompatible")
 	}
 	return nil
 }
@@ -74,8 +74,8 @@ func (a *application) handleRequest(ctx context.Context, body []byte, readErr er
 	case function.handler == nil:
 		err = refuse(ckrFunctionNotSupported, "the agent does not support this PKCS #11 function")
 	case signature != function.request:
-		err = refuse(ckrArgumentsBad, "invalid p11-kit request: argument types are %.40q, expected %q",
-			signature, function.request)
+		err = refuse(ckrArgumentsBad, "invalid p11-kit request: argument types are %.40q, expected %q; "+
+			"the application's p11-kit may be incompatible", signature, function.request)
 	default:
 		x.out.uint32(number)
 		x.out.bytes([]byte(function.response))

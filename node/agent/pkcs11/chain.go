@@ -235,7 +235,7 @@ func (a *application) removeCertificate(x *exchange, o *object) error {
 	if slices.ContainsFunc(list.objects, func(other *object) bool { return other.identity == o.identity }) {
 		return refuse(ckrActionProhibited,
 			"cannot delete the certificate through PKCS #11: it is not stored with the key, "+
-				"and may come from the agent's certificate directory")
+				"and may come from the agent's certificate directory; if so, move its file out of that directory")
 	}
 	return nil
 }

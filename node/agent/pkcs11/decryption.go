@@ -56,7 +56,8 @@ func (d *decryption) decrypt(ctx context.Context, custodian agent.Custodian) ([]
 	// The remaining mechanisms use RSA, whose ciphertext must be exactly as long as the modulus.
 	if len(d.data) != d.maxPlaintextSize() {
 		return nil, refuse(ckrEncryptedDataLenRange,
-			"the ciphertext is %d bytes long, but this RSA key requires exactly %d", len(d.data), d.maxPlaintextSize())
+			"the ciphertext is %d bytes long, but this RSA key requires exactly %d: "+
+				"check that it is raw binary and was encrypted for this key", len(d.data), d.maxPlaintextSize())
 	}
 	//lint:ignore SA1019 some programs have such ciphertexts
 	var options crypto.DecrypterOpts = &rsa.PKCS1v15DecryptOptions{}

@@ -15,7 +15,8 @@ func (a *application) encryptInit(x *exchange) error {
 	if start := len(x.in.rest) - 8; start >= 0 {
 		key, err := a.object(binary.BigEndian.Uint64(x.in.rest[start:]))
 		if err == nil && key.class() == ckoPrivateKey {
-			return refuse(ckrKeyFunctionNotPermitted, "the private key %s cannot encrypt", key.ref)
+			return refuse(ckrKeyFunctionNotPermitted, "the private key %s cannot encrypt: "+
+				"if the application meant to sign, check that it is permitted to sign with this key", key.ref)
 		}
 	}
 	return refuse(ckrFunctionNotSupported, "the agent does not support this PKCS #11 function")

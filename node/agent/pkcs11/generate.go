@@ -72,7 +72,7 @@ func checkTemplates(public, private template) error {
 			"private keys cannot leave the cluster: CKA_EXTRACTABLE must be false and CKA_SENSITIVE must be true")
 	case private.boolOr(ckaAlwaysAuthenticate, false):
 		return refuse(ckrTemplateInconsistent,
-			"CKA_ALWAYS_AUTHENTICATE is not supported, because this token has no PIN")
+			"CKA_ALWAYS_AUTHENTICATE is not supported, because this token has no PIN: set the attribute to false")
 	}
 	return nil
 }
@@ -185,7 +185,7 @@ func (c *Config) nameFor(id, label []byte) (string, error) {
 	}
 	if len(name) > maxKeyName {
 		return "", refuse(ckrAttributeValueInvalid,
-			"CKA_ID or CKA_LABEL is too long to form a key name with the prefix %q", c.Prefix)
+			"CKA_ID or CKA_LABEL is too long to form a key name with the prefix %q: choose a shorter one", c.Prefix)
 	}
 	return name, nil
 }

@@ -81,7 +81,8 @@ func (d *decoder) mechanism(clientVersion byte, flag uint64) (mechanism, error) 
 	}
 	known, ok := mechanisms[m.kind]
 	if !ok || known.flags&flag == 0 {
-		return m, refuse(ckrMechanismInvalid, "mechanism %#x is not supported for this operation", uint32(m.kind))
+		return m, refuse(ckrMechanismInvalid, "mechanism %#x is not supported for this operation: "+
+			"configure the application to use one that pkcs11-tool --list-mechanisms shows", uint32(m.kind))
 	}
 	m.mechanismInfo = known
 	if known.params == nil {
@@ -91,7 +92,8 @@ func (d *decoder) mechanism(clientVersion byte, flag uint64) (mechanism, error) 
 		return m, nil
 	}
 	if clientVersion >= parameterFlagVersion && d.byte() == 0 { // consumes the presence flag
-		return m, refuse(ckrMechanismParamInvalid, "mechanism %#x requires parameters", uint32(m.kind))
+		return m, refuse(ckrMechanismParamInvalid,
+			"malformed request: mechanism %#x requires parameters, but the application passed none", uint32(m.kind))
 	}
 	err := known.params(&m, d)
 	return m, err
@@ -129,7 +131,8 @@ func (m *mechanism) readPSS(d *decoder) error {
 	}
 	if m.dataHash != 0 && m.dataHash != m.paddingHash {
 		return refuse(ckrMechanismParamInvalid,
-			"the mechanism hashes with %v, but the PSS parameters specify %v", m.dataHash, m.paddingHash)
+			"the mechanism hashes with %v, but the PSS parameters specify %v: use the same hash for both",
+			m.dataHash, m.paddingHash)
 	}
 	if saltSize != uint64(m.paddingHash.Size()) {
 		return refuse(ckrMechanismParamInvalid,

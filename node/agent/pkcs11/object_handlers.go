@@ -84,7 +84,8 @@ func (a *application) getAttributes(x *exchange) error {
 	}
 	count := x.in.uint32()
 	if count > maxAttributes {
-		return refuse(ckrArgumentsBad, "%d attributes were requested, but the limit is %d", count, maxAttributes)
+		return refuse(ckrArgumentsBad, "%d attributes were requested, but the limit is %d: "+
+			"the application must request fewer in each call", count, maxAttributes)
 	}
 	x.out.uint32(count)
 	outcome := ckrOK
@@ -302,13 +303,13 @@ func (a *application) keyFor(handle uint64, m mechanism, permission attributeTyp
 		return nil, ckrKeyHandleInvalid
 	}
 	if kind, ok := o.value(ckaKeyType); !ok || string(kind) != string(number(m.key)) {
-		return nil, refuse(ckrKeyTypeInconsistent, "mechanism %#x does not match the type of key %s",
-			uint32(m.kind), o.ref)
+		return nil, refuse(ckrKeyTypeInconsistent, "mechanism %#x does not match the type of key %s: "+
+			"check that the application has selected the right key", uint32(m.kind), o.ref)
 	}
 	if !o.boolOr(permission, false) || (o.class() == ckoPublicKey && permission != ckaVerify) {
 		return nil, refuse(ckrKeyFunctionNotPermitted,
-			"key %s does not allow this operation: either its usage excludes it, "+
-				"or it requires the other half of the key pair", o.ref)
+			"key %s does not allow this operation: check its usage with nodectl key show; "+
+				"if the usage allows it, the application must select the other half of the key pair", o.ref)
 	}
 	return o, nil
 }

@@ -51,7 +51,7 @@ func (a *application) checkPair(handle uint64, key *object) error {
 		return nil
 	}
 	return refuse(ckrKeyFunctionNotPermitted, "the label %q selected the certificate of %s and the private key of "+
-		"%s, which do not match: select %[2]s by its ID, "+
-		"or store a certificate for %[3]s with nodectl key certificate set; if that version already has one, "+
+		"%s, which do not match: select %[2]s by its ID. "+
+		"Alternatively, store a certificate for %[3]s with nodectl key certificate set; if it already has one, "+
 		"remove the certificate of %[2]s", pairLabelOf(key).label, read.labels.ref, key.ref)
 }

@@ -120,7 +120,7 @@ func anyVersionHas(key api.Key, wanted attribute, states ...string) bool {
 func (t *token) releaseAttribute(ctx context.Context, key api.Key, held attribute) error {
 	m, ok := t.config.Custodian.(manager)
 	if !ok {
-		return &api.Error{Code: api.CodeForbidden, Message: "this token cannot change keys"}
+		return &api.Error{Code: api.CodeForbidden, Message: "this token cannot change keys: choose another ID or label"}
 	}
 	labels := map[string]string{}
 	maps.Copy(labels, key.Labels)

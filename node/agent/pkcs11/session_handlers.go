@@ -28,7 +28,8 @@ func (a *application) initialize(x *exchange) error {
 		return err
 	}
 	if string(text) != handshake {
-		return refuse(ckrArgumentsBad, "invalid handshake: the client is not using the p11-kit protocol")
+		return refuse(ckrArgumentsBad, "invalid handshake: the client is not using the p11-kit protocol; "+
+			"applications must connect through a p11-kit module")
 	}
 	a.removeAllSessions()
 	return nil
@@ -236,7 +237,8 @@ func (a *application) random(x *exchange) error {
 		size = 0
 	}
 	if size > maxSize {
-		return refuse(ckrArgumentsBad, "%d random bytes were requested, but the limit is %d", size, maxSize)
+		return refuse(ckrArgumentsBad, "%d random bytes were requested, but the limit is %d: "+
+			"the application must request fewer in each call", size, maxSize)
 	}
 
 	x.markForReport("") // log the call, which concerns no key

@@ -67,8 +67,8 @@ func (s *signing) digest() ([]byte, crypto.SignerOpts, error) {
 	switch {
 	case s.mechanism.paddingHash != 0: // PSS
 		if pssHash := s.mechanism.paddingHash; len(digest) != pssHash.Size() {
-			return nil, nil, refuse(ckrDataLenRange, "the input of %d bytes has the wrong length for a %v digest",
-				len(digest), pssHash)
+			return nil, nil, refuse(ckrDataLenRange, "the input of %d bytes has the wrong length for a %v digest: "+
+				"hash the data first, with the hash that the PSS parameters specify", len(digest), pssHash)
 		}
 		return digest, &rsa.PSSOptions{Hash: s.mechanism.paddingHash, SaltLength: rsa.PSSSaltLengthEqualsHash}, nil
 	case hashFunc != 0:
@@ -101,7 +101,7 @@ func ecdsaDigest(data []byte, size int) ([]byte, crypto.SignerOpts, error) {
 		}
 	}
 	return nil, nil, refuse(ckrDataLenRange,
-		"the input of CKM_ECDSA must not be empty or, with P-521, longer than 64 bytes: hash the data first")
+		"the input of CKM_ECDSA must be a digest of 1 to 64 bytes: hash the data first")
 }
 
 // signatureSize returns the length of a key's signatures, in bytes.
@@ -158,7 +158,9 @@ func (s *signing) verify(signature []byte) error {
 	}
 	if len(signature) != signatureSize(s.key.public) {
 		return refuse(ckrSignatureLenRange,
-			"the signature is %d bytes long, but this key requires %d", len(signature), signatureSize(s.key.public))
+			"the signature is %d bytes long, but this key requires %d: "+
+				"check that it was made with this key and is raw binary, not DER or base64",
+			len(signature), signatureSize(s.key.public))
 	}
 	valid := false
 	switch public := s.key.public.(type) {
@@ -209,5 +211,6 @@ func parseDigestInfo(data []byte) ([]byte, crypto.SignerOpts, error) {
 		}
 	}
 	return nil, nil, refuse(ckrDataInvalid,
-		"invalid input of %d bytes: CKM_RSA_PKCS requires a DigestInfo of SHA-256, SHA-384 or SHA-512", len(data))
+		"invalid input of %d bytes: CKM_RSA_PKCS requires a DigestInfo of SHA-256, SHA-384 or SHA-512; "+
+			"to sign unhashed data, use CKM_SHA256_RSA_PKCS", len(data))
 }

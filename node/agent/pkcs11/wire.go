@@ -36,7 +36,7 @@ type message struct {
 }
 
 // errTooLong means that readMessage has skipped a body longer than maxMessage. The connection remains usable.
-var errTooLong = fmt.Errorf("pkcs11: the request is longer than %d bytes", maxMessage)
+var errTooLong = fmt.Errorf("pkcs11: the request is longer than %d bytes: send less data in each call", maxMessage)
 
 // readMessage reads a request. It allocates memory as the bytes arrive, instead of trusting the length in the header.
 func readMessage(from io.Reader) (message, error) {

@@ -110,8 +110,8 @@ func (k *keyring) SignWithFlags(key ssh.PublicKey, data []byte, flags sshagent.S
 			algorithm = ssh.KeyAlgoRSASHA512
 		default:
 			return nil, errors.New(
-				"agent/ssh: RSA with SHA-1 is not supported: the SSH program is too old, " +
-					"or is configured to use ssh-rsa; upgrade it, or enable rsa-sha2-256 or rsa-sha2-512")
+				"agent/ssh: RSA with SHA-1 is not supported: enable rsa-sha2-256 or rsa-sha2-512 instead of ssh-rsa; " +
+					"if the SSH program is too old for those, upgrade it")
 		}
 	}
 	id, err := k.find(key)

@@ -41,7 +41,7 @@ type listRequest struct {
 	err      error
 }
 
-var errListTimeout = errors.New("agent/ssh: the cluster did not respond in time")
+var errListTimeout = errors.New("agent/ssh: the cluster did not respond in time: check it with nodectl cluster status")
 
 // isOutage reports whether err means that the cluster is temporarily unavailable, as opposed to refusing the request.
 func isOutage(err error) bool {

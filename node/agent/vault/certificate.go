@@ -117,7 +117,8 @@ func setCertificate(s *server, ctx context.Context, q *request) (*response, erro
 			distinct = append(distinct, c)
 		}
 		if len(distinct) > maxCertificates {
-			return nil, invalid("certificate_chain: %d certificates exceed the limit of %d", len(all), maxCertificates)
+			return nil, invalid("certificate_chain: %d certificates exceed the limit of %d: "+
+				"send only the key's certificate and its issuers", len(all), maxCertificates)
 		}
 	}
 	chain, unused, err := certs.BuildChain(version.Public, distinct)
