@@ -54,14 +54,16 @@ func parseFile(data []byte) (*File, error) {
 		return nil, err
 	}
 	if outer.tag != tagSequence || len(rest) > 0 {
-		return nil, fmt.Errorf("%w: expected a single ASN.1 SEQUENCE", ErrMalformed)
+		return nil, fmt.Errorf("%w: expected a single ASN.1 SEQUENCE "+
+			"(the file is damaged or in another format)", ErrMalformed)
 	}
 	blob, rest, err := readElement(outer.content)
 	if err != nil {
 		return nil, err
 	}
 	if blob.tag != tagOctetString || len(blob.content) == 0 || len(blob.content) > MaxBlob {
-		return nil, fmt.Errorf("%w: the first element must be an OCTET STRING containing a wrapped key", ErrMalformed)
+		return nil, fmt.Errorf("%w: the first element must be an OCTET STRING containing a wrapped key "+
+			"(the file is damaged or in another format)", ErrMalformed)
 	}
 	f := &File{Blob: clone(blob.content)}
 
@@ -80,7 +82,8 @@ func parseFile(data []byte) (*File, error) {
 		case next.tag == CertificateCV && f.Certificate != nil && f.Certificate[0] != CertificateX509:
 			f.Issuers = append(f.Issuers, next.whole...)
 		default:
-			return nil, fmt.Errorf("%w: unexpected element %X", ErrMalformed, next.tag)
+			return nil, fmt.Errorf("%w: unexpected element %X "+
+				"(the file is damaged or in another format)", ErrMalformed, next.tag)
 		}
 	}
 	return f, nil
@@ -126,7 +129,7 @@ type element struct {
 
 // readElement parses the first DER element of data, and returns it with the bytes that follow it.
 func readElement(data []byte) (e element, rest []byte, err error) {
-	errNotDER := fmt.Errorf("%w: invalid DER encoding", ErrMalformed)
+	errNotDER := fmt.Errorf("%w: invalid DER encoding (the file is damaged or in another format)", ErrMalformed)
 	if len(data) < 2 {
 		return element{}, nil, errNotDER
 	}

@@ -128,7 +128,8 @@ type redacted struct{}
 
 const redactedText = "[private key]"
 
-var errEncodeRefused = errors.New("keyblob: refused to encode a private key")
+var errEncodeRefused = errors.New("keyblob: refused to encode a private key, which would expose it: " +
+	"this is a bug in the calling program")
 
 func (redacted) Format(f fmt.State, _ rune)                      { io.WriteString(f, redactedText) }
 func (redacted) String() string                                  { return redactedText }

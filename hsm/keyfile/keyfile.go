@@ -180,7 +180,7 @@ func (k *Key) readDescription(der []byte) (bits int, err error) {
 		return 0, err
 	}
 	if d.family != k.Family {
-		return 0, fmt.Errorf("%w: the file describes an %s key, but contains an %s key",
+		return 0, fmt.Errorf("%w: the file describes an %s key, but contains an %s key; export the key again",
 			ErrMalformed, d.family, k.Family)
 	}
 	k.Label, k.ID = d.label, bytes.Clone(d.id)
@@ -205,7 +205,8 @@ func (k *Key) readCertificate(der []byte) error {
 		return fmt.Errorf("%w: the certificate's key (%T) has an unknown size or curve", ErrUnsupported, k.Public)
 	}
 	if t.Family() != k.Family {
-		return fmt.Errorf("%w: the certificate is for a key of type %s, but the file contains an %s key",
+		return fmt.Errorf("%w: the certificate is for a key of type %s, but the file contains an %s key; "+
+			"export the key again",
 			ErrMalformed, t, k.Family)
 	}
 	k.Type = t
@@ -246,7 +247,8 @@ func (k *Key) resolveType(bits int) error {
 		k.CurveAssumed = keytype.ByName(k.Type).HasAmbiguousSize()
 	}
 	if k.Type != "" && bits != 0 && k.Type.Bits() != bits {
-		return fmt.Errorf("%w: the file describes a key of %d bits, but its certificate has a key of type %s",
+		return fmt.Errorf("%w: the file describes a key of %d bits, but its certificate has a key of type %s; "+
+			"export the key again",
 			ErrMalformed, bits, k.Type)
 	}
 	if k.Family == hsm.FamilyAES {
@@ -256,7 +258,8 @@ func (k *Key) resolveType(bits int) error {
 			k.Type = hsm.AES128
 		}
 		if k.Type != "" && blobIsAES128 != (k.Type == hsm.AES128) {
-			return fmt.Errorf("%w: the file describes a key of type %s, but the wrapped key's length does not match",
+			return fmt.Errorf("%w: the file describes a key of type %s, but the wrapped key's length does not match; "+
+				"export the key again",
 				ErrMalformed, k.Type)
 		}
 	}
@@ -288,4 +291,5 @@ func typeBySize(family hsm.Family, bits int) hsm.KeyType {
 	return hsm.KeyType(keytype.BySize(family, bits).Name)
 }
 
-var errBadDescription = errors.New("cannot parse the key description in the file")
+var errBadDescription = errors.New("cannot parse the key description in the file, which may be damaged; " +
+	"export the key again")

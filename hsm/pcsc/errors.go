@@ -92,7 +92,7 @@ var codes = map[uint32]codeInfo{
 	0x8010001D: {cause: ErrNoService, remedy: remedyStartService},
 	0x8010001E: {cause: ErrNoService, text: "pcscd was stopped", remedy: remedyStartService},
 	codeNoReaders: {cause: ErrNoReader, remedy: "plug in a reader or token; " +
-		"check that lsusb lists it, and check pcscd's journal for a missing driver (Debian: libccid)"},
+		"check that lsusb lists it; if it does, check pcscd's journal for a missing driver (Debian: libccid)"},
 	0x8010002F: {cause: hsm.ErrGone, text: "data was lost on the way to the card", remedy: remedyReplug},
 	0x80100066: {text: "the card does not respond to a reset",
 		remedy: "check that the card is inserted the right way round; try another reader"},

@@ -45,7 +45,8 @@ func (b *tokenCipher) Encrypt(dst, src []byte) {
 	case err != nil:
 		b.err = err
 	case len(out) != aes.BlockSize:
-		b.err = fmt.Errorf("the token returned an AES block of the wrong length")
+		b.err = fmt.Errorf("the token returned an AES block of the wrong length: " +
+			"the token or its PKCS#11 module is faulty")
 	default:
 		copy(dst, out)
 	}

@@ -287,7 +287,8 @@ func (s *session) generatePair(k *key, trusted bool) error {
 		publicKey = parsePoint(keyType, values[0])
 	}
 	if typeOf(publicKey) != keyType {
-		return partialError{fmt.Errorf("requested a key of type %s, but the token returned a different kind (%T)",
+		return partialError{fmt.Errorf("requested a key of type %s, but the token returned a different kind (%T): "+
+			"the token or its PKCS#11 module is faulty",
 			keyType, publicKey)}
 	}
 	k.object.Public = publicKey

@@ -36,7 +36,7 @@ func loadModule(path string) (*pkcs11.Ctx, error) {
 	case err != nil:
 		return nil, refuse(err.Error())
 	case !file.Mode().IsRegular():
-		return nil, refuse("it is not a regular file")
+		return nil, refuse("it is not a regular file; specify the path of the vendor's shared library")
 	}
 	if runtime.GOOS == "linux" {
 		library, err := elf.Open(path)

@@ -224,7 +224,8 @@ func (s *session) createWrappingKey(op string, template []*pkcs11.Attribute) (pk
 	}
 	if destroyErr := s.module.DestroyObject(s.handle, key); destroyErr != nil {
 		return 0, partialError{fmt.Errorf(
-			"a wrapping key that may be unprotected is still in the token: %w", destroyErr)}
+			"a wrapping key that may be unprotected is still in the token, so restrict access to the token; "+
+				"deleting the key failed: %w", destroyErr)}
 	}
 	return 0, firstErr(err, s.cannotHoldDKEK(op, f.describeIgnored("a wrapping key")))
 }

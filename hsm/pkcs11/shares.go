@@ -130,8 +130,8 @@ func (d *Device) resetLocked(op string, pin *secret.Bytes, wasLoggedIn bool, lab
 	if info.State == hsm.NoBackup && !wasLoggedIn {
 		d.pins.user = pin.Clone()
 		return d.fail(op, hsm.ErrWrongState, "the token still contains a node's keys, "+
-			"but keycustodian's metadata record is missing: review the keys, "+
-			"then initialise the token again while still logged in, or delete them with the vendor's tool")
+			"but keycustodian's metadata record is missing: review the keys first. "+
+			"To erase them, initialise the token again while still logged in, or delete them with the vendor's tool")
 	}
 	_, err = d.callLocked(op, request{kind: reqReset, number: uint32(shares), parts: [][]byte{[]byte(label)}})
 	if err == errClosed {

@@ -79,7 +79,7 @@ func (s *session) sign(op string, h keyHandle, input []byte, o hsm.SignOptions) 
 	case *rsa.PublicKey:
 		return s.signRSA(op, h, public, input, o)
 	}
-	return nil, s.fail(op, hsm.ErrBadInput, "this type of key cannot sign")
+	return nil, s.fail(op, hsm.ErrBadInput, "this type of key cannot sign: use an RSA, ECDSA or Ed25519 key")
 }
 
 // callSign calls C_SignInit and C_Sign.

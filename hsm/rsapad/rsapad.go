@@ -46,7 +46,7 @@ func PKCS1(size int, hash crypto.Hash, input []byte) ([]byte, error) {
 	if hash != 0 {
 		oid, found := hashOIDs[hash]
 		if !found {
-			return nil, fmt.Errorf("PKCS#1 v1.5 does not support %v", hash)
+			return nil, fmt.Errorf("PKCS#1 v1.5 does not support %v: use another hash, such as SHA-256", hash)
 		}
 		encodedOID, err := asn1.Marshal(oid)
 		if err != nil {
@@ -59,7 +59,7 @@ func PKCS1(size int, hash crypto.Hash, input []byte) ([]byte, error) {
 	}
 	paddingLen := size - 3 - len(info)
 	if paddingLen < 8 {
-		return nil, errors.New("the input is too long for the key")
+		return nil, errors.New("the input is too long for the key: use a shorter hash or a larger RSA key")
 	}
 	out := make([]byte, size)
 	out[1] = 1
@@ -77,7 +77,7 @@ func PSS(bits int, hash crypto.Hash, digest []byte) ([]byte, error) {
 	// The encoded message has one bit fewer than the modulus. size is bits-1, rounded up to whole bytes.
 	size, hashLen := (bits+6)/8, hash.Size()
 	if size < 2*hashLen+2 {
-		return nil, errors.New("the RSA key is too small for PSS with this hash")
+		return nil, errors.New("the RSA key is too small for PSS with this hash: use a shorter hash or a larger key")
 	}
 	salt := make([]byte, hashLen)
 	rand.Read(salt)

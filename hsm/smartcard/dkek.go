@@ -19,7 +19,8 @@ const (
 	keyDomainIDSize = 32 // see usesAgreedKey
 )
 
-var errShareCount = errors.New("the card reported an invalid number of DKEK shares")
+var errShareCount = errors.New("the card reported an invalid number of DKEK shares, " +
+	"so the state of its DKEK is unknown; the card may be faulty")
 
 // ImportShare imports one DKEK share, which the card XORs with the previous ones, and returns the new status.
 func (d *Device) ImportShare(ctx context.Context, share *hsm.Secret) (hsm.DKEKStatus, error) {

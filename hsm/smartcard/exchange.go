@@ -144,7 +144,8 @@ func (d *Device) sendChained(ctx context.Context, a apdu) ([]byte, status, error
 
 // errResetMidResponse means that the card executed a command, but was reset before the whole response was fetched.
 // It does not wrap ErrReset, because the command was sent.
-var errResetMidResponse = errors.New("the card was reset before its complete response was read")
+var errResetMidResponse = errors.New("the card was reset before its complete response was read, " +
+	"so the operation may have taken effect")
 
 // roundTrip sends one command in the given encoding and returns the complete response. If the card responds with the
 // correct response length (status 6Cxx), roundTrip repeats the command once with that length.
@@ -177,7 +178,8 @@ func (d *Device) roundTrip(ctx context.Context, a apdu, encode func(apdu) []byte
 		}
 		stalled := len(more) == 0 && word&0xFF00 == statusMore
 		if stalled || len(data)+len(more) > maxResponse {
-			return nil, 0, fmt.Errorf("the card's response is too long or never completes")
+			return nil, 0, fmt.Errorf("the card's response is too long or never completes: " +
+				"the card or its reader may be faulty")
 		}
 		data = concatAndWipe(data, more)
 	}
@@ -202,7 +204,8 @@ func (d *Device) transmit(ctx context.Context, a apdu, command []byte) ([]byte, 
 	}
 	n := len(response) - statusSize
 	if n < 0 || n > maxResponse {
-		return nil, 0, fmt.Errorf("the card's response has an invalid length of %d bytes", len(response))
+		return nil, 0, fmt.Errorf("the card's response has an invalid length of %d bytes: "+
+			"the card or its reader may be faulty", len(response))
 	}
 	word := status(response[n])<<8 | status(response[n+1])
 	if trace, ok := ctx.Value(traceKey{}).(func(Exchange)); ok {

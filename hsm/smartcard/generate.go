@@ -249,7 +249,8 @@ func verifyKeyRequest(response []byte, t hsm.KeyType) (crypto.PublicKey, error) 
 		return nil, err
 	}
 	if publicKeyType(request.Public) != t {
-		return nil, fmt.Errorf("requested a %s key, but the card generated a %s key", t, publicKeyType(request.Public))
+		return nil, fmt.Errorf("requested a %s key, but the card generated a %s key: "+
+			"the card may be faulty", t, publicKeyType(request.Public))
 	}
 	return request.Public, request.Check(request.Public)
 }

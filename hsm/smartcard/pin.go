@@ -167,11 +167,13 @@ func (d *Device) checkSOPINStatus(ctx context.Context, op string, instruction by
 		return err
 	case err != nil:
 		return d.outcomeUnknown(op,
-			fmt.Errorf("the card responded with %v, and the number of SO-PIN tries left cannot be read: %v", word, err))
+			fmt.Errorf("the card responded with %v, and the number of SO-PIN tries left cannot be read: %v; "+
+				"a try may have been used up, so check the count before you try again", word, err))
 	case left == triesLoggedIn || left > before:
 		return d.outcomeUnknown(op,
 			fmt.Errorf("the card responded with %v, and the number of SO-PIN tries left changed unexpectedly "+
-				"from %d to %d", word, before, left))
+				"from %d to %d; the operation may have taken effect, "+
+				"so check the card before you try again", word, before, left))
 	case left < before || meansWrongPIN:
 		return d.fail(op, &hsm.PINError{SO: true, Left: left}, "the card answered with "+word.String())
 	}

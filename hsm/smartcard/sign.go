@@ -97,7 +97,7 @@ func (d *Device) Sign(ctx context.Context, slot hsm.Slot, input []byte, o hsm.Si
 		}
 		return d.executeRSA(ctx, op, slot, signCommand(slot, algorithmRSARaw, padded), public.Size())
 	}
-	return nil, d.fail(op, hsm.ErrBadInput, "this type of key cannot sign")
+	return nil, d.fail(op, hsm.ErrBadInput, "this type of key cannot sign: use an RSA or ECDSA key")
 }
 
 // executeWithKey is like execute, but evicts the key in slot from the cache if the card no longer has it.

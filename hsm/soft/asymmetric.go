@@ -75,7 +75,7 @@ func (d *Device) Sign(ctx context.Context, slot hsm.Slot, input []byte, options 
 			return nil, d.opError(op, hsm.ErrBadInput, "RSA signing requires scheme pkcs1v15, or pss with a hash")
 		}
 	default:
-		return nil, d.opError(op, hsm.ErrBadInput, "an AES key cannot sign")
+		return nil, d.opError(op, hsm.ErrBadInput, "an AES key cannot sign: use a signing key, such as ECDSA or RSA")
 	}
 	if err != nil {
 		return nil, d.opError(op, hsm.ErrBadInput, err.Error())

@@ -10,7 +10,8 @@ import (
 
 // lock always fails on this platform. Without a file lock, two processes could write to the same file.
 func lock(string) (io.Closer, error) {
-	return nil, errors.New("software device files are not supported on this system")
+	return nil, errors.New("software device files are not supported on this system, because they cannot be locked: " +
+		"use Linux")
 }
 
 func preserveOwner(*os.File, string) error { return nil }

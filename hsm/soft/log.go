@@ -62,7 +62,8 @@ type syncCall struct {
 
 // errSyncFailed means that the file must be rewritten. After a failed sync the kernel may have dropped
 // unwritten pages, and a second sync could still report success.
-var errSyncFailed = errors.New("an earlier sync of the device file to disk failed")
+var errSyncFailed = errors.New("an earlier sync of the device file to disk failed, " +
+	"so recent changes may not be saved: check the disk")
 
 // associatedData returns the authenticated data that binds a record to this file and its sequence number.
 func (l *log) associatedData(number uint64) []byte {

@@ -25,8 +25,8 @@ func (e *corruptionError) Error() string {
 
 // errCannotUnseal is returned if the first record is missing or cannot be decrypted.
 var errCannotUnseal = errors.New("cannot decrypt the device file: wrong seal secret, " +
-	"or the beginning of the file is damaged (use the file's seal secret, or wipe and replace this device; " +
-	"the cluster then restores its keys)")
+	"or the beginning of the file is damaged. Check the seal secret first. " +
+	"If it is correct, wipe and replace this device; the cluster then restores its keys")
 
 // replay calls visit for each record in order, and prepares the log for appending. Each record is wiped
 // when visit returns.

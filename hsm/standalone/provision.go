@@ -64,9 +64,9 @@ func Provision(ctx context.Context, token hsm.Token, key *hsm.Secret) error {
 	// the driver cannot list.
 	mayHaveDomains := info.Kind == "smartcard-hsm" && info.State == hsm.NoBackup
 	if len(objects) > 0 || hasShares || mayHaveDomains {
-		return fmt.Errorf("standalone: provision: %w: the device contains keys, "+
-			"other objects or shares of a different DKEK, or another program has set it up; to erase it, "+
-			"run nodectl device init", hsm.ErrWrongState)
+		return fmt.Errorf("standalone: provision: %w: the device may be in use, so nothing was erased. "+
+			"It contains keys, other objects or shares of a different DKEK, or another program has set it up. "+
+			"If you need nothing in it and want to erase it, run nodectl device init", hsm.ErrWrongState)
 	}
 	return initialiseWithDKEK(ctx, token, info.Label, pin, key) // a URI may identify the device by its label
 }

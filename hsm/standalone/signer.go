@@ -22,7 +22,8 @@ import (
 // against key.Public before it is returned, so signing fails if the slot now has a different key.
 func NewSigner(ctx context.Context, device hsm.Device, key hsm.Object) (crypto.Signer, error) {
 	if key.Public == nil || defaultSchemes[key.Type.Family()] == "" {
-		return nil, fmt.Errorf("standalone: slot %d has no supported key pair with a known public key", key.Slot)
+		return nil, fmt.Errorf("standalone: slot %d has no supported key pair with a known public key: "+
+			"pass a key pair that Generate, Unwrap or List has returned", key.Slot)
 	}
 	return &signer{ctx, device, key}, nil
 }

@@ -76,7 +76,10 @@ func (f *file) Send(_ context.Context, lines [][]byte) error {
 	return nil
 }
 
-func (f *file) notRegularError() error { return fmt.Errorf("%s is not a regular file", f.path) }
+func (f *file) notRegularError() error {
+	return fmt.Errorf("%s is not a regular file, "+
+		"so audit records cannot be written to it: specify another path for the audit sink", f.path)
+}
 
 // mayEndMidLine reports whether the file may end with a partial line, as it can after a crash or when
 // the disk was full. It returns true if a non-empty file cannot be read.

@@ -59,7 +59,7 @@ func ParseAndAppend(sinks []*Sink, text string, required bool, host string) ([]*
 		return nil, err
 	}
 	if slices.ContainsFunc(sinks, func(other *Sink) bool { return other.ID == s.ID }) {
-		return nil, fmt.Errorf("%s is specified more than once", s.Name)
+		return nil, fmt.Errorf("%s is specified more than once: list each audit sink only once", s.Name)
 	}
 
 	// Webhooks that differ only in their path or query have the same name, so number them.
@@ -136,7 +136,7 @@ func parseOptions(fragment string) (options, error) {
 func (o options) rejectUnknown(known ...string) error {
 	for name := range o {
 		if len(known) == 0 {
-			return errors.New("this type of sink accepts no options")
+			return errors.New("this type of sink accepts no options: remove the # and what follows it from the URL")
 		}
 		if !slices.Contains(known, name) {
 			return fmt.Errorf("unknown option: the valid options are %s", strings.Join(known, ", "))
@@ -178,7 +178,8 @@ func (t tlsFiles) loadConfig() (*tls.Config, error) {
 		}
 		config.RootCAs = x509.NewCertPool()
 		if ok := config.RootCAs.AppendCertsFromPEM(textfile.Plain(content)); !ok {
-			return nil, fmt.Errorf("ca: %s contains no PEM certificate", t.ca)
+			return nil, fmt.Errorf("ca: %s contains no PEM certificate: "+
+				"specify the certificate of the audit server's CA in PEM format", t.ca)
 		}
 	}
 	if t.cert != "" {

@@ -39,7 +39,7 @@ const (
 	ackPollInterval = time.Millisecond
 )
 
-var errClosed = errors.New("the syslog daemon closed the connection")
+var errClosed = errors.New("the syslog daemon closed the connection; the node reconnects automatically")
 
 var facilities = map[string]int{
 	"user": 1, "daemon": 3, "auth": 4, "authpriv": 10,

@@ -102,7 +102,8 @@ func (w *webhook) authorization(ctx context.Context) (string, error) {
 	tokenSecret.With(func(p []byte) { token = string(p) })
 	switch {
 	case strings.ContainsFunc(token, func(r rune) bool { return r < ' ' || r > '~' }):
-		return "", errors.New("the webhook token must be one line of printable ASCII")
+		return "", errors.New("the webhook token must be one line of printable ASCII: " +
+			"correct the file or credential that token-source specifies")
 	case strings.Contains(token, " "):
 		return token, nil
 	}
@@ -137,7 +138,7 @@ func (w *webhook) Send(ctx context.Context, lines [][]byte) error {
 func (w *webhook) post(ctx context.Context, body []byte) error {
 	request, err := http.NewRequestWithContext(ctx, http.MethodPost, w.url, bytes.NewReader(body))
 	if err != nil {
-		return errors.New("the webhook URL is invalid")
+		return errors.New("the webhook URL is invalid: expected https://HOST/PATH")
 	}
 	authorization, err := w.authorization(ctx)
 	if err != nil {

@@ -132,11 +132,13 @@ func parseText(content []byte) (name string, spki []byte, err error) {
 		if spki, ok := parseSPKI(block.Bytes); ok {
 			return name, spki, nil
 		}
-		return "", nil, errors.New("the public key is malformed or of an unsupported type")
+		return "", nil, errors.New("the public key is malformed or of an unsupported type: " +
+			"check that the file was copied completely")
 	case block.Type == "RSA PUBLIC KEY":
 		key, err := x509.ParsePKCS1PublicKey(block.Bytes)
 		if err != nil {
-			return "", nil, errors.New("the public key is malformed or of an unsupported type")
+			return "", nil, errors.New("the public key is malformed or of an unsupported type: " +
+				"check that the file was copied completely")
 		}
 		spki, err = x509.MarshalPKIXPublicKey(key)
 		return name, spki, err
@@ -171,17 +173,20 @@ func parseSSHKey(lines []string) (spki []byte, err error) {
 		}
 		public, ok := key.(ssh.CryptoPublicKey)
 		if !ok {
-			return nil, fmt.Errorf("the file contains a key of type %.60s, which is not supported", key.Type())
+			return nil, fmt.Errorf("the file contains a key of type %.60s, which is not supported: "+
+				"use a plain public key, such as ssh-ed25519", key.Type())
 		}
 		if spki != nil {
 			return nil, errors.New("the file contains several keys: put each key in a separate file")
 		}
 		if spki, err = x509.MarshalPKIXPublicKey(public.CryptoPublicKey()); err != nil {
-			return nil, fmt.Errorf("the file contains a key of type %.60s, which is not supported", key.Type())
+			return nil, fmt.Errorf("the file contains a key of type %.60s, which is not supported: "+
+				"use a plain public key, such as ssh-ed25519", key.Type())
 		}
 	}
 	if spki == nil {
-		return nil, errors.New("no public key found in PEM, DER or OpenSSH format")
+		return nil, errors.New("no public key found in PEM, DER or OpenSSH format: " +
+			"check that you specified the public key file")
 	}
 	return spki, nil
 }

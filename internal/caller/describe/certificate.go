@@ -17,7 +17,7 @@ func MissingCertificateWarning(key api.Key) string {
 		}
 		if enabled && certified {
 			return fmt.Sprintf("%s@%d has no certificate, and the certificate of %[1]s@%[3]d does not match the new "+
-				"version: add one with nodectl key csr %[1]s and nodectl key certificate set %[1]s",
+				"version: request one with nodectl key csr %[1]s, then store it with nodectl key certificate set %[1]s",
 				key.Name, key.Newest, v.Number)
 		}
 	}

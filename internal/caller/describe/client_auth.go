@@ -12,7 +12,7 @@ import (
 // client only with a warning, and does not accept a login.
 const (
 	TokenClientWarning = "authenticates with a token: any node or proxy that receives the token can reuse it to " +
-		"access the key"
+		"access the key; a client with its own key pair avoids this risk"
 	LoginClientRefusal = "is a JWT login, and a key cannot be restricted to a login because any node could create a " +
 		"session for it"
 )

@@ -60,7 +60,7 @@ func LoginWarnings(l *api.LoginBinding) (warnings []string) {
 	if strings.HasPrefix(l.Issuer, gitHubIssuer) && hasOnlySubjectsWithoutIDs(patterns["sub"]) {
 		warnings = append(warnings, "this sub claim does not match GitHub repositories that were created, "+
 			"renamed or transferred after 15 July 2026: their subjects begin with repo:OWNER@OWNER-ID/NAME@ID, "+
-			"so use that form, or the claim repository_owner_id")
+			"so use that form for such a repository, or require the claim repository_owner_id")
 	}
 	return warnings
 }

@@ -112,7 +112,8 @@ func OperatorRemovalEffects(ctx context.Context, c *client.Client, removed []str
 		var err error
 		if activity, err = c.OperatorMade(ctx, api.MadeQuery{Operator: operator}); err != nil {
 			return append(rows, [2]string{"note",
-				"cannot list what the operator created or changed: check clients, join tokens and pending deletions"})
+				"cannot list what the operator created or changed: check clients, join tokens and pending deletions " +
+					"with nodectl client list, nodectl cluster token list and nodectl key list"})
 		}
 		for i, item := range ActivityItems(activity, maxListedPerKind) {
 			label := "left behind"

@@ -87,7 +87,8 @@ func ApproverRemovalWarnings(ctx context.Context, c *client.Client, removed stri
 		switch left := activeApproverCount(wire); {
 		case left < rule.Approvals:
 			warnings = append(warnings, fmt.Sprintf("key %s requires approval by %s, "+
-				"but too few approvers remain to use it or change its rule: add them again with the same keys, "+
+				"but too few approvers remain to use it or change its rule: "+
+				"add the removed approvers again with the same keys, "+
 				"using nodectl client add --role approver", wire.Key, rule))
 		case left == rule.Approvals:
 			warnings = append(warnings, fmt.Sprintf("key %s requires approval by %s, "+

@@ -60,7 +60,8 @@ func Parse(path string, content []byte) (File, error) {
 	if text := normalise(content[:min(len(content), escrow.MaxFileSize)]); paperStart.MatchString(text) {
 		decoded, err := decodePaper(text)
 		if len(content) > escrow.MaxFileSize {
-			return File{}, fmt.Errorf("%s: %w: the file is longer than %d bytes", path, errPaper, escrow.MaxFileSize)
+			return File{}, fmt.Errorf("%s: %w: the file is longer than %d bytes; "+
+				"it should contain only the lines of one printout", path, errPaper, escrow.MaxFileSize)
 		} else if err != nil {
 			return File{}, hints.Wrap("compare the file with the paper, using the numbers at the start of the lines",
 				fmt.Errorf("%s: %w: %v", path, errPaper, err))

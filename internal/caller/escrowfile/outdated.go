@@ -50,10 +50,12 @@ func (f File) OutdatedWarning(
 
 	if newest.SharingHash() != f.SharingHash() {
 		return fmt.Sprintf("%v belongs to a newer set of escrow files for the same DKEK; %s remains valid, "+
-			"but files from different sets cannot be combined", newest, f.Path)
+			"but files from different sets cannot be combined, "+
+			"so everyone must use the same set in a recovery", newest, f.Path)
 	} else if successor != "" {
 		return fmt.Sprintf("%s may be outdated: your cluster files show that its cluster was rebuilt; "+
-			"compare its key check value (KCV) with the output of nodectl dkek status", f.Path)
+			"compare its key check value (KCV) with the output of nodectl dkek status; if they differ, "+
+			"you need a newer escrow file", f.Path)
 	}
 	return ""
 }

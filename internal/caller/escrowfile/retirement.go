@@ -44,9 +44,9 @@ func RetirementAdvice(dir string, d api.DKEK) []string {
 	const identification = `nodectl dkek check prints "KCV %[1]s" for those escrow files%s`
 	return []string{
 		OffsiteAdvice,
-		"keep the old escrow files until everybody has checked a newer one, " +
-			"and for as long as another cluster uses the former DKEK, " +
-			"as the original cluster does after a rebuild drill",
+		"keep the old escrow files until everybody has checked a newer one; " +
+			"also keep them for as long as another cluster uses the former DKEK " +
+			"(the original cluster does after a rebuild drill)",
 		caution + ": keep the files if you need such a key",
 		fmt.Sprintf(
 			"then destroy the escrow and share files of the DKEK %s, which can still decrypt the keys in old backups: "+

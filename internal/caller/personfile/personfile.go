@@ -62,7 +62,8 @@ func Parse(content []byte) (Person, error) {
 		}
 	}
 	if len(recipients) != 1 {
-		return Person{}, fmt.Errorf("exactly one line must begin with %q, found %d", recipientLabel, len(recipients))
+		return Person{}, fmt.Errorf("invalid .person file: exactly one line must begin with %q, "+
+			"found %d", recipientLabel, len(recipients))
 	}
 	if fsm.ValidateName(name) != nil {
 		return Person{}, errors.New(`the first line must be "# NAME", where NAME consists of a-z, 0-9 and -`)

@@ -43,7 +43,8 @@ func SignCeremony(ctx context.Context, key crypto.Signer, domain fsm.Domain, c a
 		}
 		signature, err := fsm.SignMessage(key, domain, request)
 		if mayBeTooLong && errors.Is(err, client.ErrSSHAgentRefused) {
-			err = hints.Wrap("unless you declined to sign, upgrade all nodes and run nodectl cluster upgrade, "+
+			err = hints.Wrap("if you declined to sign, nothing is wrong. "+
+				"Otherwise upgrade all nodes and run nodectl cluster upgrade, "+
 				"so that the card only has to sign a hash. "+
 				"Then approve or deny ceremony "+c.ID,
 				fmt.Errorf("%w. The data to sign has %d bytes, which may be too long for a card", err, len(request)))
@@ -63,7 +64,7 @@ func SignStatement(
 		return signature, err
 	}
 	notef("ssh-agent refused to sign %d bytes, which may be too long for a card; signing the hash instead, "+
-		"which nodes of release 0.3.0 or earlier do not accept", len(statement))
+		"which nodes of release 0.3.0 or earlier do not accept; upgrade any such nodes", len(statement))
 	return secret.Await(ctx, func() ([]byte, error) { return fsm.SignPrehashed(key, domain, statement) })
 }
 
@@ -94,4 +95,5 @@ func VerifiedRecipients(req *fsm.CeremonyRequest) ([]*fsm.RecipientStatement, er
 // ErrCeremonyMismatch means that a response refers to a different ceremony, or contains a different ceremony
 // request, from the one that the caller verified.
 var ErrCeremonyMismatch = errors.New("the node's response does not match the expected ceremony: " +
-	"if the ceremony ID is complete and correct, the node may be faulty, so check the ceremony through another node")
+	"check that the ceremony ID is complete and correct. If it is, the node may be faulty: " +
+	"check the ceremony through another node")

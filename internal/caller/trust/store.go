@@ -204,7 +204,8 @@ func (s *Store) persist(write func() error) error {
 		return err
 	}
 	s.Infof("warning: replaced the symbolic link %s with a private copy, because you cannot update its target %s; "+
-		"later changes to the target will not reach your copy", s.Path, target)
+		"later changes to the target will not reach your copy, "+
+		"so update it with nodectl cluster refresh", s.Path, target)
 	return write()
 }
 
