@@ -179,7 +179,7 @@ func runAgent(ctx context.Context, a *cli.App, o agentOptions, command []string)
 	if o.metrics != "" {
 		listener, err := net.Listen("tcp", o.metrics)
 		if err != nil {
-			return cli.WithHint("choose another port", fmt.Errorf("cannot serve metrics: %w", err))
+			return cli.WithHint("choose another port with --metrics", fmt.Errorf("cannot serve metrics: %w", err))
 		}
 		a.Infof("serving metrics for Prometheus: http://%s/metrics", listener.Addr())
 		go func() {
@@ -237,7 +237,7 @@ func connectAgent(
 	}
 	if session.Signer == nil {
 		session.Close()
-		return nil, nil, cli.WithHint("omit --addr and unset NODECTL_ADDR, or specify the nodes as HOST:PORT",
+		return nil, nil, cli.WithHint("omit --addr and unset NODECTL_ADDR. To select nodes, specify them as HOST:PORT",
 			cli.UsageErrorf("a node's local socket does not allow key operations: "+
 				"the agent must connect with a client key"))
 	}

@@ -58,8 +58,8 @@ func (o agentOptions) checkRelay(c *cobra.Command, command []string) (err error)
 	}
 	c.LocalFlags().VisitAll(func(f *pflag.Flag) {
 		if f.Changed && !slices.Contains([]string{"relay", "patience", "dir", "env", "protocols"}, f.Name) {
-			err = cli.UsageErrorf("--%s cannot be combined with --relay, which uses the settings of the agent in --dir",
-				f.Name)
+			err = cli.UsageErrorf("--%s cannot be combined with --relay, which uses the settings of the agent "+
+				"in --dir: omit --%[1]s", f.Name)
 		}
 	})
 	return err
@@ -80,8 +80,8 @@ func printRelayAddress(a *cli.App, dir string, reconnectTimeout time.Duration) e
 	if blocked := findInaccessible(executablePath(), socketGroup(filepath.Join(dir, "pkcs11"))); blocked != "" {
 		a.Infof(
 			"warning: the permissions of %s prevent other users, such as a server's workers, from running this "+
-				"nodectl as a relay: if they need it, install nodectl in /usr/local/bin "+
-				"and repeat this command with that copy", blocked)
+				"nodectl as a relay. If they need the keys, install nodectl in /usr/local/bin. "+
+				"Then repeat this command with that copy", blocked)
 	}
 
 	words := append([]string{executablePath()}, relayArguments(dir, reconnectTimeout)...)

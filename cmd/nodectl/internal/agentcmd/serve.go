@@ -259,7 +259,8 @@ func (s *agentServer) acceptLoop(
 			defer context.AfterFunc(ctx, func() { conn.Close() })()
 			err := handle(agent.WithProgram(ctx, peerProgram(conn, socket.name)), conn)
 			if err != nil && !errors.Is(err, io.EOF) && ctx.Err() == nil {
-				s.requests.logger.Warn("a program's connection failed", "protocol", socket.name, "error", err)
+				s.requests.logger.Warn("a program's connection failed; that program must reconnect to the agent",
+					"protocol", socket.name, "error", err)
 			}
 		})
 	}
@@ -268,7 +269,8 @@ func (s *agentServer) acceptLoop(
 // recoverPanic logs a panic and confines it to one connection, as net/http does. It must be deferred directly.
 func (s *agentServer) recoverPanic(protocol string) {
 	if cause := recover(); cause != nil {
-		s.requests.logger.Error("internal error: closed a program's connection after a panic",
+		s.requests.logger.Error(
+			"internal error: closed a program's connection after a panic; the agent keeps running. Report this bug",
 			"protocol", protocol, "panic", cause, "stack", string(debug.Stack()))
 	}
 }

@@ -130,7 +130,7 @@ func (s *agentSockets) open(a *cli.App, dir string, o agentOptions) error {
 		listener, err := listenUnix(path, group)
 		if err != nil {
 			return cli.WithHint("if an agent is already running there, use it: nodectl agent --env --dir "+
-				ShellQuote(dir)+"; or choose another directory with --dir",
+				ShellQuote(dir)+"; otherwise, choose another directory with --dir",
 				fmt.Errorf("socket %s: %w", path, err))
 		}
 		s.list = append(s.list, agentSocket{protocol: p, Listener: listener, path: path})
@@ -165,7 +165,7 @@ func listenTCP(a *cli.App, s *agentSockets, o agentOptions) error {
 
 	listener, err := net.Listen("tcp", o.listen)
 	if err != nil {
-		return cli.WithHint("choose another port", err)
+		return cli.WithHint("choose another port with --listen", err)
 	}
 	vault, _ := lookupProtocol("vault")
 	s.tcpAddr = listener.Addr().String()
@@ -248,7 +248,7 @@ func ensureSocketDir(path string, group int) error {
 	case group != noGroup && info.Mode().Perm()&(groupExecute|otherExecute) == 0:
 		return cli.WithHint(
 			"chgrp the directory to that group and run chmod g+x "+ShellQuote(path)+
-				", or choose another directory with --dir",
+				"; alternatively, choose another directory with --dir",
 			fmt.Errorf("%s: the group specified by --group has no permission to enter this directory", path))
 	}
 	return nil
@@ -295,14 +295,15 @@ func systemdSockets(a *cli.App) (list []agentSocket, err error) {
 	}
 	count, err := strconv.Atoi(a.Getenv("LISTEN_FDS"))
 	if err != nil {
-		return nil, fmt.Errorf("invalid LISTEN_FDS: %w", err)
+		return nil, fmt.Errorf("cannot use systemd's socket activation: invalid LISTEN_FDS: %w", err)
 	}
 	for i := range count {
 		file := os.NewFile(uintptr(firstSystemdFD+i), "systemd socket")
 		listener, err := net.FileListener(file)
 		file.Close()
 		if err != nil {
-			return list, fmt.Errorf("cannot use socket %d passed by systemd: %w", i+1, err)
+			return list, fmt.Errorf("cannot use socket %d passed by systemd: %w; "+
+				"check the ListenStream= lines of the socket unit", i+1, err)
 		}
 		path := listener.Addr().String()
 		p, known := lookupProtocol(filepath.Base(path))

@@ -153,7 +153,8 @@ func (x *applyCommand) warnings(d *diff, revived []string) []string {
 	if len(revived) > 0 {
 		warnings = append(warnings, "the keys, tokens or logins of these clients were removed earlier, "+
 			"and this file makes them work again: "+summariseNames(revived)+
-			". If that is not intended, remove these clients from the file, and from the cluster if already added")
+			". If that is not intended, remove these clients from the file. "+
+			"If the file was already applied, also run nodectl client remove for each")
 	}
 	if names := d.inheritedTokens(); len(names) > 0 {
 		warnings = append(warnings, "the rebuild did not restore the tokens of these clients, and this "+
@@ -254,8 +255,8 @@ func (r applyResult) reportDrift(a *cli.App) error {
 	if r.rebuilding {
 		a.Infof(hints.FinishRebuild)
 	} else if len(r.ToImport) > 0 {
-		a.Infof("%s missing: run nodectl key import-backup FILE, then apply the file again, "+
-			"adding --create-keys if some keys are not in any backup",
+		a.Infof("%s missing: run nodectl key import-backup FILE, then apply the file again. "+
+			"If some keys are not in any backup, add --create-keys to create them",
 			words.Count(len(r.ToImport), "key is", "keys are"))
 	}
 	return &cli.ExitError{Code: api.ExitDrift}

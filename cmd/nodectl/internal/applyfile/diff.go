@@ -384,8 +384,8 @@ func checkImmutableFields(at Place, old api.Key, settings api.KeyCreateRequest) 
 	const fixed = "cannot be changed on an existing key (currently %v): to create a new key, use a new name"
 	switch {
 	case isDeleted(old):
-		return at.Errorf("the key is deleted, and its name cannot be reused: remove it from the file, " +
-			"or run nodectl key undelete if its deletion is pending")
+		return at.Errorf("the key is deleted, and its name cannot be reused: remove it from the file. "+
+			"To cancel a deletion that is still pending, run nodectl key undelete %s", old.Name)
 	case old.Type != settings.Type:
 		return at.Field("type").Errorf(fixed, old.Type)
 	case !slices.Equal(old.Usage, settings.Usage):

@@ -168,18 +168,21 @@ func (d *diff) checkNewClient(want Client) error {
 		return at.Errorf("this key belongs to an operator or a member, so a client cannot use it: " +
 			"generate a separate key with nodectl client new")
 	case role != "":
-		return at.Errorf("client %s already uses this %s: to rename that client, pass --prune",
+		return at.Errorf("client %s already uses this %s: to rename that client, pass --prune. "+
+			"This also removes every other client that the file does not list",
 			credentialOwner.Name, cmp.Or(credentialOwner.Auth, "key")) // api.AuthKey is the empty string
 	case want.Public == nil && want.Role == api.Approver:
 		return at.Errorf("adding an approver requires its public key, not just a fingerprint: " +
 			"set the public field to the path of its .pub file")
 	case want.Public == nil && want.Auth == api.AuthKey && slices.ContainsFunc(d.status.Members, needsPublicKey):
 		return at.Errorf("adding a client requires its public key (or auth: token) " +
-			"until all members run release 0.5.0 or later")
+			"until all members run release 0.5.0 or later: set the public field to the path of its .pub file")
 	case want.Role == api.Approver && singletonSet.Validate() != nil:
-		return at.Errorf("an approver cannot sign with this key: %w", singletonSet.Validate())
+		return at.Errorf("an approver cannot sign with this key: %w; "+
+			"ask %s to generate a new key with nodectl client new", singletonSet.Validate(), want.Name)
 	case len(d.clients) >= fsm.MaxClients:
-		return want.Errorf("a cluster cannot have more than %d clients", fsm.MaxClients)
+		return want.Errorf("a cluster cannot have more than %d clients: "+
+			"look for unused ones with nodectl client list", fsm.MaxClients)
 	}
 
 	// Replacing or renaming a user must not silently drop its limits.
@@ -290,5 +293,6 @@ func (d *diff) findForeignTokens() {
 
 func foreignTokensText(clients []string) string {
 	return "these clients are skipped because their tokens are for another cluster: " + strings.Join(clients, ", ") +
-		". For each, run nodectl client new --token, put the new fingerprint in the file and delete the clusters field"
+		". For each, run nodectl client new --token. " +
+		"Then put the new fingerprint in the file, and delete that client's clusters field"
 }

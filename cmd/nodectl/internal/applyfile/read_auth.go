@@ -122,8 +122,9 @@ func (c *Client) resolveFingerprint(v value) {
 		c.Auth = api.AuthLogin
 	}
 	v.require((c.Auth == api.AuthLogin) == (c.Login != nil),
-		"the login field is required with auth: login, and not allowed with any other auth")
-	v.at("public").require(c.Public == nil || c.Auth == api.AuthKey, "a %s client cannot have a public key", c.Auth)
+		"the login field is required with auth: login. It is not allowed with any other auth")
+	v.at("public").require(c.Public == nil || c.Auth == api.AuthKey,
+		"a %s client cannot have a public key: remove this field", c.Auth)
 	v.at("clusters").require(c.Clusters == nil || c.Auth == api.AuthToken, "this field requires auth: token")
 
 	actual, credential := c.Fingerprint, "public key"
@@ -142,5 +143,6 @@ func (c *Client) resolveFingerprint(v value) {
 		credential, actual, credential, caveat)
 	v.require(actual != "" || c.Auth != api.AuthToken,
 		"a token client requires the fingerprint that nodectl client new --token prints")
-	v.require(actual != "", "the field public or fingerprint is missing")
+	v.require(actual != "",
+		"the field public or fingerprint is missing: set public to the path of the client's .pub file")
 }

@@ -178,7 +178,8 @@ func expandAliases(n *yaml.Node, depth int, remaining *int) error {
 	*remaining -= len(n.Value) + 1 // a node without a value also counts
 	switch {
 	case *remaining < 0:
-		return place.Errorf("the file exceeds %d MiB when its YAML aliases are expanded", MaxBytes>>20)
+		return place.Errorf("the file exceeds %d MiB when its YAML aliases are expanded: "+
+			"split it into several files", MaxBytes>>20)
 	case depth > MaxDepth:
 		return place.Errorf("values cannot be nested more than %d levels deep", MaxDepth)
 	case n.Style&yaml.TaggedStyle != 0 && n.Tag != "!!str" && n.Tag != "!!merge":

@@ -114,7 +114,7 @@ func (v value) entries() []value {
 		keyNode, valueNode := pair[0], pair[1]
 		key := value{Place: Place{Line: keyNode.Line, Path: v.Path}, node: keyNode, err: v.err}
 		if keyNode.Tag == "!!merge" {
-			key.require(merged == nil, "the YAML merge key << appears twice")
+			key.require(merged == nil, "the YAML merge key << appears twice: combine them, as in <<: [*a, *b]")
 			merged = []*yaml.Node{valueNode}
 			if valueNode.Kind == yaml.SequenceNode {
 				merged = valueNode.Content

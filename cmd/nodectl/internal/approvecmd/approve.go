@@ -78,7 +78,7 @@ func (o *options) run(a *cli.App, c *cobra.Command, name string) error {
 	case !isID && isRecoveryPlan(c.Context(), a, name):
 		return cli.UsageErrorf("this is a recovery plan, which is signed offline: add --out FILE for your signature")
 	case isID && a.Yes && len(name) < ceremonyDigits: // a node could offer another ID with the same prefix
-		return cli.UsageErrorf("--yes requires the full ID")
+		return cli.UsageErrorf("--yes requires the full ID, but %s is abbreviated", name)
 	}
 	return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 		if plancmd.IsID(name) {

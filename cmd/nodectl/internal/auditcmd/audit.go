@@ -118,7 +118,8 @@ func fetchRecords(ctx context.Context, s *cli.Session, query api.AuditQuery) (ap
 		var page api.Audit
 		err := s.Call(ctx, api.AuditList, query, &page)
 		if causes.FromError(err) == api.CauseUnknownParameter {
-			return all, cli.WithHint("upgrade the node, choose another with --addr, or pass only --after and --limit",
+			return all, cli.WithHint("upgrade the node, or choose another with --addr. "+
+				"This node supports only --after and --limit",
 				errors.New("the node runs an older release that cannot filter audit records"))
 		} else if err != nil {
 			return all, err

@@ -56,7 +56,8 @@ or the output of an earlier check.`,
 				if errors.As(err, new(*fs.PathError)) {
 					return err // the file could not be opened or read, and the error already names it
 				} else if err != nil {
-					return cli.WithHint("copy the file again, or decompress its readable part and verify that",
+					return cli.WithHint("copy the file again. "+
+						"If the original is damaged too, decompress its readable part and verify that",
 						fmt.Errorf("%s: %w", path, err))
 				}
 			}
@@ -115,6 +116,7 @@ func printReport(a *cli.App, report auditlog.Report) error {
 	if report.ProblemCount > 1 {
 		first = fmt.Sprintf("found %d problems; the first is: %s", report.ProblemCount, first)
 	}
-	return cli.WithHint("pass all files of the sink, including rotated ones; "+
+	return cli.WithHint("pass all files of the sink, including rotated ones. "+
+		"If the problem remains, records may have been lost or tampered with; "+
 		"to see the original records, run nodectl audit or read another sink", errors.New(first))
 }

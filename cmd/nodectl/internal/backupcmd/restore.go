@@ -113,7 +113,7 @@ The old log is kept in the data directory as raft-before-INCARNATION.`,
 				nextSteps: "do the same on every remaining member, start them all, " +
 					"then run nodectl cluster refresh and nodectl cluster status",
 				hintSuffix: "; if a quorum of members has already executed the plan, keep this node stopped " +
-					"until the command succeeds, or they will overwrite its log",
+					"until the command succeeds. Otherwise they will overwrite its log",
 				execute: func(s *node.Stopped, plan *node.RecoveryPlan, approvals []fsm.Approval) error {
 					// The plan may come from another member, so print what only this node knows.
 					for _, note := range s.NotesOn(plan, b) {

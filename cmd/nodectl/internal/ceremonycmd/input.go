@@ -92,10 +92,11 @@ func compareFile(ctx context.Context, a *cli.App, request *fsm.CeremonyRequest, 
 	if !bytes.Equal(digest, request.Use.Input.Digest) {
 		advice := "do not approve the ceremony, and contact the requester"
 		if isSignature && in.Message == nil {
-			advice = "ask the requester what is being signed. Authenticode, CMS, JAR and OpenPGP signatures never " +
-				"match a file, because they also cover data such as the time; such programs need " +
-				"nodectl agent --wait or nodectl key request. " +
-				"If this should be a plain signature of the file, do not approve it"
+			advice = "ask the requester what is being signed. " +
+				"If this should be a plain signature of the file, do not approve it. " +
+				"Authenticode, CMS, JAR and OpenPGP signatures never match a file, " +
+				"because they also cover data such as the time. " +
+				"For those, the requester must use nodectl agent --wait or nodectl key request"
 		}
 		return cli.WithHint(
 			"nothing was signed: "+advice+"; to deny it, run nodectl ceremony deny "+request.Ceremony.String(),

@@ -84,7 +84,7 @@ chains that still contain its previous certificate.`,
 // PrintChainWarnings prints a warning for each reason why verifiers may reject chain.
 func PrintChainWarnings(a *cli.App, chain certs.Chain) {
 	for _, problem := range chainProblems(chain) {
-		a.Infof("warning: the chain may not verify: %v", problem)
+		a.Infof("warning: the chain may not verify: %v; test it with openssl verify before you deploy it", problem)
 	}
 }
 

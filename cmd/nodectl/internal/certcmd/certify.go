@@ -75,7 +75,8 @@ func savePrivateKeys(a *cli.App, out string, keys []byte) error {
 		err = atomicfile.Write(path, keys, 0o600)
 	}
 	if err != nil {
-		return fmt.Errorf("refusing to overwrite %s: the private key in it cannot be saved: %w", out, err)
+		return fmt.Errorf("refusing to overwrite %s: the private key in it cannot be saved: %w; "+
+			"specify a different --out", out, err)
 	}
 	a.Infof("warning: overwriting %s; the private key that it contained is saved in %s", out, path)
 	return nil

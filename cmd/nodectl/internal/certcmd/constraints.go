@@ -60,7 +60,8 @@ func checkConstraints(tbs []byte, chain certs.Chain) (warnings []string, err err
 		for _, constraint := range constraintChecks {
 			if warning, err := constraint.check(ca, below); err != nil {
 				if i > 0 {
-					constraint.hint += ". If verifiers trust a CA below that one, pass its chain with --issuer FILE"
+					constraint.hint += ". If verifiers trust a lower CA directly, " +
+						"pass a chain that ends at that CA with --issuer FILE"
 				}
 				return nil, cli.WithHint(constraint.hint, fmt.Errorf("%s %w", caDescription, err))
 			} else if warning != "" {
@@ -99,7 +100,8 @@ func checkIsCA(ca *x509.Certificate, _ certs.Chain) (string, error) {
 	if !isCA(ca) {
 		return "", errors.New("does not allow its key to sign certificates")
 	} else if !ca.IsCA && ca.Version >= 3 {
-		return "has no basic constraints extension, which some verifiers require", nil
+		return "has no basic constraints extension, which some verifiers require: " +
+			"test the new certificate before you deploy it", nil
 	}
 	return "", nil
 }
@@ -118,7 +120,8 @@ func checkValidity(ca *x509.Certificate, below certs.Chain) (string, error) {
 	case ca.NotBefore.After(time.Now()):
 		return fmt.Sprintf("is not valid yet: the new certificate can verify only from %s until %s", from, until), nil
 	case ca.NotAfter.Before(c.NotAfter):
-		return "expires at " + until + ": unless it is renewed, the new certificate verifies only until then", nil
+		return "expires at " + until + ": the new certificate verifies only until then. " +
+			"Renew the CA's certificate before that time", nil
 	}
 	return "", nil
 }
@@ -140,7 +143,8 @@ func checkPathLength(ca *x509.Certificate, below certs.Chain) (string, error) {
 	}
 	// Warn if the new CA's own path length is unlimited (negative), or longer than ca leaves for it.
 	if c := below[0]; c.IsCA && (c.MaxPathLen < 0 || c.MaxPathLen > left) {
-		return fmt.Sprintf("limits the new CA's path length to %d", left), nil
+		return fmt.Sprintf("limits the new CA's path length to %d: "+
+			"verifiers will reject chains with more CAs below the new one", left), nil
 	}
 	return "", nil
 }
@@ -193,7 +197,8 @@ func checkPurposes(ca *x509.Certificate, below certs.Chain) (string, error) {
 		return "", errors.New("has an extended key usage that excludes all purposes of the new certificate")
 	}
 	return "has an extended key usage that does not include every purpose of the new certificate, " +
-		"so verifiers may reject the new certificate for the missing purposes", nil
+		"so verifiers may reject the new certificate for the missing purposes. " +
+		"If you need those, sign with another CA", nil
 }
 
 func purposesOf(c *x509.Certificate) (oids []string) {

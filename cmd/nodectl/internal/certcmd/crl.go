@@ -116,8 +116,8 @@ func (f *crlFlags) read(
 		return nil, err
 	}
 	if len(lists) == 0 && !f.forImport {
-		a.Infof("warning: no previous CRL was specified, so earlier revocations are not included; " +
-			"unless this is the CA's first CRL, pass --from FILE")
+		a.Infof("warning: no previous CRL was specified, so earlier revocations are not included. " +
+			"If this CA has already issued a CRL, sign again and pass --from FILE")
 	}
 	if r.Builder, err = crl.Merge(r.issuer, lists); err != nil {
 		return nil, cli.WithHint(
@@ -179,7 +179,8 @@ func (r *Revocations) readLists(ctx context.Context, a *cli.App, path string) (o
 			a.Infof("note: the index's last revoked subjects are %+.100q", l.Subjects[max(0, len(l.Subjects)-5):])
 		} else if err = r.checkAndMarkSigner(l); err != nil {
 			if len(lists) > 1 {
-				a.Infof("warning: %s: ignoring CRL %d: %v; its revocations are not carried over", path, i+1, err)
+				a.Infof("warning: %s: ignoring CRL %d: %v; its revocations are not carried over. "+
+					"This is harmless if that CRL belongs to another CA", path, i+1, err)
 			}
 			continue
 		}
@@ -227,8 +228,9 @@ func (r *Revocations) warnOfOtherVersions(ctx context.Context, s *cli.Session, k
 		signed := func(l *crl.List) bool { return certs.CheckSignature(l.Raw, chain[0].PublicKey) == nil }
 		if err == nil && certnames.EqualDN(chain[0].RawSubject, r.issuer.RawSubject) &&
 			time.Now().Before(chain[0].NotAfter) && !slices.ContainsFunc(r.inputs, signed) {
-			s.App.Infof("warning: %s has the same CA name, and GnuTLS certtool uses only the newest CRL of each name; "+
-				"pass that version's CRL with --merge, or certtool will accept the certificates that it revoked", ref)
+			s.App.Infof("warning: %s has the same CA name, and GnuTLS certtool uses only the newest CRL of each name. "+
+				"It may therefore accept certificates that %[1]s revoked. "+
+				"To prevent that, pass that version's CRL with --merge", ref)
 		}
 	}
 }
@@ -259,7 +261,8 @@ func (r *Revocations) parseOldOutput(a *cli.App) (*crl.List, error) {
 	}
 	if err := r.checkAndMarkSigner(old); err != nil {
 		if r.hasIssuerName(old) && len(old.Entries) == 0 {
-			a.Infof("warning: overwriting %s, an empty CRL with the same CA name, although %v", r.out, err)
+			a.Infof("warning: overwriting %s, an empty CRL with the same CA name, although %v. "+
+				"No revocation is lost", r.out, err)
 			return nil, nil
 		}
 		return nil, err

@@ -49,7 +49,8 @@ func resolveRevokeArg(ctx context.Context, a *cli.App, arg string, chain certs.C
 					fmt.Errorf("there is no file %s", arg))
 			}
 		}
-		a.Infof("warning: there is no file %s, so it is read as the hexadecimal serial number %#x", arg, serial)
+		a.Infof("warning: there is no file %s, so it is read as the hexadecimal serial number %#x. "+
+			"If you meant a file, do not publish this CRL", arg, serial)
 	}
 	return []*x509.Certificate{{SerialNumber: serial}}, nil
 }
@@ -89,8 +90,8 @@ func readIssued(ctx context.Context, a *cli.App, path string, chain certs.Chain)
 			a.Infof("warning: %s: the certificate of %s names this CA as its issuer, but cannot be verified: %v; "+
 				"assuming that this CA issued it", path, certs.QuotedSubject(c), err)
 		} else if err != nil {
-			return nil, cli.WithHint(fmt.Sprintf("use the key that issued it, such as NAME@1 after a rollover, "+
-				"or pass --revoke=%#x to skip this check", c.SerialNumber),
+			return nil, cli.WithHint(fmt.Sprintf("use the key that issued it, such as NAME@1 after a rollover. "+
+				"If you are sure that it belongs in this CRL, pass --revoke=%#x to skip this check", c.SerialNumber),
 				fmt.Errorf("%s: the certificate of %s does not verify with this key: %w",
 					path, certs.QuotedSubject(c), err))
 		}

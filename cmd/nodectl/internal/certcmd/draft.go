@@ -92,7 +92,7 @@ func loadOrCreateDraft(ctx context.Context, out string, key *signer, build build
 			saved.legacyNames, _ = parseUnsigned(signed) // nil for a CRL
 		}
 		return saved, nil, cli.WithHint(
-			"repeat the earlier command exactly, or delete that file to request new approvals. Deleting it "+
+			"repeat the earlier command exactly. To start again with new approvals, delete that file. Deleting it "+
 				"abandons the pending certificate or revocations (see nodectl ceremony list and ceremony show)",
 			fmt.Errorf("%s was left by an unfinished command with different flags or files, or by another release",
 				draftPath(out)))

@@ -44,8 +44,9 @@ func PrintIssuerStatus(ctx context.Context, s *cli.Session, ref string, given ce
 			"store the complete chain with nodectl key certificate set", certs.QuotedSubject(last))
 	}
 	if err := errors.Join(append(chainProblems(chain), CheckCA(chain[0]))...); err != nil {
-		return cli.WithHint("keep the key file; renew the certificate with nodectl key certificate sign --renew, "+
-			"or store a valid chain with nodectl key certificate set",
+		return cli.WithHint("keep the key file. "+
+			"If the certificate has expired, renew it with nodectl key certificate sign --renew. "+
+			"Otherwise, store a valid chain with nodectl key certificate set",
 			fmt.Errorf("%s was imported and its CRL was written, but what it signs may not verify: %w", ref, err))
 	}
 	expires, _ := chain.Expiry()

@@ -166,7 +166,7 @@ func (f *issueFlags) template(request *x509.CertificateRequest) (*x509.Certifica
 		return nil, err
 	}
 	if bytes.Equal(names.subject, emptySubject) && (f.ca || len(names.alternatives) == 0) {
-		return nil, cli.WithHint("pass --subject, or --all-names if the request has only names such as a UPN",
+		return nil, cli.WithHint("pass --subject. If the request has only names such as a UPN, pass --all-names",
 			errors.New("the certificate request has no subject"))
 	}
 

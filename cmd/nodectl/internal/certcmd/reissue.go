@@ -165,7 +165,7 @@ func (r *reissue) addSerialRemark(sameKey, renewal bool) {
 	switch {
 	case r.keepSerial:
 		r.addRemark("note: the serial number is kept, so that %s still verify. Revoking it revokes both the old and "+
-			"the new certificate, and NSS cannot import both", dependents)
+			"the new certificate, and NSS cannot import both (Firefox uses NSS)", dependents)
 	case !isExistingCA || (!renewal && !isReferencedBySerial(r.original)):
 		// No existing certificate is likely to depend on the old number.
 		r.addRemark("note: the serial number is new")

@@ -81,7 +81,7 @@ func (f *signFlags) readOriginal(ctx context.Context, s *cli.Session, key *signe
 
 	// criterion and hint describe the eligible certificates in an error.
 	criterion := "that " + key.ref() + " has signed"
-	hint := "specify the key version that issued the certificate, or use --cross to sign another CA's certificate"
+	hint := "specify the key version that issued the certificate. To sign another CA's certificate, use --cross"
 	if f.cross != "" {
 		criterion = "of a CA with another key"
 		hint = "use --renew to renew the key's own root certificate, or --csr to sign a request"
@@ -168,7 +168,8 @@ func (r *reissue) narrowPermittedDomains(domains []string) error {
 	for _, e := range r.original.Extensions {
 		if e.Id.Equal(certnames.OIDNameConstraints) {
 			if _, err := asn1.Unmarshal(e.Value, &original); err != nil {
-				return cli.UsageErrorf("--permit-dns: the certificate's name constraints cannot be read: %v", err)
+				return cli.UsageErrorf("--permit-dns: the certificate's name constraints cannot be read: %v; "+
+					"ask that CA for a well-formed certificate", err)
 			}
 		}
 	}

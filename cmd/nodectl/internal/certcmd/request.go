@@ -57,7 +57,8 @@ func (f *issueFlags) chooseNames(r *x509.CertificateRequest) (*identity, error) 
 			n.Kind == certnames.Email || n.Kind == certnames.URI
 		switch {
 		case kindHasFlag && f.hasAlternatives():
-			warnOmitted(n, "passing any of --dns, --ip, --email and --uri replaces the names of all four kinds")
+			warnOmitted(n, "passing any of --dns, --ip, --email and --uri replaces the names of all four kinds. "+
+				"To keep this name, pass it with its flag too")
 		case !kindHasFlag && !f.allNames:
 			warnOmitted(n, "pass --all-names to include this kind of name")
 		default:
@@ -73,7 +74,8 @@ func (f *issueFlags) chooseNames(r *x509.CertificateRequest) (*identity, error) 
 			"check that the certificate has every name that it needs")
 	}
 	for _, n := range allRequested {
-		warnOmitted(n, "it is in a second list of extensions, which is ignored")
+		warnOmitted(n, "it is in a second list of extensions, which is ignored. The certificate will not be valid "+
+			"for this name. If you need it, ask for a new request with all names in one list")
 	}
 
 	hasHost := certnames.HasKind(names.alternatives, certnames.DNS) ||

@@ -111,9 +111,9 @@ func (f *rolloverFlags) run(ctx context.Context, s *cli.Session, ref string, sub
 		return cli.UsageErrorf("the old or new root has no key ID, so OpenSSL could not tell them apart: " +
 			"specify a new name with --subject")
 	case !sameName && (oldRoot.MaxPathLenZero || (newRoot != nil && newRoot.MaxPathLenZero)):
-		return cli.UsageErrorf("the old or new root has path length 0, " +
-			"so link certificates would not verify unless both roots have the same subject: " +
-			"omit --subject, and use a new key that has no root certificate under another name")
+		return cli.UsageErrorf("the new root must keep the subject of %s, because one of the roots has path length 0: "+
+			"omit --subject. If the new key already has a root with another subject, choose a different key with --to",
+			ref)
 	}
 
 	// Create whatever is missing: the new key, the new root, and then the two links.
@@ -153,7 +153,7 @@ func (f *rolloverFlags) run(ctx context.Context, s *cli.Session, ref string, sub
 			advice = "list each revoked serial number in both CRLs"
 		}
 		s.App.Infof("warning: both roots have the same name, and GnuTLS certtool uses only the newest CRL of each "+
-			"name; %s, or certtool will accept revoked certificates", advice)
+			"name. It may therefore accept revoked certificates. To prevent that, %s", advice)
 	}
 	return s.App.ReportSuccess(
 		api.Certificate{Key: newKey.key.Name, Version: newKey.version.Number, Chain: [][]byte{newRoot.Raw}},

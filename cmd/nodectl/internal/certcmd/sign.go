@@ -111,7 +111,7 @@ func (f *signFlags) validate(c *cobra.Command) error {
 		return cli.UsageErrorf("--valid-for is required and must be at least 1 minute, for example 365d")
 	}
 	if f.out != "-" && slices.Contains(append([]string{f.csr, f.issuer, f.cross}, f.revokeArgs...), f.out) {
-		return cli.UsageErrorf("--out would overwrite the input file %s", f.out)
+		return cli.UsageErrorf("--out would overwrite the input file %s: specify another file", f.out)
 	}
 
 	// disallowed maps a flag's name to true if that flag cannot be used with the selected mode and the other flags.
@@ -230,7 +230,7 @@ func (f *signFlags) issuerChain(ctx context.Context, s *cli.Session, key *signer
 		hint := "store a certificate with nodectl key certificate set, or pass --issuer FILE. " +
 			"To create a new root, use --self --ca"
 		if others := key.otherCertifiedVersions(); len(others) > 0 {
-			hint = fmt.Sprintf("sign with %s@%d, which has one, or resume an unfinished rollover. Otherwise, %s",
+			hint = fmt.Sprintf("sign with %s@%d, which has one. If a rollover is unfinished, resume it. Otherwise, %s",
 				key.key.Name, others[0].Number, hint)
 		}
 		err = cli.WithHint(hint, errors.New(key.ref()+" has no certificate"))

@@ -54,7 +54,8 @@ func findSigner(ctx context.Context, s *cli.Session, ref string) (*signer, error
 			return nil, err
 		}
 		if len(response.Signatures) != 1 {
-			return nil, fmt.Errorf("invalid response from the node: %d signatures, expected 1",
+			return nil, fmt.Errorf("invalid response from the node: %d signatures, expected 1; "+
+				"try another node with --addr",
 				len(response.Signatures))
 		}
 		return response.Signatures[0], nil

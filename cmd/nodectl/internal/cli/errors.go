@@ -136,8 +136,9 @@ func (a *App) HintFor(err error) string {
 	case errors.As(err, &unreachableErr) && slices.ContainsFunc(unreachableErr.Tries, IsPeerPortError):
 		return PeerPortHint
 	case errors.As(err, &unreachableErr) && slices.ContainsFunc(unreachableErr.Tries, isForeignServerError):
-		return "the program at that address does not accept keycustodian clients; if the nodes are embedded in it " +
-			"and share its port, set APIListen in their Config to serve the API on a separate port"
+		return "the program at that address does not accept keycustodian clients: check the host and port. " +
+			"If that program embeds the nodes, its developer must set APIListen in their Config " +
+			"to serve the API on a separate port"
 	case errors.As(err, &unreachableErr) && errors.Is(err, fs.ErrPermission):
 		return SocketHint
 	case errors.As(err, &unreachableErr):
@@ -170,8 +171,8 @@ const SocketHint = "only root and the node's own user may open its socket: run t
 
 // PeerPortHint is the hint for a client that connects to a port which serves only other nodes, and not the API.
 const PeerPortHint = "if the node has api-listen set, this port accepts only other nodes: " +
-	"pass the api-listen address with --addr or NODECTL_ADDR, " +
-	"and update the cluster file with nodectl --addr HOST:PORT cluster refresh"
+	"pass the api-listen address with --addr or NODECTL_ADDR. " +
+	"Then update the cluster file with nodectl --addr HOST:PORT cluster refresh"
 
 // IsPeerPortError reports whether err is the TLS alert internal_error (80), with which a node rejects a client on a
 // port that does not serve the API.

@@ -52,8 +52,8 @@ func readKeyFile(ctx context.Context, path string) ([]byte, error) {
 		worldAccessible := err == nil && info.Mode().Perm()&worldPermissions != 0
 		if worldAccessible && !callerkey.IsVisiblyEncrypted(content) {
 			secret.Wipe(content)
-			return nil, WithHint("run chmod 600 on the file or, if that has no effect, "+privateMountHint+
-				"; replace the key if others may have read it",
+			return nil, WithHint("run chmod 600 on the file. If that has no effect, "+privateMountHint+
+				". Also replace the key if others may have read it",
 				fmt.Errorf("%s is accessible to all users, which is not allowed for a private key", path))
 		}
 		return content, nil

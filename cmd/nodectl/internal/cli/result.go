@@ -44,7 +44,8 @@ func (a *App) WriteResult(out string, r Result) error {
 		fields[r.Field] = r.Bytes
 	default:
 		if file, ok := a.Out.(*os.File); ok && !r.Text && term.IsTerminal(int(file.Fd())) {
-			return UsageErrorf("cannot print binary data on a terminal: pass --out FILE or -o json, or redirect stdout")
+			return UsageErrorf("cannot print binary data on a terminal: pass --out FILE. " +
+				"You can also use -o json, or redirect stdout")
 		}
 		if _, err := a.Out.Write(r.Bytes); err != nil {
 			return err
