@@ -185,13 +185,14 @@ func VerifyAuditChain(previous dkek.Hash, records iter.Seq[*AuditRecord]) (dkek.
 	for r := range records {
 		switch {
 		case lastSeq != 0 && r.Seq != lastSeq+1:
-			return previous, fmt.Errorf("fsm: audit: records are missing or out of order: record %d follows record %d",
-				r.Seq, lastSeq)
+			return previous, fmt.Errorf("fsm: audit: records are missing or out of order: "+
+				"record %d follows record %d, so the audit log cannot be verified from there on", r.Seq, lastSeq)
 		case r.Previous != previous:
-			return previous, fmt.Errorf(
-				"fsm: audit: the hash chain is broken: record %d does not link to the previous record", r.Seq)
+			return previous, fmt.Errorf("fsm: audit: the hash chain is broken: record %d does not link to "+
+				"the previous record; the audit log may be corrupt or tampered with", r.Seq)
 		case r.Digest() != r.Hash:
-			return previous, fmt.Errorf("fsm: audit: record %d was changed: its hash does not match", r.Seq)
+			return previous, fmt.Errorf("fsm: audit: record %d was changed: its hash does not match; "+
+				"the audit log is corrupt or was tampered with", r.Seq)
 		}
 		lastSeq, previous = r.Seq, r.Hash
 	}

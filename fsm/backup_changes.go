@@ -43,7 +43,8 @@ func SignedChangesOf(v *View) *SignedChanges {
 func ParseSignedChanges(content []byte) (*SignedChanges, error) {
 	var changes SignedChanges
 	if err := unmarshalCanonical(content, &changes); err != nil {
-		return nil, fmt.Errorf("fsm: cannot decode the changes made after the backup: %w", err)
+		return nil, fmt.Errorf(
+			"fsm: cannot decode the changes made after the backup (their record may be corrupt): %w", err)
 	}
 	return &changes, nil
 }

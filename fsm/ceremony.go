@@ -230,7 +230,8 @@ func (t *txn) enactOperatorChange(_ *CeremonyRequest, c *Ceremony) *Error {
 func (t *txn) checkOperatorsNotMembers(operators []Operator) *Error {
 	for _, operator := range operators {
 		if member, ok := t.MemberByFingerprint(operator.Fingerprint()); ok {
-			return refuse(Exists, "member %s has the same key as operator %s: an operator must have a separate key",
+			return refuse(Exists, "member %s has the same key as operator %s: an operator must have a separate key; "+
+				"generate one with nodectl operator new",
 				member.Name, operator.Name)
 		}
 	}

@@ -132,14 +132,15 @@ func (t *txn) checkCloseOutcome(c *Ceremony, stmt *CloseStatement) *Error {
 
 	case OutcomeExpired:
 		if t.now <= c.Expires {
-			return refuse(WrongState, "ceremony %v has not expired yet, so it cannot be closed as expired", c.ID)
+			return refuse(WrongState, "ceremony %v has not expired yet, so it cannot be closed as expired: "+
+				"if this recurs, check the nodes' clocks", c.ID)
 		}
 		return nil
 
 	case OutcomeFailed, OutcomeLost:
 		if !c.MayGiveUp(stmt.Node) {
-			return refuse(NotAllowed,
-				"only a node that opened the ceremony, or that receives or distributes its shares, can abort it")
+			return refuse(NotAllowed, "node %v has no role in ceremony %v that lets it abort the ceremony: "+
+				"an operator can cancel it with nodectl ceremony deny", stmt.Node, c.ID)
 		}
 		if checkFailure := c.Kind.spec().checkFailure; checkFailure != nil {
 			if err := checkFailure(t, c); err != nil {
@@ -151,7 +152,8 @@ func (t *txn) checkCloseOutcome(c *Ceremony, stmt *CloseStatement) *Error {
 		sharing, err := t.sharingDealtBy(c)
 		if err == nil && sharing.Status == SharingStaged && !slices.Contains(c.Recipients, stmt.Node) {
 			return refuse(WrongState,
-				"only the new share holders can abort ceremony %v, because all of them have received their shares",
+				"only the new share holders can abort ceremony %v, because all of them have received their shares; "+
+					"the ceremony continues",
 				c.ID)
 		}
 		return nil
@@ -180,7 +182,8 @@ func (t *txn) checkUnprovenOutcome(c *Ceremony) *Error {
 	sharing, err := t.sharingDealtBy(c)
 	if err != nil || c.Kind != CeremonyReshare || sharing.Status != SharingStaged {
 		return refuse(WrongState,
-			"cannot close ceremony %v as unproven: it is not a reshare whose new shares await verification", c.ID)
+			"malformed request: cannot close ceremony %v as unproven: "+
+				"it is not a reshare whose new shares await verification", c.ID)
 	}
 	req, err := parseCeremonyRequest(c.Open)
 	if err != nil {
@@ -198,13 +201,14 @@ func (t *txn) checkUnprovenOutcome(c *Ceremony) *Error {
 			deviceMissing = true
 		} else if !reporters[id] {
 			return refuse(WrongState,
-				"cannot close the ceremony as unproven: node %v has a device, but has not verified the new shares yet",
-				id)
+				"cannot close ceremony %v yet: node %v has a device, but has not verified the new shares; "+
+					"wait, and check that the node is online", c.ID, id)
 		}
 	}
 	if !deviceMissing {
 		return refuse(WrongState,
-			"cannot close ceremony %v as unproven: every share holder has a device to verify the new shares", c.ID)
+			"cannot close ceremony %v as unproven: every share holder has a device to verify the new shares; "+
+				"the ceremony stays open", c.ID)
 	}
 	return nil
 }
@@ -231,12 +235,14 @@ func (t *txn) checkSharingComplete(c *Ceremony) *Error {
 	}
 	if sharing.Status != SharingStaged {
 		return refuse(WrongState, "the ceremony is incomplete: "+
-			"not all DKEK shares of set %d.%d have been distributed and acknowledged (status: %s)",
+			"not all DKEK shares of set %d.%d have been distributed and acknowledged (status: %s); "+
+			"wait, and check that the share holders are online",
 			sharing.Plan.Epoch, sharing.Plan.Attempt, sharing.Status)
 	}
 	if !sharing.hasProvingReports() {
 		return refuse(WrongState,
-			"the ceremony is incomplete: not all DKEK shares of set %d.%d have been verified in a device",
+			"the ceremony is incomplete: not all DKEK shares of set %d.%d have been verified in a device; "+
+				"wait, and check the devices with nodectl cluster status",
 			sharing.Plan.Epoch, sharing.Plan.Attempt)
 	}
 
@@ -246,7 +252,8 @@ func (t *txn) checkSharingComplete(c *Ceremony) *Error {
 	reporters := c.reporters()
 	for _, id := range c.Recipients {
 		if !reporters[id] {
-			return refuse(WrongState, "the ceremony is incomplete: node %v has not reported a key check value", id)
+			return refuse(WrongState, "the ceremony is incomplete: node %v has not reported a key check value; "+
+				"wait, and check that the node and its device are online", id)
 		}
 	}
 
@@ -258,7 +265,8 @@ func (t *txn) checkSharingComplete(c *Ceremony) *Error {
 // checkRecipientReported is the success check of a provision or a drill, which have one recipient.
 func (*txn) checkRecipientReported(c *Ceremony) *Error {
 	if !c.reporters()[c.Recipients[0]] {
-		return refuse(WrongState, "the ceremony is incomplete: the device has not reported a key check value")
+		return refuse(WrongState, "the ceremony is incomplete: node %v has not reported a key check value; "+
+			"wait, and check that the node and its device are online", c.Recipients[0])
 	}
 	return nil
 }

@@ -243,8 +243,8 @@ func (t *txn) checkEscrowComplete(c *Ceremony) *Error {
 	}
 	for _, person := range req.Escrow.People {
 		if c.FileFor(person.Name) == (dkek.Hash{}) { // no file hash is recorded
-			return refuse(WrongState, "the ceremony is incomplete: the escrow file of %s has not been written yet",
-				person.Name)
+			return refuse(WrongState, "the ceremony is incomplete: the escrow file of %s has not been written yet; "+
+				"it must be written on node %v", person.Name, person.Writer)
 		}
 	}
 	return nil
@@ -255,7 +255,8 @@ func (t *txn) checkEscrowComplete(c *Ceremony) *Error {
 // restarted and no longer has its sub-shares in memory.
 func (t *txn) checkEscrowIncomplete(c *Ceremony) *Error {
 	if t.checkEscrowComplete(c) == nil {
-		return refuse(WrongState, "cannot abort ceremony %v: all its escrow files have been written", c.ID)
+		return refuse(WrongState,
+			"cannot abort ceremony %v: all its escrow files have been written, so the escrow is complete", c.ID)
 	}
 	return nil
 }

@@ -109,7 +109,8 @@ func (cmd *FileWritten) apply(t *txn) (Value, *Error) {
 		return Value{}, nil // the same file again
 	case recorded != dkek.Hash{}:
 		return Value{}, refuse(Exists,
-			"node %v has already recorded a different file in ceremony %v, with SHA-256 %v", stmt.Node, c.ID, recorded)
+			"node %v has already recorded a different file in ceremony %v, with SHA-256 %v: use that file",
+			stmt.Node, c.ID, recorded)
 	}
 
 	updated := *c
@@ -135,7 +136,8 @@ func (t *txn) checkFileWriter(c *Ceremony, writer *Member, stmt *FileStatement) 
 			return refuse(BadRequest, "malformed request: only an escrow ceremony can record a file for a person")
 		}
 		if !releasedToWriter(writer.ID, ReleaseExport) {
-			return refuse(WrongState, "cannot record the file: node %v has not exported its DKEK share in ceremony %v",
+			return refuse(WrongState,
+				"malformed request: cannot record the file: node %v has not exported its DKEK share in ceremony %v",
 				writer.ID, c.ID)
 		}
 		return nil
@@ -147,13 +149,15 @@ func (t *txn) checkFileWriter(c *Ceremony, writer *Member, stmt *FileStatement) 
 	}
 	person, ok := req.Escrow.Person(stmt.Person)
 	if !ok || person.Writer != writer.ID {
-		return refuse(NotAllowed, "node %v is not assigned to write an escrow file for %.80q in ceremony %v",
+		return refuse(NotAllowed,
+			"malformed request: node %v is not assigned to write an escrow file for %.80q in ceremony %v",
 			writer.ID, stmt.Person, c.ID)
 	}
 	for _, dealer := range req.Escrow.Plan.Dealers {
 		if !releasedToWriter(dealer.Node, ReleaseEscrow) {
 			return refuse(WrongState,
-				"cannot record the file: node %v has not sent its escrow share to node %v in ceremony %v",
+				"malformed request: cannot record the file: "+
+					"node %v has not sent its escrow share to node %v in ceremony %v",
 				dealer.Node, writer.ID, c.ID)
 		}
 	}
@@ -211,7 +215,8 @@ func (c *Ceremony) FileFor(person string) dkek.Hash {
 // checkExportComplete checks that each holder in an export has recorded its file.
 func (*txn) checkExportComplete(c *Ceremony) *Error {
 	if writers := c.Written(); len(writers) < len(c.Holders) {
-		return refuse(WrongState, "the export is incomplete: %d of %d files have been written",
+		return refuse(WrongState, "the export is incomplete: %d of %d files have been written; "+
+			"write the others on their nodes before the ceremony expires",
 			len(writers), len(c.Holders))
 	}
 	return nil

@@ -104,8 +104,9 @@ func (t *txn) checkCeremonyRequest(req *CeremonyRequest, cmd *CeremonyOpen) *Err
 	case req.Cluster != cluster.ID:
 		return refuse(Conflict, "malformed request: the ceremony request is for another cluster")
 	case req.Incarnation != cluster.Incarnation:
-		return refuse(Conflict, "the ceremony request is for incarnation %d of the cluster, but the current one is "+
-			"%d: ceremonies must be requested again after a recovery or restore", req.Incarnation, cluster.Incarnation)
+		return refuse(Conflict, "request the ceremony again, because a recovery or restore invalidates requests: "+
+			"this request is for incarnation %d of the cluster, but the current one is %d",
+			req.Incarnation, cluster.Incarnation)
 	case req.Govern != cluster.Operators.Ref():
 		return refuse(Conflict,
 			"the ceremony request is for operator set %d, but the current set is %d: request the ceremony again",
@@ -113,11 +114,12 @@ func (t *txn) checkCeremonyRequest(req *CeremonyRequest, cmd *CeremonyOpen) *Err
 	case req.Expires <= t.now:
 		return refuse(Expired, "the ceremony request has expired")
 	case req.Expires-t.now > MaxCeremonyTTL.Milliseconds():
-		return refuse(BadRequest, "a ceremony must expire within %v", words.Duration(MaxCeremonyTTL))
+		return refuse(BadRequest, "a ceremony must expire within %v: request an earlier expiry",
+			words.Duration(MaxCeremonyTTL))
 	}
 
 	if _, ok := t.Ceremony(req.Ceremony); ok {
-		return refuse(Exists, "ceremony %v already exists", req.Ceremony)
+		return refuse(Exists, "ceremony %v already exists: check its state with nodectl ceremony show", req.Ceremony)
 	}
 	if err := t.openCeremonyQuota().checkCapacity(); err != nil && !t.hasSeparateQuota(req.Kind) {
 		return err
@@ -146,7 +148,8 @@ func (t *txn) prepareCreate(req *CeremonyRequest, c *Ceremony) *Error {
 	}
 	if t.rowCount(TableKeys) > 0 {
 		return refuse(WrongState,
-			"cannot create a DKEK: the cluster already has keys that are wrapped under another DKEK")
+			"cannot create a DKEK: the cluster already has keys that are wrapped under another DKEK, "+
+				"and a new one could not decrypt them; see nodectl dkek status")
 	}
 	if req.Source != (SharingRef{}) || req.Plan.Previous != (dkek.Hash{}) {
 		return refuse(BadRequest, "malformed ceremony request: the first DKEK cannot have a previous set of shares")
@@ -234,11 +237,11 @@ func (t *txn) checkParentProvision(req *CeremonyRequest) *Error {
 			"run nodectl dkek reshare instead")
 	case parentReq.Govern != req.Govern || parentReq.Incarnation != req.Incarnation:
 		return refuse(NotAllowed,
-			"the reshare relies on a provision ceremony that was approved by other operators or before a recovery: "+
+			"the reshare relies on a provision ceremony whose approval is no longer valid: "+
 				"run nodectl dkek reshare instead")
 	case t.now > parent.Expires || req.Expires > parent.Expires:
 		return refuse(Expired,
-			"the reshare relies on a provision ceremony that has expired, or expires before the reshare: "+
+			"the reshare relies on a provision ceremony whose approval does not last long enough: "+
 				"run nodectl dkek reshare instead")
 	case !parentReq.announcesSuccessor(req):
 		return refuse(NotAllowed, "the reshare relies on a provision ceremony whose approval does not cover it: "+
@@ -427,8 +430,8 @@ func (t *txn) checkSuccessor(successor *Successor, source *SharingRow) *Error {
 	for i, holder := range successor.Holders {
 		if !t.isMemberWithKey(holder) || holder.Node == successor.Replaced {
 			return refuse(BadRequest,
-				"invalid reshare after provisioning: share holder %v is not a member, has a different node key, "+
-					"or is being replaced; request the ceremony again", holder.Node)
+				"invalid reshare after provisioning: node %v cannot hold a share (it was removed, is being replaced "+
+					"or has a different node key); request the ceremony again", holder.Node)
 		}
 		if i > 0 && compareNodeIDs(successor.Holders[i-1].Node, holder.Node) >= 0 {
 			return refuse(BadRequest,
@@ -437,7 +440,8 @@ func (t *txn) checkSuccessor(successor *Successor, source *SharingRow) *Error {
 		}
 	}
 	if !isZeroNodeID(successor.Replaced) && !source.hasHolder(successor.Replaced) {
-		return refuse(BadRequest, "invalid reshare after provisioning: the node to replace, %v, holds no DKEK share",
+		return refuse(BadRequest, "invalid reshare after provisioning: the node to replace, %v, holds no DKEK share; "+
+			"nodectl dkek status lists the share holders",
 			successor.Replaced)
 	}
 	return nil

@@ -379,8 +379,8 @@ func parseCeremonyRequestAt(version uint64, encoded []byte) (*CeremonyRequest, *
 	err := unmarshalCanonical(encoded, &req)
 	if err != nil || req.Format != CeremonyRequestFormat || req.minVersion() > version {
 		return nil, refuse(BadRequest,
-			"the ceremony request is malformed, has an unknown format, "+
-				"or uses a feature that is unavailable until all nodes are upgraded")
+			"cannot read the ceremony request: it may require a newer release, so finish upgrading the cluster; "+
+				"otherwise the request is malformed")
 	}
 	if err := req.validate(version); err != nil {
 		return nil, err

@@ -24,7 +24,7 @@ func (r *CeremonyRequest) validate(version uint64) *Error {
 	// spec describes this kind of ceremony: its fields, where it sends shares, and any check of its own.
 	spec := r.Kind.spec()
 	if spec == unknownCeremonyKind {
-		return refuse(BadRequest, "unknown kind of ceremony %d", r.Kind)
+		return refuse(BadRequest, "malformed ceremony request: unknown kind of ceremony %d", r.Kind)
 	}
 	if err := r.validateFields(spec); err != nil {
 		return err
@@ -73,7 +73,7 @@ func (r *CeremonyRequest) validateFields(spec *ceremonyKindSpec) *Error {
 }
 
 var msgInvalidSample = fmt.Sprintf(
-	"only a drill can test a sample of wrapped keys, and the sample size must be between 0 and %d", MaxDrillSample)
+	"the sample size must be between 0 and %d; only a drill can test a sample of wrapped keys", MaxDrillSample)
 
 // validateSample checks the number of wrapped keys that a drill is to test.
 func (r *CeremonyRequest) validateSample() *Error {

@@ -154,7 +154,8 @@ func (b *ClientAdd) apply(t *txn) (Value, *Error) {
 	}
 	client.setExpiry(t.now, b.Ends, b.ValidFor)
 	if client.Expired(t.now) {
-		return Value{}, refuse(BadRequest, "the client's expiry time, %s, is in the past", formatUnixMilli(client.Ends))
+		return Value{}, refuse(BadRequest, "the expiry time of client %s, %s, is in the past: specify a later time",
+			b.Name, formatUnixMilli(client.Ends))
 	}
 	if err := client.setLimits(t.clusterVersion(), b.Limits...); err != nil {
 		return Value{}, err
@@ -225,7 +226,7 @@ func (b *ClientAdd) validateRoleAndPermissions(version uint64) *Error {
 	case b.Role == RoleFetcher && version >= FetchersSince: // below that, refuse it exactly as older builds do
 		return b.validateFetcher()
 	case b.Role == RoleAuditor && (len(b.Prefixes) > 0 || b.Verbs != 0):
-		return refuse(BadRequest, "an auditor cannot have key prefixes or verbs")
+		return refuse(BadRequest, "an auditor cannot have key prefixes or verbs: omit them, or choose the role user")
 	case b.Role == RoleUser && (len(b.Prefixes) == 0 || b.Verbs == 0):
 		return refuse(BadRequest, "a client with the role user requires at least one key prefix and one verb")
 	case b.Role != RoleAuditor && b.Role != RoleUser:
@@ -262,7 +263,7 @@ func (b *ClientRemove) apply(t *txn) (Value, *Error) {
 	}
 	client, ok := t.Client(b.Fingerprint)
 	if !ok {
-		return Value{}, refuse(NotFound, "no such client")
+		return Value{}, refuse(NotFound, "no such client: %v", b.Fingerprint)
 	}
 	t.removeClient(client, "" /* detail */)
 	t.voidApproverCeremonies(client)

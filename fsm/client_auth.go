@@ -199,7 +199,8 @@ func validateClientAuth(auth ClientAuth, role Role, fingerprint dkek.Fingerprint
 		return refuse(BadRequest, "a %s can only have the role %s: other roles require a client with a key",
 			auth, RoleUser)
 	case (auth == AuthLogin) != (login != nil):
-		return refuse(BadRequest, "a login must be bound to a JWT issuer, and other kinds of client must not be")
+		return refuse(BadRequest,
+			"malformed request: a login must be bound to a JWT issuer, and other kinds of client must not be")
 	case login == nil:
 		return nil
 	case login.Fingerprint() != fingerprint:

@@ -76,7 +76,8 @@ func validateExpiry(expiresAt, validFor int64) *Error {
 		return refuse(BadRequest, "specify either an expiry time or a validity period for the client, not both")
 	case !timeInRange || !durationInRange:
 		return refuse(BadRequest,
-			"a client must expire before the year 9999, or have a validity period of at most %d days",
+			"the client's expiry is out of range: a validity period must be at most %d days; "+
+				"an expiry time must be before the year 9999",
 			MaxClientTTL/(24*time.Hour))
 	}
 	return nil

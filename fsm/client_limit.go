@@ -93,8 +93,8 @@ func (h *UseHours) validate() *Error {
 	case h.Days == 0 || h.Days > allDaysMask:
 		return refuse(BadRequest, "the permitted hours must specify one to seven days of the week")
 	case !fromInRange || !untilInRange || h.From == h.Until:
-		return refuse(BadRequest, "the permitted hours must start between 00:00 and 23:59, "+
-			"and end at a different time between 00:01 and 24:00")
+		return refuse(BadRequest, "the permitted hours must start and end at different times "+
+			"(start: 00:00 to 23:59, end: 00:01 to 24:00)")
 	case !isValidZoneName(h.Zone):
 		return refuse(BadRequest, "invalid time zone %.40q: must be a name such as Europe/Berlin or UTC", h.Zone)
 	}
@@ -149,7 +149,7 @@ func (b *ClientLimit) apply(t *txn) (Value, *Error) {
 	}
 	client, ok := t.Client(b.Fingerprint)
 	if !ok {
-		return Value{}, refuse(NotFound, "no such client")
+		return Value{}, refuse(NotFound, "no such client: %v", b.Fingerprint)
 	}
 
 	updated := *client

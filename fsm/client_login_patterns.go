@@ -137,7 +137,8 @@ func (l *LoginBinding) validatePatterns() *Error {
 				return err
 			}
 			if i > 0 && patterns[i-1] >= pattern {
-				return refuse(BadRequest, "the patterns of claim %.40q must be distinct and in ascending order", name)
+				return refuse(BadRequest,
+					"malformed request: the patterns of claim %.40q must be distinct and in ascending order", name)
 			}
 			if strings.Contains(pattern, "**") {
 				return refuse(BadRequest, "claim %.40q: use * instead of **; a single * already matches '/' and ':'",

@@ -95,7 +95,7 @@ func (r *ClientPermissions) validate(version uint64, isNew bool) *Error {
 	}
 	if len(r.Prefixes) > MaxClientPrefixes || len(r.Limits) > MaxUseLimits || !r.Verbs.isSubsetOf(AllVerbs) {
 		return refuse(BadRequest,
-			"invalid permissions: a client can have only known verbs, and at most %d prefixes and %d limits",
+			"invalid permissions: a client can have at most %d prefixes and %d limits; every verb must be valid",
 			MaxClientPrefixes, MaxUseLimits)
 	}
 	for _, limit := range r.Limits {

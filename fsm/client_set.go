@@ -118,7 +118,7 @@ func (b *ClientSet) computeUpdate(v *View, now int64) (before, after *Client, er
 	before, ok := v.Client(b.Fingerprint)
 	switch {
 	case !ok:
-		return nil, nil, refuse(NotFound, "no such client")
+		return nil, nil, refuse(NotFound, "no such client: %v", b.Fingerprint)
 	case before.Role == RoleFetcher && !b.changesOnlyExpiry():
 		return nil, nil, refuse(BadRequest, "client %s is a fetcher: only its expiry can be changed", before.Name)
 	case before.Role != RoleUser && !b.changesOnlyExpiry():

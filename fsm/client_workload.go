@@ -90,8 +90,8 @@ func (r *CeremonyRequest) workload() Workload {
 // was raised. The error therefore advises a retry.
 func (t *txn) requireWorkload(use *KeyUse) *Error {
 	if t.clusterVersion() >= WorkloadsSince && use.Workload.IsZero() && t.AuthOf(use.By) == AuthLogin {
-		return refuse(WrongState, "the approval request does not identify which of the login's workloads sent it: "+
-			"send the request again, with a session, to the Transit port")
+		return refuse(WrongState, "the approval request does not identify which program using this JWT login sent "+
+			"it: log in at the Transit port, and send the request again")
 	}
 	return nil
 }

@@ -149,7 +149,8 @@ func (p Policy) validate() *Error {
 	for i, keyType := range p.Legacy {
 		if !keyType.Legacy() || (i > 0 && p.Legacy[i-1] >= keyType) {
 			return refuse(BadRequest,
-				"invalid policy: the legacy list must contain only legacy key types, sorted and without duplicates")
+				"invalid policy: cannot allow %.40q: the legacy list must contain only legacy key types, "+
+					"sorted and without duplicates", keyType)
 		}
 	}
 	return nil
@@ -260,13 +261,14 @@ func (b *VersionRaise) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	if b.Version <= t.cluster().Version {
-		return Value{}, refuse(WrongState, "the cluster is already at command version %d", t.cluster().Version)
+		return Value{}, refuse(WrongState, "the cluster is already at command version %d, so skip this upgrade",
+			t.cluster().Version)
 	}
 	// A raise cannot be undone, so a jump to a version that no build will ever support would stop
 	// the cluster permanently.
 	if next := t.cluster().Version + 1; b.Version != next {
-		return Value{}, refuse(WrongState, "a cluster upgrade cannot skip a version: the next command version is %d",
-			next)
+		return Value{}, refuse(WrongState,
+			"malformed request: a cluster upgrade cannot skip a version: the next command version is %d", next)
 	}
 	for m := range t.Members() {
 		if m.ReadsTo < b.Version {

@@ -74,7 +74,7 @@ func (v *View) authoriseByKey(caller dkek.Fingerprint, verb Verbs, key *Key) *Er
 		// one. Any member can create a session for a login, and could thus bypass the list.
 		if v.AuthOf(caller) == AuthLogin {
 			return refuse(NotAllowed, phrase.KeyForbidsPrefix+"%s is restricted to specific clients, "+
-				"so it cannot be used through a JWT login: use one of them that is not a login", key.Name)
+				"so it cannot be used through a JWT login: use a listed client that has a key or a token", key.Name)
 		}
 		return refuse(NotAllowed, phrase.KeyForbidsPrefix+"%s"+phrase.ClientNotListedSuffix, key.Name)
 	}
@@ -130,7 +130,8 @@ func (v *View) authoriseByRole(caller dkek.Fingerprint, verb Verbs, name string)
 	// The error for an unknown caller is built only now, although isClient was known earlier. Formatting
 	// it is expensive, and would otherwise slow down every key operation by a member.
 	if !isClient {
-		return refuse(NotAllowed, "fingerprint %v does not belong to any member, operator or client", caller)
+		return refuse(NotAllowed, "fingerprint %v does not belong to any member, operator or client: "+
+			"check that you are using the right key for this cluster", caller)
 	}
 	return permissionErr
 }
@@ -146,7 +147,7 @@ func (c *Client) checkPermission(verb Verbs, name string) *Error {
 	case verb == Random || startsWithAnyPrefix(name, c.Prefixes):
 		return nil
 	}
-	return refuse(NotAllowed, "client %s may not access key %.128s", c.Name, name)
+	return refuse(NotAllowed, "client %s may not access key %.128s: it is outside the client's prefixes", c.Name, name)
 }
 
 // startsWithAnyPrefix reports whether name begins with at least one of the prefixes.
@@ -189,7 +190,7 @@ func (t *txn) requireMember() *Error {
 		return err
 	}
 	if proposer.Fingerprint != t.caller() {
-		return refuse(NotAllowed, "only a node acting on its own behalf may make this request")
+		return refuse(NotAllowed, "malformed request: only a node acting on its own behalf may make this request")
 	}
 	return nil
 }

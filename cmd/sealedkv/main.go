@@ -141,7 +141,7 @@ func parseFlags(args []string) (config, error) {
 		c.peers[name] = address
 	}
 	if c.dir == "" || c.peers[c.name] == "" {
-		return c, errors.New("--dir and --name are required, and the name must be listed in --peers")
+		return c, errors.New("--dir and --name are required; --name must be one of the names in --peers")
 	}
 	var err error
 	if c.dir, err = filepath.Abs(c.dir); err != nil {

@@ -205,14 +205,15 @@ func (f *File) ComputePartial(share *dkek.Share, names []string) (*dkek.Secret, 
 				name, strings.Join(f.Names(), ", "))
 		}
 		if slices.Contains(participants, f.Sharing.Plan.Holders[i].Node) {
-			return nil, fmt.Errorf("escrow: %s is listed twice as a participant", name)
+			return nil, fmt.Errorf("escrow: %s is listed twice as a participant: list each person once", name)
 		}
 		participants = append(participants, f.Sharing.Plan.Holders[i].Node)
 	}
 
 	switch threshold := f.Sharing.Plan.Threshold; {
 	case !slices.Contains(names, f.PersonName):
-		return nil, fmt.Errorf("escrow: the file belongs to %s, who is not listed as a participant", f.PersonName)
+		return nil, fmt.Errorf("escrow: the file belongs to %s, who is not listed as a participant: "+
+			"use the file of a listed person, or correct the list", f.PersonName)
 	case len(names) != threshold:
 		return nil, fmt.Errorf("escrow: wrong number of participants: %d listed, but exactly %d are required",
 			len(names), threshold)

@@ -104,7 +104,8 @@ func (s *setup) checkRunningSettings(status api.Status) error {
 	// Values can contain secrets, so the node reports only a digest of each, keyed by the setting's name.
 	running, configured := status.Node.SettingDigests, s.cfg.Digests()
 	if running == nil {
-		s.app.Infof("warning: the running node does not report its settings: restart it if you have changed them")
+		s.app.Infof("warning: the running node does not report its settings, so they were not checked. "+
+			"If you have changed %s since the node started, restart the node", s.configPath)
 		return nil
 	}
 

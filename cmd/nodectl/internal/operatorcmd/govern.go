@@ -84,8 +84,8 @@ func printRemovalEffects(ctx context.Context, s *cli.Session, set fsm.OperatorSe
 		s.App.Infof("%s: %s", row[0], row[1])
 	}
 	if len(rows) > 0 {
-		s.App.Infof("the removal is done, but the changes listed above remain in effect: undo any that you " +
-			"do not want, and confirm the remaining clients and deletions with nodectl operator accept")
+		s.App.Infof("the removal is done, but the changes listed above remain in effect. Undo any that you " +
+			"do not want. Then confirm the remaining clients and deletions with nodectl operator accept")
 	}
 }
 

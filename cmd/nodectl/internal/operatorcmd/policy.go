@@ -84,7 +84,8 @@ working sink, provided that the ceremony changes nothing else.`,
 			"end-rebuild": func(p *api.Policy) {
 				if endRebuild {
 					p.Rebuilding = new(false)
-					a.Infof("warning: this ends a rebuild without checking that the cluster's keys match the backup")
+					a.Infof("warning: this ends a rebuild without checking that the cluster's keys match the backup. " +
+						"Keys may be missing, so keep the backup")
 				}
 			},
 			"legacy": func(p *api.Policy) {

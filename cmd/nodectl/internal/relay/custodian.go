@@ -145,7 +145,7 @@ func (c *Client) RotateKey(context.Context, string) (api.Key, error) {
 // Encrypt always fails, because the PKCS #11 token does not encrypt through the agent.
 func (c *Client) Encrypt(context.Context, string, []byte, []byte) (api.EncryptResponse, error) {
 	return api.EncryptResponse{}, &api.Error{Code: api.CodeUnsupported,
-		Message: "the PKCS #11 relay does not support this encryption request"}
+		Message: "the PKCS #11 relay does not support this encryption request: use nodectl key encrypt"}
 }
 
 // Sign implements agent.Custodian.
@@ -197,7 +197,7 @@ func (c *Client) requestKey(ctx context.Context, r request) (api.Key, error) {
 		return api.Key{}, err
 	}
 	if len(responses) != 1 || responses[0].Key == nil {
-		return api.Key{}, errors.New("relay: invalid response from the agent: expected exactly one key")
+		return api.Key{}, errors.New("relay: internal error: invalid response from the agent: expected exactly one key")
 	}
 	return *responses[0].Key, nil
 }

@@ -6,6 +6,7 @@ package relay
 
 import (
 	"context"
+	"fmt"
 	"maps"
 	"strings"
 
@@ -58,8 +59,10 @@ func (s *Server) lookupManagedKey(ctx context.Context, c *call) (manager, api.Ke
 	family := keytype.ByName(key.Type).Family
 	isExposed := family == keytype.RSA || family == keytype.EC || family == keytype.AES
 	if err == nil && !isExposed {
-		err = &api.Error{Code: api.CodeUnsupported, Message: "the PKCS #11 relay can change only RSA, EC and AES keys",
-			Hint: "use nodectl key"}
+		err = &api.Error{Code: api.CodeUnsupported,
+			Message: fmt.Sprintf("key %s has type %s, but the PKCS #11 relay can change only RSA, EC and AES keys",
+				key.Name, key.Type),
+			Hint: "use nodectl key to change this key"}
 	}
 	return m, key, err
 }

@@ -100,7 +100,7 @@ type attachment struct {
 	Message []byte `json:"message,omitempty"`
 }
 
-var errTooLong = errors.New("the message is too long")
+var errTooLong = errors.New("the message is too long for the PKCS #11 relay")
 
 // encode returns message as JSON, prefixed with its 4-byte big-endian length. It fails if the JSON exceeds limit bytes.
 func encode(message any, limit int) ([]byte, error) {
@@ -143,7 +143,8 @@ func parseRequest(body []byte) (request, error) {
 	case r.Version != version:
 		return r, unsupported("version %d of the relay's protocol", r.Version)
 	case len(r.Program) > maxName || len(r.Text) > maxReport || decoder.InputOffset() != int64(len(body)):
-		return r, &api.Error{Code: api.CodeBadRequest, Message: "the relay's request is malformed"}
+		return r, &api.Error{Code: api.CodeBadRequest,
+			Message: "internal error: the PKCS #11 relay's request is malformed"}
 	}
 	return r, nil
 }

@@ -81,7 +81,8 @@ func (o *changeOptions) parseArgs(ctx context.Context, a *cli.App, args []string
 		return err
 	}
 	if len(args) > 0 && !o.Rekey {
-		return cli.UsageErrorf("positional arguments require --rekey; for several nodes, repeat --add or --remove")
+		return cli.UsageErrorf("unexpected argument: for several nodes, repeat --add or --remove; " +
+			".person files require --rekey")
 	}
 	if o.Escrow, err = o.rekey.readPeople(ctx, a, args); err != nil {
 		return err

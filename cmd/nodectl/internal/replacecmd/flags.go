@@ -39,8 +39,8 @@ func (o *rekeyFlags) readPeople(ctx context.Context, a *cli.App, paths []string)
 	count := len(paths) + len(o.people) // 0 is valid, since not every plan creates an escrow
 	badThreshold := o.threshold != 0 && (o.threshold < 2 || o.threshold > count)
 	if count == 1 || badThreshold {
-		return nil, cli.UsageErrorf(
-			"an escrow requires at least 2 people, and --escrow-threshold must be between 2 and the number of people")
+		return nil, cli.UsageErrorf("an escrow requires at least 2 people (you specified %d); "+
+			"--escrow-threshold must be between 2 and the number of people", count)
 	}
 
 	for _, path := range paths {

@@ -265,10 +265,10 @@ func (c *Config) Parse(content []byte) (map[string]string, error) {
 		return nil, explainYAMLError(content, err)
 	}
 	if len(fields) == 0 { // the file was probably truncated, so the node must not start with the defaults
-		return nil, errors.New("the file contains no settings")
+		return nil, errors.New("the file contains no settings: check whether it was truncated")
 	}
 	if err := decoder.Decode(new(any)); !errors.Is(err, io.EOF) {
-		return nil, errors.New("the file contains more than one YAML document")
+		return nil, errors.New("the file contains more than one YAML document: remove the --- line that separates them")
 	}
 	for name, field := range fields {
 		if !known[name] {

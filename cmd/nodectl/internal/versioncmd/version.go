@@ -115,8 +115,8 @@ for each node. "runtimesecret" reports whether the program wipes those copies, a
 			b := currentBuild(release)
 			err := a.PrintResult(b, b.write)
 			if !b.Wipes {
-				a.Infof("this build may leave copies of secrets in memory: to run a node, use Linux and " +
-					"install a package, or build with \"make build\" or \"make build-hardware\"")
+				a.Infof("this build may leave copies of secrets in memory: to run a node, install a Linux package. " +
+					"Alternatively, build on Linux with \"make build\" or \"make build-hardware\"")
 			}
 			return err
 		},
