@@ -128,7 +128,7 @@ func killed(t *testing.T, d *proctest.Dev) {
 	d.Must("key", "sign", "existing/old", "--in", wrapped, "--out", d.Path("signature"))
 	d.Must("key", "verify", "existing/old", "--in", wrapped, "--sig", d.Path("signature"))
 	if out, code := d.Nodectl("key", "import", "existing/again", wrapped, "--type", "ecdsa-p256"); code != 1 ||
-		!strings.Contains(out, "this key is identical to existing/old@1") {
+		!strings.Contains(out, "this key already exists as existing/old@1") {
 		t.Errorf("imported twice: exit %d: %s", code, out)
 	}
 	d.Must("key", "export", "existing/old", "--out", d.Path("exported"), "--reason", "back")

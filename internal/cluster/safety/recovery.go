@@ -176,7 +176,7 @@ func (f Facts) FilesWarning() string {
 	}
 	text := fmt.Sprintf("no escrow or export of the DKEK is known: if the nodes lose %s of %d, "+
 		"no device can be replaced and no backup can recover the keys. "+
-		"Run nodectl dkek escrow to distribute shares to people (docs/tasks/escrow.md)",
+		"To distribute shares to people, run nodectl dkek escrow (docs/tasks/escrow.md)",
 		words.Count(len(d.Shares)-d.Threshold+1, "share"), len(d.Shares))
 	if f.EscrowDue() {
 		text += ". Keep the files of the former DKEK: you need them to rebuild the cluster " +

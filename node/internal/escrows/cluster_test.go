@@ -99,7 +99,7 @@ func TestOnlyAWrittenEscrowCounts(t *testing.T) {
 		c := nodetest.Start(t, 3)
 		showsNone(c, c.Follower(), "if the nodes lose 2 shares of 3, no device can be replaced")
 		open(c, "alice", "bob")
-		showsNone(c, c.Follower(), "nodectl dkek escrow to distribute shares to people (docs/tasks/escrow.md)")
+		showsNone(c, c.Follower(), "run nodectl dkek escrow (docs/tasks/escrow.md)")
 		virtualtime.Sleep(2 * time.Minute) // it expires
 		showsNone(c, c.Follower(), "no escrow")
 

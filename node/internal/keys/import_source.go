@@ -217,7 +217,7 @@ func duplicateKeyError(view *fsm.View, existing *fsm.Version) error {
 	return &fsm.Error{
 		Code: fsm.Exists,
 		Message: fmt.Sprintf(
-			"this key is identical to %s@%d, which is %s: a key cannot be added twice, even after it is destroyed",
+			"this key already exists as %s@%d, which is %s: a key cannot be added twice, even after it is destroyed",
 			name, existing.N, existing.State),
 	}
 }
