@@ -129,8 +129,8 @@ func (s *ScratchManager) Start() {
 		for {
 			if err := s.eraseIfPending(ctx); err != nil && ctx.Err() == nil {
 				s.node.Logger().Error(
-					"the scratch device may hold the DKEK: plug it in so that the node can erase it, "+
-						"or run nodectl device init. "+
+					"the scratch device may hold the DKEK: plug it in so that the node can erase it. "+
+						"To erase it yourself, run nodectl device init. "+
 						"If the device was destroyed, delete the file "+pendingErasureFile+" in the data directory",
 					"reason", err)
 			}

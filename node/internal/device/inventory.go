@@ -80,7 +80,8 @@ func (d *Device) TakeInventory(ctx context.Context) error {
 	}
 	if !d.IsHardware() || !hasOnlyForeignObjects(objects) {
 		return local.BadRequest(
-			"cannot adopt keys from device %s: it is not a card, is empty, or already holds a cluster's keys",
+			"cannot adopt keys from device %s: adoption requires a card that already has keys. "+
+				"None of them may have been created by a cluster. For a blank device, omit --adopt",
 			health.Info.Serial)
 	}
 	if !hasRoomToAdopt(health.Info, objects) {

@@ -263,17 +263,17 @@ func parsePeerPoint(peer []byte) ([]byte, error) {
 	}
 	public, err := keytype.ParsePublic(peer)
 	if err != nil {
-		return nil, local.BadRequest("cannot parse the peer's public key: expected a SubjectPublicKeyInfo")
+		return nil, local.BadRequest("cannot parse the peer's public key: expected a SubjectPublicKeyInfo in DER form")
 	}
 	switch public := public.(type) {
 	case *ecdsa.PublicKey:
 		point, err := keytype.MarshalPoint(public)
 		if err != nil {
-			return nil, local.BadRequest("the peer's public key is not on its curve")
+			return nil, local.BadRequest("the peer's public key is not on its curve, so it is invalid or damaged")
 		}
 		return point, nil
 	case *ecdh.PublicKey: // crypto/x509 returns this type for X25519
-		return nil, local.BadRequest("the peer's public key is not on the key's curve")
+		return nil, local.BadRequest("the peer's public key is not on the key's curve: X25519 is not supported")
 	}
 	return nil, local.BadRequest("the peer's public key must be an elliptic curve key")
 }

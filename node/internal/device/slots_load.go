@@ -330,7 +330,7 @@ func (s *SlotTable) releaseAfterError(ctx context.Context, slot hsm.Slot, err er
 // not proposed to Raft. If the deletion fails, the slot is left to the next scan.
 func (s *SlotTable) DeleteAndRelease(ctx context.Context, slot hsm.Slot) {
 	if err := s.device.deleteObject(ctx, slot); err != nil {
-		s.device.node.Logger().Warn("device: an object could not be deleted, and will be checked again",
+		s.device.node.Logger().Warn("device: an unneeded object could not be deleted; the node will check it again",
 			"slot", slot, "reason", err)
 		s.releaseUnknown(slot)
 		return

@@ -57,7 +57,8 @@ func (d *Device) Wipe(ctx context.Context, serial string, checkCanReprovision fu
 	label := text.Truncate("keycustodian "+d.node.Name(), maxLabelLen)
 	onStart := func() {} // a wipe need not know when the erasure begins
 	if err := d.Initialise(ctx, label, shares, onStart); err != nil {
-		d.node.Logger().Error("failed to wipe the device, which may still hold keys and the DKEK",
+		d.node.Logger().Error("failed to wipe the device, which may still hold keys and the DKEK; "+
+			"store it securely until a wipe succeeds",
 			"serial", serial, "reason", RedactPINPath(err))
 		return err
 	}

@@ -184,8 +184,8 @@ func (d *Manager) checkCanOpen(ctx context.Context, view *fsm.View) error {
 		}
 	}
 	if openCount >= fsm.MaxOpenCeremonies/2 {
-		return fmt.Errorf("%d ceremonies are already open, and the rest of the limit is reserved for operators",
-			openCount)
+		return fmt.Errorf("%d ceremonies are already open, and a scheduled drill waits until there are fewer than %d",
+			openCount, fsm.MaxOpenCeremonies/2)
 	}
 	return d.ceremonies.CheckEnoughShares(ctx, view)
 }

@@ -56,7 +56,8 @@ func New[V, R any](n *local.Node, names Names) *Record[V, R] {
 // on the current value. If the file cannot be read, Start logs a warning and leaves the value unchanged.
 func (r *Record[V, R]) Start(report func(V) R) {
 	if err := r.Load(); err != nil {
-		r.node.Logger().Warn(r.names.Subject+" cannot be read; starting with an empty one", "reason", err)
+		r.node.Logger().Warn(r.names.Subject+" cannot be read; no key is affected, "+
+			"and the node will request the record from the other members", "reason", err)
 	}
 	local.Handle(r.node, r.names.Method, func(context.Context, *fsm.Member, local.Empty) (R, error) {
 		return report(r.Value()), nil

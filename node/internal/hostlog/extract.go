@@ -46,7 +46,8 @@ func ExtractBackup(w io.Writer, file io.ReaderAt, offset int64) (_ *fsm.BackupSu
 			"that it could not apply: use another server's snapshot")
 	case missedSize > 0:
 		return nil, errors.New("the snapshot has log entries that its server could not apply, so keys may be " +
-			"missing: use another server's snapshot, or load this one into an upgraded server and take a new one")
+			"missing: use another server's snapshot. " +
+			"If there is none, load this one into an upgraded server and take a new snapshot there")
 	}
 	return fsm.WriteUnsignedBackup(w, func() io.Reader { return openState(file, offset) })
 }
@@ -68,8 +69,8 @@ func findOnlySection(file io.ReaderAt) (int64, error) {
 		return 0, err
 	}
 	if count == 0 {
-		return 0, errors.New("the file has no keycustodian section: it is not a snapshot of the host program, " +
-			"or it is truncated, compressed or encrypted")
+		return 0, errors.New("the file has no keycustodian section: pass a complete snapshot of the host program. " +
+			"If the file is compressed or encrypted, unpack it first")
 	} else if count == 1 {
 		return offsets[0], nil
 	}

@@ -151,7 +151,8 @@ func (l *Log) watchLeader(ctx context.Context) {
 		case <-entryApplied:
 		case <-ticker.C:
 			if err := l.config.AppliedFile.Sync(); err != nil {
-				l.config.Logger.Error("cannot save the index of the last applied log entry, will retry", "error", err)
+				l.config.Logger.Error("cannot save the index of the last applied log entry, will retry; "+
+					"check the free space and permissions of the data directory", "error", err)
 			}
 		case <-ctx.Done():
 		}
@@ -167,7 +168,7 @@ func (l *Log) failIfMisnamed() bool {
 		return false
 	}
 	l.fail(fmt.Errorf("node: Config.Name is %s, but this node joined its cluster as %s, and that name cannot change: "+
-		"set Config.Name to the original name, and set RaftOptions.Name if the host program uses different server IDs",
+		"set Config.Name to the original name. If the host program uses other server IDs, also set RaftOptions.Name",
 		l.config.Name, joinedAs))
 	return true
 }
@@ -416,7 +417,8 @@ func (l *Log) WaitApplied(ctx context.Context, index uint64) error {
 		case <-changed:
 		case <-l.failed:
 		case <-ctx.Done():
-			return fmt.Errorf("node: waiting for entry %d of the host program's log (applied up to %d): %w",
+			return fmt.Errorf("node: this node did not catch up with the host program's log in time "+
+				"(it needs entry %d, and has applied %d); if this persists, check the host program's replication: %w",
 				index, l.AppliedIndex(), context.Cause(ctx))
 		}
 	}

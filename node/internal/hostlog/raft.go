@@ -130,5 +130,6 @@ func (h *raftHost) Transfer(ctx context.Context, name string) error {
 			})
 		}
 	}
-	return fmt.Errorf("the host program's Raft cluster has no voter named %.63s", name)
+	return fmt.Errorf("the host program's Raft cluster has no voter named %.63s: only a voter can become the leader",
+		name)
 }

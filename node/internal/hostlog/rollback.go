@@ -62,7 +62,7 @@ type olderLeaderError struct{ leaderIndex, ownIndex uint64 }
 
 func (e *olderLeaderError) Error() string {
 	return fmt.Sprintf("the leader's state ends at entry %d, but this node has applied entry %d: "+
-		"the host program was rolled back, and has not restored this member yet",
+		"the host program was rolled back, and has not restored this member yet; use another node until it has",
 		e.leaderIndex, e.ownIndex)
 }
 

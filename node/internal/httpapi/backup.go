@@ -92,8 +92,8 @@ func checkBackup(ctx context.Context, r *request, q *api.BackupCheckRequest) (ap
 // backups are failing. newest is nil if no backup is known.
 func (s *Server) backupWarnings(w *warnings, view *fsm.View, newest *api.Backup) {
 	w.addIf(api.TopicBackup, newest != nil && newest.Unconfirmed,
-		"the newest backup may not exist: the program that downloaded it has not confirmed saving the file, "+
-			"and nodectl 0.3.0 or older cannot save this cluster's backups. "+
+		"the newest backup may not exist: the program that downloaded it has not confirmed saving the file. "+
+			"If that was nodectl 0.3.0 or older, it cannot save this cluster's backups. "+
 			"Run nodectl cluster backup with the current release")
 	if newest != nil && len(newest.Lacks) > 0 {
 		w.addf(api.TopicBackup,

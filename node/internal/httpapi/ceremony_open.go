@@ -87,7 +87,7 @@ func openReshare(ctx context.Context, r *request, q *api.ReshareRequest) (api.Ce
 		var former dkek.KCV
 		if !local.DecodeID(former[:], q.Retire) || len(q.At) > 0 {
 			return api.Ceremony{}, local.Malformed("retire must be the former DKEK's key check value " +
-				"(16 hexadecimal digits), and cannot be combined with share files")
+				"(16 hexadecimal digits). A reshare from share files must omit it")
 		}
 		return r.openedResponse(r.server.ceremonies.OpenRetire(ctx, former, options))
 	}
@@ -171,7 +171,8 @@ func (r *request) findHolder(text string) (dkek.NodeID, error) {
 	}
 	return dkek.NodeID{}, &api.Error{Code: api.CodeNotFound,
 		Message: local.QuoteInput(text) + " does not match exactly one node that holds a DKEK share",
-		Hint:    "see nodectl dkek status; for a dead member that holds no share, just run nodectl cluster remove"}
+		Hint: "specify a full name from nodectl dkek status. " +
+			"For a dead member that holds no share, just run nodectl cluster remove"}
 }
 
 // openOperatorChange opens a ceremony that changes the operators or the policy. The request specifies only
@@ -190,7 +191,8 @@ func openOperatorChange(ctx context.Context, r *request, q *api.GovernRequest) (
 	}
 	if q.Number != cluster.Operators.Number {
 		return api.Ceremony{}, &api.Error{Code: api.CodeConflict, Hint: "check nodectl operator list, then try again",
-			Message: "the change is not based on the current version of the operators and policy"}
+			Message: "the change is not based on the current version of the operators and policy: " +
+				"another change may have been applied first"}
 	}
 
 	proposal := fsm.Proposal{Approvals: cluster.Operators.Approvals, Policy: cluster.Policy}
@@ -241,7 +243,7 @@ func proposedOperators(current fsm.OperatorSet, q *api.GovernRequest) ([]fsm.Ope
 			return nil, err
 		}
 		if _, ok := current.Find(f); !ok {
-			return nil, local.NotFound("no operator has the fingerprint %s", f)
+			return nil, local.NotFound("no operator has the fingerprint %s: see nodectl operator list", f)
 		}
 	}
 	var operators []fsm.Operator

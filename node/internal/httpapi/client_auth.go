@@ -50,8 +50,8 @@ func newClientFingerprint(q *api.ClientAddRequest) (dkek.Fingerprint, error) {
 		return login.Fingerprint(), login.Validate()
 	}
 	return dkek.Fingerprint{}, local.Malformed(
-		`specify exactly one credential: public, fingerprint, auth "token" with fingerprint, ` +
-			`or auth "login" with login`)
+		`specify exactly one credential. For a key, set public or fingerprint. ` +
+			`For a token, set auth "token" and fingerprint. For a login, set auth "login" and login`)
 }
 
 func checkIssuerKeys(keys [][]byte) error {

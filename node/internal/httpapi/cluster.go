@@ -144,12 +144,12 @@ func joinCluster(ctx context.Context, r *request, q *api.JoinRequest) (api.JoinR
 		return api.JoinResponse{}, &api.Error{Code: api.CodeExpired,
 			Message: "the join token is stale: " + err.Error(),
 			Hint: "create a new token with nodectl cluster token: " +
-				"the member in this one has rotated its key, or another node now has its address"}
+				"the node at this token's address has rotated its key, or is a different node"}
 	}
 	if ctx.Err() == nil && isDialError(err) {
 		return api.JoinResponse{}, &api.Error{Code: api.CodeInternal, Message: err.Error(),
-			Hint: "this node cannot reach the member named in the join token: " +
-				"if it is down, was removed or has moved, create a new token with nodectl cluster token --via NODE"}
+			Hint: "this node cannot reach the member named in the join token: check that member and the firewalls. " +
+				"To join through another member, create a new token with nodectl cluster token --via NODE"}
 	}
 	if errors.Is(err, replog.ErrRemoved) { // the error explains how the node can join again
 		return api.JoinResponse{}, &api.Error{Code: api.CodeWrongState, Message: err.Error()}
@@ -239,7 +239,8 @@ func removeMember(ctx context.Context, r *request, q *api.MemberRemoveRequest) (
 
 func rotateNodeKey(ctx context.Context, r *request, q *api.RotateNodeKeyRequest) (api.RotateNodeKeyResponse, error) {
 	if q.Node != "" && q.Node != r.node.Name() && q.Node != r.node.ID().String() {
-		return api.RotateNodeKeyResponse{}, local.Malformed("this is node %s (%s), not %.64s: nothing was changed",
+		return api.RotateNodeKeyResponse{}, local.Malformed(
+			"this is node %s (%s), not %.64s: nothing was changed; send the request to that node's own socket",
 			r.node.Name(), r.node.ID(), q.Node)
 	}
 	f, err := r.server.parts.Members.RotateNodeKey(ctx)
@@ -251,7 +252,9 @@ func rotateNodeKey(ctx context.Context, r *request, q *api.RotateNodeKeyRequest)
 
 func leaveCluster(ctx context.Context, r *request, q *api.MemberLeaveRequest) (api.Ack, error) {
 	if q.Node != r.node.ID().String() {
-		return api.Ack{}, local.Malformed("this is node %s, not %.64s: nothing was changed", r.node.ID(), q.Node)
+		return api.Ack{}, local.Malformed(
+			"this is node %s, not %.64s: nothing was changed; send the request to the node that is leaving",
+			r.node.ID(), q.Node)
 	}
 	if err := r.refreshView(ctx); err != nil {
 		return api.Ack{}, err

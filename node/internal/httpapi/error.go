@@ -69,7 +69,7 @@ func errorMappings() []errorMapping {
 			"nothing was changed: try again when the devices have the new DKEK; see nodectl dkek status for progress"},
 		{device.ErrDeviceBlank, api.CodeNoDKEK, hintProvision},
 		{device.ErrForeignDKEK, api.CodeNoDKEK,
-			"use the device that belongs to this node, or, if nothing on this device is needed, " +
+			"use the device that belongs to this node. If nothing on the connected device is needed, you can instead " +
 				"erase and provision it with nodectl device replace --node NODE --reason TEXT"},
 		{local.ErrNotHere, api.CodeUnavailable,
 			"the nodes whose devices hold the key do not respond: see nodectl cluster status"},
@@ -93,22 +93,22 @@ func errorMappings() []errorMapping {
 			"enter the correct PIN, or reset it with the SO-PIN: run nodectl device pin unblock on that node"},
 		{device.ErrPINLastTry, api.CodePINBlocked, hints.Default(api.CodePINBlocked)},
 		{device.ErrPINDerived, api.CodeNotAllowed,
-			"to use your own PIN, save it in a file, add pin-source=file:PATH to the device's URI, " +
-				"restart the node and run nodectl device pin unblock; " +
-				"to keep the derived PIN, run that command without a PIN source"},
+			"to reset the device to its derived PIN, run nodectl device pin unblock without a PIN source. " +
+				"To use your own PIN, save it in a file and add pin-source=file:PATH to the device's URI. " +
+				"Then restart the node and run nodectl device pin unblock"},
 		{device.ErrNoSOPIN, api.CodeWrongState, "run nodectl device enter so-pin on that node, then try again"},
 		{device.ErrNoPIN, api.CodeSealed, hintPIN},
 		{hsm.ErrDefaultPIN, api.CodeNotAllowed,
-			"stop the node, set your own PINs with nodectl device pin change --device URI (add --so for the SO-PIN), " +
-				"update the node's PIN sources, and start the node"},
+			"stop the node, and set your own PINs with nodectl device pin change --device URI " +
+				"(add --so for the SO-PIN). Then update the node's PIN sources, and start the node"},
 		{hsm.ErrPINBlocked, api.CodePINBlocked, hints.Default(api.CodePINBlocked)},
 		{hsm.ErrDecryption, api.CodeDecryption,
 			"the ciphertext was changed, or belongs to another key, version (NAME@2) or additional data"},
 		{hsm.ErrUnsupported, api.CodeUnsupported, hints.Default(api.CodeUnsupported)},
 		{hsm.ErrBadInput, api.CodeBadRequest, ""},
 		{hsm.ErrTooLarge, api.CodeTooLarge,
-			"for sign or mac, pass a hash of the data; for encrypt, pass a random data key and encrypt the " +
-				"data locally with that key; for an HMAC, choose a hash that is as long as the key"},
+			"for sign or mac, pass a hash of the data. For encrypt, pass a random data key and encrypt the " +
+				"data locally with that key. For an HMAC, choose a hash that is as long as the key"},
 		{hsm.ErrBadPINFormat, api.CodeBadRequest, ""},
 		{hsm.ErrSharesMissing, api.CodeNoDKEK, hintProvision},
 		{hsm.ErrNotInitialised, api.CodeNoDKEK, hintProvision},

@@ -72,8 +72,8 @@ func collectEscrowFile(ctx context.Context, r *request, q *api.EscrowCollectRequ
 	hasApproved := slices.ContainsFunc(c.Approvals, func(a api.Approval) bool { return a.Operator == caller })
 	switch {
 	case !open.AllowsCollection():
-		return none, notAllowed("the files of ceremony %s can be written only at the nodes: downloading them "+
-			"requires an escrow that is part of a plan or was opened with allow_collection", c.ID)
+		return none, notAllowed("the files of ceremony %s can be written only at the nodes, over their Unix sockets. "+
+			"To download files instead, open an escrow with allow_collection, or as part of a plan", c.ID)
 	case !hasApproved && (c.AskedBy == nil || c.AskedBy.Fingerprint != caller):
 		return none, notAllowed("only operators who have opened or approved escrow %s can download its files", c.ID)
 	case q.SHA256 == nil:

@@ -37,7 +37,8 @@ func retireDevice(ctx context.Context, r *request, q *api.RetireRequest) (api.Ac
 	if q.KCV != "" {
 		kcv, err := dkek.ParseKCV(q.KCV)
 		if err != nil || !q.Lost {
-			return api.Ack{}, local.Malformed("kcv must be 16 hexadecimal digits, and is valid only for a lost device")
+			return api.Ack{}, local.Malformed("kcv must be 16 hexadecimal digits (the DKEK's key check value). " +
+				"Specify it only for a lost device")
 		}
 		body = &fsm.DeviceLost{Serial: q.Serial, KCV: kcv, Reason: q.Reason}
 		feature = "recording the loss of a device that is not listed"

@@ -48,9 +48,11 @@ func (r *request) performBatch(ctx context.Context, b keys.Batch) ([]keys.ItemRe
 	for _, item := range b.Items {
 		if limit := keys.MaxInputLen(b.Verb); len(item.Input) > limit || len(item.Additional) > api.MaxMessage {
 			return nil, &api.Error{Code: api.CodeTooLarge,
-				Message: fmt.Sprintf("the input is longer than %d bytes, or the additional data is longer than %d",
-					limit, api.MaxMessage),
-				Hint: "sign a digest of the data, or encrypt a random data key and use it to encrypt the data locally"}
+				Message: fmt.Sprintf("too much data: the input has %d bytes (limit %d), "+
+					"and the additional data has %d (limit %d)",
+					len(item.Input), limit, len(item.Additional), api.MaxMessage),
+				Hint: "sign a digest of the data instead. " +
+					"For encryption, encrypt a random data key and use it to encrypt the data locally"}
 		}
 		if len(item.Additional) > 0 && b.Verb&(fsm.Encrypt|fsm.Decrypt) == 0 {
 			return nil, local.Malformed("only encrypt and decrypt accept additional data")

@@ -46,7 +46,8 @@ func policyFromWire(q api.Policy) (fsm.Policy, error) {
 	for _, name := range q.Legacy {
 		keyType, err := hsm.ParseKeyType(name)
 		if err != nil || !keyType.Legacy() {
-			return p, local.Malformed("policy: %.40q is not a legacy key type", name)
+			return p, local.Malformed("policy: %.40q is not a legacy key type: "+
+				"only ecdsa-p192 and RSA below 2048 bits need to be allowed", name)
 		}
 		p.Legacy = append(p.Legacy, keyType)
 	}

@@ -19,8 +19,8 @@ func takeProfile(ctx context.Context, r *request, q *api.ProfileRequest) (_ api.
 	case q.Kind == api.ProfileCPU && q.Seconds >= 1 && q.Seconds <= api.MaxProfileSeconds:
 		err = r.server.profileCPU(ctx, &file, time.Duration(q.Seconds)*time.Second)
 	default:
-		err = local.Malformed("the profile kind must be cpu with 1 to %d seconds, or goroutine without a duration",
-			api.MaxProfileSeconds)
+		err = local.Malformed("the profile kind must be cpu or goroutine. A cpu profile requires 1 to %d seconds. "+
+			"A goroutine profile takes no duration", api.MaxProfileSeconds)
 	}
 	return api.Profile{Pprof: file.Bytes()}, err
 }

@@ -39,7 +39,7 @@ func openRekey(ctx context.Context, r *request, q *api.RekeyRequest) (api.Ceremo
 	}
 	if q.Step != api.RekeyRewrap {
 		return api.Ceremony{}, local.Malformed(
-			`malformed request: step must be "rewrap", or "deal" without a writer or a checker`)
+			`malformed request: step must be "rewrap" or "deal"; only "rewrap" accepts a writer or a checker`)
 	}
 	hosts, err := r.resolveWriterAndChecker(ctx, q.RekeyHosts)
 	if err != nil {

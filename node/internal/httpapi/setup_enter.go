@@ -133,7 +133,7 @@ func (p *preparation) checkToken(doc *plandoc.Document, text string) error {
 			"compare those with nodectl operator list")
 	case doc.Cluster != "" && doc.Cluster != set.Cluster.String(), !slices.ContainsFunc(doc.Members, isSponsor):
 		return notAllowed("the join token was not issued by a trusted member of the plan's cluster: " +
-			"its issuer must be listed in the plan, and not as stolen")
+			"create the token at a member that the plan lists. A member that is listed as stolen does not count")
 	}
 	return nil
 }

@@ -54,7 +54,8 @@ func (s *Server) transferLeadership(ctx context.Context, doc *plandoc.Document) 
 	host := s.describeHost()
 	hostAwaitsCluster := host != nil && host.Cluster == ""
 	if !createsCluster || creator < 0 || !hostAwaitsCluster {
-		return notAllowed("leadership can be transferred only to create a new cluster in a host program's Raft log")
+		return notAllowed("leadership can be transferred only to create a new cluster in a host program's Raft log: " +
+			"check with nodectl cluster status whether the host program already has a cluster")
 	}
 	if host.Leader != s.node.Name() {
 		return nil
@@ -65,7 +66,8 @@ func (s *Server) transferLeadership(ctx context.Context, doc *plandoc.Document) 
 	defer s.transferMu.Unlock()
 	log, ok := hostlog.AttachedLog(s.parts.Replica).(hostlog.HostTransfer)
 	if !ok || !log.MayTransfer() {
-		return &api.Error{Code: api.CodeUnsupported, Message: "the host program cannot transfer Raft leadership now"}
+		return &api.Error{Code: api.CodeUnsupported, Message: "the host program cannot transfer Raft leadership now: " +
+			"use its own tools to make " + doc.Members[creator].Name + " the leader, then try again"}
 	}
 	// A host program may allow only one attempt, so an operator who interrupts the command must not cancel it.
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), local.ProposeTimeout)

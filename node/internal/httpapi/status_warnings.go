@@ -182,15 +182,15 @@ func (s *Server) keyWarnings(w *warnings, view *fsm.View, status *api.Status) {
 	limitWarnings(w, view)
 	w.addIf(api.TopicCopies, status.Keys.Short > 0,
 		"%s on fewer devices than the policy requires. If too few devices are left, such keys cannot be rotated: "+
-			"add a node, or require fewer copies with nodectl key set NAME --copies "+
-			"or nodectl operator policy --copies",
+			"add a node. To require fewer copies of one key instead, use nodectl key set NAME --copies. "+
+			"To change the default, use nodectl operator policy --copies",
 		words.Count(status.Keys.Short, "key version is", "key versions are"))
 	// A home of a key version is a device that could hold it. OneHome counts the versions with at most one.
 	w.addIf(api.TopicCopies, status.Keys.OneHome > 0 && view.Count(fsm.TableMembers) > 1,
 		"%s no second compatible device: if the only one fails, "+
 			"the version is unusable until another device of that kind is provisioned. "+
-			"Add a second device of that kind, or rotate the key on a node whose keys more devices can load "+
-			"(see \"homes\" in nodectl key list -o json)",
+			"Add a second device of that kind. Alternatively, rotate the key on a node with a more common kind of "+
+			"device (\"homes\" in nodectl key list -o json shows the compatible ones)",
 		words.Count(status.Keys.OneHome, "key version has", "key versions have"))
 }
 
@@ -291,7 +291,7 @@ func (s *Server) memberWarnings(w *warnings, view *fsm.View, status api.Status) 
 func replacedWarning(m api.Member) string {
 	text := fmt.Sprintf("%s was replaced by %s: run nodectl cluster remove %[1]s", m.Name, m.ReplacedBy)
 	if m.Reachable {
-		text += ", or, to keep it as a member, give it a new share with nodectl dkek reshare"
+		text += ". To keep it as a member instead, give it a new share with nodectl dkek reshare"
 	}
 	return text
 }

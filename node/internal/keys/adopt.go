@@ -410,7 +410,7 @@ func (k *Keys) explainWrapFailure(slot hsm.Slot, err error) error {
 			return &fsm.Error{
 				Code: fsm.WrongState,
 				Message: fmt.Sprintf("%s: this key cannot be copied out of its device: leave it to the program "+
-					"that created it, or delete it with nodectl device quarantine delete %d --node %s",
+					"that created it. If nobody needs it, delete it with nodectl device quarantine delete %d --node %s",
 					api.Plain(err.Error()), slot, k.node.Name()),
 			}
 		}
