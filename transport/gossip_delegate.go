@@ -2,7 +2,6 @@ package transport
 
 import (
 	"bytes"
-	"errors"
 	"fmt"
 
 	"github.com/hashicorp/memberlist"
@@ -19,7 +18,7 @@ type gossipDelegate struct{ gossip *Gossip }
 func (d gossipDelegate) NotifyAlive(node *memberlist.Node) error {
 	g := d.gossip
 	if len(node.Meta) > MaxGossipMetaSize {
-		return errors.New("transport: gossip: node metadata is too large")
+		return fmt.Errorf("transport: gossip: ignoring an announcement of node %q: metadata is too large", node.Name)
 	}
 	if node.Name != g.config.Name {
 		if _, ok := g.config.LookUpPeer(node.Name); !ok {
@@ -32,7 +31,7 @@ func (d gossipDelegate) NotifyAlive(node *memberlist.Node) error {
 	// the node's own claims as an address conflict.
 	want := placeholderFor(node.Name)
 	if !node.Addr.Equal(want.ip()) || node.Port != placeholderPort {
-		return fmt.Errorf("transport: gossip: node %q was announced with the wrong address", node.Name)
+		return fmt.Errorf("transport: gossip: ignoring an announcement of node %q with the wrong address", node.Name)
 	}
 	return nil
 }

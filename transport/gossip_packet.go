@@ -37,7 +37,7 @@ func readPacket(r io.Reader) ([]byte, error) {
 	}
 	size := binary.BigEndian.Uint16(header[:])
 	if size == 0 {
-		return nil, errors.New("transport: gossip: received an empty packet")
+		return nil, errors.New("transport: gossip: protocol error: received an empty packet")
 	}
 	packet := make([]byte, size)
 	if _, err := io.ReadFull(r, packet); err != nil {

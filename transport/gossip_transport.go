@@ -106,7 +106,8 @@ func (t *gossipTransport) DialTimeout(addr string, _ time.Duration) (net.Conn, e
 // for a member after Shutdown.
 func (t *gossipTransport) WriteToAddress(packet []byte, addr memberlist.Address) (time.Time, error) {
 	if len(packet) > maxGossipPacketSize {
-		return time.Time{}, fmt.Errorf("transport: gossip: packet of %d bytes is too large to send", len(packet))
+		return time.Time{}, fmt.Errorf("transport: gossip: internal error: packet of %d bytes is too large to send",
+			len(packet))
 	}
 	// Drop a packet for a removed member without an error. memberlist would treat an error as a
 	// local fault and abandon its probe, so it would consider that member alive for ever.

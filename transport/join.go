@@ -268,9 +268,9 @@ func readJoinRequest(conn *tls.Conn, joiner Fingerprint) (JoinRequest, error) {
 	frame, err := readFrame(conn, maxJoinFrameSize)
 	switch {
 	case errors.Is(err, errFrameTooLarge):
-		return JoinRequest{}, &RemoteError{CodeTooLarge, "the join request is larger than 1 MiB"}
+		return JoinRequest{}, &RemoteError{CodeTooLarge, "malformed request: the join request is larger than 1 MiB"}
 	case err != nil:
-		return JoinRequest{}, &RemoteError{CodeMalformed, "the join request is truncated"}
+		return JoinRequest{}, &RemoteError{CodeMalformed, "the join request is truncated; check the network and retry"}
 	}
 	binding, err := joinChannelBinding(conn)
 	if err != nil {
@@ -311,7 +311,8 @@ func verifyJoinRequest(frame, binding []byte, joiner Fingerprint) (JoinRequest, 
 func (s *Server) runJoinHandler(request JoinRequest) ([]byte, error) {
 	handler := s.joinHandler.Load()
 	if handler == nil {
-		return nil, &RemoteError{CodeJoinDisabled, "the contacted node is not currently accepting join requests"}
+		return nil, &RemoteError{CodeJoinDisabled,
+			"the contacted node is not currently accepting join requests; it may still be starting, so try again"}
 	}
 
 	// There are two semaphores. verifiedJoins counts the requests that are waiting or running, and is
@@ -329,7 +330,7 @@ func (s *Server) runJoinHandler(request JoinRequest) ([]byte, error) {
 	case <-time.After(joinStepTimeout):
 		return nil, busyErr
 	case <-s.ctx.Done():
-		return nil, &RemoteError{CodeUnavailable, "the node is shutting down"}
+		return nil, &RemoteError{CodeUnavailable, "the contacted node is shutting down; try again when it is back"}
 	}
 
 	ctx, cancel := context.WithTimeout(s.ctx, handlerTimeout)

@@ -47,7 +47,8 @@ func (f *FSM) Propose(ctx context.Context, entry []byte, sealed ...[]byte) (any,
 	data := binary.BigEndian.AppendUint32([]byte(hostTag), uint32(len(sealed)))
 	for _, value := range sealed {
 		if len(value) < envelope.Overhead {
-			return nil, errors.New("raftfsm: a value passed to Propose is not a result of Seal")
+			return nil, errors.New("raftfsm: a value passed to Propose is not a result of Seal; " +
+				"this is a bug in the calling program")
 		}
 		id := dataKeyID(value)
 		data = append(data, id[:]...)

@@ -131,7 +131,7 @@ func readHeader(r *bufio.Reader) (Parts, error) {
 	}
 }
 
-var errTruncated = fmt.Errorf("raftfsm: the snapshot is truncated: %w", io.ErrUnexpectedEOF)
+var errTruncated = fmt.Errorf("raftfsm: the snapshot is truncated, and cannot be restored: %w", io.ErrUnexpectedEOF)
 
 // readField reads a length and that many bytes. It allocates memory only for the bytes that are present.
 func readField(r io.Reader) (field []byte, err error) {

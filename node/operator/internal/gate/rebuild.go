@@ -105,8 +105,8 @@ func (g *Gate) diffKeys(ctx context.Context) (string, error) {
 			case version.Gone(): // irreversibly destroyed, and so harmless
 			case hasDestroyed && !g.LeftOut[version.Imported]: // Imported is a hash of the imported key
 				return fmt.Sprintf("version %d of key %.128q is pending deletion, and could be a destroyed key that "+
-					"was imported again: cancel the deletion if the plan imports that version, "+
-					"or else wait until it is deleted",
+					"was imported again. If the plan imports that version, cancel the deletion. "+
+					"Otherwise, wait until it is deleted",
 					version.Number, key.Name), nil
 			}
 		}
@@ -169,7 +169,7 @@ func (g *Gate) diffRecords(ctx context.Context) (string, error) {
 		return "", err
 	}
 	if actual.Digest != planned.Digest {
-		return "the records of what was removed, destroyed or exposed differ from those of the backup", nil
+		return "the cluster's records of destroyed keys, removals and DKEK copies differ from those of the backup", nil
 	}
 	return "", nil
 }

@@ -187,7 +187,7 @@ func CheckSourceSharing(step *plan.Step, req *fsm.CeremonyRequest) error {
 	case dealsNewDKEK != step.NewDKEK:
 		return errors.New("the ceremony and the step disagree on whether a new DKEK is generated")
 	case resharesDKEK && (req.Plan.Previous != req.Source.Hash || req.Plan.KCV != req.Source.KCV):
-		return errors.New("the ceremony is inconsistent about which set of DKEK shares it replaces")
+		return errors.New("malformed request: the ceremony is inconsistent about which set of DKEK shares it replaces")
 	case req.Source == (fsm.SharingRef{}):
 		return nil // the ceremony uses no existing shares
 	case usesNewDKEK != step.AfterNewDKEK:

@@ -26,7 +26,7 @@ import (
 // Much of the comparing is done by package verify, which expects the API request that an operator would
 // send for the change. The terms of a step supply it through methods such as Request.
 
-var errStepHasNoCeremony = errors.New("the step has no ceremony")
+var errStepHasNoCeremony = errors.New("the step has no ceremony, so no signature should be requested for it")
 
 // CheckStepTerms checks the parts of req that are specific to the kind of step: the recipients of
 // shares, and the optional fields that [CheckCommonFields] permits for the step. It rejects every

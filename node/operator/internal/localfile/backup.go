@@ -78,8 +78,8 @@ func WriteBackup(ctx context.Context, s *session.Session, path string) (*fsm.Bac
 	// Nodes up to 0.3.0 do not have this route.
 	stored := api.BackupConfirmRequest{Index: summary.Index, At: time.UnixMilli(summary.Time).UTC()}
 	if _, err := s.Client.ClusterBackupConfirm(ctx, stored); err != nil && !retry.IsUnknownRoute(err) {
-		s.Warnf("%s is stored and verified, but the status may not show it: the confirmation failed: %v; "+
-			"the backup is usable, so keep it", path, err)
+		s.Warnf("%s is stored and verified, but the status may not show it, because the cluster could not be "+
+			"notified: %v. The backup is usable, so keep it", path, err)
 	}
 	return summary, nil
 }

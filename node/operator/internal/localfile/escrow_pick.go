@@ -84,8 +84,9 @@ func resolveEscrowFiles(
 			err := fmt.Errorf("%v belongs to a different escrow of this DKEK: the plan uses the one with sharing %.16s",
 				parsed, sharing)
 			if isDirectory {
-				return nil, hints.Wrap("use your file for which nodectl dkek check shows that sharing; if you have "+
-					"none, everybody must pass --escrow FILE with a file from the same escrow as yours", err)
+				return nil, hints.Wrap("run nodectl dkek check on your escrow files, and use the one that shows that "+
+					"sharing. If none does, everybody must pass --escrow FILE "+
+					"with a file from the same escrow as yours", err)
 			}
 			s.Warnf("%v; the ceremony will fail unless everybody uses the same escrow", err)
 		}

@@ -108,7 +108,8 @@ func SaveEscrowFile(req *fsm.CeremonyRequest, name, path string, content []byte)
 		return nil
 	}
 	if err := verify(content); err != nil {
-		return fmt.Errorf("the node returned the wrong file for %s, so none was written: %w", name, err)
+		return fmt.Errorf("the node returned the wrong file for %s, so none was written: %w; "+
+			"report this node to the operators", name, err)
 	}
 	err := writeVerified(path, content, verify)
 	if errors.Is(err, fs.ErrExist) {

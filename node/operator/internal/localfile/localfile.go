@@ -83,7 +83,8 @@ func checkWritten(path string, content []byte, verify func(read []byte) error) e
 		return err
 	}
 	if err := verify(read); err != nil || !bytes.Equal(read, content) {
-		return fmt.Errorf("%s failed verification after writing: %w", path, errors.Join(err, keyblob.ErrMalformed))
+		return fmt.Errorf("%s failed verification after writing, and must not be used: %w",
+			path, errors.Join(err, keyblob.ErrMalformed))
 	}
 	return nil
 }
@@ -135,8 +136,8 @@ func findFileCeremony(ctx context.Context, s *session.Session, kind fsm.Ceremony
 			return nil, err
 		}
 		if req.Kind != kind {
-			return nil, fmt.Errorf("invalid response: the node lists ceremony %s as kind %s, but its kind is %s",
-				c.ID, kind, req.Kind)
+			return nil, fmt.Errorf("invalid response: the node lists ceremony %s as kind %s, but its kind is %s; "+
+				"report this node to the operators", c.ID, kind, req.Kind)
 		}
 		// An escrow or export has no req.Plan, and always writes files. A ceremony that deals shares to nodes has
 		// one, and reads files only if req.Files is set.

@@ -151,10 +151,12 @@ func (c *PolicyChange) Describe(step *Step) (Facts, error) {
 	// Rebuilding and RequireAudit are nil if the policy omits them. While one is on, the new policy must state
 	// explicitly whether it stays on.
 	if describe.IsRebuilding(c.Before) && c.After.Rebuilding == nil {
-		return facts, errors.New("the cluster is being rebuilt, and the new policy must specify whether that continues")
+		return facts, errors.New("the cluster is being rebuilt, and the new policy must specify whether that " +
+			"continues; set Policy.Rebuilding")
 	}
 	if describe.RequiresAudit(c.Before) && c.After.RequireAudit == nil {
-		return facts, errors.New("auditing is required, and the new policy must specify whether that continues")
+		return facts, errors.New("auditing is required, and the new policy must specify whether that continues; " +
+			"set Policy.RequireAudit")
 	}
 	if err := c.OperatorsAfter(step.Operators).Validate(); err != nil {
 		return facts, err

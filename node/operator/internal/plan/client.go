@@ -97,14 +97,15 @@ func (c *ClientChange) Validate() error {
 		}
 	}
 	if c.Before.Equal(c.After) {
-		return errors.New("the step changes nothing")
+		return fmt.Errorf("malformed plan: the step changes nothing for client %.63q", c.Name)
 	}
 	changesLogin := c.After != nil && c.After.Login != nil
 	// A new binding requires an existing client, and may differ only in ways that an api.LoginChange can express.
 	invalidLoginChange := changesLogin && (c.Before == nil || c.LoginChange() == nil)
 	misplacedLogin := c.Before != nil && c.Before.Login != nil // the current binding belongs in c.Login
 	if invalidLoginChange || misplacedLogin {
-		return errors.New("only the issuer's keys and the session length of an existing login can be changed")
+		return fmt.Errorf("client %.63q: only the issuer's keys and the session length of an existing login "+
+			"can be changed", c.Name)
 	}
 	return c.checkCredential()
 }
@@ -129,14 +130,16 @@ func (c *ClientChange) checkCredential() error {
 	hasBinding := c.Login != nil
 	// A client has a binding if and only if it is a login. A new login's fingerprint must be that of its binding.
 	if isLogin != hasBinding || (isLogin && isAdded && !c.bindingMatchesFingerprint()) {
-		return errors.New("a login requires a binding that matches its fingerprint, and other clients cannot have one")
+		return fmt.Errorf("the login settings of client %.63q do not match its fingerprint or authentication method",
+			c.Name)
 	}
 	switch c.Auth {
 	case api.AuthKey:
 		// A client may be added by its fingerprint alone, unless it is an approver.
 		needsKey := len(c.Public) > 0 || c.Role == api.Approver
 		if isAdded && needsKey && fsm.FingerprintOf(c.Public).String() != c.Fingerprint {
-			return errors.New("the new client's public key is missing or does not match its fingerprint")
+			return fmt.Errorf("the public key of the new client %.63q is missing or does not match its fingerprint",
+				c.Name)
 		}
 		return nil
 	case api.AuthLogin, api.AuthToken:
@@ -144,8 +147,8 @@ func (c *ClientChange) checkCredential() error {
 			return nil
 		}
 	}
-	return errors.New("a client must authenticate with a key, token or login, " +
-		"and a token or login must have the role user and no public key")
+	return fmt.Errorf("client %.63q must authenticate with a key, token or login. "+
+		"A token or login must have the role user, and cannot have a public key", c.Name)
 }
 
 func (c *ClientChange) bindingMatchesFingerprint() bool {

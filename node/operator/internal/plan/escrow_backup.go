@@ -38,8 +38,8 @@ func (s *Escrow) Describe(step *Step) (Facts, error) {
 		return facts, errors.New("the node that writes the escrow files must stay a member of the cluster")
 	}
 	if n := len(s.People); s.Threshold < 2 || s.Threshold > n || n > dkek.MaxHolders {
-		return facts, fmt.Errorf("an escrow needs from 2 to %d people, and a threshold from 2 to the number of people",
-			dkek.MaxHolders)
+		return facts, fmt.Errorf("an escrow needs from 2 to %d people (got %d). "+
+			"Its threshold must be from 2 to the number of people (got %d)", dkek.MaxHolders, n, s.Threshold)
 	}
 
 	var names []string
@@ -49,7 +49,8 @@ func (s *Escrow) Describe(step *Step) (Facts, error) {
 		}
 		isDuplicate := func(o api.EscrowPerson) bool { return o.Name == p.Name || o.Recipient == p.Recipient }
 		if slices.ContainsFunc(s.People[:i], isDuplicate) {
-			return facts, fmt.Errorf("the name or the escrow key of %s is specified twice", p.Name)
+			return facts, fmt.Errorf("the name or the escrow key of %s is specified twice; "+
+				"each person needs their own name and key", p.Name)
 		}
 		names = append(names, p.Name)
 		facts.Details = append(facts.Details, p.Name+": "+p.Recipient)

@@ -202,7 +202,8 @@ func (c *RuleChange) Describe(step *Step) (Facts, error) {
 	// The rule's names are shown in the review, so each must be the name of the operator who has that key.
 	for _, a := range newRule.Approvers { // only the operators
 		if pinned, ok := step.Operators.Find(a.Fingerprint()); !ok || pinned.Name != a.Name {
-			return facts, fmt.Errorf("no operator has the name %.63q and the key %s", a.Name, a.Fingerprint())
+			return facts, fmt.Errorf("invalid approver for key %.128q: no operator has the name %.63q and the key %s",
+				c.Key, a.Name, a.Fingerprint())
 		}
 	}
 	// Spare returns the number of approvers minus the approvals required. It subtracts one more if requesters cannot

@@ -34,7 +34,7 @@ func (s *Join) Describe(step *Step) (Facts, error) {
 		return facts, err
 	}
 	if !m.Joins {
-		return facts, fmt.Errorf("%s is not a new member", m.Name)
+		return facts, fmt.Errorf("malformed plan: %s is not a new member, so it cannot join", m.Name)
 	}
 	return facts, nil
 }
@@ -57,7 +57,8 @@ func (s *Remove) Describe(step *Step) (Facts, error) {
 	m, err := step.Plan.Member(s.Node)
 	facts := Facts{Text: "remove member " + m.Name, Irreversible: m.Name + " is removed permanently"}
 	if s.AcceptLoss {
-		facts.Warnings = []string{m.Name + " is removed even if no other working device can hold its keys"}
+		facts.Warnings = []string{m.Name + " is removed even if no other working device can hold its keys; " +
+			"such keys are unusable until you add a suitable device"}
 	}
 	switch {
 	case err != nil:
@@ -65,7 +66,7 @@ func (s *Remove) Describe(step *Step) (Facts, error) {
 	case m.Stolen: // implies m.Leaves
 		facts.Text += ", and record its device as lost"
 	case !m.Leaves:
-		return facts, fmt.Errorf("the plan does not list member %s as leaving", m.Name)
+		return facts, fmt.Errorf("malformed plan: the step removes member %s, which is not listed as leaving", m.Name)
 	}
 	return facts, nil
 }
@@ -124,7 +125,8 @@ func (s ShareTerms) facts(step *Step, action string) (Facts, error) {
 	}
 	for _, m := range step.Plan.Doc.Members {
 		if !m.Leaves && !clusterfile.ContainsMember(holders, m.Endpoint) {
-			facts.Warnings = append(facts.Warnings, "member "+m.Name+" gets no share")
+			facts.Warnings = append(facts.Warnings,
+				"member "+m.Name+" gets no share, so it cannot help to reconstruct the DKEK")
 		}
 	}
 	if s.Threshold == len(holders) {

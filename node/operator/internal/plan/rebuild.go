@@ -45,8 +45,8 @@ type Records struct {
 func (r *Records) addFacts(facts *Facts) {
 	if r == nil {
 		facts.Warnings = append(facts.Warnings, "the new cluster will forget destroyed keys, removed clients and "+
-			"operators, and who else has the DKEK: to keep these records, all nodes and the plan's author need a "+
-			"release after 0.5.0")
+			"operators, and who else has the DKEK. To keep these records, first upgrade all nodes and the plan "+
+			"author's program to a release after 0.5.0")
 		return
 	}
 	summary := fmt.Sprintf("records carried over: %s, %s, %s, %s, %s, and who authorised each client",
@@ -111,7 +111,8 @@ func (s *Resume) Describe(step *Step) (Facts, error) {
 	followsImport := FindTerms[*Import](step.Plan.Steps[:step.Index]) != nil
 	// The plan must leave Policy.Rebuilding unset, because [Resume.Request] sets it to false.
 	if !followsImport || s.Policy.Rebuilding != nil {
-		return facts, errors.New("the import of a backup must come first, and the policy must end the rebuild")
+		return facts, errors.New("malformed plan: the import of a backup must come first, " +
+			"and the policy must end the rebuild")
 	}
 	return facts, nil
 }

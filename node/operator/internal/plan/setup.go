@@ -20,7 +20,8 @@ func (s *Init) Describe(step *Step) (Facts, error) {
 	facts := s.facts(step.Operators, member.Name)
 	clusterExists := step.Plan.Doc.Cluster != ""
 	if step.Index > 0 || clusterExists {
-		return facts, errors.New("a cluster can be created only by the first step of a plan for a new cluster")
+		return facts, errors.New("malformed plan: " +
+			"a cluster can be created only by the first step of a plan for a new cluster")
 	}
 	if err := fsm.ValidateName(s.Name); err != nil {
 		return facts, err
@@ -92,16 +93,19 @@ func (s *Create) Describe(step *Step) (Facts, error) {
 	var sourceErr error
 	if s.From != nil {
 		sourceErr = s.From.validateAndAddFacts(step, &facts)
-		facts.Warnings = append(facts.Warnings, "existing files and devices with this DKEK can also unwrap future keys")
+		facts.Warnings = append(facts.Warnings,
+			"existing files and devices with this DKEK can also unwrap future keys, so continue to protect them")
 	} else if !step.Plan.hasStepOfKind("escrow") {
 		facts.Warnings = append(facts.Warnings,
 			"without an escrow, the keys cannot be restored from a backup if too many nodes are lost")
 	}
 	if !s.DualControl || step.Operators.Approvals < 2 {
-		facts.Warnings = append(facts.Warnings, "one operator alone can add clients and nodes, and destroy keys")
+		facts.Warnings = append(facts.Warnings, "one operator alone can add clients and nodes, and destroy keys; "+
+			"to prevent that, use dual control with at least 2 approvals")
 	}
 	if s.Threshold <= holders/2 || s.Threshold > holders {
-		return facts, fmt.Errorf("the threshold must be from %d to %d", holders/2+1, holders)
+		return facts, fmt.Errorf("the threshold must be from %d to %d (a majority of the nodes), got %d",
+			holders/2+1, holders, s.Threshold)
 	}
 	return facts, sourceErr
 }

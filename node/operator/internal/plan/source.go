@@ -65,7 +65,8 @@ func (s *Source) validateAndAddFacts(step *Step, facts *Facts) error {
 		total += part.Files
 	}
 	if total == 0 || (len(s.People) > 0 && total != len(s.People)) {
-		return fmt.Errorf("the plan lists %s for %d people, but requires at least one file, and one per person",
+		return fmt.Errorf("the plan lists %s for %d people. At least one file is required. "+
+			"An escrow requires exactly one per person",
 			words.Count(total, "file"), len(s.People))
 	}
 	for _, name := range s.People { // Commands puts the names into a shell command, unquoted

@@ -31,8 +31,8 @@ const (
 		"one operator can then add clients and nodes, and destroy a key immediately"
 	RequireAuditOffWarning = "this change turns required auditing off: " +
 		"a node without a required audit sink can then use keys without an audit record"
-	EndRebuildWarning = "this change ends the rebuild, so keys can be used. Unless it comes from nodectl cluster " +
-		"setup --from, the keys have not been compared with the backup: a key may be missing, or have a different " +
+	EndRebuildWarning = "this change ends the rebuild, so keys can be used. Only nodectl cluster setup --from " +
+		"compares the keys with the backup first. Without that check, a key may be missing, or have a different " +
 		"name and no approval rule"
 )
 
@@ -88,7 +88,8 @@ func ReturningOperatorWarnings(
 	status, _ := s.Client.DKEKStatus(s.WithTrace(ctx)) // a warning must not make the review fail
 	for _, o := range next.Operators {
 		if _, stays := current.Find(o.Fingerprint()); !stays && slices.Contains(status.FormerOperators, o.Name) {
-			warnings = append(warnings, "an operator key of "+o.Name+" was removed: check that this is a new key")
+			warnings = append(warnings, "an operator key of "+o.Name+" was removed: check that this is a new key, "+
+				"by confirming its fingerprint with "+o.Name)
 		}
 	}
 	return warnings

@@ -130,11 +130,13 @@ func (x *explainer) explain(ctx context.Context, kind kindSpec, reported api.Cer
 	// people keep outside the cluster (req.Files). The line then reveals that origin to the approver.
 	x.setLastCodeIf(LineRoutine, len(req.Files) == 0)
 	if req.AcceptsOutage() {
-		x.warn("this ceremony accepts an outage: a device may be erased even if no other device can serve its keys")
+		x.warn("this ceremony accepts an outage: a device may be erased even if no other device can serve its keys. " +
+			"Those keys are then unusable until they are loaded again")
 	}
 	x.warnOfLostDevices(req.Reason)
 	if req.AllowsCollection() {
-		x.warn("any operator who opens or approves this ceremony can download everybody's encrypted file")
+		x.warn("any operator who opens or approves this ceremony can download everybody's encrypted file; " +
+			"decrypting a file still requires its owner's escrow key")
 	}
 	if kind.explainEffects != nil {
 		kind.explainEffects(x, ctx)

@@ -242,8 +242,8 @@ func (v *Verbs) deviceToRetire(ctx context.Context, params api.RetireRequest) (d
 	// KCV as that of a DKEK that was replaced long ago, and does not warn about such a device.
 	isFormer := status.Rekey != nil && strings.EqualFold(params.KCV, status.Rekey.FormerKCV)
 	if !isFormer && !strings.EqualFold(params.KCV, status.KCV) {
-		return d, hints.Wrap("run nodectl dkek status to see both values; "+
-			"pass the former value for an even older DKEK, or the current value if in doubt",
+		return d, hints.Wrap("run nodectl dkek status to see both values. "+
+			"Pass the current value if in doubt. If the device has an even older DKEK, pass the former value",
 			fmt.Errorf("key check value %s matches neither the current DKEK nor the former one", params.KCV))
 	}
 	if params.Serial != hints.UnlistedDevices {
@@ -273,8 +273,8 @@ func findFormerDevice(all []api.FormerDevice, name string, index uint64) (found 
 	}
 	switch len(names) {
 	case 0:
-		return found, hints.Wrap("run nodectl cluster status to see which devices can be retired; "+
-			"if the device is still in use, remove it or its node first; for an unlisted lost device, pass --kcv",
+		return found, hints.Wrap("run nodectl cluster status to see which devices can be retired. "+
+			"If the device is still in use, remove it or its node first. For an unlisted lost device, pass --kcv",
 			fmt.Errorf("no device %q is waiting to be retired", name))
 	case 1:
 		return found, nil

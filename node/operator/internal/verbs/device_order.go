@@ -89,8 +89,8 @@ func (v *Verbs) AdoptObject(ctx context.Context, node string, slot uint32, name 
 			usage = "the default usage of its type" // under another name it is an ordinary import
 		}
 		v.Warnf("key %[1]s was recreated without its settings, which a device does not store: it has %[2]s, "+
-			"no labels and no list of clients, so only client permissions and any approval rule restrict its use; "+
-			"check it with nodectl key show %[1]s", key, usage)
+			"no labels and no list of clients. Only client permissions and any approval rule restrict its use. "+
+			"Check it with nodectl key show %[1]s", key, usage)
 	}
 	if createdByNode && !hsm.KeyType(d.Aside[i].Type).Symmetric() {
 		v.Warnf("adopting a key does not restore its certificate; if the certificate of this version is missing, "+

@@ -65,7 +65,7 @@ func (v *Verbs) checkNoRekeySince(ctx context.Context, id fsm.CeremonyID) error 
 	}
 	c, err := v.Client.CeremonyShow(v.WithTrace(ctx), api.CeremonyQuery{ID: id.String()})
 	if err == nil && !c.OpenedAt.After(*status.Rekey.ReplacedAt) {
-		return errors.New("the DKEK was replaced after the export was requested")
+		return errors.New("the DKEK was replaced after the export was requested, so a new export is required")
 	}
 	return err
 }

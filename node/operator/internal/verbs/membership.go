@@ -214,8 +214,9 @@ const electionTimeout = 10 * time.Second
 // If there is none, the error's cause and remedy are derived from the last response.
 func (v *Verbs) StatusFromOtherMember(ctx context.Context, excluded api.Endpoint) (api.Status, api.Endpoint, error) {
 	const noMajority = "the cluster has no quorum"
-	remedy := "no other member responds: if their logs are lost, restore a backup (docs/repair/repair-logs.md), " +
-		"and if their machines are lost, rebuild the cluster (docs/repair/repair-everything.md)"
+	remedy := "no other member responds: bring the others back online. " +
+		"If their logs are lost, restore a backup (docs/repair/repair-logs.md). " +
+		"If their machines are lost, rebuild the cluster (docs/repair/repair-everything.md)"
 	cause := noMajority
 	for began := time.Now(); ; {
 		anyResponded := false

@@ -90,7 +90,7 @@ func (r *rekeyer) ensureInitialBackup(ctx context.Context, status api.Status) er
 func (r *rekeyer) backUpNewKeys(ctx context.Context, status api.Status) error {
 	if r.Before == "" {
 		r.Infof("if keys were created after the backup that was taken for this rekey, " +
-			"run nodectl cluster backup again before step 3")
+			"run nodectl cluster backup again before step 3, which reprovisions the devices")
 		return nil
 	}
 	return r.addBackup(ctx, status, status.DKEK.Rekey.FormerKCV)

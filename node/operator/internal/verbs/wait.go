@@ -94,7 +94,8 @@ func (v *Verbs) awaitSuccessor(ctx context.Context, c api.Ceremony) error {
 	for since := time.Now(); c.Successor == ""; {
 		v.ShowProgress("waiting for the reshare that invalidates the replaced node's share")
 		if time.Since(since) > FollowTimeout {
-			return hints.Wrap("see nodectl ceremony list and nodectl cluster status",
+			return hints.Wrap("the old share stays usable until the reshare completes; "+
+				"see nodectl ceremony list and nodectl cluster status",
 				errors.New("the device is provisioned, but the reshare that invalidates the old share has not started"))
 		}
 		if err := retry.Sleep(ctx, time.Second); err != nil {

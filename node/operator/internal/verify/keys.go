@@ -82,9 +82,11 @@ func KeyImport(req *fsm.CeremonyRequest, want api.PrivateImportRequest) error {
 		return fmt.Errorf("the node proposed an import as %.128s whose name, type or keys differ from your request",
 			terms.Name)
 	case !importSettingsMatch(terms, want):
-		return errors.New("the node proposed key settings that you did not request")
+		return fmt.Errorf("the node proposed key settings that you did not request for key %.128s (labels, clients, "+
+			"usage, copies or legacy algorithms), so the import must not be approved", terms.Name)
 	case want.Node != "" && recipients[0].Node.Node.String() != want.Node:
-		return fmt.Errorf("the keys would be sent to node %s, which you did not request", recipients[0].Node.Node)
+		return fmt.Errorf("the keys would be sent to node %s, which you did not request; "+
+			"that node would see them unencrypted", recipients[0].Node.Node)
 	}
 	return nil
 }

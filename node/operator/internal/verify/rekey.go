@@ -86,8 +86,8 @@ func IsRekeyAwaitingEscrow(rekey *api.Rekey) bool {
 func NextToReprovision(status api.Status, withoutEscrow bool) (next []safety.Device, waitReason string, err error) {
 	if IsRekeyAwaitingEscrow(status.DKEK.Rekey) && !withoutEscrow {
 		return nil, "", session.NewBlocked(session.GuardEscrow,
-			"run nodectl dkek escrow or nodectl dkek export, then nodectl cluster backup, and keep the old files "+
-				"until then. Then run nodectl dkek rekey again. To skip the escrow, pass --without-escrow",
+			"run nodectl dkek escrow or nodectl dkek export, then nodectl cluster backup. Keep the old files until "+
+				"you have that backup. Then run nodectl dkek rekey again. To skip the escrow, pass --without-escrow",
 			errors.New("the new DKEK has no escrow or share files, and the old files cannot decrypt backups taken "+
 				"after the last device is reprovisioned. Keys cannot be created or rotated until the rekey resumes"))
 	}
@@ -219,6 +219,6 @@ func NoKeyLost(projection *safety.Projection, memberName string) error {
 	}
 	return session.NewBlocked(session.GuardDevices,
 		"use a new node whose device can hold those keys (docs/reference/devices.md), or bring back another member "+
-			"that has them; if you pass --accept-loss, the keys will be unusable until such a device is added",
+			"that has them. If you pass --accept-loss, the keys will be unusable until such a device is added",
 		err)
 }

@@ -53,7 +53,8 @@ func DealingPlan(req *fsm.CeremonyRequest, members []api.Endpoint, want SharingS
 		change.RetiredKCV = req.Retire.String()
 	}
 	if change != want.Change {
-		return errors.New("the node's proposal differs from your request in replacing or retiring the DKEK")
+		return errors.New("the node's proposal differs from your request in replacing or retiring the DKEK, " +
+			"and must not be approved")
 	}
 
 	if want.Holders == nil {
@@ -72,9 +73,11 @@ func DealingPlan(req *fsm.CeremonyRequest, members []api.Endpoint, want SharingS
 	case len(req.Files) == 0:
 		return nil
 	case req.Kind == fsm.CeremonyReshare:
-		return errors.New("the node proposed to use share files instead of the holders' shares")
+		return errors.New("the node proposed to use share files instead of the holders' shares, " +
+			"which you did not request")
 	}
-	return errors.New("the node proposed to import a DKEK instead of generating a new one")
+	return errors.New("the node proposed to import a DKEK instead of generating a new one; " +
+		"someone else may know that DKEK")
 }
 
 // checkHolders checks that the holders in got are exactly the members in want, and that threshold
@@ -158,7 +161,8 @@ func Recipients(req *fsm.CeremonyRequest, targets ...api.Endpoint) error {
 		})
 	}
 	if !matches {
-		return fmt.Errorf("the node proposed to send DKEK shares to recipients other than %s",
+		return fmt.Errorf("the node proposed to send DKEK shares to recipients other than %s, "+
+			"which could expose the DKEK",
 			strings.Join(names, " and "))
 	}
 	return nil
@@ -169,7 +173,8 @@ func Recipients(req *fsm.CeremonyRequest, targets ...api.Endpoint) error {
 // member that checks them, if any. Shares must be sent to exactly these members.
 func Rewrap(req *fsm.CeremonyRequest, hosts []api.Endpoint) error {
 	if req.Rewrap.Writer.String() != hosts[0].ID {
-		return fmt.Errorf("the node proposed to rewrap the keys on a node other than %s", hosts[0].Name)
+		return fmt.Errorf("the node proposed to rewrap the keys on a node other than %s; "+
+			"that host would see every key", hosts[0].Name)
 	}
 	return Recipients(req, hosts...)
 }
@@ -188,7 +193,8 @@ func Escrow(terms *fsm.Escrow, want api.EscrowRequest) error {
 		case !ok:
 			return fmt.Errorf("the node's proposal leaves %s without a share of the DKEK", person.Name)
 		case got.Recipient != person.Recipient:
-			return fmt.Errorf("the node proposed to encrypt the share of %s to the wrong escrow key %s",
+			return fmt.Errorf("the node proposed to encrypt the share of %s to the wrong escrow key %s; "+
+				"whoever has that key could read the share",
 				person.Name, got.Recipient)
 		case person.Node != "" && got.Writer.String() != person.Node:
 			return fmt.Errorf("the node proposed to write the escrow file of %s on the wrong node", person.Name)
