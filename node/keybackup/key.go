@@ -114,7 +114,8 @@ func (im *importer) importSettings(
 ) error {
 	applyOrNote := func(version uint64, setting, route string, request any) error {
 		if !apply {
-			im.addNote(key.Name, version, "the key has a %s in the backup, but none in this cluster", setting)
+			im.addNote(key.Name, version, "the key has a %s in the backup, but none in this cluster: "+
+				"if you still need it, set it again", setting)
 			return nil
 		}
 		err := im.call(ctx, route, request, new(api.Key))
@@ -304,7 +305,8 @@ func checkMatchesBackup(v *fsm.Version, target api.KeyVersion) error {
 		return ErrForged
 	}
 	if uint64(target.Number) != v.N {
-		return fmt.Errorf("the cluster has this key under a different version number (%d)", target.Number)
+		return fmt.Errorf("the cluster has this key under a different version number (%d): "+
+			"applications must use that number", target.Number)
 	}
 	return nil
 }

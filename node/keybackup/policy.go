@@ -95,8 +95,8 @@ func (im *importer) noteUnknownClients(ctx context.Context, key *fsm.Key, target
 	}
 	if len(missing) > 0 {
 		im.addNote(key.Name, wholeKey, "the key is restricted to specific clients, and this cluster is missing %s: "+
-			"allow other clients with nodectl key set, "+
-			"or add the missing ones with the same public keys unless they were revoked",
+			"add the missing clients with the same public keys, but never a revoked one. "+
+			"To allow other clients instead, run nodectl key set",
 			strings.Join(missing, ", "))
 	}
 	return nil

@@ -270,7 +270,8 @@ func (in *Input) Match(message []byte) bool {
 	}
 	if hash == crypto.SHA1 || hash == crypto.MD5 {
 		text := hash.String() +
-			" is broken: the requester may have OTHER DATA with the same digest, for which the signature is also valid"
+			" is broken: the requester may have OTHER DATA with the same digest, " +
+			"for which the signature is also valid; approve only if you trust the source of the data"
 		in.Lines = append(in.Lines, Line{Label: "hash", Text: text, Warning: true})
 	}
 	return true

@@ -140,7 +140,7 @@ func (c *pageChecker) walkBucket(rootPage uint64, visit func(boltElement) error)
 // bucket's pages.
 func (c *pageChecker) checkRootElement(e boltElement) error {
 	if !e.isBucket || len(e.value) < bucketHeaderSize {
-		return fmt.Errorf("root element %q is not a valid bucket", e.key)
+		return fmt.Errorf("corrupt database: root element %q is not a valid bucket", e.key)
 	}
 	rootPage := binary.LittleEndian.Uint64(e.value)
 	if rootPage != 0 {
@@ -150,7 +150,7 @@ func (c *pageChecker) checkRootElement(e boltElement) error {
 	// A root page of 0 denotes an inline bucket, whose single leaf page follows the bucket header.
 	page := e.value[bucketHeaderSize:]
 	if len(page) < pageHeaderSize || parsePageHeader(page).flags != leafPageFlag {
-		return fmt.Errorf("bucket %q has an invalid inline page", e.key)
+		return fmt.Errorf("corrupt database: bucket %q has an invalid inline page", e.key)
 	}
 	elements, err := parsePage(page, keyRange{})
 	if err != nil {
@@ -162,7 +162,7 @@ func (c *pageChecker) checkRootElement(e boltElement) error {
 // checkNotBucket returns an error if e is a bucket. Only the root bucket may contain buckets.
 func checkNotBucket(e boltElement) error {
 	if e.isBucket {
-		return fmt.Errorf("unexpected nested bucket at database key %x", e.key)
+		return fmt.Errorf("corrupt database: unexpected nested bucket at database key %x", e.key)
 	}
 	return nil
 }
@@ -209,7 +209,7 @@ func (c *pageChecker) walkTree(id uint64, bounds keyRange, visit func(boltElemen
 // fails if any of them is outside the file or has been visited before.
 func (c *pageChecker) readPage(id uint64) ([]byte, error) {
 	if id < firstDataPage || id >= c.pageCount {
-		return nil, fmt.Errorf("invalid data page number for a file of %d pages", c.pageCount)
+		return nil, fmt.Errorf("corrupt database: invalid data page number for a file of %d pages", c.pageCount)
 	}
 	offset := int64(id) * c.pageSize
 	rawHeader := make([]byte, pageHeaderSize)
@@ -218,16 +218,16 @@ func (c *pageChecker) readPage(id uint64) ([]byte, error) {
 	}
 	header := parsePageHeader(rawHeader)
 	if header.id != id {
-		return nil, fmt.Errorf("the header has the wrong page number %d", header.id)
+		return nil, fmt.Errorf("corrupt database: the header has the wrong page number %d", header.id)
 	}
 	if header.overflow >= c.pageCount-id {
-		return nil, fmt.Errorf("the header claims %d overflow pages, but the file has only %d pages",
+		return nil, fmt.Errorf("corrupt database: the header claims %d overflow pages, but the file has only %d pages",
 			header.overflow, c.pageCount)
 	}
 
 	for i := id; i <= id+header.overflow; i++ {
 		if c.visited[i] {
-			return nil, errors.New("the page is used in two places")
+			return nil, errors.New("corrupt database: the page is used in two places")
 		}
 		c.visited[i] = true
 	}
@@ -242,13 +242,13 @@ func (c *pageChecker) readPage(id uint64) ([]byte, error) {
 func parsePage(page []byte, bounds keyRange) ([]boltElement, error) {
 	header := parsePageHeader(page)
 	if header.flags != branchPageFlag && header.flags != leafPageFlag {
-		return nil, fmt.Errorf("invalid page type: neither branch nor leaf (flags %#x)", header.flags)
+		return nil, fmt.Errorf("corrupt database: invalid page type: neither branch nor leaf (flags %#x)", header.flags)
 	}
 	if header.flags == branchPageFlag && header.count == 0 {
-		return nil, errors.New("the branch page is empty")
+		return nil, errors.New("corrupt database: the branch page is empty")
 	}
 	if pageHeaderSize+header.count*pageElementSize > len(page) {
-		return nil, fmt.Errorf("the page is too small for its %d elements", header.count)
+		return nil, fmt.Errorf("corrupt database: the page is too small for its %d elements", header.count)
 	}
 
 	elements := make([]boltElement, header.count)
@@ -259,7 +259,7 @@ func parsePage(page []byte, bounds keyRange) ([]boltElement, error) {
 		}
 		isAscending := i == 0 || bytes.Compare(e.key, elements[i-1].key) > 0
 		if !isAscending || !bounds.contains(e.key) {
-			return nil, fmt.Errorf("element %d (database key %x) is out of order", i, e.key)
+			return nil, fmt.Errorf("corrupt database: element %d (database key %x) is out of order", i, e.key)
 		}
 		elements[i] = e
 	}
@@ -279,7 +279,7 @@ func parseElement(data []byte, pageFlags uint16) (e boltElement, err error) {
 	} else {
 		flags := field(0)
 		if flags != 0 && flags != bucketLeafFlag {
-			return boltElement{}, fmt.Errorf("unknown flags %#x", flags)
+			return boltElement{}, fmt.Errorf("corrupt database: unknown flags %#x", flags)
 		}
 		e.isBucket = flags == bucketLeafFlag
 		keyStart, keySize, valueSize = field(1), field(2), field(3)
@@ -288,7 +288,7 @@ func parseElement(data []byte, pageFlags uint16) (e boltElement, err error) {
 	keyEnd := keyStart + keySize
 	valueEnd := keyEnd + valueSize
 	if valueEnd > int64(len(data)) {
-		return boltElement{}, errors.New("the data extends beyond the end of the page")
+		return boltElement{}, errors.New("corrupt database: the data extends beyond the end of the page")
 	}
 	e.key = data[keyStart:keyEnd]
 	e.value = data[keyEnd:valueEnd]

@@ -82,7 +82,8 @@ func checkNoGapAfterSnapshot(path string, log raft.LogStore, snapshotIndex, last
 			return err
 		}
 		if !found {
-			cause := fmt.Errorf("entry %d is missing (the newest snapshot ends at %d, the log at %d)",
+			cause := fmt.Errorf("incomplete Raft log: entry %d is missing "+
+				"(the newest snapshot ends at %d, the log at %d)",
 				index, snapshotIndex, last)
 			return &DamagedLogError{Path: path, Cause: cause}
 		}

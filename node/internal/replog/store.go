@@ -185,7 +185,9 @@ func openBoltStore(path string, readOnly bool) (store *raftboltdb.BoltStore, err
 	existed := statErr == nil
 	if existed && info.Size() > 0 {
 		if info.Size() < minBoltFileSize { // bbolt's error for this has no type that could be tested
-			return nil, &DamagedLogError{Path: path, Cause: fmt.Errorf("the file has only %d bytes", info.Size())}
+			return nil, &DamagedLogError{
+				Path: path, Cause: fmt.Errorf("truncated database: the file has only %d bytes", info.Size()),
+			}
 		}
 		// Look for damaged pages before bbolt relies on them.
 		if err := checkBoltPages(path); err != nil {

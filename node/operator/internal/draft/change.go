@@ -267,7 +267,8 @@ func (o *ordering) addUserChange(c plan.ClientChange) error {
 		// The user loses access to a replaced key, and gains access to none.
 		o.add(phaseEarlyUsers, &c)
 	default:
-		return hints.Wrap("nothing was changed; apply these two changes one after the other", fmt.Errorf(
+		return hints.Wrap("nothing was changed; apply the changes to client "+c.Name+" and to key "+
+			o.replacedKeys[lossIndex]+" one after the other", fmt.Errorf(
 			"client %s cannot change together with the rule or clients of key %s: between the steps, the client "+
 				"could gain access that neither the old nor the new settings allow", c.Name, o.replacedKeys[lossIndex]))
 	}

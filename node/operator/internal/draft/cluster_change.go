@@ -45,7 +45,8 @@ func (q ClusterChange) validate() error {
 	changes := len(q.Add)+len(q.Remove) > 0 || q.Threshold != 0 || q.DKEK != nil || q.Rekey
 	switch {
 	case changes == q.Retire: // exactly one of the two is required
-		return session.Invalidf("specify --add, --remove, --threshold, --escrow, --at or --rekey, or --retire alone")
+		return session.Invalidf("specify --add, --remove, --threshold, --escrow, --at or --rekey. " +
+			"To retire the former DKEK, pass --retire alone")
 	case !q.Rekey && (q.Hosts != api.RekeyHosts{} || len(q.Escrow) > 0 || q.EscrowThreshold != 0):
 		return session.Invalidf("--writer, --checker and the options for a new escrow require --rekey")
 	case slices.ContainsFunc(q.Remove, func(name string) bool { return fsm.ValidateName(name) != nil }):

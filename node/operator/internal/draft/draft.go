@@ -114,7 +114,7 @@ func (dr *Drafter) nodeProblems(code nodecode.Code, state api.SetupState) []stri
 	deviceChanged := code.DeviceSerial != "" && state.DeviceSerial != code.DeviceSerial
 	switch {
 	case state.Cluster != "" && state.Cluster != file.Cluster.ID:
-		return []string{"it already belongs to cluster " + state.Cluster}
+		return []string{"it already belongs to cluster " + state.Cluster + ": use a node that has not joined a cluster"}
 	case plan.OperatorsWithoutClusterID(prepared).Ref() != plan.OperatorsWithoutClusterID(*file.Operators).Ref():
 		problem := "nodectl node setup was run with different operators or required approvals than on the other nodes"
 		if file.Cluster.ID != "" { // the cluster exists, so the file has been refreshed with its current operators

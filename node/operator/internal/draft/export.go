@@ -89,7 +89,8 @@ func (dr *Drafter) shouldExport(key api.Key, v api.KeyVersion, path string) (boo
 			return false, hints.Wrap("specify another directory",
 				fmt.Errorf("%s already exists, and contains a different key", path))
 		} else if v.Public == nil { // a symmetric key has no public key to compare
-			dr.Notef("keeping the existing file %s: cannot verify that it contains this cluster's symmetric key", path)
+			dr.Notef("keeping the existing file %s: cannot verify that it contains this cluster's symmetric key; "+
+				"if in doubt, export to another directory", path)
 		}
 	case v.State != api.VersionEnabled:
 		dr.Warnf("skipping %s@%d: the version is not enabled; "+

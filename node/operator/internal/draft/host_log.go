@@ -26,10 +26,12 @@ func (dr *Drafter) hostLogProblems(
 			// Nothing can be checked: members do not report their log, nor do nodes older than 0.5.0 (no Settings).
 		case hostLog == nil && usesHostLog:
 			all = append(all, "node "+name+": other nodes use a host program's Raft log, "+
-				"but this node does not, or is older than 0.5.0")
+				"but this node does not, or is older than 0.5.0: "+
+				"run it in the same host program, with release 0.5.0 or later")
 		case hostLog == nil: // neither the node nor the cluster uses a host log
 		case !usesHostLog:
-			all = append(all, "node "+name+": it uses a host program's Raft log, but the cluster has its own log")
+			all = append(all, "node "+name+": it uses a host program's Raft log, but the cluster has its own log: "+
+				"all nodes must use the same kind of log")
 		case hostLog.Cluster != "" && hostLog.Cluster != clusterID:
 			all = append(all, fmt.Sprintf("the host program's Raft log already contains the cluster %.32q, "+
 				"and cannot hold a second one: see docs/repair/repair-host.md", hostLog.Cluster))

@@ -176,7 +176,8 @@ func (dr *Drafter) addRebuild(ctx context.Context, r *rebuilder, s *Setup, d *en
 		return err
 	}
 	if differences := operatorDifferences(r.oldCluster.Operators, set); differences != nil {
-		r.warn("the operators differ from the backup's: %s", strings.Join(differences, "; "))
+		r.warn("the operators differ from the backup's: %s; approve only if that is intended",
+			strings.Join(differences, "; "))
 	}
 
 	// Determine what is restored: the keys, the records of what was removed or exposed, the clients and the rules.
@@ -244,7 +245,7 @@ func (dr *Drafter) checkRebuildOmissions(q *Rebuild, p *engine.ReviewedPlan) err
 	if q == nil || plan.FindTerms[*plan.Import](p.Steps) != nil {
 		return nil
 	} else if len(q.WithoutKeys)+len(q.WithoutClients) > 0 {
-		return hints.Wrap("use nodectl client remove or nodectl key disable; to create the escrow and backup, "+
+		return hints.Wrap("use nodectl client remove or nodectl key disable instead. To create the escrow and backup, "+
 			"repeat this command without --without-key and --without-client",
 			errors.New("the rebuild has already finished, so keys and clients can no longer be left out"))
 	}
@@ -293,16 +294,19 @@ func (r *rebuilder) adaptPolicy(s *Setup, nodes int) fsm.Policy {
 	policy.Rebuilding = false
 	policy.RequireAudit = false // set separately, by addRebuild and withRequiredAudit
 	if policy.Copies > nodes {
-		r.warn("the policy required %d copies of each key, and will require only %d", policy.Copies, nodes)
+		r.warn("the policy required %d copies of each key, and will require only %d, "+
+			"because the new cluster has too few nodes", policy.Copies, nodes)
 		policy.Copies = nodes
 	}
 	if limit := cmp.Or(s.Threshold, nodes); policy.Threshold > limit {
-		r.warn("the policy required a threshold of at least %d DKEK shares, and will require only %d",
+		r.warn("the policy required a threshold of at least %d DKEK shares, and will require only %d; "+
+			"approve only if you accept this weaker protection",
 			policy.Threshold, limit)
 		policy.Threshold = limit
 	}
 	if policy.DualControl && s.NoDualControl {
-		r.warn("the former cluster had dual control, and this one will not")
+		r.warn("the former cluster had dual control, and this one will not: " +
+			"a single operator will be able to make changes that needed approval")
 		policy.DualControl = false
 	}
 	return policy
@@ -317,7 +321,8 @@ func (r *rebuilder) chooseThreshold(who string, former dkek.Plan, given, holders
 		threshold = max(threshold, former.Threshold)
 	}
 	if threshold < former.Threshold {
-		r.warn("reconstructing the DKEK required %d %s, and will require only %d", former.Threshold, who, threshold)
+		r.warn("reconstructing the DKEK required %d %s, and will require only %d; "+
+			"approve only if you accept this weaker protection", former.Threshold, who, threshold)
 	}
 	return threshold
 }

@@ -81,7 +81,8 @@ func (r *rebuilder) includesClient(c *fsm.Client, set fsm.OperatorSet) bool {
 		r.warn("left out: client %s, who is now an operator", c.Name)
 	case c.Expired(r.backup.Time): // it was already unusable in the lost cluster, so no warning is needed
 	case c.Expired(time.Now().UnixMilli()):
-		r.warn("left out: client %s, which expired at %s", c.Name, words.Time(time.UnixMilli(c.Ends)))
+		r.warn("left out: client %s, which expired at %s; if you still need it, add it after the rebuild",
+			c.Name, words.Time(time.UnixMilli(c.Ends)))
 		return !isApprover // a new rule must not name an expired approver
 	default:
 		return true
@@ -143,7 +144,8 @@ func (r *rebuilder) adaptRule(
 		r.warn("key %s still requires approval by %s, but some of them have new keys: "+
 			"confirm those keys with their owners before you approve", record.Name, rule)
 	default:
-		r.warn("key %s required approval by %s, and will require %s", record.Name, old, rule)
+		r.warn("key %s required approval by %s, and will require %s; check the new approvers before you approve",
+			record.Name, old, rule)
 	}
 	return rule, ok
 }

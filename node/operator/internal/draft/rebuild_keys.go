@@ -112,7 +112,8 @@ func (r *rebuilder) scanKeys(
 		name, class := versionName(key, v), keyClass{key.Type, v.Material.BlobKind}
 		unknown = slices.DeleteFunc(unknown, func(given string) bool { return given == key.Name || given == name })
 		if v.N > 1 && v.N == key.Newest && slices.Contains(r.WithoutKeys, name) {
-			r.warn("without %s, an older version becomes the default: rotate that key", name)
+			r.warn("you are leaving out %s, the newest version of key %s, so an older version becomes the default: "+
+				"after the rebuild, run nodectl key rotate %[2]s to create a new version", name, key.Name)
 		}
 		switch {
 		case !v.State.Live():
@@ -247,21 +248,23 @@ func (r *rebuilder) checkLosses(found *backupKeys, devices []api.Device) error {
 			wire.JoinTruncated(found.byClass[class]), class.keyType, class.blobKind)
 		_, homes := wire.ChooseImportDevice(devices, string(class.keyType), class.blobKind)
 		if most := found.maxCopies[class]; homes != nil && most > len(homes) {
-			r.warn("keys of type %s required up to %d copies, and will require only %d",
+			r.warn("keys of type %s required up to %d copies, and will require only %d, "+
+				"because too few of the new devices can hold them",
 				class.keyType, most, len(homes))
 		}
 		switch {
 		case len(homes) == len(devices): // every device is eligible
 		case homes == nil:
-			hint = "add a node whose device can import these keys, such as a temporary node with a software device, " +
-				"which converts the keys but sees the DKEK (docs/repair/repair-everything.md)"
+			hint = "add a node whose device can import these keys. A temporary node with a software device " +
+				"converts the keys, but sees the DKEK (docs/repair/repair-everything.md)"
 			if keytype.ByName(class.keyType).Generic {
 				hint = "software devices and nodes before release 0.6.0 cannot hold " + string(class.keyType) + ": " +
 					hints.WrappedCurveDevice
 			}
 			losses = append(losses, "no new device can import "+keys)
 		default:
-			r.warn("only %s can hold %s", wire.JoinTruncated(homes), keys)
+			r.warn("only %s can hold %s; the other nodes cannot take over these keys after a failure",
+				wire.JoinTruncated(homes), keys)
 		}
 	}
 
@@ -273,7 +276,8 @@ func (r *rebuilder) checkLosses(found *backupKeys, devices []api.Device) error {
 		losses = append(losses, wire.JoinTruncated(r.WithoutKeys))
 	}
 	for _, text := range losses {
-		r.warn("left out: %s; a single operator with the backup can still import these later, under any name", text)
+		r.warn("left out: %s; a single operator with the backup can still import these later, under any name, "+
+			"so store the backup securely", text)
 	}
 	return nil
 }

@@ -24,7 +24,8 @@ func (r *rebuilder) checkRemovedKeys(s *Setup, set fsm.OperatorSet) error {
 	report := func(name, kind, owner string) {
 		text := fmt.Sprintf("operator %s was removed, and %s has the same %s", owner, name, kind)
 		if slices.Contains(r.Readmit, name) {
-			r.warn("%s: whoever holds that key is trusted again", text)
+			r.warn("%s: whoever holds that key is trusted again; approve only if you are sure that it was not stolen",
+				text)
 		} else {
 			refused, problems = append(refused, name), append(problems, text)
 		}
@@ -66,8 +67,8 @@ func (r *rebuilder) checkRemovedKeys(s *Setup, set fsm.OperatorSet) error {
 		return nil
 	}
 	slices.Sort(refused)
-	hint := "use a new .person file or omit that person, both here and in nodectl node setup; " +
-		"if the key cannot have been stolen, every operator can instead pass --readmit " +
+	hint := "use a new .person file or omit that person. Do the same in nodectl node setup. " +
+		"If you are sure that the key was not stolen, every operator can instead pass --readmit " +
 		words.ShellQuote(strings.Join(slices.Compact(refused), ","))
 	return hints.Wrap(hint,
 		fmt.Errorf("a removed operator's key would be trusted again: %s", api.OneLine(strings.Join(problems, "; "))))

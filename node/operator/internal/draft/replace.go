@@ -73,7 +73,7 @@ func (dr *Drafter) PlanReplacement(ctx context.Context, q Replacement) (*engine.
 	hasTheftOptions := q.Retire || q.Hosts != api.RekeyHosts{} || len(q.Escrow)+q.EscrowThreshold > 0
 	if !q.Stolen && (q.With == "" || hasTheftOptions) {
 		return nil, session.Invalidf(
-			"unless Stolen is set, a Replacement requires With and cannot set Hosts, Escrow, EscrowThreshold or Retire")
+			"a Replacement requires With or Stolen; Hosts, Escrow, EscrowThreshold and Retire require Stolen")
 	}
 	old, st, findErr := dr.findReplaced(ctx, q)
 	// An unknown name is not an error yet, because the previous plan may have removed the member.
@@ -154,8 +154,8 @@ func (r *replacer) draft(ctx context.Context) error {
 		return err
 	} else if r.successorAlreadyHolder() {
 		return session.NewBlocked(session.GuardObstacle,
-			"pass a new node, or a member without a share, to --with; to continue with one "+
-				"member fewer, use nodectl cluster change --remove, or --stolen without --with after a theft",
+			"pass a new node, or a member without a share, to --with. To continue with one "+
+				"member fewer, use nodectl cluster change --remove. After a theft, use --stolen without --with",
 			fmt.Errorf("%s already holds a share of the DKEK, so it cannot replace %s",
 				r.newHolders[0].Name, r.old.Name))
 	}

@@ -56,7 +56,7 @@ func (dr *Drafter) findReplaced(
 ) (old api.Endpoint, st api.Status, err error) {
 	if dr.Trust.File == nil || fsm.ValidateName(q.Node) != nil || q.Node == q.With {
 		return old, st, session.Invalidf(
-			"replacing a node requires a cluster file, and the name of a member other than the new node")
+			"replacing a node requires a cluster file, and the name of a member; a node cannot replace itself")
 	}
 	// q.With must be a node code, a member's name, or empty.
 	if _, err := nodecode.Parse(q.With); err != nil && q.With != "" && fsm.ValidateName(q.With) != nil {
@@ -91,8 +91,8 @@ func (dr *Drafter) findReplaced(
 	case former.ID != "":
 		return former, st, nil
 	case q.Retire:
-		return former, st, session.NewBlocked(session.GuardOrder, "run the command without --retire first; "+
-			"if you already have, and its records are lost, run nodectl cluster change --retire",
+		return former, st, session.NewBlocked(session.GuardOrder, "run the command without --retire first. "+
+			"If that has already succeeded, run nodectl cluster change --retire",
 			fmt.Errorf("cannot retire the stolen DKEK: there is no record that %s was removed", q.Node))
 	}
 	return former, st, &api.Error{Code: api.CodeNotFound, Message: fmt.Sprintf("no member is called %q", q.Node),

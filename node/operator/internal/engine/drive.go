@@ -211,7 +211,8 @@ func (r *Run) completeStep(ctx context.Context, started startedStep) error {
 	case started.isPermit && c.State != api.CeremonyFailed:
 		next, err := r.startStep(ctx, started.Step)
 		if err == nil && next.ceremonyID != "" {
-			err = fmt.Errorf("ceremony %s is approved, but the node now requires approval of ceremony %.32q",
+			err = fmt.Errorf("the step was not carried out: ceremony %s is approved, "+
+				"but the node now requires approval of ceremony %.32q",
 				c.ID, next.ceremonyID)
 		}
 		return err

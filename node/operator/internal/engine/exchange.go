@@ -81,9 +81,9 @@ func (e *Engine) ReviewPlan(ctx context.Context, id string) (*ReviewedPlan, erro
 		return plans[0], nil
 	}
 	return nil, &api.Error{Code: api.CodeNotFound, Message: fmt.Sprintf("there is no plan %.64q", id),
-		Hint: "run nodectl plan list; if the nodes have restarted, " +
-			"the plan's author must run their command again; " +
-			"if all nodes run 0.3.0 or older, upgrade one, or ask the author for the --plan-out file"}
+		Hint: "run nodectl plan list to check the ID. " +
+			"If the plan is not listed, ask its author to run their command again. " +
+			"Nodes of 0.3.0 or older cannot store plans: ask the author for the --plan-out file"}
 }
 
 // plansWithPrefix reviews the plans whose IDs begin with prefix, merging the journal's copies with the members'.

@@ -98,8 +98,8 @@ func (e *Engine) FollowPlan(ctx context.Context, p *ReviewedPlan, options Option
 	defer e.ShowIdle()
 	r.reportProgress("")
 	if received := r.post(ctx); received == 0 {
-		e.Notef("no node has stored the plan (nodes up to 0.3.0 cannot): upgrade a node, " +
-			"or have the author write the plan with --plan-out FILE and send the file to the other approvers")
+		e.Notef("no node has stored the plan (nodes up to 0.3.0 cannot), so the other approvers cannot fetch it. " +
+			"The author can write the plan with --plan-out FILE and send them the file. Alternatively, upgrade a node")
 	}
 
 	// Post the progress periodically. The responses contain the other people's reports, including cancellations.

@@ -158,7 +158,7 @@ func (s *retireRunner) do(ctx context.Context, r *Run, step *plan.Step) (none ap
 	if localfile.IsAbsent(before) {
 		return none, session.NewBlocked(session.GuardBackup,
 			"copy the backup from before the rekey to that path; if it is lost, see docs/tasks/rekey.md",
-			fmt.Errorf("%s does not exist", before))
+			fmt.Errorf("cannot retire the former DKEK: the backup %s does not exist", before))
 	}
 	state, err := r.verbsFor(step).RetireDKEK(ctx, verbs.Retire{
 		Before: before, After: r.backupPath(step), Holders: s.Holders, Threshold: s.Threshold,

@@ -226,8 +226,8 @@ func explainSetupErr(m api.Endpoint, err error) error {
 		return nil
 	case errors.Is(err, &api.Error{Code: api.CodeWrongState}):
 		return fmt.Errorf("node %s does not recognise you as an operator, or was restarted: "+
-			"run nodectl node setup on its host again (nodectl node prepare for an embedded node); "+
-			"if you use --cluster there, pass a current copy of your cluster file", m.Name)
+			"run nodectl node setup on its host again (nodectl node prepare for an embedded node). "+
+			"If you use --cluster there, pass a current copy of your cluster file", m.Name)
 	case errors.Is(err, &api.Error{Code: api.CodeForbidden}):
 		return fmt.Errorf("node %s already belongs to a cluster in which you are not an operator: "+
 			"check that you passed the right node code and operator key", m.Name)

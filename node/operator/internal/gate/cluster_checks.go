@@ -90,7 +90,7 @@ func (g *Gate) awaitEarlierSteps(ctx context.Context, step *plan.Step) (numDone 
 	})
 	if err == nil && !ready {
 		// Steps[numDone] is the first step that is not known to be done.
-		return numDone, fmt.Errorf("%s must be done first", g.Plan.Steps[numDone])
+		return numDone, fmt.Errorf("approval was requested too early: %s must be done first", g.Plan.Steps[numDone])
 	}
 	return numDone, err
 }
@@ -131,7 +131,7 @@ func (g *Gate) checkPendingAndSource(ctx context.Context, step *plan.Step, req *
 		return err
 	}
 	if !pending {
-		return errors.New("the step is already done")
+		return fmt.Errorf("the ceremony would repeat %s, which is already done", step)
 	}
 
 	if err := CheckSourceSharing(step, req); err != nil {

@@ -206,7 +206,7 @@ func (g *Gate) recordIntentToSign(ctx context.Context, step *plan.Step, c api.Ce
 	return g.Env.RecordSignedStep(step, next, func(previous journal.SignedStep) error {
 		if previous != (journal.SignedStep{}) && previous != next {
 			prompt := fmt.Sprintf("%s is being retried as ceremony %s; you have already signed ceremony %s for it, "+
-				"and that signature cannot be withdrawn", step, c.ID, previous.Ceremony)
+				"and that signature cannot be withdrawn, so the step could run twice", step, c.ID, previous.Ceremony)
 			return g.Session.AskToConfirm(ctx, session.TopicRepeatStep, prompt)
 		}
 		return nil
@@ -242,7 +242,8 @@ func CheckPlan(s *session.Session, p *plan.Plan, infeasibleErr error) (err error
 	case !time.Now().Before(doc.Deadline):
 		err = fmt.Errorf("the plan expired at %s", words.Time(doc.Deadline))
 	case time.Until(doc.Created) > s.ClockSkew:
-		err = fmt.Errorf("the plan is dated %s, in the future by this machine's clock", words.Time(doc.Created))
+		err = fmt.Errorf("the plan is dated %s, in the future by this machine's clock: "+
+			"check this clock and the author's", words.Time(doc.Created))
 	case infeasibleErr != nil:
 		err = infeasibleErr
 	case len(notInPlan) > 0:
