@@ -38,7 +38,7 @@ func (im *importer) clearIdentityInUse(ctx context.Context, q *api.KeyImportRequ
 		}
 		if owner != "" {
 			q.Labels[label] = ""
-			im.addNote(q.Name, wholeKey, "the %v is not imported: key %s already uses it, "+
+			im.addNote(q.Name, wholeKey, "the %v is not imported: it is already used by key %s, "+
 				"so applications that search by that value find that key instead", attribute, owner)
 		}
 	}

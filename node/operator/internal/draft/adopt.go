@@ -81,7 +81,8 @@ func (owners identityOwners) assign(objects []plan.CardObject, ids [][]byte) (wa
 		nameLabel := keylabel.Attribute{Key: keylabel.PKCS11Label, Value: o.Name}
 		owners[nameLabel] = cmp.Or(owners[nameLabel], o.Name)
 		if owners[nameLabel] != o.Name {
-			warnings = append(warnings, fmt.Sprintf("the %v belongs to key %s, so key %s gets only the label %[3]s@1",
+			warnings = append(warnings, fmt.Sprintf("the %v is already used by key %s, "+
+				"so key %s gets only the label %[3]s@1",
 				nameLabel, owners[nameLabel], o.Name))
 			o.Label = "" // the key loses its label from the card too
 		}
