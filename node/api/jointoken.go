@@ -46,7 +46,8 @@ func (JoinToken) Format(f fmt.State, _ rune) { io.WriteString(f, "[join token]")
 
 // MarshalJSON always returns an error, so that the secret is not encoded by accident.
 func (JoinToken) MarshalJSON() ([]byte, error) {
-	return nil, errors.New("api: a join token is secret and cannot be encoded as JSON")
+	return nil, errors.New("api: a join token is secret and cannot be encoded as JSON: " +
+		"call JoinToken.Text to encode it deliberately")
 }
 
 // Text encodes the token, including its secret, as "kcjoin1." followed by the unpadded base64url of

@@ -240,7 +240,7 @@ func parseResponse(body []byte, response any) error {
 		return nil
 	}
 	if err := json.Unmarshal(body, response); err != nil {
-		return fmt.Errorf("client: cannot decode the node's response: %w", err)
+		return fmt.Errorf("client: invalid response: cannot decode the node's response: %w", err)
 	}
 	return nil
 }

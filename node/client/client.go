@@ -83,13 +83,14 @@ type Config struct {
 
 func (c *Config) validate() error {
 	if len(c.Addresses) == 0 {
-		return errors.New("client: at least one node address is required")
+		return errors.New("client: at least one node address is required: set Config.Addresses")
 	}
 	for _, address := range c.Addresses {
 		if path, ok := strings.CutPrefix(address, "unix:"); ok {
 			if path == "" || len(c.Addresses) > 1 {
 				return errors.New(
-					"client: a socket address must have the form unix:/path, and must be the only address")
+					"client: a socket address must have the form unix:/path; " +
+						"it cannot be combined with other addresses")
 			}
 			return nil
 		}
@@ -98,7 +99,8 @@ func (c *Config) validate() error {
 		}
 	}
 	if len(c.Members) == 0 {
-		return errors.New("client: at least one member fingerprint is required to verify the server's identity")
+		return errors.New("client: at least one member fingerprint is required to verify the server's identity: " +
+			"set Config.Members from the cluster file")
 	}
 	return nil
 }

@@ -71,7 +71,8 @@ func ReadClusterFile(path string) (*ClusterFile, error) {
 		return nil, fmt.Errorf("client: cluster file: %w", err)
 	}
 	if len(content) > maxClusterFile {
-		return nil, fmt.Errorf("client: cluster file: %s is longer than %d bytes", path, maxClusterFile)
+		return nil, fmt.Errorf("client: cluster file: %s is longer than %d bytes: "+
+			"check that this is the path of the cluster file", path, maxClusterFile)
 	}
 	return ParseClusterFile(content)
 }

@@ -35,7 +35,8 @@ func (d decrypter) Decrypt(_ io.Reader, ciphertext []byte, opts crypto.Decrypter
 	switch o := opts.(type) {
 	case *rsa.OAEPOptions:
 		if o.MGFHash != 0 && o.MGFHash != o.Hash {
-			return nil, errors.New("client: decrypt: MGF1 must use the same hash as OAEP")
+			return nil, errors.New("client: decrypt: MGF1 must use the same hash as OAEP: " +
+				"leave OAEPOptions.MGFHash unset")
 		}
 		name, err := hashName(o.Hash)
 		if err != nil {
@@ -48,7 +49,8 @@ func (d decrypter) Decrypt(_ io.Reader, ciphertext []byte, opts crypto.Decrypter
 	case nil:
 		request.Scheme = api.SchemePKCS1v15
 	default:
-		return nil, fmt.Errorf("client: decrypt: options of type %T are not supported", opts)
+		return nil, fmt.Errorf("client: decrypt: options of type %T are not supported: "+
+			"pass *rsa.OAEPOptions or *rsa.PKCS1v15DecryptOptions", opts)
 	}
 
 	response, err := d.key.client.KeyDecrypt(d.key.ctx, request)

@@ -84,7 +84,8 @@ func (d *dialer) dialTLS(ctx context.Context, address, name string) (net.Conn, e
 		SessionTicketsDisabled: true,
 		VerifyConnection: func(state tls.ConnectionState) error {
 			if len(state.PeerCertificates) == 0 {
-				return errors.New("client: the server presented no certificate")
+				return errors.New("client: the server presented no certificate: " +
+					"check that the address belongs to a cluster node")
 			}
 			f := Fingerprint(sha256.Sum256(state.PeerCertificates[0].RawSubjectPublicKeyInfo))
 			if !d.pinned(f) {

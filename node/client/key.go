@@ -94,7 +94,8 @@ func (k *Key) Sign(_ io.Reader, digest []byte, opts crypto.SignerOpts) ([]byte, 
 			return nil, errors.New("client: sign: Ed25519 signs whole messages, not digests: use crypto.Hash(0)")
 		}
 		if o, ok := opts.(*ed25519.Options); ok && o.Context != "" {
-			return nil, errors.New("client: sign: Ed25519 with a context is not supported")
+			return nil, errors.New("client: sign: Ed25519 with a context is not supported: " +
+				"leave Options.Context empty")
 		}
 	case *mldsa.PublicKey:
 		if o, ok := opts.(*mldsa.Options); opts.HashFunc() != 0 || (ok && o.Context != "") {
@@ -109,7 +110,8 @@ func (k *Key) Sign(_ io.Reader, digest []byte, opts crypto.SignerOpts) ([]byte, 
 		if _, isRSA := public.(*rsa.PublicKey); ok && isRSA {
 			if salt := pss.SaltLength; salt != rsa.PSSSaltLengthEqualsHash && salt != rsa.PSSSaltLengthAuto &&
 				salt != pss.Hash.Size() {
-				return nil, errors.New("client: sign: the PSS salt must be as long as the hash")
+				return nil, errors.New("client: sign: the PSS salt must be as long as the hash: " +
+					"use rsa.PSSSaltLengthEqualsHash")
 			}
 			kind.scheme = api.SchemePSS
 		}

@@ -87,7 +87,8 @@ func parsePrivate(block *pem.Block) (key any, err error) {
 			"convert it with openssl pkey -in FILE -out NEW", block.Type)
 	}
 	if err != nil {
-		return nil, errors.New("client: cannot parse the private key: the " + block.Type + " is damaged")
+		return nil, errors.New("client: cannot parse the private key: the " + block.Type + " is damaged: " +
+			"restore the key file from a good copy")
 	}
 	return key, nil
 }

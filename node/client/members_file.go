@@ -82,7 +82,7 @@ func (c *Client) readFile() (*ClusterFile, error) {
 	file, err := ReadClusterFile(c.file)
 	if err == nil && file.Cluster.ID != c.cluster {
 		return nil, fmt.Errorf("client: cluster file: %s belongs to a different cluster than this client: "+
-			"restore the original file, or restart the program if the change is intended", c.file)
+			"restore the original file. If the change is intended, restart the program instead", c.file)
 	}
 	return file, err
 }

@@ -37,7 +37,8 @@ func (c *Client) roundFor(ctx context.Context, call *call, response any, isSecon
 // checkServer returns an error unless the server presented the key of r.onlyMember, which must not be nil.
 func (r *round) checkServer(shown Fingerprint) error {
 	if !strings.EqualFold(shown.String(), r.onlyMember.Fingerprint) {
-		return fmt.Errorf("the node that responded is not %s", r.onlyMember.Name)
+		return fmt.Errorf("the node that responded is not %s: check that member's address in the cluster file",
+			r.onlyMember.Name)
 	}
 	return nil
 }

@@ -125,7 +125,7 @@ func (c *Client) checkList(list, known api.Cluster) error {
 	case list.OlderThan(known):
 		return ErrOlder
 	case len(list.Members) == 0 && c.socket == "":
-		return errors.New("client: invalid response: the node returned an empty member list")
+		return errors.New("client: invalid response: the node returned an empty member list: try another node")
 	}
 	_, err := parsePins((&ClusterFile{Cluster: list}).Fingerprints())
 	return err

@@ -23,7 +23,8 @@ func (c *Client) Enter(ctx context.Context, name string, response any, secrets .
 func (c *Client) enterUntraced(ctx context.Context, name string, response any, secrets [][]byte) (Answer, error) {
 	route, ok := c.routes[name]
 	if !ok || len(route.Secrets) != len(secrets) || len(secrets) == 0 {
-		return Answer{}, fmt.Errorf("client: %s: no such route for %d secrets", name, len(secrets))
+		return Answer{}, fmt.Errorf("client: %s: no such route for %d secrets: "+
+			"check the route's name and its number of secrets in api.Route.Secrets", name, len(secrets))
 	}
 	if c.socket == "" {
 		return Answer{}, errors.New(
@@ -59,7 +60,8 @@ func (c *Client) enterUntraced(ctx context.Context, name string, response any, s
 	switch {
 	case err == nil || errors.As(err, &apiErr): // the node has responded
 	case call.outcomeUnknown.Load(): // the request may have reached the node
-		err = fmt.Errorf("client: it is unknown whether the node accepted the secrets: %w", err)
+		err = fmt.Errorf("client: it is unknown whether the node accepted the secrets: %w; "+
+			"check the node's status before you enter them again", err)
 	default:
 		err = &UnreachableError{Tries: []error{err}}
 	}

@@ -164,7 +164,8 @@ func (k *SSHAgentKey) SignMessage(_ io.Reader, message []byte, options crypto.Si
 		hash = crypto.SHA256
 	}
 	if options.HashFunc() != hash {
-		return nil, fmt.Errorf("client: ssh-agent cannot sign with %v and a key of type %s",
+		return nil, fmt.Errorf("client: ssh-agent cannot sign with %v and a key of type %s: "+
+			"pass crypto.SHA256 for P-256, or crypto.Hash(0) for Ed25519",
 			options.HashFunc(), k.sshKey.Type())
 	}
 
@@ -175,8 +176,8 @@ func (k *SSHAgentKey) SignMessage(_ io.Reader, message []byte, options crypto.Si
 		defer promptTimer.Stop()
 	}
 	var signature *ssh.Signature
-	const hint = "touch the security key or confirm when prompted; " +
-		"run ssh-add -l to check that the key is still loaded, or ssh-add -X to unlock the agent"
+	const hint = "touch the security key or confirm when prompted. If there is no prompt, " +
+		"run ssh-add -l to check that the key is still loaded. If the agent is locked, run ssh-add -X"
 	err := k.callAgent(k.ctx, signTimeout, hint, func(a agent.Agent) (err error) {
 		signature, err = a.Sign(k.sshKey, message)
 		return err

@@ -15,7 +15,8 @@ const maxKeysInError = 8
 
 // chooseKey returns the agent's key that config selects. It fails unless exactly one key of a supported type matches.
 func chooseKey(all []*agent.Key, config SSHAgentConfig) (ssh.PublicKey, error) {
-	const addHint = "add the key with ssh-add FILE (ssh-add -s MODULE for a card), or unlock the agent with ssh-add -X"
+	const addHint = "add the key with ssh-add FILE (ssh-add -s MODULE for a card); if the agent is locked, " +
+		"run ssh-add -X"
 	if len(all) == 0 {
 		return nil, &SSHAgentError{errors.New("the agent has no keys, or is locked"), addHint}
 	}

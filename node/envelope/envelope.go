@@ -139,7 +139,8 @@ func (c *Config) validate() error {
 		return fmt.Errorf("envelope: invalid Config.Key %.140q: must be a key name without a version", c.Key)
 	}
 	if c.CacheKeys < 0 || c.KeyAge < 0 || c.KeyUses > MaxUses || c.KeyBytes > MaxBytes {
-		return fmt.Errorf("envelope: limits must not be negative, KeyUses must be at most %d, and KeyBytes at most %d",
+		return fmt.Errorf("envelope: invalid Config: CacheKeys and KeyAge must not be negative; "+
+			"KeyUses must be at most %d; KeyBytes must be at most %d",
 			uint64(MaxUses), uint64(MaxBytes))
 	}
 	return nil

@@ -68,7 +68,8 @@ func (s *Sealer) wrap(ctx context.Context, key *secret.Bytes) ([]byte, error) {
 		return nil, fmt.Errorf("envelope: cannot wrap a data key under %s: %w", s.keyName, err)
 	}
 	if response.Version == 0 {
-		return nil, fmt.Errorf("envelope: cannot wrap a data key under %s: the custodian's response has no key version",
+		return nil, fmt.Errorf("envelope: cannot wrap a data key under %s: "+
+			"the custodian's response has no key version, which is a bug in Config.Custodian",
 			s.keyName)
 	}
 	return encodeWrapped(response.Version, response.Ciphertext), nil

@@ -58,7 +58,8 @@ func (l *Log) Transfer(ctx context.Context, name string) error {
 		}
 	}
 	if t.to == raft.None {
-		return fmt.Errorf("the host program's Raft cluster has no voter %.63s", name)
+		return fmt.Errorf("the host program's Raft cluster has no voter %.63s: "+
+			"leadership can be transferred only to a voting member", name)
 	}
 	l.mu.Lock()
 	if err := l.checkTransferLocked(); err != nil {

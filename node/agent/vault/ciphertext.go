@@ -45,7 +45,8 @@ func decode(kind, text string, encoding *base64.Encoding) (version uint32, conte
 	digits, rest, _ := strings.Cut(text[len("vault:v"):], ":")
 	number, err := strconv.ParseUint(digits, 10, 32)
 	if err != nil {
-		return 0, nil, invalid("invalid %s: version %s is too new", kind, digits)
+		return 0, nil, invalid("invalid %s: version %s is too new: no key has that many versions, "+
+			"so the value is damaged", kind, digits)
 	}
 	if content, err = encoding.DecodeString(rest); err != nil {
 		return 0, nil, invalid("invalid %s: could not decode base64: %v", kind, err)

@@ -82,7 +82,8 @@ func refuseExport(_ *server, _ context.Context, q *request) (*response, error) {
 // An empty format means "raw" for Ed25519 and ML-DSA keys, and "pem" for other keys.
 func publicText(v api.KeyVersion, format string) (string, error) {
 	if len(v.Public) == 0 {
-		return "", invalid("a symmetric key has no public key")
+		return "", invalid("a symmetric key has no public key: only asymmetric keys, such as RSA or ECDSA, " +
+			"have one to export")
 	}
 	public, _ := keytype.ParsePublic(v.Public) // a key that cannot be parsed still has the formats der and pem
 	var raw []byte

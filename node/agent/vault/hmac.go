@@ -43,7 +43,8 @@ func (q *request) prepareHMAC(ctx context.Context, it *item, key api.Key, number
 	case !supportsHMAC:
 		return keyError("hmac: this server does not support HMACs: use nodectl key mac")
 	case !isHMAC(key):
-		return keyError("hmac: key %s is of type %s, but HMAC requires a key of type hmac here",
+		return keyError("hmac: key %s is of type %s, but HMAC requires a key of type hmac here: "+
+			"create a separate key with type=hmac",
 			key.Name, typeOf(key))
 	case !keytype.IsHMACHash(hashes[hashName]):
 		return keyError("algorithm: unsupported algorithm %.40q: HMAC requires sha2-256, sha2-384 or sha2-512",

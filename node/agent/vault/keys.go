@@ -138,7 +138,8 @@ func (s *server) describeKey(ctx context.Context, q *request, key api.Key) *resp
 		}
 		chain, err := s.chainText(ctx, key.Name, v)
 		if err != nil {
-			q.warn("certificate_chain of version %d is omitted because it could not be fetched: %v", v.Number, err)
+			q.warn("certificate_chain of version %d is omitted because it could not be fetched: %v; "+
+				"the request itself succeeded, so read the key again to get the chain", v.Number, err)
 		}
 		versions[strconv.FormatUint(uint64(v.Number), 10)] = describeVersion(key, v, chain)
 	}
@@ -307,7 +308,8 @@ func (s *server) keyToShow(ctx context.Context, q *request) (api.Key, error) {
 	trackedCtx, wasStale := stale.WithTracking(ctx)
 	key, err := s.lookUpKey(trackedCtx, q.keyName)
 	if err == nil && wasStale() {
-		q.warn("this response may be outdated, because no quorum of nodes has confirmed it")
+		q.warn("this response may be outdated, because no quorum of nodes has confirmed it: " +
+			"run nodectl cluster status to see which nodes are down")
 	}
 	return key, err
 }

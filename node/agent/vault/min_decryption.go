@@ -39,7 +39,7 @@ func (s *server) applyMinDecryption(ctx context.Context, q *request, key api.Key
 	}
 	if len(disabled) > 0 {
 		q.warn("versions %v stay disabled, because min_decryption_version re-enables only the versions that it "+
-			"disabled: run nodectl key enable %s@VERSION",
+			"disabled: if they should be usable, run nodectl key enable %s@VERSION",
 			disabled, q.keyName)
 	}
 	return key, nil

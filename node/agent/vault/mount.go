@@ -150,7 +150,8 @@ func enableMount(s *server, ctx context.Context, q *request) (*response, error) 
 
 	if requestedPrefix == "" && m.Prefix == path { // a first mount, which the client expects to be empty
 		if found, _ := s.hasKeys(ctx, path); found { // the mount is already recorded, so ignore an error
-			warnings = []string{"the cluster already has keys under " + path + "/, and this mount serves them"}
+			warnings = []string{"the cluster already has keys under " + path + "/, and this mount serves them: " +
+				"for an empty mount, choose another path"}
 		}
 	}
 	return &response{status: http.StatusNoContent, warnings: warnings}, nil

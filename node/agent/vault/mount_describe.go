@@ -117,7 +117,7 @@ func (s *server) implicitMounts(ctx context.Context, q *request, known mounts) (
 		scanned++
 		if scanned > maxScannedKeys {
 			q.warn("the list may be incomplete: only the first %d keys were searched for paths that are not "+
-				"explicitly mounted", maxScannedKeys)
+				"explicitly mounted; run nodectl key list to see all keys", maxScannedKeys)
 			break
 		}
 		if prefix := path.Dir(key.Name); prefix != "." && !served[prefix] && !isDeleted(key) {

@@ -106,7 +106,7 @@ func (s *scheme) digest(q *request, item fields, keyType keytype.Type) ([]byte, 
 	if keyType.SignsMessages() {
 		if s.prehashed {
 			q.warn("prehashed has no effect on an Ed25519 key: the input is treated as a message (pure Ed25519), " +
-				"not as a digest (Ed25519ph)")
+				"not as a digest (Ed25519ph); omit prehashed and send the whole message")
 		}
 		return input, 0, nil
 	}
@@ -126,7 +126,8 @@ func (s *scheme) digest(q *request, item fields, keyType keytype.Type) ([]byte, 
 			return input, h, nil
 		}
 	}
-	return nil, 0, invalid("input: with prehashed, the value must be a %v digest of %d bytes, not %d",
+	return nil, 0, invalid("input: with prehashed, the %v digest must be %d bytes, not %d: "+
+		"to send the message itself, omit prehashed",
 		s.hash, s.hash.Size(), len(input))
 }
 

@@ -88,8 +88,9 @@ func (s *server) loginWithAppRole(r *http.Request, roleID, secretID string) (*re
 	err := s.authenticate(r, secretID) // sets s.identity
 	isOtherClient := err == nil && s.identity.Client != roleID
 	if isDenied(err) || isOtherClient {
-		return nil, refuse(http.StatusForbidden, "permission denied: invalid role or secret ID: the role ID must be "+
-			"the name of an unexpired client, and the secret ID must be its token").withReason(reasonLogin)
+		return nil, refuse(http.StatusForbidden, "permission denied: invalid role or secret ID: "+
+			"role_id must be a client's name, and secret_id its token. If both are correct, "+
+			"check the client's expiry with nodectl client list").withReason(reasonLogin)
 	}
 	if err != nil {
 		return nil, err

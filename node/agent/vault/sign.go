@@ -60,7 +60,8 @@ func (s *server) fetchVersion(ctx context.Context, key api.Key, number uint32) (
 	} else if err := unusable.ConfirmWithQuorum(ctx, s.fetchKey, ref); err != nil {
 		return version, lookupError(err)
 	}
-	err := invalid("key %s: version %d does not exist or is not enabled", key.Name, resolvedNumber)
+	err := invalid("key %s: version %d does not exist or is not enabled: "+
+		"run nodectl key show %[1]s to list its versions", key.Name, resolvedNumber)
 	return version, explainIfTooOld(err, key, number)
 }
 

@@ -71,7 +71,8 @@ func (s *store[M, T]) read() (M, error) {
 	case errors.Is(err, fs.ErrNotExist):
 		return nil, nil
 	case err != nil:
-		return nil, refuse(http.StatusInternalServerError, "the agent cannot read its state: %v", err)
+		return nil, refuse(http.StatusInternalServerError, "the agent cannot read its state: %v: "+
+			"check the owner and permissions of that file", err)
 	case s.content != nil && bytes.Equal(content, s.content):
 		return s.entries, nil
 	}
@@ -187,7 +188,8 @@ func decodeEntries[M any](content []byte) (entries M, err error) {
 	var file storeFile
 	parseErr := json.Unmarshal(content, &file)
 	if parseErr == nil && file.Format > storeFormat {
-		return entries, fmt.Errorf("the file has format %d, but this release supports only format %d",
+		return entries, fmt.Errorf("the file has format %d, but this release supports only format %d, "+
+			"so a newer release wrote it",
 			file.Format, storeFormat)
 	}
 	// Invalid JSON leaves file empty, so it fails this check too.

@@ -149,7 +149,8 @@ func hasOnlyDefaultPolicy(f fields) (bool, error) {
 	onlyDefault := len(policies) > 0 && !slices.Contains(policies, "root")
 	if onlyDefault && f.flag("no_default_policy") {
 		return false, invalid(
-			"no_default_policy is not supported if default is the only policy: the token would have no permissions")
+			"no_default_policy is not supported if default is the only policy: the token would have no permissions; " +
+				"omit no_default_policy")
 	}
 	return onlyDefault, nil
 }
@@ -162,7 +163,8 @@ func login(s *server, ctx context.Context, q *request) (*response, error) {
 		return nil, errNoPath
 	}
 	q.warn("the agent has no auth methods and has not checked the credentials: " +
-		"the token has all of the agent's permissions, regardless of the role")
+		"the token has all of the agent's permissions, regardless of the role; to restrict access, " +
+		"run another agent whose client has fewer permissions")
 
 	// The token is periodic, which means that it can be renewed indefinitely. Renewal is the program's only way to
 	// retain access beyond longestTTL: if it logs in again, it presents this token, and so receives a child that

@@ -87,7 +87,8 @@ func (r *PinnedRules) NewLogKeyStatement(
 // differs from this node's clock by more than [fsm.MaxCeremonyTTL].
 func (r *PinnedRules) CheckLogKeyStatement(view *fsm.View, statement *fsm.RecoverStatement) (fsm.OperatorSet, error) {
 	if statement.LogKey == "" {
-		return fsm.OperatorSet{}, errors.New("the plan does not specify a log key")
+		return fsm.OperatorSet{}, errors.New("the plan does not specify a log key: " +
+			"check that you passed the right plan file")
 	}
 	signers, stateHash, err := r.logKeySigners(view, statement.LogKey)
 	if err != nil {

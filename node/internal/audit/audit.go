@@ -84,7 +84,8 @@ func (a *FileStore) maintain(ctx context.Context) {
 			tick = wait.AfterAligned(writeInterval)
 		}
 		if err := a.writeSegments(n.View(), written); err != nil {
-			n.Logger().Error("audit: cannot write records to disk, will retry", "reason", err)
+			n.Logger().Error("audit: cannot write records to disk, will retry; "+
+				"check the data directory's free space and permissions", "reason", err)
 		}
 		// After a restart, the state may be stale until a quorum has confirmed it.
 		if a.Retention > 0 && n.ConfirmedSinceStart() && time.Since(lastExpiry) >= expireInterval {

@@ -61,7 +61,8 @@ func ParseFilter(view *fsm.View, q *api.AuditQuery) (f Filter, err error) {
 	}
 	if len(q.Kind) > fsm.MaxShortTextLen || slices.ContainsFunc(f.kinds, malformed) {
 		return f, local.Malformed(
-			"kind %.80q must be a comma-separated list of actions (such as key.create) or their first words", q.Kind)
+			"kind %.80q must be a comma-separated list of actions (such as key.create) "+
+				"or groups of actions (such as key)", q.Kind)
 	}
 	return f, nil
 }

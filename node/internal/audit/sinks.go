@@ -106,7 +106,7 @@ func (s *Sinks) start(src source) {
 	s.mu.Unlock()
 	if err := s.saveProgress(); err != nil {
 		s.node.Logger().Warn("audit: cannot save the sinks' delivery state in the data directory at startup; "+
-			"check the directory's free space and permissions",
+			"records may be sent twice after a restart; check the directory's free space and permissions",
 			"reason", err)
 	}
 

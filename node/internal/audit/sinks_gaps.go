@@ -173,7 +173,8 @@ func (s *Sinks) fillGapEnd(ctx context.Context, o *outlet, g gap) error {
 		return err
 	}
 	if len(records) == 0 {
-		s.node.Logger().Error("audit: a sink will never receive some records, because no member has a verifiable copy",
+		s.node.Logger().Error("audit: a sink will never receive some records, "+
+			"because no member has a verifiable copy; keep this message to explain the gap to auditors",
 			"sink", o.Name, "first", wanted.First, "last", wanted.Last)
 		// remaining.Hash stays zero: it would have come from the Previous field of the lost record wanted.First.
 		remaining := gap{After: g.After, Last: wanted.First - 1}
@@ -232,7 +233,7 @@ func (s *Sinks) fetch(ctx context.Context, q Range, hash dkek.Hash) ([]*fsm.Audi
 
 	// With an incomplete list of members, the records could wrongly be declared lost.
 	if s.source.isCatchingUp() {
-		return nil, errors.New("this node has yet to catch up with its cluster")
+		return nil, errors.New("this node has yet to catch up with its cluster, will retry")
 	}
 	var unavailable []string
 	for _, m := range s.source.members() {
@@ -246,7 +247,8 @@ func (s *Sinks) fetch(ctx context.Context, q Range, hash dkek.Hash) ([]*fsm.Audi
 		}
 	}
 	if len(unavailable) > 0 {
-		return nil, fmt.Errorf("the members that may have the records do not respond or run an older release: %s",
+		return nil, fmt.Errorf("will retry; "+
+			"the members that may have the records do not respond or run an older release: %s",
 			strings.Join(unavailable, ", "))
 	}
 	return nil, nil

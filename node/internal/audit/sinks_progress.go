@@ -143,7 +143,8 @@ func containsCheckpoint(state history, c checkpoint) bool {
 func (s *Sinks) loadProgress() progressFile {
 	previous, err := s.readProgress()
 	if err != nil {
-		s.node.Logger().Warn("audit: cannot read the sinks' delivery state; all records of changes will be sent again",
+		s.node.Logger().Warn("audit: cannot read the sinks' delivery state; "+
+			"all records of changes will be sent again, so expect duplicates in the sinks",
 			"reason", err)
 	}
 	s.inheritUnsent(&previous)
@@ -154,7 +155,8 @@ func (s *Sinks) loadProgress() progressFile {
 	var unsent []byte
 	if maxUnsent > 0 {
 		if unsent, err = s.node.Files().Read(unsentFileName); err != nil {
-			s.node.Logger().Error("audit: undelivered records of key operations from before the restart are lost",
+			s.node.Logger().Error("audit: undelivered records of key operations from before the restart are lost, "+
+				"because their file cannot be read; the sinks will have a gap; check the data directory's disk",
 				"reason", err)
 		}
 	}

@@ -197,7 +197,8 @@ func (b *Manager) checkSpace(view *fsm.View) error {
 		return err
 	}
 	if disk := datadir.DiskUsage(b.schedule.Dir); datadir.CheckSpace(disk, "a backup", size) != nil {
-		return fmt.Errorf("not enough disk space in %s: %d KiB free, but the backup requires %d KiB plus a reserve",
+		return fmt.Errorf("not enough disk space in %s: %d KiB free, but the backup requires %d KiB plus a reserve: "+
+			"free some space on that disk",
 			b.schedule.Dir, disk.Free>>10, size>>10)
 	}
 	return nil

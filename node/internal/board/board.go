@@ -107,13 +107,13 @@ func validatePost(req api.PlanPostRequest) error {
 		return apiError(api.CodeBadRequest, "malformed request: the plan ID must be the SHA-256 of the plan document")
 	case !slices.Contains(states, req.State) || req.Done < 0:
 		return apiError(api.CodeBadRequest,
-			"malformed request: the state must be one of %q, and done must not be negative", states)
+			"malformed request: the state must be one of %q; the field done must not be negative", states)
 	case max(len(req.Detail), len(req.Signature)) > api.MaxPlanReport:
 		return apiError(api.CodeBadRequest,
 			"malformed request: detail and signature must be at most %d bytes each", api.MaxPlanReport)
 	case len(req.Approvers) > api.MaxPlanApprovers || slices.ContainsFunc(req.Approvers, malformedFingerprint):
 		return apiError(api.CodeBadRequest,
-			"malformed request: approvers must be at most %d fingerprints", api.MaxPlanApprovers)
+			"malformed request: approvers must be a list of at most %d valid fingerprints", api.MaxPlanApprovers)
 	}
 	return nil
 }

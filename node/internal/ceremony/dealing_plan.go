@@ -33,8 +33,9 @@ func resolveHoldersAndThreshold(view *fsm.View, options Options) ([]dkek.Holder,
 	}
 	if len(options.Holders) > 0 && len(holders) != len(options.Holders) {
 		return nil, 0, &fsm.Error{
-			Code:    fsm.NotFound,
-			Message: "each share holder must be a cluster member and must be listed only once",
+			Code: fsm.NotFound,
+			Message: "each share holder must be a cluster member and must be listed only once: " +
+				"compare the names with nodectl cluster status",
 		}
 	}
 	if len(holders) > dkek.MaxHolders {

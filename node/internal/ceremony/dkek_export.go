@@ -52,7 +52,7 @@ func (m *Manager) OpenDKEKExport(ctx context.Context, options Options) (*Info, e
 		}
 		if len(req.Quorum) != threshold {
 			return &fsm.Error{Code: fsm.BadRequest, Message: fmt.Sprintf(
-				"%s specified, but the export requires exactly %d",
+				"%s specified, but the export requires exactly %d, which is the DKEK's threshold",
 				words.Count(len(req.Quorum), "share holder was", "share holders were"), threshold)}
 		}
 		return nil
@@ -152,7 +152,8 @@ func (m *Manager) authoriseShareExport(view *fsm.View) (*approval.VerifiedCeremo
 		case row.Written()[node.ID()]: // Written returns the set of nodes that have recorded a file
 			return nil, &fsm.Error{
 				Code: fsm.Exists,
-				Message: fmt.Sprintf("%s has already written its share file for this export (SHA-256 %v): keep it",
+				Message: fmt.Sprintf("%s has already written its share file for this export (SHA-256 %v): keep it, "+
+					"because this export cannot write it again",
 					node.Name(), row.FileOf(node.ID())),
 			}
 		}

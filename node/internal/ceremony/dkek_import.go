@@ -122,7 +122,8 @@ func validateImportParts(view *fsm.View, parts []ImportPart) error {
 				local.MemberName(view, part.Node), fsm.MaxShareFiles)
 		}
 		if slices.ContainsFunc(parts[:i], func(other ImportPart) bool { return other.Node == part.Node }) {
-			return local.BadRequest("node %s is listed twice", local.MemberName(view, part.Node))
+			return local.BadRequest("node %s is listed twice: list it once, with its total number of share files",
+				local.MemberName(view, part.Node))
 		}
 	}
 	return nil
@@ -201,7 +202,8 @@ func (m *Manager) EnterShares(ctx context.Context, shares []*dkek.Secret) (fsm.C
 	canCheckKCV := len(req.Plan.Dealers) == 1 && req.Plan.KCV != (dkek.KCV{})
 	if canCheckKCV && dkek.KCVOf(combined) != req.Plan.KCV {
 		return refuse(fsm.Conflict,
-			"the shares yield key check value %v, but %v was approved: a share is missing or belongs to another DKEK",
+			"the shares yield key check value %v, but %v was approved: "+
+				"a share is missing or belongs to another DKEK; check the files and enter them again",
 			dkek.KCVOf(combined), req.Plan.KCV)
 	}
 

@@ -257,7 +257,8 @@ func (m *Manager) AuthoriseEscrowFile(
 	case !ok:
 		return refuse(fsm.NotFound, "ceremony %v was not found", id)
 	case row.Outcome != fsm.OutcomeOpen:
-		return refuse(fsm.WrongState, "ceremony %v is closed: %s", id, row.Outcome)
+		return refuse(fsm.WrongState, "ceremony %v is closed: %s; to write more escrow files, open a new escrow",
+			id, row.Outcome)
 	case row.Approved == 0:
 		return refuse(fsm.WrongState, "escrow %v is still waiting for approvals: "+
 			"try again after the operators approve it", id)
@@ -268,7 +269,8 @@ func (m *Manager) AuthoriseEscrowFile(
 		return nil, nil, fsm.EscrowPerson{}, err
 	}
 	if verified.Request.Kind != fsm.CeremonyEscrow {
-		return refuse(fsm.NotAllowed, "ceremony %v is a %s, not an escrow", id, verified.Request.Kind)
+		return refuse(fsm.NotAllowed, "ceremony %v is a %s, not an escrow: "+
+			"find the escrow's ID with nodectl ceremony list", id, verified.Request.Kind)
 	}
 	person, ok := verified.Request.Escrow.Person(name)
 	if !ok || person.Writer != writer {
@@ -282,7 +284,8 @@ func (m *Manager) AuthoriseEscrowFile(
 	}
 
 	if fileHash := verified.Row.FileFor(name); fileHash != (dkek.Hash{}) {
-		return refuse(fsm.Exists, "the escrow file of %s was already written (SHA-256 %v): keep it", name, fileHash)
+		return refuse(fsm.Exists, "the escrow file of %s was already written (SHA-256 %v): keep it, "+
+			"because this escrow cannot write it again", name, fileHash)
 	}
 	sharing := verified.Row.Escrowed(verified.Request)
 	if sharing == nil {
@@ -373,7 +376,7 @@ func (m *Manager) requestEscrowSubShare(
 		// The sub-share leaves this node in the file, so its release must be recorded like any other.
 		self, ok := view.Member(m.node.ID())
 		if !ok {
-			return nil, errors.New("node: this node is not a cluster member")
+			return nil, errors.New("node: this node is not a cluster member, so it cannot write escrow files")
 		}
 		resp, err := m.HandleEscrow(ctx, self, req)
 		return resp.Sealed, err

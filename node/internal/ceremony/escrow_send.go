@@ -46,7 +46,9 @@ func (m *Manager) EnterSealedShare(ctx context.Context, sealed []byte) (fsm.Cere
 	share, err := recipientKey.OpenImport(requestHash, sealed)
 	if err != nil {
 		return fsm.CeremonyID{}, local.BadRequest(
-			"the share is not encrypted to %s for ceremony %v", m.node.Name(), row.ID)
+			"the share is not encrypted to %s for ceremony %v: "+
+				"it may be meant for another node or an earlier import, so repeat the command that sent it",
+			m.node.Name(), row.ID)
 	}
 	defer share.Wipe()
 	return m.EnterShares(ctx, []*dkek.Secret{share})

@@ -162,9 +162,9 @@ func (m *Manager) planProvision(ctx context.Context, view *fsm.View, req *fsm.Ce
 			return &fsm.Error{
 				Code: fsm.WrongState,
 				Message: "the keys still require the former DKEK, but too few of its share holders respond: " +
-					"bring them back, or provision the new DKEK " +
-					"(the device then cannot load the keys until they are rewrapped): " +
-					"nodectl device replace --new-dkek --node NODE --reason TEXT",
+					"bring them back. If you cannot, provision the new DKEK instead. " +
+					"The device then cannot load the keys until they are rewrapped. To accept that, " +
+					"run nodectl device replace --new-dkek --node NODE --reason TEXT",
 			}
 		}
 	}

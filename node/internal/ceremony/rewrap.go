@@ -100,7 +100,8 @@ func (m *Manager) selectRewrapHosts(view *fsm.View, writer, checker dkek.NodeID)
 		isCheckerAllowed = checker == writer // the only member checks its own work
 	}
 	if checker != unspecified && !isCheckerAllowed {
-		return nil, &fsm.Error{Code: fsm.BadRequest, Message: "the checker and the writer must be different members"}
+		return nil, &fsm.Error{Code: fsm.BadRequest, Message: "the checker and the writer must be different members: " +
+			"specify another node with --checker"}
 	}
 
 	hosts := []dkek.NodeID{writer, checker}
