@@ -63,9 +63,9 @@ func ExplainNoAttestation(view *fsm.View, version *fsm.Version) (code, reason st
 		return "upgrade", "the cluster cannot store attestations yet. If a card signed one, its node keeps it " +
 			"until you run nodectl cluster upgrade"
 	}
-	return "missing", "no node has stored an attestation. The device's node may be stopped, the device may not " +
-		"attest keys, its card reader may have truncated the response, " +
-		"or the key was removed from the card under release 0.3.0 or older"
+	return "missing", "no node has stored an attestation. If the device's node is stopped, start it and try again. " +
+		"Other possible causes: the device does not attest keys; its card reader truncated the response; " +
+		"the key was removed from the card under release 0.3.0 or older"
 }
 
 // deviceKindBySerial returns the kind of the current or former device with the given serial number,

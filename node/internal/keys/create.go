@@ -103,7 +103,7 @@ func (k *Keys) rotate(
 		return 0, operr.Wrap(err, "rotate key")
 	}
 	if name != key.Name {
-		return 0, operr.Wrap(local.BadRequest("specify the key's name without a version"), "rotate key")
+		return 0, operr.Wrap(local.BadRequest("specify the key's name without a version: %s", key.Name), "rotate key")
 	}
 
 	// TakesVersions is false if deletions prevent the key from getting a new version. The retry of a

@@ -180,7 +180,8 @@ func precheckExportCeremony(view *fsm.View, id fsm.CeremonyID) error {
 	case !isCeremonyApproved(ceremony) && ceremony.Outcome == fsm.OutcomeOpen:
 		return &fsm.Error{
 			Code: fsm.WrongState,
-			Message: fmt.Sprintf("ceremony %v is not approved: %d of the operators have signed",
+			Message: fmt.Sprintf("ceremony %v is not approved: %d of the operators have signed; "+
+				"fetch the exported key once enough have approved",
 				id, len(ceremony.Approvals)),
 		}
 	}

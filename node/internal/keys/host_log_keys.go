@@ -124,7 +124,8 @@ func (k *Keys) checkNotActiveLogKey(ctx context.Context, name string, number uin
 		Code: fsm.WrongState,
 		Message: fmt.Sprintf("the host program needs %s@%d for its Raft log, "+
 			"and could neither write nor start without it: "+
-			"rotate the key, let every member rewrap its data keys, and then disable or delete the older version",
+			"rotate the key first. Wait for every member to rewrap its data keys. "+
+			"Then disable or delete the older version",
 			name, key.Newest),
 	}
 }

@@ -345,15 +345,17 @@ func (k *Keys) planImportAsNext(view *fsm.View, caller local.Caller, spec Import
 		return nil, local.BadRequest("specify the key's name without a version, and the version separately")
 	case hasKeySettings:
 		return nil, local.BadRequest(
-			"cannot set usage, labels, copies, clients or legacy for a new version: it inherits them from key %s",
+			"cannot set usage, labels, copies, clients or legacy for a new version: it inherits them from key %s, "+
+				"so omit these settings",
 			key.Name)
 	case spec.Type != key.Type:
 		return nil, local.BadRequest("key %s is of type %s, but the file's key is of type %s",
 			key.Name, key.Type, spec.Type)
 	case !isRetry && spec.Version != key.Next():
 		return nil, &fsm.Error{
-			Code:    fsm.WrongState,
-			Message: fmt.Sprintf("the next version of key %s is %d, not %d", key.Name, key.Next(), spec.Version),
+			Code: fsm.WrongState,
+			Message: fmt.Sprintf("the next version of key %s is %d, not %d: import the versions in order",
+				key.Name, key.Next(), spec.Version),
 		}
 	case !isRetry && !view.TakesVersions(key): // the key accepts no new versions, because of a deletion
 		return nil, newestDeletedError(view, key, newest)

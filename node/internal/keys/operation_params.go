@@ -42,7 +42,7 @@ func (op *Operation) ValidateSize() error {
 		return local.BadRequest("the input must not be longer than %d bytes", limit)
 	}
 	if len(op.Additional) > api.MaxMessage {
-		return local.BadRequest("the additional data must not be longer than %d bytes", api.MaxMessage)
+		return local.BadRequest("the additional data (AAD) must not be longer than %d bytes", api.MaxMessage)
 	}
 	return nil
 }
@@ -79,7 +79,7 @@ func (op *Operation) normalise(key *fsm.Key) error {
 	}
 
 	if op.Hash != 0 && !op.Hash.Available() {
-		return local.BadRequest("unknown hash algorithm")
+		return local.BadRequest("unknown hash algorithm: use sha256, sha384 or sha512")
 	}
 	if op.involvesHash(key) && isLegacyHash(op.Hash) && !key.Legacy {
 		return &fsm.Error{
@@ -164,12 +164,14 @@ func (op *Operation) normaliseSignature(key *fsm.Key) error {
 		return nil
 	case hsm.FamilyEC:
 		if op.Scheme != hsm.ECDSA || op.Hash == 0 {
-			return local.BadRequest("an ECDSA key signs a digest: specify its hash algorithm, and no scheme but ecdsa")
+			return local.BadRequest("an ECDSA key signs a digest: specify its hash algorithm, such as sha256. " +
+				"The only valid scheme is ecdsa, the default")
 		}
 	default: // RSA
 		valid := op.Scheme == hsm.PKCS1v15 || (op.Scheme == hsm.PSS && op.Hash != 0)
 		if !valid {
-			return local.BadRequest("signing with an RSA key requires the scheme pkcs1v15, or pss with a hash")
+			return local.BadRequest("signing with an RSA key requires the scheme pkcs1v15 or pss. " +
+				"With pss, you must also specify a hash")
 		}
 	}
 
@@ -204,7 +206,8 @@ func (op *Operation) normaliseEncryption(key *fsm.Key) error {
 		return nil
 	}
 	return local.BadRequest(
-		"an RSA key requires the scheme oaep; pkcs1v15 is supported only for decryption, without a hash or label")
+		"an RSA key requires the scheme oaep; pkcs1v15 is supported only for decryption. " +
+			"With pkcs1v15, omit the hash and the label")
 }
 
 // performWithPublicKey performs an operation that needs no device: it verifies a signature, or encrypts
@@ -220,7 +223,8 @@ func (op *Operation) performWithPublicKey(public crypto.PublicKey) (result Opera
 		}
 		// This is the maximum message length of OAEP (RFC 8017, section 7.1.1).
 		if maxLen := key.Size() - 2*op.Hash.Size() - 2; len(op.Input) > maxLen {
-			return result, local.BadRequest("the key can encrypt at most %d bytes, but the input has %d",
+			return result, local.BadRequest("the key can encrypt at most %d bytes, but the input has %d: "+
+				"use an AES key for larger inputs",
 				maxLen, len(op.Input))
 		}
 		result.Output, err = rsa.EncryptOAEP(op.Hash.New(), rand.Reader, key, op.Input, op.Additional)

@@ -76,7 +76,7 @@ func (k *Keys) checkPolicyChange(view *fsm.View, key *fsm.Key, newPolicy fsm.Key
 			// key for its log. The member appears only in the error message and does not affect the
 			// outcome, so it is enough to check the first excluded member.
 			return k.HostLogKeys.checkNotNeeded(key.Name, fmt.Sprintf(
-				"the host program on %s could not restart unless the key's clients include %v",
+				"the host program on %s could not restart after this change; include %v in the key's clients",
 				member.Name, member.Fingerprint))
 		}
 	}

@@ -230,8 +230,9 @@ func checkRecipientAvailable(view *fsm.View, request PrivateImportRequest, candi
 	}
 	return &fsm.Error{
 		Code: fsm.WrongState,
-		Message: fmt.Sprintf("%s import a key of type %s: the node must be reachable, "+
-			"and its device must have the DKEK, support this type, and not be a YubiHSM", subject, request.Type),
+		Message: fmt.Sprintf("%s import a key of type %s: the node must be reachable. "+
+			"Its device must have the DKEK and support this type. A YubiHSM cannot receive such an import",
+			subject, request.Type),
 	}
 }
 

@@ -45,7 +45,8 @@ func Open(n *local.Node) *Tracker {
 	if err != nil {
 		events = newHistory(n.Now().UnixMilli())
 		if !errors.Is(err, fs.ErrNotExist) {
-			n.Logger().Warn("cannot read when keys were last used; this node starts a new history",
+			n.Logger().Warn("cannot read when keys were last used; this node starts a new history, "+
+				"and the keys themselves are not affected",
 				"file", fileName, "reason", err)
 		}
 	}

@@ -105,7 +105,10 @@ func (l *Limiter) handleConsume(ctx context.Context, from *fsm.Member, req Consu
 			"internal error: invalid rate limit request: a count or period is out of range")
 	}
 	if l.ledger.isFull() {
-		return ConsumeResponse{}, &fsm.Error{Code: fsm.TooMany, Message: "this node has too many rate limit counters"}
+		return ConsumeResponse{}, &fsm.Error{
+			Code:    fsm.TooMany,
+			Message: "this node has too many rate limit counters, and cannot count the operation until some expire",
+		}
 	}
 	return l.consumeLocally(ctx, from.ID, req)
 }

@@ -103,11 +103,12 @@ func (j JWKS) fetch(ctx context.Context, address string) ([]byte, error) {
 	}
 	defer response.Body.Close()
 	if response.StatusCode != http.StatusOK {
-		return nil, fmt.Errorf("the server responded with HTTP status %d, not 200", response.StatusCode)
+		return nil, fmt.Errorf("the server responded with HTTP status %d, not 200: check the JWT issuer and its URL",
+			response.StatusCode)
 	}
 	content, err := io.ReadAll(io.LimitReader(response.Body, maxSetSize+1))
 	if len(content) > maxSetSize {
-		return nil, errors.New("the response is longer than 256 KiB")
+		return nil, errors.New("the response is longer than 256 KiB: check that the URL is for the JWT issuer's keys")
 	}
 	return content, err
 }

@@ -30,7 +30,7 @@ var algorithms = []jose.SignatureAlgorithm{jose.RS256, jose.PS256, jose.ES256, j
 // parseJWT parses a JWT without verifying it. Its errors do not depend on the role, and so reveal nothing about it.
 func parseJWT(token string) (*jose.JSONWebSignature, error) {
 	if len(token) > maxJWTSize {
-		return nil, forbidden("the JWT is longer than 16 KiB")
+		return nil, forbidden("the JWT is longer than 16 KiB: configure the issuer to include fewer claims")
 	}
 	signed, err := jose.ParseSignedCompact(strings.TrimSpace(token), algorithms)
 	if err != nil { // err is not passed on, because it may quote part of the JWT
@@ -108,8 +108,8 @@ func (l *Manager) verifyWith(
 func checkClaims(binding *fsm.LoginBinding, payload []byte, now time.Time) (subject string, err error) {
 	var claims jwt.Claims
 	if err := json.Unmarshal(payload, &claims); err != nil {
-		return "", forbidden("the JWT's claims are malformed: they must be a JSON object without duplicate names, " +
-			"in which iss, sub and jti are strings, and exp, nbf and iat are numbers")
+		return "", forbidden("the JWT's claims are malformed: they must be a JSON object without duplicate names. " +
+			"iss, sub and jti must be strings; exp, nbf and iat must be numbers")
 	}
 	subject = claims.Subject
 	clockHint := ": this node's time is " + formatTime(now)
@@ -127,17 +127,20 @@ func checkClaims(binding *fsm.LoginBinding, payload []byte, now time.Time) (subj
 	case claims.Expiry == nil:
 		return subject, forbidden("the JWT has no expiry (exp): configure the issuer to set one")
 	case int64(*claims.Expiry) <= now.Add(-maxClockSkew).Unix():
-		return subject, forbidden("the JWT expired at " + formatTime(claims.Expiry.Time()) + clockHint)
+		return subject, forbidden("the JWT expired at " + formatTime(claims.Expiry.Time()) + clockHint +
+			"; request a new JWT")
 	case max(claims.NotBefore.Time().Unix(), claims.IssuedAt.Time().Unix()) > now.Add(maxClockSkew).Unix():
 		// Both claims are optional. Time returns the zero time for an absent one.
-		return subject, forbidden("the JWT is not valid yet (nbf, iat)" + clockHint)
+		return subject, forbidden("the JWT is not valid yet (nbf, iat)" + clockHint +
+			"; check the issuer's clock and the node's")
 	}
 
 	// The binding requires exact values for some claims, and has wildcard patterns, which checkPatterns matches.
 	for _, name := range binding.ClaimNames() {
 		switch value, ok := scalarText(lookupClaim(payload, name)); {
 		case !ok:
-			return subject, forbidden(fmt.Sprintf("the JWT has no claim %q that is a string, number or boolean", name))
+			return subject, forbidden(fmt.Sprintf(
+				"the JWT has no claim %q that is a string, number or boolean, but the role requires one", name))
 		case value != binding.Claims[name]:
 			return subject, forbidden(
 				fmt.Sprintf("the role does not allow the value %.200q of the claim %q", value, name))

@@ -15,7 +15,7 @@ func checkPatterns(binding *fsm.LoginBinding, payload []byte) error {
 	for _, name := range binding.PatternNames() {
 		value := lookupClaim(payload, name)
 		if value == nil {
-			return forbidden(fmt.Sprintf("the JWT has no claim %q", name))
+			return forbidden(fmt.Sprintf("the JWT has no claim %q, which the role requires", name))
 		}
 		if !claimMatches(value, binding.ClaimPatterns[name]) {
 			shown, ok := scalarText(value)

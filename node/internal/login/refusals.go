@@ -124,7 +124,8 @@ func (l *Manager) explainUnverified(client *fsm.Client, kid string) string {
 		return "none of the login's stored issuer keys verifies the JWT's signature: if the issuer has a new key, " +
 			"see nodectl client set --help"
 	case slices.ContainsFunc(set.state.Load().keys, func(key issuerkeys.Key) bool { return matchesKeyID(key, kid) }):
-		return "no key from " + set.address + " verifies the JWT's signature"
+		return "no key from " + set.address + " verifies the JWT's signature: " +
+			"the JWT was altered, or comes from another issuer"
 	}
 	return "no usable key from " + set.address + " matches the JWT's key ID (kid): " +
 		"check that the JWT comes from this issuer"

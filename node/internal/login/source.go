@@ -74,7 +74,8 @@ func (j JWKS) parseDiscovery(content []byte, issuer string) (string, error) {
 	case err != nil || httpsHostPort(document.KeySetURL) == "":
 		return "", errors.New("invalid discovery document: it must be JSON with an https URL in jwks_uri")
 	case document.Issuer != issuer:
-		return "", fmt.Errorf("the discovery document is for issuer %.120q, but the login requires %.120q",
+		return "", fmt.Errorf("the discovery document is for issuer %.120q, but the login requires %.120q: "+
+			"the two must match exactly",
 			document.Issuer, issuer)
 	case !j.allows(document.KeySetURL):
 		return "", fmt.Errorf("the setting jwks-hosts does not allow %s, the host of the issuer's jwks_uri: "+

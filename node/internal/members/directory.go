@@ -88,7 +88,8 @@ func NewDirectory(node *local.Node) *directory {
 	book, err := openAddressBook(node.Files())
 	if err != nil {
 		node.Logger().Warn(
-			"addresses: cannot read the saved addresses; using only those in the cluster's member list",
+			"addresses: cannot read the saved addresses; using only those in the cluster's member list. "+
+				"If a member has moved and stays unreachable, add its address to the peers setting",
 			"reason", err)
 	}
 	return &directory{node: node, unknownPeerSeen: make(chan struct{}, 1), AddressBook: book}

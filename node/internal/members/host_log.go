@@ -146,7 +146,8 @@ func (m *Manager) updateAbsences(view *fsm.View) []*fsm.Member {
 	newlyAbsent, noLongerAbsent := m.absences.update(absentIDs, removeAt)
 	for _, id := range newlyAbsent {
 		m.node.Logger().Warn("members: a member has left the host program's Raft cluster, "+
-			"and will be removed at the time shown unless it returns or is still needed",
+			"and will be removed at the time shown. To keep it, add it to that Raft cluster again. "+
+			"A member whose share or device is still needed is not removed",
 			"member", local.MemberName(view, id), "removed", removeAt)
 	}
 	for _, id := range noLongerAbsent {

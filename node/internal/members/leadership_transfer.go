@@ -61,7 +61,8 @@ func (m *Manager) stepDownIfRefused(ctx context.Context, group RaftGroup) {
 	}
 
 	err := group.TransferLeadership(ctx)
-	m.node.Logger().Info("members: attempted a leadership transfer, because a member keeps rejecting this node",
+	m.node.Logger().Info("members: attempted a leadership transfer, because a member keeps rejecting this node; "+
+		"that member may have missed this node's join, and can catch up from another leader",
 		"peer", refuserName, "error", err)
 	// Even a transfer that reports an error may have ended this node's leadership.
 	if err == nil || !group.IsLeader() {

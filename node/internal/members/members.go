@@ -370,7 +370,8 @@ func (m *Manager) saveMemberListLoop(ctx context.Context, changed <-chan struct{
 			continue
 		}
 		if err := m.Directory.SaveMemberList(list); err != nil {
-			m.node.Logger().Error("members: failed to save the member list, will retry when it next changes",
+			m.node.Logger().Error("members: failed to save the member list, will retry when it next changes; "+
+				"check this node's disk",
 				"reason", err)
 			continue
 		}

@@ -190,7 +190,7 @@ func (m *Manager) checkQuorumWithout(view *fsm.View, leaving *fsm.Member) error 
 		Code: fsm.WrongState,
 		Message: fmt.Sprintf("without %s there would be no quorum: "+
 			"of %d remaining voters, only %d would be available (unavailable: %.80s); "+
-			"bring those members back, or remove them first with nodectl cluster remove",
+			"bring those members back. If they are lost, remove them first with nodectl cluster remove",
 			leaving.Name, voters, available, strings.Join(unavailableNames, ", ")),
 	}
 }

@@ -234,8 +234,8 @@ func (m *Manager) CheckRollback(ctx context.Context, lastIndex uint64) error {
 			}
 		case <-ctx.Done():
 			m.node.Logger().Warn(
-				"not all members responded to the check that this data directory is not an old copy; starting anyway, "+
-					"and no action is needed unless it is a copy",
+				"not all members responded to the check that this data directory is not an old copy; starting anyway. "+
+					"This is normal while members are down. If the directory is a copy, stop this node",
 				"answered", responded, "members", len(others))
 			return nil
 		}
@@ -296,7 +296,8 @@ func (m *Manager) CheckRollbackWith(id raft.ServerID, lastIndex func() uint64) e
 	if err != nil {
 		m.node.Logger().Warn(
 			"a member did not respond to the check that this data directory is not an old copy; "+
-				"accepting its Raft entries anyway, and no action is needed unless the directory is a copy",
+				"accepting its Raft entries anyway. This is normally harmless. "+
+				"If the directory is a copy, stop this node",
 			"member", member.Addr, "reason", err)
 		return nil
 	}

@@ -95,7 +95,7 @@ func (e *Executor) Execute(ctx context.Context, req Request) (api.Ack, error) {
 	operator, _ := e.Pins.Current().Find(req.By.Operator)
 	log := e.Node.Logger().With("act", order.Act, "serial", order.DeviceSerial, "slot", order.Slot,
 		"name", order.Name, "operator", operator.Name)
-	log.Warn("device: received an operator's signed request")
+	log.Warn("device: received an operator's signed request to wipe the device, or adopt or delete a quarantined key")
 	if order.Act == fsm.ActWipe {
 		err = e.Device.Wipe(ctx, order.DeviceSerial, e.Ceremonies.CheckCanReprovision)
 	} else {
@@ -103,7 +103,10 @@ func (e *Executor) Execute(ctx context.Context, req Request) (api.Ack, error) {
 		err = e.resolveQuarantined(ctx, caller, order)
 	}
 	if err != nil {
-		log.Warn("device: an operator's signed request failed", "reason", device.RedactPINPath(err))
+		log.Warn("device: an operator's signed request failed", "reason", device.RedactPINPath(err),
+			"hint", fmt.Sprintf("the %s request for device %s is not retried: "+
+				"check the result with nodectl device info before you repeat the command",
+				order.Act, order.DeviceSerial))
 	} else {
 		log.Warn("device: completed an operator's signed request")
 	}
@@ -173,7 +176,7 @@ func (e *Executor) consumeOrder(order *fsm.DeviceStatement) error {
 	case order.Expires-now > fsm.MaxDeviceCommandTTL.Milliseconds():
 		return &fsm.Error{
 			Code: fsm.BadRequest,
-			Message: fmt.Sprintf("the signed request must expire within %v: "+
+			Message: fmt.Sprintf("the signed request must expire within %v, but is valid for longer: "+
 				"check that the operator's and the node's clocks are correct",
 				words.Duration(fsm.MaxDeviceCommandTTL)),
 		}
@@ -227,7 +230,8 @@ func (e *Executor) loadUsed() ([]usedOrder, error) {
 	if err != nil {
 		return nil, fmt.Errorf(
 			"node: device: cannot read the file %q, which prevents the reuse of signed requests: "+
-				"wait %v and then move the file away, or use this node's local socket: %w",
+				"wait %v, until all used requests have expired, and then move the file away. "+
+				"Meanwhile, use this node's local socket: %w",
 			usedOrdersFile, fsm.MaxDeviceCommandTTL, err)
 	}
 	return record.Used, nil

@@ -121,7 +121,8 @@ func appendSignedChanges(n *local.Node, view *fsm.View, lastVerifiedSet uint64) 
 	recorded, err := readSignedChanges(n)
 	if err != nil {
 		n.Logger().Warn("cannot read the history of operator, policy and node key changes (needed to restore older "+
-			"backups); recreating it", "reason", err)
+			"backups); recreating it. Make a new backup, in case this node can no longer restore older ones",
+			"reason", err)
 		recorded = &fsm.SignedChanges{}
 		needsWrite = true
 	}

@@ -106,7 +106,8 @@ func (f *Fencer) checkStatementApplies(ctx context.Context, view *fsm.View, stat
 	case statement.Index == 0:
 		// A statement without a log index resumes embedded nodes whose host program was restored from a backup
 		// (see PlanNewIncarnation). Those nodes continue in the host program's Raft log, and start no new log.
-		return noticeRefusedError("the plan is for nodectl cluster resume, which cannot create a second cluster")
+		return noticeRefusedError("the plan is for nodectl cluster resume, which cannot create a second cluster, " +
+			"so this node ignores the notice that it is lost")
 	case statement.Incarnation <= view.Incarnation():
 		return noticeRefusedError("the recovery plan is out of date: it begins incarnation %d, "+
 			"but this node is already in incarnation %d",
@@ -115,7 +116,7 @@ func (f *Fencer) checkStatementApplies(ctx context.Context, view *fsm.View, stat
 		return noticeRefusedError("the recovering node %v is not a member of this node's cluster", statement.Node)
 	case f.node.CachedReport(statement.Node).RespondedAt().UnixMilli() > statement.Time:
 		return noticeRefusedError("the recovering node %s was still active in this node's cluster after the plan "+
-			"was created", recoveringNode.Name)
+			"was created, so this node ignores the notice that it is lost", recoveringNode.Name)
 	}
 	return nil
 }

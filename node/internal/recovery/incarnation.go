@@ -170,7 +170,8 @@ func declareRemovedMembersLost(
 		if _, ok := restored.Member(m.ID); !ok {
 			notes = append(notes, fmt.Sprintf("WARNING: %s joined after the backup, "+
 				"and will no longer be a member (node %v): "+
-				"use a newer backup, or move its data directory away and add the node again afterwards with "+
+				"use a newer backup to keep it. Otherwise, after resuming, move its data directory away "+
+				"and add the node again with "+
 				"nodectl cluster change --add CODE", m.Name, m.ID))
 		}
 	}
@@ -202,8 +203,8 @@ func BeginIncarnation(
 	if reached := hostlog.IncarnationBeforeRestore(rollback); statement.Incarnation <= reached {
 		return operr.Wrap(&fsm.Error{
 			Code: fsm.Conflict,
-			Message: fmt.Sprintf("the plan is out of date (this node has already reached incarnation %d): "+
-				"create a new plan", reached),
+			Message: fmt.Sprintf("the plan is out of date (this node has already reached incarnation %d, "+
+				"through another resume or restore): create a new plan", reached),
 		}, op)
 	}
 	if err := checkDeletionWaitLeft(n, statement); err != nil {
@@ -281,8 +282,8 @@ func restoredHostView(ctx context.Context, n *local.Node) (*fsm.View, *hostlog.H
 		return nil, nil, errors.Join(&fsm.Error{
 			Code: fsm.WrongState,
 			Message: "this node has detected no rollback of the host program's log: " +
-				"use a node that refuses changes because the host program was restored; if none does, " +
-				"no resume is needed",
+				"send the command to a node that reports the host program's restore. " +
+				"If no node reports it, no resume is needed",
 		}, err)
 	}
 

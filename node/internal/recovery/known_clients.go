@@ -200,7 +200,8 @@ func (k *knownClients) write(n *local.Node) error {
 func trackClients(n *local.Node, membership *local.Membership) {
 	known, err := readKnownClients(n)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
-		n.Logger().Warn("cannot read the saved list of clients (used when restoring a backup); recreating it",
+		n.Logger().Warn("cannot read the saved list of clients (used when restoring a backup); recreating it. "+
+			"After any restore, check nodectl client list for clients that you had removed",
 			"reason", err)
 	}
 

@@ -61,7 +61,8 @@ func writeKnownDevices(n *local.Node, known *fsm.KnownDevices) error {
 func trackDevices(n *local.Node, membership *local.Membership) {
 	stored, err := readKnownDevices(n)
 	if err != nil {
-		n.Logger().Warn("cannot read the saved list of devices (used when restoring a backup); recreating it",
+		n.Logger().Warn("cannot read the saved list of devices (used when restoring a backup); recreating it "+
+			"automatically from the cluster's state",
 			"reason", err)
 	}
 
@@ -187,6 +188,6 @@ func isDeviceAddedByPlan(view *fsm.View, statement *fsm.RecoverStatement, device
 
 // undoneRevocationsNote reminds the operators that a restore also undoes other measures which they may
 // have taken after a theft.
-const undoneRevocationsNote = "clients will have the permissions in the backup unless this plan keeps a later " +
-	"change, and keys that were disabled, deleted or rotated after the backup will be usable again: " +
+const undoneRevocationsNote = "clients will have the permissions in the backup, except for changes that this plan " +
+	"keeps. Any keys that were disabled, deleted or rotated after the backup will be usable again: " +
 	"repeat those changes, especially after a theft"

@@ -28,7 +28,7 @@ func PlanLogKeyUse(view *fsm.View, rules *approval.PinnedRules, keyName, reason 
 	return newPlan(statement, []string{
 		fmt.Sprintf("%s must sign; every member can use this plan until %s", signers, expiry),
 		fmt.Sprintf("once the host program's log is working again, remove the approval rule of key %s, "+
-			"or enable the key", keyName),
+			"if it has one. If the key is disabled, enable it", keyName),
 	})
 }
 

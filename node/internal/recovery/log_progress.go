@@ -123,15 +123,16 @@ func (s *StoppedNode) readAppliedIndex() (replog.Position, error) {
 		return replog.Position{}, errors.New(
 			"the file \"mark\" is missing from the data directory (it records the last applied log entry), " +
 				"so this node cannot tell which changes a restore would lose: " +
-				"restore on the other members, specify this node with --lost, " +
-				"and join it again with an empty data directory" + hints.KeepDataDir)
+				"restore on the other members, and specify this node with --lost. " +
+				"Then join it again with an empty data directory" + hints.KeepDataDir)
 	}
 	if err != nil {
 		return replog.Position{}, err
 	}
 	if applied.Index >= forgedThreshold || applied.Incarnation >= fsm.MaxIncarnation {
 		s.Node.Logger().Warn("ignoring the mark file (last applied log entry): its values are impossibly high, "+
-			"so they must be forged; a restore may lose more entries than this node reports",
+			"so they must be forged; a restore may lose more entries than this node reports. "+
+			"Compare with a plan from another member before you sign",
 			"index", applied.Index, "incarnation", applied.Incarnation)
 		return replog.Position{}, nil
 	}

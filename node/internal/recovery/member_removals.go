@@ -56,7 +56,9 @@ func TrackRemovals(n *local.Node, membership *local.Membership) {
 func knownRemovals(n *local.Node) (ids []dkek.NodeID, fileUpToDate bool) {
 	fileUpToDate = true
 	if err := readCBORFile(n, removalsFile, &ids); err != nil {
-		n.Logger().Warn("recovery: cannot read the saved list of removed members; recreating it", "reason", err)
+		n.Logger().Warn("recovery: cannot read the saved list of removed members; recreating it. "+
+			"After restoring the host program, check nodectl cluster members for nodes that you had removed",
+			"reason", err)
 		ids = nil
 		fileUpToDate = false
 	}
@@ -122,7 +124,8 @@ func collectRemovals(ctx context.Context, n *local.Node) (reporters map[dkek.Nod
 	note := fmt.Sprintf("%s did not report which members were removed after the backup", strings.Join(silent, ", "))
 	if responded := remaining - len(silent); responded <= remaining/2 {
 		note = "WARNING: " + note + ", and those that did are not a quorum, so a removed member may return: " +
-			"start or upgrade the missing members and create a new plan, or check nodectl cluster members afterwards"
+			"start or upgrade the missing members and create a new plan. " +
+			"If you cannot, check nodectl cluster members afterwards"
 	}
 	return reporters, []string{note}
 }

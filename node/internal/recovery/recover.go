@@ -83,7 +83,7 @@ func (s *StoppedNode) PlanRecovery(ctx context.Context, options RecoverOptions) 
 	if m := surveyed.silentRemovedVoter; m != nil {
 		return nil, fmt.Errorf("node: recover: nothing was changed: %s does not respond at %s, "+
 			"and may have newer log entries, because this node's log shows its removal as unfinished: "+
-			"start that member if it can still run, or specify it with --lost", m.Name, m.Addr)
+			"start that member if it can still run. Otherwise specify it with --lost", m.Name, m.Addr)
 	}
 	aheadNotes := s.membersAheadNotes(replayed)
 	if len(aheadNotes) > 0 && !options.AcceptLoss {
@@ -140,7 +140,8 @@ func (s *StoppedNode) resolveLostMembers(
 			return nil, nil, fmt.Errorf("node: recover: %w", err)
 		}
 		if m.ID == s.Node.ID() || slices.Contains(lost, m.ID) {
-			return nil, nil, fmt.Errorf("node: recover: invalid --lost: %s is this node, or is specified twice", m.Name)
+			return nil, nil, fmt.Errorf("node: recover: invalid --lost: %s is this node, or is specified twice: "+
+				"list only other members, each once", m.Name)
 		}
 		lost = append(lost, m.ID)
 	}
@@ -229,7 +230,7 @@ func checkSameRecovery(view *fsm.View, statement *fsm.RecoverStatement) error {
 		return nil
 	}
 	return fmt.Errorf("node: recover: nothing was changed: another plan has already been applied on this node "+
-		"(incarnation %d): start this node, or create a new plan", statement.Incarnation)
+		"(incarnation %d): start this node. If it needs another recovery, create a new plan", statement.Incarnation)
 }
 
 // writeRecoveredState applies a recovery to st, and makes the result the beginning of this node's log.
@@ -313,7 +314,8 @@ func (s *StoppedNode) surveyAndCheckMembers(
 			continue
 		case err != nil:
 			return nil, fmt.Errorf("node: recover: nothing was changed: %s does not respond at %s: "+
-				"start it and enter its seal secret, or specify it with --lost: %w", m.Name, m.Addr, err)
+				"start it and enter its seal secret. If it is permanently lost, specify it with --lost: %w",
+				m.Name, m.Addr, err)
 		case replayed.end.Before(end):
 			return nil, fmt.Errorf("node: recover: nothing was changed: "+
 				"%s has a newer Raft log (term %d, index %d) than this node (term %d, index %d): "+

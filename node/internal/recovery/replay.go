@@ -29,7 +29,8 @@ type replayResult struct {
 
 // errLogGone indicates that the node's Raft stores are missing or empty.
 var errLogGone = errors.New(
-	"this node's Raft log is missing: recover on another node, or restore a backup with nodectl cluster restore")
+	"this node's Raft log is missing: recover on another node. " +
+		"If no node has a log, restore a backup with nodectl cluster restore")
 
 // offlineLog returns a handle for this node's Raft stores. It does not open them.
 func (s *StoppedNode) offlineLog() *replog.OfflineLog {

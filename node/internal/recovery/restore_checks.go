@@ -48,7 +48,8 @@ func (s *StoppedNode) checkOperatorsAndNodeKey(backup *fsm.Backup) error {
 		return fmt.Errorf("the backup has operator set %d, but the current set is %d, "+
 			"and this node's file %q is missing the signed changes in between, "+
 			"so removed operators could approve again: "+
-			"create the plan on another member, or use a backup made after the last change of operators or policy",
+			"create the plan on another member. "+
+			"If that fails too, use a backup made after the last change of operators or policy",
 			newest.Number, pinned.Number, SignedChangesFile)
 	case !backup.HasSet(pinned):
 		return fmt.Errorf("the backup may be forged: its operator set %d differs from the one that this node "+
@@ -67,8 +68,8 @@ func (s *StoppedNode) checkOperatorsAndNodeKey(backup *fsm.Backup) error {
 	hasNextKey := identity.NextKey != nil && member.Fingerprint == identity.NextKey.Fingerprint
 	if !hasCurrentKey && !hasNextKey {
 		return errors.New("this node's key was rotated after the backup was made: " +
-			"restore on the other members, specify this node with --lost, " +
-			"and join it again with an empty data directory" + hints.KeepDataDir)
+			"restore on the other members, and specify this node with --lost. " +
+			"Then join it again with an empty data directory" + hints.KeepDataDir)
 	}
 	return nil
 }

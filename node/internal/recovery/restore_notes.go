@@ -57,9 +57,9 @@ func tokenAndLoginNotes(view *fsm.View, now int64) (notes []string) {
 		return nil
 	}
 	slices.Sort(notes)
-	return slices.Insert(notes, 0, "the following tokens and logins will be valid afterwards. If you removed one, "+
-		"shortened its validity or changed its issuer keys after the backup, "+
-		"and this plan does not keep that change, repeat it with nodectl client remove or client set")
+	return slices.Insert(notes, 0, "the following tokens and logins will be valid afterwards. "+
+		"Check whether you removed or changed any of them (validity, issuer keys) after the backup. "+
+		"If this plan does not keep that change, repeat it with nodectl client remove or client set")
 }
 
 // AdditionalRestoreNotes returns this node's own notes on a restore plan, to be shown before the plan is

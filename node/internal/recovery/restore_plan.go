@@ -146,8 +146,8 @@ func (s *StoppedNode) draftRestore(backup *fsm.Backup, options RestoreOptions) (
 	if progress.entriesAfter(backup) > 0 && !options.AcceptLoss {
 		return nil, fmt.Errorf("the backup is older than the cluster's last known state: "+
 			"it ends at log entry %d (made at %s), but %s: "+
-			"use a newer backup, run nodectl cluster recover on a node whose Raft log is intact, "+
-			"or pass --accept-loss to lose all keys and changes made after the backup",
+			"use a newer backup. If a node's Raft log is intact, run nodectl cluster recover there instead. "+
+			"As a last resort, pass --accept-loss to lose all keys and changes made after the backup",
 			backup.Index, formatUnixMilli(backup.Time), progress.describe())
 	}
 
