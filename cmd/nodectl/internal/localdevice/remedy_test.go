@@ -63,7 +63,7 @@ func (w *ward) initialise() {
 func (w *ward) enrols(more ...string) {
 	w.Helper()
 	said := w.on("enroll", append(more, "--scratch", "--types", "aes-128", "--out", filepath.Join(w.TempDir(), "e"))...)
-	w.shows(said, "1 of 1 types? can be restored")
+	w.shows(said, "1 of 1 key types can be restored")
 }
 
 func (w *ward) enrolsCard() {
