@@ -94,7 +94,7 @@ func TestDiagnoseNamesCauses(t *testing.T) {
 
 	c.Kill()
 	awaitCause(p, localdevice.VerdictBroken, "", "quorum",
-		[]string{"1 of 3 voters are active, and 2 are needed", "1 more must come back, of: " + b.Name + ", " + c.Name})
+		[]string{"1 of 3 voters are active, and 2 are needed", "Bring back at least 1 of: " + b.Name + ", " + c.Name})
 	awaitCause(p, localdevice.VerdictBroken, "", "shares", []string{"1 more must come back"})
 	t.Log(p.Try(nil, "cluster", "diagnose"))
 }

@@ -51,6 +51,10 @@ func DescribeAvailability(a *api.Availability, now time.Time) []string {
 		return nil
 	}
 	lines := []string{availabilityHeadline(a, now)}
+	if !a.Until.IsZero() {
+		lines = append(lines,
+			"Do not restart the nodes that have this deadline: a node restarted without a quorum may serve no key.")
+	}
 	if a.Working > 0 && a.UnservedVersions > 0 {
 		lines = append(lines, "No working device is known for "+words.Count(a.UnservedVersions, "key version")+".")
 	}

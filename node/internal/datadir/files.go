@@ -135,4 +135,4 @@ func (d Dir) ensureSubdir(name string) error {
 }
 
 // ErrInUse means that another process or node has locked the data directory.
-var ErrInUse = errors.New("the data directory is in use by another process: stop that process first")
+var ErrInUse = errors.New("already in use by another process")

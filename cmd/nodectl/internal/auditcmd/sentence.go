@@ -49,7 +49,12 @@ func Describe(r api.AuditRecord, nodeName string) Sentence {
 	if fact("actor_role") == "member" {
 		s.Who = "node " + s.Who
 	}
+	if what, ok := strings.CutSuffix(s.What, " on "+s.Who); ok && strings.HasPrefix(r.Action, "device.") {
+		s.What = what // the node reports on its own device
+	}
 	switch {
+	case r.Action == "version.raise" && fact("command_version") != "":
+		s.What += " (command version " + fact("command_version") + ")"
 	case r.Action == "ceremony.open": // a node opens a ceremony on behalf of its requester
 		s.Who = cmp.Or(fingerprintSuffix.ReplaceAllString(fact("asker"), ""), s.Who)
 	case r.Action == "ceremony.approve": // the text names the signer, who need not have submitted the approval

@@ -18,6 +18,9 @@ func TestDescribe(t *testing.T) {
 		{"ceremony.close", "c1", "success " + ceremony, "alice ended " + title + ": succeeded"},
 		{"ceremony.close", "c1", "failed no device", `node a ended c1: FAILED ("no device")`},
 		{"key.delete", "k", "after 7200000 ms" + alice, "alice scheduled the deletion of key k after 2 hours"},
+		{"version.raise", "dev", alice + "\tcommand_version=12", "alice enabled newer features in cluster dev (command version 12)"},
+		{"device.change", "a", "", "node a reported a different device"},
+		{"device.change", "b", "", "node a reported a different device on node b"},
 		{"key.future", "k", "text" + alice, `alice performed key.future k ("text")`},
 		{"member.remove", "b\x1b[2J", "\")\n\u202e", `node a removed node b [2J ("\")\n\u202e")`},
 	} {

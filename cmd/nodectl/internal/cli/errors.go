@@ -143,6 +143,7 @@ func (a *App) HintFor(err error) string {
 		return SocketHint
 	case errors.As(err, &unreachableErr):
 		return "check NODECTL_ADDR and that the nodes are running (standalone nodes: systemctl status keycustodian); " +
+			"to check each node, run nodectl cluster diagnose; " +
 			"if members were replaced, get a current cluster file from an operator"
 	case errors.Is(err, context.DeadlineExceeded):
 		return "retry with a longer --timeout"

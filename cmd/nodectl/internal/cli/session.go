@@ -8,6 +8,7 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -47,6 +48,9 @@ func (a *App) keyPath() string { return a.FlagOrEnv(a.Key, "NODECTL_KEY", a.conf
 
 // Session is a connection to a cluster, or to the Unix socket of one node.
 type Session struct {
+	// PrintsStatus omits the note about a stale status on a terminal, if the status itself warns of a lost quorum.
+	PrintsStatus bool
+
 	*client.Client
 	App    *App
 	File   *client.ClusterFile // may be nil on a socket, where the cluster file is optional
@@ -139,15 +143,25 @@ func (s *Session) Call(ctx context.Context, route string, request, response any)
 	stopProgress := s.App.StartProgress(describe.RouteActivity(route))
 	metadata, err := s.send(ctx, route, request, response)
 	stopProgress()
-	s.LogResponseWarnings(metadata, err)
+	s.LogResponseWarnings(s.omitRepeatedNote(metadata, response), err)
 	return err
 }
 
 // CallNoProgress is like [Session.Call], but leaves it to the calling code to show progress.
 func (s *Session) CallNoProgress(ctx context.Context, route string, request, response any) error {
 	metadata, err := s.send(ctx, route, request, response)
-	s.LogResponseWarnings(metadata, err)
+	s.LogResponseWarnings(s.omitRepeatedNote(metadata, response), err)
 	return err
+}
+
+// omitRepeatedNote clears the age in metadata if [Session.PrintsStatus] applies to response.
+func (s *Session) omitRepeatedNote(metadata client.Answer, response any) client.Answer {
+	if st, ok := response.(*api.Status); ok && s.PrintsStatus && slices.Contains(st.Topics, api.TopicQuorum) {
+		if _, onTerminal := terminalWidth(s.App.Out); onTerminal && s.App.Output != "json" {
+			metadata.StateAge = 0
+		}
+	}
+	return metadata
 }
 
 // LogResponseWarnings prints a note if a response may be stale, or if its audit record has not reached a required

@@ -86,6 +86,16 @@ func Row(w io.Writer, cells ...any) {
 	fmt.Fprintln(w, strings.Join(texts, "\t"))
 }
 
+// Remark prints label and text below a row. On a terminal, the text is wrapped independently of the columns.
+func Remark(w io.Writer, label Cell, text string) {
+	if s, ok := w.(*screen); ok {
+		t := s.currentTable()
+		t.rows = append(t.rows, row{label: label.Terminal, text: api.OneLine(text)})
+		return
+	}
+	fmt.Fprintln(w, label.Pipe+api.OneLine(text))
+}
+
 // PrintTable prints the rows that render writes, in aligned columns. If out is a terminal, the rows are fitted to its
 // width, except with --output wide.
 func (a *App) PrintTable(out io.Writer, render func(w io.Writer)) error {
@@ -160,10 +170,19 @@ type table struct {
 	rows      []row
 }
 
-// row holds either cells or, if cells is nil, free text that is printed verbatim.
+// row holds either cells or, if cells is nil, free text.
 type row struct {
 	cells []string
 	text  string
+	label string // precedes the text of a [Remark]
+}
+
+// freeText returns the text of r, which is wrapped only if it has a label.
+func (r row) freeText(width int) string {
+	if r.label == "" {
+		return r.text
+	}
+	return wrap(r.label, r.text, width)
 }
 
 func (t *table) add(cells []string) {
@@ -284,7 +303,7 @@ func (t *table) write(page *strings.Builder, columns []int, width int) {
 	}
 	for _, r := range rows {
 		if r.cells == nil || len(columns) == 0 {
-			page.WriteString(r.text)
+			page.WriteString(r.freeText(width))
 			continue
 		}
 		prefix := ""
@@ -300,7 +319,7 @@ func (t *table) write(page *strings.Builder, columns []int, width int) {
 func (t *table) writeLists(page *strings.Builder, columns []int, width int) {
 	for i, r := range t.rows {
 		if r.cells == nil {
-			page.WriteString(r.text)
+			page.WriteString(r.freeText(width))
 			continue
 		}
 		if i > 0 {

@@ -48,7 +48,7 @@ func wrap(prefix, text string, width int) string {
 	return lines.String()
 }
 
-// splitWords splits text into the units that wrap keeps on one line. A nodectl command, up to the next punctuation
+// splitWords splits text into the units that wrap keeps on one line. A command, up to the next punctuation
 // mark, is one unit, because a fragment that is pasted on its own might do something different.
 func splitWords(text string) (parts []string) {
 	inCommand := false
@@ -59,7 +59,7 @@ func splitWords(text string) (parts []string) {
 			parts = append(parts, word)
 		}
 		endsClause := strings.ContainsAny(word[len(word)-1:], ".,;:")
-		inCommand = (inCommand || word == "nodectl") && !endsClause
+		inCommand = (inCommand || word == "nodectl" || word == "systemctl" || word == "journalctl") && !endsClause
 	}
 	return parts
 }

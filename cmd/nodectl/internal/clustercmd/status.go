@@ -52,6 +52,7 @@ expires first. It does not wait for devices.`,
 			}
 			defer s.RefreshAndClose(ctx)
 
+			s.PrintsStatus = true
 			var st api.Status
 			if wait {
 				st, err = awaitStatus(ctx, s)

@@ -54,7 +54,7 @@ func TestRunRefusesAndSaysWhy(t *testing.T) {
 	m := newMachine(t)
 	seal := []string{"--seal-source", m.newSeal("seal")}
 	m.start(seal...)
-	m.refused("a second process", []string{"node late: data directory " + m.data + ": the data directory is in use", "by another process"},
+	m.refused("a second process", []string{"node late: data directory " + m.data + ": already in use", "by another process"},
 		"stop the other process", seal...)
 	m.refused("a port in use", []string{"node late", "address already in use"}, "another port in the listen setting",
 		append(seal, "--dir", filepath.Join(m.dir, "other"))...)

@@ -18,7 +18,8 @@ func TestFindAvailability(t *testing.T) {
 		"Keys work on 2 of 3 nodes. Key operations fail on c.": func(_, _, c *NodeProbe) {
 			c.status = &api.Status{Node: api.NodeStatus{Name: "c", State: api.StateSealed}}
 		},
-		"Keys work on 3 of 3 nodes, but on c only until 13:07 UTC.": func(_, _, c *NodeProbe) {
+		"Keys work on 3 of 3 nodes, but on c only until 13:07 UTC. " +
+			"Do not restart the nodes that have this deadline: a node restarted without a quorum may serve no key.": func(_, _, c *NodeProbe) {
 			c.status.Availability.Nodes[0].Until = now.Add(time.Hour)
 		},
 		"Not all keys work. The others work on 3 of 3 nodes. No working device is known for 2 key versions.": func(a, _, _ *NodeProbe) {

@@ -314,6 +314,15 @@ func (e *examination) relayWarnings(status *api.Status, node string, topics map[
 	}
 }
 
+// SealSecretFix returns the remedy that a terminal shows for a weakness of the seal secret, and "" for other warnings.
+func SealSecretFix(topic api.Topic, text string) string {
+	const page = "docs/tasks/seal-secret.md"
+	if topic != api.TopicWeakness || !strings.Contains(text, "the seal secret") || strings.Contains(text, page) {
+		return ""
+	}
+	return "store and back up the seal secret as described in " + page
+}
+
 // WarningFix returns the remedy for one of the warnings in status. It returns "" for most warnings, because they
 // contain their own advice.
 func WarningFix(status *api.Status, topic api.Topic, text string) string {

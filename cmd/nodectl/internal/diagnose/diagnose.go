@@ -101,10 +101,13 @@ func printCauses(a *cli.App, causes []Cause) error {
 			PrintAvailability(w, causes[0].Availability)
 		}
 		cli.Header(w, "VERDICT", "NODE", "CHECK", "FOUND")
+		if cli.IsScreen(w) {
+			causes = forTerminal(causes)
+		}
 		for _, c := range causes {
 			cli.Row(w, c.Verdict, c.Node, c.Check, cli.RewordWarning(api.Topic(c.Check), c.What))
 			if c.Fix != "" {
-				fmt.Fprintf(w, "\t\t\t%s: %s\n", cli.Cell{Pipe: "mend", Terminal: "fix"}.For(w), api.OneLine(c.Fix))
+				cli.Remark(w, cli.Cell{Pipe: "\t\t\tmend: ", Terminal: "  fix: "}, c.Fix)
 			}
 		}
 	})
@@ -116,6 +119,22 @@ func printCauses(a *cli.App, causes []Cause) error {
 		verdicts[i] = c.Verdict
 	}
 	return localdevice.ErrorIfBroken(verdicts)
+}
+
+// forTerminal returns a copy of causes in which required audit sinks precede the failures that they can cause, and
+// weaknesses of the seal secret have a remedy.
+func forTerminal(causes []Cause) []Cause {
+	var first, rest []Cause
+	for _, c := range causes {
+		c.Fix = cmp.Or(c.Fix, SealSecretFix(api.Topic(c.Check), c.What))
+		isSink := c.Check == string(api.TopicAudit) && strings.Contains(c.What, "required audit sink")
+		if !isSink && (rest != nil || c.Check == "node" || c.Check == "shares") {
+			rest = append(rest, c)
+		} else {
+			first = append(first, c)
+		}
+	}
+	return append(first, rest...)
 }
 
 // examination holds the nodes' responses and the findings derived from them. A finding consists of a verdict (broken,

@@ -147,7 +147,7 @@ func TestDiagnoseConcludes(t *testing.T) {
 			a.misses(1, 2)
 			a.status.Quorum = false
 		}, []string{
-			"broken//quorum/no quorum: 1 of 3 voters are active, and 2 are needed. 1 more must come back, of: b, c",
+			"broken//quorum/no quorum: 1 of 3 voters are active, and 2 are needed. Bring back at least 1 of: b, c",
 			"broken/b/node/the node does not respond", "broken/c/node/the node is down",
 		}},
 		"this user may not open the socket": {func(a, b, c *NodeProbe) { c.fails(syscall.EACCES) },

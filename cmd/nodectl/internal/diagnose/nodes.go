@@ -94,7 +94,7 @@ func (e *examination) findQuorum() {
 			"first run this command on a machine that reaches them: if they have a quorum, there is nothing to recover")
 	case active < need:
 		e.report(localdevice.VerdictBroken, noNode, "quorum",
-			fmt.Sprintf("no quorum: %d of %d voters are active, and %d are needed. %d more must come back, of: %s",
+			fmt.Sprintf("no quorum: %d of %d voters are active, and %d are needed. Bring back at least %d of: %s",
 				active, voters, need, need-active, strings.Join(missing, ", ")),
 			"bring them back, as described for each below. "+
 				"Only if you have confirmed at the machines that they are lost for good, follow "+

@@ -10,7 +10,7 @@ import { renderBackups } from "./backups.js";
 import { refreshCeremonies, renderOpenCeremonies } from "./ceremonies.js";
 import { $, actions, errorNotice, formatClock, h, notice, sanitise, show } from "./dom.js";
 import { refreshKeys } from "./keys.js";
-import { refreshFindings, renderOverview } from "./overview.js";
+import { refreshFindings, renderOverview, renderStaleOverview } from "./overview.js";
 import { refreshClients, refreshOperators } from "./people.js";
 import { session } from "./picture.js";
 import { loadWaitingPlans, refreshPlans, renderWaitingPlans } from "./plans.js";
@@ -66,6 +66,7 @@ const refreshStatus = poll({
   },
   onError(error) {
     document.body.classList.add("stale");
+    renderStaleOverview();
     show($("#trouble"), errorNotice(error),
       lastStatusAt && notice("warn", `The overview shows the cluster as it was at ${formatClock(lastStatusAt)}.`));
   },

@@ -73,9 +73,19 @@ let lastSummary; // the parts of the last status that affect the findings, as JS
 let findingsStale = false; // whether those parts have changed since the last diagnosis started
 let diagnosesInFlight = 0;
 
+let lastStatus;
+
+const renderFigures = (first, status) => show($("#figures"), first, quorumFigure(status), faultToleranceFigure(status),
+  restoreFigure(status), keysFigure(status));
+
+// renderStaleOverview withdraws the claim that keys work when the status cannot be refreshed.
+export function renderStaleOverview() {
+  if (lastStatus) renderFigures(figure("Keys work on", "warn", "Unknown", "no current status"), lastStatus);
+}
+
 export function renderOverview(status) {
-  show($("#figures"), availabilityFigure(status), quorumFigure(status), faultToleranceFigure(status),
-    restoreFigure(status), keysFigure(status));
+  lastStatus = status;
+  renderFigures(availabilityFigure(status), status);
   show($("#source"), `reported by ${status.node.name} at ${formatClock(Date.now())}`);
   renderDiagram(status);
   // A diagnosis connects to every node, so it is polled slowly, and run early when the status changes.
