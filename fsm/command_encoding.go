@@ -83,7 +83,7 @@ func unmarshalCanonical(data []byte, v any) error {
 		return err
 	}
 	if !bytes.Equal(data, reencoded.Bytes()) {
-		return errors.New("the data is not in core deterministic CBOR encoding")
+		return errors.New("malformed data: the data is not in core deterministic CBOR encoding")
 	}
 	return nil
 }

@@ -225,7 +225,8 @@ func (b *DeviceRetire) apply(t *txn) (Value, *Error) {
 	switch {
 	case !ok:
 		return Value{}, refuse(NotFound,
-			"device %.64q is not listed as a removed device that may still contain the DKEK", b.Serial)
+			"device %.64q is not listed as a removed device that may still contain the DKEK: check the serial number",
+			b.Serial)
 	case device.Open == 0: // a resolved row exists only if it records a loss
 		return Value{}, refuse(WrongState,
 			"the device is recorded as lost, which cannot be undone because its DKEK may have been copied")

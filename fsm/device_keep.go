@@ -38,7 +38,7 @@ func (b *DeviceKeep) apply(t *txn) (Value, *Error) {
 	device, ok := t.formerDevice(b.Serial)
 	switch {
 	case !ok:
-		return Value{}, refuse(NotFound, "device %.64q is not listed as removed", b.Serial)
+		return Value{}, refuse(NotFound, "device %.64q is not listed as removed: check the serial number", b.Serial)
 	case device.Lost != "":
 		return Value{}, refuse(WrongState, "the device is recorded as lost, which cannot be undone")
 	case device.Index != b.Index:

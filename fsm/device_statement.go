@@ -49,8 +49,9 @@ func (s *DeviceStatement) Encode() ([]byte, error) { return marshalCanonical(s) 
 func VerifyDeviceStatement(set OperatorSet, encoded []byte, approval Approval) (*DeviceStatement, error) {
 	operator, ok := set.Find(approval.Operator)
 	if !ok {
-		return nil, refuse(NotAllowed, "the device request must be signed by an operator, and %v is not an operator",
-			approval.Operator)
+		return nil, refuse(NotAllowed,
+			"the device request must be signed by an operator, and %v is not an operator: "+
+				"specify an operator's key with --key", approval.Operator)
 	}
 	var s DeviceStatement
 	signed := Signed{Statement: encoded, Signature: approval.Signature}
@@ -68,8 +69,9 @@ func VerifyDeviceStatement(set OperatorSet, encoded []byte, approval Approval) (
 		return nil, refuse(BadRequest, "invalid device request: the action must be %s, %s or %s",
 			ActWipe, ActAdopt, ActDelete)
 	case hasName != needsName || (s.Act == ActWipe && s.Slot != 0):
-		return nil, refuse(BadRequest, "invalid device request: "+
-			"a key name is required for adopt and not allowed otherwise, and wipe does not accept a slot")
+		return nil, refuse(BadRequest,
+			"invalid device request: adopt requires a key name; other actions do not accept one; "+
+				"wipe does not accept a slot")
 	}
 	return &s, nil
 }

@@ -27,7 +27,9 @@ func (d *DestroyedVersion) validate(t *txn) *Error {
 	numbersInRange := version.N > 0 && max(version.N, key.Newest, key.Reserved) <= t.MaxNumber()
 	isSupported := SupportsKeyType(&t.View, key.Type) && key.Usage.isSubsetOf(SupportedVerbs(key.Type))
 	if version.State.Live() || !numbersInRange || !isSupported {
-		return refuse(BadRequest, "the destroyed version of key %.128q has an invalid state, number or type", key.Name)
+		return refuse(BadRequest,
+			"the destroyed version of key %.128q has an invalid state, number or type, "+
+				"so its record cannot be imported from the previous cluster", key.Name)
 	}
 	if len(version.Material.Public) > 0 {
 		if err := validatePublicKey(version.Material.Public, key.Type); err != nil {
@@ -56,7 +58,9 @@ func (t *txn) storeDestroyedVersion(d *DestroyedVersion) *Error {
 	// version, so this check also ensures that the ID of a new key is unused.
 	_, requestTaken := t.VersionByRequest(old.Request)
 	if numberTaken || requestTaken || key.Type != d.Key.Type {
-		return refuse(Exists, "the destroyed version %s conflicts with an existing one", versionName(key.Name, old.N))
+		return refuse(Exists,
+			"the destroyed version %s conflicts with an existing one, "+
+				"so its record cannot be imported from the previous cluster", versionName(key.Name, old.N))
 	}
 
 	// Rotations must skip every version number that the previous cluster used or reserved.

@@ -73,8 +73,9 @@ func (cmd *Abort) apply(t *txn) (Value, *Error) {
 		return Value{}, nil // this node has already aborted the request
 	}
 	if t.rowCount(TableAborts) >= MaxAborts {
-		return Value{}, refuse(TooMany, "too many aborted key requests are awaiting clean-up (the limit is %d)",
-			MaxAborts)
+		return Value{}, refuse(TooMany,
+			"too many aborted key requests are awaiting clean-up (the limit is %d): "+
+				"check that every node and its device are online", MaxAborts)
 	}
 	t.putRow(&Aborted{Request: cmd.Request, Node: cmd.Node, Index: t.logIndex})
 

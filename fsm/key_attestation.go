@@ -80,7 +80,9 @@ func (v *View) checkCanAttest(version *Version, node dkek.NodeID) *Error {
 			"cannot store an attestation: "+
 				"the key version was created in another member's device, so only that member can store one")
 	case v.attestationLimitReached(version, node):
-		return refuse(TooMany, "this member cannot store any more attestations for the key version")
+		return refuse(TooMany,
+			"this member cannot store any more attestations for the key version: "+
+				"the limit is reached, which does not affect the key")
 	}
 	return nil
 }

@@ -197,10 +197,11 @@ func (b *KeyCertificate) validate() *Error {
 		return refuse(TooMany, "a certificate chain can have at most %d certificates and %d bytes",
 			MaxChainCertificates, MaxChainBytes)
 	case slices.ContainsFunc(b.Chain, func(der []byte) bool { return len(der) == 0 }):
-		return refuse(BadRequest, "the chain contains an empty certificate")
+		return refuse(BadRequest, "malformed request: the chain contains an empty certificate")
 	case b.Notice < 0 || b.Notice > b.Expires:
 		return refuse(BadRequest,
-			"the time of the expiry warning must not be negative or later than the certificate's expiry")
+			"the time of the expiry warning must not be later than the certificate's expiry; "+
+				"it also must not be negative")
 	}
 	return validateText("subject", b.Subject, MaxReasonLen)
 }

@@ -392,8 +392,9 @@ func (b *DestroyExcept) apply(t *txn) (Value, *Error) {
 			}
 		}
 		if len(waived) == 0 {
-			return Value{}, refuse(WrongState, "the destruction of %s is not waiting for any of these nodes",
-				t.versionNameOf(ref))
+			return Value{}, refuse(WrongState,
+				"the destruction of %s is not waiting for any of these nodes: "+
+					"specify a node that has yet to confirm it", t.versionNameOf(ref))
 		}
 
 		updated := *tombstone

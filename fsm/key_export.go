@@ -45,8 +45,9 @@ func (v *View) Exported(export *KeyExport) (*Version, error) {
 func (v *View) findExportVersion(export *KeyExport) (*Version, *Error) {
 	key, ok := v.Key(export.Name)
 	if !ok || key.ID != export.Key || key.Type != export.Type {
-		return nil, refuse(NotFound, "the key that the export specifies (%.128s, type %.40s) does not exist",
-			export.Name, export.Type)
+		return nil, refuse(NotFound,
+			"the key that the export specifies (%.128s, type %.40s) does not exist: "+
+				"check the name, then request the export again", export.Name, export.Type)
 	}
 
 	version, ok := v.Version(key.ID, export.N)

@@ -105,8 +105,9 @@ func (r *CeremonyRequest) validateKeyImport(commandVersion uint64) *Error {
 			return earlier.Source == key.Source
 		})
 		if key.Source == (dkek.Hash{}) || isDuplicate {
-			return refuse(BadRequest, "version %d of the import has no key, or has the same key as an earlier version",
-				key.Version)
+			return refuse(BadRequest,
+				"version %d of the import has no key, or has the same key as an earlier version: "+
+					"specify a different key for each version", key.Version)
 		}
 		previousVersion = key.Version
 	}
@@ -136,7 +137,9 @@ func (t *txn) prepareKeyImport(request *CeremonyRequest, ceremony *Ceremony) *Er
 	}
 	if request.Import.Alone {
 		if !t.ImportsAlone(request.Import.Name) {
-			return refuse(Conflict, "importing key %s requires approvals", request.Import.Name)
+			return refuse(Conflict,
+				"importing key %s requires approvals, but the import was requested without them: start it again",
+				request.Import.Name)
 		}
 		ceremony.Approved = t.logIndex // a non-zero log index marks the ceremony as approved
 	}

@@ -19,7 +19,8 @@ const maxJSONYear = 9999
 // validateTime checks that the API can encode a time from a previous cluster, given in Unix milliseconds.
 func validateTime(millis int64) *Error {
 	if millis < 0 || time.UnixMilli(millis).UTC().Year() > maxJSONYear {
-		return refuse(BadRequest, "the time must be between the years 1970 and %d", maxJSONYear)
+		return refuse(BadRequest,
+			"invalid record from the previous cluster: the time must be between the years 1970 and %d", maxJSONYear)
 	}
 	return nil
 }
@@ -43,9 +44,13 @@ func (b *KeyImport) validateHistory(t *txn) *Error {
 	isRebuilt := len(cluster.RebuiltFrom) > 0
 	switch {
 	case b.hasHistory() && !isRebuilt:
-		return refuse(WrongState, "only a rebuilt cluster can import a version with its creation time or mark")
+		return refuse(WrongState,
+			"only a rebuilt cluster can import a version with its creation time or mark (the record of which program "+
+				"disabled it): omit both")
 	case b.Mark != "" && !b.Disabled:
-		return refuse(BadRequest, "a version with a mark must be imported as disabled")
+		return refuse(BadRequest,
+			"malformed request: a version with a mark must be imported as disabled (the mark records which program "+
+				"disabled it)")
 	}
 	if err := validateTime(b.Import.Created); err != nil {
 		return err

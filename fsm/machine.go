@@ -145,8 +145,9 @@ func (t *txn) needsLaterCommandVersion() bool {
 // An honest leader does not append such an entry. If the entry were fatal, a malicious leader could
 // stop all nodes permanently with it, because they would encounter it again at every start.
 func (m *Machine) skipEntryLocked(t *txn, decodeErr error) Result {
-	refusal := refuse(BadRequest, "log entry %d was skipped: it is not a valid command at this cluster's version",
-		t.logIndex)
+	refusal := refuse(BadRequest,
+		"log entry %d was skipped: it is not a valid command at this cluster's version; "+
+			"it changed nothing, but the leader that wrote it may be faulty or compromised", t.logIndex)
 	if decodeErr == nil || errors.Is(decodeErr, ErrUnknownKind) {
 		refusal.Code = UnknownKind
 	}

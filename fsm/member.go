@@ -212,7 +212,7 @@ func (n NewMember) checkAndBuildRow(t *txn) (*Member, *Error) {
 // A, its signed rotation from A to B would be valid a second time.
 func (t *txn) checkIdentityUnused(fingerprint dkek.Fingerprint) *Error {
 	if m, ok := t.MemberByFingerprint(fingerprint); ok {
-		return refuse(Exists, "this key already belongs to member %s", m.Name)
+		return refuse(Exists, "this key already belongs to member %s: each node needs its own node key", m.Name)
 	}
 	for removed := range t.RemovedMembers() {
 		if removed.Fingerprint == fingerprint {
@@ -229,10 +229,10 @@ func (t *txn) checkIdentityUnused(fingerprint dkek.Fingerprint) *Error {
 		}
 	}
 	if client, ok := t.Client(fingerprint); ok {
-		return refuse(Exists, "this key already belongs to client %s", client.Name)
+		return refuse(Exists, "this key already belongs to client %s, so it cannot also be a node key", client.Name)
 	}
 	if operator, ok := t.Operator(fingerprint); ok {
-		return refuse(Exists, "this key already belongs to operator %s", operator.Name)
+		return refuse(Exists, "this key already belongs to operator %s, so it cannot also be a node key", operator.Name)
 	}
 	return nil
 }
@@ -271,10 +271,11 @@ func (b *MemberAdd) apply(t *txn) (Value, *Error) {
 	}
 	token, ok := t.Token(b.Token)
 	if !ok {
-		return Value{}, refuse(NotAllowed, "the join token is unknown or has already been used")
+		return Value{}, refuse(NotAllowed,
+			"the join token is unknown or has already been used: ask an operator for a new one")
 	}
 	if t.now > token.Expires {
-		return Value{}, refuse(Expired, "join token %s has expired", token.Name)
+		return Value{}, refuse(Expired, "join token %s has expired: ask an operator for a new one", token.Name)
 	}
 	member, err := b.Member.checkAndBuildRow(t)
 	if err != nil {
@@ -351,7 +352,8 @@ func (b *MemberPromote) apply(t *txn) (Value, *Error) {
 		return Value{}, nil
 	}
 	if voters, _ := t.countVoters(); voters >= MaxVoters {
-		return Value{}, refuse(TooMany, "a cluster can have at most %d voting members", MaxVoters)
+		return Value{}, refuse(TooMany,
+			"a cluster can have at most %d voting members, so %s remains a non-voting member", MaxVoters, m.Name)
 	}
 
 	promoted := *m

@@ -148,8 +148,8 @@ func (b *Accept) acceptClient(t *txn) *Error {
 	}
 	if updated.Acts == client.Acts { // both pointers are unchanged, so there was nothing to accept
 		return refuse(WrongState,
-			"nothing to accept: client %s did not get its access from a removed operator, or was already accepted",
-			client.Name)
+			"nothing to accept: client %s did not get its access from a removed operator, or was already accepted; "+
+				"no action is needed", client.Name)
 	}
 	t.putRow(&updated)
 	t.audit("client accept", client.Name, "", client.auditAttrs())
@@ -179,8 +179,8 @@ func (b *Accept) acceptDeletion(t *txn) *Error {
 	_, err = t.updateVersions(key, b.Version, accept)
 	if err != nil && err.Code == WrongState { // accept returned false for every version
 		return refuse(WrongState,
-			"nothing to accept: %s has no pending deletion by a removed operator, or it was already accepted",
-			versionName(b.Key, b.Version))
+			"nothing to accept: %s has no pending deletion by a removed operator, or it was already accepted; "+
+				"no action is needed", versionName(b.Key, b.Version))
 	}
 	if err != nil {
 		return err

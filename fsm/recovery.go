@@ -254,7 +254,8 @@ func (t *txn) lookupLostMembers(s *RecoverStatement) ([]*Member, *Error) {
 		}
 		if id == s.Node || slices.Contains(s.Lost[:i], id) {
 			return nil, refuse(BadRequest,
-				"the lost members must be distinct, and must not include the node that performs the recovery")
+				"invalid recovery plan: the lost members must be distinct, and must not include the node that "+
+					"performs the recovery; create a new plan")
 		}
 		lost = append(lost, m)
 	}

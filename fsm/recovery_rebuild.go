@@ -28,8 +28,7 @@ func (b *Init) validateRebuild() *Error {
 	namesClusters := len(b.RebuiltFrom) > 0
 	if len(b.RebuiltFrom) > MaxRebuiltFrom || b.Policy.Rebuilding != namesClusters {
 		return refuse(BadRequest,
-			"a rebuild must specify 1 to %d previous clusters, and any other new cluster must specify none",
-			MaxRebuiltFrom)
+			"a rebuild must specify 1 to %d previous clusters; any other new cluster must specify none", MaxRebuiltFrom)
 	}
 	for i, id := range b.RebuiltFrom {
 		if id == (dkek.ClusterID{}) || id == b.Cluster || slices.Contains(b.RebuiltFrom[:i], id) {

@@ -139,9 +139,8 @@ func (v *View) checkSharingCoversKeys(later *dkek.Plan, laterKCV dkek.KCV) *Erro
 			"the shares do not belong to the DKEK that the backup uses: check that the backup is from this cluster")
 	}
 	return refuse(Conflict,
-		"the backup's keys need the DKEK %v, which was replaced and retired: "+
-			"use a backup from after the rekey, or import this one into a new cluster "+
-			"with share files of that DKEK (nodectl key import-backup)",
+		"the backup's keys need the DKEK %v, which was replaced and retired: use a backup from after the rekey; "+
+			"or import this one into a new cluster with share files of that DKEK (nodectl key import-backup)",
 		neededKCV)
 }
 
@@ -154,7 +153,8 @@ func (v *View) checkSharingCoversKeys(later *dkek.Plan, laterKCV dkek.KCV) *Erro
 func (b *Recover) sharingsToRestore(t *txn, s *RecoverStatement) ([]*SharingRow, *Error) {
 	// Epochs have the same limit as incarnations, to keep them from overflowing.
 	if s.Restore != nil && s.Restore.Epoch > MaxIncarnation {
-		return nil, refuse(BadRequest, "invalid restore plan: the share epoch %d is too high", s.Restore.Epoch)
+		return nil, refuse(BadRequest,
+			"invalid restore plan: the share epoch %d is too high; create a new plan", s.Restore.Epoch)
 	}
 	if s.Restore == nil || s.Restore.Sharing == nil {
 		if len(b.Sharing) > 0 {
@@ -166,7 +166,8 @@ func (b *Recover) sharingsToRestore(t *txn, s *RecoverStatement) ([]*SharingRow,
 
 	later, former, err := ParseSharings(b.Sharing)
 	if err != nil {
-		return nil, refuse(BadRequest, "invalid restore plan: the description of the DKEK shares is malformed")
+		return nil, refuse(BadRequest,
+			"invalid restore plan: the description of the DKEK shares is malformed; create a new plan")
 	}
 	// The check value is in the terms if a rekey dealt the sharing, and otherwise in the dealing plan.
 	termsHaveKCV := s.Restore.KCV != dkek.KCV{}
@@ -182,7 +183,8 @@ func (b *Recover) sharingsToRestore(t *txn, s *RecoverStatement) ([]*SharingRow,
 	atBackup, _ := t.ProvenSharing() // it exists, or checkSharingCoversKeys would have failed
 	if later.Plan.Epoch <= atBackup.Plan.Epoch || later.Plan.Epoch > s.Restore.Epoch {
 		return nil, refuse(Conflict,
-			"DKEK share set %d.%d must be newer than the backup's (%d.%d), and no newer than the restore plan allows",
+			"DKEK share set %d.%d must be newer than the backup's (%d.%d), and no newer than the restore plan "+
+				"allows: create a new plan",
 			later.Plan.Epoch, later.Plan.Attempt, atBackup.Plan.Epoch, atBackup.Plan.Attempt)
 	}
 

@@ -274,7 +274,8 @@ func (v *View) checkCanRetireDKEK(plan *dkek.Plan) *Error {
 	for member := range v.Members() {
 		if v.hasUnerasedFormerShare(member, plan.Former) && plan.HolderIndex(member.ID) < 0 {
 			return refuse(WrongState,
-				"%s has a share of the former DKEK, so it must be a holder in this reshare, or be removed", member.Name)
+				"%s has a share of the former DKEK, so it must be a holder in this reshare, or be removed; "+
+					"otherwise it cannot erase that share", member.Name)
 		}
 	}
 	return nil
@@ -349,14 +350,19 @@ func (v *View) checkAdoptUnderFormer(material *Material) *Error {
 	former, ok := v.FormerSharing()
 	if !ok || former.KCV != material.KCV {
 		return refuse(Conflict,
-			"the key is wrapped under a DKEK with check value %v, which is not the cluster's former DKEK", material.KCV)
+			"the key is wrapped under a DKEK with check value %v, which is not the cluster's former DKEK, "+
+				"so the key cannot be adopted", material.KCV)
 	}
 	if !IsRewrappable(material.BlobKind) {
-		return refuse(WrongState, "the key is wrapped under the former DKEK, in a format that cannot be rewrapped")
+		return refuse(WrongState,
+			"the key is wrapped under the former DKEK, in a format that cannot be rewrapped, "+
+				"so it cannot be adopted: keep the device if you need the key")
 	}
 	var excludeNobody dkek.NodeID
 	if v.countRemainingHolders(former, excludeNobody) < former.Plan.Threshold {
-		return refuse(WrongState, "too few shares of the former DKEK are left to rewrap this key")
+		return refuse(WrongState,
+			"too few shares of the former DKEK are left to rewrap this key, so it cannot be adopted: "+
+				"keep the device if you need the key")
 	}
 	for sharing := range v.Sharings() {
 		inProgress := sharing.Status == SharingDealing || sharing.Status == SharingStaged

@@ -168,5 +168,6 @@ func (t *txn) requireSigner(ceremony *Ceremony, fingerprint dkek.Fingerprint) (O
 	if err := t.checkClientNotExpired(fingerprint); err != nil {
 		return Operator{}, err
 	}
-	return Operator{}, refuse(NotAllowed, "%v is not an operator or an approver of this ceremony", fingerprint)
+	return Operator{}, refuse(NotAllowed,
+		"%v is not an operator or an approver of this ceremony: check which key you are signing with", fingerprint)
 }

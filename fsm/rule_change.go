@@ -192,8 +192,9 @@ func (b *RuleRestore) apply(t *txn) (Value, *Error) {
 	}
 	// A rule from the current incarnation cannot have been lost in a restore.
 	if request.Incarnation == 0 || request.Incarnation >= t.cluster().Incarnation {
-		return Value{}, refuse(NotAllowed, "only an approval rule from before a recovery or restore can be "+
-			"reinstated: other rules take effect through their ceremony")
+		return Value{}, refuse(NotAllowed,
+			"malformed request: only an approval rule from before a recovery or restore can be reinstated: "+
+				"other rules take effect through their ceremony")
 	}
 	if err := t.ruleChangeQuota().checkCapacity(); err != nil {
 		return Value{}, err

@@ -159,8 +159,9 @@ func (u *KeyUse) validate() *Error {
 	if u.Ranges != "" {
 		namesVersion := u.N != 0 || u.Newest != 0
 		if _, err := u.Ranges.parse(); err != nil || u.Action != ActionDelete || namesVersion {
-			return refuse(BadRequest, "version ranges must be well formed, apply only to a deletion, "+
-				"and cannot be combined with a single version")
+			return refuse(BadRequest,
+				"version ranges must be well formed, such as 1-3,7; they apply only to a deletion; "+
+					"they cannot be combined with a single version")
 		}
 	}
 

@@ -178,7 +178,7 @@ func writeChunk(w *bufio.Writer, scratch *bytes.Buffer, v any) error {
 		return err
 	}
 	if scratch.Len() > MaxSnapshotRowBytes {
-		return fmt.Errorf("row of type %T is too large (%d bytes)", v, scratch.Len())
+		return fmt.Errorf("internal error: row of type %T is too large (%d bytes)", v, scratch.Len())
 	}
 	if err := binary.Write(w, binary.BigEndian, uint32(scratch.Len())); err != nil {
 		return err

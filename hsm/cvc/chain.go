@@ -65,7 +65,9 @@ func ParseRoot(data []byte) (*Root, error) {
 	case err != nil:
 		return nil, err
 	case c.Authority != c.Holder:
-		return nil, fmt.Errorf("%w: %s is not a root: it was issued by %s", ErrMalformed, c.Holder, c.Authority)
+		return nil, fmt.Errorf(
+			"%w: %s is not a root: it was issued by %s; specify the vendor's self-signed root certificate",
+			ErrMalformed, c.Holder, c.Authority)
 	case len(bytes.TrimSpace(rest)) > 0:
 		return nil, fmt.Errorf("%w: %d unexpected bytes after the root certificate", ErrMalformed, len(rest))
 	}
@@ -75,7 +77,8 @@ func ParseRoot(data []byte) (*Root, error) {
 		return nil, err
 	}
 	if err := c.Check(key); err != nil {
-		return nil, fmt.Errorf("%w (the root certificate's self-signature)", err)
+		return nil, fmt.Errorf(
+			"%w (the root certificate's self-signature): obtain the root certificate from the vendor again", err)
 	}
 	return &Root{Name: c.Holder, SHA256: sha256.Sum256(element.Whole), key: key}, nil
 }
@@ -106,11 +109,15 @@ func (r *Root) Verify(statement, chain []byte) (Statement, error) {
 	for i, c := range slices.Backward(path[:top+1]) {
 		switch {
 		case c.Authority != name || c.Check(key) != nil:
-			return Statement{}, fmt.Errorf("%w: %s did not sign the certificate of %s", ErrUntrusted, name, c.Holder)
+			return Statement{}, fmt.Errorf(
+				"%w: %s did not sign the certificate of %s, so the attestation cannot be trusted",
+				ErrUntrusted, name, c.Holder)
 		case i > 0 && c.role <= RoleDevice:
-			return Statement{}, fmt.Errorf("%w: %s may not issue certificates", ErrUntrusted, c.Holder)
+			return Statement{}, fmt.Errorf(
+				"%w: %s may not issue certificates, so the attestation cannot be trusted", ErrUntrusted, c.Holder)
 		case i == 0 && c.role != RoleDevice:
-			return Statement{}, fmt.Errorf("%w: %s is not certified as a device", ErrUntrusted, c.Holder)
+			return Statement{}, fmt.Errorf(
+				"%w: %s is not certified as a device, so the attestation cannot be trusted", ErrUntrusted, c.Holder)
 		}
 		if key, err = c.signingKey(key.Curve); err != nil {
 			return Statement{}, err
@@ -150,7 +157,8 @@ func parseChain(file []byte) ([]*Certificate, error) {
 	}
 	// A device's name is its serial number followed by a sequence number.
 	if len(chain) == 0 || len(chain[0].Holder) <= sequenceDigits {
-		return nil, fmt.Errorf("%w: the card's chain has no device certificate", ErrMalformed)
+		return nil, fmt.Errorf(
+			"%w: the card's chain has no device certificate, so its attestations cannot be verified", ErrMalformed)
 	}
 	return chain, nil
 }
@@ -160,7 +168,9 @@ func parseChain(file []byte) ([]*Certificate, error) {
 func (c *Certificate) signingKey(inherited elliptic.Curve) (*ecdsa.PublicKey, error) {
 	fields, _ := Split(c.key)
 	if oid, _ := Find(fields, tagOID); string(oid) != oidECDSA {
-		return nil, fmt.Errorf("%w: %s does not sign with ECDSA and SHA-256", ErrUnsupported, c.Holder)
+		return nil, fmt.Errorf(
+			"%w: %s does not sign with ECDSA and SHA-256, so this program cannot verify its signatures",
+			ErrUnsupported, c.Holder)
 	}
 	curves := []elliptic.Curve{elliptic.P256(), elliptic.P384(), elliptic.P521()}
 	if !fips140.Enforced() { // in FIPS-only mode, crypto/ecdsa panics on Brainpool curves

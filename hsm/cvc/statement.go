@@ -49,11 +49,13 @@ func checkStatement(statement []byte, device string, key *ecdsa.PublicKey) (Stat
 		return Statement{}, err
 	}
 	if outer.Authority != device {
-		return Statement{}, fmt.Errorf("%w: the attestation names %s as its signer, but the card is %s",
+		return Statement{}, fmt.Errorf(
+			"%w: the attestation names %s as its signer, but the card is %s; do not trust this attestation",
 			ErrNotAttested, outer.Authority, device)
 	}
 	if err := outer.Check(key); err != nil {
-		return Statement{}, fmt.Errorf("%w (the card's signature on the attestation)", err)
+		return Statement{}, fmt.Errorf(
+			"%w (the card's signature on the attestation): do not trust this attestation", err)
 	}
 
 	request, err := ParseRequest(statement)
@@ -61,7 +63,8 @@ func checkStatement(statement []byte, device string, key *ecdsa.PublicKey) (Stat
 		return Statement{}, err
 	}
 	if err := request.Check(request.Public); err != nil {
-		return Statement{}, fmt.Errorf("%w (the key's own signature in the attestation)", err)
+		return Statement{}, fmt.Errorf(
+			"%w (the key's own signature in the attestation): do not trust this attestation", err)
 	}
 	return Statement{Public: request.Public, Device: device, Serial: device[:len(device)-sequenceDigits]}, nil
 }
@@ -74,7 +77,9 @@ func parseOuterSignature(statement []byte) (*Certificate, error) {
 		return nil, fmt.Errorf("%w, in the attestation", err)
 	}
 	if element.Tag == tagCertificate { // a plain request has the same tag as a certificate
-		return nil, fmt.Errorf("%w: the key's certificate request has no outer signature from a card", ErrNotAttested)
+		return nil, fmt.Errorf(
+			"%w: the key's certificate request has no outer signature from a card, "+
+				"so it does not prove where the key was generated", ErrNotAttested)
 	}
 
 	// The parts are the inner request, the signer's reference, and a signature over those two.

@@ -145,7 +145,7 @@ func parsePathAndQuery(rest string, known ...string) (path string, values map[st
 	}
 	rawPath, rawQuery, _ := strings.Cut(rest, "?")
 	if path, err = url.PathUnescape(rawPath); err != nil {
-		return "", nil, errors.New("the path in the device URI has an invalid % escape")
+		return "", nil, errors.New("the path in the device URI has an invalid % escape: write a literal % as %25")
 	}
 	if strings.ContainsAny(path, "#\x00") {
 		return "", nil, errors.New("the path in the device URI must not contain # or a NUL character")
@@ -185,8 +185,9 @@ func checkNoPIN(uri string) error {
 		}
 	}
 	if indexMisplacedSecret(uri) >= 0 {
-		return errors.New("the device URI may contain a secret: parameters must follow a ? and be joined by &, " +
-			"and a source must specify where to read the secret, as in ?pin-source=file:PATH")
+		return errors.New(
+			"the device URI may contain a secret: parameters must follow a ? and be joined by &; " +
+				"a source must specify where to read the secret, as in ?pin-source=file:PATH")
 	}
 	return nil
 }

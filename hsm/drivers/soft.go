@@ -233,7 +233,8 @@ func parseSoft(rest string) (path string, values map[string]string, options soft
 		err = errors.New("a software device requires a path, as in soft:/var/lib/keycustodian/device")
 	case inMemory && cmp.Or(path, value, values["seal-source"]) != "":
 		err = errors.New(
-			"parameter memory cannot have a value or be combined with a path or seal-source: use soft:?memory")
+			"parameter memory cannot have a value; it also cannot be combined with a path or seal-source: " +
+				"use soft:?memory")
 	}
 	return path, values, options, err
 }

@@ -33,7 +33,8 @@ const unknownFirmware = "unknown"
 // error wraps [ErrNoFirmware].
 func KnowsFirmware(info hsm.Info) error {
 	if info.Firmware == "" || info.Firmware == unknownFirmware {
-		return fmt.Errorf("enrol: %s %s: %w: an enrolment is valid for only one firmware version",
+		return fmt.Errorf(
+			"enrol: %s %s: %w: an enrolment is valid for only one firmware version, so this device cannot be enrolled",
 			info.Kind, info.Serial, ErrNoFirmware)
 	}
 	return nil
@@ -120,20 +121,26 @@ func Load(path string) (Record, error) {
 func Parse(content []byte) (Record, error) {
 	var r Record
 	if len(content) > maxRecordSize {
-		return r, fmt.Errorf("invalid enrolment file: longer than %d bytes", maxRecordSize)
+		return r, fmt.Errorf(
+			"invalid enrolment file: longer than %d bytes; specify a file written by nodectl device enroll",
+			maxRecordSize)
 	}
 	if err := textfile.JSON(content, &r, false /* strict */); err != nil {
 		return Record{}, fmt.Errorf("invalid enrolment file: %w", err)
 	}
 	if r.Format != recordFormat || r.Kind == "" || r.Serial == "" {
-		return Record{}, errors.New("invalid enrolment file: format 1, a device kind and a serial are required")
+		return Record{}, errors.New(
+			"invalid enrolment file: format 1, a device kind and a serial are required; " +
+				"specify a file written by nodectl device enroll")
 	}
 	switch r.PINExport {
 	case "":
 		r.PINExport = ExportNotTried
 	case ExportNotTried, ExportRefused, ExportPossible:
 	default:
-		return Record{}, fmt.Errorf("invalid enrolment file: unknown pin_export value %.40q", r.PINExport)
+		return Record{}, fmt.Errorf(
+			"invalid enrolment file: unknown pin_export value %.40q; "+
+				"restore the file from a copy, or enrol the device again", r.PINExport)
 	}
 	seen := map[hsm.KeyType]bool{}
 	for _, result := range r.Results {
@@ -141,7 +148,9 @@ func Parse(content []byte) (Record, error) {
 			return Record{}, err
 		}
 		if seen[result.Type] {
-			return Record{}, fmt.Errorf("invalid enrolment file: key type %s is listed twice", result.Type)
+			return Record{}, fmt.Errorf(
+				"invalid enrolment file: key type %s is listed twice; "+
+					"restore the file from a copy, or enrol the device again", result.Type)
 		}
 		seen[result.Type] = true
 	}

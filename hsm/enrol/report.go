@@ -88,7 +88,8 @@ func CheckEmpty(ctx context.Context, device hsm.Device) error {
 	}
 	info, err := device.Info(ctx)
 	if err == nil && len(objects)+info.HiddenKeys > 0 {
-		return fmt.Errorf("%s %s holds keys or other objects: %w", info.Kind, info.Serial, ErrNotScratch)
+		return fmt.Errorf(
+			"%s %s holds keys or other objects: %w; use a spare, empty device", info.Kind, info.Serial, ErrNotScratch)
 	}
 	return err
 }
