@@ -125,7 +125,7 @@ func promptKey(terminal *os.File, secretName string) ([]byte, error) {
 			accepted = append(accepted, digits...)
 			line++
 		} else {
-			fmt.Fprintln(terminal, "a digit is wrong or this is not the requested line: try again")
+			fmt.Fprintln(terminal, "a digit is wrong, or it is another line of the copy: try again")
 		}
 		Wipe(digits)
 		label = fmt.Sprintf("%s, line %d of %d", secretName, line+1, paperCopyLines)

@@ -106,7 +106,7 @@ func SelectNewest(ctx context.Context, out Reporter, path string, q Query) (stri
 	if choices == nil {
 		return "", hints.Wrap(
 			"specify a backup file, or the directory that contains it: subdirectories are not searched",
-			fmt.Errorf("%s: the directory contains no usable backup", path))
+			fmt.Errorf("%s: is a directory that contains no usable backup", path))
 	}
 	chosen := choices[0]
 

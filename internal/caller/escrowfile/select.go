@@ -65,7 +65,7 @@ func Select(logf func(format string, args ...any), dir string, preferences ...Pr
 	} else if all == nil {
 		return File{}, hints.Wrap(
 			"specify your escrow file, or the directory that contains it: subdirectories are not searched",
-			fmt.Errorf("%s: the directory contains no escrow file", dir))
+			fmt.Errorf("%s: is a directory that contains no escrow file", dir))
 	}
 	for _, err := range unreadable {
 		logf("warning: skipping a file that cannot be read but may be the escrow file you need: %v", err)

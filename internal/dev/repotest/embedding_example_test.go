@@ -83,7 +83,7 @@ func TestTheEmbeddingExampleStartsAsPasted(t *testing.T) {
 	first, _ := bufio.NewReader(logged).ReadString('\n')
 	stop()
 	app.Wait()
-	if !strings.Contains(first, "waiting: node: this node is in no cluster yet") {
+	if !strings.Contains(first, "waiting: node: in no cluster yet") {
 		t.Errorf("the example says: %s", first)
 	}
 }

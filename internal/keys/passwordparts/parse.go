@@ -70,7 +70,7 @@ func (p *Parts) parsePrime(digits []byte, parsed *part) error {
 	case err != nil:
 		return err
 	case !parsed.prime.valid(): // not a prime of exactly 64 bits
-		return errors.New("the prime is invalid: check for a mistyped digit")
+		return errors.New("a digit of the prime is wrong")
 	case len(p.ids) > 0 && parsed.prime != p.prime:
 		return errors.New("the prime differs from the first custodian's: this part belongs to another share file")
 	}
@@ -93,7 +93,7 @@ func (p *Parts) parseID(digits []byte, parsed *part) error {
 	case parsed.id == 0 || parsed.id > Max:
 		return errors.New("the share ID must be a number from 1 to 255")
 	case p.hasID(parsed.id):
-		return errors.New("this share ID was already entered: each custodian has a different one")
+		return errors.New("this share ID was given before: each custodian has a different one")
 	}
 	return nil
 }

@@ -20,7 +20,7 @@ var (
 
 	// ErrNoCluster indicates that the node has neither created nor joined a cluster. A node that is
 	// still starting may report it too.
-	ErrNoCluster = errors.New("node: this node is in no cluster yet: create one, or join one with a join token")
+	ErrNoCluster = errors.New("node: in no cluster yet: create one, or join one with a join token")
 
 	// ErrHasCluster indicates that the node cannot create or join a cluster, because it is in one.
 	ErrHasCluster = errors.New(

@@ -132,7 +132,7 @@ func advertiseAddress(cfg *settings.Config) (string, error) {
 	}
 	host, _, err := net.SplitHostPort(cfg.Listen)
 	if err != nil {
-		return "", cli.UsageErrorf("listen %.80q must have the form HOST:PORT", cfg.Listen)
+		return "", cli.UsageErrorf("listen %.80q must have the form host:port", cfg.Listen)
 	}
 	if ip := net.ParseIP(host); host == "" || (ip != nil && ip.IsUnspecified()) {
 		return "", cli.WithHint("set advertise to the HOST:PORT at which other machines reach this node",

@@ -384,7 +384,7 @@ func (c *Config) validateNetwork() error {
 		}
 		host, port, err := net.SplitHostPort(s.address)
 		if err != nil || strings.ContainsAny(s.address, " \t") {
-			return cli.UsageErrorf("%s %.80q must have the form HOST:PORT", s.name, s.address)
+			return cli.UsageErrorf("%s %.80q must have the form host:port", s.name, s.address)
 		}
 		if _, err := net.LookupPort("tcp", port); err != nil {
 			return cli.UsageErrorf("%s %.80q: invalid port %.40s: must be a number up to 65535",
