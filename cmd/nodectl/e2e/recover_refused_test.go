@@ -146,10 +146,10 @@ func TestRefusedRecoveriesAndRestoresChangeNothing(t *testing.T) {
 
 	// Other members still run.
 	first.Stop()
-	checkNoPlan(p, first, "node-2 answers", with(recovery, "--lost", "node-2", "--lost", "node-3")...)
+	checkNoPlan(p, first, "node-2 responds at", with(recovery, "--lost", "node-2", "--lost", "node-3")...)
 	checkNoPlan(p, first, "the cluster needs no restore", with(restore, stale, "--accept-loss")...)
 	second.Stop()
-	checkNoPlan(p, first, "node-2 does not answer", with(recovery, "--lost", "node-3")...)
+	checkNoPlan(p, first, "node-2 does not respond at", with(recovery, "--lost", "node-3")...)
 	third.Stop()
 	// A node that stops before the others can hear of an entry that it no longer stores.
 	without := signedPlan(p, first, "without", with(recovery, "--lost", "node-2", "--lost", "node-3", "--accept-loss")...)
@@ -172,7 +172,7 @@ func TestRefusedRecoveriesAndRestoresChangeNothing(t *testing.T) {
 		third.Start()
 		lastEntry(third)
 	}
-	checkRefused(p, first, "node-3 answers", with(recovery, without...)...)
+	checkRefused(p, first, "node-3 responds at", with(recovery, without...)...)
 	checkRefused(p, first, "the cluster needs no restore", with(restore, with([]string{stale}, gives...)...)...)
 
 	// The cluster goes on, and then has more entries than the signed plan gives up.

@@ -47,7 +47,7 @@ func TestRecoverByCommandLine(t *testing.T) {
 		t.Errorf("while it runs: %s", said)
 	}
 	last.Stop()
-	if said := p.MustFail(1, lost...); !strings.Contains(said, "node-1 answers") {
+	if said := p.MustFail(1, lost...); !strings.Contains(said, "node-1 responds at") {
 		t.Errorf("while a lost one answers: %s", said)
 	}
 	for _, n := range p.Nodes[:2] {
@@ -57,7 +57,7 @@ func TestRecoverByCommandLine(t *testing.T) {
 	lost = append(lost, "--accept-loss")
 	p.Nodectl(nil, lost...)
 	p.MustFail(1, lost...) // the plan exists already
-	if said := p.MustFail(2, "operator", "sign", plan, "--out", signature); !strings.Contains(said, "without node-1, node-2") {
+	if said := p.MustFail(2, "operator", "sign", plan, "--out", signature); !strings.Contains(said, "node-1, node-2 will be permanently removed") {
 		t.Errorf("what is signed: %s", said)
 	}
 	p.Nodectl(nil, "operator", "sign", plan, "--out", signature, "--yes")
@@ -156,8 +156,8 @@ func TestRecoverWhereThreeOfFiveAreLost(t *testing.T) {
 	recovery := []string{"cluster", "recover", "--lost", "node-1", "--lost", "node-2", "--lost", "node-3"}
 	said := checkNoPlan(p, lags, "run the recovery on that member", recovery...)
 	ahead.Stop()
-	checkNoPlan(p, lags, "node-5 does not answer", recovery...)
-	checkNoPlan(p, ahead, "node-4 does not answer", recovery...)
+	checkNoPlan(p, lags, "node-5 does not respond at", recovery...)
+	checkNoPlan(p, ahead, "node-4 does not respond at", recovery...)
 	lags.Start()
 	lags.AwaitUnsealed()
 	ends[lags] = lastEntry(lags)

@@ -21,7 +21,7 @@ func (r *repair) stolen() {
 	alice.carry(r.at("carol"), "cluster.json")
 	r.at("carol").run("nodectl --cluster cluster.json --key carol.pem key create planted --type ecdsa-p256")
 	r.shutOut("carol", "operator remove")
-	r.says(r.follow("operator made"), "key.create planted")
+	r.says(r.follow("operator made"), "carol created key planted")
 	r.shutOut("dave", "client remove dave")
 	r.shutOut("app", "client remove app")
 	r.page.end()

@@ -40,7 +40,7 @@ func TestPulledBesideACardInUse(t *testing.T) {
 	d := &desk{t, t.TempDir()}
 	uri := "smartcard-hsm:serial=" + pulled.Serial()
 	info := d.nodectl(1, "device", "info", "--device", uri)
-	d.says(info, pulled.Serial()+" was not found", pcsctest.Reader(0), "hint: plug it in")
+	d.says(info, pulled.Serial()+" was not found", pcsctest.Reader(0), "hint: plug in the device")
 	doctor := d.nodectl(1, "device", "doctor", "--device", uri)
 	d.says(doctor, pulled.Serial()+" was not found", "mend: plug the token in, or put the card into a reader",
 		card.Serial()+", which a node or nodectl is using")
