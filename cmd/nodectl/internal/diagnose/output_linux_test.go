@@ -6,6 +6,8 @@ import (
 	"strings"
 	"testing"
 
+	"golang.org/x/sys/unix"
+
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
@@ -20,6 +22,9 @@ func TestFindingsOnATerminalAndInAPipe(t *testing.T) {
 		{Finding: localdevice.Finding{Check: "audit", What: "the required audit sink fails"}},
 	}
 	screen, terminal := proctest.OpenTerminal(t)
+	if err := unix.IoctlSetWinsize(int(screen.Fd()), unix.TIOCSWINSZ, &unix.Winsize{Row: 24, Col: 80}); err != nil {
+		t.Fatal(err)
+	}
 	var piped strings.Builder
 	for _, out := range []io.Writer{terminal, &piped} {
 		if err := printCauses(&cli.App{Streams: cli.Streams{Out: out, Err: out}}, causes); err != nil {
