@@ -121,13 +121,13 @@ func printCauses(a *cli.App, causes []Cause) error {
 	return localdevice.ErrorIfBroken(verdicts)
 }
 
-// forTerminal returns a copy of causes in which required audit sinks precede the failures that they can cause, and
+// forTerminal returns a copy of causes in which audit sinks precede the failures that they can cause, and
 // weaknesses of the seal secret have a remedy.
 func forTerminal(causes []Cause) []Cause {
 	var first, rest []Cause
 	for _, c := range causes {
 		c.Fix = cmp.Or(c.Fix, SealSecretFix(api.Topic(c.Check), c.What))
-		isSink := c.Check == string(api.TopicAudit) && strings.Contains(c.What, "required audit sink")
+		isSink := c.Check == string(api.TopicAudit)
 		if !isSink && (rest != nil || c.Check == "node" || c.Check == "shares") {
 			rest = append(rest, c)
 		} else {
