@@ -42,13 +42,16 @@ func revokesClients(p *proctest.Cluster, b *proctest.Browser) {
 	b.Click("nav a", "Clients")
 	b.Click(`[aria-label="Revoke nightly"]`, "")
 	b.Click("#revoke button", "Cancel")
-	for name, warning := range map[string]string{"ci": "nobody can use key release-ci", "rita": "cannot be used and its rule cannot be changed"} {
+	for name, warning := range map[string]struct{ before, after string }{
+		"ci":   {"nobody can use key release-ci", "nobody can use key release-ci"},
+		"rita": {"cannot be used and its rule cannot be changed", "too few approvers remain to use it or change its rule"},
+	} {
 		button := fmt.Sprintf(`[aria-label="Revoke %s"]`, name)
 		b.Click(button, "")
-		b.AwaitText("#revoke", warning)
+		b.AwaitText("#revoke", warning.before)
 		b.CheckScreen("revoke-" + name)
 		b.Click("#revoke-go", "")
-		b.AwaitText("#client-news", warning)
+		b.AwaitText("#client-news", warning.after)
 		b.Await("!" + proctest.Visible(button, ""))
 		b.CheckScreen("revoked-" + name)
 	}
