@@ -141,7 +141,7 @@ func fromDER(der []byte, o Options) (*File, error) {
 	if len(der) > maxAESKeySize &&
 		slices.ContainsFunc(javaKeyStoreMagics, func(magic []byte) bool { return bytes.HasPrefix(der, magic) }) {
 		return nil, errors.New(
-			"Java keystores are not supported: convert the file with keytool -importkeystore -deststoretype pkcs12")
+			"this is a Java keystore: convert the file with keytool -importkeystore -deststoretype pkcs12")
 	}
 	var parts []asn1.RawValue
 	if _, err := asn1.Unmarshal(der, &parts); err != nil || len(parts) < 2 || len(der) <= maxAESKeySize {
