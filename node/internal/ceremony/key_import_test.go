@@ -96,7 +96,7 @@ func TestOneOperatorImportsIntoASoftwareDevice(t *testing.T) {
 			"cannot have imported":     over,
 			"usage, labels and policy": labelled,
 			"is of type aes-192":       clustertest.PrivateImport("k", clustertest.PlainKey(t, hsm.AES256)),
-			"with --legacy":            clustertest.PrivateImport("weak", clustertest.PlainKey(t, hsm.RSA1024)),
+			"legacy permission":        clustertest.PrivateImport("weak", clustertest.PlainKey(t, hsm.RSA1024)),
 		} {
 			if _, err := operator.Do(t.Context(), api.KeyImportOpen, refused, nil); err == nil || !strings.Contains(err.Error(), why) {
 				t.Errorf("want %q: %v", why, err)

@@ -173,7 +173,7 @@ func TestCopiesThatNoDeviceCouldHold(t *testing.T) {
 		}
 		spec.Name, spec.Copies = "four", 4
 		_, err = soft.CreateKey(t.Context(), spec)
-		refused("four copies", err, "node-0 (reads", "require fewer copies")
+		refused("four copies", err, "node-0 (unwraps only", "require fewer copies")
 	})
 }
 
