@@ -124,7 +124,7 @@ func TestATokenThatHidesItsStateHasADKEK(t *testing.T) {
 		m.Close()
 		m.Config.Memory = &node.Memory{}
 		m.Start()
-		if missing := clustertest.StatusOnSocket(t.Context(), m.Node).Node.Missing; !strings.Contains(missing, "not mounted") {
+		if missing := clustertest.StatusOnSocket(t.Context(), m.Node).Node.Missing; !strings.Contains(missing, "may not be mounted") {
 			t.Errorf("it says %q", missing)
 		}
 	})

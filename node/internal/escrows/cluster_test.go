@@ -132,7 +132,7 @@ func TestShareFilesEndTheWarning(t *testing.T) {
 		id = clustertest.OpenExport(t, m, node.CeremonyOptions{})
 		c.Approve(id, 1)
 		clustertest.ExportShare(c, m)
-		showsNone(c, m, "after the loss of 1 share of 1,")
+		showsNone(c, m, "if the nodes lose 1 share of 1,")
 		clustertest.ConfirmWritten(c, m, id)
 		c.Done(id)
 		showsNone(c, m, "")

@@ -86,8 +86,8 @@ func TestWhyASectionCannotBeRestored(t *testing.T) {
 		want error // nil: another one
 		says string
 	}{
-		"the host's own data":       {strings.NewReader("password and more"), ErrNoSection, "io.MultiReader(decoder.Buffered(), r)"},
-		"a little of it":            {strings.NewReader("pass"), ErrNoSection, "no keycustodian section"},
+		"the host's own data":       {strings.NewReader("secrets and more"), ErrNoSection, "io.MultiReader(decoder.Buffered(), r)"},
+		"a little of it":            {strings.NewReader("secr"), ErrNoSection, "no keycustodian section"},
 		"the first bytes":           {strings.NewReader(section[:5]), errSectionDamaged, "unexpected end of data"},
 		"the first half":            {strings.NewReader(section[:len(section)/2]), errSectionDamaged, "unexpected end of data"},
 		"all but the last byte":     {strings.NewReader(section[:len(section)-1]), errSectionDamaged, "unexpected end of data"},
@@ -108,7 +108,7 @@ func TestWhyASectionCannotBeRestored(t *testing.T) {
 		if errors.Is(err, ErrNoSection) != (c.want == ErrNoSection) || errors.Is(err, io.EOF) {
 			t.Errorf("%s passes for another error: %v", name, err)
 		}
-		for _, bad := range []string{"EOF", "nil", "pass", "70617373"} {
+		for _, bad := range []string{"EOF", "nil", "secr", "73656372"} {
 			if strings.Contains(err.Error(), bad) {
 				t.Errorf("%s: the error has %q: %v", name, bad, err)
 			}
