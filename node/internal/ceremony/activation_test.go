@@ -141,7 +141,7 @@ func TestDrillWaitsForLostHolders(t *testing.T) {
 		first, fourth := s.Members[0], s.Members[3]
 		clustertest.MakeKey(t, s.Leader(), "k")
 		s.expires()
-		if !strings.Contains(s.row().Detail, s.slow.Name+" to confirm the new DKEK shares") {
+		if !strings.Contains(s.row().Detail, s.slow.Name+" to prove") {
 			t.Errorf("it ended because %q", s.row().Detail)
 		}
 		s.goesOn.Store(true)

@@ -178,7 +178,7 @@ func TestARestoreThatLacksAnApprover(t *testing.T) {
 		clustertest.RestoreAll(t, c.Cluster, c.Members, backup, node.RestoreOptions{})
 		c.Eventually("status names the key", func() bool {
 			status, warnings := clustertest.StatusOn(c.Cluster, c.Members[0], api.TopicRule)
-			return strings.Contains(warnings, "key ours cannot be used: it needs 1 of erin") && *status.CanLose.Approvers == 0
+			return strings.Contains(warnings, "key ours cannot be used: it needs the approval of 1 of erin") && *status.CanLose.Approvers == 0
 		})
 		c.must(c.alice, api.ClientAdd, add, nil)
 		c.approve(erin, c.request("ours", 1))

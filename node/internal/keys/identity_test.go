@@ -37,10 +37,10 @@ func TestAnImportedKeyRetainsItsIDAndLabel(t *testing.T) {
 			warning                     string
 		}{
 			{name: "first", id: "00ab", label: umlauts, stored: "00ab|" + umlauts, exported: "00ab|" + umlauts},
-			{name: "same-id", id: "00ab", label: "a=b", stored: "|a=b", exported: "|a=b", warning: "with key first"},
-			{name: "same-label", id: "02", label: umlauts, stored: "02|", warning: "with key first"},
-			{name: "upper-case", id: "cafe", stored: "|", warning: "with key web"},
-			{name: "a-name", id: "03", label: "web", stored: "03|", warning: "with key web"},
+			{name: "same-id", id: "00ab", label: "a=b", stored: "|a=b", exported: "|a=b", warning: "used by key first"},
+			{name: "same-label", id: "02", label: umlauts, stored: "02|", warning: "used by key first"},
+			{name: "upper-case", id: "cafe", stored: "|", warning: "used by key web"},
+			{name: "a-name", id: "03", label: "web", stored: "03|", warning: "used by key web"},
 			{name: "a-version", id: "04", label: "web@1", stored: "04|", warning: "reserved"},
 			{name: "default-id", id: hex.EncodeToString([]byte("web@2")), stored: "|", warning: "reserved"},
 			{name: "long", id: strings.Repeat("ab", 129), stored: "|", warning: "too long"},

@@ -128,7 +128,7 @@ func TestImportRefuses(t *testing.T) {
 			"another type, of the file": {typed(file, hsm.ECDSAP384), fsm.BadRequest, "is of type ecdsa-p256, not ecdsa-p384"},
 			"another type, of the blob": {typed(parts.Blob, hsm.ECDSAP384), fsm.BadRequest, "holds a key of type ecdsa-p256, not ecdsa-p384"},
 			"another AES type":          {typed(clustertest.BlobOf(t, aes), hsm.AES192), fsm.BadRequest, "aes"},
-			"another family":            {typed(parts.Blob, hsm.RSA2048), fsm.BadRequest, "holds a key of ecdsa"},
+			"another family":            {typed(parts.Blob, hsm.RSA2048), fsm.BadRequest, "is of type ecdsa, not rsa-2048"},
 			"another key's certificate": {clustertest.ImportSpec("k", mixed), fsm.BadRequest, "certificate in the file does not match"},
 			"a taken name":              {clustertest.ImportSpec("taken", file), fsm.Exists, "key taken already exists"},
 			"a bad name":                {clustertest.ImportSpec("K", file), fsm.BadRequest, ""},
