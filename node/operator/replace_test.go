@@ -308,7 +308,7 @@ func TestANewPlanDoesWhatIsLeftOfATheft(t *testing.T) {
 		_, err = r.as(0).Client().KeyDelete(t.Context(), api.KeyDeleteRequest{Key: "k", AfterSeconds: new(int64(1))})
 		must(t, err)
 		virtualtime.Sleep(2 * time.Minute)
-		if err := r.run(r.wantPlan("retire backup")); !strings.Contains(fmt.Sprint(err), "lost for good: k@1") {
+		if err := r.run(r.wantPlan("retire backup")); !strings.Contains(fmt.Sprint(err), "will become unrecoverable: k@1") {
 			t.Fatalf("nobody was asked about a destroyed key: %v", err)
 		}
 		r.configs[0].Confirm = func(context.Context, operator.Question) error { return nil }

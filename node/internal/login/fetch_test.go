@@ -51,7 +51,7 @@ func TestFetchOverTLS(t *testing.T) {
 	var state setState
 	for _, row := range [][3]string{
 		{"/keys", ca, ""}, {"/keys", "", "certificate"},
-		{"/keys", ca + "x", "jwks-ca"}, {"/keys", os.DevNull, "in PEM"},
+		{"/keys", ca + "x", "jwks-ca"}, {"/keys", os.DevNull, "no PEM certificate"},
 		{"/moved", ca, "status 302"}, {"/large", ca, "longer than"}, {"/page", ca, "not a JWK set"},
 	} {
 		wantError(t, row[0], New(localtest.New(t), JWKS{CAFile: row[1]}).fetchInto(&state, keySource{address: server.URL + row[0]}), row[2])

@@ -98,7 +98,7 @@ func TestALoginFollowsTheKeysThatItDiscovers(t *testing.T) {
 		f.issuer.Rotate()
 		virtualtime.Sleep(time.Minute)
 		f.session(m, "app")
-		if n := strings.Count(log(), `(kid \"unusable\") is skipped: its use`); n != 1 {
+		if n := strings.Count(log(), `(kid \"unusable\") is skipped: field \"use\"`); n != 1 {
 			t.Errorf("the skipped key is logged %d times", n)
 		}
 		f.issuer.Unavailable.Store(true)

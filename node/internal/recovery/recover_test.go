@@ -224,7 +224,7 @@ func TestRecoverLosesKnownEntriesOnlyIfAccepted(t *testing.T) {
 		c.Members[1].Crash()
 		s := clustertest.OpenStopped(t, c, last)
 		defer s.Close()
-		const lost = "node-0 had entry 1000"
+		const lost = "node-0 had log entry 1000"
 		options := node.RecoverOptions{Lost: []string{"node-0", "node-1"}}
 		_, err := s.PlanRecovery(t.Context(), options)
 		if err == nil || !strings.Contains(err.Error(), lost) || !strings.Contains(err.Error(), "--accept-loss") {
