@@ -154,14 +154,14 @@ func TestARebuildKeepsOnlyConfirmedPeople(t *testing.T) {
 		}
 		wantText(t, review(first, 0), holders[1].Recipient)
 		wantText(t, review(first, 1), "to another escrow key")
-		wantText(t, review(afterNewEscrow, 0), "newest escrow")
+		wantText(t, review(afterNewEscrow, 0), "lists the current escrow holders")
 		// Nothing authenticates the date in an escrow file.
 		postdated, err := escrow.Parse(own)
 		must(t, err)
 		postdated.Time = time.Now().Add(time.Hour).UnixMilli()
 		own, err = postdated.Encode()
 		must(t, err)
-		wantText(t, review(afterNewEscrow, 0), "newest escrow")
+		wantText(t, review(afterNewEscrow, 0), "lists the current escrow holders")
 
 		path := filepath.Join(s.people[0].folder, "cluster.json")
 		file, err := client.ReadClusterFile(path)
