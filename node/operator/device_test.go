@@ -43,8 +43,8 @@ func TestAReplacementResumesAfterTheDeviceIsFilled(t *testing.T) {
 				}
 				switch then {
 				case "removed":
-					refused(operator.New(c.OperatorConfig(1)), spare.Name, old.Name, "holder")
-					refused(op, other.Name, old.Name, "holder")
+					refused(operator.New(c.OperatorConfig(1)), spare.Name, old.Name, "node that holds a DKEK share")
+					refused(op, other.Name, old.Name, "node that holds a DKEK share")
 					refused(op, spare.Name, other.Name, "wipe")
 					must(t, replaceNode(ctx, op, old.Name, spare.Name, spare.Fingerprint().String()))
 				case "blank again":
@@ -52,7 +52,7 @@ func TestAReplacementResumesAfterTheDeviceIsFilled(t *testing.T) {
 					spare.NewDevice()
 					spare.Start()
 					time.Sleep(10 * time.Second)
-					refused(op, spare.Name, old.Name, "holder")
+					refused(op, spare.Name, old.Name, "node that holds a DKEK share")
 				case "holder again":
 					holders := []string{old.Name, other.Name, spare.Name}
 					reshare, err := op.Reshare(ctx, api.ReshareRequest{Holders: holders})

@@ -38,7 +38,7 @@ func removedDeviceWarnings(t *testing.T, op *operator.Operator) string {
 	virtualtime.Sleep(5 * time.Second)
 	st, err := op.Client().ClusterStatus(t.Context())
 	must(t, err)
-	return strings.Join(slices.DeleteFunc(st.Warnings, func(w string) bool { return !strings.Contains(w, " had, ") }), "\n")
+	return strings.Join(slices.DeleteFunc(st.Warnings, func(w string) bool { return !strings.Contains(w, ", last used by ") }), "\n")
 }
 
 // renewCertificate stores a new certificate with the key in slot 1 while the card's node is stopped.
