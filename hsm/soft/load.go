@@ -44,8 +44,7 @@ func (d *Device) loadRecord(at location, record []byte) error {
 		d.removeEntryLocked(slot)
 	case kindMark: // records only how much of the file is durable, so there is nothing to apply
 	default:
-		return fmt.Errorf("record kind %d is unknown: the device file was written by a newer version; "+
-			"try that version first", kind)
+		return fmt.Errorf("record kind %d is unknown: %w", kind, errNewerFormat)
 	}
 	return nil
 }

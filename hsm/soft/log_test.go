@@ -91,6 +91,8 @@ func TestDamageIsNotTakenForATornTail(t *testing.T) {
 			}
 		case err == nil:
 			t.Fatalf("flip at byte %d of %d went unnoticed", at, len(whole))
+		case at == len(magic)-2: // this flip raises the format version
+			wantUpgradeAdvice(t, err)
 		case !strings.Contains(err.Error(), "the cluster then restores its keys"):
 			t.Fatalf("flip at byte %d: the error does not say what to do: %v", at, err)
 		}
@@ -173,7 +175,16 @@ func TestReplayRefusesWhatNoDeviceWrites(t *testing.T) {
 		}
 		if _, err := load(l.media.(*memory).data); err == nil {
 			t.Errorf("%s: opens", what)
+		} else if strings.HasPrefix(what, "an unknown") {
+			wantUpgradeAdvice(t, err)
 		}
+	}
+}
+
+func wantUpgradeAdvice(t *testing.T, err error) {
+	t.Helper()
+	if text := err.Error(); !strings.Contains(text, "newer version") || strings.Contains(text, "wipe and replace") {
+		t.Errorf("got %q, want advice to use a newer version and not to wipe the device", text)
 	}
 }
 

@@ -2,11 +2,11 @@ package soft
 
 import (
 	"bufio"
-	"bytes"
 	"encoding/binary"
 	"errors"
 	"fmt"
 	"io"
+	"strings"
 
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
@@ -28,6 +28,10 @@ var errCannotUnseal = errors.New("cannot decrypt the device file: wrong seal sec
 	"or the beginning of the file is damaged. Check the seal secret first. " +
 	"If it is correct, wipe and replace this device; the cluster then restores its keys")
 
+// errNewerFormat is returned for a file that may be intact, and may hold the only copy of a key.
+var errNewerFormat = errors.New("the device file appears to be from a newer version of this program: " +
+	"run that version or a later one, and do not wipe the device")
+
 // replay calls visit for each record in order, and prepares the log for appending. Each record is wiped
 // when visit returns.
 //
@@ -41,7 +45,12 @@ func (l *log) replay(visit func(at location, record []byte) error) error {
 		return err
 	}
 	in := bufio.NewReaderSize(io.NewSectionReader(l.media, 0, size), ioBufferSize)
-	if _, err := io.ReadFull(in, l.header[:]); err != nil || !bytes.HasPrefix(l.header[:], []byte(magic)) {
+	_, err = io.ReadFull(in, l.header[:])
+	found := string(l.header[:len(magic)])
+	if strings.HasPrefix(found, magic[:len(magic)-2]) && found > magic { // the last two bytes are the version
+		return errNewerFormat
+	}
+	if err != nil || found != magic {
 		return &corruptionError{0, "not a software device file of this version"}
 	}
 
@@ -59,6 +68,9 @@ func (l *log) replay(visit func(at location, record []byte) error) error {
 		}
 		err = visit(at, plain[markSize:])
 		secret.Wipe(plain)
+		if errors.Is(err, errNewerFormat) {
+			return err
+		}
 		if err != nil {
 			return &corruptionError{at.offset, err.Error()}
 		}
