@@ -18,9 +18,8 @@ import (
 // the failed call required on key.
 func (s *server) explain(ctx context.Context, err error, verb api.Verb, key string) error {
 	r := *translate(err)
-	// A 403 can also mean that the key's approval rule is not satisfied. Granting a permission would not help then.
-	permissionDenied := r.status == http.StatusForbidden && !r.unapproved
-	if apiErr, ok := errors.AsType[*api.Error](err); ok && permissionDenied {
+	// A 403 can also mean an unknown or expired caller, or missing approvals. Granting a verb would not help then.
+	if apiErr, ok := errors.AsType[*api.Error](err); ok && apiErr.Code == api.CodeNotAllowed {
 		r = *refusalOf(s.explainDenial(ctx, apiErr, verb, key))
 	}
 	r.fromCustodian = true
@@ -100,7 +99,7 @@ func (s *server) explainDenial(ctx context.Context, apiErr *api.Error, verb api.
 	}
 
 	// The key's restrictions do not explain the denial, so assume that the client is missing the verb or the key's
-	// prefix. Other denials, such as a failed authentication, also reach this point.
+	// prefix.
 	// A client's keys are selected by name prefix. Suggest "app/" for the key "app/db", and "db" for the key "db".
 	prefix := cmp.Or(name[:strings.LastIndex(name, "/")+1], name)
 	subject, clientName := "The agent's client", "NAME"

@@ -52,7 +52,7 @@ type user struct {
 
 func (u user) KeyToUse(ctx context.Context, name string, verb api.Verb) (api.Key, error) {
 	if verb != u.verb {
-		return api.Key{}, &api.Error{Code: api.CodeForbidden}
+		return api.Key{}, &api.Error{Code: api.CodeNotAllowed}
 	}
 	key, err := u.all.Key(ctx, name)
 	_, number, _ := agent.ParseRef(name)

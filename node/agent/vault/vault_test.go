@@ -285,6 +285,23 @@ func TestRights(t *testing.T) {
 	}
 }
 
+// rejected is a custodian whose identity the cluster does not accept.
+type rejected struct {
+	agent.Custodian
+	code api.Code
+}
+
+func (r rejected) Key(context.Context, string) (api.Key, error) {
+	return api.Key{}, &api.Error{Code: r.code, Message: "unknown caller", Hint: "add the client"}
+}
+
+func TestFailedAuthenticationRetainsItsHint(t *testing.T) {
+	for _, code := range []api.Code{api.CodeUnauthenticated, api.CodeForbidden} {
+		s := &served{TB: t, Handler: vault.New(vault.Config{Custodian: rejected{code: code}})}
+		s.refuses("GET db/keys/app", "", 403, "add the client")
+	}
+}
+
 // unapproved is a custodian whose signatures wait for approvals.
 type unapproved struct{ agent.Custodian }
 
