@@ -207,6 +207,9 @@ func (n *devNode) start(ctx context.Context, program string) error {
 
 // cleanUp removes the PID file of a node that has exited, and its temporary socket directory, if any.
 func (n *devNode) cleanUp() {
+	if pid, err := os.ReadFile(n.pidPath); err == nil && string(pid) != fmt.Sprintln(n.command.Process.Pid) {
+		return // the node was restarted by hand, and the files belong to the new process
+	}
 	os.Remove(n.pidPath)
 	if socketDir := filepath.Dir(n.socket); socketDir != n.dir {
 		os.Remove(n.socket)
