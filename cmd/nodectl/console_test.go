@@ -183,6 +183,22 @@ func TestConsoleInABrowserAtALiar(t *testing.T) {
 	b.Await("!" + proctest.Visible("#review button", "Approve"))
 }
 
+// A device's last restore report can predate a key, which must not result in "Keys 6 of 5".
+func TestConsoleExpectsTheCurrentNumberOfKeys(t *testing.T) {
+	testtier.Programs(t, "chromium", "ip")
+	t.Parallel()
+	if !proctest.InOwnNetwork(t) {
+		return
+	}
+	p, _ := atFake(t)
+	b := proctest.StartBrowser(t)
+	b.Open(p.StartConsole().Address)
+	b.AwaitText("nav a", "Overview")
+	b.Await(`(import("/picture.js").then((m) => (window.expected = m.expectedVersions)), window.expected)`)
+	b.Await(`expected({keys: 6, restored: {total: 5, unable: 1}}, {keys: {versions: 8}}) === 7`)
+	b.Await(`expected({keys: 6}, {keys: {versions: 5}}) === 6`)
+}
+
 func TestConsoleDeletesOnlyAsConfirmed(t *testing.T) {
 	c := startConsoleAtFake(t)
 	c.p.Nodectl(nil, "key", "create", "k", "--type", "ecdsa-p256")

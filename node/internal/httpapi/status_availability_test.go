@@ -2,12 +2,14 @@ package httpapi_test
 
 import (
 	"crypto"
+	"errors"
 	"path/filepath"
 	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
@@ -75,4 +77,30 @@ func TestAvailabilityMatchesOperations(t *testing.T) {
 		check("Keys work on 1 of 3 nodes, until ")
 		check("Keys are not known to work on any node. Key operations fail on " + first.Name)
 	})
+}
+
+// Before command version 13, members do not report their availability, so it is inferred from their other fields.
+func TestAvailabilityOfFencedDivergedAndOlderNodes(t *testing.T) {
+	t.Parallel()
+	for version, fenced := range map[uint64]string{12: "It is unknown whether keys work on ", fsm.CommandVersion: "Key operations fail on "} {
+		synctest.Test(t, func(t *testing.T) {
+			c := nodetest.StartWith(t, 3, nodetest.Options{Configure: func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(version) }})
+			leader := c.Leader()
+			others := clustertest.Others(c, leader)
+			check := func(at *nodetest.Member, want string) {
+				t.Helper()
+				virtualtime.Sleep(time.Minute)
+				a := clustertest.StatusOnSocket(t.Context(), at.Node).Availability
+				if got := strings.Join(safety.DescribeAvailability(a, time.Now()), " "); !strings.Contains(got, want) {
+					t.Errorf("command version %d: got %q, want %q", version, got, want)
+				}
+			}
+			check(leader, "Keys work on 3 of 3 nodes.")
+			clustertest.Must(t, clustertest.LocalOf(others[0].Node).Fence())
+			check(leader, "Keys work on 2 of 3 nodes. "+fenced+others[0].Name)
+			check(others[0], "Keys work on 2 of 3 nodes. Key operations fail on "+others[0].Name)
+			clustertest.LocalOf(others[1].Node).StopWithError(errors.New("the state differs")) // as a diverged node does
+			check(leader, "Keys work on 1 of 3 nodes.")
+		})
+	}
 }
