@@ -18,11 +18,12 @@ import (
 	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
+	"github.com/keycustodian/keycustodian/internal/text/phrase"
 )
 
 // Warnings that a software device protects its keys less well than it could, for hsm.Token.Weakness.
 const (
-	weaknessSealOnDisk = "one disk is the DKEK: the seal secret lies beside the device file"
+	weaknessSealOnDisk = phrase.SealBesideDevice
 	weaknessInMemory   = "the device is gone with this process: it is in memory only"
 )
 

@@ -37,4 +37,6 @@ const (
 	CauseSinkFails   Cause = "sink_fails"   // an audit sink is missing records that can still be delivered
 	CauseJWKSFails   Cause = "jwks_fails"   // the node cannot fetch the keys of a login's issuer
 	CauseNotFenced   Cause = "not_fenced"   // a member that was declared lost is running, and may still serve keys
+	// CauseSealSecretWeak means that a member's seal secret is stored unsafely, or has no verified copy.
+	CauseSealSecretWeak Cause = "seal_secret_weak"
 )

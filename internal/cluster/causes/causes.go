@@ -51,6 +51,14 @@ func FromDevice(d api.DeviceDetails) api.Cause {
 	return ""
 }
 
+// FromWeakness returns the cause of a device's weakness in the replicated state, or "" if it has none.
+func FromWeakness(weakness string) api.Cause {
+	if weakness == phrase.SealBesideDevice {
+		return api.CauseSealSecretWeak
+	}
+	return ""
+}
+
 // FromWarning returns the cause of the warning with the given text, or "" if it is not recognised. warningCauses is
 // the WarningCauses field of the response that contained the warning. Only the warnings of an [api.Status] have a
 // topic.

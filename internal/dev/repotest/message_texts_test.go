@@ -43,8 +43,6 @@ var readsMessages = map[string]string{
 	"node/internal/ceremony/rekey_check.go checkRekeyReprovision": displayOnly,
 	"node/internal/httpapi/peer_handlers.go handleForwarded":      displayOnly,
 
-	"cmd/nodectl/internal/diagnose/devices_and_warnings.go SealSecretFix": displayOnly,
-
 	"internal/cluster/safety/warnings.go WarningCauses":      ownConstant,
 	"node/internal/device/erase_check.go":                    ownConstant,
 	"node/internal/device/report.go summariseUnusableDevice": ownConstant,

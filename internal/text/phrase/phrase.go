@@ -32,6 +32,8 @@ const (
 	EscrowDuePrefix = "people have files of the DKEK that is replaced, so nodectl dkek rekey stops"
 	// AddLoginAgain occurs in a warning about a login only if its definition is unusable, not if its issuer fails.
 	AddLoginAgain = "add it again"
+	// SealBesideDevice is a weakness of a software device. It is stored in the replicated state.
+	SealBesideDevice = "one disk is the DKEK: the seal secret lies beside the device file"
 )
 
 // Phrases in the reports that members send to each other.

@@ -15,6 +15,7 @@ func TestPhrasesHaveTheirReleasedBytes(t *testing.T) {
 		DeviceInUse:             "device is in use by another process",
 		EscrowDuePrefix:         "people have files of the DKEK that is replaced, so nodectl dkek rekey stops",
 		AddLoginAgain:           "add it again",
+		SealBesideDevice:        "one disk is the DKEK: the seal secret lies beside the device file",
 		AlteredEntryPrefix:      "the host's log gave Replica.Apply an entry that is no command",
 		NoSpacePrefix:           "no room for ",
 		WriteErrorPrefix:        "trouble writing ",

@@ -43,6 +43,17 @@ func TestRefusalsHaveCauses(t *testing.T) {
 	})
 }
 
+func TestSealSecretWeaknessHasACause(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.StartWith(t, 1, nodetest.Options{Configure: func(m *nodetest.Member) { m.Config.SealWeakness = "exposed" }})
+		m := c.Leader()
+		c.Eventually("the warning has a cause", func() bool {
+			return clustertest.StatusOnSocket(t.Context(), m.Node).WarningCauses[m.Name+": the seal secret: exposed"] == "seal_secret_weak"
+		})
+	})
+}
+
 func TestMembersSendNoCause(t *testing.T) {
 	encoded, err := local.WireEncoder.Marshal(api.DeviceDetails{Cause: api.CauseDeviceInUse})
 	if err != nil || bytes.Contains(encoded, []byte(api.CauseDeviceInUse)) {

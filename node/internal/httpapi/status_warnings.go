@@ -198,11 +198,13 @@ func (s *Server) keyWarnings(w *warnings, view *fsm.View, status *api.Status) {
 func configurationWarnings(w *warnings, view *fsm.View, cluster *fsm.Cluster) {
 	for _, m := range local.SortedMembers(view) {
 		if m.Device != nil && m.Device.Weakness != "" {
-			w.addf(api.TopicWeakness, "%s: %s", m.Name, m.Device.Weakness)
+			w.addCause(api.TopicWeakness, causes.FromWeakness(m.Device.Weakness), "%s: %s", m.Name, m.Device.Weakness)
 		}
 		// SealKept lists the weaknesses in how the member stores its seal secret, which encrypts its shares.
 		for _, weakness := range strings.Split(m.SealKept, local.SealWeaknessSeparator) {
-			w.addIf(api.TopicWeakness, weakness != "", "%s: the seal secret: %s", m.Name, weakness)
+			if weakness != "" {
+				w.addCause(api.TopicWeakness, api.CauseSealSecretWeak, "%s: the seal secret: %s", m.Name, weakness)
+			}
 		}
 	}
 	memberCount := view.Count(fsm.TableMembers)

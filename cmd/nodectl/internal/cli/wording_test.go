@@ -11,7 +11,7 @@ import (
 
 func TestRewordedTextsOccurInTheSource(t *testing.T) {
 	var source strings.Builder
-	for _, dir := range []string{"cmd", "dkek", "fsm", "hsm", "internal/caller", "node"} {
+	for _, dir := range []string{"cmd", "dkek", "fsm", "hsm", "internal/caller", "internal/text/phrase", "node"} {
 		err := filepath.WalkDir("../../../../"+dir, func(path string, d fs.DirEntry, err error) error {
 			if err != nil || filepath.Ext(path) != ".go" || strings.HasSuffix(path, "_test.go") || d.Name() == "wording.go" {
 				return err

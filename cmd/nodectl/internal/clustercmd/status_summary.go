@@ -34,7 +34,7 @@ func printSummary(w io.Writer, st api.Status, onlyCopies []string) {
 		p := problem{text: text, rank: len(urgentTopics)}
 		if len(st.Topics) == len(st.Warnings) {
 			p.text = cli.RewordWarning(st.Topics[i], text).For(w)
-			p.fix = cmp.Or(diagnose.WarningFix(&st, st.Topics[i], text), diagnose.SealSecretFix(st.Topics[i], text))
+			p.fix = cmp.Or(diagnose.WarningFix(&st, st.Topics[i], text), diagnose.SealSecretFix(st.WarningCauses[text]))
 			if rank := slices.Index(urgentTopics, st.Topics[i]); rank >= 0 {
 				p.rank = rank
 			}

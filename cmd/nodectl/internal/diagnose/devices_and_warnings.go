@@ -310,17 +310,17 @@ func (e *examination) relayWarnings(status *api.Status, node string, topics map[
 		topic := status.Topics[i]
 		if verdict, ok := topics[topic]; ok {
 			e.report(verdict, node, string(topic), text, WarningFix(status, topic, text))
+			e.causes[len(e.causes)-1].warningCause = status.WarningCauses[text]
 		}
 	}
 }
 
 // SealSecretFix returns the remedy that a terminal shows for a weakness of the seal secret, and "" for other warnings.
-func SealSecretFix(topic api.Topic, text string) string {
-	const page = "docs/tasks/seal-secret.md"
-	if topic != api.TopicWeakness || !strings.Contains(text, "the seal secret") || strings.Contains(text, page) {
+func SealSecretFix(cause api.Cause) string {
+	if cause != api.CauseSealSecretWeak {
 		return ""
 	}
-	return "store and back up the seal secret as described in " + page
+	return "store and back up the seal secret as described in docs/tasks/seal-secret.md"
 }
 
 // WarningFix returns the remedy for one of the warnings in status. It returns "" for most warnings, because they

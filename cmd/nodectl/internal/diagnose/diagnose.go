@@ -32,7 +32,8 @@ type Cause struct {
 	// Availability reports on which members keys work. The command sets it in its first finding only.
 	Availability *api.Availability `json:"availability,omitempty"`
 
-	awaitsApprovals bool // the finding is merely that a ceremony needs more approvals
+	awaitsApprovals bool      // the finding is merely that a ceremony needs more approvals
+	warningCause    api.Cause // the cause of the node's warning that the finding relays, if any
 }
 
 // Command returns the command nodectl cluster diagnose.
@@ -126,7 +127,7 @@ func printCauses(a *cli.App, causes []Cause) error {
 func forTerminal(causes []Cause) []Cause {
 	var first, rest []Cause
 	for _, c := range causes {
-		c.Fix = cmp.Or(c.Fix, SealSecretFix(api.Topic(c.Check), c.What))
+		c.Fix = cmp.Or(c.Fix, SealSecretFix(c.warningCause))
 		isSink := c.Check == string(api.TopicAudit)
 		if !isSink && (rest != nil || c.Check == "node" || c.Check == "shares") {
 			rest = append(rest, c)

@@ -11,6 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
+	"github.com/keycustodian/keycustodian/node/api"
 )
 
 // Only a terminal lists a required sink before its consequences, and wraps advice around its commands.
@@ -38,5 +39,16 @@ func TestFindingsOnATerminalAndInAPipe(t *testing.T) {
 	}
 	if !regexp.MustCompile(`(?s)quorum.*unready.*mend: ` + fix + `.*sink`).MatchString(piped.String()) {
 		t.Errorf("in a pipe:\n%s", &piped)
+	}
+}
+
+func TestSealSecretRemedyDependsOnTheCause(t *testing.T) {
+	e := &examination{bestStatus: &api.Status{
+		Warnings: []string{"reworded", "the seal secret"}, Topics: []api.Topic{api.TopicWeakness, api.TopicWeakness},
+		WarningCauses: map[string]api.Cause{"reworded": "seal_secret_weak"},
+	}}
+	e.findNodeWarnings()
+	if got := forTerminal(e.causes); !strings.Contains(got[0].Fix, "seal-secret.md") || got[1].Fix != "" {
+		t.Errorf("got %+v, want a remedy for the first warning only", got)
 	}
 }
