@@ -82,8 +82,9 @@ func CheckPath(path string) error {
 	return nil
 }
 
-// IsStale reports whether path is a stale socket, that is, one that refuses connections. It returns false if path
-// does not exist, and an error if path is not a socket or the connection attempt has any other result.
+// IsStale reports whether path is a stale socket, that is, one that refuses connections. A socket that the caller has
+// no permission to connect to also counts as stale, so that one left by another user can be replaced. IsStale returns
+// false if path does not exist, and an error if path is not a socket or the connection attempt has any other result.
 func IsStale(path string) (bool, error) {
 	info, err := os.Lstat(path)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -100,8 +101,8 @@ func IsStale(path string) (bool, error) {
 		conn.Close()
 		return false, errors.New("another process is listening on the socket: stop that process, or use another path")
 	}
-	if !errors.Is(err, syscall.ECONNREFUSED) {
-		return false, fmt.Errorf("another process may be using the socket: %w; if none is, remove the socket", err)
+	if !errors.Is(err, syscall.ECONNREFUSED) && !errors.Is(err, fs.ErrPermission) {
+		return false, fmt.Errorf("another process may be using the socket: %w", err)
 	}
 	return true, nil
 }

@@ -1,9 +1,6 @@
 package unixsocket
 
 import (
-	"errors"
-	"os"
-	"runtime"
 	"syscall"
 	"testing"
 )
@@ -25,25 +22,5 @@ func TestBusySocketIsNotStale(t *testing.T) {
 		if stale, err := IsStale("socket"); stale || err == nil {
 			t.Fatalf("got %t, %v; want false and an error", stale, err)
 		}
-	}
-}
-
-func TestInaccessibleSocketIsNotStale(t *testing.T) {
-	t.Chdir(t.TempDir())
-	if err := os.Chmod(".", 0o755); err != nil {
-		t.Fatal(err)
-	}
-	listener, err := Listen("socket", 0)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer listener.Close()
-	// Root ignores file modes, so access files as nobody on this thread. For other users, this has no effect.
-	runtime.LockOSThread()
-	defer runtime.UnlockOSThread()
-	syscall.Setfsuid(65534)
-	defer syscall.Setfsuid(os.Geteuid())
-	if stale, err := IsStale("socket"); stale || !errors.Is(err, os.ErrPermission) {
-		t.Errorf("got %t, %v; want false and a permission error", stale, err)
 	}
 }
