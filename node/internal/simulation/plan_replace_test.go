@@ -2,10 +2,15 @@ package simulation_test
 
 import (
 	"context"
+	"encoding/json"
+	"errors"
 	"fmt"
+	"io/fs"
+	"os"
 	"path/filepath"
 	"regexp"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
@@ -21,9 +26,12 @@ type replacement struct {
 	operator.Replacement
 	people     escrowPeople
 	old, spare *member // spare may be nil
-	oldRuns    bool    // the old machine is not dead, or the thief leaves it on the network
-	joined     bool    // the spare has been a member
+	oldID      string
+	oldRuns    bool // the old machine is not dead, or the thief leaves it on the network
+	joined     bool // the spare has been a member
 	theft      *theft
+	author     *person         // set if the old member is stolen
+	namesake   string          // the result of stolenNamesake before the command last ran
 	tooEarly   bool            // the old member was stolen at a command version that lists no devices that left
 	before     *fsm.View       // when the command was given last
 	served     []storedVersion // what worked in the old device then, if it runs and the cluster is mixed
@@ -36,7 +44,7 @@ func (r *replacement) String() string {
 }
 
 func (w *world) newReplacement(old *member, runs bool) *replacement {
-	r := &replacement{people: w.newEscrowPeople(), old: old, oldRuns: runs}
+	r := &replacement{people: w.newEscrowPeople(), old: old, oldID: old.ID().String(), oldRuns: runs}
 	r.Node, r.Expires = old.Name, plandoc.MaxLifetime
 	return r
 }
@@ -67,6 +75,7 @@ func (w *world) replaceNode(stolen bool) {
 		r.Escrow = r.people.request.People
 	}
 	c := &command{intention: r, author: pick(w, w.cluster.Operators), folder: r.people.folder}
+	r.author = c.author
 	if w.give(c) && stolen {
 		r.Retire = true
 		w.give(c)
@@ -77,7 +86,7 @@ func (r *replacement) prepare(w *world) []*person {
 	need(!r.joined || slices.Contains(w.members, r.spare))
 	need(w.ahead.Load() < int64(r.Expires-day)) // only the clocks of the nodes jump
 	w.freeCards()
-	r.before = w.newestView()
+	r.before, r.namesake = w.newestView(), r.stolenNamesake(w)
 	if slices.Contains(w.members, r.old) {
 		w.fault("  %v is lost", r.old)
 		if r.Stolen {
@@ -96,6 +105,36 @@ func (r *replacement) prepare(w *world) []*person {
 		r.With = w.startSpare(r.spare, r.before)
 	}
 	return nil
+}
+
+// stolenNamesake returns the ID of a member that makes the old member's name ambiguous, or "" if there is none.
+//
+// The simulation reuses names only in a rebuild. If the author has removed a stolen member of the same name, and has
+// retained the journal through the rebuild, the command may be a repetition, and must not remove the current member.
+func (r *replacement) stolenNamesake(w *world) string {
+	if !r.Stolen || r.Retire || !slices.Contains(w.members, r.old) {
+		return ""
+	}
+	_, path := w.ownClusterFile(r.author)
+	journal := filepath.Join(path+".plans", r.author.Public().Fingerprint().String()[:16], "removed")
+	content, err := os.ReadFile(filepath.Join(journal, "member-"+r.old.Name))
+	if errors.Is(err, fs.ErrNotExist) {
+		return ""
+	}
+	must(err)
+	var removed plandoc.Member
+	must(json.Unmarshal(content, &removed))
+	wasStolen := slices.ContainsFunc(w.thefts, func(t *theft) bool { return t.memberID == removed.ID })
+	if !removed.Stolen || !wasStolen || removed.ID == r.oldID {
+		return ""
+	}
+	return removed.ID
+}
+
+// hintNamesBothMembers reports whether the old member has a stolen namesake, and the hint of err offers both IDs.
+func (r *replacement) hintNamesBothMembers(err error) bool {
+	return r.namesake != "" && strings.Contains(operator.Hint(err),
+		fmt.Sprintf("%s for the former member, or %s to remove the current one", r.namesake, r.oldID))
 }
 
 func (r *replacement) restart(w *world, m *member) {
@@ -153,8 +192,7 @@ func (r *replacement) refuses(w *world, err error) bool {
 	unrecorded := w.restored || w.version < fsm.MinCommandVersion(fsm.KindDeviceRetire) // no former device has its name
 	now := w.newestView()
 	isHost := func(name string) bool { return name == r.Hosts.Writer || name == r.Hosts.Checker }
-	ofNamesake := func(t *theft) bool { return t.from != r.old && t.from.Name == r.old.Name } // before a rebuild
-	worksOnlyAtOld := func(v storedVersion) bool {                                            // a blank spare will get what it can hold
+	worksOnlyAtOld := func(v storedVersion) bool { // a blank spare will get what it can hold
 		return !slices.ContainsFunc(w.eligible(v), func(m *member) bool {
 			_, joined := m.rowIn(now)
 			return m != r.old && (!joined || w.isKnownToWorkAt(m, v, r.before))
@@ -166,7 +204,7 @@ func (r *replacement) refuses(w *world, err error) bool {
 		"the former DKEK could not be reconstructed":                           spare < 0,
 		"release 0.3.0 or older":                                               !w.reached(versionOf040),
 		"no member is called":                                                  !wasMember && unrecorded,
-		"both a former and a current member":                                   r.Stolen && slices.ContainsFunc(w.thefts, ofNamesake),
+		"both a former and a current member":                                   r.hintNamesBothMembers(err),
 		"no record that .* was removed":                                        r.Retire && r.tooEarly && w.lostJournal,
 		"is not replaced yet":                                                  r.Retire && (w.restored || laterRekey),
 		"command version":                                                      !w.reached(fsm.RekeySince),
@@ -201,6 +239,7 @@ func (r *replacement) observe(w *world, done bool) {
 	for _, m := range those(w.members, func(m *member) bool { _, stays := m.rowIn(view); return !stays }) {
 		noSilentLoss.require(m == r.old || m == r.spare && !r.joined, "%v is removed", m)
 		noSilentLoss.require(m != r.old || len(lost) == 0, "%v is removed with the last device for %v", m, lost)
+		noSilentLoss.require(m != r.old || r.namesake == "", "%v is removed although its name is ambiguous", m)
 		if w.forget(m); m.runs() {
 			m.Crash()
 		}

@@ -14,7 +14,7 @@ import (
 // made, and so every version that this DKEK has ever wrapped.
 type theft struct {
 	number      int
-	from        *member
+	memberID    string
 	serial, kcv string
 	reported    bool // the present cluster was told, and has not announced that it forgets it
 }
@@ -39,7 +39,9 @@ func (w *world) noteWrappings(state *fsm.View) {
 // steal gives the thief the device of a running member. The caller takes it from the member.
 func (w *world) steal(m *member) {
 	if device, err := m.Node.Device(w.ctx()); err == nil && device.KCV != (dkek.KCV{}) {
-		t := &theft{number: len(w.thefts) + 1, from: m, serial: device.Info.Serial, kcv: device.KCV.String()}
+		t := &theft{
+			number: len(w.thefts) + 1, memberID: m.ID().String(), serial: device.Info.Serial, kcv: device.KCV.String(),
+		}
 		w.say("  a thief has the device of %v: %v", m, t)
 		w.thefts = append(w.thefts, t)
 	}
