@@ -72,9 +72,6 @@ func (w *world) once(c caller, id [16]byte, route string, request, answer any) e
 // the faults are repaired and the request is repeated, as the manual says. So the model is exact.
 func (w *world) ask(c caller, route string, request, answer any, expected ...api.Code) *api.Error {
 	c.at = w.nodeFor(c, request)
-	if answer == nil && protectsKey(route) { // it says whether the record is pending
-		answer = new(api.Key)
-	}
 	var id [16]byte
 	rand.Read(id[:])
 	time.Sleep(2 * time.Millisecond) // its records have another time than those of the request before
@@ -89,12 +86,24 @@ func (w *world) ask(c caller, route string, request, answer any, expected ...api
 			return nil
 		}
 	}
+	protective := w.isProtective(route, request)
+	if answer == nil && protective { // the response reports whether the audit record is pending
+		answer = new(api.Key)
+		if route == api.CeremonyApprove {
+			answer = new(api.Ceremony)
+		}
+	}
 	for end := time.Now().Add(patience); ; time.Sleep(time.Second) {
+		mayAuditLate := protective && c.at.sink.mayFail()
 		err := w.once(c, id, route, request, answer)
 		if err == nil {
-			// A ceremony that only removes operators is a protective step, which audit.md exempts from waiting for the sink.
-			if !repeated && (!w.removesOperator || !w.faulty && !c.at.sink.mayFail()) {
-				c.at.sink.requireRecord(c, route, answer, began)
+			switch {
+			case repeated || recordOf[route] == "" || !c.at.hasRequiredSink():
+			case reportsAuditPending(answer):
+				recorded.require(mayAuditLate, "%v, %s: the audit record is pending without a cause", c, route)
+				w.expectLateRecord(c, route, began)
+			default:
+				c.at.sink.requireRecord(c, route, began)
 			}
 			return nil
 		}

@@ -223,6 +223,7 @@ func (w *world) settle() {
 		}
 		return ""
 	})
+	w.requireLateRecords()
 	for _, l := range w.clients {
 		l.known = true
 	}
@@ -242,7 +243,11 @@ func (w *world) revokeWithoutSinks() {
 	}
 	c := w.operator()
 	w.protectWithoutSinks(c)
-	w.once(c, [16]byte{}, api.KeyDisable, api.KeyRequest{Key: v.String()}, nil) // the answer may be that the record is missing
+	var key api.Key
+	began := w.now()
+	err := w.once(c, [16]byte{}, api.KeyDisable, api.KeyRequest{Key: v.String()}, &key)
+	operatorsDo.require(err == nil && key.AuditPending, "%v is not disabled with its record pending: %v", v, err)
+	w.expectLateRecord(c, api.KeyDisable, began)
 	w.once(c, [16]byte{}, api.ClientRemove, api.ClientRemoveRequest{Client: "app"}, nil)
 	v.state = api.VersionDisabled
 	delete(w.clients, "app")

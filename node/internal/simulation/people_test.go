@@ -58,7 +58,13 @@ func peopleActions() []action {
 				policy.RequireAudit = new(!describe.RequiresAudit(policy))
 			}
 			w.say("%v changes the policy to: %s", c, describe.Policy(policy))
-			w.approve(w.openGovern(c, api.GovernRequest{Policy: &policy}).ID, w.enoughOperators())
+			id := w.openGovern(c, api.GovernRequest{Policy: &policy}).ID
+			samePeriods := policy.StaleForSeconds == w.policy.StaleForSeconds &&
+				policy.DeleteAfterSeconds == w.policy.DeleteAfterSeconds
+			if samePeriods && describe.RequiresAudit(w.policy) && !describe.RequiresAudit(policy) {
+				w.protectiveCeremony = id
+			}
+			w.approve(id, w.enoughOperators())
 			if !describe.RequiresAudit(policy) {
 				policy.RequireAudit = nil // as responses show it
 			}
@@ -160,9 +166,8 @@ func (w *world) removeOperator() {
 		noSilentLoss.require(refusal != nil, "too few operators for a ceremony would be left")
 		return
 	}
-	w.removesOperator = true
-	defer func() { w.removesOperator = false }()
-	w.approve(w.openGovern(c, request).ID, shuffled(w, others)[:neededOperators])
+	w.protectiveCeremony = w.openGovern(c, request).ID
+	w.approve(w.protectiveCeremony, shuffled(w, others)[:neededOperators])
 	w.cluster.Operators = others
 	w.governs++
 }

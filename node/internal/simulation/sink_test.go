@@ -3,6 +3,7 @@ package simulation_test
 import (
 	"bytes"
 	"encoding/json"
+	"fmt"
 	"os"
 	"path/filepath"
 	"slices"
@@ -22,9 +23,22 @@ var recordOf = map[string]string{
 	loginRoute: "client.login",
 }
 
-// protectsKey reports whether a route changes a key even while a required sink fails.
-func protectsKey(route string) bool {
+// isProtective reports whether a request for a route in recordOf may succeed while a required sink is failing.
+func (w *world) isProtective(route string, request any) bool {
+	if route == api.CeremonyApprove {
+		return request.(api.CeremonySignRequest).ID == w.protectiveCeremony
+	}
 	return recordOf[route] == "key.disable" || recordOf[route] == "key.undelete"
+}
+
+func reportsAuditPending(response any) bool {
+	switch r := response.(type) {
+	case *api.Key:
+		return r.AuditPending
+	case *api.Ceremony:
+		return r.AuditPending
+	}
+	return false
 }
 
 // A sink is the required audit sink of a node, a file. The zero value is none.
@@ -34,6 +48,13 @@ type sink struct {
 	repaired time.Time
 	read     int // bytes of the file
 	records  []record
+	late     []lateRecord
+}
+
+// A lateRecord describes an audit record that a response has reported as pending.
+type lateRecord struct {
+	action      string
+	from, until time.Time // when the request was sent, and when its response arrived
 }
 
 type record struct {
@@ -63,15 +84,8 @@ func (s *sink) setBroken(broken bool) {
 // mayFail reports whether the node may take the sink as failing. audit.md: the node "retries at least every 2 seconds".
 func (s *sink) mayFail() bool { return s.broken || time.Since(s.repaired) <= 2*time.Second }
 
-// requireRecord checks that the sink has the record of a result that a caller has just got.
-func (s *sink) requireRecord(c caller, route string, answer any, since time.Time) {
-	action := recordOf[route]
-	if s.folder == "" || action == "" {
-		return
-	}
-	if key, ok := answer.(*api.Key); ok && key.AuditPending && protectsKey(route) && s.mayFail() { // the record follows
-		return
-	}
+// readRecords returns all records that the sink has received.
+func (s *sink) readRecords() []record {
 	if content, err := os.ReadFile(s.path()); err == nil {
 		for line := range bytes.Lines(content[s.read:]) {
 			var r record
@@ -82,9 +96,44 @@ func (s *sink) requireRecord(c caller, route string, answer any, since time.Time
 			s.records, s.read = append(s.records, r), s.read+len(line)
 		}
 	}
-	recorded.require(slices.ContainsFunc(s.records, func(r record) bool {
-		return r.Action == action && (r.Outcome == "" || r.Outcome == "ok") && !r.At.Before(since.Truncate(time.Millisecond))
-	}), "%v has the result of %s, and the sink has no record of it since %v; its last ones are %v", c, route, since.UTC(), s.records[max(0, len(s.records)-4):])
+	return s.records
+}
+
+func (r record) isSuccessSince(action string, since time.Time) bool {
+	succeeded := r.Outcome == "" || r.Outcome == "ok"
+	return r.Action == action && succeeded && !r.At.Before(since.Truncate(time.Millisecond))
+}
+
+// requireRecord checks that the sink has the record of a result that a caller has just received.
+func (s *sink) requireRecord(c caller, route string, since time.Time) {
+	matches := func(r record) bool { return r.isSuccessSince(recordOf[route], since) }
+	found := slices.ContainsFunc(s.readRecords(), matches)
+	recorded.require(found, "%v has the result of %s, and the sink has no record of it since %v; its last ones are %v",
+		c, route, since.UTC(), s.records[max(0, len(s.records)-4):])
+}
+
+// expectLateRecord makes the next call of settle require the record of a request that has just succeeded.
+func (w *world) expectLateRecord(c caller, route string, since time.Time) {
+	w.say("  the audit record of %s is pending at %v", route, c.at)
+	c.at.sink.late = append(c.at.sink.late, lateRecord{recordOf[route], since, w.now()})
+}
+
+// requireLateRecords waits until each member's sink has the records that the member has reported as pending.
+func (w *world) requireLateRecords() {
+	for _, m := range w.members {
+		for _, late := range m.sink.late {
+			matches := func(r record) bool {
+				return r.isSuccessSince(late.action, late.from) && !r.At.After(late.until)
+			}
+			recorded.eventually(func() string {
+				if slices.ContainsFunc(m.sink.readRecords(), matches) {
+					return ""
+				}
+				return fmt.Sprintf("%v has not delivered the record of %s at %v", m, late.action, late.from.UTC())
+			})
+		}
+		m.sink.late = nil
+	}
 }
 
 // protectWithoutSinks takes further protective steps while all sinks fail, and nothing else does. Unlike ask, it
@@ -92,8 +141,10 @@ func (s *sink) requireRecord(c caller, route string, answer any, since time.Time
 func (w *world) protectWithoutSinks(c caller) {
 	for _, v := range those(w.inState(api.VersionPending), func(v *version) bool { return !v.mayBeGone(w.now()) }) {
 		var key api.Key
+		began := w.now()
 		err := w.once(c, [16]byte{}, api.KeyUndelete, api.KeyRequest{Key: v.String()}, &key)
 		keysStay.require(err == nil && key.AuditPending, "%v is not undeleted with its record pending: %v", v, err)
+		w.expectLateRecord(c, api.KeyUndelete, began)
 		v.state = v.before
 	}
 	if c.at.View().CommandVersion() >= fsm.MinCommandVersion(fsm.KindClientLimit) {

@@ -129,9 +129,11 @@ type world struct {
 	insisting bool      // requests must succeed in spite of faults, as status has promised
 	restored  bool      // a backup was restored
 
-	lastCard        *lastCard
-	lackedScratch   bool // a software device was pulled at some time, or hardware had no scratch device
-	removesOperator bool // the step does nothing else
+	lastCard      *lastCard
+	lackedScratch bool // a software device was pulled at some time, or hardware had no scratch device
+
+	// protectiveCeremony is the ID of the last ceremony that only removes an operator or turns required auditing off.
+	protectiveCeremony string
 
 	rand  *rand.Rand // of the step
 	story []string
