@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -169,8 +170,13 @@ func (w *world) addScratchDevice(m *member) {
 	m.equip(m.has)
 	w.restart(m)
 	w.forgetUses()
+	allBlank := !slices.ContainsFunc(w.members, func(m *member) bool { return !m.blank })
 	allEnds.eventually(func() string {
-		if err := w.askRandom(m); err != nil {
+		err := w.askRandom(m)
+		if allBlank && err != nil && strings.Contains(err.Error(), hsm.ErrNotInitialised.Error()) {
+			return "" // the node is back, but no device can generate random bytes until one is provisioned
+		}
+		if err != nil {
 			return err.Error()
 		}
 		return ""
