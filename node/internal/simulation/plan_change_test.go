@@ -129,7 +129,7 @@ func (c *clusterChange) refuses(w *world, err error) bool {
 		"no member is called":                                      len(those(c.leaving, isMember)) < len(c.leaving),
 		"command version":                                          !w.reached(fsm.RekeySince),
 		"previous rekey is unfinished|is not retired yet":          c.Rekey && (rekeying || awaitsProof(c.before) || w.lostJournal),
-		"the rekey is unfinished|backup does not exist":            c.Retire && (w.restored || otherRekey || awaitsProof(c.before)),
+		"the rekey is unfinished|the backup .* does not exist":     c.Retire && (w.restored || otherRekey || awaitsProof(c.before)),
 		"needs an escrow":                                          c.Rekey && c.Escrow == nil && len(w.dkekCopies) > 0,
 		"two different remaining members":                          n < 2 || w.cards && len(those(w.memberNames(), isHost)) < 2,
 		"is recorded as lost":                                      c.Rekey && slices.ContainsFunc(w.withLostDevices(), c.stays),
