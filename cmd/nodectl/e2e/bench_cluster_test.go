@@ -169,9 +169,10 @@ func (p *benchCluster) awaitProven(b *testing.B) {
 	}, p.Nodes...)
 }
 
-// awaitSignature waits until a node signs in its own device, with the newest key.
+// awaitSignature waits until a node signs in its own device, with the newest key that has an odd number. Such a key
+// is never an AES key.
 func (p *benchCluster) awaitSignature(b *testing.B, n *proctest.Node) {
-	c, request := p.NewClient(n), signRequest(keyName(int(p.names.used.Load())-1), 1)
+	c, request := p.NewClient(n), signRequest(keyName(int(p.names.used.Load()-2)|1), 1)
 	request.Here = true
 	awaitNode(b, n, 20*time.Millisecond, func() bool {
 		_, err := c.KeySign(b.Context(), request)

@@ -101,6 +101,39 @@ func (o *openBao) start(n *baoNode) {
 	must(o.b, proctest.StartChild(n.cmd))
 }
 
+// startProxy runs bao proxy until the benchmark ends, and returns a client of its socket. Like nodectl agent, the proxy
+// authenticates for its callers and forwards their requests to the leader. At the default log level, it would log every
+// request. Its cache is disabled, because it does not store Transit responses.
+func (o *openBao) startProxy(b *testing.B) transit {
+	dir, err := os.MkdirTemp("", "p") // the path of a socket must be short
+	must(b, err)
+	b.Cleanup(func() { os.RemoveAll(dir) })
+	must(b, os.WriteFile(filepath.Join(dir, "token"), []byte(o.token), 0o600))
+	must(b, os.WriteFile(filepath.Join(dir, "proxy.hcl"), fmt.Appendf(nil, `
+log_level = "warn"
+vault {
+  address = "https://%s"
+  ca_cert = %q
+}
+auto_auth {
+  method "token_file" { config = { token_file_path = "token" } }
+}
+api_proxy { use_auto_auth_token = true }
+listener "unix" {
+  address     = "vault"
+  tls_disable = true
+}`, o.leader().address, o.certificate.file), 0o600))
+	proxy := exec.CommandContext(b.Context(), o.program, "proxy", "-config", "proxy.hcl")
+	proxy.Dir, proxy.Env, proxy.Stderr = dir, []string{"HOME=" + dir}, os.Stderr
+	must(b, proctest.StartChild(proxy))
+	b.Cleanup(func() { proxy.Wait() })
+	c := pooled(agentClient(dir))
+	proctest.Eventually(b, "OpenBao's proxy has authenticated", func(ctx context.Context) error {
+		return c.call(ctx, http.MethodGet, "transit/keys/signs", nil, nil)
+	})
+	return c
+}
+
 func (n *baoNode) kill() {
 	n.cmd.Process.Kill()
 	n.cmd.Wait()

@@ -2,43 +2,119 @@ package e2e
 
 import (
 	"os"
+	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"time"
 
+	"golang.org/x/sys/unix"
+
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/backuppolicy"
 )
 
-// BenchmarkRebuild loses all machines of a cluster with as many AES as ECDSA keys. It reports the seconds that
-// cluster setup --from takes, the nodes' processor time for a key, and the seconds until every device has proven all keys.
+// BenchmarkRebuild times an automatic backup, a device replacement and a rebuild from the backups, in a large cluster
+// and in one with a tenth of the keys. To save time, the small cluster is measured while the large one is idle, during
+// its pause between two backups.
 func BenchmarkRebuild(b *testing.B) {
 	if *benchProgram == "" {
 		b.Skip("needs -program: use make performance ROWS=Rebuild")
 	}
-	former, next, keys := startBenchNodes(b), startBenchNodes(b), scaled(*benchKeys)
-	former.Nodectl(nil, "person", "new", "bob", "--dir", former.Dir, "--no-passphrase")
-	former.Nodectl(nil, "person", "new", "alice", "--dir", former.Dir)
-	former.Nodectl(nil, former.setupCommand(former)...)
-	leader := former.Leader()
-	former.withAES = true
-	rate(b, newCallers(b, 32, func() caller { return former.creates(former.NewClient(leader)) }), keys-32)
-	former.Nodectl(nil, "cluster", "backup", "--out", former.Path("last.backup"))
-	for _, n := range former.Nodes {
+	measure := func(size string, p *backedUpCluster) {
+		row(b, size+"-backup", p.measureBackup)
+		row(b, size+"-device", p.replaceDevice)
+		row(b, size+"-rebuild", p.rebuild)
+	}
+	large := startBackedUpCluster(b, scaled(*benchKeys))
+	measure("small", startBackedUpCluster(b, scaled(*benchKeys/10)))
+	measure("large", large)
+}
+
+// backedUpCluster is a cluster with an escrow, whose nodes write backups with the default settings.
+type backedUpCluster struct {
+	*benchCluster
+	first   *fsm.BackupSummary // the first node's first backup
+	changed time.Time          // when the only key that is missing from that backup was acknowledged
+}
+
+// startBackedUpCluster fills a cluster with equal numbers of AES and ECDSA keys, and enables backups. It creates one
+// more key immediately after the first backup, which is when a change has to wait longest.
+func startBackedUpCluster(b *testing.B, keys int) *backedUpCluster {
+	p := &backedUpCluster{benchCluster: startBenchNodes(b)}
+	p.Nodectl(nil, "person", "new", "bob", "--dir", p.Dir, "--no-passphrase")
+	p.Nodectl(nil, "person", "new", "alice", "--dir", p.Dir)
+	p.Nodectl(nil, p.setupCommand(p.benchCluster)...)
+	p.withAES = true
+	p.fill(b, keys)
+	for _, n := range slices.Backward(p.Nodes) { // the timed node is last, since it may write a backup at once
+		n.Stop()
+		n.Reconfigure("log-level:", "backup-dir: "+n.Dir+"/backups\nlog-level:")
+		n.Restart()
+	}
+	file := p.awaitBackup(b, 0)
+	must(b, p.creates(p.Client())(b.Context()))
+	p.changed = time.Now()
+	p.first = verifyBenchBackup(b, file)
+	return p
+}
+
+// awaitBackup waits for the first node's backup with the given zero-based index, and returns its path.
+func (p *backedUpCluster) awaitBackup(b *testing.B, index int) string {
+	var files []string
+	awaitNode(b, p.Nodes[0], 100*time.Millisecond, func() bool {
+		files, _ = filepath.Glob(p.Nodes[0].Dir + "/backups/*.backup") // the pattern is valid
+		return len(files) > index
+	})
+	return files[index]
+}
+
+func verifyBenchBackup(b *testing.B, path string) *fsm.BackupSummary {
+	file, err := os.Open(path)
+	must(b, err)
+	defer file.Close()
+	summary, err := fsm.VerifyBackup(file)
+	must(b, err)
+	return summary
+}
+
+// measureBackup reports the seconds until the newest key was in a backup, the minimum pause between backups, and the
+// seconds that the node spent writing and verifying the file.
+func (p *backedUpCluster) measureBackup(b *testing.B) {
+	file := p.awaitBackup(b, 1)
+	second, keys := verifyBenchBackup(b, file), p.first.State.Count(fsm.TableKeys)
+	if got := second.State.Count(fsm.TableKeys); got != keys+1 {
+		b.Fatalf("%s has %d keys, want %d", file, got, keys+1)
+	}
+	var stat unix.Stat_t
+	must(b, unix.Stat(file, &stat))
+	verified := time.Unix(stat.Ctim.Unix()) // the node renames the file after verifying it
+	b.ReportMetric(float64(keys), "keys")
+	b.ReportMetric(verified.Sub(p.changed).Seconds(), "s")
+	b.ReportMetric(backuppolicy.Delay(p.first.State).Seconds(), "pause-s")
+	b.ReportMetric(verified.Sub(time.UnixMilli(second.Time)).Seconds(), "write-s")
+}
+
+// rebuild kills all nodes, and rebuilds the cluster from the first node's backups. It reports the seconds that cluster
+// setup --from takes, the nodes' processor time per key, and the seconds until every device has proven all keys.
+func (p *backedUpCluster) rebuild(b *testing.B) {
+	p.awaitBackup(b, 1)
+	next, keys := startBenchNodes(b), p.keys(b)
+	for _, n := range p.Nodes {
 		n.Kill()
 	}
 
-	next.Key = former.Key
-	must(b, os.Rename(former.Path("cluster.json"), next.Path("cluster.json"))) // it verifies the backup
-	setup := append(next.setupCommand(former), "--escrow", former.Path("alice.escrow"),
-		"--from", former.Path("last.backup"))
+	next.Key = p.Key
+	must(b, os.Rename(p.Path("cluster.json"), next.Path("cluster.json"))) // it verifies the backup
+	setup := append(next.setupCommand(p.benchCluster), "--escrow", p.Path("alice.escrow"),
+		"--from", p.Nodes[0].Dir+"/backups")
 	for i, person := range []string{"alice", "bob"} {
-		go next.enterEscrow(b, next.Nodes[i], former.Path(person))
+		go next.enterEscrow(b, next.Nodes[i], p.Path(person))
 	}
 	began := time.Now()
 	next.measureCommand(b, setup...)
 	next.awaitProven(b)
-	b.ReportMetric(0, "ns/op")
-	b.ReportMetric(float64(keys), "keys")
 	b.ReportMetric(time.Since(began).Seconds(), "proven-s")
 	b.ReportMetric(1000*clusterTime(b, next.Cluster).Seconds()/float64(keys), "cpu-ms/key")
 	if got := next.keys(b); got != keys {

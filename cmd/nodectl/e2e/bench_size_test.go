@@ -78,7 +78,6 @@ func BenchmarkSize(b *testing.B) {
 		b.ReportMetric(mebibytesIn(b, large.Path("backup")), "file-MiB")
 	})
 	row(b, "restart", func(b *testing.B) { large.restart(b, builds) })
-	row(b, "repair-device", large.replaceDevice)
 	row(b, "repair-join", large.join)
 	row(b, "repair-restore", large.restore)
 }
@@ -205,7 +204,7 @@ func (p *benchCluster) restart(b *testing.B, builds map[string]string) {
 // replaceDevice reports the seconds until a blank device has proven every key.
 func (p *benchCluster) replaceDevice(b *testing.B) {
 	p.AwaitReady()
-	n := p.Nodes[(slices.Index(p.Nodes, p.Leader())+1)%len(p.Nodes)] // the restarted one, so that the others are idle
+	n := p.Nodes[(slices.Index(p.Nodes, p.Leader())+1)%len(p.Nodes)] // a follower
 	n.LoseDevice()
 	p.awaitDevices(b, func(d api.DeviceDetails) bool { return d.KCV == "" && d.Keys == 0 && d.UnknownObjects == 0 }, n)
 	proctest.Eventually(b, "the node has caught up", func(ctx context.Context) error {
@@ -221,6 +220,7 @@ func (p *benchCluster) replaceDevice(b *testing.B) {
 
 // join reports the seconds until a fourth node votes, and removes it again.
 func (p *benchCluster) join(b *testing.B) {
+	p.AwaitReady()
 	n := p.Add("node-4")
 	n.AwaitUnsealed()
 	began := time.Now()

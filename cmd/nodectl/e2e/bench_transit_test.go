@@ -18,7 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// BenchmarkTransit compares the Transit ports, and the agent, with OpenBao.
+// BenchmarkTransit compares the Transit ports, and the agent, with OpenBao and its proxy.
 func BenchmarkTransit(b *testing.B) {
 	compareTransit(b, false, "sign-p256", "sign-ed25519", "sign-rsa", "verify", "encrypt", "decrypt", "encrypt-large",
 		"hmac", "datakey", "batch-encrypt", "batch-decrypt", "batch-rewrap", "batch-sign-p256", "batch-hmac",
@@ -56,18 +56,24 @@ func compareTransit(b *testing.B, audited bool, rows ...string) {
 					settle = func() { clusters.awaitLoaded(b) }
 				}
 				open := map[string][]caller{}
-				for side, s := range sides {
-					servers := s.servers
-					if p := clusters[side]; throughAgent && p != nil {
-						servers = []transit{pooled(agentClient(p.startAgent(b)))}
-					}
+				connect := func(side string, s *transitSide, servers ...transit) {
 					open[side] = slices.Repeat([]caller{s.caller(b, name, servers)}, callers)
 					rateFor(b, open[side], scaled(50*time.Millisecond)) // opens the connections
+				}
+				for side, s := range sides {
+					if p := clusters[side]; throughAgent && p != nil {
+						connect(side, s, pooled(agentClient(p.startAgent(b))))
+					} else {
+						connect(side, s, s.servers...)
+					}
+				}
+				if throughAgent {
+					connect("openbao-proxy", sides["openbao"], bao.startProxy(b))
 				}
 				byTurns(b, 5, open, func(side []caller) float64 {
 					settle()
 					return rateFor(b, side, 200*time.Millisecond)
-				}, "openbao")
+				}, "openbao", "openbao-proxy")
 				clusters["this"].profile(b, open["this"])
 			})
 		}

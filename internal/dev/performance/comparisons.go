@@ -2,13 +2,14 @@ package main
 
 import (
 	"cmp"
+	"fmt"
 	"slices"
 	"strings"
 )
 
 // The reasons why a row can be slower than at OpenBao. The pages show one only if its row was.
 const (
-	causeAgent      = "The agent forwards each request to a node, which adds a hop."
+	causeAgent      = "The agent forwards each request to a node, which adds a hop. Here OpenBao has no proxy."
 	causeAuditSync  = "A node syncs the audit record to disk before it responds. OpenBao does not sync its audit file."
 	causeQuorumRead = "A quorum confirms that the result is current. OpenBao's standbys respond from their own state."
 	causeUnknown    = "The cause is not known."
@@ -20,9 +21,10 @@ type operation struct{ label, row, whySlower string }
 var groups = []struct {
 	title      string
 	suffix     string // for a label that is shown without the title
+	base       string // the side of the benchmark that keycustodian is compared with
 	operations []operation
 }{
-	{"Transit port", "", []operation{
+	{"Transit port", "", "openbao", []operation{
 		{"sign", "Transit/sign-p256", ""},
 		{"sign with Ed25519", "Transit/sign-ed25519", ""},
 		{"sign with RSA-2048", "Transit/sign-rsa", ""},
@@ -35,24 +37,28 @@ var groups = []struct {
 		{"read a key", "Transit/read", causeQuorumRead},
 		{"create a key", "Transit/create", ""},
 	}},
-	{"Batches at the Transit port", "", []operation{
+	{"Batches at the Transit port", "", "openbao", []operation{
 		{"encrypt 100 values", "Transit/batch-encrypt", ""},
 		{"decrypt 100 values", "Transit/batch-decrypt", ""},
 		{"rewrap 100 values", "Transit/batch-rewrap", ""},
 		{"sign 100 values", "Transit/batch-sign-p256", ""},
 		{"HMAC of 100 values", "Transit/batch-hmac", ""},
 	}},
-	{"Transit port with an audit file", " with an audit file", []operation{
+	{"Transit port with an audit file", " with an audit file", "openbao", []operation{
 		{"sign", "Audited/sign-p256", causeAuditSync},
 		{"encrypt", "Audited/encrypt", causeAuditSync},
 		{"encrypt 100 values", "Audited/batch-encrypt", causeAuditSync},
 		{"create a key", "Audited/create", ""},
 	}},
-	{"Through the agent", " through the agent", []operation{
+	{"Agent, against OpenBao's proxy", " through the agent, against OpenBao's proxy", "openbao-proxy", []operation{
+		{"sign", "Transit/agent-sign-p256", ""},
+		{"encrypt 100 values", "Transit/agent-batch-encrypt", ""},
+	}},
+	{"Agent, against OpenBao without a proxy", " through the agent", "openbao", []operation{
 		{"sign", "Transit/agent-sign-p256", causeAgent},
 		{"encrypt 100 values", "Transit/agent-batch-encrypt", causeAgent},
 	}},
-	{"Own API at the leader", " with the nodes' own API", []operation{
+	{"Own API at the leader", " with the nodes' own API", "openbao", []operation{
 		{"sign", "Compare/sign", ""},
 		{"create a key", "Compare/create", ""},
 	}},
@@ -67,10 +73,10 @@ type rates struct {
 // Slower says whether the ratio is below 1 as the pages print it.
 func (r rates) Slower() bool { return r.Ratio < 0.995 }
 
-func (r report) rates(op operation) (all []rates) {
+func (r report) rates(op operation, base string) (all []rates) {
 	for _, callers := range []string{"1 caller", "32 callers"} {
 		row := op.row + "=" + strings.Fields(callers)[0]
-		all = append(all, rates{callers, r.Get(row, "this"), r.Get(row, "openbao"), r.Get(row, "this/openbao")})
+		all = append(all, rates{callers, r.Get(row, "this"), r.Get(row, base), r.Get(row, "this/"+base)})
 	}
 	return all
 }
@@ -86,7 +92,7 @@ func (r report) Comparisons() (lines []line) {
 	for _, group := range groups {
 		lines = append(lines, line{Label: group.title})
 		for _, op := range group.operations {
-			lines = append(lines, line{op.label, r.rates(op)})
+			lines = append(lines, line{op.label, r.rates(op, group.base)})
 		}
 	}
 	return lines
@@ -97,7 +103,8 @@ func (r report) Slower() map[string][]line {
 	byCause := map[string][]line{}
 	for _, group := range groups {
 		for _, op := range group.operations {
-			if slower := slices.DeleteFunc(r.rates(op), func(r rates) bool { return !r.Slower() }); len(slower) > 0 {
+			slower := slices.DeleteFunc(r.rates(op, group.base), func(r rates) bool { return !r.Slower() })
+			if len(slower) > 0 {
 				cause := cmp.Or(op.whySlower, causeUnknown)
 				byCause[cause] = append(byCause[cause], line{op.label + group.suffix, slower})
 			}
@@ -106,12 +113,19 @@ func (r report) Slower() map[string][]line {
 	return byCause
 }
 
+// BySize returns three table cells for a step of BenchmarkRebuild: the seconds in the small cluster, the seconds in the
+// large one, and their ratio.
+func (r report) BySize(step, metric string) string {
+	small, large := r.Get("Rebuild/small-"+step, metric), r.Get("Rebuild/large-"+step, metric)
+	return fmt.Sprintf("%v | %v | %v", small, large, large/small)
+}
+
 // Width returns the length of a ratio's bar in the chart, in pixels.
 func (r report) Width(ratio figure) int {
 	const longest = 230
 	most := figure(1)
 	for name, f := range r.figures {
-		if strings.HasSuffix(name, " this/openbao") {
+		if strings.Contains(name, " this/openbao") {
 			most = max(most, f)
 		}
 	}
