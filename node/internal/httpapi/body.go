@@ -5,7 +5,6 @@ import (
 	"encoding/json"
 	"errors"
 	"io"
-	"reflect"
 	"strconv"
 	"unicode/utf16"
 	"unicode/utf8"
@@ -48,7 +47,7 @@ func decodeBody(content []byte, q any) error {
 	if _, err := decoder.Token(); err != io.EOF {
 		return errors.New("unexpected data after the JSON value")
 	}
-	return rejectDuplicateNames(content, reflect.TypeOf(q))
+	return rejectDuplicateNames(content, q)
 }
 
 // isValidUnicode reports whether a JSON text is valid UTF-8 and contains no escape for an unpaired

@@ -29,6 +29,25 @@ func TestBodiesAreText(t *testing.T) {
 	}
 }
 
+func TestDuplicateNamesInABatch(t *testing.T) {
+	t.Parallel()
+	for body, valid := range map[string]bool{
+		`{"key":"k","items":[{"input":"YQ=="},{"input":"YQ=="}]}`:   true,
+		`{"items": [{"input":"YQ=="},{"Input":"YQ=="}], "key":"k"}`: true,
+		`{"key":"k","items":[{"input":"YQ==","input":"YQ=="}]}`:     false,
+		`{"key":"k","items":[{"input":"YQ==","Input":"Yg=="}]}`:     false,
+		`{"key":"k","items":[],"items":[{"input":"YQ=="}]}`:         false,
+	} {
+		var request struct {
+			Key   string     `json:"key"`
+			Items []api.Item `json:"items"`
+		}
+		if err := decodeBody([]byte(body), &request); (err == nil) != valid {
+			t.Errorf("%s: got error %v, want valid = %v", body, err, valid)
+		}
+	}
+}
+
 func FuzzDecodeBody(f *testing.F) {
 	f.Add([]byte(`{"name":"k","labels":{"a":"\ud83d\ude00"}}`))
 	f.Add([]byte("\xFF\xFE{\x00}\x00"))

@@ -12,10 +12,17 @@ import (
 // the last value and matches field names case-insensitively, whereas a proxy or a log that reads the same
 // body may use the first.
 //
-// The caller must already have decoded body into a value of type t, which ensures that body is well formed
-// and nested no deeper than t.
-func rejectDuplicateNames(body []byte, t reflect.Type) error {
-	return checkValueNames(json.NewDecoder(bytes.NewReader(body)), t)
+// The caller must already have decoded body into q, which ensures that body is well formed and nested no
+// deeper than q's type.
+func rejectDuplicateNames(body []byte, q any) error {
+	// The Go client sends exactly what json.Marshal produces, which never repeats a name. For a batch,
+	// encoding q again is far cheaper than reading every token of body.
+	canonical, err := json.Marshal(q)
+	defer clear(canonical) // it may contain plaintexts
+	if err == nil && bytes.Equal(canonical, body) {
+		return nil
+	}
+	return checkValueNames(json.NewDecoder(bytes.NewReader(body)), reflect.TypeOf(q))
 }
 
 // checkValueNames reads one JSON value of type t from d, and checks it recursively for duplicate names.
