@@ -23,9 +23,9 @@ const (
 	// maxDials limits the concurrent connection attempts to one node. A node of the
 	// first release treats more than 32 handshakes from one host as an attack.
 	maxDials = 16
-	// writeBuffer is large enough for a request to encrypt 4 KiB, so that the request is sent as one packet
-	// and not two. Each packet costs both the client and the node a system call.
-	writeBuffer = 8 << 10
+	// writeBuffer is the size of the largest TLS record, so that a request to encrypt 4 KiB, or 100 short
+	// values, is sent in one write. Each write costs both the client and the node a system call.
+	writeBuffer = 16 << 10
 )
 
 // protocolPinned is an ALPN (TLS protocol negotiation) name that no server selects. Offering it makes a node
