@@ -69,6 +69,9 @@ func compareTransit(b *testing.B, audited bool, rows ...string) {
 				}
 				if throughAgent {
 					connect("openbao-proxy", sides["openbao"], bao.startProxy(b))
+					// The agent and the proxy have just started. Warm up all sides, because an agent adapts its
+					// threads and its garbage collector to the load only once a second.
+					rateFor(b, slices.Concat(slices.Collect(maps.Values(open))...), scaled(3*time.Second))
 				}
 				byTurns(b, 5, open, func(side []caller) float64 {
 					settle()
