@@ -283,7 +283,8 @@ func (dr *Drafter) queryNewDevices(
 			return nil, fmt.Errorf("node %s must run release 0.5.0 or later for a rebuild", m.Name)
 		}
 		r.hasOldNodes = r.hasOldNodes || state.ReadsTo < fsm.MinCommandVersion(fsm.KindInherit)
-		devices = append(devices, api.Device{Name: m.Name, Types: state.Types, BlobKinds: state.BlobKinds})
+		devices = append(devices,
+			api.Device{Name: m.Name, Kind: m.DeviceKind, Types: state.Types, BlobKinds: state.BlobKinds})
 	}
 	return devices, nil
 }

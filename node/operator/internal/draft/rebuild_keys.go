@@ -57,7 +57,7 @@ func (k *backupKeys) sortedClasses() []keyClass {
 }
 
 // importedClasses counts the key versions that at least one of the devices can import, in the formats that they have
-// before and after the import. A software device converts a key if more devices can then hold it.
+// before and after the import. A software device converts a key to the format that the most devices support.
 func (k *backupKeys) importedClasses(devices []api.Device) (before, after []api.KeyClass) {
 	for _, c := range k.sortedClasses() {
 		class := api.KeyClass{Type: string(c.keyType), BlobKind: c.blobKind, Versions: len(k.byClass[c])}
@@ -66,15 +66,19 @@ func (k *backupKeys) importedClasses(devices []api.Device) (before, after []api.
 			continue
 		}
 		before = append(before, class)
-		// Find a format that all eligible devices (homes) can read.
-		class.BlobKind = wire.FindFirst(importer.BlobKinds, func(kind string) bool {
-			return !slices.ContainsFunc(devices, func(d api.Device) bool {
-				return slices.Contains(homes, d.Name) && !slices.Contains(d.BlobKinds, kind)
-			})
-		})
+		class.BlobKind = formatAfterImport(devices, importer, homes)
 		after = append(after, class)
 	}
 	return before, after
+}
+
+// formatAfterImport returns the first of the importer's formats that all eligible devices (homes) can read.
+func formatAfterImport(devices []api.Device, importer api.Device, homes []string) string {
+	return wire.FindFirst(importer.BlobKinds, func(kind string) bool {
+		return !slices.ContainsFunc(devices, func(d api.Device) bool {
+			return slices.Contains(homes, d.Name) && !slices.Contains(d.BlobKinds, kind)
+		})
+	})
 }
 
 func (k *backupKeys) legacyTypes() (types []hsm.KeyType) {
@@ -235,7 +239,7 @@ func (r *rebuilder) checkDKEK(kcv dkek.KCV, escrowFile []byte) error {
 }
 
 // checkLosses returns an error if a requested key version cannot be restored, unless r.AcceptLoss is set. It adds
-// warnings for the versions that are left out, and for those that only some of the devices can hold.
+// warnings for the versions that are left out or converted, and for those that only some of the devices can hold.
 func (r *rebuilder) checkLosses(found *backupKeys, devices []api.Device) error {
 	var losses []string
 	hint := "use the escrow or share files of the other DKEK, or another backup"
@@ -244,9 +248,15 @@ func (r *rebuilder) checkLosses(found *backupKeys, devices []api.Device) error {
 			wire.JoinTruncated(found.otherDKEK)}
 	}
 	for _, class := range found.sortedClasses() {
-		keys := fmt.Sprintf("%s (%s, format %s)",
-			wire.JoinTruncated(found.byClass[class]), class.keyType, class.blobKind)
-		_, homes := wire.ChooseImportDevice(devices, string(class.keyType), class.blobKind)
+		names := wire.JoinTruncated(found.byClass[class])
+		importer, homes := wire.ChooseImportDevice(devices, string(class.keyType), class.blobKind)
+		format := cmp.Or(formatAfterImport(devices, importer, homes), class.blobKind)
+		if format != class.blobKind {
+			r.warn("a software device will convert %s (%s) from the format %s to %s; the format determines "+
+				"which devices can hold a key, and whether it can be exported to a card (docs/reference/devices.md)",
+				names, class.keyType, class.blobKind, format)
+		}
+		keys := fmt.Sprintf("%s (%s, format %s)", names, class.keyType, format)
 		if most := found.maxCopies[class]; homes != nil && most > len(homes) {
 			r.warn("keys of type %s required up to %d copies, and will require only %d, "+
 				"because too few of the new devices can hold them",
