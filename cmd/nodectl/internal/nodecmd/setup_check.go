@@ -173,7 +173,12 @@ func (s *setup) checkUnused(serial string, hasDKEK bool, objects int) error {
 	inUse := hasDKEK || (objects > 0 && s.deviceParameter("initialised") != "yes")
 	if !s.request.Adopt && inUse {
 		uri := strings.ReplaceAll(cmp.Or(drivers.Redact(s.cfg.Device), "URI"), "'", `'\''`)
-		return cli.WithHint("to keep a card's DKEK and keys, add --adopt (see docs/tasks/existing-card.md). "+
+		keepAdvice := "to keep a card's DKEK and keys, add --adopt (see docs/tasks/existing-card.md). "
+		if s.request.Cluster != "" { // only a new cluster can adopt a card
+			keepAdvice = "to keep a card's keys, give this node another device. If the card has the cluster's DKEK, " +
+				"you can import its keys with nodectl key import (see docs/tasks/key-import.md). "
+		}
+		return cli.WithHint(keepAdvice+
 			"If the device contains nothing that you need, erase it while no node is running, and repeat node setup. "+
 			"You do not need the temporary DKEK from its enrolment. The enrolment remains "+
 			"valid. To erase it: nodectl device init --device '"+uri+"'",

@@ -7,6 +7,7 @@ import (
 	"os"
 	"regexp"
 	"strconv"
+	"strings"
 	"syscall"
 	"testing"
 
@@ -21,6 +22,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/plancmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/sealcmd"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
@@ -48,6 +50,15 @@ func TestNodeSetupAsksTheNodeAboutItsSink(t *testing.T) {
 }
 
 func TestClusterSetup(t *testing.T) { runScripts(t, "cluster") }
+
+func TestUsedCardHintForAnExistingCluster(t *testing.T) {
+	var s setup
+	s.request.Cluster = "existing"
+	hint := s.checkUnused("DENK0100000", true, 1).(*hints.Error).Hint
+	if strings.Contains(hint, "add --adopt") || !strings.Contains(hint, "key-import.md") {
+		t.Errorf("the hint must recommend an import instead of --adopt: %s", hint)
+	}
+}
 
 func TestNodeSetupWithATPM(t *testing.T) {
 	testtier.Programs(t, "swtpm", "systemd-creds")
