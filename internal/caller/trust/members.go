@@ -158,7 +158,7 @@ func (s *Store) saveAccepted(ctx context.Context, file client.ClusterFile, next 
 // readAccepted returns the accepted members. Until a list is stored, those are all the members of cluster.
 func (s *Store) readAccepted(cluster api.Cluster) []api.Endpoint {
 	switch {
-	case s.Path != "":
+	case s.Path != "" && !s.detached:
 		return clusterfile.ReadAccepted(s.Path, cluster)
 	case s.accepted == nil:
 		return cluster.Members
@@ -167,7 +167,7 @@ func (s *Store) readAccepted(cluster api.Cluster) []api.Endpoint {
 }
 
 func (s *Store) writeAccepted(members []api.Endpoint) error {
-	if s.Path != "" {
+	if s.Path != "" && !s.detached {
 		return s.persist(func() error { return clusterfile.WriteAccepted(s.Path, s.File.Cluster.ID, members) })
 	}
 	s.accepted = append([]api.Endpoint{}, members...) // non-nil even if empty; see readAccepted

@@ -43,8 +43,10 @@ func (s *Store) RefreshOperators(ctx context.Context) (fsm.OperatorSet, error) {
 	if next.Number != pinned.Number {
 		wire := OperatorSetToWire(next)
 		s.File.Operators = &wire
-		if err := s.saveOperators(); err != nil {
-			return next, err
+		if !IsDryRun(ctx) {
+			if err := s.saveOperators(); err != nil {
+				return next, err
+			}
 		}
 		s.Infof("%s: verified operator set %d, in which %d of %d must approve",
 			describeSetChange(pinned, next), next.Number, next.Approvals, len(next.Operators))

@@ -49,9 +49,10 @@ type Store struct {
 	Infof, Notef func(format string, args ...any)
 	Busy         func(what string) (done func())
 
-	accepted        []api.Endpoint // the accepted members if Path is empty; nil until first written
+	accepted        []api.Endpoint // the accepted members if Path is empty or detached is set; nil until first written
 	removed         []api.Endpoint // the members that the caller has removed; see Unpin
 	seenIncarnation uint64         // the incarnation of the last member list that Save has seen
+	detached        bool           // a dry run has updated the members in memory, so the files no longer apply
 }
 
 // Incarnation returns the cluster's incarnation, a number that grows with each recovery or restore. It is the
@@ -145,6 +146,11 @@ func (s *Store) Save(ctx context.Context, cluster api.Cluster) error {
 		}
 	}
 
+	if IsDryRun(ctx) {
+		s.accepted = append([]api.Endpoint{}, s.readAccepted(stored.Cluster)...)
+		s.detached = true
+	}
+
 	// Save the list of accepted members before the cluster file changes. While no such list is stored, every member in
 	// the file counts as accepted, and that would include the new ones.
 	hasNewMembers := len(clusterfile.SubtractMembers(cluster.Members, before)) > 0
@@ -173,7 +179,7 @@ func (s *Store) Save(ctx context.Context, cluster api.Cluster) error {
 // write saves stored with the members of cluster. It first replaces the pending changes, which records the
 // unconfirmed members and clears the dropped ones.
 func (s *Store) write(ctx context.Context, stored client.ClusterFile, cluster api.Cluster) error {
-	if s.Path == "" {
+	if s.Path == "" || s.detached {
 		return nil
 	}
 	pending := clusterfile.Pending{Unconfirmed: s.unconfirmedMembers(ctx, cluster)}
@@ -219,16 +225,16 @@ func (s *Store) lock() (unlock func()) {
 
 // readPending returns the membership changes that await confirmation, which are stored next to the cluster file.
 func (s *Store) readPending(cluster api.Cluster) (clusterfile.Pending, error) {
-	if s.Path == "" {
+	if s.Path == "" || s.detached {
 		return clusterfile.Pending{}, nil
 	}
 	return clusterfile.ReadPending(s.Path, cluster)
 }
 
 // storedFile rereads the cluster file, which another program may have changed. It falls back to s.File if
-// s.Path is not a readable regular file for the same cluster.
+// s.Path is not a readable regular file for the same cluster, or if s is detached.
 func (s *Store) storedFile() client.ClusterFile {
-	if info, err := os.Stat(s.Path); err == nil && info.Mode().IsRegular() {
+	if info, err := os.Stat(s.Path); err == nil && info.Mode().IsRegular() && !s.detached {
 		if file, err := client.ReadClusterFile(s.Path); err == nil && file.Cluster.ID == s.File.Cluster.ID {
 			return *file
 		}

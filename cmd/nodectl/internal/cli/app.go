@@ -28,6 +28,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/help"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/caller/trust"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/operator"
 )
@@ -189,9 +190,12 @@ func installUsageErrors(c *cobra.Command) {
 	}
 }
 
-// Context returns the command's context with --timeout and --request-id applied.
+// Context returns the command's context with --timeout, --request-id and --dry-run applied.
 func (a *App) Context(c *cobra.Command) (context.Context, context.CancelFunc) {
 	ctx := c.Context()
+	if dryRun, _ := c.Flags().GetBool("dry-run"); dryRun { // false if the command has no such flag
+		ctx = trust.WithDryRun(ctx)
+	}
 	if a.RequestID != "" {
 		id, _ := ParseRequestID(a.RequestID) // validated in PersistentPreRunE
 		ctx = client.WithRequestID(ctx, id)

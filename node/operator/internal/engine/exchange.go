@@ -15,6 +15,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/approvalwait"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/caller/retry"
+	"github.com/keycustodian/keycustodian/internal/caller/trust"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -245,6 +246,7 @@ func (e *Engine) SyncPlan(ctx context.Context, p *ReviewedPlan) error {
 		return err
 	}
 	switch last := reportOf(p.Reports, own); {
+	case trust.IsDryRun(ctx): // record and post nothing
 	case p.State == api.PlanCancelled:
 		e.Notef("plan %.16s cannot be resumed: %v", p.ID, p.Refusal)
 		return journal.Write(j, journal.RecordCancel, forStorage(findCancellation(p.Reports)))

@@ -91,8 +91,10 @@ func (e *Engine) PinNewCluster(ctx context.Context) error {
 		return cmp.Or(err, errors.New("the node already belongs to a cluster with different operators: "+
 			"get the cluster file from one of its operators"))
 	}
-	if err := e.writeNewClusterFile(e.Trust.Path, &file); err != nil {
-		return err
+	if !trust.IsDryRun(ctx) {
+		if err := e.writeNewClusterFile(e.Trust.Path, &file); err != nil {
+			return err
+		}
 	}
 	*e.Trust.File = file
 	return e.Reconnect()
