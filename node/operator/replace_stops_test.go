@@ -33,7 +33,7 @@ func (r *replacing) exportShares() {
 	holders := r.Members[1:3]
 	options := node.CeremonyOptions{Holders: []dkek.NodeID{holders[0].ID(), holders[1].ID()}}
 	id := clustertest.OpenExport(r.t, r.Leader(), options)
-	r.Approve(id, 2)
+	r.Approve(id, len(r.Operators))
 	for _, m := range holders {
 		clustertest.ExportShare(r.Cluster, m)
 		clustertest.ConfirmWritten(r.Cluster, m, id)

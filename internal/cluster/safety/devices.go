@@ -148,13 +148,16 @@ func (f Facts) DescribeRefillOutage(id dkek.NodeID) string {
 	return ""
 }
 
+// AcceptOutageCommand resumes a rekey despite an outage. To start a rekey, the command also requires --before.
+const AcceptOutageCommand = "nodectl dkek rekey --accept-outage"
+
 // OutageRemedy returns the advice for a refill that would cause an outage.
 func (f Facts) OutageRemedy() string {
 	const remedy = "add or bring back a member with a device for those keys"
 	if f.Hosted {
 		return remedy + ", which the host's log may need"
 	}
-	return remedy + ", or accept the outage: nodectl dkek rekey --accept-outage"
+	return remedy + ", or accept the outage: " + AcceptOutageCommand
 }
 
 // OutageAcceptable reports whether operators may accept an outage. They may not if the nodes use a host program's Raft

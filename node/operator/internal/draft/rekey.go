@@ -11,6 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
+	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
@@ -175,7 +176,7 @@ func (r *changer) checkOutages(check api.RekeyCheck) error {
 	}
 	return session.NewBlocked(session.GuardObstacle,
 		"nothing was changed; add a node that can hold those keys with --add, "+
-			"or run nodectl dkek rekey --accept-outage instead (docs/tasks/rekey.md)",
+			"or run nodectl dkek rekey --accept-outage --before FILE instead (docs/tasks/rekey.md)",
 		errors.New("the rekey is blocked: "+strings.Join(check.Outages, "; ")))
 }
 
@@ -185,7 +186,8 @@ func (r *changer) warnOfObstacles(shares plan.ShareTerms, check api.RekeyCheck) 
 	reshares := r.forceReshare || !shares.MatchesSharing(r.status.DKEK)
 	for _, text := range slices.Concat(check.Obstacles, check.Warnings) {
 		if !reshares || !slices.Contains(check.MissingShares, text) {
-			r.Warnf("the rekey may be blocked: %s", text)
+			// If an outage does block the rekey, that step's hint has the complete command.
+			r.Warnf("the rekey may be blocked: %s", strings.TrimSuffix(text, ": "+safety.AcceptOutageCommand))
 		}
 	}
 }

@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/localfile"
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
@@ -127,7 +128,12 @@ func (s *refillRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Cer
 	if err := r.Gate.CheckPreconditions(ctx, step, nil); err != nil {
 		return api.Ceremony{}, err
 	}
-	return (&provisionRunner{&s.Provision}).do(ctx, r, step)
+	c, err := (&provisionRunner{&s.Provision}).do(ctx, r, step)
+	if errors.Is(err, &api.Error{Code: api.CodeWrongState}) {
+		// The error may suggest dkek rekey, as for an outage. That command does not complete the plan.
+		err = hints.Wrap(session.Hint(err)+", then run this command again", err)
+	}
+	return c, err
 }
 
 // dropRunner waits until the copies of keys that are wrapped under the former DKEK are deleted.

@@ -44,11 +44,27 @@ func (v *Verbs) RewrapKeys(ctx context.Context, p Rekey, status api.Status) (api
 func (r *rekeyer) preflight(ctx context.Context, status api.Status) (api.RekeyCheck, error) {
 	found, err := r.findObstacles(ctx, status.DKEK.Rekey)
 	if err == nil && len(found.Obstacles) > 0 {
-		err = session.NewBlocked(session.GuardObstacle,
-			"nothing was changed; resolve the problems above, then run this command again",
-			errors.New("the rekey is blocked: "+strings.Join(found.Obstacles, "; ")))
+		// The command that a node suggests cannot start a rekey, so the hint replaces it.
+		text := strings.ReplaceAll(strings.Join(found.Obstacles, "; "), ": "+safety.AcceptOutageCommand, "")
+		err = session.NewBlocked(session.GuardObstacle, r.obstacleHint(found),
+			errors.New("the rekey is blocked: "+text))
 	}
 	return found, err
+}
+
+// obstacleHint explains how to proceed after a failed preflight check. A plan cannot accept an outage, so its hint has
+// a separate command, with the plan's hosts and the backup path that the retirement of the former DKEK will require.
+func (r *rekeyer) obstacleHint(found api.RekeyCheck) string {
+	const hint = "resolve the problems above, then run this command again"
+	switch {
+	case len(found.Outages) == 0:
+		return hint
+	case !r.addsBackups: // not a step of a plan
+		return hint + "; to accept the outage, add --accept-outage"
+	}
+	return fmt.Sprintf("%s. To accept the outage, run %s --before %s --writer %s --checker %s and, "+
+		"when that finishes or stops for an escrow, run this command again", hint, safety.AcceptOutageCommand,
+		words.ShellQuote(r.Before), words.ShellQuote(r.Hosts.Writer), words.ShellQuote(r.Hosts.Checker))
 }
 
 // deal prompts for confirmation, writes the backup, and opens the reshare that generates a new DKEK for the current
