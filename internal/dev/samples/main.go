@@ -71,6 +71,9 @@ func write(folder string) (err error) {
 		{"planned.tar.gz", (*generator).planned, plansSource},
 		{"rebuilt.tar.gz", (*generator).rebuilt, "node/operator/internal/draft/rebuild.go"},
 		{"attested.tar.gz", (*generator).attested, "hsm/applet/testroot.go"},
+		{"fenced.tar.gz", (*generator).fenced, "cmd/nodectl/internal/fetchcmd"},
+		{"files/unsigned.backup", (*generator).unsignedBackup, "fsm/backup_unsigned.go"},
+		{"files/known-removals", (*generator).knownRemovals, "node/internal/recovery/member_removals.go"},
 	}
 	if isMissing(plansSource) { // these take 5 MB, so later versions have planned.tar.gz in their place
 		steps = append(steps, []step{

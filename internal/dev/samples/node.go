@@ -104,19 +104,22 @@ func (m *generator) reseal() {
 	check(os.Remove(releases))
 	check(os.Rename(c.at("releases"), releases))
 	c.nodectl("cluster", "remove", "node-2", "--yes")
-	removed := c.at("D/node-2/data/removed")
-	for end := time.Now().Add(startTimeout); ; time.Sleep(50 * time.Millisecond) {
-		if _, err := os.Stat(removed); err == nil {
-			break
-		} else if time.Now().After(end) {
-			panic(err)
-		}
-	}
-	m.saveFile(c, "D/node-2/data/removed")
+	m.writeFile("files/removed", awaitFile(c.at("D/node-2/data/removed")))
 	c.stop()
 	c.makeRelocatable()
 	m.pack("reseal.tar.gz", c.dir, "D/node-1", "D/seal/1", "D/seal/next", "D/cluster.json", "D/operator.pem",
 		"D/operator.pem.pub")
+}
+
+// awaitFile waits until a node has written a file, and returns the file's content.
+func awaitFile(path string) []byte {
+	for end := time.Now().Add(startTimeout); ; time.Sleep(50 * time.Millisecond) {
+		if content, err := os.ReadFile(path); err == nil {
+			return content
+		} else if time.Now().After(end) {
+			panic(err)
+		}
+	}
 }
 
 // saveFile copies a file of the work folder to the samples.

@@ -20,6 +20,8 @@ var (
 	plannedScript string
 	//go:embed rebuilt.sh
 	rebuiltScript string
+	//go:embed fenced.sh
+	fencedScript string
 )
 
 // planned makes a small cluster by plans, with tokens and logins. Its last plan is interrupted during a rekey.
@@ -28,6 +30,10 @@ func (m *generator) planned() { m.recordCluster("planned", plannedScript) }
 // rebuilt creates a cluster that was rebuilt from a backup, with the names and logins of command version 12. Its last
 // plan, a cluster change, is interrupted.
 func (m *generator) rebuilt() { m.recordCluster("rebuilt", rebuiltScript) }
+
+// fenced creates a cluster with required auditing, an off-site backup and a paper escrow. It was recovered at one node,
+// which has fenced the other two.
+func (m *generator) fenced() { m.recordCluster("fenced", fencedScript) }
 
 // recordCluster sets up a cluster, runs a script against it, and writes its directory to NAME.tar.gz.
 func (m *generator) recordCluster(name, script string) {

@@ -1,12 +1,5 @@
 # Continues setup.sh. It uses the features of command version 12, rebuilds the cluster from a backup, and leaves the new
 # cluster in the middle of a cluster change.
-approved() {
-	rm -f approved.plan
-	nodectl --timeout 3m "$@" --plan-out approved.plan --yes &
-	await test -e approved.plan
-	bob plan approve approved.plan --yes
-	wait $!
-}
 previous=$(openssl genpkey -algorithm ed25519 | openssl pkey -pubout -outform DER | tail -c 32 | basenc --base64url)
 echo "{\"keys\": [{\"kty\": \"OKP\", \"crv\": \"Ed25519\", \"x\": \"${previous%=}\"}]}" > issuer-keys.json
 login="issuer: \"$issuer\", audience: keycustodian"

@@ -1,5 +1,5 @@
-# Sets up a cluster of three nodes in the current directory, as the manual does. planned.sh and rebuilt.sh continue from
-# here. $1 is the URL of an issuer that has the certificate api.crt and signed the file jwt.
+# Sets up a cluster of three nodes in the current directory, as the manual does. Each script of recordCluster continues
+# from here. $1 is the URL of an issuer that has the certificate api.crt and signed the file jwt.
 issuer=$1
 stop() {
 	for file in "$@"; do
@@ -26,6 +26,13 @@ prepare() {
 		--socket "$dir/socket" --listen "127.0.0.$1:27400" --transit-listen "127.0.0.$1:28200" \
 		--api-cert "$PWD/D/api.crt" --api-cert-key "$PWD/D/api.key" --jwks-ca "$PWD/D/api.crt" \
 		--jwks-hosts "${issuer#https://}" --seal-source "file:$PWD/D/seal/$1" --seal-copy copies "${@:2}" > "node-$1.code"
+}
+approved() {
+	rm -f approved.plan
+	nodectl --timeout 3m "$@" --plan-out approved.plan --yes &
+	await test -e approved.plan
+	bob plan approve approved.plan --yes
+	wait $!
 }
 token() { nodectl client new --token --out "$1.token" | grep -oE '[0-9a-f]{64}'; }
 vault() { curl --silent --show-error --fail-with-body --cacert D/api.crt "https://127.0.0.1:28200/v1/$1" --data "${@:2}"; }

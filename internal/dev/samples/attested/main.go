@@ -25,6 +25,10 @@ export NODECTL_CLUSTER=cluster.json NODECTL_KEY=operator.pem
 "$0" key create attested --type ecdsa-p256
 "$0" key public attested > public.pem
 "$0" key attest attested --root card/test-root.cvc --out bundle.json
+if "$0" device list -o json | grep -q ecdsa-brainpoolp256r1; then # since 0.6.0
+	"$0" key create brainpool --type ecdsa-brainpoolp256r1
+	"$0" key public brainpool > brainpool.pem
+fi
 date --utc +%FT%TZ > time
 `
 
@@ -68,7 +72,7 @@ func openCard(ctx context.Context) (hsm.Device, error) {
 	if err != nil {
 		return nil, err
 	}
-	return smartcard.Open(ctx, cardReader{card}, smartcard.Options{})
+	return smartcard.Open(ctx, cardReader{card}, smartcard.Options{Types: smartcard.AllTypes()})
 }
 
 func check(err error) {
