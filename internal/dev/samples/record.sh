@@ -12,6 +12,9 @@ git archive "$commit" | tar -x -C "$source"
 rm -rf "$source/internal/dev/samples"
 mkdir -p "$source/internal/dev"
 cp -r internal/dev/samples "$source/internal/dev/"
+# Releases up to 0.5.0 have other names for two functions that the program calls.
+grep -rq '^func SplitPlain(' "$source/dkek" ||
+	sed -i 's/dkek\.SplitPlain(/dkek.Split(/; s/\.EncodeText(/.Text(/' "$source/internal/dev/samples/library_formats.go"
 cp cmd/nodectl/released_commands_test.go "$source/cmd/nodectl/"
 mkdir -p "$into/files"
 for list in "$source/testdata/api.txt" "$source/docs/api.txt"; do # its former place
