@@ -10,6 +10,7 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -39,9 +40,17 @@ type requestLog struct {
 	total   *prometheus.CounterVec
 	latency *prometheus.HistogramVec
 	refused *prometheus.CounterVec
+	recent  atomic.Pointer[series] // saves a lookup for each item of a batch
 
 	mu     sync.Mutex
 	counts map[requestKind]requestStats
+}
+
+// A series holds the metrics for one combination of protocol, operation and outcome.
+type series struct {
+	labels  [3]string
+	total   prometheus.Counter
+	latency prometheus.Observer
 }
 
 // A requestKind identifies the requests that are summarised in one log line.
@@ -95,8 +104,13 @@ func (l *requestLog) add(u agent.Use) {
 			outcome = outcomeNotFound
 		}
 	}
-	l.total.WithLabelValues(u.Protocol, u.Operation, label).Inc()
-	l.latency.WithLabelValues(u.Protocol, u.Operation).Observe(u.Took.Seconds())
+	s, labels := l.recent.Load(), [3]string{u.Protocol, u.Operation, label}
+	if s == nil || s.labels != labels {
+		s = &series{labels, l.total.WithLabelValues(labels[:]...), l.latency.WithLabelValues(labels[:2]...)}
+		l.recent.Store(s)
+	}
+	s.total.Inc()
+	s.latency.Observe(u.Took.Seconds())
 	l.count(requestKind{u.Program, u.Operation, u.Key, outcome}, u.Took)
 }
 
