@@ -106,7 +106,9 @@ func (l *requestLog) add(u agent.Use) {
 	}
 	s, labels := l.recent.Load(), [3]string{u.Protocol, u.Operation, label}
 	if s == nil || s.labels != labels {
-		s = &series{labels, l.total.WithLabelValues(labels[:]...), l.latency.WithLabelValues(labels[:2]...)}
+		s = &series{labels: labels}
+		s.total = l.total.WithLabelValues(s.labels[:]...)
+		s.latency = l.latency.WithLabelValues(s.labels[:2]...)
 		l.recent.Store(s)
 	}
 	s.total.Inc()
