@@ -223,7 +223,7 @@ fuzz: ## Run each fuzz target for FUZZTIME (default 5s).
 
 # With ROWS, SCALE, AGAINST or PROFILES the run is a trial, which writes below bin/.performance. See TESTING.md.
 BENCH := go test -vet=off -run '^$$' -timeout 0
-performance: deps build ## Run the benchmarks and update the manual's figures (allow half an hour). Set KEYCUSTODIAN_OPENBAO to the path of bao.
+performance: deps build ## Run the benchmarks and update the manual's figures (takes about 21 minutes). Set KEYCUSTODIAN_OPENBAO to the path of bao.
 	@[ -n "$(KEYS)$(ROWS)" ] || [ -x "$$KEYCUSTODIAN_OPENBAO" ] || { echo "set KEYCUSTODIAN_OPENBAO to the path of bao" >&2; exit 1; }
 	{ $(BENCH) -benchtime 1x -bench '^Benchmark$(or $(ROWS),$(if $(KEYS),Size,(Transit|Audited|Compare|Size|Rebuild)))' ./cmd/nodectl/e2e \
 		$(if $(KEYS),$(if $(ROWS),,-skip Size/repair) -keys $(KEYS)) \
