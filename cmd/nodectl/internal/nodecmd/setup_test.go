@@ -49,7 +49,7 @@ func TestNodeSetupAsksTheNodeAboutItsSink(t *testing.T) {
 	runScripts(t, "readonly")
 }
 
-func TestClusterSetup(t *testing.T) { runScripts(t, "cluster") }
+func TestClusterSetup(t *testing.T) { runScripts(t, "cluster", "cluster_dry_run") }
 
 func TestUsedCardHintForAnExistingCluster(t *testing.T) {
 	var s setup
