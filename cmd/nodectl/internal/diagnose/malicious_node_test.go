@@ -7,6 +7,7 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"math/big"
 	"net"
@@ -161,6 +162,9 @@ func TestDiagnoseBlamesNobodyByAnothersWord(t *testing.T) {
 			liar.tell(says, liar.Endpoint, honest.Endpoint)
 			r := roundOf(t, liar, honest)
 			r.probeAll(t.Context())
+			if err := r.probes[0].Err; says.ID == honest.ID && !errors.Is(err, errImpostor) {
+				t.Errorf("probing the liar: got %v, want %v", err, errImpostor)
+			}
 			for _, c := range diagnose("ours", r.probes) {
 				if c.Node == "honest" && c.Verdict != localdevice.VerdictOK {
 					t.Errorf("%+v", c)
