@@ -325,7 +325,8 @@ func TestLoadingStartsAgainAfterAConcurrentEntry(t *testing.T) {
 		backup := a.backup().Bytes()
 		a.put("row", "new")
 		appendEntry := func() { // an entry follows each barrier before the barrier returns
-			a.raft.Apply([]byte("{}"), 0)
+			// Without a timeout, this would deadlock with a restore, during which Raft waits for the FSM.
+			a.raft.Apply([]byte("{}"), time.Second)
 			time.Sleep(time.Millisecond)
 		}
 		a.onApply.Store(&appendEntry)
