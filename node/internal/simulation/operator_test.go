@@ -34,6 +34,7 @@ type workstations struct {
 	unfinished   *command     // whose plan was left alone or cancelled
 	stoppedPlan  *stoppedPlan // the last plan, or nil
 	lostJournal  bool         // an author has, and so cannot tell a spare from a member that held a share before
+	journalless  intention    // the latest command whose author lost the journal while it ran
 	awaitsDrills bool         // a plan has dealt shares to a holder without a scratch device
 }
 

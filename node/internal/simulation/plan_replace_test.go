@@ -189,10 +189,12 @@ func (r *replacement) refuses(w *world, err error) bool {
 	former, rekeying := r.before.FormerSharing()
 	laterRekey := rekeying && r.theft != nil && former.KCV.String() != r.theft.kcv
 	_, wasMember := r.old.rowIn(r.before)
-	unrecorded := w.restored || w.version < fsm.MinCommandVersion(fsm.KindDeviceRetire) // no former device has its name
+	onlyInJournal := w.version < fsm.MinCommandVersion(fsm.KindDeviceRetire) // the cluster stores no removed names
+	unrecorded := !wasMember && (w.restored || onlyInJournal)
 	now := w.newestView()
 	_, isMember := r.old.rowIn(now)
-	forgotten := !isMember && w.lostJournal // the command may have removed the member before its author lost the journal
+	// This command may have removed the member before its author lost the journal.
+	forgotten := !isMember && onlyInJournal && w.journalless == r
 	isHost := func(name string) bool { return name == r.Hosts.Writer || name == r.Hosts.Checker }
 	worksOnlyAtOld := func(v storedVersion) bool { // a blank spare will get what it can hold
 		return !slices.ContainsFunc(w.eligible(v), func(m *member) bool {
@@ -205,7 +207,7 @@ func (r *replacement) refuses(w *world, err error) bool {
 		"cannot provision a device|no device could be provisioned|must hold a": spare < 0,
 		"the former DKEK could not be reconstructed":                           spare < 0,
 		"release 0.3.0 or older":                                               !w.reached(versionOf040),
-		"no member is called":                                                  (!wasMember || forgotten) && unrecorded,
+		"no member is called":                                                  unrecorded || forgotten,
 		"both a former and a current member":                                   r.hintNamesBothMembers(err),
 		"no record that .* was removed":                                        r.Retire && r.tooEarly && w.lostJournal,
 		"is not replaced yet":                                                  r.Retire && (w.restored || laterRekey),

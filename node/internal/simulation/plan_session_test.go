@@ -240,7 +240,9 @@ func (s *session) loseJournal() error {
 	s.killAll()
 	_, path := s.ownClusterFile(who)
 	must(os.RemoveAll(path + ".plans"))
-	s.lostJournal = s.lostJournal || who == s.author
+	if who == s.author {
+		s.lostJournal, s.journalless = true, s.intention
+	}
 	s.disturbed = true
 	return fmt.Errorf("%s has lost the journal", who.Name)
 }
