@@ -34,13 +34,22 @@ func TestEverySpareGoesThoughOneProofFails(t *testing.T) {
 			f.Create(m, fmt.Sprintf("k%d", i), hsm.Ed25519)
 		}
 		m.Crash()
-		m.Device.Heal()
-		m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpSign, Skip: count}) // of the first spare object
+		m.Start()
+		// Prove the keys first, so that the next signature is the proof of a spare. A node that is still
+		// replaying its log can prove one key's spare before it proves another key.
+		for i := range count {
+			f.CheckSign(m, fmt.Sprintf("k%d", i))
+		}
+		synctest.Wait()
 		if held := len(f.Objects(m)); held != 2*count {
 			t.Fatalf("%d objects of %d keys", held, count)
 		}
-		m.Start()
+		m.Device.Heal()
+		m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpSign})
 		f.AwaitReconciled(m)
+		if m.Device.Pending() != 0 {
+			t.Error("no proof failed")
+		}
 	})
 }
 
