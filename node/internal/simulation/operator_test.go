@@ -33,10 +33,15 @@ type workstations struct {
 	founders     []*person    // who are setting the cluster up, and so have no file of it yet
 	unfinished   *command     // whose plan was left alone or cancelled
 	stoppedPlan  *stoppedPlan // the last plan, or nil
-	lostJournal  bool         // an author has, and so cannot tell a spare from a member that held a share before
-	journalless  intention    // the latest command whose author lost the journal while it ran
 	awaitsDrills bool         // a plan has dealt shares to a holder without a scratch device
+
+	// journalLostDuring is the latest command during which its author lost the journal, or nil.
+	journalLostDuring intention
 }
+
+// hasLostJournal reports whether any command's author has lost the journal. Such an author cannot
+// distinguish a spare from a member that already held a share.
+func (w *workstations) hasLostJournal() bool { return w.journalLostDuring != nil }
 
 func newWorkstations(t *testing.T) workstations {
 	return workstations{

@@ -128,7 +128,7 @@ func (c *clusterChange) refuses(w *world, err error) bool {
 		"release 0.3.0 or older":                                   !w.reached(versionOf040),
 		"no member is called":                                      len(those(c.leaving, isMember)) < len(c.leaving),
 		"command version":                                          !w.reached(fsm.RekeySince),
-		"previous rekey is unfinished|is not retired yet":          c.Rekey && (rekeying || awaitsProof(c.before) || w.lostJournal),
+		"previous rekey is unfinished|is not retired yet":          c.Rekey && (rekeying || awaitsProof(c.before) || w.hasLostJournal()),
 		"the rekey is unfinished|the backup .* does not exist":     c.Retire && (w.restored || otherRekey || awaitsProof(c.before)),
 		"needs an escrow":                                          c.Rekey && c.Escrow == nil && len(w.dkekCopies) > 0,
 		"two different remaining members":                          n < 2 || w.cards && len(those(w.memberNames(), isHost)) < 2,

@@ -194,7 +194,7 @@ func (r *replacement) refuses(w *world, err error) bool {
 	now := w.newestView()
 	_, isMember := r.old.rowIn(now)
 	// This command may have removed the member before its author lost the journal.
-	forgotten := !isMember && onlyInJournal && w.journalless == r
+	forgotten := !isMember && onlyInJournal && w.journalLostDuring == r
 	isHost := func(name string) bool { return name == r.Hosts.Writer || name == r.Hosts.Checker }
 	worksOnlyAtOld := func(v storedVersion) bool { // a blank spare will get what it can hold
 		return !slices.ContainsFunc(w.eligible(v), func(m *member) bool {
@@ -209,13 +209,13 @@ func (r *replacement) refuses(w *world, err error) bool {
 		"release 0.3.0 or older":                                               !w.reached(versionOf040),
 		"no member is called":                                                  unrecorded || forgotten,
 		"both a former and a current member":                                   r.hintNamesBothMembers(err),
-		"no record that .* was removed":                                        r.Retire && r.tooEarly && w.lostJournal,
+		"no record that .* was removed":                                        r.Retire && r.tooEarly && w.hasLostJournal(),
 		"is not replaced yet":                                                  r.Retire && (w.restored || laterRekey),
 		"command version":                                                      !w.reached(fsm.RekeySince),
 		"a previous rekey is unfinished":                                       rekeying || awaitsProof(r.before),
 		"needs an escrow":                                                      r.Escrow == nil && len(w.dkekCopies) > 0,
 		"two different remaining members":                                      len(those(w.memberNames(), isHost)) < 2 && w.cards,
-		"already holds a share":                                                r.spare != nil && w.lostJournal && holds(now, neededSharings(now)[0], r.spare),
+		"already holds a share":                                                r.spare != nil && w.hasLostJournal() && holds(now, neededSharings(now)[0], r.spare),
 		"is recorded as lost":                                                  r.Stolen && len(w.withLostDevices()) > 0,
 		"last copy of quarantined keys":                                        w.mayHaveQuarantine() && !r.Stolen && !r.AcceptLoss,
 		"has the last working device":                                          !r.Stolen && !r.AcceptLoss && slices.ContainsFunc(r.served, worksOnlyAtOld),
