@@ -35,8 +35,8 @@ func TestEverySpareGoesThoughOneProofFails(t *testing.T) {
 		}
 		m.Crash()
 		m.Start()
-		// Prove the keys first, so that the next signature is the proof of a spare. A node that is still
-		// replaying its log can prove one key's spare before it proves another key.
+		// Prove the keys first, so that the next signature is the proof of a spare. If a key's own proof
+		// failed instead, the node would retry after a minute, which is also the test's time limit.
 		for i := range count {
 			f.CheckSign(m, fmt.Sprintf("k%d", i))
 		}
