@@ -195,6 +195,7 @@ func (r *replacement) refuses(w *world, err error) bool {
 	_, isMember := r.old.rowIn(now)
 	// This command may have removed the member before its author lost the journal.
 	forgotten := !isMember && onlyInJournal && w.journalLostDuring == r
+	spareLooksLikeHolder := r.spare != nil && w.hasLostJournal() && holds(now, neededSharings(now)[0], r.spare)
 	isHost := func(name string) bool { return name == r.Hosts.Writer || name == r.Hosts.Checker }
 	worksOnlyAtOld := func(v storedVersion) bool { // a blank spare will get what it can hold
 		return !slices.ContainsFunc(w.eligible(v), func(m *member) bool {
@@ -215,7 +216,7 @@ func (r *replacement) refuses(w *world, err error) bool {
 		"a previous rekey is unfinished":                                       rekeying || awaitsProof(r.before),
 		"needs an escrow":                                                      r.Escrow == nil && len(w.dkekCopies) > 0,
 		"two different remaining members":                                      len(those(w.memberNames(), isHost)) < 2 && w.cards,
-		"already holds a share":                                                r.spare != nil && w.hasLostJournal() && holds(now, neededSharings(now)[0], r.spare),
+		"already holds a share":                                                spareLooksLikeHolder,
 		"is recorded as lost":                                                  r.Stolen && len(w.withLostDevices()) > 0,
 		"last copy of quarantined keys":                                        w.mayHaveQuarantine() && !r.Stolen && !r.AcceptLoss,
 		"has the last working device":                                          !r.Stolen && !r.AcceptLoss && slices.ContainsFunc(r.served, worksOnlyAtOld),
