@@ -48,6 +48,15 @@ const CeremonyGovern = CeremonyOperatorChange
 // Deprecated: Use [CeremonyPermit].
 const CeremonyChange = CeremonyPermit
 
+// The values of [Author.Role].
+//
+// Deprecated: Use [AuthorRoleOperator], [AuthorRoleClient] and [AuthorRoleMember].
+const (
+	AuthorOperator = AuthorRoleOperator
+	AuthorClient   = AuthorRoleClient
+	AuthorMember   = AuthorRoleMember
+)
+
 // Asker returns the fingerprint of the ceremony's requester.
 //
 // Deprecated: Use [CeremonyRequest.Requester].
