@@ -6,6 +6,7 @@
 package backuppolicy
 
 import (
+	"maps"
 	"slices"
 	"time"
 
@@ -26,11 +27,17 @@ func Delay(state *fsm.View) time.Duration {
 	return time.Duration(keys) * 3 * time.Millisecond
 }
 
+// MaxIncarnations is the number of incarnations, including its latest, of which a member's last backup is retained.
+const MaxIncarnations = 10
+
 // A File is a backup file.
 type File struct {
 	Name        string
 	Time        time.Time // when the backup was made
 	Incarnation uint64    // the incarnation of the saved state, which grows with each recovery or restore
+	Index       uint64    // the log index of the saved state
+	// Member identifies the member that wrote the file. If it is empty, the file never counts as a member's last backup.
+	Member string
 }
 
 // A Retention describes the scheduled history: Keep backups, at least Interval apart. Both must be positive.
@@ -70,14 +77,17 @@ func (r Retention) IsDue(files []File, now time.Time) bool {
 // Expired returns the files to delete. The first of these rules that applies to a file decides:
 //
 //  1. The newest file and the last Keep scheduled backups are retained.
-//  2. A file that was written before all of those expires.
-//  3. The last backup before a restore is retained, because it may contain keys that are in no other backup.
-//  4. The other files expire, oldest first, while more than Keep files remain.
+//  2. Each member's last backup of an incarnation is retained, for that member's latest [MaxIncarnations]. A recovery
+//     or restore can return to an older state, so such a file may contain keys that are in no later backup.
+//  3. A file that was written before all the retained scheduled backups expires.
+//  4. The last file of an incarnation is retained, even if rule 2 does not cover it.
+//  5. The other files expire, oldest first, while more than Keep files remain.
 func (r Retention) Expired(files []File) (expired []File) {
 	history := r.scheduled(files)
 	history = history[max(0, len(history)-r.Keep):]
+	isMembersLast := lastOfIncarnations(files)
 	for i := range len(files) - 1 {
-		if _, inHistory := slices.BinarySearch(history, i); inHistory {
+		if _, inHistory := slices.BinarySearch(history, i); inHistory || isMembersLast[i] {
 			continue
 		}
 		precedesHistory := len(history) == 0 || i < history[0]
@@ -89,4 +99,31 @@ func (r Retention) Expired(files []File) (expired []File) {
 		}
 	}
 	return expired
+}
+
+// lastOfIncarnations returns the positions of each member's last file in each of its latest [MaxIncarnations]. Members
+// are considered separately, so that one which reports false incarnations or indexes displaces only its own files.
+func lastOfIncarnations(files []File) map[int]bool {
+	byMember := map[string]map[uint64]int{} // the position of the last file, by member and incarnation
+	for i, f := range files {
+		if f.Member == "" {
+			continue
+		}
+		if byMember[f.Member] == nil {
+			byMember[f.Member] = map[uint64]int{}
+		}
+		// The index decides, because the order of the files depends on a clock.
+		if last, found := byMember[f.Member][f.Incarnation]; !found || f.Index >= files[last].Index {
+			byMember[f.Member][f.Incarnation] = i
+		}
+	}
+
+	positions := map[int]bool{}
+	for _, byIncarnation := range byMember {
+		incarnations := slices.Sorted(maps.Keys(byIncarnation))
+		for _, incarnation := range incarnations[max(0, len(incarnations)-MaxIncarnations):] {
+			positions[byIncarnation[incarnation]] = true
+		}
+	}
+	return positions
 }

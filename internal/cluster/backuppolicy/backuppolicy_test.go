@@ -57,3 +57,44 @@ func TestOneFileOfEachIncarnationIsRetained(t *testing.T) {
 		t.Errorf("%v expired", expired)
 	}
 }
+
+// retainedAfter returns the names of the files that remain after a year of daily backups follows the given ones.
+func retainedAfter(files []File, daily File) (names []string) {
+	r := Retention{24 * time.Hour, 3}
+	for day := range 365 {
+		daily.Time, daily.Index = time.Unix(0, 0).AddDate(0, 0, 1+day), daily.Index+1
+		files = append(files, daily)
+		expired := r.Expired(files)
+		files = slices.DeleteFunc(files, func(f File) bool { return slices.Contains(expired, f) })
+	}
+	for _, f := range files[:len(files)-r.Keep] {
+		names = append(names, f.Name)
+	}
+	return names
+}
+
+func TestEachMembersLastBackupOfAnIncarnationNeverExpires(t *testing.T) {
+	files := []File{
+		{Name: "a early", Member: "a", Incarnation: 1, Index: 5},
+		{Name: "b last", Member: "b", Incarnation: 1, Index: 9},
+		{Name: "b misdated", Member: "b", Incarnation: 1, Index: 6},
+		{Name: "a last", Member: "a", Incarnation: 1, Index: 7},
+		{Name: "no member", Incarnation: 1, Index: 8},
+		{Name: "a second", Member: "a", Incarnation: 2, Index: 3},
+	}
+	want := []string{"b last", "a last", "a second"}
+	if got := retainedAfter(files, File{Member: "a", Incarnation: 3}); !slices.Equal(got, want) {
+		t.Errorf("retained %q, want %q", got, want)
+	}
+}
+
+func TestInventedIncarnationsDisplaceOnlyTheLiarsFiles(t *testing.T) {
+	files := []File{{Name: "honest", Member: "a", Incarnation: 1}}
+	for i := range uint64(100) {
+		files = append(files, File{Name: "false", Member: "liar", Incarnation: 1 + i})
+	}
+	want := append([]string{"honest"}, slices.Repeat([]string{"false"}, MaxIncarnations-1)...)
+	if got := retainedAfter(files, File{Member: "liar", Incarnation: 101}); !slices.Equal(got, want) {
+		t.Errorf("retained %q, want %q", got, want)
+	}
+}

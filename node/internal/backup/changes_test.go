@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -123,4 +124,22 @@ func (f *fixture) askWithApproval(route string, request any) {
 	}
 	f.approveOpen()
 	clustertest.Call(f.Cluster, f.Leader(), route, request, nil)
+}
+
+func TestANodeRetainsItsLastBackupBeforeARestore(t *testing.T) {
+	clustertest.NeedsOwnRaft(t)
+	withFixture(t, 1, nodetest.Options{}, func(f *fixture) {
+		m := f.Members[0]
+		older := clustertest.Backup(f.t, f.Cluster)
+		clustertest.MakeKey(f.t, m, "given-up")
+		schedule(m, node.BackupSchedule{Dir: f.dir, Every: time.Minute, Keep: 1})
+		time.Sleep(look)
+		clustertest.LoseLogs(f.Cluster)
+		names := f.files(m.Name)
+		clustertest.RestoreAll(f.t, f.Cluster, f.Members, older, node.RestoreOptions{AcceptLoss: true})
+		time.Sleep(5 * look)
+		if now := f.files(m.Name); len(now) != 2 || now[0] != names[len(names)-1] {
+			f.t.Errorf("the files are %v, want the last of %v and the newest", now, names)
+		}
+	})
 }

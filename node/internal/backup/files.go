@@ -22,12 +22,6 @@ const fileTimeLayout = "20060102T150405Z"
 
 var fileNamePattern = regexp.MustCompile(`^([a-z0-9][a-z0-9-]*)-[0-9a-f]{8}-([0-9]{8}T[0-9]{6}Z)\.backup$`)
 
-// A file is a backup that this node created, and whose name matches fileNamePattern.
-type file struct {
-	backuppolicy.File
-	member string // the MEMBER part of the file name
-}
-
 func (b *Manager) path(name string) string { return filepath.Join(b.schedule.Dir, name) }
 
 func (b *Manager) fileNamePrefix(member string) string {
@@ -39,8 +33,8 @@ func (b *Manager) fileName(member string, created time.Time) string {
 }
 
 // ownFiles returns this node's backups, sorted by file name, regardless of the MEMBER part of their
-// names.
-func (b *Manager) ownFiles() (files []file, err error) {
+// names. That part is each file's Member.
+func (b *Manager) ownFiles() (files []backuppolicy.File, err error) {
 	entries, err := os.ReadDir(b.schedule.Dir)
 	if err != nil {
 		return nil, err
@@ -55,26 +49,26 @@ func (b *Manager) ownFiles() (files []file, err error) {
 		if err != nil || entry.Name() != b.fileName(member, created) { // the comparison checks the CLUSTER part
 			continue
 		}
-		if incarnation, own := b.isOwn(entry.Name()); own {
-			files = append(files,
-				file{backuppolicy.File{Name: entry.Name(), Time: created, Incarnation: incarnation}, member})
+		if header, own := b.readOwnHeader(entry.Name()); own {
+			files = append(files, backuppolicy.File{
+				Name: entry.Name(), Time: created, Incarnation: header.Incarnation, Index: header.Index, Member: member,
+			})
 		}
 	}
 	return files, nil
 }
 
-// isOwn reports whether the unverified header of a backup file names this node and this cluster, and
-// returns the incarnation in that header (a number that grows with each recovery or restore). The file
-// name does not prove ownership, because a new member can have the name of a removed one.
-func (b *Manager) isOwn(name string) (incarnation uint64, own bool) {
+// readOwnHeader returns the unverified header of a backup file, and whether it names this node and this cluster. The
+// file name does not prove ownership, because a new member can have the name of a removed one.
+func (b *Manager) readOwnHeader(name string) (header fsm.BackupStatement, own bool) {
 	in, err := os.Open(b.path(name))
 	if err != nil {
-		return 0, false
+		return header, false
 	}
 	defer in.Close()
-	header, err := fsm.PeekBackup(in)
+	header, err = fsm.PeekBackup(in)
 	own = err == nil && header.Node == b.node.ID() && header.Cluster == b.node.ClusterID()
-	return header.Incarnation, own
+	return header, own
 }
 
 // listFiles returns this node's scheduled backups under the given member name, oldest first. Files dated
@@ -85,8 +79,8 @@ func (b *Manager) listFiles(member string, now time.Time) (files []backuppolicy.
 		return nil, err
 	}
 	for _, f := range own {
-		if f.member == member {
-			files = append(files, f.File)
+		if f.Member == member {
+			files = append(files, f)
 		}
 	}
 	firstFuture := slices.IndexFunc(files, func(f backuppolicy.File) bool { return f.Time.After(now) })
@@ -112,7 +106,7 @@ func (b *Manager) migrateFileNames(member string) error {
 
 	// Rename the oldest first, so that an interrupted migration can resume: mayBeRenamedByHand excludes
 	// every file that is older than one that already has the member name.
-	slices.SortFunc(files, func(x, y file) int { return x.Time.Compare(y.Time) })
+	slices.SortFunc(files, func(x, y backuppolicy.File) int { return x.Time.Compare(y.Time) })
 	for _, f := range files {
 		if b.mayBeRenamedByHand(f, files, member) {
 			continue
@@ -135,15 +129,15 @@ func (b *Manager) migrateFileNames(member string) error {
 //
 //   - Its MEMBER part adds a prefix or a suffix to another name in use, as "keep-node-a" does to "node-a".
 //   - A file that is at least as new has the member name. This includes f itself, which then needs no renaming.
-func (b *Manager) mayBeRenamedByHand(f file, ownFiles []file, member string) bool {
+func (b *Manager) mayBeRenamedByHand(f backuppolicy.File, ownFiles []backuppolicy.File, member string) bool {
 	extends := func(name string) bool {
-		return strings.HasSuffix(f.member, "-"+name) || strings.HasPrefix(f.member, name+"-")
+		return strings.HasSuffix(f.Member, "-"+name) || strings.HasPrefix(f.Member, name+"-")
 	}
 	if extends(member) || extends(b.node.Name()) {
 		return true
 	}
-	return slices.ContainsFunc(ownFiles, func(other file) bool {
-		return extends(other.member) || (other.member == member && !other.Time.Before(f.Time))
+	return slices.ContainsFunc(ownFiles, func(other backuppolicy.File) bool {
+		return extends(other.Member) || (other.Member == member && !other.Time.Before(f.Time))
 	})
 }
 

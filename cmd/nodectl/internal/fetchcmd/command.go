@@ -8,7 +8,7 @@
 //
 //   - A download gets its final name only after it has been verified, and is confirmed only once it is durable.
 //   - Only verified files of the current cluster count towards the retention, and no other backup is ever deleted.
-//   - No member's backup can block those of another member, or displace that member's newest one.
+//   - No member's backup can block those of another member, or displace that member's last one of an incarnation.
 //   - The directory and the cluster file are the only persistent state, so the process can be killed at any time.
 package fetchcmd
 

@@ -60,7 +60,7 @@ type fileVersion struct {
 
 // storedBackup describes a verified file.
 type storedBackup struct {
-	file      backuppolicy.File
+	file      backuppolicy.File   // only the name and the time; see retentionFile
 	statement fsm.BackupStatement // the signed header, which includes the log position
 	signer    string              // the fingerprint of the signer's node key
 	digest    dkek.Hash           // a hash of the state, from which a node can detect that the backup is outdated
@@ -114,13 +114,15 @@ func (d *directory) scanAndPrune(ctx context.Context, trusted client.ClusterFile
 	}
 
 	d.verifyCache = checked
-	d.rebuildHistory(verified)
-	d.prune(trusted.Cluster.Members)
+	d.rebuildHistory(verified, trusted)
+	for _, file := range d.retention.Expired(d.history) {
+		d.remove(file.Name)
+	}
 	return nil
 }
 
 // rebuildHistory sets d.history, d.newest and d.newestBySigner. verified must be sorted by the time in the file names.
-func (d *directory) rebuildHistory(verified []*storedBackup) {
+func (d *directory) rebuildHistory(verified []*storedBackup, trusted client.ClusterFile) {
 	// Files with a future time were fetched before the clock was set back, so they move to the front.
 	if i := slices.IndexFunc(verified, func(b *storedBackup) bool { return b.file.Time.After(time.Now()) }); i >= 0 {
 		verified = slices.Concat(verified[i:], verified[:i])
@@ -128,7 +130,7 @@ func (d *directory) rebuildHistory(verified []*storedBackup) {
 	d.history, d.newest = nil, nil
 	d.newestBySigner = map[string]*storedBackup{}
 	for _, stored := range verified {
-		d.history = append(d.history, stored.file)
+		d.history = append(d.history, stored.retentionFile(trusted))
 		d.newest = stored
 		old := d.newestBySigner[stored.signer]
 		if old == nil || backupfile.ComparePositions(stored.statement, old.statement) >= 0 {
@@ -137,18 +139,24 @@ func (d *directory) rebuildHistory(verified []*storedBackup) {
 	}
 }
 
-// prune deletes the expired backups. It retains each member's newest, so that forged backups from one member cannot
-// displace all the genuine ones.
-func (d *directory) prune(members []api.Endpoint) {
-	for _, file := range d.retention.Expired(d.history) {
-		isNewestOf := func(m api.Endpoint) bool {
-			stored := d.newestBySigner[m.Fingerprint]
-			return stored != nil && stored.file.Name == file.Name
-		}
-		if !slices.ContainsFunc(members, isNewestOf) {
-			d.remove(file.Name)
-		}
+// nonMembers is the [backuppolicy.File.Member] that all signers outside the cluster file share.
+const nonMembers = "non-members"
+
+// retentionFile describes b to the retention, which preserves each member's last backup of an incarnation. Forged
+// backups from one member therefore cannot displace the genuine ones.
+//
+// A member could also fill the disk by signing with ever new keys. A signer that is not in the cluster file therefore
+// counts as a member only in a superseded incarnation, of which [directory.verifyAndStore] accepts no more backups.
+func (b *storedBackup) retentionFile(trusted client.ClusterFile) backuppolicy.File {
+	file, current := b.file, trusted.Cluster.Incarnation
+	file.Incarnation, file.Index = min(b.statement.Incarnation, current+maxUnconfirmedRestores), b.statement.Index
+	isSigner := func(m api.Endpoint) bool { return m.Fingerprint == b.signer }
+	if file.Incarnation < current || slices.ContainsFunc(trusted.Cluster.Members, isSigner) {
+		file.Member = b.signer
+	} else if file.Incarnation > current { // for example, a recovery that the operators have abandoned
+		file.Member = nonMembers
 	}
+	return file
 }
 
 // remove deletes a file. It only logs a failure, because a file that cannot be deleted must not stop new backups.
@@ -166,10 +174,8 @@ func (d *directory) load(ctx context.Context, name string, at time.Time, trusted
 			"file", name, "error", err)
 		return nil
 	}
-	incarnation := min(b.Incarnation, trusted.Cluster.Incarnation+maxUnconfirmedRestores)
-	file := backuppolicy.File{Name: name, Time: at, Incarnation: incarnation}
 	return &storedBackup{
-		file: file, statement: b.BackupStatement, signer: signerOf(b),
+		file: backuppolicy.File{Name: name, Time: at}, statement: b.BackupStatement, signer: signerOf(b),
 		digest: b.State.BackupDigest(), operators: latestOperators(b),
 	}
 }

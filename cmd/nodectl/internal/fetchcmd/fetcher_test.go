@@ -28,14 +28,19 @@ import (
 type site struct {
 	*nodetest.Cluster
 	t                *testing.T
+	options          nodetest.Options
 	key              *nodetest.Operator
 	dir, clusterPath string
 }
 
 func inSite(t *testing.T, nodes int, test func(*testing.T, *site)) {
+	inSiteWith(t, nodes, nodetest.Options{Blank: true}, test)
+}
+
+func inSiteWith(t *testing.T, nodes int, options nodetest.Options, test func(*testing.T, *site)) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		s := &site{t: t, key: nodetest.NewOperator("offsite"), dir: t.TempDir()}
+		s := &site{t: t, options: options, key: nodetest.NewOperator("offsite"), dir: t.TempDir()}
 		s.clusterPath = filepath.Join(t.TempDir(), "cluster.json")
 		s.startCluster(nodes)
 		test(t, s)
@@ -51,7 +56,7 @@ func (s *site) must(err error) {
 
 // startCluster starts a cluster that admits the fetcher, and installs its cluster file.
 func (s *site) startCluster(nodes int) {
-	s.Cluster = nodetest.StartWith(s.t, nodes, nodetest.Options{Blank: true})
+	s.Cluster = nodetest.StartWith(s.t, nodes, s.options)
 	config := s.OperatorConfig(0)
 	add := api.ClientAddRequest{Name: "offsite", Public: s.key.Public().Public, Role: api.Fetcher}
 	if _, err := config.Client.ClientAdd(s.t.Context(), add); !errors.Is(err, &api.Error{Code: api.CodeUnapproved}) {

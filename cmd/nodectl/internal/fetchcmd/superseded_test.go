@@ -1,0 +1,92 @@
+package fetchcmd
+
+import (
+	"fmt"
+	"path/filepath"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/backuppolicy"
+	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+// recoverWithoutKey creates a key that one member misses, and recovers the cluster from that member. It returns the
+// name of the file in which f has stored the key.
+func (s *site) recoverWithoutKey(f *fetcher, name string) (file string) {
+	ctx, survivor := s.t.Context(), s.Follower()
+	survivor.Crash()
+	_, err := s.Leader().CreateKey(ctx, node.KeySpec{Name: name, Type: hsm.ECDSAP256})
+	s.must(err)
+	s.poll(f)
+	options := node.RecoverOptions{Reason: "destroyed"}
+	for _, m := range s.Members {
+		if m != survivor {
+			m.Crash()
+			options.Lost = append(options.Lost, m.Name)
+		}
+	}
+
+	s.Network.Resume(survivor.Host)
+	stopped, err := node.OpenStopped(ctx, survivor.Config)
+	s.must(err)
+	plan, err := stopped.PlanRecovery(ctx, options)
+	s.must(err)
+	signature, err := fsm.SignMessage(s.Operators[0].Key, fsm.DomainRecover, plan.Statement)
+	s.must(err)
+	s.must(stopped.Recover(ctx, plan, []fsm.Approval{{Operator: s.Operators[0].Public().Fingerprint(), Signature: signature}}))
+	s.must(stopped.Close())
+	survivor.Start()
+	s.Members = append(s.Members[:0], survivor)
+	s.must(s.OperatorConfig(0).Cluster.Write(s.clusterPath))
+	return f.dir.newest.file.Name
+}
+
+func TestTheOnlyFileWithAKeySurvivesARecovery(t *testing.T) {
+	inSiteWith(t, 3, nodetest.Options{}, func(t *testing.T, s *site) {
+		f := s.newFetcher()
+		f.dir.retention.Interval = time.Second
+		s.poll(f)
+		file := s.recoverWithoutKey(f, "payroll")
+		for range 3 {
+			s.poll(f)
+		}
+		if f.dir.newest.statement.Incarnation != 2 || !slices.Contains(s.files("*"), filepath.Join(s.dir, file)) {
+			t.Errorf("want %s and a backup of the recovered cluster, got %v", file, s.files("*"))
+		}
+	})
+}
+
+// A member can invent signers, but not a backup of an incarnation that the cluster file shows to be superseded.
+func TestInventedSignersDoNotFillTheDisk(t *testing.T) {
+	trusted := client.ClusterFile{Cluster: api.Cluster{Incarnation: 2, Members: []api.Endpoint{{Fingerprint: "a"}}}}
+	var verified []*storedBackup
+	store := func(name, signer string, incarnation uint64) {
+		b := &storedBackup{file: backuppolicy.File{Name: name, Time: time.Unix(int64(len(verified)), 0)}, signer: signer}
+		b.statement.Incarnation = incarnation
+		verified = append(verified, b)
+	}
+	store("lost member", "b", 1)
+	store("honest", "a", 2)
+	for i := range uint64(100) {
+		store("false", fmt.Sprint("invented", i), 2+i%10)
+	}
+	d := &directory{retention: backuppolicy.Retention{Interval: time.Second, Keep: 1}}
+	d.rebuildHistory(verified, trusted)
+	var retained []string
+	expired := d.retention.Expired(d.history)
+	for _, f := range d.history {
+		if !slices.Contains(expired, f) {
+			retained = append(retained, f.Name)
+		}
+	}
+	want := append([]string{"lost member", "honest"}, slices.Repeat([]string{"false"}, maxUnconfirmedRestores)...)
+	if !slices.Equal(retained, want) {
+		t.Errorf("retained %q, want %q", retained, want)
+	}
+}
