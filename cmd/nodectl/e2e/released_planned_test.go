@@ -169,8 +169,11 @@ const sampleSettles = 30 * time.Second
 
 // hasSample reports whether the release must have an archive, judging by the feature that the archive needs.
 func (r release) hasSample(archive string) bool {
-	if archive == "rebuilt.tar.gz" {
+	switch archive {
+	case "rebuilt.tar.gz":
 		return r.offers("cluster change")
+	case "applying.tar.gz":
+		return r.offers("cluster backup fetch")
 	}
 	return r.offers("plan approve")
 }
@@ -212,8 +215,8 @@ func (s sample) open(config node.Config) {
 	})
 }
 
-// startPlanned starts the nodes of planned.tar.gz or rebuilt.tar.gz when that sample has this age. Their issuer of JWTs
-// is gone.
+// startPlanned starts the nodes of a sample that cluster setup has created, when that sample has this age. Their issuer
+// of JWTs is gone.
 func (s sample) startPlanned(age time.Duration) {
 	time.Sleep(time.Until(s.made) + age + time.Minute)
 	dirs, err := filepath.Glob(s.path("D/node-*"))

@@ -30,7 +30,7 @@ type Release struct {
 // all lists the releases, the oldest first.
 var all = []Release{
 	{"0.1.0", "71ddf92", 10}, {"0.2.0", "62f5b3d", 10}, {"0.3.0", "1ba50a7", 10}, {"0.4.0", "8ce9ebc", 11},
-	{"0.5.0", "1a1e1fe", 12},
+	{"0.5.0", "1a1e1fe", 12}, {"0.6.0", "76754b5", 13},
 }
 
 // Newest returns the newest release.

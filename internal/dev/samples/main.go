@@ -72,6 +72,7 @@ func write(folder string) (err error) {
 		{"rebuilt.tar.gz", (*generator).rebuilt, "node/operator/internal/draft/rebuild.go"},
 		{"attested.tar.gz", (*generator).attested, "hsm/applet/testroot.go"},
 		{"fenced.tar.gz", (*generator).fenced, "cmd/nodectl/internal/fetchcmd"},
+		{"applying.tar.gz", (*generator).applying, "cmd/nodectl/internal/fetchcmd"},
 		{"files/unsigned.backup", (*generator).unsignedBackup, "fsm/backup_unsigned.go"},
 		{"files/known-removals", (*generator).knownRemovals, "node/internal/recovery/member_removals.go"},
 	}

@@ -22,6 +22,8 @@ var (
 	rebuiltScript string
 	//go:embed fenced.sh
 	fencedScript string
+	//go:embed applying.sh
+	applyingScript string
 )
 
 // planned makes a small cluster by plans, with tokens and logins. Its last plan is interrupted during a rekey.
@@ -34,6 +36,9 @@ func (m *generator) rebuilt() { m.recordCluster("rebuilt", rebuiltScript) }
 // fenced creates a cluster with required auditing, an off-site backup and a paper escrow. It was recovered at one node,
 // which has fenced the other two.
 func (m *generator) fenced() { m.recordCluster("fenced", fencedScript) }
+
+// applying creates a cluster with a fetcher's directory. Its last plan, an apply, is interrupted.
+func (m *generator) applying() { m.recordCluster("applying", applyingScript) }
 
 // recordCluster sets up a cluster, runs a script against it, and writes its directory to NAME.tar.gz.
 func (m *generator) recordCluster(name, script string) {

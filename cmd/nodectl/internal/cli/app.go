@@ -21,6 +21,7 @@ import (
 	"encoding/hex"
 	"errors"
 	"io"
+	"net"
 	"strings"
 	"time"
 
@@ -50,6 +51,8 @@ type App struct {
 	Getenv func(string) string
 	// Devices opens a device for the commands that access one directly. If it is nil, package hsm/drivers is used.
 	Devices DeviceOpener
+	// Dial opens a session's connections to the nodes. If it is nil, TCP is used.
+	Dial func(ctx context.Context, address string) (net.Conn, error)
 	// Commands adds all commands and their shell completion to root.
 	Commands func(a *App, root *cobra.Command)
 

@@ -89,7 +89,7 @@ func (a *App) Connect(ctx context.Context) (*Session, error) {
 	if addresses != nil {
 		config.Addresses = addresses
 	}
-	config.Approval = a.Approval
+	config.Approval, config.Dial = a.Approval, a.Dial
 	if !isSocket {
 		if s.Signer, err = a.LoadKey(ctx); err != nil {
 			return nil, err
