@@ -39,6 +39,8 @@ type NarrowedClient struct {
 	Change string
 	// Later is the encoded later row that caused the change.
 	Later []byte
+	// Result is the narrowed row, or nil if the client is removed.
+	Result *Client
 	// Widens is set if the client may gain access that it does not have in the backup. That happens if
 	// it gets different issuer keys, or if one of its usage limits is dropped or replaced by one that
 	// may allow more. Later is not signed, so the caller must then make sure that it comes from a
@@ -106,6 +108,7 @@ func (t *txn) narrowClients(laterRows [][]byte) (narrowed []NarrowedClient) {
 			Name:   client.Name,
 			Change: describeAttrChanges(client.auditAttrs(), updated.auditAttrs()),
 			Later:  encoded,
+			Result: updated,
 			Widens: changesIssuerKeys || relaxesLimits,
 		})
 	}

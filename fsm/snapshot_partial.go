@@ -67,6 +67,37 @@ func (s *backingSnapshot) readAndCheckHash(skip func(row) bool) (view *View, err
 	return view, nil
 }
 
+// ScanKeys calls onKey for each key, and then onVersion for each key version. If v is partial, it reads the omitted
+// rows from their snapshot, and can fail. It must not be called on [BackupSummary.State], which has no keys.
+func (v *View) ScanKeys(onKey func(*Key), onVersion func(*Version)) error {
+	for key := range v.Keys("" /* prefix */, "" /* after */) {
+		onKey(key)
+	}
+	if backing := v.unloadedRows; backing != nil {
+		const skipRow = true
+		_, err := backing.readAndCheckHash(func(r row) bool {
+			if !backing.isOmitted(r) {
+				return skipRow
+			}
+			// The reader reuses the memory of r for the next row, so the callbacks receive copies.
+			switch r := r.(type) {
+			case *Key:
+				onKey(new(*r))
+			case *Version:
+				onVersion(r.cloneUnpacked())
+			}
+			return skipRow
+		})
+		if err != nil {
+			return err
+		}
+	}
+	for version := range v.AllVersions(VersionRef{}) {
+		onVersion(version)
+	}
+	return nil
+}
+
 // allLoadedRows returns an iterator over the rows that v has in memory, sorted by table and primary key.
 func (v *View) allLoadedRows() iter.Seq[row] {
 	return func(yield func(row) bool) {

@@ -1,0 +1,222 @@
+package missing
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+)
+
+// A backupFile is a backup with its unverified header.
+type backupFile struct {
+	path string
+	fsm.BackupStatement
+}
+
+// A series identifies the backups that one member wrote in one incarnation, of which the last contains the others.
+// Each member has its own, so that one member cannot hide the others' backups behind a forged one.
+type series struct {
+	cluster     dkek.ClusterID
+	incarnation uint64
+	node        dkek.NodeID
+}
+
+// compareBackups compares the backups in evidence that the state is not known to contain.
+func (c *comparison) compareBackups(ctx context.Context, evidence Evidence) {
+	related := slices.Concat([]dkek.ClusterID{c.cluster.ID}, c.cluster.RebuiltFrom)
+	var files []backupFile
+	for _, path := range evidence.Backups {
+		file, err := peekBackup(path)
+		if err != nil {
+			c.addUnreadable(path, err)
+			continue
+		}
+		files, related = append(files, file), append(related, file.Cluster)
+	}
+	files = append(files, c.listBackups(evidence.BackupDirs)...)
+
+	compared := map[series]uint64{} // the highest log index that has been compared
+	for _, file := range files {
+		own := series{file.Cluster, file.Incarnation, file.Node}
+		if c.contains(file) || file.Index <= compared[own] {
+			continue
+		}
+		// Only the content shows whether another cluster was rebuilt from this one, which it cannot be if it is older.
+		isRelated := slices.Contains(related, file.Cluster)
+		if !isRelated && file.Time < c.state.View.Time() {
+			continue
+		}
+		if err := c.compareBackup(ctx, file, isRelated); err != nil {
+			c.addUnreadable(file.path, err)
+			continue
+		}
+		compared[own] = file.Index
+	}
+}
+
+// contains reports whether the state is the result of the same log as file, up to the same or a later entry.
+func (c *comparison) contains(file backupFile) bool {
+	sameLog := file.Cluster == c.cluster.ID && file.Incarnation == c.cluster.Incarnation
+	return sameLog && file.Index <= c.state.View.Index()
+}
+
+// isFollowedBy reports whether file is a backup of the state's own cluster, from a later position in its history.
+func (c *comparison) isFollowedBy(file backupFile) bool {
+	return file.Cluster == c.cluster.ID && file.Incarnation >= c.cluster.Incarnation && !c.contains(file)
+}
+
+// compareBackup verifies and compares one backup. Unless isRelated is set, it ignores a backup whose cluster was not
+// rebuilt from the state's.
+func (c *comparison) compareBackup(ctx context.Context, file backupFile, isRelated bool) error {
+	keys, err := c.newKeyComparison()
+	if err != nil {
+		return err
+	}
+	b, err := scanBackup(ctx, file.path, keys.addKey, keys.addVersion)
+	if err != nil {
+		return err
+	}
+	cluster, _ := b.State.Cluster()
+	isSuccessor := slices.Contains(cluster.RebuiltFrom, c.cluster.ID)
+	if b.State.Rebuilding() || (!isRelated && !isSuccessor) {
+		return nil // an unfinished rebuild has only what its own backup had
+	}
+
+	src := source{name: file.path, view: b.State, isLater: c.isFollowedBy(file)}
+	switch {
+	case src.isLater:
+		c.addOutdated("newer backup", file.path,
+			file.path+" is a newer backup; use that file unless you need the earlier state")
+	case isSuccessor:
+		c.addOutdated("rebuilt as "+file.Cluster.String(), file.path,
+			file.path+" is a backup of the rebuilt cluster; use that file unless the rebuild was only a drill")
+	}
+	c.compareState(src)
+	c.addKeyRestrictions(src, keys)
+	c.addImportableVersions(file.path, keys)
+	return nil
+}
+
+func (c *comparison) addOutdated(subject, source, reason string) {
+	c.add(subject, Difference{Kind: Outdated, Source: source, Text: c.state.Name + " is outdated: " + reason})
+}
+
+func (c *comparison) addUnreadable(source string, err error) {
+	text := fmt.Sprintf("cannot compare with %s, which may have keys or revocations that are missing: %v", source, err)
+	c.add("unreadable "+source, Difference{Kind: Unreadable, Source: source, Text: text})
+}
+
+// listBackups returns the signed backups in dirs, with the newest of each series first. It reports a file that has
+// the name of a backup, but no readable header. A directory that does not exist is empty.
+func (c *comparison) listBackups(dirs []string) (files []backupFile) {
+	for _, dir := range dirs {
+		entries, err := os.ReadDir(dir)
+		if err != nil && !errors.Is(err, fs.ErrNotExist) {
+			c.addUnreadable(dir, err)
+		}
+		for _, entry := range entries {
+			if strings.HasPrefix(entry.Name(), ".") { // a temporary file
+				continue
+			}
+			path := filepath.Join(dir, entry.Name())
+			file, err := peekBackup(path)
+			wasDeleted := errors.Is(err, fs.ErrNotExist) && entry.Type().IsRegular()
+			if err == nil && !file.Unsigned() {
+				files = append(files, file)
+			} else if err != nil && filepath.Ext(path) == ".backup" && !wasDeleted {
+				c.addUnreadable(path, err)
+			}
+		}
+	}
+	slices.SortStableFunc(files, func(a, b backupFile) int {
+		return cmp.Or(bytes.Compare(a.Cluster[:], b.Cluster[:]),
+			cmp.Compare(b.Incarnation, a.Incarnation), cmp.Compare(b.Index, a.Index))
+	})
+	return files
+}
+
+// peekBackup reads the header of the backup at path.
+func peekBackup(path string) (backupFile, error) {
+	file, err := openRegular(path)
+	if err != nil {
+		return backupFile{}, err
+	}
+	defer file.Close()
+	statement, err := fsm.PeekBackup(file)
+	return backupFile{path, statement}, err
+}
+
+// openRegular opens a file, unless it is one that could block the caller, such as a pipe.
+func openRegular(path string) (*os.File, error) {
+	if info, err := os.Stat(path); err == nil && !info.Mode().IsRegular() {
+		return nil, errors.New("it is not a regular file, so it cannot be read again")
+	}
+	return os.Open(path)
+}
+
+// scanBackup verifies the backup at path like [fsm.ScanBackupOrUnsigned]. It ignores any bytes after the backup, such
+// as the line ends that some transfers append.
+func scanBackup(
+	ctx context.Context, path string, onKey func(*fsm.Key), onVersion func(*fsm.Version),
+) (*fsm.BackupSummary, error) {
+	if err := ctx.Err(); err != nil {
+		return nil, err
+	}
+	file, err := openRegular(path)
+	if err != nil {
+		return nil, err
+	}
+	defer file.Close()
+	defer context.AfterFunc(ctx, func() { file.Close() })() // makes the next read fail
+
+	var header bytes.Buffer
+	statement, err := fsm.PeekBackup(io.TeeReader(file, &header))
+	if err != nil {
+		return nil, err
+	}
+	snapshot := io.LimitReader(file, int64(min(statement.Size, 1<<62))) // a forged size must not overflow
+	return fsm.ScanBackupOrUnsigned(io.MultiReader(&header, snapshot), onKey, onVersion)
+}
+
+// LaterOperatorChanges returns the changes of the operators and the policy that follow those in view, oldest first,
+// according to the later backups in dirs. Each change is signed by the operators of the preceding set, beginning with
+// the set in view, so it can be applied although the backups themselves may be forged.
+//
+// A backup of an earlier incarnation is not used. The operators who began the later incarnation have accepted that
+// its changes were discarded, and may have relied on that.
+func LaterOperatorChanges(ctx context.Context, view *fsm.View, dirs []string) (longest []fsm.OperatorSetRecord) {
+	c := newComparison(StateOf("", view))
+	verified := map[series]bool{}
+	for _, file := range c.listBackups(dirs) {
+		own := series{file.Cluster, file.Incarnation, file.Node}
+		if !c.isFollowedBy(file) || verified[own] {
+			continue
+		}
+		b, err := scanBackup(ctx, file.path, func(*fsm.Key) {}, func(*fsm.Version) {})
+		if err != nil {
+			continue // Find reports the file
+		}
+		verified[own] = true
+		if !b.HasSet(c.cluster.Operators) {
+			continue
+		}
+		var changes []fsm.OperatorSetRecord
+		for record := range b.State.OperatorChanges(c.cluster.Operators.Number + 1) {
+			changes = append(changes, *record)
+		}
+		if len(changes) > len(longest) {
+			longest = changes
+		}
+	}
+	return longest
+}

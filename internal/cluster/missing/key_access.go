@@ -1,0 +1,118 @@
+package missing
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+)
+
+// AdmitsMore reports whether a key with the client list current admits a caller whom the list restriction excludes.
+// An empty list admits everybody.
+func AdmitsMore[Client comparable](current, restriction []Client) bool {
+	isExcluded := func(client Client) bool { return !slices.Contains(restriction, client) }
+	return len(restriction) > 0 && (len(current) == 0 || slices.ContainsFunc(current, isExcluded))
+}
+
+// addKeyRestrictions reports the keys that src restricts to fewer clients, and the versions that it has withdrawn.
+func (c *comparison) addKeyRestrictions(src source, k *keyComparison) {
+	var restricted []*keySummary
+	for key, own := range k.counterpart {
+		if AdmitsMore(own.clients, key.clients) {
+			restricted = append(restricted, key)
+		}
+	}
+	slices.SortFunc(restricted, func(a, b *keySummary) int { return cmp.Compare(a.name, b.name) })
+	for _, key := range restricted {
+		c.addClientList(src, k.counterpart[key], key.clients)
+	}
+
+	slices.SortFunc(k.withdrawn, func(a, b withdrawnVersion) int {
+		return cmp.Or(cmp.Compare(a.key.name, b.key.name), cmp.Compare(a.number, b.number))
+	})
+	for _, v := range k.withdrawn {
+		c.addWithdrawnVersion(src, v)
+	}
+}
+
+// addClientList reports that src restricts the state's key to the given clients.
+func (c *comparison) addClientList(src source, key *keySummary, clients []dkek.Fingerprint) {
+	// If the lists overlap, the command keeps only the common clients, so that it grants nothing.
+	common := slices.DeleteFunc(slices.Clone(clients), func(client dkek.Fingerprint) bool {
+		return !slices.Contains(key.clients, client)
+	})
+	if len(common) > 0 {
+		clients = common
+	}
+	var names, flags []string
+	for _, fingerprint := range clients {
+		name := fingerprint.String()
+		if client, ok := c.state.View.Client(fingerprint); ok {
+			name = client.Name
+		}
+		names, flags = append(names, name), append(flags, flag("--client", name))
+	}
+	c.addChange(KeyAccess, "clients of "+key.name, src.name,
+		fmt.Sprintf("key %s admits other clients, but was restricted to %s", key.name, strings.Join(names, ", ")),
+		command("key set", []string{key.name}, flags...))
+}
+
+// addWithdrawnVersion reports that src has disabled or deleted v.
+//
+// A deletion is repeated only if src is later than the state. Otherwise the operators may have brought the version
+// back on purpose, and a pasted command must not destroy it. Disabling it takes the access away too, and can be undone.
+func (c *comparison) addWithdrawnVersion(src source, v withdrawnVersion) {
+	name := fmt.Sprintf("%s@%d", v.key.name, v.number)
+	change := "deleted"
+	if v.later == fsm.Disabled {
+		change = "disabled"
+	}
+	var commands []string
+	switch {
+	case v.later != fsm.Disabled && src.isLater:
+		commands = []string{command("key delete", []string{name})}
+	case v.state == fsm.Enabled:
+		commands = []string{command("key disable", []string{name})}
+	}
+	c.addChange(KeyAccess, "version "+name, src.name,
+		fmt.Sprintf("key version %s is %s, but was %s", name, v.state, change), commands...)
+}
+
+// compareRules reports the approval rules of src that the state's rules do not enforce.
+func (c *comparison) compareRules(src source) {
+	for record := range src.view.NewestRules() {
+		own := c.state.View.Rule(record.Name)
+		if !record.RequiresApproval() || (own.RequiresApproval() && enforces(own.Rule, record.Rule)) {
+			continue
+		}
+		var approvers []string
+		for _, approver := range slices.Concat(record.Rule.Approvers, record.Rule.Clients) {
+			approvers = append(approvers, approver.Name)
+		}
+		slices.Sort(approvers)
+		flags := []string{
+			flag("--approvals", fmt.Sprint(record.Rule.Approvals)), flag("--approvers", strings.Join(approvers, ",")),
+		}
+		if record.Rule.ExcludesAsker {
+			flags = append(flags, "--exclude-asker")
+		}
+		c.addChange(KeyAccess, "rule of "+record.Name, src.name,
+			fmt.Sprintf("key %s has a weaker approval rule or none, but required approval by %s",
+				record.Name, record.Rule),
+			command("key rule set", []string{record.Name}, flags...))
+	}
+}
+
+// enforces reports whether every set of approvals that satisfies rule also satisfies other.
+func enforces(rule, other fsm.KeyRule) bool {
+	permitted := fsm.OperatorSet{Operators: slices.Concat(other.Approvers, other.Clients)}
+	for _, approver := range slices.Concat(rule.Approvers, rule.Clients) {
+		if _, ok := permitted.Find(approver.Fingerprint()); !ok {
+			return false
+		}
+	}
+	return rule.Approvals >= other.Approvals && (rule.ExcludesAsker || !other.ExcludesAsker)
+}

@@ -1,0 +1,118 @@
+package missing
+
+import (
+	"crypto/sha256"
+	"encoding/binary"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+)
+
+// A versionID is a hash of one property by which a key version can be recognised in another state.
+type versionID [16]byte
+
+// versionIDs returns the properties of v, a version of the named key. Two versions that share one are the same.
+//
+// No single property survives everything. A rekey changes the wrapped key, and a destruction removes it. An import
+// changes the creation time, unless it is part of a rebuild, and can change the name.
+func versionIDs(name string, v *fsm.Version) []versionID {
+	ids := []versionID{numberedID(name, v.N, v.FirstCreated())}
+	values := [][]byte{v.Material.Public, v.Material.Blob}
+	if v.Former != nil {
+		values = append(values, v.Former.Blob)
+	}
+	if v.Imported != nil {
+		values = append(values, v.Imported.Mark)
+		if source := v.Imported.Source; source != (dkek.Hash{}) { // the hash of the wrapped key that was imported
+			ids = append(ids, versionID(source[:]))
+		}
+	}
+	for _, value := range values {
+		if len(value) > 0 {
+			ids = append(ids, hashID(value))
+		}
+	}
+	return ids
+}
+
+// anyTime replaces the creation time in the ID of a symmetric version that was adopted from a device's quarantine. Only
+// its name and number connect such a version with the one that the cluster had lost.
+const anyTime = -1
+
+func numberedID(name string, number uint64, created int64) versionID {
+	encoded := binary.BigEndian.AppendUint64([]byte(name), number)
+	return hashID(binary.BigEndian.AppendUint64(encoded, uint64(created)))
+}
+
+func hashID(value []byte) versionID {
+	sum := sha256.Sum256(value)
+	return versionID(sum[:])
+}
+
+// A keySummary holds what a comparison needs of a key, and omits the rest to save memory.
+type keySummary struct {
+	name    string
+	clients []dkek.Fingerprint // see [fsm.KeyPolicy.Clients]
+
+	numbers     []uint64 // the numbers of its versions; set only in a keyIndex
+	isGenerated bool     // its oldest version was generated in the cluster; set only in a keyIndex
+}
+
+// An indexedVersion is a key version of the examined state.
+type indexedVersion struct {
+	key    *keySummary
+	number uint64
+	state  fsm.VersionState
+}
+
+// A keyIndex finds the keys and versions of the examined state. Its add methods are the callbacks of a [keyScanner].
+type keyIndex struct {
+	byID     map[fsm.KeyID]*keySummary
+	byName   map[string]*keySummary
+	versions map[versionID]*indexedVersion
+}
+
+func newKeyIndex() *keyIndex {
+	return &keyIndex{
+		byID:     map[fsm.KeyID]*keySummary{},
+		byName:   map[string]*keySummary{},
+		versions: map[versionID]*indexedVersion{},
+	}
+}
+
+func (x *keyIndex) addKey(key *fsm.Key) {
+	summary := &keySummary{name: key.Name, clients: key.Policy.Clients}
+	x.byID[key.ID], x.byName[key.Name] = summary, summary
+}
+
+func (x *keyIndex) addVersion(v *fsm.Version) {
+	key := x.byID[v.Key]
+	if key == nil {
+		return // possible only in a forged backup
+	}
+	if len(key.numbers) == 0 || v.N < key.numbers[0] {
+		key.isGenerated = !v.Foreign()
+		key.numbers = slices.Insert(key.numbers, 0, v.N)
+	} else {
+		key.numbers = append(key.numbers, v.N)
+	}
+
+	indexed := &indexedVersion{key: key, number: v.N, state: v.State}
+	for _, id := range versionIDs(key.name, v) {
+		x.versions[id] = indexed
+	}
+	if v.Adopted && len(v.Material.Public) == 0 {
+		x.versions[numberedID(key.name, v.N, anyTime)] = indexed
+	}
+}
+
+// find returns the state's counterpart of another state's version, or nil. ids are the [versionIDs] of that version.
+func (x *keyIndex) find(name string, number uint64, ids []versionID) *indexedVersion {
+	for _, id := range ids {
+		if found := x.versions[id]; found != nil {
+			return found
+		}
+	}
+	return x.versions[numberedID(name, number, anyTime)]
+}

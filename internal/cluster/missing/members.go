@@ -1,0 +1,79 @@
+package missing
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+)
+
+// compareMembers reports the members that src has removed.
+func (c *comparison) compareMembers(src source) {
+	for member := range c.state.View.Members() {
+		if _, wasRemoved := src.view.Removed(member.ID); wasRemoved {
+			c.addRemovedMember(src.name, member)
+		}
+	}
+}
+
+// addRemovedMember reports the removal of member, unless the procedure removes the member anyway.
+func (c *comparison) addRemovedMember(source string, member *fsm.Member) {
+	if c.state.Rebuild || slices.Contains(c.state.Lost, member.ID) {
+		return
+	}
+	c.addChange(Access, "member "+member.ID.String(), source,
+		member.Name+" is a member, but was removed", command("cluster remove", []string{member.Name}))
+}
+
+// compareJoinTokens reports the join tokens that were used or revoked in src. A rebuilt cluster has no join tokens.
+func (c *comparison) compareJoinTokens(src source) {
+	if !src.isLater || c.state.Rebuild {
+		return
+	}
+	for token := range c.state.View.Tokens() {
+		if _, remains := src.view.Token(token.Fingerprint); remains || token.Expires <= src.view.Time() {
+			continue
+		}
+		c.addChange(Access, "join token "+token.Fingerprint.String(), src.name,
+			fmt.Sprintf("join token %.8s is valid, but was used or revoked", token.Fingerprint),
+			command("cluster token remove", []string{token.Fingerprint.String()}))
+	}
+}
+
+// compareDevices reports the devices that only src records as lost.
+func (c *comparison) compareDevices(src source) {
+	recordedAsLost := map[string]bool{}
+	for device := range c.state.View.FormerDevices() {
+		recordedAsLost[device.Serial] = device.Lost != ""
+	}
+	for row := range src.view.FormerDevices() {
+		if row.Lost != "" && !recordedAsLost[row.Serial] {
+			device := *row
+			device.KCV = row.Exposure(src.view).KCV
+			c.addDevice(src.name, device)
+		}
+	}
+}
+
+// addDevice reports that the state does not record the loss of device or, if it is not lost, that it has a DKEK.
+func (c *comparison) addDevice(source string, device fsm.FormerDevice) {
+	// An entry without a serial number stands for the devices that did not fit into the state's list.
+	serial := cmp.Or(device.Serial, hints.UnlistedDevices)
+	recordLoss := func(reason string) string {
+		return command("device retire", []string{serial},
+			"--lost", flag("--kcv", device.KCV.String()), flag("--reason", reason))
+	}
+	if device.Lost != "" {
+		c.addChange(Access, "lost device "+serial, source,
+			fmt.Sprintf("device %s is not recorded as lost, but was lost with the DKEK %v (%s)",
+				serial, device.KCV, device.Lost),
+			recordLoss(device.Lost))
+		return
+	}
+	c.add("device "+serial, Difference{Kind: Access, Source: source,
+		Text: fmt.Sprintf("device %s is not recorded, but has received the DKEK %v according to %s. "+
+			"If somebody else may have the device, record that afterwards: %s",
+			serial, device.KCV, source, recordLoss("TEXT"))})
+}

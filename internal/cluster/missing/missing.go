@@ -1,0 +1,203 @@
+// Package missing determines what a state of a cluster is missing, according to the evidence at hand.
+//
+// A later state does not always contain an earlier one. A recovery, restore, resume or rebuild discards changes, and
+// those can include new keys and revocations. Every command that adopts, merges or discards a state therefore calls
+// [Find], instead of comparing log positions or times.
+//
+// One member can forge a backup, and the other evidence is not signed either. Find therefore changes nothing. It
+// describes each difference, with the commands by which the operators can repeat the change. Only the changes that
+// the operators signed may be applied without them, and [LaterOperatorChanges] returns those.
+package missing
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/text/words"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// Evidence lists the records with which [Find] compares a state. Every field is optional.
+type Evidence struct {
+	// Backups are the paths of backup files, which may belong to any cluster.
+	Backups []string
+	// BackupDirs are directories. Of the backups in them, Find reads each member's last one in each incarnation. It
+	// ignores those of clusters that no rebuild connects with the state or with one of Backups.
+	BackupDirs []string
+
+	ClusterFile *ClusterFile // the user's file for the state's cluster
+	Escrows     []Escrow     // the user's escrow files for that cluster, and for those connected with it by rebuilds
+	Node        NodeRecords
+}
+
+// A ClusterFile is the content of a user's cluster file.
+type ClusterFile struct {
+	Cluster   api.Cluster
+	Operators fsm.OperatorSet // zero if the file pins no operators
+}
+
+// An Escrow describes an escrow file.
+type Escrow struct {
+	Path string
+	KCV  dkek.KCV // check value of the file's DKEK
+	Time int64    // creation time, in Unix milliseconds
+}
+
+// NodeRecords are a surviving node's own records of changes that came after the state.
+type NodeRecords struct {
+	PreviousState  *fsm.View          // the state that the node had last, if it is still readable
+	RemovedClients []*fsm.Client      // the state's clients that were removed
+	ClientRows     [][]byte           // the last known rows of clients, encoded by [fsm.Client.Encode]
+	Devices        []fsm.FormerDevice // devices whose DKEK or loss the state does not record
+}
+
+// nodeRecordsName refers to [NodeRecords] in messages.
+const nodeRecordsName = "this node's records"
+
+// A Kind classifies a [Difference]. The kinds are declared in the order in which their commands must be run: a key
+// can be imported only after its rule has been set, and only before a rekey.
+type Kind int
+
+const (
+	Unreadable  Kind = iota // a file could not be compared
+	Outdated                // there is a later state, which the user may prefer
+	Operators               // a signed change of the operators or the policy
+	Access                  // access was taken away from a client, token, member or device
+	KeyAccess               // a key was restricted, disabled or deleted
+	KeyVersions             // live key versions
+	DKEK                    // a newer DKEK
+)
+
+// A Difference is something that the evidence has and the state does not.
+type Difference struct {
+	Kind     Kind
+	Source   string   // the path of the file that has it, or a description of other evidence
+	Text     string   // a description for the user, on one line, which names Source
+	Commands []string // the shell commands that repeat the change, if any can
+}
+
+// A Report lists differences, sorted by their kinds.
+type Report []Difference
+
+// maxPerKind is the number of differences of one kind that a [Report] describes. It only counts the others.
+const maxPerKind = 100
+
+// Texts returns the descriptions of the differences.
+func (r Report) Texts() (texts []string) {
+	for _, d := range r {
+		texts = append(texts, d.Text)
+	}
+	return texts
+}
+
+// Commands returns the commands that repeat all the changes, in the order in which to run them.
+func (r Report) Commands() (commands []string) {
+	for _, d := range r {
+		commands = append(commands, d.Commands...)
+	}
+	return commands
+}
+
+// CommandLines returns the lines with which a program ends its output: a heading, and then commands. It returns nil
+// if there are no commands.
+func CommandLines(commands []string) []string {
+	if len(commands) == 0 {
+		return nil
+	}
+	lines := []string{"to repeat the missing changes, run these commands when the cluster is running. " +
+		"Skip any change that you reversed on purpose, or that you do not recognise: one member can forge a backup"}
+	for _, command := range commands {
+		lines = append(lines, "  "+api.OneLine(command))
+	}
+	return lines
+}
+
+// Find returns what the evidence has and state does not: live key versions, a newer DKEK, signed changes of the
+// operators or the policy, and anything that took access away from a client, token, member, device or key.
+//
+// Find reads no backup that state is known to contain, which is any earlier one of the same incarnation. For other
+// backups it cannot tell a discarded change from one that was later reversed on purpose, and reports both. A file that
+// cannot be read, also because ctx is done, is reported as [Unreadable].
+func Find(ctx context.Context, state State, evidence Evidence) Report {
+	c := newComparison(state)
+	for _, escrow := range evidence.Escrows {
+		c.dkeks = append(c.dkeks, dkekRecord{source: escrow.Path, kcv: escrow.KCV, time: escrow.Time})
+	}
+	c.compareBackups(ctx, evidence)
+	c.compareNodeRecords(evidence.Node)
+	if evidence.ClusterFile != nil {
+		c.compareClusterFile(evidence.ClusterFile)
+	}
+	c.findNewerDKEK()
+
+	for kind, count := range c.counts {
+		if count > maxPerKind {
+			c.report = append(c.report, Difference{Kind: kind, Text: fmt.Sprintf("%s of this kind cannot be listed: "+
+				"after you have repeated the listed changes, nodectl key import-backup lists the next ones",
+				words.Count(count-maxPerKind, "more difference"))})
+		}
+	}
+	slices.SortStableFunc(c.report, func(a, b Difference) int { return int(a.Kind - b.Kind) })
+	return c.report
+}
+
+// A comparison accumulates the result of one call of [Find].
+type comparison struct {
+	state   State
+	cluster *fsm.Cluster // the state's
+
+	report   Report
+	counts   map[Kind]int    // the number of differences, including those that are not in report
+	subjects map[string]bool // the subjects that have been reported
+
+	reportedVersions map[versionID]bool // the missing key versions that have been reported
+	removedOperators map[dkek.Fingerprint]bool
+	dkeks            []dkekRecord
+}
+
+func newComparison(state State) *comparison {
+	cluster, _ := state.View.Cluster()
+	return &comparison{
+		state: state, cluster: cluster,
+		counts: map[Kind]int{}, subjects: map[string]bool{},
+		reportedVersions: map[versionID]bool{}, removedOperators: map[dkek.Fingerprint]bool{},
+	}
+}
+
+// add reports a difference, unless other evidence has already shown one with the same subject.
+func (c *comparison) add(subject string, d Difference) {
+	if c.subjects[subject] {
+		return
+	}
+	c.subjects[subject] = true
+	c.counts[d.Kind]++
+	if c.counts[d.Kind] <= maxPerKind {
+		d.Text = api.OneLine(d.Text)
+		c.report = append(c.report, d)
+	}
+}
+
+// addChange is like add, for a change that source records. The text is completed with the name of source.
+func (c *comparison) addChange(kind Kind, subject, source, text string, commands ...string) {
+	c.add(subject, Difference{Kind: kind, Source: source, Text: text + " according to " + source, Commands: commands})
+}
+
+// command returns the command line "nodectl verb operands... flags...". The flags must already be quoted.
+func command(verb string, operands []string, flags ...string) string {
+	var quoted []string
+	for _, operand := range operands {
+		quoted = append(quoted, words.ShellQuote(operand))
+	}
+	// A name in a forged backup must not be parsed as a flag.
+	if slices.ContainsFunc(operands, func(operand string) bool { return strings.HasPrefix(operand, "-") }) {
+		return strings.Join(slices.Concat([]string{"nodectl", verb}, flags, []string{"--"}, quoted), " ")
+	}
+	return strings.Join(slices.Concat([]string{"nodectl", verb}, quoted, flags), " ")
+}
+
+// flag returns a flag with its quoted value.
+func flag(name, value string) string { return name + " " + words.ShellQuote(value) }

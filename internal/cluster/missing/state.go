@@ -1,0 +1,100 @@
+package missing
+
+import (
+	"context"
+	"io"
+	"sync"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+)
+
+// A State is the state that [Find] examines. Create it with [StateOf], [StateOfBackup] or [ReadState], and then set
+// the fields that describe how a procedure is going to change it.
+type State struct {
+	Name string    // refers to the state in messages
+	View *fsm.View // must have a cluster
+
+	KCV     dkek.KCV      // check value of the DKEK that the cluster will use; by default the current one in View
+	Lost    []dkek.NodeID // the members that the procedure removes
+	Rebuild bool          // the state becomes that of a new cluster, with new members and imported keys
+
+	keys func() (*keyIndex, error) // called only if there is another state to compare with
+}
+
+// A keyScanner calls onKey for each key of a state, and then onVersion for each version.
+type keyScanner func(onKey func(*fsm.Key), onVersion func(*fsm.Version)) error
+
+// StateOf returns the State for view, which must not be the summary of a backup.
+func StateOf(name string, view *fsm.View) State { return newState(name, view, view.ScanKeys) }
+
+// StateOfBackup returns the State for the backup file at path, of which b is the verified summary.
+func StateOfBackup(path string, b *fsm.BackupSummary) State {
+	return newState(path, b.State, func(onKey func(*fsm.Key), onVersion func(*fsm.Version)) error {
+		_, err := scanBackup(context.Background(), path, onKey, onVersion)
+		return err
+	})
+}
+
+// ReadState returns the State for a backup that can be read only once, such as a download.
+func ReadState(name string, backup io.Reader) (State, error) {
+	index := newKeyIndex()
+	b, err := fsm.ScanBackup(backup, index.addKey, index.addVersion)
+	if err != nil {
+		return State{}, err
+	}
+	state := StateOf(name, b.State)
+	state.keys = func() (*keyIndex, error) { return index, nil }
+	return state, nil
+}
+
+func newState(name string, view *fsm.View, scanKeys keyScanner) State {
+	cluster, _ := view.Cluster()
+	return State{Name: name, View: view, KCV: cluster.Proven.KCV, keys: sync.OnceValues(func() (*keyIndex, error) {
+		index := newKeyIndex()
+		return index, scanKeys(index.addKey, index.addVersion)
+	})}
+}
+
+// A source is another state that serves as evidence.
+type source struct {
+	name    string // the path of a backup, or nodeRecordsName
+	view    *fsm.View
+	isLater bool // it continues the examined state, so none of its changes can have been reversed in that state
+}
+
+// compareState compares everything in src but its keys.
+func (c *comparison) compareState(src source) {
+	c.compareOperatorHistory(src)
+	c.compareMembers(src)
+	c.compareJoinTokens(src)
+	c.compareDevices(src)
+	c.compareClients(src)
+	c.compareRules(src)
+	c.recordDKEK(src)
+}
+
+// compareNodeRecords compares a node's own records.
+func (c *comparison) compareNodeRecords(records NodeRecords) {
+	if previous := records.PreviousState; previous != nil {
+		keys, err := c.newKeyComparison()
+		if err == nil {
+			err = previous.ScanKeys(keys.addKey, keys.addVersion)
+		}
+		if err != nil {
+			c.addUnreadable(nodeRecordsName, err)
+		} else {
+			src := source{name: nodeRecordsName, view: previous, isLater: true}
+			c.compareState(src)
+			c.addKeyRestrictions(src, keys)
+			c.addQuarantinedVersions(keys)
+		}
+	}
+	for _, client := range records.RemovedClients {
+		c.addRemovedClient(nodeRecordsName, client)
+	}
+	c.addNarrowedClients(nodeRecordsName, records.ClientRows)
+	for _, device := range records.Devices {
+		c.addDevice(nodeRecordsName, device)
+	}
+}
