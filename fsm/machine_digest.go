@@ -79,9 +79,15 @@ func resetRowHashInput(table Table, scratch *bytes.Buffer) {
 // the latest audit record, and the row count and sum of each table. FORMAT.md specifies the layout.
 //
 // The applied index is omitted, so that a retried or skipped command leaves the digest unchanged.
-func (m *stateMeta) digest() dkek.Hash {
+func (m *stateMeta) digest() dkek.Hash { return sha256.Sum256(m.digestInput()) }
+
+// stateHashDomain is the prefix that separates the digests of states from other uses of SHA-256.
+const stateHashDomain = "keycustodian v1 state\x00"
+
+// digestInput returns the bytes that [stateMeta.digest] hashes.
+func (m *stateMeta) digestInput() []byte {
 	input := make([]byte, 0, 1024)
-	input = append(input, "keycustodian v1 state\x00"...)
+	input = append(input, stateHashDomain...)
 	input = binary.BigEndian.AppendUint64(input, uint64(m.Time))
 	input = binary.BigEndian.AppendUint64(input, m.AuditSeq)
 	input = append(input, m.AuditHead[:]...)
@@ -91,7 +97,7 @@ func (m *stateMeta) digest() dkek.Hash {
 			input = binary.LittleEndian.AppendUint64(input, word)
 		}
 	}
-	return sha256.Sum256(input)
+	return input
 }
 
 // digestHistorySize is the number of recent digests that a machine retains.

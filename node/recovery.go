@@ -117,6 +117,9 @@ type RecoveryPlan struct {
 	Kind      string   `json:"kind"`      // PlanRecover, PlanRestore or PlanLogKey
 	Statement []byte   `json:"statement"` // the encoded fsm.RecoverStatement that operators sign
 	Notes     []string `json:"notes"`     // findings for the operators to read; not signed
+	// Proof shows the operators in the state that the statement names; see fsm.RecoverStatement.VerifyCluster. It is
+	// empty in a plan of kind PlanLogKey, or from release 0.6.0 or older.
+	Proof []byte `json:"proof,omitempty"`
 	// Sharing is the sharing that remains current, if that differs from the backup's. It is encoded by
 	// fsm.EncodeSharings, and the statement contains its hash.
 	Sharing []byte `json:"sharing,omitempty"`

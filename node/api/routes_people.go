@@ -27,7 +27,7 @@ func peopleRoutes() []Route {
 		{Name: OperatorList, Method: get, Path: "/v1/operators", Who: append(readerRoles(), Approver),
 			Response: OperatorSet{}, Doing: "listing operators",
 			Doc: "Returns the operator set that the node has verified and stored."},
-		{Name: OperatorChain, Method: get, Path: "/v1/operators/chain", Who: append(readerRoles(), Approver),
+		{Name: OperatorChain, Method: get, Path: "/v1/operators/chain", Who: append(readerRoles(), Approver, Fetcher),
 			Query: ChainQuery{}, Response: GovernChain{}, Doing: "fetching the operator history",
 			Doc: "Lists the signed changes to the operator set after the specified number. " +
 				"The caller must verify them."},

@@ -161,6 +161,14 @@ func (c *Client) writeMembers(file *ClusterFile, pending clusterfile.Pending, li
 		os.Chtimes(c.file, now, now) // if this fails, the next program refreshes again
 		return nil
 	}
+	return c.replaceList(file, list)
+}
+
+// replaceList writes file with another list of members. It retains the previous file if the incarnation rises.
+func (c *Client) replaceList(file *ClusterFile, list api.Cluster) error {
+	if err := clusterfile.RetainIfSuperseded(c.file, file.Cluster, list); err != nil {
+		return err
+	}
 	file.Cluster = list
 	return file.Write(c.file)
 }
@@ -197,6 +205,5 @@ func (c *Client) dropRemoved(file *ClusterFile, pending clusterfile.Pending, con
 	if err := pending.Write(c.file, next); err != nil {
 		return err
 	}
-	file.Cluster = next
-	return file.Write(c.file)
+	return c.replaceList(file, next)
 }

@@ -237,7 +237,7 @@ func (c *Client) OperatorList(ctx context.Context) (api.OperatorSet, error) {
 // OperatorChain calls GET /v1/operators/chain. Lists the signed changes to the operator set after the specified number.
 // The caller must verify them.
 //
-// Allowed for: operator, auditor, socket, approver.
+// Allowed for: operator, auditor, socket, approver, fetcher.
 func (c *Client) OperatorChain(ctx context.Context, query api.ChainQuery) (api.GovernChain, error) {
 	return do[api.GovernChain](ctx, c, api.OperatorChain, query)
 }

@@ -52,6 +52,8 @@ func (im *importer) importFormerDevices(ctx context.Context) error {
 		}
 		// Kept and Lost are the reasons that an operator recorded, if any. Only a loss is carried over.
 		switch {
+		case d.Lost == "" && im.isMembersDevice(d):
+			continue // for example, the backup is from an abandoned recovery that declared this member lost
 		case d.Kept != "":
 			im.warn("device %s left the former cluster with the DKEK %v, and is recorded as kept (%s); "+
 				"it can still decrypt keys from a backup, so store it securely",
@@ -75,6 +77,25 @@ func (im *importer) importFormerDevices(ctx context.Context) error {
 		}
 	}
 	return nil
+}
+
+// isMembersDevice reports whether a device that left the backup's cluster belongs to a member of the target cluster.
+// If either serial number is unknown, as for a member that has not reported its device, the members' IDs decide.
+func (im *importer) isMembersDevice(former *fsm.FormerDevice) bool {
+	stillAttached := slices.ContainsFunc(im.status.Members,
+		func(m api.Member) bool { return m.ID == former.Node.String() })
+	for _, d := range im.status.Devices {
+		if d.Serial == "" || former.Serial == "" {
+			continue
+		}
+		if d.Serial == former.Serial {
+			return true
+		}
+		if d.Node == former.Node.String() {
+			stillAttached = false // the member has another device now
+		}
+	}
+	return stillAttached
 }
 
 // recordLoss records a lost device unless the cluster already lists it. If the cluster is too old, it only warns.

@@ -204,6 +204,12 @@ func CheckOrigin(b *fsm.BackupSummary, known *client.ClusterFile) (OriginChecks,
 	case b.HasSet(pinned):
 		c.Checked = append(c.Checked, fmt.Sprintf(
 			"the backup's operator set %d matches the cluster file", pinned.Number))
+	case b.Incarnation < known.Cluster.Incarnation:
+		// A recovery may have undone the backup's set, and the cluster may have reused its number.
+		c.Older = true
+		c.Unchecked = append(c.Unchecked, fmt.Sprintf("whether the backup's operators were yours: "+
+			"it predates a recovery or restore, and its operator set %d differs from that in the cluster file",
+			pinned.Number))
 	default:
 		return c, hints.Wrap("either the backup or the cluster file is forged; use another backup",
 			fmt.Errorf("the backup's operator set %d does not match the operators in the cluster file", pinned.Number))

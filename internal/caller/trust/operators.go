@@ -21,7 +21,22 @@ import (
 //
 // An operator set lists the operators and the number of approvals that they require. Sets are numbered consecutively,
 // and each change must be signed by enough operators of the preceding set.
+//
+// If a recovery has undone the pinned set, RefreshOperators warns or fails. See [Store.FollowRecovery].
 func (s *Store) RefreshOperators(ctx context.Context) (fsm.OperatorSet, error) {
+	pinned, err := s.pinnedOperators()
+	if err != nil {
+		return pinned, err
+	}
+	chain, err := s.Client.OperatorChain(ctx, api.ChainQuery{After: pinned.Number})
+	if err != nil {
+		return pinned, err
+	}
+	return s.followChain(ctx, pinned, chain)
+}
+
+// pinnedOperators returns the operator set in the cluster file.
+func (s *Store) pinnedOperators() (fsm.OperatorSet, error) {
 	if s.File == nil || s.File.Operators == nil {
 		return fsm.OperatorSet{}, hints.Wrap("specify an operator's cluster file with NODECTL_CLUSTER or --cluster",
 			errors.New("this operation requires a cluster file that lists the operators"))
@@ -30,21 +45,31 @@ func (s *Store) RefreshOperators(ctx context.Context) (fsm.OperatorSet, error) {
 	if err != nil {
 		return pinned, fmt.Errorf("cluster file: %w", err)
 	}
+	return pinned, nil
+}
 
-	chain, err := s.Client.OperatorChain(ctx, api.ChainQuery{After: pinned.Number})
-	if err != nil {
-		return pinned, err
-	}
+// followChain verifies the changes that follow the pinned set, and pins and returns the resulting set.
+func (s *Store) followChain(
+	ctx context.Context, pinned fsm.OperatorSet, chain api.GovernChain,
+) (fsm.OperatorSet, error) {
 	next, err := verifyChain(pinned, chain)
-	if err != nil {
+	switch {
+	case err != nil && chain.Incarnation > 1:
+		return pinned, hints.Wrap(RecoveryHint, err)
+	case err != nil:
 		return pinned, hints.Wrap("do not trust this cluster's responses; "+
 			"compare your cluster file with those of the other operators", err)
+	case !s.warnedOfRecovery && hasOtherOperators(chain, pinned):
+		s.warnedOfRecovery = true
+		s.Infof("warning: the node does not have operator set %d of your cluster file: %s", next.Number, RecoveryHint)
 	}
 	if next.Number != pinned.Number {
-		wire := OperatorSetToWire(next)
-		s.File.Operators = &wire
+		// The file must reach the incarnation in which its set was signed. Otherwise the recovery that began that
+		// incarnation could be replayed to undo the set.
+		incarnation := signedIncarnation(chain)
+		s.File.Cluster, s.File.Operators = inIncarnation(s.File.Cluster, incarnation), new(OperatorSetToWire(next))
 		if !IsDryRun(ctx) {
-			if err := s.saveOperators(); err != nil {
+			if err := s.saveOperators(incarnation); err != nil {
 				return next, err
 			}
 		}
@@ -54,9 +79,9 @@ func (s *Store) RefreshOperators(ctx context.Context) (fsm.OperatorSet, error) {
 	return next, nil
 }
 
-// saveOperators writes the pinned set to the cluster file. If another program has updated the file
-// meanwhile, it preserves that program's members, and its operator set if that is newer.
-func (s *Store) saveOperators() error {
+// saveOperators writes the pinned set, which was signed in incarnation, to the cluster file. If another program has
+// updated the file meanwhile, it preserves that program's members, and its operator set if that is newer.
+func (s *Store) saveOperators(incarnation uint64) error {
 	if s.Path == "" {
 		return nil
 	}
@@ -65,8 +90,9 @@ func (s *Store) saveOperators() error {
 	if stored.Operators != nil && stored.Operators.Number > s.File.Operators.Number {
 		return nil
 	}
-	stored.Operators = s.File.Operators
-	return s.persist(func() error { return stored.Write(s.Path) })
+	return s.persist(func() error {
+		return s.writeFile(stored, inIncarnation(stored.Cluster, incarnation), s.File.Operators)
+	})
 }
 
 // describeSetChange summarises how two operator sets differ. A policy change also creates a new set, with

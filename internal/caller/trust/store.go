@@ -5,7 +5,8 @@
 // Start with [Store]. Members and operators are pinned by storing their keys in the caller's cluster file.
 // A node may be malicious, so these rules apply to an operator's cluster file:
 //
-//   - The operator set advances only through changes that the preceding set has signed.
+//   - The operator set advances only through changes that the preceding set has signed. It returns to an older set
+//     only through a recovery that the pinned operators have signed ([Store.FollowRecovery]).
 //   - A member that disappears from a node's list causes [ErrMemberGone], until the operator acknowledges the
 //     removal or unless the operator removed the member.
 //   - A new member is added to the file, but is unaccepted until the operator has verified its key.
@@ -53,6 +54,8 @@ type Store struct {
 	removed         []api.Endpoint // the members that the caller has removed; see Unpin
 	seenIncarnation uint64         // the incarnation of the last member list that Save has seen
 	detached        bool           // a dry run has updated the members in memory, so the files no longer apply
+
+	warnedOfRecovery bool // the user has been told that a recovery may have undone the pinned operators
 }
 
 // Incarnation returns the cluster's incarnation, a number that grows with each recovery or restore. It is the
@@ -191,7 +194,15 @@ func (s *Store) write(ctx context.Context, stored client.ClusterFile, cluster ap
 		os.Chtimes(s.Path, now, now)
 		return nil
 	}
-	stored.Cluster = cluster
+	return s.writeFile(stored, cluster, stored.Operators)
+}
+
+// writeFile replaces the cluster file, whose content is stored. It retains that file if the incarnation rises.
+func (s *Store) writeFile(stored client.ClusterFile, cluster api.Cluster, operators *api.OperatorSet) error {
+	if err := clusterfile.RetainIfSuperseded(s.Path, stored.Cluster, cluster); err != nil {
+		return err
+	}
+	stored.Cluster, stored.Operators = cluster, operators
 	return stored.Write(s.Path)
 }
 

@@ -41,8 +41,19 @@ func (f *Fixture) NewIncarnation(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+	checkProof(t, plan)
 	if err := f.Leader().BeginIncarnation(t.Context(), plan, SignedBy(t, plan, f.Operators...)); err != nil {
 		t.Fatal(err)
+	}
+}
+
+// checkProof checks that a plan proves the operators of its state.
+func checkProof(t *testing.T, plan *node.RecoveryPlan) {
+	t.Helper()
+	var statement fsm.RecoverStatement
+	Must(t, fsm.Signed{Statement: plan.Statement}.DecodeUnverified(&statement))
+	if _, err := statement.VerifyCluster(plan.Proof); err != nil {
+		t.Error(err)
 	}
 }
 
@@ -78,6 +89,7 @@ func RecoverAt(t *testing.T, c *nodetest.Cluster, m *nodetest.Member, lost ...st
 	s := OpenStopped(t, c, m)
 	plan, err := s.PlanRecovery(t.Context(), node.RecoverOptions{Lost: lost, Reason: "burnt"})
 	if err == nil {
+		checkProof(t, plan)
 		err = s.Recover(t.Context(), plan, SignedBy(t, plan, c.Operators...))
 	}
 	if err := errors.Join(err, s.Close()); err != nil {
@@ -159,7 +171,11 @@ func PlanRestore(
 	t.Helper()
 	s := OpenStopped(t, c, at)
 	defer s.Close()
-	return s.PlanRestore(t.Context(), openBackup(t, file), options)
+	plan, err := s.PlanRestore(t.Context(), openBackup(t, file), options)
+	if err == nil {
+		checkProof(t, plan)
+	}
+	return plan, err
 }
 
 // Restore carries out a plan at a member that does not run.

@@ -80,6 +80,14 @@ func showOperatorChain(ctx context.Context, r *request, q *api.ChainQuery) (api.
 		return api.GovernChain{}, err
 	}
 	chain := api.GovernChain{Records: []api.GovernRecord{}}
+	if cluster, ok := r.view.Cluster(); ok {
+		chain.Digest, chain.Incarnation = cluster.Operators.Digest().String(), cluster.Incarnation
+	}
+	for _, signed := range r.server.parts.Fencer.SignedRecoveries() {
+		chain.Recoveries = append(chain.Recoveries, api.Recovery{
+			Statement: signed.Statement, Approvals: approvalsToWire(signed.Approvals), Proof: signed.Proof,
+		})
+	}
 	if q.After == math.MaxUint64 {
 		return chain, nil // q.After+1 would overflow
 	}
@@ -88,17 +96,20 @@ func showOperatorChain(ctx context.Context, r *request, q *api.ChainQuery) (api.
 		if err := r.checkCanDecodeCeremony(record.Open); err != nil {
 			return api.GovernChain{}, err
 		}
-		wire := api.GovernRecord{Number: record.Number, Open: record.Open}
-		for _, approval := range record.Approvals {
-			wire.Approvals = append(wire.Approvals,
-				api.Approval{Operator: approval.Operator.String(), Signature: approval.Signature})
-		}
+		wire := api.GovernRecord{Number: record.Number, Open: record.Open, Approvals: approvalsToWire(record.Approvals)}
 		chain.Records = append(chain.Records, wire)
 		if len(chain.Records) == api.MaxPage {
 			break
 		}
 	}
 	return chain, nil
+}
+
+func approvalsToWire(approvals []fsm.Approval) (wire []api.Approval) {
+	for _, a := range approvals {
+		wire = append(wire, api.Approval{Operator: a.Operator.String(), Signature: a.Signature})
+	}
+	return wire
 }
 
 // listClients returns the clients, sorted by name. An empty list is an error unless a quorum has confirmed that this

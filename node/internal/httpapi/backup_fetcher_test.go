@@ -29,6 +29,7 @@ func TestAFetcherHasNoOtherRoute(t *testing.T) {
 		allowed := []string{
 			api.HealthAlive, api.HealthReady, api.HealthState, api.OpenAPI, api.ClusterSuccessions, // open to anyone
 			api.WhoAmI, api.ClusterShow, api.ClusterBackup, api.ClusterBackupCheck, api.ClusterBackupConfirm,
+			api.OperatorChain,
 		}
 		browser := clustertest.NewBrowser(t, f.Cluster, f.AddFetcher().Key)
 		for _, route := range api.Routes() {

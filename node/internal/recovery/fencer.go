@@ -205,7 +205,12 @@ func survivors(view *fsm.View, statement *fsm.RecoverStatement) []*fsm.Member {
 // prepareFencing stores the notice of the recovery or restore that this node is carrying out, for the
 // [Fencer] to deliver after the next start. If this node was itself fenced, prepareFencing lifts the
 // fence, because the operators have now approved that the node continues.
-func (s *StoppedNode) prepareFencing(msg notice) error {
+//
+// approved is the state to which the statement applies. See [Fencer.SignedRecoveries].
+func (s *StoppedNode) prepareFencing(msg notice, approved *fsm.View) error {
+	if err := storeNotice(s.Node, notice{Statement: approved.ProveCluster()}); err != nil {
+		return err
+	}
 	if err := storeNotice(s.Node, msg); err != nil {
 		return err
 	}

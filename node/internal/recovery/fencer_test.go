@@ -349,12 +349,19 @@ func TestOperatorsCanKeepTheFencedCluster(t *testing.T) {
 		split(t, c, 1)
 		heal(c)
 		wantFenced(t, true, lost...)
+		abandoned := clustertest.NewBrowser(t, c, c.Operators[0].Key).Get(recovered, "/v1/cluster/backup").Body
 		c.CrashAll()
 		for _, m := range lost {
 			clustertest.RemoveFile(m.Config.Memory, local.FencedFile)
 			m.Start()
 		}
 		clustertest.Call(c, c.Leader(), api.MemberRemove, api.MemberRemoveRequest{Node: recovered.Name}, nil)
+		remote := clustertest.Dial(c, c.Operators[0], c.Leader())
+		defer remote.Close()
+		report := must(keybackup.Import(t.Context(), keybackup.Through(remote), clustertest.ReadBackup(t, abandoned), keybackup.Options{}))
+		if warnings := strings.Join(report.Warnings, "\n"); strings.Contains(warnings, "wipe") {
+			t.Errorf("the import advises wiping a member's device: %s", warnings)
+		}
 		recovered.Start()
 		virtualtime.Sleep(30 * time.Second)
 		clustertest.MakeKeys(t, lost[0], "after", 1)

@@ -102,7 +102,7 @@ func PlanNewIncarnation(
 	notes = append(notes, sharingNotes...)
 	notes = append(notes, selection.uncertainSharingNotes(restored, n.ID())...)
 
-	plan, err := newPlan(statement, notes)
+	plan, err := newPlanFor(restored, statement, notes)
 	if err != nil {
 		return nil, err
 	}

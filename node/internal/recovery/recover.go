@@ -104,7 +104,7 @@ func (s *StoppedNode) PlanRecovery(ctx context.Context, options RecoverOptions) 
 	// later restore can have put erased versions back into the devices. Only unconfirmed erasures are listed.
 	destroyedNotes := destroyedVersionNotes(view, false /* hadLaterIncarnation */)
 	notes := slices.Concat(surveyed.notes, waitNotes, destroyedNotes, aheadNotes, shareHolderNotes(view, lost))
-	return newPlan(statement, notes)
+	return newPlanFor(view, statement, notes)
 }
 
 // shareHolderNotes returns notes on whether enough holders of shares remain without the lost members.
@@ -236,7 +236,8 @@ func checkSameRecovery(view *fsm.View, statement *fsm.RecoverStatement) error {
 // writeRecoveredState applies a recovery to st, and makes the result the beginning of this node's log.
 // statement is the decoded form of signed.Statement.
 func (s *StoppedNode) writeRecoveredState(st *state.State, statement *fsm.RecoverStatement, signed notice) error {
-	previousMembers := members.MemberListOf(st.State()).Members
+	approved := st.State()
+	previousMembers := members.MemberListOf(approved).Members
 	command := &fsm.Recover{Statement: signed.Statement, Approvals: signed.Approvals}
 	if err := s.applyRecoverCommand(st.Machine, statement, command); err != nil {
 		return err
@@ -250,7 +251,7 @@ func (s *StoppedNode) writeRecoveredState(st *state.State, statement *fsm.Recove
 	if err := s.writeRecoveryRecord(previousMembers, st.State(), statement); err != nil {
 		return err
 	}
-	if err := s.prepareFencing(signed); err != nil {
+	if err := s.prepareFencing(signed, approved); err != nil {
 		return err
 	}
 	return s.replaceLog(st.State(), statement)

@@ -82,6 +82,7 @@ func (s *StoppedNode) restore(ctx context.Context, plan *Plan, approvals []fsm.A
 	if err != nil {
 		return err
 	}
+	approved := backup.Machine.State()
 	command := &fsm.Recover{Statement: plan.Statement, Approvals: approvals, Sharing: plan.Sharing}
 	if err := s.applyRecoverCommand(backup.Machine, statement, command); err != nil {
 		return err
@@ -104,7 +105,7 @@ func (s *StoppedNode) restore(ctx context.Context, plan *Plan, approvals []fsm.A
 	if err := s.writeRecoveryRecord(s.otherKnownMembers(viewWithLostMembers), newView, statement); err != nil {
 		return err
 	}
-	if err := s.prepareFencing(notice{plan.Statement, approvals}); err != nil {
+	if err := s.prepareFencing(notice{plan.Statement, approvals}, approved); err != nil {
 		return err
 	}
 

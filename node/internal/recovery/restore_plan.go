@@ -243,6 +243,11 @@ func (s *StoppedNode) buildRestorePlan(draft *restoreDraft, statement *fsm.Recov
 	}
 	plan.Sharing = encodedSharing
 	plan.Devices = encodedDevices
+	approved, err := plan.applyDevices(backup, statement)
+	if err != nil {
+		return nil, err
+	}
+	plan.Proof = approved.Machine.State().ProveCluster()
 	plan.RemovedClients = draft.clientPlan.RemovedClients
 	plan.NarrowedClients = draft.clientPlan.NarrowedClients
 	err = plan.setSignedChanges(draft.signedChanges)

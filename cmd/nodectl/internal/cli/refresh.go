@@ -79,12 +79,12 @@ func (s *Session) closeUnlessInterrupted(ctx context.Context) bool {
 	}
 }
 
-// UpdatePinnedOperators applies the signed changes of operators to the list that the cluster file pins. A failure only
-// causes a warning.
+// UpdatePinnedOperators applies the signed changes of operators, and any recovery that has undone one, to the list that
+// the cluster file pins. A failure only causes a warning.
 func (s *Session) UpdatePinnedOperators(ctx context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, refreshTimeout)
 	defer cancel()
-	if _, err := s.TrustStore().RefreshOperators(ctx); err != nil {
+	if _, err := s.TrustStore().FollowRecovery(ctx); err != nil {
 		s.App.Infof("warning: the list of operators in the cluster file may be out of date: %s; "+
 			"an operator can update it with nodectl operator pin", api.Plain(err.Error()))
 	}

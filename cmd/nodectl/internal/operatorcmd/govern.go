@@ -96,10 +96,13 @@ func operatorPin(a *cli.App) *cobra.Command {
 		Example: `  nodectl operator pin`,
 		Long: `Verifies the signatures on every change of operators since your cluster file was last
 updated, and stores (pins) the current operator set in that file. Commands that need
-the current set do this automatically.`,
+the current set do this automatically.
+
+If a recovery that your pinned operators signed has undone a change of operators, this
+command returns the file to the cluster's operators, and saves the old file next to it.`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
-				set, err := s.TrustStore().RefreshOperators(ctx)
+				set, err := s.TrustStore().FollowRecovery(ctx)
 				if err != nil {
 					return err
 				}

@@ -12,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/backupfile"
 	"github.com/keycustodian/keycustodian/internal/caller/retry"
+	"github.com/keycustodian/keycustodian/internal/caller/trust"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -63,7 +64,8 @@ func WriteBackup(ctx context.Context, s *session.Session, path string) (*fsm.Bac
 	// The caller's cluster file pins an operator set that the caller has verified. Older means that the backup
 	// predates that set, which is impossible for a new backup from an honest, up-to-date node.
 	if checks.Older {
-		return nil, hints.Wrap("the node's state is out of date or forged: take the backup from another node",
+		return nil, hints.Wrap("the node's state is out of date or forged: take the backup from another node; "+
+			trust.RecoveryHint,
 			fmt.Errorf("%s: the backup predates the operator set in your cluster file", path))
 	}
 
