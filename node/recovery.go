@@ -26,6 +26,9 @@ type RecoverOptions struct {
 // Every surviving member must respond, no lost member may respond, and the survivors must be too few for a
 // quorum. PlanRecovery also fails if a survivor has newer log entries than this node. In that case, run the
 // recovery on that survivor.
+//
+// The plan reports what this node's state is missing according to the backups in [Config].Backups.Dir, and carries
+// over the changes of the operators and the policy that it finds there.
 func (s *Stopped) PlanRecovery(ctx context.Context, options RecoverOptions) (*RecoveryPlan, error) {
 	plan, err := s.inner.PlanRecovery(ctx, recovery.RecoverOptions(options))
 	return (*RecoveryPlan)(plan), err
@@ -54,6 +57,9 @@ type RestoreOptions struct {
 	// restricted. For all other clients, the restore preserves the removals, and the revocations of permissions
 	// and issuer keys, that this node knows of.
 	ClientsBack []string
+	// BackupDir is a directory of other backups, usually the one that contains the restored backup. The plan reports
+	// what the restored state is missing according to them, and to those in [Config].Backups.Dir.
+	BackupDir string
 }
 
 // PlanRestore prepares a plan for replacing the cluster's state with a backup. It changes nothing. The operators
@@ -72,8 +78,8 @@ func (s *Stopped) PlanRestore(ctx context.Context, b *fsm.Backup, options Restor
 
 // NotesOn returns this node's additions to the notes of a restore plan, to be shown before it executes the plan.
 // They list the shares that were dealt after the backup and may or may not have become current. They also list the
-// lost devices and removed clients that the plan omits. If the notes cannot be computed because the plan is invalid,
-// the result is nil, and [Stopped.Restore] reports the reason.
+// later changes that the plan undoes without naming them, and the commands that repeat those. If the notes cannot be
+// computed because the plan is invalid, the result is nil, and [Stopped.Restore] reports the reason.
 func (s *Stopped) NotesOn(plan *RecoveryPlan, b *fsm.Backup) []string {
 	return s.inner.AdditionalRestoreNotes((*recovery.Plan)(plan), b)
 }
@@ -96,7 +102,7 @@ func (n *Node) PlanNewIncarnation(ctx context.Context, reason string) (*Recovery
 	if n.Sealed() != nil {
 		return nil, ErrNoCluster
 	}
-	plan, err := recovery.PlanNewIncarnation(ctx, n.local, n.pins, reason)
+	plan, err := recovery.PlanNewIncarnation(ctx, n.local, n.pins, n.config.Backups.Dir, reason)
 	return (*RecoveryPlan)(plan), err
 }
 
@@ -111,7 +117,7 @@ func (n *Node) BeginIncarnation(ctx context.Context, plan *RecoveryPlan, approva
 }
 
 // RecoveryPlan describes a recovery or restore for the operators to approve. They sign only Statement. The
-// fields from Sharing onwards occur only in restore plans, and are covered by hashes in the statement.
+// fields from Sharing onwards are covered by hashes in the statement. Of those, a recovery uses only Later.
 type RecoveryPlan struct {
 	Format    int      `json:"format"`    // version of the file format, currently 1
 	Kind      string   `json:"kind"`      // PlanRecover, PlanRestore or PlanLogKey
@@ -120,6 +126,9 @@ type RecoveryPlan struct {
 	// Proof shows the operators in the state that the statement names; see fsm.RecoverStatement.VerifyCluster. It is
 	// empty in a plan of kind PlanLogKey, or from release 0.6.0 or older.
 	Proof []byte `json:"proof,omitempty"`
+	// Commands are the nodectl commands that repeat the changes which the plan undoes, as far as the node knows of
+	// them. They are not signed.
+	Commands []string `json:"commands,omitempty"`
 	// Sharing is the sharing that remains current, if that differs from the backup's. It is encoded by
 	// fsm.EncodeSharings, and the statement contains its hash.
 	Sharing []byte `json:"sharing,omitempty"`

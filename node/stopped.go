@@ -34,7 +34,7 @@ func OpenStopped(ctx context.Context, config Config) (_ *Stopped, err error) {
 	}
 	s := &Stopped{
 		inner: recovery.StoppedNode{Node: n.local, Members: n.members, LogDir: n.logDir(),
-			Network: config.Network, ListenAddress: config.Listen},
+			BackupDir: config.Backups.Dir, Network: config.Network, ListenAddress: config.Listen},
 		unlockDir: n.unlockDir,
 	}
 	if config.Memory != nil { // the node stores its data in memory instead of a directory

@@ -42,6 +42,10 @@ var (
 	// ErrNeedsRule means that some keys were left out because they have an approval rule in the backup but none in
 	// the cluster. It is returned only if no other key failed. See [Options.WithoutRules].
 	ErrNeedsRule = errors.New("keys that required approvals were skipped: they have no approval rule in this cluster")
+	// ErrNeedsRestriction means that versions were left out because the cluster's key admits clients whom the
+	// backup's key excludes. It is returned only if no other key failed.
+	ErrNeedsRestriction = errors.New("versions of restricted keys were skipped: " +
+		"in this cluster, other clients could use them")
 	// ErrNoKey means that a key in [Options.Names] is not in the backup, or has no live version.
 	ErrNoKey = errors.New("the backup has no restorable key with that name")
 	// ErrForged means that an imported version has a different public key than the backup records for it.
@@ -221,7 +225,7 @@ func (f *File) Import(ctx context.Context, call Call) (Report, error) {
 				"if you still need the rule, run nodectl key rule set", rule.Rule)
 		}
 	}
-	return im.report, cmp.Or(im.failure, im.ruleErr)
+	return im.report, cmp.Or(im.failure, im.skipErr)
 }
 
 // Check performs the checks of [Import] that require no cluster. It validates [Options.As] and [Options.Hash], and
@@ -269,7 +273,7 @@ type importer struct {
 type outcome struct {
 	report       Report
 	numProcessed int   // see Options.Progress
-	ruleErr      error // ErrNeedsRule, if a key was left out for that reason
+	skipErr      error // ErrNeedsRule or ErrNeedsRestriction, if a key was left out for that reason
 	failure      error // the error that the import returns; see recordFailure
 	aborted      bool  // a failure occurred that would affect all remaining keys
 }

@@ -54,6 +54,11 @@ func (im *importer) importKey(ctx context.Context, key *fsm.Key, versions []*fsm
 	if err := im.checkRule(ctx, key.Name, anyMissing); err != nil {
 		return err
 	}
+	if anyMissing {
+		if err := im.checkClients(key, target); err != nil {
+			return err
+		}
+	}
 
 	complete := im.importVersions(ctx, key, versions, &target)
 	if im.aborted || len(target.Versions) == 0 {

@@ -49,7 +49,7 @@ func (im *importer) importPart(ctx context.Context, keysWithRule map[string]bool
 // a new goroutine if [Options.Parallel] is above 1.
 //
 // The copy has its own outcome, so concurrent imports record their results without a lock. A key that is left out
-// because it has an approval rule in the backup but none in the cluster ([ErrNeedsRule]) does not count as a failure.
+// because the cluster protects it less than the backup did does not count as a failure.
 func (im *importer) startImport(ctx context.Context, key *fsm.Key, versions []*fsm.Version) chan outcome {
 	worker, done := *im, make(chan outcome, 1)
 	worker.outcome = outcome{numProcessed: len(versions)}
@@ -58,8 +58,9 @@ func (im *importer) startImport(ctx context.Context, key *fsm.Key, versions []*f
 		importKey = worker.importRenamedKey
 	}
 	run := func() {
-		if err := importKey(ctx, key, versions); errors.Is(err, ErrNeedsRule) {
-			worker.ruleErr = err
+		err := importKey(ctx, key, versions)
+		if errors.Is(err, ErrNeedsRule) || errors.Is(err, ErrNeedsRestriction) {
+			worker.skipErr = err
 		} else if err != nil {
 			worker.recordFailure(key.Name, wholeKey, err)
 		}
@@ -79,7 +80,7 @@ func (im *importer) mergeOutcome(result outcome) {
 	im.report.Here += result.report.Here // versions that the cluster already had
 	im.report.Notes = append(im.report.Notes, result.report.Notes...)
 	im.report.LeftOut = append(im.report.LeftOut, result.report.LeftOut...)
-	im.ruleErr = cmp.Or(im.ruleErr, result.ruleErr)
+	im.skipErr = cmp.Or(im.skipErr, result.skipErr)
 
 	// The import normally returns its first failure. Two kinds of failure replace an earlier one: a failure that aborts
 	// the import, and ErrForged, which means that an imported version has the wrong public key and must not be used.

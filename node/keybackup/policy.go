@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/missing"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -70,6 +71,21 @@ func (im *importer) noteFewerCopies(key *fsm.Key, target api.Key) {
 	}
 }
 
+// checkClients returns [ErrNeedsRestriction] if target exists, and admits a client whom the backup's key excludes. The
+// list of clients applies to all versions of a key, so that client could use the imported ones.
+func (im *importer) checkClients(key *fsm.Key, target api.Key) error {
+	var allowed []string
+	for _, fingerprint := range key.Policy.Clients {
+		allowed = append(allowed, fingerprint.String())
+	}
+	if len(target.Versions) == 0 || !missing.AdmitsMore(target.Clients, allowed) {
+		return nil
+	}
+	im.addLeftOut(key.Name, wholeKey, "the key was restricted to specific clients, but admits others in this cluster: "+
+		"first run nodectl key set %s --client %s", key.Name, strings.Join(allowed, " --client "))
+	return ErrNeedsRestriction
+}
+
 // noteUnknownClients adds a note to the report if target is restricted to clients of the backup's key that the cluster
 // does not know. Such clients are never removed from the list, because an empty list lifts the restriction.
 func (im *importer) noteUnknownClients(ctx context.Context, key *fsm.Key, target api.Key) error {
@@ -80,7 +96,7 @@ func (im *importer) noteUnknownClients(ctx context.Context, key *fsm.Key, target
 	if err != nil {
 		return err
 	}
-	var missing []string
+	var unknown []string
 	for _, fingerprint := range key.Policy.Clients {
 		name := fingerprint.String()
 		if known[name] || !slices.Contains(target.Clients, name) {
@@ -91,13 +107,13 @@ func (im *importer) noteUnknownClients(ctx context.Context, key *fsm.Key, target
 		} else {
 			name += " (not in the backup either; it may have been removed after a theft)"
 		}
-		missing = append(missing, name)
+		unknown = append(unknown, name)
 	}
-	if len(missing) > 0 {
+	if len(unknown) > 0 {
 		im.addNote(key.Name, wholeKey, "the key is restricted to specific clients, and this cluster is missing %s: "+
 			"add the missing clients with the same public keys, but never a revoked one. "+
 			"To allow other clients instead, run nodectl key set",
-			strings.Join(missing, ", "))
+			strings.Join(unknown, ", "))
 	}
 	return nil
 }

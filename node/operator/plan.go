@@ -47,6 +47,9 @@ type Plan struct {
 	Refusal error `json:"-"`
 	// Headline, if set, repeats a warning from Lines that should be shown first.
 	Headline string `json:"headline,omitempty"`
+	// Commands are the nodectl commands to run after a rebuild. They repeat the changes that the backup is missing
+	// according to the caller's own files, and are not part of the signed plan.
+	Commands []string `json:"commands,omitempty"`
 
 	inner *engine.ReviewedPlan
 }
@@ -82,6 +85,9 @@ func (p *Plan) update(inner *engine.ReviewedPlan) *Plan {
 		Created: doc.Created, Deadline: doc.Deadline, Needed: doc.Operators.Approvals, Approved: inner.Approved,
 		State: inner.State, Done: inner.Done, Reports: inner.Reports, Refusal: inner.Refusal,
 		Lines: publicLines(inner.Lines), Steps: make([]PlanStep, len(inner.StepReviews)), inner: inner,
+	}
+	if inner.Backup != nil && plan.FindTerms[*plan.Import](inner.Steps) != nil {
+		p.Commands = inner.Backup.Commands
 	}
 	for i, stepReview := range inner.StepReviews {
 		p.Steps[i] = PlanStep(stepReview)

@@ -87,7 +87,7 @@ func (c *comparison) compareBackup(ctx context.Context, file backupFile, isRelat
 		return err
 	}
 	cluster, _ := b.State.Cluster()
-	isSuccessor := slices.Contains(cluster.RebuiltFrom, c.cluster.ID)
+	isSuccessor := c.isRebuiltAs(cluster)
 	if b.State.Rebuilding() || (!isRelated && !isSuccessor) {
 		return nil // an unfinished rebuild has only what its own backup had
 	}

@@ -85,7 +85,8 @@ func (c *comparison) addWithdrawnVersion(src source, v withdrawnVersion) {
 func (c *comparison) compareRules(src source) {
 	for record := range src.view.NewestRules() {
 		own := c.state.View.Rule(record.Name)
-		if !record.RequiresApproval() || (own.RequiresApproval() && enforces(own.Rule, record.Rule)) {
+		isEnforced := own.RequiresApproval() && enforces(own.Rule, record.Rule)
+		if !record.RequiresApproval() || isEnforced || c.state.ReinstatesRule(record.Name) {
 			continue
 		}
 		var approvers []string

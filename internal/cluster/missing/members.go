@@ -27,9 +27,9 @@ func (c *comparison) addRemovedMember(source string, member *fsm.Member) {
 		member.Name+" is a member, but was removed", command("cluster remove", []string{member.Name}))
 }
 
-// compareJoinTokens reports the join tokens that were used or revoked in src. A rebuilt cluster has no join tokens.
+// compareJoinTokens reports the join tokens that were used or revoked in src.
 func (c *comparison) compareJoinTokens(src source) {
-	if !src.isLater || c.state.Rebuild {
+	if !src.isLater || c.state.Restore || c.state.Rebuild {
 		return
 	}
 	for token := range c.state.View.Tokens() {

@@ -3,6 +3,7 @@ package missing
 import (
 	"context"
 	"io"
+	"slices"
 	"sync"
 
 	"github.com/keycustodian/keycustodian/dkek"
@@ -17,7 +18,11 @@ type State struct {
 
 	KCV     dkek.KCV      // check value of the DKEK that the cluster will use; by default the current one in View
 	Lost    []dkek.NodeID // the members that the procedure removes
+	Restore bool          // the procedure is a restore or a resume, which removes all join tokens
 	Rebuild bool          // the state becomes that of a new cluster, with new members and imported keys
+
+	// ReinstatesRule reports whether the nodes will reinstate the approval rule of the named key by themselves.
+	ReinstatesRule func(key string) bool
 
 	keys func() (*keyIndex, error) // called only if there is another state to compare with
 }
@@ -50,10 +55,14 @@ func ReadState(name string, backup io.Reader) (State, error) {
 
 func newState(name string, view *fsm.View, scanKeys keyScanner) State {
 	cluster, _ := view.Cluster()
-	return State{Name: name, View: view, KCV: cluster.Proven.KCV, keys: sync.OnceValues(func() (*keyIndex, error) {
-		index := newKeyIndex()
-		return index, scanKeys(index.addKey, index.addVersion)
-	})}
+	return State{
+		Name: name, View: view, KCV: cluster.Proven.KCV,
+		ReinstatesRule: func(string) bool { return false },
+		keys: sync.OnceValues(func() (*keyIndex, error) {
+			index := newKeyIndex()
+			return index, scanKeys(index.addKey, index.addVersion)
+		}),
+	}
 }
 
 // A source is another state that serves as evidence.
@@ -65,13 +74,22 @@ type source struct {
 
 // compareState compares everything in src but its keys.
 func (c *comparison) compareState(src source) {
-	c.compareOperatorHistory(src)
+	// The policy and the rules of an unrelated cluster were never meant for this one.
+	other, _ := src.view.Cluster()
+	if other.ID == c.cluster.ID || slices.Contains(c.cluster.RebuiltFrom, other.ID) || c.isRebuiltAs(other) {
+		c.compareOperatorHistory(src)
+		c.compareRules(src)
+	}
 	c.compareMembers(src)
 	c.compareJoinTokens(src)
 	c.compareDevices(src)
 	c.compareClients(src)
-	c.compareRules(src)
 	c.recordDKEK(src)
+}
+
+// isRebuiltAs reports whether other descends from the state's cluster through rebuilds.
+func (c *comparison) isRebuiltAs(other *fsm.Cluster) bool {
+	return slices.Contains(other.RebuiltFrom, c.cluster.ID)
 }
 
 // compareNodeRecords compares a node's own records.

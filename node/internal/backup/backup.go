@@ -72,6 +72,9 @@ func New(n *local.Node, schedule Schedule) *Manager {
 		newest: exchange.New[*Record, Report](n, names), offsite: exchange.New[sentRecord, sentRecord](n, offsite)}
 }
 
+// Dir returns the directory to which this node writes backups, or "" if it writes none.
+func (b *Manager) Dir() string { return b.schedule.Dir }
+
 // Start loads the stored records and registers the RPC handlers. It then polls the other members and
 // runs the schedule in the background, until the node stops.
 func (b *Manager) Start(m *local.Membership) {

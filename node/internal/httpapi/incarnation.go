@@ -14,7 +14,7 @@ import (
 // planIncarnation returns an unsigned plan for resuming an embedded cluster after its host program was
 // restored from a backup. The incarnation is a number that grows with each recovery or restore.
 func planIncarnation(ctx context.Context, r *request, q *api.IncarnationPlanRequest) (api.IncarnationPlan, error) {
-	plan, err := recovery.PlanNewIncarnation(ctx, r.node, r.server.pins, q.Reason)
+	plan, err := recovery.PlanNewIncarnation(ctx, r.node, r.server.pins, r.server.parts.Backups.Dir(), q.Reason)
 	if err != nil {
 		return api.IncarnationPlan{}, err
 	}

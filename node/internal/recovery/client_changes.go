@@ -90,9 +90,7 @@ func planClientChanges(n *local.Node, view *fsm.View, reinstated []string) (plan
 	notes = changes.warnings
 
 	for _, client := range changes.removed {
-		if slices.Contains(reinstated, client.Name) {
-			notes = append(notes, undoneRemovalWarning(client))
-		} else {
+		if !slices.Contains(reinstated, client.Name) {
 			plan.RemovedClients = append(plan.RemovedClients, client.Fingerprint.String())
 		}
 	}
@@ -105,9 +103,7 @@ func planClientChanges(n *local.Node, view *fsm.View, reinstated []string) (plan
 
 	// NarrowedClients returns the clients that the rows would change. It does not modify view.
 	for _, narrowed := range view.NarrowedClients(changes.newerRows) {
-		if slices.Contains(reinstated, narrowed.Name) {
-			notes = append(notes, undoneNarrowingWarning(narrowed))
-		} else {
+		if !slices.Contains(reinstated, narrowed.Name) {
 			plan.NarrowedClients = append(plan.NarrowedClients, narrowed.Later) // Later is the newer row
 		}
 	}
@@ -117,19 +113,6 @@ func planClientChanges(n *local.Node, view *fsm.View, reinstated []string) (plan
 			"release 0.5.0 and earlier reject a plan that keeps changes to clients")
 	}
 	return plan, notes, nil
-}
-
-// undoneRemovalWarning returns the warning that a plan undoes the removal of client.
-func undoneRemovalWarning(client *fsm.Client) string {
-	return fmt.Sprintf("WARNING: client %s was removed, but this plan restores its access. "+
-		"To remove it again afterwards, run nodectl client remove %[1]s", client.Name)
-}
-
-// undoneNarrowingWarning returns the warning that a plan undoes the narrowing of client.
-func undoneNarrowingWarning(client fsm.NarrowedClient) string {
-	return fmt.Sprintf("WARNING: client %s was changed, and gets its previous permissions or issuer keys back with "+
-		"this plan. Repeat this change afterwards with nodectl client set, limit or remove: %s",
-		client.Name, client.Change)
 }
 
 // applyClientRemovals returns a copy of backup without the clients in p.RemovedClients, and a note for
@@ -185,18 +168,4 @@ func (p *Plan) checkWidenedClients(n *local.Node, backup *fsm.Backup, planner dk
 		}
 	}
 	return nil
-}
-
-// revertedClientWarnings returns a warning for each removal or narrowing of a client that this node has
-// recorded, and that would be undone if the cluster continued with view.
-func revertedClientWarnings(n *local.Node, view *fsm.View) []string {
-	changes := clientChangesSince(n, view)
-	notes := changes.warnings
-	for _, client := range changes.removed {
-		notes = append(notes, undoneRemovalWarning(client))
-	}
-	for _, client := range view.NarrowedClients(changes.newerRows) {
-		notes = append(notes, undoneNarrowingWarning(client))
-	}
-	return notes
 }

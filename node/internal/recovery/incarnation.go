@@ -35,9 +35,10 @@ import (
 // unless this node has noticed that the host program was restored. It does not modify the state.
 //
 // The plan lists as lost the other members that are reported as removed after the backup. It leaves the
-// clients and devices as they are in the backup, so its notes list changes that the operators have to repeat.
+// clients and devices as they are in the backup, so it names the changes that the operators have to repeat.
+// backupDir is the node's own directory of backups, or "".
 func PlanNewIncarnation(
-	ctx context.Context, n *local.Node, operators *approval.PinnedOperators, reason string,
+	ctx context.Context, n *local.Node, operators *approval.PinnedOperators, backupDir, reason string,
 ) (*Plan, error) {
 	const op = "plan to resume the cluster"
 	restored, rollback, err := restoredHostView(ctx, n)
@@ -90,7 +91,9 @@ func PlanNewIncarnation(
 	n.RefreshReports(ctx, n.View())
 	waitNotes := restartWaitsIfSupported(n, restored, statement)
 	notes = append(notes, waitNotes...)
-	notes = append(notes, resumeWarnings(n, restored, statement)...)
+	hadLaterIncarnation := n.View().Incarnation() > restored.Incarnation()
+	notes = append(notes, destroyedVersionNotes(restored, hadLaterIncarnation)...)
+	notes = append(notes, tokenAndLoginNotes(restored, statement.Time)...)
 
 	// If the selected sharing is later than the backup's, record it in statement.Restore and in the plan.
 	const afterBackupPhrase = "after the backup"
@@ -107,22 +110,13 @@ func PlanNewIncarnation(
 		return nil, err
 	}
 	plan.Sharing = encodedSharing
+	adopted := adoption{name: "the restored state", view: restored, statement: statement, selection: selection,
+		previous: ifLater(n.View(), restored)}
+	if backupDir != "" {
+		adopted.backupDirs = []string{backupDir}
+	}
+	plan.addFindings(ctx, adopted, n, operators)
 	return plan, nil
-}
-
-// resumeWarnings returns notes on the key versions that devices will erase, and on the later changes of
-// clients, keys and devices that are undone if statement resumes the cluster with the restored state.
-func resumeWarnings(n *local.Node, restored *fsm.View, statement *fsm.RecoverStatement) []string {
-	restoredCluster, _ := restored.Cluster()
-	previousCluster, _ := n.View().Cluster()
-	hadLaterIncarnation := previousCluster.Incarnation > restoredCluster.Incarnation
-	return slices.Concat(
-		destroyedVersionNotes(restored, hadLaterIncarnation),
-		revertedClientWarnings(n, restored),
-		tokenAndLoginNotes(restored, statement.Time),
-		[]string{undoneRevocationsNote},
-		forgottenDeviceWarnings(n, restored, statement),
-	)
 }
 
 // declareRemovedMembersLost adds to statement.Lost the members of the restored state that are reported

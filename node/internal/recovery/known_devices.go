@@ -155,23 +155,16 @@ func (p *Plan) applyDevices(backup *fsm.Backup, statement *fsm.RecoverStatement)
 	return backup.WithDevices(planned.Devices, statement)
 }
 
-// forgottenDeviceWarnings returns a warning for each device in this node's record that the cluster would
-// forget if statement restored it to view. view must already include any devices that the plan adds.
-func forgottenDeviceWarnings(n *local.Node, view *fsm.View, statement *fsm.RecoverStatement) []string {
+// forgottenDevices is like missingDevices, for a view that already includes any devices that the plan adds.
+func forgottenDevices(
+	n *local.Node, view *fsm.View, statement *fsm.RecoverStatement,
+) (forgotten []fsm.FormerDevice, notes []string) {
 	missing, notes := missingDevices(n, view, statement)
-	for _, device := range missing {
-		// Each entry has the log index at which its device left the cluster. If the plan adds a device that had
-		// not left yet, view lists it with the index of the restore. That differs from this node's record, so
-		// missingDevices still returns the device, although it is not forgotten.
-		if isDeviceAddedByPlan(view, statement, device) {
-			continue
-		}
-		notes = append(notes, fmt.Sprintf("WARNING: %s, but this plan discards that record. "+
-			"If somebody else may have the device, record that afterwards: "+
-			"nodectl device retire %s --lost --kcv %v --reason TEXT",
-			describeDevice(device), cmp.Or(device.Serial, hints.UnlistedDevices), device.KCV))
-	}
-	return notes
+	// Each entry has the log index at which its device left the cluster. If the plan adds a device that had
+	// not left yet, view lists it with the index of the restore. That differs from this node's record, so
+	// missingDevices still returns the device, although it is not forgotten.
+	isAdded := func(device fsm.FormerDevice) bool { return isDeviceAddedByPlan(view, statement, device) }
+	return slices.DeleteFunc(missing, isAdded), notes
 }
 
 // isDeviceAddedByPlan reports whether view lists device as leaving the cluster with the restore that
@@ -185,9 +178,3 @@ func isDeviceAddedByPlan(view *fsm.View, statement *fsm.RecoverStatement, device
 	}
 	return false
 }
-
-// undoneRevocationsNote reminds the operators that a restore also undoes other measures which they may
-// have taken after a theft.
-const undoneRevocationsNote = "clients will have the permissions in the backup, except for changes that this plan " +
-	"keeps. Any keys that were disabled, deleted or rotated after the backup will be usable again: " +
-	"repeat those changes, especially after a theft"

@@ -59,6 +59,10 @@ func (s *StoppedNode) PlanRecovery(ctx context.Context, options RecoverOptions) 
 	if err != nil {
 		return nil, err
 	}
+	// A backup may show that the operators or the policy were changed while this node was behind.
+	later := &fsm.SignedChanges{}
+	updated := s.withLaterOperators(ctx, &fsm.Backup{Machine: replayed.state.Machine}, later, s.backupDirs())
+	replayed.state.Machine = updated.Machine
 	view := replayed.state.State()
 	cluster, _ := view.Cluster() // replayLog has checked that it exists
 	statement := &fsm.RecoverStatement{
@@ -104,7 +108,18 @@ func (s *StoppedNode) PlanRecovery(ctx context.Context, options RecoverOptions) 
 	// later restore can have put erased versions back into the devices. Only unconfirmed erasures are listed.
 	destroyedNotes := destroyedVersionNotes(view, false /* hadLaterIncarnation */)
 	notes := slices.Concat(surveyed.notes, waitNotes, destroyedNotes, aheadNotes, shareHolderNotes(view, lost))
-	return newPlanFor(view, statement, notes)
+	if len(later.Governs) > 0 {
+		notes = append(notes, "a backup shows that this node has missed a change of the operators or the policy: "+
+			describeKeptOperators(cluster.Operators))
+	}
+	plan, err := newPlanFor(view, statement, notes)
+	if err != nil {
+		return nil, err
+	}
+	adopted := adoption{name: "this node's state", view: view, statement: statement, backupDirs: s.backupDirs()}
+	plan.addFindings(ctx, adopted, s.Node, s.PinnedOperators)
+	err = plan.setSignedChanges(later)
+	return plan, err
 }
 
 // shareHolderNotes returns notes on whether enough holders of shares remain without the lost members.
@@ -149,7 +164,8 @@ func (s *StoppedNode) resolveLostMembers(
 }
 
 // Recover carries out a plan that [StoppedNode.PlanRecovery] made on this node. approvals must contain
-// the signatures of enough of the operators that this node has pinned.
+// the signatures of enough of the operators that this node has pinned, or of those whom the plan's signed changes
+// appoint in their place.
 //
 // Recover replaces the log with one that begins a new incarnation, with this node's state but without
 // the lost members. The old log is preserved next to the new one. The caller should then start the
@@ -158,7 +174,11 @@ func (s *StoppedNode) resolveLostMembers(
 // If the log is already in the plan's incarnation, Recover changes nothing. It then returns nil, unless the
 // audit records show that a different plan began that incarnation.
 func (s *StoppedNode) Recover(ctx context.Context, plan *Plan, approvals []fsm.Approval) error {
-	statement, err := fsm.VerifyRecoverStatement(s.PinnedOperators.Current(), plan.Statement, approvals)
+	later, operators, err := plan.laterOperators(s.PinnedOperators.Current())
+	if err != nil {
+		return fmt.Errorf("node: recover: %w", err)
+	}
+	statement, err := fsm.VerifyRecoverStatement(operators, plan.Statement, approvals)
 	if err != nil {
 		return fmt.Errorf("node: recover: %w", err)
 	}
@@ -178,6 +198,11 @@ func (s *StoppedNode) Recover(ctx context.Context, plan *Plan, approvals []fsm.A
 	if replayed.state.Incarnation() == statement.Incarnation && replayed.end.Index >= statement.Index {
 		return checkSameRecovery(replayed.state.State(), statement) // the log has already been replaced
 	}
+	updated, _, err := (&fsm.Backup{Machine: replayed.state.Machine}).WithSignedChanges(later, s.Node.ID())
+	if err != nil {
+		return fmt.Errorf("node: recover: %w", err)
+	}
+	replayed.state.Machine = updated.Machine
 	if replayed.state.State().Digest() != statement.State {
 		return errors.New("node: recover: this node's state has changed since the plan was created: create a new plan")
 	}

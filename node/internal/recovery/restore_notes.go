@@ -1,6 +1,7 @@
 package recovery
 
 import (
+	"context"
 	"fmt"
 	"slices"
 	"strings"
@@ -8,6 +9,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/missing"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
@@ -29,7 +31,7 @@ func backupAgeNotes(backup *fsm.Backup, progress logProgress) []string {
 		notes = append(notes, fmt.Sprintf("%s will be lost, "+
 			"including every key and every change that was acknowledged after the backup; "+
 			"any such keys that remain in devices will be quarantined",
-			words.Count(discarded, "log entry", "log entries")), undoneRevocationsNote)
+			words.Count(discarded, "log entry", "log entries")))
 	}
 	if discarded > 0 && progress.incarnation > backup.Incarnation {
 		notes = append(notes, fmt.Sprintf("the cluster was recovered or restored after the backup (it is in "+
@@ -65,8 +67,8 @@ func tokenAndLoginNotes(view *fsm.View, now int64) (notes []string) {
 // AdditionalRestoreNotes returns this node's own notes on a restore plan, to be shown before the plan is
 // carried out. It omits notes that are already in plan.Notes, and does not verify the plan's signatures.
 //
-// This node may know more than the node that made the plan. The notes point out, in particular, the client
-// changes and devices that the plan omits, and the later sharings that may have become current.
+// This node may know more than the node that made the plan. The notes point out, in particular, the later
+// changes that the plan undoes without naming them, and the later sharings that may have become current.
 //
 // If computing the notes fails, the result is nil. Rejecting a bad plan is left to [StoppedNode.Restore].
 func (s *StoppedNode) AdditionalRestoreNotes(plan *Plan, backup *fsm.Backup) []string {
@@ -96,19 +98,20 @@ func (s *StoppedNode) AdditionalRestoreNotes(plan *Plan, backup *fsm.Backup) []s
 		return nil
 	}
 
-	// Compare the result with what this node's own files record about sharings, clients and devices.
+	// Compare the result with what this node's own files and backups record.
 	view := backup.Machine.State()
 	selection, err := selectSharing(s.Node, view, planned)
 	if err != nil {
 		return nil
 	}
-	notes = slices.Concat(
-		notes,
-		revertedClientWarnings(s.Node, view),
-		selection.uncertainSharingNotes(view, s.Node.ID()),
-		forgottenDeviceWarnings(s.Node, view, &statement),
-	)
-	return slices.DeleteFunc(notes, func(note string) bool { return slices.Contains(plan.Notes, note) })
+	adopted := s.restoreAdoption(view, &statement, selection, s.backupDirs())
+	report, recordNotes := adopted.findMissing(context.Background(), s.Node, s.PinnedOperators)
+	isInPlan := func(command string) bool { return slices.Contains(plan.Commands, command) }
+	report = slices.DeleteFunc(report, func(d missing.Difference) bool {
+		return slices.ContainsFunc(d.Commands, isInPlan)
+	})
+	notes = slices.Concat(notes, recordNotes, selection.uncertainSharingNotes(view, s.Node.ID()))
+	return append(plan.newNotes(notes, report), missing.CommandLines(report.Commands())...)
 }
 
 // signedChangeNotes returns notes that describe changes, which must have been applied to backup.
@@ -116,13 +119,8 @@ func signedChangeNotes(backup *fsm.Backup, changes *fsm.SignedChanges) []string 
 	var notes []string
 	if len(changes.Governs) > 0 { // changes of the operators or the policy
 		set := backup.Sets[len(backup.Sets)-1] // the operator set after the last of those changes
-		names := make([]string, len(set.Operators))
-		for i, operator := range set.Operators {
-			names[i] = operator.Name
-		}
-		notes = append(notes, fmt.Sprintf("the operators or the policy were changed after the backup was made: "+
-			"the current ones will be kept (set %d: %s; %d must approve)",
-			set.Number, strings.Join(names, ", "), set.Approvals))
+		notes = append(notes,
+			"the operators or the policy were changed after the backup was made: "+describeKeptOperators(set))
 	}
 	if n := len(changes.Rotations); n > 0 { // rotations of node keys
 		notes = append(notes, fmt.Sprintf(
@@ -130,6 +128,16 @@ func signedChangeNotes(backup *fsm.Backup, changes *fsm.SignedChanges) []string 
 			words.Count(n, "time")))
 	}
 	return notes
+}
+
+// describeKeptOperators returns a clause for a note, which states that the plan carries set over.
+func describeKeptOperators(set fsm.OperatorSet) string {
+	names := make([]string, len(set.Operators))
+	for i, operator := range set.Operators {
+		names[i] = operator.Name
+	}
+	return fmt.Sprintf("the current ones will be kept (set %d: %s; %d must approve)",
+		set.Number, strings.Join(names, ", "), set.Approvals)
 }
 
 // memberNotes returns notes that state what the restore does to each member, and how many voters must

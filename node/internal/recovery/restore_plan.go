@@ -49,6 +49,9 @@ type RestoreOptions struct {
 	// ClientsBack names the clients to reinstate as they are in the backup, even if they were removed
 	// or restricted since.
 	ClientsBack []string
+
+	// BackupDir is a directory of other backups with which to compare the restored one, or "".
+	BackupDir string
 }
 
 // PlanRestore returns an unsigned plan for making backup the cluster's state. It does not modify the
@@ -73,14 +76,14 @@ func (s *StoppedNode) PlanRestore(ctx context.Context, backup *fsm.Backup, optio
 
 // planRestore implements PlanRestore.
 func (s *StoppedNode) planRestore(ctx context.Context, backup *fsm.Backup, options RestoreOptions) (*Plan, error) {
-	draft, err := s.draftRestore(backup, options)
+	draft, err := s.draftRestore(ctx, backup, options)
 	if err != nil {
 		return nil, err
 	}
 	if _, err := s.checkOldClusterStopped(ctx, draft.backup.Machine.State(), noRestoreTerm); err != nil {
 		return nil, err
 	}
-	return s.buildRestorePlan(draft, s.newRestoreStatement(draft, options.Reason))
+	return s.buildRestorePlan(ctx, draft, s.newRestoreStatement(draft, options.Reason))
 }
 
 // A restoreDraft holds the findings from which a restore plan is built.
@@ -93,11 +96,14 @@ type restoreDraft struct {
 	lost, reinstated []dkek.NodeID     // the members named in [RestoreOptions.Lost] and [RestoreOptions.Back]
 	progress         logProgress       // how far the old log had advanced
 	selection        *sharingSelection // the sharing that will be current
+	backupDirs       []string          // directories of backups that serve as evidence
 }
 
 // draftRestore compares backup with this node's files, and checks that it can be restored with the given
 // options. It does not contact other members.
-func (s *StoppedNode) draftRestore(backup *fsm.Backup, options RestoreOptions) (*restoreDraft, error) {
+func (s *StoppedNode) draftRestore(
+	ctx context.Context, backup *fsm.Backup, options RestoreOptions,
+) (*restoreDraft, error) {
 	if err := s.checkSameCluster(backup); err != nil {
 		return nil, err
 	}
@@ -109,6 +115,8 @@ func (s *StoppedNode) draftRestore(backup *fsm.Backup, options RestoreOptions) (
 	if err != nil {
 		return nil, err
 	}
+	backupDirs := s.backupDirs(options.BackupDir)
+	backup = s.withLaterOperators(ctx, backup, signedChanges, backupDirs)
 	clientPlan, clientWarnings, err := planClientChanges(s.Node, backup.Machine.State(), options.ClientsBack)
 	if err != nil {
 		return nil, err
@@ -166,6 +174,7 @@ func (s *StoppedNode) draftRestore(backup *fsm.Backup, options RestoreOptions) (
 		reinstated:    reinstated,
 		progress:      progress,
 		selection:     selection,
+		backupDirs:    backupDirs,
 	}, nil
 }
 
@@ -199,7 +208,9 @@ func (s *StoppedNode) newRestoreStatement(draft *restoreDraft, reason string) *f
 }
 
 // buildRestorePlan completes statement, and returns the plan that contains it.
-func (s *StoppedNode) buildRestorePlan(draft *restoreDraft, statement *fsm.RecoverStatement) (*Plan, error) {
+func (s *StoppedNode) buildRestorePlan(
+	ctx context.Context, draft *restoreDraft, statement *fsm.RecoverStatement,
+) (*Plan, error) {
 	backup, selection := draft.backup, draft.selection
 	view := backup.Machine.State()
 
@@ -250,6 +261,13 @@ func (s *StoppedNode) buildRestorePlan(draft *restoreDraft, statement *fsm.Recov
 	plan.Proof = approved.Machine.State().ProveCluster()
 	plan.RemovedClients = draft.clientPlan.RemovedClients
 	plan.NarrowedClients = draft.clientPlan.NarrowedClients
+
+	backup, err = plan.applyDevices(backup, statement)
+	if err != nil {
+		return nil, err
+	}
+	adopted := s.restoreAdoption(backup.Machine.State(), statement, selection, draft.backupDirs)
+	plan.addFindings(ctx, adopted, s.Node, s.PinnedOperators)
 	err = plan.setSignedChanges(draft.signedChanges)
 	return plan, err
 }

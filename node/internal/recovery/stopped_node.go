@@ -22,6 +22,7 @@ type StoppedNode struct {
 
 	LogDir       string               // directory of the Raft stores; empty if they are in memory
 	MemoryStores *replog.MemoryStores // the Raft stores, if LogDir is empty
+	BackupDir    string               // directory of the node's own backups; empty if it writes none
 
 	// Network and ListenAddress configure the transport over which the other members are queried.
 	Network       transport.Network

@@ -128,7 +128,7 @@ that the keys can be unwrapped.`,
 				return err
 			}
 			if flags.escrow != "" {
-				warnIfOutdated(ctx, a, path, b, clusterFile)
+				warnIfRebuilt(a, path, b)
 			}
 			checks, err := backupfile.CheckOrigin(b, clusterFile)
 			if err != nil {
@@ -138,7 +138,7 @@ that the keys can be unwrapped.`,
 				a.Infof("note: there is no cluster file to verify the backup against: " +
 					"check that the operators shown are yours")
 			}
-			rehearsal, err := flags.rehearse(ctx, a, path, b)
+			rehearsal, err := flags.rehearse(ctx, a, path, b, clusterFile)
 			if err != nil {
 				return err
 			}

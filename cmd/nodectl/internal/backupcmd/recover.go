@@ -86,7 +86,9 @@ leave the other survivors running.
    or has a newer log, or if enough voters remain for a quorum. A disconnected or
    sealed member also appears lost, so make sure that no lost member can ever return.
    If the leader failed while removing a member, pass that member to --lost too,
-   unless it is still running.
+   unless it is still running. Pass a copy of your off-site backups to --backup-dir:
+   the plan then keeps the operators and the policy that they show, and names the keys
+   and revocations that this node has missed.
 2. Have the required number of operators sign the plan on their own machines:
    nodectl approve FILE --out SIGNATURE.
 3. Run the command with --plan and one --signature per operator, then start the node.
@@ -115,7 +117,9 @@ the data directory as raft-before-INCARNATION.`,
 			}
 			return executePlan(ctx, a, c, &flags, planExecutor{
 				promptFormat: "the cluster will be recovered from this node as a new generation (incarnation %d)",
-				nextSteps:    "start the node, then run nodectl cluster refresh and nodectl cluster status",
+				nextSteps: "start the node, then run nodectl cluster refresh and nodectl cluster status. " +
+					"If you have off-site backups, run nodectl key import-backup DIRECTORY before you create or " +
+					"rotate any key: it lists the keys and revocations that this node has missed",
 				execute: func(s *node.Stopped, plan *node.RecoveryPlan, approvals []fsm.Approval) error {
 					return s.Recover(ctx, plan, approvals)
 				},
@@ -166,6 +170,7 @@ func writePlanFile(a *cli.App, path string, content []byte) error {
 	for _, note := range plan.Notes {
 		a.Infof("%s", note)
 	}
+	defer a.PrintCommands(plan.Commands)
 	return a.ReportSuccess(plan, "wrote %s; nothing has changed yet. next: "+
 		"have the required number of operators run nodectl approve PLAN --out SIGNATURE, "+
 		"then repeat this command with --plan and --signature", path)
@@ -214,6 +219,7 @@ func executePlan(ctx context.Context, a *cli.App, c *cobra.Command, flags *recov
 			"the plan has not taken effect on this node: fix the cause and run the command again"+executor.hintSuffix,
 			err)
 	}
+	defer a.PrintCommands(plan.Commands)
 	return a.ReportSuccess(plan, "executed the recovery plan on this node (incarnation %d): %s",
 		statement.Incarnation, executor.nextSteps)
 }

@@ -13,7 +13,6 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/plancmd"
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/caller/backupfile"
 	"github.com/keycustodian/keycustodian/internal/caller/escrowfile"
 	"github.com/keycustodian/keycustodian/node/client"
 )
@@ -33,7 +32,7 @@ func (f *rehearsalFlags) register(c *cobra.Command) {
 // rehearse checks offline that the person's escrow file is suitable for rebuilding the cluster from a backup, and
 // returns the lines of the report. It returns nil if neither flag is set.
 func (f *rehearsalFlags) rehearse(
-	ctx context.Context, a *cli.App, backupPath string, b *fsm.BackupSummary,
+	ctx context.Context, a *cli.App, backupPath string, b *fsm.BackupSummary, clusterFile *client.ClusterFile,
 ) (shown []plancmd.Line, _ error) {
 	identity := cmp.Or(f.identity, a.EscrowKeyPath())
 	if f.escrow == "" && f.identity == "" {
@@ -48,20 +47,15 @@ func (f *rehearsalFlags) rehearse(
 		return nil, err
 	}
 	// The rehearsal is offline, so a session without a connection is enough.
-	lines, err := (&cli.Session{App: a}).Operator().RehearseRebuild(ctx, backupPath, file)
+	lines, err := (&cli.Session{App: a, File: clusterFile}).Operator().RehearseRebuild(ctx, backupPath, file)
 	for _, l := range lines {
 		shown = append(shown, plancmd.Line{Label: l.Label, Text: l.Text, Warning: l.Warning})
 	}
 	return shown, err
 }
 
-// warnIfOutdated prints warnings if neighbouring backups or the user's cluster files show that b is outdated.
-func warnIfOutdated(
-	ctx context.Context, a *cli.App, path string, b *fsm.BackupSummary, clusterFile *client.ClusterFile,
-) {
-	for _, warning := range backupfile.OutdatedWarnings(ctx, a.StartProgress, path, b, clusterFile) {
-		a.Infof("warning: %s", warning)
-	}
+// warnIfRebuilt prints a warning if the user's cluster files show that the cluster of b was rebuilt.
+func warnIfRebuilt(a *cli.App, path string, b *fsm.BackupSummary) {
 	if successor := a.SuccessorClusterID(b.Cluster.String()); successor != "" {
 		a.Infof("warning: %s is outdated: your cluster files show that its cluster was rebuilt as %s; "+
 			"use a backup of the rebuilt cluster if there is one", path, successor)

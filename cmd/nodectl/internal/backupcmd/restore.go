@@ -1,6 +1,8 @@
 package backupcmd
 
 import (
+	"path/filepath"
+
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
@@ -56,9 +58,11 @@ The plan lists those keys. To keep one, run nodectl key undelete.
 
 Keys created after the backup disappear from the cluster, and devices quarantine their
 copies (nodectl device quarantine). Keys deleted since the backup return, and all keys
-revert to their settings in the backup, so review them. Join tokens and open ceremonies
-are cancelled. If there was a reshare after the backup, the newer shares stay active.
-The old log is kept in the data directory as raft-before-INCARNATION.`,
+revert to their settings in the backup. The plan names the changes that the other
+backups and this node's records show, and the output ends with the commands that repeat
+them. Join tokens and open ceremonies are cancelled. If there was a reshare after the
+backup, the newer shares stay active. The old log is kept in the data directory as
+raft-before-INCARNATION.`,
 		Example: `  nodectl cluster restore custodians.backup --config /etc/keycustodian/config.yaml ` +
 			`--accept-loss --reason "all logs lost" --plan plan.json
   nodectl approve plan.json --out alice.sig
@@ -93,7 +97,7 @@ The old log is kept in the data directory as raft-before-INCARNATION.`,
 			if len(flags.signatureFiles) == 0 {
 				options := node.RestoreOptions{
 					Lost: flags.lost, Reason: flags.reason, AcceptLoss: flags.acceptLoss, Known: highestKnownIndex,
-					Back: reinstatedMembers, ClientsBack: reinstatedClients,
+					Back: reinstatedMembers, ClientsBack: reinstatedClients, BackupDir: filepath.Dir(path),
 				}
 				return createPlan(ctx, a, c, &flags, func(s *node.Stopped) (*node.RecoveryPlan, error) {
 					return s.PlanRestore(ctx, b, options)

@@ -37,7 +37,8 @@ The plan lists those keys. To keep one, run nodectl key undelete.
 
 Keys created after the backup disappear from the cluster, and devices quarantine their
 copies (nodectl device quarantine). Keys deleted since the backup return, and clients,
-permissions and policies revert to their state in the backup, so review them.
+permissions and policies revert to their state in the backup. The plan names the
+changes that the node knows of, and the output ends with the commands that repeat them.
 
 For standalone nodes (nodectl run), use nodectl cluster restore instead.`,
 		Example: `  nodectl --addr unix:/srv/database/custodian/socket cluster resume ` +
@@ -104,6 +105,7 @@ func executeResumePlan(ctx context.Context, a *cli.App, flags *recoveryFlags) er
 		return hints.WrapIfCode(api.CodeNotAllowed,
 			"send the plan to the node that created it (--addr), with the signatures of enough operators", err)
 	}
+	defer a.PrintCommands(plan.Commands)
 	return a.ReportSuccess(plan, "the cluster has resumed (incarnation %d): run nodectl cluster status, "+
 		"and check for quarantined objects with nodectl device quarantine", statement.Incarnation)
 }

@@ -19,6 +19,7 @@ import (
 	"golang.org/x/term"
 
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/internal/cluster/missing"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -86,6 +87,13 @@ func FormatFloat(x float64) string {
 // Infof prints a message on stderr, as one line without control characters.
 func (a *App) Infof(format string, args ...any) {
 	fmt.Fprintln(a.Err, api.OneLine(fmt.Sprintf(format, args...)))
+}
+
+// PrintCommands writes the commands that repeat a state's missing changes to stderr, if there are any. Call it last.
+func (a *App) PrintCommands(commands []string) {
+	for _, line := range missing.CommandLines(commands) {
+		a.Infof("%s", line)
+	}
 }
 
 // YesNo formats b as "yes" or "no".

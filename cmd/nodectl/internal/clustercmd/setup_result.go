@@ -28,6 +28,7 @@ type setupResult struct {
 	Risks       []string    `json:"risks"`    // the losses that it does not tolerate
 	Warnings    []string    `json:"warnings"`
 	Next        []string    `json:"next,omitempty"`
+	Commands    []string    `json:"commands,omitempty"` // repeat the changes that a rebuild's backup is missing
 }
 
 // printSetupResult prints the summary of the completed plan p. sendsShare is the value of --send-share, with which
@@ -41,12 +42,12 @@ func printSetupResult(ctx context.Context, a *cli.App, c *client.Client, p *oper
 	r := setupResult{
 		Plan: p.ID, Cluster: status.Cluster, ClusterFile: a.ClusterPath(), KCV: status.DKEK.KCV,
 		Escrow: status.DKEK.Escrow, CanLose: status.CanLose, Warnings: append([]string{}, status.Warnings...),
-		Keep: safekeepingAdvice(status, p.Author), Survives: []string{}, Risks: []string{},
+		Keep: safekeepingAdvice(status, p.Author), Survives: []string{}, Risks: []string{}, Commands: p.Commands,
 	}
 	// A rebuilt cluster was created from another cluster's backup and escrow, and needs further steps to replace it.
 	if len(status.RebuiltFrom) > 0 {
 		r.Next = []string{
-			"reapply the revocations, approval rules and limits set after the backup; your audit sinks list them",
+			"reapply any revocations, approval rules and limits set after your last backup; your audit sinks list them",
 			"if a newer backup may exist, import it with nodectl key import-backup before rotating or creating any key",
 			"send the new cluster file to the other operators, to clients with a key file and to the backup fetcher",
 			"update the load balancer; clients with tokens or logins need only the new addresses",
@@ -64,6 +65,7 @@ func printSetupResult(ctx context.Context, a *cli.App, c *client.Client, p *oper
 		r.Sharing = causes.EscrowSharingHash(ceremony)
 	}
 
+	defer a.PrintCommands(r.Commands)
 	return a.PrintResult(r, func(w io.Writer) {
 		cli.Row(w, "cluster", r.Cluster.ID+" "+r.Cluster.Name)
 		cli.Row(w, "cluster file", r.ClusterFile)

@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/internal/caller/backupfile"
 	"github.com/keycustodian/keycustodian/internal/caller/retry"
+	"github.com/keycustodian/keycustodian/internal/caller/userfile"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/keybackup"
@@ -42,7 +43,12 @@ rejected, the others are still imported, and the command fails at the end. If th
 command is interrupted, run it again to import the rest.
 
 A key that had an approval rule is rejected until it has one in this cluster. You can
-run nodectl key rule set before the key exists.
+run nodectl key rule set before the key exists. Likewise, versions are not added to a
+key that admits more clients than it did in the backup.
+
+Finally, the command compares the cluster with the backup and with the others in its
+directory. It names the keys and revocations that the cluster is still missing, and
+prints the commands that repeat them.
 
 Members, operators, clients and the policy are not imported, so add any clients to which
 the keys are restricted. The backup itself proves only that it is complete. To check it
@@ -77,14 +83,22 @@ against the old cluster's cluster file, use nodectl cluster backup inspect.`,
 			}
 			backup, closeFile, err := backupfile.Open(ctx, a.StartProgress, path, open)
 			if errors.Is(err, keybackup.ErrNoKey) {
-				return cli.WithHint("check the backup's contents with nodectl cluster backup inspect", err)
+				noKeyErr := cli.WithHint("check the backup's contents with nodectl cluster backup inspect", err)
+				if !userfile.IsDir(args[0]) {
+					return noKeyErr
+				}
+				// A backup from before a recovery or restore may have the key.
+				return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
+					a.PrintCommands(reportMissing(ctx, s, path))
+					return noKeyErr
+				})
 			} else if err != nil {
 				return err
 			}
 			defer closeFile()
 
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
-				return importBackup(ctx, s, backup, progress)
+				return importBackup(ctx, s, path, backup, progress)
 			})
 		},
 	}
@@ -130,8 +144,11 @@ func (p *importProgress) call(ctx context.Context, s *cli.Session, route string,
 	return err
 }
 
-// importBackup imports the keys of backup. It reports what was imported and skipped even if the import fails.
-func importBackup(ctx context.Context, s *cli.Session, backup *keybackup.File, progress *importProgress) error {
+// importBackup imports the keys of backup, which was read from path. It reports what was imported and skipped even if
+// the import fails.
+func importBackup(
+	ctx context.Context, s *cli.Session, path string, backup *keybackup.File, progress *importProgress,
+) error {
 	call := func(ctx context.Context, route string, request, response any) error {
 		ctx, checkStale := retry.TrackStaleReads(ctx)
 		err := progress.call(ctx, s, route, request, response)
@@ -160,6 +177,10 @@ func importBackup(ctx context.Context, s *cli.Session, backup *keybackup.File, p
 	for _, warning := range report.Warnings {
 		s.App.Infof("warning: %s", warning)
 	}
+	if err == nil || len(report.LeftOut) > 0 { // after another failure, the cluster is probably unreachable
+		commands := reportMissing(ctx, s, path)
+		defer s.App.PrintCommands(commands)
+	}
 	s.App.Infof("imported %s; %s already present",
 		words.Count(report.Imported, "version"), words.Count(report.Here, "was", "were"))
 
@@ -167,6 +188,9 @@ func importBackup(ctx context.Context, s *cli.Session, backup *keybackup.File, p
 	case errors.Is(err, keybackup.ErrNeedsRule):
 		return cli.WithHint("set a rule for each key with nodectl key rule set, then run this command again. "+
 			"If the keys should be usable without approvals, pass --without-rules instead", err)
+	case errors.Is(err, keybackup.ErrNeedsRestriction):
+		return cli.WithHint("restrict each key with nodectl key set, then run this command again. "+
+			"To leave the key as it is, import the versions with --as NEWNAME", err)
 	case errors.Is(err, keybackup.ErrForged):
 		return cli.WithHint("the backup is forged: delete the imported key version without using it, "+
 			"and check the backup with nodectl cluster backup inspect", err)

@@ -129,8 +129,6 @@ func (dr *Drafter) beginRebuild(ctx context.Context, s Setup, first api.Endpoint
 
 	r.formerFile = formerFile
 	r.warnOfOrigin(checks, formerFile)
-	r.local.Warnings = append(r.local.Warnings,
-		backupfile.OutdatedWarnings(ctx, dr.StartProgress, r.Backup, r.backup, nil)...)
 	r.local.Warnings = append(r.local.Warnings, backupfile.SubdirectoryWarnings(s.From.Backup, r.backup.Time)...)
 	if formerFile != nil && formerFile == dr.Trust.File {
 		if dr.AnyMemberResponds(ctx) {
@@ -142,7 +140,7 @@ func (dr *Drafter) beginRebuild(ctx context.Context, s Setup, first api.Endpoint
 	return r, nil
 }
 
-// warnOfOrigin warns if formerFile, which may be nil, cannot confirm the backup or shows that the backup is outdated.
+// warnOfOrigin warns if formerFile, which may be nil, cannot confirm the backup.
 func (r *rebuilder) warnOfOrigin(checks backupfile.OriginChecks, formerFile *client.ClusterFile) {
 	if r.backup.Unsigned() {
 		if formerFile == nil || formerFile.Operators == nil {
@@ -152,10 +150,6 @@ func (r *rebuilder) warnOfOrigin(checks backupfile.OriginChecks, formerFile *cli
 	} else if formerFile == nil || checks.UnknownSigner {
 		r.warn("cannot verify who signed the backup, because you have no cluster file that lists that member: " +
 			"check each client and rule, and that no rule is missing")
-	}
-	if checks.Older {
-		r.warn("the backup is outdated: your cluster file shows a later change of the operators or the policy; " +
-			"use a newer backup if you have one")
 	}
 }
 
@@ -216,6 +210,8 @@ func (dr *Drafter) addRebuild(ctx context.Context, r *rebuilder, s *Setup, d *en
 	stored, imported := keys.importedClasses(devices) // key versions by format, before and after the import
 	status := safety.StatusFromBackup(r.backup, kcv, stored)
 	r.local.Summary, r.local.Status, r.local.Imported = r.backup, status, imported
+	report := dr.findMissing(ctx, r, kcv, dr.EscrowDir)
+	r.local.Warnings, r.local.Commands = append(report.Texts(), r.local.Warnings...), report.Commands()
 	d.Backup, r.local.Escrow = &r.local, s.DKEK.Escrow
 	resume := &plan.Resume{Policy: apiform.Policy(policy)}
 	if r.oldCluster.Policy.RequireAudit {

@@ -5,10 +5,12 @@ import (
 	"context"
 	"fmt"
 	"maps"
+	"path/filepath"
 	"slices"
 
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/cluster/apiform"
+	"github.com/keycustodian/keycustodian/internal/cluster/missing"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/localfile"
@@ -21,7 +23,8 @@ import (
 const planReserve = 32 << 10
 
 // RehearseRebuild is a dry run of a rebuild. It checks that the caller's escrow file matches the backup at path, and
-// describes what the backup's operators could restore. It does not assemble the DKEK.
+// describes what the backup's operators could restore. The last lines are the commands that would repeat what the
+// backup is missing. It does not assemble the DKEK.
 func (dr *Drafter) RehearseRebuild(ctx context.Context, path string, own localfile.EscrowFile) ([]review.Line, error) {
 	r, err := dr.openBackup(ctx, Rebuild{Backup: path})
 	if err != nil {
@@ -36,8 +39,18 @@ func (dr *Drafter) RehearseRebuild(ctx context.Context, path string, own localfi
 		return nil, err
 	}
 	// The escrow's dealing plan gives its threshold, and the key check value (KCV) that identifies its DKEK.
-	// scanKeys finds the key versions in the backup that this DKEK can restore.
 	sharing := file.Sharing.Plan
+	r.formerFile = dr.Trust.File
+	report := dr.findMissing(ctx, r, sharing.KCV, filepath.Dir(own.Name))
+	for _, difference := range report {
+		if difference.Kind == missing.Outdated {
+			dr.Warnf("%s", difference.Text) // at once, because it may explain why the rehearsal fails
+		} else {
+			r.warn("%s", difference.Text)
+		}
+	}
+
+	// scanKeys finds the key versions in the backup that the escrow's DKEK can restore.
 	keys, err := r.scanKeys(ctx, dr.StartProgress, sharing.KCV.String(), content, nil) // no devices to check
 	if err != nil {
 		return nil, err
@@ -58,7 +71,11 @@ func (dr *Drafter) RehearseRebuild(ctx context.Context, path string, own localfi
 	const limits = "the DKEK was not reconstructed, so only a real rebuild would detect a wrongly generated share " +
 		"or a bad wrapped key; other people's escrow files and changes since the backup were not checked"
 	lines = append(lines, review.WarningLines(r.local.Warnings)...)
-	return append(lines, review.Line{Label: "not proven", Text: limits}), nil
+	lines = append(lines, review.Line{Label: "not proven", Text: limits})
+	for _, command := range report.Commands() {
+		lines = append(lines, review.Line{Label: "afterwards", Text: api.OneLine(command)})
+	}
+	return lines, nil
 }
 
 // describeContents describes the keys, clients, rules and policy that a rebuild would restore. It adds a warning if

@@ -40,6 +40,7 @@ type LocalBackup struct {
 	Escrow   []byte            // the content of the escrow file with which the caller drafted the plan
 	Options  keybackup.Options // the backup's hash, and the key versions to leave out
 	Warnings []string          // review warnings about what the rebuild cannot restore unchanged
+	Commands []string          // the commands that repeat the changes which the backup is missing
 	Records  InheritedRecords  // facts to copy to the new cluster, such as removed clients and former devices
 	Summary  *fsm.BackupSummary
 	Status   api.Status     // the status of the cluster that wrote the backup, for comparison in the review

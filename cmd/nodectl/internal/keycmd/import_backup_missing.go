@@ -1,0 +1,62 @@
+package keycmd
+
+import (
+	"context"
+	"errors"
+	"io"
+	"path/filepath"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/escrowfile"
+	"github.com/keycustodian/keycustodian/internal/cluster/missing"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+)
+
+// reportMissing warns of what the cluster is still missing according to the backup at path and the others in its
+// directory. It returns the commands that repeat those changes. If it cannot compare, it only warns.
+func reportMissing(ctx context.Context, s *cli.Session, path string) (commands []string) {
+	done := s.App.StartProgress("comparing the cluster with the backups")
+	report, err := findMissing(ctx, s, path)
+	done()
+	if err != nil {
+		s.App.Infof("warning: cannot check whether the backups have other keys or revocations that the cluster "+
+			"is missing: %s", api.Plain(err.Error()))
+	}
+	report = slices.DeleteFunc(report, func(d missing.Difference) bool {
+		// The import has listed the versions that it left out, and the user has chosen not to import the others.
+		isInImportedFile := d.Kind == missing.KeyVersions && d.Source == path
+		return isInImportedFile || d.Kind == missing.Outdated
+	})
+	for _, text := range report.Texts() {
+		s.App.Infof("warning: %s", text)
+	}
+	return report.Commands()
+}
+
+// findMissing downloads the cluster's state, without storing it, and compares it with the backups.
+func findMissing(ctx context.Context, s *cli.Session, path string) (missing.Report, error) {
+	status, err := s.Client.ClusterStatus(ctx)
+	if err != nil {
+		return nil, err
+	}
+	if status.CommandVersion < fsm.ExposureSince {
+		// A node of release 0.3.0 or earlier would record the download as a backup that was stored.
+		return nil, errors.New("first run nodectl cluster upgrade")
+	}
+	var state missing.State
+	err = s.Client.ClusterBackup(client.WithBackupConfirmation(ctx), func(backup io.Reader) (err error) {
+		state, err = missing.ReadState("the cluster", backup)
+		return err
+	})
+	if err != nil {
+		return nil, err
+	}
+	return missing.Find(ctx, state, missing.Evidence{
+		Backups:    []string{path},
+		BackupDirs: []string{filepath.Dir(path)},
+		Escrows:    escrowfile.Evidence(status.Cluster.ID, filepath.Dir(s.App.ClusterPath())),
+	}), nil
+}

@@ -1,0 +1,35 @@
+package draft
+
+import (
+	"context"
+	"path/filepath"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/internal/caller/escrowfile"
+	"github.com/keycustodian/keycustodian/internal/caller/trust"
+	"github.com/keycustodian/keycustodian/internal/cluster/missing"
+)
+
+// findMissing returns what a cluster would be missing if it were rebuilt from r's backup with the DKEK kcv. The
+// evidence is the caller's cluster file for the lost cluster, and the backups and escrow files that are stored beside
+// the backup, the escrow file or the cluster file. escrowDir is "" if the caller has no escrow file on disk.
+//
+// The result never changes the plan, which must be the same for all operators, whatever files each of them has.
+func (dr *Drafter) findMissing(ctx context.Context, r *rebuilder, kcv dkek.KCV, escrowDir string) missing.Report {
+	dirs := []string{filepath.Dir(r.Backup)}
+	if escrowDir != "" {
+		dirs = append(dirs, escrowDir)
+	}
+	if dr.Trust.Path != "" {
+		dirs = append(dirs, filepath.Dir(dr.Trust.Path))
+	}
+	state := missing.StateOfBackup(r.Backup, r.backup)
+	state.KCV, state.Rebuild = kcv, true
+
+	defer dr.StartProgress("comparing the backup with your other files")()
+	return missing.Find(ctx, state, missing.Evidence{
+		BackupDirs:  dirs,
+		ClusterFile: trust.Evidence(r.formerFile),
+		Escrows:     escrowfile.Evidence(r.backup.Cluster.String(), dirs...),
+	})
+}
