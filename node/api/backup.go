@@ -14,12 +14,16 @@ type BackupCheckRequest struct {
 
 // BackupCheck reports whether the caller should fetch a new backup.
 type BackupCheck struct {
-	// Behind is true if the backup is missing a change, or if no caller has confirmed a current backup.
+	// Behind is true if the backup is missing a change, or if no caller has confirmed a current backup. For a fetcher,
+	// only its own confirmations count.
 	Behind bool `json:"behind"`
 }
 
 // Offsite describes what would be lost together with all nodes: the changes after the newest backup that a remote
 // caller has confirmed. Files that were copied from a node's backup directory are not taken into account.
+//
+// If the cluster has clients with the role fetcher, only their confirmations count, and the figures are those of the
+// fetcher that is furthest behind.
 type Offsite struct {
 	// At is when that backup was made. It is absent if none is known, or if its DKEK has been retired.
 	At time.Time `json:"at,omitzero"`
@@ -37,5 +41,24 @@ type Offsite struct {
 	Since time.Time `json:"since,omitzero"`
 	// Overdue is true if the cluster has a client with the role fetcher, which should by now have stored a backup that
 	// includes the first of these changes.
+	Overdue bool `json:"overdue,omitempty"`
+	// Fetchers describes each client with the role fetcher, starting with the one that is furthest behind. Releases up
+	// to 0.6.0 omit this field and the following ones.
+	Fetchers []OffsiteFetcher `json:"fetchers,omitempty"`
+	// MayNeedFormerDKEK is true if the DKEK was replaced, and the newest off-site backup, or that of any fetcher, is
+	// not known to be under the current DKEK. The escrow files of the former DKEK must then be retained.
+	MayNeedFormerDKEK bool `json:"may_need_former_dkek,omitempty"`
+	// NoDKEKFiles is true if no escrow or share files are known for the DKEK that wraps the keys. Without such files,
+	// no backup can restore the keys after the loss of all nodes.
+	NoDKEKFiles bool `json:"no_dkek_files,omitempty"`
+}
+
+// OffsiteFetcher describes the newest backup that one fetcher has confirmed.
+type OffsiteFetcher struct {
+	// Name is the client's name.
+	Name string `json:"name"`
+	// Current is true if the backup has every change.
+	Current bool `json:"current"`
+	// Overdue is true if the fetcher should by now have stored a newer backup.
 	Overdue bool `json:"overdue,omitempty"`
 }

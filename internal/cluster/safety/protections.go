@@ -284,8 +284,13 @@ func assessBackups(st *api.Status) finding {
 		f.remedy = "run nodectl cluster backup, and set backup-dir for scheduled backups"
 	}
 	if st.Offsite != nil && st.Offsite.Overdue {
+		late := fetcherNames(st.Offsite, func(f api.OffsiteFetcher) bool { return f.Overdue })
+		if late != nil { // older nodes do not list the fetchers
+			f.text += "; no recent backup was stored by the fetcher " + strings.Join(late, ", nor by ")
+		}
 		f.text += "; " + DescribeLoss(st.Offsite)
-		f.remedy = "keep nodectl cluster backup fetch running on another machine (docs/tasks/offsite-backups.md)"
+		f.remedy = "keep nodectl cluster backup fetch running on another machine (docs/tasks/offsite-backups.md), " +
+			"or remove a fetcher that you no longer use with nodectl client remove NAME"
 	}
 	return f
 }

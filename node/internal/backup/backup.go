@@ -1,6 +1,6 @@
 // Package backup writes backups of the replicated state: on request, on a schedule and after changes. It
 // also tracks the newest backup of the cluster, whichever member created it, and the newest off-site
-// backup, which is one that a remote caller has confirmed storing.
+// backups, which are those that remote callers have confirmed storing.
 //
 // Start with [Manager]. Backups are not recorded in the Raft log. Instead, each member stores a [Record]
 // of the newest one in a local file, and polls the other members for theirs.
@@ -16,7 +16,6 @@ import (
 	"io"
 	"slices"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
@@ -31,6 +30,8 @@ const (
 	recordFile = "backup"
 	// Method is the name of the RPC that returns a member's Report.
 	Method = "backup.newest"
+	// MethodFetchers is the name of the RPC that returns the newest backup that each fetcher has confirmed.
+	MethodFetchers = "backup.fetchers"
 	// maxPending is how many sent backups are remembered for confirmation.
 	maxPending = 64
 )
@@ -51,14 +52,15 @@ type Manager struct {
 	namesMigrated bool     // whether migrateFileNames has completed
 
 	// An exchange.Record[V, R] persists a value of type V, and serves it to other members as an R.
-	newest  *exchange.Record[*Record, Report]        // the newest backup, or nil if none is known
-	offsite *exchange.Record[sentRecord, sentRecord] // the newest off-site backup, or zero if none is known
-	// offsiteCurrentAt is when this node last saw that the off-site backup had every change, in Unix milliseconds.
-	offsiteCurrentAt atomic.Int64
+	newest  *exchange.Record[*Record, Report]            // the newest backup, or nil if none is known
+	offsite *exchange.Record[offsiteRecords, sentRecord] // the newest off-site backups
 
 	mu        sync.Mutex
 	lastError map[dkek.NodeID]string
 	pending   []sentRecord // backups sent to callers that promised to confirm them, oldest first
+	// currentAt is when this node last saw that an off-site backup had every change, in Unix milliseconds. Its keys
+	// are the digests of those backups.
+	currentAt map[dkek.Hash]int64
 }
 
 // New returns a Manager for n. It reads no files and starts no goroutines until [Manager.Start] is
@@ -69,7 +71,7 @@ func New(n *local.Node, schedule Schedule) *Manager {
 		File: "backup-offsite", Method: "backup.offsite", Subject: "backup: the record of off-site backups",
 	}
 	return &Manager{node: n, schedule: schedule, lastError: map[dkek.NodeID]string{},
-		newest: exchange.New[*Record, Report](n, names), offsite: exchange.New[sentRecord, sentRecord](n, offsite)}
+		newest: exchange.New[*Record, Report](n, names), offsite: exchange.New[offsiteRecords, sentRecord](n, offsite)}
 }
 
 // Dir returns the directory to which this node writes backups, or "" if it writes none.
@@ -82,7 +84,10 @@ func (b *Manager) Start(m *local.Membership) {
 	// Each callback builds the response to another member's query. forMembers omits the fields that members
 	// with an older release may be unable to decode.
 	b.newest.Start(func(r *Record) Report { return Report{r.forMembers(n.View()), b.LastError(n.ID())} })
-	b.offsite.Start(func(r sentRecord) sentRecord { return r })
+	b.offsite.Start(func(r offsiteRecords) sentRecord { return r.sentRecord })
+	local.Handle(n, MethodFetchers, func(context.Context, *fsm.Member, local.Empty) (fetcherRecords, error) {
+		return b.offsite.Value().Fetchers, nil
+	})
 	n.StartChangeLoop(nil /* timer only */, exchange.Interval, func(ctx context.Context) { b.Refresh(ctx, n.View()) })
 	if b.schedule.Dir != "" {
 		// The timer alone would detect every change. However, after certain changes to these tables, such as a
@@ -127,8 +132,8 @@ func (b *Manager) Send(w io.Writer, view *fsm.View, willConfirm bool) error {
 // returns false if this node does not remember sending that backup.
 //
 // remoteCaller is the caller's name. It is empty if the caller uses the node's Unix socket, in which
-// case the backup does not count as off-site.
-func (b *Manager) Confirm(index uint64, at time.Time, remoteCaller string) bool {
+// case the backup does not count as off-site. fingerprint identifies the caller.
+func (b *Manager) Confirm(index uint64, at time.Time, remoteCaller string, fingerprint dkek.Fingerprint) bool {
 	b.mu.Lock()
 	pending := slices.Clone(b.pending)
 	b.mu.Unlock()
@@ -139,7 +144,7 @@ func (b *Manager) Confirm(index uint64, at time.Time, remoteCaller string) bool 
 		b.recordNewest(&sent.Record)
 		if remoteCaller != "" {
 			sent.StoredBy = remoteCaller
-			b.recordOffsite(sent)
+			b.recordOffsite(sent, fetcherRecords{fingerprint: sent})
 		}
 		return true
 	}

@@ -9,9 +9,15 @@ var (
 	Prune      = (*Manager).prune
 )
 
-// SetOffsiteIndex loads the node's record of the off-site backup, and changes its log index.
-func (b *Manager) SetOffsiteIndex(index uint64) error {
+// SetOffsitePosition loads the node's record of the off-site backup, and changes its incarnation and log index.
+func (b *Manager) SetOffsitePosition(incarnation, index uint64) error {
 	err := b.offsite.Load()
-	b.offsite.Update(func(r *sentRecord) bool { r.Record.Index = index; return false })
+	b.offsite.Update(func(r *offsiteRecords) bool {
+		r.Record.Incarnation, r.Record.Index = incarnation, index
+		return false
+	})
 	return err
 }
+
+// SentRecord is the file backup-offsite as release 0.6.0 stores it, and the response to backup.offsite.
+type SentRecord = sentRecord

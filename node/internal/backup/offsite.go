@@ -1,88 +1,109 @@
 package backup
 
 import (
-	"context"
+	"cmp"
 	"slices"
 	"strings"
 	"time"
 
-	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/backuppolicy"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// An off-site backup is one that a remote caller has downloaded and confirmed storing. It is what remains if
-// all nodes are lost. This file tracks the newest one, and estimates which changes it is missing.
-//
-// A backup's digest is a hash of the state in it. The backup is current as long as the replicated state has
-// the same digest.
+// This file estimates which changes the off-site backups are missing.
 
 // overdueDelay is how much longer than [backuppolicy.Delay] a change may wait for an off-site backup
 // before the status warns. It applies if the cluster has a fetcher, a client whose role is to download
 // backups.
 const overdueDelay = 15 * time.Minute
 
-// A sentRecord describes a backup that was sent to a caller. Members exchange the newest one that a
-// remote caller confirmed. They use a separate RPC for that and not [Report], their message about the newest
-// backup of any kind, because older releases reject unknown fields in a Report.
-type sentRecord struct {
-	Record   Record    `cbor:"1,keyasint"`
-	Digest   dkek.Hash `cbor:"2,keyasint"` // see [fsm.View.BackupDigest]
-	Versions int       `cbor:"3,keyasint"` // number of key versions, including destroyed ones
-	StoredBy string    `cbor:"4,keyasint"` // name of the caller that confirmed it
-}
-
-// recordOffsite stores r as the newest off-site backup, unless a newer one is known.
-func (b *Manager) recordOffsite(r sentRecord) {
-	b.offsite.Update(func(newest *sentRecord) bool {
-		isNewer := slices.Compare(r.Record.sortKey(), newest.Record.sortKey()) > 0
-		if isNewer {
-			*newest = r
-		}
-		return isNewer
-	})
-}
-
-// refreshOffsite queries the other members for their newest off-site backup. If the newest one is current, it
-// also records the time in b.offsiteCurrentAt.
-func (b *Manager) refreshOffsite(ctx context.Context, view *fsm.View) {
-	b.offsite.QueryMembers(ctx, view, func(_ dkek.NodeID, r sentRecord, err error) {
-		if err == nil && b.isPlausible(&r.Record) {
-			b.recordOffsite(r)
-		}
-	})
-	if b.offsite.Value().Digest == view.BackupDigest() {
-		b.offsiteCurrentAt.Store(b.node.Now().UnixMilli())
-	}
-}
-
-// IsCopyStale reports whether a caller whose newest backup has the given digest should fetch another
-// one. It also returns true if the backup is current but is not recorded as off-site, which happens if the
-// caller's confirmation was lost. Fetching again repeats the confirmation, even in a cluster that never changes.
-func (b *Manager) IsCopyStale(ctx context.Context, view *fsm.View, digest dkek.Hash) bool {
-	if digest != view.BackupDigest() {
-		return true
-	}
-	if b.offsite.Value().Digest != digest {
-		b.refreshOffsite(ctx, view)
-	}
-	return b.offsite.Value().Digest != digest
-}
-
-// OffsiteStatus describes the changes in view that are missing from the newest off-site backup, and
-// would therefore be lost if all nodes were. liveVersions is the number of key versions in view that are not
-// destroyed.
+// OffsiteStatus describes the changes in view that are missing from the off-site backups, and would therefore be lost
+// if all nodes were. liveVersions is the number of key versions in view that are not destroyed.
 //
-// The digest decides whether anything is missing. The audit records only supply the amount and the time.
+// If the cluster has fetchers, the result describes the one that is furthest behind. Other callers do not count then,
+// because a backup in an operator's working directory would hide that a fetcher has stopped.
 func (b *Manager) OffsiteStatus(view *fsm.View, liveVersions int) *api.Offsite {
-	offsite := b.offsite.Value()
+	fetchers := fetchersOf(view)
+	if fetchers == nil {
+		newest := b.offsite.Value().sentRecord
+		loss := b.estimateLoss(view, &newest, liveVersions)
+		loss.MayNeedFormerDKEK = newest.StoredBy != "" && newest.mayNeedFormerDKEK(view)
+		return loss
+	}
+
+	type fetcherLoss struct {
+		name string
+		*api.Offsite
+	}
+	var losses []fetcherLoss
+	mayNeedFormerDKEK := false
+	for _, c := range fetchers {
+		newest := b.offsiteOf(c.Fingerprint, view)
+		loss := b.estimateLoss(view, &newest, liveVersions)
+		loss.Overdue = b.isOverdue(view, c, loss)
+		losses = append(losses, fetcherLoss{c.Name, loss})
+		mayNeedFormerDKEK = mayNeedFormerDKEK || newest.mayNeedFormerDKEK(view)
+	}
+	slices.SortFunc(losses, func(x, y fetcherLoss) int {
+		return cmp.Or(cmp.Compare(severity(y.Offsite), severity(x.Offsite)), x.At.Compare(y.At),
+			cmp.Compare(x.name, y.name))
+	})
+
+	status := losses[0].Offsite
+	status.MayNeedFormerDKEK = mayNeedFormerDKEK
+	for _, loss := range losses {
+		status.Fetchers = append(status.Fetchers,
+			api.OffsiteFetcher{Name: loss.name, Current: loss.Since.IsZero(), Overdue: loss.Overdue})
+	}
+	return status
+}
+
+// severity ranks a fetcher's loss: an overdue change is worse than a recent one, which is worse than none.
+func severity(loss *api.Offsite) int {
+	switch {
+	case loss.Overdue:
+		return 2
+	case !loss.Since.IsZero():
+		return 1
+	}
+	return 0
+}
+
+// isOverdue reports whether fetcher should by now have stored the first change of loss. A new fetcher gets the same
+// time for the changes that precede its addition.
+func (b *Manager) isOverdue(view *fsm.View, fetcher *fsm.Client, loss *api.Offsite) bool {
+	deadline := b.node.Now().Add(-backuppolicy.Delay(view) - overdueDelay)
+	if loss.Since.IsZero() || !loss.Since.Before(deadline) {
+		return false
+	}
+	for r := range view.Audit(0) {
+		if r.Index == fetcher.Index {
+			return local.FromLogTime(r.Time).Before(deadline)
+		}
+	}
+	return true // the record of the addition has been evicted
+}
+
+// mayNeedFormerDKEK reports whether the DKEK has been replaced, and r is not known to be under the current one. A
+// backup of another incarnation may be under the DKEK of a rekey that a restore has undone.
+func (r *sentRecord) mayNeedFormerDKEK(view *fsm.View) bool {
+	proven, ok := view.ProvenSharing()
+	if !ok || proven.Plan.Former == nil {
+		return false
+	}
+	return r.Record.Incarnation != view.Incarnation() || !r.Record.safetyFacts(view).UnderCurrent
+}
+
+// estimateLoss describes the changes in view that are missing from one off-site backup, which is zero if none is known.
+// The digest decides whether anything is missing. The audit records only supply the amount and the time.
+func (b *Manager) estimateLoss(view *fsm.View, offsite *sentRecord, liveVersions int) *api.Offsite {
 	record := &offsite.Record
 	loss := &api.Offsite{At: time.UnixMilli(record.Time).UTC(), StoredBy: api.OneLine(offsite.StoredBy)}
 	// Nothing is missing if the backup is current or newer than view. It can be newer while a restarted node replays
-	// its log. The incarnation grows with each recovery or restore, so a backup from an earlier one is never newer.
-	isAheadOfView := record.Incarnation >= view.Incarnation() && record.Index > view.Index()
+	// its log. Only within one incarnation does a later state include an earlier one.
+	isAheadOfView := record.Incarnation == view.Incarnation() && record.Index > view.Index()
 	if isAheadOfView || offsite.Digest == view.BackupDigest() {
 		return loss
 	}
@@ -100,7 +121,9 @@ func (b *Manager) OffsiteStatus(view *fsm.View, liveVersions int) *api.Offsite {
 		if loss.AtLeast || loss.Since.IsZero() {
 			// The time of the first missing change is unknown: its audit record may have been evicted (AtLeast), or
 			// no change was counted. Use the last time at which the backup was known to be current.
-			loss.Since = time.UnixMilli(max(record.Time, b.offsiteCurrentAt.Load())).UTC()
+			b.mu.Lock()
+			loss.Since = time.UnixMilli(max(record.Time, b.currentAt[offsite.Digest])).UTC()
+			b.mu.Unlock()
 		}
 		// After a recovery or restore, the counts are only lower bounds. The state can then include changes that
 		// the backup does not have, but that countChanges skipped because they precede record.Index.
@@ -113,17 +136,7 @@ func (b *Manager) OffsiteStatus(view *fsm.View, liveVersions int) *api.Offsite {
 	if loss.Versions+loss.Changes == 0 {
 		loss.Changes = 1 // a change without an audit record of its own, such as a member's report
 	}
-	loss.Overdue = b.node.Now().Sub(loss.Since) > backuppolicy.Delay(view)+overdueDelay && hasFetcher(view)
 	return loss
-}
-
-func hasFetcher(view *fsm.View) bool {
-	for c := range view.Clients() {
-		if c.Role == fsm.RoleFetcher {
-			return true
-		}
-	}
-	return false
 }
 
 // AddsKeyVersion reports whether an audit record represents the addition of one key version.

@@ -2,7 +2,6 @@ package backup_test
 
 import (
 	"bytes"
-	"crypto/x509"
 	"fmt"
 	"strings"
 	"testing"
@@ -21,7 +20,12 @@ import (
 // fetch fetches a backup as a remote operator, and confirms it.
 func (f *fixture) fetch(m *nodetest.Member) []byte {
 	f.t.Helper()
-	remote := clustertest.Dial(f.Cluster, f.Operators[0], m)
+	return f.fetchAs(f.Operators[0], m)
+}
+
+func (f *fixture) fetchAs(who *nodetest.Operator, m *nodetest.Member) []byte {
+	f.t.Helper()
+	remote := clustertest.Dial(f.Cluster, who, m)
 	defer remote.Close()
 	var file []byte
 	_, err := remote.Do(client.WithBackupConfirmation(f.t.Context()), api.ClusterBackup, nil, &file)
@@ -96,20 +100,19 @@ func TestStatusReportsWhatALossOfAllNodesWouldLose(t *testing.T) {
 func TestALateFetcherMakesTheProtectionBad(t *testing.T) {
 	withFixture(t, 2, nodetest.Options{}, func(f *fixture) {
 		m := f.Members[0]
-		public, err := x509.MarshalPKIXPublicKey(clustertest.MakeKey(f.t, m, "any").Public())
-		clustertest.Must(f.t, err)
+		clustertest.MakeKey(f.t, m, "any")
 		f.schedule(m, 0)
 		time.Sleep(16 * time.Minute)
 		clustertest.WantProtection(f.Cluster, m, api.ProtectionBackups, api.ProtectionGood, 0)
-		f.askWithApproval(api.ClientAdd, api.ClientAddRequest{Name: "vault", Public: public, Role: api.Fetcher})
-		f.fetch(m)
+		vault := f.addFetcher("vault")
+		f.fetchAs(vault, m)
 		time.Sleep(16 * time.Minute)
 		f.schedule(f.Members[1], 0) // a change of settings has no audit record
 		f.wantLoss(m, 0, 1)
 		clustertest.WantProtection(f.Cluster, m, api.ProtectionBackups, api.ProtectionGood, 0)
 		time.Sleep(16 * time.Minute)
 		clustertest.WantProtection(f.Cluster, m, api.ProtectionBackups, api.ProtectionBad, 0)
-		f.fetch(m)
+		f.fetchAs(vault, m)
 		clustertest.WantProtection(f.Cluster, m, api.ProtectionBackups, api.ProtectionGood, 0)
 	})
 }
@@ -128,9 +131,12 @@ func TestOffsiteLossAfterARestore(t *testing.T) {
 		clustertest.MakeKey(f.t, m, "later")
 		f.wantLoss(m, 1, 1)
 		backups := backup.New(clustertest.LocalOf(m.Node), backup.Schedule{})
-		clustertest.Must(f.t, backups.SetOffsiteIndex(m.View().Index()+100)) // the restore of a host's log lowers the index
-		if loss := backups.OffsiteStatus(m.View(), 1); loss.Since.IsZero() || !loss.AtLeast {
-			f.t.Errorf("after a restore to a lower index: %+v", loss)
+		// The restore of a host's log lowers the index, and can lower the incarnation.
+		for _, incarnation := range []uint64{1, 3} {
+			clustertest.Must(f.t, backups.SetOffsitePosition(incarnation, m.View().Index()+100))
+			if loss := backups.OffsiteStatus(m.View(), 1); loss.Since.IsZero() || !loss.AtLeast {
+				f.t.Errorf("with a higher index of incarnation %d: %+v", incarnation, loss)
+			}
 		}
 		f.wantBehind(m, newer, true)
 		f.fetch(m)

@@ -66,7 +66,7 @@ func confirmBackup(_ context.Context, r *request, q *api.BackupConfirmRequest) (
 	if r.caller.Role == api.Socket {
 		remoteCaller = ""
 	}
-	if !r.server.parts.Backups.Confirm(q.Index, q.At, remoteCaller) {
+	if !r.server.parts.Backups.Confirm(q.Index, q.At, remoteCaller, r.caller.Fingerprint) {
 		return api.Ack{}, &api.Error{Code: api.CodeNotFound,
 			Message: "this node is not expecting a confirmation of that backup",
 			Hint:    "confirm it at the node that sent it; if that node has restarted since, create another backup"}
@@ -85,7 +85,7 @@ func checkBackup(ctx context.Context, r *request, q *api.BackupCheckRequest) (ap
 	if err != nil {
 		return api.BackupCheck{}, err
 	}
-	return api.BackupCheck{Behind: r.server.parts.Backups.IsCopyStale(ctx, view, digest)}, nil
+	return api.BackupCheck{Behind: r.server.parts.Backups.IsCopyStale(ctx, view, digest, r.caller.Fingerprint)}, nil
 }
 
 // backupWarnings warns if the newest backup is unconfirmed or outdated, and if a member's scheduled

@@ -22,6 +22,7 @@ func (s *Server) addProtections(view *fsm.View, status *api.Status) {
 	status.BackupGap = backupGap(view, status.Backup, status.Keys.Versions)
 	if len(status.Members) > 0 {
 		status.Offsite = s.parts.Backups.OffsiteStatus(view, status.Keys.Versions)
+		status.Offsite.NoDKEKFiles = facts.NoFilesOpenBackup()
 	}
 	status.Protections = safety.Protections(status)
 }

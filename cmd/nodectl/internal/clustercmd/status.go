@@ -125,6 +125,8 @@ func describeOffsite(o *api.Offsite) string {
 	switch {
 	case o == nil:
 		return ""
+	case o.At.IsZero() && len(o.Fetchers) > 0:
+		return "none usable from the fetcher " + o.Fetchers[0].Name + "; " + safety.DescribeLoss(o)
 	case o.At.IsZero():
 		return "none known; " + safety.DescribeLoss(o)
 	}
