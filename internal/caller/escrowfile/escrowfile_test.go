@@ -98,7 +98,7 @@ func TestRetirementAdviceSparesFilesThatMayBeNeeded(t *testing.T) {
 		"no newer file":        {api.RekeyDone, 2, 3, "", "new.escrow"},
 	} {
 		rekey := &api.Rekey{Step: row.step, FormerKCV: dkek.KCV{row.former}.String()}
-		advice := RetirementAdvice(dir, api.DKEK{KCV: dkek.KCV{row.current}.String(), Rekey: rekey})
+		advice := RetirementAdvice(dir, api.DKEK{KCV: dkek.KCV{row.current}.String(), Rekey: rekey}, nil)
 		destroy, _, _ := strings.Cut(strings.Join(advice, "\n"), "keep the files of the current DKEK")
 		if !strings.Contains(destroy, row.want) || strings.Contains(destroy, row.unwanted) {
 			t.Errorf("%s: %s", name, destroy)

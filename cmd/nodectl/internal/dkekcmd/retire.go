@@ -4,6 +4,7 @@ import (
 	"context"
 	"io"
 
+	"filippo.io/age"
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
@@ -57,6 +58,7 @@ func (f *retireFlags) run(a *cli.App, c *cobra.Command, flags ceremonycmd.Ceremo
 		return err
 	}
 	return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
+		warnBeforeRetirement(ctx, a, s)
 		state, err := runOrStep(ctx, s, flags, operator.Retire{
 			Before: f.oldBackup, After: f.newBackup, WithoutComparison: f.noCompare,
 			Holders: q.Holders, Threshold: q.Threshold, Terms: q.CeremonyTerms,
@@ -67,11 +69,27 @@ func (f *retireFlags) run(a *cli.App, c *cobra.Command, flags ceremonycmd.Ceremo
 		}
 		// Advise which files in the working directory to destroy. The advice is optional, so an error is ignored.
 		if status, err := s.DKEKStatus(ctx); err == nil && state.Done {
-			for _, text := range escrowfile.RetirementAdvice(".", status) {
+			cluster, _ := s.ClusterStatus(ctx)
+			for _, text := range escrowfile.RetirementAdvice(".", status, cluster.Offsite) {
 				// Scripts written for older releases tolerate additional lines only if they have this prefix.
 				a.Infof("warning: %s", text)
 			}
 		}
 		return a.PrintResult(state.Ceremonies[0], func(w io.Writer) { cli.Row(w, state.Ceremonies[0].ID) })
 	})
+}
+
+// warnBeforeRetirement checks the caller's new escrow file in the working directory, and the off-site backups.
+func warnBeforeRetirement(ctx context.Context, a *cli.App, s *cli.Session) {
+	status, err := s.ClusterStatus(ctx)
+	if err != nil {
+		return // the retirement reports that the cluster is unreachable
+	}
+	var loadKeys func(context.Context) ([]*age.X25519Identity, error)
+	if path := a.EscrowKeyPath(); path != "" {
+		loadKeys = func(ctx context.Context) ([]*age.X25519Identity, error) { return a.ReadIdentities(ctx, path) }
+	}
+	for _, text := range escrowfile.RetirementWarnings(ctx, ".", status, loadKeys) {
+		a.Infof("warning: %s", text)
+	}
 }

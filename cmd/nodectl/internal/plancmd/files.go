@@ -4,11 +4,13 @@ import (
 	"context"
 	"fmt"
 	"os"
+	"slices"
 
 	"filippo.io/age"
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/caller/escrowfile"
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
@@ -58,4 +60,20 @@ func (f *Flags) prepareFiles(a *cli.App, p *operator.Plan) error {
 		return os.Remove(probe)
 	}
 	return nil
+}
+
+// warnBeforeRetirement checks the caller's new escrow file and the off-site backups, if p erases the shares of the
+// former DKEK.
+func (f *Flags) warnBeforeRetirement(ctx context.Context, a *cli.App, op *operator.Operator, p *operator.Plan) {
+	if !slices.ContainsFunc(p.Steps, func(s operator.PlanStep) bool { return s.Kind == "retire" }) {
+		return
+	}
+	status, err := op.Client().ClusterStatus(ctx)
+	if err != nil {
+		a.Infof("warning: cannot check your new escrow file and the off-site backups: %v", err)
+		return
+	}
+	for _, text := range escrowfile.RetirementWarnings(ctx, f.Options.Folder, status, f.EscrowKeyLoader(a)) {
+		a.Infof("warning: %s", text)
+	}
 }

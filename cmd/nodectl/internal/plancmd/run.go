@@ -74,6 +74,7 @@ func (f *Flags) Follow(ctx context.Context, a *cli.App, op *operator.Operator, p
 	case f.DryRun && f.planOutPath != "":
 		return cli.UsageErrorf("--plan-out cannot be used with --dry-run, which does not sign the plan")
 	case f.DryRun:
+		f.warnBeforeRetirement(ctx, a, op, p)
 		err := a.PrintResult(NewReview(p), func(w io.Writer) { writeReview(w, p) })
 		return cmp.Or(err, refusalUnlessDone(p))
 	case len(p.Steps) == 0:
@@ -87,6 +88,7 @@ func (f *Flags) Follow(ctx context.Context, a *cli.App, op *operator.Operator, p
 	if err := f.prepareFiles(a, p); err != nil {
 		return err
 	}
+	f.warnBeforeRetirement(ctx, a, op, p)
 	if err := reviewAndApprove(ctx, a, op, p); err != nil {
 		return err
 	}

@@ -117,10 +117,12 @@ func (o *changeOptions) run(ctx context.Context, s *cli.Session) error {
 		return cli.WithHint(repeatHint, err)
 	}
 	lostMembersRunning := describe.IsSecondClusterRunning(ctx, s.Client)
-	result := changeResult{Review: plancmd.NewReview(p), KCV: dkek.KCV, Next: o.nextSteps(dkek, lostMembersRunning)}
+	status, _ := s.ClusterStatus(ctx) // only adds warnings, which are omitted if the status cannot be fetched
+	result := changeResult{Review: plancmd.NewReview(p), KCV: dkek.KCV}
+	result.Next = o.nextSteps(dkek, status.Offsite, lostMembersRunning)
 	// If the cluster was rebuilt from a backup, the old cluster's devices may hold keys that are newer than the backup.
-	// Warn of that before any advice to wipe a device. The warning is omitted if the status cannot be fetched.
-	if status, _ := s.ClusterStatus(ctx); len(status.RebuiltFrom) > 0 && len(dkek.FormerDevices) > 0 {
+	// Warn of that before any advice to wipe a device.
+	if len(status.RebuiltFrom) > 0 && len(dkek.FormerDevices) > 0 {
 		result.Next = append([]string{hints.BeforeWipingInherited}, result.Next...)
 	}
 	if o.Rekey {
@@ -144,7 +146,7 @@ func (o *changeOptions) run(ctx context.Context, s *cli.Session) error {
 //
 // lostMembersRunning means that members which a recovery declared lost are still running as a second cluster. Their
 // devices may hold the only copy of a key, and must not be wiped yet.
-func (o *changeOptions) nextSteps(dkek api.DKEK, lostMembersRunning bool) (next []string) {
+func (o *changeOptions) nextSteps(dkek api.DKEK, offsite *api.Offsite, lostMembersRunning bool) (next []string) {
 	for _, device := range dkek.FormerDevices {
 		// Open is 1 until an operator retires the device by recording what became of it. Kept is the operator's
 		// reason for leaving the device with its owner.
@@ -170,7 +172,7 @@ func (o *changeOptions) nextSteps(dkek api.DKEK, lostMembersRunning bool) (next 
 	}
 	formerDKEKAwaitsRetirement := dkek.Rekey != nil && dkek.Rekey.Step == api.RekeyRetire
 	if o.Retire {
-		next = append(next, escrowfile.RetirementAdvice(o.plan.Options.Folder, dkek)...)
+		next = append(next, escrowfile.RetirementAdvice(o.plan.Options.Folder, dkek, offsite)...)
 	} else if o.Rekey && formerDKEKAwaitsRetirement {
 		next = append(next, retirementSteps("nodectl cluster change --retire")...)
 	}

@@ -14,7 +14,7 @@ func TestTheAdviceNamesOnlyCopies(t *testing.T) {
 	var secondCluster bool
 	advice := func() string {
 		d := api.DKEK{FormerDevices: []api.FormerDevice{card}, Rekey: &api.Rekey{Step: api.RekeyDone, FormerKCV: "01"}}
-		return strings.Join(o.nextSteps(d, secondCluster), "\n")
+		return strings.Join(o.nextSteps(d, nil, secondCluster), "\n")
 	}
 	if got := advice(); !regexp.MustCompile(`rsa-1024 "Old VPN".*wipe or destroy.*--kept`).MatchString(got) {
 		t.Errorf("about a removed card: %s", got)

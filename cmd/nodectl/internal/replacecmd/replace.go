@@ -181,7 +181,7 @@ func (o *replaceOptions) describeTheft(ctx context.Context, s *cli.Session, stat
 
 	r.ExposedVersions, r.Next = status.Keys.Older, incident.nextSteps()
 	if o.Retire {
-		r.Next = append(r.Next, escrowfile.RetirementAdvice(o.plan.Options.Folder, status.DKEK)...)
+		r.Next = append(r.Next, escrowfile.RetirementAdvice(o.plan.Options.Folder, status.DKEK, status.Offsite)...)
 	}
 	r.Sharing = fetchEscrowHash(ctx, s, status.DKEK)
 	if r.Sharing != "" {
