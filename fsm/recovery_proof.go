@@ -28,7 +28,7 @@ func (v *View) ProveCluster() []byte {
 }
 
 // VerifyCluster verifies that proof, a result of [View.ProveCluster], belongs to the state to which s applies. It
-// returns a view that has only that state's [Cluster] row. It does not verify the signatures of s.
+// returns a view that has only that state's [Cluster] row and log time. It does not verify the signatures of s.
 func (s *RecoverStatement) VerifyCluster(proof []byte) (*View, error) {
 	var p clusterProof
 	if err := unmarshalCanonical(proof, &p); err != nil || p.Cluster == nil || len(p.DigestInput) < clusterTableOffset {
@@ -41,5 +41,6 @@ func (s *RecoverStatement) VerifyCluster(proof []byte) (*View, error) {
 	}
 	view := emptyView()
 	view.clusterRow = p.Cluster
+	view.meta.Time = int64(binary.BigEndian.Uint64(p.DigestInput[len(stateHashDomain):]))
 	return view, nil
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/missing"
 	"github.com/keycustodian/keycustodian/internal/text/textfile"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -36,6 +37,10 @@ a network.
 Members that the plan declares lost are shown with their names from your cluster file.
 Make sure that none of them ever runs again. The plan's other notes come from the node
 that created it, and are not verified.
+
+The command warns if the plan undoes a change that your cluster file or your escrow files
+show, and ends with the commands that repeat it. It reads the escrow files next to the
+cluster file and in the current directory.
 
 A restore plan identifies its backup by a hash. Compare it with the hash that
 nodectl cluster backup inspect shows.`,
@@ -71,6 +76,7 @@ func SignPlan(a *cli.App, c *cobra.Command, path, out string) error {
 	for _, note := range plan.Notes {
 		a.Infof("reported by the node, unverified: %s", note)
 	}
+	commands := warnOfMissingChanges(ctx, a, statement, plan.Proof, clusterFile)
 	a.Infof("reason: %s", statement.Reason)
 	if a.Yes { // otherwise the prompt shows the summary
 		a.Infof("the plan: %s", review.Summary)
@@ -100,7 +106,11 @@ func SignPlan(a *cli.App, c *cobra.Command, path, out string) error {
 	if err := cli.WriteNew(out, append(content, '\n'), 0o644); err != nil {
 		return err
 	}
-	return a.ReportSuccess(signed, "signed; wrote %s: copy it to the node that created the plan", out)
+	err = a.ReportSuccess(signed, "signed; wrote %s: copy it to the node that created the plan", out)
+	for _, line := range missing.CommandLines(commands) {
+		a.Infof("%s", line)
+	}
+	return err
 }
 
 // ReadSignatures reads files written by nodectl operator sign. Verifying the signatures is left to the node.
