@@ -102,6 +102,9 @@ func (c *comparison) compareBackup(ctx context.Context, file backupFile, isRelat
 			file.path+" is a backup of the rebuilt cluster; use that file unless the rebuild was only a drill")
 	}
 	c.compareState(src)
+	if !c.hasSameOrigin(cluster) {
+		c.addRulesOfImportedKeys(src, keys)
+	}
 	c.addKeyRestrictions(src, keys)
 	c.addImportableVersions(file.path, keys)
 	return nil

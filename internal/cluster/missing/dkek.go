@@ -41,6 +41,9 @@ func (c *comparison) findNewerDKEK() {
 	}
 	var newest *dkekRecord
 	for _, record := range c.dkeks {
+		if c.state.Restore && record.kcv == c.cluster.Proven.KCV {
+			continue // a restore continues with this DKEK, or with the one that replaced it after the backup
+		}
 		isNewer := record.kcv != c.state.KCV && (record.replaced == c.state.KCV || record.time > earliestUse)
 		if isNewer && (newest == nil || record.time > newest.time) {
 			newest = &record

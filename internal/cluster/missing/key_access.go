@@ -89,22 +89,41 @@ func (c *comparison) compareRules(src source) {
 		if !record.RequiresApproval() || isEnforced || c.state.ReinstatesRule(record.Name) {
 			continue
 		}
-		var approvers []string
-		for _, approver := range slices.Concat(record.Rule.Approvers, record.Rule.Clients) {
-			approvers = append(approvers, approver.Name)
-		}
-		slices.Sort(approvers)
-		flags := []string{
-			flag("--approvals", fmt.Sprint(record.Rule.Approvals)), flag("--approvers", strings.Join(approvers, ",")),
-		}
-		if record.Rule.ExcludesAsker {
-			flags = append(flags, "--exclude-asker")
-		}
-		c.addChange(KeyAccess, "rule of "+record.Name, src.name,
-			fmt.Sprintf("key %s has a weaker approval rule or none, but required approval by %s",
-				record.Name, record.Rule),
-			command("key rule set", []string{record.Name}, flags...))
+		c.addRule(src, record.Name, record.Rule)
 	}
+}
+
+// addRulesOfImportedKeys reports the keys that have no approval rule, although the same key has one in src. Unlike
+// compareRules, it also applies to an unrelated cluster, whose key may have been imported under any name.
+func (c *comparison) addRulesOfImportedKeys(src source, k *keyComparison) {
+	ownNames := map[string]string{}
+	for key, own := range k.counterpart {
+		ownNames[key.name] = own.name
+	}
+	for record := range src.view.NewestRules() {
+		name, isImported := ownNames[record.Name]
+		if isImported && record.RequiresApproval() && !c.state.View.Rule(name).RequiresApproval() {
+			c.addRule(src, name, record.Rule)
+		}
+	}
+}
+
+// addRule reports that src has the given rule for the state's key of this name.
+func (c *comparison) addRule(src source, name string, rule fsm.KeyRule) {
+	var approvers []string
+	for _, approver := range slices.Concat(rule.Approvers, rule.Clients) {
+		approvers = append(approvers, approver.Name)
+	}
+	slices.Sort(approvers)
+	flags := []string{
+		flag("--approvals", fmt.Sprint(rule.Approvals)), flag("--approvers", strings.Join(approvers, ",")),
+	}
+	if rule.ExcludesAsker {
+		flags = append(flags, "--exclude-asker")
+	}
+	c.addChange(KeyAccess, "rule of "+name, src.name,
+		fmt.Sprintf("key %s has a weaker approval rule or none, but required approval by %s", name, rule),
+		command("key rule set", []string{name}, flags...))
 }
 
 // enforces reports whether every set of approvals that satisfies rule also satisfies other.

@@ -75,8 +75,7 @@ type source struct {
 // compareState compares everything in src but its keys.
 func (c *comparison) compareState(src source) {
 	// The policy and the rules of an unrelated cluster were never meant for this one.
-	other, _ := src.view.Cluster()
-	if other.ID == c.cluster.ID || slices.Contains(c.cluster.RebuiltFrom, other.ID) || c.isRebuiltAs(other) {
+	if other, _ := src.view.Cluster(); c.hasSameOrigin(other) {
 		c.compareOperatorHistory(src)
 		c.compareRules(src)
 	}
@@ -85,6 +84,11 @@ func (c *comparison) compareState(src source) {
 	c.compareDevices(src)
 	c.compareClients(src)
 	c.recordDKEK(src)
+}
+
+// hasSameOrigin reports whether other is the state's cluster, or is connected with it by rebuilds.
+func (c *comparison) hasSameOrigin(other *fsm.Cluster) bool {
+	return other.ID == c.cluster.ID || slices.Contains(c.cluster.RebuiltFrom, other.ID) || c.isRebuiltAs(other)
 }
 
 // isRebuiltAs reports whether other descends from the state's cluster through rebuilds.
