@@ -63,6 +63,9 @@ func AuditOf(n *node.Node) *audit.FileStore { return *field[*audit.FileStore](n)
 // APIOf returns the server of a node's API.
 func APIOf(n *node.Node) *httpapi.Server { return *field[*httpapi.Server](n) }
 
+// LifecycleOf returns the interface through which a node's API creates or joins a cluster.
+func LifecycleOf(n *node.Node) httpapi.Lifecycle { return *field[httpapi.Lifecycle](APIOf(n)) }
+
 // FilesOf returns the files of a data folder in memory.
 func FilesOf(m *node.Memory) *datadir.Memory { return field[datadir.Memory](m) }
 
