@@ -36,7 +36,7 @@ type File struct {
 	Time        time.Time // when the backup was made
 	Incarnation uint64    // the incarnation of the saved state, which grows with each recovery or restore
 	Index       uint64    // the log index of the saved state
-	// Member identifies the member that wrote the file. If it is empty, the file never counts as a member's last backup.
+	// Member identifies the member that wrote the file. If it is empty, the file is no member's last backup.
 	Member string
 }
 

@@ -53,6 +53,8 @@ type directory struct {
 	history        []backuppolicy.File           // the verified backups, in the order in which they were fetched
 	newest         *storedBackup                 // the last of history, or nil
 	newestBySigner map[string]*storedBackup      // the backup with the highest log position, by signerOf
+
+	keyCheck keyCheck
 }
 
 // fileVersion identifies a file's content well enough to avoid verifying it at every poll.
@@ -63,11 +65,12 @@ type fileVersion struct {
 
 // storedBackup describes a verified file.
 type storedBackup struct {
-	file      backuppolicy.File   // only the name and the time; see retentionFile
-	statement fsm.BackupStatement // the signed header, which includes the log position
-	signer    string              // the fingerprint of the signer's node key
-	digest    dkek.Hash           // a hash of the state, from which a node can detect that the backup is outdated
-	operators fsm.OperatorSet     // the operators at the time of the backup
+	file       backuppolicy.File   // only the name and the time; see retentionFile
+	statement  fsm.BackupStatement // the signed header, which includes the log position
+	signer     string              // the fingerprint of the signer's node key
+	digest     dkek.Hash           // a hash of the state, from which a node can detect that the backup is outdated
+	operators  fsm.OperatorSet     // the operators at the time of the backup
+	rebuilding bool                // whether the backup was made during an unfinished rebuild
 }
 
 // signerOf returns the fingerprint of the node key that signed a verified backup.
@@ -179,7 +182,7 @@ func (d *directory) load(ctx context.Context, name string, at time.Time, trusted
 	}
 	return &storedBackup{
 		file: backuppolicy.File{Name: name, Time: at}, statement: b.BackupStatement, signer: signerOf(b),
-		digest: b.State.BackupDigest(), operators: latestOperators(b),
+		digest: b.State.BackupDigest(), operators: latestOperators(b), rebuilding: b.State.Rebuilding(),
 	}
 }
 

@@ -112,6 +112,9 @@ func (f *fetcher) poll(ctx context.Context) (delay time.Duration, _ error) {
 	if err := f.dir.scanAndPrune(ctx, f.trustedClusterFile()); err != nil {
 		return 0, err
 	}
+	// The comparison comes last, so that it does not delay a download.
+	defer func() { f.dir.logMissingKeys(ctx, f.trustedClusterFile()) }()
+
 	// Between scheduled backups, download only if the state has changed. A backup is always due if the history is
 	// empty, so f.dir.newest is not nil here.
 	if !f.dir.retention.IsDue(f.dir.history, time.Now()) {

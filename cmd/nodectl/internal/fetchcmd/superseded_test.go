@@ -2,8 +2,11 @@ package fetchcmd
 
 import (
 	"fmt"
+	"log/slog"
+	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
@@ -50,7 +53,8 @@ func (s *site) recoverWithoutKey(f *fetcher, name string) (file string) {
 func TestTheOnlyFileWithAKeySurvivesARecovery(t *testing.T) {
 	inSiteWith(t, 3, nodetest.Options{}, func(t *testing.T, s *site) {
 		f := s.newFetcher()
-		f.dir.retention.Interval = time.Second
+		var log strings.Builder
+		f.dir.retention.Interval, f.dir.log = time.Second, slog.New(slog.NewTextHandler(&log, nil))
 		s.poll(f)
 		file := s.recoverWithoutKey(f, "payroll")
 		for range 3 {
@@ -58,6 +62,17 @@ func TestTheOnlyFileWithAKeySurvivesARecovery(t *testing.T) {
 		}
 		if f.dir.newest.statement.Incarnation != 2 || !slices.Contains(s.files("*"), filepath.Join(s.dir, file)) {
 			t.Errorf("want %s and a backup of the recovered cluster, got %v", file, s.files("*"))
+		}
+		path := filepath.Join(s.dir, file)
+		if strings.Count(log.String(), "payroll@1") != 1 || !strings.Contains(log.String(), "nodectl key import-backup "+path) {
+			t.Errorf("want one report of the key with its command, got:\n%s", &log)
+		}
+
+		s.must(os.Remove(path))
+		s.poll(f)
+		s.poll(f)
+		if strings.Count(log.String(), "no more key versions") != 1 {
+			t.Errorf("want one report of the changed result, got:\n%s", &log)
 		}
 	})
 }

@@ -1,0 +1,73 @@
+package fetchcmd
+
+import (
+	"context"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/internal/cluster/missing"
+	"github.com/keycustodian/keycustodian/node/client"
+)
+
+// A recovery, restore or rebuild can discard keys that the directory has already stored. This file reports them.
+
+// maxLogged limits the findings of one comparison that are logged, and the commands of each finding.
+const maxLogged = 10
+
+// A keyCheck is the result of comparing the newest backup with those from before a recovery, restore or rebuild.
+type keyCheck struct {
+	newest   *storedBackup // the backup that was compared, or nil before the first comparison
+	findings missing.Report
+}
+
+// isKeyCheckDue reports whether the result of the last comparison may be outdated. A comparison reads several whole
+// backups. If it found nothing, it is therefore repeated only in a new incarnation, or after the retention's interval.
+func (d *directory) isKeyCheckDue() bool {
+	last := d.keyCheck.newest
+	switch {
+	case d.newest == nil || d.newest == last:
+		return false
+	case d.newest.rebuilding: // the rebuild has yet to import keys
+		return false
+	case last == nil || len(d.keyCheck.findings) > 0:
+		return true
+	}
+	before, now := last.statement, d.newest.statement
+	sameLog := now.Cluster == before.Cluster && now.Incarnation == before.Incarnation
+	return !sameLog || d.newest.file.Time.Sub(last.file.Time).Abs() >= d.retention.Interval
+}
+
+// logMissingKeys logs the live key versions that older files have and the newest backup does not, unless it has
+// already logged the same result.
+func (d *directory) logMissingKeys(ctx context.Context, trusted client.ClusterFile) {
+	if !d.isKeyCheckDue() {
+		return
+	}
+	path := filepath.Join(d.path, d.newest.file.Name)
+	b, _, err := verifyFile(ctx, path, trusted)
+	if err != nil {
+		return // the next scan reports a damaged file
+	}
+	report := missing.Find(ctx, missing.StateOfBackup(path, b), missing.Evidence{BackupDirs: []string{d.path}})
+	if ctx.Err() != nil {
+		return
+	}
+	findings := slices.DeleteFunc(report, func(f missing.Difference) bool { return f.Kind != missing.KeyVersions })
+	isUnchanged := slices.EqualFunc(findings, d.keyCheck.findings, func(x, y missing.Difference) bool {
+		return x.Text == y.Text && slices.Equal(x.Commands, y.Commands)
+	})
+	d.keyCheck = keyCheck{d.newest, findings}
+	if isUnchanged {
+		return
+	}
+
+	if len(findings) == 0 {
+		d.log.Info("no more key versions were found that exist only in an older backup")
+	}
+	for _, f := range findings[:min(len(findings), maxLogged)] {
+		d.log.Warn("an older backup has key versions that the cluster does not: keep that file, "+
+			"and ask an operator to read docs/tasks/offsite-backups.md",
+			"finding", f.Text, "commands", strings.Join(f.Commands[:min(len(f.Commands), maxLogged)], "; "))
+	}
+}
