@@ -15,6 +15,9 @@ import (
 // maxNames is the number of key versions that a message names, and of keys that a command names.
 const maxNames = 10
 
+// listQuarantine is the command that lists a device's quarantined objects, and shows how to adopt them.
+const listQuarantine = "nodectl device quarantine"
+
 // A keyComparison compares the keys of one piece of evidence with those of the state. Its add methods are the
 // callbacks of a [keyScanner]. They run before a backup has been verified, so the results are only collected.
 type keyComparison struct {
@@ -135,8 +138,13 @@ func (c *comparison) addImportableVersions(path string, k *keyComparison) {
 	} else if names != nil {
 		commands = append(commands, command("key import-backup", slices.Concat([]string{path}, names)))
 	}
-	c.add("versions in "+path,
-		Difference{Kind: KeyVersions, Source: path, Text: describeMissing(path, importable), Commands: commands})
+	text := describeMissing(path, importable)
+	if c.state.Restore {
+		// The devices outlive a restore. Only an adoption returns a version to a key that the cluster generated.
+		text += "; first adopt those that the devices quarantine, and then import the rest"
+		commands = slices.Insert(commands, 0, listQuarantine)
+	}
+	c.add("versions in "+path, Difference{Kind: KeyVersions, Source: path, Text: text, Commands: commands})
 }
 
 // acceptsVersion reports whether v can be imported under its own name and number. A key that was generated in the
@@ -156,7 +164,7 @@ func (c *comparison) addQuarantinedVersions(k *keyComparison) {
 		c.add("versions in devices", Difference{Kind: KeyVersions, Source: nodeRecordsName,
 			Text: describeMissing("this node's previous state", versions) +
 				"; the devices will quarantine their copies, which you can then list and adopt",
-			Commands: []string{command("device quarantine", nil)}})
+			Commands: []string{listQuarantine}})
 	}
 }
 

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 )
@@ -61,9 +62,10 @@ func (c *comparison) compareDevices(src source) {
 func (c *comparison) addDevice(source string, device fsm.FormerDevice) {
 	// An entry without a serial number stands for the devices that did not fit into the state's list.
 	serial := cmp.Or(device.Serial, hints.UnlistedDevices)
+	kcv := c.recordableKCV(device.KCV)
 	recordLoss := func(reason string) string {
 		return command("device retire", []string{serial},
-			"--lost", flag("--kcv", device.KCV.String()), flag("--reason", reason))
+			"--lost", flag("--kcv", kcv.String()), flag("--reason", reason))
 	}
 	if device.Lost != "" {
 		c.addChange(Access, "lost device "+serial, source,
@@ -76,4 +78,17 @@ func (c *comparison) addDevice(source string, device fsm.FormerDevice) {
 		Text: fmt.Sprintf("device %s is not recorded, but has received the DKEK %v according to %s. "+
 			"If somebody else may have the device, record that afterwards: %s",
 			serial, device.KCV, source, recordLoss("TEXT"))})
+}
+
+// recordableKCV returns the check value with which to record the loss of a device that has the DKEK kcv. The cluster
+// accepts only its current and its former DKEK, so any other is replaced by the current one, which is the worst case.
+func (c *comparison) recordableKCV(kcv dkek.KCV) dkek.KCV {
+	isFormer := c.state.View.IsFormer(kcv)
+	if c.state.KCV != c.cluster.Proven.KCV { // the procedure carries a later rekey over
+		isFormer = kcv == c.cluster.Proven.KCV
+	}
+	if isFormer && !c.state.Rebuild { // a rebuilt cluster has no former DKEK
+		return kcv
+	}
+	return c.state.KCV
 }

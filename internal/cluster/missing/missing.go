@@ -97,7 +97,11 @@ func (r Report) Texts() (texts []string) {
 // Commands returns the commands that repeat all the changes, in the order in which to run them.
 func (r Report) Commands() (commands []string) {
 	for _, d := range r {
-		commands = append(commands, d.Commands...)
+		for _, command := range d.Commands {
+			if !slices.Contains(commands, command) {
+				commands = append(commands, command)
+			}
+		}
 	}
 	return commands
 }

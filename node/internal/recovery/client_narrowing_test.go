@@ -98,7 +98,7 @@ func TestARestoreKeepsNarrowedClients(t *testing.T) {
 		notes := wantRestoredClients(t, c, file, names, "exempt")
 		wantNote(t, notes, "now jwks_url=https://new.invalid, and no longer jwks_url=https://old.invalid")
 		wantNote(t, notes, "client moved was changed after the backup")
-		wantNote(t, notes, "WARNING: client exempt was changed, and gets its previous permissions")
+		wantNote(t, notes, "WARNING: client exempt has its previous permissions")
 		for range 2 { // a second restore gives the same result
 			for _, row := range rows {
 				want := strings.Replace(before, row.old, row.want, 1)
@@ -169,7 +169,7 @@ func TestMembersCompareAPlanWithTheNarrowingsThatTheyKnow(t *testing.T) {
 		plan, err := clustertest.PlanRestore(t, c, behind, file, options)
 		clustertest.Must(t, err)
 		s := clustertest.OpenStopped(t, c, knowing)
-		wantNote(t, s.NotesOn(plan, clustertest.ReadBackup(t, file)), "WARNING: client ci was changed")
+		wantNote(t, s.NotesOn(plan, clustertest.ReadBackup(t, file)), "WARNING: client ci has its previous permissions or issuer keys")
 		clustertest.Must(t, s.Close())
 
 		plan, err = clustertest.PlanRestore(t, c, knowing, file, options)

@@ -70,7 +70,7 @@ func TestARestoreKeepsClientsRemoved(t *testing.T) {
 		wantRestoredClients(t, c, empty, "") // the wrong backup neither removes a client nor forgets a removal
 		notes := wantRestoredClients(t, c, file, "again exempt kept", "exempt")
 		wantNote(t, notes, "client stolen was removed after the backup, and stays removed")
-		wantNote(t, notes, "WARNING: client exempt was removed, but this plan restores")
+		wantNote(t, notes, "WARNING: client exempt has access, but was removed")
 		removeClients(c, "kept")
 		wantRestoredClients(t, c, file, "again exempt")
 	})

@@ -169,7 +169,7 @@ func TestAHostRemembersTheRemovalOfAClientThatCameBack(t *testing.T) {
 			resume(t, c, restore)
 			virtualtime.Sleep(time.Minute)
 		}
-		wantNote(t, resume(t, c, with).Notes, "nodectl client remove gone")
+		wantNote(t, resume(t, c, with).Commands, "nodectl client remove gone")
 	})
 }
 

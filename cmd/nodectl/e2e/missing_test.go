@@ -1,0 +1,164 @@
+package e2e
+
+import (
+	"encoding/json"
+	"os"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// finalCommands returns the commands with which output ends.
+func finalCommands(output string) (commands []string) {
+	lines := strings.Split(strings.TrimSpace(output), "\n")
+	for _, line := range slices.Backward(lines) {
+		if !strings.HasPrefix(line, "  nodectl ") {
+			break
+		}
+		commands = slices.Insert(commands, 0, strings.TrimPrefix(line, "  nodectl "))
+	}
+	return commands
+}
+
+// restoreAlone restores a backup on a cluster of one node that has lost its log, and returns the command's messages.
+func restoreAlone(p *proctest.Cluster, file string) string {
+	p.T.Helper()
+	n := p.Nodes[0]
+	n.Kill()
+	n.LoseLog()
+	plan := p.PlanRestore(file, p.Path("alice.sig"))
+	code, _, stderr := p.Try(nil, "cluster", "restore", file, "--config", n.Config(), "--plan", plan,
+		"--signature", p.Path("alice.sig"), "--yes")
+	if code != 0 {
+		p.T.Fatalf("the restore failed: %s", stderr)
+	}
+	n.Start()
+	p.AwaitReady()
+	p.Nodectl(nil, "cluster", "refresh")
+	return stderr
+}
+
+// The commands with which a restore ends can be pasted, and leave nothing missing.
+func TestTheCommandsAfterARestoreRepeatEverything(t *testing.T) {
+	testtier.Long(t)
+	t.Parallel()
+	p := proctest.StartCluster(t, 1)
+	run := func(commands ...string) {
+		t.Helper()
+		for _, command := range commands {
+			args := strings.Fields(strings.ReplaceAll(command, "DIR", p.Dir))
+			if slices.Contains([]string{"key delete", "key set", "device retire"}, args[0]+" "+args[1]) {
+				args = append(args, "--yes")
+			}
+			p.Nodectl(nil, args...)
+		}
+	}
+	for _, name := range []string{"app", "ci", "stolen"} {
+		run("client new --out DIR/"+name+".pem",
+			"client add --name "+name+" --public DIR/"+name+".pem.pub --prefix db/ --verbs encrypt,decrypt")
+	}
+	for _, name := range []string{"deleted", "disabled", "restricted", "rotated", "ruled"} {
+		run("key create db/" + name + " --type aes-256")
+	}
+	status, err := p.Client().DKEKStatus(t.Context())
+	if err != nil {
+		t.Fatal(err)
+	}
+	recordLoss := "device retire GONE --lost --kcv " + status.KCV + " --reason burglary"
+	run("cluster backup --out DIR/older.backup",
+		"client remove stolen",
+		"client set ci --remove-verbs decrypt --prefix db/ci/ --valid-for 30d",
+		"client limit ci --prefix db/ci/ --rate 5/m --hours 08:00-18:30 --days mon-fri --zone UTC",
+		"key create db/new --type ecdsa-p256", "key rotate db/rotated", "key disable db/disabled", "key delete db/deleted",
+		"key set db/restricted --client app", "key rule set db/ruled --approvals 1",
+		recordLoss, "cluster backup --out DIR/newer.backup")
+	// Without the node's own records, the newer backup is the only evidence.
+	p.Nodes[0].Kill()
+	for _, name := range []string{"known-clients", "known-devices", "rules"} {
+		if err := os.RemoveAll(p.Nodes[0].File(name)); err != nil {
+			t.Fatal(err)
+		}
+	}
+
+	commands := finalCommands(restoreAlone(p, p.Path("older.backup")))
+	all := strings.Join(commands, "\n")
+	for _, want := range []string{
+		"client remove stolen", "client set ci --remove-verbs decrypt --prefix db/ci/ --valid-for 719h",
+		"client limit ci --prefix db/ci/ --rate 5/60s --hours 08:00-18:30 --days mon,tue,wed,thu,fri --zone UTC",
+		recordLoss, "key disable db/disabled@1", "key delete db/deleted@1", "key set db/restricted --client app",
+		"key rule set db/ruled --approvals 1 --approvers alice",
+		"newer.backup db/new", "newer.backup db/rotated --as db/rotated-recovered",
+	} {
+		if !strings.Contains(all, want) {
+			t.Errorf("the output does not end with %q:\n%s", want, all)
+		}
+	}
+
+	// The directory's newest backup hides the one with the missing key.
+	run("cluster backup --out DIR/restored.backup")
+	for _, names := range [][]string{nil, {"db/new"}} {
+		_, _, stderr := p.Try(nil, append([]string{"key", "import-backup", p.Dir}, names...)...)
+		if !strings.Contains(stderr, "nodectl key import-backup "+p.Path("newer.backup")+" db/new") {
+			t.Errorf("an import of %q from the directory does not name the file with the key:\n%s", names, stderr)
+		}
+	}
+
+	p.ReplaceDevice(p.Nodes[0]) // otherwise the new key would be in quarantine, to be adopted instead
+	run(commands...)
+	if code, _, stderr := p.Try(nil, "key", "import-backup", p.Dir); code != 0 || finalCommands(stderr) != nil {
+		t.Errorf("changes are still missing after the commands (exit %d):\n%s", code, stderr)
+	}
+}
+
+// The off-site backups predate a rekey. A rebuild from them names the newer DKEK, and ends with a rekey.
+func TestARebuildOntoASupersededDKEKCallsForARekey(t *testing.T) {
+	testtier.Long(t)
+	if !proctest.InOwnProcess(t) {
+		return
+	}
+	p := proctest.StartNodes(t, 0)
+	t.Chdir(p.Dir)
+	run := func(line string) string { return p.Nodectl(nil, strings.Fields(line)...) }
+	prepare := func(names ...string) (codes string) {
+		for _, name := range names {
+			n := p.Add(name)
+			n.AwaitUnsealed()
+			p.Nodes = append(p.Nodes, n)
+			codes += " " + p.Prepare(n, "alice.person")
+		}
+		return codes
+	}
+	run("person new alice --no-passphrase")
+	run("person new bob --no-passphrase")
+	const setup = "cluster setup alice.person bob.person --no-dual-control --yes"
+	run(setup + prepare("old-a", "old-b"))
+	run("key create orders --type aes-256")
+	if err := os.Mkdir("offsite", 0o700); err != nil {
+		t.Fatal(err)
+	}
+	run("cluster backup --out offsite/stale.backup")
+	run("cluster change --rekey alice.person bob.person --yes")
+	var newer api.DKEK
+	if err := json.Unmarshal([]byte(run("dkek status -o json")), &newer); err != nil {
+		t.Fatal(err)
+	}
+	p.Nodes[0].Stop()
+	p.Nodes[1].Stop()
+
+	const rekey = "nodectl cluster change --rekey "
+	rehearsal := run("cluster backup inspect offsite --escrow . --identity alice.key")
+	rebuild := strings.Fields(setup + " --from offsite --escrow . --at a=2" + prepare("a", "b"))
+	enter := strings.Fields("--escrow alice.escrow --identity alice.key --escrow bob.escrow --identity bob.key " +
+		"--with alice,bob")
+	for name, output := range map[string]string{
+		"rehearsal": rehearsal, "rebuild": p.SetUpWithFiles(p.Nodes[2], enter, rebuild),
+	} {
+		if !strings.Contains(output, "has the newer DKEK "+newer.KCV) || !strings.Contains(output, rekey) {
+			t.Errorf("the %s does not call for a rekey:\n%s", name, output)
+		}
+	}
+}

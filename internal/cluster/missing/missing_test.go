@@ -1,0 +1,235 @@
+package missing_test
+
+import (
+	"bytes"
+	"fmt"
+	"io"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/missing"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+// A site is a cluster of one node with the key k, and a directory for its backups.
+type site struct {
+	*nodetest.Cluster
+	t      *testing.T
+	client *client.Client
+	dir    string
+}
+
+func inSite(t *testing.T, test func(*testing.T, *site)) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) { test(t, newSite(t, t.TempDir())) })
+}
+
+func newSite(t *testing.T, dir string) *site {
+	s := &site{Cluster: nodetest.Start(t, 1), t: t, dir: dir}
+	s.client = s.OperatorConfig(0).Client
+	s.create("k")
+	return s
+}
+
+func (s *site) must(_ any, err error) {
+	s.t.Helper()
+	if err != nil {
+		s.t.Fatal(err)
+	}
+}
+
+func (s *site) create(name string) {
+	s.must(s.client.KeyCreate(s.t.Context(), api.KeyCreateRequest{Name: name, Type: "aes-256"}))
+}
+
+// backUp writes a backup to the directory, and returns its path.
+func (s *site) backUp(name string) string {
+	path := filepath.Join(s.dir, name)
+	s.must(nil, s.client.ClusterBackup(s.t.Context(), func(r io.Reader) error {
+		content, err := io.ReadAll(r)
+		s.must(nil, err)
+		return os.WriteFile(path, content, 0o600)
+	}))
+	return path
+}
+
+func (s *site) read(path string) []byte {
+	content, err := os.ReadFile(path)
+	s.must(nil, err)
+	return content
+}
+
+func (s *site) stateOf(path string) missing.State {
+	summary, err := fsm.VerifyBackup(bytes.NewReader(s.read(path)))
+	s.must(nil, err)
+	return missing.StateOfBackup(path, summary)
+}
+
+// find compares the backup at path with the directory.
+func (s *site) find(path string) missing.Report {
+	return missing.Find(s.t.Context(), s.stateOf(path), missing.Evidence{BackupDirs: []string{s.dir}})
+}
+
+// restore begins a new incarnation from the backup at path.
+func (s *site) restore(path string) {
+	ctx, m := s.t.Context(), s.Members[0]
+	m.Close()
+	stopped, err := node.OpenStopped(ctx, m.Config)
+	s.must(nil, err)
+	backup, err := fsm.ReadBackup(bytes.NewReader(s.read(path)))
+	s.must(nil, err)
+	plan, err := stopped.PlanRestore(ctx, backup, node.RestoreOptions{AcceptLoss: true})
+	s.must(nil, err)
+	signature, err := fsm.SignMessage(s.Operators[0].Key, fsm.DomainRecover, plan.Statement)
+	s.must(nil, err)
+	approval := fsm.Approval{Operator: s.Operators[0].Public().Fingerprint(), Signature: signature}
+	s.must(nil, stopped.Restore(ctx, plan, []fsm.Approval{approval}, backup))
+	s.must(nil, stopped.Close())
+	m.Start()
+	s.Leader()
+}
+
+func wantCommands(t *testing.T, report missing.Report, want ...string) {
+	t.Helper()
+	if got := report.Commands(); !slices.Equal(got, want) {
+		t.Errorf("the commands are %q, want %q, for %q", got, want, report.Texts())
+	}
+}
+
+func TestTheNewestBackupOfOneLogIsMissingNothing(t *testing.T) {
+	inSite(t, func(t *testing.T, s *site) {
+		s.must(s.client.KeyDisable(t.Context(), api.KeyRequest{Key: "k"}))
+		s.backUp("disabled.backup")
+		s.must(s.client.KeyEnable(t.Context(), api.KeyRequest{Key: "k"}))
+		newest := s.backUp("enabled.backup")
+		newSite(t, s.dir).backUp("unrelated.backup")
+		s.must(nil, os.WriteFile(filepath.Join(s.dir, "notes.txt"), []byte("not a backup"), 0o600))
+
+		if report := s.find(newest); report != nil {
+			t.Errorf("want no difference, got %q", report.Texts())
+		}
+	})
+}
+
+func TestAnEarlierIncarnationIsEvidence(t *testing.T) {
+	inSite(t, func(t *testing.T, s *site) {
+		older := s.backUp("older.backup")
+		s.create("payroll")
+		s.must(s.client.KeyDelete(t.Context(), api.KeyDeleteRequest{Key: "k"}))
+		last := s.backUp("last one.backup")
+		importKey := "nodectl key import-backup '" + last + "' payroll"
+		wantCommands(t, s.find(older), "nodectl key delete k@1", importKey)
+
+		// The operators may have restored the backup in order to save k, so no command deletes it any more.
+		s.restore(older)
+		wantCommands(t, s.find(s.backUp("restored.backup")), "nodectl key disable k@1", importKey)
+	})
+}
+
+// A key that was generated in the cluster accepts no imported version, but the keys of a rebuilt cluster do.
+func TestALostRotationIsImportedUnderAnAcceptableName(t *testing.T) {
+	inSite(t, func(t *testing.T, s *site) {
+		state := s.stateOf(s.backUp("older.backup"))
+		s.must(s.client.KeyRotate(t.Context(), api.KeyRequest{Key: "k"}))
+		newer := s.backUp("newer.backup")
+		evidence, importKey := missing.Evidence{Backups: []string{newer}}, "nodectl key import-backup "+newer+" k"
+
+		wantCommands(t, missing.Find(t.Context(), state, evidence), importKey+" --as k-recovered")
+		state.Rebuild = true
+		wantCommands(t, missing.Find(t.Context(), state, evidence), importKey)
+	})
+}
+
+func TestADamagedBackupHidesNoOther(t *testing.T) {
+	inSite(t, func(t *testing.T, s *site) {
+		older := s.backUp("older.backup")
+		s.create("payroll")
+		intact := s.backUp("intact.backup")
+		s.must(nil, os.WriteFile(intact, append(s.read(intact), "\r\n"...), 0o600))
+		s.create("unverified")
+		damaged := s.backUp("damaged.backup")
+		content := s.read(damaged)
+		content[len(content)-1]++
+		s.must(nil, os.WriteFile(damaged, content, 0o600))
+
+		report := s.find(older)
+		wantCommands(t, report, "nodectl key import-backup "+intact+" payroll")
+		if report[0].Kind != missing.Unreadable || report[0].Source != damaged {
+			t.Errorf("the damaged file is not reported first: %q", report.Texts())
+		}
+	})
+}
+
+func TestOnlyALaterDKEKCallsForARekey(t *testing.T) {
+	inSite(t, func(t *testing.T, s *site) {
+		state := s.stateOf(s.backUp("state.backup"))
+		daysFromNow := func(days int) int64 { return time.Now().AddDate(0, 0, days).UnixMilli() }
+		own := missing.Escrow{Path: "own.escrow", KCV: state.KCV, Time: daysFromNow(-2)}
+		for name, c := range map[string]struct {
+			days    int
+			isNewer bool
+		}{
+			"before the state's DKEK":            {-3, false},
+			"between that DKEK and the state":    {-1, true},
+			"after the last change of the state": {1, true},
+		} {
+			other := missing.Escrow{Path: "other.escrow", KCV: dkek.KCV{1}, Time: daysFromNow(c.days)}
+			report := missing.Find(t.Context(), state, missing.Evidence{Escrows: []missing.Escrow{own, other}})
+			if callsForRekey := strings.Contains(fmt.Sprint(report.Commands()), "--rekey"); callsForRekey != c.isNewer {
+				t.Errorf("an escrow from %s: %q", name, report.Texts())
+			}
+		}
+	})
+}
+
+func TestForgedTextStaysText(t *testing.T) {
+	inSite(t, func(t *testing.T, s *site) {
+		device := fsm.FormerDevice{Serial: "--wiped", KCV: dkek.KCV{1}, Lost: "x'; reboot\n$(id)"}
+		evidence := missing.Evidence{Node: missing.NodeRecords{Devices: []fsm.FormerDevice{device}}}
+		state := s.stateOf(s.backUp("state.backup"))
+		report := missing.Find(t.Context(), state, evidence)
+
+		want := fmt.Sprintf(`  nodectl device retire --lost --kcv %v --reason 'x'\''; reboot $(id)' -- --wiped`, state.KCV)
+		if lines := missing.CommandLines(report.Commands()); len(lines) != 2 || lines[1] != want {
+			t.Errorf("got %q, want a heading and %q", lines, want)
+		}
+		if strings.Contains(report[0].Text, "\n") {
+			t.Errorf("the text has several lines: %q", report[0].Text)
+		}
+	})
+}
+
+func TestManyDifferencesAreCounted(t *testing.T) {
+	testtier.Long(t)
+	inSite(t, func(t *testing.T, s *site) {
+		for i := range 103 {
+			s.create(fmt.Sprint("old-", i))
+		}
+		older := s.backUp("older.backup")
+		for i := range 103 {
+			s.must(s.client.KeyDisable(t.Context(), api.KeyRequest{Key: fmt.Sprint("old-", i)}))
+			s.create(fmt.Sprint("new-", i))
+		}
+		newer := s.backUp("newer.backup")
+
+		report := s.find(older)
+		texts, commands := strings.Join(report.Texts(), "\n"), report.Commands()
+		if !strings.Contains(texts, "3 more differences") || !strings.Contains(texts, "103 key versions") {
+			t.Errorf("the differences are not counted:\n%s", texts)
+		}
+		if len(commands) != 101 || commands[100] != "nodectl key import-backup "+newer {
+			t.Errorf("want 100 commands that disable a version, and one import: %q", commands)
+		}
+	})
+}
