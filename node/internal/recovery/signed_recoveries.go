@@ -10,7 +10,7 @@ import (
 // statement, and the proof of the operators in the statement's state (see [fsm.View.ProveCluster]).
 //
 // The node that carries out a plan therefore stores the proof in noticesFile. Released builds reject a notice with a
-// further field, but skip one whose statement they cannot decode. The proof is stored as the statement of such a notice.
+// further field, but skip one whose statement they cannot decode. The proof is the statement of such a notice.
 
 // maxSignedRecoveries limits the result of [Fencer.SignedRecoveries].
 const maxSignedRecoveries = 8

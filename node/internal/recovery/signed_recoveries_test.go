@@ -193,7 +193,7 @@ func TestAClusterFileFindsTheRecoveryAtAnyMemberAndFollowsASecondOne(t *testing.
 			t.Fatalf("the file pins set %d", set.Number)
 		}
 
-		third := u.Add()
+		first, third := u.chain(), u.Add()
 		virtualtime.Sleep(time.Minute)
 		u.refreshMembers()
 		u.recoverWithout(u.Members[1:2], []*nodetest.Member{u.Members[0], third}, func() {
@@ -203,6 +203,10 @@ func TestAClusterFileFindsTheRecoveryAtAnyMemberAndFollowsASecondOne(t *testing.
 		u.refreshMembers()
 		u.wantFollowed()
 		u.wantOutput("nodectl operator remove " + u.removed)
+
+		u.govern(api.GovernRequest{Remove: []string{u.removed}})
+		u.wantFollowed()
+		u.wantIgnored("the first recovery", first)
 	})
 }
 
