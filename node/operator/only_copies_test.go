@@ -89,7 +89,7 @@ func TestARenewedCertificateBlocksTheErasure(t *testing.T) {
 		want(name)
 		wantText(t, device.DeleteQuarantined(ctx, 1), name) // the certificate would be deleted with its key
 		_, _, err := device.WrapQuarantined(ctx, 0xCE01)
-		wantText(t, err, "key certificate set")
+		wantText(t, err, "save it to a file") // the cluster's certificate may be the newer one
 
 		stored, err := device.InspectKey(ctx, 1)
 		must(t, err)

@@ -54,8 +54,12 @@ func classifyCertificate(view *fsm.View, key hsm.Object, version *fsm.Version) (
 		cert.Why = "it is a previous certificate of " + versionName(view, version)
 		return cert, slotForeignCopy
 	}
-	cert.Why = fmt.Sprintf("it is stored with %s, for which the cluster has another certificate or none: "+
-		"save it with nodectl key certificate set, or delete it", versionName(view, version))
+	advice := "no certificate: store it with nodectl key certificate set, or delete it"
+	if hasStored { // the cluster's certificate may be the newer one
+		advice = "another certificate: save it to a file with pkcs15-tool, and then delete it. " +
+			"Use nodectl key certificate set only if it should replace the cluster's certificate"
+	}
+	cert.Why = fmt.Sprintf("it is stored with %s, for which the cluster has %s", versionName(view, version), advice)
 	return cert, slotQuarantined
 }
 

@@ -178,7 +178,7 @@ func (d *Device) WrapQuarantined(ctx context.Context, slot hsm.Slot) (object hsm
 		return object, nil, err
 	}
 	if cert, certState := d.slots.certificateAt(slot); certState != noCertificateAtRisk && cert.Slot == slot {
-		return object, nil, local.BadRequest("slot %d is a certificate: use nodectl key certificate set", slot)
+		return object, nil, local.BadRequest("slot %d is a certificate, not a key; %s", slot, cert.Why)
 	}
 	objects, err := d.listObjects(ctx)
 	if err != nil {
