@@ -108,6 +108,7 @@ func TestAnotherDeviceOvertakesAPlan(t *testing.T) {
 		r.request.With = spare.Name
 		r.lose(r.old)
 		p := r.wantPlan("remove provision reshare backup")
+		r.approveAndExit(p)
 		r.beginAlone(p)
 		clustertest.BlankDevice(r.Cluster, spare)
 		virtualtime.Sleep(15 * time.Second)

@@ -94,7 +94,7 @@ func TestAPlanWhoseAuthorIsKilledEarlyMayHaveBegun(t *testing.T) {
 		r.prepare("d")
 		p := r.wantPlan("remove join provision reshare backup")
 		op := r.as(0)
-		must(t, op.ApprovePlan(t.Context(), p))
+		r.approveAndExit(p)
 		ctx, kill := context.WithCancel(t.Context())
 		defer kill()
 		op.FollowPlan(ctx, p, operator.PlanOptions{Progress: func(done int, _ string) {
@@ -118,11 +118,12 @@ func TestAStoppedPlanOutlastsRestarts(t *testing.T) {
 			t.Helper()
 			clustertest.WantProtection(r.Cluster, r.Members[1], api.ProtectionPlans, state, count)
 		}
+		r.approveAndExit(p)
 		ctx, stop := context.WithCancel(t.Context())
 		ended := make(chan error)
 		go func() { ended <- r.follow(ctx, 0, func() (*operator.Plan, error) { return p, nil }) }()
 		virtualtime.Sleep(time.Minute)
-		want(api.ProtectionGood, 0) // it waits for the other operator
+		want(api.ProtectionGood, 0) // it waits for the other operator to sign
 		stop()
 		<-ended
 		r.CrashAll(r.Members[1:]...)

@@ -64,6 +64,7 @@ func TestAReplacementExpiresAfterTheRemoval(t *testing.T) {
 		r.lose(r.old)
 		r.request.Expires = 2 * time.Minute
 		p := r.wantPlan("remove join provision reshare backup")
+		r.approveAndExit(p)
 		r.runUntil(p, 1)
 		virtualtime.Sleep(time.Until(p.Deadline)) // a plan has expired at its deadline
 		r.request.Expires = 0

@@ -414,6 +414,7 @@ func TestAReplacementShowsTheDKEKToNoFurtherHost(t *testing.T) {
 		if len(p.Steps[2].SeesDKEK) != 3 {
 			t.Errorf("%v see the DKEK", p.Steps[2].SeesDKEK)
 		}
+		r.approveAndExit(p)
 		r.beginAlone(p)
 		toSoftware()
 		r.wantInfeasible(p, "different kind of device", "remove provision reshare backup")

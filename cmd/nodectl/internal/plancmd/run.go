@@ -111,8 +111,8 @@ func (f *Flags) Follow(ctx context.Context, a *cli.App, op *operator.Operator, p
 // printInstructions prints, for the author, the command that the other approvers must run. For an approver, it prints a
 // reminder to leave this command running.
 func (f *Flags) printInstructions(a *cli.App, p *operator.Plan) {
-	hasCeremony := func(s operator.PlanStep) bool { return s.Ceremony != "" }
-	needsOtherApprovers := p.Needed > 1 && slices.ContainsFunc(p.Steps, hasCeremony)
+	needsApprovals := func(s operator.PlanStep) bool { return s.Ceremony != "" || s.Kind == "remove" }
+	needsOtherApprovers := p.Needed > 1 && slices.ContainsFunc(p.Steps, needsApprovals)
 	if p.Mine && needsOtherApprovers {
 		a.Infof("%s", cmp.Or(f.ApproverHint, "the other approvers must run: nodectl plan approve "+p.ID))
 	} else if !p.Mine && p.State != api.PlanDone {

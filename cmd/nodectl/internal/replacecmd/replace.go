@@ -23,8 +23,8 @@ import (
 
 const replaceHelp = `Replaces a member in one plan, which each approver reviews once. The old member is
 removed, the new machine joins, its device is provisioned, the shares are replaced, and a
-backup is written. If the old member still responds, it is removed only after the shares
-are replaced. NODE is the old member's full name or ID.
+backup is written. The old member stays until the plan has its approvals, and if it still
+responds, until the shares are replaced. NODE is the old member's full name or ID.
 
 First run nodectl node setup --cluster FILE on the new machine, and pass the code that it
 prints to --with. If this command is interrupted, run it again to resume.

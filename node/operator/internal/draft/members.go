@@ -74,11 +74,7 @@ func (r *changer) isHolder(id string) bool {
 	return slices.ContainsFunc(r.status.DKEK.Holders, func(h api.ShareHolder) bool { return h.Node == id })
 }
 
-// supportsPlans reports whether a node supports plans. The result is false for a member that runs release 0.3.0 or
-// older, which reads command versions up to 10.
-func (r *changer) supportsPlans(id string) bool {
-	return !slices.ContainsFunc(r.status.Members, func(m api.Member) bool { return m.ID == id && m.ReadsTo <= 10 })
-}
+func (r *changer) supportsPlans(id string) bool { return wire.SupportsPlans(r.status, id) }
 
 // cannotProvisionErr returns the error for a cluster that cannot provision a device (Restore.Possible is false).
 func (r *changer) cannotProvisionErr() error {
@@ -233,6 +229,8 @@ func (r *changer) draftRemovals(early bool) {
 //   - Late if old is a holder and the shares must first be restored from files. The nodes refuse to remove a holder
 //     while there are too few shares.
 //   - Early in all other cases, because an unreachable voter only enlarges the quorum.
+//
+// An early removal still waits for the plan's approvals, unless old was stolen.
 func (r *changer) isRemovedEarly(old api.Endpoint) bool {
 	stays := slices.ContainsFunc(r.status.Members, func(m api.Member) bool {
 		return m.ID == old.ID && (m.Reachable || (r.source != nil && r.isHolder(m.ID)))

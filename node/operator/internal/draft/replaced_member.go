@@ -25,8 +25,8 @@ func (dr *Drafter) RemoveStolen(ctx context.Context, q Replacement) error {
 	// Prompt if the node is still a member, or if its device is still Open, which means that no operator has recorded
 	// what became of it.
 	if wire.IsMember(st, old.ID) || wire.LastFormerDevice(st, old.ID).Open > 0 {
-		text := fmt.Sprintf("%s (%s) will be removed permanently, and its device will be recorded as lost",
-			old.Name, old.ID)
+		text := fmt.Sprintf("%s (%s) will be removed permanently, and its device will be recorded as lost; "+
+			"this does not wait for approvals", old.Name, old.ID)
 		if err := dr.AskToConfirm(ctx, session.TopicRemoveStolen, text); err != nil {
 			return err
 		}

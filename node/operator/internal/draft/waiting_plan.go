@@ -84,9 +84,9 @@ func (r *changer) findWaitingPlan(ctx context.Context, own *engine.ReviewedPlan)
 //   - The epoch and KCV of the sharing from which the plan starts. A reshare step counts as done only once the
 //     cluster has a higher epoch.
 //
-// Members that have already been removed are omitted, as are the steps that remove them. A plan's author removes a dead
-// member without waiting for approvals. An operator who then runs the same command drafts a plan without that member,
-// and the two plans must still compare equal.
+// Members that have already been removed are omitted, as are the steps that remove them. A plan's author removes a
+// stolen member without waiting for approvals. An operator who then runs the same command drafts a plan without that
+// member, and the two plans must still compare equal.
 func (r *changer) remainingChanges(p *engine.ReviewedPlan) plandoc.Document {
 	changes := plandoc.Document{Epoch: p.Doc.Epoch, KCV: p.Doc.KCV, Reason: p.Doc.Reason}
 	for _, m := range p.Doc.Members {

@@ -129,6 +129,7 @@ func (e *Engine) explainPlan(p *ReviewedPlan) []review.Line {
 	}
 	return review.ExplainPlan(e.Session, review.PlanSummary{
 		ID: p.ID, Doc: p.Doc, Author: p.Author, Approved: p.Approved, Steps: p.StepReviews, Effects: effects,
+		Unapproved: p.DescribeUnapproved(),
 	})
 }
 

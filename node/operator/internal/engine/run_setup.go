@@ -130,24 +130,30 @@ func (e *Engine) writeNewClusterFile(path string, file *client.ClusterFile) erro
 }
 
 // enterRequest returns the request with which a prepared node creates or joins the cluster. It contains the plan and
-// the operators' signatures. If too few have approved, the error is a [plan.WaitingError] that includes howToApprove.
+// the operators' signatures. The error is that of [Run.collectApprovals].
 func (r *Run) enterRequest(step *plan.Step, howToApprove string) (api.SetupEnterRequest, error) {
-	request := api.SetupEnterRequest{Plan: r.plan.Content}
+	signatures, err := r.collectApprovals(step, howToApprove)
+	return api.SetupEnterRequest{Plan: r.plan.Content, Signatures: signatures}, err
+}
+
+// collectApprovals returns the operators' signatures of the plan. If too few have approved, the error is a
+// [plan.WaitingError] that includes howToApprove.
+func (r *Run) collectApprovals(step *plan.Step, howToApprove string) (signatures [][]byte, _ error) {
 	var missing []fsm.Operator
 	for _, o := range step.Operators.Operators {
 		// An operator's progress report carries their signed approval of the plan, or their signed cancellation.
 		report := reportOf(r.reports(), o.Fingerprint().String())
 		if report.Signature != nil && report.State != api.PlanCancelled {
-			request.Signatures = append(request.Signatures, report.Signature)
+			signatures = append(signatures, report.Signature)
 		} else {
 			missing = append(missing, o)
 		}
 	}
-	if have, needed := len(request.Signatures), r.plan.Doc.Operators.Approvals; have < needed {
-		return request, plan.WaitingError(fmt.Sprintf("%d of %d approvals; other operators %s; %s",
+	if have, needed := len(signatures), r.plan.Doc.Operators.Approvals; have < needed {
+		return signatures, plan.WaitingError(fmt.Sprintf("%d of %d approvals; other operators %s; %s",
 			have, needed, howToApprove, r.notApprovedMessage(missing)))
 	}
-	return request, nil
+	return signatures, nil
 }
 
 // joinRunner creates a join token and delivers it to a prepared node.

@@ -171,12 +171,14 @@ func (c *ClientChange) Describe(step *Step) (Facts, error) {
 		return Facts{}, err
 	}
 	facts := c.facts(step, c.Explain())
+	facts.Unapproved = "removing a client or restricting its access does not wait for approvals"
 	if c.After == nil { // dual control applies only to changes that grant access
 		return facts, nil
 	}
 	loosens := func(l api.Limit) bool { return !isAtLeastAsStrict(l, c.Before.Limit(l.Keys)) }
 	if c.Before == nil || c.After.Exceeds(c.Before) || slices.ContainsFunc(ChangedLimits(c.Before, c.After), loosens) {
 		facts.Ceremony, facts.RequestFields = fsm.CeremonyPermit, []string{"Permit"}
+		facts.Unapproved = "adding a client or extending its access waits for approvals only under dual control"
 	}
 
 	// c.later, from the embedded Sequence, lists the later steps that change the same client. If there are any, these

@@ -119,6 +119,8 @@ func (c *KeyChange) Describe(step *Step) (Facts, error) {
 		facts.Ceremony = fsm.CeremonyKeyPolicy
 		facts.RequestFields = []string{"KeyPolicy"} // the optional fields that the ceremony request may have
 		facts.Approvers = ClientApprovers(c.Rule)
+	} else {
+		facts.Unapproved = "creating a key, or changing its labels or schedule, does not wait for approvals"
 	}
 	if slices.Equal(next.Clients, []string{NoClient}) {
 		facts.Pauses = fmt.Sprintf("nobody can use key %s until it has its new rule and clients", next.Name)

@@ -45,7 +45,8 @@ func (s *Join) TokenRequest(step *Step) api.TokenCreateRequest {
 	return api.TokenCreateRequest{Name: m.Name, ExpiresSeconds: joinTokenSeconds}
 }
 
-// Remove is the step that removes a member. It never accepts the loss of a share that is still needed.
+// Remove is the step that removes a member. It waits for the plan's approvals, unless the member was stolen. It never
+// accepts the loss of a share that is still needed.
 type Remove struct {
 	Node string `json:"node"`
 	// AcceptLoss permits the removal of the last working device that can hold a key, and of the last copy of a
@@ -65,6 +66,7 @@ func (s *Remove) Describe(step *Step) (Facts, error) {
 		return facts, err
 	case m.Stolen: // implies m.Leaves
 		facts.Text += ", and record its device as lost"
+		facts.Unapproved = "the removal of the stolen member " + m.Name + " does not wait for approvals"
 	case !m.Leaves:
 		return facts, fmt.Errorf("malformed plan: the step removes member %s, which is not listed as leaving", m.Name)
 	}

@@ -145,6 +145,20 @@ func (p *Plan) ApproverClients() (all []string) {
 	return slices.Compact(all)
 }
 
+// DescribeUnapproved describes, without duplicates, what the steps do without waiting for the other operators. It
+// returns nil if one approval is enough, or if the plan creates a cluster, which first needs the approvals.
+func (p *Plan) DescribeUnapproved() (texts []string) {
+	if p.Doc.Operators.Approvals < 2 || p.Doc.Cluster == "" {
+		return nil
+	}
+	for _, step := range p.Steps {
+		if text := api.OneLine(step.Unapproved); text != "" && !slices.Contains(texts, text) {
+			texts = append(texts, text)
+		}
+	}
+	return texts
+}
+
 // ExplainSteps returns the steps as approvers see them. It sanitises each text, since the author controls parts of it.
 func (p *Plan) ExplainSteps() []review.Step {
 	clean := func(texts []string) (lines []string) {

@@ -85,6 +85,7 @@ type Facts struct {
 	SeesDKEK     []string // the names of the hosts that see the DKEK
 	Irreversible string   // what cannot be undone
 	Pauses       string   // what is temporarily unavailable
+	Unapproved   string   // what the step does without waiting for the other operators
 	Warnings     []string
 	Headline     string // what an approver must know before reading the plan
 

@@ -44,6 +44,8 @@ type PlanSummary struct {
 	Approved bool   // the caller has already approved the plan
 	Steps    []Step
 	Effects  []Line // how the plan changes the cluster's protections
+
+	Unapproved []string // what the author's program does without waiting for the other operators
 }
 
 // ExplainPlan returns an overview of a plan. The caller must also show the individual steps to the approver.
@@ -68,6 +70,9 @@ func ExplainPlan(s *session.Session, p PlanSummary) []Line {
 	}
 	x.explainPlanMembers(p.Doc.Members)
 	x.explainRisks(p.Steps)
+	for _, text := range p.Unapproved {
+		x.addRow("at once", text)
+	}
 	for _, line := range p.Effects {
 		x.add(line)
 	}
