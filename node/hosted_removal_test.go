@@ -349,3 +349,22 @@ func TestAnAbsentMemberThatAnswers(t *testing.T) {
 		}
 	})
 }
+
+func TestAnAbsentMemberStaysWhileItHasTheLastDeviceOfAKey(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		f := startHosted(t, 3, time.Minute)
+		f.Create(f.Leader(), "k", hsm.Ed25519)
+		last := f.Members[0]
+		id := last.ID()
+		for _, m := range f.Members[1:] {
+			clustertest.BlankDevice(f.Cluster, m)
+		}
+		last.Crash()
+		hostRemoves(f, last)
+		virtualtime.Sleep(3 * time.Minute)
+		if _, warning := removalSaid(t, f.Leader(), last.Name); !isMember(f, id) || !strings.Contains(warning, "no working device") {
+			t.Errorf("the member was removed, or the status does not explain why it stays: %q", warning)
+		}
+	})
+}

@@ -66,7 +66,7 @@ func TestNoShareIsLeft(t *testing.T) {
 	if out, want := typeIn(p, "reshare", []*proctest.Node{a, c}, files), "KCV  "+before.KCV+"\n"; out != want {
 		t.Errorf("it says %q, want %q", out, want)
 	}
-	if now := dkekStatus(p); now.Epoch != before.Epoch+1 || now.Origin != "imported" || !now.Proven {
+	if now := dkekStatus(p); now.Epoch != before.Epoch+1 || now.Origin != before.Origin || !now.Proven {
 		t.Errorf("the DKEK is %+v", now)
 	}
 	p.Nodectl(nil, "--timeout", proctest.SettleTime.String(), "device", "replace", "--node", c.Name, "--reason", "the card broke", "--wait")

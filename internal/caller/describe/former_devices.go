@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 )
@@ -18,8 +19,8 @@ func FormerDevices(ctx context.Context, c *client.Client, m api.Endpoint) (texts
 	for _, d := range status.FormerDevices {
 		if d.Open != 0 && d.Kept == "" && d.Node == m.ID { // Open counts the entry's devices that are not yet retired
 			advice := hints.RetireOrKeep(d.Kind, d.Serial, d.OnlyCopies)
-			if IsSecondClusterRunning(ctx, c) {
-				advice = hints.RescueFirst
+			if keep := KeepDevicesAdvice(ctx, c); keep != "" {
+				advice = keep
 			}
 			texts = append(texts, fmt.Sprintf("device %s %s, last used by %s, still has the DKEK: %s",
 				d.Kind, d.Serial, d.Name, advice))
@@ -28,11 +29,15 @@ func FormerDevices(ctx context.Context, c *client.Client, m api.Endpoint) (texts
 	return texts
 }
 
-// IsSecondClusterRunning reports whether the status warns that members which a recovery declared lost still run. Their
-// devices may then have the only copy of a key. It returns false if the status cannot be read.
-func IsSecondClusterRunning(ctx context.Context, c *client.Client) bool {
+// KeepDevicesAdvice returns the advice that must replace any advice to wipe a former device, or "" if there is none or
+// the status cannot be read. It extends [safety.KeepDevicesAdvice] to members that a recovery declared lost and that
+// still run, whose devices may have the only copy of a key.
+func KeepDevicesAdvice(ctx context.Context, c *client.Client) string {
 	status, _ := c.ClusterStatus(ctx)
-	return slices.Contains(status.Topics, api.TopicSecondCluster)
+	if slices.Contains(status.Topics, api.TopicSecondCluster) {
+		return hints.RescueFirst
+	}
+	return safety.KeepDevicesAdvice(&status)
 }
 
 // RemovedMemberDevices is like [FormerDevices] for a removed member, but falls back to a general warning. That is
@@ -41,8 +46,12 @@ func RemovedMemberDevices(ctx context.Context, c *client.Client, m api.Endpoint)
 	if texts := FormerDevices(ctx, c, m); texts != nil {
 		return texts
 	}
-	return []string{"unless the device of " + m.Name + " is blank, it still contains the DKEK: wipe or destroy it; " +
-		"if it is a card or token, first save the keys, certificates and data that you need (nodectl device objects)"}
+	advice := KeepDevicesAdvice(ctx, c)
+	if advice == "" {
+		advice = "wipe or destroy it; if it is a card or token, " +
+			"first save the keys, certificates and data that you need (nodectl device objects)"
+	}
+	return []string{"unless the device of " + m.Name + " is blank, it still contains the DKEK: " + advice}
 }
 
 // DeviceRetirement describes what req records about a former device: that it is kept, lost, or wiped or destroyed.

@@ -24,6 +24,11 @@ const SecondCluster = `do not wipe any device, and see "If the lost nodes return
 // RescueFirst replaces the advice to wipe a device that may belong to such a second cluster.
 const RescueFirst = "first rescue the keys that exist in only one of the two clusters; until then, " + SecondCluster
 
+// KeepDeviceUntil replaces the advice to wipe a device that may be needed until the condition holds.
+func KeepDeviceUntil(condition string) string {
+	return "do not wipe it until " + condition + "; if somebody else may have it, run nodectl device retire with --lost"
+}
+
 // RetireDevice returns the hint for a device that left the cluster while it held the DKEK. device is the device's
 // serial number or the name of its node.
 func RetireDevice(device string) string {

@@ -52,9 +52,12 @@ func assessDKEKAccess(st *api.Status) (f finding) {
 		f.remedy = "replace the DKEK, or finish the rekey that has begun (docs/repair/stolen.md)"
 	}
 
-	if d.Origin == string(dkek.Imported) {
+	switch imported := d.Origin == string(dkek.Imported); {
+	case imported && len(st.RebuiltFrom) > 0:
+		f.missingFacts = "the DKEK is from before the rebuild, so share files may exist that the backup does not list"
+	case imported:
 		f.missingFacts = "the DKEK was imported, so others may have share files from before the import"
-	} else if d.FilesIncomplete {
+	case d.FilesIncomplete:
 		f.missingFacts = "the record of earlier escrows and exports may be incomplete"
 	}
 	f.text = "the DKEK can be assembled by " + strings.Join(parties, "; or by ")

@@ -35,8 +35,12 @@ func (f Facts) KeyClasses() (classes []api.KeyClass) {
 	return classes
 }
 
-// describeUnsupportedKeys describes the key versions whose type or wrapping format a member's device does not support.
-// It returns "" if there are none, or if the device's key types are unknown.
+// unusableKeys states the consequence for keys that have no working device.
+const unusableKeys = "those keys are unusable until the cluster has a suitable device again"
+
+// describeUnsupportedKeys describes the key versions whose type or wrapping format a member's device does not support,
+// and which of them are unusable as a result. It returns "" if there are none, or if the device's key types are
+// unknown.
 func describeUnsupportedKeys(st *api.Status, node string) string {
 	d := deviceOf(st, node)
 	unsupported := slices.DeleteFunc(slices.Clone(st.KeyClasses),
@@ -44,7 +48,12 @@ func describeUnsupportedKeys(st *api.Status, node string) string {
 	if len(unsupported) == 0 || len(d.Types) == 0 {
 		return ""
 	}
-	return fmt.Sprintf("the device of %s cannot hold %s", d.Name, describeClasses(unsupported))
+	text := fmt.Sprintf("the device of %s cannot hold %s", d.Name, describeClasses(unsupported))
+	if unserved := unservedClasses(unsupported); unserved != nil {
+		text += fmt.Sprintf(", and no other working device can use %d of them: %s",
+			countVersions(unserved), unusableKeys)
+	}
+	return text
 }
 
 // SoleDeviceWarning returns a warning if a key that enters the cluster at the given node would have no other eligible

@@ -183,15 +183,21 @@ type Refills struct {
 	Software, Hardware []Device
 	// Unavailable describes the other devices that have the former DKEK, with a remedy for each.
 	Unavailable []string
-	// Outages describes the outages that refilling the devices in Hardware would cause, each with its remedy.
-	Outages []string
 	// Failures and Loading list the reasons not to erase another device yet. Those in Loading resolve by themselves.
 	Failures, Loading []string
-	// Lost warns of the devices with the former DKEK that are recorded as lost.
-	Lost []string
 }
 
-// PendingRefills returns the remaining work in step 3 of a rekey.
+// RefillOutages describes the outages that the remaining refills of a rekey would cause, each with its remedy.
+func (f Facts) RefillOutages() (outages []string) {
+	for _, d := range f.Devices {
+		if outage := f.DescribeRefillOutage(d.Node); outage != "" {
+			outages = append(outages, outage+": "+f.OutageRemedy())
+		}
+	}
+	return outages
+}
+
+// PendingRefills returns the remaining work in step 3 of a rekey. It depends only on the DKEKs and the devices.
 func (f Facts) PendingRefills() (r Refills) {
 	var unresponsive []string
 	for _, d := range f.Devices {
@@ -207,12 +213,6 @@ func (f Facts) PendingRefills() (r Refills) {
 			r.Hardware = append(r.Hardware, d)
 		default:
 			r.Software = append(r.Software, d)
-		}
-		if d.Lost {
-			r.Lost = append(r.Lost, LostDeviceWarning(d.Name, d.Serial))
-		}
-		if outage := f.DescribeRefillOutage(d.Node); outage != "" {
-			r.Outages = append(r.Outages, outage+": "+f.OutageRemedy())
 		}
 	}
 	if unresponsive != nil {

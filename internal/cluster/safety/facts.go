@@ -5,7 +5,8 @@
 // Start with [Facts], which combines shares, devices, escrows and backups, for both the current DKEK (device key
 // encryption key) and the former one. A node collects the facts with package node/internal/survey. [Protections]
 // computes from a status the table of protections, which has one row for each safeguard, such as backups.
-// [Projection] predicts how a plan would change that table.
+// [Projection] predicts how a plan would change that table. It also decides, for nodes and plans alike, whether a
+// removal would leave a key without a device.
 //
 // Messages and comments refer to the steps of a rekey, which replaces the DKEK, by number:
 //

@@ -24,6 +24,7 @@ type Projection struct {
 	joined        []string // names of the nodes that join
 	adoptWarnings []string // warnings about adopted keys that have only one eligible device
 	dealsShares   bool     // whether the steps deal new shares
+	removesMember bool     // whether the steps remove a member
 	isRebuild     bool     // whether the steps are a rebuild, in which case before describes the backup
 }
 
@@ -104,6 +105,7 @@ func (p *Projection) Remove(id string) {
 			st.Quarantine = append(st.Quarantine, g)
 		}
 	}
+	p.removesMember = true
 	p.Wipe(id)
 	p.updateFaultTolerance()
 }
@@ -194,25 +196,6 @@ func (p *Projection) AdoptKey(id, keyType string) {
 // Backup simulates writing a backup.
 func (p *Projection) Backup() { p.after.BackupGap = nil }
 
-// LostClasses returns the classes of key versions that would lose their last working device.
-func (p *Projection) LostClasses() (lost []api.KeyClass) {
-	for i, class := range p.before.KeyClasses {
-		if len(class.Nodes) > 0 && len(p.after.KeyClasses[i].Nodes) == 0 {
-			lost = append(lost, class)
-		}
-	}
-	return lost
-}
-
-// DescribeLostKeys describes the result of [Projection.LostClasses]. It returns "" if that is empty.
-func (p *Projection) DescribeLostKeys() string {
-	lost := p.LostClasses()
-	if lost == nil {
-		return ""
-	}
-	return describeClasses(lost)
-}
-
 // AwaitsRewrap reports whether some keys are wrapped only under the former DKEK.
 func (p *Projection) AwaitsRewrap() bool {
 	return p.before.DKEK.Rekey != nil && p.before.DKEK.Rekey.NotRewrapped > 0
@@ -270,8 +253,10 @@ func (p *Projection) rowEffects(name api.ProtectionName, before, after finding) 
 	worse := after.margins.anyBelow(before.margins)
 	joinAddsUnknown := p.joined != nil && after.missingFacts != "" && after.missingFacts != before.missingFacts
 	reportCaveat := after.caveat != "" && (p.dealsShares || after.caveat != before.caveat)
+	// A key may be without a device only because the removed member is down, in which case the row does not get worse.
+	mayRemoveLastDevice := name == api.ProtectionKeyDevices && p.removesMember
 	switch {
-	case after.remedy != "" && (worse || p.dealsShares):
+	case after.remedy != "" && (worse || p.dealsShares || mayRemoveLastDevice):
 		effects = append(effects, Effect{Name: name, Text: after.String() + ": " + after.remedy, Bad: true})
 	case worse && p.before.DKEK.Threshold > 0: // a cluster that has no DKEK yet is no basis for a comparison
 		baseline := "now"

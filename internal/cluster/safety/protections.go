@@ -121,20 +121,17 @@ func assessStoppedPlans(st *api.Status) finding {
 // type and format, and its Nodes are the members whose devices can serve them.
 func assessKeyDevices(st *api.Status) finding {
 	minDevices := math.MaxInt
-	var unserved []api.KeyClass
 	for _, class := range st.KeyClasses {
 		minDevices = min(minDevices, len(class.Nodes))
-		if len(class.Nodes) == 0 {
-			unserved = append(unserved, class)
-		}
 	}
+	unserved := unservedClasses(st.KeyClasses)
 	f := finding{count: countVersions(unserved), margins: margins{minDevices, -countVersions(unserved)}}
 	f.caveat = quarantineCaveat(st)
 	switch {
 	case unserved != nil:
 		f.text = "no working device can use " + describeClasses(unserved)
-		f.remedy = "bring back or add a member whose device supports those keys, " +
-			"and do not wipe any device until then (docs/reference/devices.md)"
+		f.remedy = "those keys are unusable until you bring back or add a member whose device supports them; " +
+			"do not wipe any device until then (docs/reference/devices.md)"
 	case len(st.KeyClasses) == 0:
 		f.text = "there are no keys"
 	default:

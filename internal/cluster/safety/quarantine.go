@@ -123,21 +123,8 @@ func (f Facts) Quarantined() (groups []api.QuarantinedKeys) {
 	return groups
 }
 
-// DescribeLastCopies describes the quarantined keys whose last copy may be lost if the given member is removed.
+// DescribeLastCopies describes the quarantined keys whose last copy may be lost with the members that the steps remove.
 // It returns "" if there are none.
-func (f Facts) DescribeLastCopies(id dkek.NodeID) string {
-	var leaving, working []string
-	for _, d := range f.Devices {
-		if d.Node == id {
-			leaving = append(leaving, id.String())
-		} else if d.isWorking() {
-			working = append(working, d.Node.String())
-		}
-	}
-	return describeLastCopies(f.Quarantined(), leaving, working)
-}
-
-// DescribeLastCopies is like [Facts.DescribeLastCopies], but for all members that the plan simulated by p removes.
 func (p *Projection) DescribeLastCopies() string {
 	var leaving, working []string
 	for _, d := range p.before.Devices {

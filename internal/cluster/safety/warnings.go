@@ -7,7 +7,6 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/text/phrase"
-	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -25,8 +24,9 @@ type Loss struct {
 	Acceptable bool
 }
 
-// RemovalLoss returns the loss that removing a member would cause, or nil if there is none. It counts the available
-// shares of the other members only, so a member cannot hide a loss by not responding or by misreporting its own share.
+// RemovalLoss returns the loss for which a node refuses to remove a member, or nil if there is none. It counts the
+// available shares of the other members only, so a member cannot hide a loss by not responding or by misreporting its
+// own share. Keys that lose their last device cause only a warning while the shares can provision another device.
 func (f Facts) RemovalLoss(id dkek.NodeID) *Loss {
 	after := f.Without(id)
 	// The shares of the former DKEK matter only until a rekey has rewrapped the keys under the current one.
@@ -36,8 +36,7 @@ func (f Facts) RemovalLoss(id dkek.NodeID) *Loss {
 	belowThreshold := (holdsCurrent && tooFewMembers(after.Current)) || (holdsFormer && tooFewMembers(after.Former))
 	loss := &Loss{Remedy: f.RecoveryAdvice(), Acceptable: !belowThreshold}
 
-	// dependent counts the key versions that no other member's device serves.
-	switch dependent := f.countDependentOn(f.device(id), Device.canServe); {
+	switch lostKeys := f.describeLostLoadableKeys(id); {
 	case holdsFormer && !after.Former.Usable():
 		loss.Description = "the former DKEK could not be reconstructed: " + after.Former.describeShortage()
 		if f.DescribeShareShortage() == "" {
@@ -49,8 +48,8 @@ func (f Facts) RemovalLoss(id dkek.NodeID) *Loss {
 			loss.Remedy = "bring the other share holders back online, or first distribute shares to other nodes " +
 				"(nodectl dkek reshare --holder NODE)"
 		}
-	case after.DescribeShareShortage() != "" && dependent > 0:
-		loss.Description = "no device would serve " + words.Count(dependent, "key version") +
+	case after.DescribeShareShortage() != "" && lostKeys != "":
+		loss.Description = "no device would serve " + lostKeys +
 			", and none could be provisioned: " + after.DescribeShareShortage()
 	default:
 		return nil
@@ -83,7 +82,17 @@ func (f Facts) RekeyBlockers() (blockers []string) {
 	for _, text := range slices.Concat(refills.Unavailable, refills.Failures) {
 		blockers = append(blockers, "the rekey will stop at step 3: "+text)
 	}
-	return slices.Concat(blockers, refills.DescribeFailing(), refills.Lost)
+	return slices.Concat(blockers, refills.DescribeFailing(), f.LostRefillWarnings())
+}
+
+// LostRefillWarnings warns of the devices that a rekey has yet to refill, and that are recorded as lost.
+func (f Facts) LostRefillWarnings() (warnings []string) {
+	for _, d := range f.Devices {
+		if d.Lost && f.awaitsRefill(d) {
+			warnings = append(warnings, LostDeviceWarning(d.Name, d.Serial))
+		}
+	}
+	return warnings
 }
 
 // CeremonyWarnings returns warnings for the approvers of a ceremony: its risks, and any loss that they would accept.
@@ -102,14 +111,17 @@ func (f Facts) CeremonyWarnings(req *fsm.CeremonyRequest, recipients []dkek.Node
 
 	for _, id := range recipients {
 		d := f.device(id)
-		addIf(d.Lost && req.Kind == fsm.CeremonyProvision, LostDeviceWarning(d.Name, d.Serial))
+		if req.Kind == fsm.CeremonyProvision {
+			addIf(d.Lost, LostDeviceWarning(d.Name, d.Serial))
+			add(f.describeUnusableAfterProvision(id))
+		}
 	}
 	switch {
 	case req.Plan != nil && req.Plan.IsRekey():
 		// The ceremony starts a rekey. Predict the problems of step 3 now, before the DKEK is replaced.
 		addIf(!f.Backup.UnderCurrent, noBackup)
 		afterDeal := f.AfterRekeyDeal()
-		add(slices.Concat(afterDeal.PendingRefills().Outages, afterDeal.RekeyBlockers())...)
+		add(slices.Concat(afterDeal.RefillOutages(), afterDeal.RekeyBlockers())...)
 	case req.Kind == fsm.CeremonyRewrap:
 		addIf(!f.Backup.Known, noBackup)
 	case req.Kind == fsm.CeremonyProvision && len(recipients) == 1 && f.awaitsRefill(f.device(recipients[0])):
@@ -135,6 +147,9 @@ func (f Facts) CeremonyWarnings(req *fsm.CeremonyRequest, recipients []dkek.Node
 		id := req.Permit.Remove.Node
 		if copies := f.DescribeLastCopies(id); copies != "" {
 			add("this member may have " + copies + ": " + AdoptRemedy)
+		}
+		if keys := f.DescribeLostKeys(id); keys != "" {
+			add("without this member no working device can use " + keys + ": " + unusableKeys)
 		}
 		if loss := f.RemovalLoss(id); loss != nil {
 			add("without this member "+loss.Description, "after the removal, "+f.Without(id).RecoveryAdvice())

@@ -88,7 +88,7 @@ func (c *RekeyCheck) addOutageObstacles(facts safety.Facts, acceptOutage bool) {
 	if acceptOutage && facts.OutageAcceptable() {
 		return
 	}
-	outages := facts.PendingRefills().Outages
+	outages := facts.RefillOutages()
 	c.Obstacles = append(c.Obstacles, outages...)
 	if facts.OutageAcceptable() {
 		c.Outages = outages
@@ -142,7 +142,7 @@ func (m *Manager) checkNextRekeyStep(
 	default:
 		// Step 2 is next. Problems with later steps are only warnings, so that they do not delay it.
 		facts := m.survey.FactsWithKeyNames(view)
-		check.Warnings = append(facts.RekeyBlockers(), facts.PendingRefills().Outages...)
+		check.Warnings = append(facts.RekeyBlockers(), facts.RefillOutages()...)
 		if err := m.checkRewrapShares(ctx, view); err != nil {
 			check.Obstacles = []string{err.Message}
 		}
@@ -181,7 +181,7 @@ func (m *Manager) checkRekeyReprovision(ctx context.Context, view *fsm.View) (ch
 		check.Warnings = []string{safety.EscrowDueWarning}
 	}
 	// Warn of hardware that already fails to load keys, and of devices that are recorded as lost.
-	check.Warnings = slices.Concat(check.Warnings, remaining.DescribeFailing(), remaining.Lost)
+	check.Warnings = slices.Concat(check.Warnings, remaining.DescribeFailing(), facts.LostRefillWarnings())
 
 	// Have each member with a working device that awaits step 3 check that device.
 	for _, pending := range slices.Concat(remaining.Software, remaining.Hardware) {

@@ -8,6 +8,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/local"
@@ -56,7 +57,7 @@ func retireDevice(ctx context.Context, r *request, q *api.RetireRequest) (api.Ac
 // formerDeviceWarnings warns of devices that left with the current DKEK or a former one. A lost device
 // is reported as a weakness for as long as it may be able to unwrap a key version that has not been
 // destroyed.
-func (s *Server) formerDeviceWarnings(w *warnings, view *fsm.View) {
+func (s *Server) formerDeviceWarnings(w *warnings, view *fsm.View, status *api.Status) {
 	for d := range view.FormerDevices() {
 		exposure := d.Exposure(view) // which DKEK the device is assumed to have, and what it can unwrap
 		whichDKEK := "the DKEK"
@@ -75,7 +76,7 @@ func (s *Server) formerDeviceWarnings(w *warnings, view *fsm.View) {
 			w.addIf(api.TopicFormerDevice, d.Open > 0,
 				"%s left the cluster with the DKEK while the list of former devices was full: "+
 					"see \"device unlisted\" in nodectl audit. For each, %s",
-				words.Count(int(d.Open), "more device"), s.wipeAdvice(d))
+				words.Count(int(d.Open), "more device"), s.wipeAdvice(d, status))
 		case d.Kept != "":
 			// Warn for as long as the device's DKEK is in use: either it has not been replaced, or it is the former
 			// DKEK of a rekey that has yet to wrap all keys under the new one.
@@ -86,7 +87,8 @@ func (s *Server) formerDeviceWarnings(w *warnings, view *fsm.View) {
 			// The device gets only the warning below, even if it is also unresolved. That happens after the
 			// restore of a backup in which a member still has the device, which then leaves a second time.
 		default:
-			w.addIf(api.TopicFormerDevice, d.Open > 0, "%s still has %s: %s", subject, whichDKEK, s.wipeAdvice(d))
+			w.addIf(api.TopicFormerDevice, d.Open > 0,
+				"%s still has %s: %s", subject, whichDKEK, s.wipeAdvice(d, status))
 		}
 		w.addIf(api.TopicWeakness, lostWithKeys, "%s is lost with %s %v (%s): %s",
 			subject, whichDKEK, exposure.KCV, d.Lost, lostDeviceRemedy(view, d, exposure))
@@ -121,11 +123,14 @@ func lostDeviceRemedy(view *fsm.View, d *fsm.FormerDevice, exposure fsm.Exposure
 // cluster may have the only copy of an acknowledged key, so the advice is then to rescue the keys first.
 // That applies if this node is fenced (it has learnt that it was itself declared lost), or if a lost member
 // that may have the device is still running.
-func (s *Server) wipeAdvice(d *fsm.FormerDevice) string {
+func (s *Server) wipeAdvice(d *fsm.FormerDevice, status *api.Status) string {
 	unlisted := d.Serial == "" // the overflow row counts the devices of any member
 	mayHaveDevice := func(m recovery.RunningLostMember) bool { return unlisted || m.ID == d.Node }
 	if s.node.FencedErr() != nil || slices.ContainsFunc(s.parts.Fencer.RunningLostMembers(), mayHaveDevice) {
 		return hints.RescueFirst
+	}
+	if advice := safety.KeepDevicesAdvice(status); advice != "" {
+		return advice
 	}
 	if unlisted {
 		return hints.RetireDevice(hints.UnlistedDevices)

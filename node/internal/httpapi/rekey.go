@@ -165,7 +165,7 @@ func refillTodo(facts safety.Facts, notRefilled []string) string {
 	text := fmt.Sprintf("the former DKEK can decrypt keys in new backups until the devices of %s have the new one, "+
 		"and no key can be created or rotated until enough devices have it", strings.Join(notRefilled, ", "))
 	refills := facts.PendingRefills()
-	blockers := slices.Concat(refills.Unavailable, refills.Failures, refills.Outages)
+	blockers := slices.Concat(refills.Unavailable, refills.Failures, facts.RefillOutages())
 	if facts.EscrowDue() { // escrow or share files are known for the former DKEK, but not for the new one
 		blockers = append(blockers,
 			"the new DKEK needs an escrow or export: run nodectl dkek escrow, or skip it with --without-escrow")

@@ -52,6 +52,13 @@ func (s *Server) dkekStatus(view *fsm.View, times *logTimes) api.DKEK {
 	if mayHaveUnlistedFiles(view, proven, len(wrappingKCVs)) {
 		status.FilesIncomplete = true
 	}
+	if proven.Plan.Origin == dkek.Imported && !mayBeImported(view, proven) {
+		// The shares were renewed from the files of a DKEK that this cluster generated. If no such files are listed,
+		// their record has been lost.
+		status.Origin = string(dkek.Dealt)
+		isCurrent := func(files api.DKEKFiles) bool { return files.KCV == status.KCV }
+		status.FilesIncomplete = status.FilesIncomplete || !slices.ContainsFunc(status.Files, isCurrent)
+	}
 	status.Recovery = &api.KeyRecovery{Way: facts.RecoveryMethod(), Advice: facts.RecoveryAdvice()}
 	if kcv, ok := facts.BackupRecoveryKCV(); ok {
 		status.Recovery.RebuildKCV = kcv.String()
@@ -92,12 +99,12 @@ func mayHaveUnlistedFiles(view *fsm.View, proven *fsm.SharingRow, dkekCount int)
 
 // mayBeImported reports whether the DKEK of a sharing may have been imported from share files.
 //
-// Plan.Origin normally records whether the DKEK was generated (Dealt) or Imported. Once the DKEK has been shared
-// with a threshold of 1, however, the origin is overwritten with Single. An import is then assumed, unless the
-// DKEK's first sharing or that sharing's ceremony shows otherwise.
+// Plan.Origin is Dealt for a generated DKEK, but a reshare from share files overwrites it with Imported, and a
+// threshold of 1 with Single. An import is then assumed, unless the DKEK's first sharing or that sharing's ceremony
+// shows otherwise.
 func mayBeImported(view *fsm.View, sharing *fsm.SharingRow) bool {
-	if sharing.Plan.Origin != dkek.Single {
-		return sharing.Plan.Origin == dkek.Imported
+	if sharing.Plan.Origin == dkek.Dealt {
+		return false
 	}
 	if sharing.Plan.Former != nil {
 		return false // the DKEK comes from a rekey, which always generates it

@@ -84,7 +84,7 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 	files := facts.FilesWarning()
 	w.addIf(api.TopicEscrow, files != "", "%s", files)
 	s.backupWarnings(&w, view, status.Backup)
-	s.formerDeviceWarnings(&w, view)
+	s.formerDeviceWarnings(&w, view, status)
 	ruleWarnings(&w, view, cluster.Operators, view.Now(s.node.Now()))
 	clientExpiryWarnings(&w, view, s.node.Now())
 	absentClientWarnings(&w, view)

@@ -137,6 +137,9 @@ func (m *Manager) RemovalBlocker(view *fsm.View, facts safety.Facts, member *fsm
 	if loss := facts.RemovalLoss(member.ID); loss != nil {
 		return "the member may still be needed: without it, " + loss.Description
 	}
+	if keys := facts.DescribeLostKeys(member.ID); keys != "" {
+		return "the member may still be needed: without it, no working device can use " + keys
+	}
 	if copies := facts.DescribeLastCopies(member.ID); copies != "" {
 		return "the member may have " + copies
 	}

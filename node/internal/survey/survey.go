@@ -252,7 +252,7 @@ func ShareFacts(view *fsm.View, plan *dkek.Plan) safety.DKEK {
 	return d
 }
 
-// MayHaveWarnings reports whether [safety.Facts.CeremonyWarnings] can apply to a ceremony: one that starts or
+// MayHaveWarnings reports whether a ceremony may have warnings that require [Collector.Refresh]: one that starts or
 // follows a rekey, permits the loss of a member or device, or provisions a device that may be recorded as lost.
 func MayHaveWarnings(view *fsm.View, request *fsm.CeremonyRequest) bool {
 	if request.Permit != nil {
@@ -282,7 +282,8 @@ func (s *Collector) Warnings(view *fsm.View, c *fsm.Ceremony, request *fsm.Cerem
 			"approving it only invalidates the open requests that depend on the current settings, so you can deny it"}
 	}
 	var warnings []string
-	if MayHaveWarnings(view, request) {
+	// Any provision can leave keys without a device. The members' status reports are enough to detect that.
+	if MayHaveWarnings(view, request) || request.Kind == fsm.CeremonyProvision {
 		warnings = s.Facts(view).CeremonyWarnings(request, c.Recipients)
 	}
 	if request.Escrow != nil {

@@ -116,10 +116,9 @@ func (o *changeOptions) run(ctx context.Context, s *cli.Session) error {
 	if err != nil {
 		return cli.WithHint(repeatHint, err)
 	}
-	lostMembersRunning := describe.IsSecondClusterRunning(ctx, s.Client)
 	status, _ := s.ClusterStatus(ctx) // only adds warnings, which are omitted if the status cannot be fetched
 	result := changeResult{Review: plancmd.NewReview(p), KCV: dkek.KCV}
-	result.Next = o.nextSteps(dkek, status.Offsite, lostMembersRunning)
+	result.Next = o.nextSteps(dkek, status.Offsite, describe.KeepDevicesAdvice(ctx, s.Client))
 	// If the cluster was rebuilt from a backup, the old cluster's devices may hold keys that are newer than the backup.
 	// Warn of that before any advice to wipe a device.
 	if len(status.RebuiltFrom) > 0 && len(dkek.FormerDevices) > 0 {
@@ -144,9 +143,8 @@ func (o *changeOptions) run(ctx context.Context, s *cli.Session) error {
 // nextSteps returns the manual steps that remain after the change. The first steps concern former devices, which have
 // left the cluster but still contain the keys.
 //
-// lostMembersRunning means that members which a recovery declared lost are still running as a second cluster. Their
-// devices may hold the only copy of a key, and must not be wiped yet.
-func (o *changeOptions) nextSteps(dkek api.DKEK, offsite *api.Offsite, lostMembersRunning bool) (next []string) {
+// keepAdvice, unless it is empty, replaces the advice to wipe such a device. See [describe.KeepDevicesAdvice].
+func (o *changeOptions) nextSteps(dkek api.DKEK, offsite *api.Offsite, keepAdvice string) (next []string) {
 	for _, device := range dkek.FormerDevices {
 		// Open is 1 until an operator retires the device by recording what became of it. Kept is the operator's
 		// reason for leaving the device with its owner.
@@ -156,8 +154,8 @@ func (o *changeOptions) nextSteps(dkek api.DKEK, offsite *api.Offsite, lostMembe
 		}
 		wipingMayLoseData := hints.BeforeWiping(device.Kind, device.OnlyCopies) != ""
 		switch {
-		case lostMembersRunning:
-			next = append(next, "the former device of "+device.Name+" still has the keys: "+hints.RescueFirst)
+		case keepAdvice != "":
+			next = append(next, "the former device of "+device.Name+" still has the keys: "+keepAdvice)
 		case wipingMayLoseData:
 			next = append(next, "the former device of "+device.Name+" still has the keys: "+
 				hints.RetireOrKeep(device.Kind, device.Serial, device.OnlyCopies))

@@ -5,21 +5,22 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
 func TestTheAdviceNamesOnlyCopies(t *testing.T) {
 	card := api.FormerDevice{Kind: "smartcard-hsm", Serial: "S", Name: "node-a", Open: 1, OnlyCopies: `rsa-1024 "Old VPN"`}
 	var o changeOptions
-	var secondCluster bool
+	var keepAdvice string
 	advice := func() string {
 		d := api.DKEK{FormerDevices: []api.FormerDevice{card}, Rekey: &api.Rekey{Step: api.RekeyDone, FormerKCV: "01"}}
-		return strings.Join(o.nextSteps(d, nil, secondCluster), "\n")
+		return strings.Join(o.nextSteps(d, nil, keepAdvice), "\n")
 	}
 	if got := advice(); !regexp.MustCompile(`rsa-1024 "Old VPN".*wipe or destroy.*--kept`).MatchString(got) {
 		t.Errorf("about a removed card: %s", got)
 	}
-	secondCluster = true
+	keepAdvice = hints.RescueFirst
 	if got := advice(); !strings.Contains(got, "rescue") || strings.Contains(got, "wipe or destroy") {
 		t.Errorf("while a second cluster runs: %s", got)
 	}

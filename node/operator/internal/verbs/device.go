@@ -85,8 +85,11 @@ func (v *Verbs) ReplaceDevice(ctx context.Context, params api.ReplaceRequest) (a
 	}
 	status, _ := v.Client.ClusterStatus(v.WithTrace(ctx)) // after an error, the advice below is generic
 	old := wire.MemberDevice(status, replaced.ID)
-	v.Infof("the device of %s still contains the DKEK, even after a reshare: %swipe or destroy it",
-		replaced.Name, hints.BeforeWiping(old.Kind, old.OnlyCopies))
+	after := safety.NewProjection(status)
+	after.Provision(target.ID)
+	after.Wipe(replaced.ID)
+	advice := cmp.Or(after.KeepDevicesAdvice(), hints.BeforeWiping(old.Kind, old.OnlyCopies)+"wipe or destroy it")
+	v.Infof("the device of %s still contains the DKEK, even after a reshare: %s", replaced.Name, advice)
 	return c, nil
 }
 

@@ -115,10 +115,6 @@ func NextToReprovision(status api.Status, withoutEscrow bool) (next []safety.Dev
 // If Hardware is not empty, the result also describes the hardware devices that were erased earlier
 // and do not have all their keys back: Loading those that are making progress, and Failures those that
 // need the operator. See [KeyLoadingProgress].
-//
-// Do not use the result's Outages (keys that would be unavailable while a device is erased) and Lost
-// (devices that are recorded as lost). This function does not supply the facts from which they are
-// computed. The nodes check for outages themselves, and [NoLostDeviceGetsDKEK] for lost devices.
 func ClassifyForReprovision(status api.Status) safety.Refills {
 	parseKCV := func(text string) (kcv dkek.KCV) {
 		decoded, _ := hex.DecodeString(text) // text is empty for a device without a DKEK
