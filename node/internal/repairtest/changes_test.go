@@ -162,6 +162,8 @@ var changes = []change{{
 }, {
 	name: "the DKEK is replaced",
 	make: func(f *fixture) {
+		// This backup is later than the adopted state, but its DKEK must not be taken for the newer one.
+		f.writeBackup(f.Members[2], "before-rekey.backup")
 		// A rekey needs every holder and its device, so first move the shares to the healthy members.
 		healthy := node.CeremonyOptions{Holders: []dkek.NodeID{f.Members[0].ID(), f.Members[1].ID(), f.Members[2].ID()}}
 		f.approve(f.Leader().OpenReshare(f.t.Context(), healthy))

@@ -57,7 +57,7 @@ func newFixture(t *testing.T, p procedure, later []change) *fixture {
 	f.storeRecords()
 	virtualtime.Sleep(settleDelay)
 
-	f.backup = f.writeBackup("earlier.backup")
+	f.backup = f.writeBackup(f.Leader(), "earlier.backup")
 	f.earlier = clustertest.ReadBackup(t, must(os.ReadFile(f.backup))).Machine.State()
 	if p.isHosted {
 		f.backUpHost()
@@ -80,7 +80,7 @@ func newFixture(t *testing.T, p procedure, later []change) *fixture {
 		}
 	}
 	virtualtime.Sleep(settleDelay)
-	f.writeBackup("later.backup")
+	f.writeBackup(f.Leader(), "later.backup")
 	return f
 }
 
@@ -125,9 +125,12 @@ func (f *fixture) importDKEK(c *nodetest.Cluster) {
 	clustertest.AwaitDevices(c)
 }
 
-func (f *fixture) writeBackup(name string) (path string) {
+// writeBackup stores a backup that m has signed.
+func (f *fixture) writeBackup(m *nodetest.Member, name string) (path string) {
+	var content []byte
+	clustertest.Call(f.Cluster, m, api.ClusterBackup, nil, &content)
 	path = filepath.Join(f.backupDir, name)
-	f.check(os.WriteFile(path, clustertest.Backup(f.t, f.Cluster), 0o600))
+	f.check(os.WriteFile(path, content, 0o600))
 	return path
 }
 
