@@ -44,6 +44,8 @@ func (c *comparison) compareBackups(ctx context.Context, evidence Evidence) {
 		files, related = append(files, file), append(related, file.Cluster)
 	}
 	files = append(files, c.listBackups(evidence.BackupDirs)...)
+	// Only the first difference about a subject is reported, and it should be the latest change.
+	slices.SortStableFunc(files, newestFirst)
 
 	compared := map[series]uint64{} // the highest log index that has been compared
 	for _, file := range files {
@@ -119,8 +121,8 @@ func (c *comparison) addUnreadable(source string, err error) {
 	c.add("unreadable "+source, Difference{Kind: Unreadable, Source: source, Text: text})
 }
 
-// listBackups returns the signed backups in dirs, with the newest of each series first. It reports a file that has
-// the name of a backup, but no readable header. A directory that does not exist is empty.
+// listBackups returns the signed backups in dirs. It reports a file that has the name of a backup, but no readable
+// header. A directory that does not exist is empty.
 func (c *comparison) listBackups(dirs []string) (files []backupFile) {
 	for _, dir := range dirs {
 		entries, err := os.ReadDir(dir)
@@ -141,11 +143,12 @@ func (c *comparison) listBackups(dirs []string) (files []backupFile) {
 			}
 		}
 	}
-	slices.SortStableFunc(files, func(a, b backupFile) int {
-		return cmp.Or(bytes.Compare(a.Cluster[:], b.Cluster[:]),
-			cmp.Compare(b.Incarnation, a.Incarnation), cmp.Compare(b.Index, a.Index))
-	})
 	return files
+}
+
+// newestFirst orders backups by their times. A wrong clock can cause more files to be read, but none to be skipped.
+func newestFirst(a, b backupFile) int {
+	return cmp.Or(cmp.Compare(b.Time, a.Time), cmp.Compare(b.Incarnation, a.Incarnation), cmp.Compare(b.Index, a.Index))
 }
 
 // peekBackup reads the header of the backup at path.
@@ -199,17 +202,17 @@ func scanBackup(
 // its changes were discarded, and may have relied on that.
 func LaterOperatorChanges(ctx context.Context, view *fsm.View, dirs []string) (longest []fsm.OperatorSetRecord) {
 	c := newComparison(StateOf("", view))
-	verified := map[series]bool{}
-	for _, file := range c.listBackups(dirs) {
+	verified := map[series]uint64{} // the highest log index that has been verified
+	for _, file := range slices.SortedFunc(slices.Values(c.listBackups(dirs)), newestFirst) {
 		own := series{file.Cluster, file.Incarnation, file.Node}
-		if !c.isFollowedBy(file) || verified[own] {
+		if !c.isFollowedBy(file) || file.Index <= verified[own] {
 			continue
 		}
 		b, err := scanBackup(ctx, file.path, func(*fsm.Key) {}, func(*fsm.Version) {})
 		if err != nil {
 			continue // Find reports the file
 		}
-		verified[own] = true
+		verified[own] = file.Index
 		if !b.HasSet(c.cluster.Operators) {
 			continue
 		}

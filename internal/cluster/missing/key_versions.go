@@ -117,7 +117,7 @@ func (c *comparison) addImportableVersions(path string, k *keyComparison) {
 	if underOtherDKEK != nil {
 		c.add("other DKEK in "+path, Difference{Kind: KeyVersions, Source: path,
 			Text: fmt.Sprintf("%s, wrapped under the DKEK %v: keep that file and the escrow files of that DKEK, "+
-				"because only a rebuild from them restores those versions",
+				"because only a rebuild from them restores a version that no device has in quarantine",
 				describeMissing(path, underOtherDKEK), underOtherDKEK[0].kcv)})
 	}
 	if importable == nil {

@@ -151,6 +151,23 @@ func TestALostRotationIsImportedUnderAnAcceptableName(t *testing.T) {
 	})
 }
 
+func TestTheLatestRestrictionIsReported(t *testing.T) {
+	inSite(t, func(t *testing.T, s *site) {
+		app := api.ClientAddRequest{Name: "app", Role: api.User, Prefixes: []string{""},
+			Fingerprint: nodetest.NewOperator("app").Public().Fingerprint().String(),
+			Verbs:       []api.Verb{api.VerbSign, api.VerbEncrypt, api.VerbDecrypt}}
+		s.must(s.client.ClientAdd(t.Context(), app))
+		state := s.stateOf(s.backUp("oldest.backup"))
+		s.must(s.client.ClientSet(t.Context(), api.ClientSetRequest{Client: "app", Verbs: app.Verbs[:2]}))
+		named := s.backUp("named.backup")
+		s.must(s.client.ClientSet(t.Context(), api.ClientSetRequest{Client: "app", Verbs: app.Verbs[:1]}))
+		s.backUp("newest.backup")
+
+		report := missing.Find(t.Context(), state, missing.Evidence{Backups: []string{named}, BackupDirs: []string{s.dir}})
+		wantCommands(t, report, "nodectl client set app --remove-verbs encrypt,decrypt")
+	})
+}
+
 func TestADamagedBackupHidesNoOther(t *testing.T) {
 	inSite(t, func(t *testing.T, s *site) {
 		older := s.backUp("older.backup")

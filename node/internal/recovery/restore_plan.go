@@ -262,11 +262,7 @@ func (s *StoppedNode) buildRestorePlan(
 	plan.RemovedClients = draft.clientPlan.RemovedClients
 	plan.NarrowedClients = draft.clientPlan.NarrowedClients
 
-	backup, err = plan.applyDevices(backup, statement)
-	if err != nil {
-		return nil, err
-	}
-	adopted := s.restoreAdoption(backup.Machine.State(), statement, selection, draft.backupDirs)
+	adopted := s.restoreAdoption(approved.Machine.State(), statement, selection, draft.backupDirs)
 	plan.addFindings(ctx, adopted, s.Node, s.PinnedOperators)
 	err = plan.setSignedChanges(draft.signedChanges)
 	return plan, err

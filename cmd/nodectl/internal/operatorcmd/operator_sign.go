@@ -13,7 +13,6 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/cluster/missing"
 	"github.com/keycustodian/keycustodian/internal/text/textfile"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -106,11 +105,8 @@ func SignPlan(a *cli.App, c *cobra.Command, path, out string) error {
 	if err := cli.WriteNew(out, append(content, '\n'), 0o644); err != nil {
 		return err
 	}
-	err = a.ReportSuccess(signed, "signed; wrote %s: copy it to the node that created the plan", out)
-	for _, line := range missing.CommandLines(commands) {
-		a.Infof("%s", line)
-	}
-	return err
+	defer a.PrintCommands(commands)
+	return a.ReportSuccess(signed, "signed; wrote %s: copy it to the node that created the plan", out)
 }
 
 // ReadSignatures reads files written by nodectl operator sign. Verifying the signatures is left to the node.

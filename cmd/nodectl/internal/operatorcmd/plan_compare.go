@@ -31,7 +31,7 @@ func warnOfMissingChanges(
 		return nil
 	}
 	state := missing.StateOf("the plan's state", view)
-	state.Lost = statement.Lost
+	state.Lost, state.Restore = statement.Lost, statement.Restore != nil
 	if terms := statement.Restore; terms != nil && terms.KCV != (dkek.KCV{}) { // the plan carries over a rekey
 		state.KCV = terms.KCV
 	}

@@ -69,7 +69,7 @@ func (dr *Drafter) RehearseRebuild(ctx context.Context, path string, own localfi
 		lines = append(lines, review.Line{Label: "comes back", Text: api.OneLine(text)})
 	}
 	const limits = "the DKEK was not reconstructed, so only a real rebuild would detect a wrongly generated share " +
-		"or a bad wrapped key; other people's escrow files and changes since the backup were not checked"
+		"or a bad wrapped key; other people's escrow files and changes after your last backup were not checked"
 	lines = append(lines, review.WarningLines(r.local.Warnings)...)
 	lines = append(lines, review.Line{Label: "not proven", Text: limits})
 	for _, command := range report.Commands() {
