@@ -193,7 +193,7 @@ func TestNeitherClusterAdvisesWipingWhileBothRun(t *testing.T) {
 		}
 		lost[1].Crash()
 		virtualtime.Sleep(30 * time.Second)
-		wantAdvice(recovered, 1, 1)
+		wantAdvice(recovered, 0, 1) // the other device is kept too, because the recovery has left too few shares
 	})
 }
 
