@@ -48,6 +48,12 @@ func TestAPlanRemovesAMemberOnlyAfterItsApprovals(t *testing.T) {
 	t.Parallel()
 	const replacement = "remove join provision reshare backup"
 	remove := func(r *replacing) { r.change = &clusterChange{Remove: []string{r.old.Name}} }
+	reuseAddress := func(r *replacing) {
+		r.lose(r.old)
+		m := r.NewMember()
+		m.Host, m.Config.Listen, m.Config.Network = r.old.Host, r.old.Config.Listen, r.Network.Host(r.old.Host)
+		r.prepareMachine(m, "d")
+	}
 	for name, row := range map[string]struct {
 		steps   string
 		hosted  bool
@@ -56,6 +62,7 @@ func TestAPlanRemovesAMemberOnlyAfterItsApprovals(t *testing.T) {
 		"dead":           {replacement, false, func(r *replacing) { r.lose(r.old); r.prepare("d") }},
 		"hosted":         {replacement, true, func(r *replacing) { r.lose(r.old); r.prepare("d") }},
 		"same name":      {replacement, false, func(r *replacing) { r.lose(r.old); r.prepare(r.old.Name) }},
+		"same address":   {replacement, false, reuseAddress},
 		"cluster change": {"remove reshare backup", false, func(r *replacing) { r.lose(r.old); remove(r) }},
 		"no ceremony":    {"remove backup", false, func(r *replacing) { r.addPinned(); r.reshareAmong(r.Members[1:]...); remove(r) }},
 	} {

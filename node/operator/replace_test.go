@@ -83,7 +83,11 @@ func (r *replacing) lose(members ...*nodetest.Member) {
 
 // prepare starts a machine with a name, and makes it the spare. On a host's log, only the old name can be chosen.
 func (r *replacing) prepare(name string) *nodetest.Member {
-	m, file := r.NewMember(), r.configs[0].Cluster
+	return r.prepareMachine(r.NewMember(), name)
+}
+
+func (r *replacing) prepareMachine(m *nodetest.Member, name string) *nodetest.Member {
+	file := r.configs[0].Cluster
 	if m.Embedder != nil && name == r.old.Name {
 		m.Embedder = r.old.Embedder
 		r.Network.Resume(r.old.Host)
