@@ -170,7 +170,7 @@ func TestARestoreForgetsNoLostDevice(t *testing.T) {
 		clustertest.Must(t, err)
 		stopped := clustertest.OpenStopped(t, r.Cluster, r.Members[2])
 		notes := fmt.Sprint(ignorant.Notes, stopped.NotesOn(ignorant, clustertest.ReadBackup(t, file)))
-		if !strings.Contains(notes, "cannot tell which devices") || !strings.Contains(notes, "was recorded as lost") {
+		if !strings.Contains(notes, "cannot tell which devices") || !strings.Contains(notes, "is not recorded as lost") {
 			t.Errorf("a plan that lacks the device: %s", notes)
 		}
 		if notes := stopped.NotesOn(informed, clustertest.ReadBackup(t, file)); len(notes) > 0 {
@@ -196,7 +196,7 @@ func TestARestoredHostNamesALostDevice(t *testing.T) {
 		r := startRekeying(t, 3, nodetest.Options{Hosted: true})
 		r.RestoreHost(func() { r.reportStolen() })
 		plan, err := r.Leader().PlanNewIncarnation(t.Context(), "the host was restored")
-		if err != nil || !strings.Contains(fmt.Sprint(plan.Notes), "nodectl device retire card --lost --kcv "+r.first.String()) {
+		if err != nil || !strings.Contains(fmt.Sprint(plan.Commands), "nodectl device retire card --lost --kcv "+r.first.String()) {
 			t.Fatalf("%+v, %v", plan, err)
 		}
 		r.NewIncarnation(t)
@@ -314,7 +314,7 @@ func TestARestoredHostNamesARemovedClient(t *testing.T) {
 		}
 		r.RestoreHost(remove)
 		plan, err := r.Leader().PlanNewIncarnation(t.Context(), "the host was restored")
-		if err != nil || !strings.Contains(fmt.Sprint(plan.Notes), "nodectl client remove web") {
+		if err != nil || !strings.Contains(fmt.Sprint(plan.Commands), "nodectl client remove web") {
 			t.Fatalf("%+v, %v", plan, err)
 		}
 		r.NewIncarnation(t)

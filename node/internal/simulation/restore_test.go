@@ -87,11 +87,12 @@ func (w *world) restore() {
 	for _, l := range w.clients {
 		l.known, l.used = false, 0
 	}
-	notes := strings.Join(plan.Notes, "\n")
+	notes := strings.Join(slices.Concat(plan.Notes, plan.Commands), "\n")
 	for _, name := range slices.Sorted(maps.Keys(w.clients)) {
 		// repair-logs.md: "Clients that were removed after the backup stay removed, and the plan names them."
 		// One of an earlier incarnation may instead have been lost in a restore.
-		named := strings.Contains(notes, "client "+name+" was removed")
+		named := strings.Contains(notes, "client "+name+" was removed") ||
+			strings.Contains(notes, "client "+name+" has access, but was removed")
 		rights.require(!named || present[name] == nil, "the plan calls %s removed: %q", name, plan.Notes)
 		keysStop.require(named || present[name] != nil || b.state().Incarnation() != incarnation,
 			"the plan does not name the removed client %s: %q", name, plan.Notes)
