@@ -67,6 +67,8 @@ type VersionInfo struct {
 	// Imported is the SHA-256 of the imported wrapped key, or zero if the key was generated in the cluster. The
 	// cluster cannot know who used an imported key before, or which copies of it exist elsewhere.
 	Imported dkek.Hash
+	// Adopted is true for a version that a restore or recovery dropped, and that was adopted from a device again.
+	Adopted bool
 	// Weak explains why the key material is guessable and must be replaced. It is empty if no weakness is known.
 	Weak string
 	// Mark is the tag with which [Node.DisableMarked] disabled the version. It is set for as long as

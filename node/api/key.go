@@ -105,6 +105,8 @@ type KeyVersion struct {
 	// imported wrapped key or, for a key imported in plaintext, the Source of its ImportedKey. The cluster
 	// does not know who used such a version before, and there may be backups of it elsewhere.
 	Imported string `json:"imported,omitempty"`
+	// Adopted is true for a version that a restore or recovery dropped, and that was adopted from a device again.
+	Adopted bool `json:"adopted,omitempty"`
 	// Weak explains why the version can be guessed, and is empty if no weakness is known. If it is
 	// set, create a new version, and delete this one once nothing needs it.
 	Weak string `json:"weak,omitempty"`

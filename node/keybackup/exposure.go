@@ -54,6 +54,8 @@ func (im *importer) importFormerDevices(ctx context.Context) error {
 		switch {
 		case d.Lost == "" && im.isMembersDevice(d):
 			continue // for example, the backup is from an abandoned recovery that declared this member lost
+		case d.Lost == "" && im.isOwnBackup() && im.listsFormerDevice(d):
+			continue // the status advises on the device, and knows whether it is still needed
 		case d.Kept != "":
 			im.warn("device %s left the former cluster with the DKEK %v, and is recorded as kept (%s); "+
 				"it can still decrypt keys from a backup, so store it securely",
@@ -96,6 +98,12 @@ func (im *importer) isMembersDevice(former *fsm.FormerDevice) bool {
 		}
 	}
 	return stillAttached
+}
+
+// listsFormerDevice reports whether the target cluster has its own record of the former device.
+func (im *importer) listsFormerDevice(former *fsm.FormerDevice) bool {
+	return slices.ContainsFunc(im.status.DKEK.FormerDevices,
+		func(d api.FormerDevice) bool { return d.Serial == former.Serial })
 }
 
 // recordLoss records a lost device unless the cluster already lists it. If the cluster is too old, it only warns.

@@ -1,8 +1,11 @@
 package e2e
 
 import (
+	"context"
 	"encoding/json"
+	"errors"
 	"os"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -73,7 +76,9 @@ func TestTheCommandsAfterARestoreRepeatEverything(t *testing.T) {
 		"client remove stolen",
 		"client set ci --remove-verbs decrypt --prefix db/ci/ --valid-for 30d",
 		"client limit ci --prefix db/ci/ --rate 5/m --hours 08:00-18:30 --days mon-fri --zone UTC",
-		"key create db/new --type ecdsa-p256", "key rotate db/rotated", "key disable db/disabled", "key delete db/deleted",
+		"key create db/new --type aes-256", "key set db/new --client app", "key disable db/new",
+		"key rotate db/rotated", "key encrypt db/rotated --in DIR/app.pem.pub --out DIR/ciphertext",
+		"key disable db/disabled", "key delete db/deleted",
 		"key set db/restricted --client app", "key rule set db/ruled --approvals 1",
 		recordLoss, "cluster backup --out DIR/newer.backup")
 	// Without the node's own records, the newer backup is the only evidence.
@@ -91,7 +96,7 @@ func TestTheCommandsAfterARestoreRepeatEverything(t *testing.T) {
 		"client limit ci --prefix db/ci/ --rate 5/60s --hours 08:00-18:30 --days mon,tue,wed,thu,fri --zone UTC",
 		recordLoss, "key disable db/disabled@1", "key delete db/deleted@1", "key set db/restricted --client app",
 		"key rule set db/ruled --approvals 1 --approvers alice",
-		"newer.backup db/new", "newer.backup db/rotated --as db/rotated-recovered",
+		"adopt db/new@1", "key set db/new --client app", "key disable db/new@1", "adopt db/rotated@2",
 	} {
 		if !strings.Contains(all, want) {
 			t.Errorf("the output does not end with %q:\n%s", want, all)
@@ -101,16 +106,21 @@ func TestTheCommandsAfterARestoreRepeatEverything(t *testing.T) {
 	// The directory's newest backup hides the one with the missing key.
 	run("cluster backup --out DIR/restored.backup")
 	for _, names := range [][]string{nil, {"db/new"}} {
-		_, _, stderr := p.Try(nil, append([]string{"key", "import-backup", p.Dir}, names...)...)
-		if !strings.Contains(stderr, "nodectl key import-backup "+p.Path("newer.backup")+" db/new") {
-			t.Errorf("an import of %q from the directory does not name the file with the key:\n%s", names, stderr)
-		}
+		p.Eventually("an import from the directory names the missing key", func(context.Context) error {
+			_, _, stderr := p.Try(nil, append([]string{"key", "import-backup", p.Dir}, names...)...)
+			if !strings.Contains(stderr, p.Path("newer.backup")) || !strings.Contains(stderr, "adopt db/new@1") {
+				return errors.New(stderr)
+			}
+			return nil
+		})
 	}
 
-	p.ReplaceDevice(p.Nodes[0]) // otherwise the new key would be in quarantine, to be adopted instead
 	run(commands...)
-	if code, _, stderr := p.Try(nil, "key", "import-backup", p.Dir); code != 0 || finalCommands(stderr) != nil {
-		t.Errorf("changes are still missing after the commands (exit %d):\n%s", code, stderr)
+	run("key decrypt db/rotated@2 --in DIR/ciphertext")
+	for _, path := range []string{p.Dir, p.Path("newer.backup")} {
+		if code, _, stderr := p.Try(nil, "key", "import-backup", path); code != 0 || finalCommands(stderr) != nil {
+			t.Errorf("changes in %s are still missing after the commands (exit %d):\n%s", path, code, stderr)
+		}
 	}
 }
 
@@ -141,6 +151,7 @@ func TestARebuildOntoASupersededDKEKCallsForARekey(t *testing.T) {
 		t.Fatal(err)
 	}
 	run("cluster backup --out offsite/stale.backup")
+	run("key create before-rekey --type aes-256")
 	run("cluster change --rekey alice.person bob.person --yes")
 	var newer api.DKEK
 	if err := json.Unmarshal([]byte(run("dkek status -o json")), &newer); err != nil {
@@ -159,6 +170,10 @@ func TestARebuildOntoASupersededDKEKCallsForARekey(t *testing.T) {
 	} {
 		if !strings.Contains(output, "has the newer DKEK "+newer.KCV) || !strings.Contains(output, rekey) {
 			t.Errorf("the %s does not call for a rekey:\n%s", name, output)
+		}
+		// The newest backup has the key only under the newer DKEK, but the rekey's first backup can restore it.
+		if !regexp.MustCompile(`nodectl key import-backup \S+ before-rekey`).MatchString(output) {
+			t.Errorf("the %s does not import the key from before the rekey:\n%s", name, output)
 		}
 	}
 }

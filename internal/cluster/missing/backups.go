@@ -24,6 +24,7 @@ type backupFile struct {
 }
 
 // A series identifies the backups that one member wrote in one incarnation, of which the last contains the others.
+// It may not have them under the same DKEK, however.
 // Each member has its own, so that one member cannot hide the others' backups behind a forged one.
 type series struct {
 	cluster     dkek.ClusterID
@@ -47,10 +48,12 @@ func (c *comparison) compareBackups(ctx context.Context, evidence Evidence) {
 	// Only the first difference about a subject is reported, and it should be the latest change.
 	slices.SortStableFunc(files, newestFirst)
 
-	compared := map[series]uint64{} // the highest log index that has been compared
+	compared := map[series]uint64{}   // the highest log index that has been compared
+	needsEarlier := map[series]bool{} // the last compared file has missing versions only under another DKEK
 	for _, file := range files {
 		own := series{file.Cluster, file.Incarnation, file.Node}
-		if c.contains(file) || file.Index <= compared[own] {
+		isSuperseded := file.Index <= compared[own]
+		if c.contains(file) || (isSuperseded && !needsEarlier[own]) {
 			continue
 		}
 		// Only the content shows whether another cluster was rebuilt from this one, which it cannot be if it is older.
@@ -58,11 +61,20 @@ func (c *comparison) compareBackups(ctx context.Context, evidence Evidence) {
 		if !isRelated && file.Time < c.state.View.Time() {
 			continue
 		}
-		if err := c.compareBackup(ctx, file, isRelated); err != nil {
+		src, keys, err := c.readBackup(ctx, file)
+		if err != nil {
 			c.addUnreadable(file.path, err)
 			continue
 		}
-		compared[own] = file.Index
+		compared[own] = max(compared[own], file.Index)
+		cluster, _ := src.view.Cluster()
+		if src.view.Rebuilding() || (!isRelated && !c.isRebuiltAs(cluster)) {
+			continue // an unfinished rebuild has only what its own backup had
+		}
+		if !isSuperseded {
+			c.compareBackup(src, keys)
+		}
+		needsEarlier[own] = c.addMissingVersions(src, keys)
 	}
 }
 
@@ -77,39 +89,35 @@ func (c *comparison) isFollowedBy(file backupFile) bool {
 	return file.Cluster == c.cluster.ID && file.Incarnation >= c.cluster.Incarnation && !c.contains(file)
 }
 
-// compareBackup verifies and compares one backup. Unless isRelated is set, it ignores a backup whose cluster was not
-// rebuilt from the state's.
-func (c *comparison) compareBackup(ctx context.Context, file backupFile, isRelated bool) error {
+// readBackup verifies a backup, and compares its keys with the state's.
+func (c *comparison) readBackup(ctx context.Context, file backupFile) (source, *keyComparison, error) {
 	keys, err := c.newKeyComparison()
 	if err != nil {
-		return err
+		return source{}, nil, err
 	}
 	b, err := scanBackup(ctx, file.path, keys.addKey, keys.addVersion)
 	if err != nil {
-		return err
+		return source{}, nil, err
 	}
-	cluster, _ := b.State.Cluster()
-	isSuccessor := c.isRebuiltAs(cluster)
-	if b.State.Rebuilding() || (!isRelated && !isSuccessor) {
-		return nil // an unfinished rebuild has only what its own backup had
-	}
+	return source{name: file.path, view: b.State, isLater: c.isFollowedBy(file)}, keys, nil
+}
 
-	src := source{name: file.path, view: b.State, isLater: c.isFollowedBy(file)}
+// compareBackup reports all differences from a backup, except for the missing key versions.
+func (c *comparison) compareBackup(src source, keys *keyComparison) {
+	cluster, _ := src.view.Cluster()
 	switch {
 	case src.isLater:
-		c.addOutdated("newer backup", file.path,
-			file.path+" is a newer backup; use that file unless you need the earlier state")
-	case isSuccessor:
-		c.addOutdated("rebuilt as "+file.Cluster.String(), file.path,
-			file.path+" is a backup of the rebuilt cluster; use that file unless the rebuild was only a drill")
+		c.addOutdated("newer backup", src.name,
+			src.name+" is a newer backup; use that file unless you need the earlier state")
+	case c.isRebuiltAs(cluster):
+		c.addOutdated("rebuilt as "+cluster.ID.String(), src.name,
+			src.name+" is a backup of the rebuilt cluster; use that file unless the rebuild was only a drill")
 	}
 	c.compareState(src)
 	if !c.hasSameOrigin(cluster) {
 		c.addRulesOfImportedKeys(src, keys)
 	}
 	c.addKeyRestrictions(src, keys)
-	c.addImportableVersions(file.path, keys)
-	return nil
 }
 
 func (c *comparison) addOutdated(subject, source, reason string) {

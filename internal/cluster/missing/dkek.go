@@ -62,7 +62,8 @@ func (c *comparison) findNewerDKEK() {
 	c.add("DKEK", Difference{
 		Kind: DKEK, Source: newest.source,
 		Text: fmt.Sprintf("the DKEK %v was replaced, perhaps because it was stolen: %s has the newer DKEK %v. "+
-			"Use a backup of the newer DKEK if you have one. Otherwise rekey before you create any key",
+			"Use a backup of the newer DKEK if you have one. Otherwise collect everybody's .person file, "+
+			"and rekey before you create any key",
 			c.state.KCV, newest.source, newest.kcv),
 		Commands: []string{command("cluster change --rekey", personFiles)},
 	})

@@ -47,38 +47,57 @@ func (c *comparison) addClientList(src source, key *keySummary, clients []dkek.F
 	if len(common) > 0 {
 		clients = common
 	}
-	var names, flags []string
+	names := c.clientNames(clients)
+	c.addChange(KeyAccess, "clients of "+key.name, src.name,
+		fmt.Sprintf("key %s admits other clients, but was restricted to %s", key.name, strings.Join(names, ", ")),
+		restrictCommand(key.name, names))
+}
+
+// clientNames returns the state's names of the given clients, and the fingerprints of those that it does not have.
+func (c *comparison) clientNames(clients []dkek.Fingerprint) (names []string) {
 	for _, fingerprint := range clients {
 		name := fingerprint.String()
 		if client, ok := c.state.View.Client(fingerprint); ok {
 			name = client.Name
 		}
-		names, flags = append(names, name), append(flags, flag("--client", name))
+		names = append(names, name)
 	}
-	c.addChange(KeyAccess, "clients of "+key.name, src.name,
-		fmt.Sprintf("key %s admits other clients, but was restricted to %s", key.name, strings.Join(names, ", ")),
-		command("key set", []string{key.name}, flags...))
+	return names
+}
+
+// restrictCommand returns the command that restricts a key to the named clients.
+func restrictCommand(key string, clients []string) string {
+	var flags []string
+	for _, client := range clients {
+		flags = append(flags, flag("--client", client))
+	}
+	return command("key set", []string{key}, append(flags, waitFlag)...)
 }
 
 // addWithdrawnVersion reports that src has disabled or deleted v.
-//
-// A deletion is repeated only if src is later than the state. Otherwise the operators may have brought the version
-// back on purpose, and a pasted command must not destroy it. Disabling it takes the access away too, and can be undone.
 func (c *comparison) addWithdrawnVersion(src source, v withdrawnVersion) {
-	name := fmt.Sprintf("%s@%d", v.key.name, v.number)
+	name := versionName(v.key.name, v.number)
 	change := "deleted"
 	if v.later == fsm.Disabled {
 		change = "disabled"
 	}
-	var commands []string
-	switch {
-	case v.later != fsm.Disabled && src.isLater:
-		commands = []string{command("key delete", []string{name})}
-	case v.state == fsm.Enabled:
-		commands = []string{command("key disable", []string{name})}
-	}
 	c.addChange(KeyAccess, "version "+name, src.name,
-		fmt.Sprintf("key version %s is %s, but was %s", name, v.state, change), commands...)
+		fmt.Sprintf("key version %s is %s, but was %s", name, v.state, change),
+		withdrawCommands(src, name, v.state, v.later)...)
+}
+
+// withdrawCommands returns the command, if any, that takes a version from its current state to the one in src.
+//
+// A deletion is repeated only if src is later than the state. Otherwise the operators may have brought the version
+// back on purpose, and a pasted command must not destroy it. Disabling it takes the access away too, and can be undone.
+func withdrawCommands(src source, version string, current, inSource fsm.VersionState) []string {
+	switch {
+	case inSource > fsm.Disabled && src.isLater:
+		return []string{command("key delete", []string{version}, waitFlag)}
+	case inSource > fsm.Enabled && current == fsm.Enabled:
+		return []string{command("key disable", []string{version})}
+	}
+	return nil
 }
 
 // compareRules reports the approval rules of src that the state's rules do not enforce.
@@ -110,6 +129,13 @@ func (c *comparison) addRulesOfImportedKeys(src source, k *keyComparison) {
 
 // addRule reports that src has the given rule for the state's key of this name.
 func (c *comparison) addRule(src source, name string, rule fsm.KeyRule) {
+	c.addChange(KeyAccess, "rule of "+name, src.name,
+		fmt.Sprintf("key %s has a weaker approval rule or none, but required approval by %s", name, rule),
+		ruleCommand(name, rule))
+}
+
+// ruleCommand returns the command that sets the approval rule of the named key.
+func ruleCommand(key string, rule fsm.KeyRule) string {
 	var approvers []string
 	for _, approver := range slices.Concat(rule.Approvers, rule.Clients) {
 		approvers = append(approvers, approver.Name)
@@ -121,9 +147,7 @@ func (c *comparison) addRule(src source, name string, rule fsm.KeyRule) {
 	if rule.ExcludesAsker {
 		flags = append(flags, "--exclude-asker")
 	}
-	c.addChange(KeyAccess, "rule of "+name, src.name,
-		fmt.Sprintf("key %s has a weaker approval rule or none, but required approval by %s", name, rule),
-		command("key rule set", []string{name}, flags...))
+	return command("key rule set", []string{key}, append(flags, waitFlag)...)
 }
 
 // enforces reports whether every set of approvals that satisfies rule also satisfies other.

@@ -25,7 +25,7 @@ func (c *comparison) addRemovedMember(source string, member *fsm.Member) {
 		return
 	}
 	c.addChange(Access, "member "+member.ID.String(), source,
-		member.Name+" is a member, but was removed", command("cluster remove", []string{member.Name}))
+		member.Name+" is a member, but was removed", command("cluster remove", []string{member.Name}, waitFlag))
 }
 
 // compareJoinTokens reports the join tokens that were used or revoked in src.

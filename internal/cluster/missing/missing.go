@@ -86,10 +86,14 @@ type Report []Difference
 // maxPerKind is the number of differences of one kind that a [Report] describes. It only counts the others.
 const maxPerKind = 100
 
-// Texts returns the descriptions of the differences.
+// Texts returns the descriptions of the differences. That of a newer DKEK comes first, because it concerns every key.
 func (r Report) Texts() (texts []string) {
 	for _, d := range r {
-		texts = append(texts, d.Text)
+		if d.Kind == DKEK {
+			texts = slices.Insert(texts, 0, d.Text)
+		} else {
+			texts = append(texts, d.Text)
+		}
 	}
 	return texts
 }
@@ -97,11 +101,7 @@ func (r Report) Texts() (texts []string) {
 // Commands returns the commands that repeat all the changes, in the order in which to run them.
 func (r Report) Commands() (commands []string) {
 	for _, d := range r {
-		for _, command := range d.Commands {
-			if !slices.Contains(commands, command) {
-				commands = append(commands, command)
-			}
-		}
+		commands = append(commands, d.Commands...)
 	}
 	return commands
 }
@@ -133,6 +133,7 @@ func Find(ctx context.Context, state State, evidence Evidence) Report {
 	}
 	c.compareBackups(ctx, evidence)
 	c.compareNodeRecords(evidence.Node)
+	c.addVersionsUnderOtherDKEKs()
 	if evidence.ClusterFile != nil {
 		c.compareClusterFile(evidence.ClusterFile)
 	}
@@ -159,6 +160,7 @@ type comparison struct {
 	subjects map[string]bool // the subjects that have been reported
 
 	reportedVersions map[versionID]bool // the missing key versions that have been reported
+	underOtherDKEK   []fileVersions     // missing versions that have yet to be found under the state's DKEK
 	removedOperators map[dkek.Fingerprint]bool
 	dkeks            []dkekRecord
 }
@@ -202,6 +204,10 @@ func command(verb string, operands []string, flags ...string) string {
 	}
 	return strings.Join(slices.Concat([]string{"nodectl", verb}, quoted, flags), " ")
 }
+
+// waitFlag is passed to the commands that may need approvals. Without it, the next command would run while the
+// ceremony is open, and an approved change of the operators would cancel the other open ceremonies.
+const waitFlag = "--wait"
 
 // flag returns a flag with its quoted value.
 func flag(name, value string) string { return name + " " + words.ShellQuote(value) }

@@ -129,7 +129,7 @@ func TestAnEarlierIncarnationIsEvidence(t *testing.T) {
 		s.must(s.client.KeyDelete(t.Context(), api.KeyDeleteRequest{Key: "k"}))
 		last := s.backUp("last one.backup")
 		importKey := "nodectl key import-backup '" + last + "' payroll"
-		wantCommands(t, s.find(older), "nodectl key delete k@1", importKey)
+		wantCommands(t, s.find(older), "nodectl key delete k@1 --wait", importKey)
 
 		// The operators may have restored the backup in order to save k, so no command deletes it any more.
 		s.restore(older)
@@ -242,7 +242,7 @@ func TestManyDifferencesAreCounted(t *testing.T) {
 
 		report := s.find(older)
 		texts, commands := strings.Join(report.Texts(), "\n"), report.Commands()
-		if !strings.Contains(texts, "3 more differences") || !strings.Contains(texts, "103 key versions") {
+		if !strings.Contains(texts, "3 more differences") || !strings.Contains(texts, "103 key versions are missing") {
 			t.Errorf("the differences are not counted:\n%s", texts)
 		}
 		if len(commands) != 101 || commands[100] != "nodectl key import-backup "+newer {

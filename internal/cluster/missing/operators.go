@@ -33,7 +33,7 @@ func (c *comparison) compareOperatorHistory(src source) {
 	}
 	if flags := stricterPolicyFlags(c.cluster.Policy, other.Policy); flags != nil {
 		c.addChange(Operators, "policy", src.name, "the policy was stricter ("+strings.Join(flags, " ")+")",
-			command("operator policy", nil, flags...))
+			command("operator policy", nil, append(flags, waitFlag)...))
 	}
 }
 
@@ -59,14 +59,14 @@ func (c *comparison) compareLaterOperators(source string, later fsm.OperatorSet)
 			c.addChange(Operators, "add operator "+operator.Fingerprint().String(), source,
 				fmt.Sprintf("%s is not an operator, but was added with the key %v",
 					operator.Name, operator.Fingerprint()),
-				command("operator add", []string{operator.Name + ".person"}))
+				command("operator add", []string{operator.Name + ".pem.pub"}, waitFlag))
 		}
 	}
 	if later.Approvals != current.Approvals {
 		c.addChange(Operators, "approvals", source,
 			fmt.Sprintf("the number of required approvals is %d, but was changed to %d",
 				current.Approvals, later.Approvals),
-			command("operator policy", nil, flag("--approvals", strconv.Itoa(later.Approvals))))
+			command("operator policy", nil, flag("--approvals", strconv.Itoa(later.Approvals)), waitFlag))
 	}
 	for _, operator := range current.Operators {
 		if _, remains := later.Find(operator.Fingerprint()); !remains {
@@ -79,7 +79,7 @@ func (c *comparison) addRemovedOperator(source string, operator fsm.Operator) {
 	c.removedOperators[operator.Fingerprint()] = true
 	c.addChange(Operators, "remove operator "+operator.Fingerprint().String(), source,
 		fmt.Sprintf("the key of %s is valid as an operator's, but was removed", operator.Name),
-		command("operator remove", []string{operator.Name}))
+		command("operator remove", []string{operator.Name}, waitFlag))
 }
 
 // stricterPolicyFlags returns the flags of nodectl operator policy for the settings that are stricter in other.

@@ -23,6 +23,8 @@ type State struct {
 
 	// ReinstatesRule reports whether the nodes will reinstate the approval rule of the named key by themselves.
 	ReinstatesRule func(key string) bool
+	// IsQuarantined reports whether a device of the running cluster has quarantined the version NAME@NUMBER.
+	IsQuarantined func(version string) bool
 
 	keys func() (*keyIndex, error) // called only if there is another state to compare with
 }
@@ -58,6 +60,7 @@ func newState(name string, view *fsm.View, scanKeys keyScanner) State {
 	return State{
 		Name: name, View: view, KCV: cluster.Proven.KCV,
 		ReinstatesRule: func(string) bool { return false },
+		IsQuarantined:  func(string) bool { return false },
 		keys: sync.OnceValues(func() (*keyIndex, error) {
 			index := newKeyIndex()
 			return index, scanKeys(index.addKey, index.addVersion)
@@ -109,7 +112,7 @@ func (c *comparison) compareNodeRecords(records NodeRecords) {
 			src := source{name: nodeRecordsName, view: previous, isLater: true}
 			c.compareState(src)
 			c.addKeyRestrictions(src, keys)
-			c.addQuarantinedVersions(keys)
+			c.addMissingVersions(src, keys)
 		}
 	}
 	for _, client := range records.RemovedClients {

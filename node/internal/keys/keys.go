@@ -173,6 +173,7 @@ type VersionDetails struct {
 	Except   []dkek.NodeID // nodes whose confirmation an operator has waived
 	KCV      dkek.KCV      // check value of the DKEK that wraps the version
 	Imported dkek.Hash     // hash that identifies what was imported; zero for a generated version
+	Adopted  bool          // the version was lost in a restore or recovery, and adopted from a device again
 	Weak     string        // why the key can be guessed; empty if no weakness is known
 	Mark     string        // the tag with which it was disabled, if any; see Keys.SetDisabledWithMark
 	Older    bool          // whoever has an earlier DKEK may be able to obtain the key
@@ -323,6 +324,7 @@ func describeVersion(view *fsm.View, v *fsm.Version) VersionDetails {
 		Weak:     v.Weak,
 		Mark:     v.Mark,
 		Older:    view.IsOlder(v),
+		Adopted:  v.Adopted,
 	}
 	if v.Imported != nil {
 		details.Imported = v.Imported.Source

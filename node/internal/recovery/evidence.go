@@ -4,6 +4,7 @@ import (
 	"context"
 	"slices"
 
+	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/missing"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
@@ -58,6 +59,10 @@ func (a adoption) findMissing(
 // addFindings adds to p the differences that a.findMissing reports, and the commands that repeat them.
 func (p *Plan) addFindings(ctx context.Context, a adoption, n *local.Node, operators *approval.PinnedOperators) {
 	report, notes := a.findMissing(ctx, n, operators)
+	if terms := a.statement.Restore; terms == nil || terms.Backup == (dkek.Hash{}) {
+		// Only a restore could use a newer backup instead.
+		report = slices.DeleteFunc(report, func(d missing.Difference) bool { return d.Kind == missing.Outdated })
+	}
 	p.Notes = append(p.Notes, p.newNotes(notes, report)...)
 	p.Commands = report.Commands()
 }

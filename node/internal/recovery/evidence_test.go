@@ -78,7 +78,8 @@ func TestARestoreComparesWithTheOldLog(t *testing.T) {
 
 		plan := must(clustertest.PlanRestore(t, c, c.Members[0], file, node.RestoreOptions{AcceptLoss: true}))
 		wantNote(t, plan.Notes, "later@1")
-		if want := []string{"nodectl key disable k-0@1", "nodectl device quarantine"}; !slices.Equal(plan.Commands, want) {
+		want := []string{"nodectl key disable k-0@1", "nodectl device quarantine adopt later@1 --wait"}
+		if !slices.Equal(plan.Commands, want) {
 			t.Errorf("the commands are %q, want %q", plan.Commands, want)
 		}
 

@@ -51,7 +51,7 @@ var changes = []change{{
 		f.govern(func(p *fsm.Proposal) { p.Policy.DeleteWait = (720 * time.Hour).Milliseconds() })
 	},
 	holdsIn:  func(_ *fixture, v *fsm.View) bool { return policyOf(v).DeleteTime() == 720*time.Hour },
-	commands: []string{"nodectl operator policy --delete-after 720h0m0s"},
+	commands: []string{"nodectl operator policy --delete-after 720h0m0s --wait"},
 	refusal:  "last change of operators or policy",
 }, {
 	name: "an operator is removed",
@@ -60,7 +60,7 @@ var changes = []change{{
 		cluster, _ := v.Cluster()
 		return !slices.ContainsFunc(cluster.Operators.Operators, func(o fsm.Operator) bool { return o.Name == "operator-1" })
 	},
-	commands: []string{"nodectl operator remove operator-1"},
+	commands: []string{"nodectl operator remove operator-1 --wait"},
 	refusal:  "last change of operators or policy",
 }, {
 	name:    "a member is removed",
@@ -98,10 +98,13 @@ var changes = []change{{
 	holdsIn:  func(_ *fixture, v *fsm.View) bool { return isLost(v, "lost-later") },
 	commands: []string{"nodectl device retire lost-later --lost --kcv KCV --reason stolen"},
 }, {
-	name:     "a key is created",
-	make:     func(f *fixture) { f.createKey("new") },
-	holdsIn:  func(_ *fixture, v *fsm.View) bool { return versionOf(v, "new", 1).State.Live() },
-	commands: []string{"nodectl key import-backup BACKUP new", "nodectl key import-backup BACKUP new to-rotate"},
+	name:    "a key is created",
+	make:    func(f *fixture) { f.createKey("new") },
+	holdsIn: func(_ *fixture, v *fsm.View) bool { return versionOf(v, "new", 1).State.Live() },
+	commands: []string{
+		"nodectl key import-backup BACKUP new", "nodectl key import-backup BACKUP new to-rotate",
+		"nodectl device quarantine adopt new@1 --wait",
+	},
 }, {
 	name:    "a key is rotated",
 	make:    func(f *fixture) { must(f.Leader().RotateKey(f.t.Context(), "to-rotate", node.RequestID{})) },
@@ -109,6 +112,7 @@ var changes = []change{{
 	commands: []string{
 		"nodectl key import-backup BACKUP to-rotate --as to-rotate-recovered", // a generated key accepts no import
 		"nodectl key import-backup BACKUP new to-rotate",
+		"nodectl device quarantine adopt to-rotate@2 --wait",
 	},
 }, {
 	name: "a key is restricted to clients",
@@ -118,8 +122,8 @@ var changes = []change{{
 	},
 	holdsIn: func(_ *fixture, v *fsm.View) bool { return keyOf(v, "to-restrict").Policy.Clients != nil },
 	commands: []string{
-		"nodectl key set to-restrict --client app",
-		"nodectl key set to-restrict --client " + clientID("app").String(), // the cluster has no such client
+		"nodectl key set to-restrict --client app --wait",
+		"nodectl key set to-restrict --client " + clientID("app").String() + " --wait", // the cluster has no such client
 	},
 }, {
 	name: "a key gets an approval rule",
@@ -127,7 +131,7 @@ var changes = []change{{
 		f.approve(f.Leader().OpenKeyRule(f.t.Context(), "to-guard", 1, []string{"operator-0"}, node.CeremonyOptions{}))
 	},
 	holdsIn:  func(_ *fixture, v *fsm.View) bool { return v.Rule("to-guard").RequiresApproval() },
-	commands: []string{"nodectl key rule set to-guard --approvals 1 --approvers operator-0"},
+	commands: []string{"nodectl key rule set to-guard --approvals 1 --approvers operator-0 --wait"},
 }, {
 	name:     "a key is disabled",
 	make:     func(f *fixture) { f.check(f.Leader().DisableKey(f.t.Context(), "to-disable")) },
@@ -138,7 +142,7 @@ var changes = []change{{
 	make:    func(f *fixture) { f.destroyKey("to-delete") },
 	holdsIn: func(_ *fixture, v *fsm.View) bool { return !versionOf(v, "to-delete", 1).State.Live() },
 	commands: []string{
-		"nodectl key delete to-delete@1",
+		"nodectl key delete to-delete@1 --wait",
 		"nodectl key disable to-delete@1", // in another cluster, the key may have been brought back on purpose
 	},
 }, {

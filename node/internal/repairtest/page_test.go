@@ -119,8 +119,7 @@ func TestProceduresDoWhatThePageStates(t *testing.T) {
 				checkCell(changeTable, c.name, c.outcome(f, r))
 			}
 			for _, command := range f.commandsIn(r.output) {
-				onlyLists := command == "nodectl device quarantine" // shows which missing keys the devices still have
-				if !onlyLists && !slices.ContainsFunc(accepted, func(c change) bool { return c.isRepeatedBy(command) }) {
+				if !slices.ContainsFunc(accepted, func(c change) bool { return c.isRepeatedBy(command) }) {
 					t.Errorf("no later change calls for the command %s", command)
 				}
 			}

@@ -117,9 +117,9 @@ the data directory as raft-before-INCARNATION.`,
 			}
 			return executePlan(ctx, a, c, &flags, planExecutor{
 				promptFormat: "the cluster will be recovered from this node as a new generation (incarnation %d)",
-				nextSteps: "start the node, then run nodectl cluster refresh and nodectl cluster status. " +
-					"If you have off-site backups, run nodectl key import-backup DIRECTORY before you create or " +
-					"rotate any key: it lists the keys and revocations that this node has missed",
+				nextSteps: "start the node, then every operator runs nodectl cluster refresh. " +
+					"If you have backups that were not in --backup-dir, run nodectl key import-backup DIRECTORY " +
+					"before you create or rotate any key: it lists what this node has missed",
 				execute: func(s *node.Stopped, plan *node.RecoveryPlan, approvals []fsm.Approval) error {
 					return s.Recover(ctx, plan, approvals)
 				},
@@ -219,7 +219,9 @@ func executePlan(ctx context.Context, a *cli.App, c *cobra.Command, flags *recov
 			"the plan has not taken effect on this node: fix the cause and run the command again"+executor.hintSuffix,
 			err)
 	}
-	defer a.PrintCommands(plan.Commands)
+	if len(plan.Commands) > 0 { // operators cannot sign anything until their cluster files follow the new members
+		defer a.PrintCommands(append([]string{"nodectl cluster refresh"}, plan.Commands...))
+	}
 	return a.ReportSuccess(plan, "executed the recovery plan on this node (incarnation %d): %s",
 		statement.Incarnation, executor.nextSteps)
 }

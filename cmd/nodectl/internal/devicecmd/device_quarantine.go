@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"strconv"
 	"strings"
 
@@ -30,6 +31,17 @@ func deviceQuarantine(a *cli.App) *cobra.Command {
 			Use: string(act) + " SLOT --node NODE", Short: short, Long: long, Args: cobra.ExactArgs(1),
 			Example: "  nodectl device quarantine " + string(act) + " 7 --node node-2" + exampleFlags,
 			RunE: func(c *cobra.Command, args []string) error {
+				if act == fsm.ActAdopt && strings.Contains(args[0], "@") {
+					if node != "" || name != "" || deleteAfter {
+						return cli.UsageErrorf("--node, --name and --delete-object require a SLOT, not a key version")
+					}
+					return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
+						return adoptVersion(ctx, s, args[0])
+					})
+				}
+				if node == "" {
+					return cli.UsageErrorf("--node is required")
+				}
 				slot, err := strconv.ParseUint(args[0], 10, 32)
 				if err != nil {
 					return cli.UsageErrorf("slot %.40q is not a number: nodectl device quarantine lists the slots",
@@ -51,8 +63,8 @@ func deviceQuarantine(a *cli.App) *cobra.Command {
 			},
 		}
 		c.Flags().StringVar(&node, "node", "", "`NODE`")
-		c.MarkFlagRequired("node")
 		if act == fsm.ActAdopt {
+			c.Example += "\n  nodectl device quarantine adopt payroll@2"
 			c.Flags().StringVar(&name, "name", "",
 				"`NAME` or NAME@VERSION for the adopted key; by default the version that it was before a restore")
 			c.Flags().BoolVar(&deleteAfter, "delete-object", false,
@@ -76,7 +88,10 @@ An object from before a restore or recovery needs no --name. It becomes the key 
 in its label again, and the key's approval rule applies. A key with a rule cannot be
 adopted under another name. If the whole key was lost, it gets every usage of its type,
 and no labels or clients. Adopting the same version on another node deletes that node's
-object. The certificate is not restored: add it with nodectl key certificate set.`, " --name found"),
+object. The certificate is not restored: add it with nodectl key certificate set.
+
+For such an object, you can pass NAME@VERSION instead of SLOT and --node. The command then
+adopts that version on every node that has a copy.`, " --name found"),
 		newSubcommand(fsm.ActDelete, "delete an object from a node's device", "", ""))
 	return c
 }
@@ -96,6 +111,40 @@ func deleteObject(ctx context.Context, s *cli.Session, node string, slot uint32)
 		return err
 	}
 	return s.App.ReportSuccess(ack, "deleted %s: %s", object, description)
+}
+
+// adoptVersion adopts every quarantined copy of version, which has the form NAME@NUMBER. The first adoption returns the
+// version to the cluster, and the others only delete their copies.
+func adoptVersion(ctx context.Context, s *cli.Session, version string) error {
+	if err := cli.CheckKeyRef(version); err != nil {
+		return err
+	}
+	status, err := s.ClusterStatus(ctx)
+	if err != nil {
+		return err
+	}
+	copies := s.ListQuarantinedVersions(ctx, status).Copies(version)
+	if len(copies) == 0 {
+		return cli.WithHint("if the nodes have only just started, try again; "+
+			"if the version is in a backup, run nodectl key import-backup",
+			&api.Error{Code: api.CodeNotFound, Message: "no device reports a quarantined copy of " + version})
+	}
+	var nodes []string
+	for _, c := range copies {
+		if slices.Contains(nodes, c.Node) {
+			return cli.WithHint("choose one by its slot, from nodectl device quarantine --node "+c.Node,
+				fmt.Errorf("node %s has several quarantined objects with the label of %s", c.Node, version))
+		}
+		nodes = append(nodes, c.Node)
+	}
+
+	var ack api.Ack
+	for _, c := range copies {
+		if ack, err = s.Operator().AdoptObject(ctx, c.Node, c.Slot, version); err != nil {
+			return fmt.Errorf("adopt slot %d of node %s: %w", c.Slot, c.Node, err)
+		}
+	}
+	return s.App.ReportSuccess(ack, "%s was adopted from the quarantine of %s", version, strings.Join(nodes, ", "))
 }
 
 // adoptObject imports a quarantined object as a key of the cluster, and prints whether the object remains in its slot.

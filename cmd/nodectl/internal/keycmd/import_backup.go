@@ -89,7 +89,7 @@ against the old cluster's cluster file, use nodectl cluster backup inspect.`,
 				}
 				// A backup from before a recovery or restore may have the key.
 				return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
-					a.PrintCommands(reportMissing(ctx, s, path))
+					a.PrintCommands(reportMissing(ctx, s, path, options.Names))
 					return noKeyErr
 				})
 			} else if err != nil {
@@ -98,7 +98,8 @@ against the old cluster's cluster file, use nodectl cluster backup inspect.`,
 			defer closeFile()
 
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
-				return importBackup(ctx, s, path, backup, progress)
+				compare := func() []string { return reportMissing(ctx, s, path, options.Names) }
+				return importBackup(ctx, s, backup, progress, compare)
 			})
 		},
 	}
@@ -144,10 +145,10 @@ func (p *importProgress) call(ctx context.Context, s *cli.Session, route string,
 	return err
 }
 
-// importBackup imports the keys of backup, which was read from path. It reports what was imported and skipped even if
-// the import fails.
+// importBackup imports the keys of backup. It reports what was imported and skipped even if the import fails, and ends
+// with the commands that compare returns.
 func importBackup(
-	ctx context.Context, s *cli.Session, path string, backup *keybackup.File, progress *importProgress,
+	ctx context.Context, s *cli.Session, backup *keybackup.File, progress *importProgress, compare func() []string,
 ) error {
 	call := func(ctx context.Context, route string, request, response any) error {
 		ctx, checkStale := retry.TrackStaleReads(ctx)
@@ -177,8 +178,9 @@ func importBackup(
 	for _, warning := range report.Warnings {
 		s.App.Infof("warning: %s", warning)
 	}
+	var commands []string
 	if err == nil || len(report.LeftOut) > 0 { // after another failure, the cluster is probably unreachable
-		commands := reportMissing(ctx, s, path)
+		commands = compare()
 		defer s.App.PrintCommands(commands)
 	}
 	s.App.Infof("imported %s; %s already present",
@@ -196,6 +198,9 @@ func importBackup(
 			"and check the backup with nodectl cluster backup inspect", err)
 	case errors.Is(err, &api.Error{Code: api.CodeNoDKEK}): // this error already has a hint
 		return err
+	case err != nil && len(commands) > 0:
+		return cli.WithHint("run the commands above, or fix the error and run the same command again; "+
+			"keys already imported are kept", err)
 	case err != nil:
 		return cli.WithHint("fix the error and run the same command again; keys already imported are kept", err)
 	}

@@ -16,8 +16,9 @@ import (
 )
 
 // reportMissing warns of what the cluster is still missing according to the backup at path and the others in its
-// directory. It returns the commands that repeat those changes. If it cannot compare, it only warns.
-func reportMissing(ctx context.Context, s *cli.Session, path string) (commands []string) {
+// directory. It returns the commands that repeat those changes. If it cannot compare, it only warns. selected lists the
+// keys that the user chose to import from path, and is empty for all.
+func reportMissing(ctx context.Context, s *cli.Session, path string, selected []string) (commands []string) {
 	done := s.App.StartProgress("comparing the cluster with the backups")
 	report, err := findMissing(ctx, s, path)
 	done()
@@ -26,9 +27,8 @@ func reportMissing(ctx context.Context, s *cli.Session, path string) (commands [
 			"is missing: %s", api.Plain(err.Error()))
 	}
 	report = slices.DeleteFunc(report, func(d missing.Difference) bool {
-		// The import has listed the versions that it left out, and the user has chosen not to import the others.
-		isInImportedFile := d.Kind == missing.KeyVersions && d.Source == path
-		return isInImportedFile || d.Kind == missing.Outdated
+		mayBeUnwanted := len(selected) > 0 && d.Kind == missing.KeyVersions && d.Source == path
+		return mayBeUnwanted || d.Kind == missing.Outdated
 	})
 	for _, text := range report.Texts() {
 		s.App.Infof("warning: %s", text)
@@ -54,6 +54,8 @@ func findMissing(ctx context.Context, s *cli.Session, path string) (missing.Repo
 	if err != nil {
 		return nil, err
 	}
+	quarantined := s.ListQuarantinedVersions(ctx, status)
+	state.IsQuarantined = func(version string) bool { return len(quarantined.Copies(version)) > 0 }
 	return missing.Find(ctx, state, missing.Evidence{
 		Backups:    []string{path},
 		BackupDirs: []string{filepath.Dir(path)},
