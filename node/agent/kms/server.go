@@ -34,6 +34,9 @@ type Config struct {
 	// State is the path of a file in which the plugin records the newest version that it has used. The file contains
 	// no secret, and its directory must exist. If State is empty, a restarted plugin may use an older version until
 	// it discovers the newest.
+	//
+	// Several plugins may share State, also for different keys. Each key has an additional file, whose path is State
+	// followed by a dot and a hash of the key's name.
 	State string
 }
 

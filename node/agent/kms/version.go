@@ -1,14 +1,10 @@
 package kms
 
 import (
-	"encoding/json"
 	"errors"
 	"fmt"
-	"io/fs"
-	"os"
 	"time"
 
-	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -22,17 +18,6 @@ type version struct {
 
 // isZero reports whether v identifies no version. Version numbers start at 1.
 func (v version) isZero() bool { return v.Number == 0 }
-
-// stateFormat is the format version of the state file.
-const stateFormat = 1
-
-// state is the content of the state file. It records the active version, with which the plugin encrypts, so that a
-// restarted plugin does not revert to an older one.
-type state struct {
-	Format int    `json:"format"`
-	Key    string `json:"key"`
-	version
-}
 
 // checkUsable returns an error if v is missing from key, has been replaced, or is no longer usable. It accepts
 // the zero version.
@@ -91,55 +76,4 @@ func withDecryptHint(err error) error {
 			"rewrite this secret immediately through one that can still read it"
 	}
 	return status
-}
-
-// loadState reads the active version from the state file. It ignores a file that is missing or is for another key.
-func (p *plugin) loadState() error {
-	if p.config.State == "" {
-		return nil
-	}
-	saved, err := readStateFile(p.config.State)
-	if errors.Is(err, fs.ErrNotExist) {
-		return nil
-	}
-	if err != nil {
-		return fmt.Errorf("kms: cannot read state file %s: %w", p.config.State, err)
-	}
-	if saved.Key == p.config.Key {
-		p.active = saved.version
-	}
-	return nil
-}
-
-func readStateFile(path string) (state, error) {
-	content, err := os.ReadFile(path)
-	if err != nil {
-		return state{}, err
-	}
-	var saved state
-	if err := json.Unmarshal(content, &saved); err != nil {
-		return state{}, err
-	}
-	if saved.Format != stateFormat {
-		return state{}, fmt.Errorf("unsupported format %d: this program reads only format %d; "+
-			"run the release that wrote the file",
-			saved.Format, stateFormat)
-	}
-	return saved, nil
-}
-
-// saveState writes v to the state file, if one is configured.
-func (p *plugin) saveState(v version) error {
-	if p.config.State == "" {
-		return nil
-	}
-	content, err := json.Marshal(state{stateFormat, p.config.Key, v})
-	if err == nil {
-		err = secret.WriteFile(p.config.State, append(content, '\n'))
-	}
-	if err != nil {
-		return statusErrorf(unavailable, "cannot start using %s, because the plugin failed to write its state file: %v",
-			agent.Ref(p.config.Key, v.Number), err)
-	}
-	return nil
 }
