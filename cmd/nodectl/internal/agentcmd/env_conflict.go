@@ -4,6 +4,7 @@ import (
 	"errors"
 	"net"
 	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"syscall"
@@ -37,6 +38,9 @@ func socketVariables(a *cli.App, o agentOptions, sockets []agentSocket) []variab
 				continue
 			}
 		}
+		if socket.name == "vault" && !o.isRequested(socket.name) {
+			warnOfVaultLogin(a)
+		}
 		all = append(all, withOpenBao(a.Getenv, socket.variables(socket.path))...)
 	}
 	if skipped != nil {
@@ -45,6 +49,20 @@ func socketVariables(a *cli.App, o agentOptions, sockets []agentSocket) []variab
 			strings.Join(skipped, " and "), strings.Join(names, ","))
 	}
 	return all
+}
+
+// warnOfVaultLogin prints a warning if the user has the token file that vault login writes. SOPS needs only that file,
+// so such a user may have no variable that conflicts. The file is not a conflict itself, because it may be left over
+// from an expired login, or hold a token of this agent.
+func warnOfVaultLogin(a *cli.App) {
+	home := a.Getenv("HOME")
+	path := filepath.Join(home, ".vault-token")
+	if info, err := os.Stat(path); home == "" || err != nil || info.Size() == 0 {
+		return
+	}
+	a.Infof("warning: %s shows a login to another Vault, but with these variables SOPS and other Vault clients "+
+		"use this agent's keys instead, whichever address a file names; to keep using that Vault, "+
+		"add --protocols pkcs11,ssh; to use this agent without this warning, list vault in --protocols", path)
 }
 
 // withOpenBao adapts variables for OpenBao, a fork of Vault that prefers BAO_ variables to their VAULT_ equivalents.

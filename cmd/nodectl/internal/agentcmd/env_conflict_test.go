@@ -3,6 +3,7 @@ package agentcmd
 import (
 	"net"
 	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
@@ -76,5 +77,34 @@ func TestVariablesOfOpenBaoAreReplaced(t *testing.T) {
 	all := socketVariables(&cli.App{Getenv: getenv}, agentOptions{protocols: []string{"vault"}}, []agentSocket{{protocol: vault, path: "/v"}})
 	if !slices.Contains(all, variable{"BAO_TOKEN", noToken}) || !slices.Contains(all, variable{"BAO_AGENT_ADDR", "unix:///v"}) {
 		t.Errorf("sets %v", all)
+	}
+}
+
+func TestALoginToAnotherVaultCausesAWarning(t *testing.T) {
+	t.Parallel()
+	vault, _ := lookupProtocol("vault")
+	for _, test := range []struct {
+		name, token, address string
+		protocols            []string
+		redirects, warns     bool
+	}{
+		{name: "logged in", token: "their-secret", redirects: true, warns: true},
+		{name: "empty file", redirects: true},
+		{name: "vault requested", token: "their-secret", protocols: []string{"vault"}, redirects: true},
+		{name: "vault excluded", token: "their-secret", protocols: []string{"pkcs11", "ssh"}},
+		{name: "variables left unchanged", token: "their-secret", address: "https://vault.invalid"},
+	} {
+		env := map[string]string{"HOME": t.TempDir(), "VAULT_ADDR": test.address}
+		if err := os.WriteFile(filepath.Join(env["HOME"], ".vault-token"), []byte(test.token), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		var stderr strings.Builder
+		a := &cli.App{Streams: cli.Streams{Err: &stderr}, Getenv: func(name string) string { return env[name] }}
+		all := socketVariables(a, agentOptions{protocols: test.protocols}, []agentSocket{{protocol: vault, path: "/v"}})
+		redirects := slices.Contains(all, variable{"VAULT_AGENT_ADDR", "unix:///v"})
+		warns := strings.Contains(stderr.String(), ".vault-token")
+		if redirects != test.redirects || warns != test.warns || strings.Contains(stderr.String(), "their-secret") {
+			t.Errorf("%s: sets %v and prints %q", test.name, all, &stderr)
+		}
 	}
 }
