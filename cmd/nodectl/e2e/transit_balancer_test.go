@@ -6,14 +6,20 @@ import (
 	"crypto"
 	"crypto/rand"
 	"crypto/sha256"
+	"crypto/tls"
 	"encoding/base64"
 	"errors"
 	"fmt"
+	"io"
+	"maps"
 	"net/http"
+	"net/http/httptest"
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -26,7 +32,7 @@ import (
 )
 
 // Behind nginx with the manual's configuration, callers that repeat nothing lose no use of a key while each node
-// restarts, and while one is killed. Half of them have a token, and half a session.
+// restarts, is killed or hangs. Half of them have a token, and half a session.
 func TestRollingRestartBehindNginx(t *testing.T) {
 	testtier.Programs(t, "nginx")
 	t.Parallel()
@@ -34,7 +40,7 @@ func TestRollingRestartBehindNginx(t *testing.T) {
 	public := p.CreateKey("transit/signs")
 	p.Nodectl(nil, "key", "create", "transit/encrypts", "--type", "aes-256")
 	ports := openTransitPorts(p, certificate)
-	address, accessLog := startBalancer(t, p, ports, certificate)
+	address, accessLog := startBalancer(t, slices.Collect(maps.Values(ports)), certificate, nil)
 	tokens := []string{addToken(p), addSession(p, certificate.client(t, address, ""))}
 
 	running, stop := context.WithTimeout(t.Context(), proctest.SettleTime)
@@ -83,9 +89,87 @@ func TestRollingRestartBehindNginx(t *testing.T) {
 		restart(n, (*proctest.Node).Stop)
 	}
 	restart(p.Leader(), (*proctest.Node).Kill)
+	hung := p.Leader()
+	hung.Pause()
+	awaitLogged(hung, passedOn)
+	hung.Resume()
+	awaitLogged(hung, answered)
 	stop()
 	must(t, load.Wait())
 	t.Logf("%d uses of keys", 3*rounds.Load())
+}
+
+// With the manual's configuration, nginx abandons a hung node for a key operation or a lookup. It waits longer for a
+// creation or rotation, and never repeats one that has timed out. The test shortens only that long timeout.
+func TestTimeoutsBehindNginx(t *testing.T) {
+	testtier.Programs(t, "nginx")
+	t.Parallel()
+	const slowDelay, failoverTimeout = 11 * time.Second, 15 * time.Second
+	certificate := newServerCertificate(t)
+	pair, err := tls.LoadX509KeyPair(certificate.file, certificate.file)
+	must(t, err)
+
+	// The fake nodes delay the first attempt of each request: for a key named slow by slowDelay, and otherwise forever.
+	var mu sync.Mutex
+	attempts := map[string]int{}
+	handler := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		body, _ := io.ReadAll(r.Body)
+		mu.Lock()
+		attempts[r.Method+r.URL.Path]++
+		isFirst := attempts[r.Method+r.URL.Path] == 1
+		mu.Unlock()
+		switch {
+		case !isFirst || r.URL.Path == "/v1/sys/health":
+		case strings.Contains(r.URL.Path, "/slow"):
+			time.Sleep(slowDelay)
+		default:
+			<-r.Context().Done()
+		}
+		w.Write(body)
+	})
+	var nodes []string
+	for range 3 {
+		node := httptest.NewUnstartedServer(handler)
+		node.TLS = &tls.Config{Certificates: []tls.Certificate{pair}}
+		node.StartTLS()
+		t.Cleanup(node.Close)
+		nodes = append(nodes, node.Listener.Addr().String())
+	}
+	address, _ := startBalancer(t, nodes, certificate, map[string]string{"proxy_read_timeout 150s": "proxy_read_timeout 20s"})
+
+	c := certificate.client(t, address, "")
+	var requests sync.WaitGroup
+	for _, test := range []struct {
+		method, path string
+		attempts     int
+		timesOut     bool
+	}{
+		{method: "PUT", path: "transit/decrypt/hung", attempts: 2},
+		{method: "POST", path: "transit/sign/hung", attempts: 2},
+		{method: "GET", path: "transit/keys/hung", attempts: 2},
+		{method: "POST", path: "transit/keys/slow", attempts: 1},
+		{method: "PUT", path: "team/transit/keys/slow/rotate", attempts: 1},
+		{method: "PUT", path: "transit/keys/hung", attempts: 1, timesOut: true},
+		{method: "POST", path: "transit/keys/hung/rotate", attempts: 1, timesOut: true},
+	} {
+		requests.Go(func() {
+			start := time.Now()
+			echo, err := c.send(t.Context(), test.method, test.path, []byte("{}"))
+			if took := time.Since(start); test.attempts > 1 && took > failoverTimeout {
+				t.Errorf("%+v took %v", test, took)
+			}
+			timedOut := err != nil && strings.Contains(err.Error(), "504 Gateway")
+			if timedOut != test.timesOut || (!timedOut && string(echo) != "{}") {
+				t.Errorf("%+v: %q, %v", test, echo, err)
+			}
+			mu.Lock()
+			defer mu.Unlock()
+			if got := attempts[test.method+"/v1/"+test.path]; got != test.attempts {
+				t.Errorf("%+v: %d attempts", test, got)
+			}
+		})
+	}
+	requests.Wait()
 }
 
 // useKeys signs, encrypts and decrypts a new message, and checks the results.
@@ -117,9 +201,10 @@ log_format nodes 'to $upstream_addr $status'; access_log access nodes;
 client_body_temp_path tmp; proxy_temp_path tmp; fastcgi_temp_path tmp; uwsgi_temp_path tmp; scgi_temp_path tmp;
 %s}`
 
-// startBalancer runs nginx with the block in docs/integration/transit.md, of which it changes only addresses and paths.
+// startBalancer runs nginx with the block in docs/integration/transit.md, of which it changes only addresses, paths
+// and the texts in changes.
 func startBalancer(
-	t *testing.T, p *proctest.Cluster, ports map[*proctest.Node]string, certificate serverCertificate,
+	t *testing.T, nodes []string, certificate serverCertificate, changes map[string]string,
 ) (address, accessLog string) {
 	dir, address := t.TempDir(), proctest.FreeAddress(t)
 	settings := readPage(t, "integration/transit.md").find("proxy_pass")
@@ -130,8 +215,11 @@ func startBalancer(
 		settings = strings.ReplaceAll(settings, example, own)
 	}
 	replace("listen 8200", "listen "+address)
-	for i, n := range p.Nodes {
-		replace(fmt.Sprintf("10.0.0.%d:8200", i+1), ports[n])
+	for i, node := range nodes {
+		replace(fmt.Sprintf("10.0.0.%d:8200", i+1), node)
+	}
+	for example, own := range changes {
+		replace(example, own)
 	}
 	for _, file := range []string{"fullchain.pem", "privkey.pem", "nodes-ca.pem"} {
 		replace("/etc/nginx/"+file, certificate.file)
@@ -151,7 +239,7 @@ func startBalancer(
 		}
 	})
 	c := certificate.client(t, address, "")
-	p.Eventually("nginx answers", func(ctx context.Context) error {
+	proctest.Eventually(t, "nginx answers", func(ctx context.Context) error {
 		_, err := c.send(ctx, http.MethodGet, "sys/health", nil)
 		return err
 	})
