@@ -225,7 +225,7 @@ fuzz: ## Run each fuzz target for FUZZTIME (default 5s).
 BENCH := go test -vet=off -run '^$$' -timeout 0
 performance: deps build ## Run the benchmarks and update the manual's figures (takes about 21 minutes). Set KEYCUSTODIAN_OPENBAO to the path of bao.
 	@[ -n "$(KEYS)$(ROWS)" ] || [ -x "$$KEYCUSTODIAN_OPENBAO" ] || { echo "set KEYCUSTODIAN_OPENBAO to the path of bao" >&2; exit 1; }
-	{ $(BENCH) -benchtime 1x -bench '^Benchmark$(or $(ROWS),$(if $(KEYS),Size,(Transit|Audited|Compare|Size|Rebuild)))' ./cmd/nodectl/e2e \
+	{ $(BENCH) -benchtime 1x -bench '^Benchmark$(or $(ROWS),$(if $(KEYS),Size,(Transit|Audited|Compare|Hung|Size|Rebuild)))' ./cmd/nodectl/e2e \
 		$(if $(KEYS),$(if $(ROWS),,-skip Size/repair) -keys $(KEYS)) \
 		-program $(CURDIR)/bin/nodectl -against '$(abspath $(AGAINST))' -profiles '$(abspath $(PROFILES))' -scale $(or $(SCALE),1); \
 	  [ -n "$(KEYS)$(ROWS)" ] || $(BENCH) -bench '^BenchmarkSignP256$$/=1$$' ./node; \

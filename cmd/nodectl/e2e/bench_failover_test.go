@@ -33,13 +33,40 @@ func (s peers) failover(b *testing.B) {
 			note("openbao", s.bao.killLeader(b))
 		}
 	}
+	reportPauses(b, all)
+}
+
+// BenchmarkHung stops a node with SIGSTOP, and reports for how many seconds no signature and no create succeeds for
+// callers that were using that node.
+func BenchmarkHung(b *testing.B) {
+	ours := startBenchClusters(b)
+	for i, role := range []string{"leader", "follower"} {
+		row(b, role, func(b *testing.B) {
+			all := map[string][]float64{}
+			for range scaled(5) {
+				for side, p := range ours {
+					nodes := p.failoverOrder(b)
+					nodes[0], nodes[i] = nodes[i], nodes[0]
+					for verb, pause := range p.hang(b, nodes) {
+						all[side+"-"+verb] = append(all[side+"-"+verb], pause)
+					}
+				}
+			}
+			reportPauses(b, all)
+		})
+	}
+}
+
+// reportPauses reports the median and the maximum of each metric.
+func reportPauses(b *testing.B, all map[string][]float64) {
 	for metric, seconds := range all {
 		b.ReportMetric(median(seconds), metric)
 		b.ReportMetric(slices.Max(seconds), metric+"-max")
 	}
 }
 
-func (p *benchCluster) killLeader(b *testing.B) map[string]float64 {
+// failoverOrder returns the nodes in the order in which callers try them, starting with the leader.
+func (p *benchCluster) failoverOrder(b *testing.B) []*proctest.Node {
 	leader := p.Leader()
 	nodes := slices.DeleteFunc(slices.Clone(p.Nodes), func(n *proctest.Node) bool { return n == leader })
 	// The member with the lowest ID stands for election first. Callers go to the other one, where a change takes longer.
@@ -51,10 +78,30 @@ func (p *benchCluster) killLeader(b *testing.B) map[string]float64 {
 		ids[m.Name] = m.ID
 	}
 	slices.SortFunc(nodes, func(x, y *proctest.Node) int { return strings.Compare(ids[y.Name], ids[x.Name]) })
-	nodes = slices.Insert(nodes, 0, leader)
+	return slices.Insert(nodes, 0, leader)
+}
+
+// failoverCallers returns plain callers and Go clients that try the nodes in the given order.
+func (p *benchCluster) failoverCallers(b *testing.B, nodes []*proctest.Node) map[string]caller {
 	callers := failingOver(p.verbsAt(b, nodes[0]), p.verbsAt(b, nodes[1]), p.verbsAt(b, nodes[2]))
 	callers["client-sign"], callers["client-create"] = signs(b, p.NewClient(nodes...)), p.creates(p.NewClient(nodes...))
-	seconds := longestPauses(b, callers, leader.Kill)
+	return callers
+}
+
+// hang suspends the first of nodes until all callers have recovered, and returns their longest pauses.
+func (p *benchCluster) hang(b *testing.B, nodes []*proctest.Node) map[string]float64 {
+	hung := nodes[0]
+	seconds := longestPauses(b, p.failoverCallers(b, nodes), hung.Pause)
+	hung.Resume()
+	p.AwaitReady()
+	awaitQuiet(b, hung.Cmd.Process.Pid)
+	return seconds
+}
+
+func (p *benchCluster) killLeader(b *testing.B) map[string]float64 {
+	nodes := p.failoverOrder(b)
+	leader := nodes[0]
+	seconds := longestPauses(b, p.failoverCallers(b, nodes), leader.Kill)
 	leader.Restart()
 	awaitQuiet(b, leader.Cmd.Process.Pid)
 	return seconds
