@@ -33,20 +33,21 @@ func (r *remote) UseBatch(ctx context.Context, op batch.Operation, items []api.I
 func (r *remote) sendItems(ctx context.Context, op batch.Operation, items []api.Item) (uint32, []api.Result, error) {
 	switch op.Verb {
 	case api.VerbEncrypt:
-		response, err := r.KeyEncrypt(ctx, api.EncryptRequest{Key: op.Key, Items: items})
+		response, err := r.client().KeyEncrypt(ctx, api.EncryptRequest{Key: op.Key, Items: items})
 		return response.Version, response.Results, err
 	case api.VerbDecrypt:
-		response, err := r.KeyDecrypt(ctx, api.DecryptRequest{Key: op.Key, Items: items})
+		response, err := r.client().KeyDecrypt(ctx, api.DecryptRequest{Key: op.Key, Items: items})
 		return response.Version, response.Results, err
 	case api.VerbMAC:
-		response, err := r.KeyMAC(ctx, api.MACRequest{Key: op.Key, Items: items, Hash: api.HashName(op.Hash)})
+		request := api.MACRequest{Key: op.Key, Items: items, Hash: api.HashName(op.Hash)}
+		response, err := r.client().KeyMAC(ctx, request)
 		return response.Version, response.Results, err
 	default: // api.VerbSign
 		request := api.SignRequest{Key: op.Key, Items: items, Hash: api.HashName(op.Hash)}
 		if op.PSS {
 			request.Scheme = api.SchemePSS
 		}
-		response, err := r.KeySign(ctx, request)
+		response, err := r.client().KeySign(ctx, request)
 		return response.Version, response.Results, err
 	}
 }

@@ -16,24 +16,37 @@ import (
 // maxHandles is the number of key handles that a remote custodian caches. When the cache is full, it is cleared.
 const maxHandles = 10_000
 
-// remote is a [Custodian] that forwards calls to the cluster. The embedded client provides some methods directly.
+// remote is a [Custodian] that forwards calls to the cluster.
 //
 // A node that has lost contact with the quorum still responds, but from state that may be stale. The Custodian
 // interface has no result for this. A caller that needs to know passes a context from [stale.WithTracking], in which
 // Key and Encrypt set a flag with [stale.Mark].
 type remote struct {
-	*client.Client
+	client func() *client.Client // returns the client for the next request
 
-	// handles caches one handle for each key version, by NAME@VERSION. The client combines concurrent signatures
-	// into one request only if they use the same handle.
-	handles map[string]*client.Key
+	// handles caches one handle for each key version. The client combines concurrent signatures into one request only
+	// if they use the same handle.
+	handles map[handleID]*client.Key
 	mu      sync.Mutex // guards handles
+}
+
+// handleID identifies a cached handle. It includes the client, because a handle sends its requests through that client.
+type handleID struct {
+	client *client.Client
+	ref    string // NAME@VERSION
 }
 
 // FromClient returns a custodian that sends its requests through c, and so has the permissions of c. The caller remains
 // responsible for closing c.
 func FromClient(c *client.Client) Custodian {
-	return &remote{Client: c, handles: map[string]*client.Key{}}
+	return FromClientFunc(func() *client.Client { return c })
+}
+
+// FromClientFunc is like [FromClient], but calls current to get the client for each request. A program can thus replace
+// its client while it serves requests, for example after the cluster was rebuilt. current must be safe for concurrent
+// use.
+func FromClientFunc(current func() *client.Client) Custodian {
+	return &remote{client: current, handles: map[handleID]*client.Key{}}
 }
 
 // Keys implements [Custodian]. It also applies the filter that the caller stored in ctx with [WithNarrowing], if any.
@@ -43,12 +56,12 @@ func (r *remote) Keys(ctx context.Context, prefix string) iter.Seq2[api.Key, err
 	if filter.Limit > 0 {
 		query.Limit = min(filter.Limit, api.MaxPage) // later pages are fetched only if the caller continues iterating
 	}
-	return r.Client.Keys(ctx, query)
+	return r.client().Keys(ctx, query)
 }
 
 func (r *remote) Key(ctx context.Context, name string) (api.Key, error) {
 	var key api.Key
-	response, err := r.Do(ctx, api.KeyShow, api.KeyQuery{Key: name}, &key)
+	response, err := r.client().Do(ctx, api.KeyShow, api.KeyQuery{Key: name}, &key)
 	if err != nil {
 		return key, err
 	}
@@ -69,11 +82,11 @@ func isPossiblyStale(response client.Answer) bool { return response.StateAge != 
 func (r *remote) Encrypt(ctx context.Context, key string, plaintext, additional []byte) (api.EncryptResponse, error) {
 	var result api.EncryptResponse
 	request := api.EncryptRequest{Key: key, Plaintext: plaintext, Additional: additional, Confirm: stale.IsTracked(ctx)}
-	response, err := r.Do(ctx, api.KeyEncrypt, request, &result)
+	response, err := r.client().Do(ctx, api.KeyEncrypt, request, &result)
 	if request.Confirm && errors.Is(err, &api.Error{Code: api.CodeBadRequest}) {
 		// Nodes up to release 0.4.0 reject the Confirm field. Retry without it, leaving the version unconfirmed.
 		stale.Mark(ctx)
-		return r.Client.Encrypt(ctx, key, plaintext, additional)
+		return r.client().Encrypt(ctx, key, plaintext, additional)
 	}
 	if isPossiblyStale(response) {
 		stale.Mark(ctx)
@@ -81,34 +94,49 @@ func (r *remote) Encrypt(ctx context.Context, key string, plaintext, additional 
 	return result, err
 }
 
+func (r *remote) Decrypt(ctx context.Context, key string, ciphertext, additional []byte) ([]byte, error) {
+	return r.client().Decrypt(ctx, key, ciphertext, additional)
+}
+
+func (r *remote) Derive(ctx context.Context, key string, peer []byte) ([]byte, error) {
+	return r.client().Derive(ctx, key, peer)
+}
+
+func (r *remote) Random(ctx context.Context, n int) ([]byte, error) { return r.client().Random(ctx, n) }
+
+func (r *remote) CreateKey(ctx context.Context, spec api.KeyCreateRequest) (api.Key, error) {
+	return r.client().CreateKey(ctx, spec)
+}
+
 func (r *remote) RotateKey(ctx context.Context, name string) (api.Key, error) {
-	return r.KeyRotate(ctx, api.KeyRequest{Key: name})
+	return r.client().KeyRotate(ctx, api.KeyRequest{Key: name})
 }
 
 // handle returns the handle of a key version, bound to ctx. Handles are cached because a version's public key never
 // changes. A ref without a version is looked up every time, since the key may have been rotated.
 func (r *remote) handle(ctx context.Context, ref string) (*client.Key, error) {
+	c := r.client()
 	r.mu.Lock()
-	cached := r.handles[ref]
+	cached := r.handles[handleID{c, ref}]
 	r.mu.Unlock()
 	if cached != nil {
 		return cached.WithContext(ctx), nil
 	}
-	found, err := r.Client.Key(ctx, ref)
+	found, err := c.Key(ctx, ref)
 	if err != nil {
 		return nil, err
 	}
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	versionRef := Ref(found.Name(), uint32(found.Version()))
-	if cached = r.handles[versionRef]; cached != nil {
+	id := handleID{c, Ref(found.Name(), uint32(found.Version()))}
+	if cached = r.handles[id]; cached != nil {
 		// Prefer the handle that another call has cached, so that their signatures can be batched.
 		return cached.WithContext(ctx), nil
 	}
 	if len(r.handles) >= maxHandles {
 		clear(r.handles)
 	}
-	r.handles[versionRef] = found
+	r.handles[id] = found
 	return found.WithContext(ctx), nil
 }
 

@@ -34,6 +34,14 @@ type allExtensions interface {
 
 var _ allExtensions = (*remote)(nil)
 
+func (r *remote) Certificate(ctx context.Context, key string) ([][]byte, error) {
+	return r.client().Certificate(ctx, key)
+}
+
+func (r *remote) SetCertificate(ctx context.Context, key string, chain [][]byte) (api.Key, error) {
+	return r.client().SetCertificate(ctx, key, chain)
+}
+
 func (r *remote) ScheduleRotation(ctx context.Context, name string, every time.Duration) (api.Key, error) {
 	seconds := int64(every / time.Second)
 	if seconds == 0 && every != 0 {

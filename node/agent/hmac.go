@@ -11,6 +11,10 @@ type HMACer interface {
 	HMAC(ctx context.Context, key string, hash crypto.Hash, message []byte) ([]byte, error)
 }
 
+func (r *remote) HMAC(ctx context.Context, key string, hash crypto.Hash, message []byte) ([]byte, error) {
+	return r.client().HMAC(ctx, key, hash, message)
+}
+
 // HMAC implements [HMACer] for the wrapper that [Recorded] returns. It forwards the call and reports its outcome.
 func (r *recordedAll) HMAC(ctx context.Context, key string, hash crypto.Hash, message []byte) ([]byte, error) {
 	return record(r.recorded, ctx, "mac", key, func() ([]byte, error) { return r.all.HMAC(ctx, key, hash, message) })

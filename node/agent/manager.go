@@ -61,6 +61,6 @@ func (r *remote) LabelKey(ctx context.Context, name string, labels map[string]st
 // updateKey sends a request that modifies a key, and returns the updated key.
 func (r *remote) updateKey(ctx context.Context, route string, request any) (api.Key, error) {
 	var key api.Key
-	_, err := r.Do(ctx, route, request, &key)
+	_, err := r.client().Do(ctx, route, request, &key)
 	return key, err
 }

@@ -150,11 +150,11 @@ func runAgent(ctx context.Context, a *cli.App, o agentOptions, command []string)
 	}
 	requests := newRequestLog(a.Err, level)
 	defer requests.flush()
-	session, server, err := connectAgent(ctx, a, o, requests)
+	conn, server, err := connectAgent(ctx, a, o, requests)
 	if err != nil {
 		return err
 	}
-	defer session.Close()
+	defer conn.close()
 	if err := server.checkOptions(ctx); err != nil {
 		return err
 	}
@@ -188,7 +188,10 @@ func runAgent(ctx context.Context, a *cli.App, o agentOptions, command []string)
 		}()
 	}
 	go requests.flushLoop(ctx)
-	go session.RefreshLoop(ctx, time.Tick(fileCheckInterval), requests.logger)
+	go conn.followClusterFile(ctx, time.Tick(fileCheckInterval), func(ctx context.Context, session *cli.Session) {
+		server.origin.setCluster(session.File.Cluster.ID)
+		session.RefreshLoop(ctx, time.Tick(fileCheckInterval), requests.logger)
+	})
 
 	// Pass the sockets' addresses to the command, or else print them.
 	variables := socketVariables(a, o, sockets.list)
@@ -216,10 +219,10 @@ func runAgent(ctx context.Context, a *cli.App, o agentOptions, command []string)
 }
 
 // connectAgent connects to the cluster as the client whose permissions the programs will have, and builds the server.
-// It also makes the process non-dumpable and replaces the default logger. The caller must close the session.
+// It also makes the process non-dumpable and replaces the default logger. The caller must close the connection.
 func connectAgent(
 	ctx context.Context, a *cli.App, o agentOptions, requests *requestLog,
-) (*cli.Session, *agentServer, error) {
+) (*connection, *agentServer, error) {
 	if err := service.SetNonDumpable(); err != nil {
 		return nil, nil, err
 	}
@@ -251,7 +254,8 @@ func connectAgent(
 	}
 
 	slog.SetDefault(requests.logger) // golang.org/x/crypto/ssh/agent logs there
-	custodian := agent.Recorded(agent.FromClient(session.Client), requests.add)
+	conn := newConnection(session, requests.logger)
+	custodian := agent.Recorded(agent.FromClientFunc(conn.client), requests.add)
 	server := &agentServer{custodian: custodian, options: o, stateDir: stateDir, requests: requests}
 	if server.vault, err = vaultConfig(a, o, custodian, session.Signer.Public()); err != nil {
 		session.Close()
@@ -261,12 +265,7 @@ func connectAgent(
 
 	// The origin supplies the PKCS #11 token's key prefix, and the cluster ID from which its serial number is derived.
 	server.origin.prefix = o.prefix
-	if session.File != nil {
-		server.origin.id, server.origin.whoAmI = session.File.Cluster.ID, session.Client.WhoAmI
-	}
-	return session, server, nil
+	server.origin.setCluster(session.File.Cluster.ID)
+	server.origin.whoAmI = func(ctx context.Context) (api.Identity, error) { return conn.client().WhoAmI(ctx) }
+	return conn, server, nil
 }
-
-// fileCheckInterval is how often the agent checks whether to refresh its cluster file, for example after a
-// failed write.
-const fileCheckInterval = 5 * time.Second

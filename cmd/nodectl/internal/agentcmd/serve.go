@@ -204,11 +204,14 @@ func runStdioAgent(ctx context.Context, a *cli.App, o agentOptions) error {
 	requests := newRequestLog(a.Err, slog.LevelWarn)
 	defer requests.flush()
 	go requests.flushLoop(ctx)
-	session, server, err := connectAgent(ctx, a, o, requests)
+	conn, server, err := connectAgent(ctx, a, o, requests)
 	if err != nil {
 		return err
 	}
-	defer session.Close()
+	defer conn.close()
+	go conn.followClusterFile(ctx, time.Tick(fileCheckInterval), func(_ context.Context, session *cli.Session) {
+		server.origin.setCluster(session.File.Cluster.ID)
+	})
 	token, err := server.newPKCS11Server()
 	if err != nil {
 		return err

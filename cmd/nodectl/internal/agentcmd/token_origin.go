@@ -22,13 +22,24 @@ const (
 //
 // tokenOrigin implements pkcs11.Origin.
 type tokenOrigin struct {
-	whoAmI func(context.Context) (api.Identity, error) // nil without a cluster file: the ID is then always empty
+	whoAmI func(context.Context) (api.Identity, error) // queries the current cluster
 	prefix string                                      // the name prefix of the keys that the token shows
 
 	mu        sync.Mutex
-	id        string          // the cluster file's ID, until a node has responded
-	confirmed bool            // id is final
+	fileID    string          // the ID in the current cluster file
+	id        string          // the first cluster file's ID, until a node has responded
+	confirmed bool            // id is final, unless fileID changes
 	waitDone  <-chan struct{} // closed when programs stop waiting for the current lookup; nil if none is running
+}
+
+// setCluster records the ID in the cluster file. If it has changed, the origin is looked up again. The previous origin
+// applies until then, because a rebuilt cluster has the same one.
+func (o *tokenOrigin) setCluster(fileID string) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+	if fileID != o.fileID {
+		o.fileID, o.id, o.confirmed = fileID, cmp.Or(o.id, fileID), false
+	}
 }
 
 // clusterID returns the origin's ID. As long as no node has responded, it falls back to the cluster file's ID, so that
@@ -46,11 +57,12 @@ func (o *tokenOrigin) clusterID() string {
 func (o *tokenOrigin) startLookup() <-chan struct{} {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	if o.whoAmI == nil || o.confirmed || o.waitDone != nil {
+	if o.confirmed || o.waitDone != nil {
 		return o.waitDone
 	}
 	waiting, stopWaiting := context.WithTimeout(context.Background(), originWaitTimeout)
 	o.waitDone = waiting.Done()
+	fileID := o.fileID
 	go func() {
 		defer stopWaiting()
 		ctx, cancel := context.WithTimeout(context.Background(), originLookupTimeout)
@@ -58,9 +70,12 @@ func (o *tokenOrigin) startLookup() <-chan struct{} {
 		identity, err := o.whoAmI(ctx)
 		o.mu.Lock()
 		defer o.mu.Unlock()
-		o.id = cmp.Or(identity.ClusterOrigin, o.id)      // ClusterOrigin is set only in a rebuilt cluster
-		o.confirmed = err == nil && !identity.Rebuilding // ClusterOrigin is unknown until a rebuild has ended
 		o.waitDone = nil
+		// ClusterOrigin is set only in a rebuilt cluster, and is unknown until the rebuild has ended.
+		o.id = cmp.Or(identity.ClusterOrigin, o.id)
+		if err == nil && !identity.Rebuilding && fileID == o.fileID {
+			o.id, o.confirmed = cmp.Or(identity.ClusterOrigin, fileID), true
+		}
 	}()
 	return o.waitDone
 }

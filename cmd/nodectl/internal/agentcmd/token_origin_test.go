@@ -14,7 +14,7 @@ func TestTheTokenOriginIsLookedUpUntilANodeResponds(t *testing.T) {
 	for origin, want := range map[string]string{"": "file", "first": "first"} {
 		synctest.Test(t, func(t *testing.T) {
 			lookups := 0
-			o := &tokenOrigin{id: "file", whoAmI: func(ctx context.Context) (api.Identity, error) {
+			o := &tokenOrigin{fileID: "file", id: "file", whoAmI: func(ctx context.Context) (api.Identity, error) {
 				if lookups++; lookups == 1 {
 					<-ctx.Done()
 					return api.Identity{}, ctx.Err()
@@ -42,4 +42,27 @@ func TestTheTokenOriginIsLookedUpUntilANodeResponds(t *testing.T) {
 			}
 		})
 	}
+}
+
+func TestTheTokenOriginFollowsTheClusterFile(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var identity api.Identity
+		o := &tokenOrigin{whoAmI: func(context.Context) (api.Identity, error) { return identity, nil }}
+		for _, step := range []struct {
+			file     string
+			identity api.Identity
+			want     string
+		}{
+			{"first", api.Identity{}, "first"},
+			{"rebuilt", api.Identity{Rebuilding: true}, "first"},
+			{"rebuilt", api.Identity{ClusterOrigin: "first"}, "first"},
+			{"unrelated", api.Identity{}, "unrelated"},
+		} {
+			identity = step.identity
+			o.setCluster(step.file)
+			if got := o.clusterID(); got != step.want {
+				t.Errorf("%+v: got %q", step, got)
+			}
+		}
+	})
 }

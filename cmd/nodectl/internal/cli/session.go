@@ -62,7 +62,17 @@ type Session struct {
 // Connect opens a session that is configured by the flags and the environment. It requires a cluster file and the
 // caller's key, unless the address is a Unix socket. Close the session with [Session.RefreshAndClose].
 func (a *App) Connect(ctx context.Context) (*Session, error) {
-	s := &Session{App: a}
+	return a.connect(ctx, &Session{App: a})
+}
+
+// Reconnect opens another session from the current content of the cluster file. It reuses the caller's key, so it
+// never prompts. s remains open.
+func (s *Session) Reconnect(ctx context.Context) (*Session, error) {
+	return s.App.connect(ctx, &Session{App: s.App, Signer: s.Signer})
+}
+
+// connect reads the cluster file, creates the client of s and returns s. It loads the caller's key unless s has one.
+func (a *App) connect(ctx context.Context, s *Session) (*Session, error) {
 	var clientUpdatesFile bool
 	var config client.Config
 	var addresses []string
@@ -91,10 +101,9 @@ func (a *App) Connect(ctx context.Context) (*Session, error) {
 	}
 	config.Approval, config.Dial = a.Approval, a.Dial
 	if !isSocket {
-		if s.Signer, err = a.LoadKey(ctx); err != nil {
+		if config.Key, err = s.OperatorKey(ctx); err != nil {
 			return nil, err
 		}
-		config.Key = s.Signer
 		// Setting config.File lets the client save membership changes in the cluster file. Shell completion, which
 		// sets NoPrompt, must not wait for that update.
 		info, err := os.Stat(a.ClusterPath())
