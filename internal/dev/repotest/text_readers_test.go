@@ -44,7 +44,7 @@ var (
 		"internal/caller/callerkey/callerkey.go":             "a decrypted key",
 		"internal/pki/certfile/load.go":                      "textfile.Blocks reads the text",
 		"node/agent/kms/grpc.go":                             "a message",
-		"node/agent/kms/version.go":                          "a file that it has written",
+		"node/agent/kms/state.go":                            "a file that it has written",
 		"node/agent/pkcs11/certificate.go":                   "textfile.Blocks reads the text",
 		"node/agent/pkcs11/wire.go":                          "a message",
 		"node/agent/ssh/identities.go":                       "textfile.Plain reads the text",
