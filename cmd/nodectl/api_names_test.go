@@ -5,7 +5,6 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -22,10 +21,5 @@ func TestAPISpeaksTheStatesLanguage(t *testing.T) {
 	}
 	if !slices.Equal(names, fsm.AllVerbs.Names()) {
 		t.Errorf("verbs %v, the state's are %v", names, fsm.AllVerbs.Names())
-	}
-	for _, code := range api.Codes() {
-		if hints.Default(code) == "" {
-			t.Errorf("%s has no way out", code)
-		}
 	}
 }

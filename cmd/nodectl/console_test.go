@@ -207,7 +207,7 @@ func TestConsoleDeletesOnlyAsConfirmed(t *testing.T) {
 	if shown := c.p.Nodectl(nil, "key", "show", "k"); !strings.Contains(shown, api.VersionEnabled) {
 		t.Error(shown)
 	}
-	if answer := c.Post("key/rotate", proctest.Object{"key": "absent"}); answer.Message == "" || answer.Hint == "" {
+	if answer := c.Post("key/rotate", proctest.Object{"key": "absent"}); answer.Message == "" {
 		t.Errorf("a refusal of the node: %+v", answer)
 	}
 	c.f.set(func(f *fake) { f.age = "2.6" }) // an old policy may have a shorter wait

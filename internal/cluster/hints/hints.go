@@ -4,7 +4,8 @@ package hints
 
 import "github.com/keycustodian/keycustodian/node/api"
 
-// Default returns the hint for an error that has no more specific one, or "" if the code is unknown.
+// Default returns the hint for an error that has no more specific one, or "" if no advice suits every error
+// with that code.
 func Default(code api.Code) string { return byCode[code] }
 
 // RestoreLaterBackup is the hint for embedded nodes whose host program was restored from a backup that predates
@@ -49,15 +50,7 @@ func RejoinEmptiedNode(name, nodectl string) string {
 }
 
 var byCode = map[api.Code]string{
-	api.CodeBadRequest: "correct the request; nothing was changed",
-	api.CodeNotFound:   "check the name with the matching list command, such as nodectl key list",
-	api.CodeExists:     "choose a different name, address or key; one that was used before cannot be reused",
-	api.CodeNotAllowed: "ask an operator to check your permissions (nodectl client list), the key's type and usage " +
-		"(nodectl key show) and the cluster's policy; nodectl client set grants permissions",
-	api.CodeConflict:        "check what has changed in the meantime, then repeat the command without --request-id",
-	api.CodeExpired:         "start again; if the expiry was too early, check the clocks with nodectl cluster status",
 	api.CodeTooMany:         "see docs/reference/all-limits.md for what to do at this limit",
-	api.CodeWrongState:      "check the current state with the matching show or status command",
 	api.CodeUnknownKind:     "upgrade every node to the same version",
 	api.CodeUnapproved:      "send the same request again to start the approval process",
 	api.CodeUnauthenticated: "specify your key with NODECTL_KEY or --key",
@@ -66,19 +59,17 @@ var byCode = map[api.Code]string{
 	api.CodeUnchanged:       "nothing needs to be done",
 	api.CodeLimited: "try again later; an operator can view the limits with nodectl client list, " +
 		"and change them with nodectl client limit",
-	api.CodeTimeout:     "the outcome is unknown: check what happened before you repeat the command",
-	api.CodeSealed:      "run nodectl seal enter (for a PIN, nodectl device enter pin) on that node, then try again",
-	api.CodeNoQuorum:    "bring enough nodes back online to form a quorum, then try again",
-	api.CodeStale:       "the node has had no quorum for too long: bring the other nodes back online, then try again",
-	api.CodeNoDKEK:      "run nodectl dkek create first; " + OrImportDKEK,
-	api.CodeUnsupported: "run nodectl device info --node NODE to see what a device supports",
-	api.CodeWrongPIN:    "before you try again, run nodectl device info to see how many PIN tries are left",
-	api.CodePINBlocked:  "run nodectl device pin unblock on that node",
-	api.CodeDevice:      "run nodectl device info --node NODE to check the device",
+	api.CodeTimeout:    "the outcome is unknown: check what happened before you repeat the command",
+	api.CodeSealed:     "run nodectl seal enter (for a PIN, nodectl device enter pin) on that node, then try again",
+	api.CodeNoQuorum:   "bring enough nodes back online to form a quorum, then try again",
+	api.CodeStale:      "the node has had no quorum for too long: bring the other nodes back online, then try again",
+	api.CodeNoDKEK:     "run nodectl dkek create first; " + OrImportDKEK,
+	api.CodeWrongPIN:   "before you try again, run nodectl device info to see how many PIN tries are left",
+	api.CodePINBlocked: "run nodectl device pin unblock on that node",
+	api.CodeDevice:     "run nodectl device info --node NODE to check the device",
 	api.CodeDecryption: "check that the ciphertext is intact, and that the key, its version (NAME@2) and --aad " +
 		"are those used to encrypt it",
-	api.CodeUnavailable: "run nodectl cluster status to see which nodes are unavailable",
-	api.CodeInternal:    "see the node's log",
+	api.CodeInternal: "see the node's log",
 }
 
 // SeeDiagnosis is appended to an error that does not state its cause. nodectl cluster diagnose removes it from the

@@ -77,8 +77,8 @@ func TestReferenceOfErrors(t *testing.T) {
 
 	rows := [][]string{{"code", "HTTP status", "exit code", "meaning", "what to do"}}
 	for _, code := range slices.Sorted(slices.Values(api.Codes())) {
-		if meanings[code] == "" || hints.Default(code) == "" {
-			t.Errorf("the code %s needs a meaning in this file, and a hint", code)
+		if meanings[code] == "" {
+			t.Errorf("the code %s needs a meaning in this file", code)
 		}
 		rows = append(rows, []string{
 			testpage.Code(string(code)), strconv.Itoa(code.Status()), strconv.Itoa(code.Exit()), meanings[code], testpage.Text(hints.Default(code)),

@@ -29,6 +29,8 @@ func DescribeLoss(o *api.Offsite) string {
 		return "the backup has every change, but cannot be opened without the nodes: " + noDKEKFiles
 	case o.Since.IsZero(): // nothing has changed since the backup
 		amount = "nothing"
+	case o.AtLeast && o.Versions == 0: // a lower bound of zero would sound reassuring
+		amount = "every change since " + words.Time(o.Since) + ", including any new key version"
 	case o.AtLeast: // the counts are lower bounds
 		amount = "at least " + amount
 	}

@@ -254,7 +254,7 @@ func partitionBySetting(
 		}
 	}
 	if unreported != nil {
-		unknown = "the settings of " + list(unreported) + " are not known (no response, or a release before 0.5.0)"
+		unknown = "not checked at " + list(unreported) + ", which reported no settings"
 	}
 	return with, without, unknown
 }
@@ -269,6 +269,9 @@ func assessBackups(st *api.Status) finding {
 	}
 	if gap.AtLeast { // gap.Versions is only a lower bound
 		f.text, f.missingFacts = "at least "+f.text, "too much has changed since the newest backup to count them all"
+		if gap.Versions == 0 {
+			f.text = "some key versions may not be in any backup file"
+		}
 	}
 	switch age := st.Node.Time.Sub(gap.Since); {
 	case gap.Versions == 0 && !gap.AtLeast:

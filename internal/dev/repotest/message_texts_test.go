@@ -32,7 +32,6 @@ var readsMessages = map[string]string{
 	"node/internal/replog/owner.go checkOrRecordOwner":     foreignError,
 
 	"cmd/nodectl/internal/applyfile/read_client.go readHours":     displayOnly,
-	"cmd/nodectl/internal/cli/errors.go suggestsCommand":          displayOnly,
 	"cmd/nodectl/internal/cli/input_files.go SecretFileError":     displayOnly,
 	"cmd/nodectl/internal/console/followers.go recordEvent":       displayOnly,
 	"cmd/nodectl/internal/daemon/hints.go WithStartHint":          displayOnly,

@@ -32,7 +32,7 @@ type errorMapping struct {
 
 const (
 	hintProvision   = "to load the DKEK into the device, run nodectl device replace --node NODE --reason TEXT"
-	hintDisk        = "nothing was changed: free disk space on that node (it resumes by itself), or use another node"
+	hintDisk        = "nothing was changed: free disk space on that node, which then resumes by itself"
 	hintPIN         = "run nodectl device enter pin on that node, then try again"
 	hintHostProgram = "fix the program that embeds this node and restart it: see Replica in the Go package node"
 	hintEmptyFolder = "to join another cluster, start the node with an empty data directory" + hints.KeepDataDir
@@ -45,8 +45,7 @@ func errorMappings() []errorMapping {
 		{replog.ErrOutcomeUnknown, api.CodeTimeout,
 			"retry with the same " + api.HeaderRequest + " header, so that the change is applied only once"},
 		{local.ErrSinkMissing, api.CodeUnavailable, hints.AddSink},
-		{local.ErrAuditSink, api.CodeUnavailable,
-			"use another node; this one resumes automatically when its audit sink works again"},
+		{local.ErrAuditSink, api.CodeUnavailable, "repair that node's audit sink; the node then resumes by itself"},
 		{local.ErrFenced, api.CodeUnavailable, "use the nodes of the recovered cluster; " + hints.SecondCluster},
 		{local.ErrStarting, api.CodeSealed, "try again in a moment"},
 		{local.ErrSealed, api.CodeSealed, hints.Default(api.CodeSealed)},
@@ -74,8 +73,8 @@ func errorMappings() []errorMapping {
 		{local.ErrNotHere, api.CodeUnavailable,
 			"the nodes whose devices hold the key do not respond: see nodectl cluster status"},
 		{local.ErrForbidden, api.CodeForbidden, hints.Default(api.CodeForbidden)},
-		{replog.ErrRemoved, api.CodeUnavailable, "use another node"},
-		{replog.ErrClosed, api.CodeUnavailable, "use another node"},
+		{replog.ErrRemoved, api.CodeUnavailable, "connect to a current member of the cluster"},
+		{replog.ErrClosed, api.CodeUnavailable, "try again when a node is running"},
 		{hostlog.ErrNotAttached, api.CodeNoQuorum,
 			"fix the program that embeds this node: it must call Replica.Attach after opening its log"},
 		{replog.ErrNoLeader, api.CodeNoQuorum, hints.Default(api.CodeNoQuorum)},
@@ -99,12 +98,12 @@ func errorMappings() []errorMapping {
 		{device.ErrNoSOPIN, api.CodeWrongState, "run nodectl device enter so-pin on that node, then try again"},
 		{device.ErrNoPIN, api.CodeSealed, hintPIN},
 		{hsm.ErrDefaultPIN, api.CodeNotAllowed,
-			"stop the node, and set your own PINs with nodectl device pin change --device URI " +
-				"(add --so for the SO-PIN). Then update the node's PIN sources, and start the node"},
+			"choose another PIN. If the device still has the default, stop the node, run nodectl device pin change " +
+				"--device URI (add --so for the SO-PIN), update the node's PIN sources, and start the node"},
 		{hsm.ErrPINBlocked, api.CodePINBlocked, hints.Default(api.CodePINBlocked)},
 		{hsm.ErrDecryption, api.CodeDecryption,
 			"the ciphertext was changed, or belongs to another key, version (NAME@2) or additional data"},
-		{hsm.ErrUnsupported, api.CodeUnsupported, hints.Default(api.CodeUnsupported)},
+		{hsm.ErrUnsupported, api.CodeUnsupported, "run nodectl device info --node NODE to see what a device supports"},
 		{hsm.ErrBadInput, api.CodeBadRequest, ""},
 		{hsm.ErrTooLarge, api.CodeTooLarge,
 			"for sign or mac, pass a hash of the data. For encrypt, pass a random data key and encrypt the " +
@@ -115,8 +114,7 @@ func errorMappings() []errorMapping {
 		{hsm.ErrNotLoggedIn, api.CodeSealed, hintPIN},
 		{context.DeadlineExceeded, api.CodeTimeout,
 			"check whether the request took effect; to retry a change, use the same " + api.HeaderRequest + " header"},
-		{context.Canceled, api.CodeUnavailable,
-			"the node is stopping or the request was cancelled: use another node"},
+		{context.Canceled, api.CodeUnavailable, "the node is stopping or the request was cancelled: try again"},
 	}
 }
 

@@ -45,7 +45,7 @@ func TestWhatIsToBeTriedAgainSaysSo(t *testing.T) {
 		c.Eventually("its disk is full", func() bool { return clustertest.StatusOnSocket(t.Context(), stuck.Node).Node.State == api.StateUnready })
 		refused := b.Post(stuck, "/v1/keys", api.KeyCreateRequest{Name: "k2", Type: "aes-256"})
 		clustertest.WantCode(t, refused, api.CodeNoQuorum)
-		if said := refused.APIError(); !strings.Contains(said.Message, "cannot be written") || !strings.Contains(said.Hint, "another node") {
+		if said := refused.APIError(); !strings.Contains(said.Message, "cannot be written") || !strings.Contains(said.Hint, "free disk space") {
 			t.Errorf("%+v", said)
 		}
 		fill(false)
@@ -66,7 +66,7 @@ func TestSlotsThatCannotBeReservedAreToBeTriedElsewhere(t *testing.T) {
 		})
 		refused := clustertest.NewBrowser(t, c, c.Operators[0].Key).Post(m, "/v1/keys", api.KeyCreateRequest{Name: "k", Type: "ecdsa-p256"})
 		clustertest.WantCode(t, refused, api.CodeNoQuorum)
-		if said := refused.APIError(); !strings.Contains(said.Message, syscall.ENOSPC.Error()) || !strings.Contains(said.Hint, "another node") {
+		if said := refused.APIError(); !strings.Contains(said.Message, syscall.ENOSPC.Error()) || !strings.Contains(said.Hint, "free disk space") {
 			t.Errorf("%+v", said)
 		}
 	})

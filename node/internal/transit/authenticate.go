@@ -16,7 +16,7 @@ import (
 
 var errUnknownToken = &api.Error{
 	Code: api.CodeForbidden, Message: "no client has this token",
-	Hint: "ask an operator to create a token with nodectl client add --token",
+	Hint: "check that the token is complete and from this cluster; operators issue tokens with nodectl client add",
 }
 
 var errRebuilding = &api.Error{

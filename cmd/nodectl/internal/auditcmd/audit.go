@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"io/fs"
 	"slices"
 	"strings"
 	"time"
@@ -15,6 +16,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/internal/cluster/causes"
+	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -55,7 +57,7 @@ audit-required in nodectl run --help. Check a sink's files with nodectl audit ve
 			if query.Until, err = parseTime("--until", query.Until, now); err != nil {
 				return err
 			}
-			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
+			err = a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 				all, err := fetchRecords(ctx, s, query)
 				if err != nil {
 					return err
@@ -67,6 +69,10 @@ audit-required in nodectl run --help. Check a sink's files with nodectl audit ve
 				}
 				return a.PrintResult(all, func(w io.Writer) { render(w, all.Records) })
 			})
+			if pathErr, ok := errors.AsType[*fs.PathError](err); ok && pathErr.Path == secret.RedactKeyPath(a.Key) {
+				return cli.WithHint("--key is your own key file; to select the records of a key, pass --key-name", err)
+			}
+			return err
 		},
 	}
 	f := c.Flags()

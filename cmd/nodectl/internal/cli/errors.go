@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"errors"
@@ -94,7 +95,7 @@ func ExitCode(err error) int {
 }
 
 // HintFor returns advice on what the user can do about err. The order of the cases matters, because one error can match
-// several. An unrecognised error gets generic advice. The result can be empty, as when the message has its own advice.
+// several. The result is empty if no advice is known to suit the error.
 func (a *App) HintFor(err error) string {
 	var hintErr *hints.Error
 	var usageErr *UsageError
@@ -126,10 +127,7 @@ func (a *App) HintFor(err error) string {
 		return "the node is too old for this command: upgrade it (docs/tasks/upgrade.md), " +
 			"or specify a newer node with --addr"
 	case errors.As(err, &apiErr):
-		if apiErr.Hint == "" && !suggestsCommand(apiErr) {
-			return hints.Default(apiErr.Code)
-		}
-		return apiErr.Hint
+		return cmp.Or(apiErr.Hint, hints.Default(apiErr.Code))
 	case errors.As(err, &untrustedKeyErr):
 		return "the cluster file may be out of date, or a different host is at that address: " +
 			"compare fingerprints with nodectl cluster members -o wide on a node you trust"
@@ -164,7 +162,7 @@ func (a *App) HintFor(err error) string {
 	case errors.Is(err, context.Canceled):
 		return "the command was interrupted; you can run it again"
 	}
-	return "try again, or check the cluster with nodectl cluster status"
+	return ""
 }
 
 // SocketHint is the hint for a user who may not open a node's socket.
@@ -186,13 +184,6 @@ func IsPeerPortError(err error) bool {
 // responded to the handshake with something other than TLS.
 func isForeignServerError(err error) bool {
 	return errors.Is(err, syscall.ECONNRESET) || errors.Is(err, io.EOF) || errors.As(err, new(tls.RecordHeaderError))
-}
-
-// suggestsCommand reports whether a node rejected a request with a message that already names a nodectl command. The
-// default hint for the error code would then be misleading.
-func suggestsCommand(apiErr *api.Error) bool {
-	return (apiErr.Code == api.CodeBadRequest || apiErr.Code == api.CodeWrongState || apiErr.Code == api.CodeExists) &&
-		strings.Contains(apiErr.Message, "nodectl ")
 }
 
 // LowerFirst converts the first letter of text to lower case if the rest of the first word consists of lower-case ASCII

@@ -1,25 +1,29 @@
 package cli_test
 
 import (
+	"errors"
 	"io/fs"
 	"strings"
 	"syscall"
 	"testing"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// If a refusal already says what to do, nodectl adds no general hint.
-func TestNoGeneralHintBelowTheWayOut(t *testing.T) {
-	for _, code := range []api.Code{api.CodeBadRequest, api.CodeWrongState, api.CodeExists} {
-		for message, want := range map[string]string{"it is none": hints.Default(code), "it is none: nodectl device list --local shows it": ""} {
-			if got := new(cli.App).HintFor(&api.Error{Code: code, Message: message}); got != want {
-				t.Errorf("%s, %q: %q", code, message, got)
-			}
+// Errors with these codes have too many causes for one hint.
+func TestNoHintThatMayNotSuitTheError(t *testing.T) {
+	for _, code := range []api.Code{
+		api.CodeBadRequest, api.CodeNotFound, api.CodeExists, api.CodeNotAllowed, api.CodeConflict, api.CodeExpired,
+		api.CodeWrongState, api.CodeUnsupported, api.CodeUnavailable,
+	} {
+		if got := new(cli.App).HintFor(&api.Error{Code: code, Message: "refused"}); got != "" {
+			t.Errorf("%s: %q", code, got)
 		}
+	}
+	if got := new(cli.App).HintFor(errors.New("unrecognised")); got != "" {
+		t.Errorf("an unrecognised error: %q", got)
 	}
 	if lost := (&api.Error{Code: api.CodeTimeout, Message: "look with nodectl device info"}); new(cli.App).HintFor(lost) == "" {
 		t.Error("an unknown outcome goes without its hint")

@@ -115,6 +115,8 @@ func unlockKeyFile[T any](
 	return key, WithHint(hint, err)
 }
 
+var errPassphrasesDiffer = errors.New("the two passphrases differ")
+
 // These are the values of the confirm argument of [App.PassphraseSource].
 const (
 	promptOnce  = false
@@ -157,7 +159,7 @@ func (a *App) PassphraseSource(confirm bool) (secret.Source, error) {
 		defer second.Wipe()
 		if !first.Equal(second) {
 			first.Wipe()
-			return nil, errors.New("the two passphrases differ")
+			return nil, errPassphrasesDiffer
 		}
 		return first, nil
 	}, nil
@@ -200,7 +202,9 @@ func GenerateKey(
 // encryptKey encrypts a key file with a passphrase, in age's armoured scrypt format.
 func encryptKey(ctx context.Context, plain []byte, passphrase secret.Source) ([]byte, error) {
 	passphrases, err := callerkey.FetchPassphrases(ctx, passphrase)
-	if err != nil {
+	if errors.Is(err, errPassphrasesDiffer) {
+		return nil, WithHint("run the command again, and type the same passphrase twice", err)
+	} else if err != nil {
 		return nil, WithHint("pass --passphrase-file, or run the command on a terminal to be prompted", err)
 	}
 	// passphrases[0] is the user's passphrase. The rest are variants that are only tried for decryption.

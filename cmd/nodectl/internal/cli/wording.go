@@ -96,7 +96,7 @@ var (
 	quotedOrPlain = regexp.MustCompile(`"(\\.|[^"\\])*"?|[^"]+`)
 	// ceremonyFailure matches the errors that contain a ceremony's detail and no reason that a user wrote.
 	ceremonyFailure = regexp.MustCompile(
-		`^(ceremony \w+ ended: (failed|void): |the new DKEK shares |(the )?device )`)
+		`^(ceremony \w+ ended: (failed|void): |the new DKEK shares |(node \S+: )?(the )?device )`)
 )
 
 // Label returns both forms of a row label, and preserves its indent.

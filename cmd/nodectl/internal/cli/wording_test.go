@@ -60,6 +60,9 @@ func TestRewordingSparesPipesAndUsersText(t *testing.T) {
 			t.Errorf("got %#v, want %#v", c.got, want)
 		}
 	}
+	if !ceremonyFailure.MatchString("node a: device S holds in slot 1") {
+		t.Error("ceremonyFailure must match a detail that a node returns as an error")
+	}
 	if !ceremonyFailure.MatchString("ceremony ab ended: void: x") || ceremonyFailure.MatchString("ceremony ab ended: denied: device x") {
 		t.Error("ceremonyFailure must match failures, and no denial")
 	}

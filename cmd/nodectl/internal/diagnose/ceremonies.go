@@ -38,11 +38,14 @@ func (c Cause) AwaitsApprovals() bool { return c.awaitsApprovals }
 // does not identify the ceremony's device. Otherwise the result is replaceAdvice itself.
 func (e *examination) unlessProvisioning(replaceAdvice string) string {
 	for _, c := range e.bestStatus.Ceremonies {
-		if c.Kind == fsm.CeremonyProvision.String() {
-			return "check whether ceremony " + c.ID + " is already provisioning the device: " +
-				"nodectl ceremony show " + c.ID +
-				"; only if not: " + replaceAdvice
+		if c.Kind != fsm.CeremonyProvision.String() {
+			continue
 		}
+		step := "is provisioning a device: nodectl ceremony show "
+		if c.State == api.CeremonyOpen {
+			step = "needs approval to provision a device: nodectl ceremony approve "
+		}
+		return "ceremony " + c.ID + " " + step + c.ID + "; only if it is for another device: " + replaceAdvice
 	}
 	return replaceAdvice
 }

@@ -194,16 +194,16 @@ func (e *examination) findShareShortage() {
 			fix = keyRecovery.Advice
 		}
 		e.report(localdevice.VerdictBroken, noNode, "shares",
-			fmt.Sprintf("a dead device cannot be replaced%s: %s. %d more must come back",
+			fmt.Sprintf("no device could be replaced now%s: %s. %d more must come back",
 				caveat, provisioning.Why, missing), fix)
 	case e.bestStatus.Quorum && keyRecovery != nil && keyRecovery.Way != api.ByShares:
 		// Enough holders are listed, but the node reports that recovery needs more than the reachable holders' shares.
-		e.report(localdevice.VerdictBroken, noNode, "shares", "a dead device cannot be replaced: "+provisioning.Why,
+		e.report(localdevice.VerdictBroken, noNode, "shares", "no device could be replaced now: "+provisioning.Why,
 			keyRecovery.Advice)
 	case e.bestStatus.Quorum:
 		if !provisioning.Possible {
 			e.report(localdevice.VerdictBroken, noNode, "shares",
-				"a dead device cannot be replaced: "+provisioning.Why, "fix the problems listed above")
+				"no device could be replaced now: "+provisioning.Why, "fix the problems listed above")
 		}
 		e.findLostFaultTolerance()
 	}

@@ -238,7 +238,7 @@ func TestDiagnoseConcludes(t *testing.T) {
 			"ok//cluster/"}},
 		"a share too few": {func(a, b, c *NodeProbe) {
 			a.status.Restore = api.Restore{Needed: 2, Holders: []string{"a"}, Why: "shares are lost"}
-		}, []string{"broken//shares/a dead device cannot be replaced: shares are lost. 1 more must come back"}},
+		}, []string{"broken//shares/no device could be replaced now: shares are lost. 1 more must come back"}},
 		"shares are lost for good": {func(a, b, c *NodeProbe) {
 			a.status.Restore = api.Restore{Needed: 2, Holders: []string{"a"}, Why: "shares are lost"}
 			a.status.Warnings, a.status.Topics = []string{"beyond reach"}, []api.Topic{api.TopicLost}
@@ -395,11 +395,11 @@ func TestAdviceForDevices(t *testing.T) {
 		"blank, and a ceremony waits": {func(a, c *NodeProbe) {
 			c.device.State, c.device.KCV = "blank", ""
 			a.status.Ceremonies = []api.Ceremony{{ID: "7", Kind: "provision", State: api.CeremonyOpen}}
-		}, "check whether ceremony 7 is already provisioning the device: nodectl ceremony show 7; only if not: " + replace},
+		}, "ceremony 7 needs approval to provision a device: nodectl ceremony approve 7; only if it is for another device: " + replace},
 		"half filled by a ceremony": {func(a, c *NodeProbe) {
 			c.device.State, c.device.KCV = "shares missing", ""
 			a.status.Ceremonies = []api.Ceremony{{ID: "7", Kind: "provision", State: api.CeremonyApproved}}
-		}, "check whether ceremony 7 is already provisioning the device: nodectl ceremony show 7; only if not: put back"},
+		}, "ceremony 7 is provisioning a device: nodectl ceremony show 7; only if it is for another device: put back"},
 		"another ceremony": {func(a, c *NodeProbe) {
 			c.device.State, c.device.KCV = "blank", ""
 			a.status.Ceremonies = []api.Ceremony{{ID: "7", Kind: "govern", State: api.CeremonyOpen}}

@@ -76,7 +76,8 @@ func NewLastUseReport(ref string, uses api.LastUses, err error) LastUseReport {
 	if len(uses.Used) == 0 {
 		r.addLine("no use of %s is recorded since %s", ref, words.Time(uses.Since))
 	} else {
-		r.addLine("key operations before %s may be missing from this report", words.Time(uses.Since))
+		r.addLine("the nodes' records of key use are complete only since %s; an audit sink may have earlier ones",
+			words.Time(uses.Since))
 	}
 	if len(uses.Silent) > 0 {
 		r.addLine("cannot check whether the key was used on %s: no response, so the key may still be in use there",

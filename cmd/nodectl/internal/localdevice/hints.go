@@ -40,7 +40,7 @@ var deviceHints = []struct {
 		"(see nodectl device list --local); otherwise use another token"},
 	{hsm.ErrInUse, "a node or another program has the device open: " +
 		"query the node over its socket (nodectl device info), or stop it first (systemctl stop keycustodian)"},
-	{hsm.ErrDefaultPIN, "change the default PIN first: " +
+	{hsm.ErrDefaultPIN, "choose another PIN; if the device still has the default, change it first: " +
 		"nodectl device pin change --device URI (with --so for the SO-PIN)"},
 	{hsm.ErrSOPINBlocked, "replace the device: " +
 		"connect a blank one, then run nodectl device replace --node NODE --reason TEXT"},

@@ -53,3 +53,28 @@ func TestInitialisationRequiresLastTryFlag(t *testing.T) {
 		}
 	}
 }
+
+// fixedTriesToken reports fixed retry counters.
+type fixedTriesToken struct {
+	hsm.Device
+	tries hsm.PINTries
+}
+
+func (d fixedTriesToken) Tries(context.Context) (hsm.PINTries, error) { return d.tries, nil }
+
+func TestUnblockIsSuggestedOnlyIfTheSOPINHasASpareTry(t *testing.T) {
+	w := newWard(t)
+	flags := []string{"--device", "card:" + t.TempDir(), "--pin-source", w.source("pin")}
+	w.does(append([]string{"device", "init", "--so-pin-source", w.source("so")}, flags...)...)
+	for soTries, want := range map[int]bool{-1: true, 0: false, 1: false, 2: true} {
+		w.opener = func(ctx context.Context, uri string, seal *hsm.Secret, enrols bool) (hsm.Token, error) {
+			token, err := cardtest.Open(ctx, uri, seal, enrols)
+			token.Device = fixedTriesToken{token.Device, hsm.PINTries{User: 1, SO: soTries}}
+			return token, err
+		}
+		output := w.says(append([]string{"device", "objects"}, flags...)...)
+		if !strings.Contains(output, "--last-try") || strings.Contains(output, "unblock") != want {
+			t.Errorf("with %d SO-PIN tries:\n%s", soTries, output)
+		}
+	}
+}

@@ -242,24 +242,26 @@ func (l *Local) checkCanTryPIN(ctx context.Context, token hsm.Token, kind pinKin
 	if err != nil {
 		return info, l.WithHint(err)
 	}
-	left := tries.User
+	device := info.Kind + " " + info.Serial
 	if kind == soPIN {
-		left = tries.SO
+		return info, l.checkLastTry(device, kind, tries.SO)
 	}
-	return info, l.checkLastTry(info.Kind+" "+info.Serial, kind, left)
+	err = l.checkLastTry(device, kind, tries.User)
+	if err != nil && tries.SO != 0 && tries.SO != 1 { // an unblock needs an SO-PIN with a try to spare
+		err = cli.WithHint(lastTryHint+"; otherwise set a new PIN with the SO-PIN: nodectl device pin unblock", err)
+	}
+	return info, err
 }
+
+const lastTryHint = "if you are sure that the value is correct, pass --last-try"
 
 // checkLastTry returns an error if exactly one try is left and --last-try was not given.
 func (l *Local) checkLastTry(device string, kind pinKind, left int) error {
 	if left != 1 || l.allowLastTry {
 		return nil
 	}
-	what, hint := "SO-PIN", "if you are sure that the value is correct, pass --last-try"
-	if kind != soPIN {
-		what, hint = "PIN", hint+"; otherwise set a new PIN: nodectl device pin unblock"
-	}
-	return cli.WithHint(hint,
-		fmt.Errorf("%s: the %s was not sent, because only one try is left before it is blocked", device, what))
+	return cli.WithHint(lastTryHint,
+		fmt.Errorf("%s: the %s was not sent, because only one try is left before it is blocked", device, kind))
 }
 
 // readPIN reads a PIN from the source that the flag value spec names. If spec is empty, it uses fallback,

@@ -64,8 +64,8 @@ func WithDeviceHint(cfg *settings.Config, err error) error {
 	case errors.Is(err, fs.ErrNotExist):
 		return cli.WithHint(missingDirHint, err)
 	case errors.Is(err, hsm.ErrStorage):
-		return cli.WithHint("the device's file is damaged or was encrypted with a different secret: "+
-			"restore the correct file or secret. If that is impossible, delete the file and run "+
+		return cli.WithHint("restore the correct file, secret or version of this program. "+
+			"Only if that is impossible, move the file to a safe place and run "+
 			"nodectl device replace --node NODE --reason TEXT, which restores its keys from the cluster", err)
 	}
 	return cli.WithHint("correct the device's URI, or plug in the device", err)

@@ -73,8 +73,8 @@ func (f *SourceFlags) Read(ctx context.Context, a *cli.App, flags *Flags) (_ *op
 		if flags.Options.SendShare {
 			return nil, cli.WithHint("--send-share requires your own escrow file and escrow key (--identity)", err)
 		}
-		a.Infof("note: your escrow key cannot decrypt %s, so its share was not checked: "+
-			"its owner can run nodectl dkek check", f.escrowPath)
+		a.Infof("note: the share in %s was not checked, because its escrow key was not found: "+
+			"if the file is yours, pass the key with --identity; otherwise its owner can run nodectl dkek check", f.escrowPath)
 		return source, nil
 	}
 	return source, err

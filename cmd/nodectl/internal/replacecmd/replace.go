@@ -9,6 +9,7 @@ package replacecmd
 import (
 	"context"
 	"io"
+	"strings"
 
 	"github.com/spf13/cobra"
 
@@ -86,10 +87,12 @@ func (o *replaceOptions) parseArgs(ctx context.Context, a *cli.App, args []strin
 		return err
 	}
 	hasRekeyArgs := len(args) > 1 || len(o.rekey.people) > 0 || o.Hosts != api.RekeyHosts{}
+	// If --with has no value, it consumes the next flag, whose own value then looks like a .person file.
+	withConsumedFlag := strings.HasPrefix(o.With, "--") && len(args) > 1
 	switch {
-	case !o.Stolen && (o.Retire || hasRekeyArgs):
+	case !o.Stolen && !withConsumedFlag && (o.Retire || hasRekeyArgs):
 		return cli.UsageErrorf("--retire, --writer, --checker, --person and .person files require --stolen")
-	case !o.Stolen && o.With == "":
+	case !o.Stolen && (o.With == "" || withConsumedFlag):
 		return cli.UsageErrorf("--with is required: pass the code that nodectl node setup printed on the new machine")
 	}
 	o.Escrow, err = o.rekey.readPeople(ctx, a, args[1:])

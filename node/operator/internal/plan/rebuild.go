@@ -61,13 +61,14 @@ func (s *Import) Describe(step *Step) (Facts, error) {
 	if age > time.Hour {
 		age = age.Round(time.Hour)
 	}
-	headline := fmt.Sprintf("the backup is %s old (%s): newer keys are missing, and keys and clients "+
-		"that were revoked since then will work again", words.Duration(age), words.Time(s.Made))
+	headline := fmt.Sprintf("the backup is %s old (%s): any key created since then will be missing, and "+
+		"anything revoked since then will work again, so use the newest backup",
+		words.Duration(age), words.Time(s.Made))
 	facts := Facts{
 		Text:    "import " + words.Count(s.Versions, "key version") + " from the backup",
 		Details: []string{"hash of the backup: " + s.Backup, "digest of the keys: " + s.Digest},
 		Warnings: []string{headline, "the keys will count as imported, so a single operator can add a wrapped key " +
-			"of their choice as a key's next version; to prevent this, rotate the key"},
+			"of their choice as a key's next version; rotating a key prevents this, but is optional"},
 		Headline: headline, Evidence: ByAuthor,
 	}
 	if s.Unsigned {

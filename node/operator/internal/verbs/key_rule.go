@@ -63,7 +63,7 @@ func (v *Verbs) SetKeyRule(ctx context.Context, params api.KeyRuleRequest) (api.
 			}
 			_, err := v.Client.KeyShow(v.WithTrace(ctx), api.KeyQuery{Key: params.Key})
 			if errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
-				v.Notef("key %s does not exist yet; the approval rule will apply once the key is created", params.Key)
+				v.Notef("the approval rule will apply as soon as key %s is created or restored", params.Key)
 			}
 		} else if unchanged { // there is no rule to remove; check that the key exists, in case its name is mistyped
 			if _, err := v.Client.KeyShow(v.WithTrace(ctx), api.KeyQuery{Key: params.Key}); err != nil {

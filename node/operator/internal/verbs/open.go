@@ -106,7 +106,8 @@ func (v *Verbs) open(ctx context.Context, prepare func(fsm.OperatorSet) (intent,
 		// If an existing ceremony blocks the request, explain why it could not be reused.
 		for other, differenceErr := range differences {
 			if causes.MentionsCeremony(err, other) {
-				err = fmt.Errorf("%w. That ceremony differs from your request: %v", err, differenceErr)
+				return opened, hints.Wrap("finish or deny that ceremony first; see nodectl ceremony show "+other,
+					fmt.Errorf("%w. That ceremony differs from your request: %v", err, differenceErr))
 			}
 		}
 		return opened, hints.WrapIfCode(api.CodeWrongState,

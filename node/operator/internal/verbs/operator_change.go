@@ -63,7 +63,7 @@ func (v *Verbs) Govern(ctx context.Context, params api.GovernRequest) (api.Cerem
 			got := next
 			got.Approvals, got.Operators = request.Proposal.Approvals, request.Proposal.Operators
 			if got.Digest() != next.Digest() {
-				return errors.New("the node proposed operators or a number of approvals that you did not request")
+				return errors.New("the ceremony proposes operators or a number of approvals that you did not request")
 			}
 			return verify.ProposedPolicy(policy, request.Proposal)
 		}

@@ -86,8 +86,10 @@ func IsRekeyAwaitingEscrow(rekey *api.Rekey) bool {
 func NextToReprovision(status api.Status, withoutEscrow bool) (next []safety.Device, waitReason string, err error) {
 	if IsRekeyAwaitingEscrow(status.DKEK.Rekey) && !withoutEscrow {
 		return nil, "", session.NewBlocked(session.GuardEscrow,
-			"run nodectl dkek escrow or nodectl dkek export, then nodectl cluster backup. Keep the old files until "+
-				"you have that backup. Then run nodectl dkek rekey again. To skip the escrow, pass --without-escrow",
+			"if an unfinished nodectl node replace includes the escrow, run that command again. Otherwise run "+
+				"nodectl dkek escrow or nodectl dkek export, then nodectl cluster backup. Keep the old files until "+
+				"you have that backup. Then repeat nodectl dkek rekey with the same flags, including any "+
+				"--accept-outage. To skip the escrow, add --without-escrow",
 			errors.New("the new DKEK has no escrow or share files, and the old files cannot decrypt backups taken "+
 				"after the last device is reprovisioned. Keys cannot be created or rotated until the rekey resumes"))
 	}
