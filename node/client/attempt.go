@@ -53,6 +53,9 @@ func (c *Client) tryAddress(ctx context.Context, address string, call *call, rea
 		if !mayRetry || !isConnectionLost(err) || (mayBeApplied && !tcpTimedOut) {
 			return answer, body, err
 		}
+		if hooks.hasAlternative && hooks.probes.seemsHung(err) {
+			return answer, body, err // the probe had a new connection, so another new one would time out too
+		}
 		hooks.repeated = true
 		select {
 		case <-time.After(mathrand.N(backoff)):
@@ -168,7 +171,7 @@ func readBody(resp *http.Response) ([]byte, error) {
 // list of cluster members.
 func (c *Client) exchange(req *http.Request, call *call, read func(io.Reader) error,
 	hooks requestHooks) (Answer, []byte, error) {
-	ctx, stopProbes := c.whileAlive(req, hooks.probeLate)
+	ctx, stopProbes := c.whileAlive(req, call, hooks)
 	defer stopProbes()
 	var resp *http.Response
 	var body []byte

@@ -106,9 +106,12 @@ func WithRequestID(ctx context.Context, id [16]byte) context.Context {
 // can reach each other. After a rejection with [api.CodeLimited], Do tries no further node and does not wait
 // for the limit to reset. api.Error.RetryAfterSeconds specifies when to retry.
 //
-// If a node has not responded after a second, Do sends it a liveness probe, and repeats that every five
-// seconds. If a probe takes more than a second, any read-only request is also sent to the next address, unless
-// its response is streamed. If a probe takes more than five seconds, Do gives up on the node.
+// If a node has not responded after a second, or half a second for a lookup, Do sends it a liveness probe, and
+// repeats that every two seconds. If a probe takes more than a second, any read-only request is also sent to the
+// next address, unless its response is streamed. If a probe takes more than five seconds, Do gives up on the node.
+//
+// For the next minute, requests try a node last if it left both a request and a probe unanswered. The same applies
+// if ctx ends after the node has shown no sign of life for at least 150 ms.
 //
 // If the node's host acknowledges nothing on a connection for five seconds, for example because a firewall has
 // dropped the connection, Do resends the request on a new one. On systems other than Linux, it detects this only
@@ -210,6 +213,10 @@ func (r *round) awaitResult(ctx, roundCtx context.Context, cancel context.Cancel
 		}
 
 		if ctx.Err() != nil {
+			// A caller whose timeout expires before a probe can be late would otherwise never reach another node.
+			if attempt.wasSilent() {
+				c.avoid(address)
+			}
 			return Answer{}, fmt.Errorf("client: %s: %w", call.route.Name, ctx.Err())
 		}
 		if errors.As(err, new(*SSHAgentError)) { // connecting to the next node would prompt the key's user again

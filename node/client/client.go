@@ -148,6 +148,7 @@ type Client struct {
 	trustedKeys    map[Fingerprint]bool     // the trusted server keys: the members', and their verified rotations
 	noQuorumAt     time.Time                // when a lookup last found no node with a quorum
 	preferred      int                      // the index of the address to try first
+	avoidUntil     map[string]time.Time     // the addresses to try last, because their nodes seem to hang
 	meanLatency    map[string]time.Duration // a moving average, by route
 	peakLatency    map[string]time.Duration // a decaying maximum, by call.latencyKey; only for slow calls
 }
@@ -165,7 +166,7 @@ func New(config Config) (*Client, error) {
 		},
 		addresses: append([]string(nil), config.Addresses...), routes: map[string]api.Route{},
 		meanLatency: map[string]time.Duration{}, peakLatency: map[string]time.Duration{},
-		probeDelay: probeDelay, probeTimeout: probeTimeout,
+		probeDelay: probeDelay, probeTimeout: probeTimeout, avoidUntil: map[string]time.Time{},
 	}
 	if c.timeout == 0 {
 		c.timeout = 150 * time.Second
@@ -258,25 +259,27 @@ func (c *Client) closeIdle() {
 }
 
 // Addresses returns the addresses in the order in which the next request tries them. With an [SSHAgentKey], those
-// with an open connection come first, because a new connection requires a signature from ssh-agent.
+// with an open connection come first, because a new connection requires a signature from ssh-agent. The addresses of
+// nodes that recently seemed to hang come last.
 func (c *Client) Addresses() []string {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	addresses := append(append([]string(nil), c.addresses[c.preferred:]...), c.addresses[:c.preferred]...)
 	if c.links != nil {
-		return c.links.openFirst(addresses)
+		addresses = c.links.openFirst(addresses)
 	}
-	return addresses
+	return c.avoidedLastLocked(addresses)
 }
 
-// Prefer makes requests try address first, until another address responds in its place. It does nothing if
-// address is not one of the client's addresses.
+// Prefer makes requests try address first, until another address responds in its place or its node seems to
+// hang. It does nothing if address is not one of the client's addresses.
 func (c *Client) Prefer(address string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for i, a := range c.addresses {
 		if a == address {
 			c.preferred = i
+			delete(c.avoidUntil, address)
 		}
 	}
 }

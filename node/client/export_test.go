@@ -38,3 +38,6 @@ const Soon = minHedgeDelay
 
 // AwaitRefresh returns when the refresh in the background has ended.
 func (c *Client) AwaitRefresh() { c.refresher.wait(true) }
+
+// SetProbeTransport replaces the transport for liveness probes.
+func (c *Client) SetProbeTransport(transport http.RoundTripper) { c.probe.Transport = transport }

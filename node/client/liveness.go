@@ -3,9 +3,14 @@ package client
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
+	"maps"
 	"net/http"
+	"slices"
 	"strconv"
+	"sync/atomic"
+	"syscall"
 	"time"
 
 	"github.com/keycustodian/keycustodian/internal/text/words"
@@ -22,9 +27,11 @@ const (
 	// probeDelay is how long a request waits for its response before the client probes the node. It is also how
 	// long a probe may take before it counts as late, since a node that is not busy responds within that time.
 	probeDelay = time.Second
-	// probeTimeout is how long a node has to respond to a probe, and the pause after a successful one. It is
-	// also how long a connection may go without a TCP acknowledgement.
+	// probeTimeout is how long a node has to respond to a probe. It is also how long a connection may go without
+	// a TCP acknowledgement.
 	probeTimeout = 5 * time.Second
+	// avoidTTL is how long a node that seems to hang is tried only after all the others.
+	avoidTTL = time.Minute
 )
 
 // unresponsiveError means that a node did not respond to liveness probes, although it may accept connections.
@@ -42,6 +49,8 @@ func (e *unresponsiveError) Unwrap() error { return e.cause }
 type requestHooks struct {
 	connected func() // called when there is a connection, after which the request may reach the node
 	probeLate func() // called when the node has not responded to a probe within probeDelay
+	// probes receives the results of the liveness probes. It must not be nil.
+	probes *probeStatus
 	// gotEstimate, if set, is called when the node announces how long its response will take.
 	gotEstimate func(time.Duration)
 	// notForwarded, if set, is called if the node had to queue a key operation that it could not forward to another.
@@ -52,6 +61,14 @@ type requestHooks struct {
 	repeated bool
 	// noReconnect prevents a retry at this address if the connection breaks.
 	noReconnect bool
+	// hasAlternative is set if there is another address to try after this one.
+	hasAlternative bool
+}
+
+// probeStatus is what the liveness probes of one request have shown about its node.
+type probeStatus struct {
+	answered atomic.Bool // the node has responded to a probe
+	late     atomic.Bool // the latest probe is overdue
 }
 
 // handleInterim passes the time estimate of a 1xx response to gotEstimate. It ignores implausible values.
@@ -64,20 +81,31 @@ func (h requestHooks) handleInterim(header http.Header) {
 }
 
 // whileAlive returns a context for req that is cancelled, with an unresponsiveError as its cause, if the node
-// stops responding to probes. It calls probeLate each time a probe takes longer than c.probeDelay. The caller
-// must call the returned function to stop the probes.
-func (c *Client) whileAlive(req *http.Request, probeLate func()) (context.Context, context.CancelFunc) {
+// stops responding to probes. It calls hooks.probeLate each time a probe takes longer than c.probeDelay. The
+// caller must call the returned function to stop the probes.
+func (c *Client) whileAlive(req *http.Request, call *call, hooks requestHooks) (context.Context, context.CancelFunc) {
 	ctx, cancel := context.WithCancelCause(req.Context())
-	watch := time.AfterFunc(c.probeDelay, func() {
+	firstDelay := c.probeDelay
+	if call.isLookup() { // a lookup waits for no device, so a delay is suspicious sooner
+		firstDelay /= 2
+	}
+	watch := time.AfterFunc(firstDelay, func() {
 		for ctx.Err() == nil {
-			late := time.AfterFunc(c.probeDelay, probeLate)
+			late := time.AfterFunc(c.probeDelay, func() {
+				hooks.probes.late.Store(true)
+				hooks.probeLate()
+			})
 			err := c.awaitAlive(ctx, req)
 			late.Stop()
 			if err != nil {
 				cancel(&unresponsiveError{c.probeTimeout, err})
+				return
 			}
+			hooks.probes.answered.Store(true)
+			hooks.probes.late.Store(false)
+			// The node may hang just after this probe. The pause adds to the time until the client notices that.
 			select {
-			case <-time.After(c.probeTimeout):
+			case <-time.After(2 * c.probeDelay):
 			case <-ctx.Done():
 			}
 		}
@@ -86,6 +114,31 @@ func (c *Client) whileAlive(req *http.Request, probeLate func()) (context.Contex
 		watch.Stop()
 		cancel(nil)
 	}
+}
+
+// seemsHung reports whether an attempt that ended with err was abandoned, or timed out, while a probe was overdue.
+func (s *probeStatus) seemsHung(err error) bool {
+	if err == nil || !s.late.Load() || errors.As(err, new(*api.Error)) {
+		return false
+	}
+	return !isConnectionLost(err) || errors.Is(err, syscall.ETIMEDOUT)
+}
+
+// avoid makes requests try address last, until avoidTTL has passed or [Client.Prefer] is called for it.
+func (c *Client) avoid(address string) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.avoidUntil[address] = time.Now().Add(avoidTTL)
+}
+
+// avoidedLastLocked moves the addresses that the client avoids to the end. It overwrites its argument.
+func (c *Client) avoidedLastLocked(addresses []string) []string {
+	maps.DeleteFunc(c.avoidUntil, func(_ string, until time.Time) bool { return !time.Now().Before(until) })
+	if len(c.avoidUntil) > 0 {
+		// The other addresses have the zero time. If all are avoided, the one that failed longest ago comes first.
+		slices.SortStableFunc(addresses, func(a, b string) int { return c.avoidUntil[a].Compare(c.avoidUntil[b]) })
+	}
+	return addresses
 }
 
 // awaitAlive waits up to c.probeTimeout for the node of req to respond to a probe. It retries after an error,

@@ -141,7 +141,7 @@ func (c *Client) voterOf(ctx context.Context, voters []api.Endpoint, address str
 	var rotations api.Successions
 	cluster, _ := hex.DecodeString(c.cluster) // without the ID, no signature is valid
 	_, body, err := c.tryAddress(ctx, address, &call{route: c.routes[api.ClusterSuccessions]}, nil,
-		requestHooks{probeLate: func() {}})
+		requestHooks{probeLate: func() {}, probes: &probeStatus{}})
 	if err != nil || parseResponse(body, &rotations) != nil {
 		return ""
 	}

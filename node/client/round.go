@@ -62,9 +62,16 @@ type outcome struct {
 	body    []byte
 	err     error
 	latency time.Duration
+	// probeAnswered is set if the node responded to a liveness probe during the attempt.
+	probeAnswered bool
 	// The remaining fields are set only on success, and if round.identify is set.
 	serverKey Fingerprint // the key that the server presented
 	voter     string      // the result of round.identify
+}
+
+// wasSilent reports whether the node showed no sign of life for longer than a healthy one needs to respond.
+func (o outcome) wasSilent() bool {
+	return o.latency >= minHedgeDelay && !o.probeAnswered && o.answer.Node == ""
 }
 
 func (c *Client) newRound(call *call, addresses []string, response any, isSecondRound bool) *round {
@@ -132,7 +139,8 @@ func (r *round) prepareAttempt(ctx context.Context, onSlow func()) func() {
 	return func() {
 		start := time.Now()
 		// An attempt becomes slow when a liveness probe is late or, for a key operation, when hedgeTimer fires.
-		hooks := requestHooks{probeLate: markSlow, repeated: i > 0 || r.isSecondRound, noReconnect: r.noReconnect}
+		hooks := requestHooks{probeLate: markSlow, repeated: i > 0 || r.isSecondRound, noReconnect: r.noReconnect,
+			probes: &probeStatus{}, hasAlternative: i+1 < len(r.addresses)}
 		// Client.links is non-nil if the client's own key is in ssh-agent. Such a client has no hedge timer, because
 		// contacting another node would cost another signature from the agent.
 		if r.call.usesKey() && r.client.links == nil {
@@ -153,6 +161,10 @@ func (r *round) prepareAttempt(ctx context.Context, onSlow func()) func() {
 			err = cmp.Or(r.checkServer(*hooks.serverKey), err)
 		}
 		o := outcome{index: i, answer: answer, body: body, err: err, latency: time.Since(start)}
+		o.probeAnswered = hooks.probes.answered.Load()
+		if hooks.probes.seemsHung(err) {
+			r.client.avoid(r.addresses[i])
+		}
 		reportToBalancer(o.latency, err)
 		if r.identify != nil && err == nil {
 			o.serverKey = *hooks.serverKey

@@ -52,7 +52,7 @@ func (c *Client) enterUntraced(ctx context.Context, name string, response any, s
 	req.Header.Set("Content-Type", api.TypeSecrets)
 	// send calls probeLate, which must not be nil, if the node is slow to respond to a liveness probe. There is no
 	// other node to try, so the hook does nothing.
-	answer, content, err := c.send(req, call, nil, requestHooks{probeLate: func() {}})
+	answer, content, err := c.send(req, call, nil, requestHooks{probeLate: func() {}, probes: &probeStatus{}})
 	if err == nil {
 		err = call.parse(content, response)
 	}

@@ -202,7 +202,8 @@ func showKey(ctx context.Context, r *request, q *api.KeyQuery) (api.Key, error) 
 	if err != nil {
 		return api.Key{}, err
 	}
-	r.node.RefreshReports(ctx, r.view) // the members' reports show which devices refuse the key
+	// The members' cached reports show which devices refuse the key. A poll would make every lookup wait for a
+	// member that hangs.
 	return r.keyToWire(key, version.N), nil
 }
 

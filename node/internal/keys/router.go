@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"runtime"
+	"slices"
 	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
@@ -53,6 +54,7 @@ type routeTarget struct {
 	member           *fsm.Member           // the device's owner; nil for this node's own device
 	work             balance.OperationKind // classifies the operation, for estimating its duration
 	tried            bool                  // an attempt was started; reset if the member declines it
+	unreachable      bool                  // the member did not respond to the latest poll of its status
 	wasBusy          bool                  // the member has declined once, and may not decline again
 	expectedDuration time.Duration         // the estimate made when the last attempt started
 }
@@ -186,7 +188,12 @@ func (r *operationRouter) prepareTargets(caller local.Caller, localErr error) er
 	}
 
 	for _, peer := range k.forwardCandidates(auth) {
-		r.targets = append(r.targets, &routeTarget{member: peer, work: auth.workFor(r.op.Verb, r.op.Input, peer.ID)})
+		target := &routeTarget{member: peer, work: auth.workFor(r.op.Verb, r.op.Input, peer.ID)}
+		target.unreachable = !k.node.IsReachable(peer.ID)
+		if target.unreachable {
+			k.node.RefreshReportsInBackground() // so that the peer receives work soon after it returns
+		}
+		r.targets = append(r.targets, target)
 		// A peer that was slow or busy may receive no more operations, and then only a poll shows that
 		// it has recovered. If such a poll is due, TryBeginPoll marks it as started and returns true.
 		if k.peerLoads.TryBeginPoll(peer.ID) {
@@ -271,7 +278,8 @@ func (r *operationRouter) nextCall() (hedgedCall[attemptOutcome], bool) {
 // cost of the runner-up, or 0 if there is none.
 //
 // Normally the cheapest untried device is picked. However, while a slow attempt is in flight, the
-// local device is picked if it is untried, and the runner-up's cost is reported as 0.
+// local device is picked if it is untried, and the runner-up's cost is reported as 0. An unreachable peer is
+// picked only after all other devices, since it would probably delay the operation by a hedge delay.
 func (r *operationRouter) pickTarget() (best *routeTarget, bestLoad balance.Load, runnerUpCost time.Duration) {
 	k := r.keys
 
@@ -284,7 +292,11 @@ func (r *operationRouter) pickTarget() (best *routeTarget, bestLoad balance.Load
 		localLoad.Duration = fastest
 	}
 
+	reachableLeft := slices.ContainsFunc(r.targets, func(t *routeTarget) bool { return !t.tried && !t.unreachable })
 	for _, target := range r.targets {
+		if target.unreachable && reachableLeft {
+			continue
+		}
 		isPeer := target.member != nil
 		if target.tried || (isPeer && r.failures >= maxForwardAttempts) {
 			continue
@@ -354,6 +366,7 @@ func (r *operationRouter) remoteCall(target *routeTarget,
 			// The call failed slowly, or was cancelled because another device won the race. Raise the
 			// peer's estimate, so that later operations avoid it.
 			r.keys.peerLoads.RecordTimeout(target.member.ID, target.work, outcome.elapsed)
+			r.keys.node.RefreshReportsInBackground() // shows whether the whole node hangs, or only its device is slow
 		}
 
 		if err != nil {

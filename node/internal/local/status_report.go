@@ -5,6 +5,7 @@ import (
 	"errors"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
@@ -14,7 +15,7 @@ import (
 
 // Members poll each other for a [StatusReport], which has information that is not in the replicated
 // state, such as a member's health and its clock. [Node.RefreshReports] polls the members and
-// caches their reports. The other exported methods in this file make no network calls.
+// caches their reports. The methods that read the cache make no network calls.
 //
 // A poll also detects a lagging member: one that responds, but is not receiving the log. See [Node.IsLagging].
 
@@ -146,6 +147,8 @@ type RestoreProgress struct {
 
 // reportCache holds the results of polling the other members.
 type reportCache struct {
+	refreshing atomic.Bool // the goroutine of Node.RefreshReportsInBackground is running
+
 	mu       sync.Mutex // guards byMember
 	byMember map[dkek.NodeID]cachedReport
 }
@@ -165,6 +168,18 @@ type cachedReport struct {
 // [reportTimeout], scaled by [Node.ScaleTimeout].
 func (n *Node) RefreshReports(ctx context.Context, view *fsm.View) {
 	n.refreshReportsOlderThan(ctx, view, reportTTL)
+}
+
+// RefreshReportsInBackground starts [Node.RefreshReports] in a goroutine, unless an earlier call's is still running.
+// It is for callers that must not wait, but suspect that [Node.IsReachable] is out of date.
+func (n *Node) RefreshReportsInBackground() {
+	if started := n.reports.refreshing.CompareAndSwap(false, true); !started {
+		return
+	}
+	go func() {
+		defer n.reports.refreshing.Store(false)
+		n.RefreshReports(n.Context(), n.View())
+	}()
 }
 
 // refreshReportsOlderThan is like [Node.RefreshReports], with maxAge in place of [reportTTL].
