@@ -96,6 +96,10 @@ type Config struct {
 	// credential, rather than a person at each start. Without a copy elsewhere, losing the machine means losing
 	// everything that the node has sealed.
 	SealCopyWanted bool
+	// SecretSources maps the names of settings to the sources, such as "file:/run/seal", from which a restart would
+	// read its secrets. "seal-source" is the source of Seal, and drivers.SecretSources returns those of a device. The
+	// node checks the files regularly, and its status warns if one is missing or wrong. It reads no other source.
+	SecretSources map[string]string
 	// SettingDigests is reported unchanged in the status on the socket. nodectl uses it to detect that a node was
 	// started with other settings than those in its configuration file. Other programs can leave it nil.
 	SettingDigests map[string]string

@@ -89,6 +89,12 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has {{ $value }} damaged or untrusted local records: run nodectl cluster diagnose"
           manual: docs/repair/repair.md
+      - alert: CustodiansRestartUnsafe
+        expr: max(keycustodian_warnings{topic="restart"}) > 0
+        for: 10m
+        annotations:
+          summary: "a node would not work after a restart: run nodectl cluster diagnose before you restart any node"
+          manual: docs/repair/repair-start.md
       - alert: CustodianAuditSinkFails
         expr: keycustodian_audit_sink_up == 0
         for: 2m

@@ -117,6 +117,15 @@ tests:
         eval_time: 45m
         exp_alerts:
           - exp_annotations: {summary: "the time in the Raft log is 2h 0m 0s ahead, so new ceremonies expire that much later", manual: docs/repair/repair-start.md}
+  - name: a running node has lost a file
+    interval: 1m
+    input_series:
+      - {series: 'keycustodian_warnings{instance="a", topic="restart"}', values: '1x60'}
+    alert_rule_test:
+      - alertname: CustodiansRestartUnsafe
+        eval_time: 15m
+        exp_alerts:
+          - exp_annotations: {summary: "a node would not work after a restart: run nodectl cluster diagnose before you restart any node", manual: docs/repair/repair-start.md}
   - name: an audit sink fails, and later loses records
     interval: 1m
     input_series:

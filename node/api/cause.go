@@ -39,4 +39,6 @@ const (
 	CauseNotFenced   Cause = "not_fenced"   // a member that was declared lost is running, and may still serve keys
 	// CauseSealSecretWeak means that a member's seal secret is stored unsafely, or has no verified copy.
 	CauseSealSecretWeak Cause = "seal_secret_weak"
+	// CauseFileDamaged means that a running member's data file or software device is missing, changed or unreadable.
+	CauseFileDamaged Cause = "file_damaged"
 )

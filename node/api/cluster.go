@@ -116,6 +116,9 @@ type Member struct {
 	ReplacedBy string `json:"replaced_by,omitempty"`
 	// Settings are the member's settings on which the cluster relies. They are omitted until it has reported them.
 	Settings *NodeSettings `json:"settings,omitempty"`
+	// SealedPorts are the ports on which the member listens even without its seal secret: its health port and its
+	// Transit port. Releases up to 0.6.0 omit them.
+	SealedPorts []uint16 `json:"sealed_ports,omitempty"`
 }
 
 // Removal describes the pending removal of an embedded node. Such nodes can use the Raft log of their host program, in

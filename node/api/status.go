@@ -51,7 +51,7 @@ type Status struct {
 	// "quorum", "device" or "clock".
 	Topics []Topic `json:"topics,omitempty"`
 	// WarningCauses maps some entries of Warnings to a machine-readable cause: "backup_fails", "sink_fails",
-	// "sink_missing", "jwks_fails" or "seal_secret_weak".
+	// "sink_missing", "jwks_fails", "seal_secret_weak" or "file_damaged".
 	WarningCauses map[string]Cause `json:"warning_causes,omitzero"`
 	// Protections assesses each of the cluster's safeguards. Releases before 0.5.0 omit this field and those
 	// declared after it.
@@ -185,6 +185,7 @@ const (
 	TopicRekey          Topic = "rekey"           // a step of a rekey is due
 	TopicProtection     Topic = "protection"      // a row of the table of protections is bad
 	TopicRebuild        Topic = "rebuild"         // the rebuild that created the cluster is unfinished
+	TopicRestart        Topic = "restart"         // a running member would not work after a restart
 )
 
 // NodeStatus is the status that a node reports about itself.
@@ -229,6 +230,9 @@ type NodeStatus struct {
 	// SettingDigests maps the name of each setting with which nodectl started the node to a short digest of its value.
 	// It is only reported on the node's socket, and not by releases up to 0.5.0.
 	SettingDigests map[string]string `json:"setting_digests,omitempty"`
+	// Unchecked describes what the node needs for a restart but cannot check, such as a secret that is not in a file.
+	// Releases up to 0.6.0 omit it.
+	Unchecked []string `json:"unchecked,omitempty"`
 }
 
 // Disk reports the capacity of a disk.

@@ -74,6 +74,11 @@ func showStatus(ctx context.Context, r *request) (api.Status, error) {
 		r.view = r.node.View()
 	}
 	status := r.server.Status(ctx, r.view, r.fresh)
+	if r.server.predatesShareCheck(r.view) && r.fresh {
+		if err := r.refreshAnyView(ctx); err == nil {
+			status = r.server.cachedStatus(r.view, r.fresh)
+		}
+	}
 	// A digest of a setting could confirm a guessed secret, so only a caller on the node's Unix socket receives them.
 	if r.caller.Role == api.Socket {
 		status.Node.SettingDigests = r.server.settings.Digests

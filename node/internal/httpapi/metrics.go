@@ -366,7 +366,7 @@ var warningTopics = []api.Topic{
 	api.TopicCertificate, api.TopicFormerDevice, api.TopicSecondCluster, api.TopicFormerOperator,
 	api.TopicKeyCertificate, api.TopicRotation, api.TopicLimit, api.TopicRekey, api.TopicKeyClients, api.TopicSnapshot,
 	api.TopicDeletedInUse, api.TopicDeletedByClient, api.TopicClientEnd, api.TopicLogin, api.TopicProtection,
-	api.TopicRebuild,
+	api.TopicRebuild, api.TopicRestart,
 }
 
 func gossipDesc() *prometheus.Desc {

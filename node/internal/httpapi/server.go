@@ -40,6 +40,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/members"
 	"github.com/keycustodian/keycustodian/node/internal/orders"
 	"github.com/keycustodian/keycustodian/node/internal/recovery"
+	"github.com/keycustodian/keycustodian/node/internal/selfcheck"
 	"github.com/keycustodian/keycustodian/node/internal/survey"
 )
 
@@ -92,12 +93,13 @@ type Components struct {
 	Drills  *drill.Manager
 	Escrows *escrows.Tracker
 	Backups *backup.Manager
-	Survey  *survey.Collector // collects the facts that show whether the keys could be recovered after a loss
-	Peers   *survey.Peers     // exchanges settings and the progress of plans with the other members
-	Fencer  *recovery.Fencer  // makes the members that a recovery has declared lost refuse work
-	Sinks   *audit.Sinks      // nil if the node has no audit sinks
-	Logins  *login.Manager    // nil if the node does not accept logins
-	Replica *hostlog.Replica  // nil unless the node uses a host program's log
+	Survey  *survey.Collector  // collects the facts that show whether the keys could be recovered after a loss
+	Peers   *survey.Peers      // exchanges settings and the progress of plans with the other members
+	Checker *selfcheck.Checker // checks whether the members would work after a restart
+	Fencer  *recovery.Fencer   // makes the members that a recovery has declared lost refuse work
+	Sinks   *audit.Sinks       // nil if the node has no audit sinks
+	Logins  *login.Manager     // nil if the node does not accept logins
+	Replica *hostlog.Replica   // nil unless the node uses a host program's log
 }
 
 // Lifecycle provides the operations that involve the whole node. Package node implements it.

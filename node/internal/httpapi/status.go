@@ -19,11 +19,12 @@ import (
 // comes from a linearizable read.
 func (s *Server) Status(ctx context.Context, view *fsm.View, fresh bool) api.Status {
 	// Query the members concurrently. Each call updates a cache that cachedStatus reads: the drill history, the
-	// attempts to use deleted keys, the members' settings, and their status reports, respectively.
+	// attempts to use deleted keys, the members' settings, their self-checks, and their status reports.
 	var refreshes sync.WaitGroup
 	refreshes.Go(func() { s.parts.Drills.Refresh(ctx, view) })
 	refreshes.Go(func() { s.refreshDeletedInUse(ctx, view) })
 	refreshes.Go(func() { s.parts.Peers.Refresh(ctx, view) })
+	refreshes.Go(func() { s.parts.Checker.Refresh(ctx, view) })
 	s.parts.Survey.Refresh(ctx, view)
 	refreshes.Wait()
 	return s.cachedStatus(view, fresh)
@@ -49,6 +50,7 @@ func (s *Server) cachedStatus(view *fsm.View, fresh bool) api.Status {
 	}
 	if n.SealedErr() == nil {
 		status.Node.ID, status.Node.Fingerprint = n.ID().String(), n.Fingerprint().String()
+		status.Node.Unchecked = s.parts.Checker.Unchecked()
 	}
 	if m, err := n.Membership(); err == nil {
 		status.Node.Applied, status.Node.Digest = view.Index(), view.Digest().String()
@@ -142,6 +144,7 @@ func (s *Server) memberRows(view *fsm.View, times *logTimes) []api.Member {
 			State: report.State, Version: report.BuildVersion,
 			ReadsTo: m.ReadsTo, ClockAheadSeconds: clocks.SkewSeconds(m.Name),
 			Share: shareToWire(m.Share, times), JoinedAt: times.at(m.Added), Removal: s.removalStatus(view, m),
+			SealedPorts: sealedPorts(m),
 		}
 		if !wire.Reachable {
 			wire.SilentSeconds = s.node.CachedReport(m.ID).SecondsSinceResponse()

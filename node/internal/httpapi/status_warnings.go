@@ -73,6 +73,7 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 		"the rebuild is unfinished, so no key can be used: %s", hints.FinishRebuild)
 	facts := s.parts.Survey.Facts(view) // what the members last reported about their shares and devices
 	redundancyWarnings(&w, view, status, facts)
+	s.restartWarnings(&w, view)
 	s.memberWarnings(&w, view, *status)
 	clocks := s.node.ClockComparison(view)
 	w.addAll(api.TopicClock, clocks.Warnings()...)

@@ -135,8 +135,8 @@ func (t *Tracker) save() (size int, err error) {
 	if err != nil {
 		return size, err
 	}
-	if dir, onDisk := t.node.Files().(datadir.Dir); onDisk {
-		if err := datadir.CheckSpace(datadir.DiskUsage(string(dir)), fileName, int64(size)); err != nil {
+	if dir, onDisk := t.node.Files().(*datadir.Tracked); onDisk {
+		if err := datadir.CheckSpace(datadir.DiskUsage(string(dir.Dir)), fileName, int64(size)); err != nil {
 			return size, err
 		}
 	}

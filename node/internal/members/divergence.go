@@ -117,8 +117,8 @@ func (m *Manager) saveDivergedState(view *fsm.View) error {
 		return err
 	}
 	// If the data directory is on a disk, first check that the disk has enough free space.
-	if dir, onDisk := m.node.Files().(datadir.Dir); onDisk {
-		if err := datadir.CheckSpace(datadir.DiskUsage(string(dir)), "a backup", int64(backup.Len())); err != nil {
+	if dir, onDisk := m.node.Files().(*datadir.Tracked); onDisk {
+		if err := datadir.CheckSpace(datadir.DiskUsage(string(dir.Dir)), "a backup", int64(backup.Len())); err != nil {
 			return err
 		}
 	}

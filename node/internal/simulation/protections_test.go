@@ -107,7 +107,7 @@ func (w *world) refuteKeyDevices(c claim) string {
 	return ""
 }
 
-// refuteFailures only counts, and tryStatus takes the nodes away. A node looks for damage of its share once a day.
+// refuteFailures only counts, and tryStatus takes the nodes away. A node looks for damage of its share only periodically.
 func (w *world) refuteFailures(c claim) string {
 	spare := len(w.running()) - len(w.members)/2 - 1
 	for _, plan := range neededSharings(c.state) {

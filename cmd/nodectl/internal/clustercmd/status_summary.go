@@ -15,6 +15,7 @@ import (
 var urgentTopics = []api.Topic{
 	api.TopicStopped, api.TopicSecondCluster, api.TopicRebuild, api.TopicRestored, api.TopicLeader, api.TopicQuorum,
 	api.TopicLost, api.TopicAudit, api.TopicSealed, api.TopicUnready, api.TopicReach, api.TopicDevice,
+	api.TopicRestart,
 }
 
 // printSummary writes the start of the status for a terminal: whether keys work, and then the problems, worst first.

@@ -97,6 +97,8 @@ func NodeConfig(cfg *settings.Config, logger *slog.Logger) (node.Config, error) 
 	if c.Seal, err = sealSource(cfg); err != nil {
 		return c, err
 	}
+	c.SecretSources = drivers.SecretSources(cfg.Device)
+	c.SecretSources["seal-source"] = cfg.SealSource
 	c.OpenDevice = func(ctx context.Context, seal *hsm.Secret) (hsm.Token, error) {
 		token, err := drivers.OpenOrWait(ctx, cfg.Device, seal)
 		if err != nil {

@@ -184,7 +184,7 @@ func diagnose(cluster string, probes []*NodeProbe) []Cause {
 		e.findMoved, e.findMissingStatus, e.findRestored, e.findHostLog, e.findHighLatency, e.findQuorum,
 		e.findLostShares, e.findPendingRemovals, e.findUnresponsive, e.findNonMembers, e.findPartitions, e.findSealed,
 		e.findDisks, e.findDevices, e.findUnready, e.findIsolated, e.findLagging, e.findDiverged, e.findShareShortage,
-		e.findVersions, e.findCeremonies, e.findProtections, e.findNodeWarnings,
+		e.findRestartProblems, e.findVersions, e.findCeremonies, e.findProtections, e.findNodeWarnings,
 	} {
 		check()
 	}

@@ -52,6 +52,8 @@ type NodeProbe struct {
 	Connects     bool        // the address accepts TCP connections, although the node did not respond
 	interrupted  bool        // the command timed out or was cancelled before the node responded
 	lag          uint64      // number of entries that the node was still missing after catchUpTimeout
+	// sealedAddress is another port of the node that accepts connections, although its API refuses them.
+	sealedAddress string
 }
 
 func (probe *NodeProbe) responded() bool { return probe.status != nil || probe.health != nil }
@@ -147,6 +149,7 @@ func (p *prober) probeAll(ctx context.Context) {
 		next = p.discoverMembers()
 	}
 	p.measureLag(ctx)
+	p.detectSealed(ctx)
 }
 
 // discoverMembers returns the members that a response lists and that have not been probed yet, and adds their

@@ -67,6 +67,9 @@ func (probe *NodeProbe) ExplainFailure() probeFailure {
 		return inconclusive("a program other than a node responds at "+probe.Address, "specify the node's API port")
 	case errors.Is(probe.Err, fs.ErrPermission):
 		return inconclusive("you do not have permission to open "+probe.Address, cli.SocketHint)
+	case probe.sealedAddress != "":
+		return probeFailure{"nothing listens at " + probe.Address + ", but " + probe.sealedAddress + " is open",
+			": it appears to be running, and waiting for its seal secret", "on its machine: " + atSocket + "seal enter"}
 	case errors.Is(probe.Err, syscall.ECONNREFUSED), errors.Is(probe.Err, fs.ErrNotExist):
 		return probeFailure{"nothing listens at " + probe.Address, ": it is stopped, or is waiting for its seal secret",
 			"on its machine: systemctl status keycustodian; if the node is sealed, run " + atSocket +
