@@ -195,6 +195,30 @@ func changesAKey(p *proctest.Cluster, b *proctest.Browser) {
 	b.Click("#key-buttons button", "Close")
 }
 
+// Five nodes make the narrowest cards, and a stopped node has the longest badges.
+func TestConsoleLabelsFitWithFiveNodes(t *testing.T) {
+	testtier.Programs(t, "chromium", "ip")
+	t.Parallel()
+	if !proctest.InOwnNetwork(t) {
+		return
+	}
+	p := proctest.StartCluster(t, 5)
+	c := p.StartConsole()
+	b := proctest.StartBrowser(t)
+	p.Nodes[4].Stop()
+	b.Open(c.Address)
+	b.AwaitText(proctest.NodeCard(p.Nodes[4]), "unreachable")
+	b.CheckScreen("five-nodes") // leaves the screen 1280 pixels wide
+	const brokenLabels = `[...document.querySelectorAll("#nodes .title > span:not(.badge), #nodes .pair > .quiet")].filter((e) => {
+		const text = document.createRange();
+		text.selectNodeContents(e);
+		return text.getClientRects().length > 1;
+	}).map((e) => e.textContent).join()`
+	if labels := b.Text(brokenLabels); labels != "" {
+		t.Errorf("these labels break across lines: %s", labels)
+	}
+}
+
 // A change of a key with a rule is refused in the console, and done when it is repeated after the approval.
 func TestConsoleRepeatsAnApprovedChange(t *testing.T) {
 	testtier.Long(t)
