@@ -108,12 +108,12 @@ func (a *App) PrintTable(out io.Writer, render func(w io.Writer)) error {
 }
 
 func (a *App) printFitted(out io.Writer, width int, render func(w io.Writer)) error {
-	var s screen
+	s := screen{wide: a.Output == "wide"}
 	render(&s)
 	var page strings.Builder
 	shortened := false
 	for _, t := range s.tables {
-		if a.Output == "wide" {
+		if s.wide {
 			t.write(&page, t.allColumns(), unlimitedWidth)
 			continue
 		}
@@ -138,7 +138,10 @@ func terminalWidth(out io.Writer) (int, bool) {
 }
 
 // screen collects the output for a terminal.
-type screen struct{ tables []*table }
+type screen struct {
+	tables []*table
+	wide   bool // --output wide
+}
 
 // currentTable returns the table that receives new rows, and creates it if there is none.
 func (s *screen) currentTable() *table {

@@ -35,10 +35,10 @@ func clusterStatus(a *cli.App) *cobra.Command {
   nodectl cluster status -o json
   nodectl cluster status --wait --timeout 2m`,
 		Long: `Shows the cluster as one node sees it. On a terminal, the output begins with whether
-keys work, followed by any problems. The details cover the members, the leader, the
-DKEK with its shares and escrow, which failures the cluster tolerates, and who is
-needed to replace a dead device. Protections are listed only if they are bad or
-unknown; -o wide lists them all. The command exits with 0 even without a quorum.
+keys work, followed by any problems, the escrow, which failures the cluster tolerates,
+the backups and the members. Details of the keys, the DKEK, the devices and the
+protections appear only if they need attention; -o wide shows everything. The command
+exits with 0 even without a quorum.
 
 With --wait, the command retries until a node has a quorum and is up to date, which
 is useful in a script that has just started the nodes. It exits with 3 if --timeout
@@ -89,6 +89,10 @@ expires first. It does not wait for devices.`,
 				// On a terminal, printStatus includes this text in the table instead.
 				if text := (cli.Cell{Pipe: describeOffsite(st.Offsite)}).For(w); text != "" {
 					a.Infof("off-site backup: %s", text) // on stderr, because scripts parse the table
+				}
+				if cli.IsBrief(w) && hasCurrentState(st) {
+					printBriefStatus(w, st)
+					return
 				}
 				printStatus(w, st)
 				if a.Output == "wide" {
@@ -158,40 +162,15 @@ func printStatus(w io.Writer, st api.Status) {
 		cli.Row(w, name, value)
 	}
 	stateRow("command version", describeCommandVersion(st))
-	if st.UpgradeTo > 0 {
-		cli.Row(w, "  not enabled", fmt.Sprintf("version %d, which all members read: "+
-			"nodectl cluster upgrade enables its features", st.UpgradeTo))
-	}
+	printAvailableUpgrade(w, st)
 	stateRow("operators", fmt.Sprintf("%d of %d must approve", st.Approvals, st.Operators))
-
-	oneDevice := cli.Cell{Pipe: "with no second home", Terminal: "that only one device can hold"}.For(w)
-	keys := fmt.Sprintf("%d, %s, %d pending deletion, %d on fewer devices than wanted, %d %s",
-		st.Keys.Keys, words.Count(st.Keys.Versions, "version"),
-		st.Keys.Pending, st.Keys.Short, st.Keys.OneHome, oneDevice)
-	if st.Keys.OnDemand > 0 {
-		keys += fmt.Sprintf(", %d loaded on demand", st.Keys.OnDemand)
-	}
-	if st.Keys.Older > 0 {
-		keys += fmt.Sprintf(", %d older than the DKEK", st.Keys.Older)
-	}
-	stateRow("keys", keys)
+	stateRow("keys", describeKeys(w, st))
 	dkekcmd.PrintDKEK(w, st.DKEK)
-
-	approvers := ""
-	if n := st.CanLose.Approvers; n != nil {
-		approvers = ", " + words.Count(*n, "approver's key", "approvers' keys")
-	}
-	stateRow("can still be lost", fmt.Sprintf("%s (%s, %s), %s%s",
-		words.Count(st.CanLose.Nodes, "node"), words.Count(st.CanLose.Voters, "voter"),
-		words.Count(st.CanLose.Shares, "share"),
-		words.Count(st.CanLose.Operators, "operator's key", "operators' keys"), approvers))
-
-	printRestoreAndBackups(w, st)
+	stateRow("can still be lost", describeTolerance(st))
+	printRestore(w, st)
+	printBackups(w, st)
 	printDrills(w, st.Drills)
-	for _, c := range st.Ceremonies {
-		cli.Row(w, "open ceremony",
-			fmt.Sprintf("%s %s, %d of %s", c.ID, c.Kind, len(c.Approvals), words.Count(c.Needed, "approval")))
-	}
+	printOpenCeremonies(w, st)
 	printUnknownProtections(w, st)
 	for _, warning := range st.Warnings {
 		cli.Row(w, "warning", warning)
@@ -204,6 +183,47 @@ func printStatus(w io.Writer, st api.Status) {
 	printMembers(w, st.Members)
 	fmt.Fprintln(w)
 	devicecmd.PrintDevices(w, st.Devices)
+}
+
+func printAvailableUpgrade(w io.Writer, st api.Status) {
+	if st.UpgradeTo > 0 {
+		cli.Row(w, "  not enabled", fmt.Sprintf("version %d, which all members read: "+
+			"nodectl cluster upgrade enables its features", st.UpgradeTo))
+	}
+}
+
+func printOpenCeremonies(w io.Writer, st api.Status) {
+	for _, c := range st.Ceremonies {
+		cli.Row(w, "open ceremony",
+			fmt.Sprintf("%s %s, %d of %s", c.ID, c.Kind, len(c.Approvals), words.Count(c.Needed, "approval")))
+	}
+}
+
+// describeKeys counts the keys, and their versions by condition.
+func describeKeys(w io.Writer, st api.Status) string {
+	oneDevice := cli.Cell{Pipe: "with no second home", Terminal: "that only one device can hold"}.For(w)
+	keys := fmt.Sprintf("%d, %s, %d pending deletion, %d on fewer devices than wanted, %d %s",
+		st.Keys.Keys, words.Count(st.Keys.Versions, "version"),
+		st.Keys.Pending, st.Keys.Short, st.Keys.OneHome, oneDevice)
+	if st.Keys.OnDemand > 0 {
+		keys += fmt.Sprintf(", %d loaded on demand", st.Keys.OnDemand)
+	}
+	if st.Keys.Older > 0 {
+		keys += fmt.Sprintf(", %d older than the DKEK", st.Keys.Older)
+	}
+	return keys
+}
+
+// describeTolerance lists the further losses that the cluster can survive.
+func describeTolerance(st api.Status) string {
+	approvers := ""
+	if n := st.CanLose.Approvers; n != nil {
+		approvers = ", " + words.Count(*n, "approver's key", "approvers' keys")
+	}
+	return fmt.Sprintf("%s (%s, %s), %s%s",
+		words.Count(st.CanLose.Nodes, "node"), words.Count(st.CanLose.Voters, "voter"),
+		words.Count(st.CanLose.Shares, "share"),
+		words.Count(st.CanLose.Operators, "operator's key", "operators' keys"), approvers)
 }
 
 // describeLeader returns the leader's name, with a remark if the cluster cannot accept changes through that leader.
@@ -224,9 +244,8 @@ func describeLeader(st api.Status) string {
 	return leader
 }
 
-// printRestoreAndBackups prints whether a blank device could be provisioned now, which the status calls a restore,
-// and how current the backups are.
-func printRestoreAndBackups(w io.Writer, st api.Status) {
+// printRestore prints whether a blank device could be provisioned now, which the status calls a restore.
+func printRestore(w io.Writer, st api.Status) {
 	restore := cli.Cell{Pipe: "works now", Terminal: "can be replaced"}
 	if why := st.Restore.Why; !st.Restore.Possible {
 		restore = cli.Cell{Pipe: "WOULD NOT WORK: " + why, Terminal: "CANNOT BE REPLACED: " + why}
@@ -241,7 +260,10 @@ func printRestoreAndBackups(w io.Writer, st api.Status) {
 				words.Count(needed, "share"), cmp.Or(holders, "no node"), operators),
 		})
 	}
+}
 
+// printBackups prints how current the backups are.
+func printBackups(w io.Writer, st api.Status) {
 	if st.Backup != nil {
 		row := words.Time(st.Backup.At) + " by " + st.Backup.By
 		// A backup is outdated once a member has joined, because that member cannot restore it, or after a change

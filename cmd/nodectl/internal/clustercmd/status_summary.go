@@ -49,9 +49,10 @@ func printSummary(w io.Writer, st api.Status, onlyCopies []string) {
 	}
 	slices.SortStableFunc(problems, func(x, y problem) int { return x.rank - y.rank })
 
-	for _, p := range problems {
+	for i, p := range problems {
 		cli.Row(w, "warning", p.text)
-		if p.fix != "" {
+		sharesNextFix := i+1 < len(problems) && problems[i+1].fix == p.fix
+		if p.fix != "" && !sharesNextFix {
 			cli.Row(w, "  fix", p.fix)
 		}
 	}

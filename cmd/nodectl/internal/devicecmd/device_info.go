@@ -69,7 +69,7 @@ func printDetails(w io.Writer, d api.DeviceDetails) {
 	if d.FreeSlots < 0 {
 		free = "it cannot tell how many are free"
 	}
-	cli.Row(w, "keys", fmt.Sprintf("%s, in %s, %s", formatKeyCount(d.Device), words.Count(d.Slots, "slot"), free))
+	cli.Row(w, "keys", fmt.Sprintf("%s, in %s, %s", FormatKeyCount(d.Device), words.Count(d.Slots, "slot"), free))
 	if progress := d.Restored; progress != nil { // the node's progress in loading the cluster's keys into the device
 		cli.Row(w, "restored",
 			fmt.Sprintf("%d proven since the start, %d failed so far", progress.Done, progress.Failed))

@@ -88,7 +88,7 @@ func PrintDevices(w io.Writer, devices []api.Device) {
 		if d.Silent {
 			state = "no answer"
 		}
-		row := []any{d.Name, d.Kind, d.Serial, state, d.KCV, formatKeyCount(d), failed, d.Slots,
+		row := []any{d.Name, d.Kind, d.Serial, state, d.KCV, FormatKeyCount(d), failed, d.Slots,
 			cli.Reword(dkekExposure(d))}
 		cli.Row(w, append(append(row, loadCells(d.Load)...), cli.Reword(d.Weakness))...)
 	}
@@ -106,8 +106,8 @@ func loadCells(l *api.DeviceLoad) []any {
 	return []any{cli.FormatFloat(l.Rate), l.Waiting, l.UnderWay, l.AtOnce, capacity}
 }
 
-// formatKeyCount formats the number of key versions that a device holds and, if known, the number that it should hold.
-func formatKeyCount(d api.Device) string {
+// FormatKeyCount formats the number of key versions that a device holds and, if known, the number that it should hold.
+func FormatKeyCount(d api.Device) string {
 	if d.Restored == nil {
 		return strconv.Itoa(d.Keys)
 	}

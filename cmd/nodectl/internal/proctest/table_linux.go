@@ -21,7 +21,7 @@ func CheckTable(t testing.TB, show func(io.Writer), piped string, shown, hidden 
 		t.Errorf("in a pipe:\n%s", &out)
 	}
 	for _, width := range []uint16{60, 80, 120} {
-		text := onTerminal(t, width, show)
+		text := OnTerminal(t, width, show)
 		for line := range strings.Lines(text) {
 			if len(line)-1 > int(width) {
 				t.Errorf("wider than %d columns: %s", width, line)
@@ -35,8 +35,8 @@ func CheckTable(t testing.TB, show func(io.Writer), piped string, shown, hidden 
 	}
 }
 
-// onTerminal returns what a real terminal of this width shows, on stdout and stderr.
-func onTerminal(t testing.TB, width uint16, show func(io.Writer)) string {
+// OnTerminal returns what a real terminal of this width shows, on stdout and stderr.
+func OnTerminal(t testing.TB, width uint16, show func(io.Writer)) string {
 	t.Helper()
 	screen, terminal := OpenTerminal(t)
 	if err := unix.IoctlSetWinsize(int(screen.Fd()), unix.TIOCSWINSZ, &unix.Winsize{Row: 24, Col: width}); err != nil {
