@@ -42,7 +42,9 @@ func Command(a *cli.App) *cobra.Command {
 		Use: "diagnose", Short: "check every node, and show what is wrong and how to fix it", Args: cobra.NoArgs,
 		Long: `Checks every node, and reports what is wrong, on which node, and how to fix it. On a
 terminal, the output begins with whether keys work. An interrupted plan is listed
-first, followed by the other problems, worst first.
+first, followed by the other problems, worst first. If something is broken, a terminal
+groups the likely consequences below it, and only counts the weaknesses of the
+configuration; -o wide shows everything.
 
 The command contacts the addresses in --addr (which may list several local sockets),
 those in the cluster file, and those that the nodes report. It needs no quorum, and
@@ -101,15 +103,13 @@ func printCauses(a *cli.App, causes []Cause) error {
 		if len(causes) > 0 {
 			PrintAvailability(w, causes[0].Availability)
 		}
-		cli.Header(w, "VERDICT", "NODE", "CHECK", "FOUND")
-		if cli.IsScreen(w) {
-			causes = forTerminal(causes)
-		}
-		for _, c := range causes {
-			cli.Row(w, c.Verdict, c.Node, c.Check, cli.RewordWarning(api.Topic(c.Check), c.What))
-			if c.Fix != "" {
-				cli.Remark(w, cli.Cell{Pipe: "\t\t\tmend: ", Terminal: "  fix: "}, c.Fix)
-			}
+		switch {
+		case cli.IsBrief(w):
+			printGrouped(w, forTerminal(causes))
+		case cli.IsScreen(w):
+			printFindings(w, forTerminal(causes))
+		default:
+			printFindings(w, causes)
 		}
 	})
 	if err != nil {

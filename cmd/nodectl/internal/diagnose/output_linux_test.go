@@ -52,3 +52,31 @@ func TestSealSecretRemedyDependsOnTheCause(t *testing.T) {
 		t.Errorf("got %+v, want a remedy for the first warning only", got)
 	}
 }
+
+func TestATerminalShowsTheCauseAndThenItsConsequences(t *testing.T) {
+	finding := func(verdict localdevice.Verdict, node, check, what, fix string) Cause {
+		return Cause{Node: node, Finding: localdevice.Finding{Verdict: verdict, Check: check, What: what, Fix: fix}}
+	}
+	causes := []Cause{
+		finding(localdevice.VerdictBroken, noNode, "shares", "SHORTAGE", "WIPE-NOTHING"),
+		finding(localdevice.VerdictBroken, "c", "node", "DOWN", "START; if it is lost: REPLACE"),
+		finding(localdevice.VerdictWarning, noNode, "escrow", "UNRELATED", ""),
+		finding(localdevice.VerdictWarning, noNode, "margin", "MARGIN", "REDUNDANT"),
+		finding(localdevice.VerdictWarning, noNode, "weakness", "WEAK", ""),
+	}
+	show := func(causes []Cause) string {
+		return proctest.OnTerminal(t, 80, func(w io.Writer) { printGrouped(w, causes) })
+	}
+	want := regexp.MustCompile(`(?s)^VERDICT[^\n]*\nbroken[^\n]*DOWN\n  fix: START;\n +- if it is lost: REPLACE\n\n` +
+		`Likely consequences:\n.*SHORTAGE.*WIPE-NOTHING.*MARGIN\n\nOther findings:.*UNRELATED\n\n-o wide also shows 1 weakness`)
+	if shown := show(causes); !want.MatchString(shown) {
+		t.Errorf("with a stopped node:\n%s", shown)
+	}
+	if shown := show(causes[2:]); !regexp.MustCompile(`(?s)UNRELATED.*MARGIN.*REDUNDANT.*WEAK`).MatchString(shown) {
+		t.Errorf("with warnings only:\n%s", shown)
+	}
+	causes[1].Check = "disk"
+	if shown := show(causes); strings.Contains(shown, "consequences") {
+		t.Errorf("a full disk is blamed for missing shares:\n%s", shown)
+	}
+}
