@@ -69,6 +69,13 @@ type PlanStep struct {
 	Warnings []string `json:"warnings,omitempty"`
 }
 
+// Brief returns a shorter review than Steps and Lines, in which only the summary states the risks. For a rebuild, it
+// omits what has been compared with the caller's own backup, and the predicted effects that are not warnings.
+func (p *Plan) Brief() (steps, summary []Line) {
+	briefSteps, briefSummary := p.inner.BriefReview()
+	return publicLines(briefSteps), publicLines(briefSummary)
+}
+
 // publicPlan converts a plan, which may be nil, to its public form. It returns err unchanged.
 func publicPlan(inner *engine.ReviewedPlan, err error) (*Plan, error) {
 	if inner == nil {

@@ -3,6 +3,7 @@ package operator_test
 import (
 	"context"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -56,6 +57,52 @@ func wantLine(t *testing.T, p *operator.Plan, text string) {
 	if !slices.ContainsFunc(p.Lines, func(l operator.Line) bool { return strings.Contains(l.Text, text) }) {
 		t.Errorf("no line has %q: %v", text, p.Lines)
 	}
+}
+
+func TestTheBriefReviewOfARebuildShowsAccessAndEachRiskOnce(t *testing.T) {
+	inLostSite(t, func(t *testing.T, s *lostSite) {
+		s.loseNodes()
+		p := s.reviewAs(0)
+		steps, summary := p.Brief()
+		var brief, full string
+		for _, line := range slices.Concat(steps, summary) {
+			brief += line.Text + "\n"
+		}
+		for _, step := range p.Steps {
+			for _, risk := range append(step.Warnings, step.Final, step.Pauses) {
+				if n := strings.Count(brief, risk); risk != "" && n != 1 {
+					t.Errorf("%q appears %d times", risk, n)
+				}
+			}
+			wanted := []string{step.Text}
+			if step.Kind == "client" || step.Kind == "rule" {
+				wanted = append(wanted, step.Details...)
+			}
+			for _, text := range wanted {
+				if !strings.Contains(brief, text) {
+					t.Errorf("%q is missing", text)
+				}
+			}
+			if step.Kind != "import" {
+				full += regexp.MustCompile(`sharing \w+`).ReplaceAllString(strings.Join(step.Details, "\n"), "") + "\n"
+			}
+		}
+		for _, line := range p.Lines {
+			full += line.Text + "\n"
+			if line.Label == "WARNING" && !strings.Contains(brief, line.Text) {
+				t.Errorf("the warning %q is missing", line.Text)
+			}
+		}
+		// These are fingerprints, escrow keys, IDs and the KCV.
+		for _, key := range regexp.MustCompile(`\b([0-9a-f]{32,}|age1\w+|[0-9A-F]{16})\b`).FindAllString(full, -1) {
+			if !strings.Contains(brief, key) {
+				t.Errorf("%s is missing", key)
+			}
+		}
+		if t.Failed() {
+			t.Logf("the brief review:\n%s", brief)
+		}
+	})
 }
 
 func TestTheReviewOfARebuildComparesSettings(t *testing.T) {

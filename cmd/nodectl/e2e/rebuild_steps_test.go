@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"net/http"
 	"os"
+	"regexp"
 	"strings"
 	"testing"
 )
@@ -77,6 +78,10 @@ func (r *rebuild) setUpWithSentShares() {
 	r.hers, r.his = r.at("alice").start(commands[0][1]), r.at("bob").start(commands[1][1])
 	r.finish()
 	r.says(r.hers.output, "sent your share to a")
+	review := regexp.MustCompile(`(?ms)^step 1 .*^-o wide shows the rest.*?\n`).FindString(r.hers.output)
+	if lines := strings.Count(review, "\n"); lines == 0 || lines > 50 {
+		r.t.Errorf("the review has %d lines, want 1 to 50:\n%s", lines, review)
+	}
 	if output := r.hers.output; strings.Contains(output, "dkek import") || strings.Contains(output, "copied to") {
 		r.t.Errorf("no file is entered at a node, but the output is\n%s", output)
 	}

@@ -1,6 +1,7 @@
 package plancmd
 
 import (
+	"cmp"
 	"fmt"
 	"io"
 	"strings"
@@ -64,6 +65,10 @@ func stepsDone(p *operator.Plan) string {
 // however long the plan is. No step is marked as done, because progress is only the author's claim, and the approval
 // covers every step.
 func writeReview(w io.Writer, p *operator.Plan) {
+	if cli.IsBrief(w) {
+		writeBriefReview(w, p)
+		return
+	}
 	if p.Headline != "" {
 		cli.Row(w, "WARNING", p.Headline)
 	}
@@ -72,6 +77,19 @@ func writeReview(w io.Writer, p *operator.Plan) {
 	for _, line := range p.Lines {
 		cli.Row(w, cli.Label(line.Label), line.Text)
 	}
+}
+
+// writeBriefReview writes the review for a terminal, which states each risk only once, in the summary.
+func writeBriefReview(w io.Writer, p *operator.Plan) {
+	steps, summary := p.Brief()
+	for _, line := range steps {
+		cli.Row(w, cmp.Or(line.Label, " "), line.Text) // an empty cell would be shown as "-"
+	}
+	fmt.Fprintln(w)
+	for _, line := range summary {
+		cli.Row(w, cli.Label(cmp.Or(line.Label, " ")), line.Text)
+	}
+	fmt.Fprintln(w, "-o wide shows the rest of the review")
 }
 
 // writeSteps writes the steps of p and their effects, omitting the first skip steps.

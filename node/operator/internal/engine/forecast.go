@@ -60,6 +60,8 @@ func (e *Engine) AddForecast(ctx context.Context, p *ReviewedPlan) {
 		line := review.Line{Label: "afterwards", Text: effect.Text, Warning: effect.Bad, Unverified: true}
 		if effect.Bad {
 			line.Label, line.Text = "WARNING", "afterwards "+effect.Text
+		} else if isRebuild {
+			line.Code = review.LineRoutine
 		}
 		p.forecast = append(p.forecast, line)
 	}

@@ -133,6 +133,14 @@ func (e *Engine) explainPlan(p *ReviewedPlan) []review.Line {
 	})
 }
 
+// BriefReview returns the steps and the summary of a shortened review. See [review.Shorten].
+func (p *ReviewedPlan) BriefReview() (steps, summary []review.Line) {
+	if p.Backup != nil && plan.FindTerms[*plan.Import](p.Steps) != nil {
+		return review.Shorten(p.ExplainRebuildBriefly(), p.Lines)
+	}
+	return review.Shorten(p.StepReviews, p.Lines)
+}
+
 // ToPostedPlan returns the plan with its reports, in the form for a file or the journal.
 func (p *ReviewedPlan) ToPostedPlan() api.PostedPlan {
 	posted := api.PostedPlan{ID: p.ID, Document: p.Content}

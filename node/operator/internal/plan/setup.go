@@ -9,6 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
+	"github.com/keycustodian/keycustodian/node/api"
 )
 
 // Init is the step that creates a cluster whose only member is one prepared node.
@@ -45,16 +46,19 @@ func (s *Init) facts(set fsm.OperatorSet, memberName string) Facts {
 			"auditing is required: a node without a required audit sink refuses key operations")
 	}
 	if s.Policy != nil {
-		policy := *s.Policy
-		// These three settings of s.Policy are ignored, because Init has its own fields for them.
-		policy.DualControl, policy.Rebuilding, policy.RequireAudit = nil, nil, nil
-		facts.Details = append(facts.Details, "policy: "+describe.Policy(policy))
+		facts.Details = append(facts.Details, "policy: "+describeInitialPolicy(*s.Policy))
 	}
 	if len(s.RebuiltFrom) > 0 {
 		facts.Details = append(facts.Details, "no key can be used until the operators end the rebuild",
 			"clients can be added with their existing tokens from cluster "+strings.Join(s.RebuiltFrom, ", "))
 	}
 	return facts
+}
+
+// describeInitialPolicy describes policy without the three settings for which [Init] has its own fields.
+func describeInitialPolicy(policy api.Policy) string {
+	policy.DualControl, policy.Rebuilding, policy.RequireAudit = nil, nil, nil
+	return describe.Policy(policy)
 }
 
 // Create is the step that generates or imports the DKEK, deals a share to every member of the plan, and provisions

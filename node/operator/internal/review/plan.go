@@ -90,12 +90,23 @@ func ExplainPlan(s *session.Session, p PlanSummary) []Line {
 func (x *explainer) explainRisks(steps []Step) {
 	var hosts []string
 	var risks []Line
+	kinds := map[string]int{}
 	for _, step := range steps {
+		kinds[step.Kind]++
+	}
+	origins := map[Line][]string{}
+	for i, step := range steps {
+		first := len(risks)
 		hosts = append(hosts, step.SeesDKEK...)
 		risks = append(risks,
 			Line{Label: "final", Text: step.Final, Warning: true}, Line{Label: "pauses", Text: step.Pauses})
 		for _, text := range step.Warnings {
 			risks = append(risks, Line{Label: "WARNING", Text: text, Warning: true})
+		}
+		if kinds[step.Kind] > 1 { // the risk's text may not identify the step
+			for _, line := range risks[first:] {
+				origins[line] = append(origins[line], fmt.Sprintf("step %d", i+1))
+			}
 		}
 	}
 	slices.Sort(hosts)
@@ -105,6 +116,7 @@ func (x *explainer) explainRisks(steps []Step) {
 	for _, line := range risks {
 		if line.Text != "" && !seen[line] {
 			seen[line] = true
+			line.steps = strings.Join(origins[line], ", ")
 			x.add(line)
 		}
 	}
@@ -126,7 +138,7 @@ func (x *explainer) explainPlanMembers(members []plandoc.Member) {
 			x.add(Line{Label: "leaves", Text: text, Warning: true})
 		case m.Joins || clusterfile.ContainsMember(unaccepted, m.Endpoint):
 			text += ": compare this fingerprint with the one shown on that machine"
-			x.add(Line{Label: "new member", Text: text, Warning: true})
+			x.add(Line{Label: "new member", Text: text, Warning: true, newMember: describeNewMember(m)})
 		case namesDevice:
 			x.addRow("member", text)
 		}

@@ -34,6 +34,9 @@ type Line struct {
 	Warning     bool   // the line describes a risk or an unusual privilege
 	Unverified  bool   // the text is reported by a node, and is not signed
 	Code        string // one of the codes below, or empty
+
+	newMember string // on the line of a new member, the text without its advice; see [Shorten]
+	steps     string // on the line of a risk, the steps that have it, unless each is the only one of its kind
 }
 
 // These codes classify lines for programs that display a review.
