@@ -18,7 +18,7 @@ func (im *importer) importAttestations(
 	ctx context.Context, name string, versions []*fsm.Version, target api.Key,
 ) error {
 	for _, v := range versions {
-		stored, ok := im.findVersion(target, v)
+		stored, ok := findVersion(target, v)
 		wasImported := ok && stored.Imported != "" // the hash is empty if the cluster generated the version
 		if !wasImported || stored.Gone() || checkMatchesBackup(v, stored) != nil {
 			continue

@@ -55,6 +55,6 @@ func (im *importer) ownedInBackup(target api.Key, attribute keylabel.Attribute) 
 	if !ok || (key.Name != attribute.Value && !slices.Contains(key.Labels, fsm.Label(attribute))) {
 		return false
 	}
-	inCluster := func(v *fsm.Version) bool { _, found := im.findVersion(target, v); return found }
+	inCluster := func(v *fsm.Version) bool { _, found := findVersion(target, v); return found }
 	return im.options.As == "" && slices.ContainsFunc(liveVersions(im.part, key), inCluster)
 }

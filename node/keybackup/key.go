@@ -38,7 +38,7 @@ func (im *importer) importKey(ctx context.Context, key *fsm.Key, versions []*fsm
 	}
 
 	// If the cluster has a key of this name, it must have a version in common with the backup's key.
-	inCluster := func(v *fsm.Version) bool { _, ok := im.findVersion(target, v); return ok }
+	inCluster := func(v *fsm.Version) bool { _, ok := findVersion(target, v); return ok }
 	// A rebuilt cluster inherits the records of destroyed versions, even for a key that the rebuild left out.
 	// Such versions have no blob, so they are matched by number and creation time.
 	isInherited := func(stored api.KeyVersion) bool {
@@ -47,8 +47,7 @@ func (im *importer) importKey(ctx context.Context, key *fsm.Key, versions []*fsm
 	}
 	isSameKey := slices.ContainsFunc(versions, inCluster) || slices.ContainsFunc(target.Versions, isInherited)
 	if len(target.Versions) > 0 && !isSameKey {
-		return &api.Error{Code: api.CodeExists, Message: "the cluster already has a different key with this name: " +
-			"import the backup's key with key import-backup --as NEWNAME"}
+		return nameConflict(target)
 	}
 	anyMissing := slices.ContainsFunc(versions, func(v *fsm.Version) bool { return !inCluster(v) })
 	if err := im.checkRule(ctx, key.Name, anyMissing); err != nil {
@@ -135,7 +134,7 @@ func (im *importer) importSettings(
 	}
 	for _, v := range versions {
 		chain := im.part.Chain(key.ID, v.N)
-		if stored, _ := im.findVersion(target, v); chain == nil || stored.Certificate != nil || stored.Gone() {
+		if stored, _ := findVersion(target, v); chain == nil || stored.Certificate != nil || stored.Gone() {
 			continue
 		}
 		q := api.KeyCertificateRequest{Key: fmt.Sprintf("%s@%d", key.Name, v.N), Chain: chain}
@@ -179,8 +178,9 @@ func (im *importer) checkRule(ctx context.Context, name string, anyMissing bool)
 }
 
 // findVersion returns the version of target that corresponds to the backup's version v. It matches by blob hash or
-// public key. Only in the backup's own cluster, or one that was rebuilt from it, can the version number decide.
-func (im *importer) findVersion(target api.Key, v *fsm.Version) (api.KeyVersion, bool) {
+// public key. The number and creation time prove nothing: the log's time stands still after a clock was ahead, so two
+// different keys can share both, and a version that is wrongly reported as present could be lost.
+func findVersion(target api.Key, v *fsm.Version) (api.KeyVersion, bool) {
 	blobHashes := []string{dkek.Hash(sha256.Sum256(v.Material.Blob)).String()}
 	if v.Former != nil { // during a rekey, v also has a blob under the former DKEK
 		blobHashes = append(blobHashes, dkek.Hash(sha256.Sum256(v.Former.Blob)).String())
@@ -193,20 +193,19 @@ func (im *importer) findVersion(target api.Key, v *fsm.Version) (api.KeyVersion,
 		if slices.Contains(blobHashes, stored.BlobHash) { // the backup is from this cluster
 			return stored, true
 		}
-		if uint64(stored.Number) == v.N && im.wasRewrapped(stored, v) {
-			return stored, true
-		}
 	}
 	return api.KeyVersion{}, false
 }
 
-// wasRewrapped reports whether stored, which has the name and number of the symmetric version v, is v with another
-// blob. A rekey or a rebuild wraps a version again but preserves its creation time, and an adoption preserves neither.
-func (im *importer) wasRewrapped(stored api.KeyVersion, v *fsm.Version) bool {
-	if len(v.Material.Public) > 0 || (!im.isOwnBackup() && !im.preservesHistory()) {
-		return false
+// nameConflict returns the error for a key of the cluster that has no known version in common with the backup's key.
+func nameConflict(target api.Key) error {
+	message := "the cluster already has a different key with this name: import the backup's key"
+	// An adoption wraps a key again, which leaves nothing by which to recognise a symmetric version.
+	if slices.ContainsFunc(target.Versions, func(v api.KeyVersion) bool { return v.Adopted && len(v.Public) == 0 }) {
+		message = "the cluster's key with this name was adopted from a device, and cannot be compared with the " +
+			"backup's: only if it fails to process your old data, import the backup's key"
 	}
-	return stored.Adopted || stored.CreatedAt.UnixMilli() == v.FirstCreated()
+	return &api.Error{Code: api.CodeExists, Message: message + " with key import-backup --as NEWNAME"}
 }
 
 // isOwnBackup reports whether the backup belongs to the cluster into which it is imported.
@@ -218,7 +217,7 @@ func (im *importer) isOwnBackup() bool {
 // importVersion imports v unless the cluster already has it, and updates *target. gaps specifies whether some of the
 // key's version numbers will not be imported.
 func (im *importer) importVersion(ctx context.Context, key *fsm.Key, v *fsm.Version, gaps bool, target *api.Key) error {
-	if stored, ok := im.findVersion(*target, v); ok {
+	if stored, ok := findVersion(*target, v); ok {
 		im.report.Here++ // counts the versions that the cluster already had
 		im.noteExposure(key.Name, v, stored)
 		return checkMatchesBackup(v, stored)
@@ -279,7 +278,7 @@ func (im *importer) importVersion(ctx context.Context, key *fsm.Key, v *fsm.Vers
 			"the key was originally imported in plaintext, so an operator may know it; "+
 				"this cluster does not record that, so note it in your own records")
 	}
-	stored, ok := im.findVersion(updated, v)
+	stored, ok := findVersion(updated, v)
 	if !ok {
 		return errors.New("internal error: the imported key version is missing from the node's response")
 	}

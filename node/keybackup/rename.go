@@ -19,7 +19,7 @@ func (im *importer) importRenamedKey(ctx context.Context, key *fsm.Key, versions
 		return err
 	}
 	missing := slices.DeleteFunc(slices.Clone(versions), func(v *fsm.Version) bool {
-		_, found := im.findVersion(original, v)
+		_, found := findVersion(original, v)
 		return found
 	})
 	im.report.Here += len(versions) - len(missing) // versions that the cluster already has

@@ -117,10 +117,13 @@ func TestTheCommandsAfterARestoreRepeatEverything(t *testing.T) {
 
 	run(commands...)
 	run("key decrypt db/rotated@2 --in DIR/ciphertext")
-	for _, path := range []string{p.Dir, p.Path("newer.backup")} {
-		if code, _, stderr := p.Try(nil, "key", "import-backup", path); code != 0 || finalCommands(stderr) != nil {
-			t.Errorf("changes in %s are still missing after the commands (exit %d):\n%s", path, code, stderr)
-		}
+	if code, _, stderr := p.Try(nil, "key", "import-backup", p.Dir); code != 0 || finalCommands(stderr) != nil {
+		t.Errorf("changes are still missing after the commands (exit %d):\n%s", code, stderr)
+	}
+	// An import cannot prove that an adopted AES key is the backup's, so it neither confirms nor denies that.
+	code, stdout, stderr := p.Try(nil, "key", "import-backup", p.Path("newer.backup"), "db/new")
+	if code != 1 || !strings.Contains(stdout+stderr, "was adopted from a device") {
+		t.Errorf("the import of an adopted key exits with %d:\n%s%s", code, stdout, stderr)
 	}
 }
 

@@ -55,7 +55,7 @@ func (k *keyComparison) addVersion(v *fsm.Version) {
 		return // possible only in a forged backup
 	}
 	ids := versionIDs(key.name, v)
-	own := k.index.find(key.name, v.N, ids)
+	own := k.index.find(key.name, v, ids)
 	if own == nil {
 		kcv := v.Material.KCV
 		if v.BlobUnder(k.kcv) != nil {

@@ -12,7 +12,8 @@ import (
 // A versionID is a hash of one property by which a key version can be recognised in another state.
 type versionID [16]byte
 
-// versionIDs returns the properties of v, a version of the named key. Two versions that share one are the same.
+// versionIDs returns the properties of v, a version of the named key. Two versions that share one are the same,
+// unless their [generatedID] values differ.
 //
 // No single property survives everything. A rekey changes the wrapped key, and a destruction removes it. An import
 // changes the creation time, unless it is part of a rebuild, and can change the name.
@@ -34,6 +35,16 @@ func versionIDs(name string, v *fsm.Version) []versionID {
 		}
 	}
 	return ids
+}
+
+// generatedID identifies the key material of a live version that its cluster generated. It is zero for any other
+// version. It distinguishes two keys with the same name, number and creation time, which can exist because the log's
+// time stands still after a clock was ahead.
+func generatedID(v *fsm.Version) versionID {
+	if v.Imported != nil || v.Adopted || !v.State.Live() {
+		return versionID{}
+	}
+	return hashID(slices.Concat(v.Material.Public, v.Material.Check))
 }
 
 // anyTime replaces the creation time in the ID of a symmetric version that was adopted from a device's quarantine. Only
@@ -61,9 +72,16 @@ type keySummary struct {
 
 // An indexedVersion is a key version of the examined state.
 type indexedVersion struct {
-	key    *keySummary
-	number uint64
-	state  fsm.VersionState
+	key       *keySummary
+	number    uint64
+	state     fsm.VersionState
+	generated versionID // see generatedID
+}
+
+// differsFrom reports whether v is known to be another key.
+func (x *indexedVersion) differsFrom(v *fsm.Version) bool {
+	other := generatedID(v)
+	return x.generated != versionID{} && other != versionID{} && x.generated != other
 }
 
 // A keyIndex finds the keys and versions of the examined state. Its add methods are the callbacks of a [keyScanner].
@@ -98,7 +116,7 @@ func (x *keyIndex) addVersion(v *fsm.Version) {
 		key.numbers = append(key.numbers, v.N)
 	}
 
-	indexed := &indexedVersion{key: key, number: v.N, state: v.State}
+	indexed := &indexedVersion{key: key, number: v.N, state: v.State, generated: generatedID(v)}
 	for _, id := range versionIDs(key.name, v) {
 		x.versions[id] = indexed
 	}
@@ -107,12 +125,12 @@ func (x *keyIndex) addVersion(v *fsm.Version) {
 	}
 }
 
-// find returns the state's counterpart of another state's version, or nil. ids are the [versionIDs] of that version.
-func (x *keyIndex) find(name string, number uint64, ids []versionID) *indexedVersion {
+// find returns the state's counterpart of v, another state's version, or nil. ids are the [versionIDs] of v.
+func (x *keyIndex) find(name string, v *fsm.Version, ids []versionID) *indexedVersion {
 	for _, id := range ids {
-		if found := x.versions[id]; found != nil {
+		if found := x.versions[id]; found != nil && !found.differsFrom(v) {
 			return found
 		}
 	}
-	return x.versions[numberedID(name, number, anyTime)]
+	return x.versions[numberedID(name, v.N, anyTime)]
 }

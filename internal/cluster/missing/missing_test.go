@@ -250,3 +250,25 @@ func TestManyDifferencesAreCounted(t *testing.T) {
 		}
 	})
 }
+
+// The log's time stands still after a clock was ahead, so the name, number and creation time do not identify a version.
+func TestAKeyIsNotMistakenForOneWithItsNameAndCreationTime(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		stopped := time.Now()
+		backUpNewKey := func() (*site, string) {
+			options := nodetest.Options{Now: func(int) time.Time { return stopped }}
+			s := &site{Cluster: nodetest.StartWith(t, 1, options), t: t, dir: t.TempDir()}
+			s.client = s.OperatorConfig(0).Client
+			s.create("k")
+			return s, s.backUp("k.backup")
+		}
+		s, own := backUpNewKey()
+		_, other := backUpNewKey()
+
+		report := missing.Find(t.Context(), s.stateOf(own), missing.Evidence{Backups: []string{other}})
+		if texts := strings.Join(report.Texts(), "\n"); !strings.Contains(texts, "k@1") {
+			t.Errorf("the other key is not reported as missing:\n%s", texts)
+		}
+	})
+}
