@@ -22,7 +22,8 @@ func trackNeededFiles(dir datadir.Dir) *datadir.Tracked {
 func (n *Node) startSelfCheck(m *local.Membership) {
 	n.checker.Start(m, selfcheck.Subjects{
 		Files: n.trackedFiles, Secrets: n.config.SecretSources, IsSealSecret: n.mayBeSealSecret,
-		VerifyShare: n.shares.Verify, Device: n.checkDeviceFile, Certificate: n.checkCertificateFiles,
+		IsEnteredPIN: n.device.MatchesEnteredPIN, VerifyShare: n.shares.Verify,
+		Device: n.checkDeviceFile, Certificate: n.checkCertificateFiles,
 	})
 }
 

@@ -194,3 +194,37 @@ func TestChecksOfABusyNodeRaiseNoAlarmAndAreRateLimited(t *testing.T) {
 		})
 	}
 }
+
+func TestATruncatedDeviceFileIsStillReportedAfterTheNextKey(t *testing.T) {
+	t.Parallel()
+	clustertest.NeedsOwnRaft(t)
+	synctest.Test(t, func(t *testing.T) {
+		f := clustertest.Start(t, 1, nodetest.Options{Dir: t.TempDir()})
+		m := f.Leader()
+		restartWithFiles(t, m, t.TempDir())
+		damageFile(t, m.DeviceFile(), "truncated")
+		f.Create(m, "k", hsm.Ed25519) // extends the file to the size that the device expects
+		if _, warnings := clustertest.StatusOn(f.Cluster, m, api.TopicRestart); !strings.Contains(warnings, "was truncated") {
+			t.Errorf("the warnings are %q", warnings)
+		}
+	})
+}
+
+func TestAPINFileIsComparedWithTheChangedPIN(t *testing.T) {
+	t.Parallel()
+	clustertest.NeedsOwnRaft(t)
+	synctest.Test(t, func(t *testing.T) {
+		f := clustertest.Start(t, 1, nodetest.Options{Dir: t.TempDir()})
+		m, secrets := f.Leader(), t.TempDir()
+		restartWithFiles(t, m, secrets)
+		const newPIN = "902174"
+		clustertest.Must(t, m.ChangePIN(t.Context(), clustertest.SecretOf(nodetest.PIN), clustertest.SecretOf(newPIN)))
+		if _, warnings := clustertest.StatusOn(f.Cluster, m, api.TopicRestart); !strings.Contains(warnings, "pin-source") {
+			t.Errorf("the file has the old PIN, and the warnings are %q", warnings)
+		}
+		clustertest.Must(t, os.WriteFile(secrets+"/pin", []byte(newPIN), 0o600))
+		if own, warnings := clustertest.StatusOn(f.Cluster, m, api.TopicRestart); warnings != "" || own.Node.Unchecked != nil {
+			t.Errorf("the file has the new PIN, but the status has %q and %q", warnings, own.Node.Unchecked)
+		}
+	})
+}

@@ -28,7 +28,7 @@ func (d *Device) CheckFile() error {
 		return err
 	case !os.SameFile(inUse, onDisk):
 		return fmt.Errorf("%s was replaced, and the device still writes to the previous file", path)
-	case onDisk.Size() < d.log.end:
+	case onDisk.Size() < d.log.end || d.disk.hasGap.Load():
 		return fmt.Errorf("%s was truncated", path)
 	}
 	file, err := os.OpenFile(path, os.O_RDWR, 0)

@@ -8,6 +8,7 @@ import (
 	"os"
 	"path/filepath"
 	"sync"
+	"sync/atomic"
 
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 )
@@ -38,6 +39,9 @@ type disk struct {
 	mu           sync.Mutex
 	file         *os.File
 	needsDirSync bool // the rename that installed file may not be durable yet
+
+	// hasGap is set if a write has extended file after somebody else truncated it. The file's size then looks right.
+	hasGap atomic.Bool
 }
 
 // openDisk locks and opens the file at path. If the file is missing, exists is false, and the caller must
@@ -74,9 +78,14 @@ func (d *disk) currentFile() *os.File {
 }
 
 func (d *disk) ReadAt(p []byte, offset int64) (int, error) { return d.currentFile().ReadAt(p, offset) }
+
 func (d *disk) WriteAt(p []byte, offset int64) (int, error) {
+	if size, err := d.size(); err == nil && size < offset {
+		d.hasGap.Store(true)
+	}
 	return d.currentFile().WriteAt(p, offset)
 }
+
 func (d *disk) truncate(size int64) error { return d.currentFile().Truncate(size) }
 
 func (d *disk) size() (int64, error) {
@@ -137,6 +146,7 @@ func (d *disk) replace(write func(w io.Writer) error) error {
 	old := d.file
 	d.file, d.needsDirSync = file, true
 	d.mu.Unlock()
+	d.hasGap.Store(false)
 	if old != nil {
 		old.Close()
 	}

@@ -121,6 +121,16 @@ func (d *Device) fetchPIN(ctx context.Context) (*hsm.Secret, error) {
 	return readPIN(ctx, d.token.PIN, "PIN")
 }
 
+// MatchesEnteredPIN compares pin with the PIN that was last entered or set, which the device has accepted. known is
+// false if the node has no such PIN. The device is not contacted.
+func (d *Device) MatchesEnteredPIN(pin *hsm.Secret) (matches, known bool) {
+	entered := d.enteredPIN.Load()
+	if entered == nil {
+		return false, false
+	}
+	return entered.Equal(pin), true
+}
+
 // replaceEnteredPIN stores pin for later logins, and wipes the PIN that was stored before, if any. It
 // takes ownership of pin. If pin is nil, later logins use the configured source.
 func (d *Device) replaceEnteredPIN(pin *hsm.Secret) {

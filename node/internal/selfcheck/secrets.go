@@ -2,6 +2,7 @@ package selfcheck
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"maps"
 	"os"
@@ -24,33 +25,28 @@ func (c *Checker) checkSecrets(ctx context.Context, report *Report) {
 		report.Unchecked = append(report.Unchecked, "the seal secret, because the host program supplies it")
 	}
 	for _, setting := range slices.Sorted(maps.Keys(c.subjects.Secrets)) {
-		spec := c.subjects.Secrets[setting]
-		path, isFile := strings.CutPrefix(spec, "file:")
+		path, isFile := strings.CutPrefix(c.subjects.Secrets[setting], "file:")
 		if info, err := os.Stat(path); !isFile || (err == nil && !info.Mode().IsRegular() && !info.IsDir()) {
 			report.Unchecked = append(report.Unchecked, setting+", because it is not a regular file")
 			continue
 		}
-		unchanged, err := c.compareSecret(ctx, setting, spec)
-		switch {
+		switch err := c.checkSecretFile(ctx, setting, path); {
+		case errors.Is(err, errUntestedPIN):
+			report.Unchecked = append(report.Unchecked, setting+", because "+err.Error())
 		case err != nil:
 			report.Secrets = append(report.Secrets, err.Error())
-		case unchanged:
-		case setting == pinSetting:
-			report.Unchecked = append(report.Unchecked,
-				setting+", because the PIN in the file has changed, and testing it could spend a try")
-		default:
-			report.Secrets = append(report.Secrets,
-				fmt.Sprintf("%s: %s does not contain the secret that is in use", setting, secret.RedactPath(path)))
 		}
 	}
 }
 
-// compareSecret reads a secret, and reports whether it is the node's seal secret or, for a secret of the device, the
-// one that was first read.
-func (c *Checker) compareSecret(ctx context.Context, setting, spec string) (unchanged bool, err error) {
-	source, err := secret.ParseSource(spec, setting)
+var errUntestedPIN = errors.New("the PIN in the file has changed, and testing it could spend a try")
+
+// checkSecretFile returns an error unless the file at path contains the secret that is in use. Where the node does not
+// retain that secret, the file must be unchanged since the node started. For a PIN, the error is then errUntestedPIN.
+func (c *Checker) checkSecretFile(ctx context.Context, setting, path string) error {
+	source, err := secret.ParseSource("file:"+path, setting)
 	if err != nil {
-		return false, err
+		return err
 	}
 	var value *secret.Bytes
 	if setting == pinSetting {
@@ -59,14 +55,35 @@ func (c *Checker) compareSecret(ctx context.Context, setting, spec string) (unch
 		value, err = secret.ReadKey(ctx, source, setting)
 	}
 	if err != nil {
-		return false, err
+		return err
 	}
 	defer value.Wipe()
-	if setting == sealSetting {
-		return c.subjects.IsSealSecret(value), nil
+
+	var matches bool
+	switch setting {
+	case sealSetting:
+		matches = c.subjects.IsSealSecret(value)
+	case pinSetting:
+		var known bool
+		if matches, known = c.subjects.IsEnteredPIN(value); known {
+			break
+		}
+		if matches = c.compareWithFirst(setting, value); !matches {
+			return errUntestedPIN
+		}
+	default:
+		matches = c.compareWithFirst(setting, value)
 	}
+	if !matches {
+		return fmt.Errorf("%s: %s does not contain the secret that is in use", setting, secret.RedactPath(path))
+	}
+	return nil
+}
+
+// compareWithFirst reports whether value equals the first one that was read for setting. The first call records it.
+func (c *Checker) compareWithFirst(setting string, value *secret.Bytes) bool {
 	if c.firstSecrets[setting] == nil {
 		c.firstSecrets[setting] = value.Clone()
 	}
-	return c.firstSecrets[setting].Equal(value), nil
+	return c.firstSecrets[setting].Equal(value)
 }

@@ -54,6 +54,8 @@ type Subjects struct {
 	// Secrets maps the name of a setting to the source of its secret: see node.Config.SecretSources.
 	Secrets      map[string]string
 	IsSealSecret func(*secret.Bytes) bool
+	// IsEnteredPIN compares a PIN with the one that was entered or set since the start, if there is one.
+	IsEnteredPIN func(*secret.Bytes) (matches, known bool)
 	VerifyShare  func(context.Context) (changed bool, err error)
 	Device       func() error
 	Certificate  func() error
