@@ -222,6 +222,11 @@ func (e *examination) findLostFaultTolerance() {
 		why = fmt.Sprintf("%s available, and %d are needed", holders, provisioning.Needed)
 	}
 	fix := "bring back or replace the missing nodes"
+	hasLostShare := func(p *memberInfo) bool { return p.Share != nil && !p.Share.OK }
+	allRespond := !slices.ContainsFunc(e.members, func(p memberInfo) bool { return !p.hasStatus() })
+	if lost := e.memberNames(hasLostShare); len(lost) > 0 && allRespond {
+		fix = "replace the unusable share of " + strings.Join(lost, ", ") + ": nodectl dkek reshare"
+	}
 	if replaced := e.memberNames(func(p *memberInfo) bool { return p.ReplacedBy != "" }); len(replaced) > 0 {
 		fix = "first remove the members that were replaced: " + strings.Join(replaced, ", ") +
 			" (nodectl cluster remove)"

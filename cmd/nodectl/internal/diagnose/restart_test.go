@@ -46,3 +46,16 @@ func TestASealedNodeIsToldFromAStoppedOne(t *testing.T) {
 		}
 	}
 }
+
+func TestALostShareDoesNotCallForMissingNodes(t *testing.T) {
+	probes := ward3()
+	for _, probe := range probes {
+		probe.status.CanLose.Nodes, probe.status.Restore.Holders = 0, []string{"b", "c"}
+		probe.status.Members[0].Share = &api.ShareHealth{}
+	}
+	causes := diagnose("ours", probes)
+	i := slices.IndexFunc(causes, func(c Cause) bool { return c.Check == "margin" })
+	if i < 0 || !strings.Contains(causes[i].Fix, "of a: nodectl dkek reshare") {
+		t.Errorf("the findings are %+v", causes)
+	}
+}
