@@ -62,12 +62,14 @@ func (f Facts) DescribeShareShortage() string {
 func (f Facts) DescribeShareLoss() string {
 	var losses []string
 	if d := f.Current; d.isLost() {
-		remaining := d.Holders(ShareUnavailable) // includes the holders of available shares
+		remaining := "no share is left"
+		if holders := d.Holders(ShareUnavailable); len(holders) > 0 { // includes the holders of available shares
+			remaining = fmt.Sprintf("%s left (%s)",
+				words.Count(len(holders), "share is", "shares are"), strings.Join(holders, ", "))
+		}
 		losses = append(losses, fmt.Sprintf(
-			"the nodes can no longer reconstruct the DKEK to provision a device: "+
-				"%s left (%s), but %s needed (epoch %d)",
-			words.Count(len(remaining), "share is", "shares are"), strings.Join(remaining, ", "),
-			words.Count(d.Threshold, "is", "are"), d.Epoch))
+			"the nodes can no longer reconstruct the DKEK to provision a device: %s, but %s needed (epoch %d)",
+			remaining, words.Count(d.Threshold, "is", "are"), d.Epoch))
 	}
 	if d := f.Former; d.isLost() && f.needsFormer() {
 		losses = append(losses, fmt.Sprintf(

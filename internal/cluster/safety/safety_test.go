@@ -223,3 +223,14 @@ func TestThreeDKEKsCanWrapKeys(t *testing.T) {
 		t.Errorf("got %v", got)
 	}
 }
+
+func TestShareLossNamesTheRemainingHolders(t *testing.T) {
+	for shares, want := range map[string]string{
+		"GDD": ": 1 share is left (a), but 2 are needed",
+		"DDR": ": no share is left, but 2 are needed",
+	} {
+		if got := at(api.RekeyDeal, shares, "").DescribeShareLoss(); !says(got, want) {
+			t.Errorf("with the shares %s: got %q, want %q", shares, got, want)
+		}
+	}
+}
