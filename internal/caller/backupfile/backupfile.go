@@ -24,6 +24,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/caller/trust"
 	"github.com/keycustodian/keycustodian/internal/caller/userfile"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/system/filescan"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -124,6 +125,7 @@ const maxLineEnds = 16
 func readStatement(name string, file io.Reader, header *bytes.Buffer) (fsm.BackupStatement, error) {
 	statement, err := fsm.PeekBackup(io.TeeReader(file, header))
 	if err != nil {
+		io.CopyN(header, file, filescan.HeadSize) // the file may be shorter
 		compressedErr := userfile.CheckUncompressed(name, header.Bytes())
 		const hint = "use another backup; if this is a database's snapshot, run nodectl cluster backup extract first"
 		err = cmp.Or(compressedErr, hints.Wrap(hint, fmt.Errorf("%s: %w", name, err)))

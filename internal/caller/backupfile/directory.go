@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"io"
 	"maps"
 	"os"
 	"path/filepath"
@@ -15,11 +16,18 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/userfile"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/system/filescan"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
 // maxClockSkew is how far the times of two backups may contradict their order in the log.
 const maxClockSkew = 10 * time.Minute
+
+const (
+	skipWarning = "warning: skipping a file that may be a newer backup: %v"
+	moveHint    = "this file may be the newest backup; to use another, " +
+		"specify that file or move this one out of the directory"
+)
 
 // A Reporter shows messages and progress to the user.
 type Reporter interface {
@@ -31,11 +39,19 @@ type Reporter interface {
 type File struct {
 	Path string
 	fsm.BackupStatement
+
+	packedErr error // set if the backup must be unpacked before it can be used
 }
 
 func (f File) String() string {
 	return fmt.Sprintf("%s (cluster %.8s, incarnation %d, index %d, created %s)",
 		f.Path, f.Cluster, f.Incarnation, f.Index, words.Time(time.UnixMilli(f.Time)))
+}
+
+// hasStateOf reports whether the headers of f and other describe the same snapshot.
+func (f File) hasStateOf(other File) bool {
+	samePosition := ComparePositions(f.BackupStatement, other.BackupStatement) == 0
+	return f.Cluster == other.Cluster && samePosition && f.Hash == other.Hash
 }
 
 // ComparePositions orders two backups of one cluster by their position in its log, which depends on no clock.
@@ -45,16 +61,18 @@ func ComparePositions(a, b fsm.BackupStatement) int {
 }
 
 // listBackups reads the headers of the backups in dir. It groups the files by cluster, newest first.
-func listBackups(dir string) (files []File, unreadable []error) {
-	files, unreadable = userfile.ReadDir(dir, ".backup", func(file *os.File) (File, error) {
-		statement, err := readStatement(file.Name(), file, new(bytes.Buffer))
-		return File{file.Name(), statement}, err
+func listBackups(dir string) (files []File, listSkipped func() []filescan.Skipped[File]) {
+	files, listSkipped = filescan.ReadDir(dir, filescan.Backup, func(path string, content io.Reader) (File, error) {
+		statement, err := readStatement(path, content, new(bytes.Buffer))
+		return File{Path: path, BackupStatement: statement}, err
 	})
-	slices.SortStableFunc(files, func(a, b File) int {
-		return cmp.Or(bytes.Compare(a.Cluster[:], b.Cluster[:]),
-			ComparePositions(b.BackupStatement, a.BackupStatement), cmp.Compare(b.Time, a.Time))
-	})
-	return files, unreadable
+	slices.SortStableFunc(files, byClusterNewestFirst)
+	return files, listSkipped
+}
+
+func byClusterNewestFirst(a, b File) int {
+	return cmp.Or(bytes.Compare(a.Cluster[:], b.Cluster[:]),
+		ComparePositions(b.BackupStatement, a.BackupStatement), cmp.Compare(b.Time, a.Time))
 }
 
 // newestPerCluster returns the newest file of each cluster. files must be in the order of listBackups.
@@ -65,44 +83,50 @@ func newestPerCluster(files []File) []File {
 // A Query narrows the choice of [SelectNewest]. All its fields are optional.
 type Query struct {
 	Match          func(File) bool // filters the files; ignored if no file matches
+	IsExact        bool            // Match identifies one backup, so no other file matters once that is found
 	Cluster        string          // ID of the cluster to prefer to unrelated ones
 	SkipUnfinished bool            // ignore clusters whose newest backup was made during their rebuild
 }
 
 // SelectNewest returns the path of the newest backup in the directory at path, and reports its choice to out. If path
-// is not a directory, it is returned unchanged. SelectNewest verifies at most one file per cluster, and the caller
-// must still call [CheckOrigin] on the result.
+// is not a directory, it is returned unchanged. SelectNewest verifies only each cluster's newest backup, and the
+// caller must still call [CheckOrigin] on the result.
 //
 // A rebuild creates a cluster with a new ID, the successor, whose backups supersede those of the original cluster.
 //
-// SelectNewest fails rather than return an older backup if the newest is damaged, or if a file's header cannot be read.
-// It also fails if the choice is ambiguous: several clusters remain, or two copies of one cluster have diverged.
+// SelectNewest fails rather than return an older backup if the newest is damaged or packed, or if a file that is named
+// as a backup has no readable header. It warns of any other file that may be a newer backup. It also fails if the
+// choice is ambiguous: several clusters remain, or two copies of one cluster have diverged.
 func SelectNewest(ctx context.Context, out Reporter, path string, q Query) (string, error) {
 	if !userfile.IsDir(path) {
 		return path, nil
 	}
-	const moveHint = "this file may be the newest backup; to use another, " +
-		"specify that file or move this one out of the directory"
-	files, unreadable := listBackups(path)
-	if unreadable != nil {
-		return "", hints.Wrap(moveHint, unreadable[0])
-	}
-	if q.Match != nil && slices.ContainsFunc(files, q.Match) {
-		files = slices.DeleteFunc(files, func(f File) bool { return !q.Match(f) })
+	files, hidden, err := listMatching(out, path, q)
+	if err != nil {
+		return "", hints.Wrap(moveHint, err)
 	}
 
-	candidates := map[File]*fsm.BackupSummary{}
-	for _, f := range newestPerCluster(files) {
-		b, err := Verify(ctx, out.StartProgress, f.Path, f.Path)
-		if err != nil {
-			return "", hints.Wrap(moveHint, err)
-		} else if q.SkipUnfinished && b.State.Rebuilding() {
+	candidates, failures := map[File]*fsm.BackupSummary{}, map[File]error{}
+	for _, newest := range newestPerCluster(files) {
+		f, b, err := verifyAnyCopy(ctx, out, files, newest)
+		switch {
+		case err != nil && ctx.Err() != nil:
+			return "", err
+		case err != nil:
+			failures[newest] = err
+		case q.SkipUnfinished && b.State.Rebuilding():
 			out.Infof("skipping %v, which was created during a rebuild", f)
-			continue
+		default:
+			candidates[f] = b
 		}
-		candidates[f] = b
 	}
 	choices := currentClusters(candidates, q.Cluster)
+	for _, f := range slices.SortedFunc(maps.Keys(failures), byClusterNewestFirst) {
+		if choices == nil || q.mayPrefer(f, choices[0], candidates[choices[0]]) {
+			return "", hints.Wrap(moveHint, failures[f])
+		}
+		out.Infof("warning: skipping an older backup of another cluster: %v", failures[f])
+	}
 	if choices == nil {
 		return "", hints.Wrap(
 			"specify a backup file, or the directory that contains it: subdirectories are not searched",
@@ -112,7 +136,7 @@ func SelectNewest(ctx context.Context, out Reporter, path string, q Query) (stri
 
 	// A backup that is behind in the log but was written later shows that two copies of the cluster have run.
 	diverges := func(f File) bool {
-		return f.Cluster == chosen.Cluster && f.Time > chosen.Time+maxClockSkew.Milliseconds()
+		return f.Cluster == chosen.Cluster && !f.hasStateOf(chosen) && f.Time > chosen.Time+maxClockSkew.Milliseconds()
 	}
 	if i := slices.IndexFunc(files, diverges); i >= 0 {
 		choices = append(choices, files[i])
@@ -132,11 +156,79 @@ func SelectNewest(ctx context.Context, out Reporter, path string, q Query) (stri
 					"specify this file", f)
 		}
 	}
+	for _, s := range hidden {
+		if s.Value.Cluster != chosen.Cluster || ComparePositions(s.Value.BackupStatement, chosen.BackupStatement) > 0 {
+			out.Infof(skipWarning, s.Err)
+		}
+	}
 	out.Infof("using the backup %v", chosen)
 	for _, warning := range SubdirectoryWarnings(path, chosen.Time) {
 		out.Infof("warning: %s", warning)
 	}
 	return chosen.Path, nil
+}
+
+// listMatching returns the backups in dir that match q, including packed ones, in the order of listBackups. It returns
+// the hidden backups separately. It warns of files whose content is unknown, and fails if one is named as a backup.
+func listMatching(out Reporter, dir string, q Query) (files []File, hidden []filescan.Skipped[File], err error) {
+	files, listSkipped := listBackups(dir)
+	for _, s := range listSkipped() {
+		switch {
+		case s.Reason == filescan.Packed:
+			files = append(files, File{s.Path, s.Value.BackupStatement, s.Err})
+		case s.Reason == filescan.Hidden:
+			hidden = append(hidden, s)
+		case s.Reason == filescan.Unreadable && err == nil:
+			err = s.Err
+		default:
+			out.Infof(skipWarning, s.Err)
+		}
+	}
+	slices.SortStableFunc(files, byClusterNewestFirst)
+	if q.Match == nil || !slices.ContainsFunc(files, q.Match) {
+		return files, hidden, err
+	}
+	files = slices.DeleteFunc(files, func(f File) bool { return !q.Match(f) })
+	if q.IsExact {
+		return files, nil, nil
+	}
+	return files, hidden, err
+}
+
+// verifyAnyCopy returns the first intact backup among the files that have the same state as newest, such as the
+// complete copy of a partial download. If there is none, it returns the reason.
+func verifyAnyCopy(ctx context.Context, out Reporter, files []File, newest File) (File, *fsm.BackupSummary, error) {
+	var damagedErr, packedErr error
+	for _, f := range files {
+		if !f.hasStateOf(newest) {
+			continue
+		} else if f.packedErr != nil {
+			packedErr = cmp.Or(packedErr, f.packedErr)
+			continue
+		}
+		b, err := Verify(ctx, out.StartProgress, f.Path, f.Path)
+		if err == nil {
+			if damagedErr != nil {
+				out.Infof("warning: skipping an unusable copy of the newest backup: %v", damagedErr)
+			}
+			return f, b, nil
+		}
+		damagedErr = cmp.Or(damagedErr, err)
+	}
+	if damagedErr != nil && packedErr != nil {
+		return File{}, nil, fmt.Errorf("%w; another copy may be intact: %w", damagedErr, packedErr)
+	}
+	return File{}, nil, cmp.Or(damagedErr, packedErr)
+}
+
+// mayPrefer reports whether the unusable file f, the newest of its cluster, might be the backup that the caller wants
+// rather than chosen, which belongs to another cluster and has the content b.
+func (q Query) mayPrefer(f, chosen File, b *fsm.BackupSummary) bool {
+	if f.Time >= chosen.Time || f.Cluster.String() == q.Cluster {
+		return true // a later backup may come from a cluster that was rebuilt from the chosen one
+	}
+	// An archive of an earlier cluster is at most worth a warning, whereas a damaged file makes the choice ambiguous.
+	return f.packedErr == nil && chosen.Cluster.String() != q.Cluster && !IsRebuiltFrom(b, f.Cluster)
 }
 
 // SubdirectoryWarnings returns warnings about backups one level below dir that were created after the given time in

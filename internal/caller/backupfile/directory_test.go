@@ -1,10 +1,14 @@
 package backupfile_test
 
 import (
+	"bytes"
 	"cmp"
+	"compress/gzip"
 	"fmt"
 	"os"
+	"os/exec"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -93,7 +97,7 @@ func TestPickBackup(t *testing.T) {
 		"damaged newest":    {files: files{"a": older, "b": newer[:999]}, refusal: "b: fsm: read backup"},
 		"incarnation first": {files: files{"a": newer, "b": restored}, refusal: "b: fsm: read backup"},
 		"empty file":        {files: files{"a": older, "b.backup": ""}, refusal: "b.backup: "},
-		"compressed":        {files: files{"a": older, "b c.backup.xz": "\xfd7zXZ\x00"}, refusal: "xz -dc 'b c.backup.xz'"},
+		"compressed":        {files: files{"a": older, "b c.backup.xz": "\xfd7zXZ\x00"}, refusal: "xz -dc < 'b c.backup.xz' > 'b c.backup'"},
 		"only an archive":   {files: files{"all.backup.zip": "PK\x03\x04"}, refusal: "compressed with zip"},
 		"two clusters":      {files: files{"a": foreign, "b": older}, refusal: "several clusters"},
 		"two histories":     {files: files{"a": diverged, "b": newer}, refusal: "diverged copies"},
@@ -115,6 +119,86 @@ func TestPickBackup(t *testing.T) {
 				t.Errorf("more than one file of the cluster was verified: %s", &out)
 			}
 		})
+	}
+}
+
+func gzipped(content string) string {
+	var b bytes.Buffer
+	w := gzip.NewWriter(&b)
+	w.Write([]byte(content))
+	w.Close()
+	return b.String()
+}
+
+func TestOnlyAFileThatMayBeNewerIsMentioned(t *testing.T) {
+	older, newer, foreign, cluster := sampleBackups(t)
+	earlierForeign := edited(t, foreign, func(s *fsm.BackupStatement) { s.Time -= time.Hour.Milliseconds() })
+	laterForeign := edited(t, foreign, func(s *fsm.BackupStatement) { s.Time += time.Hour.Milliseconds() })
+	laterCopy := edited(t, newer, func(s *fsm.BackupStatement) { s.Time += time.Hour.Milliseconds() })
+	own := backupfile.Query{Cluster: cluster}
+	exact := backupfile.Query{Match: func(f backupfile.File) bool { return f.Path == "intact" }, IsExact: true}
+	const ignored, warning, refusal = "ignored", "warning", "refusal"
+	for _, row := range []struct {
+		intact, name, content string
+		query                 backupfile.Query
+		want                  string
+	}{
+		{newer, "old.backup.gz", gzipped(older), own, ignored},
+		{newer, "copy.backup.gz", gzipped(laterCopy), own, ignored},
+		{newer, ".old.backup", older, own, ignored},
+		{older, "planned.backup", "", exact, ignored},
+		{older, "new.backup.enc", "Salted__", own, warning},
+		{older, "new.backup.part", newer[:100], own, warning},
+		{older, "download", newer[:100], own, warning},
+		{older, "backups.tar.xz", "\xfd7zXZ\x00", own, warning},
+		{older, ".new.backup", newer, own, warning},
+		{newer, "copy.backup", newer[:999], own, warning},
+		{newer, "foreign.backup", earlierForeign[:999], own, warning},
+		{newer, "foreign.gz", gzipped(earlierForeign), backupfile.Query{}, warning},
+		{newer, "ambiguous.backup", earlierForeign[:999], backupfile.Query{}, refusal},
+		{newer, "successor.gz", gzipped(laterForeign), own, refusal},
+		{foreign, "own.gz", gzipped(older), own, refusal},
+		{older, "new.gz", gzipped(newer), own, refusal},
+	} {
+		t.Run(row.name, func(t *testing.T) {
+			t.Chdir(t.TempDir())
+			must(t, os.WriteFile("intact", []byte(row.intact), 0o600))
+			must(t, os.WriteFile(row.name, []byte(row.content), 0o600))
+			var out transcript
+			path, err := backupfile.SelectNewest(t.Context(), &out, ".", row.query)
+			got := ignored
+			if strings.Contains(fmt.Sprint(err), row.name) {
+				got = refusal
+			} else if path != "intact" {
+				t.Fatalf("got %q, %v", path, err)
+			} else if strings.Contains(out.String(), row.name) {
+				got = warning
+			}
+			if got != row.want {
+				t.Errorf("got %s, want %s: %v\n%s", got, row.want, err, &out)
+			}
+		})
+	}
+}
+
+func TestTheAdviceForACompressedBackupSucceeds(t *testing.T) {
+	older, newer, _, _ := sampleBackups(t)
+	t.Chdir(t.TempDir())
+	must(t, os.WriteFile("latest.backup", []byte(older), 0o600))
+	must(t, os.WriteFile("latest.backup.gz", []byte(gzipped(newer)), 0o600))
+	var out transcript
+	_, err := backupfile.SelectNewest(t.Context(), &out, ".", backupfile.Query{})
+	command := regexp.MustCompile(`\((gzip .*)\)`).FindStringSubmatch(fmt.Sprint(err))
+	if command == nil {
+		t.Fatalf("no command in %v", err)
+	}
+	must(t, exec.Command("sh", "-c", command[1]).Run())
+	path, err := backupfile.SelectNewest(t.Context(), &out, ".", backupfile.Query{})
+	must(t, err)
+	selected, _ := os.ReadFile(path)
+	previous, _ := os.ReadFile("latest.backup")
+	if string(selected) != newer || string(previous) != older || strings.Contains(out.String(), "warning") {
+		t.Errorf("after %s, got %s and\n%s", command[1], path, &out)
 	}
 }
 

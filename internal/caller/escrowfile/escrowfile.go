@@ -13,8 +13,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"os"
-	"path/filepath"
 	"slices"
 	"time"
 
@@ -22,6 +20,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek/escrow"
 	"github.com/keycustodian/keycustodian/internal/caller/userfile"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/system/filescan"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
@@ -79,24 +78,19 @@ func Parse(path string, content []byte) (File, error) {
 	return File{}, hints.Wrap(hint, fmt.Errorf("%s: %w", path, err))
 }
 
-// List returns the escrow files in dir, newest first, and an error for each one that cannot be read.
-func List(dir string) (files []File, unreadable []error) {
-	// ReadDir tries files of any name, but reports a parse error only for *.escrow. A text form with a typing error
-	// must be reported whatever its name, so those errors are collected here.
-	var mistyped []error
-	files, unreadable = userfile.ReadDir(dir, ".escrow", func(file *os.File) (File, error) {
-		content, err := io.ReadAll(io.LimitReader(file, escrow.MaxFileSize+1))
+// List returns the escrow files in dir, newest first. listSkipped returns the files that may be escrow files, but
+// cannot be used as they are.
+func List(dir string) (files []File, listSkipped func() []filescan.Skipped[File]) {
+	kind := filescan.Kind{Extension: ".escrow", Magic: "KCESCROW", Err: errPaper}
+	files, listSkipped = filescan.ReadDir(dir, kind, func(path string, r io.Reader) (File, error) {
+		content, err := io.ReadAll(io.LimitReader(r, escrow.MaxFileSize+1))
 		if err != nil {
 			return File{}, err
 		}
-		f, err := Parse(file.Name(), content)
-		if errors.Is(err, errPaper) && filepath.Ext(file.Name()) != ".escrow" {
-			mistyped = append(mistyped, err)
-		}
-		return f, err
+		return Parse(path, content)
 	})
 	slices.SortStableFunc(files, func(a, b File) int {
 		return cmp.Or(cmp.Compare(b.Time, a.Time), bytes.Compare(a.Ceremony[:], b.Ceremony[:]))
 	})
-	return files, append(mistyped, unreadable...)
+	return files, listSkipped
 }

@@ -162,7 +162,11 @@ func TestListReportsMistypedPaperUnderAnyName(t *testing.T) {
 	writeFile(t, dir+"/bad.txt", []byte(strings.Join(lines[1:], "")))
 	writeFile(t, dir+"/bad.escrow", []byte(strings.Join(lines[1:], "")))
 	writeFile(t, dir+"/notes.txt", []byte("001 open the safe\n"))
-	files, unreadable := List(dir)
+	files, listSkipped := List(dir)
+	var unreadable []error
+	for _, s := range listSkipped() {
+		unreadable = append(unreadable, s.Err)
+	}
 	if len(files) != 1 || len(unreadable) != 2 || strings.Count(fmt.Sprint(unreadable), "line 001") != 2 {
 		t.Errorf("got %v and %v", files, unreadable)
 	}

@@ -1,6 +1,8 @@
 package escrowfile
 
 import (
+	"bytes"
+	"errors"
 	"fmt"
 	"slices"
 
@@ -59,16 +61,29 @@ func PreferencesForBackup(b *fsm.BackupSummary) []Preference {
 // in turn narrows the candidates, but is skipped if no candidate satisfies it. Select returns the newest remaining
 // file, or an error if the remaining files belong to unrelated clusters.
 func Select(logf func(format string, args ...any), dir string, preferences ...Preference) (File, error) {
-	all, unreadable := List(dir)
-	if all == nil && unreadable != nil {
-		return File{}, unreadable[0]
+	all, listSkipped := List(dir)
+	var unusable []error
+	for _, s := range listSkipped() {
+		isCopy := func(f File) bool { return bytes.Equal(f.Content, s.Value.Content) }
+		if !slices.ContainsFunc(all, isCopy) {
+			unusable = append(unusable, s.Err)
+		}
+	}
+	for i, err := range unusable {
+		if all != nil || i > 0 { // otherwise it is returned below
+			logf("warning: skipping a file that cannot be read but may be the escrow file you need: %v", err)
+		}
+	}
+	if all == nil && unusable != nil {
+		err := fmt.Errorf("%s contains no usable escrow file: %w", dir, unusable[0])
+		if !errors.As(err, new(*hints.Error)) {
+			err = hints.Wrap("make that file usable and repeat the command, or specify another escrow file", err)
+		}
+		return File{}, err
 	} else if all == nil {
 		return File{}, hints.Wrap(
 			"specify your escrow file, or the directory that contains it: subdirectories are not searched",
 			fmt.Errorf("%s: is a directory that contains no escrow file", dir))
-	}
-	for _, err := range unreadable {
-		logf("warning: skipping a file that cannot be read but may be the escrow file you need: %v", err)
 	}
 	files := slices.Clone(all)
 	for _, prefers := range preferences {

@@ -9,18 +9,18 @@ import (
 	"io"
 	"io/fs"
 	"os"
-	"path/filepath"
 	"slices"
-	"strings"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/system/filescan"
 )
 
 // A backupFile is a backup with its unverified header.
 type backupFile struct {
 	path string
 	fsm.BackupStatement
+	skipErr error // set if the file is packed or hidden, so that only its header is available
 }
 
 // A series identifies the backups that one member wrote in one incarnation, of which the last contains the others.
@@ -91,6 +91,9 @@ func (c *comparison) isFollowedBy(file backupFile) bool {
 
 // readBackup verifies a backup, and compares its keys with the state's.
 func (c *comparison) readBackup(ctx context.Context, file backupFile) (source, *keyComparison, error) {
+	if file.skipErr != nil {
+		return source{}, nil, file.skipErr
+	}
 	keys, err := c.newKeyComparison()
 	if err != nil {
 		return source{}, nil, err
@@ -129,29 +132,22 @@ func (c *comparison) addUnreadable(source string, err error) {
 	c.add("unreadable "+source, Difference{Kind: Unreadable, Source: source, Text: text})
 }
 
-// listBackups returns the signed backups in dirs. It reports a file that has the name of a backup, but no readable
-// header. A directory that does not exist is empty.
-func (c *comparison) listBackups(dirs []string) (files []backupFile) {
+// listBackups returns the signed backups in dirs. Those that are packed or hidden come last, so that a usable copy is
+// compared first. It reports any other file that may be a backup. A directory that does not exist is empty.
+func (c *comparison) listBackups(dirs []string) []backupFile {
+	var usable, skipped []backupFile
 	for _, dir := range dirs {
-		entries, err := os.ReadDir(dir)
-		if err != nil && !errors.Is(err, fs.ErrNotExist) {
-			c.addUnreadable(dir, err)
-		}
-		for _, entry := range entries {
-			if strings.HasPrefix(entry.Name(), ".") { // a temporary file
-				continue
-			}
-			path := filepath.Join(dir, entry.Name())
-			file, err := peekBackup(path)
-			wasDeleted := errors.Is(err, fs.ErrNotExist) && entry.Type().IsRegular()
-			if err == nil && !file.Unsigned() {
-				files = append(files, file)
-			} else if err != nil && filepath.Ext(path) == ".backup" && !wasDeleted {
-				c.addUnreadable(path, err)
+		found, listSkipped := filescan.ReadDir(dir, filescan.Backup, parseHeader)
+		usable = append(usable, found...)
+		for _, s := range listSkipped() {
+			if s.IsParsed() {
+				skipped = append(skipped, backupFile{s.Path, s.Value.BackupStatement, s.Err})
+			} else if s.Path != dir || !errors.Is(s.Err, fs.ErrNotExist) {
+				c.addUnreadable(s.Path, s.Err)
 			}
 		}
 	}
-	return files
+	return slices.DeleteFunc(append(usable, skipped...), backupFile.Unsigned)
 }
 
 // newestFirst orders backups by their times. A wrong clock can cause more files to be read, but none to be skipped.
@@ -166,8 +162,12 @@ func peekBackup(path string) (backupFile, error) {
 		return backupFile{}, err
 	}
 	defer file.Close()
-	statement, err := fsm.PeekBackup(file)
-	return backupFile{path, statement}, err
+	return parseHeader(path, file)
+}
+
+func parseHeader(path string, content io.Reader) (backupFile, error) {
+	statement, err := fsm.PeekBackup(content)
+	return backupFile{path: path, BackupStatement: statement}, err
 }
 
 // openRegular opens a file, unless it is one that could block the caller, such as a pipe.
@@ -213,7 +213,7 @@ func LaterOperatorChanges(ctx context.Context, view *fsm.View, dirs []string) (l
 	verified := map[series]uint64{} // the highest log index that has been verified
 	for _, file := range slices.SortedFunc(slices.Values(c.listBackups(dirs)), newestFirst) {
 		own := series{file.Cluster, file.Incarnation, file.Node}
-		if !c.isFollowedBy(file) || file.Index <= verified[own] {
+		if file.skipErr != nil || !c.isFollowedBy(file) || file.Index <= verified[own] {
 			continue
 		}
 		b, err := scanBackup(ctx, file.path, func(*fsm.Key) {}, func(*fsm.Version) {})

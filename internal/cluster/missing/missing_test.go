@@ -2,6 +2,7 @@ package missing_test
 
 import (
 	"bytes"
+	"compress/gzip"
 	"fmt"
 	"io"
 	"os"
@@ -184,6 +185,40 @@ func TestADamagedBackupHidesNoOther(t *testing.T) {
 		wantCommands(t, report, "nodectl key import-backup "+intact+" payroll")
 		if report[0].Kind != missing.Unreadable || report[0].Source != damaged {
 			t.Errorf("the damaged file is not reported first: %q", report.Texts())
+		}
+	})
+}
+
+func TestAnUnusableFileIsReportedIfItMayBeNewer(t *testing.T) {
+	inSite(t, func(t *testing.T, s *site) {
+		compress := func(path string) {
+			var b bytes.Buffer
+			w := gzip.NewWriter(&b)
+			s.must(w.Write(s.read(path)))
+			s.must(nil, w.Close())
+			s.must(nil, os.WriteFile(path+".gz", b.Bytes(), 0o600))
+		}
+		state := s.backUp("state.backup")
+		compress(state)
+		s.create("payroll")
+		newer := s.backUp("newer.backup")
+		compress(newer)
+		s.must(nil, os.WriteFile(newer+".sha256", nil, 0o600))
+		unreadable := func() (names []string) {
+			for _, d := range s.find(state) {
+				if d.Kind == missing.Unreadable {
+					names = append(names, filepath.Base(d.Source))
+				}
+			}
+			return names
+		}
+		if got := unreadable(); got != nil {
+			t.Errorf("%q cannot matter", got)
+		}
+		s.must(nil, os.Rename(newer, newer+".enc"))
+		s.must(nil, os.Truncate(newer+".enc", 3))
+		if got := unreadable(); !slices.Equal(got, []string{"newer.backup.enc", "newer.backup.gz"}) {
+			t.Errorf("got %q", got)
 		}
 	})
 }

@@ -79,6 +79,7 @@ raft-before-INCARNATION.`,
 				if err != nil {
 					return err
 				}
+				query.IsExact = true
 				query.Match = func(f backupfile.File) bool {
 					return signed.Restore != nil && f.Hash == signed.Restore.Backup
 				}

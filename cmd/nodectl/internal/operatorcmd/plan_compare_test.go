@@ -37,9 +37,9 @@ func TestASignerIsWarnedOfWhatAPlanUndoes(t *testing.T) {
 			}
 		}
 		writeEscrow := func(kcv dkek.KCV, time int64) {
-			samples, unreadable := escrowfile.List("../../../../dkek/escrow/testdata")
+			samples, listSkipped := escrowfile.List("../../../../dkek/escrow/testdata")
 			if len(samples) == 0 {
-				t.Fatal(unreadable)
+				t.Fatal(listSkipped())
 			}
 			sample := samples[0]
 			sample.Sharing.Plan.Cluster, sample.Sharing.Plan.KCV, sample.Time = cluster.ID, kcv, time

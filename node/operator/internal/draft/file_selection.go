@@ -44,6 +44,7 @@ func (dr *Drafter) pickBackup(ctx context.Context, path string, first api.Endpoi
 			return "", err
 		}
 		step := plan.FindTerms[*plan.Import](planned)
+		q.IsExact = step != nil
 		q.Match = func(f backupfile.File) bool {
 			if step != nil {
 				return f.Hash.String() == step.Backup && f.Time == step.Made.UnixMilli()
