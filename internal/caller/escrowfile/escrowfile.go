@@ -43,9 +43,6 @@ func (f File) String() string {
 // Parse is like [escrow.Parse], but also accepts the text form of [File.PaperText], and ignores appended line ends.
 // Its errors include path and, where one is known, a remedy.
 func Parse(path string, content []byte) (File, error) {
-	if err := userfile.CheckUncompressed(path, content); err != nil {
-		return File{}, err
-	}
 	// The checksum at the end of the file can itself end in CR or LF bytes, so each possible length is tried.
 	var err error
 	end := len(bytes.TrimRight(content, "\r\n"))
@@ -56,14 +53,18 @@ func Parse(path string, content []byte) (File, error) {
 		}
 	}
 	// The content is not a valid binary file, but may be the text form.
-	if text := normalise(content[:min(len(content), escrow.MaxFileSize)]); paperStart.MatchString(text) {
-		decoded, err := decodePaper(text)
+	text, isDocument := documentContent(content)
+	decoded, paperErr := readPaper(text)
+	if err := userfile.CheckUncompressed(path, content); err != nil && paperErr != nil && !isDocument {
+		return File{}, err
+	}
+	if !errors.Is(paperErr, errNotPaper) {
 		if len(content) > escrow.MaxFileSize {
-			return File{}, fmt.Errorf("%s: %w: the file is longer than %d bytes; "+
-				"it should contain only the lines of one printout", path, errPaper, escrow.MaxFileSize)
-		} else if err != nil {
+			return File{}, hints.Wrap("save one printout as plain text, and remove everything else",
+				fmt.Errorf("%s: %w: the file is longer than %d bytes", path, errPaper, escrow.MaxFileSize))
+		} else if paperErr != nil {
 			return File{}, hints.Wrap("compare the file with the paper, using the numbers at the start of the lines",
-				fmt.Errorf("%s: %w: %v", path, errPaper, err))
+				fmt.Errorf("%s: %w: %v", path, errPaper, paperErr))
 		}
 		parsed, err := escrow.Parse(decoded)
 		if err != nil {

@@ -6,17 +6,10 @@ import (
 	"crypto/sha256"
 	"encoding/base32"
 	"encoding/binary"
-	"errors"
 	"fmt"
-	"io"
-	"regexp"
 	"slices"
-	"strconv"
-	"strings"
 	"time"
 
-	"github.com/keycustodian/keycustodian/dkek/escrow"
-	"github.com/keycustodian/keycustodian/internal/text/textfile"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
@@ -34,7 +27,9 @@ const (
 	maxLines           = 999
 )
 
-const paperHeading = `keycustodian escrow share of %[1]s; %[2]d of %[3]d shares are needed
+const paperTitle = "keycustodian escrow share of"
+
+const paperHeading = paperTitle + ` %[1]s; %[2]d of %[3]d shares are needed
 KCV %[4]s, sharing %.16[5]s, made %[6]s
 This share is encrypted. The age key of this recipient is needed too:
 %[7]s
@@ -43,19 +38,8 @@ Then run: nodectl dkek check FILE --identity KEYFILE
 
 `
 
-var (
-	// crockford is Crockford's base32 encoding, whose alphabet omits letters that are easily misread.
-	crockford = base32.NewEncoding("0123456789ABCDEFGHJKMNPQRSTVWXYZ").WithPadding(base32.NoPadding)
-
-	lookAlikes = strings.NewReplacer("O", "0", "Ø", "0", "I", "1", "L", "1", "|", "1", "U", "V", "\r", "\n")
-	separators = regexp.MustCompile(`[^0-9A-Z\n]+`)
-	// dataLine matches a normalised line's number, data and checksum.
-	dataLine = regexp.MustCompile(`(?m)^(\d{3})(\w{2,48})(\w{4})$`)
-	// paperStart matches one of the first lines, even if it is mistyped, and so identifies the text form.
-	paperStart = regexp.MustCompile(`(?m)^00[1-9]\w{50,54}$`)
-
-	errPaper = errors.New("cannot read the text form of an escrow file")
-)
+// crockford is Crockford's base32 encoding, whose alphabet omits letters that are easily misread.
+var crockford = base32.NewEncoding("0123456789ABCDEFGHJKMNPQRSTVWXYZ").WithPadding(base32.NoPadding)
 
 // PaperText returns the text form of f, which can be printed and typed back in. The share stays encrypted.
 func (f File) PaperText() string {
@@ -86,70 +70,5 @@ func formatLines(data []byte) (text string) {
 // so that a line from another person's sheet is rejected.
 func lineChecksum(first string, number int, line string) string {
 	sum := sha256.Sum256(fmt.Appendf(nil, "%s%03d%s", first, number, line))
-	return crockford.EncodeToString(sum[:])[:4]
-}
-
-// normalise reduces typed or scanned text to line ends and the characters of the alphabet.
-func normalise(content []byte) string {
-	text := strings.ToUpper(string(textfile.Plain(bytes.Clone(content))))
-	return separators.ReplaceAllString(lookAlikes.Replace(text), "")
-}
-
-// parseLines returns the data of the lines with a correct checksum, by their numbers. It skips all other lines, because
-// a mistyped line cannot be distinguished from a heading or from a printer's footer.
-func parseLines(text string) (map[int][]byte, error) {
-	// In a match m, m[1] is the line's number, m[2] its data, and m[3] its checksum.
-	matches := dataLine.FindAllStringSubmatch(text, -1)
-	isFirst := func(m []string) bool { return m[1] == "001" && m[3] == lineChecksum(m[2], 1, m[2]) }
-	first := slices.IndexFunc(matches, isFirst) // without a correct first line, no other line can be checked
-	lines, previous := map[int][]byte{}, 0
-	for _, m := range matches {
-		number, _ := strconv.Atoi(m[1])
-		data, err := crockford.DecodeString(m[2])
-		// The first line of a second sheet also counts as correct, so that it is reported as a duplicate.
-		isCorrect := first >= 0 && (isFirst(m) || m[3] == lineChecksum(matches[first][2], number, m[2]))
-		switch {
-		case err != nil || !isCorrect: // skip the line
-		case lines[number] != nil:
-			return nil, fmt.Errorf("line %03d appears twice", number)
-		case number < previous:
-			return nil, fmt.Errorf("line %03d must come before line %03d", number, previous)
-		default:
-			lines[number], previous = data, number
-		}
-	}
-	return lines, nil
-}
-
-// decodePaper returns the binary escrow file for a normalised text form.
-func decodePaper(text string) ([]byte, error) {
-	lines, err := parseLines(text)
-	if err != nil {
-		return nil, err
-	}
-	data := lines[1]
-	if len(data) < paperHeaderSize {
-		return nil, errors.New("line 001 is mistyped or missing, and is needed to check the other lines")
-	} else if data[0] != paperVersion {
-		return nil, fmt.Errorf("format version %d requires a later release: upgrade this program", data[0])
-	}
-	var faulty []string
-	lineCount := min(int(binary.BigEndian.Uint16(data[1:])), maxLines)
-	for number := 2; number <= lineCount; number++ {
-		if lines[number] == nil {
-			faulty = append(faulty, fmt.Sprintf("line %03d", number))
-		}
-		data = append(data, lines[number]...)
-	}
-	if faulty != nil {
-		return nil, fmt.Errorf("mistyped or missing: %s", strings.Join(faulty, ", "))
-	}
-	body := flate.NewReader(bytes.NewReader(data[paperHeaderSize:]))
-	content, err := io.ReadAll(io.LimitReader(body, escrow.MaxFileSize))
-	sum := sha256.Sum256(content)
-	if err != nil || !bytes.HasPrefix(sum[:], data[checksumOffset:paperHeaderSize]) {
-		return nil, errors.New("each line matches its checksum, but the whole file does not: " +
-			"check that all lines come from the same printout")
-	}
-	return append(content, sum[:]...), nil
+	return crockford.EncodeToString(sum[:])[:checksumSize]
 }

@@ -2,9 +2,11 @@ package escrowfile
 
 import (
 	"bytes"
+	"errors"
 	"fmt"
 	"math/rand"
 	"os"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -68,7 +70,8 @@ func TestPaperErrorsNameTheLine(t *testing.T) {
 	for i, line := range lines {
 		replaced := func(with ...string) []string { return slices.Concat(lines[:i], with, lines[i+1:]) }
 		line = strings.ReplaceAll(line, " ", "")
-		at, swapped, next := random.Intn(len(line)-1), slices.Clone(lines), (i+1)%len(lines)
+		// A character before the number, or a mistyped number of line 001, does not prevent reading.
+		at, swapped, next := numberSize+random.Intn(len(line)-1-numberSize), slices.Clone(lines), (i+1)%len(lines)
 		swapped[i], swapped[next] = swapped[next], swapped[i]
 		wrong := strings.Trim("8B", line[at:at+1])[:1]
 		mistakes := map[string][]string{
@@ -79,6 +82,9 @@ func TestPaperErrorsNameTheLine(t *testing.T) {
 			"missing character": replaced(line[:at], line[at+1:]),
 			"extra character":   replaced(line[:at], wrong, line[at:]),
 			"cut off":           replaced(line[:at], "\n"),
+		}
+		if i > 0 {
+			mistakes["wrong number"] = replaced("9", line[1:])
 		}
 		if i > 0 && i < len(foreign) {
 			mistakes["from another sheet"] = replaced(foreign[i])
@@ -93,12 +99,136 @@ func TestPaperErrorsNameTheLine(t *testing.T) {
 }
 
 // paperData returns the bytes that the numbered lines of f encode.
-func paperData(f File) (data []byte) {
-	lines := must(parseLines(normalise([]byte(f.PaperText()))))
-	for i := range len(lines) {
-		data = append(data, lines[i+1]...)
+func paperData(f File) []byte { return must(decodeLines(normalise(plainText([]byte(f.PaperText()))))) }
+
+// wrap breaks each line of text after every width bytes.
+func wrap(text string, width int, lineEnd string) (wrapped string) {
+	for line := range strings.Lines(text) {
+		for chunk := range slices.Chunk([]byte(strings.TrimSuffix(line, "\n")), width) {
+			wrapped += string(chunk) + lineEnd
+		}
 	}
-	return data
+	return wrapped
+}
+
+// layouts returns text in the forms that people and programs produce. Each retains the line numbers.
+func layouts(text string) map[string][]byte {
+	joined := strings.ReplaceAll(text, "\n", " ")
+	xml := func(paragraph, space string) string {
+		return `<?xml version="1.0"?>` + strings.NewReplacer("\n", paragraph, " ", space).Replace(text)
+	}
+	return map[string][]byte{
+		"wrapped":           []byte(wrap(text, 60, "\n")),
+		"one per line":      []byte(wrap(text, 1, "\n")),
+		"joined":            []byte(joined),
+		"joined, no spaces": []byte(strings.ReplaceAll(joined, " ", "")),
+		"refilled, quoted":  []byte(wrap(joined, 71, "\r\n> ")),
+		"RTF":               []byte(`{\rtf1\ansi\f0\fs24 ` + strings.NewReplacer("\n", `\par `, "  ", `\'a0{\lang1033 }`).Replace(text) + "}"),
+		"HTML":              []byte("<html>" + strings.NewReplacer("\n", "<br>", " ", "&nbsp;").Replace(text)),
+		"Word":              zipped("word/document.xml", []byte(xml("</w:p><w:p>", ` </w:t><w:t xml:space="preserve">`))),
+		"LibreOffice":       zipped("content.xml", []byte(xml("</text:p><text:p>", "<text:s/>"))),
+	}
+}
+
+func TestPaperIsReadInAnyLayout(t *testing.T) {
+	f := fileOf("alice")
+	text := f.PaperText()
+	forms := layouts(text)
+	forms["table"] = []byte(strings.NewReplacer("  ", " | ", "\n", " |\n| ").Replace(text))
+	forms["no numbers"] = regexp.MustCompile(`(?m)^\d{3} `).ReplaceAll([]byte(text), nil)
+	forms["short numbers"] = regexp.MustCompile(`(?m)^0+`).ReplaceAll([]byte(text), nil)
+	for name, content := range forms {
+		if got, err := Parse("typed", content); err != nil || !bytes.Equal(got.Content, f.Content) {
+			t.Errorf("%s: %v", name, err)
+		}
+	}
+}
+
+func TestPaperErrorsNameTheLineInAnyLayout(t *testing.T) {
+	lines := numberedLines(fileOf("alice"))
+	for want, typed := range map[string][]string{
+		"line 001 is mistyped":               slices.Concat([]string{strings.Replace(lines[0], "040", "050", 1)}, lines[1:]),
+		"mistyped or missing: line 007":      slices.Concat(lines[:6], lines[7:]),
+		"line 007 appears twice":             slices.Concat(lines[:7], lines[6:]),
+		"line 007 must come before line 008": slices.Concat(lines[:6], lines[7:8], lines[6:7], lines[8:]),
+	} {
+		text := strings.Join(typed, "")
+		forms := layouts(text)
+		forms["no numbers"] = regexp.MustCompile(`(?m)^\d{3} `).ReplaceAll([]byte(text), nil)
+		for name, content := range forms {
+			if _, err := Parse("typed", content); !errors.Is(err, errPaper) || !strings.Contains(err.Error(), want) {
+				t.Errorf("%s: got %v, want %q", name, err, want)
+			}
+		}
+	}
+}
+
+func TestOnlyPaperIsTakenForPaper(t *testing.T) {
+	heading, _, _ := strings.Cut(fileOf("alice").PaperText(), "\n\n")
+	for content, want := range map[string]bool{
+		wrap(heading, 7, "\n"):                                  true,
+		numberedLines(fileOf("alice"))[20]:                      true,
+		strings.Repeat("0a1b 2c3d ", 50):                        false,
+		strings.Repeat("some text with four ", 50):              false,
+		string(zipped("word/document.xml", []byte("a letter"))): false,
+	} {
+		if _, err := Parse("typed", []byte(content)); errors.Is(err, errPaper) != want || strings.Contains(err.Error(), "zip") {
+			t.Errorf("%.30q: %v", content, err)
+		}
+	}
+}
+
+// checkDamagedPaper checks that text, a damaged form of f, yields either f or an error that quotes none of its groups.
+func checkDamagedPaper(t *testing.T, f File, lines []string, text []byte) {
+	got, err := Parse("typed", text)
+	if err == nil && !bytes.Equal(got.Content, f.Content) {
+		t.Fatalf("another share was read from %q", text)
+	}
+	for _, group := range strings.Fields(strings.Join(lines, "")) {
+		if len(group) == 4 && strings.Contains(fmt.Sprint(err), " "+group) {
+			t.Fatalf("the error quotes the share: %v", err)
+		}
+	}
+}
+
+func TestRandomLayoutsAreReadAndRandomDamageIsDetected(t *testing.T) {
+	random := rand.New(rand.NewSource(1))
+	separators := []string{" ", "\n", "\r\n", "\t", "-", "\n> ", "\u00a0", "=\n", "\u200b"}
+	for range 200 {
+		// The time changes the data of line 001, and so every checksum.
+		f := must(Parse("sample", sample(t, 1, 1, random.Int63n(1<<uint(1+random.Intn(42))))))
+		lines := numberedLines(f)
+		var text []byte
+		density := 1 + random.Intn(80)
+		for _, c := range []byte(strings.Join(strings.Fields(f.PaperText()), "")) {
+			if random.Intn(density) == 0 {
+				text = append(text, separators[random.Intn(len(separators))]...)
+			}
+			text = append(text, c)
+		}
+		if got, err := Parse("typed", text); err != nil || !bytes.Equal(got.Content, f.Content) {
+			t.Fatalf("%v: %q", err, text)
+		}
+		at, from, size := random.Intn(len(text)-60), random.Intn(len(text)-60), random.Intn(60)
+		damaged := slices.Concat(text[:at], text[from:from+size], text[at+random.Intn(60):])
+		checkDamagedPaper(t, f, lines, damaged)
+		if _, err := Parse("typed", damaged); err != nil && !errors.Is(err, errPaper) {
+			t.Fatalf("the text is not recognised: %v", err)
+		}
+	}
+}
+
+// FuzzDamagedPaper replaces a part of a correct text.
+func FuzzDamagedPaper(f *testing.F) {
+	file := fileOf("alice")
+	lines := numberedLines(file)
+	text := []byte(strings.Join(lines, ""))
+	f.Add(uint16(100), uint8(0), []byte("\n"))
+	f.Add(uint16(0), uint8(70), []byte(numberedLines(fileOf("bob"))[0]))
+	f.Fuzz(func(t *testing.T, position uint16, size uint8, replacement []byte) {
+		at := int(position) % len(text)
+		checkDamagedPaper(t, file, lines, slices.Concat(text[:at], replacement, text[min(at+int(size), len(text)):]))
+	})
 }
 
 func TestPaperIsCheckedAsAWhole(t *testing.T) {
@@ -176,6 +306,9 @@ func TestListReportsMistypedPaperUnderAnyName(t *testing.T) {
 func FuzzPaper(f *testing.F) {
 	f.Add([]byte(fileOf("alice").PaperText()))
 	f.Add(paperData(fileOf("alice")))
+	for _, content := range layouts(fileOf("alice").PaperText()) {
+		f.Add(content)
+	}
 	f.Fuzz(func(t *testing.T, input []byte) {
 		for _, content := range [][]byte{input, []byte(formatLines(input[:min(len(input), maxLines*bytesPerLine)]))} {
 			if file, err := Parse("typed", content); err == nil && !bytes.Equal(must(file.Encode()), file.Content) {
