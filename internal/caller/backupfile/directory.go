@@ -174,11 +174,11 @@ func listMatching(out Reporter, dir string, q Query) (files []File, hidden []fil
 	files, listSkipped := listBackups(dir)
 	for _, s := range listSkipped() {
 		switch {
-		case s.Reason == filescan.Packed:
+		case s.Class == filescan.Packed:
 			files = append(files, File{s.Path, s.Value.BackupStatement, s.Err})
-		case s.Reason == filescan.Hidden:
+		case s.Class == filescan.Hidden:
 			hidden = append(hidden, s)
-		case s.Reason == filescan.Unreadable && err == nil:
+		case s.Class == filescan.Unreadable && err == nil:
 			err = s.Err
 		default:
 			out.Infof(skipWarning, s.Err)

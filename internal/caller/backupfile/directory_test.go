@@ -18,6 +18,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/backupfile"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/operator"
@@ -182,6 +183,7 @@ func TestOnlyAFileThatMayBeNewerIsMentioned(t *testing.T) {
 }
 
 func TestTheAdviceForACompressedBackupSucceeds(t *testing.T) {
+	testtier.Programs(t, "sh", "gzip")
 	older, newer, _, _ := sampleBackups(t)
 	t.Chdir(t.TempDir())
 	must(t, os.WriteFile("latest.backup", []byte(older), 0o600))

@@ -36,17 +36,19 @@ type format struct {
 	magic  string
 	// command unpacks the file %[1]s, either as the new file %[2]s or into the directory %[3]s. It overwrites nothing.
 	command string
+	// isNamedAfterContent is set if unpacking a file normally yields the one at [unpackedPath].
+	isNamedAfterContent bool
 }
 
 var formats = []format{
-	{"gzip", 0, "\x1f\x8b", "gzip -dc < %[1]s > %[2]s"},
-	{"zstd", 0, "\x28\xb5\x2f\xfd", "zstd -dc < %[1]s > %[2]s"},
-	{"xz", 0, "\xfd7zXZ\x00", "xz -dc < %[1]s > %[2]s"},
-	{"bzip2", 0, "BZh", "bzip2 -dc < %[1]s > %[2]s"},
-	{"zip", 0, "PK\x03\x04", "unzip -jn %[1]s -d %[3]s"},
-	{"7z", 0, "7z\xbc\xaf\x27\x1c", "7z e -aos -o%[3]s %[1]s"},
-	{"rar", 0, "Rar!\x1a\x07", "unrar e -o- %[1]s %[3]s/"},
-	{"tar", 257, "ustar", "tar -xkf - -C %[3]s < %[1]s"},
+	{"gzip", 0, "\x1f\x8b", "gzip -dc < %[1]s > %[2]s", true},
+	{"zstd", 0, "\x28\xb5\x2f\xfd", "zstd -dc < %[1]s > %[2]s", true},
+	{"xz", 0, "\xfd7zXZ\x00", "xz -dc < %[1]s > %[2]s", true},
+	{"bzip2", 0, "BZh", "bzip2 -dc < %[1]s > %[2]s", true},
+	{"zip", 0, "PK\x03\x04", "unzip -jn %[1]s -d %[3]s", true},
+	{"7z", 0, "7z\xbc\xaf\x27\x1c", "7z e -aos -o%[3]s %[1]s", false},
+	{"rar", 0, "Rar!\x1a\x07", "unrar e -o- %[1]s %[3]s/", false},
+	{"tar", 257, "ustar", "tar -xkf - -C %[3]s < %[1]s", false},
 }
 
 func formatOf(head []byte) (format, bool) {

@@ -38,26 +38,26 @@ func (k Kind) matches(path string, head []byte, err error) bool {
 	return hasName || bytes.HasPrefix(head, []byte(k.Magic)) || errors.Is(err, k.Err)
 }
 
-// A Reason classifies a [Skipped] file.
-type Reason int
+// A Class states why a file was [Skipped].
+type Class int
 
 const (
-	Suspect    Reason = iota // it may be, or may contain, a file of the kind
-	Unreadable               // its name declares it a file of the kind, possibly compressed, but it cannot be parsed
-	Packed                   // it was parsed, but is compressed or inside an archive
-	Hidden                   // it was parsed, but is hidden, so it may still be being written
+	Suspect    Class = iota // it may be, or may contain, a file of the kind
+	Unreadable              // its name declares it a file of the kind, possibly compressed, but it cannot be parsed
+	Packed                  // it was parsed, but is compressed or inside an archive
+	Hidden                  // it was parsed, but is hidden, so it may still be being written
 )
 
 // Skipped describes a file that cannot be used as it is. An archive has one for each relevant file in it.
 type Skipped[T any] struct {
-	Path   string
-	Reason Reason
-	Err    error // the parser's error, or one that names the file and how to use it
-	Value  T     // the parser's result, if IsParsed reports true
+	Path  string
+	Class Class
+	Err   error // the parser's error, or one that names the file and how to use it
+	Value T     // the parser's result, if IsParsed reports true
 }
 
 // IsParsed reports whether s.Value is set, so that the caller can determine whether the file matters.
-func (s Skipped[T]) IsParsed() bool { return s.Reason == Packed || s.Reason == Hidden }
+func (s Skipped[T]) IsParsed() bool { return s.Class == Packed || s.Class == Hidden }
 
 // ReadDir returns the results of parse for the regular files in dir, ordered by name. It follows symbolic links.
 //
@@ -71,7 +71,7 @@ func ReadDir[T any](
 	var searches []func() []Skipped[T]
 	entries, err := os.ReadDir(dir)
 	if err != nil {
-		skipped = append(skipped, Skipped[T]{Path: dir, Reason: Unreadable, Err: err})
+		skipped = append(skipped, Skipped[T]{Path: dir, Class: Unreadable, Err: err})
 	}
 	for _, entry := range entries {
 		path := filepath.Join(dir, entry.Name())
@@ -93,9 +93,9 @@ func ReadDir[T any](
 		case isPacked && !errors.Is(err, kind.Err):
 			searches = append(searches, func() []Skipped[T] { return s.searchArchive(path, packing) })
 		case filepath.Ext(path) == kind.Extension:
-			skipped = append(skipped, Skipped[T]{Path: path, Reason: Unreadable, Err: err})
+			skipped = append(skipped, Skipped[T]{Path: path, Class: Unreadable, Err: err})
 		case kind.matches(path, head, err), errors.As(err, &ioErr):
-			skipped = append(skipped, Skipped[T]{Path: path, Reason: Suspect, Err: err})
+			skipped = append(skipped, Skipped[T]{Path: path, Class: Suspect, Err: err})
 		}
 	}
 	return found, func() []Skipped[T] {
@@ -149,17 +149,17 @@ func (s scanner[T]) searchArchive(path string, f format) (skipped []Skipped[T]) 
 		if err == nil {
 			skipped = append(skipped, Skipped[T]{path, Packed, m.unpackErr(), value})
 		} else if isNested || s.kind.matches(m.name, m.head, err) {
-			skipped = append(skipped, Skipped[T]{Path: path, Reason: Suspect, Err: m.unpackErr()})
+			skipped = append(skipped, Skipped[T]{Path: path, Class: Suspect, Err: m.unpackErr()})
 		}
 	})
 	hasName := s.kind.matches(path, nil, errUnsearchable)
 	if err == nil && (skipped != nil || !hasName) {
 		return skipped
 	}
-	// The name is the only evidence of the content. Once the user has unpacked the file, it must no longer block.
-	reason := Suspect
-	if err != nil && hasName && !exists(unpackedPath(path)) {
-		reason = Unreadable
+	// A name such as a.backup.xz declares the content, until a.backup shows that the user has unpacked the file.
+	class := Suspect
+	if err != nil && hasName && f.isNamedAfterContent && !exists(unpackedPath(path)) {
+		class = Unreadable
 	}
-	return append(skipped, Skipped[T]{Path: path, Reason: reason, Err: f.unpackErr(path)})
+	return append(skipped, Skipped[T]{Path: path, Class: class, Err: f.unpackErr(path)})
 }

@@ -18,6 +18,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 const valid = "KCBACKUP and a whole header"
@@ -74,7 +76,7 @@ func TestFilesAreClassified(t *testing.T) {
 	huge := files{"a": strings.Repeat("x", maxTarSize), "b": valid}
 	for name, row := range map[string]struct {
 		content string
-		want    []Reason
+		want    []Class
 	}{
 		"notes.txt":          {"text", nil},
 		"a.backup.sha256":    {"0123", nil},
@@ -82,28 +84,28 @@ func TestFilesAreClassified(t *testing.T) {
 		"log.gz":             {gzipped("text"), nil},
 		"photos.zip":         {zipped(t, files{"a.jpg": "photo", "__MACOSX/._a.backup": ""}), nil},
 		"source.tgz":         {gzipped(tarred(t, files{"main.go": "text"})), nil},
-		".a.backup.Xy12":     {valid, []Reason{Hidden}},
-		"a.backup":           {"", []Reason{Unreadable}},
-		"a.backup.xz":        {"\xfd7zXZ\x00", []Reason{Unreadable}},
-		"cut.backup.gz":      {gzipped(valid)[:15], []Reason{Unreadable}},
-		"A.BACKUP":           {"", []Reason{Suspect}},
-		"a.backup.enc":       {"Salted__", []Reason{Suspect}},
-		"download":           {valid[:10], []Reason{Suspect}},
-		"all.7z":             {"7z\xbc\xaf\x27\x1c", []Reason{Suspect}},
-		"database.backup.gz": {gzipped("PGDMP"), []Reason{Suspect}},
-		"cut.zip":            {zipped(t, files{"a": valid})[:50], []Reason{Suspect}},
-		"nested.zip":         {zipped(t, files{"a.gz": gzipped(valid)}), []Reason{Suspect}},
-		"huge.tgz":           {gzipped(tarred(t, huge)), []Reason{Suspect}},
-		"renamed":            {gzipped(valid), []Reason{Packed}},
-		"all.zip":            {zipped(t, files{"a": valid, "b.backup": "", "c": "text"}), []Reason{Packed, Suspect}},
-		"all.tar.gz":         {gzipped(tarred(t, files{"d/a": valid, "d/b": valid})), []Reason{Packed, Packed}},
+		".a.backup.Xy12":     {valid, []Class{Hidden}},
+		"a.backup":           {"", []Class{Unreadable}},
+		"a.backup.xz":        {"\xfd7zXZ\x00", []Class{Unreadable}},
+		"cut.backup.gz":      {gzipped(valid)[:15], []Class{Unreadable}},
+		"A.BACKUP":           {"", []Class{Suspect}},
+		"a.backup.enc":       {"Salted__", []Class{Suspect}},
+		"download":           {valid[:10], []Class{Suspect}},
+		"a.backup.7z":        {"7z\xbc\xaf\x27\x1c", []Class{Suspect}},
+		"database.backup.gz": {gzipped("PGDMP"), []Class{Suspect}},
+		"cut.zip":            {zipped(t, files{"a": valid})[:50], []Class{Suspect}},
+		"nested.zip":         {zipped(t, files{"a.gz": gzipped(valid)}), []Class{Suspect}},
+		"huge.tgz":           {gzipped(tarred(t, huge)), []Class{Suspect}},
+		"renamed":            {gzipped(valid), []Class{Packed}},
+		"all.zip":            {zipped(t, files{"a": valid, "b.backup": "", "c": "text"}), []Class{Packed, Suspect}},
+		"all.tar.gz":         {gzipped(tarred(t, files{"d/a": valid, "d/b": valid})), []Class{Packed, Packed}},
 	} {
 		dir := t.TempDir()
 		must(t, os.WriteFile(filepath.Join(dir, name), []byte(row.content), 0o600))
 		found, listSkipped := ReadDir(dir, Backup, parse)
-		var got []Reason
+		var got []Class
 		for _, s := range listSkipped() {
-			got = append(got, s.Reason)
+			got = append(got, s.Class)
 			if !strings.Contains(s.Err.Error(), name) {
 				t.Errorf("%s is not named in %q", name, s.Err)
 			}
@@ -132,9 +134,7 @@ func TestPrintedCommandsUnpackAndOverwriteNothing(t *testing.T) {
 		"all.tar.bz2":    {tarred(t, files{"./taken": valid}), "bzip2", "bzip2"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			if _, err := exec.LookPath(row.tool); err != nil {
-				t.Skip(err)
-			}
+			testtier.Programs(t, "sh", row.tool)
 			t.Chdir(t.TempDir())
 			content := []byte(row.content)
 			if row.filter != "" {
@@ -154,7 +154,7 @@ func TestPrintedCommandsUnpackAndOverwriteNothing(t *testing.T) {
 				t.Fatalf("%s: %v: %s", command, err, output)
 			}
 			found, listSkipped := ReadDir(".", Backup, parse)
-			blocks := func(s Skipped[string]) bool { return s.Reason == Unreadable }
+			blocks := func(s Skipped[string]) bool { return s.Class == Unreadable }
 			if taken, _ := os.ReadFile("taken"); len(found) != 1 || string(taken) != "precious" || slices.ContainsFunc(listSkipped(), blocks) {
 				t.Errorf("after %s: found %q, skipped %v, and the other file contains %q", command, found, listSkipped(), taken)
 			}
@@ -181,7 +181,7 @@ func sampleArchives(t testing.TB) []string {
 	return []string{gzipped(valid), zipped(t, members), gzipped(tarred(t, members))}
 }
 
-// isReported reports whether a file with this name and content is either found or skipped with a reason.
+// isReported reports whether a file with this name and content is either found or skipped.
 func isReported(t *testing.T, dir, name string, content []byte) bool {
 	must(t, os.WriteFile(filepath.Join(dir, name), content, 0o600))
 	found, listSkipped := ReadDir(dir, Backup, parse)
