@@ -36,6 +36,8 @@ type File struct {
 	*handle        // an os.File, or a wrapper that injects faults in test builds
 	path    string // as the caller passed it
 	target  string // path with its symbolic links resolved
+
+	finished bool // whether Finish has succeeded
 }
 
 // Create opens a temporary file that will replace the file at path. It follows symbolic links as [Resolve] does.
@@ -58,7 +60,7 @@ func Create(path string, o Options) (*File, error) {
 	if err != nil {
 		return nil, explainCreate(path, target, err)
 	}
-	f := &File{file, path, target}
+	f := &File{handle: file, path: path, target: target}
 	if reference, err := os.Stat(o.ReferencePath); err == nil {
 		f.setOwner(OwnerOf(reference))
 		f.setAccess(o.ReferencePath, OwnerOf(reference).Group, reference.Mode().Perm())
@@ -136,10 +138,23 @@ func (f *File) setOwner(o Owner) bool {
 	return groupErr == nil && userErr == nil
 }
 
-// Commit syncs and closes the temporary file, and renames it over the target. To make the rename durable, the caller
+// Finish syncs and closes the temporary file, unless it has already done so. To verify the content before
+// [File.Commit], call Finish and then open the file by its name. A mounted object store cannot read a file that is
+// still open for writing, and may report a failed upload only when the file is closed.
+func (f *File) Finish() error {
+	if f.finished {
+		return nil
+	}
+	syncErr := f.Sync()
+	closeErr := f.Close()
+	f.finished = syncErr == nil && closeErr == nil
+	return errors.Join(syncErr, closeErr)
+}
+
+// Commit calls [File.Finish], and renames the temporary file over the target. To make the rename durable, the caller
 // must call [SyncDir].
 func (f *File) Commit() error {
-	if err := errors.Join(f.Sync(), f.Close()); err != nil {
+	if err := f.Finish(); err != nil {
 		return err
 	}
 	return explainRename(f.path, f.target, renameFile(f.Name(), f.target))

@@ -165,15 +165,13 @@ func (b *Manager) writeFile(ctx context.Context, member string, now time.Time) e
 	if err != nil {
 		return err
 	}
-	flushErr := buffered.Flush()
-	syncErr := temp.Sync()
-	if err := errors.Join(flushErr, syncErr); err != nil {
+	if err := buffered.Flush(); err != nil {
 		return err
 	}
-	if _, err := temp.Seek(0, io.SeekStart); err != nil {
+	if err := temp.Finish(); err != nil {
 		return err
 	}
-	if _, err := fsm.VerifyBackup(temp); err != nil {
+	if err := verifyFile(temp.Name()); err != nil {
 		return err
 	}
 
@@ -187,6 +185,16 @@ func (b *Manager) writeFile(ctx context.Context, member string, now time.Time) e
 	b.recordNewest(record)
 	b.node.Logger().Info("backup: written and verified", "file", path, "index", record.Index)
 	return nil
+}
+
+func verifyFile(path string) error {
+	in, err := os.Open(path)
+	if err != nil {
+		return err
+	}
+	defer in.Close()
+	_, err = fsm.VerifyBackup(in)
+	return err
 }
 
 // checkSpace returns an error if a backup of view would leave too little free space on the disk, which

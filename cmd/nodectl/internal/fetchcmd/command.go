@@ -13,7 +13,6 @@
 package fetchcmd
 
 import (
-	"os"
 	"strings"
 	"time"
 
@@ -35,8 +34,9 @@ not a node, with the key of a client that has the role fetcher (nodectl client a
 
 The command polls the nodes and downloads a backup after each change. It verifies the
 file, stores it and confirms it, so that nodectl cluster status shows what is off-site.
-It retains each member's newest backup, and one for each day. It retries after every
-failure, and keeps the members in its cluster file up to date.`,
+It retains each member's newest backup, and one for each day. It keeps the members in
+its cluster file up to date. It retries after a failure, but exits if the directory
+disappears.`,
 		Example: `  nodectl cluster backup fetch --dir backups
   nodectl cluster backup fetch --dir backups --once`,
 		Args: cobra.NoArgs,
@@ -62,7 +62,7 @@ failure, and keeps the members in its cluster file up to date.`,
 				return err
 			}
 			defer f.close()
-			if err := os.MkdirAll(dir.path, 0o700); err != nil {
+			if err := dir.createIfMissing(); err != nil {
 				return err
 			}
 
@@ -71,8 +71,7 @@ failure, and keeps the members in its cluster file up to date.`,
 				return err
 			}
 			service.IgnoreHUPAndPIPE()
-			f.run(ctx)
-			return nil
+			return f.run(ctx)
 		},
 	}
 	c.Flags().StringVar(&dir.path, "dir", "", "store the backups in `DIR`, which is created if missing")

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"io/fs"
 	"log/slog"
 	"os"
 	"path/filepath"
@@ -81,6 +82,26 @@ func signerOf(b *fsm.BackupSummary) string {
 
 // latestOperators returns the last of a backup's chain of operator sets, in which each set has signed the next.
 func latestOperators(b *fsm.BackupSummary) fsm.OperatorSet { return b.Sets[len(b.Sets)-1] }
+
+// isMissing reports whether the directory does not exist.
+func (d *directory) isMissing() bool {
+	_, err := os.Stat(d.path)
+	return errors.Is(err, fs.ErrNotExist)
+}
+
+// createIfMissing creates the directory, with a warning. If the directory belongs on a file system that is not mounted,
+// the backups go to the disk below the mount point, and the cluster records them as stored all the same.
+func (d *directory) createIfMissing() error {
+	wasMissing := d.isMissing()
+	if err := os.MkdirAll(d.path, 0o700); err != nil {
+		return err
+	}
+	if wasMissing {
+		d.log.Warn("created the backup directory, which did not exist; "+
+			"if it belongs on another file system, check that this is mounted", "dir", d.path)
+	}
+	return nil
+}
 
 // scanAndPrune verifies the trusted cluster's new and modified files, and deletes expired and unfinished ones.
 func (d *directory) scanAndPrune(ctx context.Context, trusted client.ClusterFile) error {
@@ -223,6 +244,9 @@ func (d *directory) verifyAndStore(
 	}
 	defer temp.Discard()
 	if _, err := io.Copy(temp, body); err != nil {
+		return nil, err
+	}
+	if err := temp.Finish(); err != nil {
 		return nil, err
 	}
 

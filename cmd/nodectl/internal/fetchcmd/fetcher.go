@@ -39,12 +39,17 @@ type fetcher struct {
 	client *client.Client      // tracks membership changes, and saves them in the cluster file
 }
 
-// run polls until ctx is done. It retries after any failure, since the cause can be repaired while it runs.
-func (f *fetcher) run(ctx context.Context) {
+// run polls until ctx is done. It retries after a failure, since the cause can be repaired while it runs. It returns an
+// error only if the directory has disappeared: creating it again could hide that a file system was unmounted.
+func (f *fetcher) run(ctx context.Context) error {
 	f.dir.log.Info("fetching backups", "cluster", f.file.Cluster.ID, "dir", f.dir.path)
 	var lastWarning time.Time
 	for ctx.Err() == nil {
 		delay, pollErr := f.poll(ctx)
+		if pollErr != nil && f.dir.isMissing() {
+			return hints.Wrap("if it is on another file system, mount that again; then restart the command",
+				fmt.Errorf("the backup directory %s no longer exists", f.dir.path))
+		}
 		refreshErr := f.client.Pins().Warning // from the client's last refresh of the member list
 		err := errors.Join(pollErr, refreshErr)
 		if err != nil && ctx.Err() == nil && time.Since(lastWarning) >= warningInterval {
@@ -61,6 +66,7 @@ func (f *fetcher) run(ctx context.Context) {
 		case <-time.After(max(delay, backuppolicy.PollInterval)):
 		}
 	}
+	return nil
 }
 
 // reloadClusterFile replaces the client if the cluster file has changed, as it does after a rebuild.

@@ -86,7 +86,9 @@ func (s *site) startFetcher() (stop func()) {
 	f, done := s.newFetcher(), make(chan struct{})
 	go func() {
 		defer close(done)
-		f.run(ctx)
+		if err := f.run(ctx); err != nil {
+			s.t.Error(err)
+		}
 	}()
 	stop = func() { cancel(); <-done }
 	s.t.Cleanup(stop)
@@ -330,4 +332,33 @@ func TestFetchUsesTheMembersInTurn(t *testing.T) {
 			t.Errorf("the directory has backups from %d members, want %d", signers, len(s.Members))
 		}
 	})
+}
+
+func TestTheFetcherExitsIfItsDirectoryVanishes(t *testing.T) {
+	inSite(t, 1, func(t *testing.T, s *site) {
+		f := s.newFetcher()
+		s.poll(f)
+		s.must(os.Rename(s.dir, filepath.Join(t.TempDir(), "moved")))
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		defer cancel()
+		if err := f.run(ctx); !strings.Contains(fmt.Sprint(err), s.dir+" no longer exists") {
+			t.Errorf("got %v", err)
+		}
+		if _, err := os.Stat(s.dir); err == nil {
+			t.Error("the running fetcher created the directory again")
+		}
+	})
+}
+
+func TestCreatingTheDirectoryCausesAWarning(t *testing.T) {
+	var log bytes.Buffer
+	d := &directory{path: filepath.Join(t.TempDir(), "mount", "backups"), log: slog.New(slog.NewTextHandler(&log, nil))}
+	for range 2 {
+		if err := d.createIfMissing(); err != nil {
+			t.Fatal(err)
+		}
+		if text := log.String(); strings.Count(text, "level=WARN") != 1 || !strings.Contains(text, d.path) {
+			t.Errorf("want one warning that names the directory, got %q", text)
+		}
+	}
 }

@@ -44,8 +44,8 @@ func WriteBackup(ctx context.Context, s *session.Session, path string) (*fsm.Bac
 	}
 	defer temp.Discard()
 
+	err = download(ctx, s, path, temp)
 	tempPath := temp.Name()
-	err = download(ctx, s, temp)
 	if pathErr, ok := errors.AsType[*fs.PathError](err); ok && pathErr.Path == tempPath { // a local disk error
 		return nil, fmt.Errorf("%s cannot be written: %w", path, pathErr.Err)
 	}
@@ -86,21 +86,24 @@ func WriteBackup(ctx context.Context, s *session.Session, path string) (*fsm.Bac
 	return summary, nil
 }
 
-// download stores a backup in file, and syncs it.
-func download(ctx context.Context, s *session.Session, file *atomicfile.File) error {
-	receive := func(r io.Reader) error { // called once for each address that is tried
-		if written, err := file.Seek(0, io.SeekCurrent); err != nil || written > 0 { // discard an earlier attempt
-			if _, err := file.Seek(0, io.SeekStart); err != nil {
+// download stores a backup in temp, a temporary file for path, and finishes that file. If an attempt fails partway,
+// download replaces temp with a new file, because a mounted object store cannot truncate one.
+func download(ctx context.Context, s *session.Session, path string, temp *atomicfile.File) error {
+	var written int64
+	receive := func(r io.Reader) (err error) { // called once for each address that is tried
+		if written > 0 {
+			temp.Discard()
+			next, err := atomicfile.Create(path, atomicfile.Options{Mode: 0o600})
+			if err != nil {
 				return err
 			}
-			if err := file.Truncate(0); err != nil {
-				return err
-			}
+			*temp = *next
 		}
-		_, err := io.Copy(file, r)
+		written, err = io.Copy(temp, r)
 		return err
 	}
-	downloadErr := s.Client.ClusterBackup(client.WithBackupConfirmation(s.WithTrace(ctx)), receive)
-	syncErr := file.Sync()
-	return errors.Join(downloadErr, syncErr)
+	if err := s.Client.ClusterBackup(client.WithBackupConfirmation(s.WithTrace(ctx)), receive); err != nil {
+		return err
+	}
+	return temp.Finish()
 }
