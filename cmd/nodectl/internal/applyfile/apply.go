@@ -2,8 +2,6 @@ package applyfile
 
 import (
 	"context"
-	"crypto/sha256"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -174,34 +172,38 @@ func (x *applyCommand) warnings(d *diff, revived []string) []string {
 	return warnings
 }
 
-// planIntention returns the plan's intention, a text that identifies the file and the options. After an interruption,
-// a command with the same intention resumes the unfinished plan instead of creating a new one.
-func (x *applyCommand) planIntention(d *diff) (string, error) {
-	content, err := json.Marshal(x.file)
+// findOrDraftPlan returns the caller's unfinished plan for this command, or else a new plan for d.changes.
+// fromOldRelease is true for a plan that release 0.5.0 or older began, which has a different intention.
+func (x *applyCommand) findOrDraftPlan(
+	ctx context.Context, op *operator.Operator, d *diff,
+) (plan *operator.Plan, fromOldRelease bool, err error) {
+	intention, err := x.planIntention(d, currentLayout)
 	if err != nil {
-		return "", err
+		return nil, false, err
 	}
-	intention := fmt.Sprintf("apply %.16x", sha256.Sum256(content))
-	if x.prune {
-		intention += " --prune"
+	previousIntention, err := x.planIntention(d, previousLayout())
+	if err != nil {
+		return nil, false, err
 	}
-	if len(d.toImport) > 0 { // an unfinished plan that creates these keys must not be resumed
-		intention += " before an import"
+
+	plan, err = op.PlanChanges(ctx, intention, x.planFlags.Reason, x.planFlags.Expires, d.changes)
+	isResumed := err == nil && plan.Approved
+	hasFailed := err != nil && !errors.Is(err, operator.ErrUnchanged)
+	if isResumed || hasFailed || previousIntention == intention {
+		return plan, false, err
 	}
-	if len(x.reviveTokens) > 0 { // an unfinished plan that was created without the flag cannot add these tokens
-		intention += " --revive-token"
+	// Without changes, PlanChanges only looks for an unfinished plan.
+	oldPlan, oldErr := op.PlanChanges(ctx, previousIntention, "", 0, nil)
+	if errors.Is(oldErr, operator.ErrUnchanged) {
+		return plan, false, err
 	}
-	return intention, nil
+	return oldPlan, true, oldErr
 }
 
 // applyChanges creates or resumes the plan for d.changes, executes the plan, and prints result.
 func (x *applyCommand) applyChanges(ctx context.Context, s *cli.Session, d *diff, result applyResult) error {
-	intention, err := x.planIntention(d)
-	if err != nil {
-		return err
-	}
 	a, op := s.App, s.Operator()
-	plan, err := op.PlanChanges(ctx, intention, x.planFlags.Reason, x.planFlags.Expires, d.changes)
+	plan, fromOldRelease, err := x.findOrDraftPlan(ctx, op, d)
 	if errors.Is(err, operator.ErrUnchanged) {
 		return result.printDiff(a)
 	} else if errors.Is(err, operator.ErrInvalid) {
@@ -212,8 +214,9 @@ func (x *applyCommand) applyChanges(ctx context.Context, s *cli.Session, d *diff
 
 	resumed := plan.Approved // the caller approved this plan in a previous run
 	// Only a new plan is checked for revived tokens. A plan renames a client by removing its token and adding it
-	// again, so after an interruption between those steps, the rename looks like a revival.
-	if !resumed {
+	// again, so after an interruption between those steps, the rename looks like a revival. Old releases had no
+	// such check, so their plans have yet to pass it.
+	if !resumed || fromOldRelease {
 		if err := x.checkRevivals(d); err != nil {
 			return err
 		}

@@ -60,8 +60,9 @@ func (q ClusterChange) intention() string {
 	if q.Retire {
 		return "retire the former DKEK"
 	}
-	options := fmt.Appendf(nil, "%q %q %d %v %t %q %q %d", slices.Sorted(slices.Values(q.Add)),
-		slices.Sorted(slices.Values(q.Remove)), q.Threshold, q.DKEK, q.Rekey, q.Hosts, q.Escrow, q.EscrowThreshold)
+	options := fmt.Appendf(nil, "%q %q %d %v %t %s %s %d", slices.Sorted(slices.Values(q.Add)),
+		slices.Sorted(slices.Values(q.Remove)), q.Threshold, q.DKEK, q.Rekey,
+		formatHosts(q.Hosts), formatPeople(q.Escrow), q.EscrowThreshold)
 	return fmt.Sprintf("change the cluster (options %.8x)", sha256.Sum256(options))
 }
 

@@ -38,7 +38,8 @@ func (q Replacement) intention() string {
 	if q.Retire {
 		return "retire the DKEK that was stolen with " + q.Node
 	}
-	options := sha256.Sum256(fmt.Appendf(nil, "%q %q %q %d", q.With, q.Hosts, q.Escrow, q.EscrowThreshold))
+	options := sha256.Sum256(fmt.Appendf(nil, "%q %s %s %d",
+		q.With, formatHosts(q.Hosts), formatPeople(q.Escrow), q.EscrowThreshold))
 	if q.Stolen {
 		return fmt.Sprintf("replace the stolen node %s (options %.4x)", q.Node, options)
 	}

@@ -31,7 +31,7 @@ type DKEKSource struct {
 // and resumes its plan. It omits the local path. The format must not change, so that the command also finds a plan that
 // an earlier release has begun.
 func (s DKEKSource) String() string {
-	return fmt.Sprintf("&{%v %v %v %v}", s.KCV, s.Escrow, s.With, s.At)
+	return fmt.Sprintf("&{%v %v %v %v}", s.KCV, s.Escrow, s.With, formatParts(s.At))
 }
 
 // resolve converts s to the form used in a plan step. It returns nil if s is nil. members are the nodes at which files
