@@ -158,6 +158,6 @@ func mountOfPath(s *server, ctx context.Context, q *request) (*response, error) 
 			return &response{data: data}, nil
 		}
 	}
-	return nil, refuse(http.StatusForbidden, "preflight capability check returned 403: no mount has the path %.140q",
-		q.pathValue("{any}"))
+	return nil, refuse(http.StatusForbidden,
+		"preflight capability check returned 403: no mount has the path %.140q; %s", q.pathValue("{any}"), onlyTransit)
 }

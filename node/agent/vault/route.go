@@ -88,7 +88,7 @@ func (q *request) route(system []endpoint) (*endpoint, error) {
 			}
 		}
 	}
-	return nil, bestErr
+	return nil, q.withKVNote(bestErr)
 }
 
 // splitPath returns the non-empty segments of a path. Some clients send doubled slashes.
@@ -99,7 +99,7 @@ func splitPath(path string) []string {
 var (
 	errNoPath = refuse(http.StatusNotFound,
 		"no handler for this path: use /v1/MOUNT/encrypt/NAME, or a path with decrypt, rewrap, datakey, sign, "+
-			"verify, keys or random")
+			"verify, keys or random; %s", onlyTransit)
 	errNoMethod = refuse(http.StatusMethodNotAllowed, "unsupported operation")
 )
 

@@ -43,6 +43,8 @@ var nodeEndpoints = slices.Concat(commonEndpoints, []endpoint{
 	{opWrite, "auth/token/lookup-self", lookupIdentity, ownTokenField},
 	{opWrite, "auth/token/renew-self", renewIdentity,
 		ownTokenField.with(fieldTable{"increment": noEffect(asLifetime)})},
+	{opWrite, "auth/token/renew", renewIdentityByToken,
+		tokenField.with(fieldTable{"increment": noEffect(asLifetime)})},
 
 	{opDelete, "sys/mounts/{any}", notSupported("unmounting: " + noMounts), nil},
 	{opWrite, "sys/mounts/{any}/tune", notSupported("tuning: " + noMounts), nil},

@@ -79,6 +79,19 @@ func renewIdentity(s *server, _ context.Context, q *request) (*response, error) 
 	return s.identity.leaseResponse(q.caller.presented), nil
 }
 
+// renewIdentityByToken handles auth/token/renew, which must name the caller's own token. It refuses any other token
+// without looking it up.
+func renewIdentityByToken(s *server, ctx context.Context, q *request) (*response, error) {
+	switch q.fields.text("token") {
+	case "":
+		return nil, errMissingToken
+	case q.caller.presented:
+		return renewIdentity(s, ctx, q)
+	}
+	return nil, refuse(http.StatusForbidden,
+		"permission denied: a token can renew only itself: send the same token as X-Vault-Token")
+}
+
 // tokenRefusal translates an error from [Host.Authenticate]. Vault's agent and proxy log in again immediately only if
 // a 403 response contains the words "invalid token".
 func tokenRefusal(err error) *refusal {
@@ -92,10 +105,10 @@ func tokenRefusal(err error) *refusal {
 // renewalDelay is how long the handler waits before it refuses a renewal.
 const renewalDelay = time.Second
 
-// delayRefusedRenewal waits for renewalDelay if the request is a renew-self. This throttles OpenBao's client, which
+// delayRefusedRenewal waits for renewalDelay if the request is a renewal. This throttles OpenBao's client, which
 // retries a failed renewal in a tight loop until its lease has nearly expired.
 func (q *request) delayRefusedRenewal() {
-	if q.path() != "auth/token/renew-self" {
+	if path := q.path(); path != "auth/token/renew-self" && path != "auth/token/renew" {
 		return
 	}
 	select {

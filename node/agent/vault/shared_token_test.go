@@ -38,7 +38,9 @@ func TestEveryLeaseIsRenewableAndNotZero(t *testing.T) {
 func TestRefusalsOfAToken(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		for _, h := range []http.Handler{vault.NewShared(&host{}), vault.New(vault.Config{Custodian: stub{}, Token: "t"})} {
-			for path, want := range map[string]time.Duration{"db/random": 0, "auth/token/renew-self": time.Second} {
+			for path, want := range map[string]time.Duration{
+				"db/random": 0, "auth/token/renew-self": time.Second, "auth/token/renew": time.Second,
+			} {
 				start := time.Now()
 				withToken(t, h, "former").refuses("PUT "+path, "", 403, "permission denied: invalid token")
 				if took := time.Since(start); took != want {
@@ -59,5 +61,18 @@ func TestALoginAtTheAgentLastsWhileItIsRenewed(t *testing.T) {
 		}
 		virtualtime.Sleep(768 * time.Hour)
 		app.refuses("PUT auth/token/renew-self", "", 403, "invalid token")
+	})
+}
+
+func TestANodeRenewsOnlyTheCallersToken(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		app := vault.Identity{Client: "app", Ends: time.Now().Add(time.Hour), Custodian: user{}}
+		s := withToken(t, vault.NewShared(&host{clients: map[string]vault.Identity{"own": app, "other": app}}), "own")
+		includes(t, authOf(s, "token/renew", object("token", "own", "increment", "9h")),
+			object("client_token", "own", "lease_duration", 3600, "renewable", true))
+		for _, token := range []string{"other", "unknown"} {
+			s.refuses("PUT auth/token/renew", object("token", token), 403, "can renew only itself")
+		}
+		s.refuses("PUT auth/token/renew", "", 400, "missing token")
 	})
 }

@@ -37,7 +37,7 @@ func self(_ *server, q *request, _ tokens) (target, error) {
 func byToken(s *server, q *request, _ tokens) (target, error) {
 	value := q.fields.text("token")
 	if value == "" {
-		return target{}, invalid("missing token ID: the token field is required")
+		return target{}, errMissingToken
 	}
 	isPermanent := hashOf(value) == s.permanentTokenHash()
 	// On the socket, the owner may present a token that the agent did not issue.
@@ -47,6 +47,8 @@ func byToken(s *server, q *request, _ tokens) (target, error) {
 	}
 	return target{hash: hashOf(value), value: value}, nil
 }
+
+var errMissingToken = invalid("missing token ID: the token field is required")
 
 // byTokenOrSelf is like byToken, but falls back to the caller's own token.
 func byTokenOrSelf(s *server, q *request, all tokens) (target, error) {

@@ -126,6 +126,9 @@ func (s *server) run(w http.ResponseWriter, q *request, e *endpoint) (*response,
 	if err := q.readFields(w, r, e.fields); err != nil {
 		return nil, err
 	}
+	if err := q.checkEngine(); err != nil {
+		return nil, err
+	}
 	// The warnings so far name the fields that were ignored. They are attached to an error, because a misspelt field
 	// may be its cause, unless the operation has no fields.
 	var fieldWarnings []string
@@ -134,7 +137,7 @@ func (s *server) run(w http.ResponseWriter, q *request, e *endpoint) (*response,
 	}
 	resp, err := e.handler(s, r.Context(), q)
 	if err != nil {
-		return nil, withIgnoredFields(err, fieldWarnings)
+		return nil, q.withKVNote(withIgnoredFields(err, fieldWarnings))
 	}
 	resp.warnings = append(resp.warnings, q.warnings...)
 	return resp, nil
