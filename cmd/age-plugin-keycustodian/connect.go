@@ -84,8 +84,12 @@ func readKey(ctx context.Context, path string, prompt passphraseFunc) (crypto.Si
 	if callerkey.IsPublic(content) {
 		return openAgentKey(ctx, path, content)
 	}
-	info, statErr := file.Stat()
-	worldAccessible := statErr == nil && info.Mode().Perm()&0o007 != 0
+	info, err := file.Stat()
+	if err != nil {
+		secret.Wipe(content)
+		return nil, err
+	}
+	worldAccessible := info.Mode().Perm()&0o007 != 0
 	if worldAccessible && !callerkey.IsVisiblyEncrypted(content) {
 		secret.Wipe(content)
 		return nil, fmt.Errorf(

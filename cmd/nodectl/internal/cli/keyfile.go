@@ -49,7 +49,11 @@ func readKeyFile(ctx context.Context, path string) ([]byte, error) {
 			return content, err
 		}
 		info, err := file.Stat()
-		worldAccessible := err == nil && info.Mode().Perm()&worldPermissions != 0
+		if err != nil {
+			secret.Wipe(content)
+			return nil, err
+		}
+		worldAccessible := info.Mode().Perm()&worldPermissions != 0
 		if worldAccessible && !callerkey.IsVisiblyEncrypted(content) {
 			secret.Wipe(content)
 			return nil, WithHint("run chmod 600 on the file. If that has no effect, "+privateMountHint+
