@@ -297,7 +297,9 @@ func (f *fake) decrypt(_ api.Who, _, request any) (any, error) {
 		return nil, err
 	}
 	var plaintext []byte
-	if private, ok := k.secrets[n-1].(*rsa.PrivateKey); ok {
+	if private, ok := k.secrets[n-1].(*rsa.PrivateKey); ok && r.Scheme == api.SchemePKCS1v15 {
+		plaintext, err = private.Decrypt(nil, r.Ciphertext, nil) // nil options select PKCS #1 v1.5
+	} else if ok {
 		plaintext, err = rsa.DecryptOAEP(sha256.New(), nil, private, r.Ciphertext, r.Additional)
 	} else {
 		aead, _, _ := f.gcm(r.Key)

@@ -140,7 +140,8 @@ output file is created with mode 0600.
 With an RSA key, the input may also come from openssl, which uses PKCS #1 v1.5 by
 default, or OAEP with SHA-1. The command tries each scheme in turn, unless you select
 one with --scheme or --hash. If the key has an approval rule, each attempt requires
-its own approval.`,
+its own approval. The last attempt, PKCS #1 v1.5, can return wrong output for an input
+that uses another scheme, so the command then warns. In a script, pass --scheme.`,
 		Example: `  nodectl key decrypt db/backup@1 --in data.key.enc --out data.key`,
 		RunE: func(c *cobra.Command, args []string) error {
 			ctx, cancel := a.Context(c)
@@ -205,7 +206,11 @@ func decrypt(ctx context.Context, a *cli.App, request api.DecryptRequest) (respo
 	if len(request.Additional) == 0 { // PKCS #1 v1.5 cannot authenticate additional data
 		err := s.Call(ctx, api.KeyDecrypt, request, &response)
 		if err == nil {
-			a.Infof("note: the input was encrypted with PKCS #1 v1.5, which does not detect tampering")
+			// About 1 in 430 OAEP ciphertexts for a 2048-bit key also has valid PKCS #1 v1.5 padding.
+			a.Infof("warning: the output may be wrong: OAEP failed, so the input was decrypted as PKCS #1 v1.5, " +
+				"which cannot reliably detect a wrong scheme, a wrong key or tampering. If the input uses that scheme, " +
+				"pass --scheme pkcs1v15. Otherwise discard the output, and pass --scheme oaep with the right " +
+				"--aad, --hash and key version")
 			return response, nil
 		}
 		if isUnapproved(err) {

@@ -270,11 +270,11 @@ func fromBytes(content []byte, o Options) (*File, error) {
 		}
 	}
 
-	raw, how := content, ""
+	raw, how, format := content, "", "raw bytes"
 	// Random bytes are very unlikely to be valid hexadecimal or base64, so the decoded form takes precedence.
 	// For example, 32 hexadecimal digits are a 16-byte key, never a 32-byte key.
 	if len(decoded) > 0 {
-		raw, how = decoded[0], " when decoded as hexadecimal or base64"
+		raw, how, format = decoded[0], " when decoded as hexadecimal or base64", "hexadecimal or base64"
 	}
 	switch size := len(raw); {
 	case o.Type.Symmetric() && size != o.Type.Bits()/8:
@@ -286,7 +286,7 @@ func fromBytes(content []byte, o Options) (*File, error) {
 		}
 		return nil, err
 	case o.Type.Symmetric():
-		return singleKeyFile("raw bytes", newSymmetricKey(o.Type.Family(), bytes.Clone(raw)))
+		return singleKeyFile(format, newSymmetricKey(o.Type.Family(), bytes.Clone(raw)))
 	case o.Type == "":
 		var candidates []string
 		for _, t := range hsm.KeyTypes() {
