@@ -77,7 +77,8 @@ type Ceremony struct {
 	// Successor is the ID of the reshare that followed this provision, typically to make the provisioned node a
 	// holder. The provision's approvals also cover that reshare.
 	Successor string `json:"successor,omitempty"`
-	// Revision increases with every change. Pass it as After to wait for the next change.
+	// Revision increases with every approval, denial and recorded step, and when the ceremony ends. Pass it as After to
+	// wait for the next such change. Waiting, Warnings and the details of Progress can change without it.
 	Revision uint64 `json:"revision"`
 	// AuditPending is true in the response to a change that was made although a required audit sink (a destination for
 	// audit records whose failure normally blocks changes) is failing. The sink receives the record when it recovers.

@@ -51,7 +51,7 @@ type Status struct {
 	// "quorum", "device" or "clock".
 	Topics []Topic `json:"topics,omitempty"`
 	// WarningCauses maps some entries of Warnings to a machine-readable cause: "backup_fails", "sink_fails",
-	// "sink_missing", "jwks_fails", "seal_secret_weak" or "file_damaged".
+	// "sink_missing", "jwks_fails", "seal_secret_weak", "file_damaged" or "implied_verb".
 	WarningCauses map[string]Cause `json:"warning_causes,omitzero"`
 	// Protections assesses each of the cluster's safeguards. Releases before 0.5.0 omit this field and those
 	// declared after it.

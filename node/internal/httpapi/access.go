@@ -161,7 +161,7 @@ func addClient(ctx context.Context, r *request, q *api.ClientAddRequest) (api.Cl
 		return api.Client{}, &fsm.Error{Code: fsm.NotFound,
 			Message: "the change was applied, but another request has removed the client since: see nodectl audit"}
 	}
-	return r.clientToWire(client, newLogTimes(r.view)), nil
+	return r.clientWithWarnings(client, newLogTimes(r.view)), nil
 }
 
 // buildClientAdd converts q to a command. For each newer feature that q uses, it waits for the command version

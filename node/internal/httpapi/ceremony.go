@@ -176,7 +176,7 @@ func (s *Server) ceremonyToWire(view *fsm.View, c *fsm.Ceremony, times *logTimes
 		return wire // unreachable: the state machine accepts only requests that parse
 	}
 	wire.Reason, wire.Key = req.Reason, req.KeyName()
-	wire.Warnings = s.parts.Survey.Warnings(view, c, req)
+	wire.Warnings = append(s.parts.Survey.Warnings(view, c, req), s.impliedByCeremony(view, c, req)...)
 	wire.WarningCauses = safety.WarningCauses(wire.Warnings)
 	switch {
 	case req.Use != nil:
@@ -273,37 +273,48 @@ func approvedAt(times *logTimes, c *fsm.Ceremony, operator string) time.Time {
 }
 
 // revision returns a counter that grows as the ceremony progresses. Clients use it to wait for the next
-// change.
+// change. It is derived from the state, so it must not fall when the state drops something that it counts.
 func revision(view *fsm.View, c *fsm.Ceremony) uint64 {
-	// The first event is the opening of the ceremony.
-	events := 1 + len(c.Approvals) + len(c.Denials) + len(c.Releases) + len(c.Reports) +
+	// The first event is the opening of the ceremony. A denial counts twice, because it can remove an approval.
+	events := 1 + len(c.Approvals) + 2*len(c.Denials) + len(c.Releases) + len(c.Reports) +
 		len(c.Files) + len(c.Dealings) + len(c.Used)
 	if c.Approved != 0 {
 		events++
 	}
-	if c.Outcome != fsm.OutcomeOpen {
+	ended := c.Outcome != fsm.OutcomeOpen
+	if ended {
+		events++
+	}
+	if c.Kind == fsm.CeremonyProvision && view.Successor(c.ID) != nil {
 		events++
 	}
 
 	// A rewrap wraps the key versions under the new DKEK after a rekey. Its revision includes the percentage done.
 	if c.Kind == fsm.CeremonyRewrap {
 		const eventWeight = 101 // outweighs any change in the percentage
-		// FormerBlobs counts the versions that are wrapped under both the former DKEK and the new one.
-		rewrapped := view.RekeyCounts().FormerBlobs
-		percent := rewrapped * 100 / max(1, view.Count(fsm.TableVersions))
-		if c.Outcome != fsm.OutcomeOpen {
+		// Count the versions that remain, because the number of rewrapped ones falls if one is destroyed.
+		percent := 100 - view.RekeyCounts().NotRewrapped*100/max(1, view.Count(fsm.TableVersions))
+		if ended {
 			percent = 100
 		}
 		return uint64(events*eventWeight + percent)
 	}
 
-	// The progress of a new sharing or a key import is recorded outside the ceremony's row.
-	if req, err := fsm.ParseCeremonyRequest(c.Open); err == nil {
-		if sharing := ceremony.DealtSharing(view, req); sharing != nil {
-			events += len(sharing.Dealings) + len(sharing.Acked)
-		}
-		if req.Import != nil {
-			events += len(req.Import.Keys) - len(view.ImportsLeft(req.Import))
+	// The progress of a new sharing or a key import is recorded outside the ceremony's row, in rows that can be removed
+	// after the ceremony has ended. From then on, all steps therefore count as done.
+	req, err := fsm.ParseCeremonyRequest(c.Open)
+	if err != nil {
+		return uint64(events)
+	}
+	if req.Plan != nil && ended {
+		events += len(req.Plan.Dealers) + len(req.Plan.Holders)
+	} else if sharing := ceremony.DealtSharing(view, req); sharing != nil {
+		events += len(sharing.Dealings) + len(sharing.Acked)
+	}
+	if req.Import != nil {
+		events += len(req.Import.Keys)
+		if !ended {
+			events -= len(view.ImportsLeft(req.Import))
 		}
 	}
 	return uint64(events)

@@ -68,7 +68,7 @@ A key can be imported only once, and not after the cluster has destroyed it. nod
 key show marks it as "imported", because copies of it may exist and be used elsewhere.`,
 		Example: `  nodectl key import ca/root root.key
   nodectl key import android/release release.p12 --usage sign,verify
-  nodectl key import db/2019 old.bin new.bin --type aes-256 --copies 2
+  nodectl key import db/2019 old.bin new.bin --type aes-256 --usage encrypt,decrypt --copies 2
   nodectl key import tokens newest.key --version 3`,
 		Args: cobra.MinimumNArgs(2),
 		RunE: func(c *cobra.Command, args []string) (err error) {

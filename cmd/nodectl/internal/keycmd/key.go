@@ -90,7 +90,7 @@ approvals.
 Types: ` + typeList() + `.
 NAME must match [a-z0-9][A-Za-z0-9._/-]{0,127}, and can never be reused.`,
 		Example: `  nodectl key create tables-2026 --type ecdsa-p256
-  nodectl key create db/backup --type aes-256 --copies 2 --label owner=storage`,
+  nodectl key create db/backup --type aes-256 --usage encrypt,decrypt --copies 2 --label owner=storage`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
 			request.Name = args[0]
