@@ -177,7 +177,7 @@ func (t tlsFiles) loadConfig() (*tls.Config, error) {
 			return nil, fmt.Errorf("ca: %w", err)
 		}
 		config.RootCAs = x509.NewCertPool()
-		if ok := config.RootCAs.AppendCertsFromPEM(textfile.Plain(content)); !ok {
+		if ok := config.RootCAs.AppendCertsFromPEM(textfile.StandardPEM(content)); !ok {
 			return nil, fmt.Errorf("ca: %s contains no PEM certificate: "+
 				"specify the certificate of the audit server's CA in PEM format", t.ca)
 		}
@@ -191,7 +191,7 @@ func (t tlsFiles) loadConfig() (*tls.Config, error) {
 		if err := errors.Join(certErr, keyErr); err != nil {
 			return nil, fmt.Errorf("cert and key: %w", err)
 		}
-		pair, err := certfile.Parse(textfile.Plain(cert), textfile.Plain(key))
+		pair, err := certfile.Parse(textfile.StandardPEM(cert), textfile.StandardPEM(key))
 		if err != nil {
 			return nil, fmt.Errorf("cert %s and key %s: %w", t.cert, t.key, err)
 		}

@@ -16,7 +16,9 @@ func TestARebuildWithPrintedCommands(t *testing.T) {
 	alice, certificate := r.at("alice"), newServerCertificate(t)
 	r.at("c").run("echo 'drill-every: 30d' >> /etc/keycustodian/config.yaml")
 	web := r.addTransitApplication(certificate)
-	alice.run("cp " + certificate.file + " fullchain.pem; touch privkey.pem")
+	// The chain has no final newline, so the printed cat joins its END line to the key's BEGIN line.
+	alice.run(`printf %s "$(sed -n '/BEGIN CERT/,/END CERT/p' ` + certificate.file + `)" > fullchain.pem`)
+	alice.run(`sed '/BEGIN CERT/,/END CERT/d' ` + certificate.file + " > privkey.pem")
 	alice.repeat(`rm -f custodians.backup; nodectl cluster backup --out custodians.backup
 nodectl node commands --from custodians.backup 127.0.0.1 127.0.0.1 127.0.0.1`, "--transit-listen")
 	for _, name := range r.machines {

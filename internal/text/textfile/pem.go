@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"encoding/pem"
 	"fmt"
+	"regexp"
 	"strings"
 )
 
@@ -20,9 +21,10 @@ type PEM struct {
 // utf16Begin occurs in the BEGIN line of a block that is encoded in UTF-16 of either byte order.
 var utf16Begin = []byte("-\x00-\x00B\x00E\x00G\x00I\x00N\x00")
 
-// Blocks parses a PEM file in any encoding that [Plain] accepts. The lines may be indented, as in a YAML file. Blocks
-// takes ownership of content. It returns an error with a line number if a block is damaged or truncated, or if the
-// file mixes UTF-8 and UTF-16.
+// Blocks parses a PEM file in any encoding that [Plain] accepts. The lines may be indented, as in a YAML file, and an
+// END line needs no line ending, as when files without a final newline are concatenated. Blocks takes ownership of
+// content. It returns an error with a line number if a block is damaged or truncated, or if the file mixes UTF-8 and
+// UTF-16.
 func Blocks(content []byte) (PEM, error) {
 	utf8At, utf16At := bytes.Index(content, []byte("-----BEGIN ")), bytes.Index(content, utf16Begin)
 	if utf8At >= 0 && utf16At >= 0 {
@@ -34,11 +36,13 @@ func Blocks(content []byte) (PEM, error) {
 	rest := text
 	for {
 		// pem.Decode silently skips a damaged block, so search the skipped text for a BEGIN line.
-		block, after := pem.Decode(rest)
+		// It also requires the END line to end after its dashes, so pass it nothing beyond them.
+		length := firstBlockEnd(rest)
+		block, _ := pem.Decode(rest[:length])
 		skipped := rest
 		if block != nil {
 			// Decode consumed the skipped text and then the block, which starts at the last BEGIN line.
-			skipped = rest[:len(rest)-len(after)]
+			skipped = rest[:length]
 			if end := bytes.LastIndex(skipped, []byte("-----BEGIN ")); end >= 0 {
 				skipped = skipped[:end]
 			}
@@ -53,12 +57,43 @@ func Blocks(content []byte) (PEM, error) {
 		if file.Blocks == nil {
 			file.Before = skipped
 		}
-		file.Blocks, rest = append(file.Blocks, block), after
+		file.Blocks = append(file.Blocks, block)
+		rest = bytes.TrimLeft(rest[length:], " \t\uFEFF") // a concatenated file may start here
 	}
 	if file.Blocks != nil {
 		file.After = bytes.TrimSpace(rest)
 	}
 	return file, nil
+}
+
+// endLine matches the END line of a block, up to its closing dashes.
+var endLine = regexp.MustCompile(`\n-----END .*?-----`)
+
+// firstBlockEnd returns the offset after the closing dashes of the first block in text, or len(text) if there are none.
+func firstBlockEnd(text []byte) int {
+	if begin := indexBeginLine(text); begin >= 0 {
+		if found := endLine.FindIndex(text[begin:]); found != nil {
+			return begin + found[1]
+		}
+	}
+	return len(text)
+}
+
+// StandardPEM rewrites a PEM file that [Blocks] accepts in the form that crypto/tls and crypto/x509 require. Any other
+// file is only converted with [Plain], because those packages skip a damaged block and can still use the others.
+// StandardPEM takes ownership of content.
+func StandardPEM(content []byte) (standard []byte) {
+	text := Plain(content)
+	scratch := bytes.Clone(text)
+	defer clear(scratch) // it may contain a private key
+	file, err := Blocks(scratch)
+	if err != nil {
+		return text
+	}
+	for _, block := range file.Blocks {
+		standard = append(standard, pem.EncodeToMemory(block)...)
+	}
+	return standard
 }
 
 // indexBeginLine returns the offset of the first line that starts a PEM block, or -1.

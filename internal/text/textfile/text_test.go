@@ -47,6 +47,9 @@ func TestBlocks(t *testing.T) {
 		forms := textfiletest.Variants(file.String())
 		forms["indented"] = []byte(strings.ReplaceAll(file.String(), "\n", "\n    "))
 		forms["joined from files with a mark"] = []byte(strings.ReplaceAll(file.String(), "-----BEGIN", "\uFEFF-----BEGIN"))
+		for name, joint := range map[string]string{"nothing": "", "a mark": "\uFEFF", "blanks": " \t", "a comment": "# bob\n"} {
+			forms["joined by "+name] = []byte(strings.ReplaceAll(file.String(), "-----\n-----BEGIN", "-----"+joint+"-----BEGIN"))
+		}
 		forms["old Mac"] = []byte(strings.ReplaceAll(file.String(), "\n", "\r"))
 		for name, saved := range forms {
 			got, err := textfile.Blocks(saved)
@@ -68,11 +71,24 @@ func TestDamagedBlock(t *testing.T) {
 	for name, text := range map[string]string{
 		"cut off": whole[:60], "second one cut off": whole + whole[:60], "first one damaged": strings.Replace(whole, "AAAA", "A?AA", 1) + whole,
 		"first one without its end": whole[:90] + "\n" + whole,
+		"joined, then cut off":      strings.TrimSpace(whole) + whole[:60],
 		"second one in UTF-16":      whole + "\xFF\xFE" + strings.Join(strings.Split(whole, ""), "\x00") + "\x00",
 	} {
 		if file, err := textfile.Blocks([]byte(text)); err == nil || !strings.Contains(err.Error(), "line ") {
 			t.Errorf("%s: %d blocks, %v", name, len(file.Blocks), err)
 		}
+	}
+}
+
+func TestStandardPEM(t *testing.T) {
+	whole := string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: make([]byte, 60)}))
+	for name, saved := range textfiletest.Variants(strings.TrimSpace(whole) + whole) {
+		if got := textfile.StandardPEM(saved); string(got) != whole+whole {
+			t.Errorf("%s: got %q", name, got)
+		}
+	}
+	if damaged := whole + whole[:60]; string(textfile.StandardPEM([]byte(damaged))) != damaged {
+		t.Error("a bundle with a damaged block was changed")
 	}
 }
 
@@ -82,6 +98,7 @@ func FuzzBlocks(f *testing.F) {
 		f.Add(saved)
 	}
 	f.Add([]byte(whole[:60]))
+	f.Add([]byte(strings.TrimSpace(whole) + whole))
 	f.Fuzz(func(t *testing.T, content []byte) {
 		file, err := textfile.Blocks(bytes.Clone(content))
 		if err != nil {

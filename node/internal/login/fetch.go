@@ -71,7 +71,7 @@ func (j JWKS) LoadRootCAs() (*x509.CertPool, error) {
 		return nil, fmt.Errorf("jwks-ca: %w", secret.RedactPathError(err, secret.RedactKeyPath))
 	}
 	roots := x509.NewCertPool()
-	if !roots.AppendCertsFromPEM(textfile.Plain(content)) {
+	if !roots.AppendCertsFromPEM(textfile.StandardPEM(content)) {
 		return nil, errors.New("jwks-ca: the file contains no PEM certificate")
 	}
 	return roots, nil
