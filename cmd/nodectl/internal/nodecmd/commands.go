@@ -35,9 +35,17 @@ If a node had a Transit port, its command reads fullchain.pem and privkey.pem fr
 current directory. You can append other flags.`,
 		Example: `  nodectl node commands --from backups --ssh root 10.0.0.1 10.0.0.2 10.0.0.3`,
 		Args:    cobra.RangeArgs(1, fsm.MaxVoters),
-		RunE: func(c *cobra.Command, addresses []string) error {
+		RunE: func(c *cobra.Command, args []string) error {
 			if from == "" {
 				return cli.UsageErrorf("--from is required: specify the backup file, or a directory of backups")
+			}
+			var addresses []machineAddress
+			for _, arg := range args {
+				address, err := parseMachineAddress(arg)
+				if err != nil {
+					return err
+				}
+				addresses = append(addresses, address)
 			}
 			ctx, cancel := a.Context(c)
 			defer cancel()
@@ -50,8 +58,9 @@ current directory. You can append other flags.`,
 }
 
 // printSetupCommands prints a node setup command for each address, using the backup at path or the newest backup in
-// that directory. The addresses are paired with the backup's members in order of name.
-func printSetupCommands(ctx context.Context, a *cli.App, path, sshUser string, addresses []string) error {
+// that directory. The addresses are paired with the backup's members in order of name. An address without a port gets
+// the port of its member.
+func printSetupCommands(ctx context.Context, a *cli.App, path, sshUser string, addresses []machineAddress) error {
 	clusterFile, err := a.ReadClusterFile(ctx)
 	if err != nil {
 		return err
@@ -77,7 +86,15 @@ func printSetupCommands(ctx context.Context, a *cli.App, path, sshUser string, a
 			words.Count(len(members), "node"))
 	}
 	var commands []string
+	used := map[string]bool{}
 	for i, address := range addresses {
+		if address.port == "" {
+			_, address.port, _ = net.SplitHostPort(members[i].Addr)
+		}
+		if used[address.canonical()] {
+			return cli.UsageErrorf("address %.80q is specified twice: each node requires its own", address.canonical())
+		}
+		used[address.canonical()] = true
 		if members[i].ValidSettings() == nil {
 			a.Infof("warning: the backup does not record the settings of %q: "+
 				"add the flags for its audit sinks, ports and schedules", members[i].Name)
@@ -94,16 +111,10 @@ func printSetupCommands(ctx context.Context, a *cli.App, path, sshUser string, a
 // a setting that contains it.
 const placeholder = "FILL-IN"
 
-// formatSetupCommand returns the shell command that prepares the machine at address to replace m. If address has no
-// port, the port of m is used. The host never comes from the backup: the command may send the TLS private key over
-// SSH, and a forged backup must not be able to choose the recipient.
-func formatSetupCommand(m *fsm.Member, operators fsm.OperatorSet, address, sshUser string) string {
-	host, port, err := net.SplitHostPort(address)
-	if err != nil {
-		host = strings.Trim(address, "[]")
-		_, port, _ = net.SplitHostPort(m.Addr)
-	}
-
+// formatSetupCommand returns the shell command that prepares the machine at address to replace m. The host never comes
+// from the backup: the command may send the TLS private key over SSH, and a forged backup must not be able to choose
+// the recipient.
+func formatSetupCommand(m *fsm.Member, operators fsm.OperatorSet, address machineAddress, sshUser string) string {
 	command := "nodectl node setup"
 	addFlagIf := func(condition bool, flag string, value any) {
 		if condition {
@@ -111,11 +122,11 @@ func formatSetupCommand(m *fsm.Member, operators fsm.OperatorSet, address, sshUs
 		}
 	}
 	addFlag := func(flag string, value any) { addFlagIf(true, flag, value) }
-	hostPort := func(port any) string { return net.JoinHostPort(host, fmt.Sprint(port)) }
+	hostPort := func(port any) string { return net.JoinHostPort(address.host, fmt.Sprint(port)) }
 
 	s := cmp.Or(m.ValidSettings(), &fsm.MemberSettings{})
 	addFlag("name", m.Name)
-	addFlag("listen", hostPort(port))
+	addFlag("listen", hostPort(address.port))
 	addFlag("seal-copy", "/media/usb")
 	addFlagIf(m.Device != nil && !devicekind.Named(m.Device.Kind).Software, "device", placeholder+"-URI")
 	addFlagIf(s.Scratch, "scratch", placeholder+"-URI")
@@ -135,7 +146,7 @@ func formatSetupCommand(m *fsm.Member, operators fsm.OperatorSet, address, sshUs
 	}
 
 	if sshUser != "" { // the remote shell parses the command a second time
-		command = "ssh -- " + words.ShellQuote(sshUser+"@"+host) + " " + words.ShellQuote(command)
+		command = "ssh -- " + words.ShellQuote(sshUser+"@"+address.host) + " " + words.ShellQuote(command)
 	}
 	if s.TransitPort != 0 {
 		return "cat fullchain.pem privkey.pem | " + command + " --api-cert-stdin"

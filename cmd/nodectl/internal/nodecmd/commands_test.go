@@ -24,7 +24,7 @@ func TestSetupCommandHasTheRecordedSettings(t *testing.T) {
 		"--device FILL-IN-URI --transit-listen '[::1]:8200' --health-listen '[::1]:81' " +
 		"--audit-required file:/var/log/keycustodian/audit.jsonl,https://FILL-IN-ADDRESS --audit-best-effort syslog: " +
 		"--backup-every 1h0m0s --backup-keep 9 --approvals 3 --api-cert-stdin"
-	if got := formatSetupCommand(m, fsm.OperatorSet{Approvals: 3}, "::1", ""); got != want {
+	if got := formatSetupCommand(m, fsm.OperatorSet{Approvals: 3}, machineAddress{"::1", "7500"}, ""); got != want {
 		t.Errorf("got  %s\nwant %s", got, want)
 	}
 }
@@ -32,10 +32,11 @@ func TestSetupCommandHasTheRecordedSettings(t *testing.T) {
 func TestSetupCommandQuotesTheTextsOfABackup(t *testing.T) {
 	testtier.Programs(t, "sh")
 	const standIns = `nodectl() { printf '%s|' "$@"; }; ssh() { shift 2; eval "$*"; }; `
-	m := &fsm.Member{Name: `a'; echo "$HOME" *`, Addr: "lost:$(echo 1)"}
+	m := &fsm.Member{Name: `a'; echo "$HOME" *`}
+	address := machineAddress{"127.0.0.1", "$(echo 1)"} // the port can come from the backup
 	want := "node|setup|--name|" + m.Name + "|--listen|127.0.0.1:$(echo 1)|"
 	for _, user := range []string{"", "root"} {
-		out, err := exec.Command("sh", "-c", standIns+formatSetupCommand(m, fsm.OperatorSet{}, "127.0.0.1", user)).Output()
+		out, err := exec.Command("sh", "-c", standIns+formatSetupCommand(m, fsm.OperatorSet{}, address, user)).Output()
 		if err != nil || !strings.HasPrefix(string(out), want) {
 			t.Errorf("--ssh %q: %s, %v", user, out, err)
 		}

@@ -1,6 +1,7 @@
 package nodecmd
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"net"
@@ -24,13 +25,14 @@ func (s *setup) readTemplate(ctx context.Context) (map[string]string, error) {
 	if s.settingsFrom == "" {
 		return nil, nil
 	}
-	content, err := cli.ReadFile(ctx, s.settingsFrom, settings.MaxFile, "pass a copy of another node's config.yaml")
+	const hint = "pass an unaltered copy of another node's config.yaml"
+	content, err := cli.ReadFile(ctx, s.settingsFrom, settings.MaxFile, hint)
 	if err != nil {
 		return nil, err
 	}
 	template, err := s.cfg.Parse(content)
 	if err != nil {
-		return nil, err
+		return nil, cli.WithHint(cmp.Or(s.app.HintFor(err), hint), err)
 	}
 
 	listen := s.cfg.Listen
