@@ -98,7 +98,7 @@ func (a *App) Run(ctx context.Context, args []string) int {
 	if errors.As(err, &usageErr) && usageErr.command == "" {
 		usageErr.command = c.CommandPath()
 	}
-	return a.ReportError(err)
+	return a.ReportError(a.withPasteHint(err, args))
 }
 
 // RootCommand returns the root of the command tree, with the global flags and all subcommands.
