@@ -60,6 +60,7 @@ func Command(a *cli.App) *cobra.Command {
 		RunE: func(c *cobra.Command, args []string) error { return o.run(a, c, args[0]) },
 	}
 	c.Flags().StringVar(&o.inputPath, "file", "", "approve only if the input of the key operation matches `FILE`")
+	cli.RejectEmpty(c, "file")
 	c.Flags().StringVar(&o.signaturePath, "out", "",
 		"`FILE` for the signature of a recovery plan; it must not exist yet")
 	o.plan.RegisterApproverFlags(a, c)

@@ -25,6 +25,7 @@ type rehearsalFlags struct{ escrow, identity string }
 
 func (f *rehearsalFlags) register(c *cobra.Command) {
 	c.Flags().StringVar(&f.escrow, "escrow", "", "rehearse a rebuild with your escrow `FILE`, or its directory")
+	cli.RejectEmpty(c, "escrow")
 	c.Flags().StringVar(&f.identity, "identity", "",
 		"`KEYFILE` containing your escrow key; default: NAME.key next to your NAME.pem")
 }

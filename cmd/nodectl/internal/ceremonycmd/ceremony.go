@@ -169,6 +169,7 @@ shows it decoded. A line marked ! grants unusual privileges, or could not be int
 		},
 	}
 	c.Flags().StringVar(&file, "file", "", "approve only if `FILE` matches the input of the key operation")
+	cli.RejectEmpty(c, "file")
 	c.Flags().BoolVar(&a.Yes, "yes", false, "do not prompt for confirmation")
 	return c
 }

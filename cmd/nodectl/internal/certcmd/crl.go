@@ -53,6 +53,7 @@ func (f *crlFlags) register(c *cobra.Command) {
 	from.Value = &f.allFrom
 	flags.StringArrayVar(&f.mergeFiles, "merge", nil,
 		"with --crl: `FILE` with another CRL or index.txt of this CA, whose entries are added; repeatable")
+	cli.RejectEmpty(c, "merge")
 	flags.StringArrayVar(&f.revokeArgs, "revoke", nil,
 		"with --crl: `CERTIFICATE` to revoke, as a file or a hexadecimal serial number; repeatable")
 	flags.StringVar(&f.reason, "revoke-reason", "",

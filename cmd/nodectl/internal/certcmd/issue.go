@@ -26,6 +26,9 @@ const clockSkew = time.Minute
 // noPathLimit is the path length that allows any number of CAs below a CA.
 const noPathLimit = -1
 
+// unconstrainedNames lists the kinds of name to which --permit-dns does not apply.
+const unconstrainedNames = "IP addresses, email addresses, URIs, subjects or other kinds of name"
+
 var (
 	emptySubject = []byte{0x30, 0} // an empty DER SEQUENCE
 
@@ -58,9 +61,11 @@ func (f *issueFlags) register(c *cobra.Command) {
 	flags.BoolVar(&f.ca, "ca", false, "issue a CA certificate, which may sign certificates and CRLs")
 	flags.IntVar(&f.pathLength, "path-length", noPathLimit,
 		"with --ca or --cross: `NUMBER` of CA levels allowed below the new CA; -1 means no limit")
-	flags.StringSliceVar(&f.permittedDNS, "permit-dns", nil, "with --ca or --cross: restrict the CA to these `DOMAINS`")
+	flags.StringSliceVar(&f.permittedDNS, "permit-dns", nil,
+		"with --ca or --cross: restrict the CA's DNS names to these `DOMAINS`; does not restrict "+unconstrainedNames)
 	flags.StringSliceVar(&f.purposes, "for", nil, "restrict the certificate to these `PURPOSES`: "+purposeNames())
 	flags.StringArrayVar(&f.crlURLs, "crl-url", nil, "`URL` of the issuer's CRL; repeatable")
+	cli.RejectEmpty(c, "subject", "dns", "permit-dns", "for")
 }
 
 func purposeNames() string { return strings.Join(slices.Sorted(maps.Keys(purposes)), ", ") }
@@ -77,6 +82,13 @@ func (f *issueFlags) validate(c *cobra.Command, self bool) error {
 		return cli.UsageErrorf("--path-length must be 0 or more, or -1 for no limit")
 	case self && f.subject == "":
 		return cli.UsageErrorf("--self requires --subject")
+	}
+	// If no flag specifies an alternative name, those that the requester chose are certified. Otherwise an empty
+	// --ip or --email is harmless.
+	for _, name := range []string{"ip", "email"} {
+		if c.Flags().Changed(name) && c.Flags().Changed("csr") && !f.hasAlternatives() {
+			return cli.EmptyFlagError(name)
+		}
 	}
 	for _, name := range f.purposes {
 		if _, known := purposes[name]; !known {

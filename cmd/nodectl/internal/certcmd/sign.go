@@ -95,6 +95,7 @@ command again after the approval. Without an output file, the command waits.`,
 	flags.StringVar(&f.out, "out", "-", "`FILE` for the result; - is stdout")
 	flags.BoolVar(&f.der, "der", false, "write DER instead of PEM")
 	cli.MarkOutputFlags(c, "out")
+	cli.RejectEmpty(c, "cross") // --csr FILE --cross "" would accept --permit-dns, and then ignore it
 	f.issueFlags.register(c)
 	f.crlFlags.register(c)
 	return c
@@ -176,6 +177,9 @@ func (f *signFlags) run(ctx context.Context, s *cli.Session, ref string) error {
 func (f *signFlags) certify(
 	ctx context.Context, a *cli.App, key *signer, chain certs.Chain, build buildFunc,
 ) (*x509.Certificate, error) {
+	if len(f.permittedDNS) > 0 {
+		a.Infof("warning: --permit-dns applies only to DNS names: it does not restrict %s", unconstrainedNames)
+	}
 	return key.certify(ctx, a, f.out, chain, build, func(der []byte) error {
 		return key.writeResult(a, f.out, "certificate", "CERTIFICATE", der)
 	})

@@ -9,7 +9,11 @@ import (
 // trimListFlags trims white space from the elements of comma-separated flags, so that "sign, verify" is accepted.
 func trimListFlags(flags *pflag.FlagSet) {
 	flags.Visit(func(f *pflag.Flag) {
-		list, ok := f.Value.(pflag.SliceValue)
+		value := f.Value
+		if wrapper, ok := value.(nonEmptyValue); ok {
+			value = wrapper.Value
+		}
+		list, ok := value.(pflag.SliceValue)
 		if !ok || f.Value.Type() != "stringSlice" {
 			return
 		}

@@ -51,6 +51,8 @@ The private key never leaves this machine: nodes only receive signatures.`,
 				if source, err = a.PassphraseSource(promptTwice); err != nil {
 					return err
 				}
+			} else if c.Flags().Changed("passphrase-file") {
+				return EmptyFlagError("passphrase-file")
 			}
 			private, public, fingerprint, err := GenerateKey(c.Context(), name, source)
 			if err != nil {

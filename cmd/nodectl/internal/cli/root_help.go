@@ -27,6 +27,10 @@ for an ID must have at least 4 characters. Commands that cannot be undone (clust
 remove, cluster leave, key destroy-except) require the full name, or at least 4
 characters of the ID.
 
+A flag that restricts or verifies something, such as --usage or --kcv, rejects an empty
+value, so that an unset shell variable cannot disable it. An empty prefix is valid, and
+matches every key. An empty filter of key list or audit matches everything.
+
 On a terminal, tables are shortened to fit its width unless you pass -o wide. Piped
 output always includes all columns.
 

@@ -108,6 +108,9 @@ func flagUsageError(c *cobra.Command, err error) error {
 	if words := c.Flags().Args(); c.HasSubCommands() && len(words) > 0 {
 		return unknownVerbError(c, words[0])
 	}
+	if invalid, ok := errors.AsType[*pflag.InvalidValueError](err); ok && errors.Is(err, errEmptyValue) {
+		return EmptyFlagError(invalid.GetFlag().Name)
+	}
 	usageErr := &UsageError{Cause: redactFlagError(err), command: c.CommandPath()}
 	var unknown *pflag.NotExistError
 	if !errors.As(err, &unknown) {

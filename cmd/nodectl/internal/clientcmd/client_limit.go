@@ -63,6 +63,7 @@ docs/tasks/clients.md#rate-limits-and-hours.`,
 	c.Flags().StringVar(&days, "days", "",
 		"`DAYS` on which the allowed hours start, such as mon-fri or sat,sun; by default every day")
 	c.Flags().StringVar(&zone, "zone", "", "time `ZONE` for --hours and --days, such as Europe/Berlin or UTC")
+	cli.RejectEmpty(c, "rate", "hours", "days")
 	return c
 }
 

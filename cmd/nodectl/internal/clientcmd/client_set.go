@@ -90,10 +90,12 @@ stolen, remove the client.`,
 	}
 	c.Flags().StringArrayVar(&request.Prefixes, "prefix", nil,
 		"`PREFIX` that replaces the current ones; repeatable; \"\" is every key")
-	c.Flags().StringArrayVar(&request.AddPrefixes, "add-prefix", nil, "`PREFIX` to add; repeatable")
+	c.Flags().StringArrayVar(&request.AddPrefixes, "add-prefix", nil,
+		"`PREFIX` to add; repeatable; \"\" is every key")
 	c.Flags().StringArrayVar(&request.RemovePrefixes, "remove-prefix", nil, "`PREFIX` to remove; repeatable")
 	c.Flags().StringSliceVar(&verbs, "verbs", nil,
 		"permissions (`VERBS`) that replace the current ones, comma separated, or all")
+	cli.RejectEmpty(c, "verbs")
 	c.Flags().StringSliceVar(&addVerbs, "add-verbs", nil, "permissions (`VERBS`) to add, comma separated")
 	c.Flags().StringSliceVar(&removeVerbs, "remove-verbs", nil, "permissions (`VERBS`) to remove, comma separated")
 	addValidForFlag(c, &request.ValidForSeconds)

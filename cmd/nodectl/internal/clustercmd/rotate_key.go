@@ -36,5 +36,6 @@ rotations. Join tokens with the old fingerprint are out of date, so create new o
 		},
 	}
 	c.Flags().StringVar(&node, "node", "", "fail unless the socket belongs to `NODE`")
+	cli.RejectEmpty(c, "node")
 	return c
 }

@@ -111,6 +111,7 @@ See docs/repair/repair-everything.md.`,
 	f.StringVar(&rebuild.Backup, "from", "", "rebuild a cluster from the backup in `FILE`")
 	f.StringSliceVar(&rebuild.WithoutKeys, "without-key", nil, "do not restore the keys or versions with these `NAMES`")
 	f.StringSliceVar(&rebuild.WithoutClients, "without-client", nil, "do not restore the clients with these `NAMES`")
+	cli.RejectEmpty(c, "without-key", "without-client")
 	f.BoolVar(&rebuild.AcceptLoss, "accept-loss", false, "skip keys in the backup that no new device can import")
 	f.BoolVar(&rebuild.AcceptUnsigned, "accept-unsigned", false, "accept a file from nodectl cluster backup extract")
 	f.StringSliceVar(&rebuild.Readmit, "readmit", nil,

@@ -106,6 +106,7 @@ key never leaves this process, and the node receives only the decrypted share.`,
 	c.Flags().StringVar(&request.KCV, "kcv", "",
 		"expected key check value of the DKEK, as 16 `HEX` digits; "+
 			"nodectl device info --pin-source shows it for a card")
+	cli.RejectEmpty(c, "kcv")
 	c.Flags().IntVar(&request.Threshold, "threshold", 0,
 		"`NUMBER` of holders required to reconstruct the DKEK; 0 means a majority")
 	passwords.register(c)

@@ -80,6 +80,7 @@ docs/tasks/rekey.md.`,
 		"`NODE` whose host rewraps the keys; by default one with a software device")
 	c.Flags().StringVar(&rekey.Hosts.Checker, "checker", "",
 		"`NODE` whose host verifies the rewrapped keys; by default one with a software device")
+	cli.RejectEmpty(c, "writer", "checker")
 	c.Flags().BoolVar(&rekey.WithoutEscrow, "without-escrow", false,
 		"reprovision the devices even if escrow or share files exist only for the former DKEK")
 	c.Flags().BoolVar(&rekey.AcceptOutage, "accept-outage", false,

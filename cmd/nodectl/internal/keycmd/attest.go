@@ -42,10 +42,6 @@ See docs/tasks/attestation.md.`,
 			if err := f.validate(args); err != nil {
 				return err
 			}
-			// An unset shell variable, as in --public "$FILE", must not silently skip the comparison.
-			if c.Flags().Changed("public") && f.public == "" {
-				return cli.UsageErrorf("--public requires a file name")
-			}
 			ctx, cancel := a.Context(c)
 			defer cancel()
 			return f.attest(ctx, a, args)
@@ -54,6 +50,7 @@ See docs/tasks/attestation.md.`,
 	c.Flags().StringVar(&f.root, "root", "", "`FILE` with the vendor's root certificate: binary, hex or base64")
 	c.Flags().StringVar(&f.bundle, "bundle", "", "`FILE` that --out wrote, to verify without a cluster")
 	c.Flags().StringVar(&f.public, "public", "", "`FILE` with the expected public key, or its certificate or request")
+	cli.RejectEmpty(c, "public")
 	c.Flags().StringVar(&f.out, "out", "", "`FILE` for the bundle, if the statement is verified")
 	cli.MarkOutputFlags(c, "out")
 	return c

@@ -51,6 +51,7 @@ after an interruption or after --no-wait, run the same command again.`,
 		"`FILE` with the CA's certificate or its issuers, if they are not in the key file; repeatable")
 	flags.StringArrayVar(&f.revocationFiles, "revocations", nil,
 		"`FILE` with the CA's last CRL, or openssl's index.txt; repeatable")
+	cli.RejectEmpty(c, "revocations")
 	flags.BoolVar(&f.noRevocations, "no-revocations", false, "confirm that the CA has never revoked a certificate")
 	cli.SecondsVar(flags, &f.validFor, "valid-for", 0, "`DURATION` for which the new CRL is valid, such as 180d")
 	flags.StringVar(&f.out, "out", "", "`FILE` for the new CRL")

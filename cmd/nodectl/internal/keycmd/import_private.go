@@ -48,6 +48,7 @@ func (p *privateImport) register(c *cobra.Command, a *cli.App) {
 		"the passphrase of an encrypted file, "+cli.SourceHelp)
 	f.StringVar(&p.node, "node", "",
 		"`NODE` that receives and wraps the private key; by default one with a software device, or the node contacted")
+	cli.RejectEmpty(c, "node")
 	p.ceremony.WaitsByDefault = true
 	p.ceremony.Register(c)
 }

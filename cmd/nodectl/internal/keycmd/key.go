@@ -155,6 +155,7 @@ func (k *keySettings) register(c *cobra.Command) {
 	f.StringSliceVar(&k.usages, "usage", nil,
 		"operations (`VERBS`) that the key allows; by default all that its type supports, "+
 			"except derive for a signing key")
+	cli.RejectEmpty(c, "usage")
 	f.StringArrayVar(&k.clients, "client", nil,
 		"restrict the key to the client with this name or `FINGERPRINT`; repeatable")
 	f.BoolVar(&k.legacy, "legacy", false, "permit SHA-1, MD5 and the weak key types that the cluster's policy allows")

@@ -62,6 +62,7 @@ are identified by their key, so a person who uses a second key is not recognised
 	c.Flags().IntVar(&request.Approvals, "approvals", 0, "`NUMBER` of approvers who must sign")
 	c.Flags().StringSliceVar(&request.Approvers, "approvers", nil,
 		"`NAMES` of the operators and approvers who may approve; by default all current operators")
+	cli.RejectEmpty(c, "approvers")
 	c.Flags().BoolVar(&request.ExcludesAsker, "exclude-asker", false,
 		"do not count an approver's approval of their own request")
 	c.MarkFlagRequired("approvals")

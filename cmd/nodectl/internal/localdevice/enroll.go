@@ -87,6 +87,7 @@ no secret, serial number, label or path, so you can paste it into a bug report.`
 	c.Flags().StringVar(&e.recordPath, "out", "", "write the enrolment record to `FILE`")
 	c.Flags().StringSliceVar(&e.typeNames, "types", nil,
 		"comma-separated key `TYPES` to test; by default all that the device may support")
+	cli.RejectEmpty(c, "types")
 	c.Flags().BoolVar(&e.scratch, "scratch", false, "load a throw-away DKEK for the test if the device has no DKEK")
 	c.Flags().StringVar(&e.soPINSource, "so-pin-source", "",
 		"the SO-PIN of a device that --scratch initialises, "+pinSourceHelp)

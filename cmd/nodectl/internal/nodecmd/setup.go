@@ -104,6 +104,7 @@ Without systemd, or with a non-default --config, the node is started with
 	f.StringVar(&s.startCommand, "start-command", "", "shell `COMMAND` that starts the node's service and then exits")
 	f.StringVar(&s.settingsFrom, "settings-from", "",
 		"copy default settings from another node's configuration `FILE`, except those specific to its machine")
+	cli.RejectEmpty(c, "settings-from")
 	f.BoolVar(&certificateOnStdin, "api-cert-stdin", false,
 		"read api-cert and api-cert-key from stdin, and store them beside the configuration")
 	s.cfg.RegisterFlags(c)

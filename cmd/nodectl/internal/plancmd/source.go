@@ -33,6 +33,7 @@ func (f *SourceFlags) Register(c *cobra.Command) {
 	c.Flags().StringArrayVar(&f.filesPerNode, "at", nil,
 		"`NODE=COUNT`: the node on which escrow or share files will be entered, and how many (default 1); repeatable")
 	c.Flags().StringVar(&f.kcv, "kcv", "", "expected key check value of the DKEK in the share files, 16 `HEX` digits")
+	cli.RejectEmpty(c, "kcv")
 }
 
 // Read returns the DKEK source that the flags describe, or nil if none of them is set. It validates the escrow file,

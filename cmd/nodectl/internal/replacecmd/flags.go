@@ -28,6 +28,7 @@ func (o *rekeyFlags) register(c *cobra.Command) {
 		"`NODE` whose host rewraps the keys; by default one with a software device")
 	f.StringVar(&o.hosts.Checker, "checker", "",
 		"`NODE` whose host verifies the rewrapped keys; by default one with a software device")
+	cli.RejectEmpty(c, "writer", "checker")
 	f.StringArrayVar(&o.people, "person", nil,
 		"name and public escrow key of a holder of the new escrow, as `NAME=RECIPIENT`; repeatable")
 	f.IntVar(&o.threshold, "escrow-threshold", 0,

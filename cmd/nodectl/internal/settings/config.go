@@ -222,6 +222,9 @@ func (c *Config) Load(ctx context.Context, command *cobra.Command, getenv func(s
 		default:
 			*s.value = s.Default
 		}
+		if *s.value != "" && strings.TrimSpace(*s.value) == "" {
+			return emptySettingError(s.Name)
+		}
 		*s.value = strings.TrimSpace(*s.value)
 	}
 	return c.completeAndValidate()
@@ -285,7 +288,7 @@ func (c *Config) Parse(content []byte) (map[string]string, error) {
 		if err != nil {
 			return nil, err
 		}
-		if value == "" {
+		if strings.TrimSpace(value) == "" {
 			return nil, emptySettingError(s.Name)
 		}
 		values[s.Name] = value

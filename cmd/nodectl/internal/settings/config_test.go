@@ -3,6 +3,8 @@ package settings
 import (
 	"slices"
 	"testing"
+
+	"github.com/spf13/cobra"
 )
 
 func FuzzConfig(f *testing.F) {
@@ -18,4 +20,27 @@ func FuzzConfig(f *testing.F) {
 			}
 		}
 	})
+}
+
+// A blank value must not disable a setting, such as a required audit sink.
+func TestBlankSettingsAreRejected(t *testing.T) {
+	for _, s := range new(Config).Settings() {
+		load := func(variable string, args ...string) error {
+			c, command := new(Config), new(cobra.Command)
+			c.RegisterFlags(command)
+			if err := command.ParseFlags(args); err != nil {
+				t.Fatal(err)
+			}
+			env := map[string]string{s.EnvVar(): variable}
+			return c.Load(t.Context(), command, func(name string) string { return env[name] }, "")
+		}
+		_, fileErr := new(Config).Parse([]byte(s.Name + `: " "`))
+		for source, err := range map[string]error{
+			"empty flag": load("", "--"+s.Name, ""), "blank flag": load("", "--"+s.Name, " "), "variable": load(" "), "file": fileErr,
+		} {
+			if err == nil || err.Error() != s.Name+" is empty" {
+				t.Errorf("%s, %s: got %v", s.Name, source, err)
+			}
+		}
+	}
 }
