@@ -21,3 +21,15 @@ func (n *Node) Decrypt(ctx context.Context, key string, ciphertext, additional [
 		KeyUse{Key: key, Verb: fsm.Decrypt, Input: ciphertext, Additional: additional})
 	return result.Output, err
 }
+
+// IsVersionDestroyed reports whether this node's copy of the state shows the given version of a key as destroyed.
+// It contacts no other node and returns immediately. Package envelope calls it before it encrypts a value.
+func (n *Node) IsVersionDestroyed(name string, number uint32) bool {
+	view := n.local.View()
+	key, ok := view.Key(name)
+	if !ok {
+		return false
+	}
+	version, ok := view.Version(key.ID, uint64(number))
+	return ok && !version.State.Live()
+}

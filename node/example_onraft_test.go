@@ -141,12 +141,11 @@ func startDatabaseRaft(id raft.ServerID, state raft.FSM) *raft.Raft {
 	config.LocalID, config.LogLevel = id, "OFF"
 	config.HeartbeatTimeout, config.ElectionTimeout, config.LeaderLeaseTimeout = timeout, timeout, timeout
 	address, network := raft.NewInmemTransport("")
-	guarded, store := node.GuardHeartbeats(network), raft.NewInmemStore()
-	group, err := raft.NewRaft(config, state, store, store, raft.NewInmemSnapshotStore(), guarded)
+	store := raft.NewInmemStore()
+	group, err := node.NewRaft(config, state, store, store, raft.NewInmemSnapshotStore(), network)
 	if err != nil {
 		log.Fatal(err)
 	}
-	guarded.Attach(group)
 	servers := raft.Configuration{Servers: []raft.Server{{ID: id, Address: address}}}
 	if err := group.BootstrapCluster(servers).Error(); err != nil {
 		log.Fatal(err)

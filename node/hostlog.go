@@ -53,7 +53,25 @@ type (
 //
 // Give the host's network transport a MaxRPCsInFlight of 1. With more, hashicorp/raft can deadlock
 // after a follower has refused an entry: it sends that follower no more entries, and never shuts down.
+//
+// [NewRaft] takes both precautions, and others.
 func OnRaft(r *raft.Raft, options RaftOptions) HostLog { return hostlog.OnRaft(r, options) }
+
+// NewRaft replaces raft.NewRaft in a host program, and takes the same arguments. It applies these precautions, which
+// a host that calls raft.NewRaft must take itself:
+//
+//   - It wraps transport with [GuardHeartbeats]. Pass a transport that is not wrapped yet.
+//   - It turns off pipelining, as a MaxRPCsInFlight of 1 does, because a pipeline can deadlock the leader.
+//   - It writes the candidate of a vote to stable before the term. In Raft's own order, a crash between the two writes
+//     can lead to the election of a server that is missing committed entries.
+//   - It lowers CommitTimeout to at most 10 ms, so that followers soon learn of a revocation. config is not modified.
+//   - It fails if NoSnapshotRestoreOnStart is set, because the nodes' state is held in memory.
+//
+// The stored formats and the messages between servers are unchanged, so servers can adopt NewRaft one at a time.
+func NewRaft(config *raft.Config, machine raft.FSM, logs raft.LogStore, stable raft.StableStore,
+	snapshots raft.SnapshotStore, transport raft.Transport) (*raft.Raft, error) {
+	return replog.NewHostRaft(config, machine, logs, stable, snapshots, transport)
+}
 
 // GuardHeartbeats wraps the transport of a host's hashicorp/raft. Pass the result to raft.NewRaft,
 // and then call its Attach method.

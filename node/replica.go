@@ -14,9 +14,7 @@ import (
 //	replica := node.NewReplica()
 //	// The host's FSM passes the entries from HostLog.Append to replica.Apply, writes
 //	// replica.Snapshot as a section of its snapshots, and passes that section to replica.Restore.
-//	guarded := node.GuardHeartbeats(transport)
-//	r, err := raft.NewRaft(config, &fsm{custody: replica}, ..., guarded)
-//	guarded.Attach(r)
+//	r, err := node.NewRaft(config, &fsm{custody: replica}, ..., transport)
 //	replica.Attach(node.OnRaft(r, node.RaftOptions{...}))
 //	n, err := node.Open(ctx, node.Config{Replica: replica, ...})
 //

@@ -72,13 +72,27 @@ func newHandler(c config, d *database, keys *raftfsm.FSM) http.Handler {
 			return keys.RestoreBackup(r.Context(), r.Body)
 		},
 		// Unlike PUT /backup, this route does not restore the custodians' state, so it also works after a rebuild.
-		"PUT /rows": func(w http.ResponseWriter, r *http.Request) error { return keys.LoadBackup(r.Context(), r.Body) },
-		"POST /rewrap": func(w http.ResponseWriter, r *http.Request) error {
-			count, err := keys.Rewrap(r.Context())
-			if err == nil {
-				fmt.Fprintf(w, "%d data keys are wrapped under the newest version of %s\n", count, custodianKey)
+		"PUT /rows": func(w http.ResponseWriter, r *http.Request) error {
+			options := raftfsm.LoadOptions{SkipDestroyed: r.URL.Query().Get("skip") == "destroyed"}
+			skipped, err := keys.LoadBackupWith(r.Context(), r.Body, options)
+			if errors.Is(err, raftfsm.ErrVersionDestroyed) {
+				return fmt.Errorf("%w: use /rows?skip=destroyed", err)
+			}
+			if err == nil && skipped > 0 {
+				fmt.Fprintf(w, "warning: %d data keys were skipped, and any values under them are lost\n", skipped)
 			}
 			return err
+		},
+		"POST /rewrap": func(w http.ResponseWriter, r *http.Request) error {
+			count, err := keys.Rewrap(r.Context())
+			if err != nil && !errors.Is(err, raftfsm.ErrVersionDestroyed) {
+				return err
+			}
+			fmt.Fprintf(w, "%d data keys are wrapped under the newest version of %s\n", count, custodianKey)
+			if err != nil { // a retry could not rewrap the others
+				fmt.Fprintln(w, "warning:", err)
+			}
+			return nil
 		},
 	}
 	mux := http.NewServeMux()
@@ -118,7 +132,7 @@ func statusOf(err error) int {
 	switch {
 	case errors.Is(err, errNoValue):
 		return http.StatusNotFound
-	case errors.Is(err, raftfsm.ErrOtherCluster):
+	case errors.Is(err, raftfsm.ErrOtherCluster), errors.Is(err, raftfsm.ErrVersionDestroyed):
 		return http.StatusConflict
 	case errors.As(err, &tooLong):
 		return http.StatusRequestEntityTooLarge

@@ -25,19 +25,8 @@ const raftTimeout = 5 * time.Second
 type replicatedLog struct {
 	raft        *raft.Raft
 	store       *raftboltdb.BoltStore
-	transport   node.RaftTransport
+	transport   *raft.NetworkTransport
 	barrierTerm atomic.Uint64 // the latest term in which this process completed a Raft barrier
-}
-
-// listen returns a Raft transport with the two precautions that [node.OnRaft] describes. Requests are not pipelined,
-// and heartbeats cannot race with Raft's main loop to change the server's term or role.
-func listen(address string) (node.RaftTransport, error) {
-	settings := &raft.NetworkTransportConfig{MaxPool: 3, MaxRPCsInFlight: 1, Timeout: raftTimeout}
-	transport, err := raft.NewTCPTransportWithConfig(address, nil, settings)
-	if err != nil {
-		return nil, err
-	}
-	return node.GuardHeartbeats(transport), nil
 }
 
 // openLog starts Raft with the given state machine. It bootstraps the cluster on the first start, and on later
@@ -68,18 +57,17 @@ func openLog(c config, machine raft.FSM) (_ *replicatedLog, err error) {
 	if err != nil {
 		return nil, err
 	}
-	if l.transport, err = listen(net.JoinHostPort(c.peers[c.name], raftPort)); err != nil {
+	address := net.JoinHostPort(c.peers[c.name], raftPort)
+	if l.transport, err = raft.NewTCPTransport(address, nil, 3 /* maxPool */, raftTimeout, os.Stderr); err != nil {
 		return nil, err
 	}
 	settings := raft.DefaultConfig()
 	settings.LocalID = raft.ServerID(c.name) // also the custodian's name, see node.RaftOptions
 	settings.LogLevel = "WARN"
-	settings.CommitTimeout = 10 * time.Millisecond // how soon followers learn of a commit
-	votes := &voteStore{StableStore: l.store}      // makes the writing of a vote crash-safe
-	if l.raft, err = raft.NewRaft(settings, machine, l.store, votes, snapshots, l.transport); err != nil {
+	// node.NewRaft is raft.NewRaft with the precautions that the keys require.
+	if l.raft, err = node.NewRaft(settings, machine, l.store, l.store, snapshots, l.transport); err != nil {
 		return nil, err
 	}
-	l.transport.Attach(l.raft)
 	return l, l.bootstrapOrCheckPeers(c)
 }
 

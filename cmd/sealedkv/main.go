@@ -43,7 +43,7 @@ Then use the API:
   curl -L           http://127.0.0.1:7200/values/NAME    get it
   curl -L -X DELETE http://127.0.0.1:7200/values/NAME    delete it
   curl -L           http://127.0.0.1:7200/values/        list the names
-  curl -L -X POST   http://127.0.0.1:7200/rewrap         after nodectl key rotate sealedkv
+  curl -L -X POST   http://127.0.0.1:7200/rewrap         rewrap the data keys now, and wait for it
   curl -L -o FILE   http://127.0.0.1:7200/backup         back it up, with its custodians
   curl -L -T FILE   http://127.0.0.1:7200/backup         restore it, then: nodectl cluster resume
   curl -L -T FILE   http://127.0.0.1:7200/rows           restore only its values, as after a rebuild

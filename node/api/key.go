@@ -122,6 +122,9 @@ type KeyVersion struct {
 	Certificate *CertificateSummary `json:"certificate,omitempty"`
 	// HasAttestation is true if an attestation statement is stored. This does not imply that the statement is valid.
 	HasAttestation bool `json:"has_attestation,omitempty"`
+	// DataKeys is the number of data keys that the version wraps for the program that embeds the nodes. It is reported
+	// only if that program uses the Go package node/raftfsm, and not by releases up to 0.6.0.
+	DataKeys int `json:"data_keys,omitempty"`
 }
 
 // Gone reports whether the version is irreversibly destroyed, even if some devices have yet to confirm it.

@@ -176,11 +176,11 @@ const (
 
 	TopicSecondCluster Topic = "second_cluster" // members that a recovery declared lost are still running
 
-	TopicDeletedInUse    Topic = "deleted_in_use"    // keys were requested while their deletion is pending
+	TopicDeletedInUse    Topic = "deleted_in_use"    // deleted keys are still requested, or wrap data keys
 	TopicDeletedByClient Topic = "deleted_by_client" // deletions that clients requested are pending
 
 	TopicKeyCertificate Topic = "key_certificate" // key certificates are expiring, or are missing after a rotation
-	TopicRotation       Topic = "rotation"        // scheduled key rotations are overdue
+	TopicRotation       Topic = "rotation"        // scheduled key rotations, or rewraps of data keys, are overdue
 	TopicLimit          Topic = "limit"           // the cluster has reached at least 80 % of a limit
 	TopicRekey          Topic = "rekey"           // a step of a rekey is due
 	TopicProtection     Topic = "protection"      // a row of the table of protections is bad

@@ -2,9 +2,11 @@ package envelope_test
 
 import (
 	"context"
+	"fmt"
 	"io"
 	"net"
 	"testing"
+	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
@@ -71,6 +73,39 @@ func TestACustodianIsANodeOrAClient(t *testing.T) {
 	for _, custodian = range []envelope.Custodian{member.Node, remote} {
 		Example()
 		ExampleSealer_NewWriter()
+	}
+}
+
+func TestNothingIsSealedUnderADestroyedVersion(t *testing.T) {
+	cluster := nodetest.Start(t, 1)
+	member := cluster.Members[0]
+	create(t, member, node.KeySpec{Name: "tables", Type: hsm.AES256})
+	destroy := func(version uint32) {
+		t.Helper()
+		if err := member.DeleteKey(t.Context(), fmt.Sprint("tables@", version), time.Millisecond); err != nil {
+			t.Fatal(err)
+		}
+		cluster.Eventually("the destruction", func() bool { return member.IsVersionDestroyed("tables", version) })
+	}
+	keys, config := newTable(), envelope.Config{Key: "tables"}
+	running := sealer(t, member.Node, keys, config)
+	stream, err := running.NewWriter(t.Context(), io.Discard, nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if _, err := member.RotateKey(t.Context(), "tables", fsm.RequestID{}); err != nil {
+		t.Fatal(err)
+	}
+	destroy(1)
+	if stream.Close() == nil {
+		t.Error("a stream was completed under a destroyed version")
+	}
+	sealed := seal(t, running, "a value", "users/42")
+	opens(t, sealer(t, member.Node, keys, config), sealed, "users/42", "a value")
+
+	destroy(2)
+	if _, err := running.Seal(t.Context(), nil, nil); err == nil {
+		t.Error("a value was sealed under a destroyed key")
 	}
 }
 

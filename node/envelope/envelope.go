@@ -74,16 +74,30 @@ var ErrOpen = errors.New(
 // ErrNoDataKey is returned by the Get method of a [Store] that has no data key with the requested ID.
 var ErrNoDataKey = errors.New("envelope: the store has no such data key")
 
-var errClosed = errors.New("envelope: already closed")
+var (
+	errClosed           = errors.New("envelope: already closed")
+	errVersionDestroyed = errors.New("envelope: the key version that wraps the stream's data key was destroyed, " +
+		"so nobody could read the stream: write it again")
+)
 
 // A Custodian holds the key that wraps the data keys. Both *node.Node and *client.Client implement it. An
 // implementation must not retain the slices that are passed to it.
+//
+// With a *node.Node, a sealer stops sealing under a data key as soon as that node learns that the version which
+// wraps it is destroyed. A client is not notified, so its sealer continues for up to [Config.KeyAge], and the
+// values that it seals are lost. See [KeyVersion] for how to retire a version safely.
 type Custodian interface {
 	// Encrypt encrypts plaintext under the newest version of a key. The response includes the version number.
 	Encrypt(ctx context.Context, key string, plaintext, additional []byte) (api.EncryptResponse, error)
 	// Decrypt decrypts ciphertext with the given key, which has the form NAME@VERSION. If the ciphertext is
 	// invalid, the error must match hsm.ErrDecryption or an api.Error with api.CodeDecryption.
 	Decrypt(ctx context.Context, key string, ciphertext, additional []byte) ([]byte, error)
+}
+
+// A destructionReporter is a [Custodian] that knows without a request which key versions are destroyed.
+// *node.Node implements it.
+type destructionReporter interface {
+	IsVersionDestroyed(key string, version uint32) bool
 }
 
 // A Store persists wrapped data keys, typically in a table with two columns: the ID and the wrapped key.

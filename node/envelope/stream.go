@@ -186,6 +186,9 @@ func (w *writer) Close() error {
 			if err := w.sealer.checkIfDue(w.dataKey); err != nil {
 				return err // the stream stays open, so Close can be retried
 			}
+			if w.sealer.isVersionDestroyed(w.dataKey) {
+				w.err = errVersionDestroyed
+			}
 		}
 		defer w.sealer.cache.releaseAfterSeal(w.dataKey)
 		w.cleanup.Stop()

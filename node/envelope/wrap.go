@@ -98,8 +98,9 @@ func (s *Sealer) unwrap(ctx context.Context, wrapped []byte) (key *secret.Bytes,
 }
 
 // acquireSealingKey returns the data key under which to seal a value of the given size. It switches to a
-// new data key if the current one has reached a limit, or if checkRow cannot confirm that the store still has
-// it. The caller must release the key, using cache.releaseAfterSeal if it has sealed anything.
+// new data key if the current one has reached a limit, if the version that wraps it is destroyed, or if checkRow
+// cannot confirm that the store still has it. The caller must release the key, using cache.releaseAfterSeal if it
+// has sealed anything.
 func (s *Sealer) acquireSealingKey(ctx context.Context, bytes uint64) (*dataKey, error) {
 	for {
 		// The action is actionStore if d is new and must be written to the store. It is actionCheck if it is
@@ -114,19 +115,28 @@ func (s *Sealer) acquireSealingKey(ctx context.Context, bytes uint64) (*dataKey,
 		if _, err := s.cache.await(ctx, d); err != nil {
 			return nil, err // await has released d
 		}
-		if action != actionCheck {
+		if action == actionStore {
 			return d, nil
 		}
-		err = s.checkRow(ctx, d)
-		if err == nil {
+		if action == actionCheck {
+			err = s.checkRow(ctx, d)
+		}
+		if err == nil && !s.isVersionDestroyed(d) {
 			return d, nil
 		}
-		if ctx.Err() != nil {
+		if err != nil && ctx.Err() != nil {
 			s.cache.release(d)
 			return nil, err
 		}
 		s.cache.releaseAndStopSealing(d) // the next iteration gets a new data key
 	}
+}
+
+// isVersionDestroyed reports whether the custodian knows that it has destroyed the key version under which d was
+// stored at its last check.
+func (s *Sealer) isVersionDestroyed(d *dataKey) bool {
+	reporter, ok := s.custodian.(destructionReporter)
+	return ok && reporter.IsVersionDestroyed(s.keyName, s.cache.rowOf(d).version)
 }
 
 // errNeedsApprovals aborts a shared fetch that would otherwise wait for approvals.

@@ -9,12 +9,14 @@ import (
 	"fmt"
 	"hash/crc64"
 	"io"
+	"maps"
 	"sync/atomic"
 	"time"
 
 	"github.com/hashicorp/raft"
 
 	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/userfile"
 	"github.com/keycustodian/keycustodian/node/internal/hostlog"
 )
@@ -43,9 +45,19 @@ var (
 
 // Backup writes a backup of the host's state, the wrapped data keys and the nodes' state. Call it on the leader.
 // The backup has a checksum, but no signature. Its keys are wrapped, and the host's part is as the host wrote it.
+//
+// If a data key is wrapped under a key version that is not enabled, [FSM.LoadBackup] would refuse the backup. Backup
+// writes it all the same, and logs a warning. The cluster's status also reports such data keys.
 func (f *FSM) Backup(ctx context.Context, w io.Writer) error {
 	if err := f.log.Barrier(ctx); err != nil {
 		return err
+	}
+	for number, count := range f.keys.countByVersion() {
+		if versionState := f.versionState(number); versionState != fsm.Enabled {
+			f.logger.Warn("raftfsm: the backup has data keys that cannot be unwrapped, so LoadBackup would refuse it: "+
+				"see nodectl cluster status",
+				"key", f.config.Key, "version", number, "state", versionState.String(), "data_keys", count)
+		}
 	}
 	future := f.raft.Snapshot()
 	if err := future.Error(); err != nil {
@@ -91,8 +103,10 @@ func (f *FSM) RestoreBackup(ctx context.Context, r io.Reader) error {
 	if err != nil {
 		return err
 	}
-	f.restoreMu.Lock()
-	defer f.restoreMu.Unlock()
+	if err := f.keysLock.Acquire(ctx); err != nil {
+		return err
+	}
+	defer f.keysLock.Release()
 	if err := f.log.Barrier(ctx); err != nil {
 		return err
 	}
@@ -129,37 +143,80 @@ func (f *FSM) clusterID() (dkek.ClusterID, error) {
 // not resume the cluster. Call it on the leader, while the host accepts no writes.
 //
 // It changes nothing if the backup is damaged, if this server's node is not ready, or if the cluster cannot unwrap one
-// of the data keys. The notes on formats, memory, ctx, Raft's errors and the host's part in [FSM.RestoreBackup] apply
-// here too.
+// of the data keys. If that error is [ErrVersionDestroyed], [FSM.LoadBackupWith] can load the rest. The notes on
+// formats, memory, ctx, Raft's errors and the host's part in [FSM.RestoreBackup] apply here too.
 func (f *FSM) LoadBackup(ctx context.Context, r io.Reader) error {
+	_, err := f.LoadBackupWith(ctx, r, LoadOptions{})
+	return err
+}
+
+// LoadOptions are the options of [FSM.LoadBackupWith].
+type LoadOptions struct {
+	// SkipDestroyed discards the data keys whose key version the cluster records as destroyed, both in the backup
+	// and in the current state. Values under those data keys are loaded, but cannot be opened. A data key that is
+	// unusable for any other reason still prevents the load.
+	SkipDestroyed bool
+}
+
+// LoadBackupWith is like [FSM.LoadBackup], but accepts options. It returns how many of the backup's data keys it has
+// skipped.
+func (f *FSM) LoadBackupWith(ctx context.Context, r io.Reader, options LoadOptions) (skipped int, err error) {
 	b, err := f.readBackup(r)
 	if err != nil {
-		return err
+		return 0, err
 	}
-	f.restoreMu.Lock()
-	defer f.restoreMu.Unlock()
+	if err := f.keysLock.Acquire(ctx); err != nil {
+		return 0, err
+	}
+	defer f.keysLock.Release()
 	term := f.raft.CurrentTerm()
 	if err := f.log.Barrier(ctx); err != nil {
-		return err
+		return 0, err
 	}
 	// Every server receives this server's copy of the nodes' state, which may be wrong if its node has stopped.
 	if err := f.node.Ready(); err != nil {
-		return fmt.Errorf("raftfsm: the backup was not loaded because the node is not ready: %w", err)
+		return 0, fmt.Errorf("raftfsm: the backup was not loaded because the node is not ready: %w", err)
 	}
-	keys := f.keys.clone()
-	for id, wrapped := range b.DataKeys {
+	keys, skipped, err := f.mergeDataKeys(ctx, b.DataKeys, options)
+	if err != nil {
+		return 0, err
+	}
+	return skipped, f.restoreHostState(b, keys, term)
+}
+
+// mergeDataKeys returns the current data keys together with those of a backup, which it rewraps.
+func (f *FSM) mergeDataKeys(ctx context.Context, backedUp wrappedKeys, options LoadOptions) (
+	keys wrappedKeys, skipped int, err error) {
+	keys = f.keys.clone()
+	if options.SkipDestroyed {
+		maps.DeleteFunc(keys, func(_ keyID, wrapped []byte) bool { return f.isVersionDestroyed(wrapped) })
+	}
+	for id, wrapped := range backedUp {
+		// The data key may have been rewrapped since the backup, and its old version deleted.
+		if current := keys[id]; current != nil && f.versionState(versionOf(wrapped)) != fsm.Enabled {
+			wrapped = current
+		}
+		if f.isVersionDestroyed(wrapped) {
+			if !options.SkipDestroyed {
+				return nil, 0, fmt.Errorf("raftfsm: the backup was not loaded because it has %w; to load it without "+
+					"such data keys, set LoadOptions.SkipDestroyed", f.destroyedError(id, wrapped))
+			}
+			skipped++
+			continue
+		}
 		rewrapped, err := f.sealer.Rewrap(ctx, wrapped)
 		if err != nil {
-			return fmt.Errorf("raftfsm: the backup was not loaded because its data key %x is unusable: %w", id, err)
+			return nil, 0,
+				fmt.Errorf("raftfsm: the backup was not loaded because its data key %x is unusable: %w", id, err)
 		}
 		keys[id] = rewrapped
 	}
-	return f.restoreHostState(b, keys, term)
+	return keys, skipped, nil
 }
 
 // restoreHostState makes Raft restore a snapshot that combines the host's part of b, keys, and a copy of the nodes'
 // current state. If an entry is appended meanwhile, that copy may be stale, so the attempt is aborted and repeated.
-// It fails once Raft's term differs from term. The caller must hold f.restoreMu.
+// It fails once Raft's term differs from term. The caller must hold f.keysLock.
 func (f *FSM) restoreHostState(b backup, keys wrappedKeys, term uint64) error {
 	for attempt := 0; ; attempt++ {
 		guard := &indexGuard{raft: f.raft, index: f.raft.LastIndex() + 1} // the barrier appends one entry

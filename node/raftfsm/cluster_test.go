@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -29,6 +30,9 @@ type server struct {
 	raft    *raft.Raft
 	node    *node.Node
 	onApply atomic.Pointer[func()]
+	member  *nodetest.Member
+	cluster *nodetest.Cluster
+	logged  logBuffer
 }
 
 func must(t *testing.T, err error) {
@@ -45,7 +49,7 @@ func startServers(t *testing.T, count int) []*server {
 	for _, s := range servers {
 		nodes = append(nodes, s.node)
 	}
-	nodetest.Begin(t, nodes...)
+	servers[0].cluster = nodetest.Begin(t, nodes...)
 	must(t, servers[0].createKey("rows"))
 	return servers
 }
@@ -63,16 +67,17 @@ func startBlankServers(t *testing.T, count int) []*server {
 			other.Connect(address, transport)
 			transport.Connect(other.LocalAddr(), other)
 		}
-		s := &server{t: t, name: m.Name}
+		s := &server{t: t, name: m.Name, member: m}
+		m.Config.Logger = slog.New(slog.NewTextHandler(&s.logged, nil))
 		s.rows = &store{}
-		s.newRaft = func(f raft.FSM, transport raft.Transport) (_ *raft.Raft, err error) {
+		s.newRaft = func(f raft.FSM) (_ *raft.Raft, err error) {
 			config, logs := raft.DefaultConfig(), raft.NewInmemStore()
 			config.LocalID, config.LogLevel = raft.ServerID(m.Name), "OFF"
-			s.raft, err = raft.NewRaft(config, observedFSM{f.(raft.BatchingFSM), s}, logs, logs, raft.NewInmemSnapshotStore(), transport)
+			s.raft, err = node.NewRaft(config, observedFSM{f.(raft.BatchingFSM), s}, logs, logs, raft.NewInmemSnapshotStore(), transport)
 			return s.raft, err
 		}
 		var err error
-		s.node, err = s.start(t.Context(), unpipelined{transport}, m.Config)
+		s.node, err = s.start(t.Context(), m.Config)
 		must(t, err)
 		t.Cleanup(func() {
 			s.Close(context.Background())
@@ -87,13 +92,6 @@ func startBlankServers(t *testing.T, count int) []*server {
 		servers, transports = append(servers, s), append(transports, transport)
 	}
 	return servers
-}
-
-// unpipelined has the effect of MaxRPCsInFlight: 1.
-type unpipelined struct{ *raft.InmemTransport }
-
-func (unpipelined) AppendEntriesPipeline(raft.ServerID, raft.ServerAddress) (raft.AppendPipeline, error) {
-	return nil, raft.ErrPipelineReplicationNotSupported
 }
 
 func (s *server) createKey(name string) error {

@@ -39,7 +39,8 @@ func encodeReplicaEntry(entry []byte) []byte { return append([]byte(replicaTag),
 // in place of raft.Raft.Apply, and pass as sealed each result of [FSM.Seal] that the entry contains.
 //
 // If a restore has removed the data key of one of those values, no server applies the entry, and the error wraps
-// [envelope.ErrNoDataKey]. After an error from Raft or ctx, the entry may still be applied.
+// [envelope.ErrNoDataKey]. If the key version that wraps such a data key is destroyed, the error wraps
+// [ErrVersionDestroyed]. After an error from Raft or ctx, or a concurrent destruction, the entry may still be applied.
 //
 // An entry without sealed values may also be passed to raft.Raft.Apply, unless it can begin with "\x00KCFSM", as it
 // can if users choose its first bytes. Propose delivers any entry to the host unchanged.
@@ -53,7 +54,30 @@ func (f *FSM) Propose(ctx context.Context, entry []byte, sealed ...[]byte) (any,
 		id := dataKeyID(value)
 		data = append(data, id[:]...)
 	}
-	return f.commit(ctx, append(data, entry...))
+	if err := f.checkReadable(sealed); err != nil {
+		return nil, err
+	}
+	result, err := f.commit(ctx, append(data, entry...))
+	if err != nil {
+		return nil, err
+	}
+	// A destruction may have preceded the entry in the log. Apply cannot reject the entry for that reason, because
+	// servers that run an older build would accept it. The write must at least not be acknowledged.
+	if err := f.checkReadable(sealed); err != nil {
+		return nil, err
+	}
+	return result, nil
+}
+
+// checkReadable returns an error if the data key of one of the sealed values is wrapped under a destroyed version.
+func (f *FSM) checkReadable(sealed [][]byte) error {
+	for _, value := range sealed {
+		id := dataKeyID(value)
+		if wrapped := f.keys.get(id); f.isVersionDestroyed(wrapped) {
+			return fmt.Errorf("raftfsm: the value would be unreadable: %w", f.destroyedError(id, wrapped))
+		}
+	}
+	return nil
 }
 
 // commit appends data to the log and returns the result of applying it. It converts a rejection to an error.

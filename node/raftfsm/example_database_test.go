@@ -14,8 +14,8 @@ import (
 type database struct {
 	*raftfsm.FSM // provides Backup, RestoreBackup, LoadBackup, Rewrap and Close
 
-	rows    *store                                             // your state machine, unchanged
-	newRaft func(raft.FSM, raft.Transport) (*raft.Raft, error) // your call of raft.NewRaft
+	rows    *store                             // your state machine, unchanged
+	newRaft func(raft.FSM) (*raft.Raft, error) // calls node.NewRaft in place of raft.NewRaft
 }
 
 func nodeConfig(serverID, dir, address string, seal hsm.Source) node.Config {
@@ -27,14 +27,12 @@ func nodeConfig(serverID, dir, address string, seal hsm.Source) node.Config {
 	}
 }
 
-func (d *database) start(ctx context.Context, transport raft.Transport, config node.Config) (*node.Node, error) {
+func (d *database) start(ctx context.Context, config node.Config) (*node.Node, error) {
 	d.FSM = raftfsm.New(d.rows, raftfsm.Config{Key: "rows"})
-	guarded := node.GuardHeartbeats(transport)
-	r, err := d.newRaft(d.FSM, guarded)
+	r, err := d.newRaft(d.FSM)
 	if err != nil {
 		return nil, err
 	}
-	guarded.Attach(r)
 	return d.Start(ctx, r, config)
 }
 

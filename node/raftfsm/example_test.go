@@ -31,18 +31,16 @@ func Example() {
 	check(err)
 	defer os.RemoveAll(dir)
 
-	// Start Raft with the wrapped state machine and transport.
+	// Start Raft with the wrapped state machine.
 	rows := &store{}
 	keys := raftfsm.New(rows, raftfsm.Config{Key: "rows"})
 	address, inMemory := raft.NewInmemTransport("")
-	guarded := node.GuardHeartbeats(inMemory)
 	config, logs := raft.DefaultConfig(), raft.NewInmemStore()
 	config.LocalID, config.LogLevel = "node-a", "OFF"
 	config.HeartbeatTimeout, config.LeaderLeaseTimeout = 20*time.Millisecond, 20*time.Millisecond
-	r, err := raft.NewRaft(config, keys, logs, logs, raft.NewInmemSnapshotStore(), guarded)
+	r, err := node.NewRaft(config, keys, logs, logs, raft.NewInmemSnapshotStore(), inMemory)
 	check(err)
 	defer r.Shutdown()
-	guarded.Attach(r)
 	check(r.BootstrapCluster(raft.Configuration{Servers: []raft.Server{{ID: "node-a", Address: address}}}).Error())
 
 	// Start the node. A real program reads the seal secret with hsm.ParseSource.

@@ -2,7 +2,7 @@
 // under a key of the cluster. It is for authors of replicated databases who want encryption at rest without a second
 // Raft group. Its API is stable.
 //
-// The program is called the host. Wrap its state machine with [New], pass the result to raft.NewRaft, and call
+// The program is called the host. Wrap its state machine with [New], pass the result to [node.NewRaft], and call
 // [FSM.Start]. To write a value, encrypt it with [FSM.Seal] and commit it with [FSM.Propose]. To read it, call
 // [FSM.Open] on any server. Values are encrypted under data keys, which the cluster's key wraps and the FSM replicates.
 //
@@ -12,23 +12,30 @@
 //   - Applying the log and restoring a snapshot need neither a key nor a device.
 //   - An entry from Propose is applied only if the state has the data keys of its values, even if a backup is
 //     restored concurrently.
+//   - Propose reports no success for a value whose data key is wrapped under a destroyed key version.
+//   - The leader destroys no key version that wraps a data key, unless the whole key is deleted. After a rotation, it
+//     rewraps the data keys under the newest version: see [FSM.Rewrap].
 //   - A backup is verified before Raft receives it.
 //
-// The host must wrap its transport with [node.GuardHeartbeats], and restore backups with [FSM.RestoreBackup] rather
-// than raft.Raft.Restore. It must not set raft.Config.NoSnapshotRestoreOnStart, because the nodes' state and the data
-// keys are held in memory. Hosts that need more control use [node.Replica] and package envelope directly.
+// A host that calls raft.NewRaft itself must take the precautions that [node.NewRaft] lists. Every host must restore
+// backups with [FSM.RestoreBackup] rather than raft.Raft.Restore. Hosts that need more control use [node.Replica] and
+// package envelope directly.
 package raftfsm
 
 import (
 	"context"
 	"errors"
 	"io"
+	"log/slog"
 	"sync"
 
 	"github.com/hashicorp/raft"
 
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/envelope"
+	"github.com/keycustodian/keycustodian/node/internal/hostlog"
+	"github.com/keycustodian/keycustodian/node/internal/state"
+	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
 // Config configures an [FSM]. It must be the same on all servers.
@@ -68,13 +75,19 @@ type FSM struct {
 	needsSnapshotHeader bool
 
 	// Start sets these fields. If it fails, node and sealer remain nil.
-	raft   *raft.Raft
-	log    node.HostLog // appends entries unchanged
-	node   *node.Node
-	sealer *envelope.Sealer
+	raft      *raft.Raft
+	log       node.HostLog // appends entries unchanged
+	nodeState *state.State // the content of replica
+	logger    *slog.Logger
+	node      *node.Node
+	sealer    *envelope.Sealer
 
-	// restoreMu is locked while a backup is restored or loaded, and read-locked while a data key is stored.
-	restoreMu sync.RWMutex
+	stopRewrapping context.CancelFunc // set together with node
+	rewrapping     sync.WaitGroup     // tracks rewrapAfterRotations
+
+	// keysLock is held while this server stores a data key, restores or loads a backup, or proposes to destroy a
+	// version of the cluster's key. Each of these relies on a check that the others could invalidate.
+	keysLock wait.Lock
 }
 
 var errNoNode = errors.New("raftfsm: the embedded node has not started; FSM.Start must succeed first")
@@ -83,7 +96,8 @@ var errNoNode = errors.New("raftfsm: the embedded node has not started; FSM.Star
 // or raft.ConfigurationStore, the FSM calls those methods as Raft would.
 func New(host raft.FSM, config Config) *FSM {
 	return &FSM{
-		host: host, config: config, replica: node.NewReplica(), keys: keyTable{rows: wrappedKeys{}},
+		host: host, config: config, replica: node.NewReplica(), keysLock: wait.NewLock(),
+		keys: keyTable{rows: wrappedKeys{}, counts: map[uint64]int{}},
 		// SplitSnapshot would mistake a snapshot without a header for one in the host's previous format.
 		needsSnapshotHeader: config.SplitSnapshot != nil,
 	}
@@ -91,6 +105,7 @@ func New(host raft.FSM, config Config) *FSM {
 
 // Start opens the embedded node on r, which must have been created with f. Until the node closes,
 // [node.Node.HandOnLead] transfers leadership away from this server whenever the node is not ready.
+// The FSM logs its own warnings to config.Logger.
 // Start sets config.Replica, and does not wait for a cluster to be set up. Call it only once.
 //
 // If Start fails, f still applies the log, so the host can serve requests that need no key.
@@ -98,7 +113,12 @@ func (f *FSM) Start(ctx context.Context, r *raft.Raft, config node.Config) (*nod
 	f.raft = r
 	f.log = node.OnRaft(r, node.RaftOptions{})
 	// The node appends to the same log, but with a prefix by which Apply routes its entries to the replica.
-	f.replica.Attach(node.OnRaft(r, node.RaftOptions{Tag: encodeReplicaEntry, Name: f.config.Name}))
+	options := node.RaftOptions{Tag: encodeReplicaEntry, Name: f.config.Name}
+	f.replica.Attach(hostlog.OnRaftWithDataKeys(r, options, keyStore{f}))
+	f.logger = config.Logger
+	if f.logger == nil {
+		f.logger = slog.New(slog.DiscardHandler)
+	}
 	config.Replica = f.replica
 	n, err := node.Open(ctx, config)
 	if err != nil {
@@ -110,7 +130,11 @@ func (f *FSM) Start(ctx context.Context, r *raft.Raft, config node.Config) (*nod
 		return nil, errors.Join(err, closeErr)
 	}
 	f.node = n
-	go n.HandOnLead(context.WithoutCancel(ctx))
+	ctx = context.WithoutCancel(ctx)
+	go n.HandOnLead(ctx)
+	rewrapCtx, stop := context.WithCancel(ctx)
+	f.stopRewrapping = stop
+	f.rewrapping.Go(func() { f.rewrapAfterRotations(rewrapCtx) })
 	return n, nil
 }
 
@@ -119,6 +143,8 @@ func (f *FSM) Close(ctx context.Context) error {
 	if f.node == nil {
 		return nil
 	}
+	f.stopRewrapping()
+	f.rewrapping.Wait()
 	f.sealer.Close()
 	return f.node.Close(ctx)
 }

@@ -17,6 +17,7 @@ import (
 //     deletion can be cancelled.
 //  2. When the period is over, the leader proposes an [fsm.Destroy]. That removes the wrapped key
 //     from the replicated state, and leaves a tombstone that lists the members with a device.
+//     The step is postponed while a host program's data keys need the version: see destroy_data_keys.go.
 //  3. Each of those members deletes the version from its device, and proposes an
 //     [fsm.DestroyConfirm].
 //
@@ -61,13 +62,21 @@ func (r *Reconciler) proposeDueDestroys(ctx context.Context) (time.Duration, err
 		due = append(due, v.Ref())
 	}
 
-	for batch := range slices.Chunk(due, destroyBatchSize) {
-		if err := r.proposeDestroy(ctx, batch); err != nil {
-			// Typically, a deletion was cancelled in the meantime or there is no quorum.
-			return destroyRetryDelay, err
-		}
+	if err := r.destroyUnlessNeeded(ctx, view, due); err != nil {
+		// Typically, a deletion was cancelled in the meantime or there is no quorum.
+		return destroyRetryDelay, err
 	}
 	return untilNext, nil
+}
+
+// proposeDestroys proposes as many Destroy commands as the given versions require.
+func (r *Reconciler) proposeDestroys(ctx context.Context, refs []fsm.VersionRef) error {
+	for batch := range slices.Chunk(refs, destroyBatchSize) {
+		if err := r.proposeDestroy(ctx, batch); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // proposeDestroy proposes one Destroy of the given versions.

@@ -48,6 +48,7 @@ type raftHost struct {
 	changed      wait.Signal   // signalled when the leader, this server's role or its peers change
 	gate         wait.Gate     // counts the unfinished Raft futures, so that Log.Close can wait for them
 	transferTerm atomic.Uint64 // the term of the last attempt to transfer the leadership
+	dataKeys     DataKeys      // nil unless set by OnRaftWithDataKeys
 }
 
 // enqueueTimeout is how long an entry may wait to enter the queue of the host's Raft.

@@ -71,6 +71,9 @@ func (r *Replica) Attach(log HostLog) {
 	if r.hostLog != nil {
 		panic("node: Replica.Attach was called twice: a replica has only one log")
 	}
+	if dataKeys, ok := DataKeysOf(log); ok {
+		dataKeys.SetState(r.state)
+	}
 	r.hostLog, r.indexAtAttach = log, last
 	close(r.logAttached)
 }

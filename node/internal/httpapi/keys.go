@@ -122,8 +122,13 @@ func (r *request) keyToWire(key *fsm.Key, includeVersion uint64) api.Key {
 		wire.AbsentClients = append(wire.AbsentClients, client.String())
 	}
 
+	var dataKeyCounts map[uint64]int
+	if dataKeys, wrappingKey, ok := r.node.HostDataKeys(r.view); ok && wrappingKey.ID == key.ID {
+		dataKeyCounts = dataKeys.CountByVersion()
+	}
 	for _, v := range info.Versions {
 		version := r.versionToWire(v)
+		version.DataKeys = dataKeyCounts[v.Number]
 		if row, ok := r.view.Version(key.ID, v.Number); ok {
 			version.Deleted = attributionToWire(r.view, row.Deleted)
 			version.HasAttestation = len(r.view.Attestations(row.Ref())) > 0

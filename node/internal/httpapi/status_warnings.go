@@ -177,6 +177,7 @@ func (s *Server) keyWarnings(w *warnings, view *fsm.View, status *api.Status) {
 		"then run nodectl key delete NAME@VERSION",
 		words.Count(status.Keys.Weak, "key version"), weakVersionExamples(view, status.Keys.Weak))
 	s.deletedInUseWarning(w, view)
+	s.dataKeyWarnings(w, view)
 	clientDeletionWarning(w, view)
 	certificateWarnings(w, view, s.node.Now(), &status.Keys)
 	uncertifiedWarning(w, view)

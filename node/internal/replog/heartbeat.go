@@ -16,12 +16,20 @@ import (
 // Raft detects optional features of a transport by type assertion, so the result implements
 // [raft.WithPreVote] and [raft.WithPeers] only if inner does.
 func GuardHeartbeats(inner raft.Transport) host.RaftTransport {
-	guard := &heartbeatGuard{
+	return newHeartbeatGuard(inner).withFeaturesOf(inner)
+}
+
+func newHeartbeatGuard(inner raft.Transport) *heartbeatGuard {
+	return &heartbeatGuard{
 		Transport:  inner,
 		toMainLoop: make(chan raft.RPC),
 		heartbeats: make(chan raft.RPC),
 		closed:     make(chan struct{}),
 	}
+}
+
+// withFeaturesOf returns g with the optional interfaces that inner implements.
+func (g *heartbeatGuard) withFeaturesOf(inner raft.Transport) host.RaftTransport {
 	preVote, hasPreVote := inner.(raft.WithPreVote)
 	peers, hasPeers := inner.(raft.WithPeers)
 	switch {
@@ -30,19 +38,19 @@ func GuardHeartbeats(inner raft.Transport) host.RaftTransport {
 			*heartbeatGuard
 			raft.WithPreVote
 			raft.WithPeers
-		}{guard, preVote, peers}
+		}{g, preVote, peers}
 	case hasPreVote:
 		return struct {
 			*heartbeatGuard
 			raft.WithPreVote
-		}{guard, preVote}
+		}{g, preVote}
 	case hasPeers:
 		return struct {
 			*heartbeatGuard
 			raft.WithPeers
-		}{guard, peers}
+		}{g, peers}
 	}
-	return guard
+	return g
 }
 
 // A heartbeatGuard is a transport that decides which heartbeats may bypass Raft's main loop.
@@ -68,7 +76,7 @@ type heartbeatGuard struct {
 	heartbeats      chan raft.RPC             // heartbeats from the wrapped transport
 	startOnce       sync.Once
 	closeOnce       sync.Once
-	closed          chan struct{} // closed by Close
+	closed          chan struct{} // closed by stop
 }
 
 // Attach implements [host.RaftTransport]. It lets the guard read the server's term and role. Until
@@ -95,9 +103,12 @@ func (g *heartbeatGuard) SetHeartbeatHandler(handle func(raft.RPC)) {
 	g.startOnce.Do(func() { go g.run(g.Transport.Consumer()) })
 }
 
+// stop ends the guard's goroutine.
+func (g *heartbeatGuard) stop() { g.closeOnce.Do(func() { close(g.closed) }) }
+
 // Close stops the guard, and closes the wrapped transport if that implements [raft.WithClose].
 func (g *heartbeatGuard) Close() error {
-	g.closeOnce.Do(func() { close(g.closed) })
+	g.stop()
 	if closer, ok := g.Transport.(raft.WithClose); ok {
 		return closer.Close()
 	}

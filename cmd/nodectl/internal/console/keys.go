@@ -144,7 +144,7 @@ func (c *cluster) previewDeletion(ctx context.Context, q api.KeyRequest) (any, e
 	if err := cmp.Or(callErr, checkStale()); err != nil {
 		return nil, err
 	}
-	effect := keycmd.DescribeDeletionEffect(ctx, c.call, q.Key)
+	effect := strings.Join(keycmd.DescribeDeletionEffects(ctx, c.call, q.Key), ". ")
 	if effect != "" {
 		effect = ". " + effect
 	}

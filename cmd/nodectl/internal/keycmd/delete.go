@@ -75,7 +75,7 @@ repeat the command.`,
 // confirmAndDelete prints the consequences of deleting ref, prompts for confirmation if necessary, and requests the
 // deletion. The key or versions are destroyed after waitSeconds, unless the deletion is cancelled first.
 func confirmAndDelete(ctx context.Context, a *cli.App, s *cli.Session, ref string, waitSeconds int64) error {
-	if effect := DescribeDeletionEffect(ctx, s.Call, ref); effect != "" {
+	for _, effect := range DescribeDeletionEffects(ctx, s.Call, ref) {
 		a.Infof("warning: %s", effect)
 	}
 
@@ -183,7 +183,7 @@ func narrowRanges(ctx context.Context, s *cli.Session, ref string) (string, erro
 			"to change the waiting period of a pending deletion, run nodectl key undelete first", ref)
 		return "", showKey(s.App, key)
 	}
-	if len(numbers) > 1 && len(numbers) == len(live) { // DescribeDeletionEffect covers a single last version
+	if len(numbers) > 1 && len(numbers) == len(live) { // DescribeDeletionEffects covers a single last version
 		s.App.Infof("warning: these are the last versions: without them %s cannot be used or rotated", name)
 	}
 	ref = name + "@" + string(fsm.FormatVersionRanges(numbers))

@@ -10,6 +10,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -45,22 +46,65 @@ func warnIfUnusable(a *cli.App, key api.Key) {
 	}
 }
 
-// DescribeDeletionEffect returns a warning if deleting ref, of the form NAME@VERSION, would remove the key's
-// newest or last remaining version. It returns "" otherwise, and also if ref has another form or the key cannot be
-// fetched. It sends its requests through call.
-func DescribeDeletionEffect(
+// DescribeDeletionEffects returns the warnings about deleting ref, which is NAME, NAME@VERSION or NAME@RANGES. It
+// returns none if the key cannot be fetched. It sends its requests through call.
+func DescribeDeletionEffects(
 	ctx context.Context, call func(ctx context.Context, route string, request, response any) error, ref string,
-) string {
-	_, versionText, _ := strings.Cut(ref, "@")
-	number, err := strconv.ParseUint(versionText, 10, 32)
-	if err != nil {
-		return ""
-	}
+) []string {
+	query, ranges := fsm.CutVersionRanges(ref)
 	var key api.Key
-	if err := call(ctx, api.KeyShow, api.KeyQuery{Key: ref}, &key); err != nil {
-		return ""
+	if err := call(ctx, api.KeyShow, api.KeyQuery{Key: query}, &key); err != nil {
+		return nil
 	}
+	_, versionText, _ := strings.Cut(query, "@")
+	number, err := strconv.ParseUint(versionText, 10, 32)
+	isSingleVersion := err == nil
 
+	var effects []string
+	if isSingleVersion {
+		ranges = fsm.FormatVersionRanges([]uint64{number})
+		effects = append(effects, describeVersionDeletion(ctx, call, ref, key, number))
+	}
+	effects = append(effects, describeDataKeyEffect(ref, key, ranges))
+	return slices.DeleteFunc(effects, func(effect string) bool { return effect == "" })
+}
+
+// describeDataKeyEffect returns a warning if ref includes versions that wrap data keys of a host program, or "".
+// selected has the versions in ref, and is empty if ref is the whole key.
+func describeDataKeyEffect(ref string, key api.Key, selected fsm.VersionRanges) string {
+	var deletedCount, totalCount int // numbers of data keys
+	isWholeKey := true
+	for _, v := range key.Versions {
+		if describe.IsLiveVersion(v) || v.State == api.VersionPending {
+			totalCount += v.DataKeys
+		}
+		switch {
+		case !describe.IsLiveVersion(v):
+		case selected == "" || selected.Has(uint64(v.Number)):
+			deletedCount += v.DataKeys
+		default:
+			isWholeKey = false
+		}
+	}
+	switch {
+	case isWholeKey && totalCount > 0:
+		return fmt.Sprintf("%s wraps %s of the host program: once the whole key is destroyed, "+
+			"all of the program's encrypted values are lost", key.Name, words.Count(totalCount, "data key"))
+	case deletedCount > 0:
+		return fmt.Sprintf("%s still wraps %s of the host program, so its destruction will wait. "+
+			"The values under those data keys may be unreadable until you run nodectl key undelete %[1]s. "+
+			"Delete it only after the leader has rewrapped the data keys under a newer version",
+			ref, words.Count(deletedCount, "data key"))
+	}
+	return ""
+}
+
+// describeVersionDeletion returns a warning if ref, which names the given version of key, is the key's newest or last
+// remaining version. It returns "" otherwise.
+func describeVersionDeletion(
+	ctx context.Context, call func(ctx context.Context, route string, request, response any) error,
+	ref string, key api.Key, number uint64,
+) string {
 	isOtherLiveVersion := func(v api.KeyVersion) bool { return v.Number != uint32(number) && describe.IsLiveVersion(v) }
 	if !slices.ContainsFunc(key.Versions, isOtherLiveVersion) {
 		return fmt.Sprintf(
@@ -74,7 +118,7 @@ func DescribeDeletionEffect(
 	effect := fmt.Sprintf("%s is the newest version: operations with %s that specify no version will fail, and "+
 		"scheduled rotation will stop. To avoid that, rotate first: nodectl key rotate %[2]s", ref, key.Name)
 	var status api.Status
-	err = call(ctx, api.ClusterStatus, nil, &status)
+	err := call(ctx, api.ClusterStatus, nil, &status)
 	// If the command version is unknown, assume that it is too low to rotate a key whose newest version is deleted.
 	if err != nil || status.CommandVersion < fsm.RotateAfterDeleteSince {
 		effect += fmt.Sprintf(". Below command version %d, the key cannot be rotated after the deletion, "+

@@ -1,0 +1,37 @@
+package keycmd
+
+import (
+	"context"
+	"strings"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+func TestADeletionWarnsOfDataKeys(t *testing.T) {
+	call := func(_ context.Context, _ string, _, response any) error {
+		if key, ok := response.(*api.Key); ok {
+			*key = api.Key{Name: "rows", Newest: 5, Versions: []api.KeyVersion{
+				{Number: 1, State: api.VersionDestroyed, DataKeys: 100},
+				{Number: 2, State: api.VersionPending, DataKeys: 1},
+				{Number: 3, State: api.VersionEnabled},
+				{Number: 4, State: api.VersionDisabled, DataKeys: 2},
+				{Number: 5, State: api.VersionEnabled, DataKeys: 4},
+			}}
+		}
+		return nil
+	}
+	for ref, want := range map[string]string{
+		"rows@3":   "",
+		"rows@1-3": "",
+		"rows@4":   "rows@4 still wraps 2 data keys",
+		"rows@3-4": "rows@3-4 still wraps 2 data keys",
+		"rows@5":   "rows@5 still wraps 4 data keys",
+		"rows":     "rows wraps 7 data keys of the host program: once the whole key is destroyed",
+	} {
+		got := strings.Join(DescribeDeletionEffects(t.Context(), call, ref), "\n")
+		if !strings.Contains(got, want) || (want == "" && got != "") {
+			t.Errorf("%s: got %q, want %q", ref, got, want)
+		}
+	}
+}
