@@ -112,7 +112,8 @@ func leaderOnly(c config, log *replicatedLog, handle func(http.ResponseWriter, *
 			// ErrNotFound means that custodianKey does not exist. Suggest creating it, unless the request loads a
 			// backup, which a new key could not decrypt.
 			if errors.Is(err, node.ErrNotFound) && r.URL.Path != "/rows" {
-				err = fmt.Errorf("%w: to create the key, run nodectl key create %s --type aes-256", err, custodianKey)
+				err = fmt.Errorf("%w: to create the key, run "+
+					"nodectl key create %s --type aes-256 --usage encrypt,decrypt", err, custodianKey)
 			}
 			if err != nil {
 				http.Error(w, err.Error(), statusOf(err))

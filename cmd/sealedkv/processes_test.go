@@ -276,7 +276,7 @@ func (c *cluster) setUp() *cluster {
 		}
 	}
 	c.mustNodectl(nil, "dkek", "create", "--reason", "first deal")
-	c.mustNodectl(nil, "key", "create", custodianKey, "--type", "aes-256")
+	c.mustNodectl(nil, "key", "create", custodianKey, "--type", "aes-256", "--usage", "encrypt,decrypt")
 	return c
 }
 
