@@ -13,6 +13,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/system/fipsmode"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/login"
 	"github.com/keycustodian/keycustodian/transport"
@@ -183,6 +184,9 @@ var nodeNamePattern = regexp.MustCompile(`^[a-z0-9][a-z0-9-]{0,62}$`)
 
 // validate checks the configuration and fills in the defaults. Its errors match [ErrConfig].
 func (c *Config) validate() error {
+	if err := fipsmode.CheckNode(); err != nil {
+		return badConfig("%w", err)
+	}
 	if (c.Dir == "") == (c.Memory == nil) {
 		return badConfig("exactly one of Dir and Memory must be set")
 	}

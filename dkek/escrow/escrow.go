@@ -35,6 +35,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/system/fipsmode"
 )
 
 // ErrWrongIdentity is wrapped by the error of [File.Open] if none of the age identities (private
@@ -120,6 +121,9 @@ func (f *File) SharingHash() dkek.Hash { return f.Sharing.Hash() }
 // If a sub-share cannot be decrypted or does not match its commitment, the error is a
 // [*dkek.ShareError] that names the dealer.
 func (f *File) Open(identities ...*age.X25519Identity) (*dkek.Share, error) {
+	if err := fipsmode.Check("an escrow file", "X25519"); err != nil {
+		return nil, fmt.Errorf("escrow: %w", err)
+	}
 	person := f.Person()
 	identityIndex := slices.IndexFunc(identities, func(identity *age.X25519Identity) bool {
 		return identity.Recipient().String() == person.Recipient

@@ -9,6 +9,7 @@ import (
 	"fmt"
 
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/system/fipsmode"
 )
 
 // This file implements the .pbe (password-based encryption) file, which holds one DKEK share. It consists
@@ -201,6 +202,9 @@ func decryptShare(derived *secret.Bytes, file []byte) (*secret.Bytes, error) {
 // 16-byte IV. Each 16-byte part is the iterated MD5 of the previous part (if any), the password and the salt.
 func deriveKeyAndIV(ctx context.Context, password *secret.Bytes, salt []byte, progress Progress,
 	rounds int) (*secret.Bytes, error) {
+	if err := fipsmode.Check("a share file", "MD5"); err != nil {
+		return nil, fmt.Errorf("keyblob: %w", err)
+	}
 	const parts = 3
 	derived := secret.New(parts * md5.Size)
 	input := secret.New(md5.Size + password.Len() + len(salt))

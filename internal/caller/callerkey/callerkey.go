@@ -15,6 +15,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/internal/keys/privatekey"
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/system/fipsmode"
 	"github.com/keycustodian/keycustodian/internal/text/textfile"
 )
 
@@ -63,6 +64,9 @@ func DecryptIfNeeded(content []byte, passphrases func() ([]string, error)) ([]by
 		return content, nil
 	}
 	defer secret.Wipe(content)
+	if err := fipsmode.Check("an encrypted key file", "ChaCha20-Poly1305"); err != nil {
+		return nil, err
+	}
 	return privatekey.TryPassphrases(passphrases, func(p string) ([]byte, error) { return decrypt(content, p) })
 }
 

@@ -17,6 +17,7 @@ import (
 	"golang.org/x/crypto/ssh"
 
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/system/fipsmode"
 )
 
 // ErrPassphrase means that none of the passphrases decrypts the file.
@@ -46,6 +47,9 @@ func TryPassphrases[T any](passphrases PassphraseFunc, open func(passphrase stri
 // DecryptPEM decrypts a legacy PEM block with a DEK-Info header, as openssl writes with -traditional. The caller must
 // wipe the result.
 func DecryptPEM(block *pem.Block, passphrases PassphraseFunc) ([]byte, error) {
+	if err := fipsmode.Check("a key with traditional PEM encryption", "MD5"); err != nil {
+		return nil, err
+	}
 	return TryPassphrases(passphrases, func(passphrase string) ([]byte, error) {
 		//lint:ignore SA1019 people have such files
 		plain, err := x509.DecryptPEMBlock(block, []byte(passphrase))

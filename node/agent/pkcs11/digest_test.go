@@ -2,6 +2,9 @@ package pkcs11
 
 import (
 	"bytes"
+	"crypto/fips140"
+	"os"
+	"os/exec"
 	"testing"
 )
 
@@ -53,6 +56,29 @@ func TestUnsupportedCallsAreReportedByName(t *testing.T) {
 		name = ""
 		if c.try(number, "?", nil); name == "" || (name == "unknown") != (number > callDeriveKey2) {
 			t.Errorf("call %d is reported as %q", number, name)
+		}
+	}
+}
+
+// In this mode, computing a SHA-1 digest would panic.
+func TestFIPSOnlyRefusesSHA1(t *testing.T) {
+	if !fips140.Enforced() {
+		child := exec.Command(os.Args[0], "-test.run=^"+t.Name()+"$")
+		child.Env = append(os.Environ(), "GODEBUG=fips140=only")
+		if out, err := child.CombinedOutput(); err != nil {
+			t.Fatalf("%v\n%s", err, out)
+		}
+		return
+	}
+	c, session := connect(t, serverOf(t, Config{Custodian: newFake(t)}), maxProtocolVersion)
+	const digestInit = 37
+	for _, row := range []struct {
+		kind mechanismType
+		want returnValue
+	}{{ckmSHA1, ckrMechanismInvalid}, {ckmSHA256, ckrOK}} {
+		begin := func(e *encoder) { e.uint64(session); c.mechanismOf(e, row.kind, nil) }
+		if _, got := c.try(digestInit, calls[digestInit].request, begin); got != row.want {
+			t.Errorf("mechanism %#x: %v, want %v", row.kind, got, row.want)
 		}
 	}
 }

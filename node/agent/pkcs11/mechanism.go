@@ -4,6 +4,8 @@ import (
 	"crypto"
 	"maps"
 	"slices"
+
+	"github.com/keycustodian/keycustodian/internal/system/fipsmode"
 )
 
 // mechanism is a PKCS #11 mechanism (an algorithm), with the parameters that the caller supplied.
@@ -83,6 +85,9 @@ func (d *decoder) mechanism(clientVersion byte, flag uint64) (mechanism, error) 
 	if !ok || known.flags&flag == 0 {
 		return m, refuse(ckrMechanismInvalid, "mechanism %#x is not supported for this operation: "+
 			"configure the application to use one that pkcs11-tool --list-mechanisms shows", uint32(m.kind))
+	}
+	if err := fipsmode.CheckHash(known.dataHash); err != nil {
+		return m, refuse(ckrMechanismInvalid, "%v", err)
 	}
 	m.mechanismInfo = known
 	if known.params == nil {

@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/crl"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/pki/tobesigned"
+	"github.com/keycustodian/keycustodian/internal/system/fipsmode"
 	"github.com/keycustodian/keycustodian/internal/text/textfile"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator"
@@ -130,6 +131,9 @@ func candidateMessages(content []byte) (messages [][]byte) {
 func hashFile(
 	ctx context.Context, a *cli.App, path string, action fsm.KeyAction, hash crypto.Hash, messageCopy io.Writer,
 ) ([]byte, error) {
+	if err := fipsmode.CheckHash(hash); err != nil {
+		return nil, err
+	}
 	var content []byte
 	var err error
 	digest := hash.New()

@@ -18,6 +18,7 @@ package cli
 import (
 	"context"
 	"crypto"
+	"crypto/fips140"
 	"encoding/hex"
 	"errors"
 	"io"
@@ -30,6 +31,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/help"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/caller/trust"
+	"github.com/keycustodian/keycustodian/internal/system/fipsmode"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/operator"
 )
@@ -86,7 +88,7 @@ func (a *App) Run(ctx context.Context, args []string) int {
 		}
 		return flagUsageError(c, err)
 	})
-	c, err := root.ExecuteContextC(ctx)
+	c, err := execute(ctx, root)
 	if err == nil {
 		// A request for help on an unknown command is reported, but the exit code remains 0.
 		a.ReportError(checkHelpTopic(c))
@@ -99,6 +101,23 @@ func (a *App) Run(ctx context.Context, args []string) int {
 		usageErr.command = c.CommandPath()
 	}
 	return a.ReportError(a.withPasteHint(err, args))
+}
+
+// execute runs root, and returns the command that the arguments selected.
+//
+// Under GODEBUG=fips140=only, Go panics on any use of SHA-1 or MD5, which many formats of keys and certificates
+// require, partly inside other modules. In that mode, execute returns such a panic as an error.
+func execute(ctx context.Context, root *cobra.Command) (c *cobra.Command, err error) {
+	if fips140.Enforced() {
+		defer func() {
+			if recovered := recover(); recovered != nil {
+				if c, err = root, fipsmode.ExplainPanic(recovered); err == nil {
+					panic(recovered)
+				}
+			}
+		}()
+	}
+	return root.ExecuteContextC(ctx)
 }
 
 // RootCommand returns the root of the command tree, with the global flags and all subcommands.

@@ -17,6 +17,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
+	"github.com/keycustodian/keycustodian/internal/system/fipsmode"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 )
@@ -111,6 +112,8 @@ func (a *App) HintFor(err error) string {
 			": the change is applied only once, even if this attempt succeeded"
 	case errors.As(err, &outcomeErr):
 		return "check whether the change was applied before you repeat the command"
+	case errors.Is(err, fipsmode.ErrForbidden): // other hints would blame a file or a setting
+		return fipsmode.Hint
 	case errors.As(err, &hintErr):
 		return hintErr.Hint
 	case errors.As(err, &blockedErr):

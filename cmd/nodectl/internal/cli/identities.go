@@ -11,6 +11,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/internal/caller/personfile"
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/system/fipsmode"
 )
 
 // EscrowKeyPath returns the path of the age key that "nodectl person new" wrote next to the caller's key, or "" if
@@ -25,6 +26,9 @@ func (a *App) EscrowKeyPath() string {
 
 // ReadIdentities reads the age identities (private keys) from a file, which may be encrypted with a passphrase.
 func (a *App) ReadIdentities(ctx context.Context, path string) ([]*age.X25519Identity, error) {
+	if err := fipsmode.Check("an escrow key", "X25519"); err != nil {
+		return nil, err
+	}
 	content, err := a.ReadSecretKey(ctx, path)
 	if err != nil {
 		return nil, err

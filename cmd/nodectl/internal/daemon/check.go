@@ -20,6 +20,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/drivers"
 	"github.com/keycustodian/keycustodian/internal/pki/certfile"
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/system/fipsmode"
 	"github.com/keycustodian/keycustodian/internal/system/unixsocket"
 	"github.com/keycustodian/keycustodian/node"
 )
@@ -40,6 +41,9 @@ type checker struct {
 // checkStartable returns the first problem it finds that would prevent the node from starting. StartWithTiming
 // calls it before creating any files.
 func (c *checker) checkStartable() error {
+	if err := fipsmode.CheckNode(); err != nil {
+		return err
+	}
 	if err := drivers.Check(c.cfg.Device); errors.Is(err, drivers.ErrNoHardware) {
 		return cli.WithHint(localdevice.DeviceHint(err), fmt.Errorf("device %s: %w", drivers.Redact(c.cfg.Device), err))
 	} else if err != nil { // report this now, because a node that starts sealed opens its device much later

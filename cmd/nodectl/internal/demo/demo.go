@@ -21,6 +21,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/retry"
+	"github.com/keycustodian/keycustodian/internal/system/fipsmode"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator"
 )
@@ -47,6 +48,9 @@ With --device pkcs11, they use SoftHSM2 tokens in the temporary directory. This
 requires the same build and the Debian package softhsm2.`,
 		Example: "  nodectl demo\n  nodectl demo --device smartcard-hsm\n  nodectl demo --device pkcs11",
 		RunE: func(c *cobra.Command, _ []string) (err error) {
+			if err := fipsmode.CheckNode(); err != nil {
+				return err
+			}
 			ctx, cancel := context.WithTimeout(c.Context(), demoTimeout)
 			defer cancel()
 			dir, err := os.MkdirTemp("", "keycustodian-demo-")

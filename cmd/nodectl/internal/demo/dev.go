@@ -18,6 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/service"
 	"github.com/keycustodian/keycustodian/hsm/pkcs11"
+	"github.com/keycustodian/keycustodian/internal/system/fipsmode"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
@@ -86,6 +87,9 @@ is on one disk. nodectl cluster status warns of this.`,
   . /tmp/custodians/env && nodectl cluster status
   nodectl dev --dir /tmp/mixed --device soft,pkcs11`,
 		RunE: func(c *cobra.Command, _ []string) error {
+			if err := fipsmode.CheckNode(); err != nil {
+				return err
+			}
 			if opts.dir == "" {
 				return cli.UsageErrorf("dev requires --dir, the directory for the cluster's files")
 			}

@@ -19,6 +19,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 	"github.com/keycustodian/keycustodian/internal/keys/signature"
 	"github.com/keycustodian/keycustodian/internal/pki/tobesigned"
+	"github.com/keycustodian/keycustodian/internal/system/fipsmode"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -89,6 +90,9 @@ func readSignInput(
 	hash = cmp.Or(input.hash, api.SHA256)
 	h, err := ParseHash(hash)
 	if err != nil {
+		return nil, "", err
+	}
+	if err := fipsmode.CheckHash(h); err != nil {
 		return nil, "", err
 	}
 	data, err = cli.ReadInputFunc(ctx, a, input.path, func(r io.Reader) ([]byte, error) {

@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/cluster/plainkey"
 	"github.com/keycustodian/keycustodian/internal/keys/privatekey"
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/system/fipsmode"
 	"github.com/keycustodian/keycustodian/internal/text/textfile"
 )
 
@@ -111,7 +112,10 @@ func (b *bundle) scan(der []byte, remainingDepth int) (err error) {
 // decrypt returns the bundle's key and certificates, or [privatekey.ErrPassphrase] if the passphrase is wrong.
 func (b *bundle) decrypt(passphrase string) (f *File, err error) {
 	defer func() {
-		if recover() != nil { // the block cipher panics on a ciphertext whose length go-pkcs12 has not checked
+		recovered := recover()
+		if fipsErr := fipsmode.ExplainPanic(recovered); fipsErr != nil {
+			err = fipsErr
+		} else if recovered != nil { // the block cipher panics on a ciphertext whose length go-pkcs12 has not checked
 			err = errors.New("the file is damaged: copy or export the PKCS #12 file again")
 		}
 	}()

@@ -18,6 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/caller/personfile"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
+	"github.com/keycustodian/keycustodian/internal/system/fipsmode"
 )
 
 // Command returns the nodectl person command.
@@ -90,6 +91,10 @@ is used instead of NAME.pem.`,
 // createFiles creates any missing keys and the person file, whose paths are base plus an extension. It writes the
 // person file last, so that this file exists only if both keys do.
 func createFiles(ctx context.Context, a *cli.App, name, base string, unencrypted bool) (err error) {
+	// Package age would silently generate a key without a public key.
+	if err := fipsmode.Check("an escrow key", "X25519"); err != nil {
+		return err
+	}
 	p := personfile.Person{Name: name}
 	if p.Public, err = ensureOperatorKey(ctx, a, name, base+personfile.OperatorKeyExtension, unencrypted); err != nil {
 		return err
