@@ -2,13 +2,19 @@ package fetchcmd
 
 import (
 	"bytes"
+	"context"
 	"encoding/binary"
+	"io"
+	"net"
+	"os"
 	"path/filepath"
 	"strings"
+	"sync"
 	"testing"
 
 	"golang.org/x/sys/unix"
 
+	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/operator"
 )
@@ -80,5 +86,61 @@ func TestBackupsAreClosedBeforeTheyAreVerified(t *testing.T) {
 			s.Eventually("the node has written a backup", func() bool { return len(s.files("*.backup")) > 0 })
 		})
 		check()
+	})
+}
+
+// A brokenConn fails its read when shouldFail returns true. It reads in small parts, so that this can happen partway.
+type brokenConn struct {
+	net.Conn
+	shouldFail func() bool
+}
+
+func (c brokenConn) Read(p []byte) (int, error) {
+	if c.shouldFail() {
+		return 0, io.ErrUnexpectedEOF
+	}
+	return c.Conn.Read(p[:min(len(p), 512)])
+}
+
+// A mounted object store cannot truncate the file of a download that has failed.
+func TestARepeatedDownloadGetsANewFile(t *testing.T) {
+	inSite(t, 3, func(t *testing.T, s *site) {
+		for range 30 { // so that the backup fills several TLS records
+			s.Client()
+		}
+		var mu sync.Mutex
+		written := map[string]bool{} // the temporary files that have had content
+		failOnce := func() bool {
+			mu.Lock()
+			defer mu.Unlock()
+			wasEmpty := len(written) == 0
+			for _, path := range s.files(".*.new") {
+				if info, err := os.Stat(path); err == nil && info.Size() > 0 {
+					written[path] = true
+				}
+			}
+			return wasEmpty && len(written) > 0
+		}
+		config := s.OperatorConfig(0)
+		clientConfig := config.Cluster.Config(config.Signer)
+		clientConfig.Dial = func(ctx context.Context, address string) (net.Conn, error) {
+			conn, err := s.Network.Host("127.0.3.1").Dial(ctx, address)
+			if err != nil {
+				return nil, err
+			}
+			return brokenConn{conn, failOnce}, nil
+		}
+		var err error
+		config.Client, err = client.New(clientConfig)
+		s.must(err)
+		defer config.Client.Close()
+
+		_, err = operator.New(config).Backup(t.Context(), filepath.Join(s.dir, "a.backup"))
+		s.must(err)
+		mu.Lock()
+		defer mu.Unlock()
+		if files := s.files("*"); len(written) != 2 || len(files) != 1 {
+			t.Errorf("want two temporary files and only the backup at the end, got %v and %v", written, files)
+		}
 	})
 }
