@@ -51,16 +51,6 @@ BenchmarkAudited/encrypt=1-2 1 1.2 this/openbao
 	}
 }
 
-func TestDelaysWithAHungNodeAreShownOnceMeasured(t *testing.T) {
-	results := "BenchmarkHung/leader-2 1 1.5 this-client-sign 2.5 this-client-sign-max\n"
-	pages, _ := render(checkout, fstest.MapFS{resultsFile("main"): {Data: []byte(results)}})
-	for _, want := range []string{"| leader | Go client | 1.50 | 2.50 |", "| follower | Go client | not measured |"} {
-		if !strings.Contains(pages["docs/design/performance.md"], want) {
-			t.Errorf("the page lacks %q", want)
-		}
-	}
-}
-
 func TestPagesHaveTheRecordedFigures(t *testing.T) {
 	pages, err := render(checkout, checkout)
 	if err != nil {

@@ -84,14 +84,6 @@ func (r run) Get(row, metric string) figure {
 	return f
 }
 
-// GetOptional is like Get, for a row that the recorded run need not have.
-func (r run) GetOptional(row, metric string) figure {
-	if f, ok := r.figures[row+" "+metric]; ok {
-		return f
-	}
-	return figure(math.NaN())
-}
-
 // figure is a measured value, or NaN.
 type figure float64
 
