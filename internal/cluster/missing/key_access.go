@@ -81,7 +81,7 @@ func (c *comparison) addWithdrawnVersion(src source, v withdrawnVersion) {
 	if v.later == fsm.Disabled {
 		change = "disabled"
 	}
-	c.addChange(KeyAccess, "version "+name, src.name,
+	c.addChange(Withdrawal, "version "+name, src.name,
 		fmt.Sprintf("key version %s is %s, but was %s", name, v.state, change),
 		withdrawCommands(src, name, v.state, v.later)...)
 }

@@ -59,7 +59,8 @@ type NodeRecords struct {
 const nodeRecordsName = "this node's records"
 
 // A Kind classifies a [Difference]. The kinds are declared in the order in which their commands must be run: a key
-// can be imported only after its rule has been set, and only before a rekey.
+// can be imported only after its rule has been set, and only before a rekey. An old version is withdrawn only after the
+// newer ones have returned, so that its key is usable in between, and data can be rewrapped.
 type Kind int
 
 const (
@@ -67,8 +68,9 @@ const (
 	Outdated                // there is a later state, which the user may prefer
 	Operators               // a signed change of the operators or the policy
 	Access                  // access was taken away from a client, token, member or device
-	KeyAccess               // a key was restricted, disabled or deleted
+	KeyAccess               // a key was restricted to some clients, or by an approval rule
 	KeyVersions             // live key versions
+	Withdrawal              // a key version was disabled or deleted
 	DKEK                    // a newer DKEK
 )
 

@@ -130,11 +130,11 @@ func TestAnEarlierIncarnationIsEvidence(t *testing.T) {
 		s.must(s.client.KeyDelete(t.Context(), api.KeyDeleteRequest{Key: "k"}))
 		last := s.backUp("last one.backup")
 		importKey := "nodectl key import-backup '" + last + "' payroll"
-		wantCommands(t, s.find(older), "nodectl key delete k@1 --wait", importKey)
+		wantCommands(t, s.find(older), importKey, "nodectl key delete k@1 --wait")
 
 		// The operators may have restored the backup in order to save k, so no command deletes it any more.
 		s.restore(older)
-		wantCommands(t, s.find(s.backUp("restored.backup")), "nodectl key disable k@1", importKey)
+		wantCommands(t, s.find(s.backUp("restored.backup")), importKey, "nodectl key disable k@1")
 	})
 }
 
@@ -149,6 +149,20 @@ func TestALostRotationIsImportedUnderAnAcceptableName(t *testing.T) {
 		wantCommands(t, missing.Find(t.Context(), state, evidence), importKey+" --as k-recovered")
 		state.Rebuild = true
 		wantCommands(t, missing.Find(t.Context(), state, evidence), importKey)
+	})
+}
+
+// In the other order, the key would have no usable version in between, and a host could not rewrap its data keys.
+func TestAVersionIsDeletedOnlyAfterItsSuccessorHasReturned(t *testing.T) {
+	inSite(t, func(t *testing.T, s *site) {
+		state := s.stateOf(s.backUp("older.backup"))
+		state.Restore = true
+		s.must(s.client.KeyRotate(t.Context(), api.KeyRequest{Key: "k"}))
+		s.must(s.client.KeyDelete(t.Context(), api.KeyDeleteRequest{Key: "k@1"}))
+		evidence := missing.Evidence{Backups: []string{s.backUp("newer.backup")}}
+
+		wantCommands(t, missing.Find(t.Context(), state, evidence),
+			"nodectl device quarantine adopt k@2 --wait", "nodectl key delete k@1 --wait")
 	})
 }
 
@@ -280,8 +294,8 @@ func TestManyDifferencesAreCounted(t *testing.T) {
 		if !strings.Contains(texts, "3 more differences") || !strings.Contains(texts, "103 key versions are missing") {
 			t.Errorf("the differences are not counted:\n%s", texts)
 		}
-		if len(commands) != 101 || commands[100] != "nodectl key import-backup "+newer {
-			t.Errorf("want 100 commands that disable a version, and one import: %q", commands)
+		if len(commands) != 101 || commands[0] != "nodectl key import-backup "+newer {
+			t.Errorf("want one import, and 100 commands that disable a version: %q", commands)
 		}
 	})
 }

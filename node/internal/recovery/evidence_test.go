@@ -78,7 +78,7 @@ func TestARestoreComparesWithTheOldLog(t *testing.T) {
 
 		plan := must(clustertest.PlanRestore(t, c, c.Members[0], file, node.RestoreOptions{AcceptLoss: true}))
 		wantNote(t, plan.Notes, "later@1")
-		want := []string{"nodectl key disable k-0@1", "nodectl device quarantine adopt later@1 --wait"}
+		want := []string{"nodectl device quarantine adopt later@1 --wait", "nodectl key disable k-0@1"}
 		if !slices.Equal(plan.Commands, want) {
 			t.Errorf("the commands are %q, want %q", plan.Commands, want)
 		}
