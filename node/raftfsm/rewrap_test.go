@@ -297,3 +297,16 @@ func TestABackupOutlivesTheVersionOfItsDataKeys(t *testing.T) {
 		a.expectVersion(2, api.VersionEnabled, 1)
 	})
 }
+
+// Until the cluster is resumed, the node serves its state from before the restore, in which the version is destroyed.
+func TestNoLossIsReportedBetweenARestoreAndTheResumption(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		a := startServers(t, 1)[0]
+		a.put("row", "old")
+		backup := a.backup()
+		a.rotateAndRewrap()
+		a.deleteNow("rows@1")
+		must(t, a.RestoreBackup(t.Context(), backup))
+		a.expectWarning("")
+	})
+}

@@ -19,6 +19,10 @@ func (s *Server) dataKeyWarnings(w *warnings, view *fsm.View) {
 	if !ok {
 		return
 	}
+	// While the log is replayed, and between a restore and the resumption, the data keys are older than view.
+	if membership, err := s.node.Membership(); err != nil || membership.State.LagsBehind(view) {
+		return
+	}
 	counts := dataKeys.CountByVersion()
 	var old, disabled, pending, destroyed examples
 	isRewrapOverdue := false
