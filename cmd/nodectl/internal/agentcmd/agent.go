@@ -109,7 +109,6 @@ open them. See docs/integration/agent.md for instructions for each program.`,
 	flags.StringSliceVar(&o.protocols, "protocols", nil,
 		"`NAMES` of the protocols to serve (or print, with --env), such as pkcs11,ssh; "+
 			"overrides their existing environment variables; default: all")
-	cli.RejectEmpty(c, "protocols")
 	flags.StringVar(&o.group, "group", "", "`GROUP` whose members may use the sockets too")
 	flags.StringVar(&o.prefix, "prefix", "",
 		"show only keys with this name `PREFIX` over PKCS#11, and create new PKCS#11 keys under it")

@@ -95,9 +95,9 @@ stolen, remove the client.`,
 	c.Flags().StringArrayVar(&request.RemovePrefixes, "remove-prefix", nil, "`PREFIX` to remove; repeatable")
 	c.Flags().StringSliceVar(&verbs, "verbs", nil,
 		"permissions (`VERBS`) that replace the current ones, comma separated, or all")
-	cli.RejectEmpty(c, "verbs")
 	c.Flags().StringSliceVar(&addVerbs, "add-verbs", nil, "permissions (`VERBS`) to add, comma separated")
 	c.Flags().StringSliceVar(&removeVerbs, "remove-verbs", nil, "permissions (`VERBS`) to remove, comma separated")
+	cli.RejectEmpty(c, "verbs", "remove-verbs")
 	addValidForFlag(c, &request.ValidForSeconds)
 	login.addFlags(c)
 	return c
