@@ -23,6 +23,7 @@ var oneReader = map[string]string{
 var (
 	readsFiles = []string{"cmd/nodectl", "cmd/age-plugin-keycustodian", "node/client", "node/agent", "internal/pki/certfile", "internal/caller/callerkey"}
 	ownFiles   = map[string]string{
+		"cmd/nodectl/internal/cli/identities.go":             "textfile.Plain reads the text",
 		"cmd/nodectl/internal/cli/input_files.go":            "the reader for all commands",
 		"cmd/nodectl/internal/cli/output_files.go":           "an earlier output, for its format",
 		"cmd/nodectl/internal/agentcmd/sockets.go":           "its own token",

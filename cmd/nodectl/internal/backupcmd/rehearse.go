@@ -27,7 +27,7 @@ func (f *rehearsalFlags) register(c *cobra.Command) {
 	c.Flags().StringVar(&f.escrow, "escrow", "", "rehearse a rebuild with your escrow `FILE`, or its directory")
 	cli.RejectEmpty(c, "escrow")
 	c.Flags().StringVar(&f.identity, "identity", "",
-		"`KEYFILE` containing your escrow key; default: NAME.key next to your NAME.pem")
+		"`KEYFILE` containing your escrow key; default: NAME.key next to your NAME.pem, or in the current directory")
 }
 
 // rehearse checks offline that the person's escrow file is suitable for rebuilding the cluster from a backup, and

@@ -136,6 +136,9 @@ func (a *App) RootCommand() *cobra.Command {
 			if a.Output != "text" && a.Output != "wide" && a.Output != "json" {
 				return UsageErrorf("invalid output format %q: must be text, wide or json", a.Output)
 			}
+			if c.Flags().Lookup("identity") != nil { // the command may read an escrow key
+				a.SharePassphrase()
+			}
 			a.hasRequestIDFlag = c.Flags().Lookup("request-id") != nil
 			if _, err := ParseRequestID(a.RequestID); a.RequestID != "" && err != nil {
 				return err

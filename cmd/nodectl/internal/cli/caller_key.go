@@ -6,6 +6,7 @@ import (
 	"errors"
 	"io/fs"
 	"sync"
+	"sync/atomic"
 
 	"github.com/keycustodian/keycustodian/internal/caller/callerkey"
 	"github.com/keycustodian/keycustodian/internal/secret"
@@ -17,6 +18,37 @@ import (
 type keyCache struct {
 	mu     sync.Mutex
 	loaded map[string]crypto.Signer
+
+	// sharesPassphrase is set by [App.SharePassphrase]. If it is set, passphrases holds the last passphrase that
+	// unlocked or encrypted a key file, followed by its variants.
+	sharesPassphrase bool
+	passphrases      atomic.Pointer[[]string]
+
+	warnedEscrowKeys sync.Map // the absolute paths of the escrow keys that have caused a warning
+}
+
+// SharePassphrase makes the command reuse one key file's passphrase for the next, so that it prompts only once for an
+// operator key and an escrow key. It must be called before any key is loaded. Other commands, such as the agent, do
+// not retain the passphrase, because it may also protect an escrow key that they never need.
+func (a *App) SharePassphrase() {
+	if a.keys != nil {
+		a.keys.sharesPassphrase = true
+	}
+}
+
+// storePassphrases retains passphrases if the command shares them between key files. c may be nil.
+func (c *keyCache) storePassphrases(passphrases []string) {
+	if c != nil && c.sharesPassphrase {
+		c.passphrases.Store(&passphrases)
+	}
+}
+
+// storedPassphrases returns what storePassphrases last retained, or nil. c may be nil.
+func (c *keyCache) storedPassphrases() []string {
+	if c == nil || c.passphrases.Load() == nil {
+		return nil
+	}
+	return *c.passphrases.Load()
 }
 
 // close closes the connections to ssh-agent.
@@ -64,10 +96,8 @@ func (a *App) readKey(ctx context.Context, name string) (crypto.Signer, error) {
 	case callerkey.IsPublic(content):
 		return a.openAgentKey(ctx, name, content)
 	}
-	return unlockKeyFile(a, ctx, name, "to create a key file, run nodectl client new or nodectl operator new",
-		func(passphrases func() ([]string, error)) (crypto.Signer, error) {
-			return callerkey.Parse(content, passphrases)
-		})
+	const hint = "to create a key file, run nodectl client new or nodectl operator new"
+	return unlockKeyFile(a, ctx, name, hint, content, callerkey.Parse)
 }
 
 // openAgentKey opens a key in ssh-agent. public is the content of its public key file, or nil for ssh-agent:NAME.

@@ -78,34 +78,48 @@ func (a *App) ReadSecretKey(ctx context.Context, path string) (content []byte, e
 		return nil, err
 	}
 	const noHint = ""
-	return unlockKeyFile(a, ctx, path, noHint, func(passphrases func() ([]string, error)) ([]byte, error) {
-		return callerkey.DecryptIfNeeded(content, passphrases)
-	})
+	return unlockKeyFile(a, ctx, path, noHint, content, callerkey.DecryptIfNeeded)
 }
 
 // unlockKeyFile decodes a key file that may be encrypted. If it is, decode calls its argument to obtain the passphrases
 // to try: the user's passphrase, followed by variants that differ in white space (see [secret.Alternatives]). Progress
 // is shown from then on, because the key derivation is deliberately slow.
 //
-// Errors are prefixed with path. hint, which may be empty, is the hint for a file that contains no valid key.
+// If the command shares a passphrase (see [App.SharePassphrase]), that one is tried before the user is prompted.
+//
+// content is wiped. Errors are prefixed with path. hint, which may be empty, is the hint for a file that contains no
+// valid key.
 func unlockKeyFile[T any](
-	a *App, ctx context.Context, path, hint string, decode func(passphrases func() ([]string, error)) (T, error),
+	a *App, ctx context.Context, path, hint string, content []byte,
+	decode func(content []byte, passphrases func() ([]string, error)) (T, error),
 ) (T, error) {
+	defer secret.Wipe(content)
 	stopProgress := func() {}
 	defer func() { stopProgress() }()
-	key, err := decode(func() ([]string, error) {
-		source, err := a.PassphraseSource(promptOnce)
-		if err != nil {
-			return nil, err
-		}
-		passphrases, err := callerkey.FetchPassphrases(ctx, source)
-		if err != nil {
-			return nil, WithHint("pass --passphrase-file, or run the command on a terminal to be prompted", err)
+	passphrases := a.keys.storedPassphrases()
+	isReused := passphrases != nil
+	obtainPassphrases := func() ([]string, error) {
+		if passphrases == nil {
+			source, err := a.PassphraseSource(promptOnce)
+			if err != nil {
+				return nil, err
+			}
+			if passphrases, err = callerkey.FetchPassphrases(ctx, source); err != nil {
+				return nil, WithHint("pass --passphrase-file, or run the command on a terminal to be prompted", err)
+			}
 		}
 		stopProgress = a.StartProgress("unlocking the key file")
 		return passphrases, nil
-	})
+	}
+	key, err := decode(bytes.Clone(content), obtainPassphrases) // decode may wipe its argument
+	if isReused && errors.Is(err, callerkey.ErrPassphrase) {
+		stopProgress()
+		stopProgress, passphrases = func() {}, nil
+		a.Infof("the passphrase of the previous key file does not unlock %s", path)
+		key, err = decode(bytes.Clone(content), obtainPassphrases)
+	}
 	if err == nil {
+		a.keys.storePassphrases(passphrases)
 		return key, nil
 	}
 	if errors.Is(err, callerkey.ErrPassphrase) {
@@ -169,6 +183,23 @@ func (a *App) PassphraseSource(confirm bool) (secret.Source, error) {
 	}, nil
 }
 
+// NewKeyPassphrase is the [secret.Source] of the passphrase for a new key file. It returns the passphrase that the
+// command shares (see [App.SharePassphrase]). If there is none yet, it obtains one, which must be typed twice.
+func (a *App) NewKeyPassphrase(ctx context.Context) (*secret.Bytes, error) {
+	passphrases := a.keys.storedPassphrases()
+	if passphrases == nil {
+		source, err := a.PassphraseSource(promptTwice)
+		if err != nil {
+			return nil, err
+		}
+		if passphrases, err = callerkey.FetchPassphrases(ctx, source); err != nil {
+			return nil, err
+		}
+		a.keys.storePassphrases(passphrases)
+	}
+	return secret.Take([]byte(passphrases[0])), nil
+}
+
 // GenerateKey generates an Ed25519 key and returns the contents of its private and public key files. The public file
 // records name in a comment. If passphrase is not nil, the private file is encrypted.
 func GenerateKey(
@@ -188,7 +219,7 @@ func GenerateKey(
 	if passphrase != nil {
 		plain := private
 		defer secret.Wipe(plain)
-		if private, err = encryptKey(ctx, plain, passphrase); err != nil {
+		if private, err = EncryptKey(ctx, plain, passphrase); err != nil {
 			return nil, nil, fingerprint, err
 		}
 	}
@@ -203,8 +234,8 @@ func GenerateKey(
 	return private, public, fingerprint, nil
 }
 
-// encryptKey encrypts a key file with a passphrase, in age's armoured scrypt format.
-func encryptKey(ctx context.Context, plain []byte, passphrase secret.Source) ([]byte, error) {
+// EncryptKey encrypts a key file with a passphrase, in age's armoured scrypt format.
+func EncryptKey(ctx context.Context, plain []byte, passphrase secret.Source) ([]byte, error) {
 	passphrases, err := callerkey.FetchPassphrases(ctx, passphrase)
 	if errors.Is(err, errPassphrasesDiffer) {
 		return nil, WithHint("run the command again, and type the same passphrase twice", err)

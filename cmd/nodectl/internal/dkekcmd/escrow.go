@@ -112,6 +112,7 @@ func writeEscrowFiles(a *cli.App, c *cobra.Command, dir string) error {
 		if err != nil {
 			return err
 		}
+		a.WarnOfExposedEscrowKeys(dir)
 		files := []file{}
 		for _, path := range paths {
 			files = append(files, file{strings.TrimSuffix(filepath.Base(path), ".escrow"), path})

@@ -18,7 +18,8 @@ import (
 func (f *Flags) RegisterFileFlags(c *cobra.Command) {
 	c.Flags().StringVar(&f.Options.Folder, "dir", ".", "write the plan's backups and escrow files to `DIR`")
 	c.Flags().StringVar(&f.escrowKeyPath, "identity", "",
-		"`KEYFILE` containing your escrow key, to verify your escrow file; by default NAME.key beside your NAME.pem")
+		"`KEYFILE` containing your escrow key, to verify your escrow file; "+
+			"by default NAME.key beside your NAME.pem, or in the current directory")
 }
 
 // EscrowKeyLoader returns a function that reads and caches the caller's private age keys. An escrow divides the DKEK
@@ -60,6 +61,14 @@ func (f *Flags) prepareFiles(a *cli.App, p *operator.Plan) error {
 		return os.Remove(probe)
 	}
 	return nil
+}
+
+// warnOfExposedEscrowKeys warns of unencrypted escrow keys beside their escrow files, if p writes such files.
+func (f *Flags) warnOfExposedEscrowKeys(a *cli.App, p *operator.Plan) {
+	if slices.ContainsFunc(p.Steps, func(s operator.PlanStep) bool { return s.Kind == "escrow" }) {
+		a.WarnIfEscrowKeyExposed(f.escrowKeyPath)
+		a.WarnOfExposedEscrowKeys(f.Options.Folder)
+	}
 }
 
 // warnBeforeRetirement checks the caller's new escrow file and the off-site backups, if p erases the shares of the

@@ -97,7 +97,9 @@ func (f *Flags) Follow(ctx context.Context, a *cli.App, op *operator.Operator, p
 	}
 
 	f.printInstructions(a, p)
-	if err := op.FollowPlan(ctx, p, f.Options); err != nil {
+	err := op.FollowPlan(ctx, p, f.Options)
+	f.warnOfExposedEscrowKeys(a, p) // an interrupted plan may have written escrow files too
+	if err != nil {
 		return explainInterruption(ctx, p, err)
 	}
 	a.Infof("plan %.16s is done: %s", p.ID, stepsDone(p))

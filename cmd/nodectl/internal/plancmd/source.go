@@ -66,6 +66,10 @@ func (f *SourceFlags) Read(ctx context.Context, a *cli.App, flags *Flags) (_ *op
 	source.Escrow = file.Content
 	file.Identities = flags.EscrowKeyLoader(a)
 	if file.Identities == nil { // the caller has no age key
+		if flags.Options.SendShare {
+			return nil, cli.WithHint("--send-share requires your own escrow file and escrow key (--identity)",
+				errors.New("your escrow key was not found"))
+		}
 		file.Identities = func(context.Context) ([]*age.X25519Identity, error) { return nil, nil }
 	}
 	if _, err = file.Check(ctx); errors.Is(err, escrow.ErrWrongIdentity) {

@@ -1,0 +1,66 @@
+package e2e
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+)
+
+// Alice encrypts her escrow key, and Bob at first does not. Both keep their operator key in another directory.
+func TestEscrowKeyWithAPassphrase(t *testing.T) {
+	t.Parallel()
+	testtier.Programs(t, "age", "age-keygen")
+	d := newSite(t).withPeople()
+	alice, bob := d.at("alice"), d.at("bob")
+	expect := func(output, text string, want int) {
+		t.Helper()
+		if got := strings.Count(output, text); got != want {
+			t.Errorf("%q appears %d times, want %d:\n%s", text, got, want, output)
+		}
+	}
+	const prompt, warning = "passphrase: ", ".key is not encrypted"
+
+	// Two new keys need one passphrase and its confirmation. An existing operator key supplies its passphrase.
+	output := d.at("dave").run("nodectl person new dave --encrypt-escrow-key")
+	expect(output, prompt, 1)
+	expect(output, "passphrase again: ", 1)
+	output = alice.run("rm alice.key alice.person; nodectl person new alice --encrypt-escrow-key")
+	expect(output, prompt, 1)
+	expect(output, "passphrase again: ", 0)
+	alice.run(`age -d -o plain alice.key; grep -F "$(age-keygen -y plain)" alice.person; rm plain`)
+	alice.carry(bob, "alice.person")
+
+	for _, name := range []string{"a", "b", "c"} {
+		alice.carry(d.at(name), "*.person")
+	}
+	d.each(d.guide.next("node setup"), "a", "b", "c")
+	d.each("mkdir keys; mv alice.pem keys", "alice", "bob")
+	setUp := d.guide.next("cluster setup")
+	hers := alice.start(renamed(setUp, "alice.pem", "keys/alice.pem"))
+	his := bob.start(renamed(setUp, "alice.pem", "keys/bob.pem"))
+	for _, output := range []string{hers.wait(), his.wait()} {
+		expect(output, prompt, 1)
+		expect(output, "checked with your escrow key", 1)
+	}
+	expect(hers.output, warning, 0)
+	expect(his.output, "warning: bob"+warning, 1)
+
+	if output, err := alice.start(`echo wrong > wrong.txt; chmod 600 wrong.txt
+nodectl dkek check alice.escrow --identity alice.key --passphrase-file wrong.txt`).result(); err == nil {
+		t.Errorf("the share opens with a wrong passphrase:\n%s", output)
+	} else {
+		expect(output, "the passphrase is wrong", 1)
+	}
+
+	// A key that was not found is not reported as the wrong key.
+	send := strings.TrimSpace(renamed(setUp, "alice.pem", "keys/bob.pem")) + " --escrow bob.escrow --send-share"
+	bob.carry(d.at("carol"), "bob.escrow", "alice.person", "bob.person")
+	output, _ = d.at("carol").start(send).result()
+	expect(output, "your escrow key was not found", 1)
+
+	bob.run(renamed(readPage(t, "tasks/escrow.md").find("age -p"), "alice", "bob"))
+	output = bob.run("nodectl dkek check bob.escrow --identity bob.key")
+	expect(output, prompt, 1)
+	expect(output, warning, 0)
+}
