@@ -95,7 +95,7 @@ func makesAKey(b *proctest.Browser) {
 	b.AwaitText("#create select", "ecdsa-p256")
 	b.Write("db/tables")
 	b.Press("Enter")
-	b.AwaitText("#create .problem", "Hint: ") // the name is taken
+	b.AwaitText("#create .problem", "a name cannot be reused")
 	b.Await(`(document.activeElement.select(), true)`)
 	b.Write("web/tls")
 	b.Press("Tab")

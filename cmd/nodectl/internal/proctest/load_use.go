@@ -37,7 +37,9 @@ func (l *Ledger) use(ctx context.Context, c *client.Client, k *ackedKey) error {
 func (l *Ledger) answer(ctx context.Context, c *client.Client, k *ackedKey) error {
 	if k.public == nil {
 		mac, err := c.MAC(ctx, k.ref, MACMessage)
-		if err != nil {
+		if k.key == nil && errors.Is(err, &api.Error{Code: api.CodeNotAllowed}) {
+			return checkEncryption(ctx, c, k.ref) // the load did not create this key, which may be only for encryption
+		} else if err != nil {
 			return err
 		}
 		l.mu.Lock()
@@ -67,6 +69,19 @@ func (l *Ledger) answer(ctx context.Context, c *client.Client, k *ackedKey) erro
 		return ErrWrongAnswer
 	}
 	return nil
+}
+
+// checkEncryption checks that the key version ref decrypts what it has encrypted.
+func checkEncryption(ctx context.Context, c *client.Client, ref string) error {
+	encrypted, err := c.Encrypt(ctx, ref, MACMessage, nil)
+	if err != nil {
+		return err
+	}
+	plaintext, err := c.Decrypt(ctx, ref, encrypted.Ciphertext, nil)
+	if err == nil && !bytes.Equal(plaintext, MACMessage) {
+		return ErrWrongAnswer
+	}
+	return err
 }
 
 // ErrWrongAnswer: another key has answered.
