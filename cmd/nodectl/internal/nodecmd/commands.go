@@ -31,6 +31,9 @@ audit sink. Only one node vouches for those settings, so review them.
 
 A backup contains no paths, device URIs or addresses of other services, so the commands
 have placeholders that begin with FILL-IN. node setup fails until you replace them.
+They are already quoted, so add no quotes. If a command for a card or token cannot
+prompt, it also has a placeholder for the SO-PIN's source, such as file:PATH.
+
 If a node had a Transit port, its command reads fullchain.pem and privkey.pem from the
 current directory. You can append other flags.`,
 		Example: `  nodectl node commands --from backups --ssh root 10.0.0.1 10.0.0.2 10.0.0.3`,
@@ -101,7 +104,8 @@ func printSetupCommands(ctx context.Context, a *cli.App, path, sshUser string, a
 		}
 		commands = append(commands, formatSetupCommand(members[i], operators, address, sshUser))
 	}
-	a.Infof("review these commands before you run them, and replace any value that begins with %s", placeholder)
+	a.Infof("review these commands before you run them, and replace any value that begins with %s; "+
+		"add no quotes", placeholder)
 	return a.PrintResult(map[string][]string{"commands": commands}, func(io.Writer) {
 		fmt.Fprintln(a.Out, strings.Join(commands, "\n")) // bypasses line wrapping
 	})
@@ -118,17 +122,20 @@ func formatSetupCommand(m *fsm.Member, operators fsm.OperatorSet, address machin
 	command := "nodectl node setup"
 	addFlagIf := func(condition bool, flag string, value any) {
 		if condition {
-			command += " --" + flag + " " + words.ShellQuote(api.OneLine(fmt.Sprint(value)))
+			command += " --" + flag + " " + quoteValue(api.OneLine(fmt.Sprint(value)))
 		}
 	}
 	addFlag := func(flag string, value any) { addFlagIf(true, flag, value) }
 	hostPort := func(port any) string { return net.JoinHostPort(address.host, fmt.Sprint(port)) }
 
 	s := cmp.Or(m.ValidSettings(), &fsm.MemberSettings{})
+	hasHardware := m.Device != nil && !devicekind.Named(m.Device.Kind).Software
+	hasTerminal := sshUser == "" && s.TransitPort == 0 // with a Transit port, stdin carries the certificate
 	addFlag("name", m.Name)
 	addFlag("listen", hostPort(address.port))
 	addFlag("seal-copy", "/media/usb")
-	addFlagIf(m.Device != nil && !devicekind.Named(m.Device.Kind).Software, "device", placeholder+"-URI")
+	addFlagIf(hasHardware, "device", placeholder+"-URI")
+	addFlagIf(hasHardware && !hasTerminal, "so-pin-source", placeholder+"-SOURCE")
 	addFlagIf(s.Scratch, "scratch", placeholder+"-URI")
 	addFlagIf(s.APIPort != 0, "api-listen", hostPort(s.APIPort))
 	addFlagIf(s.TransitPort != 0, "transit-listen", hostPort(s.TransitPort))
@@ -152,6 +159,16 @@ func formatSetupCommand(m *fsm.Member, operators fsm.OperatorSet, address machin
 		return "cat fullchain.pem privkey.pem | " + command + " --api-cert-stdin"
 	}
 	return command
+}
+
+// quoteValue quotes a flag's value for the shell. A value with a placeholder is always quoted, because the URI that
+// replaces the placeholder may contain & or a semicolon.
+func quoteValue(value string) string {
+	quoted := words.ShellQuote(value)
+	if quoted == value && strings.Contains(value, placeholder) {
+		return "'" + value + "'"
+	}
+	return quoted
 }
 
 // sinkURLs returns a comma-separated list with an audit sink URL for each scheme. A backup records only the schemes,

@@ -21,8 +21,8 @@ func TestSetupCommandHasTheRecordedSettings(t *testing.T) {
 		RequiredSinks: []string{"file", "https"}, BestEffortSinks: []string{"syslog"},
 	}
 	want := "cat fullchain.pem privkey.pem | nodectl node setup --name node-a --listen '[::1]:7500' --seal-copy /media/usb " +
-		"--device FILL-IN-URI --transit-listen '[::1]:8200' --health-listen '[::1]:81' " +
-		"--audit-required file:/var/log/keycustodian/audit.jsonl,https://FILL-IN-ADDRESS --audit-best-effort syslog: " +
+		"--device 'FILL-IN-URI' --so-pin-source 'FILL-IN-SOURCE' --transit-listen '[::1]:8200' --health-listen '[::1]:81' " +
+		"--audit-required 'file:/var/log/keycustodian/audit.jsonl,https://FILL-IN-ADDRESS' --audit-best-effort syslog: " +
 		"--backup-every 1h0m0s --backup-keep 9 --approvals 3 --api-cert-stdin"
 	if got := formatSetupCommand(m, fsm.OperatorSet{Approvals: 3}, machineAddress{"::1", "7500"}, ""); got != want {
 		t.Errorf("got  %s\nwant %s", got, want)
@@ -38,6 +38,24 @@ func TestSetupCommandQuotesTheTextsOfABackup(t *testing.T) {
 	for _, user := range []string{"", "root"} {
 		out, err := exec.Command("sh", "-c", standIns+formatSetupCommand(m, fsm.OperatorSet{}, address, user)).Output()
 		if err != nil || !strings.HasPrefix(string(out), want) {
+			t.Errorf("--ssh %q: %s, %v", user, out, err)
+		}
+	}
+}
+
+func TestPlaceholdersAcceptAPastedURI(t *testing.T) {
+	testtier.Programs(t, "sh")
+	const standIns = `nodectl() { printf '%s|' "$@"; }; ssh() { shift 2; eval "$*"; }; `
+	const uri = `pkcs11:token=My Token;serial=1?module-path=/$LIB/p.so&pin-source=file:/pin`
+	const address = "siem.example/?a=1&b=2"
+	paste := strings.NewReplacer("FILL-IN-URI", uri, "FILL-IN-ADDRESS", address, "FILL-IN-SOURCE", "file:/so pin")
+	m := &fsm.Member{Name: "node-a", Device: &fsm.Device{Kind: "pkcs11"}}
+	m.Settings = &fsm.MemberSettings{Scratch: true, RequiredSinks: []string{"https"}}
+	for user, soPIN := range map[string]string{"": "", "root": "--so-pin-source|file:/so pin|"} {
+		command := formatSetupCommand(m, fsm.OperatorSet{}, machineAddress{"127.0.0.1", "7400"}, user)
+		out, err := exec.Command("sh", "-c", standIns+paste.Replace(command)).Output()
+		want := "|--device|" + uri + "|" + soPIN + "--scratch|" + uri + "|--audit-required|https://" + address + "|"
+		if err != nil || !strings.Contains(string(out), want) {
 			t.Errorf("--ssh %q: %s, %v", user, out, err)
 		}
 	}

@@ -91,6 +91,10 @@ Without systemd, or with a non-default --config, the node is started with
 			if err := s.loadConfig(ctx, c); err != nil {
 				return err
 			}
+			if s.needsSOPIN() && strings.Contains(s.soPINSource, placeholder) {
+				return cli.UsageErrorf("replace the placeholder %s in --so-pin-source, for example with file:PATH",
+					placeholder)
+			}
 			a.Addr = "unix:" + s.cfg.Socket
 			return s.run(ctx, s.unseal)
 		},

@@ -38,7 +38,7 @@ func TestMain(m *testing.M) {
 }
 
 func TestNodeSetup(t *testing.T) {
-	runScripts(t, "refusals", "rebuild_flags", "again", "prompt", "replacement")
+	runScripts(t, "refusals", "rebuild_flags", "so_pin_placeholder", "again", "prompt", "replacement")
 }
 
 func TestNodeSetupDropsNoSetting(t *testing.T) { runScripts(t, "edited", "copied", "running") }
