@@ -82,3 +82,26 @@ func (r *repair) stolenMachine() {
 		r.t.Errorf("the DKEK is %+v", now)
 	}
 }
+
+// A repeated node setup restarts the unit of a waiting node with the forgotten flags, and adapts its sandbox.
+func TestAForgottenFlagUnderSystemd(t *testing.T) {
+	testtier.Programs(t, "mmdebstrap", "systemd-nspawn", "nsenter", "ip")
+	testtier.Root(t)
+	t.Parallel()
+	image, packages := guestImage(t), presentPackages(t)
+	if !proctest.InOwnNetwork(t) {
+		return
+	}
+	m := machine{newSite(t).at("a"), readPage(t, "getting-started/install.md")}
+	m.boot(image, "10.0.0.1")
+	m.download(packages)
+	m.apt("keycustodian_")
+	const setUp = "nodectl node setup --name a --listen 10.0.0.1:7400 --seal-copy /media/usb --operator alice.person"
+	const nodectl = "nodectl --addr unix:/run/keycustodian/socket"
+	m.run("mkdir -p /media/usb; install -d -o keycustodian /srv/audit /srv/seal; nodectl person new alice --no-passphrase")
+	m.run(setUp)
+	m.says(setUp+" --seal-source file:/srv/seal/seal --audit-required file:/srv/audit/log", "stopping", "updated")
+	m.run(nodectl + " cluster init --operator alice.person --out new.json; grep cluster.init /srv/audit/log")
+	m.says("! "+setUp+" --backup-keep 3", "edit the file")
+	m.run("systemctl is-active keycustodian; ! grep backup-keep /etc/keycustodian/config.yaml")
+}

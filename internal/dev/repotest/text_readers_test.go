@@ -40,6 +40,7 @@ var (
 		"cmd/nodectl/internal/localdevice/rejected.go":       "a file that it has written",
 		"cmd/nodectl/internal/nodecmd/setup_certificate.go":  "files that it has written",
 		"cmd/nodectl/internal/nodecmd/setup_seal.go":         "a systemd credential",
+		"cmd/nodectl/internal/nodecmd/setup_update.go":       "a node's identity, and a configuration that Load has read",
 		"cmd/nodectl/internal/relay/wire.go":                 "a message",
 		"cmd/age-plugin-keycustodian/connect.go":             "callerkey.Parse reads the text",
 		"internal/caller/callerkey/callerkey.go":             "a decrypted key",

@@ -33,7 +33,8 @@ type setup struct {
 
 	request   api.SetupPrepareRequest // specifies the operators whose plan the node will accept
 	cfg       settings.Config
-	newConfig bool // the configuration file does not exist yet
+	newConfig bool          // the configuration file does not exist yet
+	update    *configUpdate // nil unless the existing configuration file must change
 	service   service
 	socket    *client.Client // a client for the node's Unix socket
 	changed   bool           // this run has installed, started or unsealed the node
@@ -59,8 +60,10 @@ existing one. The node joins a cluster only through a plan that they approve. Ev
 setting of nodectl run is also accepted as a flag.
 
 If the command is interrupted, or the node restarts before it has joined, run the
-command again. It never overwrites a configuration, seal secret or device. To change
-the settings of a node that is waiting to join, stop the node first.
+command again. Until the node has joined, you can also add or correct flags: the command
+updates those settings in the configuration, and restarts the node. Without systemd,
+stop the node first. The name, the directory and a seal source other than prompt cannot
+change. A member's configuration, a seal secret and a device are never overwritten.
 
 The seal secret encrypts the node's secrets on disk. Under systemd, it is protected
 by the TPM. Without a TPM, you must enter it after each start, unless --seal-source
@@ -175,6 +178,11 @@ func (s *setup) run(ctx context.Context, waitReady func(context.Context) (api.St
 	}
 	defer s.socket.Close()
 
+	if s.update != nil {
+		if err := s.stopForUpdate(ctx); err != nil {
+			return err
+		}
+	}
 	if !s.embedded && !s.isListening() {
 		if err := s.install(ctx); err != nil {
 			return err
@@ -220,7 +228,7 @@ func (s *setup) run(ctx context.Context, waitReady func(context.Context) (api.St
 	}{code.String(), isMember, s.changed}, func(io.Writer) { fmt.Fprintln(s.app.Out, code) }) // bypasses line wrapping
 }
 
-// install checks the machine, writes the files that are missing, and starts the node.
+// install checks the machine, writes the files that are missing or outdated, and starts the node.
 func (s *setup) install(ctx context.Context) error {
 	if s.newConfig && s.hasSealedData() {
 		return cli.WithHint("pass that node's configuration with --config. "+
@@ -244,10 +252,12 @@ func (s *setup) install(ctx context.Context) error {
 	}
 
 	s.changed = true
-	if err := s.writeConfig(); err != nil {
-		return err
+	if s.update != nil {
+		err = s.writeUpdate(seal)
+	} else if err = s.writeConfig(); err == nil {
+		err = s.writeSeal(seal)
 	}
-	if err := s.writeSeal(seal); err != nil {
+	if err != nil {
 		return err
 	}
 	return s.start(ctx)

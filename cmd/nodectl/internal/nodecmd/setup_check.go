@@ -27,7 +27,7 @@ import (
 // seal specifies where the seal secret, which encrypts the node's secrets on disk, is about to be written.
 //
 // If the machine already holds data that is encrypted with that secret (see hasSealedData), the set-up is being
-// repeated for an existing node. The checks of a new node's hardware are then skipped.
+// repeated for an existing node. The checks of a new node's hardware are then skipped, unless its devices change.
 func (s *setup) checkMachine(ctx context.Context, seal sealPlan) error {
 	if err := s.service.checkInstalled(ctx); err != nil {
 		return err
@@ -39,7 +39,7 @@ func (s *setup) checkMachine(ctx context.Context, seal sealPlan) error {
 		if err == nil {
 			err = s.checkSandbox(string(unit))
 		}
-		if err != nil && !s.hasSealedData() {
+		if err != nil && (!s.hasSealedData() || s.update != nil) {
 			return err
 		} else if err != nil { // an existing node may be a member, and must still start
 			s.app.Infof("warning: %v; setup continues, but check that the service can access its configured paths", err)
@@ -66,7 +66,8 @@ func (s *setup) checkMachine(ctx context.Context, seal sealPlan) error {
 		s.app.Infof("warning: this machine's clock is not synchronised, " +
 			"so approvals may expire at the wrong time: enable NTP")
 	}
-	if s.hasSealedData() || devicekind.OfURI(s.cfg.Device).Software {
+	hasNewDevice := !s.hasSealedData() || s.updates("device") || s.updates("scratch")
+	if !hasNewDevice || devicekind.OfURI(s.cfg.Device).Software {
 		return nil
 	}
 	return s.checkHardware(ctx)

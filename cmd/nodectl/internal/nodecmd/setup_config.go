@@ -20,7 +20,7 @@ import (
 )
 
 // loadConfig determines how and as which user the node will run (s.service), and its configuration (s.cfg). If the
-// configuration file exists, it is loaded and the flags must agree with it. If not, a new configuration is built.
+// configuration file exists, it is loaded and compared with the flags. If not, a new configuration is built.
 //
 // The template, here and below, holds the settings of another node's file, keyed by name. --settings-from names that
 // file, so that the new node can copy the settings that are not specific to one machine.
@@ -64,27 +64,34 @@ func (s *setup) buildNewConfig(ctx context.Context, c *cobra.Command, template m
 	return s.cfg.Load(ctx, c, getenvOrDefault, "" /* no file */)
 }
 
-// loadExistingConfig reads the configuration file. It returns an error if the file contradicts a flag, or is missing
-// a required setting that the template has.
+// loadExistingConfig reads the configuration file. If the node is waiting to join, it plans an update of the file.
+// Otherwise it returns an error if the file contradicts a flag, or is missing a required setting that the template has.
 func (s *setup) loadExistingConfig(ctx context.Context, c *cobra.Command, template map[string]string) error {
 	var existing settings.Config
 	// The empty command has no flags, so that none overrides the file.
 	if err := existing.Load(ctx, &cobra.Command{}, s.app.Getenv, s.configPath); err != nil {
 		return err
 	}
+	obstacle := s.updateObstacle(&existing)
+	if obstacle == "" {
+		return s.planUpdate(ctx, c, existing, template)
+	}
 	for _, setting := range existing.Settings() {
 		if flag := c.Flags().Lookup(setting.Name); flag.Changed && flag.Value.String() != setting.Value() {
-			return cli.WithHint("edit "+flag.Name+" in the file, and restart the node: the file is never overwritten",
-				fmt.Errorf("%s already exists with a different value for %s: %q",
-					s.configPath, flag.Name, existing.Redacted()[flag.Name]))
+			return cli.WithHint(obstacle, s.differentValueError(&existing, flag.Name))
 		} else if setting.Scope == settings.Required && template[setting.Name] != "" && setting.Value() == "" {
-			return cli.WithHint("edit the file, and restart the node if it is running: the file is never overwritten",
+			return cli.WithHint(obstacle,
 				fmt.Errorf("%s already exists and does not set %s, which the --settings-from file sets",
 					s.configPath, setting.Name))
 		}
 	}
 	s.cfg = existing
 	return nil
+}
+
+func (s *setup) differentValueError(existing *settings.Config, name string) error {
+	return fmt.Errorf("%s already exists with a different value for %s: %q",
+		s.configPath, name, existing.Redacted()[name])
 }
 
 // defaults returns the default settings that differ from those of nodectl run, keyed by environment variable.

@@ -52,9 +52,10 @@ func (s *setup) sealPath() string {
 
 // planSeal chooses the seal secret without writing anything. It prefers the secret stored on the machine, then the one
 // in the copy, and otherwise generates one. The plan is empty if the machine already has data that is encrypted with a
-// seal secret. The caller must wipe p.secret, even after an error.
+// seal secret, unless seal-source changes. The caller must wipe p.secret, even after an error.
 func (s *setup) planSeal(ctx context.Context) (p sealPlan, err error) {
-	if s.hasSealedData() {
+	secretInUse := s.hasSealedData()
+	if secretInUse && !s.updates("seal-source") {
 		return p, nil
 	}
 	if err := s.checkSealPaths(); err != nil {
@@ -62,6 +63,10 @@ func (s *setup) planSeal(ctx context.Context) (p sealPlan, err error) {
 	}
 
 	p.writeCopy = cli.IsMissingOrEmpty(s.sealCopyPath())
+	if p.writeCopy && secretInUse { // a new secret could not decrypt the node's data
+		return p, cli.WithHint("mount the disk with the copy, and specify its directory with --seal-copy",
+			fmt.Errorf("changing seal-source requires the node's seal secret, but %s does not exist", s.sealCopyPath()))
+	}
 	if !p.writeCopy {
 		if p.secret, err = readSeal(ctx, s.sealCopyPath()); err != nil {
 			return p, err
@@ -76,9 +81,10 @@ func (s *setup) planSeal(ctx context.Context) (p sealPlan, err error) {
 	}
 
 	// The machine stores no secret yet. An existing copy is used only if an earlier run on this machine wrote it.
+	// A node that already has data needs no such check, because it rejects any secret but its own.
 	if p.writeCopy {
 		p.secret = secret.Random(secret.KeySize)
-	} else if err := s.checkOwnCopy(p.secret); err != nil {
+	} else if err := s.checkOwnCopy(p.secret); err != nil && !secretInUse {
 		return p, err
 	}
 	if s.cfg.SealSource == sealInTPM {
@@ -111,7 +117,9 @@ func (s *setup) reuseMachineSeal(ctx context.Context, copied *secret.Bytes) (*se
 // sealRecordPath returns the path of the record by which a repeated node setup recognises its own copy. writeSeal
 // stores the secret's hash there just before it writes the copy, and checkOwnCopy compares it. The record is removed
 // once the node has accepted the secret.
-func (s *setup) sealRecordPath() string { return filepath.Join(s.cfg.Dir, "setup-seal") }
+func (s *setup) sealRecordPath() string { return filepath.Join(s.cfg.Dir, sealRecordFile) }
+
+const sealRecordFile = "setup-seal"
 
 func sealHash(seal *secret.Bytes) []byte {
 	hash := sha256.New()

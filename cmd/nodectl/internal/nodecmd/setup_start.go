@@ -26,8 +26,10 @@ import (
 // startTimeout limits each of two waits: for the node to open its socket, and for it to open its device.
 const startTimeout = 2 * time.Minute
 
-func (s *setup) isListening() bool {
-	conn, err := net.Dial("unix", s.cfg.Socket)
+func (s *setup) isListening() bool { return acceptsConnections(s.cfg.Socket) }
+
+func acceptsConnections(socket string) bool {
+	conn, err := net.Dial("unix", socket)
 	if err == nil {
 		conn.Close()
 	}
@@ -79,11 +81,7 @@ func (s *setup) start(ctx context.Context) (err error) {
 // startUnit enables and starts the systemd unit. For a new node, it first writes the drop-in file.
 func (s *setup) startUnit(ctx context.Context) error {
 	if !s.hasSealedData() {
-		os.Remove(serviceDropIn) // a previous attempt may have used other settings
-		if err := s.service.createDir(filepath.Dir(serviceDropIn), false /* ownedByNode */); err != nil {
-			return err
-		}
-		if err := s.createFile(serviceDropIn, []byte(s.dropIn()), 0o644, false /* ownedByNode */); err != nil {
+		if err := s.writeDropIn(); err != nil {
 			return err
 		}
 	}
@@ -92,6 +90,14 @@ func (s *setup) startUnit(ctx context.Context) error {
 	}
 	s.app.Infof("enabling and starting %s.service", serviceName)
 	return systemctl(ctx, "enable", "--now", serviceName)
+}
+
+func (s *setup) writeDropIn() error {
+	os.Remove(serviceDropIn) // a previous run may have used other settings
+	if err := s.service.createDir(filepath.Dir(serviceDropIn), false /* ownedByNode */); err != nil {
+		return err
+	}
+	return s.createFile(serviceDropIn, []byte(s.dropIn()), 0o644, false /* ownedByNode */)
 }
 
 // startProcess starts the node as a background process that outlives this command. If the node exits first, onExit is

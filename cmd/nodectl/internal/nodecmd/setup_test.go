@@ -43,6 +43,8 @@ func TestNodeSetup(t *testing.T) {
 
 func TestNodeSetupDropsNoSetting(t *testing.T) { runScripts(t, "edited", "copied", "running") }
 
+func TestNodeSetupAddsAForgottenFlag(t *testing.T) { runScripts(t, "forgotten", "forgotten_seal") }
+
 func TestNodeSetupAsksTheNodeAboutItsSink(t *testing.T) {
 	testtier.Programs(t, "unshare")
 	testtier.Root(t)

@@ -4,14 +4,46 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
+	"maps"
 	"regexp"
 	"strings"
 	"unicode/utf8"
+
+	"go.yaml.in/yaml/v3"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/internal/text/textfile"
 )
+
+// UpdateYAML returns the content of a configuration file with the setting's current value. It appends a line, or
+// replaces one that is exactly as [Config.YAML] writes it, and preserves all other text. It fails if the setting is
+// written in another way, for example as a list or with a comment.
+func (s Setting) UpdateYAML(content []byte) ([]byte, error) {
+	values, err := new(Config).Parse(content)
+	if err != nil {
+		return nil, err
+	}
+	oldLine, oldErr := yaml.Marshal(map[string]string{s.Name: values[s.Name]})
+	newLine, newErr := yaml.Marshal(map[string]string{s.Name: s.Value()})
+	if err := errors.Join(oldErr, newErr); err != nil {
+		return nil, err
+	}
+
+	text := "\n" + strings.TrimSuffix(string(content), "\n") + "\n" // every line is now between two newlines
+	if values[s.Name] == "" {
+		text += string(newLine)
+	} else {
+		text = strings.Replace(text, "\n"+string(oldLine), "\n"+string(newLine), 1)
+	}
+	updated := []byte(text[1:])
+
+	values[s.Name] = s.Value()
+	if result, err := new(Config).Parse(updated); err != nil || !maps.Equal(result, values) {
+		return nil, fmt.Errorf("the file was edited by hand, and setting %s would require reformatting it", s.Name)
+	}
+	return updated, nil
+}
 
 // explainYAMLError replaces an error from the YAML parser, which often blames the wrong line and suggests no fix.
 // It reports the first line that has invalid UTF-8, is indented with tabs, or has a value that starts with a YAML
