@@ -7,6 +7,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/text/marker"
+	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -54,5 +55,6 @@ func LostDeviceWarning(member, serial string) string {
 // LostDeviceRemedy returns the advice for an error of [LostDevices.Check].
 func LostDeviceRemedy(member, serial string) string {
 	return fmt.Sprintf("replace that device or remove %s first; if the device was not lost, cancel any open ceremony "+
-		"or plan for this step, and repeat the command with --reason %q", member, marker.NotLost(serial))
+		"or plan for this step, and repeat the command with --not-lost %s, which adds %q to its reason",
+		member, words.ShellQuote(serial), marker.NotLost(serial))
 }

@@ -120,6 +120,7 @@ See docs/repair/repair-everything.md.`,
 		"in a rebuild, send your escrow share to its node, encrypted, instead of entering the file there")
 	dkekSource.Register(c)
 	flags.Register(a, c)
+	cli.AddNotLostFlag(c)
 	flags.RegisterFileFlags(c)
 	return c
 }

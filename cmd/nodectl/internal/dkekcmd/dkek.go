@@ -53,6 +53,7 @@ nodectl cluster setup includes this step.`,
 	c.Flags().IntVar(&request.Threshold, "threshold", 0,
 		"`NUMBER` of holders required to reconstruct the DKEK; 0 means a majority")
 	ceremonyFlags.Register(c)
+	cli.AddNotLostFlag(c)
 	return c
 }
 
@@ -163,6 +164,7 @@ After a reshare from files, the cluster treats the DKEK as imported.`,
 	escrows.register(c)
 	retire.register(a, c)
 	ceremonyFlags.Register(c)
+	cli.AddNotLostFlag(c)
 	return c
 }
 
@@ -187,6 +189,7 @@ that a failed device could be replaced.`,
 	c.Flags().BoolVar(&request.InForce, "in-force", false,
 		"test the current shares, even if newer ones await verification")
 	ceremonyFlags.Register(c)
+	cli.AddNotLostFlag(c)
 	return c
 }
 

@@ -51,6 +51,7 @@ func (p *privateImport) register(c *cobra.Command, a *cli.App) {
 	cli.RejectEmpty(c, "node")
 	p.ceremony.WaitsByDefault = true
 	p.ceremony.Register(c)
+	cli.AddNotLostFlag(c)
 }
 
 func (p *privateImport) wipe() {

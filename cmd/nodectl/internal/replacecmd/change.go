@@ -69,6 +69,7 @@ func ChangeCommand(a *cli.App) *cobra.Command {
 	o.rekey.register(c)
 	o.source.Register(c)
 	o.plan.Register(a, c)
+	cli.AddNotLostFlag(c)
 	o.plan.RegisterFileFlags(c)
 	return c
 }

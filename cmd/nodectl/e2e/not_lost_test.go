@@ -1,0 +1,15 @@
+package e2e
+
+import (
+	"path/filepath"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+)
+
+func TestNotLostFlag(t *testing.T) {
+	testtier.Long(t)
+	t.Parallel()
+	scripts(t, proctest.StartDev(t, realBinary(t), filepath.Join(t.TempDir(), "d")), "testdata/not_lost")
+}
