@@ -35,7 +35,10 @@ They are already quoted, so add no quotes. If a command for a card or token cann
 prompt, it also has a placeholder for the SO-PIN's source, such as file:PATH.
 
 If a node had a Transit port, its command reads fullchain.pem and privkey.pem from the
-current directory. You can append other flags.`,
+current directory. You can append other flags.
+
+A backup does not record where a node stored its seal secret. If the old nodes read it
+from a file, add --seal-source file:PATH to each command.`,
 		Example: `  nodectl node commands --from backups --ssh root 10.0.0.1 10.0.0.2 10.0.0.3`,
 		Args:    cobra.RangeArgs(1, fsm.MaxVoters),
 		RunE: func(c *cobra.Command, args []string) error {
@@ -106,6 +109,8 @@ func printSetupCommands(ctx context.Context, a *cli.App, path, sshUser string, a
 	}
 	a.Infof("review these commands before you run them, and replace any value that begins with %s; "+
 		"add no quotes", placeholder)
+	a.Infof("warning: a backup does not record seal-source, so a new node without a TPM will wait for its seal " +
+		"secret after each start: if the old nodes read it from a file, add --seal-source file:PATH to each command")
 	return a.PrintResult(map[string][]string{"commands": commands}, func(io.Writer) {
 		fmt.Fprintln(a.Out, strings.Join(commands, "\n")) // bypasses line wrapping
 	})
