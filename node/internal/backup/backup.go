@@ -1,6 +1,6 @@
-// Package backup writes backups of the replicated state: on request, on a schedule and after changes. It
-// also tracks the newest backup of the cluster, whichever member created it, and the newest off-site
-// backups, which are those that remote callers have confirmed storing.
+// Package backup writes backups of the replicated state: on request, on a schedule, after changes, and once
+// after the loss of the quorum. It also tracks the newest backup of the cluster, whichever member created
+// it, and the newest off-site backups, which are those that remote callers have confirmed storing.
 //
 // Start with [Manager]. Backups are not recorded in the Raft log. Instead, each member stores a [Record]
 // of the newest one in a local file, and polls the other members for theirs.
@@ -107,7 +107,7 @@ var ErrKeyRotating = errors.New("cannot sign a backup while this node's key is b
 // by [Manager.Confirm]. Otherwise the backup is recorded as soon as it has been written completely, and is
 // marked as unconfirmed if the command version supports that.
 func (b *Manager) Send(w io.Writer, view *fsm.View, willConfirm bool) error {
-	record, err := b.write(w, view)
+	record, err := b.write(w, view, b.node.Now())
 	if err != nil {
 		return err
 	}
@@ -152,12 +152,12 @@ func (b *Manager) Confirm(index uint64, at time.Time, remoteCaller string, finge
 }
 
 // write writes a backup of view to w, signed with the node key, and returns a record that describes it.
-func (b *Manager) write(w io.Writer, view *fsm.View) (*Record, error) {
+func (b *Manager) write(w io.Writer, view *fsm.View, created time.Time) (*Record, error) {
 	n, key := b.node, b.node.CurrentKey()
 	if self, ok := view.Member(n.ID()); !ok || self.Fingerprint != key.Fingerprint {
 		return nil, ErrKeyRotating
 	}
-	record := recordOf(view, n.ID(), n.Now().UnixMilli())
+	record := recordOf(view, n.ID(), created.UnixMilli())
 	return record, view.WriteBackup(w, n.ID(), key.Signer, record.Time)
 }
 

@@ -74,13 +74,13 @@ func (b *Manager) writeIfDue(ctx context.Context) error {
 	if err := b.migrateFileNames(self.Name); err != nil {
 		return err
 	}
+	writeErr := b.writeSurvivorBackup(self.Name, now)
 	files, err := b.listFiles(self.Name, now)
 	if err != nil {
 		return err
 	}
 
-	var writeErr error
-	if b.isDue(view, files, now) {
+	if writeErr == nil && b.isDue(view, files, now) {
 		writeErr = b.writeFile(ctx, self.Name, now)
 	}
 	if writeErr != nil && len(files) > 0 {
@@ -139,8 +139,7 @@ func (b *Manager) verifyAndRecordFile(name string) *Record {
 	return b.last.record
 }
 
-// writeFile writes a backup of the latest state, which requires a quorum. The file gets its final name
-// only after it has been read back and verified.
+// writeFile writes a backup of the latest state, which requires a quorum.
 func (b *Manager) writeFile(ctx context.Context, member string, now time.Time) error {
 	ctx, cancel := context.WithTimeout(ctx, local.ProposeTimeout)
 	defer cancel()
@@ -148,11 +147,17 @@ func (b *Manager) writeFile(ctx context.Context, member string, now time.Time) e
 	if err != nil {
 		return err
 	}
+	return b.storeFile(view, member, now, b.node.Now())
+}
+
+// storeFile writes a backup of view that is dated at created, to a file that is named after nameTime. The file gets
+// its final name only after it has been read back and verified.
+func (b *Manager) storeFile(view *fsm.View, member string, nameTime, created time.Time) error {
 	if err := b.checkSpace(view); err != nil {
 		return err
 	}
 
-	name := b.fileName(member, now)
+	name := b.fileName(member, nameTime)
 	path := b.path(name)
 	tempName := "." + b.fileNamePrefix(member) + "new"
 	temp, err := atomicfile.Create(path, atomicfile.Options{Mode: 0o600, TempName: tempName})
@@ -161,7 +166,7 @@ func (b *Manager) writeFile(ctx context.Context, member string, now time.Time) e
 	}
 	defer temp.Discard()
 	buffered := bufio.NewWriter(temp)
-	record, err := b.write(buffered, view)
+	record, err := b.write(buffered, view, created)
 	if err != nil {
 		return err
 	}
