@@ -254,7 +254,7 @@ func (p *place) systemctl(args string) {
 	p.site.t.Helper()
 	switch args {
 	case "daemon-reload":
-	case "stop keycustodian":
+	case "stop keycustodian", "disable --now keycustodian":
 		p.node.Stop()
 	case "restart keycustodian":
 		p.node.Stop()

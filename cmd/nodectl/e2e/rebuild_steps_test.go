@@ -48,9 +48,16 @@ func (r *rebuild) runPrintedCommands() {
 		scp := fmt.Sprintf("scp() { mkdir $3/backups; cp %s $3/backups; }\n", alice.path("custodians.backup"))
 		r.at(strings.ToLower(found[2])).run(scp + found[1])
 	}
+	r.prepareMachines(1)
+}
+
+// prepareMachines generates and runs the script. The page's addresses begin at 10.0.0.firstHost.
+func (r *rebuild) prepareMachines(firstHost int) {
+	r.t.Helper()
+	alice := r.at("alice")
 	command := addressed.FindStringSubmatch(r.page.next("node commands"))[1]
 	for i, name := range r.machines {
-		command = renamed(command, fmt.Sprint("10.0.0.", i+1), r.at(name).node.Addr)
+		command = renamed(command, fmt.Sprint("10.0.0.", firstHost+i), r.at(name).node.Addr)
 	}
 	alice.run(command)
 	// Each call of this ssh stores its command and input at the next machine.

@@ -95,6 +95,9 @@ func (r *repair) logs() {
 }
 
 func (r *repair) quorum() {
+	for _, rebuild := range []string{"scp", "node commands", "sh -e", "disable --now", "cluster setup"} {
+		r.page.next(rebuild) // TestAKeyFromJustBeforeTheLossSurvivesARebuild runs them
+	}
 	r.at("b").destroy()
 	r.at("c").destroy()
 	r.at("a").node.AwaitHealth(func(h api.Health) bool { return !h.Quorum })

@@ -98,13 +98,24 @@ func (e *examination) findQuorum() {
 				active, voters, need, need-active, strings.Join(missing, ", ")),
 			"bring them back, as described for each below. "+
 				"Only if you have confirmed at the machines that they are lost for good, follow "+
-				quorumRepairPage)
+				quorumRepairPage+". "+e.quorumRepairAdvice())
 	case e.leaderHasNoCustodian(): // the host program's leader has no working embedded node; see findHostLog
 	default:
 		e.report(localdevice.VerdictBroken, noNode, "quorum",
 			fmt.Sprintf("no quorum, although %d of %d voters are running and %d are enough", active, voters, need),
 			"fix any network or disk problems listed below; if the nodes have just started, retry in a few seconds")
 	}
+}
+
+// quorumRepairAdvice says which procedure of [quorumRepairPage] suits the cluster.
+func (e *examination) quorumRepairAdvice() string {
+	if e.bestStatus.HostLog != nil {
+		return "These nodes use their host program's log, so it is that program's quorum that you must repair"
+	}
+	return "The short route is a rebuild from the survivor's and the off-site backups, so do not restart the " +
+		"survivor before it has written its last one. A rebuild fences nobody and marks the keys as imported, " +
+		"and you must stop the survivor and replace the clients' cluster files. Use nodectl cluster recover " +
+		"instead if the lost nodes may still run, the nodes are embedded, or keys must not count as imported"
 }
 
 // findHighLatency relays the nodes' warnings that round trips to other members are too slow for their timeouts.
