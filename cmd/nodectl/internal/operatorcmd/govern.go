@@ -2,6 +2,8 @@ package operatorcmd
 
 import (
 	"context"
+	"fmt"
+	"slices"
 
 	"github.com/spf13/cobra"
 
@@ -25,6 +27,9 @@ func runGovernCeremony(
 	return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 		set, err := s.TrustStore().RefreshOperators(ctx)
 		if err != nil {
+			return err
+		}
+		if err := checkRemovedKeysLeave(set, request); err != nil {
 			return err
 		}
 		request.Number = set.Number // the node rejects the request if the operator set has changed since
@@ -69,6 +74,22 @@ func runGovernCeremony(
 		}
 		return ceremonycmd.PrintOpenResult(a, ceremony, nil)
 	})
+}
+
+// checkRemovedKeysLeave returns an error if request adds the key of an operator that it removes from set. The ceremony
+// would only rename that operator, who would retain access although the user expects a removal.
+func checkRemovedKeysLeave(set fsm.OperatorSet, request api.GovernRequest) error {
+	for _, added := range request.Add {
+		current, found := set.Find(fsm.FingerprintOf(added.Public))
+		if !found {
+			continue
+		}
+		if slices.Contains(request.Remove, current.Name) || slices.Contains(request.Remove, added.Fingerprint) {
+			return cli.WithHint("have the new operator generate their own keys with nodectl person new",
+				fmt.Errorf("cannot remove %s, because the key to add for %s is the same key", current.Name, added.Name))
+		}
+	}
+	return nil
 }
 
 // printRemovalEffects lists the changes that remain in effect although ceremony c removed the operators who made

@@ -73,13 +73,21 @@ func ReadOperators(ctx context.Context, a *cli.App, paths []string) ([]api.Opera
 
 func operatorAdd(a *cli.App) *cobra.Command {
 	var name string
+	var remove []string
 	var approvals int
 	f := ceremonycmd.CeremonyFlags{IfChanged: true}
 	c := &cobra.Command{
-		Use:   "add FILE.pub...",
-		Short: "open a ceremony that adds operators",
-		Example: `  nodectl operator add bob.pem.pub
-  nodectl operator add bob.pem.pub carol.pem.pub --approvals 2`,
+		Use:   "add FILE...",
+		Short: "open a ceremony that adds or replaces operators",
+		Long: `Opens a ceremony that adds operators. Each FILE is a .person file from
+nodectl person new, or a public key such as the .pub file from nodectl operator new.
+
+With --remove, the same ceremony also removes an operator, with the effects that the
+help of nodectl operator remove describes. The new operator does not take the removed
+operator's place in approval rules or in the escrow.`,
+		Example: `  nodectl operator add bob.person --wait
+  nodectl operator add bob.pem.pub carol.pem.pub --approvals 2 --wait
+  nodectl operator add dave.person --remove carol --reason "Dave succeeds Carol" --wait`,
 		Args: cobra.MinimumNArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
 			ctx, cancel := a.Context(c)
@@ -87,7 +95,7 @@ func operatorAdd(a *cli.App) *cobra.Command {
 			if name != "" && len(args) > 1 {
 				return cli.UsageErrorf("--name cannot be used with more than one file")
 			}
-			request := api.GovernRequest{Approvals: approvals, CeremonyTerms: f.Terms()}
+			request := api.GovernRequest{Approvals: approvals, Remove: remove, CeremonyTerms: f.Terms()}
 			for _, path := range args {
 				operator, err := readOperator(ctx, a, path, name)
 				if err != nil {
@@ -100,6 +108,9 @@ func operatorAdd(a *cli.App) *cobra.Command {
 	}
 	c.Flags().StringVar(&name, "name", "",
 		"`NAME` of the operator; by default the name stored in the file, or else the file name")
+	c.Flags().StringArrayVar(&remove, "remove", nil,
+		"`NAME` or fingerprint of an operator to remove in the same ceremony; repeatable")
+	cli.RejectEmpty(c, "remove")
 	c.Flags().IntVar(&approvals, "approvals", 0, "new `NUMBER` of approvals that a ceremony needs; 0 means no change")
 	f.Register(c)
 	return a.WithExpiresWarning(c)
