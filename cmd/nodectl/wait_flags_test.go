@@ -2,12 +2,75 @@ package main
 
 import (
 	"errors"
+	"slices"
+	"strings"
 	"testing"
 
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 )
+
+// withoutWait lists the commands that never wait for approvals. Any other command must have --wait, so
+// whoever adds one has to decide whether it can need approvals.
+var withoutWait = []string{
+	// Their approvals are files that are signed offline.
+	"cluster recover", "cluster restore", "cluster resume",
+	// They give approvals.
+	"approve", "ceremony approve", "plan approve", "operator sign",
+	// They need none.
+	"audit", "audit verify", "ceremony deny", "ceremony list", "ceremony show", "ceremony watch", "client list",
+	"client new", "client remove", "cluster accept", "cluster backup", "cluster backup extract",
+	"cluster backup fetch", "cluster backup inspect", "cluster diagnose", "cluster init", "cluster join",
+	"cluster leave", "cluster members", "cluster reconnect", "cluster refresh", "cluster rotate-key",
+	"cluster token list", "cluster token remove", "cluster upgrade", "completion", "completion bash",
+	"completion fish", "completion powershell", "completion zsh", "console", "conventions", "demo", "dev",
+	"device doctor", "device emulate", "device enroll", "device enter pin", "device enter seal",
+	"device enter so-pin", "device info", "device init", "device list", "device mechanisms", "device objects",
+	"device pin change", "device pin unblock", "device quarantine", "device reseal", "device retire", "device speed",
+	"dkek check", "dkek status", "export", "help", "key attest", "key certificate remove", "key certificate set",
+	"key certificate show", "key create", "key destroy-except", "key disable", "key encrypt", "key import-backup",
+	"key labels", "key list", "key public", "key rotate", "key rule list", "key rule show", "key schedule",
+	"key show", "key undelete", "key verify", "manual", "node commands", "node prepare", "node profile", "node setup",
+	"operator accept", "operator list", "operator made", "operator new", "operator pin", "person new", "plan cancel",
+	"plan list", "plan show", "random", "run", "seal check", "seal copy", "seal enter", "seal new", "version",
+}
+
+func TestEveryCommandThatCanNeedApprovalsHasWait(t *testing.T) {
+	unused := slices.Clone(withoutWait)
+	eachCommand(func(c *cobra.Command) {
+		name := strings.TrimPrefix(c.CommandPath(), "nodectl ")
+		if !c.HasParent() || strings.HasSuffix(c.Use, " VERB") {
+			return
+		}
+		hasWait := c.Flags().Lookup("wait") != nil
+		switch listed := slices.Contains(withoutWait, name); {
+		case !listed && !hasWait:
+			t.Errorf("%s has no --wait: add the flag if the command can need approvals, or else list it in withoutWait", name)
+		case listed && !hasWait:
+			unused = slices.DeleteFunc(unused, func(entry string) bool { return entry == name })
+		}
+	})
+	if len(unused) > 0 {
+		t.Errorf("remove %q from withoutWait: there are no such commands without --wait", unused)
+	}
+}
+
+func TestPlansCannotBeToldNotToWait(t *testing.T) {
+	eachCommand(func(c *cobra.Command) {
+		if c.Flags().Lookup("plan-out") == nil {
+			return
+		}
+		for flag, wantRefusal := range map[string]bool{"--wait": false, "--wait=false": true} {
+			if err := c.ParseFlags([]string{flag}); err != nil {
+				t.Fatalf("%s: %v", c.CommandPath(), err)
+			}
+			if err := c.PreRunE(c, nil); errors.As(err, new(*cli.UsageError)) != wantRefusal {
+				t.Errorf("%s %s: %v", c.CommandPath(), flag, err)
+			}
+		}
+	})
+}
 
 func TestCommandsWithApprovalsTakeBothWaitFlags(t *testing.T) {
 	eachCommand(func(c *cobra.Command) {

@@ -100,6 +100,15 @@ func RunCeremony[R any](
 	})
 }
 
+// AwaitApproval waits until a ceremony that an earlier command opened is approved, and returns its new state. If
+// approvals are missing, it first prints the command that the approvers must run.
+func AwaitApproval(ctx context.Context, s *cli.Session, c api.Ceremony) (api.Ceremony, error) {
+	if c.State == api.CeremonyOpen {
+		s.App.Infof("approvals are missing: ask the approvers to run nodectl ceremony approve %s", c.ID)
+	}
+	return s.Operator().WaitFor(ctx, c, api.CeremonyApproved)
+}
+
 func ceremonyShow(a *cli.App) *cobra.Command {
 	var savePath string
 	c := &cobra.Command{

@@ -73,7 +73,7 @@ func (a *App) WithApprovalProgress(c *cobra.Command) *cobra.Command {
 		var apiErr *api.Error
 		if errors.As(err, &apiErr) && apiErr.Pending != nil {
 			return WithHint("approvers run nodectl ceremony approve "+apiErr.Pending.Ceremony+
-				"; then repeat this command, or add --wait to it", err)
+				"; repeat this command with --wait, and it completes once they have approved", err)
 		}
 		return err
 	}

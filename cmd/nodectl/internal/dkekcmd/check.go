@@ -133,7 +133,7 @@ func enterEscrowFiles(a *cli.App, c *cobra.Command, kind fsm.CeremonyKind, f esc
 		return cli.UsageErrorf("--with must list everyone who enters an escrow file (at least 2 people); " +
 			"nodectl dkek check shows their names")
 	}
-	return enterAndWait(a, c, func(ctx context.Context, op *operator.Operator) (_ api.Ceremony, err error) {
+	return enterAndWait(a, c, kind, func(ctx context.Context, op *operator.Operator) (_ api.Ceremony, err error) {
 		files := make([]operator.EscrowFile, len(f.files))
 		for i, name := range f.files {
 			if files[i], err = a.ReadEscrow(ctx, name, f.identities[i]); err != nil {

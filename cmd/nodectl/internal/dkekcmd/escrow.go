@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/personcmd"
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/dkek/escrow"
+	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator"
 )
@@ -107,7 +108,7 @@ func writeEscrowFiles(a *cli.App, c *cobra.Command, dir string) error {
 		Person string `json:"person"`
 		File   string `json:"file"`
 	}
-	return withSocketSession(a, c, func(ctx context.Context, s *cli.Session) error {
+	return withSocketSession(a, c, fsm.CeremonyEscrow, func(ctx context.Context, s *cli.Session) error {
 		ceremony, paths, err := s.Operator().WriteEscrowFiles(ctx, dir)
 		if err != nil {
 			return err
@@ -126,17 +127,4 @@ func writeEscrowFiles(a *cli.App, c *cobra.Command, dir string) error {
 			}
 		})
 	})
-}
-
-// withSocketSession calls fn with a session on the local node's Unix socket.
-func withSocketSession(a *cli.App, c *cobra.Command, fn func(context.Context, *cli.Session) error) error {
-	ctx, cancel := a.Context(c)
-	defer cancel()
-	socket, err := a.SocketClient()
-	if err != nil {
-		return err
-	}
-	s := &cli.Session{Client: socket, App: a}
-	defer s.Close()
-	return fn(ctx, s)
 }

@@ -131,7 +131,7 @@ func enterShareFiles(
 	if err != nil {
 		return err
 	}
-	return enterAndWait(a, c, func(ctx context.Context, op *operator.Operator) (api.Ceremony, error) {
+	return enterAndWait(a, c, kind, func(ctx context.Context, op *operator.Operator) (api.Ceremony, error) {
 		return op.EnterShares(ctx, kind, len(files), func(ctx context.Context) ([]*secret.Bytes, error) {
 			return decryptShareFiles(ctx, a, files, contents, sources)
 		})
@@ -141,9 +141,10 @@ func enterShareFiles(
 // enterAndWait calls enter to pass shares to the local node, waits for the ceremony to complete, and prints the
 // DKEK's key check value (KCV).
 func enterAndWait(
-	a *cli.App, c *cobra.Command, enter func(context.Context, *operator.Operator) (api.Ceremony, error),
+	a *cli.App, c *cobra.Command, kind fsm.CeremonyKind,
+	enter func(context.Context, *operator.Operator) (api.Ceremony, error),
 ) error {
-	return withSocketSession(a, c, func(ctx context.Context, s *cli.Session) error {
+	return withSocketSession(a, c, kind, func(ctx context.Context, s *cli.Session) error {
 		op := s.Operator()
 		ceremony, err := enter(ctx, op)
 		if err != nil {

@@ -56,7 +56,7 @@ else can, because the approvals are tied to your key. Each download is audited.`
 						return trust.ErrCeremonyMismatch
 					}
 					if wait, _ := c.Flags().GetBool("wait"); wait {
-						if opened, err = s.Operator().WaitFor(ctx, opened, api.CeremonyApproved); err != nil {
+						if opened, err = ceremonycmd.AwaitApproval(ctx, s, opened); err != nil {
 							return err
 						}
 					}

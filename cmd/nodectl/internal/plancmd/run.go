@@ -37,7 +37,8 @@ type Flags struct {
 	planOutPath, escrowKeyPath string // --plan-out and --identity
 }
 
-// Register adds the flags of a command that creates a plan.
+// Register adds the flags of a command that creates a plan, and replaces c.PreRunE to validate them. Such a command
+// always waits. It accepts --wait so that the flag works with every command that needs approvals.
 func (f *Flags) Register(a *cli.App, c *cobra.Command) {
 	c.Flags().StringVar(&f.Reason, "reason", "", "`TEXT` shown to the approvers and recorded in the audit log")
 	cli.SecondsVar(c.Flags(), &f.Expires, "expires", 24*time.Hour,
@@ -45,6 +46,13 @@ func (f *Flags) Register(a *cli.App, c *cobra.Command) {
 	c.Flags().BoolVar(&f.DryRun, "dry-run", false, "show the plan, and change nothing")
 	c.Flags().StringVar(&f.planOutPath, "plan-out", "", "also write the signed plan to `FILE`, for nodectl approve")
 	cli.MarkOutputFlags(c, "plan-out")
+	wait := c.Flags().Bool("wait", false, "wait for approvals, and run the plan to its end (the default)")
+	c.PreRunE = func(c *cobra.Command, _ []string) error {
+		if c.Flags().Changed("wait") && !*wait {
+			return cli.UsageErrorf("--wait cannot be turned off, because a plan advances only while this command runs")
+		}
+		return nil
+	}
 	addConfirmFlags(a, c)
 }
 

@@ -1,0 +1,40 @@
+package e2e
+
+import (
+	"regexp"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+)
+
+// With --wait, a command that continues an earlier command's ceremony can start before the approval. It prints what the
+// approvers must run, and completes without being repeated.
+func TestASecondStepWaitsForApprovals(t *testing.T) {
+	testtier.Long(t)
+	t.Parallel()
+	s := newSite(t)
+	alice, bob := s.at("alice"), s.at("bob")
+	dev := s.at("dev").start("nodectl dev --nodes 1 --dir /tmp/tutorial").await(regexp.MustCompile(`(?m)^ready$`))
+	defer func() { dev.interrupt().result() }()
+	for _, p := range []*place{alice, bob} {
+		p.run("nodectl person new --no-passphrase " + p.name + "\n. /tmp/tutorial/env\nnodectl operator add " + p.name + ".person --wait\n" +
+			"cp $NODECTL_CLUSTER cluster.json\nexport NODECTL_KEY=$PWD/" + p.name + ".pem NODECTL_CLUSTER=$PWD/cluster.json")
+	}
+	bob.carry(alice, "bob.person")
+	alice.run("nodectl key create k --type ecdsa-p256\nnodectl operator policy --approvals 2 --wait")
+
+	const onNode = "nodectl --addr unix:/tmp/tutorial/node-1/socket "
+	for _, steps := range []struct{ first, second, file string }{
+		{"dkek escrow --threshold 2 alice.person bob.person", onNode + "dkek escrow .", "bob.escrow"},
+		{"key export k --out k.key --no-wait", "nodectl key export --ceremony $(cat id) --out k.key", "k.key"},
+	} {
+		alice.run("nodectl " + steps.first + " > id")
+		if output, err := alice.start(steps.second).result(); err == nil {
+			t.Fatalf("%s succeeded without approvals:\n%s", steps.second, output)
+		}
+		waiting := alice.start(steps.second + " --wait").await(approval)
+		bob.run("nodectl approve " + approval.FindStringSubmatch(waiting.output)[1])
+		waiting.wait()
+		alice.run("test -s " + steps.file)
+	}
+}
