@@ -17,7 +17,8 @@ import (
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
-// All examples in the help and in the code blocks of the manual are valid command lines.
+// All examples in the help and in the code blocks of the manual are valid command lines. Those that usually
+// need approvals show --wait, unless the command waits by default.
 func TestExamplesAreUnderstood(t *testing.T) {
 	testtier.Long(t)
 	var pages []string
@@ -34,6 +35,9 @@ func TestExamplesAreUnderstood(t *testing.T) {
 			found++
 			if err := checkCommand(args); err != nil {
 				t.Errorf("%s: nodectl %s: %v", place, strings.Join(args, " "), err)
+			}
+			if line := strings.Join(args, " "); usuallyNeedsApprovals.MatchString(line) && !waitFlag.MatchString(line) {
+				t.Errorf("%s: nodectl %s: add --wait", place, line)
 			}
 		}
 	}
@@ -75,6 +79,10 @@ var (
 	substitution = regexp.MustCompile(`\$\([^()]*\)`)
 	// Output and comments have sentences that name the program.
 	sentence = regexp.MustCompile(`(?:^| )(?:#|//) .*|^\s*(?:nodectl|hint|warning|note|fix): .*`)
+
+	usuallyNeedsApprovals = regexp.MustCompile(`^(client (add|set|unlimit)|cluster token( -|$)|` +
+		`device (replace|wipe|quarantine delete)|key (rule (set|remove)|request|set )|operator (add|remove|policy -))`)
+	waitFlag = regexp.MustCompile(` --(no-)?wait\b`)
 )
 
 // commandsIn returns the arguments of each call of nodectl in the fenced and indented blocks of a page.

@@ -64,7 +64,7 @@ func TestRootCA(t *testing.T) {
 
 			alice.run(guide.next("key csr"))
 			issue := guide.next("--csr issuing.csr")
-			if _, err := approveAll(alice.start(issue), "example.org").result(); err == nil {
+			if _, err := approveAll(alice.start(strings.Replace(issue, " --wait", "", 1)), "example.org").result(); err == nil {
 				t.Error("the root signs without approvals")
 			}
 			alice.run(issue + "\ntest ! -e issuing.crt.pending")

@@ -116,7 +116,7 @@ func (s *server) explainDenial(ctx context.Context, apiErr *api.Error, verb api.
 		otherVerbs = ` It also needs "create" to create a key, "sign" to sign, and "manage" to change or delete a key.`
 	}
 	return refuse(http.StatusForbidden, "permission denied: %s. %s needs the permission %q for %s.%s An operator can "+
-		"grant it with nodectl client set %s --add-verbs %s. If the client's prefixes do not cover the key, "+
+		"grant it with nodectl client set %s --add-verbs %s --wait. If the client's prefixes do not cover the key, "+
 		"use --add-prefix %s",
 		apiErr.Message, subject, verb, name, otherVerbs, clientName, verb, prefix)
 }

@@ -127,7 +127,7 @@ func acceptMount(s *server, _ context.Context, q *request) (*response, error) {
 	}
 	if !s.identity.mayUseMount(path) {
 		return nil, refuse(http.StatusForbidden, "permission denied: the client has no access to keys under %.140q: "+
-			"an operator can grant it with nodectl client set NAME --add-prefix PREFIX",
+			"an operator can grant it with nodectl client set NAME --add-prefix PREFIX --wait",
 			path+"/")
 	}
 	settings, err := q.newMountSettings()

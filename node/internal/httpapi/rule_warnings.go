@@ -23,7 +23,7 @@ func ruleWarnings(w *warnings, view *fsm.View, operators fsm.OperatorSet, now in
 		case left < rule.Rule.Approvals && left < len(view.ApproversAt(rule.Rule, operators, 0)):
 			// No approver has expired at time 0, so expiry explains at least part of the shortage.
 			w.addf(api.TopicRule, "key %s cannot be used: it needs the approval of %s, "+
-				"but too many approvers have expired. To renew one, run nodectl client set NAME --valid-for DURATION",
+				"but too many approvers have expired. To renew one, run nodectl client set NAME --valid-for DURATION --wait",
 				rule.Name, rule.Rule)
 		case left < rule.Rule.Approvals && len(rule.Rule.Clients) > 0:
 			// The rule's approvers include clients as well as operators, so the advice covers both.
@@ -61,7 +61,7 @@ func ruleWarnings(w *warnings, view *fsm.View, operators fsm.OperatorSet, now in
 	if strictest != nil && strictest.Rule.Approvals > operators.Approvals {
 		w.addf(api.TopicWeakness,
 			"key %s needs %d approvals, but any %d of the operators together can bypass that by obtaining the DKEK, "+
-				"which decrypts every key. To prevent that, run nodectl operator policy --approvals %[2]d",
+				"which decrypts every key. To prevent that, run nodectl operator policy --approvals %[2]d --wait",
 			strictest.Name, strictest.Rule.Approvals, operators.Approvals)
 	}
 }

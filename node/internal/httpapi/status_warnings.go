@@ -219,16 +219,16 @@ func configurationWarnings(w *warnings, view *fsm.View, cluster *fsm.Cluster) {
 	operators, approvals := len(cluster.Operators.Operators), cluster.Operators.Approvals
 	w.addIf(api.TopicWeakness, approvals == 1,
 		"a single operator can extract every key, because ceremonies require only one approval. "+
-			"Once there are three operators, run nodectl operator policy --approvals 2")
+			"Once there are three operators, run nodectl operator policy --approvals 2 --wait")
 	w.addIf(api.TopicWeakness, operators > 1 && !cluster.Policy.DualControl,
 		"dual control is off: one operator can add clients and nodes, and destroy a key immediately. "+
-			"To turn it on, run nodectl operator policy --dual-control")
+			"To turn it on, run nodectl operator policy --dual-control --wait")
 	w.addIf(api.TopicWeakness, approvals == 1 && cluster.Policy.DualControl,
 		"dual control does not restrain an operator while only one approval is required: "+
-			"run nodectl operator policy --approvals 2")
+			"run nodectl operator policy --approvals 2 --wait")
 	w.addIf(api.TopicWeakness, approvals == operators,
 		"losing one operator key would block all ceremonies, because every operator (%d in total) must approve. "+
-			"Add a spare operator with nodectl operator add FILE.pub",
+			"Add a spare operator with nodectl operator add FILE.pub --wait",
 		operators)
 }
 
@@ -312,6 +312,6 @@ func deviceWarning(name string, reported *fsm.Device) string {
 	case state == device.StateGone:
 		return fmt.Sprintf("%s: its device does not respond: see nodectl device info --node %s", name, name)
 	}
-	return fmt.Sprintf("%s: its device (%s) does not hold the DKEK: run nodectl device replace --node %s --reason TEXT",
+	return fmt.Sprintf("%s: its device (%s) does not hold the DKEK: run nodectl device replace --node %s --reason TEXT --wait",
 		name, reported.State, name)
 }

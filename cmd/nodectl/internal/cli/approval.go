@@ -88,7 +88,7 @@ func (a *App) WithExpiresWarning(c *cobra.Command) *cobra.Command {
 			a.Infof("warning: --expires limits only the time for approvals: " +
 				"the permission or change itself does not expire, and stays until somebody undoes it")
 			if ran.Flag("valid-for") != nil {
-				a.Infof("warning: to make the client expire, run nodectl client set NAME --valid-for DURATION")
+				a.Infof("warning: to make the client expire, run nodectl client set NAME --valid-for DURATION --wait")
 			}
 		}
 	}

@@ -50,9 +50,9 @@ can run the command again after approval or an interruption. --issuer creates a 
 for any JWT with the specified issuer, audience and claims. NAME is its Vault role.
 
 Permissions: create sign verify encrypt decrypt derive mac rotate manage list random.`,
-		Example: `  nodectl client add --name app --public app.pem.pub --role user --prefix db/ --verbs sign,verify,list
-  nodectl client add --name reviewer --public reviewer.pem.pub --role auditor
-  nodectl client add --name web --token --valid-for 90d --out web.token --prefix transit/ --verbs all`,
+		Example: `  nodectl client add --name app --public app.pem.pub --role user --prefix db/ --verbs sign,verify,list --wait
+  nodectl client add --name reviewer --public reviewer.pem.pub --role auditor --wait
+  nodectl client add --name web --token --valid-for 90d --out web.token --prefix transit/ --verbs all --wait`,
 		Args: cobra.MaximumNArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
 			if len(args) == 1 { // like "operator add", accept the key file as an argument

@@ -125,8 +125,8 @@ func clientUnlimit(a *cli.App) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "unlimit CLIENT [KEY]",
 		Short: "remove a client's limit on a key or a prefix",
-		Example: `  nodectl client unlimit ci release
-  nodectl client unlimit app --prefix db/`,
+		Example: `  nodectl client unlimit ci release --wait
+  nodectl client unlimit app --prefix db/ --wait`,
 		Args: cobra.RangeArgs(1, 2),
 		RunE: func(c *cobra.Command, args []string) error {
 			ctx, cancel := a.Context(c)

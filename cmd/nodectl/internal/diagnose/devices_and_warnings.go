@@ -110,7 +110,7 @@ func (e *examination) deviceProblem(name string, d api.DeviceDetails) (what, fix
 	if d.Why != "" {
 		why = ": " + d.Why
 	}
-	replace := "nodectl device replace --node " + name + ` --reason "new device"`
+	replace := "nodectl device replace --node " + name + ` --reason "new device" --wait`
 	hasOtherDKEK := d.KCV != "" && d.KCV != e.bestStatus.DKEK.KCV
 
 	switch {

@@ -98,7 +98,7 @@ func exportKey(ctx context.Context, s *cli.Session, ref, out string, f ceremonyc
 		if opened.State == api.CeremonyApproved {
 			state = "the export is approved, but --no-wait writes no file; to download it, run"
 		}
-		s.App.Infof("%s: nodectl key export --ceremony %s --out %s", state, opened.ID, out)
+		s.App.Infof("%s: nodectl key export --ceremony %s --out %s --wait", state, opened.ID, out)
 		return s.App.PrintResult(opened, func(w io.Writer) { cli.Row(w, opened.ID) })
 	}
 	if opened, err = op.WaitFor(ctx, opened, api.CeremonyApproved); err != nil {

@@ -47,9 +47,9 @@ verify an approver's key, specify the approver as NAME=FINGERPRINT.
 
 Approvers may approve their own requests, unless you pass --exclude-asker. Requesters
 are identified by their key, so a person who uses a second key is not recognised.`,
-		Example: `  nodectl key rule set root-ca --approvals 2
-  nodectl key rule set root-ca --approvals 2 --approvers alice,bob,carol
-  nodectl key rule set release --approvals 1 --approvers bob,dana --exclude-asker`,
+		Example: `  nodectl key rule set root-ca --approvals 2 --wait
+  nodectl key rule set root-ca --approvals 2 --approvers alice,bob,carol --wait
+  nodectl key rule set release --approvals 1 --approvers bob,dana --exclude-asker --wait`,
 		RunE: func(c *cobra.Command, args []string) error {
 			if request.Approvals < 1 {
 				return cli.WithHint("to remove a rule, run nodectl key rule remove NAME",
@@ -76,7 +76,7 @@ func ruleRemove(a *cli.App) *cobra.Command {
 	c := &cobra.Command{
 		Use: "remove NAME", Short: "remove a key's rule", Args: cobra.ExactArgs(1),
 		Long:    "Opens a ceremony that removes a key's approval rule. The rule's approvers must\napprove the removal.",
-		Example: `  nodectl key rule remove root-ca --reason "retired"`,
+		Example: `  nodectl key rule remove root-ca --reason "retired" --wait`,
 		RunE: func(c *cobra.Command, args []string) error {
 			return changeRule(a, c, api.KeyRuleRequest{Key: args[0]}, f)
 		},

@@ -181,7 +181,7 @@ func (s DeviceSummary) checkDKEK() Finding {
 	case hsm.SharesMissing:
 		f.Verdict, f.Fix = VerdictWarning,
 			"nodectl dkek create or dkek import, for a new cluster. "+
-				"If the cluster has a DKEK, run nodectl device replace --node NODE --reason TEXT"
+				"If the cluster has a DKEK, run nodectl device replace --node NODE --reason TEXT --wait"
 	case hsm.NoBackup: // initialised without a DKEK, so no key can be wrapped
 		f.Verdict, f.Fix = VerdictBroken, "nodectl device init --device URI, which deletes its keys"
 		if devicekind.Named(s.Kind).SharedWithOthers { // another program has initialised the token
@@ -218,7 +218,7 @@ func (s DeviceSummary) CheckSOPINTries() Finding {
 		f.Verdict, f.What = VerdictUnchecked, "not reported by the device"
 	case s.SOTries == 0:
 		f.Verdict, f.What, f.Fix = VerdictBroken, "the SO-PIN is permanently blocked",
-			"connect a blank device, then run nodectl device replace --node NODE --reason TEXT"
+			"connect a blank device, then run nodectl device replace --node NODE --reason TEXT --wait"
 	case s.SOTries <= fewTries:
 		f.Verdict, f.Fix = VerdictWarning, "find the correct SO-PIN before you try again, or plan to replace the device"
 	}

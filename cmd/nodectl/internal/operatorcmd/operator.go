@@ -132,7 +132,7 @@ rules that include this operator (see nodectl key rule list).
 The removal revokes the operator's join tokens. The clients, pending deletions and
 members that the operator added remain. This command lists them, and so does
 nodectl operator made.`,
-		Example: `  nodectl operator remove bob --reason "left the company"`,
+		Example: `  nodectl operator remove bob --reason "left the company" --wait`,
 		Args:    cobra.MinimumNArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
 			request := api.GovernRequest{Approvals: approvals, Remove: args, CeremonyTerms: f.Terms()}
