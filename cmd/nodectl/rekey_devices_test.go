@@ -4,7 +4,6 @@ package main
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"os"
@@ -123,9 +122,7 @@ func TestRekeyOfMixedDevices(t *testing.T) {
 		return regexp.MustCompile(`smartcard-hsm +\S+ +ready`).MatchString(d.Must("device", "list"))
 	})
 	var status api.Status
-	if err := json.Unmarshal([]byte(d.Must("cluster", "status", "-o", "json")), &status); err != nil {
-		t.Fatal(err)
-	}
+	d.MustJSON(&status, "cluster", "status")
 	d.Must("--addr", status.Members[1].APIAddress, "key", "create", "ec", "--type", "ecdsa-p256") // in the token
 	d.Must("--addr", status.Members[2].APIAddress, "key", "create", "card", "--type", "ecdsa-p256")
 	d.Must("--addr", status.Members[0].APIAddress, "key", "create", "aes", "--type", "aes-256")
@@ -145,9 +142,7 @@ func TestRekeyOfMixedDevices(t *testing.T) {
 		}
 	}()
 	d.Eventually("every device has proven all keys that it can hold", func() bool {
-		if err := json.Unmarshal([]byte(d.Must("device", "list", "-o", "json")), &list); err != nil {
-			t.Fatal(err)
-		}
+		d.MustJSON(&list, "device", "list")
 		return !slices.ContainsFunc(list.Devices, func(device api.Device) bool {
 			return device.Restored == nil || device.Restored.Done == 0 || device.Restored.Done+device.Restored.Unable != 4 || device.KCV != list.Devices[0].KCV
 		})
@@ -178,9 +173,7 @@ func TestTheSoftwareMemberLeavesAClusterOfTokens(t *testing.T) {
 	}
 	d := proctest.StartDev(t, program, filepath.Join(t.TempDir(), "d"), "--device", "soft,pkcs11,pkcs11")
 	var status api.Status
-	if err := json.Unmarshal([]byte(d.Must("cluster", "status", "-o", "json")), &status); err != nil {
-		t.Fatal(err)
-	}
+	d.MustJSON(&status, "cluster", "status")
 	d.Must("--addr", status.Members[0].APIAddress, "key", "create", "moves", "--type", "ecdsa-p256")
 	d.Must("--addr", status.Members[0].APIAddress, "key", "create", "stays", "--type", "ed25519")
 	remove := []string{"cluster", "change", "--remove", "node-1", "--yes", "--dir", d.Path("")}

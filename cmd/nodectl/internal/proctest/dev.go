@@ -2,6 +2,7 @@ package proctest
 
 import (
 	"bytes"
+	"encoding/json"
 	"errors"
 	"os"
 	"os/exec"
@@ -120,6 +121,24 @@ func (d *Dev) Must(args ...string) string {
 		d.T.Fatalf("nodectl %s: exit %d: %s", strings.Join(args, " "), code, out)
 	}
 	return out
+}
+
+// MustJSON runs nodectl with -o json, and decodes its stdout into result. Unlike [Dev.Must], it ignores stderr, to
+// which a slow command prints its progress.
+func (d *Dev) MustJSON(result any, args ...string) {
+	d.T.Helper()
+	c := exec.Command(d.Program, append(args, "-o", "json")...)
+	c.Env = append(os.Environ(), d.Env()...)
+	var stderr strings.Builder
+	c.Stderr = &stderr
+	out, err := c.Output()
+	d.output.keep(string(out) + stderr.String())
+	if err == nil {
+		err = json.Unmarshal(out, result)
+	}
+	if err != nil {
+		d.T.Fatalf("nodectl %s: %v: %s", strings.Join(args, " "), err, stderr.String())
+	}
 }
 
 func (d *Dev) Path(name string) string { return filepath.Join(d.Dir, name) }
