@@ -52,8 +52,15 @@ func LostDeviceWarning(member, serial string) string {
 	return fmt.Sprintf("%s uses device %s, which is recorded as lost and would get the DKEK", member, serial)
 }
 
-// LostDeviceRemedy returns the advice for an error of [LostDevices.Check].
+// LostDeviceRemedy returns the advice for an error of [LostDevices.Check]. Its text must not change, because a
+// holder's refusal can be stored in the detail of a failed ceremony.
 func LostDeviceRemedy(member, serial string) string {
+	return fmt.Sprintf("replace that device or remove %s first; if the device was not lost, cancel any open ceremony "+
+		"or plan for this step, and repeat the command with --reason %q", member, marker.NotLost(serial))
+}
+
+// LostDeviceHint is like [LostDeviceRemedy], but names nodectl's flag. It is for errors that are never stored.
+func LostDeviceHint(member, serial string) string {
 	return fmt.Sprintf("replace that device or remove %s first; if the device was not lost, cancel any open ceremony "+
 		"or plan for this step, and repeat the command with --not-lost %s, which adds %q to its reason",
 		member, words.ShellQuote(serial), marker.NotLost(serial))

@@ -64,7 +64,7 @@ func NoLostDeviceGetsDKEK(status api.Status, reason string, getsDKEK func(nodeID
 // declares that this device is not lost, the device is accepted. See [safety.LostDevices.Check].
 func DeviceNotLost(lost safety.LostDevices, memberName, serial, reason string) error {
 	if err := lost.Check(memberName, serial, reason); err != nil {
-		return session.NewBlocked(session.GuardOrder, safety.LostDeviceRemedy(memberName, serial), err)
+		return session.NewBlocked(session.GuardOrder, safety.LostDeviceHint(memberName, serial), err)
 	}
 	return nil
 }
