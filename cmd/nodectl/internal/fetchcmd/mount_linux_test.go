@@ -24,7 +24,7 @@ import (
 func watchLikeAMount(t *testing.T, dir string) (check func()) {
 	fd, err := unix.InotifyInit1(unix.IN_NONBLOCK | unix.IN_CLOEXEC)
 	if err != nil {
-		t.Skip("inotify is unavailable:", err)
+		t.Fatal("inotify is unavailable:", err)
 	}
 	t.Cleanup(func() { unix.Close(fd) })
 	const watched = unix.IN_CREATE | unix.IN_CLOSE_WRITE | unix.IN_ACCESS | unix.IN_MOVED_FROM
