@@ -107,7 +107,7 @@ func (e *examination) findQuorum() {
 	}
 }
 
-// quorumRepairAdvice says which procedure of [quorumRepairPage] suits the cluster.
+// quorumRepairAdvice returns advice on which procedure of [quorumRepairPage] applies to the cluster.
 func (e *examination) quorumRepairAdvice() string {
 	if e.bestStatus.HostLog != nil {
 		return "These nodes use their host program's log, so it is that program's quorum that you must repair"
