@@ -2,6 +2,7 @@ package main
 
 import (
 	"fmt"
+	"slices"
 	"strings"
 	"testing"
 
@@ -12,12 +13,32 @@ import (
 	"github.com/keycustodian/keycustodian/internal/dev/testpage"
 )
 
+// sharedFlags defines the groups of flags that the page describes only once. A group consists of the flags that two
+// typical commands have in common, with the same description and default.
+var sharedFlags = []struct{ title, first, second string }{
+	{"Flags of a change or key operation", "client add", "client unlimit"},
+	{"Flags of a ceremony", "device replace", "dkek escrow"},
+	{"Flags of a plan", "apply", "cluster change"},
+	{"Flags of a local device", "device info", "device objects"},
+	{"Flags of a new key", "key create", "key import-ca"},
+	{"Flags of a node", "run", "cluster restore"},
+}
+
+// A flagRow is a flag as the page shows it. Flags that have the same name but differ in meaning are unequal.
+type flagRow struct{ name, synopsis, meaning string }
+
+type flagGroup struct {
+	title string
+	flags []flagRow
+}
+
 func TestReferenceOfCommands(t *testing.T) {
+	groups := flagGroups(t)
 	index := [][]string{{"command", "for"}}
 	var sections strings.Builder
 	eachCommand(func(c *cobra.Command) {
 		if !c.HasParent() {
-			fmt.Fprintf(&sections, "## Flags of all commands\n\n%s", flagTable(c))
+			fmt.Fprintf(&sections, "## Flags of all commands\n\n%s", flagTable(flagRows(c)))
 			return
 		}
 		level, name := "###", strings.TrimPrefix(c.CommandPath(), "nodectl ")
@@ -25,14 +46,76 @@ func TestReferenceOfCommands(t *testing.T) {
 			level = "##"
 			index = append(index, []string{fmt.Sprintf("[`%s`](#%[1]s)", name), testpage.Text(c.Short)})
 		}
-		fmt.Fprintf(&sections, "%s %s\n\n`%s`: %s\n\n%s", level, name, strings.TrimSuffix(c.UseLine(), " [flags]"), testpage.Text(c.Short), flagTable(c))
+		fmt.Fprintf(&sections, "%s %s\n\n`%s`: %s\n\n%s", level, name, strings.TrimSuffix(c.UseLine(), " [flags]"),
+			testpage.Text(c.Short), describeFlags(flagRows(c), groups))
 	})
+	sections.WriteString("## Shared flags\n\nA command accepts only those flags of a group that its own section names.\n\n")
+	for _, group := range groups {
+		fmt.Fprintf(&sections, "### %s\n\n%s", group.title, flagTable(group.flags))
+	}
 	testpage.Check(t, "commands.md", "commands", testpage.Table(index)+"\n"+sections.String())
 }
 
-// flagTable returns the command's own flags, or nothing if it has none.
-func flagTable(c *cobra.Command) string {
+// flagGroups returns the groups that sharedFlags defines.
+func flagGroups(t *testing.T) (groups []flagGroup) {
+	flags := map[string][]flagRow{}
+	eachCommand(func(c *cobra.Command) { flags[strings.TrimPrefix(c.CommandPath(), "nodectl ")] = flagRows(c) })
+	for _, shared := range sharedFlags {
+		common, _ := partitionFlags(flags[shared.first], flags[shared.second])
+		if len(common) == 0 {
+			t.Fatalf("%s and %s have no flag in common: correct sharedFlags", shared.first, shared.second)
+		}
+		groups = append(groups, flagGroup{shared.title, common})
+	}
+	return groups
+}
+
+// describeFlags returns a table of the flags that are a command's own, followed by the names of those that it shares.
+func describeFlags(flags []flagRow, groups []flagGroup) string {
+	var references strings.Builder
+	for _, group := range groups {
+		shared, own := partitionFlags(flags, group.flags)
+		// One match does not identify a group: --no-wait belongs to changes and ceremonies, but agent has it too.
+		if len(shared) < 2 {
+			continue
+		}
+		var names []string
+		for _, flag := range shared {
+			names = append(names, testpage.Code(flag.name))
+		}
+		anchor := strings.ReplaceAll(strings.ToLower(group.title), " ", "-")
+		fmt.Fprintf(&references, "[%s](#%s): %s.\n\n", group.title, anchor, strings.Join(names, ", "))
+		flags = own
+	}
+	return flagTable(flags) + references.String()
+}
+
+// partitionFlags splits flags into those that are in group and those that are not.
+func partitionFlags(flags, group []flagRow) (inside, outside []flagRow) {
+	for _, flag := range flags {
+		if slices.Contains(group, flag) {
+			inside = append(inside, flag)
+		} else {
+			outside = append(outside, flag)
+		}
+	}
+	return inside, outside
+}
+
+// flagTable returns a table of the flags, or nothing if there are none.
+func flagTable(flags []flagRow) string {
+	if len(flags) == 0 {
+		return ""
+	}
 	rows := [][]string{{"flag", "meaning"}}
+	for _, flag := range flags {
+		rows = append(rows, []string{testpage.Code(flag.synopsis), flag.meaning})
+	}
+	return testpage.Table(rows) + "\n"
+}
+
+// flagRows returns the visible flags of a command, except those that it inherits.
+func flagRows(c *cobra.Command) (rows []flagRow) {
 	c.LocalFlags().VisitAll(func(f *pflag.Flag) {
 		if f.Hidden || f.Name == "help" {
 			return
@@ -46,10 +129,7 @@ func flagTable(c *cobra.Command) string {
 		if otherwise := help.FlagDefault(f); otherwise != "" {
 			usage += " (default " + testpage.Code(otherwise) + ")"
 		}
-		rows = append(rows, []string{testpage.Code(name), usage})
+		rows = append(rows, flagRow{"--" + f.Name, name, usage})
 	})
-	if len(rows) == 1 {
-		return ""
-	}
-	return testpage.Table(rows) + "\n"
+	return rows
 }
