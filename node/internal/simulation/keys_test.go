@@ -164,7 +164,7 @@ func (w *world) rotate(c caller, name string) {
 		expected = append(expected, w.unlessAt(fsm.MinCommandVersion(fsm.KindKeyReserve))...)
 	}
 	// keys.md: "key rotate repairs that [...] as long as one version is enabled or disabled".
-	// Below command version 11 that rotation is refused: upgrade.md.
+	// Below command version 11 that rotation is refused: older-releases.md.
 	if !w.lives(name) {
 		expected = append(expected, api.CodeWrongState)
 	} else if w.newest(name).state == api.VersionPending {
