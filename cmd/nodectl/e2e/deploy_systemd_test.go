@@ -29,6 +29,7 @@ func TestDeployUnderSystemd(t *testing.T) {
 		m.download(packages)
 		m.apt("keycustodian_")
 	}
+	s.transit = true
 	r := &repair{deployment: s.deploy()}
 	for _, follow := range []func(){r.deadMachine, r.stolenMachine} {
 		follow()
@@ -53,11 +54,16 @@ func TestDeployUnderSystemd(t *testing.T) {
 
 func (r *repair) deadMachine() {
 	r.page = readPage(r.t, "repair/repair-node.md")
-	r.at("b").destroy()
+	lost, replacement := r.at("b"), r.at("d")
+	lost.carry(replacement, "/etc/keycustodian/config.yaml", "/etc/keycustodian/fullchain.pem", "/etc/keycustodian/privkey.pem")
+	replacement.transitAddress = lost.transitAddress // from the copied settings
+	lost.destroy()
 	r.diagnose()
-	r.at("alice").carry(r.at("d"), "cluster.json")
+	r.at("alice").carry(replacement, "cluster.json")
 	r.says(r.follow("node replace"), "last used by b, still has the DKEK")
 	r.follow("device retire")
+	encrypt := strings.NewReplacer(`"type":"aes256-gcm96"`, `"plaintext":"c2VjcmV0"`, "keys/orders", "encrypt/orders")
+	r.says(r.at("app").run(replacement.directRequest(encrypt.Replace(r.guide.find("curl")))), "vault:v1:")
 }
 
 // stolenMachine calls the new machine e, since the page's d is a member by now.

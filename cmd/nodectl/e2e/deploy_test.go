@@ -35,9 +35,12 @@ func (s *site) deploy() *deployment {
 	s.t.Helper()
 	d := s.withPeople()
 	next := d.guide.next
-	alice, bob, carol, app := d.at("alice"), d.at("bob"), d.at("carol"), d.at("app")
+	alice, bob, carol := d.at("alice"), d.at("bob"), d.at("carol")
 	for _, name := range []string{"a", "b", "c"} {
 		alice.carry(d.at(name), "*.person")
+		if d.transit {
+			alice.carry(d.at(name), "fullchain.pem", "privkey.pem")
+		}
 	}
 	d.each(next("node setup"), "a", "b", "c")
 
@@ -60,16 +63,68 @@ func (s *site) deploy() *deployment {
 	alice.carry(carol, "cluster.json")
 	carol.run(renamed(status, "alice.pem", "carol.pem") + "rm cluster.json") // later checks of her escrow file need none
 
-	app.run(next("client new"))
+	d.giveToken()
+	d.each(next("export NODECTL_CLUSTER"), "alice", "bob", "app")
+	d.addSigningClient()
+	return d
+}
+
+// giveToken follows the section on an application's access, if the site has a Transit port.
+func (d *deployment) giveToken() {
+	d.t.Helper()
+	add, approve, request := d.guide.next("client add"), d.guide.next("approve ID"), d.guide.next("curl")
+	if !d.transit {
+		return
+	}
+	alice, app := d.at("alice"), d.at("app")
+	alice.start(add).approvedBy(d.at("bob"), approve)
+	alice.carry(app, "web.token", "fullchain.pem")
+	if response := app.run(d.at("a").directRequest(request)); !strings.Contains(response, `"name":"orders"`) {
+		d.t.Errorf("the response does not describe the new key: %s", response)
+	}
+}
+
+// directRequest makes the page's curl command connect to this machine. The certificate is still verified for the URL.
+func (p *place) directRequest(command string) string {
+	address := p.transitAddress
+	if p.guest != nil {
+		address = strings.Replace(p.node.Addr, ":7400", ":8200", 1)
+	}
+	return strings.Replace(command, "curl ", "curl --connect-to ::"+address+" ", 1)
+}
+
+// addSigningClient gives app a key pair and the key db/tables, with which tests check that a repair has lost nothing.
+func (d *deployment) addSigningClient() {
+	d.t.Helper()
+	alice, app := d.at("alice"), d.at("app")
+	app.run("nodectl client new --out app.pem")
 	app.carry(alice, "app.pem.pub")
 	alice.carry(app, "cluster.json")
-	d.must(os.WriteFile(alice.path("app.yaml"), []byte(next("clients:")), 0o600))
-	alice.start(next("apply")).approvedBy(bob, next("approve ID"))
-	app.run("echo some data > tables.txt\n" + next("key sign"))
-	d.each(next("export NODECTL_CLUSTER"), "alice", "bob", "app")
-	app.run(`nodectl key public db/tables > tables.pub
+	d.must(os.WriteFile(alice.path("app.yaml"), []byte(`clients:
+  app: {public: app.pem.pub, prefixes: [db/], verbs: [create, sign, list]}
+keys:
+  db/tables: {type: ecdsa-p256}
+version: 1
+`), 0o600))
+	alice.start("nodectl apply app.yaml").approvedBy(d.at("bob"), "nodectl approve ID")
+	app.run(`echo some data > tables.txt; nodectl key sign db/tables --in tables.txt --out tables.sig
+nodectl key public db/tables > tables.pub
 openssl dgst -sha256 -verify tables.pub -signature tables.sig tables.txt`)
-	return d
+}
+
+// transitParts matches what readers omit from node setup if they have no Transit port.
+var transitParts = regexp.MustCompile(`cat fullchain.pem privkey.pem \| | \\\n *--transit-listen :8200 --api-cert-stdin`)
+
+// readGuide reads the page. Its node setup opens the Transit port only if the site has one.
+func (s *site) readGuide() *page {
+	s.t.Helper()
+	p := readPage(s.t, "getting-started/deploy.md")
+	if !s.transit {
+		for _, b := range p.blocks {
+			b.commands = transitParts.ReplaceAllString(b.commands, "")
+		}
+	}
+	return p
 }
 
 // withPeople begins a deployment with the people's keys. nodectl's scrypt takes seconds for each, so only the test of
@@ -77,7 +132,7 @@ openssl dgst -sha256 -verify tables.pub -signature tables.sig tables.txt`)
 func (s *site) withPeople() *deployment {
 	s.t.Helper()
 	testtier.Programs(s.t, "openssl")
-	d := &deployment{site: s, guide: readPage(s.t, "getting-started/deploy.md")}
+	d := &deployment{site: s, guide: s.readGuide()}
 	alice, bob, carol := d.at("alice"), d.at("bob"), d.at("carol")
 	command := strings.TrimSpace(d.guide.next("person new"))
 	for _, p := range []*place{alice, bob, carol} {
@@ -94,6 +149,10 @@ func (s *site) withPeople() *deployment {
 	carol.carry(alice, "carol.person")
 	bob.carry(alice, "bob.person")
 	alice.carry(bob, "*.person")
+	if createCertificate := d.guide.next("openssl req"); d.transit {
+		testtier.Programs(s.t, "curl")
+		alice.run(createCertificate)
+	}
 	return d
 }
 
@@ -157,6 +216,16 @@ func (d *deployment) form(first string, others ...string) {
 	for _, name := range others {
 		(&repair{deployment: d, page: d.guide}).paste(renamed(d.guide.find("cluster join"), "b", name))
 	}
+}
+
+// The token of docs/getting-started/deploy.md also works at the node that replaces b by docs/repair/repair-node.md.
+func TestTheFirstTokenWorksAtAReplacedNode(t *testing.T) {
+	t.Parallel()
+	s := newSite(t)
+	s.transit = true
+	r := &repair{deployment: s.deploy()}
+	r.deadMachine()
+	r.page.end()
 }
 
 // The cluster of docs/getting-started/deploy.md loses two of its three machines, and Alice her share of the escrow. The shares of Bob

@@ -132,6 +132,8 @@ func (p *place) substitutions() *strings.Replacer {
 		// addresses
 		"listen: 10.0.0.1:7400", "listen: "+p.node.Addr,
 		"--listen 10.0.0.1:7400", "--listen "+p.node.Addr,
+		"--listen 10.0.0.4:7400", "--listen "+p.node.Addr,
+		"--transit-listen :8200", "--transit-listen "+p.transitAddress,
 		// what node setup would find out on a machine with systemd and a TPM
 		"nodectl node setup", fmt.Sprintf(`nodectl node setup --config %[1]s/etc/config.yaml --dir %[1]s/data \
 			--socket %[1]s/run/socket --backup-dir %[1]s/backups --seal-source credential:seal \
@@ -179,6 +181,7 @@ type site struct {
 	ceremony string
 
 	realScrypt bool // see withPeople
+	transit    bool // deploy opens the Transit port, and gives app a token
 }
 
 func newSite(t *testing.T) *site {
@@ -202,13 +205,15 @@ type place struct {
 	code       string         // what node setup has printed here; CODE-A in a page stands for that of a
 	node       *proctest.Node // runs after systemctl start
 	guest      *guest         // after boot: commands run there, and the node is a service of its systemd
+
+	transitAddress string // stands for port 8200 of a machine that is not a guest
 }
 
 // at returns the place with this name, and makes it if it is new.
 func (s *site) at(name string) *place {
 	s.t.Helper()
 	if s.places[name] == nil {
-		p := &place{site: s, name: name, home: filepath.Join(s.dir, name)}
+		p := &place{site: s, name: name, home: filepath.Join(s.dir, name), transitAddress: proctest.FreeAddress(s.t)}
 		p.node = &proctest.Node{
 			T: s.t, Name: name, Dir: p.path("etc"), Addr: proctest.FreeAddress(s.t), APIAddress: "unix:" + p.path("run/socket"),
 			Seal: p.path("credentials/seal"), Env: []string{"CREDENTIALS_DIRECTORY=" + p.path("credentials")},
