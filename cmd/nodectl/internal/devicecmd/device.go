@@ -29,7 +29,7 @@ func Command(a *cli.App, machine *localdevice.HostEnv) *cobra.Command {
 		localdevice.InitCommand(a),
 		deviceMechanisms(a),
 		deviceObjects(a),
-		localdevice.EnrollCommand(a),
+		localdevice.EnrollCommand(a, host),
 		localdevice.DoctorCommand(a, host),
 		localdevice.EmulateCommand(a),
 	)

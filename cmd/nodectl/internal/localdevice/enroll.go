@@ -33,6 +33,8 @@ import (
 type enrollCmd struct {
 	initCmd            // initialises the device if --scratch requires that
 	recordPath  string // --out: the path of the record
+	role        string // --blank: roleDevice or roleScratch, or empty without the flag
+	host        HostEnv
 	typeNames   []string
 	scratch     bool
 	scratchDKEK *secret.Bytes // the XOR of the throw-away shares that this run imported; nil if it imported none
@@ -41,8 +43,8 @@ type enrollCmd struct {
 }
 
 // EnrollCommand returns the command "nodectl device enroll".
-func EnrollCommand(a *cli.App) *cobra.Command {
-	var e enrollCmd
+func EnrollCommand(a *cli.App, host HostEnv) *cobra.Command {
+	e := enrollCmd{host: host}
 	c := &cobra.Command{
 		Use:   "enroll --device URI --out FILE",
 		Short: "test which key types a device can back up and restore", Args: cobra.NoArgs,
@@ -67,13 +69,28 @@ After loading a throw-away DKEK into an empty card, the command also tests wheth
 PIN alone is enough to extract keys: it clears the DKEK, imports another, and wraps a
 key. If that works, the status of the card's cluster shows it as a weakness.
 
+With --blank, the command prepares a card for a node. It finds the only blank card,
+generates its PINs, initialises and tests it, and erases the throw-away DKEK. The SO-PIN
+is created in the file that --so-pin-source names, unless that exists: choose a removable
+disk. The PIN and the enrolment are stored beside the --config file, which receives the
+card's URI and need not exist yet. --blank=scratch prepares the node's scratch card. A
+used card requires --device, its current SO-PIN and a confirmation. If the command is
+interrupted, repeat it.
+
 With --report, the command also tests behaviour that the developers could not verify
 without hardware, which takes about twice as long. This requires --scratch and a device
 with no DKEK and no keys. The report is written even if the enrolment fails. It has
 no secret, serial number, label or path, so you can paste it into a bug report.`,
-		Example: `  nodectl device enroll --device smartcard-hsm:serial=DENK0100000 --out /etc/keycustodian/enrolment.json --scratch
+		Example: `  nodectl device enroll --blank --config /etc/keycustodian/config.yaml --so-pin-source file:/media/usb/node-a.so-pin
+  nodectl device enroll --blank=scratch --config /etc/keycustodian/config.yaml
+  nodectl device enroll --device smartcard-hsm:serial=DENK0100000 --out /etc/keycustodian/enrolment.json --scratch
   nodectl device enroll --config /etc/keycustodian/config.yaml --out enrolment.json --types rsa-2048,ecdsa-p256,aes-256
   nodectl device enroll --device smartcard-hsm:serial=DENK0100000 --out enrolment.json --scratch --report report.md`,
+		PreRun: func(c *cobra.Command, _ []string) {
+			if e.role == "" { // --blank can derive the path from --config
+				c.MarkFlagRequired("out")
+			}
+		},
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
@@ -90,10 +107,14 @@ no secret, serial number, label or path, so you can paste it into a bug report.`
 	cli.RejectEmpty(c, "types")
 	c.Flags().BoolVar(&e.scratch, "scratch", false, "load a throw-away DKEK for the test if the device has no DKEK")
 	c.Flags().StringVar(&e.soPINSource, "so-pin-source", "",
-		"the SO-PIN of a device that --scratch initialises, "+pinSourceHelp)
+		"the SO-PIN of a device that --scratch or --blank initialises, "+pinSourceHelp)
 	c.Flags().StringVar(&e.reportFile, "report", "",
 		"run additional hardware tests, and write a report without serial numbers to `FILE`")
-	c.MarkFlagRequired("out")
+	c.Flags().StringVar(&e.role, "blank", "", "prepare a blank card for a node, in the `ROLE` device or scratch")
+	c.Flags().Lookup("blank").NoOptDefVal = roleDevice
+	c.Flags().StringVar(&e.confirmedSerial, "yes", "",
+		"with --blank, erase a used card without a prompt if its serial number is `SERIAL`")
+	cli.RejectEmpty(c, "blank", "yes")
 	cli.MarkOutputFlags(c, "out", "report")
 	return c
 }
@@ -102,6 +123,9 @@ func (e *enrollCmd) run(ctx context.Context) error {
 	wanted, err := e.parseTypes()
 	if err != nil {
 		return err
+	}
+	if e.role != "" {
+		return e.enrolBlank(ctx, wanted)
 	}
 	if err := cli.CheckWritable(e.recordPath); err != nil { // fail before the test, not minutes later
 		return err
@@ -127,30 +151,36 @@ func (e *enrollCmd) enrol(ctx context.Context, wanted []hsm.KeyType) error {
 	if err := e.prepare(ctx, token); err != nil {
 		return err
 	}
+	record, err := e.runTests(ctx, token, wanted)
+	if err != nil {
+		return err
+	}
+	return e.save(record)
+}
 
+// runTests tests a device that is logged in and has a DKEK, and returns its enrolment record.
+func (e *enrollCmd) runTests(ctx context.Context, token hsm.Token, wanted []hsm.KeyType) (enrol.Record, error) {
 	if wanted == nil {
 		wanted = token.Capabilities().Types
 	}
 	e.report.Stage = "testing the types of key"
 	record, err := e.probe(ctx, token, wanted)
 	if err != nil {
-		return e.WithHint(err)
+		return record, e.WithHint(err)
 	}
 	if len(record.Types()) == 0 {
 		hint := "use another device: a cluster cannot store keys in this one"
 		if len(e.typeNames) > 0 {
 			hint = "omit --types to test all types that the device may support"
 		}
-		return cli.WithHint(hint, e.noneRestoredError(record))
+		return record, cli.WithHint(hint, e.noneRestoredError(record))
 	}
 
 	if err := e.runReportTests(ctx, token); err != nil {
-		return e.WithHint(err)
+		return record, e.WithHint(err)
 	}
-	if err := e.testPINExport(ctx, token, &record); err != nil {
-		return err
-	}
-	return e.save(record)
+	err = e.testPINExport(ctx, token, &record)
+	return record, err
 }
 
 // save writes the record to the --out file and prints it.
@@ -167,12 +197,14 @@ func (e *enrollCmd) save(record enrol.Record) error {
 	}
 	e.App.Infof("%d of %d key types can be restored; to use them, add enrolment=%s to the device's URI",
 		len(record.Types()), len(record.Results), path)
-	return e.App.PrintResult(record, func(w io.Writer) {
-		cli.Header(w, "TYPE", cli.Column{Name: "COMES BACK", TerminalName: "RESTORABLE"}, "FAILED AT", "WHY")
-		for _, r := range record.Results {
-			cli.Row(w, r.Type, cli.YesNo(r.Back), r.Step, r.Why)
-		}
-	})
+	return e.App.PrintResult(record, func(w io.Writer) { printRecord(w, record) })
+}
+
+func printRecord(w io.Writer, record enrol.Record) {
+	cli.Header(w, "TYPE", cli.Column{Name: "COMES BACK", TerminalName: "RESTORABLE"}, "FAILED AT", "WHY")
+	for _, r := range record.Results {
+		cli.Row(w, r.Type, cli.YesNo(r.Back), r.Step, r.Why)
+	}
 }
 
 // noneRestoredError returns the error for a device on which every tested key type failed.
@@ -346,6 +378,9 @@ func (e *enrollCmd) ensureDKEK(ctx context.Context, token hsm.Token) error {
 		if err != nil {
 			return e.WithHint(err)
 		}
+	}
+	if e.role != "" { // --blank erases the DKEK after the test
+		return nil
 	}
 	e.App.Infof("the device now has a throw-away DKEK: do not create keys on it " +
 		"until nodectl dkek create, dkek import or device replace has reinitialised it")

@@ -14,13 +14,14 @@ import (
 	"syscall"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 )
 
 // The names and paths of an installed node: see docs/examples/keycustodian.service.
 const (
-	serviceName    = "keycustodian" // names both the systemd unit and its user
-	serviceConfig  = "/etc/keycustodian/config.yaml"
+	serviceName    = settings.ServiceName
+	serviceConfig  = settings.ServiceConfig
 	serviceSocket  = "/run/keycustodian/socket"
 	serviceBackups = "/var/backups/keycustodian"
 	serviceLogs    = "/var/log/keycustodian"

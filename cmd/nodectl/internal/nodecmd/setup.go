@@ -33,8 +33,9 @@ type setup struct {
 
 	request   api.SetupPrepareRequest // specifies the operators whose plan the node will accept
 	cfg       settings.Config
-	newConfig bool          // the configuration file does not exist yet
-	update    *configUpdate // nil unless the existing configuration file must change
+	newConfig bool              // the configuration file does not exist yet, or names only cards
+	cards     map[string]string // the settings of a file that names only cards
+	update    *configUpdate     // nil unless the existing configuration file must change
 	service   service
 	socket    *client.Client // a client for the node's Unix socket
 	changed   bool           // this run has installed, started or unsealed the node

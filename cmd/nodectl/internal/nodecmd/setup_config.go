@@ -36,7 +36,8 @@ func (s *setup) loadConfig(ctx context.Context, c *cobra.Command) (err error) {
 		return fmt.Errorf("--settings-from: %w", err)
 	}
 
-	s.newConfig = cli.IsMissingOrEmpty(s.configPath)
+	s.cards = s.readCards(ctx)
+	s.newConfig = s.cards != nil || cli.IsMissingOrEmpty(s.configPath)
 	if s.newConfig {
 		err = s.buildNewConfig(ctx, c, template)
 	} else {
@@ -49,10 +50,30 @@ func (s *setup) loadConfig(ctx context.Context, c *cobra.Command) (err error) {
 	return nil
 }
 
-// buildNewConfig fills in s.cfg from the flags, the environment, the template and the defaults, in that order of
-// precedence. It records in s.defaulted which settings fell back to a default.
+// readCards returns the settings of a configuration file that nodectl device enroll --blank has created, and nil for
+// any other file. A file that the environment makes valid may be that of an existing node, and also yields nil.
+func (s *setup) readCards(ctx context.Context) map[string]string {
+	content, err := cli.ReadFile(ctx, s.configPath, settings.MaxFile, "")
+	if err != nil {
+		return nil
+	}
+	values, err := s.cfg.Parse(content)
+	if err != nil || !settings.HasOnlyCards(values) {
+		return nil
+	}
+	if new(settings.Config).Load(ctx, &cobra.Command{}, s.app.Getenv, s.configPath) == nil {
+		return nil
+	}
+	return values
+}
+
+// buildNewConfig fills in s.cfg from the flags, the environment, s.cards, the template and the defaults, in that order
+// of precedence. It records in s.defaulted which settings fell back to a default.
 func (s *setup) buildNewConfig(ctx context.Context, c *cobra.Command, template map[string]string) error {
 	defaults, copied := s.defaults(), s.copiedSettings(template)
+	for name, uri := range s.cards {
+		copied[settings.Setting{Name: name}.EnvVar()] = uri
+	}
 	maps.Copy(defaults, copied)
 	s.defaulted = map[string]bool{}
 	for _, setting := range s.cfg.Settings() { // only the flags have set values so far
@@ -115,11 +136,40 @@ func (s *setup) writeConfig() error {
 	if !s.newConfig {
 		return nil
 	}
+	if s.cards != nil {
+		return s.completeConfig()
+	}
 	content, err := s.cfg.YAML()
 	if err != nil {
 		return err
 	}
 	return s.createFile(s.configPath, content, 0o640, false /* ownedByNode */)
+}
+
+// completeConfig adds the other settings to a file that names only cards, and lets the node's user read it.
+func (s *setup) completeConfig() error {
+	content, err := os.ReadFile(s.configPath)
+	if err != nil {
+		return err
+	}
+	for _, setting := range s.cfg.Settings() {
+		if setting.Value() == s.cards[setting.Name] {
+			continue
+		}
+		if content, err = setting.UpdateYAML(content); err != nil {
+			return fmt.Errorf("cannot update %s: %w", s.configPath, err)
+		}
+	}
+	if s.service.user != nil { // the new file inherits the group and the mode
+		if err := os.Chown(s.configPath, -1, int(s.service.user.Gid)); err != nil {
+			return err
+		}
+		if err := os.Chmod(s.configPath, 0o640); err != nil {
+			return err
+		}
+	}
+	s.app.Infof("completing %s", s.configPath)
+	return atomicfile.Write(s.configPath, content, 0o640)
 }
 
 // createFile durably writes a file that must be missing or empty. If ownedByNode is set, the node's user owns the file;

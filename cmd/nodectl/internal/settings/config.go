@@ -86,7 +86,7 @@ const (
 func (c *Config) Settings() []Setting {
 	return []Setting{
 		{"name", "", "`NAME` of the node, unique in the cluster; by default the hostname", &c.Name, PerNode},
-		{"dir", "/var/lib/keycustodian", "data directory `DIR`, mode 0700", &c.Dir, PerNode},
+		{"dir", DefaultDir, "data directory `DIR`, mode 0700", &c.Dir, PerNode},
 		{"listen", ":7400", "`ADDRESS` to listen on, for nodes and the API", &c.Listen, PerNode},
 		{"advertise", "", "`HOST:PORT` at which other nodes reach this one; by default the listen address",
 			&c.Advertise, PerNode},
