@@ -72,6 +72,9 @@ func (d *Device) checkCanGenerate(op string, t hsm.KeyType) error {
 	case d.version == firmware31 && slices.Contains(d.options.Types, t):
 		return d.fail(op, hsm.ErrUnsupported,
 			fmt.Sprintf("firmware %s cannot restore wrapped %s keys: %s", d.version, t, firmwareUpdateHint))
+	case len(d.options.Types) == 0:
+		return d.fail(op, hsm.ErrUnsupported,
+			"this card has no enrolled key types: run nodectl device enroll, and add enrolment=FILE to the card's URI")
 	}
 	return d.fail(op, hsm.ErrUnsupported,
 		fmt.Sprintf("this card cannot generate and restore %s keys, only %v", t, c.Types))

@@ -94,3 +94,11 @@ func TestNoKeyIsGeneratedAfterClearDKEK(t *testing.T) {
 		t.Errorf("got %v after %d commands, want ErrSharesMissing after none", err, *sent)
 	}
 }
+
+func TestACardWithoutAnEnrolmentNamesTheParameter(t *testing.T) {
+	device := ready(t, newCard(t), smartcard.Options{Types: []hsm.KeyType{}})
+	_, err := device.Generate(t.Context(), 1, hsm.ECDSAP256, hsm.Attributes{})
+	if !errors.Is(err, hsm.ErrUnsupported) || !strings.Contains(err.Error(), "enrolment=FILE") {
+		t.Errorf("Generate: %v", err)
+	}
+}

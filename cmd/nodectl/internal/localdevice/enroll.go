@@ -110,7 +110,8 @@ no secret, serial number, label or path, so you can paste it into a bug report.`
 		"the SO-PIN of a device that --scratch or --blank initialises, "+pinSourceHelp)
 	c.Flags().StringVar(&e.reportFile, "report", "",
 		"run additional hardware tests, and write a report without serial numbers to `FILE`")
-	c.Flags().StringVar(&e.role, "blank", "", "prepare a blank card for a node, in the `ROLE` device or scratch")
+	c.Flags().StringVar(&e.role, "blank", "",
+		"prepare a blank card as a node's device; `ROLE` is optional: --blank=scratch prepares its scratch card")
 	c.Flags().Lookup("blank").NoOptDefVal = roleDevice
 	c.Flags().StringVar(&e.confirmedSerial, "yes", "",
 		"with --blank, erase a used card without a prompt if its serial number is `SERIAL`")

@@ -71,7 +71,8 @@ func (e *enrollCmd) enrolBlank(ctx context.Context, wanted []hsm.KeyType) error 
 		}
 	}
 	if b.isPrepared(card) {
-		b.App.Infof("%s %s is already prepared, so nothing was changed", card.Kind, card.Serial)
+		b.App.Infof("%s %s is already prepared, so nothing was changed; to prepare another card, pass --device",
+			card.Kind, card.Serial)
 		return b.printResult(drivers.Redact(b.configured[b.role]))
 	}
 	if err := b.prepareCard(ctx, token, card, wanted); err != nil {
@@ -86,11 +87,13 @@ func (b *blankCmd) checkFlags() error {
 	case b.role != roleDevice && b.role != roleScratch:
 		return cli.UsageErrorf("--blank must have no value, or be --blank=scratch")
 	case b.scratch || b.reportFile != "":
-		return cli.UsageErrorf("--blank cannot be used with --scratch or --report: for a scratch card, pass --blank=scratch")
+		return cli.UsageErrorf(
+			"--blank cannot be used with --scratch or --report: for a scratch card, pass --blank=scratch")
 	case (b.configPath == "") == (b.recordPath == ""):
 		return cli.UsageErrorf("--blank requires either the node's --config FILE, or --out FILE for the enrolment")
 	case uri != "" && !strings.HasPrefix(uri, cardURIPrefix):
-		return cli.WithHint("for a PKCS#11 token, see docs/tasks/pkcs11-token.md; a software device needs no preparation",
+		return cli.WithHint(
+			"for a PKCS#11 token, see docs/tasks/pkcs11-token.md; a software device needs no preparation",
 			cli.UsageErrorf("--blank requires a card, with a URI of the form %sSERIAL", cardURIPrefix))
 	case b.PIN != "" || strings.Contains(uri, "pin-source=") || strings.Contains(uri, "enrolment="):
 		return cli.UsageErrorf("--blank creates the PIN and the enrolment: " +
@@ -251,8 +254,8 @@ func (b *blankCmd) confirmUsedCard(ctx context.Context, token hsm.Token, card De
 }
 
 func (b *blankCmd) soPINHint() string {
-	return "if the card has the vendor's default SO-PIN, first erase it and set another: nodectl device init --device '" +
-		drivers.Redact(b.cfg.Device) + "' --so-pin-source prompt --new-so-pin-source prompt"
+	return "if the card has the vendor's default SO-PIN, first erase the card and set another: " +
+		"nodectl device init --device '" + drivers.Redact(b.cfg.Device) + "' --new-so-pin-source prompt"
 }
 
 // testWithThrowAwayDKEK loads a random DKEK into the newly initialised card, and returns the card's enrolment record.

@@ -216,6 +216,9 @@ func (b *blankCmd) printResult(uri string) error {
 	if b.role == roleDevice {
 		b.App.Infof("store the SO-PIN away from all nodes: without it, the card can never be initialised again")
 	}
+	if b.role == roleDevice && b.isMember() {
+		b.App.Infof("the node switches to this card when it next starts, and then has no keys until device replace")
+	}
 	b.App.Infof("next, replacing any words in capitals:")
 	for _, command := range result.Next {
 		fmt.Fprintln(b.App.Err, "  "+command)

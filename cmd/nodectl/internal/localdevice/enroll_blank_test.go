@@ -4,6 +4,8 @@ import (
 	"bytes"
 	"context"
 	"encoding/json"
+	"errors"
+	"fmt"
 	"os"
 	"path/filepath"
 	"strings"
@@ -15,6 +17,8 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/applet"
 	"github.com/keycustodian/keycustodian/hsm/smartcard"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 	"github.com/keycustodian/keycustodian/node"
 )
 
@@ -187,6 +191,40 @@ func TestBlankReplacesAMembersCard(t *testing.T) {
 	h.refuses("no blank card", "--blank=scratch")
 	if state := h.inspect(old).State; state != string(hsm.Ready) {
 		t.Errorf("the old card is %s", state)
+	}
+}
+
+func TestBlankWithoutAConfigurationPrintsTheURI(t *testing.T) {
+	h := newCardHost(t)
+	serial := h.plug()
+	t.Chdir(h.dir)
+	stdout, _ := h.nodectl(true, "device", "enroll", "--blank", "--types", "ecdsa-p256", "--out", "a&b.json",
+		"--so-pin-source", "file:so-pin", "--device", cardURI+serial+"?timeout=90s", "-o", "json")
+	var result struct{ URI string }
+	h.must(json.Unmarshal([]byte(stdout), &result))
+	want := fmt.Sprintf("%s%s?pin-source=file:%[3]s/device-%[2]s.pin&enrolment=%[3]s/a%%26b.json&timeout=90s",
+		cardURI, serial, h.dir)
+	if result.URI != want {
+		t.Errorf("URI %s, want %s", result.URI, want)
+	}
+}
+
+func TestBlankGivesTheFilesToTheNodesUser(t *testing.T) {
+	testtier.Root(t)
+	const nodeUser = 7400
+	h, dataDir := newCardHost(t), t.TempDir()
+	h.must(os.WriteFile(h.config, []byte("dir: "+dataDir+"\n"), 0o640))
+	h.must(errors.Join(os.Chown(dataDir, nodeUser, 0), os.Chown(h.config, 0, nodeUser)))
+	prefix := filepath.Join(h.dir, "device-"+h.plug())
+	h.enrol()
+	for path, want := range map[string]atomicfile.Owner{
+		prefix + ".pin": {User: nodeUser}, prefix + ".json": {User: nodeUser}, h.config: {Group: nodeUser}, h.soPINFile: {},
+	} {
+		info, err := os.Stat(path)
+		h.must(err)
+		if owner := atomicfile.OwnerOf(info); owner != want {
+			t.Errorf("%s belongs to %+v, want %+v", path, owner, want)
+		}
 	}
 }
 

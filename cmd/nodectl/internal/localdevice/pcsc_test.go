@@ -59,7 +59,7 @@ func (d *desk) file(name, content string) string {
 	return "file:" + path
 }
 
-// The steps for a new device in docs/tasks/smartcard-hsm.md, before its node runs, through a real pcscd.
+// The single commands that prepare a new card, before its node runs, through a real pcscd.
 // Also what can go wrong there.
 func TestFromTheBox(t *testing.T) {
 	if !proctest.InOwnProcess(t) {

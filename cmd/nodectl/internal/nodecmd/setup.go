@@ -58,7 +58,8 @@ public, and the operators need it for cluster setup, cluster change or node repl
 
 Specify the operators with --operator for a new cluster, or with --cluster for an
 existing one. The node joins a cluster only through a plan that they approve. Every
-setting of nodectl run is also accepted as a flag.
+setting of nodectl run is also accepted as a flag. A configuration that nodectl device
+enroll --blank has created is completed, and its cards are used.
 
 If the command is interrupted, or the node restarts before it has joined, run the
 command again. Until the node has joined, you can also add or correct flags: the command

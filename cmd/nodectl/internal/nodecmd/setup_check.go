@@ -131,7 +131,8 @@ func (s *setup) checkHardware(ctx context.Context) error {
 	// A card generates keys only with an enrolment, the file that nodectl device enroll writes.
 	if !isPKCS11 && s.deviceParameter("enrolment") == "" {
 		return cli.WithHint(
-			"run nodectl device enroll, and add enrolment=FILE to the --device URI (see docs/tasks/smartcard-hsm.md)",
+			"run nodectl device enroll, and add enrolment=FILE to the --device URI; for a blank card, run "+
+				"nodectl device enroll --blank, and omit --device (see docs/tasks/smartcard-hsm.md)",
 			errors.New("the card has no enrolment file, which is required to generate keys"))
 	}
 	if err := s.checkScratch(ctx, info.Serial); err != nil {

@@ -1,0 +1,84 @@
+//go:build pkcs11 && linux
+
+package e2e
+
+import (
+	"context"
+	"strings"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/hsm/applet"
+	"github.com/keycustodian/keycustodian/hsm/pcsc/pcsctest"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+)
+
+// cardReaders gives a place its own pcscd with empty readers. The result plugs a blank emulated card into the next one.
+func (p *place) cardReaders(count int) (plug func() (serial string)) {
+	s := p.site
+	rig, err := pcsctest.Start(count)
+	s.must(err)
+	s.t.Cleanup(func() { rig.Close() })
+	socket := "PCSCLITE_CSOCK_NAME=" + rig.Socket()
+	p.node.Env = append(p.node.Env, socket)
+	p.run("export " + socket)
+	reader := 0
+	return func() string {
+		card, err := applet.New(applet.Options{})
+		s.must(err)
+		s.t.Cleanup(func() { card.Close() })
+		pull, err := rig.Plug(context.Background(), reader, card)
+		s.must(err)
+		s.t.Cleanup(pull)
+		reader++
+		p.repeat("nodectl device list --local", card.Serial())
+		return card.Serial()
+	}
+}
+
+// The commands of docs/tasks/smartcard-hsm.md, with fewer enrolled types. The card of the running member is then
+// replaced with the commands that device enroll prints.
+func TestBlankCardsArePreparedAsThePageStates(t *testing.T) {
+	testtier.Root(t)
+	testtier.Programs(t, "pcscd")
+	t.Parallel()
+	d, page := newSite(t).withPeople(), readPage(t, "tasks/smartcard-hsm.md")
+	a, alice, bob := d.at("a"), d.at("alice"), d.at("bob")
+	withFewTypes := func(command string) string { return strings.TrimSpace(command) + " --types ecdsa-p256,aes-256" }
+	for _, name := range []string{"a", "b", "c"} {
+		alice.carry(d.at(name), "*.person")
+	}
+
+	plug := a.cardReaders(3)
+	page.next("apt-get install")
+	first := plug()
+	prepare := withFewTypes(page.next("--blank"))
+	a.run(prepare)
+	plug()
+	a.run(withFewTypes(page.next("--blank=scratch")))
+	setUp := page.next("node setup")
+	a.run(setUp)
+	for _, name := range []string{"b", "c"} {
+		d.at(name).run(renamed(strings.Replace(setUp, "--so-pin-source file:/media/usb/node-a.so-pin", "", 1), "a", name))
+	}
+	setUp = d.guide.find("cluster setup")
+	hers := alice.start(setUp)
+	bob.run(renamed(setUp, "alice.pem", "bob.pem"))
+	hers.wait()
+	d.each(d.guide.find("export NODECTL_CLUSTER"), "alice", "bob")
+	alice.repeat("nodectl device list", first+".*ready")
+
+	replacement := plug()
+	output := a.run(strings.Replace(prepare, "node-a.so-pin", "new.so-pin", 1) + " -o json 2> messages > result\n" +
+		"jq -r '.next[]' result")
+	next := strings.Split(strings.TrimSpace(output), "\n")
+	a.run(next[0] + "\n" + next[1])
+	alice.start(next[2]).approvedBy(bob, "nodectl approve ID")
+	alice.repeat("nodectl device list", replacement+".*ready")
+
+	output = a.run(withFewTypes(renamed(page.next("--blank --device"), "DENK0100000", first)))
+	if !strings.Contains(output, "type yes to continue") {
+		t.Errorf("a card with a DKEK was erased without a prompt:\n%s", output)
+	}
+	page.next("device emulate")
+	page.end()
+}
