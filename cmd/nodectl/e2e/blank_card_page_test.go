@@ -57,8 +57,9 @@ func TestBlankCardsArePreparedAsThePageStates(t *testing.T) {
 	a.run(withFewTypes(page.next("--blank=scratch")))
 	setUp := page.next("node setup")
 	a.run(setUp)
+	withoutCard := strings.Replace(setUp, "--so-pin-source file:/media/usb/node-a.so-pin", "", 1)
 	for _, name := range []string{"b", "c"} {
-		d.at(name).run(renamed(strings.Replace(setUp, "--so-pin-source file:/media/usb/node-a.so-pin", "", 1), "a", name))
+		d.at(name).run(renamed(withoutCard, "a", name))
 	}
 	setUp = d.guide.find("cluster setup")
 	hers := alice.start(setUp)

@@ -81,17 +81,16 @@ With --report, the command also tests behaviour that the developers could not ve
 without hardware, which takes about twice as long. This requires --scratch and a device
 with no DKEK and no keys. The report is written even if the enrolment fails. It has
 no secret, serial number, label or path, so you can paste it into a bug report.`,
-		Example: `  nodectl device enroll --blank --config /etc/keycustodian/config.yaml --so-pin-source file:/media/usb/node-a.so-pin
+		Example: `  nodectl device enroll --blank --config /etc/keycustodian/config.yaml ` +
+			`--so-pin-source file:/media/usb/node-a.so-pin
   nodectl device enroll --blank=scratch --config /etc/keycustodian/config.yaml
   nodectl device enroll --device smartcard-hsm:serial=DENK0100000 --out /etc/keycustodian/enrolment.json --scratch
   nodectl device enroll --config /etc/keycustodian/config.yaml --out enrolment.json --types rsa-2048,ecdsa-p256,aes-256
   nodectl device enroll --device smartcard-hsm:serial=DENK0100000 --out enrolment.json --scratch --report report.md`,
-		PreRun: func(c *cobra.Command, _ []string) {
-			if e.role == "" { // --blank can derive the path from --config
-				c.MarkFlagRequired("out")
-			}
-		},
 		RunE: func(c *cobra.Command, _ []string) error {
+			if e.role == "" && !c.Flags().Changed("out") { // --blank can derive the path from --config
+				return cli.UsageErrorf(`required flag(s) "out" not set`)
+			}
 			ctx, cancel := a.Context(c)
 			defer cancel()
 			e.report.Program = "nodectl " + c.Root().Version

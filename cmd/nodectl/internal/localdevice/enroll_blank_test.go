@@ -218,13 +218,21 @@ func TestBlankGivesTheFilesToTheNodesUser(t *testing.T) {
 	prefix := filepath.Join(h.dir, "device-"+h.plug())
 	h.enrol()
 	for path, want := range map[string]atomicfile.Owner{
-		prefix + ".pin": {User: nodeUser}, prefix + ".json": {User: nodeUser}, h.config: {Group: nodeUser}, h.soPINFile: {},
+		prefix + ".pin": {User: nodeUser}, prefix + ".json": {User: nodeUser},
+		h.config: {Group: nodeUser}, h.soPINFile: {},
 	} {
 		info, err := os.Stat(path)
 		h.must(err)
 		if owner := atomicfile.OwnerOf(info); owner != want {
 			t.Errorf("%s belongs to %+v, want %+v", path, owner, want)
 		}
+	}
+}
+
+func TestOutIsRequiredWithoutBlank(t *testing.T) {
+	code, output := newWard(t).run("device", "enroll", "--device", "card:"+t.TempDir())
+	if code != 2 || !strings.Contains(output, "hint: see nodectl device enroll --help") {
+		t.Errorf("exit code %d, want 2 and a hint:\n%s", code, output)
 	}
 }
 
