@@ -1,16 +1,16 @@
 # What `make test-all` needs besides Go: Debian package names; commands and files to look for.
 PACKAGES := openssl groff-base mmdebstrap openssh-client python3 curl jq gcc libc6-dev pkg-config libpcsclite-dev pcscd vsmartcard-vpcd opensc opensc-pkcs11 openpace iproute2 iptables procps util-linux softhsm2 libnss3-tools age systemd systemd-container swtpm tpm2-tools git libwrap0 p11-kit-modules libp11-kit-dev gnutls-bin easy-rsa libengine-pkcs11-openssl python3-hvac lintian skopeo chromium apache2-bin ldnsutils libluajit-5.1-2 libsodium23 libsqlite3-0
 PACKAGES += osslsigncode sbsigntool systemd-boot-efi rauc squashfs-tools default-jdk-headless gpg gpg-agent
-PACKAGES += gnupg-pkcs11-scd bzip2 unzip xz-utils zstd
+PACKAGES += gnupg-pkcs11-scd bzip2 unzip xz-utils zstd mkdocs mkdocs-material python3-markdown-it
 # Of these only the programs are taken: to install them would start servers.
 PROMETHEUS := prometheus usr/bin/prometheus usr/bin/promtool
 SSHD       := openssh-server usr/sbin/sshd
 NGINX      := nginx usr/sbin/nginx
 POWERDNS   := pdns-server usr/sbin/pdns_server usr/bin/pdnsutil
 COMMANDS := openssl groff mmdebstrap ssh ssh-add ssh-keygen sshd git python3 curl jq gcc pkg-config opensc-tool pkcs11-tool sc-hsm-tool cvc-create ip iptables pgrep unshare nsenter softhsm2-util certutil age systemd-creds systemd-analyze systemd-nspawn swtpm tpm2_pcrextend promtool prometheus nginx apache2 p11tool certtool lintian skopeo chromium pdns_server pdnsutil drill ldns-verify-zone
-COMMANDS += osslsigncode sbsign sbverify rauc mksquashfs jar jarsigner keytool gpg gpg-agent gnupg-pkcs11-scd bzip2 unzip xz zstd
+COMMANDS += osslsigncode sbsign sbverify rauc mksquashfs jar jarsigner keytool gpg gpg-agent gnupg-pkcs11-scd bzip2 unzip xz zstd mkdocs
 FILES    := /usr/sbin/pcscd /usr/include/PCSC/winscard.h /usr/lib/pcsc/drivers/serial/libifdvpcd.so /usr/lib/softhsm/libsofthsm2.so /usr/lib/*/pkcs11/p11-kit-client.so /usr/lib/*/engines-3/pkcs11.so /usr/include/p11-kit-1/p11-kit/pkcs11.h /usr/lib/python3/dist-packages/hvac/__init__.py /usr/lib/*/pdns/libbindbackend.so /usr/share/easy-rsa/easyrsa
-FILES    += /usr/lib/systemd/boot/efi/linux*.efi.stub
+FILES    += /usr/lib/systemd/boot/efi/linux*.efi.stub /usr/share/mkdocs/themes/material /usr/lib/python3/dist-packages/markdown_it
 
 # Each fuzz target runs this long in `make fuzz`, or so often: 1000x.
 FUZZTIME ?= 5s
@@ -39,10 +39,10 @@ demo test stalls: export GOGC ?= 400
 
 .PHONY: help demo stalls build build-hardware packages packages-check deps test test-all test-rest plain plain-rest hardware faults modules etcdraft slowest
 .PHONY: check race race-all hosted hosted-all fuzz compatibility release-check clients mutants model simulate simulate-seeded chaos fire performance bench released
-.PHONY: vuln bench-peer bench-size rig rig-up rig-rebuild rig-down rig-test rig-soak rig-speed
+.PHONY: site vuln bench-peer bench-size rig rig-up rig-rebuild rig-down rig-test rig-soak rig-speed
 
 # `make help` prints these groups, with the description that follows each target. Add a new target to one of them.
-HELP_COMMON  := build demo test test-all check help
+HELP_COMMON  := build demo test test-all check site help
 HELP_RELEASE := build-hardware packages packages-check vuln release-check released
 HELP_TESTS   := deps plain hardware faults modules etcdraft race hosted slowest
 HELP_LONG    := race-all hosted-all compatibility clients fuzz chaos simulate simulate-seeded stalls model mutants performance
@@ -87,6 +87,9 @@ packages: ## Build deb and rpm packages, container images and archives in bin/pa
 # `make test-all` also runs lintian, but only on packages that contain stand-ins for the programs.
 packages-check: deps packages ## Build the packages, and check the debs with lintian.
 	lintian --no-cfg --fail-on error,warning bin/packages/*.deb
+
+site: ## Build the manual as a website in bin/site, and check its links and code blocks. Requires mkdocs, mkdocs-material and python3-markdown-it.
+	PYTHONDONTWRITEBYTECODE=1 mkdocs build -f internal/dev/site/mkdocs.yml
 
 test: ## Run the tests that require only Go (takes minutes).
 	@rm -f $(RECORD)
