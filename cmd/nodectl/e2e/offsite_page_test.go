@@ -12,9 +12,44 @@ import (
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
-// The test follows the page, with the unit's command line in place of systemd. It then rebuilds the cluster from the
-// directory alone, and the same process goes on with the new cluster.
+// The operators of docs/getting-started/deploy.md follow the page.
 func TestOffsiteBackupsPage(t *testing.T) {
+	testtier.Long(t)
+	t.Parallel()
+	d, guide := deploy(t), readPage(t, "tasks/offsite-backups.md")
+	d.narrow = true
+	alice, bob, offsite := d.at("alice"), d.at("bob"), d.at("offsite")
+	guide.shows("offsite-key", offsite.run(guide.next("client new")))
+	offsite.carry(alice, "offsite.pem.pub")
+	alice.carry(offsite, "cluster.json")
+
+	add := alice.start(guide.next("client add")).await(regexp.MustCompile(`waiting for approvals.*\n`))
+	review := bob.run(guide.next("approve ID"))
+	guide.shows("offsite-add", add.wait())
+	guide.shows("offsite-approve", review)
+
+	offsite.run(withoutFetcherUnit.Replace(guide.next("install -d")))
+	guide.next("journalctl") // the service's terminal takes the place of the journal
+	guide.shows("offsite-log", startFetcher(offsite).output)
+
+	guide.shows("offsite-status", alice.repeat(guide.next("cluster status"), `stored by offsite;[^;]*lose\s+nothing`))
+	guide.end()
+}
+
+// withoutFetcherUnit removes what needs the package's user and unit from the page's commands.
+var withoutFetcherUnit = strings.NewReplacer("-o keycustodian-backup ", "", "systemctl enable --now keycustodian-backup.service", "")
+
+// startFetcher runs the command line of the fetcher's unit, and waits until it has logged its first backup.
+func startFetcher(at *place) *job {
+	at.site.t.Helper()
+	unit, err := os.ReadFile(docs + "/examples/keycustodian-backup.service")
+	at.site.must(err)
+	settings := regexp.MustCompile(`(?s)Environment=(.*?)\n.*ExecStart=/usr/local/bin/(.*?)\n`).FindSubmatch(unit)
+	return at.start(fmt.Sprintf("%s %s", settings[1], settings[2])).await(regexp.MustCompile("backup stored.*\n"))
+}
+
+// A cluster is rebuilt from the fetcher's directory alone, and the same fetcher continues with the new cluster.
+func TestFetchContinuesAfterARebuild(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
 	p, s, guide := proctest.StartCluster(t, 3), newSite(t), readPage(t, "tasks/offsite-backups.md")
@@ -31,17 +66,12 @@ func TestOffsiteBackupsPage(t *testing.T) {
 		t.Errorf("the review is\n%s", review)
 	}
 
-	unit, err := os.ReadFile(docs + "/examples/keycustodian-backup.service")
-	s.must(err)
-	settings := regexp.MustCompile(`(?s)Environment=(.*?)\n.*ExecStart=/usr/local/bin/(.*?)\n`).FindSubmatch(unit)
-	install := strings.NewReplacer("-o keycustodian-backup ", "", "systemctl enable --now keycustodian-backup.service", "").
-		Replace(guide.next("install -d"))
+	install := withoutFetcherUnit.Replace(guide.find("install -d"))
 	alice.carry(offsite, p.Path("cluster.json"))
 	offsite.run(install)
-	service := offsite.start(fmt.Sprintf("%s %s", settings[1], settings[2])).await(regexp.MustCompile("backup stored"))
-	status := guide.next("cluster status")
+	service := startFetcher(offsite)
+	status := guide.find("cluster status")
 	alice.repeat(status, `off-site .*stored by offsite`)
-	guide.end()
 
 	for _, n := range p.Nodes {
 		n.Destroy()

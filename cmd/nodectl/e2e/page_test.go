@@ -16,6 +16,8 @@ import (
 	"testing"
 	"time"
 
+	"golang.org/x/sys/unix"
+
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 )
 
@@ -26,6 +28,10 @@ type page struct {
 	t      *testing.T
 	name   string
 	blocks []*block
+
+	content  string
+	checked  []string // the names of output fences; see shows
+	examples *examples
 }
 
 // block is an indented block of a page, or one that is fenced as sh. Output is fenced as text.
@@ -44,7 +50,7 @@ func readPage(t *testing.T, name string) *page {
 	if err != nil {
 		t.Fatal(err)
 	}
-	p := &page{t: t, name: name}
+	p := &page{t: t, name: name, content: string(content), examples: newExamples(string(content))}
 	var heading, above, indent string
 	for lines := strings.Split(string(content), "\n"); len(lines) > 0; lines = lines[1:] {
 		var commands strings.Builder
@@ -100,13 +106,16 @@ func (p *page) find(text string) string {
 	return p.blocks[i].commands
 }
 
-// end fails if the page has a block that the test has not used.
+// end fails if the page has a block that the test has not used, or output that it has not checked.
 func (p *page) end() {
 	p.t.Helper()
 	for _, b := range p.blocks {
 		if !b.used {
 			p.t.Errorf("%s, %q: no test runs\n%s", p.name, b.heading, b.commands)
 		}
+	}
+	for _, name := range p.uncheckedFences() {
+		p.t.Errorf("%s: the test does not check the output %s", p.name, name)
 	}
 }
 
@@ -182,6 +191,7 @@ type site struct {
 
 	realScrypt bool // see withPeople
 	transit    bool // deploy opens the Transit port, and gives app a token
+	narrow     bool // new terminals have the width of a page; see shows
 }
 
 func newSite(t *testing.T) *site {
@@ -224,6 +234,7 @@ func (s *site) at(name string) *place {
 		s.must(os.WriteFile(p.path(".state"), nil, 0o600))
 		s.t.Cleanup(p.node.Kill)
 		s.places[name] = p
+		placeNames.Store(p.node.Addr, name)
 	}
 	return s.places[name]
 }
@@ -292,15 +303,16 @@ func (p *place) run(commands string) string {
 	return p.start(commands).wait()
 }
 
-// repeat runs commands, which may fail, until their output has a match of the pattern.
-func (p *place) repeat(commands, pattern string) {
+// repeat runs commands, which may fail, until their output has a match of the pattern, and returns that output.
+func (p *place) repeat(commands, pattern string) (output string) {
 	p.site.t.Helper()
 	proctest.Eventually(p.site.t, commands+" prints "+pattern, func(context.Context) error {
-		if output, _ := p.start(commands).result(); !regexp.MustCompile(pattern).MatchString(output) {
+		if output, _ = p.start(commands).result(); !regexp.MustCompile(pattern).MatchString(output) {
 			return errors.New(output)
 		}
 		return nil
 	})
+	return output
 }
 
 // passphrase is what the person at this place types.
@@ -312,6 +324,9 @@ func (p *place) start(commands string) *job {
 	s.t.Helper()
 	keyboard, terminal := proctest.OpenTerminal(s.t)
 	defer terminal.Close()
+	if s.narrow {
+		s.must(unix.IoctlSetWinsize(int(terminal.Fd()), unix.TIOCSWINSZ, &unix.Winsize{Row: 40, Col: pageColumns}))
+	}
 	j := &job{place: p, commands: commands, keyboard: keyboard}
 	for name, other := range s.places {
 		commands = renamed(commands, "CODE-"+strings.ToUpper(name), other.code)

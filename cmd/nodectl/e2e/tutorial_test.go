@@ -2,7 +2,6 @@ package e2e
 
 import (
 	"regexp"
-	"strings"
 	"testing"
 
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
@@ -14,18 +13,21 @@ func TestTutorial(t *testing.T) {
 	t.Parallel()
 	s, tutorial := newSite(t), readPage(t, "getting-started/tutorial.md")
 	first, second, third := s.at("first"), s.at("second"), s.at("third")
+	s.narrow = true
 
-	dev := first.start(tutorial.next("nodectl dev")).await(regexp.MustCompile(`(?m)^ready$`))
-	for _, step := range []string{"./env", "key create", "rm node-3/device", "key sign"} {
-		second.run(tutorial.next(step))
-	}
+	dev := first.start(tutorial.next("nodectl dev")).await(regexp.MustCompile(`(?s)\nready\n.*Ctrl-C to stop\n`))
+	tutorial.shows("tutorial-dev", dev.output)
+	tutorial.shows("tutorial-devices", second.run(tutorial.next("./env")))
+	tutorial.shows("tutorial-key", second.run(tutorial.next("key create")))
+	second.run(tutorial.next("rm node-3/device"))
+	tutorial.shows("tutorial-meanwhile", second.run(tutorial.next("key sign")))
+
 	third.start(tutorial.next("nodectl run"))
-	second.repeat(tutorial.next("diagnose"), `device replace --node node-3`)
-	second.run(tutorial.next("device replace"))
-	second.repeat(tutorial.next("key show"), `version 1 +enabled, on (node-\d, )*node-3`)
+	tutorial.shows("tutorial-diagnose", second.repeat(tutorial.next("diagnose"), `device replace --node node-3`))
+	tutorial.shows("tutorial-replace", second.run(tutorial.next("device replace")))
+	tutorial.shows("tutorial-copies", second.repeat(tutorial.next("key show"), `version 1 +enabled, on (node-\d, )*node-3`))
+
 	dev.interrupt().result()
-	if said := second.run(tutorial.next("cmp")); !strings.Contains(said, "same key, same signature") {
-		t.Errorf("the signatures are not compared:\n%s", said)
-	}
+	tutorial.shows("tutorial-compare", second.run(tutorial.next("cmp")))
 	tutorial.end()
 }
