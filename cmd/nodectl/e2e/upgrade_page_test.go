@@ -1,0 +1,36 @@
+package e2e
+
+import (
+	"testing"
+
+	"github.com/keycustodian/keycustodian/internal/dev/releasetest"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+)
+
+// The nodes of a deployed cluster go back to the newest release, and are then upgraded as the page describes.
+func TestReleasedNodesFollowTheUpgradePage(t *testing.T) {
+	testtier.Long(t)
+	testtier.Programs(t, "git", "tar")
+	t.Parallel()
+	released := releasetest.Newest().Nodectl(t)
+	d, guide := deploy(t), readPage(t, "tasks/upgrade.md")
+	alice := d.at("alice")
+	const healthy = `Keys work on 3 of 3 nodes`
+	// restartNodes does what the package does on each machine. TestPackagesUnderSystemd installs real packages.
+	restartNodes := func(program string) {
+		for _, name := range []string{"a", "b", "c"} {
+			d.at(name).node.Program = program
+			d.at(name).systemctl("restart keycustodian")
+			alice.repeat("nodectl cluster status", healthy)
+		}
+	}
+	restartNodes(released)
+
+	alice.run(guide.next("ceremony list"))
+	alice.run(guide.next("cluster status"))
+	guide.next("apt install")
+	restartNodes("" /* this build */)
+	alice.run(guide.next("cluster upgrade"))
+	alice.run(guide.next("cluster status"))
+	guide.end()
+}
