@@ -26,11 +26,12 @@ func TestReleasedNodesFollowTheUpgradePage(t *testing.T) {
 	}
 	restartNodes(released)
 
+	d.narrow = true
 	alice.run(guide.next("ceremony list"))
-	alice.run(guide.next("cluster status"))
+	guide.shows("upgrade-before", alice.run(guide.next("cluster status")))
 	guide.next("apt install")
 	restartNodes("" /* this build */)
-	alice.run(guide.next("cluster upgrade"))
-	alice.run(guide.next("cluster status"))
+	guide.shows("upgrade-enable", alice.run(guide.next("cluster upgrade")))
+	guide.shows("upgrade-after", alice.run(guide.next("cluster status")))
 	guide.end()
 }
