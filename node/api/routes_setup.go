@@ -34,6 +34,6 @@ func setupRoutes() []Route {
 		{Name: EscrowSend, Method: post, Path: "/v1/dkek/escrow/send", Who: operatorRoles(), Changes: true,
 			Request: EscrowSendRequest{}, Response: Ack{}, Doing: "sending the share",
 			Doc: "Delivers one encrypted share to a node that is waiting for it during the approved DKEK import " +
-				"of a rebuild."},
+				"of a rebuild, or during an approved reshare from files."},
 	}
 }

@@ -864,7 +864,7 @@ func (c *Client) EscrowCollect(ctx context.Context, request api.EscrowCollectReq
 }
 
 // EscrowSend calls POST /v1/dkek/escrow/send. Delivers one encrypted share to a node that is waiting for it during the
-// approved DKEK import of a rebuild.
+// approved DKEK import of a rebuild, or during an approved reshare from files.
 //
 // Allowed for: operator.
 func (c *Client) EscrowSend(ctx context.Context, request api.EscrowSendRequest) (api.Ack, error) {

@@ -130,3 +130,16 @@ func (op *Operator) WithoutRecords(ctx context.Context, p *Plan) (*Plan, error) 
 	}
 	return publicPlan(op.engine.NewPlan(ctx, draft))
 }
+
+// SourceOfStep returns the files that a step reads, counted from 1.
+func (p *Plan) SourceOfStep(n int) *plan.Source { return plan.StepSource(p.inner.Steps[n-1]) }
+
+// AdmitShare reports whether the gate releases a share to the first node of step n for c, which a malicious node could
+// have shown.
+func (op *Operator) AdmitShare(ctx context.Context, p *Plan, n int, c api.Ceremony) error {
+	r, err := op.engine.StartPlan(ctx, p.inner, engine.Options{})
+	if err == nil {
+		_, err = r.Gate.RecipientKey(ctx, c, p.inner.Steps[n-1], p.SourceOfStep(n).At[0].Node)
+	}
+	return err
+}

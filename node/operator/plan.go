@@ -155,9 +155,17 @@ type PlanOptions struct {
 	Folder string
 	// EscrowKeys, if set, returns the caller's age keys, with which their own escrow file is checked.
 	EscrowKeys func(context.Context) ([]*age.X25519Identity, error)
-	// SendShare applies to a rebuild. It decrypts the escrow file in [Setup].DKEK with EscrowKeys, and sends the share,
-	// encrypted, to the node at which the plan expects it. If that is not possible, the result is only a warning.
+	// SendShare applies to a rebuild, and to a reshare from escrow files. It decrypts the caller's escrow file with
+	// EscrowKeys, and sends the share, encrypted, to the node at which the plan expects it. The file is the one in
+	// the [DKEKSource] of the caller's own request, or one in its directory or else in Folder. If the share cannot be
+	// sent, the result is only a warning.
 	SendShare bool
+}
+
+// ShareRecipient returns the name of the node to which [PlanOptions].SendShare sends the caller's share during p, or
+// the reason why no share can be sent. It sends nothing. Show the result with the review, before the caller approves.
+func (op *Operator) ShareRecipient(ctx context.Context, p *Plan, options PlanOptions) (node string, _ error) {
+	return op.engine.ShareRecipient(ctx, p.internal(), engine.Options(options))
 }
 
 // FollowPlan takes part in a plan until the plan ends, and keeps p up to date. The caller must have approved the plan.

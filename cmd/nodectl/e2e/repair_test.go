@@ -107,7 +107,7 @@ func (r *repair) quorum() {
 	r.follow("--signature")
 	r.at("a").node.AwaitHealth(func(h api.Health) bool { return h.Ready })
 	r.appSigns()
-	r.changeWithFiles(r.page.next("cluster change"), readPage(r.t, "repair/repair-shares.md").find("dkek reshare"))
+	r.changeWithSentShares(r.page.next("cluster change"))
 	r.at("alice").carry(r.at("app"), "cluster.json")
 	r.follow("device retire")
 }

@@ -40,6 +40,7 @@ const ceremonyDigits = 2 * len(fsm.CeremonyID{})
 var (
 	errFileNotApplicable = cli.UsageErrorf("--file can only be used with a ceremony ID")
 	errOutNotApplicable  = cli.UsageErrorf("--out can only be used with a recovery plan file")
+	errSendNotApplicable = cli.UsageErrorf("--send-share can only be used with a plan of nodectl cluster change")
 )
 
 type options struct {
@@ -74,6 +75,8 @@ func (o *options) run(a *cli.App, c *cobra.Command, name string) error {
 		return errFileNotApplicable
 	case o.signaturePath != "" && isID:
 		return errOutNotApplicable
+	case o.signaturePath != "" && o.plan.Options.SendShare:
+		return errSendNotApplicable
 	case o.signaturePath != "": // a recovery plan is signed offline, so it needs no session
 		return operatorcmd.SignPlan(a, c, name, o.signaturePath)
 	case !isID && isRecoveryPlan(c.Context(), a, name):
@@ -89,6 +92,8 @@ func (o *options) run(a *cli.App, c *cobra.Command, name string) error {
 		switch {
 		case err != nil:
 			return err
+		case namesCeremony && o.plan.Options.SendShare:
+			return errSendNotApplicable
 		case namesCeremony:
 			return ceremonycmd.Approve(ctx, s, name, o.inputPath)
 		case o.inputPath != "":

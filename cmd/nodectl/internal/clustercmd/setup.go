@@ -116,8 +116,7 @@ See docs/repair/repair-everything.md.`,
 	f.BoolVar(&rebuild.AcceptUnsigned, "accept-unsigned", false, "accept a file from nodectl cluster backup extract")
 	f.StringSliceVar(&rebuild.Readmit, "readmit", nil,
 		"allow the people with these `NAMES`, although their keys belong to removed operators")
-	f.BoolVar(&flags.Options.SendShare, "send-share", false,
-		"in a rebuild, send your escrow share to its node, encrypted, instead of entering the file there")
+	flags.RegisterSendShare(c, "in a rebuild")
 	dkekSource.Register(c)
 	flags.Register(a, c)
 	cli.AddNotLostFlag(c)

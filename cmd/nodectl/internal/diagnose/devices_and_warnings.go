@@ -331,6 +331,9 @@ func SealSecretFix(cause api.Cause) string {
 // WarningFix returns the remedy for one of the warnings in status. It returns "" for most warnings, because they
 // contain their own advice.
 func WarningFix(status *api.Status, topic api.Topic, text string) string {
+	if way := status.DKEK.Recovery; topic == api.TopicLost && way != nil && way.Way == api.ByReshare {
+		return hints.SendShares
+	}
 	switch causes.FromWarning(status.WarningCauses, topic, text) {
 	case api.CauseBackupFails:
 		return "let the node write to its backup-dir; under systemd the unit needs ReadWritePaths= for it"

@@ -11,6 +11,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/internal/caller/escrowfile"
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
@@ -20,6 +21,33 @@ func (f *Flags) RegisterFileFlags(c *cobra.Command) {
 	c.Flags().StringVar(&f.escrowKeyPath, "identity", "",
 		"`KEYFILE` containing your escrow key, to verify your escrow file; "+
 			"by default NAME.key beside your NAME.pem, or in the current directory")
+}
+
+// RegisterSendShare adds --send-share. when begins the flag's description, and states where the flag applies.
+func (f *Flags) RegisterSendShare(c *cobra.Command, when string) {
+	c.Flags().BoolVar(&f.Options.SendShare, "send-share", false,
+		when+", send your escrow share to its node, encrypted, instead of entering the file there")
+}
+
+// describeSentShare returns the sentence of the review that states where --send-share sends the caller's share, or ""
+// without that flag. It fails if the caller's escrow key cannot be read.
+func (f *Flags) describeSentShare(
+	ctx context.Context, a *cli.App, op *operator.Operator, p *operator.Plan,
+) (string, error) {
+	if !f.Options.SendShare || p.State == api.PlanDone || len(p.Steps) == 0 {
+		return "", nil
+	}
+	loadKeys := f.EscrowKeyLoader(a)
+	if loadKeys == nil {
+		return "", cli.UsageErrorf("--send-share requires your escrow key: pass it with --identity")
+	} else if _, err := loadKeys(ctx); err != nil {
+		return "", err
+	}
+	node, err := op.ShareRecipient(ctx, p, f.Options)
+	if err != nil {
+		return "warning: your share will not be sent: " + api.Plain(err.Error()), nil
+	}
+	return "your escrow share will be sent to node " + node + ", encrypted, once its step is approved", nil
 }
 
 // EscrowKeyLoader returns a function that reads and caches the caller's private age keys. An escrow divides the DKEK

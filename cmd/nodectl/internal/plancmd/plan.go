@@ -154,6 +154,7 @@ or pass --retries; --yes is not enough. With --yes, specify the full ID or a fil
 func (f *Flags) RegisterApproverFlags(a *cli.App, c *cobra.Command) {
 	addConfirmFlags(a, c)
 	f.RegisterFileFlags(c)
+	f.RegisterSendShare(c, "if the plan replaces lost shares and --dir has your escrow file")
 }
 
 // Approve reviews, approves and follows another author's plan. name is the plan's ID or the path of its file.

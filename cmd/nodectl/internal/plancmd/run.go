@@ -78,12 +78,16 @@ func (f *Flags) Follow(ctx context.Context, a *cli.App, op *operator.Operator, p
 	// An interrupted approver resumes even if the author reports the plan as done, because the approver's own part,
 	// such as storing an escrow file, may be unfinished.
 	approverCanResume := !p.Mine && p.Approved && p.Refusal == nil
+	shareNotice, err := f.describeSentShare(ctx, a, op, p)
 	switch {
+	case err != nil:
+		return err
 	case f.DryRun && f.planOutPath != "":
 		return cli.UsageErrorf("--plan-out cannot be used with --dry-run, which does not sign the plan")
 	case f.DryRun:
 		f.warnBeforeRetirement(ctx, a, op, p)
 		err := a.PrintResult(NewReview(p), func(w io.Writer) { writeReview(w, p) })
+		printNotice(a, shareNotice)
 		return cmp.Or(err, refusalUnlessDone(p))
 	case len(p.Steps) == 0:
 		a.Infof("there is nothing to do")
@@ -97,7 +101,7 @@ func (f *Flags) Follow(ctx context.Context, a *cli.App, op *operator.Operator, p
 		return err
 	}
 	f.warnBeforeRetirement(ctx, a, op, p)
-	if err := reviewAndApprove(ctx, a, op, p); err != nil {
+	if err := reviewAndApprove(ctx, a, op, p, shareNotice); err != nil {
 		return err
 	}
 	if err := f.writePlanFile(a, p); err != nil {
@@ -105,7 +109,7 @@ func (f *Flags) Follow(ctx context.Context, a *cli.App, op *operator.Operator, p
 	}
 
 	f.printInstructions(a, p)
-	err := op.FollowPlan(ctx, p, f.Options)
+	err = op.FollowPlan(ctx, p, f.Options)
 	f.warnOfExposedEscrowKeys(a, p) // an interrupted plan may have written escrow files too
 	if err != nil {
 		return explainInterruption(ctx, p, err)
@@ -124,28 +128,41 @@ func (f *Flags) printInstructions(a *cli.App, p *operator.Plan) {
 	needsApprovals := func(s operator.PlanStep) bool { return s.Ceremony != "" || s.Kind == "remove" }
 	needsOtherApprovers := p.Needed > 1 && slices.ContainsFunc(p.Steps, needsApprovals)
 	if p.Mine && needsOtherApprovers {
-		a.Infof("%s", cmp.Or(f.ApproverHint, "the other approvers must run: nodectl plan approve "+p.ID))
+		command := "nodectl plan approve " + p.ID
+		if f.Options.SendShare {
+			command += " --send-share"
+		}
+		a.Infof("%s", cmp.Or(f.ApproverHint, "the other approvers must run: "+command))
 	} else if !p.Mine && p.State != api.PlanDone {
 		a.Infof("leave this command running: it checks and signs each step when %s begins it", p.Author)
 	}
 }
 
 // reviewAndApprove prints the review on stderr, obtains confirmation, and approves the plan. It skips these steps if
-// the caller has already approved the plan. In either case it fails if the plan cannot continue.
-func reviewAndApprove(ctx context.Context, a *cli.App, op *operator.Operator, p *operator.Plan) error {
+// the caller has already approved the plan. In either case it fails if the plan cannot continue, and otherwise
+// prints notice.
+func reviewAndApprove(ctx context.Context, a *cli.App, op *operator.Operator, p *operator.Plan, notice string) error {
 	if p.Approved {
 		if p.Refusal == nil && p.State != api.PlanDone {
 			a.Infof("resuming plan %.16s, which you have approved: %s done", p.ID, stepsDone(p))
+			printNotice(a, notice)
 		}
 		return p.Refusal
 	}
 	if err := a.PrintTable(a.Err, func(w io.Writer) { writeReview(w, p) }); err != nil || p.Refusal != nil {
 		return cmp.Or(err, p.Refusal)
 	}
+	printNotice(a, notice)
 	if err := a.Confirm(ctx, fmt.Sprintf("approve plan %.16s and all its steps", p.ID)); err != nil {
 		return err
 	}
 	return op.ApprovePlan(ctx, p)
+}
+
+func printNotice(a *cli.App, notice string) {
+	if notice != "" {
+		a.Infof("%s", notice)
+	}
 }
 
 // writePlanFile writes the signed plan to the file that --plan-out specifies, if any.

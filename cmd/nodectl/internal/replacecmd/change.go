@@ -25,7 +25,8 @@ that it prints to --add. The node joins, and receives the keys and a share. --re
 refused if a key would lose its last working device. See docs/tasks/members.md.
 
 To replace lost shares, pass --escrow to use escrow files, or only --at to use share files.
-The plan shows when and where to enter the files. See docs/repair/repair-shares.md.
+With --send-share, you and each approver send your escrow share from your own machine.
+Otherwise the plan shows when and where to enter the files. See docs/repair/repair-shares.md.
 
 --rekey replaces the DKEK, and creates a new escrow for the people whose .person files you
 specify. Repeating the command starts another rekey if the previous plan is done and has
@@ -47,10 +48,13 @@ func ChangeCommand(a *cli.App) *cobra.Command {
 		Long: changeHelp, Args: cobra.ArbitraryArgs,
 		Example: `  nodectl cluster change --add CODE-D --add CODE-E
   nodectl cluster change --remove d --remove e
-  nodectl cluster change --escrow alice.escrow
+  nodectl cluster change --escrow . --send-share
   nodectl cluster change --rekey alice.person bob.person dave.person
   nodectl cluster change --retire`,
 		RunE: func(c *cobra.Command, args []string) error {
+			if o.plan.Options.SendShare && !c.Flags().Changed("escrow") {
+				return cli.UsageErrorf("--send-share requires --escrow")
+			}
 			if err := o.parseArgs(c.Context(), a, args); err != nil {
 				return err
 			}
@@ -71,6 +75,7 @@ func ChangeCommand(a *cli.App) *cobra.Command {
 	o.plan.Register(a, c)
 	cli.AddNotLostFlag(c)
 	o.plan.RegisterFileFlags(c)
+	o.plan.RegisterSendShare(c, "with --escrow")
 	return c
 }
 

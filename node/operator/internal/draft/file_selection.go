@@ -105,7 +105,8 @@ func (dr *Drafter) pickChangeEscrow(ctx context.Context, s *DKEKSource, d api.DK
 }
 
 // pickEscrow returns s, or a copy whose Escrow field holds the binary content of an escrow file. If s.EscrowPath is
-// set, it stores the file's directory in dr.EscrowDir. s is nil if the command imports no DKEK.
+// set, it stores the file's directory in dr.EscrowDir. It stores the content in dr.EscrowContent. s is nil if the
+// command imports no DKEK.
 //
 //   - If s.Escrow is set, the operator has named a file, which may be in the printable text form.
 //   - If only s.EscrowPath is set, it is a directory to select from.
@@ -121,7 +122,7 @@ func (dr *Drafter) pickEscrow(
 			return nil, session.Invalidf("%w", err)
 		}
 		s = new(*s)
-		s.Escrow = file.Content
+		s.Escrow, dr.EscrowContent = file.Content, file.Content
 	}
 	if s == nil || s.EscrowPath == "" {
 		return s, nil
@@ -141,7 +142,7 @@ func (dr *Drafter) pickEscrow(
 		}
 	}
 	file, err := escrowfile.Select(dr.Infof, s.EscrowPath, append(priority, preferences...)...)
-	dr.EscrowDir = s.EscrowPath
+	dr.EscrowDir, dr.EscrowContent = s.EscrowPath, file.Content
 	picked := *s
 	picked.Escrow, picked.EscrowPath = file.Content, file.Path
 	return &picked, err

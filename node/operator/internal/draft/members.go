@@ -10,6 +10,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/cluster/nodecode"
 	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
@@ -82,6 +83,9 @@ func (r *changer) cannotProvisionErr() error {
 	// Recovery describes how the keys could be recovered now. If that is not through the shares, use its advice.
 	if way := r.status.DKEK.Recovery; way != nil && way.Way != api.ByShares {
 		advice = way.Advice
+		if way.Way == api.ByReshare {
+			advice += "; " + hints.SendShares
+		}
 	}
 	return session.NewBlocked(session.GuardObstacle, advice,
 		errors.New("the cluster cannot provision a device now: "+r.status.Restore.Why))

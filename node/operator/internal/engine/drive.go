@@ -262,7 +262,7 @@ func (r *Run) awaitCeremony(ctx context.Context, started startedStep) (c api.Cer
 		text := fmt.Sprintf("%s: %s", started.Step, verbs.ProgressText(c))
 		if c.State == api.CeremonyOpen {
 			text += fmt.Sprintf("; approvers %s; %s",
-				r.plan.howToApprove(), r.notApprovedMessage(missingApprovers(started.Step, c)))
+				r.howToApprove(), r.notApprovedMessage(missingApprovers(started.Step, c)))
 		}
 		r.reportProgress(text)
 		return false, r.participateIfValid(ctx, started.Step)

@@ -40,6 +40,7 @@ type Engine struct {
 	*session.Session
 	ReplacedClusterID string // the ID of a previous cluster whose cluster file a set-up may back up and replace
 	EscrowDir         string // the directory of the escrow file from which the caller has drafted a plan
+	EscrowContent     []byte // the content of that file
 	journals          journal.Store
 }
 

@@ -31,7 +31,7 @@ type Options struct {
 	Folder string
 	// EscrowKeys, if set, returns the keys that decrypt the caller's escrow file.
 	EscrowKeys func(context.Context) ([]*age.X25519Identity, error)
-	// SendShare makes a rebuild send the caller's escrow share to a node, so that nobody has to enter the file there.
+	// SendShare sends the caller's escrow share to a node, so that nobody has to enter the file there.
 	SendShare bool
 }
 

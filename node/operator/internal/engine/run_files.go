@@ -238,7 +238,9 @@ func (r *Run) promptForFiles(ctx context.Context, step *plan.Step) error {
 	for _, c := range list.Ceremonies {
 		if c.State == api.CeremonyApproved && r.plan.StepForReason(c.Reason) == step && c.ID != r.promptedCeremony {
 			sent, err := r.sendShareIfRequested(ctx, step, c.ID)
-			if err != nil {
+			if errors.As(err, new(plan.WaitingError)) {
+				return nil // the receiving node may lag behind, so the next call tries again
+			} else if err != nil {
 				return err
 			}
 			r.promptedCeremony = c.ID
@@ -255,6 +257,10 @@ func (r *Run) promptForFiles(ctx context.Context, step *plan.Step) error {
 			if source.Sharing != "" {
 				r.Infof("use the escrow files for which nodectl dkek check shows sharing %.16s; "+
 					"--escrow DIR selects the right file automatically", source.Sharing)
+			}
+			if !r.options.SendShare && r.plan.canSendShares(step) && len(source.People) == len(source.At) {
+				r.Infof("an operator can instead send their share from their own machine, " +
+					"by repeating their command with --send-share")
 			}
 		}
 	}

@@ -75,7 +75,7 @@ func (r *Run) checkRemovalApproved(ctx context.Context, step *plan.Step) error {
 	if slices.ContainsFunc(step.Plan.Steps[:step.Index], neededApprovals) {
 		return nil
 	}
-	_, waitErr := r.collectApprovals(step, r.plan.howToApprove())
+	_, waitErr := r.collectApprovals(step, r.howToApprove())
 	if waitErr == nil {
 		return nil
 	}

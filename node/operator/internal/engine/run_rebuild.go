@@ -58,11 +58,13 @@ func (p *ReviewedPlan) checkOwnBackup() error {
 }
 
 // howToApprove returns the instruction for the plan's other approvers, for use in a progress message.
-func (p *ReviewedPlan) howToApprove() string {
-	if p.Backup != nil {
+func (r *Run) howToApprove() string {
+	if r.plan.Backup != nil {
 		return "run the same command"
+	} else if r.options.SendShare {
+		return fmt.Sprintf("run nodectl plan approve %.16s --send-share", r.plan.ID)
 	}
-	return fmt.Sprintf("run nodectl plan approve %.16s", p.ID)
+	return fmt.Sprintf("run nodectl plan approve %.16s", r.plan.ID)
 }
 
 // AnyMemberResponds reports whether any pinned member responds to the caller, even with an API error.

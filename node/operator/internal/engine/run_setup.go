@@ -177,7 +177,7 @@ func (s *joinRunner) done(ctx context.Context, v *memberView, step *plan.Step) (
 }
 
 func (s *joinRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.Ceremony, _ error) {
-	request, err := r.enterRequest(step, r.plan.howToApprove())
+	request, err := r.enterRequest(step, r.howToApprove())
 	if err != nil {
 		return none, err
 	}
