@@ -26,11 +26,12 @@ const omission = "..."
 var (
 	// finalProgress matches the only progress line that pages show, the one that reports the success of a ceremony.
 	finalProgress = regexp.MustCompile(`(?m)^.*\x1b\[K([\w-]+: success)$`)
-	// transient matches output that depends on timing, or that only the tests cause.
+	// transient matches output that depends on timing or on the machine, or that only the tests cause.
 	transient = regexp.MustCompile(strings.Join([]string{
 		`(?m)^.*\x1b\[K.*\n?`,   // a progress line, which a fast command may never print
 		`systemctl .*\? \n`,     // see ask_systemd
 		`only \S+ knows this\n`, // a passphrase that the test typed before the command had turned the echo off
+		`warning: this machine's clock is not synchronised.*\n`,
 		`\^C`,
 	}, "|"))
 	terminalControl = regexp.MustCompile(`\x1b\[[0-9;?]*[A-Za-z]|\r`)
@@ -40,6 +41,8 @@ var (
 	remarkLabel = regexp.MustCompile(`^  [a-z][a-z ]*: `)
 	// blankCell matches the start of a row that has no label, because it belongs to the row above.
 	blankCell = regexp.MustCompile(`^ {4,}`)
+	// rowByID matches the rows of the lists that nodectl sorts by fingerprint or ID, and so in a random order.
+	rowByID = regexp.MustCompile(`^ *(operator|member) +[\w-]+(?:, key\b| +[0-9a-f]{12}|$)`)
 	// unbreakable matches the text that nodectl would not wrap: a command, or else one word.
 	unbreakable = regexp.MustCompile(`^(?:nodectl|systemctl|journalctl) .*|^\S+`)
 	// wrappable matches a table's heading, or a row that ends in prose, in which nodectl could have made a line shorter.
@@ -89,7 +92,7 @@ func (l *outputLine) join(next string) bool {
 	// If the last column is too narrow, its text is below the row.
 	isBelow := indent == 4 && len(l.cells) > 1 && columnsOf(l.printed[0]) > pageColumns-minWrapWidth-2
 	switch {
-	case remarkLabel.MatchString(next):
+	case remarkLabel.MatchString(next), rowByID.MatchString(next) && strings.Contains(next, ", key"):
 		return false
 	case isOutdented && column == 0 && columnsOf(l.text) < pageColumns/2 && indent > 2:
 		l.cells, l.text = []string{l.text + "  "}, text // the value did not fit beside its label
@@ -118,6 +121,29 @@ func parseOutput(output string) (lines []outputLine) {
 		}
 	}
 	return lines
+}
+
+// sortByName sorts each list of operators or members by name.
+func sortByName(lines []outputLine) {
+	lists := make([]string, len(lines)) // for each line, the kind of list that it is in, if any
+	inOperatorTable := false
+	for i, l := range lines {
+		inOperatorTable = inOperatorTable && len(l.cells) > 0
+		if row := rowByID.FindStringSubmatch(l.String()); row != nil {
+			lists[i] = row[1]
+		} else if inOperatorTable {
+			lists[i] = "table"
+		}
+		inOperatorTable = inOperatorTable || strings.Join(strings.Fields(l.String()), " ") == "NAME FINGERPRINT"
+	}
+	for start, end := 0, 0; start < len(lines); start = end {
+		for end < len(lines) && lists[end] == lists[start] {
+			end++
+		}
+		if lists[start] != "" {
+			slices.SortFunc(lines[start:end], func(a, b outputLine) int { return strings.Compare(a.String(), b.String()) })
+		}
+	}
 }
 
 // selectLines returns the lines that the fence shows, with an omission for each gap. A line that is indented to the
@@ -161,15 +187,18 @@ func (f outputFence) selectLines(lines []outputLine) (selected []outputLine, err
 // render returns the text that a fence shows for this output.
 func (e *examples) render(t *testing.T, fence outputFence, output string) (string, error) {
 	lines := parseOutput(output)
+	sortByName(lines)
 	e.restoreLocations(lines)
 	lines, err := fence.selectLines(lines)
 	if err != nil {
 		return "", err
 	}
 	var page strings.Builder
+	mayBeWide := strings.Contains(e.typed, "-o wide")
 	for _, l := range lines {
 		first := l.printed[0]
-		if columnsOf(first) > pageColumns && wrappable.MatchString(first) && !hasCommand.MatchString(first) {
+		isWide := columnsOf(first) > pageColumns && wrappable.MatchString(first) && !hasCommand.MatchString(first)
+		if isWide && !mayBeWide {
 			return "", fmt.Errorf("a table is wider than %d columns: set site.narrow before the command runs", pageColumns)
 		}
 		page.WriteString(l.layOut(t))

@@ -95,6 +95,13 @@ func TestOutputExamples(t *testing.T) {
 func TestOutputComparison(t *testing.T) {
 	t.Parallel()
 	long := strings.Repeat
+	review := func(operators ...string) string {
+		text := "step 1  create the cluster\n"
+		for i, name := range operators {
+			text += fmt.Sprintf("        operator %s, key\n        %s\n", name, long(fmt.Sprint("a", i), 32))
+		}
+		return text + "        2 of 3 must approve\n"
+	}
 	for _, c := range []struct {
 		first, second string
 		equivalent    bool
@@ -114,6 +121,9 @@ func TestOutputComparison(t *testing.T) {
 		{"2030-06-07T23:58:01Z by a\nopened by  a\nleader  b", "2030-06-07T23:59:01Z by c\nopened by  b\nleader  c", true},
 		{"a  10.0.0.1:7400  leader\nb  10.0.0.2:7400  voter", "a  10.0.0.1:7400  voter\nb  10.0.0.2:7400  leader", true},
 		{"enabled, on b, compatible with c, a, b", "enabled, on c, a, compatible with a, b, c", true},
+		{review("bob", "alice", "carol"), review("carol", "bob", "alice"), true},
+		{"NAME   FINGERPRINT\nbob    0badf00d\nalice  deadbeef", "NAME   FINGERPRINT\nalice  0badf00d\nbob    deadbeef", true},
+		{"member  b 0badf00d0000\nmember  a deadbeef0000", "member  a 0badf00d0000\nmember  b deadbeef0000", true},
 		{"done", "\x1b[Kcreate: success\ndone", true},
 		{"took 3 tries", "took 14 tries", true}, // by the varying pattern
 		{"approved: 1 of 2", "approved: 2 of 2", false},
