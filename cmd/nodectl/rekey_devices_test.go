@@ -129,7 +129,7 @@ func TestRekeyOfMixedDevices(t *testing.T) {
 	d.Must("key", "encrypt", "aes", "--in", message, "--out", d.Path("ciphertext"))
 	public := d.Must("key", "public", "ec")
 
-	if out, code := d.Nodectl("dkek", "rekey", "--check"); code != 1 || !strings.Contains(out, "--writer NODE --checker NODE") {
+	if out, code := d.Nodectl("dkek", "rekey", "--check"); code != 1 || !strings.Contains(out, "--checker NODE to nodectl cluster change --rekey") {
 		t.Errorf("with one software device: exit %d: %s", code, out)
 	}
 	d.Must("dkek", "rekey", "--before", d.Path("before"), "--writer", "node-1", "--checker", "node-2", "--yes")

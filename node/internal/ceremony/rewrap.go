@@ -137,7 +137,7 @@ func (m *Manager) selectRewrapHosts(view *fsm.View, writer, checker dkek.NodeID)
 			Code: fsm.WrongState,
 			Message: "too few members with a software device respond to rewrap the keys; " +
 				"specify nodes whose hosts you trust to see both DKEKs and every key: " +
-				"nodectl dkek rekey --writer NODE --checker NODE",
+				"add --writer NODE --checker NODE to nodectl cluster change --rekey, or to nodectl dkek rekey",
 		}
 	}
 	return hosts, nil
