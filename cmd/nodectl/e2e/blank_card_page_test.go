@@ -13,7 +13,7 @@ import (
 )
 
 // cardReaders gives a place its own pcscd with empty readers. The result plugs a blank emulated card into the next one.
-func (p *place) cardReaders(count int) (plug func() (serial string)) {
+func (p *place) cardReaders(count int) (plug func() (serial string, pull func())) {
 	s := p.site
 	rig, err := pcsctest.Start(count)
 	s.must(err)
@@ -22,7 +22,7 @@ func (p *place) cardReaders(count int) (plug func() (serial string)) {
 	p.node.Env = append(p.node.Env, socket)
 	p.run("export " + socket)
 	reader := 0
-	return func() string {
+	return func() (string, func()) {
 		card, err := applet.New(applet.Options{})
 		s.must(err)
 		s.t.Cleanup(func() { card.Close() })
@@ -31,7 +31,7 @@ func (p *place) cardReaders(count int) (plug func() (serial string)) {
 		s.t.Cleanup(pull)
 		reader++
 		p.repeat("nodectl device list --local", card.Serial())
-		return card.Serial()
+		return card.Serial(), pull
 	}
 }
 
@@ -50,7 +50,7 @@ func TestBlankCardsArePreparedAsThePageStates(t *testing.T) {
 
 	plug := a.cardReaders(3)
 	page.next("apt-get install")
-	first := plug()
+	first, _ := plug()
 	prepare := withFewTypes(page.next("--blank"))
 	a.run(prepare)
 	plug()
@@ -68,7 +68,7 @@ func TestBlankCardsArePreparedAsThePageStates(t *testing.T) {
 	d.each(d.guide.find("export NODECTL_CLUSTER"), "alice", "bob")
 	alice.repeat("nodectl device list", first+".*ready")
 
-	replacement := plug()
+	replacement, _ := plug()
 	output := a.run(strings.Replace(prepare, "node-a.so-pin", "new.so-pin", 1) + " -o json 2> messages > result\n" +
 		"jq -r '.next[]' result")
 	next := strings.Split(strings.TrimSpace(output), "\n")

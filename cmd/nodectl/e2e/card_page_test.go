@@ -60,7 +60,8 @@ func TestACardsOwnerMovesInAndOut(t *testing.T) {
 	testtier.Programs(t, "pcscd", "opensc-tool", "pkcs11-tool", "pkcs15-tool", "sc-hsm-tool")
 	t.Parallel()
 	d, page := newSite(t).withPeople(), readPage(t, "tasks/existing-card.md")
-	a, b, c, alice, bob := d.at("a"), d.at("b"), d.at("c"), d.at("alice"), d.at("bob")
+	a, b, c := d.at("a"), d.at("b"), d.at("c")
+	alice, bob, carol := d.at("alice"), d.at("bob"), d.at("carol")
 	wants := func(output string, patterns ...string) {
 		t.Helper()
 		for _, pattern := range patterns {
@@ -82,32 +83,39 @@ sc-hsm-tool --create-dkek-share share-b.pbe
 sc-hsm-tool --import-dkek-share share-a.pbe
 sc-hsm-tool --import-dkek-share share-b.pbe`)
 	a.run(makeOwnersKeys)
-	a.carry(b, "share-b.pbe")
+	a.carry(bob, "share-b.pbe")
 	a.carry(alice, "*.pbe", "0?.pub", "?.key")
-	for _, p := range []*place{a, b, c} {
-		alice.carry(p, "*.person")
-	}
+	alice.carry(carol, "*.person")
+	a.run("rm *.pbe /etc/keycustodian/pin")
 
-	const types = " --types rsa-2048,ecdsa-p256,ecdsa-p192"
-	enrol, setUp := strings.TrimSpace(page.next("device enroll"))+types, page.next("node setup")
-	a.run(renamed(enrol, "DENK0100000", serial) + "; export CARD")
+	// Shell code stands in for scp and for systemd's prompt.
+	scp := strings.NewReplacer("scp", "cp", "root@10.0.0.1:", a.home, "root@10.0.0.2:", b.home, "root@10.0.0.3:", c.home)
+	(&repair{d, page}).paste(scp.Replace(page.next("scp")))
+	wants(a.run(page.next("device list --local")), serial)
+	a.run(strings.Replace(page.next("systemd-ask-password"), "systemd-ask-password PIN:", "echo $PIN", 1))
+	edit := strings.NewReplacer("DENK0100000", serial, "device enroll", "device enroll --types rsa-2048,ecdsa-p256,ecdsa-p192",
+		"10.0.0.2", "10.0.0.1", "10.0.0.3", "10.0.0.1") // each place substitutes its own address
+	a.run(edit.Replace(page.next("device enroll")))
+	setUp := edit.Replace(page.next("--adopt"))
 	refusal, _ := a.start(strings.Replace(setUp, "--adopt", "", 1)).result()
 	wants(refusal, "is not blank.* add --adopt")
 	wants(a.run(setUp), `cannot adopt "old" in slot 3`, `cannot adopt "meter" in slot 6.* --legacy`)
-	serial = b.plugCard()
-	erase := "\nnodectl device init --pin-source file:etc/pin --so-pin-source file:so-pin --device smartcard-hsm:serial=" + serial
-	b.run(erase + "\n" + renamed(enrol, "DENK0100000", serial) + " --scratch; export CARD" + erase + " --yes " + serial)
-	b.run(strings.Replace(renamed(setUp, "a", "b"), "--adopt", "--so-pin-source file:so-pin", 1))
-	c.run(renamed(d.guide.find("node setup"), "a", "c"))
+	b.cardReaders(1)()
+	b.run(edit.Replace(page.next("--blank")))
+	c.run(edit.Replace(page.next("--name c")))
 
 	setUp, enter := page.next("cluster setup"), page.next("dkek import")
 	hers, his := alice.start(setUp), bob.start(renamed(setUp, "alice.pem", "bob.pem"))
 	hers.await(regexp.MustCompile(`dkek\s+import`))
+	late := carol.start(renamed(setUp, "alice.pem", "carol.pem")) // the plan has enough approvals already
 	entering := a.start(enter)
 	b.run(renamed(enter, "a", "b"))
 	entering.wait()
 	hers.wait()
 	wants(his.wait(), `"Root CA" -> root-ca, with its certificate`, `not adopted.*"old"`, "a later rekey erases")
+	late.wait()
+	carol.run("nodectl --cluster cluster.json dkek check carol.escrow --identity carol.key")
+	wants(alice.run(page.next("key list")), "root-ca", "web/tls")
 	d.each(d.guide.find("export NODECTL_CLUSTER"), "alice", "bob")
 	wants(alice.run("nodectl key show web/tls -o json"), `"has_attestation": ?true`)
 	wants(alice.run("nodectl key show root-ca"), "pkcs11.id=01", "pkcs11.label=.?Root CA")

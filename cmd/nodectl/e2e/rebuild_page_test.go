@@ -10,6 +10,7 @@ type rebuild struct {
 	*repair
 	machines  []string // in the place of a, b and c
 	hers, his *job     // cluster setup of Alice and Bob
+	edits     []string // pairs of old and new text, which Alice replaces in the script of node commands
 }
 
 func (d *deployment) rebuildOn(machines ...string) *rebuild {

@@ -73,7 +73,7 @@ func (r *rebuild) prepareMachines(firstHost int) {
 		machine := r.at(name)
 		remote, err := os.ReadFile(machine.path("command"))
 		r.must(err)
-		machine.run(string(remote) + " < stdin")
+		machine.run(strings.NewReplacer(r.edits...).Replace(string(remote)) + " < stdin")
 	}
 }
 

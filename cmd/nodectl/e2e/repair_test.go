@@ -64,6 +64,7 @@ func (r *repair) replaceDevice() {
 func (r *repair) device() {
 	r.replaceDevice()
 	r.diagnose()
+	r.page.next("--blank") // TestCardsAreReplacedAndRebuilt runs it
 	r.follow("device replace")
 	r.follow("device list")
 	r.follow("device retire")

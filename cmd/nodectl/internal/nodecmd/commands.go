@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"net"
+	"path/filepath"
 	"slices"
 	"strings"
 	"time"
@@ -13,6 +14,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/backupfile"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
@@ -29,10 +31,14 @@ replace the backup's nodes in order of name. Each command includes the operators
 verified against your cluster file, and the old node's schedules, ports and types of
 audit sink. Only one node vouches for those settings, so review them.
 
+If a node had a SmartCard-HSM, its command first prepares a blank card with device enroll
+--blank, which writes the card's new SO-PIN to the USB stick at /media/usb. A second
+blank card replaces the node's scratch device, if it had one.
+
 A backup contains no paths, device URIs or addresses of other services, so the commands
-have placeholders that begin with FILL-IN. node setup fails until you replace them.
-They are already quoted, so add no quotes. If a command for a card or token cannot
-prompt, it also has a placeholder for the SO-PIN's source, such as file:PATH.
+have placeholders that begin with FILL-IN. They fail until you replace them. The
+placeholders are already quoted, so add no quotes. If a command for a PKCS #11 token
+cannot prompt, it also has a placeholder for the SO-PIN's source, such as file:PATH.
 
 If a node had a Transit port, its command reads fullchain.pem and privkey.pem from the
 current directory. You can append other flags.
@@ -120,6 +126,9 @@ func printSetupCommands(ctx context.Context, a *cli.App, path, sshUser string, a
 // a setting that contains it.
 const placeholder = "FILL-IN"
 
+// stickDir is where the manual mounts a machine's USB stick.
+const stickDir = "/media/usb"
+
 // formatSetupCommand returns the shell command that prepares the machine at address to replace m. The host never comes
 // from the backup: the command may send the TLS private key over SSH, and a forged backup must not be able to choose
 // the recipient.
@@ -134,14 +143,18 @@ func formatSetupCommand(m *fsm.Member, operators fsm.OperatorSet, address machin
 	hostPort := func(port any) string { return net.JoinHostPort(address.host, fmt.Sprint(port)) }
 
 	s := cmp.Or(m.ValidSettings(), &fsm.MemberSettings{})
-	hasHardware := m.Device != nil && !devicekind.Named(m.Device.Kind).Software
+	hasCard := m.Device != nil && m.Device.Kind == localdevice.SmartCardHSM
+	hasToken := m.Device != nil && !hasCard && !devicekind.Named(m.Device.Kind).Software
 	hasTerminal := sshUser == "" && s.TransitPort == 0 // with a Transit port, stdin carries the certificate
+	// Base prevents a forged name from placing the file outside the stick.
+	cardSOPIN := "file:" + stickDir + "/" + filepath.Base(m.Name) + ".so-pin"
 	addFlag("name", m.Name)
 	addFlag("listen", hostPort(address.port))
-	addFlag("seal-copy", "/media/usb")
-	addFlagIf(hasHardware, "device", placeholder+"-URI")
-	addFlagIf(hasHardware && !hasTerminal, "so-pin-source", placeholder+"-SOURCE")
-	addFlagIf(s.Scratch, "scratch", placeholder+"-URI")
+	addFlag("seal-copy", stickDir)
+	addFlagIf(hasCard, "so-pin-source", cardSOPIN)
+	addFlagIf(hasToken, "device", placeholder+"-URI")
+	addFlagIf(hasToken && !hasTerminal, "so-pin-source", placeholder+"-SOURCE")
+	addFlagIf(s.Scratch && !hasCard, "scratch", placeholder+"-URI")
 	addFlagIf(s.APIPort != 0, "api-listen", hostPort(s.APIPort))
 	addFlagIf(s.TransitPort != 0, "transit-listen", hostPort(s.TransitPort))
 	addFlagIf(s.HealthPort != 0, "health-listen", hostPort(s.HealthPort))
@@ -157,13 +170,37 @@ func formatSetupCommand(m *fsm.Member, operators fsm.OperatorSet, address machin
 		addFlag("operator-key", formatOperatorKey(o))
 	}
 
-	if sshUser != "" { // the remote shell parses the command a second time
-		command = "ssh -- " + words.ShellQuote(sshUser+"@"+address.host) + " " + words.ShellQuote(command)
+	var enrol, pipe string
+	if hasCard {
+		enrol = formatEnrolCommands(cardSOPIN, s.Scratch)
 	}
 	if s.TransitPort != 0 {
-		return "cat fullchain.pem privkey.pem | " + command + " --api-cert-stdin"
+		pipe = "cat fullchain.pem privkey.pem | "
+	}
+	if sshUser == "" {
+		command = enrol + pipe + command
+	} else { // the remote shell parses the command a second time
+		command = pipe + "ssh -- " + words.ShellQuote(sshUser+"@"+address.host) + " " + words.ShellQuote(enrol+command)
+	}
+	if s.TransitPort != 0 {
+		command += " --api-cert-stdin"
 	}
 	return command
+}
+
+// formatEnrolCommands returns the shell code that prepares a machine's blank cards, and writes their URIs into the
+// node's configuration. The code ends with &&, because node setup would otherwise fall back to a software device after
+// a failure.
+func formatEnrolCommands(soPINSource string, hasScratch bool) string {
+	enrol := "nodectl device enroll --blank --config " + serviceConfig +
+		" --so-pin-source " + quoteValue(api.OneLine(soPINSource))
+	if hasScratch {
+		// Both cards are blank, so the first command must name its card. The scratch card is the one that remains.
+		enrol += " --device " + quoteValue(localdevice.SmartCardHSM+":serial="+placeholder+"-SERIAL") +
+			" && nodectl device enroll --blank=scratch --config " + serviceConfig
+	}
+	// If the script is repeated, a node that has already started holds its card open, and device enroll would fail.
+	return "if ! test -S " + serviceSocket + "; then " + enrol + "; fi && "
 }
 
 // quoteValue quotes a flag's value for the shell. A value with a placeholder is always quoted, because the URI that

@@ -61,6 +61,31 @@ func TestPlaceholdersAcceptAPastedURI(t *testing.T) {
 	}
 }
 
+func TestSetupCommandPreparesCardsFirst(t *testing.T) {
+	testtier.Programs(t, "sh")
+	const standIns = `nodectl() { echo "$@"; [ "$2" != "$failing" ]; }; ssh() { shift 2; eval "$*"; }
+cat() { :; }; test() { false; }; `
+	const (
+		own = "device enroll --blank --config /etc/keycustodian/config.yaml --so-pin-source file:/media/usb/a b.so-pin " +
+			"--device smartcard-hsm:serial=FILL-IN-SERIAL\n"
+		scratch = "device enroll --blank=scratch --config /etc/keycustodian/config.yaml\n"
+		setUp   = "node setup --name ../a b --listen 127.0.0.1:7400 --seal-copy /media/usb " +
+			"--so-pin-source file:/media/usb/a b.so-pin --transit-listen 127.0.0.1:8200 --approvals 0 --api-cert-stdin\n"
+	)
+	m := &fsm.Member{Name: "../a b", Device: &fsm.Device{Kind: "smartcard-hsm"}}
+	m.Settings = &fsm.MemberSettings{Scratch: true, TransitPort: 8200}
+	for _, user := range []string{"", "root"} {
+		command := formatSetupCommand(m, fsm.OperatorSet{}, machineAddress{"127.0.0.1", "7400"}, user)
+		if out, err := exec.Command("sh", "-c", standIns+command).Output(); err != nil || string(out) != own+scratch+setUp {
+			t.Errorf("--ssh %q: %s, %v", user, out, err)
+		}
+		// Without its card, node setup would create a software device.
+		if out, err := exec.Command("sh", "-c", "failing=enroll; "+standIns+command).Output(); err == nil || string(out) != own {
+			t.Errorf("--ssh %q, after a failed enrolment: %s, %v", user, out, err)
+		}
+	}
+}
+
 func seededOperator(seed byte) fsm.Operator {
 	key, _, _ := ed25519.GenerateKey(rand.NewChaCha8([32]byte{seed}))
 	public, _ := x509.MarshalPKIXPublicKey(key)

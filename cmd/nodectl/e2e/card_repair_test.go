@@ -1,0 +1,73 @@
+//go:build pkcs11 && linux
+
+package e2e
+
+import (
+	"os"
+	"strings"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+)
+
+// The routes for cards in docs/repair/repair-device.md and docs/repair/repair-everything.md. The commands differ from
+// those of the pages in that they enrol only one key type.
+func TestCardsAreReplacedAndRebuilt(t *testing.T) {
+	testtier.Root(t)
+	testtier.Programs(t, "pcscd")
+	t.Parallel()
+	const enrol, enrolOneType = "device enroll", "device enroll --types ecdsa-p256"
+	d := deploy(t)
+	alice := d.at("alice")
+	wantReady := func(serial string) {
+		t.Helper()
+		alice.repeat("nodectl device list", serial+`.*\bready\b`)
+	}
+	replace := func(name, serial string) {
+		t.Helper()
+		r := &repair{d, readPage(t, "repair/repair-device.md")}
+		edit := strings.NewReplacer(enrol, enrolOneType, "b-new", serial)
+		for _, command := range []string{"--blank", "device replace", "device list", "device retire"} {
+			r.paste(renamed(edit.Replace(r.page.next(command)), "b", name))
+		}
+		r.page.end()
+		r.allRetired()
+		wantReady(serial)
+	}
+
+	// Cards replace the software devices of a and b. Then b's card breaks, and b also gets a scratch card.
+	serial, _ := d.at("a").cardReaders(1)()
+	replace("a", serial)
+	plug := d.at("b").cardReaders(3)
+	serial, pull := plug()
+	replace("b", serial)
+	pull()
+	serial, _ = plug()
+	replace("b", serial)
+	plug()
+	d.at("b").run("nodectl " + enrolOneType + " --blank=scratch --config /etc/keycustodian/config.yaml\n" +
+		"systemctl restart keycustodian")
+	alice.repeat(`rm -f custodians.backup; nodectl cluster backup --out custodians.backup
+nodectl node commands --from custodians.backup 127.0.0.1 127.0.0.2 127.0.0.3`, "--blank=scratch")
+
+	r := d.rebuildOn("a", "b", "c")
+	r.appSigns()
+	for _, name := range r.machines {
+		d.at(name).destroy()
+	}
+	cardOfA, _ := d.at("a").cardReaders(1)()
+	plug = d.at("b").cardReaders(2)
+	cardOfB, _ := plug()
+	scratchOfB, _ := plug()
+	r.edits = []string{enrol, enrolOneType, "FILL-IN-SERIAL", cardOfB}
+	r.runPrintedCommands()
+	for _, name := range []string{"a", "b"} { // the script is repeated if a later machine fails
+		command, err := os.ReadFile(d.at(name).path("command"))
+		d.must(err)
+		d.at(name).run(strings.NewReplacer(r.edits...).Replace(string(command)))
+	}
+	r.setUpWithSentShares()
+	wantReady(cardOfA)
+	wantReady(cardOfB)
+	r.says(d.at("b").run("grep ^scratch: /etc/keycustodian/config.yaml"), scratchOfB)
+}
