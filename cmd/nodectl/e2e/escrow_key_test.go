@@ -63,4 +63,19 @@ nodectl dkek check alice.escrow --identity alice.key --passphrase-file wrong.txt
 	output = bob.run("nodectl dkek check bob.escrow --identity bob.key")
 	expect(output, prompt, 1)
 	expect(output, warning, 0)
+
+	// Sending a share reads the escrow key for the review, and again for the ceremony.
+	r := &repair{deployment: d}
+	for _, name := range []string{"b", "c"} {
+		d.at(name).run("systemctl stop keycustodian; rm /var/lib/keycustodian/shares/*; systemctl start keycustodian")
+		r.awaitMember(name)
+	}
+	d.at("a").repeat("nodectl --addr unix:/run/keycustodian/socket cluster diagnose", "--send-share")
+	const nodectl = "nodectl --cluster cluster.json --key "
+	hers = alice.start(nodectl + "keys/alice.pem cluster change --escrow . --send-share").await(approval)
+	his = bob.start(nodectl + "keys/bob.pem approve ID --send-share")
+	for _, output := range []string{hers.wait(), his.wait()} {
+		expect(output, prompt, 1)
+		expect(output, "sent your share", 1)
+	}
 }
