@@ -148,7 +148,8 @@ func (op *Operator) ApprovePlan(ctx context.Context, p *Plan) error {
 
 // PlanOptions are the caller's own settings for following a plan. They are not part of the plan.
 type PlanOptions struct {
-	// Progress, if set, is called when the number of finished steps or the reason for waiting changes.
+	// Progress, if set, is called when the number of finished steps or the reason for waiting changes. The first call
+	// comes after the plan has been sent to the nodes, so the other approvers can then fetch it by its ID.
 	Progress func(done int, detail string)
 	// Folder is the directory for backups and escrow files. If it is empty, the author uses the current directory, and
 	// other approvers store nothing.

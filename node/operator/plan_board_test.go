@@ -50,6 +50,21 @@ func (l *planLab) proposeChanges(changes ...operator.Change) []byte {
 	return file
 }
 
+// nodectl prints the plan's ID for the approvers at the first progress report, and they may use it immediately.
+func TestAPlanIsPostedBeforeItsFirstProgressReport(t *testing.T) {
+	inPlanLab(t, func(t *testing.T, l *planLab) {
+		op, p := l.approve(theAuthor, l.propose(nil, rawStep("backup", "")))
+		var reviewErrs []error
+		must(t, op.FollowPlan(l.ctx, p, operator.PlanOptions{Folder: l.folder, Progress: func(int, string) {
+			_, err := l.as(theApprover).ReviewPlan(l.ctx, p.ID)
+			reviewErrs = append(reviewErrs, err)
+		}}))
+		if len(reviewErrs) == 0 || reviewErrs[0] != nil {
+			t.Errorf("at the progress reports, an approver's review returned %v", reviewErrs)
+		}
+	})
+}
+
 func TestApproversWaitForTheLastBackup(t *testing.T) {
 	inPlanLab(t, func(t *testing.T, l *planLab) {
 		file, told := l.propose(nil, rawStep("backup", "")), l.record(theLatecomer)

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -29,7 +30,7 @@ type Flags struct {
 	Reason  string
 	Expires time.Duration
 	DryRun  bool
-	// Options are passed to [operator.Operator.FollowPlan].
+	// Options are passed to [operator.Operator.FollowPlan], except for Progress.
 	Options operator.PlanOptions
 	// ApproverHint, if set, replaces the message that instructs the other approvers to run "nodectl plan approve".
 	ApproverHint string
@@ -108,8 +109,10 @@ func (f *Flags) Follow(ctx context.Context, a *cli.App, op *operator.Operator, p
 		return err
 	}
 
-	f.printInstructions(a, p)
-	err = op.FollowPlan(ctx, p, f.Options)
+	// An approver who received the ID before the nodes had the plan would not find it.
+	options, printInstructions := f.Options, sync.OnceFunc(func() { f.printInstructions(a, p) })
+	options.Progress = func(int, string) { printInstructions() }
+	err = op.FollowPlan(ctx, p, options)
 	f.warnOfExposedEscrowKeys(a, p) // an interrupted plan may have written escrow files too
 	if err != nil {
 		return explainInterruption(ctx, p, err)

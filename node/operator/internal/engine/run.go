@@ -96,8 +96,11 @@ func (e *Engine) FollowPlan(ctx context.Context, p *ReviewedPlan, options Option
 	})
 	defer unmute()
 	defer e.ShowIdle()
-	r.reportProgress("")
-	if received := r.post(ctx); received == 0 {
+	// The plan is posted before the caller is notified, because the caller may then pass its ID to the approvers.
+	r.recordProgress("")
+	received := r.post(ctx)
+	r.notifyProgress("")
+	if received == 0 {
 		e.Notef("no node has stored the plan (nodes up to 0.3.0 cannot), so the other approvers cannot fetch it. " +
 			"The author can write the plan with --plan-out FILE and send them the file. Alternatively, upgrade a node")
 	}
@@ -200,17 +203,28 @@ func (r *Run) finish(ctx context.Context, err error) error {
 // reportProgress updates the run's progress and notifies the caller of a change. The next post sends it to the nodes.
 func (r *Run) reportProgress(detail string) {
 	detail = api.OneLine(detail)
+	if changed := r.recordProgress(detail); changed {
+		r.notifyProgress(detail)
+	}
+}
+
+// recordProgress stores the progress for the next post, and reports whether it has changed.
+func (r *Run) recordProgress(detail string) (changed bool) {
 	r.mu.Lock()
+	defer r.mu.Unlock()
 	s := &r.shared
-	changed := s.progress.State == "" || s.progress.Done != r.nextStep || s.progress.Detail != detail
+	changed = s.progress.State == "" || s.progress.Done != r.nextStep || s.progress.Detail != detail
 	s.client, s.members, s.operators = r.Client, r.remainingMembers(r.plan), r.Trust.File.Operators.Operators
 	s.progress.State, s.progress.Done, s.progress.Detail = api.PlanRunning, r.nextStep, detail
 	r.plan.State, r.plan.Done, r.plan.Reports = api.PlanRunning, r.nextStep, slices.Clone(s.reports)
-	r.mu.Unlock()
-	if changed && r.options.Progress != nil {
+	return changed
+}
+
+func (r *Run) notifyProgress(detail string) {
+	if r.options.Progress != nil {
 		r.options.Progress(r.nextStep, detail)
 	}
-	if changed && detail != "" {
+	if detail != "" {
 		r.ShowProgress(detail)
 	}
 }
