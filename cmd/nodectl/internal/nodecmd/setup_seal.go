@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"crypto/sha256"
+	"encoding/hex"
 	"errors"
 	"fmt"
 	"os"
@@ -72,6 +73,11 @@ func (s *setup) planSeal(ctx context.Context) (p sealPlan, err error) {
 			return p, err
 		}
 	}
+	if secretInUse {
+		if err := s.checkNodeSeal(p.secret); err != nil {
+			return p, err
+		}
+	}
 
 	if !cli.IsMissingOrEmpty(s.sealPath()) {
 		copied := p.secret
@@ -81,7 +87,7 @@ func (s *setup) planSeal(ctx context.Context) (p sealPlan, err error) {
 	}
 
 	// The machine stores no secret yet. An existing copy is used only if an earlier run on this machine wrote it.
-	// A node that already has data needs no such check, because it rejects any secret but its own.
+	// If the node already has data, the copy has been checked against that data instead.
 	if p.writeCopy {
 		p.secret = secret.Random(secret.KeySize)
 	} else if err := s.checkOwnCopy(p.secret); err != nil && !secretInUse {
@@ -136,6 +142,32 @@ func (s *setup) checkOwnCopy(copied *secret.Bytes) error {
 			"each node needs its own seal secret: stop this node if it is running, and pass a different --seal-copy",
 			fmt.Errorf("%s may be the seal secret of another node: node setup has no record of writing it "+
 				"on this machine", s.sealCopyPath()))
+	}
+	return nil
+}
+
+// checkNodeSeal returns an error unless copied decrypts the node's key. The node cannot check this itself, because it
+// is stopped while its settings change. A wrong secret in the new seal source would leave it sealed at every start.
+func (s *setup) checkNodeSeal(copied *secret.Bytes) error {
+	identity, err := readIdentity(s.cfg.Dir)
+	if errors.Is(err, os.ErrNotExist) { // the first start was interrupted, so the record still exists
+		return s.checkOwnCopy(copied)
+	} else if err != nil {
+		return err
+	}
+	nodeID, err := hex.DecodeString(identity.Node)
+	if err != nil {
+		return err
+	}
+	box, err := secret.NewBox(copied, "node key")
+	if err != nil {
+		return err
+	}
+	seed, err := box.Open(identity.SealedKey, nodeID)
+	secret.Wipe(seed)
+	if err != nil {
+		return cli.WithHint("mount the disk with this node's copy, and repeat this command",
+			fmt.Errorf("%s is not this node's seal secret, so seal-source was not changed", s.sealCopyPath()))
 	}
 	return nil
 }

@@ -41,9 +41,22 @@ func hasNotJoined(dir string) bool {
 	if !exists("identity") { // node setup may have stopped before the node's first start
 		return !cli.IsMissingOrEmpty(filepath.Join(dir, sealRecordFile))
 	}
-	var identity struct{ Node, Cluster string }
+	identity, err := readIdentity(dir)
+	return err == nil && identity.Node != "" && identity.Cluster == ""
+}
+
+// nodeIdentity is the part of the file "identity" in a node's data directory that node setup inspects.
+type nodeIdentity struct {
+	Node, Cluster string // hexadecimal IDs
+	SealedKey     []byte `json:"sealed_key"` // encrypted with the seal secret, and bound to the node's ID
+}
+
+func readIdentity(dir string) (identity nodeIdentity, err error) {
 	content, err := os.ReadFile(filepath.Join(dir, "identity"))
-	return err == nil && json.Unmarshal(content, &identity) == nil && identity.Node != "" && identity.Cluster == ""
+	if err == nil {
+		err = json.Unmarshal(content, &identity)
+	}
+	return identity, err
 }
 
 // updateObstacle returns a hint that explains why node setup cannot update the existing configuration, or "" if it can.
