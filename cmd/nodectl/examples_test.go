@@ -36,8 +36,8 @@ func TestExamplesAreUnderstood(t *testing.T) {
 			if err := checkCommand(args); err != nil {
 				t.Errorf("%s: nodectl %s: %v", place, strings.Join(args, " "), err)
 			}
-			if line := strings.Join(args, " "); usuallyNeedsApprovals.MatchString(line) && !waitFlag.MatchString(line) {
-				t.Errorf("%s: nodectl %s: add --wait", place, line)
+			if omitsWait(args) {
+				t.Errorf("%s: nodectl %s: add --wait", place, strings.Join(args, " "))
 			}
 		}
 	}
@@ -52,6 +52,29 @@ func TestExamplesAreUnderstood(t *testing.T) {
 		t.Errorf("only %d commands were found in the manual", found)
 	}
 	eachCommand(func(c *cobra.Command) { check(c.CommandPath()+" --help", "```\n"+c.Example) })
+}
+
+func TestOmittedWaitFlagsAreFound(t *testing.T) {
+	for line, want := range map[string]bool{
+		"--key alice.pem client add --name a":   true,
+		"client add --name a --wait":            false,
+		"key delete old --after 0s":             true,
+		"key delete old":                        false,
+		"dkek escrow --threshold 2":             true,
+		"--addr unix:/s dkek escrow /media/usb": false,
+	} {
+		if got := omitsWait(strings.Fields(line)); got != want {
+			t.Errorf("%s: got %t, want %t", line, got, want)
+		}
+	}
+}
+
+// omitsWait reports whether a command line usually needs approvals, and does not wait for them. Commands at a node's
+// socket are exempt: they need no approvals, or they follow them.
+func omitsWait(args []string) bool {
+	line := strings.Join(args, " ")
+	atSocket := strings.Contains(line, "--addr unix:")
+	return usuallyNeedsApprovals.MatchString(line) && !waitFlag.MatchString(line) && !atSocket
 }
 
 func TestWrongExamplesAreFound(t *testing.T) {
@@ -80,7 +103,8 @@ var (
 	// Output and comments have sentences that name the program.
 	sentence = regexp.MustCompile(`(?:^| )(?:#|//) .*|^\s*(?:nodectl|hint|warning|note|fix): .*`)
 
-	usuallyNeedsApprovals = regexp.MustCompile(`^(client (add|set|unlimit)|cluster token( -|$)|` +
+	usuallyNeedsApprovals = regexp.MustCompile(`^(--\S+ \S+ )*(client (add|set|unlimit)|cluster token( -|$)|` +
+		`cluster remove .*--accept-loss|key delete .*--after|dkek (escrow|export|import)|` +
 		`device (replace|wipe|quarantine delete)|key (rule (set|remove)|request|set )|operator (add|remove|policy -))`)
 	waitFlag = regexp.MustCompile(` --(no-)?wait\b`)
 )

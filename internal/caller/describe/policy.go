@@ -12,7 +12,7 @@ import (
 
 // SingleApprovalWarning is the warning for a cluster that has dual control and needs only one approval.
 const SingleApprovalWarning = "one operator can still act alone under dual control, " +
-	"because only one approval is required: run nodectl operator policy --approvals 2"
+	"because only one approval is required: run nodectl operator policy --approvals 2 --wait"
 
 // Policy describes a cluster's policy in one line.
 func Policy(p api.Policy) string {

@@ -96,7 +96,7 @@ func collectWarnings(clients iter.Seq[*fsm.Client], now int64, search keySearch)
 			if names := listKeys(c, i.granted, search); names != "" {
 				warnings = append(warnings, fmt.Sprintf("client %s has no permission to %s, but can use %s to %s key %s. "+
 					"Create separate keys with --usage %s, and limit the client to them with "+
-					"nodectl client set CLIENT --prefix PREFIX (docs/tasks/keys.md)",
+					"nodectl client set CLIENT --prefix PREFIX --wait (docs/tasks/keys.md)",
 					c.Name, i.implied, i.granted, i.effect, names, i.safeUsage))
 			}
 		}

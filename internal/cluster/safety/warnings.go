@@ -197,3 +197,15 @@ func WeakEscrowWarnings(e *fsm.Escrow, previous *api.Escrow) (warnings []string)
 	}
 	return warnings
 }
+
+// MarginAdvice returns the remedy for a cluster that cannot tolerate the loss of another node.
+func MarginAdvice(st *api.Status) string {
+	isMissing := func(m api.Member) bool { return !m.Reachable || m.State != api.StateOpen }
+	switch {
+	case slices.ContainsFunc(st.Members, isMissing):
+		return "restart or replace the missing nodes"
+	case st.HostLog != nil && len(st.HostLog.WithoutCustodian) > 0:
+		return "voters without a custodian count as lost, even if they are running, so let their nodes join"
+	}
+	return "every node responds, so resolve any other warnings, or add nodes"
+}

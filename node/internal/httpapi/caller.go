@@ -119,7 +119,7 @@ func (r *request) checkAccess() error {
 		if expiryErr, expired := errors.AsType[*fsm.Error](c.CheckEnd(now)); expired {
 			if !r.route.May(api.Anyone) {
 				return &api.Error{Code: api.CodeForbidden, Message: expiryErr.Message,
-					Hint: "ask an operator to extend it: nodectl client set " + c.Name + " --valid-for DURATION"}
+					Hint: "ask an operator to extend it: nodectl client set " + c.Name + " --valid-for DURATION --wait"}
 			}
 			r.caller = Caller{Role: api.Anyone, Fingerprint: c.Fingerprint}
 		}

@@ -9,7 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-const hintClientNotListed = "ask an operator to run nodectl key set NAME --add-client FINGERPRINT; " +
+const hintClientNotListed = "ask an operator to run nodectl key set NAME --add-client FINGERPRINT --wait; " +
 	"nodectl key show lists the allowed clients"
 
 // openKeyPolicy opens a ceremony that changes a key's number of copies or its list of allowed clients.

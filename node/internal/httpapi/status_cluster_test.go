@@ -165,8 +165,12 @@ func TestAVoterWithoutCustodianCountsAsLost(t *testing.T) {
 			t.Fatal(err)
 		}
 		virtualtime.Sleep(5 * time.Second)
-		if s, _ := clustertest.StatusOn(c, c.Leader(), api.TopicMargin); s.CanLose.Voters != 0 {
+		s, warning := clustertest.StatusOn(c, c.Leader(), api.TopicMargin)
+		if s.CanLose.Voters != 0 {
 			t.Errorf("with 3 of 4 voters: %+v", s.CanLose)
+		}
+		if !strings.Contains(warning, "without a custodian") || strings.Contains(warning, "missing nodes") {
+			t.Errorf("no member is missing, but the warning is %q", warning)
 		}
 	})
 }

@@ -49,7 +49,7 @@ func Approve(ctx context.Context, s *cli.Session, id, file string) error {
 		return withRuleHint(review.Ceremony, err)
 	}
 	a.Infof("approved: %d of %d", len(after.Approvals), after.Needed)
-	return a.PrintResult(after, func(w io.Writer) { cli.Row(w, after.ID) })
+	return a.PrintID(after, "ceremony ID", after.ID)
 }
 
 // deny shows a ceremony and signs a denial.
@@ -84,7 +84,7 @@ func deny(ctx context.Context, s *cli.Session, id, reason string) error {
 	} else {
 		a.Infof("denied")
 	}
-	return a.PrintResult(after, func(w io.Writer) { cli.Row(w, after.ID) })
+	return a.PrintID(after, "ceremony ID", after.ID)
 }
 
 // withRuleHint adds a hint about the key's approval rule if c concerns a key and err has the code CodeNotAllowed.
@@ -145,7 +145,7 @@ func printSelfApprovalNote(ctx context.Context, s *cli.Session, c api.Ceremony) 
 			c.Key)
 	} else {
 		s.App.Infof("note: this is your own request, and the approval rule of key %s allows self-approval; "+
-			"to forbid that, use nodectl key rule set --exclude-asker", c.Key)
+			"to forbid that, use nodectl key rule set --exclude-asker --wait", c.Key)
 	}
 }
 

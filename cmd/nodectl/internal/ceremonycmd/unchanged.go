@@ -3,7 +3,6 @@ package ceremonycmd
 import (
 	"context"
 	"errors"
-	"io"
 	"slices"
 
 	"github.com/spf13/cobra"
@@ -46,5 +45,5 @@ func PrintOpenResult(a *cli.App, c api.Ceremony, err error) error {
 	} else if err != nil {
 		return err
 	}
-	return a.PrintResult(c, func(w io.Writer) { cli.Row(w, c.ID) })
+	return a.PrintID(c, "ceremony ID", c.ID)
 }

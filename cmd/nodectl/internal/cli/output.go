@@ -34,6 +34,15 @@ func (a *App) PrintResult(data any, render func(w io.Writer)) error {
 	return a.PrintTable(a.Out, render)
 }
 
+// PrintID is like [App.PrintResult] for a command whose result is one ID. On a terminal, label precedes the ID.
+// Elsewhere the ID stands alone, so that a script can capture it.
+func (a *App) PrintID(data any, label, id string) error {
+	if _, isTerminal := terminalWidth(a.Out); isTerminal {
+		id = label + ": " + id
+	}
+	return a.PrintResult(data, func(w io.Writer) { Row(w, id) })
+}
+
 // PrintResultLine prints one of a stream of results on a single line: data with --output json, and text otherwise.
 func (a *App) PrintResultLine(data any, text string) error {
 	if a.Output == "json" {

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"slices"
 	"strings"
 	"time"
@@ -149,7 +148,7 @@ func (cmd *addCommand) parseFlags(isSet func(flag string) bool) (err error) {
 	case cmd.token && !isSet("valid-for"):
 		return cli.UsageErrorf("--token requires --valid-for, such as 90d or forever")
 	case req.Role == api.Approver && hasPermissions:
-		return cli.WithHint("to assign an approver to a key, use nodectl key rule set --approvers",
+		return cli.WithHint("to assign an approver to a key, use nodectl key rule set --approvers NAMES --wait",
 			cli.UsageErrorf("an approver cannot have --verbs or --prefix"))
 	case req.Role == api.Auditor && hasPermissions:
 		return cli.UsageErrorf("an auditor is read-only and cannot have --verbs or --prefix")
@@ -229,7 +228,7 @@ func (cmd *addCommand) run(ctx context.Context, a *cli.App) (err error) {
 		return err
 	}
 	cmd.printJWKSHostNote(a)
-	return a.PrintResult(added, func(w io.Writer) { cli.Row(w, added.Fingerprint) })
+	return a.PrintID(added, "fingerprint", added.Fingerprint)
 }
 
 // addClient sends the request and prints a confirmation. It adds hints to the common errors.
@@ -247,7 +246,8 @@ func addClient(ctx context.Context, s *cli.Session, request api.ClientAddRequest
 	s.App.Infof("added %s %s", added.Role, added.Name)
 	printWarnings(s.App, added)
 	if added.EndsAt != nil {
-		s.App.Infof("the client expires at %s; to change that, use nodectl client set --valid-for", formatExpiry(added))
+		s.App.Infof("the client expires at %s; to change that, use nodectl client set --valid-for DURATION --wait",
+			formatExpiry(added))
 	}
 	return added, nil
 }

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"io/fs"
 	"os"
 	"path/filepath"
@@ -120,10 +119,10 @@ func initCluster(ctx context.Context, a *cli.App, request api.InitRequest, out s
 			response.Cluster.ID, response.Cluster.Name, out)
 	}
 	if len(response.Cluster.Members) <= 1 || !response.Before {
-		a.Infof("next: for each additional node, run nodectl cluster token, and nodectl cluster join on that node; " +
-			"then run nodectl dkek create")
+		a.Infof("next: for each additional node, run nodectl cluster token --wait, " +
+			"and nodectl cluster join on that node; then run nodectl dkek create")
 		a.Infof(hints.OrImportDKEK)
 	}
 	response.Before = false // a repeated command prints the same result, also as JSON
-	return a.PrintResult(response, func(w io.Writer) { cli.Row(w, response.Cluster.ID) })
+	return a.PrintID(response, "cluster ID", response.Cluster.ID)
 }

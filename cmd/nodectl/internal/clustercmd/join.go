@@ -3,7 +3,6 @@ package clustercmd
 import (
 	"context"
 	"fmt"
-	"io"
 	"slices"
 
 	"github.com/spf13/cobra"
@@ -53,14 +52,15 @@ provides it with the keys and a DKEK share.`,
 				if file != "" {
 					err = fmt.Errorf("%s: %w", file, err)
 				}
-				return cli.WithHint("copy the complete token, or create a new one with nodectl cluster token", err)
+				return cli.WithHint(
+					"copy the complete token, or create a new one with nodectl cluster token --wait", err)
 			}
 
 			var joined api.JoinResponse
 			if err := callSocket(ctx, a, api.ClusterJoin, api.JoinRequest{Token: text}, &joined); err != nil {
 				for _, code := range []api.Code{api.CodeNotFound, api.CodeNotAllowed, api.CodeExpired} {
 					err = hints.WrapIfCode(code, "join tokens expire and work only once: "+
-						"ask an operator to create a new one with nodectl cluster token", err)
+						"ask an operator to create a new one with nodectl cluster token --wait", err)
 				}
 				return err
 			}
@@ -69,7 +69,7 @@ provides it with the keys and a DKEK share.`,
 			if wasMember := joined.Before; wasMember {
 				a.Infof("node %s is already a member of cluster %s; the token was not needed",
 					joined.Node, joined.Cluster.ID)
-				return a.PrintResult(joined, func(w io.Writer) { cli.Row(w, joined.Node) })
+				return a.PrintID(joined, "node ID", joined.Node)
 			}
 			next := "in a new cluster, run nodectl dkek create. If the cluster already has a DKEK, " +
 				"run nodectl dkek reshare to give the node a share, and nodectl device replace to provision its device"
@@ -81,7 +81,7 @@ provides it with the keys and a DKEK share.`,
 			a.Infof("node %s joined cluster %s. next: %s", joined.Node, joined.Cluster.ID, next)
 			a.Infof("if the cluster has keys, run nodectl cluster backup now: " +
 				"this node cannot restore backups from before it joined")
-			return a.PrintResult(joined, func(w io.Writer) { cli.Row(w, joined.Node) })
+			return a.PrintID(joined, "node ID", joined.Node)
 		},
 	}
 	c.Flags().StringVar(&file, "token-file", "", "`FILE` with the token; - is stdin")

@@ -1,8 +1,6 @@
 package clustercmd
 
 import (
-	"io"
-
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
@@ -32,7 +30,7 @@ rotations. Join tokens with the old fingerprint are out of date, so create new o
 			if err := callSocket(ctx, a, api.ClusterRotate, request, &rotated); err != nil {
 				return err
 			}
-			return a.PrintResult(rotated, func(w io.Writer) { cli.Row(w, rotated.Fingerprint) })
+			return a.PrintID(rotated, "fingerprint", rotated.Fingerprint)
 		},
 	}
 	c.Flags().StringVar(&node, "node", "", "fail unless the socket belongs to `NODE`")

@@ -10,6 +10,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
 	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -226,6 +227,8 @@ func (e *examination) findLostFaultTolerance() {
 	allRespond := !slices.ContainsFunc(e.members, func(p memberInfo) bool { return !p.hasStatus() })
 	if lost := e.memberNames(hasLostShare); len(lost) > 0 && allRespond {
 		fix = "replace the unusable share of " + strings.Join(lost, ", ") + ": nodectl dkek reshare"
+	} else if allRespond {
+		fix = safety.MarginAdvice(e.bestStatus)
 	}
 	if replaced := e.memberNames(func(p *memberInfo) bool { return p.ReplacedBy != "" }); len(replaced) > 0 {
 		fix = "first remove the members that were replaced: " + strings.Join(replaced, ", ") +

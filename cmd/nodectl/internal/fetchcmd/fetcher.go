@@ -76,7 +76,8 @@ func (f *fetcher) reloadClusterFile() error {
 		return err
 	}
 	if file.HasOperator(f.key) {
-		return hints.Wrap("create a key with nodectl client new, and add it with nodectl client add --role fetcher",
+		return hints.Wrap(
+			"create a key with nodectl client new, and add it with nodectl client add --role fetcher --wait",
 			errors.New("this command runs unattended, and does not accept an operator's key"))
 	}
 

@@ -3,7 +3,6 @@ package keycmd
 import (
 	"context"
 	"fmt"
-	"io"
 	"os"
 	"strings"
 
@@ -99,7 +98,7 @@ func exportKey(ctx context.Context, s *cli.Session, ref, out string, f ceremonyc
 			state = "the export is approved, but --no-wait writes no file; to download it, run"
 		}
 		s.App.Infof("%s: nodectl key export --ceremony %s --out %s --wait", state, opened.ID, out)
-		return s.App.PrintResult(opened, func(w io.Writer) { cli.Row(w, opened.ID) })
+		return s.App.PrintID(opened, "ceremony ID", opened.ID)
 	}
 	if opened, err = op.WaitFor(ctx, opened, api.CeremonyApproved); err != nil {
 		return err
@@ -131,7 +130,7 @@ func saveExportedKey(ctx context.Context, s *cli.Session, c api.Ceremony, out st
 	s.App.Infof("wrote %s: %s@%d, wrapped under the DKEK with check value %X; "+
 		"protect the file like a backup, and delete it once it is imported", out, name, version, key.KCV[:])
 	warnIfWeakOrOlder(ctx, s, name, version)
-	return s.App.PrintResult(c, func(w io.Writer) { cli.Row(w, c.ID) })
+	return s.App.PrintID(c, "ceremony ID", c.ID)
 }
 
 // warnIfWeakOrOlder warns about two properties of version n that the exported file cannot record. A weak version can

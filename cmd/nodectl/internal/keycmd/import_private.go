@@ -5,7 +5,6 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
-	"io"
 
 	"github.com/spf13/cobra"
 
@@ -167,7 +166,7 @@ func (p *privateImport) run(
 	case pending != nil:
 		s.App.Infof("the node will import the keys once the ceremony is approved; " +
 			"then run this command again to complete the remaining steps")
-		return s.App.PrintResult(pending, func(w io.Writer) { cli.Row(w, pending.ID) })
+		return s.App.PrintID(pending, "ceremony ID", pending.ID)
 	}
 	s.App.Infof("the key is imported; anyone with a copy of the key file still has the key")
 	return onImported(s.App, key)

@@ -185,7 +185,7 @@ func legacyHint(keyType, suffix string) string {
 			"and a policy that allows the type (docs/tasks/keys.md)" + suffix
 	}
 	return "this weak key type requires --legacy and a policy that allows it " +
-		"(nodectl operator policy --legacy " + keyType + ")" + suffix
+		"(nodectl operator policy --legacy " + keyType + " --wait)" + suffix
 }
 
 // withUpgradeHint adds a hint to a node's error if keyType uses a generic curve (see [legacyHint]) for which the

@@ -52,7 +52,7 @@ are identified by their key, so a person who uses a second key is not recognised
   nodectl key rule set release --approvals 1 --approvers bob,dana --exclude-asker --wait`,
 		RunE: func(c *cobra.Command, args []string) error {
 			if request.Approvals < 1 {
-				return cli.WithHint("to remove a rule, run nodectl key rule remove NAME",
+				return cli.WithHint("to remove a rule, run nodectl key rule remove NAME --wait",
 					cli.UsageErrorf("--approvals must be 1 or more"))
 			}
 			request.Key = args[0]
@@ -263,5 +263,5 @@ func requestUses(ctx context.Context, s *cli.Session, request api.KeyUsesRequest
 		return cli.WithHint("if you still need the operations, run this command again to open a new ceremony",
 			fmt.Errorf("ceremony %s ended: %s %s", c.ID, c.Outcome, c.Detail))
 	}
-	return s.App.PrintResult(c, func(w io.Writer) { cli.Row(w, c.ID) })
+	return s.App.PrintID(c, "ceremony ID", c.ID)
 }

@@ -79,7 +79,8 @@ func (dr *Drafter) chooseAudit(ctx context.Context, s Setup, d engine.Draft) (en
 		case s.RequireAudit == nil && on:
 			return withRequiredAudit(d), nil
 		case s.RequireAudit != nil && *s.RequireAudit != on && !canTurnOn:
-			return d, hints.Wrap(fmt.Sprintf("first run nodectl operator policy --require-audit=%t", *s.RequireAudit),
+			return d, hints.Wrap(
+				fmt.Sprintf("first run nodectl operator policy --require-audit=%t --wait", *s.RequireAudit),
 				session.Invalidf("the cluster already exists, and its policy has require-audit=%t", on))
 		}
 		return d, nil

@@ -87,9 +87,9 @@ func NextToReprovision(status api.Status, withoutEscrow bool) (next []safety.Dev
 	if IsRekeyAwaitingEscrow(status.DKEK.Rekey) && !withoutEscrow {
 		return nil, "", session.NewBlocked(session.GuardEscrow,
 			"if an unfinished nodectl node replace includes the escrow, run that command again. Otherwise run "+
-				"nodectl dkek escrow or nodectl dkek export, then nodectl cluster backup. Keep the old files until "+
-				"you have that backup. Then repeat nodectl dkek rekey with the same flags, including any "+
-				"--accept-outage. To skip the escrow, add --without-escrow",
+				"nodectl dkek escrow --wait or nodectl dkek export --wait, then nodectl cluster backup. "+
+				"Keep the old files until you have that backup. Then repeat nodectl dkek rekey with the same flags, "+
+				"including any --accept-outage. To skip the escrow, add --without-escrow",
 			errors.New("the new DKEK has no escrow or share files, and the old files cannot decrypt backups taken "+
 				"after the last device is reprovisioned. Keys cannot be created or rotated until the rekey resumes"))
 	}
@@ -156,7 +156,7 @@ func KeyLoadingProgress(status api.Status) (string, error) {
 	devices := ClassifyForReprovision(status)
 	if devices.Failures != nil {
 		return "", session.NewBlocked(session.GuardDevices, "resolve the problems above, then run this command again; "+
-			"to reprovision another device anyway, run nodectl device replace --node NODE --reason TEXT",
+			"to reprovision another device anyway, run nodectl device replace --node NODE --reason TEXT --wait",
 			errors.New("the rekey stopped before erasing the next device: "+strings.Join(devices.Failures, "; ")))
 	}
 	return strings.Join(devices.Loading, "; "), nil
