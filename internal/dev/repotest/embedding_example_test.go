@@ -43,9 +43,11 @@ func main() {
 func TestTheEmbeddingExampleStartsAsPasted(t *testing.T) {
 	testtier.Long(t)
 	t.Chdir(root)
-	example := regexp.MustCompile("(?s)## Be a node\n.*?```go\n(.*?)```").FindStringSubmatch(read(t, "docs/integration/embedding.md"))
+	const heading = "## Let the nodes run their own Raft group"
+	page := read(t, "docs/integration/embedding.md")
+	example := regexp.MustCompile("(?s)" + heading + "\n.*?```go\n(.*?)```").FindStringSubmatch(page)
 	if example == nil {
-		t.Fatal("docs/integration/embedding.md has no example under Be a node")
+		t.Fatal("docs/integration/embedding.md has no example under", heading)
 	}
 	machine, err := os.MkdirTemp("", "example") // the path of t.TempDir may be too long for a socket
 	if err != nil {

@@ -1,0 +1,199 @@
+package e2e
+
+import (
+	"fmt"
+	"net"
+	"os"
+	"regexp"
+	"strings"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+)
+
+// exampleNetwork is the start of the addresses at which the pages run sealedkv, whose ports are fixed.
+const exampleNetwork = "127.0.0."
+
+// serverShell runs the first block of the example, and then each line that is typed. The servers are its children, and
+// are killed when it exits, even if the test has crashed.
+const serverShell = `go() { :; }
+trap exit HUP INT
+trap 'kill -9 $(cat ?.pid)' EXIT
+%s
+echo ready
+while read -r line; do eval "$line"; echo ready; done`
+
+// exampleDatabase is the three servers of sealedkv, in the directory D of one place.
+type exampleDatabase struct {
+	*place
+	network string // replaces exampleNetwork
+	shell   *job
+	typed   int // the number of lines that were sent to shell
+}
+
+// startExampleDatabase runs the first block of the example, and waits for the servers.
+func startExampleDatabase(t *testing.T, commands string) *exampleDatabase {
+	t.Helper()
+	proctest.Program(t, "sealedkv") // in the same directory as nodectl, and so in PATH
+	s := newSite(t)
+	s.narrow = true
+	d := &exampleDatabase{place: s.at("servers"), network: reserveNetwork(t)}
+	d.shell = d.start(fmt.Sprintf(serverShell, d.localise(commands))).await(regexp.MustCompile(`(?m)^ready\n`))
+	d.run(regexp.MustCompile(`(?m)^export .*`).FindString(commands) + "\ncd D")
+	d.awaitServers()
+	return d
+}
+
+// reserveNetwork returns the start of loopback addresses that no other test uses until this one ends.
+func reserveNetwork(t *testing.T) string {
+	t.Helper()
+	for i := 1; i <= 9; i++ {
+		network := fmt.Sprintf("127.0.%d.", i)
+		if lock, err := net.Listen("tcp", network+"9:7200"); err == nil {
+			t.Cleanup(func() { lock.Close() })
+			return network
+		}
+	}
+	t.Fatal("no free loopback network")
+	return ""
+}
+
+// localise moves commands to the test's network.
+func (d *exampleDatabase) localise(commands string) string {
+	return strings.ReplaceAll(commands, exampleNetwork, d.network)
+}
+
+// exec runs commands that start or stop no server, and returns their output.
+func (d *exampleDatabase) exec(commands string) string {
+	d.site.t.Helper()
+	return d.run(d.localise(commands))
+}
+
+// restart runs commands in the servers' shell, and waits until all servers run again.
+func (d *exampleDatabase) restart(commands string) {
+	d.site.t.Helper()
+	for line := range strings.Lines(commands) {
+		fmt.Fprint(d.shell.keyboard, line)
+		d.typed++
+		d.shell.await(regexp.MustCompile(fmt.Sprintf(`(?ms)(^ready\n.*){%d}`, d.typed+1)))
+	}
+	d.awaitServers()
+}
+
+// awaitServers waits until each server serves its API, which it starts after its node.
+func (d *exampleDatabase) awaitServers() {
+	d.site.t.Helper()
+	d.repeat(d.localise("for i in 1 2 3; do curl -sS http://127.0.0.$i:7200/; done; echo serving"), `serving`)
+}
+
+// readValue runs commands that must print the example's value. curl reports its retries before that.
+func (d *exampleDatabase) readValue(commands string) string {
+	d.site.t.Helper()
+	output := d.exec(commands)
+	if !strings.HasSuffix(output, "hello") {
+		d.site.t.Fatalf("the value is not hello: %s", output)
+	}
+	return output[strings.LastIndex(output, "\n")+1:]
+}
+
+// Each server is replaced in turn, so that in the end none has a disk or device from the time of the value.
+func TestTheExampleRunsAsPrinted(t *testing.T) {
+	testtier.Programs(t, "curl")
+	t.Parallel()
+	guide := readPage(t, "integration/embedding.md")
+	createKey := guide.next("key create rows")
+	d := startExampleDatabase(t, guide.next("start a; start b; start c"))
+	guide.shows("embedding-setup", d.exec(guide.next("cluster setup")))
+	d.exec(createKey)
+	guide.shows("embedding-key", d.exec(guide.next("key create sealedkv")))
+	d.exec(guide.next("-d hello"))
+
+	lose, replace, read := guide.next("rm -r c"), guide.next("node replace c"), guide.next("values/greeting")
+	d.restart(lose)
+	guide.shows("embedding-replace", d.exec(replace))
+	guide.shows("embedding-value", d.readValue(read))
+	for _, name := range []string{"a", "b"} {
+		d.restart(renamed(lose, "c", name))
+		d.exec(renamed(replace, "c", name))
+		d.readValue(read)
+	}
+
+	d.exec(guide.next("key rotate rows"))
+	d.exec(guide.next("key delete rows@1"))
+	guide.end()
+}
+
+// One database goes through both procedures of repair-host.md: it is restored and resumed, and then lost and rebuilt.
+func TestHostRepairsRunAsPrinted(t *testing.T) {
+	testtier.Programs(t, "curl")
+	t.Parallel()
+	example, guide := readPage(t, "integration/embedding.md"), readPage(t, "repair/repair-host.md")
+	d := startExampleDatabase(t, example.find("start a; start b; start c"))
+	alice, bob := d.site.at("alice"), d.site.at("bob")
+	send := func(files string) { d.run(fmt.Sprintf("cp %s %s; cp %[1]s %[3]s", files, alice.home, bob.home)) }
+	for _, p := range []*place{alice, bob} {
+		p.run("export NODECTL_CLUSTER=cluster.json NODECTL_KEY=" + p.name + ".pem")
+		p.run("nodectl person new " + p.name + " --no-passphrase")
+		key, err := os.ReadFile(p.path(p.name + ".pem"))
+		d.site.must(err)
+		p.encryptCheaply(key)
+		p.run("cp " + p.name + ".person " + d.path("D"))
+	}
+	d.run("unset NODECTL_CLUSTER NODECTL_KEY")
+	prepare := guide.find("node prepare")
+	d.run(prepare)
+	send("codes alice.person bob.person")
+	const setUp = "nodectl cluster setup $(cat codes) alice.person bob.person"
+	alicesSetup := alice.start(setUp)
+	bob.run(setUp)
+	alicesSetup.wait()
+
+	// The only backup that nodectl has written is older than the key. The client is removed after the host's backup.
+	alice.run(example.find("key create sealedkv"))
+	d.exec(example.find("-d hello"))
+	alice.start("nodectl client new --out app.pem\n"+
+		"nodectl client add --name app --public app.pem.pub --prefix app/ --verbs sign --wait").
+		approvedBy(bob, "nodectl approve ID")
+	const backUp = "curl -fsSL --retry 5 -o database.bak http://127.0.0.1:7200/backup"
+	d.exec(backUp)
+	alice.run("nodectl client remove app")
+	d.repeat("nodectl --addr unix:a/custodian/socket client list > clients; grep -q app clients || echo removed", `^removed`)
+
+	d.exec(guide.next("-T database.bak"))
+	const allNoticed = `(?s)on 3 of 3 nodes, until.*as\s+\w,\s+\w,\s+\w\s+noticed`
+	guide.shows("host-restored", alice.repeat(guide.next("cluster diagnose"), allNoticed), `fix: at \w`)
+	guide.shows("host-plan", d.exec(guide.next("--reason")))
+	send("plan.json")
+	sign := guide.next("approve plan.json")
+	guide.shows("host-sign", alice.run(sign), `discarding \d+ entr\w+`)
+	bob.run(renamed(sign, "alice", "bob"))
+	d.run("cp " + alice.path("alice.sig") + " " + bob.path("bob.sig") + " .")
+	guide.shows("host-resume", d.exec(guide.next("--signature")))
+	guide.shows("host-revoke", alice.run(guide.next("client remove app")))
+	guide.shows("host-resumed", alice.repeat(guide.next("cluster status"), `(?s)on 3 of 3 nodes\.\n.*create a backup now`))
+
+	d.exec(backUp)
+	send("database.bak")
+	d.restart("kill -9 $(cat ?.pid); wait; rm -r a b c ?.seal\n" + guide.next("start a; start b; start c"))
+	d.run(prepare)
+	send("codes")
+	extract, rebuild := guide.next("backup extract"), guide.next("--accept-unsigned")
+	guide.shows("host-extract", alice.run(extract))
+	bob.run(extract)
+	alicesRebuild := alice.start(rebuild)
+	bob.run(strings.ReplaceAll(rebuild, "alice.escrow", "bob.escrow"))
+	guide.shows("host-rebuild", alicesRebuild.wait())
+	d.exec(guide.next("/rows"))
+	guide.shows("host-value", d.readValue(guide.next("values/greeting")))
+	d.exec(guide.next("rebuilt.bak"))
+	guide.end()
+
+	// The previous cluster's backup is refused, and the new cluster accepts changes.
+	refusal := d.exec("curl -sSL -w '%{http_code}' -T database.bak http://127.0.0.1:7200/backup")
+	if !strings.Contains(refusal, "belongs to another cluster") || !strings.HasSuffix(refusal, "409") {
+		t.Errorf("the previous cluster's backup was not refused: %s", refusal)
+	}
+	alice.run("nodectl key rotate sealedkv")
+	d.exec("curl -fsSL --retry 5 -X POST http://127.0.0.1:7200/rewrap")
+}
