@@ -84,7 +84,8 @@ func findOnlySection(file io.ReaderAt) (int64, error) {
 		list = append(list, fmt.Sprintf("%d (%s)", offset, description))
 	}
 	return 0, fmt.Errorf("the file has %d keycustodian sections, and any inside database rows may be forged; "+
-		"specify the offset of the one that the host program wrote: %s", count, strings.Join(list, ", "))
+		"specify the first offset if the host program writes its section before the rows, "+
+		"or the last if it writes it after them: %s", count, strings.Join(list, ", "))
 }
 
 // scanForSections counts the sections in file, and returns the offsets of at most maxListedSections of them.

@@ -93,8 +93,9 @@ func checkBackup(ctx context.Context, r *request, q *api.BackupCheckRequest) (ap
 func (s *Server) backupWarnings(w *warnings, view *fsm.View, newest *api.Backup) {
 	w.addIf(api.TopicBackup, newest != nil && newest.Unconfirmed,
 		"the newest backup may not exist: the program that downloaded it has not confirmed saving the file. "+
-			"If that was nodectl 0.3.0 or older, it cannot save this cluster's backups. "+
-			"Run nodectl cluster backup with the current release")
+			"If that was a program such as curl, check its file with nodectl cluster backup inspect. "+
+			"Otherwise run nodectl cluster backup with the current release: "+
+			"nodectl 0.3.0 and older cannot save this cluster's backups")
 	if newest != nil && len(newest.Lacks) > 0 {
 		w.addf(api.TopicBackup,
 			"create a backup now (nodectl cluster backup): "+
