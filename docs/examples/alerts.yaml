@@ -111,7 +111,7 @@ groups:
         for: 2m
         annotations:
           summary: "a scheduled drill is waiting for approval: find its ID with nodectl cluster status, then run nodectl approve ID"
-          manual: docs/tasks/backups.md
+          manual: docs/tasks/drills.md
       - alert: CustodiansDrillOld # three days overdue, or after 93 days if there is no schedule
         expr: >-
           max(keycustodian_keys) > 0 unless on()
@@ -119,7 +119,7 @@ groups:
         for: 1h
         annotations:
           summary: "the recovery drill is overdue: check nodectl cluster status, then run nodectl dkek drill"
-          manual: docs/tasks/backups.md
+          manual: docs/tasks/drills.md
       - alert: CustodiansBackupOld
         expr: max(keycustodian_keys) > 0 unless on() (keycustodian_backup_age_seconds >= 0 < 2 * 24 * 3600)
         for: 1h

@@ -158,13 +158,13 @@ tests:
       - alertname: CustodiansDrillWaits
         eval_time: 20m
         exp_alerts:
-          - exp_annotations: {summary: "a scheduled drill is waiting for approval: find its ID with nodectl cluster status, then run nodectl approve ID", manual: docs/tasks/backups.md}
+          - exp_annotations: {summary: "a scheduled drill is waiting for approval: find its ID with nodectl cluster status, then run nodectl approve ID", manual: docs/tasks/drills.md}
       - alertname: CustodiansDrillOld
         eval_time: 70m
       - alertname: CustodiansDrillOld
         eval_time: 150m
         exp_alerts:
-          - exp_annotations: {summary: "the recovery drill is overdue: check nodectl cluster status, then run nodectl dkek drill", manual: docs/tasks/backups.md}
+          - exp_annotations: {summary: "the recovery drill is overdue: check nodectl cluster status, then run nodectl dkek drill", manual: docs/tasks/drills.md}
   - name: drills by hand
     interval: 1m
     input_series:

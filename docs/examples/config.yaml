@@ -12,9 +12,9 @@ device: soft:/var/lib/keycustodian/device
 # device: pkcs11:serial=0123456789abcdef?module-path=/usr/lib/softhsm/libsofthsm2.so&pin-source=credential:pin
 # A spare token for verifying shares, if the device is a card or token. It is erased on every use.
 # scratch: smartcard-hsm:serial=DENK0100001?pin-source=credential:pin&so-pin-source=credential:so-pin
-# Start a drill 30 days after the last successful one. Each drill requires approval: docs/tasks/backups.md.
+# Start a drill 30 days after the last successful one. Each drill requires approval: docs/tasks/drills.md.
 # drill-every: 30d
-# Scheduled backups: docs/tasks/backups.md. The unit needs ReadWritePaths= for the directory.
+# Scheduled backups: docs/reference/backups.md. The unit needs ReadWritePaths= for the directory.
 # backup-dir: /var/backups/keycustodian
 # backup-every: 1d
 # backup-keep: 30

@@ -2,12 +2,11 @@ package e2e
 
 import (
 	"regexp"
-	"slices"
 	"strings"
 	"testing"
 )
 
-// The cluster of docs/getting-started/deploy.md grows and shrinks, loses its shares, and gives Carol's escrow share to Dave.
+// The cluster of docs/getting-started/deploy.md grows and shrinks, and loses its shares.
 func TestChangePages(t *testing.T) {
 	t.Parallel()
 	r := &repair{deployment: deploy(t), page: readPage(t, "tasks/members.md")}
@@ -29,19 +28,6 @@ func TestChangePages(t *testing.T) {
 	r.loseShares()
 	r.changeWithFiles(strings.ReplaceAll(change, " --send-share", ""), r.page.next("dkek reshare"))
 	r.page.end()
-
-	r.page = readPage(t, "tasks/rekey.md")
-	r.at("dave").run("nodectl person new dave --no-passphrase")
-	said := r.follow("--rekey")
-	sharing := regexp.MustCompile(`(?m)^sharing ID +(\S+)`).FindStringSubmatch(r.follow("dkek check"))[1]
-	r.says(said, sharing, "can still decrypt all existing keys from old backups", "copy the new backup off site")
-	r.follow("--retire")
-	r.says(r.at("alice").run("nodectl cluster change --rekey alice.person bob.person dave.person"), "already done")
-	r.page.end()
-	if d := r.dkek(); d.Rekey.FormerKCV != r.kcv || len(d.Files) != 1 || slices.Contains(d.Escrow.People, "carol") {
-		t.Errorf("the DKEK is %+v", d)
-	}
-	r.wantShares(2, 3)
 }
 
 func (r *repair) wantShares(threshold, holders int) {

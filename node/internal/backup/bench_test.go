@@ -26,6 +26,10 @@ var benchmarkKeys = flag.Int64("keys", 1000, "number of keys with which Benchmar
 // of three nodes writes one, and a remote caller fetches and verifies another. That happens at most once in
 // backuppolicy.Delay, so %cost is the time lost in such turns as a share of their delays. %bound is the cost if
 // no key at all were created during backups.
+//
+// In one run on two virtual cores, with software devices and P-256 keys, this command measured a cost of 0.5 %:
+//
+//	go test -run '^$' -bench BackupCost -benchtime 1x ./node/internal/backup -keys 100000
 func BenchmarkBackupCost(b *testing.B) {
 	const turns = 4
 	dir := b.TempDir()

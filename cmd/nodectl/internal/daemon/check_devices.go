@@ -39,7 +39,7 @@ func (c *checker) checkDevices(ctx context.Context) error {
 }
 
 // ScratchHint refers the user to the documentation on scratch devices.
-const ScratchHint = "see docs/tasks/backups.md#give-hardware-a-scratch-token"
+const ScratchHint = "see docs/tasks/scratch-device.md"
 
 // checkScratchURI returns an error if the node would reject the scratch device at every verification.
 // device is the URI of the node's own device.

@@ -102,7 +102,7 @@ func (c *Config) Settings() []Setting {
 			"encrypted with the seal secret", &c.Device, PerNode},
 		{"scratch", "",
 			"`URI` of a spare device for verifying DKEK shares, which is erased each time; " +
-				"needed if device is hardware, see docs/tasks/backups.md#run-a-drill", &c.Scratch, PerNode},
+				"needed if device is hardware, see docs/tasks/scratch-device.md", &c.Scratch, PerNode},
 		{"drill-every", "",
 			"request the operators' approval for a drill (a test of the DKEK shares) this `DURATION` after " +
 				"the last successful one; by default never", &c.DrillEvery, Preferred},
