@@ -116,7 +116,7 @@ var limits = []limit{
 	{what: "Operators and clients"},
 	{"fsm.MaxOperators", count, "operators", badRequest},
 	{"fsm.MaxOperatorChanges", count, "changes to the operators or the policy in the cluster's lifetime", tooMany + "; the count never goes down"},
-	{"node/client.signTimeout", duration, "wait for a signature from [ssh-agent](../tasks/operators.md#keep-your-key-in-ssh-agent)", "the command fails"},
+	{"node/client.signTimeout", duration, "wait for a signature from [ssh-agent](approvals.md#keys-in-ssh-agent)", "the command fails"},
 	{"fsm.MaxDeviceCommandTTL", duration, "lifetime of a device command that an operator has signed",
 		badRequest + "; check the [clocks](../repair/repair-start.md#correct-a-clock)"},
 	{"fsm.MaxClients", count, "clients", tooMany + "; remove one"},

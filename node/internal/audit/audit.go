@@ -1,5 +1,5 @@
 // Package audit stores a node's audit records on disk and delivers them to external destinations,
-// called sinks. docs/tasks/audit.md describes the guarantees.
+// called sinks. docs/reference/audit-records.md describes the guarantees.
 //
 // There are two kinds of record, each in its own hash chain:
 //

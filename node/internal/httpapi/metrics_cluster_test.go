@@ -55,7 +55,7 @@ func metricsAreDocumented(t *testing.T, scrape string) {
 	if !slices.Equal(rows, written) {
 		t.Errorf("docs/tasks/monitoring.md should have:\n%s", strings.Join(rows, "\n"))
 	}
-	ofSinks, err := os.ReadFile("../../../docs/tasks/audit.md") // this cluster has no sinks
+	ofSinks, err := os.ReadFile("../../../docs/reference/audit-records.md") // this cluster has no sinks
 	clustertest.Must(t, err)
 	page = append(page, ofSinks...)
 	for _, file := range []string{"alerts.yaml", "alerts_test.yaml", "dashboard.json"} {

@@ -210,7 +210,7 @@ func (w *world) settle() {
 			case rekeyRuns(status) && !w.recovered:
 				return fmt.Sprintf("%v shows a rekey that goes on: %+v, %+v", m, status.DKEK.Rekey, status.Ceremonies)
 			case status.RequireAudit != describe.RequiresAudit(w.policy):
-				// access-details.md: "The policy is retained through a replacement, a recovery and a restore".
+				// audit-records.md: "The policy is retained through a replacement, a recovery and a restore".
 				return fmt.Sprintf("%v reports that auditing is required: %t", m, status.RequireAudit)
 			case !w.showsEscrow(status):
 				return fmt.Sprintf("%v shows the escrow %+v, and the last one was %q: %q", m, status.DKEK.Escrow, w.escrow, status.Topics)

@@ -120,7 +120,7 @@ func (w *world) userOf(name string) *person {
 	return s.named[0]
 }
 
-// unlessDevices returns the refusal of a new version. access-details.md: "If a key requires more copies than it has
+// unlessDevices returns the refusal of a new version. approvals.md: "If a key requires more copies than it has
 // eligible devices, you can use it but not rotate it."
 func (w *world) unlessDevices(s keySettings) []api.Code {
 	if s.copies > len(w.members) {

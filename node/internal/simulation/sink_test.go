@@ -81,7 +81,7 @@ func (s *sink) setBroken(broken bool) {
 	s.broken = broken
 }
 
-// mayFail reports whether the node may take the sink as failing. audit.md: the node "retries at least every 2 seconds".
+// mayFail reports whether the node may take the sink as failing. audit-records.md: the node "retries at least every 2 seconds".
 func (s *sink) mayFail() bool { return s.broken || time.Since(s.repaired) <= 2*time.Second }
 
 // readRecords returns all records that the sink has received.
@@ -137,7 +137,7 @@ func (w *world) requireLateRecords() {
 }
 
 // protectWithoutSinks takes further protective steps while all sinks fail, and nothing else does. Unlike ask, it
-// accepts no "try again". audit.md: "operators can still take protective steps".
+// accepts no "try again". audit-records.md: "operators can still take protective steps".
 func (w *world) protectWithoutSinks(c caller) {
 	for _, v := range those(w.inState(api.VersionPending), func(v *version) bool { return !v.mayBeGone(w.now()) }) {
 		var key api.Key
