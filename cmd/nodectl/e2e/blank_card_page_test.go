@@ -67,6 +67,7 @@ func TestBlankCardsArePreparedAsThePageStates(t *testing.T) {
 	hers.wait()
 	d.each(d.guide.find("export NODECTL_CLUSTER"), "alice", "bob")
 	alice.repeat("nodectl device list", first+".*ready")
+	d.followAttestationPage(first)
 
 	replacement, _ := plug()
 	output := a.run(strings.Replace(prepare, "node-a.so-pin", "new.so-pin", 1) + " -o json 2> messages > result\n" +

@@ -1,99 +1,131 @@
 package e2e
 
 import (
-	"regexp"
 	"strings"
 	"testing"
 
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
+// caSession follows docs/tasks/root-ca.md and docs/reference/ca.md. Alice signs, and Bob and Carol approve.
+type caSession struct {
+	*deployment
+	page     *page
+	approve  string // the page's command for approvers
+	approved string // the last ceremony that was approved
+}
+
 // The guide runs as pasted, once with a new root and once with one that openssl has made.
 func TestRootCA(t *testing.T) {
+	testtier.Long(t)
 	testtier.Programs(t, "openssl")
 	t.Parallel()
 	for _, imported := range []bool{false, true} {
 		t.Run(map[bool]string{false: "created", true: "imported"}[imported], func(t *testing.T) {
 			t.Parallel()
-			s, guide := newSite(t), readPage(t, "tasks/root-ca.md")
-			alice, bob := s.at("alice"), s.at("bob")
-			dev := s.at("dev").start("nodectl dev --nodes 1 --dir /tmp/tutorial").await(regexp.MustCompile(`(?m)^ready$`))
-			defer func() { dev.interrupt().result() }()
-			for _, p := range []*place{alice, bob} {
-				p.run(". /tmp/tutorial/env\nnodectl operator new --out " + p.name + ".pem\nnodectl operator add " + p.name + ".pem.pub --wait\n" +
-					"cp $NODECTL_CLUSTER cluster.json\nexport NODECTL_KEY=$PWD/" + p.name + ".pem NODECTL_CLUSTER=$PWD/cluster.json")
-			}
-			alice.run("nodectl operator policy --approvals 2 --wait")
-			rule, approve := guide.next("key rule set"), guide.next("approve ID")
-			alice.start(rule).approvedBy(bob, approve)
-			approved := s.ceremony
-			// approveAll approves each ceremony that the job opens, and checks that Bob sees these words.
-			approveAll := func(j *job, words ...string) *job {
-				t.Helper()
-				var seen string
-				asks := func() bool { return s.ceremony != approved }
-				for j.until(asks); asks(); j.until(asks) {
-					approved = s.ceremony
-					command := renamed(approve, "ID", approved)
-					shown := bob.run(command)
-					if seen += shown; strings.Contains(shown, "asks to sign") { // who opens an import has approved it
-						bob.run("NODECTL_KEY=" + alice.path("alice.pem") + " " + command)
-					}
-				}
-				for _, want := range words {
-					if !strings.Contains(seen, want) {
-						t.Errorf("Bob does not see %q:\n%s", want, seen)
-					}
-				}
-				return j
-			}
-			signs := func(commands string, words ...string) {
-				t.Helper()
-				approveAll(alice.start(commands), words...).wait()
-			}
-			const request = "openssl req -newkey ec -pkeyopt group:P-256 -noenc "
-			create, moveIn := guide.next("key create ca/root"), guide.next("key import-ca")
+			s := &caSession{deployment: deploy(t), page: readPage(t, "tasks/root-ca.md")}
+			alice, guide := s.at("alice"), s.page
+			alice.carry(s.at("carol"), "cluster.json")
+			s.at("carol").run(renamed(s.guide.find("export NODECTL_CLUSTER"), "alice", "carol"))
+			s.narrow = true
+
+			rule := guide.next("key rule set")
+			s.approve = guide.next("approve ID")
+			alice.start(rule).approvedBy(s.at("bob"), s.approve)
+			s.approved = s.ceremony
+
+			create, moveIn := guide.next("key create ca/root"), guide.find("key import-ca")
 			if imported {
 				alice.run("openssl req -x509 -newkey rsa:2048 -noenc -keyout root.key " +
 					"-subj /CN=Old -days 3650 -out root.crt\n" +
 					`printf 'R\t400101000000Z\t200101000000Z,superseded\t1001\tunknown\t/CN=gone\n' > index.txt`)
-				signs(moveIn, "0x1001", "superseded")
+				s.sign(moveIn, "0x1001", "superseded")
+				guide.skipOutput("root-ca-create", "root-ca-review", "root-ca-check")
+				s.issue()
 			} else {
-				signs(create, `CA certificate for O="Example", CN="Example Root"`)
+				guide.shows("root-ca-create", s.sign(create, `CA certificate for O="Example", CN="Example Root"`))
+				review, check := s.issue()
+				guide.shows("root-ca-review", review, `0x[0-9a-f]+`, `\d+ bytes`)
+				guide.shows("root-ca-check", check)
 			}
-
-			alice.run(guide.next("key csr"))
-			issue := guide.next("--csr issuing.csr")
-			if _, err := approveAll(alice.start(strings.Replace(issue, " --wait", "", 1)), "example.org").result(); err == nil {
-				t.Error("the root signs without approvals")
-			}
-			alice.run(issue + "\ntest ! -e issuing.crt.pending")
-			alice.run(guide.next("certificate set"))
-
-			alice.run(request + "-keyout stolen.key -subj /CN=Stolen -out stolen.csr")
-			signs("nodectl key certificate sign ca/root@1 --csr stolen.csr --valid-for 1d --out stolen.crt --wait")
-			revoke, check := guide.next("--revoke"), guide.next("openssl verify")
-			alice.run(check)
-			signs(revoke, "key compromise")
-			const withoutFormer = "nodectl key certificate sign ca/root@1 --crl --valid-for 1d --out root.crl"
-			said, _ := alice.start(withoutFormer).result()
-			if !strings.Contains(said, "--from") {
-				t.Errorf("a list that lacks a revocation:\n%s", said)
-			}
-			signs(guide.next("--crl --from"), "key compromise")
-			if said, _ := alice.start(check).result(); !strings.Contains(said, "certificate revoked") {
-				t.Errorf("openssl says:\n%s", said)
-			}
-
-			signs(guide.next("--renew"), "(7300 days)", "Example Issuing CA", "example.org")
+			s.revoke()
+			s.sign(guide.next("--renew"), "(7300 days)", "Example Issuing CA", "example.org")
 			alice.run("nodectl key certificate show ca/root@1 | cmp - root-renewed.crt")
-			signs(guide.next("rollover"), "ca/root@1", "ca/root@2", "key compromise")
-			alice.run(request + "-x509 -keyout partner.key -subj /CN=Partner -days 3650 -out partner.crt")
-			signs(guide.next("--cross"), `CA certificate for CN="Partner"`, "example.net")
-			const verify = "openssl verify -crl_check_all -CRLfile root.crl -CRLfile root-2.crl "
-			alice.run(verify + "-trusted next/new.crt -untrusted next/old-with-new.crt issuing.crt issuing-renewed.crt")
-			alice.run(verify + "-trusted root.crt -untrusted next/new-with-old.crt partner-cross.crt")
 			guide.end()
+			s.rollOverAndCrossSign()
 		})
 	}
+}
+
+// approveAll approves each ceremony that the job opens, and checks that Bob sees these words. It returns Bob's output.
+func (s *caSession) approveAll(j *job, words ...string) (seen string) {
+	s.t.Helper()
+	opened := func() bool { return s.ceremony != s.approved }
+	for j.until(opened); opened(); j.until(opened) {
+		s.approved = s.ceremony
+		command := renamed(s.approve, "ID", s.approved)
+		shown := s.at("bob").run(command)
+		seen += shown
+		if strings.Contains(shown, "asks to sign") { // who opens an import has approved it
+			s.at("carol").run(command)
+		}
+	}
+	for _, want := range words {
+		if !strings.Contains(strings.Join(strings.Fields(seen), " "), want) {
+			s.t.Errorf("Bob does not see %q:\n%s", want, seen)
+		}
+	}
+	return seen
+}
+
+// sign runs Alice's commands, has them approved, and returns their output.
+func (s *caSession) sign(commands string, words ...string) string {
+	s.t.Helper()
+	j := s.at("alice").start(commands)
+	s.approveAll(j, words...)
+	return j.wait()
+}
+
+// issue certifies the issuing CA, and resumes from a draft to do so. It returns Bob's review and the page's check.
+func (s *caSession) issue() (review, check string) {
+	alice := s.at("alice")
+	alice.run(s.page.next("key csr"))
+	command := s.page.next("--csr issuing.csr")
+	request := alice.start(strings.Replace(command, " --wait", "", 1))
+	if _, err := request.result(); err == nil {
+		s.t.Error("the root signs without approvals")
+	}
+	review = s.approveAll(request, "example.org")
+	alice.run(command + "\ntest ! -e issuing.crt.pending")
+	return review, alice.run(s.page.next("certificate set"))
+}
+
+const opensslRequest = "openssl req -newkey ec -pkeyopt group:P-256 -noenc "
+
+// revoke revokes a certificate, and checks that the next CRL still lists it.
+func (s *caSession) revoke() {
+	alice := s.at("alice")
+	publish, revoke, check := s.page.next("--crl --from"), s.page.next("--revoke"), s.page.next("openssl verify")
+	alice.run(opensslRequest + "-keyout stolen.key -subj /CN=Stolen -out stolen.csr")
+	s.sign("nodectl key certificate sign ca/root@1 --csr stolen.csr --valid-for 1d --out stolen.crt --wait")
+	alice.run(check)
+	s.sign(revoke, "key compromise")
+	refusal, _ := alice.start("nodectl key certificate sign ca/root@1 --crl --valid-for 1d --out root.crl").result()
+	if !strings.Contains(refusal, "--from") {
+		s.t.Errorf("a CRL without the revocation is not refused:\n%s", refusal)
+	}
+	s.sign(publish, "key compromise")
+	verdict, _ := alice.start(check).result()
+	s.page.shows("root-ca-revoked", verdict)
+}
+
+// rollOverAndCrossSign runs the reference's commands, apart from the recipe in signed_bytes_test.go.
+func (s *caSession) rollOverAndCrossSign() {
+	alice, reference := s.at("alice"), readPage(s.t, "reference/ca.md")
+	s.sign(reference.next("rollover"), "ca/root@1", "ca/root@2", "key compromise")
+	alice.run(opensslRequest + "-x509 -keyout partner.key -subj /CN=Partner -days 3650 -out partner.crt")
+	s.sign(reference.next("--cross"), `CA certificate for CN="Partner"`, "example.net")
+	const verify = "openssl verify -crl_check_all -CRLfile root.crl -CRLfile root-2.crl "
+	alice.run(verify + "-trusted next/new.crt -untrusted next/old-with-new.crt issuing.crt issuing-renewed.crt")
+	alice.run(verify + "-trusted root.crt -untrusted next/new-with-old.crt partner-cross.crt")
 }

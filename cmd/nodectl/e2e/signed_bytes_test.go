@@ -49,7 +49,7 @@ func TestApproversSeeWhatProgramsSign(t *testing.T) {
 	testtier.Programs(t, "bash", "openssl", "ssh-keygen", "curl", "pkcs11-tool")
 	testtier.Files(t, "/usr/lib/*/pkcs11/p11-kit-client.so")
 	t.Parallel()
-	page := readPage(t, "reference/access-details.md")
+	page := readPage(t, "reference/ca.md")
 	script := approving + page.find("issue()") + "approve &\n" + page.find("root.ext") +
 		"wait\napprove --file draft.pem &\n" + page.find("issuing.ext") + throughTheAgent
 	said := newPrograms(t, proctest.StartCluster(t, 3)).run(t, "set +x\n"+script, func(string) {})

@@ -163,7 +163,7 @@ func (w *world) rotate(c caller, name string) {
 	if w.restored { // it may have to skip the numbers of versions that are kept aside
 		expected = append(expected, w.unlessAt(fsm.MinCommandVersion(fsm.KindKeyReserve))...)
 	}
-	// keys.md: "key rotate repairs that [...] as long as one version is enabled or disabled".
+	// keys.md: "Rotating requires one version that is not deleted, although it may be disabled".
 	// Below command version 11 that rotation is refused: older-releases.md.
 	if !w.lives(name) {
 		expected = append(expected, api.CodeWrongState)
