@@ -138,7 +138,7 @@ func (r *request) checkAccess() error {
 	}
 	return &api.Error{Code: api.CodeForbidden,
 		Message: "the key " + r.caller.Fingerprint.String() + " belongs to no client or operator of this cluster",
-		Hint:    "ask an operator to run nodectl client add, which also works for a key that was removed"}
+		Hint:    "ask an operator to run nodectl client add --wait, which also works for a key that was removed"}
 }
 
 // admitPinnedOperator reports whether the caller may use a diagnostic route although the node has no

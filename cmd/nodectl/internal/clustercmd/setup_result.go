@@ -50,7 +50,8 @@ func printSetupResult(ctx context.Context, a *cli.App, c *client.Client, p *oper
 			"reapply any revocations, approval rules and limits set after your last backup; your audit sinks list them",
 			"if a newer backup may exist, import it with nodectl key import-backup before rotating or creating any key",
 			"send the new cluster file to the other operators, to clients with a key file and to the backup fetcher",
-			"update the load balancer; clients with tokens or logins need only the new addresses",
+			"update the load balancer; clients with tokens or logins need only the new addresses, " +
+				"which the Transit port's certificate must cover",
 			"once every key works, wipe the old cluster's devices, because they contain the same DKEK",
 		}
 		if !sendsShare {

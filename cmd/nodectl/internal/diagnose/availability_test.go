@@ -2,6 +2,7 @@ package diagnose
 
 import (
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -45,6 +46,21 @@ func TestDiagnoseNamesTheRebuild(t *testing.T) {
 		p.silent()
 		if fix := diagnose("ours", probes)[0].Fix; strings.Contains(fix, "repair-everything.md") != (i == 2) {
 			t.Errorf("with %d nodes down: %s", i+1, fix)
+		}
+	}
+}
+
+// A destroyed machine does not refuse connections, so it looks the same as one behind a network partition.
+func TestDiagnoseNamesTheRoutesIfTwoMachinesAreUnreachable(t *testing.T) {
+	probes := ward3()
+	probes[1].fails(syscall.EHOSTUNREACH)
+	probes[2].fails(syscall.EHOSTUNREACH)
+	probes[0].misses(1, 2)
+	probes[0].status.Quorum = false
+	fix := diagnose("ours", probes)[0].Fix
+	for _, want := range []string{"nothing to recover", "lost for good", quorumRepairPage, "short route"} {
+		if !strings.Contains(fix, want) {
+			t.Errorf("the fix does not mention %q: %s", want, fix)
 		}
 	}
 }

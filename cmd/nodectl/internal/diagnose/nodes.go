@@ -91,14 +91,13 @@ func (e *examination) findQuorum() {
 				"no quorum is visible from this machine: "+
 					"%d of %d voters are active, and %s, which cannot be reached from here, may have one",
 				active, voters, strings.Join(unknown, ", ")),
-			"first run this command on a machine that reaches them: if they have a quorum, there is nothing to recover")
+			"first run this command on a machine that reaches them: "+
+				"if they have a quorum, there is nothing to recover. "+e.quorumRepairAdvice())
 	case active < need:
 		e.report(localdevice.VerdictBroken, noNode, "quorum",
 			fmt.Sprintf("no quorum: %d of %d voters are active, and %d are needed. Bring back at least %d of: %s",
 				active, voters, need, need-active, strings.Join(missing, ", ")),
-			"bring them back, as described for each below. "+
-				"Only if you have confirmed at the machines that they are lost for good, follow "+
-				quorumRepairPage+". "+e.quorumRepairAdvice())
+			"bring them back, as described for each below. "+e.quorumRepairAdvice())
 	case e.leaderHasNoCustodian(): // the host program's leader has no working embedded node; see findHostLog
 	default:
 		e.report(localdevice.VerdictBroken, noNode, "quorum",
@@ -107,12 +106,14 @@ func (e *examination) findQuorum() {
 	}
 }
 
-// quorumRepairAdvice returns advice on which procedure of [quorumRepairPage] applies to the cluster.
+// quorumRepairAdvice returns advice on when to follow [quorumRepairPage], and which of its procedures applies.
 func (e *examination) quorumRepairAdvice() string {
+	const when = "Only if you have confirmed at the machines that they are lost for good, follow " +
+		quorumRepairPage + ". "
 	if e.bestStatus.HostLog != nil {
-		return "These nodes use their host program's log, so it is that program's quorum that you must repair"
+		return when + "These nodes use their host program's log, so it is that program's quorum that you must repair"
 	}
-	return "The short route is a rebuild from the survivor's and the off-site backups, so do not restart the " +
+	return when + "The short route is a rebuild from the survivor's and the off-site backups, so do not restart the " +
 		"survivor before it has written its last one. A rebuild fences nobody and marks the keys as imported, " +
 		"and you must stop the survivor and replace the clients' cluster files. Use nodectl cluster recover " +
 		"instead if the lost nodes may still run, the nodes are embedded, or keys must not count as imported"
