@@ -70,10 +70,16 @@ func TestBlankCardsArePreparedAsThePageStates(t *testing.T) {
 	d.followAttestationPage(first)
 
 	replacement, _ := plug()
-	output := a.run(strings.Replace(prepare, "node-a.so-pin", "new.so-pin", 1) + " -o json 2> messages > result\n" +
+	prepare = strings.Replace(prepare, "node-a.so-pin", "new.so-pin", 1)
+	if output := a.run(prepare + " || echo refused"); !strings.Contains(output, "pass --blank=scratch") {
+		t.Fatalf("the card of a running member was replaced without --device:\n%s", output)
+	}
+	output := a.run(prepare + " --device smartcard-hsm:serial=" + replacement + " -o json 2> messages > result\n" +
 		"jq -r '.next[]' result")
 	next := strings.Split(strings.TrimSpace(output), "\n")
-	a.run(next[0] + "\n" + next[1])
+	if output := a.run(next[0] + "\n" + next[1]); !strings.Contains(output, "the node received the SO-PIN") {
+		t.Errorf("device enter so-pin printed no confirmation:\n%s", output)
+	}
 	alice.start(next[2]).approvedBy(bob, "nodectl approve ID")
 	alice.repeat("nodectl device list", replacement+".*ready")
 

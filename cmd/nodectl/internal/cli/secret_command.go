@@ -24,6 +24,9 @@ func (a *App) SendSecretCommand(path, route, secretName, short string) *cobra.Co
 			if err := a.SendSecrets(ctx, route, &health, input); err != nil {
 				return err
 			}
+			if route == api.SecretSOPIN { // the node's state does not show this
+				a.Infof("the node received the SO-PIN")
+			}
 			a.Infof("the node is %s", health.State)
 			return a.PrintResult(health, func(w io.Writer) { Row(w, health.State, health.Missing) })
 		},

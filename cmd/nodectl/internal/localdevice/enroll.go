@@ -47,7 +47,13 @@ func EnrollCommand(a *cli.App, host HostEnv) *cobra.Command {
 	e := enrollCmd{host: host}
 	c := &cobra.Command{
 		Use:   "enroll --device URI --out FILE",
-		Short: "test which key types a device can back up and restore", Args: cobra.NoArgs,
+		Short: "test which key types a device can back up and restore",
+		Args: func(c *cobra.Command, args []string) error {
+			if e.role != "" {
+				return nil // RunE explains the likely mistake
+			}
+			return cobra.NoArgs(c, args)
+		},
 		Long: `Tests which key types a device can back up and restore, and writes the result to
 FILE. Add enrolment=FILE to the device's URI afterwards: the device then generates
 only the types that passed. A smartcard-hsm: device generates no keys without the
@@ -74,8 +80,8 @@ generates its PINs, initialises and tests it, and erases the throw-away DKEK. Th
 is created in the file that --so-pin-source names, unless that exists: choose a removable
 disk. The PIN and the enrolment are stored beside the --config file, which receives the
 card's URI and need not exist yet. --blank=scratch prepares the node's scratch card. A
-used card requires --device, its current SO-PIN and a confirmation. If the command is
-interrupted, repeat it.
+used card requires --device, its current SO-PIN and a confirmation. So does a card that
+an interrupted run has initialised.
 
 With --report, the command also tests behaviour that the developers could not verify
 without hardware, which takes about twice as long. This requires --scratch and a device
@@ -87,7 +93,10 @@ no secret, serial number, label or path, so you can paste it into a bug report.`
   nodectl device enroll --device smartcard-hsm:serial=DENK0100000 --out /etc/keycustodian/enrolment.json --scratch
   nodectl device enroll --config /etc/keycustodian/config.yaml --out enrolment.json --types rsa-2048,ecdsa-p256,aes-256
   nodectl device enroll --device smartcard-hsm:serial=DENK0100000 --out enrolment.json --scratch --report report.md`,
-		RunE: func(c *cobra.Command, _ []string) error {
+		RunE: func(c *cobra.Command, args []string) error {
+			if len(args) > 0 {
+				return cli.UsageErrorf("--blank takes no separate argument: for a scratch card, write --blank=scratch")
+			}
 			if e.role == "" && !c.Flags().Changed("out") { // --blank can derive the path from --config
 				return cli.UsageErrorf(`required flag(s) "out" not set`)
 			}

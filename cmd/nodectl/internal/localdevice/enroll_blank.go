@@ -1,6 +1,7 @@
 package localdevice
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -22,14 +23,17 @@ const (
 
 const cardURIPrefix = "smartcard-hsm:serial="
 
+// Placeholder starts each value that the user must replace in the commands that nodectl node commands prints.
+const Placeholder = "FILL-IN"
+
 // blankCmd holds the state of "nodectl device enroll --blank", which prepares a card for a node.
 //
-// There is no record of completed steps. Their order lets a repeated command recognise an interrupted one:
+// An interrupted run is repeated from the start, with its card treated like any used one. The order of the steps makes
+// that safe:
 //
 //  1. The PINs are stored, so that the card never has a PIN that was lost in a crash.
 //  2. The card is initialised, tested with a throw-away DKEK, and initialised again.
-//  3. The enrolment is written. A card that has a PIN file but no enrolment is therefore unfinished.
-//  4. The URI is written to the configuration, which never names a card that is not ready.
+//  3. The enrolment is written, and then the URI, so that the configuration never names a card that is not ready.
 type blankCmd struct {
 	*enrollCmd
 	nodeConfig string            // the absolute path of --config, or "" without that flag
@@ -73,9 +77,14 @@ func (e *enrollCmd) enrolBlank(ctx context.Context, wanted []hsm.KeyType) error 
 	if b.isPrepared(card) {
 		b.App.Infof("%s %s is already prepared, so nothing was changed; to prepare another card, pass --device",
 			card.Kind, card.Serial)
+		if err := b.checkPINFiles(ctx, card); err != nil {
+			return err
+		}
 		return b.printResult(drivers.Redact(b.configured[b.role]))
 	}
-	if err := b.prepareCard(ctx, token, card, wanted); err != nil {
+	if err := b.prepareCard(ctx, token, card, wanted); errors.Is(err, context.Canceled) {
+		return b.withResumeHint(err)
+	} else if err != nil {
 		return err
 	}
 	return b.printResult(b.nodeURI())
@@ -91,6 +100,9 @@ func (b *blankCmd) checkFlags() error {
 			"--blank cannot be used with --scratch or --report: for a scratch card, pass --blank=scratch")
 	case (b.configPath == "") == (b.recordPath == ""):
 		return cli.UsageErrorf("--blank requires either the node's --config FILE, or --out FILE for the enrolment")
+	case strings.Contains(uri, Placeholder):
+		return cli.WithHint("nodectl device list --local shows the cards' serial numbers",
+			cli.UsageErrorf("replace the placeholder %s in --device", Placeholder))
 	case uri != "" && !strings.HasPrefix(uri, cardURIPrefix):
 		return cli.WithHint(
 			"for a PKCS#11 token, see docs/tasks/pkcs11-token.md; a software device needs no preparation",
@@ -107,40 +119,46 @@ func (b *blankCmd) checkFlags() error {
 	return nil
 }
 
-// findCard returns the serial number of the only card that is blank or that an interrupted run has left. It prefers a
-// card that is already prepared, so that a repeated command does not go on to a blank card meant for the other role.
+// findCard returns the serial number of the only blank card. It prefers a card that is already prepared, so that a
+// repeated command does not go on to a blank card meant for the other role.
 func (b *blankCmd) findCard(ctx context.Context) (string, error) {
 	readers, err := b.host.Readers(ctx)
 	if err != nil {
 		return "", cli.WithHint(readerHint(err), err)
 	}
 	var candidates []string
+	mayHaveDevice := false // a card that cannot be inspected may be the device, in use by the node
 	for _, reader := range readers {
 		if reader.Card != SmartCardHSM {
 			continue
 		}
 		card, err := b.inspectReader(ctx, reader)
+		mayHaveDevice = mayHaveDevice || err != nil || b.configuredRole(card.Serial) == roleDevice
 		switch {
 		case err != nil:
 			b.App.Infof("skipped the card in %s: %v", reader.Name, err)
 		case b.isPrepared(card):
 			return card.Serial, nil
-		case b.configuredRole(card.Serial) == "" && (card.State == string(hsm.Blank) || b.isUnfinished(card)):
+		case b.configuredRole(card.Serial) == "" && card.State == string(hsm.Blank):
 			candidates = append(candidates, card.Serial)
 		default:
 			b.App.Infof("skipped %s%s, which is not blank or is already configured", cardURIPrefix, card.Serial)
 		}
 	}
-	switch len(candidates) {
-	case 0:
-		return "", cli.WithHint("plug in a blank card, or run nodectl device doctor if it is not detected. "+
-			"To erase a used card, add --device "+cardURIPrefix+"SERIAL", errors.New("no blank card was found"))
-	case 1:
-		return candidates[0], nil
-	}
 	const flag = "--device " + cardURIPrefix
-	return "", cli.WithHint("choose one: add "+flag+strings.Join(candidates, " or "+flag),
-		fmt.Errorf("%d blank or unfinished cards were found", len(candidates)))
+	choices := flag + strings.Join(candidates, " or "+flag)
+	replacesCard := b.role == roleDevice && strings.HasPrefix(b.configured[roleDevice], cardURIPrefix)
+	switch {
+	case len(candidates) == 0:
+		return "", cli.WithHint("plug in a blank card, or run nodectl device doctor if it is not detected. "+
+			"To erase a used or unfinished card, add "+flag+"SERIAL", errors.New("no blank card was found"))
+	case replacesCard && mayHaveDevice:
+		return "", cli.WithHint("for a scratch card, pass --blank=scratch; to replace the device, add "+choices,
+			fmt.Errorf("the device in %s is a card that may still be plugged in", b.nodeConfig))
+	case len(candidates) > 1:
+		return "", cli.WithHint("choose one: add "+choices, fmt.Errorf("%d blank cards were found", len(candidates)))
+	}
+	return candidates[0], nil
 }
 
 // inspectReader describes the card in a reader. It sends no PIN.
@@ -167,26 +185,14 @@ func (b *blankCmd) configuredRole(serial string) string {
 	return ""
 }
 
-// isEmpty reports whether the card is initialised, and has neither a DKEK nor objects.
-func isEmpty(card DeviceSummary) bool {
-	return card.State == string(hsm.SharesMissing) && card.Objects != nil && len(card.Objects) == 0
-}
-
-// isEnrolled reports whether the card's enrolment exists and matches its firmware.
-func (b *blankCmd) isEnrolled(card DeviceSummary) bool {
-	record, err := enrol.Load(b.enrolmentPath(card.Serial))
-	return err == nil && record.Check(hsm.Info{Kind: card.Kind, Serial: card.Serial, Firmware: card.Firmware}) == nil
-}
-
-// isUnfinished reports whether a previous run may have been interrupted while it prepared the card for this role.
-func (b *blankCmd) isUnfinished(card DeviceSummary) bool {
-	return exists(b.cardFile(card.Serial, ".pin")) && (isEmpty(card) || !b.isEnrolled(card))
-}
-
 // isPrepared reports whether a previous run has completed every step, and no node has loaded a DKEK since.
 func (b *blankCmd) isPrepared(card DeviceSummary) bool {
-	hasFiles := exists(b.cardFile(card.Serial, ".pin")) && b.isEnrolled(card)
-	return hasFiles && isEmpty(card) && b.configuredRole(card.Serial) == b.role
+	record, err := enrol.Load(b.enrolmentPath(card.Serial))
+	if err != nil || record.Check(hsm.Info{Kind: card.Kind, Serial: card.Serial, Firmware: card.Firmware}) != nil {
+		return false
+	}
+	isEmpty := card.State == string(hsm.SharesMissing) && card.Objects != nil && len(card.Objects) == 0
+	return isEmpty && exists(b.cardFile(card.Serial, ".pin")) && b.configuredRole(card.Serial) == b.role
 }
 
 // prepareCard performs the steps that [blankCmd] lists.
@@ -210,7 +216,8 @@ func (b *blankCmd) prepareCard(ctx context.Context, token hsm.Token, card Device
 		return err
 	}
 	if err := b.initialise(ctx, token, card.Kind, card.Serial, blank, options); errors.Is(err, hsm.ErrDefaultPIN) {
-		return cli.WithHint(b.soPINHint(), err)
+		return cli.WithHint("if the card has the vendor's default SO-PIN, first erase the card and set another: "+
+			"nodectl device init --device '"+drivers.Redact(b.cfg.Device)+"' --new-so-pin-source prompt", err)
 	} else if err != nil {
 		return b.WithHint(err)
 	}
@@ -221,7 +228,7 @@ func (b *blankCmd) prepareCard(ctx context.Context, token hsm.Token, card Device
 	record, testErr := b.testWithThrowAwayDKEK(ctx, token, options.PIN, wanted)
 	// Erase the throw-away DKEK even if the test has failed.
 	if err := b.initialise(ctx, token, card.Kind, card.Serial, false /* blank */, options); err != nil {
-		return cli.WithHint("the card may still have a throw-away DKEK: repeat the command", errors.Join(testErr, err))
+		return b.withResumeHint(cmp.Or(testErr, err))
 	}
 	if testErr != nil {
 		return testErr
@@ -229,33 +236,25 @@ func (b *blankCmd) prepareCard(ctx context.Context, token hsm.Token, card Device
 	return b.storeResult(record)
 }
 
+func (b *blankCmd) withResumeHint(err error) error {
+	uri := drivers.Redact(b.cfg.Device)
+	return cli.WithHint("the card is not ready: repeat the command with --device '"+uri+"'", err)
+}
+
 // confirmUsedCard checks that the SO-PIN of an initialised card can be sent, and obtains consent to erase the card.
-//
-// It also prompts for an unfinished card that has a DKEK, because nothing proves that the DKEK is a throw-away one.
 func (b *blankCmd) confirmUsedCard(ctx context.Context, token hsm.Token, card DeviceSummary) error {
-	if path, isFile := strings.CutPrefix(b.soPINSource, "file:"); isFile && cli.IsMissingOrEmpty(path) {
-		return cli.WithHint("pass the card's current SO-PIN with --so-pin-source file:PATH; "+b.soPINHint(),
-			fmt.Errorf("%s %s is already initialised, and the file of its SO-PIN is missing", card.Kind, card.Serial))
+	if err := b.checkPINFiles(ctx, card); err != nil {
+		return err
 	}
 	if _, err := b.checkCanTryPIN(ctx, token, soPIN); err != nil {
 		return err
 	}
 	effect := "will be wiped"
-	switch {
-	case b.configuredRole(card.Serial) != "":
+	if b.configuredRole(card.Serial) != "" {
 		effect = "is named in " + b.nodeConfig + " but will be wiped"
-	case b.isUnfinished(card) && isEmpty(card):
-		return nil
-	case b.isUnfinished(card):
-		b.App.Infof("a previous run did not finish this card, and may have left a throw-away DKEK and a test key")
 	}
 	b.App.PrintTable(b.App.Err, card.PrintRows)
 	return b.confirm(ctx, card, effect)
-}
-
-func (b *blankCmd) soPINHint() string {
-	return "if the card has the vendor's default SO-PIN, first erase the card and set another: " +
-		"nodectl device init --device '" + drivers.Redact(b.cfg.Device) + "' --new-so-pin-source prompt"
 }
 
 // testWithThrowAwayDKEK loads a random DKEK into the newly initialised card, and returns the card's enrolment record.

@@ -14,6 +14,7 @@ import (
 	"path/filepath"
 	"strconv"
 	"strings"
+	"syscall"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
@@ -101,6 +102,34 @@ func (b *blankCmd) checkCanStore(serial string) error {
 	return cli.CheckWritable(b.nodeConfig)
 }
 
+// checkPINFiles returns an error if the file of an initialised card's SO-PIN is missing, or a PIN's file is unusable.
+func (b *blankCmd) checkPINFiles(ctx context.Context, card DeviceSummary) error {
+	if path, isFile := strings.CutPrefix(b.soPINSource, "file:"); isFile && cli.IsMissingOrEmpty(path) {
+		return cli.WithHint("mount the disk, or pass the card's current SO-PIN with --so-pin-source file:PATH. "+
+			"If the disk was not mounted when the SO-PIN was written, unmount it and look beneath the mount point",
+			fmt.Errorf("%s %s is already initialised, but its SO-PIN's file %s is missing",
+				card.Kind, card.Serial, secret.RedactPath(path)))
+	}
+	for what, source := range map[string]string{"SO-PIN": b.soPINSource, "PIN": b.PIN} {
+		path, isFile := strings.CutPrefix(source, "file:")
+		if info, err := os.Stat(path); !isFile || err != nil || info.Size() == 0 {
+			continue // a prompt or a pipe can be read only once, and storePINs creates a missing file
+		}
+		pin, err := b.readPIN(ctx, source, nil /* fallback */, what)
+		if err != nil {
+			return err
+		}
+		pin.Wipe()
+	}
+	return nil
+}
+
+// onSameFileSystem reports whether both paths exist and are on one file system.
+func onSameFileSystem(path, other string) bool {
+	var a, b syscall.Stat_t
+	return syscall.Stat(path, &a) == nil && syscall.Stat(other, &b) == nil && a.Dev == b.Dev
+}
+
 // storePINs durably creates the files of the SO-PIN and the PIN, unless they exist, and lets the node read those that
 // it needs.
 func (b *blankCmd) storePINs() error {
@@ -114,6 +143,9 @@ func (b *blankCmd) storePINs() error {
 		if err := b.chownToNode(soPINPath); err != nil {
 			return err
 		}
+	} else if isFile && (onSameFileSystem(soPINPath, b.dir) || onSameFileSystem(soPINPath, "/")) {
+		b.App.Infof("warning: %s is on this machine's own disk: if a removable disk should be mounted there, "+
+			"move the file away before you mount it, and then onto that disk", secret.RedactPath(soPINPath))
 	}
 	pinPath := strings.TrimPrefix(b.PIN, "file:")
 	if err := b.createPINFile(pinPath, "PIN", generatePIN()); err != nil {
@@ -193,7 +225,7 @@ func (b *blankCmd) storeResult(record enrol.Record) error {
 	}
 	b.App.Infof("set %s in %s", b.role, b.nodeConfig)
 	if previous := b.configured[b.role]; previous != "" && previous != b.nodeURI() {
-		b.App.Infof("the previous %s was %s", b.role, drivers.Redact(previous))
+		b.App.Infof("to undo this, restore the previous setting: %s: %s", b.role, drivers.Redact(previous))
 	}
 	return nil
 }

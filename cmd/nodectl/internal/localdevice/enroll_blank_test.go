@@ -30,6 +30,7 @@ type cardHost struct {
 	config, soPINFile string
 	cardDirs          map[string]string // by serial number
 	wrap              func(hsm.Device) hsm.Device
+	interrupt         context.CancelFunc // acts like Ctrl-C on the running command
 }
 
 func newCardHost(t *testing.T) *cardHost {
@@ -75,7 +76,9 @@ func (h *cardHost) nodectl(succeeds bool, args ...string) (stdout, stderr string
 		Getenv:   func(name string) string { return map[string]string{"XDG_STATE_HOME": h.dir}[name] },
 		Commands: commands(&host),
 	}
-	if code := a.Run(h.Context(), args); (code == 0) != succeeds {
+	var ctx context.Context
+	ctx, h.interrupt = context.WithCancel(h.Context())
+	if code := a.Run(ctx, args); (code == 0) != succeeds {
 		h.Fatalf("%s: exit code %d\n%s", args, code, &messages)
 	}
 	return out.String(), messages.String()
@@ -181,8 +184,12 @@ func TestBlankReplacesAMembersCard(t *testing.T) {
 	h.refuses("is named in", "--device", cardURI+old)
 	replacement := h.plug()
 	h.soPINFile += "-2"
-	if output := h.enrol(); !strings.Contains(output, "device replace --node b ") {
-		t.Errorf("no next command in\n%s", output)
+	h.refuses("pass --blank=scratch") // the old card is still plugged in
+	output := h.enrol("--device", cardURI+replacement)
+	for _, want := range []string{"device replace --node b ", "restore the previous setting: device: " + cardURI + old} {
+		if !strings.Contains(output, want) {
+			t.Errorf("no %q in\n%s", want, output)
+		}
 	}
 	h.checkReady("device", replacement, h.soPINFile)
 	if info, _ := os.Stat(h.config); info.Mode() != 0o660 || !strings.HasPrefix(h.read(h.config), others) {
@@ -262,25 +269,77 @@ func TestBlankCompletesAnInterruptedRun(t *testing.T) {
 		h := newCardHost(t)
 		serial, intact := h.plug(), h.wrap
 		h.wrap = func(d hsm.Device) hsm.Device { return &pulledCard{d, fault.n, fault.executes} }
-		h.nodectl(false, h.enrolArgs()...)
+		h.refuses("repeat the command with --device '" + cardURI + serial)
 		soPIN := h.read(h.soPINFile)
 		if !cli.IsMissingOrEmpty(h.config) {
 			t.Errorf("%+v: an unfinished card was configured", fault)
 		}
 
 		h.wrap = intact
-		if hasDKEK := fault.n == 2 && !fault.executes; hasDKEK {
-			h.refuses("--yes " + serial)
-			h.enrol("--yes", serial)
-		} else {
-			h.enrol()
+		if isBlank := fault.n == 1 && !fault.executes; !isBlank {
+			h.refuses("no blank card")
+			h.refuses("--yes "+serial, "--device", cardURI+serial)
 		}
-		h.must(os.Remove(h.config)) // as after an interruption before the last step
-		h.enrol()
+		h.enrol("--device", cardURI+serial, "--yes", serial)
 		h.checkReady("device", serial, h.soPINFile)
 		if h.read(h.soPINFile) != soPIN {
 			t.Errorf("%+v: the SO-PIN was overwritten", fault)
 		}
+	}
+}
+
+// interruptedCard calls interrupt when the key tests load their DKEK.
+type interruptedCard struct {
+	hsm.Device
+	interrupt func()
+}
+
+func (d interruptedCard) ImportShare(ctx context.Context, share *hsm.Secret) (hsm.DKEKStatus, error) {
+	d.interrupt()
+	return d.Device.ImportShare(ctx, share)
+}
+
+func TestBlankAcceptsTheSOPINAfterCtrlC(t *testing.T) {
+	h := newCardHost(t)
+	serial, intact := h.plug(), h.wrap
+	h.wrap = func(d hsm.Device) hsm.Device { return interruptedCard{d, h.interrupt} }
+	if _, stderr := h.nodectl(false, h.enrolArgs()...); strings.Count(stderr, "context canceled") != 1 {
+		t.Errorf("the interruption is not reported exactly once:\n%s", stderr)
+	}
+	h.wrap = intact
+	h.enrol("--device", cardURI+serial, "--yes", serial)
+	h.checkReady("device", serial, h.soPINFile)
+}
+
+func TestAnInterruptedCommandDoesNotBlameTheDevice(t *testing.T) {
+	h := newCardHost(t)
+	h.wrap = func(d hsm.Device) hsm.Device { return &pulledCard{Device: d} }
+	_, stderr := h.nodectl(false, "device", "init", "--device", cardURI+h.plug(),
+		"--pin-source", h.source("pin"), "--so-pin-source", h.source("so"))
+	if !strings.Contains(stderr, "hint: the command was interrupted") {
+		t.Errorf("wrong hint:\n%s", stderr)
+	}
+}
+
+func TestBlankNoticesAnUnmountedDisk(t *testing.T) {
+	h := newCardHost(t)
+	h.plug()
+	if before, _, _ := strings.Cut(h.enrol(), "initialising"); !strings.Contains(before, "warning: "+h.soPINFile) {
+		t.Errorf("no warning before the initialisation:\n%s", before)
+	}
+	h.must(os.Remove(h.soPINFile)) // as if a disk were now mounted over the file
+	h.refuses("beneath the mount point")
+}
+
+func TestBlankLeavesASpareCardAlone(t *testing.T) {
+	h := newCardHost(t)
+	spare := h.plug()
+	h.enrol()
+	h.must(os.Remove(h.config))
+	h.refuses("no blank card", "--so-pin-source", h.source("other-so"))
+	h.refuses("--yes "+spare, "--so-pin-source", h.source("other-so"), "--device", cardURI+spare)
+	if tries := h.inspect(spare).SOTries; tries != 15 {
+		t.Errorf("%d SO-PIN tries are left, want 15", tries)
 	}
 }
 
@@ -299,6 +358,9 @@ func TestBlankGuardsAUsedCard(t *testing.T) {
 	h.refuses("no blank card")
 	h.refuses("current SO-PIN", chosen...)
 	h.must(os.WriteFile(h.soPINFile, []byte(hsm.DefaultSOPIN), 0o600))
+	h.must(os.Chmod(h.soPINFile, 0o644))
+	h.refuses("chmod", chosen[:2]...) // before the confirmation
+	h.must(os.Chmod(h.soPINFile, 0o600))
 	h.refuses("not done without --yes", chosen[:2]...)
 	h.refuses("--new-so-pin-source", chosen...)
 	h.nodectl(true, append([]string{"device", "init", "--pin-source", h.source("pin"),
@@ -310,6 +372,7 @@ func TestBlankGuardsAUsedCard(t *testing.T) {
 	if tries := h.inspect(serial).SOTries; tries != 14 {
 		t.Errorf("%d tries are left after the same wrong SO-PIN twice, want 14", tries)
 	}
+	h.refuses("no blank card") // although the failed attempts have left a PIN file
 	h.enrol(append(chosen, "--so-pin-source", h.source("so"))...)
 }
 
@@ -319,6 +382,8 @@ func TestBlankFailsBeforeItChangesTheCard(t *testing.T) {
 	h.refuses("pkcs11-token.md", "--device", "pkcs11:serial=1")
 	h.refuses("--blank=scratch", "--scratch")
 	h.refuses("--blank=scratch", "--blank=spare")
+	h.refuses("--blank=scratch", "scratch")
+	h.refuses("replace the placeholder", "--device", cardURI+"FILL-IN-SERIAL")
 	h.refuses("away from the node", "--so-pin-source", "")
 	h.refuses("cannot store the SO-PIN", "--so-pin-source", h.source("unmounted/so-pin"))
 	h.must(os.WriteFile(h.config, []byte("device: 'soft:/device'\n"), 0o600))

@@ -190,6 +190,9 @@ func (l *Local) sendGuarded(
 		return notRecordedError(err)
 	}
 	defer r.close()
+	if err := ctx.Err(); err != nil { // send would fail without reaching the device, and leave the PIN on record
+		return err
+	}
 	hash := r.hash(kind, pin)
 	if i := slices.IndexFunc(r.Hashes, hash.same); i >= 0 && !l.resendRejected && !current.showsNoTryLost(r.Hashes[i]) {
 		return cli.WithHint("use the correct PIN; if another program has since set the PIN to this value, add --again",

@@ -124,7 +124,7 @@ func printSetupCommands(ctx context.Context, a *cli.App, path, sshUser string, a
 
 // placeholder is the prefix of a value that the user must supply, because backups do not record it. node setup rejects
 // a setting that contains it.
-const placeholder = "FILL-IN"
+const placeholder = localdevice.Placeholder
 
 // stickDir is where the manual mounts a machine's USB stick.
 const stickDir = "/media/usb"
