@@ -6,20 +6,10 @@ import (
 	"testing"
 )
 
-// The cluster of docs/getting-started/deploy.md grows and shrinks, and loses its shares.
+// The cluster of docs/getting-started/deploy.md loses its shares.
 func TestChangePages(t *testing.T) {
 	t.Parallel()
-	r := &repair{deployment: deploy(t), page: readPage(t, "tasks/members.md")}
-	r.setUpNodes(r.page.next("node setup"))
-	r.paste(r.page.next("--add") + r.page.next("approve"))
-	r.wantShares(3, 5)
-	r.says(r.follow("--remove"), "former device of d", "former device of e")
-	r.follow("device retire")
-	r.allRetired()
-	r.says(r.at("alice").run("nodectl cluster change --remove e --remove d"), "already done")
-	r.wantShares(2, 3)
-
-	r.page = readPage(t, "repair/repair-shares.md")
+	r := &repair{deployment: deploy(t), page: readPage(t, "repair/repair-shares.md")}
 	r.loseShares()
 	change := r.page.next("cluster change")
 	refusal, _ := r.at("alice").start("nodectl cluster change --send-share --threshold 2").result()

@@ -38,11 +38,11 @@ func TestAlarms(t *testing.T) {
 	promtool(t, "", "test", "rules", "alerts_test.yaml")
 }
 
-// metricsAreDocumented compares a scrape with docs/tasks/monitoring.md, which must have the same metrics
+// metricsAreDocumented compares a scrape with docs/reference/metrics.md, which must have the same metrics
 // with the same descriptions. The examples use no others.
 func metricsAreDocumented(t *testing.T, scrape string) {
 	t.Helper()
-	page, err := os.ReadFile("../../../docs/tasks/monitoring.md")
+	page, err := os.ReadFile("../../../docs/reference/metrics.md")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -53,7 +53,7 @@ func metricsAreDocumented(t *testing.T, scrape string) {
 	}
 	written := slices.DeleteFunc(strings.Split(string(page), "\n"), func(line string) bool { return !strings.HasPrefix(line, "| `keycustodian_") })
 	if !slices.Equal(rows, written) {
-		t.Errorf("docs/tasks/monitoring.md should have:\n%s", strings.Join(rows, "\n"))
+		t.Errorf("docs/reference/metrics.md should have:\n%s", strings.Join(rows, "\n"))
 	}
 	ofSinks, err := os.ReadFile("../../../docs/reference/audit-records.md") // this cluster has no sinks
 	clustertest.Must(t, err)

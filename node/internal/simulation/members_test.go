@@ -24,7 +24,7 @@ func (w *world) join() {
 	w.settle()
 }
 
-// removeMember tries to remove any member, whatever has failed. node-details.md promises a refusal for a holder
+// removeMember tries to remove any member, whatever has failed. nodes.md promises a refusal for a holder
 // if "too few reachable members with a readable share would remain to meet the threshold".
 func (w *world) removeMember() {
 	m := pick(w, w.members)

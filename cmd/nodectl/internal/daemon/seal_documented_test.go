@@ -85,7 +85,7 @@ func commands(t *testing.T, file, heading string, words ...string) []string {
 	for line := range strings.Lines(section) {
 		line, _, _ = strings.Cut(line, " #")
 		for _, word := range words {
-			if strings.HasPrefix(line, "    "+word+" ") {
+			if strings.HasPrefix(strings.TrimPrefix(line, "    "), word+" ") {
 				list = append(list, strings.TrimSpace(line))
 			}
 		}
@@ -247,7 +247,11 @@ func TestTheDocumentedSealSecretSurvives(t *testing.T) {
 	m.do(commands(t, "docs/repair/repair-start.md", "### Nodes without a copy, or bound to PCR 7", "nodectl", "systemd-creds")...)
 	m.boot("shim 3")
 	same("taken over")
-	m.do(commands(t, "docs/tasks/seal-secret.md", "## Change it", "nodectl", "systemd-creds")...)
+	for _, step := range []string{
+		"## 1. Check your copy", "## 2. Create a new secret", "## 3. Give the node the new secret", "## 4. Check the result",
+	} {
+		m.do(commands(t, "docs/tasks/seal-secret.md", step, "nodectl", "systemd-creds")...)
+	}
 	m.boot("shim 4")
 	same("under another secret")
 }

@@ -1,0 +1,108 @@
+package e2e
+
+import (
+	"regexp"
+	"strings"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+)
+
+// statusWithoutWarnings matches a status in which keys work on all nodes, and the summary follows without a warning.
+const statusWithoutWarnings = `Keys work on (?:3 of 3|5 of 5) nodes\.\n\ncluster `
+
+// The operators of docs/getting-started/deploy.md follow the pages on running nodes.
+func TestNodePages(t *testing.T) {
+	testtier.Long(t)
+	testtier.Programs(t, "curl")
+	t.Parallel()
+	r := &repair{deployment: deploy(t)}
+	r.narrow = true
+	for _, procedure := range []struct {
+		page   string
+		follow func()
+	}{
+		{"tasks/monitoring.md", r.followMonitoringPage},
+		{"tasks/members.md", r.followMembersPage},
+		{"tasks/seal-secret.md", r.followSealSecretPage},
+		{"repair/repair-start.md", r.followStartPage},
+	} {
+		r.page = readPage(t, procedure.page)
+		procedure.follow()
+		r.page.end()
+	}
+	r.appSigns()
+}
+
+func (r *repair) followMonitoringPage() {
+	guide, alice, a := r.page, r.at("alice"), r.at("a")
+	guide.shows("monitor-status", alice.repeat(guide.next("cluster status"), `(?s)`+statusWithoutWarnings+`(.*ready +1 of 1){3}`))
+
+	add := alice.start(guide.next("client add")).await(regexp.MustCompile(`waiting for approvals.*\n`))
+	r.at("bob").run(guide.next("approve ID"))
+	guide.shows("monitor-add", add.wait())
+
+	scrape := strings.ReplaceAll(guide.next("/metrics"), "10.0.0.1:7400", a.node.Addr)
+	guide.shows("monitor-metrics", alice.repeat(scrape, `keycustodian_ready 1`))
+	guide.shows("monitor-health", a.repeat(guide.next("/health/ready"), `"ready":true,"quorum":true`), `"version":"[^"]*"`)
+}
+
+func (r *repair) followMembersPage() {
+	guide, alice, bob, carol := r.page, r.at("alice"), r.at("bob"), r.at("carol")
+	for _, name := range []string{"d", "e", "carol"} {
+		alice.carry(r.at(name), "cluster.json")
+	}
+	carol.run(renamed(r.guide.find("export NODECTL_CLUSTER"), "alice", "carol"))
+	setUp := guide.next("node setup")
+	guide.shows("members-setup", r.at("d").run(setUp), `(?:(?:alice|bob|carol) [0-9a-f]{64} ){3}`) // in any order
+	r.at("e").run(renamed(setUp, "d", "e"))
+
+	add, approve := guide.next("--add"), guide.next("approve ID")
+	guide.shows("members-add", alice.start(add).approvedBy(bob, approve))
+	r.wantShares(3, 5)
+	guide.shows("members-refresh", carol.run(guide.next("cluster refresh")))
+	guide.shows("members-accept", carol.run(guide.next("cluster accept")))
+	guide.shows("members-status", alice.repeat(guide.next("cluster status"), `(?s)`+statusWithoutWarnings+`(.*ready +1 of 1){5}`))
+
+	removal := alice.start(guide.next("--remove")).approvedBy(bob, approve)
+	r.says(removal, "former device of d", "former device of e")
+	guide.shows("members-remove", removal)
+	guide.shows("members-retire", alice.run(guide.next("device retire")))
+	r.allRetired()
+	guide.shows("members-list", alice.repeat(guide.next("cluster members"), `FINGERPRINT\n([abc] .* yes .*\n){3}short`))
+	r.says(alice.run("nodectl cluster change --remove e --remove d"), "already done")
+	r.wantShares(2, 3)
+}
+
+// followSealSecretPage runs without a TPM. TestTheDocumentedSealSecretSurvives runs the same steps with one.
+func (r *repair) followSealSecretPage() {
+	guide, a := r.page, r.at("a")
+	guide.shows("seal-check", a.run(guide.next("seal check")))
+	guide.shows("seal-new", a.run(guide.next("seal new")))
+	guide.shows("seal-reseal", a.run(guide.next("device reseal")))
+	r.says(a.run(guide.next("systemctl restart")), "the copy matches")
+	r.awaitMember("a")
+
+	guide.next("LoadCredentialEncrypted")
+	guide.next("seal enter")        // see TestRunWaitsForItsSeal
+	guide.next("RequiresMountsFor") // see withoutTPM
+}
+
+func (r *repair) followStartPage() {
+	guide, a := r.page, r.at("a")
+	a.run("systemctl stop keycustodian; echo 'log-levl: debug' >> /etc/keycustodian/config.yaml")
+	guide.next("journalctl") // the machine has no journal
+	check := guide.next("--check")
+	refusal, err := a.start(check).result()
+	if err == nil {
+		r.t.Error("the check accepts a misspelt setting")
+	}
+	guide.shows("start-check", refusal, `line \d+`)
+	a.run("sed -i /log-levl/d /etc/keycustodian/config.yaml")
+	a.run(check)
+	a.run(guide.next("systemctl start"))
+	guide.shows("start-status", r.at("alice").repeat(guide.next("cluster status"), statusWithoutWarnings))
+
+	guide.next("systemd-creds") // TestTheDocumentedSealSecretSurvives runs both blocks
+	guide.next("seal copy")
+}
