@@ -27,10 +27,10 @@ func TestTheManualListsRolesPermissionsAndKeyTypes(t *testing.T) {
 		t.Fatal("fsm/client.go declares no roles")
 	}
 	for _, role := range roles {
-		wantRow("docs/tasks/clients.md", role[1])
+		wantRow("docs/reference/access.md", role[1])
 	}
 	for _, permission := range fsm.AllVerbs.Names() {
-		wantRow("docs/tasks/clients.md", permission)
+		wantRow("docs/reference/access.md", permission)
 	}
 	for _, keyType := range hsm.KeyTypes() {
 		if !keyType.Legacy() { // the generated table of devices.md has those

@@ -8,24 +8,8 @@ import (
 // isForStolenMachine selects the blocks of docs/repair/stolen.md that TestDeployUnderSystemd runs.
 func isForStolenMachine(b *block) bool { return b.heading == "A whole machine" }
 
-// stolen follows docs/repair/stolen-credentials.md, and then the rest of docs/repair/stolen.md. It comes last, since the
-// cluster is left without its client.
+// stolen follows docs/repair/stolen.md, except for the theft of a whole machine.
 func (r *repair) stolen() {
-	r.page = readPage(r.t, "repair/stolen-credentials.md")
-	alice := r.at("alice")
-	r.at("dave").run("nodectl client new --out dave.pem")
-	r.at("dave").carry(alice, "dave.pem.pub")
-	r.approved("nodectl client add --name dave --public dave.pem.pub --role approver")
-	r.approved("nodectl key rule set root-ca --approvals 2 --approvers alice,bob,dave --wait")
-
-	alice.carry(r.at("carol"), "cluster.json")
-	r.at("carol").run("nodectl --cluster cluster.json --key carol.pem key create planted --type ecdsa-p256")
-	r.shutOut("carol", "operator remove")
-	r.says(r.follow("operator made"), "carol created key planted")
-	r.shutOut("dave", "client remove dave")
-	r.shutOut("app", "client remove app")
-	r.page.end()
-
 	r.page = readPage(r.t, "repair/stolen.md")
 	r.page.blocks = slices.DeleteFunc(r.page.blocks, isForStolenMachine)
 	r.replaceDevice()
@@ -45,16 +29,6 @@ func (r *repair) approved(command string) {
 	if _, err := j.result(); err != nil { // it does not wait for the approval
 		r.at("alice").run(command)
 	}
-}
-
-// shutOut checks that the key at a place works before the next block of the page, and not after it.
-func (r *repair) shutOut(name, block string) {
-	r.t.Helper()
-	r.at("alice").carry(r.at(name), "cluster.json")
-	ask := "nodectl --cluster cluster.json --key " + name + ".pem cluster refresh"
-	r.at(name).run(ask)
-	r.follow(block)
-	r.at(name).repeat(ask+" || echo shut out", "shut out")
 }
 
 func (r *repair) says(output string, texts ...string) {

@@ -3,7 +3,7 @@
 // A rate limit applies to the whole cluster, but nothing is written to the Raft log. Instead, one member counts
 // the operations of each client, and the node that receives a request calls that member. All members
 // periodically copy each other's counts, so that the next member can take over if the first is unreachable.
-// docs/reference/access-details.md#how-exact-a-rate-is describes how accurate the limits are.
+// docs/reference/access.md#how-exact-a-rate-is describes how accurate the limits are.
 package limit
 
 import (

@@ -26,7 +26,7 @@ func (w *world) handOutClusterFile() {
 	w.clusterFiles = append(w.clusterFiles, f)
 }
 
-// startApplication runs a client with an old cluster file. clients.md: "a client follows the replacement of all nodes,
+// startApplication runs a client with an old cluster file. access.md: "a client follows the replacement of all nodes,
 // if it connects between the replacements". It must not trust other machines at the same addresses.
 func (w *world) startApplication() {
 	need(w.clients["app"] != nil)

@@ -83,7 +83,7 @@ func (w *world) setKey(name string, next keySettings) bool {
 	return true
 }
 
-// refuseUnnamed ends the step of a caller whom a key does not name, after the refusal of its request. clients.md:
+// refuseUnnamed ends the step of a caller whom a key does not name, after the refusal of its request. access.md:
 // "A key that is made with --client can be used only by the clients that it names, and not even by an operator."
 func (w *world) refuseUnnamed(c caller, v *version, route string, request any) {
 	if w.settings[v.name].admits(c.person) {

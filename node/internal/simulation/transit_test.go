@@ -118,7 +118,7 @@ func (w *world) anyBearer() *person {
 	return pick(w, those(bearers, func(p *person) bool { return w.clients[p.Name] != nil }))
 }
 
-// grantBearer adds a bearer, or moves its end. clients.md: "Under dual control a later expiry needs approvals, and an
+// grantBearer adds a bearer, or moves its end. access.md: "Under dual control a later expiry needs approvals, and an
 // earlier one does not."
 func (w *world) grantBearer(p *person, dual bool) {
 	c, life := w.operator(), pick(w, []time.Duration{0, time.Second, 10 * time.Minute, day, 90 * day})
