@@ -2,8 +2,6 @@ package e2e
 
 import (
 	"fmt"
-	"regexp"
-	"slices"
 	"strings"
 	"testing"
 
@@ -66,27 +64,14 @@ func (r *repair) deadMachine() {
 	r.says(r.at("app").run(replacement.directRequest(encrypt.Replace(r.guide.find("curl")))), "vault:v1:")
 }
 
-// stolenMachine calls the new machine e, since the page's d is a member by now.
+// stolenMachine calls the new machine e, since the page's d is a member by now. TestStolenPage checks the page's output.
 func (r *repair) stolenMachine() {
 	r.page = readPage(r.t, "repair/stolen.md")
-	r.page.blocks = slices.DeleteFunc(r.page.blocks, func(b *block) bool { return !isForStolenMachine(b) })
-	r.at("c").destroy()
-	r.at("alice").carry(r.at("e"), "cluster.json")
-	r.at("carol").run("mv carol.escrow former.escrow") // so that she gets the new one
-	r.at("bob").run("cp cluster.json late.json")
-	said := r.paste(renamed(renamed(r.page.next("--stolen"), "d", "e"), "CODE-D", "CODE-E"))
-	r.says(said, "removed c", "the thief still has", "db/tables", "must show the sharing", "operators who did not take part")
-	r.says(r.at("bob").run("nodectl --cluster late.json approve ID"), "already done", "your cluster file still trusts it")
-	for _, name := range []string{"alice", "bob"} { // their former files are still there
-		if !regexp.MustCompile(name + `-\w+\.escrow: checked`).MatchString(said) {
-			r.t.Errorf("the new escrow file of %s was not checked:\n%s", name, said)
-		}
-	}
-	r.says(r.follow("dkek check"), r.dkek().KCV)
-	r.follow("--retire")
-	if now := r.dkek(); now.Rekey.FormerKCV != r.kcv || now.Rekey.Step != "done" || len(now.Holders) != 3 {
-		r.t.Errorf("the DKEK is %+v", now)
-	}
+	r.replaceStolenMachine("e")
+	r.retireStolenDKEK()
+	r.at("alice").run(r.page.next("cluster status"))
+	r.page.next("card stolen") // TestStolenPage runs it
+	r.page.skipOutput("stolen-replace", "stolen-check", "stolen-status")
 }
 
 // A repeated node setup restarts the unit of a waiting node with the forgotten flags, and adapts its sandbox.

@@ -13,7 +13,6 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
-	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -29,6 +28,7 @@ func TestRepairPages(t *testing.T) {
 	}{
 		{"repair/repair-device.md", r.device},
 		{"repair/repair-logs.md", r.logs},
+		{"repair/repair-diverged.md", r.diverged},
 		{"repair/repair-quorum.md", r.quorum},
 		{"repair/repair-everything.md", r.everything},
 	} {
@@ -39,7 +39,6 @@ func TestRepairPages(t *testing.T) {
 		r.appSigns()
 		r.at("alice").run("rm -f ../*/*.token ../*/*.sig ../*/plan*.json")
 	}
-	r.stolen()
 }
 
 // repair is a deployment whose operators follow a page.
@@ -68,31 +67,6 @@ func (r *repair) device() {
 	r.follow("device replace")
 	r.follow("device list")
 	r.follow("device retire")
-}
-
-func (r *repair) logs() {
-	alice, a := r.at("alice"), r.at("a")
-	alice.run("nodectl cluster backup --out custodians.backup; nodectl key create db/later --type ecdsa-p256")
-	r.follow("systemctl stop")
-	r.each("rm -r /var/lib/keycustodian/raft", "a", "b", "c")
-	a.node.Start()
-	r.must(r.leadsHere(a.node.AwaitExit(r.t, api.ExitFinal)))
-	r.follow("backup inspect")
-	r.follow("--accept-loss")
-	var chosen []byte
-	var most uint64
-	for _, name := range []string{"a", "b", "c"} {
-		plan, err := os.ReadFile(r.at(name).path("plan-" + name + ".json"))
-		r.must(err)
-		_, statement, err := node.ParseRecoveryPlan(plan)
-		if r.must(err); statement.Restore.Loses >= most {
-			chosen, most = plan, statement.Restore.Loses
-		}
-	}
-	r.must(os.WriteFile(alice.path("plan.json"), chosen, 0o600))
-	r.follow("approve plan.json")
-	r.follow("--signature")
-	r.follow("systemctl start")
 }
 
 func (r *repair) quorum() {
@@ -230,7 +204,7 @@ func (r *repair) leadsHere(output string) error {
 	r.t.Helper()
 	start, err := os.ReadFile("../../../docs/repair/repair.md")
 	r.must(err)
-	row := regexp.MustCompile(`(?m)^\|.*\(` + regexp.QuoteMeta(filepath.Base(r.page.name)) + `\) \|$`).Find(start)
+	row := regexp.MustCompile(`(?m)^\|.*\(` + regexp.QuoteMeta(filepath.Base(r.page.name)) + `\) \|.*`).Find(start)
 	for _, message := range regexp.MustCompile("`(.*?)`").FindAllSubmatch(row, -1) {
 		if strings.Contains(strings.Join(strings.Fields(output), " "), string(message[1])) {
 			return nil

@@ -1,22 +1,75 @@
 package e2e
 
 import (
-	"slices"
+	"regexp"
 	"strings"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
-// isForStolenMachine selects the blocks of docs/repair/stolen.md that TestDeployUnderSystemd runs.
-func isForStolenMachine(b *block) bool { return b.heading == "A whole machine" }
+// The cluster of docs/getting-started/deploy.md loses a machine and then a device to a thief, and follows
+// docs/repair/stolen.md. The blank device in between is the example of docs/repair/repair.md.
+func TestStolenPage(t *testing.T) {
+	testtier.Long(t)
+	t.Parallel()
+	r := &repair{deployment: deploy(t), page: readPage(t, "repair/stolen.md")}
+	r.narrow = true
+	alice := r.at("alice")
+	replaced, checked := r.replaceStolenMachine("d")
+	r.page.shows("stolen-replace", replaced)
+	r.page.shows("stolen-check", checked)
+	r.retireStolenDKEK()
+	status := alice.repeat(r.page.next("cluster status"), `(?s)Keys work on 3 of 3(.*ready +1 of 1){3}`)
+	r.page.shows("stolen-status", status)
 
-// stolen follows docs/repair/stolen.md, except for the theft of a whole machine.
-func (r *repair) stolen() {
-	r.page = readPage(r.t, "repair/stolen.md")
-	r.page.blocks = slices.DeleteFunc(r.page.blocks, isForStolenMachine)
 	r.replaceDevice()
-	r.says(r.follow("device replace"), "last used by b, still has the DKEK")
-	r.allRetired()
+	start := readPage(t, "repair/repair.md")
+	start.shows("repair-diagnose", alice.repeat(start.next("cluster diagnose"), `(?s)no usable device on b.*device replace`))
+	start.end()
+	r.approved(`nodectl device replace --node b --reason "card stolen" --wait`)
+	alice.run(r.page.next("card stolen"))
 	r.refused("alice", "nodectl dkek create --reason stolen", "nodectl dkek rekey")
 	r.page.end()
+	r.allRetired()
+	r.appSigns()
+}
+
+// replaceStolenMachine destroys c, and follows the page up to Carol's check, with a new machine of this name. It returns
+// the output of Alice's replacement and of that check.
+func (r *repair) replaceStolenMachine(name string) (replaced, checked string) {
+	r.t.Helper()
+	alice, bob, machine := r.at("alice"), r.at("bob"), r.at(name)
+	r.at("c").destroy()
+	alice.carry(machine, "cluster.json")
+	r.at("carol").run("mv carol.escrow former.escrow") // so that she gets the new one
+	bob.run("cp cluster.json late.json")
+	machine.run(renamed(r.page.next("node setup"), "d", name))
+
+	replace := r.begin("alice", renamed(r.page.next("--stolen --with"), "CODE-D", machine.code)).await(approval)
+	approved := bob.run(r.page.next("approve ID"))
+	replaced = replace.wait()
+	output := replaced + approved
+	r.says(output, "removed c", "the thief still has", "db/tables", "must show the sharing", "operators who did not take part")
+	r.says(bob.run("nodectl --cluster late.json approve ID"), "already done", "your cluster file still trusts it")
+	for _, person := range []string{"alice", "bob"} { // their former files are still there
+		if !regexp.MustCompile(person + `-\w+\.escrow:\s+checked`).MatchString(output) {
+			r.t.Errorf("the new escrow file of %s was not checked:\n%s", person, output)
+		}
+	}
+
+	checked = r.begin("carol", r.page.next("dkek check")).wait()
+	r.says(checked, r.dkek().KCV)
+	return replaced, checked
+}
+
+// retireStolenDKEK follows the page's step that erases the shares of the former DKEK.
+func (r *repair) retireStolenDKEK() {
+	r.t.Helper()
+	r.at("alice").start(r.page.next("--retire")).approvedBy(r.at("bob"), "nodectl approve ID")
+	if now := r.dkek(); now.Rekey.FormerKCV != r.kcv || now.Rekey.Step != "done" || len(now.Holders) != 3 {
+		r.t.Errorf("the DKEK is %+v", now)
+	}
 }
 
 // approved runs a command of Alice, which Bob approves if it asks for that.
