@@ -102,6 +102,8 @@ var (
 	substitution = regexp.MustCompile(`\$\([^()]*\)`)
 	// Output and comments have sentences that name the program.
 	sentence = regexp.MustCompile(`(?:^| )(?:#|//) .*|^\s*(?:nodectl|hint|warning|note|fix): .*`)
+	// The page tests write these blocks, in which the program's advice is wrapped at any word.
+	generatedOutput = regexp.MustCompile("(?s)<!-- output [^\n]*-->\n```text\n.*?```")
 
 	usuallyNeedsApprovals = regexp.MustCompile(`^(--\S+ \S+ )*(client (add|set|unlimit)|cluster token( -|$)|` +
 		`cluster remove .*--accept-loss|key delete .*--after|dkek (escrow|export|import)|` +
@@ -111,6 +113,7 @@ var (
 
 // commandsIn returns the arguments of each call of nodectl in the fenced and indented blocks of a page.
 func commandsIn(page string) (commands [][]string) {
+	page = generatedOutput.ReplaceAllString(page, "")
 	fenced, indented, afterBlank := false, false, false
 	for line := range strings.SplitSeq(strings.ReplaceAll(page, "\\\n", " "), "\n") {
 		text := strings.TrimSpace(line)
