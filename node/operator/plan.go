@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
+	"slices"
 	"time"
 
 	"filippo.io/age"
@@ -167,6 +168,17 @@ type PlanOptions struct {
 // the reason why no share can be sent. It sends nothing. Show the result with the review, before the caller approves.
 func (op *Operator) ShareRecipient(ctx context.Context, p *Plan, options PlanOptions) (node string, _ error) {
 	return op.engine.ShareRecipient(ctx, p.internal(), engine.Options(options))
+}
+
+// EscrowPeople returns the people from whose escrow files p obtains the DKEK, or nil if it uses no escrow files. The
+// plan requires the share of each of them, whichever operators approve it.
+func (p *Plan) EscrowPeople() []string {
+	for _, step := range p.internal().Steps {
+		if source := plan.StepSource(step); source != nil {
+			return slices.Clone(source.People)
+		}
+	}
+	return nil
 }
 
 // FollowPlan takes part in a plan until the plan ends, and keeps p up to date. The caller must have approved the plan.

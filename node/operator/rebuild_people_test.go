@@ -2,6 +2,7 @@ package operator_test
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -14,6 +15,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek/escrow"
 	"github.com/keycustodian/keycustodian/internal/caller/escrowfile"
 	"github.com/keycustodian/keycustodian/internal/caller/trust"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -69,6 +71,52 @@ func TestARebuildWithSentShares(t *testing.T) {
 		wantText(t, send(1), "the share is not encrypted to")
 		wantText(t, send(2), "no open import expects shares")
 		s.both(s.sendingShare)
+		s.checkService()
+	})
+}
+
+func TestARebuildThatWaitsForAShareIsRepeatedWithOtherPeople(t *testing.T) {
+	testtier.Long(t)
+	inLostSite(t, func(t *testing.T, s *lostSite) {
+		s.loseNodes()
+		ctx := t.Context()
+		follow := func(f *founder, with ...string) (*operator.Plan, error) {
+			ctx, cancel := context.WithTimeout(ctx, 3*time.Minute)
+			defer cancel()
+			op, setup := s.connect(f), s.setup
+			defer op.Close()
+			setup.DKEK = &operator.DKEKSource{Escrow: s.escrows[f.Name], With: with}
+			p, err := op.PlanSetup(ctx, setup)
+			if err == nil {
+				err = op.ApprovePlan(ctx, p)
+			}
+			if err != nil {
+				return nil, err
+			}
+			return p, op.FollowPlan(ctx, p, operator.PlanOptions{Folder: f.folder, EscrowKeys: f.keys, SendShare: true})
+		}
+		var stalled *operator.Plan
+		s.both(func(_ context.Context, f *founder) error {
+			p, err := follow(f, "alice", "carol") // Carol is away
+			if wantText(t, err, "deadline"); f.Name == "alice" {
+				stalled = p
+			}
+			return nil
+		})
+		if people := stalled.EscrowPeople(); !slices.Equal(people, []string{"alice", "carol"}) {
+			t.Errorf("the plan requires the shares of %v", people)
+		}
+		alice := s.as(0)
+		must(t, alice.CancelPlan(ctx, stalled, ""))
+		c, _ := s.openCeremony()
+		review, err := alice.Review(ctx, c.ID)
+		must(t, err)
+		_, err = alice.Deny(ctx, review, "")
+		must(t, err)
+		s.both(func(_ context.Context, f *founder) error {
+			_, err := follow(f, "alice", "bob")
+			return err
+		})
 		s.checkService()
 	})
 }
@@ -182,6 +230,10 @@ func TestARebuildKeepsOnlyConfirmedPeople(t *testing.T) {
 			must(t, err)
 		}
 		wantText(t, review(first, 0), "bob has an escrow share but is not an operator")
+		var refusal *hints.Error
+		if !errors.As(review(first, 0), &refusal) || !strings.HasPrefix(refusal.Hint, "add alice.person to ") {
+			t.Errorf("the hint does not begin with the files of the remaining operators: %#v", refusal)
+		}
 		pin(9, people[0], api.OperatorKey{Name: "bob", Public: people[2].Public})
 		wantText(t, review(first, 0), "the operator key of bob was replaced")
 		pin(9, people[0], people[1]) // the nodes were prepared without Bob, who would still get a share

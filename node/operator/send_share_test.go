@@ -136,7 +136,12 @@ func TestARepairWithSentSharesSurvivesInterruptionsAndFalseShares(t *testing.T) 
 		wantText(t, aliceErr, "deadline")
 		wantText(t, bobErr, "deadline")
 		s.wantEvent(0, "sent your share to ")
+		s.wantEvent(0, "waits for the escrow share of bob;")
 		s.wantEvent(1, "your share was not sent")
+		waiting, _ := s.openCeremony()
+		for who := range s.events {
+			s.wantEvent(who, "nodectl ceremony deny "+waiting.ID)
+		}
 		s.wantEvent(1, "dkek reshare --escrow . --identity bob.key --with alice,bob")
 
 		wantAPICode(t, s.sendFalseShare(at[0].Node), api.CodeExists)

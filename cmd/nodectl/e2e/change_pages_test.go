@@ -61,6 +61,7 @@ func (r *repair) changeWithSentShares(plan string) {
 	his := r.begin("bob", commands[1][1])
 	for node, output := range map[string]string{"a": hers.wait(), "b": his.wait()} {
 		r.says(output, "your escrow share will be sent to node "+node+",", "sent your share to "+node)
+		r.says(output, "the plan requires the escrow shares of alice, bob", "--with NAMES")
 		if strings.Contains(output, "dkek reshare --escrow") {
 			r.t.Errorf("the operator is told to enter a file:\n%s", output)
 		}

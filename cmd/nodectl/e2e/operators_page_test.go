@@ -80,6 +80,9 @@ func followOperatorsPage(d *deployment) {
 	expectWords(d.t, alice.run("nodectl operator made carol"), "client reports")
 	guide.shows("operators-accept", alice.run(guide.next("operator accept")))
 	guide.shows("operators-refresh", bob.run(guide.next("cluster refresh")))
+	// Carol still holds a share of the escrow, so a rebuild could not inherit the people.
+	expectWords(d.t, alice.run("nodectl cluster backup --out left.backup; nodectl node commands --from left.backup ::1"),
+		"warning: .* carol has an escrow share .* add alice.person bob.person dave.person to")
 
 	alice.carry(dave, "cluster.json")
 	guide.shows("operators-list", dave.run(guide.next("operator list")))

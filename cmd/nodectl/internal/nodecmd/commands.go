@@ -117,6 +117,10 @@ func printSetupCommands(ctx context.Context, a *cli.App, path, sshUser string, a
 		"add no quotes", placeholder)
 	a.Infof("warning: a backup does not record seal-source, so a new node without a TPM will wait for its seal " +
 		"secret after each start: if the old nodes read it from a file, add --seal-source file:PATH to each command")
+	if err := backupfile.CheckEscrowHolders(backup, backupfile.EscrowHolders(backup), operators); err != nil {
+		a.Infof("warning: the rebuild will require .person files, because %s: %s",
+			api.OneLine(err.Error()), backupfile.PersonFilesHint(operators))
+	}
 	return a.PrintResult(map[string][]string{"commands": commands}, func(io.Writer) {
 		fmt.Fprintln(a.Out, strings.Join(commands, "\n")) // bypasses line wrapping
 	})

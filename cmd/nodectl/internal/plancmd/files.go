@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"os"
 	"slices"
+	"strings"
 
 	"filippo.io/age"
 	"github.com/spf13/cobra"
@@ -29,7 +30,7 @@ func (f *Flags) RegisterSendShare(c *cobra.Command, when string) {
 		when+", send your escrow share to its node, encrypted, instead of entering the file there")
 }
 
-// describeSentShare returns the sentence of the review that states where --send-share sends the caller's share, or ""
+// describeSentShare returns the lines of the review that state where --send-share sends the caller's share, or ""
 // without that flag. It fails if the caller's escrow key cannot be read.
 func (f *Flags) describeSentShare(
 	ctx context.Context, a *cli.App, op *operator.Operator, p *operator.Plan,
@@ -45,9 +46,25 @@ func (f *Flags) describeSentShare(
 	}
 	node, err := op.ShareRecipient(ctx, p, f.Options)
 	if err != nil {
-		return "warning: your share will not be sent: " + api.Plain(err.Error()), nil
+		return "warning: your share will not be sent: " + api.Plain(err.Error()) + describeRequiredShares(p), nil
 	}
-	return "your escrow share will be sent to node " + node + ", encrypted, once its step is approved", nil
+	return "your escrow share will be sent to node " + node + ", encrypted, once its step is approved" +
+		describeRequiredShares(p), nil
+}
+
+// describeRequiredShares returns a newline and a sentence that states whose escrow shares p requires and how to choose
+// other people, or "" if p uses no escrow files.
+func describeRequiredShares(p *operator.Plan) string {
+	people := p.EscrowPeople()
+	if len(people) == 0 {
+		return ""
+	}
+	wayOut := fmt.Sprintf("run nodectl plan cancel %.16s, and have %s repeat the command", p.ID, p.Author)
+	if p.Mine && !p.Approved {
+		wayOut = "do not approve, and repeat the command"
+	}
+	return fmt.Sprintf("\nthe plan requires the escrow shares of %s, whoever approves it; "+
+		"to choose other people, %s with --with NAMES", strings.Join(people, ", "), wayOut)
 }
 
 // EscrowKeyLoader returns a function that reads and caches the caller's private age keys. An escrow divides the DKEK

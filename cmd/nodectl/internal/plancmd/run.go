@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -163,8 +164,8 @@ func reviewAndApprove(ctx context.Context, a *cli.App, op *operator.Operator, p 
 }
 
 func printNotice(a *cli.App, notice string) {
-	if notice != "" {
-		a.Infof("%s", notice)
+	for line := range strings.Lines(notice) {
+		a.Infof("%s", strings.TrimSuffix(line, "\n"))
 	}
 }
 

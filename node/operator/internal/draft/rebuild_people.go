@@ -1,7 +1,6 @@
 package draft
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -11,6 +10,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/dkek/escrow"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/backupfile"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/localfile"
@@ -36,16 +36,16 @@ func (s Setup) inheritsPeople() bool {
 // confirmed is the lost cluster's operator set, from which s.People was taken. prepared is the set with which the new
 // nodes were prepared. A difference is an error, so that an operator who was left out of the new cluster gets no share.
 func (r *rebuilder) fillEscrowHolders(ctx context.Context, s *Setup, confirmed, prepared fsm.OperatorSet) error {
-	const hint = "use your own newest escrow file (--escrow DIR picks it), or pass everybody's .person file: " +
-		"see docs/repair/repair-everything.md"
+	personFilesHint := backupfile.PersonFilesHint(confirmed)
+	hint := "use your own newest escrow file (--escrow DIR picks it), or " + personFilesHint
 	if s.DKEK.Escrow == nil || s.EscrowKeys == nil {
 		return hints.Wrap(hint, errors.New("a rebuild without .person files requires your escrow file and escrow key"))
 	}
 	file, err := localfile.EscrowFile{Name: "--escrow", Content: s.DKEK.Escrow, Identities: s.EscrowKeys}.Verify(ctx)
 	if err != nil {
 		return hints.Wrap(hint, err)
-	} else if err := r.checkHoldersCurrent(file, s.People); err != nil {
-		return hints.Wrap(hint, err)
+	} else if err := r.checkHoldersCurrent(file, confirmed); err != nil {
+		return hints.Wrap(personFilesHint+"; if you have a newer escrow file, try that first", err)
 	}
 	if differences := operatorDifferences(confirmed, prepared); differences != nil {
 		return hints.Wrap("if that is intended, pass the .person file of everybody who stays",
@@ -71,35 +71,17 @@ func (r *rebuilder) fillEscrowHolders(ctx context.Context, s *Setup, confirmed, 
 
 // checkHoldersCurrent returns an error if anything suggests that a person in file has left or has another age key.
 // current lists the confirmed operators of the lost cluster.
-func (r *rebuilder) checkHoldersCurrent(file *escrow.File, current []api.OperatorKey) error {
+func (r *rebuilder) checkHoldersCurrent(file *escrow.File, current fsm.OperatorSet) error {
 	if file.Sharing.Plan.Cluster != r.backup.Cluster {
 		return fmt.Errorf("the escrow file (DKEK %v) and the backup (DKEK %s) are from different clusters, "+
 			"so the escrow holders may have changed", file.Sharing.Plan.KCV, r.kcv())
 	}
-	for _, name := range file.Names() {
-		i := slices.IndexFunc(current, func(o api.OperatorKey) bool { return o.Name == name })
-		if i < 0 {
-			return fmt.Errorf("%s has an escrow share but is not an operator, and may have left", name)
-		}
-		// A person's operator key and escrow key are often stored, and stolen, together. If the operator key was
-		// ever replaced, the escrow key is therefore suspect.
-		isReplaced := func(o fsm.Operator) bool {
-			return o.Name == name && !bytes.Equal(o.Public, current[i].Public)
-		}
-		for _, set := range r.backup.Sets { // the history of the operator set
-			if slices.ContainsFunc(set.Operators, isReplaced) {
-				return fmt.Errorf("the operator key of %s was replaced, so their escrow key may be outdated too", name)
-			}
-		}
+	if err := backupfile.CheckEscrowHolders(r.backup, file.People, current); err != nil {
+		return err
 	}
 	// The file must have the same people and keys as the newest finished escrow that the backup records. The file
 	// alone proves nothing: anybody can encrypt one to the caller, with any date and any keys for the other people.
-	var newest []dkek.Person
-	for _, record := range r.backup.State.DKEKFiles() { // oldest first
-		if len(record.People) > 0 && !record.Unfinished {
-			newest = record.People
-		}
-	}
+	newest := backupfile.EscrowHolders(r.backup)
 	isUnconfirmed := func(p dkek.Person) bool { return !slices.Contains(newest, p) }
 	if len(newest) != len(file.People) || slices.ContainsFunc(file.People, isUnconfirmed) {
 		return errors.New("the backup does not confirm that your escrow file lists the current escrow holders and keys")

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"path/filepath"
 	"slices"
+	"strings"
 	"time"
 
 	"filippo.io/age"
@@ -246,6 +247,7 @@ func (r *Run) promptForFiles(ctx context.Context, step *plan.Step) error {
 			r.promptedCeremony = c.ID
 			r.Infof("the nodes are waiting for the escrow or share files of the DKEK %s; leave this command running",
 				source.KCV)
+			r.printOtherShareHolders(source, c.ID)
 			if sent && !slices.ContainsFunc(source.People, isNotOperator) {
 				continue // every other owner is an operator, whose own program prints the commands if necessary
 			}
@@ -265,6 +267,18 @@ func (r *Run) promptForFiles(ctx context.Context, step *plan.Step) error {
 		}
 	}
 	return err
+}
+
+// printOtherShareHolders prints whose escrow shares the approved ceremony requires besides the caller's, and how to
+// proceed without those people. Cancelling the plan is not enough, because that leaves an approved ceremony open.
+func (r *Run) printOtherShareHolders(source *plan.Source, ceremony string) {
+	self := reportOf(r.reports(), r.ownFingerprint).Name
+	others := slices.DeleteFunc(slices.Clone(source.People), func(name string) bool { return name == self })
+	if len(others) > 0 {
+		r.Infof("this step waits for the escrow share of %s; to choose other people, run nodectl plan cancel %.16s "+
+			"and nodectl ceremony deny %s, then repeat the command that created the plan with --with NAMES",
+			strings.Join(others, " and of "), r.plan.ID, ceremony)
+	}
 }
 
 // escrowFileNames returns, by person, the names of the caller's files of the escrow with this sharing.
