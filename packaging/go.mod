@@ -1,3 +1,4 @@
+// nfpm is held back, because 2.49.0 and later require Go 1.27.
 module github.com/keycustodian/keycustodian/packaging
 
 go 1.26.4

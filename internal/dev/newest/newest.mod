@@ -4,7 +4,9 @@
 //   - raft-boltdb 2.3.1 imports hashicorp/go-metrics/compat, which go-metrics 0.7.0 no longer has.
 //   - pflag 1.1.0 adds [=true|false] to every boolean flag in the help, and changes error messages.
 //   - prometheus/common 0.73.0 and later need one more module, for a parser that nodes do not use.
-//   - circl is used only by tests.
+//
+// google/btree is archived. It stays because memberlist requires it, so replacing our own two uses
+// would remove no module from the programs.
 module github.com/keycustodian/keycustodian
 
 go 1.26.0
@@ -15,7 +17,7 @@ require (
 	filippo.io/mldsa v1.0.0
 	github.com/ProtonMail/go-crypto v1.5.2
 	github.com/anishathalye/porcupine v1.3.1
-	github.com/cloudflare/circl v1.6.3
+	github.com/cloudflare/circl v1.6.5
 	github.com/decred/dcrd/dcrec/secp256k1/v4 v4.4.1
 	github.com/ebfe/scard v0.0.0-20241214075232-7af069cabc25
 	github.com/fxamacker/cbor/v2 v2.10.0
