@@ -54,7 +54,10 @@ func (r *repair) deadMachine() {
 	r.page = readPage(r.t, "repair/repair-node.md")
 	lost, replacement := r.at("b"), r.at("d")
 	lost.carry(replacement, "/etc/keycustodian/config.yaml", "/etc/keycustodian/fullchain.pem", "/etc/keycustodian/privkey.pem")
-	replacement.transitAddress = lost.transitAddress // from the copied settings
+	if replacement.guest == nil {
+		// node setup keeps the port of the copied settings. Only a guest has a host address of its own.
+		replacement.transitAddress = lost.transitAddress
+	}
 	lost.destroy()
 	r.diagnose()
 	r.at("alice").carry(replacement, "cluster.json")

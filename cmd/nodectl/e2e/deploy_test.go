@@ -86,11 +86,7 @@ func (d *deployment) giveToken() {
 
 // directRequest makes the page's curl command connect to this machine. The certificate is still verified for the URL.
 func (p *place) directRequest(command string) string {
-	address := p.transitAddress
-	if p.guest != nil {
-		address = strings.Replace(p.node.Addr, ":7400", ":8200", 1)
-	}
-	return strings.Replace(command, "curl ", "curl --connect-to ::"+address+" ", 1)
+	return strings.Replace(command, "curl ", "curl --connect-to ::"+p.transitAddress+" ", 1)
 }
 
 // addSigningClient gives app a key pair and the key db/tables, with which tests check that a repair has lost nothing.

@@ -98,6 +98,7 @@ exec systemd-nspawn --quiet --boot --register=no --keep-unit --console=pipe --li
 		return p.guest.find(cmd.Process.Pid)
 	})
 	p.node.Addr, p.node.APIAddress = address+":7400", "unix:"+p.guest.path("/run/keycustodian/socket")
+	p.transitAddress = address + ":8200"
 	p.run("systemctl is-system-running --wait")
 }
 

@@ -132,6 +132,7 @@ func (p *place) substitutions() *strings.Replacer {
 			"listen: 10.0.0.1:7400", "listen: "+p.node.Addr,
 			"--listen 10.0.0.1:7400", "--listen "+p.node.Addr,
 			"--listen 10.0.0.4:7400", "--listen "+p.node.Addr,
+			"--transit-listen :8200", "--transit-listen "+p.transitAddress, // the guests share one network
 			// the TPM: see withoutTPM
 			"systemd-creds encrypt --name=seal --with-key=tpm2 --tpm2-pcrs=23 ", "install -D -m 600 ",
 			".seal /etc/keycustodian/seal.cred", ".seal /media/seal/"+p.name+".seal",
@@ -216,7 +217,7 @@ type place struct {
 	node       *proctest.Node // runs after systemctl start
 	guest      *guest         // after boot: commands run there, and the node is a service of its systemd
 
-	transitAddress string // stands for port 8200 of a machine that is not a guest
+	transitAddress string // stands for the machine's port 8200
 }
 
 // at returns the place with this name, and makes it if it is new.
