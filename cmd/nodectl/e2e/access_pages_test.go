@@ -19,10 +19,12 @@ func TestAccessPages(t *testing.T) {
 	s.transit = true
 	d := s.deploy()
 	d.narrow = true
+	followTransitPage(d)
 	followClientsPage(d)
 	followTokensPage(d)
 	followApplyPage(d)
 	followStolenCredentialsPage(d)
+	followMoveFromVaultPage(d)
 }
 
 // approveAsBob runs Alice's command, and Bob's once hers is waiting. It returns the output of both.
@@ -93,7 +95,7 @@ func followApplyPage(d *deployment) {
 	guide.end()
 }
 
-// followStolenCredentialsPage removes the operator Carol and the client app, so it must run last.
+// followStolenCredentialsPage removes the operator Carol and the client app, so it runs after the pages that use them.
 func followStolenCredentialsPage(d *deployment) {
 	guide, alice, carol := readPage(d.t, "repair/stolen-credentials.md"), d.at("alice"), d.at("carol")
 	d.at("dave").run("nodectl client new --out dave.pem")

@@ -129,7 +129,7 @@ func (m *programs) run(t testing.TB, script string, heard func(line string), fil
 
 func TestAgent(t *testing.T) {
 	testtier.Programs(t, "apache2", "bash", "curl", "git", "nginx", "openssl", "p11tool", "pkcs11-tool", "ssh-add", "sshd", "age", "unshare",
-		"/usr/bin/python3")
+		"jq", "/usr/bin/python3")
 	testtier.Files(t, "/usr/lib/*/pkcs11/p11-kit-client.so")
 	testtier.Root(t)
 	t.Parallel()

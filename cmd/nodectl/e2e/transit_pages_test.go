@@ -1,6 +1,10 @@
 package e2e
 
 import (
+	"crypto/aes"
+	"crypto/cipher"
+	"crypto/rand"
+	"encoding/base64"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -14,7 +18,7 @@ import (
 )
 
 // docs/getting-started/use-a-key.md works as it is pasted. Then hvac runs the scenario that it runs at the agent, and logs in as the
-// clients of docs/integration/move-from-vault.md. No agent runs.
+// clients of docs/integration/move-from-vault.md. Only the last step uses an agent.
 func TestUseAKey(t *testing.T) {
 	testtier.Programs(t, "curl", "jq", "/usr/bin/python3")
 	testtier.Files(t, "/usr/lib/python3/dist-packages/hvac/__init__.py")
@@ -62,13 +66,54 @@ func TestUseAKey(t *testing.T) {
 		claims["iss"], claims["aud"] = "https://issuer.example", []string{"keycustodian"}
 		save(account+".jwt", []byte(issuer.Sign(claims)))
 	}
-	move.next("vault list") // see TestCheckOfTheOldServer
-	second.run(move.next("--token"))
+	second.run(renamed(move.find("--token"), "invoices", "orders"))
 	// This issuer has no server, so its keys are pinned, as the page says for that case.
-	second.run(strings.Replace(move.next("--issuer"), "--discovery-url https://issuer.example", "--issuer-keys jwks.json", 1))
-	move.end()
+	addLogin := renamed(move.find("--issuer"), "invoices", "orders")
+	second.run(strings.Replace(addLogin, "--discovery-url https://issuer.example", "--issuer-keys jwks.json", 1))
 	save("hvac_logins.py", read("testdata/hvac_logins.py"))
 	second.run("python3 hvac_logins.py")
+
+	// TestAgent runs the other recipes of this page.
+	atAgent := readPage(t, "integration/agent-vault.md")
+	save("encrypt.sh", []byte(atAgent.find("call()")))
+	atAgent.shows("agent-vault-encrypt", second.run("nodectl agent --protocols vault -- sh encrypt.sh 2> agent.log"))
+}
+
+// followTransitPage sends the page's requests directly to a node. TestRollingRestartBehindNginx tests the balancer.
+func followTransitPage(d *deployment) {
+	guide, app, node := readPage(d.t, "integration/transit.md"), d.at("app"), d.at("a")
+	guide.shows("transit-health", app.repeat(node.directRequest(guide.next("sys/health")), "200"))
+	guide.next("proxy_pass")
+	guide.shows("transit-encrypt", app.run(node.directRequest(guide.next("transit/encrypt"))))
+	guide.next("RENEWED_LINEAGE") // certbot's hook; TestTheCertificateOfTheAPIIsRenewed replaces the files itself
+	guide.end()
+}
+
+// followMoveFromVaultPage imports a key in the format of Vault's export, and decrypts a ciphertext in Vault's format.
+func followMoveFromVaultPage(d *deployment) {
+	guide, alice, billing := readPage(d.t, "integration/move-from-vault.md"), d.at("alice"), d.at("billing")
+	guide.next("vault list") // see TestCheckOfTheOldServer
+	guide.skipOutput("move-check")
+
+	key := make([]byte, 32)
+	rand.Read(key)
+	block, err := aes.NewCipher(key)
+	d.must(err)
+	gcm, err := cipher.NewGCMWithRandomNonce(block)
+	d.must(err)
+	encode := base64.StdEncoding.EncodeToString
+	ciphertext := "vault:v1:" + encode(gcm.Seal(nil, nil, []byte("invoice 1"), nil))
+	export := `{"data":{"name":"invoices","type":"aes256-gcm96","keys":{"1":"` + encode(key) + `"}}}`
+	d.must(os.WriteFile(billing.path("oldest.enc"), []byte(ciphertext), 0o600))
+	d.must(os.WriteFile(alice.path("export.json"), []byte(export), 0o600))
+	alice.start("nodectl key import transit/invoices export.json --wait").approvedBy(d.at("bob"), "nodectl approve ID")
+
+	added, _ := approveAsBob(d, guide.next("--token"), "nodectl approve ID")
+	guide.shows("move-client", added)
+	alice.carry(billing, "billing.token", "fullchain.pem")
+	guide.shows("move-decrypt", billing.repeat(d.at("a").directRequest(guide.next("oldest.enc")), "invoice 1"))
+	guide.next("--issuer") // see TestUseAKey
+	guide.end()
 }
 
 // testdata/old_keys.json stands in for the server. It has the answers of OpenBao 2.6.2, without the versions.
@@ -90,12 +135,15 @@ trimmed: ok
 upserted: STOP, derived
 x509-CA-A: ok
 ` + strings.Repeat("z", 121) + ": rename, too long or invalid\n"
-	check := readPage(t, "integration/move-from-vault.md").next("vault list")
-	if said, err := exec.Command("sh", "-c", vault+check).CombinedOutput(); err != nil || string(said) != want {
+	guide := readPage(t, "integration/move-from-vault.md")
+	check := guide.next("vault list")
+	said, err := exec.Command("sh", "-c", vault+check).CombinedOutput()
+	if err != nil || string(said) != want {
 		t.Errorf("%v\n%s", err, said)
 	}
+	guide.shows("move-check", string(said))
 	check = strings.Replace(check, "mount=transit", "mount=Prod", 1)
-	said, err := exec.Command("sh", "-c", vault+check).CombinedOutput()
+	said, err = exec.Command("sh", "-c", vault+check).CombinedOutput()
 	if err != nil || !strings.Contains(string(said), "mac: rename") {
 		t.Errorf("a mount that begins with a capital: %v\n%s", err, said)
 	}

@@ -191,17 +191,22 @@ func TestRecordedAnswers(t *testing.T) {
 	}
 }
 
-// The manual's list has a row for every difference in the cases, and no other.
+// Together, the lists in the manual and in DESIGN.md have a row for every difference in the cases, and no other.
 func TestDifferencesAreListed(t *testing.T) {
-	page, err := os.ReadFile("../../../docs/reference/integration-details.md")
-	if err != nil {
-		t.Fatal(err)
-	}
-	_, section, _ := strings.Cut(string(page), "\n## Differences between Transit and OpenBao\n")
-	section, _, _ = strings.Cut(section, "\n## ")
 	shown := map[string]bool{}
-	for _, row := range regexp.MustCompile(`(?m)^- \*\*(.+?)\*\*:`).FindAllStringSubmatch(section, -1) {
-		shown[row[1]] = false
+	for path, heading := range map[string]string{
+		"../../../docs/reference/transit.md": "Differences from Vault",
+		"DESIGN.md":                          "Minor differences from OpenBao",
+	} {
+		page, err := os.ReadFile(path)
+		if err != nil {
+			t.Fatal(err)
+		}
+		_, section, _ := strings.Cut(string(page), "\n## "+heading+"\n")
+		section, _, _ = strings.Cut(section, "\n## ")
+		for _, row := range regexp.MustCompile(`(?m)^- \*\*(.+?)\*\*:`).FindAllStringSubmatch(section, -1) {
+			shown[row[1]] = false
+		}
 	}
 	for _, file := range caseFiles(t) {
 		for _, c := range readCases(t, file) {
