@@ -27,7 +27,7 @@ var agentPages = []struct {
 	name    string
 	recipes int
 }{
-	{"integration/agent.md", 6}, {"integration/agent-pkcs11.md", 11}, {"integration/agent-vault.md", 4},
+	{"integration/agent.md", 7}, {"integration/agent-pkcs11.md", 12}, {"integration/agent-vault.md", 4},
 	{"integration/agent-kubernetes.md", 2},
 }
 
@@ -39,14 +39,14 @@ func recipes(t *testing.T) string {
 	}
 	var script strings.Builder
 	for _, page := range agentPages {
-		count := 0
-		for _, b := range readPage(t, page.name).blocks {
+		count, guide := 0, readPage(t, page.name)
+		for _, b := range guide.blocks {
 			if !b.fenced { // an example that cannot be pasted
 				continue
 			}
 			count++
 			if b.above != "<!-- make clients -->" || os.Getenv(clientsSetting) != "" {
-				fmt.Fprintf(&script, "echo %s\n%s", agentcmd.ShellQuote("== "+b.heading), b.commands)
+				fmt.Fprintf(&script, "echo %s\n%s", agentcmd.ShellQuote("== "+b.heading), guide.recordIfShown(b.commands))
 			}
 		}
 		if count != page.recipes {
@@ -144,11 +144,19 @@ func TestAgent(t *testing.T) {
 				p.Nodes[0].Kill()
 			}
 		})
-		for _, want := range []string{"== nginx\n", "\nserved\n", "\nNo errors\n", `Good "git" signature`, "\nvault:v1:"} {
+		for _, want := range []string{"== nginx\n", "\nvault:v1:"} {
 			if !strings.Contains(said, want) {
 				t.Errorf("%q is missing in\n%s", want, said)
 			}
 		}
+		agent, pkcs11 := readPage(t, "integration/agent.md"), readPage(t, "integration/agent-pkcs11.md")
+		agent.shows("agent-start", m.recorded(agent, "mkdir certificates"))
+		agent.shows("agent-check", m.recorded(agent, "ssh-add -l"))
+		agent.shows("agent-git", m.recorded(agent, "verify-commit"))
+		pkcs11.shows("pkcs11-list", m.recorded(pkcs11, "--list-all"))
+		pkcs11.shows("pkcs11-check", m.recorded(pkcs11, "-verify www.pub"))
+		pkcs11.shows("pkcs11-nginx", m.recorded(pkcs11, "cat > nginx.conf"))
+		pkcs11.shows("pkcs11-test", m.recorded(pkcs11, "--test"))
 	})
 
 	// The recipe writes to /etc/pkcs11, of which it gets its own.

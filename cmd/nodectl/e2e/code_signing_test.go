@@ -48,10 +48,14 @@ func TestCodeSigningPage(t *testing.T) {
 	)
 	page := readPage(t, "integration/code-signing.md")
 	java, gpgKey, gpgSign := page.find("jarsigner"), page.find("--generate-key"), page.find("--clearsign")
-	sign := page.find("osslsigncode") + page.find("sbsign") + page.find("rauc bundle") + java
+	var sign, recordedSign string
+	for _, tool := range []string{"osslsigncode", "sbsign", "rauc bundle", "jarsigner"} {
+		sign += page.find(tool)
+		recordedSign += page.recordIfShown(page.find(tool))
+	}
 	script := []string{
 		codeSigningSetup, page.next("key create"), page.next("export PKCS11_MODULE_PATH"),
-		asClient, sign, page.next("--card-status"), gpgKey, gpgSign, clean,
+		asClient, recordedSign, page.next("--card-status"), gpgKey, page.recordIfShown(gpgSign), clean,
 
 		asOperator, page.next("key rotate"),
 		asClient, sign, "gpgconf --kill all", gpgSign, clean,
@@ -64,8 +68,8 @@ func TestCodeSigningPage(t *testing.T) {
 		asClient, "approve_next &", page.next("agent --wait"), "wait $!", clean,
 		"approve_next &", page.next("key request"), "wait $!", sign, renamed(gpgSign, "Example", "Example2"),
 	}
-	page.end()
-	output := newPrograms(t, proctest.StartCluster(t, 1)).run(t, strings.Join(script, "\n"), func(string) {})
+	m := newPrograms(t, proctest.StartCluster(t, 1))
+	output := m.run(t, strings.Join(script, "\n"), func(string) {})
 	for message, want := range map[string]int{
 		"\nSignature verification: ok": 3, "\nSignature verification OK": 4, "Verified inline signature": 3,
 		"\njar verified.": 4, "gpgv: Good signature": 4,
@@ -74,4 +78,10 @@ func TestCodeSigningPage(t *testing.T) {
 			t.Errorf("%q appears %d times, want %d:\n%s", message, got, want, output)
 		}
 	}
+	page.shows("signing-windows", m.recorded(page, "osslsigncode"))
+	page.shows("signing-efi", m.recorded(page, "sbsign"))
+	page.shows("signing-rauc", m.recorded(page, "rauc bundle"), `rauc-Message: \S+`)
+	page.shows("signing-java", m.recorded(page, "jarsigner"))
+	page.shows("signing-gnupg", m.recorded(page, "--clearsign"))
+	page.end()
 }

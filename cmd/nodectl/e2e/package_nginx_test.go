@@ -28,7 +28,7 @@ ln -s /etc/keycustodian-agent certificates
 	m.run("sed -i 's/^worker_processes .*/worker_processes 1;/' /etc/nginx/nginx.conf")
 	m.run(agent.find("usermod"))
 	// On a busy machine a start of the agent may take longer than a relay usually waits.
-	m.run(strings.Replace(agent.find("nginx.service.d"), "--relay", "--relay --patience "+proctest.SettleTime.String(), 1))
+	m.run(strings.Replace(recipes.find("nginx.service.d"), "--relay", "--relay --patience "+proctest.SettleTime.String(), 1))
 }
 
 // servesDuring makes handshakes with nginx before, during and after a step. None may fail.
