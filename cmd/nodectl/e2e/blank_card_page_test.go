@@ -12,6 +12,14 @@ import (
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
+// exampleCard is the serial number of a card in the manual.
+const exampleCard = "DENK0100000"
+
+// withFewTypes shortens an enrolment.
+func withFewTypes(command string) string {
+	return strings.TrimSpace(command) + " --types ecdsa-p256,aes-256"
+}
+
 // cardReaders gives a place its own pcscd with empty readers. The result plugs a blank emulated card into the next one.
 func (p *place) cardReaders(count int) (plug func() (serial string, pull func())) {
 	s := p.site
@@ -36,14 +44,15 @@ func (p *place) cardReaders(count int) (plug func() (serial string, pull func())
 }
 
 // The commands of docs/tasks/smartcard-hsm.md, with fewer enrolled types. The card of the running member is then
-// replaced with the commands that device enroll prints.
+// replaced with the commands that device enroll prints. The cluster also serves the pages on tokens, attestations, PINs
+// and the test of a device.
 func TestBlankCardsArePreparedAsThePageStates(t *testing.T) {
 	testtier.Root(t)
-	testtier.Programs(t, "pcscd")
+	testtier.Programs(t, "pcscd", "softhsm2-util")
+	testtier.Files(t, softHSMModule)
 	t.Parallel()
 	d, page := newSite(t).withPeople(), readPage(t, "tasks/smartcard-hsm.md")
 	a, alice, bob := d.at("a"), d.at("alice"), d.at("bob")
-	withFewTypes := func(command string) string { return strings.TrimSpace(command) + " --types ecdsa-p256,aes-256" }
 	for _, name := range []string{"a", "b", "c"} {
 		alice.carry(d.at(name), "*.person")
 	}
@@ -52,22 +61,28 @@ func TestBlankCardsArePreparedAsThePageStates(t *testing.T) {
 	page.next("apt-get install")
 	first, _ := plug()
 	prepare := withFewTypes(page.next("--blank"))
-	a.run(prepare)
+	d.narrow = true
+	withExampleSerial := strings.NewReplacer(first, exampleCard).Replace
+	page.shows("card-prepare", withExampleSerial(a.run(prepare)))
 	plug()
 	a.run(withFewTypes(page.next("--blank=scratch")))
 	setUp := page.next("node setup")
 	a.run(setUp)
 	withoutCard := strings.Replace(setUp, "--so-pin-source file:/media/usb/node-a.so-pin", "", 1)
-	for _, name := range []string{"b", "c"} {
-		d.at(name).run(renamed(withoutCard, "a", name))
-	}
+	d.at("b").run(renamed(withoutCard, "a", "b"))
+	tokenPage := readPage(t, "tasks/pkcs11-token.md")
+	token := d.setUpToken(tokenPage)
 	setUp = d.guide.find("cluster setup")
 	hers := alice.start(setUp)
 	bob.run(renamed(setUp, "alice.pem", "bob.pem"))
 	hers.wait()
 	d.each(d.guide.find("export NODECTL_CLUSTER"), "alice", "bob")
-	alice.repeat("nodectl device list", first+".*ready")
+	list := alice.repeat(page.next("device list"), `(?s)(\bready +0 of 0.*){3}`)
+	page.shows("card-list", withExampleSerial(strings.ReplaceAll(list, token, exampleToken)))
+	d.checkTokenPage(tokenPage, token)
 	d.followAttestationPage(first)
+	d.followPINPage(first)
+	d.narrow = false
 
 	replacement, _ := plug()
 	prepare = strings.Replace(prepare, "node-a.so-pin", "new.so-pin", 1)
@@ -83,10 +98,11 @@ func TestBlankCardsArePreparedAsThePageStates(t *testing.T) {
 	alice.start(next[2]).approvedBy(bob, "nodectl approve ID")
 	alice.repeat("nodectl device list", replacement+".*ready")
 
-	output = a.run(withFewTypes(renamed(page.next("--blank --device"), "DENK0100000", first)))
+	output = a.run(withFewTypes(renamed(page.next("--blank --device"), exampleCard, first)))
 	if !strings.Contains(output, "type yes to continue") {
 		t.Errorf("a card with a DKEK was erased without a prompt:\n%s", output)
 	}
 	page.next("device emulate")
 	page.end()
+	d.followReportPage(first)
 }

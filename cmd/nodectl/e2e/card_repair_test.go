@@ -23,16 +23,21 @@ func TestCardsAreReplacedAndRebuilt(t *testing.T) {
 		t.Helper()
 		alice.repeat("nodectl device list", serial+`.*\bready\b`)
 	}
-	replace := func(name, serial string) {
+	// replace follows the page, and returns the output of device replace.
+	replace := func(name, serial string) (provisioned string) {
 		t.Helper()
 		r := &repair{d, readPage(t, "repair/repair-device.md")}
 		edit := strings.NewReplacer(enrol, enrolOneType, "b-new", serial)
-		for _, command := range []string{"--blank", "device replace", "device list", "device retire"} {
-			r.paste(renamed(edit.Replace(r.page.next(command)), "b", name))
-		}
+		next := func(text string) string { return renamed(edit.Replace(r.page.next(text)), "b", name) }
+		r.paste(next("--blank"))
+		provisioned = alice.start(next("device replace")).approvedBy(d.at("bob"), next("approve ID"))
+		r.paste(next("device info"))
+		r.paste(next("device retire"))
+		r.page.skipOutput("replace-device-provision", "replace-device-info")
 		r.page.end()
 		r.allRetired()
 		wantReady(serial)
+		return provisioned
 	}
 
 	// Cards replace the software devices of a and b. Then b's card breaks, and b also gets a scratch card.
@@ -43,7 +48,13 @@ func TestCardsAreReplacedAndRebuilt(t *testing.T) {
 	replace("b", serial)
 	pull()
 	serial, _ = plug()
-	replace("b", serial)
+	d.narrow = true
+	provisioned := replace("b", serial)
+	page := readPage(t, "repair/repair-device.md")
+	page.shows("replace-device-provision", provisioned)
+	info := alice.repeat(page.find("device info"), `(?s)state +ready\n.*keys +1 of 1`)
+	page.shows("replace-device-info", strings.ReplaceAll(info, serial, exampleCard))
+	d.narrow = false
 	plug()
 	d.at("b").run("nodectl " + enrolOneType + " --blank=scratch --config /etc/keycustodian/config.yaml\n" +
 		"systemctl restart keycustodian")

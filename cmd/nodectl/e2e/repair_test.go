@@ -64,8 +64,9 @@ func (r *repair) device() {
 	r.replaceDevice()
 	r.diagnose()
 	r.page.next("--blank") // TestCardsAreReplacedAndRebuilt runs it
-	r.follow("device replace")
-	r.follow("device list")
+	r.page.skipOutput("replace-device-provision", "replace-device-info")
+	r.paste(r.page.next("device replace") + r.page.next("approve ID"))
+	r.follow("device info")
 	r.follow("device retire")
 }
 

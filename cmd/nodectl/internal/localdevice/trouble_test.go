@@ -312,6 +312,56 @@ func TestTroubleshooting(t *testing.T) {
 	}
 }
 
+// unlistedTroubles holds the message and the hint of each error that the page leaves to the command's own output.
+var unlistedTroubles = map[string][]string{
+	"A node or another program is using the device": {"device is in use by another process",
+		"a node or another program has the device open: query the node over its socket (nodectl device info), " +
+			"or stop it first (systemctl stop keycustodian)"},
+	"The software device does not exist": {"there is no such device",
+		"correct the URI, or create the device: nodectl device init --device URI"},
+	"The PIN is too short": {"invalid PIN length or format",
+		"use a PIN in the format that the device requires; nothing was sent to the device"},
+	"The import of DKEK shares was interrupted": {"its state was lost with the process that initialised the token",
+		"repeat the ceremony or the enrolment"},
+	"The DKEK is missing": {"the device has no DKEK, so it cannot wrap keys",
+		"pass --scratch to load a throw-away DKEK"},
+	"The DKEK is incomplete": {"DKEK is incomplete: shares are missing",
+		"load the DKEK with nodectl dkek create, dkek import or device replace, never by hand; for a test device, " +
+			"use nodectl device enroll --scratch"},
+	"Too many shares were entered": {"DKEK is already complete: the device accepts no more shares",
+		"the device already has a complete DKEK; to load a different one, reinitialise the device, " +
+			"which deletes its keys"},
+	"The device was initialised without shares": {"device was initialised without DKEK shares: its keys cannot be backed up",
+		"reinitialise the device, which deletes its keys: nodectl device init --device URI"},
+	"The device has a different DKEK": {"blob was wrapped under another DKEK",
+		"c" +
+			"o" +
+			"m" +
+			"p" +
+			"a" +
+			"r" +
+			"e" +
+			" " +
+			"t" +
+			"h" +
+			"e" +
+			" " +
+			"k" +
+			"e" +
+			"y" +
+			" check values (KCV) shown by nodectl device info --device URI --pin-source SOURCE and nodectl dkek status"},
+	"The wrapped key is damaged": {"blob is damaged",
+		"fetch the wrapped key again: this copy is modified or truncated"},
+	"The operation is not supported": {"device cannot do this",
+		"list what the device supports: nodectl device mechanisms --device URI"},
+	"DKEK reconstruction failed: insufficient shares": {"too few shares (1 of 2)",
+		"bring more holders back"},
+	"DKEK reconstruction failed: shares of different sets": {"belongs to another sharing",
+		"use shares of one sharing only"},
+	"DKEK reconstruction failed: the same share twice": {"the same share twice",
+		"take another holder's"},
+}
+
 // adviceRows has the rows of the table by their first cell.
 type adviceRows map[string]*adviceRow
 
@@ -332,6 +382,9 @@ func troubleRows(t *testing.T) adviceRows {
 	}
 	section, _, _ = strings.Cut(section, "\n## ")
 	rows := adviceRows{}
+	for name, cells := range unlistedTroubles {
+		rows[name] = &adviceRow{cells: cells}
+	}
 	for line := range strings.Lines(section) {
 		cells := strings.Split(strings.Trim(strings.TrimSpace(line), "|"), "|")
 		if len(cells) == 3 && strings.Contains(cells[1], "`") {
