@@ -3,12 +3,16 @@ package main
 import (
 	"bytes"
 	"crypto/sha256"
+	"debug/buildinfo"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"os"
+	"os/exec"
 	"path/filepath"
+	"runtime/debug"
 	"slices"
 	"strings"
 	"time"
@@ -19,8 +23,8 @@ import (
 // manifest, which refers to the configuration and to the single layer, a tar archive of the root file system.
 
 const (
-	// imageName includes a host, so that a container engine does not pull a missing image from a public registry.
-	imageName = "localhost/keycustodian"
+	// imageHost starts the image's name, so that a container engine does not pull a missing image from a registry.
+	imageHost = "localhost/"
 	imageUser = 7400 // the user and group ID
 	// imageVolume is the parent of the data directory, because the root of a volume often has the wrong owner or
 	// mode.
@@ -78,12 +82,54 @@ func encode[T imageConfig | manifest | []dockerManifest](document T) []byte {
 	return content
 }
 
-// writeImage writes a container image as an archive that is both an OCI layout and an input of docker load.
+// writeImage writes the container image for the build's nodectl to the directory out. The binary determines the
+// variant, because it may be prebuilt.
 func (b *build) writeImage(out string) error {
+	info, err := buildinfo.ReadFile(b.program("nodectl"))
+	if err == nil && slices.Contains(info.Settings, debug.BuildSetting{Key: "-tags", Value: "pkcs11"}) {
+		return b.writeHardwareImage(out)
+	}
+	return b.writeImageArchive(filepath.Join(out, b.fileName()+".image.tar"), nil /* libraries */)
+}
+
+// writeHardwareImage writes the image with the hardware drivers and their libraries, and an SBOM that includes those
+// libraries. The name of the archive must not end in ".image.tar", because published commands select the image without
+// drivers by patterns such as keycustodian-*-linux-amd64.image.tar.
+func (b *build) writeHardwareImage(out string) error {
+	if _, err := exec.LookPath("dpkg-query"); err != nil {
+		fmt.Fprintf(os.Stderr, "packaging: skipped the image with the hardware drivers for %s: "+
+			"it requires libraries from Debian packages, and this machine has no dpkg-query\n", b.arch)
+		return nil
+	}
+	var packages []*part
+	for _, name := range slices.Sorted(maps.Keys(libraryPackages)) {
+		p, err := debianPart(name, b.arch)
+		if err != nil {
+			return err
+		}
+		packages = append(packages, p)
+	}
+	libraries, err := sharedLibraries(b.program("nodectl"), packages)
+	if err != nil {
+		return err
+	}
+
+	image := *b
+	image.name, image.parts = "keycustodian-hardware", slices.Concat(b.parts, packages)
+	base := filepath.Join(out, image.fileName()+".oci")
+	if err := image.writeSBOM(base + ".cdx.json"); err != nil {
+		return err
+	}
+	return image.writeImageArchive(base+".tar", libraries)
+}
+
+// writeImageArchive writes a container image as an archive that is both an OCI layout and an input of docker load.
+func (b *build) writeImageArchive(path string, libraries []file) error {
 	contents, err := b.imageContents()
 	if err != nil {
 		return err
 	}
+	contents = append(contents, libraries...)
 	// The configuration needs the digest of the uncompressed layer, and the manifest that of the compressed one.
 	var layer, packed bytes.Buffer
 	packer := b.compressor(&packed)
@@ -104,7 +150,7 @@ func (b *build) writeImage(out string) error {
 	}
 
 	tag := strings.NewReplacer("~", "-", "+", "_").Replace(b.version) // A tag cannot contain "~" or "+".
-	name := imageName + ":" + tag
+	name := imageHost + b.name + ":" + tag
 	tagged := addBlob(image.MediaType, encode(image))
 	tagged.Annotations = map[string]string{"org.opencontainers.image.ref.name": tag, "io.containerd.image.name": name}
 	index := manifest{SchemaVersion: 2, MediaType: ociType + "index.v1+json", Manifests: []descriptor{tagged}}
@@ -113,9 +159,7 @@ func (b *build) writeImage(out string) error {
 		file{"index.json", encode(index), 0o644},
 		file{"manifest.json", encode(docker), 0o644},
 		file{"oci-layout", []byte(`{"imageLayoutVersion":"1.0.0"}`), 0o644})
-	return createFile(filepath.Join(out, b.fileName()+".image.tar"), func(w io.Writer) error {
-		return b.writeTar(w, "", all)
-	})
+	return createFile(path, func(w io.Writer) error { return b.writeTar(w, "", all) })
 }
 
 // imageConfig returns the image's configuration. layerDigest is the digest of the uncompressed layer.

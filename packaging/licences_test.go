@@ -78,10 +78,11 @@ func TestSBOMHasLicences(t *testing.T) {
 	if err := os.WriteFile(b.program("nodectl"), goProgram(t), 0o755); err != nil {
 		t.Fatal(err)
 	}
-	if err := b.writeSBOM(b.dir); err != nil {
+	path := filepath.Join(t.TempDir(), "sbom")
+	if err := b.writeSBOM(path); err != nil {
 		t.Fatal(err)
 	}
-	content, err := os.ReadFile(b.program(b.fileName() + ".cdx.json"))
+	content, err := os.ReadFile(path)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -62,9 +62,23 @@ func (p *part) scopeNote() string {
 		strings.Join(p.licensedDirs, ", "), strings.Join(p.licences, ", "))
 }
 
+// lesserGPLNote promises the source code that RELEASING.md publishes with each release.
+const lesserGPLNote = `nodectl uses this library, which is covered by the GNU Lesser General Public
+License, below. The library is unchanged and linked dynamically, so you can
+replace it with your own version. Its source code is the source package
+%[1]s of the distribution %[2]s. Each release of keycustodian
+offers that package for download beside this image. You can also run:
+
+    apt-get source %[1]s
+
+If you distribute this image, you must also provide that source code.`
+
 // sourceNote returns directions to the source code of a third-party module under MPL-2.0, whose section 3.2 requires
-// them. It returns "" for other parts.
+// them, or the notice that sections 4 and 6 of the LGPL require. It returns "" for other parts.
 func (p *part) sourceNote() string {
+	if slices.Contains(p.licences, lesserGPL) {
+		return fmt.Sprintf(lesserGPLNote, p.sourcePackage, p.distribution)
+	}
 	if !slices.Contains(p.licences, mozillaLicence) || p.isMainModule {
 		return ""
 	}

@@ -19,19 +19,17 @@ import (
 const homepage = "https://github.com/keycustodian/keycustodian"
 
 // pack writes the artefacts of a build to the directory out, and continues if one of them fails. generatedDir contains
-// the man pages and completion scripts. The variant with the hardware drivers has no archive or container image.
+// the man pages and completion scripts. The variant with the hardware drivers has no tar.gz archive.
 func (b *build) pack(out, generatedDir string) error {
 	var debErr, rpmErr, archiveErr, imageErr error
-	sbomErr := b.writeSBOM(out)
+	sbomErr := b.writeSBOM(filepath.Join(out, b.fileName()+".cdx.json"))
 	if b.system == "linux" {
 		debErr = b.writePackage(out, "deb", generatedDir)
 		rpmErr = b.writePackage(out, "rpm", generatedDir)
+		imageErr = b.writeImage(out)
 	}
 	if !b.hardware {
 		archiveErr = b.writeArchive(out, generatedDir)
-	}
-	if b.system == "linux" && !b.hardware {
-		imageErr = b.writeImage(out)
 	}
 	return errors.Join(sbomErr, debErr, rpmErr, archiveErr, imageErr)
 }

@@ -17,7 +17,8 @@ import (
 // standardLibrary is the path of the part that represents Go's runtime and standard library.
 const standardLibrary = "std"
 
-// A part is a module that contributes files to the programs, or Go's standard library.
+// A part is a module that contributes files to the programs, Go's standard library, or a Debian package that
+// contributes libraries to a container image.
 type part struct {
 	path, version string
 	dir           string
@@ -30,7 +31,13 @@ type part struct {
 	licences     []string // SPDX identifiers, sorted
 	texts        []text   // the licences and notices to ship
 	licensedDirs []string // the separately licensed directories, if nothing else in the module is used
+
+	// Only a Debian package has the following fields.
+	distribution, arch string
+	sourcePackage      string // NAME=VERSION, as apt-get source accepts it
 }
+
+func (p *part) isDebianPackage() bool { return p.sourcePackage != "" }
 
 // listedPackage is a package in the output of go list -json.
 type listedPackage struct {

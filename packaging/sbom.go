@@ -3,7 +3,6 @@ package main
 import (
 	"debug/buildinfo"
 	"io"
-	"path/filepath"
 	"slices"
 	"strings"
 	"time"
@@ -11,9 +10,9 @@ import (
 	cdx "github.com/CycloneDX/cyclonedx-go"
 )
 
-// writeSBOM writes a software bill of materials in CycloneDX format to the directory out. It lists the build's parts
-// (the linked modules and Go's standard library) with their versions and licences.
-func (b *build) writeSBOM(out string) error {
+// writeSBOM writes a software bill of materials in CycloneDX format to path. It lists the build's parts with their
+// versions and licences.
+func (b *build) writeSBOM(path string) error {
 	info, err := buildinfo.ReadFile(b.program("nodectl"))
 	if err != nil {
 		return err
@@ -33,13 +32,17 @@ func (b *build) writeSBOM(out string) error {
 
 	bom.Metadata = &cdx.Metadata{Timestamp: b.time.UTC().Format(time.RFC3339), Component: &main}
 	bom.Components = &components
-	return createFile(filepath.Join(out, b.fileName()+".cdx.json"), func(w io.Writer) error {
+	return createFile(path, func(w io.Writer) error {
 		return cdx.NewBOMEncoder(w, cdx.BOMFileFormatJSON).SetPretty(true).Encode(bom)
 	})
 }
 
 func component(p *part) cdx.Component {
-	url := "pkg:golang/" + p.path + "@" + strings.ReplaceAll(p.version, "+", "%2B")
+	versioned := p.path + "@" + strings.ReplaceAll(p.version, "+", "%2B")
+	url := "pkg:golang/" + versioned
+	if p.isDebianPackage() {
+		url = "pkg:deb/" + p.distribution + "/" + versioned + "?arch=" + p.arch
+	}
 	// licensedDirs is set if only separately licensed subdirectories of the module are used. A package URL can name
 	// at most one of them, as its subpath.
 	if len(p.licensedDirs) == 1 {
