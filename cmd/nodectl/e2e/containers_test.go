@@ -21,23 +21,20 @@ import (
 
 // docs/getting-started/containers.md runs as printed, with free ports and a project name of its own.
 func TestContainers(t *testing.T) {
-	testtier.Programs(t, "gcc", "curl", "openssl")
-	testtier.Root(t)
-	if out, err := exec.Command("docker", "info").CombinedOutput(); err != nil {
-		if os.Getenv("CI") == "true" {
-			t.Fatalf("CI needs a running Docker engine: %v\n%s", err, out)
-		}
-		testtier.Release(t) // make deps installs no Docker
-	}
+	requireDocker(t)
 	t.Parallel()
 	h, page := newDockerHost(t), readPage(t, "getting-started/containers.md")
+	// The C library is linked in, since a build without cgo would compile most packages again.
+	mustRun(t, `go build -buildvcs=false "$1" -ldflags='-s -w -linkmode=external -extldflags=-static' -o "$2" ..`,
+		proctest.Trimpath(), h.path("static"))
+	h.packImage(h.path("static"))
 	load := page.next("docker load")
-	h.paste(load)
-	nodectl := load[strings.Index(load, "nodectl()"):] // a function does not outlast its block
-	h.paste(nodectl + strings.Replace(page.next("person new"), "new alice", "new alice --no-passphrase", 1))
+	nodectl := h.createFiles(load, page.next("person new"))
+	h.paste(page.next("compose up"))
 	h.poll("docker compose logs | grep -c msg=running", `(?m)^3$`)
 	h.awaitProbes("unready\n503")
-	h.paste(nodectl + page.next("cluster setup"))
+	h.paste(page.next("node setup"))
+	h.paste(nodectl + page.next("cluster setup") + page.next("client add"))
 
 	create, sign := page.next("keys/first"), page.next("sign/first")
 	public := transitPublicKey(t, h.paste(create))
@@ -52,6 +49,7 @@ func TestContainers(t *testing.T) {
 		}
 	}
 	signs()
+	page.shows("containers-sign", h.paste(sign), `vault:v1:[^"]+`)
 
 	h.paste("export B=$(docker compose ps -q b)")
 	h.poll(`docker inspect -f '{{.State.Health.Status}} {{.HostConfig.ReadonlyRootfs}}' $B`, `^healthy true`)
@@ -65,8 +63,11 @@ func TestContainers(t *testing.T) {
 	const healthcheck = `docker exec $B $(docker inspect -f '{{join (slice .Config.Healthcheck.Test 1) " "}}' `
 	h.paste(". ./.env; " + healthcheck + "$IMAGE)")
 	h.poll(healthcheck+"$B) || echo exit $?", "exit 3")
-	h.paste(page.next("seal enter"))
+	h.paste("cat b.seal | docker compose exec -T b nodectl seal enter --source fd:0")
 	signs()
+	for _, command := range []string{"compose.override.yaml", "device enroll", "--so-pin-source fd:0"} {
+		page.next(command) // TestAContainerUsesACard runs it
+	}
 	page.end()
 
 	const unlocked = "cannot be locked"
@@ -77,31 +78,42 @@ func TestContainers(t *testing.T) {
 	h.poll("docker compose logs c", unlocked)
 }
 
-// dockerHost is a place with this build's image archive and the compose file.
-type dockerHost struct {
-	*place
-	local *strings.Replacer // what differs from the page and the compose file
+func requireDocker(t *testing.T) {
+	t.Helper()
+	testtier.Programs(t, "gcc", "curl", "openssl")
+	testtier.Root(t)
+	if out, err := exec.Command("docker", "info").CombinedOutput(); err != nil {
+		if os.Getenv("CI") == "true" {
+			t.Fatalf("CI needs a running Docker engine: %v\n%s", err, out)
+		}
+		testtier.Release(t) // make deps installs no Docker
+	}
 }
 
-func newDockerHost(t *testing.T) dockerHost {
+// dockerHost is a place with the compose file.
+type dockerHost struct {
+	*place
+	project string
+	local   *strings.Replacer // what differs from the page and the compose file
+}
+
+// newDockerHost accepts pairs of a text in the page and its replacement.
+func newDockerHost(t *testing.T, differences ...string) dockerHost {
 	t.Helper()
-	differences := []string{
+	differences = append(differences,
 		"amd64", runtime.GOARCH, "sudo ", "",
 		"nodectl node setup", "nodectl  node setup", // so that substitutions adds no flags
+		"--config /var/lib/", "--config /var/lib/./", // nor replaces this path, which is in the container
 		"  read_only:", "  dns: [127.0.0.1]\n  read_only:", // Docker would forward the name of a stopped node
-	}
+	)
 	for _, port := range []string{"8201", "8202", "8203", "7411", "7412", "7413"} {
 		differences = append(differences, "127.0.0.1:"+port, proctest.FreeAddress(t))
 	}
 	if exec.Command("docker", "compose", "version").Run() != nil {
 		differences = append(differences, "docker compose", "docker-compose")
 	}
-	h := dockerHost{newSite(t).at("host"), strings.NewReplacer(differences...)}
 	project := "test" + strings.ToLower(rand.Text()[:8])
-	// The C library is linked in, since a build without cgo would compile most packages again.
-	mustRun(t, `go build -buildvcs=false "$1" -ldflags='-s -w -linkmode=external -extldflags=-static' -o "$2/static" ..
-cd ../../../packaging
-go run "$1" . -image -out "$2/bin/packages" -program "$2/static" -version "$3"`, proctest.Trimpath(), h.home, project)
+	h := dockerHost{newSite(t).at("host"), project, strings.NewReplacer(differences...)}
 	compose, err := os.ReadFile(filepath.Join(docs, "examples/compose.yaml"))
 	h.site.must(err)
 	h.run("mkdir -p docs/examples; export COMPOSE_PROJECT_NAME=" + project)
@@ -110,6 +122,23 @@ go run "$1" . -image -out "$2/bin/packages" -program "$2/static" -version "$3"`,
 		mustRun(t, h.local.Replace(`cd "$1"; docker compose -p "$2" down -v --rmi all`), h.path("cluster"), project)
 	})
 	return h
+}
+
+// packImage writes the image of a nodectl binary where make packages would.
+func (h dockerHost) packImage(program string) {
+	h.site.t.Helper()
+	mustRun(h.site.t, `cd ../../../packaging; go run "$1" . -image -out "$2" -program "$3" -version "$4"`,
+		proctest.Trimpath(), h.path("bin/packages"), program, h.project)
+}
+
+// createFiles runs the first two blocks of the page. It returns the definition of the shell function nodectl, which
+// does not outlast its block.
+func (h dockerHost) createFiles(load, secrets string) (nodectl string) {
+	h.site.t.Helper()
+	h.paste(load)
+	nodectl = load[strings.Index(load, "nodectl()"):]
+	h.paste(nodectl + strings.Replace(secrets, "new alice", "new alice --no-passphrase", 1))
+	return nodectl
 }
 
 func (h dockerHost) paste(commands string) string {

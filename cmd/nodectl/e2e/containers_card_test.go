@@ -1,0 +1,71 @@
+//go:build pkcs11 && linux
+
+package e2e
+
+import (
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/hsm/applet"
+	"github.com/keycustodian/keycustodian/hsm/pcsc/pcsctest"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+)
+
+// The section on cards of docs/getting-started/containers.md, with emulated cards and one enrolled type. Node a is the
+// only member, so no software device can have made the signature.
+func TestAContainerUsesACard(t *testing.T) {
+	requireDocker(t)
+	testtier.Programs(t, "pcscd", "jq")
+	t.Parallel()
+	rig, err := pcsctest.Start(2)
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { rig.Close() })
+	h := newDockerHost(t, "device enroll", "device enroll --types ecdsa-p256")
+	page := readPage(t, "getting-started/containers.md")
+	plug := func(reader int) {
+		card, err := applet.New(applet.Options{})
+		h.site.must(err)
+		t.Cleanup(func() { card.Close() })
+		pull, err := rig.Plug(t.Context(), reader, card)
+		h.site.must(err)
+		t.Cleanup(pull)
+	}
+
+	h.packImage(realBinary(t))
+	override, err := os.ReadFile(filepath.Join(docs, "examples/compose-card.yaml"))
+	h.site.must(err)
+	private := strings.Replace(string(override), "- /run/pcscd:", "- "+filepath.Dir(rig.Socket())+":", 1)
+	h.site.must(os.WriteFile(h.path("docs/examples/compose-card.yaml"), []byte(private), 0o644))
+	load := strings.NewReplacer("keycustodian-*", "keycustodian-hardware-*", ".image.tar", ".oci.tar").
+		Replace(page.find("docker load"))
+	nodectl := h.createFiles(load, page.find("person new"))
+	h.paste(page.find("compose.override.yaml") + "chown 7400 /media/usb")
+
+	plug(0)
+	device, scratch, _ := strings.Cut(page.find("device enroll"), "# Plug in")
+	h.paste(device)
+	plug(1)
+	h.paste("#" + scratch)
+	h.paste("docker compose up -d a")
+	h.poll("docker compose logs a", "msg=running")
+	h.poll(`cat /proc/$(docker inspect -f '{{.State.Pid}}' $(docker compose ps -q a))/status`,
+		`(?s)Uid:\s+7400\s.*CapBnd:\s+0+\n`)
+	setUp, _, _ := strings.Cut(page.find("--so-pin-source fd:0"), "for n in b c")
+	h.paste(setUp)
+	h.paste(nodectl + page.find("cluster setup") + page.find("client add"))
+	h.poll("docker compose exec -T a nodectl device list", `smartcard-hsm.*\bready\b`)
+
+	h.paste(strings.TrimSpace(page.find("keys/first")) + ` | jq -r '.data.keys["1"].public_key' > first.pub`)
+	sign := strings.Replace(strings.TrimSpace(page.find("sign/first")), ":8202", ":8201", 1)
+	verify := sign + ` | jq -r .data.signature | cut -d: -f3 | base64 -d > first.sig
+printf hello | openssl dgst -sha256 -verify first.pub -signature first.sig`
+	h.poll(verify, "Verified OK")
+
+	rig.StopDaemon()
+	h.site.must(rig.StartDaemon()) // with a new socket
+	h.poll(verify, "Verified OK")
+}
