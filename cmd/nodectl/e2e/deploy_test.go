@@ -6,6 +6,7 @@ import (
 	"io"
 	"os"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 
@@ -19,12 +20,12 @@ import (
 // operators alice, bob and carol, of whom two approve, and app with the key db/tables.
 type deployment struct {
 	*site
-	guide  *page
-	kcv    string
-	status string // what cluster status has printed
+	guide   *page
+	kcv     string
+	printed struct{ person, node, setUp, escrow, status, token string } // the output that the page shows
 }
 
-// deploy runs the commands of docs/getting-started/deploy.md in the order of the page, up to the single commands.
+// deploy runs the commands of docs/getting-started/deploy.md in the order of the page.
 func deploy(t *testing.T) *deployment {
 	t.Helper()
 	return newSite(t).deploy()
@@ -42,7 +43,11 @@ func (s *site) deploy() *deployment {
 			alice.carry(d.at(name), "fullchain.pem", "privkey.pem")
 		}
 	}
-	d.each(next("node setup"), "a", "b", "c")
+	nodeSetup := next("node setup")
+	d.printed.node = d.at("a").run(nodeSetup)
+	for _, name := range []string{"b", "c"} {
+		d.at(name).run(renamed(nodeSetup, "a", name))
+	}
 
 	setUp := next("cluster setup")
 	hers, his := alice.start(setUp), bob.start(renamed(setUp, "alice.pem", "bob.pem"))
@@ -54,12 +59,13 @@ func (s *site) deploy() *deployment {
 	alice.run("mv carol.escrow " + carol.home + "; rm *.backup")
 	checked := carol.run(next("dkek check"))
 	d.kcv = regexp.MustCompile(`\b[0-9A-F]{16}\b`).FindString(checked)
-	sharing := regexp.MustCompile(`(?m)^sharing ID +(\S+)`).FindStringSubmatch(checked)[1]
+	sharing := regexp.MustCompile(`(?m)^sharing ID\s+(\S+)`).FindStringSubmatch(checked)[1]
 	if !strings.Contains(hers.output, sharing) || !strings.Contains(his.output, sharing) {
 		s.t.Errorf("not both operators see Carol's sharing %s", sharing)
 	}
 	status := next("cluster status")
-	d.status = alice.run(status)
+	d.printed.setUp, d.printed.escrow = hers.output, checked
+	d.printed.status = alice.repeat(status, `(?s)Keys work on 3 of 3.*stored by alice.*lose\s+nothing`)
 	alice.carry(carol, "cluster.json")
 	carol.run(renamed(status, "alice.pem", "carol.pem") + "rm cluster.json") // later checks of her escrow file need none
 
@@ -77,7 +83,8 @@ func (d *deployment) giveToken() {
 		return
 	}
 	alice, app := d.at("alice"), d.at("app")
-	alice.start(add).approvedBy(d.at("bob"), approve)
+	adding := alice.start(add).await(regexp.MustCompile(`waiting for approvals.*\n`))
+	d.printed.token = adding.approvedBy(d.at("bob"), approve)
 	alice.carry(app, "web.token", "fullchain.pem")
 	if response := app.run(d.at("a").directRequest(request)); !strings.Contains(response, `"name":"orders"`) {
 		d.t.Errorf("the response does not describe the new key: %s", response)
@@ -133,7 +140,7 @@ func (s *site) withPeople() *deployment {
 	command := strings.TrimSpace(d.guide.next("person new"))
 	for _, p := range []*place{alice, bob, carol} {
 		if d.realScrypt && p == alice {
-			p.run(command)
+			d.printed.person = p.run(command)
 			p.encryptCheaply(p.operatorKey())
 			continue
 		}
@@ -192,48 +199,44 @@ func (d *deployment) each(commands string, names ...string) (output string) {
 	return output
 }
 
-// prepare sets up more machines, and starts their nodes.
-func (d *deployment) prepare(names ...string) {
-	d.t.Helper()
-	for _, name := range names {
-		d.at(name).run(renamed(d.guide.find("seal new"), "a", name))
-	}
-}
-
-// form makes a cluster without a DKEK of prepared machines by the single commands.
-func (d *deployment) form(first string, others ...string) {
-	d.t.Helper()
-	alice, bob := d.at("alice"), d.at("bob")
-	alice.carry(d.at(first), "*.person")
-	d.at(first).run(d.guide.find("cluster init"))
-	d.at(first).carry(alice, "cluster.json")
-	d.at(first).carry(bob, "cluster.json")
-	d.each(d.guide.find("export NODECTL_CLUSTER"), "alice", "bob")
-	for _, name := range others {
-		(&repair{deployment: d, page: d.guide}).paste(renamed(d.guide.find("cluster join"), "b", name))
-	}
-}
-
-// The token of docs/getting-started/deploy.md also works at the node that replaces b by docs/repair/repair-node.md.
+// The page shows the output of its commands. Its token encrypts as docs/getting-started/use-a-key.md describes, and also works at
+// the node that replaces b by docs/repair/repair-node.md.
 func TestTheFirstTokenWorksAtAReplacedNode(t *testing.T) {
 	t.Parallel()
 	s := newSite(t)
-	s.transit = true
-	r := &repair{deployment: s.deploy()}
+	s.transit, s.realScrypt, s.narrow = true, true, true
+	d := s.deploy()
+	s.narrow = false
+	d.guide.shows("deploy-person", d.printed.person)
+	// The certificate and its key are written in either order.
+	d.guide.shows("deploy-node", sortIndentedLines(d.printed.node), `fullchain\.pem|privkey\.pem`)
+	d.guide.shows("deploy-review", regexp.MustCompile(`(?s)^.*type yes to continue: yes\n`).FindString(d.printed.setUp))
+	d.guide.shows("deploy-done", regexp.MustCompile(`(?s)plan \w+ is done.*`).FindString(d.printed.setUp))
+	d.guide.shows("deploy-escrow", d.printed.escrow)
+	d.guide.shows("deploy-status", d.printed.status)
+	d.guide.shows("deploy-token", d.printed.token)
+	d.guide.end()
+
+	testtier.Programs(t, "jq")
+	r, use := &repair{deployment: d}, readPage(t, "getting-started/use-a-key.md")
+	r.says(d.at("app").run(use.next("export VAULT_ADDR")+d.at("a").directRequest(use.find("curl"))), "vault:v1:", "secret")
+
 	r.deadMachine()
 	r.page.end()
+}
+
+// sortIndentedLines sorts the operators that node setup lists, which are in the order of their random fingerprints.
+func sortIndentedLines(output string) string {
+	return regexp.MustCompile(`(?m)(?:^  .*\n)+`).ReplaceAllStringFunc(output, func(list string) string {
+		return strings.Join(slices.Sorted(strings.Lines(list)), "")
+	})
 }
 
 // The cluster of docs/getting-started/deploy.md loses two of its three machines, and Alice her share of the escrow. The shares of Bob
 // and Carol and a scheduled backup of the third machine bring the application's key into new machines.
 func TestDeployedClusterSurvivesTwoMachines(t *testing.T) {
 	t.Parallel()
-	s := newSite(t)
-	s.realScrypt = true
-	d := s.deploy()
-	if !regexp.MustCompile(`escrow +any 2 of alice, bob, carol`).MatchString(d.status) {
-		t.Errorf("the status does not show the escrow:\n%s", d.status)
-	}
+	d := deploy(t)
 	alice, bob := d.at("alice"), d.at("bob")
 	survivor := d.at("c")
 	survivor.run(`systemctl stop keycustodian; rm -f /var/backups/keycustodian/*.backup
@@ -254,9 +257,4 @@ echo 'backup-every: 2s' >> /etc/keycustodian/config.yaml; systemctl start keycus
 	r.his = r.begin("bob", r.setUpCommand(1)+" --with bob,carol")
 	r.enterFiles("bob", "carol")
 	r.finish()
-
-	for _, single := range []string{"seal new", "cluster init", "cluster join", "dkek create"} {
-		d.guide.find(single) // TestPackagesUnderSystemd runs them
-	}
-	d.guide.end()
 }

@@ -57,14 +57,17 @@ func TestPackagesUnderSystemd(t *testing.T) {
 	d := s.withPeople()
 	a.withoutTPM()
 	b.withoutTPM()
-	d.prepare("a", "b")
+	r := d.manually()
+	r.startNode("a")
+	r.startNode("b")
 	d.at("alice").carry(c.place, "*.person")
 	setUp := strings.TrimSpace(renamed(d.guide.find("node setup"), "a", "c")) + " --seal-source file:/media/seal/c.seal"
 	c.says("mkdir -m 700 /media/seal; ! "+setUp, "must be able to own and read files")
 	c.run("test ! -e /var/lib/keycustodian; chmod 755 /media/seal; umask 077; " + setUp)
-	d.form("a", "b", "c")
-	r := &repair{deployment: d, page: d.guide}
-	r.paste(d.guide.find("dkek create"))
+	r.initialise()
+	r.join("b")
+	r.join("c")
+	r.createDKEK()
 	d.makeEscrow()
 	d.addAgentClient()
 	for _, m := range []machine{a, b} {

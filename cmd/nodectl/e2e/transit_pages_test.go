@@ -43,15 +43,12 @@ func TestUseAKey(t *testing.T) {
 		save(string(file[1]), file[2])
 	}
 
+	use.next("export VAULT_ADDR") // TestTheFirstTokenWorksAtAReplacedNode runs it
 	first.start(use.next("nodectl dev")).await(regexp.MustCompile(`(?m)^ready$`))
-	for _, step := range []struct{ commands, prints string }{
-		{"transit.env", `^$`}, {"curl", `^orders\nvault:v1:\S+\nsecret\n$`},
-		{"python3", `^vault:v1:\S+\nTrue\n$`}, {"go run", `^vault:v1:\S+\nsecret\n$`},
-	} {
-		if said := second.run(use.next(step.commands)); !regexp.MustCompile(step.prints).MatchString(said) {
-			t.Errorf("%s prints %q, want %s", step.commands, said, step.prints)
-		}
-	}
+	second.run(use.next("transit.env"))
+	use.shows("use-curl", second.run(use.next("curl")))
+	use.shows("use-python", second.run(use.next("python3")))
+	use.shows("use-go", second.run(use.next("go run")))
 	use.end()
 
 	save("hvac_client.py", read("../../../node/agent/vault/testdata/hvac_client.py"))

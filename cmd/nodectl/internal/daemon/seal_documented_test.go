@@ -196,7 +196,7 @@ func (m *tpmMachine) up() string {
 	return n.Fingerprint
 }
 
-// A node that was set up as docs/getting-started/deploy.md says opens after an update of Secure Boot's lists.
+// A node that was set up as docs/tasks/manual-setup.md says opens after an update of Secure Boot's lists.
 // With another TPM it can be restored from its copy. A node that was set up as an earlier
 // README said does not open after such an update, unless its secret was moved before.
 func TestTheDocumentedSealSecretSurvives(t *testing.T) {
@@ -206,7 +206,7 @@ func TestTheDocumentedSealSecretSurvives(t *testing.T) {
 		return
 	}
 	m := newTPMMachine(t)
-	readme := commands(t, "docs/getting-started/deploy.md", "### Start a node",
+	readme := commands(t, "docs/tasks/manual-setup.md", "## 1. Start each node",
 		"nodectl seal", "systemd-creds", "nodectl --addr unix:/run/keycustodian/socket seal")
 	m.boot("shim 1")
 	m.do(readme[:2]...)
