@@ -54,6 +54,9 @@ func (b *build) goCommand(args ...string) *exec.Cmd {
 	cmd.Dir = root
 	cmd.Env = append(os.Environ(), "GOFLAGS=", "GOWORK=off", "GOEXPERIMENT=runtimesecret",
 		"GOOS="+b.system, "GOARCH="+b.arch, "CGO_ENABLED="+cgo)
+	if b.needsCrossCompiler() {
+		cmd.Env = append(cmd.Env, toolchains[b.arch].env()...)
+	}
 	return cmd
 }
 

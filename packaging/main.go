@@ -40,17 +40,18 @@ func main() {
 
 // builds returns the builds of a release. The first is native to this machine, so packAll can run its programs.
 func builds() []*build {
-	all := []*build{
-		{name: "keycustodian", system: "linux", arch: runtime.GOARCH},
-		// The C code of the drivers is not cross-compiled.
-		{name: "keycustodian-hardware", system: "linux", arch: runtime.GOARCH, hardware: true},
-	}
-	for _, system := range []string{"linux", "darwin"} {
-		for _, arch := range []string{"amd64", "arm64"} {
-			if system != "linux" || arch != runtime.GOARCH {
-				all = append(all, &build{name: "keycustodian", system: system, arch: arch})
-			}
+	linux := func(arch string) []*build {
+		return []*build{
+			{name: "keycustodian", system: "linux", arch: arch},
+			{name: "keycustodian-hardware", system: "linux", arch: arch, hardware: true},
 		}
+	}
+	all := linux(runtime.GOARCH)
+	for _, arch := range []string{"amd64", "arm64"} {
+		if arch != runtime.GOARCH {
+			all = append(all, linux(arch)...)
+		}
+		all = append(all, &build{name: "keycustodian", system: "darwin", arch: arch})
 	}
 	return all
 }
@@ -59,7 +60,7 @@ func builds() []*build {
 var artefactName = regexp.MustCompile(`^(SHA256SUMS(\.sig)?|keycustodian.*\.(deb|rpm|tar|tar\.gz|cdx\.json))$`)
 
 // packAll compiles this checkout and writes all artefacts to the directory out. It first removes previous artefacts,
-// and fails if the directory holds anything else.
+// and fails if the directory holds anything else. It reports and skips a build whose cross compiler is missing.
 func packAll(out string) error {
 	entries, err := os.ReadDir(out)
 	if err != nil && !errors.Is(err, os.ErrNotExist) {
@@ -84,6 +85,10 @@ func packAll(out string) error {
 
 	generatedDir := filepath.Join(work, "manual")
 	for i, b := range builds() {
+		if err := b.checkCrossTools(); err != nil {
+			fmt.Fprintf(os.Stderr, "packaging: skipped %s for %s/%s, because %v\n", b.name, b.system, b.arch, err)
+			continue
+		}
 		b.dir = filepath.Join(work, fmt.Sprint(i))
 		if err := b.compileAndPack(out, generatedDir, i == 0); err != nil {
 			return fmt.Errorf("%s for %s/%s: %w", b.name, b.system, b.arch, err)
