@@ -81,12 +81,13 @@ build: ## Build bin/nodectl and bin/age-plugin-keycustodian.
 build-hardware: ## Build bin/nodectl with the hardware drivers. Requires gcc, pkg-config and libpcsclite-dev.
 	GOEXPERIMENT=runtimesecret go build $(NEWEST) -trimpath -tags pkcs11 -o bin/nodectl ./cmd/nodectl
 
-packages: ## Build deb and rpm packages, container images and archives in bin/packages. Requires gcc, pkg-config and libpcsclite-dev.
+packages: ## Build deb and rpm packages, container images and archives in bin/packages. Requires gcc, pkg-config and libpcsclite-dev, and a cross compiler for the other architecture's drivers.
 	cd packaging && go run . -out $(CURDIR)/bin/packages
 
 # `make test-all` also runs lintian, but only on packages that contain stand-ins for the programs.
-packages-check: deps packages ## Build the packages, and check the debs with lintian.
+packages-check: deps packages ## Build the packages, check the debs with lintian, and run the cross-compiled one under QEMU. Requires root, the cross compiler and qemu-user-static.
 	lintian --no-cfg --fail-on error,warning bin/packages/*.deb
+	packaging/emulation_test.sh bin/packages
 
 site: ## Build the manual as a website in bin/site, and check its links and code blocks. Requires mkdocs, mkdocs-material and python3-markdown-it.
 	PYTHONDONTWRITEBYTECODE=1 mkdocs build -f internal/dev/site/mkdocs.yml
