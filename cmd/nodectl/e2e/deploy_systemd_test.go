@@ -90,6 +90,7 @@ func TestAForgottenFlagUnderSystemd(t *testing.T) {
 	m.boot(image, "10.0.0.1")
 	m.download(packages)
 	m.apt("keycustodian_")
+	m.says(m.command("nodectl version"), "hardware drivers", "wipes stack and heap")
 	const setUp = "nodectl node setup --name a --listen 10.0.0.1:7400 --seal-copy /media/usb --operator alice.person"
 	const nodectl = "nodectl --addr unix:/run/keycustodian/socket"
 	m.run("mkdir -p /media/usb; install -d -o keycustodian /srv/audit /srv/seal; nodectl person new alice --no-passphrase")
