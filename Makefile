@@ -38,14 +38,14 @@ $(TESTING): export GOFLAGS := $(shell go env GOFLAGS) -trimpath -gcflags=all=-dw
 demo test stalls: export GOGC ?= 400
 
 .PHONY: help demo stalls build build-hardware packages packages-check deps test test-all test-rest plain plain-rest hardware faults modules etcdraft slowest
-.PHONY: check race race-all hosted hosted-all fuzz compatibility release-check clients mutants model simulate simulate-seeded chaos fire performance bench released
+.PHONY: check race race-all hosted hosted-all fuzz compatibility release-check clients openbao-ca mutants model simulate simulate-seeded chaos fire performance bench released
 .PHONY: site vuln bench-peer bench-size rig rig-up rig-rebuild rig-down rig-test rig-soak rig-speed
 
 # `make help` prints these groups, with the description that follows each target. Add a new target to one of them.
 HELP_COMMON  := build demo test test-all check site help
 HELP_RELEASE := build-hardware packages packages-check vuln release-check released
 HELP_TESTS   := deps plain hardware faults modules etcdraft race hosted slowest
-HELP_LONG    := race-all hosted-all compatibility clients fuzz chaos simulate simulate-seeded stalls model mutants performance
+HELP_LONG    := race-all hosted-all compatibility clients openbao-ca fuzz chaos simulate simulate-seeded stalls model mutants performance
 HELP_RIG     := rig-up rig-down rig-rebuild rig-test rig-soak rig-speed rig
 
 help: ## List the targets.
@@ -158,6 +158,11 @@ clients: ## Test with third-party clients such as sops and cosign. Set KEYCUSTOD
 		( cd $$module && go mod tidy -diff && go vet ./... && PATH=$(CURDIR)/bin/clients:$$PATH go test -vet=off -timeout 30m ./... ) || exit 1; \
 	done
 	KEYCUSTODIAN_TESTS=release go test -vet=off -run '^TestOpenBao$$' ./node/agent/vault
+	$(MAKE) openbao-ca
+
+# Without -v, go test would not report that the test was skipped, or why.
+openbao-ca: ## Test the recipe for OpenBao's CA. Set KEYCUSTODIAN_OPENBAO to the path of a bao that has external keys.
+	KEYCUSTODIAN_TESTS=release go test -vet=off -v -count=1 -timeout 30m -run '^TestOpenBaoCAPage$$' ./cmd/nodectl/e2e
 
 etcdraft: ## Test node/etcdraft with the oldest and the newest supported version of etcd's raft.
 	cd node/etcdraft && export $(ALL) && go test -vet=off ./... && go test -vet=off -modfile newest.mod .
