@@ -11,12 +11,16 @@ func TestChangePages(t *testing.T) {
 	t.Parallel()
 	r := &repair{deployment: deploy(t), page: readPage(t, "repair/repair-shares.md")}
 	r.loseShares()
-	change := r.page.next("cluster change")
+	change, approve := r.page.next("cluster change"), r.page.next("approve ID")
 	refusal, _ := r.at("alice").start("nodectl cluster change --send-share --threshold 2").result()
 	r.says(refusal, "--send-share requires --escrow")
-	r.changeWithSentShares(change)
+	r.narrow = true
+	r.page.shows("shares-change", r.changeWithSentShares(change, approve))
+	r.page.shows("shares-status", r.at("alice").repeat(r.page.next("dkek status"), `(?s)(epoch 2 good.*){3}`))
+	r.narrow = false
 	r.loseShares()
-	r.changeWithFiles(strings.ReplaceAll(change, " --send-share", ""), r.page.next("dkek reshare"))
+	withoutFlag := strings.NewReplacer(" --send-share", "")
+	r.changeWithFiles(withoutFlag.Replace(change), withoutFlag.Replace(approve), r.page.next("dkek reshare"))
 	r.page.end()
 }
 
@@ -28,22 +32,6 @@ func (r *repair) wantShares(threshold, holders int) {
 	r.appSigns()
 }
 
-// setUpNodes runs each node setup of a block, and returns the other commands.
-func (r *repair) setUpNodes(block string) (rest string) {
-	r.t.Helper()
-	for _, found := range addressed.FindAllStringSubmatch(block, -1) {
-		if !strings.Contains(found[1], "node setup") {
-			rest += found[0]
-			continue
-		}
-		machine := r.at(found[2])
-		r.at("alice").carry(machine, "cluster.json")
-		command := regexp.MustCompile(`10\.0\.0\.\d:7400`).ReplaceAllString(found[1], machine.node.Addr)
-		r.says(machine.run(command), "cluster change --add")
-	}
-	return rest
-}
-
 func (r *repair) loseShares() {
 	for _, name := range []string{"b", "c"} {
 		r.at(name).run("systemctl stop keycustodian; rm /var/lib/keycustodian/shares/*; systemctl start keycustodian")
@@ -53,12 +41,11 @@ func (r *repair) loseShares() {
 	r.at("alice").repeat("nodectl cluster diagnose", `--send-share`)
 }
 
-// changeWithSentShares pastes a block with a plan, for which both operators send their shares.
-func (r *repair) changeWithSentShares(plan string) {
+// changeWithSentShares runs Alice's change and Bob's approval, which both send a share, and returns her output.
+func (r *repair) changeWithSentShares(change, approve string) string {
 	r.t.Helper()
-	commands := addressed.FindAllStringSubmatch(r.setUpNodes(plan), -1)
-	hers := r.begin("alice", commands[0][1]).await(approval)
-	his := r.begin("bob", commands[1][1])
+	hers := r.at("alice").start(change).await(approval)
+	his := r.at("bob").start(approve)
 	for node, output := range map[string]string{"a": hers.wait(), "b": his.wait()} {
 		r.says(output, "your escrow share will be sent to node "+node+",", "sent your share to "+node)
 		r.says(output, "the plan requires the escrow shares of alice, bob", "--with NAMES")
@@ -67,25 +54,25 @@ func (r *repair) changeWithSentShares(plan string) {
 		}
 	}
 	r.wantShares(2, 3)
+	return hers.output
 }
 
-// changeWithFiles pastes a block with a plan, and another one with the commands that this plan must ask for.
-func (r *repair) changeWithFiles(plan, files string) {
+// changeWithFiles runs Alice's change and Bob's approval. The plan must ask for the command with which Alice enters her
+// file at a, and Bob does the same at b.
+func (r *repair) changeWithFiles(change, approve, enterFile string) {
 	r.t.Helper()
-	commands := addressed.FindAllStringSubmatch(r.setUpNodes(plan), -1)
-	hers := r.begin("alice", commands[0][1]).await(approval)
-	his := r.begin("bob", commands[1][1])
+	hers := r.at("alice").start(change).await(approval)
+	his := r.at("bob").start(approve)
 	his.await(regexp.MustCompile(`(?s)run: nodectl.*run: nodectl.*alice,bob`))
-	for _, found := range addressed.FindAllStringSubmatch(files, -1) {
-		// The command that Bob is shown names his own file. He does not have Alice's.
-		command := strings.NewReplacer(`\`, "", ". --identity bob", "bob.escrow --identity bob").Replace(found[1])
-		r.says(his.output, "on "+found[2]+", run: "+strings.Join(strings.Fields(command), " "))
-	}
+	// The command that Bob is shown names his own file. He does not have Alice's.
+	enterFile = strings.TrimSpace(enterFile)
+	enterHisFile := strings.Replace(enterFile, ". --identity alice", "bob.escrow --identity bob", 1)
+	r.says(his.output, "on a, run: "+enterFile, "on b, run: "+enterHisFile)
 	const enter = "nodectl --addr unix:/run/keycustodian/socket dkek reshare --escrow alice.escrow --identity alice.key --with "
 	r.refused("a", enter+"alice,bob,carol", "3 people were specified")
 	r.refused("c", enter+"alice,bob", "expects no share files on this node")
-	r.at("bob").carry(r.at("b"), "bob.escrow")
-	if said := r.paste(files); strings.Count(said, "KCV  "+r.kcv+"\n") != 2 {
+	atA, atB := r.begin("a", enterFile), r.begin("b", enterHisFile)
+	if said := atA.wait() + atB.wait(); strings.Count(said, "KCV  "+r.kcv+"\n") != 2 {
 		r.t.Errorf("not both people see the KCV %s:\n%s", r.kcv, said)
 	}
 	hers.wait()

@@ -40,7 +40,7 @@ func TestDeployUnderSystemd(t *testing.T) {
 		m := machine{s.at(name), install}
 		m.run("systemctl is-enabled keycustodian; systemctl stop keycustodian; rm -f " + backupFiles)
 		m.run("echo 'backup-every: 1s' >> /etc/keycustodian/config.yaml; systemctl start keycustodian")
-		setUp, _, _ := strings.Cut(readPage(t, page).find("node setup"), "# on d")
+		setUp := readPage(t, page).find("node setup")
 		m.says(setUp, "is already a member", m.code) // it enters the seal secret
 		m.node.AwaitHealth(func(h api.Health) bool { return h.Ready && h.Quorum })
 		m.writesBackup()
@@ -50,7 +50,14 @@ func TestDeployUnderSystemd(t *testing.T) {
 	r.appSigns()
 }
 
+// deadMachine replaces b with d. TestTheFirstTokenWorksAtAReplacedNode checks the page's output.
 func (r *repair) deadMachine() {
+	r.replaceDeadMachine()
+	r.page.skipOutput("node-replace-setup", "node-replace-plan", "node-replace-status")
+}
+
+// replaceDeadMachine follows the page, and returns the output of node setup, node replace and cluster status.
+func (r *repair) replaceDeadMachine() (setUp, replaced, status string) {
 	r.page = readPage(r.t, "repair/repair-node.md")
 	lost, replacement := r.at("b"), r.at("d")
 	lost.carry(replacement, "/etc/keycustodian/config.yaml", "/etc/keycustodian/fullchain.pem", "/etc/keycustodian/privkey.pem")
@@ -60,11 +67,16 @@ func (r *repair) deadMachine() {
 	}
 	lost.destroy()
 	r.diagnose()
-	r.at("alice").carry(replacement, "cluster.json")
-	r.says(r.follow("node replace"), "last used by b, still has the DKEK")
-	r.follow("device retire")
+	alice := r.at("alice")
+	alice.carry(replacement, "cluster.json")
+	setUp = replacement.run(r.page.next("node setup"))
+	replaced = alice.start(r.page.next("node replace")).approvedBy(r.at("bob"), r.page.next("approve ID"))
+	r.says(replaced, "last used by b, still has the DKEK")
+	alice.run(r.page.next("device retire"))
+	status = alice.repeat(r.page.next("cluster status"), threeNodesReady)
 	encrypt := strings.NewReplacer(`"type":"aes256-gcm96"`, `"plaintext":"c2VjcmV0"`, "keys/orders", "encrypt/orders")
 	r.says(r.at("app").run(replacement.directRequest(encrypt.Replace(r.guide.find("curl")))), "vault:v1:")
+	return setUp, replaced, status
 }
 
 // stolenMachine calls the new machine e, since the page's d is a member by now. TestStolenPage checks the page's output.

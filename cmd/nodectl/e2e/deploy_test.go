@@ -221,7 +221,11 @@ func TestTheFirstTokenWorksAtAReplacedNode(t *testing.T) {
 	r, use := &repair{deployment: d}, readPage(t, "getting-started/use-a-key.md")
 	r.says(d.at("app").run(use.next("export VAULT_ADDR")+d.at("a").directRequest(use.find("curl"))), "vault:v1:", "secret")
 
-	r.deadMachine()
+	r.narrow = true
+	setUp, replaced, status := r.replaceDeadMachine()
+	r.page.shows("node-replace-setup", setUp)
+	r.page.shows("node-replace-plan", replaced)
+	r.page.shows("node-replace-status", status)
 	r.page.end()
 }
 

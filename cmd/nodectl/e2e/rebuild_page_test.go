@@ -1,6 +1,7 @@
 package e2e
 
 import (
+	"fmt"
 	"regexp"
 	"strings"
 )
@@ -42,29 +43,42 @@ nodectl cluster backup --out custodians.backup`)
 		r.refused("alice", renamed(b.setUpCommand(0), file, "damaged-file"), "damaged-file")
 	}
 	b.setUpWithSentShares()
-	r.follow("device retire")
-	for _, manual := range []string{"--operator", "dkek import"} {
-		r.page.find(manual) // TestDeployedClusterSurvivesTwoMachines runs them
-	}
+	b.checkAndRetire()
+	b.skipOtherTestsParts()
 	r.at("app").run(listKeyURIs + " | diff key-uris -")
 	alice.run("nodectl apply before.yaml --diff --prune")
 	r.says(alice.run("nodectl key rule show root-ca"), "2 of alice, bob")
 }
 
+// skipOtherTestsParts accepts the output, which TestAKeyFromJustBeforeTheLossSurvivesARebuild checks, and the command
+// with person files, which TestDeployedClusterSurvivesTwoMachines runs.
+func (r *rebuild) skipOtherTestsParts() {
+	r.page.skipOutput("rebuild-script", "rebuild-review", "rebuild-done", "rebuild-escrow", "rebuild-status")
+	r.page.find("CODE-C alice.person")
+}
+
 // setUpMachines prepares the machines with person files, and with more flags by machine.
 func (r *rebuild) setUpMachines(flags map[string]string) {
 	r.t.Helper()
-	command := addressed.FindStringSubmatch(r.page.find("node setup"))[1]
+	const command = "nodectl node setup --name a --listen 10.0.0.1:7400 --seal-copy /media/usb " +
+		"--operator alice.person --operator bob.person --operator carol.person "
 	for _, name := range r.machines {
 		r.at("alice").carry(r.at(name), "*.person")
-		r.at(name).run(renamed(command, "a", name) + " " + flags[name])
+		r.at(name).run(renamed(command, "a", name) + flags[name])
 	}
 }
 
-// setUpCommand returns the cluster setup with person files of Alice (0) or Bob (1).
-func (r *rebuild) setUpCommand(operator int) string {
-	command := addressed.FindAllStringSubmatch(r.page.find("CODE-C alice.person"), -1)[operator][1]
+// withCodes makes a cluster setup of the page name the codes of the new machines.
+func (r *rebuild) withCodes(command string) string {
 	return renamed(command, "CODE-A CODE-B CODE-C", "CODE-"+strings.ToUpper(strings.Join(r.machines, " CODE-")))
+}
+
+// setUpCommand returns the cluster setup with person files of Alice (0) or Bob (1), for a single backup file and for
+// escrow files that are entered at the nodes.
+func (r *rebuild) setUpCommand(operator int) string {
+	files := "custodians.backup --escrow " + []string{"alice", "bob"}[operator] + ".escrow"
+	command := strings.TrimSpace(r.page.find("CODE-C alice.person"))
+	return r.withCodes(renamed(command, "backups --escrow . --send-share", files))
 }
 
 func (r *rebuild) start() {
@@ -81,18 +95,21 @@ func (r *rebuild) await(done func() bool) {
 	}
 }
 
-// enterFiles enters these people's escrow files at the nodes. The plan must print the same commands as the page.
+// enterFiles enters these people's escrow files at the nodes, with the commands that the plan must print.
 func (r *rebuild) enterFiles(first, second string) {
 	r.t.Helper()
 	r.await(func() bool { return asksForFiles.MatchString(r.hers.output) })
-	block := strings.NewReplacer("alice", first, "bob", second, "on a", "on "+r.machines[0], "on b", "on "+r.machines[1]).
-		Replace(r.page.find("dkek import"))
-	for _, found := range addressed.FindAllStringSubmatch(block, -1) {
-		want := strings.Join(strings.Fields(strings.ReplaceAll(found[1], `\`, "")), " ")
+	var jobs []*job
+	for i, person := range []string{first, second} {
+		command := fmt.Sprintf("nodectl --addr unix:/run/keycustodian/socket dkek import "+
+			"--escrow %[1]s.escrow --identity %[1]s.key --with %s,%s", person, first, second)
 		// Alice has only the first person's file, so her command cannot know the name of the second.
-		r.says(r.hers.output, "on "+found[2]+", run: "+renamed(want, second+".escrow", "."))
+		r.says(r.hers.output, "on "+r.machines[i]+", run: "+renamed(command, second+".escrow", "."))
+		jobs = append(jobs, r.begin(r.machines[i], command))
 	}
-	r.paste(block)
+	for _, j := range jobs {
+		j.wait()
+	}
 }
 
 // finish waits for the end of the plan. The application then needs only the new cluster file.

@@ -31,8 +31,9 @@ nodectl node commands --from custodians.backup 127.0.0.1 127.0.0.1 127.0.0.1`, "
 	r.refused("spare", again+certificate.file+" --seal-copy absent", "mount the disk")
 	r.at("spare").run("test ! -e /etc/keycustodian/privkey.pem")
 	r.setUpWithSentShares()
-	if output := r.follow("device retire"); strings.Contains(alice.run("nodectl cluster status"), "--wiped") {
-		t.Errorf("a device is still not retired after\n%s", output)
+	r.checkAndRetire()
+	if status := alice.run("nodectl cluster status"); strings.Contains(status, "--wiped") {
+		t.Errorf("a device is still not retired:\n%s", status)
 	}
 
 	r.says(r.at("c").run("cat /etc/keycustodian/config.yaml; ls -l /etc/keycustodian/privkey.pem"), "720h", "-rw-------")
@@ -43,23 +44,27 @@ nodectl node commands --from custodians.backup 127.0.0.1 127.0.0.1 127.0.0.1`, "
 // runPrintedCommands is steps 1 to 3, with Alice's custodians.backup. Shell code stands in for scp and ssh.
 func (r *rebuild) runPrintedCommands() {
 	r.t.Helper()
-	alice := r.at("alice")
-	for _, found := range addressed.FindAllStringSubmatch(r.page.next("scp"), -1) {
-		scp := fmt.Sprintf("scp() { mkdir $3/backups; cp %s $3/backups; }\n", alice.path("custodians.backup"))
-		r.at(strings.ToLower(found[2])).run(scp + found[1])
-	}
-	r.prepareMachines(1)
+	r.copyBackups("custodians.backup")
+	r.prepareMachines()
 }
 
-// prepareMachines generates and runs the script. The page's addresses begin at 10.0.0.firstHost.
-func (r *rebuild) prepareMachines(firstHost int) {
+// copyBackups is step 1, with this file of Alice's as the only off-site backup.
+func (r *rebuild) copyBackups(file string) {
+	r.t.Helper()
+	scp := fmt.Sprintf("scp() { mkdir $3/backups; cp %s $3/backups; }\n", r.at("alice").path(file)) + r.page.next("scp")
+	r.at("alice").run(scp)
+	r.at("bob").run(scp)
+}
+
+// prepareMachines generates and runs the script, and returns the output of node commands.
+func (r *rebuild) prepareMachines() (generated string) {
 	r.t.Helper()
 	alice := r.at("alice")
-	command := addressed.FindStringSubmatch(r.page.next("node commands"))[1]
+	command := r.page.next("node commands")
 	for i, name := range r.machines {
-		command = renamed(command, fmt.Sprint("10.0.0.", firstHost+i), r.at(name).node.Addr)
+		command = renamed(command, fmt.Sprint("10.0.0.", 4+i), r.at(name).node.Addr)
 	}
-	alice.run(command)
+	generated = alice.run(command)
 	// Each call of this ssh stores its command and input at the next machine.
 	ssh := "#!/bin/sh\nshift 2\n"
 	for _, name := range r.machines {
@@ -67,7 +72,7 @@ func (r *rebuild) prepareMachines(firstHost int) {
 			r.at(name).home)
 	}
 	r.must(os.WriteFile(alice.path("ssh.txt"), []byte(ssh), 0o600))
-	prepare := addressed.FindStringSubmatch(r.page.next("prepare.sh"))[1]
+	prepare := strings.TrimSpace(r.page.next("prepare.sh"))
 	alice.run(`install -D ssh.txt stand-ins/ssh && PATH="$PWD/stand-ins:$PATH" ` + prepare + " < /dev/null")
 	for _, name := range r.machines {
 		machine := r.at(name)
@@ -75,26 +80,40 @@ func (r *rebuild) prepareMachines(firstHost int) {
 		r.must(err)
 		machine.run(strings.NewReplacer(r.edits...).Replace(string(remote)) + " < stdin")
 	}
+	return generated
 }
 
-// setUpWithSentShares is steps 4 to 7.
-func (r *rebuild) setUpWithSentShares() {
+// setUpWithSentShares is steps 4 to 6. It returns the output of Carol's check.
+func (r *rebuild) setUpWithSentShares() (checked string) {
 	r.t.Helper()
-	r.at("alice").run("rm -f carol*.escrow")
-	commands := addressed.FindAllStringSubmatch(r.page.next("--send-share"), -1)
-	foreign := strings.Replace(commands[0][1], "--escrow .", "--escrow "+r.at("bob").path("bob.escrow"), 1)
+	alice, carol := r.at("alice"), r.at("carol")
+	carol.carry(alice, "carol.escrow") // so that the new file gets another name
+	command := r.withCodes(r.page.next("--send-share"))
+	foreign := strings.Replace(command, "--escrow .", "--escrow "+r.at("bob").path("bob.escrow"), 1)
 	r.refused("alice", foreign, "--send-share requires your own escrow file")
-	r.hers, r.his = r.at("alice").start(commands[0][1]), r.at("bob").start(commands[1][1])
+	r.hers, r.his = alice.start(command), r.at("bob").start(command)
 	r.finish()
 	r.says(r.hers.output, "sent your share to a")
 	review := regexp.MustCompile(`(?ms)^step 1 .*^-o wide shows the rest.*?\n`).FindString(r.hers.output)
-	if lines := strings.Count(review, "\n"); lines == 0 || lines > 50 {
+	if lines := strings.Count(review, "\n"); lines == 0 || (lines > 50 && !r.narrow) {
 		r.t.Errorf("the review has %d lines, want 1 to 50:\n%s", lines, review)
 	}
 	if output := r.hers.output; strings.Contains(output, "dkek import") || strings.Contains(output, "copied to") {
 		r.t.Errorf("no file is entered at a node, but the output is\n%s", output)
 	}
-	r.says(r.his.output, "sent your share to b", strings.TrimSpace(r.at("carol").run("grep -o 'age1.*' carol.person")))
-	r.at("alice").carry(r.at("carol"), "cluster.json", "carol.escrow")
-	r.says(r.paste(r.page.next("dkek check")), r.kcv)
+	r.says(r.his.output, "sent your share to b", strings.TrimSpace(carol.run("grep -o 'age1.*' carol.person")))
+	file := regexp.MustCompile(`carol-\w+\.escrow`).FindString(r.hers.output)
+	alice.carry(carol, "cluster.json", file)
+	checked = carol.run(renamed(r.page.next("dkek check"), "FILE", file))
+	r.says(checked, r.kcv)
+	r.says(r.his.output, regexp.MustCompile(`sharing ID\s+(\w+)`).FindStringSubmatch(checked)[1])
+	return checked
+}
+
+// checkAndRetire is step 7. It returns the status.
+func (r *rebuild) checkAndRetire() (status string) {
+	r.t.Helper()
+	status = r.at("alice").repeat(r.page.next("cluster status"), `Keys work on 3 of 3`)
+	r.at("alice").run(r.page.next("device retire"))
+	return status
 }

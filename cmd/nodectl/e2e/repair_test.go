@@ -71,22 +71,39 @@ func (r *repair) device() {
 }
 
 func (r *repair) quorum() {
-	for _, rebuild := range []string{"scp", "node commands", "sh -e", "disable --now", "cluster setup"} {
-		r.page.next(rebuild) // TestAKeyFromJustBeforeTheLossSurvivesARebuild runs them
-	}
+	r.page.next("scp") // TestAKeyFromJustBeforeTheLossSurvivesARebuild runs these two
+	r.page.next("disable --now")
+	alice, survivor := r.at("alice"), r.at("a")
 	r.at("b").destroy()
 	r.at("c").destroy()
-	r.at("a").node.AwaitHealth(func(h api.Health) bool { return !h.Quorum })
+	survivor.node.AwaitHealth(func(h api.Health) bool { return !h.Quorum })
 	r.diagnose()
-	r.follow("--lost")
-	r.follow("approve plan.json")
-	r.follow("--signature")
-	r.at("a").node.AwaitHealth(func(h api.Health) bool { return h.Ready })
+
+	r.narrow = true
+	defer func() { r.narrow = false }()
+	r.page.shows("quorum-plan", survivor.run(r.page.next("--lost")))
+	sign := r.page.next("approve plan.json")
+	r.page.shows("quorum-sign", r.begin("alice", sign).wait())
+	r.begin("bob", renamed(sign, "alice", "bob")).wait()
+	r.page.shows("quorum-apply", r.begin("a", r.page.next("--signature")).wait())
+	r.awaitMember("a")
+	survivor.node.AwaitHealth(func(h api.Health) bool { return h.Ready })
 	r.appSigns()
-	r.changeWithSentShares(r.page.next("cluster change"))
-	r.at("alice").carry(r.at("app"), "cluster.json")
-	r.follow("device retire")
+
+	setUp := r.page.next("node setup")
+	for _, name := range []string{"b", "c"} {
+		machine := r.at(name)
+		alice.carry(machine, "cluster.json")
+		r.says(machine.run(renamed(renamed(setUp, "b", name), "10.0.0.2:7400", machine.node.Addr)), "cluster change --add")
+	}
+	r.changeWithSentShares(r.page.next("cluster change"), r.page.next("approve ID"))
+	alice.carry(r.at("app"), "cluster.json")
+	r.page.shows("quorum-status", alice.repeat(r.page.next("cluster status"), threeNodesReady))
+	alice.run(r.page.next("device retire"))
 }
+
+// threeNodesReady matches the status once each of three devices has reported that it holds both key versions.
+const threeNodesReady = `(?s)Keys work on 3 of 3(.*ready +2 of 2){3}`
 
 var (
 	// addressed matches a command, with its continuation lines, and the comment that says who runs it.

@@ -10,9 +10,10 @@ import (
 )
 
 // Alice and Bob follow the short route of docs/repair/repair-quorum.md. The off-site backup predates the last key.
+// This test also checks the output on docs/repair/repair-everything.md.
 func TestAKeyFromJustBeforeTheLossSurvivesARebuild(t *testing.T) {
 	t.Parallel()
-	r := &rebuild{repair: &repair{deploy(t), readPage(t, "repair/repair-quorum.md")}, machines: []string{"d", "e", "f"}}
+	r, additions := deploy(t).rebuildOn("d", "e", "f"), readPage(t, "repair/repair-quorum.md")
 	alice, survivor := r.at("alice"), r.at("a")
 	alice.run("nodectl cluster backup --out offsite.backup; nodectl key create db/last --type ecdsa-p256")
 	alice.run("nodectl --addr " + survivor.node.Addr + " key public db/last > last.pub") // the survivor has applied it
@@ -30,17 +31,20 @@ func TestAKeyFromJustBeforeTheLossSurvivesARebuild(t *testing.T) {
 		}
 	}
 
-	scp := fmt.Sprintf(`scp() { if [ "$1" = -r ]; then mkdir backups; cp %s backups; else cp %s/${1##*/} "$2"; fi; }`+"\n",
-		alice.path("offsite.backup"), survivor.path("backups"))
-	for _, found := range addressed.FindAllStringSubmatch(r.page.next("scp"), -1) {
-		r.at(strings.ToLower(found[2])).run(scp + found[1])
-	}
-	r.prepareMachines(4)
-	r.follow("disable --now")
-	setUp := renamed(r.page.next("--escrow ."), "CODE-A CODE-B CODE-C", "CODE-D CODE-E CODE-F")
-	commands := addressed.FindAllStringSubmatch(setUp, -1)
-	r.hers, r.his = alice.start(commands[0][1]), r.at("bob").start(commands[1][1])
-	r.finish()
+	r.copyBackups("offsite.backup")
+	scp := fmt.Sprintf(`scp() { cp %s/${1##*/} "$2"; }`+"\n", survivor.path("backups")) + additions.next("scp")
+	alice.run(scp)
+	r.at("bob").run(scp)
+	r.narrow = true
+	script := strings.ReplaceAll(r.prepareMachines(), "root@127.0.0.1", "root@10.0.0.4")
+	r.page.shows("rebuild-script", script, `backups/\S+`, `--operator-key \S+`)
+	survivor.run(additions.next("disable --now"))
+	checked := r.setUpWithSentShares()
+	r.page.shows("rebuild-review", r.hers.output)
+	r.page.shows("rebuild-done", r.hers.output)
+	r.page.shows("rebuild-escrow", checked)
+	alice.repeat("nodectl cluster status", threeNodesReady)
+	r.page.shows("rebuild-status", r.checkAndRetire())
 
 	alice.carry(r.at("app"), "last.pub")
 	r.at("app").run(`nodectl key sign db/last --in tables.txt --out last.sig
