@@ -23,7 +23,8 @@ func main() {
 	program := flag.String("program", "",
 		"for tests: build only the debs and the archive for this machine, using `FILE` as nodectl")
 	version := flag.String("version", "", "`VERSION` of the packages built with -program")
-	image := flag.Bool("image", false, "build only the container image for -program, which must be statically linked")
+	image := flag.Bool("image", false,
+		"build only the container image for -program, which must be statically linked or have the hardware drivers")
 	flag.Parse()
 
 	var err error

@@ -90,7 +90,8 @@ var codes = map[uint32]codeInfo{
 		remedy: remedyReplug},
 	0x80100017: {cause: hsm.ErrGone, text: "the reader is disconnected", remedy: "plug the reader in again"},
 	0x8010001D: {cause: ErrNoService, remedy: remedyStartService},
-	0x8010001E: {cause: ErrNoService, text: "pcscd was stopped", remedy: remedyStartService},
+	0x8010001E: {cause: ErrNoService, text: "pcscd was stopped", remedy: remedyStartService + "; " +
+		"in a container, also check that the image's libpcsclite matches the host's version of pcscd"},
 	codeNoReaders: {cause: ErrNoReader, remedy: "plug in a reader or token; " +
 		"check that lsusb lists it; if it does, check pcscd's journal for a missing driver (Debian: libccid)"},
 	0x8010002F: {cause: hsm.ErrGone, text: "data was lost on the way to the card", remedy: remedyReplug},

@@ -76,8 +76,8 @@ func parseLine(printed string) outputLine {
 	return l
 }
 
-// join appends next to l, and returns true, if nodectl has wrapped l there. It reverses the rules of wrap in package cli.
-func (l *outputLine) join(next string) bool {
+// appendContinuation appends next to l, and returns true, if nodectl has wrapped l there. It reverses the rules of wrap in package cli.
+func (l *outputLine) appendContinuation(next string) bool {
 	text := strings.TrimLeft(next, " ")
 	indent := len(next) - len(text)
 	if indent < 2 || text == "" || strings.Contains(text, "  ") || l.text == "" {
@@ -116,7 +116,7 @@ func parseOutput(output string) (lines []outputLine) {
 	output = finalProgress.ReplaceAllString(output, "$1")
 	output = terminalControl.ReplaceAllString(transient.ReplaceAllString(output, ""), "")
 	for printed := range strings.SplitSeq(strings.Trim(output, "\n"), "\n") {
-		if len(lines) == 0 || !lines[len(lines)-1].join(printed) {
+		if len(lines) == 0 || !lines[len(lines)-1].appendContinuation(printed) {
 			lines = append(lines, parseLine(printed))
 		}
 	}
