@@ -44,6 +44,7 @@ var settings = map[string]Setting{
 	"e2e/testdata/apply":          OwnTest,
 	"e2e/testdata/backup_status":  OwnTest,
 	"e2e/testdata/certified":      OwnTest,
+	"e2e/testdata/device_speed":   OwnTest,
 	"e2e/testdata/import_ca":      OwnTest,
 	"e2e/testdata/key_set":        OwnTest,
 	"e2e/testdata/login_change":   OwnTest,

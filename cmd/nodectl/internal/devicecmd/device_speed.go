@@ -41,7 +41,8 @@ If you press Ctrl-C, the command prints the results so far. The key is deleted a
 end, even after Ctrl-C or an error. Afterwards key list shows it as destroyed, with
 its public key, and the audit log shows its creation and deletion. The wrapped key
 remains in backups taken during the run, and in the nodes' logs until their next
-snapshot.
+snapshot. Under dual control, the key is destroyed only after the policy's waiting
+period, and is pending deletion until then.
 
 Run the command as an operator, or as a user with the create, sign and manage
 permissions. It reports and skips any node that does not respond, or whose device

@@ -12,6 +12,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -39,10 +40,11 @@ type speedRun struct {
 	duration time.Duration // the length of each measurement
 	levels   []int         // the concurrency levels to measure
 
-	keyName   string // the name of the temporary key
-	nodes     []*speedNode
-	request   api.SignRequest
-	imprecise bool // some measurement counted fewer than minSignatures
+	keyName     string // the name of the temporary key
+	deleteAfter int64  // the waiting period of the key's deletion, in seconds
+	nodes       []*speedNode
+	request     api.SignRequest
+	imprecise   bool // some measurement counted fewer than minSignatures
 }
 
 // speedNode is a node whose device is measured.
@@ -66,6 +68,9 @@ func (r *speedRun) run(ctx context.Context, s *cli.Session) (*speedResult, error
 	}()
 
 	if err := r.prepareRequest(ctx); err != nil {
+		return nil, err
+	}
+	if err := r.chooseWaitingPeriod(ctx); err != nil {
 		return nil, err
 	}
 	if err := r.checkNodes(ctx, probeTimeout, r.probe); err != nil {
@@ -143,6 +148,21 @@ func (r *speedRun) prepareRequest(ctx context.Context) error {
 	r.request = api.SignRequest{Key: r.keyName, Inputs: [][]byte{make([]byte, 32)}, Here: true}
 	if !r.keyType.SignsMessages() {
 		r.request.Hash = api.SHA256
+	}
+	return nil
+}
+
+// chooseWaitingPeriod sets r.deleteAfter to the policy's waiting period if dual control is on, because an earlier
+// deletion would need approvals. Otherwise the temporary key is destroyed immediately.
+func (r *speedRun) chooseWaitingPeriod(ctx context.Context) error {
+	var policy api.Policy
+	if _, err := r.nodes[0].failover.Do(ctx, api.PolicyShow, nil, &policy); err != nil {
+		return err
+	}
+	if policy.DualControl != nil && *policy.DualControl {
+		r.deleteAfter = policy.DeleteAfterSeconds
+		r.app.Infof("note: dual control is on, so the temporary key will be pending deletion for %s",
+			describe.Seconds(r.deleteAfter))
 	}
 	return nil
 }
@@ -241,11 +261,11 @@ func (r *speedRun) measureWithTempKey(ctx context.Context, s *cli.Session) (*spe
 	return result, err
 }
 
-// deleteKey deletes the temporary key without a waiting period.
+// deleteKey deletes the temporary key with the waiting period r.deleteAfter.
 func (r *speedRun) deleteKey(ctx context.Context, s *cli.Session) error {
 	ctx, cancel := context.WithTimeout(ctx, cleanupTimeout)
 	defer cancel()
-	return s.Call(ctx, api.KeyDelete, api.KeyDeleteRequest{Key: r.keyName, AfterSeconds: new(int64(0))}, nil)
+	return s.Call(ctx, api.KeyDelete, api.KeyDeleteRequest{Key: r.keyName, AfterSeconds: &r.deleteAfter}, nil)
 }
 
 // loadKey signs twice on a node. The first request loads the key into the device, and the second determines n.latency.

@@ -1,0 +1,15 @@
+package e2e
+
+import (
+	"path/filepath"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+)
+
+func TestDeviceSpeedUnderDualControl(t *testing.T) {
+	testtier.Long(t)
+	d := proctest.StartDev(t, realBinary(t), filepath.Join(t.TempDir(), "d"), "--nodes", "1")
+	scripts(t, d, "testdata/device_speed")
+}
