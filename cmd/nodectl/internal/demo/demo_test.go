@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"regexp"
 	"strings"
 	"testing"
 
@@ -65,8 +66,32 @@ func runDemo(t *testing.T, proven int, flags ...string) {
 	if n := strings.Count(out.String(), "\n  ok  "); n != proven {
 		t.Errorf("%d things, want %d, were proven:\n%s", n, proven, out.String())
 	}
+	if len(flags) == 0 { // the README shows the demo with software devices
+		checkREADMEExcerpt(t, out.String())
+	}
 	left, err := os.ReadDir(os.Getenv("TMPDIR"))
 	if err != nil || len(left) != 0 {
 		t.Errorf("left behind: %v %v", left, err)
+	}
+}
+
+// checkREADMEExcerpt checks that output contains the lines that the README quotes, in the same order. In the README, a
+// line with only "..." marks omitted lines.
+func checkREADMEExcerpt(t *testing.T, output string) {
+	t.Helper()
+	readme, err := os.ReadFile("../../../../README.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	excerpt := regexp.MustCompile("(?s)<!-- TestDemo [^\n]*\n```text\n(.+?)\n```").FindSubmatch(readme)
+	if excerpt == nil {
+		t.Fatal("README.md has no text fence below a comment that names TestDemo")
+	}
+	rest := output
+	for part := range strings.SplitSeq(string(excerpt[1]), "\n...\n") {
+		var found bool
+		if _, rest, found = strings.Cut(rest, "\n"+part+"\n"); !found {
+			t.Fatalf("README.md shows\n%s\nbut the demo printed\n%s", part, output)
+		}
 	}
 }
