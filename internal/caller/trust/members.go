@@ -177,8 +177,8 @@ func (s *Store) writeAccepted(members []api.Endpoint) error {
 // ReportUnaccepted tells the user how to accept the given members. It does nothing if there are none.
 func (s *Store) ReportUnaccepted(members []api.Endpoint) {
 	if len(members) > 0 {
-		s.Notef("you have not accepted %s yet: check that the node keys match those that nodectl cluster join "+
-			"printed on those machines, then run nodectl cluster accept",
+		s.Notef("you have not accepted %s yet: compare each key with the fingerprint that nodectl node setup or "+
+			"cluster join printed on that machine, then run nodectl cluster accept",
 			describe.MemberNames(members))
 	}
 }

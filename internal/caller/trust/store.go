@@ -275,7 +275,10 @@ func (s *Store) ReportAddedMembers() {
 func (s *Store) reportAdded(cluster api.Cluster) {
 	added, _ := memberChanges(s.File.Cluster.Members, cluster.Members)
 	for _, text := range added {
-		s.Notef("new member in the cluster file: %s; no action is needed if an operator added this node", text)
+		if s.File.Operators == nil { // an operator does have to act: see ReportUnaccepted
+			text += "; no action is needed if an operator added this node"
+		}
+		s.Notef("new member in the cluster file: %s", text)
 	}
 }
 

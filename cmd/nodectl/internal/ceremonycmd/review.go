@@ -120,7 +120,8 @@ func confirmApproval(ctx context.Context, s *cli.Session, r *operator.Review) er
 		s.TrustStore().ReportUnaccepted(members)
 		return s.App.Confirm(ctx, prompt)
 	}
-	s.App.Infof("compare the keys of new members with those that nodectl cluster join printed on their machines")
+	s.App.Infof("compare each new member's key with the fingerprint that nodectl node setup or cluster join " +
+		"printed on its machine")
 	if err := s.App.Confirm(ctx, "accept "+describe.MemberNames(members)+" as members, and "+prompt); err != nil {
 		return err
 	}
