@@ -208,8 +208,7 @@ func TestTheFirstTokenWorksAtAReplacedNode(t *testing.T) {
 	d := s.deploy()
 	s.narrow = false
 	d.guide.shows("deploy-person", d.printed.person)
-	// The certificate and its key are written in either order.
-	d.guide.shows("deploy-node", sortIndentedLines(d.printed.node), `fullchain\.pem|privkey\.pem`)
+	d.guide.shows("deploy-node", sortIndentedLines(d.printed.node))
 	d.guide.shows("deploy-review", regexp.MustCompile(`(?s)^.*type yes to continue: yes\n`).FindString(d.printed.setUp))
 	d.guide.shows("deploy-done", regexp.MustCompile(`(?s)plan \w+ is done.*`).FindString(d.printed.setUp))
 	d.guide.shows("deploy-escrow", d.printed.escrow)

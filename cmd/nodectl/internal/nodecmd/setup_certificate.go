@@ -7,8 +7,10 @@ import (
 	"encoding/pem"
 	"errors"
 	"fmt"
+	"maps"
 	"os"
 	"path/filepath"
+	"slices"
 
 	"github.com/spf13/pflag"
 
@@ -64,11 +66,11 @@ func (s *setup) readCertificate(ctx context.Context, flags *pflag.FlagSet) error
 // writeTLSFilesAndCheck writes the missing TLS files and calls checkMachine, which needs them. On failure it removes
 // the files that it wrote, so that no new private key is left behind.
 func (s *setup) writeTLSFilesAndCheck(ctx context.Context, seal sealPlan) (err error) {
-	for path, content := range s.tlsFiles {
+	for _, path := range slices.Sorted(maps.Keys(s.tlsFiles)) {
 		if !cli.IsMissingOrEmpty(path) {
 			continue
 		}
-		if err := s.createFile(path, content, 0o600, true /* ownedByNode */); err != nil {
+		if err := s.createFile(path, s.tlsFiles[path], 0o600, true /* ownedByNode */); err != nil {
 			return err
 		}
 		defer func() {
