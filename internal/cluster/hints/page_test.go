@@ -21,7 +21,7 @@ var exits = [][]string{
 	{strconv.Itoa(api.ExitFinal), "`nodectl run` only: the node [refuses its data directory](../repair/repair-start.md), and systemd does not restart it"},
 	{strconv.Itoa(api.ExitInvalid), "`nodectl key attest` only: the [attestation](../tasks/attestation.md) is invalid"},
 	{strconv.Itoa(api.ExitAbsent), "`nodectl key attest` only: the key version has no attestation"},
-	{strconv.Itoa(api.ExitDrift), "`nodectl apply` only, with `--diff` or in a rebuild: the cluster [differs from the file](../tasks/apply.md)"},
+	{strconv.Itoa(api.ExitDrift), "`nodectl apply` only, with `--diff` or if it has skipped changes: the cluster [differs from the file](../tasks/apply.md)"},
 }
 
 var meanings = map[api.Code]string{
