@@ -1,0 +1,3 @@
+package share
+
+var ProposeHealth = (*Store).proposeHealth
