@@ -152,6 +152,11 @@ func (ca *openBaoCA) create() {
 	ca.admin.run(guide.next("config/acme"))
 	guide.shows("openbao-verify", ca.admin.run(guide.next("openssl verify")))
 	ca.narrow = false
+	for _, names := range []string{"common_name=localhost", "common_name=www.example.org ip_sans=192.0.2.7"} {
+		if _, err := ca.admin.start("bao write pki/issue/web ttl=1h " + names).result(); err == nil {
+			ca.t.Errorf("the role issued a certificate for %s", names)
+		}
+	}
 
 	ca.admin.run("bao write pki/config/acme dns_resolver=" + ca.acme.resolver)
 	ca.checkIssues()
