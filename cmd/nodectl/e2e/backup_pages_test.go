@@ -10,7 +10,7 @@ import (
 )
 
 // The operators of docs/getting-started/deploy.md back up their cluster, test its recovery, add Dave to the escrow,
-// export the DKEK, and replace it.
+// export the DKEK, and replace it. Finally they measure their devices.
 func TestBackupAndDKEKPages(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
@@ -21,6 +21,7 @@ func TestBackupAndDKEKPages(t *testing.T) {
 	r.followEscrowPage()
 	r.followExportPage()
 	r.followRekeyPage()
+	r.followSizingPage()
 }
 
 // requestWithApproval starts the page's next block as Alice, and lets Bob approve with the block after it.
@@ -101,6 +102,9 @@ func (r *repair) followRekeyPage() {
 	r.says(strings.Join(strings.Fields(output), " "),
 		sharing, "can still decrypt all existing keys from old backups", "copy the new backup off site")
 
+	repairPage := readPage(r.t, "repair/repair-rekey.md") // a resumed rekey ends in the same state
+	repairPage.shows("repair-rekey-finished", alice.repeat(repairPage.find("dkek status"), `step 5 of 5`))
+
 	retire := alice.start(r.page.next("--retire"))
 	const anyFile = `[\w-]+\.escrow \(sharing` // the order of the new files is not fixed
 	r.page.shows("rekey-retire", retire.approvedBy(bob, r.page.next("approve ID")), anyFile)
@@ -112,4 +116,15 @@ func (r *repair) followRekeyPage() {
 		r.t.Errorf("the DKEK is %+v", d)
 	}
 	r.wantShares(2, 3)
+}
+
+// followSizingPage shortens the measurements, which would otherwise take minutes.
+func (r *repair) followSizingPage() {
+	r.page = readPage(r.t, "tasks/sizing.md")
+	alice := r.at("alice")
+	alice.repeat("nodectl device list", `(?s)(\bready\b.*){3}`)
+	speed := strings.Replace(r.page.next("--for 20s"), "--for 20s", "--for 200ms", 1)
+	const figures, nodeColumns = `[\d.]+ \d+%(?: [\d.]+){3}`, `SUM(?: [ABC]){3}` // the nodes may be in any order
+	r.page.shows("sizing-speed", alice.run(speed), figures, nodeColumns)
+	r.page.end()
 }

@@ -12,8 +12,8 @@ import (
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
-// exampleCard is the serial number of a card in the manual.
-const exampleCard = "DENK0100000"
+// exampleCard and exampleSpare are the serial numbers of a node's card and its scratch card in the manual.
+const exampleCard, exampleSpare = "DENK0100000", "DENK0100001"
 
 // withFewTypes shortens an enrolment.
 func withFewTypes(command string) string {
@@ -44,8 +44,8 @@ func (p *place) cardReaders(count int) (plug func() (serial string, pull func())
 }
 
 // The commands of docs/tasks/smartcard-hsm.md, with fewer enrolled types. The card of the running member is then
-// replaced with the commands that device enroll prints. The cluster also serves the pages on tokens, attestations, PINs
-// and the test of a device.
+// replaced with the commands that device enroll prints. The cluster also serves the pages on tokens, attestations,
+// scratch devices, PINs and the test of a device.
 func TestBlankCardsArePreparedAsThePageStates(t *testing.T) {
 	testtier.Root(t)
 	testtier.Programs(t, "pcscd", "softhsm2-util")
@@ -64,8 +64,12 @@ func TestBlankCardsArePreparedAsThePageStates(t *testing.T) {
 	d.narrow = true
 	withExampleSerial := strings.NewReplacer(first, exampleCard).Replace
 	page.shows("card-prepare", withExampleSerial(a.run(prepare)))
-	plug()
-	a.run(withFewTypes(page.next("--blank=scratch")))
+	spare, _ := plug()
+	scratchPage := readPage(t, "tasks/scratch-device.md")
+	prepareSpare := page.next("--blank=scratch")
+	scratchPage.next(prepareSpare) // both pages have the same command
+	prepared := withExampleSerial(a.run(withFewTypes(prepareSpare)))
+	scratchPage.shows("scratch-prepare", strings.ReplaceAll(prepared, spare, exampleSpare))
 	setUp := page.next("node setup")
 	a.run(setUp)
 	withoutCard := strings.Replace(setUp, "--so-pin-source file:/media/usb/node-a.so-pin", "", 1)
@@ -81,6 +85,7 @@ func TestBlankCardsArePreparedAsThePageStates(t *testing.T) {
 	page.shows("card-list", withExampleSerial(strings.ReplaceAll(list, token, exampleToken)))
 	d.checkTokenPage(tokenPage, token)
 	d.followAttestationPage(first)
+	d.checkScratchPage(scratchPage)
 	d.followPINPage(first)
 	d.narrow = false
 

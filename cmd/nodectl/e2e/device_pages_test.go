@@ -49,6 +49,16 @@ func (d *deployment) checkTokenPage(guide *page, serial string) {
 	guide.end()
 }
 
+// checkScratchPage runs the drill of docs/tasks/scratch-device.md. Node a must have been started with a scratch card.
+func (d *deployment) checkScratchPage(guide *page) {
+	guide.next("systemctl restart") // the node already has the setting
+	drill := d.at("alice").start(guide.next("dkek drill")).await(regexp.MustCompile(`waiting for approvals`))
+	d.at("bob").run(guide.next("approve ID"))
+	guide.shows("scratch-drill", drill.wait())
+	guide.next("device init") // for a token, which this test does not use as a spare
+	guide.end()
+}
+
 // followPINPage runs docs/tasks/pins.md. Node a must have the card with this serial number, prepared with --blank.
 func (d *deployment) followPINPage(serial string) {
 	a, guide := d.at("a"), readPage(d.t, "tasks/pins.md")
