@@ -128,7 +128,8 @@ func TestARebuildWithOneShareFromPaper(t *testing.T) {
 		must(t, err)
 		s.escrows["alice"] = []byte(file.PaperText())
 		s.loseNodes()
-		s.setup.DKEK.Escrow = []byte(strings.Replace(file.PaperText(), "\n007 ", "\n07 ", 1))
+		before, after, _ := strings.Cut(file.PaperText(), "\n007  ")
+		s.setup.DKEK.Escrow = []byte(before + "\n007  " + after[4:]) // omits the line's first group of data
 		_, err = s.as(0).PlanSetup(t.Context(), s.setup)
 		wantText(t, err, "line 007")
 		s.both(s.sendingShare)
