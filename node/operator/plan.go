@@ -158,9 +158,9 @@ type PlanOptions struct {
 	// EscrowKeys, if set, returns the caller's age keys, with which their own escrow file is checked.
 	EscrowKeys func(context.Context) ([]*age.X25519Identity, error)
 	// SendShare applies to a rebuild, and to a reshare from escrow files. It decrypts the caller's escrow file with
-	// EscrowKeys, and sends the share, encrypted, to the node at which the plan expects it. The file is the one in
-	// the [DKEKSource] of the caller's own request, or one in its directory or else in Folder. If the share cannot be
-	// sent, the result is only a warning.
+	// EscrowKeys, and sends the share, encrypted, to the node at which the plan expects it. It tries the escrow file
+	// in the caller's own [DKEKSource] first. It then searches that source's directory, or [PlanOptions.Folder] if the
+	// source names no directory. If the share cannot be sent, the result is only a warning.
 	SendShare bool
 }
 

@@ -12,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/drivers"
 	"github.com/keycustodian/keycustodian/hsm/enrol"
+	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node"
 )
 
@@ -217,7 +218,7 @@ func (b *blankCmd) prepareCard(ctx context.Context, token hsm.Token, card Device
 	}
 	if err := b.initialise(ctx, token, card.Kind, card.Serial, blank, options); errors.Is(err, hsm.ErrDefaultPIN) {
 		return cli.WithHint("if the card has the vendor's default SO-PIN, first erase the card and set another: "+
-			"nodectl device init --device '"+drivers.Redact(b.cfg.Device)+"' --new-so-pin-source prompt", err)
+			"nodectl device init --device "+b.quotedURI()+" --new-so-pin-source prompt", err)
 	} else if err != nil {
 		return b.WithHint(err)
 	}
@@ -237,9 +238,11 @@ func (b *blankCmd) prepareCard(ctx context.Context, token hsm.Token, card Device
 }
 
 func (b *blankCmd) withResumeHint(err error) error {
-	uri := drivers.Redact(b.cfg.Device)
-	return cli.WithHint("the card is not ready: repeat the command with --device '"+uri+"'", err)
+	return cli.WithHint("the card is not ready: repeat the command with --device "+b.quotedURI(), err)
 }
+
+// quotedURI returns the card's URI, without secrets, as one word for a shell.
+func (b *blankCmd) quotedURI() string { return words.ShellQuote(drivers.Redact(b.cfg.Device)) }
 
 // confirmUsedCard checks that the SO-PIN of an initialised card can be sent, and obtains consent to erase the card.
 func (b *blankCmd) confirmUsedCard(ctx context.Context, token hsm.Token, card DeviceSummary) error {
