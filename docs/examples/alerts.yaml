@@ -64,7 +64,7 @@ groups:
         for: 5m
         annotations:
           summary: "the disk of {{ $labels.instance }} has {{ $value | humanize1024 }}B left: free some space, because the node cannot store changes on a full disk"
-          manual: docs/repair/repair-start.md
+          manual: docs/repair/repair-disk.md
       - alert: CustodianCutOff
         expr: keycustodian_members - keycustodian_members_reachable > 0 and on() (min(up{job="keycustodian"}) == 1)
         for: 5m
@@ -76,13 +76,13 @@ groups:
         for: 10m
         annotations:
           summary: "the clock of {{ $labels.instance }} is {{ $value }} s ahead of the other nodes' clocks"
-          manual: docs/repair/repair-start.md
+          manual: docs/repair/repair-clock.md
       - alert: CustodiansLogTimeAhead
         expr: max(keycustodian_log_time_ahead_seconds) > 60
         for: 10m
         annotations:
           summary: "the time in the Raft log is {{ $value | humanizeDuration }} ahead, so new ceremonies expire that much later"
-          manual: docs/repair/repair-start.md
+          manual: docs/repair/repair-clock.md
       - alert: CustodianRecordDamaged
         expr: keycustodian_warnings{topic="record"} > 0
         for: 5m
@@ -94,7 +94,7 @@ groups:
         for: 10m
         annotations:
           summary: "a node would not work after a restart: run nodectl cluster diagnose before you restart any node"
-          manual: docs/repair/repair-start.md
+          manual: docs/repair/repair-restart.md
       - alert: CustodianAuditSinkFails
         expr: keycustodian_audit_sink_up == 0
         for: 2m

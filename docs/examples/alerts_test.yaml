@@ -91,7 +91,7 @@ tests:
         eval_time: 20m
         exp_alerts:
           - exp_labels: {instance: c}
-            exp_annotations: {summary: "the disk of c has 1MiB left: free some space, because the node cannot store changes on a full disk", manual: docs/repair/repair-start.md}
+            exp_annotations: {summary: "the disk of c has 1MiB left: free some space, because the node cannot store changes on a full disk", manual: docs/repair/repair-disk.md}
   - name: each warning fires only one alert
     interval: 1m
     input_series:
@@ -116,7 +116,7 @@ tests:
       - alertname: CustodiansLogTimeAhead
         eval_time: 45m
         exp_alerts:
-          - exp_annotations: {summary: "the time in the Raft log is 2h 0m 0s ahead, so new ceremonies expire that much later", manual: docs/repair/repair-start.md}
+          - exp_annotations: {summary: "the time in the Raft log is 2h 0m 0s ahead, so new ceremonies expire that much later", manual: docs/repair/repair-clock.md}
   - name: a running node has lost a file
     interval: 1m
     input_series:
@@ -125,7 +125,7 @@ tests:
       - alertname: CustodiansRestartUnsafe
         eval_time: 15m
         exp_alerts:
-          - exp_annotations: {summary: "a node would not work after a restart: run nodectl cluster diagnose before you restart any node", manual: docs/repair/repair-start.md}
+          - exp_annotations: {summary: "a node would not work after a restart: run nodectl cluster diagnose before you restart any node", manual: docs/repair/repair-restart.md}
   - name: an audit sink fails, and later loses records
     interval: 1m
     input_series:

@@ -13,7 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
-// The section on cards of docs/getting-started/containers.md, with emulated cards and one enrolled type. Node a is the
+// docs/getting-started/containers-card.md runs as printed, with emulated cards and one enrolled type. Node a is the
 // only member, so no software device can have made the signature.
 func TestAContainerUsesACard(t *testing.T) {
 	requireDocker(t)
@@ -25,7 +25,7 @@ func TestAContainerUsesACard(t *testing.T) {
 	}
 	t.Cleanup(func() { rig.Close() })
 	h := newDockerHost(t, "device enroll", "device enroll --types ecdsa-p256")
-	page := readPage(t, "getting-started/containers.md")
+	page, cardPage := readPage(t, "getting-started/containers.md"), readPage(t, "getting-started/containers-card.md")
 	plug := func(reader int) {
 		card, err := applet.New(applet.Options{})
 		h.site.must(err)
@@ -43,10 +43,10 @@ func TestAContainerUsesACard(t *testing.T) {
 	load := strings.NewReplacer("keycustodian-*", "keycustodian-hardware-*", ".image.tar", ".oci.tar").
 		Replace(page.find("docker load"))
 	nodectl := h.createFiles(load, page.find("person new"))
-	h.paste(page.find("compose.override.yaml") + "chown 7400 /media/usb")
+	h.paste(cardPage.next("compose.override.yaml") + "chown 7400 /media/usb")
 
 	plug(0)
-	device, scratch, _ := strings.Cut(page.find("device enroll"), "# Plug in")
+	device, scratch, _ := strings.Cut(cardPage.next("device enroll"), "# Plug in")
 	h.paste(device)
 	plug(1)
 	h.paste("#" + scratch)
@@ -54,8 +54,9 @@ func TestAContainerUsesACard(t *testing.T) {
 	h.poll("docker compose logs a", "msg=running")
 	h.poll(`cat /proc/$(docker inspect -f '{{.State.Pid}}' $(docker compose ps -q a))/status`,
 		`(?s)Uid:\s+7400\s.*CapBnd:\s+0+\n`)
-	setUp, _, _ := strings.Cut(page.find("--so-pin-source fd:0"), "for n in b c")
+	setUp, _, _ := strings.Cut(cardPage.next("--so-pin-source fd:0"), "for n in b c")
 	h.paste(setUp)
+	cardPage.end()
 	h.paste(nodectl + page.find("cluster setup") + page.find("client add"))
 	h.poll("docker compose exec -T a nodectl device list", `smartcard-hsm.*\bready\b`)
 

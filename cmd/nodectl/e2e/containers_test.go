@@ -65,9 +65,6 @@ func TestContainers(t *testing.T) {
 	h.poll(healthcheck+"$B) || echo exit $?", "exit 3")
 	h.paste("cat b.seal | docker compose exec -T b nodectl seal enter --source fd:0")
 	signs()
-	for _, command := range []string{"compose.override.yaml", "device enroll", "--so-pin-source fd:0"} {
-		page.next(command) // TestAContainerUsesACard runs it
-	}
 	page.end()
 
 	const unlocked = "cannot be locked"

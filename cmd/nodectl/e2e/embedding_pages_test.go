@@ -101,11 +101,10 @@ func (d *exampleDatabase) readValue(commands string) string {
 func TestTheExampleRunsAsPrinted(t *testing.T) {
 	testtier.Programs(t, "curl")
 	t.Parallel()
-	guide := readPage(t, "integration/embedding.md")
-	createKey := guide.next("key create rows")
+	guide, embedding := readPage(t, "integration/embedding-example.md"), readPage(t, "integration/embedding.md")
 	d := startExampleDatabase(t, guide.next("start a; start b; start c"))
 	guide.shows("embedding-setup", d.exec(guide.next("cluster setup")))
-	d.exec(createKey)
+	d.exec(embedding.next("key create rows"))
 	guide.shows("embedding-key", d.exec(guide.next("key create sealedkv")))
 	d.exec(guide.next("-d hello"))
 
@@ -118,17 +117,19 @@ func TestTheExampleRunsAsPrinted(t *testing.T) {
 		d.exec(renamed(replace, "c", name))
 		d.readValue(read)
 	}
-
-	d.exec(guide.next("key rotate rows"))
-	d.exec(guide.next("key delete rows@1"))
 	guide.end()
+
+	d.exec(embedding.next("key rotate rows"))
+	d.exec(embedding.next("key delete rows@1"))
+	embedding.end()
 }
 
-// One database goes through both procedures of repair-host.md: it is restored and resumed, and then lost and rebuilt.
+// One database is restored and resumed (repair-host.md), and then lost and rebuilt (repair-host-rebuild.md).
 func TestHostRepairsRunAsPrinted(t *testing.T) {
 	testtier.Programs(t, "curl")
 	t.Parallel()
-	example, guide := readPage(t, "integration/embedding.md"), readPage(t, "repair/repair-host.md")
+	example, guide := readPage(t, "integration/embedding-example.md"), readPage(t, "repair/repair-host.md")
+	rebuildGuide := readPage(t, "repair/repair-host-rebuild.md")
 	d := startExampleDatabase(t, example.find("start a; start b; start c"))
 	alice, bob := d.site.at("alice"), d.site.at("bob")
 	send := func(files string) { d.run(fmt.Sprintf("cp %s %s; cp %[1]s %[3]s", files, alice.home, bob.home)) }
@@ -141,7 +142,7 @@ func TestHostRepairsRunAsPrinted(t *testing.T) {
 		p.run("cp " + p.name + ".person " + d.path("D"))
 	}
 	d.run("unset NODECTL_CLUSTER NODECTL_KEY")
-	prepare := guide.find("node prepare")
+	prepare := rebuildGuide.find("node prepare")
 	d.run(prepare)
 	send("codes alice.person bob.person")
 	const setUp = "nodectl cluster setup $(cat codes) alice.person bob.person"
@@ -172,7 +173,9 @@ func TestHostRepairsRunAsPrinted(t *testing.T) {
 	guide.shows("host-resume", d.exec(guide.next("--signature")))
 	guide.shows("host-revoke", alice.run(guide.next("client remove app")))
 	guide.shows("host-resumed", alice.repeat(guide.next("cluster status"), `(?s)on 3 of 3 nodes\.\n.*create a backup now`))
+	guide.end()
 
+	guide = rebuildGuide
 	d.exec(backUp)
 	send("database.bak")
 	d.restart("kill -9 $(cat ?.pid); wait; rm -r a b c ?.seal\n" + guide.next("start a; start b; start c"))

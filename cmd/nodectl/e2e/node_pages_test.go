@@ -24,6 +24,7 @@ func TestNodePages(t *testing.T) {
 	}{
 		{"tasks/monitoring.md", r.followMonitoringPage},
 		{"tasks/members.md", r.followMembersPage},
+		{"tasks/remove-node.md", r.followRemovalPage},
 		{"tasks/seal-secret.md", r.followSealSecretPage},
 		{"repair/repair-start.md", r.followStartPage},
 	} {
@@ -44,7 +45,6 @@ func (r *repair) followMonitoringPage() {
 
 	scrape := strings.ReplaceAll(guide.next("/metrics"), "10.0.0.1:7400", a.node.Addr)
 	guide.shows("monitor-metrics", alice.repeat(scrape, `keycustodian_ready 1`))
-	guide.shows("monitor-health", a.repeat(guide.next("/health/ready"), `"ready":true,"quorum":true`), `"version":"[^"]*"`)
 }
 
 func (r *repair) followMembersPage() {
@@ -63,8 +63,12 @@ func (r *repair) followMembersPage() {
 	guide.shows("members-refresh", carol.run(guide.next("cluster refresh")))
 	guide.shows("members-accept", carol.run(guide.next("cluster accept")))
 	guide.shows("members-status", alice.repeat(guide.next("cluster status"), `(?s)`+statusWithoutWarnings+`(.*ready +1 of 1){5}`))
+}
 
-	removal := alice.start(guide.next("--remove")).approvedBy(bob, approve)
+func (r *repair) followRemovalPage() {
+	guide, alice, bob := r.page, r.at("alice"), r.at("bob")
+	remove, approve := guide.next("--remove"), guide.next("approve ID")
+	removal := alice.start(remove).approvedBy(bob, approve)
 	r.says(removal, "former device of d", "former device of e")
 	guide.shows("members-remove", removal)
 	guide.shows("members-retire", alice.run(guide.next("device retire")))
@@ -103,6 +107,5 @@ func (r *repair) followStartPage() {
 	a.run(guide.next("systemctl start"))
 	guide.shows("start-status", r.at("alice").repeat(guide.next("cluster status"), statusWithoutWarnings))
 
-	guide.next("systemd-creds") // TestTheDocumentedSealSecretSurvives runs both blocks
-	guide.next("seal copy")
+	guide.next("systemd-creds") // TestTheDocumentedSealSecretSurvives runs it
 }

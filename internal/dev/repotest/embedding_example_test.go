@@ -38,16 +38,16 @@ func main() {
 }
 `
 
-// The example of docs/integration/embedding.md starts on a machine on which nothing was prepared for it but its
-// seal secret, and says what it waits for.
+// The example of docs/integration/embedding-own-raft.md starts on a machine on which nothing was prepared for it but
+// its seal secret, and says what it waits for.
 func TestTheEmbeddingExampleStartsAsPasted(t *testing.T) {
 	testtier.Long(t)
 	t.Chdir(root)
-	const heading = "## Let the nodes run their own Raft group"
-	page := read(t, "docs/integration/embedding.md")
+	const heading = "## 1. Open the node"
+	page := read(t, "docs/integration/embedding-own-raft.md")
 	example := regexp.MustCompile("(?s)" + heading + "\n.*?```go\n(.*?)```").FindStringSubmatch(page)
 	if example == nil {
-		t.Fatal("docs/integration/embedding.md has no example under", heading)
+		t.Fatal("docs/integration/embedding-own-raft.md has no example under", heading)
 	}
 	machine, err := os.MkdirTemp("", "example") // the path of t.TempDir may be too long for a socket
 	if err != nil {

@@ -93,7 +93,7 @@ func (f *chaos) paused(n *proctest.Node) func() *proctest.Node {
 	}
 }
 
-// burnt destroys a node with all its data. Another node replaces it, as docs/tasks/members.md
+// burnt destroys a node with all its data. Another node replaces it, as docs/repair/repair-node.md
 // describes.
 func (f *chaos) burnt(n *proctest.Node) func() *proctest.Node {
 	n.Kill()

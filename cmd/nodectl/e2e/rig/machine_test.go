@@ -64,7 +64,7 @@ func (r *rig) moved(n *proctest.Node) func() {
 }
 
 // burntDown destroys a machine with its disk and its card. Another one replaces it, as
-// docs/tasks/members.md describes.
+// docs/repair/repair-node.md describes.
 func (r *rig) burntDown(n *proctest.Node) func() {
 	r.machines.kill(n)
 	r.machines.sh(n, "find /data -mindepth 1 -delete && cd /beside && find . -mindepth 1 -maxdepth 1 ! -name bin -exec rm -r {} +", nil)

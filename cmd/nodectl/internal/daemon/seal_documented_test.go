@@ -244,7 +244,8 @@ func TestTheDocumentedSealSecretSurvives(t *testing.T) {
 	if err := os.Remove(m.dir + "/usb/a.seal"); err != nil {
 		t.Fatal(err)
 	}
-	m.do(commands(t, "docs/repair/repair-start.md", "### Nodes without a copy, or bound to PCR 7", "nodectl", "systemd-creds")...)
+	m.do(commands(t, "docs/tasks/seal-copy.md", "## 1. Copy the secret", "nodectl")...)
+	m.do(commands(t, "docs/tasks/seal-copy.md", "## 2. Encrypt the secret without PCR 7", "systemd-creds")...)
 	m.boot("shim 3")
 	same("taken over")
 	for _, step := range []string{
