@@ -32,6 +32,9 @@ var (
 		`systemctl .*\? \n`,     // see ask_systemd
 		`only \S+ knows this\n`, // a passphrase that the test typed before the command had turned the echo off
 		`warning: this machine's clock is not synchronised.*\n`,
+		`note: node \S+ has had no contact with a quorum.*\n`, // the node was starting, or the machine stalled
+		`note: no status has been reported yet.*\n`,
+		`note: the cluster file was left unchanged, because the responding nodes have an older list.*\n`,
 		`\^C`,
 	}, "|"))
 	terminalControl = regexp.MustCompile(`\x1b\[[0-9;?]*[A-Za-z]|\r`)

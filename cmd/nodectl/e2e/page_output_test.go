@@ -72,11 +72,23 @@ func (p *page) shows(name, output string, varying ...string) {
 		}
 		return
 	}
-	if shown := p.content[fence.start:fence.end]; comparisonKey(shown, varying) != comparisonKey(text, varying) {
+	shown := p.content[fence.start:fence.end]
+	if shownKey, key := comparisonKey(shown, varying), comparisonKey(text, varying); shownKey != key {
 		test, _, _ := strings.Cut(p.t.Name(), "/")
-		p.t.Errorf("%s, output %s is stale. The page shows\n%s\nbut the output is\n%s\n"+
-			"run KEYCUSTODIAN_TESTS=all go test ./cmd/nodectl/e2e -run '^%s$' -update", p.name, name, shown, text, test)
+		// The summary of a failed run has only the first line of an error, so that line names the difference.
+		p.t.Errorf("%s, output %s is stale: %s. The page shows\n%s\nbut the output is\n%s\n"+
+			"run KEYCUSTODIAN_TESTS=all go test ./cmd/nodectl/e2e -run '^%s$' -update",
+			p.name, name, firstDifference(key, shownKey), shown, text, test)
 	}
+}
+
+// firstDifference quotes both texts from the first word in which they differ.
+func firstDifference(got, want string) string {
+	gotWords, wantWords := strings.Fields(got), strings.Fields(want)
+	for len(gotWords) > 0 && len(wantWords) > 0 && gotWords[0] == wantWords[0] {
+		gotWords, wantWords = gotWords[1:], wantWords[1:]
+	}
+	return fmt.Sprintf("got %.120q, want %.80q", strings.Join(gotWords, " "), strings.Join(wantWords, " "))
 }
 
 // skipOutput makes end accept fences that another test checks.

@@ -102,6 +102,10 @@ func TestOutputComparison(t *testing.T) {
 		}
 		return text + "        2 of 3 must approve\n"
 	}
+	waiting := func(approvals int) string {
+		const format = "waiting for approvals, %d of 2, expires in 1 hour; approve with: nodectl ceremony approve 0badf00d\n"
+		return fmt.Sprintf(format, approvals)
+	}
 	for _, c := range []struct {
 		first, second string
 		equivalent    bool
@@ -125,6 +129,9 @@ func TestOutputComparison(t *testing.T) {
 		{"NAME   FINGERPRINT\nbob    0badf00d\nalice  deadbeef", "NAME   FINGERPRINT\nalice  0badf00d\nbob    deadbeef", true},
 		{"member  b 0badf00d0000\nmember  a deadbeef0000", "member  a 0badf00d0000\nmember  b deadbeef0000", true},
 		{"done", "\x1b[Kcreate: success\ndone", true},
+		{waiting(0) + waiting(1) + "done", waiting(0) + "done", true},
+		{waiting(0) + "done", "done", false},
+		{"done", "note: node b has had no contact with a quorum since it started: this result may be out of date\ndone", true},
 		{"took 3 tries", "took 14 tries", true}, // by the varying pattern
 		{"approved: 1 of 2", "approved: 2 of 2", false},
 		{"stored by alice", "stored by bob", false},

@@ -241,6 +241,8 @@ var (
 		{regexp.MustCompile(`(:\d+) leader\b`), "$1 voter"},
 		{regexp.MustCompile(`\bleader (?:was )?` + nodeName), "leader NODE"},
 		{regexp.MustCompile(`\b127\.0\.0\.1:400\d\d\b`), "ADDRESS"},
+		// A command polls the approvals, so it can miss a count.
+		{regexp.MustCompile(`(?: ?waiting for approvals, \d+ (of \d+, expires in DURATION; [^:]+: [a-z ]+ \w+))+`), " $1"},
 		{regexp.MustCompile(`(?:^| )[\w-]+: success\b`), ""}, // see finalProgress
 	}
 )
