@@ -30,6 +30,8 @@ func TestCardsAreReplacedAndRebuilt(t *testing.T) {
 		edit := strings.NewReplacer(enrol, enrolOneType, "b-new", serial)
 		next := func(text string) string { return renamed(edit.Replace(r.page.next(text)), "b", name) }
 		r.paste(next("--blank"))
+		// device replace mentions the old device only once the restarted node has reported its new one.
+		alice.repeat("nodectl cluster status", `last\s+used\s+by\s+`+name)
 		provisioned = alice.start(next("device replace")).approvedBy(d.at("bob"), next("approve ID"))
 		r.paste(next("device info"))
 		r.paste(next("device retire"))
@@ -44,16 +46,16 @@ func TestCardsAreReplacedAndRebuilt(t *testing.T) {
 	serial, _ := d.at("a").cardReaders(1)()
 	replace("a", serial)
 	plug := d.at("b").cardReaders(3)
-	serial, pull := plug()
-	replace("b", serial)
+	broken, pull := plug()
+	replace("b", broken)
 	pull()
 	serial, _ = plug()
 	d.narrow = true
 	provisioned := replace("b", serial)
 	page := readPage(t, "repair/repair-device.md")
-	page.shows("replace-device-provision", provisioned)
+	page.shows("replace-device-provision", strings.ReplaceAll(provisioned, broken, exampleCard))
 	info := alice.repeat(page.find("device info"), `(?s)state +ready\n.*keys +1 of 1`)
-	page.shows("replace-device-info", strings.ReplaceAll(info, serial, exampleCard))
+	page.shows("replace-device-info", strings.ReplaceAll(info, serial, exampleSpare))
 	d.narrow = false
 	plug()
 	d.at("b").run("nodectl " + enrolOneType + " --blank=scratch --config /etc/keycustodian/config.yaml\n" +

@@ -24,6 +24,7 @@ func TestTutorial(t *testing.T) {
 
 	third.start(tutorial.next("nodectl run"))
 	tutorial.shows("tutorial-diagnose", second.repeat(tutorial.next("diagnose"), `device replace --node node-3`))
+	second.repeat("nodectl cluster status", `last\s+used\s+by\s+node-3`) // device replace prints this once it is recorded
 	tutorial.shows("tutorial-replace", second.run(tutorial.next("device replace")))
 	tutorial.shows("tutorial-copies", second.repeat(tutorial.next("key show"), `version 1 +enabled, on (node-\d, )*node-3`))
 
