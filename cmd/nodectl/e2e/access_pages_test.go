@@ -24,6 +24,7 @@ func TestAccessPages(t *testing.T) {
 	followTokensPage(d)
 	followApplyPage(d)
 	followStolenCredentialsPage(d)
+	followStolenClientPage(d)
 	followMoveFromVaultPage(d)
 }
 
@@ -50,8 +51,8 @@ func followClientsPage(d *deployment) {
 	guide.shows("clients-sign", billing.run(sign))
 
 	changed, _ := approveAsBob(d, guide.next("client set"), "nodectl approve ID")
-	guide.shows("clients-set", changed, `100/1h \d+`) // the responding node may not have the latest count
-	guide.shows("clients-remove", alice.run(guide.next("client remove")))
+	expectWords(d.t, changed, "billing gets the verbs: verify .*billing now expires.* 100/1h")
+	expectWords(d.t, alice.run(guide.next("client remove")), "removed the client's limit on billing/")
 	billing.repeat("rm -f invoice.sig\n"+sign, `belongs\s+to\s+no\s+client`)
 	guide.end()
 }
@@ -95,32 +96,49 @@ func followApplyPage(d *deployment) {
 	guide.end()
 }
 
-// followStolenCredentialsPage removes the operator Carol and the client app, so it runs after the pages that use them.
+// followStolenCredentialsPage removes the operator Carol, so it runs after the pages that name her.
 func followStolenCredentialsPage(d *deployment) {
 	guide, alice, carol := readPage(d.t, "repair/stolen-credentials.md"), d.at("alice"), d.at("carol")
-	d.at("dave").run("nodectl client new --out dave.pem")
-	d.at("dave").carry(alice, "dave.pem.pub")
-	approveAsBob(d, "nodectl client add --name dave --public dave.pem.pub --role approver --wait", "nodectl approve ID")
-	for _, name := range []string{"carol", "dave", "app"} {
+	for _, name := range []string{"carol", "app"} {
 		alice.carry(d.at(name), "cluster.json")
 		d.at(name).run("export NODECTL_CLUSTER=cluster.json NODECTL_KEY=" + name + ".pem\nnodectl cluster refresh")
 	}
-	awaitRevocation := func(name string) { d.at(name).repeat("nodectl cluster refresh || echo revoked", `(?m)^revoked$`) }
 	carol.run("nodectl key create planted --type ecdsa-p256\nnodectl key disable db/tables")
 
 	removal := alice.start(guide.next("operator remove"))
 	guide.shows("credentials-remove", removal.approvedBy(d.at("bob"), guide.next("approve ID")))
-	awaitRevocation("carol")
+	awaitRevocation(carol)
 	guide.shows("credentials-made", alice.repeat(guide.next("operator made"), `former\s+operator`))
 	alice.run(guide.next("nodectl audit"))
 	alice.run(guide.next("key enable"))
 	d.at("app").repeat("nodectl key sign db/tables --in tables.txt --out again.sig", "signed by")
 	guide.shows("credentials-operators", alice.run(guide.next("operator list")))
+	guide.end()
+}
 
-	alice.run(guide.next("key rule list"))
-	for _, name := range []string{"dave", "app"} {
-		alice.run(guide.next("client remove " + name))
-		awaitRevocation(name)
-	}
+// awaitRevocation waits until the cluster refuses the key in the place's NODECTL_KEY.
+func awaitRevocation(at *place) {
+	at.site.t.Helper()
+	at.repeat("nodectl cluster refresh || echo revoked", `(?m)^revoked$`)
+}
+
+// followStolenClientPage replaces the key pair of the client app, so it runs after the pages that use the old one.
+func followStolenClientPage(d *deployment) {
+	guide, alice, app := readPage(d.t, "repair/stolen-client.md"), d.at("alice"), d.at("app")
+	app.run("nodectl key create db/planted --type ecdsa-p256")
+
+	guide.shows("stolen-client-remove", alice.run(guide.next("client remove")))
+	awaitRevocation(app)
+	changes := alice.repeat(guide.next("nodectl audit"), `db/planted`)
+	guide.shows("stolen-client-audit", changes, `\b\d+ \d{4}-\S+`) // SEQ and TIME
+	alice.run(guide.next("ceremony list"))
+	alice.run(guide.next("key disable"))
+
+	app.run(guide.next("client new"))
+	app.carry(alice, "app-new.pem.pub")
+	approveAsBob(d, guide.next("client add"), "nodectl approve ID")
+	sign := guide.next("key sign")
+	guide.shows("stolen-client-sign", app.repeat(sign, "signed by"))
+	app.repeat("rm -f new.sig\n"+strings.Replace(sign, "app-new.pem", "app.pem", 1), `belongs\s+to\s+no\s+client`)
 	guide.end()
 }

@@ -8,8 +8,8 @@ import (
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
-// One cluster follows the pages on approval rules, plans, operators, auditing and the console. Each page builds on the
-// state that the previous one has left.
+// One cluster follows the pages on approval rules, plans, operators, the policy, auditing and the console. Each page
+// builds on the state that the previous one has left.
 func TestOperatorPages(t *testing.T) {
 	testtier.Long(t)
 	testtier.Programs(t, "jq")
@@ -21,6 +21,7 @@ func TestOperatorPages(t *testing.T) {
 	followApprovalsPage(d)
 	followPlansPage(d)
 	followOperatorsPage(d)
+	followPolicyPage(d)
 	followAuditPage(d)
 	followConsolePage(d)
 }
@@ -89,8 +90,12 @@ func followOperatorsPage(d *deployment) {
 	if output, err := carol.start("nodectl key list").result(); err == nil {
 		d.t.Errorf("Carol still has access:\n%s", output)
 	}
+	guide.end()
+}
 
-	alice.start(guide.next("--copies 2")).approvedBy(bob, "nodectl approve ID")
+func followPolicyPage(d *deployment) {
+	guide, alice := readPage(d.t, "tasks/policy.md"), d.at("alice")
+	alice.start(guide.next("--copies 2")).approvedBy(d.at("bob"), "nodectl approve ID")
 	guide.shows("operators-policy", alice.run(guide.next("operator policy")))
 	guide.end()
 }
@@ -139,7 +144,6 @@ func followAuditPage(d *deployment) {
 	verified := alice.repeat(collect+guide.next("audit verify"), `ok: no gap`)
 	guide.shows("audit-verify", verified, `uses [a-d] `, `\b1-\d+`, `to \d+`, `\d+ duplicates`)
 	guide.shows("audit-changes", alice.run(guide.next("--since 7d")), `\b\d+ \d{4}-\S+`) // SEQ and TIME
-	guide.next("call-approvers.py")                                                      // a test in package fsm runs the receiver
 	guide.end()
 }
 
@@ -164,6 +168,5 @@ func followConsolePage(d *deployment) {
 	guide := readPage(d.t, "tasks/console.md")
 	console := d.at("alice").start("BROWSER=true " + guide.next("--open")).await(regexp.MustCompile(`http://\S+\n`))
 	guide.shows("console-start", console.interrupt().wait(), `secret=\S+`)
-	guide.next("ssh -t") // needs a second machine
 	guide.end()
 }
