@@ -76,6 +76,8 @@ func warnIfSingleEligibleDevice(a *cli.App, key api.Key) {
 		a.Infof("warning: only the device of %s can hold %s@%d. If that device fails, "+
 			"the key can be restored only into a device that supports %s and the wrapping format %s",
 			v.Homes[0], key.Name, v.Number, key.Type, v.BlobKind)
+		a.Infof("note: to prevent an outage, give a second node such a device, or keep one as a spare " +
+			"(see docs/reference/devices.md)")
 	}
 }
 

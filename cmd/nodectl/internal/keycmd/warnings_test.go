@@ -5,6 +5,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -32,6 +33,17 @@ func TestADeletionWarnsOfDataKeys(t *testing.T) {
 		got := strings.Join(DescribeDeletionEffects(t.Context(), call, ref), "\n")
 		if !strings.Contains(got, want) || (want == "" && got != "") {
 			t.Errorf("%s: got %q, want %q", ref, got, want)
+		}
+	}
+}
+
+func TestTheWarningOfASingleDeviceGivesTheRemedy(t *testing.T) {
+	var stderr strings.Builder
+	app := &cli.App{Streams: cli.Streams{Err: &stderr}, Getenv: func(string) string { return "" }}
+	warnIfSingleEligibleDevice(app, api.Key{Name: "k", Versions: []api.KeyVersion{{Number: 1, Homes: []string{"a"}}}})
+	for _, want := range []string{"only the device of a can hold k@1", "give a second node such a device"} {
+		if !strings.Contains(stderr.String(), want) {
+			t.Errorf("no %q in\n%s", want, &stderr)
 		}
 	}
 }
