@@ -334,22 +334,8 @@ var unlistedTroubles = map[string][]string{
 	"The device was initialised without shares": {"device was initialised without DKEK shares: its keys cannot be backed up",
 		"reinitialise the device, which deletes its keys: nodectl device init --device URI"},
 	"The device has a different DKEK": {"blob was wrapped under another DKEK",
-		"c" +
-			"o" +
-			"m" +
-			"p" +
-			"a" +
-			"r" +
-			"e" +
-			" " +
-			"t" +
-			"h" +
-			"e" +
-			" " +
-			"k" +
-			"e" +
-			"y" +
-			" check values (KCV) shown by nodectl device info --device URI --pin-source SOURCE and nodectl dkek status"},
+		"compare the key check values (KCV) shown by nodectl device info --device URI --pin-source SOURCE " +
+			"and nodectl dkek status"},
 	"The wrapped key is damaged": {"blob is damaged",
 		"fetch the wrapped key again: this copy is modified or truncated"},
 	"The operation is not supported": {"device cannot do this",
