@@ -56,21 +56,23 @@ func checkDevicesTable(t *testing.T, tokenKinds ...kind) {
 	if !begins || !ends {
 		t.Fatalf("%s lacks the lines %q and %q", devicesFile, tableBegin, tableEnd)
 	}
-	is := table(kinds, columns)
+	measured := tableRows(columns)
 	if *update {
-		if err := os.WriteFile(devicesFile, slices.Concat(before, []byte(tableBegin), is, []byte(tableEnd), after), 0o644); err != nil {
+		table := formatTable(kinds, mergeKeyTypes(measured))
+		content = slices.Concat(before, []byte(tableBegin), table, []byte(tableEnd), after)
+		if err := os.WriteFile(devicesFile, content, 0o644); err != nil {
 			t.Fatal(err)
 		}
 		return
 	}
-	for i, now := range bytes.Split(is, []byte("\n")) {
-		lines := bytes.Split(was, []byte("\n"))
-		if len(tokenKinds) == 0 && i < len(lines) {
-			now = bytes.TrimSuffix(now, []byte("|"))
-			lines[i] = lines[i][:min(len(now), len(lines[i]))]
-		}
-		if i >= len(lines) || !bytes.Equal(lines[i], now) {
-			t.Fatalf("%s is out of date: run %s\nmeasured: %s", devicesFile, updateCommand, now)
+	documented := parseTable(string(was))
+	if len(documented) != len(measured) {
+		t.Fatalf("%s has %d operations, want %d: run %s", devicesFile, len(documented), len(measured), updateCommand)
+	}
+	for _, row := range measured {
+		matches := func(other []string) bool { return len(other) >= len(row) && slices.Equal(other[:len(row)], row) }
+		if !slices.ContainsFunc(documented, matches) {
+			t.Errorf("%s is out of date: run %s\nmeasured: %q", devicesFile, updateCommand, row)
 		}
 	}
 }
@@ -84,15 +86,9 @@ type kind struct {
 // line is the outcome of one operation with keys of one type.
 type line struct{ keyType, operation, outcome string }
 
-func table(kinds []kind, columns [][]line) []byte {
-	var out bytes.Buffer
-	row := func(cells ...string) { fmt.Fprintf(&out, "| %s |\n", strings.Join(cells, " | ")) }
-	head, rule := []string{"key", "operation"}, []string{"---", "---"}
-	for _, k := range kinds {
-		head, rule = append(head, k.name), append(rule, "---")
-	}
-	row(head...)
-	row(rule...)
+// tableRows returns a row for each key type and operation. Its cells are the type, the operation and each device's
+// outcome.
+func tableRows(columns [][]line) (rows [][]string) {
 	keyType := ""
 	for _, first := range columns[0] {
 		if first.keyType == keyType {
@@ -108,12 +104,62 @@ func table(kinds []kind, columns [][]line) []byte {
 		for _, l := range all {
 			cells := []string{l.keyType, l.operation}
 			for _, column := range columns {
-				cells = append(cells, outcomeOf(column, l))
+				// A refusal that named the type would prevent mergeKeyTypes from merging the row.
+				cells = append(cells, strings.ReplaceAll(outcomeOf(column, l), keyType+" keys", "such keys"))
 			}
-			row(cells...)
+			rows = append(rows, cells)
 		}
 	}
+	return rows
+}
+
+// mergeKeyTypes merges the rows of adjacent key types for which every operation has the same outcomes. The first cell
+// of a merged row lists the types.
+func mergeKeyTypes(rows [][]string) (merged [][]string) {
+	sameOutcomes := func(a, b []string) bool { return slices.Equal(a[1:], b[1:]) }
+	var previous [][]string
+	for len(rows) > 0 {
+		count := 1
+		for count < len(rows) && rows[count][0] == rows[0][0] {
+			count++
+		}
+		current := rows[:count]
+		rows = rows[count:]
+		if !slices.EqualFunc(previous, current, sameOutcomes) {
+			merged = append(merged, current...)
+			previous = current
+			continue
+		}
+		for _, row := range previous {
+			row[0] += ", " + current[0][0]
+		}
+	}
+	return merged
+}
+
+func formatTable(kinds []kind, rows [][]string) []byte {
+	head, rule := []string{"key", "operation"}, []string{"---", "---"}
+	for _, k := range kinds {
+		head, rule = append(head, k.name), append(rule, "---")
+	}
+	var out bytes.Buffer
+	for _, cells := range slices.Concat([][]string{head, rule}, rows) {
+		fmt.Fprintf(&out, "| %s |\n", strings.Join(cells, " | "))
+	}
 	return out.Bytes()
+}
+
+// parseTable reverses formatTable and mergeKeyTypes, apart from the order of the rows.
+func parseTable(table string) (rows [][]string) {
+	const headerLines = 2
+	lines := slices.Collect(strings.Lines(table))
+	for _, text := range lines[min(headerLines, len(lines)):] {
+		cells := strings.Split(strings.Trim(text, "| \n"), " | ")
+		for keyType := range strings.SplitSeq(cells[0], ", ") {
+			rows = append(rows, append([]string{keyType}, cells[1:]...))
+		}
+	}
+	return rows
 }
 
 func ofType(column []line, keyType string) (of []line) {

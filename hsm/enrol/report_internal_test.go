@@ -2,8 +2,6 @@ package enrol
 
 import (
 	"errors"
-	"fmt"
-	"os"
 	"strings"
 	"testing"
 
@@ -11,23 +9,6 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/cvc"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 )
-
-func TestManualListsTheQuestions(t *testing.T) {
-	names := map[string]string{"[]": "all", fmt.Sprint(cards): "cards", fmt.Sprint(tokens): "tokens",
-		fmt.Sprint(hostDecryptable): "cards, tokens except YubiHSM"}
-	table := "| question | devices | tried |\n|---|---|---|\n"
-	for _, q := range questions {
-		tried := "yes"
-		if q.testKey == nil && q.fromReport == nil {
-			tried = "no: " + q.skipReason
-		}
-		table += fmt.Sprintf("| %s | %s | %s |\n", q.text, names[fmt.Sprint(q.blobKinds)], tried)
-	}
-	page, err := os.ReadFile("../../docs/tasks/device-report.md")
-	if err != nil || !strings.Contains(string(page), table+"\n") {
-		t.Errorf("the manual lacks this table (%v):\n%s", err, table)
-	}
-}
 
 func TestReportKeepsCodesAndNoNames(t *testing.T) {
 	for text, want := range map[string]string{

@@ -107,7 +107,6 @@ func TestBlankCardsArePreparedAsThePageStates(t *testing.T) {
 	if !strings.Contains(output, "type yes to continue") {
 		t.Errorf("a card with a DKEK was erased without a prompt:\n%s", output)
 	}
-	page.next("device emulate")
 	page.end()
 	d.followReportPage(first)
 }

@@ -2,7 +2,6 @@ package e2e
 
 import (
 	"regexp"
-	"strings"
 	"testing"
 
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
@@ -11,7 +10,7 @@ import (
 // loadedOn matches the nodes whose devices have loaded a key version so far.
 const loadedOn = `, on [a-c]\b(?:, [a-c]\b)*`
 
-// The operators of docs/getting-started/deploy.md follow the pages on keys, certificates and imports.
+// The operators of docs/getting-started/deploy.md follow the pages on keys, certificates, imports and exports.
 func TestKeyPages(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
@@ -20,6 +19,8 @@ func TestKeyPages(t *testing.T) {
 	d.followKeysPage()
 	d.followCertificatesPage()
 	d.followImportPage()
+	d.followVaultImportPage()
+	d.followExportPage()
 }
 
 func (d *deployment) followKeysPage() {
@@ -67,17 +68,24 @@ openssl rand -hex 32 > key.hex`)
 	guide.shows("import-request", request.wait(), receiver)
 	guide.shows("import-approve", review, receiver)
 	guide.shows("import-show", alice.run(guide.next("key show")))
+	guide.end()
 
-	alice.start(guide.next("key.hex")).approvedBy(bob, approve)
-	fromVault := alice.start(vaultStub+guide.next("vault write")).approvedBy(bob, approve)
-	if !strings.Contains(fromVault, "transit/orders") {
-		d.t.Errorf("the import from Vault does not show the key:\n%s", fromVault)
-	}
+	const importAES = "nodectl key import db/2019 key.hex --type aes-256 --usage encrypt,decrypt --wait"
+	alice.start(importAES).approvedBy(bob, approve)
+}
 
-	// TestACardsOwnerMovesInAndOut wraps, imports and unwraps keys with a card.
-	guide.next("--wrap-key")
-	guide.next("old.key")
-	guide.shows("import-export", alice.start(guide.next("key export")).approvedBy(bob, approve))
-	guide.next("--unwrap-key")
+func (d *deployment) followVaultImportPage() {
+	guide := readPage(d.t, "tasks/vault-key-import.md")
+	request := d.at("alice").start(vaultStub + guide.next("vault write"))
+	guide.shows("vault-import", request.approvedBy(d.at("bob"), "nodectl approve ID"))
+	guide.end()
+}
+
+// followExportPage exports the key that followImportPage has imported.
+func (d *deployment) followExportPage() {
+	guide := readPage(d.t, "tasks/key-export.md")
+	request := d.at("alice").start(guide.next("key export"))
+	guide.shows("import-export", request.approvedBy(d.at("bob"), "nodectl approve ID"))
+	guide.next("--unwrap-key") // TestACardsOwnerMovesInAndOut unwraps keys with a card
 	guide.end()
 }

@@ -7,7 +7,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
-// caSession follows docs/tasks/root-ca.md and docs/reference/ca.md. Alice signs, and Bob and Carol approve.
+// caSession follows docs/tasks/root-ca.md and the pages that continue it. Alice signs, and Bob and Carol approve.
 type caSession struct {
 	*deployment
 	page     *page
@@ -34,12 +34,14 @@ func TestRootCA(t *testing.T) {
 			alice.start(rule).approvedBy(s.at("bob"), s.approve)
 			s.approved = s.ceremony
 
-			create, moveIn := guide.next("key create ca/root"), guide.find("key import-ca")
+			create := guide.next("key create ca/root")
 			if imported {
 				alice.run("openssl req -x509 -newkey rsa:2048 -noenc -keyout root.key " +
 					"-subj /CN=Old -days 3650 -out root.crt\n" +
 					`printf 'R\t400101000000Z\t200101000000Z,superseded\t1001\tunknown\t/CN=gone\n' > index.txt`)
-				s.sign(moveIn, "0x1001", "superseded")
+				importPage := readPage(t, "tasks/ca-import.md")
+				importPage.shows("ca-import", s.sign(importPage.next("key import-ca"), "0x1001", "superseded"))
+				importPage.end()
 				guide.skipOutput("root-ca-create", "root-ca-review", "root-ca-check")
 				s.issue()
 			} else {
@@ -48,11 +50,9 @@ func TestRootCA(t *testing.T) {
 				guide.shows("root-ca-review", review, `0x[0-9a-f]+`, `\d+ bytes`)
 				guide.shows("root-ca-check", check)
 			}
-			s.revoke()
-			s.sign(guide.next("--renew"), "(7300 days)", "Example Issuing CA", "example.org")
-			alice.run("nodectl key certificate show ca/root@1 | cmp - root-renewed.crt")
 			guide.end()
-			s.rollOverAndCrossSign()
+			s.revoke()
+			s.followReference()
 		})
 	}
 }
@@ -105,7 +105,10 @@ const opensslRequest = "openssl req -newkey ec -pkeyopt group:P-256 -noenc "
 // revoke revokes a certificate, and checks that the next CRL still lists it.
 func (s *caSession) revoke() {
 	alice := s.at("alice")
-	publish, revoke, check := s.page.next("--crl --from"), s.page.next("--revoke"), s.page.next("openssl verify")
+	guide := readPage(s.t, "tasks/ca-crl.md")
+	revoke := guide.next("--revoke")
+	s.approve = guide.next("approve ID")
+	check := guide.next("openssl verify")
 	alice.run(opensslRequest + "-keyout stolen.key -subj /CN=Stolen -out stolen.csr")
 	s.sign("nodectl key certificate sign ca/root@1 --csr stolen.csr --valid-for 1d --out stolen.crt --wait")
 	alice.run(check)
@@ -114,14 +117,18 @@ func (s *caSession) revoke() {
 	if !strings.Contains(refusal, "--from") {
 		s.t.Errorf("a CRL without the revocation is not refused:\n%s", refusal)
 	}
-	s.sign(publish, "key compromise")
+	withoutRevocation := strings.NewReplacer("--revoke stolen.crt", "", "--revoke-reason keyCompromise", "")
+	s.sign(withoutRevocation.Replace(revoke), "key compromise")
 	verdict, _ := alice.start(check).result()
-	s.page.shows("root-ca-revoked", verdict)
+	guide.shows("root-ca-revoked", verdict)
+	guide.end()
 }
 
-// rollOverAndCrossSign runs the reference's commands, apart from the recipe in signed_bytes_test.go.
-func (s *caSession) rollOverAndCrossSign() {
+// followReference runs the reference's commands, apart from the recipe in signed_bytes_test.go.
+func (s *caSession) followReference() {
 	alice, reference := s.at("alice"), readPage(s.t, "reference/ca.md")
+	s.sign(reference.next("--renew"), "(7300 days)", "Example Issuing CA", "example.org")
+	alice.run("nodectl key certificate show ca/root@1 | cmp - root-renewed.crt")
 	s.sign(reference.next("rollover"), "ca/root@1", "ca/root@2", "key compromise")
 	alice.run(opensslRequest + "-x509 -keyout partner.key -subj /CN=Partner -days 3650 -out partner.crt")
 	s.sign(reference.next("--cross"), `CA certificate for CN="Partner"`, "example.net")
