@@ -39,6 +39,8 @@ func ExtractBackup(w io.Writer, file io.ReaderAt, offset int64) (_ *fsm.BackupSu
 	case errors.Is(err, ErrNoSection), errors.Is(err, errSectionAbsent):
 		return nil, fmt.Errorf("the file has no keycustodian section at offset %d: "+
 			"omit the offset to search the file", offset)
+	case errors.Is(err, errSectionDamaged):
+		return nil, fmt.Errorf("%w: use another copy of the file, or another server's snapshot", err)
 	case err != nil:
 		return nil, err
 	case stateSize == 0:
@@ -84,7 +86,7 @@ func findOnlySection(file io.ReaderAt) (int64, error) {
 		list = append(list, fmt.Sprintf("%d (%s)", offset, description))
 	}
 	return 0, fmt.Errorf("the file has %d keycustodian sections, and any inside database rows may be forged; "+
-		"specify the first offset if the host program writes its section before the rows, "+
+		"specify the first offset (--offset N) if the host program writes its section before the rows, "+
 		"or the last if it writes it after them: %s", count, strings.Join(list, ", "))
 }
 
