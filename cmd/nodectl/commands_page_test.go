@@ -2,6 +2,7 @@ package main
 
 import (
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 	"testing"
@@ -32,9 +33,16 @@ type flagGroup struct {
 	flags []flagRow
 }
 
+// flagLinks maps each flag that the page already describes to a Markdown link to that description.
+type flagLinks map[flagRow]string
+
 func TestReferenceOfCommands(t *testing.T) {
 	groups := flagGroups(t)
-	index := [][]string{{"command", "for"}}
+	described := flagLinks{}
+	for _, group := range slices.Backward(groups) { // the first group takes precedence
+		described.add(group.flags, group.title, group.title)
+	}
+	var index []string
 	var sections strings.Builder
 	eachCommand(func(c *cobra.Command) {
 		if !c.HasParent() {
@@ -44,16 +52,20 @@ func TestReferenceOfCommands(t *testing.T) {
 		level, name := "###", strings.TrimPrefix(c.CommandPath(), "nodectl ")
 		if c.Parent() == c.Root() {
 			level = "##"
-			index = append(index, []string{fmt.Sprintf("[`%s`](#%[1]s)", name), testpage.Text(c.Short)})
+			index = append(index, headingLink(testpage.Code(name), name))
 		}
-		fmt.Fprintf(&sections, "%s %s\n\n`%s`: %s\n\n%s", level, name, strings.TrimSuffix(c.UseLine(), " [flags]"),
-			testpage.Text(c.Short), describeFlags(flagRows(c), groups))
+		ungrouped, groupReferences := referToGroups(flagRows(c), groups)
+		own, otherReferences := described.refer(ungrouped)
+		described.add(own, testpage.Code(name), name)
+		fmt.Fprintf(&sections, "%s %s\n\n`%s`: %s\n\n", level, name, strings.TrimSuffix(c.UseLine(), " [flags]"),
+			testpage.Text(c.Short))
+		sections.WriteString(flagTable(own) + otherReferences + groupReferences)
 	})
 	sections.WriteString("## Shared flags\n\nA command accepts only those flags of a group that its own section names.\n\n")
 	for _, group := range groups {
 		fmt.Fprintf(&sections, "### %s\n\n%s", group.title, flagTable(group.flags))
 	}
-	testpage.Check(t, "commands.md", "commands", testpage.Table(index)+"\n"+sections.String())
+	testpage.Check(t, "commands.md", "commands", strings.Join(index, ",\n")+"\n\n"+sections.String())
 }
 
 // flagGroups returns the groups that sharedFlags defines.
@@ -70,24 +82,58 @@ func flagGroups(t *testing.T) (groups []flagGroup) {
 	return groups
 }
 
-// describeFlags returns a table of the flags that are a command's own, followed by the names of those that it shares.
-func describeFlags(flags []flagRow, groups []flagGroup) string {
-	var references strings.Builder
+// referToGroups returns a paragraph for each group to which some of the flags belong, and the remaining flags.
+func referToGroups(flags []flagRow, groups []flagGroup) (remaining []flagRow, references string) {
 	for _, group := range groups {
-		shared, own := partitionFlags(flags, group.flags)
+		shared, others := partitionFlags(flags, group.flags)
 		// One match does not identify a group: --no-wait belongs to changes and ceremonies, but agent has it too.
 		if len(shared) < 2 {
 			continue
 		}
-		var names []string
-		for _, flag := range shared {
-			names = append(names, testpage.Code(flag.name))
+		names := flagNames(shared)
+		if len(shared) == len(group.flags) {
+			names = "all"
 		}
-		anchor := strings.ReplaceAll(strings.ToLower(group.title), " ", "-")
-		fmt.Fprintf(&references, "[%s](#%s): %s.\n\n", group.title, anchor, strings.Join(names, ", "))
-		flags = own
+		references += fmt.Sprintf("%s: %s.\n\n", headingLink(group.title, group.title), names)
+		flags = others
 	}
-	return flagTable(flags) + references.String()
+	return flags, references
+}
+
+// add records that the flags are described under a heading, to which links have the given text.
+func (links flagLinks) add(flags []flagRow, text, heading string) {
+	for _, flag := range flags {
+		links[flag] = headingLink(text, heading)
+	}
+}
+
+// refer returns a paragraph for each section that already describes some of the flags, and the remaining flags.
+func (links flagLinks) refer(flags []flagRow) (remaining []flagRow, references string) {
+	byLink := map[string][]flagRow{}
+	for _, flag := range flags {
+		if link, ok := links[flag]; ok {
+			byLink[link] = append(byLink[link], flag)
+		} else {
+			remaining = append(remaining, flag)
+		}
+	}
+	for _, link := range slices.Sorted(maps.Keys(byLink)) {
+		references += fmt.Sprintf("As in %s: %s.\n\n", link, flagNames(byLink[link]))
+	}
+	return remaining, references
+}
+
+// headingLink returns a Markdown link to a heading of the page.
+func headingLink(text, heading string) string {
+	return fmt.Sprintf("[%s](#%s)", text, strings.ReplaceAll(strings.ToLower(heading), " ", "-"))
+}
+
+func flagNames(flags []flagRow) string {
+	var names []string
+	for _, flag := range flags {
+		names = append(names, testpage.Code(flag.name))
+	}
+	return strings.Join(names, ", ")
 }
 
 // partitionFlags splits flags into those that are in group and those that are not.
