@@ -20,14 +20,17 @@ import "github.com/keycustodian/keycustodian/internal/keys/keytype"
 
 // These are the reasons given for refusing unsupported operations and fields.
 const (
-	notDerived = "the devices do not derive keys, and always generate the nonce themselves"
+	notDerived = "the devices do not derive keys; omit the field, and use a separate key for each context, " +
+		"or associated_data to bind a ciphertext to a value"
+	noOwnNonce = "the devices always generate the nonce themselves; omit the field"
 	noContext  = "keys are not derived, so the context would have no effect; " +
 		"use associated_data to bind a ciphertext to a value"
-	noExport    = "keys never leave the cluster unencrypted"
-	onlyDevices = "all keys are stored in the cluster's own devices"
-	onlyOAEP    = "only oaep is supported for RSA encryption"
-	noCMAC      = "this API cannot compute a CMAC; use hmac, or run nodectl key mac"
-	noPQC       = "there are no hybrid keys; to select an ML-DSA parameter set, use the type mldsa-44, " +
+	noExport      = "keys never leave the cluster unencrypted"
+	notExportable = noExport + "; omit the field, because every key has an encrypted backup already"
+	onlyDevices   = "all keys are stored in the cluster's own devices"
+	onlyOAEP      = "only oaep is supported for RSA encryption"
+	noCMAC        = "this API cannot compute a CMAC; use hmac, or run nodectl key mac"
+	noPQC         = "there are no hybrid keys; to select an ML-DSA parameter set, use the type mldsa-44, " +
 		"mldsa-65 or mldsa-87"
 	noImport     = "an operator must import keys, including those exported from Vault, with nodectl key import"
 	noSoftDelete = "restoring would enable a key that an operator may have disabled; " +
@@ -115,12 +118,12 @@ var (
 		// Vault ignores the context for a key that is not derived, and Ceph always sends one. It must not become
 		// associated data, or ciphertexts that Vault created before the key was imported would fail to decrypt.
 		"context":         rejected(asText, noContext).lenient(isText),
-		"nonce":           rejected(asText, notDerived),
+		"nonce":           rejected(asText, noOwnNonce),
 		"associated_data": supported(asData).in(perRequestOrItem),
 		"padding_scheme":  paddingField,
 	}
 	encryptingFields = cipherFields.with(derivedFields).with(fieldTable{
-		"iv": rejected(asText, notDerived), "encrypt_padding_scheme": paddingField,
+		"iv": rejected(asText, noOwnNonce), "encrypt_padding_scheme": paddingField,
 	})
 	batchFields = fieldTable{
 		"batch_input": supported(asItems),
@@ -139,8 +142,8 @@ var (
 			lenient(forKeys(keytype.EC, keytype.RSA)),
 	})
 	settingFields = contextField.with(derivedFields).with(fieldTable{
-		"exportable":             rejected(asFlag, noExport),
-		"allow_plaintext_backup": rejected(asFlag, noExport),
+		"exportable":             rejected(asFlag, notExportable),
+		"allow_plaintext_backup": rejected(asFlag, notExportable),
 		"auto_rotate_period":     supported(orOff(asPeriod)),
 		"parameter_set":          rejected(asText, noPQC),
 		"hybrid_key_type_ec":     rejected(asText, noPQC),
