@@ -2,7 +2,10 @@ package client_test
 
 import (
 	"context"
+	"crypto"
+	"crypto/ecdsa"
 	"crypto/rand"
+	"crypto/sha256"
 	"crypto/tls"
 	"crypto/x509"
 	"crypto/x509/pkix"
@@ -38,6 +41,17 @@ func must[T any](value T, err error) T {
 		log.Fatal(err)
 	}
 	return value
+}
+
+// A signature is verified with the key's public half, without a request to the cluster.
+func ExampleKey_Sign() {
+	key := makeKey("db/tables-2026", hsm.ECDSAP256)
+	digest := sha256.Sum256([]byte("checkpoint 1"))
+	signature := must(key.Sign(rand.Reader, digest[:], crypto.SHA256))
+
+	public := key.Public().(*ecdsa.PublicKey)
+	fmt.Println("valid signature:", ecdsa.VerifyASN1(public, digest[:], signature))
+	// Output: valid signature: true
 }
 
 // A web server's private key can stay in the cluster. With the handshake's context, the wait

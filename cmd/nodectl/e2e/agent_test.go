@@ -8,6 +8,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"syscall"
 	"testing"
@@ -27,9 +28,12 @@ var agentPages = []struct {
 	name    string
 	recipes int
 }{
-	{"integration/agent.md", 7}, {"integration/agent-pkcs11.md", 12}, {"integration/agent-vault.md", 4},
-	{"integration/agent-kubernetes.md", 2},
+	{"integration/agent.md", 7}, {"integration/agent-pkcs11.md", 6}, {"integration/agent-tls.md", 6},
+	{"integration/agent-dnssec.md", 4}, {"integration/agent-vault.md", 4}, {"integration/agent-kubernetes.md", 3},
 }
+
+// powerDNSSteps has the headings of the recipes that TestAgent/PowerDNS runs in a separate mount namespace.
+var powerDNSSteps = []string{"1. Offer a key to PowerDNS", "2. Assign the key to a zone", "3. Check the result"}
 
 // recipes returns the recipes of agentPages as one script, which prints the heading before each.
 func recipes(t *testing.T) string {
@@ -45,6 +49,9 @@ func recipes(t *testing.T) string {
 				continue
 			}
 			count++
+			if page.name == "integration/agent-dnssec.md" && slices.Contains(powerDNSSteps, b.heading) {
+				continue
+			}
 			if b.above != "<!-- make clients -->" || os.Getenv(clientsSetting) != "" {
 				fmt.Fprintf(&script, "echo %s\n%s", agentcmd.ShellQuote("== "+b.heading), guide.recordIfShown(b.commands))
 			}
@@ -54,7 +61,11 @@ func recipes(t *testing.T) string {
 		}
 	}
 	// The manual uses fixed ports and a fixed folder; the test uses free ones.
-	text := strings.ReplaceAll(script.String(), "/run/www-keys", filepath.Join(publicFolder(t), "keys"))
+	text := strings.NewReplacer(
+		"/run/www-keys", filepath.Join(publicFolder(t), "keys"),
+		"/run/keycustodian-agent/kms", "kms/kms",
+		"--kms-key app/etcd &\n", "--kms-key app/etcd &\nnodectl agent --dir kms --env\n", // waits for the socket
+	).Replace(script.String())
 	return regexp.MustCompile(`\b844[3-6]\b`).ReplaceAllStringFunc(text, freePort(t))
 }
 
@@ -140,11 +151,11 @@ func TestAgent(t *testing.T) {
 	// through, the node dies that the agent asks first.
 	t.Run("recipes", func(t *testing.T) {
 		said := m.run(t, recipes(t), func(line string) {
-			if line == "== nginx" {
+			if line == "== 2. Start nginx" {
 				p.Nodes[0].Kill()
 			}
 		})
-		for _, want := range []string{"== nginx\n", "\nvault:v1:"} {
+		for _, want := range []string{"== 2. Start nginx\n", "\nvault:v1:"} {
 			if !strings.Contains(said, want) {
 				t.Errorf("%q is missing in\n%s", want, said)
 			}
@@ -155,23 +166,24 @@ func TestAgent(t *testing.T) {
 		agent.shows("agent-git", m.recorded(agent, "verify-commit"))
 		pkcs11.shows("pkcs11-list", m.recorded(pkcs11, "--list-all"))
 		pkcs11.shows("pkcs11-check", m.recorded(pkcs11, "-verify www.pub"))
-		pkcs11.shows("pkcs11-nginx", m.recorded(pkcs11, "cat > nginx.conf"))
 		pkcs11.shows("pkcs11-test", m.recorded(pkcs11, "--test"))
+		servers, kubernetes := readPage(t, "integration/agent-tls.md"), readPage(t, "integration/agent-kubernetes.md")
+		servers.shows("pkcs11-nginx", m.recorded(servers, "cat nginx.pid"))
+		kubernetes.shows("kubernetes-status", m.recorded(kubernetes, "KeyManagementService/Status"))
 	})
 
 	// The recipe writes to /etc/pkcs11, of which it gets its own.
 	t.Run("PowerDNS", func(t *testing.T) {
 		testtier.Programs(t, "pdns_server", "pdnsutil", "drill", "ldns-verify-zone")
+		page := readPage(t, "integration/agent-dnssec.md")
 		recipe := "trap 'kill $(jobs -p) || true' EXIT\nmount --mkdir -t tmpfs tmpfs /etc/pkcs11\n" +
-			readPage(t, "integration/agent-pkcs11.md").find("pdns_server")
+			page.next("key create") + page.next("pdns_server") + page.recordIfShown(page.next("ldns-verify-zone"))
 		for keyType, algorithm := range map[string]string{"ecdsa-p256": "ecdsa256", "rsa-2048": "rsasha256"} {
 			own := newPrograms(t, p)
 			script := strings.NewReplacer("ecdsa-p256", keyType, "ecdsa256", algorithm, "dns/zone", "dns/"+keyType,
 				"/run/dns-keys", filepath.Join(own.home, "keys"), "8053", freePort(t)("8053")).Replace(recipe)
-			said := own.run(t, "exec unshare --mount bash -euxc "+agentcmd.ShellQuote(script), func(string) {})
-			if !strings.Contains(said, "Zone is verified and complete") {
-				t.Errorf("%s: the zone is not verified:\n%s", keyType, said)
-			}
+			own.run(t, "exec unshare --mount bash -euxc "+agentcmd.ShellQuote(script), func(string) {})
+			page.shows("dnssec-verify", own.recorded(page, "ldns-verify-zone"))
 		}
 	})
 
