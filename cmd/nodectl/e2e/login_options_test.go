@@ -30,6 +30,12 @@ func TestApplyRevivesNoRemovedToken(t *testing.T) {
 	scripts(t, proctest.StartDev(t, realBinary(t), filepath.Join(t.TempDir(), "d")), "testdata/revival")
 }
 
+func TestAccessRefusalsNameTheNextStep(t *testing.T) {
+	testtier.Long(t)
+	t.Parallel()
+	scripts(t, proctest.StartDev(t, realBinary(t), filepath.Join(t.TempDir(), "d")), "testdata/access_hints")
+}
+
 // A release that cannot show a login's patterns signs neither the plan nor its ceremony.
 func TestReleasedApproverSignsNoClaimPattern(t *testing.T) {
 	testtier.Programs(t, "git")

@@ -112,5 +112,6 @@ func (p *Peers) CheckRequiredSinks(ctx context.Context, view *fsm.View) error {
 		return nil
 	}
 	return &fsm.Error{Code: fsm.WrongState, Message: "auditing can be required only while every member reports a " +
-		"required audit sink (the setting audit-required), but " + strings.Join(problems, ", ")}
+		"required audit sink (the setting audit-required), but " + strings.Join(problems, ", ") +
+		": add a sink to each node that has none, and start any that is stopped (docs/tasks/audit.md)"}
 }

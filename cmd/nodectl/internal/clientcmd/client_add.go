@@ -240,7 +240,8 @@ func addClient(ctx context.Context, s *cli.Session, request api.ClientAddRequest
 					"upgrade all nodes and run nodectl cluster upgrade", err)
 		}
 		return added, hints.WrapIfCode(api.CodeExists,
-			"to change an existing client, use nodectl client set. To add a new one, choose another name and key. "+
+			"to change an existing client, use nodectl client set. To add a new one, choose another name, "+
+				"and another key or different login settings. "+
 				"To replace a client, run nodectl client remove first", err)
 	}
 	s.App.Infof("added %s %s", added.Role, added.Name)

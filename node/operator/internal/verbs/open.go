@@ -110,8 +110,11 @@ func (v *Verbs) open(ctx context.Context, prepare func(fsm.OperatorSet) (intent,
 					fmt.Errorf("%w. That ceremony differs from your request: %v", err, differenceErr))
 			}
 		}
-		return opened, hints.WrapIfCode(api.CodeWrongState,
-			"no ceremony was opened; resolve the error above (see nodectl device list and nodectl dkek status)", err)
+		hint := "no ceremony was opened; resolve the error above"
+		if want.kind != fsm.CeremonyGovern { // a change of the operators or the policy involves no device
+			hint += " (see nodectl device list and nodectl dkek status)"
+		}
+		return opened, hints.WrapIfCode(api.CodeWrongState, hint, err)
 	}
 	v.Infof("opened ceremony %s (%s), which expires at %s", opened.ID, opened.Kind, words.Time(opened.ExpiresAt))
 
