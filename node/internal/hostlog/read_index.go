@@ -197,3 +197,21 @@ func (t *appendTracker) allApplied(current period) bool {
 	defer t.mu.Unlock()
 	return current.term != 0 && t.barrierPeriod == current && t.inFlight == 0
 }
+
+// ReadBarrier implements replog.Log. It also detects a rollback of the host's state.
+func (l *Log) ReadBarrier(ctx context.Context) (uint64, error) {
+	restores, applied := l.config.Replica.restores.Load(), l.AppliedIndex()
+	index, err := l.Router.ReadBarrier(ctx)
+	if err != nil {
+		return index, err
+	}
+	if index < applied {
+		// The leader is behind this member, so the host was rolled back and has yet to restore this replica.
+		// Wait for that: restores counts the snapshots that the replica had restored before the barrier.
+		timeoutErr := &olderLeaderError{leaderIndex: index, ownIndex: applied}
+		if err := l.awaitRestore(ctx, restores, timeoutErr); err != nil {
+			return index, err
+		}
+	}
+	return index, l.checkNotRolledBack()
+}

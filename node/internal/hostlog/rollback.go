@@ -178,3 +178,20 @@ func (d *rollbackDetector) knownErr(current, rolledBackFrom replog.Position) err
 	}
 	return nil
 }
+
+// checkNotRolledBack returns a [HostRestoredError] if the state has lost entries that this node once
+// applied. The replica must have caught up with the host's log, or lag would look like a rollback.
+func (l *Log) checkNotRolledBack() error {
+	highest := l.config.AppliedFile.Latest() // read first, because both positions advance concurrently
+	current, rolledBackFrom := l.config.Replica.positions()
+	err := l.rollback.check(current, highest, rolledBackFrom)
+	l.rollback.recordResult(err)
+	return err
+}
+
+// HostRestoredErr returns a [HostRestoredError] if the host is known to have been rolled back and no
+// new incarnation has started. It returns nil while the replica may merely be catching up.
+func (l *Log) HostRestoredErr() error {
+	current, rolledBackFrom := l.config.Replica.positions()
+	return l.rollback.knownErr(current, rolledBackFrom)
+}
