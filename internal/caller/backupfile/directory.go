@@ -24,8 +24,9 @@ import (
 const maxClockSkew = 10 * time.Minute
 
 const (
-	skipWarning = "warning: skipping a file that may be a newer backup: %v"
-	moveHint    = "this file may be the newest backup; to use another, " +
+	skipWarning = "warning: skipping a file that may be a newer backup: %v; " +
+		"do not restore or rebuild until you know that it is not newer"
+	moveHint = "this file may be the newest backup; to use another, " +
 		"specify that file or move this one out of the directory"
 )
 

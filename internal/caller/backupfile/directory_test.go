@@ -175,6 +175,9 @@ func TestOnlyAFileThatMayBeNewerIsMentioned(t *testing.T) {
 			} else if strings.Contains(out.String(), row.name) {
 				got = warning
 			}
+			if got == warning && !strings.Contains(out.String(), "do not restore or rebuild") {
+				t.Errorf("the warning has no next step: %s", &out)
+			}
 			if got != row.want {
 				t.Errorf("got %s, want %s: %v\n%s", got, row.want, err, &out)
 			}

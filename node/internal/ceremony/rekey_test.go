@@ -361,6 +361,7 @@ func TestWhatBlocksARekey(t *testing.T) {
 		}}, func(*rekeying) {}},
 		"is not retired yet":             {cause: func(r *rekeying) { clustertest.RekeyUpTo(r.Cluster, api.RekeyRetire) }},
 		"holder node-2 does not respond": {cause: func(r *rekeying) { r.Members[2].Crash() }},
+		"cluster change --remove NODE":   {cause: func(r *rekeying) { r.Members[1].Crash() }},
 		"no member has a scratch device": {cause: func(r *rekeying) { clustertest.MakeHardware(r.Members[2]) }},
 		"node-2 has a YubiHSM": {cause: func(r *rekeying) {
 			m := r.Members[2]
