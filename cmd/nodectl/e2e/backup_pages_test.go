@@ -69,9 +69,6 @@ func (r *repair) followEscrowPage() {
 	writer.carry(alice, "/media/usb/alice.escrow")
 	r.page.shows("escrow-check", alice.run(r.page.next("dkek check")))
 	r.page.shows("escrow-recorded", alice.run(renamed(r.page.next("ceremony show"), "ID", r.ceremony)))
-	r.page.next("age -p")    // see escrow_key_test.go
-	r.page.next("--paper")   // see typeFromPaper
-	r.page.next("typed.txt") // likewise
 	r.page.end()
 }
 

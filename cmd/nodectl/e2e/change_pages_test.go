@@ -20,7 +20,9 @@ func TestChangePages(t *testing.T) {
 	r.narrow = false
 	r.loseShares()
 	withoutFlag := strings.NewReplacer(" --send-share", "")
-	r.changeWithFiles(withoutFlag.Replace(change), withoutFlag.Replace(approve), r.page.next("dkek reshare"))
+	atNodes := readPage(t, "repair/enter-escrow.md")
+	r.changeWithFiles(withoutFlag.Replace(change), withoutFlag.Replace(approve), atNodes.next("dkek reshare"))
+	atNodes.end()
 	r.page.end()
 }
 

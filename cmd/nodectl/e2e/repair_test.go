@@ -71,8 +71,6 @@ func (r *repair) device() {
 }
 
 func (r *repair) quorum() {
-	r.page.next("scp") // TestAKeyFromJustBeforeTheLossSurvivesARebuild runs these two
-	r.page.next("disable --now")
 	alice, survivor := r.at("alice"), r.at("a")
 	r.at("b").destroy()
 	r.at("c").destroy()

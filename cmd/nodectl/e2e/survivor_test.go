@@ -9,11 +9,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// Alice and Bob follow the short route of docs/repair/repair-quorum.md. The off-site backup predates the last key.
+// Alice and Bob follow docs/repair/repair-survivor.md. The off-site backup predates the last key.
 // This test also checks the output on docs/repair/repair-everything.md.
 func TestAKeyFromJustBeforeTheLossSurvivesARebuild(t *testing.T) {
 	t.Parallel()
-	r, additions := deploy(t).rebuildOn("d", "e", "f"), readPage(t, "repair/repair-quorum.md")
+	r, additions := deploy(t).rebuildOn("d", "e", "f"), readPage(t, "repair/repair-survivor.md")
 	alice, survivor := r.at("alice"), r.at("a")
 	alice.run("nodectl cluster backup --out offsite.backup; nodectl key create db/last --type ecdsa-p256")
 	alice.run("nodectl --addr " + survivor.node.Addr + " key public db/last > last.pub") // the survivor has applied it
@@ -39,6 +39,7 @@ func TestAKeyFromJustBeforeTheLossSurvivesARebuild(t *testing.T) {
 	script := strings.ReplaceAll(r.prepareMachines(), "root@127.0.0.1", "root@10.0.0.4")
 	r.page.shows("rebuild-script", script, `backups/\S+`, `--operator-key \S+`)
 	survivor.run(additions.next("disable --now"))
+	additions.end()
 	checked := r.setUpWithSentShares()
 	r.page.shows("rebuild-review", r.hers.output)
 	r.page.shows("rebuild-done", r.hers.output)
