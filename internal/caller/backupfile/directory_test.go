@@ -175,7 +175,8 @@ func TestOnlyAFileThatMayBeNewerIsMentioned(t *testing.T) {
 			} else if strings.Contains(out.String(), row.name) {
 				got = warning
 			}
-			if got == warning && !strings.Contains(out.String(), "do not restore or rebuild") {
+			mayBeNewer := strings.Contains(out.String(), "may be a newer backup")
+			if mayBeNewer && !strings.Contains(out.String(), "do not restore or rebuild") {
 				t.Errorf("the warning has no next step: %s", &out)
 			}
 			if got != row.want {
