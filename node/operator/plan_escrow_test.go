@@ -13,7 +13,9 @@ import (
 
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 func TestNobodyFollowsAPlanThatGivesTheirShareToAnotherKey(t *testing.T) {
@@ -58,6 +60,45 @@ func TestACancelledPlanStoresNoEscrowFile(t *testing.T) {
 		})
 		if stored, _ := filepath.Glob(filepath.Join(author.folder, "*.escrow")); stored != nil {
 			t.Errorf("the author has stored %v", stored)
+		}
+	})
+}
+
+// Carol approves the plan, but Alice and Bob sign its escrow before she can. No node will then send her a file.
+func TestAnApproverWhoMissedTheEscrowIsToldWhoHasTheirFile(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		s := newSite(t, nodetest.Options{})
+		for _, m := range s.nodes {
+			_, err := s.Socket(m).SetupPrepare(t.Context(), api.SetupPrepareRequest{Operators: s.setup.People, Approvals: 2})
+			must(t, err)
+		}
+		carol := s.people[2]
+		var notes []string
+		op := s.connect(carol, func(e operator.Event) {
+			if e.Kind == operator.EventNote && strings.Contains(e.Text, "get your escrow file from alice") {
+				notes = append(notes, e.Text)
+			}
+		})
+		defer op.Close()
+		var plan *operator.Plan
+		var approve sync.Once
+		s.both(func(ctx context.Context, f *founder) error {
+			return s.run(ctx, f, s.setup, func(done int, _ string) {
+				if f.Name == "bob" && done > 0 {
+					approve.Do(func() {
+						var err error
+						plan, err = op.PlanSetup(ctx, s.setup)
+						must(t, err)
+						must(t, op.ApprovePlan(ctx, plan))
+					})
+				}
+			})
+		})
+		must(t, op.FollowPlan(t.Context(), plan, operator.PlanOptions{Folder: carol.folder, EscrowKeys: carol.keys}))
+		s.checkResult(0, 1, 0)
+		if len(notes) != 1 {
+			t.Errorf("want one note that Alice has the file, got %q", notes)
 		}
 	})
 }

@@ -218,11 +218,29 @@ func (r *Run) checkOwnRecipient(ctx context.Context) error {
 func (r *Run) checkOwnEscrow(ctx context.Context, req *fsm.CeremonyRequest, name string) (err error) {
 	path, content, file := localfile.FindEscrowFile(r.options.Folder, req, name)
 	if _, hasShare := req.Escrow.Person(name); hasShare && file == nil {
-		r.Notef("get your escrow file from %s, and verify it with nodectl dkek check", r.plan.Author)
+		r.noteAuthorHasEscrowFile()
 	} else if hasShare && r.options.EscrowKeys != nil {
 		_, err = localfile.EscrowFile{Name: path, Content: content, Identities: r.options.EscrowKeys}.Verify(ctx)
 	}
 	return err
+}
+
+// noteMissedEscrow tells the caller who has their file, if the completed step is an escrow that others approved before
+// the caller could. Nodes send files only to the operators who signed the ceremony, so the author has collected it.
+func (r *Run) noteMissedEscrow(step *plan.Step) {
+	s, ok := step.Terms.(*plan.Escrow)
+	if !ok || r.isAuthor() {
+		return
+	}
+	self := reportOf(r.reports(), r.ownFingerprint).Name
+	hasShare := slices.ContainsFunc(s.People, func(p api.EscrowPerson) bool { return p.Name == self })
+	if signed, err := r.readSignedStep(step); err == nil && signed.Ceremony == "" && hasShare {
+		r.noteAuthorHasEscrowFile()
+	}
+}
+
+func (r *Run) noteAuthorHasEscrowFile() {
+	r.Notef("get your escrow file from %s, and verify it with nodectl dkek check", r.plan.Author)
 }
 
 // promptForFiles prints how to enter the share files or escrow files from which a step obtains the DKEK. It does so

@@ -160,6 +160,7 @@ func (r *Run) advance(ctx context.Context, end int) (err error) {
 		if err != nil || !done {
 			break
 		}
+		r.noteMissedEscrow(step)
 	}
 	if r.nextStep == start {
 		return err
