@@ -80,14 +80,14 @@ func (r *repair) followExportPage() {
 	r.at("b").run(renamed(write, "a", "b"))
 	r.page.shows("export-request", request.wait(), `on [ab]:`) // the nodes are in the order of their IDs
 	r.page.shows("export-write", written)
-	r.page.shows("export-status", r.at("alice").run(r.page.next("dkek status")))
+	r.page.shows("export-status", r.at("alice").repeat(r.page.next("dkek status"), `(?s)(good.*){3}\(export\)`))
 	r.page.end()
 }
 
 func (r *repair) followRekeyPage() {
 	r.page = readPage(r.t, "tasks/rekey.md")
 	alice, bob, dave := r.at("alice"), r.at("bob"), r.at("dave")
-	r.page.shows("rekey-check", alice.run(r.page.next("--check")))
+	r.page.shows("rekey-check", alice.repeat(r.page.next("--check"), `obstacles +none`))
 
 	rekey := r.page.next("--rekey")
 	output := alice.start(rekey).approvedBy(bob, r.page.next("approve ID"))
