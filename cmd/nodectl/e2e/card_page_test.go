@@ -53,7 +53,7 @@ for id in 04 05; do ` + cardTool + `--delete-object --type privkey --id $id; don
 	signInCard    = cardTool + "--sign -m SHA256-RSA-PKCS -i 01.pub -o signature --id "
 )
 
-// The commands of docs/tasks/existing-card.md, with OpenSC before and after. They differ from the page in the card's
+// The commands of docs/tasks/existing-card.md and move-out.md, with OpenSC. They differ from the pages in the card's
 // serial, in fewer enrolled types, and in that sc-hsm-tool gets its passwords as arguments.
 func TestACardsOwnerMovesInAndOut(t *testing.T) {
 	testtier.Root(t)
@@ -115,7 +115,13 @@ sc-hsm-tool --import-dkek-share share-b.pbe`)
 	entering.wait()
 	page.shows("move-in-plan", withExampleSerial(hers.wait()))
 	wants(his.wait(), `"Root CA" -> root-ca, with its certificate`, `not adopted.*"old"`, "a later rekey erases")
-	late.wait()
+	// Only the approver who signs the escrow first can fetch their own file.
+	for person, output := range map[*place]string{bob: his.output, carol: late.wait()} {
+		if !strings.Contains(output, "wrote "+person.name+".escrow") {
+			wants(output, "get your escrow file from alice")
+			alice.carry(person, person.name+".escrow")
+		}
+	}
 	carol.run("nodectl --cluster cluster.json dkek check carol.escrow --identity carol.key")
 	page.shows("move-in-keys", alice.run(page.next("key list")))
 	d.narrow = false
@@ -130,8 +136,12 @@ sc-hsm-tool --import-dkek-share share-b.pbe`)
 	page.shows("move-in-quarantine", withExampleSerial(alice.run(page.next("device quarantine"))))
 	d.narrow = false
 	saveOldKey := page.next("--wrap-key")
+	page.end()
 
-	alice.start(page.next("key export-all")).approvedBy(bob, "nodectl approve ID")
+	page = readPage(t, "tasks/move-out.md")
+	d.narrow = true
+	page.shows("move-out-export", alice.start(page.next("key export-all")).approvedBy(bob, "nodectl approve ID"))
+	d.narrow = false
 	wants(alice.run(page.find("key export-all")), "nothing to do")
 	alice.plugCard()
 	eachLine(alice, page.next("--unwrap-key"))
