@@ -128,7 +128,7 @@ func (k *Keys) planImport(
 	if err := requireOperatorOrHost(view, caller, "import"); err != nil {
 		return nil, err
 	}
-	if err := k.awaitImportSupport(ctx, spec); err != nil {
+	if err := k.awaitImportSupport(ctx, view, spec); err != nil {
 		return nil, err
 	}
 
@@ -168,9 +168,15 @@ func (k *Keys) planImport(
 }
 
 // awaitImportSupport waits until the cluster's command version supports imports, and each of the
-// features that spec uses.
-func (k *Keys) awaitImportSupport(ctx context.Context, spec ImportSpec) error {
-	if err := k.node.AwaitKindSupport(ctx, fsm.KindKeyImport, "key imports"); err != nil {
+// features that spec uses. view must be the result of a read barrier for this request.
+func (k *Keys) awaitImportSupport(ctx context.Context, view *fsm.View, spec ImportSpec) error {
+	awaitVersion := func(version uint64, feature string) error {
+		if view.CommandVersion() >= version {
+			return nil // AwaitCommandVersion would repeat the read barrier, which is a round trip to a quorum
+		}
+		return k.node.AwaitCommandVersion(ctx, version, feature)
+	}
+	if err := awaitVersion(fsm.MinCommandVersion(fsm.KindKeyImport), "key imports"); err != nil {
 		return err
 	}
 	if err := k.node.AwaitKeyNameSupport(ctx, spec.Name); err != nil {
@@ -180,16 +186,16 @@ func (k *Keys) awaitImportSupport(ctx context.Context, spec ImportSpec) error {
 		return err
 	}
 	if spec.KeepNumber {
-		if err := k.node.AwaitKindSupport(ctx, fsm.KindKeyImportAt, "imports that keep version numbers"); err != nil {
+		err := awaitVersion(fsm.MinCommandVersion(fsm.KindKeyImportAt), "imports that keep version numbers")
+		if err != nil {
 			return err
 		}
 	}
 	if spec.Created != 0 || spec.Mark != "" || len(spec.WrappedHash) > 0 {
-		return k.node.AwaitCommandVersion(ctx, fsm.ImportHistorySince,
-			"importing a key's history (such as its creation time)")
+		return awaitVersion(fsm.ImportHistorySince, "importing a key's history (such as its creation time)")
 	}
 	if spec.Older || spec.Weak != "" {
-		return k.node.AwaitCommandVersion(ctx, fsm.ExposureSince, "marking an import as weak or older than the DKEK")
+		return awaitVersion(fsm.ExposureSince, "marking an import as weak or older than the DKEK")
 	}
 	return nil
 }

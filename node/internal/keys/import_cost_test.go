@@ -1,15 +1,18 @@
 package keys_test
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
+	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
@@ -48,6 +51,38 @@ func TestImportedKeysCostLaterImportsNoMAC(t *testing.T) {
 			if len(costs) != 1 {
 				t.Errorf("MACs for an import of type %s: %v", keyType, costs)
 			}
+		}
+	})
+}
+
+// barrierCounter is a host's log that counts its read barriers.
+type barrierCounter struct {
+	node.HostLog
+	count *atomic.Int32
+}
+
+func (c barrierCounter) Barrier(ctx context.Context) error {
+	c.count.Add(1)
+	return c.HostLog.Barrier(ctx)
+}
+
+func TestAnImportNeedsOneReadBarrier(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		f := clustertest.Start(t, 1, nodetest.Options{Hosted: true})
+		m := f.Members[0]
+		var barriers atomic.Int32
+		m.Embedder.Meddle = func(log node.HostLog) node.HostLog { return barrierCounter{log, &barriers} }
+		m.Restart()
+		f.Create(m, "made", hsm.AES256)
+		spec := clustertest.ImportSpec("imported", twoBlobs(f, hsm.AES256)[0])
+		spec.Type, spec.Version, spec.KeepNumber = hsm.AES256, 2, true
+
+		synctest.Wait()
+		barriers.Store(0)
+		_, err := m.ImportKey(t.Context(), spec)
+		if count := barriers.Load(); err != nil || count != 1 {
+			t.Errorf("%d read barriers, error %v", count, err)
 		}
 	})
 }
