@@ -31,12 +31,50 @@ func (im *importer) importKey(ctx context.Context, key *fsm.Key, versions []*fsm
 		im.addLeftOut(key.Name, wholeKey, "it was destroyed")
 		return nil
 	}
-	var target api.Key
-	err := im.call(ctx, api.KeyShow, api.KeyQuery{Key: key.Name}, &target)
-	if err != nil && !errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
+	if im.status.Keys.Keys == 0 {
+		return im.importIntoEmptyCluster(ctx, key, versions)
+	}
+	target, err := im.lookUpKey(ctx, key.Name)
+	if err != nil {
 		return err
 	}
+	return im.importIntoKey(ctx, key, versions, target)
+}
 
+// importIntoEmptyCluster implements importKey for a cluster that had no keys before the import, as in a rebuild. It
+// saves a request for each key by assuming that the key does not exist.
+//
+// The assumption can be wrong, because the status may be stale, or a request of an interrupted import may have been
+// committed since. That is harmless: the request that creates a key includes the key's usage, and the cluster refuses
+// such a request for an existing key. So the key is looked up only if none of its versions could be imported.
+func (im *importer) importIntoEmptyCluster(ctx context.Context, key *fsm.Key, versions []*fsm.Version) error {
+	before := im.outcome
+	importErr := im.importIntoKey(ctx, key, versions, api.Key{})
+	if im.report.Imported > 0 || im.aborted {
+		return importErr
+	}
+	target, err := im.lookUpKey(ctx, key.Name)
+	if err != nil {
+		return err
+	}
+	if len(target.Versions) == 0 {
+		return importErr // the assumption was right
+	}
+	im.outcome = before // discard the refusals
+	return im.importIntoKey(ctx, key, versions, target)
+}
+
+// lookUpKey returns the cluster's key with the given name. If there is none, the result has no versions.
+func (im *importer) lookUpKey(ctx context.Context, name string) (target api.Key, err error) {
+	err = im.call(ctx, api.KeyShow, api.KeyQuery{Key: name}, &target)
+	if errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
+		return api.Key{}, nil
+	}
+	return target, err
+}
+
+// importIntoKey implements importKey once target, the cluster's key as lookUpKey returns it, is known.
+func (im *importer) importIntoKey(ctx context.Context, key *fsm.Key, versions []*fsm.Version, target api.Key) error {
 	// If the cluster has a key of this name, it must have a version in common with the backup's key.
 	inCluster := func(v *fsm.Version) bool { _, ok := findVersion(target, v); return ok }
 	// A rebuilt cluster inherits the records of destroyed versions, even for a key that the rebuild left out.

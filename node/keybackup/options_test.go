@@ -103,7 +103,7 @@ func TestAResumedImportSetsWhatIsMissing(t *testing.T) {
 func TestAParallelImportReportsInOrder(t *testing.T) {
 	withRebuild(t, node.Policy{Copies: 2}, func(t *testing.T, r rebuild) {
 		firstIsLast := func(ctx context.Context, route string, request, response any) error {
-			if q, ok := request.(api.KeyQuery); ok && q.Key == "a" {
+			if q, ok := request.(api.KeyImportRequest); ok && q.Name == "a" && q.Version == 1 {
 				virtualtime.Sleep(5 * time.Second)
 				if count := r.Leader().View().Count(fsm.TableKeys); count != 2 {
 					t.Errorf("%d keys were imported beside the first", count)

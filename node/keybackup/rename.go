@@ -6,16 +6,14 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/node/api"
 )
 
 // importRenamedKey imports versions of a key under the name in [Options.As]. It skips the versions that
 // the cluster has under the original name: a second copy of a symmetric key would not be subject to
 // the original's rule, nor be destroyed with it.
 func (im *importer) importRenamedKey(ctx context.Context, key *fsm.Key, versions []*fsm.Version) error {
-	var original api.Key
-	err := im.call(ctx, api.KeyShow, api.KeyQuery{Key: key.Name}, &original)
-	if err != nil && !errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
+	original, err := im.lookUpKey(ctx, key.Name)
+	if err != nil {
 		return err
 	}
 	missing := slices.DeleteFunc(slices.Clone(versions), func(v *fsm.Version) bool {
