@@ -31,8 +31,10 @@ import (
 // who runs this program, in either role. Each step has a [runner]. Its do method executes the step for the author, and
 // returns the ceremony to wait for, if any. Its done method reports whether one member shows the step's result.
 
-// parallelImports is how many keys are imported concurrently if all devices are software devices.
-const parallelImports = 32
+// parallelImports is how many keys are imported concurrently if all devices are software devices. Concurrent
+// imports share a commit and its syncs, so a higher number makes each cheaper. It should not exceed the number of idle
+// connections that package client retains for one node, or every batch would cost new TLS handshakes.
+const parallelImports = 64
 
 // LocalBackup is the caller's copy of the backup that a plan imports.
 type LocalBackup struct {
