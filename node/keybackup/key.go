@@ -125,6 +125,7 @@ func (im *importer) importVersions(ctx context.Context, key *fsm.Key, selected [
 	// Versions are numbered from 1 to key.Next()-1. Each one that is not imported leaves a gap.
 	gaps := uint64(len(selected)) != key.Next()-1 ||
 		slices.ContainsFunc(selected, func(v *fsm.Version) bool { return im.blobOf(v) == nil })
+	outOfSequence := gaps || im.mayHaveReservedNumbers(*target)
 	for v := range im.part.Versions(key.ID) {
 		switch {
 		case !v.State.Live():
@@ -136,7 +137,7 @@ func (im *importer) importVersions(ctx context.Context, key *fsm.Key, selected [
 				"the backup was taken during a rekey, and has no copy of this version under this cluster's DKEK: "+
 					"import it from another backup")
 		default:
-			if err := im.importVersion(ctx, key, v, gaps, target); err != nil {
+			if err := im.importVersion(ctx, key, v, outOfSequence, target); err != nil {
 				im.recordFailure(key.Name, v.N, err)
 				if im.aborted {
 					return false
@@ -246,15 +247,27 @@ func nameConflict(target api.Key) error {
 	return &api.Error{Code: api.CodeExists, Message: message + " with key import-backup --as NEWNAME"}
 }
 
+// mayHaveReservedNumbers reports whether an earlier import may have skipped versions of target, the cluster's key, and
+// reserved their numbers. The cluster does not report that, and accepts those versions only out of sequence.
+func (im *importer) mayHaveReservedNumbers(target api.Key) bool {
+	if len(target.Versions) == 0 || im.status.CommandVersion < fsm.MinCommandVersion(fsm.KindKeyImportAt) {
+		return false
+	}
+	oldest := target.Versions[0]
+	return oldest.Imported != "" && !oldest.Adopted
+}
+
 // isOwnBackup reports whether the backup belongs to the cluster into which it is imported.
 func (im *importer) isOwnBackup() bool {
 	source, _ := im.backup.Cluster() // every verified backup has one
 	return source.ID.String() == im.status.Cluster.ID
 }
 
-// importVersion imports v unless the cluster already has it, and updates *target. gaps specifies whether some of the
-// key's version numbers will not be imported.
-func (im *importer) importVersion(ctx context.Context, key *fsm.Key, v *fsm.Version, gaps bool, target *api.Key) error {
+// importVersion imports v unless the cluster already has it, and updates *target. outOfSequence specifies whether some
+// of the key's version numbers will not be imported, or may be reserved already.
+func (im *importer) importVersion(
+	ctx context.Context, key *fsm.Key, v *fsm.Version, outOfSequence bool, target *api.Key,
+) error {
 	if stored, ok := findVersion(*target, v); ok {
 		im.report.Here++ // counts the versions that the cluster already had
 		im.noteExposure(key.Name, v, stored)
@@ -272,7 +285,7 @@ func (im *importer) importVersion(ctx context.Context, key *fsm.Key, v *fsm.Vers
 	}
 	// KeepNumber permits a version out of sequence, and Reserved stops rotations from reusing the backup's numbers.
 	// They are set only if necessary, because clusters of older command versions reject them.
-	if gaps || uint64(target.Newest)+1 != v.N {
+	if outOfSequence || uint64(target.Newest)+1 != v.N {
 		q.KeepNumber, q.Reserved = true, uint32(key.Next()-1)
 	}
 

@@ -77,6 +77,10 @@ func TestSkippedVersionsKeepTheirNumbersReserved(t *testing.T) {
 		if b, _ := r.Leader().View().Key("b"); b.Newest != 1 || b.Next() != 3 {
 			t.Errorf("%+v", b)
 		}
+
+		if report, err := r.run(r.call, keybackup.Options{}); err != nil || report.Imported != 3 {
+			t.Errorf("a later import must add the skipped versions: %+v, %v", report, err)
+		}
 	})
 }
 
