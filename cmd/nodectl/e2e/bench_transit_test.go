@@ -3,6 +3,11 @@ package e2e
 import (
 	"bytes"
 	"context"
+	"crypto"
+	"crypto/ecdsa"
+	"crypto/elliptic"
+	"crypto/rand"
+	"crypto/rsa"
 	"encoding/json"
 	"fmt"
 	"io"
@@ -18,7 +23,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// BenchmarkTransit compares the Transit ports, and the agent, with OpenBao and its proxy.
+// transitBatchSize is the number of items in each request of a row whose name has "batch-".
+const transitBatchSize = 100
+
+// BenchmarkTransit compares the Transit ports, and the agent, with OpenBao and its proxy. It also compares the rows that
+// are dominated by signing with Go's standard library.
 func BenchmarkTransit(b *testing.B) {
 	compareTransit(b, false, "sign-p256", "sign-ed25519", "sign-rsa", "verify", "encrypt", "decrypt", "encrypt-large",
 		"hmac", "datakey", "batch-encrypt", "batch-decrypt", "batch-rewrap", "batch-sign-p256", "batch-hmac",
@@ -45,6 +54,7 @@ func compareTransit(b *testing.B, audited bool, rows ...string) {
 	}
 	sides["openbao"] = newTransitSide(b, bao.certificate, bao.token,
 		bao.nodes[0].address, bao.nodes[1].address, bao.nodes[2].address)
+	library := libraryCallers(b)
 
 	for _, name := range rows {
 		for _, callers := range []int{1, 32} {
@@ -73,13 +83,40 @@ func compareTransit(b *testing.B, audited bool, rows ...string) {
 					// threads and its garbage collector to the load only once a second.
 					rateFor(b, slices.Concat(slices.Collect(maps.Values(open))...), scaled(3*time.Second))
 				}
+				if sign := library[name]; sign != nil && callers > 1 { // enough callers to keep every core busy
+					open["library"] = slices.Repeat([]caller{sign}, callers)
+				}
 				byTurns(b, 5, open, func(side []caller) float64 {
 					settle()
 					return rateFor(b, side, 200*time.Millisecond)
-				}, "openbao", "openbao-proxy")
+				}, "openbao", "openbao-proxy", "library")
 				clusters["this"].profile(b, open["this"])
 			})
 		}
+	}
+}
+
+// libraryCallers returns, by the name of a row, a caller that computes the signatures of one request with Go's standard
+// library alone, in the benchmark's own process.
+func libraryCallers(b *testing.B) map[string]caller {
+	rsaKey, err := rsa.GenerateKey(rand.Reader, 2048)
+	must(b, err)
+	p256Key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
+	must(b, err)
+	return map[string]caller{
+		"sign-rsa": func(context.Context) error {
+			pss := &rsa.PSSOptions{SaltLength: rsa.PSSSaltLengthEqualsHash} // the Transit port's default
+			_, err := rsa.SignPSS(rand.Reader, rsaKey, crypto.SHA256, benchDigest[:], pss)
+			return err
+		},
+		"batch-sign-p256": func(context.Context) error {
+			for range transitBatchSize {
+				if _, err := ecdsa.SignASN1(rand.Reader, p256Key, benchDigest[:]); err != nil {
+					return err
+				}
+			}
+			return nil
+		},
 	}
 }
 
@@ -162,7 +199,7 @@ func (s *transitSide) caller(b *testing.B, name string, servers []transit) calle
 	name, batch := strings.CutPrefix(name, "batch-")
 	op, results := s.operations[name], 1
 	if batch {
-		results = 100
+		results = transitBatchSize
 		op.body = &transitFields{Batch: slices.Repeat([]transitFields{*op.body}, results)}
 	}
 	method, content := http.MethodGet, []byte(nil)

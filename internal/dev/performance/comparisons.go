@@ -3,6 +3,7 @@ package main
 import (
 	"cmp"
 	"fmt"
+	"math"
 	"slices"
 	"strings"
 )
@@ -111,6 +112,31 @@ func (r report) Slower() map[string][]line {
 		}
 	}
 	return byCause
+}
+
+// ComparisonCount returns the number of measured ratios in the table of [report.Comparisons].
+func (r report) ComparisonCount() int {
+	return r.countRates(func(r rates) bool { return !math.IsNaN(float64(r.Ratio)) })
+}
+
+// SlowerCount returns how many of those ratios are below 1.
+func (r report) SlowerCount() int { return r.countRates(rates.Slower) }
+
+func (r report) countRates(matches func(rates) bool) (count int) {
+	for _, line := range r.Comparisons() {
+		for _, rates := range line.Rates {
+			if matches(rates) {
+				count++
+			}
+		}
+	}
+	return count
+}
+
+// BesideLibrary returns three table cells for a row of BenchmarkTransit: the rate of the nodes, the rate of Go's
+// library alone, and their ratio. A run without the library's figures is not an error.
+func (r report) BesideLibrary(row string) string {
+	return fmt.Sprintf("%v | %v | %v", r.Get(row, "this"), r.lookup(row, "library"), r.lookup(row, "this/library"))
 }
 
 // BySize returns three table cells for a step of BenchmarkRebuild: the seconds in the small cluster, the seconds in the

@@ -51,6 +51,24 @@ BenchmarkAudited/encrypt=1-2 1 1.2 this/openbao
 	}
 }
 
+func TestPageSummarisesTheResultsAndComparesWithTheLibrary(t *testing.T) {
+	pages, _ := render(checkout, fstest.MapFS{resultsFile("main"): {Data: []byte(`
+BenchmarkTransit/read=1-2 1 0.7 this/openbao
+BenchmarkTransit/read=32-2 1 0.998 this/openbao
+BenchmarkTransit/sign-rsa=32-2 1 2000 library 1600 this 0.8 this/library 1.2 this/openbao
+BenchmarkTransit/batch-sign-p256=32-2 1 500 this
+`)}})
+	for _, want := range []string{
+		"Of the 3 comparisons", "[slower](#where-it-is-slower) in 1.",
+		"| sign with RSA-2048 | 1,600 | 2,000 | 0.80 |\n",
+		"| sign 100 values with P-256 | 500 | not measured | not measured |\n",
+	} {
+		if !strings.Contains(pages["docs/design/performance.md"], want) {
+			t.Errorf("the page does not contain %q", want)
+		}
+	}
+}
+
 func TestPagesHaveTheRecordedFigures(t *testing.T) {
 	pages, err := render(checkout, checkout)
 	if err != nil {

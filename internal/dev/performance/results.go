@@ -74,11 +74,19 @@ func parse(text string) run {
 	return r
 }
 
-// Get returns a metric of a row.
+// Get returns a metric of a row. If the run does not have the metric, Get records the row as missing and returns NaN.
 func (r run) Get(row, metric string) figure {
+	f := r.lookup(row, metric)
+	if math.IsNaN(float64(f)) {
+		r.missing[row] = true
+	}
+	return f
+}
+
+// lookup returns a metric of a row, or NaN if the run does not have the metric.
+func (r run) lookup(row, metric string) figure {
 	f, ok := r.figures[row+" "+metric]
 	if !ok {
-		r.missing[row] = true
 		return figure(math.NaN())
 	}
 	return f
