@@ -26,6 +26,8 @@ const (
 	// maxJoinFrameSize limits an encoded join request. The extra 512 bytes leave space for the
 	// public key, the signature and the CBOR headers.
 	maxJoinFrameSize = MaxBodySize + 512
+	// maxQuickFrameSize limits the request and the response of a quick call.
+	maxQuickFrameSize = 4 << 10
 	// maxErrorFrameSize limits an encoded RemoteError. The extra 64 bytes leave space for the CBOR
 	// headers.
 	maxErrorFrameSize = maxErrorCodeLen + maxErrorMessageLen + 64
@@ -71,6 +73,11 @@ const (
 	pingTimeout  = 2 * time.Second
 	// peerIdleTimeout is how long an outgoing peer RPC connection stays open without requests.
 	peerIdleTimeout = 5 * time.Minute
+	// quickCallTimeout is how long a quick call waits for its response before it falls back to HTTP/2. It
+	// allows for two round trips, because the handler may have to contact other members.
+	quickCallTimeout = 500 * time.Millisecond
+	// quickRedialDelay is the minimum time between two dials for quick calls to one member.
+	quickRedialDelay = 5 * time.Second
 )
 
 // Limits on connections and concurrency. A [connLimiter] admits a connection by granting it one of a

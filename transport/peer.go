@@ -39,6 +39,7 @@ type Peers struct {
 	listener        *queueListener // incoming connections that the server has admitted
 	httpServer      *http.Server
 	pooledTransport *http.Transport // used by Call
+	quickConns      sync.Map        // maps a member's Fingerprint to the *quickConn that CallQuick uses
 
 	mu             sync.Mutex
 	closed         bool

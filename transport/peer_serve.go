@@ -41,12 +41,8 @@ func writeErrorResponse(w http.ResponseWriter, err error) {
 // dispatch validates a request from the given caller, reads its body, and returns the result of the
 // method's handler.
 func (p *Peers) dispatch(r *http.Request, from Fingerprint) ([]byte, error) {
-	// Connections are long-lived, so the caller may have been removed since its handshake.
-	if !p.server.config.Directory.IsMember(from) {
-		return nil, &RemoteError{CodeNotMember, "the caller is not a member of the cluster"}
-	}
 	method := strings.TrimPrefix(r.URL.Path, "/")
-	handler, err := p.acquireHandler(method)
+	handler, err := p.acquireHandler(from, method)
 	if err != nil {
 		return nil, err
 	}
@@ -70,9 +66,14 @@ func (p *Peers) dispatch(r *http.Request, from Fingerprint) ([]byte, error) {
 	return handler(ctx, from, body)
 }
 
-// acquireHandler returns the handler for method and counts it as running, so that [Peers.close]
-// waits for it. Unless there is an error, the caller must call p.activeHandlers.Done.
-func (p *Peers) acquireHandler(method string) (Handler, error) {
+// acquireHandler checks that from is a member, and returns the handler for method. It counts the handler
+// as running, so that [Peers.close] waits for it. Unless there is an error, the caller must call
+// p.activeHandlers.Done.
+func (p *Peers) acquireHandler(from Fingerprint, method string) (Handler, error) {
+	// Connections are long-lived, so the caller may have been removed since its handshake.
+	if !p.server.config.Directory.IsMember(from) {
+		return nil, &RemoteError{CodeNotMember, "the caller is not a member of the cluster"}
+	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.closed {

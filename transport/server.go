@@ -80,7 +80,8 @@ func (c *Config) validate() error {
 // An incoming connection first completes a TLS handshake, which establishes the caller's key, if
 // any, and selects a protocol by ALPN. The server then checks that the caller may use that protocol
 // and applies the connection limits. Finally it queues the connection on the in-process listener
-// for Raft, peer RPC, gossip or the HTTP API, or serves it directly if it is a join request.
+// for Raft, peer RPC, gossip or the HTTP API, or serves it directly if it carries a join request or
+// quick calls (see [Peers.CallQuick]).
 //
 // There are several connection limits, so that a flood from unknown callers cannot lock out members
 // and registered clients. An API caller without a registered key is called a stranger. A slot is a
@@ -373,6 +374,9 @@ func (s *Server) admitAndDispatch(conn *trackedConn, tlsConn *tls.Conn) error {
 		return s.raft.listener.enqueue(tlsConn)
 	case protocolPeer:
 		return s.peers.listener.enqueue(&peerConn{tlsConn, caller})
+	case protocolQuick:
+		s.peers.serveQuickCalls(tlsConn, caller)
+		return nil
 	case protocolGossip:
 		return s.gossipListener.enqueue(&peerConn{tlsConn, caller})
 	case protocolJoin:
@@ -429,7 +433,7 @@ func (s *Server) rejectNonMember(tlsConn *tls.Conn, caller Fingerprint) error {
 // does not check.
 func (s *Server) classifyConn(protocol string, caller Fingerprint) connClass {
 	switch protocol {
-	case protocolRaft, protocolPeer, protocolGossip:
+	case protocolRaft, protocolPeer, protocolQuick, protocolGossip:
 		return classMember
 	case protocolJoin:
 		return classJoiner

@@ -23,7 +23,7 @@ import (
 	"github.com/keycustodian/keycustodian/transport"
 )
 
-var memberProtocols = []string{"kc-raft/1", "kc-peer/1", "kc-gossip/1"}
+var memberProtocols = []string{"kc-raft/1", "kc-peer/1", "kc-quick/1", "kc-gossip/1"}
 
 func TestOnlyMembersSpeakMemberProtocols(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
@@ -71,7 +71,7 @@ func TestARemovedMemberIsTold(t *testing.T) {
 			!errors.Is(err, transport.ErrNotAdmitted) {
 			t.Errorf("a call: %v", err)
 		}
-		for _, protocol := range []string{"kc-raft/1", "kc-peer/1", "kc-gossip/1"} {
+		for _, protocol := range memberProtocols {
 			conn, err := r.dialTLS("a", r.addrs[1], protocol, r.identities[0]) // has read one byte
 			if err != nil {
 				t.Fatalf("%s: %v", protocol, err)
@@ -172,13 +172,13 @@ func TestCutClosesLiveConnections(t *testing.T) {
 			t.Fatal(err)
 		}
 		synctest.Wait()
-		if n := r.network.Connections("10.0.0.1", "10.0.0.2"); n != 7 {
-			t.Fatalf("%d connections, want 7", n)
+		if n := r.network.Connections("10.0.0.1", "10.0.0.2"); n != 8 {
+			t.Fatalf("%d connections, want 8", n)
 		}
 		start := time.Now()
 		r.members.remove(out.Fingerprint())
 		r.nodes[0].Disconnect(out.Fingerprint())
-		for i, conn := range conns[:4] {
+		for i, conn := range conns[:5] {
 			if !gone(conn) {
 				t.Errorf("connection %d outlived its owner's membership", i)
 			}

@@ -20,6 +20,7 @@ import (
 const (
 	protocolRaft   = "kc-raft/1"
 	protocolPeer   = "kc-peer/1"
+	protocolQuick  = "kc-quick/1"
 	protocolGossip = "kc-gossip/1"
 	protocolJoin   = "kc-join/1"
 	protocolHTTP2  = "h2"
@@ -41,7 +42,7 @@ func (s *Server) serverTLSConfig(servesPeers, servesAPI bool) *tls.Config {
 
 	peerConfig := base.Clone()
 	peerConfig.GetCertificate = s.selectNodeCertificate
-	peerConfig.NextProtos = []string{protocolRaft, protocolPeer, protocolGossip, protocolJoin}
+	peerConfig.NextProtos = []string{protocolRaft, protocolPeer, protocolQuick, protocolGossip, protocolJoin}
 	peerConfig.ClientAuth = tls.RequireAnyClientCert
 	peerConfig.VerifyConnection = s.precheckCaller
 

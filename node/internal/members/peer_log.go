@@ -158,8 +158,15 @@ func (c PeerLogClient) call(ctx context.Context, peer replog.Peer, method string
 	if !ok {
 		return fmt.Errorf("%w: no member has the ID %s", replog.ErrNotAppended, peer.ID)
 	}
-	err := c.Node.CallPeer(ctx, transport.Peer{Fingerprint: transport.Fingerprint(member.Fingerprint), Addr: peer.Addr},
-		method, request, response)
+	send := c.Node.Server().Peers().Call
+	if method == MethodReadIndexInTerm { // every linearisable read at a follower waits for this idempotent call
+		send = c.Node.Server().Peers().CallQuick
+	}
+	target := transport.Peer{
+		Fingerprint: transport.Fingerprint(member.Fingerprint),
+		Addr:        local.NormaliseAddress(peer.Addr),
+	}
+	err := local.CallWith(ctx, send, target, method, request, response)
 	var keyErr *transport.FingerprintError
 	if errors.Is(err, transport.ErrNotMember) || errors.As(err, &keyErr) {
 		return fmt.Errorf("%w: %w", replog.ErrNotAppended, err)

@@ -163,7 +163,7 @@ func (i *Impostor) Propose(nodes []*Node, who dkek.Fingerprint, body fsm.Body) (
 }
 
 // MemberProtocols are the protocols that only members may speak.
-var MemberProtocols = []string{"kc-raft/1", "kc-peer/1", "kc-gossip/1"}
+var MemberProtocols = []string{"kc-raft/1", "kc-peer/1", "kc-quick/1", "kc-gossip/1"}
 
 // CheckRefused checks that a node refuses somebody.
 func CheckRefused(t testing.TB, n *Node, protocol, who string, key ed25519.PrivateKey) {
