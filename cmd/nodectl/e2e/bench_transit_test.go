@@ -55,6 +55,11 @@ func compareTransit(b *testing.B, audited bool, rows ...string) {
 	sides["openbao"] = newTransitSide(b, bao.certificate, bao.token,
 		bao.nodes[0].address, bao.nodes[1].address, bao.nodes[2].address)
 	library := libraryCallers(b)
+	// Under its first load, a server grows its heap, and each new page costs a page fault. Without a warm-up, whichever
+	// row came first would measure that one-off cost.
+	for _, s := range sides {
+		rateFor(b, slices.Repeat([]caller{s.caller(b, "sign-p256", s.servers)}, 32), scaled(3*time.Second))
+	}
 
 	for _, name := range rows {
 		for _, callers := range []int{1, 32} {
