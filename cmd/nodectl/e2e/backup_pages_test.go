@@ -19,6 +19,7 @@ func TestBackupAndDKEKPages(t *testing.T) {
 	r.followBackupsPage()
 	r.followDrillsPage()
 	r.followEscrowPage()
+	r.followEscrowStoragePage()
 	r.followExportPage()
 	r.followRekeyPage()
 	r.followSizingPage()
@@ -69,6 +70,16 @@ func (r *repair) followEscrowPage() {
 	writer.carry(alice, "/media/usb/alice.escrow")
 	r.page.shows("escrow-check", alice.run(r.page.next("dkek check")))
 	r.page.shows("escrow-recorded", alice.run(renamed(r.page.next("ceremony show"), "ID", r.ceremony)))
+	r.page.end()
+}
+
+func (r *repair) followEscrowStoragePage() {
+	r.page = readPage(r.t, "tasks/escrow-storage.md")
+	alice := r.at("alice")
+	r.page.next("age -p") // TestEscrowKeyWithAPassphrase runs it
+	alice.run(r.page.next("--paper") + "grep ^0 alice.txt > typed.txt")
+	r.page.shows("paper-check", alice.run(r.page.next("typed.txt")))
+	alice.run("rm alice.txt typed.txt")
 	r.page.end()
 }
 

@@ -21,7 +21,8 @@ func TestChangePages(t *testing.T) {
 	r.loseShares()
 	withoutFlag := strings.NewReplacer(" --send-share", "")
 	atNodes := readPage(t, "repair/enter-escrow.md")
-	r.changeWithFiles(withoutFlag.Replace(change), withoutFlag.Replace(approve), atNodes.next("dkek reshare"))
+	entered := r.changeWithFiles(withoutFlag.Replace(change), withoutFlag.Replace(approve), atNodes.next("dkek reshare"))
+	atNodes.shows("enter-reshare", entered)
 	atNodes.end()
 	r.page.end()
 }
@@ -60,8 +61,8 @@ func (r *repair) changeWithSentShares(change, approve string) string {
 }
 
 // changeWithFiles runs Alice's change and Bob's approval. The plan must ask for the command with which Alice enters her
-// file at a, and Bob does the same at b.
-func (r *repair) changeWithFiles(change, approve, enterFile string) {
+// file at a, and Bob does the same at b. It returns the output at a.
+func (r *repair) changeWithFiles(change, approve, enterFile string) string {
 	r.t.Helper()
 	hers := r.at("alice").start(change).await(approval)
 	his := r.at("bob").start(approve)
@@ -80,4 +81,5 @@ func (r *repair) changeWithFiles(change, approve, enterFile string) {
 	hers.wait()
 	his.wait()
 	r.wantShares(2, 3)
+	return atA.output
 }

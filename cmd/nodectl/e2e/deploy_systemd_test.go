@@ -53,11 +53,12 @@ func TestDeployUnderSystemd(t *testing.T) {
 // deadMachine replaces b with d. TestTheFirstTokenWorksAtAReplacedNode checks the page's output.
 func (r *repair) deadMachine() {
 	r.replaceDeadMachine()
+	r.retireDeadDevice()
 	r.page.skipOutput("node-replace-setup", "node-replace-plan", "node-replace-status")
 }
 
-// replaceDeadMachine follows the page, and returns the output of node setup, node replace and cluster status.
-func (r *repair) replaceDeadMachine() (setUp, replaced, status string) {
+// replaceDeadMachine follows steps 1 and 2 of the page, and returns the output of node setup and node replace.
+func (r *repair) replaceDeadMachine() (setUp, replaced string) {
 	r.page = readPage(r.t, "repair/repair-node.md")
 	lost, replacement := r.at("b"), r.at("d")
 	lost.carry(replacement, "/etc/keycustodian/config.yaml", "/etc/keycustodian/fullchain.pem", "/etc/keycustodian/privkey.pem")
@@ -72,11 +73,17 @@ func (r *repair) replaceDeadMachine() (setUp, replaced, status string) {
 	setUp = replacement.run(r.page.next("node setup"))
 	replaced = alice.start(r.page.next("node replace")).approvedBy(r.at("bob"), r.page.next("approve ID"))
 	r.says(replaced, "last used by b, still has the DKEK")
+	return setUp, replaced
+}
+
+// retireDeadDevice follows the rest of the page after replaceDeadMachine, and returns the output of cluster status.
+func (r *repair) retireDeadDevice() (status string) {
+	alice, replacement := r.at("alice"), r.at("d")
 	alice.run(r.page.next("device retire"))
 	status = alice.repeat(r.page.next("cluster status"), threeNodesReady)
 	encrypt := strings.NewReplacer(`"type":"aes256-gcm96"`, `"plaintext":"c2VjcmV0"`, "keys/orders", "encrypt/orders")
 	r.says(r.at("app").run(replacement.directRequest(encrypt.Replace(r.guide.find("curl")))), "vault:v1:")
-	return setUp, replaced, status
+	return status
 }
 
 // stolenMachine calls the new machine e, since the page's d is a member by now. TestStolenPage checks the page's output.

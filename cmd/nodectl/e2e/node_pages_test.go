@@ -1,10 +1,14 @@
 package e2e
 
 import (
+	"fmt"
+	"net"
+	"os"
 	"regexp"
 	"strings"
 	"testing"
 
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
@@ -14,7 +18,7 @@ const statusWithoutWarnings = `Keys work on (?:3 of 3|5 of 5) nodes\.\n\ncluster
 // The operators of docs/getting-started/deploy.md follow the pages on running nodes.
 func TestNodePages(t *testing.T) {
 	testtier.Long(t)
-	testtier.Programs(t, "curl")
+	testtier.Programs(t, "curl", "python3")
 	t.Parallel()
 	r := &repair{deployment: deploy(t)}
 	r.narrow = true
@@ -25,8 +29,12 @@ func TestNodePages(t *testing.T) {
 		{"tasks/monitoring.md", r.followMonitoringPage},
 		{"tasks/members.md", r.followMembersPage},
 		{"tasks/remove-node.md", r.followRemovalPage},
+		{"tasks/seal-copy.md", r.followSealCopyPage},
 		{"tasks/seal-secret.md", r.followSealSecretPage},
 		{"repair/repair-start.md", r.followStartPage},
+		{"repair/repair-restart.md", r.followRestartPage},
+		{"tasks/move-node.md", r.followMovePage},
+		{"tasks/notify-approvers.md", r.followNotifyPage},
 	} {
 		r.page = readPage(t, procedure.page)
 		procedure.follow()
@@ -78,6 +86,14 @@ func (r *repair) followRemovalPage() {
 	r.wantShares(2, 3)
 }
 
+func (r *repair) followSealCopyPage() {
+	guide, a := r.page, r.at("a")
+	a.run("rm /media/usb/a.seal")
+	copySecret := strings.Replace(guide.next("seal copy"), "/run/credentials/keycustodian.service/seal", a.node.Seal, 1)
+	guide.shows("seal-copy", a.run(copySecret))
+	guide.next("systemd-creds") // TestTheDocumentedSealSecretSurvives runs it
+}
+
 // followSealSecretPage runs without a TPM. TestTheDocumentedSealSecretSurvives runs the same steps with one.
 func (r *repair) followSealSecretPage() {
 	guide, a := r.page, r.at("a")
@@ -108,4 +124,58 @@ func (r *repair) followStartPage() {
 	guide.shows("start-status", r.at("alice").repeat(guide.next("cluster status"), statusWithoutWarnings))
 
 	guide.next("systemd-creds") // TestTheDocumentedSealSecretSurvives runs it
+}
+
+func (r *repair) followRestartPage() {
+	guide, alice, b := r.page, r.at("alice"), r.at("b")
+	b.run("mv /var/lib/keycustodian/identity .")
+	const reportsFile = `broken +restart +b may not work after a restart:\s+\S+/identity\s+is\s+missing\.`
+	guide.shows("restart-diagnose", alice.repeat(guide.next("cluster diagnose"), reportsFile))
+	b.run("mv identity /var/lib/keycustodian")
+	alice.repeat("nodectl cluster status", statusWithoutWarnings)
+}
+
+// followMovePage gives c the address of machine f. The data directory stays where it is.
+func (r *repair) followMovePage() {
+	guide, c, address := r.page, r.at("c"), r.at("f").node.Addr
+	c.run(fmt.Sprintf("systemctl stop keycustodian; sed -i s/%s/%s/ /etc/keycustodian/config.yaml", c.node.Addr, address))
+	c.node.Addr = address
+	c.run("systemctl start keycustodian")
+	settled := `(?s)Keys work on 3 of 3 nodes\.\n.*` + readyRow("a", r.at("a").node.Addr) + readyRow("b", r.at("b").node.Addr) +
+		readyRow("c", address)
+	guide.shows("move-status", r.at("alice").repeat(guide.next("cluster status"), settled))
+}
+
+// readyRow returns a pattern for the status's row of a voter whose device holds the only key version.
+func readyRow(name, address string) string {
+	return name + ` +` + regexp.QuoteMeta(address) + ` +(?:leader|voter) +open +ready +1 of 1\n`
+}
+
+// followNotifyPage runs the receiver at a, with a script that stores each message in a file instead of mailing it.
+func (r *repair) followNotifyPage() {
+	guide, alice, a := r.page, r.at("alice"), r.at("a")
+	receiver, err := os.ReadFile(docs + "/examples/call-approvers.py")
+	r.must(err)
+	r.must(os.WriteFile(a.path("call-approvers.py"), receiver, 0o600))
+	r.must(proctest.WriteScript(a.path("call-approver"), "#!/bin/sh\ncat > message; mv message \"$1.mail\"\n"))
+	_, port, err := net.SplitHostPort(proctest.FreeAddress(r.t))
+	r.must(err)
+	local := strings.NewReplacer("8099", port, "/usr/local/bin", a.home)
+
+	a.run("umask 077; openssl rand -hex 16 > /etc/keycustodian/approvers-token")
+	a.start(local.Replace(guide.next("call-approvers.py"))).await(regexp.MustCompile(`listening on`))
+	sinks := regexp.MustCompile("(?s)```yaml\n(.*?)```").FindStringSubmatch(guide.content)[1]
+	a.run("cat >> /etc/keycustodian/config.yaml <<END\n" + local.Replace(sinks) + "END\nsystemctl restart keycustodian")
+	r.awaitMember("a")
+	alice.repeat("nodectl cluster status", `Keys work on 3 of 3`)
+
+	r.approved("nodectl key rule set release --approvals 2 --wait")
+	alice.run("nodectl key create release --type ecdsa-p256; echo data > release.tar")
+	request := startRequest(alice, guide.next("key sign"))
+	id := r.ceremony // the receiver first gets the earlier ceremonies, whose messages would change r.ceremony
+	guide.shows("notify-message", a.repeat("cat bob.mail", id))
+	alice.run("nodectl ceremony deny " + id)
+	if _, err := request.result(); err == nil {
+		r.t.Error("the cancelled request has succeeded")
+	}
 }
