@@ -39,13 +39,14 @@ func TestAKeyFromJustBeforeTheLossSurvivesARebuild(t *testing.T) {
 	script := strings.ReplaceAll(r.prepareMachines(), "root@127.0.0.1", "root@10.0.0.4")
 	r.page.shows("rebuild-script", script, `backups/\S+`, `--operator-key \S+`)
 	survivor.run(additions.next("disable --now"))
-	additions.end()
 	checked := r.setUpWithSentShares()
 	r.page.shows("rebuild-review", r.hers.output)
 	r.page.shows("rebuild-done", r.hers.output)
 	r.page.shows("rebuild-escrow", checked)
 	alice.repeat("nodectl cluster status", threeNodesReady)
 	r.page.shows("rebuild-status", r.checkAndRetire())
+	additions.shows("survivor-keys", alice.repeat(additions.next("key list"), `(?s)db/last.*db/tables`))
+	additions.end()
 
 	alice.carry(r.at("app"), "last.pub")
 	r.at("app").run(`nodectl key sign db/last --in tables.txt --out last.sig
