@@ -60,7 +60,7 @@ func (l *Raft) confirmLeadership(ctx context.Context, term uint64, requester Rea
 		confirmedIDs = append(confirmedIDs, requester.ID)
 	}
 
-	triedShortcut, needHeartbeats := false, true
+	needHeartbeats := true
 	for {
 		acksChanged := l.tracker.acksChanged.Next() // subscribe before checking, so that no change is missed
 		servers := l.raft.GetConfiguration().Configuration().Servers
@@ -69,11 +69,6 @@ func (l *Raft) confirmLeadership(ctx context.Context, term uint64, requester Rea
 		}
 		if l.tracker.hasQuorumAck(servers, term, round, confirmedIDs...) {
 			return nil
-		}
-		if !triedShortcut {
-			triedShortcut = true
-			l.tracker.repeatPromptHeartbeat(ctx, servers, term, round, confirmedIDs)
-			continue
 		}
 		if needHeartbeats {
 			// VerifyLeader makes Raft send heartbeats immediately. Its success is not sufficient,

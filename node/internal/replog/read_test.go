@@ -6,7 +6,6 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/hashicorp/raft"
@@ -106,78 +105,5 @@ func TestAReadDuringAHeartbeatWaitsOnlyForTheNext(t *testing.T) {
 		if took := time.Since(began); err != nil || took < time.Millisecond || took > 2*time.Millisecond {
 			t.Errorf("after %v: %v", took, err)
 		}
-	})
-}
-
-// A heartbeatCounter counts the heartbeats that a node sends.
-type heartbeatCounter struct {
-	raftTransport
-	count *atomic.Int64
-}
-
-func (c heartbeatCounter) AppendEntries(id raft.ServerID, target raft.ServerAddress,
-	request *raft.AppendEntriesRequest, response *raft.AppendEntriesResponse) error {
-	if isHeartbeat(request) {
-		c.count.Add(1)
-	}
-	return c.raftTransport.AppendEntries(id, target, request, response)
-}
-
-func TestALeaderConfirmsAReadWithOneHeartbeat(t *testing.T) {
-	t.Parallel()
-	onVirtualTime(t, func(t *testing.T) {
-		var heartbeats atomic.Int64
-		cluster, a, _, _ := threeNodes(t, func(config *RaftConfig) {
-			config.Transport = heartbeatCounter{config.Transport, &heartbeats}
-		})
-		virtualtime.Sleep(time.Second)
-		synctest.Wait()
-		heartbeats.Store(0)
-		for range 10 {
-			_, err := a.ReadBarrier(t.Context())
-			cluster.must(err)
-			synctest.Wait()
-		}
-		if sent := heartbeats.Load(); sent != 10 {
-			t.Errorf("10 reads caused %d heartbeats", sent)
-		}
-	})
-}
-
-// A hangingFollower makes the heartbeats to the member with the stored ID fail after a second.
-type hangingFollower struct {
-	raftTransport
-	id *atomic.Value
-}
-
-func (h hangingFollower) AppendEntries(id raft.ServerID, target raft.ServerAddress,
-	request *raft.AppendEntriesRequest, response *raft.AppendEntriesResponse) error {
-	if h.id.Load() == id {
-		time.Sleep(time.Second)
-		return errors.New("timed out")
-	}
-	return h.raftTransport.AppendEntries(id, target, request, response)
-}
-
-func TestAFollowerThatHangsDelaysOneReadBriefly(t *testing.T) {
-	t.Parallel()
-	onVirtualTime(t, func(t *testing.T) {
-		var hanging atomic.Value
-		cluster, a, _, _ := threeNodes(t, func(config *RaftConfig) {
-			config.Transport = hangingFollower{config.Transport, &hanging}
-		})
-		virtualtime.Sleep(time.Second)
-		synctest.Wait()
-		hanging.Store(a.tracker.promptHeartbeat.Load().id)
-		start := time.Now()
-		for range 10 {
-			_, err := a.ReadBarrier(t.Context())
-			cluster.must(err)
-		}
-		if took := time.Since(start); took != promptHeartbeatTimeout {
-			t.Errorf("10 reads took %v of virtual time, want %v", took, promptHeartbeatTimeout)
-		}
-		hanging.Store(raft.ServerID(""))
-		virtualtime.Sleep(2 * time.Second) // lets the hanging heartbeats fail
 	})
 }

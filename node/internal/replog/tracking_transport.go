@@ -50,8 +50,6 @@ type trackingTransport struct {
 	// lastDeposition records when this node was last deposed as leader, which it detects from a response
 	// with a later term. It is nil if that has not happened.
 	lastDeposition atomic.Pointer[deposition]
-	// promptHeartbeat is the latest heartbeat that was acknowledged within promptHeartbeatTimeout, or nil.
-	promptHeartbeat atomic.Pointer[sentHeartbeat]
 
 	mu        sync.Mutex // guards the following fields, and writes to lastDeposition
 	readRound uint64     // the number of the current round
@@ -95,7 +93,6 @@ func (t *trackingTransport) AppendEntries(id raft.ServerID, target raft.ServerAd
 
 	// Time the request, so that idleThrottle can determine whether the member responds promptly.
 	stopTimer := t.idleThrottle.startResponseTimer(id)
-	start := time.Now()
 	err := t.raftTransport.AppendEntries(id, target, request, response)
 	accepted := err == nil && response.Success
 	stopTimer(accepted)
@@ -108,9 +105,6 @@ func (t *trackingTransport) AppendEntries(id raft.ServerID, target raft.ServerAd
 	}
 	if accepted && response.Term == request.Term {
 		t.recordResponse(id, request, response) // reports the member's progress to onPeerIndex and backlogs
-		if isHeartbeat(request) && time.Since(start) < promptHeartbeatTimeout {
-			t.promptHeartbeat.Store(&sentHeartbeat{id, target, *request})
-		}
 		t.recordAck(id, request.Term, round)
 	}
 	return nil
