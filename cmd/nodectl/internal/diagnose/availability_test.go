@@ -64,3 +64,23 @@ func TestDiagnoseNamesTheRoutesIfTwoMachinesAreUnreachable(t *testing.T) {
 		}
 	}
 }
+
+// A restarted survivor writes no last backup, so a rebuild could lose keys that its log still has.
+func TestDiagnoseAdvisesARecoveryIfTheSurvivorWasRestarted(t *testing.T) {
+	for _, hasSnapshot := range []bool{true, false} {
+		probes := ward3()
+		probes[1].silent()
+		probes[2].silent()
+		probes[0].misses(1, 2)
+		survivor := probes[0].status
+		survivor.Quorum, survivor.StateAgeSeconds = false, -1
+		if !hasSnapshot {
+			survivor.Members = nil
+		}
+		fix := diagnose("ours", probes)[0].Fix
+		advisesRecovery := strings.Contains(fix, quorumRepairPage) && strings.Contains(fix, "writes no last backup")
+		if !advisesRecovery || strings.Contains(fix, "short route") {
+			t.Errorf("with a snapshot = %v, the fix does not advise a recovery: %s", hasSnapshot, fix)
+		}
+	}
+}

@@ -50,7 +50,7 @@ func (e *examination) findMissingStatus() {
 	case len(e.bestStatus.Members) == 0 && e.bestStatus.Node.State != api.StateSealed:
 		e.report(localdevice.VerdictBroken, e.bestStatus.Node.Name, "cluster",
 			"the node has not received the cluster's state yet: "+e.bestStatus.Node.Missing,
-			"check the network between this node and the other members")
+			"check the network between this node and the other members. "+e.quorumRepairAdvice())
 	}
 }
 
@@ -112,6 +112,10 @@ func (e *examination) quorumRepairAdvice() string {
 		quorumRepairPage + ". "
 	if e.bestStatus.HostLog != nil {
 		return when + "These nodes use their host program's log, so it is that program's quorum that you must repair"
+	}
+	if e.bestStatus.StateAgeSeconds < 0 {
+		return when + "The survivor has had no quorum since it started, so it writes no last backup. Use nodectl " +
+			"cluster recover instead of a rebuild, because its log may have keys and revocations that no backup has"
 	}
 	return when + "The short route is a rebuild from the survivor's and the off-site backups, so do not restart the " +
 		"survivor before it has written its last one. A rebuild fences nobody and marks the keys as imported, " +
