@@ -284,11 +284,15 @@ func assessBackups(st *api.Status) finding {
 		f.remedy = "run nodectl cluster backup, and set backup-dir for scheduled backups"
 	}
 	if st.Offsite != nil && st.Offsite.Overdue {
+		var problems []string
+		if gap.Versions > 0 || gap.AtLeast { // otherwise the warning would begin with reassurance
+			problems = append(problems, f.text)
+		}
 		late := fetcherNames(st.Offsite, func(f api.OffsiteFetcher) bool { return f.Overdue })
 		if late != nil { // older nodes do not list the fetchers
-			f.text += "; no recent backup was stored by the fetcher " + strings.Join(late, ", nor by ")
+			problems = append(problems, "no recent backup was stored by the fetcher "+strings.Join(late, ", nor by "))
 		}
-		f.text += "; " + DescribeLoss(st.Offsite)
+		f.text = strings.Join(append(problems, DescribeLoss(st.Offsite)), "; ")
 		f.remedy = "keep nodectl cluster backup fetch running on another machine (docs/tasks/offsite-backups.md), " +
 			"or remove a fetcher that you no longer use with nodectl client remove NAME"
 	}

@@ -3,6 +3,7 @@ package safety_test
 import (
 	"fmt"
 	"reflect"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -280,5 +281,15 @@ func TestWeakerEscrow(t *testing.T) {
 		if got := strings.Join(safety.WeakEscrowWarnings(next, previous), "; "); got != want {
 			t.Errorf("%d of 5: got %q, want %q", threshold, got, want)
 		}
+	}
+}
+
+func TestTheWarningOfALateFetcherBeginsWithTheProblem(t *testing.T) {
+	st := healthy()
+	st.Offsite = &api.Offsite{Overdue: true, Fetchers: []api.OffsiteFetcher{{Name: "vault", Overdue: true}}}
+	rows := safety.Protections(st)
+	backups := rows[slices.IndexFunc(rows, func(p api.Protection) bool { return p.Name == api.ProtectionBackups })]
+	if !strings.HasPrefix(backups.Text, "no recent backup was stored by the fetcher vault; ") {
+		t.Errorf("the warning is %q", backups.Text)
 	}
 }
