@@ -111,7 +111,7 @@ func (v *Verbs) open(ctx context.Context, prepare func(fsm.OperatorSet) (intent,
 			}
 		}
 		hint := "no ceremony was opened; resolve the error above"
-		if want.kind != fsm.CeremonyGovern { // a change of the operators or the policy involves no device
+		if want.kind != fsm.CeremonyOperatorChange { // a change of the operators or the policy involves no device
 			hint += " (see nodectl device list and nodectl dkek status)"
 		}
 		return opened, hints.WrapIfCode(api.CodeWrongState, hint, err)
