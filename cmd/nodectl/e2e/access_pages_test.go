@@ -71,7 +71,7 @@ func followTokensPage(d *deployment) {
 	d.must(os.WriteFile(shop.path("shop.jwt"), []byte(issuer.Sign(claims)), 0o600))
 	_, review := approveAsBob(d, guide.next("--issuer"), guide.next("approve ID"))
 	guide.shows("tokens-login-review", review)
-	guide.shows("tokens-session", shop.repeat(node.directRequest(guide.next("auth/jwt/login")), "valid for 900 seconds"))
+	guide.showsSettled("tokens-session", shop, node.directRequest(guide.next("auth/jwt/login")), "valid for 900 seconds")
 
 	alice.run(guide.next("client remove"))
 	call := regexp.MustCompile(`(?s)call\(\) \{.*?\n\}\n`).FindString(use) // a place retains variables, but not functions
@@ -92,7 +92,7 @@ func followApplyPage(d *deployment) {
 	guide.shows("apply-diff", alice.run(strings.TrimSpace(guide.next("--diff"))+" || test $? = 7"), approver)
 	apply := alice.start(guide.next("nodectl apply"))
 	guide.shows("apply-plan", apply.approvedBy(d.at("bob"), guide.next("approve ID")), approver)
-	guide.shows("apply-check", alice.repeat(guide.next("--diff"), "no changes"))
+	guide.showsSettled("apply-check", alice, guide.next("--diff"), "no changes")
 	guide.end()
 }
 
@@ -108,7 +108,7 @@ func followStolenCredentialsPage(d *deployment) {
 	removal := alice.start(guide.next("operator remove"))
 	guide.shows("credentials-remove", removal.approvedBy(d.at("bob"), guide.next("approve ID")))
 	awaitRevocation(carol)
-	guide.shows("credentials-made", alice.repeat(guide.next("operator made"), `former\s+operator`))
+	guide.showsSettled("credentials-made", alice, guide.next("operator made"), `former\s+operator`)
 	alice.run(guide.next("nodectl audit"))
 	alice.run(guide.next("key enable"))
 	d.at("app").repeat("nodectl key sign db/tables --in tables.txt --out again.sig", "signed by")
@@ -138,7 +138,7 @@ func followStolenClientPage(d *deployment) {
 	app.carry(alice, "app-new.pem.pub")
 	approveAsBob(d, guide.next("client add"), "nodectl approve ID")
 	sign := guide.next("key sign")
-	guide.shows("stolen-client-sign", app.repeat(sign, "signed by"))
+	guide.showsSettled("stolen-client-sign", app, sign, "signed by")
 	app.repeat("rm -f new.sig\n"+strings.Replace(sign, "app-new.pem", "app.pem", 1), `belongs\s+to\s+no\s+client`)
 	guide.end()
 }

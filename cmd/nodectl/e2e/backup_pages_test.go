@@ -39,9 +39,9 @@ func (r *repair) followBackupsPage() {
 	r.page.shows("backups-download", alice.run(r.page.next("cluster backup --out")))
 	r.page.shows("backups-inspect", alice.run(r.page.next("backup inspect")))
 	status := r.page.next("cluster status")
-	r.page.shows("backups-status", alice.repeat(status, `stored by alice;[^;]*lose\s+nothing`))
+	r.page.showsSettled("backups-status", alice, status, `stored by alice;[^;]*lose\s+nothing`)
 	alice.run("nodectl key create release --type ed25519")
-	r.page.shows("backups-behind", alice.repeat(status, `lose\s+1\s+key\s+version`))
+	r.page.showsSettled("backups-behind", alice, status, `lose\s+1\s+key\s+version`)
 	r.page.end()
 }
 
@@ -50,7 +50,7 @@ func (r *repair) followDrillsPage() {
 	alice := r.at("alice")
 	r.page.shows("drills-drill", r.requestWithApproval("dkek drill").wait())
 	r.page.shows("drills-rehearse", alice.run(r.page.next("--escrow")))
-	r.page.shows("drills-status", alice.repeat(r.page.next("cluster status"), `2\s+of\s+2\s+sampled`))
+	r.page.showsSettled("drills-status", alice, r.page.next("cluster status"), `2\s+of\s+2\s+sampled`)
 	r.page.end()
 }
 
@@ -91,14 +91,14 @@ func (r *repair) followExportPage() {
 	r.at("b").run(renamed(write, "a", "b"))
 	r.page.shows("export-request", request.wait(), `on [ab]:`) // the nodes are in the order of their IDs
 	r.page.shows("export-write", written)
-	r.page.shows("export-status", r.at("alice").repeat(r.page.next("dkek status"), `(?s)(good.*){3}\(export\)`))
+	r.page.showsSettled("export-status", r.at("alice"), r.page.next("dkek status"), `(?s)(good.*){3}\(export\)`)
 	r.page.end()
 }
 
 func (r *repair) followRekeyPage() {
 	r.page = readPage(r.t, "tasks/rekey.md")
 	alice, bob, dave := r.at("alice"), r.at("bob"), r.at("dave")
-	r.page.shows("rekey-check", alice.repeat(r.page.next("--check"), `obstacles +none`))
+	r.page.showsSettled("rekey-check", alice, r.page.next("--check"), `obstacles +none`)
 
 	rekey := r.page.next("--rekey")
 	output := alice.start(rekey).approvedBy(bob, r.page.next("approve ID"))
@@ -111,12 +111,12 @@ func (r *repair) followRekeyPage() {
 		sharing, "can still decrypt all existing keys from old backups", "copy the new backup off site")
 
 	repairPage := readPage(r.t, "repair/repair-rekey.md") // a resumed rekey ends in the same state
-	repairPage.shows("repair-rekey-finished", alice.repeat(repairPage.find("dkek status"), `step 5 of 5`))
+	repairPage.showsSettled("repair-rekey-finished", alice, repairPage.find("dkek status"), `step 5 of 5`)
 
 	retire := alice.start(r.page.next("--retire"))
 	const anyFile = `[\w-]+\.escrow \(sharing` // the order of the new files is not fixed
 	r.page.shows("rekey-retire", retire.approvedBy(bob, r.page.next("approve ID")), anyFile)
-	r.page.shows("rekey-status", alice.repeat(r.page.next("dkek status"), `(?s)(epoch 3 good.*){3}rekey +done`))
+	r.page.showsSettled("rekey-status", alice, r.page.next("dkek status"), `(?s)(epoch 3 good.*){3}rekey +done`)
 	r.page.end()
 
 	r.says(alice.run(rekey), "already done")

@@ -16,7 +16,7 @@ func TestChangePages(t *testing.T) {
 	r.says(refusal, "--send-share requires --escrow")
 	r.narrow = true
 	r.page.shows("shares-change", r.changeWithSentShares(change, approve))
-	r.page.shows("shares-status", r.at("alice").repeat(r.page.next("dkek status"), `(?s)(epoch 2 good.*){3}`))
+	r.page.showsSettled("shares-status", r.at("alice"), r.page.next("dkek status"), `(?s)(epoch 2 good.*){3}`)
 	r.narrow = false
 	r.loseShares()
 	withoutFlag := strings.NewReplacer(" --send-share", "")

@@ -65,7 +65,7 @@ func (s *site) deploy() *deployment {
 	}
 	status := next("cluster status")
 	d.printed.setUp, d.printed.escrow = hers.output, checked
-	d.printed.status = alice.repeat(status, `(?s)Keys work on 3 of 3.*stored by alice.*lose\s+nothing`)
+	d.printed.status = alice.repeat(status, `(?s)Keys work on 3 of 3.*stored by alice.*lose\s+nothing(.*ready +0 of 0){3}`)
 	alice.carry(carol, "cluster.json")
 	carol.run(renamed(status, "alice.pem", "carol.pem") + "rm cluster.json") // later checks of her escrow file need none
 
@@ -224,7 +224,7 @@ func TestTheFirstTokenWorksAtAReplacedNode(t *testing.T) {
 	setUp, replaced := r.replaceDeadMachine()
 	stolenDisk := readPage(t, "repair/stolen-disk.md") // it replaces the node in the same way
 	const listsOldDevice = `(?s)Keys work on 3 of 3 nodes\.\n.*has\s+the\s+DKEK:\s+wipe\s+or.*use\s+--lost\n(.*ready +2 of 2){3}`
-	stolenDisk.shows("stolen-disk-status", d.at("alice").repeat(stolenDisk.next("cluster status"), listsOldDevice))
+	stolenDisk.showsSettled("stolen-disk-status", d.at("alice"), stolenDisk.next("cluster status"), listsOldDevice)
 	stolenDisk.end()
 	status := r.retireDeadDevice()
 	r.page.shows("node-replace-setup", setUp)

@@ -163,7 +163,7 @@ func TestHostRepairsRunAsPrinted(t *testing.T) {
 
 	d.exec(guide.next("-T database.bak"))
 	const allNoticed = `(?s)on 3 of 3 nodes, until.*as\s+\w,\s+\w,\s+\w\s+noticed`
-	guide.shows("host-restored", alice.repeat(guide.next("cluster diagnose"), allNoticed), `fix: at \w`)
+	guide.showsSettled("host-restored", alice, guide.next("cluster diagnose"), allNoticed, `fix: at \w`)
 	guide.shows("host-plan", d.exec(guide.next("--reason")))
 	send("plan.json")
 	sign := guide.next("approve plan.json")
@@ -172,7 +172,7 @@ func TestHostRepairsRunAsPrinted(t *testing.T) {
 	d.run("cp " + alice.path("alice.sig") + " " + bob.path("bob.sig") + " .")
 	guide.shows("host-resume", d.exec(guide.next("--signature")))
 	guide.shows("host-revoke", alice.run(guide.next("client remove app")))
-	guide.shows("host-resumed", alice.repeat(guide.next("cluster status"), `(?s)on 3 of 3 nodes\.\n.*create a backup now`))
+	guide.showsSettled("host-resumed", alice, guide.next("cluster status"), `(?s)on 3 of 3 nodes\.\n.*create a backup now`)
 	guide.end()
 
 	guide = rebuildGuide

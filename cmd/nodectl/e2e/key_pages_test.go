@@ -31,12 +31,12 @@ func (d *deployment) followKeysPage() {
 	guide.shows("keys-rotate", alice.run(guide.next("key rotate")))
 	alice.run(guide.next("key decrypt"))
 	guide.shows("keys-schedule", alice.run(guide.next("key schedule")))
-	guide.shows("keys-last-use", alice.repeat(guide.next("key show"), `last used.*\(decrypt`))
+	guide.showsSettled("keys-last-use", alice, guide.next("key show"), `last used.*\(decrypt`)
 	guide.shows("keys-delete", alice.run(guide.next("key delete")), loadedOn)
 
 	alice.run("nodectl key decrypt db/orders --in secret-2.enc | cmp - secret.txt")
 	alice.repeat("nodectl key decrypt db/orders@1 --in secret.enc", "is pending deletion")
-	guide.shows("keys-status", alice.repeat(guide.next("cluster status"), `still\s+being\s+requested`))
+	guide.showsSettled("keys-status", alice, guide.next("cluster status"), `still\s+being\s+requested`)
 	guide.end()
 }
 

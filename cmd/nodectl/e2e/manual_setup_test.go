@@ -70,6 +70,6 @@ func TestManualSetupPage(t *testing.T) {
 	m.page.shows("manual-refresh", refreshed)
 	m.join("c")
 	m.page.shows("manual-dkek", m.createDKEK())
-	m.page.shows("manual-status", m.at("alice").repeat(m.page.next("cluster status"), `(?s)Keys work on 3 of 3.*1 voter, 1 share`))
+	m.page.showsSettled("manual-status", m.at("alice"), m.page.next("cluster status"), `(?s)Keys work on 3 of 3.*1 voter, 1 share`)
 	m.page.end()
 }

@@ -45,14 +45,14 @@ func TestNodePages(t *testing.T) {
 
 func (r *repair) followMonitoringPage() {
 	guide, alice, a := r.page, r.at("alice"), r.at("a")
-	guide.shows("monitor-status", alice.repeat(guide.next("cluster status"), `(?s)`+statusWithoutWarnings+`(.*ready +1 of 1){3}`))
+	guide.showsSettled("monitor-status", alice, guide.next("cluster status"), `(?s)`+statusWithoutWarnings+`(.*ready +1 of 1){3}`)
 
 	add := alice.start(guide.next("client add")).await(regexp.MustCompile(`waiting for approvals.*\n`))
 	r.at("bob").run(guide.next("approve ID"))
 	guide.shows("monitor-add", add.wait())
 
 	scrape := strings.ReplaceAll(guide.next("/metrics"), "10.0.0.1:7400", a.node.Addr)
-	guide.shows("monitor-metrics", alice.repeat(scrape, `keycustodian_ready 1`))
+	guide.showsSettled("monitor-metrics", alice, scrape, `keycustodian_ready 1`)
 }
 
 func (r *repair) followMembersPage() {
@@ -70,7 +70,7 @@ func (r *repair) followMembersPage() {
 	r.wantShares(3, 5)
 	guide.shows("members-refresh", carol.run(guide.next("cluster refresh")))
 	guide.shows("members-accept", carol.run(guide.next("cluster accept")))
-	guide.shows("members-status", alice.repeat(guide.next("cluster status"), `(?s)`+statusWithoutWarnings+`(.*ready +1 of 1){5}`))
+	guide.showsSettled("members-status", alice, guide.next("cluster status"), `(?s)`+statusWithoutWarnings+`(.*ready +1 of 1){5}`)
 }
 
 func (r *repair) followRemovalPage() {
@@ -81,7 +81,7 @@ func (r *repair) followRemovalPage() {
 	guide.shows("members-remove", removal)
 	guide.shows("members-retire", alice.run(guide.next("device retire")))
 	r.allRetired()
-	guide.shows("members-list", alice.repeat(guide.next("cluster members"), `FINGERPRINT\n([abc] .* yes .*\n){3}short`))
+	guide.showsSettled("members-list", alice, guide.next("cluster members"), `FINGERPRINT\n([abc] .* yes .*\n){3}short`)
 	r.says(alice.run("nodectl cluster change --remove e --remove d"), "already done")
 	r.wantShares(2, 3)
 }
@@ -121,7 +121,7 @@ func (r *repair) followStartPage() {
 	a.run("sed -i /log-levl/d /etc/keycustodian/config.yaml")
 	a.run(check)
 	a.run(guide.next("systemctl start"))
-	guide.shows("start-status", r.at("alice").repeat(guide.next("cluster status"), statusWithoutWarnings))
+	guide.showsSettled("start-status", r.at("alice"), guide.next("cluster status"), statusWithoutWarnings)
 
 	guide.next("systemd-creds") // TestTheDocumentedSealSecretSurvives runs it
 }
@@ -130,7 +130,7 @@ func (r *repair) followRestartPage() {
 	guide, alice, b := r.page, r.at("alice"), r.at("b")
 	b.run("mv /var/lib/keycustodian/identity .")
 	const reportsFile = `broken +restart +b may not work after a restart:\s+\S+/identity\s+is\s+missing\.`
-	guide.shows("restart-diagnose", alice.repeat(guide.next("cluster diagnose"), reportsFile))
+	guide.showsSettled("restart-diagnose", alice, guide.next("cluster diagnose"), reportsFile)
 	b.run("mv identity /var/lib/keycustodian")
 	alice.repeat("nodectl cluster status", statusWithoutWarnings)
 }
@@ -143,7 +143,7 @@ func (r *repair) followMovePage() {
 	c.run("systemctl start keycustodian")
 	settled := `(?s)Keys work on 3 of 3 nodes\.\n.*` + readyRow("a", r.at("a").node.Addr) + readyRow("b", r.at("b").node.Addr) +
 		readyRow("c", address)
-	guide.shows("move-status", r.at("alice").repeat(guide.next("cluster status"), settled))
+	guide.showsSettled("move-status", r.at("alice"), guide.next("cluster status"), settled)
 }
 
 // readyRow returns a pattern for the status's row of a voter whose device holds the only key version.
@@ -173,7 +173,7 @@ func (r *repair) followNotifyPage() {
 	alice.run("nodectl key create release --type ecdsa-p256; echo data > release.tar")
 	request := startRequest(alice, guide.next("key sign"))
 	id := r.ceremony // the receiver first gets the earlier ceremonies, whose messages would change r.ceremony
-	guide.shows("notify-message", a.repeat("cat bob.mail", id))
+	guide.showsSettled("notify-message", a, "cat bob.mail", id)
 	alice.run("nodectl ceremony deny " + id)
 	if _, err := request.result(); err == nil {
 		r.t.Error("the cancelled request has succeeded")

@@ -32,7 +32,7 @@ func TestOffsiteBackupsPage(t *testing.T) {
 	guide.next("journalctl") // the service's terminal takes the place of the journal
 	guide.shows("offsite-log", startFetcher(offsite).output)
 
-	guide.shows("offsite-status", alice.repeat(guide.next("cluster status"), `stored by offsite;[^;]*lose\s+nothing`))
+	guide.showsSettled("offsite-status", alice, guide.next("cluster status"), `stored by offsite;[^;]*lose\s+nothing`)
 	guide.end()
 }
 

@@ -46,7 +46,7 @@ func followApprovalsPage(d *deployment) {
 	rule := startRequest(alice, guide.next("key rule set"))
 	guide.shows("approvals-rule", rule.approvedBy(bob, guide.next("approve ID")))
 	alice.run(guide.next("key create"))
-	guide.shows("approvals-show", alice.repeat(guide.next("key rule show"), `confirmed by +\S+, \S+, \S+\n`))
+	guide.showsSettled("approvals-show", alice, guide.next("key rule show"), `confirmed by +\S+, \S+, \S+\n`)
 
 	d.each("head -c 10240 /dev/zero > release.tar", "alice", "bob", "carol") // an empty archive
 	sign := startRequest(carol, guide.next("key sign"))
@@ -155,12 +155,12 @@ func followPlansPage(d *deployment) {
 
 	author := startRequest(alice, guide.next("cluster change"))
 	id := d.ceremony
-	guide.shows("plans-list", bob.repeat(guide.next("plan list"), `running`))
+	guide.showsSettled("plans-list", bob, guide.next("plan list"), `running`)
 	review, progress, _ := strings.Cut(bob.run(guide.next("approve ID")), "type yes to continue: yes\n")
 	author.wait()
 	guide.shows("plans-review", review+"type yes to continue:\n")
 	guide.shows("plans-progress", progress)
-	guide.shows("plans-show", bob.repeat(renamed(guide.next("plan show"), "ID", id), `done, 4 of 4`))
+	guide.showsSettled("plans-show", bob, renamed(guide.next("plan show"), "ID", id), `done, 4 of 4`)
 	guide.end()
 }
 

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"maps"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -12,6 +13,7 @@ import (
 	"sync"
 	"syscall"
 	"testing"
+	"time"
 
 	"github.com/keycustodian/keycustodian/internal/dev/testpage"
 )
@@ -80,6 +82,31 @@ func (p *page) shows(name, output string, varying ...string) {
 			"run KEYCUSTODIAN_TESTS=all go test ./cmd/nodectl/e2e -run '^%s$' -update",
 			p.name, name, firstDifference(key, shownKey), shown, text, test)
 	}
+}
+
+// showsSettled is like shows for commands that report the cluster's state, which the nodes learn one after another. It
+// repeats the commands until they print a match of pattern, and then for a while longer until they print what the page
+// shows.
+func (p *page) showsSettled(name string, at *place, commands, pattern string, varying ...string) {
+	p.t.Helper()
+	const timeout = 30 * time.Second
+	output := at.repeat(commands, pattern)
+	for start := time.Now(); !p.isCurrent(name, output, varying) && time.Since(start) < timeout; {
+		output = at.repeat(commands, pattern)
+	}
+	p.shows(name, output, varying...)
+}
+
+// isCurrent reports whether the fence with this name shows the output. It assigns no examples to the output's values.
+func (p *page) isCurrent(name, output string, varying []string) bool {
+	fence, err := findFence(p.content, name)
+	if err != nil {
+		return false
+	}
+	trial := *p.examples
+	trial.seeds, trial.ports = maps.Clone(trial.seeds), slices.Clone(trial.ports)
+	text, err := trial.render(p.t, fence, output)
+	return err == nil && comparisonKey(p.content[fence.start:fence.end], varying) == comparisonKey(text, varying)
 }
 
 // firstDifference quotes both texts from the first word in which they differ.
@@ -187,8 +214,8 @@ func TestEveryOutputMarkerIsChecked(t *testing.T) {
 				t.Errorf("%s: the output name %s is already used in %s", path, f.name, other)
 			}
 			pageOf[f.name] = path
-			if call := fmt.Sprintf(".shows(%q,", f.name); !strings.Contains(tests.String(), call) {
-				t.Errorf("%s: no test calls %s ...)", path, call)
+			if !regexp.MustCompile(`\.shows(Settled)?\("` + f.name + `",`).MatchString(tests.String()) {
+				t.Errorf("%s: no test calls shows(%q, ...)", path, f.name)
 			}
 		}
 	}

@@ -110,10 +110,9 @@ func (r *rebuild) setUpWithSentShares() (checked string) {
 	return checked
 }
 
-// checkAndRetire is step 7. It returns the status.
-func (r *rebuild) checkAndRetire() (status string) {
+// checkAndRetire is step 7.
+func (r *rebuild) checkAndRetire() {
 	r.t.Helper()
-	status = r.at("alice").repeat(r.page.next("cluster status"), `Keys work on 3 of 3`)
+	r.at("alice").repeat(r.page.next("cluster status"), `Keys work on 3 of 3`)
 	r.at("alice").run(r.page.next("device retire"))
-	return status
 }

@@ -96,7 +96,7 @@ func (r *repair) quorum() {
 	}
 	r.changeWithSentShares(r.page.next("cluster change"), r.page.next("approve ID"))
 	alice.carry(r.at("app"), "cluster.json")
-	r.page.shows("quorum-status", alice.repeat(r.page.next("cluster status"), threeNodesReady))
+	r.page.showsSettled("quorum-status", alice, r.page.next("cluster status"), threeNodesReady)
 	alice.run(r.page.next("device retire"))
 }
 

@@ -38,7 +38,7 @@ func TestSecondClusterPage(t *testing.T) {
 
 	r.narrow = true
 	const bothAreFenced = `(?s)(It\s+reports\s+that\s+it\s+is\s+fenced.*){2}`
-	r.page.shows("second-status", alice.repeat(r.page.next("cluster status"), bothAreFenced))
+	r.page.showsSettled("second-status", alice, r.page.next("cluster status"), bothAreFenced)
 	r.at("b").repeat(r.page.next("cluster backup"), `verified it`)
 	r.each("systemctl stop keycustodian", "b", "c")
 	r.page.shows("second-import", r.begin("alice", r.page.next("import-backup")).wait())

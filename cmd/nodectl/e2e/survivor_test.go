@@ -44,8 +44,9 @@ func TestAKeyFromJustBeforeTheLossSurvivesARebuild(t *testing.T) {
 	r.page.shows("rebuild-done", r.hers.output)
 	r.page.shows("rebuild-escrow", checked)
 	alice.repeat("nodectl cluster status", threeNodesReady)
-	r.page.shows("rebuild-status", r.checkAndRetire())
-	additions.shows("survivor-keys", alice.repeat(additions.next("key list"), `(?s)db/last.*db/tables`))
+	r.checkAndRetire()
+	r.page.showsSettled("rebuild-status", r.at("alice"), r.page.find("cluster status"), threeNodesReady)
+	additions.showsSettled("survivor-keys", alice, additions.next("key list"), `(?s)db/last.*db/tables`)
 	additions.end()
 
 	alice.carry(r.at("app"), "last.pub")

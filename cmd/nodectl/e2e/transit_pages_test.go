@@ -79,7 +79,7 @@ func TestUseAKey(t *testing.T) {
 // followTransitPage sends the page's requests directly to a node. TestRollingRestartBehindNginx tests the balancer.
 func followTransitPage(d *deployment) {
 	guide, app, node := readPage(d.t, "integration/transit.md"), d.at("app"), d.at("a")
-	guide.shows("transit-health", app.repeat(node.directRequest(guide.next("sys/health")), "200"))
+	guide.showsSettled("transit-health", app, node.directRequest(guide.next("sys/health")), "200")
 	guide.next("proxy_pass")
 	guide.shows("transit-encrypt", app.run(node.directRequest(guide.next("transit/encrypt"))))
 	guide.next("RENEWED_LINEAGE") // certbot's hook; TestTheCertificateOfTheAPIIsRenewed replaces the files itself
@@ -108,7 +108,7 @@ func followMoveFromVaultPage(d *deployment) {
 	added, _ := approveAsBob(d, guide.next("--token"), "nodectl approve ID")
 	guide.shows("move-client", added)
 	alice.carry(billing, "billing.token", "fullchain.pem")
-	guide.shows("move-decrypt", billing.repeat(d.at("a").directRequest(guide.next("oldest.enc")), "invoice 1"))
+	guide.showsSettled("move-decrypt", billing, d.at("a").directRequest(guide.next("oldest.enc")), "invoice 1")
 	guide.next("--issuer") // see TestUseAKey
 	guide.end()
 }

@@ -23,10 +23,10 @@ func TestTutorial(t *testing.T) {
 	tutorial.shows("tutorial-meanwhile", second.run(tutorial.next("key sign")))
 
 	third.start(tutorial.next("nodectl run"))
-	tutorial.shows("tutorial-diagnose", second.repeat(tutorial.next("diagnose"), `device replace --node node-3`))
+	tutorial.showsSettled("tutorial-diagnose", second, tutorial.next("diagnose"), `device replace --node node-3`)
 	second.repeat("nodectl cluster status", `last\s+used\s+by\s+node-3`) // device replace prints this once it is recorded
 	tutorial.shows("tutorial-replace", second.run(tutorial.next("device replace")))
-	tutorial.shows("tutorial-copies", second.repeat(tutorial.next("key show"), `version 1 +enabled, on (node-\d, )*node-3`))
+	tutorial.showsSettled("tutorial-copies", second, tutorial.next("key show"), `version 1 +enabled, on (node-\d, )*node-3`)
 
 	dev.interrupt().result()
 	tutorial.shows("tutorial-compare", second.run(tutorial.next("cmp")))

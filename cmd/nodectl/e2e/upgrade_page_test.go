@@ -28,10 +28,10 @@ func TestReleasedNodesFollowTheUpgradePage(t *testing.T) {
 
 	d.narrow = true
 	alice.run(guide.next("ceremony list"))
-	guide.shows("upgrade-before", alice.repeat(guide.next("cluster status"), healthy))
+	guide.showsSettled("upgrade-before", alice, guide.next("cluster status"), healthy)
 	guide.next("apt install")
 	restartNodes("" /* this build */)
-	guide.shows("upgrade-enable", alice.repeat(guide.next("cluster upgrade"), "nothing to do"))
-	guide.shows("upgrade-after", alice.repeat(guide.next("cluster status"), healthy))
+	guide.showsSettled("upgrade-enable", alice, guide.next("cluster upgrade"), "nothing to do")
+	guide.showsSettled("upgrade-after", alice, guide.next("cluster status"), healthy)
 	guide.end()
 }
