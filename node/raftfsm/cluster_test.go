@@ -119,13 +119,15 @@ func (s *server) backup() *bytes.Buffer {
 	return &backup
 }
 
+// rotateAndRewrap rotates the key and calls Rewrap. It also waits for the leader's automatic rewrap, which runs
+// concurrently and could otherwise store the data key again in the middle of the test.
 func (s *server) rotateAndRewrap() {
 	s.t.Helper()
-	_, err := s.node.RotateKey(s.t.Context(), "rows", node.RequestID{})
-	must(s.t, err)
+	s.rotate()
 	if count, err := s.Rewrap(s.t.Context()); count != 1 || err != nil {
 		s.t.Fatalf("rewrapped %d data keys: %v", count, err)
 	}
+	virtualtime.Sleep(200 * time.Millisecond)
 }
 
 func (s *server) transferTo(other *server) {
