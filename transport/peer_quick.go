@@ -92,6 +92,12 @@ func exchangeFrames(ctx context.Context, conn *tls.Conn, request []byte, timeout
 // serveQuickCalls serves the requests of the member from, one at a time, until conn fails or is closed.
 func (p *Peers) serveQuickCalls(conn *tls.Conn, from Fingerprint) {
 	defer conn.NetConn().Close()
+	// As in net/http, a handler's panic only closes the connection, so that no member's request can crash this node.
+	defer func() {
+		if value := recover(); value != nil {
+			p.server.config.Logger.Error("panic in the handler of a peer request", "peer", from.String(), "panic", value)
+		}
+	}()
 	for {
 		request, err := readFrame(conn, maxQuickFrameSize)
 		if err != nil {

@@ -150,3 +150,16 @@ func TestQuickCallChecksMembershipOnAnOpenConnection(t *testing.T) {
 		}
 	})
 }
+
+func TestQuickCallSurvivesAHandlerThatPanics(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r := newQuickRig(t)
+		r.nodes[1].Peers().Handle("panic", func(context.Context, transport.Fingerprint, []byte) ([]byte, error) {
+			panic("a bug in the handler")
+		})
+		if _, err := r.nodes[0].Peers().CallQuick(t.Context(), r.peer(1), "panic", nil); err == nil {
+			t.Error("the call succeeded")
+		}
+		wantQuickCall(r, "next", "http2")
+	})
+}
