@@ -91,13 +91,20 @@ func (w *world) restore() {
 	for _, name := range slices.Sorted(maps.Keys(w.clients)) {
 		// repair-logs.md: "Clients that were removed after the backup stay removed, and the plan names them."
 		// One of an earlier incarnation may instead have been lost in a restore.
-		named := strings.Contains(notes, "client "+name+" was removed") ||
-			strings.Contains(notes, "client "+name+" has access, but was removed")
-		rights.require(!named || present[name] == nil, "the plan calls %s removed: %q", name, plan.Notes)
-		keysStop.require(named || present[name] != nil || b.state().Incarnation() != incarnation,
+		staysRemoved := strings.Contains(notes, "client "+name+" was removed")
+		warned := strings.Contains(notes, "client "+name+" has access, but was removed")
+		if present[name] != nil {
+			// The nodes' backups still record a removal that an earlier restore has undone.
+			isFalseWarning := warned && !slices.Contains(w.clientsBack, name)
+			rights.require(!staysRemoved && !isFalseWarning, "the plan calls %s removed: %q", name, plan.Notes)
+			continue
+		}
+		keysStop.require(staysRemoved || warned || b.state().Incarnation() != incarnation,
 			"the plan does not name the removed client %s: %q", name, plan.Notes)
-		if named && !w.hosted && !slices.Contains(exempt, name) {
+		if staysRemoved {
 			delete(w.clients, name)
+		} else {
+			w.clientsBack = append(w.clientsBack, name)
 		}
 	}
 	for _, t := range w.thefts {
