@@ -17,7 +17,7 @@ func TestTutorial(t *testing.T) {
 
 	dev := first.start(tutorial.next("nodectl dev")).await(regexp.MustCompile(`(?s)\nready\n.*Ctrl-C to stop\n`))
 	tutorial.shows("tutorial-dev", dev.output)
-	tutorial.shows("tutorial-devices", second.run(tutorial.next("./env")))
+	tutorial.showsSettled("tutorial-devices", second, tutorial.next("./env"), `node-3`)
 	tutorial.shows("tutorial-key", second.run(tutorial.next("key create")))
 	second.run(tutorial.next("rm node-3/device"))
 	tutorial.shows("tutorial-meanwhile", second.run(tutorial.next("key sign")))
