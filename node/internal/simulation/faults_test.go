@@ -250,7 +250,7 @@ func (w *world) revokeWithoutSinks() {
 	w.expectLateRecord(c, api.KeyDisable, began)
 	w.once(c, [16]byte{}, api.ClientRemove, api.ClientRemoveRequest{Client: "app"}, nil)
 	v.state = api.VersionDisabled
-	delete(w.clients, "app")
+	w.recordRemoval("app")
 	var list api.Clients
 	w.ask(c, api.ClientList, nil, &list)
 	operatorsDo.require(len(those(list.Clients, func(c api.Client) bool { return c.Role != api.Approver })) == len(w.clients), "app is not removed")

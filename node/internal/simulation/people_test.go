@@ -88,7 +88,12 @@ func (w *world) addClient(c caller, name string) {
 func (w *world) removeClient(c caller, name string) {
 	w.say("%v removes the client %s", c, name)
 	w.ask(c, api.ClientRemove, api.ClientRemoveRequest{Client: name}, nil)
-	delete(w.clients, name)
+	w.recordRemoval(name)
+}
+
+func (w *world) recordRemoval(client string) {
+	delete(w.clients, client)
+	w.removedClients = append(w.removedClients, client)
 }
 
 // limited returns the refusal that a caller's limits may cause. A node without a majority keeps to

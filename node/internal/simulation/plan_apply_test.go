@@ -205,7 +205,7 @@ func (f *appliedFile) observeClient(w *world, now *operator.Rights) {
 	switch before := w.clients[name]; {
 	case now == nil:
 		plansEnd.require(before == nil || f.rights == nil, "%s is removed", name)
-		delete(w.clients, name)
+		w.recordRemoval(name)
 	case now.Equal(f.rights):
 		w.clients[name] = &limits{count: 2 * len(now.Limits)}
 	case before != nil && !before.any() && f.rights != nil && len(f.rights.Limits) > 0 && len(now.Limits) > 0:

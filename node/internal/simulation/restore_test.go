@@ -94,8 +94,8 @@ func (w *world) restore() {
 		staysRemoved := strings.Contains(notes, "client "+name+" was removed")
 		warned := strings.Contains(notes, "client "+name+" has access, but was removed")
 		if present[name] != nil {
-			// The nodes' backups still record a removal that an earlier restore has undone.
-			isFalseWarning := warned && !slices.Contains(w.clientsBack, name)
+			// A node's backup can still record the removal of a client that has since been added again or restored.
+			isFalseWarning := warned && !slices.Contains(w.removedClients, name)
 			rights.require(!staysRemoved && !isFalseWarning, "the plan calls %s removed: %q", name, plan.Notes)
 			continue
 		}
@@ -103,8 +103,6 @@ func (w *world) restore() {
 			"the plan does not name the removed client %s: %q", name, plan.Notes)
 		if staysRemoved {
 			delete(w.clients, name)
-		} else {
-			w.clientsBack = append(w.clientsBack, name)
 		}
 	}
 	for _, t := range w.thefts {

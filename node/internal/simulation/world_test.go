@@ -119,8 +119,8 @@ type world struct {
 	escrowOf string // the check value of its DKEK
 	// aside are versions that a restore took out, and that a device of a member still has.
 	aside map[ref]*version
-	// clientsBack are the names of the clients whose removal a restore has undone.
-	clientsBack []string
+	// removedClients are the names of the clients that were ever removed. A restore does not reset the list.
+	removedClients []string
 
 	faulty    bool      // something is cut, stopped or failing, so that requests may fail
 	outage    bool      // since the last settle, members may have failed to answer
