@@ -87,8 +87,7 @@ func (w *world) askRemoval(c caller, m *member, acceptLoss bool) (refusal *api.E
 }
 
 // removeServer takes a member's server out of the host's log. If its custodian has to stay, the server is added again,
-// and the step ends. embedding.md: "It is not removed automatically while its share may be needed, because
-// too few other holders answer. Bring back the server of a holder."
+// and the step ends. The custodian stays while its share, its device or its quarantined keys may be needed.
 func (w *world) removeServer(c caller, m *member) {
 	change := func(do func(*raft.Raft) raft.IndexFuture) {
 		allEnds.eventually(func() string {
@@ -108,7 +107,10 @@ func (w *world) removeServer(c caller, m *member) {
 	refusalsDue.eventually(func() string {
 		view := c.at.View()
 		spare, _ := w.spareShares(view, m)
-		if _, stays = m.rowIn(view); !stays || (time.Since(began) > 40*time.Second && (spare < 0 || w.hasQuarantine(m))) {
+		if _, stays = m.rowIn(view); !stays {
+			return ""
+		}
+		if time.Since(began) > 40*time.Second && (spare < 0 || w.hasQuarantine(m) || w.mayHaveLastDevice(m, view)) {
 			return ""
 		}
 		return fmt.Sprintf("%v is still a member", m)
@@ -120,6 +122,15 @@ func (w *world) removeServer(c caller, m *member) {
 		time.Sleep(5 * time.Second)
 	}
 	need(!stays)
+}
+
+// mayHaveLastDevice reports whether the device of m can hold a key version that is not known to work at any other member.
+// Nodes assume that the device of an absent member works.
+func (w *world) mayHaveLastDevice(m *member, view *fsm.View) bool {
+	return slices.ContainsFunc(liveVersions(view), func(v storedVersion) bool {
+		worksElsewhere := func(other *member) bool { return other != m && w.isKnownToWorkAt(other, v, view) }
+		return m.has.device.canHold(v) && !slices.ContainsFunc(w.members, worksElsewhere)
+	})
 }
 
 // rowIn returns what a state has about a member, which need not run.
