@@ -126,8 +126,7 @@ func (e *examination) deviceProblem(name string, d api.DeviceDetails) (what, fix
 	case d.State == "gone":
 		return device + " is gone" + why,
 			"reconnect the device, or run nodectl device doctor on that node; " +
-				"if the device is dead, insert a blank one and run " +
-				replace
+				"if the device is dead, prepare a blank one (docs/repair/repair-device.md), then run " + replace
 	case d.State == "locked":
 		return device + " is locked" + why, "on that node: " + atSocket + "device enter pin"
 	case e.bestStatus.DKEK.KCV == "": // there is no DKEK yet, which nodectl dkek create fixes

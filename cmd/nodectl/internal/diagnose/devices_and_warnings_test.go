@@ -16,6 +16,10 @@ func TestDeviceWithReadOnlyStorage(t *testing.T) {
 		if strings.Contains(fix, "device replace") != replace || strings.Contains(what, "is gone") != replace || !strings.Contains(what, why) {
 			t.Errorf("%s: %s: %s", why, what, fix)
 		}
+		// A node does not use a new card until the card is enrolled, which the page describes.
+		if strings.Contains(fix, "docs/repair/repair-device.md") != replace {
+			t.Errorf("%s: fix %q; want a link to the page on replacing a device: %t", why, fix, replace)
+		}
 	}
 }
 

@@ -217,8 +217,9 @@ func (s DeviceSummary) CheckSOPINTries() Finding {
 	case s.SOTries < 0:
 		f.Verdict, f.What = VerdictUnchecked, "not reported by the device"
 	case s.SOTries == 0:
-		f.Verdict, f.What, f.Fix = VerdictBroken, "the SO-PIN is permanently blocked",
-			"connect a blank device, then run nodectl device replace --node NODE --reason TEXT --wait"
+		f.Verdict, f.What = VerdictBroken, "the SO-PIN is permanently blocked"
+		f.Fix = "prepare a blank device (docs/repair/repair-device.md), " +
+			"then run nodectl device replace --node NODE --reason TEXT --wait"
 	case s.SOTries <= fewTries:
 		f.Verdict, f.Fix = VerdictWarning, "find the correct SO-PIN before you try again, or plan to replace the device"
 	}

@@ -42,8 +42,8 @@ var deviceHints = []struct {
 		"query the node over its socket (nodectl device info), or stop it first (systemctl stop keycustodian)"},
 	{hsm.ErrDefaultPIN, "choose another PIN; if the device still has the default, change it first: " +
 		"nodectl device pin change --device URI (with --so for the SO-PIN)"},
-	{hsm.ErrSOPINBlocked, "replace the device: " +
-		"connect a blank one, then run nodectl device replace --node NODE --reason TEXT --wait"},
+	{hsm.ErrSOPINBlocked, "replace the device: prepare a blank one (docs/repair/repair-device.md), " +
+		"then run nodectl device replace --node NODE --reason TEXT --wait"},
 	{hsm.ErrPINBlocked, "set a new PIN with the SO-PIN: nodectl device pin unblock --device URI"},
 	{hsm.ErrBadPINFormat, "use a PIN in the format that the device requires; nothing was sent to the device"},
 	{hsm.ErrFewTries, "log in with the correct PIN first, which resets the retry counter"},
