@@ -372,3 +372,23 @@ func TestReadersOfThisMachine(t *testing.T) {
 }
 
 func readersWithout(context.Context) ([]localdevice.Reader, error) { return nil, drivers.ErrNoHardware }
+
+// A node does not use a new card until the card is enrolled, so advice to replace a device must link to the page
+// that describes the enrolment.
+func TestFindingsForTheSOPINsTries(t *testing.T) {
+	for _, tt := range []struct {
+		tries   int
+		verdict localdevice.Verdict
+		fix     string // a part of the finding's fix
+	}{
+		{-1, localdevice.VerdictUnchecked, ""},
+		{0, localdevice.VerdictBroken, "docs/repair/repair-device.md"},
+		{5, localdevice.VerdictWarning, "find the correct SO-PIN"},
+		{6, localdevice.VerdictOK, ""},
+	} {
+		f := localdevice.DeviceSummary{SOTries: tt.tries}.CheckSOPINTries()
+		if f.Verdict != tt.verdict || !strings.Contains(f.Fix, tt.fix) {
+			t.Errorf("%d tries left: got %+v; want the verdict %s, and a fix with %q", tt.tries, f, tt.verdict, tt.fix)
+		}
+	}
+}
