@@ -35,6 +35,19 @@ FAIL
 	}
 }
 
+// A trial with KEYS and ROWS records only the large run, in a directory that may have no main run.
+func TestTheLargeRunAloneIsRendered(t *testing.T) {
+	pages, err := render(checkout, fstest.MapFS{resultsFile("large"): {Data: []byte(`
+BenchmarkSize/fill-2 1 1000000 keys 899 keys/s
+`)}})
+	if want := "| keys | 1,000,000 |\n"; !strings.Contains(pages["docs/design/performance.md"], want) {
+		t.Errorf("the page does not contain %q: %v", want, err)
+	}
+	if pages, err := render(checkout, fstest.MapFS{}); pages != nil || err == nil {
+		t.Errorf("without any run, got %d pages and error %v", len(pages), err)
+	}
+}
+
 func TestPagesListExactlyTheSlowerRows(t *testing.T) {
 	pages, _ := render(checkout, fstest.MapFS{resultsFile("main"): {Data: []byte(`
 BenchmarkTransit/read=1-2 1 0.7 this/openbao

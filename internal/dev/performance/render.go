@@ -25,8 +25,8 @@ const beginMarker, endMarker = "<!-- make performance writes from here -->\n", "
 
 // report is what the templates see.
 type report struct {
-	run        // the main one
-	Runs []run // that, and the large one if there is one
+	run        // the first of Runs
+	Runs []run // the main run and then the large run; a trial may have only one of them
 }
 
 // render returns the text of each page. If results are missing, it returns the pages and an error.
@@ -34,13 +34,16 @@ func render(checkout, results fs.FS) (pages map[string]string, missingErr error)
 	var r report
 	for _, name := range []string{"main", "large"} {
 		text, err := fs.ReadFile(results, resultsFile(name))
-		if err != nil && !errors.Is(err, fs.ErrNotExist) {
-			return nil, err
-		} else if err == nil {
-			r.Runs = append(r.Runs, parse(string(text)))
-		} else if name == "main" {
-			return nil, fmt.Errorf("the pages need the main run of make performance: %w", err)
+		if errors.Is(err, fs.ErrNotExist) {
+			continue
 		}
+		if err != nil {
+			return nil, err
+		}
+		r.Runs = append(r.Runs, parse(string(text)))
+	}
+	if len(r.Runs) == 0 {
+		return nil, errors.New("no results are recorded: run make performance")
 	}
 	r.run, pages = r.Runs[0], map[string]string{}
 	all := template.Must(template.New("").Option("missingkey=zero").ParseFS(templates, "templates/*"))
