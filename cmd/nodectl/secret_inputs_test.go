@@ -60,26 +60,12 @@ var secretForms = map[string][]string{
 	"content": {"SECRET", "seal-source: SECRET", "name: a\nSECRET", "seal-source: [SECRET]", "{seal-source: SECRET}"},
 }
 
-// Every flag, argument, setting and variable is classified in inputsFile. Each one that names a secret
-// gets secrets in place of their paths, and the output must not repeat them.
-func TestNoInputRepeatsASecret(t *testing.T) {
-	testtier.Long(t)
-	content, err := os.ReadFile(inputsFile)
-	if err != nil {
-		t.Fatal(err)
-	}
+// Every flag, argument, setting and variable is classified in inputsFile.
+func TestEveryInputIsClassified(t *testing.T) {
 	inputs, classified := allInputs(t), map[string]bool{}
-	m := newInputMachine(t)
-	for line := range strings.Lines(string(content)) {
-		if line = strings.TrimSpace(line); line == "" || line[0] == '#' {
-			continue
-		}
-		row := strings.Split(line, " | ")
+	for _, row := range readInputRows(t) {
 		if classified[row[0]] = true; !inputs[row[0]] {
 			t.Errorf("%s has %q, which is no input", inputsFile, row[0])
-		}
-		if len(row) > 1 {
-			m.misplace(t, row[0], row[1], row[2])
 		}
 	}
 	for _, input := range slices.Sorted(maps.Keys(inputs)) {
@@ -87,6 +73,32 @@ func TestNoInputRepeatsASecret(t *testing.T) {
 			t.Errorf("say in %s whether this names a secret: %s", inputsFile, input)
 		}
 	}
+}
+
+// Each input that names a secret gets secrets in place of their paths, and the output must not repeat them.
+func TestNoInputRepeatsASecret(t *testing.T) {
+	testtier.Long(t)
+	rows := readInputRows(t)
+	m := newInputMachine(t)
+	for _, row := range rows {
+		if len(row) > 1 {
+			m.misplace(t, row[0], row[1], row[2])
+		}
+	}
+}
+
+// readInputRows returns the rows of inputsFile, split into columns.
+func readInputRows(t *testing.T) (rows [][]string) {
+	content, err := os.ReadFile(inputsFile)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for line := range strings.Lines(string(content)) {
+		if line = strings.TrimSpace(line); line != "" && line[0] != '#' {
+			rows = append(rows, strings.Split(line, " | "))
+		}
+	}
+	return rows
 }
 
 // allInputs returns the flags that take text, the commands that take arguments, and the variables that the
