@@ -33,8 +33,13 @@ func TestGoldenCommands(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+		if golden[name] == nil {
+			t.Errorf("%s is a new kind: append these bytes to testdata/commands.golden under \"# %[1]s\", "+
+				"and annotate each field:\n%x", name, encoded)
+			continue
+		}
 		if !bytes.Equal(encoded, golden[name]) {
-			t.Errorf("%s encodes to\n%x, golden is\n%x", name, encoded, golden[name])
+			t.Errorf("%s: %s\nIt encodes to\n%x, golden is\n%x", name, encodingChanged, encoded, golden[name])
 			continue
 		}
 		if got, err := fsm.Decode(golden[name]); err != nil || !reflect.DeepEqual(got, want) {
@@ -46,7 +51,11 @@ func TestGoldenCommands(t *testing.T) {
 	}
 }
 
-// laterFields are left out by fill. Without these, the commands are as released.
+const encodingChanged = "the encoding has changed. Never edit the golden bytes of a released type. " +
+	`If you added a field, tag it omitempty and add "Type.Field" to laterFields: see fsm/RECIPES.md.`
+
+// laterFields are the fields that were added to a type after its release. fill leaves them zero, so the golden bytes
+// prove that a command without them still encodes as released. A name without a type matches that field of every type.
 var laterFields = []string{
 	"RequireAudit", "EndsRequireAudit",
 	"Rebuilding", "EndsRebuild", "RebuiltFrom",
@@ -158,7 +167,7 @@ func TestGoldenStatements(t *testing.T) {
 			t.Fatal(err)
 		}
 		if got := append(signed.Statement, signed.Signature...); !bytes.Equal(got, golden[name]) {
-			t.Errorf("%s encodes to\n%x, golden is\n%x", name, got, golden[name])
+			t.Errorf("%s: %s\nIt encodes to\n%x, golden is\n%x", name, encodingChanged, got, golden[name])
 		}
 		if err := fsm.VerifyMessage(newPerson("golden").public, domains[i], signed.Statement, signed.Signature); err != nil {
 			t.Errorf("%s: %v", name, err)
