@@ -16,7 +16,7 @@ import (
 
 var update = flag.Bool("update", false, "write the table in docs/reference/devices.md again")
 
-const updateCommand = "KEYCUSTODIAN_TESTS=all go test -tags pkcs11 ./hsm -run TestDevicesTable -update"
+const updateCommand = "make generate TEST=TestDevicesTableWithTokens"
 
 const (
 	devicesFile = "../docs/reference/devices.md"

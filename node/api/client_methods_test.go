@@ -12,7 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-const generatedHeader = `// Code generated from node/api/routes*.go by "go test ./node/api -update". DO NOT EDIT.
+const generatedHeader = `// Code generated from node/api/routes*.go by "make generate". DO NOT EDIT.
 
 package client
 
@@ -57,14 +57,7 @@ func TestClientMethodsAreGenerated(t *testing.T) {
 			source += "\n" + methodComment(names[r.Name], r) + methodSource(names[r.Name], r)
 		}
 	}
-	if *testpage.Update {
-		if err := os.WriteFile("../client/routes_gen.go", []byte(source), 0o644); err != nil {
-			t.Fatal(err)
-		}
-	}
-	if stored, _ := os.ReadFile("../client/routes_gen.go"); string(stored) != source {
-		t.Error("node/client/routes_gen.go is out of date: run go test ./node/api -update")
-	}
+	testpage.CheckFile(t, "../client/routes_gen.go", []byte(source))
 }
 
 func methodComment(name string, r api.Route) string {

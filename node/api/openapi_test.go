@@ -20,14 +20,9 @@ import (
 // The document is exactly what the routes and the types make.
 func TestDocumentEqualsRoutes(t *testing.T) {
 	want := generate(t)
-	if *testpage.Update {
-		if err := os.WriteFile("openapi.json", want, 0o644); err != nil {
-			t.Fatal(err)
-		}
-		return
-	}
-	if !bytes.Equal(api.Document(), want) {
-		t.Error("openapi.json is out of date: run go test ./node/api -update")
+	testpage.CheckFile(t, "openapi.json", want)
+	if !*testpage.Update && !t.Failed() && !bytes.Equal(api.Document(), want) {
+		t.Error("Document does not return openapi.json")
 	}
 }
 

@@ -1,4 +1,4 @@
-// Code generated from node/api/routes*.go by "go test ./node/api -update". DO NOT EDIT.
+// Code generated from node/api/routes*.go by "make generate". DO NOT EDIT.
 
 package client
 

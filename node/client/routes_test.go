@@ -114,7 +114,7 @@ func checkMethod(t *testing.T, name string, route api.Route) {
 	}, "unix:"+t.TempDir()+"/socket")
 	method := reflect.ValueOf(c).MethodByName(name)
 	if !method.IsValid() {
-		t.Fatalf("Client lacks %s: run go test ./node/api -update, or write it if the route has no Response", name)
+		t.Fatalf("Client lacks %s: run make generate, or write it if the route has no Response", name)
 	}
 	out := method.Call(in)
 	if len(out) == 2 {

@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/internal/dev/testpage"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 // outputMarker matches one of these comments, and the text fence below it:
@@ -77,10 +78,13 @@ func (p *page) shows(name, output string, varying ...string) {
 	shown := p.content[fence.start:fence.end]
 	if shownKey, key := comparisonKey(shown, varying), comparisonKey(text, varying); shownKey != key {
 		test, _, _ := strings.Cut(p.t.Name(), "/")
+		command := "make generate TEST=" + test
+		if os.Getenv(testtier.Variable) == testtier.BeforeRelease { // a lower tier may skip this test
+			command += " " + testtier.Variable + "=" + testtier.BeforeRelease
+		}
 		// The summary of a failed run has only the first line of an error, so that line names the difference.
-		p.t.Errorf("%s, output %s is stale: %s. The page shows\n%s\nbut the output is\n%s\n"+
-			"run KEYCUSTODIAN_TESTS=all go test ./cmd/nodectl/e2e -run '^%s$' -update",
-			p.name, name, firstDifference(key, shownKey), shown, text, test)
+		p.t.Errorf("%s, output %s is stale: %s. The page shows\n%s\nbut the output is\n%s\nrun %s",
+			p.name, name, firstDifference(key, shownKey), shown, text, command)
 	}
 }
 

@@ -89,7 +89,7 @@ func TestPagesHaveTheRecordedFigures(t *testing.T) {
 	}
 	for page, want := range pages {
 		if got, err := fs.ReadFile(checkout, page); err != nil || string(got) != want {
-			t.Errorf("%s differs from the results: edit its template, and go run ./internal/dev/performance", page)
+			t.Errorf("%s differs from the results: edit its template, and run make generate", page)
 		}
 	}
 }

@@ -26,6 +26,7 @@ var published = []string{
 }
 
 func TestAPIIsAsNoted(t *testing.T) {
+	testpage.RequireListed(t)
 	t.Chdir(root)
 	const file = "testdata/api.txt"
 	now := exported(t)
@@ -53,8 +54,7 @@ func TestAPIIsAsNoted(t *testing.T) {
 	}
 	if t.Failed() {
 		t.Error("If a released name has changed, describe what breaks and what to use instead in\n" +
-			"docs/reference/older-releases.md#corrections-to-compatibility. To record an intended change, run:\n" +
-			"go test -run TestAPIIsAsNoted ./internal/dev/repotest -update")
+			"docs/reference/older-releases.md#corrections-to-compatibility. To record an intended change, run make generate")
 	}
 }
 

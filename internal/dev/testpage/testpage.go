@@ -1,19 +1,21 @@
-// Package testpage checks that the generated sections of the manual match the code. Only tests import it.
+// Package testpage checks that generated files, and the generated sections of the manual, match the code. Only tests
+// import it. "make generate" runs those tests with -update, which makes them write the files.
 //
 // Within a page, each generated section is enclosed by two marker comments:
 //
 //	<!-- settings: begin -->
 //	<!-- settings: end -->
 //
-// A test in the documented package generates the section and passes it to [Check].
+// A test in the documented package generates the section and passes it to [Check]. [CheckFile] is for a whole file.
 package testpage
 
 import (
+	"bytes"
 	"flag"
-	"fmt"
 	"os"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 )
@@ -21,18 +23,21 @@ import (
 // Update is the flag -update of the tests that import this package.
 var Update = flag.Bool("update", false, "write the generated files again")
 
+// command rewrites the generated files, by running script.
+const command, script = "make generate", "internal/dev/generate.sh"
+
 // Check compares a part of a page in docs/reference with want, or writes it with -update. The first lines of the
 // page must name the command that does that.
 func Check(t *testing.T, page, part, want string) {
 	t.Helper()
-	root, pkg := locatePackage(t)
+	RequireListed(t)
+	root, _ := locatePackage(t)
 	page = "docs/reference/" + page
 	path := filepath.Join(root, page)
 	content, err := os.ReadFile(path)
 	if err != nil {
 		t.Fatal(err)
 	}
-	command := fmt.Sprintf("go test ./%s -run %s -update", pkg, t.Name())
 	if head, _, _ := strings.Cut(string(content), "\n# "); !strings.Contains(head, command) {
 		t.Errorf("%s needs a comment above its title with: %s", page, command)
 	}
@@ -51,6 +56,41 @@ func Check(t *testing.T, page, part, want string) {
 	default:
 		t.Errorf("the part %q of %s is out of date: run %s", part, page, command)
 	}
+}
+
+// CheckFile compares the file at path with want, or writes it with -update.
+func CheckFile(t *testing.T, path string, want []byte) {
+	t.Helper()
+	RequireListed(t)
+	have, err := os.ReadFile(path)
+	switch {
+	case err == nil && bytes.Equal(have, want):
+	case *Update:
+		if err := os.WriteFile(path, want, 0o644); err != nil {
+			t.Fatal(err)
+		}
+	default:
+		t.Errorf("%s is out of date: run %s", path, command)
+	}
+}
+
+// RequireListed fails the test unless "make generate" runs it. [Check] and [CheckFile] call it. A test that writes a
+// file itself must call it before changing the working directory.
+func RequireListed(t *testing.T) {
+	t.Helper()
+	root, pkg := locatePackage(t)
+	content, err := os.ReadFile(filepath.Join(root, script))
+	if err != nil {
+		t.Fatal(err)
+	}
+	test, _, _ := strings.Cut(t.Name(), "/")
+	for line := range strings.Lines(string(content)) {
+		tests, ok := strings.CutPrefix(line, "update ./"+pkg+" ")
+		if ok && slices.Contains(strings.Fields(tests), test) {
+			return
+		}
+	}
+	t.Errorf("%s does not run this test: add to %s: update ./%s %s", command, script, pkg, test)
 }
 
 // locatePackage returns the root of the module, and the path from there to the package under test.
