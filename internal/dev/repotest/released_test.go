@@ -52,9 +52,22 @@ func TestReleasedProgramsRun(t *testing.T) {
 	}
 	for _, folder := range programs {
 		dependOn(folder)
-		if out, err := exec.Command("go", "run", "./"+folder).CombinedOutput(); err != nil {
+		// The directory is outside this module. Given the files instead, go run compiles them with this module.
+		files, err := filepath.Glob(folder + "/*.go")
+		if err != nil {
+			t.Fatal(err)
+		}
+		if out, err := exec.Command("go", append([]string{"run"}, files...)...).CombinedOutput(); err != nil {
 			t.Errorf("%s: %v\n%s", folder, err, out)
 		}
+	}
+}
+
+// Go omits a directory that has a go.mod from the module's zip, which every program that imports a package downloads.
+func TestSamplesAreOutsideTheModule(t *testing.T) {
+	t.Chdir(root)
+	if info, err := os.Lstat("testdata/released/go.mod"); err != nil || !info.Mode().IsRegular() {
+		t.Errorf("testdata/released/go.mod must be a regular file, or the module's zip includes the samples: %v", err)
 	}
 }
 
