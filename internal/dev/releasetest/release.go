@@ -30,7 +30,7 @@ type Release struct {
 // all lists the releases, the oldest first.
 var all = []Release{
 	{"0.1.0", "71ddf92", 10}, {"0.2.0", "62f5b3d", 10}, {"0.3.0", "1ba50a7", 10}, {"0.4.0", "8ce9ebc", 11},
-	{"0.5.0", "1a1e1fe", 12}, {"0.6.0", "76754b5", 13},
+	{"0.5.0", "1a1e1fe", 12}, {"0.6.0", "76754b5", 13}, {"0.7.0", "82e449c", 13},
 }
 
 // Newest returns the newest release.
@@ -131,7 +131,17 @@ func build(t testing.TB, source, program, what string) {
 	info, ok := debug.ReadBuildInfo()
 	trim := ok && slices.Contains(info.Settings, debug.BuildSetting{Key: "-trimpath", Value: "true"})
 	run(t, source, "go", "build", "-buildvcs=false", "-trimpath="+strconv.FormatBool(trim), "-ldflags=-s -w",
-		"-o", program, what)
+		"-modfile="+moduleFile(source), "-o", program, what)
+}
+
+// moduleFile returns the module file for a build in source: from release 0.4.0 on, the one with the dependencies that
+// the release ships. It must be passed explicitly, because GOFLAGS may name a module file of this checkout.
+func moduleFile(source string) string {
+	const newest = "internal/dev/newest/newest.mod"
+	if _, err := os.Stat(filepath.Join(source, newest)); err == nil {
+		return newest
+	}
+	return "go.mod"
 }
 
 func run(t testing.TB, dir, program string, args ...string) string {

@@ -73,6 +73,7 @@ func write(folder string) (err error) {
 		{"attested.tar.gz", (*generator).attested, "hsm/applet/testroot.go"},
 		{"fenced.tar.gz", (*generator).fenced, "cmd/nodectl/internal/fetchcmd"},
 		{"applying.tar.gz", (*generator).applying, "cmd/nodectl/internal/fetchcmd"},
+		{"undone.tar.gz", (*generator).undone, "internal/caller/trust/recovery.go"},
 		{"files/unsigned.backup", (*generator).unsignedBackup, "fsm/backup_unsigned.go"},
 		{"files/known-removals", (*generator).knownRemovals, "node/internal/recovery/member_removals.go"},
 	}

@@ -24,6 +24,8 @@ var (
 	fencedScript string
 	//go:embed applying.sh
 	applyingScript string
+	//go:embed undone.sh
+	undoneScript string
 )
 
 // planned makes a small cluster by plans, with tokens and logins. Its last plan is interrupted during a rekey.
@@ -39,6 +41,18 @@ func (m *generator) fenced() { m.recordCluster("fenced", fencedScript) }
 
 // applying creates a cluster with a fetcher's directory. Its last plan, an apply, is interrupted.
 func (m *generator) applying() { m.recordCluster("applying", applyingScript) }
+
+// undone creates a cluster with two fetchers, in which a recovery has undone a change of the operators. It also saves
+// the file in which a KMS plugin has recorded the version of one key.
+func (m *generator) undone() {
+	m.recordCluster("undone", undoneScript)
+	states, err := filepath.Glob(filepath.Join(m.work, "undone/agent/kms.json.*"))
+	check(err)
+	if len(states) != 1 {
+		panic(fmt.Errorf("the KMS plugin wrote the state files %q, want one", states))
+	}
+	m.writeFile("files/"+filepath.Base(states[0]), awaitFile(states[0]))
+}
 
 // recordCluster sets up a cluster, runs a script against it, and writes its directory to NAME.tar.gz.
 func (m *generator) recordCluster(name, script string) {

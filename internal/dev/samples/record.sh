@@ -23,6 +23,10 @@ done
 cp -n "$source/node/api/openapi.json" "$into/"
 cp -n "$source/fsm/testdata/commands.golden" "$into/files/"
 cd "$source"
-export GOFLAGS="${GOFLAGS:-} -trimpath" # packages that were compiled in another folder can be reused
-[ -e "$into/commands.txt" ] || go test -run '^TestReleasedCommandsAreThere$' ./cmd/nodectl -commands "$into/commands.txt"
+# The caller's GOFLAGS may name a module file of this checkout, so select the commit's own.
+modfile=$source/internal/dev/newest/newest.mod
+[ -e "$modfile" ] || modfile=$source/go.mod
+# With -trimpath, packages that were compiled in another folder can be reused.
+export GOFLAGS="${GOFLAGS:-} -trimpath -modfile=$modfile"
+[ -e "$into/commands.txt" ] || go test -vet=off -run '^TestReleasedCommandsAreThere$' ./cmd/nodectl -commands "$into/commands.txt"
 go run ./internal/dev/samples "$into"
