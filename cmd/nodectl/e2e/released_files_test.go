@@ -32,6 +32,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/keyfile"
 	"github.com/keycustodian/keycustodian/hsm/smartcard"
 	"github.com/keycustodian/keycustodian/internal/caller/callerkey"
+	"github.com/keycustodian/keycustodian/internal/dev/releasetest"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node"
@@ -178,6 +179,9 @@ func (r release) joinToken(t *testing.T, dir string) {
 }
 
 func (r release) lockedKey(t *testing.T, _ string) {
+	if filepath.Base(r.folder) != releasetest.Newest().Commit {
+		testtier.Long(t) // deriving the key from the passphrase takes a second for each release
+	}
 	path := filepath.Join(r.folder, "files", "locked")
 	a := &cli.App{
 		Streams: cli.Streams{Err: io.Discard}, Getenv: func(string) string { return "" },
