@@ -28,5 +28,6 @@ modfile=$source/internal/dev/newest/newest.mod
 [ -e "$modfile" ] || modfile=$source/go.mod
 # With -trimpath, packages that were compiled in another folder can be reused.
 export GOFLAGS="${GOFLAGS:-} -trimpath -modfile=$modfile"
-[ -e "$into/commands.txt" ] || go test -vet=off -run '^TestReleasedCommandsAreThere$' ./cmd/nodectl -commands "$into/commands.txt"
+[ -e "$into/commands.txt" ] ||
+	go test -vet=off -run '^TestReleasedCommandsAreThere$' ./cmd/nodectl -commands "$into/commands.txt"
 go run ./internal/dev/samples "$into"
