@@ -20,17 +20,17 @@ import (
 // key, and OpenSC then signs with it. sc-hsm-tool also loads a file that keyfile has written.
 func TestGenericCurvesWithOpenSC(t *testing.T) {
 	f, ctx := newFixture(t), t.Context()
-	dir := f.path("card")
+	dir := f.Path("card")
 	types := []hsm.KeyType{
 		hsm.ECDSAP192, hsm.ECDSABrainpoolP256r1, hsm.ECDSABrainpoolP384r1, hsm.ECDSABrainpoolP512r1, hsm.ECDSASecp256k1,
 	}
-	pull := f.plug(dir)
-	f.run("sc-hsm-tool", "--initialize", "--so-pin", soPIN, "--pin", pin, "--dkek-shares", "1", "--label", "estate")
-	dkek().With(func(p []byte) { f.run("opensc-tool", "-s", fmt.Sprintf("8052000020%x00", p)) })
+	pull := f.Plug(dir)
+	f.Run("sc-hsm-tool", "--initialize", "--so-pin", soPIN, "--pin", pin, "--dkek-shares", "1", "--label", "estate")
+	dkek().With(func(p []byte) { f.Run("opensc-tool", "-s", fmt.Sprintf("8052000020%x00", p)) })
 	for i, keyType := range types {
 		curve := keytypetest.OpenSSLName(keytype.ByName(keyType))
-		f.pkcs11("--keypairgen", "--key-type", "EC:"+curve, "--id", fmt.Sprint(50+i), "--label", curve)
-		f.run("sc-hsm-tool", "--wrap-key", f.path(string(keyType)), "--key-reference", fmt.Sprint(i+1), "--pin", pin)
+		f.PKCS11("--keypairgen", "--key-type", "EC:"+curve, "--id", fmt.Sprint(50+i), "--label", curve)
+		f.Run("sc-hsm-tool", "--wrap-key", f.Path(string(keyType)), "--key-reference", fmt.Sprint(i+1), "--pin", pin)
 	}
 	pull()
 
@@ -39,7 +39,7 @@ func TestGenericCurvesWithOpenSC(t *testing.T) {
 	objects, err := device.List(ctx)
 	must(t, err)
 	for i, keyType := range types {
-		content, err := os.ReadFile(f.path(string(keyType)))
+		content, err := os.ReadFile(f.Path(string(keyType)))
 		must(t, err)
 		key, err := keyfile.Read(content)
 		must(t, err)
@@ -54,22 +54,22 @@ func TestGenericCurvesWithOpenSC(t *testing.T) {
 			return device.Sign(ctx, slot, digest, hsm.SignOptions{Scheme: hsm.ECDSA, Hash: crypto.SHA256})
 		})
 		must(t, err)
-		must(t, os.WriteFile(f.path(string(keyType)), content, 0o600))
+		must(t, os.WriteFile(f.Path(string(keyType)), content, 0o600))
 	}
 	done()
 
-	defer f.plug(dir)()
+	defer f.Plug(dir)()
 	digest := sha256.Sum256(nil)
-	must(t, os.WriteFile(f.path("digest"), digest[:], 0o600))
+	must(t, os.WriteFile(f.Path("digest"), digest[:], 0o600))
 	for i, keyType := range types {
-		f.pkcs11("--sign", "--id", fmt.Sprintf("%02xab", i+1), "-m", "ECDSA", "--signature-format", "openssl",
-			"-i", f.path("digest"), "-o", f.path("signature"))
-		signature, err := os.ReadFile(f.path("signature"))
+		f.PKCS11("--sign", "--id", fmt.Sprintf("%02xab", i+1), "-m", "ECDSA", "--signature-format", "openssl",
+			"-i", f.Path("digest"), "-o", f.Path("signature"))
+		signature, err := os.ReadFile(f.Path("signature"))
 		must(t, err)
 		if !ecdsa.VerifyASN1(objects[i].Public.(*ecdsa.PublicKey), digest[:], signature) {
 			t.Errorf("%s: the signature of OpenSC is rejected", keyType)
 		}
-		f.has(f.run("sc-hsm-tool", "--unwrap-key", f.path(string(keyType)), "--key-reference", fmt.Sprint(i+11),
+		f.Want(f.Run("sc-hsm-tool", "--unwrap-key", f.Path(string(keyType)), "--key-reference", fmt.Sprint(i+11),
 			"--pin", pin), "successfully imported")
 	}
 }

@@ -20,7 +20,7 @@ import (
 
 // exported writes files of keys from a software device, one for each type.
 func (f *fixture) exported(types ...hsm.KeyType) map[hsm.KeyType]hsm.Object {
-	t, ctx := f.t, f.t.Context()
+	t, ctx := f.T, f.T.Context()
 	t.Helper()
 	device := soft.NewMemory(soft.Options{})
 	defer device.Close()
@@ -42,7 +42,7 @@ func (f *fixture) exported(types ...hsm.KeyType) map[hsm.KeyType]hsm.Object {
 		key := keyfile.Key{Blob: blob, Type: keyType, Public: made[keyType].Public, Label: "out/" + string(keyType)}
 		content, err := keyfile.Write(key, func(digest []byte) ([]byte, error) { return device.Sign(ctx, slot, digest, options) })
 		must(t, err)
-		must(t, os.WriteFile(f.path(string(keyType)), content, 0o600))
+		must(t, os.WriteFile(f.Path(string(keyType)), content, 0o600))
 	}
 	return made
 }
@@ -51,38 +51,38 @@ func (f *fixture) exported(types ...hsm.KeyType) map[hsm.KeyType]hsm.Object {
 // shows it with its label and public key, and openssl verifies its signatures.
 func TestOpenSCUnwrapsKeyFiles(t *testing.T) {
 	f := newFixture(t)
-	dir := f.path("card")
+	dir := f.Path("card")
 	types := []hsm.KeyType{hsm.RSA2048, hsm.ECDSAP256, hsm.ECDSAP384, hsm.ECDSAP521, hsm.AES128, hsm.AES256}
 	made := f.exported(types...)
-	pull := f.plug(dir)
-	f.run("sc-hsm-tool", "--initialize", "--so-pin", soPIN, "--pin", pin, "--dkek-shares", "1", "--label", "estate")
+	pull := f.Plug(dir)
+	f.Run("sc-hsm-tool", "--initialize", "--so-pin", soPIN, "--pin", pin, "--dkek-shares", "1", "--label", "estate")
 	share := dkek()
-	share.With(func(p []byte) { f.run("opensc-tool", "-s", fmt.Sprintf("8052000020%x00", p)) })
+	share.With(func(p []byte) { f.Run("opensc-tool", "-s", fmt.Sprintf("8052000020%x00", p)) })
 	share.Wipe()
 	for i, keyType := range types {
-		out := f.run("sc-hsm-tool", "--unwrap-key", f.path(string(keyType)), "--key-reference", fmt.Sprint(i+1), "--pin", pin)
-		f.has(out, "successfully imported")
+		out := f.Run("sc-hsm-tool", "--unwrap-key", f.Path(string(keyType)), "--key-reference", fmt.Sprint(i+1), "--pin", pin)
+		f.Want(out, "successfully imported")
 	}
-	dump := f.run("pkcs15-tool", "-D")
+	dump := f.Run("pkcs15-tool", "-D")
 	message := []byte("signed by a key that came out")
-	must(t, os.WriteFile(f.path("message"), message, 0o600))
+	must(t, os.WriteFile(f.Path("message"), message, 0o600))
 	for _, keyType := range types {
 		if keyType.Symmetric() {
 			continue // OpenSC 0.23 shows no AES keys of this card
 		}
 		label := "out/" + string(keyType)
-		f.has(dump, label)
+		f.Want(dump, label)
 		der, err := x509.MarshalPKIXPublicKey(made[keyType].Public)
 		must(t, err)
 		id := fmt.Sprintf("%x", sha256.Sum256(der))[:40]
-		f.has(dump, id)
-		must(t, os.WriteFile(f.path("public.pem"), pem.EncodeToMemory(&pem.Block{Type: "PUBLIC KEY", Bytes: der}), 0o600))
+		f.Want(dump, id)
+		must(t, os.WriteFile(f.Path("public.pem"), pem.EncodeToMemory(&pem.Block{Type: "PUBLIC KEY", Bytes: der}), 0o600))
 		args := []string{"-m", "ECDSA-SHA256", "--signature-format", "openssl"}
 		if keyType.Family() == hsm.FamilyRSA {
 			args = []string{"-m", "SHA256-RSA-PKCS"}
 		}
-		f.pkcs11(append([]string{"--sign", "--id", id, "-i", f.path("message"), "-o", f.path("signature")}, args...)...)
-		f.has(f.run("openssl", "dgst", "-sha256", "-verify", f.path("public.pem"), "-signature", f.path("signature"), f.path("message")), "Verified OK")
+		f.PKCS11(append([]string{"--sign", "--id", id, "-i", f.Path("message"), "-o", f.Path("signature")}, args...)...)
+		f.Want(f.Run("openssl", "dgst", "-sha256", "-verify", f.Path("public.pem"), "-signature", f.Path("signature"), f.Path("message")), "Verified OK")
 	}
 	pull()
 
@@ -107,15 +107,15 @@ func TestOpenSCUnwrapsKeyFiles(t *testing.T) {
 // sc-hsm-tool or this driver made the key.
 func TestKeyFilesOfSCHSMTool(t *testing.T) {
 	f := newFixture(t)
-	dir := f.path("card")
+	dir := f.Path("card")
 	made, _ := f.makeKeys(dir)
-	pull := f.plug(dir)
-	f.pkcs11("--keypairgen", "--key-type", "rsa:2048", "--id", "50", "--label", "their rsa")
-	f.pkcs11("--keypairgen", "--key-type", "EC:secp384r1", "--id", "60", "--label", "their ec")
+	pull := f.Plug(dir)
+	f.PKCS11("--keypairgen", "--key-type", "rsa:2048", "--id", "50", "--label", "their rsa")
+	f.PKCS11("--keypairgen", "--key-type", "EC:secp384r1", "--id", "60", "--label", "their ec")
 	files := map[hsm.Slot][]byte{}
 	for slot := hsm.Slot(1); slot <= 14; slot++ { // OpenSC uses the lowest free slots
-		file := f.path(fmt.Sprintf("wrapped-%d", slot))
-		if _, err := f.try("sc-hsm-tool", "--wrap-key", file, "--key-reference", fmt.Sprint(slot), "--pin", pin); err == nil {
+		file := f.Path(fmt.Sprintf("wrapped-%d", slot))
+		if _, err := f.Try("sc-hsm-tool", "--wrap-key", file, "--key-reference", fmt.Sprint(slot), "--pin", pin); err == nil {
 			content, err := os.ReadFile(file)
 			must(t, err)
 			files[slot] = content

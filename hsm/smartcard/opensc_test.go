@@ -3,7 +3,6 @@
 package smartcard_test
 
 import (
-	"context"
 	"crypto"
 	"crypto/ecdsa"
 	"crypto/rsa"
@@ -11,19 +10,14 @@ import (
 	"errors"
 	"fmt"
 	"os"
-	"os/exec"
-	"path/filepath"
 	"strings"
-	"sync"
 	"testing"
-	"time"
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/applet"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
-	"github.com/keycustodian/keycustodian/hsm/pcsc/pcsctest"
 	"github.com/keycustodian/keycustodian/hsm/smartcard"
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+	"github.com/keycustodian/keycustodian/internal/dev/testopensc"
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 )
 
@@ -31,104 +25,38 @@ import (
 // card in its reader. They need root and Debian's opensc, opensc-pkcs11, pcscd and
 // vsmartcard-vpcd, and fail if one of them is missing.
 
-const module = "opensc-pkcs11.so"
+// fixture adds this driver to OpenSC's tools.
+type fixture struct{ *testopensc.Tools }
 
-// fixture is a PC/SC service with one reader, and OpenSC's tools.
-type fixture struct {
-	t   *testing.T
-	rig *pcsctest.Rig
-	dir string
-}
-
-func newFixture(t *testing.T) *fixture {
-	t.Helper()
-	testtier.Root(t)
-	testtier.Programs(t, "pcscd", "opensc-tool", "pkcs11-tool", "pkcs15-tool", "sc-hsm-tool")
-	rig, err := pcsctest.Start(1)
-	must(t, err)
-	t.Cleanup(func() { must(t, rig.Close()) })
-	t.Setenv("PCSCLITE_CSOCK_NAME", rig.Socket())
-	return &fixture{t: t, rig: rig, dir: t.TempDir()}
-}
-
-// plug puts the card in a folder into the reader until pull is called.
-func (f *fixture) plug(dir string) (pull func()) {
-	f.t.Helper()
-	card, err := applet.Open(applet.Options{Dir: dir})
-	must(f.t, err)
-	out, err := f.rig.Plug(context.Background(), 0, card)
-	must(f.t, err)
-	pull = sync.OnceFunc(func() {
-		out()
-		must(f.t, card.Close())
-	})
-	f.t.Cleanup(pull)
-	return pull
-}
-
-func (f *fixture) try(name string, args ...string) (string, error) {
-	command := exec.Command(name, args...)
-	command.Dir = f.dir
-	// This is only for commands that hang: OpenSC needs seconds for a share file, and minutes
-	// if the processor is busy.
-	kill := time.AfterFunc(15*time.Minute, func() { command.Process.Kill() })
-	defer kill.Stop()
-	out, err := command.CombinedOutput()
-	return string(out), err
-}
-
-func (f *fixture) run(name string, args ...string) string {
-	f.t.Helper()
-	out, err := f.try(name, args...)
-	if err != nil {
-		f.t.Fatalf("%s %s: %v\n%s", name, strings.Join(args, " "), err, out)
-	}
-	return out
-}
-
-func (f *fixture) pkcs11(args ...string) string {
-	f.t.Helper()
-	return f.run("pkcs11-tool", append([]string{"--module", module, "--login", "--pin", pin}, args...)...)
-}
-
-func (f *fixture) has(out string, wanted ...string) {
-	f.t.Helper()
-	for _, w := range wanted {
-		if !strings.Contains(out, w) {
-			f.t.Errorf("%q is not in:\n%s", w, out)
-		}
-	}
-}
-
-func (f *fixture) path(name string) string { return filepath.Join(f.dir, name) }
+func newFixture(t *testing.T) *fixture { return &fixture{testopensc.Start(t)} }
 
 // direct opens the card in a folder with this driver, without a reader.
 func (f *fixture) direct(dir string) (*smartcard.Device, func()) {
-	f.t.Helper()
+	f.T.Helper()
 	card, err := applet.Open(applet.Options{Dir: dir})
-	must(f.t, err)
-	device, err := smartcard.Open(f.t.Context(), &emulated{Card: card}, smartcard.Options{})
-	must(f.t, err)
+	must(f.T, err)
+	device, err := smartcard.Open(f.T.Context(), &emulated{Card: card}, smartcard.Options{})
+	must(f.T, err)
 	return device, func() {
-		must(f.t, device.Close())
-		must(f.t, card.Close())
+		must(f.T, device.Close())
+		must(f.T, card.Close())
 	}
 }
 
 // OpenSC shows and uses the keys of this driver, and wrapped keys can be exchanged both ways.
 func TestOpenSCSeesOurKeys(t *testing.T) {
 	f := newFixture(t)
-	dir := f.path("card")
+	dir := f.Path("card")
 	made, serial := f.makeKeys(dir)
-	pull := f.plug(dir)
-	f.has(f.run("pkcs11-tool", "--module", module, "-L"), "our token", serial)
-	f.has(f.run("sc-hsm-tool"), "User PIN tries left  : 3", "SO-PIN tries left    : 15", "DKEK shares          : 1")
-	dump := f.run("pkcs15-tool", "-D")
+	pull := f.Plug(dir)
+	f.Want(f.Run("pkcs11-tool", "--module", testopensc.Module, "-L"), "our token", serial)
+	f.Want(f.Run("sc-hsm-tool"), "User PIN tries left  : 3", "SO-PIN tries left    : 15", "DKEK shares          : 1")
+	dump := f.Run("pkcs15-tool", "-D")
 	for slot, object := range made {
 		if object.Public == nil {
 			continue // OpenSC 0.23 shows no AES keys of this card
 		}
-		f.has(dump, object.Label, fmt.Sprintf("ID             : %02xab%02x", int(slot), int(slot)))
+		f.Want(dump, object.Label, fmt.Sprintf("ID             : %02xab%02x", int(slot), int(slot)))
 	}
 	for slot, object := range made {
 		if object.Public != nil {
@@ -138,15 +66,15 @@ func TestOpenSCSeesOurKeys(t *testing.T) {
 
 	// One key is wrapped by sc-hsm-tool for this driver, another by this driver for
 	// sc-hsm-tool.
-	f.run("sc-hsm-tool", "--wrap-key", f.path("theirs.bin"), "--key-reference", "2", "--pin", pin)
-	f.run("sc-hsm-tool", "--unwrap-key", f.path("ours.bin"), "--key-reference", "30", "--pin", pin)
-	f.pkcs11("--delete-object", "--type", "privkey", "--id", "02ab02")
+	f.Run("sc-hsm-tool", "--wrap-key", f.Path("theirs.bin"), "--key-reference", "2", "--pin", pin)
+	f.Run("sc-hsm-tool", "--unwrap-key", f.Path("ours.bin"), "--key-reference", "30", "--pin", pin)
+	f.PKCS11("--delete-object", "--type", "privkey", "--id", "02ab02")
 	pull()
 
 	device, done := f.direct(dir)
 	defer done()
 	must(t, device.Login(t.Context(), text(pin)))
-	content, err := os.ReadFile(f.path("theirs.bin"))
+	content, err := os.ReadFile(f.Path("theirs.bin"))
 	must(t, err)
 	theirs, err := keyblob.ParseFile(content)
 	must(t, err)
@@ -169,7 +97,7 @@ func TestOpenSCSeesOurKeys(t *testing.T) {
 // makeKeys makes keys of every family with this driver. It adds unwrapped keys, whose public
 // half was computed, and writes a wrapped key to a file.
 func (f *fixture) makeKeys(dir string) (made map[hsm.Slot]hsm.Object, serial string) {
-	t, ctx := f.t, f.t.Context()
+	t, ctx := f.T, f.T.Context()
 	t.Helper()
 	device, done := f.direct(dir)
 	defer done()
@@ -192,7 +120,7 @@ func (f *fixture) makeKeys(dir string) (made map[hsm.Slot]hsm.Object, serial str
 	must(t, err)
 	file, err := (&keyblob.File{Blob: blob}).Bytes()
 	must(t, err)
-	must(t, os.WriteFile(f.path("ours.bin"), file, 0o600))
+	must(t, os.WriteFile(f.Path("ours.bin"), file, 0o600))
 	info, err := device.Info(ctx)
 	must(t, err)
 	return made, info.Serial
@@ -200,44 +128,44 @@ func (f *fixture) makeKeys(dir string) (made map[hsm.Slot]hsm.Object, serial str
 
 // verify signs with one of this driver's keys through OpenSC, and verifies the signature.
 func (f *fixture) verify(slot hsm.Slot, public crypto.PublicKey) {
-	f.t.Helper()
+	f.T.Helper()
 	message := []byte("signed by way of OpenSC")
-	must(f.t, os.WriteFile(f.path("message"), message, 0o600))
+	must(f.T, os.WriteFile(f.Path("message"), message, 0o600))
 	digest := sha256.Sum256(message)
-	id, out := fmt.Sprintf("%02xab%02x", int(slot), int(slot)), f.path("signature")
+	id, out := fmt.Sprintf("%02xab%02x", int(slot), int(slot)), f.Path("signature")
 	var err error
 	switch p := public.(type) {
 	case *rsa.PublicKey:
-		f.pkcs11("--sign", "-m", "SHA256-RSA-PKCS", "--id", id, "-i", f.path("message"), "-o", out)
+		f.PKCS11("--sign", "-m", "SHA256-RSA-PKCS", "--id", id, "-i", f.Path("message"), "-o", out)
 		signature, _ := os.ReadFile(out)
 		err = rsa.VerifyPKCS1v15(p, crypto.SHA256, digest[:], signature)
 	case *ecdsa.PublicKey:
-		f.pkcs11("--sign", "-m", "ECDSA-SHA256", "--signature-format", "openssl", "--id", id, "-i", f.path("message"), "-o", out)
+		f.PKCS11("--sign", "-m", "ECDSA-SHA256", "--signature-format", "openssl", "--id", id, "-i", f.Path("message"), "-o", out)
 		signature, _ := os.ReadFile(out)
 		if !ecdsa.VerifyASN1(p, digest[:], signature) {
 			err = errors.New("the signature does not verify")
 		}
 	}
 	if err != nil {
-		f.t.Errorf("slot %d: %v", slot, err)
+		f.T.Errorf("slot %d: %v", slot, err)
 	}
 }
 
 // This driver shows and uses the keys of OpenSC.
 func TestWeSeeOpenSCsKeys(t *testing.T) {
 	f := newFixture(t)
-	dir := f.path("card")
-	pull := f.plug(dir)
-	f.run("sc-hsm-tool", "--initialize", "--so-pin", soPIN, "--pin", pin, "--dkek-shares", "1", "--label", "their token")
-	f.run("opensc-tool", "-s", "8052000020"+strings.Repeat("42", 32)+"00")
-	f.pkcs11("--keypairgen", "--key-type", "rsa:1024", "--id", "10", "--label", "their rsa")
-	f.pkcs11("--keypairgen", "--key-type", "EC:secp384r1", "--id", "20", "--label", "their ec")
-	f.run("pkcs11-tool", "--module", module, "--login", "--login-type", "so", "--so-pin", soPIN, "--init-pin", "--new-pin", "111111")
-	f.run("pkcs11-tool", "--module", module, "--login", "--pin", "111111", "--change-pin", "--new-pin", "2222222")
-	if out, err := f.try("pkcs11-tool", "--module", module, "--login", "--pin", pin, "-O"); err == nil {
+	dir := f.Path("card")
+	pull := f.Plug(dir)
+	f.Run("sc-hsm-tool", "--initialize", "--so-pin", soPIN, "--pin", pin, "--dkek-shares", "1", "--label", "their token")
+	f.Run("opensc-tool", "-s", "8052000020"+strings.Repeat("42", 32)+"00")
+	f.PKCS11("--keypairgen", "--key-type", "rsa:1024", "--id", "10", "--label", "their rsa")
+	f.PKCS11("--keypairgen", "--key-type", "EC:secp384r1", "--id", "20", "--label", "their ec")
+	f.Run("pkcs11-tool", "--module", testopensc.Module, "--login", "--login-type", "so", "--so-pin", soPIN, "--init-pin", "--new-pin", "111111")
+	f.Run("pkcs11-tool", "--module", testopensc.Module, "--login", "--pin", "111111", "--change-pin", "--new-pin", "2222222")
+	if out, err := f.Try("pkcs11-tool", "--module", testopensc.Module, "--login", "--pin", pin, "-O"); err == nil {
 		t.Errorf("the former PIN logs in:\n%s", out)
 	}
-	f.has(f.run("sc-hsm-tool"), "User PIN tries left  : 2")
+	f.Want(f.Run("sc-hsm-tool"), "User PIN tries left  : 2")
 	pull()
 
 	device, done := f.direct(dir)
@@ -265,13 +193,13 @@ func TestWeSeeOpenSCsKeys(t *testing.T) {
 // OpenSC's tool understands the card's refusals.
 func TestRefusalsAsOpenSCHasThem(t *testing.T) {
 	f := newFixture(t)
-	f.plug(f.path("card"))
-	f.run("sc-hsm-tool", "--initialize", "--so-pin", soPIN, "--pin", pin)
+	f.Plug(f.Path("card"))
+	f.Run("sc-hsm-tool", "--initialize", "--so-pin", soPIN, "--pin", pin)
 	// The tool exits with 0, whatever the card answers.
-	out, _ := f.try("sc-hsm-tool", "--initialize", "--so-pin", "0000000000000000", "--pin", pin, "--dkek-shares", "1")
-	f.has(out, "PIN code or key incorrect")
-	state := f.run("sc-hsm-tool")
-	f.has(state, "SO-PIN tries left    : 14")
+	out, _ := f.Try("sc-hsm-tool", "--initialize", "--so-pin", "0000000000000000", "--pin", pin, "--dkek-shares", "1")
+	f.Want(out, "PIN code or key incorrect")
+	state := f.Run("sc-hsm-tool")
+	f.Want(state, "SO-PIN tries left    : 14")
 	if strings.Contains(state, "DKEK") { // nor an error about it
 		t.Errorf("a card without shares has a DKEK:\n%s", state)
 	}

@@ -14,7 +14,6 @@ import (
 	"math/big"
 	"net/http"
 	"net/http/httptest"
-	"sync"
 	"time"
 
 	"golang.org/x/crypto/ssh"
@@ -22,11 +21,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
-	"github.com/keycustodian/keycustodian/node/nodetest"
 )
-
-// connected is a client of a cluster with a DKEK, as client.New returns it.
-var connected = sync.OnceValue(func() *client.Client { return nodetest.Start(nodetest.Outside(), 1).Client() })
 
 // makeKey makes a key and returns its handle. For a key that exists already, Client.Key is
 // enough.
@@ -38,7 +33,7 @@ func makeKey(name string, keyType hsm.KeyType) *client.Key {
 
 func must[T any](value T, err error) T {
 	if err != nil {
-		log.Fatal(err)
+		panic(err)
 	}
 	return value
 }

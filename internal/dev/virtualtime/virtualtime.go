@@ -2,6 +2,7 @@
 package virtualtime
 
 import (
+	"testing"
 	"testing/synctest"
 	"time"
 )
@@ -16,5 +17,18 @@ func Sleep(d time.Duration) {
 	if InUse() {
 		defer func() { _ = recover() }() // Wait panics while another goroutine waits
 		synctest.Wait()
+	}
+}
+
+// WantWithin fails the test unless call succeeds within limit. Call it only in a bubble, where a busy machine cannot
+// delay the call.
+func WantWithin(t testing.TB, what string, limit time.Duration, call func() error) {
+	t.Helper()
+	start := time.Now()
+	err := call()
+	took := time.Since(start)
+	t.Logf("%s: %v", what, took)
+	if err != nil || took > limit {
+		t.Errorf("%s took %v, want at most %v; error: %v", what, took, limit, err)
 	}
 }

@@ -1,0 +1,78 @@
+package integration_test
+
+import (
+	"bytes"
+	"context"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strconv"
+	"strings"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+)
+
+// A node ends with the exit code of each row of docs/repair/repair-start.md. When the file is as it was, the check passes,
+// and the same node starts again.
+func TestANodeThatDidNotStartIsRepaired(t *testing.T) {
+	testtier.Long(t)
+	m := newMachine(t)
+	must := func(err error) {
+		t.Helper()
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	config, key := filepath.Join(m.dir, "config.yaml"), filepath.Join(m.dir, "alice.pem")
+	must(os.WriteFile(config, []byte("seal-source: "+m.newSeal("seal")+"\n"), 0o600))
+	is := m.start("--config", config).Fingerprint
+	for _, args := range [][]string{
+		{"operator", "new", "--out", key}, {"cluster", "init", "--operator", key + ".pub", "--out", filepath.Join(m.dir, "cluster.json")},
+	} {
+		if _, code := m.nodectl(args...); code != 0 {
+			t.Fatalf("%s: exit code %d", args, code)
+		}
+	}
+	starts := func(more ...string) (int, string) {
+		var said bytes.Buffer
+		ctx, cancel := context.WithTimeout(t.Context(), proctest.SettleTime)
+		defer cancel()
+		args := append([]string{"run", "--config", config, "--name", "late", "--dir", m.data, "--listen", m.listen}, more...)
+		return run(ctx, args, cli.Streams{In: strings.NewReader(""), Out: &said, Err: &said}, os.Getenv), said.String()
+	}
+	page, err := os.ReadFile("../../../../docs/repair/repair-start.md")
+	must(err)
+	for _, row := range []struct {
+		file, cause string
+		checked     bool // run --check finds it
+	}{
+		{config, "the configuration is wrong", true},
+		{filepath.Join(m.data, "identity"), "a file other than the log is damaged", true},
+		{filepath.Join(m.data, "raft/log.db"), "its log is damaged", false},
+	} {
+		found := regexp.MustCompile(`(?m)^\| (\d) \|[^|]*` + row.cause).FindSubmatch(page)
+		if found == nil {
+			t.Fatalf("the page has no row with %q", row.cause)
+		}
+		m.stop()
+		former, err := os.ReadFile(row.file)
+		must(err)
+		must(os.WriteFile(row.file, bytes.Repeat([]byte("{"), len(former)), 0o600))
+		if code, said := starts(); strconv.Itoa(code) != string(found[1]) {
+			t.Errorf("%s: exit code %d, and the page says %s:\n%s", row.cause, code, found[1], said)
+		}
+		if code, said := starts("--check"); (code != 0) != row.checked {
+			t.Errorf("%s: the check ends with %d:\n%s", row.cause, code, said)
+		}
+		must(os.WriteFile(row.file, former, 0o600))
+		if code, said := starts("--check"); code != 0 {
+			t.Errorf("%s: the check fails after the repair:\n%s", row.cause, said)
+		}
+		if now := m.start("--config", config); now.Fingerprint != is {
+			t.Errorf("%s: another node has started", row.cause)
+		}
+	}
+}

@@ -1,0 +1,260 @@
+package integration_test
+
+import (
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+	"github.com/keycustodian/keycustodian/node/api"
+)
+
+// bound is the only documented way to give a seal secret to systemd: from the file that is its
+// copy, and bound to a TPM alone.
+var bound = regexp.MustCompile(`^systemd-creds encrypt --name=seal --with-key=tpm2 --tpm2-pcrs=23 (\S+\.seal|COPY) \S+$`)
+
+// No documentation makes a seal secret without a copy, or binds it to something that an update
+// changes.
+func TestDocumentedSealSecretsHaveACopy(t *testing.T) {
+	testtier.Programs(t, "git")
+	files, err := exec.Command("git", "-C", "../../../..", "ls-files",
+		"--cached", "--others", "--exclude-standard", "*.md", "docs/examples", "docker", "*.go").Output()
+	if err != nil {
+		t.Fatal(err)
+	}
+	found := 0
+	for name := range strings.Lines(string(files)) {
+		name = strings.TrimSpace(name)
+		if strings.HasSuffix(name, "_test.go") {
+			continue
+		}
+		content, err := os.ReadFile(filepath.Join("../../../..", name))
+		if errors.Is(err, os.ErrNotExist) {
+			continue // deleted, but not committed yet
+		}
+		if err != nil {
+			t.Fatal(err)
+		}
+		copied := map[string]bool{"COPY": true}
+		// A repair uses an existing copy, and links to the page on making one.
+		copied["/media/usb/a.seal"] = strings.Contains(string(content), "](../tasks/seal-copy.md)")
+		for line := range strings.Lines(string(content)) {
+			line = strings.Trim(line, " \t\n#/`")
+			if _, out, ok := strings.Cut(line, "--out "); ok && strings.HasPrefix(line, "nodectl seal ") {
+				copied[strings.Fields(out)[0]] = true
+			}
+			if strings.HasSuffix(name, ".md") && strings.Contains(line, "/dev/urandom") && strings.Contains(line, "seal") {
+				t.Errorf("%s: a secret without a copy: %s", name, line)
+			}
+			if !strings.HasPrefix(line, "systemd-creds encrypt ") {
+				continue
+			}
+			found++
+			if parts := bound.FindStringSubmatch(line); parts == nil {
+				t.Errorf("%s: not bound to a TPM alone, or from no copy: %s", name, line)
+			} else if !copied[parts[1]] && !strings.Contains(string(content), "--out "+parts[1]) {
+				t.Errorf("%s: nothing there makes %s", name, parts[1])
+			}
+		}
+	}
+	if found < 5 {
+		t.Errorf("only %d such commands were found", found)
+	}
+}
+
+// documentedCommands returns the lines in a section of the documentation that begin with one of these
+// words, without comments.
+func documentedCommands(t *testing.T, file, heading string, words ...string) []string {
+	t.Helper()
+	content, err := os.ReadFile(filepath.Join("../../../..", file))
+	if err != nil {
+		t.Fatal(err)
+	}
+	_, section, ok := strings.Cut(string(content), "\n"+heading+"\n")
+	if !ok {
+		t.Fatalf("%s has no heading %q", file, heading)
+	}
+	section, _, _ = strings.Cut(section, "\n#")
+	var list []string
+	for line := range strings.Lines(section) {
+		line, _, _ = strings.Cut(line, " #")
+		for _, word := range words {
+			if strings.HasPrefix(strings.TrimPrefix(line, "    "), word+" ") {
+				list = append(list, strings.TrimSpace(line))
+			}
+		}
+	}
+	if list == nil {
+		t.Fatalf("%s, %q: no commands with %q", file, heading, words)
+	}
+	return list
+}
+
+// tpmMachine is a machine with a software TPM, on which the documented commands run.
+type tpmMachine struct {
+	*machine
+	tpm *exec.Cmd
+}
+
+func newTPMMachine(t *testing.T) *tpmMachine {
+	m := &tpmMachine{machine: newMachine(t)}
+	for _, folder := range []string{"usb", "etc", "tpm", "credentials"} {
+		if err := os.Mkdir(filepath.Join(m.dir, folder), 0o700); err != nil {
+			t.Fatal(err)
+		}
+	}
+	t.Setenv("SYSTEMD_TPM2_DEVICE", "swtpm:path="+m.dir+"/tpm.socket")
+	t.Setenv("TPM2TOOLS_TCTI", "swtpm:path="+m.dir+"/tpm.socket")
+	t.Setenv("SYSTEMD_CREDENTIAL_SECRET", m.dir+"/host-key")
+	t.Setenv("CREDENTIALS_DIRECTORY", m.dir+"/credentials")
+	t.Cleanup(m.off)
+	return m
+}
+
+// off shuts the machine down properly: a TPM counts power cuts as wrong guesses.
+func (m *tpmMachine) off() {
+	if m.tpm != nil {
+		if out, err := exec.Command("tpm2_shutdown", "-c").CombinedOutput(); err != nil {
+			m.t.Errorf("tpm2_shutdown: %v: %s", err, out)
+		}
+		m.tpm.Process.Kill()
+		m.tpm.Wait()
+		m.tpm = nil
+	}
+}
+
+// boot starts the machine's TPM again, with a firmware that measures this policy of Secure
+// Boot.
+func (m *tpmMachine) boot(policy string) {
+	m.t.Helper()
+	m.stop()
+	m.off()
+	socket := m.dir + "/tpm.socket"
+	os.Remove(socket)
+	m.tpm = exec.Command("swtpm", "socket", "--tpm2", "--tpmstate", "dir="+m.dir+"/tpm", "--server", "type=unixio,path="+socket,
+		"--ctrl", "type=unixio,path="+socket+".ctrl", "--flags", "not-need-init,startup-clear")
+	if err := m.tpm.Start(); err != nil {
+		m.t.Fatal(err)
+	}
+	for deadline := time.Now().Add(proctest.SettleTime); ; time.Sleep(5 * time.Millisecond) {
+		if _, err := os.Stat(socket); err == nil {
+			break
+		}
+		if time.Now().After(deadline) {
+			m.t.Fatal("swtpm does not listen")
+		}
+	}
+	if out, err := exec.Command("tpm2_pcrextend", fmt.Sprintf("7:sha256=%x", sha256.Sum256([]byte(policy)))).CombinedOutput(); err != nil {
+		m.t.Fatalf("extend PCR 7: %v: %s", err, out)
+	}
+}
+
+// do runs documented commands, with this machine's folders instead of the real ones.
+func (m *tpmMachine) do(lines ...string) {
+	m.t.Helper()
+	here := strings.NewReplacer("/media/usb", m.dir+"/usb", "/etc/keycustodian", m.dir+"/etc",
+		"/run/credentials/keycustodian.service", m.dir+"/credentials", "--addr unix:/run/keycustodian/socket ", "")
+	for _, line := range lines {
+		words := strings.Fields(here.Replace(line))
+		if words[0] == "nodectl" {
+			if out, code := m.nodectl(words[1:]...); code != 0 {
+				m.t.Fatalf("%s: exit %d: %s", line, code, out)
+			}
+		} else if out, err := exec.Command(words[0], words[1:]...).CombinedOutput(); err != nil {
+			m.t.Fatalf("%s: %v: %s", line, err, out)
+		}
+	}
+}
+
+// decrypt does what systemd does before it starts the service.
+func (m *tpmMachine) decrypt() error {
+	path := m.dir + "/credentials/seal"
+	os.Remove(path)
+	out, err := exec.Command("systemd-creds", "decrypt", "--name=seal", m.dir+"/etc/seal.cred", path).CombinedOutput()
+	if err != nil {
+		return fmt.Errorf("%w: %s", err, out)
+	}
+	return os.Chmod(path, 0o400)
+}
+
+// up starts the node as its service does, and returns the fingerprint of its key.
+func (m *tpmMachine) up() string {
+	m.t.Helper()
+	if err := m.decrypt(); err != nil {
+		m.t.Fatal(err)
+	}
+	n := m.start("--seal-source", "credential:seal")
+	if n.State == api.StateSealed {
+		m.t.Fatalf("the node is sealed: %s", n.Missing)
+	}
+	return n.Fingerprint
+}
+
+// A node that was set up as docs/tasks/manual-setup.md says opens after an update of Secure Boot's lists.
+// With another TPM it can be restored from its copy. A node that was set up as an earlier
+// README said does not open after such an update, unless its secret was moved before.
+func TestTheDocumentedSealSecretSurvives(t *testing.T) {
+	testtier.Programs(t, "swtpm", "tpm2_pcrextend", "tpm2_shutdown", "systemd-creds")
+	testtier.Root(t)
+	if !proctest.InOwnProcess(t) {
+		return
+	}
+	m := newTPMMachine(t)
+	readme := documentedCommands(t, "docs/tasks/manual-setup.md", "## 1. Start each node",
+		"nodectl seal", "systemd-creds", "nodectl --addr unix:/run/keycustodian/socket seal")
+	m.boot("shim 1")
+	m.do(readme[:2]...)
+	is := m.up()
+	m.do(readme[2:]...)
+	same := func(when string) {
+		t.Helper()
+		if now := m.up(); now != is {
+			t.Errorf("%s it is another node", when)
+		}
+	}
+	m.boot("shim 2")
+	same("after an update")
+
+	m.off()
+	if err := errors.Join(os.RemoveAll(m.dir+"/tpm"), os.Mkdir(m.dir+"/tpm", 0o700)); err != nil {
+		t.Fatal(err)
+	}
+	m.boot("shim 2")
+	if m.decrypt() == nil {
+		t.Error("another TPM opens the credential")
+	}
+	m.boot("shim 2")
+	m.do(documentedCommands(t, "docs/repair/repair-start.md", "## Restore the seal secret", "systemd-creds")...)
+	same("from the copy")
+
+	former := []string{"systemd-creds encrypt --name=seal --with-key=tpm2 " + m.dir + "/credentials/seal /etc/keycustodian/seal.cred"}
+	m.do(former...)
+	m.boot("shim 3")
+	if m.decrypt() == nil {
+		t.Error("a credential that is bound to PCR 7 opens after an update: this TPM shows nothing")
+	}
+	m.boot("shim 2")
+	same("where the former shim is put back")
+	if err := os.Remove(m.dir + "/usb/a.seal"); err != nil {
+		t.Fatal(err)
+	}
+	m.do(documentedCommands(t, "docs/tasks/seal-copy.md", "## 1. Copy the secret", "nodectl")...)
+	m.do(documentedCommands(t, "docs/tasks/seal-copy.md", "## 2. Encrypt the secret without PCR 7", "systemd-creds")...)
+	m.boot("shim 3")
+	same("taken over")
+	for _, step := range []string{
+		"## 1. Check your copy", "## 2. Create a new secret", "## 3. Give the node the new secret", "## 4. Check the result",
+	} {
+		m.do(documentedCommands(t, "docs/tasks/seal-secret.md", step, "nodectl", "systemd-creds")...)
+	}
+	m.boot("shim 4")
+	same("under another secret")
+}

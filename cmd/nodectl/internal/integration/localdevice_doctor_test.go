@@ -1,0 +1,394 @@
+package integration_test
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"net"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cardtest"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/applet"
+	"github.com/keycustodian/keycustodian/hsm/drivers"
+	"github.com/keycustodian/keycustodian/hsm/pcsc"
+	"github.com/keycustodian/keycustodian/hsm/smartcard"
+)
+
+// patient is a machine for the doctor: a folder serves as its root.
+type patient struct {
+	*testing.T
+	localdevice.HostEnv
+}
+
+// healthy returns a machine on which everything is right, for a user who is not root.
+func healthy(t *testing.T) *patient {
+	t.Helper()
+	root, err := os.MkdirTemp("", "d") // the path of a socket must be short
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { os.RemoveAll(root) })
+	p := &patient{t, localdevice.HostEnv{Root: root, Hardware: true, Uid: 1000, Getenv: func(string) string { return "" }}}
+	p.Readers = func(context.Context) ([]localdevice.Reader, error) {
+		return []localdevice.Reader{{Name: "Nitrokey 00", Card: localdevice.SmartCardHSM, Serial: "DENK0100000"}}, nil
+	}
+	p.write("/usr/lib/pcsc/drivers/ifd-ccid.bundle/Contents", "")
+	p.write("/usr/sbin/pcscd", "")
+	p.write("/usr/lib/polkit-1/polkitd", "")
+	p.write("/etc/polkit-1/rules.d/60-x.rules", `action.id == "org.debian.pcsc-lite.access_pcsc"`)
+	p.write("/etc/opensc/opensc.conf", "app opensc-pkcs11 { pkcs11 { max_virtual_slots = 64; slots_per_card = 1; "+
+		"lock_login = true; } }\napp default { framework pkcs15 { use_pin_caching = false; } }\n")
+	p.write("/sys/bus/usb/devices/1-2/idVendor", "20a0\n")
+	p.write("/sys/bus/usb/devices/1-2/idProduct", "4230\n")
+	p.listen()
+	return p
+}
+
+func (p *patient) write(path, content string) {
+	p.Helper()
+	if err := errors.Join(os.MkdirAll(filepath.Dir(p.Path(path)), 0o755), os.WriteFile(p.Path(path), []byte(content), 0o644)); err != nil {
+		p.Fatal(err)
+	}
+}
+
+func (p *patient) remove(path string) {
+	p.Helper()
+	if err := os.RemoveAll(p.Path(path)); err != nil {
+		p.Fatal(err)
+	}
+}
+
+// listen opens pcscd's socket.
+func (p *patient) listen() net.Listener {
+	p.Helper()
+	if err := os.MkdirAll(p.Path("/run/pcscd"), 0o755); err != nil {
+		p.Fatal(err)
+	}
+	l, err := net.Listen("unix", p.Path("/run/pcscd/pcscd.comm"))
+	if err != nil {
+		p.Fatal(err)
+	}
+	p.Cleanup(func() { l.Close() })
+	return l
+}
+
+// examined returns the findings of device doctor.
+func (p *patient) examined(args ...string) (findings map[string]localdevice.Finding, code int, prose string) {
+	p.Helper()
+	var out, errs bytes.Buffer
+	getenv := func(name string) string {
+		if name == "XDG_STATE_HOME" {
+			return filepath.Join(p.Root, "state")
+		}
+		return ""
+	}
+	a := &cli.App{
+		Streams: cli.Streams{In: strings.NewReader(""), Out: &out, Err: &errs}, Getenv: getenv,
+		Devices: cardtest.Open, Commands: commands(&p.HostEnv),
+	}
+	code = a.Run(p.Context(), append([]string{"device", "doctor", "-o", "json"}, args...))
+	var list []localdevice.Finding
+	if err := json.Unmarshal(out.Bytes(), &list); err != nil {
+		p.Fatalf("%v: %s%s", err, &out, &errs)
+	}
+	findings = map[string]localdevice.Finding{}
+	for _, f := range list {
+		findings[f.Check] = f
+		if f.Fix == "" && f.Verdict != localdevice.VerdictOK && f.Check != "memory" {
+			p.Errorf("%s: %s and no way to mend it", f.Check, f.What)
+		}
+	}
+	return findings, code, errs.String()
+}
+
+func (p *patient) wants(check string, v localdevice.Verdict, what, fix string) {
+	p.Helper()
+	findings, code, prose := p.examined()
+	f := findings[check]
+	if f.Verdict != v || !strings.Contains(f.What, what) || !strings.Contains(f.Fix, fix) {
+		p.Errorf("%s: %+v, want %s, %q, %q", check, f, v, what, fix)
+	}
+	if (code == 0) != (v != localdevice.VerdictBroken) {
+		p.Errorf("%s: exit code %d: %s", check, code, prose)
+	}
+}
+
+func TestHealthyMachine(t *testing.T) {
+	findings, code, prose := healthy(t).examined()
+	for _, f := range findings {
+		if f.Verdict != localdevice.VerdictOK && f.Check != "device" {
+			t.Errorf("%+v", f)
+		}
+	}
+	if code != 0 || len(findings) != 8 {
+		t.Errorf("exit code %d, %d findings: %s", code, len(findings), prose)
+	}
+}
+
+func TestIllMachines(t *testing.T) {
+	for name, c := range map[string]struct {
+		spoil     func(p *patient)
+		check     string
+		v         localdevice.Verdict
+		what, fix string
+	}{
+		"no tag":   {func(p *patient) { p.Hardware = false }, "driver", localdevice.VerdictWarning, "without the hardware drivers", "make build-hardware"},
+		"no token": {func(p *patient) { p.remove("/sys") }, "USB", localdevice.VerdictUnchecked, "no Nitrokey HSM", "lsusb"},
+		"another token": {func(p *patient) { p.write("/sys/bus/usb/devices/1-2/idProduct", "0001\n") },
+			"USB", localdevice.VerdictUnchecked, "no Nitrokey HSM", "lsusb"},
+		"no CCID": {func(p *patient) { p.remove("/usr/lib/pcsc") }, "reader driver", localdevice.VerdictWarning, "no driver", "libccid"},
+		"pcscd not running": {func(p *patient) { p.remove("/run") }, "pcscd", localdevice.VerdictBroken, "is not running",
+			"systemctl enable --now pcscd.socket"},
+		"pcscd not installed": {func(p *patient) { p.remove("/run"); p.remove("/usr/sbin") },
+			"pcscd", localdevice.VerdictBroken, "is not installed", "apt-get install pcscd"},
+		"pcscd dead": {dead, "pcscd", localdevice.VerdictBroken, "stale socket", "systemctl restart pcscd.socket"},
+		"pcscd elsewhere": {func(p *patient) { p.env("PCSCLITE_CSOCK_NAME", "/none/comm") },
+			"pcscd", localdevice.VerdictBroken, "no /none/comm", "systemctl"},
+		"no polkit rule": {func(p *patient) { p.remove("/etc/polkit-1") }, "polkit",
+			localdevice.VerdictWarning, "no rule lets user 1000", "keycustodian-pcsc.rules"},
+		"no polkit": {func(p *patient) { p.remove("/etc/polkit-1"); p.remove("/usr/lib/polkit-1") },
+			"polkit", localdevice.VerdictOK, "is not installed", ""},
+		"root":            {func(p *patient) { p.remove("/etc/polkit-1"); p.Uid = 0 }, "polkit", localdevice.VerdictOK, "root", ""},
+		"no reader":       {readers(), "reader", localdevice.VerdictBroken, "no card reader was found", "lsusb"},
+		"an empty reader": {readers(localdevice.Reader{Name: "R"}), "reader", localdevice.VerdictWarning, "no card", "insert the card"},
+		"another card": {readers(localdevice.Reader{Name: "R", Card: "other"}), "reader",
+			localdevice.VerdictWarning, "not a SmartCard-HSM", "insert a SmartCard-HSM"},
+		"a card that is taken": {readers(localdevice.DescribeReader(pcsc.Reader{
+			Name: "R", Occupied: true, ATR: []byte("THSM1"), Err: &pcsc.Error{Op: "connect", Reader: "R", Code: 0x8010000B},
+		})), "reader", localdevice.VerdictWarning, "in use by another process (8010000B)", "stop the other program"},
+		"a card that is silent": {readers(localdevice.DescribeReader(pcsc.Reader{Name: "R", Occupied: true, Err: pcsc.ErrSilent})),
+			"reader", localdevice.VerdictWarning, "is not responding", "reinsert the card"},
+		"a card of no such kind": {readers(localdevice.DescribeReader(pcsc.Reader{Name: "R", Occupied: true, Err: hsm.ErrUnsupported})),
+			"reader", localdevice.VerdictWarning, "not a SmartCard-HSM", "insert a SmartCard-HSM"},
+		"OpenSC as it comes": {func(p *patient) { p.write("/etc/opensc/opensc.conf", "app default {\n # max_virtual_slots = 64;\n}\n") }, "OpenSC",
+			localdevice.VerdictWarning, "is missing max_virtual_slots = 64, slots_per_card = 1, use_pin_caching = false, lock_login = true",
+			"docs/examples/opensc.conf"},
+		"no OpenSC": {func(p *patient) { p.remove("/etc/opensc") }, "OpenSC", localdevice.VerdictOK, "is not installed", ""},
+		"OPENSC_CONF to where nothing is": {func(p *patient) { p.env("OPENSC_CONF", "/none") },
+			"OpenSC", localdevice.VerdictBroken, "is set to /none", "unset OPENSC_CONF"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			p := healthy(t)
+			c.spoil(p)
+			p.wants(c.check, c.v, c.what, c.fix)
+		})
+	}
+}
+
+func (p *patient) env(name, value string) {
+	p.Getenv = func(asked string) string { return map[string]string{name: value}[asked] }
+}
+
+// dead leaves pcscd's socket behind, as if pcscd had been killed.
+func dead(p *patient) {
+	p.remove("/run")
+	l := p.listen()
+	l.(*net.UnixListener).SetUnlinkOnClose(false)
+	l.Close()
+}
+
+func readers(list ...localdevice.Reader) func(*patient) {
+	return func(p *patient) { p.Readers = func(context.Context) ([]localdevice.Reader, error) { return list, nil } }
+}
+
+// The doctor accepts the files that it advises, in the folders for which it advises them.
+func TestAdvisedFiles(t *testing.T) {
+	p := healthy(t)
+	p.remove("/etc")
+	for path, example := range map[string]string{
+		"/etc/opensc/opensc.conf": "opensc.conf", "/etc/polkit-1/rules.d/60-keycustodian.rules": "keycustodian-pcsc.rules",
+	} {
+		content, err := os.ReadFile("../../../../docs/examples/" + example)
+		if err != nil {
+			t.Fatal(err)
+		}
+		p.write(path, string(content))
+	}
+	p.wants("OpenSC", localdevice.VerdictOK, "recommended settings", "")
+	p.wants("polkit", localdevice.VerdictOK, "60-keycustodian.rules", "")
+}
+
+// initialisedCard makes a card in a folder, with this PIN.
+func initialisedCard(t *testing.T, pin string) (uri string, change func(func(hsm.Device))) {
+	t.Helper()
+	dir := t.TempDir()
+	change = func(do func(hsm.Device)) {
+		card, err := applet.Open(applet.Options{Dir: dir})
+		if err != nil {
+			t.Fatal(err)
+		}
+		device, err := smartcard.Open(t.Context(), cardtest.Reader{Card: card}, smartcard.Options{})
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer device.Close()
+		do(device)
+	}
+	change(func(d hsm.Device) {
+		o := hsm.InitOptions{PIN: hsm.NewSecret([]byte(pin)), SOPIN: hsm.NewSecret([]byte("0123456789abcdef")), Shares: 1}
+		if err := d.Initialise(t.Context(), o); err != nil {
+			t.Fatal(err)
+		}
+	})
+	return "card:" + dir, change
+}
+
+// The doctor uses a try only if it is told to, and enough tries are left.
+func TestDoctorAndPINs(t *testing.T) {
+	if testing.Short() {
+		t.Skip("takes long: cards that are initialised")
+	}
+	p := healthy(t)
+	uri, change := initialisedCard(t, "271828")
+	tries := func(want int) {
+		t.Helper()
+		change(func(d hsm.Device) {
+			if got, err := d.Tries(t.Context()); err != nil || got.User != want {
+				t.Errorf("%d tries left (%v), want %d", got.User, err, want)
+			}
+		})
+	}
+	findings, code, _ := p.examined("--device", uri)
+	if f := findings["default PIN"]; f.Verdict != localdevice.VerdictUnchecked || !strings.Contains(f.Fix, "--try-default-pins") || code != 0 {
+		t.Errorf("%+v, exit code %d", f, code)
+	}
+	if f := findings["default SO-PIN"]; f.Verdict != localdevice.VerdictUnchecked || !strings.Contains(f.Fix, "pin change --so") {
+		t.Errorf("%+v", f)
+	}
+	if f := findings["DKEK"]; f.Verdict != localdevice.VerdictWarning || !strings.Contains(f.What, "shares are missing") {
+		t.Errorf("%+v", f)
+	}
+	tries(3)
+	findings, code, _ = p.examined("--device", uri, "--try-default-pins")
+	if f := findings["default PIN"]; f.Verdict != localdevice.VerdictOK || code != 0 {
+		t.Errorf("%+v, exit code %d", f, code)
+	}
+	tries(2)
+	findings, _, _ = p.examined("--device", uri, "--try-default-pins")
+	if f := findings["default PIN"]; f.Verdict != localdevice.VerdictUnchecked || !strings.Contains(f.What, "not sent again") ||
+		strings.Contains(f.Fix, "--again") {
+		t.Errorf("%+v", f)
+	}
+	if f := findings["PIN tries"]; f.Verdict != localdevice.VerdictWarning {
+		t.Errorf("%+v", f)
+	}
+	tries(2)
+
+	// Too few tries are left for a test of the PIN.
+	uri, change = initialisedCard(t, "271828")
+	change(func(d hsm.Device) { _ = d.Login(t.Context(), hsm.NewSecret([]byte("000000"))) })
+	for range 2 {
+		findings, _, _ = p.examined("--device", uri, "--try-default-pins")
+		if f := findings["default PIN"]; f.Verdict != localdevice.VerdictUnchecked ||
+			!strings.Contains(f.What, "too few tries") || !strings.Contains(f.Fix, "correct PIN") {
+			t.Errorf("%+v", f)
+		}
+	}
+	tries(2)
+	// With enough tries, a PIN that was rejected is not sent again either.
+	uri, change = initialisedCard(t, "271828")
+	change(func(d hsm.Device) {
+		o := hsm.InitOptions{PIN: hsm.NewSecret([]byte("27182818")), SOPIN: hsm.NewSecret([]byte("0123456789abcdef")), Shares: 1, Tries: 8}
+		if err := d.Initialise(t.Context(), o); err != nil {
+			t.Fatal(err)
+		}
+	})
+	for range 3 {
+		p.examined("--device", uri, "--try-default-pins")
+	}
+	tries(7)
+
+	uri, change = initialisedCard(t, hsm.DefaultPIN)
+	findings, code, _ = p.examined("--device", uri, "--try-default-pins")
+	if f := findings["default PIN"]; f.Verdict != localdevice.VerdictBroken || !strings.Contains(f.Fix, "pin change") || code != 1 {
+		t.Errorf("%+v, exit code %d", f, code)
+	}
+	change(func(d hsm.Device) {
+		for range 3 {
+			_ = d.Login(t.Context(), hsm.NewSecret([]byte("000000"))) // block it
+		}
+	})
+	findings, code, _ = p.examined("--device", uri)
+	if f := findings["PIN tries"]; f.Verdict != localdevice.VerdictBroken || !strings.Contains(f.Fix, "unblock") || code != 1 {
+		t.Errorf("%+v, exit code %d", f, code)
+	}
+}
+
+// The doctor reports what a device is, and does not ask one that another process uses.
+func TestDoctorAndDevices(t *testing.T) {
+	p := healthy(t)
+	findings, code, _ := p.examined("--device", "card:"+t.TempDir())
+	if f := findings["DKEK"]; f.Verdict != localdevice.VerdictWarning || !strings.Contains(f.Fix, "device init") || code != 0 {
+		t.Errorf("%+v, exit code %d", f, code)
+	}
+	uri, change := initialisedCard(t, "271828")
+	change(func(hsm.Device) {
+		findings, code, _ = p.examined("--device", uri)
+		if f := findings["device"]; f.Verdict != localdevice.VerdictUnchecked || !strings.Contains(f.What, "in use") ||
+			!strings.Contains(f.Fix, "query the node") || code != 0 {
+			t.Errorf("%+v, exit code %d", f, code)
+		}
+	})
+	findings, code, _ = p.examined("--device", "soft:?memory")
+	if _, machine := findings["pcscd"]; machine || findings["device"].Verdict != localdevice.VerdictOK || code != 0 {
+		t.Errorf("%+v, exit code %d", findings, code)
+	}
+	findings, code, _ = p.examined("--device", "gone:")
+	if f := findings["device"]; f.Verdict != localdevice.VerdictBroken || !strings.Contains(f.Fix, "put the card into a reader") || code != 1 {
+		t.Errorf("%+v, exit code %d", f, code)
+	}
+	findings, code, _ = p.examined("--device", "soft:/nowhere/device")
+	if f := findings["device"]; f.Verdict != localdevice.VerdictBroken || code != 1 {
+		t.Errorf("%+v, exit code %d", f, code)
+	}
+}
+
+func TestReadersOfThisMachine(t *testing.T) {
+	p := healthy(t)
+	readers(localdevice.Reader{Name: "A", Card: localdevice.SmartCardHSM, Serial: "DENK0100000"}, localdevice.Reader{Name: "B"},
+		localdevice.Reader{Name: "C", Card: localdevice.SmartCardHSM, Why: "in use"})(p)
+	list := func() (out, errs string, code int) {
+		var o, e bytes.Buffer
+		a := &cli.App{Streams: cli.Streams{In: strings.NewReader(""), Out: &o, Err: &e}, Getenv: p.Getenv, Commands: commands(&p.HostEnv)}
+		code = a.Run(t.Context(), []string{"device", "list", "--local"})
+		return o.String(), e.String(), code
+	}
+	out, errs, code := list()
+	if lines := strings.Split(out, "\n"); code != 0 || len(lines) != 5 ||
+		strings.Join(strings.Fields(lines[1]), " ") != "A smartcard-hsm DENK0100000 -" || !strings.HasSuffix(lines[3], "in use") {
+		t.Errorf("exit code %d: %s%s", code, out, errs)
+	}
+	p.HostEnv.Readers = readersWithout
+	if out, errs, code = list(); code != 1 || !strings.Contains(errs, "hint: use the build with the hardware drivers") {
+		t.Errorf("exit code %d: %s%s", code, out, errs)
+	}
+}
+
+func readersWithout(context.Context) ([]localdevice.Reader, error) { return nil, drivers.ErrNoHardware }
+
+// A node does not use a new card until the card is enrolled, so advice to replace a device must link to the page
+// that describes the enrolment.
+func TestFindingsForTheSOPINsTries(t *testing.T) {
+	for _, tt := range []struct {
+		tries   int
+		verdict localdevice.Verdict
+		fix     string // a part of the finding's fix
+	}{
+		{-1, localdevice.VerdictUnchecked, ""},
+		{0, localdevice.VerdictBroken, "docs/repair/repair-device.md"},
+		{5, localdevice.VerdictWarning, "find the correct SO-PIN"},
+		{6, localdevice.VerdictOK, ""},
+	} {
+		f := localdevice.DeviceSummary{SOTries: tt.tries}.CheckSOPINTries()
+		if f.Verdict != tt.verdict || !strings.Contains(f.Fix, tt.fix) {
+			t.Errorf("%d tries left: got %+v; want the verdict %s, and a fix with %q", tt.tries, f, tt.verdict, tt.fix)
+		}
+	}
+}

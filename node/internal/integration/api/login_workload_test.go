@@ -1,0 +1,194 @@
+package api_test
+
+import (
+	"crypto"
+	"crypto/sha256"
+	"encoding/base64"
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testissuer"
+	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
+	"github.com/keycustodian/keycustodian/internal/text/subject"
+	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+// addSharedLogin adds the login ci, which admits any subject of one owner, and the key transit/k with a rule.
+func (f *loginFixture) addSharedLogin() {
+	f.T.Helper()
+	ci := f.role("ci", "")
+	ci.Login.Claims = map[string]string{"repository_owner": "acme"}
+	ci.Fingerprint, ci.Verbs = ci.Login.Fingerprint(), fsm.AllVerbs
+	f.commit(ci)
+	rule, err := f.Leader().OpenKeyRule(f.T.Context(), "transit/k", 1, nil, node.CeremonyOptions{})
+	clustertest.Must(f.T, err)
+	f.Approve(rule.ID, 1)
+	f.Create(f.Leader(), "transit/k", hsm.ECDSAP256)
+	virtualtime.Sleep(5 * time.Second) // all members pin the rule
+}
+
+// sessionOf logs in as ci. The JWT has no claim sub if the subject is empty.
+func (f *loginFixture) sessionOf(sub string) string {
+	f.T.Helper()
+	claims := testissuer.ClaimsOf(sub)
+	claims["repository_owner"] = "acme"
+	if sub == "" {
+		delete(claims, "sub")
+	}
+	return f.login(f.Leader(), "ci", f.issuer.Sign(claims)).want(200, "kcs1.").Auth.Token
+}
+
+// ceremony returns the ID of the ceremony whose approval a refused request needs.
+func (a answer) ceremony() (id fsm.CeremonyID) {
+	a.t.Helper()
+	a.want(403, "needs the approval")
+	_, err := hex.Decode(id[:], regexp.MustCompile(`[0-9a-f]{32}`).Find([]byte(a.body)))
+	clustertest.Must(a.t, err)
+	return id
+}
+
+func (f *loginFixture) signText(m *nodetest.Member, session, text string) answer {
+	f.T.Helper()
+	body := fmt.Sprintf(`{"input":%q}`, base64.StdEncoding.EncodeToString([]byte(text)))
+	return f.ask(m, "POST", "transit/sign/k", session, body)
+}
+
+// wantSeparate checks that the second session can neither join the first one's request nor use its approval.
+func (f *loginFixture) wantSeparate(text, first, second string) {
+	f.T.Helper()
+	leader, follower := f.Leader(), f.Follower()
+	id := f.signText(leader, first, text).ceremony()
+	if f.signText(follower, second, text).ceremony() == id {
+		f.T.Fatalf("%s: both workloads share one request", text)
+	}
+	f.Approve(id, 1)
+	f.signText(follower, second, text).ceremony()
+	f.signText(follower, first, text).want(200, "vault:v1:")
+	f.signText(leader, second, text).ceremony() // it cannot repeat the recorded operation either
+}
+
+// similarSubjects are pairs of subjects of different workloads.
+var similarSubjects = map[string][2]string{
+	"another repository": {"repo:acme/app:ref:refs/heads/main", "repo:acme/toy:pull_request"},
+	"truncated":          {strings.Repeat("s", 256) + "1", strings.Repeat("s", 256) + "2"},
+	"truncated early":    {strings.Repeat("s", 253), strings.Repeat("s", 253) + "\U0001F511"},
+	"sanitised":          {"a b", "a\nb"},
+}
+
+func TestOnlyTheRequestingWorkloadGetsAnApproval(t *testing.T) {
+	inCluster(t, 3, func(t *testing.T, f *loginFixture) {
+		f.addSharedLogin()
+		for name, pair := range similarSubjects {
+			f.wantSeparate(name, f.sessionOf(pair[0]), f.sessionOf(pair[1]))
+			f.signText(f.Leader(), f.sessionOf(pair[0]), name).want(200, "vault:v1:") // after another login
+		}
+		// The virtual clock gives both logins the same time.
+		f.wantSeparate("no subject", f.sessionOf(""), f.sessionOf(""))
+		f.wantSeparate("not decodable", f.sessionOf("a\uFFFD"), f.sessionOf("a\uFFFD"))
+	})
+}
+
+func TestOnlyTheRequestingWorkloadCanDelete(t *testing.T) {
+	inCluster(t, 3, func(t *testing.T, f *loginFixture) {
+		f.addSharedLogin()
+		m, app, toy := f.Follower(), f.sessionOf("repo:acme/app"), f.sessionOf("repo:acme/toy")
+		f.ask(m, "POST", "transit/keys/k/rotate", toy, "").want(200, "")
+		f.ask(m, "POST", "transit/keys/k/config", app, `{"deletion_allowed":true}`).want(200, "")
+		f.Approve(f.ask(m, "DELETE", "transit/keys/k", app, "").ceremony(), 1)
+		f.ask(m, "DELETE", "transit/keys/k", toy, "").ceremony()
+		f.ask(m, "DELETE", "transit/keys/k", app, "").want(200, "can no longer be used")
+
+		actors := map[string]string{}
+		for r := range m.View().Audit(0) {
+			actors[r.Action] = subject.Value(r.Detail, "actor_subject")
+		}
+		if actors["key rotate"] != "repo:acme/toy" || actors["key delete"] != "repo:acme/app" {
+			t.Errorf("subjects in the records: %v", actors)
+		}
+	})
+}
+
+func TestAProgramThatCallsAsALoginIsAWorkloadOfItsOwn(t *testing.T) {
+	inCluster(t, 3, func(t *testing.T, f *loginFixture) {
+		f.addSharedLogin()
+		m, session := f.Leader(), f.sessionOf("repo:acme/app")
+		caller, err := m.CallerOf(slices.Collect(m.View().Clients())[0].Fingerprint)
+		clustertest.Must(t, err)
+		digest := sha256.Sum256([]byte("text"))
+		use := node.KeyUse{Key: "transit/k", Verb: fsm.Sign, Input: digest[:], Hash: crypto.SHA256}
+
+		f.Approve(f.signText(m, session, "text").ceremony(), 1)
+		f.signText(m, session, "text").want(200, "vault:v1:")
+		_, err = m.UseKey(t.Context(), caller, use)
+		refusal, ok := errors.AsType[*api.Error](err)
+		if !ok || refusal.Pending == nil {
+			t.Fatalf("got %v, want a request for approval", err)
+		}
+		var id fsm.CeremonyID
+		_, err = hex.Decode(id[:], []byte(refusal.Pending.Ceremony))
+		clustertest.Must(t, err)
+		f.Approve(id, 1)
+		_, err = f.Follower().UseKey(t.Context(), caller, use)
+		clustertest.Must(t, err)
+		f.signText(m, f.sessionOf(""), "text").ceremony()
+	})
+}
+
+func TestSessionsAndApprovalsOutlastTheUpgradeToWorkloads(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		f := &loginFixture{issuer: testissuer.New("ES256")}
+		f.Fixture = clustertest.Start(t, 3, nodetest.Options{Transit: true, Configure: func(m *nodetest.Member) {
+			m.Config.Memory.ReadUpTo(fsm.WorkloadsSince - 1)
+		}})
+		f.web = f.TransitClient("127.0.3.1")
+		f.addSharedLogin()
+		old := map[string][2]string{}
+		for name, pair := range similarSubjects {
+			first := f.sessionOf(pair[0])
+			virtualtime.Sleep(time.Millisecond) // otherwise both sessions can be the same
+			old[name] = [2]string{first, f.sessionOf(pair[1])}
+		}
+		app := old["another repository"][0]
+		content, err := base64.RawURLEncoding.DecodeString(strings.TrimPrefix(app, api.SessionPrefix))
+		clustertest.Must(t, err)
+		if header := content[64]; header != 0xa7 {
+			t.Errorf("the statement begins with %#x, want a map of the 7 fields that older members know", header)
+		}
+		f.Approve(f.signText(f.Leader(), app, "before").ceremony(), 1)
+
+		for _, m := range f.Members {
+			clustertest.Must(t, clustertest.SetMaxVersion(t.Context(), m.Node, fsm.CommandVersion))
+		}
+		clustertest.Call(f.Cluster, f.Leader(), api.ClusterUpgrade, api.UpgradeRequest{}, nil)
+		virtualtime.Sleep(time.Second)
+
+		f.signText(f.Follower(), app, "before").want(200, "vault:v1:")
+		for name, pair := range old {
+			f.wantSeparate(name, pair[0], pair[1])
+		}
+		renewed := f.sessionOf(similarSubjects["another repository"][0])
+		f.signText(f.Leader(), renewed, "another repository").want(200, "vault:v1:")
+	})
+}
+
+func TestAJWTWithoutAnIssuerGetsAdvice(t *testing.T) {
+	inCluster(t, 1, func(t *testing.T, f *loginFixture) {
+		f.commit(f.role("web", ""))
+		claims := testissuer.ClaimsOf("web")
+		delete(claims, "iss")
+		f.login(f.Leader(), "web", f.issuer.Sign(claims)).want(403, "set jwt_issuer")
+	})
+}

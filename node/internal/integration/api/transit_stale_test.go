@@ -1,0 +1,89 @@
+package api_test
+
+import (
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
+	"github.com/keycustodian/keycustodian/node/agent"
+	"github.com/keycustodian/keycustodian/node/agent/embedded"
+	"github.com/keycustodian/keycustodian/node/agent/vault"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+// viaAgent sends requests to an agent that reaches one member.
+type viaAgent struct {
+	custodian agent.Custodian
+	member    api.Endpoint
+}
+
+func (v viaAgent) RoundTrip(r *http.Request) (*http.Response, error) {
+	w := httptest.NewRecorder()
+	vault.New(vault.Config{Custodian: v.custodian}).ServeHTTP(w, r.WithContext(client.WithMember(r.Context(), v.member)))
+	return w.Result(), nil
+}
+
+func TestAStaleStateDecidesNothing(t *testing.T) {
+	for _, via := range []string{"port", "agent", "embedded"} {
+		t.Run(via, func(t *testing.T) {
+			run(t, 3, nodetest.Options{}, func(t *testing.T, f *transitFixture) {
+				f.at = f.Follower()
+				f.Network.Delay(f.Leader().Host, f.at.Host, 20*time.Millisecond) // so that it lags
+				at := api.Endpoint{ID: f.at.ID().String(), Address: f.at.Addr(), Fingerprint: f.at.Fingerprint().String()}
+				switch via {
+				case "agent":
+					f.http = &http.Client{Transport: viaAgent{agent.FromClient(f.Client()), at}}
+				case "embedded":
+					f.http = &http.Client{Transport: viaAgent{embedded.FromNode(f.at.Node), at}}
+				}
+				checkStaleState(t, f)
+			})
+		})
+	}
+}
+
+func checkStaleState(t *testing.T, f *transitFixture) {
+	const warning, trim = "may not be the newest", `{"min_available_version":1}`
+	const config = `{"deletion_allowed":false,"min_encryption_version":1}`
+	token := f.token("rewrapper", "a/", fsm.Encrypt|fsm.Decrypt, 0)
+	old := withField("ciphertext", f.want(200, token, "PUT a/encrypt/aes", plaintext))
+	batch := `{"batch_input":[` + strings.Repeat(old+",", 39) + old + "]}"
+	for version := 2; version <= 4; version++ {
+		_, err := f.Leader().RotateKey(t.Context(), "a/aes", fsm.RequestID{byte(version)})
+		clustertest.Must(t, err)
+		got := f.want(200, token, "PUT a/rewrap/aes", batch)
+		if strings.Count(got, fmt.Sprintf("vault:v%d:", version)) != 40 || strings.Contains(got, warning) {
+			t.Errorf("after the rotation to version %d: %.200s", version, got)
+		}
+	}
+	f.want(200, token, "PUT a/rewrap/aes", `{"key_version":2,`+old[1:], "vault:v2:")
+	f.want(200, f.owner, "PUT a/keys/aes/config", config)
+	f.want(200, f.owner, "PUT a/keys/aes/trim", trim)
+	const outdated = "may be outdated"
+	wantCount(t, f.want(200, f.owner, "GET a/keys/aes", ""), outdated, 0)
+	for _, m := range f.Members {
+		if m != f.at {
+			f.Network.Partition(m.Host, f.at.Host)
+		}
+	}
+	virtualtime.Sleep(10 * time.Millisecond)                                         // or the last confirmation would be of this very instant
+	for _, limit := range []time.Duration{2 * time.Second, 100 * time.Millisecond} { // before and after it notices
+		began := time.Now()
+		if f.want(200, token, "PUT a/rewrap/aes", batch, "vault:v4:", warning); time.Since(began) > limit {
+			t.Errorf("without a majority, rewrap took %s of virtual time", time.Since(began))
+		}
+		virtualtime.Sleep(20 * time.Second)
+	}
+	f.want(503, f.owner, "PUT a/keys/aes/config", config)
+	f.want(503, f.owner, "PUT a/keys/aes/trim", trim)
+	f.want(200, f.owner, "GET a/keys/aes", "", outdated)
+	f.want(200, f.owner, "PUT a/keys/aes", "{}", outdated)
+}

@@ -1,0 +1,238 @@
+package members_test
+
+import (
+	"bytes"
+	"errors"
+	"io"
+	"os"
+	"path/filepath"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/hashicorp/raft"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/hsmtest"
+	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
+	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+func createKey(t *testing.T, c *nodetest.Cluster, name string) {
+	t.Helper()
+	_, err := c.Leader().CreateKey(t.Context(), node.KeySpec{Name: name, Type: hsm.AES256})
+	clustertest.Must(t, err)
+}
+
+// startHosts starts a cluster on a host's log, with the key "kept". goOn puts the host back to that
+// moment, and begins a new incarnation.
+func startHosts(t *testing.T) (c *nodetest.Cluster, goOn func()) {
+	c = nodetest.StartWith(t, 3, nodetest.Options{Hosted: true})
+	createKey(t, c, "kept")
+	restore := backUpHost(t, c)
+	return c, func() { resume(t, c, restore) }
+}
+
+func backUpHost(t *testing.T, c *nodetest.Cluster) (restore func()) {
+	snapshot := c.Leader().Embedder.Raft.Snapshot()
+	clustertest.Must(t, snapshot.Error())
+	meta, content, err := snapshot.Open()
+	clustertest.Must(t, err)
+	backup, err := io.ReadAll(content)
+	clustertest.Must(t, err)
+	return func() {
+		clustertest.Must(t, c.Leader().Embedder.Raft.Restore(meta, bytes.NewReader(backup), time.Minute))
+		virtualtime.Sleep(5 * time.Second)
+	}
+}
+
+// resume restores the host, and begins a new incarnation.
+func resume(t *testing.T, c *nodetest.Cluster, restore func()) *node.RecoveryPlan {
+	t.Helper()
+	restore()
+	plan, err := c.Leader().PlanNewIncarnation(t.Context(), "")
+	clustertest.Must(t, err)
+	clustertest.Must(t, c.Leader().BeginIncarnation(t.Context(), plan, clustertest.SignedBy(t, plan, c.Operators...)))
+	return plan
+}
+
+// Each time begins an incarnation above the one before, and not above that of the backup.
+func TestAHostGoesOnTwiceFromOneBackup(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, goOn := startHosts(t)
+		for _, name := range []string{"first", "second"} {
+			createKey(t, c, name)
+			goOn()
+		}
+		createKey(t, c, "third")
+	})
+}
+
+func TestABackupFitsRightAfterTheOperatorsChanged(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.StartWith(t, 3, nodetest.Options{Dir: t.TempDir()})
+		m := c.Leader()
+		remote := clustertest.Dial(c, c.Operators[0], m)
+		defer remote.Close()
+		var file []byte
+		_, err := remote.Do(t.Context(), api.ClusterBackup, nil, &file)
+		clustertest.Must(t, err)
+		var opened api.Ceremony
+		_, err = remote.Do(t.Context(), api.OperatorGovern, api.GovernRequest{Number: 1, Policy: &api.Policy{Copies: 2, DeleteAfterSeconds: 60}}, &opened)
+		clustertest.Must(t, err)
+		c.Approve(m.Ceremonies()[0].ID, 1)
+		virtualtime.Sleep(10 * time.Millisecond)
+		c.CrashAll()
+		for _, m := range c.Members {
+			clustertest.Must(t, os.RemoveAll(filepath.Join(m.Config.Dir, "raft")))
+			stopped, err := node.OpenStopped(t.Context(), m.Config)
+			clustertest.Must(t, err)
+			backup, err := fsm.ReadBackup(bytes.NewReader(file))
+			clustertest.Must(t, err)
+			if _, err := stopped.PlanRestore(t.Context(), backup, node.RestoreOptions{AcceptLoss: true}); err != nil {
+				t.Errorf("%s: %v", m.Name, err)
+			}
+			clustertest.Must(t, stopped.Close())
+		}
+	})
+}
+
+func TestAFollowerAcceptsChangesAsSoonAsAHostHasGoneOn(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, goOn := startHosts(t)
+		far := c.Follower()
+		c.Network.Delay(c.Leader().Host, far.Host, 40*time.Millisecond)
+		createKey(t, c, "lost")
+		goOn()
+		clustertest.Must(t, far.LabelKey(t.Context(), "kept", map[string]string{"a": "b"}))
+		goOn()
+		_, err := far.CreateKey(t.Context(), node.KeySpec{Name: "new", Type: hsm.AES256})
+		clustertest.Must(t, err)
+	})
+}
+
+// The member has the state of the incarnation before when it begins to make the key.
+func TestANewKeyAtAMemberThatMissedTheNewIncarnation(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, goOn := startHosts(t)
+		createKey(t, c, "lost")
+		away := c.Follower()
+		create := func(name string) error {
+			_, err := away.CreateKey(t.Context(), node.KeySpec{Name: name, Type: hsm.AES256, RequestID: fsm.RequestID{name[0]}})
+			return err
+		}
+		clustertest.Must(t, away.Embedder.Raft.Snapshot().Error())
+		away.Crash()
+		goOn()
+		away.Start()
+		clustertest.Must(t, create("after-a-start"))
+
+		var once sync.Once
+		away.Device.Hook(func(call hsmtest.Call) {
+			if call.Op == hsmtest.OpGenerate {
+				once.Do(goOn)
+			}
+		}, nil)
+		if err := create("meanwhile"); !errors.Is(away.Explain(err), &api.Error{Code: api.CodeNoQuorum}) {
+			t.Fatalf("a key for the incarnation before: %v", err)
+		}
+		clustertest.Must(t, create("meanwhile"))
+	})
+}
+
+func TestAHostsPlanCountsOnce(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, _ := startHosts(t)
+		virtualtime.Sleep(time.Minute)
+		restore := backUpHost(t, c)
+		createKey(t, c, "lost")
+		plan := resume(t, c, restore)
+		restore()
+		if c.Leader().BeginIncarnation(t.Context(), plan, clustertest.SignedBy(t, plan, c.Operators...)) == nil {
+			t.Error("incarnation 2 has begun twice")
+		}
+	})
+}
+
+func TestAHostRemembersTheRemovalOfAClientThatCameBack(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, _ := startHosts(t)
+		addTokens(c, "gone")
+		with := backUpHost(t, c)
+		removeClients(c, "gone")
+		for _, restore := range []func(){with, backUpHost(t, c)} {
+			resume(t, c, restore)
+			virtualtime.Sleep(time.Minute)
+		}
+		wantNote(t, resume(t, c, with).Commands, "nodectl client remove gone")
+	})
+}
+
+func TestAHostKeepsAMemberRemoved(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, _ := startHosts(t)
+		restore, stolen := backUpHost(t, c), c.Follower()
+		id, added := stolen.ID(), c.Add()
+		stolen.Crash()
+		clustertest.Must(t, c.Leader().Embedder.Raft.RemoveServer(raft.ServerID(stolen.Name), 0, 0).Error())
+		virtualtime.Sleep(time.Minute)
+		clustertest.Call(c, c.Leader(), api.MemberRemove, api.MemberRemoveRequest{Node: stolen.Name}, nil)
+		clustertest.Reshare(t, c, node.CeremonyOptions{})
+		later := backUpHost(t, c)
+		for _, want := range []string{added.Name + " joined after the backup", "2 holders of DKEK shares (epoch 2) are left"} {
+			notes := resume(t, c, restore).Notes
+			wantNote(t, notes, stolen.Name+" was removed after the backup, and stays removed")
+			wantNote(t, notes, want)
+			if _, ok := c.Leader().View().Member(id); ok {
+				t.Fatal("the removed node is a member again")
+			}
+			virtualtime.Sleep(time.Minute)
+		}
+		wantNote(t, resume(t, c, later).Notes, added.Name+" is a member again")
+	})
+}
+
+func TestAHostsBackupFromBeforeAChangeOfPolicy(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c, _ := startHosts(t)
+		m, restore := c.Leader(), backUpHost(t, c)
+		clustertest.Call(c, m, api.OperatorGovern, api.GovernRequest{Number: 1, Policy: &api.Policy{Copies: 2, DeleteAfterSeconds: 60}}, nil)
+		c.Approve(m.Ceremonies()[0].ID, 1)
+		virtualtime.Sleep(time.Second)
+		later := backUpHost(t, c)
+		createKey(t, c, "lost")
+		restore()
+		if _, err := m.PlanNewIncarnation(t.Context(), ""); err == nil || !errors.Is(m.Explain(err), &api.Error{Code: api.CodeWrongState}) {
+			t.Errorf("want a refusal, and no internal error: %v", err)
+		}
+		resume(t, c, later)
+	})
+}
+
+// The restore of the host has put a member back on a build that rejects a statement with Wait.
+func TestAResumeRestartsNoWaitsIfAMemberWasDowngraded(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c, _ := startHosts(t)
+		clustertest.Must(t, c.Leader().DeleteKey(t.Context(), "kept", time.Hour))
+		restore := backUpHost(t, c)
+		createKey(t, c, "lost")
+		restore()
+		downgraded := c.Follower()
+		clustertest.LocalOf(downgraded.Node).SetMaxVersionForTest(6)
+		virtualtime.Sleep(time.Second) // until cached reports have expired
+
+		plan := must(c.Leader().PlanNewIncarnation(t.Context(), ""))
+		_, statement, err := node.ParseRecoveryPlan(must(plan.Encode()))
+		clustertest.Must(t, err)
+		if statement.Wait != 0 {
+			t.Errorf("the statement has Wait %d, which %s rejects", statement.Wait, downgraded.Name)
+		}
+		wantNote(t, plan.Notes, downgraded.Name+" may be running an older version")
+	})
+}

@@ -1,0 +1,41 @@
+package members_test
+
+import (
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
+	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+func TestARestorePlanListsTheTokensThatComeBack(t *testing.T) {
+	t.Parallel()
+	clustertest.NeedsOwnRaft(t)
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.Start(t, 1)
+		m, cluster := c.Members[0], c.Members[0].Cluster()
+		for name, seconds := range map[string]int64{"unseal": 0, "removed": 3600, "brief": 1} {
+			clustertest.Call(c, m, api.ClientAdd, api.ClientAddRequest{
+				Name: name, Role: api.User, Prefixes: []string{""}, Verbs: []api.Verb{api.VerbSign},
+				Auth: api.AuthToken, Fingerprint: fsm.TokenFingerprint(cluster, name).String(), ValidForSeconds: seconds,
+			}, nil)
+		}
+		file := clustertest.Backup(t, c)
+		clustertest.Call(c, m, api.ClientRemove, api.ClientRemoveRequest{Client: "removed"}, nil)
+		virtualtime.Sleep(2 * time.Second)
+		clustertest.LoseLogs(c)
+		plan, err := clustertest.PlanRestore(t, c, m, file, node.RestoreOptions{AcceptLoss: true, ClientsBack: []string{"removed"}})
+		clustertest.Must(t, err)
+		notes := strings.Join(plan.Notes, "\n")
+		if !strings.Contains(notes, "token unseal is valid, and never expires") ||
+			!strings.Contains(notes, "token removed is valid until 2000-01-01T01:") || strings.Contains(notes, "brief") {
+			t.Errorf("the plan says:\n%s", notes)
+		}
+	})
+}

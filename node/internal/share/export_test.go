@@ -1,3 +1,0 @@
-package share
-
-var ProposeHealth = (*Store).proposeHealth
