@@ -18,8 +18,8 @@ FUZZTIME ?= 5s
 STATICCHECK := honnef.co/go/tools/cmd/staticcheck@v0.8.2
 GOVULNCHECK := golang.org/x/vuln/cmd/govulncheck@v1.11.0
 
-# go.mod requires the oldest versions of modules that work, for programs that embed nodes. Our own
-# programs are built with those of this file. `make test` runs with the former, `make race` with these.
+# Our own programs are built and tested with the module versions of this file. go.mod requires the oldest versions
+# that work, for programs that embed nodes: `make oldest` tests those.
 NEWEST := -modfile=$(CURDIR)/internal/dev/newest/newest.mod
 
 # go test, with a record of each test's result and time. Tests that wait leave room for others.
@@ -31,20 +31,24 @@ ALL     := KEYCUSTODIAN_TESTS=all
 SIDE_BY_SIDE := $(MAKE) --no-print-directory --output-sync=target
 
 # Without paths, checkouts in different folders share compiled packages. Without debug data, they compile sooner.
-# The programs that tests build get these flags too.
-TESTING := demo stalls test plain-rest hardware faults modules etcdraft check race race-all hosted hosted-all compatibility rig
-$(TESTING): export GOFLAGS := $(shell go env GOFLAGS) -trimpath -gcflags=all=-dwarf=false
+# The programs that tests build get these flags too, so a test that builds another module must pass -modfile= itself.
+SHARED := $(filter-out -modfile=%,$(shell go env GOFLAGS)) -trimpath -gcflags=all=-dwarf=false
+WITH_NEWEST := demo generate test plain-rest hardware faults check race race-all hosted hosted-all compatibility rig
+WITH_NEWEST += chaos simulate simulate-seeded stalls mutants
+$(WITH_NEWEST): export GOFLAGS := $(SHARED) $(NEWEST)
+oldest modules etcdraft: export GOFLAGS := $(SHARED)
 # The compiler and the linker are faster if they collect garbage less often.
-demo test stalls: export GOGC ?= 400
+demo generate test stalls: export GOGC ?= 400
 
 .PHONY: help demo stalls build build-hardware packages packages-check deps test test-all test-rest plain plain-rest hardware faults modules etcdraft slowest
+.PHONY: generate oldest
 .PHONY: check race race-all hosted hosted-all fuzz compatibility release-check clients openbao-ca mutants model simulate simulate-seeded chaos fire performance bench released
 .PHONY: site vuln bench-peer bench-size rig rig-up rig-rebuild rig-down rig-test rig-soak rig-speed
 
 # `make help` prints these groups, with the description that follows each target. Add a new target to one of them.
-HELP_COMMON  := build demo test test-all check site help
+HELP_COMMON  := build demo test generate test-all check site help
 HELP_RELEASE := build-hardware packages packages-check vuln release-check released
-HELP_TESTS   := deps plain hardware faults modules etcdraft race hosted slowest
+HELP_TESTS   := deps plain hardware faults modules etcdraft oldest race hosted slowest
 HELP_LONG    := race-all hosted-all compatibility clients openbao-ca fuzz chaos simulate simulate-seeded stalls model mutants performance
 HELP_RIG     := rig-up rig-down rig-rebuild rig-test rig-soak rig-speed rig
 
@@ -96,6 +100,9 @@ test: ## Run the tests that require only Go (takes minutes).
 	@rm -f $(RECORD)
 	$(TESTRUN) -- $(GOTEST) ./...
 
+generate: ## Rewrite the generated files.
+	internal/dev/generate.sh
+
 test-all: deps test ## Run the fast and the slow tests, including those with other programs and emulated hardware. Requires root, and installs missing Debian packages.
 	@$(MAKE) --no-print-directory test-rest
 
@@ -116,15 +123,22 @@ hardware: deps ## Test with emulated cards, SoftHSM2 and NSS. Requires root.
 faults: deps ## Test with nodes that crash, lose writes or send false data. Requires root.
 	$(ALL) $(TESTRUN) -tagged -- $(GOTEST) -tags=faults ./...
 
+# By default the packages that embedding programs start with, and those that call Raft, memberlist or bbolt.
+oldest: OLDEST = ./node ./node/raftfsm ./node/envelope ./node/internal/replog ./node/internal/hostlog
+oldest: OLDEST += ./node/internal/integration/members ./transport ./cmd/sealedkv
+oldest: ## Build everything with the oldest module versions, which go.mod requires. Run the fast tests of the packages in OLDEST.
+	go build ./...
+	$(TESTRUN) -mode oldest -- $(GOTEST) $(OLDEST)
+
 slowest: ## List the 20 slowest tests since `make test` last started.
 	@$(TESTRUN) -slowest 20
 
 race: deps ## Run selected tests under the race detector.
-	$(ALL) $(TESTRUN) -mode race -list internal/dev/testrun/race.txt -- $(GOTEST) $(NEWEST) -race -short
+	$(ALL) $(TESTRUN) -mode race -list internal/dev/testrun/race.txt -- $(GOTEST) -race -short
 
 # Not the tests of the source tree, which run nothing of the product, nor the model, in which nothing is concurrent.
 race-all: deps ## Run all tests of the product under the race detector.
-	$(ALL) $(TESTRUN) -mode race -- $(GOTEST) -timeout=60m $(NEWEST) -race -short $$(go list ./... | grep -vE '/internal/dev/(model|mutant|repotest)$$')
+	$(ALL) $(TESTRUN) -mode race -- $(GOTEST) -timeout=60m -race -short $$(go list ./... | grep -vE '/internal/dev/(model|mutant|repotest)$$')
 
 hosted: deps ## Run selected cluster tests with nodes that are embedded in a host program.
 	$(ALL) KEYCUSTODIAN_TEST_HOSTED=1 $(TESTRUN) -mode hosted -list internal/dev/testrun/hosted.txt -- $(GOTEST) -short
@@ -138,7 +152,7 @@ compatibility: deps ## Test this build with every release's scripts and programs
 	KEYCUSTODIAN_TESTS=release go test $(GOTEST) -tags=pkcs11 -run '^TestReleased(PKCS11|PCSC)Scripts$$' ./cmd/nodectl
 
 release-check: ## Run the full test suite for a release (takes hours). See RELEASING.md.
-	for target in test-all check compatibility hosted-all race-all fuzz rig chaos simulate simulate-seeded stalls model mutants clients packages-check; do $(MAKE) $$target || exit 1; done
+	for target in test-all check 'oldest OLDEST=./...' compatibility hosted-all race-all fuzz rig chaos simulate simulate-seeded stalls model mutants clients packages-check; do $(MAKE) $$target || exit 1; done
 
 # Programs of others that use a cluster by nodectl agent, and are in no package of Debian's.
 # OpenDNSSEC's is taken out of its package, which would set up a user for the services.
@@ -193,9 +207,11 @@ check: deps ## Run gofmt, go vet and staticcheck. Installs the same Debian packa
 	@unformatted=$$(gofmt -l .); [ -z "$$unformatted" ] || { echo "gofmt: $$unformatted" >&2; exit 1; }
 	go vet ./...
 	go vet -tags $(TAGS) $(TAGGED)
-	go run $(STATICCHECK) ./...
-	go run $(STATICCHECK) -tags $(TAGS) $(TAGGED)
-	cd node/etcdraft && go vet ./... && go mod tidy -diff && go mod tidy -diff -modfile newest.mod && go run $(STATICCHECK) ./...
+	GOFLAGS='$(SHARED)' GOBIN=$(CURDIR)/bin go install $(STATICCHECK)
+	bin/staticcheck ./...
+	bin/staticcheck -tags $(TAGS) $(TAGGED)
+	cd node/etcdraft && export GOFLAGS='$(SHARED)' && \
+		go vet ./... && go mod tidy -diff && go mod tidy -diff -modfile newest.mod && ../../bin/staticcheck ./...
 	GOEXPERIMENT=runtimesecret go vet $(ERASING)
 	$(ALL) GOEXPERIMENT=runtimesecret go test -vet=off $(ERASING)
 

@@ -124,7 +124,7 @@ func newDockerHost(t *testing.T, differences ...string) dockerHost {
 // packImage writes the image of a nodectl binary where make packages would.
 func (h dockerHost) packImage(program string) {
 	h.site.t.Helper()
-	mustRun(h.site.t, `cd ../../../packaging; go run "$1" . -image -out "$2" -program "$3" -version "$4"`,
+	mustRun(h.site.t, `cd ../../../packaging; go run -modfile= "$1" . -image -out "$2" -program "$3" -version "$4"`,
 		proctest.Trimpath(), h.path("bin/packages"), program, h.project)
 }
 

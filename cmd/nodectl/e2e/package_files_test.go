@@ -21,7 +21,7 @@ func releasedPackages(t *testing.T) string {
 	return testcache.Path(t, "packages-"+commit+"-"+runtime.GOARCH, func(folder string) {
 		mustRun(t, `git -C ../../.. archive "$1" | tar -C "$2" -x
 cd "$2/packaging"
-go run "$3" . -out "$4" -program "$5" -version "$6"`, commit, t.TempDir(), proctest.Trimpath(), folder, program, name)
+go run -modfile= "$3" . -out "$4" -program "$5" -version "$6"`, commit, t.TempDir(), proctest.Trimpath(), folder, program, name)
 	})
 }
 
@@ -37,7 +37,7 @@ func presentPackages(t *testing.T) string {
 	program := proctest.Program(t, "nodectl")
 	folder := filepath.Join(filepath.Dir(program), "packages")
 	if _, err := os.Stat(folder); err != nil {
-		mustRun(t, `cd ../../../packaging && go run "$1" . -out "$2" -program "$3" -version 999`, proctest.Trimpath(), folder, program)
+		mustRun(t, `cd ../../../packaging && go run -modfile= "$1" . -out "$2" -program "$3" -version 999`, proctest.Trimpath(), folder, program)
 	}
 	return folder
 }

@@ -36,7 +36,7 @@ func TestUseAKey(t *testing.T) {
 	s.must(err)
 	goRoot, goCache, _ := strings.Cut(strings.TrimSpace(string(goEnv)), "\n")
 	second.run("export PATH='" + goRoot + "/bin':$PATH GOCACHE='" + goCache + "' GOFLAGS='" +
-		os.Getenv("GOFLAGS") + " " + proctest.Trimpath() + "'")
+		os.Getenv("GOFLAGS") + " " + proctest.Trimpath() + " -modfile='")
 	second.run("go telemetry off")
 	program := regexp.MustCompile("(?s)`([\\w.]+)`:\n\n```(?:python|go)\n(.*?)```")
 	for _, file := range program.FindAllSubmatch(read(filepath.Join(docs, use.name)), -1) {

@@ -61,7 +61,7 @@ func TestCombine(t *testing.T) {
 		t.Fatal(err)
 	}
 	binary := filepath.Join(folder, "program")
-	build := exec.Command("go", "build", "-overlay", overlay, "-o", binary)
+	build := exec.Command("go", "build", "-modfile=", "-overlay", overlay, "-o", binary)
 	build.Dir = folder
 	if out, err := build.CombinedOutput(); err != nil {
 		t.Fatalf("%v\n%s", err, out)

@@ -156,16 +156,21 @@ func readModuleFile(t *testing.T, path string) moduleFile {
 	t.Helper()
 	os.Stat(path) // which go test notices, so that it runs again when the file has changed
 	var file moduleFile
-	if err := json.Unmarshal([]byte(goCommand(t, ".", "mod", "edit", "-json", path)), &file); err != nil {
+	if err := json.Unmarshal([]byte(goCommand(t, ".", "mod", "edit", "-modfile=", "-json", path)), &file); err != nil {
 		t.Fatal(err)
 	}
 	return file
 }
 
+// goCommand runs the go command in a directory, and returns its output.
 func goCommand(t *testing.T, folder string, args ...string) string {
 	t.Helper()
 	command := exec.Command("go", args...)
 	command.Dir = folder
+	if _, err := os.Stat(filepath.Join(folder, "go.mod")); err == nil && folder != "." {
+		// The Makefile's -modfile is for the root module only.
+		command.Env = append(os.Environ(), "GOFLAGS="+os.Getenv("GOFLAGS")+" -modfile=")
+	}
 	var said strings.Builder
 	command.Stderr = &said
 	out, err := command.Output()

@@ -37,6 +37,7 @@ FUNC TestMoody(t *testing.T) {
 func TestRunsOfASampleModule(t *testing.T) {
 	testtier.Long(t)
 	t.Chdir(t.TempDir())
+	t.Setenv("GOFLAGS", os.Getenv("GOFLAGS")+" -modfile=") // the sample has its own go.mod
 	for name, content := range map[string]string{
 		"go.mod": "module sample\n", "p_test.go": strings.ReplaceAll(sample, "FUNC", "func"),
 		"tag_test.go": "//go:build tag\n\npackage p\n\nimport \"testing\"\n\nfunc TestTagged(t *testing.T) {}\n",
