@@ -12,6 +12,7 @@ import (
 func (l *lab) remembers(o *fsm.CeremonyRequest) bool { return l.row(o) != nil }
 
 func TestUsesPushOutNoOtherCeremony(t *testing.T) {
+	testtier.Long(t)
 	l := ruled(t)
 	a := l.nodes[0]
 	denied := l.signedBy(l.drill())
@@ -30,6 +31,7 @@ func TestUsesPushOutNoOtherCeremony(t *testing.T) {
 }
 
 func TestTheCeremonyOfTheSharingInForceStays(t *testing.T) {
+	testtier.Long(t)
 	l := ready(t, 2)
 	a := l.nodes[0]
 	l.now += 2 * time.Hour.Milliseconds()
@@ -122,6 +124,7 @@ func TestSuccessfulResharesEvictOldSharings(t *testing.T) {
 
 // A rebuild learns only from the backup who has a share of the DKEK.
 func TestEscrowsOfTheCurrentDKEKAreRetained(t *testing.T) {
+	testtier.Long(t)
 	for version, want := range map[uint64]int{12: 0, 13: 1} {
 		l := readyAt(t, version, 3)
 		node, escrow := l.nodes[0], l.signedBy(l.escrow(), l.alice)

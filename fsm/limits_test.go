@@ -110,6 +110,7 @@ func TestOldRequestsAreForgotten(t *testing.T) {
 }
 
 func TestAuditKeepsTheNewestAndTheChain(t *testing.T) {
+	testtier.Long(t)
 	if testing.Short() {
 		t.Skip("applies 10,000 commands")
 	}
@@ -268,6 +269,7 @@ func (l *lab) destroy(key *fsm.Key, n uint64) {
 
 // From command version 9 on, only versions that are not destroyed count.
 func TestVersionsHaveAMaximum(t *testing.T) {
+	testtier.Long(t)
 	l := newLab(t)
 	a := l.initFirst(fsm.Policy{})
 	for version := uint64(2); version < 9; version++ {

@@ -28,7 +28,10 @@ var walked = map[string]model.Ceremonies{
 
 // On random walks, the state machine must do the same as the model of key sharing.
 // KEYCUSTODIAN_SEED repeats them.
-func TestModelWalks(t *testing.T) { walkAll(t, 2) }
+func TestModelWalks(t *testing.T) {
+	testtier.Long(t)
+	walkAll(t, 2)
+}
 
 func TestModelWalksMore(t *testing.T) {
 	testtier.Long(t)

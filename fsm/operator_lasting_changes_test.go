@@ -5,6 +5,7 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/text/subject"
 )
 
@@ -77,6 +78,7 @@ func TestWhatAFormerOperatorSetInMotion(t *testing.T) {
 }
 
 func TestManyChangesHideNoSchedule(t *testing.T) {
+	testtier.Long(t)
 	l := ready(t, 1)
 	l.createKey("k")
 	l.must(l.bob, l.nodes[0], &fsm.KeySchedule{Name: "k", Every: hour})

@@ -11,6 +11,7 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 // replayPartly applies commands to a part of the state before them, and compares the result
@@ -43,6 +44,7 @@ func replayPartly(t testing.TB, before, whole *fsm.View, commands ...[]byte) *fs
 }
 
 func TestAPartialReplayGivesTheWholeSnapshot(t *testing.T) {
+	testtier.Long(t)
 	l, prefix := story(t), fsm.New()
 	want := written(t, l.machine)
 	for i, command := range l.log {

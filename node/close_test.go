@@ -6,6 +6,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -15,6 +16,7 @@ import (
 // member. Its folder can be opened again in the same process, even if the first Close had
 // very little time.
 func TestCloseBesideAMemberThatStandsStill(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
 	for name, patience := range map[string]time.Duration{"patient": 5 * time.Second, "in a hurry": time.Millisecond} {

@@ -15,6 +15,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -78,6 +79,7 @@ func TestAHostLeaderWithoutACustodian(t *testing.T) {
 // Status and refusals say which member leads the host's log and why it can change nothing, and name
 // the commands that mend it.
 func TestWhatIsSaidOfTheHostsLeader(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	for name, test := range clustertest.SampleCases(t, map[string]struct {
 		leads func(f *clustertest.Fixture) *nodetest.Member
@@ -127,6 +129,7 @@ func TestWhatIsSaidOfTheHostsLeader(t *testing.T) {
 // A program hands on the lead if its node can do less than another one. It does not try again and
 // again, and keeps the lead where nobody else could do more.
 func TestAProgramHandsOnTheLead(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	for name, test := range clustertest.SampleCases(t, map[string]struct {
 		leads func(f *clustertest.Fixture) *nodetest.Member
@@ -254,6 +257,7 @@ func TestTheLeadStaysUntilThereIsACluster(t *testing.T) {
 // While the custodian of the host's leader is down, the others use keys as without a majority. After
 // that they are not ready, and say why.
 func TestTheCustodianOfTheHostsLeaderStaysDown(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		var ahead atomic.Int64

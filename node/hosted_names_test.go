@@ -11,6 +11,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -54,6 +55,7 @@ func restartRenamed(cluster *nodetest.Cluster, name func(string) string) {
 // If a program changes the names of its members from one start to the next, no custodian
 // is lost: each one reports the name that it has in its cluster.
 func TestCustodiansWithNewNames(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := clustertest.Start(t, 5, nodetest.Options{Hosted: true})

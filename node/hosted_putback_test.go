@@ -15,6 +15,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -56,6 +57,7 @@ func TestAfterAPutBackNothingIsEncryptedUnderALostVersion(t *testing.T) {
 // If the backup has no version under which anything may be encrypted, an encryption is refused with
 // the cause. Everything else that keys do goes on.
 func TestAfterAPutBackAnEncryptionWithoutAFutureIsRefused(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
@@ -158,6 +160,7 @@ func TestAfterAPutBackNothingIsEncryptedUnderAVersionThatWillBeDeleted(t *testin
 // After a host was restored, clients can use keys as without a majority, also at a member that has
 // restarted since, and in the device of another member.
 func TestKeysAreUsedAfterAPutBack(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		var ahead atomic.Int64
@@ -208,6 +211,7 @@ func TestKeysAreUsedAfterAPutBack(t *testing.T) {
 // After a host was restored, the status of every node says so and names the way on, also after a
 // restart. Ready is nil meanwhile, since keys can be used.
 func TestStatusWarnsOfAPutBack(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
@@ -251,6 +255,7 @@ func TestStatusWarnsOfAPutBack(t *testing.T) {
 // The cluster cannot go on from a backup from before it began. Refusals and the status say so, also
 // after a restart, and the later backup that they ask for helps.
 func TestABackupFromBeforeTheClusterIsRefused(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
@@ -322,6 +327,7 @@ func restoreFromBeforeTheCluster(f *clustertest.Fixture, meta raft.SnapshotMeta)
 // Without a later backup, nodes with empty data folders begin a new cluster on the same log. If one is found after
 // all, the folders and devices that were moved aside bring the first keys back.
 func TestANewClusterAfterABackupWithoutOne(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
@@ -383,6 +389,7 @@ func leadingHost(f *clustertest.Fixture) *nodetest.Member {
 
 // An Ed25519 card signs only the hash of a plan, and the command version cannot be raised before the cluster goes on.
 func TestAPrehashedPlanNeedsNewBuildsButNoNewVersion(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	for _, upgraded := range []int{2, 3} {
 		synctest.Test(t, func(t *testing.T) {

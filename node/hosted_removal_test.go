@@ -108,6 +108,7 @@ func removalSaid(t *testing.T, at *nodetest.Member, name string) (*api.Removal, 
 
 // A host that removes dead servers and takes them back when they return loses no custodian.
 func TestACustodianComesBackWithItsServer(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := startHosted(t, 4, time.Minute)
@@ -200,6 +201,7 @@ func TestACustodianIsRemovedAfterItsServer(t *testing.T) {
 // Each leader counts the time from when it sees that a server is missing, so that it never removes
 // a custodian too early: the server may have been back under another leader.
 func TestEachLeaderCountsTheAbsenceAgain(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := startHosted(t, 4, time.Minute)
@@ -229,6 +231,7 @@ func TestEachLeaderCountsTheAbsenceAgain(t *testing.T) {
 // While fewer holders are left than it takes to fill a device, the shares of absent members may
 // still be needed. No absent member is removed before enough others are there.
 func TestAHostThatRemovesSeveralServers(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := startHosted(t, 5, time.Minute) // it takes 3 holders
@@ -266,6 +269,7 @@ func TestAHostThatRemovesSeveralServers(t *testing.T) {
 // Status names an absent member at every node, and says until when it stays. An operator can
 // remove it at once.
 func TestStatusNamesAnAbsentMember(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := startHosted(t, 4, 0)
@@ -304,6 +308,7 @@ func TestStatusNamesAnAbsentMember(t *testing.T) {
 // The process of a server that the host removed may run on. It answers, but takes part in
 // nothing, so it does not count.
 func TestAnAbsentMemberThatAnswers(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := startHosted(t, 4, 0) // it takes 3 holders
@@ -351,6 +356,7 @@ func TestAnAbsentMemberThatAnswers(t *testing.T) {
 }
 
 func TestAnAbsentMemberStaysWhileItHasTheLastDeviceOfAKey(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := startHosted(t, 3, time.Minute)

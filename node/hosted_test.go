@@ -142,6 +142,7 @@ func (m meddler) Append(ctx context.Context, entry []byte) (uint64, any, error) 
 // Whatever a host does to the entries, every acknowledged key exists exactly once, and
 // all members agree.
 func TestAHostThatMeddles(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	for name, meddle := range clustertest.SampleCases(t, map[string]func(context.Context, node.HostLog, []byte) (uint64, any, error){
 		"drops": func(ctx context.Context, log node.HostLog, entry []byte) (uint64, any, error) {
@@ -242,6 +243,7 @@ func TestAHostThatForges(t *testing.T) {
 // The host decides who is a member. Without a time of grace, a member that the host removes
 // is no longer a custodian, and the others continue.
 func TestAMemberThatTheHostRemoves(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := startHosted(t, 4, -1)

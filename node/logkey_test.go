@@ -153,6 +153,7 @@ func TestApproversLetALogStartAgain(t *testing.T) {
 
 // The policy lets no node use keys without a quorum, and the quorum needs the key.
 func TestALogThatNeedsAKeyStartsWithoutStaleFor(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		g, c := startSealedCluster(t)

@@ -14,6 +14,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -209,6 +210,7 @@ func TestALogUnderANewVersionStartsAgain(t *testing.T) {
 
 // All processes stop after each step of a rekey, and the log still opens.
 func TestALogThatNeedsAKeyOutlivesARekey(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		g, c := startSealedCluster(t)

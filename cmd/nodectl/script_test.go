@@ -6,7 +6,9 @@ import (
 	"log/slog"
 	"os"
 	"os/signal"
+	"path"
 	"path/filepath"
+	"slices"
 	"syscall"
 	"testing"
 
@@ -44,6 +46,9 @@ func TestMain(m *testing.M) {
 	}, realCommand: main, proctest.NodeCommand: proctest.RunNode})
 }
 
+// slowScripts names the scripts of TestScripts that belong to the second tier.
+var slowScripts = []string{"device_local", "device_speed", "exits", "fips", "pipes", "status_wait"}
+
 func TestScripts(t *testing.T) { runScripts(t, "testdata") }
 
 func TestScriptsWithOtherPrograms(t *testing.T) {
@@ -71,7 +76,15 @@ func runScripts(t *testing.T, folder string) {
 	if testing.Short() {
 		t.Skip("takes long: a process for each line")
 	}
-	testscript.Run(t, withFakeNode(folder))
+	params := withFakeNode(folder)
+	setUp := params.Setup
+	params.Setup = func(env *testscript.Env) error {
+		if script := env.T().(testing.TB); slices.Contains(slowScripts, path.Base(script.Name())) {
+			testtier.Long(script)
+		}
+		return setUp(env)
+	}
+	testscript.Run(t, params)
 }
 
 // withFakeNode gives every script its own member, which answers like a real one on $ADDR and on the socket $SOCKET.

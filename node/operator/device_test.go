@@ -7,12 +7,14 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 func TestAReplacementResumesAfterTheDeviceIsFilled(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	for _, then := range []string{"removed", "blank again", "holder again"} {
 		t.Run(then, func(t *testing.T) {

@@ -6,9 +6,11 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/internal/caller/trust"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 func TestDryRunAfterARebuildWritesNothing(t *testing.T) {
+	testtier.Long(t)
 	inLostSite(t, func(t *testing.T, s *lostSite) {
 		bob := s.people[1]
 		old, err := os.ReadFile(filepath.Join(bob.folder, "cluster.json"))

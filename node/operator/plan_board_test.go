@@ -8,6 +8,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -91,6 +92,7 @@ func TestApproversWaitForTheLastBackup(t *testing.T) {
 }
 
 func TestAnApproverDoesNotWaitForAStepThatWasUndone(t *testing.T) {
+	testtier.Long(t)
 	inPlanLab(t, func(t *testing.T, l *planLab) {
 		file := l.propose(nil, addingClient("a", 1), l.reshare(2))
 		op, p := l.approve(theLatecomer, file)

@@ -66,6 +66,7 @@ func TestACancelledPlanStoresNoEscrowFile(t *testing.T) {
 
 // Carol approves the plan, but Alice and Bob sign its escrow before she can. No node will then send her a file.
 func TestAnApproverWhoMissedTheEscrowIsToldWhoHasTheirFile(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := newSite(t, nodetest.Options{})

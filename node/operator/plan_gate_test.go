@@ -15,6 +15,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator"
 )
@@ -50,6 +51,7 @@ func (l *planLab) altered(c api.Ceremony, change func(*fsm.CeremonyRequest)) api
 }
 
 func TestAnApproverStopsAtACeremonyOutsideThePlan(t *testing.T) {
+	testtier.Long(t)
 	inPlanLab(t, func(t *testing.T, l *planLab) {
 		try := func(want string, file []byte, step, threshold int) {
 			t.Helper()
@@ -78,6 +80,7 @@ func TestAnApproverStopsAtACeremonyOutsideThePlan(t *testing.T) {
 }
 
 func TestTheGateRefusesWhatOneNodeMakesUp(t *testing.T) {
+	testtier.Long(t)
 	inPlanLab(t, func(t *testing.T, l *planLab) {
 		op, p := l.approve(theApprover, l.propose(nil, l.reshare(2), l.reshare(3)))
 		c := l.openAsStep(p, 1, 2)

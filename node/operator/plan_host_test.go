@@ -79,6 +79,7 @@ func TestAHostedSetupSurvivesInterruptionsAndNewLeaders(t *testing.T) {
 }
 
 func TestAHostedSetupAsksForTheLeadership(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := newSite(t, nodetest.Options{Hosted: true, Configure: func(m *nodetest.Member) {

@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -88,6 +89,7 @@ func TestThePlannedReshareOvertakesNoPlan(t *testing.T) {
 
 // The plan has stopped before its last step. Somebody finishes its rekey by hand, and begins the next one.
 func TestALaterRekeyOvertakesAPlan(t *testing.T) {
+	testtier.Long(t)
 	inPlanLab(t, func(t *testing.T, l *planLab) {
 		clustertest.RekeyUpTo(l.Cluster, api.RekeyRetire)
 		file := l.propose(nil, rawStep("drop", `"former":%q`, clustertest.RekeyStatus(l.Cluster).FormerKCV))

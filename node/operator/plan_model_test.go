@@ -9,6 +9,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/dev/model"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator"
 )
@@ -16,6 +17,7 @@ import (
 // The same events happen in [model.Plan] and in a cluster. After each, the approver is offered every ceremony so far.
 // The model and the gate must admit the same ones, and ask about the same repetition. All members have one log here.
 func TestTheGateAgreesWithTheModel(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	const first, second, foreign = "the first reshare", "a second reshare", "another plan's reshare"
 	const deal, altered = "the first deal", "an altered deal"

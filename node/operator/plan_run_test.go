@@ -17,6 +17,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -165,6 +166,7 @@ func (l *planLab) refused(err error, want string) {
 }
 
 func TestAPlanGoesOnAfterEachInterruption(t *testing.T) {
+	testtier.Long(t)
 	inPlanLab(t, func(t *testing.T, l *planLab) {
 		l.startDualControl()
 		file := l.propose(nil, addingClient("a", 1), addingClient("b", 1), l.reshare(3), rawStep("backup", ""))
@@ -198,6 +200,7 @@ func TestAPlanGoesOnAfterEachInterruption(t *testing.T) {
 }
 
 func TestALatecomerFinishesAPlanWhileAMemberIsDown(t *testing.T) {
+	testtier.Long(t)
 	inPlanLab(t, func(t *testing.T, l *planLab) {
 		l.startDualControl()
 		steps := []plandoc.Step{l.reshare(2)}

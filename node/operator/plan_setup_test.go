@@ -17,6 +17,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek/escrow"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/nodecode"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -193,6 +194,7 @@ func wantText(t testing.TB, err error, text string) {
 }
 
 func TestSetupGoesOnAfterEveryInterruption(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := newSite(t, nodetest.Options{})
@@ -203,6 +205,7 @@ func TestSetupGoesOnAfterEveryInterruption(t *testing.T) {
 }
 
 func TestSetupIsFinishedByANewPlanAfterItsDeadline(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := newSite(t, nodetest.Options{})
@@ -231,6 +234,7 @@ func (s *site) runAndLoseKey(ctx context.Context, f founder) error {
 }
 
 func TestSetupChecksTheOwnEscrowFile(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := newSite(t, nodetest.Options{})
@@ -355,6 +359,7 @@ func (s *site) openOther(ctx context.Context, step int) {
 }
 
 func TestSetupSignsNoOtherTerms(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	for step, want := range map[int]string{2: "than the join token", 4: "threshold", 5: "an escrow for 2 people"} {
 		synctest.Test(t, func(t *testing.T) {

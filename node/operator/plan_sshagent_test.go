@@ -11,6 +11,7 @@ import (
 	"golang.org/x/crypto/ssh"
 	"golang.org/x/crypto/ssh/agent"
 
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
@@ -34,6 +35,7 @@ func (a *slowAgent) dial(context.Context) (net.Conn, error) {
 }
 
 func TestSetupWithKeysInSSHAgent(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := newSite(t, nodetest.Options{})

@@ -11,6 +11,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -104,6 +105,7 @@ func (r *rekeying) wantQuestion(p operator.Procedure, topic operator.Topic) {
 }
 
 func TestEachStepIsResumedBetweenOpeningAndSigning(t *testing.T) {
+	testtier.Long(t)
 	withRekey(t, func(t *testing.T, r *rekeying) {
 		for _, p := range []operator.Procedure{r.rekey, r.retire} {
 			for state := (operator.State{}); !state.Done; r.finish(state) {
@@ -126,6 +128,7 @@ func TestEachStepIsResumedBetweenOpeningAndSigning(t *testing.T) {
 }
 
 func TestTheGuardsOfARekey(t *testing.T) {
+	testtier.Long(t)
 	withRekey(t, func(t *testing.T, r *rekeying) {
 		if !r.step(operator.Rekey{}).Done {
 			t.Fatal("begun without a backup")
@@ -172,6 +175,7 @@ func TestANewDKEKForFewerHoldersIsAskedAbout(t *testing.T) {
 }
 
 func TestARekeyFollowsAReshareThatEndsBeforeItsDeal(t *testing.T) {
+	testtier.Long(t)
 	withRekey(t, func(t *testing.T, r *rekeying) {
 		r.Add()
 		config := r.OperatorConfig(0)
@@ -187,6 +191,7 @@ func TestARekeyFollowsAReshareThatEndsBeforeItsDeal(t *testing.T) {
 }
 
 func TestTheGuardsOfARetire(t *testing.T) {
+	testtier.Long(t)
 	withRekey(t, func(t *testing.T, r *rekeying) {
 		r.upTo(api.RekeyRefill)
 		r.wantBlocked(r.retire, operator.GuardOrder)
@@ -205,6 +210,7 @@ func TestTheGuardsOfARetire(t *testing.T) {
 }
 
 func TestARetireFindsAKeyThatARestoreHasLost(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c, older := clustertest.StartBackedUp(t)

@@ -42,6 +42,7 @@ func (s *lostSite) sendingShare(ctx context.Context, f *founder) error {
 }
 
 func TestARebuildWithSentShares(t *testing.T) {
+	testtier.Long(t)
 	inLostSite(t, func(t *testing.T, s *lostSite) {
 		send := func(node int) error {
 			ctx := t.Context()
@@ -155,6 +156,7 @@ func TestARehearsalComparesAPaperShareWithTheBackup(t *testing.T) {
 }
 
 func TestNoShareIsSentForAnImportThatDiffersFromThePlan(t *testing.T) {
+	testtier.Long(t)
 	inLostSite(t, func(t *testing.T, s *lostSite) {
 		s.loseNodes()
 		s.both(s.until(dkekStep - 1))
@@ -175,6 +177,7 @@ func TestNoShareIsSentForAnImportThatDiffersFromThePlan(t *testing.T) {
 }
 
 func TestARebuildKeepsOnlyConfirmedPeople(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := &lostSite{site: newSite(t, nodetest.Options{})}

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"testing"
 
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -20,6 +21,7 @@ func (s *lostSite) storedByPrograms() (text string) {
 }
 
 func TestRebuildsPreserveWhatProgramsStore(t *testing.T) {
+	testtier.Long(t)
 	inLostSite(t, func(t *testing.T, s *lostSite) {
 		_, err := s.as(0).Client().KeyDisableMarked(t.Context(), api.KeyMarkRequest{Key: "app/data@2", Mark: "minimum"})
 		must(t, err)

@@ -60,6 +60,7 @@ func wantLine(t *testing.T, p *operator.Plan, text string) {
 }
 
 func TestTheBriefReviewOfARebuildShowsAccessAndEachRiskOnce(t *testing.T) {
+	testtier.Long(t)
 	inLostSite(t, func(t *testing.T, s *lostSite) {
 		s.loseNodes()
 		p := s.reviewAs(0)
@@ -156,6 +157,7 @@ func TestTheReviewOfARebuildComparesSettings(t *testing.T) {
 }
 
 func TestTheReviewOfARebuildShowsWeakerProtectionsAndLostWarnings(t *testing.T) {
+	testtier.Long(t)
 	inLostSite(t, func(t *testing.T, s *lostSite) {
 		_, err := s.as(0).Client().KeyDelete(t.Context(), api.KeyDeleteRequest{Key: "app/own"})
 		must(t, err)
@@ -172,6 +174,7 @@ func TestTheReviewOfARebuildShowsWeakerProtectionsAndLostWarnings(t *testing.T) 
 }
 
 func TestABackupHasTheProtectionsOfItsCluster(t *testing.T) {
+	testtier.Long(t)
 	inLostSite(t, func(t *testing.T, s *lostSite) {
 		setSinks(t, true, s.nodes[1])
 		s.addAndRemoveCarol()
@@ -211,6 +214,7 @@ func (s *lostSite) addAndRemoveCarol() {
 }
 
 func TestAddingARemovedOperatorWarns(t *testing.T) {
+	testtier.Long(t)
 	inLostSite(t, func(t *testing.T, s *lostSite) {
 		s.addAndRemoveCarol()
 		opened, err := s.as(0).Govern(t.Context(), api.GovernRequest{Add: s.setup.People[2:]})

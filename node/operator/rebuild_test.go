@@ -253,6 +253,7 @@ func TestARebuildIsFinishedByNewPlans(t *testing.T) {
 }
 
 func TestARebuildWithOtherPeople(t *testing.T) {
+	testtier.Long(t)
 	inLostSite(t, func(t *testing.T, s *lostSite) {
 		bob := nodetest.NewOperator("bob's new key")
 		s.people[1].signer, s.setup.People[1].Public = bob.Key, bob.Public().Public
@@ -285,6 +286,7 @@ func TestARebuildWithOtherPeople(t *testing.T) {
 }
 
 func TestARebuildChecksBeforeItChangesAnything(t *testing.T) {
+	testtier.Long(t)
 	inLostSite(t, func(t *testing.T, s *lostSite) {
 		good, later := *s.setup.From, s.backUp()
 		content, err := os.ReadFile(later)
@@ -374,6 +376,7 @@ func (s *lostSite) askBobToResume(alter func(*api.GovernRequest)) error {
 }
 
 func TestARebuildDoesNotEndWithOtherKeys(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	for original, q := range map[string]api.KeyImportRequest{
 		"root": {Name: "mine"}, "app/own": {Name: "app/own"}, "app/data": {Name: "app/data"},
@@ -459,6 +462,7 @@ func TestARebuildDoesNotEndWithoutARule(t *testing.T) {
 }
 
 func TestABackupOfAnUnfinishedRebuildDoesNotCount(t *testing.T) {
+	testtier.Long(t)
 	inLostSite(t, func(t *testing.T, s *lostSite) {
 		s.loseNodes()
 		s.rebuild(s.until(keysStep - 1))

@@ -48,6 +48,7 @@ func (s *site) addSinks(nodes ...*nodetest.Member) {
 }
 
 func TestSetupOffersRequiredAuditing(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s, offers := newSite(t, nodetest.Options{}), 0
@@ -89,6 +90,7 @@ func (s *lostSite) requireAudit() {
 }
 
 func TestARebuildRetainsRequiredAuditing(t *testing.T) {
+	testtier.Long(t)
 	inLostSite(t, func(t *testing.T, s *lostSite) {
 		s.requireAudit()
 		s.loseNodes()
@@ -174,6 +176,7 @@ func TestPlansRefuseANodeWithoutARequiredSink(t *testing.T) {
 }
 
 func TestAPlanShowsTheEndOfRequiredAuditing(t *testing.T) {
+	testtier.Long(t)
 	inLostSite(t, func(t *testing.T, s *lostSite) {
 		s.requireAudit()
 		before, err := s.as(0).Client().PolicyShow(t.Context())

@@ -256,6 +256,7 @@ func TestNoShareIsSentOnTheWordOfANode(t *testing.T) {
 }
 
 func TestAnImportOutsideARebuildAcceptsNoSentShare(t *testing.T) {
+	testtier.Long(t)
 	inLostSite(t, func(t *testing.T, s *lostSite) {
 		s.loseNodes()
 		s.setup.From = nil

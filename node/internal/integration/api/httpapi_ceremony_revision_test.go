@@ -5,6 +5,7 @@ import (
 	"testing/synctest"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -41,6 +42,7 @@ func TestTheRevisionGrowsWhenADenialReplacesAnApproval(t *testing.T) {
 }
 
 func TestTheRevisionOutlastsTheCeremonysSharing(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 1)

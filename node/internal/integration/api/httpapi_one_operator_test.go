@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -23,6 +24,7 @@ const operatorTable = `the table "An operator" in docs/design/threats.md`
 
 // Every route does for one operator of two who must approve what the table in docs/design/threats.md says.
 func TestWhatOneOperatorCanDo(t *testing.T) {
+	testtier.Long(t)
 	for column, dual := range []bool{false, true} {
 		t.Run(fmt.Sprintf("dual control %v", dual), func(t *testing.T) {
 			t.Parallel()

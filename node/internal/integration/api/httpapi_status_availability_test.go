@@ -12,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -21,6 +22,7 @@ import (
 
 // The status counts exactly the members at which a signature succeeds.
 func TestAvailabilityMatchesOperations(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		dir := t.TempDir()
@@ -81,6 +83,7 @@ func TestAvailabilityMatchesOperations(t *testing.T) {
 
 // Before command version 13, members do not report their availability, so it is inferred from their other fields.
 func TestAvailabilityOfFencedDivergedAndOlderNodes(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	for version, fenced := range map[uint64]string{12: "It is unknown whether keys work on ", fsm.CommandVersion: "Key operations fail on "} {
 		synctest.Test(t, func(t *testing.T) {

@@ -10,6 +10,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node"
@@ -83,6 +84,7 @@ func setDistance(c *nodetest.Cluster, actual, greatest time.Duration) {
 }
 
 func TestMembersWorkAtTheGreatestRoundTrip(t *testing.T) {
+	testtier.Long(t)
 	for _, trip := range []struct{ actual, greatest time.Duration }{{200 * time.Millisecond, 0}, {time.Second, time.Second}} {
 		t.Run(trip.actual.String(), func(t *testing.T) {
 			t.Parallel()
@@ -124,6 +126,7 @@ func TestMembersWorkAtTheGreatestRoundTrip(t *testing.T) {
 }
 
 func TestStatusNamesMembersThatAreTooFarApart(t *testing.T) {
+	testtier.Long(t)
 	for _, trip := range []time.Duration{300 * time.Millisecond, 1200 * time.Millisecond} {
 		t.Run(trip.String(), func(t *testing.T) {
 			t.Parallel()

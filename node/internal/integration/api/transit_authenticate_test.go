@@ -10,6 +10,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/agent/vault"
@@ -129,6 +130,7 @@ func TestPublicValuesAreNoTokens(t *testing.T) {
 }
 
 func TestANodeInAMinority(t *testing.T) {
+	testtier.Long(t)
 	options := nodetest.Options{Policy: fsm.Policy{StaleFor: (3 * time.Minute).Milliseconds()}}
 	run(t, 3, options, func(t *testing.T, f *transitFixture) {
 		f.at = f.Follower()

@@ -16,6 +16,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/agent"
@@ -127,6 +128,7 @@ func TestABatchEndsWithTheClientsRights(t *testing.T) {
 
 // The batch takes longer than one request to a node may.
 func TestSlowDevicesShareABatch(t *testing.T) {
+	testtier.Long(t)
 	run(t, 3, nodetest.Options{}, func(t *testing.T, f *transitFixture) {
 		const count, takes = 600, 700 * time.Millisecond
 		for _, m := range f.Members {

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/agent/embedded"
@@ -32,6 +33,7 @@ func (v viaAgent) RoundTrip(r *http.Request) (*http.Response, error) {
 }
 
 func TestAStaleStateDecidesNothing(t *testing.T) {
+	testtier.Long(t)
 	for _, via := range []string{"port", "agent", "embedded"} {
 		t.Run(via, func(t *testing.T) {
 			run(t, 3, nodetest.Options{}, func(t *testing.T, f *transitFixture) {

@@ -120,6 +120,7 @@ func TestReshareWaitsForLostHolders(t *testing.T) {
 
 // A lost holder delays nothing if the sharing in force has lost it as well.
 func TestReshareWithOneLostHolder(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := startSlowProof(t, 5)
@@ -172,6 +173,7 @@ func TestDrillWaitsForLostHolders(t *testing.T) {
 // If members are removed during a reshare to them, and the sharing in force can do
 // without them, the reshare ends.
 func TestRemovalsDuringAReshare(t *testing.T) {
+	testtier.Long(t)
 	clustertest.NeedsOwnRaft(t) // a host keeps removed members among its voters
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -197,6 +199,7 @@ func TestRemovalsDuringAReshare(t *testing.T) {
 
 // A host that has proven its quorum keeps no share of it in memory, however long the others take.
 func TestNothingIsKeptAfterTheProof(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := startSlowProof(t, 4)

@@ -149,6 +149,7 @@ func TestTheLeadersClockIsWrong(t *testing.T) {
 // The lifetime of a short token counts from the leader's clock, even if nothing was
 // committed for longer than that lifetime.
 func TestTokenAfterASilence(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.SkipUnderRace(t)
 	synctest.Test(t, func(t *testing.T) {
@@ -244,6 +245,7 @@ func TestTwoClocksDiffer(t *testing.T) {
 
 // The leader's clock was years ahead. Setting it ends the warning of that clock, and a restore that of the log's time.
 func TestARestoreSetsTheLogsTimeBack(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
 	synctest.Test(t, func(t *testing.T) {

@@ -15,6 +15,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/hsm/soft"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node"
@@ -38,6 +39,7 @@ func exporters(c *nodetest.Cluster, id fsm.CeremonyID) []*nodetest.Member {
 
 // The t files of t nodes are the DKEK for any card; one fewer give nothing.
 func TestExport(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.StartWith(t, 5, nodetest.Options{Operators: 2, Approvals: 2})
@@ -206,6 +208,7 @@ func TestNothingIsExportedUnapproved(t *testing.T) {
 
 // Rows 37 to 39 of the crash table: a holder dies between its release and its file.
 func TestCrashInExport(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	for _, point := range clustertest.SampleRows(t, []string{"release committed", "release recorded", "file written"}) {
 		t.Run(point, func(t *testing.T) {

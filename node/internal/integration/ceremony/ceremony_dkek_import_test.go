@@ -270,6 +270,7 @@ func TestCrashOfAnImportingNodeThatHoldsNothing(t *testing.T) {
 // The same file entered at two nodes cancels itself out. Without an approved check value,
 // all devices would agree on a DKEK that everybody knows.
 func TestSharesThatCancelEachOtherOut(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.SkipUnderRace(t)
 	for _, combines := range []bool{true, false} {

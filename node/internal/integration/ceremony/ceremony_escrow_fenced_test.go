@@ -6,6 +6,7 @@ import (
 	"testing"
 	"testing/synctest"
 
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/internal/local"
@@ -14,6 +15,7 @@ import (
 
 // A writer that is not a dealer proposes nothing itself, and the dealers are not fenced.
 func TestAFencedNodeReturnsNoEscrowFile(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.StartWith(t, 5, nodetest.Options{Operators: 2, Approvals: 2})

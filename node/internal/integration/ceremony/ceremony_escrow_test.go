@@ -135,6 +135,7 @@ func (k keepers) together(t *testing.T, files map[string][]byte, with ...string)
 // Any two of three people can put the DKEK together from files of one dealing. The files
 // were written at the nodes that the operators approved.
 func TestEscrow(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.StartWith(t, 5, nodetest.Options{Operators: 2, Approvals: 2})

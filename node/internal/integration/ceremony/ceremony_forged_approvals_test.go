@@ -100,6 +100,7 @@ func (f *forgery) forgeOpen(change func(o *fsm.CeremonyRequest)) {
 
 // A leader that forges all that it needs gets no share from an honest holder.
 func TestFabricatedApprovals(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	if clustertest.UnderRace {
 		t.Skip("forges the state of running nodes: see clustertest.UnderRace")

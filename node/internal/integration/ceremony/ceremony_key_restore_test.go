@@ -90,6 +90,7 @@ func damaged(m *fsm.Material) { m.Blob[len(m.Blob)-1] ^= 1 }
 // Keys that a member made up do not make the right share files suspect, whether or not
 // the nodes' own devices can tell which keys are good.
 func TestMadeUpKeysAndAReshareFromFiles(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.SkipUnderRace(t)
 	for name, blank := range map[string]bool{"devices with the DKEK": false, "blank devices": true} {
@@ -159,6 +160,7 @@ func TestMadeUpKeysOfAnotherDKEKWithItsCheckValue(t *testing.T) {
 // A drill of the sharing in force is meant to find such a key, and fails. A drill that
 // proves a staged sharing names the key, and succeeds.
 func TestAMadeUpKeyInDrills(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.SkipUnderRace(t)
 	synctest.Test(t, func(t *testing.T) {
@@ -318,6 +320,7 @@ func TestReshareFromFilesInADeviceThatDoesNotDoEveryKey(t *testing.T) {
 // If a scratch device fails while a key comes back, that does not make the share files
 // suspect: the node tries again until it works.
 func TestScratchDeviceFailsWhileAKeyComesBack(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.SkipUnderRace(t)
 	for name, plan := range map[string]hsmtest.Plan{

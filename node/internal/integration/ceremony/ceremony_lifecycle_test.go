@@ -121,6 +121,7 @@ func replaceALostNode(t *testing.T, c *nodetest.Cluster) (id fsm.CeremonyID, los
 
 // The number of steps that a reshare has done never exceeds its total.
 func TestProgressOfAReshareEndsAtItsTotal(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.SkipUnderRace(t)
 	synctest.Test(t, func(t *testing.T) {
@@ -304,6 +305,7 @@ func TestADrillIsRefusedIfTheSharesAreLost(t *testing.T) {
 // A reshare whose proof is missing is staged when it expires. The old shares stay until
 // drills have proven the new ones.
 func TestDrillProvesAStagedSharing(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.SkipUnderRace(t)
 	synctest.Test(t, func(t *testing.T) {
@@ -373,6 +375,7 @@ func TestDrillProvesAStagedSharing(t *testing.T) {
 
 // Rows 13 to 15 of the crash table: an old holder dies while it erases its old share.
 func TestCrashWhileErasing(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	for _, point := range clustertest.SampleRows(t, []string{"looking for proofs", "proof written", "share erased"}) {
 		t.Run(point, func(t *testing.T) {

@@ -15,6 +15,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/dev/model"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -416,6 +417,7 @@ func (f *follower) explain(told []string, places map[place]bool, last bool) stri
 // The model can follow provisions and the reshares after them, even if the node whose
 // device is filled restarts during the ceremony.
 func TestTraceOfProvisions(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.SkipUnderRace(t)
 	for point, want := range clustertest.SampleCases(t, map[string]fsm.Outcome{

@@ -52,6 +52,7 @@ func TestTheWarningOfALostDeviceEnds(t *testing.T) {
 
 // The state does not know under which DKEK an adopted key was made.
 func TestALostDeviceOpensAKeyThatIsAdoptedLater(t *testing.T) {
+	testtier.Long(t)
 	clustertest.NeedsOwnRaft(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -51,6 +52,7 @@ func hasFirstShare(m *nodetest.Member) bool {
 
 // A leader gives the others a state with a reshare whose plan retires the former DKEK, though its request does not say so.
 func TestNoRetireThatOperatorsDidNotSee(t *testing.T) {
+	testtier.Long(t)
 	clustertest.SkipUnderRace(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -86,6 +88,7 @@ func TestNoRetireThatOperatorsDidNotSee(t *testing.T) {
 
 // Whatever the state says, a holder keeps its former share unless it has checked the retire itself. No other rekey begins until then.
 func TestAHolderThatHasNotCheckedTheRetire(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		r := startRekeying(t, 3, nodetest.Options{})

@@ -11,6 +11,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -86,6 +87,7 @@ func TestALoadThatMeetsARefillIsRepeated(t *testing.T) {
 }
 
 func TestTheCheckNamesKeysThatACardDoesNotLoad(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		r := startWithCards(t, 3)
@@ -117,6 +119,7 @@ func (d withoutOdd) Unwrap(ctx context.Context, slot hsm.Slot, blob []byte, a hs
 }
 
 func TestARekeyCanEndAlthoughACardRefusesAKey(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		r := startWithCards(t, 3)

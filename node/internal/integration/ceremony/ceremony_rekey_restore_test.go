@@ -74,6 +74,7 @@ func TestRestoreDuringARekey(t *testing.T) {
 
 // A restore leaves keys of both DKEKs in the devices. Each can be adopted, and none gets a blob under the former DKEK that had none.
 func TestAdoptionDuringARekey(t *testing.T) {
+	testtier.Long(t)
 	clustertest.NeedsOwnRaft(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -184,6 +185,7 @@ func TestAnOldSnapshotDamagesNoFormerShare(t *testing.T) {
 
 // A former share that cannot be read does not count: not in the status, not for a removal, and not for a new device.
 func TestAFormerShareIsLost(t *testing.T) {
+	testtier.Long(t)
 	clustertest.NeedsOwnRaft(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -218,6 +220,7 @@ func TestAFormerShareIsLost(t *testing.T) {
 
 // Only the operators can know that a share was repaired after a backup, so the plan says which share it does not count.
 func TestARestoreNamesAFormerShareThatWasDamaged(t *testing.T) {
+	testtier.Long(t)
 	clustertest.NeedsOwnRaft(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

@@ -151,6 +151,7 @@ func TestABlankDeviceThatGotSharesIsListed(t *testing.T) {
 
 // The backup knows neither the device nor its loss.
 func TestARestoreForgetsNoLostDevice(t *testing.T) {
+	testtier.Long(t)
 	clustertest.NeedsOwnRaft(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -191,6 +192,7 @@ func TestARestoreForgetsNoLostDevice(t *testing.T) {
 }
 
 func TestARestoredHostNamesALostDevice(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		r := startRekeying(t, 3, nodetest.Options{Hosted: true})
@@ -237,6 +239,7 @@ func rebuild(t *testing.T, shares []*dkek.Secret, version uint64) (*nodetest.Clu
 }
 
 func TestARebuildKeepsWhatIsExposed(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		r := startRekeying(t, 1, nodetest.Options{})
@@ -304,6 +307,7 @@ func TestOneKeyDoesNotStopARebuild(t *testing.T) {
 }
 
 func TestARestoredHostNamesARemovedClient(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		r := startRekeying(t, 3, nodetest.Options{Hosted: true})

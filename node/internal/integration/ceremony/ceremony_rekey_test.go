@@ -244,6 +244,7 @@ func TestTheCheckerFindsWrongBlobs(t *testing.T) {
 
 // No node takes the blob of another key for one of the key with the rule.
 func TestSwappedBlobsAreNotPinned(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		r := startRekeying(t, 3, nodetest.Options{})
@@ -311,6 +312,7 @@ func (d withoutP521) Unwrap(ctx context.Context, slot hsm.Slot, blob []byte, a h
 
 // A key that only a card supports does not stop a rekey. One that software held before does.
 func TestAKeyThatSoftwareDoesNotSupport(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	for _, before := range []bool{true, false} {
 		synctest.Test(t, func(t *testing.T) {
@@ -403,6 +405,7 @@ func (d asYubiHSM) Capabilities() hsm.Capabilities {
 
 // Between two refills, a new key is used through other nodes. A key whose uses are not passed on is not made yet.
 func TestNewKeysDuringTheRefill(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		r := startRekeying(t, 3, nodetest.Options{})
@@ -439,6 +442,7 @@ func TestNewKeysDuringTheRefill(t *testing.T) {
 
 // The former blobs stay while the new DKEK could not be put together.
 func TestTheDropWaitsForEnoughHolders(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		r := startRekeying(t, 3, nodetest.Options{})
@@ -464,6 +468,7 @@ func TestTheDropWaitsForEnoughHolders(t *testing.T) {
 
 // A share may have been damaged since its holder last reported it.
 func TestTheDropHasTheSharesRead(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		r := startRekeying(t, 3, nodetest.Options{})

@@ -14,6 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -72,6 +73,7 @@ func (d *repeatingDevice) Sign(ctx context.Context, slot hsm.Slot, input []byte,
 // key count as destroyed. That holds for the nodes that the operator names, and only
 // after the key was deleted.
 func TestDestroyedExcept(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := clustertest.Start(t, 5, nodetest.Options{})

@@ -68,6 +68,7 @@ func openReshareFrom(t *testing.T, m *nodetest.Member, parts ...node.ImportPart)
 // again, and the key of which only a blob was left is back. The state shows permanently
 // that the DKEK was outside the cluster.
 func TestReshareFromFiles(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.StartWith(t, 3, nodetest.Options{Operators: 2, Approvals: 2})
@@ -119,6 +120,7 @@ func TestReshareFromFiles(t *testing.T) {
 // that person is told at once. The same holds if several people enter them, or if a
 // dealer deals something else. The right files can be used afterwards, at the same nodes.
 func TestReshareFromOtherFiles(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.SkipUnderRace(t)
 	synctest.Test(t, func(t *testing.T) {
@@ -275,6 +277,7 @@ func TestADealerThatReceivesNothingIsRestarted(t *testing.T) {
 // If no member has a device to prove the new shares, they are staged, as in any reshare.
 // The rest of the old shares stays until drills have proven the new ones.
 func TestReshareFromFilesWithoutADeviceForIt(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.SkipUnderRace(t)
 	synctest.Test(t, func(t *testing.T) {

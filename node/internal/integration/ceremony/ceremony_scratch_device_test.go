@@ -70,6 +70,7 @@ func (s *scratchCard) initialise(t *testing.T, label string, shares int) {
 // ends unproven, and every former share stays, until a scratch card has proven the new
 // shares at each node. The card keeps nothing of the DKEK.
 func TestNoHostOfAHardwareDeviceHasTheDKEK(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)
@@ -375,6 +376,7 @@ func TestScratchDeviceOfANodeThatCannotAsk(t *testing.T) {
 // If a token still has the DKEK, that token is erased, and not another one that was
 // plugged in meanwhile.
 func TestTheScratchDeviceThatKeptTheDKEKIsErased(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.SkipUnderRace(t)
 	synctest.Test(t, func(t *testing.T) {
@@ -432,6 +434,7 @@ func (k *triedByItsUser) Initialise(ctx context.Context, o hsm.InitOptions) erro
 // A scratch token in which an earlier process has left the DKEK is erased, also if only its user may
 // initialise it.
 func TestAScratchTokenThatOnlyItsUserCanTryIsErased(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		token := &triedByItsUser{scratchCard: newScratchCard()}

@@ -7,6 +7,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -15,6 +16,7 @@ import (
 // Each case fails exactly one of the checks before an old share is erased. All other
 // members have conspired and use their own keys.
 func TestOldShareGoesForAWholeProofOnly(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	if clustertest.UnderRace {
 		t.Skip("forges the state of running nodes: see clustertest.UnderRace")

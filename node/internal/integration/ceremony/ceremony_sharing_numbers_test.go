@@ -12,6 +12,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -93,6 +94,7 @@ func TestADamagedRecordOfReportsIsSaid(t *testing.T) {
 // After a restore, members that did not know about a sharing give its number to another one.
 // A node that has reported on the first sharing keeps its share of it, and says what to do.
 func TestANumberThatIsGivenAgainAfterARestore(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
 	synctest.Test(t, func(t *testing.T) {

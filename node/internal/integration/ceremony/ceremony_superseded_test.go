@@ -11,6 +11,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -40,6 +41,7 @@ func reshareAt(t *testing.T, point string) (*nodetest.Cluster, *nodetest.Member)
 
 // Holders that have erased a replaced share must not be taken for holders without a share.
 func TestAReshareDuringARequestCausesNoFalseAlarm(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		_, m := reshareAt(t, "viewed")

@@ -14,6 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -290,6 +291,7 @@ func soTries(t *testing.T, m *nodetest.Member) int {
 // A device that could not be initialised is refused when its node is asked for its entry,
 // and again before the first share is requested. Its SO-PIN is not sent for these checks.
 func TestNoShareForADeviceWithoutItsPINs(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.SkipUnderRace(t)
 	for kind, open := range map[string]func(*nodetest.Cluster, *nodetest.Member) (*node.CeremonyInfo, error){

@@ -14,6 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/applet"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/hsm/smartcard"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -46,6 +47,7 @@ func (f *mixedFixture) signsHere(m *nodetest.Member, name string) {
 // driver, which believes that it is right. The node does not send it, not even after a
 // restart. Other devices do the work meanwhile. With the new PIN the card works again.
 func TestACardsPINIsChangedElsewhere(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.SkipUnderRace(t)
 	synctest.Test(t, func(t *testing.T) {
@@ -85,6 +87,7 @@ func TestACardsPINIsChangedElsewhere(t *testing.T) {
 
 // If one try is left, only a person may use it.
 func TestACardWithOneTryLeft(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.SkipUnderRace(t)
 	synctest.Test(t, func(t *testing.T) {
@@ -114,6 +117,7 @@ func TestACardWithOneTryLeft(t *testing.T) {
 // removed and inserted again. Every operation still succeeds, there or in another device,
 // and the node need not be restarted.
 func TestACardIsDisturbed(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	errPulled := errors.New("the card was pulled")
 	for name, disturb := range map[string]func(card *emulatedCard, command []byte) ([]byte, error){
@@ -209,6 +213,7 @@ func TestACardMakesAKeyForAMinute(t *testing.T) {
 // is filled from the beginning, in the same ceremony, unless it already has all shares.
 // Then every key comes back.
 func TestACardLosesPowerBetweenShares(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.SkipUnderRace(t)
 	for _, at := range []int64{1, 2} {
@@ -302,6 +307,7 @@ func signature(t *testing.T, m *nodetest.Member, name string) []byte {
 // A use waits neither until its node's device has made a key, nor for other nodes that
 // cannot be reached. The first device that is ready does it.
 func TestAUseBesideAKeyThatIsMade(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := startMixed(t, 3, nodetest.Options{}, 1)

@@ -9,6 +9,7 @@ import (
 	"testing/synctest"
 
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -16,6 +17,7 @@ import (
 
 // A damaged reservation of slots is reported. It causes no loss of a key and no deletion.
 func TestDamagedSlotsAreSaid(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	for name, content := range clustertest.SampleCases(t,
 		map[string]string{"empty": "", "cut": `{"format":1,"serial":"KC`, "out of order": `{"format":1,"serial":"x","runs":[[9,3]]}`}) {

@@ -11,6 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -20,6 +21,7 @@ import (
 // A destroyed key stays destroyed, in whatever way its copies come back to a device or to a node:
 // after a restart, after a recovery, and after a restore from a backup that has it as destroyed.
 func TestADestroyedKeyStaysDestroyed(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
 	for way, begin := range map[string]func(*testing.T, *nodetest.Cluster, []byte){

@@ -593,6 +593,7 @@ func TestADeviceThatIsAwayAtTheStart(t *testing.T) {
 // If a device fails while it makes a key, and does not say whether it did, the error
 // names that device and the ones that can make the key. Nothing is left of the key.
 func TestADeviceThatFailsVaguely(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.SkipUnderRace(t)
 	synctest.Test(t, func(t *testing.T) {

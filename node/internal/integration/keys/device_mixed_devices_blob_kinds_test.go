@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/hsm/soft"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -87,6 +88,7 @@ func (f *mixedFixture) kindOf(name string) string {
 // a new key for the more frequent kind, and for cards if both are equally frequent. Each
 // device receives only blobs that it reads, and every key can be used at every node.
 func TestAKeyLivesWithCardsOrWithTokens(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := startMixed(t, 4, withTokens(t, 1, 2), 0)

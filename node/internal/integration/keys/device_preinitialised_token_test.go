@@ -12,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/soft"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -133,6 +134,7 @@ func TestATokenThatHidesItsStateHasADKEK(t *testing.T) {
 // A wrong PIN of an owner's token costs one try, however often the node starts and a ceremony needs
 // the token. The next ceremony is refused before any share is asked for.
 func TestAnOwnersTokenWithAWrongPIN(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)

@@ -9,6 +9,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -90,6 +91,7 @@ func TestUpkeepLeavesACreationAlone(t *testing.T) {
 // If a device cannot write, it is tried again after some time, and not for each key. It
 // holds all keys soon after it can write again.
 func TestADeviceThatCannotWriteIsTriedAgain(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const count, full = 100, 3 * time.Minute

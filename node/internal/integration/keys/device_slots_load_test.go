@@ -10,6 +10,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -174,6 +175,7 @@ func TestARestoreGoesOnWhereItWasCutOff(t *testing.T) { // 16
 // other member. Its device has objects of keys that its state does not have yet. When the
 // state has the keys, the objects are proven in place.
 func TestAKeyThatIsHereIsNotUnwrappedAgain(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
 	synctest.Test(t, func(t *testing.T) {

@@ -14,6 +14,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	remote "github.com/keycustodian/keycustodian/node/client"
@@ -35,6 +36,7 @@ func issue(key interface{ MessageSigner() crypto.MessageSigner }) ([]byte, error
 
 // The bytes of a certificate outlast a restart of one node after the other, and end with their ceremony.
 func TestApproversGetTheCertificateFromAnyNode(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		r := startRuled(t)

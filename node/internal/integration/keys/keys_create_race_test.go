@@ -10,6 +10,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -19,6 +20,7 @@ import (
 // with the same request ID. The first node comes back with an object for a request that
 // made another key. It deletes the object and loads the key.
 func TestTheSameRequestAtAnotherNode(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	for _, keyType := range []hsm.KeyType{hsm.ECDSAP256, hsm.AES256} {
 		for _, op := range []hsmtest.Op{hsmtest.OpWrap, hsmtest.OpDelete} { // the first case leaves one object, the second two

@@ -113,6 +113,7 @@ func TestASlowUseAmongFastOnesIsForwardedOnce(t *testing.T) {
 
 // After one slow answer, later uses do not wait for a node that does not answer.
 func TestALateNodeIsLeftAfterASlowUse(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := clustertest.Start(t, 4, nodetest.Options{})
@@ -191,6 +192,7 @@ func TestALateDeviceReadsNothingOfItsCallers(t *testing.T) {
 // If a node refuses the caller, no other node is asked: the other may be as far behind as
 // the node that forwards the use.
 func TestARemovedClientIsRefusedForGood(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := clustertest.Start(t, 4, nodetest.Options{})
@@ -220,6 +222,7 @@ func TestARemovedClientIsRefusedForGood(t *testing.T) {
 // If uses were cancelled at some nodes because another node was as slow, these nodes do
 // not count as late: the next uses are spread over all.
 func TestASlowUseLeavesNoNodeOut(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := clustertest.Start(t, 4, nodetest.Options{})

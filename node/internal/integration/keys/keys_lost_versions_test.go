@@ -168,6 +168,7 @@ func (h history) deleteAside() {
 }
 
 func TestAdoptionReturnsVersionsToTheirKeys(t *testing.T) {
+	testtier.Long(t)
 	withHistory(t, func(t *testing.T, h history) {
 		long := strings.Repeat("long/", 20) + "k"
 		h.create("old", hsm.AES256)
@@ -240,6 +241,7 @@ func TestAnAdoptedVersionKeepsItsRule(t *testing.T) {
 
 // The rule is set when the first version has no wrapped key any more. The restore brings that back.
 func TestARuleCoversWhatARestoreBringsBack(t *testing.T) {
+	testtier.Long(t)
 	withHistory(t, func(t *testing.T, h history) {
 		h.create("vault", hsm.AES256)
 		h.rotate("vault")
@@ -259,6 +261,7 @@ func TestARuleCoversWhatARestoreBringsBack(t *testing.T) {
 
 // The member was away when the rule was set, and the others have yet to put it back.
 func TestAnAdoptionAsksTheOthersForARule(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	for label, name := range map[string]string{"whole": "root", "cut off": strings.Repeat("long/", 20) + "root"} {
 		t.Run(label, func(t *testing.T) {
@@ -285,6 +288,7 @@ func TestAnAdoptionAsksTheOthersForARule(t *testing.T) {
 }
 
 func TestLostNamesAndNumbersAreNotGivenAgain(t *testing.T) {
+	testtier.Long(t)
 	withHistory(t, func(t *testing.T, h history) {
 		h.create("k", hsm.AES256)
 		b := h.backup()
@@ -333,6 +337,7 @@ func TestALostVersionWhoseNumberIsTaken(t *testing.T) {
 }
 
 func TestARepeatedAdoptionWaitsForItsRecord(t *testing.T) {
+	testtier.Long(t)
 	withHistory(t, func(t *testing.T, h history) {
 		b := h.backup()
 		h.create("k", hsm.AES256)
@@ -424,6 +429,7 @@ func TestAnImportedBackupKeepsNumbers(t *testing.T) {
 
 // A key that had a rule is imported without one if the operator says so, and then needs no approvals.
 func TestABackupIsImportedWithoutRules(t *testing.T) {
+	testtier.Long(t)
 	withHistory(t, func(t *testing.T, h history) {
 		empty := h.backup()
 		h.create("ruled", hsm.AES256)
@@ -446,6 +452,7 @@ func TestABackupIsImportedWithoutRules(t *testing.T) {
 
 // A request that is repeated after a restore creates a second key with the same request ID in its tag.
 func TestDestroyingARepeatedKeySparesTheQuarantinedOne(t *testing.T) {
+	testtier.Long(t)
 	withHistory(t, func(t *testing.T, h history) {
 		backup := h.backup()
 		spec := node.KeySpec{Name: "k", Type: hsm.AES256, Copies: 3, RequestID: clustertest.RequestID(1)}

@@ -22,6 +22,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -195,6 +196,7 @@ func (d *brokenDevice) Sign(ctx context.Context, slot hsm.Slot, input []byte, op
 }
 
 func TestAMinorityWorksForAWhile(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := clustertest.Start(t, 3, nodetest.Options{Policy: fsm.Policy{Copies: 3, StaleFor: (5 * time.Minute).Milliseconds()}})

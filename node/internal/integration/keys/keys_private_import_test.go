@@ -30,6 +30,7 @@ func (d onlyTokenBlobs) Capabilities() hsm.Capabilities {
 
 // A wrapped key needs no approvals. So the blob of a key that an operator knows must not pass as another key.
 func TestAKnownKeyDoesNotComeBackAsAnotherType(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)
@@ -75,6 +76,7 @@ func TestTheRecipientOfAnImportGoesByItsPins(t *testing.T) {
 }
 
 func TestAPrivateKeyIsImportedAgainAfterARestore(t *testing.T) {
+	testtier.Long(t)
 	withHistory(t, func(t *testing.T, h history) {
 		earlier, key := h.backup(), clustertest.PlainKey(t, hsm.ECDSAP256)
 		clustertest.ImportPlainKey(h.Cluster, "ca", key)

@@ -9,6 +9,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -55,6 +56,7 @@ func TestAScheduleRotatesOnceForTheCluster(t *testing.T) {
 
 // Each member has a turn, and until one succeeds the status says that the rotation is late.
 func TestAScheduleGoesOnToTheNextDevice(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := startScheduled(t)

@@ -294,6 +294,7 @@ func wantGauges(t *testing.T, f *clustertest.Fixture, m *nodetest.Member, want a
 
 // The list of devices and the metrics say of each token how much it has to do, and how much it can do.
 func TestTheLoadOfTokensIsShown(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const fast, slow = 20 * time.Millisecond, 100 * time.Millisecond

@@ -10,6 +10,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -208,6 +209,7 @@ func TestAUseAsksForApprovalsRightAfterAPutBack(t *testing.T) {
 
 // A rule that is put back voids the ceremonies about its key, even if it was removed again before the restore.
 func TestARemovedRuleIsPutBackBeforeACeremonyOpens(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := clustertest.Start(t, 3, nodetest.Options{Hosted: true, Operators: 3})
@@ -235,6 +237,7 @@ func TestARemovedRuleIsPutBackBeforeACeremonyOpens(t *testing.T) {
 
 // The backup is of a command version without rules. The cluster cannot go on to a later one while a member is away.
 func TestARuleReturnsWhenEveryMemberHasRunOrIsRemoved(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
 	for _, removed := range []bool{false, true} {

@@ -14,6 +14,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -130,6 +131,7 @@ func breakDevice(m *nodetest.Member) {
 }
 
 func TestOneCountForTheCluster(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := startLimitFixture(t, nodetest.Options{})
@@ -211,6 +213,7 @@ func TestNodesThatAreCutOff(t *testing.T) {
 }
 
 func TestCountsOutlastRestarts(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := startLimitFixture(t, nodetest.Options{Dir: t.TempDir()})

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -62,6 +63,7 @@ func TestABackupFollowsEveryChangeWithinTwoMinutes(t *testing.T) {
 }
 
 func TestRoutineWorkCausesNoBackup(t *testing.T) {
+	testtier.Long(t)
 	withFixture(t, 3, nodetest.Options{}, func(f *fixture) {
 		m := f.Members[0]
 		clustertest.MakeKey(f.t, m, "k")

@@ -10,6 +10,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/backup"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -43,6 +44,7 @@ func (f *fixture) wantFetchers(want ...api.OffsiteFetcher) {
 }
 
 func TestEachFetcherIsJudgedByItsOwnConfirmations(t *testing.T) {
+	testtier.Long(t)
 	withFixture(t, 3, nodetest.Options{}, func(f *fixture) {
 		m := f.Members[0]
 		time.Sleep(overdue)

@@ -62,6 +62,7 @@ func (f *fixture) wantLoss(m *nodetest.Member, versions, changes int) *api.Offsi
 }
 
 func TestStatusReportsWhatALossOfAllNodesWouldLose(t *testing.T) {
+	testtier.Long(t)
 	withFixture(t, 3, nodetest.Options{}, func(f *fixture) {
 		sender, other := f.Members[0], f.Members[1]
 		clustertest.MakeKey(f.t, sender, "old")
@@ -98,6 +99,7 @@ func TestStatusReportsWhatALossOfAllNodesWouldLose(t *testing.T) {
 }
 
 func TestALateFetcherMakesTheProtectionBad(t *testing.T) {
+	testtier.Long(t)
 	withFixture(t, 2, nodetest.Options{}, func(f *fixture) {
 		m := f.Members[0]
 		clustertest.MakeKey(f.t, m, "any")

@@ -11,6 +11,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/backupfile"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -33,6 +34,7 @@ func (f *fixture) newestFile(m *nodetest.Member) *fsm.Backup {
 }
 
 func TestASurvivorWritesOneLastBackup(t *testing.T) {
+	testtier.Long(t)
 	for name, hosted := range map[string]bool{"own log": false, "host's log": true} {
 		t.Run(name, func(t *testing.T) {
 			withFixture(t, 3, nodetest.Options{Hosted: hosted}, func(f *fixture) {
@@ -67,6 +69,7 @@ func TestASurvivorWritesOneLastBackup(t *testing.T) {
 }
 
 func TestWhenASurvivorWritesNoBackup(t *testing.T) {
+	testtier.Long(t)
 	for name, test := range map[string]struct {
 		hosted bool
 		lose   func(f *fixture, m *nodetest.Member)
@@ -129,6 +132,7 @@ func TestWhenASurvivorWritesNoBackup(t *testing.T) {
 
 // The last confirmation can be in the same second as the previous backup.
 func TestASurvivorDoesNotOverwriteItsPreviousBackup(t *testing.T) {
+	testtier.Long(t)
 	withFixture(t, 3, nodetest.Options{}, func(f *fixture) {
 		m := f.Members[0]
 		f.schedule(m, 0)
@@ -151,6 +155,7 @@ func (silentReporter) StartProgress(string) func() { return func() {} }
 
 // A node that was cut off writes its backup long after the others have written a newer one.
 func TestALaggingSurvivorsBackupIsNoDivergedCopy(t *testing.T) {
+	testtier.Long(t)
 	withFixture(t, 3, nodetest.Options{}, func(f *fixture) {
 		lagging, other := f.Members[0], f.Members[1]
 		f.schedule(lagging, 0)

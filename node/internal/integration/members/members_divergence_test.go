@@ -14,6 +14,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -57,6 +58,7 @@ func TestANodeThatDiffersStops(t *testing.T) {
 // keys, and a version of a third. The steps of docs/repair/repair-diverged.md bring all of them
 // back, including the key whose name the majority has used again.
 func TestADivergedNodeIsReplacedWithoutLosingItsKeys(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
 	synctest.Test(t, func(t *testing.T) {

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -21,6 +22,7 @@ const silence = 500 * time.Millisecond
 // When a leader's process dies, another leader takes over before the silence could show the
 // death. This holds even if the member that should stand for election first has died too.
 func TestADeadLeaderIsFollowedAtOnce(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
 	synctest.Test(t, func(t *testing.T) {
@@ -58,6 +60,7 @@ func TestADeadLeaderIsFollowedAtOnce(t *testing.T) {
 // streams to the former process of a member; it gets that member's vote all the same.
 // Sometimes two members stand for election at the same time, and then the timeout decides.
 func TestDeadLeadersAreFollowedAtOnce(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
 	synctest.Test(t, func(t *testing.T) {

@@ -11,6 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -50,6 +51,7 @@ func withLastCopy(t *testing.T, version uint64, test func(c *nodetest.Cluster, h
 }
 
 func TestTheLastCopyOfAQuarantinedKeyIsRemovedOnlyIfThatIsAccepted(t *testing.T) {
+	testtier.Long(t)
 	clustertest.NeedsOwnRaft(t)
 	t.Parallel()
 	for version, accepting := range map[uint64]api.MemberRemoveRequest{
@@ -77,6 +79,7 @@ func TestTheLastCopyOfAQuarantinedKeyIsRemovedOnlyIfThatIsAccepted(t *testing.T)
 }
 
 func TestAMemberCanBeRemovedOnceItsQuarantinedKeyIsAdopted(t *testing.T) {
+	testtier.Long(t)
 	clustertest.NeedsOwnRaft(t)
 	t.Parallel()
 	for _, keyType := range []hsm.KeyType{hsm.ECDSAP256, hsm.AES256} {

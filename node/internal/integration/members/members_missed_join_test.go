@@ -67,6 +67,7 @@ func TestAMemberCatchesUpThatMissedTheLeadersJoin(t *testing.T) {
 }
 
 func TestAMemberThatRefusesTheLeaderCausesFewElections(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
 	synctest.Test(t, func(t *testing.T) {
@@ -86,6 +87,7 @@ func TestAMemberThatRefusesTheLeaderCausesFewElections(t *testing.T) {
 }
 
 func TestTheStatusDoesNotCountAMemberThatCannotCatchUp(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
 	for name, snapshot := range map[string]bool{"no state": false, "an old state": true} {

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -35,6 +36,7 @@ func setDualControl(c *nodetest.Cluster, on bool) {
 }
 
 func TestASilentHolderThatIsNeededIsRemovedOnlyIfTheLossIsAccepted(t *testing.T) {
+	testtier.Long(t)
 	clustertest.NeedsOwnRaft(t)
 	t.Parallel()
 	for _, row := range clustertest.SampleRows(t, []struct {

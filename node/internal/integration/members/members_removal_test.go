@@ -45,6 +45,7 @@ func TestLeave(t *testing.T) {
 
 // A removed node ends its process, so Raft must not need its vote for the next removal.
 func TestRemovalsInARowKeepTheMajority(t *testing.T) {
+	testtier.Long(t)
 	clustertest.NeedsOwnRaft(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -83,6 +84,7 @@ func TestARemovalWaitsUntilRaftHasFollowedTheLastOne(t *testing.T) {
 }
 
 func TestARemovalDoesNotWaitForANewMember(t *testing.T) {
+	testtier.Long(t)
 	clustertest.NeedsOwnRaft(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -156,6 +158,7 @@ func TestLeaveKeepsEnoughHolders(t *testing.T) {
 // A member that the answering voters need can neither leave nor be removed, and the
 // attempt changes nothing. Here two of five voters are down. Those two can be removed.
 func TestNobodyLeavesWhomTheOthersNeed(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 5)

@@ -28,6 +28,7 @@ import (
 // anything. This holds for followers and leaders, and even if the copy lacks only a few
 // entries. The others remember what the node had, even after they were restarted.
 func TestARolledBackFolderIsRefused(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
 	for _, role := range []string{"follower", "leader", "follower, and the others restarted"} {
@@ -110,6 +111,7 @@ func metAndStopped(c *nodetest.Cluster, m *nodetest.Member) {
 // Often only the leader remembers what a follower had. Its answer counts even if it comes
 // last, or after the start.
 func TestOneMemberThatRemembersIsEnough(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
 	rollBack := func(t *testing.T) (*nodetest.Cluster, *nodetest.Member, *nodetest.Member) {
@@ -173,6 +175,7 @@ func TestRollbackCheckIsRetriedWithAnEmptyState(t *testing.T) {
 // A start does not wait the full time for a member whose process is down, if a majority
 // of the others answers.
 func TestAStartDoesNotWaitForWhoIsDown(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 5)

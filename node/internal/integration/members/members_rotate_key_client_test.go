@@ -4,12 +4,14 @@ import (
 	"testing"
 	"testing/synctest"
 
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
 // A client that knows only the members' keys of long ago still finds the cluster.
 func TestAClientFollowsRotatedNodeKeys(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)

@@ -4,6 +4,7 @@ import (
 	"context"
 	"testing"
 
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/internal/recovery"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -11,6 +12,7 @@ import (
 )
 
 func TestASilentLostMemberDoesNotBlockTheNoticesOfLaterRecoveries(t *testing.T) {
+	testtier.Long(t)
 	runWithKey(t, 4, func(t *testing.T, c *nodetest.Cluster) {
 		recovered, lostLater, silent := c.Members[0], c.Members[1], c.Members[2]
 		hang := func(ctx context.Context, _ transport.Fingerprint, _ []byte) ([]byte, error) {

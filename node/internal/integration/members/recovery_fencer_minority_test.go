@@ -4,6 +4,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/keybackup"
@@ -11,6 +12,7 @@ import (
 )
 
 func TestTheKeysOfAFencedMemberAreRescuedWithoutAMajority(t *testing.T) {
+	testtier.Long(t)
 	runWithKey(t, 3, func(t *testing.T, c *nodetest.Cluster) {
 		recovered, fenced, gone := c.Members[0], c.Members[1], c.Members[2]
 		split(t, c, 1)

@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -97,6 +98,7 @@ func sendNotice(t *testing.T, from, to *nodetest.Member, statement []byte, appro
 }
 
 func TestLostMembersAreFencedAndTheirKeysRescued(t *testing.T) {
+	testtier.Long(t)
 	runWithKey(t, 3, func(t *testing.T, c *nodetest.Cluster) {
 		recovered, lost := c.Members[0], c.Members[1:]
 		split(t, c, 1)
@@ -199,6 +201,7 @@ func TestNeitherClusterAdvisesWipingWhileBothRun(t *testing.T) {
 
 // The other lost members do not know the call, like members of 0.5.0, and go on with their majority.
 func TestAFencedMemberErasesAndServesNothingForTheOthers(t *testing.T) {
+	testtier.Long(t)
 	runWithKey(t, 5, func(t *testing.T, c *nodetest.Cluster) {
 		old, fenced := c.Members[1:4], c.Members[4]
 		var holders []dkek.NodeID
@@ -242,6 +245,7 @@ func TestAFencedMemberErasesAndServesNothingForTheOthers(t *testing.T) {
 }
 
 func TestFencingNeedsAMajorityOfTheSurvivors(t *testing.T) {
+	testtier.Long(t)
 	runWithKey(t, 4, func(t *testing.T, c *nodetest.Cluster) {
 		lost := c.Members[2:]
 		split(t, c, 2)
@@ -257,6 +261,7 @@ func TestFencingNeedsAMajorityOfTheSurvivors(t *testing.T) {
 }
 
 func TestARestoreFencesItsLostMember(t *testing.T) {
+	testtier.Long(t)
 	runWithKey(t, 3, func(t *testing.T, c *nodetest.Cluster) {
 		file, restored, lost := clustertest.Backup(t, c), c.Members[:2], c.Members[2]
 		isolateSurvivors(c, 2)
@@ -344,6 +349,7 @@ func TestAMemberQueriesTheRecoveringNodeBeforeItIsFenced(t *testing.T) {
 }
 
 func TestOperatorsCanKeepTheFencedCluster(t *testing.T) {
+	testtier.Long(t)
 	runWithKey(t, 3, func(t *testing.T, c *nodetest.Cluster) {
 		recovered, lost := c.Members[0], c.Members[1:]
 		split(t, c, 1)

@@ -16,6 +16,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -174,6 +175,7 @@ func TestAHostRemembersTheRemovalOfAClientThatCameBack(t *testing.T) {
 }
 
 func TestAHostKeepsAMemberRemoved(t *testing.T) {
+	testtier.Long(t)
 	synctest.Test(t, func(t *testing.T) {
 		c, _ := startHosts(t)
 		restore, stolen := backUpHost(t, c), c.Follower()

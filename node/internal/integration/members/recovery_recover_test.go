@@ -391,6 +391,7 @@ func TestRecoverSaysThatTheLogIsGone(t *testing.T) {
 
 // The lost members return before the recovered node starts. It must not split the cluster, nor tell them that they were removed.
 func TestARecoveredNodeDoesNotStartBesideTheFormerCluster(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
 	synctest.Test(t, func(t *testing.T) {

@@ -56,6 +56,7 @@ func (d *onDisk) plan(t *testing.T) (*node.RecoveryPlan, []fsm.Approval) {
 // finishes the restore. A restore that was carried out does not start a second time, not
 // even with another plan.
 func TestRestoreIsFinishedAfterACrash(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
 	synctest.Test(t, func(t *testing.T) {
@@ -159,6 +160,7 @@ func TestRestoreIsFinishedAfterACrash(t *testing.T) {
 // A node refuses the plan if it knows of more entries than the operators agreed to lose,
 // or if it cannot tell.
 func TestRestoreLosesNoMoreThanWasSigned(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		d := startOnDisk(t)
@@ -197,6 +199,7 @@ func TestRestoreLosesNoMoreThanWasSigned(t *testing.T) {
 // A log that cannot be read does not prevent a restore: here it has an entry that no node
 // can apply, or a damaged page.
 func TestRestoreOverALogThatDoesNotRead(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.SkipUnderRace(t)
 	clustertest.NeedsOwnRaft(t)

@@ -141,6 +141,7 @@ func TestRestoreRefusesFormerOperators(t *testing.T) {
 // A restore goes back in time with the keys, and not with the policy, the operators or the
 // members' own keys.
 func TestRestoreKeepsThePresentRulesAndNodeKeys(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
 	synctest.Test(t, func(t *testing.T) {
@@ -256,6 +257,7 @@ func TestRestoreWithoutLostMembers(t *testing.T) {
 
 // Shares that were dealt after the backup stay in force; those of the backup are erased.
 func TestRestoreGoesOnWithTheSharesThatThereAre(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
 	synctest.Test(t, func(t *testing.T) {
@@ -440,6 +442,7 @@ func TestRestoreWinsOverALogThatIsLeft(t *testing.T) {
 // A dishonest leader may have made the nodes store numbers from which no log can
 // continue. They stop every node, but not a restore.
 func TestRestoreOverForgedNumbers(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
 	synctest.Test(t, func(t *testing.T) {

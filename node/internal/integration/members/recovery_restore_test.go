@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -23,6 +24,7 @@ import (
 // come back, even in a blank device. Later keys are lost, and their objects are kept
 // aside. An invalid restore is refused and changes nothing.
 func TestRestoreIntoAnEmptyCluster(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
 	synctest.Test(t, func(t *testing.T) {
@@ -262,6 +264,7 @@ func TestAUseWaitsForTheFirstElectionOfARestore(t *testing.T) {
 
 // A member that a plan names as lost returns before the restored ones start. It may be part of a majority of the former cluster.
 func TestARestoredNodeDoesNotStartBesideALostOne(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
 	synctest.Test(t, func(t *testing.T) {

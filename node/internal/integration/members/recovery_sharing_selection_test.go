@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -26,6 +27,7 @@ func notesOn(t *testing.T, c *nodetest.Cluster, at *nodetest.Member, file []byte
 // they continue with the backup's shares, they say so and name the member that may know
 // more. If that member comes back later, the shares that came into force are used after all.
 func TestARestoreSaysThatLaterSharesMayBeInForce(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
 	synctest.Test(t, func(t *testing.T) {

@@ -16,6 +16,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/internal/caller/trust"
 	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -185,6 +186,7 @@ func TestAClusterFileFollowsOperatorsWhoChangedAfterTheRecovery(t *testing.T) {
 }
 
 func TestAClusterFileFindsTheRecoveryAtAnyMemberAndFollowsASecondOne(t *testing.T) {
+	testtier.Long(t)
 	withUndoneRemoval(t, 5, 2, func(t *testing.T, u *undoneRemoval) {
 		u.refreshMembers()
 		s := u.store()
