@@ -96,8 +96,10 @@ packages-check: deps packages ## Build the packages, check the debs with lintian
 site: ## Build the manual as a website in bin/site, and check its links and code blocks. Requires mkdocs, mkdocs-material and python3-markdown-it.
 	PYTHONDONTWRITEBYTECODE=1 mkdocs build -f internal/dev/site/mkdocs.yml
 
+# With empty caches, the modules are downloaded while the standard library is compiled.
 test: ## Run the tests that require only Go (takes minutes).
 	@rm -f $(RECORD)
+	@go build net/http testing & go list -test -deps ./... >/dev/null; status=$$?; wait; exit $$status
 	$(TESTRUN) -- $(GOTEST) ./...
 
 generate: ## Rewrite the generated files.
