@@ -10,6 +10,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 func rebuildingLab(t testing.TB) *lab {
@@ -149,6 +150,7 @@ func TestInheritRefusesTimesThatTheAPICannotEncode(t *testing.T) {
 }
 
 func TestTheInheritanceDigestDependsOnlyOnTheSetOfBatches(t *testing.T) {
+	testtier.Long(t)
 	l, random := rebuildingLab(t), rand.New(rand.NewPCG(1, 2))
 	var destroyed []fsm.InheritedRecord
 	for n := range uint64(2500) {

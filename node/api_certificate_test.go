@@ -15,6 +15,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -49,6 +50,7 @@ func ordinary(t *testing.T, cert, key string, life time.Duration) *big.Int {
 // The API uses a renewed certificate within seconds. If a certificate cannot be used or
 // expires soon, there is a warning, and nothing stops.
 func TestTheCertificateOfTheAPIIsRenewed(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)

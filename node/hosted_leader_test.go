@@ -192,6 +192,7 @@ func (c *counted) Handle(_ context.Context, r slog.Record) error {
 
 // After a transfer that failed, a second one in the same term could stop the host's log.
 func TestTheLeadIsHandedOnOnceInATerm(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		failed := &counted{text: "failed to transfer the host program's Raft leadership"}

@@ -26,6 +26,7 @@ import (
 // A host that is restored from before a rotation loses the newest version of the key. Nothing
 // more is encrypted under it, or that would be lost too.
 func TestAfterAPutBackNothingIsEncryptedUnderALostVersion(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
@@ -136,6 +137,7 @@ func TestAfterAPutBackAnEncryptionWithoutAFutureIsRefused(t *testing.T) {
 
 // A version whose deletion was pending in the backup is deleted soon after the cluster has gone on.
 func TestAfterAPutBackNothingIsEncryptedUnderAVersionThatWillBeDeleted(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := clustertest.Start(t, 3, nodetest.Options{Hosted: true})

@@ -378,6 +378,7 @@ func TestAnUnknownCommandSealsCustodyAlone(t *testing.T) {
 // change nothing. When operators approve it, they continue in a new incarnation. Keys
 // that were made after the backup are kept aside and never deleted.
 func TestAHostThatIsPutBack(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := clustertest.Start(t, 3, nodetest.Options{Hosted: true})

@@ -12,6 +12,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -43,6 +44,7 @@ func (s stuck) Barrier(ctx context.Context) error {
 // If the log of a program has a leader and gives no barrier, it may wait for a key. So the program
 // itself may use keys by an old state. Nobody else may, and a member without a leader uses none.
 func TestOnlyTheProgramUsesKeysByAnOldState(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		var ahead atomic.Int64

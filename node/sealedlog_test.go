@@ -143,6 +143,7 @@ func startSealedCluster(t *testing.T) (*programs, *nodetest.Cluster) {
 // After all processes were down, the first entry of the new leader needs the key, and everything
 // that the custodians agree on needs that entry.
 func TestALogThatNeedsAKeyStartsAgain(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		g := startSealed(t)

@@ -197,6 +197,7 @@ func TestTheReviewOfAPlanShowsEverySignedField(t *testing.T) {
 }
 
 func TestAnApproverVerifiesFormerValues(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		ctx, c := t.Context(), nodetest.StartWith(t, 2, nodetest.Options{Operators: 2, Approvals: 2})

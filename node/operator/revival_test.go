@@ -8,10 +8,12 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
 func TestAPlanRevivesATokenOnlyIfItStatesThat(t *testing.T) {
+	testtier.Long(t)
 	inPlanLab(t, func(t *testing.T, l *planLab) {
 		const rights, warning = `{"prefixes":["a/"],"verbs":["sign"]}`, "REVIVES A REMOVED TOKEN"
 		step := func(round int, name, terms string) plandoc.Step {

@@ -7,6 +7,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -74,6 +75,7 @@ func TestAFailingSinkBlocksNoProtectiveStep(t *testing.T) {
 }
 
 func TestAStolenMemberIsRemovedWhileASinkFails(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
 	// The older version cannot say in the log that a loss is accepted.

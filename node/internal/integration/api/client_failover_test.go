@@ -81,6 +81,7 @@ func TestNobodyWaitsForANodeInTrouble(t *testing.T) {
 // use: other nodes would not accept its word about the caller. The client asks the next node
 // itself.
 func TestAUseGoesOnFromABlankDevice(t *testing.T) {
+	testtier.Long(t)
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)
 		remote := c.Client()

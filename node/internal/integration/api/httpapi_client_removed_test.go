@@ -6,12 +6,14 @@ import (
 	"testing/synctest"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
 func TestARemovedTokenIsAddedOnlyWithRevive(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	for _, version := range []uint64{12, 13} {
 		synctest.Test(t, func(t *testing.T) {

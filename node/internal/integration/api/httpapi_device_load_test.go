@@ -16,6 +16,7 @@ import (
 
 // A software device has no queue. A node that does not answer has no load.
 func TestTheLoadOfASoftwareDeviceIsShown(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := clustertest.Start(t, 3, nodetest.Options{})

@@ -45,6 +45,7 @@ func TestNoApproverCanBeLostWhomARuleNeeds(t *testing.T) {
 
 // A ceremony cannot be opened at a node whose required sink fails.
 func TestNoRestoreWhileAllRequiredSinksFail(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		dir := t.TempDir()

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -19,6 +20,7 @@ import (
 // disk, when the node knows nothing about its cluster except the reason. A member that
 // cannot write does not count for a majority or a release.
 func TestStatusCountsFullDisks(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
 	synctest.Test(t, func(t *testing.T) {

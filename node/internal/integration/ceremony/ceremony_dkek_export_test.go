@@ -164,6 +164,7 @@ func TestExportsThatAreRefused(t *testing.T) {
 // A holder does not trust the log about an approval: it checks the signatures of the
 // operators that it has pinned, over exactly the bytes that name it.
 func TestNothingIsExportedUnapproved(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	if clustertest.UnderRace {
 		t.Skip("forges the state of running nodes: see clustertest.UnderRace")
@@ -257,6 +258,7 @@ func TestCrashInExport(t *testing.T) {
 // Row 39: a file that was made but not reported as written can be made again while the
 // export is open. After the expiry, the ceremony says that there may be files.
 func TestExportThatExpires(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.SkipUnderRace(t)
 	synctest.Test(t, func(t *testing.T) {

@@ -163,6 +163,7 @@ func TestSharesAreNotDealtUnapproved(t *testing.T) {
 // With several dealers, nobody has the check value before the devices have the DKEK. Then
 // it must be the approved one, and nothing of a wrong DKEK is kept.
 func TestImportOfAnotherDKEKThanApproved(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.SkipUnderRace(t)
 	synctest.Test(t, func(t *testing.T) {

@@ -452,6 +452,7 @@ func TestCrashInEscrow(t *testing.T) {
 
 // The files of an escrow that expires half way name the ceremony that they belong to.
 func TestEscrowThatExpires(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.SkipUnderRace(t)
 	synctest.Test(t, func(t *testing.T) {

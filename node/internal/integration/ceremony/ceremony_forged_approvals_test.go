@@ -296,6 +296,7 @@ func TestReplayedRequest(t *testing.T) {
 // A holder whose clock is ahead takes no part after the expiry by its own clock,
 // whatever the log time.
 func TestClocksAnHourApart(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.StartWith(t, 3, nodetest.Options{Blank: true, Now: func(member int) time.Time {

@@ -14,6 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/internal/cluster/plainkey"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -106,6 +107,7 @@ func TestOneOperatorImportsIntoASoftwareDevice(t *testing.T) {
 }
 
 func TestAHostWithACardGetsTheDKEKOnlyWithApprovalsAndKeys(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c, key := withCards(t), clustertest.PlainKey(t, hsm.AES256)

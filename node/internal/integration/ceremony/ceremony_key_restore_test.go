@@ -239,6 +239,7 @@ func TestReshareFromFilesOfAnotherDKEKWithItsCheckValue(t *testing.T) {
 // later. None of them signs a report, because a dishonest member could use it to bring
 // the other DKEK into force.
 func TestDrillOfAnotherDKEKWithItsCheckValue(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.SkipUnderRace(t)
 	synctest.Test(t, func(t *testing.T) {

@@ -77,6 +77,7 @@ func TestARekeyGivesALostDeviceTheDKEKOnlyIfThatIsAccepted(t *testing.T) {
 }
 
 func TestHoldersReleaseNoShareToADeviceThatIsLostAfterTheOpening(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)

@@ -18,6 +18,7 @@ import (
 
 // A former share goes only to the hosts of an approved rewrap.
 func TestWhoGetsAFormerShare(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		r := startRekeying(t, 3, nodetest.Options{})

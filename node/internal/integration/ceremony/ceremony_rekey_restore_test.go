@@ -113,6 +113,7 @@ func TestAdoptionDuringARekey(t *testing.T) {
 
 // A recovery keeps both shares and every key. If too few former shares are left for the rewrap, status says so.
 func TestRecoveryDuringARekey(t *testing.T) {
+	testtier.Long(t)
 	clustertest.NeedsOwnRaft(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

@@ -119,6 +119,7 @@ func TestADeviceThatIsLostInItsRefillHasTheNewDKEK(t *testing.T) {
 
 // The last report of the device says that it is blank. That counts only if it was wiped after it got the shares.
 func TestABlankDeviceThatGotSharesIsListed(t *testing.T) {
+	testtier.Long(t)
 	clustertest.NeedsOwnRaft(t)
 	t.Parallel()
 	for _, wiped := range []bool{false, true} {

@@ -249,6 +249,7 @@ func TestCrashInReshareFromFiles(t *testing.T) {
 // If a dealer neither opened the reshare nor receives a share, the entered shares are only
 // in its memory. When they are lost, it reports that, and nobody waits for the expiry.
 func TestADealerThatReceivesNothingIsRestarted(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 4)
@@ -343,6 +344,7 @@ func filled(t *testing.T, c *nodetest.Cluster, members ...*nodetest.Member) {
 // Two of three machines are destroyed with their shares, and the third continues alone. With
 // the files of an export it becomes a full cluster again, whose new devices have the keys.
 func TestReshareFromFilesAfterARecovery(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.SkipUnderRace(t)
 	clustertest.NeedsOwnRaft(t)
@@ -391,6 +393,7 @@ func TestWrongFilesDoNotSpeakAgainstHolders(t *testing.T) {
 // All logs, shares and devices are lost. A backup is restored without a share, and the
 // files of an export bring the keys back.
 func TestRestoreWithoutAShareAndReshareFromFiles(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.SkipUnderRace(t)
 	clustertest.NeedsOwnRaft(t)

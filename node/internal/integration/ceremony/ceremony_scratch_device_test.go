@@ -352,6 +352,7 @@ func TestDrillInADeviceThatDoesNoKey(t *testing.T) {
 // reports that, and not that it has no scratch token. Otherwise operators would approve a
 // ceremony in which it proves nothing.
 func TestScratchDeviceOfANodeThatCannotAsk(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c, m := clustertest.StartScratch(t, 3, newScratchCard().open)

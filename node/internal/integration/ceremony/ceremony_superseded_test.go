@@ -64,6 +64,7 @@ func TestAReshareDuringARequestCausesNoFalseAlarm(t *testing.T) {
 
 // The recipients have signed their entries for the former sharing, so only a new request can succeed.
 func TestARefusalNamesTheReshareThatSupersededItsSource(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		_, m := reshareAt(t, "prepared")

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/ceremony"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -17,6 +18,7 @@ import (
 // A share without a valid signature of its holder is refused, even if the share is right.
 // The device is filled from the others.
 func TestUnsignedShareIsRefused(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.StartWith(t, 3, nodetest.Options{})

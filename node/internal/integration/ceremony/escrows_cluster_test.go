@@ -142,6 +142,7 @@ func TestShareFilesEndTheWarning(t *testing.T) {
 // The backup is from before the escrow. A node that joins later learns of it from the members, and
 // believes none that contradicts its state.
 func TestEscrowOutlastsARestore(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
 	synctest.Test(t, func(t *testing.T) {

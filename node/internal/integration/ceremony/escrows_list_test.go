@@ -79,6 +79,7 @@ func TestANewOperatorKeyRevokesNoShare(t *testing.T) {
 }
 
 func TestANewAgeKeyRevokesNoShare(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
 	synctest.Test(t, func(t *testing.T) {

@@ -138,6 +138,7 @@ func TestAnAdoptedKeyGetsItsAttestationBack(t *testing.T) {
 }
 
 func TestARebuildKeepsAttestations(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		share := clustertest.NewExistingCards(t, 1).Shares[0]

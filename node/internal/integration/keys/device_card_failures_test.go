@@ -170,6 +170,7 @@ func TestACardIsDisturbed(t *testing.T) {
 // A card may take a minute to make a key. Callers that another device can serve do not
 // wait for it. The others are served when the card is done.
 func TestACardMakesAKeyForAMinute(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.SkipUnderRace(t)
 	synctest.Test(t, func(t *testing.T) {

@@ -182,6 +182,7 @@ func TestCopiesThatNoDeviceCouldHold(t *testing.T) {
 // If a device does not support a type, the error names devices that do. The device is the
 // reason, not the request: so a client tries the next node.
 func TestATypeThatADeviceDoesNotMake(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := startMixed(t, 4, withTokens(t, 1, 2), 0)
@@ -201,6 +202,7 @@ func TestATypeThatADeviceDoesNotMake(t *testing.T) {
 // there, for the more frequent kind of device. A token's blob is accepted like a card's,
 // because backups have such blobs.
 func TestImportOfEitherKind(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := startMixed(t, 4, withTokens(t, 1, 2), 3)

@@ -29,6 +29,7 @@ import (
 // device makes it, every node can use it there. Without that device the key is not lost:
 // it waits for the next device that supports it.
 func TestATypeThatNoCardHas(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := startMixed(t, 3, nodetest.Options{}, 0, 1)

@@ -173,6 +173,7 @@ func TestADeviceOfTwoMembers(t *testing.T) {
 // The device of a machine that died is put into another one, which uses it at once. It can be wiped and filled again
 // when its former node is removed.
 func TestADeviceMovesToAnotherNode(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := clustertest.Start(t, 4, nodetest.Options{})

@@ -14,6 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/hsm/soft"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -76,6 +77,7 @@ func (d *small) Delete(ctx context.Context, slot hsm.Slot) error {
 
 // Where deleting keys makes no room for another one, a node stops deleting them.
 func TestADeviceThatFreesNothingKeepsItsKeys(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	for _, tells := range []bool{true, false} {
 		t.Run(fmt.Sprintf("it tells its free memory: %v", tells), func(t *testing.T) {
@@ -176,6 +178,7 @@ func TestANewKeyBeforeAnyKeyIsProven(t *testing.T) {
 
 // A node that starts without a majority has the state of its snapshot, and cannot evict later keys. Its device is not full for that reason.
 func TestANewKeyBeforeTheLogIsReplayed(t *testing.T) {
+	testtier.Long(t)
 	clustertest.NeedsOwnRaft(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

@@ -22,6 +22,7 @@ import (
 // TestOtherDevicesLoadKeysWhenNoMoreAreMade makes one key after the other for ten seconds. Some of
 // them want two copies.
 func TestOtherDevicesLoadKeysWhenNoMoreAreMade(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := clustertest.Start(t, 3, nodetest.Options{})
@@ -130,6 +131,7 @@ func TestCrashBetweenEvictionAndLoad(t *testing.T) { // 22
 }
 
 func TestARestoreGoesOnWhereItWasCutOff(t *testing.T) { // 16
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const count = 20
@@ -235,6 +237,7 @@ func TestAnObjectThatIsListedDuringALoadGoes(t *testing.T) {
 // Here a key is destroyed while it is being loaded into the device. Upkeep lists it, but the
 // load removes it first. The slot is then free or has another key, and must not be cleared.
 func TestADeletionByAnOldListTakesNoSlotOfOthers(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	for _, next := range []string{"nothing", "another key"} {
 		t.Run(next+" is in the slot", func(t *testing.T) {

@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -92,6 +93,7 @@ func TestAnAdoptedKeyCountsAsImported(t *testing.T) {
 // An import that got no further than its object leaves nothing that a creation under the same
 // request ID makes a key of: the file may hold a key that was destroyed.
 func TestACreationUnderTheIDOfAnImport(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	for _, keyType := range []hsm.KeyType{hsm.ECDSAP256, hsm.AES128} {
 		t.Run(string(keyType), func(t *testing.T) {

@@ -16,6 +16,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -221,6 +222,7 @@ func TestAKeyDisabledDuringTheWaitIsNotUsed(t *testing.T) {
 
 // An approval of a number of uses is counted over all nodes, and ends on time.
 func TestAnApprovalOfSeveralUses(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		r := startRuled(t)

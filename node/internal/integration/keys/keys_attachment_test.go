@@ -82,6 +82,7 @@ func TestApproversGetTheCertificateFromAnyNode(t *testing.T) {
 }
 
 func TestWhichBytesAreAttached(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		r := startRuled(t)

@@ -114,6 +114,7 @@ func TestCrashBeforeTheAcknowledgement(t *testing.T) { // 19
 // TestProposalOfUnknownOutcome cuts off a leader that has the proposal in its own log:
 // the leader does not know whether it will be committed.
 func TestProposalOfUnknownOutcome(t *testing.T) { // 18
+	testtier.Long(t)
 	t.Parallel()
 	for _, retry := range []bool{false, true} {
 		t.Run(fmt.Sprintf("retry %v", retry), func(t *testing.T) {

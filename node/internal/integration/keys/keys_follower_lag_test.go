@@ -12,6 +12,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -108,6 +109,7 @@ func (f *keysFixture) prepare(grants []grant) {
 }
 
 func TestAFollowerThatLagsRefusesNothingThatWasGranted(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := startKeysFixture(t, nodetest.Options{})

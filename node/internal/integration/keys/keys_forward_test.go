@@ -252,6 +252,7 @@ func TestASlowUseLeavesNoNodeOut(t *testing.T) {
 // A node that has not yet learned of a key's clients or rule forwards a use that the others refuse. That says
 // nothing about the caller's rights, so the caller must be sent to another node.
 func TestAUseThatAnOutdatedNodeForwardsIsNotForbidden(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	for name, protect := range map[string]func(ruled, node.Caller){
 		"clients": func(r ruled, alice node.Caller) {

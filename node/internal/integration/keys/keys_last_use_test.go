@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -74,6 +75,7 @@ func TestLastUseAtAnotherNode(t *testing.T) {
 }
 
 func TestAMemberThatIsKnownToBeDownHardlyDelaysLastUses(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := startKeysFixture(t, nodetest.Options{})

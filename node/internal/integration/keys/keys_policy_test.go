@@ -11,6 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -82,6 +83,7 @@ func TestAKeyOutlivesAMemberThatItCountedOn(t *testing.T) {
 }
 
 func TestAChangedPolicyHoldsAtANewMemberAndAfterARekey(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)
@@ -133,6 +135,7 @@ func TestALogKeyStaysWithEveryMember(t *testing.T) {
 }
 
 func TestAScheduleGoesOnAfterTheNewestVersionIsDestroyed(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := startScheduled(t)

@@ -40,6 +40,7 @@ func (s *scheduled) after(d time.Duration) uint32 {
 }
 
 func TestAScheduleRotatesOnceForTheCluster(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := startScheduled(t)

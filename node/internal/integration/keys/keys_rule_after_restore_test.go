@@ -63,6 +63,7 @@ func TestWaitsBeginAgainAtARestore(t *testing.T) {
 }
 
 func TestWaitsBeginAgainAfterAPutBack(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
@@ -90,6 +91,7 @@ func TestWaitsBeginAgainAfterAPutBack(t *testing.T) {
 
 // The backup is from before the rules. It has one key as pending, which was taken back since.
 func TestAPinnedRuleHoldsForDeletionsAfterARestore(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
 	synctest.Test(t, func(t *testing.T) {
@@ -163,6 +165,7 @@ func TestAMemberWithoutThePinAsksTheOthers(t *testing.T) {
 
 // The new incarnation has neither the caller's ceremony nor, at first, the rule.
 func TestAProgramGoesOnWaitingAfterAPutBack(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := clustertest.Start(t, 3, nodetest.Options{Hosted: true, Operators: 3})
@@ -189,6 +192,7 @@ func TestAProgramGoesOnWaitingAfterAPutBack(t *testing.T) {
 
 // The member allows the use by the state from before, and learns of the new incarnation when it asks for approvals.
 func TestAUseAsksForApprovalsRightAfterAPutBack(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := clustertest.Start(t, 3, nodetest.Options{Hosted: true, Operators: 3})

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/backup"
@@ -167,6 +168,7 @@ func TestBackupsAreDeletedWhileNoneCanBeWritten(t *testing.T) {
 
 // A file belongs to the node that signed it, whatever that node's host was called then.
 func TestARenamedNodeDeletesItsOwnBackupsOnly(t *testing.T) {
+	testtier.Long(t)
 	withFixture(t, 2, nodetest.Options{}, func(f *fixture) {
 		if f.Members[0].Embedder != nil {
 			f.t.Skip("on a host's log a node cannot have another name")

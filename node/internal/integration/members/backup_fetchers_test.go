@@ -92,6 +92,7 @@ func TestEachFetcherIsJudgedByItsOwnConfirmations(t *testing.T) {
 }
 
 func TestAnOperatorsBackupDoesNotHideAStoppedFetcherAfterARekey(t *testing.T) {
+	testtier.Long(t)
 	withFixture(t, 2, nodetest.Options{}, func(f *fixture) {
 		m, vault := f.Members[0], f.addFetcher("vault")
 		clustertest.MakeKey(f.t, m, "root")

@@ -9,6 +9,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -37,6 +38,7 @@ func stays(t *testing.T, c *nodetest.Cluster, when string) {
 // The leader raises the command version when every member, voter or not, is reachable and
 // has reported that it reads the next one.
 func TestTheVersionIsRaisedAfterTheLast(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.SkipUnderRace(t)
 	synctest.Test(t, func(t *testing.T) {

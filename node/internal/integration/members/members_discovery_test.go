@@ -82,6 +82,7 @@ func TestMemberIsCountedOnce(t *testing.T) {
 
 // The index in a single response neither cancels nor extends what a majority reports.
 func TestOneIndexDoesNotDecideDiscovery(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	const ahead = 1 << 63
 	newcomer := members.MemberIdentity{Node: dkek.NodeID{0xff}, Fingerprint: dkek.Fingerprint{1}, Addr: "new.example:1"}

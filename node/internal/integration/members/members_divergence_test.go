@@ -26,6 +26,7 @@ import (
 
 // A node whose state differs from that of the others stops by itself, and the others continue.
 func TestANodeThatDiffersStops(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
 	synctest.Test(t, func(t *testing.T) {

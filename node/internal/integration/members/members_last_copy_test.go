@@ -103,6 +103,7 @@ func TestAMemberCanBeRemovedOnceItsQuarantinedKeyIsAdopted(t *testing.T) {
 // A device whose DKEK the state does not have has no table of slots, so the node must list it. The restore of a backup
 // from before a rekey can cause that.
 func TestAKeyInADeviceWithAForeignDKEKCountsAsALastCopy(t *testing.T) {
+	testtier.Long(t)
 	clustertest.NeedsOwnRaft(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

@@ -4,6 +4,7 @@ import (
 	"testing"
 	"testing/synctest"
 
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/internal/members"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -12,6 +13,7 @@ import (
 // A node moves away and back again. At its last start, its snapshot lists the right address, but a later
 // log entry has changed it.
 func TestListedAddressIsUpdatedDespiteAStaleSnapshot(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	noAddressRace(t)
 	clustertest.NeedsOwnRaft(t)

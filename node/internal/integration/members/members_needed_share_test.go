@@ -90,6 +90,7 @@ func TestASilentHolderThatIsNeededIsRemovedOnlyIfTheLossIsAccepted(t *testing.T)
 
 // The advice of the refusal: the holder comes back, and a reshare repairs the other share. Then it can be removed, also when dead.
 func TestAHolderIsRemovedOnceTheOthersHaveGoodShares(t *testing.T) {
+	testtier.Long(t)
 	clustertest.NeedsOwnRaft(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

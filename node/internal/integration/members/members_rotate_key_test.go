@@ -127,6 +127,7 @@ func TestFormerKeyOpensNothing(t *testing.T) {
 // There are only two nodes, so a node learns about the change of the other one's key from
 // that node itself, under its old or its new key.
 func TestRotateOfTwo(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.StartWith(t, 2, nodetest.Options{Blank: true})

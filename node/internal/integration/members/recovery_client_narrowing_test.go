@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -190,6 +191,7 @@ func TestMembersCompareAPlanWithTheNarrowingsThatTheyKnow(t *testing.T) {
 
 // Signers cannot verify the rows of a plan, so one node's file must not be able to grant anything.
 func TestMembersAcceptOnlyRestrictionsThatTheyHaveNotRecorded(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
 	for name, row := range map[string]struct {

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -143,6 +144,7 @@ func TestMembersCompareAPlanWithTheRemovalsThatTheyKnow(t *testing.T) {
 
 // A member knows of a removal only from the plan, and its restore is interrupted once the log is replaced.
 func TestAnInterruptedRestoreRecordsTheRemovedClients(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
 	for _, finishedBy := range []string{"repeating", "starting"} {

@@ -169,6 +169,7 @@ func TestLostMembersAreFencedAndTheirKeysRescued(t *testing.T) {
 }
 
 func TestNeitherClusterAdvisesWipingWhileBothRun(t *testing.T) {
+	testtier.Long(t)
 	runWithKey(t, 3, func(t *testing.T, c *nodetest.Cluster) {
 		recovered, lost := c.Members[0], c.Members[1:]
 		wantAdvice := func(m *nodetest.Member, wipe, rescue int) {

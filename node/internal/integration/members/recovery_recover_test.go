@@ -294,6 +294,7 @@ func TestRecoverIsFinishedAfterACrash(t *testing.T) {
 // If t holders are among the survivors, devices can still be filled. Here three of five
 // voters are holders, and two of those are left.
 func TestRecoverWithEnoughHolders(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
 	synctest.Test(t, func(t *testing.T) {

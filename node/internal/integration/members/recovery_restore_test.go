@@ -176,6 +176,7 @@ func TestRestorePlannedAgainAfterARefusal(t *testing.T) {
 
 // A member that joined after the backup is none after the restore. It joins again with an empty data folder.
 func TestAMemberThatJoinedAfterTheBackupJoinsAgain(t *testing.T) {
+	testtier.Long(t)
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
 	synctest.Test(t, func(t *testing.T) {

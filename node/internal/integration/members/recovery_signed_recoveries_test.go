@@ -171,6 +171,7 @@ func TestAClusterFileReturnsToTheRecoveredOperators(t *testing.T) {
 }
 
 func TestAClusterFileFollowsOperatorsWhoChangedAfterTheRecovery(t *testing.T) {
+	testtier.Long(t)
 	for _, added := range [][]string{{"dave"}, {"dave", "erin"}} {
 		t.Run(fmt.Sprint(len(added)), func(t *testing.T) {
 			withUndoneRemoval(t, 3, 1, func(t *testing.T, u *undoneRemoval) {
@@ -249,6 +250,7 @@ func TestAClusterFileIgnoresAForgedRecovery(t *testing.T) {
 }
 
 func TestAClusterFileDoesNotReturnWhileAMemberHasOtherOperators(t *testing.T) {
+	testtier.Long(t)
 	withUndoneRemoval(t, 3, 1, func(t *testing.T, u *undoneRemoval) {
 		for _, m := range u.Members[1:] {
 			u.Network.Partition(u.Members[0].Host, m.Host)
