@@ -33,10 +33,14 @@ SIDE_BY_SIDE := $(MAKE) --no-print-directory --output-sync=target
 # Without paths, checkouts in different folders share compiled packages. Without debug data, they compile sooner.
 # The programs that tests build get these flags too, so a test that builds another module must pass -modfile= itself.
 SHARED := $(filter-out -modfile=%,$(shell go env GOFLAGS)) -trimpath -gcflags=all=-dwarf=false
-WITH_NEWEST := demo generate test plain-rest hardware faults check race race-all hosted hosted-all compatibility rig
-WITH_NEWEST += chaos simulate simulate-seeded stalls mutants
-$(WITH_NEWEST): export GOFLAGS := $(SHARED) $(NEWEST)
-oldest modules etcdraft: export GOFLAGS := $(SHARED)
+# Without inlining, our own packages compile in about half the time. The rig's programs, and the tests of erased secrets,
+# are optimised like a release.
+NO_INLINING := "-gcflags=github.com/keycustodian/...=-dwarf=false -l"
+TESTING := demo generate test plain-rest hardware faults check race race-all hosted hosted-all compatibility
+TESTING += chaos simulate simulate-seeded stalls mutants
+$(TESTING): export GOFLAGS := $(SHARED) $(NO_INLINING) $(NEWEST)
+oldest modules etcdraft: export GOFLAGS := $(SHARED) $(NO_INLINING)
+rig: export GOFLAGS := $(SHARED) $(NEWEST)
 # The compiler and the linker are faster if they collect garbage less often.
 demo generate test stalls: export GOGC ?= 400
 
@@ -212,10 +216,10 @@ check: deps ## Run gofmt, go vet and staticcheck. Installs the same Debian packa
 	GOFLAGS='$(SHARED)' GOBIN=$(CURDIR)/bin go install $(STATICCHECK)
 	bin/staticcheck ./...
 	bin/staticcheck -tags $(TAGS) $(TAGGED)
-	cd node/etcdraft && export GOFLAGS='$(SHARED)' && \
+	cd node/etcdraft && export GOFLAGS='$(SHARED) $(NO_INLINING)' && \
 		go vet ./... && go mod tidy -diff && go mod tidy -diff -modfile newest.mod && ../../bin/staticcheck ./...
-	GOEXPERIMENT=runtimesecret go vet $(ERASING)
-	$(ALL) GOEXPERIMENT=runtimesecret go test -vet=off $(ERASING)
+	GOFLAGS='$(SHARED) $(NEWEST)' GOEXPERIMENT=runtimesecret go vet $(ERASING)
+	$(ALL) GOFLAGS='$(SHARED) $(NEWEST)' GOEXPERIMENT=runtimesecret go test -vet=off $(ERASING)
 
 # In a copy of the sources, because govulncheck fails with -modfile.
 vuln: ## Check the programs for known vulnerabilities. Requires the network, gcc, pkg-config and libpcsclite-dev.
