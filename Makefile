@@ -209,13 +209,17 @@ ERASING := ./internal/secret ./internal/caller/callerkey ./internal/keys/private
 TAGS   := faults,rig,pkcs11
 TAGGED  = $$(grep -rlE --include='*.go' '^//go:build .*(faults|rig|pkcs11)' cmd hsm internal node | sed 's|^|./|; s|/[^/]*$$||' | sort -u)
 
+# staticcheck fails with -modfile. An overlay selects the same versions, so it can reuse the packages of the tests.
+NEWEST_OVERLAY := $(CURDIR)/bin/newest.json
+
 check: deps ## Run gofmt, go vet and staticcheck. Installs the same Debian packages as test-all.
 	@unformatted=$$(gofmt -l .); [ -z "$$unformatted" ] || { echo "gofmt: $$unformatted" >&2; exit 1; }
 	go vet ./...
 	go vet -tags $(TAGS) $(TAGGED)
 	GOFLAGS='$(SHARED)' GOBIN=$(CURDIR)/bin go install $(STATICCHECK)
-	bin/staticcheck ./...
-	bin/staticcheck -tags $(TAGS) $(TAGGED)
+	echo '{"Replace": {"go.mod": "internal/dev/newest/newest.mod", "go.sum": "internal/dev/newest/newest.sum"}}' >$(NEWEST_OVERLAY)
+	GOFLAGS='$(SHARED) $(NO_INLINING) -overlay=$(NEWEST_OVERLAY)' bin/staticcheck ./...
+	GOFLAGS='$(SHARED) $(NO_INLINING) -overlay=$(NEWEST_OVERLAY)' bin/staticcheck -tags $(TAGS) $(TAGGED)
 	cd node/etcdraft && export GOFLAGS='$(SHARED) $(NO_INLINING)' && \
 		go vet ./... && go mod tidy -diff && go mod tidy -diff -modfile newest.mod && ../../bin/staticcheck ./...
 	GOFLAGS='$(SHARED) $(NEWEST)' GOEXPERIMENT=runtimesecret go vet $(ERASING)
