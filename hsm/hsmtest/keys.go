@@ -178,6 +178,9 @@ func (b *harness) checkBlob(object hsm.Object, kind string, blob []byte) {
 	if got := kindOf(blob); got != kind {
 		b.t.Errorf("Wrap as %s wrote a blob of kind %s", kind, got)
 	}
+	if kind == hsm.BlobYubiHSM { // only a YubiHSM can decrypt it
+		return
+	}
 	keys, err := keyblob.NewKeys(hsm.NewSecret(bytes.Clone(b.dkek)))
 	b.must(err, "NewKeys")
 	key, err := keys.Unwrap(blob)
@@ -191,8 +194,11 @@ func (b *harness) checkBlob(object hsm.Object, kind string, blob []byte) {
 }
 
 func kindOf(blob []byte) string {
-	if keyblob.IsTokenBlob(blob) {
+	switch {
+	case keyblob.IsTokenBlob(blob):
 		return hsm.BlobPKCS11
+	case keyblob.IsYubiHSMBlob(blob):
+		return hsm.BlobYubiHSM
 	}
 	return hsm.BlobSmartCardHSM
 }

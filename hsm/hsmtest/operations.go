@@ -16,6 +16,7 @@ import (
 	_ "crypto/sha512"
 	"errors"
 	"math/big"
+	"slices"
 
 	"filippo.io/mldsa"
 
@@ -68,6 +69,11 @@ func (b *harness) mustNotSign(slot hsm.Slot, input []byte, options hsm.SignOptio
 	b.wantErr(err, hsm.ErrBadInput, "Sign "+what)
 }
 
+// refusesPaddingHash reports whether the device must refuse PSS and OAEP with this hash, as a YubiHSM does with some.
+func (b *harness) refusesPaddingHash(hash crypto.Hash) bool {
+	return slices.Contains(b.Capabilities().BlobKinds, hsm.BlobYubiHSM) && (hash == crypto.MD5 || hash == crypto.SHA224)
+}
+
 func (b *harness) signRSA(slot hsm.Slot, public *rsa.PublicKey) {
 	b.t.Helper()
 	for _, hash := range hashes {
@@ -79,6 +85,11 @@ func (b *harness) signRSA(slot hsm.Slot, public *rsa.PublicKey) {
 		options := hsm.SignOptions{Scheme: hsm.PSS, Hash: hash}
 		if 2*hash.Size()+2 > public.Size() {
 			b.mustNotSign(slot, digest, options, "with a salt that does not fit")
+			continue
+		}
+		if b.refusesPaddingHash(hash) {
+			_, err := b.Sign(b.t.Context(), slot, digest, options)
+			b.wantErr(err, hsm.ErrUnsupported, "PSS with "+hash.String())
 			continue
 		}
 		signature = b.sign(slot, digest, options)
@@ -188,6 +199,10 @@ func (b *harness) decryptRSA(slot hsm.Slot, public *rsa.PublicKey) {
 		b.must(err, "EncryptOAEP")
 		plaintext, err := b.Decrypt(ctx, slot, ciphertext,
 			hsm.DecryptOptions{Scheme: hsm.OAEP, Hash: hash, Label: label})
+		if b.refusesPaddingHash(hash) {
+			b.wantErr(err, hsm.ErrUnsupported, "OAEP with "+hash.String())
+			continue
+		}
 		b.must(err, "Decrypt OAEP "+hash.String())
 		if !bytes.Equal(plaintext, message) {
 			b.t.Errorf("OAEP with %v decrypts to something else", hash)
@@ -301,6 +316,9 @@ func (b *harness) checkAESInterop(slot hsm.Slot) {
 	ctx := b.t.Context()
 	blob, err := b.Wrap(ctx, slot, "")
 	b.must(err, "Wrap")
+	if keyblob.IsYubiHSMBlob(blob) { // only a YubiHSM can decrypt it
+		return
+	}
 	keys, err := keyblob.NewKeys(hsm.NewSecret(bytes.Clone(b.dkek)))
 	b.must(err, "NewKeys")
 	key, err := keys.Unwrap(blob)

@@ -60,7 +60,11 @@ func (s Suite) testPIN(t *testing.T) {
 	b.wantErr(b.Login(ctx, secretOf("1")), hsm.ErrBadPINFormat, "Login with one digit")
 	b.wantTries(3)
 
-	b.wantPINError(b.ChangePIN(ctx, secretOf("000000"), secretOf("111111")), false, 2)
+	err = b.ChangePIN(ctx, secretOf("000000"), secretOf("111111"))
+	if s.NoSO && errors.Is(err, hsm.ErrUnsupported) { // its owner changes the PIN with the vendor's tool
+		return
+	}
+	b.wantPINError(err, false, 2)
 	b.wantErr(b.ChangePIN(ctx, secretOf(userPIN), secretOf(b.shortPIN())),
 		hsm.ErrBadPINFormat, "ChangePIN to a short one")
 	b.must(b.ChangePIN(ctx, secretOf(userPIN), secretOf("111111")), "ChangePIN")

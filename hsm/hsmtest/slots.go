@@ -125,8 +125,8 @@ func (s Suite) testReopen(t *testing.T) {
 			b.must(err, "Generate")
 		}
 	}
-	b.generate(200, s.fastKeyType(b))
-	b.must(b.Delete(ctx, 200), "Delete")
+	b.generate(100, s.fastKeyType(b))
+	b.must(b.Delete(ctx, 100), "Delete")
 	before = b.list()
 	b.must(b.Sync(ctx), "Sync")
 	b.wantPINError(b.Login(ctx, secretOf("000000")), false, 2)

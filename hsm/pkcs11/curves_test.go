@@ -78,8 +78,7 @@ func TestGenericCurvesInSoftHSM(t *testing.T) {
 }
 
 func TestGenericCurveInAYubiHSM(t *testing.T) {
-	lives, _ := newYubiHSMs(t, "one")
-	l := lives[0]
+	l := newYubiHSM(t)
 	if l.device.Capabilities().Supports(hsm.ECDSASecp256k1) {
 		t.Error("the curve is offered without an enrolment")
 	}

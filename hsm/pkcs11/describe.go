@@ -109,6 +109,22 @@ func (s *session) describeKey(class uint, handle pkcs11.ObjectHandle, publics ma
 	return k, nil
 }
 
+// describeUntypedKey describes a key for which describeKey failed with typeErr. Yubico's module cannot describe Ed25519
+// keys in version 2.4.0, or wrapping and HMAC keys since 2.7.2. For one of the host's keys, whose type is required, it
+// returns typeErr.
+func (s *session) describeUntypedKey(class uint, handle pkcs11.ObjectHandle, typeErr error) (*key, error) {
+	values, err := s.getAttributes(handle, pkcs11.CKA_ID, pkcs11.CKA_LABEL)
+	if err != nil {
+		return nil, err
+	}
+	k := &key{class: class, id: values[0], name: string(values[1])}
+	if k.isHostKey() {
+		return nil, typeErr
+	}
+	k.object.Label, k.object.Type = k.name, foreignKeyType(pkcs11.CKK_VENDOR_DEFINED, "")
+	return k, nil
+}
+
 // secretFamilies maps the CKA_KEY_TYPE of a secret key to its family.
 var secretFamilies = map[uint]hsm.Family{pkcs11.CKK_AES: hsm.FamilyAES, pkcs11.CKK_GENERIC_SECRET: hsm.FamilyHMAC}
 

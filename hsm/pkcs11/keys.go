@@ -150,6 +150,9 @@ func (s *session) list() (map[hsm.Slot]*key, error) {
 func (s *session) describeAndInspectKey(class uint, handle pkcs11.ObjectHandle, publics map[string]publicObject,
 	trusted bool) (*key, error) {
 	k, err := s.describeKey(class, handle, publics)
+	if isCode(err, pkcs11.CKR_FUNCTION_FAILED, pkcs11.CKR_ATTRIBUTE_TYPE_INVALID) {
+		return s.describeUntypedKey(class, handle, err)
+	}
 	if err != nil {
 		return nil, err
 	}

@@ -29,8 +29,7 @@ var vendors = map[string]struct {
 	"cknfast": {
 		pin: "a softcard", soPIN: "a world's", initialised: true, environment: map[string]string{"CKNFAST_OVERRIDE_SECURITY_ASSURANCES": "import"},
 	},
-	"cloudhsm":       {pin: "custodian:password", soPIN: "not for modules", initialised: true},
-	"yubihsm_pkcs11": {pin: "0001password", soPIN: "not for modules", initialised: true},
+	"cloudhsm": {pin: "custodian:password", soPIN: "not for modules", initialised: true},
 }
 
 // tokenLife is a token of one vendor, with the DKEK of tests.

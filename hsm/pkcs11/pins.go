@@ -36,6 +36,9 @@ func (t *token) loginAs(op string, user uint, pin []byte) error {
 		return err
 	}
 	if err := t.module.Login(t.anchor, user, pinString(pin)); err != nil {
+		if isCode(err, pkcs11.CKR_OBJECT_HANDLE_INVALID) { // a YubiHSM's PIN names a missing authentication key
+			err = pkcs11.Error(pkcs11.CKR_PIN_INCORRECT)
+		}
 		return t.classifyPINError(op, user == pkcs11.CKU_SO, err)
 	}
 	t.loggedIn = user == pkcs11.CKU_USER

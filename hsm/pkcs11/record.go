@@ -114,7 +114,7 @@ func recordKeyTemplate() []*pkcs11.Attribute {
 }
 
 // mayStoreRecordInLabel reports whether a key's label is an allowed fallback if the token rejects data objects.
-// The token must be owner-managed, and must not be a YubiHSM, whose record is always a private data object
+// The token must be owner-managed, and must not be a YubiHSM, whose record is always a data object
 // (traits.privateRecord).
 func (s *session) mayStoreRecordInLabel() bool {
 	return s.options.Initialised && !s.traits.privateRecord
@@ -185,8 +185,10 @@ func (s *session) writeRecord(r record) error {
 	if err != nil {
 		return err
 	}
-	template := append(recordTemplate(),
-		attribute(pkcs11.CKA_PRIVATE, s.traits.privateRecord), attribute(pkcs11.CKA_VALUE, r.encode()))
+	template := append(recordTemplate(), attribute(pkcs11.CKA_VALUE, r.encode()))
+	if !s.traits.privateRecord { // see putData for why a YubiHSM gets no CKA_PRIVATE
+		template = append(template, attribute(pkcs11.CKA_PRIVATE, false))
+	}
 	written, err := s.module.CreateObject(s.handle, template)
 	if isTemplateError(err) && s.mayStoreRecordInLabel() {
 		// The token does not support data objects, so fall back to the label of a key.

@@ -133,6 +133,10 @@ func (s *service) open(options []byte) ([][]byte, error) {
 // resetModule discards the open token and reinitialises the module. It loads the module from path unless
 // one is already loaded.
 func (s *service) resetModule(path string) error {
+	if s.token != nil && s.token.traits.behindConnector {
+		// C_Finalize would leave the login's session open in the token, which has few of them.
+		_ = s.module.Logout(s.token.anchor)
+	}
 	s.token = nil
 	if s.module == nil {
 		module, err := loadModule(path)

@@ -169,6 +169,18 @@ func (s *session) readLockObjects() (unlock func()) {
 	}
 }
 
+// ping makes a call that reaches the token itself. The user must be logged in.
+func (s *session) ping() error {
+	_, err := s.module.GenerateRandom(s.handle, 1)
+	return err
+}
+
+// isRejectedInput reports whether err means that a token behind a connector has rejected a call's input. Its module
+// returns CKR_DEVICE_ERROR both for that and for a real fault, so the token must still respond to another call.
+func (s *session) isRejectedInput(err error) bool {
+	return s.traits.behindConnector && isCode(err, pkcs11.CKR_DEVICE_ERROR) && s.ping() == nil
+}
+
 // noLimit is the limit with which find returns all matching objects.
 const noLimit = 0
 

@@ -15,6 +15,7 @@ import (
 	_ "crypto/sha512"
 	"encoding/asn1"
 	"math/big"
+	"slices"
 
 	"github.com/miekg/pkcs11"
 
@@ -63,7 +64,12 @@ func (s *session) sign(op string, h keyHandle, input []byte, o hsm.SignOptions) 
 		// ECDSA ignores the part of a digest that is longer than the curve's field (FIPS 186-5,
 		// section 6.4.1), and a token may refuse it.
 		fieldSize := (public.Curve.Params().BitSize + 7) / 8
-		raw, err := s.callSign(h, mechanism(pkcs11.CKM_ECDSA, nil), input[:min(len(input), fieldSize)])
+		digest := input[:min(len(input), fieldSize)]
+		// Yubico's module 2.8.0 refuses a digest that is shorter than SHA-1's. Leading zeros do not change its value.
+		if missing := crypto.SHA1.Size() - len(digest); missing > 0 {
+			digest = append(make([]byte, missing), digest...)
+		}
+		raw, err := s.callSign(h, mechanism(pkcs11.CKM_ECDSA, nil), digest)
 		if err != nil {
 			return nil, err
 		}
@@ -113,7 +119,11 @@ func (s *session) signRSA(op string, h keyHandle, public *rsa.PublicKey, input [
 		return s.callSign(h, mechanism(pkcs11.CKM_RSA_X_509, nil), padded)
 	case o.Scheme == hsm.PKCS1v15: // strip the prefix 00 01 FF.. 00, which the token adds itself
 		separator := 2 + bytes.IndexByte(padded[2:], 0)
-		return s.callSign(h, mechanism(pkcs11.CKM_RSA_PKCS, nil), padded[separator+1:])
+		data := padded[separator+1:]
+		if s.traits.addsDigestInfo && slices.Contains(digestSizes, len(data)) {
+			return nil, s.fail(op, hsm.ErrUnsupported, "this token cannot sign a digest without its DigestInfo")
+		}
+		return s.callSign(h, mechanism(pkcs11.CKM_RSA_PKCS, nil), data)
 	}
 	// The token applies the PSS padding, so padded has only served to validate the input.
 	ids, known := hashMechanisms[o.Hash]
@@ -123,6 +133,9 @@ func (s *session) signRSA(op string, h keyHandle, public *rsa.PublicKey, input [
 	return s.callSign(h,
 		mechanism(pkcs11.CKM_RSA_PKCS_PSS, pkcs11.NewPSSParams(ids.hash, ids.mgf, uint(o.Hash.Size()))), input)
 }
+
+// digestSizes has the input sizes to which traits.addsDigestInfo applies.
+var digestSizes = []int{crypto.SHA1.Size(), crypto.SHA256.Size(), crypto.SHA384.Size(), crypto.SHA512.Size()}
 
 // hashMechanisms maps a hash to the PKCS#11 identifiers that PSS and OAEP need: those of the hash itself
 // and of its mask generation function (MGF1).
@@ -202,7 +215,8 @@ func (s *session) decryptPadded(op string, h keyHandle, ciphertext []byte, o hsm
 			pkcs11.NewOAEPParams(ids.hash, ids.mgf, pkcs11.CKZ_DATA_SPECIFIED, o.Label))
 	}
 	message, err := s.callDecrypt(h, m, ciphertext)
-	if isCode(err, pkcs11.CKR_GENERAL_ERROR) { // SoftHSM reports invalid padding with this code
+	// SoftHSM reports invalid padding as a general error.
+	if isCode(err, pkcs11.CKR_GENERAL_ERROR) || s.isRejectedInput(err) {
 		return nil, s.fail(op, hsm.ErrDecryption, "")
 	}
 	return message, err

@@ -104,6 +104,7 @@ func (t *token) probe() error {
 
 	t.vendor = t.detectVendor()
 	t.traits = t.implementation.adjustTraits(t.vendor.traits())
+	t.shortTemplates.Store(t.traits.needsShortTemplates)
 	if !t.canWrap() {
 		return nil
 	}
@@ -278,6 +279,12 @@ func (t *token) info() (hsm.Info, error) {
 		return out, nil
 	}
 	err = t.withSession(op, readOnly, func(s *session) error {
+		if s.traits.behindConnector && s.loggedIn {
+			// The other calls may be answered from caches, and would not notice an unplugged token.
+			if err := s.ping(); err != nil {
+				return err
+			}
+		}
 		r, err := s.record()
 		out.State = r.state()
 		if r.label != "" {

@@ -60,11 +60,18 @@ type traits struct {
 	aesSigns bool
 	// publicKeyObjects is set if the public key of a pair is a separate object.
 	publicKeyObjects bool
-	// privateRecord is set if the record is a private data object. Otherwise the record is a public data
-	// object or the label of a key.
+	// privateRecord is set if the token hides every data object, and so the record, until the user logs in.
+	// Otherwise the record is a public data object or the label of a key.
 	privateRecord bool
 	// exclusiveChanges is set if a change to objects must not overlap with any other operation.
 	exclusiveChanges bool
+	// needsShortTemplates is set if templates must omit the usages that are false (see usageAttributes).
+	needsShortTemplates bool
+	// behindConnector is set if the module describes the token from a cache, even after it was unplugged. Such a
+	// module also returns CKR_DEVICE_ERROR for any input that the token rejects.
+	behindConnector bool
+	// addsDigestInfo is set if CKM_RSA_PKCS adds a DigestInfo to any input that has the size of a digest.
+	addsDigestInfo bool
 }
 
 // detectVendor selects the vendor implementation from t.mechanisms.

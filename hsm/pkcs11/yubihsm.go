@@ -32,7 +32,10 @@ func (*yubiHSM) traits() traits {
 	return traits{
 		blobKind: hsm.BlobYubiHSM, wrapMechanisms: []uint{mechanismYubicoWrap}, maxSlots: yubihsmSlots,
 		excludedTypes: []hsm.KeyType{hsm.Ed25519, hsm.HMAC256, hsm.HMAC384, hsm.HMAC512}, privateRecord: true,
-		exclusiveChanges: true, // restoreInPlace briefly deletes a key
+		exclusiveChanges:    true, // restoreInPlace briefly deletes a key
+		needsShortTemplates: true, // modules 2.6.0 to 2.7.1 take any CKA_UNWRAP of an RSA key as true
+		behindConnector:     true,
+		addsDigestInfo:      true,
 	}
 }
 
@@ -215,11 +218,12 @@ func (s *session) findByLabel(class uint, match func(label string) bool) (list [
 	return list, findErr
 }
 
-// putData stores a private data object.
+// putData stores a data object. The template must omit CKA_PRIVATE: modules since 2.4.1 refuse the value true, and
+// then block in the next call. A YubiHSM shows no object without a login in any case.
 func (s *session) putData(label string, value []byte) error {
 	_, err := s.module.CreateObject(s.handle, []*pkcs11.Attribute{
 		attribute(pkcs11.CKA_CLASS, pkcs11.CKO_DATA), attribute(pkcs11.CKA_TOKEN, true),
-		attribute(pkcs11.CKA_PRIVATE, true), attribute(pkcs11.CKA_LABEL, label), attribute(pkcs11.CKA_VALUE, value),
+		attribute(pkcs11.CKA_LABEL, label), attribute(pkcs11.CKA_VALUE, value),
 	})
 	return err
 }

@@ -5,38 +5,39 @@ package pkcs11_test
 import (
 	"bytes"
 	"errors"
-	"os"
+	"slices"
+	"strconv"
 	"strings"
 	"sync"
+	"syscall"
 	"testing"
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/hsm/pkcs11"
+	"github.com/keycustodian/keycustodian/internal/dev/testyubihsm"
 )
 
-// newYubiHSMs returns YubiHSMs with the DKEK of tests. The first has a module of its own.
-func newYubiHSMs(t *testing.T, labels ...string) (lives []*tokenLife, module string) {
+// yubiHSM is a stand-in for a YubiHSM 2, which the driver reaches through Yubico's module.
+type yubiHSM struct {
+	*tokenLife
+	standIn *testyubihsm.Device
+}
+
+// addYubiHSM returns a device in its factory state, which is not open yet.
+func addYubiHSM(t *testing.T, host *testyubihsm.Host) yubiHSM {
 	t.Helper()
-	const pin = "0001password"
-	newTokensWithPINs(t, pin, soPIN, labels...)
-	module = built(t, "yubihsm_pkcs11")
-	others := module
-	if len(labels) > 1 {
-		others = built(t, "yubihsm_pkcs11")
-	}
-	for i, label := range labels {
-		l := &tokenLife{T: t, pin: pin, options: pkcs11.Options{Module: others, Token: label, Initialised: true}}
-		if i == 0 {
-			l.options.Module = module
-		}
-		l.begin()
-		info, err := l.device.Info(t.Context())
-		must(t, err)
-		l.options.Serial, l.options.Token = info.Serial, ""
-		lives = append(lives, l)
-	}
-	return lives, module
+	standIn := host.AddDevice(t)
+	options := pkcs11.Options{Module: host.Module, Serial: standIn.Serial(), Initialised: true}
+	return yubiHSM{&tokenLife{T: t, pin: testyubihsm.PIN, options: options}, standIn}
+}
+
+// newYubiHSM returns a device that has the DKEK of tests.
+func newYubiHSM(t *testing.T) yubiHSM {
+	t.Helper()
+	y := addYubiHSM(t, testyubihsm.NewHost(t))
+	y.begin()
+	return y
 }
 
 func (l *tokenLife) makes(slot hsm.Slot, keyType hsm.KeyType) (hsm.Object, []byte) {
@@ -63,13 +64,27 @@ func (l *tokenLife) shows(slots ...hsm.Slot) {
 	}
 }
 
-// asked has the module's next C_UnwrapKey fail with a code, or end the process if it is 0.
-func asked(t *testing.T, module, code string) (over func() bool) {
-	t.Helper()
-	must(t, os.WriteFile(module+".unwrap", []byte(code), 0o600))
-	return func() bool {
-		left, err := os.ReadFile(module + ".unwrap")
-		return err == nil && len(left) == 0
+// killAtNextImport kills the helper process while it waits for the device to unwrap a key.
+func (y yubiHSM) killAtNextImport() {
+	y.Helper()
+	pids := helpers(y)
+	if len(pids) != 1 {
+		y.Fatalf("helper processes %v, want one", pids)
+	}
+	pid, err := strconv.Atoi(pids[0])
+	must(y, err)
+	y.standIn.RejectImports(1, func() {
+		if err := syscall.Kill(pid, syscall.SIGKILL); err != nil {
+			y.Error(err)
+		}
+	})
+}
+
+// holds checks the labels of all objects in the device.
+func (y yubiHSM) holds(want []string) {
+	y.Helper()
+	if got := y.standIn.Labels(); !slices.Equal(got, want) {
+		y.Errorf("the device holds %q, want %q", got, want)
 	}
 }
 
@@ -78,14 +93,14 @@ var sameKey = hsm.Attributes{Label: "a key", Tag: []byte("a tag")}
 // A YubiHSM holds no second copy of a key. A host can test the backup all the same: the key comes back
 // from it while two slots show it, and it stays until both are empty.
 func TestBackupOfAKeyInAYubiHSM(t *testing.T) {
-	lives, module := newYubiHSMs(t, "one")
-	one, ctx := lives[0], t.Context()
+	one, ctx := newYubiHSM(t), t.Context()
 	for i, keyType := range []hsm.KeyType{hsm.ECDSAP256, hsm.AES192, hsm.RSA2048} {
 		slot, spare := hsm.Slot(1+2*i), hsm.Slot(2+2*i)
 		made, blob := one.makes(slot, keyType)
-		over := asked(t, module, "30") // CKR_DEVICE_ERROR, as for a damaged key
+		imports := one.standIn.Imports()
+		one.standIn.RejectImports(1, nil)
 		_, err := one.device.Unwrap(ctx, spare, blob, sameKey)
-		if wants(t, err, hsm.ErrBadBlob); !over() {
+		if wants(t, err, hsm.ErrBadBlob); one.standIn.Imports() == imports {
 			t.Error("nothing was unwrapped")
 		}
 		one.works(slot, made) // it came back from its own wrapped form
@@ -98,12 +113,11 @@ func TestBackupOfAKeyInAYubiHSM(t *testing.T) {
 		one.works(spare, made)
 		must(t, one.device.Delete(ctx, slot))
 		one.works(spare, made)
-		over = asked(t, module, "30")
+		imports = one.standIn.Imports()
 		_, err = one.device.Unwrap(ctx, slot, blob, sameKey)
-		if must(t, err); over() {
+		if must(t, err); one.standIn.Imports() != imports {
 			t.Error("a proven blob was proven again")
 		}
-		must(t, os.Remove(module+".unwrap"))
 		one.restart()
 		one.works(slot, made)
 		must(t, one.device.Delete(ctx, slot))
@@ -114,8 +128,7 @@ func TestBackupOfAKeyInAYubiHSM(t *testing.T) {
 
 // Uses of a key do not fail while it is deleted and restored.
 func TestUsesWhileAKeyIsAway(t *testing.T) {
-	lives, _ := newYubiHSMs(t, "one")
-	one, ctx := lives[0], t.Context()
+	one, ctx := newYubiHSM(t), t.Context()
 	made, _ := one.makes(1, hsm.ECDSAP256)
 	other, _ := one.makes(2, hsm.AES256)
 	var users sync.WaitGroup
@@ -145,63 +158,48 @@ func TestUsesWhileAKeyIsAway(t *testing.T) {
 
 // A key that the YubiHSM does not restore is no key for a host, and leaves nothing there.
 func TestKeyThatAYubiHSMDoesNotRestore(t *testing.T) {
-	lives, module := newYubiHSMs(t, "one")
-	one, ctx := lives[0], t.Context()
-	before := one.stored()
-	if before < 2 {
-		t.Fatalf("%d objects: there are a record and a wrapping key", before)
-	}
+	one, ctx := newYubiHSM(t), t.Context()
+	before := one.standIn.Labels()
 	_, blob := one.makes(1, hsm.ECDSAP521)
-	asked(t, module, "30 30")
+	one.standIn.RejectImports(2, nil)
 	_, err := one.device.Unwrap(ctx, 2, blob, sameKey)
 	wants(t, err, hsm.ErrUnsupported)
 	one.shows()
 	wants(t, one.device.Delete(ctx, 1), hsm.ErrNoKey)
 	one.makes(3, hsm.ECDSAP256)
 	must(t, one.device.Delete(ctx, 3))
-	if after := one.stored(); after != before {
-		t.Errorf("%d objects, %d before", after, before)
-	}
-}
-
-// stored counts the objects in the token.
-func (l *tokenLife) stored() int {
-	l.Helper()
-	return strings.Count(run(l, "pkcs11-tool", "--module", softHSM, "--token-label", "one", "--login", "--pin", l.pin, "--list-objects"), "label:")
+	one.holds(before)
 }
 
 // A trial says whether a YubiHSM can hold a DKEK, and leaves nothing there. Without initialised=yes, its
 // owner's keys stay, and the error says what to do.
 func TestTrialOfAYubiHSM(t *testing.T) {
-	const pin = "0001password"
-	newTokensWithPINs(t, pin, soPIN, "one")
-	module := built(t, "yubihsm_pkcs11")
-	l := &tokenLife{T: t, pin: pin, options: pkcs11.Options{Module: module, Token: "one"}}
+	const pin = testyubihsm.PIN
+	l := addYubiHSM(t, testyubihsm.NewHost(t))
+	l.options.Initialised = false
+	before := l.standIn.Labels()
 	l.device = open(t, l.options)
 	wants(t, l.device.TryDKEK(t.Context()), hsm.ErrNotLoggedIn)
 	must(t, l.device.Login(t.Context(), text(pin)))
 	must(t, l.device.TryDKEK(t.Context()))
-	asked(t, module, "30")
+	l.standIn.RejectImports(1, nil)
 	wants(t, l.device.TryDKEK(t.Context()), hsm.ErrWrapsNothing)
 	err := l.device.Initialise(t.Context(), hsm.InitOptions{SOPIN: text(pin), PIN: text(pin), Shares: 1})
 	if wants(t, err, hsm.ErrUnsupported); err != nil && !strings.Contains(err.Error(), "initialised=yes") {
 		t.Error(err)
 	}
-	if left := l.stored(); left != 0 {
-		t.Errorf("%d objects are left", left)
-	}
+	l.holds(before)
 }
 
 // If the process ends while a key is away to be restored from its backup, the next login brings it back.
 func TestKilledWhileAKeyIsAway(t *testing.T) {
-	lives, module := newYubiHSMs(t, "one")
-	one := lives[0]
+	one := newYubiHSM(t)
 	for i, keyType := range []hsm.KeyType{hsm.ECDSAP256, hsm.AES256, hsm.RSA2048} {
 		slot := hsm.Slot(1 + i)
 		made, blob := one.makes(slot, keyType)
-		over := asked(t, module, "0")
-		if _, err := one.device.Unwrap(t.Context(), 9, blob, sameKey); err == nil || !over() {
-			t.Fatalf("%v", err)
+		one.killAtNextImport()
+		if _, err := one.device.Unwrap(t.Context(), 9, blob, sameKey); err == nil {
+			t.Fatal("the restore was not interrupted")
 		}
 		one.works(slot, made)
 		one.works(9, made)
@@ -213,8 +211,10 @@ func TestKilledWhileAKeyIsAway(t *testing.T) {
 // Two keys of different devices may have the same object number. A device holds one of them, and says
 // which key is in the way of the other.
 func TestKeysWithTheSameNumber(t *testing.T) {
-	lives, _ := newYubiHSMs(t, "one", "two")
-	one, two, ctx := lives[0], lives[1], t.Context()
+	host := testyubihsm.NewHost(t)
+	one, two, ctx := addYubiHSM(t, host), addYubiHSM(t, host), t.Context()
+	one.begin()
+	two.begin()
 	made, blob := one.makes(1, hsm.ECDSAP256)
 	other, _ := two.makes(1, hsm.ECDSAP256)
 	parsed, err := keyblob.ParseYubiHSMBlob(blob)
@@ -244,8 +244,7 @@ func TestKeysWithTheSameNumber(t *testing.T) {
 
 // Blobs of other kinds of device are refused as such, and a damaged one as damaged. Nothing remains.
 func TestForeignBlobsInAYubiHSM(t *testing.T) {
-	lives, _ := newYubiHSMs(t, "one")
-	one := lives[0]
+	one := newYubiHSM(t)
 	_, blob := one.makes(1, hsm.AES128)
 	must(t, one.device.Delete(t.Context(), 1))
 	keys, err := keyblob.NewKeys(dkek())
@@ -284,8 +283,7 @@ func TestForeignBlobsInAYubiHSM(t *testing.T) {
 
 // A YubiHSM holds as many keys as it says. Then it is full, and has room again after a deletion.
 func TestFullYubiHSM(t *testing.T) {
-	lives, _ := newYubiHSMs(t, "one")
-	one, ctx := lives[0], t.Context()
+	one, ctx := newYubiHSM(t), t.Context()
 	if random, err := one.device.Random(ctx, 5000); err != nil || len(random) != 5000 {
 		t.Errorf("%d random bytes, %v", len(random), err)
 	}
@@ -305,17 +303,13 @@ func TestFullYubiHSM(t *testing.T) {
 }
 
 func TestMalformedSavedKeyDoesNotBlockRestore(t *testing.T) {
-	lives, module := newYubiHSMs(t, "one")
-	one := lives[0]
-	file := t.TempDir() + "/value"
-	must(t, os.WriteFile(file, []byte("short"), 0o600))
+	one := newYubiHSM(t)
 	// The token lists objects in no fixed order, so write enough for some to precede the saved key.
 	for _, suffix := range "0123456789ABCDEF" {
-		run(t, "pkcs11-tool", "--module", softHSM, "--token-label", "one", "--login", "--pin", one.pin,
-			"--write-object", file, "--type", "data", "--label", "keycustodian wrapped 3 0"+string(suffix))
+		one.standIn.PutData("keycustodian wrapped 3 0"+string(suffix), []byte("short"))
 	}
 	made, blob := one.makes(1, hsm.ECDSAP256)
-	asked(t, module, "0")
+	one.killAtNextImport()
 	if _, err := one.device.Unwrap(t.Context(), 2, blob, sameKey); err == nil {
 		t.Fatal("the restore was not interrupted")
 	}

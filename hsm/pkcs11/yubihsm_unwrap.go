@@ -137,14 +137,11 @@ func (s *session) rollBackEntry(k *key, cause error) error {
 
 var errUnwrapRejected = errors.New("the token does not accept the wrapped key")
 
-// unwrapYubiHSMKey calls C_UnwrapKey. A YubiHSM returns CKR_DEVICE_ERROR both for a real fault and for a
-// wrapped key that it rejects. If the device still responds to another call, the error is errUnwrapRejected.
+// unwrapYubiHSMKey calls C_UnwrapKey. It returns errUnwrapRejected if the device does not accept the wrapped key.
 func (s *session) unwrapYubiHSMKey(wrapKey wrapping, wrapped []byte) (pkcs11.ObjectHandle, error) {
 	handle, err := s.module.UnwrapKey(s.handle, mechanism(wrapKey.mechanism, nil), wrapKey.key, wrapped, nil)
-	if isCode(err, pkcs11.CKR_DEVICE_ERROR) {
-		if _, probeErr := s.module.GenerateRandom(s.handle, 1); probeErr == nil {
-			return 0, errUnwrapRejected
-		}
+	if s.isRejectedInput(err) {
+		return 0, errUnwrapRejected
 	}
 	return handle, err
 }

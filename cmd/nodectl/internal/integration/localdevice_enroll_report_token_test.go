@@ -15,12 +15,12 @@ func TestReportsOfTokensDiffer(t *testing.T) {
 		want []string
 	}{
 		"luna": {"", []string{`again\? \| yes for ecdsa-p256, aes-128`, `damaged\? \| yes`, `allows\? \| yes`}},
-		"yubihsm_pkcs11": {owned, []string{`in the device\? \| yes for ecdsa-p256, aes-128`, `no\*\* for hmac-256`,
+		yubiHSMModule: {owned, []string{`in the device\? \| yes for ecdsa-p256, aes-128`, `no\*\* for hmac-256`,
 			`its keys\? \| .*anyone with the PIN`}},
 	} {
 		t.Run(module, func(t *testing.T) {
-			d, path := &desk{t, t.TempDir()}, vendorModule(t, module)
-			token := d.vendorTokens(path, pin, soPIN, v.uri, label)[0]
+			d := &desk{t, t.TempDir()}
+			path, token := d.vendorsToken(module, pin, soPIN, v.uri, label)
 			d.nodectl(0, token.inits("init", "--present-pin-source", token.pin, "--yes", token.serial)...)
 			enrols := token.inits("enroll", reportFlags(d.dir, "ecdsa-p256,aes-128,hmac-256")...)
 			d.nodectl(0, enrols...)

@@ -72,7 +72,6 @@ func TestClusterOfVendorsTokens(t *testing.T) {
 	for name, v := range map[string]struct{ module, pin, soPIN, uri string }{
 		"Luna":     {module: "luna", pin: "officer 1", soPIN: "partition owner"},
 		"CloudHSM": {module: "cloudhsm", pin: "custodian:password", soPIN: "not for modules", uri: "&initialised=yes"},
-		"YubiHSM":  {module: "yubihsm_pkcs11", pin: "0001password", soPIN: "not for modules", uri: "&initialised=yes"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			d, module := &desk{t, t.TempDir()}, vendorModule(t, v.module)
@@ -134,7 +133,8 @@ func TestYubiHSMsBesideAnotherDevice(t *testing.T) {
 	}
 	d := &desk{t, t.TempDir()}
 	var uris []string
-	for _, token := range d.vendorTokens(vendorModule(t, "yubihsm_pkcs11"), "0001password", "not for modules", "&initialised=yes", "one", "two") {
+	_, tokens := d.yubiHSMs(2)
+	for _, token := range tokens {
 		uris = append(uris, token.uri+"&pin-source="+token.pin)
 	}
 	p := startPlugged(t, uris[0], uris[1], "soft:"+d.dir+"/device")

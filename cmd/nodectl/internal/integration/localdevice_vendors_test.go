@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/hsm/drivers"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
+	"github.com/keycustodian/keycustodian/internal/dev/testyubihsm"
 )
 
 // vendorModule compiles a module that behaves like that of a vendor, and returns its path.
@@ -52,6 +53,33 @@ func (d *desk) vendorTokens(module, pin, soPIN, more string, labels ...string) [
 	return tokens
 }
 
+// yubiHSMModule is the name by which tests select Yubico's real module, in place of an imitation.
+const yubiHSMModule = "yubihsm"
+
+// yubiHSMs returns the path of Yubico's module, and stand-ins for count devices.
+func (d *desk) yubiHSMs(count int) (module string, tokens []vendorToken) {
+	d.Helper()
+	host := testyubihsm.NewHost(d)
+	for range count {
+		serial := host.AddDevice(d).Serial()
+		uri := drivers.TokenURI(serial, host.Module, "", "") + "&initialised=yes"
+		tokens = append(tokens, vendorToken{serial, uri, d.file("pin", testyubihsm.PIN), d.file("so", "not for modules")})
+	}
+	return host.Module, tokens
+}
+
+// vendorsToken returns the path of the named module, and its only token. The other arguments are those of
+// vendorTokens, and do not apply to a YubiHSM.
+func (d *desk) vendorsToken(name, pin, soPIN, more, label string) (module string, token vendorToken) {
+	d.Helper()
+	if name == yubiHSMModule {
+		module, tokens := d.yubiHSMs(1)
+		return module, tokens[0]
+	}
+	module = vendorModule(d.T, name)
+	return module, d.vendorTokens(module, pin, soPIN, more, label)[0]
+}
+
 // inits returns the arguments of a command that initialises a token, with its present PIN as the new
 // one.
 func (v vendorToken) inits(command string, more ...string) []string {
@@ -86,21 +114,20 @@ func TestVendorsTokens(t *testing.T) {
 			why: "CKNFAST_OVERRIDE_SECURITY_ASSURANCES"},
 		"NetHSM": {module: "nethsm", pin: "an operator", soPIN: "12345678",
 			setting: "P11NETHSM_CONFIG_FILE=" + os.DevNull, anybody: no, user: no, why: "wraps no keys"},
-		"TPM 2": {module: "tpm2", pin: "1234", soPIN: "12345678", anybody: no, user: no, why: "wraps no keys"},
-		"YubiHSM": {module: "yubihsm_pkcs11", uri: "&initialised=yes", pin: "0001password",
-			soPIN: "not for modules", anybody: unknown, user: yes},
+		"TPM 2":   {module: "tpm2", pin: "1234", soPIN: "12345678", anybody: no, user: no, why: "wraps no keys"},
+		"YubiHSM": {module: yubiHSMModule, uri: "&initialised=yes", anybody: unknown, user: yes},
 	} {
 		t.Run(name, func(t *testing.T) {
 			if name, value, is := strings.Cut(v.setting, "="); is {
 				t.Setenv(name, value)
 			}
-			d, module := &desk{t, t.TempDir()}, vendorModule(t, v.module)
+			d := &desk{t, t.TempDir()}
+			module, token := d.vendorsToken(v.module, v.pin, v.soPIN, v.uri, "a token")
 			if v.old {
 				if err := os.WriteFile(module+".old", nil, 0o600); err != nil {
 					t.Fatal(err)
 				}
 			}
-			token := d.vendorTokens(module, v.pin, v.soPIN, v.uri, "a token")[0]
 			says := func(said, can string, others ...string) {
 				t.Helper()
 				d.says(said, append(others, map[string]string{yes: "", no: v.why, unknown: "the test requires the PIN"}[can])...)
