@@ -289,6 +289,11 @@ func (s *ScratchManager) checkUsableAsScratch(ctx context.Context, d *scratchDev
 			d.name(), errNoScratchDevice)
 	}
 
+	if d.info.StateHidden {
+		if err := s.loginAndReloadInfo(ctx, d); err != nil {
+			return err
+		}
+	}
 	if d.info.State != hsm.Blank && d.info.Label != ScratchLabel {
 		return fmt.Errorf("node: scratch device %s is not blank (%s, label %.32q): "+
 			"to use it, initialise it with the label %q, which erases it",
@@ -304,6 +309,24 @@ func (s *ScratchManager) checkUsableAsScratch(ctx context.Context, d *scratchDev
 			d.name(), err)
 	}
 	return s.checkNoForeignObjects(ctx, d)
+}
+
+// loginAndReloadInfo updates d.info for a token that shows its state and label only after a login, such as a YubiHSM.
+// It sends no PIN to a member's device, where a wrong one could use up an attempt.
+func (s *ScratchManager) loginAndReloadInfo(ctx context.Context, d *scratchDevice) error {
+	if err := s.checkNotMemberDevice(ctx, d); err != nil {
+		return err
+	}
+	pin, err := d.PIN(ctx)
+	if err != nil {
+		return err
+	}
+	defer pin.Wipe()
+	if err := d.login(ctx, pin); err != nil {
+		return fmt.Errorf("node: cannot log in to scratch device %s to read its state: %w", d.name(), err)
+	}
+	d.info, err = d.Info(ctx)
+	return err
 }
 
 // checkNotMemberDevice returns an error if the token d is, or may be, the own device of this node or of any

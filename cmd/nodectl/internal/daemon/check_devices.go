@@ -51,13 +51,14 @@ func checkScratchURI(device, scratch string) error {
 	// driver collects the shares in the host's memory.
 	exposesDKEK := scratchKind.Software || (scratchKind.HostKeepsShares && !deviceKind.HostKeepsShares)
 	deviceBase, _, _ := strings.Cut(device, "?")
+	missingSOPIN := values.Get("so-pin-source") == "" && values.Get("initialised") != "yes" // such a token needs none
 	switch {
 	case !deviceKind.Software && exposesDKEK:
 		return errors.New("this scratch device would expose the DKEK in this machine's memory; " +
 			"use one of the same kind as the node's device")
 	case strings.Contains(scratchBase, "serial=") && scratchBase == deviceBase:
 		return errors.New("the scratch device is wiped for each verification, so it must not be the node's own device")
-	case !scratchKind.Software && (values.Get("pin-source") == "" || values.Get("so-pin-source") == ""):
+	case !scratchKind.Software && (values.Get("pin-source") == "" || missingSOPIN):
 		return errors.New("the URI requires pin-source and so-pin-source, " +
 			"because the scratch device is initialised for each verification")
 	}

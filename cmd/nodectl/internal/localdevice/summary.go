@@ -48,6 +48,15 @@ const unknownCount = -1
 // applies to PKCS #11 tokens, the only devices for which s.Member is set.
 func (s DeviceSummary) needsWrapTest() bool { return s.Member != "" }
 
+// IsStateHidden reports whether the device shows its state and label only after a login. s.State is then no hsm.State.
+func (s DeviceSummary) IsStateHidden() bool {
+	switch hsm.State(s.State) {
+	case hsm.Blank, hsm.NoBackup, hsm.SharesMissing, hsm.Ready:
+		return false
+	}
+	return true
+}
+
 // keySummary describes a key on a device.
 type keySummary struct {
 	Slot        uint32 `json:"slot"`

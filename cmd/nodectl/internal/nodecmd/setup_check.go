@@ -155,6 +155,10 @@ func (s *setup) checkScratch(ctx context.Context, ownSerial string) error {
 			"setup continues, but the node needs that device for a reshare or node replacement", err)
 	case info.Serial == ownSerial:
 		return errors.New("it is the node's own device, and --scratch must specify a spare one")
+	case info.IsStateHidden():
+		// Set-up sends no PIN. The node logs in, and checks the state and the label before it erases the device.
+		s.app.Infof("warning: scratch device %s shows its state only after a login, and the node will use it only if "+
+			"it is blank or has the label %q: check that with nodectl dkek drill", info.Serial, node.ScratchLabel)
 	case info.State != string(hsm.Blank) && info.Label != node.ScratchLabel:
 		// The node erases its scratch device, so it accepts only one that is blank or labelled for that purpose.
 		return fmt.Errorf("%s must be blank or have the label %q, because the node will erase it",
