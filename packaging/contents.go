@@ -23,6 +23,8 @@ type file struct {
 // doc returns the path of a file in the package's documentation directory.
 func (b *build) doc(name string) string { return "share/doc/" + b.name + "/" + name }
 
+const polkitRule = "share/polkit-1/rules.d/60-keycustodian.rules"
+
 // noGeneratedFiles is passed instead of a directory to omit the man pages and completion scripts.
 const noGeneratedFiles = ""
 
@@ -89,6 +91,11 @@ func (b *build) contents(generatedDir, format string) ([]file, error) {
 		}
 	}
 
+	if b.hardware && format != "tar" {
+		// Without this rule, a pcscd that is built with polkit refuses the node's user. The rule is not a configuration
+		// file, so every upgrade installs it. A file of the same name in /etc/polkit-1/rules.d overrides it.
+		add(polkitRule, filepath.Join(root, "docs/examples/keycustodian-pcsc.rules"), 0o644)
+	}
 	if generatedDir != noGeneratedFiles {
 		more, err := generatedFiles(generatedDir, format)
 		all, readErr = append(all, more...), errors.Join(readErr, err)

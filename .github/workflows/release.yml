@@ -11,7 +11,8 @@ permissions:
 jobs:
   packages:
     runs-on: ubuntu-24.04
-    container: golang:1.26-bookworm
+    # The image with the hardware drivers gets this system's libpcsclite, and works only with a matching pcscd.
+    container: golang:1.26-trixie
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v5
@@ -28,6 +29,12 @@ jobs:
           apt-get install -y -qq --no-install-recommends pkg-config libpcsclite-dev \
             gcc-aarch64-linux-gnu libc6-dev-arm64-cross libpcsclite-dev:arm64
       - run: make packages
+      - name: Check that Debian 12, which has glibc 2.36, can install the hardware packages
+        run: |
+          for deb in bin/packages/keycustodian-hardware_*.deb; do
+            glibc=$(dpkg-deb --field "$deb" Depends | sed -n 's/.*libc6 (>= \([0-9.]*\)).*/\1/p')
+            dpkg --compare-versions "$glibc" le 2.36
+          done
       - name: Check that the cross build was not skipped, and print the checksums
         run: |
           ls bin/packages/keycustodian-hardware_*_arm64.deb

@@ -1,6 +1,6 @@
 # /etc/prometheus/keycustodian.rules.yaml: alerts for a cluster that is scraped as the job
 # keycustodian. Setup and metrics: docs/tasks/monitoring.md. The annotation "manual" names
-# the page with the procedure; the packages have it below /usr/share/doc/keycustodian.
+# the page with the procedure; the packages have it below /usr/share/doc/PACKAGE.
 groups:
   - name: keycustodian
     rules:

@@ -39,12 +39,13 @@ name_own_files() {
 # No data is deleted: it may be the last copy of keys.
 name_what_stays() {
 	left=
-	for folder in /var/lib/keycustodian /var/lib/keycustodian-agent /var/lib/keycustodian-backup /etc/keycustodian /etc/keycustodian-agent; do
+	for folder in /var/lib/keycustodian /var/lib/keycustodian-agent /var/lib/keycustodian-backup /etc/keycustodian /etc/keycustodian-agent \
+		/var/backups/keycustodian /var/log/keycustodian; do
 		[ ! -e $folder ] || left="$left $folder"
 	done
 	[ -z "$left" ] || say "these folders and their users stay:$left
-They may have this node's share of the DKEK, its device and its seal secret. If the node is no longer a
-member (nodectl cluster remove NODE, on another node), delete them by hand."
+They may have this node's share of the DKEK, its device, its seal secret, backups and audit logs.
+If the node is no longer a member (nodectl cluster remove NODE, on another node), delete them by hand."
 }
 
 # The functions below call "control VERB UNIT", which each kind of package has of its own.

@@ -6,7 +6,8 @@ note_what_apt_stopped() {
 	for unit in $units; do
 		! runs "$unit" || continue
 		[ -z "$(journalctl --quiet --boot --since "$since" _PID=1 "UNIT=$unit" JOB_TYPE=stop)" ] || note ran "$unit"
-		! apt_log Terminal | grep -qE "^Removed \"?/etc/systemd/system/[^/]*/$unit" || note enabled "$unit"
+		# The path is in double quotes, single quotes or none, depending on the version of systemd.
+		! apt_log Terminal | grep -qE "^Removed .?/etc/systemd/system/[^/]*/$unit" || note enabled "$unit"
 	done
 	runs $node || runs $socket || [ -e $notes ] || say "no service runs after this change: if one did, use systemctl enable --now"
 }
