@@ -58,6 +58,7 @@ func (a *App) ReportError(err error) int {
 // printError prints message and hint as text or JSON, after removing recognisable secrets and control characters.
 func (a *App) printError(err error, message, hint string) {
 	message, hint = LowerFirst(api.OneLine(secret.Scrub(message))), api.OneLine(secret.Scrub(hint))
+	message, hint = ResolveManualPaths(message), ResolveManualPaths(hint)
 	if a.Output == "json" {
 		a.printJSONError(err, message, hint)
 		return

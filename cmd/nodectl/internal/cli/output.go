@@ -95,7 +95,7 @@ func FormatFloat(x float64) string {
 
 // Infof prints a message on stderr, as one line without control characters.
 func (a *App) Infof(format string, args ...any) {
-	fmt.Fprintln(a.Err, api.OneLine(fmt.Sprintf(format, args...)))
+	fmt.Fprintln(a.Err, ResolveManualPaths(api.OneLine(fmt.Sprintf(format, args...))))
 }
 
 // PrintCommands writes the commands that repeat a state's missing changes to stderr, if there are any. Call it last.

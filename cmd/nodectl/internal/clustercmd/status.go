@@ -173,7 +173,7 @@ func printStatus(w io.Writer, st api.Status) {
 	printOpenCeremonies(w, st)
 	printUnknownProtections(w, st)
 	for _, warning := range st.Warnings {
-		cli.Row(w, "warning", warning)
+		cli.Row(w, "warning", cli.ResolveManualPaths(warning))
 	}
 
 	if len(st.Members) == 0 {

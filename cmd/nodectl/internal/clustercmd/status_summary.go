@@ -50,10 +50,10 @@ func printSummary(w io.Writer, st api.Status, onlyCopies []string) {
 	slices.SortStableFunc(problems, func(x, y problem) int { return x.rank - y.rank })
 
 	for i, p := range problems {
-		cli.Row(w, "warning", p.text)
+		cli.Row(w, "warning", cli.ResolveManualPaths(p.text))
 		sharesNextFix := i+1 < len(problems) && problems[i+1].fix == p.fix
 		if p.fix != "" && !sharesNextFix {
-			cli.Row(w, "  fix", p.fix)
+			cli.Row(w, "  fix", cli.ResolveManualPaths(p.fix))
 		}
 	}
 	if len(problems) > 0 {

@@ -29,6 +29,7 @@ var conditionalClause = regexp.MustCompile(`([;.]) ((?i:if|only if) )`)
 // printFix writes a remedy, which begins with the advice for the most likely case. On a terminal, the advice for each
 // other case starts a new line, so that the first stands out.
 func printFix(w io.Writer, fix string) {
+	fix = cli.ResolveManualPaths(fix)
 	if cli.IsBrief(w) {
 		label := "  fix: "
 		for line := range strings.Lines(conditionalClause.ReplaceAllString(api.OneLine(fix), "$1\n$2")) {

@@ -83,7 +83,7 @@ func (b buildInfo) String() string {
 func (b buildInfo) write(w io.Writer) {
 	hardware, wipes := "yes: SmartCard-HSM and PKCS#11", "yes"
 	if !b.Hardware {
-		hardware = "no, only software devices: make build-hardware has them"
+		hardware = "no, only software devices: install keycustodian-hardware"
 	}
 	if !b.Wipes {
 		wipes = "no, as after go install or go build, and on systems other than Linux"

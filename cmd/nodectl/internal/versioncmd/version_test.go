@@ -35,7 +35,7 @@ func TestVersionSaysWhatABuildLacks(t *testing.T) {
 	for _, has := range []bool{false, true} {
 		var text strings.Builder
 		buildInfo{Hardware: has, Wipes: has}.write(&text)
-		for _, lack := range []string{"make build-hardware", "go install"} {
+		for _, lack := range []string{"keycustodian-hardware", "go install"} {
 			if strings.Contains(text.String(), lack) == has {
 				t.Errorf("%q in:\n%s", lack, &text)
 			}
