@@ -101,6 +101,5 @@ var codes = map[uint32]codeInfo{
 	codeReset:   {text: "the card was reset by another program", remedy: remedyOtherProgram},
 	codeRemoved: {cause: hsm.ErrGone, text: "the card was removed", remedy: "insert the card into the reader"},
 	0x8010006A: {cause: ErrRefused, text: "polkit denies this user access to card readers",
-		remedy: "grant the user org.debian.pcsc-lite.access_pcsc and access_card: " +
-			"see docs/examples/keycustodian-pcsc.rules"},
+		remedy: "grant the user org.debian.pcsc-lite.access_pcsc and access_card in a polkit rule"},
 }

@@ -41,8 +41,6 @@ func healthy(t *testing.T) *patient {
 	}
 	p.write("/usr/lib/pcsc/drivers/ifd-ccid.bundle/Contents", "")
 	p.write("/usr/sbin/pcscd", "")
-	p.write("/usr/lib/polkit-1/polkitd", "")
-	p.write("/etc/polkit-1/rules.d/60-x.rules", `action.id == "org.debian.pcsc-lite.access_pcsc"`)
 	p.write("/etc/opensc/opensc.conf", "app opensc-pkcs11 { pkcs11 { max_virtual_slots = 64; slots_per_card = 1; "+
 		"lock_login = true; } }\napp default { framework pkcs15 { use_pin_caching = false; } }\n")
 	p.write("/sys/bus/usb/devices/1-2/idVendor", "20a0\n")
@@ -151,11 +149,9 @@ func TestIllMachines(t *testing.T) {
 		"pcscd dead": {dead, "pcscd", localdevice.VerdictBroken, "stale socket", "systemctl restart pcscd.socket"},
 		"pcscd elsewhere": {func(p *patient) { p.env("PCSCLITE_CSOCK_NAME", "/none/comm") },
 			"pcscd", localdevice.VerdictBroken, "no /none/comm", "systemctl"},
-		"no polkit rule": {func(p *patient) { p.remove("/etc/polkit-1") }, "polkit",
-			localdevice.VerdictWarning, "no rule lets user 1000", "keycustodian-pcsc.rules"},
-		"no polkit": {func(p *patient) { p.remove("/etc/polkit-1"); p.remove("/usr/lib/polkit-1") },
-			"polkit", localdevice.VerdictOK, "is not installed", ""},
-		"root":            {func(p *patient) { p.remove("/etc/polkit-1"); p.Uid = 0 }, "polkit", localdevice.VerdictOK, "root", ""},
+		"polkit refuses":  {failingReaders(pcsc.ErrRefused), "polkit", localdevice.VerdictBroken, "denies user 1000", "60-keycustodian.rules"},
+		"polkit admits":   {func(*patient) {}, "polkit", localdevice.VerdictOK, "does not deny user 1000", ""},
+		"root":            {func(p *patient) { p.Uid = 0 }, "polkit", localdevice.VerdictOK, "root", ""},
 		"no reader":       {readers(), "reader", localdevice.VerdictBroken, "no card reader was found", "lsusb"},
 		"an empty reader": {readers(localdevice.Reader{Name: "R"}), "reader", localdevice.VerdictWarning, "no card", "insert the card"},
 		"another card": {readers(localdevice.Reader{Name: "R", Card: "other"}), "reader",
@@ -198,21 +194,19 @@ func readers(list ...localdevice.Reader) func(*patient) {
 	return func(p *patient) { p.Readers = func(context.Context) ([]localdevice.Reader, error) { return list, nil } }
 }
 
-// The doctor accepts the files that it advises, in the folders for which it advises them.
+func failingReaders(err error) func(*patient) {
+	return func(p *patient) { p.Readers = func(context.Context) ([]localdevice.Reader, error) { return nil, err } }
+}
+
+// The doctor accepts the file that it advises.
 func TestAdvisedFiles(t *testing.T) {
 	p := healthy(t)
-	p.remove("/etc")
-	for path, example := range map[string]string{
-		"/etc/opensc/opensc.conf": "opensc.conf", "/etc/polkit-1/rules.d/60-keycustodian.rules": "keycustodian-pcsc.rules",
-	} {
-		content, err := os.ReadFile("../../../../docs/examples/" + example)
-		if err != nil {
-			t.Fatal(err)
-		}
-		p.write(path, string(content))
+	content, err := os.ReadFile("../../../../docs/examples/opensc.conf")
+	if err != nil {
+		t.Fatal(err)
 	}
+	p.write("/etc/opensc/opensc.conf", string(content))
 	p.wants("OpenSC", localdevice.VerdictOK, "recommended settings", "")
-	p.wants("polkit", localdevice.VerdictOK, "60-keycustodian.rules", "")
 }
 
 // initialisedCard makes a card in a folder, with this PIN.

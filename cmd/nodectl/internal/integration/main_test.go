@@ -26,7 +26,11 @@ func TestMain(m *testing.M) {
 // commands adds nodectl run, device and seal, and the nouns that set up a cluster. A nil machine is the real one.
 func commands(machine *localdevice.HostEnv) func(*cli.App, *cobra.Command) {
 	return func(a *cli.App, root *cobra.Command) {
-		root.AddCommand(daemon.RunCommand(a, daemon.Start), devicecmd.Command(a, machine), sealcmd.Command(a),
+		host := localdevice.HostEnvOrDefault(a, machine)
+		if machine == nil {
+			host.RunAsNode = nil // it would start this test program, if the package is installed here
+		}
+		root.AddCommand(daemon.RunCommand(a, daemon.Start), devicecmd.Command(a, &host), sealcmd.Command(a),
 			operatorcmd.Command(a), clustercmd.Command(a), dkekcmd.Command(a), keycmd.Command(a))
 	}
 }

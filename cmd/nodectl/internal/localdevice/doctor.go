@@ -5,10 +5,12 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/drivers"
 	"github.com/keycustodian/keycustodian/hsm/pkcs11"
@@ -35,60 +37,82 @@ type Finding struct {
 	Fix     string  `json:"mend,omitempty"`
 }
 
-// DoctorCommand returns the command "nodectl device doctor".
+// doctor holds the flags and the environment of "nodectl device doctor".
 //
 // The command has two groups of checks. [HostEnv] checks how the host reaches a device: through card readers
-// or through a PKCS #11 module. [Local] opens the device that the flags name, if any, and checks that device.
+// or through a PKCS #11 module. [Local] opens the device, if there is one, and checks that device.
+type doctor struct {
+	host       HostEnv
+	local      *Local
+	module     string // --module
+	tryDefault bool   // --try-default-pins
+}
+
+// DoctorCommand returns the command "nodectl device doctor".
 func DoctorCommand(a *cli.App, host HostEnv) *cobra.Command {
-	var l *Local
-	var tryDefault bool
-	var module string
+	d := &doctor{host: host}
 	c := &cobra.Command{
 		Use: "doctor", Short: "diagnose problems with a device", Args: cobra.NoArgs,
-		Long: `Checks that this machine can use an HSM: nodectl's drivers, pcscd and the card
-readers. With --device or --config, it also checks that device. With --module or a
-pkcs11: device, it checks the PKCS#11 module instead of the readers. It prints each
-problem with a fix, changes nothing, and exits with status 1 if a check fails.
+		Long: `Checks that this machine can use an HSM: nodectl's drivers, pcscd, the card readers,
+and the card or token in ` + settings.ServiceConfig + `. If root runs the command,
+these checks run as the node's user. With --device or --config, it checks that device
+instead, and with --module, a PKCS#11 module. It prints each problem with a fix,
+changes nothing, and exits with status 1 if a check fails.
 
-No PIN is sent unless you pass --try-default-pins, which makes one login attempt with
-the well-known default PIN. This requires at least three remaining tries, and the full
-number if the device reports its limit. If the device has a different PIN, the attempt
-uses up one try, which the next successful login restores. The SO-PIN is never tested,
-because a wrong SO-PIN uses up a try permanently.`,
+No PIN is sent unless you specify a device and pass --try-default-pins, which makes one
+login attempt with the well-known default PIN. This requires at least three remaining
+tries, and the full number if the device reports its limit. If the device has a
+different PIN, the attempt uses up one try, which the next successful login restores.
+The SO-PIN is never tested, because a wrong SO-PIN uses up a try permanently.`,
 		Example: ` nodectl device doctor
   nodectl device doctor --device smartcard-hsm:serial=DENK0100000 --try-default-pins
   nodectl device doctor --module /usr/lib/softhsm/libsofthsm2.so`,
 		RunE: func(c *cobra.Command, _ []string) error {
+			// The other process applies the timeout itself, so that it can still report a device that hangs.
+			if findings, ok := d.diagnoseAsNode(c.Context(), c.Flag("timeout").Value.String()); ok {
+				return reportFindings(a, findings)
+			}
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			deviceFindings := []Finding{{"device", VerdictUnchecked, "no device was specified",
-				"nodectl device doctor --device URI"}}
-			if l.IsSpecified() {
-				deviceFindings = l.diagnose(ctx, tryDefault)
+			if !d.local.IsSpecified() && d.module == "" {
+				return reportFindings(a, d.diagnoseInstalledNode(ctx))
 			}
-			if module == "" { // diagnose has loaded the configuration by now
-				module = drivers.ModuleOf(l.cfg.Device)
-			}
-			var hostFindings []Finding
-			switch {
-			case devicekind.OfURI(l.cfg.Device).Software: // a software device needs no reader or module
-			case module != "":
-				hostFindings = host.diagnoseModule(ctx, module)
-			default:
-				hostFindings = host.diagnose(ctx)
-			}
-			return reportFindings(a, append(hostFindings, deviceFindings...))
+			return reportFindings(a, d.diagnoseSpecified(ctx))
 		},
 	}
-	l = AddFlags(a, c)
-	c.Flags().StringVar(&module, "module", "", "check the PKCS#11 module at `PATH` and its tokens")
-	c.Flags().BoolVar(&tryDefault, "try-default-pins", false,
+	d.local = AddFlags(a, c)
+	c.Flags().StringVar(&d.module, "module", "", "check the PKCS#11 module at `PATH` and its tokens")
+	c.Flags().BoolVar(&d.tryDefault, "try-default-pins", false,
 		"test whether the device has the well-known default PIN; uses up one PIN try if it does not")
 	return c
 }
 
+const specifyDeviceHint = "nodectl device doctor --device URI"
+
+// diagnoseSpecified checks the device and the module that the flags name.
+func (d *doctor) diagnoseSpecified(ctx context.Context) []Finding {
+	deviceFindings := []Finding{{"device", VerdictUnchecked, "no device was specified", specifyDeviceHint}}
+	if d.local.IsSpecified() {
+		deviceFindings = d.local.diagnose(ctx, d.tryDefault)
+	}
+	uri, module := d.local.cfg.Device, d.module // diagnose has loaded the configuration by now
+	if module == "" {
+		module = drivers.ModuleOf(uri)
+	}
+	switch {
+	case devicekind.OfURI(uri).Software: // a software device needs no reader or module
+		return deviceFindings
+	case module != "":
+		return slices.Concat([]Finding{d.host.checkDriver()}, d.host.diagnoseModule(ctx, module), deviceFindings)
+	}
+	return append(d.host.diagnose(ctx), deviceFindings...)
+}
+
 // reportFindings prints the findings. It returns an error if any of them is broken.
 func reportFindings(a *cli.App, findings []Finding) error {
+	for i := range findings {
+		findings[i].Fix = cli.ResolveManualPaths(findings[i].Fix)
+	}
 	err := a.PrintResult(findings, func(w io.Writer) {
 		cli.Header(w, "VERDICT", "CHECK", "FOUND")
 		for _, f := range findings {

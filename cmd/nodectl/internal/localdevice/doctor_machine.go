@@ -14,6 +14,8 @@ import (
 	"strings"
 	"syscall"
 
+	"github.com/keycustodian/keycustodian/hsm/drivers"
+	"github.com/keycustodian/keycustodian/hsm/pcsc"
 	"github.com/keycustodian/keycustodian/hsm/pkcs11"
 )
 
@@ -26,6 +28,9 @@ type HostEnv struct {
 	Gids     []int // the user's group IDs
 	Readers  func(context.Context) ([]Reader, error)
 	Tokens   func(ctx context.Context, module string) ([]pkcs11.Found, error)
+
+	// RunAsNode runs nodectl as the installed node's user, and returns its stdout. It is optional.
+	RunAsNode func(ctx context.Context, args ...string) ([]byte, error)
 }
 
 // Reader describes a card reader and the card in it.
@@ -42,7 +47,7 @@ func (s HostEnv) Path(p string) string { return filepath.Join(s.Root, p) }
 
 // diagnose checks what the host needs in order to reach a card through pcscd, the PC/SC smart card daemon.
 func (s HostEnv) diagnose(ctx context.Context) []Finding {
-	findings := []Finding{s.checkDriver(), s.checkUSB(), s.checkCCID(), s.checkPCSCD(), s.checkPolkit()}
+	findings := []Finding{s.checkDriver(), s.checkUSB(), s.checkCCID(), s.checkPCSCD()}
 	findings = append(findings, s.checkReaders(ctx)...)
 	return append(findings, s.checkOpenSC()...)
 }
@@ -121,38 +126,19 @@ func (s HostEnv) checkPCSCD() Finding {
 	return Finding{check, VerdictBroken, err.Error(), "systemctl restart pcscd.socket"}
 }
 
-// checkPolkit looks for a polkit rule that mentions pcscd, if polkit is installed. Without such a rule, pcscd
-// admits only root and desktop sessions. checkPolkit does not evaluate whether the rule admits this user.
-func (s HostEnv) checkPolkit() Finding {
-	const check, action = "polkit", "org.debian.pcsc-lite."
-	if s.Uid == 0 {
+// checkPolkit reports whether polkit lets this user access pcscd, given the result of listing the readers. By default,
+// polkit admits only root and desktop sessions.
+func (s HostEnv) checkPolkit(listErr error) Finding {
+	const check = "polkit"
+	switch {
+	case errors.Is(listErr, pcsc.ErrRefused):
+		return Finding{check, VerdictBroken, fmt.Sprintf("denies user %d access to pcscd", s.Uid), DeviceHint(listErr)}
+	case s.Uid == 0:
 		return Finding{check, VerdictOK, "root can use pcscd; run this check as the node's user too", ""}
+	case listErr != nil && !errors.Is(listErr, pcsc.ErrNoReader):
+		return Finding{check, VerdictUnchecked, "pcscd could not be queried", "fix the other problems first"}
 	}
-	if !s.anyExists("/usr/lib/polkit-1/polkitd", "/usr/libexec/polkitd", "/usr/lib/policykit-1/polkitd") {
-		return Finding{check, VerdictOK, "is not installed, so it does not restrict access to pcscd", ""}
-	}
-
-	unreadable := false
-	ruleDirs := []string{"/etc/polkit-1/rules.d", "/usr/local/share/polkit-1/rules.d", "/usr/share/polkit-1/rules.d"}
-	for _, dir := range ruleDirs {
-		rules, err := os.ReadDir(s.Path(dir))
-		unreadable = unreadable || errors.Is(err, fs.ErrPermission)
-		for _, rule := range rules {
-			content, err := os.ReadFile(filepath.Join(s.Path(dir), rule.Name()))
-			unreadable = unreadable || errors.Is(err, fs.ErrPermission)
-			if strings.Contains(string(content), action) {
-				return Finding{check, VerdictOK, "has a rule about pcscd: " + rule.Name(), ""}
-			}
-		}
-	}
-
-	const install = "install -m 644 docs/examples/keycustodian-pcsc.rules /etc/polkit-1/rules.d/60-keycustodian.rules"
-	if unreadable {
-		return Finding{check, VerdictUnchecked, "the polkit rules cannot be read by this user",
-			"check the rules as root; if there is none for pcscd, run " + install}
-	}
-	return Finding{check, VerdictWarning,
-		fmt.Sprintf("is installed, and no rule lets user %d use pcscd outside a desktop session", s.Uid), install}
+	return Finding{check, VerdictOK, fmt.Sprintf("does not deny user %d access to pcscd", s.Uid), ""}
 }
 
 func (s HostEnv) anyExists(paths ...string) bool {
@@ -164,21 +150,22 @@ func (s HostEnv) anyExists(paths ...string) bool {
 	return false
 }
 
-// checkReaders returns a finding for each reader that pcscd lists, or one that explains why none is
-// listed.
+// checkReaders returns a finding for polkit, and then one for each reader that pcscd lists, or one that explains why
+// none is listed.
 func (s HostEnv) checkReaders(ctx context.Context) []Finding {
 	const check = "reader"
 	if !s.Hardware {
-		return []Finding{{check, VerdictUnchecked, "this build of nodectl cannot use card readers", hardwareBuildHint}}
+		return []Finding{s.checkPolkit(drivers.ErrNoHardware),
+			{check, VerdictUnchecked, "this build of nodectl cannot use card readers", hardwareBuildHint}}
 	}
 	readers, err := s.Readers(ctx)
+	findings := []Finding{s.checkPolkit(err)}
 	if err != nil {
-		return []Finding{{check, VerdictBroken, err.Error(), readerHint(err)}}
+		return append(findings, Finding{check, VerdictBroken, err.Error(), readerHint(err)})
 	}
 	if len(readers) == 0 {
-		return []Finding{{check, VerdictBroken, "no card reader was found", noReaderHint}}
+		return append(findings, Finding{check, VerdictBroken, "no card reader was found", noReaderHint})
 	}
-	var findings []Finding
 	for _, r := range readers {
 		findings = append(findings, r.finding())
 	}

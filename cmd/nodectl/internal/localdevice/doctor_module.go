@@ -23,7 +23,7 @@ import (
 // is a module that stores its tokens as files, in a directory that its configuration file names.
 func (s HostEnv) diagnoseModule(ctx context.Context, module string) []Finding {
 	fileFinding := s.checkModuleFile(module)
-	findings := []Finding{s.checkDriver(), fileFinding}
+	findings := []Finding{fileFinding}
 	if fileFinding.Verdict == VerdictBroken {
 		return findings
 	}

@@ -21,7 +21,7 @@ func HostEnvOrDefault(a *cli.App, given *HostEnv) HostEnv {
 	groups, _ := os.Getgroups() // on failure, assume no supplementary groups
 	return HostEnv{
 		Root: "/", Hardware: drivers.HasHardware, Uid: os.Geteuid(), Gids: append(groups, os.Getegid()),
-		Getenv: a.Getenv, Readers: listLocalReaders, Tokens: drivers.Tokens,
+		Getenv: a.Getenv, Readers: listLocalReaders, Tokens: drivers.Tokens, RunAsNode: runAsNode,
 	}
 }
 

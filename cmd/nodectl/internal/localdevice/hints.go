@@ -22,8 +22,8 @@ var deviceHints = []struct {
 	{drivers.ErrNoHardware, "use the build with the hardware drivers: " + hardwareBuildHint},
 	{pcsc.ErrNoService, "start pcscd: systemctl enable --now pcscd.socket; " +
 		"if it is not installed: apt-get install pcscd libccid"},
-	{pcsc.ErrRefused, "allow this user to access pcscd: " +
-		"install -m 644 docs/examples/keycustodian-pcsc.rules /etc/polkit-1/rules.d/60-keycustodian.rules"},
+	{pcsc.ErrRefused, "allow this user in a polkit rule; for the node's user, install the package " +
+		"keycustodian-hardware, which provides /usr/share/polkit-1/rules.d/60-keycustodian.rules"},
 	{pcsc.ErrNoReader, noReaderHint},
 	{pcsc.ErrSilent, "remove and reinsert the card, then try again; " +
 		"nodectl device info shows whether the operation took effect"},

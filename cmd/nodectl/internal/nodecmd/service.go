@@ -6,10 +6,8 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
-	"os/user"
 	"path/filepath"
 	"slices"
-	"strconv"
 	"strings"
 	"syscall"
 
@@ -46,24 +44,9 @@ func findService(configPath, startCommand string) (s service, err error) {
 	_, err = os.Stat("/run/systemd/system") // exists only if the machine was booted with systemd
 	s.systemd = err == nil && startCommand == ""
 
-	account, err := user.Lookup(serviceName)
-	if err != nil || os.Geteuid() != 0 {
-		return s, nil // run as the current user; under systemd, checkInstalled rejects that
-	}
-	groups, err := account.GroupIds()
-	if err != nil {
-		return s, err
-	}
-	var ids []uint32
-	for _, text := range append([]string{account.Uid, account.Gid}, groups...) {
-		id, err := strconv.ParseUint(text, 10, 32)
-		if err != nil {
-			return s, err
-		}
-		ids = append(ids, uint32(id))
-	}
-	s.user = &syscall.Credential{Uid: ids[0], Gid: ids[1], Groups: ids[2:]}
-	return s, nil
+	// Without a credential, the node runs as the current user. Under systemd, checkInstalled rejects that.
+	s.user, err = settings.ServiceCredential()
+	return s, err
 }
 
 // checkInstalled checks that a node that is to run under systemd has its unit and user, and that the caller is root.
