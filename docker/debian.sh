@@ -1,6 +1,8 @@
 #!/bin/sh
-# Says where a new Debian system is, as an archive. It is made of Debian's packages once, as root
-# and with mmdebstrap. An argument names another file for it than bin/debian.tar, and a second one more packages, with commas.
+# Usage: debian.sh [ARCHIVE [PACKAGE,... [RELEASE]]]
+#
+# Creates a minimal Debian system with mmdebstrap unless ARCHIVE exists, and prints the archive's path. It requires root.
+# The defaults are bin/debian.tar, no additional packages, and bookworm, which the rig's images use.
 set -eu
 archive=${1:-$(cd "$(dirname "$0")/.." && pwd)/bin/debian.tar}
 [ -e "$archive" ] && echo "$archive" && exit
@@ -12,6 +14,6 @@ fi
 mkdir -p "$(dirname "$archive")"
 unfinished=$(mktemp "$archive.XXXXXX")
 trap 'rm -f "$unfinished"' EXIT
-mmdebstrap --quiet --variant=minbase ${2:+--include="$2"} --format=tar bookworm "$unfinished" >&2 # not into a pipe, which would hide a failure
+mmdebstrap --quiet --variant=minbase ${2:+--include="$2"} --format=tar "${3:-bookworm}" "$unfinished" >&2 # not into a pipe, which would hide a failure
 mv "$unfinished" "$archive"
 echo "$archive"

@@ -16,7 +16,7 @@ func TestDeployUnderSystemd(t *testing.T) {
 	testtier.Programs(t, "mmdebstrap", "systemd-nspawn", "nsenter", "ip", "openssl")
 	testtier.Root(t)
 	t.Parallel()
-	image, packages := guestImage(t), presentPackages(t)
+	image, packages := guestImage(t, debian13), presentPackages(t)
 	if !proctest.InOwnNetwork(t) {
 		return
 	}
@@ -97,11 +97,12 @@ func (r *repair) stolenMachine() {
 }
 
 // A repeated node setup restarts the unit of a waiting node with the forgotten flags, and adapts its sandbox.
+// This test runs on the oldest supported release of Debian.
 func TestAForgottenFlagUnderSystemd(t *testing.T) {
 	testtier.Programs(t, "mmdebstrap", "systemd-nspawn", "nsenter", "ip")
 	testtier.Root(t)
 	t.Parallel()
-	image, packages := guestImage(t), presentPackages(t)
+	image, packages := guestImage(t, debian12), presentPackages(t)
 	if !proctest.InOwnNetwork(t) {
 		return
 	}

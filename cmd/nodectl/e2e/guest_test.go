@@ -17,16 +17,23 @@ import (
 	"github.com/keycustodian/keycustodian/internal/dev/testcache"
 )
 
-// guestPackages is what a guest has besides the least of Debian.
-var guestPackages = []string{"systemd", "libpcsclite1", "nginx", "openssl", "p11-kit-modules", "libengine-pkcs11-openssl"}
+// The releases of Debian that guests run.
+const debian12, debian13 = "bookworm", "trixie"
+
+// guestPackages lists what a guest of each release has besides a minimal Debian. Debian 13's pcscd depends on polkit.
+var guestPackages = map[string][]string{
+	debian12: {"systemd"},
+	debian13: {"systemd", "libpcsclite1", "nginx", "openssl", "p11-kit-modules", "libengine-pkcs11-openssl", "pcscd", "vsmartcard-vpcd"},
+}
 
 // guestImage returns a folder with a Debian system. It needs the network the first time.
-func guestImage(t *testing.T) string {
+func guestImage(t *testing.T, release string) string {
 	t.Helper()
-	return testcache.Path(t, "debian-bookworm-"+runtime.GOARCH+"-"+strings.Join(guestPackages, "+"), func(folder string) {
-		mustRun(t, `../../../docker/debian.sh "$1" "$2"
-mkdir -m 755 "$3"
-tar -C "$3" --exclude './dev/*' -xf "$1"`, filepath.Join(t.TempDir(), "debian.tar"), strings.Join(guestPackages, ","), folder)
+	packages := guestPackages[release]
+	return testcache.Path(t, "debian-"+release+"-"+runtime.GOARCH+"-"+strings.Join(packages, "+"), func(folder string) {
+		mustRun(t, `../../../docker/debian.sh "$1" "$2" "$3"
+mkdir -m 755 "$4"
+tar -C "$4" --exclude './dev/*' -xf "$1"`, filepath.Join(t.TempDir(), "debian.tar"), strings.Join(packages, ","), release, folder)
 	})
 }
 
@@ -66,11 +73,13 @@ func (p *place) boot(image, address string) {
 	p.site.must(err)
 	defer log.Close()
 	// nspawn has a /run of its own for its locks. It is the first process of its namespace, so the guest ends with it.
+	// Without CAP_IPC_LOCK, nspawn blocks the system calls with which a node locks memory.
 	const start = `for group; do echo $$ > "$group/cgroup.procs"; done
 mount -t tmpfs run /run
 mount -t proc proc /proc
 exec systemd-nspawn --quiet --boot --register=no --keep-unit --console=pipe --link-journal=no --resolv-conf=off --timezone=off \
-	--directory root --machine "$NAME" --bind "$SITE" systemd.unit=multi-user.target systemd.mask=console-getty.service systemd.mask=timers.target`
+	--capability=CAP_IPC_LOCK --directory root --machine "$NAME" --bind "$SITE" \
+	systemd.unit=multi-user.target systemd.mask=console-getty.service systemd.mask=timers.target`
 	cmd := exec.Command("sh", append([]string{"-euc", start, "sh"}, newCgroups(t, p.name)...)...)
 	cmd.Dir, cmd.Env = disk, []string{"PATH=" + os.Getenv("PATH"), "NAME=" + p.name, "SITE=" + p.site.dir}
 	cmd.Stdout, cmd.Stderr = log, log

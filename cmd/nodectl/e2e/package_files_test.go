@@ -29,7 +29,7 @@ go run -modfile= "$3" . -out "$4" -program "$5" -version "$6"`, commit, t.TempDi
 var packing sync.Mutex
 
 // presentPackages returns a folder with both debs and the archive of this checkout. All have the nodectl of the other tests,
-// so the package for hardware lacks the drivers.
+// so the drivers are in all of them with the build tag pkcs11, and otherwise in none.
 func presentPackages(t *testing.T) string {
 	t.Helper()
 	packing.Lock()

@@ -27,6 +27,7 @@ func (m machine) isUpgradedFromRelease() {
 // The removal of the released package stops and disables all units.
 func (m machine) changesFromRelease() {
 	m.apt("keycustodian-hardware_", "Enabling "+nodeUnit, "Starting "+nodeUnit, "Starting "+socketUnit)
+	m.run("test -f /usr/share/polkit-1/rules.d/60-keycustodian.rules")
 	m.works()
 }
 
@@ -151,7 +152,8 @@ func (m machine) isRemoved() {
 	m.run("! grep -sx nodectl /proc/*/comm")
 	m.apt("keycustodian_", "Starting "+nodeUnit, "Starting "+socketUnit)
 	m.works()
-	m.says("apt purge keycustodian keycustodian-hardware", append(stops, "stay: /var/lib/keycustodian ")...)
+	staying := []string{"stay: /var/lib/keycustodian ", " /var/backups/keycustodian", " /var/log/keycustodian"}
+	m.says("apt purge keycustodian keycustodian-hardware", append(stops, staying...)...)
 	m.run("! grep -sx nodectl /proc/*/comm && ! ls /etc/systemd/system/*.wants/keycustodian*")
 }
 

@@ -28,7 +28,7 @@ const (
 	backupFiles = "/var/backups/keycustodian/*.backup"
 )
 
-// Three Debian machines with a running systemd get their packages from apt, and follow the manual for node and agent: a and b
+// Three Debian 13 machines with a running systemd get their packages from apt, and follow the manual for node and agent: a and b
 // with 0.2.0, c with this version. Then the packages are upgraded, changed and removed while clients make and use keys.
 // The escrow and the backup schedule of a and b are from before their upgrade.
 //
@@ -38,7 +38,7 @@ func TestPackagesUnderSystemd(t *testing.T) {
 	testtier.Programs(t, "git", "mmdebstrap", "systemd-nspawn", "nsenter", "ip", "openssl")
 	testtier.Root(t)
 	t.Parallel()
-	image, released, present := guestImage(t), releasedPackages(t), presentPackages(t)
+	image, released, present := guestImage(t, debian13), releasedPackages(t), presentPackages(t)
 	if !proctest.InOwnNetwork(t) {
 		return
 	}
