@@ -68,7 +68,8 @@ var (
 // be in state [hsm.Ready] and logged in. If progress is not nil, Probe calls it before every step.
 //
 // A type that fails is reported in its Result, not as an error. Probe returns an error, along with the results so far,
-// only if the test cannot continue: ctx is done, or the device is full, is disconnected or cannot be cleaned up.
+// only if the test cannot continue: ctx is done, a PKCS #11 module hangs, or the device is full, is disconnected or
+// cannot be cleaned up.
 func Probe(
 	ctx context.Context, device hsm.Device, types []hsm.KeyType, progress func(hsm.KeyType, Step),
 ) ([]Result, error) {
@@ -85,7 +86,7 @@ func Probe(
 	var results []Result
 	for _, t := range types {
 		p := probe{device: device, slot: slot, keyType: t, progress: progress}
-		result, fullErr := p.run(ctx)
+		result, fatalErr := p.run(ctx)
 		if p.keyExists { // Clean would miss the key if the device has lost its label
 			if err := device.Delete(context.WithoutCancel(ctx), slot); err != nil && !errors.Is(err, hsm.ErrNoKey) {
 				return results, fmt.Errorf("enrol: slot %d: %w", slot, err)
@@ -95,7 +96,7 @@ func Probe(
 		if err := Clean(context.WithoutCancel(ctx), device); err != nil {
 			return results, err
 		}
-		if err := cmp.Or(ctx.Err(), fullErr); err != nil {
+		if err := cmp.Or(ctx.Err(), fatalErr); err != nil {
 			return results, err
 		}
 		results = append(results, result)
@@ -158,7 +159,8 @@ type probe struct {
 	attestation *hsm.Attestation // what the device signed when it generated the key, if anything
 }
 
-// run performs the steps in order until one fails. It returns an error only if the device is full.
+// run performs the steps in order until one fails. It returns an error only if the device is full or has
+// timed out, which shows nothing about the key type.
 func (p *probe) run(ctx context.Context) (Result, error) {
 	for _, s := range []struct {
 		step Step
@@ -169,7 +171,7 @@ func (p *probe) run(ctx context.Context) (Result, error) {
 	} {
 		p.progress(p.keyType, s.step)
 		err := s.do(ctx)
-		if errors.Is(err, hsm.ErrFull) {
+		if errors.Is(err, hsm.ErrFull) || isTimeout(err) {
 			return Result{}, fmt.Errorf("enrol: %s: %w", p.keyType, err)
 		}
 		if err != nil {
@@ -177,6 +179,12 @@ func (p *probe) run(ctx context.Context) (Result, error) {
 		}
 	}
 	return Result{Type: p.keyType, Back: true}, nil
+}
+
+// isTimeout reports whether err is a timeout, such as that of a PKCS #11 module that hangs.
+func isTimeout(err error) bool {
+	var timeoutErr interface{ Timeout() bool }
+	return errors.As(err, &timeoutErr) && timeoutErr.Timeout()
 }
 
 func (p *probe) generate(ctx context.Context) error {

@@ -200,6 +200,13 @@ func (h *Helper) start(ctx context.Context) (*process, error) {
 	return p, nil
 }
 
+// Kill kills the current process, if any, as if a call had timed out. The next call starts a new one.
+func (h *Helper) Kill() {
+	if p := h.current.Load(); p != nil {
+		p.kill(ErrLimit)
+	}
+}
+
 // Close stops the process and waits up to two seconds for it to exit. Pending and future calls fail with [ErrClosed].
 // Calling Close again does nothing.
 func (h *Helper) Close() error {

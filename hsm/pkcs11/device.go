@@ -116,13 +116,17 @@ func isLong(kind byte) bool {
 
 // timeout returns the time limit for a kind of request.
 func (d *Device) timeout(kind byte) time.Duration {
-	if isLong(kind) {
-		return max(LongTimeout, d.options.Timeout)
+	timeout := d.options.Timeout
+	switch {
+	case isLong(kind):
+		timeout = max(LongTimeout, timeout)
+	case kind == reqList || kind == reqInspect: // these make several module calls for each key
+		timeout *= listTimeoutFactor
 	}
-	if kind == reqList || kind == reqInspect { // these make several module calls for each key
-		return 5 * d.options.Timeout
+	if isWatched(kind) {
+		timeout += watchdogMargin
 	}
-	return d.options.Timeout
+	return timeout
 }
 
 // call sends a request to the helper, concurrently with other calls, and returns the parts of the
@@ -206,14 +210,28 @@ func (d *Device) callOnce(ctx context.Context, op string, r request, frame []byt
 
 	// The callback runs only if the call is abandoned (helper.ErrLeft), once the request has completed.
 	response, err := call(ctx, timeout, frame, func(response []byte, _ error) {
+		d.killIfHung(response)
 		secret.Wipe(response)
 		d.gate.Release(1)
 	})
 	if errors.Is(err, helper.ErrLeft) {
 		return nil, ctx.Err()
 	}
+	d.killIfHung(response)
 	d.gate.Release(1)
 	return d.decodeResponse(op, timeout, response, err)
+}
+
+// killIfHung kills the helper if response reports that the module hangs. The next call starts a new helper.
+func (d *Device) killIfHung(response []byte) {
+	if len(response) > 0 && response[0] == respHung {
+		d.helper.Kill()
+	}
+}
+
+// silentErr returns the error for an operation during which the module stopped responding.
+func (d *Device) silentErr(op, what string) error {
+	return fmt.Errorf("hsm: %s: %s: module %s: %s: %w", op, d.name(), d.options.Module, what, ErrSilent)
 }
 
 // decodeResponse converts the result of a helper call to the parts of the response, or to an error.
@@ -225,7 +243,7 @@ func (d *Device) decodeResponse(op string, timeout time.Duration, response []byt
 	case errors.Is(err, helper.ErrNotSent):
 		return nil, d.fail(op, fmt.Errorf("%w: %w", hsm.ErrGone, err), "")
 	case timedOut:
-		return nil, fmt.Errorf("hsm: %s: %s: timed out after %v: %w", op, d.name(), words.Duration(timeout), ErrSilent)
+		return nil, d.silentErr(op, fmt.Sprintf("timed out after %v", words.Duration(timeout)))
 	case err != nil:
 		return nil, fmt.Errorf("hsm: %s: %s: %w", op, d.name(), err)
 	case len(response) == 0:
@@ -241,6 +259,8 @@ func (d *Device) decodeResponse(op string, timeout time.Duration, response []byt
 		return nil, errClosed
 	case respStale:
 		return nil, errStale
+	case respHung:
+		return nil, d.silentErr(op, string(response[1:]))
 	case respError:
 		return nil, decodeError(op, d.name(), response[1:])
 	}
@@ -280,6 +300,7 @@ func (d *Device) callLocked(op string, r request) ([][]byte, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
 	response, err := d.helper.Call(ctx, frame)
+	d.killIfHung(response)
 	return d.decodeResponse(op, timeout, response, err)
 }
 

@@ -48,6 +48,7 @@ const (
 	respError  = 'E' // a wireError follows, in JSON
 	respClosed = 'N' // no token is open (errClosed): reopen the token and retry
 	respStale  = 'R' // a handle referred to a deleted key (errStale): retry
+	respHung   = 'H' // the module hangs, in the call that the following text describes: kill the helper
 )
 
 // request is one call to the helper. It is encoded as kind (1 byte), slot (4 bytes), number (4 bytes) and

@@ -21,5 +21,6 @@ const (
 	randomChunkSize   = 1024            // bytes requested per C_GenerateRandom call
 	maxCalls          = 1024            // concurrent calls per Device
 	maxVerifiedBlobs  = 4096            // entries in a YubiHSM's cache of verified wrapped keys
+	listTimeoutFactor = 5               // multiplies Options.Timeout for listing or inspecting the keys
 	closeTimeout      = 2 * time.Second // how long Close waits for the logout
 )

@@ -49,9 +49,9 @@ type Options struct {
 	// Nil matches any slot.
 	SlotID *uint
 
-	// Timeout limits the duration of one call. Zero means DefaultTimeout. Key generation, initialisation
-	// and TryDKEK may take LongTimeout, or Timeout if that is longer. Listing or inspecting the keys may
-	// take five times Timeout.
+	// Timeout limits the duration of one call. Zero means DefaultTimeout. The module may take
+	// LongTimeout, or Timeout if that is longer, to generate a key or to initialise the token. Listing or
+	// inspecting the keys may take five times Timeout.
 	Timeout time.Duration
 	// Slots limits the number of keys that the host may store in the token, whose own capacity may be
 	// lower. Zero, or a value above MaxSlots, means MaxSlots.
@@ -94,8 +94,14 @@ var (
 	// vendor's tool. The driver would be unable to identify such a token when it reconnects.
 	ErrNoSerial = errors.New("the token has no serial number because it was never initialised")
 	// ErrSilent means that a call to the token timed out. The helper process has been killed.
-	ErrSilent = errors.New("the token did not respond in time")
+	ErrSilent error = silentError{}
 )
+
+// silentError is the type of ErrSilent. Packages that do not import this driver recognise it by its Timeout method.
+type silentError struct{}
+
+func (silentError) Error() string { return "the token did not respond in time" }
+func (silentError) Timeout() bool { return true }
 
 // Found describes a token in the result of [List]. The values are those that the token reports.
 type Found struct {

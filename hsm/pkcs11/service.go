@@ -9,6 +9,7 @@ import (
 	"fmt"
 	"runtime"
 	"sync"
+	"sync/atomic"
 
 	"github.com/miekg/pkcs11"
 
@@ -40,6 +41,8 @@ type service struct {
 	mu     sync.RWMutex // write-locked by exclusiveRequests, read-locked by the other requests
 	module *pkcs11.Ctx
 	token  *token
+
+	timeout atomic.Int64 // Options.Timeout of the last reqOpen, or 0 before the first; read without mu
 }
 
 // tokenSummary is the response to reqOpen.
@@ -58,8 +61,16 @@ var exclusiveRequests = map[byte]bool{
 }
 
 // handle executes the request in frame and returns the response frame, or nil if the request is malformed.
-// The parts of the result may be secret, so it wipes them after copying them into the response.
 func (s *service) handle(frame []byte) []byte {
+	if len(frame) > 0 && isWatched(frame[0]) {
+		return s.executeWatched(frame)
+	}
+	return s.execute(frame)
+}
+
+// execute implements handle. The parts of the result may be secret, so it wipes them after copying them into the
+// response.
+func (s *service) execute(frame []byte) []byte {
 	r, ok := parseRequest(frame)
 	if !ok {
 		return nil
@@ -118,6 +129,7 @@ func (s *service) open(options []byte) ([][]byte, error) {
 	if err := json.Unmarshal(options, &o); err != nil {
 		return nil, err
 	}
+	s.timeout.Store(int64(o.Timeout))
 	if err := s.resetModule(o.Module); err != nil {
 		return nil, err
 	}

@@ -4,6 +4,7 @@
  *
  *     crash        the process ends by a signal
  *     hang         the call does not return
+ *     deadlock     neither the call nor any later one in this process returns
  *     finalize     the module forgets everything before the call
  *     sessions     every session is closed before the call
  *     return CODE  the call is not made
@@ -26,6 +27,7 @@ typedef CK_RV (*any)(CK_ULONG, CK_ULONG, CK_ULONG, CK_ULONG, CK_ULONG, CK_ULONG,
 
 static char path[4096]; /* of the file that asks for a fault */
 static int sessions;    /* that are open */
+static _Atomic int deadlocked;
 
 /* limit returns how many sessions the token allows, or 0 for any number. */
 static int limit(void)
@@ -55,6 +57,8 @@ static CK_RV call(const char *name, any function, const CK_ULONG *a)
 {
 	char wanted[64], what[64];
 	unsigned long code = 0;
+	while (deadlocked)
+		pause();
 	if (!stores(name, a))
 		return no_room;
 	FILE *file = access(path, F_OK) == 0 ? fopen(path, "r") : NULL;
@@ -72,7 +76,9 @@ static CK_RV call(const char *name, any function, const CK_ULONG *a)
 	unlink(path);
 	if (strcmp(what, "crash") == 0)
 		abort();
-	if (strcmp(what, "hang") == 0)
+	if (strcmp(what, "deadlock") == 0)
+		deadlocked = 1;
+	if (strcmp(what, "hang") == 0 || deadlocked)
 		for (;;)
 			pause();
 	if (strcmp(what, "return") == 0)

@@ -8,6 +8,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/pkcs11"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 	"github.com/keycustodian/keycustodian/internal/text/words"
@@ -25,28 +26,31 @@ const (
 	eligibilityUnknown = "unknown"
 )
 
-// checkCanWrap returns an error if the device is known to be unable to wrap keys under a DKEK. It returns
-// nil if the test is inconclusive, for example because it needs a login.
+// checkCanWrap returns an error if the device is known to be unable to wrap keys under a DKEK, or if its
+// module hangs. It returns nil if the test is inconclusive, for example because it needs a login.
 func checkCanWrap(ctx context.Context, token hsm.Token) error {
 	if trier, ok := token.Device.(hsm.Trier); ok {
-		if err := trier.TryDKEK(ctx); errors.Is(err, hsm.ErrWrapsNothing) {
+		if err := trier.TryDKEK(ctx); errors.Is(err, hsm.ErrWrapsNothing) || errors.Is(err, pkcs11.ErrSilent) {
 			return err
 		}
 	}
 	return nil
 }
 
-// probeEligibility tests whether a token can be a member's device, and sets s.Member and s.MemberWhy.
-func (s *DeviceSummary) probeEligibility(ctx context.Context, token hsm.Token) {
+// probeEligibility tests whether a token can be a member's device, and sets s.Member and s.MemberWhy. It returns
+// an error only if the token's module hangs.
+func (s *DeviceSummary) probeEligibility(ctx context.Context, token hsm.Token) error {
 	trier, ok := token.Device.(hsm.Trier)
 	if !ok || !devicekind.Named(s.Kind).MayLackWrapping { // a card is tested by "nodectl device enroll" instead
-		return
+		return nil
 	}
 	err := trier.TryDKEK(ctx)
 	var deviceErr *hsm.Error
 	switch {
 	case err == nil:
 		s.Member = eligible
+	case errors.Is(err, pkcs11.ErrSilent):
+		return err
 	case errors.Is(err, hsm.ErrWrapsNothing):
 		s.Member, s.MemberWhy = ineligible, hsm.ErrWrapsNothing.Error()
 		if errors.As(err, &deviceErr) && deviceErr.Detail != "" {
@@ -60,6 +64,7 @@ func (s *DeviceSummary) probeEligibility(ctx context.Context, token hsm.Token) {
 	default:
 		s.Member, s.MemberWhy = eligibilityUnknown, err.Error()
 	}
+	return nil
 }
 
 // describeEligibility formats s.Member and s.MemberWhy as one line.

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"os/signal"
 	"path/filepath"
 	"strings"
 	"time"
@@ -86,7 +87,10 @@ an interrupted run has initialised.
 With --report, the command also tests behaviour that the developers could not verify
 without hardware, which takes about twice as long. This requires --scratch and a device
 with no DKEK and no keys. The report is written even if the enrolment fails. It has
-no secret, serial number, label or path, so you can paste it into a bug report.`,
+no secret, serial number, label or path, so you can paste it into a bug report.
+
+After Ctrl-C, the command waits for the device and deletes its test key. A second Ctrl-C
+exits at once, and leaves that key for the next enrolment to delete.`,
 		Example: `  nodectl device enroll --blank --config /etc/keycustodian/config.yaml ` +
 			`--so-pin-source file:/media/usb/node-a.so-pin
   nodectl device enroll --blank=scratch --config /etc/keycustodian/config.yaml
@@ -102,6 +106,10 @@ no secret, serial number, label or path, so you can paste it into a bug report.`
 			}
 			ctx, cancel := a.Context(c)
 			defer cancel()
+			// After an interrupt, the command still deletes its test key. That can take ten minutes if the device
+			// is generating the key or hangs, so let a second interrupt end the process.
+			stop := context.AfterFunc(c.Context(), func() { signal.Reset(os.Interrupt) })
+			defer stop()
 			e.report.Program = "nodectl " + c.Root().Version
 			return e.run(ctx)
 		},

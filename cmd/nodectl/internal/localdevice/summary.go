@@ -86,7 +86,9 @@ func Inspect(ctx context.Context, token hsm.Token) (DeviceSummary, error) {
 	if info.StateHidden {
 		s.State = stateHidden
 	}
-	s.probeEligibility(ctx, token) // sets s.Member and s.MemberWhy
+	if err := s.probeEligibility(ctx, token); err != nil {
+		return DeviceSummary{}, err
+	}
 	if info.State == hsm.Blank {
 		objects, err := token.List(ctx) // another program may have stored objects on a blank token
 		if errors.Is(err, hsm.ErrNotInitialised) {
