@@ -39,7 +39,7 @@ func (c *Client) tryAddress(ctx context.Context, address string, call *call, rea
 	hooks requestHooks) (Answer, []byte, error) {
 	if read == nil {
 		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, c.timeout)
+		ctx, cancel = context.WithTimeout(ctx, c.attemptTimeout(call))
 		defer cancel()
 	}
 	for backoff := initialBackoff; ; backoff *= 4 {
@@ -63,6 +63,20 @@ func (c *Client) tryAddress(ctx context.Context, address string, call *call, rea
 			return answer, body, err
 		}
 	}
+}
+
+// These are the defaults of [Config].Timeout. Each exceeds the time within which a node responds.
+const (
+	defaultTimeout           = 150 * time.Second
+	defaultGenerationTimeout = 390 * time.Second
+)
+
+// attemptTimeout returns the time limit for sending call to one address.
+func (c *Client) attemptTimeout(call *call) time.Duration {
+	if c.config.Timeout == 0 && call.createsKey() {
+		return defaultGenerationTimeout
+	}
+	return c.timeout
 }
 
 // The delay before a retry at the same node is random. Its upper bound grows from initialBackoff to maxBackoff.

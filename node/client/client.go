@@ -63,8 +63,8 @@ type Config struct {
 	// such as an [SSHAgentKey]. Leave it nil for a Unix socket, and for routes that need no client key.
 	Key crypto.Signer
 	// Timeout limits one attempt at one address. Zero means 150 seconds, since a node responds within two
-	// minutes even if its device is slow to generate a key. A dead connection is detected within seconds,
-	// regardless of Timeout.
+	// minutes, and 390 seconds to create or rotate a key, since a node allows six minutes for an RSA key. A dead
+	// connection or a hung node is detected within seconds, regardless of Timeout.
 	Timeout time.Duration
 	// Approval configures the requests for keys that have an approval rule.
 	Approval Approval
@@ -169,7 +169,7 @@ func New(config Config) (*Client, error) {
 		probeDelay: probeDelay, probeTimeout: probeTimeout, avoidUntil: map[string]time.Time{},
 	}
 	if c.timeout == 0 {
-		c.timeout = 150 * time.Second
+		c.timeout = defaultTimeout
 	}
 	for _, route := range api.Routes() {
 		c.routes[route.Name] = route

@@ -24,7 +24,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// callTimeout limits the duration of a call, including one that generates a large key. The HTTP API
+// callTimeout limits the duration of a call, including one that generates a large key. The Transit port
 // has the same limit. Time spent waiting for approvals does not count.
 const callTimeout = 2 * time.Minute
 

@@ -233,8 +233,19 @@ func createKey(ctx context.Context, r *request, q *api.KeyCreateRequest) (api.Ke
 	if err := parseRestrictions(&spec, q.Usage, q.Clients); err != nil {
 		return api.Key{}, err
 	}
+	ctx, cancel := limitGeneration(ctx, spec.Type)
+	defer cancel()
 	err := r.server.keys.Create(ctx, r.asCaller(), spec)
 	return r.keyResponse(q.Name, err)
+}
+
+// limitGeneration limits ctx to requestTimeout unless keyType is RSA, the only family that a working device may
+// need longer to generate.
+func limitGeneration(ctx context.Context, keyType hsm.KeyType) (context.Context, context.CancelFunc) {
+	if keyType.Family() == hsm.FamilyRSA {
+		return ctx, func() {}
+	}
+	return context.WithTimeout(ctx, requestTimeout)
 }
 
 // parseRestrictions parses a new key's allowed operations and clients, and stores them in s.
@@ -289,6 +300,11 @@ func fetchKey(ctx context.Context, r *request, q *api.KeyFileRequest) (api.KeyFi
 }
 
 func rotateKey(ctx context.Context, r *request, q *api.KeyRequest) (api.Key, error) {
+	if key, ok := r.view.Key(q.Key); ok {
+		var cancel context.CancelFunc
+		ctx, cancel = limitGeneration(ctx, key.Type)
+		defer cancel()
+	}
 	_, err := r.server.keys.Rotate(ctx, r.asCaller(), q.Key, r.id)
 	return r.keyResponse(q.Key, err)
 }

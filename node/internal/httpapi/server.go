@@ -49,9 +49,12 @@ const (
 	readHeaderTimeout = 10 * time.Second
 	readTimeout       = 30 * time.Second
 	idleTimeout       = 2 * time.Minute
-	// requestTimeout limits the handling of a request. It allows for generating a large key.
+	// requestTimeout limits the handling of a request.
 	requestTimeout = 2 * time.Minute
-	maxHeaderBytes = 16 << 10
+	// rsaRequestTimeout replaces requestTimeout for a request that generates an RSA key. It allows a device five
+	// minutes to find the primes of RSA-4096, and leaves a minute to prove, commit and copy the key.
+	rsaRequestTimeout = 6 * time.Minute
+	maxHeaderBytes    = 16 << 10
 	// writeTimeout leaves time to send the response after requestTimeout.
 	writeTimeout = requestTimeout + readTimeout
 	// shutdownTimeout is how long in-flight requests may continue when the node stops.
@@ -206,8 +209,6 @@ func (s *Server) HandleRequest(
 	w http.ResponseWriter, req *http.Request, identify func(*http.Request, *fsm.View) Caller,
 ) {
 	started := time.Now()
-	ctx := newRequestContext(req.Context(), started.Add(requestTimeout))
-	defer ctx.close()
 	w.Header().Set("X-Content-Type-Options", "nosniff")
 	w.Header().Set("Cache-Control", "no-store")
 	e, err := s.findEndpoint(req)
@@ -215,6 +216,14 @@ func (s *Server) HandleRequest(
 		s.writeError(w, err)
 		return
 	}
+	deadline := started.Add(requestTimeout)
+	if e.route.Name == api.KeyCreate || e.route.Name == api.KeyRotate {
+		// The key's type is not known yet. The handlers shorten the deadline with limitGeneration.
+		deadline = started.Add(rsaRequestTimeout)
+		_ = http.NewResponseController(w).SetWriteDeadline(deadline.Add(readTimeout)) // fails if w has no deadline
+	}
+	ctx := newRequestContext(req.Context(), deadline)
+	defer ctx.close()
 	r := &request{
 		server: s, node: s.node, route: e.route, http: req, writer: w, identify: identify, view: s.node.View(),
 	}

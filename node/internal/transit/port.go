@@ -33,7 +33,7 @@ const (
 	maxHeaderBytes = 16 << 10
 	headerTimeout  = 10 * time.Second // applies separately to the TLS handshake and the request header
 	readTimeout    = 30 * time.Second
-	writeTimeout   = 150 * time.Second // as in package httpapi: generating a key may take two minutes
+	writeTimeout   = 150 * time.Second // httpapi.Direct allows a call two minutes
 	idleTimeout    = 2 * time.Minute   // longer than nginx's default, so that the load balancer closes first
 	// drainTimeout is how long Close waits for a last request on the open connections. In-flight requests then have
 	// stopTimeout to finish.

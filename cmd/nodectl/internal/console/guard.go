@@ -46,8 +46,8 @@ const (
 	maxTabs = 16
 	// maxRequestSize is the maximum size of a request body, in bytes.
 	maxRequestSize = 64 << 10
-	// requestTimeout limits the duration of a request. It exceeds the two minutes within which a node responds.
-	requestTimeout = 3 * time.Minute
+	// requestTimeout limits the duration of a request. It exceeds the six minutes that a node allows for an RSA key.
+	requestTimeout = 7 * time.Minute
 )
 
 // guard authenticates requests to the console.
