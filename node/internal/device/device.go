@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -60,6 +61,8 @@ type Device struct {
 	// soPINRejection is the error with which the HSM rejected an SO-PIN. It is reset to nil when
 	// another SO-PIN is entered or accepted.
 	soPINRejection atomic.Pointer[hsm.PINError]
+	// defaultSOPINEntered is set if the last SO-PIN that an operator entered was the factory's default.
+	defaultSOPINEntered atomic.Bool
 
 	health         atomic.Pointer[Health] // result of the last probe; nil before the first
 	probeLock      wait.Lock              // held by a probe, or to exclude one, as during a change of the DKEK
@@ -333,6 +336,9 @@ func (d *Device) Probe(ctx context.Context) (*Health, error) {
 		health.Tries = tries
 	}
 	health.Weakness = d.token.CurrentWeakness(ctx)
+	if health.Info.State != hsm.Blank && d.hasDefaultSOPIN(ctx) { // a blank device has no SO-PIN yet
+		health.Weakness = strings.TrimSuffix(defaultSOPINWeakness+"; "+health.Weakness, "; ")
+	}
 	if ctx.Err() != nil {
 		return nil, ctx.Err()
 	}

@@ -87,6 +87,9 @@ func (d *Device) recordSOPINResult(err error) {
 func (d *Device) EnterSOPIN(soPIN *hsm.Secret) error {
 	const action = "enter SO-PIN"
 	if err := hsm.CheckSOPIN(d.rawDevice, soPIN); err != nil {
+		if errors.Is(err, hsm.ErrDefaultPIN) {
+			d.setDefaultSOPINEntered(true)
+		}
 		return fmt.Errorf("node: SO-PIN: %w", err)
 	}
 	// Earlier rejections do not apply to a blank device that accepts any SO-PIN as its new one.
@@ -100,6 +103,7 @@ func (d *Device) EnterSOPIN(soPIN *hsm.Secret) error {
 		}
 	}
 	d.soPINRejection.Store(nil)
+	d.setDefaultSOPINEntered(false)
 	previous := d.enteredSOPIN.Swap(soPIN.Clone())
 	previous.Wipe()
 	return nil
