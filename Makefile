@@ -337,8 +337,8 @@ rig-test: ## Inject each kind of failure once into the running rig. Requires roo
 rig-soak: ## Inject random failures into the running rig for ten minutes, and write docker/rig-report.md.
 	KEYCUSTODIAN_RIG_TIME=10m KEYCUSTODIAN_RIG_REPORT=$(CURDIR)/docker/rig-report.md $(MAKE) rig-test
 
-rig-speed: TAKES ?= 100ms
-rig-speed: ## Start a temporary rig, and check that its cards share the load (takes five minutes). TAKES is the time for one signature (default 100ms).
+rig-speed: TAKES ?= 170ms
+rig-speed: ## Start a temporary rig, and check that its cards share the load (takes several minutes). TAKES is the time for one signature (default 170ms).
 	@there=$$(docker ps -aq --filter 'name=^custodian-') && [ -z "$$there" ] || { echo "rig-speed requires Docker and starts its own rig: remove any existing rig with make rig-down" >&2; exit 1; }
 	@$(MAKE) rig-up DEVICE=smartcard-hsm TAKES=$(TAKES) && \
 		KEYCUSTODIAN_RIG_TAKES=$(TAKES) go test -vet=off -count=1 -timeout 60m -tags rig -run '^TestRigSpeed$$' -v ./cmd/nodectl/e2e/rig; \

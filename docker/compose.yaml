@@ -14,7 +14,7 @@ x-node: &node
 x-environment: &environment
   DEVICE: ${DEVICE:-smartcard-hsm}
   TYPES: ${TYPES:-ecdsa-p256,aes-256}
-  TAKES: ${TAKES:-0s} # a use of a key in an emulated card; real ones need 20ms to 40ms for a signature
+  TAKES: ${TAKES:-0s} # a use of a key in an emulated card; real ones reportedly need 170ms for a P-256 signature
 
 services:
   a:

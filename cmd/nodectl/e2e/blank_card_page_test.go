@@ -31,7 +31,7 @@ func (p *place) cardReaders(count int) (plug func() (serial string, pull func())
 	p.run("export " + socket)
 	reader := 0
 	return func() (string, func()) {
-		card, err := applet.New(applet.Options{})
+		card, err := applet.New(reportedCard)
 		s.must(err)
 		s.t.Cleanup(func() { card.Close() })
 		pull, err := rig.Plug(context.Background(), reader, card)
@@ -42,6 +42,10 @@ func (p *place) cardReaders(count int) (plug func() (serial string, pull func())
 		return card.Serial(), pull
 	}
 }
+
+// reportedCard is the card whose output the manual shows. It has the capacity that is reported for a real one, and
+// lets the PIN clear its DKEK, as a real one probably does.
+var reportedCard = applet.Options{Memory: 40 << 10, Quirks: applet.Quirks{ClearsDKEK: true}}
 
 // The commands of docs/tasks/smartcard-hsm.md, with fewer enrolled types. The card of the running member is then
 // replaced with the commands that device enroll prints. The cluster also serves the pages on tokens, attestations,

@@ -28,7 +28,7 @@ func TestRigSpeed(t *testing.T) {
 	}
 	takes, err := time.ParseDuration(os.Getenv(rigTakes))
 	if err != nil || takes <= 0 {
-		t.Fatalf("%s is %q: want a time like 100ms", rigTakes, os.Getenv(rigTakes))
+		t.Fatalf("%s is %q: want a time like 170ms", rigTakes, os.Getenv(rigTakes))
 	}
 	p, machines := &proctest.Cluster{T: t, Dir: t.TempDir()}, newContainers(t)
 	machines.operator(p.Dir)

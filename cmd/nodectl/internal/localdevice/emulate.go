@@ -64,7 +64,7 @@ nodectl key attest. Its private key is public, so the attestation proves nothing
 	}
 	c.Flags().StringVar(&dir, "dir", "", "store the card in `DIR`; by default it is lost when this command exits")
 	cli.DurationVar(c.Flags(), &latency, "takes", 0,
-		"simulated `TIME` per key operation; real cards need 20ms to 40ms for a signature")
+		"simulated `TIME` per key operation; real cards reportedly sign in 170ms (P-256) or 600ms (RSA-2048)")
 	c.Flags().StringVar(&host, "host", "127.0.0.1", "`HOST` of the virtual reader")
 	c.Flags().Uint16Var(&port, "port", 35963, "`PORT` of the virtual reader")
 	return c
