@@ -192,7 +192,18 @@ func (d *Device) statusErrorFor(op, target string, word status) error {
 	case statusExists:
 		cause = hsm.ErrSlotUsed
 	default:
-		return d.outcomeUnknown(op, errors.New(detail))
+		return d.outcomeUnknown(op, &unknownStatusError{word, detail})
 	}
 	return d.fail(op, cause, detail)
 }
+
+// An unknownStatusError reports a status that has no general meaning, such as 6F00.
+type unknownStatusError struct {
+	word   status
+	detail string
+}
+
+func (e *unknownStatusError) Error() string { return e.detail }
+
+// StatusWord returns the status. A node tests for this method to distinguish the card's refusal from a lost response.
+func (e *unknownStatusError) StatusWord() uint16 { return uint16(e.word) }

@@ -115,7 +115,8 @@ func (m *Member) DeviceFile() string { return m.Config.Dir + "-device" }
 
 func (m *Member) setDevice(device hsm.Device) {
 	m.Device = hsmtest.Fault(device)
-	m.Config.Device = hsm.Token{Device: m.Device, PIN: pinSource(PIN), SOPIN: pinSource(SOPIN)}
+	pulled := m.Config.Device.Pulled // belongs to the reader, which stays
+	m.Config.Device = hsm.Token{Device: m.Device, PIN: pinSource(PIN), SOPIN: pinSource(SOPIN), Pulled: pulled}
 }
 
 // nopCloseDevice is a device that stays usable after its node has closed it.

@@ -262,7 +262,11 @@ func (r *runner) commitImportKeysAndClose(ctx context.Context, terms *fsm.Import
 		key := terms.Keys[state.imported]
 		r.setActivity(fmt.Sprintf("importing %s@%d", terms.Name, key.Version))
 		wrapped := state.wrapped[state.imported]
-		if err := r.manager.keyImporter.ImportWrapped(ctx, terms, key, wrapped.blob, wrapped.public); err != nil {
+		task := device.WriteTask{Action: fmt.Sprintf("import %s@%d", terms.Name, key.Version), Ceremony: r.id}
+		err := r.manager.device.LimitWrites(ctx, task, func() error {
+			return r.manager.keyImporter.ImportWrapped(ctx, terms, key, wrapped.blob, wrapped.public)
+		})
+		if err != nil {
 			return abortIfPermanent(fmt.Errorf("%s@%d: %w", terms.Name, key.Version, err))
 		}
 	}

@@ -19,7 +19,7 @@ import (
 //
 // The tests distinguish two kinds of failure. If the device rejects a key ([device.IsKeyRejected]), a
 // retry would not help, and a test may make the ceremony fail with an [approval.AbortError]. If the
-// device itself malfunctions, the test returns an ordinary error, and the step is retried.
+// device itself malfunctions, the test returns an ordinary error, and the step is retried a few times.
 //
 // Only live key versions are tested. A version is live until its destruction begins, even if it is
 // disabled.

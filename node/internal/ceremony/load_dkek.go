@@ -11,6 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/marker"
 	"github.com/keycustodian/keycustodian/internal/text/phrase"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
+	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/internal/text"
 )
 
@@ -26,7 +27,7 @@ import (
 // r.gathered, and returns the DKEK's check value. The caller must compare that with the expected one.
 //
 // Normally the device is erased first. A call after a failure erases it again, so no half-finished import
-// is ever continued.
+// is ever continued. After a few failures, a [device.WriteLimiter] pauses the attempts.
 //
 // The device is not erased in two cases:
 //
@@ -58,17 +59,24 @@ func (r *runner) loadDKEKIntoDevice(
 	// Plan.Former is set if this DKEK has replaced another in a rekey. Suppose that the node restarted
 	// with the new DKEK in its device, but with a replicated state from before the rekey. It would
 	// mistake the device for that of another cluster. So write the state to disk before the device is
-	// changed.
-	if r.gathered.sharing.Plan.Former != nil {
+	// changed. Once is enough, and a snapshot in every retry would wear out the disk.
+	if r.gathered.sharing.Plan.Former != nil && !r.ownDevice.statePersisted {
 		if err := r.manager.persistState(); err != nil {
 			return dkek.KCV{}, fmt.Errorf("node: cannot save the cluster state, so the device was not changed: %w", err)
 		}
+		r.ownDevice.statePersisted = true
 	}
 	if r.manager.device.CanRekeyInPlace(ctx) {
 		err := r.changeDKEKInPlace(ctx, request, quorum) // fails unless the shares yield request.Source.KCV
 		return request.Source.KCV, err
 	}
-	return r.eraseDeviceAndImportDKEK(ctx, request, quorum)
+	var kcv dkek.KCV
+	task := device.WriteTask{Action: "load the DKEK", Ceremony: r.id}
+	err := r.manager.device.LimitWrites(ctx, task, func() (err error) {
+		kcv, err = r.eraseDeviceAndImportDKEK(ctx, request, quorum)
+		return err
+	})
+	return kcv, err
 }
 
 // eraseDeviceAndImportDKEK erases this node's own device if that is safe, imports the shares of quorum,

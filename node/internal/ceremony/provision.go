@@ -219,7 +219,10 @@ func (r *runner) proveDrillQuorums(
 	}
 
 	for i, required := range quorums {
-		if err := r.manager.scratch.checkMayProvision(ctx, verified.Request); err != nil {
+		if staged && i < r.scratch.provenQuorums {
+			continue // otherwise every step would erase the device while a later quorum's holder is down
+		}
+		if err := r.checkScratchDevice(ctx, verified.Request); err != nil {
 			return "", err
 		}
 		quorum, err := r.gatherShares(ctx, view, verified, &sharing, required)
@@ -257,6 +260,7 @@ func (r *runner) proveDrillQuorums(
 		if err != nil {
 			return "", err
 		}
+		r.scratch.provenQuorums = i + 1
 	}
 	return summary, nil
 }

@@ -49,6 +49,7 @@ type runner struct {
 	rejectedShares []string        // "holder: reason" for each invalid share; see gatherShareFrom
 	ownDevice      ownDeviceState  // what has already been done with the node's own device
 	drillResult    *string         // the summary of a drill; nil until all its reports are committed
+	scratch        scratchState    // what has already been done with the scratch device
 	keyImport      keyImportState  // the progress of a ceremony that imports keys
 
 	mu           sync.Mutex // protects the following fields

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
@@ -23,6 +24,8 @@ type scratchDevice struct {
 	manager     *ScratchManager
 	info        hsm.Info
 	mayHoldDKEK bool     // whether a token must be erased before it is closed
+	written     bool     // whether the device was sent a command to erase it since it was opened
+	erased      bool     // whether such a command has succeeded
 	kcv         dkek.KCV // the check value of the DKEK in the device, once that is loaded
 }
 
@@ -61,26 +64,9 @@ func (s *ScratchManager) openApproved(ctx context.Context, request *fsm.Ceremony
 	return d, nil
 }
 
-// openWithDKEK is like openApproved, but also loads the DKEK into the device. gathered holds the shares
-// that this node has received, and quorum lists the threshold of holders whose shares are used. It is
-// not a Raft majority.
-func (s *ScratchManager) openWithDKEK(
-	ctx context.Context, request *fsm.CeremonyRequest, gathered *gatheredShares, quorum []dkek.NodeID,
-) (*scratchDevice, error) {
-	d, err := s.openApproved(ctx, request)
-	if err != nil {
-		return nil, err
-	}
-	if err := d.loadDKEK(ctx, gathered, quorum); err != nil {
-		err = fmt.Errorf("node: scratch device %s: %w", d.name(), err)
-		closeErr := d.eraseAndClose(ctx)
-		return nil, errors.Join(err, closeErr)
-	}
-	return d, nil
-}
-
 // loadDKEK erases the device, imports the shares of the holders in quorum, and updates d.kcv and
-// d.info. The caller must compare d.kcv with the expected check value.
+// d.info. The quorum is a threshold of holders, not a Raft majority. The caller must compare d.kcv with the
+// expected check value.
 func (d *scratchDevice) loadDKEK(ctx context.Context, gathered *gatheredShares, quorum []dkek.NodeID) error {
 	// A device that cannot combine shares receives the whole DKEK as its only share.
 	combineInHost := !d.Capabilities().Combines
@@ -116,8 +102,8 @@ func (d *scratchDevice) loadDKEK(ctx context.Context, gathered *gatheredShares, 
 	return err
 }
 
-// initialiseForShares erases the device, logs in, and records that the device may hold the DKEK. The
-// device is then ready to import shareCount shares.
+// initialiseForShares erases the device and logs in. The device is then ready to import shareCount shares,
+// and is recorded as one that may hold the DKEK.
 func (d *scratchDevice) initialiseForShares(ctx context.Context, shareCount int) error {
 	if err := d.initialise(ctx, shareCount); err != nil {
 		return err
@@ -127,10 +113,7 @@ func (d *scratchDevice) initialiseForShares(ctx context.Context, shareCount int)
 		return err
 	}
 	defer pin.Wipe()
-	if err := d.login(ctx, pin); err != nil {
-		return err
-	}
-	return d.markMayHoldDKEK()
+	return d.login(ctx, pin)
 }
 
 // withPINGuard calls send, which presents pin to the device, unless that could lock the device.
@@ -150,14 +133,36 @@ func (d *scratchDevice) withPINGuard(
 // isPersistent reports whether the device is a configured token, whose contents outlive this process.
 func (d *scratchDevice) isPersistent() bool { return d.manager.openToken != nil }
 
-// markMayHoldDKEK records that the device may hold the DKEK from now on. For a token, the record is
-// written to disk, so that the token is erased even if the process crashes.
-func (d *scratchDevice) markMayHoldDKEK() error {
-	d.mayHoldDKEK = true
+// markAndInitialise records that the device may hold the DKEK from now on, and then initialises it.
+//
+// For a token, the record is written to disk, so that the token is erased even if the process crashes. It
+// comes first because an interrupted erasure leaves a card without its label. Only the record then shows that
+// the card is the scratch device.
+func (d *scratchDevice) markAndInitialise(ctx context.Context, options hsm.InitOptions) error {
 	if !d.isPersistent() {
-		return nil
+		return d.Initialise(ctx, options)
 	}
-	return d.manager.setPendingErasure(d.info.Serial, true /* mayHoldDKEK */)
+	pending, err := d.manager.pendingErasures()
+	if err != nil {
+		return err
+	}
+	wasPending := slices.Contains(pending, d.info.Serial)
+	if !wasPending {
+		if err := d.manager.setPendingErasure(d.info.Serial, true /* mayHoldDKEK */); err != nil {
+			return err
+		}
+	}
+
+	d.mayHoldDKEK, d.written = true, true
+	err = d.Initialise(ctx, options)
+	d.erased = d.erased || err == nil
+	if _, isUnchanged := errors.AsType[*hsm.Error](err); isUnchanged && !wasPending {
+		// The token refused the command, for example because of a wrong SO-PIN, and is still empty.
+		d.mayHoldDKEK = false
+		unmarkErr := d.manager.setPendingErasure(d.info.Serial, false /* mayHoldDKEK */)
+		return errors.Join(err, unmarkErr)
+	}
+	return err
 }
 
 // initialise erases the device, sets its label and user PIN, and configures it for a DKEK of
@@ -177,7 +182,8 @@ func (d *scratchDevice) initialise(ctx context.Context, shareCount int) error {
 
 	tryInitialise := func() error {
 		return d.withPINGuard(ctx, device.SOPINKind, soPIN, func() error {
-			return d.Initialise(ctx, hsm.InitOptions{Label: ScratchLabel, PIN: pin, SOPIN: soPIN, Shares: shareCount})
+			options := hsm.InitOptions{Label: ScratchLabel, PIN: pin, SOPIN: soPIN, Shares: shareCount}
+			return d.markAndInitialise(ctx, options)
 		})
 	}
 	err = tryInitialise()
@@ -219,9 +225,16 @@ func (d *scratchDevice) eraseIfNeeded(ctx context.Context) error {
 	}
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), scratchEraseTimeout)
 	defer cancel()
-	if err := d.initialise(ctx, 1); err != nil { // the share count is irrelevant, as no share follows
-		return fmt.Errorf("node: cannot erase scratch device %s, which may hold the DKEK; will retry: %w",
-			d.name(), err)
+	err := d.initialise(ctx, 1) // the share count is irrelevant, as no share follows
+	if err == nil {
+		err = d.manager.setPendingErasure(d.info.Serial, false /* mayHoldDKEK */)
 	}
-	return d.manager.setPendingErasure(d.info.Serial, false /* mayHoldDKEK */)
+	if d.written {
+		d.manager.erasures.Record(eraseTask, d.info.Serial, err)
+	}
+	if err != nil {
+		err = fmt.Errorf("node: cannot erase scratch device %s, which may hold the DKEK; will retry: %w", d.name(), err)
+	}
+	d.manager.erasureErr.Store(&err)
+	return err
 }

@@ -27,11 +27,16 @@ const ScratchLabel = "keycustodian scratch"
 
 const (
 	// pendingErasureFile is the file in the data directory that lists the serial numbers of the scratch
-	// tokens that may hold the DKEK, one per line. It does not exist if there are none.
+	// tokens that may hold the DKEK, one per line. It does not exist if there are none. A token is listed from
+	// before the erasure that precedes a proof until the erasure that follows it is complete.
 	pendingErasureFile = "scratch"
 
 	// scratchEraseInterval is how often the node retries the erasure of such a token.
 	scratchEraseInterval = time.Minute
+
+	// scratchUnplugInterval is how often the node checks, while that erasure is paused, whether the token was
+	// unplugged. The pause's error tells the operator to unplug it for longer than this.
+	scratchUnplugInterval = 10 * time.Second
 
 	// scratchLockTimeout is how long lockAndOpen waits for a scratch device that is in use. A short wait is
 	// worthwhile, because the current user may only be reading the serial number, or erasing the device
@@ -59,6 +64,9 @@ var (
 	errScratchOwnerUnknown = errors.New("cannot be used until this node confirms that it is not a member's device: " +
 		"try again when the other nodes are reachable")
 )
+
+// eraseTask is the only task of [ScratchManager.erasures].
+var eraseTask = device.WriteTask{Action: "erase itself"}
 
 // inMemorySerial is the placeholder that a ceremony request has in place of a serial number if the
 // recipient combines the shares in memory.
@@ -99,6 +107,12 @@ type ScratchManager struct {
 	// lastKind is the device kind of the most recently opened token, or nil. It can be read while the
 	// token is in use.
 	lastKind atomic.Pointer[string]
+
+	// erasures pauses the background erasure of a token that keeps failing.
+	erasures device.WriteLimiter
+
+	// erasureErr is the result of the latest attempt to erase a token. See [Manager.ScratchErasureErr].
+	erasureErr atomic.Pointer[error]
 }
 
 // NewScratchManager returns a manager for the scratch token that openToken opens. openToken is nil if
@@ -124,23 +138,34 @@ func (s *ScratchManager) Start() {
 		return
 	}
 	s.node.Go(func(ctx context.Context) {
-		ticker := time.NewTicker(scratchEraseInterval)
-		defer ticker.Stop()
 		for {
-			if err := s.eraseIfPending(ctx); err != nil && ctx.Err() == nil {
+			delay := scratchEraseInterval
+			err := s.eraseIfPending(ctx)
+			s.erasureErr.Store(&err)
+			if err != nil && ctx.Err() == nil && !errors.Is(err, device.ErrWritePaused) {
 				s.node.Logger().Error(
 					"the scratch device may hold the DKEK: plug it in so that the node can erase it. "+
 						"To erase it yourself, run nodectl device init. "+
 						"If the device was destroyed, delete the file "+pendingErasureFile+" in the data directory",
 					"reason", err)
 			}
-			select {
-			case <-ticker.C:
-			case <-ctx.Done():
+			if s.erasures.Check(eraseTask) != nil {
+				delay = scratchUnplugInterval
+			}
+			if !wait.Sleep(ctx, delay) {
 				return
 			}
 		}
 	})
+}
+
+// ScratchErasureErr returns the reason why a scratch token that may hold the DKEK has not been erased, or nil if
+// there is no such token.
+func (m *Manager) ScratchErasureErr() error {
+	if err := m.scratch.erasureErr.Load(); err != nil {
+		return device.RedactPINPath(*err)
+	}
+	return nil
 }
 
 // eraseIfPending erases the scratch token if pendingErasureFile lists it. If the file lists only other
@@ -156,6 +181,13 @@ func (s *ScratchManager) eraseIfPending(ctx context.Context) error {
 		s.lock.Release()
 		return err
 	}
+	if pauseErr := s.erasures.Check(eraseTask); pauseErr != nil {
+		defer s.lock.Release()
+		if s.isUnpluggedLocked(ctx, pending) {
+			s.erasures.RecordUnplug()
+		}
+		return pauseErr
+	}
 	d, err := s.openLocked(ctx)
 	if err != nil {
 		s.lock.Release()
@@ -169,6 +201,28 @@ func (s *ScratchManager) eraseIfPending(ctx context.Context) error {
 	}
 	closeErr := d.eraseAndClose(ctx) // erases only if d.mayHoldDKEK is set, and releases the lock
 	return errors.Join(err, closeErr)
+}
+
+// isUnpluggedLocked reports whether none of the tokens with the given serial numbers is connected. It neither logs
+// in nor writes to a token. The caller must hold s.lock.
+func (s *ScratchManager) isUnpluggedLocked(ctx context.Context, serials []string) bool {
+	token, err := s.openToken(ctx)
+	if err != nil {
+		return !errors.Is(err, hsm.ErrInUse)
+	}
+	defer token.Close()
+	info, err := token.Info(ctx)
+	return err != nil || !slices.Contains(serials, info.Serial)
+}
+
+// isHalfErased reports whether this node's erasure of the token that info describes was interrupted after the token
+// had lost its label. A listed token that someone has since given a label or a DKEK does not qualify.
+func (s *ScratchManager) isHalfErased(info hsm.Info) bool {
+	if info.Label != "" || info.State != hsm.SharesMissing {
+		return false
+	}
+	pending, err := s.pendingErasures()
+	return err == nil && slices.Contains(pending, info.Serial)
 }
 
 // pendingErasures returns the serial numbers of the tokens that may hold the DKEK.
@@ -267,9 +321,9 @@ func (s *ScratchManager) newTemporaryDevice() *scratchDevice {
 }
 
 // checkUsableAsScratch returns an error if the configured token d must not be used for proofs. A proof
-// erases the token, so it must be blank or have the label ScratchLabel, must not be a member's own
-// device, and must not hold another program's objects. It also needs usable PINs, and must not expose
-// the DKEK to a host that does not otherwise see it.
+// erases the token, so it must be blank, have the label ScratchLabel, or have lost it in an interrupted
+// erasure. It must not be a member's own device, and must not hold another program's objects. It also needs
+// usable PINs, and must not expose the DKEK to a host that does not otherwise see it.
 func (s *ScratchManager) checkUsableAsScratch(ctx context.Context, d *scratchDevice) error {
 	if d.PIN == nil || d.SOPIN == nil {
 		return fmt.Errorf("node: scratch device %s requires both PINs, because it is initialised for every test: "+
@@ -294,7 +348,7 @@ func (s *ScratchManager) checkUsableAsScratch(ctx context.Context, d *scratchDev
 			return err
 		}
 	}
-	if d.info.State != hsm.Blank && d.info.Label != ScratchLabel {
+	if d.info.State != hsm.Blank && d.info.Label != ScratchLabel && !s.isHalfErased(d.info) {
 		return fmt.Errorf("node: scratch device %s is not blank (%s, label %.32q): "+
 			"to use it, initialise it with the label %q, which erases it",
 			d.name(), d.info.State, d.info.Label, ScratchLabel)
@@ -355,10 +409,11 @@ func (s *ScratchManager) checkNotMemberDevice(ctx context.Context, d *scratchDev
 // checkNoForeignObjects returns an error if the token d holds any object. The node erases the token
 // after each proof, so an object in it belongs to another program.
 //
-// Two tokens pass without being checked: one whose erasure is still pending, because it has to be erased
-// in any case, and one that cannot be listed with the configured PIN.
+// Two tokens pass without being checked: a labelled one whose erasure is still pending, because it has to
+// be erased in any case, and one that cannot be listed with the configured PIN.
 func (s *ScratchManager) checkNoForeignObjects(ctx context.Context, d *scratchDevice) error {
-	if pending, err := s.pendingErasures(); err != nil || slices.Contains(pending, d.info.Serial) {
+	pending, err := s.pendingErasures()
+	if err != nil || (slices.Contains(pending, d.info.Serial) && d.info.Label == ScratchLabel) {
 		return err
 	}
 

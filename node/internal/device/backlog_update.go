@@ -120,12 +120,14 @@ type backlogInputs struct {
 	defaultCopies int      // copies required for a key that does not specify a number
 	kcv           dkek.KCV // check value of the device's DKEK
 	eraseCount    uint64   // number of attempts to erase the device
+	unplugCount   uint64   // see Device.unplugCount
 }
 
 // currentInputs returns the backlogInputs for view and the current condition of the device.
 func (l *loader) currentInputs(view *fsm.View) (inputs backlogInputs) {
 	inputs.kcv = l.device.kcv()
 	inputs.eraseCount = l.device.eraseCount.Load()
+	inputs.unplugCount = l.device.unplugCount.Load()
 	if cluster, ok := view.Cluster(); ok {
 		inputs.incarnation = cluster.Incarnation
 		inputs.defaultCopies = cluster.Policy.CopiesOrDefault()
@@ -152,8 +154,8 @@ func (l *loader) updateBacklog() *fsm.View {
 	inputs := l.currentInputs(view)
 	anyMayHaveChanged := !complete || changedInDevice.all || inputs != l.inputs
 	if anyMayHaveChanged || time.Since(l.lastRebuildAt) >= fullCompareInterval {
-		if inputs.eraseCount != l.inputs.eraseCount {
-			// The device was erased, so keys that failed or did not fit deserve another attempt.
+		if inputs.eraseCount != l.inputs.eraseCount || inputs.unplugCount != l.inputs.unplugCount {
+			// The device was erased or replugged, so keys that failed or did not fit deserve another attempt.
 			clear(l.failed)
 			clear(l.fullFor)
 			l.publishRefused() // empties the published list of versions that the device refused to load

@@ -71,6 +71,11 @@ type Device struct {
 	probeRequests  chan struct{}          // wakes probeLoop; has a buffer of one
 	probeScheduled atomic.Bool            // whether a timer is about to request a probe
 
+	writes      WriteLimiter  // pauses the writes that keep failing
+	writeCount  atomic.Uint64 // number of calls that may have written to the HSM
+	responded   atomic.Bool   // whether the HSM responded to the last probe
+	unplugCount atomic.Uint64 // number of times that unplugging the HSM has ended pauses
+
 	sealWeakness func() string // describes what is unsafe about the storage of the seal secret; see New
 	reportLock   wait.Lock     // serialises ReportIfChanged
 	metrics      Metrics
@@ -217,6 +222,7 @@ func (d *Device) probeLoop(ctx context.Context, m *local.Membership, changed <-c
 		case <-retryReport:
 		case <-d.probeRequests:
 		case <-d.token.Pulled: // the device was unplugged
+			d.recordUnplug()
 		}
 	}
 }
@@ -230,7 +236,7 @@ func (d *Device) RequestProbe() {
 	}
 }
 
-// observeOperation records a device operation in the metrics.
+// observeOperation records a device operation in the metrics, and in d.writeCount if it writes.
 //
 // If the driver determines [Health.Weakness] by inspecting the device, adding or deleting a key can
 // change the weakness. observeOperation then schedules a probe for one second later. The delay lets one
@@ -238,6 +244,9 @@ func (d *Device) RequestProbe() {
 func (d *Device) observeOperation(operation string, failed bool, elapsed time.Duration) {
 	d.metrics.ObserveOperation(operation, failed, elapsed)
 	changesKeys := operation == "generate" || operation == "unwrap" || operation == "delete"
+	if changesKeys || operation == "initialise" {
+		d.writeCount.Add(1)
+	}
 	if d.token.Inspect == nil || !changesKeys {
 		return
 	}
@@ -315,10 +324,17 @@ func (d *Device) Probe(ctx context.Context) (*Health, error) {
 		if d.token.Inspect != nil { // the weakness can change, and cannot be inspected now
 			health.Weakness = hsm.WeaknessUnknown + "the device does not answer"
 		}
+		if responded := d.responded.Swap(false); responded {
+			d.recordUnplug()
+		}
 		d.recordHealth(health)
 		return health, err
 	}
 	health.Info = info
+	d.responded.Store(true)
+	if info.Serial != d.Serial() {
+		d.recordUnplug()
+	}
 
 	// Some devices reveal their real state only after a login. If the login or the second query fails,
 	// the probe continues with the first response.

@@ -123,7 +123,7 @@ func (s *SlotTable) claimDuplicate(dup taggedSlot) bool {
 }
 
 // deleteDuplicates checks the duplicates in the device against the latest state, and deletes them. It
-// skips those whose request this process is still working on.
+// skips those whose request this process is still working on, and those whose deletion is paused.
 func (r *Reconciler) deleteDuplicates(ctx context.Context) error {
 	slots := r.device.slots
 	duplicates := slots.slotsInState(slotDuplicate)
@@ -140,7 +140,7 @@ func (r *Reconciler) deleteDuplicates(ctx context.Context) error {
 
 	var errs []error
 	for _, dup := range duplicates {
-		if r.device.creations.isInFlight(dup.tag.request) {
+		if r.device.creations.isInFlight(dup.tag.request) || r.device.writes.Check(deleteTask(dup.slot)) != nil {
 			continue
 		}
 		if claimed := slots.claimDuplicate(dup); claimed {

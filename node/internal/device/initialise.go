@@ -105,6 +105,7 @@ func (d *Device) markErased() {
 	}
 	d.slots.Invalidate()
 	d.eraseCount.Add(1)
+	d.writes.recordErasure()
 }
 
 // errProvisioning is wrapped by the error of [Device.RekeyProvisionErr], and ends its message.
@@ -139,7 +140,7 @@ func (d *Device) DKEKStatus(ctx context.Context) (hsm.DKEKStatus, error) {
 
 // listObjects lists all objects in the device.
 func (d *Device) listObjects(ctx context.Context) ([]hsm.Object, error) {
-	return withLogin(ctx, d, func(device hsm.Device) ([]hsm.Object, error) { return device.List(ctx) })
+	return d.listUnlessPaused(ctx, func(device hsm.Device) ([]hsm.Object, error) { return device.List(ctx) })
 }
 
 // CheckInitPINs checks the PINs that Initialise would use, without sending them to the device. See

@@ -16,7 +16,8 @@ const (
 	// busyLoadDelay is the pause between two loads while the device is also serving key operations.
 	busyLoadDelay = 2 * time.Millisecond
 
-	// failedLoadRetryDelay is how long the loader waits before it retries a version that failed.
+	// failedLoadRetryDelay is how long the loader waits before it retries a version that failed. The retry
+	// does not reach the device while the [WriteLimiter] pauses it.
 	failedLoadRetryDelay = time.Minute
 
 	// rescanDelay is how long the loader waits after the device has failed or changed, or could not be scanned.
@@ -33,7 +34,7 @@ const (
 	maxEvictionGrants = 10_000
 
 	// maxReportedRefusals limits how many versions the node reports to other nodes as refused by its
-	// device (see IsKeyRejected).
+	// device (see isRefusal).
 	maxReportedRefusals = 100
 )
 
@@ -108,7 +109,7 @@ func newLoader(r *Reconciler) loader {
 type failedLoad struct {
 	at             time.Time
 	storageFailure bool // the device's storage failed, which is not specific to this version
-	refused        bool // the blob is invalid or unsupported; see IsKeyRejected
+	refused        bool // the device has refused the key; see isRefusal
 	clash          bool // the key conflicts with another key in the device, which was not evicted
 }
 
@@ -321,12 +322,14 @@ func (l *loader) handleLoadError(
 	case ctx.Err() != nil, errors.As(err, &destroyedErr):
 		// The load was cancelled, or the version was destroyed during the load.
 	default:
-		l.node.Logger().Warn("upkeep: cannot load a key into the device, will retry",
-			"key", ref.Key, "version", ref.N, "reason", err)
+		if !errors.Is(err, ErrWritePaused) {
+			l.node.Logger().Warn("upkeep: cannot load a key into the device, will retry",
+				"key", ref.Key, "version", ref.N, "reason", err)
+		}
 		l.recordFailure(ref, failedLoad{
 			at:             time.Now(),
 			storageFailure: errors.Is(err, hsm.ErrStorage),
-			refused:        IsKeyRejected(err),
+			refused:        isRefusal(err),
 		})
 	}
 }

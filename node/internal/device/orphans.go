@@ -274,6 +274,10 @@ func (d *Device) deleteByRequests(
 // claimAndDelete deletes the object in slot. It returns nil without deleting anything if the slot cannot
 // be claimed; see [SlotTable.claimForDeletion], which also describes listSeq.
 func (d *Device) claimAndDelete(ctx context.Context, slot hsm.Slot, listSeq uint64) error {
+	// Check before the claim. A failure after it causes a scan, which would start the next attempt at once.
+	if err := d.writes.Check(deleteTask(slot)); err != nil {
+		return err
+	}
 	claimed := d.slots.claimForDeletion(slot, listSeq)
 	if !claimed {
 		return nil

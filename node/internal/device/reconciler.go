@@ -2,6 +2,7 @@ package device
 
 import (
 	"context"
+	"errors"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -126,7 +127,7 @@ func (r *Reconciler) Start(membership *local.Membership, rules *approval.PinnedR
 //
 // The duration that run returns is how soon it needs to be called again in the absence of such an
 // event. Zero means reconcileInterval, which is also the upper limit. If run fails, the error is
-// logged and the call is retried.
+// logged and the call is retried. That does not apply to [ErrWritePaused], which the status shows.
 func (r *Reconciler) startTask(
 	name string, run func(context.Context) (time.Duration, error), wakeCh chan struct{}, tables ...fsm.Table,
 ) {
@@ -160,6 +161,9 @@ func (r *Reconciler) startTask(
 
 			start := time.Now()
 			delay, err := run(ctx)
+			if errors.Is(err, ErrWritePaused) {
+				delay, err = reconcileInterval, nil
+			}
 			if err != nil && ctx.Err() == nil {
 				r.node.Logger().Info("upkeep: a background task did not finish, will retry",
 					"part", name, "reason", err)
@@ -200,5 +204,5 @@ func (r *Reconciler) WakeUp() {
 }
 
 // RefusedVersions returns up to maxReportedRefusals key versions whose last load by the reconciler
-// failed because of the key itself (see [IsKeyRejected]). The caller must not modify the slice.
+// failed because of the key itself (see [isRefusal]). The caller must not modify the slice.
 func (r *Reconciler) RefusedVersions() []fsm.VersionRef { return *r.refused.Load() }

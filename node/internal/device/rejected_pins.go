@@ -206,7 +206,10 @@ func (r *RejectedPINs) checkMaySend(
 	if kind == SOPINKind && cannotRejectSOPIN(info, pin) {
 		return pinAttempt{}, nil
 	}
-	triesLeft, lastPINCorrect := readPINTries(ctx, device, kind)
+	triesLeft, lastPINCorrect, err := readPINTries(ctx, device, kind)
+	if err != nil {
+		return pinAttempt{}, err
+	}
 	attempt, err := r.newAttempt(kind, info.Serial, pin)
 	if err != nil {
 		return pinAttempt{}, err
@@ -233,15 +236,22 @@ func (r *RejectedPINs) checkMaySend(
 
 // readPINTries returns the values for [pinAttempt.TriesLeft] and [pinAttempt.lastPINCorrect]. If the
 // device does not provide them, it returns triesNotReported and false.
-func readPINTries(ctx context.Context, device hsm.Device, kind PINKind) (triesLeft int, lastPINCorrect bool) {
+//
+// It fails if the device is gone or ctx is done. An attempt would then fail with an unknown outcome, and
+// without a count to compare, the PIN could never be sent again.
+func readPINTries(
+	ctx context.Context, device hsm.Device, kind PINKind,
+) (triesLeft int, lastPINCorrect bool, err error) {
 	tries, err := device.Tries(ctx)
-	if err != nil {
-		return triesNotReported, false
+	switch {
+	case errors.Is(err, hsm.ErrGone), isContextError(err):
+		return 0, false, err
+	case err != nil:
+		return triesNotReported, false, nil
+	case kind == SOPINKind:
+		return tries.SO, tries.SORight, nil
 	}
-	if kind == SOPINKind {
-		return tries.SO, tries.SORight
-	}
-	return tries.User, tries.UserRight
+	return tries.User, tries.UserRight, nil
 }
 
 // mustNotResend reports whether an earlier attempt with the same PIN rules out this one. It does if

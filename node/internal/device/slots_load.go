@@ -98,7 +98,7 @@ func (s *SlotTable) acquireOrLoad(
 			pending = &pendingLoad{done: make(chan struct{})}
 			s.pendingLoads[ref] = pending
 			s.mu.Unlock()
-			loaded, err := s.loadAndProve(ctx, key, version, mayEvict)
+			loaded, err := s.loadUnlessPaused(ctx, key, version, mayEvict)
 			s.finishLoad(ref, pending, err)
 			return loaded, err
 		}
@@ -351,7 +351,14 @@ func (d *Device) deleteObject(ctx context.Context, slot hsm.Slot) error {
 	// next deletion tries again to save them.
 	_ = d.attestations.saveFromCard(context.WithoutCancel(ctx), d.Serial())
 
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), deleteTimeout)
+	ctx = context.WithoutCancel(ctx)
+	return d.LimitWrites(ctx, deleteTask(slot), func() error { return d.sendDelete(ctx, slot) })
+}
+
+// sendDelete has the device delete the object in slot. If the outcome is unknown and the object is still
+// there, it tries once more.
+func (d *Device) sendDelete(ctx context.Context, slot hsm.Slot) error {
+	ctx, cancel := context.WithTimeout(ctx, deleteTimeout)
 	defer cancel()
 	const maxAttempts = 2
 	var err error

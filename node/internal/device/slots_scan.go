@@ -159,7 +159,7 @@ func (d *Device) listAndMatchKeys(ctx context.Context) (objects []hsm.Object, ke
 func (d *Device) searchObjects(
 	ctx context.Context, search func(hsm.Searcher) ([]hsm.Object, error),
 ) ([]hsm.Object, error) {
-	return withLogin(ctx, d, func(device hsm.Device) ([]hsm.Object, error) {
+	return d.listUnlessPaused(ctx, func(device hsm.Device) ([]hsm.Object, error) {
 		// The node's device is always wrapped in a meteredDevice, whose search method has that fallback.
 		return device.(meteredDevice).search(ctx, search)
 	})

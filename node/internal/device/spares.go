@@ -64,7 +64,8 @@ func (r *Reconciler) deleteSpare(ctx context.Context, spare SlotContent) error {
 }
 
 // claimSpares acquires exclusive ownership of the slots of all spares whose version has a proven copy
-// in the device, and returns their contents. The caller must release each slot.
+// in the device, and returns their contents. The caller must release each slot. It skips the slots whose
+// deletion is paused.
 func (s *SlotTable) claimSpares() []SlotContent {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -72,7 +73,8 @@ func (s *SlotTable) claimSpares() []SlotContent {
 	// s.loaded holds the proven keys. s.otherSlots holds the entries of all slots but those of the main
 	// copy of a key, so it includes the spares.
 	for slot, content := range s.otherSlots {
-		if content.state == slotSpare && s.loaded.get(content.ref) != nil {
+		isRedundant := content.state == slotSpare && s.loaded.get(content.ref) != nil
+		if isRedundant && s.device.writes.Check(deleteTask(slot)) == nil {
 			spares = append(spares, *content)
 			s.setLocked(slot, SlotContent{state: slotClaimed, Tag: content.Tag})
 		}

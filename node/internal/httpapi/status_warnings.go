@@ -105,6 +105,7 @@ func (s *Server) localWarnings(w *warnings, view *fsm.View, status *api.Status) 
 	for _, err := range s.lifecycle.Distrust() { // local records that are damaged or contradict the log
 		w.addf(api.TopicRecord, "on this node: %s", strings.TrimPrefix(err.Error(), "node: "))
 	}
+	s.ownDeviceWarnings(w, view)
 	s.sinkWarnings(w)
 	if s.parts.Logins != nil {
 		found := s.parts.Logins.Warnings(view)
@@ -124,6 +125,20 @@ func (s *Server) localWarnings(w *warnings, view *fsm.View, status *api.Status) 
 	w.addIf(api.TopicCertificate, certificate != "", "on this node: the API's certificate %s", certificate)
 	w.addIf(api.TopicRestored, status.Node.BackupTooOld,
 		"changes are refused: %v. Do not erase the nodes' data directories or devices", local.ErrBackupTooOld)
+}
+
+// ownDeviceWarnings warns about paused writes to this node's device, and about a scratch device that may hold the DKEK.
+func (s *Server) ownDeviceWarnings(w *warnings, view *fsm.View) {
+	if s.node.SealedErr() != nil {
+		return
+	}
+	if err := s.ceremonies.ScratchErasureErr(); err != nil {
+		w.addf(api.TopicDevice, "on this node: the scratch device may hold the DKEK: "+
+			"store it securely, and plug it in here so that the node can erase it: %s", api.Plain(err.Error()))
+	}
+	for _, warning := range s.device.PauseWarnings(view) {
+		w.addf(api.TopicDevice, "on this node: %s", warning)
+	}
 }
 
 // redundancyWarnings warns if the cluster has lost too many shares, or could not tolerate a further loss.

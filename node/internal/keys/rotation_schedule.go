@@ -2,9 +2,11 @@ package keys
 
 import (
 	"context"
+	"errors"
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
@@ -90,7 +92,17 @@ func (k *Keys) rotateDueKeys(ctx context.Context, failedAt map[fsm.KeyID]time.Ti
 			continue
 		}
 
-		_, err := k.rotate(ctx, k.node.SelfCaller(), key.Name, local.NewRequestID(), true /* scheduled */)
+		task := device.WriteTask{
+			Action:  "rotate " + key.Name,
+			Version: fsm.VersionRef{Key: key.ID, N: uint64(key.Newest) + 1},
+		}
+		err := k.device.LimitWrites(ctx, task, func() error {
+			_, err := k.rotate(ctx, k.node.SelfCaller(), key.Name, local.NewRequestID(), true /* scheduled */)
+			return err
+		})
+		if errors.Is(err, device.ErrWritePaused) {
+			continue
+		}
 		// An error does not count if the node is closing, or if the rotation is no longer due, for
 		// example because another member has performed it.
 		if err != nil && ctx.Err() == nil && k.isRotationDue(k.node.View(), key) {
