@@ -21,30 +21,50 @@ const scratchCheckTTL = 10 * time.Minute
 type scratchState struct {
 	checkedAt     time.Time // when [runner.checkScratchDevice] last found the device usable
 	provenQuorums int       // the number of quorums on which a drill has committed a report
-	failures      int       // the number of failed proofs that wrote to the token
+	failures      int       // the number of failed attempts that wrote to the token
 	abortErr      error     // set once no further proof may be attempted
 }
 
 // checkScratchDevice calls [ScratchManager.checkMayProvision], unless that has succeeded recently. The check logs
 // in, and a card writes its retry counter at each login. The proof itself always checks the device again.
+//
+// It must be called before each proof, because it also returns the error that has ended the attempts.
 func (r *runner) checkScratchDevice(ctx context.Context, request *fsm.CeremonyRequest) error {
+	if r.scratch.abortErr != nil {
+		return r.scratch.abortErr // an earlier step could not close the ceremony
+	}
 	if time.Since(r.scratch.checkedAt) < scratchCheckTTL {
 		return nil
 	}
 	if err := r.manager.scratch.checkMayProvision(ctx, request); err != nil {
-		return err
+		return r.countOpenFailure(err)
 	}
 	r.scratch.checkedAt = time.Now()
 	return nil
 }
 
-// countScratchFailure records err, the result of a proof in d. It returns err, or an [approval.AbortError] if
-// the proof has now failed too often.
-func (r *runner) countScratchFailure(d *scratchDevice, err error) error {
-	causedWear := d.erased || (d.written && device.IsFailedWrite(err))
-	if err == nil || !causedWear {
-		return err
+// countOpenFailure calls [runner.countScratchFailure] if err, a failure to open the scratch device, has cost a
+// login. Otherwise it returns err.
+func (r *runner) countOpenFailure(err error) error {
+	if isScratchContentsError(err) {
+		return r.countScratchFailure(err)
 	}
+	return err
+}
+
+// countProofFailure calls [runner.countScratchFailure] if err, the result of a proof in d, is a failure that has
+// written to a token. Otherwise it returns err.
+func (r *runner) countProofFailure(d *scratchDevice, err error) error {
+	causedWear := d.erased || (d.written && device.IsFailedWrite(err))
+	if err != nil && causedWear {
+		return r.countScratchFailure(err)
+	}
+	return err
+}
+
+// countScratchFailure records a failed attempt to use the scratch token. It returns err, or an
+// [approval.AbortError] if too many attempts have now failed.
+func (r *runner) countScratchFailure(err error) error {
 	if _, isFinal := errors.AsType[*approval.AbortError](err); isFinal {
 		r.scratch.abortErr = err
 		return err
@@ -54,7 +74,7 @@ func (r *runner) countScratchFailure(d *scratchDevice, err error) error {
 		return err
 	}
 	r.scratch.abortErr = &approval.AbortError{Detail: fmt.Sprintf(
-		"%s stopped after %d attempts, to avoid wearing out its scratch device %s: %s",
-		r.node.Name(), r.scratch.failures, d.info.Serial, api.Plain(device.RedactPINPath(err).Error()))}
+		"%s stopped after %d attempts, to avoid wearing out its scratch device: %s",
+		r.node.Name(), r.scratch.failures, api.Plain(device.RedactPINPath(err).Error()))}
 	return r.scratch.abortErr
 }

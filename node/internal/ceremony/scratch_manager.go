@@ -65,6 +65,17 @@ var (
 		"try again when the other nodes are reachable")
 )
 
+// A scratchContentsError means that a token holds another program's objects or cannot be listed. Finding that out
+// costs a login, for which a card writes its retry counter.
+type scratchContentsError struct{ error }
+
+func (e *scratchContentsError) Unwrap() error { return e.error }
+
+// isScratchContentsError reports whether err is a [scratchContentsError] of a token that is still connected.
+func isScratchContentsError(err error) bool {
+	return errors.As(err, new(*scratchContentsError)) && !errors.Is(err, hsm.ErrGone)
+}
+
 // eraseTask is the only task of [ScratchManager.erasures].
 var eraseTask = device.WriteTask{Action: "erase itself"}
 
@@ -189,6 +200,9 @@ func (s *ScratchManager) eraseIfPending(ctx context.Context) error {
 		return pauseErr
 	}
 	d, err := s.openLocked(ctx)
+	if isScratchContentsError(err) {
+		s.erasures.Record(eraseTask, strings.Join(pending, " or "), err)
+	}
 	if err != nil {
 		s.lock.Release()
 		return err
@@ -431,12 +445,14 @@ func (s *ScratchManager) checkNoForeignObjects(ctx context.Context, d *scratchDe
 		return nil
 	}
 	if err != nil {
-		return fmt.Errorf("node: the objects in scratch device %s cannot be listed: %w", d.name(), err)
+		err = fmt.Errorf("node: the objects in scratch device %s cannot be listed: %w", d.name(), err)
+		return &scratchContentsError{err}
 	}
 	if len(objects) > 0 {
-		return fmt.Errorf("node: cannot use scratch device %s: slot %d holds an object of another program (%s %.64q): "+
+		err = fmt.Errorf("node: cannot use scratch device %s: slot %d holds an object of another program (%s %.64q): "+
 			"delete the object, or configure another device",
 			d.name(), objects[0].Slot, objects[0].Type, objects[0].Label)
+		return &scratchContentsError{err}
 	}
 	return nil
 }

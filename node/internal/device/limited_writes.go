@@ -20,6 +20,9 @@ const maxPauseWarnings = 3
 // for which it writes to the card.
 var listTask = WriteTask{Action: "list its objects"}
 
+// loginTask is the task of logging in, for which a card writes its retry counter.
+var loginTask = WriteTask{Action: "log in"}
+
 // deleteTask returns the task of deleting the object in slot.
 func deleteTask(slot hsm.Slot) WriteTask {
 	return WriteTask{Action: fmt.Sprintf("delete the object in slot %d", slot), Slot: slot}
@@ -107,7 +110,8 @@ func (d *Device) PauseWarnings(view *fsm.View) (warnings []string) {
 		isObsolete := exists && (!version.State.Live() || d.slots.presenceOf(task.Version) == presenceProven)
 		if task.Ceremony == (fsm.CeremonyID{}) && !isObsolete {
 			warnings = append(warnings, api.Plain(err.Error()))
-			deletionPaused = deletionPaused || task.Slot != noSlot || task == listTask
+			// A deletion also needs a login and a listing, so only the pause of a key's own task leaves it unaffected.
+			deletionPaused = deletionPaused || task.Version == (fsm.VersionRef{})
 		}
 	}
 	slices.Sort(warnings)

@@ -103,7 +103,8 @@ func (d *Device) Login(ctx context.Context) error {
 	}
 	defer pin.Wipe()
 	send := func() error { return d.token.Login(ctx, pin) }
-	if err := d.rejectedPINs.SendIfSafe(ctx, d.token, UserPINKind, pin, send); err != nil {
+	sendIfSafe := func() error { return d.rejectedPINs.SendIfSafe(ctx, d.token, UserPINKind, pin, send) }
+	if err := d.limitWritesIf(ctx, loginTask, sendIfSafe, isRefusal); err != nil {
 		return operr.Wrap(err, "log in to the device")
 	}
 	return nil

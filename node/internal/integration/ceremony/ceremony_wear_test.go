@@ -6,6 +6,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/hsm/soft"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
@@ -32,6 +33,29 @@ func TestAStalledRekeySavesTheStateOnce(t *testing.T) {
 		virtualtime.Sleep(90 * time.Second)
 		if attempts := m.Device.Calls(hsmtest.OpInitialise) - before; attempts != 3 || saves.Load() != 1 {
 			t.Errorf("%d attempts saved the state %d times, want 3 and 1", attempts, saves.Load())
+		}
+	})
+}
+
+// An import of keys pauses if the device keeps failing.
+func TestAStalledImportPauses(t *testing.T) {
+	testtier.Long(t)
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := withCards(t)
+		key := clustertest.PlainKey(t, hsm.AES256)
+		_, id := bringIn(t, c, clustertest.PrivateImport("k", key), key)
+		for _, m := range c.Members {
+			m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpUnwrap, Times: -1})
+		}
+		c.Approve(id, 2)
+		virtualtime.Sleep(time.Minute)
+		attempts := 0
+		for _, m := range c.Members {
+			attempts += m.Device.Calls(hsmtest.OpUnwrap)
+		}
+		if attempts != 3 {
+			t.Errorf("%d attempts, want 3", attempts)
 		}
 	})
 }

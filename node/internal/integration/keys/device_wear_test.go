@@ -204,6 +204,28 @@ func TestAKeyThatTheCardRefusesWaitsAnHour(t *testing.T) {
 	})
 }
 
+// A login that fails without costing a try is paused like any other write.
+func TestACardRefusesEveryLogin(t *testing.T) {
+	testtier.Long(t)
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		f, m, pulled := startWithCard(t)
+		f.Create(m, "k", hsm.ECDSAP256)
+		m.Close()
+		card := watchWear(f.cards[m])
+		card.refuse(insVerify)
+		m.Start()
+		virtualtime.Sleep(30 * time.Minute)
+		if card.refusals.Load() != 4 { // the first precedes the probe's finding that the device is hardware
+			t.Errorf("%d logins, want 4", card.refusals.Load())
+		}
+		wantAll(t, f.deviceWarnings(m), "failed to log in")
+		card.repairAndReplug(pulled)
+		f.AwaitDevice(m)
+		f.signsHere(m, "k")
+	})
+}
+
 // A card that disconnects at a write, and comes back by itself, does not count as replugged.
 func TestACardThatCrashesAtAWriteIsLeftAlone(t *testing.T) {
 	testtier.Long(t)
@@ -300,15 +322,17 @@ func TestAScratchCardRefusesWrites(t *testing.T) {
 	t.Parallel()
 	for name, instruction := range map[string]byte{
 		"initialise": insInitialise, "label": insUpdate, "share": insDKEK, "unwrap": insUnwrap, "delete": insDelete,
+		"login": insVerify,
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				card := watchWear(newCard(t, applet.Options{}))
 				c, m := clustertest.StartScratch(t, 1, card.openAsScratch)
-				card.refuse(instruction)
-				id, err := clustertest.OpenDrillAt(c, m)
+				opened, err := c.Leader().OpenDrill(t.Context(), node.CeremonyOptions{Node: m.ID()})
 				clustertest.Must(t, err)
-				row := clustertest.AwaitEnd(c, id)
+				card.refuse(instruction)
+				c.Approve(opened.ID, 1)
+				row := clustertest.AwaitEnd(c, opened.ID)
 				virtualtime.Sleep(10 * time.Minute)
 				if row.Outcome != fsm.OutcomeFailed || card.writes.Load() > 60 {
 					t.Errorf("the drill ended as %s after %d writes", row.Outcome, card.writes.Load())
