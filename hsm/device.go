@@ -89,6 +89,9 @@ type Token struct {
 	// its PIN. The result is never cached, so provisioning calls SOPIN more than once. If SOPIN is nil,
 	// an operator must enter the SO-PIN.
 	SOPIN Source
+	// SOPINStored is true if SOPIN reads a file, and so has no side effects, unlike a prompt or a file descriptor.
+	// A node then also calls SOPIN once after it starts, to warn if the SO-PIN is the publicly known default.
+	SOPINStored bool
 	// Weakness is a warning for status reports about the protection of the keys, for example that the seal
 	// secret is stored beside the device's file. It is empty if no weakness was known when the device was opened.
 	// Use [Token.CurrentWeakness] for an up-to-date value.

@@ -197,6 +197,8 @@ func newTokenWithPINs(values map[string]string) (token hsm.Token, err error) {
 	if token.PIN, err = optionalSource(values["pin-source"], "PIN"); err != nil {
 		return token, err
 	}
-	token.SOPIN, err = optionalSource(values["so-pin-source"], "SO-PIN")
+	soPINSource := values["so-pin-source"]
+	token.SOPINStored = strings.HasPrefix(soPINSource, "file:") || strings.HasPrefix(soPINSource, "credential:")
+	token.SOPIN, err = optionalSource(soPINSource, "SO-PIN")
 	return token, err
 }

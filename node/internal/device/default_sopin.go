@@ -21,10 +21,14 @@ const defaultSOPINWeakness = "the SO-PIN given to the node is the publicly known
 // hasDefaultSOPIN reports whether an operator has entered or configured the factory's SO-PIN as that of the
 // device. It sends nothing to the device.
 func (d *Device) hasDefaultSOPIN(ctx context.Context) bool {
-	if d.defaultSOPINEntered.Load() {
-		return true
-	}
-	if d.token.SOPIN == nil {
+	d.checkStoredSOPIN.Do(func() { d.defaultSOPINStored = d.isStoredSOPINDefault(ctx) })
+	return d.defaultSOPINStored || d.defaultSOPINEntered.Load()
+}
+
+// isStoredSOPINDefault reads the configured SO-PIN, and reports whether it is the factory's. It does not read a prompt
+// or a file descriptor, which would disturb the operator or consume the SO-PIN that a ceremony needs.
+func (d *Device) isStoredSOPINDefault(ctx context.Context) bool {
+	if !d.token.SOPINStored || d.token.SOPIN == nil {
 		return false
 	}
 	soPIN, err := d.token.SOPIN(ctx)

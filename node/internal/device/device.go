@@ -63,6 +63,9 @@ type Device struct {
 	soPINRejection atomic.Pointer[hsm.PINError]
 	// defaultSOPINEntered is set if the last SO-PIN that an operator entered was the factory's default.
 	defaultSOPINEntered atomic.Bool
+	// defaultSOPINStored is set if the configured file contains that default. checkStoredSOPIN reads the file once.
+	defaultSOPINStored bool
+	checkStoredSOPIN   sync.Once
 
 	health         atomic.Pointer[Health] // result of the last probe; nil before the first
 	probeLock      wait.Lock              // held by a probe, or to exclude one, as during a change of the DKEK

@@ -6,9 +6,11 @@ import (
 	"strings"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/applet"
+	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
@@ -34,7 +36,7 @@ func TestTheStatusWarnsOfFactoryPINs(t *testing.T) {
 		}})
 		m := f.Members[0]
 		start := func(pin, soPIN hsm.Source) {
-			m.Config.Device = hsm.Token{Device: hsm.RefuseDefaultPINs(open()), PIN: pin, SOPIN: soPIN}
+			m.Config.Device = hsm.Token{Device: hsm.RefuseDefaultPINs(open()), PIN: pin, SOPIN: soPIN, SOPINStored: true}
 			m.Start()
 		}
 		awaitWarning := func(text string, want bool) {
@@ -84,5 +86,21 @@ func TestTheStatusWarnsOfFactoryPINs(t *testing.T) {
 		clustertest.Must(t, device.Close())
 		start(source(nodetest.PIN), source(ownSOPIN))
 		awaitWarning(soPINWarning, false)
+	})
+}
+
+// A source may prompt, or read a file descriptor that can be read only once.
+func TestProbesDoNotConsumeTheSOPIN(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		m := nodetest.Start(t, 1).Members[0]
+		m.Close()
+		m.Config.Device.SOPIN = func(context.Context) (*hsm.Secret, error) {
+			t.Error("the node read the SO-PIN")
+			return nil, errors.New("no SO-PIN")
+		}
+		m.Start()
+		virtualtime.Sleep(5 * time.Minute)
+		clustertest.Must(t, m.Ready())
 	})
 }
