@@ -40,7 +40,7 @@ unreachable, outcome_unknown (with "request_id") and failed. If the code is unap
 "pending" contains the ceremony that is waiting for approvals. Only results are printed
 on stdout.
 
-Help texts and logs cite pages such as docs/tasks/keys.md. The packages install the docs
+Help texts cite pages such as docs/tasks/keys.md. The packages install the docs
 directory in /usr/share/doc/keycustodian or /usr/share/doc/keycustodian-hardware.
 
 Exit codes:

@@ -18,7 +18,7 @@ func (c *Config) Logger(w io.Writer) (*slog.Logger, error) {
 	default:
 		return nil, cli.UsageErrorf("log-level %.40q must be debug, info, warn or error", c.LogLevel)
 	}
-	options := &slog.HandlerOptions{Level: level}
+	options := &slog.HandlerOptions{Level: level, ReplaceAttr: resolveManualPaths}
 	switch c.LogFormat {
 	case "text":
 		return slog.New(slog.NewTextHandler(w, options)), nil
@@ -26,4 +26,15 @@ func (c *Config) Logger(w io.Writer) (*slog.Logger, error) {
 		return slog.New(slog.NewJSONHandler(w, options)), nil
 	}
 	return nil, cli.UsageErrorf("log-format %.40q must be text or json", c.LogFormat)
+}
+
+// resolveManualPaths makes the message and the errors of a log record name the installed pages of the manual.
+func resolveManualPaths(_ []string, attr slog.Attr) slog.Attr {
+	if attr.Key == slog.MessageKey {
+		return slog.String(attr.Key, cli.ResolveManualPaths(attr.Value.String()))
+	}
+	if err, ok := attr.Value.Any().(error); ok {
+		return slog.String(attr.Key, cli.ResolveManualPaths(err.Error()))
+	}
+	return attr
 }
