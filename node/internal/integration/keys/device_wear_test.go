@@ -208,6 +208,7 @@ func TestAKeyThatTheCardRefusesWaitsAnHour(t *testing.T) {
 func TestACardRefusesEveryLogin(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
+	clustertest.SkipUnderRace(t)
 	synctest.Test(t, func(t *testing.T) {
 		f, m, pulled := startWithCard(t)
 		f.Create(m, "k", hsm.ECDSAP256)
@@ -215,9 +216,11 @@ func TestACardRefusesEveryLogin(t *testing.T) {
 		card := watchWear(f.cards[m])
 		card.refuse(insVerify)
 		m.Start()
-		virtualtime.Sleep(30 * time.Minute)
-		if card.refusals.Load() != 4 { // the first precedes the probe's finding that the device is hardware
-			t.Errorf("%d logins, want 4", card.refusals.Load())
+		virtualtime.Sleep(24 * time.Hour)
+		// One login precedes the probe's finding that the device is hardware. Three attempts follow, and then one
+		// after each pause of 1, 2, 4 and 8 hours.
+		if card.refusals.Load() != 8 {
+			t.Errorf("%d logins, want 8", card.refusals.Load())
 		}
 		wantAll(t, f.deviceWarnings(m), "failed to log in")
 		card.repairAndReplug(pulled)
@@ -262,21 +265,31 @@ func TestACardRefusesToBeProvisioned(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
 	clustertest.SkipUnderRace(t)
-	for name, instruction := range map[string]byte{"initialise": insInitialise, "label": insUpdate, "share": insDKEK} {
+	for name, c := range map[string]struct {
+		instruction byte
+		duration    time.Duration
+		attempts    int64 // three at first, and one after each pause
+	}{
+		// The ceremony expires after a day. Simulating that is slow, and all three writes share the same pauses.
+		"initialise": {insInitialise, 23 * time.Hour, 7},
+		"label":      {insUpdate, 65 * time.Minute, 4},
+		"share":      {insDKEK, 65 * time.Minute, 4},
+	} {
 		t.Run(name, func(t *testing.T) {
+			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
 				f, m, pulled := startWithCard(t)
 				m.Close()
 				f.insert(m)
 				card := watchWear(f.cards[m])
-				card.refuse(instruction)
+				card.refuse(c.instruction)
 				m.Start()
 				f.Leader()
-				id := clustertest.OpenProvision(t, m, node.CeremonyOptions{Expires: 2 * time.Hour})
+				id := clustertest.OpenProvision(t, m, node.CeremonyOptions{Expires: 24 * time.Hour})
 				f.Approve(id, 1)
-				virtualtime.Sleep(65 * time.Minute)
-				if n := card.refusals.Load(); n != 4 || card.writes.Load() > 25 {
-					t.Errorf("%d attempts with %d writes, want 3 attempts and another after an hour", n, card.writes.Load())
+				virtualtime.Sleep(c.duration)
+				if n := card.refusals.Load(); n != c.attempts || card.writes.Load() > 25 {
+					t.Errorf("%d attempts with %d writes, want %d attempts", n, card.writes.Load(), c.attempts)
 				}
 				info, err := m.Ceremony(t.Context(), id)
 				clustertest.Must(t, err)
