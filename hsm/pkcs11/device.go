@@ -114,15 +114,20 @@ func isLong(kind byte) bool {
 	return kind == reqGenerate || kind == reqInit || kind == reqReset || kind == reqTrial
 }
 
-// timeout returns the time limit for a kind of request.
-func (d *Device) timeout(kind byte) time.Duration {
-	timeout := d.options.Timeout
+// requestTimeout returns the time limit for a kind of request, given that for an ordinary call into the module.
+func requestTimeout(kind byte, callTimeout time.Duration) time.Duration {
 	switch {
 	case isLong(kind):
-		timeout = max(LongTimeout, timeout)
+		return max(LongTimeout, callTimeout)
 	case kind == reqList || kind == reqInspect: // these make several module calls for each key
-		timeout *= listTimeoutFactor
+		return listTimeoutFactor * callTimeout
 	}
+	return callTimeout
+}
+
+// timeout returns how long to wait for the helper's response to a kind of request.
+func (d *Device) timeout(kind byte) time.Duration {
+	timeout := requestTimeout(kind, d.options.Timeout)
 	if isWatched(kind) {
 		timeout += watchdogMargin
 	}

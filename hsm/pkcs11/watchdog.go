@@ -32,6 +32,7 @@ func isWatched(kind byte) bool { return cryptoHandlers[kind] == nil }
 // executeWatched is like execute, but returns respHung if the module hangs. The request then still holds s.mu and
 // may resume, so the parent must kill the process.
 func (s *service) executeWatched(frame []byte) []byte {
+	kind := frame[0]
 	frame = bytes.Clone(frame) // a request that resumes must not send the token a wiped PIN or key
 	done := make(chan []byte, 1)
 	go func() {
@@ -52,7 +53,7 @@ func (s *service) executeWatched(frame []byte) []byte {
 		}
 		if current := runtime.NumCgoCall(); current != cgoCalls {
 			cgoCalls, lastProgress = current, time.Now()
-		} else if hang, hung := describeHang(time.Since(lastProgress), s.callTimeout()); hung {
+		} else if hang, hung := describeHang(kind, time.Since(lastProgress), s.callTimeout()); hung {
 			return append([]byte{respHung}, hang...)
 		}
 	}
@@ -68,8 +69,8 @@ func (s *service) callTimeout() time.Duration {
 
 // describeHang reports whether the running module calls have exceeded their limit, and if so names them. stalled is
 // the time since the last call began, and timeout is the limit for an ordinary call. The longest limit applies to
-// all of the calls, because a slow one may block the others.
-func describeHang(stalled, timeout time.Duration) (description string, hung bool) {
+// all of the calls, because a slow one may block the others, but never more than that for the kind of request.
+func describeHang(kind byte, stalled, timeout time.Duration) (description string, hung bool) {
 	if stalled < timeout {
 		return "", false
 	}
@@ -82,6 +83,7 @@ func describeHang(stalled, timeout time.Duration) (description string, hung bool
 			limit = max(limit, listTimeoutFactor*timeout)
 		}
 	}
+	limit = min(limit, requestTimeout(kind, timeout))
 	if len(calls) == 0 || stalled < limit {
 		return "", false
 	}

@@ -77,3 +77,12 @@ func TestAModuleThatHangsWhileItIsLoaded(t *testing.T) {
 	_, err := pkcs11.Open(t.Context(), pkcs11.Options{Module: module, Timeout: time.Second})
 	wantHang(t, err, module, "loading the library")
 }
+
+// Opening a token generates test keys, but the request does not have the long limit of a key generation.
+func TestAHangNamesASlowCallInAShortRequest(t *testing.T) {
+	newTokens(t, "token")
+	module := newTrouble(t)
+	module.at(t, "C_GenerateKeyPair", "deadlock")
+	_, err := pkcs11.Open(t.Context(), pkcs11.Options{Module: module.path, Token: "token", Timeout: hangTimeout})
+	wantHang(t, err, module.path, "C_GenerateKeyPair")
+}
