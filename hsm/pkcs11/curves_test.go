@@ -79,11 +79,9 @@ func TestGenericCurvesInSoftHSM(t *testing.T) {
 
 func TestGenericCurveInAYubiHSM(t *testing.T) {
 	l := newYubiHSM(t)
-	if l.device.Capabilities().Supports(hsm.ECDSASecp256k1) {
-		t.Error("the curve is offered without an enrolment")
+	if l.device.Capabilities().Supports(hsm.ECDSAP192) {
+		t.Error("a curve that the device does not have is offered")
 	}
-	l.options.Types = []hsm.KeyType{hsm.ECDSASecp256k1}
-	l.restart()
 	made, blob := l.makes(1, hsm.ECDSASecp256k1)
 	must(t, l.device.Delete(t.Context(), 1))
 	other, _ := l.makes(2, hsm.ECDSASecp256k1)

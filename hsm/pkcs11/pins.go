@@ -79,6 +79,9 @@ func (t *token) classifyPINError(op string, isSO bool, err error) error {
 		return t.fail(op, hsm.ErrPINBlocked, "")
 	case isCode(err, pkcs11.CKR_USER_PIN_NOT_INITIALIZED):
 		return t.fail(op, hsm.ErrNotInitialised, "")
+	case isCode(err, pkcs11.CKR_ARGUMENTS_BAD) && t.traits.blobKind == hsm.BlobYubiHSM:
+		return t.fail(op, hsm.ErrBadPINFormat, "a YubiHSM's PIN must be the authentication key's number, "+
+			"as four hexadecimal digits, followed by a password of 8 to 64 characters")
 	case isCode(err, pkcs11.CKR_PIN_INVALID, pkcs11.CKR_PIN_LEN_RANGE):
 		return t.fail(op, hsm.ErrBadPINFormat, "the token does not accept a PIN of this form: "+err.Error())
 	}

@@ -169,10 +169,11 @@ func (t *token) canGenerate(keyType hsm.KeyType) bool {
 }
 
 // tryCurve reports whether the token can generate and wrap a key on the curve of keyType. It uses temporary
-// session objects, and returns false if the token requires a login to create them.
+// session objects, and returns false if the token requires a login to create them. A YubiHSM has no session objects,
+// so its documented curves are assumed to work.
 func (t *token) tryCurve(keyType hsm.KeyType) (wraps bool) {
-	if t.traits.blobKind != hsm.BlobPKCS11 { // a YubiHSM has no session objects
-		return false
+	if t.traits.blobKind != hsm.BlobPKCS11 {
+		return slices.Contains(yubihsmCurves, keyType)
 	}
 	// The callback returns nil even if the test fails, because an error would discard the session.
 	err := t.withSession("open", readOnly, func(s *session) error {

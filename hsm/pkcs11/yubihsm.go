@@ -26,6 +26,11 @@ type yubiHSM struct {
 	restoredBlobs map[[sha256.Size]byte]bool // hashes of the wrapped keys that were successfully restored
 }
 
+// yubihsmCurves lists the less common curves that Yubico documents for the device.
+var yubihsmCurves = []hsm.KeyType{
+	hsm.ECDSABrainpoolP256r1, hsm.ECDSABrainpoolP384r1, hsm.ECDSABrainpoolP512r1, hsm.ECDSASecp256k1,
+}
+
 func newYubiHSM() *yubiHSM { return &yubiHSM{restoredBlobs: map[[sha256.Size]byte]bool{}} }
 
 func (*yubiHSM) traits() traits {

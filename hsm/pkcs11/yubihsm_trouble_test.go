@@ -177,3 +177,16 @@ func TestBackupOfTheLargestKeyInAYubiHSM(t *testing.T) {
 	must(t, err)
 	y.works(2, made)
 }
+
+func TestAYubiHSMPINWithoutItsKeyNumber(t *testing.T) {
+	y := newYubiHSM(t)
+	wants(t, y.device.Login(t.Context(), text("password")), hsm.ErrBadPINFormat)
+}
+
+// A device without an enrolment may replace one that has one, and must then load its keys.
+func TestAYubiHSMOffersItsCurvesWithoutAnEnrolment(t *testing.T) {
+	y := newYubiHSM(t)
+	for i, keyType := range []hsm.KeyType{hsm.ECDSABrainpoolP256r1, hsm.ECDSABrainpoolP512r1, hsm.ECDSASecp256k1} {
+		y.makes(hsm.Slot(i+1), keyType)
+	}
+}

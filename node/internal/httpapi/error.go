@@ -71,7 +71,7 @@ func errorMappings() []errorMapping {
 			"use the device that belongs to this node. If nothing on the connected device is needed, you can instead " +
 				"erase and provision it with nodectl device replace --node NODE --reason TEXT --wait"},
 		{local.ErrNotHere, api.CodeUnavailable,
-			"the nodes whose devices hold the key do not respond: see nodectl cluster status"},
+			"no node that responds has a device that can use the key: see nodectl cluster status"},
 		{local.ErrForbidden, api.CodeForbidden, hints.Default(api.CodeForbidden)},
 		{replog.ErrRemoved, api.CodeUnavailable, "connect to a current member of the cluster"},
 		{replog.ErrClosed, api.CodeUnavailable, "try again when a node is running"},
