@@ -56,7 +56,7 @@ func TestACardUnderSystemd(t *testing.T) {
 	a.isRepairedByUpgrade()
 	alice.run("nodectl --addr " + a.node.Addr + " key sign www --in alice.person --out signature")
 
-	a.says("nodectl device doctor", "which a node or nodectl is using")
+	a.says("nodectl device doctor", "in use by the node, which reports it as ready")
 	a.run("systemctl stop card-0")
 	a.awaitCard("gone")
 	a.says("! nodectl device doctor", "was not found")

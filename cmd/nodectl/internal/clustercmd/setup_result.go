@@ -77,7 +77,7 @@ func printSetupResult(ctx context.Context, a *cli.App, c *client.Client, p *oper
 		}
 		rows := func(label string, texts []string) {
 			for _, text := range texts {
-				cli.Row(w, label, text)
+				cli.Row(w, label, cli.ResolveManualPaths(text))
 			}
 		}
 		rows("keep", r.Keep)

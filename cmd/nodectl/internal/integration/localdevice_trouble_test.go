@@ -315,7 +315,7 @@ func TestTroubleshooting(t *testing.T) {
 // unlistedTroubles holds the message and the hint of each error that the page leaves to the command's own output.
 var unlistedTroubles = map[string][]string{
 	"A node or another program is using the device": {"device is in use by another process",
-		"a node or another program has the device open: query the node over its socket (nodectl device info), " +
+		"a node or another program has the device open: query the node over its socket (nodectl --addr unix:/run/keycustodian/socket device info), " +
 			"or stop it first (systemctl stop keycustodian)"},
 	"The software device does not exist": {"there is no such device",
 		"correct the URI, or create the device: nodectl device init --device URI"},

@@ -153,6 +153,11 @@ func (l *Local) diagnose(ctx context.Context, tryDefault bool) []Finding {
 	if errors.Is(err, errAbsent) {
 		return []Finding{l.diagnoseAbsent(ctx, err)}
 	}
+	if errors.Is(err, hsm.ErrInUse) {
+		if finding, ok := l.diagnoseThroughNode(ctx); ok {
+			return []Finding{finding}
+		}
+	}
 	if err != nil {
 		return []Finding{l.diagnoseOpenError(err)}
 	}
@@ -170,6 +175,10 @@ func (l *Local) diagnose(ctx context.Context, tryDefault bool) []Finding {
 	}
 	switch {
 	case devicekind.Named(summary.Kind).Module: // a PKCS #11 token, whose PINs diagnoseModule reports on
+		if tryDefault {
+			findings = append(findings, Finding{"default PIN", VerdictUnchecked, "only a card's default PIN is known",
+				"if the token still has its vendor's default PIN, change it with the vendor's tool"})
+		}
 		return append(findings, summary.checkEligibility(token.Capabilities().Types), protectionFinding())
 	case summary.State != string(hsm.Blank):
 		findings = append(findings, summary.CheckPINTries(), summary.CheckSOPINTries(),

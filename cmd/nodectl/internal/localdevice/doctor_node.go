@@ -8,12 +8,17 @@ import (
 	"fmt"
 	"os"
 	"os/exec"
+	"path/filepath"
+	"strings"
 	"syscall"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
+	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/drivers"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
 )
 
 // This file has the parts of "nodectl device doctor" that concern the node that is installed on this machine.
@@ -42,7 +47,34 @@ func (d *doctor) diagnoseInstalledNode(ctx context.Context) []Finding {
 		findings = append(findings, d.host.diagnoseModule(ctx, module)...)
 	}
 	d.local.cfg.Device = uri
+	d.local.cfg.Socket = cmp.Or(values["socket"], filepath.Join(cmp.Or(values["dir"], settings.DefaultDir), "socket"))
 	return append(findings, d.local.diagnose(ctx, false /* tryDefault */)...)
+}
+
+// diagnoseThroughNode queries the configured node about a device that cannot be opened because it is in use. It
+// reports false unless that node responds, and is the one that uses the device.
+func (l *Local) diagnoseThroughNode(ctx context.Context) (finding Finding, ok bool) {
+	node, err := client.New(client.Config{Addresses: []string{"unix:" + l.cfg.Socket}})
+	if err != nil {
+		return Finding{}, false
+	}
+	defer node.Close()
+	device, err := node.DeviceInfo(ctx, api.DeviceQuery{})
+	if err != nil || device.Serial == "" || !strings.Contains(l.cfg.Device, device.Serial) {
+		return Finding{}, false
+	}
+	finding = Finding{"device", VerdictOK,
+		fmt.Sprintf("%s %s is in use by the node, which reports it as %s", device.Kind, device.Serial, device.State), ""}
+	if device.State == "gone" {
+		finding.Verdict = VerdictBroken
+		finding.Fix = "unplug the device and plug it in again; if it is dead, replace it (docs/repair/repair-device.md)"
+	} else if device.State != string(hsm.Ready) {
+		finding.Verdict, finding.Fix = VerdictWarning, "nodectl --addr unix:"+l.cfg.Socket+" cluster diagnose"
+	}
+	if device.Why != "" {
+		finding.What += ": " + device.Why
+	}
+	return finding, true
 }
 
 // readNodeConfig returns the values in the installed node's configuration file, or none if the file does not exist.

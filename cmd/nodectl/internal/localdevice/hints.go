@@ -22,7 +22,7 @@ var deviceHints = []struct {
 	{drivers.ErrNoHardware, "use the build with the hardware drivers: " + hardwareBuildHint},
 	{pcsc.ErrNoService, "start pcscd: systemctl enable --now pcscd.socket; " +
 		"if it is not installed: apt-get install pcscd libccid"},
-	{pcsc.ErrRefused, "allow this user in a polkit rule; for the node's user, install the package " +
+	{pcsc.ErrRefused, "allow this user in a polkit rule; for the node's user, install or reinstall the package " +
 		"keycustodian-hardware, which provides /usr/share/polkit-1/rules.d/60-keycustodian.rules"},
 	{pcsc.ErrNoReader, noReaderHint},
 	{pcsc.ErrSilent, "remove and reinsert the card, then try again; " +
@@ -39,7 +39,8 @@ var deviceHints = []struct {
 	{hsm.ErrWrapsNothing, "for a SmartCard-HSM, use the URI smartcard-hsm:serial=SERIAL " +
 		"(see nodectl device list --local); otherwise use another token"},
 	{hsm.ErrInUse, "a node or another program has the device open: " +
-		"query the node over its socket (nodectl device info), or stop it first (systemctl stop keycustodian)"},
+		"query the node over its socket (nodectl --addr unix:/run/keycustodian/socket device info), " +
+		"or stop it first (systemctl stop keycustodian)"},
 	{hsm.ErrDefaultPIN, "choose another PIN; if the device still has the default, change it first: " +
 		"nodectl device pin change --device URI (with --so for the SO-PIN)"},
 	{hsm.ErrSOPINBlocked, "replace the device: prepare a blank one (docs/repair/repair-device.md), " +
