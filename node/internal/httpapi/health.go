@@ -85,7 +85,8 @@ func (s *Server) freshnessErr(view *fsm.View, maxAge time.Duration) error {
 	// The log must have been up to date with a quorum recently. However short maxAge is, allow at least
 	// QuorumTimeout, which spans several Raft heartbeats.
 	age, hasReplicated := n.ReplicationAge()
-	if !hasReplicated || age > max(maxAge, n.ScaleTimeout(local.QuorumTimeout)) {
+	isIsolated := !hasReplicated && !n.HasQuorum()
+	if isIsolated || age > max(maxAge, n.ScaleTimeout(local.QuorumTimeout)) {
 		return local.ErrStale
 	}
 

@@ -296,7 +296,7 @@ func (s *Server) stateAge(fresh bool) float64 {
 	if fresh {
 		return 0
 	}
-	age, ok := s.node.ReplicationAge()
+	age, ok := s.node.ReportedAge()
 	if !ok {
 		return -1
 	}

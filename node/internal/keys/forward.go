@@ -262,10 +262,9 @@ func (k *Keys) performForwardedKeyOp(ctx context.Context, from *fsm.Member, call
 // newForwardResponse converts the result of a key operation to a response.
 func (k *Keys) newForwardResponse(result OperationResult) ForwardResponse {
 	// result.Age is how far this node's state may be out of date. It counts from the last time a quorum
-	// confirmed the state, which can be ten seconds ago on a healthy node. ReplicationAge counts from
-	// the last time the local log was known to be up to date. Both are upper bounds, so report the
-	// smaller.
-	if age, ok := k.node.ReplicationAge(); ok {
+	// confirmed the state, which can be ten seconds ago on a healthy node. ReportedAge also takes
+	// ordinary replication into account, so report the smaller.
+	if age, ok := k.node.ReportedAge(); ok {
 		result.Age = min(result.Age, age)
 	}
 	return ForwardResponse{Output: result.Output, StateAgeMillis: result.Age.Milliseconds()}

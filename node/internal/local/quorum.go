@@ -20,6 +20,25 @@ func (n *Node) ReplicationAge() (time.Duration, bool) {
 	return n.timeSinceLogEvent(replog.Log.CurrentAsOf)
 }
 
+// ReportedAge returns how old the local state may be, for a response that is not linearisable. It returns false if
+// the node has had no current state since it started, and cannot estimate the age either.
+//
+// The result is normally [Node.ReplicationAge]. It is the more cautious [Node.ViewAge] while the node catches up after
+// a start, and after a failed read barrier on a host program's log, which cannot detect that it is missing entries.
+func (n *Node) ReportedAge() (time.Duration, bool) {
+	age, ok := n.ReplicationAge()
+	_, hosted := n.HostLog()
+	isCatchingUp := !ok && n.HasQuorum()
+	mayLagHost := ok && hosted && n.freshness.barrierErr.Load() != nil
+	if isCatchingUp || mayLagHost {
+		view := n.View()
+		if _, hasState := view.Cluster(); hasState {
+			return max(age, n.ViewAge(view)), true
+		}
+	}
+	return age, ok
+}
+
 // timeSinceLogEvent calls eventTime on the node's replicated log, and returns how long ago the
 // resulting time was. It returns false if the node is in no cluster, or if the time is zero, which
 // means that the event has not occurred.

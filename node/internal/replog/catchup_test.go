@@ -2,9 +2,9 @@ package replog
 
 import (
 	"context"
+	"errors"
 	"io"
 	"math"
-	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -141,9 +141,12 @@ func TestRepeatedSnapshotsDoNotStopAHealthyMember(t *testing.T) {
 			onVirtualTime(t, func(t *testing.T) {
 				c := (&catchUp{takes: time.Second}).start(t)
 				cause(c).Store(true)
-				c.cluster.until(func() bool { return c.member.Stats().SnapshotRestores > 2*maxRejectionsAfterSnapshot })
+				virtualtime.Sleep(time.Minute)
 				cause(c).Store(false)
 				c.awaitCaughtUp()
+				if restores := c.member.Stats().SnapshotRestores; restores != 1 {
+					t.Errorf("the snapshot was restored %d times", restores)
+				}
 			})
 		})
 	}
@@ -153,7 +156,7 @@ func TestGuard08ALogThatFollowsNoSnapshotStopsTheNode(t *testing.T) {
 	t.Parallel()
 	onVirtualTime(t, func(t *testing.T) {
 		c := (&catchUp{takes: time.Second, differs: true}).start(t)
-		if err := c.member.stopped(); !strings.Contains(err.Error(), "log conflicts") || c.member.Stats().SnapshotRestores != maxRejectionsAfterSnapshot {
+		if err := c.member.stopped(); !errors.Is(err, errDiverged) || c.member.Stats().SnapshotRestores != 1 {
 			t.Errorf("after %d snapshots: %v", c.member.Stats().SnapshotRestores, err)
 		}
 	})

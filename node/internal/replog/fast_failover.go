@@ -123,13 +123,14 @@ func (l *Raft) hasElectionStarted(oldLeaderID string, term uint64) bool {
 //     as it remains a candidate, because it still has a leader on record.
 //
 // If this node's own log is too short to win, the cluster may never elect anyone. So when a candidate
-// with a leader on record receives a pre-vote request, it campaigns again, which clears the record.
+// with a leader on record receives a pre-vote request, it sends itself another TimeoutNow request.
+// For a candidate, that only clears the record, which suffices.
 func (l *Raft) campaignIfStuckCandidate(rpc raft.RPC) {
 	if _, isPreVote := rpc.Command.(*raft.RequestPreVoteRequest); !isPreVote {
 		return
 	}
 	if _, leaderID := l.raft.LeaderWithID(); leaderID != "" && l.raft.State() == raft.Candidate {
-		l.config.Logger.Info("restarting the election to clear this node's stale record of a leader",
+		l.config.Logger.Info("clearing this candidate's stale record of a leader",
 			"leader", string(leaderID))
 		l.campaign(context.Background())
 	}

@@ -221,6 +221,7 @@ func TestGuard08ALogThatDiffersFromItsSnapshotIsDropped(t *testing.T) {
 		"ends before":              {map[uint64]uint64{1: 1, 2: 1}, nil, 5, false},
 		"leftovers, then the tail": {map[uint64]uint64{1: 1, 2: 1, 6: 2, 7: 2}, []uint64{6, 7}, 7, false},
 		"tail only":                {map[uint64]uint64{6: 2, 7: 2}, []uint64{6, 7}, 7, false},
+		"tail of a diverged log":   {map[uint64]uint64{6: 1, 7: 1}, nil, 5, false},
 		"gap after the snapshot":   {map[uint64]uint64{8: 2, 9: 2}, nil, 0, true},
 		"gap in the tail":          {map[uint64]uint64{5: 2, 6: 2, 8: 2}, nil, 0, true},
 		"empty":                    {nil, nil, 5, false},

@@ -25,6 +25,8 @@ func newHeartbeatGuard(inner raft.Transport) *heartbeatGuard {
 		toMainLoop: make(chan raft.RPC),
 		heartbeats: make(chan raft.RPC),
 		closed:     make(chan struct{}),
+
+		handleRequest: func(request raft.RPC, deliver func(raft.RPC)) { deliver(request) },
 	}
 }
 
@@ -77,6 +79,9 @@ type heartbeatGuard struct {
 	startOnce       sync.Once
 	closeOnce       sync.Once
 	closed          chan struct{} // closed by stop
+
+	// handleRequest is called for each request other than a heartbeat, while the main loop is handling none.
+	handleRequest func(request raft.RPC, deliver func(raft.RPC))
 }
 
 // Attach implements [host.RaftTransport]. It lets the guard read the server's term and role. Until
@@ -131,7 +136,7 @@ func (g *heartbeatGuard) run(requests <-chan raft.RPC) {
 			if heartbeat := impliedHeartbeat(request); heartbeat != nil && !g.isFollowerInTerm(heartbeat.Term) {
 				g.deliver(raft.RPC{Command: heartbeat, RespChan: make(chan raft.RPCResponse, 1)})
 			}
-			g.deliver(request)
+			g.handleRequest(request, g.deliver)
 		}
 	}
 }

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"time"
 
+	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
 )
 
@@ -19,24 +20,37 @@ func NewHostRaft(config *raft.Config, machine raft.FSM, logs raft.LogStore, stab
 	}
 	adjusted := *config
 	adjusted.CommitTimeout = min(config.CommitTimeout, maxHostCommitTimeout)
-	guard := newHeartbeatGuard(unpipelinedTransport{transport})
+	guarded := newGuardedRaft(logs, unpipelinedTransport{transport}, func(r *raft.Raft, cause error) {
+		hostLogger(config).Error("shutting down Raft", "error", cause)
+		go r.Shutdown().Error() // closes the transport once Raft's goroutines, which may include this one, have exited
+	})
 	votes := &orderedVoteStore{StableStore: stable}
-	r, err := raft.NewRaft(&adjusted, machine, logs, votes, snapshots, guard.withFeaturesOf(transport))
+	r, err := raft.NewRaft(&adjusted, machine, guarded.logs, votes, snapshots, guarded.transport.withFeaturesOf(transport))
 	if err != nil {
 		return nil, err
 	}
-	guard.Attach(r)
+	guarded.attach(r)
 
 	// A Raft that shuts itself down does not close its transport, and the host cannot reach the guard to close it.
 	// Raft calls an observer's filter for every event, so the filter can serve as a callback.
 	stopGuard := func(o *raft.Observation) bool {
 		if o.Data == raft.Shutdown {
-			guard.stop()
+			guarded.transport.stop()
 		}
 		return false // discard the observation
 	}
 	r.RegisterObserver(raft.NewObserver(nil /* channel */, false /* blocking */, stopGuard))
 	return r, nil
+}
+
+// hostLogger returns the logger that Raft uses with config.
+func hostLogger(config *raft.Config) hclog.Logger {
+	if config.Logger != nil {
+		return config.Logger
+	}
+	return hclog.New(&hclog.LoggerOptions{
+		Name: "raft", Level: hclog.LevelFromString(config.LogLevel), Output: config.LogOutput,
+	})
 }
 
 // An unpipelinedTransport makes Raft send one request at a time to each follower, as MaxRPCsInFlight: 1 does.

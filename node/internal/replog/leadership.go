@@ -210,6 +210,7 @@ func (l *Raft) monitorLoop(events <-chan raft.Observation) {
 			tick = wait.AfterAligned(AppliedIndexSyncInterval)
 			// Send the held requests, because Raft detects a broken connection only by using it.
 			l.tracker.idleThrottle.sendHeld.Broadcast()
+			l.recordLeaderProgress()
 			if err := l.appliedFile.Sync(); err != nil {
 				l.config.Logger.Error("failed to save the last applied log index, will retry", "error", err)
 			}

@@ -94,8 +94,9 @@ type Log interface {
 	LastContact() time.Time
 
 	// CurrentAsOf returns the time up to which the local state can be considered current. It is the
-	// same as LastContact, except that it stops advancing while DiskErr reports that this member
-	// cannot store what the leader sends.
+	// same as LastContact, except that it stops advancing while this member is missing committed entries. A host
+	// program's log cannot detect that. The result is the zero time if the state has not been current since the
+	// log was opened.
 	CurrentAsOf() time.Time
 
 	// DiskErr returns an error that wraps [ErrDisk] if a disk failure currently prevents this member

@@ -323,6 +323,8 @@ func (l *Raft) transferLeadershipTo(ctx context.Context, server raft.Server, ter
 	return nil
 }
 
+var errTransferStuck = errors.New("node: a leadership transfer is stuck, and blocks all changes: restart this node")
+
 // A transferGuard works around a bug in hashicorp/raft. Raft refuses writes while a leadership
 // transfer is in progress. After two transfers to a peer that hangs, the transfer can remain in
 // progress indefinitely, so that the leader refuses every write.

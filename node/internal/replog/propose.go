@@ -149,7 +149,7 @@ func (l *Raft) handleAppendError(err error) error {
 	case errors.Is(err, raft.ErrLeadershipTransferInProgress):
 		stuck := l.transferGuard.recordRefusal(time.Now(), l.config.HeartbeatTimeout)
 		if stuck {
-			l.fail(fmt.Errorf("node: a leadership transfer is stuck, and blocks all changes: restart this node"))
+			l.fail(errTransferStuck)
 		}
 		return WrapNotAppended(err)
 	}

@@ -11,6 +11,7 @@ import (
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
 
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
@@ -22,13 +23,15 @@ import (
 //
 // The layers of the transport, from the library down to the network, are:
 //
-//   - [GuardHeartbeats], which prevents incoming heartbeats from racing with Raft's main loop;
+//   - a [heartbeatGuard], which prevents incoming heartbeats from racing with Raft's main loop, and passes
+//     the other requests through a [followerGuard];
 //   - a [trackingTransport] (the tracker), which records what other members have acknowledged;
 //   - a [restoreGuard], which isolates a node that was restored from a backup;
 //   - [RaftConfig.Transport].
 //
 // The layers of the log store, from the library down to the disk, are:
 //
+//   - a [configurationLog], which stops a leader that cannot store a configuration;
 //   - a [notifyingLog], which notifies the tracker that there are new entries to send;
 //   - a [snapshotAlignedLog], which makes the log continue from the end of a restored snapshot;
 //   - a [tailRepairLog], which rewrites the last entries if Raft deleted them and then failed to
@@ -40,13 +43,14 @@ type Raft struct {
 	config          RaftConfig
 	raft            *raft.Raft
 	stores          *raftStores
-	tracker         *trackingTransport // observes the traffic to and from other members
-	restoreGuard    *restoreGuard      // isolates a log that was restored from a backup
-	receiver        *snapshotReceiver  // supervises snapshots that a leader sends to this node
-	fsm             *fsmAdapter        // applies committed entries to config.Machine
-	appliedFile     *AppliedIndexFile  // persists the applied index, to detect a rollback of the stores
-	lastIndexAtOpen uint64             // the last index in the log or its snapshot when it was opened
-	transferGuard   transferGuard      // limits leadership transfers to one in each term
+	tracker         *trackingTransport  // observes the traffic to and from other members
+	restoreGuard    *restoreGuard       // isolates a log that was restored from a backup
+	receiver        *snapshotReceiver   // supervises snapshots that a leader sends to this node
+	fsm             *fsmAdapter         // applies committed entries to config.Machine
+	appliedFile     *AppliedIndexFile   // persists the applied index, to detect a rollback of the stores
+	lastIndexAtOpen uint64              // the last index in the log or its snapshot when it was opened
+	transferGuard   transferGuard       // limits leadership transfers to one in each term
+	progress        replicationProgress // when this member last had all committed entries
 
 	batcher    commandBatcher[raft.ApplyFuture] // groups concurrent commands
 	futureGate wait.Gate                        // lets Close wait briefly for each pending [raft.Future]
@@ -126,7 +130,7 @@ func OpenRaft(config RaftConfig) (_ *Raft, err error) {
 	if err := l.startRaft(logger, alignedLog, leaderNotify); err != nil {
 		return nil, fmt.Errorf("node: open log: %w", err)
 	}
-	l.startLoops(alignedLog, leaderNotify)
+	l.startLoops(leaderNotify)
 	return l, nil
 }
 
@@ -174,7 +178,7 @@ func (l *Raft) initComponents(alignedLog *snapshotAlignedLog) {
 		alignLog:    alignedLog.alignWithSnapshot,
 		fail:        l.fail,
 	}
-	l.receiver = &snapshotReceiver{stop: l.stopLoops, monitored: l.stores.monitored, fail: l.fail}
+	l.receiver = &snapshotReceiver{stop: l.stopLoops}
 
 	l.initTracker()
 	// Before each compaction, the log store calls this hook for the first index that it must retain
@@ -207,8 +211,14 @@ func (l *Raft) initTracker() {
 // startRaft starts the library, which restores the newest snapshot, and sets l.raft.
 func (l *Raft) startRaft(logger hclog.Logger, alignedLog *snapshotAlignedLog, leaderNotify chan<- bool) error {
 	conf := l.config.hashicorpConfig(logger, leaderNotify)
-	logStore := notifyingLog{alignedLog, &l.tracker.idleThrottle}
-	guarded := GuardHeartbeats(l.tracker) // closed by Raft's shutdown
+	stop := func(_ *raft.Raft, cause error) {
+		if errors.Is(cause, errDiverged) {
+			cause = fmt.Errorf("node: %w; "+hints.Rejoin, cause)
+		}
+		l.fail(cause)
+	}
+	guarded := newGuardedRaft(notifyingLog{alignedLog, &l.tracker.idleThrottle}, l.tracker, stop)
+	transport := guarded.transport.withFeaturesOf(l.tracker) // closed by Raft's shutdown
 
 	// NewRaft writes the current term. If that fails, the [voteStore] stops the log and terminates the
 	// calling goroutine, so NewRaft needs a goroutine of its own.
@@ -216,7 +226,7 @@ func (l *Raft) startRaft(logger hclog.Logger, alignedLog *snapshotAlignedLog, le
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
-		l.raft, err = raft.NewRaft(conf, l.fsm, logStore, l.stores.stable, l.stores.snapshots, guarded)
+		l.raft, err = raft.NewRaft(conf, l.fsm, guarded.logs, l.stores.stable, l.stores.snapshots, transport)
 	}()
 	<-done
 	if l.raft == nil && err == nil {
@@ -229,23 +239,23 @@ func (l *Raft) startRaft(logger hclog.Logger, alignedLog *snapshotAlignedLog, le
 		}
 		return err
 	}
-	guarded.Attach(l.raft) // the heartbeat guard needs to read Raft's term and role
+	guarded.attach(l.raft)
 	return nil
 }
 
 // startLoops starts the background goroutines. Closing l.stopLoops stops them.
-func (l *Raft) startLoops(alignedLog *snapshotAlignedLog, leaderNotify <-chan bool) {
+func (l *Raft) startLoops(leaderNotify <-chan bool) {
 	// rewrite inspects or changes each incoming request, other than a heartbeat, before Raft gets it.
 	rewrite := func(rpc raft.RPC) raft.RPC {
 		// Record the size of an incoming snapshot, for the check of the disk space.
 		l.stores.snapshots.recordIncoming(rpc)
+		// Record the leader's commit index, from which CurrentAsOf is derived.
+		l.recordRequest(rpc)
 		// A candidate that still has a leader on record rejects every pre-vote, which can block all
-		// elections. If this node is in that state, start a new election, which clears the record.
+		// elections. If this node is in that state, clear the record.
 		l.campaignIfStuckCandidate(rpc)
 		// Track the transfer of a snapshot, and abort it if it stalls.
-		rpc = l.receiver.intercept(rpc)
-		// Prevent Raft from applying uncommitted entries, and from rejecting those that follow a snapshot.
-		return alignedLog.correctAppendEntries(rpc)
+		return l.receiver.intercept(rpc)
 	}
 	// Pass incoming requests to Raft. The restore guard and CheckMember see each one before rewrite.
 	l.loops.Go(func() {

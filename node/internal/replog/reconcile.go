@@ -50,12 +50,21 @@ func reconcileLogWithSnapshot(
 	if err != nil {
 		return 0, "", err
 	}
+	conflicts := found && entry.Term != snapshot.Term
+	if !found {
+		// A running node deletes only the part of a diverged log that a snapshot includes. The rest may
+		// contain a configuration that was never committed.
+		if entry, found, err = readEntry(log, snapshot.Index+1); err != nil {
+			return 0, "", err
+		}
+		conflicts, found = found && entry.Term < snapshot.Term, false
+	}
 	switch {
-	case found && entry.Term != snapshot.Term:
+	case conflicts:
 		if err := log.DeleteRange(first, last); err != nil {
 			return 0, "", fmt.Errorf("node: drop a log that differs from its snapshot: %w", err)
 		}
-		dropped = fmt.Sprintf("entries %d to %d: entry %d has term %d in the log, but term %d in the snapshot",
+		dropped = fmt.Sprintf("entries %d to %d: entry %d has term %d in the log, but the snapshot ends with term %d",
 			first, last, entry.Index, entry.Term, snapshot.Term)
 		return snapshot.Index, dropped, nil
 	case !found && first <= snapshot.Index:

@@ -1,10 +1,6 @@
 package replog
 
-import (
-	"sync/atomic"
-
-	"github.com/hashicorp/raft"
-)
+import "sync/atomic"
 
 // A snapshotAlignedLog is a [raft.LogStore] that continues seamlessly from the most recently restored
 // snapshot. To restore a snapshot here means to load it into the state machine, at startup or when
@@ -13,15 +9,12 @@ import (
 // When a member takes a snapshot itself, the snapshot's last entry is also in its log. That need not
 // be so for a snapshot that the leader sent or that a recovery created: the log may end before that
 // entry, begin after it, or have a conflicting entry at its index. In several places, Raft
-// nevertheless consults only the log. This type works around the consequences.
+// nevertheless consults only the log. This type and the [followerGuard] work around the consequences.
 type snapshotAlignedLog struct {
 	*tailRepairLog // the next layer of the log store, which provides discardPrefix
 
-	boundary atomic.Pointer[snapshotBoundary] // nil until a snapshot has been restored
+	restoredIndex atomic.Uint64 // the last index of the restored snapshot, or 0 if there is none
 }
-
-// A snapshotBoundary identifies the last entry that a snapshot includes.
-type snapshotBoundary struct{ index, term uint64 }
 
 // alignWithSnapshot records that a snapshot ending at the given index and term has been restored.
 //
@@ -37,7 +30,7 @@ func (s *snapshotAlignedLog) alignWithSnapshot(index, term uint64) error {
 	if !found || entry.Term != term {
 		s.discardPrefix(index)
 	}
-	s.boundary.Store(&snapshotBoundary{index, term})
+	s.restoredIndex.Store(index)
 	return nil
 }
 
@@ -52,34 +45,5 @@ func (s *snapshotAlignedLog) LastIndex() (uint64, error) {
 	if err != nil {
 		return last, err
 	}
-	if end := s.boundary.Load(); end != nil {
-		last = max(last, end.index)
-	}
-	return last, nil
-}
-
-// correctAppendEntries adjusts an incoming AppendEntries request to work around two faults in the way
-// Raft handles it. Other requests are returned unchanged.
-func (s *snapshotAlignedLog) correctAppendEntries(rpc raft.RPC) raft.RPC {
-	request, ok := rpc.Command.(*raft.AppendEntriesRequest)
-	if !ok {
-		return rpc
-	}
-	corrected := *request // with an in-memory transport, the sender shares the original
-
-	// Raft adopts the leader's commit index up to the end of its own log, even if the request shows
-	// only that a shorter prefix of the two logs matches. It could then apply a local entry that was
-	// never committed. So limit the commit index to the index at which the request ends.
-	corrected.LeaderCommitIndex = committedMatchIndex(request)
-
-	// Raft checks the entry that precedes the new ones against its log. If that entry is the last one
-	// in the snapshot, the log may not have it or may have had a conflicting entry there. Raft would
-	// reject the request, and the leader would send the snapshot again and again. So compare the entry
-	// with the snapshot here. If they match, set the previous index to 0, which makes Raft skip its check.
-	if end := s.boundary.Load(); end != nil && request.PrevLogEntry == end.index && request.PrevLogTerm == end.term {
-		corrected.PrevLogEntry, corrected.PrevLogTerm = 0, 0
-	}
-
-	rpc.Command = &corrected
-	return rpc
+	return max(last, s.restoredIndex.Load()), nil
 }

@@ -8,6 +8,8 @@ import (
 	"testing/synctest"
 
 	"github.com/hashicorp/raft"
+
+	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
 // snapshotOnly returns stores whose log begins with a snapshot that ends at this entry. A recovery
@@ -100,7 +102,7 @@ func TestASnapshotThatDoesNotVerifyCostsNoLog(t *testing.T) {
 	for i := uint64(1); i <= 50; i++ {
 		log.StoreLog(&raft.Log{Index: i, Term: 1, Type: raft.LogCommand})
 	}
-	seam := &snapshotAlignedLog{tailRepairLog: &tailRepairLog{LogStore: log}}
+	seam := &snapshotAlignedLog{tailRepairLog: &tailRepairLog{lock: wait.NewLock(), LogStore: log}}
 	m := &fsmAdapter{selfID: "a", machine: badMachine{}, appliedFile: &AppliedIndexFile{}, alignLog: seam.alignWithSnapshot, fail: func(error) {}}
 	store := &snapshotStore{SnapshotStore: raft.NewInmemSnapshotStore()}
 	_, addresses := raft.NewInmemTransport("")
@@ -117,7 +119,7 @@ func TestASnapshotThatDoesNotVerifyCostsNoLog(t *testing.T) {
 	if m.Restore(content) == nil {
 		t.Fatal("restored")
 	}
-	if last, _ := log.LastIndex(); last != 50 || seam.boundary.Load() != nil {
+	if last, _ := log.LastIndex(); last != 50 || seam.restoredIndex.Load() != 0 {
 		t.Error("the log was dropped, or goes on from a snapshot that was not restored")
 	}
 }
@@ -127,8 +129,8 @@ func TestALogDoesNotEndBeforeItsSnapshot(t *testing.T) {
 	if err := log.StoreLog(&raft.Log{Index: 4, Term: 1}); err != nil {
 		t.Fatal(err)
 	}
-	seam := &snapshotAlignedLog{tailRepairLog: &tailRepairLog{LogStore: log}}
-	seam.boundary.Store(&snapshotBoundary{index: 5, term: 1})
+	seam := &snapshotAlignedLog{tailRepairLog: &tailRepairLog{lock: wait.NewLock(), LogStore: log}}
+	seam.restoredIndex.Store(5)
 	if last, err := seam.LastIndex(); err != nil || last != 5 {
 		t.Errorf("the log ends at %d, want 5: %v", last, err)
 	}

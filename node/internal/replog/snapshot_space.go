@@ -4,7 +4,6 @@ import (
 	"fmt"
 	"io"
 	"sync/atomic"
-	"time"
 
 	"github.com/hashicorp/raft"
 
@@ -32,11 +31,10 @@ type snapshotSpaceGuard struct {
 	writeFailed        *wait.Signal                                // if not nil, fires when a snapshot fails
 }
 
-// A snapshotFailure describes a series of consecutive failures to write the same kind of snapshot.
+// A snapshotFailure describes a failure to write a snapshot.
 type snapshotFailure struct {
-	since         time.Time // when the first of them occurred
-	err           error     // the most recent error
-	incomingIndex uint64    // the last index of an incoming snapshot, or notIncoming
+	err           error
+	incomingIndex uint64 // the last index of an incoming snapshot, or notIncoming
 }
 
 // notIncoming is the incomingIndex of a snapshot of this member's own state. Log indexes start at 1.
@@ -53,15 +51,7 @@ func (g *snapshotSpaceGuard) recordIncoming(rpc raft.RPC) {
 // storeFailure records that a snapshot could not be written, and fires g.writeFailed. incomingIndex is
 // the last index of an incoming snapshot, or notIncoming.
 func (g *snapshotSpaceGuard) storeFailure(err error, incomingIndex uint64) {
-	since := time.Now()
-	if previous := g.failure.Load(); previous != nil {
-		wasIncoming := previous.incomingIndex != notIncoming
-		isIncoming := incomingIndex != notIncoming
-		if wasIncoming == isIncoming {
-			since = previous.since // the same series of failures continues
-		}
-	}
-	g.failure.Store(&snapshotFailure{since: since, err: err, incomingIndex: incomingIndex})
+	g.failure.Store(&snapshotFailure{err: err, incomingIndex: incomingIndex})
 	if g.writeFailed != nil {
 		g.writeFailed.Broadcast()
 	}

@@ -4,7 +4,6 @@ import (
 	"errors"
 	"fmt"
 	"sync/atomic"
-	"time"
 
 	"github.com/hashicorp/raft"
 	bbolterrors "go.etcd.io/bbolt/errors"
@@ -18,10 +17,9 @@ import (
 // Raft's current term also matches ErrDisk, but stops the log permanently.
 var ErrDisk = errors.New("the log cannot be written on this node's disk")
 
-// A diskFailure describes a series of consecutive failed writes to the log.
+// A diskFailure describes a failed write to the log.
 type diskFailure struct {
-	since time.Time // when the first of them failed
-	err   error     // the most recent error, wrapped in ErrDisk
+	err error // wrapped in ErrDisk
 }
 
 // A monitoredLog is a [raft.LogStore] that records whether the last write failed.
@@ -70,9 +68,7 @@ func (m *monitoredLog) recordResult(err error) error {
 		return nil
 	}
 
-	since := time.Now()
 	if previous := m.failure.Load(); previous != nil {
-		since = previous.since
 		if errors.Is(err, bbolterrors.ErrInvalidMapping) && m.fail != nil {
 			// bbolt does not try to map its file again, so only a restart can help. Report the
 			// previous error, which explains why the mapping failed.
@@ -80,7 +76,7 @@ func (m *monitoredLog) recordResult(err error) error {
 			return err
 		}
 	}
-	m.failure.Store(&diskFailure{since: since, err: fmt.Errorf("%w: %w", ErrDisk, err)})
+	m.failure.Store(&diskFailure{err: fmt.Errorf("%w: %w", ErrDisk, err)})
 	m.writeFailed.Broadcast()
 	return err
 }
@@ -95,19 +91,4 @@ func (l *Raft) DiskErr() error {
 		return failure.err
 	}
 	return nil
-}
-
-// CurrentAsOf implements [Log]. It returns the last time at which this member's state can be assumed
-// to have been up to date. That is normally [Raft.LastContact], when the member last had evidence of a
-// working quorum. But a member that cannot write still receives the leader's heartbeats while
-// its state falls behind. So if writes began to fail earlier, the result is that time.
-func (l *Raft) CurrentAsOf() time.Time {
-	asOf := l.LastContact()
-	if failure := l.stores.monitored.failure.Load(); failure != nil && failure.since.Before(asOf) {
-		asOf = failure.since
-	}
-	if failure := l.incomingSnapshotFailure(); failure != nil && failure.since.Before(asOf) {
-		asOf = failure.since
-	}
-	return asOf
 }

@@ -7,6 +7,8 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+
+	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
 // watchedDeletes calls a function before each deletion.
@@ -26,7 +28,7 @@ func TestEntriesAreStoredDuringACompaction(t *testing.T) {
 	for index := uint64(1); index <= entries; index++ {
 		store.StoreLog(&raft.Log{Index: index})
 	}
-	log, stored, between := &tailRepairLog{raftLastIndex: entries}, make(chan error, 1), false
+	log, stored, between := &tailRepairLog{lock: wait.NewLock(), raftLastIndex: entries}, make(chan error, 1), false
 	var begin sync.Once
 	log.LogStore = watchedDeletes{store, func() {
 		begin.Do(func() { go func() { stored <- log.StoreLog(&raft.Log{Index: entries + 1}) }() })
@@ -39,5 +41,14 @@ func TestEntriesAreStoredDuringACompaction(t *testing.T) {
 	}
 	if first, _ := store.FirstIndex(); !between || first != entries-6 {
 		t.Errorf("stored before the end: %v; the log begins at %d", between, first)
+	}
+}
+
+// After a snapshot has replaced the whole log, Raft compacts from index 0.
+func TestAnEmptyLogIsNotCompacted(t *testing.T) {
+	log := &tailRepairLog{lock: wait.NewLock(), raftLastIndex: 1_000_000}
+	log.LogStore = watchedDeletes{raft.NewInmemStore(), func() { t.Fatal("a deletion reached the disk") }}
+	if err := log.DeleteRange(0, 990_000); err != nil {
+		t.Fatal(err)
 	}
 }

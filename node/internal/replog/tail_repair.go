@@ -2,12 +2,12 @@ package replog
 
 import (
 	"fmt"
-	"runtime"
 	"slices"
-	"sync"
 	"sync/atomic"
 
 	"github.com/hashicorp/raft"
+
+	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
 // A tailRepairLog is a [raft.LogStore] whose content matches Raft's view of the log even after a
@@ -40,9 +40,9 @@ type tailRepairLog struct {
 	// stops retaining entries for members that are too slow or do not respond.
 	firstNeededIndex func() uint64
 
-	// mu is held while the store is modified, and guards the fields below. The atomic fields may be
+	// lock is held while the store is modified, and guards the fields below. The atomic fields may be
 	// read without it.
-	mu                 sync.Mutex
+	lock               wait.Lock
 	raftLastIndex      uint64        // index of the last entry in the log, as far as Raft knows
 	truncated          []*raft.Log   // deleted entries that Raft still counts as present, in order
 	hasTruncated       atomic.Bool   // whether truncated is non-empty
@@ -56,7 +56,9 @@ func newTailRepairLog(stores *raftStores) (*tailRepairLog, error) {
 	if err != nil {
 		return nil, fmt.Errorf("node: read log: %w", err)
 	}
-	return &tailRepairLog{LogStore: stores.log, monitored: stores.monitored, raftLastIndex: lastIndex}, nil
+	return &tailRepairLog{
+		LogStore: stores.log, monitored: stores.monitored, lock: wait.NewLock(), raftLastIndex: lastIndex,
+	}, nil
 }
 
 // GetLog implements [raft.LogStore]. If index is at or after the first truncated entry, GetLog first
@@ -75,8 +77,8 @@ func (t *tailRepairLog) GetLog(index uint64, entry *raft.Log) error {
 
 // undoTruncation writes the truncated entries back to the store, unless index precedes all of them.
 func (t *tailRepairLog) undoTruncation(index uint64) error {
-	t.mu.Lock()
-	defer t.mu.Unlock()
+	t.lock <- struct{}{}
+	defer t.lock.Release()
 	if len(t.truncated) == 0 || index < t.truncated[0].Index {
 		return nil
 	}
@@ -91,8 +93,8 @@ func (t *tailRepairLog) StoreLog(entry *raft.Log) error { return t.StoreLogs([]*
 
 // StoreLogs implements [raft.LogStore].
 func (t *tailRepairLog) StoreLogs(entries []*raft.Log) error {
-	t.mu.Lock()
-	defer t.mu.Unlock()
+	t.lock <- struct{}{}
+	defer t.lock.Release()
 	tail := entries
 	if len(t.truncated) > 0 && t.truncated[0].Index < entries[0].Index {
 		// Raft is appending after entries that it does not know to be truncated. Write those back
@@ -100,11 +102,16 @@ func (t *tailRepairLog) StoreLogs(entries []*raft.Log) error {
 		gapSize := min(entries[0].Index-t.truncated[0].Index, uint64(len(t.truncated)))
 		tail = slices.Concat(t.truncated[:gapSize], entries)
 	}
-	return t.writeTailLocked(tail)
+	err := t.writeTailLocked(tail)
+	if err != nil && slices.ContainsFunc(t.truncated, isConfiguration) && t.monitored.fail != nil {
+		// Raft has dropped the truncated configuration, and would not adopt it again if the entry is written back.
+		t.monitored.fail(fmt.Errorf("%w: replace a change of the members: %w", ErrDisk, err))
+	}
+	return err
 }
 
 // writeTailLocked writes entries so that they form the end of the log. If it succeeds, the store
-// matches Raft's view again, and t.truncated is cleared. The caller must hold t.mu.
+// matches Raft's view again, and t.truncated is cleared. The caller must hold t.lock.
 func (t *tailRepairLog) writeTailLocked(entries []*raft.Log) error {
 	if err := t.deleteDiscardedLocked(); err != nil {
 		return t.monitored.recordResult(err)
@@ -128,7 +135,7 @@ func (t *tailRepairLog) writeTailLocked(entries []*raft.Log) error {
 	return nil
 }
 
-// deleteFromLocked deletes any entries at or after index first. The caller must hold t.mu.
+// deleteFromLocked deletes any entries at or after index first. The caller must hold t.lock.
 func (t *tailRepairLog) deleteFromLocked(first uint64) error {
 	last, err := t.LogStore.LastIndex()
 	if err != nil {
@@ -140,7 +147,7 @@ func (t *tailRepairLog) deleteFromLocked(first uint64) error {
 	return t.LogStore.DeleteRange(first, last)
 }
 
-// setTruncatedLocked sets t.truncated and updates t.hasTruncated. The caller must hold t.mu.
+// setTruncatedLocked sets t.truncated and updates t.hasTruncated. The caller must hold t.lock.
 func (t *tailRepairLog) setTruncatedLocked(entries []*raft.Log) {
 	t.truncated = entries
 	t.hasTruncated.Store(len(entries) > 0)
@@ -157,8 +164,8 @@ func (t *tailRepairLog) DeleteRange(first, last uint64) error {
 		}
 	}
 
-	t.mu.Lock()
-	defer t.mu.Unlock()
+	t.lock <- struct{}{}
+	defer t.lock.Release()
 	if last >= t.raftLastIndex { // the range reaches the end of the log
 		return t.truncateLocked(first, last)
 	}
@@ -166,7 +173,7 @@ func (t *tailRepairLog) DeleteRange(first, last uint64) error {
 }
 
 // truncateLocked deletes the entries from first to last at the end of the log. It saves them in
-// t.truncated, in case they have to be written back. The caller must hold t.mu.
+// t.truncated, in case they have to be written back. The caller must hold t.lock.
 func (t *tailRepairLog) truncateLocked(first, last uint64) error {
 	var saved []*raft.Log
 	for index := first; index <= last; index++ {
@@ -192,8 +199,11 @@ func (t *tailRepairLog) truncateLocked(first, last uint64) error {
 const compactBatchSize = 512
 
 // compactLocked deletes the entries from first to last at the start of the log, except for those that
-// another member still needs. The caller must hold t.mu, which is released between batches.
+// another member still needs. The caller must hold t.lock, which is released between batches.
 func (t *tailRepairLog) compactLocked(first, last uint64) error {
+	if first == 0 {
+		return nil // the log is empty, and each batch would still cost a sync
+	}
 	if t.firstNeededIndex != nil {
 		last = min(last, t.firstNeededIndex()-1)
 		if last < first {
@@ -205,9 +215,8 @@ func (t *tailRepairLog) compactLocked(first, last uint64) error {
 			return err
 		}
 		// Give a waiting writer the chance to acquire the lock.
-		t.mu.Unlock()
-		runtime.Gosched()
-		t.mu.Lock()
+		t.lock.Release()
+		t.lock <- struct{}{}
 	}
 	return t.LogStore.DeleteRange(first, last)
 }
@@ -218,8 +227,8 @@ func (t *tailRepairLog) compactLocked(first, last uint64) error {
 // If the deletion fails, each subsequent write retries it first. No entry is written until the deletion
 // has succeeded, because the new entries would appear to follow on from the obsolete ones.
 func (t *tailRepairLog) discardPrefix(index uint64) {
-	t.mu.Lock()
-	defer t.mu.Unlock()
+	t.lock <- struct{}{}
+	defer t.lock.Release()
 	for len(t.truncated) > 0 && t.truncated[0].Index <= index {
 		t.setTruncatedLocked(t.truncated[1:])
 	}
@@ -228,7 +237,7 @@ func (t *tailRepairLog) discardPrefix(index uint64) {
 }
 
 // deleteDiscardedLocked deletes the entries that discardPrefix has marked as obsolete, if there are
-// any. The caller must hold t.mu.
+// any. The caller must hold t.lock.
 func (t *tailRepairLog) deleteDiscardedLocked() error {
 	through := t.discardThrough.Load()
 	if through == 0 {

@@ -10,6 +10,8 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+
+	"github.com/keycustodian/keycustodian/node/internal/wait"
 	bbolterrors "go.etcd.io/bbolt/errors"
 )
 
@@ -202,7 +204,7 @@ func TestALogHasNothingThatRaftDoesNotKnowOf(t *testing.T) {
 		return all
 	}
 	disk := &failingDisk{InmemStore: raft.NewInmemStore(), does: true}
-	log := &tailRepairLog{LogStore: disk, monitored: &monitoredLog{}}
+	log := &tailRepairLog{lock: wait.NewLock(), LogStore: disk, monitored: &monitoredLog{}}
 	must := func(err error) {
 		t.Helper()
 		if err != nil {
@@ -267,7 +269,7 @@ func TestAStoreThatGaveUpIsNoticedBeforeAWrite(t *testing.T) {
 	} {
 		var stopped error
 		disk := &monitoredLog{LogStore: raft.NewInmemStore(), fail: func(err error) { stopped = err }}
-		log := &tailRepairLog{LogStore: disk, monitored: disk}
+		log := &tailRepairLog{lock: wait.NewLock(), LogStore: disk, monitored: disk}
 		if err := log.StoreLogs([]*raft.Log{{Index: 1, Term: 1}, {Index: 2, Term: 1}, {Index: 3, Term: 1}}); err != nil {
 			t.Fatal(err)
 		}
