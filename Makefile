@@ -283,8 +283,9 @@ model: ## Search the model of key sharing for forbidden states (takes over an ho
 	$(ALL) KEYCUSTODIAN_TESTS=release go test -count=1 -p 1 -parallel 1 -timeout 240m -run '^TestModel' -v ./internal/dev/model ./fsm
 
 simulate: TIME ?= 10m
-simulate: ## Simulate random operations and faults for TIME (default 10m).
+simulate: ## Simulate random faults in the product, and then in its log, each for TIME (default 10m).
 	go test -vet=off -count=1 -timeout 0 -run '^TestSimulation$$' -v ./node/internal/simulation -for $(TIME)
+	$(ALL) go test -vet=off -count=1 -timeout 0 -run '^TestRandomFaults$$' ./node/internal/replog -for $(TIME)
 
 simulate-seeded: TIME ?= 10m
 simulate-seeded: ## Run the simulation with reproducible goroutine scheduling for TIME (default 10m).

@@ -57,13 +57,16 @@ type (
 // [NewRaft] takes both precautions, and others.
 func OnRaft(r *raft.Raft, options RaftOptions) HostLog { return hostlog.OnRaft(r, options) }
 
-// NewRaft replaces raft.NewRaft in a host program, and takes the same arguments. It applies these precautions, which
-// a host that calls raft.NewRaft must take itself:
+// NewRaft replaces raft.NewRaft in a host program, and takes the same arguments. It applies these precautions:
 //
 //   - It wraps transport with [GuardHeartbeats]. Pass a transport that is not wrapped yet.
 //   - It turns off pipelining, as a MaxRPCsInFlight of 1 does, because a pipeline can deadlock the leader.
 //   - It writes the candidate of a vote to stable before the term. In Raft's own order, a crash between the two writes
 //     can lead to the election of a server that is missing committed entries.
+//   - It keeps a follower from installing a snapshot that is older than its state, and from applying uncommitted
+//     entries. If the server's snapshot conflicts with the leader's log, it logs that and shuts Raft down.
+//   - It shuts Raft down if the leader cannot store a change of the configuration, which Raft would adopt anyway.
+//     Restart the server then.
 //   - It lowers CommitTimeout to at most 10 ms, so that followers soon learn of a revocation. config is not modified.
 //   - It fails if NoSnapshotRestoreOnStart is set, because the nodes' state is held in memory.
 //

@@ -33,7 +33,7 @@ const (
 	// HeaderNode carries the ID of the responding node.
 	HeaderNode = "X-Custodian-Node"
 	// HeaderStateAge is the number of seconds, with a decimal fraction, since the responding node
-	// was last in contact with a quorum. It is 0 for a linearizable response, and -1 if the node
+	// was last up to date with a quorum. It is 0 for a linearizable response, and -1 if the node
 	// has had no such contact.
 	HeaderStateAge = "X-Custodian-State-Age"
 	// HeaderInterim, with any value, requests interim responses (102 Processing) during a slow

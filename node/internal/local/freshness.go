@@ -190,10 +190,15 @@ func (n *Node) StaleErr(view *fsm.View) error {
 	}
 	// A very short limit can pass between two background confirmations. Do not report the state as stale
 	// before the next one has had time to succeed.
-	if age <= n.nextConfirmDelay()+n.ScaleTimeout(confirmTimeout) {
+	if !n.isConfirmationOverdue(age) {
 		return nil
 	}
 	return staleError(age, limit, *barrierErr)
+}
+
+// isConfirmationOverdue reports whether a background confirmation should have succeeded for a state of the given age.
+func (n *Node) isConfirmationOverdue(age time.Duration) bool {
+	return age > n.nextConfirmDelay()+n.ScaleTimeout(confirmTimeout)
 }
 
 // staleError returns an error that wraps both [ErrStale] and the error of the failed read barrier.

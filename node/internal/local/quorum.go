@@ -23,20 +23,24 @@ func (n *Node) ReplicationAge() (time.Duration, bool) {
 // ReportedAge returns how old the local state may be, for a response that is not linearisable. It returns false if
 // the node has had no current state since it started, and cannot estimate the age either.
 //
-// The result is normally [Node.ReplicationAge]. It is the more cautious [Node.ViewAge] while the node catches up after
-// a start, and after a failed read barrier on a host program's log, which cannot detect that it is missing entries.
+// The result is normally [Node.ReplicationAge]. That can be too low after an interruption: a request that was delayed
+// in the network carries an old commit index, and a host program's log cannot detect missing entries at all. So the
+// result is [Node.ViewAge] while the background confirmation fails or is overdue, and while the node catches up after
+// a start.
 func (n *Node) ReportedAge() (time.Duration, bool) {
-	age, ok := n.ReplicationAge()
-	_, hosted := n.HostLog()
-	isCatchingUp := !ok && n.HasQuorum()
-	mayLagHost := ok && hosted && n.freshness.barrierErr.Load() != nil
-	if isCatchingUp || mayLagHost {
-		view := n.View()
-		if _, hasState := view.Cluster(); hasState {
-			return max(age, n.ViewAge(view)), true
-		}
+	age, hasReplicated := n.ReplicationAge()
+	view := n.View()
+	if _, hasState := view.Cluster(); !hasState {
+		return age, hasReplicated
 	}
-	return age, ok
+	viewAge := n.ViewAge(view)
+	if !hasReplicated {
+		return viewAge, n.HasQuorum()
+	}
+	if n.freshness.barrierErr.Load() != nil || n.isConfirmationOverdue(viewAge) {
+		return max(age, viewAge), true
+	}
+	return age, true
 }
 
 // timeSinceLogEvent calls eventTime on the node's replicated log, and returns how long ago the

@@ -175,6 +175,8 @@ type randomMember struct {
 	*testNode
 	disk   *randomDisk
 	stores *MemoryStores
+
+	removed bool // its removal has been requested, so it is never added again
 }
 
 // describe returns the member's state, and the index and term of each stored entry. A star marks a configuration.
@@ -370,14 +372,13 @@ func (r *randomRun) changeMembers() {
 	if m == leader {
 		return // package members transfers the leadership first
 	}
-	err := leader.RemoveMember(r.t.Context(), m.id)
-	r.log("%s removes %s: %v", leader.id, m.id, err)
-	// The member keeps running, as one does that has not learnt of its removal.
+	m.removed = true // it keeps running until it learns of its removal
+	r.log("%s removes %s: %v", leader.id, m.id, leader.RemoveMember(r.t.Context(), m.id))
 }
 
 func (r *randomRun) addMember() {
 	leader, m := r.leader(), r.anyMember()
-	if len(r.members) < 3 || r.random.IntN(3) > 0 { // otherwise repeat an earlier attempt
+	if len(r.members) < 3 || m.removed || r.random.IntN(3) > 0 { // otherwise repeat an earlier attempt
 		m = r.newMember(r.newName("n"), new(MemoryStores).Init())
 	}
 	err := leader.AddMember(r.t.Context(), m.peer())
@@ -391,10 +392,14 @@ func (r *randomRun) addMember() {
 func (r *randomRun) restartStopped() {
 	for _, m := range r.members {
 		err := m.Err()
-		if err != nil && !errors.Is(err, ErrDisk) && !errors.Is(err, ErrRemoved) && !errors.Is(err, errTransferStuck) {
+		isRemoved := m.removed && errors.Is(err, ErrRemoved)
+		if err != nil && !isRemoved && !errors.Is(err, ErrDisk) && !errors.Is(err, errTransferStuck) {
 			r.t.Errorf("%s has stopped: %v", m.id, err)
 		}
-		if err != nil && !errors.Is(err, ErrRemoved) {
+		if errors.Is(err, ErrRemoved) {
+			r.log("%s exits: %v", m.id, err)
+			m.close()
+		} else if err != nil {
 			r.restart(m)
 		}
 	}
@@ -456,7 +461,7 @@ func (r *randomRun) checkConvergence() {
 	servers := leader.raft.GetConfiguration().Configuration()
 	for _, m := range slices.Clone(r.members) {
 		if _, isMember := findRaftServer(servers, m.id); isMember {
-			// A member that has applied its removal stops for good, even if it was added again.
+			// A member may stop for good after a removal that was never committed.
 			await(m.id+" to catch up", func() bool { return m.Err() != nil || m.AppliedIndex() >= leader.state.AppliedIndex() })
 		}
 		own := m.state.values()

@@ -10,9 +10,9 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+	bbolterrors "go.etcd.io/bbolt/errors"
 
 	"github.com/keycustodian/keycustodian/node/internal/wait"
-	bbolterrors "go.etcd.io/bbolt/errors"
 )
 
 // slippingDisk fails to store once, right after the log's last entries were deleted.
@@ -247,6 +247,31 @@ func TestALogHasNothingThatRaftDoesNotKnowOf(t *testing.T) {
 	disk.failing.Store(false)
 	must(log.StoreLogs(entries(3, 10)))
 	holds("after a snapshot at entry 9", 10, 10)
+}
+
+// Raft forgets a configuration when it truncates the entry. If the entry were written back after a failed write, the
+// node would have stored a configuration that it does not use.
+func TestAFailedWriteAfterATruncatedConfigurationStopsTheLog(t *testing.T) {
+	t.Parallel()
+	for _, truncated := range []raft.LogType{raft.LogCommand, raft.LogConfiguration} {
+		var stopErr error
+		disk := &slippingDisk{InmemStore: raft.NewInmemStore()}
+		monitored := &monitoredLog{LogStore: disk, fail: func(err error) { stopErr = err }}
+		log := &tailRepairLog{lock: wait.NewLock(), LogStore: monitored, monitored: monitored}
+		if err := log.StoreLogs([]*raft.Log{{Index: 1, Term: 1}, {Index: 2, Term: 1, Type: truncated}}); err != nil {
+			t.Fatal(err)
+		}
+		disk.armed.Store(true)
+		if err := log.DeleteRange(2, 2); err != nil {
+			t.Fatal(err)
+		}
+		if log.StoreLog(&raft.Log{Index: 2, Term: 2}) == nil {
+			t.Fatal("the write did not fail")
+		}
+		if errors.Is(stopErr, ErrDisk) != (truncated == raft.LogConfiguration) {
+			t.Errorf("after the truncation of a %v, the log has stopped with %v", truncated, stopErr)
+		}
+	}
 }
 
 // lostStore fails in every call.
