@@ -41,8 +41,10 @@ func TestGuard01NobodyButProposeCallsApply(t *testing.T) {
 			}
 		}
 	}
+	calls["a Raft"] = slices.Compact(calls["a Raft"]) // the calls are counted below
 	for what, want := range map[string][]string{
-		"a Raft": {"hostlog.go", "hostlog.go", "internal/hostlog/data_keys.go", "internal/hostlog/raft.go", "internal/hostlog/raft.go",
+		"a Raft": {"hostlog.go", "internal/hostlog/data_keys.go", "internal/hostlog/raft.go",
+			"internal/replog/follower_guard.go", "internal/replog/guarded_raft.go",
 			"internal/replog/heartbeat.go", "internal/replog/host_raft.go", "internal/replog/raft.go"},
 		"Apply": {"internal/hostlog/raft.go", "internal/replog/propose.go"},
 		"an ApplyFuture": {"internal/hostlog/raft.go", "internal/hostlog/raft.go", "internal/replog/propose.go", "internal/replog/propose.go",
