@@ -9,7 +9,7 @@ import (
 )
 
 func TestLogsNameTheInstalledManual(t *testing.T) {
-	const page = "docs/logger-test.md"
+	const page = "docs/format.md"
 	program, err := os.Executable() // in the temporary directory of go test
 	if err != nil {
 		t.Fatal(err)
