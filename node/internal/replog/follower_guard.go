@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"strconv"
 
 	"github.com/hashicorp/raft"
@@ -12,8 +13,8 @@ import (
 // errFollowerStorage is a follower's response to entries that match its log, but that it could not store.
 var errFollowerStorage = errors.New("the follower cannot read or write its Raft log")
 
-// errDiverged means that this server has applied entries that the leader does not have. That requires a forced
-// recovery, because every leader has all committed entries.
+// errDiverged means that this server has applied entries that the leader does not have. Every leader has all
+// committed entries, so that requires a forced recovery, or a raft.Restore by a host's leader that was then deposed.
 var errDiverged = errors.New("this server's Raft log conflicts with the leader's")
 
 // A followerGuard corrects the way in which hashicorp/raft handles a leader's requests, so that a follower never
@@ -24,7 +25,9 @@ var errDiverged = errors.New("this server's Raft log conflicts with the leader's
 type followerGuard struct {
 	raft func() *raft.Raft       // blocks until Raft has started
 	logs raft.LogStore           // the store that Raft uses
-	stop func(*raft.Raft, error) // called with errDiverged
+	stop func(*raft.Raft, error) // called if the server cannot continue safely
+
+	repairsTail bool // logs includes a [tailRepairLog]
 }
 
 // handle responds to rpc itself, or passes it to deliver, possibly in a corrected form. deliver must return only after
@@ -55,16 +58,14 @@ func (g followerGuard) handle(rpc raft.RPC, deliver func(raft.RPC)) {
 // only voter.
 func (g followerGuard) handleSnapshot(rpc raft.RPC, request *raft.InstallSnapshotRequest, deliver func(raft.RPC)) {
 	r, end := g.raft(), LogEnd{Index: request.LastLogIndex, Term: request.LastLogTerm}
-	var entry raft.Log
-	inLog := end.Index <= r.LastIndex() && g.logs.GetLog(end.Index, &entry) == nil
-	matchesLog := inLog && entry.Term == end.Term
-	if !matchesLog && end.Index > r.AppliedIndex() {
+	matchesLog, err := g.hasEntry(end)
+	own := newestSnapshotEnd(r)
+	switch {
+	case err != nil: // the leader will retry
+	case !matchesLog && end.Index > r.AppliedIndex():
 		deliver(rpc)
 		return
-	}
-
-	var err error
-	if own := newestSnapshotEnd(r); conflictsWithSnapshot(end, own) || (end.Index > own.Index && !matchesLog) {
+	case conflictsWithSnapshot(end, own) || (end.Index > own.Index && !matchesLog):
 		err = g.stopDiverged(end)
 	}
 	go func() { // the transfer can take long, and must not delay heartbeats
@@ -72,6 +73,27 @@ func (g followerGuard) handleSnapshot(rpc raft.RPC, request *raft.InstallSnapsho
 		err := errors.Join(err, drainErr)
 		rpc.Respond(&raft.InstallSnapshotResponse{Term: request.Term, Success: err == nil}, err)
 	}()
+}
+
+// hasEntry reports whether Raft's log has an entry with the given index and term.
+func (g followerGuard) hasEntry(end LogEnd) (bool, error) {
+	if end.Index > g.raft().LastIndex() {
+		return false, nil
+	}
+	entry, found, err := readEntry(g.logs, end.Index)
+	if err != nil {
+		return false, fmt.Errorf("%w: %w", errFollowerStorage, err)
+	}
+	return found && entry.Term == end.Term, nil
+}
+
+// replacesEntries reports whether request has an entry that the store does not, at an index that Raft counts as used.
+func (g followerGuard) replacesEntries(request *raft.AppendEntriesRequest) bool {
+	lastIndex := g.raft().LastIndex()
+	return slices.ContainsFunc(request.Entries, func(entry *raft.Log) bool {
+		isStored, _ := g.hasEntry(LogEnd{Index: entry.Index, Term: entry.Term})
+		return entry.Index <= lastIndex && !isStored
+	})
 }
 
 // handleEntries delivers a corrected copy of an AppendEntries request, and corrects the response.
@@ -97,6 +119,10 @@ func (g followerGuard) handleEntries(rpc raft.RPC, request *raft.AppendEntriesRe
 		}
 	}
 
+	// If Raft fails to replace entries, it misjudges where its log ends until it is restarted. It would then reject
+	// every request, or skip a configuration that the failed write has left in the store.
+	isFailureFatal := !g.repairsTail && g.replacesEntries(&corrected)
+
 	responses := make(chan raft.RPCResponse, 1)
 	deliver(raft.RPC{Command: &corrected, RespChan: responses})
 	select {
@@ -107,6 +133,9 @@ func (g followerGuard) handleEntries(rpc raft.RPC, request *raft.AppendEntriesRe
 		isRejection := ok && result.Error == nil && !response.Success
 		if isRejection && response.Term == request.Term && !response.NoRetryBackoff {
 			result.Error = errFollowerStorage
+			if isFailureFatal {
+				g.stop(r, errors.New("cannot replace uncommitted entries in the Raft log; restart this server"))
+			}
 		}
 		rpc.RespChan <- result
 	default: // Raft has shut down

@@ -113,12 +113,19 @@ func (h *scriptedHost) mustAccept(first, last, commitIndex uint64) {
 // sendSnapshot sends a snapshot of term 5 with two voters.
 func (h *scriptedHost) sendSnapshot(index uint64) {
 	h.t.Helper()
+	if err := h.offerSnapshot(index); err != nil {
+		h.t.Fatalf("the snapshot at %d was rejected: %v", index, err)
+	}
+}
+
+func (h *scriptedHost) offerSnapshot(index uint64) error {
 	request := &raft.InstallSnapshotRequest{RPCHeader: scriptedHeader, SnapshotVersion: raft.SnapshotVersionMax, Term: scriptedTerm,
 		LastLogIndex: index, LastLogTerm: 5, Size: 1, Configuration: raft.EncodeConfiguration(votersOf("host", "leader")), ConfigurationIndex: 1}
 	var response raft.InstallSnapshotResponse
 	if err := h.leader.InstallSnapshot("host", "host", request, &response, bytes.NewReader([]byte{0})); !response.Success {
-		h.t.Fatalf("the snapshot at %d was rejected: %v", index, err)
+		return errors.Join(errors.New("no success"), err)
 	}
+	return nil
 }
 
 func (h *scriptedHost) want(appliedIndex uint64, voters int) {
@@ -171,6 +178,37 @@ func TestEntriesOfAFailedWriteAreNotBuiltUpon(t *testing.T) {
 		}
 		h.mustAccept(11, 13, 13)
 		h.want(13, 3)
+	})
+}
+
+// The retry would find the entries in the store, and skip them together with their configuration.
+func TestAHostThatFailsToReplaceEntriesShutsDown(t *testing.T) {
+	onVirtualTime(t, func(t *testing.T) {
+		h := newScriptedHost(t)
+		h.sendSnapshot(10)
+		h.mustAccept(11, 13, 10)
+		h.disk.fault.Store(int32(diskFull))
+		if accepted, _ := h.sendEntries(12, 14, 5, 10); accepted || h.State() == raft.Shutdown {
+			t.Fatalf("entries that replace nothing: accepted %v, and the server is %v", accepted, h.State())
+		}
+		request := &raft.AppendEntriesRequest{RPCHeader: scriptedHeader, Term: scriptedTerm, PrevLogEntry: 11, PrevLogTerm: 5,
+			Entries: []*raft.Log{{Index: 12, Term: 6, Type: raft.LogNoop}}}
+		if err := h.leader.AppendEntries("host", "host", request, new(raft.AppendEntriesResponse)); err == nil || h.State() != raft.Shutdown {
+			t.Errorf("the replacement returns %v, and the server is %v", err, h.State())
+		}
+	})
+}
+
+func TestAReadErrorDoesNotAdmitAnOldSnapshot(t *testing.T) {
+	onVirtualTime(t, func(t *testing.T) {
+		h := newScriptedHost(t)
+		h.sendSnapshot(10)
+		h.mustAccept(11, 14, 10)
+		h.disk.unreadableIndex.Store(11)
+		if err := h.offerSnapshot(11); !errors.Is(err, errFollowerStorage) {
+			t.Errorf("the snapshot returns %v", err)
+		}
+		h.want(10, 3)
 	})
 }
 

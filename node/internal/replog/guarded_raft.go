@@ -17,13 +17,13 @@ type guardedRaft struct {
 	started   chan *raft.Raft
 }
 
-// newGuardedRaft wraps logs and transport. stop is called if the server cannot continue safely.
-func newGuardedRaft(logs raft.LogStore, transport raft.Transport, stop func(*raft.Raft, error)) *guardedRaft {
+// newGuardedRaft wraps transport and follower.logs. It sets follower.raft itself.
+func newGuardedRaft(transport raft.Transport, follower followerGuard) *guardedRaft {
 	g := &guardedRaft{started: make(chan *raft.Raft, 1)}
-	awaitRaft := sync.OnceValue(func() *raft.Raft { return <-g.started })
-	g.logs = (&configurationLog{LogStore: logs, raft: awaitRaft, stop: stop}).withFeatures()
+	follower.raft = sync.OnceValue(func() *raft.Raft { return <-g.started })
+	g.logs = (&configurationLog{LogStore: follower.logs, raft: follower.raft, stop: follower.stop}).withFeatures()
 	g.transport = newHeartbeatGuard(transport)
-	g.transport.handleRequest = followerGuard{raft: awaitRaft, logs: logs, stop: stop}.handle
+	g.transport.handleRequest = follower.handle
 	return g
 }
 

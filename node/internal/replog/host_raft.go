@@ -2,6 +2,7 @@ package replog
 
 import (
 	"errors"
+	"fmt"
 	"time"
 
 	"github.com/hashicorp/go-hclog"
@@ -20,12 +21,17 @@ func NewHostRaft(config *raft.Config, machine raft.FSM, logs raft.LogStore, stab
 	}
 	adjusted := *config
 	adjusted.CommitTimeout = min(config.CommitTimeout, maxHostCommitTimeout)
-	guarded := newGuardedRaft(logs, unpipelinedTransport{transport}, func(r *raft.Raft, cause error) {
+	stop := func(r *raft.Raft, cause error) {
+		if errors.Is(cause, errDiverged) {
+			cause = fmt.Errorf("%w; remove this server from the group, and add it again with empty stores", cause)
+		}
 		hostLogger(config).Error("shutting down Raft", "error", cause)
 		go r.Shutdown().Error() // closes the transport once Raft's goroutines, which may include this one, have exited
-	})
+	}
+	guarded := newGuardedRaft(unpipelinedTransport{transport}, followerGuard{logs: logs, stop: stop})
 	votes := &orderedVoteStore{StableStore: stable}
-	r, err := raft.NewRaft(&adjusted, machine, guarded.logs, votes, snapshots, guarded.transport.withFeaturesOf(transport))
+	guardedTransport := guarded.transport.withFeaturesOf(transport)
+	r, err := raft.NewRaft(&adjusted, machine, guarded.logs, votes, snapshots, guardedTransport)
 	if err != nil {
 		return nil, err
 	}

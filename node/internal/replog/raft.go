@@ -217,7 +217,8 @@ func (l *Raft) startRaft(logger hclog.Logger, alignedLog *snapshotAlignedLog, le
 		}
 		l.fail(cause)
 	}
-	guarded := newGuardedRaft(notifyingLog{alignedLog, &l.tracker.idleThrottle}, l.tracker, stop)
+	logs := notifyingLog{alignedLog, &l.tracker.idleThrottle}
+	guarded := newGuardedRaft(l.tracker, followerGuard{logs: logs, stop: stop, repairsTail: true})
 	transport := guarded.transport.withFeaturesOf(l.tracker) // closed by Raft's shutdown
 
 	// NewRaft writes the current term. If that fails, the [voteStore] stops the log and terminates the

@@ -81,6 +81,15 @@ type randomDisk struct {
 	*raft.InmemStore
 	fault     atomic.Int32
 	unsettled atomic.Bool // a write is in progress or has failed, so Raft's view of the log may differ from the store
+
+	unreadableIndex atomic.Uint64 // the entry that cannot be read, or 0
+}
+
+func (d *randomDisk) GetLog(index uint64, entry *raft.Log) error {
+	if index != 0 && index == d.unreadableIndex.Load() {
+		return syscall.EIO
+	}
+	return d.InmemStore.GetLog(index, entry)
 }
 
 func (d *randomDisk) write(hasConfiguration bool, write func() error) (err error) {

@@ -29,12 +29,13 @@ func (p *replicationProgress) recordCommitIndex(commitIndex, applied uint64) {
 	}
 }
 
-// lastCurrent returns the latest time at which the leader had committed nothing beyond the given applied index.
-func (p *replicationProgress) lastCurrent(applied uint64) time.Time {
+// lastCurrent returns the latest time at which the leader had committed nothing beyond the given applied index,
+// and whether it is known to have committed more since.
+func (p *replicationProgress) lastCurrent(applied uint64) (at time.Time, isBehind bool) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.advanceLocked(applied)
-	return p.currentAt
+	return p.currentAt, p.targetIndex != 0
 }
 
 func (p *replicationProgress) advanceLocked(applied uint64) {
@@ -70,8 +71,8 @@ func (l *Raft) CurrentAsOf() time.Time {
 	if l.leaderTerm.Load() != nil {
 		return contact
 	}
-	current := l.progress.lastCurrent(l.raft.AppliedIndex())
-	if contact.Sub(current) <= AppliedIndexSyncInterval+2*l.config.HeartbeatTimeout {
+	current, isBehind := l.progress.lastCurrent(l.raft.AppliedIndex())
+	if !isBehind && contact.Sub(current) <= AppliedIndexSyncInterval+2*l.config.HeartbeatTimeout {
 		return contact
 	}
 	return current
