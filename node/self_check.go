@@ -1,6 +1,7 @@
 package node
 
 import (
+	"context"
 	"errors"
 
 	"github.com/keycustodian/keycustodian/internal/pki/certfile"
@@ -23,7 +24,7 @@ func (n *Node) startSelfCheck(m *local.Membership) {
 	n.checker.Start(m, selfcheck.Subjects{
 		Files: n.trackedFiles, Secrets: n.config.SecretSources, IsSealSecret: n.mayBeSealSecret,
 		IsEnteredPIN: n.device.MatchesEnteredPIN, VerifyShare: n.shares.Verify,
-		Device: n.checkDeviceFile, Certificate: n.checkCertificateFiles,
+		Device: n.checkDeviceFile, ScrubDevice: n.scrubDeviceFile, Certificate: n.checkCertificateFiles,
 	})
 }
 
@@ -42,6 +43,17 @@ func (n *Node) checkDeviceFile() error {
 		return device.CheckFile()
 	}
 	return nil
+}
+
+// scrubDeviceFile scrubs the file of a software device.
+func (n *Node) scrubDeviceFile(ctx context.Context) (repaired bool, damage error) {
+	type scrubber interface {
+		ScrubFile(context.Context) (bool, error)
+	}
+	if device, ok := n.config.Device.Device.(scrubber); ok {
+		return device.ScrubFile(ctx)
+	}
+	return false, nil
 }
 
 // checkCertificateFiles loads the API's certificate as a start would. The periodic reload skips files whose content

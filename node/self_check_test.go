@@ -75,25 +75,16 @@ func TestTheStatusReportsEachFileThatARestartWouldMiss(t *testing.T) {
 	clustertest.NeedsOwnRaft(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		f := clustertest.Start(t, 3, nodetest.Options{Dir: t.TempDir(),
-			Configure: func(m *nodetest.Member) { m.Config.Timing.SnapshotAfter = 5 }})
+		f := clustertest.Start(t, 3, nodetest.Options{Dir: t.TempDir()})
 		m, secrets := f.Follower(), t.TempDir()
 		restartWithFiles(t, m, secrets)
 		f.Create(m, "k", hsm.Ed25519)
-		var snapshots []string
-		f.Eventually("a snapshot", func() bool {
-			virtualtime.Sleep(10 * time.Second)
-			snapshots, _ = filepath.Glob(m.Config.Dir + "/raft/snapshots/*[0-9]")
-			return len(snapshots) > 0
-		})
 		virtualtime.Sleep(time.Minute)
-		snapshots, _ = filepath.Glob(m.Config.Dir + "/raft/snapshots/*[0-9]")
 
 		// Each file maps to the text that must appear in a warning.
 		files := map[string]string{
 			m.DeviceFile(): "device replace --node " + m.Name, secrets + "/seal": "seal-source", secrets + "/pin": "pin-source",
 			secrets + "/cert": "certificate", secrets + "/key": "certificate",
-			snapshots[0] + "/state.bin": "state.bin", snapshots[0] + "/meta.json": "snapshot",
 		}
 		for _, name := range []string{"identity", "pins", "members", "peers", "releases", "slots", "mark", "raft/log.db"} {
 			files[m.Config.Dir+"/"+name] = m.Config.Dir + "/" + name
@@ -128,6 +119,26 @@ func TestTheStatusReportsEachFileThatARestartWouldMiss(t *testing.T) {
 			undo()
 			if status, _ := clustertest.StatusOn(f.Cluster, f.Leader(), api.TopicRestart); len(status.Restore.Holders) != 3 {
 				t.Errorf("the share is back, and the holders are %v", status.Restore.Holders)
+			}
+		}
+	})
+}
+
+func TestAMissingOrChangedSnapshotIsWrittenAgain(t *testing.T) {
+	testtier.Long(t)
+	clustertest.NeedsOwnRaft(t)
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		f := clustertest.Start(t, 1, nodetest.Options{Dir: t.TempDir()})
+		m := f.Leader()
+		clustertest.Must(t, clustertest.TakeSnapshot(m.Node))
+		for _, name := range []string{"state.bin", "meta.json"} {
+			for _, how := range []string{"deleted", "truncated", "replaced", "unreadable"} {
+				paths, _ := filepath.Glob(m.Config.Dir + "/raft/snapshots/*/" + name)
+				damageFile(t, paths[0], how)
+				wantRestartWarning(t, f, m, name, "repaired")
+				m.Restart()
+				f.Leader()
 			}
 		}
 	})

@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"hash/crc32"
 	"io/fs"
 	"slices"
 
@@ -45,6 +46,13 @@ type slotReservation struct {
 	// Runs holds the reserved ranges as inclusive [first, last] pairs. They are in ascending order
 	// and do not overlap. Slot numbers start at 1.
 	Runs [][2]hsm.Slot `json:"runs"`
+
+	// Checksum is 0 up to release 0.7.0. Without it, a damaged range could claim another program's objects.
+	Checksum uint32 `json:"checksum,omitempty"`
+}
+
+func (r slotReservation) checksum() uint32 {
+	return crc32.ChecksumIEEE(fmt.Append(nil, r.Serial, r.Runs))
 }
 
 // contains reports whether slot is reserved.
@@ -135,6 +143,9 @@ func parseReservation(content []byte) (slotReservation, error) {
 		return slotReservation{}, fmt.Errorf("node: the file %q has unsupported format %d, expected 1",
 			slotsFile, r.Format)
 	}
+	if r.Checksum != 0 && r.Checksum != r.checksum() {
+		return slotReservation{}, fmt.Errorf("node: the file %q is damaged: checksum mismatch", slotsFile)
+	}
 	var previousEnd hsm.Slot
 	for _, run := range r.Runs {
 		if run[0] <= previousEnd || run[1] < run[0] {
@@ -176,6 +187,7 @@ func (s *SlotTable) reserveMore(ctx context.Context) error {
 	extended.addRange(from, to, func(slot hsm.Slot) bool { return !s.isEmptyLocked(slot) })
 	s.mu.Unlock()
 
+	extended.Checksum = extended.checksum()
 	content, err := json.Marshal(extended)
 	if err != nil {
 		return err

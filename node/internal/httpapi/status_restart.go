@@ -27,6 +27,9 @@ func (s *Server) restartWarnings(w *warnings, view *fsm.View) {
 					"what is left of the file, start the node, and run nodectl device replace --node %[1]s --reason TEXT --wait",
 				m.Name, strings.Join(report.Device, "; "))
 		}
+		w.addIf(api.TopicRestart, report.Repaired != "",
+			"%s may have a failing disk: %s. The node has repaired that from its memory. Run nodectl cluster backup, "+
+				"and replace the node soon (docs/repair/repair-node.md)", m.Name, report.Repaired)
 		w.addIf(api.TopicRestart, len(report.Secrets) > 0,
 			"%s would be missing a secret or certificate after a restart: %s. "+
 				"Restore the file from your copy before you restart the node",

@@ -144,7 +144,7 @@ func unsealNodeKey(box *secret.Box, sealed []byte, node dkek.NodeID) (*NodeKey, 
 	seed, err := box.Open(sealed, node[:])
 	if err != nil {
 		return nil, fmt.Errorf("%w: cannot decrypt the node key: "+
-			"the seal secret is wrong, or the file %q was modified",
+			"the seal secret is wrong, or the file %q was modified. If the secret is right, "+hints.Rejoin,
 			ErrSealed, IdentityFile)
 	}
 	defer secret.Wipe(seed)

@@ -71,7 +71,7 @@ func readAppliedIndexFile(path string) (*AppliedIndexFile, error) {
 	}
 	p, err := ParsePosition(content)
 	if err != nil {
-		return nil, fmt.Errorf("node: read the last applied log index from %s: %w", path, err)
+		return nil, fmt.Errorf("node: read the last applied log index from %s: %w; "+hints.Rejoin, path, err)
 	}
 	return &AppliedIndexFile{path: path, persisted: p, latest: p}, nil
 }

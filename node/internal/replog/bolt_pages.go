@@ -67,6 +67,9 @@ type pageChecker struct {
 	pageSize  int64           // in bytes
 	pageCount uint64          // number of pages that bbolt has allocated
 	visited   map[uint64]bool // IDs of the pages read so far, including overflow pages
+
+	skipBelow  []byte                                   // subtrees that have only lower keys are not read
+	visitValue func(bucket string, e boltElement) error // if not nil, is called for each value in a bucket
 }
 
 // checkBoltPages validates every page that is reachable from the root of the bbolt file at path. It
@@ -142,9 +145,15 @@ func (c *pageChecker) checkRootElement(e boltElement) error {
 	if !e.isBucket || len(e.value) < bucketHeaderSize {
 		return fmt.Errorf("corrupt database: root element %q is not a valid bucket", e.key)
 	}
+	visit := func(value boltElement) error {
+		if err := checkNotBucket(value); err != nil || c.visitValue == nil {
+			return err
+		}
+		return c.visitValue(string(e.key), value)
+	}
 	rootPage := binary.LittleEndian.Uint64(e.value)
 	if rootPage != 0 {
-		return c.walkBucket(rootPage, checkNotBucket)
+		return c.walkBucket(rootPage, visit)
 	}
 
 	// A root page of 0 denotes an inline bucket, whose single leaf page follows the bucket header.
@@ -156,7 +165,7 @@ func (c *pageChecker) checkRootElement(e boltElement) error {
 	if err != nil {
 		return fmt.Errorf("bucket %q: %w", e.key, err)
 	}
-	return forEachElement(elements, checkNotBucket)
+	return forEachElement(elements, visit)
 }
 
 // checkNotBucket returns an error if e is a bucket. Only the root bucket may contain buckets.
@@ -197,6 +206,9 @@ func (c *pageChecker) walkTree(id uint64, bounds keyRange, visit func(boltElemen
 		childBounds := keyRange{low: e.key, high: bounds.high}
 		if i+1 < len(elements) {
 			childBounds.high = elements[i+1].key
+			if bytes.Compare(childBounds.high, c.skipBelow) <= 0 {
+				continue
+			}
 		}
 		if err := c.walkTree(e.childPage, childBounds, visit); err != nil {
 			return err

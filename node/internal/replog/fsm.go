@@ -21,6 +21,7 @@ type fsmAdapter struct {
 	selfID      raft.ServerID
 	machine     Machine
 	appliedFile *AppliedIndexFile              // persists the applied index, to detect a rollback of the log
+	checkMeta   func(raft.SnapshotMeta) error  // compares a snapshot's metadata with the restored state
 	alignLog    func(index, term uint64) error // makes the log consistent with a restored snapshot
 	fail        func(error)                    // stops the log permanently
 
@@ -168,6 +169,9 @@ func (a *fsmAdapter) restoreMachineAndLog(content io.ReadCloser) (raft.SnapshotM
 		return content.Read(p)
 	})
 	if err := a.machine.Restore(abortable); err != nil {
+		return meta, err
+	}
+	if err := a.checkMeta(meta); err != nil {
 		return meta, err
 	}
 	// Aligning the log may discard entries, so it must wait until the Machine has accepted the

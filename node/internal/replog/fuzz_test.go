@@ -2,7 +2,6 @@ package replog
 
 import (
 	"bytes"
-	"encoding/json"
 	"errors"
 	"fmt"
 	"strings"
@@ -48,8 +47,7 @@ func FuzzLogRecords(f *testing.F) {
 			}
 		}
 
-		var m raft.SnapshotMeta
-		if validateMetaJSON(meta) == nil && (json.Unmarshal(meta, &m) != nil || m.Index == 0) {
+		if m, err := parseSnapshotMeta(meta, "1-2-3"); err == nil && (m.Term != 1 || m.Index != 2) {
 			t.Fatalf("%q describes a snapshot", meta)
 		}
 	})

@@ -286,21 +286,10 @@ func (l *OfflineLog) buildStores(dir string, memory *MemoryStores, snapshot Init
 		return err
 	}
 
-	// Create takes a transport, which a store may use to encode the members' addresses. Nothing is sent,
-	// so a dummy will do.
-	_, transport := raft.NewInmemTransport("")
 	index := snapshot.Position.Index // also serves as the index of the configuration
-	sink, err := stores.snapshots.Create(
-		raft.SnapshotVersionMax, index, snapshot.Term, snapshot.Members, index, transport)
-	if err != nil {
-		return err
-	}
-	state := fsmSnapshot{content: snapshot.State}
-	if err := state.Persist(sink); err != nil {
-		cancelErr := sink.Cancel()
-		return errors.Join(err, cancelErr)
-	}
-	return sink.Close()
+	return stores.snapshots.write(&raft.SnapshotMeta{
+		Index: index, Term: snapshot.Term, Configuration: snapshot.Members, ConfigurationIndex: index,
+	}, snapshot.State)
 }
 
 // swapDirectories replaces dir with buildDir. It performs up to three renames, each of which is made

@@ -43,6 +43,7 @@ type Raft struct {
 	config          RaftConfig
 	raft            *raft.Raft
 	stores          *raftStores
+	repairLog       *tailRepairLog      // a layer of the log store
 	tracker         *trackingTransport  // observes the traffic to and from other members
 	restoreGuard    *restoreGuard       // isolates a log that was restored from a backup
 	receiver        *snapshotReceiver   // supervises snapshots that a leader sends to this node
@@ -116,6 +117,7 @@ func OpenRaft(config RaftConfig) (_ *Raft, err error) {
 	l := &Raft{
 		config:          config,
 		stores:          stores,
+		repairLog:       repairLog,
 		appliedFile:     appliedFile,
 		lastIndexAtOpen: lastIndex,
 		stoppedCh:       make(chan struct{}),
@@ -175,6 +177,7 @@ func (l *Raft) initComponents(alignedLog *snapshotAlignedLog) {
 		selfID:      raft.ServerID(c.ID),
 		machine:     c.Machine,
 		appliedFile: l.appliedFile,
+		checkMeta:   l.checkSnapshotMembers,
 		alignLog:    alignedLog.alignWithSnapshot,
 		fail:        l.fail,
 	}

@@ -103,7 +103,8 @@ func TestASnapshotThatDoesNotVerifyCostsNoLog(t *testing.T) {
 		log.StoreLog(&raft.Log{Index: i, Term: 1, Type: raft.LogCommand})
 	}
 	seam := &snapshotAlignedLog{tailRepairLog: &tailRepairLog{lock: wait.NewLock(), LogStore: log}}
-	m := &fsmAdapter{selfID: "a", machine: badMachine{}, appliedFile: &AppliedIndexFile{}, alignLog: seam.alignWithSnapshot, fail: func(error) {}}
+	m := &fsmAdapter{selfID: "a", machine: badMachine{}, appliedFile: &AppliedIndexFile{}, alignLog: seam.alignWithSnapshot,
+		checkMeta: func(raft.SnapshotMeta) error { return nil }, fail: func(error) {}}
 	store := &snapshotStore{SnapshotStore: raft.NewInmemSnapshotStore()}
 	_, addresses := raft.NewInmemTransport("")
 	sink, err := store.Create(1, 100, 3, raft.Configuration{}, 1, addresses)

@@ -2,13 +2,18 @@ package replog
 
 import (
 	"bufio"
+	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"hash"
 	"hash/crc64"
+	"io"
 	"os"
 	"path/filepath"
+	"reflect"
+	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/hashicorp/raft"
@@ -26,19 +31,58 @@ const snapshotFileBufferSize = 64 << 10
 
 // A fileSnapshotStore is a [raft.FileSnapshotStore] with its own implementation of Create. After a
 // failed write, Raft's implementation can leave the file open and its directory in place, so that a
-// snapshot that has filled the disk continues to occupy the space.
+// snapshot that has filled the disk continues to occupy the space. It also trusts meta.json only at the start.
 //
 // The format is Raft's. Each snapshot is a directory named TERM-INDEX-TIMESTAMP, which contains the
 // state in state.bin and the metadata in meta.json.
 type fileSnapshotStore struct {
 	*raft.FileSnapshotStore
-	dir string // the parent of the snapshots' directories
+	dir    string                           // the parent of the snapshots' directories
+	newest atomic.Pointer[fileSnapshotMeta] // as verified at the start, or written since; nil without a snapshot
+	failed chan struct{}                    // see [Raft.SnapshotFailed]
+	mu     sync.Mutex                       // held while a snapshot is completed and the others are deleted
 }
 
-// fileSnapshotMeta is the content of meta.json. It mirrors an unexported type in package raft.
-type fileSnapshotMeta struct {
-	raft.SnapshotMeta
-	CRC []byte // CRC-64 (ECMA) of state.bin
+// List implements [raft.SnapshotStore]. It does not read the disk, where the metadata may have been damaged since.
+func (f *fileSnapshotStore) List() ([]*raft.SnapshotMeta, error) {
+	if newest := f.newest.Load(); newest != nil {
+		return []*raft.SnapshotMeta{&newest.SnapshotMeta}, nil
+	}
+	return nil, nil
+}
+
+// Open implements [raft.SnapshotStore]. It fails unless id is the newest snapshot, and both of its files are intact.
+func (f *fileSnapshotStore) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, error) {
+	meta, content, err := f.FileSnapshotStore.Open(id)
+	if err == nil && !reflect.DeepEqual(*meta, f.newest.Load().SnapshotMeta) {
+		content.Close()
+		err = errors.New("meta.json does not describe the newest snapshot")
+	}
+	if err != nil {
+		f.signalFailure()
+		return nil, nil, err
+	}
+	return meta, content, nil
+}
+
+func (f *fileSnapshotStore) signalFailure() {
+	select {
+	case f.failed <- struct{}{}:
+	default:
+	}
+}
+
+// verify checks the newest snapshot's metadata and the size of its state, and with readState also the state's checksum.
+func (f *fileSnapshotStore) verify(ctx context.Context, readState bool) error {
+	newest := f.newest.Load()
+	if newest == nil {
+		return nil
+	}
+	dir := filepath.Join(f.dir, newest.ID)
+	if err := newest.verifyFiles(ctx, dir, readState); err != nil && f.newest.Load() == newest {
+		return fmt.Errorf("the snapshot %s is damaged: %w", dir, err)
+	}
+	return nil // any error is due to the deletion of a snapshot that has just been replaced
 }
 
 // Create implements [raft.SnapshotStore].
@@ -51,11 +95,7 @@ func (f *fileSnapshotStore) Create(
 			"only version %d is supported",
 			version, raft.SnapshotVersionMax)
 	}
-	timestamp, err := f.nextTimestamp(index, term)
-	if err != nil {
-		return nil, err
-	}
-	id := fmt.Sprintf("%d-%d-%d", term, index, timestamp)
+	id := fmt.Sprintf("%d-%d-%d", term, index, f.nextTimestamp(index, term))
 
 	sink := &fileSnapshotSink{
 		store: f,
@@ -71,6 +111,7 @@ func (f *fileSnapshotStore) Create(
 		ConfigurationIndex: configurationIndex,
 	}
 
+	var err error
 	sink.file, err = createStateFile(sink.dir)
 	if err != nil {
 		removeErr := os.RemoveAll(sink.dir)
@@ -93,21 +134,13 @@ func createStateFile(dir string) (*os.File, error) {
 // If two snapshots have the same term and index, Raft retains the one with the later timestamp and
 // deletes the other. The new snapshot must win even if the clock has been set back, so the result is
 // later than the timestamp of such an existing snapshot.
-func (f *fileSnapshotStore) nextTimestamp(index, term uint64) (int64, error) {
-	timestamp := time.Now().UnixMilli()
-	list, err := f.List()
-	if err != nil {
-		return 0, fmt.Errorf("node: write a snapshot: %w", err)
+func (f *fileSnapshotStore) nextTimestamp(index, term uint64) int64 {
+	var existing int64
+	if newest := f.newest.Load(); newest != nil {
+		// This format matches only an ID with the same term and index, and extracts its timestamp.
+		_, _ = fmt.Sscanf(newest.ID, fmt.Sprintf("%d-%d-%%d", term, index), &existing)
 	}
-	// This format matches only an ID with the same term and index, and extracts its timestamp.
-	idFormat := fmt.Sprintf("%d-%d-%%d", term, index)
-	for _, snapshot := range list {
-		var existing int64
-		if _, err := fmt.Sscanf(snapshot.ID, idFormat, &existing); err == nil {
-			timestamp = max(timestamp, existing+1)
-		}
-	}
-	return timestamp, nil
+	return max(time.Now().UnixMilli(), existing+1)
 }
 
 // A fileSnapshotSink is a [raft.SnapshotSink] that writes one snapshot of a [fileSnapshotStore]. The
@@ -139,12 +172,32 @@ func (s *fileSnapshotSink) Close() error {
 	if s.closed {
 		return nil
 	}
+	s.store.mu.Lock()
+	defer s.store.mu.Unlock()
 	if err := s.commit(); err != nil {
 		cancelErr := s.Cancel()
 		return errors.Join(fmt.Errorf("node: write a snapshot: %w", err), cancelErr)
 	}
 	s.closed = true
-	return s.store.ReapSnapshots()
+	previous := s.store.newest.Load()
+	if previous == nil || !(LogEnd{s.meta.Term, s.meta.Index}).Before(LogEnd{previous.Term, previous.Index}) {
+		s.store.newest.Store(&s.meta)
+	}
+	return s.store.deleteOldLocked()
+}
+
+// deleteOldLocked deletes all complete snapshots but the newest. Raft's ReapSnapshots relies on their metadata, so it
+// could retain a damaged snapshot and delete its replacement.
+func (f *fileSnapshotStore) deleteOldLocked() error {
+	entries, err := os.ReadDir(f.dir)
+	for _, entry := range entries {
+		name := entry.Name()
+		if entry.IsDir() && name != f.newest.Load().ID && filepath.Ext(name) != tmpSnapshotSuffix {
+			removeErr := os.RemoveAll(filepath.Join(f.dir, name))
+			err = errors.Join(err, removeErr)
+		}
+	}
+	return err
 }
 
 // commit syncs and closes state.bin, writes meta.json, and renames the directory to its final name,
@@ -162,6 +215,7 @@ func (s *fileSnapshotSink) commit() error {
 	if err != nil {
 		return err
 	}
+	metaJSON = withMetaChecksum(metaJSON[:len(metaJSON)-1])
 	if err := secret.WriteFile(filepath.Join(s.dir, "meta.json"), metaJSON); err != nil {
 		return err
 	}

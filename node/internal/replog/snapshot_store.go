@@ -1,7 +1,6 @@
 package replog
 
 import (
-	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -28,6 +27,7 @@ import (
 type snapshotStore struct {
 	raft.SnapshotStore
 	snapshotSpaceGuard
+	files  *fileSnapshotStore           // the wrapped store; nil in memory
 	newest atomic.Pointer[snapshotInfo] // nil until a snapshot has been opened or written
 
 	// Raft's file store reads the whole snapshot to verify its checksum each time it is opened, and
@@ -108,7 +108,8 @@ func snapshotMetaFromReader(r io.ReadCloser) (raft.SnapshotMeta, error) {
 // that is too old.
 func openSnapshotStore(dir string, logger hclog.Logger, readOnly bool) (*snapshotStore, error) {
 	snapshotsDir := filepath.Join(dir, "snapshots")
-	if err := cleanAndValidateSnapshots(snapshotsDir, readOnly); err != nil {
+	metas, err := cleanAndValidateSnapshots(snapshotsDir, readOnly)
+	if err != nil {
 		return nil, err
 	}
 
@@ -117,10 +118,11 @@ func openSnapshotStore(dir string, logger hclog.Logger, readOnly bool) (*snapsho
 	if err != nil {
 		return nil, fmt.Errorf("node: open snapshots: %w", err)
 	}
-	store := &snapshotStore{SnapshotStore: &fileSnapshotStore{fileStore, snapshotsDir}}
+	files := &fileSnapshotStore{FileSnapshotStore: fileStore, dir: snapshotsDir, failed: make(chan struct{}, 1)}
+	store := &snapshotStore{SnapshotStore: files, files: files}
 	store.statDisk = func() *api.Disk { return datadir.DiskUsage(dir) }
 
-	list, err := store.List()
+	list, err := fileStore.List()
 	if err != nil {
 		return nil, fmt.Errorf("node: open snapshots: %w", err)
 	}
@@ -129,6 +131,7 @@ func openSnapshotStore(dir string, logger hclog.Logger, readOnly bool) (*snapsho
 	}
 
 	newest := list[0]
+	files.newest.Store(metas[newest.ID])
 	newestDir := filepath.Join(snapshotsDir, newest.ID)
 	_, content, err := store.Open(newest.ID) // opening a snapshot verifies its checksum
 	if err != nil {
@@ -139,48 +142,48 @@ func openSnapshotStore(dir string, logger hclog.Logger, readOnly bool) (*snapsho
 	return store, content.Close()
 }
 
-// cleanAndValidateSnapshots validates the metadata of each complete snapshot in snapshotsDir, which
-// need not exist. It deletes incomplete snapshots, unless readOnly is set.
-func cleanAndValidateSnapshots(snapshotsDir string, readOnly bool) error {
+// cleanAndValidateSnapshots returns the validated metadata of each complete snapshot in snapshotsDir, which
+// need not exist, by ID. It deletes incomplete snapshots, unless readOnly is set.
+func cleanAndValidateSnapshots(snapshotsDir string, readOnly bool) (map[string]*fileSnapshotMeta, error) {
 	entries, err := os.ReadDir(snapshotsDir)
 	if err != nil && !errors.Is(err, os.ErrNotExist) {
-		return fmt.Errorf("node: open snapshots: %w", err)
+		return nil, fmt.Errorf("node: open snapshots: %w", err)
 	}
+	metas := map[string]*fileSnapshotMeta{}
 	for _, entry := range entries {
 		path := filepath.Join(snapshotsDir, entry.Name())
 		isIncomplete := strings.HasSuffix(entry.Name(), tmpSnapshotSuffix)
 		switch {
 		case isIncomplete && !readOnly:
 			if err := os.RemoveAll(path); err != nil {
-				return fmt.Errorf("node: open snapshots: %w", err)
+				return nil, fmt.Errorf("node: open snapshots: %w", err)
 			}
 		case !isIncomplete && entry.IsDir():
-			if err := validateMetaFile(filepath.Join(path, "meta.json")); err != nil {
-				return &DamagedLogError{Path: path, Cause: err}
+			content, err := os.ReadFile(filepath.Join(path, "meta.json"))
+			if err == nil {
+				metas[entry.Name()], err = parseSnapshotMeta(content, entry.Name())
+			}
+			if err != nil {
+				return nil, &DamagedLogError{Path: path, Cause: err}
 			}
 		}
 	}
-	return nil
+	return metas, nil
 }
 
-// validateMetaFile reads a snapshot's meta.json from path, and validates it.
-func validateMetaFile(path string) error {
-	content, err := os.ReadFile(path)
+// write stores a snapshot of state without involving Raft. It ignores the ID and the size in meta.
+func (s *snapshotStore) write(meta *raft.SnapshotMeta, state io.WriterTo) error {
+	// Create takes a transport, which a store may use to encode the members' addresses. Nothing is sent,
+	// so a dummy will do.
+	_, transport := raft.NewInmemTransport("")
+	sink, err := s.Create(
+		raft.SnapshotVersionMax, meta.Index, meta.Term, meta.Configuration, meta.ConfigurationIndex, transport)
 	if err != nil {
 		return err
 	}
-	return validateMetaJSON(content)
-}
-
-// validateMetaJSON checks that content is snapshot metadata with a non-zero index, and that its
-// version is not too new for Raft.
-func validateMetaJSON(content []byte) error {
-	var meta raft.SnapshotMeta
-	if err := json.Unmarshal(content, &meta); err != nil {
-		return fmt.Errorf("meta.json: %w", err)
+	if err := (fsmSnapshot{content: state}).Persist(sink); err != nil {
+		cancelErr := sink.Cancel()
+		return errors.Join(err, cancelErr)
 	}
-	if meta.Index == 0 || meta.Version > raft.SnapshotVersionMax {
-		return fmt.Errorf("meta.json: invalid snapshot metadata (version %d, index %d)", meta.Version, meta.Index)
-	}
-	return nil
+	return sink.Close()
 }

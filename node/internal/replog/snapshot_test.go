@@ -85,7 +85,7 @@ func TestAMemberThatWasSentASnapshotDoesNotRepeatIt(t *testing.T) {
 // kept, even if the clock was set back in between.
 func TestASnapshotIsThereAfterTheClockWasSetBack(t *testing.T) {
 	t.Parallel()
-	dir := t.TempDir()
+	dir, previous := t.TempDir(), ""
 	write := func(t *testing.T) {
 		t.Helper()
 		store, err := openSnapshotStore(dir, NewRaftLogger(discard()), false)
@@ -105,6 +105,10 @@ func TestASnapshotIsThereAfterTheClockWasSetBack(t *testing.T) {
 			t.Fatalf("at %v: %v", time.Now(), err)
 		}
 		content.Close()
+		if sink.ID() <= previous {
+			t.Errorf("a start would prefer %s to the newer snapshot %s", previous, sink.ID())
+		}
+		previous = sink.ID()
 	}
 	for _, years := range []time.Duration{20, 10, 10} { // after 2000, when the time in a synctest bubble begins
 		synctest.Test(t, func(t *testing.T) {

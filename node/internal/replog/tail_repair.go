@@ -232,7 +232,7 @@ func (t *tailRepairLog) discardPrefix(index uint64) {
 	for len(t.truncated) > 0 && t.truncated[0].Index <= index {
 		t.setTruncatedLocked(t.truncated[1:])
 	}
-	t.discardThrough.Store(index)
+	t.discardThrough.Store(max(index, t.discardThrough.Load()))
 	_ = t.deleteDiscardedLocked() // retried by writeTailLocked
 }
 

@@ -1,7 +1,7 @@
 package selfcheck
 
 import (
-	"encoding/json"
+	"context"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -16,13 +16,15 @@ func (c *Checker) path(name string) string { return filepath.Join(string(c.subje
 
 // recordLogFile records which file the node's own Raft log has open. A host program's log is not checked.
 func (c *Checker) recordLogFile(m *local.Membership) {
-	if _, ownRaft := m.Log.(*replog.Raft); ownRaft && c.subjects.Files != nil {
-		c.logFile, _ = os.Stat(c.path("raft/log.db")) // the log has just opened the file
+	if log, ownRaft := m.Log.(*replog.Raft); ownRaft && c.subjects.Files != nil {
+		if info, err := os.Stat(c.path("raft/log.db")); err == nil { // the log has just opened the file
+			c.log, c.logFile = log, info
+		}
 	}
 }
 
 // checkDataFiles checks the files in the data directory that a start requires. Some of the errors may be nil.
-func (c *Checker) checkDataFiles(m *local.Membership) []error {
+func (c *Checker) checkDataFiles(ctx context.Context) []error {
 	if c.subjects.Files == nil {
 		return nil
 	}
@@ -31,11 +33,7 @@ func (c *Checker) checkDataFiles(m *local.Membership) []error {
 		return errs
 	}
 	logErr := c.checkLogFile()
-	index := m.Log.Stats().SnapshotIndex
-	snapshotErr := c.checkSnapshot(index)
-	if snapshotErr != nil { // a new snapshot may have replaced the one that was being inspected
-		snapshotErr = c.checkSnapshot(index)
-	}
+	_, snapshotErr := c.log.CheckSnapshot(ctx)
 	return append(errs, logErr, snapshotErr)
 }
 
@@ -65,38 +63,4 @@ func (c *Checker) checkLogFile() error {
 	}
 	c.logFile = info
 	return nil
-}
-
-// checkSnapshot checks that a snapshot which includes the log entry at index has its full size. It does not verify the
-// checksum, whose cost grows with the number of keys.
-func (c *Checker) checkSnapshot(index uint64) error {
-	if index == 0 {
-		return nil
-	}
-	dir := c.path("raft/snapshots")
-	entries, err := os.ReadDir(dir)
-	if err != nil {
-		return err
-	}
-	for _, entry := range entries {
-		var meta struct {
-			ID    string
-			Index uint64
-			Size  int64
-		}
-		_, content, err := datadir.Inspect(filepath.Join(dir, entry.Name(), "meta.json"), os.O_RDONLY)
-		if err == nil {
-			err = json.Unmarshal(content, &meta)
-		}
-		if err != nil || meta.Index < index || meta.ID != entry.Name() {
-			continue // the snapshot is damaged, obsolete or still being written
-		}
-		path := filepath.Join(dir, entry.Name(), "state.bin")
-		info, _, err := datadir.Inspect(path, os.O_RDONLY)
-		if err == nil && info.Size() != meta.Size {
-			return fmt.Errorf("%s was truncated or replaced", path)
-		}
-		return err
-	}
-	return fmt.Errorf("the newest snapshot in %s is missing or damaged", dir)
 }

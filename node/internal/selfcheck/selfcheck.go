@@ -2,6 +2,7 @@
 // files open and its secrets in memory, so it would not otherwise notice that they are gone.
 //
 // Start with [Checker]. A check reads a bounded amount of each file, changes none, and never contacts a device.
+// A scrub reads all of the log, the snapshot and a software device's file from the disk, and repairs what it can.
 package selfcheck
 
 import (
@@ -17,6 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/internal/datadir"
 	"github.com/keycustodian/keycustodian/node/internal/local"
+	"github.com/keycustodian/keycustodian/node/internal/replog"
 	"github.com/keycustodian/keycustodian/node/internal/text"
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
@@ -46,6 +48,8 @@ type Report struct {
 	Unchecked []string `cbor:"4,keyasint,omitempty"` // what could not be checked, and why
 	// ShareIndex is a log index at which the state shows the last change that a check found in the node's share.
 	ShareIndex uint64 `cbor:"5,keyasint,omitempty"`
+	// Repaired is the last damage that a scrub has repaired. It is not sent, because release 0.7.0 would reject it.
+	Repaired string `cbor:"-"`
 }
 
 // Subjects lists what a node checks.
@@ -58,6 +62,7 @@ type Subjects struct {
 	IsEnteredPIN func(*secret.Bytes) (matches, known bool)
 	VerifyShare  func(context.Context) (changed bool, err error)
 	Device       func() error
+	ScrubDevice  func(context.Context) (repaired bool, damage error)
 	Certificate  func() error
 }
 
@@ -69,6 +74,10 @@ type Checker struct {
 	started  chan struct{}      // closed by Start
 	overdue  atomic.Bool        // the last check that Refresh requested of this node timed out
 
+	log           *replog.Raft           // set by Start; nil unless the node has its own log on disk
+	scrubRequests chan chan struct{}     // like requests, for a scrub
+	scrubbed      atomic.Pointer[Report] // the result of the last scrub, or nil
+
 	// After Start, only the loop uses these fields.
 	subjects     Subjects
 	logFile      fs.FileInfo              // the Raft log's file when it was last intact; nil without such a file
@@ -78,7 +87,7 @@ type Checker struct {
 // New returns a Checker that is inactive until Start is called.
 func New(n *local.Node) *Checker {
 	return &Checker{node: n, requests: make(chan chan struct{}), started: make(chan struct{}),
-		firstSecrets: map[string]*secret.Bytes{}}
+		scrubRequests: make(chan chan struct{}), firstSecrets: map[string]*secret.Bytes{}}
 }
 
 // Start serves [Method], and checks the node periodically until it stops. The log of m must be open.
@@ -88,12 +97,13 @@ func (c *Checker) Start(m *local.Membership, subjects Subjects) {
 	local.Handle(c.node, Method, func(ctx context.Context, _ *fsm.Member, _ local.Empty) (Report, error) {
 		return c.requestCheck(ctx)
 	})
-	c.node.Go(func(ctx context.Context) { c.run(ctx, m) })
+	c.node.Go(c.run)
+	c.node.Go(c.runScrubs)
 	close(c.started)
 }
 
 // run performs all checks, one at a time, so that a hung disk blocks only this goroutine.
-func (c *Checker) run(ctx context.Context, m *local.Membership) {
+func (c *Checker) run(ctx context.Context) {
 	defer func() {
 		for _, s := range c.firstSecrets {
 			s.Wipe()
@@ -108,12 +118,13 @@ func (c *Checker) run(ctx context.Context, m *local.Membership) {
 			return
 		case <-tick:
 			tick = wait.AfterAligned(checkInterval)
-			c.check(ctx, m)
+			c.check(ctx)
 			c.forgetPeers()
 		case done := <-c.requests:
 			if debt := max(0, time.Until(paidUntil)); debt < maxBurst*minCheckInterval {
 				paidUntil = time.Now().Add(debt + minCheckInterval)
-				c.check(ctx, m)
+				c.scrubIfSmall(ctx)
+				c.check(ctx)
 			}
 			close(done)
 		}
@@ -121,7 +132,7 @@ func (c *Checker) run(ctx context.Context, m *local.Membership) {
 }
 
 // check checks the node and stores the report.
-func (c *Checker) check(ctx context.Context, m *local.Membership) {
+func (c *Checker) check(ctx context.Context) {
 	report := Report{ShareIndex: c.Report(c.node.ID()).ShareIndex}
 	publishCtx, cancel := context.WithTimeout(ctx, c.node.ScaleTimeout(publishTimeout))
 	changed, shareErr := c.subjects.VerifyShare(publishCtx)
@@ -129,8 +140,13 @@ func (c *Checker) check(ctx context.Context, m *local.Membership) {
 	if changed {
 		report.ShareIndex = c.node.View().Index()
 	}
-	report.Files = describe(append(c.checkDataFiles(m), shareErr)...)
+	report.Files = describe(append(c.checkDataFiles(ctx), shareErr)...)
 	report.Device = describe(c.subjects.Device())
+	if scrubbed := c.scrubbed.Load(); scrubbed != nil {
+		report.Files = append(report.Files, scrubbed.Files...)
+		report.Device = append(report.Device, scrubbed.Device...)
+		report.Repaired = scrubbed.Repaired
+	}
 	report.Secrets = describe(c.subjects.Certificate())
 	c.checkSecrets(ctx, &report)
 	c.reports.Store(c.node.ID(), report)
@@ -149,16 +165,24 @@ func describe(errs ...error) (texts []string) {
 
 // requestCheck returns the report of a new check or, above the rate limit, of the previous one.
 func (c *Checker) requestCheck(ctx context.Context) (Report, error) {
+	if err := requestAndWait(ctx, c.requests); err != nil {
+		return Report{}, err
+	}
+	return c.Report(c.node.ID()), nil
+}
+
+// requestAndWait sends a request to a loop, and waits until the loop has handled it.
+func requestAndWait(ctx context.Context, requests chan<- chan struct{}) error {
 	done := make(chan struct{})
 	select {
-	case c.requests <- done:
+	case requests <- done:
 	case <-ctx.Done():
 	}
 	select {
 	case <-done:
-		return c.Report(c.node.ID()), nil
+		return nil
 	case <-ctx.Done():
-		return Report{}, ctx.Err()
+		return ctx.Err()
 	}
 }
 

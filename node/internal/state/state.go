@@ -10,6 +10,7 @@ package state
 import (
 	"bufio"
 	"bytes"
+	"encoding/hex"
 	"fmt"
 	"io"
 	"sync"
@@ -170,6 +171,19 @@ func (s *State) Apply(index uint64, command []byte) (any, error) {
 
 // Snapshot implements [replog.Machine].
 func (s *State) Snapshot() (io.WriterTo, error) { return s.Machine.Snapshot(), nil }
+
+// KnowsNode reports whether the node with the given hexadecimal ID is or was a member. Before the cluster's first
+// command, any node may be.
+func (s *State) KnowsNode(hexID string) bool {
+	var id dkek.NodeID
+	decoded, _ := hex.DecodeString(hexID) // an invalid ID fails the comparison below
+	copy(id[:], decoded)
+	view := s.Machine.State()
+	_, isMember := view.Member(id)
+	_, wasMember := view.Removed(id)
+	_, hasCluster := view.Cluster()
+	return !hasCluster || ((isMember || wasMember) && id.String() == hexID)
+}
 
 // maxSnapshotHeaderSize is enough bytes for a snapshot's magic number, header length and header.
 const maxSnapshotHeaderSize = 8 << 10

@@ -20,7 +20,8 @@ func TestDamagedSlotsAreSaid(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
 	for name, content := range clustertest.SampleCases(t,
-		map[string]string{"empty": "", "cut": `{"format":1,"serial":"KC`, "out of order": `{"format":1,"serial":"x","runs":[[9,3]]}`}) {
+		map[string]string{"flipped": `{"format":1,"serial":"KC","runs":[[1,64]],"checksum":1}`,
+			"empty": "", "cut": `{"format":1,"serial":"KC`, "out of order": `{"format":1,"serial":"x","runs":[[9,3]]}`}) {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				f := clustertest.Start(t, 3, nodetest.Options{})

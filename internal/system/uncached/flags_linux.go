@@ -1,0 +1,5 @@
+package uncached
+
+import "syscall"
+
+const directFlag = syscall.O_DIRECT

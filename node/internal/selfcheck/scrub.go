@@ -1,0 +1,69 @@
+package selfcheck
+
+import (
+	"context"
+	"time"
+)
+
+const (
+	scrubInterval     = 12 * time.Hour
+	scrubWaitTimeout  = queryTimeout / 3 // a scrub that takes longer shows in the next report
+	maxRequestedScrub = 8 << 20          // the largest log and snapshot, in bytes, that a requested check scrubs
+)
+
+// runScrubs reads the large files from the disk: periodically, on request, and when a snapshot has failed. It has its
+// own goroutine, because a scrub can take minutes.
+func (c *Checker) runScrubs(ctx context.Context) {
+	tick := time.Tick(scrubInterval)
+	var result Report
+	for {
+		var snapshotFailed <-chan struct{}
+		if c.log != nil && result.Files == nil { // Raft would otherwise make a failing repair run in a loop
+			snapshotFailed = c.log.SnapshotFailed()
+		}
+		done := make(chan struct{})
+		select {
+		case <-ctx.Done():
+			return
+		case <-tick:
+		case <-snapshotFailed:
+		case done = <-c.scrubRequests:
+		}
+
+		result = c.scrub(ctx, result.Repaired)
+		c.scrubbed.Store(new(result))
+		close(done)
+	}
+}
+
+// scrub scrubs each large file once. The result retains lastRepaired unless there is a new repair.
+func (c *Checker) scrub(ctx context.Context, lastRepaired string) Report {
+	result := Report{Repaired: lastRepaired}
+	run := func(scrubFile func(context.Context) (bool, error)) []string {
+		repaired, damage := scrubFile(ctx)
+		if !repaired {
+			return describe(damage)
+		}
+		c.node.Logger().Warn("repaired a damaged file from memory; the disk may be failing", "reason", damage)
+		result.Repaired = damage.Error()
+		return nil
+	}
+	if c.log != nil {
+		result.Files = run(c.log.ScrubSnapshot)
+		result.Files = append(result.Files, run(c.log.ScrubLog)...)
+	}
+	result.Device = run(c.subjects.ScrubDevice)
+	return result
+}
+
+// scrubIfSmall requests a scrub if the node's files are small, and waits briefly for it.
+func (c *Checker) scrubIfSmall(ctx context.Context) {
+	if c.log == nil {
+		return
+	}
+	if snapshotSize, _ := c.log.CheckSnapshot(ctx); snapshotSize+c.logFile.Size() <= maxRequestedScrub {
+		ctx, cancel := context.WithTimeout(ctx, c.node.ScaleTimeout(scrubWaitTimeout))
+		defer cancel()
+		_ = requestAndWait(ctx, c.scrubRequests)
+	}
+}
