@@ -70,6 +70,11 @@ func (d *Device) privateKey(op string, slot hsm.Slot) (*key, error) {
 		}
 		return k, nil
 	}
+	if d.rewriting {
+		d.mu.RUnlock()
+		d.mu.awaitWriter()
+		return d.privateKey(op, slot)
+	}
 	record, err := d.log.read(e.location)
 	id := e.id
 	d.mu.RUnlock()

@@ -60,6 +60,12 @@ func (d *Device) sync(ctx context.Context, op string) error {
 	return err
 }
 
+// appendLocked appends a record to the file. Keys remain usable meanwhile, because the disk may stall.
+func (d *Device) appendLocked(record []byte) (at location, err error) {
+	d.mu.admitReadersDuring(func() { at, err = d.log.append(record) })
+	return at, err
+}
+
 // rewriteLocked replaces the file with one that contains only the state s and the keys in entries, and
 // updates the locations in entries. It fails if the record of one of those keys cannot be read. The
 // replacement is durable after the next sync.
@@ -74,12 +80,17 @@ func (d *Device) rewriteWithBoxLocked(box *secret.Box, s state, entries entries)
 		live = append(live, e)
 	}
 	// Record 0 is the state, so the key live[i] becomes record i+1.
-	locations, err := d.log.rewrite(box, 1+len(live), func(i int) ([]byte, error) {
+	recordAt := func(i int) ([]byte, error) {
 		if i == 0 {
 			return s.encode(), nil
 		}
 		return d.log.read(live[i-1].location)
-	})
+	}
+	var locations []location
+	var err error
+	d.rewriting = true
+	d.mu.admitReadersDuring(func() { locations, err = d.log.rewrite(box, 1+len(live), recordAt) })
+	d.rewriting = false
 	if err != nil {
 		return err
 	}

@@ -119,7 +119,7 @@ func (d *Device) storeKey(op string, initCount uint64, slot hsm.Slot, keyType hs
 		return hsm.Object{}, d.opError(op, hsm.ErrFull, "no key memory left")
 	}
 
-	at, err := d.log.append(record)
+	at, err := d.appendLocked(record)
 	if err != nil {
 		return hsm.Object{}, d.opError(op, hsm.ErrStorage, err.Error())
 	}
@@ -160,7 +160,7 @@ func (d *Device) Delete(ctx context.Context, slot hsm.Slot) error {
 		return d.opError(op, hsm.ErrNoKey, "")
 	}
 
-	if _, err := d.log.append(encodeDelete(slot)); err != nil {
+	if _, err := d.appendLocked(encodeDelete(slot)); err != nil {
 		return d.opError(op, hsm.ErrStorage, err.Error())
 	}
 	d.removeEntryLocked(slot)

@@ -31,7 +31,7 @@ func (d *Device) appendState(op string, s state) error {
 		return d.opError(op, hsm.ErrGone, "")
 	}
 	record := s.encode()
-	_, err := d.log.append(record)
+	_, err := d.appendLocked(record)
 	secret.Wipe(record)
 	if err != nil {
 		return d.opError(op, hsm.ErrStorage, err.Error())

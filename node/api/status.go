@@ -149,7 +149,7 @@ const (
 	TopicReplaced       Topic = "replaced"        // a member was replaced by another node and should be removed
 	TopicSealed         Topic = "sealed"          // a member is missing a secret
 	TopicUnready        Topic = "unready"         // a member cannot use keys for another reason
-	TopicDisk           Topic = "disk"            // a member has too little free disk space
+	TopicDisk           Topic = "disk"            // a member has too little free disk space, or a slow disk
 	TopicDevice         Topic = "device"          // a device does not hold the DKEK or does not respond
 	TopicShared         Topic = "shared"          // several members use the same device
 	TopicLost           Topic = "lost"            // too few shares remain to reconstruct the DKEK

@@ -2,12 +2,15 @@ package httpapi
 
 import (
 	"context"
+	"fmt"
 	"runtime/debug"
 	"sync"
+	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/text/phrase"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/internal/local"
@@ -61,8 +64,14 @@ func (s *Server) statusReport() local.StatusReport {
 	//  1. The progress of a snapshot transfer, unless the node is sealed or cannot write its log.
 	//  2. The reason why the node is not ready (health.Missing).
 	//  3. A shortage of disk space, if the node's state is open.
+	//  4. A slow disk, if the node's state is open.
 	if err := s.lifecycle.SpaceErr(); err != nil && report.State == api.StateOpen && report.Problem == "" {
 		report.Problem = api.Plain(err.Error())
+	}
+	if took, slow := n.SlowWriteTime(); slow && report.State == api.StateOpen && report.Problem == "" {
+		report.Problem = fmt.Sprintf("%sto its slow disk: each of the latest writes took at least %v, "+
+			"which delays changes and elections. Check the disk's load, or replace the disk",
+			phrase.WriteErrorPrefix, took.Round(100*time.Millisecond))
 	}
 	progress := s.snapshotProgress(n.ID())
 	if progress != "" && report.State != api.StateSealed && !report.LogUnwritable {

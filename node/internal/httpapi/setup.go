@@ -47,7 +47,7 @@ type preparation struct {
 // With q.Adopt, the new cluster is to take over the keys that are already on the node's card (a SmartCard-HSM).
 // prepareNode then also saves an inventory, which records the keys that can be adopted.
 func prepareNode(ctx context.Context, r *request, q *api.SetupPrepareRequest) (api.Ack, error) {
-	if r.server.hasCluster() {
+	if r.server.hasCluster() || r.server.logHasCluster(ctx) {
 		return api.Ack{}, local.ErrHasCluster
 	}
 	if q.Cluster != "" && !local.DecodeID(new(dkek.ClusterID)[:], q.Cluster) {
@@ -86,6 +86,20 @@ func (s *Server) hasCluster() bool {
 	admitted := s.node.IsMember() && s.parts.Members.Directory.SeedNodes.Load() != nil
 	_, known := s.node.View().Cluster()
 	return admitted || known
+}
+
+// logHasCluster reports whether the node's log contains a cluster. Just after a start, the state may not show that
+// yet, so that hasCluster cannot distinguish the cluster's first node from one whose initialisation was interrupted.
+func (s *Server) logHasCluster(ctx context.Context) bool {
+	m, err := s.node.Membership()
+	if err != nil {
+		return false
+	}
+	if _, hosted := s.node.HostLog(); !hosted && len(m.Log.Stats().Members) > 1 {
+		return true
+	}
+	s.node.AwaitCatchUp(ctx)
+	return s.hasCluster()
 }
 
 // preparation returns the node's preparation, or nil if it has none or already belongs to a cluster.

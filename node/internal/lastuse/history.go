@@ -21,6 +21,7 @@ type history struct {
 	started       int64 // the start of the history, in Unix milliseconds
 	used, refused *table
 	saved         atomic.Bool // false if an event was added since the last save started, or that save failed
+	urgent        atomic.Bool // one of those events is not a repeat: see [table.put]
 }
 
 func newHistory(started int64) *history {
@@ -28,10 +29,12 @@ func newHistory(started int64) *history {
 }
 
 func (h *history) add(e Event) {
+	events := h.used
 	if e.Refused {
-		h.refused.put(e)
-	} else {
-		h.used.put(e)
+		events = h.refused
+	}
+	if isRepeat := events.put(e); !isRepeat {
+		h.urgent.Store(true)
 	}
 	if h.saved.Load() { // avoid a write on most calls, so that CPUs do not contend for the cache line
 		h.saved.Store(false)
@@ -92,5 +95,6 @@ func decode(content []byte) (*history, error) {
 		return nil, errors.New("corrupt file: unexpected data after the last event")
 	}
 	h.saved.Store(true)
+	h.urgent.Store(false)
 	return h, nil
 }

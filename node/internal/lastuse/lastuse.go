@@ -28,6 +28,8 @@ const (
 	// so that the writes average at most about maxSaveRate bytes per second.
 	minSaveInterval = 10 * time.Second
 	maxSaveRate     = 64 << 10
+	// repeatSaveInterval replaces minSaveInterval while the same versions are merely used again, to spare flash memory.
+	repeatSaveInterval = 10 * time.Minute
 )
 
 // Tracker records the key operations requested at this node, and queries the other members for their records.
@@ -108,13 +110,19 @@ func (t *Tracker) newEvent(caller local.Caller, verb fsm.Verbs, key string, vers
 func (t *Tracker) saveLoop(ctx context.Context) {
 	interval := minSaveInterval
 	lastSaveFailed := false
+	var lastSaveAt time.Time
 	for running := true; running; {
 		running = wait.Sleep(ctx, interval) // false once ctx is cancelled
-		// Set the flag before encoding, so that an event that arrives during the save clears it again.
-		alreadySaved := t.history.saved.Swap(true)
-		if alreadySaved {
+		// Reset the flags before encoding, so that an event that arrives during the save changes them again.
+		urgent := t.history.urgent.Swap(false) || lastSaveFailed
+		if running && !urgent && time.Since(lastSaveAt) < repeatSaveInterval {
 			continue
 		}
+		alreadySaved := t.history.saved.Swap(true)
+		if alreadySaved && !urgent {
+			continue
+		}
+		lastSaveAt = time.Now()
 		size, err := t.save()
 		if err != nil {
 			t.history.saved.Store(false)

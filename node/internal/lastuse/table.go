@@ -78,8 +78,9 @@ func (t *table) shardOf(name versionName) (*shard, nameHash) {
 	return &t.shards[hash[0]%shardCount], hash
 }
 
-// put stores e, replacing any previous event for the same version.
-func (t *table) put(e Event) {
+// put stores e, replacing any previous event for the same version. It reports whether e is a repeat: the previous
+// event is less than repeatSaveInterval older, and concerns the same deletion, if any.
+func (t *table) put(e Event) (isRepeat bool) {
 	s, hash := t.shardOf(versionName{e.Key, e.Version})
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -100,6 +101,7 @@ func (t *table) put(e Event) {
 		version: e.Version, at: e.At, deleteAfter: e.DeleteAfter, verb: e.Verb, kind: e.Kind, refused: e.Refused,
 		keyStart: stored.keyStart, callerStart: stored.callerStart, callerEnd: stored.callerEnd,
 	}
+	return exists && stored.deleteAfter == e.DeleteAfter && e.At-stored.at < repeatSaveInterval.Milliseconds()
 }
 
 // event converts an entry of this shard back to an Event.

@@ -98,3 +98,13 @@ func (n *Node) DiskErr() error {
 	}
 	return nil
 }
+
+// SlowWriteTime calls [replog.Raft.SlowWriteTime]. It returns false if the node has no Raft log of its own.
+func (n *Node) SlowWriteTime() (_ time.Duration, slow bool) {
+	if m := n.membership.Load(); m != nil {
+		if raftLog, ok := m.Log.(*replog.Raft); ok {
+			return raftLog.SlowWriteTime()
+		}
+	}
+	return 0, false
+}

@@ -148,9 +148,11 @@ func (c *testCluster) memory(id string) (*testNode, RaftConfig) {
 func (c *testCluster) start(id string, edit ...func(*RaftConfig)) *testNode {
 	c.t.Helper()
 	n, config := c.memory(id)
+	transport := config.Transport.(*testTransport)
 	for _, e := range edit {
 		e(&config)
 	}
+	n.inmem = transport.InmemTransport // an edit may have replaced it
 	n.config = config
 	log, err := OpenRaft(n.config)
 	if err != nil {

@@ -89,8 +89,8 @@ func (l *Raft) campaignIfLeaderExited(ctx context.Context, term uint64, disconne
 		return false
 	}
 
-	// Allow each voter that ranks before this node half a heartbeat timeout to win.
-	if !wait.Sleep(ctx, time.Duration(rank)*l.config.HeartbeatTimeout/2) {
+	// Allow each voter that ranks before this node half an election timeout to request its vote.
+	if !wait.Sleep(ctx, time.Duration(rank)*l.electionTimeout()/2) {
 		return false
 	}
 	if l.hasElectionStarted(leader.ID, term) {

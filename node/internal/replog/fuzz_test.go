@@ -33,7 +33,7 @@ func FuzzLogRecords(f *testing.F) {
 			t.Fatalf("%+v is read as %+v: %v", entry, got, err)
 		}
 
-		votes := &voteStore{StableStore: store}
+		votes := &voteStore{StableStore: store, writes: new(writeTimer)}
 		store.Set([]byte(keyVote), vote)
 		cast, candidate, err := votes.loadVote()
 		if (err == nil) != (len(vote) >= 8) {

@@ -192,14 +192,14 @@ func TestGuard07AVoteIsOneWrite(t *testing.T) {
 			}
 			return v.Set([]byte(keyVoteCandidate), []byte(candidate))
 		}
-		if err := vote(&voteStore{StableStore: store}, 5, "x"); err != nil {
+		if err := vote(&voteStore{StableStore: store, writes: new(writeTimer)}, 5, "x"); err != nil {
 			t.Fatal(err)
 		}
 		wantTerm, want := uint64(6), "y"
-		if vote(&voteStore{StableStore: store}, 6, "y") != nil {
+		if vote(&voteStore{StableStore: store, writes: new(writeTimer)}, 6, "y") != nil {
 			wantTerm, want = 5, "x"
 		}
-		again := &voteStore{StableStore: store} // after the crash
+		again := &voteStore{StableStore: store, writes: new(writeTimer)} // after the crash
 		term, err := again.GetUint64([]byte(keyVoteTerm))
 		candidate, err2 := again.Get([]byte(keyVoteCandidate))
 		if err != nil || err2 != nil || term != wantTerm || string(candidate) != want {

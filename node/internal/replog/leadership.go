@@ -194,8 +194,8 @@ func (l *Raft) appendAndAwaitBarrier(ctx context.Context, term uint64) (*leaderT
 }
 
 // monitorLoop reacts to changes of the leader and of this node's role, which Raft reports on events.
-// It also does the log's periodic work, which includes persisting the applied index. It runs until
-// l.stopLoops is closed.
+// It also does the log's periodic work, and never waits for the disk. It runs until l.stopLoops is
+// closed.
 //
 // The loop also drives the [idleThrottle], which saves traffic on an idle leader by holding back
 // requests that only repeat the commit index.
@@ -211,13 +211,25 @@ func (l *Raft) monitorLoop(events <-chan raft.Observation) {
 			// Send the held requests, because Raft detects a broken connection only by using it.
 			l.tracker.idleThrottle.sendHeld.Broadcast()
 			l.recordLeaderProgress()
-			if err := l.appliedFile.Sync(); err != nil {
-				l.config.Logger.Error("failed to save the last applied log index, will retry", "error", err)
-			}
 		case <-l.stopLoops:
 			return
 		}
+		l.adjustElectionTimeout()
 		l.refreshLeaderState()
+	}
+}
+
+// appliedIndexLoop persists the applied index periodically, until l.stopLoops is closed.
+func (l *Raft) appliedIndexLoop() {
+	for {
+		select {
+		case <-wait.AfterAligned(AppliedIndexSyncInterval):
+		case <-l.stopLoops:
+			return
+		}
+		if err := l.appliedFile.Sync(); err != nil {
+			l.config.Logger.Error("failed to save the last applied log index, will retry", "error", err)
+		}
 	}
 }
 
@@ -242,7 +254,7 @@ func (l *Raft) refreshLeaderState() {
 // never learn that it was committed, because the leader no longer contacts it. So an uncommitted
 // removal also counts, once the node has been without a leader for much longer than an election takes.
 func (l *Raft) appearsRemoved(leaderlessSince time.Time) bool {
-	removalTimeout := 4 * l.config.LeaderWaitTimeout
+	removalTimeout := 4 * l.leaderWait()
 	if leaderlessSince.IsZero() || time.Since(leaderlessSince) <= removalTimeout {
 		return false
 	}

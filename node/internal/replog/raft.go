@@ -26,6 +26,7 @@ import (
 //   - a [heartbeatGuard], which prevents incoming heartbeats from racing with Raft's main loop, and passes
 //     the other requests through a [followerGuard];
 //   - a [trackingTransport] (the tracker), which records what other members have acknowledged;
+//   - a [voteTimer], which lets the election timeout allow for other members' disks;
 //   - a [restoreGuard], which isolates a node that was restored from a backup;
 //   - [RaftConfig.Transport].
 //
@@ -45,6 +46,7 @@ type Raft struct {
 	stores          *raftStores
 	repairLog       *tailRepairLog      // a layer of the log store
 	tracker         *trackingTransport  // observes the traffic to and from other members
+	votes           *voteTimer          // measures how long other members take to vote
 	restoreGuard    *restoreGuard       // isolates a log that was restored from a backup
 	receiver        *snapshotReceiver   // supervises snapshots that a leader sends to this node
 	fsm             *fsmAdapter         // applies committed entries to config.Machine
@@ -163,6 +165,13 @@ func (c *RaftConfig) prepareStores(stores *raftStores) (*AppliedIndexFile, uint6
 	if err != nil {
 		return nil, 0, err
 	}
+	// Bootstrap writes term 1, in which no leader is ever elected, and then the first entry. After a crash in
+	// between, the term would prevent another Bootstrap.
+	if term, _ := stores.stable.GetUint64([]byte(keyCurrentTerm)); term == 1 && lastIndex == 0 {
+		if err := stores.stable.SetUint64([]byte(keyCurrentTerm), 0); err != nil {
+			return nil, 0, fmt.Errorf("node: open log: %w: %w", ErrDisk, err)
+		}
+	}
 	return appliedFile, lastIndex, nil
 }
 
@@ -197,7 +206,8 @@ func (l *Raft) initComponents(alignedLog *snapshotAlignedLog) {
 // initTracker creates l.tracker, and configures the components in it that adjust how a leader
 // replicates to its followers. l.restoreGuard and l.fsm must already be set.
 func (l *Raft) initTracker() {
-	l.tracker = newTrackingTransport(l.restoreGuard, l.config.OnPeerIndex)
+	l.votes = &voteTimer{raftTransport: l.restoreGuard, heartbeatTimeout: l.config.HeartbeatTimeout}
+	l.tracker = newTrackingTransport(l.votes, l.config.OnPeerIndex)
 
 	// Notify each follower of a new commit index at once, without waiting for Raft's timer.
 	l.tracker.runCommitNotifier = l.commitNoticeLoop
@@ -244,6 +254,7 @@ func (l *Raft) startRaft(logger hclog.Logger, alignedLog *snapshotAlignedLog, le
 		return err
 	}
 	guarded.attach(l.raft)
+	l.adjustElectionTimeout() // NewRaft's write is the first measurement of the disk
 	return nil
 }
 
@@ -271,7 +282,8 @@ func (l *Raft) startLoops(leaderNotify <-chan bool) {
 	l.raft.RegisterObserver(raft.NewObserver(events, blocking, isLeaderOrRoleChange))
 
 	l.loops.Go(func() { l.leadershipLoop(leaderNotify) }) // prepares this node when it is elected
-	l.loops.Go(func() { l.monitorLoop(events) })          // tracks the leader, and persists the applied index
+	l.loops.Go(func() { l.monitorLoop(events) })          // tracks the leader
+	l.loops.Go(l.appliedIndexLoop)
 	l.loops.Go(l.snapshotLoop)
 	if l.config.ExitDetector != nil {
 		l.loops.Go(l.fastFailoverLoop)

@@ -95,7 +95,7 @@ type RaftConfig struct {
 	OnFatal func(error)
 
 	// HeartbeatTimeout is how long the leader may be silent before a follower starts an election, which
-	// it does after a further random delay. It also serves as the election timeout. If it is shorter
+	// it does after a further random delay. It is also the least election timeout. If it is shorter
 	// than the longest pause of a machine, the leader changes needlessly. The default is 500 ms, with
 	// which a silent leader is replaced in about a second.
 	HeartbeatTimeout time.Duration

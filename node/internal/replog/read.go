@@ -73,9 +73,12 @@ func (l *Raft) confirmLeadership(ctx context.Context, term uint64, requester Rea
 		if needHeartbeats {
 			// VerifyLeader makes Raft send heartbeats immediately. Its success is not sufficient,
 			// because it also counts responses to heartbeats that were sent before this round.
-			// The waiter stops waiting when ctx is done, and l.futureGate lets Close wait for the call.
+			// Nor is it necessary: it waits for the leader's disk, while the regular heartbeats continue.
+			verifyCtx, cancel := context.WithTimeout(ctx, raftHeartbeatInterval(l.config.HeartbeatTimeout))
 			waiter := &FutureWaiter[raft.Future]{}
-			if err := waiter.StartAndWait(ctx, &l.futureGate, l.raft.VerifyLeader); err != nil {
+			err := waiter.StartAndWait(verifyCtx, &l.futureGate, l.raft.VerifyLeader)
+			cancel()
+			if err != nil && !errors.Is(err, context.DeadlineExceeded) {
 				return l.translateReadError(err)
 			}
 			needHeartbeats = false

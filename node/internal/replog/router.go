@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/keycustodian/keycustodian/node/internal/wait"
@@ -52,6 +53,7 @@ type Router struct {
 	peers             PeerClient    // sends requests to other members; if nil, nothing is forwarded
 	heartbeatTimeout  time.Duration // determines the delay between retries
 	leaderWaitTimeout time.Duration // how long a request waits for a leader
+	extraLeaderWait   atomic.Int64  // a time.Duration that extends leaderWaitTimeout while elections are slow
 	requestTimeout    time.Duration // applies to requests whose context has no deadline
 	currentTerm       func() uint64 // returns this member's Raft term, or 0 if the backend does not supply it
 	reads             readBatcher   // lets concurrent reads share a call of fetchReadIndex
@@ -138,7 +140,7 @@ func (r *Router) withDefaultTimeout(ctx context.Context) (context.Context, conte
 }
 
 // Propose implements [Log]. It has the leader append the command, and waits until this member has
-// applied it. An attempt that fails with [ErrNotAppended] is retried for up to r.leaderWaitTimeout,
+// applied it. An attempt that fails with [ErrNotAppended] is retried for up to r.leaderWait,
 // unless the log has stopped or the cause is [ErrDisk].
 func (r *Router) Propose(ctx context.Context, command []byte) (AppliedCommand, error) {
 	ctx, cancel := r.withDefaultTimeout(ctx)
@@ -230,7 +232,7 @@ func (r *Router) ProposeAsLeader(ctx context.Context, command []byte) (AppliedCo
 // applied that index, and returns it. The local state then reflects every command that was
 // acknowledged before the call.
 //
-// A failed request for the index is retried for up to r.leaderWaitTimeout, unless the log has stopped
+// A failed request for the index is retried for up to r.leaderWait, unless the log has stopped
 // or the cause is [ErrDisk].
 func (r *Router) ReadBarrier(ctx context.Context) (uint64, error) {
 	ctx, cancel := r.withDefaultTimeout(ctx)
@@ -335,10 +337,15 @@ func (r *Router) AwaitLeader(ctx context.Context) bool {
 	}
 }
 
+// leaderWait returns how long a request waits for a leader at present.
+func (r *Router) leaderWait() time.Duration {
+	return r.leaderWaitTimeout + time.Duration(r.extraLeaderWait.Load())
+}
+
 // waitBeforeRetry waits for a change of leader, for at most one heartbeat interval. It reports whether
 // a request that began at start should be tried again.
 //
-// It returns false if ctx is done, or if r.leaderWaitTimeout has elapsed. That timeout normally runs
+// It returns false if ctx is done, or if r.leaderWait has elapsed. That timeout normally runs
 // from start. If the leader was lost before start and there is still none, it runs from that loss.
 // During a long outage, requests therefore fail immediately.
 func (r *Router) waitBeforeRetry(ctx context.Context, start time.Time) bool {
@@ -352,7 +359,7 @@ func (r *Router) waitBeforeRetry(ctx context.Context, start time.Time) bool {
 	}
 	r.leaderMu.Unlock()
 
-	remaining := r.leaderWaitTimeout - time.Since(waitingSince)
+	remaining := r.leaderWait() - time.Since(waitingSince)
 	if remaining <= 0 {
 		return false
 	}

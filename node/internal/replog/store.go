@@ -139,7 +139,7 @@ func newRaftStores(
 		log:          &cachedLog{cache, monitored},
 		monitored:    monitored,
 		checksummed:  checksummed,
-		stable:       &voteStore{StableStore: store},
+		stable:       &voteStore{StableStore: store, writes: &monitored.writes},
 		snapshots:    snapshots,
 		logPath:      path,
 		closeLogFile: closeStore,

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"sync/atomic"
+	"time"
 
 	"github.com/hashicorp/raft"
 	bbolterrors "go.etcd.io/bbolt/errors"
@@ -29,19 +30,18 @@ type diskFailure struct {
 // change through it would wait for an entry that the node cannot store.
 type monitoredLog struct {
 	raft.LogStore
+	writes      writeTimer
 	failure     atomic.Pointer[diskFailure] // set by recordResult; cleared by the next successful write
 	writeFailed wait.Signal                 // fires when a failure is recorded, here or for a snapshot
 	fail        func(error)                 // stops the log permanently; nil until Raft is about to start
 }
 
 // StoreLog implements [raft.LogStore].
-func (m *monitoredLog) StoreLog(entry *raft.Log) error {
-	err := m.LogStore.StoreLog(entry)
-	return m.recordResult(err)
-}
+func (m *monitoredLog) StoreLog(entry *raft.Log) error { return m.StoreLogs([]*raft.Log{entry}) }
 
 // StoreLogs implements [raft.LogStore].
 func (m *monitoredLog) StoreLogs(entries []*raft.Log) error {
+	defer m.writes.recordSince(time.Now())
 	err := m.LogStore.StoreLogs(entries)
 	return m.recordResult(err)
 }

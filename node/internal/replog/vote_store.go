@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"runtime"
 	"sync"
+	"time"
 
 	"github.com/hashicorp/raft"
 )
@@ -32,12 +33,14 @@ const voteTermSize = 8
 // in memory until the candidate arrives, and writes both as one record.
 type voteStore struct {
 	raft.StableStore
+	writes *writeTimer
 
 	// fail stops the replicated log permanently. It is nil at first. [Raft] sets it just before it starts
 	// the library with this store.
 	fail func(error)
 
-	mu          sync.Mutex // guards pendingTerm
+	mu          sync.Mutex // guards the following fields
+	savedTerm   uint64     // the current term, if this process has written it, or 0
 	pendingTerm uint64     // the term of a vote whose candidate has not been set yet, or 0
 }
 
@@ -45,13 +48,21 @@ type voteStore struct {
 // the candidate. The only other number that Raft stores is its current term, which is written
 // immediately. If that write fails, SetUint64 may not return: see failAndExitOnError.
 func (v *voteStore) SetUint64(key []byte, value uint64) error {
-	if string(key) != keyVoteTerm {
-		err := v.StableStore.SetUint64(key, value)
-		return v.failAndExitOnError(err)
-	}
 	v.mu.Lock()
 	defer v.mu.Unlock()
-	v.pendingTerm = value
+	if string(key) == keyVoteTerm {
+		v.pendingTerm = value
+		return nil
+	}
+	// A candidate that has lost writes its term again. On a slow disk, the winner's lease would expire meanwhile.
+	if value != 0 && value == v.savedTerm {
+		return nil
+	}
+	defer v.writes.recordSince(time.Now())
+	if err := v.StableStore.SetUint64(key, value); err != nil {
+		return v.failAndExitOnError(err)
+	}
+	v.savedTerm = value
 	return nil
 }
 
@@ -83,6 +94,7 @@ func (v *voteStore) Set(key, value []byte) error {
 	}
 	record := binary.BigEndian.AppendUint64(nil, term)
 	record = append(record, value...)
+	defer v.writes.recordSince(time.Now())
 	return v.StableStore.Set([]byte(keyVote), record)
 }
 

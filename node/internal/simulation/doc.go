@@ -46,6 +46,8 @@
 // cover only people's files, and take place whenever the cluster has settled. A mixed cluster uses its own Raft log
 // and the newest version, and omits the actions listed in needsEqualDevices.
 //
+// In a third of the seeds, the syncs of the nodes' own Raft logs take up to a second at times (slow_syncs_test.go).
+//
 // To confirm that the simulation detects bugs, make mutants reintroduces known ones. See TestKnownFaultsAreFound.
 //
 // # Writing an action

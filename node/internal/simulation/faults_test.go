@@ -152,9 +152,10 @@ func (w *world) loseDevice(m *member) {
 	w.restart(m)
 }
 
-// reconnect repairs links and sinks, and starts all members.
+// reconnect repairs links, disks and sinks, and starts all members.
 func (w *world) reconnect() {
 	w.cluster.Network.HealAll()
+	w.delaySyncs(w.members, 0)
 	for _, m := range w.members {
 		if m.sink.setBroken(false); !m.runs() {
 			w.restart(m)

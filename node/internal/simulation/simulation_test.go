@@ -94,7 +94,7 @@ func draw(seed uint64) script {
 
 // drawAll is draw with the features that only some seeds have.
 func drawAll(seed uint64) script {
-	return draw(seed).withTransit().withMixed().withPlans().withRebuild()
+	return draw(seed).withTransit().withMixed().withPlans().withSlowSyncs().withRebuild()
 }
 
 // urnOf has each action as often as its weight says.

@@ -201,6 +201,7 @@ func (w *world) configure(inside *nodetest.Member) {
 		m.Config.Memory.ReadUpTo(w.version)
 	}
 	m.damaged = map[string][]byte{}
+	m.installSlowLog()
 	if w.mixed {
 		m.equip(drawEquipment(rand.New(rand.NewPCG(w.equipmentSeed, uint64(netip.MustParseAddr(m.Host).As4()[3])))))
 		w.say("  %v has %v", m, m.has)

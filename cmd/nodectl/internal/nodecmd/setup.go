@@ -2,6 +2,7 @@ package nodecmd
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"path/filepath"
@@ -203,13 +204,16 @@ func (s *setup) run(ctx context.Context, waitReady func(context.Context) (api.St
 	s.app.Infof("node %s has the fingerprint %s and device %s %s",
 		s.cfg.Name, status.Node.Fingerprint, device.Kind, device.Serial)
 	isMember := status.Cluster.ID != ""
-	switch {
-	case !isMember:
+	// A node stores the ID before it creates the cluster. If that was interrupted, it accepts a new preparation.
+	mayResumeInit := s.request.Cluster == "" && s.request.Adopt == holdsDKEK(device)
+	if !isMember || mayResumeInit {
 		err = s.prepare(ctx, device)
-	case s.request.Cluster != "" && s.request.Cluster != status.Cluster.ID:
+		isMember = errors.Is(err, &api.Error{Code: api.CodeExists})
+	}
+	if isMember && s.request.Cluster != "" && s.request.Cluster != status.Cluster.ID {
 		err = cli.WithHint("use another machine, or check that --cluster specifies the intended cluster file",
 			fmt.Errorf("this node is a member of another cluster (%s, not %s)", status.Cluster.ID, s.request.Cluster))
-	default:
+	} else if isMember {
 		// A node that has just started does not know the cluster's name yet.
 		s.app.Infof("%s is already a member of cluster %s", s.cfg.Name, status.Cluster.ID)
 		// A node that restarted after it joined, but before its device was initialised, needs the SO-PIN again.

@@ -186,8 +186,7 @@ func (s *setup) unseal(ctx context.Context) (api.Status, error) {
 // prepare authorises a node that is not a member to accept the operators' plan, and checks that it can join.
 func (s *setup) prepare(ctx context.Context, d api.DeviceDetails) error {
 	// checkHardware inspects the device without a PIN, but some PKCS #11 tokens reveal their DKEK only after a login.
-	hasDKEK := d.KCV != "" || d.State == string(hsm.Ready)
-	if err := s.checkUnused(d.Serial, hasDKEK, 0 /* objects */); err != nil {
+	if err := s.checkUnused(d.Serial, holdsDKEK(d), 0 /* objects */); err != nil {
 		return err
 	}
 
@@ -214,6 +213,8 @@ func (s *setup) prepare(ctx context.Context, d api.DeviceDetails) error {
 	s.printNextSteps()
 	return nil
 }
+
+func holdsDKEK(d api.DeviceDetails) bool { return d.KCV != "" || d.State == string(hsm.Ready) }
 
 // enterSOPIN sends the node the security officer's PIN, if it needs one to initialise a device that has no DKEK yet.
 func (s *setup) enterSOPIN(ctx context.Context, d api.DeviceDetails) error {

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -174,5 +175,36 @@ func TestADeletedNewestVersionPointsToTheOthers(t *testing.T) {
 				t.Errorf("%s: %#v", ref, said)
 			}
 		}
+	})
+}
+
+func TestSteadyUseIsSavedRarelyButANewUseSoon(t *testing.T) {
+	testtier.Long(t)
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		f := startKeysFixture(t, nodetest.Options{})
+		app := clustertest.Dial(f.Cluster, f.app, f.follower)
+		var saves atomic.Int64
+		clustertest.OnChange(f.follower.Config.Memory, func(name string) error {
+			if name == "last-uses" {
+				saves.Add(1)
+			}
+			return nil
+		})
+		for range 11 * 12 {
+			clustertest.Must(t, sign(t.Context(), app, "k", "steady"))
+			virtualtime.Sleep(5 * time.Second)
+		}
+		if n := saves.Load(); n != 2 {
+			t.Errorf("%d saves in 11 minutes, want one for the first use and one after 10 minutes", n)
+		}
+
+		f.must(api.KeyRotate, api.KeyRequest{Key: "k"})
+		virtualtime.Sleep(time.Second)
+		clustertest.Must(t, sign(t.Context(), app, "k@2", "first"))
+		virtualtime.Sleep(11 * time.Second)
+		f.follower.Crash()
+		f.follower.Start()
+		f.Eventually("the first use of a version survives a crash", func() bool { return len(f.lastUses("k@2").Used) == 1 })
 	})
 }
