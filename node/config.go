@@ -130,8 +130,8 @@ type Config struct {
 	Network transport.Network
 	// Logger receives the node's log messages, which never contain a secret. If it is nil, they are discarded.
 	Logger *slog.Logger
-	// Now is the node's clock. If it is nil, time.Now is used. The clock is used for the timestamps of log entries
-	// and audit records and for expiry times, but not for timeouts.
+	// Now is the node's clock. If it is nil, time.Now is used. The median of the members' clocks is used for the
+	// timestamps of log entries and for expiry times, but not for timeouts. A forward step delays pending deletions.
 	Now func() time.Time
 	// Timing sets the timeouts. The zero value suits a round-trip time of up to 200 ms between members.
 	Timing Timing

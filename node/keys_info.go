@@ -44,7 +44,7 @@ type KeyInfo struct {
 	Copies   int // devices that must hold a version before it is acknowledged
 	Clients  []dkek.Fingerprint
 	Legacy   bool
-	Created  time.Time     // the time recorded in the log, which follows the leader's clock
+	Created  time.Time     // the time recorded in the log, which follows the members' clocks
 	Newest   uint64        // the number of the newest version
 	Versions []VersionInfo // oldest first
 	Omitted  int           // how many old destroyed versions were omitted because the key has over 1,000 versions

@@ -52,8 +52,8 @@ func (r *PinnedRules) logKeySigners(
 	operatorsHash := signers.Digest()
 	var ruleHash dkek.Hash
 	if pinnedRule.RequiresApproval() {
-		// Approvers can expire. view.Now returns the later of this node's clock and the log time.
-		signers.Operators = view.ApproversAt(pinnedRule.Rule, signers, view.Now(r.node.Now()))
+		// Approvers can expire.
+		signers.Operators = view.ApproversAt(pinnedRule.Rule, signers, r.node.CurrentLogTime(view))
 		signers.Approvals = pinnedRule.Rule.Approvals
 		ruleHash = pinnedRule.Ref().Hash
 	}

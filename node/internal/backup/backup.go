@@ -107,7 +107,7 @@ var ErrKeyRotating = errors.New("cannot sign a backup while this node's key is b
 // by [Manager.Confirm]. Otherwise the backup is recorded as soon as it has been written completely, and is
 // marked as unconfirmed if the command version supports that.
 func (b *Manager) Send(w io.Writer, view *fsm.View, willConfirm bool) error {
-	record, err := b.write(w, view, b.node.Now())
+	record, err := b.write(w, view, b.node.AgreedTime())
 	if err != nil {
 		return err
 	}

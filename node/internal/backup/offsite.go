@@ -74,7 +74,7 @@ func severity(loss *api.Offsite) int {
 // isOverdue reports whether fetcher should by now have stored the first change of loss. A new fetcher gets the same
 // time for the changes that precede its addition.
 func (b *Manager) isOverdue(view *fsm.View, fetcher *fsm.Client, loss *api.Offsite) bool {
-	deadline := b.node.Now().Add(-backuppolicy.Delay(view) - overdueDelay)
+	deadline := b.node.AgreedTime().Add(-backuppolicy.Delay(view) - overdueDelay)
 	if loss.Since.IsZero() || !loss.Since.Before(deadline) {
 		return false
 	}

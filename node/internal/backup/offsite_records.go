@@ -134,7 +134,7 @@ func (b *Manager) refreshOffsite(ctx context.Context, view *fsm.View) {
 	for _, r := range append(slices.Collect(maps.Values(stored.Fetchers)), stored.sentRecord) {
 		currentAt[r.Digest] = b.currentAt[r.Digest]
 		if r.Digest == digest {
-			currentAt[r.Digest] = b.node.Now().UnixMilli()
+			currentAt[r.Digest] = b.node.AgreedTime().UnixMilli()
 		}
 	}
 	b.currentAt = currentAt

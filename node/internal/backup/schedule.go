@@ -63,7 +63,8 @@ func (b *Manager) runSchedule(ctx context.Context) {
 
 // writeIfDue writes a backup if one is due, and deletes those that are no longer retained.
 func (b *Manager) writeIfDue(ctx context.Context) error {
-	view, now := b.node.View(), b.node.Now()
+	now, _ := b.node.AwaitAgreedTime(ctx) // without a majority, there is no better time than this
+	view := b.node.View()
 	self, ok := view.Member(b.node.ID())
 	if !ok {
 		return nil
@@ -147,7 +148,7 @@ func (b *Manager) writeFile(ctx context.Context, member string, now time.Time) e
 	if err != nil {
 		return err
 	}
-	return b.storeFile(view, member, now, b.node.Now())
+	return b.storeFile(view, member, now, b.node.AgreedTime())
 }
 
 // storeFile writes a backup of view that is dated at created, to a file that is named after nameTime. The file gets

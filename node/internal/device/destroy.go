@@ -1,6 +1,7 @@
 package device
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -44,8 +45,8 @@ func (r *Reconciler) proposeDueDestroys(ctx context.Context) (time.Duration, err
 		return 0, nil
 	}
 
-	now := r.node.Now().UnixMilli()
-	var due []fsm.VersionRef
+	now := r.node.AgreedTime().UnixMilli()
+	var overdue []*fsm.Version
 	untilNext := time.Duration(0)
 	view := r.node.View()
 	for v := range view.PendingVersions() { // earliest deadline first
@@ -59,7 +60,30 @@ func (r *Reconciler) proposeDueDestroys(ctx context.Context) (time.Duration, err
 			untilNext = time.Duration(v.DeleteAfter-now) * time.Millisecond
 			break
 		}
-		due = append(due, v.Ref())
+		overdue = append(overdue, v)
+	}
+	if len(overdue) == 0 {
+		return untilNext, nil
+	}
+
+	// A deadline is too early if it was set by stale clocks, so check the clocks before destroying anything.
+	confirmedNow, err := r.node.DeletionTime(ctx)
+	if err != nil {
+		return 0, nil // the status reports the clocks
+	}
+	delays, err := r.node.CollectDeletionDelays(ctx, view)
+	if err != nil {
+		return destroyRetryDelay, err
+	}
+	var due []fsm.VersionRef
+	for _, v := range overdue {
+		late := confirmedNow.UnixMilli() - v.DeleteAfter
+		if delay := delays.Of(v.DeleteAfter); late >= delay {
+			due = append(due, v.Ref())
+		} else {
+			remaining := time.Duration(min(delay-late, reconcileInterval.Milliseconds())) * time.Millisecond
+			untilNext = min(cmp.Or(untilNext, remaining), remaining)
+		}
 	}
 
 	if err := r.destroyUnlessNeeded(ctx, view, due); err != nil {

@@ -133,7 +133,7 @@ func (r *request) clientToWire(c *fsm.Client, times *logTimes) api.Client {
 	wire.Fingerprint = r.listedFingerprint(c).String() // c.Fingerprint, except for some logins shown to old programs
 	wire.Added, wire.Granted = attributionToWire(r.view, c.Acts.Added), attributionToWire(r.view, c.Acts.Granted)
 	wire.AddedAt = times.at(c.Index)
-	wire.Ended = c.Expired(r.view.Now(r.node.Now()))
+	wire.Ended = c.Expired(r.node.CurrentLogTime(r.view))
 	for i := range c.Limits {
 		wire.Limits[i].Used = int64(r.server.keys.Limits.Usage(c, &c.Limits[i]))
 	}

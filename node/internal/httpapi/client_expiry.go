@@ -18,11 +18,11 @@ const maxExpiryNotice = 30 * 24 * time.Hour
 // expired less than that period ago. The period is a sixth of the client's validity period, up to
 // maxExpiryNotice. Both lists are sorted by expiry time.
 //
-// Expiry is judged by the later of the log time and clock, this node's time. If a wrong clock has pushed
-// the log time ahead, clients expire early. The end of the notice period is therefore judged by clock
+// Expiry is judged by the current log time. If wrong clocks have pushed the log time ahead, clients
+// expire early. The end of the notice period is therefore judged by the agreed time
 // alone, so that those clients are still listed.
-func clientsNearExpiry(view *fsm.View, clock time.Time) (expiring, expired []*fsm.Client) {
-	now := view.Now(clock)
+func clientsNearExpiry(view *fsm.View, n *local.Node) (expiring, expired []*fsm.Client) {
+	clock, now := n.AgreedTime(), n.CurrentLogTime(view)
 	for c := range view.Clients() {
 		if c.Ends == 0 {
 			continue // the client never expires
@@ -47,7 +47,7 @@ func clientsNearExpiry(view *fsm.View, clock time.Time) (expiring, expired []*fs
 
 // clientExpiryWarnings warns of the first few clients in each list of [clientsNearExpiry], and counts
 // the rest.
-func clientExpiryWarnings(w *warnings, view *fsm.View, clock time.Time) {
+func clientExpiryWarnings(w *warnings, view *fsm.View, n *local.Node) {
 	warn := func(clients []*fsm.Client, verb string) {
 		for i, c := range clients[:min(len(clients), maxExamples)] {
 			others := ""
@@ -59,7 +59,7 @@ func clientExpiryWarnings(w *warnings, view *fsm.View, clock time.Time) {
 				c.Name, verb, local.FromLogTime(c.Ends).UTC().Format(time.RFC3339), others)
 		}
 	}
-	expiring, expired := clientsNearExpiry(view, clock)
+	expiring, expired := clientsNearExpiry(view, n)
 	warn(expired, "expired")
 	warn(expiring, "expires")
 }

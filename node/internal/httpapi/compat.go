@@ -75,7 +75,7 @@ func (r *request) mayBeRenameByOldProgram(view *fsm.View, removed *fsm.RemovedCl
 		// The index alone is ambiguous: a restore records its own removals at the index of the backup's last
 		// command. Their actor is a node, so they never count as a rename.
 		if record.Index == removed.Index && record.Action == "client remove" && record.Target == removed.Name {
-			isRecent := view.Now(r.node.Now())-record.Time < renameTimeout.Milliseconds()
+			isRecent := r.node.CurrentLogTime(view)-record.Time < renameTimeout.Milliseconds()
 			return isRecent && record.Actor.Who == r.caller.Fingerprint
 		}
 	}

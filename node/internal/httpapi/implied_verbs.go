@@ -12,7 +12,7 @@ import (
 // ceremonies.
 
 func (s *Server) impliedVerbWarnings(w *warnings, view *fsm.View) {
-	for _, text := range impliedverbs.ForClients(view, view.Clients(), view.Now(s.node.Now())) {
+	for _, text := range impliedverbs.ForClients(view, view.Clients(), s.node.CurrentLogTime(view)) {
 		w.addCause(api.TopicWeakness, api.CauseImpliedVerb, "%s", text)
 	}
 }
@@ -20,7 +20,7 @@ func (s *Server) impliedVerbWarnings(w *warnings, view *fsm.View) {
 // clientWithWarnings is like [request.clientToWire], and also sets the warnings about the client's verbs.
 func (r *request) clientWithWarnings(c *fsm.Client, times *logTimes) api.Client {
 	wire := r.clientToWire(c, times)
-	wire.Warnings = impliedverbs.ForClients(r.view, slices.Values([]*fsm.Client{c}), r.view.Now(r.node.Now()))
+	wire.Warnings = impliedverbs.ForClients(r.view, slices.Values([]*fsm.Client{c}), r.node.CurrentLogTime(r.view))
 	return wire
 }
 
@@ -29,7 +29,7 @@ func (r *request) clientWithWarnings(c *fsm.Client, times *logTimes) api.Client 
 func (r *request) keyWithWarnings(key *fsm.Key, includeVersion uint64) api.Key {
 	wire := r.keyToWire(key, includeVersion)
 	if r.caller.Role == api.Operator && !r.view.KeyDeleted(key) {
-		wire.Warnings = impliedverbs.ForKeys([]*fsm.Key{key}, r.view.Clients(), r.view.Now(r.node.Now()))
+		wire.Warnings = impliedverbs.ForKeys([]*fsm.Key{key}, r.view.Clients(), r.node.CurrentLogTime(r.view))
 	}
 	return wire
 }
@@ -37,7 +37,7 @@ func (r *request) keyWithWarnings(key *fsm.Key, includeVersion uint64) api.Key {
 // impliedByCeremony returns the warnings that would apply if a ceremony that changes a client's permissions or a key's
 // client list were approved. It returns nil for any other ceremony, and for one that no longer awaits approval.
 func (s *Server) impliedByCeremony(view *fsm.View, c *fsm.Ceremony, req *fsm.CeremonyRequest) []string {
-	now := view.Now(s.node.Now())
+	now := s.node.CurrentLogTime(view)
 	switch {
 	case c.Outcome != fsm.OutcomeOpen || c.Approved != 0:
 	case req.Permit != nil && req.Permit.Client != nil:

@@ -137,9 +137,10 @@ type gaugeInput struct {
 	deviceUsable bool
 	drills       api.Drills
 	now          time.Time
-	ceremonies   int // number of open ceremonies
-	reachable    int // number of reachable members, including this node
-	gossipScore  int // the gossip protocol's health score for this node; 0 is healthy
+	expiring     []*fsm.Client // see clientsNearExpiry
+	ceremonies   int           // number of open ceremonies
+	reachable    int           // number of reachable members, including this node
+	gossipScore  int           // the gossip protocol's health score for this node; 0 is healthy
 }
 
 func boolToFloat(b bool) float64 {
@@ -236,10 +237,7 @@ func gaugeTable() []gauge {
 		{"keycustodian_key_certificates_expired", "Expired certificates of keys in use.",
 			func(g *gaugeInput) float64 { return float64(g.keys.Expired) }},
 		{"keycustodian_clients_ending", "Clients in the last sixth of their lifetime that expire within 30 days.",
-			func(g *gaugeInput) float64 {
-				ending, _ := clientsNearExpiry(g.view, g.now)
-				return float64(len(ending))
-			}},
+			func(g *gaugeInput) float64 { return float64(len(g.expiring)) }},
 		{"keycustodian_keys_overdue",
 			"Keys whose scheduled rotation is more than half an hour late, or has stopped because a clock was ahead.",
 			func(g *gaugeInput) float64 { return float64(g.keys.Overdue) }},
@@ -391,11 +389,12 @@ func (g *gaugeCollector) Collect(out chan<- prometheus.Metric) {
 	// Before lists the events that a backup predates. A backup from before the DKEK (device key encryption key) was
 	// created cannot be restored, so it counts as no backup.
 	if newest := in.status.Backup; newest != nil && !slices.Contains(newest.Before, backup.BeforeDKEK) {
-		in.backupAge = max(0, n.Now().Sub(newest.At).Seconds())
+		in.backupAge = max(0, n.AgreedTime().Sub(newest.At).Seconds())
 	}
 	in.ceremonies = len(in.status.Ceremonies)
 	in.drills, _ = s.parts.Drills.Status(in.view)
-	in.now = n.Now()
+	in.now = n.AgreedTime()
+	in.expiring, _ = clientsNearExpiry(in.view, n)
 	in.offsite = *cmp.Or(in.status.Offsite, &api.Offsite{})
 	in.keys, in.rekey = in.status.Keys, *cmp.Or(in.status.DKEK.Rekey, &api.Rekey{})
 	if m, err := n.Membership(); err == nil {

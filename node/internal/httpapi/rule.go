@@ -73,7 +73,7 @@ func (r *request) ruleToWire(rule *fsm.RuleRecord) *api.KeyRule {
 		Key: rule.Name, Number: rule.Number, Approvals: rule.Rule.Approvals, ExcludesAsker: rule.Rule.ExcludesAsker,
 	}
 	cluster, _ := r.view.Cluster() // a rule cannot exist without a cluster
-	now := r.view.Now(r.node.Now())
+	now := r.node.CurrentLogTime(r.view)
 	active := fsm.OperatorSet{Operators: r.view.ApproversAt(rule.Rule, cluster.Operators, now)}
 	for _, client := range rule.Rule.Clients {
 		wire.Clients = append(wire.Clients, client.Name)

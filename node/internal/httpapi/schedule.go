@@ -26,7 +26,7 @@ func rotationPeriod(seconds int64) time.Duration {
 // keysDelayedByLogTime counts the keys whose next rotation is more than one period away because the log time is
 // ahead of now, and collects the first few of their names. A lead of up to [keys.RotationGracePeriod] is tolerated.
 //
-// The log time, view.Time, follows the leader's clock, but does not go back when that clock is corrected.
+// The log time, view.Time, follows the agreed time, but does not go back with it.
 func keysDelayedByLogTime(view *fsm.View, now time.Time) (delayed examples) {
 	tolerated := now.Add(keys.RotationGracePeriod).UnixMilli()
 	if view.Time() <= tolerated {
@@ -58,8 +58,8 @@ func scheduleWarnings(w *warnings, view *fsm.View, now time.Time, counts *api.Ke
 	delayed := keysDelayedByLogTime(view, now)
 	counts.Overdue = overdue.count + delayed.count
 	w.addIf(api.TopicRotation, delayed.count > 0,
-		"the scheduled rotation of %s has stopped until %s, because a clock was ahead: %s. "+
-			"Rotate manually (nodectl key rotate NAME), or set the cluster's log time back: "+
+		"the scheduled rotation of %s has stopped until %s, because the clocks are behind the log time: %s. "+
+			"Rotate manually (nodectl key rotate NAME), or correct whichever is wrong: "+
 			"see docs/repair/repair-start.md#correct-a-clock",
 		words.Count(delayed.count, "key"), local.FromLogTime(view.Time()).Format(time.RFC3339), delayed)
 	w.addIf(api.TopicRotation, overdue.count > 0,

@@ -28,7 +28,7 @@ func (s *Server) dataKeyWarnings(w *warnings, view *fsm.View) {
 	isRewrapOverdue := false
 	for v := range view.Versions(key.ID) {
 		if v.N == key.Newest {
-			isRewrapOverdue = view.Now(s.node.Now())-v.Created > rewrapGracePeriod.Milliseconds()
+			isRewrapOverdue = s.node.CurrentLogTime(view)-v.Created > rewrapGracePeriod.Milliseconds()
 		}
 		count := counts[v.N]
 		name := func() string { return fmt.Sprintf("%s@%d (%s)", key.Name, v.N, words.Count(count, "data key")) }

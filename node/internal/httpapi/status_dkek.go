@@ -240,7 +240,7 @@ func (s *Server) failureTolerance(view *fsm.View) api.CanLose {
 	if _, ok := view.Cluster(); !ok {
 		return api.CanLose{}
 	}
-	spare := safety.SpareSigners(view, view.Now(s.node.Now()))
+	spare := safety.SpareSigners(view, s.node.CurrentLogTime(view))
 	voters, available := 0, 0
 	for _, m := range local.SortedMembers(view) {
 		if s.node.CountsForQuorum(m) {

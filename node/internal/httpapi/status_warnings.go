@@ -86,8 +86,8 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 	w.addIf(api.TopicEscrow, files != "", "%s", files)
 	s.backupWarnings(&w, view, status.Backup)
 	s.formerDeviceWarnings(&w, view, status)
-	ruleWarnings(&w, view, cluster.Operators, view.Now(s.node.Now()))
-	clientExpiryWarnings(&w, view, s.node.Now())
+	ruleWarnings(&w, view, cluster.Operators, s.node.CurrentLogTime(view))
+	clientExpiryWarnings(&w, view, s.node)
 	absentClientWarnings(&w, view)
 	formerOperatorWarnings(&w, view, status.Keys)
 
@@ -194,9 +194,9 @@ func (s *Server) keyWarnings(w *warnings, view *fsm.View, status *api.Status) {
 	s.deletedInUseWarning(w, view)
 	s.dataKeyWarnings(w, view)
 	clientDeletionWarning(w, view)
-	certificateWarnings(w, view, s.node.Now(), &status.Keys)
+	certificateWarnings(w, view, s.node.AgreedTime(), &status.Keys)
 	uncertifiedWarning(w, view)
-	scheduleWarnings(w, view, s.node.Now(), &status.Keys)
+	scheduleWarnings(w, view, s.node.AgreedTime(), &status.Keys)
 	limitWarnings(w, view)
 	w.addIf(api.TopicCopies, status.Keys.Short > 0,
 		"%s on fewer devices than the policy requires. If too few devices are left, such keys cannot be rotated: "+

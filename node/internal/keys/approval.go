@@ -226,7 +226,7 @@ func (k *Keys) proposeKeyUsed(ctx context.Context, caller local.Caller, id fsm.C
 // is the case for enabling or deleting the key. It returns nil at once if none are missing. The
 // state machine checks and consumes the approval when it applies the command.
 func (k *Keys) awaitRuleApproval(ctx context.Context, command fsm.Command) error {
-	command.Time = k.node.Now().UnixMilli()
+	command.Time = k.node.AgreedTime().UnixMilli()
 	requested := fsm.MissingRuleApproval(k.node.View(), command)
 	if requested == nil {
 		return nil

@@ -66,7 +66,7 @@ func (k *Keys) requestAndAwaitApproval(ctx context.Context, requested *fsm.KeyUs
 			continue
 		}
 
-		now := k.currentLogTime(view)
+		now := k.node.CurrentLogTime(view)
 		ceremony, request := findKeyUseCeremony(view, requested, options.Reason, now)
 		// If the ceremony is not approved yet, let its approvers see the message to be signed, if ctx
 		// carries one (see attachment.go).
@@ -260,7 +260,7 @@ func rankKeyUseCeremony(c *fsm.Ceremony, request *fsm.CeremonyRequest, requested
 // requested, so findRepeatedCeremony returns an error.
 func (k *Keys) findRepeatedCeremony(view *fsm.View, requested *fsm.KeyUse,
 	options ApprovalOptions) (id fsm.CeremonyID, found bool, err error) {
-	now := k.currentLogTime(view)
+	now := k.node.CurrentLogTime(view)
 	for c := range view.OpenCeremonies() {
 		if c.Kind != fsm.CeremonyKeyUse || now > c.Expires {
 			continue
@@ -306,7 +306,7 @@ func (k *Keys) openKeyUseCeremony(ctx context.Context, options ApprovalOptions, 
 		if k.rules.IsRuleMissing(view, requested.Name) {
 			return errRuleMissing
 		}
-		existing, _ := findKeyUseCeremony(view, requested, options.Reason, k.currentLogTime(view))
+		existing, _ := findKeyUseCeremony(view, requested, options.Reason, k.node.CurrentLogTime(view))
 		if existing != nil || k.isRuleRemoved(view, requested.Name) {
 			return errNoCeremonyNeeded
 		}

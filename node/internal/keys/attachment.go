@@ -93,7 +93,7 @@ func WithAttachment(ctx context.Context, message []byte) context.Context {
 // specific input. Only such a ceremony can have an attachment.
 func (k *Keys) attachableInput(view *fsm.View, id fsm.CeremonyID) (*fsm.UseInput, time.Duration) {
 	ceremony, ok := view.Ceremony(id)
-	now := k.currentLogTime(view)
+	now := k.node.CurrentLogTime(view)
 	if !ok || ceremony.Outcome != fsm.OutcomeOpen || now > ceremony.Expires {
 		return nil, 0
 	}

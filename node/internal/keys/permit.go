@@ -25,7 +25,7 @@ import (
 // propose a second time.
 func (k *Keys) ProposeWithPermit(ctx context.Context, command fsm.Command, propose func() error) error {
 	missingPermit := func(view *fsm.View) *fsm.Permit {
-		command.Time = k.node.Now().UnixMilli() // MissingPermit does a dry run, which needs a time
+		command.Time = k.node.AgreedTime().UnixMilli() // MissingPermit does a dry run, which needs a time
 		return fsm.MissingPermit(view, command)
 	}
 	if missingPermit(k.node.View()) == nil {
@@ -75,7 +75,7 @@ func (k *Keys) AwaitPermit(ctx context.Context, missingPermit func(*fsm.View) *f
 			return nil
 		}
 
-		now := k.currentLogTime(view)
+		now := k.node.CurrentLogTime(view)
 		ceremony := findPermitCeremony(view, permit, options.Reason, now)
 		switch {
 		case ceremony == nil && hadCeremony:

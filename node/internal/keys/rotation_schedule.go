@@ -13,7 +13,7 @@ import (
 // A key can have a schedule for automatic rotation, and the replicated state records when its next
 // rotation is due. The Raft leader is not in charge of these rotations, because its device may not
 // support the key's type. Instead, the members whose devices can hold the key take turns. Each computes
-// from the clock whose turn it is, so they exchange no messages about it.
+// from the agreed time whose turn it is, so they exchange no messages about it.
 
 const (
 	// rotationCheckInterval is how often a node checks for rotations that are due.
@@ -80,7 +80,7 @@ func (k *Keys) startRotationScheduler() {
 // is being rebuilt from a backup.
 func (k *Keys) rotateDueKeys(ctx context.Context, failedAt map[fsm.KeyID]time.Time) {
 	view := k.node.View()
-	for key, schedule := range view.DueRotations(k.currentLogTime(view)) {
+	for key, schedule := range view.DueRotations(k.node.CurrentLogTime(view)) {
 		if ctx.Err() != nil || !k.node.HasQuorum() || view.Rebuilding() {
 			return
 		}
@@ -112,16 +112,10 @@ func (k *Keys) rotateDueKeys(ctx context.Context, failedAt map[fsm.KeyID]time.Ti
 	}
 }
 
-// currentLogTime estimates the log time that a command would get now, in Unix milliseconds. It is this
-// node's clock, but no earlier than the time in view, because a slow clock does not set log time back.
-func (k *Keys) currentLogTime(view *fsm.View) int64 {
-	return max(view.Time(), k.node.Now().UnixMilli())
-}
-
 // isRotationDue reports whether key has a schedule whose next rotation time has been reached.
 func (k *Keys) isRotationDue(view *fsm.View, key *fsm.Key) bool {
 	schedule, ok := view.Schedule(key.ID)
-	return ok && schedule.Due <= k.currentLogTime(view)
+	return ok && schedule.Due <= k.node.CurrentLogTime(view)
 }
 
 // hasRotationTurn reports whether it is this node's turn to rotate key. The turn passes among the
@@ -144,7 +138,7 @@ func (k *Keys) hasRotationTurn(view *fsm.View, key *fsm.Key, schedule *fsm.Sched
 
 	// The turn advances by one member for each rotationTurnDuration that the rotation is overdue. The
 	// first byte of the key's ID selects the member that starts, which spreads the keys over the members.
-	overdueMillis := max(0, k.currentLogTime(view)-schedule.Due)
+	overdueMillis := max(0, k.node.CurrentLogTime(view)-schedule.Due)
 	turn := int64(key.ID[0]) + overdueMillis/rotationTurnDuration.Milliseconds()
 	return candidates[turn%int64(len(candidates))].ID == k.node.ID()
 }

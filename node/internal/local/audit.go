@@ -225,6 +225,6 @@ func (n *Node) mayAuditLate(command fsm.Command, canReportPending bool) bool {
 	view := n.View()
 	// IsProtective reads command.Time, which the leader sets only later. Use this node's clock instead.
 	// command is a copy, so the proposal is not affected.
-	command.Time = n.Now().UnixMilli()
+	command.Time = n.AgreedTime().UnixMilli()
 	return fsm.OnlyEndsRequireAudit(view, command.Body) || (canReportPending && fsm.IsProtective(view, command))
 }

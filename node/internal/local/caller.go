@@ -83,9 +83,9 @@ func (n *Node) checkMayUseKeys(view *fsm.View, caller Caller) error {
 	case CallerClient:
 		// Ends is the client's expiry time, or 0 if it has none. The permission check that follows
 		// (View.May or View.MayUse) compares Ends only with the log time, which does not advance while the
-		// log is idle. So check this node's clock too. The permission check rejects an unknown client.
+		// log is idle. So check the agreed time too. The permission check rejects an unknown client.
 		if client, ok := view.Client(caller.Fingerprint); ok && client.Ends != 0 {
-			return client.CheckEnd(view.Now(n.Now())) // view.Now is the later of the two times
+			return client.CheckEnd(n.CurrentLogTime(view))
 		}
 		return nil
 	case CallerSelf, CallerMember, CallerOperator:

@@ -1,16 +1,12 @@
 package local
 
 import (
-	"cmp"
-	"context"
 	"fmt"
-	"slices"
 	"strings"
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/text/words"
-	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
 // Ceremonies and join tokens expire, so a wrong clock on one member can make them fail. Each member
@@ -18,12 +14,9 @@ import (
 // other and with the log time. It uses two measures, both positive for a clock that is ahead:
 //
 //   - An offset is the difference from this node's clock.
-//   - A skew is the difference from the median of the members' clocks, which is taken to be correct.
+//   - A skew is the difference from the agreed time (agreed_time.go), which is taken to be correct.
 
 const (
-	// clockPollInterval is how often a node polls the other members for their clocks.
-	clockPollInterval = 10 * time.Second
-
 	// clockSkewTolerance is the largest skew that causes no warning. It is well above the error
 	// that network delay introduces, and well below the usual lifetime of a ceremony or join token.
 	clockSkewTolerance = 10 * time.Second
@@ -42,45 +35,33 @@ type memberClock struct {
 
 // ClockComparison is a comparison of the members' clocks at one moment. It is used to report
 // wrong clocks, and to choose expiry times in [Node.ComputeExpiry]. It plays no part in deciding
-// whether something has expired: a node checks that against the log time and its own clock.
+// whether something has expired: see [Node.AgreedTime].
 type ClockComparison struct {
-	members        []memberClock // the known clocks, including this node's, sorted by name
-	now            time.Time     // time of the comparison, by this node's clock
-	MedianOffset   time.Duration // how far the median clock is ahead of this node's clock
-	majorityAgrees bool          // more than half of the known clocks have a tolerable skew
-	LogTimeSkew    time.Duration // how far the log time is ahead of the median; 0 if there is no log time
-}
-
-// StartClockPolling starts a goroutine that refreshes the members' status reports, and thus their
-// clocks, every [clockPollInterval]. Without it, expiry times would be computed from outdated
-// offsets in a cluster whose status nobody requests.
-func (n *Node) StartClockPolling() {
-	n.Go(func(ctx context.Context) {
-		tick := wait.AfterAligned(clockPollInterval) // fires once, unlike time.Tick
-		for {
-			n.RefreshReports(ctx, n.View())
-			select {
-			case <-ctx.Done():
-				return
-			case <-tick:
-				tick = wait.AfterAligned(clockPollInterval)
-			}
-		}
-	})
-}
-
-// estimateClockOffset returns the offset of a member's clock, which read remoteMillis (in Unix
-// milliseconds) during a request that this node sent at sentAt. It assumes that the member read its
-// clock halfway through the round trip.
-func estimateClockOffset(remoteMillis int64, sentAt time.Time, roundTrip time.Duration) time.Duration {
-	offset := time.UnixMilli(remoteMillis).Sub(sentAt.Add(roundTrip / 2))
-	return min(max(offset, -maxClockOffset), maxClockOffset)
+	members       []memberClock // the known clocks, including this node's, sorted by name
+	agreed        time.Time     // the agreed time of the comparison
+	MedianOffset  time.Duration // how far the median clock is ahead of this node's clock
+	disagree      bool          // most clocks are known, but no majority agrees
+	LogTimeSkew   time.Duration // how far the log time is ahead of the median; 0 if there is no log time
+	floor         time.Time     // see Node.timeFloor
+	deletionDelay time.Duration // the longest of this node's deletion delays
 }
 
 // ClockComparison compares the clocks of the members in view, using their cached status reports. It
 // omits the members that did not report a clock when they were last polled.
 func (n *Node) ClockComparison(view *fsm.View) ClockComparison {
-	c := ClockComparison{now: n.Now()}
+	poll := n.tallyClocks(view)
+	median := poll.median(poll.own)
+	c := ClockComparison{
+		agreed: poll.agreed, floor: time.UnixMilli(n.timeFloor(view)), MedianOffset: clampOffset(median.Sub(poll.own)),
+		disagree: poll.spread > clockSkewTolerance,
+	}
+	if view.Time() != 0 {
+		c.LogTimeSkew = time.UnixMilli(view.Time()).Sub(poll.agreed)
+	}
+	delays := n.record(view).Delays
+	for _, d := range delays {
+		c.deletionDelay = max(c.deletionDelay, time.Duration(DeletionDelays{delays}.Of(d.Last))*time.Millisecond)
+	}
 	leaderID := ""
 	if peer, ok := n.Leader(); ok {
 		leaderID = peer.ID
@@ -93,43 +74,18 @@ func (n *Node) ClockComparison(view *fsm.View) ClockComparison {
 			if !hasClock {
 				continue
 			}
-			clock.offset = cached.clockOffset
+			clock.offset = clampOffset(cached.clockOrigin.Sub(poll.own))
 		}
 		c.members = append(c.members, clock)
 	}
-	c.computeSkew(view.Time())
 	return c
 }
 
-// computeSkew sets MedianOffset, majorityAgrees and LogTimeSkew from c.members and the log time,
-// which is in Unix milliseconds and is 0 if the state is empty.
-func (c *ClockComparison) computeSkew(logTime int64) {
-	if len(c.members) == 0 {
-		// The view does not list this node, as before it has joined or loaded its state. Use its own
-		// clock alone, whose offset is zero.
-		c.members = []memberClock{{}}
-	}
+func clampOffset(d time.Duration) time.Duration { return min(max(d, -maxClockOffset), maxClockOffset) }
 
-	byOffset := slices.SortedFunc(slices.Values(c.members), func(x, y memberClock) int {
-		return cmp.Compare(x.offset, y.offset)
-	})
-	mid := len(byOffset) / 2
-	c.MedianOffset = byOffset[mid].offset
-	if len(byOffset)%2 == 0 {
-		c.MedianOffset = (byOffset[mid-1].offset + byOffset[mid].offset) / 2
-	}
-
-	agreeing := 0
-	for _, m := range c.members {
-		if c.skew(m).Abs() <= clockSkewTolerance {
-			agreeing++
-		}
-	}
-	c.majorityAgrees = agreeing > len(c.members)/2
-
-	if logTime != 0 {
-		c.LogTimeSkew = time.UnixMilli(logTime).Sub(c.now.Add(c.MedianOffset))
-	}
+// isStale reports whether a clock with the given skew is behind a time that is known to have passed.
+func (c *ClockComparison) isStale(skew time.Duration) bool {
+	return c.floor.Sub(c.agreed.Add(skew)) > clockSkewTolerance
 }
 
 // skew returns how far m is ahead of the median clock.
@@ -151,27 +107,22 @@ func (c *ClockComparison) SkewSeconds(name string) *float64 {
 // do. It blames an individual clock only if a majority of the clocks agree, since the median cannot
 // be trusted otherwise.
 func (c *ClockComparison) Warnings() []string {
-	var warnings []string
-	if c.majorityAgrees {
-		warnings = c.wrongClockWarnings()
-	} else {
+	warnings := c.wrongClockWarnings()
+	if c.disagree {
 		warnings = []string{c.disagreementWarning()}
 	}
 
-	var leaderAhead time.Duration // the leader's skew, if it is positive
-	for _, m := range c.members {
-		if m.isLeader {
-			leaderAhead = max(c.skew(m), 0)
-		}
+	// The log time never goes back. So either the clocks are stale, or most of them were ahead before.
+	if c.isStale(0) {
+		warnings = append(warnings, fmt.Sprintf("most members' clocks are %s the cluster's log time, %s: "+
+			"until they reach it, keys cannot be deleted, scheduled rotations pause, and no more clients expire. "+
+			"Set the clocks (timedatectl). If they are right, they were ahead before: "+
+			"see docs/repair/repair-clock.md", describeSkew(c.agreed.Sub(c.floor)), c.floor.UTC().Format(time.RFC3339)))
 	}
-	// The log time never goes back, so it stays ahead after a leader's fast clock has been
-	// corrected. Warn about that unless the current leader's clock explains the skew.
-	if c.LogTimeSkew-leaderAhead > clockSkewTolerance {
-		logTime := c.now.Add(c.MedianOffset + c.LogTimeSkew).UTC().Format(time.RFC3339)
-		warnings = append(warnings, fmt.Sprintf("the cluster's log time is %s most members' clocks, "+
-			"and does not move backwards: until the clocks catch up, at %s, new ceremonies and join tokens "+
-			"stay valid that much longer (see docs/repair/repair-start.md#correct-a-clock)",
-			describeSkew(c.LogTimeSkew), logTime))
+	if c.deletionDelay > 0 {
+		warnings = append(warnings, fmt.Sprintf("the clocks were set forward while deletions were pending: "+
+			"to keep their whole waiting period, these keys will be destroyed up to %s after the time shown",
+			words.Duration(c.deletionDelay.Round(time.Second))))
 	}
 	return warnings
 }
@@ -181,16 +132,17 @@ func (c *ClockComparison) wrongClockWarnings() []string {
 	var warnings []string
 	for _, m := range c.members {
 		skew := c.skew(m)
-		if skew.Abs() <= clockSkewTolerance {
+		mayBeRight := c.isStale(0) && !c.isStale(skew)
+		if skew.Abs() <= clockSkewTolerance || mayBeRight {
 			continue
 		}
-		leaderNote := ""
-		if m.isLeader {
-			leaderNote = ", and the cluster's log time follows it because that node is the leader"
+		effect := "it is outvoted, but may accept ceremonies that have expired"
+		if skew > 0 {
+			effect = "it is outvoted, but may refuse ceremonies as expired"
 		}
-		warnings = append(warnings, fmt.Sprintf("%s's clock is %s most members' clocks%s: "+
+		warnings = append(warnings, fmt.Sprintf("%s's clock is %s most members' clocks; %s: "+
 			"correct the clock, and check time synchronisation on %s (timedatectl)",
-			m.name, describeSkew(skew), leaderNote, m.name))
+			m.name, describeSkew(skew), effect, m.name))
 	}
 	return warnings
 }
@@ -203,8 +155,8 @@ func (c *ClockComparison) disagreementWarning() string {
 	}
 	return fmt.Sprintf(
 		"the members' clocks differ, and no majority of them agrees "+
-			"(offsets from the responding node's clock: %s): "+
-			"correct the wrong clocks, and check their time synchronisation (timedatectl)",
+			"(offsets from the responding node's clock: %s). Keys keep working, but cannot be deleted "+
+			"while the clocks are over an hour apart: correct the wrong clocks, and check their time synchronisation (timedatectl)",
 		strings.Join(offsets, ", "))
 }
 

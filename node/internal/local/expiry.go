@@ -11,39 +11,34 @@ import (
 )
 
 // Ceremonies and join tokens have an expiry time. The state machine checks it against the log time,
-// which follows the leader's clock. A node that acts on a ceremony also checks it against its own
+// which follows the agreed time. A node that acts on a ceremony also checks it against its own
 // clock. This file chooses expiry times that work even if one clock is wrong, and adds warnings
 // about wrong clocks to the errors that report an expiry.
 
-// leaderClockMargin allows for the error in this node's estimate of the leader's clock.
+// leaderClockMargin allows for the error in this node's estimate of the leader's next timestamp.
 const leaderClockMargin = time.Second
 
 // ComputeExpiry returns the expiry time, in Unix milliseconds, of something that is created now and
 // should last for ttl.
 //
-// The ttl counts from the latest of the log time, the leader's clock, this node's clock and the
-// median of the members' clocks. If it counted from this node's clock alone and the leader's clock
-// were ahead, the result could have expired before it is committed.
+// The ttl counts from the latest of [Node.CurrentLogTime], this node's clock and the leader's clock.
+// The leader closes expired ceremonies by its own clock, and one of an older release also stamps the log with it.
 //
 // maxTTL is the state machine's limit: it rejects an expiry that is more than maxTTL after the log time.
-// If the leader's clock is known, the result is therefore capped just below that limit.
+// The result is therefore capped just below that limit.
 func (n *Node) ComputeExpiry(view *fsm.View, ttl, maxTTL time.Duration) int64 {
-	// clocks.now is this node's time. Adding an offset to it gives the time on another clock.
-	clocks := n.ClockComparison(view)
-
-	// Estimate the log time of the next command. The log time stands still while the log is idle,
-	// and jumps to the leader's clock with the next entry.
-	logTime := time.UnixMilli(view.Time())
-	leaderKnown := false
-	for _, m := range clocks.members {
+	// The log time stands still while the log is idle, and jumps to the agreed time with the next entry.
+	logTime := time.UnixMilli(n.CurrentLogTime(view))
+	now := n.Now()
+	start := maxTime(now, logTime)
+	for _, m := range n.ClockComparison(view).members {
 		if m.isLeader {
-			leaderKnown = true
-			logTime = maxTime(logTime, clocks.now.Add(m.offset))
+			start = maxTime(start, now.Add(m.offset))
 		}
 	}
 
-	expiry := maxTime(maxTime(clocks.now, logTime), clocks.now.Add(clocks.MedianOffset)).Add(ttl)
-	if limit := logTime.Add(maxTTL - leaderClockMargin); leaderKnown && expiry.After(limit) {
+	expiry := start.Add(ttl)
+	if limit := logTime.Add(maxTTL - leaderClockMargin); expiry.After(limit) {
 		expiry = limit
 	}
 	return expiry.UnixMilli()

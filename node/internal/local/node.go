@@ -112,6 +112,7 @@ type Node struct {
 	barrierBatch   barrierBatcher                 // read barriers of BatchedLatestView
 	gossip         gossipState                    // which members are alive, according to gossip
 	reports        reportCache                    // the other members' most recent status reports
+	clocks         clockState                     // the members' clocks, and the agreed time
 
 	failpointHook atomic.Pointer[func(ctx context.Context, point string) error] // see SetFailpointHook
 }
@@ -121,6 +122,9 @@ func New(config Config) *Node {
 	n := &Node{config: config, stopped: make(chan struct{})}
 	n.MarkSealed(ErrStarting)
 	n.maxCommandVersion.Store(fsm.CommandVersion)
+	n.clocks.startedAt = time.Now()
+	n.clocks.poll.Store(&clockPoll{})
+	n.clocks.history.record.Store(&timeRecord{})
 	n.barrierBatch.lock = wait.NewLock()
 	n.ctx, n.cancel = context.WithCancel(context.Background())
 	return n
@@ -223,7 +227,7 @@ func (n *Node) SelfCaller() Caller {
 	return Caller{Kind: CallerSelf, Fingerprint: n.Fingerprint(), Name: n.config.Name}
 }
 
-// Now returns the current time according to [Config.Clock].
+// Now returns the time on this node's own clock, [Config.Clock], which may be wrong. See also [Node.AgreedTime].
 func (n *Node) Now() time.Time { return n.config.Clock() }
 
 // Go runs loop in a new goroutine, which [Node.Close] waits for. The function must return once its

@@ -155,12 +155,12 @@ type reportCache struct {
 
 // cachedReport is the cache entry for one member. The zero value means that it was never polled.
 type cachedReport struct {
-	Report      StatusReport  // from the latest response; empty if that response was an error
-	polledAt    time.Time     // when the latest poll ended
-	responded   bool          // the member responded to the latest poll, possibly with an error
-	lagging     bool          // see Node.IsLagging
-	respondedAt time.Time     // when the member last responded; zero if it never has
-	clockOffset time.Duration // how far the clock in Report, if any, is ahead of this node's clock
+	Report      StatusReport // from the latest response; empty if that response was an error
+	polledAt    time.Time    // when the latest poll ended
+	responded   bool         // the member responded to the latest poll, possibly with an error
+	lagging     bool         // see Node.IsLagging
+	respondedAt time.Time    // when the member last responded; zero if it never has
+	clockOrigin time.Time    // of the member's clock when it was last reported, or zero; see agreed_time.go
 }
 
 // RefreshReports polls the other members in view concurrently, and caches their reports. It skips a
@@ -170,8 +170,8 @@ func (n *Node) RefreshReports(ctx context.Context, view *fsm.View) {
 	n.refreshReportsOlderThan(ctx, view, reportTTL)
 }
 
-// RefreshReportsInBackground starts [Node.RefreshReports] in a goroutine, unless an earlier call's is still running.
-// It is for callers that must not wait, but suspect that [Node.IsReachable] is out of date.
+// RefreshReportsInBackground polls the members in a goroutine, unless an earlier call's is still running.
+// It is for callers that must not wait, but suspect that [Node.IsReachable] or the agreed time is out of date.
 func (n *Node) RefreshReportsInBackground() {
 	if started := n.reports.refreshing.CompareAndSwap(false, true); !started {
 		return
@@ -179,6 +179,7 @@ func (n *Node) RefreshReportsInBackground() {
 	go func() {
 		defer n.reports.refreshing.Store(false)
 		n.RefreshReports(n.Context(), n.View())
+		n.clocks.poll.Store(n.tallyClocks(n.View()))
 	}()
 }
 
@@ -223,8 +224,7 @@ func (n *Node) refreshReportsOlderThan(ctx context.Context, view *fsm.View, maxA
 // which the newest member in view was added.
 func (n *Node) pollMemberStatus(ctx context.Context, view *fsm.View, id dkek.NodeID, lastJoinIndex uint64) bool {
 	var report StatusReport
-	sentAt := n.Now()   // by the node's clock, which is compared with the member's
-	start := time.Now() // by the monotonic clock, to measure the round trip
+	sentAt := n.clocks.uptime()
 	err := n.CallMember(ctx, id, statusReportMethod, struct{}{}, &report)
 	if err != nil && errors.Is(ctx.Err(), context.Canceled) {
 		return false // the caller cancelled the poll, which reveals nothing about the member
@@ -237,9 +237,9 @@ func (n *Node) pollMemberStatus(ctx context.Context, view *fsm.View, id dkek.Nod
 	behind := missedLastJoin || behindWithoutQuorum
 	lagging := err == nil && behind && n.HasQuorum()
 
-	clockOffset := estimateClockOffset(report.ClockMillis, sentAt, time.Since(start))
+	readAt := sentAt + (n.clocks.uptime()-sentAt)/2 // assume that the clock was read halfway through the round trip
 	responded := err == nil || isPeerError(err)
-	n.reports.record(id, report, clockOffset, responded, lagging)
+	n.reports.record(id, report, readAt, responded, lagging)
 	return lagging
 }
 
@@ -260,9 +260,9 @@ func (c *reportCache) needsRefresh(id dkek.NodeID, maxAge time.Duration) bool {
 	return !ok || entry.lagging || time.Since(entry.polledAt) >= maxAge
 }
 
-// record stores the result of polling a member. If the member did not respond, its previous report
-// and clock offset are retained.
-func (c *reportCache) record(id dkek.NodeID, report StatusReport, clockOffset time.Duration, responded, lagging bool) {
+// record stores the result of polling a member, which read its clock at this node's uptime readAt. If the member did
+// not respond, its previous report and clock are retained.
+func (c *reportCache) record(id dkek.NodeID, report StatusReport, readAt time.Duration, responded, lagging bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.byMember == nil {
@@ -274,8 +274,10 @@ func (c *reportCache) record(id dkek.NodeID, report StatusReport, clockOffset ti
 	entry.lagging = lagging
 	if responded {
 		entry.Report = report
-		entry.clockOffset = clockOffset
 		entry.respondedAt = entry.polledAt
+	}
+	if report.ClockMillis != 0 {
+		entry.clockOrigin = time.UnixMilli(report.ClockMillis).Add(-readAt)
 	}
 	c.byMember[id] = entry
 }

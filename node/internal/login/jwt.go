@@ -50,13 +50,13 @@ func (l *Manager) verifySignature(
 	}
 
 	before := set.state.Load()
-	payload, err := l.verifyWith(ctx, before.keysAt(l.node.Now()), signed)
+	payload, err := l.verifyWith(ctx, before.keysAt(l.node.AgreedTime()), signed)
 	if err != errUnverified {
 		return payload, err
 	}
 	l.refresh(ctx, set) // the issuer may have a new key
 	if after := set.state.Load(); after != before {
-		return l.verifyWith(ctx, after.keysAt(l.node.Now()), signed)
+		return l.verifyWith(ctx, after.keysAt(l.node.AgreedTime()), signed)
 	}
 	return nil, errUnverified
 }

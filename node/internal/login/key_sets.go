@@ -111,7 +111,7 @@ func (l *Manager) refresh(ctx context.Context, set *keySet) {
 
 	// Round(0) strips the monotonic reading. Keys expire by the wall clock, so a jump of that clock must allow
 	// an immediate fetch.
-	now := l.node.Now().Round(0)
+	now := l.node.AgreedTime().Round(0)
 	if now.Sub(set.lastAttempt).Abs() < minFetchInterval {
 		return
 	}
@@ -145,7 +145,7 @@ func (l *Manager) fetchInto(state *setState, source keySource) error {
 		return parseErr
 	}
 
-	*state = setState{keys: keys, skipped: skipped, fetchedAt: l.node.Now()}
+	*state = setState{keys: keys, skipped: skipped, fetchedAt: l.node.AgreedTime()}
 	file := setFile{
 		Format: setFileFormat, Fetched: state.fetchedAt.UnixMilli(), Content: content, Discovered: discovered,
 	}
@@ -159,7 +159,7 @@ func (l *Manager) fetchInto(state *setState, source keySource) error {
 // activeRoles returns the login clients that have not expired.
 func (l *Manager) activeRoles(view *fsm.View) []*fsm.Client {
 	return slices.DeleteFunc(slices.Collect(view.Clients()), func(c *fsm.Client) bool {
-		return c.Auth != fsm.AuthLogin || c.Expired(view.Now(l.node.Now()))
+		return c.Auth != fsm.AuthLogin || c.Expired(l.node.CurrentLogTime(view))
 	})
 }
 
@@ -172,7 +172,7 @@ func (l *Manager) Start() {
 			if set == nil {
 				continue
 			}
-			if s := set.state.Load(); s.failure != "" || l.node.Now().Sub(s.fetchedAt).Abs() >= refreshAge {
+			if s := set.state.Load(); s.failure != "" || l.node.AgreedTime().Sub(s.fetchedAt).Abs() >= refreshAge {
 				l.refresh(ctx, set)
 			}
 		}
@@ -247,7 +247,7 @@ func (l *Manager) keyProblem(binding *fsm.LoginBinding) string {
 		return ""
 	}
 	outcome := "fail"
-	if state.keysAt(l.node.Now()) != nil {
+	if state.keysAt(l.node.AgreedTime()) != nil {
 		outcome = "will fail from " + formatTime(state.fetchedAt.Add(maxSetAge))
 	}
 	return fmt.Sprintf("%s: cannot refresh the issuer's keys from %s: %s", outcome, set.address, state.failure)

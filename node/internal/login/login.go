@@ -132,12 +132,12 @@ func (l *Manager) authenticate(
 		return err
 	}
 	login.verified = true
-	login.subject, err = checkClaims(client.Login, payload, l.node.Now())
+	login.subject, err = checkClaims(client.Login, payload, l.node.AgreedTime())
 	if err != nil {
 		return err
 	}
 	// CheckEnd checks the expiry of the client itself, not that of the JWT.
-	return client.CheckEnd(view.Now(l.node.Now()))
+	return client.CheckEnd(l.node.CurrentLogTime(view))
 }
 
 // auditRefusal audits a refused login, but only if its JWT has a valid signature. It returns the error for the

@@ -24,8 +24,8 @@ func (l *Manager) selectClient(
 	}
 
 	// Check the claims first, so that a JWT from another issuer does not wait for a fetch of this issuer's keys.
-	_, err := checkClaims(unprefixed.Login, signed.UnsafePayloadWithoutVerification(), l.node.Now())
-	if err != nil || unprefixed.Expired(view.Now(l.node.Now())) {
+	_, err := checkClaims(unprefixed.Login, signed.UnsafePayloadWithoutVerification(), l.node.AgreedTime())
+	if err != nil || unprefixed.Expired(l.node.CurrentLogTime(view)) {
 		return prefixed
 	}
 	// Any other error means that ctx is done, which is no evidence against the signature.

@@ -86,7 +86,7 @@ func (l *Manager) issueSession(view *fsm.View, client *fsm.Client, subject strin
 		Cluster: l.node.ClusterID(), Incarnation: view.Incarnation(), Signer: key.Fingerprint,
 		Client: client.Fingerprint, Index: client.Index, Subject: displaySubject(subject),
 		Seconds: client.Login.SessionSeconds, Shortenings: client.Shortenings,
-		Ends: l.node.Now().Add(lifetime(client.Login.SessionSeconds)).UnixMilli(),
+		Ends: l.node.AgreedTime().Add(lifetime(client.Login.SessionSeconds)).UnixMilli(),
 	}
 	if view.CommandVersion() >= fsm.WorkloadsSince {
 		s.Workload = newWorkloadID(subject)
@@ -149,7 +149,7 @@ func (l *Manager) VerifySession(view *fsm.View, token string) (Session, error) {
 	}
 
 	// Check that the session is still valid, and that the signer was entitled to issue it.
-	now := l.node.Now()
+	now := l.node.AgreedTime()
 	client, exists := view.Client(stmt.Client)
 	switch {
 	case stmt.Ends <= now.UnixMilli():
@@ -175,7 +175,7 @@ func (l *Manager) VerifySession(view *fsm.View, token string) (Session, error) {
 			"the session would last longer than its login allows: check that the nodes' clocks agree")
 	}
 	// The client has an expiry of its own.
-	if err := client.CheckEnd(view.Now(now)); err != nil {
+	if err := client.CheckEnd(l.node.CurrentLogTime(view)); err != nil {
 		return Session{}, err
 	}
 

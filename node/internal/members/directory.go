@@ -130,7 +130,7 @@ func (d *directory) IsMember(f transport.Fingerprint) bool {
 func (d *directory) IsClient(f transport.Fingerprint) bool {
 	view := d.node.View()
 	if client, ok := view.Client(dkek.Fingerprint(f)); ok {
-		return client.Auth == fsm.AuthKey && !client.Expired(view.Now(d.node.Now()))
+		return client.Auth == fsm.AuthKey && !client.Expired(d.node.CurrentLogTime(view))
 	}
 	_, isOperator := view.Operator(dkek.Fingerprint(f))
 	return isOperator

@@ -3,12 +3,15 @@ package selfcheck
 import (
 	"context"
 	"time"
+
+	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
 const (
 	scrubInterval     = 12 * time.Hour
 	scrubWaitTimeout  = queryTimeout / 3 // a scrub that takes longer shows in the next report
-	maxRequestedScrub = 8 << 20          // the largest log and snapshot, in bytes, that a requested check scrubs
+	maxScrubPause     = 10 * time.Second
+	maxRequestedScrub = 8 << 20 // the largest log and snapshot, in bytes, that a requested check scrubs
 )
 
 // runScrubs reads the large files from the disk: periodically, on request, and when a snapshot has failed. It has its
@@ -30,9 +33,12 @@ func (c *Checker) runScrubs(ctx context.Context) {
 		case done = <-c.scrubRequests:
 		}
 
+		start := time.Now()
 		result = c.scrub(ctx, result.Repaired)
 		c.scrubbed.Store(new(result))
 		close(done)
+		// Every status requests a scrub, so a program that polls it could otherwise keep a slow disk busy.
+		wait.Sleep(ctx, min(4*time.Since(start), maxScrubPause))
 	}
 }
 

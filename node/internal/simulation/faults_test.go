@@ -8,6 +8,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 )
 
 func faultActions() []action {
@@ -105,6 +106,9 @@ func (w *world) forgetUses() {
 func (w *world) jump(d time.Duration) {
 	w.say("%v pass", d)
 	w.ahead.Add(int64(d))
+	for _, m := range w.running() {
+		clustertest.LocalOf(m.Node).SkipTimeForTest(d)
+	}
 	time.Sleep(11 * time.Second) // until the nodes compare their clocks again: a comparison during the jump is wrong
 	w.forgetUses()
 }
@@ -271,7 +275,7 @@ func (w *world) finish() {
 		w.upgrade(m)
 	}
 	w.settle()
-	w.jump(8 * day)
+	w.jump(8*day + w.delayed)
 	allEnds.eventually(func() string {
 		for _, c := range w.status(w.operator()).Ceremonies {
 			return fmt.Sprintf("a %s ceremony is %s", c.Kind, c.State)

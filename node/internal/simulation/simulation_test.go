@@ -94,7 +94,7 @@ func draw(seed uint64) script {
 
 // drawAll is draw with the features that only some seeds have.
 func drawAll(seed uint64) script {
-	return draw(seed).withTransit().withMixed().withPlans().withSlowSyncs().withRebuild()
+	return draw(seed).withTransit().withMixed().withPlans().withSlowSyncs().withClocks().withRebuild()
 }
 
 // urnOf has each action as often as its weight says.
@@ -236,7 +236,7 @@ func simulate(t *testing.T, seeds iter.Seq[uint64]) {
 		}
 	}
 	var counts []string
-	for _, a := range slices.Concat(actions(), planActions(), transitActions(), mixedActions()) {
+	for _, a := range slices.Concat(actions(), planActions(), transitActions(), mixedActions(), clockActions()) {
 		counts = append(counts, fmt.Sprintf("%s: %d", a.name, taken[a.name]))
 	}
 	t.Logf("%d runs, %d steps (%s)", runs, steps, strings.Join(counts, ", "))

@@ -78,6 +78,8 @@ type member struct {
 	owed   func() // the part of a restore that is to be done before its next start
 	pulled bool   // its device is out of its reader
 
+	clockError atomic.Int64 // how far its clock is ahead of world.now
+
 	damaged map[string][]byte // what its damaged share files held, by name
 
 	has   equipment // zero unless the cluster is mixed
@@ -96,7 +98,8 @@ type world struct {
 	setup
 	cluster       *nodetest.Cluster
 	members       []*member
-	ahead         atomic.Int64 // how far all clocks have jumped
+	ahead         atomic.Int64  // how far all clocks have jumped
+	delayed       time.Duration // the most by which corrections of the clocks may have delayed a deletion
 	people        map[string]*person
 	connections   map[caller]*client.Client
 	web           *http.Client // for the Transit ports
@@ -178,7 +181,7 @@ func (w *world) start() {
 func (w *world) startBlank(nodes int) {
 	options := nodetest.Options{
 		Operators: firstOperators, Approvals: neededOperators, Hosted: w.hosted, Blank: true, Configure: w.configure, Slots: w.slots,
-		Now: func(int) time.Time { return w.now() }, Transit: w.transit || w.mixed,
+		Transit: w.transit || w.mixed,
 	}
 	if w.onDisk {
 		options.Dir = w.t.TempDir()
@@ -220,6 +223,7 @@ func (w *world) configure(inside *nodetest.Member) {
 		m.Config.JWKS = node.JWKS{Hosts: []string{"issuer.test"}, Transport: w.issuer}
 	}
 	m.Config.RemoveAfter = -1
+	m.Config.Now = func() time.Time { return w.now().Add(time.Duration(m.clockError.Load())) }
 	w.members = append(w.members, m)
 }
 

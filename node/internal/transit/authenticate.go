@@ -124,7 +124,7 @@ func (p *Port) lookupClient(view *fsm.View, token string) (*fsm.Client, error) {
 	if !haveClient || client.Auth != fsm.AuthToken || client.Role != fsm.RoleUser {
 		return nil, errUnknownToken
 	}
-	if err := client.CheckEnd(view.Now(p.Node.Now())); err != nil {
+	if err := client.CheckEnd(p.Node.CurrentLogTime(view)); err != nil {
 		return nil, err
 	}
 	return client, nil

@@ -3,7 +3,6 @@ package ceremony_test
 import (
 	"crypto/rand"
 	"math"
-	"slices"
 	"strconv"
 	"strings"
 	"sync/atomic"
@@ -26,12 +25,14 @@ import (
 // withClock starts a cluster in which the clock of one member is wrong, and waits until
 // the members have compared their clocks.
 func withClock(t *testing.T, wrong int, ahead time.Duration) *nodetest.Cluster {
+	var started atomic.Bool // the first node has nobody to outvote it
 	c := nodetest.StartWith(t, 3, nodetest.Options{Blank: true, Now: func(member int) time.Time {
-		if member == wrong {
+		if member == wrong && started.Load() {
 			return time.Now().Add(ahead)
 		}
 		return time.Now()
 	}})
+	started.Store(true)
 	if !c.Members[0].Leads() {
 		t.Fatal("the first member does not lead, so the log's time is not what this test wants")
 	}
@@ -186,14 +187,13 @@ func TestAHoldersClockIsWrong(t *testing.T) {
 	})
 }
 
-// After a leader with a wrong clock, the log's time stays ahead when the clock is right
-// again. Status says until when. An expiry that this caused says so too.
+// After most clocks were ahead, the log's time stays ahead when they are right again. Status says until when.
 func TestTheLogsTimeIsAhead(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		var ahead atomic.Int64
 		c := nodetest.StartWith(t, 3, nodetest.Options{Blank: true, Now: func(member int) time.Time {
-			if member == 0 {
+			if member != 1 {
 				return time.Now().Add(time.Duration(ahead.Load()))
 			}
 			return time.Now()
@@ -209,21 +209,21 @@ func TestTheLogsTimeIsAhead(t *testing.T) {
 		token := makeToken(t, c, c.Members[1], 0)
 		ahead.Store(int64(3 * time.Hour))
 		virtualtime.Sleep(15 * time.Second)
-		const why = "node-0's clock is 3 hours ahead of"
+		const why = "node-1's clock is 3 hours behind"
 		if row := clustertest.AwaitEnd(c, opened.ID); row.Outcome != fsm.OutcomeExpired || !strings.Contains(row.Detail, why) {
-			t.Errorf("the ceremony that a wrong clock ended: %s: %s", row.Outcome, row.Detail)
+			t.Errorf("the ceremony that wrong clocks ended: %s: %s", row.Outcome, row.Detail)
 		}
 		late := c.NewMember()
 		late.Start()
 		if err := late.Join(t.Context(), token); err == nil || !strings.Contains(err.Error(), "has expired") || !strings.Contains(err.Error(), why) {
-			t.Errorf("the token that a wrong clock ended: %v", err)
+			t.Errorf("the token that wrong clocks ended: %v", err)
 		}
 		join(t, c, c.Members[1], 60)
 		ahead.Store(0)
 		virtualtime.Sleep(15 * time.Second)
 		said := clockWarnings(t, c.Members[1])
-		if !strings.HasPrefix(said, "the cluster's log time is 2 hours 59 minutes") || strings.Contains(said, "node-0's") {
-			t.Errorf("after it was set right: %s", said)
+		if !strings.HasPrefix(said, "most members' clocks are 2 hours 59 minutes") || strings.Contains(said, "node-") {
+			t.Errorf("after they were set right: %s", said)
 		}
 	})
 }
@@ -243,29 +243,30 @@ func TestTwoClocksDiffer(t *testing.T) {
 	})
 }
 
-// The leader's clock was years ahead. Setting it ends the warning of that clock, and a restore that of the log's time.
+// All clocks were years ahead. A restore ends the warning of the log's time.
 func TestARestoreSetsTheLogsTimeBack(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
 	synctest.Test(t, func(t *testing.T) {
-		var wrong atomic.Int64 // 1 + the index of the member whose clock is wrong
-		c := nodetest.StartWith(t, 3, nodetest.Options{Now: func(member int) time.Time {
-			if wrong.Load() == int64(1+member) {
+		var wrong atomic.Bool
+		c := nodetest.StartWith(t, 3, nodetest.Options{Now: func(int) time.Time {
+			if wrong.Load() {
 				return time.Now().AddDate(2, 0, 0)
 			}
 			return time.Now()
 		}})
 		for _, key := range []string{"first", "second"} {
-			wrong.Store(int64(1 + slices.Index(c.Members, c.Leader())))
-			clustertest.MakeKey(t, c.Leader(), key)
+			wrong.Store(true)
 			virtualtime.Sleep(15 * time.Second)
-			if said := clockWarnings(t, c.Follower()); !strings.Contains(said, c.Leader().Name+"'s clock") {
+			clustertest.MakeKey(t, c.Leader(), key)
+			wrong.Store(false)
+			virtualtime.Sleep(15 * time.Second)
+			if said := clockWarnings(t, c.Follower()); !strings.Contains(said, "behind the cluster's log time") {
 				t.Fatalf("the warnings: %q", said)
 			}
 			file := clustertest.Backup(t, c)
 			c.CrashAll()
-			wrong.Store(0)
 			clustertest.RestoreAll(t, c, c.Members, file, node.RestoreOptions{AcceptLoss: true})
 			virtualtime.Sleep(time.Minute)
 			if said := clockWarnings(t, c.Follower()); said != "" {

@@ -1,0 +1,298 @@
+package keys_test
+
+import (
+	"crypto"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
+	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+const (
+	month    = 30 * 24 * time.Hour
+	tenYears = 120 * month
+	// deletionWait is short enough to pass in virtual time.
+	deletionWait = 4 * time.Minute
+)
+
+// boards is a cluster of three nodes with the keys ca and orders, whose clocks can be set.
+type boards struct {
+	*clustertest.Fixture
+	t     *testing.T
+	ahead [3]atomic.Int64
+}
+
+func withBoards(t *testing.T, test func(t *testing.T, b *boards)) {
+	testtier.Long(t)
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		b := &boards{t: t}
+		b.Fixture = clustertest.Start(t, 3, nodetest.Options{Now: func(member int) time.Time {
+			return time.Now().Add(time.Duration(b.ahead[member].Load()))
+		}})
+		b.Create(b.Leader(), "ca", hsm.ECDSAP256)
+		b.Create(b.Leader(), "orders", hsm.ECDSAP256)
+		test(t, b)
+	})
+}
+
+func (b *boards) setClocks(ahead time.Duration, members ...*nodetest.Member) {
+	for _, m := range members {
+		b.ahead[slices.Index(b.Members, m)].Store(int64(ahead))
+	}
+}
+
+func backTo1970() time.Duration { return time.Until(time.Unix(20, 0)) }
+
+// boot cuts the power of members, and starts them with the given clocks.
+func (b *boards) boot(ahead time.Duration, members ...*nodetest.Member) {
+	b.CrashAll(members...)
+	b.setClocks(ahead, members...)
+	for _, m := range members {
+		m.Start()
+	}
+	virtualtime.Sleep(5 * time.Second)
+}
+
+// deleteOrders deletes the key orders, and returns when it is due by the monotonic clock.
+func (b *boards) deleteOrders() time.Time {
+	b.t.Helper()
+	due := time.Now().Add(deletionWait)
+	clustertest.Must(b.t, b.Leader().DeleteKey(b.t.Context(), "orders", deletionWait))
+	return due
+}
+
+// wantDestroyedAt checks that orders is destroyed at due, or at most late after it.
+func (b *boards) wantDestroyedAt(due time.Time, late time.Duration) {
+	b.t.Helper()
+	isPending := func() bool {
+		view := b.Leader().View()
+		key, _ := view.Key("orders")
+		version, _ := view.Version(key.ID, 1)
+		return version.State == fsm.Pending
+	}
+	if virtualtime.Sleep(time.Until(due) - time.Second); !isPending() {
+		b.t.Fatal("the key was destroyed early")
+	}
+	if virtualtime.Sleep(2*time.Second + late); isPending() {
+		b.t.Fatal("the key was not destroyed")
+	}
+}
+
+func (b *boards) addClient(name string, validFor time.Duration) *nodetest.Operator {
+	app := nodetest.NewOperator(name)
+	clustertest.Call(b.Cluster, b.Leader(), api.ClientAdd, api.ClientAddRequest{
+		Name: name, Role: api.User, Prefixes: []string{""}, Verbs: []api.Verb{api.VerbSign},
+		Public: app.Public().Public, ValidForSeconds: int64(validFor.Seconds()),
+	}, nil)
+	return app
+}
+
+// wantSigns checks at every node whether app can sign.
+func (b *boards) wantSigns(app *nodetest.Operator, want bool) {
+	b.t.Helper()
+	for _, m := range b.Members {
+		request := api.SignRequest{Key: "ca", Inputs: [][]byte{make([]byte, crypto.SHA256.Size())}, Hash: "sha256"}
+		if _, err := clustertest.Dial(b.Cluster, app, m).KeySign(b.t.Context(), request); (err == nil) != want {
+			b.t.Errorf("%s signs at %s: %v", app.Name, m.Name, err)
+		}
+	}
+}
+
+func (b *boards) wantWarning(want string) {
+	b.t.Helper()
+	if _, got := clustertest.StatusOn(b.Cluster, b.Leader(), api.TopicClock); !strings.Contains(got, want) {
+		b.t.Errorf("the status warns %q, want %q", got, want)
+	}
+}
+
+func (b *boards) wantDeletionRefused(why string) {
+	b.t.Helper()
+	err := b.Follower().DeleteKey(b.t.Context(), "orders", deletionWait)
+	if err == nil || !strings.Contains(err.Error(), why) || !strings.Contains(err.Error(), "correct the clocks") {
+		b.t.Errorf("the deletion: %v", err)
+	}
+}
+
+func TestOneWrongClockIsOutvoted(t *testing.T) {
+	for name, ahead := range map[string]time.Duration{"ahead": tenYears, "behind": -tenYears} {
+		t.Run(name, func(t *testing.T) {
+			withBoards(t, func(t *testing.T, b *boards) {
+				app, leader := b.addClient("app", month), b.Leader()
+				_, err := leader.CreateKey(t.Context(), node.KeySpec{Name: "daily", Type: hsm.AES256, RotateEvery: 24 * time.Hour})
+				clustertest.Must(t, err)
+				due := b.deleteOrders()
+				b.setClocks(ahead, leader)
+				b.Create(leader, "other", hsm.AES256)
+				b.wantSigns(app, true)
+				b.wantDestroyedAt(due, 0)
+				b.wantWarning("it is outvoted")
+				if off := time.Since(time.UnixMilli(leader.View().Time())); off.Abs() > time.Minute {
+					t.Errorf("the log time is wrong by %v", off)
+				}
+				if key, _ := leader.View().Key("daily"); key.Newest != 1 {
+					t.Errorf("the key was rotated to version %d", key.Newest)
+				}
+			})
+		})
+	}
+}
+
+func TestANewLeaderIsOutvotedFromItsStart(t *testing.T) {
+	withBoards(t, func(t *testing.T, b *boards) {
+		app, due := b.addClient("app", month), b.deleteOrders()
+		for _, wrong := range b.Members {
+			b.CrashAll()
+			b.setClocks(0, b.Members...)
+			b.setClocks(tenYears, wrong)
+			for _, m := range b.Members {
+				m.Start()
+			}
+			b.Create(b.Leader(), "after-"+wrong.Name, hsm.AES256)
+			virtualtime.Sleep(5 * time.Second)
+			b.wantSigns(app, true)
+		}
+		b.wantDestroyedAt(due, 0)
+	})
+}
+
+func TestClocksThatDisagreeDestroyNothing(t *testing.T) {
+	withBoards(t, func(t *testing.T, b *boards) {
+		app := b.addClient("app", month)
+		b.setClocks(tenYears, b.Members[0])
+		b.setClocks(-tenYears, b.Members[1])
+		virtualtime.Sleep(15 * time.Second)
+		b.wantSigns(app, true)
+		b.wantWarning("Keys keep working, but cannot be deleted")
+		b.wantDeletionRefused("no majority")
+
+		b.setClocks(0, b.Members[1])
+		b.deleteOrders()
+		b.setClocks(-tenYears, b.Members[1])
+		virtualtime.Sleep(2 * deletionWait)
+		clustertest.Must(t, b.Leader().UndeleteKey(t.Context(), "orders"))
+	})
+}
+
+func TestClocksThatHaveDriftedApartStillDelete(t *testing.T) {
+	withBoards(t, func(t *testing.T, b *boards) {
+		b.setClocks(time.Minute, b.Members[0])
+		b.setClocks(-time.Minute, b.Members[1])
+		virtualtime.Sleep(15 * time.Second)
+		b.wantWarning("no majority of them agrees")
+		b.wantDestroyedAt(b.deleteOrders(), 0)
+	})
+}
+
+func TestABootIn1970(t *testing.T) {
+	withBoards(t, func(t *testing.T, b *boards) {
+		app, guest := b.addClient("app", month), b.addClient("guest", time.Minute)
+		var writes atomic.Int64
+		clustertest.OnChange(b.Members[0].Config.Memory, func(name string) error {
+			if name == "agreed-time" {
+				writes.Add(1)
+			}
+			return nil
+		})
+		virtualtime.Sleep(time.Minute + 20*time.Second)
+		b.boot(backTo1970(), b.Members...)
+		b.wantSigns(app, true)
+		b.wantSigns(guest, false)
+		b.wantWarning("behind the cluster's log time")
+		b.wantDeletionRefused("behind the cluster's log time")
+
+		b.setClocks(0, b.Members...)
+		b.wantDestroyedAt(b.deleteOrders(), 0)
+		if writes.Load() != 1 {
+			t.Errorf("the file was written %d times for one expiry", writes.Load())
+		}
+	})
+}
+
+// The nodes boot with the time of their last shutdown, which nothing reveals to be a month old.
+func TestADeletionUnderStaleClocksKeepsItsWait(t *testing.T) {
+	correct := func(b *boards) {
+		b.setClocks(month, b.Members...)
+		virtualtime.Sleep(15 * time.Second)
+	}
+	for name, events := range map[string]func(b *boards){
+		"correction": func(b *boards) {
+			correct(b)
+			b.wantWarning("the clocks were set forward")
+		},
+		"power cut afterwards": func(b *boards) {
+			correct(b)
+			b.boot(month, b.Members...)
+		},
+		"correction by restarts": func(b *boards) {
+			for _, m := range b.Members {
+				b.boot(month, m)
+				virtualtime.Sleep(10 * time.Second)
+			}
+		},
+		"the next leader was down": func(b *boards) {
+			absent := b.Follower()
+			absent.Crash()
+			correct(b)
+			absent.Start()
+			virtualtime.Sleep(5 * time.Second)
+			for b.Leader() != absent {
+				leader := b.Leader()
+				leader.Crash()
+				b.Leader()
+				leader.Start()
+				virtualtime.Sleep(2 * time.Second)
+			}
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withBoards(t, func(t *testing.T, b *boards) {
+				b.boot(0, b.Members...)
+				due := b.deleteOrders()
+				events(b)
+				b.wantDestroyedAt(due, time.Second)
+			})
+		})
+	}
+}
+
+func TestADeletionIsOnTimeAcrossAPowerCut(t *testing.T) {
+	withBoards(t, func(t *testing.T, b *boards) {
+		due := b.deleteOrders()
+		b.CrashAll()
+		virtualtime.Sleep(deletionWait / 2)
+		for _, m := range b.Members {
+			m.Start()
+		}
+		b.wantDestroyedAt(due, 0)
+	})
+}
+
+func TestADamagedTimeFileDestroysNothingEarly(t *testing.T) {
+	withBoards(t, func(t *testing.T, b *boards) {
+		app := b.addClient("app", 2*month)
+		b.deleteOrders()
+		b.setClocks(month, b.Members...)
+		virtualtime.Sleep(15 * time.Second)
+		for i, m := range b.Members {
+			content := clustertest.ReadFile(m.Config.Memory, "agreed-time")
+			content[len(content)-1-4*i] ^= 0x40
+			clustertest.WriteFile(m.Config.Memory, "agreed-time", content)
+		}
+		b.boot(month, b.Members...)
+		virtualtime.Sleep(time.Minute)
+		b.wantSigns(app, true)
+		clustertest.Must(t, b.Leader().UndeleteKey(t.Context(), "orders"))
+	})
+}
