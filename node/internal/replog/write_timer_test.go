@@ -39,7 +39,8 @@ func (s *delayedStore) SetUint64(key []byte, value uint64) error {
 
 // withDelayedStore also gives the transport the timeout of a real node.
 func withDelayedStore(config *RaftConfig) {
-	config.Memory = &MemoryStores{Log: &delayedStore{InmemStore: raft.NewInmemStore()}, Snapshots: raft.NewInmemSnapshotStore()}
+	log := &delayedStore{InmemStore: raft.NewInmemStore()}
+	config.Memory = &MemoryStores{Log: log, Snapshots: raft.NewInmemSnapshotStore()}
 	transport := config.Transport.(*testTransport)
 	_, transport.InmemTransport = raft.NewInmemTransportWithTimeout(transport.LocalAddr(), 10*time.Second)
 }
@@ -125,7 +126,8 @@ func TestSlowDisksElectAndRetainALeader(t *testing.T) {
 				time.Sleep(15 * time.Second)
 				for _, n := range []*testNode{a, b, c} {
 					timeout := n.raft.ReloadableConfig().ElectionTimeout
-					if _, slow := n.SlowWriteTime(); slow || timeout != DefaultHeartbeatTimeout || n.leaderWait() != n.leaderWaitTimeout {
+					_, slow := n.SlowWriteTime()
+					if slow || timeout != DefaultHeartbeatTimeout || n.leaderWait() != n.leaderWaitTimeout {
 						t.Errorf("%s on a fast disk: timeout %v, wait %v, slow %t", n.id, timeout, n.leaderWait(), slow)
 					}
 				}
