@@ -70,14 +70,15 @@ func (d *Device) privateKey(op string, slot hsm.Slot) (*key, error) {
 		}
 		return k, nil
 	}
-	if d.rewriting {
+	at, id := e.location, e.id
+	if !d.rewriteMu.TryRLock() {
 		d.mu.RUnlock()
 		d.mu.awaitWriter()
 		return d.privateKey(op, slot)
 	}
-	record, err := d.log.read(e.location)
-	id := e.id
-	d.mu.RUnlock()
+	d.mu.RUnlock() // if the disk stalls, a writer that waits for mu would block the cached keys too
+	record, err := d.log.read(at)
+	d.rewriteMu.RUnlock()
 	if err != nil {
 		return nil, d.opError(op, hsm.ErrStorage, "cannot read the key from the device file: "+err.Error())
 	}

@@ -88,9 +88,11 @@ func (d *Device) rewriteWithBoxLocked(box *secret.Box, s state, entries entries)
 	}
 	var locations []location
 	var err error
-	d.rewriting = true
-	d.mu.admitReadersDuring(func() { locations, err = d.log.rewrite(box, 1+len(live), recordAt) })
-	d.rewriting = false
+	d.mu.admitReadersDuring(func() {
+		d.rewriteMu.Lock()
+		locations, err = d.log.rewrite(box, 1+len(live), recordAt)
+	})
+	defer d.rewriteMu.Unlock() // only once the locations are right again
 	if err != nil {
 		return err
 	}

@@ -101,7 +101,7 @@ func (l *log) append(record []byte) (location, error) {
 }
 
 // read decrypts the record at a location and returns it without its mark. The caller must wipe the result.
-// read does not acquire l.mu, so the caller must exclude a concurrent rewrite: see Device.rewriting.
+// read does not acquire l.mu, so the caller must exclude a concurrent rewrite: see Device.rewriteMu.
 func (l *log) read(at location) ([]byte, error) {
 	sealed := make([]byte, at.length)
 	if _, err := l.media.ReadAt(sealed, at.offset+frameHeaderSize); err != nil {

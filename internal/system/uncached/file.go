@@ -42,6 +42,9 @@ func (f *File) ReadAt(p []byte, offset int64) (int, error) {
 	buffer = buffer[-uintptr(unsafe.Pointer(&buffer[0]))%uintptr(align):][:length]
 
 	n, err := f.file.ReadAt(buffer, offset-int64(skip))
+	if n%align != 0 { // the file ends here, and some file systems reject ReadAt's retry at an unaligned offset
+		err = io.EOF
+	}
 	if n = copy(p, buffer[min(skip, n):n]); n == len(p) {
 		return n, nil // the file may end within the last block
 	}

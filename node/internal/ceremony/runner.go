@@ -160,7 +160,11 @@ func (r *runner) step(ctx context.Context) (done bool, err error) {
 		return false, err
 	}
 
-	if overdueMillis := r.node.Now().UnixMilli() - row.Expires; overdueMillis > 0 {
+	now := r.node.CurrentLogTime(view)
+	if row.MayGiveUp(r.node.ID()) { // a node would refuse its part in a ceremony that has expired by its own clock
+		now = max(now, r.node.Now().UnixMilli())
+	}
+	if overdueMillis := now - row.Expires; overdueMillis > 0 {
 		// The leader closes an expired ceremony. Followers do so after a delay, in case the leader
 		// hangs.
 		if !r.node.IsLeader() && overdueMillis < followerCloseDelay.Milliseconds() {
@@ -187,7 +191,7 @@ func (r *runner) step(ctx context.Context) (done bool, err error) {
 	return false, err
 }
 
-// closeAsExpired wipes the secrets of a ceremony that has expired by this node's clock, and closes it.
+// closeAsExpired wipes the secrets of a ceremony that has expired, and closes it.
 func (r *runner) closeAsExpired(
 	ctx context.Context, view *fsm.View, row *fsm.Ceremony, req *fsm.CeremonyRequest,
 ) error {

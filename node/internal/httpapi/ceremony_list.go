@@ -83,7 +83,7 @@ func (r *request) awaitCeremony(ctx context.Context, q *api.CeremonyListQuery, w
 // the given log index, newest first. q.Open selects the ceremonies that have not ended, and q.Mine those
 // that the caller can still approve.
 func (r *request) selectCeremonies(q *api.CeremonyListQuery, after uint64) (rows []*fsm.Ceremony) {
-	now := max(r.view.Time(), r.node.Now().UnixMilli()) // the log time stands still while no entry is applied
+	now := r.node.CurrentLogTime(r.view) // the log time stands still while no entry is applied
 	all := r.view.Ceremonies()
 	if q.Open || q.Mine {
 		all = r.view.OpenCeremonies()

@@ -11,7 +11,8 @@ import (
 )
 
 // The agreed time is the median of this node's clock and the other voters' clocks, so one wrong clock among three has
-// no effect on it. Of two middle clocks the earlier one counts, because a time that is ahead does lasting harm.
+// no effect on it. Of two middle clocks the earlier one counts, because a time that is ahead does lasting harm,
+// unless that clock is known to be stale.
 //
 // A clock is represented by its origin: its reading minus this node's uptime, which is monotonic. An origin changes
 // only when its clock is set. A step of this node's clock therefore does not move the other members' readings, and
@@ -43,6 +44,7 @@ type clockPoll struct {
 	members     int           // the number of members at the time
 	own         time.Time     // the origin of this node's clock
 	others      []time.Time   // the known origins of the other voters' clocks, sorted
+	rank        int           // the position of the median among all known clocks, from 0
 	majority    int           // the number of clocks that form a majority
 	hasMajority bool          // more than half of the clocks are known
 	spread      time.Duration // if so, more than half of the clocks are within this distance of the median
@@ -52,7 +54,7 @@ type clockPoll struct {
 // median returns the origin of the agreed time, given the origin of this node's clock. It prefers that clock if it
 // cannot be told from the median, because it is read without a network delay.
 func (p *clockPoll) median(own time.Time) time.Time {
-	mid := len(p.others) / 2
+	mid := p.rank
 	switch {
 	case mid > 0 && p.others[mid-1].Sub(own) > clockPrecision:
 		return p.others[mid-1]
@@ -95,14 +97,17 @@ func (n *Node) CurrentLogTime(view *fsm.View) int64 {
 
 // AwaitAgreedTime is like [Node.AgreedTime], but first polls the clocks if the readings are outdated or too few. It
 // returns false if most clocks are still unknown, so that a wrong clock on this node would not be outvoted.
+//
+// A host's log can commit while most members are down, so there the clocks that respond must suffice.
 func (n *Node) AwaitAgreedTime(ctx context.Context) (time.Time, bool) {
 	own, uptime := n.readClock()
 	poll := n.clocks.poll.Load()
-	if poll.hasMajority && !poll.isOutdated(n.View(), own) {
+	_, isHosted := n.HostLog()
+	if (poll.hasMajority || isHosted) && !poll.isOutdated(n.View(), own) {
 		return poll.median(own).Add(uptime), true
 	}
 	poll = n.pollClocks(ctx, 0)
-	return poll.agreed, poll.hasMajority
+	return poll.agreed, poll.hasMajority || isHosted
 }
 
 // StampTime returns the time with which this node, as the leader, stamps a command.
@@ -138,19 +143,25 @@ func (n *Node) DeletionTime(ctx context.Context) (time.Time, error) {
 		"because " + problem + ": correct the clocks (timedatectl), or see docs/repair/repair-clock.md"}
 }
 
-// StartClockPolling starts a goroutine that polls the members for their status reports, and thus their clocks.
+// StartClockPolling starts a goroutine that polls the members for their status reports, and thus their clocks. It
+// polls at once if this node's clock is set, so that the step is on the disk before the next power cut.
 func (n *Node) StartClockPolling() {
 	Handle(n, delaysMethod, n.handleDelays)
 	n.Go(func(ctx context.Context) {
 		for {
-			interval, isStarting := clockPollInterval, !n.ConfirmedSinceStart()
-			if poll := n.pollClocks(ctx, reportTTL); isStarting || !poll.hasMajority {
-				interval = clockPrecision
-			}
-			select {
-			case <-ctx.Done():
-				return
-			case <-wait.AfterAligned(interval):
+			isStarting := !n.ConfirmedSinceStart()
+			poll := n.pollClocks(ctx, 0)
+			due := wait.AfterAligned(clockPollInterval)
+			for mustPoll := false; !mustPoll; {
+				select {
+				case <-ctx.Done():
+					return
+				case <-due:
+					mustPoll = true
+				case <-wait.AfterAligned(clockPrecision):
+					own, _ := n.readClock()
+					mustPoll = isStarting || !poll.hasMajority || poll.isOutdated(n.View(), own)
+				}
 			}
 		}
 	})
@@ -187,6 +198,10 @@ func (n *Node) tallyClocks(view *fsm.View) *clockPoll {
 	}
 	slices.SortFunc(poll.others, time.Time.Compare)
 
+	poll.rank = len(poll.others) / 2
+	if floor := time.UnixMilli(n.timeFloor(view)); floor.Sub(poll.median(own).Add(uptime)) > clockSkewTolerance {
+		poll.rank = (len(poll.others) + 1) / 2
+	}
 	median := poll.median(own)
 	poll.majority, poll.agreed = voters/2+1, median.Add(uptime)
 	distances := []time.Duration{own.Sub(median).Abs()}

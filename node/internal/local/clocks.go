@@ -138,11 +138,11 @@ func (c *ClockComparison) wrongClockWarnings() []string {
 		}
 		effect := "it is outvoted, but may accept ceremonies that have expired"
 		if skew > 0 {
-			effect = "it is outvoted, but may refuse ceremonies as expired"
+			effect = "it is outvoted, but may refuse ceremonies as expired. If it is right, the others are stale"
 		}
 		warnings = append(warnings, fmt.Sprintf("%s's clock is %s most members' clocks; %s: "+
-			"correct the clock, and check time synchronisation on %s (timedatectl)",
-			m.name, describeSkew(skew), effect, m.name))
+			"correct the clock that is wrong, and check time synchronisation (timedatectl)",
+			m.name, describeSkew(skew), effect))
 	}
 	return warnings
 }

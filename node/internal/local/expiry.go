@@ -22,7 +22,7 @@ const leaderClockMargin = time.Second
 // should last for ttl.
 //
 // The ttl counts from the latest of [Node.CurrentLogTime], this node's clock and the leader's clock.
-// The leader closes expired ceremonies by its own clock, and one of an older release also stamps the log with it.
+// A leader of an older release stamps the log, and closes expired ceremonies, by its own clock.
 //
 // maxTTL is the state machine's limit: it rejects an expiry that is more than maxTTL after the log time.
 // The result is therefore capped just below that limit.

@@ -50,11 +50,12 @@ type timeHistory struct {
 	record  atomic.Pointer[timeRecord] // never nil
 	stepped atomic.Bool                // the other members may not have seen the last step yet
 
-	mu      sync.Mutex // guards the fields below, and changes of record
-	origin  time.Time  // of the agreed time at the last update; zero before the first
-	floor   int64      // Node.timeFloor at the last update
-	unsaved bool       // record differs from timeFile
-	damaged bool       // timeFile was unreadable, and there has been no update since
+	mu      sync.Mutex    // guards the fields below, and changes of record
+	origin  time.Time     // of the agreed time at the last update; zero before the first
+	floor   int64         // Node.timeFloor at the last update
+	skipped deletionDelay // the times that the last step skipped
+	unsaved bool          // record differs from timeFile
+	damaged bool          // timeFile was unreadable, and there has been no update since
 }
 
 // record returns the node's time record, or an empty one if that belongs to another incarnation than view.
@@ -105,6 +106,9 @@ func (n *Node) updateHistory() {
 	// No waiting period counts from before the floor, however stale the clocks were.
 	step := now - max(h.origin.Add(uptime).UnixMilli(), h.floor)
 	isStep := !h.origin.IsZero() && step > clockSkewTolerance.Milliseconds()
+	if isStep {
+		h.skipped = deletionDelay{Last: now - clockSkewTolerance.Milliseconds(), Millis: step}
+	}
 	for earliest := range view.PendingVersions() {
 		first := earliest.DeleteAfter
 		next.Delays = slices.DeleteFunc(slices.Clone(old.Delays), func(d deletionDelay) bool { return d.Last < first })
@@ -116,6 +120,14 @@ func (n *Node) updateHistory() {
 			next.Delays = append(next.Delays, delayPending(view, step)...)
 		}
 		break
+	}
+	for v := range view.PendingVersions() { // a deletion may have been stamped before the step, but applied after it
+		if v.DeleteAfter > h.skipped.Last {
+			break
+		}
+		if (DeletionDelays{next.Delays}).Of(v.DeleteAfter) == 0 {
+			next.Delays = append(next.Delays, deletionDelay{v.DeleteAfter, h.skipped.Last, h.skipped.Millis})
+		}
 	}
 
 	h.record.Store(&next)

@@ -19,9 +19,10 @@ const (
 func (c *Checker) runScrubs(ctx context.Context) {
 	tick := time.Tick(scrubInterval)
 	var result Report
+	snapshotIsDamaged := false
 	for {
 		var snapshotFailed <-chan struct{}
-		if c.log != nil && result.Files == nil { // Raft would otherwise make a failing repair run in a loop
+		if c.log != nil && !snapshotIsDamaged { // Raft would otherwise make a failing repair run in a loop
 			snapshotFailed = c.log.SnapshotFailed()
 		}
 		done := make(chan struct{})
@@ -34,7 +35,7 @@ func (c *Checker) runScrubs(ctx context.Context) {
 		}
 
 		start := time.Now()
-		result = c.scrub(ctx, result.Repaired)
+		result, snapshotIsDamaged = c.scrub(ctx, result.Repaired)
 		c.scrubbed.Store(new(result))
 		close(done)
 		// Every status requests a scrub, so a program that polls it could otherwise keep a slow disk busy.
@@ -43,8 +44,8 @@ func (c *Checker) runScrubs(ctx context.Context) {
 }
 
 // scrub scrubs each large file once. The result retains lastRepaired unless there is a new repair.
-func (c *Checker) scrub(ctx context.Context, lastRepaired string) Report {
-	result := Report{Repaired: lastRepaired}
+func (c *Checker) scrub(ctx context.Context, lastRepaired string) (result Report, snapshotIsDamaged bool) {
+	result.Repaired = lastRepaired
 	run := func(scrubFile func(context.Context) (bool, error)) []string {
 		repaired, damage := scrubFile(ctx)
 		if !repaired {
@@ -56,10 +57,11 @@ func (c *Checker) scrub(ctx context.Context, lastRepaired string) Report {
 	}
 	if c.log != nil {
 		result.Files = run(c.log.ScrubSnapshot)
+		snapshotIsDamaged = result.Files != nil
 		result.Files = append(result.Files, run(c.log.ScrubLog)...)
 	}
 	result.Device = run(c.subjects.ScrubDevice)
-	return result
+	return result, snapshotIsDamaged
 }
 
 // scrubIfSmall requests a scrub if the node's files are small, and waits briefly for it.

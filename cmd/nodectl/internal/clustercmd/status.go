@@ -65,6 +65,12 @@ expires first. It does not wait for devices.`,
 
 			st.Node.SettingDigests = nil // this output gets shared, and a digest can confirm a guessed secret
 
+			// The nodes cannot tell by themselves that all of their clocks are stale.
+			if behind := time.Since(st.Node.Time); a.Output != "json" && !st.Node.Time.IsZero() && behind > time.Hour {
+				a.Infof("warning: %s's clock is %s behind this machine's: see docs/repair/repair-clock.md",
+					st.Node.Name, words.Duration(behind.Round(time.Minute)))
+			}
+
 			var onlyCopies []string
 			if a.Output != "json" && st.Cluster.Incarnation > 1 { // the cluster has been recovered or restored
 				onlyCopies = onlyCopyWarnings(ctx, s, st)

@@ -133,11 +133,10 @@ func TestSessionsEndInTime(t *testing.T) {
 func TestAnEndedSessionIsRefusedWithoutAMajority(t *testing.T) {
 	inCluster(t, 2, func(t *testing.T, f *loginFixture) {
 		m := f.Members[0]
-		setAhead := f.withClock(m)
 		f.commit(f.role("app", ""))
 		session := f.session(m, "app")
 		f.Members[1].Close()
-		setAhead(15 * time.Minute)
+		time.Sleep(15 * time.Minute)
 		f.lookUp(m, session).want(403, "the session expired")
 	})
 }

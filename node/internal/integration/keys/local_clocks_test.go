@@ -9,6 +9,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/hashicorp/raft"
+
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
@@ -149,6 +151,19 @@ func TestOneWrongClockIsOutvoted(t *testing.T) {
 	}
 }
 
+func TestAWrongClockDoesNotCloseOtherMembersCeremonies(t *testing.T) {
+	withBoards(t, func(t *testing.T, b *boards) {
+		opener := b.Follower()
+		opened, err := opener.OpenKeyExport(t.Context(), "ca", node.CeremonyOptions{})
+		clustertest.Must(t, err)
+		b.setClocks(tenYears, b.Leader())
+		virtualtime.Sleep(2 * time.Minute)
+		if row, _ := opener.View().Ceremony(opened.ID); row.Outcome != fsm.OutcomeOpen {
+			t.Errorf("the ceremony was closed as %v", row.Outcome)
+		}
+	})
+}
+
 func TestANewLeaderIsOutvotedFromItsStart(t *testing.T) {
 	withBoards(t, func(t *testing.T, b *boards) {
 		app, due := b.addClient("app", month), b.deleteOrders()
@@ -232,7 +247,8 @@ func TestADeletionUnderStaleClocksKeepsItsWait(t *testing.T) {
 			b.wantWarning("the clocks were set forward")
 		},
 		"power cut afterwards": func(b *boards) {
-			correct(b)
+			b.setClocks(month, b.Members...)
+			virtualtime.Sleep(2 * time.Second)
 			b.boot(month, b.Members...)
 		},
 		"correction by restarts": func(b *boards) {
@@ -247,12 +263,16 @@ func TestADeletionUnderStaleClocksKeepsItsWait(t *testing.T) {
 			correct(b)
 			absent.Start()
 			virtualtime.Sleep(5 * time.Second)
-			for b.Leader() != absent {
-				leader := b.Leader()
-				leader.Crash()
-				b.Leader()
-				leader.Start()
-				virtualtime.Sleep(2 * time.Second)
+			// Only absent can win the election, because the other follower has missed an entry.
+			leader := b.Leader()
+			isOther := func(m *nodetest.Member) bool { return m != leader && m != absent }
+			other := b.Members[slices.IndexFunc(b.Members, isOther)]
+			other.Crash()
+			b.Create(leader, "missed", hsm.AES256)
+			leader.Crash()
+			other.Start()
+			if b.Leader() != absent {
+				b.t.Fatal("another member leads")
 			}
 		},
 	} {
@@ -265,6 +285,52 @@ func TestADeletionUnderStaleClocksKeepsItsWait(t *testing.T) {
 			})
 		})
 	}
+}
+
+// A stalledLog delays the writes of entries.
+type stalledLog struct {
+	*raft.InmemStore
+	until *atomic.Pointer[time.Time]
+}
+
+func (l stalledLog) StoreLogs(entries []*raft.Log) error {
+	if until := l.until.Load(); until != nil {
+		time.Sleep(time.Until(*until))
+	}
+	return l.InmemStore.StoreLogs(entries)
+}
+
+func TestADeletionThatCommitsAfterTheCorrectionKeepsItsWait(t *testing.T) {
+	clustertest.NeedsOwnRaft(t)
+	withBoards(t, func(t *testing.T, b *boards) {
+		var stalledUntil atomic.Pointer[time.Time]
+		b.CrashAll()
+		for _, m := range b.Members {
+			stores := clustertest.LogOf(m.Config.Memory)
+			stores.Log = stalledLog{stores.Log.(*raft.InmemStore), &stalledUntil}
+			m.Start()
+		}
+		virtualtime.Sleep(5 * time.Second)
+		stalledUntil.Store(new(time.Now().Add(15 * time.Second)))
+		time.AfterFunc(time.Second, func() { b.setClocks(month, b.Members...) })
+		due := time.Now().Add(deletionWait)
+		_ = b.Leader().DeleteKey(t.Context(), "orders", deletionWait) // it may time out, but commits
+		b.wantDestroyedAt(due, time.Second)
+	})
+}
+
+func TestOfTwoClocksAStaleOneIsIgnored(t *testing.T) {
+	withBoards(t, func(t *testing.T, b *boards) {
+		guest := b.addClient("guest", time.Minute)
+		b.CrashAll()
+		b.Members = b.Members[:2]
+		b.setClocks(backTo1970(), b.Members[0])
+		for _, m := range b.Members {
+			m.Start()
+		}
+		virtualtime.Sleep(2 * time.Minute)
+		b.wantSigns(guest, false)
+	})
 }
 
 func TestADeletionIsOnTimeAcrossAPowerCut(t *testing.T) {
