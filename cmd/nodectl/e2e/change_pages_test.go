@@ -13,7 +13,7 @@ func TestChangePages(t *testing.T) {
 	r.loseShares()
 	change, approve := r.page.next("cluster change"), r.page.next("approve ID")
 	refusal, _ := r.at("alice").start("nodectl cluster change --send-share --threshold 2").result()
-	r.says(refusal, "--send-share requires --escrow")
+	r.says(refusal, "your escrow file is not specified (--escrow DIR)")
 	r.narrow = true
 	r.page.shows("shares-change", r.changeWithSentShares(change, approve))
 	r.page.showsSettled("shares-status", r.at("alice"), r.page.next("dkek status"), `(?s)(epoch 2 good.*){3}`)

@@ -79,3 +79,49 @@ nodectl dkek check alice.escrow --identity alice.key --passphrase-file wrong.txt
 		expect(output, "sent your share", 1)
 	}
 }
+
+// Bob stores his escrow key and his escrow file away, in different places.
+func TestSendShareNamesEverythingThatIsMissing(t *testing.T) {
+	t.Parallel()
+	d := newSite(t).withPeople()
+	alice, bob := d.at("alice"), d.at("bob")
+	expect := func(output string, parts ...string) {
+		t.Helper()
+		for _, part := range parts {
+			if !strings.Contains(output, part) {
+				t.Errorf("%q is missing from:\n%s", part, output)
+			}
+		}
+	}
+	for _, name := range []string{"a", "b", "c"} {
+		alice.carry(d.at(name), "*.person")
+	}
+	d.each(d.guide.next("node setup"), "a", "b", "c")
+	setUp := d.guide.next("cluster setup")
+	hers, his := alice.start(setUp), bob.start(renamed(setUp, "alice.pem", "bob.pem"))
+	hers.wait()
+	his.wait()
+
+	bob.run("mkdir safe bank; mv bob.key safe; mv bob.escrow bank")
+	const nodectl = "nodectl --cluster cluster.json --key "
+	hers = alice.start(nodectl + "alice.pem cluster change --rekey alice.person bob.person").await(approval)
+	expect(bob.run(nodectl+"bob.pem approve ID"),
+		"bob.escrow: NOT checked", "nodectl dkek check bob.escrow --identity bob.key")
+	hers.wait()
+
+	bob.run("mv bob.escrow bank")
+	const noKey = "(--identity KEYFILE)"
+	for command, missing := range map[string][]string{
+		"approve 5d1c09be":                          {"(--dir DIR)", noKey},
+		"plan approve 5d1c09be --dir bank":          {noKey},
+		"approve 5d1c09be --identity safe/bob.key":  {"(--dir DIR)"},
+		"cluster change --escrow .":                 {"(--escrow DIR)", noKey},
+		"cluster change --escrow f --identity none": {"f does not exist", "none does not exist"},
+	} {
+		output, err := bob.start(nodectl + "bob.pem " + command + " --send-share").result()
+		expect(output, missing...)
+		if err == nil || strings.Contains(output, "passphrase") {
+			t.Errorf("%s: the error is %v after:\n%s", command, err, output)
+		}
+	}
+}

@@ -88,9 +88,8 @@ See docs/repair/repair-everything.md.`,
 				return err
 			}
 			setup.EscrowKeys = flags.EscrowKeyLoader(a)
-			canSend := setup.From != nil && c.Flags().Changed("escrow") && setup.EscrowKeys != nil
-			if flags.Options.SendShare && !canSend {
-				return cli.UsageErrorf("--send-share requires --from, --escrow and your escrow key (--identity)")
+			if flags.Options.SendShare && !isRebuild {
+				return cli.UsageErrorf("--send-share requires --from")
 			}
 			return runSetup(ctx, a, setup, &flags)
 		},

@@ -45,8 +45,10 @@ func (e *examination) findMissingStatus() {
 	case e.bestStatus == nil:
 		e.report(localdevice.VerdictBroken, noNode, "quorum",
 			fmt.Sprintf("no node returned its status; %d queried", len(e.probes)),
-			"follow the advice for each node below, or run, "+onItsMachine+". Only if all the machines are lost "+
-				"for good, rebuild the cluster from a backup and the escrow files: docs/repair/repair-everything.md")
+			"follow the advice for each node below, or run, "+onItsMachine+
+				". If members have been replaced, get a current cluster file from another operator. "+
+				"Only if all the machines are lost for good, "+
+				"rebuild the cluster from a backup and the escrow files: docs/repair/repair-everything.md")
 	case len(e.bestStatus.Members) == 0 && e.bestStatus.Node.State != api.StateSealed:
 		e.report(localdevice.VerdictBroken, e.bestStatus.Node.Name, "cluster",
 			"the node has not received the cluster's state yet: "+e.bestStatus.Node.Missing,

@@ -2,7 +2,9 @@ package plancmd
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"io/fs"
 	"os"
 	"slices"
 	"strings"
@@ -12,6 +14,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/internal/caller/escrowfile"
+	"github.com/keycustodian/keycustodian/internal/caller/userfile"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator"
 )
@@ -30,18 +33,48 @@ func (f *Flags) RegisterSendShare(c *cobra.Command, when string) {
 		when+", send your escrow share to its node, encrypted, instead of entering the file there")
 }
 
+// checkShareFiles returns one error that names everything that --send-share needs and cannot find. People store their
+// escrow file and key in different places, so it runs before any prompt for a passphrase. flag is the option that
+// specifies path, which is the escrow file or its directory.
+func (f *Flags) checkShareFiles(a *cli.App, flag, path string) error {
+	var missing []string
+	isFile := path != "" && !userfile.IsDir(path)
+	if isFile {
+		if _, err := os.Stat(path); errors.Is(err, fs.ErrNotExist) {
+			missing = append(missing, fmt.Sprintf("your escrow file %s does not exist (%s)", path, flag))
+		}
+	} else if path == "" {
+		missing = append(missing, fmt.Sprintf("your escrow file is not specified (%s DIR)", flag))
+	} else if files, listSkipped := escrowfile.List(path); files == nil && listSkipped() == nil {
+		missing = append(missing, fmt.Sprintf("your escrow file is not in the directory %q (%s DIR)", path, flag))
+	}
+
+	hasKeyPath := f.EscrowKeyLoader(a) != nil
+	if !hasKeyPath {
+		missing = append(missing, "your escrow key was not found (--identity KEYFILE)")
+	} else if _, err := os.Stat(f.escrowKeyPath); errors.Is(err, fs.ErrNotExist) && f.escrowKeyPath != "-" {
+		missing = append(missing, fmt.Sprintf("your escrow key %s does not exist (--identity)", f.escrowKeyPath))
+	}
+	if missing == nil {
+		return nil
+	}
+	err := errors.New("--send-share requires your own escrow file and escrow key: " + strings.Join(missing, ", and "))
+	if path == "" || (!hasKeyPath && !isFile) {
+		err = &cli.UsageError{Cause: err}
+	}
+	return cli.WithHint("fetch what is missing and pass it with the flags shown, "+
+		"or omit --send-share if your share is not needed or you will enter it at a node", err)
+}
+
 // describeSentShare returns the lines of the review that state where --send-share sends the caller's share, or ""
-// without that flag. It fails if the caller's escrow key cannot be read.
+// without that flag. It fails if the caller's escrow key, which checkShareFiles has found, cannot be read.
 func (f *Flags) describeSentShare(
 	ctx context.Context, a *cli.App, op *operator.Operator, p *operator.Plan,
 ) (string, error) {
 	if !f.Options.SendShare || p.State == api.PlanDone || len(p.Steps) == 0 {
 		return "", nil
 	}
-	loadKeys := f.EscrowKeyLoader(a)
-	if loadKeys == nil {
-		return "", cli.UsageErrorf("--send-share requires your escrow key: pass it with --identity")
-	} else if _, err := loadKeys(ctx); err != nil {
+	if _, err := f.Options.EscrowKeys(ctx); err != nil {
 		return "", err
 	}
 	node, err := op.ShareRecipient(ctx, p, f.Options)

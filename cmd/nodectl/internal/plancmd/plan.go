@@ -150,11 +150,18 @@ or pass --retries; --yes is not enough. With --yes, specify the full ID or a fil
 	return c
 }
 
-// RegisterApproverFlags adds the flags that [Flags.Approve] reads.
+// RegisterApproverFlags adds the flags that [Flags.Approve] reads, and replaces c.PreRunE to validate them.
 func (f *Flags) RegisterApproverFlags(a *cli.App, c *cobra.Command) {
 	addConfirmFlags(a, c)
 	f.RegisterFileFlags(c)
 	f.RegisterSendShare(c, "if the plan replaces lost shares and --dir has your escrow file")
+	c.PreRunE = func(*cobra.Command, []string) error {
+		// A script may approve with --send-share whether or not it has a file. The review then has a warning.
+		if !f.Options.SendShare || (a.Yes && f.EscrowKeyLoader(a) != nil) {
+			return nil
+		}
+		return f.checkShareFiles(a, "--dir", f.Options.Folder)
+	}
 }
 
 // Approve reviews, approves and follows another author's plan. name is the plan's ID or the path of its file.

@@ -40,6 +40,11 @@ func (f *SourceFlags) Register(c *cobra.Command) {
 // and also the share in it if the caller has the matching age key. If --escrow names a directory, Read returns the path
 // without selecting a file, because the right file depends on the backup or the cluster.
 func (f *SourceFlags) Read(ctx context.Context, a *cli.App, flags *Flags) (_ *operator.DKEKSource, err error) {
+	if flags.Options.SendShare {
+		if err := flags.checkShareFiles(a, "--escrow", f.escrowPath); err != nil {
+			return nil, err
+		}
+	}
 	noFlagSet := f.escrowPath == "" && f.kcv == "" && len(f.people) == 0 && len(f.filesPerNode) == 0
 	if noFlagSet {
 		return nil, nil
@@ -66,10 +71,6 @@ func (f *SourceFlags) Read(ctx context.Context, a *cli.App, flags *Flags) (_ *op
 	source.Escrow = file.Content
 	file.Identities = flags.EscrowKeyLoader(a)
 	if file.Identities == nil { // the caller has no age key
-		if flags.Options.SendShare {
-			return nil, cli.WithHint("--send-share requires your own escrow file and escrow key (--identity)",
-				errors.New("your escrow key was not found"))
-		}
 		file.Identities = func(context.Context) ([]*age.X25519Identity, error) { return nil, nil }
 	}
 	if _, err = file.Check(ctx); errors.Is(err, escrow.ErrWrongIdentity) {

@@ -52,9 +52,6 @@ func ChangeCommand(a *cli.App) *cobra.Command {
   nodectl cluster change --rekey alice.person bob.person dave.person
   nodectl cluster change --retire`,
 		RunE: func(c *cobra.Command, args []string) error {
-			if o.plan.Options.SendShare && !c.Flags().Changed("escrow") {
-				return cli.UsageErrorf("--send-share requires --escrow")
-			}
 			if err := o.parseArgs(c.Context(), a, args); err != nil {
 				return err
 			}

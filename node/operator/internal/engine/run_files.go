@@ -173,6 +173,9 @@ func (s *escrowRunner) collect(ctx context.Context, r *Run, req *fsm.CeremonyReq
 			return err
 		}
 		advice = "checked with your escrow key"
+	} else if own {
+		advice = fmt.Sprintf("NOT checked, because your escrow key was not found: "+
+			"fetch the key, and run nodectl dkek check %s --identity %s.key", path, name)
 	}
 	hash := sha256.Sum256(content)
 	q.SHA256 = hash[:] // with the hash, the same request confirms that the file is stored

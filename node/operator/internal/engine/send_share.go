@@ -80,7 +80,7 @@ func (e *Engine) findOwnShare(
 		}
 	}
 	return share, member, fmt.Errorf("the plan uses the escrow files of %s (KCV %s, sharing %.16s), "+
-		"and the directory %q has none of them for your escrow key",
+		"and the directory %q has none of them for your escrow key (--dir, --identity)",
 		strings.Join(source.People, ", "), source.KCV, source.Sharing, dir)
 }
 
