@@ -1,7 +1,6 @@
 package soft
 
 import (
-	"runtime"
 	"testing"
 
 	"github.com/keycustodian/keycustodian/hsm"
@@ -22,23 +21,13 @@ func TestKeyThatIsDeletedDuringItsUseIsNotCached(t *testing.T) {
 	d := NewMemory(Options{})
 	defer d.Close()
 	prepare(t, d)
-	deleted := make(chan error)
-	d.log.media = watchedMedia{d.log.media, func() {
-		go func() { deleted <- d.Delete(t.Context(), 1) }()
-		for d.mu.TryRLock() { // until Delete waits for the lock
-			d.mu.RUnlock()
-			runtime.Gosched()
-		}
-	}}
-	for range 100 { // the deletion does not always end first
-		_, err := d.Generate(t.Context(), 1, hsm.ECDSAP521, hsm.Attributes{})
-		ok(t, err)
-		d.cache = &cache{}
-		_, err = d.privateKey("sign", 1)
-		ok(t, err)
-		ok(t, <-deleted)
-		if d.cache.get(d.lastID) != nil {
-			t.Fatal("the deleted key is in the cache")
-		}
+	_, err := d.Generate(t.Context(), 1, hsm.ECDSAP256, hsm.Attributes{})
+	ok(t, err)
+	d.cache = &cache{}
+	d.log.media = watchedMedia{d.log.media, func() { ok(t, d.Delete(t.Context(), 1)) }} // a read holds no lock
+	_, err = d.privateKey("sign", 1)
+	ok(t, err)
+	if d.cache.get(d.lastID) != nil {
+		t.Fatal("the deleted key is in the cache")
 	}
 }

@@ -129,7 +129,9 @@ func (r *Record[V, R]) QueryMembers(ctx context.Context, view *fsm.View,
 
 // IsInFuture reports whether at, in Unix milliseconds, is further ahead than clock skew can explain.
 // A backup record with such a timestamp, for example, would still look recent when the next backup is overdue.
-func IsInFuture(n *local.Node, at int64) bool { return at > n.AgreedTime().Add(maxClockSkew).UnixMilli() }
+func IsInFuture(n *local.Node, at int64) bool {
+	return at > n.AgreedTime().Add(maxClockSkew).UnixMilli()
+}
 
 // firstIncarnation is the incarnation of a cluster that has never been recovered or restored.
 const firstIncarnation = 1

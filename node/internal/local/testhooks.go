@@ -4,4 +4,4 @@ import "time"
 
 // SkipTimeForTest advances the uptime by d. A test calls it when it moves all clocks ahead to let time pass, which
 // the node would otherwise take for a correction of stale clocks.
-func (n *Node) SkipTimeForTest(d time.Duration) { n.clocks.skipped.Add(int64(d)) }
+func SkipTimeForTest(n *Node, d time.Duration) { n.clocks.skipped.Add(int64(d)) }

@@ -9,6 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
 func faultActions() []action {
@@ -107,7 +108,7 @@ func (w *world) jump(d time.Duration) {
 	w.say("%v pass", d)
 	w.ahead.Add(int64(d))
 	for _, m := range w.running() {
-		clustertest.LocalOf(m.Node).SkipTimeForTest(d)
+		local.SkipTimeForTest(clustertest.LocalOf(m.Node), d)
 	}
 	time.Sleep(11 * time.Second) // until the nodes compare their clocks again: a comparison during the jump is wrong
 	w.forgetUses()
