@@ -155,12 +155,13 @@ type reportCache struct {
 
 // cachedReport is the cache entry for one member. The zero value means that it was never polled.
 type cachedReport struct {
-	Report      StatusReport // from the latest response; empty if that response was an error
-	polledAt    time.Time    // when the latest poll ended
-	responded   bool         // the member responded to the latest poll, possibly with an error
-	lagging     bool         // see Node.IsLagging
-	respondedAt time.Time    // when the member last responded; zero if it never has
-	clockOrigin time.Time    // of the member's clock when it was last reported, or zero; see agreed_time.go
+	Report       StatusReport // from the latest response; empty if that response was an error
+	polledAt     time.Time    // when the latest poll ended
+	responded    bool         // the member responded to the latest poll, possibly with an error
+	lagging      bool         // see Node.IsLagging
+	laggingSince time.Time    // when the polls began to find the member lagging
+	respondedAt  time.Time    // when the member last responded; zero if it never has
+	clockOrigin  time.Time    // of the member's clock when it was last reported, or zero; see agreed_time.go
 }
 
 // RefreshReports polls the other members in view concurrently, and caches their reports. It skips a
@@ -168,6 +169,11 @@ type cachedReport struct {
 // [reportTimeout], scaled by [Node.ScaleTimeout].
 func (n *Node) RefreshReports(ctx context.Context, view *fsm.View) {
 	n.refreshReportsOlderThan(ctx, view, reportTTL)
+}
+
+// PollMembers is like [Node.RefreshReports], but skips no member. It is for decisions that cannot be undone.
+func (n *Node) PollMembers(ctx context.Context, view *fsm.View) {
+	n.refreshReportsOlderThan(ctx, view, 0)
 }
 
 // RefreshReportsInBackground polls the members in a goroutine, unless an earlier call's is still running.
@@ -200,10 +206,8 @@ func (n *Node) refreshReportsOlderThan(ctx context.Context, view *fsm.View, maxA
 		return // many API requests get here, so avoid starting goroutines
 	}
 
-	retryDeadline := time.Now().Add(n.ScaleTimeout(reportTimeout) / 2)
 	// The function runs concurrently for each of the other members.
 	n.QueryOtherMembers(ctx, view, reportTimeout, func(ctx context.Context, id dkek.NodeID) {
-		wasLagging := n.IsLagging(id)
 		if !n.reports.needsRefresh(id, maxAge) {
 			return
 		}
@@ -211,7 +215,7 @@ func (n *Node) refreshReportsOlderThan(ctx context.Context, view *fsm.View, maxA
 		// half of the timeout, to give it a chance to catch up.
 		for {
 			lagging := n.pollMemberStatus(ctx, view, id, lastJoinIndex)
-			retry := lagging && !wasLagging && time.Now().Before(retryDeadline)
+			retry := lagging && time.Since(n.CachedReport(id).laggingSince) < n.ScaleTimeout(reportTimeout)/2
 			if !retry || !wait.Sleep(ctx, lagRetryDelay) {
 				return
 			}
@@ -271,6 +275,9 @@ func (c *reportCache) record(id dkek.NodeID, report StatusReport, readAt time.Du
 	entry := c.byMember[id]
 	entry.polledAt = time.Now()
 	entry.responded = responded
+	if lagging && !entry.lagging {
+		entry.laggingSince = entry.polledAt
+	}
 	entry.lagging = lagging
 	if responded {
 		entry.Report = report

@@ -90,6 +90,7 @@ func (s *Collector) FactsWithKeyNames(view *fsm.View) safety.Facts {
 // CollectVerifiedFacts refreshes the facts, and makes each available holder read its shares again. On its own, a
 // holder checks its shares only every few minutes, which is not enough before an irreversible step.
 func (s *Collector) CollectVerifiedFacts(ctx context.Context, view *fsm.View) safety.Facts {
+	s.Node.PollMembers(ctx, view)
 	s.Refresh(ctx, view)
 	s.refreshQuarantines(ctx, view, true /* inspect */)
 	f := s.Facts(view)
