@@ -216,3 +216,24 @@ func followsAPlan(p planCluster, b *proctest.Browser) {
 	b.CheckScreen("plan-done")
 	b.Press("Escape")
 }
+
+// The console has no escrow key, so it cannot check that a plan encrypts the approver's share to the right one.
+func TestConsoleLeavesAnEscrowToTheCommandLine(t *testing.T) {
+	testtier.Long(t)
+	t.Parallel()
+	p, people := withDualControl(proctest.StartCluster(t, 2)), t.TempDir()
+	for _, name := range []string{"alice", "bob"} {
+		p.Nodectl(nil, "person", "new", name, "--dir", people, "--no-passphrase")
+	}
+	author := p.start("--key", p.Path("bob.pem"), "cluster", "change", "--yes", "--dir", t.TempDir(),
+		"--rekey", people+"/alice.person", people+"/bob.person")
+	id := p.awaitPlan()
+
+	c := p.StartConsole()
+	c.Token = c.Post("enter", nil).Token
+	if refusal := c.Post("plan/approve", proctest.Object{"id": id}); !strings.Contains(refusal.Message, "escrow key") {
+		t.Errorf("the console responds with %+v", refusal)
+	}
+	c.Post("plan/cancel", proctest.Object{"id": id, "reason": "wrong key"})
+	author(1, "cancelled by alice")
+}

@@ -39,14 +39,16 @@ func Approve(ctx context.Context, s *cli.Session, id, file string) error {
 	} else if review.Input != nil && review.Input.Message == nil { // the user has seen only a digest
 		a.Infof("note: only a digest of the input is shown; pass --file FILE to compare it with your own copy")
 	}
-	printSelfApprovalNote(ctx, s, review.Ceremony)
+	if note := SelfApprovalNote(ctx, s, review.Ceremony); note != "" {
+		a.Infof("%s", note)
+	}
 
 	if err := confirmApproval(ctx, s, review); err != nil {
 		return err
 	}
 	after, err := op.Approve(ctx, review)
 	if err != nil {
-		return withRuleHint(review.Ceremony, err)
+		return WithRuleHint(review.Ceremony, err)
 	}
 	a.Infof("approved: %d of %d", len(after.Approvals), after.Needed)
 	return a.PrintID(after, "ceremony ID", after.ID)
@@ -76,7 +78,7 @@ func deny(ctx context.Context, s *cli.Session, id, reason string) error {
 	}
 	after, err := op.Deny(ctx, r, reason)
 	if err != nil {
-		return withRuleHint(found, err)
+		return WithRuleHint(found, err)
 	}
 	if after.Outcome == "" {
 		a.Infof("denied, but the ceremony stays open: it removes an operator or approver, " +
@@ -87,8 +89,8 @@ func deny(ctx context.Context, s *cli.Session, id, reason string) error {
 	return a.PrintID(after, "ceremony ID", after.ID)
 }
 
-// withRuleHint adds a hint about the key's approval rule if c concerns a key and err has the code CodeNotAllowed.
-func withRuleHint(c api.Ceremony, err error) error {
+// WithRuleHint adds a hint about the key's approval rule if c concerns a key and err has the code CodeNotAllowed.
+func WithRuleHint(c api.Ceremony, err error) error {
 	if c.Key == "" {
 		return err
 	}
@@ -128,26 +130,24 @@ func confirmApproval(ctx context.Context, s *cli.Session, r *operator.Review) er
 	return s.TrustStore().AcceptMembers(members)
 }
 
-// printSelfApprovalNote informs a user who is approving their own request whether the key's approval rule counts that
-// approval. The note is only advisory, so errors are ignored.
-func printSelfApprovalNote(ctx context.Context, s *cli.Session, c api.Ceremony) {
+// SelfApprovalNote returns a note on whether the key's approval rule counts the approval of a user who is approving
+// their own request, or "" for any other approval. The note is only advisory, so errors are ignored.
+func SelfApprovalNote(ctx context.Context, s *cli.Session, c api.Ceremony) string {
 	if c.Key == "" || c.AskedBy == nil || s.Signer == nil {
-		return
+		return ""
 	}
 	if own, err := trust.SignerFingerprint(s.Signer); err != nil || own != c.AskedBy.Fingerprint {
-		return
+		return ""
 	}
 	var list api.KeyRules
 	if err := s.Call(ctx, api.KeyRuleList, api.KeyRuleQuery{Key: c.Key}, &list); err != nil || len(list.Rules) == 0 {
-		return
+		return ""
 	}
 	if list.Rules[0].ExcludesAsker {
-		s.App.Infof("note: this is your own request, so the approval rule of key %s does not count your approval",
-			c.Key)
-	} else {
-		s.App.Infof("note: this is your own request, and the approval rule of key %s allows self-approval; "+
-			"to forbid that, use nodectl key rule set --exclude-asker --wait", c.Key)
+		return "note: this is your own request, so the approval rule of key " + c.Key + " does not count your approval"
 	}
+	return "note: this is your own request, and the approval rule of key " + c.Key + " allows self-approval; " +
+		"to forbid that, use nodectl key rule set --exclude-asker --wait"
 }
 
 func showReview(a *cli.App, out io.Writer, r *operator.Review) error {

@@ -97,14 +97,14 @@ func (c *cluster) decide(approve bool) func(context.Context, decideRequest) (any
 
 			if approve {
 				if updated, err = op.Approve(ctx, r); err != nil {
-					return err
+					return ceremonycmd.WithRuleHint(found, err)
 				}
 				s.App.Infof("approved ceremony %s: %d of %d approvals",
 					updated.ID, len(updated.Approvals), updated.Needed)
 				return nil
 			}
 			if updated, err = op.Deny(ctx, r, q.Reason); err != nil {
-				return err
+				return ceremonycmd.WithRuleHint(found, err)
 			}
 			s.App.Infof("denied ceremony %s", updated.ID)
 			return nil

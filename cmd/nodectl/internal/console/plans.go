@@ -2,6 +2,7 @@ package console
 
 import (
 	"context"
+	"errors"
 	"slices"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
@@ -28,6 +29,18 @@ type planView struct {
 	Status string        `json:"status"`
 	Total  int           `json:"total"` // number of steps
 	Here   followerState `json:"here"`
+	// Unsupported is the reason why the plan can be approved only on the command line, or nil.
+	Unsupported *problem `json:"unsupported,omitempty"`
+}
+
+// checkConsoleCanApprove returns an error if an approval of p involves checks that the console cannot make.
+func checkConsoleCanApprove(p *operator.Plan) error {
+	checksEscrow := func(s operator.PlanStep) bool { return s.Kind == "escrow" || s.Kind == "retire" }
+	if !slices.ContainsFunc(p.Steps, checksEscrow) {
+		return nil
+	}
+	return cli.WithHint("in the directory for your escrow files, run nodectl approve "+p.ID,
+		errors.New("the console cannot approve this plan, because it cannot check your escrow key and file"))
 }
 
 func (c *cluster) newPlanView(p *operator.Plan) planView {
@@ -35,7 +48,8 @@ func (c *cluster) newPlanView(p *operator.Plan) planView {
 	for i, line := range review.Summary {
 		review.Summary[i].Label = cli.Label(line.Label).Terminal
 	}
-	return planView{review, plancmd.DisplayState(p), len(p.Steps), c.followers.state(p.ID)}
+	return planView{review, plancmd.DisplayState(p), len(p.Steps), c.followers.state(p.ID),
+		newProblem(checkConsoleCanApprove(p), c.app.HintFor)}
 }
 
 // plans lists the plans without their steps.
@@ -113,6 +127,9 @@ func (c *cluster) approvePlan(ctx context.Context, q planRequest) (any, error) {
 	view, err := c.withPlan(ctx, q.ID, func(s *cli.Session, p *operator.Plan) error {
 		if p.Mine {
 			return cli.UsageErrorf("you are the author of this plan: to resume it, rerun the command that created it")
+		}
+		if err := checkConsoleCanApprove(p); err != nil {
+			return err
 		}
 		return s.Operator().ApprovePlan(ctx, p)
 	})

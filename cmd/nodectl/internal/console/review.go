@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/text/words"
@@ -65,12 +66,15 @@ func (c *cluster) review(ctx context.Context, q reviewRequest) (any, error) {
 		result = review{Ceremony: r.Ceremony, Sentence: r.Summary, Digest: r.Digest, Unknown: r.UnknownKeys,
 			Refusal: newProblem(r.Refusal, c.app.HintFor), Lines: markLines(r.Lines, r.UnknownKeys)}
 		result.Ceremony.Detail = cli.RewordDetail(r.Ceremony.Outcome, r.Ceremony.Detail).Terminal
+		if note := ceremonycmd.SelfApprovalNote(ctx, s, r.Ceremony); note != "" {
+			result.Notes = []string{note}
+		}
 		if r.Input != nil {
 			result.Input = newInput(r.Input, r.Terms.Use.Action)
 		}
 		return nil
 	})
-	result.Notes = notes
+	result.Notes = append(notes, result.Notes...)
 	return result, err
 }
 

@@ -3,6 +3,7 @@
 //
 // A plan's property "mine" is true if the user is the author, and "refused" is the reason why it cannot be approved.
 // "here" is the state of this console's signing: whether it is "active", and any "question" that the user must confirm.
+// "unsupported" is set if the plan can be approved only on the command line.
 //
 // h(tag, attributes, ...children) creates an element, and show(parent, ...children) replaces the content of one.
 // Both skip children that are false or undefined. actions.NAME handles clicks on the buttons whose action is NAME.
@@ -135,7 +136,7 @@ function renderButtons(p) {
   const canDecide = p && session.me?.decides;
   const gap = () => h("span", { class: "gap" });
   const canCancel = canDecide && (p.here.active || isUnfinished(p) || p.status === "invalid");
-  const canApprove = canDecide && isUnfinished(p) && !p.mine && !p.here.active;
+  const canApprove = canDecide && isUnfinished(p) && !p.mine && !p.here.active && !p.unsupported;
   show($("#plan-buttons"), button("Close", "close", "", { class: "first" }),
     canCancel ? button("Cancel plan", "cancelPlan", p.id, { class: "danger" }) : gap(),
     canApprove ? button(p.approved ? "Resume" : "Approve", "approvePlan", p.id, { class: "primary" }) : gap());
@@ -143,8 +144,9 @@ function renderButtons(p) {
 
 function renderPlan(p) {
   const { active, question, failure, notes } = p.here;
+  const mayDecide = session.me?.decides && isUnfinished(p) && !p.mine;
   show($("#plan-title"), "Plan by ", h("bdi", {}, p.author), ` with ${count(p.total, "step")}`);
-  show($("#plan-body"), reviewLines(p.summary),
+  show($("#plan-body"), p.headline && notice("bad", p.headline), reviewLines(p.summary),
     h("h3", {}, "Steps"), h("ol", { class: "steps" }, p.steps.map((step, i) => renderStep(p, step, i))),
     h("h3", {}, "Participants, as reported by the nodes"),
     reviewLines((p.reports ?? []).map((r) =>
@@ -153,9 +155,10 @@ function renderPlan(p) {
   show($("#plan-state"),
     question && notice("warn", h("p", {}, question), h("p", {}, button("Agree and sign", "answerPlan", question))),
     p.refused ? errorNotice({ message: p.refused }) : failure && errorNotice(failure),
+    mayDecide && p.unsupported && errorNotice(p.unsupported),
     h("p", {}, progress(p), ". ", session.me?.decides && `${describeUserRole(p)}. `,
       active && button("Stop signing", "stopPlan", p.id, { class: "link" })),
-    session.me?.decides && isUnfinished(p) && !p.approved && !p.mine && h("p", { class: "quiet" },
+    mayDecide && !p.approved && !p.unsupported && h("p", { class: "quiet" },
       "Read all steps below the summary. If you approve, the console signs them, even after you close this tab."));
   renderButtons(p);
 }
