@@ -17,6 +17,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -91,6 +92,13 @@ func TestTheCertificateOfTheAPIIsRenewed(t *testing.T) {
 		virtualtime.Sleep(55 * time.Second)
 		if !says("expires at") || !counted("1") {
 			t.Error("does not warn of one that expires")
+		}
+		status, warning := clustertest.StatusOn(c, c.Leader(), api.TopicCertificate)
+		if !strings.HasPrefix(warning, "on "+m.Name+": the API's certificate") || status.WarningMembers[strings.TrimSpace(warning)] != m.Name {
+			t.Errorf("another member warns %q", warning)
+		}
+		if !strings.Contains(string(b.Get(c.Leader(), "/metrics").Body), "keycustodian_warnings{topic=\"certificate\"} 0") {
+			t.Error("another member counts the warning as its own")
 		}
 		if err := os.WriteFile(cert, nil, 0o600); err != nil {
 			t.Fatal(err)

@@ -250,6 +250,9 @@ func TestRotAtEveryNodeIsRepairedBeforeAPowerCut(t *testing.T) {
 				for _, m := range f.Members {
 					wantRestartWarning(t, f, m, "failing disk", "log.db", "repaired")
 				}
+				for _, m := range f.Members {
+					wantRestartWarning(t, f, f.Leader(), m.Name+" may have a failing disk")
+				}
 			} else {
 				virtualtime.Sleep(13 * time.Hour)
 			}

@@ -101,6 +101,10 @@ type Config struct {
 	// read its secrets. "seal-source" is the source of Seal, and drivers.SecretSources returns those of a device. The
 	// node checks the files regularly, and its status warns if one is missing or wrong. It reads no other source.
 	SecretSources map[string]string
+	// CheckSettings, if set, is called whenever the node checks what a restart would need. It returns the problems
+	// with the program's own settings, and whether one of them would keep the node from working. The status of every
+	// member shows the errors, so they must contain no secret.
+	CheckSettings func(context.Context) (problems []error, fatal bool)
 	// SettingDigests is reported unchanged in the status on the socket. nodectl uses it to detect that a node was
 	// started with other settings than those in its configuration file. Other programs can leave it nil.
 	SettingDigests map[string]string

@@ -25,7 +25,14 @@ func (n *Node) startSelfCheck(m *local.Membership) {
 		Files: n.trackedFiles, Secrets: n.config.SecretSources, IsSealSecret: n.mayBeSealSecret,
 		IsEnteredPIN: n.device.MatchesEnteredPIN, VerifyShare: n.shares.Verify,
 		Device: n.checkDeviceFile, ScrubDevice: n.scrubDeviceFile, Certificate: n.checkCertificateFiles,
+		Rules: n.checkRuleFiles, Settings: n.config.CheckSettings, Warnings: n.api.OwnWarnings,
 	})
+}
+
+// checkRuleFiles loads the stored approval rules as a start would.
+func (n *Node) checkRuleFiles() error {
+	_, err := approval.LoadPinnedRules(n.pins)
+	return err
 }
 
 // mayBeSealSecret reports whether s is the seal secret. While the secret may be changing, it returns true.

@@ -1,7 +1,9 @@
 package node_test
 
 import (
+	"context"
 	"crypto/rand"
+	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -11,6 +13,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/soft"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
@@ -18,6 +21,8 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+	"github.com/keycustodian/keycustodian/node/internal/selfcheck"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -239,5 +244,41 @@ func TestAPINFileIsComparedWithTheChangedPIN(t *testing.T) {
 		if own, warnings := clustertest.StatusOn(f.Cluster, m, api.TopicRestart); warnings != "" || own.Node.Unchecked != nil {
 			t.Errorf("the file has the new PIN, but the status has %q and %q", warnings, own.Node.Unchecked)
 		}
+	})
+}
+
+func TestEveryMemberReportsTheSettingsAndRulesOfAnother(t *testing.T) {
+	clustertest.NeedsOwnRaft(t)
+	testtier.Long(t)
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		f := clustertest.Start(t, 3, nodetest.Options{Dir: t.TempDir()})
+		m := f.Follower()
+		for _, fatal := range []bool{false, true} {
+			m.Config.CheckSettings = func(context.Context) ([]error, bool) { return []error{errors.New("no module")}, fatal }
+			m.Restart()
+			virtualtime.Sleep(10 * time.Second)
+			status, warning := clustertest.StatusOn(f.Cluster, f.Leader(), api.TopicRestart)
+			isFatal := status.WarningCauses[strings.TrimSpace(warning)] == api.CauseFileDamaged
+			if !strings.HasPrefix(warning, m.Name) || !strings.Contains(warning, "no module") || isFatal != fatal {
+				t.Errorf("with fatal = %v, the status has %q and %v", fatal, warning, status.WarningCauses)
+			}
+		}
+
+		leader := clustertest.LocalOf(f.Leader().Node)
+		var released map[int]any
+		clustertest.Must(t, leader.CallMember(t.Context(), m.ID(), selfcheck.Method, local.Empty{}, &released))
+		for field := range released {
+			if field > 5 {
+				t.Errorf("release 0.7.0 would reject %v", released)
+			}
+		}
+
+		// A member of release 0.7.0 knows only the first method.
+		local.Handle(clustertest.LocalOf(m.Node), selfcheck.MethodV2, func(context.Context, *fsm.Member, local.Empty) (local.Empty, error) {
+			return local.Empty{}, errors.New("unknown method")
+		})
+		clustertest.Must(t, clustertest.LocalOf(m.Node).Files().Write("rules/damaged", []byte("x")))
+		wantRestartWarning(t, f, f.Leader(), m.Name+" may not work after a restart", "rules/damaged")
 	})
 }

@@ -46,7 +46,8 @@ type Offsite struct {
 	// to 0.6.0 omit this field and the following ones.
 	Fetchers []OffsiteFetcher `json:"fetchers,omitempty"`
 	// MayNeedFormerDKEK is true if the DKEK was replaced, and the newest off-site backup, or that of any fetcher, is
-	// not known to be under the current DKEK. The escrow files of the former DKEK must then be retained.
+	// not known to be under the current DKEK, or a fetcher reports HasMissingKeys. The escrow files of the former DKEK
+	// must then be retained.
 	MayNeedFormerDKEK bool `json:"may_need_former_dkek,omitempty"`
 	// NoDKEKFiles is true if no escrow or share files are known for the DKEK that wraps the keys. Without such files,
 	// no backup can restore the keys after the loss of all nodes.
@@ -61,4 +62,7 @@ type OffsiteFetcher struct {
 	Current bool `json:"current"`
 	// Overdue is true if the fetcher should by now have stored a newer backup.
 	Overdue bool `json:"overdue,omitempty"`
+	// HasMissingKeys is true if the fetcher stores an older backup with key versions that are missing from the
+	// cluster. Nodes and fetchers up to release 0.7.0 do not report that.
+	HasMissingKeys bool `json:"has_missing_keys,omitempty"`
 }

@@ -53,6 +53,9 @@ type Status struct {
 	// WarningCauses maps some entries of Warnings to a machine-readable cause: "backup_fails", "sink_fails",
 	// "sink_missing", "jwks_fails", "seal_secret_weak", "file_damaged" or "implied_verb".
 	WarningCauses map[string]Cause `json:"warning_causes,omitzero"`
+	// WarningMembers maps the entries of Warnings that another member reported about itself to that member's name.
+	// Releases up to 0.7.0 do not relay such warnings.
+	WarningMembers map[string]string `json:"warning_members,omitempty"`
 	// Protections assesses each of the cluster's safeguards. Releases before 0.5.0 omit this field and those
 	// declared after it.
 	Protections []Protection `json:"protections,omitempty"`
@@ -104,6 +107,9 @@ type BackupConfirmRequest struct {
 	Index uint64 `json:"index"`
 	// At is the creation time that the backup file records, to the millisecond.
 	At time.Time `json:"at"`
+	// HasMissingKeys is true if the caller also stores an older backup with key versions that are missing from this
+	// one. Nodes up to release 0.7.0 reject the field.
+	HasMissingKeys bool `json:"has_missing_keys,omitempty"`
 }
 
 // HostLog describes the replicated log of the host programs that embed the nodes. Embedded nodes can store their
@@ -210,6 +216,9 @@ type NodeStatus struct {
 	// BackupTooOld is true if the host program was restored from a backup that predates the cluster. The
 	// cluster cannot resume from such a backup.
 	BackupTooOld bool `json:"backup_too_old,omitempty"`
+	// LastBackupCurrent is true if the node has no quorum, and its backup directory has a backup with every change in
+	// its state. Releases up to 0.7.0 omit it.
+	LastBackupCurrent bool `json:"last_backup_current,omitempty"`
 	// Time is the current time on the node's clock.
 	Time time.Time `json:"time"`
 	// Applied is the index of the last log entry that the node has applied.

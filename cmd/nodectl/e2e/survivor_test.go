@@ -20,7 +20,6 @@ func TestAKeyFromJustBeforeTheLossSurvivesARebuild(t *testing.T) {
 	r.at("b").destroy()
 	r.at("c").destroy()
 	survivor.node.AwaitHealth(func(h api.Health) bool { return !h.Quorum })
-	alice.repeat("nodectl cluster diagnose", `(?s)short\s+route.*fences\s+nobody.*imported.*cluster\s+recover`)
 
 	// The node checks its schedule once a minute.
 	for deadline := time.Now().Add(3 * time.Minute); ; time.Sleep(2 * time.Second) {
@@ -30,6 +29,7 @@ func TestAKeyFromJustBeforeTheLossSurvivesARebuild(t *testing.T) {
 			t.Fatal("the survivor has written no backup with the last key")
 		}
 	}
+	alice.repeat("nodectl cluster diagnose", `(?s)short\s+route.*fences\s+nobody.*imported.*cluster\s+recover`)
 
 	r.copyBackups("offsite.backup")
 	scp := fmt.Sprintf(`scp() { cp %s/${1##*/} "$2"; }`+"\n", survivor.path("backups")) + additions.next("scp")

@@ -10,6 +10,7 @@ import (
 	"filippo.io/age"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -39,7 +40,9 @@ func RetirementWarnings(
 				"which must print the KCV %s", err, strings.Join(st.DKEK.Escrow.People, ", "), st.DKEK.KCV))
 		}
 	}
-	if st.Offsite != nil && st.Offsite.MayNeedFormerDKEK {
+	if warning := safety.MissingKeysWarning(st.Offsite); warning != "" {
+		warnings = append(warnings, warning)
+	} else if st.Offsite != nil && st.Offsite.MayNeedFormerDKEK {
 		warnings = append(warnings, offsiteWarning)
 	}
 	return warnings
@@ -85,6 +88,9 @@ func RetirementAdvice(dir string, d api.DKEK, offsite *api.Offsite) []string {
 	// RekeyRetire, the last step, is accepted too, because a lagging follower may still report it after it has ended.
 	if d.Rekey == nil || (d.Rekey.Step != api.RekeyDone && d.Rekey.Step != api.RekeyRetire) {
 		return nil
+	}
+	if warning := safety.MissingKeysWarning(offsite); warning != "" {
+		return []string{OffsiteAdvice, warning}
 	}
 	caution := "keys that were wrapped outside the cluster, as with sc-hsm-tool, " +
 		"may need the old escrow and share files"

@@ -67,3 +67,13 @@ func TestRetirementSparesTheEscrowThatOffsiteBackupsNeed(t *testing.T) {
 		}
 	}
 }
+
+func TestRetirementSparesTheEscrowOfARetainedBackup(t *testing.T) {
+	offsite := &api.Offsite{MayNeedFormerDKEK: true, Fetchers: []api.OffsiteFetcher{{Name: "a"}, {Name: "vault", HasMissingKeys: true}}}
+	st := api.Status{DKEK: api.DKEK{Rekey: &api.Rekey{Step: api.RekeyRetire}}, Offsite: offsite}
+	for _, texts := range [][]string{RetirementWarnings(t.Context(), t.TempDir(), st, nil), RetirementAdvice(t.TempDir(), st.DKEK, offsite)} {
+		if text := strings.Join(texts, "\n"); !strings.Contains(text, "the fetcher vault") || strings.Contains(text, "destroy") {
+			t.Errorf("got %q", text)
+		}
+	}
+}

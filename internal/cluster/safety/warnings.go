@@ -1,6 +1,7 @@
 package safety
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 
@@ -208,4 +209,17 @@ func MarginAdvice(st *api.Status) string {
 		return "voters without a custodian count as lost, even if they are running, so let their nodes join"
 	}
 	return "every node responds, so resolve any other warnings, or add nodes"
+}
+
+// MissingKeysWarning returns a warning if a fetcher stores an older backup with key versions that are missing from the
+// cluster, and "" otherwise. offsite may be nil.
+func MissingKeysWarning(offsite *api.Offsite) string {
+	for _, f := range cmp.Or(offsite, &api.Offsite{}).Fetchers {
+		if f.HasMissingKeys {
+			return "the fetcher " + f.Name + " has an older backup with key versions that the cluster does not: " +
+				"keep that file, and all old escrow and share files. The fetcher's log names the file and the keys " +
+				"(docs/tasks/offsite-backups.md)"
+		}
+	}
+	return ""
 }

@@ -16,6 +16,7 @@ import (
 	"io"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
@@ -32,6 +33,8 @@ const (
 	Method = "backup.newest"
 	// MethodFetchers is the name of the RPC that returns the newest backup that each fetcher has confirmed.
 	MethodFetchers = "backup.fetchers"
+	// MethodFetchersV2 is like MethodFetchers, but includes the field that release 0.7.0 would reject.
+	MethodFetchersV2 = "backup.fetchers-v2"
 	// maxPending is how many sent backups are remembered for confirmation.
 	maxPending = 64
 )
@@ -50,6 +53,8 @@ type Manager struct {
 	// The next two fields are used only by the goroutine that runs the schedule.
 	last          lastFile // the scheduled backup that this node most recently wrote or verified
 	namesMigrated bool     // whether migrateFileNames has completed
+
+	published atomic.Pointer[lastFile] // a copy of last for other goroutines; nil before the schedule's first pass
 
 	// An exchange.Record[V, R] persists a value of type V, and serves it to other members as an R.
 	newest  *exchange.Record[*Record, Report]            // the newest backup, or nil if none is known
@@ -86,6 +91,9 @@ func (b *Manager) Start(m *local.Membership) {
 	b.newest.Start(func(r *Record) Report { return Report{r.forMembers(n.View()), b.LastError(n.ID())} })
 	b.offsite.Start(func(r offsiteRecords) sentRecord { return r.sentRecord })
 	local.Handle(n, MethodFetchers, func(context.Context, *fsm.Member, local.Empty) (fetcherRecords, error) {
+		return b.offsite.Value().Fetchers.withoutMissingKeys(), nil
+	})
+	local.Handle(n, MethodFetchersV2, func(context.Context, *fsm.Member, local.Empty) (fetcherRecords, error) {
 		return b.offsite.Value().Fetchers, nil
 	})
 	n.StartChangeLoop(nil /* timer only */, exchange.Interval, func(ctx context.Context) { b.Refresh(ctx, n.View()) })
@@ -128,23 +136,25 @@ func (b *Manager) Send(w io.Writer, view *fsm.View, willConfirm bool) error {
 	return nil
 }
 
-// Confirm records that a caller has stored the backup with the given log index and creation time. It
-// returns false if this node does not remember sending that backup.
+// Confirm records that a caller has stored the backup that q identifies. It returns false if this node does not
+// remember sending that backup.
 //
 // remoteCaller is the caller's name. It is empty if the caller uses the node's Unix socket, in which
 // case the backup does not count as off-site. fingerprint identifies the caller.
-func (b *Manager) Confirm(index uint64, at time.Time, remoteCaller string, fingerprint dkek.Fingerprint) bool {
+func (b *Manager) Confirm(q *api.BackupConfirmRequest, remoteCaller string, fingerprint dkek.Fingerprint) bool {
 	b.mu.Lock()
 	pending := slices.Clone(b.pending)
 	b.mu.Unlock()
 	for _, sent := range pending {
-		if sent.Record.Index != index || sent.Record.Time != at.UnixMilli() {
+		if sent.Record.Index != q.Index || sent.Record.Time != q.At.UnixMilli() {
 			continue
 		}
 		b.recordNewest(&sent.Record)
 		if remoteCaller != "" {
 			sent.StoredBy = remoteCaller
-			b.recordOffsite(sent, fetcherRecords{fingerprint: sent})
+			ofFetcher := sent
+			ofFetcher.HasMissingKeys = q.HasMissingKeys
+			b.recordOffsite(sent, fetcherRecords{fingerprint: ofFetcher})
 		}
 		return true
 	}

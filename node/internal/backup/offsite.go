@@ -34,7 +34,8 @@ func (b *Manager) OffsiteStatus(view *fsm.View, liveVersions int) *api.Offsite {
 	}
 
 	type fetcherLoss struct {
-		name string
+		name           string
+		hasMissingKeys bool
 		*api.Offsite
 	}
 	var losses []fetcherLoss
@@ -43,7 +44,7 @@ func (b *Manager) OffsiteStatus(view *fsm.View, liveVersions int) *api.Offsite {
 		newest := b.offsiteOf(c.Fingerprint, view)
 		loss := b.estimateLoss(view, &newest, liveVersions)
 		loss.Overdue = b.isOverdue(view, c, loss)
-		losses = append(losses, fetcherLoss{c.Name, loss})
+		losses = append(losses, fetcherLoss{c.Name, newest.HasMissingKeys, loss})
 		mayNeedFormerDKEK = mayNeedFormerDKEK || newest.mayNeedFormerDKEK(view)
 	}
 	slices.SortFunc(losses, func(x, y fetcherLoss) int {
@@ -54,8 +55,9 @@ func (b *Manager) OffsiteStatus(view *fsm.View, liveVersions int) *api.Offsite {
 	status := losses[0].Offsite
 	status.MayNeedFormerDKEK = mayNeedFormerDKEK
 	for _, loss := range losses {
-		status.Fetchers = append(status.Fetchers,
-			api.OffsiteFetcher{Name: loss.name, Current: loss.Since.IsZero(), Overdue: loss.Overdue})
+		status.Fetchers = append(status.Fetchers, api.OffsiteFetcher{
+			Name: loss.name, Current: loss.Since.IsZero(), Overdue: loss.Overdue, HasMissingKeys: loss.hasMissingKeys,
+		})
 	}
 	return status
 }
@@ -86,14 +88,15 @@ func (b *Manager) isOverdue(view *fsm.View, fetcher *fsm.Client, loss *api.Offsi
 	return true // the record of the addition has been evicted
 }
 
-// mayNeedFormerDKEK reports whether the DKEK has been replaced, and r is not known to be under the current one. A
-// backup of another incarnation may be under the DKEK of a rekey that a restore has undone.
+// mayNeedFormerDKEK reports whether the DKEK has been replaced, and either r is not known to be under the current one
+// or an older backup has keys that r is missing. A backup of another incarnation may be under the DKEK of a rekey that
+// a restore has undone.
 func (r *sentRecord) mayNeedFormerDKEK(view *fsm.View) bool {
 	proven, ok := view.ProvenSharing()
 	if !ok || proven.Plan.Former == nil {
 		return false
 	}
-	return r.Record.Incarnation != view.Incarnation() || !r.Record.safetyFacts(view).UnderCurrent
+	return r.HasMissingKeys || r.Record.Incarnation != view.Incarnation() || !r.Record.safetyFacts(view).UnderCurrent
 }
 
 // estimateLoss describes the changes in view that are missing from one off-site backup, which is zero if none is known.

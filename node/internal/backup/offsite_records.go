@@ -30,10 +30,22 @@ type sentRecord struct {
 	Digest   dkek.Hash `cbor:"2,keyasint"` // see [fsm.View.BackupDigest]
 	Versions int       `cbor:"3,keyasint"` // number of key versions, including destroyed ones
 	StoredBy string    `cbor:"4,keyasint"` // name of the caller that confirmed it
+	// HasMissingKeys is copied from the confirmation, and is set only within [fetcherRecords].
+	HasMissingKeys bool `cbor:"6,keyasint,omitempty"`
 }
 
 // fetcherRecords holds the newest backup that each fetcher has confirmed, by the client's fingerprint.
 type fetcherRecords map[dkek.Fingerprint]sentRecord
+
+// withoutMissingKeys returns a copy of the records that release 0.7.0 can decode.
+func (records fetcherRecords) withoutMissingKeys() fetcherRecords {
+	stripped := maps.Clone(records)
+	for fetcher, r := range stripped {
+		r.HasMissingKeys = false
+		stripped[fetcher] = r
+	}
+	return stripped
+}
 
 // offsiteRecords is the content of the file of off-site backups. Members exchange its two parts in separate RPCs,
 // because older releases know only the first.
@@ -58,7 +70,10 @@ func (r *sentRecord) supersedes(old *sentRecord, view *fsm.View) bool {
 	if r.StoredBy == "" {
 		return false
 	}
-	return old.Record.Incarnation > view.Incarnation() || slices.Compare(r.Record.sortKey(), old.Record.sortKey()) > 0
+	order := slices.Compare(r.Record.sortKey(), old.Record.sortKey())
+	// old may describe the same backup, but have arrived by an RPC that omits HasMissingKeys.
+	addsMissingKeys := order == 0 && r.HasMissingKeys && !old.HasMissingKeys
+	return old.Record.Incarnation > view.Incarnation() || order > 0 || addsMissingKeys
 }
 
 // recordOffsite stores newest as the newest off-site backup, and each of byCaller as the newest one of that fetcher,
@@ -140,10 +155,14 @@ func (b *Manager) refreshOffsite(ctx context.Context, view *fsm.View) {
 	b.currentAt = currentAt
 }
 
-// queryFetchers stores the fetchers' records of another member. The call fails if that member runs an older release.
+// queryFetchers stores the fetchers' records of another member. The call fails if it runs release 0.6.0 or older.
 func (b *Manager) queryFetchers(ctx context.Context, member dkek.NodeID) {
 	var records fetcherRecords
-	if err := b.node.CallMember(ctx, member, MethodFetchers, local.Empty{}, &records); err != nil {
+	err := b.node.CallMember(ctx, member, MethodFetchersV2, local.Empty{}, &records)
+	if err != nil {
+		err = b.node.CallMember(ctx, member, MethodFetchers, local.Empty{}, &records)
+	}
+	if err != nil {
 		return
 	}
 	maps.DeleteFunc(records, func(_ dkek.Fingerprint, r sentRecord) bool { return !b.isPlausible(&r.Record) })

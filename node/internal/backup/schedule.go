@@ -59,6 +59,7 @@ func (b *Manager) runSchedule(ctx context.Context) {
 		}
 	}
 	b.setLastError(b.node.ID(), lastError)
+	b.published.Store(new(b.last))
 }
 
 // writeIfDue writes a backup if one is due, and deletes those that are no longer retained.

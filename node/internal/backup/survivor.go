@@ -2,6 +2,7 @@ package backup
 
 import (
 	"cmp"
+	"os"
 	"slices"
 	"time"
 
@@ -48,6 +49,16 @@ func (b *Manager) writeSurvivorBackup(member string, now time.Time) error {
 		}
 	}
 	return b.storeFile(view, member, nameTime, confirmedAt)
+}
+
+// HasCurrentFile reports whether this node's backup directory has a verified backup with every change in view.
+func (b *Manager) HasCurrentFile(view *fsm.View) bool {
+	last := b.published.Load()
+	if last == nil || last.digest != view.BackupDigest() {
+		return false
+	}
+	_, err := os.Stat(b.path(last.name))
+	return err == nil
 }
 
 // committedView returns the state that this node has applied from its log. It returns false if the node serves a

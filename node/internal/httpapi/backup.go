@@ -66,7 +66,7 @@ func confirmBackup(_ context.Context, r *request, q *api.BackupConfirmRequest) (
 	if r.caller.Role == api.Socket {
 		remoteCaller = ""
 	}
-	if !r.server.parts.Backups.Confirm(q.Index, q.At, remoteCaller, r.caller.Fingerprint) {
+	if !r.server.parts.Backups.Confirm(q, remoteCaller, r.caller.Fingerprint) {
 		return api.Ack{}, &api.Error{Code: api.CodeNotFound,
 			Message: "this node is not expecting a confirmation of that backup",
 			Hint:    "confirm it at the node that sent it; if that node has restarted since, create another backup"}

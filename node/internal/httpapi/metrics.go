@@ -429,8 +429,10 @@ func (g *gaugeCollector) Collect(out chan<- prometheus.Metric) {
 	}
 
 	counts := map[api.Topic]int{}
-	for _, topic := range in.status.Topics {
-		counts[topic]++
+	for i, topic := range in.status.Topics {
+		if in.status.WarningMembers[in.status.Warnings[i]] == "" { // each member exports its own warnings
+			counts[topic]++
+		}
 	}
 	for _, topic := range warningTopics {
 		out <- prometheus.MustNewConstMetric(warningsDesc(),

@@ -83,6 +83,7 @@ func (s *Server) cachedStatus(view *fsm.View, fresh bool) api.Status {
 	// Restore reports whether the DKEK could be loaded into a blank device now. It does not concern backups.
 	status.Restore = s.provisionStatus(view, status.Quorum)
 	status.Backup = s.parts.Backups.Newest(view)
+	status.Node.LastBackupCurrent = !status.Quorum && s.parts.Backups.HasCurrentFile(view)
 	drills, drillDue := s.parts.Drills.Status(view)
 	status.Drills = &drills
 	s.addProtections(view, &status)
@@ -94,6 +95,7 @@ func (s *Server) cachedStatus(view *fsm.View, fresh bool) api.Status {
 	// The warnings come last, because they are derived from the rest of the status.
 	w := s.warnings(view, &status, drillDue)
 	status.Warnings, status.Topics, status.WarningCauses = w.texts, w.topics, w.causes
+	status.WarningMembers = w.members
 	return status
 }
 

@@ -16,25 +16,25 @@ import (
 // a sink that the node does not have.
 func (s *Server) sinkWarnings(w *warnings) {
 	if s.node.CheckRequiredSink() != nil {
-		w.addCause(api.TopicAudit, api.CauseSinkMissing, "on this node: key operations and changes are refused, "+
+		w.addCause(api.TopicAudit, api.CauseSinkMissing, "key operations and changes are refused, "+
 			"because the policy requires auditing and the node has no required audit sink: %s", hints.AddSink)
 	}
 	for _, sink := range s.parts.Sinks.States() {
 		switch {
 		case sink.LastError != "" && sink.Required:
 			w.addCause(api.TopicAudit, api.CauseSinkFails,
-				"on this node: key operations and changes are refused until the required audit sink %s works again: %s",
+				"key operations and changes are refused until the required audit sink %s works again: %s",
 				sink.Name, sink.LastError)
 		case sink.LastError != "":
 			w.addCause(api.TopicAudit, api.CauseSinkFails,
-				"on this node: the audit sink %s is failing, and %s waiting for delivery: %s",
+				"the audit sink %s is failing, and %s waiting for delivery: %s",
 				sink.Name, words.Count(sink.Backlog, "record is", "records are"), sink.LastError)
 		case sink.GapReason != "": // the sink works now, but records that it missed could not be resent
 			w.addCause(api.TopicAudit, api.CauseSinkFails,
-				"on this node: the audit sink %s is still missing %s", sink.Name, sink.GapReason)
+				"the audit sink %s is still missing %s", sink.Name, sink.GapReason)
 		}
 		w.addIf(api.TopicAudit, sink.Lost > 0,
-			"on this node: %s since the node started will never reach the audit sink %s: "+
+			"%s since the node started will never reach the audit sink %s: "+
 				"to see which, run nodectl audit verify on the sink's files",
 			words.Count(sink.Lost, "record"), sink.Name)
 	}

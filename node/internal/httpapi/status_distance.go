@@ -50,7 +50,7 @@ func (s *Server) distanceWarning(w *warnings, view *fsm.View) {
 			setting, words.Duration(transport.MaxRoundTrip))
 	}
 	w.addIf(api.TopicDistance, far != nil,
-		"on this node: the round trip to %s is longer than the %v that the timeouts allow for, "+
+		"the round trip to %s is longer than the %v that the timeouts allow for, "+
 			"so leadership may be unstable and changes may fail. %s",
 		strings.Join(far, ", "), words.Duration(s.node.MaxRoundTrip()), hint)
 }

@@ -27,6 +27,14 @@ func (s *Server) restartWarnings(w *warnings, view *fsm.View) {
 					"what is left of the file, start the node, and run nodectl device replace --node %[1]s --reason TEXT --wait",
 				m.Name, strings.Join(report.Device, "; "))
 		}
+		settings := api.OneLine(strings.Join(report.Settings, "; "))
+		if report.SettingsFatal {
+			w.addCause(api.TopicRestart, api.CauseFileDamaged, "%s may not work after a restart: %s. Do not restart "+
+				"it until nodectl run --check succeeds on its machine", m.Name, settings)
+		} else if settings != "" {
+			w.addf(api.TopicRestart, "%s would not behave as configured after a restart: %s. "+
+				"For advice, run nodectl run --check on its machine", m.Name, settings)
+		}
 		w.addIf(api.TopicRestart, report.Repaired != "",
 			"%s may have a failing disk: %s. The node has repaired that from its memory. Run nodectl cluster backup, "+
 				"and replace the node soon (docs/repair/repair-node.md)", m.Name, report.Repaired)

@@ -16,6 +16,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/internal/local"
+	"github.com/keycustodian/keycustodian/node/internal/selfcheck"
 )
 
 // minProductionMembers is the size of the smallest cluster that can tolerate the loss of a member.
@@ -23,9 +24,10 @@ const minProductionMembers = 3
 
 // warnings collects the warnings of a status in the order in which they are added.
 type warnings struct {
-	texts  []string
-	topics []api.Topic          // topics[i] is the topic of texts[i]
-	causes map[string]api.Cause // keyed by text; not every warning has a cause
+	texts   []string
+	topics  []api.Topic          // topics[i] is the topic of texts[i]
+	causes  map[string]api.Cause // keyed by text; not every warning has a cause
+	members map[string]string    // keyed by text: the other member that reported a warning about itself
 }
 
 // addf appends a formatted warning.
@@ -59,7 +61,7 @@ func (w *warnings) addAll(topic api.Topic, texts ...string) {
 // warnings returns the warnings for status, the most urgent first. It also sets the counts in status.Keys that
 // depend on the current time. drillDue is the warning that a drill is due, or "".
 func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) warnings {
-	w := warnings{causes: map[string]api.Cause{}}
+	w := warnings{causes: map[string]api.Cause{}, members: map[string]string{}}
 	s.localWarnings(&w, view, status)
 	cluster, ok := view.Cluster()
 	if !ok {
@@ -75,6 +77,7 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 	redundancyWarnings(&w, view, status, facts)
 	s.restartWarnings(&w, view)
 	s.memberWarnings(&w, view, *status)
+	s.relayedWarnings(&w, view)
 	clocks := s.node.ClockComparison(view)
 	w.addAll(api.TopicClock, clocks.Warnings()...)
 	s.ceremonyWarnings(&w, view, status, facts)
@@ -85,6 +88,8 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 	files := facts.FilesWarning()
 	w.addIf(api.TopicEscrow, files != "", "%s", files)
 	s.backupWarnings(&w, view, status.Backup)
+	missingKeys := safety.MissingKeysWarning(status.Offsite)
+	w.addIf(api.TopicBackup, missingKeys != "", "%s", missingKeys)
 	s.formerDeviceWarnings(&w, view, status)
 	ruleWarnings(&w, view, cluster.Operators, s.node.CurrentLogTime(view))
 	clientExpiryWarnings(&w, view, s.node)
@@ -102,18 +107,9 @@ func (s *Server) localWarnings(w *warnings, view *fsm.View, status *api.Status) 
 		w.addf(api.TopicStopped, "this node has stopped: %s", api.Plain(err.Error()))
 	}
 	s.secondClusterWarnings(w)
-	for _, err := range s.lifecycle.Distrust() { // local records that are damaged or contradict the log
-		w.addf(api.TopicRecord, "on this node: %s", strings.TrimPrefix(err.Error(), "node: "))
+	for _, own := range s.OwnWarnings() {
+		w.addCause(api.Topic(own.Topic), api.Cause(own.Cause), "on this node: %s", own.Text)
 	}
-	s.ownDeviceWarnings(w, view)
-	s.sinkWarnings(w)
-	if s.parts.Logins != nil {
-		found := s.parts.Logins.Warnings(view)
-		for _, warning := range slices.Sorted(maps.Keys(found)) {
-			w.addCause(api.TopicLogin, found[warning], "on this node: %s", warning)
-		}
-	}
-	s.distanceWarning(w, view)
 	s.snapshotWarnings(w, view)
 	_, unreachable := s.parts.Members.UnreachableMembers()
 	w.addIf(api.TopicAddress, len(unreachable) > 0,
@@ -121,10 +117,50 @@ func (s *Server) localWarnings(w *warnings, view *fsm.View, status *api.Status) 
 			"If their addresses have changed, pass one member's new address to this node: "+
 			"nodectl --addr unix:%s cluster reconnect HOST:PORT",
 		strings.Join(unreachable, ", "), cmp.Or(s.settings.Socket, "SOCKET"))
-	certificate := s.lifecycle.CertificateWarning()
-	w.addIf(api.TopicCertificate, certificate != "", "on this node: the API's certificate %s", certificate)
 	w.addIf(api.TopicRestored, status.Node.BackupTooOld,
 		"changes are refused: %v. Do not erase the nodes' data directories or devices", local.ErrBackupTooOld)
+}
+
+// OwnWarnings returns the warnings that concern only this node, and that the other members cannot determine.
+func (s *Server) OwnWarnings() (own []selfcheck.Warning) {
+	w, view := &warnings{causes: map[string]api.Cause{}}, s.node.View()
+	for _, err := range s.lifecycle.Distrust() { // local records that are damaged or contradict the log
+		w.addAll(api.TopicRecord, strings.TrimPrefix(err.Error(), "node: "))
+	}
+	s.ownDeviceWarnings(w, view)
+	s.sinkWarnings(w)
+	if s.parts.Logins != nil {
+		found := s.parts.Logins.Warnings(view)
+		for _, warning := range slices.Sorted(maps.Keys(found)) {
+			w.addCause(api.TopicLogin, found[warning], "%s", warning)
+		}
+	}
+	s.distanceWarning(w, view)
+	certificate := s.lifecycle.CertificateWarning()
+	w.addIf(api.TopicCertificate, certificate != "", "the API's certificate %s", certificate)
+	for i, text := range w.texts {
+		own = append(own, selfcheck.Warning{Topic: string(w.topics[i]), Cause: string(w.causes[text]), Text: text})
+	}
+	return own
+}
+
+// relayedTopics are the topics of [Server.OwnWarnings]. Programs act on some other topics, such as a missing quorum,
+// so a member must not be able to add those to this node's status.
+var relayedTopics = []api.Topic{
+	api.TopicRecord, api.TopicDevice, api.TopicAudit, api.TopicLogin, api.TopicDistance, api.TopicCertificate,
+}
+
+// relayedWarnings adds the warnings that the other members last reported about themselves.
+func (s *Server) relayedWarnings(w *warnings, view *fsm.View) {
+	for _, m := range local.SortedMembers(view) {
+		for _, own := range s.parts.Checker.Report(m.ID).Warnings {
+			if topic := api.Topic(own.Topic); slices.Contains(relayedTopics, topic) {
+				text := "on " + m.Name + ": " + api.OneLine(own.Text)
+				w.addCause(topic, api.Cause(own.Cause), "%s", text)
+				w.members[text] = m.Name
+			}
+		}
+	}
 }
 
 // ownDeviceWarnings warns about paused writes to this node's device, and about a scratch device that may hold the DKEK.
@@ -133,12 +169,10 @@ func (s *Server) ownDeviceWarnings(w *warnings, view *fsm.View) {
 		return
 	}
 	if err := s.ceremonies.ScratchErasureErr(); err != nil {
-		w.addf(api.TopicDevice, "on this node: the scratch device may hold the DKEK: "+
+		w.addf(api.TopicDevice, "the scratch device may hold the DKEK: "+
 			"store it securely, and plug it in here so that the node can erase it: %s", api.Plain(err.Error()))
 	}
-	for _, warning := range s.device.PauseWarnings(view) {
-		w.addf(api.TopicDevice, "on this node: %s", warning)
-	}
+	w.addAll(api.TopicDevice, s.device.PauseWarnings(view)...)
 }
 
 // redundancyWarnings warns if the cluster has lost too many shares, or could not tolerate a further loss.

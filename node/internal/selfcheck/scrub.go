@@ -60,6 +60,7 @@ func (c *Checker) scrub(ctx context.Context, lastRepaired string) (result Report
 		snapshotIsDamaged = result.Files != nil
 		result.Files = append(result.Files, run(c.log.ScrubLog)...)
 	}
+	result.Files = append(result.Files, describe(c.subjects.Rules())...)
 	result.Device = run(c.subjects.ScrubDevice)
 	return result, snapshotIsDamaged
 }

@@ -23,8 +23,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
-// Method is the peer RPC that makes a member check itself. The response is a [Report].
-const Method = "node.check"
+// These peer RPCs make a member check itself. The response is a [Report].
+const (
+	Method   = "node.check" // omits the fields after ShareIndex, which release 0.7.0 would reject
+	MethodV2 = "node.check-v2"
+)
 
 const (
 	checkInterval  = 5 * time.Minute // between the checks that nobody has requested
@@ -48,8 +51,21 @@ type Report struct {
 	Unchecked []string `cbor:"4,keyasint,omitempty"` // what could not be checked, and why
 	// ShareIndex is a log index at which the state shows the last change that a check found in the node's share.
 	ShareIndex uint64 `cbor:"5,keyasint,omitempty"`
-	// Repaired is the last damage that a scrub has repaired. It is not sent, because release 0.7.0 would reject it.
-	Repaired string `cbor:"-"`
+	// Repaired is the last damage that a scrub has repaired.
+	Repaired string `cbor:"6,keyasint,omitempty"`
+	// Settings lists the problems with the node's settings and with the files that they refer to. SettingsFatal is
+	// true if one of them would keep the node from working after a restart.
+	Settings      []string `cbor:"7,keyasint,omitempty"`
+	SettingsFatal bool     `cbor:"8,keyasint,omitempty"`
+	// Warnings are those that only the member itself can determine. They are set only in another member's report.
+	Warnings []Warning `cbor:"9,keyasint,omitempty"`
+}
+
+// A Warning is a member's status warning about itself. Text does not name the member.
+type Warning struct {
+	Topic string `cbor:"1,keyasint"`
+	Cause string `cbor:"2,keyasint,omitempty"`
+	Text  string `cbor:"3,keyasint"`
 }
 
 // Subjects lists what a node checks.
@@ -64,6 +80,9 @@ type Subjects struct {
 	Device       func() error
 	ScrubDevice  func(context.Context) (repaired bool, damage error)
 	Certificate  func() error
+	Rules        func() error                                         // loads the stored approval rules
+	Settings     func(context.Context) (problems []error, fatal bool) // may be nil
+	Warnings     func() []Warning
 }
 
 // A Checker checks its own node, and caches the reports of the other members.
@@ -90,12 +109,19 @@ func New(n *local.Node) *Checker {
 		scrubRequests: make(chan chan struct{}), firstSecrets: map[string]*secret.Bytes{}}
 }
 
-// Start serves [Method], and checks the node periodically until it stops. The log of m must be open.
+// Start serves [Method] and [MethodV2], and checks the node periodically until it stops. The log of m must be open.
 func (c *Checker) Start(m *local.Membership, subjects Subjects) {
 	c.subjects = subjects
 	c.recordLogFile(m)
 	local.Handle(c.node, Method, func(ctx context.Context, _ *fsm.Member, _ local.Empty) (Report, error) {
-		return c.requestCheck(ctx)
+		r, err := c.requestCheck(ctx)
+		r.Repaired, r.Settings, r.SettingsFatal = "", nil, false
+		return r, err
+	})
+	local.Handle(c.node, MethodV2, func(ctx context.Context, _ *fsm.Member, _ local.Empty) (Report, error) {
+		r, err := c.requestCheck(ctx)
+		r.Warnings = subjects.Warnings()
+		return r, err
 	})
 	c.node.Go(c.run)
 	c.node.Go(c.runScrubs)
@@ -149,6 +175,10 @@ func (c *Checker) check(ctx context.Context) {
 	}
 	report.Secrets = describe(c.subjects.Certificate())
 	c.checkSecrets(ctx, &report)
+	if c.subjects.Settings != nil {
+		problems, fatal := c.subjects.Settings(ctx)
+		report.Settings, report.SettingsFatal = describe(problems...), fatal
+	}
 	c.reports.Store(c.node.ID(), report)
 	c.overdue.Store(false)
 }
@@ -203,13 +233,27 @@ func (c *Checker) Refresh(ctx context.Context, view *fsm.View) {
 		}
 	})
 	c.node.QueryOtherMembers(ctx, view, queryTimeout, func(ctx context.Context, id dkek.NodeID) {
-		var r Report
-		if err := c.node.CallMember(ctx, id, Method, local.Empty{}, &r); err != nil {
-			r = Report{} // the member may be an older release, or down, which other warnings cover
-		}
-		c.reports.Store(id, Report{Files: limit(r.Files), Device: limit(r.Device), Secrets: limit(r.Secrets),
-			ShareIndex: r.ShareIndex})
+		c.reports.Store(id, c.queryMember(ctx, id))
 	})
+}
+
+// queryMember makes another member check itself, and returns its report with the size limited.
+func (c *Checker) queryMember(ctx context.Context, id dkek.NodeID) Report {
+	var r Report
+	err := c.node.CallMember(ctx, id, MethodV2, local.Empty{}, &r)
+	if err != nil {
+		err = c.node.CallMember(ctx, id, Method, local.Empty{}, &r)
+	}
+	if err != nil {
+		return Report{} // the member may be an older release, or down, which other warnings cover
+	}
+	r.Files, r.Device, r.Secrets, r.Settings = limit(r.Files), limit(r.Device), limit(r.Secrets), limit(r.Settings)
+	r.Unchecked, r.Repaired = nil, text.Truncate(r.Repaired, maxTextLen)
+	r.Warnings = r.Warnings[:min(len(r.Warnings), maxTexts)]
+	for i := range r.Warnings {
+		r.Warnings[i].Text = text.Truncate(r.Warnings[i].Text, maxTextLen)
+	}
+	return r
 }
 
 // forgetPeers evicts the other members' reports. Only a status request refreshes them, so the metrics would otherwise

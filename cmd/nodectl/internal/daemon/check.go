@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
+	"maps"
 	"os"
 	"path/filepath"
 	"strings"
@@ -36,6 +37,9 @@ type checker struct {
 	// starting is true if this process is about to start the node. It is false for --check, after which a service
 	// manager may start the node in a different environment.
 	starting bool
+	// skipsNodeFiles omits the data directory, the certificate and the secrets of the node's device, because the node
+	// is running with these settings and checks those files itself.
+	skipsNodeFiles bool
 }
 
 // checkStartable returns the first problem it finds that would prevent the node from starting. StartWithTiming
@@ -126,16 +130,7 @@ func runCheck(ctx context.Context, a *cli.App, cfg *settings.Config) error {
 		return err
 	}
 
-	var errs []error
-	for _, step := range []func(context.Context) error{
-		c.checkDataDir, c.checkDevices, c.checkCertificate, c.checkJWKS,
-		c.checkAuditSinks, c.checkBackupDir, c.checkHealthPort,
-	} {
-		if err := step(ctx); err != nil {
-			errs = append(errs, err)
-		}
-	}
-	if len(errs) > 0 {
+	if errs, _ := c.checkSettings(ctx); len(errs) > 0 {
 		return errors.Join(errs...)
 	}
 
@@ -149,12 +144,46 @@ func runCheck(ctx context.Context, a *cli.App, cfg *settings.Config) error {
 	})
 }
 
+// checkSettings runs the checks that follow checkStartable. fatal reports whether one of the problems would keep the
+// node from starting or from using keys.
+func (c *checker) checkSettings(ctx context.Context) (problems []error, fatal bool) {
+	for _, step := range []struct {
+		check func(context.Context) error
+		fatal bool
+	}{
+		{c.checkDataDir, true}, {c.checkDevice, true}, {c.checkScratch, false}, {c.checkCertificate, true},
+		{c.checkJWKS, false}, {c.checkAuditSinks, true}, {c.checkBackupDir, false}, {c.checkHealthPort, true},
+	} {
+		if err := step.check(ctx); err != nil {
+			problems, fatal = append(problems, err), fatal || step.fatal
+		}
+	}
+	return problems, fatal
+}
+
+// checkRestart runs the checks of "nodectl run --check" inside the node, which was started with the settings running.
+func checkRestart(ctx context.Context, running *settings.Config) (problems []error, fatal bool) {
+	next, err := running.Reload(ctx)
+	if err != nil {
+		return []error{err}, true
+	}
+	isUnchanged := maps.Equal(next.Digests(), running.Digests())
+	c := &checker{cfg: next, warn: func(string, ...any) {}, skipsNodeFiles: isUnchanged}
+	if startErr := c.checkStartable(); startErr != nil {
+		return []error{startErr}, true
+	}
+	return c.checkSettings(ctx)
+}
+
 // errSecretNotRead is returned in place of a secret that the check must not consume, or that is available only to
 // the node's service.
 var errSecretNotRead = errors.New("the configuration check does not read this secret")
 
 // checkDataDir checks the node's configuration, its seal secret and the files in its data directory.
 func (c *checker) checkDataDir(ctx context.Context) error {
+	if c.skipsNodeFiles {
+		return nil
+	}
 	config, err := NodeConfig(c.cfg, nil)
 	if err != nil {
 		return err
@@ -181,7 +210,7 @@ func (c *checker) checkDataDir(ctx context.Context) error {
 // checkCertificate checks the optional TLS certificate in the api-cert setting. An expired certificate causes only
 // a warning, because this project's own clients can still connect.
 func (c *checker) checkCertificate(context.Context) error {
-	if c.cfg.APICert == "" {
+	if c.cfg.APICert == "" || c.skipsNodeFiles {
 		return nil
 	}
 	pair := certfile.Open(c.cfg.APICert, c.cfg.APICertKey)

@@ -16,22 +16,26 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// checkDevices checks the URIs of the node's device and of its scratch device, in which shares are verified.
-// It opens neither device, because a wrong PIN would use up one of the limited attempts.
-func (c *checker) checkDevices(ctx context.Context) error {
-	errs := c.checkDeviceFiles(ctx, "device", c.cfg.Device)
+// checkDevice checks the files of the node's device. It does not open the device, because a wrong PIN would use up one
+// of the limited attempts.
+func (c *checker) checkDevice(ctx context.Context) error {
+	return errors.Join(c.checkDeviceFiles(ctx, "device", c.cfg.Device)...)
+}
+
+// checkScratch checks the URI and the files of the scratch device, in which shares are verified, without opening it.
+func (c *checker) checkScratch(ctx context.Context) error {
 	if c.cfg.Scratch == "" {
 		if c.cfg.DrillEvery != "" && !devicekind.OfURI(c.cfg.Device).Software {
-			errs = append(errs, cli.WithHint("set scratch to a spare device's URI, or set drill-every on another node",
-				errors.New("drill-every: drills on a node with a hardware device require a scratch device")))
+			return cli.WithHint("set scratch to a spare device's URI, or set drill-every on another node",
+				errors.New("drill-every: drills on a node with a hardware device require a scratch device"))
 		}
-		return errors.Join(errs...)
+		return nil
 	}
 
 	if err := drivers.Check(c.cfg.Scratch); err != nil {
-		return errors.Join(append(errs,
-			cli.WithHint("correct the scratch device's URI", fmt.Errorf("scratch: %w", err)))...)
+		return cli.WithHint("correct the scratch device's URI", fmt.Errorf("scratch: %w", err))
 	}
+	var errs []error
 	if err := checkScratchURI(c.cfg.Device, c.cfg.Scratch); err != nil {
 		errs = append(errs, cli.WithHint(ScratchHint, fmt.Errorf("scratch: %w", err)))
 	}
@@ -88,6 +92,9 @@ func (c *checker) checkDeviceFiles(ctx context.Context, setting, uri string) (er
 		// Await returns when ctx is cancelled, even if reading the file blocks.
 		_, err := secret.Await(ctx, func() (enrol.Record, error) { return enrol.Load(path) })
 		addError(err)
+	}
+	if c.skipsNodeFiles && setting == "device" {
+		return errs
 	}
 
 	for _, s := range []struct{ name, parameter string }{

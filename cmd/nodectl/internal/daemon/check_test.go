@@ -10,6 +10,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/spf13/cobra"
+
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
 )
@@ -115,5 +117,46 @@ func TestAScratchURIThatCannotWorkIsRefused(t *testing.T) {
 		if err := checkScratchURI(c.device, c.scratch); !strings.Contains(fmt.Sprint(err), c.says) {
 			t.Errorf("%+v: %v", c, err)
 		}
+	}
+}
+
+func TestARunningNodeFindsWhatTheCheckFinds(t *testing.T) {
+	for name, c := range map[string]struct {
+		remove, edit, says string
+		fatal              bool
+	}{
+		"nothing":                {},
+		"a sink's directory":     {remove: "audit", says: "audit sink", fatal: true},
+		"the device's directory": {remove: "usb", says: "device", fatal: true},
+		"the configuration":      {remove: "config.yaml", says: "config.yaml", fatal: true},
+		"an unknown setting":     {edit: "colour: red", says: "colour", fatal: true},
+		"a new certificate":      {edit: "api-cert: /none\napi-cert-key: /none", says: "api-cert", fatal: true},
+		"a new CA file":          {edit: "jwks-hosts: example.org\njwks-ca: /none", says: "jwks-ca"},
+		"the seal secret, which the node checks itself": {remove: "seal"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			good, seal := goodConfig(t)
+			root := filepath.Dir(seal)
+			must(t, os.Mkdir(root+"/audit", 0o700))
+			must(t, os.Mkdir(root+"/usb", 0o700))
+			content := fmt.Sprintf("dir: %s\nlisten: %s\nadvertise: %s\nseal-source: %s\n"+
+				"device: soft:%s/usb/device\naudit-required: file:%[5]s/audit/log\n",
+				good.Dir, good.Listen, good.Advertise, good.SealSource, root)
+			must(t, os.WriteFile(root+"/config.yaml", []byte(content), 0o600))
+			cfg := new(settings.Config)
+			must(t, cfg.Load(t.Context(), &cobra.Command{}, func(string) string { return "" }, root+"/config.yaml"))
+			n, err := Start(t.Context(), cfg, slog.New(slog.DiscardHandler))
+			must(t, err)
+			defer n.Close(t.Context())
+
+			must(t, os.WriteFile(root+"/config.yaml", []byte(content+c.edit), 0o600))
+			if c.remove != "" {
+				must(t, os.RemoveAll(filepath.Join(root, c.remove)))
+			}
+			problems, fatal := checkRestart(t.Context(), cfg)
+			if !strings.Contains(fmt.Sprint(problems), c.says) || (problems == nil) != (c.says == "") || fatal != c.fatal {
+				t.Errorf("got %v, and fatal = %v", problems, fatal)
+			}
+		})
 	}
 }

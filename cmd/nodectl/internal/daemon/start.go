@@ -38,6 +38,7 @@ func StartWithTiming(
 	}
 	timing.RoundTrip = c.Timing.RoundTrip
 	c.Timing = timing
+	c.CheckSettings = func(ctx context.Context) ([]error, bool) { return checkRestart(ctx, cfg) }
 	trackStartSteps(&c)
 	n, err := node.Open(ctx, c)
 	if err != nil {

@@ -56,7 +56,7 @@ func TestDiagnoseNamesTheRoutesIfTwoMachinesAreUnreachable(t *testing.T) {
 	probes[1].fails(syscall.EHOSTUNREACH)
 	probes[2].fails(syscall.EHOSTUNREACH)
 	probes[0].misses(1, 2)
-	probes[0].status.Quorum = false
+	probes[0].status.Quorum, probes[0].status.Node.LastBackupCurrent = false, true
 	fix := diagnose("ours", probes)[0].Fix
 	for _, want := range []string{"nothing to recover", "lost for good", quorumRepairPage, "short route"} {
 		if !strings.Contains(fix, want) {
@@ -81,6 +81,30 @@ func TestDiagnoseAdvisesARecoveryIfTheSurvivorWasRestarted(t *testing.T) {
 		advisesRecovery := strings.Contains(fix, quorumRepairPage) && strings.Contains(fix, "writes no last backup")
 		if !advisesRecovery || strings.Contains(fix, "short route") {
 			t.Errorf("with a snapshot = %v, the fix does not advise a recovery: %s", hasSnapshot, fix)
+		}
+	}
+}
+
+func TestDiagnoseAdvisesARebuildOnlyIfABackupHasEveryChange(t *testing.T) {
+	for name, c := range map[string]struct {
+		hasOwn  bool
+		offsite *api.Offsite
+		want    bool
+	}{
+		"no backup":                  {false, nil, false},
+		"the survivor's":             {true, nil, true},
+		"a current off-site one":     {false, &api.Offsite{StoredBy: "vault"}, true},
+		"one without the revocation": {false, &api.Offsite{StoredBy: "vault", Changes: 1, Since: time.Unix(1, 0)}, false},
+	} {
+		probes := ward3()
+		probes[1].silent()
+		probes[2].silent()
+		probes[0].misses(1, 2)
+		survivor := probes[0].status
+		survivor.Quorum, survivor.Node.LastBackupCurrent, survivor.Offsite = false, c.hasOwn, c.offsite
+		fix := diagnose("ours", probes)[0].Fix
+		if strings.Contains(fix, "short route") != c.want || strings.Contains(fix, "no backup with every change") == c.want {
+			t.Errorf("%s: %s", name, fix)
 		}
 	}
 }

@@ -309,14 +309,14 @@ func (e *examination) findNodeWarnings() {
 
 // relayWarnings turns a node's warnings into findings. Each warning has a topic, a machine-readable category at the
 // same index of status.Topics. The topics argument selects the warnings to relay, and specifies their verdicts.
-// status may be nil.
+// It skips the warnings that the node has from other members, which report them themselves. status may be nil.
 func (e *examination) relayWarnings(status *api.Status, node string, topics map[api.Topic]localdevice.Verdict) {
 	if status == nil || len(status.Topics) != len(status.Warnings) {
 		return
 	}
 	for i, text := range status.Warnings {
 		topic := status.Topics[i]
-		if verdict, ok := topics[topic]; ok {
+		if verdict, ok := topics[topic]; ok && status.WarningMembers[text] == "" {
 			e.report(verdict, node, string(topic), text, WarningFix(status, topic, text))
 			e.causes[len(e.causes)-1].warningCause = status.WarningCauses[text]
 		}

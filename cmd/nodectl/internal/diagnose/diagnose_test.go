@@ -294,6 +294,11 @@ func TestDiagnoseConcludes(t *testing.T) {
 			b.status.Warnings, b.status.Topics = []string{"on this node: x", "b's clock"}, []api.Topic{api.TopicRecord, api.TopicClock}
 			c.status.Warnings, c.status.Topics = []string{"c's certificate"}, []api.Topic{api.TopicCertificate}
 		}, []string{"broken//clock/a's clock", "broken/b/record/on this node: x", "warning//copies/few copies", "warning/c/certificate/c's certificate"}},
+		"a relays a warning of b": {func(a, b, c *NodeProbe) {
+			a.status.Warnings, a.status.Topics = []string{"on b: x"}, []api.Topic{api.TopicRecord}
+			a.status.WarningMembers = map[string]string{"on b: x": "b"}
+			b.status.Warnings, b.status.Topics = []string{"on this node: x"}, []api.Topic{api.TopicRecord}
+		}, []string{"broken/b/record/on this node: x"}},
 		"logins fail at b and c": {func(a, b, c *NodeProbe) {
 			b.status.Warnings, b.status.Topics = []string{"no host"}, []api.Topic{api.TopicLogin}
 			c.status.Warnings, c.status.Topics = []string{"no keys"}, []api.Topic{api.TopicLogin}

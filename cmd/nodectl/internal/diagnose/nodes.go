@@ -119,8 +119,15 @@ func (e *examination) quorumRepairAdvice() string {
 		return when + "The survivor has had no quorum since it started, so it writes no last backup. Use nodectl " +
 			"cluster recover instead of a rebuild, because its log may have keys and revocations that no backup has"
 	}
-	return when + "The short route is a rebuild from the survivor's and the off-site backups, so do not restart the " +
-		"survivor before it has written its last one. A rebuild fences nobody and marks the keys as imported, " +
+	offsite := e.bestStatus.Offsite
+	isOffsiteCurrent := offsite != nil && offsite.StoredBy != "" && offsite.Since.IsZero()
+	if !e.bestStatus.Node.LastBackupCurrent && !isOffsiteCurrent {
+		return when + "The survivor " + e.bestStatus.Node.Name + " reports no backup with every change. It writes " +
+			"one within minutes if its backup-dir works, so do not restart it, and repeat this command. If that " +
+			"does not help, use nodectl cluster recover, because a rebuild could lose keys and revocations"
+	}
+	return when + "The short route is a rebuild from the backups of " + e.bestStatus.Node.Name + " and the off-site " +
+		"ones, which have every change that it knows. A rebuild fences nobody and marks the keys as imported, " +
 		"and you must stop the survivor and replace the clients' cluster files. Use nodectl cluster recover " +
 		"instead if the lost nodes may still run, the nodes are embedded, or keys must not count as imported"
 }

@@ -119,7 +119,7 @@ func (f *fetcher) poll(ctx context.Context) (delay time.Duration, _ error) {
 	if err := f.dir.scanAndPrune(ctx, f.trustedClusterFile()); err != nil {
 		return 0, err
 	}
-	// The comparison comes last, so that it does not delay a download.
+	// The comparison also runs if nothing is downloaded. It comes last, so that it does not delay a download.
 	defer func() { f.dir.logMissingKeys(ctx, f.trustedClusterFile()) }()
 
 	// Between scheduled backups, download only if the state has changed. A backup is always due if the history is
@@ -138,12 +138,24 @@ func (f *fetcher) poll(ctx context.Context) (delay time.Duration, _ error) {
 	if err != nil {
 		return 0, err
 	}
-	// The confirmation goes to the node that sent the backup, because the client prefers the node that responded last.
-	// If the confirmation is lost, the next check reports that the directory is behind.
-	confirmation := api.BackupConfirmRequest{Index: b.Index, At: time.UnixMilli(b.Time).UTC()}
-	_, confirmErr := f.client.ClusterBackupConfirm(ctx, confirmation)
 	scanErr := f.dir.scanAndPrune(ctx, f.trustedClusterFile())
+	f.dir.logMissingKeys(ctx, f.trustedClusterFile()) // the confirmation includes the result
+	confirmErr := f.confirm(ctx, b)
 	return backuppolicy.Delay(b.State), errors.Join(confirmErr, scanErr)
+}
+
+// confirm reports that b is stored, and whether an older file has key versions that b is missing. The request goes to
+// the node that sent the backup, because the client prefers the node that responded last. If the confirmation is lost,
+// the next check reports that the directory is behind.
+func (f *fetcher) confirm(ctx context.Context, b *fsm.BackupSummary) error {
+	q := api.BackupConfirmRequest{Index: b.Index, At: time.UnixMilli(b.Time).UTC()}
+	q.HasMissingKeys = len(f.dir.keyCheck.findings) > 0
+	_, err := f.client.ClusterBackupConfirm(ctx, q)
+	if q.HasMissingKeys && errors.Is(err, &api.Error{Code: api.CodeBadRequest}) {
+		q.HasMissingKeys = false // nodes up to release 0.7.0 reject the field
+		_, err = f.client.ClusterBackupConfirm(ctx, q)
+	}
+	return err
 }
 
 // download tries the nodes in turn until the directory accepts a backup. [client.WithBackupConfirmation] requests that

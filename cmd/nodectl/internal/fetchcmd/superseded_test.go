@@ -67,12 +67,23 @@ func TestTheOnlyFileWithAKeySurvivesARecovery(t *testing.T) {
 		if strings.Count(log.String(), "payroll@1") != 1 || !strings.Contains(log.String(), "nodectl key import-backup "+path) {
 			t.Errorf("want one report of the key with its command, got:\n%s", &log)
 		}
+		statusKnows := func() bool {
+			status, err := s.OperatorConfig(0).Client.ClusterStatus(t.Context())
+			s.must(err)
+			return status.Offsite.Fetchers[0].HasMissingKeys
+		}
+		if !statusKnows() {
+			t.Error("the status does not know of the key")
+		}
 
 		s.must(os.Remove(path))
 		s.poll(f)
 		s.poll(f)
 		if strings.Count(log.String(), "no more key versions") != 1 {
 			t.Errorf("want one report of the changed result, got:\n%s", &log)
+		}
+		if statusKnows() {
+			t.Error("the status still reports the key")
 		}
 	})
 }

@@ -61,6 +61,8 @@ type Config struct {
 	AuditRequired, AuditBestEffort string // see SinkURLs
 	JWKSHosts, JWKSCA              string
 	AuditKeep                      string
+
+	reload func(context.Context, *Config) error // repeats Load; nil unless that read a regular file
 }
 
 // Setting describes one setting. Its flag, environment variable and YAML field are all derived from Name.
@@ -208,6 +210,9 @@ func (c *Config) Load(ctx context.Context, command *cobra.Command, getenv func(s
 		if err := checkNotRelocated(path, file["dir"]); err != nil {
 			return err
 		}
+		if info, err := os.Stat(path); err == nil && info.Mode().IsRegular() { // a pipe can be read only once
+			c.reload = func(ctx context.Context, into *Config) error { return into.Load(ctx, command, getenv, path) }
+		}
 	}
 	for _, s := range c.Settings() {
 		switch {
@@ -228,6 +233,15 @@ func (c *Config) Load(ctx context.Context, command *cobra.Command, getenv func(s
 		*s.value = strings.TrimSpace(*s.value)
 	}
 	return c.completeAndValidate()
+}
+
+// Reload returns the settings that a restart would load. It does not modify c.
+func (c *Config) Reload(ctx context.Context) (*Config, error) {
+	next := *c // retains the values of the flags
+	if c.reload == nil {
+		return &next, nil
+	}
+	return &next, c.reload(ctx, &next)
 }
 
 // checkNotRelocated returns an error if the configuration file at path was moved or copied together with its data

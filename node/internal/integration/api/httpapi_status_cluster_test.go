@@ -137,8 +137,9 @@ func TestStatusNamesMembersThatAreTooFarApart(t *testing.T) {
 					c.Network.Delay(c.Members[0].Host, m.Host, trip/2)
 				}
 				virtualtime.Sleep(time.Minute)
-				if _, warnings := clustertest.StatusOn(c, c.Members[1], api.TopicDistance); !strings.Contains(warnings, "node-0 ("+words.Duration(trip)+")") ||
-					strings.Contains(warnings, "node-2") {
+				_, warnings := clustertest.StatusOn(c, c.Members[1], api.TopicDistance)
+				own, _, _ := strings.Cut(warnings, "\n") // the other members' warnings follow
+				if !strings.Contains(own, "node-0 ("+words.Duration(trip)+")") || strings.Contains(own, "node-2") {
 					t.Errorf("the warning is %q", warnings)
 				}
 				if trip > time.Second || clustertest.Hosted() { // no setting helps

@@ -124,6 +124,7 @@ func TestFetchersRecordsAreCompatibleWithOlderReleases(t *testing.T) {
 			return local.Empty{}, errors.New("unknown method")
 		}
 		local.Handle(oldNode, backup.MethodFetchers, refuse)
+		local.Handle(oldNode, backup.MethodFetchersV2, refuse)
 		f.fetchAs(vault, old)
 		f.wantFetchers(api.OffsiteFetcher{Name: "vault", Current: true})
 
@@ -136,5 +137,39 @@ func TestFetchersRecordsAreCompatibleWithOlderReleases(t *testing.T) {
 		m.Restart()
 		time.Sleep(look)
 		f.wantLoss(m, 0, 0)
+	})
+}
+
+func TestEveryMemberKnowsOfKeysThatOnlyAnOlderBackupHas(t *testing.T) {
+	testtier.Long(t)
+	withFixture(t, 2, nodetest.Options{}, func(f *fixture) {
+		m, other, vault := f.Members[0], f.Members[1], f.addFetcher("vault")
+		clustertest.RekeyUpTo(f.Cluster, api.RekeyRetire)
+		b := clustertest.ReadBackup(f.t, f.fetchAs(vault, m))
+		f.wantFetchers(api.OffsiteFetcher{Name: "vault", Current: true})
+		_, err := clustertest.Dial(f.Cluster, vault, m).ClusterBackupConfirm(f.t.Context(),
+			api.BackupConfirmRequest{Index: b.Index, At: time.UnixMilli(b.Time), HasMissingKeys: true})
+		clustertest.Must(f.t, err)
+		f.wantFetchers(api.OffsiteFetcher{Name: "vault", Current: true, HasMissingKeys: true})
+		m.Close()
+		other.Restart()
+		m.Start()
+		f.wantFetchers(api.OffsiteFetcher{Name: "vault", Current: true, HasMissingKeys: true})
+		status, warnings := clustertest.StatusOn(f.Cluster, other, api.TopicBackup)
+		if !status.Offsite.MayNeedFormerDKEK || !strings.Contains(warnings, "the fetcher vault has an older backup") {
+			f.t.Errorf("the status has %+v and the warnings %q", status.Offsite, warnings)
+		}
+
+		// Release 0.7.0 rejects any field but these four.
+		var released map[[32]byte]map[int]any
+		clustertest.Must(f.t, clustertest.LocalOf(other.Node).CallMember(f.t.Context(), m.ID(), backup.MethodFetchers, local.Empty{}, &released))
+		for _, record := range released {
+			if len(record) != 4 {
+				f.t.Errorf("%s sends %v", backup.MethodFetchers, record)
+			}
+		}
+
+		f.fetchAs(vault, other)
+		f.wantFetchers(api.OffsiteFetcher{Name: "vault", Current: true})
 	})
 }

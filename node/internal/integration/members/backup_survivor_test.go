@@ -184,3 +184,31 @@ func TestALaggingSurvivorsBackupIsNoDivergedCopy(t *testing.T) {
 		}
 	})
 }
+
+func TestASurvivorReportsWhetherItsLastBackupIsCurrent(t *testing.T) {
+	testtier.Long(t)
+	withFixture(t, 3, nodetest.Options{}, func(f *fixture) {
+		m := f.Members[0]
+		want := func(when string, current bool) {
+			if got := f.status(m).Node.LastBackupCurrent; got != current {
+				t.Errorf("%s, LastBackupCurrent is %v", when, got)
+			}
+		}
+		breakDir := func() {
+			clustertest.Must(f.t, os.RemoveAll(f.dir))
+			clustertest.Must(f.t, os.WriteFile(f.dir, nil, 0o600))
+		}
+		f.schedule(m, 1)
+		f.createUnsavedKey(m)
+		breakDir()
+		f.CrashAll(f.Members[1:]...)
+		time.Sleep(2 * time.Minute)
+		want("while the directory fails", false)
+
+		clustertest.Must(f.t, os.Remove(f.dir))
+		time.Sleep(2 * time.Minute)
+		want("after its repair", true)
+		breakDir()
+		want("after the loss of the file", false)
+	})
+}
