@@ -146,7 +146,7 @@ func (i *UseInput) auditAttrs() auditAttrs {
 }
 
 // permitAttrs describes a change that requires approval under dual control. p must be valid, which
-// means that exactly one of Client, Token, Delete, Remove and Device is set.
+// means that exactly one of Client, Token, Delete, Remove, Import and Device is set.
 func (t *txn) permitAttrs(p *Permit) auditAttrs {
 	attrs := newAttrs("change", p.String())
 	switch {
@@ -162,6 +162,8 @@ func (t *txn) permitAttrs(p *Permit) auditAttrs {
 		return append(attrs.with(subject.Key, p.Delete.Name), p.Delete.auditAttrs()...)
 	case p.Remove != nil: // the removal of a member
 		return attrs.with("member", t.formatNode(p.Remove.Node))
+	case p.Import != nil: // the attributes of every ceremony about a key already name that key
+		return attrs.with("versions", formatInt(p.Import.Version)).with("source", p.Import.Source.String())
 	}
 	device := p.Device // wiping a device, or deleting a quarantined object from it
 	return attrs.with("member", t.formatNode(device.Node)).

@@ -251,11 +251,12 @@ func init() {
 			enact:         (*txn).applyRuleChange,
 		},
 		CeremonyPermit: {
-			name:               "change",
-			minVersion:         dualControlSince,
-			requiredFields:     fieldPermit,
-			outlivesOpener:     true,
-			separateQuotaSince: 1, // at every command version
+			name:                 "change",
+			minVersion:           dualControlSince,
+			requiredFields:       fieldPermit,
+			outlivesOpener:       true,
+			separateQuotaSince:   1, // at every command version
+			alwaysNeedsOperators: true,
 			validate: func(req *CeremonyRequest, version uint64) *Error {
 				return req.Permit.validate(version)
 			},

@@ -140,6 +140,7 @@ func (r *CeremonyRequest) minVersion() uint64 {
 	if permit := r.Permit; permit != nil {
 		require(VersionRangesSince, permit.Delete != nil && permit.Delete.Ranges != "")
 		require(AcceptLossSince, permit.Remove != nil) // the removal of a member despite the loss of its share
+		require(ImportPermitSince, permit.Import != nil)
 		// Before and Client are a client's permissions before and after the change.
 		require(ClientAuthSince, permit.Client.hasAuthOrExpiry() || permit.Before.hasAuthOrExpiry())
 		require(LoginOptionsSince, permit.Client.hasLoginOptions() || permit.Before.hasLoginOptions())

@@ -14,8 +14,9 @@ func (b *ClientAdd) validateFetcher() *Error {
 }
 
 // mayNeedPermit reports whether a command can need a [Permit]. Under dual control, any command can.
-// Otherwise only a command that adds or changes a fetcher can: a fetcher receives every wrapped key,
-// unattended and for as long as it exists, so no single operator may grant that access.
+// Otherwise an import into a key with an approval rule can, and so can a command that adds or changes a
+// fetcher: a fetcher receives every wrapped key, unattended and for as long as it exists, so no single
+// operator may grant that access.
 func (v *View) mayNeedPermit(body Body) bool {
 	if v.DualControl() {
 		return true
@@ -26,6 +27,10 @@ func (v *View) mayNeedPermit(body Body) bool {
 	case *ClientSet:
 		client, ok := v.Client(b.Fingerprint)
 		return ok && client.Role == RoleFetcher
+	case *KeyImport:
+		return v.ImportNeedsApproval(b.Name)
+	case *KeyImportAt:
+		return v.ImportNeedsApproval(b.Import.Name)
 	}
 	return false
 }

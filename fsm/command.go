@@ -7,7 +7,7 @@ import "github.com/keycustodian/keycustodian/dkek"
 // A cluster has its own command version, which determines the commands that its log may contain.
 // It can be lower than this constant, since a [VersionRaise] is accepted only when every member
 // supports the new version.
-const CommandVersion = 13
+const CommandVersion = 14
 
 // MaxAutoUpgradeVersion is the highest command version that needs no operator's consent. Once all members
 // have been upgraded, the leader raises the cluster up to this version by itself.

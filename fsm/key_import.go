@@ -29,6 +29,8 @@ import (
 //   - A version can be added to an existing key only if the key's newest version also came from
 //     outside (see [Version.Foreign]). Otherwise one operator could replace a key that has never left
 //     the cluster with one that is known outside.
+//   - Under dual control or an approval rule, adding a version to an existing key needs approvals (see
+//     [View.ImportNeedsApproval]).
 type KeyImport struct {
 	Name string      `cbor:"1,keyasint"`
 	Type hsm.KeyType `cbor:"2,keyasint"`
@@ -79,7 +81,8 @@ type KeyImport struct {
 // unknown.
 type Imported struct {
 	// Source is the SHA-256 of the blob that was submitted for import. For a key that arrived in
-	// plaintext, it is the [ImportedKey.Source] from the ceremony that imported the key.
+	// plaintext, it is the [ImportedKey.Source] from the ceremony that imported the key. For a device's
+	// object that was adopted with a [Permit], it is the [VersionTerms.Source] of that permit.
 	Source dkek.Hash `cbor:"1,keyasint"`
 
 	// Mark identifies a symmetric key, which has no public key to be recognised by. It is the key's

@@ -10,6 +10,9 @@ import (
 // MemberSettingsSince is the first command version that has [Member.Settings].
 const MemberSettingsSince = 13
 
+// SealSourceSince is the first command version that has [MemberSettings.SealSource].
+const SealSourceSince = 14
+
 // MemberSettings is the part of a node's configuration that a backup records, so that the nodes of a rebuild can be
 // set up like the lost ones and compared with them. No node ever applies these values. A zero field means that the
 // setting is absent.
@@ -33,6 +36,16 @@ type MemberSettings struct {
 
 	Scratch bool `cbor:"10,keyasint,omitempty"` // whether a scratch device is configured
 	JWKS    bool `cbor:"11,keyasint,omitempty"` // whether the node may fetch the keys of JWT issuers
+
+	// SealSource is the kind of source from which the node reads its seal secret at a start: "credential", "fd",
+	// "file" or "prompt". It is empty if a host program supplies the secret, and below command version 14.
+	SealSource string `cbor:"12,keyasint,omitempty"`
+}
+
+// IsSealSourceKind reports whether [MemberSettings.SealSource] can record kind. Adding a kind requires a new command
+// version.
+func IsSealSourceKind(kind string) bool {
+	return slices.Contains([]string{"credential", "fd", "file", "prompt"}, kind)
 }
 
 // sinkKinds lists the URL schemes that [MemberSettings] can record. Adding one requires a new command version.
@@ -55,6 +68,9 @@ func (s *MemberSettings) validate() *Error {
 	intervals := []int64{s.BackupEverySeconds, s.DrillEverySeconds, s.AuditKeepSeconds}
 	if s.BackupKeep < 0 || slices.Min(intervals) < 0 || slices.Max(intervals) > maxSeconds {
 		return refuse(BadRequest, "malformed request: a number in the member's settings is out of range")
+	}
+	if s.SealSource != "" && !IsSealSourceKind(s.SealSource) {
+		return refuse(BadRequest, "malformed request: the kind of seal source is unknown")
 	}
 	for _, kinds := range [][]string{s.RequiredSinks, s.BestEffortSinks} {
 		for i, kind := range kinds {

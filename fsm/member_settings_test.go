@@ -41,3 +41,17 @@ func TestMalformedMemberSettingsAreRefused(t *testing.T) {
 		}
 	}
 }
+
+func TestTheSealSourceIsStoredFromVersion14(t *testing.T) {
+	l, a := labAtVersion(t, 13)
+	want := &fsm.MemberSettings{SealSource: "file"}
+	if l.apply(l.as(a, a, reportOfSettings(a, want))).Err == nil {
+		t.Error("version 13 accepts a seal source")
+	}
+	l.self(a, &fsm.VersionRaise{Version: 14})
+	l.self(a, reportOfSettings(a, want))
+	l.refused(fsm.BadRequest, a, a, reportOfSettings(a, &fsm.MemberSettings{SealSource: "file:/run/seal"}))
+	if m, _ := l.machine.State().Member(a.id); !want.Equal(m.ValidSettings()) {
+		t.Errorf("got %+v, want %+v", m.Settings, want)
+	}
+}

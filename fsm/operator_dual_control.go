@@ -19,8 +19,9 @@ import (
 // A device command, such as a wipe, is signed by an operator and executed by the device's node, outside
 // the log. In step 3, that node therefore proposes [PermitUsed] to consume the permit.
 //
-// One case needs a permit even if dual control is off: granting access to a client with [RoleFetcher].
-// Such a client downloads backups, and so receives every wrapped key (see [View.mayNeedPermit]).
+// Two cases need a permit even if dual control is off (see [View.mayNeedPermit]). One is granting access
+// to a client with [RoleFetcher], which downloads backups and so receives every wrapped key. The other is
+// importing a version into a key that has an approval rule (see [View.ImportNeedsApproval]).
 
 // dualControlSince is the first command version that has [Policy.DualControl].
 const dualControlSince = 8
@@ -44,6 +45,9 @@ func (t *txn) applyUnderDualControl() (Value, *Error) {
 		ceremony := t.Permitting(permit, t.now)
 		if ceremony == nil {
 			t.missingPermit = permit
+			if permit.Import != nil { // dual control may be off, and the key's approvers may be needed too
+				return Value{}, refuse(Unapproved, "the request to %s requires approvals", permit)
+			}
 			return Value{}, refuse(Unapproved, "dual control requires the approval of %s to %s",
 				words.Count(t.cluster().Operators.Approvals, "operator"), permit)
 		}
@@ -58,6 +62,9 @@ func (t *txn) requiredPermits() []*Permit {
 	caller := t.caller()
 	permits := t.permitsForGrants(caller)
 	if permit := t.permitForDestruction(caller); permit != nil {
+		permits = append(permits, permit)
+	}
+	if permit := t.permitForImport(caller); permit != nil {
 		permits = append(permits, permit)
 	}
 	return permits
@@ -162,7 +169,8 @@ func dryRun(v *View, command Command) *txn {
 }
 
 // checkPermitRequest checks whether a ceremony of kind [CeremonyPermit] may be opened. Any caller who
-// may manage a key can request a permit to delete it early. All other permits are for operators.
+// may manage a key can request a permit to delete it early, and a member can request an import for its
+// host program. All other permits are for operators.
 func (t *txn) checkPermitRequest(request *CeremonyRequest, _ *Ceremony) *Error {
 	permit := request.Permit
 	_, isOperator := t.Operator(permit.By)
@@ -176,6 +184,7 @@ func (t *txn) checkPermitRequest(request *CeremonyRequest, _ *Ceremony) *Error {
 		if err := t.requireWorkload(permit.Delete); err != nil {
 			return err
 		}
+	case permit.Import != nil && permit.By == t.proposer().Fingerprint:
 	case !isOperator:
 		return refuse(NotAllowed, "only an operator may %s", permit)
 	}

@@ -13,7 +13,7 @@ import (
 // ceremony of kind [CeremonyPermit]. Once that ceremony is approved, the requester may make the change
 // one time, before the ceremony expires.
 //
-// Exactly one of Client, Token, Delete, Device and Remove is set.
+// Exactly one of Client, Token, Delete, Device, Remove and Import is set.
 type Permit struct {
 	// By is the fingerprint of the requester, who is the only caller that may make the change.
 	By dkek.Fingerprint `cbor:"1,keyasint"`
@@ -37,6 +37,11 @@ type Permit struct {
 	// Remove permits removing a member even if fewer holders than the threshold could then still
 	// read their shares of the DKEK. It requires command version 11.
 	Remove *RemoveTerms `cbor:"7,keyasint,omitempty"`
+
+	// Import permits adding a version from outside the cluster to an existing key. If the key has an
+	// approval rule, its approvers must approve as well, and the permit is needed even without dual
+	// control. It requires command version 14.
+	Import *VersionTerms `cbor:"8,keyasint,omitempty"`
 }
 
 // RemoveTerms identifies the member that a [MemberRemove] command with AcceptLoss may remove.
@@ -133,6 +138,8 @@ func (p *Permit) String() string {
 		return "delete key " + p.Delete.Ref() + " sooner than the policy's wait"
 	case p.Remove != nil:
 		return "remove member " + p.Remove.Name + " even if too few good shares remain"
+	case p.Import != nil:
+		return "import " + versionName(p.Import.Name, p.Import.Version)
 	case p.Device == nil: // no change is set, so the permit is invalid
 		return "change nothing"
 	case p.Device.Act == ActWipe:
@@ -161,7 +168,9 @@ func (p *Permit) changesLogin() bool {
 // ceremony request as a whole.
 func (p *Permit) validate(version uint64) *Error {
 	changeCount := 0
-	for _, isSet := range []bool{p.Client != nil, p.Token != nil, p.Delete != nil, p.Device != nil, p.Remove != nil} {
+	for _, isSet := range []bool{
+		p.Client != nil, p.Token != nil, p.Delete != nil, p.Device != nil, p.Remove != nil, p.Import != nil,
+	} {
 		if isSet {
 			changeCount++
 		}
@@ -194,6 +203,8 @@ func (p *Permit) validate(version uint64) *Error {
 		return p.Delete.validate()
 	case p.Remove != nil:
 		return validateText("member", p.Remove.Name, MaxShortNameLen)
+	case p.Import != nil:
+		return p.Import.validate(version)
 	default: // p.Device is set
 		if p.Device.Act != ActWipe && p.Device.Act != ActDelete {
 			return refuse(BadRequest, "malformed dual control request: the device action must be %s or %s",

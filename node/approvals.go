@@ -25,9 +25,9 @@ type ApprovalOptions struct {
 	Attach api.Attach
 }
 
-// WithApproval returns a context that makes key operations, [Node.EnableKey] and [Node.DeleteKey] request
-// approvals with the given options. By default, they state no reason and do not wait. Pass the context to
-// [Key.WithContext] to obtain a crypto.Signer that waits for approvals.
+// WithApproval returns a context that makes key operations, [Node.EnableKey], [Node.DeleteKey] and
+// [Node.ImportKey] request approvals with the given options. By default, they state no reason and do not wait.
+// Pass the context to [Key.WithContext] to obtain a crypto.Signer that waits for approvals.
 func WithApproval(ctx context.Context, options ApprovalOptions) context.Context {
 	return keys.WithApproval(ctx, keys.ApprovalOptions(options))
 }

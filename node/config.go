@@ -100,6 +100,7 @@ type Config struct {
 	// SecretSources maps the names of settings to the sources, such as "file:/run/seal", from which a restart would
 	// read its secrets. "seal-source" is the source of Seal, and drivers.SecretSources returns those of a device. The
 	// node checks the files regularly, and its status warns if one is missing or wrong. It reads no other source.
+	// The cluster records the kind of "seal-source", but not its path.
 	SecretSources map[string]string
 	// CheckSettings, if set, is called whenever the node checks what a restart would need. It returns the problems
 	// with the program's own settings, and whether one of them would keep the node from working. The status of every

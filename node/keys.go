@@ -77,6 +77,9 @@ func (n *Node) ScheduleRotation(ctx context.Context, name string, every time.Dur
 // unwraps the key and wraps it again. The key is then proven, committed and copied to other devices as in
 // [Node.CreateKey], with the same guarantees and errors. Copies of the file and of the key may still exist
 // outside the cluster. If the cluster already has the key, or has destroyed it, the error is an [ErrExists].
+//
+// From command version 14, adding a version to an existing key needs approvals under dual control, or if the key has
+// an approval rule. See [WithApproval].
 func (n *Node) ImportKey(ctx context.Context, spec ImportSpec) (*Key, error) {
 	version, err := n.keys.Load().ImportKey(ctx, n.local.SelfCaller(), spec.toInternal())
 	if err != nil {

@@ -3,6 +3,7 @@ package node
 import (
 	"net"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
@@ -22,7 +23,17 @@ func (c *Config) memberSettings() fsm.MemberSettings {
 		BestEffortSinks:    c.sinkKinds(false /* required */),
 		Scratch:            c.OpenScratch != nil,
 		JWKS:               len(c.JWKS.Hosts) > 0,
+		SealSource:         c.sealSourceKind(),
 	}
+}
+
+// sealSourceKind returns the kind of the seal secret's source, such as "file", or "" if the kind is unknown.
+func (c *Config) sealSourceKind() string {
+	kind, _, _ := strings.Cut(c.SecretSources["seal-source"], ":")
+	if !fsm.IsSealSourceKind(kind) {
+		return ""
+	}
+	return kind
 }
 
 // sinkKinds returns the sorted, distinct URL schemes of the audit sinks whose Required field equals required.

@@ -282,3 +282,25 @@ func TestEveryMemberReportsTheSettingsAndRulesOfAnother(t *testing.T) {
 		wantRestartWarning(t, f, f.Leader(), m.Name+" may not work after a restart", "rules/damaged")
 	})
 }
+
+func TestTheStatusSaysWhetherARestartNeedsAPerson(t *testing.T) {
+	t.Parallel()
+	clustertest.NeedsOwnRaft(t)
+	synctest.Test(t, func(t *testing.T) {
+		f := clustertest.Start(t, 1, nodetest.Options{Dir: t.TempDir()})
+		m := f.Leader()
+		for source, want := range map[string]string{"prompt": "a person, who must enter", "credential:seal": "without a person"} {
+			m.Close()
+			m.Config.SecretSources = map[string]string{"seal-source": source}
+			m.Start()
+			virtualtime.Sleep(time.Minute)
+			status, _ := clustertest.StatusOn(f.Cluster, m, api.TopicRestart)
+			if got := strings.Join(status.Node.Unchecked, "; "); !strings.Contains(got, want) {
+				t.Errorf("%s: a restart depends on %q", source, got)
+			}
+			if kind, _, _ := strings.Cut(source, ":"); status.Members[0].SealSource != kind {
+				t.Errorf("%s is recorded as %q", source, status.Members[0].SealSource)
+			}
+		}
+	})
+}

@@ -119,6 +119,9 @@ type Member struct {
 	// SealedPorts are the ports on which the member listens even without its seal secret: its health port and its
 	// Transit port. Releases up to 0.6.0 omit them.
 	SealedPorts []uint16 `json:"sealed_ports,omitempty"`
+	// SealSource is the kind of source from which the member reads its seal secret at a start: "credential", "fd",
+	// "file" or "prompt". With "prompt", a person must enter the secret. It is recorded from command version 14.
+	SealSource string `json:"seal_source,omitempty"`
 }
 
 // Removal describes the pending removal of an embedded node. Such nodes can use the Raft log of their host program, in

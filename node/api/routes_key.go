@@ -53,6 +53,7 @@ func keyRoutes() []Route {
 		{Name: KeyImport, Method: post, Path: "/v1/key/import", Who: operatorRoles(),
 			Request: KeyImportRequest{}, Response: Key{}, Changes: true, Doing: "importing the key",
 			Doc: "Imports a key that was wrapped elsewhere under the cluster's DKEK. " +
+				"Under dual control or an approval rule, adding a version to an existing key requires approvals. " +
 				"Responds once the key is committed and proven to work in a device."},
 		{Name: KeyImportOpen, Method: post, Path: "/v1/key/import/open", Who: operatorRoles(),
 			Request: PrivateImportRequest{}, Response: Ceremony{}, Changes: true, Doing: "opening the ceremony",

@@ -83,6 +83,9 @@ type MemberSettings struct {
 	Scratch bool `json:"scratch,omitempty"`
 	// JWKS is true if the node may fetch the keys of JWT issuers.
 	JWKS bool `json:"jwks,omitempty"`
+	// SealSource is the kind of source from which the node reads its seal secret at a start: "credential", "fd",
+	// "file" or "prompt". It is omitted if a host program supplies the secret, and by releases up to 0.7.0.
+	SealSource string `json:"seal_source,omitempty"`
 }
 
 // CardInventory is the content of a card that another program has set up.

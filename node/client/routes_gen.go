@@ -585,8 +585,9 @@ func (c *Client) KeyCreate(ctx context.Context, request api.KeyCreateRequest) (a
 	return do[api.Key](ctx, c, api.KeyCreate, request)
 }
 
-// KeyImport calls POST /v1/key/import. Imports a key that was wrapped elsewhere under the cluster's DKEK. Responds once
-// the key is committed and proven to work in a device.
+// KeyImport calls POST /v1/key/import. Imports a key that was wrapped elsewhere under the cluster's DKEK. Under dual
+// control or an approval rule, adding a version to an existing key requires approvals. Responds once the key is
+// committed and proven to work in a device.
 //
 // Allowed for: operator.
 func (c *Client) KeyImport(ctx context.Context, request api.KeyImportRequest) (api.Key, error) {

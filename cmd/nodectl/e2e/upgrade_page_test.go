@@ -7,31 +7,32 @@ import (
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
-// The nodes of a deployed cluster go back to the newest release, and are then upgraded as the page describes.
+// A cluster is deployed with nodes of the newest release, which are then upgraded as the page describes.
 func TestReleasedNodesFollowTheUpgradePage(t *testing.T) {
 	testtier.Long(t)
 	testtier.Programs(t, "git", "tar")
 	t.Parallel()
 	released := releasetest.Newest().Nodectl(t)
-	d, guide := deploy(t), readPage(t, "tasks/upgrade.md")
+	s, nodes := newSite(t), []string{"a", "b", "c"}
+	for _, name := range nodes {
+		s.at(name).node.Program = released
+	}
+	d, guide := s.deploy(), readPage(t, "tasks/upgrade.md")
 	alice := d.at("alice")
 	const healthy = `Keys work on 3 of 3 nodes`
-	// restartNodes does what the package does on each machine. TestPackagesUnderSystemd installs real packages.
-	restartNodes := func(program string) {
-		for _, name := range []string{"a", "b", "c"} {
-			d.at(name).node.Program = program
-			d.at(name).systemctl("restart keycustodian")
-			alice.repeat("nodectl cluster status", healthy)
-		}
-	}
-	restartNodes(released)
 
 	d.narrow = true
 	alice.run(guide.next("ceremony list"))
 	guide.showsSettled("upgrade-before", alice, guide.next("cluster status"), healthy)
 	guide.next("apt install")
-	restartNodes("" /* this build */)
-	guide.showsSettled("upgrade-enable", alice, guide.next("cluster upgrade"), "nothing to do")
+	// This is what the package does on each machine. TestPackagesUnderSystemd installs real packages.
+	for _, name := range nodes {
+		d.at(name).node.Program = "" // this build
+		d.at(name).systemctl("restart keycustodian")
+		alice.repeat("nodectl cluster status", healthy)
+	}
+	alice.repeat("nodectl cluster status -o json", `"upgrade_to"`)
+	guide.shows("upgrade-enable", alice.run(guide.next("cluster upgrade")))
 	guide.showsSettled("upgrade-after", alice, guide.next("cluster status"), healthy)
 	guide.end()
 }

@@ -56,8 +56,11 @@ func (p *Projection) Join(node api.Endpoint, deviceKind string, state api.SetupS
 	}
 	st.Devices = append(slices.Clip(st.Devices), d)
 	p.joined = append(p.joined, node.Name)
-	st.Members = append(st.Members,
-		api.Member{ID: node.ID, Name: node.Name, Suffrage: "voter", Reachable: true, Settings: state.Settings})
+	member := api.Member{ID: node.ID, Name: node.Name, Suffrage: "voter", Reachable: true, Settings: state.Settings}
+	if state.MemberSettings != nil {
+		member.SealSource = state.MemberSettings.SealSource
+	}
+	st.Members = append(st.Members, member)
 	p.updateFaultTolerance()
 }
 
@@ -226,6 +229,7 @@ func (p *Projection) Effects() (effects []Effect) {
 		text := "the cluster may lose " + copies + ": " + AdoptRemedy + ", and do not wipe any device until then"
 		effects = append(effects, Effect{Name: api.ProtectionKeyDevices, Text: text, Bad: true})
 	}
+	effects = append(effects, p.sealSourceEffects()...)
 	for _, row := range protections {
 		effects = append(effects, p.rowEffects(row.name, row.assess(&p.before), row.assess(&p.after))...)
 	}

@@ -44,6 +44,7 @@ func StatusFromBackup(b *fsm.BackupSummary, kcv dkek.KCV, classes []api.KeyClass
 			member.Suffrage = "voter"
 		}
 		if s := m.ValidSettings(); s != nil {
+			member.SealSource = s.SealSource
 			member.Settings = &api.NodeSettings{
 				RequiredSink: len(s.RequiredSinks) > 0, TransitPort: s.TransitPort != 0, Scratch: s.Scratch,
 				BackupEverySeconds: s.BackupEverySeconds,

@@ -171,8 +171,12 @@ func (d *Device) pendingReport(h *Health, view *fsm.View) *fsm.MemberReport {
 	}
 	row := h.deviceRow(d, view, self.Device)
 	sealWeakness := d.sealWeakness()
+	own := d.node.Settings()
+	if view.CommandVersion() < fsm.SealSourceSince {
+		own.SealSource = ""
+	}
 	var changedSettings *fsm.MemberSettings
-	if own := d.node.Settings(); view.CommandVersion() >= fsm.MemberSettingsSince && !own.Equal(self.Settings) {
+	if view.CommandVersion() >= fsm.MemberSettingsSince && !own.Equal(self.Settings) {
 		changedSettings = &own
 	}
 	upToDate := deviceRowsEqual(row, self.Device) &&

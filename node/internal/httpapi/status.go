@@ -148,6 +148,9 @@ func (s *Server) memberRows(view *fsm.View, times *logTimes) []api.Member {
 			Share: shareToWire(m.Share, times), JoinedAt: times.at(m.Added), Removal: s.removalStatus(view, m),
 			SealedPorts: sealedPorts(m),
 		}
+		if settings := m.ValidSettings(); settings != nil {
+			wire.SealSource = settings.SealSource
+		}
 		if !wire.Reachable {
 			wire.SilentSeconds = s.node.CachedReport(m.ID).SecondsSinceResponse()
 		}

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"crypto/sha256"
 	"errors"
 	"fmt"
 	"slices"
@@ -147,11 +148,28 @@ func (k *Keys) importQuarantined(
 		}
 	}
 
+	// A device may produce a different blob each time, so an approval of the blob's hash would not cover the retry.
+	if !spec.isLostVersion && view.ImportNeedsApproval(spec.Name) {
+		if source.hash, err = k.identifyObject(ctx, object); err != nil {
+			return nil, err
+		}
+	}
+
 	plan, err := k.planImport(ctx, caller, spec, source)
 	if err != nil {
 		return nil, err
 	}
 	return k.createVersion(ctx, plan)
+}
+
+// identifyObject returns the [fsm.VersionTerms.Source] of an object in this node's device.
+func (k *Keys) identifyObject(ctx context.Context, object hsm.Object) (dkek.Hash, error) {
+	if object.Type.Symmetric() {
+		mac, err := k.device.ComputeCheckValue(ctx, object.Slot, object.Type, fsm.ImportCheckMessage())
+		return sha256.Sum256(mac), err
+	}
+	public, err := device.MarshalPublicKey(object.Public)
+	return sha256.Sum256(public), err
 }
 
 // checkCanRewrap checks that a key can be adopted from a device that still has the DKEK from before a

@@ -105,8 +105,9 @@ func (k *Keys) ImportKey(ctx context.Context, caller local.Caller, spec ImportSp
 	return version.N, nil
 }
 
-// planImport performs the checks that are possible before the key is unwrapped, and returns the
-// [versionPlan] for the import. It takes the key from source, and ignores spec.File.
+// planImport performs the checks that are possible before the key is unwrapped, obtains any required
+// approvals, and returns the [versionPlan] for the import. It takes the key from source, and ignores
+// spec.File.
 func (k *Keys) planImport(
 	ctx context.Context, caller local.Caller, spec ImportSpec, source *importSource,
 ) (plan *versionPlan, err error) {
@@ -164,7 +165,39 @@ func (k *Keys) planImport(
 			return nil, err
 		}
 	}
-	return plan, k.checkAESSizeKnown(view, file)
+	if err := k.checkAESSizeKnown(view, file); err != nil {
+		return nil, err
+	}
+	if spec.isLostVersion || source.wasPlaintext { // a plaintext key has the approvals of its own ceremony
+		return plan, nil
+	}
+	return plan, k.awaitImportPermit(ctx, view, plan)
+}
+
+// awaitImportPermit obtains the approvals that plan needs to add a foreign version to an existing key, if any (see
+// [fsm.View.ImportNeedsApproval]). It is called before the device does any work, so that no object occupies a slot
+// during the wait. The errors are those of [Keys.AwaitPermit].
+func (k *Keys) awaitImportPermit(ctx context.Context, view *fsm.View, plan *versionPlan) error {
+	name := plan.key.Name
+	if _, exists := view.Key(name); !exists || view.Rebuilding() || view.CommandVersion() < fsm.ImportPermitSince {
+		return nil
+	}
+	// If a restore has dropped the key's rule from the state, wait until it is back.
+	if err := k.awaitRuleRestored(ctx, name); err != nil {
+		return err
+	}
+	permit := &fsm.Permit{
+		By:     plan.caller.Fingerprint,
+		Import: &fsm.VersionTerms{Name: name, Version: plan.number, Source: plan.source.hash},
+	}
+	return k.AwaitPermit(ctx, func(latest *fsm.View) *fsm.Permit {
+		_, isCommitted := latest.VersionByRequest(plan.requestID) // another attempt has consumed the permit
+		isApproved := latest.Permitting(permit, k.node.CurrentLogTime(latest)) != nil
+		if isCommitted || isApproved || !latest.ImportNeedsApproval(name) {
+			return nil
+		}
+		return permit
+	})
 }
 
 // awaitImportSupport waits until the cluster's command version supports imports, and each of the

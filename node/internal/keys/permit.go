@@ -153,9 +153,12 @@ func (k *Keys) openPermitCeremony(ctx context.Context, options ApprovalOptions, 
 		return err
 	}
 	// openCeremony prepares a ceremony request, and has the callback complete it.
-	err := k.openCeremony(ctx, options, func(_ context.Context, _ *fsm.View, request *fsm.CeremonyRequest) error {
+	err := k.openCeremony(ctx, options, func(_ context.Context, view *fsm.View, request *fsm.CeremonyRequest) error {
 		request.Kind = fsm.CeremonyPermit
 		request.Permit = permit
+		if permit.Import != nil {
+			request.Rule = view.Rule(permit.Import.Name).Ref()
+		}
 		request.Purpose = fmt.Sprintf("%.200s", permit)
 		return nil
 	})
@@ -169,8 +172,17 @@ func (k *Keys) openPermitCeremony(ctx context.Context, options ApprovalOptions, 
 // and how many approvals it has so far.
 func permitPendingError(view *fsm.View, ceremony *fsm.Ceremony, permit *fsm.Permit, untilExpiry time.Duration) error {
 	cluster, _ := view.Cluster()
-	needed := cluster.Operators.Approvals
-	// Dual control is not always the reason: adding a client that fetches backups needs a permit regardless.
+	request, err := fsm.ParseCeremonyRequest(ceremony.Open)
+	if err != nil {
+		return err
+	}
+	needed := view.Needed(ceremony, request, cluster.Operators)
+	approvers := "operators"
+	if view.RuleOf(request).RequiresApproval() {
+		approvers = "operators and the key's approvers"
+	}
+	// Dual control is not always the reason: adding a client that fetches backups needs a permit regardless, and so
+	// does an import into a key with an approval rule.
 	prefix := ""
 	if view.DualControl() {
 		prefix = "dual control: "
@@ -178,10 +190,10 @@ func permitPendingError(view *fsm.View, ceremony *fsm.Ceremony, permit *fsm.Perm
 	return &api.Error{
 		Code: api.CodeUnapproved,
 		Message: prefix + fmt.Sprintf(
-			"operators must approve the request to %s: ceremony %v has %d of %d approvals",
-			permit, ceremony.ID, len(ceremony.Approvals), needed),
-		Hint: fmt.Sprintf("have the operators run nodectl ceremony approve %v; then send the same request again",
-			ceremony.ID),
+			"%s must approve the request to %s: ceremony %v has %d of %d approvals",
+			approvers, permit, ceremony.ID, len(ceremony.Approvals), needed),
+		Hint: fmt.Sprintf("have the %s run nodectl ceremony approve %v; then send the same request again",
+			approvers, ceremony.ID),
 		Pending: &api.Pending{
 			Ceremony:    ceremony.ID.String(),
 			Approvals:   len(ceremony.Approvals),

@@ -242,7 +242,13 @@ func (e *Executor) resolveQuarantined(ctx context.Context, caller local.Caller, 
 	if order.Act == fsm.ActDelete {
 		return e.Keys.DeleteQuarantined(ctx, caller, hsm.Slot(order.Slot))
 	}
-	_, err := e.Keys.Adopt(ctx, caller, hsm.Slot(order.Slot), order.Name)
+	// Adopting a foreign object into an existing key can need approvals. The order is already consumed, so the client
+	// must not wait for them by repeating it, which it would do after an error with Pending. The operator signs a new
+	// order once the ceremony is approved.
+	_, err := e.Keys.Adopt(keys.WithApproval(ctx, keys.ApprovalOptions{}), caller, hsm.Slot(order.Slot), order.Name)
+	if unapproved, ok := errors.AsType[*api.Error](err); ok && unapproved.Pending != nil {
+		return &api.Error{Code: unapproved.Code, Message: unapproved.Message, Hint: unapproved.Hint}
+	}
 	if errors.Is(err, fsm.NotFound) && keys.HasImportedVersion(e.Node.View(), order.Name) {
 		// A previous order adopted the object, but its response was lost. As for any change, report success
 		// only once the required audit sinks have the record.

@@ -27,7 +27,7 @@ func (c *Checker) checkSecrets(ctx context.Context, report *Report) {
 	for _, setting := range slices.Sorted(maps.Keys(c.subjects.Secrets)) {
 		path, isFile := strings.CutPrefix(c.subjects.Secrets[setting], "file:")
 		if info, err := os.Stat(path); !isFile || (err == nil && !info.Mode().IsRegular() && !info.IsDir()) {
-			report.Unchecked = append(report.Unchecked, setting+", because it is not a regular file")
+			report.Unchecked = append(report.Unchecked, describeUncheckedSource(setting, c.subjects.Secrets[setting]))
 			continue
 		}
 		switch err := c.checkSecretFile(ctx, setting, path); {
@@ -37,6 +37,22 @@ func (c *Checker) checkSecrets(ctx context.Context, report *Report) {
 			report.Secrets = append(report.Secrets, err.Error())
 		}
 	}
+}
+
+// describeUncheckedSource describes what a restart depends on if a secret is not in a regular file, and whether that
+// is a person. The result completes the sentence "A restart also depends on".
+func describeUncheckedSource(setting, source string) string {
+	switch kind, _, _ := strings.Cut(source, ":"); {
+	case kind == "prompt" && setting == sealSetting:
+		return "a person, who must enter the seal secret with nodectl seal enter"
+	case kind == "prompt" && setting == pinSetting:
+		return "a person, who must enter the PIN with nodectl device enter pin"
+	case kind == "credential":
+		return "the credential in " + setting + ", which systemd supplies without a person"
+	case kind == "fd":
+		return "the program that starts the node, which must supply " + setting
+	}
+	return setting + ", because it is not a regular file"
 }
 
 var errUntestedPIN = errors.New("the PIN in the file has changed, and testing it could spend a try")

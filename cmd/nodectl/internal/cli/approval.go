@@ -3,6 +3,7 @@ package cli
 import (
 	"context"
 	"errors"
+	"sync"
 	"time"
 	"unicode/utf8"
 
@@ -58,9 +59,12 @@ func (a *App) WithApprovalProgress(c *cobra.Command) *cobra.Command {
 			return UsageErrorf("--reason must be valid UTF-8 of at most %d bytes", fsm.MaxReasonLen)
 		}
 
+		var mu sync.Mutex       // serialises the reports of concurrent requests
 		var pending api.Pending // the latest progress report
 		var reportedAt time.Time
 		a.Approval.Progress = func(p api.Pending) {
+			mu.Lock()
+			defer mu.Unlock()
 			pending, reportedAt = p, time.Now()
 			a.LogPending(p)
 		}

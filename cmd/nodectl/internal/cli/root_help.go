@@ -35,10 +35,10 @@ On a terminal, tables are shortened to fit its width unless you pass -o wide. Pi
 output always includes all columns.
 
 With -o json, an error is printed as JSON on the last line of stderr, with the fields
-"code", "message" and "hint". The code is either the node's error code or one of usage,
-unreachable, outcome_unknown (with "request_id") and failed. If the code is unapproved,
-"pending" contains the ceremony that is waiting for approvals. Only results are printed
-on stdout.
+"code" and "message", and "hint" if there is one. The code is either the node's error
+code or one of usage, unreachable, outcome_unknown (with "request_id") and failed. If
+the code is unapproved, "pending" contains the ceremony that is waiting for approvals.
+Only results are printed on stdout.
 
 Help texts cite pages such as docs/tasks/keys.md. The packages install the docs
 directory in /usr/share/doc/keycustodian or /usr/share/doc/keycustodian-hardware.

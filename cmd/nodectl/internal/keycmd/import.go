@@ -56,13 +56,15 @@ ceremony requires approvals under dual control, if NAME has an approval rule, or
 node has no software device, in which case its host must reconstruct the DKEK. Select
 that node with --node, or confirm the one that the cluster proposes.
 
-FILE can also be a key that is already wrapped under the cluster's DKEK, which requires
-no ceremony: either the output of sc-hsm-tool --wrap-key, or a bare wrapped key. A bare
-one requires --type, and a device that detects a different type rejects it. A software
-device can distinguish aes-192 from aes-256, but a card cannot. A node with a card
-therefore rejects such a key and refers you to a node with a software device. If there
-are only cards, --type is trusted. If that other node is unavailable, pass --trust-type.
-A key with the wrong type cannot be restored into a software device.
+FILE can also be a key that is already wrapped under the cluster's DKEK: either the
+output of sc-hsm-tool --wrap-key, or a bare wrapped key. It requires approvals only as
+a version of an existing key, under dual control or if NAME has an approval rule.
+
+A bare wrapped key requires --type, and a device that detects a different type rejects
+it. A software device can distinguish aes-192 from aes-256, but a card cannot. A node
+with a card therefore rejects such a key and refers you to a node with a software
+device. If there are only cards, --type is trusted. If that other node is unavailable,
+pass --trust-type. A key with the wrong type cannot be restored into a software device.
 
 A key can be imported only once, and not after the cluster has destroyed it. nodectl
 key show marks it as "imported", because copies of it may exist and be used elsewhere.`,
@@ -90,6 +92,9 @@ key show marks it as "imported", because copies of it may exist and be used else
 			if err != nil {
 				return err
 			}
+			if wrapped != nil {
+				private.configureApproval(a)
+			}
 			if request.Older && wrapped == nil {
 				return cli.UsageErrorf("--older applies only to a key that is wrapped under the DKEK")
 			}
@@ -114,7 +119,7 @@ key show marks it as "imported", because copies of it may exist and be used else
 	c.Flags().Uint32Var(&request.Version, "version", 1, "version `NUMBER` to assign to the first file")
 	private.register(c, a)
 	settings.register(c)
-	return c
+	return a.WithApprovalProgress(c)
 }
 
 func validateImport(
@@ -190,8 +195,8 @@ func readKeys(
 	case wrapped != nil && private.versions != nil:
 		return nil, cli.UsageErrorf(
 			"cannot import wrapped and unwrapped key files together: import them separately, using --version")
-	case wrapped != nil && (private.node != "" || private.ceremony.NoWait):
-		return nil, cli.UsageErrorf("--node and --no-wait do not apply to a wrapped key, which needs no ceremony; " +
+	case wrapped != nil && private.node != "":
+		return nil, cli.UsageErrorf("--node does not apply to a wrapped key; " +
 			"use --addr to select the node that unwraps it")
 	case wrapped == nil && a.RequestID != "":
 		return nil, cli.UsageErrorf(

@@ -46,6 +46,9 @@ A key that had an approval rule is rejected until it has one in this cluster. Yo
 run nodectl key rule set before the key exists. Likewise, versions are not added to a
 key that admits more clients than it did in the backup.
 
+Under dual control, or if a key has an approval rule, each version that is added to an
+existing key requires approvals. Without --wait, it is left out until they are given.
+
 Finally, the command compares the cluster with the backup and with the others in its
 directory. It names the keys and revocations that the cluster is still missing, and
 prints the commands that repeat them.
@@ -193,6 +196,8 @@ func importBackup(
 	case errors.Is(err, keybackup.ErrNeedsRestriction):
 		return cli.WithHint("restrict each key with nodectl key set, then run this command again. "+
 			"To leave the key as it is, import the versions with --as NEWNAME", err)
+	case errors.Is(err, &api.Error{Code: api.CodeUnapproved}): // WithApprovalFlags adds the hint
+		return err
 	case errors.Is(err, keybackup.ErrForged):
 		return cli.WithHint("the backup is forged: delete the imported key version without using it, "+
 			"and check the backup with nodectl cluster backup inspect", err)

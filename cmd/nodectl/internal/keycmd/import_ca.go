@@ -122,10 +122,8 @@ func (f *caImport) run(c *cobra.Command, a *cli.App, name, path string) error {
 	}
 
 	// The import is a ceremony, which waits for approvals. If the key has an approval rule, signing the CRL needs
-	// a second approval. a.Approval configures that request, with the same reason, expiry and waiting as the import.
-	terms := f.private.ceremony.Terms()
-	a.Approval.Reason, a.Approval.Expires = terms.Reason, time.Duration(terms.ExpiresSeconds)*time.Second
-	a.Approval.Wait = f.private.ceremony.ShouldWait()
+	// a second approval.
+	f.private.configureApproval(a)
 
 	ctx, cancel := a.Context(c)
 	defer cancel()

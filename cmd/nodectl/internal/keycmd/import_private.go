@@ -5,6 +5,7 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
+	"time"
 
 	"github.com/spf13/cobra"
 
@@ -51,6 +52,14 @@ func (p *privateImport) register(c *cobra.Command, a *cli.App) {
 	p.ceremony.WaitsByDefault = true
 	p.ceremony.Register(c)
 	cli.AddNotLostFlag(c)
+}
+
+// configureApproval applies the reason, expiry and waiting of the ceremony flags to the command's other requests that
+// may need approvals.
+func (p *privateImport) configureApproval(a *cli.App) {
+	terms := p.ceremony.Terms()
+	a.Approval.Reason, a.Approval.Expires = terms.Reason, time.Duration(terms.ExpiresSeconds)*time.Second
+	a.Approval.Wait = p.ceremony.ShouldWait()
 }
 
 func (p *privateImport) wipe() {

@@ -41,7 +41,7 @@ func Command(a *cli.App) *cobra.Command {
 	//   - WithExpiresWarning warns that --expires limits the time for approvals, not the lifetime of the change.
 	return cli.GroupCommand("key", "create, use, rotate and destroy keys",
 		a.WithRequestIDFlag(keyCreate(a)), a.WithExpiresWarning(a.WithRequestIDFlag(keyImport(a))),
-		keyImportBackup(a), keyExport(a), keyExportAll(a),
+		a.WithExpiresWarning(a.WithApprovalFlags(keyImportBackup(a))), keyExport(a), keyExportAll(a),
 		keyList(a), keyShow(a), keyPublic(a),
 		a.WithApprovalFlags(keySign(a)), keyVerify(a), keyEncrypt(a),
 		a.WithApprovalFlags(keyDecrypt(a)), a.WithApprovalFlags(keyDerive(a)), a.WithApprovalFlags(keyMAC(a)),

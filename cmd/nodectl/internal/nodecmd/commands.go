@@ -43,8 +43,10 @@ cannot prompt, it also has a placeholder for the SO-PIN's source, such as file:P
 If a node had a Transit port, its command reads fullchain.pem and privkey.pem from the
 current directory. You can append other flags.
 
-A backup does not record where a node stored its seal secret. If the old nodes read it
-from a file, add --seal-source file:PATH to each command.`,
+If a node read its seal secret from a file, its command has a placeholder for the path,
+so that the new node also starts unattended. Other nodes use the TPM if there is one.
+A backup from before command version 14 does not record this: if the old nodes read a
+file, add --seal-source file:PATH to each command.`,
 		Example: `  nodectl node commands --from backups --ssh root 10.0.0.1 10.0.0.2 10.0.0.3`,
 		Args:    cobra.RangeArgs(1, fsm.MaxVoters),
 		RunE: func(c *cobra.Command, args []string) error {
@@ -98,6 +100,7 @@ func printSetupCommands(ctx context.Context, a *cli.App, path, sshUser string, a
 			words.Count(len(members), "node"))
 	}
 	var commands []string
+	var isSealSourceUnknown bool
 	used := map[string]bool{}
 	for i, address := range addresses {
 		if address.port == "" {
@@ -107,7 +110,9 @@ func printSetupCommands(ctx context.Context, a *cli.App, path, sshUser string, a
 			return cli.UsageErrorf("address %.80q is specified twice: each node requires its own", address.canonical())
 		}
 		used[address.canonical()] = true
-		if members[i].ValidSettings() == nil {
+		settings := members[i].ValidSettings()
+		isSealSourceUnknown = isSealSourceUnknown || settings == nil || settings.SealSource == ""
+		if settings == nil {
 			a.Infof("warning: the backup does not record the settings of %q: "+
 				"add the flags for its audit sinks, ports and schedules", members[i].Name)
 		}
@@ -115,8 +120,11 @@ func printSetupCommands(ctx context.Context, a *cli.App, path, sshUser string, a
 	}
 	a.Infof("review these commands before you run them, and replace any value that begins with %s; "+
 		"add no quotes", placeholder)
-	a.Infof("warning: a backup does not record seal-source, so a new node without a TPM will wait for its seal " +
-		"secret after each start: if the old nodes read it from a file, add --seal-source file:PATH to each command")
+	if isSealSourceUnknown {
+		a.Infof("warning: this backup does not record seal-source, so a new node without a TPM will wait for its " +
+			"seal secret after each start: if the old nodes read it from a file, add --seal-source file:PATH to " +
+			"each command")
+	}
 	if err := backupfile.CheckEscrowHolders(backup, backupfile.EscrowHolders(backup), operators); err != nil {
 		a.Infof("warning: the rebuild will require .person files, because %s: %s",
 			api.OneLine(err.Error()), backupfile.PersonFilesHint(operators))
@@ -155,6 +163,7 @@ func formatSetupCommand(m *fsm.Member, operators fsm.OperatorSet, address machin
 	addFlag("name", m.Name)
 	addFlag("listen", hostPort(address.port))
 	addFlag("seal-copy", stickDir)
+	addFlagIf(s.SealSource == "file", "seal-source", "file:"+placeholder+"-PATH")
 	addFlagIf(hasCard, "so-pin-source", cardSOPIN)
 	addFlagIf(hasToken, "device", placeholder+"-URI")
 	addFlagIf(hasToken && !hasTerminal, "so-pin-source", placeholder+"-SOURCE")

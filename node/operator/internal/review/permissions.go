@@ -124,6 +124,11 @@ func (x *explainer) explainPermit(ctx context.Context) {
 		x.addRow("member", x.session.NodeName(permit.Remove.Node))
 		x.addRow("what is lost", "the member's share: it may then be impossible to reconstruct the DKEK, "+
 			"or to provision any device again")
+	case permit.Import != nil: // the import of a version into an existing key
+		x.addRow("key", permit.Import.Name)
+		x.addRow(fmt.Sprintf("version %d", permit.Import.Version), "identified as "+permit.Import.Source.String())
+		x.addRow("what it allows", "a key from outside this cluster becomes that version, and protects new data if it "+
+			"is the newest. Whoever has a copy can use it without approvals, for example in the cluster that it came from")
 	case permit.Device != nil: // a wipe, or the deletion of a quarantined object (one unknown to the cluster)
 		device := permit.Device
 		x.addRow("device", fmt.Sprintf("%s %s of node %s", device.Kind, device.Serial, x.session.NodeName(device.Node)))
