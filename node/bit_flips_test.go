@@ -57,7 +57,10 @@ func TestBitFlipsInEveryKindOfFile(t *testing.T) {
 		clustertest.Backup(t, f.Cluster)
 		clustertest.Must(t, clustertest.TakeSnapshot(m.Node))
 		f.Create(m, "later", hsm.Ed25519)
-		virtualtime.Sleep(time.Minute)
+		clustertest.Call(f.Cluster, m, api.ClientAdd, api.ClientAddRequest{ // its expiry is saved in agreed-time
+			Name: "guest", Role: api.Auditor, Public: nodetest.NewOperator("guest").Public().Public, ValidForSeconds: 60,
+		}, nil)
+		virtualtime.Sleep(90 * time.Second)
 		f.CrashAll()
 		intact := readTree(t, root)
 

@@ -41,6 +41,7 @@ func TestRandomFaults(t *testing.T) {
 	testtier.Long(t)
 	run := func(seed uint64) bool {
 		return t.Run(fmt.Sprint("seed=", seed), func(t *testing.T) {
+			defer tolerateLeakedFutures()
 			onVirtualTime(t, func(t *testing.T) { newRandomRun(t, seed).run() })
 		})
 	}
@@ -57,6 +58,14 @@ func TestRandomFaults(t *testing.T) {
 		for seed := range uint64(fixedSeeds) {
 			run(seed + 1)
 		}
+	}
+}
+
+// tolerateLeakedFutures recovers from synctest's panic about goroutines that outlive a finished run. A restart can
+// leave them behind: see "Closing" in DESIGN.md.
+func tolerateLeakedFutures() {
+	if cause := recover(); cause != nil && !strings.Contains(fmt.Sprint(cause), "main bubble goroutine has exited") {
+		panic(cause)
 	}
 }
 
