@@ -94,7 +94,7 @@ func TestTheCommandsAfterARestoreRepeatEverything(t *testing.T) {
 	for _, want := range []string{
 		"client remove stolen", "client set ci --remove-verbs decrypt --prefix db/ci/ --valid-for 719h",
 		"client limit ci --prefix db/ci/ --rate 5/60s --hours 08:00-18:30 --days mon,tue,wed,thu,fri --zone UTC",
-		recordLoss, "key disable db/disabled@1", "key delete db/deleted@1", "key set db/restricted --client app",
+		recordLoss, "key disable db/disabled@1", "key disable db/deleted@1", "key set db/restricted --client app",
 		"key rule set db/ruled --approvals 1 --approvers alice",
 		"adopt db/new@1", "key set db/new --client app", "key disable db/new@1", "adopt db/rotated@2",
 	} {
@@ -127,7 +127,7 @@ func TestTheCommandsAfterARestoreRepeatEverything(t *testing.T) {
 	}
 }
 
-// The off-site backups predate a rekey. A rebuild from them names the newer DKEK, and ends with a rekey.
+// The off-site backups predate a rekey. A rebuild from them names the newer DKEK, and calls for a rekey.
 func TestARebuildOntoASupersededDKEKCallsForARekey(t *testing.T) {
 	testtier.Long(t)
 	if !proctest.InOwnProcess(t) {
@@ -175,8 +175,63 @@ func TestARebuildOntoASupersededDKEKCallsForARekey(t *testing.T) {
 			t.Errorf("the %s does not call for a rekey:\n%s", name, output)
 		}
 		// The newest backup has the key only under the newer DKEK, but the rekey's first backup can restore it.
-		if !regexp.MustCompile(`nodectl key import-backup \S+ before-rekey`).MatchString(output) {
-			t.Errorf("the %s does not import the key from before the rekey:\n%s", name, output)
+		if !regexp.MustCompile(`missing \(before-rekey@1\).* run nodectl key import-backup`).MatchString(output) {
+			t.Errorf("the %s does not offer the key from before the rekey:\n%s", name, output)
 		}
+	}
+}
+
+// A rebuild's hint names the escrow holder who is not an operator. A key that the rebuild leaves out does not return
+// when the directory is imported after a later repair.
+func TestARebuildKeepsItsHoldersAndOmissions(t *testing.T) {
+	testtier.Long(t)
+	if !proctest.InOwnProcess(t) {
+		return
+	}
+	p := proctest.StartNodes(t, 0)
+	t.Chdir(p.Dir)
+	run := func(line string) string { return p.Nodectl(nil, strings.Fields(line)...) }
+	try := func(line string) (int, string) {
+		code, _, stderr := p.Try(nil, strings.Fields(line)...)
+		return code, stderr
+	}
+	prepare := func(name string) (code string) {
+		n := p.Add(name)
+		n.AwaitUnsealed()
+		p.Nodes = append(p.Nodes[:0], n)
+		return p.Prepare(n, "alice.person")
+	}
+	run("person new alice --no-passphrase")
+	run("person new accountant --no-passphrase")
+	run("cluster setup alice.person accountant.person --no-dual-control --yes " + prepare("old"))
+	run("key create orders --type aes-256")
+	run("key create leaked --type ecdsa-p256")
+	if err := os.Mkdir("offsite", 0o700); err != nil {
+		t.Fatal(err)
+	}
+	run("cluster backup --out offsite/old.backup")
+	p.Nodes[0].Stop()
+
+	const files = " alice.person accountant.person"
+	rebuild := "cluster setup --from offsite --escrow . --without-key leaked --yes " + prepare("a")
+	if _, stderr := try(rebuild); !strings.Contains(stderr, "add"+files+" to ") {
+		t.Fatalf("the hint does not name both holders:\n%s", stderr)
+	}
+	enter := strings.Fields("--escrow alice.escrow --identity alice.key --escrow accountant.escrow " +
+		"--identity accountant.key --with alice,accountant")
+	p.SetUpWithFiles(p.Nodes[0], enter, strings.Fields(rebuild+" --at a=2"+files))
+	run("cluster backup --out rebuilt.backup")
+	restoreAlone(p, p.Path("rebuilt.backup"))
+
+	if code, stderr := try("key import-backup offsite"); code == 0 {
+		t.Errorf("the previous cluster's backup was imported:\n%s", stderr)
+	}
+	run("cluster backup --out offsite/restored.backup")
+	code, stderr := try("key import-backup offsite")
+	if code != 0 || !strings.Contains(stderr, "leaked may be missing on purpose") || finalCommands(stderr) != nil {
+		t.Errorf("the omitted key is not merely named (exit %d):\n%s", code, stderr)
+	}
+	if code, _ := try("key show leaked"); code == 0 {
+		t.Error("the omitted key has returned")
 	}
 }

@@ -83,7 +83,8 @@ func newestPerCluster(files []File) []File {
 
 // A Query narrows the choice of [SelectNewest]. All its fields are optional.
 type Query struct {
-	Match          func(File) bool // filters the files; ignored if no file matches
+	Match          func(File) bool // filters the files; ignored if no file matches, unless MustMatch is set
+	MustMatch      bool            // Match selects the backups of one cluster, and no others will do
 	IsExact        bool            // Match identifies one backup, so no other file matters once that is found
 	Cluster        string          // ID of the cluster to prefer to unrelated ones
 	SkipUnfinished bool            // ignore clusters whose newest backup was made during their rebuild
@@ -186,7 +187,7 @@ func listMatching(out Reporter, dir string, q Query) (files []File, hidden []fil
 		}
 	}
 	slices.SortStableFunc(files, byClusterNewestFirst)
-	if q.Match == nil || !slices.ContainsFunc(files, q.Match) {
+	if q.Match == nil || (!q.MustMatch && !slices.ContainsFunc(files, q.Match)) {
 		return files, hidden, err
 	}
 	files = slices.DeleteFunc(files, func(f File) bool { return !q.Match(f) })

@@ -8,6 +8,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
 )
 
 // EscrowHolders returns the people of the newest finished escrow that b records, or nil if it records none.
@@ -43,13 +44,29 @@ func CheckEscrowHolders(b *fsm.BackupSummary, holders []dkek.Person, current fsm
 	return nil
 }
 
-// PersonFilesHint returns the advice to pass the .person files of these operators to a rebuild.
-func PersonFilesHint(current fsm.OperatorSet) string {
+// PersonFilesHint returns the advice to pass .person files to a rebuild from b: those of the new cluster's operators,
+// and of the escrow holders who never were operators. It names the other holders, who would get no share.
+func PersonFilesHint(b *fsm.BackupSummary, operators fsm.OperatorSet) string {
 	var files []string
-	for _, o := range current.Operators {
+	for _, o := range operators.Operators {
 		files = append(files, o.Name+".person")
 	}
-	slices.Sort(files)
-	return "add " + strings.Join(files, " ") + " to each operator's cluster setup command, " +
-		"as docs/repair/repair-everything.md describes"
+	slices.Sort(files) // the operators stay in front, because the first person runs the plan
+	cluster, _ := b.State.Cluster()
+	advice := "; omit anybody who has left"
+	for _, holder := range EscrowHolders(b) {
+		isHolder := func(o fsm.Operator) bool { return o.Name == holder.Name }
+		switch file := holder.Name + ".person"; {
+		case slices.Contains(files, file):
+		case slices.ContainsFunc(slices.Concat(cluster.Operators.Operators, b.State.RemovedOperators()), isHolder):
+			advice += fmt.Sprintf("; %s is no longer an operator, and gets a share only if you add %s", holder.Name, file)
+		default:
+			files = append(files, file)
+		}
+	}
+	if len(files) < 2 {
+		files = append(files, "and the .person file of a second escrow holder")
+	}
+	return api.OneLine("add " + strings.Join(files, " ") + " to each operator's cluster setup command, " +
+		"as docs/repair/repair-everything.md describes" + advice)
 }

@@ -102,7 +102,7 @@ func (c *comparison) readBackup(ctx context.Context, file backupFile) (source, *
 	if err != nil {
 		return source{}, nil, err
 	}
-	return source{name: file.path, view: b.State, isLater: c.isFollowedBy(file)}, keys, nil
+	return c.newSource(file.path, b.State, c.isFollowedBy(file)), keys, nil
 }
 
 // compareBackup reports all differences from a backup, except for the missing key versions.

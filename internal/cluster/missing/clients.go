@@ -24,7 +24,7 @@ func (c *comparison) compareClients(src source) {
 		other, isPresent := src.view.Client(client.Fingerprint)
 		if !isPresent {
 			if removed[client.Fingerprint] || continuesLog {
-				c.addRemovedClient(src.name, client)
+				c.addRemovedClient(src, client)
 			}
 			continue
 		}
@@ -34,50 +34,54 @@ func (c *comparison) compareClients(src source) {
 		}
 		rows = append(rows, row.Encode())
 	}
-	c.addNarrowedClients(src.name, rows)
+	c.addNarrowedClients(src, rows)
 }
 
-func (c *comparison) addRemovedClient(source string, client *fsm.Client) {
-	c.addChange(Access, "remove client "+client.Name, source,
-		"client "+client.Name+" has access, but was removed", command("client remove", []string{client.Name}))
+func (c *comparison) addRemovedClient(src source, client *fsm.Client) {
+	if c.absent[client.Fingerprint] {
+		return
+	}
+	text := fmt.Sprintf("client %s has access, but was removed %v", client.Name, src)
+	if c.addChange(Access, "remove client "+client.Name, src, text, command("client remove", []string{client.Name})) {
+		c.absent[client.Fingerprint] = true
+	}
 }
 
 // addNarrowedClients reports the clients to which the encoded rows give less access, or other issuer keys.
-func (c *comparison) addNarrowedClients(source string, rows [][]byte) {
+func (c *comparison) addNarrowedClients(src source, rows [][]byte) {
 	byName := map[string]*fsm.Client{}
 	for client := range c.state.View.Clients() {
 		byName[client.Name] = client
 	}
 	for _, narrowed := range c.state.View.NarrowedClients(rows) {
 		client := byName[narrowed.Name]
-		text := fmt.Sprintf("client %s has its previous permissions or issuer keys, "+
-			"but was changed according to %s: %s", client.Name, source, narrowed.Change)
+		hasExpired := narrowed.Result != nil && narrowed.Result.Expired(time.Now().UnixMilli())
+		if narrowed.Result == nil || hasExpired || c.absent[client.Fingerprint] {
+			c.addRemovedClient(src, client) // it has kept none of its access
+			continue
+		}
+		text := fmt.Sprintf("client %s has its previous permissions or issuer keys, but was changed %v: %s",
+			client.Name, src, narrowed.Change)
 		if hasOtherIssuerKeys(client, narrowed.Result) {
 			// The evidence could be forged, so its keys or addresses must not end up in a command that is pasted.
 			text += "; set the issuer's current keys with " + command("client set", []string{client.Name})
 		}
-		c.add("narrow client "+client.Name,
-			Difference{Kind: Access, Source: source, Text: text, Commands: narrowingCommands(client, narrowed.Result)})
+		c.addChange(Access, "narrow client "+client.Name, src, text, narrowingCommands(client, narrowed)...)
 	}
 }
 
 // hasOtherIssuerKeys reports whether client is a login, and narrowed verifies its JWTs with other keys.
 func hasOtherIssuerKeys(client, narrowed *fsm.Client) bool {
-	if client.Login == nil || narrowed == nil {
+	if client.Login == nil {
 		return false
 	}
 	withSameSessionLength := client.Login.With(&fsm.LoginChange{SessionSeconds: &narrowed.Login.SessionSeconds})
 	return !withSameSessionLength.Equal(narrowed.Login)
 }
 
-// narrowingCommands returns the commands that turn client into narrowed, which is nil if no access is left.
-func narrowingCommands(client, narrowed *fsm.Client) (commands []string) {
-	name := []string{client.Name}
-	expiresSooner := narrowed != nil && narrowed.Ends != client.Ends
-	if narrowed == nil || (expiresSooner && narrowed.Expired(time.Now().UnixMilli())) {
-		return []string{command("client remove", name)}
-	}
-
+// narrowingCommands returns the commands for those parts of change that take access away from client.
+func narrowingCommands(client *fsm.Client, change fsm.NarrowedClient) (commands []string) {
+	name, narrowed := []string{client.Name}, change.Result
 	var flags []string
 	if lost := client.Verbs &^ narrowed.Verbs; lost != 0 {
 		flags = append(flags, flag("--remove-verbs", lost.String()))
@@ -87,7 +91,7 @@ func narrowingCommands(client, narrowed *fsm.Client) (commands []string) {
 			flags = append(flags, flag("--prefix", prefix))
 		}
 	}
-	if expiresSooner {
+	if narrowed.Ends != client.Ends {
 		remaining := time.Until(time.UnixMilli(narrowed.Ends)).Truncate(time.Minute)
 		flags = append(flags, flag("--valid-for", max(remaining, time.Minute).String()))
 	}
@@ -100,8 +104,16 @@ func narrowingCommands(client, narrowed *fsm.Client) (commands []string) {
 
 	for _, limit := range narrowed.Limits {
 		set := limitCommand(client.Name, limit)
-		isSet := func(current fsm.UseLimit) bool { return limitCommand(client.Name, current) == set }
-		if !slices.ContainsFunc(client.Limits, isSet) {
+		// A limit replaces the current one on the same keys, and may then allow more.
+		isKept := func(current fsm.UseLimit) bool {
+			return current.Keys == limit.Keys && (change.Widens || limitCommand(client.Name, current) == set)
+		}
+		// The nodes reject a limit on keys that the client cannot use.
+		keys, isPrefix := strings.CutSuffix(limit.Keys, "*")
+		overlaps := func(prefix string) bool {
+			return strings.HasPrefix(keys, prefix) || (isPrefix && strings.HasPrefix(prefix, keys))
+		}
+		if !slices.ContainsFunc(client.Limits, isKept) && slices.ContainsFunc(narrowed.Prefixes, overlaps) {
 			commands = append(commands, set)
 		}
 	}

@@ -53,18 +53,13 @@ func (c *comparison) findNewerDKEK() {
 		return
 	}
 
-	var personFiles []string
-	for _, operator := range c.cluster.Operators.Operators {
-		if !c.removedOperators[operator.Fingerprint()] {
-			personFiles = append(personFiles, operator.Name+".person")
-		}
-	}
+	// There is no command, because a list of people that omits a holder would weaken the escrow.
 	c.add("DKEK", Difference{
 		Kind: DKEK, Source: newest.source,
 		Text: fmt.Sprintf("the DKEK %v was replaced, perhaps because it was stolen: %s has the newer DKEK %v. "+
-			"Use a backup of the newer DKEK if you have one. Otherwise collect everybody's .person file, "+
-			"and rekey before you create any key",
+			"Use a backup of the newer DKEK if you have one. Otherwise, once the missing keys have returned and "+
+			"before you create any key, run nodectl cluster change --rekey with the .person file of everybody "+
+			"who is to hold the escrow",
 			c.state.KCV, newest.source, newest.kcv),
-		Commands: []string{command("cluster change --rekey", personFiles)},
 	})
 }

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
@@ -17,6 +18,8 @@ func AdmitsMore[Client comparable](current, restriction []Client) bool {
 	return len(restriction) > 0 && (len(current) == 0 || slices.ContainsFunc(current, isExcluded))
 }
 
+func byName(a, b *keySummary) int { return cmp.Compare(a.name, b.name) }
+
 // addKeyRestrictions reports the keys that src restricts to fewer clients, and the versions that it has withdrawn.
 func (c *comparison) addKeyRestrictions(src source, k *keyComparison) {
 	var restricted []*keySummary
@@ -25,9 +28,9 @@ func (c *comparison) addKeyRestrictions(src source, k *keyComparison) {
 			restricted = append(restricted, key)
 		}
 	}
-	slices.SortFunc(restricted, func(a, b *keySummary) int { return cmp.Compare(a.name, b.name) })
+	slices.SortFunc(restricted, byName)
 	for _, key := range restricted {
-		c.addClientList(src, k.counterpart[key], key.clients)
+		key.isRestricted = c.addClientList(src, k.counterpart[key], key.clients)
 	}
 
 	slices.SortFunc(k.withdrawn, func(a, b withdrawnVersion) int {
@@ -38,31 +41,52 @@ func (c *comparison) addKeyRestrictions(src source, k *keyComparison) {
 	}
 }
 
-// addClientList reports that src restricts the state's key to the given clients.
-func (c *comparison) addClientList(src source, key *keySummary, clients []dkek.Fingerprint) {
-	// If the lists overlap, the command keeps only the common clients, so that it grants nothing.
-	common := slices.DeleteFunc(slices.Clone(clients), func(client dkek.Fingerprint) bool {
-		return !slices.Contains(key.clients, client)
-	})
-	if len(common) > 0 {
-		clients = common
+// addClientList reports that src restricts the state's key to the given clients. It returns true if a command does so.
+//
+// The command keeps only the clients that the key already admits, so that it grants nothing. If there are none, the
+// key is disabled instead, because an empty list would admit everybody.
+func (c *comparison) addClientList(src source, key *keySummary, clients []dkek.Fingerprint) bool {
+	var all []string
+	for _, client := range clients {
+		all = append(all, c.clientName(client))
 	}
-	names := c.clientNames(clients)
-	c.addChange(KeyAccess, "clients of "+key.name, src.name,
-		fmt.Sprintf("key %s admits other clients, but was restricted to %s", key.name, strings.Join(names, ", ")),
-		restrictCommand(key.name, names))
+	text := fmt.Sprintf("key %s admits other clients, but was restricted to %s %v", key.name, joinFirst(all), src)
+	subject, isOmitted := "clients of "+key.name, c.state.OmitsKey(key.name)
+	if names := c.remainingClients(clients, key.clients); names != nil && !isOmitted {
+		return c.addChange(KeyAccess, subject, src, text, restrictCommand(key.name, names)) && src.isLatest()
+	}
+	var commands []string
+	if src.isLatest() && key.hasEnabled && !isOmitted {
+		text += "; none of those can use it now, so disable it until you have chosen its clients with nodectl key set"
+		commands = append(commands, command("key disable", []string{key.name}))
+	}
+	c.addChange(KeyAccess, subject, src, text, commands...)
+	return false
 }
 
-// clientNames returns the state's names of the given clients, and the fingerprints of those that it does not have.
-func (c *comparison) clientNames(clients []dkek.Fingerprint) (names []string) {
-	for _, fingerprint := range clients {
-		name := fingerprint.String()
-		if client, ok := c.state.View.Client(fingerprint); ok {
-			name = client.Name
+// remainingClients returns the names of those in a key's list of clients that the cluster will have, and that the list
+// current admits too.
+func (c *comparison) remainingClients(clients, current []dkek.Fingerprint) (names []string) {
+	for _, client := range clients {
+		_, remains := c.operators.Find(client)
+		if member, ok := c.state.View.MemberByFingerprint(client); ok {
+			remains = c.keepsMember(member)
+		} else if row, ok := c.state.View.Client(client); ok && !c.absent[client] {
+			remains = row.Role == fsm.RoleUser && row.Auth != fsm.AuthLogin
 		}
-		names = append(names, name)
+		if remains && (len(current) == 0 || slices.Contains(current, client)) {
+			names = append(names, c.clientName(client))
+		}
 	}
 	return names
+}
+
+// clientName returns the name of a client that the cluster will have, and otherwise the fingerprint.
+func (c *comparison) clientName(fingerprint dkek.Fingerprint) string {
+	if client, ok := c.state.View.Client(fingerprint); ok && !c.absent[fingerprint] {
+		return client.Name
+	}
+	return fingerprint.String()
 }
 
 // restrictCommand returns the command that restricts a key to the named clients.
@@ -74,30 +98,20 @@ func restrictCommand(key string, clients []string) string {
 	return command("key set", []string{key}, append(flags, waitFlag)...)
 }
 
-// addWithdrawnVersion reports that src has disabled or deleted v.
+// addWithdrawnVersion reports that src has disabled or deleted v. A deleted version is only disabled, which can be
+// undone: applications may use it between the repair and the command.
 func (c *comparison) addWithdrawnVersion(src source, v withdrawnVersion) {
 	name := versionName(v.key.name, v.number)
-	change := "deleted"
-	if v.later == fsm.Disabled {
-		change = "disabled"
+	text := fmt.Sprintf("key version %s is %s, but was disabled %v", name, v.state, src)
+	if v.later != fsm.Disabled {
+		text = fmt.Sprintf("key version %s is %s, but was deleted %v; before you delete it again, "+
+			"rewrap any data that was encrypted under it after the repair", name, v.state, src)
 	}
-	c.addChange(Withdrawal, "version "+name, src.name,
-		fmt.Sprintf("key version %s is %s, but was %s", name, v.state, change),
-		withdrawCommands(src, name, v.state, v.later)...)
-}
-
-// withdrawCommands returns the command, if any, that takes a version from its current state to the one in src.
-//
-// A deletion is repeated only if src is later than the state. Otherwise the operators may have brought the version
-// back on purpose, and a pasted command must not destroy it. Disabling it takes the access away too, and can be undone.
-func withdrawCommands(src source, version string, current, inSource fsm.VersionState) []string {
-	switch {
-	case inSource > fsm.Disabled && src.isLater:
-		return []string{command("key delete", []string{version}, waitFlag)}
-	case inSource > fsm.Enabled && current == fsm.Enabled:
-		return []string{command("key disable", []string{version})}
+	var commands []string
+	if v.state == fsm.Enabled && !c.state.OmitsKey(v.key.name) {
+		commands = append(commands, command("key disable", []string{name}))
 	}
-	return nil
+	c.addChange(Withdrawal, "version "+name, src, text, commands...)
 }
 
 // compareRules reports the approval rules of src that the state's rules do not enforce.
@@ -129,9 +143,35 @@ func (c *comparison) addRulesOfImportedKeys(src source, k *keyComparison) {
 
 // addRule reports that src has the given rule for the state's key of this name.
 func (c *comparison) addRule(src source, name string, rule fsm.KeyRule) {
-	c.addChange(KeyAccess, "rule of "+name, src.name,
-		fmt.Sprintf("key %s has a weaker approval rule or none, but required approval by %s", name, rule),
-		ruleCommand(name, rule))
+	text := fmt.Sprintf("key %s has a weaker approval rule or none, but required approval by %s %v", name, rule, src)
+	remaining, current := c.withRemainingApprovers(rule), c.state.View.Rule(name)
+	canSet := c.canApprove(remaining)
+	if current.RequiresApproval() { // the change must weaken nothing, and the current approvers must approve it
+		canSet = canSet && enforces(remaining, current.Rule) && c.canApprove(c.withRemainingApprovers(current.Rule))
+	}
+	if canSet {
+		c.addChange(KeyAccess, "rule of "+name, src, text, ruleCommand(name, remaining))
+	} else {
+		c.addChange(KeyAccess, "rule of "+name, src, text+"; choose its approvers with nodectl key rule set")
+	}
+}
+
+// withRemainingApprovers returns rule with only the approvers that the cluster will have, under their names there.
+func (c *comparison) withRemainingApprovers(rule fsm.KeyRule) fsm.KeyRule {
+	remaining := fsm.KeyRule{Approvals: rule.Approvals, ExcludesAsker: rule.ExcludesAsker}
+	for _, approver := range c.state.View.ApproversAt(rule, c.operators, time.Now().UnixMilli()) {
+		if operator, ok := c.operators.Find(approver.Fingerprint()); ok {
+			remaining.Approvers = append(remaining.Approvers, operator)
+		} else if !c.absent[approver.Fingerprint()] {
+			approver.Name = c.clientName(approver.Fingerprint())
+			remaining.Clients = append(remaining.Clients, approver)
+		}
+	}
+	return remaining
+}
+
+func (c *comparison) canApprove(rule fsm.KeyRule) bool {
+	return rule.Spare(rule.Named(), c.operators) >= 0
 }
 
 // ruleCommand returns the command that sets the approval rule of the named key.

@@ -63,11 +63,13 @@ func hashID(value []byte) versionID {
 
 // A keySummary holds what a comparison needs of a key, and omits the rest to save memory.
 type keySummary struct {
-	name    string
-	clients []dkek.Fingerprint // see [fsm.KeyPolicy.Clients]
+	name         string
+	clients      []dkek.Fingerprint // see [fsm.KeyPolicy.Clients]
+	isRestricted bool               // a command restricts the state's key to these clients; unset in a keyIndex
 
-	numbers     []uint64 // the numbers of its versions; set only in a keyIndex
-	isGenerated bool     // its oldest version was generated in the cluster; set only in a keyIndex
+	numbers    []uint64 // the numbers of its versions; set only in a keyIndex
+	hasEnabled bool     // it has an enabled version; set only in a keyIndex
+	generated  []uint64 // the numbers of those generated in the cluster; set only in a keyIndex
 }
 
 // An indexedVersion is a key version of the examined state.
@@ -109,13 +111,11 @@ func (x *keyIndex) addVersion(v *fsm.Version) {
 	if key == nil {
 		return // possible only in a forged backup
 	}
-	if len(key.numbers) == 0 || v.N < key.numbers[0] {
-		key.isGenerated = !v.Foreign()
-		key.numbers = slices.Insert(key.numbers, 0, v.N)
-	} else {
-		key.numbers = append(key.numbers, v.N)
+	key.numbers = append(key.numbers, v.N)
+	if !v.Foreign() {
+		key.generated = append(key.generated, v.N)
 	}
-
+	key.hasEnabled = key.hasEnabled || v.State == fsm.Enabled
 	indexed := &indexedVersion{key: key, number: v.N, state: v.State, generated: generatedID(v)}
 	for _, id := range versionIDs(key.name, v) {
 		x.versions[id] = indexed

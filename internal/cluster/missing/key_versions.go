@@ -14,7 +14,7 @@ import (
 // A missing key version can return in two ways. If a device still has it, the cluster quarantines that copy, refuses
 // an import under the same name, and can adopt the copy. Otherwise it is imported from a backup under the same DKEK.
 
-// maxNames is the number of key versions that a message names, and of keys that a command names.
+// maxNames is the number of key versions that a message names.
 const maxNames = 10
 
 // fileVersions are the missing versions that one backup has.
@@ -66,70 +66,95 @@ func (c *comparison) unreported(versions []missingVersion) []missingVersion {
 	return versions
 }
 
+// mayReturn reports whether a command may bring back versions of key, a key of src, under its own name. They must not
+// have been left out on purpose, and the commands before it must have restored the key's rule and list of clients.
+func (c *comparison) mayReturn(src source, k *keyComparison, key *keySummary) bool {
+	// A rebuild or an import may have left out any key of another cluster, and later evidence may have destroyed one.
+	if !src.isLast || c.state.OmitsKey(key.name) {
+		return false
+	}
+	hasRule := c.state.View.Rule(key.name).RequiresApproval() || c.state.ReinstatesRule(key.name)
+	if src.view.Rule(key.name).RequiresApproval() && !hasRule && !c.subjects["rule of "+key.name] {
+		return false
+	}
+	own := k.index.byName[key.name]
+	return own == nil || key.isRestricted || !AdmitsMore(own.clients, key.clients)
+}
+
+// returnCondition is the condition for the keys or versions that must not return unasked.
+const returnCondition = "%s may be missing on purpose, or need a rule or clients first: for each that should return"
+
 // addAdoptableVersions reports versions that the devices have. A device does not store a key's clients or whether a
 // version is enabled, so the commands restore those too.
 func (c *comparison) addAdoptableVersions(src source, k *keyComparison, versions []missingVersion) {
-	var commands []string
+	var commands, doubtful []string
 	for i, v := range versions[:min(len(versions), maxPerKind)] {
-		name := versionName(v.key.name, v.number)
-		commands = append(commands, command("device quarantine adopt", []string{name}, waitFlag))
-		isFirstOfKey := i == 0 || versions[i-1].key != v.key
-		if isFirstOfKey && len(v.key.clients) > 0 && k.index.byName[v.key.name] == nil {
-			commands = append(commands, restrictCommand(v.key.name, c.clientNames(v.key.clients)))
+		name, own := versionName(v.key.name, v.number), k.index.byName[v.key.name]
+		clients := c.remainingClients(v.key.clients, nil)
+		needsClients := own == nil && len(v.key.clients) > 0
+		isNumberTaken := own != nil && slices.Contains(own.numbers, v.number)
+		if !c.mayReturn(src, k, v.key) || isNumberTaken || (needsClients && clients == nil) {
+			doubtful = append(doubtful, name)
+			continue
 		}
-		commands = append(commands, withdrawCommands(src, name, fsm.Enabled, v.state)...)
+		commands = append(commands, command("device quarantine adopt", []string{name}, waitFlag))
+		if isFirstOfKey := i == 0 || versions[i-1].key != v.key; isFirstOfKey && needsClients {
+			commands = append(commands, restrictCommand(v.key.name, clients))
+		}
+		if v.state != fsm.Enabled {
+			commands = append(commands, command("key disable", []string{name}))
+		}
 	}
 	text := describeMissing(src.name, versions) + ": adopt them from the devices' quarantine"
-	if src.name != nodeRecordsName {
-		text += "; for any that remain, run " + command("key import-backup", []string{src.name})
+	if doubtful != nil {
+		text += suggest(fmt.Sprintf(returnCondition, joinFirst(doubtful)), "nodectl device quarantine adopt VERSION")
 	}
 	c.add("adoptable in "+src.name, Difference{Kind: KeyVersions, Source: src.name, Text: text, Commands: commands})
 }
 
 // addImportableVersions reports versions that the backup src has under the state's DKEK.
 func (c *comparison) addImportableVersions(src source, k *keyComparison, versions []missingVersion) {
-	needsNewName := map[string]bool{} // for the name of each key
+	needsNewName := map[*keySummary]bool{}
 	for _, v := range versions {
-		needsNewName[v.key.name] = needsNewName[v.key.name] || !c.acceptsVersion(k, v)
+		needsNewName[v.key] = needsNewName[v.key] || !c.acceptsVersion(k, v)
 	}
-	var names, renamed, commands []string
-	for _, name := range slices.Sorted(maps.Keys(needsNewName)) {
-		if !needsNewName[name] {
-			names = append(names, name)
-			continue
+	var names, doubtful, renamed, commands []string
+	for _, key := range slices.SortedFunc(maps.Keys(needsNewName), byName) {
+		switch {
+		case needsNewName[key]:
+			renamed = append(renamed, key.name)
+		case c.mayReturn(src, k, key):
+			names = append(names, key.name)
+		default:
+			doubtful = append(doubtful, key.name)
 		}
-		renamed = append(renamed, name)
-		if len(renamed) > maxPerKind {
-			continue
-		}
-		newName := name + "-recovered"
-		if record := src.view.Rule(name); record.RequiresApproval() {
-			commands = append(commands, ruleCommand(newName, record.Rule))
-		}
-		commands = append(commands, command("key import-backup", []string{src.name, name}, flag("--as", newName)))
 	}
-	if len(names) > maxNames {
-		commands = append(commands, command("key import-backup", []string{src.name}))
-	} else if names != nil {
-		commands = append(commands, command("key import-backup", slices.Concat([]string{src.name}, names)))
+	// The commands name their keys, because the file may have others that must not return.
+	for chunk := range slices.Chunk(names, maxPerKind) {
+		commands = append(commands, command("key import-backup", slices.Concat([]string{src.name}, chunk), waitFlag))
 	}
 
-	text := describeMissing(src.name, versions)
+	text, importKeys := describeMissing(src.name, versions), command("key import-backup", []string{src.name})
+	if doubtful != nil {
+		text += suggest(fmt.Sprintf(returnCondition, joinFirst(doubtful)), importKeys+" NAME "+waitFlag)
+	}
+	// There is no command, because the clients' prefixes and limits may treat another name differently.
 	if renamed != nil {
-		text += fmt.Sprintf("; those of %s can return only under a new name, which applications must then use "+
-			"for the data of those versions, because the old name reuses their numbers", joinFirst(renamed))
+		text += suggest(fmt.Sprintf("those of %s can return only under a new name, which applications must then use "+
+			"for the data of those versions, because the old name reuses their numbers: for each key",
+			joinFirst(renamed)), importKeys+" NAME --as NEWNAME")
 	}
 	c.add("importable from "+src.name, Difference{Kind: KeyVersions, Source: src.name, Text: text, Commands: commands})
 }
 
-// acceptsVersion reports whether v can be imported under its own name and number. A key that was generated in the
-// cluster accepts no imported version.
+// acceptsVersion reports whether v can be imported under its own name and number. An imported version cannot follow one
+// that was generated in the cluster.
 func (c *comparison) acceptsVersion(k *keyComparison, v missingVersion) bool {
 	own := k.index.byName[v.key.name]
 	if own == nil {
 		return true
 	}
-	isImported := c.state.Rebuild || !own.isGenerated
+	isImported := c.state.Rebuild || len(own.generated) == 0 || v.number < slices.Min(own.generated)
 	return k.counterpart[v.key] == own && isImported && !slices.Contains(own.numbers, v.number)
 }
 

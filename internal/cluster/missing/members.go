@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"slices"
+	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
@@ -14,18 +15,24 @@ import (
 func (c *comparison) compareMembers(src source) {
 	for member := range c.state.View.Members() {
 		if _, wasRemoved := src.view.Removed(member.ID); wasRemoved {
-			c.addRemovedMember(src.name, member)
+			c.addRemovedMember(src, member)
 		}
 	}
 }
 
-// addRemovedMember reports the removal of member, unless the procedure removes the member anyway.
-func (c *comparison) addRemovedMember(source string, member *fsm.Member) {
-	if c.state.Rebuild || slices.Contains(c.state.Lost, member.ID) {
-		return
+// keepsMember reports whether member is still one after the procedure.
+func (c *comparison) keepsMember(member *fsm.Member) bool {
+	return !c.state.Rebuild && !slices.Contains(c.state.Lost, member.ID)
+}
+
+// addRemovedMember reports the removal of member, unless the procedure removes the member anyway. It only suggests the
+// command, because the member may now have a share or a copy of a key that the cluster needs.
+func (c *comparison) addRemovedMember(src source, member *fsm.Member) {
+	if c.keepsMember(member) {
+		c.addChange(Access, "member "+member.ID.String(), src,
+			fmt.Sprintf("%s is a member, but was removed %v; once the cluster can do without it, run %s",
+				member.Name, src, command("cluster remove", []string{member.Name}, waitFlag)))
 	}
-	c.addChange(Access, "member "+member.ID.String(), source,
-		member.Name+" is a member, but was removed", command("cluster remove", []string{member.Name}, waitFlag))
 }
 
 // compareJoinTokens reports the join tokens that were used or revoked in src.
@@ -34,11 +41,11 @@ func (c *comparison) compareJoinTokens(src source) {
 		return
 	}
 	for token := range c.state.View.Tokens() {
-		if _, remains := src.view.Token(token.Fingerprint); remains || token.Expires <= src.view.Time() {
+		if _, remains := src.view.Token(token.Fingerprint); remains || token.Expires <= src.view.Now(time.Now()) {
 			continue
 		}
-		c.addChange(Access, "join token "+token.Fingerprint.String(), src.name,
-			fmt.Sprintf("join token %.8s is valid, but was used or revoked", token.Fingerprint),
+		c.addChange(Access, "join token "+token.Fingerprint.String(), src,
+			fmt.Sprintf("join token %.8s is valid, but was used or revoked %v", token.Fingerprint, src),
 			command("cluster token remove", []string{token.Fingerprint.String()}))
 	}
 }
@@ -53,13 +60,13 @@ func (c *comparison) compareDevices(src source) {
 		if row.Lost != "" && !recordedAsLost[row.Serial] {
 			device := *row
 			device.KCV = row.Exposure(src.view).KCV
-			c.addDevice(src.name, device)
+			c.addDevice(src, device)
 		}
 	}
 }
 
 // addDevice reports that the state does not record the loss of device or, if it is not lost, that it has a DKEK.
-func (c *comparison) addDevice(source string, device fsm.FormerDevice) {
+func (c *comparison) addDevice(src source, device fsm.FormerDevice) {
 	// An entry without a serial number stands for the devices that did not fit into the state's list.
 	serial := cmp.Or(device.Serial, hints.UnlistedDevices)
 	kcv := c.recordableKCV(device.KCV)
@@ -67,17 +74,22 @@ func (c *comparison) addDevice(source string, device fsm.FormerDevice) {
 		return command("device retire", []string{serial},
 			"--lost", flag("--kcv", kcv.String()), flag("--reason", reason))
 	}
-	if device.Lost != "" {
-		c.addChange(Access, "lost device "+serial, source,
-			fmt.Sprintf("device %s is not recorded as lost, but was lost with the DKEK %v (%s)",
-				serial, device.KCV, device.Lost),
-			recordLoss(device.Lost))
+	if device.Lost == "" {
+		c.addChange(Access, "device "+serial, src,
+			fmt.Sprintf("device %s is not recorded, but has received the DKEK %v %v. "+
+				"If somebody else may have the device, record that afterwards: %s",
+				serial, device.KCV, src, recordLoss("TEXT")))
 		return
 	}
-	c.add("device "+serial, Difference{Kind: Access, Source: source,
-		Text: fmt.Sprintf("device %s is not recorded, but has received the DKEK %v according to %s. "+
-			"If somebody else may have the device, record that afterwards: %s",
-			serial, device.KCV, source, recordLoss("TEXT"))})
+	text := fmt.Sprintf("device %s is not recorded as lost, but was lost with the DKEK %v (%s) %v",
+		serial, device.KCV, device.Lost, src)
+	commands := []string{recordLoss(device.Lost)}
+	for member := range c.state.View.Members() {
+		if c.keepsMember(member) && member.Device != nil && member.Device.Serial == serial {
+			text, commands = text+suggest("once "+member.Name+" no longer has it", commands...), nil
+		}
+	}
+	c.addChange(Access, "lost device "+serial, src, text, commands...)
 }
 
 // recordableKCV returns the check value with which to record the loss of a device that has the DKEK kcv. The cluster

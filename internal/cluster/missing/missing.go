@@ -7,6 +7,9 @@
 // One member can forge a backup, and the other evidence is not signed either. Find therefore changes nothing. It
 // describes each difference, with the commands by which the operators can repeat the change. Only the changes that
 // the operators signed may be applied without them, and [LaterOperatorChanges] returns those.
+//
+// People paste the commands unchecked, so each one must only protect, must run, and must rest on later evidence. Any
+// other change is only described. docs/design/repairs.md explains these rules.
 package missing
 
 import (
@@ -59,8 +62,8 @@ type NodeRecords struct {
 const nodeRecordsName = "this node's records"
 
 // A Kind classifies a [Difference]. The kinds are declared in the order in which their commands must be run: a key
-// can be imported only after its rule has been set, and only before a rekey. An old version is withdrawn only after the
-// newer ones have returned, so that its key is usable in between, and data can be rewrapped.
+// can be imported only after its rule has been set. An old version is withdrawn only after the newer ones have
+// returned, so that its key is usable in between.
 type Kind int
 
 const (
@@ -79,7 +82,16 @@ type Difference struct {
 	Kind     Kind
 	Source   string   // the path of the file that has it, or a description of other evidence
 	Text     string   // a description for the user, on one line, which names Source
-	Commands []string // the shell commands that repeat the change, if any can
+	Commands []string // the shell commands that repeat the change, if they obey the package's rules
+}
+
+// suggest returns a clause for the end of a description. It offers commands that must not be pasted unchecked, and
+// condition says what to check first.
+func suggest(condition string, commands ...string) string {
+	if len(commands) == 0 {
+		return ""
+	}
+	return "; " + condition + ", run " + strings.Join(commands, " && ")
 }
 
 // A Report lists differences, sorted by their kinds.
@@ -126,19 +138,20 @@ func CommandLines(commands []string) []string {
 // operators or the policy, and anything that took access away from a client, token, member, device or key.
 //
 // Find reads no backup that state is known to contain, which is any earlier one of the same incarnation. For other
-// backups it cannot tell a discarded change from one that was later reversed on purpose, and reports both. A file that
-// cannot be read, also because ctx is done, is reported as [Unreadable].
+// backups it cannot tell a discarded change from one that was later reversed on purpose, and reports both, but
+// without commands. A file that cannot be read, also because ctx is done, is reported as [Unreadable].
 func Find(ctx context.Context, state State, evidence Evidence) Report {
 	c := newComparison(state)
 	for _, escrow := range evidence.Escrows {
 		c.dkeks = append(c.dkeks, dkekRecord{source: escrow.Path, kcv: escrow.KCV, time: escrow.Time})
 	}
-	c.compareBackups(ctx, evidence)
-	c.compareNodeRecords(evidence.Node)
-	c.addVersionsUnderOtherDKEKs()
+	// The commands for keys must not name anybody whom other evidence removes, so the backups come last.
 	if evidence.ClusterFile != nil {
 		c.compareClusterFile(evidence.ClusterFile)
 	}
+	c.compareNodeRecords(evidence.Node)
+	c.compareBackups(ctx, evidence)
+	c.addVersionsUnderOtherDKEKs()
 	c.findNewerDKEK()
 
 	for kind, count := range c.counts {
@@ -159,39 +172,53 @@ type comparison struct {
 
 	report   Report
 	counts   map[Kind]int    // the number of differences, including those that are not in report
-	subjects map[string]bool // the subjects that have been reported
+	subjects map[string]bool // the subjects that have been reported, and whether that was with commands
 
+	lastPosition     []uint64           // the highest incarnation and log index in the cluster's own evidence
 	reportedVersions map[versionID]bool // the missing key versions that have been reported
 	underOtherDKEK   []fileVersions     // missing versions that have yet to be found under the state's DKEK
-	removedOperators map[dkek.Fingerprint]bool
 	dkeks            []dkekRecord
+
+	// These describe the cluster after the procedure and the commands that have been reported so far.
+	operators fsm.OperatorSet
+	absent    map[dkek.Fingerprint]bool // the state's clients that it no longer has
 }
 
 func newComparison(state State) *comparison {
 	cluster, _ := state.View.Cluster()
-	return &comparison{
+	c := &comparison{
 		state: state, cluster: cluster,
-		counts: map[Kind]int{}, subjects: map[string]bool{},
-		reportedVersions: map[versionID]bool{}, removedOperators: map[dkek.Fingerprint]bool{},
+		counts: map[Kind]int{}, subjects: map[string]bool{}, reportedVersions: map[versionID]bool{},
+		operators: state.Operators, absent: map[dkek.Fingerprint]bool{},
 	}
+	for client := range state.View.Clients() {
+		c.absent[client.Fingerprint] = state.OmitsClient(client)
+	}
+	return c
 }
 
-// add reports a difference, unless other evidence has already shown one with the same subject.
+// add reports a difference, unless other evidence has already shown one with the same subject and d adds no commands.
 func (c *comparison) add(subject string, d Difference) {
-	if c.subjects[subject] {
+	if hadCommands, isReported := c.subjects[subject]; hadCommands || (isReported && d.Commands == nil) {
 		return
 	}
-	c.subjects[subject] = true
 	c.counts[d.Kind]++
-	if c.counts[d.Kind] <= maxPerKind {
+	isListed := c.counts[d.Kind] <= maxPerKind
+	c.subjects[subject] = isListed && d.Commands != nil
+	if isListed {
 		d.Text = api.OneLine(d.Text)
 		c.report = append(c.report, d)
 	}
 }
 
-// addChange is like add, for a change that source records. The text is completed with the name of source.
-func (c *comparison) addChange(kind Kind, subject, source, text string, commands ...string) {
-	c.add(subject, Difference{Kind: kind, Source: source, Text: text + " according to " + source, Commands: commands})
+// addChange is like add, for a change that src records. The commands are only suggested unless src is later than
+// the state and all other evidence. addChange returns true if the report has commands for the subject.
+func (c *comparison) addChange(kind Kind, subject string, src source, text string, commands ...string) bool {
+	if !src.isLatest() {
+		text, commands = text+"; that may have been reversed on purpose"+suggest("if not", commands...), nil
+	}
+	c.add(subject, Difference{Kind: kind, Source: src.name, Text: text, Commands: commands})
+	return c.subjects[subject]
 }
 
 // command returns the command line "nodectl verb operands... flags...". The flags must already be quoted.

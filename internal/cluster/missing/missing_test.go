@@ -3,6 +3,7 @@ package missing_test
 import (
 	"bytes"
 	"compress/gzip"
+	"encoding/hex"
 	"fmt"
 	"io"
 	"os"
@@ -108,6 +109,15 @@ func wantCommands(t *testing.T, report missing.Report, want ...string) {
 	}
 }
 
+func wantText(t *testing.T, report missing.Report, parts ...string) {
+	t.Helper()
+	for _, part := range parts {
+		if texts := strings.Join(report.Texts(), "\n"); !strings.Contains(texts, part) {
+			t.Errorf("want %q in:\n%s", part, texts)
+		}
+	}
+}
+
 func TestTheNewestBackupOfOneLogIsMissingNothing(t *testing.T) {
 	inSite(t, func(t *testing.T, s *site) {
 		s.must(s.client.KeyDisable(t.Context(), api.KeyRequest{Key: "k"}))
@@ -129,12 +139,14 @@ func TestAnEarlierIncarnationIsEvidence(t *testing.T) {
 		s.create("payroll")
 		s.must(s.client.KeyDelete(t.Context(), api.KeyDeleteRequest{Key: "k"}))
 		last := s.backUp("last one.backup")
-		importKey := "nodectl key import-backup '" + last + "' payroll"
-		wantCommands(t, s.find(older), importKey, "nodectl key delete k@1 --wait")
+		importKey := "nodectl key import-backup '" + last + "' payroll --wait"
+		wantCommands(t, s.find(older), importKey, "nodectl key disable k@1")
 
-		// The operators may have restored the backup in order to save k, so no command deletes it any more.
+		// The operators may have restored the backup in order to save k, so no command withdraws it any more.
 		s.restore(older)
-		wantCommands(t, s.find(s.backUp("restored.backup")), importKey, "nodectl key disable k@1")
+		report := s.find(s.backUp("restored.backup"))
+		wantCommands(t, report, importKey)
+		wantText(t, report, "k@1 is enabled, but was deleted", "may have been reversed on purpose")
 	})
 }
 
@@ -144,16 +156,21 @@ func TestALostRotationIsImportedUnderAnAcceptableName(t *testing.T) {
 		state := s.stateOf(s.backUp("older.backup"))
 		s.must(s.client.KeyRotate(t.Context(), api.KeyRequest{Key: "k"}))
 		newer := s.backUp("newer.backup")
-		evidence, importKey := missing.Evidence{Backups: []string{newer}}, "nodectl key import-backup "+newer+" k"
+		evidence, importKey := missing.Evidence{Backups: []string{newer}}, "nodectl key import-backup "+newer+" k --wait"
 
-		wantCommands(t, missing.Find(t.Context(), state, evidence), importKey+" --as k-recovered")
+		report := missing.Find(t.Context(), state, evidence)
+		wantCommands(t, report)
+		wantText(t, report, "those of k can return only under a new name", newer+" NAME --as NEWNAME")
 		state.Rebuild = true
 		wantCommands(t, missing.Find(t.Context(), state, evidence), importKey)
+		state.OmitsKey = func(key string) bool { return key == "k" }
+		wantCommands(t, missing.Find(t.Context(), state, evidence))
 	})
 }
 
-// In the other order, the key would have no usable version in between, and a host could not rewrap its data keys.
-func TestAVersionIsDeletedOnlyAfterItsSuccessorHasReturned(t *testing.T) {
+// In the other order, the key would have no usable version in between. A deletion would destroy the data that
+// applications have encrypted under the old version since the repair.
+func TestADeletedVersionIsDisabledOnlyAfterItsSuccessorHasReturned(t *testing.T) {
 	inSite(t, func(t *testing.T, s *site) {
 		state := s.stateOf(s.backUp("older.backup"))
 		state.Restore = true
@@ -162,7 +179,66 @@ func TestAVersionIsDeletedOnlyAfterItsSuccessorHasReturned(t *testing.T) {
 		evidence := missing.Evidence{Backups: []string{s.backUp("newer.backup")}}
 
 		wantCommands(t, missing.Find(t.Context(), state, evidence),
-			"nodectl device quarantine adopt k@2 --wait", "nodectl key delete k@1 --wait")
+			"nodectl device quarantine adopt k@2 --wait", "nodectl key disable k@1")
+	})
+}
+
+func (s *site) addClient(name string) (fingerprint string) {
+	fingerprint = nodetest.NewOperator(name).Public().Fingerprint().String()
+	s.must(s.client.ClientAdd(s.t.Context(), api.ClientAddRequest{
+		Name: name, Role: api.User, Prefixes: []string{""}, Fingerprint: fingerprint, Verbs: []api.Verb{api.VerbEncrypt},
+	}))
+	return fingerprint
+}
+
+func (s *site) restrict(clients ...string) {
+	opened, err := s.client.KeySet(s.t.Context(), api.KeySetRequest{Key: "k", Clients: clients})
+	s.must(nil, err)
+	var id fsm.CeremonyID
+	s.must(hex.Decode(id[:], []byte(opened.ID)))
+	s.Approve(id, 1)
+	s.Done(id)
+}
+
+func TestARestrictionNamesOnlyRemainingClients(t *testing.T) {
+	inSite(t, func(t *testing.T, s *site) {
+		one, two := s.addClient("one"), s.addClient("two")
+		older := s.backUp("older.backup")
+		s.restrict(one, two, s.addClient("added-later"))
+		s.must(s.client.ClientRemove(t.Context(), api.ClientRemoveRequest{Client: "two"}))
+		s.backUp("newer.backup")
+		wantCommands(t, s.find(older), "nodectl client remove two", "nodectl key set k --client one --wait")
+	})
+}
+
+func TestAKeyIsNotGivenToAnotherClient(t *testing.T) {
+	inSite(t, func(t *testing.T, s *site) {
+		previous, next := s.addClient("previous"), s.addClient("next")
+		s.restrict(previous)
+		older := s.backUp("older.backup")
+		s.restrict(next)
+		s.backUp("newer.backup")
+		wantCommands(t, s.find(older), "nodectl key disable k")
+
+		// After a restore, the key passes back on purpose. The backups from before the restore do not undo that.
+		s.restore(s.backUp("last.backup"))
+		s.restrict(previous)
+		wantCommands(t, s.find(s.backUp("restored.backup")))
+	})
+}
+
+func TestALimitIsNotRelaxed(t *testing.T) {
+	inSite(t, func(t *testing.T, s *site) {
+		s.addClient("app")
+		setLimit := func(limit api.Limit) {
+			s.must(s.client.ClientLimit(t.Context(), api.ClientLimitRequest{Client: "app", Limit: limit}))
+		}
+		setLimit(api.Limit{Keys: "*", Count: 5, PerSeconds: 60})
+		older := s.backUp("older.backup")
+		setLimit(api.Limit{Keys: "*", Hours: &api.Hours{From: "08:00", Until: "18:00", Zone: "UTC"}})
+		s.backUp("newer.backup")
+		wantCommands(t, s.find(older))
+		wantText(t, s.find(older), "client app has its previous permissions")
 	})
 }
 
@@ -196,7 +272,7 @@ func TestADamagedBackupHidesNoOther(t *testing.T) {
 		s.must(nil, os.WriteFile(damaged, content, 0o600))
 
 		report := s.find(older)
-		wantCommands(t, report, "nodectl key import-backup "+intact+" payroll")
+		wantCommands(t, report, "nodectl key import-backup "+intact+" payroll --wait")
 		if report[0].Kind != missing.Unreadable || report[0].Source != damaged {
 			t.Errorf("the damaged file is not reported first: %q", report.Texts())
 		}
@@ -252,9 +328,10 @@ func TestOnlyALaterDKEKCallsForARekey(t *testing.T) {
 		} {
 			other := missing.Escrow{Path: "other.escrow", KCV: dkek.KCV{1}, Time: daysFromNow(c.days)}
 			report := missing.Find(t.Context(), state, missing.Evidence{Escrows: []missing.Escrow{own, other}})
-			if callsForRekey := strings.Contains(fmt.Sprint(report.Commands()), "--rekey"); callsForRekey != c.isNewer {
+			if callsForRekey := strings.Contains(fmt.Sprint(report.Texts()), "--rekey"); callsForRekey != c.isNewer {
 				t.Errorf("an escrow from %s: %q", name, report.Texts())
 			}
+			wantCommands(t, report) // only people can tell who is to hold the escrow
 		}
 	})
 }
@@ -294,8 +371,8 @@ func TestManyDifferencesAreCounted(t *testing.T) {
 		if !strings.Contains(texts, "3 more differences") || !strings.Contains(texts, "103 key versions are missing") {
 			t.Errorf("the differences are not counted:\n%s", texts)
 		}
-		if len(commands) != 101 || commands[0] != "nodectl key import-backup "+newer {
-			t.Errorf("want one import, and 100 commands that disable a version: %q", commands)
+		if len(commands) != 102 || !strings.HasPrefix(commands[0], "nodectl key import-backup "+newer+" new-0 ") {
+			t.Errorf("want two imports, and 100 commands that disable a version: %q", commands)
 		}
 	})
 }

@@ -23,17 +23,18 @@ func (c *comparison) compareOperatorHistory(src source) {
 		return
 	}
 	if isSameCluster && other.Operators.Number > c.cluster.Operators.Number {
-		c.compareLaterOperators(src.name, other.Operators)
+		c.compareLaterOperators(src, other.Operators)
 	}
 	removed := fsm.OperatorSet{Operators: src.view.RemovedOperators()}
 	for _, operator := range c.cluster.Operators.Operators {
 		if _, wasRemoved := removed.Find(operator.Fingerprint()); wasRemoved {
-			c.addRemovedOperator(src.name, operator)
+			c.addRemovedOperator(src, operator)
 		}
 	}
+	// A policy that the cluster's machines cannot meet is refused, or makes the next commands fail.
 	if flags := stricterPolicyFlags(c.cluster.Policy, other.Policy); flags != nil {
-		c.addChange(Operators, "policy", src.name, "the policy was stricter ("+strings.Join(flags, " ")+")",
-			command("operator policy", nil, append(flags, waitFlag)...))
+		c.addChange(Operators, "policy", src, fmt.Sprintf("the policy was stricter %v", src)+
+			suggest("if the cluster can comply", command("operator policy", nil, append(flags, waitFlag)...)))
 	}
 }
 
@@ -48,38 +49,47 @@ func hasOperatorChange(view, other *fsm.View, number uint64) bool {
 }
 
 // compareLaterOperators reports how later, an operator set that is not among the state's, differs from the current one.
-func (c *comparison) compareLaterOperators(source string, later fsm.OperatorSet) {
+func (c *comparison) compareLaterOperators(src source, later fsm.OperatorSet) {
 	current := c.cluster.Operators
-	c.addChange(Operators, "operator set", source,
-		fmt.Sprintf("the operators or the policy will be those of set %d, but were changed in set %d",
-			current.Number, later.Number))
-	// Additions come first, because a removal must leave enough operators for an approval.
+	c.addChange(Operators, "operator set", src,
+		fmt.Sprintf("the operators or the policy will be those of set %d, but were changed in set %d %v",
+			current.Number, later.Number, src))
 	for _, operator := range later.Operators {
-		if _, isOperator := current.Find(operator.Fingerprint()); !isOperator {
-			c.addChange(Operators, "add operator "+operator.Fingerprint().String(), source,
-				fmt.Sprintf("%s is not an operator, but was added with the key %v",
-					operator.Name, operator.Fingerprint()),
-				command("operator add", []string{operator.Name + ".pem.pub"}, waitFlag))
+		_, was := current.Find(operator.Fingerprint())
+		if _, is := c.state.Operators.Find(operator.Fingerprint()); !was && !is {
+			c.addChange(Operators, "add operator "+operator.Fingerprint().String(), src,
+				fmt.Sprintf("%s is not an operator, but was added with the key %v %v; if that is right, "+
+					"run nodectl operator add with their .person file", operator.Name, operator.Fingerprint(), src))
 		}
-	}
-	if later.Approvals != current.Approvals {
-		c.addChange(Operators, "approvals", source,
-			fmt.Sprintf("the number of required approvals is %d, but was changed to %d",
-				current.Approvals, later.Approvals),
-			command("operator policy", nil, flag("--approvals", strconv.Itoa(later.Approvals)), waitFlag))
 	}
 	for _, operator := range current.Operators {
 		if _, remains := later.Find(operator.Fingerprint()); !remains {
-			c.addRemovedOperator(source, operator)
+			c.addRemovedOperator(src, operator)
 		}
+	}
+	if later.Approvals != current.Approvals && later.Approvals != c.operators.Approvals {
+		c.addChange(Operators, "approvals", src,
+			fmt.Sprintf("the number of required approvals is %d, but was changed to %d %v; "+
+				"if that suits the operators, run nodectl operator policy --approvals %[2]d --wait",
+				c.operators.Approvals, later.Approvals, src))
 	}
 }
 
-func (c *comparison) addRemovedOperator(source string, operator fsm.Operator) {
-	c.removedOperators[operator.Fingerprint()] = true
-	c.addChange(Operators, "remove operator "+operator.Fingerprint().String(), source,
-		fmt.Sprintf("the key of %s is valid as an operator's, but was removed", operator.Name),
-		command("operator remove", []string{operator.Name}, waitFlag))
+// addRemovedOperator reports that src has removed an operator of the state, unless the cluster will not have that key.
+func (c *comparison) addRemovedOperator(src source, removed fsm.Operator) {
+	operator, isOperator := c.operators.Find(removed.Fingerprint())
+	if !isOperator {
+		return
+	}
+	subject := "remove operator " + operator.Fingerprint().String()
+	text := fmt.Sprintf("the key of %s is valid as an operator's, but was removed %v", operator.Name, src)
+	remove := command("operator remove", []string{operator.Name}, waitFlag)
+	if len(c.operators.Operators) <= c.operators.Approvals {
+		c.addChange(Operators, subject, src, text+suggest("once there are enough other operators", remove))
+	} else if c.addChange(Operators, subject, src, text, remove) {
+		isRemoved := func(o fsm.Operator) bool { return o.Name == operator.Name }
+		c.operators.Operators = slices.DeleteFunc(slices.Clone(c.operators.Operators), isRemoved)
+	}
 }
 
 // stricterPolicyFlags returns the flags of nodectl operator policy for the settings that are stricter in other.
@@ -119,10 +129,11 @@ func (c *comparison) compareClusterFile(file *ClusterFile) {
 	if file.Cluster.ID != c.cluster.ID.String() {
 		return
 	}
+	src := source{name: clusterFileName, isLater: file.Cluster.Incarnation >= c.cluster.Incarnation, isLast: true}
 	pinned, current := file.Operators, c.cluster.Operators
 	hasLaterOperators := pinned.Number >= current.Number && pinned.Digest() != current.Digest()
 	if hasLaterOperators {
-		c.compareLaterOperators(clusterFileName, pinned)
+		c.compareLaterOperators(src, pinned)
 	}
 
 	// The incarnation and the count of membership changes show a later restore or change of the members.
@@ -134,7 +145,7 @@ func (c *comparison) compareClusterFile(file *ClusterFile) {
 	}
 	for member := range c.state.View.Members() {
 		if hasLaterMembers && !clusterfile.ContainsID(file.Cluster.Members, member.ID.String()) {
-			c.addRemovedMember(clusterFileName, member)
+			c.addRemovedMember(src, member)
 		}
 	}
 }

@@ -21,6 +21,12 @@ type State struct {
 	Restore bool          // the procedure is a restore or a resume, which removes all join tokens
 	Rebuild bool          // the state becomes that of a new cluster, with new members and imported keys
 
+	// Operators are those that the cluster will have; by default the current ones in View.
+	Operators fsm.OperatorSet
+	// OmitsClient reports whether a rebuild leaves out a client.
+	OmitsClient func(*fsm.Client) bool
+	// OmitsKey reports whether a rebuild leaves out the named key, or any of its versions.
+	OmitsKey func(key string) bool
 	// ReinstatesRule reports whether the nodes will reinstate the approval rule of the named key by themselves.
 	ReinstatesRule func(key string) bool
 	// IsQuarantined reports whether a device of the running cluster has quarantined the version NAME@NUMBER.
@@ -58,7 +64,9 @@ func ReadState(name string, backup io.Reader) (State, error) {
 func newState(name string, view *fsm.View, scanKeys keyScanner) State {
 	cluster, _ := view.Cluster()
 	return State{
-		Name: name, View: view, KCV: cluster.Proven.KCV,
+		Name: name, View: view, KCV: cluster.Proven.KCV, Operators: cluster.Operators,
+		OmitsClient:    func(*fsm.Client) bool { return false },
+		OmitsKey:       func(string) bool { return false },
 		ReinstatesRule: func(string) bool { return false },
 		IsQuarantined:  func(string) bool { return false },
 		keys: sync.OnceValues(func() (*keyIndex, error) {
@@ -68,15 +76,32 @@ func newState(name string, view *fsm.View, scanKeys keyScanner) State {
 	}
 }
 
-// A source is another state that serves as evidence.
+// A source is a piece of evidence.
 type source struct {
-	name    string // the path of a backup, or nodeRecordsName
-	view    *fsm.View
-	isLater bool // it continues the examined state, so none of its changes can have been reversed in that state
+	name    string    // the path of a backup, nodeRecordsName or clusterFileName
+	view    *fsm.View // nil unless the source is another state
+	isLater bool      // it continues the examined state, so none of its changes can have been reversed in that state
+	isLast  bool      // it belongs to the state's cluster, and no other evidence follows it in that history
+}
+
+func (s source) isLatest() bool { return s.isLater && s.isLast }
+
+// String returns the words by which a description cites the source.
+func (s source) String() string { return "according to " + s.name }
+
+// newSource returns the source for another state. Newer states must be passed first.
+func (c *comparison) newSource(name string, view *fsm.View, isLater bool) source {
+	other, _ := view.Cluster()
+	src, position := source{name: name, view: view, isLater: isLater}, []uint64{other.Incarnation, view.Index()}
+	if other.ID == c.cluster.ID && slices.Compare(position, c.lastPosition) >= 0 {
+		src.isLast, c.lastPosition = true, position
+	}
+	return src
 }
 
 // compareState compares everything in src but its keys.
 func (c *comparison) compareState(src source) {
+	c.compareClients(src) // before the rules, which can name clients
 	// The policy and the rules of an unrelated cluster were never meant for this one.
 	if other, _ := src.view.Cluster(); c.hasSameOrigin(other) {
 		c.compareOperatorHistory(src)
@@ -85,7 +110,6 @@ func (c *comparison) compareState(src source) {
 	c.compareMembers(src)
 	c.compareJoinTokens(src)
 	c.compareDevices(src)
-	c.compareClients(src)
 	c.recordDKEK(src)
 }
 
@@ -101,6 +125,11 @@ func (c *comparison) isRebuiltAs(other *fsm.Cluster) bool {
 
 // compareNodeRecords compares a node's own records.
 func (c *comparison) compareNodeRecords(records NodeRecords) {
+	src := source{name: nodeRecordsName, isLater: true, isLast: true}
+	for _, client := range records.RemovedClients {
+		c.addRemovedClient(src, client)
+	}
+	c.addNarrowedClients(src, records.ClientRows)
 	if previous := records.PreviousState; previous != nil {
 		keys, err := c.newKeyComparison()
 		if err == nil {
@@ -109,17 +138,13 @@ func (c *comparison) compareNodeRecords(records NodeRecords) {
 		if err != nil {
 			c.addUnreadable(nodeRecordsName, err)
 		} else {
-			src := source{name: nodeRecordsName, view: previous, isLater: true}
+			src := c.newSource(nodeRecordsName, previous, true /* isLater */)
 			c.compareState(src)
 			c.addKeyRestrictions(src, keys)
 			c.addMissingVersions(src, keys)
 		}
 	}
-	for _, client := range records.RemovedClients {
-		c.addRemovedClient(nodeRecordsName, client)
-	}
-	c.addNarrowedClients(nodeRecordsName, records.ClientRows)
 	for _, device := range records.Devices {
-		c.addDevice(nodeRecordsName, device)
+		c.addDevice(src, device)
 	}
 }

@@ -30,7 +30,7 @@ func (c change) outcome(f *fixture, r result) string {
 		return named
 	case r.state != nil && c.holdsIn(f, r.state):
 		return holds
-	case c.warning != "" && r.mentions(c.warning):
+	case (c.warning != "" && r.mentions(c.warning)) || slices.ContainsFunc(c.commands, r.mentions):
 		return warned
 	case r.state != nil:
 		return lost
@@ -50,9 +50,9 @@ var changes = []change{{
 	make: func(f *fixture) {
 		f.govern(func(p *fsm.Proposal) { p.Policy.DeleteWait = (720 * time.Hour).Milliseconds() })
 	},
-	holdsIn:  func(_ *fixture, v *fsm.View) bool { return policyOf(v).DeleteTime() == 720*time.Hour },
-	commands: []string{"nodectl operator policy --delete-after 720h0m0s --wait"},
-	refusal:  "last change of operators or policy",
+	holdsIn: func(_ *fixture, v *fsm.View) bool { return policyOf(v).DeleteTime() == 720*time.Hour },
+	warning: "nodectl operator policy --delete-after 720h0m0s --wait",
+	refusal: "last change of operators or policy",
 }, {
 	name: "an operator is removed",
 	make: (*fixture).removeOperator,
@@ -97,34 +97,34 @@ var changes = []change{{
 	make:     func(f *fixture) { f.propose(&fsm.DeviceLost{Serial: "lost-later", KCV: f.cards.KCV, Reason: "stolen"}) },
 	holdsIn:  func(_ *fixture, v *fsm.View) bool { return isLost(v, "lost-later") },
 	commands: []string{"nodectl device retire lost-later --lost --kcv KCV --reason stolen"},
+	warning:  "nodectl device retire lost-later --lost",
 }, {
 	name:    "a key is created",
 	make:    func(f *fixture) { f.createKey("new") },
 	holdsIn: func(_ *fixture, v *fsm.View) bool { return versionOf(v, "new", 1).State.Live() },
 	commands: []string{
-		"nodectl key import-backup BACKUP new", "nodectl key import-backup BACKUP new to-rotate",
+		"nodectl key import-backup BACKUP new --wait", "nodectl key import-backup BACKUP new to-rotate --wait",
 		"nodectl device quarantine adopt new@1 --wait",
 	},
+	warning: "missing (new@1",
 }, {
 	name:    "a key is rotated",
 	make:    func(f *fixture) { must(f.Leader().RotateKey(f.t.Context(), "to-rotate", node.RequestID{})) },
 	holdsIn: func(_ *fixture, v *fsm.View) bool { return versionOf(v, "to-rotate", 2).State.Live() },
 	commands: []string{
-		"nodectl key import-backup BACKUP to-rotate --as to-rotate-recovered", // a generated key accepts no import
-		"nodectl key import-backup BACKUP new to-rotate",
+		"nodectl key import-backup BACKUP new to-rotate --wait",
 		"nodectl device quarantine adopt to-rotate@2 --wait",
 	},
+	warning: "to-rotate@2), according to",
 }, {
 	name: "a key is restricted to clients",
 	make: func(f *fixture) {
 		edit := node.KeyPolicyEdit{Clients: []dkek.Fingerprint{clientID("app")}}
 		f.approve(f.Leader().OpenKeyPolicy(f.t.Context(), "to-restrict", edit, node.CeremonyOptions{}))
 	},
-	holdsIn: func(_ *fixture, v *fsm.View) bool { return keyOf(v, "to-restrict").Policy.Clients != nil },
-	commands: []string{
-		"nodectl key set to-restrict --client app --wait",
-		"nodectl key set to-restrict --client " + clientID("app").String() + " --wait", // the cluster has no such client
-	},
+	holdsIn:  func(_ *fixture, v *fsm.View) bool { return keyOf(v, "to-restrict").Policy.Clients != nil },
+	commands: []string{"nodectl key set to-restrict --client app --wait"},
+	warning:  "key to-restrict admits other clients",
 }, {
 	name: "a key gets an approval rule",
 	make: func(f *fixture) {
@@ -132,19 +132,17 @@ var changes = []change{{
 	},
 	holdsIn:  func(_ *fixture, v *fsm.View) bool { return v.Rule("to-guard").RequiresApproval() },
 	commands: []string{"nodectl key rule set to-guard --approvals 1 --approvers operator-0 --wait"},
+	warning:  "key to-guard has a weaker approval rule",
 }, {
 	name:     "a key is disabled",
 	make:     func(f *fixture) { f.check(f.Leader().DisableKey(f.t.Context(), "to-disable")) },
 	holdsIn:  func(_ *fixture, v *fsm.View) bool { return versionOf(v, "to-disable", 1).State == fsm.Disabled },
 	commands: []string{"nodectl key disable to-disable@1"},
 }, {
-	name:    "a key is destroyed",
-	make:    func(f *fixture) { f.destroyKey("to-delete") },
-	holdsIn: func(_ *fixture, v *fsm.View) bool { return !versionOf(v, "to-delete", 1).State.Live() },
-	commands: []string{
-		"nodectl key delete to-delete@1 --wait",
-		"nodectl key disable to-delete@1", // in another cluster, the key may have been brought back on purpose
-	},
+	name:     "a key is destroyed",
+	make:     func(f *fixture) { f.destroyKey("to-delete") },
+	holdsIn:  func(_ *fixture, v *fsm.View) bool { return !versionOf(v, "to-delete", 1).State.Live() },
+	commands: []string{"nodectl key disable to-delete@1"},
 }, {
 	name: "a deletion is cancelled",
 	make: func(f *fixture) { f.check(f.Leader().UndeleteKey(f.t.Context(), "to-undelete")) },
@@ -174,6 +172,6 @@ var changes = []change{{
 		f.approve(f.Leader().OpenRekey(f.t.Context(), healthy))
 		f.approve(f.Leader().OpenRewrap(f.t.Context(), healthy.Holders[0], healthy.Holders[1], node.CeremonyOptions{}))
 	},
-	holdsIn:  func(f *fixture, v *fsm.View) bool { return v.IsFormer(f.cards.KCV) },
-	commands: []string{"nodectl cluster change --rekey operator-0.person"},
+	holdsIn: func(f *fixture, v *fsm.View) bool { return v.IsFormer(f.cards.KCV) },
+	warning: "nodectl cluster change --rekey",
 }}

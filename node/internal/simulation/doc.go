@@ -49,6 +49,9 @@
 // In a third of the seeds, the syncs of the nodes' own Raft logs take up to a second at times (slow_syncs_test.go).
 // A third of the seeds from 1,000 on also have stale boots and clock steps (clocks_test.go).
 //
+// TestPrintedCommandsObeyTheRules has its own histories of grants, removals and repairs, and runs the commands that
+// each repair prints (advice_test.go).
+//
 // To confirm that the simulation detects bugs, make mutants reintroduces known ones. See TestKnownFaultsAreFound.
 //
 // # Writing an action

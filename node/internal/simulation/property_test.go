@@ -27,6 +27,7 @@ const (
 	resumable     property = "what a killed process of an operator has begun can be resumed"
 	plansEnd      property = "a plan ends with its result or stops for a cause, and a cancelled plan does not go on"
 	claimsHold    property = "the status claims no protection that a trial refutes"
+	adviceIsSafe  property = "the commands that a repair prints only protect, run, and rest on later evidence"
 	refusalsDue   property = "the cause that a refusal names is there"
 )
 

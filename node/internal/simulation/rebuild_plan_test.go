@@ -8,6 +8,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/hashicorp/raft"
@@ -32,6 +33,9 @@ type rebuilding struct {
 	lost   []string // the versions that the DKEK does not open, or that no new device can import
 	began  time.Time
 
+	commands      []string // with which the first plan ends
+	storeCommands sync.Once
+
 	reached     int  // the most steps that were shown as done
 	wrongShares bool // are yet to be entered
 	pauses      bool // all processes are yet to be killed just before the rebuild ends
@@ -40,6 +44,11 @@ type rebuilding struct {
 
 // rebuildByPlan follows repair-everything.md. The operators stay, but one of them may have a new key.
 func (w *world) rebuildByPlan(from *dkekCopy, b *backup) {
+	w.runRebuildPlan(from, b, func(*operator.Rebuild) {}).observe(w, true)
+}
+
+// runRebuildPlan is rebuildByPlan without the comparison with the model. edit may change the command's arguments.
+func (w *world) runRebuildPlan(from *dkekCopy, b *backup, edit func(*operator.Rebuild)) *rebuilding {
 	w.say("  a plan rebuilds the cluster from %v and %v", b, from)
 	operators, folder := slices.Clone(w.cluster.Operators), w.folder
 	revoked := those(slices.Sorted(maps.Keys(b.clients)), func(name string) bool { return w.clients[name] == nil && w.oneIn(2) })
@@ -52,6 +61,7 @@ func (w *world) rebuildByPlan(from *dkekCopy, b *backup) {
 	codes := w.startMachines(operators)
 	r := w.newRebuilding(from, b, revoked)
 	r.Nodes = codes
+	edit(r.From)
 	author := pick(w, operators)
 	for _, p := range append([]*person{author}, those(operators, func(p *person) bool { return p != author })...) {
 		r.People = append(r.People, api.OperatorKey{Name: p.Name, Public: p.Public().Public})
@@ -63,7 +73,7 @@ func (w *world) rebuildByPlan(from *dkekCopy, b *backup) {
 	r.tryRefusals(s)
 	r.run(s)
 	w.founders = nil
-	r.observe(w, true)
+	return r
 }
 
 // startMachines prepares nodes that are in no cluster. nodetest makes a network only with a cluster, which is dropped.
@@ -134,7 +144,11 @@ func (r *rebuilding) plan(ctx context.Context, op *operator.Operator) (*operator
 	if r.tooLate {
 		from.WithoutKeys, from.WithoutClients, setup.From = nil, nil, &from
 	}
-	return op.PlanSetup(ctx, setup)
+	p, err := op.PlanSetup(ctx, setup)
+	if err == nil {
+		r.storeCommands.Do(func() { r.commands = p.Commands })
+	}
+	return p, err
 }
 
 // follow is the program of the other operators, who give the same command as the author.

@@ -48,7 +48,7 @@ func printSetupResult(ctx context.Context, a *cli.App, c *client.Client, p *oper
 	if len(status.RebuiltFrom) > 0 {
 		r.Next = []string{
 			"reapply any revocations, approval rules and limits set after your last backup; your audit sinks list them",
-			"if a newer backup may exist, import it with nodectl key import-backup before rotating or creating any key",
+			"if a newer backup may exist, import its new keys by name with nodectl key import-backup before rotating or creating any key",
 			"send the new cluster file to the other operators, to clients with a key file and to the backup fetcher",
 			"update the load balancer; clients with tokens or logins need only the new addresses, " +
 				"which the Transit port's certificate must cover",

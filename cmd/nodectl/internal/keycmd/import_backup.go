@@ -27,7 +27,8 @@ func keyImportBackup(a *cli.App) *cobra.Command {
 		Long: `Imports all keys in a backup, or only the named ones, into a new cluster that has
 imported the same DKEK (nodectl dkek import). It requires an operator's key. If BACKUP
 is a directory, the newest backup in it is used, and backups of another cluster are
-preferred to this cluster's own.
+preferred to this cluster's own. After a recovery or restore, only the cluster's own
+backups are used, unless you name the keys.
 
 This command imports only keys. If every machine is lost, use nodectl cluster setup
 --from instead, which also restores approval rules and clients.
@@ -75,12 +76,7 @@ against the old cluster's cluster file, use nodectl cluster backup inspect.`,
 			options.Names, options.Parallel, options.Progress = args[1:], 32, progress.show
 
 			open := func(file io.ReaderAt) (*keybackup.File, error) { return keybackup.Open(file, options) }
-			clusterID := sync.OnceValue(func() string { return a.ClusterID(ctx) })
-			// In a directory, prefer another cluster's backups: the keys to import come from the cluster that was
-			// lost.
-			isForeign := func(f backupfile.File) bool { return f.Cluster.String() != clusterID() }
-			path, err := backupfile.SelectNewest(ctx, a, args[0],
-				backupfile.Query{Match: isForeign, SkipUnfinished: true})
+			path, err := selectBackup(ctx, a, args[0], options.Names)
 			if err != nil {
 				return err
 			}

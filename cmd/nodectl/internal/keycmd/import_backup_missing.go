@@ -1,6 +1,7 @@
 package keycmd
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"io"
@@ -9,11 +10,30 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/backupfile"
 	"github.com/keycustodian/keycustodian/internal/caller/escrowfile"
+	"github.com/keycustodian/keycustodian/internal/caller/userfile"
 	"github.com/keycustodian/keycustodian/internal/cluster/missing"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 )
+
+// selectBackup returns the backup from which to import the named keys, or all keys. path may be a directory.
+//
+// The keys usually come from a cluster that was lost, so another cluster's backups are preferred. After a recovery or
+// restore, however, people pass the directory to learn what was missed. It may still have the backups from before a
+// rebuild, with keys that were left out on purpose.
+func selectBackup(ctx context.Context, a *cli.App, path string, names []string) (string, error) {
+	if !userfile.IsDir(path) {
+		return path, nil
+	}
+	file, _ := a.ReadClusterFile(ctx)
+	cluster := cmp.Or(file, &client.ClusterFile{}).Cluster
+	wantsOwn := cluster.Incarnation > 1 && len(names) == 0
+	match := func(f backupfile.File) bool { return (f.Cluster.String() == cluster.ID) == wantsOwn }
+	return backupfile.SelectNewest(ctx, a, path,
+		backupfile.Query{Match: match, MustMatch: wantsOwn, SkipUnfinished: true})
+}
 
 // reportMissing warns of what the cluster is still missing according to the backup at path and the others in its
 // directory. It returns the commands that repeat those changes. If it cannot compare, it only warns. selected lists the

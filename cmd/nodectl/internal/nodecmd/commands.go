@@ -127,7 +127,7 @@ func printSetupCommands(ctx context.Context, a *cli.App, path, sshUser string, a
 	}
 	if err := backupfile.CheckEscrowHolders(backup, backupfile.EscrowHolders(backup), operators); err != nil {
 		a.Infof("warning: the rebuild will require .person files, because %s: %s",
-			api.OneLine(err.Error()), backupfile.PersonFilesHint(operators))
+			api.OneLine(err.Error()), backupfile.PersonFilesHint(backup, operators))
 	}
 	return a.PrintResult(map[string][]string{"commands": commands}, func(io.Writer) {
 		fmt.Fprintln(a.Out, strings.Join(commands, "\n")) // bypasses line wrapping

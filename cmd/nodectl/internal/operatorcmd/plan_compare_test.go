@@ -63,7 +63,7 @@ func TestASignerIsWarnedOfWhatAPlanUndoes(t *testing.T) {
 		check(&later, "the key of "+removed.Name, "nodectl cluster refresh", "nodectl operator remove "+removed.Name+" --wait")
 
 		writeEscrow(dkek.KCV{2}, view.Time()+1000)
-		check(file, "newer DKEK", "nodectl cluster change --rekey "+kept.Name+".person "+removed.Name+".person")
+		check(file, "newer DKEK")
 		statement.Restore = &fsm.RestoreTerms{KCV: dkek.KCV{2}} // a restore that carries the rekey over
 		check(file, "")
 

@@ -51,6 +51,8 @@ type rebuilder struct {
 
 	hasOldNodes bool                // the new cluster is on a command version too old to inherit records
 	formerFile  *client.ClusterFile // the caller's cluster file for the lost cluster, or nil
+
+	incompleteKeys map[string]bool // the keys of which a live version is left out; set by scanKeys
 }
 
 // warn adds a warning to the plan's review.
@@ -210,7 +212,7 @@ func (dr *Drafter) addRebuild(ctx context.Context, r *rebuilder, s *Setup, d *en
 	stored, imported := keys.importedClasses(devices) // key versions by format, before and after the import
 	status := safety.StatusFromBackup(r.backup, kcv, stored)
 	r.local.Summary, r.local.Status, r.local.Imported = r.backup, status, imported
-	report := dr.findMissing(ctx, r, kcv, dr.EscrowDir)
+	report := dr.findMissing(ctx, r, set, kcv, dr.EscrowDir)
 	r.local.Warnings, r.local.Commands = append(report.Texts(), r.local.Warnings...), report.Commands()
 	d.Backup, r.local.Escrow = &r.local, s.DKEK.Escrow
 	resume := &plan.Resume{Policy: apiform.Policy(policy)}

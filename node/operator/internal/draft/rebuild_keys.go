@@ -105,6 +105,7 @@ func (r *rebuilder) scanKeys(
 		return r.omits(key, v) || v.BlobUnder(kcv) == nil || (devices != nil && homes == nil)
 	}
 
+	r.incompleteKeys = map[string]bool{}
 	var toImport verify.KeyVersionSet
 	found := &backupKeys{byClass: map[keyClass][]string{}, maxCopies: map[keyClass]int{}, leftOut: map[string]bool{}}
 	unknown := slices.Clone(r.WithoutKeys) // the entries that have not matched a key or version yet
@@ -118,6 +119,9 @@ func (r *rebuilder) scanKeys(
 		if v.N > 1 && v.N == key.Newest && slices.Contains(r.WithoutKeys, name) {
 			r.warn("you are leaving out %s, the newest version of key %s, so an older version becomes the default: "+
 				"after the rebuild, run nodectl key rotate %[2]s to create a new version", name, key.Name)
+		}
+		if v.State.Live() && r.local.Options.Skip(key, v) {
+			r.incompleteKeys[key.Name] = true
 		}
 		switch {
 		case !v.State.Live():

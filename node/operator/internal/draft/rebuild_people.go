@@ -36,7 +36,7 @@ func (s Setup) inheritsPeople() bool {
 // confirmed is the lost cluster's operator set, from which s.People was taken. prepared is the set with which the new
 // nodes were prepared. A difference is an error, so that an operator who was left out of the new cluster gets no share.
 func (r *rebuilder) fillEscrowHolders(ctx context.Context, s *Setup, confirmed, prepared fsm.OperatorSet) error {
-	personFilesHint := backupfile.PersonFilesHint(confirmed)
+	personFilesHint := backupfile.PersonFilesHint(r.backup, prepared)
 	hint := "use your own newest escrow file (--escrow DIR picks it), or " + personFilesHint
 	if s.DKEK.Escrow == nil || s.EscrowKeys == nil {
 		return hints.Wrap(hint, errors.New("a rebuild without .person files requires your escrow file and escrow key"))
@@ -48,7 +48,7 @@ func (r *rebuilder) fillEscrowHolders(ctx context.Context, s *Setup, confirmed, 
 		return hints.Wrap(personFilesHint+"; if you have a newer escrow file, try that first", err)
 	}
 	if differences := operatorDifferences(confirmed, prepared); differences != nil {
-		return hints.Wrap("if that is intended, pass the .person file of everybody who stays",
+		return hints.Wrap("if that is intended, "+personFilesHint,
 			fmt.Errorf("the new nodes have different operators from the former cluster: %s",
 				api.OneLine(strings.Join(differences, "; "))))
 	}

@@ -41,7 +41,7 @@ func (dr *Drafter) RehearseRebuild(ctx context.Context, path string, own localfi
 	// The escrow's dealing plan gives its threshold, and the key check value (KCV) that identifies its DKEK.
 	sharing := file.Sharing.Plan
 	r.formerFile = dr.Trust.File
-	report := dr.findMissing(ctx, r, sharing.KCV, filepath.Dir(own.Name))
+	report := dr.findMissing(ctx, r, r.oldCluster.Operators, sharing.KCV, filepath.Dir(own.Name))
 	for _, difference := range report {
 		if difference.Kind == missing.Outdated {
 			dr.Warnf("%s", difference.Text) // at once, because it may explain why the rehearsal fails
