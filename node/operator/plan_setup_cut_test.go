@@ -121,11 +121,15 @@ func setUpWithPowerCut(t *testing.T, writes int) (wasCut bool) {
 	return lostWrite != ""
 }
 
-func TestSetupResumesAfterAPowerCutAtAnyWrite(t *testing.T) {
+func TestSetupResumesAfterAPowerCut(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
 	for writes, wasCut := 0, true; wasCut; writes++ {
+		// The first writes create the cluster. The later ones belong to steps that other tests interrupt too.
+		if writes > 25 && writes%9 != 0 {
+			continue
+		}
 		t.Run("", func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) { wasCut = setUpWithPowerCut(t, writes) })
 		})
