@@ -32,10 +32,16 @@ type series struct {
 	node        dkek.NodeID
 }
 
-// compareBackups compares the backups in evidence that the state is not known to contain.
-func (c *comparison) compareBackups(ctx context.Context, evidence Evidence) {
-	related := slices.Concat([]dkek.ClusterID{c.cluster.ID}, c.cluster.RebuiltFrom)
-	var files []backupFile
+// follows reports whether f is a backup of view's cluster, from a later position in its history.
+func (f backupFile) follows(view *fsm.View) bool {
+	cluster, _ := view.Cluster()
+	return f.Cluster == cluster.ID &&
+		cmp.Or(cmp.Compare(f.Incarnation, cluster.Incarnation), cmp.Compare(f.Index, view.Index())) > 0
+}
+
+// collectBackups returns the backups in evidence, newest first, and the clusters known to be related to the state.
+func (c *comparison) collectBackups(evidence Evidence) (files []backupFile, related []dkek.ClusterID) {
+	related = slices.Concat([]dkek.ClusterID{c.cluster.ID}, c.cluster.RebuiltFrom)
 	for _, path := range evidence.Backups {
 		file, err := peekBackup(path)
 		if err != nil {
@@ -47,7 +53,11 @@ func (c *comparison) compareBackups(ctx context.Context, evidence Evidence) {
 	files = append(files, c.listBackups(evidence.BackupDirs)...)
 	// Only the first difference about a subject is reported, and it should be the latest change.
 	slices.SortStableFunc(files, newestFirst)
+	return files, related
+}
 
+// compareBackups compares those of files that the state is not known to contain.
+func (c *comparison) compareBackups(ctx context.Context, files []backupFile, related []dkek.ClusterID) {
 	compared := map[series]uint64{}   // the highest log index that has been compared
 	needsEarlier := map[series]bool{} // the last compared file has missing versions only under another DKEK
 	for _, file := range files {
@@ -84,11 +94,6 @@ func (c *comparison) contains(file backupFile) bool {
 	return sameLog && file.Index <= c.state.View.Index()
 }
 
-// isFollowedBy reports whether file is a backup of the state's own cluster, from a later position in its history.
-func (c *comparison) isFollowedBy(file backupFile) bool {
-	return file.Cluster == c.cluster.ID && file.Incarnation >= c.cluster.Incarnation && !c.contains(file)
-}
-
 // readBackup verifies a backup, and compares its keys with the state's.
 func (c *comparison) readBackup(ctx context.Context, file backupFile) (source, *keyComparison, error) {
 	if file.skipErr != nil {
@@ -102,7 +107,7 @@ func (c *comparison) readBackup(ctx context.Context, file backupFile) (source, *
 	if err != nil {
 		return source{}, nil, err
 	}
-	return c.newSource(file.path, b.State, c.isFollowedBy(file)), keys, nil
+	return c.newSource(file.path, b.State, file.follows(c.state.View)), keys, nil
 }
 
 // compareBackup reports all differences from a backup, except for the missing key versions.
@@ -213,7 +218,7 @@ func LaterOperatorChanges(ctx context.Context, view *fsm.View, dirs []string) (l
 	verified := map[series]uint64{} // the highest log index that has been verified
 	for _, file := range slices.SortedFunc(slices.Values(c.listBackups(dirs)), newestFirst) {
 		own := series{file.Cluster, file.Incarnation, file.Node}
-		if file.skipErr != nil || !c.isFollowedBy(file) || file.Index <= verified[own] {
+		if file.skipErr != nil || !file.follows(c.state.View) || file.Index <= verified[own] {
 			continue
 		}
 		b, err := scanBackup(ctx, file.path, func(*fsm.Key) {}, func(*fsm.Version) {})

@@ -51,12 +51,14 @@ func (c *comparison) addClientList(src source, key *keySummary, clients []dkek.F
 		all = append(all, c.clientName(client))
 	}
 	text := fmt.Sprintf("key %s admits other clients, but was restricted to %s %v", key.name, joinFirst(all), src)
-	subject, isOmitted := "clients of "+key.name, c.state.OmitsKey(key.name)
+	subject, omitted := "clients of "+key.name, c.state.OmittedVersions[key.name]
+	isOmitted := omitted != nil && len(omitted) == key.live
 	if names := c.remainingClients(clients, key.clients); names != nil && !isOmitted {
 		return c.addChange(KeyAccess, subject, src, text, restrictCommand(key.name, names)) && src.isLatest()
 	}
 	var commands []string
-	if src.isLatest() && key.hasEnabled && !isOmitted {
+	remains := func(number uint64) bool { return !slices.Contains(omitted, number) }
+	if src.isLatest() && slices.ContainsFunc(key.enabled, remains) {
 		text += "; none of those can use it now, so disable it until you have chosen its clients with nodectl key set"
 		commands = append(commands, command("key disable", []string{key.name}))
 	}
@@ -108,7 +110,7 @@ func (c *comparison) addWithdrawnVersion(src source, v withdrawnVersion) {
 			"rewrap any data that was encrypted under it after the repair", name, v.state, src)
 	}
 	var commands []string
-	if v.state == fsm.Enabled && !c.state.OmitsKey(v.key.name) {
+	if v.state == fsm.Enabled && !slices.Contains(c.state.OmittedVersions[v.key.name], v.number) {
 		commands = append(commands, command("key disable", []string{name}))
 	}
 	c.addChange(Withdrawal, "version "+name, src, text, commands...)

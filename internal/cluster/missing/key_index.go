@@ -67,9 +67,10 @@ type keySummary struct {
 	clients      []dkek.Fingerprint // see [fsm.KeyPolicy.Clients]
 	isRestricted bool               // a command restricts the state's key to these clients; unset in a keyIndex
 
-	numbers    []uint64 // the numbers of its versions; set only in a keyIndex
-	hasEnabled bool     // it has an enabled version; set only in a keyIndex
-	generated  []uint64 // the numbers of those generated in the cluster; set only in a keyIndex
+	numbers   []uint64 // the numbers of its versions; set only in a keyIndex
+	enabled   []uint64 // the numbers of the enabled ones; set only in a keyIndex
+	live      int      // the number of live ones; set only in a keyIndex
+	generated []uint64 // the numbers of those generated in the cluster; set only in a keyIndex
 }
 
 // An indexedVersion is a key version of the examined state.
@@ -115,7 +116,12 @@ func (x *keyIndex) addVersion(v *fsm.Version) {
 	if !v.Foreign() {
 		key.generated = append(key.generated, v.N)
 	}
-	key.hasEnabled = key.hasEnabled || v.State == fsm.Enabled
+	if v.State == fsm.Enabled {
+		key.enabled = append(key.enabled, v.N)
+	}
+	if v.State.Live() {
+		key.live++
+	}
 	indexed := &indexedVersion{key: key, number: v.N, state: v.State, generated: generatedID(v)}
 	for _, id := range versionIDs(key.name, v) {
 		x.versions[id] = indexed

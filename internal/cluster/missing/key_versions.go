@@ -70,7 +70,7 @@ func (c *comparison) unreported(versions []missingVersion) []missingVersion {
 // have been left out on purpose, and the commands before it must have restored the key's rule and list of clients.
 func (c *comparison) mayReturn(src source, k *keyComparison, key *keySummary) bool {
 	// A rebuild or an import may have left out any key of another cluster, and later evidence may have destroyed one.
-	if !src.isLast || c.state.OmitsKey(key.name) {
+	if !src.isLast || c.state.OmittedVersions[key.name] != nil {
 		return false
 	}
 	hasRule := c.state.View.Rule(key.name).RequiresApproval() || c.state.ReinstatesRule(key.name)
@@ -78,6 +78,9 @@ func (c *comparison) mayReturn(src source, k *keyComparison, key *keySummary) bo
 		return false
 	}
 	own := k.index.byName[key.name]
+	if own != nil && len(own.enabled) == 0 && !src.isLater {
+		return false // the key may have been disabled or deleted since, and another version would make it work again
+	}
 	return own == nil || key.isRestricted || !AdmitsMore(own.clients, key.clients)
 }
 
@@ -141,8 +144,9 @@ func (c *comparison) addImportableVersions(src source, k *keyComparison, version
 	// There is no command, because the clients' prefixes and limits may treat another name differently.
 	if renamed != nil {
 		text += suggest(fmt.Sprintf("those of %s can return only under a new name, which applications must then use "+
-			"for the data of those versions, because the old name reuses their numbers: for each key",
-			joinFirst(renamed)), importKeys+" NAME --as NEWNAME")
+			"for the data of those versions, because the old name reuses their numbers: "+
+			"for each key, set its approval rule, if any, for the new name; then",
+			joinFirst(renamed)), importKeys+" NAME --as NEWNAME "+waitFlag)
 	}
 	c.add("importable from "+src.name, Difference{Kind: KeyVersions, Source: src.name, Text: text, Commands: commands})
 }

@@ -150,7 +150,18 @@ func Find(ctx context.Context, state State, evidence Evidence) Report {
 		c.compareClusterFile(evidence.ClusterFile)
 	}
 	c.compareNodeRecords(evidence.Node)
-	c.compareBackups(ctx, evidence)
+	files, related := c.collectBackups(evidence)
+	// Later states must be compared first, and the node may have lagged behind the member that wrote a backup.
+	switch previous := evidence.Node.PreviousState; {
+	case previous == nil:
+		c.compareBackups(ctx, files, related)
+	case slices.ContainsFunc(files, func(file backupFile) bool { return file.follows(previous) }):
+		c.compareBackups(ctx, files, related)
+		c.comparePreviousState(previous)
+	default:
+		c.comparePreviousState(previous)
+		c.compareBackups(ctx, files, related)
+	}
 	c.addVersionsUnderOtherDKEKs()
 	c.findNewerDKEK()
 

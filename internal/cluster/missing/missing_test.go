@@ -163,7 +163,7 @@ func TestALostRotationIsImportedUnderAnAcceptableName(t *testing.T) {
 		wantText(t, report, "those of k can return only under a new name", newer+" NAME --as NEWNAME")
 		state.Rebuild = true
 		wantCommands(t, missing.Find(t.Context(), state, evidence), importKey)
-		state.OmitsKey = func(key string) bool { return key == "k" }
+		state.OmittedVersions = map[string][]uint64{"k": {1}}
 		wantCommands(t, missing.Find(t.Context(), state, evidence))
 	})
 }
@@ -180,6 +180,47 @@ func TestADeletedVersionIsDisabledOnlyAfterItsSuccessorHasReturned(t *testing.T)
 
 		wantCommands(t, missing.Find(t.Context(), state, evidence),
 			"nodectl device quarantine adopt k@2 --wait", "nodectl key disable k@1")
+	})
+}
+
+func TestAnOlderBackupDoesNotReviveADisabledKey(t *testing.T) {
+	inSite(t, func(t *testing.T, s *site) {
+		older := s.backUp("older.backup")
+		s.must(s.client.KeyRotate(t.Context(), api.KeyRequest{Key: "k"}))
+		s.backUp("retained.backup")
+		s.restore(older)
+		s.must(s.client.KeyDisable(t.Context(), api.KeyRequest{Key: "k"}))
+		state := s.stateOf(s.backUp("disabled.backup"))
+		state.Rebuild = true
+
+		report := missing.Find(t.Context(), state, missing.Evidence{BackupDirs: []string{s.dir}})
+		wantCommands(t, report)
+		wantText(t, report, "k may be missing on purpose")
+	})
+}
+
+func TestABackupOutranksTheStateOfANodeThatLagged(t *testing.T) {
+	inSite(t, func(t *testing.T, s *site) {
+		state := s.stateOf(s.backUp("older.backup"))
+		s.must(s.client.KeyDisable(t.Context(), api.KeyRequest{Key: "k"}))
+		evidence := missing.Evidence{BackupDirs: []string{s.dir}}
+		evidence.Node.PreviousState = s.Members[0].View()
+		wantCommands(t, missing.Find(t.Context(), state, evidence), "nodectl key disable k@1")
+
+		s.must(s.client.KeyEnable(t.Context(), api.KeyRequest{Key: "k"}))
+		s.backUp("newer.backup")
+		wantCommands(t, missing.Find(t.Context(), state, evidence))
+	})
+}
+
+func TestOmittingOneVersionLeavesTheCommandsForTheOthers(t *testing.T) {
+	inSite(t, func(t *testing.T, s *site) {
+		s.must(s.client.KeyRotate(t.Context(), api.KeyRequest{Key: "k"}))
+		state := s.stateOf(s.backUp("older.backup"))
+		state.Rebuild, state.OmittedVersions = true, map[string][]uint64{"k": {1}}
+		s.must(s.client.KeyDisable(t.Context(), api.KeyRequest{Key: "k"}))
+		evidence := missing.Evidence{Backups: []string{s.backUp("newer.backup")}}
+		wantCommands(t, missing.Find(t.Context(), state, evidence), "nodectl key disable k@2")
 	})
 }
 

@@ -25,8 +25,8 @@ type State struct {
 	Operators fsm.OperatorSet
 	// OmitsClient reports whether a rebuild leaves out a client.
 	OmitsClient func(*fsm.Client) bool
-	// OmitsKey reports whether a rebuild leaves out the named key, or any of its versions.
-	OmitsKey func(key string) bool
+	// OmittedVersions has the numbers of the live versions that a rebuild leaves out, by the name of their key.
+	OmittedVersions map[string][]uint64
 	// ReinstatesRule reports whether the nodes will reinstate the approval rule of the named key by themselves.
 	ReinstatesRule func(key string) bool
 	// IsQuarantined reports whether a device of the running cluster has quarantined the version NAME@NUMBER.
@@ -66,7 +66,6 @@ func newState(name string, view *fsm.View, scanKeys keyScanner) State {
 	return State{
 		Name: name, View: view, KCV: cluster.Proven.KCV, Operators: cluster.Operators,
 		OmitsClient:    func(*fsm.Client) bool { return false },
-		OmitsKey:       func(string) bool { return false },
 		ReinstatesRule: func(string) bool { return false },
 		IsQuarantined:  func(string) bool { return false },
 		keys: sync.OnceValues(func() (*keyIndex, error) {
@@ -123,28 +122,30 @@ func (c *comparison) isRebuiltAs(other *fsm.Cluster) bool {
 	return slices.Contains(other.RebuiltFrom, c.cluster.ID)
 }
 
-// compareNodeRecords compares a node's own records.
+// compareNodeRecords compares a node's own records, except for its previous state.
 func (c *comparison) compareNodeRecords(records NodeRecords) {
 	src := source{name: nodeRecordsName, isLater: true, isLast: true}
 	for _, client := range records.RemovedClients {
 		c.addRemovedClient(src, client)
 	}
 	c.addNarrowedClients(src, records.ClientRows)
-	if previous := records.PreviousState; previous != nil {
-		keys, err := c.newKeyComparison()
-		if err == nil {
-			err = previous.ScanKeys(keys.addKey, keys.addVersion)
-		}
-		if err != nil {
-			c.addUnreadable(nodeRecordsName, err)
-		} else {
-			src := c.newSource(nodeRecordsName, previous, true /* isLater */)
-			c.compareState(src)
-			c.addKeyRestrictions(src, keys)
-			c.addMissingVersions(src, keys)
-		}
-	}
 	for _, device := range records.Devices {
 		c.addDevice(src, device)
 	}
+}
+
+// comparePreviousState compares the state that a node had last.
+func (c *comparison) comparePreviousState(previous *fsm.View) {
+	keys, err := c.newKeyComparison()
+	if err == nil {
+		err = previous.ScanKeys(keys.addKey, keys.addVersion)
+	}
+	if err != nil {
+		c.addUnreadable(nodeRecordsName, err)
+		return
+	}
+	src := c.newSource(nodeRecordsName, previous, true /* isLater */)
+	c.compareState(src)
+	c.addKeyRestrictions(src, keys)
+	c.addMissingVersions(src, keys)
 }

@@ -147,12 +147,15 @@ func runCheck(ctx context.Context, a *cli.App, cfg *settings.Config) error {
 // checkSettings runs the checks that follow checkStartable. fatal reports whether one of the problems would keep the
 // node from starting or from using keys.
 func (c *checker) checkSettings(ctx context.Context) (problems []error, fatal bool) {
+	// Edited settings may come with a new unit, whose credentials and writable paths a running node does not have.
+	isUnedited := c.skipsNodeFiles
 	for _, step := range []struct {
 		check func(context.Context) error
 		fatal bool
 	}{
-		{c.checkDataDir, true}, {c.checkDevice, true}, {c.checkScratch, false}, {c.checkCertificate, true},
-		{c.checkJWKS, false}, {c.checkAuditSinks, true}, {c.checkBackupDir, false}, {c.checkHealthPort, true},
+		{c.checkDataDir, isUnedited}, {c.checkDevice, true}, {c.checkScratch, false}, {c.checkCertificate, true},
+		{c.checkJWKS, false}, {c.checkRequiredSinks, isUnedited}, {c.checkBestEffortSinks, false},
+		{c.checkBackupDir, false}, {c.checkHealthPort, true},
 	} {
 		if err := step.check(ctx); err != nil {
 			problems, fatal = append(problems, err), fatal || step.fatal
@@ -229,11 +232,20 @@ func (c *checker) checkCertificate(context.Context) error {
 // It does not contact those hosts.
 func (c *checker) checkJWKS(context.Context) error { return node.JWKS{CAFile: c.cfg.JWKSCA}.Check() }
 
-// checkAuditSinks checks the files that the audit sinks refer to. It sends nothing to the sinks.
-func (c *checker) checkAuditSinks(ctx context.Context) error {
+func (c *checker) checkRequiredSinks(ctx context.Context) error { return c.checkAuditSinks(ctx, true) }
+
+func (c *checker) checkBestEffortSinks(ctx context.Context) error {
+	return c.checkAuditSinks(ctx, false)
+}
+
+// checkAuditSinks checks the files of the required or of the other audit sinks. It sends nothing to the sinks.
+func (c *checker) checkAuditSinks(ctx context.Context, required bool) error {
 	sinks, _ := c.cfg.Sinks() // Config.Load has already validated the sinks
 	var errs []error
 	for _, sink := range sinks {
+		if sink.Required != required {
+			continue
+		}
 		err := sink.Check(ctx)
 		if path, isFile := strings.CutPrefix(sink.Name, "file:"); isFile && err == nil {
 			err = c.checkFileWritable(path)

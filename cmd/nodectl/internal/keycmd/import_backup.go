@@ -5,6 +5,8 @@ import (
 	"context"
 	"errors"
 	"io"
+	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -27,8 +29,8 @@ func keyImportBackup(a *cli.App) *cobra.Command {
 		Long: `Imports all keys in a backup, or only the named ones, into a new cluster that has
 imported the same DKEK (nodectl dkek import). It requires an operator's key. If BACKUP
 is a directory, the newest backup in it is used, and backups of another cluster are
-preferred to this cluster's own. After a recovery or restore, only the cluster's own
-backups are used, unless you name the keys.
+preferred to this cluster's own. After a recovery or restore, the cluster's own
+backups are preferred, unless you name the keys.
 
 This command imports only keys. If every machine is lost, use nodectl cluster setup
 --from instead, which also restores approval rules and clients.
@@ -112,13 +114,27 @@ against the old cluster's cluster file, use nodectl cluster backup inspect.`,
 // importProgress prints the progress of an import, and the warnings about the responses to its concurrent
 // requests.
 type importProgress struct {
-	mu   sync.Mutex // guards lastShown and serialises writes to stderr
+	mu   sync.Mutex // guards lastShown and keys, and serialises writes to stderr
 	line interface {
 		Show(text string)
 		End()
 	}
 	lastShown time.Time
 	interval  time.Duration // minimum time between updates of line
+	keys      []string      // the first keys that were imported, followed by "..." if there are more
+}
+
+func (p *importProgress) recordKey(name string) {
+	const maxListed = 20
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	switch {
+	case slices.Contains(p.keys, name):
+	case len(p.keys) < maxListed:
+		p.keys = append(p.keys, name)
+	case len(p.keys) == maxListed:
+		p.keys = append(p.keys, "...")
+	}
 }
 
 func (p *importProgress) show(versions int) {
@@ -158,6 +174,8 @@ func importBackup(
 		}
 		if q, ok := request.(api.KeyImportRequest); ok && err != nil {
 			return withImportHint(q, err)
+		} else if ok {
+			progress.recordKey(q.Name)
 		}
 		return err
 	}
@@ -171,6 +189,7 @@ func importBackup(
 		s.App.Infof("left out: %s", item)
 	}
 	if report.Imported > 0 {
+		s.App.Infof("keys that received versions: %s", strings.Join(progress.keys, ", "))
 		s.App.Infof("note: the versions are now marked as imported; " +
 			"only the backup records when and where they were generated")
 	}

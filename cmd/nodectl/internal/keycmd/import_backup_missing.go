@@ -1,7 +1,6 @@
 package keycmd
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"io"
@@ -27,12 +26,14 @@ func selectBackup(ctx context.Context, a *cli.App, path string, names []string) 
 	if !userfile.IsDir(path) {
 		return path, nil
 	}
-	file, _ := a.ReadClusterFile(ctx)
-	cluster := cmp.Or(file, &client.ClusterFile{}).Cluster
-	wantsOwn := cluster.Incarnation > 1 && len(names) == 0
-	match := func(f backupfile.File) bool { return (f.Cluster.String() == cluster.ID) == wantsOwn }
+	var status api.Status // the cluster file may not have been refreshed since the repair
+	if err := a.Call(ctx, api.ClusterStatus, nil, &status); err != nil {
+		return "", err
+	}
+	wantsOwn := status.Cluster.Incarnation > 1 && len(names) == 0
+	match := func(f backupfile.File) bool { return (f.Cluster.String() == status.Cluster.ID) == wantsOwn }
 	return backupfile.SelectNewest(ctx, a, path,
-		backupfile.Query{Match: match, MustMatch: wantsOwn, SkipUnfinished: true})
+		backupfile.Query{Match: match, MustMatch: wantsOwn && len(status.RebuiltFrom) > 0, SkipUnfinished: true})
 }
 
 // reportMissing warns of what the cluster is still missing according to the backup at path and the others in its

@@ -34,14 +34,14 @@ Environment="SOFTHSM2_CONF=/srv/hsm.conf"
 
 func TestPathsThatTheUnitHidesAreRefused(t *testing.T) {
 	const unit = "PrivateTmp=yes\nProtectHome=yes\nBindPaths=/srv/b:/tmp/bound:rbind\n"
-	for cfg, hidden := range map[settings.Config]bool{
+	for cfg, hidden := range map[*settings.Config]bool{
 		{Backups: settings.Backups{Dir: "/var/tmp/backups"}}:                        true,
 		{AuditRequired: "syslog:, file:/home/a/log"}:                                true,
 		{Device: "pkcs11:serial=1?module-path=/lib/m.so&pin-source=file:/root/pin"}: true,
 		{Dir: "/homes/tmp", AuditRequired: "https://home/tmp/a"}:                    false,
 		{Dir: "/tmp/bound/a"}: false,
 	} {
-		s := setup{cfg: cfg}
+		s := setup{cfg: *cfg}
 		if err := s.checkSandbox(unit); (err != nil) != hidden || s.checkSandbox("PrivateTmp=no\n") != nil {
 			t.Errorf("%+v: %v", cfg, err)
 		}

@@ -52,7 +52,7 @@ type rebuilder struct {
 	hasOldNodes bool                // the new cluster is on a command version too old to inherit records
 	formerFile  *client.ClusterFile // the caller's cluster file for the lost cluster, or nil
 
-	incompleteKeys map[string]bool // the keys of which a live version is left out; set by scanKeys
+	omittedVersions map[string][]uint64 // the live versions that are left out, by key; set by scanKeys
 }
 
 // warn adds a warning to the plan's review.

@@ -30,7 +30,7 @@ func (dr *Drafter) findMissing(
 	}
 	state := missing.StateOfBackup(r.Backup, r.backup)
 	state.KCV, state.Rebuild, state.Operators = kcv, true, operators
-	state.OmitsKey = func(key string) bool { return r.incompleteKeys[key] }
+	state.OmittedVersions = r.omittedVersions
 	state.OmitsClient = func(c *fsm.Client) bool {
 		_, isOperator := operators.Find(c.Fingerprint)
 		return isOperator || slices.Contains(r.WithoutClients, c.Name) || c.Expired(time.Now().UnixMilli())

@@ -105,7 +105,7 @@ func (r *rebuilder) scanKeys(
 		return r.omits(key, v) || v.BlobUnder(kcv) == nil || (devices != nil && homes == nil)
 	}
 
-	r.incompleteKeys = map[string]bool{}
+	r.omittedVersions = map[string][]uint64{}
 	var toImport verify.KeyVersionSet
 	found := &backupKeys{byClass: map[keyClass][]string{}, maxCopies: map[keyClass]int{}, leftOut: map[string]bool{}}
 	unknown := slices.Clone(r.WithoutKeys) // the entries that have not matched a key or version yet
@@ -121,7 +121,7 @@ func (r *rebuilder) scanKeys(
 				"after the rebuild, run nodectl key rotate %[2]s to create a new version", name, key.Name)
 		}
 		if v.State.Live() && r.local.Options.Skip(key, v) {
-			r.incompleteKeys[key.Name] = true
+			r.omittedVersions[key.Name] = append(r.omittedVersions[key.Name], v.N)
 		}
 		switch {
 		case !v.State.Live():
