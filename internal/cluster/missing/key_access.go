@@ -46,11 +46,8 @@ func (c *comparison) addKeyRestrictions(src source, k *keyComparison) {
 // The command keeps only the clients that the key already admits, so that it grants nothing. If there are none, the
 // key is disabled instead, because an empty list would admit everybody.
 func (c *comparison) addClientList(src source, key *keySummary, clients []dkek.Fingerprint) bool {
-	var all []string
-	for _, client := range clients {
-		all = append(all, c.clientName(client))
-	}
-	text := fmt.Sprintf("key %s admits other clients, but was restricted to %s %v", key.name, joinFirst(all), src)
+	text := fmt.Sprintf("key %s admits other clients, but was restricted to %s %v",
+		key.name, c.clientNames(clients), src)
 	subject, omitted := "clients of "+key.name, c.state.OmittedVersions[key.name]
 	isOmitted := omitted != nil && len(omitted) == key.live
 	if names := c.remainingClients(clients, key.clients); names != nil && !isOmitted {
@@ -83,6 +80,15 @@ func (c *comparison) remainingClients(clients, current []dkek.Fingerprint) (name
 	return names
 }
 
+// clientNames lists the first of clients, for a description.
+func (c *comparison) clientNames(clients []dkek.Fingerprint) string {
+	var names []string
+	for _, client := range clients {
+		names = append(names, c.clientName(client))
+	}
+	return joinFirst(names)
+}
+
 // clientName returns the name of a client that the cluster will have, and otherwise the fingerprint.
 func (c *comparison) clientName(fingerprint dkek.Fingerprint) string {
 	if client, ok := c.state.View.Client(fingerprint); ok && !c.absent[fingerprint] {
@@ -112,6 +118,9 @@ func (c *comparison) addWithdrawnVersion(src source, v withdrawnVersion) {
 	var commands []string
 	if v.state == fsm.Enabled && !slices.Contains(c.state.OmittedVersions[v.key.name], v.number) {
 		commands = append(commands, command("key disable", []string{name}))
+		if v.later != fsm.Disabled && v.number == slices.Max(v.key.enabled) {
+			text += "; unless a newer version returns, the key then works only after nodectl key rotate"
+		}
 	}
 	c.addChange(Withdrawal, "version "+name, src, text, commands...)
 }

@@ -87,23 +87,23 @@ func (c *comparison) mayReturn(src source, k *keyComparison, key *keySummary) bo
 // returnCondition is the condition for the keys or versions that must not return unasked.
 const returnCondition = "%s may be missing on purpose, or need a rule or clients first: for each that should return"
 
-// addAdoptableVersions reports versions that the devices have. A device does not store a key's clients or whether a
-// version is enabled, so the commands restore those too.
+// addAdoptableVersions reports versions that the devices have. A device does not store whether a version is
+// enabled, so the commands restore that too. Nor does it store a key's clients. A restricted key that is missing
+// entirely therefore gets no command: it would be open to other clients until its restriction is approved.
 func (c *comparison) addAdoptableVersions(src source, k *keyComparison, versions []missingVersion) {
-	var commands, doubtful []string
-	for i, v := range versions[:min(len(versions), maxPerKind)] {
+	var commands, doubtful, restricted []string
+	for _, v := range versions[:min(len(versions), maxPerKind)] {
 		name, own := versionName(v.key.name, v.number), k.index.byName[v.key.name]
-		clients := c.remainingClients(v.key.clients, nil)
-		needsClients := own == nil && len(v.key.clients) > 0
+		if own == nil && len(v.key.clients) > 0 {
+			restricted = append(restricted, fmt.Sprintf("%s (clients: %s)", name, c.clientNames(v.key.clients)))
+			continue
+		}
 		isNumberTaken := own != nil && slices.Contains(own.numbers, v.number)
-		if !c.mayReturn(src, k, v.key) || isNumberTaken || (needsClients && clients == nil) {
+		if !c.mayReturn(src, k, v.key) || isNumberTaken {
 			doubtful = append(doubtful, name)
 			continue
 		}
 		commands = append(commands, command("device quarantine adopt", []string{name}, waitFlag))
-		if isFirstOfKey := i == 0 || versions[i-1].key != v.key; isFirstOfKey && needsClients {
-			commands = append(commands, restrictCommand(v.key.name, clients))
-		}
 		if v.state != fsm.Enabled {
 			commands = append(commands, command("key disable", []string{name}))
 		}
@@ -111,6 +111,11 @@ func (c *comparison) addAdoptableVersions(src source, k *keyComparison, versions
 	text := describeMissing(src.name, versions) + ": adopt them from the devices' quarantine"
 	if doubtful != nil {
 		text += suggest(fmt.Sprintf(returnCondition, joinFirst(doubtful)), "nodectl device quarantine adopt VERSION")
+	}
+	if restricted != nil {
+		text += suggest(joinFirst(restricted)+" would be open to other clients until restricted again: "+
+			"for each that should return, with the approvers at hand", "nodectl device quarantine adopt VERSION",
+			"nodectl key disable VERSION", "nodectl key set NAME --client CLIENT --wait", "nodectl key enable VERSION")
 	}
 	c.add("adoptable in "+src.name, Difference{Kind: KeyVersions, Source: src.name, Text: text, Commands: commands})
 }

@@ -268,6 +268,20 @@ func TestAKeyIsNotGivenToAnotherClient(t *testing.T) {
 	})
 }
 
+// A device does not store the restriction, and a new one waits for approvals.
+func TestARestrictedKeyIsNotAdoptedUnasked(t *testing.T) {
+	inSite(t, func(t *testing.T, s *site) {
+		owner := s.addClient("owner")
+		state := s.stateOf(s.backUp("older.backup"))
+		state.Restore = true
+		s.must(s.client.KeyCreate(t.Context(), api.KeyCreateRequest{Name: "pay", Type: "aes-256", Clients: []string{owner}}))
+
+		report := missing.Find(t.Context(), state, missing.Evidence{Backups: []string{s.backUp("newer.backup")}})
+		wantCommands(t, report)
+		wantText(t, report, "pay@1 (clients: owner) would be open to other clients")
+	})
+}
+
 func TestALimitIsNotRelaxed(t *testing.T) {
 	inSite(t, func(t *testing.T, s *site) {
 		s.addClient("app")

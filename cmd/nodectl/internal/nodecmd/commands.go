@@ -43,10 +43,8 @@ cannot prompt, it also has a placeholder for the SO-PIN's source, such as file:P
 If a node had a Transit port, its command reads fullchain.pem and privkey.pem from the
 current directory. You can append other flags.
 
-If a node read its seal secret from a file, its command has a placeholder for the path,
-so that the new node also starts unattended. Other nodes use the TPM if there is one.
-A backup from before command version 14 does not record this: if the old nodes read a
-file, add --seal-source file:PATH to each command.`,
+A backup does not record the path of a node's seal secret. If the old nodes read it
+from a file, add --seal-source file:PATH to each command. A warning names those nodes.`,
 		Example: `  nodectl node commands --from backups --ssh root 10.0.0.1 10.0.0.2 10.0.0.3`,
 		Args:    cobra.RangeArgs(1, fsm.MaxVoters),
 		RunE: func(c *cobra.Command, args []string) error {
@@ -100,7 +98,7 @@ func printSetupCommands(ctx context.Context, a *cli.App, path, sshUser string, a
 			words.Count(len(members), "node"))
 	}
 	var commands []string
-	var isSealSourceUnknown bool
+	var mayUseSealFile []string // the nodes that read their seal secret from a file, or from an unrecorded source
 	used := map[string]bool{}
 	for i, address := range addresses {
 		if address.port == "" {
@@ -111,7 +109,9 @@ func printSetupCommands(ctx context.Context, a *cli.App, path, sshUser string, a
 		}
 		used[address.canonical()] = true
 		settings := members[i].ValidSettings()
-		isSealSourceUnknown = isSealSourceUnknown || settings == nil || settings.SealSource == ""
+		if settings == nil || settings.SealSource == "" || settings.SealSource == "file" {
+			mayUseSealFile = append(mayUseSealFile, members[i].Name)
+		}
 		if settings == nil {
 			a.Infof("warning: the backup does not record the settings of %q: "+
 				"add the flags for its audit sinks, ports and schedules", members[i].Name)
@@ -120,10 +120,10 @@ func printSetupCommands(ctx context.Context, a *cli.App, path, sshUser string, a
 	}
 	a.Infof("review these commands before you run them, and replace any value that begins with %s; "+
 		"add no quotes", placeholder)
-	if isSealSourceUnknown {
-		a.Infof("warning: this backup does not record seal-source, so a new node without a TPM will wait for its " +
-			"seal secret after each start: if the old nodes read it from a file, add --seal-source file:PATH to " +
-			"each command")
+	if mayUseSealFile != nil {
+		a.Infof("warning: a backup does not record seal-source, only its kind, so a new node without a TPM will wait "+
+			"for its seal secret after each start: add --seal-source file:PATH for %s, which may have read a file",
+			api.OneLine(strings.Join(mayUseSealFile, ", ")))
 	}
 	if err := backupfile.CheckEscrowHolders(backup, backupfile.EscrowHolders(backup), operators); err != nil {
 		a.Infof("warning: the rebuild will require .person files, because %s: %s",
@@ -163,7 +163,6 @@ func formatSetupCommand(m *fsm.Member, operators fsm.OperatorSet, address machin
 	addFlag("name", m.Name)
 	addFlag("listen", hostPort(address.port))
 	addFlag("seal-copy", stickDir)
-	addFlagIf(s.SealSource == "file", "seal-source", "file:"+placeholder+"-PATH")
 	addFlagIf(hasCard, "so-pin-source", cardSOPIN)
 	addFlagIf(hasToken, "device", placeholder+"-URI")
 	addFlagIf(hasToken && !hasTerminal, "so-pin-source", placeholder+"-SOURCE")

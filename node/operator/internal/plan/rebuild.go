@@ -68,7 +68,8 @@ func (s *Import) Describe(step *Step) (Facts, error) {
 		Text:    "import " + words.Count(s.Versions, "key version") + " from the backup",
 		Details: []string{"hash of the backup: " + s.Backup, "digest of the keys: " + s.Digest},
 		Warnings: []string{headline, "the keys will count as imported, so a single operator can add a wrapped key " +
-			"of their choice as a key's next version, even under dual control, until that key is rotated"},
+			"of their choice as a key's next version until that key is rotated, " +
+			"unless dual control or the key's rule requires approvals for that (from command version 14)"},
 		Headline: headline, Evidence: ByAuthor,
 	}
 	if s.Unsigned {
