@@ -121,7 +121,9 @@ func TestTheReviewOfACeremonyShowsEverySignedField(t *testing.T) {
 			func(p *fsm.Permit) { p.Client = nil },
 			func(p *fsm.Permit) { p.Client, p.Token = nil, nil },
 			func(p *fsm.Permit) { p.Client, p.Token, p.Remove = nil, nil, nil },
-			func(p *fsm.Permit) { p.Client, p.Token, p.Remove, p.Import, p.Device.Act = nil, nil, nil, nil, fsm.ActDelete },
+			func(p *fsm.Permit) {
+				p.Client, p.Token, p.Remove, p.Import, p.Device.Act = nil, nil, nil, nil, fsm.ActDelete
+			},
 		} {
 			try(fsm.CeremonyPermit, func(o *fsm.CeremonyRequest) { o.Permit.Delete = nil; adjust(o.Permit) })
 		}

@@ -104,6 +104,7 @@ func setUpWithPowerCut(t *testing.T, writes int) (wasCut bool) {
 	for _, m := range s.nodes {
 		m.Start()
 	}
+	time.Sleep(10 * time.Second) // the nodes close a ceremony whose secrets were only in memory
 	for _, m := range s.nodes {
 		_, err := s.Socket(m).DeviceInfo(t.Context(), api.DeviceQuery{})
 		must(t, err)
@@ -126,8 +127,8 @@ func TestSetupResumesAfterAPowerCut(t *testing.T) {
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
 	for writes, wasCut := 0, true; wasCut; writes++ {
-		// The first writes create the cluster. The later ones belong to steps that other tests interrupt too.
-		if writes > 25 && writes%9 != 0 {
+		// The first writes create the cluster and add a node. Other tests interrupt the later steps too.
+		if writes > 45 && writes%12 != 0 {
 			continue
 		}
 		t.Run("", func(t *testing.T) {

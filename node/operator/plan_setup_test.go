@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -169,11 +170,16 @@ func (s *site) checkResult(keepers ...int) {
 		t.Errorf("approvers of release 0.4.0 cannot read the escrow: %v", err)
 	}
 	for i, f := range s.people {
-		content, err := os.ReadFile(filepath.Join(s.people[keepers[i]].folder, f.Name+".escrow"))
-		must(t, err)
-		info, err := operator.EscrowFile{Content: content, Identities: f.keys}.Check(t.Context())
-		if err != nil || info.Ceremony != status.DKEK.Escrow.Ceremony {
-			t.Errorf("%s: %+v, %v", f.Name, info, err)
+		// After an interrupted escrow, the file has a longer name.
+		paths, _ := filepath.Glob(filepath.Join(s.people[keepers[i]].folder, f.Name+"*.escrow"))
+		isCurrent := func(path string) bool {
+			content, err := os.ReadFile(path)
+			must(t, err)
+			info, err := operator.EscrowFile{Content: content, Identities: f.keys}.Check(t.Context())
+			return err == nil && info.Ceremony == status.DKEK.Escrow.Ceremony
+		}
+		if !slices.ContainsFunc(paths, isCurrent) {
+			t.Errorf("%s has no file of the current escrow among %v", f.Name, paths)
 		}
 	}
 }

@@ -2,6 +2,7 @@ package operator_test
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"os"
 	"slices"
@@ -80,6 +81,18 @@ func TestALeftOutKeyWithADestroyedVersionStaysImportable(t *testing.T) {
 		s.destroy("app/data@1")
 		s.former = s.service()
 		s.rebuildFromNewBackup(operator.Rebuild{WithoutKeys: []string{"app/data", "app/own"}})
+		// The destroyed version has retained the key, so adding its other version needs approvals.
+		unapproved, ok := errors.AsType[*api.Error](s.importBackup(s.setup.From.Backup))
+		if !ok || unapproved.Pending == nil {
+			t.Fatalf("the import does not wait for approvals: %v", unapproved)
+		}
+		for person := range 2 {
+			op := s.as(person)
+			review, err := op.Review(t.Context(), unapproved.Pending.Ceremony)
+			must(t, err)
+			_, err = op.Approve(t.Context(), review)
+			must(t, err)
+		}
 		must(t, s.importBackup(s.setup.From.Backup))
 		s.checkService()
 	})

@@ -90,9 +90,12 @@ func (r *Run) majorityOfViews(
 ) (_ bool, firstErr error) {
 	members := r.remainingMembers(r.plan)
 	slices.SortStableFunc(members, func(a, b api.Endpoint) int { return r.failedQueries[a.ID] - r.failedQueries[b.ID] })
-	yes, no, needed := 0, 0, len(members)/2+1
+	yes, no, total := 0, 0, len(members)
 	for _, m := range members {
-		if ok, err := confirms(client.WithMember(ctx, m), r.viewOf(m.ID)); err != nil {
+		ok, err := confirms(client.WithMember(ctx, m), r.viewOf(m.ID))
+		if r.hasYetToJoin(m, err) {
+			total--
+		} else if err != nil {
 			r.failedQueries[m.ID]++
 			firstErr = cmp.Or(firstErr, fmt.Errorf("member %s: %w", m.Name, err))
 		} else if ok {
@@ -100,11 +103,22 @@ func (r *Run) majorityOfViews(
 		} else {
 			no++
 		}
-		if yes >= needed || no > len(members)-needed { // the other members cannot change the result
+		if needed := total/2 + 1; yes >= needed || no > total-needed { // the other members cannot change the result
 			return yes >= needed, nil
 		}
 	}
 	return false, firstErr
+}
+
+// hasYetToJoin reports whether the plan adds m, and err is its response that it is in no cluster. The cluster then
+// lists a node that lost power before it had stored its admission. It does not count until its step is repeated.
+func (r *Run) hasYetToJoin(m api.Endpoint, err error) bool {
+	apiErr, isResponse := errors.AsType[*api.Error](err)
+	if !isResponse || !apiErr.NoCluster {
+		return false
+	}
+	planned, _ := r.plan.Member(m.ID)
+	return planned.Joins
 }
 
 // stepState is the state that hasState confirms. A failure to confirm one state does not imply the other.
