@@ -45,7 +45,7 @@ func restoreAlone(p *proctest.Cluster, file string) string {
 	return stderr
 }
 
-// The commands with which a restore ends can be pasted, and leave nothing missing.
+// The commands with which a restore ends can be pasted, and leave nothing missing but a restricted key.
 func TestTheCommandsAfterARestoreRepeatEverything(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
@@ -96,7 +96,7 @@ func TestTheCommandsAfterARestoreRepeatEverything(t *testing.T) {
 		"client limit ci --prefix db/ci/ --rate 5/60s --hours 08:00-18:30 --days mon,tue,wed,thu,fri --zone UTC",
 		recordLoss, "key disable db/disabled@1", "key disable db/deleted@1", "key set db/restricted --client app",
 		"key rule set db/ruled --approvals 1 --approvers alice",
-		"adopt db/new@1", "key set db/new --client app", "key disable db/new@1", "adopt db/rotated@2",
+		"adopt db/rotated@2",
 	} {
 		if !strings.Contains(all, want) {
 			t.Errorf("the output does not end with %q:\n%s", want, all)
@@ -108,7 +108,7 @@ func TestTheCommandsAfterARestoreRepeatEverything(t *testing.T) {
 	for _, names := range [][]string{nil, {"db/new"}} {
 		p.Eventually("an import from the directory names the missing key", func(context.Context) error {
 			_, _, stderr := p.Try(nil, append([]string{"key", "import-backup", p.Dir}, names...)...)
-			if !strings.Contains(stderr, p.Path("newer.backup")) || !strings.Contains(stderr, "adopt db/new@1") {
+			if !strings.Contains(stderr, p.Path("newer.backup")) || !strings.Contains(stderr, "db/new@1 (clients: app)") {
 				return errors.New(stderr)
 			}
 			return nil
@@ -116,6 +116,8 @@ func TestTheCommandsAfterARestoreRepeatEverything(t *testing.T) {
 	}
 
 	run(commands...)
+	// The restricted key has no command, but a warning that describes these steps.
+	run("device quarantine adopt db/new@1", "key disable db/new@1", "key set db/new --client app --wait")
 	run("key decrypt db/rotated@2 --in DIR/ciphertext")
 	if code, _, stderr := p.Try(nil, "key", "import-backup", p.Dir); code != 0 || finalCommands(stderr) != nil {
 		t.Errorf("changes are still missing after the commands (exit %d):\n%s", code, stderr)

@@ -67,9 +67,8 @@ func (s *Import) Describe(step *Step) (Facts, error) {
 	facts := Facts{
 		Text:    "import " + words.Count(s.Versions, "key version") + " from the backup",
 		Details: []string{"hash of the backup: " + s.Backup, "digest of the keys: " + s.Digest},
-		Warnings: []string{headline, "the keys will count as imported, so a single operator can add a wrapped key " +
-			"of their choice as a key's next version until that key is rotated, " +
-			"unless dual control or the key's rule requires approvals for that (from command version 14)"},
+		Warnings: []string{headline, "the keys will count as imported, so until a key is rotated, one operator can " +
+			"add a version to it, unless dual control or a rule applies (command version 14)"},
 		Headline: headline, Evidence: ByAuthor,
 	}
 	if s.Unsigned {
