@@ -7,9 +7,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/internal/text/words"
@@ -246,41 +244,6 @@ func (s *Server) keyWarnings(w *warnings, view *fsm.View, status *api.Status) {
 		words.Count(status.Keys.OneHome, "key version has", "key versions have"))
 }
 
-// configurationWarnings warns about weaknesses in the configuration of the members and the cluster.
-func configurationWarnings(w *warnings, view *fsm.View, cluster *fsm.Cluster) {
-	for _, m := range local.SortedMembers(view) {
-		if m.Device != nil && m.Device.Weakness != "" {
-			w.addCause(api.TopicWeakness, causes.FromWeakness(m.Device.Weakness), "%s: %s", m.Name, m.Device.Weakness)
-		}
-		// SealKept lists the weaknesses in how the member stores its seal secret, which encrypts its shares.
-		for _, weakness := range strings.Split(m.SealKept, local.SealWeaknessSeparator) {
-			if weakness != "" {
-				w.addCause(api.TopicWeakness, api.CauseSealSecretWeak, "%s: the seal secret: %s", m.Name, weakness)
-			}
-		}
-	}
-	memberCount := view.Count(fsm.TableMembers)
-	w.addIf(api.TopicWeakness, memberCount < minProductionMembers,
-		"the cluster has only %d of the 3 nodes needed for production, and cannot tolerate losing one. "+
-			"To add nodes, see docs/tasks/members.md", memberCount)
-	proven, hasDKEK := view.ProvenSharing()
-	w.addIf(api.TopicWeakness, hasDKEK && proven.Plan.Origin == dkek.Single, safety.SingleHostWarning)
-	operators, approvals := len(cluster.Operators.Operators), cluster.Operators.Approvals
-	w.addIf(api.TopicWeakness, approvals == 1,
-		"a single operator can extract every key, because ceremonies require only one approval. "+
-			"Once there are three operators, run nodectl operator policy --approvals 2 --wait")
-	w.addIf(api.TopicWeakness, operators > 1 && !cluster.Policy.DualControl,
-		"dual control is off: one operator can add clients and nodes, and destroy a key immediately. "+
-			"To turn it on, run nodectl operator policy --dual-control --wait")
-	w.addIf(api.TopicWeakness, approvals == 1 && cluster.Policy.DualControl,
-		"dual control does not restrain an operator while only one approval is required: "+
-			"run nodectl operator policy --approvals 2 --wait")
-	w.addIf(api.TopicWeakness, approvals == operators,
-		"losing one operator key would block all ceremonies, because every operator (%d in total) must approve. "+
-			"Add a spare operator with nodectl operator add FILE.pub --wait",
-		operators)
-}
-
 // unprovenWarning explains how to make a staged sharing current. The drill that proves it needs all its holders.
 func (s *Server) unprovenWarning(view *fsm.View, staged *fsm.SharingRow) string {
 	var unreachable []string
@@ -297,70 +260,4 @@ func (s *Server) unprovenWarning(view *fsm.View, staged *fsm.SharingRow) string 
 	return fmt.Sprintf("unproven: not every holder has tested the new DKEK shares (epoch %d) yet: "+
 		"run nodectl dkek drill --node NODE for each holder",
 		staged.Plan.Epoch)
-}
-
-// memberWarnings adds the warnings about individual members and their devices.
-func (s *Server) memberWarnings(w *warnings, view *fsm.View, status api.Status) {
-	var unreachable []string
-	for _, m := range status.Members {
-		if m.ReplacedBy != "" {
-			w.addAll(api.TopicReplaced, replacedWarning(m))
-		} else if !m.Reachable {
-			unreachable = append(unreachable, m.Name)
-		}
-	}
-	w.addIf(api.TopicReach, len(unreachable) > 0, "unreachable members: %s", strings.Join(unreachable, ", "))
-	for _, m := range status.Members {
-		if m.Removal != nil {
-			w.addAll(api.TopicRemoval, removalWarning(m))
-		}
-	}
-	proven, hasDKEK := view.ProvenSharing()
-	for _, m := range local.SortedMembers(view) {
-		report := s.node.MemberStatus(m.ID)
-		w.addIf(api.TopicSealed, report.State == api.StateSealed && s.node.IsReachable(m.ID),
-			"%s is %.300s: on that node, run nodectl seal enter (for a PIN, nodectl device enter pin)",
-			m.Name, report.Problem)
-		writeFailed := causes.IsWriteFailure(report.Problem)
-		// StateOpen means that the node is operational. Its report can still contain a problem.
-		w.addIf(api.TopicDisk, report.State == api.StateOpen && s.node.IsReachable(m.ID) && writeFailed,
-			"%s has %.300s", m.Name, report.Problem)
-		// The former DKEK is the one that a rekey replaced. A device has it until the rekey provisions that
-		// device again, so it does not count as a wrong DKEK.
-		hasFormerDKEK := m.Device != nil && view.IsFormer(m.Device.KCV)
-		// The check value (KCV) is irrelevant until the cluster has a DKEK: "dkek create" provisions the devices.
-		wrongDKEK := m.Device != nil && hasDKEK && m.Device.KCV != proven.KCV && !hasFormerDKEK
-		cannotWrap := m.Device != nil && len(m.Device.BlobKinds) == 0 // it supports no format of wrapped keys
-		if cannotWrap || wrongDKEK {
-			w.addAll(api.TopicDevice, deviceWarning(m.Name, m.Device))
-		} else if hasDKEK && s.node.IsReachable(m.ID) {
-			w.addIf(api.TopicUnready, report.State == api.StateUnready, "%s is unready: %.300s", m.Name, report.Problem)
-			w.addIf(api.TopicUnready, report.State == api.StateOpen && s.node.IsLagging(m.ID),
-				"%s has not caught up with the cluster's state", m.Name)
-		}
-	}
-}
-
-// replacedWarning returns the warning for a member that another node has replaced.
-func replacedWarning(m api.Member) string {
-	text := fmt.Sprintf("%s was replaced by %s: run nodectl cluster remove %[1]s", m.Name, m.ReplacedBy)
-	if m.Reachable {
-		text += ". To keep it as a member instead, give it a new share with nodectl dkek reshare"
-	}
-	return text
-}
-
-// deviceWarning returns the warning for a device that is not known to hold the DKEK. A locked or unresponsive
-// device may still hold it, so the warning does not advise replacing such a device.
-func deviceWarning(name string, reported *fsm.Device) string {
-	switch state := reported.State; {
-	case len(reported.BlobKinds) == 0:
-		return fmt.Sprintf("%s: its %s", name, device.CannotWrapMessage())
-	case state == device.StateLocked:
-		return fmt.Sprintf("%s: its device is locked: on that node, run nodectl device enter pin", name)
-	case state == device.StateGone:
-		return fmt.Sprintf("%s: its device does not respond: see nodectl device info --node %s", name, name)
-	}
-	return fmt.Sprintf("%s: its device (%s) does not hold the DKEK: run nodectl device replace --node %s --reason TEXT --wait",
-		name, reported.State, name)
 }
