@@ -86,7 +86,7 @@ type Difference struct {
 }
 
 // suggest returns a clause for the end of a description. It offers commands that must not be pasted unchecked, and
-// condition says what to check first.
+// condition specifies what to check first.
 func suggest(condition string, commands ...string) string {
 	if len(commands) == 0 {
 		return ""

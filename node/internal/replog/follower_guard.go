@@ -54,8 +54,8 @@ func (g followerGuard) handle(rpc raft.RPC, deliver func(raft.RPC)) {
 // handleSnapshot delivers a snapshot only if this server is missing part of it.
 //
 // Raft installs any snapshot, and adopts its configuration. It then applies the later entries of its log again, but
-// takes configurations only from entries that are new to it. The server could thus come to believe that it is the
-// only voter.
+// takes configurations only from entries that are new to it. The server could thus end up with a configuration in
+// which it is the only voter.
 func (g followerGuard) handleSnapshot(rpc raft.RPC, request *raft.InstallSnapshotRequest, deliver func(raft.RPC)) {
 	r, end := g.raft(), LogEnd{Index: request.LastLogIndex, Term: request.LastLogTerm}
 	matchesLog, err := g.hasEntry(end)

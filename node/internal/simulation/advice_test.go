@@ -241,17 +241,17 @@ func (h *history) change(count int) {
 			}
 			h.try(api.KeyRuleSet, request)
 		case 14:
-			cluster, _ := view.Cluster()
-			added := nodetest.NewOperator(fmt.Sprint("successor-", h.rand.Uint32()))
-			request := api.GovernRequest{
-				Number: cluster.Operators.Number, Remove: []string{h.cluster.Operators[3].Name},
-				Add: []api.OperatorKey{{Name: added.Name, Public: added.Public().Public}},
-			}
-			if h.try(api.OperatorGovern, request) == nil {
-				h.cluster.Operators = append(h.cluster.Operators[:3:3], added)
-			}
+			h.replaceGuest()
 		}
 	}
+}
+
+// replaceGuest adds an operator who takes no part in the history, and removes any previous one.
+func (h *history) replaceGuest() {
+	guest := nodetest.NewOperator(fmt.Sprint("guest-", h.rand.Uint32()))
+	request := h.removalOf(func(name string) bool { return strings.HasPrefix(name, "guest-") })
+	request.Add = []api.OperatorKey{{Name: guest.Name, Public: guest.Public().Public}}
+	h.try(api.OperatorGovern, request)
 }
 
 // fingerprintsOf resolves the names of clients as nodectl does. The clients must exist.
@@ -288,8 +288,7 @@ func (h *history) paste(command string) error {
 		}
 		return h.send(api.ClientSet, request)
 	case "operator remove":
-		cluster, _ := h.view().Cluster()
-		return h.send(api.OperatorGovern, api.GovernRequest{Number: cluster.Operators.Number, Remove: []string{subject}})
+		return h.send(api.OperatorGovern, h.removalOf(func(name string) bool { return name == subject }))
 	case "key disable":
 		return h.send(api.KeyDisable, api.KeyRequest{Key: subject})
 	case "key set":
@@ -327,21 +326,42 @@ func (h *history) callWithApprovals(_ context.Context, route string, request, re
 	return nil
 }
 
-func (h *history) adoptVersion(version string) error {
+// findQuarantined returns a member whose device has quarantined version, and the slot. The member is nil if none has.
+func (h *history) findQuarantined(version string) (*member, hsm.Slot) {
 	for _, m := range h.running() {
 		device, _ := m.Node.Device(h.ctx())
 		for _, object := range device.Objects.Aside {
 			if object.Label == version {
-				operator, err := m.CallerOf(h.cluster.Operators[0].Public().Fingerprint())
-				must(err)
-				name, _, _ := strings.Cut(version, "@")
-				_, err = m.AdoptAside(h.ctx(), operator, object.Slot, name)
-				time.Sleep(time.Second)
-				return err
+				return m, object.Slot
 			}
 		}
 	}
-	return fmt.Errorf("no device has quarantined %s", version)
+	return nil, 0
+}
+
+func (h *history) adoptVersion(version string) error {
+	m, slot := h.findQuarantined(version)
+	if m == nil {
+		return fmt.Errorf("no device has quarantined %s", version)
+	}
+	operator, err := m.CallerOf(h.cluster.Operators[0].Public().Fingerprint())
+	must(err)
+	name, _, _ := strings.Cut(version, "@")
+	_, err = m.AdoptAside(h.ctx(), operator, slot, name)
+	time.Sleep(time.Second)
+	return err
+}
+
+// removalOf returns the request that removes the operators with matching names. The API requires fingerprints.
+func (h *history) removalOf(matches func(name string) bool) api.GovernRequest {
+	cluster, _ := h.view().Cluster()
+	request := api.GovernRequest{Number: cluster.Operators.Number}
+	for _, o := range cluster.Operators.Operators {
+		if matches(o.Name) {
+			request.Remove = append(request.Remove, o.Fingerprint().String())
+		}
+	}
+	return request
 }
 
 // access returns whether each caller may sign with each live version of a state.
@@ -400,6 +420,11 @@ func (h *history) check(commands []string, b, last *backup) {
 	for _, name := range h.leftOut {
 		adviceIsSafe.require(!slices.Contains(keyNamesIn(after), name), "%s was left out, and has returned", name)
 	}
-	again := missing.Find(h.ctx(), missing.StateOf("the cluster", after), missing.Evidence{BackupDirs: []string{h.dir}})
+	state := missing.StateOf("the cluster", after)
+	state.IsQuarantined = func(version string) bool { // as in nodectl key import-backup
+		m, _ := h.findQuarantined(version)
+		return m != nil
+	}
+	again := missing.Find(h.ctx(), state, missing.Evidence{BackupDirs: []string{h.dir}})
 	adviceIsSafe.require(again.Commands() == nil, "the comparison still prints %q", again.Commands())
 }
