@@ -37,12 +37,6 @@ func TestCommandsPickFilesFromADirectory(t *testing.T) {
 		}
 		return stderr + stdout
 	}
-	prepare := func(name string) string {
-		n := p.Add(name)
-		n.AwaitUnsealed()
-		p.Nodes = append(p.Nodes, n)
-		return " " + p.Prepare(n, "alice.person")
-	}
 	move := func(from, to string) {
 		if err := errors.Join(os.MkdirAll(filepath.Dir(to), 0o700), os.Rename(from, to)); err != nil {
 			t.Fatal(err)
@@ -51,13 +45,13 @@ func TestCommandsPickFilesFromADirectory(t *testing.T) {
 	run("person new alice --no-passphrase")
 	run("person new bob --no-passphrase")
 	const setup = "cluster setup alice.person bob.person --no-dual-control --yes"
-	run(setup + prepare("old"))
+	run(setup + prepareNodes(p, "old"))
 	run("key create orders --type aes-256")
 	run("cluster backup --out last.backup")
 	p.Nodes[0].Stop()
 
 	move("bob.escrow", "bob's file")
-	rebuild := setup + " --from . --escrow . --at a=2" + prepare("a") + prepare("b")
+	rebuild := setup + " --from . --escrow . --at a=2" + prepareNodes(p, "a", "b")
 	enter := strings.Fields("--escrow . --identity alice.key --escrow . --identity bob.key --with alice,bob")
 	expect(p.SetUpWithFiles(p.Nodes[1], enter, strings.Fields(rebuild)), "using the backup last.backup")
 	expect(run(rebuild), "using the backup last.backup", "using the escrow file alice.escrow")
@@ -105,4 +99,15 @@ func TestCommandsPickFilesFromADirectory(t *testing.T) {
 	expect(run(check+"safe"), "its cluster was rebuilt")
 	move("after.backup", "safe/after.backup")
 	expect(run(check+"safe --cluster none"), "after.backup"+newerDKEK)
+}
+
+// prepareNodes starts new nodes that alice may set up. It returns their codes, each after a space.
+func prepareNodes(p *proctest.Cluster, names ...string) (codes string) {
+	for _, name := range names {
+		n := p.Add(name)
+		n.AwaitUnsealed()
+		p.Nodes = append(p.Nodes, n)
+		codes += " " + p.Prepare(n, "alice.person")
+	}
+	return codes
 }

@@ -138,19 +138,10 @@ func TestARebuildOntoASupersededDKEKCallsForARekey(t *testing.T) {
 	p := proctest.StartNodes(t, 0)
 	t.Chdir(p.Dir)
 	run := func(line string) string { return p.Nodectl(nil, strings.Fields(line)...) }
-	prepare := func(names ...string) (codes string) {
-		for _, name := range names {
-			n := p.Add(name)
-			n.AwaitUnsealed()
-			p.Nodes = append(p.Nodes, n)
-			codes += " " + p.Prepare(n, "alice.person")
-		}
-		return codes
-	}
 	run("person new alice --no-passphrase")
 	run("person new bob --no-passphrase")
 	const setup = "cluster setup alice.person bob.person --no-dual-control --yes"
-	run(setup + prepare("old-a", "old-b"))
+	run(setup + prepareNodes(p, "old-a", "old-b"))
 	run("key create orders --type aes-256")
 	if err := os.Mkdir("offsite", 0o700); err != nil {
 		t.Fatal(err)
@@ -167,7 +158,7 @@ func TestARebuildOntoASupersededDKEKCallsForARekey(t *testing.T) {
 
 	const rekey = "nodectl cluster change --rekey "
 	rehearsal := run("cluster backup inspect offsite --escrow . --identity alice.key")
-	rebuild := strings.Fields(setup + " --from offsite --escrow . --at a=2" + prepare("a", "b"))
+	rebuild := strings.Fields(setup + " --from offsite --escrow . --at a=2" + prepareNodes(p, "a", "b"))
 	enter := strings.Fields("--escrow alice.escrow --identity alice.key --escrow bob.escrow --identity bob.key " +
 		"--with alice,bob")
 	for name, output := range map[string]string{
@@ -197,15 +188,9 @@ func TestARebuildKeepsItsHoldersAndOmissions(t *testing.T) {
 		code, _, stderr := p.Try(nil, strings.Fields(line)...)
 		return code, stderr
 	}
-	prepare := func(name string) (code string) {
-		n := p.Add(name)
-		n.AwaitUnsealed()
-		p.Nodes = append(p.Nodes[:0], n)
-		return p.Prepare(n, "alice.person")
-	}
 	run("person new alice --no-passphrase")
 	run("person new accountant --no-passphrase")
-	run("cluster setup alice.person accountant.person --no-dual-control --yes " + prepare("old"))
+	run("cluster setup alice.person accountant.person --no-dual-control --yes " + prepareNodes(p, "old"))
 	run("key create orders --type aes-256")
 	run("key create leaked --type ecdsa-p256")
 	if err := os.Mkdir("offsite", 0o700); err != nil {
@@ -215,7 +200,8 @@ func TestARebuildKeepsItsHoldersAndOmissions(t *testing.T) {
 	p.Nodes[0].Stop()
 
 	const files = " alice.person accountant.person"
-	rebuild := "cluster setup --from offsite --escrow . --without-key leaked --yes " + prepare("a")
+	p.Nodes = nil // the old machine is lost
+	rebuild := "cluster setup --from offsite --escrow . --without-key leaked --yes " + prepareNodes(p, "a")
 	if _, stderr := try(rebuild); !strings.Contains(stderr, "add"+files+" to ") {
 		t.Fatalf("the hint does not name both holders:\n%s", stderr)
 	}
