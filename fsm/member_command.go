@@ -313,7 +313,7 @@ func (*MemberReport) Kind() Kind { return KindMemberReport }
 
 // minVersion returns the lowest command version that supports the fields that are set in b.
 func (b *MemberReport) minVersion() uint64 {
-	if b.Settings != nil && b.Settings.SealSource != "" {
+	if b.Settings != nil && (b.Settings.SealSource != "" || b.Settings.ScratchInMemory) {
 		return SealSourceSince
 	}
 	if b.Settings != nil {

@@ -10,7 +10,8 @@ import (
 // MemberSettingsSince is the first command version that has [Member.Settings].
 const MemberSettingsSince = 13
 
-// SealSourceSince is the first command version that has [MemberSettings.SealSource].
+// SealSourceSince is the first command version that has [MemberSettings.SealSource] and
+// [MemberSettings.ScratchInMemory].
 const SealSourceSince = 14
 
 // MemberSettings is the part of a node's configuration that a backup records, so that the nodes of a rebuild can be
@@ -40,6 +41,9 @@ type MemberSettings struct {
 	// SealSource is the kind of source from which the node reads its seal secret at a start: "credential", "fd",
 	// "file" or "prompt". It is empty if a host program supplies the secret, and below command version 14.
 	SealSource string `cbor:"12,keyasint,omitempty"`
+
+	// ScratchInMemory means that Scratch stands for the node's memory. It is false below command version 14.
+	ScratchInMemory bool `cbor:"13,keyasint,omitempty"`
 }
 
 // IsSealSourceKind reports whether [MemberSettings.SealSource] can record kind. Adding a kind requires a new command

@@ -80,8 +80,12 @@ type Config struct {
 	// the device before and after use, and closes it.
 	//
 	// If OpenScratch is nil, a node with a software device uses another software device in memory. Any other node
-	// then tests no shares, because its machine must not learn the DKEK.
+	// then tests no shares, unless ScratchInMemory is set.
 	OpenScratch func(ctx context.Context) (hsm.Token, error)
+	// ScratchInMemory makes a node with a hardware device check new shares in locked memory instead of a scratch
+	// device, so that this process briefly holds the DKEK. Such a node refuses the tests that must unwrap keys: a
+	// drill of the current shares, and a rekey. It cannot be combined with OpenScratch.
+	ScratchInMemory bool
 	// DrillEvery schedules drills, the ceremonies that test the shares and some keys. The node opens a drill in its
 	// scratch device when the cluster's last successful drill is older than DrillEvery. Like any drill, it waits for
 	// the operators' approvals, and the status shows a warning meanwhile. If several nodes have a schedule, one of
@@ -233,6 +237,9 @@ func (c *Config) validate() error {
 	if _, err := c.parseAuditSinks(); err != nil {
 		return err
 	}
+	if c.ScratchInMemory && c.OpenScratch != nil {
+		return badConfig("ScratchInMemory cannot be combined with OpenScratch")
+	}
 	if c.DrillEvery != 0 && (c.DrillEvery < time.Minute || c.DrillEvery > maxDrillInterval) {
 		return badConfig("DrillEvery %v: must be between a minute and ten years, or 0 for no scheduled drills",
 			c.DrillEvery)
@@ -296,7 +303,7 @@ func (c *Config) reportedSettings() api.NodeSettings {
 	return api.NodeSettings{
 		RequiredSink:       slices.ContainsFunc(c.AuditSinks, func(s AuditSink) bool { return s.Required }),
 		TransitPort:        c.TransitListen != "",
-		Scratch:            c.OpenScratch != nil,
+		Scratch:            c.OpenScratch != nil || c.ScratchInMemory,
 		BackupEverySeconds: int64(c.Backups.Every / time.Second),
 	}
 }

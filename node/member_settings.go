@@ -21,7 +21,8 @@ func (c *Config) memberSettings() fsm.MemberSettings {
 		HealthPort:         portOf(c.HealthListen),
 		RequiredSinks:      c.sinkKinds(true /* required */),
 		BestEffortSinks:    c.sinkKinds(false /* required */),
-		Scratch:            c.OpenScratch != nil,
+		Scratch:            c.OpenScratch != nil || c.ScratchInMemory,
+		ScratchInMemory:    c.ScratchInMemory,
 		JWKS:               len(c.JWKS.Hosts) > 0,
 		SealSource:         c.sealSourceKind(),
 	}

@@ -150,6 +150,33 @@ func (k *Keys) Unwrap(blob []byte) (PrivateKey, error) { return k.unwrapBlob(blo
 // use this method wherever clients can cause a blob to be unwrapped repeatedly.
 func (k *Keys) UnwrapConstantTime(blob []byte) (PrivateKey, error) { return k.unwrapBlob(blob, true) }
 
+// Authenticate verifies the MAC of a SmartCard-HSM blob without decrypting the key, which shows that the blob was
+// wrapped under this DKEK. Its errors are those of Unwrap, and [ErrUnsupported] for the blob of a PKCS#11 token.
+func (k *Keys) Authenticate(blob []byte) error {
+	if err := k.checkDecryptable(blob); err != nil {
+		return err
+	}
+	if IsTokenBlob(blob) {
+		return fmt.Errorf("%w: a token's blob has no separate MAC", ErrUnsupported)
+	}
+	return k.withDerived(func(derived []byte) error {
+		_, mac, err := newCardCiphers(derived)
+		if err != nil {
+			return err
+		}
+		return verifyCardMAC(mac, blob)
+	})
+}
+
+// verifyCardMAC returns ErrDamaged unless blob, which must have passed checkDecryptable, ends with its own MAC.
+func verifyCardMAC(mac cipher.Block, blob []byte) error {
+	tag := CMAC(mac, blob[:len(blob)-macSize])
+	if !equal(tag[:], blob[len(blob)-macSize:]) {
+		return ErrDamaged
+	}
+	return nil
+}
+
 // unwrapBlob implements Unwrap and, if constantTime is true, UnwrapConstantTime.
 func (k *Keys) unwrapBlob(blob []byte, constantTime bool) (PrivateKey, error) {
 	var key PrivateKey
@@ -208,9 +235,8 @@ func decryptCardBlob(blob, derived []byte) (Header, []byte, error) {
 	if err != nil {
 		return Header{}, nil, err
 	}
-	tag := CMAC(mac, blob[:len(blob)-macSize])
-	if !equal(tag[:], blob[len(blob)-macSize:]) {
-		return Header{}, nil, ErrDamaged
+	if err := verifyCardMAC(mac, blob); err != nil {
+		return Header{}, nil, err
 	}
 	header, ciphertext, err := splitBlob(blob)
 	if err != nil {

@@ -54,7 +54,8 @@ type NodeSettings struct {
 	RequiredSink bool `json:"required_sink"`
 	// TransitPort is true if the node serves Vault's Transit API.
 	TransitPort bool `json:"transit_port"`
-	// Scratch is true if a scratch device is configured. That device need not be plugged in.
+	// Scratch is true if a scratch device is configured, which need not be plugged in, or if the node checks
+	// new shares in memory.
 	Scratch bool `json:"scratch"`
 	// BackupEverySeconds is the interval of the node's scheduled backups, or 0 if it has none.
 	BackupEverySeconds int64 `json:"backup_every_seconds"`

@@ -86,6 +86,8 @@ type MemberSettings struct {
 	// SealSource is the kind of source from which the node reads its seal secret at a start: "credential", "fd",
 	// "file" or "prompt". It is omitted if a host program supplies the secret, and by releases up to 0.7.0.
 	SealSource string `json:"seal_source,omitempty"`
+	// ScratchInMemory is true if the node checks new DKEK shares in its memory. Scratch is then true too.
+	ScratchInMemory bool `json:"scratch_in_memory,omitempty"`
 }
 
 // CardInventory is the content of a card that another program has set up.

@@ -412,6 +412,18 @@ func TestAReplacementWaitsForDrills(t *testing.T) {
 	})
 }
 
+func TestAReplacementNeedsNoSpareWithMemory(t *testing.T) {
+	withReplacement(t, func(t *testing.T, r *replacing) {
+		r.Members[2].Config.ScratchInMemory = true
+		p, _ := r.withACard()
+		want := "in the memory of " + r.Members[2].Name + " (scratch: memory)"
+		if !strings.Contains(fmt.Sprint(p.Lines), want) {
+			t.Errorf("the review does not name the node: %v", p.Lines)
+		}
+		must(t, r.run(p))
+	})
+}
+
 func TestAReplacementShowsTheDKEKToNoFurtherHost(t *testing.T) {
 	withReplacement(t, func(t *testing.T, r *replacing) {
 		p, toSoftware := r.withACard()

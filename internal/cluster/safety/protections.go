@@ -215,8 +215,8 @@ func assessScratchDevices(st *api.Status) finding {
 	if without != nil {
 		f.text = "no scratch device is configured at " + list(without) +
 			", so a reshare or the replacement of a node cannot finish"
-		f.remedy = "set scratch in each of those nodes' configurations, even if they share one scratch device, " +
-			"and restart them (docs/tasks/scratch-device.md)"
+		f.remedy = "in each of those nodes' configurations, set scratch to a spare device, which they can share, " +
+			"or set scratch: memory, which needs none; then restart them (docs/tasks/scratch-device.md)"
 	}
 
 	// A drill or reshare needs a scratch device that can hold at least one of the cluster's keys. A scratch device is

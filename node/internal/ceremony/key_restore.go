@@ -40,8 +40,25 @@ type keyTest func(ctx context.Context, d *scratchDevice, view *fsm.View) (string
 // keys. The test therefore continues with the next key, and aborts the ceremony only if none is restored.
 func restoreAnyKey(ctx context.Context, d *scratchDevice, view *fsm.View) (string, error) {
 	versions, err := d.testableVersions(view)
-	if err != nil || len(versions) == 0 {
+	if err != nil {
 		return "", err
+	}
+	return "", d.manager.testUntilOnePasses(ctx, view, d.kcv, versions, func(version *fsm.Version) error {
+		err := d.restoreVersion(ctx, view, version)
+		if err != nil && !device.IsKeyRejected(err) {
+			return d.deviceFaultError(err)
+		}
+		return err
+	})
+}
+
+// testUntilOnePasses calls test, which checks a version against the DKEK under test, until it passes or fails for a
+// reason other than the rejection of that key. It returns nil if there are no versions.
+func (s *ScratchManager) testUntilOnePasses(
+	ctx context.Context, view *fsm.View, kcv dkek.KCV, versions []fsm.VersionRef, test func(*fsm.Version) error,
+) error {
+	if len(versions) == 0 {
+		return nil
 	}
 
 	// An attacker who has entered a different DKEK could also commit a bogus key that is wrapped under
@@ -51,30 +68,27 @@ func restoreAnyKey(ctx context.Context, d *scratchDevice, view *fsm.View) (strin
 	//
 	// That requires the node's own device to have a DKEK with this check value, and to support some of the
 	// versions. If so, FilterHoldable returns only the supported versions, and true.
-	versions, canCrossCheck := d.manager.ownDevice.FilterHoldable(ctx, view, d.kcv, versions)
+	versions, canCrossCheck := s.ownDevice.FilterHoldable(ctx, view, kcv, versions)
 	var lastRejection error
 	for version := range device.LookupVersions(view, versions) {
 		if canCrossCheck {
-			err := d.manager.ownDevice.LoadAndProve(ctx, view, version)
+			err := s.ownDevice.LoadAndProve(ctx, view, version)
 			if device.IsKeyRejected(err) {
 				lastRejection = err
 				continue
 			}
 			if err != nil {
-				return "", fmt.Errorf("node: the device of %s failed while checking which keys can be restored: %w",
-					d.manager.node.Name(), err)
+				return fmt.Errorf("node: the device of %s failed while checking which keys can be restored: %w",
+					s.node.Name(), err)
 			}
 		}
-		err := d.restoreVersion(ctx, view, version)
-		if err == nil {
-			return "", nil
-		}
+		err := test(version)
 		if !device.IsKeyRejected(err) {
-			return "", d.deviceFaultError(err)
+			return err
 		}
 		lastRejection = err
 	}
-	return "", noKeyRestoredError(lastRejection)
+	return noKeyRestoredError(lastRejection)
 }
 
 // noKeyRestoredError returns the error that makes a ceremony fail because all tested keys were

@@ -456,26 +456,40 @@ func (m *Manager) prepareRecipients(
 	if err != nil {
 		return nil, err
 	}
-	if req.Kind == fsm.CeremonyDrill {
-		if err := m.checkCanRunDrill(recipients[0], entries[0]); err != nil {
-			return nil, err
+	if prepare.Scratch {
+		for _, entry := range entries {
+			if err := m.checkCanRunTests(req, entry); err != nil {
+				return nil, err
+			}
 		}
 	}
 	return entries, nil
 }
 
-// checkCanRunDrill returns an error if the entry of a drill's recipient names no scratch device. A node
-// without such a device still provides an entry, since it can take part in a reshare.
-func (m *Manager) checkCanRunDrill(recipient dkek.NodeID, signedEntry fsm.Signed) error {
+// checkCanRunTests returns an error if a recipient's entry shows that it cannot run the tests of req, a drill or a
+// reshare. A node without a scratch device can take part in a reshare, and test its share in a later drill.
+func (m *Manager) checkCanRunTests(req *fsm.CeremonyRequest, signedEntry fsm.Signed) error {
 	var entry fsm.RecipientStatement
 	if err := signedEntry.DecodeUnverified(&entry); err != nil {
 		return err
 	}
-	if entry.DeviceKind == fsm.NoDevice {
-		return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
-			"%s has no scratch device that is usable for a drill (see its log): "+
-				"configure one with the scratch setting, or specify a node that has one",
-			m.memberNameOrID(m.node.View(), recipient))}
+	view := m.node.View()
+	name := m.memberNameOrID(view, entry.Node.Node)
+	isDrill, inMemory := req.Kind == fsm.CeremonyDrill, entry.DeviceKind == hostDeviceInfo.Kind
+	source, ok := view.Sharing(req.Source.Epoch, req.Source.Attempt)
+	testsNewShares := ok && source.Status == fsm.SharingStaged
+
+	refusal := &fsm.Error{Code: fsm.WrongState}
+	switch {
+	case isDrill && entry.DeviceKind == fsm.NoDevice:
+		refusal.Message = name + " has no scratch device that is usable for a drill (see its log): " +
+			"plug in its spare, configure one with the scratch setting, or specify a node that has one"
+	case inMemory && isDrill && !testsNewShares:
+		refusal.Message = describeDeviceNeeded(name, "a drill")
+	case inMemory && req.Retire != (dkek.KCV{}):
+		refusal.Message = describeDeviceNeeded(name, "the last step of a rekey")
+	default:
+		return nil
 	}
-	return nil
+	return refusal
 }

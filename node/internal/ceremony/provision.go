@@ -222,6 +222,13 @@ func (r *runner) proveDrillQuorums(
 		if staged && i < r.scratch.provenQuorums {
 			continue // otherwise every step would erase the device while a later quorum's holder is down
 		}
+		if r.provesInMemory(verified.Request) {
+			if err := r.proveInMemory(ctx, view, verified, sharingRow, required); err != nil {
+				return "", err
+			}
+			summary, r.scratch.provenQuorums = "the new shares were checked in memory, so no key was restored", i+1
+			continue
+		}
 		if err := r.checkScratchDevice(ctx, verified.Request); err != nil {
 			return "", err
 		}

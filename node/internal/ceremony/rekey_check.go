@@ -53,7 +53,7 @@ type rekeyCheckResponse struct {
 	// Obstacle explains why the check or the trial failed. It is empty on success.
 	Obstacle string `cbor:"1,keyasint,omitempty"`
 	// ScratchKind is the kind of the member's configured scratch device. If the member has no usable
-	// one, it is empty or [fsm.NoDevice]. It is not set after a trial.
+	// one, it is empty, [fsm.NoDevice], or the kind of [hostDeviceInfo]. It is not set after a trial.
 	ScratchKind string `cbor:"2,keyasint,omitempty"`
 	// UntestedTypes lists the key types that a trial skipped because the scratch device does not
 	// support them. It is sent to other members only from command version untestedTypesSince on.
@@ -248,6 +248,11 @@ func (m *Manager) findRekeyObstacles(
 
 	deviceObstacles, membersByScratchKind := m.queryDevicesForRekey(ctx, view)
 	obstacles = append(obstacles, deviceObstacles...)
+	for _, member := range membersByScratchKind[hostDeviceInfo.Kind] {
+		if member.Voter { // it will hold a share, and must test keys before the former DKEK is retired
+			obstacles = append(obstacles, describeDeviceNeeded(member.Name, "a rekey"))
+		}
+	}
 
 	// Before responding, each member has tried to update its device's record in the replicated state.
 	// Read the state again, so that the kinds of device are up to date.
@@ -258,7 +263,7 @@ func (m *Manager) findRekeyObstacles(
 		candidates := membersByScratchKind[kind]
 		if len(candidates) == 0 {
 			obstacles = append(obstacles, fmt.Sprintf("no member has a scratch device of the kind %s "+
-				"in which to test rewrapping keys: configure one with the scratch setting", kind))
+				"in which to test rewrapping keys: plug in the spare, or configure one with the scratch setting", kind))
 			continue
 		}
 		// A trial is slow and wears the device, so it runs only if no obstacle has been found so far.
@@ -376,6 +381,9 @@ func describeRekeyObstacle(err error) string {
 // rekeyCheckResponse.ScratchKind. A device that is in use, for example by a drill, cannot be queried. It still
 // counts as usable if its kind is known from an earlier query.
 func (s *ScratchManager) configuredTokenKind(ctx context.Context) string {
+	if s.inMemory && !s.ownDevice.ProbeIsSoftware(ctx) {
+		return hostDeviceInfo.Kind
+	}
 	if s.openToken == nil {
 		return "" // no scratch device is configured
 	}

@@ -92,7 +92,8 @@ const inMemorySerial = "memory"
 //   - If the node's configuration names a scratch token, that token is used.
 //   - Otherwise, if the node's own device is a software device, a software device in memory is used.
 //     That exposes the DKEK to the host, but the host of a software device has the DKEK anyway.
-//   - Otherwise the node has no scratch device.
+//   - Otherwise the node has no scratch device. It may still be configured to check new shares in memory, without
+//     testing keys: see [runner.proveInMemory].
 //
 // The manager admits one user at a time, refuses tokens that may hold something of value, and makes
 // sure that a token which received the DKEK is erased again, even after a crash.
@@ -102,6 +103,8 @@ type ScratchManager struct {
 
 	// openToken opens the configured scratch token. It is nil if none is configured.
 	openToken func(context.Context) (hsm.Token, error)
+
+	inMemory bool // whether the node may check new shares in memory although its own device is hardware
 
 	// lock is held while the scratch device is open.
 	lock wait.Lock
@@ -127,14 +130,15 @@ type ScratchManager struct {
 }
 
 // NewScratchManager returns a manager for the scratch token that openToken opens. openToken is nil if
-// no token is configured.
+// no token is configured. Only then may inMemory be set, which allows new shares to be checked in memory.
 func NewScratchManager(
-	node *local.Node, ownDevice *device.Device, openToken func(context.Context) (hsm.Token, error),
+	node *local.Node, ownDevice *device.Device, openToken func(context.Context) (hsm.Token, error), inMemory bool,
 ) *ScratchManager {
 	return &ScratchManager{
 		node:            node,
 		ownDevice:       ownDevice,
 		openToken:       openToken,
+		inMemory:        inMemory,
 		lock:            wait.NewLock(),
 		trialPassedAt:   map[rewrapTrialKey]time.Time{},
 		NewMemoryDevice: func() hsm.Device { return soft.NewMemory(soft.Options{GenericCurves: true}) },
@@ -479,6 +483,9 @@ func (s *ScratchManager) viewForOwnerCheck(ctx context.Context, serial string) (
 func (s *ScratchManager) identifyDevice(ctx context.Context) (hsm.Info, error) {
 	if s.openToken == nil && s.ownDevice.ProbeIsSoftware(ctx) {
 		return hsm.Info{Kind: soft.Kind, Serial: inMemorySerial}, nil
+	}
+	if s.inMemory {
+		return hostDeviceInfo, nil
 	}
 	d, err := s.lockAndOpen(ctx)
 	if errors.Is(err, hsm.ErrInUse) || errors.Is(err, errScratchBusy) || errors.Is(err, errScratchOwnerUnknown) {

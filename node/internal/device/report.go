@@ -173,7 +173,7 @@ func (d *Device) pendingReport(h *Health, view *fsm.View) *fsm.MemberReport {
 	sealWeakness := d.sealWeakness()
 	own := d.node.Settings()
 	if view.CommandVersion() < fsm.SealSourceSince {
-		own.SealSource = ""
+		own.SealSource, own.ScratchInMemory = "", false
 	}
 	var changedSettings *fsm.MemberSettings
 	if view.CommandVersion() >= fsm.MemberSettingsSince && !own.Equal(self.Settings) {

@@ -24,7 +24,7 @@ func (c *checker) checkDevice(ctx context.Context) error {
 
 // checkScratch checks the URI and the files of the scratch device, in which shares are verified, without opening it.
 func (c *checker) checkScratch(ctx context.Context) error {
-	if c.cfg.Scratch == "" {
+	if !c.cfg.HasScratchDevice() {
 		if c.cfg.DrillEvery != "" && !devicekind.OfURI(c.cfg.Device).Software {
 			return cli.WithHint("set scratch to a spare device's URI, or set drill-every on another node",
 				errors.New("drill-every: drills on a node with a hardware device require a scratch device"))

@@ -110,7 +110,8 @@ func NodeConfig(cfg *settings.Config, logger *slog.Logger) (node.Config, error) 
 	if c.DrillEvery, err = cfg.DrillInterval(); err != nil {
 		return c, err
 	}
-	if cfg.Scratch != "" {
+	c.ScratchInMemory = cfg.Scratch == settings.ScratchInMemory
+	if cfg.HasScratchDevice() {
 		c.OpenScratch = func(ctx context.Context) (hsm.Token, error) { return drivers.OpenScratch(ctx, cfg.Scratch) }
 	}
 	return c, nil

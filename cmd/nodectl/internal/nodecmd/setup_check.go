@@ -146,7 +146,10 @@ func (s *setup) checkHardware(ctx context.Context) error {
 func (s *setup) checkScratch(ctx context.Context, ownSerial string) error {
 	if s.cfg.Scratch == "" {
 		s.app.Infof("warning: without --scratch this node has no spare device in which to verify DKEK shares, "+
-			"so a reshare or node replacement cannot finish: %s", daemon.ScratchHint)
+			"so a reshare or node replacement cannot finish: prepare a spare, or repeat this command with "+
+			"--scratch memory; %s", daemon.ScratchHint)
+	}
+	if !s.cfg.HasScratchDevice() {
 		return nil
 	}
 	switch info, err := s.inspectDevice(ctx, s.cfg.Scratch); {

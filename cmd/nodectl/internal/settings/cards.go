@@ -14,6 +14,12 @@ const (
 	DefaultDir    = "/var/lib/keycustodian"
 )
 
+// ScratchInMemory is the value of the scratch setting with which a node checks new DKEK shares in its own memory.
+const ScratchInMemory = "memory"
+
+// HasScratchDevice reports whether the scratch setting is the URI of a device.
+func (c *Config) HasScratchDevice() bool { return c.Scratch != "" && c.Scratch != ScratchInMemory }
+
 // HasOnlyCards reports whether the values of a configuration file are no more than nodectl device enroll --blank writes
 // for a node that is not set up yet. nodectl node setup completes such a file.
 func HasOnlyCards(values map[string]string) bool {

@@ -5,28 +5,19 @@
 package settings
 
 import (
-	"bytes"
 	"context"
 	"crypto/sha256"
 	"encoding/hex"
-	"errors"
 	"fmt"
-	"io"
-	"net"
 	"net/url"
-	"os"
 	"path/filepath"
 	"strings"
 
 	"github.com/spf13/cobra"
 	"go.yaml.in/yaml/v3"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm/drivers"
-	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/secret"
-	"github.com/keycustodian/keycustodian/internal/text/textfile"
 )
 
 // MaxFile is the maximum size of a configuration file, in bytes.
@@ -103,7 +94,8 @@ func (c *Config) Settings() []Setting {
 		{"device", "", "device `URI`; by default a software device (soft:) in the data directory, " +
 			"encrypted with the seal secret", &c.Device, PerNode},
 		{"scratch", "",
-			"`URI` of a spare device for verifying DKEK shares, which is erased each time; " +
+			"`URI` of a spare device for verifying DKEK shares, which is erased each time, " +
+				"or \"memory\" to verify them in this machine's memory; " +
 				"needed if device is hardware, see docs/tasks/scratch-device.md", &c.Scratch, PerNode},
 		{"drill-every", "",
 			"request the operators' approval for a drill (a test of the DKEK shares) this `DURATION` after " +
@@ -190,284 +182,6 @@ func (c *Config) YAML() (content []byte, err error) {
 	return content, nil
 }
 
-// Load fills in the settings that no flag has set, and then validates the whole configuration. In order of precedence,
-// it uses the environment, the file at path and the default. If path is empty, no file is read.
-func (c *Config) Load(ctx context.Context, command *cobra.Command, getenv func(string) string, path string) error {
-	file := map[string]string{}
-	if path != "" {
-		hint := "run nodectl run --help to list the settings; in the file, omit the leading dashes"
-		content, err := cli.ReadFile(ctx, path, MaxFile, hint)
-		if err != nil {
-			return err
-		}
-		if file, err = c.Parse(content); err != nil {
-			var hinted *hints.Error
-			if errors.As(err, &hinted) {
-				hint = hinted.Hint
-			}
-			return cli.WithHint(hint, &cli.UsageError{Cause: fmt.Errorf("%s: %w", path, err)})
-		}
-		if err := checkNotRelocated(path, file["dir"]); err != nil {
-			return err
-		}
-		if info, err := os.Stat(path); err == nil && info.Mode().IsRegular() { // a pipe can be read only once
-			c.reload = func(ctx context.Context, into *Config) error { return into.Load(ctx, command, getenv, path) }
-		}
-	}
-	for _, s := range c.Settings() {
-		switch {
-		case command.Flags().Changed(s.Name):
-			if *s.value == "" {
-				return emptySettingError(s.Name)
-			}
-		case getenv(s.EnvVar()) != "":
-			*s.value = getenv(s.EnvVar())
-		case file[s.Name] != "":
-			*s.value = file[s.Name]
-		default:
-			*s.value = s.Default
-		}
-		if *s.value != "" && strings.TrimSpace(*s.value) == "" {
-			return emptySettingError(s.Name)
-		}
-		*s.value = strings.TrimSpace(*s.value)
-	}
-	return c.completeAndValidate()
-}
-
-// Reload returns the settings that a restart would load. It does not modify c.
-func (c *Config) Reload(ctx context.Context) (*Config, error) {
-	next := *c // retains the values of the flags
-	if c.reload == nil {
-		return &next, nil
-	}
-	return &next, c.reload(ctx, &next)
-}
-
-// checkNotRelocated returns an error if the configuration file at path was moved or copied together with its data
-// directory, while dir still refers to the original location. The node would otherwise use the original directory.
-// A data directory is recognised by its identity file.
-func checkNotRelocated(path, dir string) error {
-	sibling := filepath.Join(filepath.Dir(path), filepath.Base(dir))
-	if _, err := os.Stat(filepath.Join(sibling, "identity")); dir == "" || err != nil {
-		return nil
-	}
-	siblingInfo, siblingErr := os.Stat(sibling)
-	dirInfo, dirErr := os.Stat(dir)
-	if siblingErr != nil || (dirErr == nil && os.SameFile(siblingInfo, dirInfo)) {
-		return nil
-	}
-	return cli.WithHint(
-		"correct the paths in the file; for a development cluster, run nodectl dev --dir DIR, which corrects them",
-		cli.UsageErrorf(
-			"%s appears to have been moved or copied: the data directory %s is next to it, but its dir setting is %s",
-			path, sibling, dir))
-}
-
-// emptySettingError returns the error for an explicitly empty setting, whose default was probably not intended.
-func emptySettingError(name string) error {
-	return cli.WithHint("specify a value, or omit the setting to use its default", cli.UsageErrorf("%s is empty", name))
-}
-
-// Parse returns the values in a configuration file by setting name, and does not modify c. The file must be a single
-// YAML mapping of scalars, or of lists for multi-valued settings. Unknown, duplicate and empty fields are errors.
-func (c *Config) Parse(content []byte) (map[string]string, error) {
-	known := map[string]bool{}
-	for _, s := range c.Settings() {
-		known[s.Name] = true
-	}
-	decoder := yaml.NewDecoder(bytes.NewReader(textfile.Plain(bytes.Clone(content))))
-	var fields map[string]yaml.Node
-	if err := decoder.Decode(&fields); err != nil && !errors.Is(err, io.EOF) {
-		return nil, explainYAMLError(content, err)
-	}
-	if len(fields) == 0 { // the file was probably truncated, so the node must not start with the defaults
-		return nil, errors.New("the file contains no settings: check whether it was truncated")
-	}
-	if err := decoder.Decode(new(any)); !errors.Is(err, io.EOF) {
-		return nil, errors.New("the file contains more than one YAML document: remove the --- line that separates them")
-	}
-	for name, field := range fields {
-		if !known[name] {
-			return nil, fmt.Errorf("unknown field %.40q in line %d", secret.RedactName(name), field.Line)
-		}
-	}
-	values := map[string]string{}
-	for _, s := range c.Settings() {
-		field, given := fields[s.Name]
-		if !given {
-			continue
-		}
-		value, err := s.decodeYAML(&field)
-		if err != nil {
-			return nil, err
-		}
-		if strings.TrimSpace(value) == "" {
-			return nil, emptySettingError(s.Name)
-		}
-		values[s.Name] = value
-	}
-	return values, nil
-}
-
-// decodeYAML returns the value of the setting's YAML field. A list is joined with commas, which is the flag's syntax.
-func (s Setting) decodeYAML(field *yaml.Node) (string, error) {
-	var value string
-	if field.Decode(&value) == nil {
-		return value, nil
-	}
-	acceptsList := s.Name == "peers" || s.Name == "jwks-hosts" || s.Name == auditRequired || s.Name == auditBestEffort
-	if !acceptsList {
-		return "", fmt.Errorf("line %d: %s must be a single value, not a list", field.Line, s.Name)
-	}
-	var list []string
-	if field.Decode(&list) != nil {
-		return "", fmt.Errorf("line %d: %s must be a list of addresses, or addresses separated by commas",
-			field.Line, s.Name)
-	}
-	return strings.Join(list, ", "), nil
-}
-
-// completeAndValidate computes the defaults of Name, Socket and Device, and returns the configuration's first error.
-func (c *Config) completeAndValidate() error {
-	if c.Name == "" {
-		host, err := os.Hostname()
-		if err != nil {
-			return cli.UsageErrorf("cannot determine the hostname: specify --name")
-		}
-		c.Name = cli.NameFromPath(host)
-	}
-	if err := cli.CheckName(c.Name); err != nil {
-		return err
-	}
-	if c.Dir == "" || !filepath.IsAbs(c.Dir) {
-		return cli.UsageErrorf("dir %.80q must be an absolute path", c.Dir)
-	}
-	if c.Socket == "" {
-		c.Socket = filepath.Join(c.Dir, "socket")
-	}
-	if c.Device == "" {
-		c.Device = c.DefaultDevice()
-	}
-
-	// The scratch device is the one in which the node tests ("proves") shares of the DKEK. A device URI names the
-	// sources of its PIN and its SO-PIN (security officer's PIN) in pin-source= and so-pin-source=, so "source="
-	// matches both. The sources fd:N and prompt are refused wherever the node must read a PIN more than once.
-	if c.Scratch == c.Device {
-		return cli.UsageErrorf("scratch must not be the node's own device: " +
-			"the scratch device is erased each time DKEK shares are verified")
-	}
-	if strings.Contains(c.Scratch, "source=fd:") || strings.Contains(c.Scratch, "source=prompt") {
-		return cli.UsageErrorf("scratch: PIN sources must be file:PATH or credential:NAME, " +
-			"because the PINs are read each time DKEK shares are verified")
-	}
-	if strings.Contains(c.Device, "so-pin-source=fd:") || strings.Contains(c.Device, "so-pin-source=prompt") {
-		return cli.WithHint("omit so-pin-source, and run nodectl device enter so-pin before a ceremony",
-			cli.UsageErrorf("device: so-pin-source must be file:PATH or credential:NAME, "+
-				"because the SO-PIN is read more than once"))
-	}
-
-	if _, err := c.MaxRoundTrip(); err != nil {
-		return err
-	}
-	if _, err := c.DrillInterval(); err != nil {
-		return err
-	}
-	if _, err := secret.ParseSource(c.SealSource, "seal-source"); err != nil {
-		return &cli.UsageError{Cause: err}
-	}
-	if err := c.validateNetwork(); err != nil {
-		return err
-	}
-	if _, _, err := c.Backups.Parse(); err != nil {
-		return err
-	}
-	if _, err := c.Sinks(); err != nil {
-		return err
-	}
-	_, err := c.Logger(io.Discard)
-	return err
-}
-
-// validateNetwork checks the syntax of all addresses, that no two listeners share a port, and that the certificate
-// settings are complete.
-func (c *Config) validateNetwork() error {
-	for _, s := range []struct{ name, address string }{
-		{"listen", c.Listen}, {"api-listen", c.APIListen}, {"advertise", c.Advertise},
-		{"transit-listen", c.TransitListen}, {"health-listen", c.HealthListen},
-	} {
-		if s.address == "" && s.name != "listen" {
-			continue // only listen is mandatory
-		}
-		host, port, err := net.SplitHostPort(s.address)
-		if err != nil || strings.ContainsAny(s.address, " \t") {
-			return cli.UsageErrorf("%s %.80q must have the form host:port", s.name, s.address)
-		}
-		if _, err := net.LookupPort("tcp", port); err != nil {
-			return cli.UsageErrorf("%s %.80q: invalid port %.40s: must be a number up to 65535",
-				s.name, s.address, port)
-		}
-		if s.name == "advertise" && isWildcardHost(host) {
-			return cli.UsageErrorf("%s %.80q is a wildcard address, which other nodes cannot connect to: "+
-				"specify this machine's hostname or IP address",
-				s.name, s.address)
-		}
-	}
-	if c.APIListen != "" && portsConflict(c.Listen, c.APIListen) {
-		return cli.WithHint("choose another port for api-listen, or omit it to serve the API on the listen address",
-			cli.UsageErrorf("api-listen %q and listen %q cannot use the same port", c.APIListen, c.Listen))
-	}
-	for _, address := range c.PeerList() {
-		if err := fsm.ValidateAddress(address); err != nil {
-			return cli.UsageErrorf("peers: %v", err)
-		}
-	}
-	if host, _, _ := net.SplitHostPort(c.Listen); c.Advertise == "" && isWildcardHost(host) {
-		return cli.UsageErrorf(
-			"listen %q is a wildcard address, which other nodes cannot connect to: specify --advertise HOST:PORT",
-			c.Listen)
-	}
-	if (c.APICert == "") != (c.APICertKey == "") {
-		return cli.UsageErrorf("api-cert and api-cert-key must be set together")
-	}
-	if c.TransitListen != "" &&
-		(portsConflict(c.Listen, c.TransitListen) || portsConflict(c.APIListen, c.TransitListen)) {
-		return cli.UsageErrorf("transit-listen %q cannot share a port with listen or api-listen", c.TransitListen)
-	}
-	for _, other := range []string{c.Listen, c.APIListen, c.TransitListen} {
-		if portsConflict(other, c.HealthListen) {
-			return cli.UsageErrorf("health-listen %q cannot share a port with listen, api-listen or transit-listen",
-				c.HealthListen)
-		}
-	}
-	if c.TransitListen != "" && c.APICert == "" {
-		return cli.UsageErrorf("transit-listen requires api-cert and api-cert-key, " +
-			"because Vault clients verify the server's TLS certificate")
-	}
-	return nil
-}
-
-// isWildcardHost reports whether host stands for all local addresses, as "", 0.0.0.0 and :: do.
-func isWildcardHost(host string) bool { return host == "" || net.ParseIP(host).IsUnspecified() }
-
-// portsConflict reports whether two HOST:PORT addresses overlap, so that a machine cannot listen on both.
-func portsConflict(a, b string) bool {
-	hostA, nameA, _ := net.SplitHostPort(a)
-	hostB, nameB, _ := net.SplitHostPort(b)
-	portA, errA := net.LookupPort("tcp", nameA)
-	portB, errB := net.LookupPort("tcp", nameB)
-	if errA != nil || errB != nil || portA != portB || portA == 0 { // port 0 stands for any free port
-		return false
-	}
-	addrA, errA := net.ResolveTCPAddr("tcp", a)
-	addrB, errB := net.ResolveTCPAddr("tcp", b)
-	if errA != nil || errB != nil {
-		return strings.EqualFold(hostA, hostB)
-	}
-	isWildcard := func(addr *net.TCPAddr) bool { return addr.IP == nil || addr.IP.IsUnspecified() }
-	return isWildcard(addrA) || isWildcard(addrB) || (addrA.IP.Equal(addrB.IP) && addrA.Zone == addrB.Zone)
-}
-
 // DefaultDevice returns the URI of the software device in the data directory, which is used if Device is unset.
 func (c *Config) DefaultDevice() string {
 	return "soft:" + (&url.URL{Path: filepath.Join(c.Dir, "device")}).EscapedPath()
@@ -497,7 +211,7 @@ func (c *Config) Redacted() map[string]string {
 		values[s.Name] = *s.value
 	}
 	for _, name := range []string{"device", "scratch"} {
-		if values[name] != "" {
+		if values[name] != "" && values[name] != ScratchInMemory {
 			values[name] = drivers.Redact(values[name])
 		}
 	}

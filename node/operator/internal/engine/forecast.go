@@ -5,7 +5,9 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 
+	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/approvalwait"
 	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
@@ -30,6 +32,7 @@ func (e *Engine) AddForecast(ctx context.Context, p *ReviewedPlan) {
 	// The warnings about SO-PINs and about re-added client credentials use their own queries, so they are available
 	// even without a status.
 	p.forecast = e.forecastSOPINs(ctx, p, st)
+	p.forecast = append(p.forecast, e.forecastMemoryChecks(ctx, p)...)
 	p.forecast = append(p.forecast, e.forecastRevivals(ctx, p)...)
 	if statusErr != nil {
 		text := "cannot predict which failures the cluster will survive: " + api.Plain(statusErr.Error())
@@ -98,6 +101,27 @@ func (e *Engine) setupStateOrZero(ctx context.Context, m plandoc.Member) api.Set
 	defer cancel()
 	state, _ := e.QuerySetupState(ctx, m.Endpoint, nil)
 	return state
+}
+
+// forecastMemoryChecks names the nodes that would check new shares in their memory instead of a scratch device.
+func (e *Engine) forecastMemoryChecks(ctx context.Context, p *ReviewedPlan) []review.Line {
+	var names []string
+	for _, m := range p.Doc.Members {
+		checksShare := func(step *plan.Step) bool {
+			return step.Ceremony == fsm.CeremonyReshare && slices.Contains(step.SeesDKEK, m.Name)
+		}
+		if !slices.ContainsFunc(p.Steps, checksShare) || devicekind.Named(m.DeviceKind).Software {
+			continue
+		}
+		if settings := e.setupStateOrZero(ctx, m).MemberSettings; settings != nil && settings.ScratchInMemory {
+			names = append(names, m.Name)
+		}
+	}
+	if names == nil {
+		return nil
+	}
+	text := "the new shares are combined in the memory of " + strings.Join(names, ", ") + " (scratch: memory)"
+	return []review.Line{{Label: "no spare", Text: text, Unverified: true}}
 }
 
 // forecastSOPINs warns of steps that may not have the SO-PIN (security officer's PIN) that they need to initialise a

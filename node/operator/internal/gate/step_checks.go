@@ -114,7 +114,8 @@ func checkProvisionStep(terms *plan.Provision, step *plan.Step, req *fsm.Ceremon
 //
 // Each new holder proves the sharing by combining shares in a device. A card does that internally,
 // but for some kinds of device the host does it, and so sees the DKEK. If the plan shows a holder with a
-// card, req must not name a device of such a kind for that holder.
+// card, req must not name a device of such a kind for that holder. The holder may still check the shares in memory,
+// which its administrator has chosen: the plan's review lists every holder as a host that sees the DKEK.
 func checkReshareStep(
 	terms plan.ShareTerms, step *plan.Step, req *fsm.CeremonyRequest, change verify.DKEKChange,
 ) error {

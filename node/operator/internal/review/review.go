@@ -187,7 +187,7 @@ func (x *explainer) explainRecipients(req *fsm.CeremonyRequest) {
 		if r.DeviceKind == fsm.NoDevice {
 			device = "no device, so it cannot verify the shares"
 		}
-		if req.Rewrap != nil {
+		if req.Rewrap != nil || r.DeviceKind == "host" { // a node with scratch: memory names that placeholder
 			device = "in the memory of its host"
 		}
 		label := "shares go to"

@@ -1,0 +1,103 @@
+package ceremony
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/keyblob"
+	"github.com/keycustodian/keycustodian/node/internal/approval"
+	"github.com/keycustodian/keycustodian/node/internal/device"
+)
+
+// This file proves new shares at a node that has a hardware device and the setting "scratch: memory". The node
+// combines the shares in locked memory and compares the check value. It never decrypts a key there, so every test
+// that must unwrap one is refused.
+
+// describeDeviceNeeded explains why the named node, which checks shares in memory, cannot run a test.
+func describeDeviceNeeded(nodeName, test string) string {
+	return fmt.Sprintf("%s must unwrap keys, which needs a scratch device, but %s has scratch: memory: "+
+		"plug in a spare there, run nodectl device enroll --blank=scratch --config FILE, and restart the node "+
+		"(docs/tasks/scratch-device.md)", test, nodeName)
+}
+
+// provesInMemory reports whether this node is configured to check shares in memory, and req, which the operators have
+// approved, states that it does.
+func (r *runner) provesInMemory(req *fsm.CeremonyRequest) bool {
+	entry, err := req.Recipient(r.node.ID())
+	return err == nil && r.manager.scratch.inMemory && entry.DeviceKind == hostDeviceInfo.Kind
+}
+
+// proveInMemory gathers the given quorum of a new sharing, checks it in memory, and commits a report. If the proof
+// would have to unwrap keys, it returns an [approval.AbortError] before any share is requested.
+func (r *runner) proveInMemory(
+	ctx context.Context, view *fsm.View, verified *approval.VerifiedCeremony, sharingRow *fsm.SharingRow,
+	quorum []dkek.NodeID,
+) error {
+	dealt := verified
+	if verified.Request.Kind == fsm.CeremonyDrill {
+		if sharingRow.Status != fsm.SharingStaged {
+			return &approval.AbortError{Detail: describeDeviceNeeded(r.node.Name(), "a drill")}
+		}
+		var err error
+		if dealt, err = r.manager.pinnedOperators.VerifyPastApproval(view, sharingRow.Ceremony); err != nil {
+			return err
+		}
+		if dealt.Request.Plan == nil || dealt.Request.Plan.Hash() != sharingRow.Plan.Hash() {
+			return &approval.AbortError{Detail: "its sharing is not the one that was approved"}
+		}
+	}
+	if dealt.Request.Retire != (dkek.KCV{}) {
+		return &approval.AbortError{Detail: describeDeviceNeeded(r.node.Name(), "the last step of a rekey")}
+	}
+
+	quorum, err := r.gatherShares(ctx, view, verified, new(sharingRow.Sharing()), quorum)
+	if err != nil {
+		return err
+	}
+	if err := r.node.Failpoint(ctx, "gathered"); err != nil {
+		return err
+	}
+	var keys *keyblob.Keys
+	deriveKeys := func(combined *dkek.Secret) (err error) {
+		keys, err = keyblob.NewKeys(combined)
+		return err
+	}
+	if err := feedQuorum(r.gathered, quorum, true /* combine */, dkek.KCV{} /* unchecked */, deriveKeys); err != nil {
+		return err
+	}
+	kcv := dkek.KCV(keys.KCV())
+	err = r.checkKCV(sharingRow, kcv)
+	if err == nil && len(dealt.Request.Files) > 0 {
+		err = r.manager.scratch.authenticateAnyKey(ctx, r.node.View(), keys)
+	}
+	keys.Wipe()
+	if err != nil {
+		return err
+	}
+	return r.commitReport(ctx, sharingRow, quorum, kcv, hostDeviceInfo, true /* isScratch */)
+}
+
+// authenticateAnyKey gives the same evidence as [restoreAnyKey] that keys derive from the real DKEK, but verifies the
+// MAC of a wrapped key instead of unwrapping it. Only the format of a card has such a MAC.
+func (s *ScratchManager) authenticateAnyKey(ctx context.Context, view *fsm.View, keys *keyblob.Keys) error {
+	deviceNeeded := describeDeviceNeeded(s.node.Name(), "a test of shares that come from files")
+	kcv, capabilities := dkek.KCV(keys.KCV()), s.ownDevice.Capabilities()
+	versions := device.ShuffledLoadableVersions(view, capabilities, kcv)
+	if len(versions) == 0 && len(device.UnsupportedKeyTypes(view, capabilities, kcv)) > 0 {
+		return &approval.AbortError{Detail: deviceNeeded}
+	}
+	return s.testUntilOnePasses(ctx, view, kcv, versions, func(version *fsm.Version) error {
+		err := keys.Authenticate(version.BlobUnder(kcv))
+		switch {
+		case err == nil:
+			return nil
+		case errors.Is(err, keyblob.ErrUnsupported):
+			return fmt.Errorf("%w: %s", hsm.ErrUnsupported, deviceNeeded)
+		}
+		return fmt.Errorf("%w: %w", hsm.ErrBadBlob, err)
+	})
+}
