@@ -20,6 +20,7 @@ import (
 	_ "embed"
 	"os"
 	"os/signal"
+	"path/filepath"
 	"syscall"
 
 	"github.com/spf13/cobra"
@@ -54,13 +55,17 @@ import (
 //go:embed release.txt
 var releaseFile string
 
+// localSockets lists the sockets of an installed node, with systemd and without. It is a string so that tests can
+// replace it at link time: they must not reach a node that is installed on their machine.
+var localSockets = "/run/keycustodian/socket:/var/lib/keycustodian/socket"
+
 func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	// Tune the garbage collector and the number of threads, unless the user has configured them.
 	if os.Getenv("GOGC") == "" {
 		go collector.Tune()
 	}
-	p := program{start: daemon.Start}
+	p := program{start: daemon.Start, sockets: filepath.SplitList(localSockets)}
 	if os.Getenv("GOMAXPROCS") == "" {
 		p.tuneAgent = collector.LimitThreads
 	}
@@ -71,12 +76,13 @@ func main() {
 
 // run runs one command line and returns the exit code.
 func (p program) run(ctx context.Context, args []string, s cli.Streams, getenv func(string) string) int {
-	return (&cli.App{Streams: s, Getenv: getenv, Commands: p.commands}).Run(ctx, args)
+	return (&cli.App{Streams: s, Getenv: getenv, Commands: p.commands, LocalSockets: p.sockets}).Run(ctx, args)
 }
 
 // program holds the dependencies of nodectl that tests replace.
 type program struct {
 	start     daemon.Opener // starts the node for nodectl run
+	sockets   []string      // see [cli.App].LocalSockets
 	tuneAgent func()        // adjusts process-wide runtime settings for nodectl agent; may be nil
 }
 

@@ -31,6 +31,7 @@ import (
 const realCommand = "nodectl-real"
 
 func TestMain(m *testing.M) {
+	localSockets = proctest.LocalSocket
 	proctest.InProcess = func(ctx context.Context, args []string, s cli.Streams, getenv func(string) string) int {
 		return run(ctx, args, s, getenv, openIdle)
 	}

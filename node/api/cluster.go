@@ -122,6 +122,8 @@ type Member struct {
 	// SealSource is the kind of source from which the member reads its seal secret at a start: "credential", "fd",
 	// "file" or "prompt". With "prompt", a person must enter the secret. It is recorded from command version 14.
 	SealSource string `json:"seal_source,omitempty"`
+	// MemberSettings are the member's settings as the cluster has recorded them. Releases up to 0.7.0 omit them.
+	MemberSettings *MemberSettings `json:"member_settings,omitempty"`
 }
 
 // Removal describes the pending removal of an embedded node. Such nodes can use the Raft log of their host program, in

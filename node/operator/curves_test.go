@@ -183,6 +183,9 @@ func TestLifecycleOfKeysOnGenericCurves(t *testing.T) {
 		if err != nil || !strings.Contains(events, "no working device can use 10 key versions") {
 			t.Errorf("the removal of the only card: %v\n%s", err, events)
 		}
+		if _, named, _ := strings.Cut(events, "no other node's device can hold "); strings.Count(named, "@") != 10 {
+			t.Errorf("the warning does not name the 10 versions:\n%s", events)
+		}
 	})
 }
 

@@ -58,6 +58,9 @@ type Config struct {
 	ClockSkew time.Duration
 	// Notify, if set, receives events, on the goroutine of the method that causes them.
 	Notify func(Event)
+	// Brief omits the events that report opening and signing a ceremony if other approvals are still needed. One event
+	// remains, with the command for the approvers.
+	Brief bool
 	// Confirm is called before a risky action. It returns nil to proceed, or an error to abort the calling method. If
 	// Confirm is nil, every such action fails with [ErrNotConfirmed].
 	Confirm func(context.Context, Question) error
@@ -74,7 +77,7 @@ type Operator struct {
 
 // New returns an Operator. It sends no request.
 func New(config Config) *Operator {
-	user := session.User{Key: config.Signer, LoadKey: config.LoadSigner}
+	user := session.User{Key: config.Signer, LoadKey: config.LoadSigner, Brief: config.Brief}
 	if config.Notify != nil {
 		user.Notify = func(kind EventKind, text string) { config.Notify(Event{Kind: kind, Text: text}) }
 	}

@@ -91,7 +91,7 @@ func (r *repair) followSealCopyPage() {
 	a.run("rm /media/usb/a.seal")
 	copySecret := strings.Replace(guide.next("seal copy"), "/run/credentials/keycustodian.service/seal", a.node.Seal, 1)
 	guide.shows("seal-copy", a.run(copySecret))
-	guide.next("systemd-creds") // TestTheDocumentedSealSecretSurvives runs it
+	guide.next("node setup") // TestTheDocumentedSealSecretSurvives runs it
 }
 
 // followSealSecretPage runs without a TPM. TestTheDocumentedSealSecretSurvives runs the same steps with one.
@@ -123,7 +123,7 @@ func (r *repair) followStartPage() {
 	a.run(guide.next("systemctl start"))
 	guide.showsSettled("start-status", r.at("alice"), guide.next("cluster status"), statusWithoutWarnings)
 
-	guide.next("systemd-creds") // TestTheDocumentedSealSecretSurvives runs it
+	guide.next("node setup") // TestTheDocumentedSealSecretSurvives runs it
 }
 
 func (r *repair) followRestartPage() {

@@ -48,7 +48,7 @@ func (r *repair) logs() {
 		r.awaitMember(name)
 	}
 	r.each(r.page.next("cluster refresh"), "alice", "bob")
-	drill := alice.start(r.page.next("dkek drill")).await(regexp.MustCompile(`ceremony approve \w+\n`))
+	drill := alice.start(r.page.next("dkek drill")).await(regexp.MustCompile(`nodectl approve \w+\n`))
 	bob.run(r.page.next("approve ID"))
 	r.page.shows("restore-drill", drill.wait())
 }

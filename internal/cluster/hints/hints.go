@@ -66,7 +66,7 @@ var byCode = map[api.Code]string{
 	api.CodeNoDKEK:     "run nodectl dkek create first; " + OrImportDKEK,
 	api.CodeWrongPIN:   "before you try again, run nodectl device info to see how many PIN tries are left",
 	api.CodePINBlocked: "run nodectl device pin unblock on that node",
-	api.CodeDevice:     "run nodectl device info --node NODE to check the device",
+	api.CodeDevice:     "run nodectl device info --node NODE, or nodectl device doctor as root on that node",
 	api.CodeDecryption: "check that the ciphertext is intact, and that the key, its version (NAME@2) and --aad " +
 		"are those used to encrypt it",
 	api.CodeInternal: "see the node's log",

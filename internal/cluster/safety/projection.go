@@ -58,7 +58,7 @@ func (p *Projection) Join(node api.Endpoint, deviceKind string, state api.SetupS
 	p.joined = append(p.joined, node.Name)
 	member := api.Member{ID: node.ID, Name: node.Name, Suffrage: "voter", Reachable: true, Settings: state.Settings}
 	if state.MemberSettings != nil {
-		member.SealSource = state.MemberSettings.SealSource
+		member.SealSource, member.MemberSettings = state.MemberSettings.SealSource, state.MemberSettings
 	}
 	st.Members = append(st.Members, member)
 	p.updateFaultTolerance()
@@ -230,6 +230,7 @@ func (p *Projection) Effects() (effects []Effect) {
 		effects = append(effects, Effect{Name: api.ProtectionKeyDevices, Text: text, Bad: true})
 	}
 	effects = append(effects, p.sealSourceEffects()...)
+	effects = append(effects, p.joinSettingsEffects()...)
 	for _, row := range protections {
 		effects = append(effects, p.rowEffects(row.name, row.assess(&p.before), row.assess(&p.after))...)
 	}

@@ -9,6 +9,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/text/words"
+	"github.com/keycustodian/keycustodian/node/api"
 )
 
 // SettingsByNode maps the names of nodes to their settings, or to nil if those are unknown. Settings come from each
@@ -112,6 +113,29 @@ func CompareSettings(previous, next SettingsByNode) (effects []Effect) {
 		effects = append(effects, Effect{Text: text, Bad: true})
 	}
 	return effects
+}
+
+// joinSettingsEffects reports the settings of the current members that are lost because a joining node does not have
+// them. It reports nothing for a rebuild, which has [CompareSettings].
+func (p *Projection) joinSettingsEffects() []Effect {
+	if p.joined == nil || p.isRebuild {
+		return nil
+	}
+	lost := lostSettings(settingsOf(p.before.Members), settingsOf(p.after.Members))
+	if lost == nil {
+		return nil
+	}
+	return []Effect{{Bad: true, Text: "settings of the current nodes are missing or weaker: " +
+		strings.Join(distinct(lost), "; ") + ": repeat nodectl node setup on " + list(p.joined) +
+		" with --settings-from and a member's config.yaml"}}
+}
+
+func settingsOf(members []api.Member) SettingsByNode {
+	nodes := SettingsByNode{}
+	for _, m := range members {
+		nodes[m.Name] = (*fsm.MemberSettings)(m.MemberSettings)
+	}
+	return nodes
 }
 
 // ChangeSettingsAdvice describes how to change the settings of a node that is prepared for a rebuild.

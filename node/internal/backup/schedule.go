@@ -70,8 +70,13 @@ func (b *Manager) writeIfDue(ctx context.Context) error {
 	if !ok {
 		return nil
 	}
+	_, statErr := os.Stat(b.schedule.Dir)
 	if err := os.MkdirAll(b.schedule.Dir, 0o700); err != nil {
 		return err
+	}
+	if errors.Is(statErr, os.ErrNotExist) {
+		b.node.Logger().Warn("backup: created the backup directory, which did not exist; "+
+			"if it belongs on another file system, check that this is mounted", "dir", b.schedule.Dir)
 	}
 	if err := b.migrateFileNames(self.Name); err != nil {
 		return err

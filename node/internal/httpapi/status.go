@@ -149,7 +149,7 @@ func (s *Server) memberRows(view *fsm.View, times *logTimes) []api.Member {
 			SealedPorts: sealedPorts(m),
 		}
 		if settings := m.ValidSettings(); settings != nil {
-			wire.SealSource = settings.SealSource
+			wire.SealSource, wire.MemberSettings = settings.SealSource, new(api.MemberSettings(*settings))
 		}
 		if !wire.Reachable {
 			wire.SilentSeconds = s.node.CachedReport(m.ID).SecondsSinceResponse()

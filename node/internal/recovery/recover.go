@@ -446,9 +446,13 @@ func remainingHoldersNote(view *fsm.View, dealingPlan *dkek.Plan, lost []dkek.No
 
 	holders := facts.Current.Holders(safety.ShareAvailable)
 	if !facts.Current.Usable() { // fewer holders than the threshold
-		return fmt.Sprintf("only %d of the holders of DKEK shares (epoch %d) are left (%s), but %d are needed: "+
-			"devices can no longer be provisioned; %s",
-			len(holders), dealingPlan.Epoch, strings.Join(holders, ", "), dealingPlan.Threshold, facts.RecoveryAdvice())
+		advice := "do not wipe the devices; next, create shares with nodectl cluster change --escrow FILE or " +
+			"--at NODE=COUNT. Without such files, migrate to a new cluster"
+		if dealingPlan.Former != nil { // after a rekey, the remedy depends on which DKEK the files and keys have
+			advice = "devices can no longer be provisioned; " + facts.RecoveryAdvice()
+		}
+		return fmt.Sprintf("only %d of the holders of DKEK shares (epoch %d) are left (%s), but %d are needed: %s",
+			len(holders), dealingPlan.Epoch, strings.Join(holders, ", "), dealingPlan.Threshold, advice)
 	}
 	return fmt.Sprintf("%d holders of DKEK shares (epoch %d) are left (%s), and %d are needed: "+
 		"devices can still be provisioned; run nodectl dkek reshare soon",

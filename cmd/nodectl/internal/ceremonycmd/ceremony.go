@@ -32,6 +32,9 @@ type CeremonyFlags struct {
 	IfChanged      bool          // skip a ceremony that would change nothing
 	force          bool          // open the ceremony even if it would change nothing
 	clockSkew      time.Duration // the tolerated difference between the cluster's clocks and this machine's
+
+	// BeforeOpen is not a flag. If it is set, [RunCeremony] calls it before it opens the ceremony.
+	BeforeOpen func(context.Context, *cli.Session)
 }
 
 // Register adds the flags to a command.
@@ -87,6 +90,9 @@ func RunCeremony[R any](
 		return err
 	}
 	return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
+		if f.BeforeOpen != nil {
+			f.BeforeOpen(ctx, s)
+		}
 		op := f.Operator(s)
 		ceremony, err := open(op, ctx, request)
 		if err != nil {

@@ -24,6 +24,7 @@ import (
 	"io"
 	"net"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -55,6 +56,8 @@ type App struct {
 	Devices DeviceOpener
 	// Dial opens a session's connections to the nodes. If it is nil, TCP is used.
 	Dial func(ctx context.Context, address string) (net.Conn, error)
+	// LocalSockets are the paths at which [App.SocketClient] looks for a node if no address is specified.
+	LocalSockets []string
 	// Commands adds all commands and their shell completion to root.
 	Commands func(a *App, root *cobra.Command)
 
@@ -71,6 +74,7 @@ type App struct {
 	ProgressDelay    time.Duration   // how long an operation runs before progress is shown; 0 means one second
 	SSHAgentErr      error           // if not nil, loading the caller's key from ssh-agent fails with this error
 	keys             *keyCache       // set by Run
+	announced        *sync.Map       // the IDs in the approval commands that a terminal has shown; set by Run
 	selfApprove      bool            // an operator approves their own request under dual control
 }
 
@@ -78,6 +82,7 @@ type App struct {
 func (a *App) Run(ctx context.Context, args []string) int {
 	a.keys = &keyCache{loaded: map[string]crypto.Signer{}}
 	defer a.keys.close()
+	a.announced = new(sync.Map)
 	root := a.RootCommand()
 	root.SetArgs(args)
 	root.SetIn(a.In)

@@ -3,6 +3,7 @@ package cli
 import (
 	"context"
 	"errors"
+	"regexp"
 	"sync"
 	"time"
 	"unicode/utf8"
@@ -107,8 +108,36 @@ type approvalPendingError struct {
 
 func (e *approvalPendingError) Unwrap() error { return e.error }
 
-// LogPending prints how many approvals a request has, how much time is left, and the command that approves it.
+// LogPending prints how many approvals a request has, how much time is left, and the command that approves it. A
+// terminal shows that command only once.
 func (a *App) LogPending(p api.Pending) {
-	a.Infof("waiting for approvals, %d of %d, expires in %s; approve with: nodectl ceremony approve %s",
-		p.Approvals, p.Needed, words.Duration(time.Duration(p.SecondsLeft)*time.Second), p.Ceremony)
+	command := "; approve with: nodectl ceremony approve " + p.Ceremony
+	if a.isAnnounced(p.Ceremony) {
+		command = ""
+	}
+	a.Infof("waiting for approvals, %d of %d, expires in %s%s",
+		p.Approvals, p.Needed, words.Duration(time.Duration(p.SecondsLeft)*time.Second), command)
+}
+
+// approvalCommand matches a command that approves a ceremony or a plan by its full ID.
+var approvalCommand = regexp.MustCompile(`nodectl (?:ceremony|plan) approve ([0-9a-f]{32,})`)
+
+// shortenApproval replaces the approval commands in message with "nodectl approve" if stderr is a terminal, and records
+// their IDs for isAnnounced. Elsewhere it returns message unchanged, because scripts search for the longer commands.
+func (a *App) shortenApproval(message string) string {
+	if _, onTerminal := terminalWidth(a.Err); !onTerminal || a.announced == nil {
+		return message
+	}
+	for _, match := range approvalCommand.FindAllStringSubmatch(message, -1) {
+		a.announced.Store(match[1], true)
+	}
+	return approvalCommand.ReplaceAllString(message, "nodectl approve $1")
+}
+
+// isAnnounced reports whether the terminal has shown the command that approves id.
+func (a *App) isAnnounced(id string) (found bool) {
+	if a.announced != nil {
+		_, found = a.announced.Load(id)
+	}
+	return found
 }

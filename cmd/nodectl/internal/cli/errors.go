@@ -68,7 +68,7 @@ func (a *App) printError(err error, message, hint string) {
 	}
 	fmt.Fprintf(a.Err, "nodectl: %s\n", message)
 	if hint != "" {
-		fmt.Fprintf(a.Err, "hint: %s\n", hint)
+		fmt.Fprintf(a.Err, "hint: %s\n", a.shortenApproval(hint))
 	}
 }
 

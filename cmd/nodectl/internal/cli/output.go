@@ -34,10 +34,14 @@ func (a *App) PrintResult(data any, render func(w io.Writer)) error {
 	return a.PrintTable(a.Out, render)
 }
 
-// PrintID is like [App.PrintResult] for a command whose result is one ID. On a terminal, label precedes the ID.
-// Elsewhere the ID stands alone, so that a script can capture it.
+// PrintID is like [App.PrintResult] for a command whose result is one ID. On a terminal, label precedes the ID,
+// which is omitted if the command for the approvers has shown it. Elsewhere the ID stands alone, so that a script can
+// capture it.
 func (a *App) PrintID(data any, label, id string) error {
 	if _, isTerminal := terminalWidth(a.Out); isTerminal {
+		if a.isAnnounced(id) {
+			return a.PrintResult(data, func(io.Writer) {})
+		}
 		id = label + ": " + id
 	}
 	return a.PrintResult(data, func(w io.Writer) { Row(w, id) })
@@ -95,7 +99,7 @@ func FormatFloat(x float64) string {
 
 // Infof prints a message on stderr, as one line without control characters.
 func (a *App) Infof(format string, args ...any) {
-	fmt.Fprintln(a.Err, ResolveManualPaths(api.OneLine(fmt.Sprintf(format, args...))))
+	fmt.Fprintln(a.Err, a.shortenApproval(ResolveManualPaths(api.OneLine(fmt.Sprintf(format, args...)))))
 }
 
 // PrintCommands writes the commands that repeat a state's missing changes to stderr, if there are any. Call it last.

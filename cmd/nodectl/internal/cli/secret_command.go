@@ -15,7 +15,7 @@ func (a *App) SendSecretCommand(path, route, secretName, short string) *cobra.Co
 	var source string
 	c := &cobra.Command{
 		Use: path[strings.LastIndex(path, " ")+1:], Short: short, Args: cobra.NoArgs,
-		Example: "  nodectl --addr unix:/run/keycustodian/socket " + path,
+		Example: "  nodectl " + path,
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()

@@ -221,11 +221,24 @@ func (a *App) Call(ctx context.Context, route string, request, response any) err
 }
 
 // SocketClient returns a client without credentials for the Unix socket that --addr or NODECTL_ADDR specifies.
+// Without either, it uses the first of a.LocalSockets that exists. [App.Connect] has no such fallback, because its
+// commands go to the cluster of the cluster file.
 func (a *App) SocketClient() (*client.Client, error) {
-	c, err := client.New(client.Config{Addresses: []string{a.FlagOrEnv(a.Addr, "NODECTL_ADDR", "")}})
+	address := a.FlagOrEnv(a.Addr, "NODECTL_ADDR", "")
+	if i := slices.IndexFunc(a.LocalSockets, maySocketExist); address == "" && i >= 0 {
+		address = "unix:" + a.LocalSockets[i]
+	}
+	c, err := client.New(client.Config{Addresses: []string{address}})
 	if err != nil {
-		return nil, WithHint("specify the node's socket: --addr unix:/run/keycustodian/socket for the packaged service",
+		return nil, WithHint("check that the node is running, or specify its socket with --addr unix:PATH",
 			UsageErrorf("this command must be run on the node itself, over its unix socket"))
 	}
 	return c, nil
+}
+
+// maySocketExist reports whether path exists, or is in a directory that the caller may not search. In that case, the
+// connection fails with an error about permissions, instead of reaching another node.
+func maySocketExist(path string) bool {
+	_, err := os.Stat(path)
+	return err == nil || errors.Is(err, fs.ErrPermission)
 }

@@ -1,6 +1,7 @@
 package clustercmd
 
 import (
+	"path/filepath"
 	"slices"
 
 	"github.com/spf13/cobra"
@@ -69,6 +70,8 @@ It writes a file next to the cluster file.`,
 			if err := pins.AcceptMembers(members); err != nil {
 				return err
 			}
+			a.Infof("note: whenever you copy %s, copy %[1]s.accepted too: without it, every member counts as accepted",
+				filepath.Base(a.ClusterPath()))
 			return a.ReportSuccess(accepted, "accepted %s", describe.MemberNames(members))
 		},
 	}

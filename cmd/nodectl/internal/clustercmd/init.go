@@ -37,8 +37,8 @@ fingerprint and the list of operators, but no secrets. Operators and clients nee
 
 This is one step of a manual set-up. nodectl cluster setup performs all the steps in one
 plan, including dual control, an escrow and a backup.`,
-		Example: `  nodectl --addr unix:/run/keycustodian/socket cluster init --operator alice.pem.pub
-  nodectl --addr unix:/run/keycustodian/socket cluster init --operator alice.pem.pub ` +
+		Example: `  nodectl cluster init --operator alice.pem.pub
+  nodectl cluster init --operator alice.pem.pub ` +
 			`--operator bob.pem.pub --operator carol.pem.pub --approvals 2`,
 		Args: cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {

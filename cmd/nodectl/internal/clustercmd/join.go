@@ -28,7 +28,7 @@ verify it before they run nodectl cluster accept.
 Alternatively, nodectl cluster change --add adds a node without a join token, and also
 provides it with the keys and a DKEK share.`,
 		Example: `  nodectl cluster token --wait > token
-  nodectl --addr unix:/run/keycustodian/socket cluster join --token-file token`,
+  nodectl cluster join --token-file token`,
 		Args: cobra.MaximumNArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
 			ctx, cancel := a.Context(c)

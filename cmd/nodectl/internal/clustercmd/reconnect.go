@@ -22,7 +22,7 @@ exchange the addresses that they know.
 
 A responding node must authenticate with a member's key. The command needs no quorum and
 is safe to repeat. It exits with 1 if no member responds at any of the addresses.`,
-		Example: "  nodectl --addr unix:/run/keycustodian/socket cluster reconnect 10.0.0.2:7400",
+		Example: "  nodectl cluster reconnect 10.0.0.2:7400",
 		RunE: func(c *cobra.Command, addresses []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()

@@ -21,7 +21,7 @@ again, until every member knows the new one.
 
 Clients and cluster files switch to the new key automatically, even after several
 rotations. Join tokens with the old fingerprint are out of date, so create new ones.`,
-		Example: `  nodectl --addr unix:/run/keycustodian/socket cluster rotate-key`,
+		Example: `  nodectl cluster rotate-key`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()

@@ -30,7 +30,7 @@ func deviceReseal(a *cli.App) *cobra.Command {
 Generate the secret with nodectl seal new, so that you have a copy, and store it where
 the node will read it at its next start. A node without its seal secret is lost.`,
 		Example: `  nodectl seal new --out /media/usb/a-2.seal
-  nodectl --addr unix:/run/keycustodian/socket device reseal --present file:/media/usb/a.seal ` +
+  nodectl device reseal --present file:/media/usb/a.seal ` +
 			`--new file:/media/usb/a-2.seal`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)

@@ -8,6 +8,7 @@
 package dkekcmd
 
 import (
+	"context"
 	"fmt"
 	"io"
 	"strings"
@@ -109,8 +110,8 @@ After a reshare from files, the cluster treats the DKEK as imported.`,
   nodectl dkek reshare --holder node-1 --holder node-2 --holder node-4
   nodectl dkek reshare --retire --before before.backup --backup after.backup
   nodectl dkek reshare --at node-1 --at node-2 --reason "the shares of b and c are lost"
-  nodectl --addr unix:/run/keycustodian/socket dkek reshare share-a.pbe
-  nodectl --addr unix:/run/keycustodian/socket dkek reshare --escrow alice.escrow --identity alice.key --with alice,bob`,
+  nodectl dkek reshare share-a.pbe
+  nodectl dkek reshare --escrow alice.escrow --identity alice.key --with alice,bob`,
 		RunE: func(c *cobra.Command, files []string) error {
 			hasEscrowFiles, hasShareFiles := len(escrows.files) > 0, len(files) > 0
 			awaitsFiles := len(entryNodes) > 0
@@ -151,6 +152,7 @@ After a reshare from files, the cluster treats the DKEK as imported.`,
 			}
 			// With --at, the ceremony cannot complete until the files are entered.
 			ceremonyFlags.NoWait = ceremonyFlags.NoWait || awaitsFiles
+			ceremonyFlags.BeforeOpen = func(ctx context.Context, s *cli.Session) { warnOfResetSharing(ctx, s, request) }
 			return ceremonycmd.RunCeremony(a, c, ceremonyFlags, (*operator.Operator).Reshare, request)
 		},
 	}

@@ -44,7 +44,7 @@ expire, and a reshare does not invalidate them.`,
 		Example: `  nodectl dkek escrow --threshold 2 alice.person bob.person carol.person --wait
   nodectl dkek escrow --threshold 2 --person alice=age1... --person bob=age1... \
     --person carol=age1...@node-2 --wait
-  nodectl --addr unix:/run/keycustodian/socket dkek escrow /media/usb`,
+  nodectl dkek escrow /media/usb`,
 		Args: cobra.ArbitraryArgs,
 		RunE: func(c *cobra.Command, args []string) error {
 			// The second step takes only a directory. Any other arguments open the ceremony.

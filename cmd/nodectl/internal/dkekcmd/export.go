@@ -40,7 +40,7 @@ encrypted with the password. To load the files into a card, run:
 Anyone who has all t files and their passwords can decrypt every key. The files never
 expire, and a reshare does not invalidate them.`,
 		Example: `  nodectl dkek export --reason "to cards, for the vault" --wait
-  nodectl --addr unix:/run/keycustodian/socket dkek export share-a.pbe`,
+  nodectl dkek export share-a.pbe`,
 		Args: cobra.MaximumNArgs(1),
 		RunE: func(c *cobra.Command, files []string) error {
 			if len(files) == 1 {

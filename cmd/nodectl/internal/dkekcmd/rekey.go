@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator"
@@ -120,7 +121,12 @@ func showRekeyCheck(ctx context.Context, s *cli.Session, r operator.Rekey) error
 		return err
 	}
 	for _, warning := range result.Warnings {
-		s.App.Infof("warning: %s", warning)
+		isEscrowDue := causes.FromWarning(result.WarningCauses, "" /* topic */, warning) == api.CauseEscrowDue
+		if isEscrowDue && status.Step == api.RekeyDone { // no rekey has started, so no escrow can exist yet
+			s.App.Infof("note: the new DKEK will need an escrow, which nodectl cluster change --rekey creates")
+		} else {
+			s.App.Infof("warning: %s", warning)
+		}
 	}
 	printErr := s.App.PrintResult(result, func(w io.Writer) {
 		if status.Step != api.RekeyDone {

@@ -44,8 +44,6 @@ func TestDocumentedSealSecretsHaveACopy(t *testing.T) {
 			t.Fatal(err)
 		}
 		copied := map[string]bool{"COPY": true}
-		// A repair uses an existing copy, and links to the page on making one.
-		copied["/media/usb/a.seal"] = strings.Contains(string(content), "](../tasks/seal-copy.md)")
 		for line := range strings.Lines(string(content)) {
 			line = strings.Trim(line, " \t\n#/`")
 			if _, out, ok := strings.Cut(line, "--out "); ok && strings.HasPrefix(line, "nodectl seal ") {
@@ -65,7 +63,7 @@ func TestDocumentedSealSecretsHaveACopy(t *testing.T) {
 			}
 		}
 	}
-	if found < 5 {
+	if found < 3 {
 		t.Errorf("only %d such commands were found", found)
 	}
 }
@@ -161,10 +159,14 @@ func (m *tpmMachine) boot(policy string) {
 func (m *tpmMachine) do(lines ...string) {
 	m.t.Helper()
 	here := strings.NewReplacer("/media/usb", m.dir+"/usb", "/etc/keycustodian", m.dir+"/etc",
-		"/run/credentials/keycustodian.service", m.dir+"/credentials", "--addr unix:/run/keycustodian/socket ", "")
+		"/run/credentials/keycustodian.service", m.dir+"/credentials")
 	for _, line := range lines {
 		words := strings.Fields(here.Replace(line))
-		if words[0] == "nodectl" {
+		if strings.HasPrefix(line, "nodectl node setup") {
+			if code := m.setUpAsMember(words[1:]...); code != 0 {
+				m.t.Fatalf("%s: exit %d", line, code)
+			}
+		} else if words[0] == "nodectl" {
 			if out, code := m.nodectl(words[1:]...); code != 0 {
 				m.t.Fatalf("%s: exit %d: %s", line, code, out)
 			}
@@ -172,6 +174,19 @@ func (m *tpmMachine) do(lines ...string) {
 			m.t.Fatalf("%s: %v: %s", line, err, out)
 		}
 	}
+}
+
+// setUpAsMember runs node setup with the node's configuration, while the data directory looks like a member's.
+func (m *tpmMachine) setUpAsMember(args ...string) (code int) {
+	m.t.Helper()
+	config, pins := m.dir+"/etc/config.yaml", filepath.Join(m.data, "pins")
+	content := fmt.Sprintf("name: a\ndir: %s\nlisten: %s\nseal-source: credential:seal\n", m.data, m.listen)
+	if err := errors.Join(os.WriteFile(config, []byte(content), 0o600), os.WriteFile(pins, nil, 0o600)); err != nil {
+		m.t.Fatal(err)
+	}
+	defer os.Remove(pins)
+	_, code = m.nodectl(append(args, "--config", config)...)
+	return code
 }
 
 // decrypt does what systemd does before it starts the service.
@@ -209,7 +224,7 @@ func TestTheDocumentedSealSecretSurvives(t *testing.T) {
 	}
 	m := newTPMMachine(t)
 	readme := documentedCommands(t, "docs/tasks/manual-setup.md", "## 1. Start each node",
-		"nodectl seal", "systemd-creds", "nodectl --addr unix:/run/keycustodian/socket seal")
+		"nodectl seal", "systemd-creds")
 	m.boot("shim 1")
 	m.do(readme[:2]...)
 	is := m.up()
@@ -232,8 +247,14 @@ func TestTheDocumentedSealSecretSurvives(t *testing.T) {
 		t.Error("another TPM opens the credential")
 	}
 	m.boot("shim 2")
-	m.do(documentedCommands(t, "docs/repair/repair-start.md", "## Restore the seal secret", "systemd-creds")...)
+	m.do(documentedCommands(t, "docs/repair/repair-start.md", "## Restore the seal secret", "nodectl")...)
 	same("from the copy")
+	m.do("mkdir /media/usb/other", "nodectl seal new --out /media/usb/other/a.seal")
+	if m.setUpAsMember("node", "setup", "--seal-copy", m.dir+"/usb/other") == 0 {
+		t.Error("node setup accepted another node's copy")
+	}
+	m.boot("shim 2")
+	same("after a wrong copy")
 
 	former := []string{"systemd-creds encrypt --name=seal --with-key=tpm2 " + m.dir + "/credentials/seal /etc/keycustodian/seal.cred"}
 	m.do(former...)
@@ -247,13 +268,13 @@ func TestTheDocumentedSealSecretSurvives(t *testing.T) {
 		t.Fatal(err)
 	}
 	m.do(documentedCommands(t, "docs/tasks/seal-copy.md", "## 1. Copy the secret", "nodectl")...)
-	m.do(documentedCommands(t, "docs/tasks/seal-copy.md", "## 2. Encrypt the secret without PCR 7", "systemd-creds")...)
+	m.do(documentedCommands(t, "docs/tasks/seal-copy.md", "## 2. Encrypt the secret without PCR 7", "nodectl")...)
 	m.boot("shim 3")
 	same("taken over")
 	for _, step := range []string{
 		"## 1. Check your copy", "## 2. Create a new secret", "## 3. Give the node the new secret", "## 4. Check the result",
 	} {
-		m.do(documentedCommands(t, "docs/tasks/seal-secret.md", step, "nodectl", "systemd-creds")...)
+		m.do(documentedCommands(t, "docs/tasks/seal-secret.md", step, "nodectl", "mkdir")...)
 	}
 	m.boot("shim 4")
 	same("under another secret")

@@ -312,8 +312,74 @@ func TestTroubleshooting(t *testing.T) {
 	}
 }
 
-// unlistedTroubles holds the message and the hint of each error that the page leaves to the command's own output.
-var unlistedTroubles = map[string][]string{
+// troubleTexts holds the message and the hint of each error. A third entry names another test of the advice, or says
+// why there is none.
+var troubleTexts = map[string][]string{
+	"The binary has no hardware drivers": {"this binary was built without hardware drivers",
+		"use the build with the hardware drivers: install the package keycustodian-hardware, or run make build-hardware",
+		"test: TestFromTheBox"},
+	"No reader is connected": {"no card reader was found",
+		"plug in the token or card reader, check that lsusb lists it, then run systemctl restart pcscd",
+		"untested: needs a USB reader"},
+	"pcscd is stopped": {"pcscd is not running",
+		"start pcscd: systemctl enable --now pcscd.socket; if it is not installed: apt-get install pcscd libccid",
+		"test: TestDaemonRestarted"},
+	"This user may not use readers": {"polkit denies this user access to card readers",
+		"allow this user in a polkit rule; for the node's user, install or reinstall the package keycustodian-hardware, which " +
+			"provides /usr/share/polkit-1/rules.d/60-keycustodian.rules",
+		"test: TestACardUnderSystemd"},
+	"No card is in the reader": {"no card is in the reader",
+		"plug in the device, then check it with nodectl device doctor",
+		"test: TestFromTheBox"},
+	"The card was removed": {"the card was removed",
+		"plug in the device, then check it with nodectl device doctor",
+		"test: TestFromTheBox, TestAPulledCardLeavesItsReader"},
+	"The card does not respond": {"the card is not responding",
+		"remove and reinsert the card, then try again; nodectl device info shows whether the operation took effect",
+		"test: TestSilentCard"},
+	"Another program is using the card": {"device is in use by another process",
+		"a node or another program has the device open: query the node over its socket (nodectl --addr " +
+			"unix:/run/keycustodian/socket device info), or stop it first (systemctl stop keycustodian)",
+		"test: TestFromTheBox"},
+	"The device is blank": {"device is not initialised",
+		"run nodectl device init --device URI; for a member's device, use nodectl dkek create, dkek import or device replace instead"},
+	"The device is full": {"device is full",
+		"list the device's keys with nodectl device objects --device URI, and delete other programs' unneeded keys with those " +
+			"programs; a node frees space among its own keys automatically"},
+	"The PIN is wrong": {"wrong PIN: 2 tries left",
+		"check how many tries are left before you try again: nodectl device info --device URI; a successful login restores PIN " +
+			"tries, but SO-PIN tries are never restored"},
+	"The PIN was rejected before": {"this PIN was not sent again, to avoid using up a try",
+		"use the correct PIN; if another program has since set the PIN to this value, add --again"},
+	"One try is left": {"the PIN was not sent, because only one try is left before it is blocked",
+		"if you are sure that the value is correct, pass --last-try; otherwise set a new PIN with the SO-PIN: nodectl device pin unblock"},
+	"The PIN is blocked": {"PIN is blocked",
+		"set a new PIN with the SO-PIN: nodectl device pin unblock --device URI"},
+	"The SO-PIN is blocked": {"SO-PIN is blocked for good",
+		"replace the device: prepare a blank one (docs/repair/repair-device.md), then run nodectl device replace --node NODE --reason TEXT --wait",
+		"test: TestALockedDeviceIsNotReplaced"},
+	"The device has the default PIN": {"the publicly known default PIN is not allowed",
+		"choose another PIN; if the device still has the default, change it first: nodectl device pin change --device URI (with " +
+			"--so for the SO-PIN)"},
+	"The module file is missing": {"cannot load or initialise the PKCS#11 module: no such file or directory",
+		"check the PKCS#11 module: nodectl device doctor --module PATH"},
+	"The module fails to initialise": {"C_Initialize: cannot load or initialise the PKCS#11 module",
+		"check the PKCS#11 module: nodectl device doctor --module PATH"},
+	"The module finds no tokens": {"the module reports no tokens",
+		"plug in the device, then check it with nodectl device doctor",
+		"test: TestSmartCardHSMThroughOpenSC"},
+	"No SoftHSM2 token matches the URI": {"no token matches the URI",
+		"compare the URI with the output of nodectl device list --local --module PATH; if the token is in another directory, " +
+			"select that directory's configuration file, both here and in the node's service: export SOFTHSM2_CONF=FILE"},
+	"Several tokens match the URI": {"more than one token matches",
+		"add the token's serial number to the URI; to find it, run nodectl device list --local --module PATH"},
+	"The token was never initialised": {"the token has no serial number",
+		"initialise the token once with the vendor's tool, such as softhsm2-util --init-token --free --label NAME"},
+	"The token does not respond": {"the token did not respond in time",
+		"check that the token is connected: nodectl device doctor --module PATH; nodectl device info shows whether the operation took effect",
+		"test: TestTroubleWithAToken"},
+	"The token cannot wrap keys": {"device wraps no keys: the keys on it can be used, but it can make none for a cluster",
+		"for a SmartCard-HSM, use the URI smartcard-hsm:serial=SERIAL (see nodectl device list --local); otherwise use another token"},
 	"A node or another program is using the device": {"device is in use by another process",
 		"a node or another program has the device open: query the node over its socket (nodectl --addr unix:/run/keycustodian/socket device info), " +
 			"or stop it first (systemctl stop keycustodian)"},
@@ -358,25 +424,9 @@ type adviceRow struct {
 
 func troubleRows(t *testing.T) adviceRows {
 	t.Helper()
-	page, err := os.ReadFile("../../../../docs/repair/repair-device.md")
-	if err != nil {
-		t.Fatal(err)
-	}
-	_, section, found := strings.Cut(string(page), "\n## Errors\n")
-	if !found {
-		t.Fatal("docs/repair/repair-device.md has no section Errors")
-	}
-	section, _, _ = strings.Cut(section, "\n## ")
 	rows := adviceRows{}
-	for name, cells := range unlistedTroubles {
-		rows[name] = &adviceRow{cells: cells}
-	}
-	for line := range strings.Lines(section) {
-		cells := strings.Split(strings.Trim(strings.TrimSpace(line), "|"), "|")
-		if len(cells) == 3 && strings.Contains(cells[1], "`") {
-			advice, _, marked := strings.Cut(cells[2], "<!--")
-			rows[strings.TrimSpace(cells[0])] = &adviceRow{[]string{inner(cells[1]), inner(advice)}, marked}
-		}
+	for name, cells := range troubleTexts {
+		rows[name] = &adviceRow{cells: cells[:2], marked: len(cells) > 2}
 	}
 	return rows
 }
@@ -402,6 +452,3 @@ func (r adviceRows) check(t *testing.T, name string, provoke func(*ward) string,
 		t.Error("no remedy follows the advice of this row, and no comment in it names a test that does")
 	}
 }
-
-// inner returns a cell without its quotes.
-func inner(cell string) string { return strings.Trim(strings.TrimSpace(cell), "`") }

@@ -98,6 +98,7 @@ func exportKey(ctx context.Context, s *cli.Session, ref, out string, f ceremonyc
 			state = "the export is approved, but --no-wait writes no file; to download it, run"
 		}
 		s.App.Infof("%s: nodectl key export --ceremony %s --out %s --wait", state, opened.ID, out)
+		ceremonycmd.WarnIfPending(s.App, opened)
 		return s.App.PrintID(opened, "ceremony ID", opened.ID)
 	}
 	if opened, err = op.WaitFor(ctx, opened, api.CeremonyApproved); err != nil {

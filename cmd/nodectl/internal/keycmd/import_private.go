@@ -175,6 +175,7 @@ func (p *privateImport) run(
 	case pending != nil:
 		s.App.Infof("the node will import the keys once the ceremony is approved; " +
 			"then run this command again to complete the remaining steps")
+		ceremonycmd.WarnIfPending(s.App, *pending)
 		return s.App.PrintID(pending, "ceremony ID", pending.ID)
 	}
 	s.App.Infof("the key is imported; anyone with a copy of the key file still has the key")

@@ -311,8 +311,6 @@ func keyLabels(a *cli.App) *cobra.Command {
 		Example: `  nodectl key labels db/backup owner=storage tier=gold
   nodectl key labels db/backup --label owner=storage`,
 		RunE: func(c *cobra.Command, args []string) error {
-			ctx, cancel := a.Context(c)
-			defer cancel()
 			if err := CheckKeyName(args[0]); err != nil {
 				return err
 			}
@@ -323,11 +321,16 @@ func keyLabels(a *cli.App) *cobra.Command {
 			if labels == nil {
 				labels = map[string]string{}
 			}
-			var key api.Key
-			if err := a.Call(ctx, api.KeyLabels, api.KeyLabelsRequest{Key: args[0], Labels: labels}, &key); err != nil {
-				return err
-			}
-			return showKey(a, key)
+			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
+				previous, _ := s.KeyShow(ctx, api.KeyQuery{Key: args[0]}) // an error only suppresses the warning
+				request := api.KeyLabelsRequest{Key: args[0], Labels: labels}
+				var key api.Key
+				if err := s.Call(ctx, api.KeyLabels, request, &key); err != nil {
+					return err
+				}
+				warnOfRemovedLabels(a, previous, key)
+				return showKey(a, key)
+			})
 		},
 	}
 	c.Flags().StringArrayVar(&flagLabels, "label", nil, "label to set, as `NAME=VALUE`; repeatable")

@@ -14,7 +14,7 @@ import (
 const hardwareBuildHint = "install the package keycustodian-hardware, or run make build-hardware"
 
 // deviceHints holds the hints for errors from a device that a command has opened directly. The first match
-// wins. docs/repair/repair-device.md#errors has the same list.
+// wins.
 var deviceHints = []struct {
 	err  error
 	hint string

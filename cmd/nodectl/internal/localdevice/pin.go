@@ -33,7 +33,7 @@ With --device or --config, the command opens a device on this machine directly, 
 its node must be stopped. You can then pass --so to change the SO-PIN instead. A wrong
 SO-PIN permanently uses up one try. The well-known default PIN and SO-PIN (648219,
 3537363231383830) are accepted as current values, but not as new ones.`,
-		Example: `  nodectl --addr unix:/run/keycustodian/socket device pin change
+		Example: `  nodectl device pin change
   nodectl device pin change --device smartcard-hsm:serial=DENK0100000
   nodectl device pin change --so --device smartcard-hsm:serial=DENK0100000`,
 		RunE: func(c *cobra.Command, _ []string) error {
@@ -76,7 +76,7 @@ A software device without these sources derives both from the seal secret.
 
 With --device or --config, the command opens a device on this machine directly, so
 its node must be stopped. It then defaults to the sources in the URI, or prompts.`,
-		Example: `  nodectl --addr unix:/run/keycustodian/socket device pin unblock
+		Example: `  nodectl device pin unblock
   nodectl device pin unblock --device smartcard-hsm:serial=DENK0100000`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			if l.IsSpecified() {

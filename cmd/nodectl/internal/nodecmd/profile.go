@@ -20,7 +20,7 @@ func nodeProfile(a *cli.App) *cobra.Command {
 		Long: `Writes a profile for go tool pprof. The profile contains call stacks and their
 counts, but no memory contents. Run this command on the node's machine, with --addr
 set to the node's Unix socket. It also works while the node is sealed.`,
-		Example: `  nodectl --addr unix:/run/keycustodian/socket node profile --out cpu.pprof`,
+		Example: `  nodectl node profile --out cpu.pprof`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			request := api.ProfileRequest{Kind: api.ProfileCPU, Seconds: int(duration / time.Second)}
 			switch {

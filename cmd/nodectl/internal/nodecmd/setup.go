@@ -66,11 +66,12 @@ If the command is interrupted, or the node restarts before it has joined, run th
 command again. Until the node has joined, you can also add or correct flags: the command
 updates those settings in the configuration, and restarts the node. Without systemd,
 stop the node first. The name, the directory and a seal source other than prompt cannot
-change. A member's configuration, a seal secret and a device are never overwritten.
+change. A member's configuration, a seal secret and a device are never replaced.
 
 The seal secret encrypts the node's secrets on disk. Under systemd, it is protected
 by the TPM. Without a TPM, you must enter it after each start, unless --seal-source
-specifies a file on another disk.
+specifies a file on another disk. On a member, --seal-copy without --operator or
+--cluster verifies the copy and encrypts it with the TPM again, as a new TPM requires.
 
 Without systemd, or with a non-default --config, the node is started with
 --start-command if that is set, and otherwise as a background process.`,
@@ -80,6 +81,9 @@ Without systemd, or with a non-default --config, the node is started with
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
+			if s.hasOnlySealCopy(c) {
+				return s.restoreCredential(ctx, c)
+			}
 			if err := s.readOperators(ctx, c.Flags().Changed("cluster")); err != nil {
 				return err
 			}

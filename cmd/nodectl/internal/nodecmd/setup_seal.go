@@ -167,7 +167,7 @@ func (s *setup) checkNodeSeal(copied *secret.Bytes) error {
 	secret.Wipe(seed)
 	if err != nil {
 		return cli.WithHint("mount the disk with this node's copy, and repeat this command",
-			fmt.Errorf("%s is not this node's seal secret, so seal-source was not changed", s.sealCopyPath()))
+			fmt.Errorf("%s is not this node's seal secret, so nothing was changed", s.sealCopyPath()))
 	}
 	return nil
 }

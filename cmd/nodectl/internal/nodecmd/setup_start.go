@@ -201,7 +201,7 @@ func (s *setup) prepare(ctx context.Context, d api.DeviceDetails) error {
 		return err
 	}
 	if len(state.Problems) > 0 {
-		return cli.WithHint("fix the problem (see docs/repair/repair-device.md#errors), and run this command again",
+		return cli.WithHint("fix the problem (nodectl device doctor checks the device), and run this command again",
 			fmt.Errorf("node %s cannot join a cluster: %s", s.cfg.Name, strings.Join(state.Problems, "; ")))
 	}
 	// With --adopt, the cluster takes over the card's existing keys. Warn of those that it cannot adopt.

@@ -34,6 +34,10 @@ const module = "github.com/keycustodian/keycustodian/"
 // the test: with its tags, its versions of modules, and the race detector.
 const NodeCommand = "nodectl-node"
 
+// LocalSocket replaces the installed node's sockets in the programs of tests. The path is relative, so a command
+// without an address reaches only a node in the test's own directory.
+const LocalSocket = "run/socket"
+
 // HeartbeatVariable is the environment variable for how long such a node waits for a silent leader.
 const HeartbeatVariable = "KEYCUSTODIAN_HEARTBEAT"
 
@@ -131,7 +135,7 @@ func Program(t testing.TB, name string) string {
 		os.ReadDir(strings.TrimSpace(source))
 	}
 	unfinished := fmt.Sprintf("%s.%d", program, os.Getpid())
-	goTool("build", "-ldflags=-s -w", "-o", unfinished)
+	goTool("build", "-ldflags=-s -w -X main.localSockets="+LocalSocket, "-o", unfinished)
 	if err := os.Rename(unfinished, program); err != nil {
 		t.Fatal(err)
 	}

@@ -130,8 +130,8 @@ The node records the time of the check. Until a copy has been checked, nodectl c
 status warns that there may be none.
 
 If the node is waiting for its seal secret, this command also unseals it.`,
-		Example: `  nodectl --addr unix:/run/keycustodian/socket seal check /media/usb/a.seal
-  nodectl --addr unix:/run/keycustodian/socket seal check`,
+		Example: `  nodectl seal check /media/usb/a.seal
+  nodectl seal check`,
 		RunE: func(c *cobra.Command, files []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()

@@ -73,6 +73,9 @@ func (s *Session) notify(kind EventKind, text string) (shown bool) {
 	return true
 }
 
+// IsBrief returns [User.Brief].
+func (s *Session) IsBrief() bool { return s.user.Brief }
+
 // Infof emits an [EventInfo].
 func (s *Session) Infof(format string, args ...any) {
 	s.notify(EventInfo, fmt.Sprintf(format, args...))

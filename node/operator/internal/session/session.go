@@ -40,6 +40,7 @@ type User struct {
 	LoadKey func(context.Context) (crypto.Signer, error) // called when the key is needed and Key is nil
 	Notify  func(kind EventKind, text string)
 	Confirm func(ctx context.Context, topic Topic, text string) error
+	Brief   bool // omit the events that precede the command for a ceremony's other approvers
 }
 
 // New returns a session that trusts the values pinned in file, and saves updates to path. It sends no request.

@@ -116,7 +116,9 @@ func (v *Verbs) open(ctx context.Context, prepare func(fsm.OperatorSet) (intent,
 		}
 		return opened, hints.WrapIfCode(api.CodeWrongState, hint, err)
 	}
-	v.Infof("opened ceremony %s (%s), which expires at %s", opened.ID, opened.Kind, words.Time(opened.ExpiresAt))
+	if !v.IsBrief() || opened.Needed <= 1 {
+		v.Infof("opened ceremony %s (%s), which expires at %s", opened.ID, opened.Kind, words.Time(opened.ExpiresAt))
+	}
 
 	// A ceremony that needs no approvals is not signed, and so needs no verification. Key imports and exports are
 	// verified regardless, because the caller relies on them to send or fetch keys.
@@ -255,7 +257,9 @@ func (v *Verbs) ApproveOpened(ctx context.Context, opened api.Ceremony) (api.Cer
 	if err != nil {
 		return opened, err
 	}
-	v.Infof("signed your own approval: %d of %d", len(approved.Approvals), approved.Needed)
+	if !v.IsBrief() || len(approved.Approvals) >= approved.Needed {
+		v.Infof("signed your own approval: %d of %d", len(approved.Approvals), approved.Needed)
+	}
 	v.reportMissingApprovals(approved)
 	return approved, nil
 }

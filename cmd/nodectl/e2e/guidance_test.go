@@ -1,0 +1,47 @@
+package e2e
+
+import (
+	"os"
+	"regexp"
+	"strings"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+)
+
+// Commands report what has not happened or what is at risk, and need no address for the local node.
+func TestCommandsNameWhatIsLeftToDo(t *testing.T) {
+	testtier.Long(t)
+	t.Parallel()
+	r := &repair{deployment: deploy(t)}
+	alice, bob, a := r.at("alice"), r.at("bob"), r.at("a")
+
+	r.says(a.run("nodectl seal check /media/usb/a.seal"), "the copy matches")
+	for command, want := range map[string]string{
+		"nodectl --addr 127.0.0.1:1 seal check /media/usb/a.seal": "on the node itself",
+		"nodectl cluster status":                                  "specify the cluster file",
+	} {
+		if output, err := a.start(command).result(); err == nil || !strings.Contains(output, want) {
+			t.Errorf("%s must not fall back to the local socket: %v: %s", command, err, output)
+		}
+	}
+
+	alice.run("nodectl key create labelled --type aes-256 --label pkcs11.label=old --label team=web")
+	r.says(alice.run("nodectl key labels labelled team=db"), "warning: removed pkcs11.label", "pkcs11.label=old")
+	if output := alice.run("nodectl key labels labelled"); strings.Contains(output, "warning") {
+		t.Errorf("an ordinary label causes a warning: %s", output)
+	}
+
+	output := alice.start("nodectl dkek reshare --holder a --holder b").approvedBy(bob, "nodectl approve ID")
+	if ids := regexp.MustCompile(`[0-9a-f]{32}`).FindAllString(output, -1); len(ids) != 1 || strings.Contains(output, "default") {
+		t.Errorf("want one ID and no warning about defaults: %s", output)
+	}
+	r.says(alice.run("nodectl dkek reshare --no-wait"), "with --holder a --holder b", "warning: nothing has changed yet")
+	r.says(alice.run("nodectl dkek reshare --no-wait 2>&1 | cat"), "nodectl ceremony approve ")
+
+	a.run("systemctl stop keycustodian; rm -r /var/backups/keycustodian; systemctl start keycustodian")
+	a.repeat("ls /var/backups/keycustodian", `\.backup`)
+	if log, err := os.ReadFile(a.node.LogFile()); err != nil || !strings.Contains(string(log), "created the backup directory") {
+		t.Errorf("the node did not warn of the missing directory: %v: %s", err, log)
+	}
+}
