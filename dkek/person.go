@@ -98,8 +98,9 @@ func SortPeople(ceremonyID [16]byte, people []Person) {
 // ValidateEscrowPeople checks that p is a valid dealing plan for an escrow to people, who must be
 // listed in the order of p.Holders. If it is not, the error wraps [ErrInvalidPlan].
 //
-// The plan must have a threshold of at least 2, and must name the sharing from which it is dealt.
-// Use [Plan.ValidateEscrowSource] to check the plan against that sharing.
+// The plan must have a threshold of at least 2, unless it is for one person. The cluster decides who may
+// create such an escrow. The plan must also name the sharing from which it is dealt. Use
+// [Plan.ValidateEscrowSource] to check the plan against that sharing.
 func (p *Plan) ValidateEscrowPeople(ceremonyID [16]byte, people []Person) error {
 	fail := func(format string, args ...any) error {
 		return fmt.Errorf("dkek: escrow plan: %w: %s", ErrInvalidPlan, fmt.Sprintf(format, args...))
@@ -113,10 +114,11 @@ func (p *Plan) ValidateEscrowPeople(ceremonyID [16]byte, people []Person) error 
 		return err
 	}
 
+	isForOnePerson := len(people) == 1 && slices.Equal(p.Holders, []Holder{people[0].Holder(ceremonyID)})
 	switch {
 	case p.Previous == Hash{}: // Previous is the hash of the sharing from which the escrow is dealt
 		return fail("the source set of DKEK shares is not specified")
-	case p.Threshold < 2:
+	case p.Threshold < 2 && !isForOnePerson:
 		return fail("threshold %d would give one person the whole DKEK: it must be at least 2", p.Threshold)
 	case len(people) != len(p.Holders):
 		return fail("the number of people (%d) does not match the number of share holders (%d)",

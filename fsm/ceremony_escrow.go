@@ -30,6 +30,18 @@ type Escrow struct {
 	People []EscrowPerson `cbor:"2,keyasint"`
 }
 
+// SoleEscrowSince is the first command version in which a sole operator can create an escrow of one person.
+const SoleEscrowSince = 14
+
+// CheckOperators returns an error if operators may not create the escrow. An escrow of one person gives that
+// person every key for ever, so it requires a sole operator, who can already obtain them all.
+func (e *Escrow) CheckOperators(operators OperatorSet) *Error {
+	if n := len(operators.Operators); e.Plan.Threshold < 2 && n != 1 {
+		return refuse(NotAllowed, "an escrow requires at least two people, because the cluster has %d operators", n)
+	}
+	return nil
+}
+
 // An EscrowPerson is a person who receives a share in an escrow.
 type EscrowPerson struct {
 	Name string `cbor:"1,keyasint"`
@@ -68,12 +80,17 @@ func (e *Escrow) Writes(id dkek.NodeID) bool {
 }
 
 // validateEscrow checks that the dealing plan of an escrow matches the people and the source sharing
-// that r names. It ignores the command version.
-func (r *CeremonyRequest) validateEscrow(uint64) *Error {
+// that r names.
+func (r *CeremonyRequest) validateEscrow(version uint64) *Error {
 	plan := &r.Escrow.Plan
 	// Whose returns the people's names and public keys.
 	if err := plan.ValidateEscrowPeople(r.Ceremony, r.Escrow.Whose()); err != nil {
 		return refuse(BadRequest, "%v", err)
+	}
+	if plan.Threshold < 2 && version < SoleEscrowSince {
+		// Members that run an older release refuse the request with exactly this text.
+		return refuse(BadRequest, "dkek: escrow plan: %v: "+
+			"threshold 1 would give one person the whole DKEK: it must be at least 2", dkek.ErrInvalidPlan)
 	}
 	// In the dealing plan of an escrow, all four fields describe the source (see Escrow.Plan).
 	planSource := SharingRef{Epoch: plan.Epoch, Attempt: plan.Attempt, Hash: plan.Previous, KCV: plan.KCV}
@@ -87,6 +104,9 @@ func (r *CeremonyRequest) validateEscrow(uint64) *Error {
 // the dealers and the writers, in c.Holders. All of them must be members that hold a share of the
 // current sharing, and no other escrow may be open.
 func (t *txn) prepareEscrow(req *CeremonyRequest, c *Ceremony) *Error {
+	if err := req.Escrow.CheckOperators(t.cluster().Operators); err != nil {
+		return err
+	}
 	current, ok := t.ProvenSharing()
 	if !ok || current.Ref() != req.Source {
 		return refuse(Conflict, "the escrow request does not refer to the current DKEK shares: request it again")

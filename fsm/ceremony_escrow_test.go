@@ -218,3 +218,41 @@ func TestNoEscrowBeforeItsCommandVersion(t *testing.T) {
 	l.self(a, &fsm.VersionRaise{Version: 2})
 	l.self(a, l.openCommand(l.escrow(), a))
 }
+
+// soleEscrow returns the request for an escrow of one person.
+func (l *lab) soleEscrow() *fsm.CeremonyRequest {
+	o := l.escrow()
+	e := o.Escrow
+	e.People, e.Plan.Holders = e.People[:1], e.Plan.Holders[:1]
+	e.Plan.Threshold, e.Plan.Origin = 1, dkek.Single
+	return o
+}
+
+func TestAnEscrowOfOnePersonRequiresASoleOperator(t *testing.T) {
+	l := ready(t, 3) // two operators, of whom one must approve
+	a := l.nodes[0]
+	l.refused(fsm.NotAllowed, a, a, l.openCommand(l.soleEscrow(), a))
+
+	l.govern(1, l.alice)
+	anyOfThree := l.escrow()
+	anyOfThree.Escrow.Plan.Threshold, anyOfThree.Escrow.Plan.Origin = 1, dkek.Single
+	l.refused(fsm.BadRequest, a, a, l.openCommand(anyOfThree, a))
+	o := l.soleEscrow()
+	l.self(a, l.openCommand(o, a))
+
+	l.govern(1, l.alice, l.bob)
+	if l.row(o).Outcome == fsm.OutcomeOpen {
+		t.Error("the escrow is still open after a second operator has joined")
+	}
+}
+
+func TestAnEscrowOfOnePersonRequiresItsCommandVersion(t *testing.T) {
+	l := readyAt(t, fsm.SoleEscrowSince-1, 3)
+	a := l.nodes[0]
+	l.govern(1, l.alice)
+	// The refusal is part of the state, so it must be that of release 0.7.0.
+	const want = "dkek: escrow plan: invalid plan: threshold 1 would give one person the whole DKEK: it must be at least 2"
+	if err := l.apply(l.as(a, a, l.openCommand(l.soleEscrow(), a))).Err; err == nil || err.Message != want {
+		t.Errorf("got %v, want %q", err, want)
+	}
+}

@@ -112,7 +112,8 @@ func toInternalParts(parts []ImportPart) []ceremony.ImportPart {
 }
 
 // OpenEscrow opens an escrow, the ceremony in which a threshold of holders deal shares of the DKEK to people.
-// Any options.Threshold of those people can then reconstruct the DKEK. That number must be at least 2.
+// Any options.Threshold of those people can then reconstruct the DKEK. That number must be at least 2,
+// except in a sole operator's escrow of one person, which requires command version 14.
 //
 // Each person's Writer is the holder that writes the person's file. If Writer is zero, it defaults to this
 // node, or to the first dealer if this node holds no share.

@@ -8,6 +8,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/text/phrase"
 )
 
 // Export is the result of [TryExport], which tests one way of extracting keys from a device with the user PIN alone.
@@ -24,7 +25,7 @@ const (
 // was found.
 func (r Record) Weakness() string {
 	if r.PINExport == ExportPossible {
-		return "the PIN alone takes every key out of this card"
+		return phrase.PINExtractsKeys
 	}
 	return ""
 }

@@ -129,6 +129,7 @@ type ShareFile struct {
 // EscrowRequest opens an escrow ceremony, which deals shares of the DKEK to people, as one encrypted file each.
 type EscrowRequest struct {
 	// Threshold is the number of people required to reconstruct the DKEK. It must be at least 2.
+	// From command version 14, a sole operator can also create an escrow of one person, with a threshold of 1.
 	Threshold int `json:"threshold"`
 	// People lists up to 15 people, who each receive a share.
 	People []EscrowPerson `json:"people"`

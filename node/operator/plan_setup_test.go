@@ -31,6 +31,7 @@ type site struct {
 	nodes             []*nodetest.Member
 	people            []*founder
 	setup             operator.Setup
+	operators         []api.OperatorKey // if set, replaces alice and bob, and one approval is enough
 }
 
 type founder struct {
@@ -82,6 +83,9 @@ func (s *site) withNodes() *site {
 
 func (s *site) prepare(m *nodetest.Member, approvals int) {
 	request := api.SetupPrepareRequest{Operators: s.setup.People[:2], Approvals: approvals}
+	if s.operators != nil {
+		request = api.SetupPrepareRequest{Operators: s.operators, Approvals: 1}
+	}
 	_, err := s.Socket(m).SetupPrepare(s.T.Context(), request)
 	must(s.T, err)
 }

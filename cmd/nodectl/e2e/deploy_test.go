@@ -118,10 +118,17 @@ openssl dgst -sha256 -verify tables.pub -signature tables.sig tables.txt`)
 // transitParts matches what readers omit from node setup if they have no Transit port.
 var transitParts = regexp.MustCompile(`cat fullchain.pem privkey.pem \| | \\\n *--transit-listen :8200 --api-cert-stdin`)
 
-// readGuide reads the page. Its node setup opens the Transit port only if the site has one.
+// isForSoleOperator reports whether a block is in the part of the page that TestOnePersonWithOneCard runs.
+func isForSoleOperator(b *block) bool {
+	return b.heading == "If you work alone" || b.heading == "If the machine is lost"
+}
+
+// readGuide reads the part of the page for a team. Its node setup opens the Transit port only if the site has one.
 func (s *site) readGuide() *page {
 	s.t.Helper()
 	p := readPage(s.t, "getting-started/deploy.md")
+	p.blocks = slices.DeleteFunc(p.blocks, isForSoleOperator)
+	p.skipOutput("alone-status", "alone-rebuilt")
 	if !s.transit {
 		for _, b := range p.blocks {
 			b.commands = transitParts.ReplaceAllString(b.commands, "")

@@ -28,7 +28,8 @@ func CheckEscrowHolders(b *fsm.BackupSummary, holders []dkek.Person, current fsm
 		name := holder.Name
 		i := slices.IndexFunc(current.Operators, func(o fsm.Operator) bool { return o.Name == name })
 		if i < 0 {
-			return fmt.Errorf("%s has an escrow share but is not an operator, and may have left", name)
+			return fmt.Errorf("%s has an escrow share but is not an operator, "+
+				"so only a .person file can confirm that they are to have one again", name)
 		}
 		// A person's operator key and escrow key are often stored, and stolen, together. If the operator key was
 		// ever replaced, the escrow key is therefore suspect.
@@ -63,9 +64,6 @@ func PersonFilesHint(b *fsm.BackupSummary, operators fsm.OperatorSet) string {
 		default:
 			files = append(files, file)
 		}
-	}
-	if len(files) < 2 {
-		files = append(files, "and the .person file of a second escrow holder")
 	}
 	return api.OneLine("add " + strings.Join(files, " ") + " to each operator's cluster setup command, " +
 		"as docs/repair/repair-everything.md describes" + advice)

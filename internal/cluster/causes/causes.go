@@ -59,6 +59,9 @@ func FromWeakness(weakness string) api.Cause {
 	return ""
 }
 
+// IsInherentWeakness reports whether a device's weakness is a property of its model, which no setting can remove.
+func IsInherentWeakness(weakness string) bool { return weakness == phrase.PINExtractsKeys }
+
 // FromWarning returns the cause of the warning with the given text, or "" if it is not recognised. warningCauses is
 // the WarningCauses field of the response that contained the warning. Only the warnings of an [api.Status] have a
 // topic.

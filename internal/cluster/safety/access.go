@@ -76,6 +76,19 @@ func assessDKEKAccess(st *api.Status) (f finding) {
 	return f
 }
 
+// WorksAlone reports whether the cluster has a sole operator, and its newest escrow has one person.
+func WorksAlone(st *api.Status) bool {
+	return st.Operators == 1 && st.DKEK.Escrow != nil && len(st.DKEK.Escrow.People) == 1
+}
+
+// DescribeHolders describes who can assemble the DKEK from an escrow: "any 2 of alice, bob, carol" or "sam alone".
+func DescribeHolders(threshold int, people []string) string {
+	if len(people) == 1 {
+		return people[0] + " alone"
+	}
+	return fmt.Sprintf("any %d of %s", threshold, list(people))
+}
+
 // formerDevicesWithDKEK returns the names of the lost and the removed devices whose DKEK still wraps keys.
 func formerDevicesWithDKEK(d api.DKEK) (lost, removed []string) {
 	for _, device := range d.FormerDevices {
@@ -110,7 +123,7 @@ func spareEscrowShares(d api.DKEK) (int, bool) {
 func DescribeFiles(files api.DKEKFiles, currentKCV string) string {
 	who, kind := "whoever has the share files", "export"
 	if len(files.People) > 0 {
-		who, kind = fmt.Sprintf("any %d of %s", files.Threshold, list(files.People)), "escrow"
+		who, kind = DescribeHolders(files.Threshold, files.People), "escrow"
 	}
 	if files.Unfinished {
 		kind = "unfinished " + kind

@@ -174,6 +174,10 @@ func (p *Projection) Escrow(people []api.EscrowPerson, threshold int) {
 		files.Recipients[person.Name] = person.Recipient
 	}
 	d.Files = append(slices.Clip(d.Files), files)
+	d.Escrow = &api.Escrow{Threshold: threshold, People: files.People}
+	if len(people) == 1 {
+		p.after.Operators = 1 // nobody else can create this escrow, and the status of a new cluster is empty
+	}
 }
 
 // SetSpareOperators limits the number of operator keys that the cluster can lose to spare. It never raises the number.

@@ -147,7 +147,8 @@ func assessFaultTolerance(st *api.Status) finding {
 	f := finding{count: canLose.Nodes, margins: margins{canLose.Nodes, canLose.Operators, spareEscrow}}
 	f.text = fmt.Sprintf("the cluster tolerates the loss of %s and of %s",
 		words.Count(canLose.Nodes, "node"), words.Count(canLose.Operators, "operator key"))
-	if canLose.Nodes == 0 {
+	hasOneNodeByChoice := WorksAlone(st) && len(st.Members) == 1
+	if canLose.Nodes == 0 && !hasOneNodeByChoice {
 		f.remedy = "bring back, replace or add nodes until the cluster has a spare voter and a spare DKEK share"
 	}
 
@@ -170,7 +171,7 @@ func assessFaultTolerance(st *api.Status) finding {
 	}
 	if spareEscrow > 0 {
 		f.text += ", and of " + words.Count(spareEscrow, "escrow share")
-	} else if hasEscrow {
+	} else if hasEscrow && !WorksAlone(st) {
 		caveats = append(caveats, noSpareShare)
 	}
 	f.caveat = strings.Join(caveats, ", and ")

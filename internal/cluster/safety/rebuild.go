@@ -30,10 +30,16 @@ func StatusFromBackup(b *fsm.BackupSummary, kcv dkek.KCV, classes []api.KeyClass
 	p := NewProjection(api.Status{RequireAudit: cluster.Policy.RequireAudit, KeyClasses: classes})
 	st := &p.after
 	st.CanLose = SpareSigners(view, b.Time) // how many operator keys and approver keys can be lost
+	st.Operators = len(cluster.Operators.Operators)
 	st.DKEK = api.DKEK{KCV: kcv.String(), FormerDevices: apiform.FormerDevices(view)}
 	for _, files := range view.DKEKFiles() {
-		if files.KCV == kcv {
-			st.DKEK.Files = append(st.DKEK.Files, apiform.DKEKFiles(files, cluster.Operators))
+		if files.KCV != kcv {
+			continue
+		}
+		shown := apiform.DKEKFiles(files, cluster.Operators)
+		st.DKEK.Files = append(st.DKEK.Files, shown)
+		if len(shown.People) > 0 && !shown.Unfinished {
+			st.DKEK.Escrow = &api.Escrow{Threshold: shown.Threshold, People: shown.People}
 		}
 	}
 

@@ -182,7 +182,7 @@ func LoweredThresholdWarnings(req *fsm.CeremonyRequest, threshold int) []string 
 // previous escrow, which may be nil. The spare shares are those in excess of the threshold.
 func WeakEscrowWarnings(e *fsm.Escrow, previous *api.Escrow) (warnings []string) {
 	spare := len(e.People) - e.Plan.Threshold
-	if spare == 0 {
+	if spare == 0 && len(e.People) > 1 { // one person can keep copies of the only share
 		warnings = append(warnings, noSpareShare+": to have a spare, add another person")
 	}
 	if previous == nil {

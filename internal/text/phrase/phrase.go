@@ -34,6 +34,8 @@ const (
 	AddLoginAgain = "add it again"
 	// SealBesideDevice is a weakness of a software device. It is stored in the replicated state.
 	SealBesideDevice = "one disk is the DKEK: the seal secret lies beside the device file"
+	// PINExtractsKeys is a weakness of a model of card. It is stored in the replicated state.
+	PINExtractsKeys = "the PIN alone takes every key out of this card"
 )
 
 // Phrases in the reports that members send to each other.

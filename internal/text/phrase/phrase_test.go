@@ -16,6 +16,7 @@ func TestPhrasesHaveTheirReleasedBytes(t *testing.T) {
 		EscrowDuePrefix:         "people have files of the DKEK that is replaced, so nodectl dkek rekey stops",
 		AddLoginAgain:           "add it again",
 		SealBesideDevice:        "one disk is the DKEK: the seal secret lies beside the device file",
+		PINExtractsKeys:         "the PIN alone takes every key out of this card",
 		AlteredEntryPrefix:      "the host's log gave Replica.Apply an entry that is no command",
 		NoSpacePrefix:           "no room for ",
 		WriteErrorPrefix:        "trouble writing ",

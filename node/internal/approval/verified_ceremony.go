@@ -91,6 +91,11 @@ func (p *PinnedOperators) VerifyPastApproval(view *fsm.View, id fsm.CeremonyID) 
 		return nil, fmt.Errorf("node: cannot verify ceremony %v: this node does not trust operator set %d",
 			id, request.Govern.Number)
 	}
+	if request.Escrow != nil { // the state machine checks this too, but a malicious leader can forge its state
+		if err := request.Escrow.CheckOperators(operators); err != nil {
+			return nil, err
+		}
+	}
 	approvals := row.Approvals
 	if request.Export != nil || request.Import != nil {
 		// The export or import of a key may also be signed by approvers of the key's rule who are not

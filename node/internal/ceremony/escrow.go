@@ -51,6 +51,11 @@ func (m *Manager) OpenEscrow(ctx context.Context, people []fsm.EscrowPerson, opt
 	if err := m.node.AwaitKindSupport(ctx, fsm.KindFileWritten, "an escrow of the DKEK"); err != nil {
 		return nil, err
 	}
+	if len(people) == 1 && options.Threshold == 1 {
+		if err := m.node.AwaitCommandVersion(ctx, fsm.SoleEscrowSince, "an escrow of one person"); err != nil {
+			return nil, err
+		}
+	}
 
 	fill := func(ctx context.Context, view *fsm.View, req *fsm.CeremonyRequest) error {
 		return m.planEscrow(ctx, view, req, people, options.Threshold)
@@ -82,6 +87,9 @@ func (m *Manager) planEscrow(
 		Dealers:   dealers,
 		Previous:  source.Hash,
 		KCV:       source.KCV,
+	}
+	if threshold == 1 {
+		plan.Origin = dkek.Single // describes only the escrow: the nodes' sharing retains its origin
 	}
 
 	defaultWriter := m.node.ID()

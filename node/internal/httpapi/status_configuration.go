@@ -1,6 +1,8 @@
 package httpapi
 
 import (
+	"cmp"
+	"slices"
 	"strings"
 
 	"github.com/keycustodian/keycustodian/dkek"
@@ -12,10 +14,15 @@ import (
 )
 
 // configurationWarnings warns about weaknesses in the configuration of the members and the cluster.
-func configurationWarnings(w *warnings, view *fsm.View, cluster *fsm.Cluster) {
+func configurationWarnings(w *warnings, view *fsm.View, cluster *fsm.Cluster, status *api.Status) {
+	// Somebody who works alone has chosen to do without other people, and perhaps without other machines. Warnings
+	// about that, or about the model of card, would never clear. nodectl states what the set-up survives instead.
+	worksAlone := safety.WorksAlone(status)
 	for _, m := range local.SortedMembers(view) {
-		if m.Device != nil && m.Device.Weakness != "" {
-			w.addCause(api.TopicWeakness, causes.FromWeakness(m.Device.Weakness), "%s: %s", m.Name, m.Device.Weakness)
+		weakness := cmp.Or(m.Device, &fsm.Device{}).Weakness
+		isStatedAsRisk := worksAlone && causes.IsInherentWeakness(weakness)
+		if weakness != "" && !isStatedAsRisk {
+			w.addCause(api.TopicWeakness, causes.FromWeakness(weakness), "%s: %s", m.Name, weakness)
 		}
 		// SealKept lists the weaknesses in how the member stores its seal secret, which encrypts its shares.
 		for _, weakness := range strings.Split(m.SealKept, local.SealWeaknessSeparator) {
@@ -25,11 +32,32 @@ func configurationWarnings(w *warnings, view *fsm.View, cluster *fsm.Cluster) {
 		}
 	}
 	memberCount := view.Count(fsm.TableMembers)
-	w.addIf(api.TopicWeakness, memberCount < minProductionMembers,
-		"the cluster has only %d of the 3 nodes needed for production, and cannot tolerate losing one. "+
-			"To add nodes, see docs/tasks/members.md", memberCount)
-	proven, hasDKEK := view.ProvenSharing()
-	w.addIf(api.TopicWeakness, hasDKEK && proven.Plan.Origin == dkek.Single, safety.SingleHostWarning)
+	if !worksAlone || memberCount > 1 {
+		w.addIf(api.TopicWeakness, memberCount < minProductionMembers,
+			"the cluster has only %d of the 3 nodes that it needs to tolerate losing one. "+
+				"To add nodes, see docs/tasks/members.md", memberCount)
+		proven, hasDKEK := view.ProvenSharing()
+		w.addIf(api.TopicWeakness, hasDKEK && proven.Plan.Origin == dkek.Single, safety.SingleHostWarning)
+	}
+	if !worksAlone {
+		soleEscrowWarning(w, status)
+		operatorWarnings(w, cluster)
+	}
+}
+
+// soleEscrowWarning warns if colleagues have joined an operator who can still recover every key alone. The status
+// lists the files of a DKEK until a rekey has removed the last key that is wrapped under it.
+func soleEscrowWarning(w *warnings, status *api.Status) {
+	i := slices.IndexFunc(status.DKEK.Files, func(files api.DKEKFiles) bool { return len(files.People) == 1 })
+	if i >= 0 && status.Operators > 1 {
+		w.addf(api.TopicWeakness, "%s alone can still recover every key, with an escrow from when there was one "+
+			"operator: replace the DKEK, and give the new escrow to several people (docs/tasks/rekey.md). "+
+			"With cards, a rekey needs a spare card", status.DKEK.Files[i].People[0])
+	}
+}
+
+// operatorWarnings warns if one operator can act alone, or if the loss of one would block the others.
+func operatorWarnings(w *warnings, cluster *fsm.Cluster) {
 	operators, approvals := len(cluster.Operators.Operators), cluster.Operators.Approvals
 	w.addIf(api.TopicWeakness, approvals == 1,
 		"a single operator can extract every key, because ceremonies require only one approval. "+
@@ -37,7 +65,7 @@ func configurationWarnings(w *warnings, view *fsm.View, cluster *fsm.Cluster) {
 	w.addIf(api.TopicWeakness, operators > 1 && !cluster.Policy.DualControl,
 		"dual control is off: one operator can add clients and nodes, and destroy a key immediately. "+
 			"To turn it on, run nodectl operator policy --dual-control --wait")
-	w.addIf(api.TopicWeakness, approvals == 1 && cluster.Policy.DualControl,
+	w.addIf(api.TopicWeakness, operators > 1 && approvals == 1 && cluster.Policy.DualControl,
 		"dual control does not restrain an operator while only one approval is required: "+
 			"run nodectl operator policy --approvals 2 --wait")
 	w.addIf(api.TopicWeakness, approvals == operators,

@@ -95,7 +95,7 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 	formerOperatorWarnings(&w, view, status.Keys)
 
 	s.impliedVerbWarnings(&w, view)
-	configurationWarnings(&w, view, cluster)
+	configurationWarnings(&w, view, cluster, status)
 	return w
 }
 

@@ -3,10 +3,8 @@ package backupcmd
 import (
 	"cmp"
 	"context"
-	"fmt"
 	"path/filepath"
 	"slices"
-	"strings"
 
 	"github.com/spf13/cobra"
 
@@ -14,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/plancmd"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/escrowfile"
+	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
@@ -84,8 +83,7 @@ func rebuildRequirements(view *fsm.View, shown backupOutput) string {
 			names = append(names, p.Name)
 		}
 		slices.Sort(names)
-		files = fmt.Sprintf("the escrow files of any %d of %s",
-			request.Escrow.Plan.Threshold, strings.Join(names, ", "))
+		files = "the escrow files of " + safety.DescribeHolders(request.Escrow.Plan.Threshold, names)
 	}
 	return "if all machines are lost: " + files + ", for nodectl cluster setup --from"
 }

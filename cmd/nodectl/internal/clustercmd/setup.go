@@ -43,6 +43,7 @@ func clusterSetup(a *cli.App) *cobra.Command {
 checking the nodes' ports, clocks and devices. Pass the code that nodectl node setup
 printed on each node, and a person file for everyone who will hold an escrow share. These
 people must include the operators that were specified when the nodes were set up.
+A sole operator can pass just their own file, and then holds the whole escrow.
 
 Get each code and person file directly from its owner. Each operator runs the same command
 with their own key, and reviews the plan once. The command writes your cluster file and
@@ -152,8 +153,6 @@ func parseSetupArgs(ctx context.Context, a *cli.App, args []string, setup *opera
 			"cluster setup requires the codes from nodectl node setup and the .person files from nodectl person new")
 	case setup.NoEscrow && setup.EscrowThreshold != 0:
 		return cli.UsageErrorf("specify --no-escrow or --escrow-threshold, not both")
-	case len(setup.Escrow) == 1:
-		return cli.UsageErrorf("an escrow requires at least two people: pass more .person files, or --no-escrow")
 	}
 	return cli.CheckName(setup.Name)
 }

@@ -8,6 +8,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/internal/cluster/causes"
+	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -45,14 +46,14 @@ func printSetupResult(ctx context.Context, a *cli.App, c *client.Client, p *oper
 		Keep: safekeepingAdvice(status, p.Author), Survives: []string{}, Risks: []string{}, Commands: p.Commands,
 	}
 	// A rebuilt cluster was created from another cluster's backup and escrow, and needs further steps to replace it.
-	if len(status.RebuiltFrom) > 0 {
+	isRebuild := len(status.RebuiltFrom) > 0
+	if isRebuild {
 		r.Next = []string{
-			"reapply any revocations, approval rules and limits set after your last backup; your audit sinks list them",
-			"if a newer backup may exist, import its new keys by name with nodectl key import-backup before rotating or creating any key",
-			"send the new cluster file to the other operators, to clients with a key file and to the backup fetcher",
-			"update the load balancer; clients with tokens or logins need only the new addresses, " +
-				"which the Transit port's certificate must cover",
-			"once every key works, wipe the old cluster's devices, because they contain the same DKEK",
+			"send the new cluster file to any other operators, clients with a key file and backup fetcher. " +
+				"Other clients need the new addresses, which the Transit port's certificate must cover",
+			"before you create or rotate a key, import the keys of any newer backup with nodectl key import-backup. " +
+				"Reapply later revocations, rules and limits, which your audit sinks list",
+			"once every key works, wipe the old devices as nodectl cluster status describes: they have the same DKEK",
 		}
 		if !sendsShare {
 			r.Next = append(r.Next, "delete any escrow files and escrow keys that were copied to the nodes")
@@ -83,11 +84,18 @@ func printSetupResult(ctx context.Context, a *cli.App, c *client.Client, p *oper
 		rows("keep", r.Keep)
 		rows("survives", r.Survives)
 		rows("risk", r.Risks)
+		showsDone := isRebuild && cli.IsBrief(w)
 		for i, text := range r.Warnings {
 			if i < len(status.Topics) {
+				if showsDone && status.Topics[i] == api.TopicFormerDevice {
+					continue // there is one for each old device, and one of the next steps covers them all
+				}
 				text = cli.RewordWarning(status.Topics[i], text).For(w)
 			}
 			cli.Row(w, "warning", text)
+		}
+		if showsDone {
+			cli.Row(w, "done", "the cluster is rebuilt, with "+words.Count(status.Keys.Keys, "key"))
 		}
 		rows("next", r.Next)
 	})
@@ -95,6 +103,13 @@ func printSetupResult(ctx context.Context, a *cli.App, c *client.Client, p *oper
 
 // safekeepingAdvice lists the files and secrets that each person must store. author is the name of the plan's author.
 func safekeepingAdvice(status api.Status, author string) []string {
+	if safety.WorksAlone(&status) {
+		return []string{
+			"your escrow file and escrow key in two different places, with a second copy of each",
+			"copies of your operator key, person file and cluster file, each seal secret and any SO-PIN, off the machines",
+			"a backup at another site, and a new one after each new key: nodectl cluster backup --out FILE",
+		}
+	}
 	keep := []string{
 		"each operator must keep their key, its passphrase, a copy of both, and the cluster file",
 		"each node's administrator must keep copies of its seal secret, config.yaml and any PINs off that machine",
@@ -110,6 +125,10 @@ func safekeepingAdvice(status api.Status, author string) []string {
 
 // addLossTolerance adds the losses that the cluster tolerates to r.Survives, and the others to r.Risks.
 func (r *setupResult) addLossTolerance(status api.Status) {
+	if safety.WorksAlone(&status) {
+		r.Survives, r.Risks = soleOperatorTolerance(status)
+		return
+	}
 	add := func(tolerated, total int, noun, consequence string) {
 		if tolerated > 0 {
 			r.Survives = append(r.Survives, fmt.Sprintf("the loss of %d of %s", tolerated, words.Count(total, noun)))

@@ -173,6 +173,9 @@ func printStatus(w io.Writer, st api.Status) {
 	stateRow("keys", describeKeys(w, st))
 	dkekcmd.PrintDKEK(w, st.DKEK)
 	stateRow("can still be lost", describeTolerance(st))
+	if safety.WorksAlone(&st) {
+		printSoleOperatorTolerance(w, st)
+	}
 	printRestore(w, st)
 	printBackups(w, st)
 	printDrills(w, st.Drills)

@@ -5,11 +5,11 @@ import (
 	"fmt"
 	"io"
 	"slices"
-	"strings"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/devicecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/dkekcmd"
+	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -35,9 +35,13 @@ func printBriefStatus(w io.Writer, st api.Status) {
 	case escrow == nil:
 		cli.Row(w, "escrow", "none known")
 	default:
-		cli.Row(w, "escrow", fmt.Sprintf("any %d of %s", escrow.Threshold, strings.Join(escrow.People, ", ")))
+		cli.Row(w, "escrow", safety.DescribeHolders(escrow.Threshold, escrow.People))
 	}
-	cli.Row(w, "can still be lost", describeTolerance(st))
+	if safety.WorksAlone(&st) {
+		printSoleOperatorTolerance(w, st)
+	} else {
+		cli.Row(w, "can still be lost", describeTolerance(st))
+	}
 	if !st.Restore.Possible {
 		printRestore(w, st)
 	}

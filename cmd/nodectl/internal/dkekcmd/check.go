@@ -129,8 +129,8 @@ func enterEscrowFiles(a *cli.App, c *cobra.Command, kind fsm.CeremonyKind, f esc
 	case len(f.identities) != len(f.files):
 		return cli.UsageErrorf("each escrow file requires its own escrow key: got %d --identity for %d --escrow",
 			len(f.identities), len(f.files))
-	case len(f.participants) < 2:
-		return cli.UsageErrorf("--with must list everyone who enters an escrow file (at least 2 people); " +
+	case len(f.participants) == 0:
+		return cli.UsageErrorf("--with must list everyone who enters an escrow file; " +
 			"nodectl dkek check shows their names")
 	}
 	return enterAndWait(a, c, kind, func(ctx context.Context, op *operator.Operator) (_ api.Ceremony, err error) {

@@ -11,7 +11,6 @@ import (
 	"context"
 	"fmt"
 	"io"
-	"strings"
 
 	"github.com/spf13/cobra"
 
@@ -246,7 +245,7 @@ func PrintDKEK(w io.Writer, d api.DKEK) {
 	}
 	escrow := "none known"
 	if e := d.Escrow; e != nil {
-		escrow = fmt.Sprintf("any %d of %s, made %s", e.Threshold, strings.Join(e.People, ", "), words.Time(e.At))
+		escrow = safety.DescribeHolders(e.Threshold, e.People) + ", made " + words.Time(e.At)
 	}
 	cli.Row(w, "escrow", escrow)
 	// List the other sets of files, outside the cluster, from which a DKEK can be reconstructed.

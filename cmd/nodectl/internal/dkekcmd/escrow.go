@@ -3,6 +3,7 @@ package dkekcmd
 import (
 	"context"
 	"io"
+	"os"
 	"path/filepath"
 	"strings"
 
@@ -32,7 +33,7 @@ First, as an operator, open the ceremony. For each person, pass the .person file
 nodectl person new, or --person NAME=RECIPIENT. RECIPIENT is the public key (age1...)
 that age-keygen prints when it generates the person's escrow key. Append @NODE to
 choose the holder that writes the file. The default is the node that receives the
-request.
+request. A sole operator can pass a single person, and omit --threshold.
 
 Once the ceremony is approved, run the command with DIR on each of those nodes,
 through its Unix socket. It writes that node's NAME.escrow files, which no node can
@@ -48,7 +49,7 @@ expire, and a reshare does not invalidate them.`,
 		Args: cobra.ArbitraryArgs,
 		RunE: func(c *cobra.Command, args []string) error {
 			// The second step takes only a directory. Any other arguments open the ceremony.
-			if len(args) == 1 && len(people) == 0 && request.Threshold == 0 {
+			if len(args) == 1 && len(people) == 0 && request.Threshold == 0 && !isPersonFile(args[0]) {
 				return writeEscrowFiles(a, c, args[0])
 			}
 			for i, path := range args {
@@ -73,18 +74,27 @@ expire, and a reshare does not invalidate them.`,
 	c.Flags().StringArrayVar(&people, "person", nil,
 		"`NAME=RECIPIENT[@NODE]`: a person who receives a share, and their public escrow key (age1...); repeatable")
 	c.Flags().IntVar(&request.Threshold, "threshold", 0,
-		"`NUMBER` of people required to reconstruct the DKEK; at least 2")
+		"`NUMBER` of people required to reconstruct the DKEK; at least 2, unless there is one person")
 	ceremonyFlags.Register(c)
 	return c
 }
 
+// isPersonFile reports whether path is an existing NAME.person file. A directory may have such a name too.
+func isPersonFile(path string) bool {
+	info, err := os.Stat(path)
+	return err == nil && !info.IsDir() && filepath.Ext(path) == ".person"
+}
+
 // parsePersonFlags validates the threshold and the values of --person, and adds the people to request.
 func parsePersonFlags(request *api.EscrowRequest, people []string) error {
-	if len(people) < 2 || len(people) > dkek.MaxHolders {
+	switch {
+	case len(people) == 1 && (request.Threshold == 0 || request.Threshold == 1):
+		request.Threshold = 1 // the nodes accept this only from a sole operator
+	case len(people) < 2 || len(people) > dkek.MaxHolders:
 		return cli.UsageErrorf("specify --person NAME=RECIPIENT for 2 to %d people to open the escrow (got %d). "+
+			"A sole operator can instead specify one person, without --threshold. "+
 			"To write the files of an approved escrow, pass only a directory", dkek.MaxHolders, len(people))
-	}
-	if request.Threshold < 2 || request.Threshold > len(people) {
+	case request.Threshold < 2 || request.Threshold > len(people):
 		return cli.UsageErrorf("--threshold must be between 2 and %d, the number of people", len(people))
 	}
 

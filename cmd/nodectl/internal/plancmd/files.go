@@ -86,10 +86,10 @@ func (f *Flags) describeSentShare(
 }
 
 // describeRequiredShares returns a newline and a sentence that states whose escrow shares p requires and how to choose
-// other people, or "" if p uses no escrow files.
+// other people, or "" if p uses no escrow files or there is no choice.
 func describeRequiredShares(p *operator.Plan) string {
 	people := p.EscrowPeople()
-	if len(people) == 0 {
+	if len(people) < 2 {
 		return ""
 	}
 	wayOut := fmt.Sprintf("run nodectl plan cancel %.16s, and have %s repeat the command", p.ID, p.Author)

@@ -52,6 +52,10 @@ func (r *rebuilder) fillEscrowHolders(ctx context.Context, s *Setup, confirmed, 
 			fmt.Errorf("the new nodes have different operators from the former cluster: %s",
 				api.OneLine(strings.Join(differences, "; "))))
 	}
+	if len(file.People) == 1 && len(prepared.Operators) > 1 {
+		return hints.Wrap(personFilesHint, fmt.Errorf("your escrow is from when %s was the only operator, "+
+			"and the new one requires at least two people", file.PersonName))
+	}
 
 	// The first person in s.People runs the plan, so choose one who must be present anyway to enter a share.
 	// s.DKEK.With names those people, if it is set. The alphabetically first of them is chosen, so that the result

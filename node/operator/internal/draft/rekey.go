@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
@@ -100,9 +101,12 @@ func (r *changer) draftRewrap(rekey plan.RekeyTerms, shares plan.ShareTerms) err
 			return !m.Leaves && !hasOtherRole && wanted
 		})
 		if found < 0 {
-			return hints.Wrap("choose two members that you trust, and pass --writer NODE --checker NODE",
-				errors.New("a rekey requires two different remaining members to re-encrypt the keys, "+
-					"and their hosts see every key"))
+			hint := "choose two members that you trust, and pass --writer NODE --checker NODE"
+			if len(r.Members) == 1 {
+				hint = "in a cluster of one node, run nodectl dkek rekey --before FILE instead (docs/reference/rekey.md)"
+			}
+			return hints.Wrap(hint, errors.New("a rekey requires two different remaining members to re-encrypt the keys, "+
+				"and their hosts see every key"))
 		}
 		names[i], ids[i] = r.Members[found].Name, r.Members[found].ID
 	}
@@ -143,6 +147,13 @@ func (r *changer) draftEscrow(shares plan.ShareTerms, check api.RekeyCheck) erro
 		if oldThreshold == 0 && !f.Unfinished {
 			oldThreshold = f.Threshold
 		}
+	}
+	if oldThreshold == 1 || len(r.Escrow) == 1 { // only an escrow of one person has a threshold of 1
+		oldThreshold = 0
+	}
+	if len(r.Escrow) == 1 && r.status.CommandVersion < fsm.SoleEscrowSince {
+		return session.NewBlocked(session.GuardEscrow, "upgrade all nodes, and run nodectl cluster upgrade",
+			fmt.Errorf("an escrow of one person requires command version %d", fsm.SoleEscrowSince))
 	}
 	threshold := cmp.Or(r.EscrowThreshold, oldThreshold, len(r.Escrow)/2+1)
 	r.Steps = append(r.Steps, &plan.Escrow{Threshold: threshold, People: r.Escrow, Writer: shares.Holders[writer]},

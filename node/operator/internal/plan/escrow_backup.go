@@ -9,6 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/dkek/escrow"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -37,9 +38,8 @@ func (s *Escrow) Describe(step *Step) (Facts, error) {
 	if err != nil || writer.Leaves {
 		return facts, errors.New("the node that writes the escrow files must stay a member of the cluster")
 	}
-	if n := len(s.People); s.Threshold < 2 || s.Threshold > n || n > dkek.MaxHolders {
-		return facts, fmt.Errorf("an escrow needs from 2 to %d people (got %d). "+
-			"Its threshold must be from 2 to the number of people (got %d)", dkek.MaxHolders, n, s.Threshold)
+	if err := s.checkThreshold(len(step.Operators.Operators)); err != nil {
+		return facts, err
 	}
 
 	var names []string
@@ -55,13 +55,41 @@ func (s *Escrow) Describe(step *Step) (Facts, error) {
 		names = append(names, p.Name)
 		facts.Details = append(facts.Details, p.Name+": "+p.Recipient)
 	}
+	// In a sole operator's set-up, the escrow key comes from the same person file as the operator's own key.
+	if len(names) > 1 || !step.Plan.hasStepOfKind(plandoc.KindInit) {
+		facts.Warnings = []string{"confirm each escrow key with its owner: whoever has that key can decrypt the share"}
+	}
+	if len(names) == 1 {
+		facts.Text = "create an escrow for " + names[0] + " alone"
+		facts.Details = append(facts.Details, "with more operators, an escrow requires at least two people")
+		facts.Irreversible = "whoever has that escrow file and escrow key can recover every key from a backup"
+		return facts, nil
+	}
 	facts.Details = append(facts.Details, "the encrypted files are assembled at "+writer.Name,
 		"each operator who approves can fetch all of them")
 	who := fmt.Sprintf("any %d of %s", s.Threshold, strings.Join(names, ", "))
 	facts.Text = "create an escrow for " + who
 	facts.Irreversible = who + " together can recover every key, and this cannot be revoked"
-	facts.Warnings = []string{"confirm each escrow key with its owner: whoever has that key can decrypt the share"}
 	return facts, nil
+}
+
+// checkThreshold validates the threshold and the number of people for a cluster with that many operators.
+func (s *Escrow) checkThreshold(operators int) error {
+	n := len(s.People)
+	switch {
+	case n == 1 && operators > 1:
+		return fmt.Errorf("an escrow requires at least two people, because there are %d operators: "+
+			"pass the .person file of each", operators)
+	case n == 1 && s.Threshold != 1:
+		return fmt.Errorf("an escrow of one person cannot have a threshold of %d: "+
+			"pass more .person files, or omit --escrow-threshold", s.Threshold)
+	case n == 1:
+		return nil
+	case s.Threshold < 2 || s.Threshold > n || n > dkek.MaxHolders:
+		return fmt.Errorf("an escrow needs from 2 to %d people (got %d). "+
+			"Its threshold must be from 2 to the number of people (got %d)", dkek.MaxHolders, n, s.Threshold)
+	}
+	return nil
 }
 
 // Backup is the step that writes a verified backup to the author's directory.

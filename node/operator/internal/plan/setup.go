@@ -91,7 +91,9 @@ func (s *Create) Describe(step *Step) (Facts, error) {
 		facts.Details = []string{"each approver first checks that the policy requires auditing"}
 	}
 	facts.SeesDKEK = exposedHosts(step.Plan.Doc.Members)
-	if s.Threshold == holders {
+	// A sole operator who creates an escrow has chosen to work alone, and the result lists what that survives.
+	worksAlone := len(step.Operators.Operators) == 1 && step.Plan.hasStepOfKind("escrow")
+	if s.Threshold == holders && !(worksAlone && holders == 1) {
 		facts.Warnings = []string{"if a single node is lost, no device can be provisioned again without an escrow"}
 	}
 	var sourceErr error
@@ -103,7 +105,7 @@ func (s *Create) Describe(step *Step) (Facts, error) {
 		facts.Warnings = append(facts.Warnings,
 			"without an escrow, the keys cannot be restored from a backup if too many nodes are lost")
 	}
-	if !s.DualControl || step.Operators.Approvals < 2 {
+	if !worksAlone && (!s.DualControl || step.Operators.Approvals < 2) {
 		facts.Warnings = append(facts.Warnings, "one operator alone can add clients and nodes, and destroy keys; "+
 			"to prevent that, use dual control with at least 2 approvals")
 	}

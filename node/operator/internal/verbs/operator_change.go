@@ -106,7 +106,7 @@ func (v *Verbs) announceProposal(ctx context.Context, set, next fsm.OperatorSet,
 		v.Warnf(review.AllMustApproveWarning)
 	}
 	if describe.HasDualControl(policy) && next.Approvals == 1 {
-		v.Warnf(describe.SingleApprovalWarning)
+		v.Approver.WarnIfUnseen(func() []string { return []string{describe.SingleApprovalWarning} })
 	}
 	if describe.DisablesRequireAudit(policy) {
 		v.Warnf(review.RequireAuditOffWarning)

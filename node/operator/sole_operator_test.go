@@ -1,0 +1,160 @@
+package operator_test
+
+import (
+	"errors"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/operator"
+)
+
+// soleSite has three prepared nodes whose only operator is alice.
+type soleSite struct {
+	*lostSite
+	team operator.Setup // has all three people
+}
+
+func inSoleSite(t *testing.T, test func(*testing.T, *soleSite)) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		s := &soleSite{lostSite: &lostSite{site: newSite(t, nodetest.Options{}), escrows: map[string][]byte{}}}
+		s.team = s.setup
+		s.setup.People, s.setup.Escrow = s.team.People[:1], s.team.Escrow[:1]
+		s.prepareAll(s.setup.People)
+		test(t, s)
+	})
+}
+
+func (s *soleSite) prepareAll(operators []api.OperatorKey) {
+	s.operators = operators
+	for _, m := range s.nodes {
+		s.prepare(m, 1)
+	}
+}
+
+func (s *soleSite) setUp() {
+	must(s.T, s.once(s.T.Context(), s.people[0]))
+	var err error
+	s.escrows["alice"], err = os.ReadFile(filepath.Join(s.people[0].folder, "alice.escrow"))
+	must(s.T, err)
+}
+
+func (s *soleSite) addColleagues() {
+	op, ctx := s.as(0), s.T.Context()
+	_, err := op.Govern(ctx, api.GovernRequest{Add: s.team.People[1:], Approvals: 1})
+	must(s.T, err)
+}
+
+func (s *soleSite) status() api.Status {
+	virtualtime.Sleep(10 * time.Second)
+	status, err := s.as(0).Client().ClusterStatus(s.T.Context())
+	must(s.T, err)
+	return status
+}
+
+func (s *soleSite) wantOldEscrowWarning(want bool) {
+	s.T.Helper()
+	warnings := s.status().Warnings
+	isAboutEscrow := func(text string) bool {
+		return strings.HasPrefix(text, "alice alone can still recover") && strings.Contains(text, "spare card")
+	}
+	if slices.ContainsFunc(warnings, isAboutEscrow) != want {
+		s.T.Errorf("want a warning about the old escrow: %v, got %q", want, warnings)
+	}
+}
+
+func (s *soleSite) rekey(people []api.EscrowPerson) error {
+	op, ctx, alice := s.as(0), s.T.Context(), s.people[0]
+	p, err := op.PlanClusterChange(ctx, operator.ClusterChange{Rekey: true, Escrow: people})
+	if err == nil {
+		err = op.ApprovePlan(ctx, p)
+	}
+	if err != nil {
+		return err
+	}
+	return op.FollowPlan(ctx, p, operator.PlanOptions{Folder: alice.folder, EscrowKeys: alice.keys})
+}
+
+func TestColleaguesJoinASoleOperator(t *testing.T) {
+	inSoleSite(t, func(t *testing.T, s *soleSite) {
+		s.setUp()
+		_, err := s.as(0).Client().KeyCreate(t.Context(), api.KeyCreateRequest{Name: "k", Type: "ed25519"})
+		must(t, err)
+		status := s.status()
+		if status.DKEK.Origin != "dealt" || strings.Contains(strings.Join(status.Warnings, "\n"), "operator") {
+			t.Errorf("origin %s, warnings %q", status.DKEK.Origin, status.Warnings)
+		}
+
+		s.addColleagues()
+		s.wantOldEscrowWarning(true)
+		_, err = s.as(0).Escrow(t.Context(), api.EscrowRequest{Threshold: 1, People: s.setup.Escrow})
+		wantText(t, err, "at least two people")
+		wantText(t, s.rekey(s.setup.Escrow), "at least two people")
+
+		must(t, s.rekey(s.team.Escrow))
+		s.wantOldEscrowWarning(false)
+		if e := s.status().DKEK.Escrow; e.Threshold != 2 {
+			t.Errorf("the new escrow is %+v, want a majority of three", e)
+		}
+	})
+}
+
+func TestASoleOperatorRekeysToAnEscrowOfOne(t *testing.T) {
+	inSoleSite(t, func(t *testing.T, s *soleSite) {
+		s.setup.Escrow = s.team.Escrow // any 2 of 3
+		s.setUp()
+		must(t, s.rekey(s.team.Escrow[:1]))
+		if e := s.status().DKEK.Escrow; e.Threshold != 1 {
+			t.Errorf("the new escrow is %+v, want one person", e)
+		}
+	})
+}
+
+func TestAnEscrowOfOneRebuildsForATeam(t *testing.T) {
+	inSoleSite(t, func(t *testing.T, s *soleSite) {
+		ctx, alice := t.Context(), s.people[0]
+		s.setUp()
+		s.addColleagues()
+		s.status()
+		s.setup.From = &operator.Rebuild{Backup: s.backUp()}
+		s.operators = s.team.People
+		s.loseNodes()
+
+		wantText(t, s.sendingShare(ctx, alice), "whose .person file you did not pass")
+		s.setup.People = s.team.People
+		wantText(t, s.sendingShare(ctx, alice), "at least two people")
+		s.setup.People, s.setup.Escrow, s.setup.EscrowKeys = nil, nil, alice.keys
+		err := s.sendingShare(ctx, alice)
+		wantText(t, err, "alice was the only operator")
+		refusal, ok := errors.AsType[*hints.Error](err)
+		if !ok || !strings.Contains(refusal.Hint, "alice.person bob.person carol.person") {
+			t.Errorf("the refusal is %#v", refusal)
+		}
+		s.setup.People, s.setup.Escrow, s.setup.EscrowThreshold = s.team.People, s.team.Escrow, 1
+		wantText(t, s.sendingShare(ctx, alice), "threshold must be from 2")
+		s.checkUnchanged()
+
+		s.setup.EscrowThreshold = 0
+		must(t, s.sendingShare(ctx, alice))
+		s.wantOldEscrowWarning(true)
+	})
+}
+
+func TestAnOldNodeStopsASoleOperatorsSetupBeforeItStarts(t *testing.T) {
+	inSoleSite(t, func(t *testing.T, s *soleSite) {
+		_ = clustertest.SetMaxVersion(t.Context(), s.nodes[1].Node, fsm.SoleEscrowSince-1) // no cluster to report to
+		wantText(t, s.once(t.Context(), s.people[0]), "cannot create an escrow of one person")
+		s.checkUnchanged()
+	})
+}
