@@ -29,8 +29,9 @@ func Command(a *cli.App) *cobra.Command {
 	c := &cobra.Command{
 		Use: "audit", Short: "print the audit records, oldest first", Args: cobra.NoArgs,
 		Long: `Prints the hash-chained audit records, one for each change that the cluster accepted.
-On a terminal, each record is a sentence, such as "alice added client web". Use -o wide
-for a table with the details, or -o json for all fields. A pipe receives the table.
+On a terminal, each record is a sentence, such as "alice added client web, approved by
+alice, bob". Use -o wide for a table with the details, or -o json for all fields. A pipe
+receives the table.
 
 Key operations, such as signing, are listed only if they required approval. Each node
 counts all operations that it performed or refused, and logs the counts every 10 seconds
@@ -58,16 +59,22 @@ audit-required in nodectl run --help. Check a sink's files with nodectl audit ve
 				return err
 			}
 			err = a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
-				all, err := fetchRecords(ctx, s, query)
+				all, err := fetchRecords(ctx, s.Call, query)
 				if err != nil {
 					return err
 				}
 				defer printOmissions(a, query, all) // deferred so that the notes appear below the table
-				render := printSentences
 				if a.Output == "wide" {
-					render = printRecords
+					return a.PrintResult(all, func(w io.Writer) { printRecords(w, all.Records) })
 				}
-				return a.PrintResult(all, func(w io.Writer) { render(w, all.Records) })
+				findApprovers := func() Approvers {
+					approvers, err := FindApprovers(ctx, s.Call, all.Records)
+					if err != nil {
+						a.Infof("warning: some approvers may not be shown: %v", err)
+					}
+					return approvers
+				}
+				return a.PrintResult(all, func(w io.Writer) { printSentences(w, all.Records, findApprovers) })
 			})
 			if pathErr, ok := errors.AsType[*fs.PathError](err); ok && pathErr.Path == secret.RedactKeyPath(a.Key) {
 				return cli.WithHint("--key is your own key file; to select the records of a key, pass --key-name", err)
@@ -114,7 +121,7 @@ func parseTime(flag, text string, now time.Time) (string, error) {
 
 // fetchRecords requests pages until it has query.Limit records or there are no more. A limit of 0 means no limit.
 // The records are returned oldest first.
-func fetchRecords(ctx context.Context, s *cli.Session, query api.AuditQuery) (api.Audit, error) {
+func fetchRecords(ctx context.Context, call CallFunc, query api.AuditQuery) (api.Audit, error) {
 	all, limit := api.Audit{Records: []api.AuditRecord{}}, query.Limit
 	for more := true; more && (limit == 0 || len(all.Records) < limit); {
 		query.Limit = api.MaxPage
@@ -122,7 +129,7 @@ func fetchRecords(ctx context.Context, s *cli.Session, query api.AuditQuery) (ap
 			query.Limit = min(limit-len(all.Records), api.MaxPage)
 		}
 		var page api.Audit
-		err := s.Call(ctx, api.AuditList, query, &page)
+		err := call(ctx, api.AuditList, query, &page)
 		if causes.FromError(err) == api.CauseUnknownParameter {
 			return all, cli.WithHint("upgrade the node, or choose another with --addr. "+
 				"This node supports only --after and --limit",

@@ -33,7 +33,7 @@ func (s Sentence) String() string {
 }
 
 // Describe returns the sentence for r. nodeName is the name of r.Node, for old records that do not store it.
-func Describe(r api.AuditRecord, nodeName string) Sentence {
+func Describe(r api.AuditRecord, nodeName string, approvers Approvers) Sentence {
 	fact := func(name string) string { return subject.Value(r.Detail, name) }
 	text, facts := r.Subject()
 	phrase, known := phrases[r.Action]
@@ -74,6 +74,9 @@ func Describe(r api.AuditRecord, nodeName string) Sentence {
 		s.Reason = fact("denial_reason")
 		s.Who = cmp.Or(fingerprintSuffix.ReplaceAllString(fact("denied_by"), ""), s.Who)
 	}
+	if names := approvers[r.Index]; names != nil && canHaveApprovers(r) {
+		s.What += ", approved by " + strings.Join(names, ", ")
+	}
 	return s
 }
 
@@ -102,15 +105,17 @@ func describeTarget(target string, fact func(name string) string) string {
 	return title + " to " + use + " with key " + key
 }
 
-// printSentences prints one sentence for each record on a terminal, and the full table in a pipe.
-func printSentences(w io.Writer, records []api.AuditRecord) {
+// printSentences prints one sentence for each record on a terminal, and the full table in a pipe. Only the sentences
+// need findApprovers.
+func printSentences(w io.Writer, records []api.AuditRecord, findApprovers func() Approvers) {
 	if !cli.IsScreen(w) {
 		printRecords(w, records)
 		return
 	}
+	approvers := findApprovers()
 	cli.Header(w, "SEQ", "TIME", cli.Column{Name: "EVENT", ID: true})
 	for _, r := range records {
-		cli.Row(w, r.Seq, words.Time(r.At), Describe(r, words.ShortID(r.Node)))
+		cli.Row(w, r.Seq, words.Time(r.At), Describe(r, words.ShortID(r.Node), approvers))
 	}
 }
 

@@ -25,7 +25,7 @@ func TestDescribe(t *testing.T) {
 		{"member.remove", "b\x1b[2J", "\")\n\u202e", `node a removed node b [2J ("\")\n\u202e")`},
 	} {
 		record := api.AuditRecord{Action: c.action, Target: c.target, Detail: c.detail}
-		if got := Describe(record, "a").String(); got != c.want {
+		if got := Describe(record, "a", nil).String(); got != c.want {
 			t.Errorf("got %q, want %q", got, c.want)
 		}
 	}

@@ -20,6 +20,6 @@ func TestTablesOnATerminalAndInAPipe(t *testing.T) {
 		" 1 2001-09-09T01:46:40Z key.delete k 2e2e2e2e2e2e 1f1f1f1f1f1f after 7200000 ms"
 	show := func(w io.Writer) { printRecords(w, rows) }
 	proctest.CheckTable(t, show, released, []string{"after 2 hours"}, nil)
-	show = func(w io.Writer) { printSentences(w, rows) }
-	proctest.CheckTable(t, show, released, []string{"EVENT", "scheduled"}, []string{"key.delete"})
+	show = func(w io.Writer) { printSentences(w, rows, func() Approvers { return Approvers{0: {"bob"}} }) }
+	proctest.CheckTable(t, show, released, []string{"EVENT", "scheduled", "bob"}, []string{"key.delete"})
 }

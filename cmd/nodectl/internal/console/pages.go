@@ -140,10 +140,14 @@ func (c *cluster) audit(ctx context.Context, q auditRequest) (any, error) {
 		Actor: q.Actor, Key: q.Key, Kind: q.Kind, Since: q.Since, Until: q.Until}
 	var page api.Audit
 	err := c.call(ctx, api.AuditList, query, &page)
+	if err != nil {
+		return nil, err
+	}
+	approvers, err := auditcmd.FindApprovers(ctx, c.call, page.Records)
 	records := []auditRecordView{}
 	for _, r := range page.Records {
 		text, facts := r.Subject()
-		sentence := auditcmd.Describe(r, c.memberName(r.Node))
+		sentence := auditcmd.Describe(r, c.memberName(r.Node), approvers)
 		records = append(records, auditRecordView{AuditRecord: r, Sentence: sentence, Text: text, Facts: facts})
 	}
 	return map[string]any{"records": records, "next": page.Next, "missing": page.Missing}, err
