@@ -85,6 +85,8 @@ const (
 	LineUnknownKey LineCode = review.LineUnknownKey // names a key that is not in the cluster file, or differs from it
 	LineRoutine    LineCode = review.LineRoutine    // is repeated elsewhere in the review, or cannot be checked
 	LineQuote      LineCode = review.LineQuote      // repeats the summary, with text that the requester chose
+	LineAdded      LineCode = review.LineAdded      // names an entry that the ceremony adds to a list
+	LineRemoved    LineCode = review.LineRemoved    // names an entry that the ceremony removes from a list
 )
 
 func publicLines(lines []review.Line) (public []Line) {

@@ -41,6 +41,8 @@ type line struct {
 	Alarm   bool   `json:"alarm"`   // the line mentions an unknown key
 	Warning bool   `json:"warning"` // the line grants unusual privileges
 	Folded  bool   `json:"folded"`  // the page collapses the line by default
+	Added   bool   `json:"added"`   // the line names an entry that the ceremony adds
+	Removed bool   `json:"removed"` // the line names an entry that the ceremony removes
 }
 
 // input describes the single input on which a ceremony authorises a key operation. The ceremony request contains
@@ -91,6 +93,7 @@ func markLines(all []operator.Line, unknownKeys []string) (lines []line) {
 		lines = append(lines, line{
 			Label: cli.Label(l.Label).Terminal, Text: cmp.Or(strings.TrimSpace(l.Text), "-"), Detail: l.Detail,
 			Alarm: alarm, Warning: l.Warning, Folded: folded && !alarm,
+			Added: l.Code == operator.LineAdded, Removed: l.Code == operator.LineRemoved,
 		})
 	}
 	return lines

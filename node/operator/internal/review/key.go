@@ -176,14 +176,15 @@ func (x *explainer) explainKeyPolicy(ctx context.Context) {
 		if slices.Contains(before.Clients, client) {
 			x.addDetail("stays", who.String())
 		} else {
-			x.addDetail("ADDED", who.String()+"  confirm the fingerprint with its owner")
+			x.add(Line{Label: "ADDED", Text: who.String() + "  confirm the fingerprint with its owner",
+				Detail: true, Code: LineAdded})
 		}
 		x.setLastCodeIf(LineUnknownKey, isUnknownCaller(who))
 	}
 	for _, client := range before.Clients {
 		if !slices.Contains(after.Clients, client) {
 			who := x.session.Trust.LookupCaller(ctx, client.String())
-			x.addDetail("removed", who.String())
+			x.add(Line{Label: "removed", Text: who.String(), Detail: true, Code: LineRemoved})
 			x.setLastCodeIf(LineUnknownKey, isUnknownCaller(who))
 		}
 	}

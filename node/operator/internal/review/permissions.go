@@ -50,12 +50,12 @@ func (x *explainer) explainProposal(ctx context.Context) {
 		if _, stays := current.Find(operator.Fingerprint()); stays {
 			x.addDetail("stays", text)
 		} else {
-			x.addRow("+ comes", text)
+			x.addRowWithCode(LineAdded, "+ comes", text)
 		}
 	}
 	for _, operator := range current.Operators {
 		if _, stays := next.Find(operator.Fingerprint()); !stays {
-			x.addRow("- goes", operator.Name+" "+operator.Fingerprint().String())
+			x.addRowWithCode(LineRemoved, "- goes", operator.Name+" "+operator.Fingerprint().String())
 		}
 	}
 	x.addRow("policy from then on", describe.Policy(apiform.Policy(proposal.Policy)))
@@ -171,24 +171,36 @@ func ReaddedClientWarning(name string, auth api.ClientAuth) string {
 // nil for a new client.
 func (x *explainer) explainPermissions(after, before *fsm.ClientPermissions) {
 	fields := []struct {
-		name string
-		text func(*fsm.ClientPermissions) string
+		name      string
+		separator string // between the entries of a list; empty for a single value
+		entries   func(*fsm.ClientPermissions) []string
 	}{
-		{"client", func(p *fsm.ClientPermissions) string { return p.Name }},
-		{"its fingerprint", func(p *fsm.ClientPermissions) string { return p.Fingerprint.String() }},
-		{"role", func(p *fsm.ClientPermissions) string { return string(p.Role) }},
-		{"prefixes", func(p *fsm.ClientPermissions) string {
-			return wire.JoinFunc(p.Prefixes, func(prefix string) string { return cmp.Or(prefix, "EVERY KEY") })
+		{"client", "", func(p *fsm.ClientPermissions) []string { return []string{p.Name} }},
+		{"its fingerprint", "", func(p *fsm.ClientPermissions) []string { return []string{p.Fingerprint.String()} }},
+		{"role", "", func(p *fsm.ClientPermissions) []string { return []string{string(p.Role)} }},
+		{"prefixes", "; ", func(p *fsm.ClientPermissions) (texts []string) {
+			for _, prefix := range p.Prefixes {
+				texts = append(texts, cmp.Or(prefix, "EVERY KEY"))
+			}
+			return texts
 		}},
-		{"verbs", func(p *fsm.ClientPermissions) string { return p.Verbs.String() }},
-		{"limits", func(p *fsm.ClientPermissions) string {
-			return wire.JoinFunc(p.Limits, func(l fsm.UseLimit) string { return wire.FormatLimit(apiform.Limit(l)) })
+		{"verbs", ",", func(p *fsm.ClientPermissions) []string { return p.Verbs.Names() }},
+		{"limits", "; ", func(p *fsm.ClientPermissions) (texts []string) {
+			for _, limit := range p.Limits {
+				texts = append(texts, wire.FormatLimit(apiform.Limit(limit)))
+			}
+			return texts
 		}},
 	}
 	for _, field := range fields {
-		x.addRow(field.name, cmp.Or(field.text(after), "none"))
-		if before != nil && field.text(before) != field.text(after) {
-			x.addDetail("until now", cmp.Or(field.text(before), "none"))
+		entries := field.entries(after)
+		x.addRow(field.name, cmp.Or(strings.Join(entries, field.separator), "none"))
+		if before == nil || slices.Equal(field.entries(before), entries) {
+			continue
+		}
+		x.addDetail("until now", cmp.Or(strings.Join(field.entries(before), field.separator), "none"))
+		if field.separator != "" {
+			x.addChanges(field.entries(before), entries)
 		}
 	}
 	if after.Role == fsm.RoleFetcher {

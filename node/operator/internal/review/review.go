@@ -44,6 +44,8 @@ const (
 	LineUnknownKey = "unknown_key" // names a key that is not in the cluster file, or differs from it
 	LineRoutine    = "routine"     // is repeated elsewhere in the review, or cannot be checked
 	LineQuote      = "quote"       // repeats the summary, with text that the requester chose
+	LineAdded      = "added"       // names an entry that the ceremony adds to a list
+	LineRemoved    = "removed"     // names an entry that the ceremony removes from a list
 )
 
 // Explanation is the human-readable description of a ceremony.
@@ -107,6 +109,20 @@ func (x *explainer) addRowWithCode(code, label, text string) {
 func (x *explainer) addRow(label, text string) { x.add(Line{Label: label, Text: text}) }
 func (x *explainer) addDetail(label, text string) {
 	x.add(Line{Label: label, Text: text, Detail: true})
+}
+
+// addChanges adds a detail for each entry that is in only one of the lists.
+func (x *explainer) addChanges(before, after []string) {
+	for _, entry := range after {
+		if !slices.Contains(before, entry) {
+			x.add(Line{Label: "+ added", Text: entry, Detail: true, Code: LineAdded})
+		}
+	}
+	for _, entry := range before {
+		if !slices.Contains(after, entry) {
+			x.add(Line{Label: "- removed", Text: entry, Detail: true, Code: LineRemoved})
+		}
+	}
 }
 
 func (x *explainer) addUnverified(label, text string) {

@@ -29,6 +29,22 @@ func TestAnApproverSeesKindBindingAndEnd(t *testing.T) {
 	}
 }
 
+func TestAReviewMarksAddedAndRemovedPermissions(t *testing.T) {
+	var x explainer
+	x.explainPermissions(
+		&fsm.ClientPermissions{Prefixes: []string{"web/", ""}, Verbs: fsm.Sign | fsm.Manage},
+		&fsm.ClientPermissions{Prefixes: []string{"db/", "web/"}, Verbs: fsm.Sign})
+	marked := ""
+	for _, l := range x.lines {
+		if l.Code != "" {
+			marked += l.Code + " " + l.Text + "\n"
+		}
+	}
+	if want := "added EVERY KEY\nremoved db/\nadded manage\n"; marked != want {
+		t.Errorf("marked %q, want %q", marked, want)
+	}
+}
+
 func TestEveryKindHasItsReview(t *testing.T) {
 	for _, k := range fsm.CeremonyKinds() {
 		if kinds[k].purpose == "" {

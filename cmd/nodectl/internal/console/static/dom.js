@@ -98,8 +98,9 @@ export const errorNotice = ({ message, hint, pending }) =>
 export const definitionRow = (name, ...value) => h("div", {}, h("dt", {}, name), h("dd", {}, value));
 
 // reviewLine renders one line of a review. "alarm" marks an unknown key, and "warning" marks unusual privileges.
+// "added" and "removed" highlight a change, which the label also states in words.
 const reviewLine = (line) =>
-  h("div", { class: ["detail", "alarm", "warning", "strong"].filter((name) => line[name]).join(" ") },
+  h("div", { class: ["detail", "alarm", "warning", "strong", "added", "removed"].filter((name) => line[name]).join(" ") },
     h("dt", {}, line.label),
     h("dd", {}, line.alarm && [badge("bad", "unknown"), " "], line.warning && [badge("warn", "check"), " "],
       h("bdi", {}, line.text)));
