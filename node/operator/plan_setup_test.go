@@ -318,6 +318,7 @@ func TestSetupChecksBeforeItChangesAnything(t *testing.T) {
 		"node node-1: cannot reach a node at":       func(s *site) { s.nodes[2].Crash() },
 		"run nodectl node setup on its host again":  func(s *site) { s.nodes[2].Restart() },
 		"different operators or required approvals": func(s *site) { s.prepare(s.nodes[0], 1) },
+		"wrong, run nodectl node setup again":       func(s *site) { s.prepare(s.nodes[2], 1) },
 		"file you did not pass":                     func(s *site) { s.setup.People = s.setup.People[:1] },
 		"same name, address or device":              func(s *site) { s.setup.Nodes[1] = s.setup.Nodes[0] },
 		"the threshold must be from 2 to 3":         func(s *site) { s.setup.Threshold = 1 },
@@ -417,6 +418,6 @@ func TestSetupBelievesNoReportThatItIsDone(t *testing.T) {
 		}
 		s.prepare(s.nodes[1], 1)
 		_, err = bob.PlanSetup(ctx, s.setup)
-		wantText(t, err, "different operators or required approvals")
+		wantText(t, err, "different operators or required approvals (1 of alice, bob)")
 	})
 }

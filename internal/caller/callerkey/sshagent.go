@@ -28,7 +28,8 @@ func OpenAgentKey(
 
 	// The user may have passed the public key file by mistake, with no intention of using ssh-agent. The errors
 	// therefore cover both possibilities.
-	const privateKeyHint = "specify the private key file, which usually has the same name without .pub"
+	const privateKeyHint = "specify the private key file, which usually has the same name without .pub, " +
+		"or is NAME.pem for NAME.person"
 	_, spki, err := ParsePublic(content)
 	if err == nil {
 		config.Public, err = x509.ParsePKIXPublicKey(spki)

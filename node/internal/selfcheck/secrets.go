@@ -47,12 +47,14 @@ func describeUncheckedSource(setting, source string) string {
 		return "a person, who must enter the seal secret with nodectl seal enter"
 	case kind == "prompt" && setting == pinSetting:
 		return "a person, who must enter the PIN with nodectl device enter pin"
+	case kind == "prompt":
+		return "a person, who must enter " + setting
 	case kind == "credential":
 		return "the credential in " + setting + ", which systemd supplies without a person"
 	case kind == "fd":
 		return "the program that starts the node, which must supply " + setting
 	}
-	return setting + ", because it is not a regular file"
+	return "the program that feeds the pipe or device in " + setting
 }
 
 var errUntestedPIN = errors.New("the PIN in the file has changed, and testing it could spend a try")

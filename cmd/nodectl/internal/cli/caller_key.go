@@ -5,10 +5,12 @@ import (
 	"crypto"
 	"errors"
 	"io/fs"
+	"strings"
 	"sync"
 	"sync/atomic"
 
 	"github.com/keycustodian/keycustodian/internal/caller/callerkey"
+	"github.com/keycustodian/keycustodian/internal/caller/personfile"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/client"
 )
@@ -96,7 +98,14 @@ func (a *App) readKey(ctx context.Context, name string) (crypto.Signer, error) {
 	case callerkey.IsPublic(content):
 		return a.openAgentKey(ctx, name, content)
 	}
-	const hint = "to create a key file, run nodectl client new or nodectl operator new"
+	hint := "specify your operator key (NAME.pem) or client key; " +
+		"to create a key file, run nodectl client new or nodectl operator new"
+	if base, found := strings.CutSuffix(name, personfile.EscrowKeyExtension); found {
+		if keys, _ := InspectEscrowKey(name); keys != nil {
+			hint = "this is an escrow key, which belongs after --identity: " +
+				"specify your operator key, " + base + personfile.OperatorKeyExtension + ", with NODECTL_KEY or --key"
+		}
+	}
 	return unlockKeyFile(a, ctx, name, hint, content, callerkey.Parse)
 }
 

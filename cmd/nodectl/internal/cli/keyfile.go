@@ -12,11 +12,14 @@ import (
 	"fmt"
 	"io/fs"
 	"os"
+	"path/filepath"
+	"strings"
 
 	"filippo.io/age"
 	"filippo.io/age/armor"
 
 	"github.com/keycustodian/keycustodian/internal/caller/callerkey"
+	"github.com/keycustodian/keycustodian/internal/caller/personfile"
 	"github.com/keycustodian/keycustodian/internal/caller/userfile"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
@@ -33,11 +36,14 @@ const worldPermissions fs.FileMode = 0o007
 // readPrivateKeyFile is like readKeyFile, but rejects a public key.
 func readPrivateKeyFile(ctx context.Context, path string) ([]byte, error) {
 	content, err := readKeyFile(ctx, path)
-	if err == nil && callerkey.IsPublic(content) {
-		return nil, WithHint("specify the private key file, which usually has the same name without .pub",
-			fmt.Errorf("%s: expected a private key, but found a PUBLIC KEY", path))
+	if err != nil || !callerkey.IsPublic(content) {
+		return content, err
 	}
-	return content, err
+	hint := "specify the private key file, which usually has the same name without .pub"
+	if base, found := strings.CutSuffix(filepath.Base(path), personfile.Extension); found {
+		hint = "a .person file has only public keys: specify the escrow key, " + base + personfile.EscrowKeyExtension
+	}
+	return nil, WithHint(hint, fmt.Errorf("%s: expected a private key, but found a PUBLIC KEY", path))
 }
 
 // readKeyFile reads a public or private key file. It rejects a private key that all users can access, unless the key

@@ -1,13 +1,16 @@
 package clustercmd
 
 import (
+	"errors"
 	"io"
+	"slices"
 
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
 )
 
 func clusterMembers(a *cli.App) *cobra.Command {
@@ -40,6 +43,19 @@ func printMembers(w io.Writer, members []api.Member) {
 	}
 }
 
+// explainFailedRefresh adds a hint to err if no member in the cluster file responded. Such a file cannot be refreshed,
+// although the cluster may be running on members that joined later.
+func explainFailedRefresh(a *cli.App, err error) error {
+	unreachable, ok := errors.AsType[*client.UnreachableError](err)
+	if !ok || a.FlagOrEnv(a.Addr, "NODECTL_ADDR", "") != "" ||
+		slices.ContainsFunc(unreachable.Tries, cli.IsPeerPortError) {
+		return err
+	}
+	return cli.WithHint("a refresh requires a running member that your cluster file lists. If you have missed a "+
+		"replacement, get a current cluster file directly from another operator, and copy it to "+a.ClusterPath()+
+		". Otherwise run nodectl cluster diagnose", err)
+}
+
 func clusterRefresh(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use: "refresh", Short: "update the cluster file, and show what changed", Args: cobra.NoArgs,
@@ -67,7 +83,7 @@ the specified addresses.`,
 
 			gone, err := s.Operator().RefreshMembers(ctx)
 			if err != nil {
-				return err
+				return explainFailedRefresh(a, err)
 			}
 			for _, m := range gone {
 				a.Infof("removed from the cluster file: %s", describe.Member(m))

@@ -110,8 +110,8 @@ func (e *examination) findQuorum() {
 
 // quorumRepairAdvice returns advice on when to follow [quorumRepairPage], and which of its procedures applies.
 func (e *examination) quorumRepairAdvice() string {
-	const when = "Only if you have confirmed at the machines that they are lost for good, follow " +
-		quorumRepairPage + ". "
+	const ifLost = "Only if you have confirmed at the machines that they are lost for good, "
+	const when = ifLost + "follow " + quorumRepairPage + ". "
 	if e.bestStatus.HostLog != nil {
 		return when + "These nodes use their host program's log, so it is that program's quorum that you must repair"
 	}
@@ -126,10 +126,10 @@ func (e *examination) quorumRepairAdvice() string {
 			"one within minutes if its backup-dir works, so do not restart it, and repeat this command. If that " +
 			"does not help, use nodectl cluster recover, because a rebuild could lose keys and revocations"
 	}
-	return when + "The short route is a rebuild from the backups of " + e.bestStatus.Node.Name + " and the off-site " +
-		"ones, which have every change that it knows. A rebuild fences nobody and marks the keys as imported, " +
-		"and you must stop the survivor and replace the clients' cluster files. Use nodectl cluster recover " +
-		"instead if the lost nodes may still run, the nodes are embedded, or keys must not count as imported"
+	return ifLost + "take the short route, a rebuild from the backups of " + e.bestStatus.Node.Name + " and the " +
+		"off-site ones, which have every change that it knows: docs/repair/repair-survivor.md. If the lost nodes " +
+		"may still run, the nodes are embedded, or keys must not count as imported, " +
+		"use nodectl cluster recover instead: " + quorumRepairPage
 }
 
 // findHighLatency relays the nodes' warnings that round trips to other members are too slow for their timeouts.

@@ -68,6 +68,9 @@ disappears.`,
 
 			if once {
 				_, err := f.poll(ctx)
+				if isForbidden(err) {
+					return cli.WithHint(registerHint, err)
+				}
 				return err
 			}
 			service.IgnoreHUPAndPIPE()

@@ -26,6 +26,12 @@ const (
 	warningInterval = time.Minute
 )
 
+// registerHint is the advice for a key that the cluster does not permit to fetch backups.
+const registerHint = "the key must belong to an unexpired client with the role fetcher; to add it, an operator runs " +
+	"nodectl client add --name NAME --public FILE.pub --role fetcher --wait"
+
+func isForbidden(err error) bool { return errors.Is(err, &api.Error{Code: api.CodeForbidden}) }
+
 // A fetcher downloads backups into a directory, and confirms each one, so that the cluster records it as stored. It is
 // not safe for concurrent use.
 type fetcher struct {
@@ -53,7 +59,11 @@ func (f *fetcher) run(ctx context.Context) error {
 		refreshErr := f.client.Pins().Warning // from the client's last refresh of the member list
 		err := errors.Join(pollErr, refreshErr)
 		if err != nil && ctx.Err() == nil && time.Since(lastWarning) >= warningInterval {
-			f.dir.log.Warn("poll failed, will retry", "error", err)
+			attrs := []any{"error", err}
+			if isForbidden(err) {
+				attrs = append(attrs, "hint", registerHint)
+			}
+			f.dir.log.Warn("poll failed, will retry", attrs...)
 			lastWarning = time.Now()
 		}
 		// Poll the members in turn, so that a single stale or malicious one cannot hide changes. The list starts with

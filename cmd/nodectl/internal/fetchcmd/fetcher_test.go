@@ -362,3 +362,18 @@ func TestCreatingTheDirectoryCausesAWarning(t *testing.T) {
 		}
 	}
 }
+
+func TestAnUnregisteredFetcherLogsHowToRegister(t *testing.T) {
+	inSite(t, 1, func(t *testing.T, s *site) {
+		s.key = nodetest.NewOperator("unregistered")
+		var log strings.Builder
+		f := s.newFetcher()
+		f.dir.log = slog.New(slog.NewTextHandler(&log, nil))
+		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
+		defer cancel()
+		s.must(f.run(ctx))
+		if !strings.Contains(log.String(), "--role fetcher --wait") {
+			t.Errorf("the log has no remedy:\n%s", &log)
+		}
+	})
+}

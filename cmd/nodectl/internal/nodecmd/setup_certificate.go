@@ -2,12 +2,14 @@ package nodecmd
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"crypto/tls"
 	"encoding/pem"
 	"errors"
 	"fmt"
 	"maps"
+	"net"
 	"os"
 	"path/filepath"
 	"slices"
@@ -15,6 +17,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/pki/certfile"
 	"github.com/keycustodian/keycustodian/internal/text/textfile"
 )
 
@@ -61,6 +64,29 @@ func (s *setup) readCertificate(ctx context.Context, flags *pflag.FlagSet) error
 		}
 	}
 	return errors.Join(flags.Set("api-cert", chainPath), flags.Set("api-cert-key", keyPath))
+}
+
+// warnIfCertificateOmitsAddress warns if the API's certificate lists IP addresses, but not this node's. That is only a
+// warning, because applications may connect by name or through a load balancer.
+func (s *setup) warnIfCertificateOmitsAddress() {
+	pair := certfile.Open(s.cfg.APICert, s.cfg.APICertKey).Current()
+	if pair == nil || pair.Leaf == nil || len(pair.Leaf.IPAddresses) == 0 {
+		return // run --check reports a certificate that cannot be loaded
+	}
+	// A listener on all interfaces is reached at the node's main address.
+	for _, address := range []string{cmp.Or(s.cfg.TransitListen, s.cfg.APIListen), s.cfg.Advertise, s.cfg.Listen} {
+		host, _, _ := net.SplitHostPort(address)
+		ip := net.ParseIP(host)
+		if host == "" || ip.IsUnspecified() {
+			continue
+		}
+		if ip != nil && !slices.ContainsFunc(pair.Leaf.IPAddresses, ip.Equal) {
+			s.app.Infof("warning: the certificate lists the addresses %v but not this node's, so applications that "+
+				"connect to %s will reject it: replace %s and its key with a certificate that also lists that address",
+				pair.Leaf.IPAddresses, ip, s.cfg.APICert)
+		}
+		return
+	}
 }
 
 // writeTLSFilesAndCheck writes the missing TLS files and calls checkMachine, which needs them. On failure it removes

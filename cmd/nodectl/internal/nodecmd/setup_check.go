@@ -62,6 +62,7 @@ func (s *setup) checkMachine(ctx context.Context, seal sealPlan) error {
 		return err
 	}
 
+	s.warnIfCertificateOmitsAddress()
 	if clockUnsynchronised() {
 		s.app.Infof("warning: this machine's clock is not synchronised, " +
 			"so approvals may expire at the wrong time: enable NTP")

@@ -19,6 +19,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
+// sendShareFlags are the flags of an approver whose escrow file and escrow key are stored in different places.
+const sendShareFlags = "--send-share --dir DIR --identity KEYFILE, " +
+	"where DIR has the escrow file and KEYFILE is the escrow key"
+
 // RegisterFileFlags adds the flags for plans that write backups or escrow files.
 func (f *Flags) RegisterFileFlags(c *cobra.Command) {
 	c.Flags().StringVar(&f.Options.Folder, "dir", ".", "write the plan's backups and escrow files to `DIR`")

@@ -18,6 +18,7 @@ import (
 	"unicode/utf8"
 
 	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/fsm"
@@ -155,6 +156,14 @@ func (f *Flags) RegisterApproverFlags(a *cli.App, c *cobra.Command) {
 	addConfirmFlags(a, c)
 	f.RegisterFileFlags(c)
 	f.RegisterSendShare(c, "if the plan replaces lost shares and --dir has your escrow file")
+	c.SetFlagErrorFunc(func(c *cobra.Command, err error) error {
+		usageErr := c.Root().FlagErrorFunc()(c, err)
+		// An approver is likely to copy --escrow from the command of the plan's author.
+		if unknown, ok := errors.AsType[*pflag.NotExistError](err); ok && unknown.GetSpecifiedName() == "escrow" {
+			return cli.WithHint("to send your escrow share, pass "+sendShareFlags, usageErr)
+		}
+		return usageErr
+	})
 	c.PreRunE = func(*cobra.Command, []string) error {
 		// A script may approve with --send-share whether or not it has a file. The review then has a warning.
 		if !f.Options.SendShare || (a.Yes && f.EscrowKeyLoader(a) != nil) {

@@ -137,6 +137,9 @@ func (f *Flags) printInstructions(a *cli.App, p *operator.Plan) {
 			command += " --send-share"
 		}
 		a.Infof("%s", cmp.Or(f.ApproverHint, "the other approvers must run: "+command))
+		if f.Options.SendShare && f.ApproverHint == "" {
+			a.Infof("approvers who store their escrow file or key elsewhere pass %s", sendShareFlags)
+		}
 	} else if !p.Mine && p.State != api.PlanDone {
 		a.Infof("leave this command running: it checks and signs each step when %s begins it", p.Author)
 	}

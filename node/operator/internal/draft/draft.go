@@ -116,16 +116,30 @@ func (dr *Drafter) nodeProblems(code nodecode.Code, state api.SetupState) []stri
 	case state.Cluster != "" && state.Cluster != file.Cluster.ID:
 		return []string{"it already belongs to cluster " + state.Cluster + ": use a node that has not joined a cluster"}
 	case plan.OperatorsWithoutClusterID(prepared).Ref() != plan.OperatorsWithoutClusterID(*file.Operators).Ref():
-		problem := "nodectl node setup was run with different operators or required approvals than on the other nodes"
+		problem := fmt.Sprintf("nodectl node setup was run with different operators or required approvals (%s) "+
+			"than on the other nodes (%s)", describeOperators(prepared), describeOperators(*file.Operators))
 		if file.Cluster.ID != "" { // the cluster exists, so the file has been refreshed with its current operators
 			problem += ": copy your cluster file, which is now up to date, to that node, " +
 				"and run nodectl node setup --cluster FILE again"
+		} else {
+			problem += ": on the machine that is wrong, run nodectl node setup again, " +
+				"with the same .person files (--operator) and --approvals as on the others"
 		}
 		return []string{problem}
 	case !state.Member && len(state.Problems) == 0 && deviceChanged:
 		return []string{"its device does not match its node code: run nodectl node setup there to get a new code"}
 	}
 	return state.Problems
+}
+
+// describeOperators returns a text such as "2 of alice, bob, carol".
+func describeOperators(set api.OperatorSet) string {
+	var names []string
+	for _, o := range set.Operators {
+		names = append(names, o.Name)
+	}
+	slices.Sort(names)
+	return fmt.Sprintf("%d of %s", set.Approvals, strings.Join(names, ", "))
 }
 
 // clockProblems compares the node clock that is furthest ahead with the one that is furthest behind and, if those

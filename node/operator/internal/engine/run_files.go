@@ -17,6 +17,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/caller/escrowfile"
 	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/operator/internal/localfile"
@@ -115,7 +116,10 @@ func (s *escrowRunner) participate(ctx context.Context, r *Run, step *plan.Step)
 	case req == nil:
 		return err
 	case c.State == api.CeremonyDone && !slices.Contains(s.collected, self):
-		return r.checkOwnEscrow(ctx, req, self) // an earlier run may have stopped at this check
+		if err := r.checkOwnEscrow(ctx, req, self); err != nil { // an earlier run may have stopped at this check
+			return err
+		}
+		s.collected = append(s.collected, self)
 	case c.State == api.CeremonyApproved && (r.isAuthor() || r.hasSigned(c)):
 		return s.collectDue(ctx, r, c, req, self)
 	}
@@ -174,8 +178,7 @@ func (s *escrowRunner) collect(ctx context.Context, r *Run, req *fsm.CeremonyReq
 		}
 		advice = "checked with your escrow key"
 	} else if own {
-		advice = fmt.Sprintf("NOT checked, because your escrow key was not found: "+
-			"fetch the key, and run nodectl dkek check %s --identity %s.key", path, name)
+		advice = uncheckedAdvice(path, name)
 	}
 	hash := sha256.Sum256(content)
 	q.SHA256 = hash[:] // with the hash, the same request confirms that the file is stored
@@ -188,6 +191,12 @@ func (s *escrowRunner) collect(ctx context.Context, r *Run, req *fsm.CeremonyReq
 		}
 	}
 	return err
+}
+
+// uncheckedAdvice tells the owner of an escrow file that it has not been verified, and how to verify it.
+func uncheckedAdvice(path, name string) string {
+	return fmt.Sprintf("NOT checked, because your escrow key was not found: "+
+		"fetch the key, and run nodectl dkek check %s --identity %s.key", words.ShellQuote(path), name)
 }
 
 // checkOwnRecipient rejects a plan that encrypts the caller's share to a key other than their escrow keys, if they have
@@ -216,14 +225,16 @@ func (r *Run) checkOwnRecipient(ctx context.Context) error {
 	return nil
 }
 
-// checkOwnEscrow verifies the caller's escrow file if both the file and their escrow keys are available. If the file is
-// missing, it advises the caller to get it from the author.
+// checkOwnEscrow verifies the caller's escrow file if both the file and their escrow keys are available. Otherwise it
+// advises the caller to get the file from the author, or to fetch the key.
 func (r *Run) checkOwnEscrow(ctx context.Context, req *fsm.CeremonyRequest, name string) (err error) {
 	path, content, file := localfile.FindEscrowFile(r.options.Folder, req, name)
 	if _, hasShare := req.Escrow.Person(name); hasShare && file == nil {
 		r.noteAuthorHasEscrowFile()
 	} else if hasShare && r.options.EscrowKeys != nil {
 		_, err = localfile.EscrowFile{Name: path, Content: content, Identities: r.options.EscrowKeys}.Verify(ctx)
+	} else if hasShare {
+		r.Notef("%s: %s", path, uncheckedAdvice(path, name))
 	}
 	return err
 }
@@ -283,7 +294,7 @@ func (r *Run) promptForFiles(ctx context.Context, step *plan.Step) error {
 			}
 			if !r.options.SendShare && r.plan.canSendShares(step) && len(source.People) == len(source.At) {
 				r.Infof("an operator can instead send their share from their own machine, " +
-					"by repeating their command with --send-share")
+					"by repeating their command with --send-share, and with --identity KEYFILE for the escrow key")
 			}
 		}
 	}
