@@ -235,7 +235,7 @@ func TestARebuildKeepsOnlyConfirmedPeople(t *testing.T) {
 		}
 		wantText(t, review(first, 0), "bob has an escrow share but is not an operator")
 		var refusal *hints.Error
-		if !errors.As(review(first, 0), &refusal) || !strings.HasPrefix(refusal.Hint, "add alice.person and the .person file of a second") {
+		if !errors.As(review(first, 0), &refusal) || !strings.HasPrefix(refusal.Hint, "add alice.person to each") {
 			t.Errorf("the hint does not begin with the files of the remaining operators: %#v", refusal)
 		}
 		pin(9, people[0], api.OperatorKey{Name: "bob", Public: people[2].Public})
