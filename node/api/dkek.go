@@ -21,6 +21,8 @@ type DKEK struct {
 	Unproven uint64 `json:"unproven,omitempty"`
 	// UnprovenHolders are the node IDs of the staged sharing's holders. Nodes before 0.5.0 omit the field.
 	UnprovenHolders []string `json:"unproven_holders,omitempty"`
+	// UnprovenAt are the names of those holders that have yet to test it. Nodes up to 0.7.0 omit the field.
+	UnprovenAt []string `json:"unproven_at,omitempty"`
 	// Threshold is the number of holders required to reconstruct the DKEK.
 	Threshold int `json:"threshold"`
 	// Holders are the holders of the proven sharing.

@@ -401,8 +401,14 @@ func (r *replacing) withACard() (p *operator.Plan, toSoftware func()) {
 func TestAReplacementWaitsForDrills(t *testing.T) {
 	withReplacement(t, func(t *testing.T, r *replacing) {
 		p, toSoftware := r.withACard()
-		if err := r.run(p); !strings.Contains(fmt.Sprint(err), "dkek drill") {
+		advice := fmt.Sprintf("plug in the spare at %s, and run nodectl dkek drill --node %[1]s", r.Members[2].Name)
+		if err := r.run(p); !strings.Contains(fmt.Sprint(err), advice) {
 			t.Fatal(err)
+		}
+		status, err := r.as(0).Client().ClusterStatus(t.Context())
+		must(t, err)
+		if all := fmt.Sprint(status.Warnings); !strings.Contains(all, advice) || strings.Contains(all, "a reshare is due") {
+			t.Errorf("the warnings: %s", all)
 		}
 		toSoftware() // which can prove shares
 		c, err := r.as(0).Drill(t.Context(), api.DrillRequest{Node: r.Members[2].Name})

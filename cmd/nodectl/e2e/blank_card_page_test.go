@@ -70,12 +70,11 @@ func TestBlankCardsArePreparedAsThePageStates(t *testing.T) {
 	page.shows("card-prepare", withExampleSerial(a.run(prepare)))
 	spare, _ := plug()
 	scratchPage := readPage(t, "tasks/scratch-device.md")
-	prepareSpare := page.next("--blank=scratch")
-	scratchPage.next(prepareSpare) // both pages have the same command
+	prepareSpare := scratchPage.next("--blank=scratch")
 	prepared := withExampleSerial(a.run(withFewTypes(prepareSpare)))
 	scratchPage.shows("scratch-prepare", strings.ReplaceAll(prepared, spare, exampleSpare))
 	setUp := page.next("node setup")
-	a.run(setUp)
+	a.run(strings.Replace(setUp, "--scratch memory", "", 1)) // as the page says for a node with a spare
 	withoutCard := strings.Replace(setUp, "--so-pin-source file:/media/usb/node-a.so-pin", "", 1)
 	d.at("b").run(renamed(withoutCard, "a", "b"))
 	tokenPage := readPage(t, "tasks/pkcs11-token.md")

@@ -42,7 +42,7 @@ func TestCardsAreReplacedAndRebuilt(t *testing.T) {
 		return provisioned
 	}
 
-	// Cards replace the software devices of a and b. Then b's card breaks, and b also gets a scratch card.
+	// Cards replace the software devices of a and b. Then b's card breaks, and b checks new shares in memory.
 	serial, _ := d.at("a").cardReaders(1)()
 	replace("a", serial)
 	plug := d.at("b").cardReaders(3)
@@ -57,11 +57,9 @@ func TestCardsAreReplacedAndRebuilt(t *testing.T) {
 	info := alice.repeat(page.find("device info"), `(?s)state +ready\n.*keys +1 of 1`)
 	page.shows("replace-device-info", strings.ReplaceAll(info, serial, exampleSpare))
 	d.narrow = false
-	plug()
-	d.at("b").run("nodectl " + enrolOneType + " --blank=scratch --config /etc/keycustodian/config.yaml\n" +
-		"systemctl restart keycustodian")
+	d.at("b").run("echo 'scratch: memory' >> /etc/keycustodian/config.yaml\nsystemctl restart keycustodian")
 	alice.repeat(`rm -f custodians.backup; nodectl cluster backup --out custodians.backup
-nodectl node commands --from custodians.backup 127.0.0.1 127.0.0.2 127.0.0.3`, "--blank=scratch")
+nodectl node commands --from custodians.backup 127.0.0.1 127.0.0.2 127.0.0.3`, "--scratch memory")
 
 	r := d.rebuildOn("a", "b", "c")
 	r.appSigns()
@@ -69,10 +67,8 @@ nodectl node commands --from custodians.backup 127.0.0.1 127.0.0.2 127.0.0.3`, "
 		d.at(name).destroy()
 	}
 	cardOfA, _ := d.at("a").cardReaders(1)()
-	plug = d.at("b").cardReaders(2)
-	cardOfB, _ := plug()
-	scratchOfB, _ := plug()
-	r.edits = []string{enrol, enrolOneType, "FILL-IN-SERIAL", cardOfB}
+	cardOfB, _ := d.at("b").cardReaders(1)()
+	r.edits = []string{enrol, enrolOneType}
 	r.runPrintedCommands()
 	for _, name := range []string{"a", "b"} { // the script is repeated if a later machine fails
 		command, err := os.ReadFile(d.at(name).path("command"))
@@ -82,5 +78,5 @@ nodectl node commands --from custodians.backup 127.0.0.1 127.0.0.2 127.0.0.3`, "
 	r.setUpWithSentShares()
 	wantReady(cardOfA)
 	wantReady(cardOfB)
-	r.says(d.at("b").run("grep ^scratch: /etc/keycustodian/config.yaml"), scratchOfB)
+	r.says(d.at("b").run("grep ^scratch: /etc/keycustodian/config.yaml"), "memory")
 }

@@ -35,8 +35,6 @@ func TestACardUnderSystemd(t *testing.T) {
 	a.says(page.next("apt-get install"), "checked as the node's user")
 	a.run(withFewTypes(page.next("--blank")))
 	a.says("nodectl device doctor", "keys of 2 types") // the configuration has only the card so far
-	a.plugCard(1)
-	a.run(withFewTypes(page.next("--blank=scratch")))
 	setUp := page.next("node setup")
 	// The guest has no TPM. With a file, the node needs no prompt when apt restarts it.
 	a.run("mkdir /media/seal; " + strings.TrimSpace(setUp) + " --seal-source file:/media/seal/a.seal")

@@ -238,6 +238,18 @@ func assessScratchDevices(st *api.Status) finding {
 	return f
 }
 
+// DrillAdvice explains how to finish the test of new shares, and names the holders that have yet to run it.
+func DrillAdvice(status api.DKEK) string {
+	if len(status.UnprovenAt) == 1 {
+		return fmt.Sprintf("plug in the spare at %s, and run nodectl dkek drill --node %[1]s", status.UnprovenAt[0])
+	}
+	holders := "each holder"
+	if len(status.UnprovenAt) > 0 {
+		holders = list(status.UnprovenAt)
+	}
+	return "plug in the spare at " + holders + " in turn, and run nodectl dkek drill --node NODE"
+}
+
 // partitionBySetting returns the names of the members with and without a setting. unknown is a message that names the
 // members whose settings are unknown, or "" if there are none.
 func partitionBySetting(

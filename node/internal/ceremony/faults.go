@@ -361,7 +361,7 @@ func (m *Manager) replaceDealing(row *fsm.Ceremony, forged *dkek.SubShares) {
 func (m *Manager) reportCopiedKCV(ctx context.Context) error {
 	report := func(row *fsm.Ceremony, request *fsm.CeremonyRequest) error {
 		sharing, ok := m.node.View().Sharing(request.Plan.Epoch, request.Plan.Attempt)
-		if !ok || sharing.KCV == (dkek.KCV{}) || hasReportFrom(row.Reports, m.node.ID()) {
+		if !ok || sharing.KCV == (dkek.KCV{}) || HasReportFrom(row.Reports, m.node.ID()) {
 			return errSkipCombine // there is no value to copy yet, or it has been reported already
 		}
 		err := m.proposeFalseReport(ctx, row, request, sharing.KCV)

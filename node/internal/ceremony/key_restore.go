@@ -101,7 +101,7 @@ func noKeyRestoredError(err error) error {
 // deviceFaultError wraps an error other than the rejection of a key, typically a fault of the device.
 // The result does not make the ceremony fail, so the step is retried.
 func (d *scratchDevice) deviceFaultError(err error) error {
-	return fmt.Errorf("node: scratch device %s failed while restoring a key: %w", d.name(), err)
+	return &ScratchError{fmt.Errorf("node: scratch device %s failed while restoring a key: %w", d.name(), err)}
 }
 
 // sampleKeyTest returns a [keyTest] that restores up to sampleSize key versions, chosen at random.

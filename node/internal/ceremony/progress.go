@@ -76,7 +76,7 @@ func createOrReshareSteps(view *fsm.View, row *fsm.Ceremony, req *fsm.CeremonyRe
 	}
 	for _, holder := range req.Plan.Holders {
 		if assignedProofQuorum(req.Plan, holder.Node) != nil {
-			add(holder.Node, "prove", hasReportFrom(row.Reports, holder.Node))
+			add(holder.Node, "prove", HasReportFrom(row.Reports, holder.Node))
 		}
 	}
 }
@@ -97,7 +97,7 @@ func createOrReshareProgress(view *fsm.View, row *fsm.Ceremony, req *fsm.Ceremon
 // provisionSteps lists the task of the single recipient in a provision or drill.
 func provisionSteps(_ *fsm.View, row *fsm.Ceremony, _ *fsm.CeremonyRequest, add addStepFunc) {
 	for _, id := range row.Recipients {
-		add(id, "prove", hasReportFrom(row.Reports, id))
+		add(id, "prove", HasReportFrom(row.Reports, id))
 	}
 }
 
@@ -189,10 +189,10 @@ func keyOperationProgress(_ *fsm.View, row *fsm.Ceremony, req *fsm.CeremonyReque
 // rewrapSteps lists the tasks of a rewrap. One recipient, the writer, wraps the keys under the new DKEK.
 // The other recipient, if there is one, checks the results. Each commits a report when it has finished.
 func rewrapSteps(_ *fsm.View, row *fsm.Ceremony, req *fsm.CeremonyRequest, add addStepFunc) {
-	add(req.Rewrap.Writer, "rewrap", hasReportFrom(row.Reports, req.Rewrap.Writer))
+	add(req.Rewrap.Writer, "rewrap", HasReportFrom(row.Reports, req.Rewrap.Writer))
 	for _, id := range row.Recipients {
 		if id != req.Rewrap.Writer {
-			add(id, "check", hasReportFrom(row.Reports, id))
+			add(id, "check", HasReportFrom(row.Reports, id))
 		}
 	}
 }

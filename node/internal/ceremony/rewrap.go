@@ -174,7 +174,7 @@ func (r *runner) stepRewrap(
 		}
 		return r.closeCeremony(ctx, fsm.OutcomeSuccess, "" /* detail */)
 	}
-	if !isWriter && !hasReportFrom(row.Reports, writer) {
+	if !isWriter && !HasReportFrom(row.Reports, writer) {
 		r.setActivity("waiting for the writer node to rewrap the keys")
 		return nil
 	}

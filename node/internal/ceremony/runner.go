@@ -240,7 +240,7 @@ func (r *runner) confirmKeyLost(ctx context.Context) error {
 }
 
 // hasReported reports whether row contains a report by this node.
-func (r *runner) hasReported(row *fsm.Ceremony) bool { return hasReportFrom(row.Reports, r.node.ID()) }
+func (r *runner) hasReported(row *fsm.Ceremony) bool { return HasReportFrom(row.Reports, r.node.ID()) }
 
 // isAlreadyProvisioned reports whether the ceremony is a provision and this node's device already
 // has its DKEK. That is the case if, for example, the node crashed after loading the DKEK but
@@ -369,7 +369,7 @@ func (r *runner) checkDeviceBeforeDeal(ctx context.Context, view *fsm.View, row 
 // from those that have no device in which to prove it.
 func allProversReported(row *fsm.Ceremony, req *fsm.CeremonyRequest) bool {
 	for _, holder := range req.Plan.Holders {
-		reportMissing := assignedProofQuorum(req.Plan, holder.Node) != nil && !hasReportFrom(row.Reports, holder.Node)
+		reportMissing := assignedProofQuorum(req.Plan, holder.Node) != nil && !HasReportFrom(row.Reports, holder.Node)
 		// hasProofDevice comes last because it verifies signatures, which is slow.
 		if reportMissing && hasProofDevice(req, holder.Node) {
 			return false
@@ -440,8 +440,8 @@ func assignedProofQuorum(plan *dkek.Plan, id dkek.NodeID) []dkek.NodeID {
 	return quorums[index%len(quorums)]
 }
 
-// hasReportFrom reports whether reports contains one by the given node. It does not verify signatures.
-func hasReportFrom(reports []fsm.Signed, id dkek.NodeID) bool {
+// HasReportFrom reports whether reports contains one by the given node. It does not verify signatures.
+func HasReportFrom(reports []fsm.Signed, id dkek.NodeID) bool {
 	return slices.ContainsFunc(reports, func(signed fsm.Signed) bool {
 		var report fsm.ReportStatement
 		return signed.DecodeUnverified(&report) == nil && report.Node == id

@@ -17,6 +17,11 @@ import (
 // scratchCheckTTL is how long a runner that waits for shares relies on a successful check of the scratch token.
 const scratchCheckTTL = 10 * time.Minute
 
+// A ScratchError is a failure of the scratch device, as opposed to the node's own device.
+type ScratchError struct{ error }
+
+func (e *ScratchError) Unwrap() error { return e.error }
+
 // scratchState records what a runner has done with the scratch device.
 type scratchState struct {
 	checkedAt     time.Time // when [runner.checkScratchDevice] last found the device usable
@@ -46,6 +51,7 @@ func (r *runner) checkScratchDevice(ctx context.Context, request *fsm.CeremonyRe
 // countOpenFailure calls [runner.countScratchFailure] if err, a failure to open the scratch device, has cost a
 // login. Otherwise it returns err.
 func (r *runner) countOpenFailure(err error) error {
+	err = &ScratchError{err}
 	if isScratchContentsError(err) {
 		return r.countScratchFailure(err)
 	}

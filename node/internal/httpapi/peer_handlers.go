@@ -2,6 +2,7 @@ package httpapi
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"runtime/debug"
 	"sync"
@@ -12,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/text/phrase"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/ceremony"
 	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/orders"
@@ -110,6 +112,10 @@ func (s *Server) statusReport() local.StatusReport {
 func (s *Server) blockedCeremonies() (list []local.BlockedCeremony) {
 	for id, err := range s.ceremonies.StepErrors() {
 		apiErr := s.ToAPIError(device.RedactPINPath(err))
+		if errors.As(err, new(*ceremony.ScratchError)) && device.IsDeviceError(err) {
+			// The default hint would lead to the node's own device, which is healthy.
+			apiErr.Hint = "plug in the spare at " + s.node.Name() + ", and check it there with nodectl device doctor"
+		}
 		reason := api.Plain(apiErr.Message)
 		if apiErr.Hint != "" {
 			reason += ": " + apiErr.Hint

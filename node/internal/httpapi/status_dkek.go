@@ -12,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
+	"github.com/keycustodian/keycustodian/node/internal/ceremony"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/survey"
 )
@@ -68,7 +69,11 @@ func (s *Server) dkekStatus(view *fsm.View, times *logTimes) api.DKEK {
 		status.Unproven = staged.Plan.Epoch
 		for _, h := range staged.Plan.Holders {
 			status.UnprovenHolders = append(status.UnprovenHolders, h.Node.String())
+			if !ceremony.HasReportFrom(staged.Reports, h.Node) {
+				status.UnprovenAt = append(status.UnprovenAt, local.MemberName(view, h.Node))
+			}
 		}
+		slices.Sort(status.UnprovenAt)
 	}
 	for _, h := range proven.Plan.Holders {
 		holder := api.ShareHolder{Node: h.Node.String(), Name: local.MemberName(view, h.Node)}

@@ -203,7 +203,7 @@ func (s *Server) ceremonyWarnings(w *warnings, view *fsm.View, status *api.Statu
 	if status.DKEK.Unproven != 0 { // the epoch of a staged sharing
 		proven, _ := view.ProvenSharing()
 		staged, _ := stagedAfter(view, proven)
-		w.addAll(api.TopicDrill, s.unprovenWarning(view, staged))
+		w.addAll(api.TopicDrill, s.unprovenWarning(view, staged, status.DKEK))
 	}
 	if facts.DescribeShareLoss() != "" {
 		return // the remaining warnings would repeat the one about lost shares
@@ -213,7 +213,8 @@ func (s *Server) ceremonyWarnings(w *warnings, view *fsm.View, status *api.Statu
 	if len(status.StoppedPlans) > 0 {
 		reshare = "first finish or cancel the stopped plan, which may include a reshare"
 	}
-	w.addIf(api.TopicReshare, status.DKEK.ReshareDue != "",
+	// New shares that await their test need a drill, and another reshare would only discard them.
+	w.addIf(api.TopicReshare, status.DKEK.ReshareDue != "" && status.DKEK.Unproven == 0,
 		"a reshare is due (%s): %s", reshare, status.DKEK.ReshareDue)
 }
 
@@ -245,7 +246,7 @@ func (s *Server) keyWarnings(w *warnings, view *fsm.View, status *api.Status) {
 }
 
 // unprovenWarning explains how to make a staged sharing current. The drill that proves it needs all its holders.
-func (s *Server) unprovenWarning(view *fsm.View, staged *fsm.SharingRow) string {
+func (s *Server) unprovenWarning(view *fsm.View, staged *fsm.SharingRow, status api.DKEK) string {
 	var unreachable []string
 	for _, h := range staged.Plan.Holders {
 		if !s.node.IsReachable(h.Node) {
@@ -257,7 +258,6 @@ func (s *Server) unprovenWarning(view *fsm.View, staged *fsm.SharingRow) string 
 			"but these do not respond: %s. Start them, or reshare among other nodes (nodectl dkek reshare)",
 			staged.Plan.Epoch, strings.Join(unreachable, ", "))
 	}
-	return fmt.Sprintf("unproven: not every holder has tested the new DKEK shares (epoch %d) yet: "+
-		"run nodectl dkek drill --node NODE for each holder",
-		staged.Plan.Epoch)
+	return fmt.Sprintf("unproven: not every holder has tested the new DKEK shares (epoch %d) yet: %s",
+		staged.Plan.Epoch, safety.DrillAdvice(status))
 }

@@ -200,7 +200,7 @@ func (w *world) changesScratch(detail string) bool {
 	return true
 }
 
-// proveShares follows repair-node.md: "run nodectl dkek drill --node NODE for each holder".
+// proveShares follows repair-node.md: it runs a drill at each holder.
 func (w *world) proveShares() {
 	w.settle()
 	w.addScratchDevices()

@@ -82,7 +82,9 @@ is created in the file that --so-pin-source names, unless that exists: choose a 
 disk. The PIN and the enrolment are stored beside the --config file, which receives the
 card's URI and need not exist yet. --blank=scratch prepares the node's scratch card. A
 used card requires --device, its current SO-PIN and a confirmation. So does a card that
-an interrupted run has initialised.
+an interrupted run has initialised. If --device names the node's scratch card, that card
+becomes its device, with new PINs. To share a scratch card with another node, copy its
+three files there, and repeat --blank=scratch.
 
 With --report, the command also tests behaviour that the developers could not verify
 without hardware, which takes about twice as long. This requires --scratch and a device

@@ -83,12 +83,17 @@ func (e *enrollCmd) enrolBlank(ctx context.Context, wanted []hsm.KeyType) error 
 		}
 		return b.printResult(drivers.Redact(b.configured[b.role]))
 	}
-	if err := b.prepareCard(ctx, token, card, wanted); errors.Is(err, context.Canceled) {
+	if b.isSharedSpare(card) {
+		err = b.configureSharedSpare(card.Serial)
+	} else {
+		err = b.prepareCard(ctx, token, card, wanted)
+	}
+	if errors.Is(err, context.Canceled) {
 		return b.withResumeHint(err)
 	} else if err != nil {
 		return err
 	}
-	return b.printResult(b.nodeURI())
+	return b.printResult(b.nodeURI(card.Serial))
 }
 
 func (b *blankCmd) checkFlags() error {
@@ -128,6 +133,7 @@ func (b *blankCmd) findCard(ctx context.Context) (string, error) {
 		return "", cli.WithHint(readerHint(err), err)
 	}
 	var candidates []string
+	var spare string
 	mayHaveDevice := false // a card that cannot be inspected may be the device, in use by the node
 	for _, reader := range readers {
 		if reader.Card != SmartCardHSM {
@@ -138,18 +144,23 @@ func (b *blankCmd) findCard(ctx context.Context) (string, error) {
 		switch {
 		case err != nil:
 			b.App.Infof("skipped the card in %s: %v", reader.Name, err)
-		case b.isPrepared(card):
+		case b.isPrepared(card) || b.isSharedSpare(card):
 			return card.Serial, nil
 		case b.configuredRole(card.Serial) == "" && card.State == string(hsm.Blank):
 			candidates = append(candidates, card.Serial)
 		default:
 			b.App.Infof("skipped %s%s, which is not blank or is already configured", cardURIPrefix, card.Serial)
+			if card.Label == node.ScratchLabel && b.configuredRole(card.Serial) != b.role {
+				spare = card.Serial
+			}
 		}
 	}
 	const flag = "--device " + cardURIPrefix
 	choices := flag + strings.Join(candidates, " or "+flag)
 	replacesCard := b.role == roleDevice && strings.HasPrefix(b.configured[roleDevice], cardURIPrefix)
 	switch {
+	case len(candidates) == 0 && spare != "":
+		return "", cli.WithHint(b.spareHint(spare), errors.New("no blank card was found, only a spare"))
 	case len(candidates) == 0:
 		return "", cli.WithHint("plug in a blank card, or run nodectl device doctor if it is not detected. "+
 			"To erase a used or unfinished card, add "+flag+"SERIAL", errors.New("no blank card was found"))
@@ -188,20 +199,39 @@ func (b *blankCmd) configuredRole(serial string) string {
 
 // isPrepared reports whether a previous run has completed every step, and no node has loaded a DKEK since.
 func (b *blankCmd) isPrepared(card DeviceSummary) bool {
+	return b.configuredRole(card.Serial) == b.role && b.isEnrolledAndEmpty(card)
+}
+
+// isEnrolledAndEmpty reports whether the card's enrolment and PIN are stored, and the card has no DKEK and no objects.
+func (b *blankCmd) isEnrolledAndEmpty(card DeviceSummary) bool {
 	record, err := enrol.Load(b.enrolmentPath(card.Serial))
 	if err != nil || record.Check(hsm.Info{Kind: card.Kind, Serial: card.Serial, Firmware: card.Firmware}) != nil {
 		return false
 	}
 	isEmpty := card.State == string(hsm.SharesMissing) && card.Objects != nil && len(card.Objects) == 0
-	return isEmpty && exists(b.cardFile(card.Serial, ".pin")) && b.configuredRole(card.Serial) == b.role
+	return isEmpty && exists(b.cardFile(card.Serial, ".pin"))
 }
 
 // prepareCard performs the steps that [blankCmd] lists.
 func (b *blankCmd) prepareCard(ctx context.Context, token hsm.Token, card DeviceSummary, wanted []hsm.KeyType) error {
-	if err := b.checkCanStore(card.Serial); err != nil {
+	spareSource := b.spareSOPINSource(card)
+	isSpare := spareSource != ""
+	if err := b.checkCanStore(card.Serial, isSpare); err != nil {
 		return err
 	}
 	blank := card.State == string(hsm.Blank)
+	if b.role == roleDevice && (card.Label == node.ScratchLabel || card.Label == formerSpareLabel || isSpare) {
+		b.options.Label = formerSpareLabel
+	}
+	if b.role == roleDevice && card.Label == node.ScratchLabel && !isSpare {
+		b.App.Infof("warning: the card is another node's spare, and would retain the SO-PIN that is stored there: "+
+			"to give it a new one, first copy that node's file scratch-%s.so-pin to %s", card.Serial, b.dir)
+	}
+	if !blank && !isSpare { // the file of a spare's new SO-PIN need not exist yet
+		if err := b.checkPINFiles(ctx, card); err != nil {
+			return err
+		}
+	}
 	if !blank {
 		if err := b.confirmUsedCard(ctx, token, card); err != nil {
 			return err
@@ -210,11 +240,16 @@ func (b *blankCmd) prepareCard(ctx context.Context, token hsm.Token, card Device
 	if err := b.storePINs(); err != nil {
 		return err
 	}
-	options, err := b.preparePINs(ctx, token, card.Serial, blank)
+	options, err := b.preparePINs(ctx, token, card.Serial, blank || isSpare)
 	defer options.PIN.Wipe()
 	defer options.SOPIN.Wipe()
 	if err != nil {
 		return err
+	}
+	if isSpare {
+		if err := b.convertSpare(ctx, token, card, spareSource, options); err != nil {
+			return err
+		}
 	}
 	if err := b.initialise(ctx, token, card.Kind, card.Serial, blank, options); errors.Is(err, hsm.ErrDefaultPIN) {
 		return cli.WithHint("if the card has the vendor's default SO-PIN, first erase the card and set another: "+
@@ -224,6 +259,11 @@ func (b *blankCmd) prepareCard(ctx context.Context, token hsm.Token, card Device
 	}
 	if err := b.recordPINChange(ctx, card.Serial, userPIN, nil /* oldPIN */, nil /* newPIN */); err != nil {
 		return err
+	}
+	if b.role == roleScratch {
+		if err := b.storeSpareSOPIN(card.Serial, options.SOPIN); err != nil {
+			return err
+		}
 	}
 
 	record, testErr := b.testWithThrowAwayDKEK(ctx, token, options.PIN, wanted)
@@ -246,9 +286,6 @@ func (b *blankCmd) quotedURI() string { return words.ShellQuote(drivers.Redact(b
 
 // confirmUsedCard checks that the SO-PIN of an initialised card can be sent, and obtains consent to erase the card.
 func (b *blankCmd) confirmUsedCard(ctx context.Context, token hsm.Token, card DeviceSummary) error {
-	if err := b.checkPINFiles(ctx, card); err != nil {
-		return err
-	}
 	if _, err := b.checkCanTryPIN(ctx, token, soPIN); err != nil {
 		return err
 	}

@@ -54,7 +54,11 @@ func (b *blankCmd) readNodeConfig(ctx context.Context) error {
 // cardFile returns the path of one of a card's files. The name includes the serial number, so that a replacement card
 // does not disturb the files of the card that the node still uses.
 func (b *blankCmd) cardFile(serial, extension string) string {
-	return filepath.Join(b.dir, b.role+"-"+url.PathEscape(serial)+extension)
+	return b.roleFile(b.role, serial, extension)
+}
+
+func (b *blankCmd) roleFile(role, serial, extension string) string {
+	return filepath.Join(b.dir, role+"-"+url.PathEscape(serial)+extension)
 }
 
 func (b *blankCmd) enrolmentPath(serial string) string {
@@ -62,11 +66,11 @@ func (b *blankCmd) enrolmentPath(serial string) string {
 }
 
 // nodeURI returns the URI through which a node finds the card and its files.
-func (b *blankCmd) nodeURI() string {
+func (b *blankCmd) nodeURI(serial string) string {
 	base, query, _ := strings.Cut(b.cfg.Device, "?")
 	parameters := "pin-source=" + escapePath(b.PIN)
 	if b.role == roleScratch {
-		parameters += "&so-pin-source=" + escapePath(absoluteSource(b.soPINSource))
+		parameters += "&so-pin-source=" + escapePath("file:"+b.cardFile(serial, ".so-pin"))
 	}
 	parameters += "&enrolment=" + escapePath(filepath.Join(b.dir, filepath.Base(b.recordPath)))
 	return strings.TrimSuffix(base+"?"+parameters+"&"+query, "&")
@@ -85,8 +89,10 @@ func absoluteSource(source string) string {
 }
 
 // checkCanStore returns an error if the result could not be stored, so that the command fails before it erases a card.
-func (b *blankCmd) checkCanStore(serial string) error {
-	if role := b.configuredRole(serial); role != "" && role != b.role {
+// isSpare means that the card is a spare that is to become the device.
+func (b *blankCmd) checkCanStore(serial string, isSpare bool) error {
+	role := b.configuredRole(serial)
+	if role != "" && role != b.role && !isSpare {
 		return cli.WithHint("use another card", fmt.Errorf("card %s is the %s in %s", serial, role, b.nodeConfig))
 	}
 	if err := cli.CheckWritable(b.recordPath); err != nil {
@@ -95,9 +101,15 @@ func (b *blankCmd) checkCanStore(serial string) error {
 	if b.nodeConfig == "" {
 		return nil
 	}
-	if _, err := settings.FileWithSetting(b.nodeConfig, b.role, b.nodeURI()); err != nil {
-		return cli.WithHint("write "+b.role+" on one line, without quotes or a comment, and repeat the command",
-			fmt.Errorf("cannot update %s: %w", b.nodeConfig, err))
+	changes := map[string]string{b.role: b.nodeURI(serial)}
+	if isSpare && role == roleScratch {
+		changes[roleScratch] = ""
+	}
+	for name, value := range changes {
+		if _, err := settings.FileWithSetting(b.nodeConfig, name, value); err != nil {
+			return cli.WithHint("write "+name+" on one line, without quotes or a comment, and repeat the command",
+				fmt.Errorf("cannot update %s: %w", b.nodeConfig, err))
+		}
 	}
 	return cli.CheckWritable(b.nodeConfig)
 }
@@ -139,11 +151,8 @@ func (b *blankCmd) storePINs() error {
 			return err
 		}
 	}
-	if b.role == roleScratch {
-		if err := b.chownToNode(soPINPath); err != nil {
-			return err
-		}
-	} else if isFile && (onSameFileSystem(soPINPath, b.dir) || onSameFileSystem(soPINPath, "/")) {
+	isOnOwnDisk := isFile && (onSameFileSystem(soPINPath, b.dir) || onSameFileSystem(soPINPath, "/"))
+	if b.role == roleDevice && isOnOwnDisk {
 		b.App.Infof("warning: %s is on this machine's own disk: if a removable disk should be mounted there, "+
 			"move the file away before you mount it, and then onto that disk", secret.RedactPath(soPINPath))
 	}
@@ -216,7 +225,8 @@ func (b *blankCmd) storeResult(record enrol.Record) error {
 	if err := b.chownToNode(b.recordPath); err != nil || b.nodeConfig == "" {
 		return err
 	}
-	content, err := settings.FileWithSetting(b.nodeConfig, b.role, b.nodeURI()) // it may have changed during the test
+	uri := b.nodeURI(record.Serial)
+	content, err := settings.FileWithSetting(b.nodeConfig, b.role, uri) // it may have changed during the test
 	if err != nil {
 		return fmt.Errorf("cannot update %s: %w", b.nodeConfig, err)
 	}
@@ -224,7 +234,7 @@ func (b *blankCmd) storeResult(record enrol.Record) error {
 		return err
 	}
 	b.App.Infof("set %s in %s", b.role, b.nodeConfig)
-	if previous := b.configured[b.role]; previous != "" && previous != b.nodeURI() {
+	if previous := b.configured[b.role]; previous != "" && previous != uri {
 		b.App.Infof("to undo this, restore the previous setting: %s: %s", b.role, drivers.Redact(previous))
 	}
 	return nil
@@ -240,7 +250,7 @@ func (b *blankCmd) printResult(uri string) error {
 		URI       string       `json:"uri"`
 		Enrolment enrol.Record `json:"enrolment"`
 		Next      []string     `json:"next"`
-	}{uri, record, b.nextCommands()}
+	}{uri, record, b.nextCommands(record.Serial)}
 	if err := b.App.PrintResult(result, func(w io.Writer) { printRecord(w, record) }); err != nil {
 		return err
 	}
@@ -251,6 +261,9 @@ func (b *blankCmd) printResult(uri string) error {
 	if b.role == roleDevice && b.isMember() {
 		b.App.Infof("the node switches to this card when it next starts, and then has no keys until device replace")
 	}
+	if b.role == roleDevice && !b.isMember() && b.configured[roleScratch] == "" {
+		b.App.Infof("add --scratch memory to the next command, or first prepare a spare card with --blank=scratch")
+	}
 	b.App.Infof("next, replacing any words in capitals:")
 	for _, command := range result.Next {
 		fmt.Fprintln(b.App.Err, "  "+command)
@@ -259,12 +272,12 @@ func (b *blankCmd) printResult(uri string) error {
 }
 
 // nextCommands returns the commands that put the card into use.
-func (b *blankCmd) nextCommands() []string {
+func (b *blankCmd) nextCommands(serial string) []string {
 	soPINSource := words.ShellQuote(absoluteSource(b.soPINSource))
 	if !b.isMember() {
 		setup := "nodectl node setup --name NAME --listen HOST:7400 --seal-copy DIR --operator FILE --operator FILE"
 		if b.nodeConfig == "" {
-			setup += " --" + b.role + " " + words.ShellQuote(b.nodeURI())
+			setup += " --" + b.role + " " + words.ShellQuote(b.nodeURI(serial))
 		} else if b.nodeConfig != settings.ServiceConfig {
 			setup += " --config " + words.ShellQuote(b.nodeConfig)
 		}

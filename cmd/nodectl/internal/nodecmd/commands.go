@@ -15,6 +15,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/backupfile"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
@@ -32,8 +33,8 @@ verified against your cluster file, and the old node's schedules, ports and type
 audit sink. Only one node vouches for those settings, so review them.
 
 If a node had a SmartCard-HSM, its command first prepares a blank card with device enroll
---blank, which writes the card's new SO-PIN to the USB stick at /media/usb. A second
-blank card replaces the node's scratch device, if it had one.
+--blank, which writes the card's new SO-PIN to the USB stick at /media/usb. A rebuild
+needs no scratch device, so prepare any spare afterwards.
 
 A backup contains no paths, device URIs or addresses of other services, so the commands
 have placeholders that begin with FILL-IN. They fail until you replace them. The
@@ -166,7 +167,7 @@ func formatSetupCommand(m *fsm.Member, operators fsm.OperatorSet, address machin
 	addFlagIf(hasCard, "so-pin-source", cardSOPIN)
 	addFlagIf(hasToken, "device", placeholder+"-URI")
 	addFlagIf(hasToken && !hasTerminal, "so-pin-source", placeholder+"-SOURCE")
-	addFlagIf(s.Scratch && !hasCard, "scratch", placeholder+"-URI")
+	addFlagIf(s.ScratchInMemory, "scratch", settings.ScratchInMemory)
 	addFlagIf(s.APIPort != 0, "api-listen", hostPort(s.APIPort))
 	addFlagIf(s.TransitPort != 0, "transit-listen", hostPort(s.TransitPort))
 	addFlagIf(s.HealthPort != 0, "health-listen", hostPort(s.HealthPort))
@@ -184,7 +185,7 @@ func formatSetupCommand(m *fsm.Member, operators fsm.OperatorSet, address machin
 
 	var enrol, pipe string
 	if hasCard {
-		enrol = formatEnrolCommands(cardSOPIN, s.Scratch)
+		enrol = formatEnrolCommand(cardSOPIN)
 	}
 	if s.TransitPort != 0 {
 		pipe = "cat fullchain.pem privkey.pem | "
@@ -200,17 +201,12 @@ func formatSetupCommand(m *fsm.Member, operators fsm.OperatorSet, address machin
 	return command
 }
 
-// formatEnrolCommands returns the shell code that prepares a machine's blank cards, and writes their URIs into the
+// formatEnrolCommand returns the shell code that prepares a machine's blank card, and writes its URI into the
 // node's configuration. The code ends with &&, because node setup would otherwise fall back to a software device after
 // a failure.
-func formatEnrolCommands(soPINSource string, hasScratch bool) string {
+func formatEnrolCommand(soPINSource string) string {
 	enrol := "nodectl device enroll --blank --config " + serviceConfig +
 		" --so-pin-source " + quoteValue(api.OneLine(soPINSource))
-	if hasScratch {
-		// Both cards are blank, so the first command must name its card. The scratch card is the one that remains.
-		enrol += " --device " + quoteValue(localdevice.SmartCardHSM+":serial="+placeholder+"-SERIAL") +
-			" && nodectl device enroll --blank=scratch --config " + serviceConfig
-	}
 	// If the script is repeated, a node that has already started holds its card open, and device enroll would fail.
 	return "if ! test -S " + serviceSocket + "; then " + enrol + "; fi && "
 }

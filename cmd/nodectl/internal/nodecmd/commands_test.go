@@ -50,11 +50,11 @@ func TestPlaceholdersAcceptAPastedURI(t *testing.T) {
 	const address = "siem.example/?a=1&b=2"
 	paste := strings.NewReplacer("FILL-IN-URI", uri, "FILL-IN-ADDRESS", address, "FILL-IN-SOURCE", "file:/so pin")
 	m := &fsm.Member{Name: "node-a", Device: &fsm.Device{Kind: "pkcs11"}}
-	m.Settings = &fsm.MemberSettings{Scratch: true, RequiredSinks: []string{"https"}}
+	m.Settings = &fsm.MemberSettings{Scratch: true, ScratchInMemory: true, RequiredSinks: []string{"https"}}
 	for user, soPIN := range map[string]string{"": "", "root": "--so-pin-source|file:/so pin|"} {
 		command := formatSetupCommand(m, fsm.OperatorSet{}, machineAddress{"127.0.0.1", "7400"}, user)
 		out, err := exec.Command("sh", "-c", standIns+paste.Replace(command)).Output()
-		want := "|--device|" + uri + "|" + soPIN + "--scratch|" + uri + "|--audit-required|https://" + address + "|"
+		want := "|--device|" + uri + "|" + soPIN + "--scratch|memory|--audit-required|https://" + address + "|"
 		if err != nil || !strings.Contains(string(out), want) {
 			t.Errorf("--ssh %q: %s, %v", user, out, err)
 		}
@@ -66,17 +66,15 @@ func TestSetupCommandPreparesCardsFirst(t *testing.T) {
 	const standIns = `nodectl() { echo "$@"; [ "$2" != "$failing" ]; }; ssh() { shift 2; eval "$*"; }
 cat() { :; }; test() { false; }; `
 	const (
-		own = "device enroll --blank --config /etc/keycustodian/config.yaml --so-pin-source file:/media/usb/a b.so-pin " +
-			"--device smartcard-hsm:serial=FILL-IN-SERIAL\n"
-		scratch = "device enroll --blank=scratch --config /etc/keycustodian/config.yaml\n"
-		setUp   = "node setup --name ../a b --listen 127.0.0.1:7400 --seal-copy /media/usb " +
+		own   = "device enroll --blank --config /etc/keycustodian/config.yaml --so-pin-source file:/media/usb/a b.so-pin\n"
+		setUp = "node setup --name ../a b --listen 127.0.0.1:7400 --seal-copy /media/usb " +
 			"--so-pin-source file:/media/usb/a b.so-pin --transit-listen 127.0.0.1:8200 --approvals 0 --api-cert-stdin\n"
 	)
 	m := &fsm.Member{Name: "../a b", Device: &fsm.Device{Kind: "smartcard-hsm"}}
 	m.Settings = &fsm.MemberSettings{Scratch: true, TransitPort: 8200}
 	for _, user := range []string{"", "root"} {
 		command := formatSetupCommand(m, fsm.OperatorSet{}, machineAddress{"127.0.0.1", "7400"}, user)
-		if out, err := exec.Command("sh", "-c", standIns+command).Output(); err != nil || string(out) != own+scratch+setUp {
+		if out, err := exec.Command("sh", "-c", standIns+command).Output(); err != nil || string(out) != own+setUp {
 			t.Errorf("--ssh %q: %s, %v", user, out, err)
 		}
 		// Without its card, node setup would create a software device.

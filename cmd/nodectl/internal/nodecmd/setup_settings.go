@@ -59,7 +59,8 @@ func (s *setup) copiedSettings(template map[string]string) map[string]string {
 	copied := map[string]string{}
 	for _, setting := range s.cfg.Settings() {
 		value := template[setting.Name]
-		if value == "" || setting.Scope == settings.PerNode {
+		namesNoResource := setting.Name == "scratch" && value == settings.ScratchInMemory
+		if value == "" || (setting.Scope == settings.PerNode && !namesNoResource) {
 			continue
 		}
 		if setting.Scope == settings.Preferred && isExtraListener(setting.Name) && !canListen(value) {

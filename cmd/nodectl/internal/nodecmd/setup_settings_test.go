@@ -83,6 +83,12 @@ func TestEverySettingIsCopiedOrListed(t *testing.T) {
 	}
 }
 
+func TestScratchInMemoryIsCopied(t *testing.T) {
+	if copied := new(setup).copiedSettings(map[string]string{"scratch": "memory"}); copied["KEYCUSTODIAN_SCRATCH"] != "memory" {
+		t.Errorf("copied %v", copied)
+	}
+}
+
 func TestEverySettingIsComparedWithTheRunningNode(t *testing.T) {
 	started := settings.Config{Name: "a"}
 	for _, setting := range started.Settings() {

@@ -18,7 +18,7 @@ import (
 
 // UpdateYAML returns the content of a configuration file with the setting's current value. It appends a line, or
 // replaces one that is exactly as [Config.YAML] writes it, and preserves all other text. It fails if the setting is
-// written in another way, for example as a list or with a comment.
+// written in another way, for example as a list or with a comment. An empty value removes the line.
 func (s Setting) UpdateYAML(content []byte) ([]byte, error) {
 	values, err := new(Config).Parse(content)
 	if err != nil {
@@ -30,6 +30,10 @@ func (s Setting) UpdateYAML(content []byte) ([]byte, error) {
 		return nil, err
 	}
 
+	if s.Value() == "" {
+		newLine = nil
+	}
+
 	text := "\n" + strings.TrimSuffix(string(content), "\n") + "\n" // every line is now between two newlines
 	if values[s.Name] == "" {
 		text += string(newLine)
@@ -39,6 +43,10 @@ func (s Setting) UpdateYAML(content []byte) ([]byte, error) {
 	updated := []byte(text[1:])
 
 	values[s.Name] = s.Value()
+	maps.DeleteFunc(values, func(_, value string) bool { return value == "" })
+	if len(values) == 0 {
+		return nil, nil // Parse rejects a file that has only comments
+	}
 	if result, err := new(Config).Parse(updated); err != nil || !maps.Equal(result, values) {
 		return nil, fmt.Errorf("the file was edited by hand, and setting %s would require reformatting it", s.Name)
 	}

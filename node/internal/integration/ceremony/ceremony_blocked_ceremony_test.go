@@ -1,13 +1,16 @@
 package ceremony_test
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
@@ -148,6 +151,33 @@ func TestACeremonyNamesASilentRecipient(t *testing.T) {
 		clustertest.Call(c, asked, api.CeremonyShow, api.CeremonyQuery{ID: opened.ID.String()}, &shown)
 		if w := shown.Waiting; len(w) != 1 || w[0].Node != away.Name || !strings.Contains(w[0].Why, "does not respond") {
 			t.Errorf("it waits for %+v", w)
+		}
+	})
+}
+
+// The hint for a spare that was unplugged does not lead to the node's own device.
+func TestACeremonyAsksForTheSpare(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		card := newScratchCard()
+		var unplugged atomic.Bool
+		c, m := clustertest.StartScratch(t, 2, func(ctx context.Context) (hsm.Token, error) {
+			if unplugged.Load() {
+				return hsm.Token{}, hsm.ErrGone
+			}
+			return card.open(ctx)
+		})
+		opened, err := c.Leader().OpenDrill(t.Context(), node.CeremonyOptions{Node: m.ID()})
+		if err != nil {
+			t.Fatal(err)
+		}
+		unplugged.Store(true)
+		c.Approve(opened.ID, 1)
+		virtualtime.Sleep(time.Minute)
+		b := clustertest.NewBrowser(t, c, c.Operators[0].Key)
+		waiting := clustertest.Decode[api.Ceremony](t, b.Get(m, "/v1/ceremony?id="+opened.ID.String())).Waiting
+		if len(waiting) != 1 || !strings.Contains(waiting[0].Why, "plug in the spare at "+m.Name) {
+			t.Errorf("it waits for %+v", waiting)
 		}
 	})
 }

@@ -8,6 +8,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -235,13 +236,14 @@ func (r *Run) completeStep(ctx context.Context, started startedStep) error {
 // A reshare ends without that proof if a holder has no device for it. People must then supply the proof with a drill.
 func (r *Run) awaitProof(ctx context.Context, step *plan.Step) error {
 	_, err := r.Poll(ctx, noTimeout, func() (bool, error) {
-		r.reportProgress(step.String() +
-			": waiting for the new DKEK shares to be tested: plug a scratch device into each node that holds a share " +
-			"in turn, and run nodectl dkek drill --node NODE")
 		if err := r.CheckPlanStillValid(ctx); err != nil {
 			return false, err
 		}
 		status, err := r.Client.DKEKStatus(ctx)
+		if status.Unproven != 0 {
+			r.reportProgress(step.String() + ": waiting for the new DKEK shares to be tested: " +
+				safety.DrillAdvice(status))
+		}
 		return status.Unproven == 0, err // Unproven is the epoch of the sharing that awaits its proof
 	})
 	return err

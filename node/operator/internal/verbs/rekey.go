@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/caller/retry"
 	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/internal/text/marker"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -162,7 +163,7 @@ func (r *rekeyer) step(ctx context.Context) (state State, err error) {
 		state.Ceremonies, err = r.resumeCeremonies(ctx, status)
 	case rekey.Step == api.RekeyDeal: // the deal's ceremony has ended, but left the new shares unproven
 		err = session.NewBlocked(session.GuardObstacle,
-			"run nodectl dkek drill --node NODE for each holder with a scratch device, then run this command again",
+			safety.DrillAdvice(status.DKEK)+", then run this command again",
 			fmt.Errorf("the shares of the new DKEK (epoch %d) are not yet verified in a device", status.DKEK.Unproven))
 	case rekey.Step == api.RekeyRewrap:
 		c, err := r.rewrap(ctx, status)

@@ -77,7 +77,8 @@ func (v *Verbs) WaitFor(ctx context.Context, c api.Ceremony, state string) (api.
 		return c, hints.Wrap(hint, fmt.Errorf("ceremony %s ended: %s: %s", c.ID, c.Outcome, c.Detail))
 	}
 	if c.Outcome == string(fsm.OutcomeUnproven) {
-		return c, hints.Wrap("connect a scratch device to each of those nodes, and run nodectl dkek drill --node NODE",
+		return c, hints.Wrap("connect a scratch device to each of those nodes, and run nodectl dkek drill --node NODE; "+
+			"if you have no spare, first set scratch: memory there, and restart the node",
 			fmt.Errorf("the new DKEK shares are not yet verified in a device: %s", c.Detail))
 	}
 	return c, nil
