@@ -129,6 +129,9 @@ sc-hsm-tool --import-dkek-share share-b.pbe`)
 	wants(alice.run("nodectl key show web/tls -o json"), `"has_attestation": ?true`)
 	wants(alice.run("nodectl key show root-ca"), "pkcs11.id=01", "pkcs11.label=.?Root CA")
 	wants(alice.run("nodectl device list -o json"), "not tried whether the PIN alone")
+	if warnings := alice.run("nodectl cluster status -o json | jq .warnings"); strings.Contains(warnings, "not tried") {
+		t.Errorf("the status has a warning that nobody can clear:\n%s", warnings)
+	}
 	wants(alice.run("nodectl key import four 4.key"), "pkcs11.id=04", `"Root CA": it is already used by key root-ca`)
 	wants(alice.run("nodectl key import five 5.key"), "warning: the attestation")
 

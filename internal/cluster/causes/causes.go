@@ -62,6 +62,12 @@ func FromWeakness(weakness string) api.Cause {
 // IsInherentWeakness reports whether a device's weakness is a property of its model, which no setting can remove.
 func IsInherentWeakness(weakness string) bool { return weakness == phrase.PINExtractsKeys }
 
+// WithoutUntestedExport removes from a card's weakness the remark that exporting keys with the PIN was not tested.
+// The test requires an empty card, so the owner of a card with keys could never clear a warning about it.
+func WithoutUntestedExport(weakness string) string {
+	return strings.TrimSuffix(strings.TrimSuffix(weakness, phrase.PINExportUntested), "; ")
+}
+
 // FromWarning returns the cause of the warning with the given text, or "" if it is not recognised. warningCauses is
 // the WarningCauses field of the response that contained the warning. Only the warnings of an [api.Status] have a
 // topic.

@@ -36,6 +36,9 @@ const (
 	SealBesideDevice = "one disk is the DKEK: the seal secret lies beside the device file"
 	// PINExtractsKeys is a weakness of a model of card. It is stored in the replicated state.
 	PINExtractsKeys = "the PIN alone takes every key out of this card"
+	// PINExportUntested is the end of the stored weakness of a card that had keys when it was enrolled.
+	PINExportUntested = "the protection of its keys is unknown: " +
+		"not tried whether the PIN alone takes keys out of this card"
 )
 
 // Phrases in the reports that members send to each other.

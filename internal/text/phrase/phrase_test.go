@@ -17,6 +17,7 @@ func TestPhrasesHaveTheirReleasedBytes(t *testing.T) {
 		AddLoginAgain:           "add it again",
 		SealBesideDevice:        "one disk is the DKEK: the seal secret lies beside the device file",
 		PINExtractsKeys:         "the PIN alone takes every key out of this card",
+		PINExportUntested:       "the protection of its keys is unknown: not tried whether the PIN alone takes keys out of this card",
 		AlteredEntryPrefix:      "the host's log gave Replica.Apply an entry that is no command",
 		NoSpacePrefix:           "no room for ",
 		WriteErrorPrefix:        "trouble writing ",

@@ -19,7 +19,7 @@ func configurationWarnings(w *warnings, view *fsm.View, cluster *fsm.Cluster, st
 	// about that, or about the model of card, would never clear. nodectl states what the set-up survives instead.
 	worksAlone := safety.WorksAlone(status)
 	for _, m := range local.SortedMembers(view) {
-		weakness := cmp.Or(m.Device, &fsm.Device{}).Weakness
+		weakness := causes.WithoutUntestedExport(cmp.Or(m.Device, &fsm.Device{}).Weakness)
 		isStatedAsRisk := worksAlone && causes.IsInherentWeakness(weakness)
 		if weakness != "" && !isStatedAsRisk {
 			w.addCause(api.TopicWeakness, causes.FromWeakness(weakness), "%s: %s", m.Name, weakness)
