@@ -20,7 +20,7 @@
 // a [runner] for the ceremony, which repeatedly reads the state and performs the node's next step.
 // The function that chooses and performs that step depends on the kind of ceremony, and is listed in
 // [kindSpecs]. [Manager.releaseToNode] handles another node's request for a share. DESIGN.md describes
-// the protocols in full.
+// the protocols.
 //
 // A node that receives shares in a ceremony is a recipient. It generates a recipient key for that
 // ceremony alone, and the public half becomes part of the request that the operators sign.

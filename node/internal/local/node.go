@@ -23,7 +23,7 @@
 //   - A change to the node's identity is written to disk before it takes effect.
 //   - A node that is fenced (see [Node.FencedErr]) proposes no commands.
 //
-// DESIGN.md explains the decisions about stale state, clocks and command versions.
+// DESIGN.md explains how nodes cope with wrong clocks.
 package local
 
 import (

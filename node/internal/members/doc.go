@@ -15,7 +15,7 @@
 //   - [Manager.RotateNodeKey], which replaces the key with which the node authenticates itself.
 //   - [PeerLogClient] and [RaftStreamLayer], which carry the replicated log's traffic between members.
 //
-// DESIGN.md describes the protocols and their limits. The package maintains these invariants:
+// DESIGN.md describes the limits of these protocols. The package maintains these invariants:
 //
 //   - A member is identified by its node key. An address is only a hint, and a signed address is
 //     accepted only if the member that it names has signed it.

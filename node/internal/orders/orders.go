@@ -7,6 +7,14 @@
 //
 // Under the cluster's dual control setting, a wipe or a deletion also requires a permit: the operators'
 // approval of that one action. A permit is likewise recorded, so that it can be used only once.
+//
+// Without dual control, one operator's signature is sufficient, because no share leaves any node and only
+// one device is affected. A single operator can therefore delete quarantined objects, but so could an
+// attacker who controls the machine. And if a deletion needed all operators, one lost operator key would
+// make it impossible to free space in a full device.
+//
+// If the data directory is restored from an older copy, the node no longer knows which orders were used.
+// An order is valid for at most an hour, which limits such a replay.
 package orders
 
 import (

@@ -10,7 +10,7 @@
 //
 // In this package, "Raft" on its own usually means the hashicorp/raft library. Much of the code
 // wraps that library's stores and transport, in order to detect disk failures and to work around
-// its known faults. DESIGN.md describes the workarounds.
+// its known faults. DESIGN.md lists those faults, and the limits of the workarounds.
 //
 // The package maintains these invariants:
 //
