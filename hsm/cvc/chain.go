@@ -89,7 +89,11 @@ func (r *Root) ForTests() bool { return strings.HasPrefix(r.Name, "UT") }
 // Verify checks statement, a card's attestation that it generated a key pair, as [CheckStatement] does. It also
 // verifies that chain leads from the card to this root. Each certificate must be signed by the next one or, at the
 // top, by the root. The first must certify a device, and the others must certify authorities. If the chain breaks
-// these rules, the error wraps [ErrUntrusted].
+// these rules, the error wraps [ErrUntrusted]. Without the check of roles, the key of one card could certify any
+// number of other cards.
+//
+// The chain must use ECDSA with SHA-256, on P-256, P-384, P-521, brainpoolP256r1, brainpoolP384r1 or brainpoolP512r1.
+// Only the prime identifies a certificate's curve, and its other domain parameters are ignored.
 func (r *Root) Verify(statement, chain []byte) (Statement, error) {
 	path, err := parseChain(chain)
 	if err != nil {

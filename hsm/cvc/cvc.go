@@ -12,8 +12,9 @@
 //
 // A parsed public key either lies on a supported curve and has that curve's domain parameters, or is an RSA key of
 // 1024 to 4096 bits. [Certificate.Check] verifies a signature over exactly the bytes that were parsed. Only
-// [Root.Verify] authenticates the signer. Validity dates and revocation are not checked. All functions and methods
-// are safe for concurrent use.
+// [Root.Verify] authenticates the signer. Revocation is not checked, nor are validity dates, because a statement has
+// no timestamp. Lengths need not be minimal, because cards write longer ones. All functions and methods are safe for
+// concurrent use.
 //
 //	request, err := cvc.ParseRequest(response)
 //	err = request.Check(request.Public) // checks that the new key signed the request

@@ -10,7 +10,9 @@
 //
 // Read checks that the parts of a file are consistent with each other, but cannot check that they are
 // true. Only the blob is authenticated, and verifying it requires the DKEK. After unwrapping the blob, the
-// caller must therefore compare the key with the fields of [Key], and test that the key works.
+// caller must therefore compare the key with the fields of [Key], and test that the key works. If the input
+// does not determine the key's type, the caller must specify it, because a wrong guess would be recorded
+// permanently.
 //
 //	key, err := keyfile.Read(content)
 //	object, err := device.Unwrap(ctx, slot, key.Blob, attributes)
