@@ -33,6 +33,7 @@ type Member struct {
 
 	// SealKept describes the weaknesses in how the member stores its seal secret, the secret that
 	// encrypts its share and its node key on disk. It is empty if the member has reported none.
+	// Several are separated by "; ".
 	SealKept string `cbor:"11,keyasint,omitempty"`
 
 	// Emptied is the log index at which the member last reported a replaced or wiped device, or 0.

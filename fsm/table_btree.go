@@ -44,7 +44,8 @@ type btreeEntry struct {
 }
 
 // A node is split when it exceeds one of these limits. Larger nodes make each write copy more, and
-// smaller nodes give the garbage collector more objects to mark. DESIGN.md has the measurements.
+// smaller nodes give the garbage collector more objects to mark. With 64 entries, creating a key
+// allocates a third more, and with 4 KiB there are a quarter more objects.
 const (
 	maxBtreeEntries = 32
 	maxLeafBytes    = 8192 // the size of a leaf's page

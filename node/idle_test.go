@@ -50,7 +50,7 @@ func TestAnIdleClusterSendsLittleAndCommitsAtOnce(t *testing.T) {
 		}})
 		virtualtime.Sleep(5 * time.Second)
 		writes.Store(0)
-		const seconds, most = 30, 50 // DESIGN.md lists them
+		const seconds, most = 30, 50 // most are Raft's heartbeats; fewer would let shorter pauses cause elections
 		virtualtime.Sleep(seconds * time.Second)
 		if sent := writes.Load() / seconds; sent > most {
 			t.Errorf("%d messages a second, want %d at most", sent, most)

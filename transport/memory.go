@@ -15,7 +15,8 @@ import (
 // obtain the [Network] of each host. A Memory is safe for concurrent use.
 //
 // It blocks only on mutexes, condition variables, timers and contexts. It therefore works inside a
-// testing/synctest bubble, where its delays take no real time.
+// testing/synctest bubble, where its delays take no real time. A test with gossip should sleep
+// for a minute before the bubble ends, because memberlist's last probe outlives its shutdown.
 //
 // A partition behaves like TCP over a cut cable: neither side gets an error, dials block, and data
 // in transit is held back until the partition is healed.

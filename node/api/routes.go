@@ -8,6 +8,10 @@ const (
 )
 
 // Routes returns the table of all routes.
+//
+// No path has a variable segment, because key names contain "/" and proxies disagree about "%2F". There is no PUT,
+// PATCH or DELETE, because a deletion has a body and every change has the same headers. Callers long-poll a ceremony
+// instead of opening a stream, because such a request has a bounded duration and survives a change of leader.
 func Routes() []Route {
 	var all []Route
 	for _, part := range [][]Route{

@@ -28,6 +28,9 @@ const (
 // directPool holds direct connections, on which the caller's own goroutine writes a request and reads the response.
 // That is faster than http.Transport, which passes each request through two more goroutines. The pool opens
 // connections only for frequent key operations. If none is idle, a request uses http.Transport instead of waiting.
+//
+// This second code path is justified only while some workload gains 20%. A single caller signed with P-256 at 1.38
+// times the rate (the median of 81 rounds that alternated with dial left nil, on loopback on a busy two-core machine).
 type directPool struct {
 	dial func(ctx context.Context, network, address string) (net.Conn, error) // nil if the pool is disabled
 

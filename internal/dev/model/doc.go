@@ -1,7 +1,7 @@
 // Package model is a small model checker for the protocols that deal, prove, store, erase and
 // release shares of the DKEK (device key encryption key). It contains abstract models of those
-// protocols and an exhaustive search of their reachable states. node/DESIGN.md describes the
-// implementation and its reasons.
+// protocols and an exhaustive search of their reachable states. node/internal/ceremony/DESIGN.md
+// describes the implementation and its reasons.
 //
 //   - [Ceremonies] models creates, reshares, drills, provisions, removals, losses, restarts,
 //     recoveries and restores under an honest Raft leader.
@@ -10,8 +10,19 @@
 //   - [Rekey] and [LyingRekey] model the replacement of the DKEK.
 //   - [Plan] models what approvers sign while they follow a plan.
 //
-// Each model defines the properties that must hold. Start with [Search], which returns a shortest
-// counterexample for each violated property:
+// The models define these properties:
+//
+//   - Durability: only lost machines and damaged files can leave too few current shares to provision a
+//     device. Under a malicious leader, the honest nodes retain enough shares of one sharing.
+//   - Secrecy: a host that has proven its new share retains no other holder's share. If current shares
+//     were released to a host that never reported the outcome, a reshare is due.
+//   - Authority: a holder releases its share only with enough approvals from the operators that it has
+//     pinned, and never after a denial that it can see.
+//   - Progress: an approved ceremony finishes as long as every node that it needs is available.
+//   - Plans: an approver signs a ceremony only if it matches the terms of its step, and an honest member
+//     has shown the preceding steps as complete.
+//
+// Start with [Search], which returns a shortest counterexample for each violated property:
 //
 //	found := model.Search(&model.Ceremonies{Nodes: 4, Holders: 3, Sharings: 1, Losses: 1}, 1_000_000)
 //	fmt.Println(found.States, found.Complete, found.Broken)
@@ -22,6 +33,6 @@
 // package fsm compare the state machine with [Ceremonies]. A [Fault] disables one protocol rule,
 // and the tests check that each fault causes a violation.
 //
-// DESIGN.md lists the configurations that are searched, and docs/design/threats.md lists what the
+// The tests list the configurations that are searched, and docs/design/threats.md lists what the
 // models omit. `make test-all` runs the searches that take seconds, and `make model` runs the rest too.
 package model

@@ -28,7 +28,7 @@ const (
 	large             // in `make model`: minutes
 )
 
-// searches are those that DESIGN.md describes.
+// searches lists the configurations of [Ceremonies] that are searched.
 var searches = []struct {
 	name  string
 	size  size

@@ -38,7 +38,7 @@ func (r *RejectedPINs) sealContext() []byte {
 }
 
 // ensureKeyLocked generates the HMAC key if there is none. The key is written to disk with the first
-// attempt.
+// attempt. It is not derived from the seal secret, or the node would resend a rejected PIN after a reseal.
 func (r *RejectedPINs) ensureKeyLocked() error {
 	if r.hmacKey != nil {
 		return nil

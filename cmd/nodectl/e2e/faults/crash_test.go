@@ -4,8 +4,6 @@ package faults
 
 import (
 	"crypto"
-	"os"
-	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -13,7 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 )
 
-// crashRow is a row of the table of crash points in node/DESIGN.md. A node kills itself at the
+// crashRow is the test of a row of [crashPoints]. A node kills itself at the
 // point and is restarted. The test then checks from outside what the last column says. The name
 // is the row's number, and a word if the row has several cases.
 type crashRow struct {
@@ -30,15 +28,9 @@ type crashes struct {
 
 // A new row of the table also needs a test with processes.
 func TestCrashRowsAreTheTable(t *testing.T) {
-	design, err := os.ReadFile("../../../../node/DESIGN.md")
-	if err != nil {
-		t.Fatal(err)
-	}
-	_, table, _ := strings.Cut(string(design), "## Crash points\n")
-	table, _, _ = strings.Cut(table, "\n#")
 	var want, got []string
-	for _, row := range regexp.MustCompile(`(?m)^\| (\d+[a-z]?) \|`).FindAllStringSubmatch(table, -1) {
-		want = append(want, row[1])
+	for _, point := range crashPoints {
+		want = append(want, point.number)
 	}
 	for _, row := range slices.Concat(beginningRows(), ceremonyRows(), keyRows(), smallDeviceRows(), secretRows(), restoreRows(), rekeyRows(), removalRows()) {
 		number, _, _ := strings.Cut(row.name, " ")
@@ -46,7 +38,7 @@ func TestCrashRowsAreTheTable(t *testing.T) {
 	}
 	slices.Sort(want)
 	slices.Sort(got)
-	if got = slices.Compact(got); len(want) < 34 || !slices.Equal(got, want) {
+	if got = slices.Compact(got); !slices.Equal(got, want) {
 		t.Errorf("the table has rows %v, and the tests have %v", want, got)
 	}
 }

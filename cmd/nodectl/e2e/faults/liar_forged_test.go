@@ -17,7 +17,7 @@ import (
 // forgery is a ceremony in a state that a leader has forged. It is approved in that state, and
 // one of the operators in force is the liar's.
 type forgery struct {
-	name  string // as in DESIGN.md
+	name  string // as in lieOutcomes
 	forge func(l *liar) *fsm.Ceremony
 }
 

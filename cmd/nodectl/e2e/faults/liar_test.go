@@ -12,7 +12,6 @@ import (
 	"fmt"
 	"os"
 	"slices"
-	"strings"
 	"testing"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
@@ -24,7 +23,7 @@ import (
 
 // lie is a lie of a member that has a key of the cluster and follows no rules.
 type lie struct {
-	name string // as in DESIGN.md, "Lies that are told in tests"
+	name string // as in lieOutcomes
 	tell func(l *liar)
 }
 
@@ -71,19 +70,11 @@ var leaderLies = []lie{
 	{"a removal leaves fewer than t holders", (*liar).removals}, // the others ignore the liar after this one
 }
 
-// DESIGN.md lists these lies, in the same order.
-func TestLiarsAreOnThePage(t *testing.T) {
-	page, err := os.ReadFile("DESIGN.md")
-	if err != nil {
-		t.Fatal(err)
-	}
-	_, table, _ := strings.Cut(string(page), "## Lies that are told in tests\n")
-	table, _, _ = strings.Cut(table, "\n## ")
+// lieOutcomes lists the lies of all tests, in the same order.
+func TestLiarsAreInTheTable(t *testing.T) {
 	var listed, told []string
-	for line := range strings.Lines(table) {
-		if cells := strings.Split(line, " | "); strings.HasPrefix(line, "| ") && len(cells) == 3 && cells[1] != "lie" {
-			listed = append(listed, cells[1])
-		}
+	for _, row := range lieOutcomes {
+		listed = append(listed, row.lie)
 	}
 	for _, l := range slices.Concat(memberLies, leaderLies) {
 		told = append(told, l.name)
@@ -98,7 +89,7 @@ func TestLiarsAreOnThePage(t *testing.T) {
 		told = append(told, c.name)
 	}
 	if told = append(told, reshareLie, escrowLie); !slices.Equal(told, listed) {
-		t.Errorf("the page lists %q\nand the tests have %q", listed, told)
+		t.Errorf("the table lists %q\nand the tests have %q", listed, told)
 	}
 }
 
