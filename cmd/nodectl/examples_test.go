@@ -73,7 +73,7 @@ func TestOmittedWaitFlagsAreFound(t *testing.T) {
 // socket are exempt: they need no approvals, or they follow them.
 func omitsWait(args []string) bool {
 	line := strings.Join(args, " ")
-	atSocket := strings.Contains(line, "--addr unix:")
+	atSocket := strings.Contains(line, "--addr unix:") || socketStep.MatchString(line)
 	return usuallyNeedsApprovals.MatchString(line) && !waitFlag.MatchString(line) && !atSocket
 }
 
@@ -108,7 +108,9 @@ var (
 	usuallyNeedsApprovals = regexp.MustCompile(`^(--\S+ \S+ )*(client (add|set|unlimit)|cluster token( -|$)|` +
 		`cluster remove .*--accept-loss|key delete .*--after|dkek (escrow|export|import)|` +
 		`device (replace|wipe|quarantine delete)|key (rule (set|remove)|request|set )|operator (add|remove|policy -))`)
-	waitFlag = regexp.MustCompile(` --(no-)?wait\b`)
+	// These forms of the commands work only at a node's socket, which they find without --addr.
+	socketStep = regexp.MustCompile(`^dkek (escrow /|(export|import) \S+\.pbe|import --escrow)`)
+	waitFlag   = regexp.MustCompile(` --(no-)?wait\b`)
 )
 
 // commandsIn returns the arguments of each call of nodectl in the fenced and indented blocks of a page.

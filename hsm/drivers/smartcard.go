@@ -14,6 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/enrol"
 	"github.com/keycustodian/keycustodian/hsm/pcsc"
 	"github.com/keycustodian/keycustodian/hsm/smartcard"
+	"github.com/keycustodian/keycustodian/internal/text/phrase"
 )
 
 // openSmartcard opens a SmartCard-HSM through PC/SC, the system's smart card service. rest is the
@@ -104,7 +105,7 @@ func openSmartcard(ctx context.Context, rest string, _ *hsm.Secret, mode openMod
 func (e enrolment) cardWeakness(firmware string) string {
 	ofFirmware, ofEnrolment := smartcard.Weakness(firmware), e.record.Weakness()
 	if e.record.PINExport == enrol.ExportNotTried {
-		ofEnrolment = hsm.WeaknessUnknown + "not tried whether the PIN alone takes keys out of this card"
+		ofEnrolment = phrase.PINExportUntested
 	}
 	if ofFirmware != "" && ofEnrolment != "" {
 		return ofFirmware + "; " + ofEnrolment

@@ -16,6 +16,9 @@ import (
 // The reason follows the prefix.
 const TakesNoDKEK = "it cannot be given a DKEK again: "
 
+// Host takes the place of a kind in the signed statement of a node that combines shares in its own memory.
+const Host = "host"
+
 // Traits describes a kind of device. The zero value describes hardware that needs no special treatment.
 type Traits struct {
 	// Software means that the keys and the DKEK are held in the host's memory. If the URI has a path, they are

@@ -430,6 +430,25 @@ func TestAReplacementNeedsNoSpareWithMemory(t *testing.T) {
 	})
 }
 
+func TestAFollowUpReshareNamesTheNodesWithoutASpare(t *testing.T) {
+	withReplacement(t, func(t *testing.T, r *replacing) {
+		card, added := r.Members[2], r.Add()
+		card.Config.ScratchInMemory = true
+		clustertest.MakeHardware(card)
+		virtualtime.Sleep(15 * time.Second)
+		op := operator.New(r.OperatorConfig(0))
+		opened, err := op.ReplaceDevice(t.Context(), api.ReplaceRequest{
+			Node: added.Name, Replaces: r.old.Name, CeremonyTerms: api.CeremonyTerms{Reason: "dead"},
+		})
+		must(t, err)
+		review, err := op.Explain(t.Context(), opened)
+		must(t, err)
+		if want := "in the memory of " + card.Name; !strings.Contains(fmt.Sprint(review.Lines), want) {
+			t.Errorf("the review does not name the node: %v", review.Lines)
+		}
+	})
+}
+
 func TestAReplacementShowsTheDKEKToNoFurtherHost(t *testing.T) {
 	withReplacement(t, func(t *testing.T, r *replacing) {
 		p, toSoftware := r.withACard()

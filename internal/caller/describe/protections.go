@@ -49,6 +49,7 @@ func soleDeviceWarnings(ctx context.Context, c *client.Client, status api.Status
 	isOtherNode := func(name string) bool {
 		return slices.ContainsFunc(status.Members, func(m api.Member) bool { return m.Name == name && m.ID != nodeID })
 	}
+	const maxNamed = 10
 	var versions []string
 	for key, err := range c.Keys(ctx, api.KeyListQuery{Limit: api.MaxPage}) {
 		if err != nil {
@@ -60,12 +61,13 @@ func soleDeviceWarnings(ctx context.Context, c *client.Client, status api.Status
 				versions = append(versions, fmt.Sprintf("%s@%d", key.Name, v.Number))
 			}
 		}
+		if len(versions) > maxNamed {
+			versions = append(versions[:maxNamed], "and more")
+			break
+		}
 	}
-	const maxNamed = 10
 	if len(versions) == 0 {
 		return nil
-	} else if len(versions) > maxNamed {
-		versions = append(versions[:maxNamed], fmt.Sprintf("and %d more", len(versions)-maxNamed))
 	}
 	return []string{"no other node's device can hold " + api.OneLine(strings.Join(versions, ", ")) +
 		": keep the old device until you have moved their data to new versions (nodectl key rotate NAME)"}

@@ -42,7 +42,7 @@ const (
 
 // hostDeviceInfo is a placeholder. A node that receives shares in a ceremony signs statements that name
 // the device into which it loads them, but a rewrap uses no device.
-var hostDeviceInfo = hsm.Info{Kind: "host", Serial: inMemorySerial}
+var hostDeviceInfo = hsm.Info{Kind: devicekind.Host, Serial: inMemorySerial}
 
 // OpenRewrap opens a rewrap with the given writer and checker, whose hosts will see both DKEKs and
 // every key. If either ID is zero, a member is chosen as described for [Manager.selectRewrapHosts].

@@ -15,6 +15,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/ceremony"
 	"github.com/keycustodian/keycustodian/node/internal/exchange"
@@ -144,7 +145,7 @@ func (d *Manager) buildReport(history History) Report {
 func (d *Manager) recordFromState(view *fsm.View) {
 	var succeeded, ended *fsm.Ceremony
 	for c := range view.CeremoniesExceptKeyUses() {
-		if c.Kind != fsm.CeremonyDrill || c.Outcome == fsm.OutcomeOpen {
+		if c.Kind != fsm.CeremonyDrill || c.Outcome == fsm.OutcomeOpen || isCheckInMemory(c) {
 			continue
 		}
 		// Closed is the log index at which the ceremony ended.
@@ -156,6 +157,17 @@ func (d *Manager) recordFromState(view *fsm.View) {
 		}
 	}
 	d.addRecords(d.recordOf(succeeded), d.recordOf(ended))
+}
+
+// isCheckInMemory reports whether the drill c only checks new shares in a node's memory. Such a drill restores no key,
+// so it must not postpone the next scheduled one.
+func isCheckInMemory(c *fsm.Ceremony) bool {
+	request, err := fsm.ParseCeremonyRequest(c.Open)
+	if err != nil {
+		return false
+	}
+	recipient, err := request.Recipient(c.Recipients[0])
+	return err == nil && recipient.DeviceKind == devicekind.Host
 }
 
 // recordOf returns the record of a drill that has ended, or nil if c is nil.

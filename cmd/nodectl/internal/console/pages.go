@@ -143,14 +143,14 @@ func (c *cluster) audit(ctx context.Context, q auditRequest) (any, error) {
 	if err != nil {
 		return nil, err
 	}
-	approvers, err := auditcmd.FindApprovers(ctx, c.call, page.Records)
+	approvers, _ := auditcmd.FindApprovers(ctx, c.call, page.Records) // the records are useful without them
 	records := []auditRecordView{}
 	for _, r := range page.Records {
 		text, facts := r.Subject()
 		sentence := auditcmd.Describe(r, c.memberName(r.Node), approvers)
 		records = append(records, auditRecordView{AuditRecord: r, Sentence: sentence, Text: text, Facts: facts})
 	}
-	return map[string]any{"records": records, "next": page.Next, "missing": page.Missing}, err
+	return map[string]any{"records": records, "next": page.Next, "missing": page.Missing}, nil
 }
 
 // memberName returns a node's name from the cluster file, or its abbreviated ID if the file does not list it.

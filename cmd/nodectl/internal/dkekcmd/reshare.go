@@ -36,7 +36,8 @@ func flagsToKeepSharing(status api.Status, policy fsm.Policy, request api.Reshar
 			flags = append(flags, "--holder "+m.Name)
 		}
 	}
-	if len(request.Holders) > 0 || len(flags) == len(status.Members) {
+	// A reshare that is due is meant to change the holders, for example to include a new member.
+	if len(request.Holders) > 0 || len(flags) == len(status.Members) || current.ReshareDue != "" {
 		flags = nil
 	}
 	if request.Threshold == 0 && current.Threshold > policy.LeastThreshold(len(current.Holders)) {

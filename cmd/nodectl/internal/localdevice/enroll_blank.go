@@ -165,7 +165,8 @@ func (b *blankCmd) findCard(ctx context.Context) (string, error) {
 		return "", cli.WithHint("plug in a blank card, or run nodectl device doctor if it is not detected. "+
 			"To erase a used or unfinished card, add "+flag+"SERIAL", errors.New("no blank card was found"))
 	case replacesCard && mayHaveDevice:
-		return "", cli.WithHint("for a scratch card, pass --blank=scratch; to replace the device, add "+choices,
+		return "", cli.WithHint("for a scratch card, pass --blank=scratch and omit --so-pin-source; "+
+			"to replace the device, add "+choices,
 			fmt.Errorf("the device in %s is a card that may still be plugged in", b.nodeConfig))
 	case len(candidates) > 1:
 		return "", cli.WithHint("choose one: add "+choices, fmt.Errorf("%d blank cards were found", len(candidates)))

@@ -52,6 +52,7 @@ func (b *blankCmd) configureSharedSpare(serial string) error {
 func (b *blankCmd) storeSpareSOPIN(serial string, soPIN *hsm.Secret) (err error) {
 	path := b.cardFile(serial, ".so-pin")
 	if b.soPINSource != "file:"+path {
+		b.App.Infof("warning: copying the SO-PIN to %s, where the node can read it: no other card must have it", path)
 		soPIN.With(func(p []byte) { err = atomicfile.Write(path, p, 0o600) })
 	}
 	if err != nil {

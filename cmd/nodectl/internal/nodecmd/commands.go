@@ -34,7 +34,7 @@ audit sink. Only one node vouches for those settings, so review them.
 
 If a node had a SmartCard-HSM, its command first prepares a blank card with device enroll
 --blank, which writes the card's new SO-PIN to the USB stick at /media/usb. A rebuild
-needs no scratch device, so prepare any spare afterwards.
+needs no scratch device, so prepare any spare afterwards, and then set drill-every.
 
 A backup contains no paths, device URIs or addresses of other services, so the commands
 have placeholders that begin with FILL-IN. They fail until you replace them. The
@@ -177,7 +177,8 @@ func formatSetupCommand(m *fsm.Member, operators fsm.OperatorSet, address machin
 	addFlagIf(s.AuditKeepSeconds > 0, "audit-keep", time.Duration(s.AuditKeepSeconds)*time.Second)
 	addFlagIf(s.BackupEverySeconds > 0, "backup-every", time.Duration(s.BackupEverySeconds)*time.Second)
 	addFlagIf(s.BackupKeep > 0, "backup-keep", s.BackupKeep)
-	addFlagIf(s.DrillEverySeconds > 0, "drill-every", time.Duration(s.DrillEverySeconds)*time.Second)
+	canDrill := !hasCard && !hasToken // hardware needs a scratch device, without which node setup rejects a schedule
+	addFlagIf(s.DrillEverySeconds > 0 && canDrill, "drill-every", time.Duration(s.DrillEverySeconds)*time.Second)
 	addFlag("approvals", operators.Approvals)
 	for _, o := range operators.Operators {
 		addFlag("operator-key", formatOperatorKey(o))

@@ -19,6 +19,7 @@ func TestSetupCommandHasTheRecordedSettings(t *testing.T) {
 	m.Settings = &fsm.MemberSettings{
 		BackupEverySeconds: 3600, BackupKeep: 9, TransitPort: 8200, HealthPort: 81,
 		RequiredSinks: []string{"file", "https"}, BestEffortSinks: []string{"syslog"},
+		Scratch: true, DrillEverySeconds: 86400, // omitted, because the new machine has no scratch device yet
 	}
 	want := "cat fullchain.pem privkey.pem | nodectl node setup --name node-a --listen '[::1]:7500' --seal-copy /media/usb " +
 		"--device 'FILL-IN-URI' --so-pin-source 'FILL-IN-SOURCE' --transit-listen '[::1]:8200' --health-listen '[::1]:81' " +

@@ -74,6 +74,10 @@ func TestADrillInMemoryProvesWaitingShares(t *testing.T) {
 		c.Approve(opened.ID, 1)
 		c.Done(opened.ID)
 		clustertest.AwaitOnlyShares(c, clustertest.AwaitProven(t, c, 2))
+		synctest.Wait()
+		if status, _ := clustertest.StatusOn(c, card, api.TopicDrillDue); status.Drills.Last != nil {
+			t.Errorf("a drill that restored no key counts as the last one: %+v", status.Drills.Last)
+		}
 	})
 }
 

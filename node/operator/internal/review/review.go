@@ -20,6 +20,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/caller/trust"
+	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -176,6 +177,7 @@ func (x *explainer) explain(ctx context.Context, kind kindSpec, reported api.Cer
 
 	x.explainRecipients(req)
 	x.explainHolders(req)
+	x.explainSuccessorChecks(ctx)
 	for _, m := range x.session.UnacceptedMembersIn(req) {
 		x.addRow("new member", describe.Member(m)+", not accepted yet")
 	}
@@ -203,7 +205,7 @@ func (x *explainer) explainRecipients(req *fsm.CeremonyRequest) {
 		if r.DeviceKind == fsm.NoDevice {
 			device = "no device, so it cannot verify the shares"
 		}
-		if req.Rewrap != nil || r.DeviceKind == "host" { // a node with scratch: memory names that placeholder
+		if req.Rewrap != nil || r.DeviceKind == devicekind.Host {
 			device = "in the memory of its host"
 		}
 		label := "shares go to"
@@ -212,6 +214,26 @@ func (x *explainer) explainRecipients(req *fsm.CeremonyRequest) {
 		}
 		x.addRow(label, fmt.Sprintf("%s, %s, key %s", x.session.NodeName(r.Node.Node), device,
 			words.ShortID(r.Node.Fingerprint.String())))
+	}
+}
+
+// explainSuccessorChecks names the holders that would check the shares of a follow-up reshare in memory. That reshare
+// has no review of its own.
+func (x *explainer) explainSuccessorChecks(ctx context.Context) {
+	if x.request.Successor == nil {
+		return
+	}
+	status, err := x.session.Client.ClusterStatus(x.session.WithTrace(ctx))
+	if err != nil {
+		x.warnUnverified("cannot determine which holders combine the new shares in memory: " + err.Error())
+	}
+	for _, m := range status.Members {
+		isHolder := slices.ContainsFunc(x.request.Successor.Holders, func(h dkek.Holder) bool {
+			return h.Node.String() == m.ID
+		})
+		if isHolder && m.MemberSettings != nil && m.MemberSettings.ScratchInMemory {
+			x.addUnverified("no spare", "the new shares are combined in the memory of "+m.Name+" (scratch: memory)")
+		}
 	}
 }
 
