@@ -130,8 +130,8 @@ func assessKeyDevices(st *api.Status) finding {
 	switch {
 	case unserved != nil:
 		f.text = "no working device can use " + describeClasses(unserved)
-		f.remedy = "those keys are unusable until you bring back or add a member whose device supports them; " +
-			"do not wipe any device until then (docs/reference/devices.md)"
+		f.remedy = "those keys are unusable until you replace the failed device, " +
+			"or bring back or add a member whose device supports them; do not wipe any device until then (docs/reference/devices.md)"
 	case len(st.KeyClasses) == 0:
 		f.text = "there are no keys"
 	default:

@@ -65,7 +65,7 @@ func operatorWarnings(w *warnings, cluster *fsm.Cluster) {
 	w.addIf(api.TopicWeakness, operators > 1 && !cluster.Policy.DualControl,
 		"dual control is off: one operator can add clients and nodes, and destroy a key immediately. "+
 			"To turn it on, run nodectl operator policy --dual-control --wait")
-	w.addIf(api.TopicWeakness, operators > 1 && approvals == 1 && cluster.Policy.DualControl,
+	w.addIf(api.TopicWeakness, operators > 2 && approvals == 1 && cluster.Policy.DualControl,
 		"dual control does not restrain an operator while only one approval is required: "+
 			"run nodectl operator policy --approvals 2 --wait")
 	w.addIf(api.TopicWeakness, approvals == operators,

@@ -15,17 +15,20 @@ func rekeyAdvice(status api.Status) []string {
 	isExposed := func(row api.Protection) bool {
 		return row.Name == api.ProtectionDKEKAccess && row.State == api.ProtectionBad
 	}
+	command, hasOneNode := "nodectl cluster change --rekey", len(status.Members) == 1
+	if hasOneNode { // that plan requires two members
+		command = "see docs/reference/rekey.md#rekey-without-a-plan"
+	}
 	if !slices.ContainsFunc(status.Protections, isExposed) {
 		if len(status.RebuiltFrom) == 0 {
 			return nil
 		}
 		return []string{"if a rekey was under way in the old cluster, replace the DKEK: " +
-			"nodectl cluster change --rekey. Do the same if an escrow file was lost or its owner has left"}
+			command + ". Do the same if an escrow file was lost or its owner has left"}
 	}
 
-	text := "a person who was removed, or anyone with a lost device, can still obtain the DKEK, " +
-		"so replace it: nodectl cluster change --rekey"
-	if status.DKEK.Escrow == nil {
+	text := "a person who was removed, or anyone with a lost device, can still obtain the DKEK, so replace it: " + command
+	if status.DKEK.Escrow == nil || hasOneNode {
 		return []string{text}
 	}
 	// The new DKEK needs a new escrow, so add the file with the public keys of each current escrow holder.

@@ -53,7 +53,8 @@ func printSetupResult(ctx context.Context, a *cli.App, c *client.Client, p *oper
 				"Other clients need the new addresses, which the Transit port's certificate must cover",
 			"before you create or rotate a key, import the keys of any newer backup with nodectl key import-backup. " +
 				"Reapply later revocations, rules and limits, which your audit sinks list",
-			"once every key works, wipe the old devices as nodectl cluster status describes: they have the same DKEK",
+			"once every key works, wipe the old devices as nodectl cluster status describes: they have the same " +
+				"DKEK. The status omits any device that was installed after the backup",
 		}
 		if !sendsShare {
 			r.Next = append(r.Next, "delete any escrow files and escrow keys that were copied to the nodes")
@@ -107,7 +108,7 @@ func safekeepingAdvice(status api.Status, author string) []string {
 		return []string{
 			"your escrow file and escrow key in two different places, with a second copy of each",
 			"copies of your operator key, person file and cluster file, each seal secret and any SO-PIN, off the machines",
-			"a backup at another site, and a new one after each new key: nodectl cluster backup --out FILE",
+			"a backup at another site, and a new one after each new key or device: nodectl cluster backup --out FILE",
 		}
 	}
 	keep := []string{

@@ -294,12 +294,15 @@ func (b *blankCmd) nextCommands(serial string) []string {
 		return []string{restart}
 	}
 	socket := cmp.Or(b.configured["socket"], filepath.Join(b.dataDir(), "socket"))
-	return []string{
-		restart,
-		"nodectl --addr " + words.ShellQuote("unix:"+socket) + " device enter so-pin --source " + soPINSource,
-		"nodectl device replace --node " + cmp.Or(b.configured["name"], "NAME") + " --reason 'new card' --wait" +
-			"   # an operator",
+	atSocket := "nodectl --addr " + words.ShellQuote("unix:"+socket)
+	commands := []string{restart}
+	if b.configured["seal-source"] == "prompt" {
+		commands = append(commands, atSocket+" seal enter")
 	}
+	return append(commands,
+		atSocket+" device enter so-pin --source "+soPINSource,
+		"nodectl device replace --node "+cmp.Or(b.configured["name"], "NAME")+" --reason 'new card' --wait"+
+			"   # an operator")
 }
 
 func (b *blankCmd) dataDir() string { return cmp.Or(b.configured["dir"], settings.DefaultDir) }

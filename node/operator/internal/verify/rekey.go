@@ -87,7 +87,8 @@ func NextToReprovision(status api.Status, withoutEscrow bool) (next []safety.Dev
 	if IsRekeyAwaitingEscrow(status.DKEK.Rekey) && !withoutEscrow {
 		return nil, "", session.NewBlocked(session.GuardEscrow,
 			"if an unfinished nodectl node replace includes the escrow, run that command again. Otherwise run "+
-				"nodectl dkek escrow --wait or nodectl dkek export --wait, then nodectl cluster backup. "+
+				"nodectl dkek escrow --threshold N FILE.person... --wait or nodectl dkek export --wait, "+
+				"write the files as that command describes, and run nodectl cluster backup --out FILE. "+
 				"Keep the old files until you have that backup. Then repeat nodectl dkek rekey with the same flags, "+
 				"including any --accept-outage. To skip the escrow, add --without-escrow",
 			errors.New("the new DKEK has no escrow or share files, and the old files cannot decrypt backups taken "+
