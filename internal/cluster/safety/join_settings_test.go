@@ -34,3 +34,19 @@ func TestTheReviewNamesSettingsThatANewNodeIsMissing(t *testing.T) {
 		}
 	}
 }
+
+func TestTheReviewWarnsOfTheFirstSoftwareDevice(t *testing.T) {
+	for _, test := range []struct {
+		member, joining string
+		want            bool
+	}{{"smartcard-hsm", "soft", true}, {"smartcard-hsm", "pkcs11", false}, {"soft", "soft", false}} {
+		p := safety.NewProjection(api.Status{
+			Members: []api.Member{{ID: "a", Name: "a"}}, Devices: []api.Device{{Node: "a", Name: "a", Kind: test.member}},
+		})
+		p.Join(api.Endpoint{ID: "d", Name: "d"}, test.joining, api.SetupState{})
+		warns := func(e safety.Effect) bool { return e.Bad && strings.Contains(e.Text, "d has a software device") }
+		if got := slices.ContainsFunc(p.Effects(), warns); got != test.want {
+			t.Errorf("%s joins %s: got the effects %v", test.joining, test.member, p.Effects())
+		}
+	}
+}

@@ -235,6 +235,7 @@ func (p *Projection) Effects() (effects []Effect) {
 	}
 	effects = append(effects, p.sealSourceEffects()...)
 	effects = append(effects, p.joinSettingsEffects()...)
+	effects = append(effects, p.softwareDeviceEffects()...)
 	for _, row := range protections {
 		effects = append(effects, p.rowEffects(row.name, row.assess(&p.before), row.assess(&p.after))...)
 	}

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -128,6 +129,22 @@ func (p *Projection) joinSettingsEffects() []Effect {
 	return []Effect{{Bad: true, Text: "settings of the current nodes are missing or weaker: " +
 		strings.Join(distinct(lost), "; ") + ": repeat nodectl node setup on " + list(p.joined) +
 		" with --settings-from and a member's config.yaml"}}
+}
+
+// softwareDeviceEffects reports the joining nodes that would put the keys into software for the first time. That is the
+// default of node setup, so it happens whenever somebody forgets to prepare the card.
+func (p *Projection) softwareDeviceEffects() (effects []Effect) {
+	isSoftware := func(d api.Device) bool { return devicekind.Named(d.Kind).Software }
+	if len(p.before.Devices) == 0 || slices.ContainsFunc(p.before.Devices, isSoftware) {
+		return nil
+	}
+	for _, d := range p.after.Devices {
+		if isSoftware(d) && slices.Contains(p.joined, d.Name) {
+			effects = append(effects, Effect{Bad: true, Text: d.Name + " has a software device, although the current " +
+				"nodes have hardware: to use a card, run nodectl device enroll --blank there, and repeat node setup"})
+		}
+	}
+	return effects
 }
 
 func settingsOf(members []api.Member) SettingsByNode {

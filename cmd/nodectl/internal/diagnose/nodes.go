@@ -128,8 +128,8 @@ func (e *examination) quorumRepairAdvice() string {
 	}
 	return ifLost + "take the short route, a rebuild from the backups of " + e.bestStatus.Node.Name + " and the " +
 		"off-site ones, which have every change that it knows: docs/repair/repair-survivor.md. If the lost nodes " +
-		"may still run (a rebuild fences nobody), the nodes are embedded, or keys must not count as imported, " +
-		"use nodectl cluster recover instead: " + quorumRepairPage
+		"may still run (a rebuild fences nobody), the nodes are embedded, keys must not count as imported, " +
+		"or you have no blank device for every node, use nodectl cluster recover instead: " + quorumRepairPage
 }
 
 // findHighLatency relays the nodes' warnings that round trips to other members are too slow for their timeouts.

@@ -123,7 +123,7 @@ func showRekeyCheck(ctx context.Context, s *cli.Session, r operator.Rekey) error
 	for _, warning := range result.Warnings {
 		isEscrowDue := causes.FromWarning(result.WarningCauses, "" /* topic */, warning) == api.CauseEscrowDue
 		canUsePlan := result.Checker != "" && result.Checker != result.Writer // a plan requires two members
-		if isEscrowDue && canUsePlan && status.Step == api.RekeyDone { // no rekey has started, so no escrow can exist yet
+		if isEscrowDue && canUsePlan && status.Step == api.RekeyDone {        // no escrow can exist before the rekey
 			s.App.Infof("note: the new DKEK will need an escrow, which nodectl cluster change --rekey creates")
 		} else {
 			s.App.Infof("warning: %s", warning)
