@@ -47,6 +47,8 @@ func TestPackagesUnderSystemd(t *testing.T) {
 	for i, packages := range []string{released, released, present} {
 		m := machine{s.at(string(rune('a' + i))), install}
 		m.boot(image, fmt.Sprintf("10.0.0.%d", i+1))
+		// The pages omit the socket, which a released program does not find by itself.
+		m.run("export NODECTL_ADDR=unix:/run/keycustodian/socket")
 		m.download(packages)
 		m.apt("keycustodian_")
 		m.expect("inactive", "disabled")
@@ -75,6 +77,7 @@ func TestPackagesUnderSystemd(t *testing.T) {
 		m.run("mkdir /etc/keycustodian-agent") // the released unit does not start without it
 	}
 	for _, m := range all {
+		m.run("unset NODECTL_ADDR") // the remaining commands are an operator's
 		m.startAgent()
 	}
 

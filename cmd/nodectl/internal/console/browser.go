@@ -43,7 +43,9 @@ func startBrowser(a *cli.App, commands [][]string) (err error) {
 		}
 		go func() {
 			exitErr := browser.Wait()
-			if exitErr == nil {
+			// Ctrl-C stops the console, and also reaches a browser command that is still running.
+			status, _ := browser.ProcessState.Sys().(syscall.WaitStatus)
+			if exitErr == nil || status.Signal() == syscall.SIGINT {
 				return
 			}
 			if remaining := commands[i+1:]; len(remaining) > 0 {
