@@ -165,6 +165,8 @@ release-check: ## Run the full test suite for a release (takes hours). See RELEA
 SOPS   := github.com/getsops/sops/v3/cmd/sops@v3.13.3
 COSIGN := github.com/sigstore/cosign/v3/cmd/cosign@v3.1.1
 STEP   := github.com/smallstep/certificates/cmd/step-ca@v0.30.2
+# hvac's tests and OpenSC's p11test need these. clients/suites_test.go downloads the suites themselves.
+SUITE_PACKAGES := libcmocka-dev libssl-dev python3-packaging python3-parameterized python3-pyhcl python3-requests
 clients: ## Test with third-party clients such as sops and cosign. Set KEYCUSTODIAN_OPENBAO to the path of bao.
 	mkdir -p bin/clients
 	for program in $(SOPS) $(COSIGN) $(STEP); do GOBIN=$(CURDIR)/bin/clients go install $$program || exit 1; done
@@ -173,6 +175,8 @@ clients: ## Test with third-party clients such as sops and cosign. Set KEYCUSTOD
 		there=$$(mktemp -d) && trap 'rm -rf "$$there"' EXIT && ( cd "$$there" && \
 			apt-get -o APT::Sandbox::User=root download -qq libhsm-bin && dpkg-deb -x libhsm-bin_*.deb . ) && \
 		install "$$there/usr/bin/ods-hsmutil" bin/clients/; }
+	dpkg -s $(SUITE_PACKAGES) >/dev/null 2>&1 || { \
+		apt-get -o DPkg::Lock::Timeout=300 update -qq && apt-get -o DPkg::Lock::Timeout=300 install -y -qq $(SUITE_PACKAGES); }
 	$(ALL) KEYCUSTODIAN_CLIENTS=1 PATH=$(CURDIR)/bin/clients:$$PATH go test -vet=off -run '^TestAgent$$' ./cmd/nodectl/e2e
 	for module in clients clients/kubernetes; do \
 		( cd $$module && go mod tidy -diff && go vet ./... && PATH=$(CURDIR)/bin/clients:$$PATH go test -vet=off -timeout 30m ./... ) || exit 1; \

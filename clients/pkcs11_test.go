@@ -135,29 +135,6 @@ func clientModule(t *testing.T, root string) string {
 	return strings.TrimPrefix(found[0], root)
 }
 
-// debian returns a folder with packages of a Debian release and everything that they need. They
-// come from the archive that this machine's apt uses. apt keeps its lists and its cache in a
-// folder of the test.
-func debian(t *testing.T, release string, packages ...string) string {
-	t.Helper()
-	own := shortDir(t)
-	script := `set -eu
-archive=$(apt-get indextargets --format '$(REPO_URI)' 'Created-By: Packages' 'Label: Debian' | head -n 1)
-mkdir -p etc/sources.list.d etc/preferences.d state/lists/partial cache/archives/partial root/usr/bin root/usr/sbin root/usr/lib root/usr/lib64
-for folder in bin sbin lib lib64; do ln -s usr/$folder root/$folder; done
-echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $archive $0 main" > etc/sources.list
-touch state/status
-own() {
-	apt-get -qq -o APT::Sandbox::User=root -o Dir::Etc="$PWD/etc" -o Dir::State="$PWD/state" \
-		-o Dir::State::status="$PWD/state/status" -o Dir::Cache="$PWD/cache" "$@"
-}
-own update
-own install --yes --no-install-recommends --download-only "$@"
-for package in cache/archives/*.deb; do dpkg -x "$package" root; done`
-	run(t, own, os.Environ(), "sh", append([]string{"-c", script, release}, packages...)...)
-	return filepath.Join(own, "root")
-}
-
 // providerSettings is OpenSSL's configuration, with the path of p11-kit's module left open.
 const providerSettings = `openssl_conf = settings
 [settings]
