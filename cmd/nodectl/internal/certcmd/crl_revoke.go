@@ -17,20 +17,35 @@ import (
 	"github.com/keycustodian/keycustodian/internal/pki/certs"
 )
 
-// serialPattern matches a hexadecimal serial number such as 1f2e, 0x1f2e, 1F:2E or OpenSSL's serial=1F2E. The first
-// group is the prefix, including any sign, and the second is the digits.
-var serialPattern = regexp.MustCompile(`^(serial=-?|-?0x)?([0-9A-Fa-f]{1,40}|[0-9A-Fa-f]{2}(:[0-9A-Fa-f]{2}){1,20})$`)
+// serialPattern matches a hexadecimal serial number such as 1f2e, 0x1f2e, 1F:2E, Windows's "1f 2e" or OpenSSL's
+// serial=1F2E. The first group is the prefix, including any sign, and the second is the digits.
+var serialPattern = regexp.MustCompile(
+	`^(serial=-?|-?0x)?([0-9A-Fa-f]{1,40}|[0-9A-Fa-f]{2}([: ][0-9A-Fa-f]{2}){1,20})$`)
+
+// minDecimalDigits is the length from which a number without a letter is almost certainly decimal: fewer than one in a
+// million random hexadecimal numbers of that length has none.
+const minDecimalDigits = 30
 
 // resolveRevokeArg returns the certificates that an argument of --revoke identifies. The argument is a file or a
 // serial number, and an existing file takes precedence. For a serial number, the result has only SerialNumber set.
 // chain is the certificate of the revoking CA, followed by those of its issuers.
 func resolveRevokeArg(ctx context.Context, a *cli.App, arg string, chain certs.Chain) ([]*x509.Certificate, error) {
-	parts := serialPattern.FindStringSubmatch(arg)
-	if _, err := os.Lstat(arg); err == nil || parts == nil {
+	if _, err := os.Lstat(arg); err == nil {
+		return readIssued(ctx, a, arg, chain)
+	}
+	number := strings.Trim(arg, " \u200e") // Windows copies an invisible direction mark with a serial number
+	decimal, mayBeDecimal := new(big.Int).SetString(number, 10)
+	if mayBeDecimal && len(number) >= minDecimalDigits {
+		return nil, cli.WithHint(
+			fmt.Sprintf("pass --revoke=%#x if it is decimal, or put 0x in front of it if it is hexadecimal", decimal),
+			fmt.Errorf("the serial number %s appears to be decimal, but --revoke requires hexadecimal", number))
+	}
+	parts := serialPattern.FindStringSubmatch(number)
+	if parts == nil {
 		return readIssued(ctx, a, arg, chain)
 	}
 	prefix, digits := parts[1], parts[2]
-	serial, _ := new(big.Int).SetString(strings.ReplaceAll(digits, ":", ""), 16)
+	serial, _ := new(big.Int).SetString(strings.NewReplacer(":", "", " ", "").Replace(digits), 16)
 	if strings.Contains(prefix, "-") {
 		serial.Neg(serial)
 	}
@@ -39,8 +54,8 @@ func resolveRevokeArg(ctx context.Context, a *cli.App, arg string, chain certs.C
 	// db01.crt. Reject the argument if it starts with a letter from a to f, and the first certificate in a file ARG.*
 	// has a different serial number. Any other short bare number is accepted with a warning.
 	const minUnambiguousDigits = 8
-	if prefix == "" && !strings.Contains(digits, ":") && len(digits) < minUnambiguousDigits {
-		startsWithLowerCase := arg[0] >= 'a'
+	if prefix == "" && !strings.ContainsAny(digits, ": ") && len(digits) < minUnambiguousDigits {
+		startsWithLowerCase := digits[0] >= 'a'
 		similar, _ := filepath.Glob(arg + ".*")
 		for _, path := range similar {
 			found, err := ReadCertificates(ctx, a, path)
@@ -51,6 +66,10 @@ func resolveRevokeArg(ctx context.Context, a *cli.App, arg string, chain certs.C
 		}
 		a.Infof("warning: there is no file %s, so it is read as the hexadecimal serial number %#x. "+
 			"If you meant a file, do not publish this CRL", arg, serial)
+	}
+	if mayBeDecimal && decimal.Cmp(serial) != 0 {
+		a.Infof("warning: the serial number %s is read as hexadecimal. If it is decimal, as step and cfssl print it, "+
+			"this CRL does not revoke the certificate: pass --revoke=%#x instead", number, decimal)
 	}
 	return []*x509.Certificate{{SerialNumber: serial}}, nil
 }

@@ -206,3 +206,22 @@ func TestAHoldThatReturnsIsNamed(t *testing.T) {
 	ca.expect("releasing the hold", "held", "0x1", "released")
 	ca.expect("0x1 is on hold in only some", "released held", "", "out")
 }
+
+func TestADecimalSerialNumberIsNotSilentlyMisread(t *testing.T) {
+	t.Chdir(t.TempDir())
+	ca := newRevoker(t, nil)
+	for _, bits := range []uint{16, 63, 127, 159} {
+		serial := new(big.Int).Lsh(big.NewInt(1), bits)
+		list := ca.expect(fmt.Sprintf("serial number %d ", serial), "", serial.String(), fmt.Sprint("out", bits))
+		if isRefused := list == nil; isRefused != (bits > 64) {
+			t.Errorf("%d is refused: %v", serial, isRefused)
+		}
+		ca.expect(fmt.Sprintf("[%d]", serial.Uint64()|1), "", fmt.Sprintf("0x%d", serial.Uint64()|1), fmt.Sprint("hex", bits))
+	}
+	ca.expect("--revoke=0x499602d2", "", "1234567890", "hint")
+
+	found, err := resolveRevokeArg(t.Context(), &cli.App{}, "\u200e10 01 ab ", nil)
+	if err != nil || found[0].SerialNumber.Int64() != 0x1001ab {
+		t.Errorf("as Windows shows it: %v, %v", found, err)
+	}
+}
