@@ -6,13 +6,18 @@ package callerkey
 import (
 	"bytes"
 	"context"
+	"encoding/pem"
 	"errors"
+	"fmt"
 	"io"
+	"regexp"
+	"slices"
 	"strings"
 
 	"filippo.io/age"
 	"filippo.io/age/armor"
 
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/keys/privatekey"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/internal/system/fipsmode"
@@ -22,13 +27,19 @@ import (
 // MaxSize is the maximum size of a key file in bytes.
 const MaxSize = 64 << 10
 
-const ageHeader = "age-encryption.org/v1\n" // the first line of an age file without ASCII armour
+const (
+	ageHeader    = "age-encryption.org/v1\n" // the first line of an age file without ASCII armour
+	ageBlockType = "AGE ENCRYPTED FILE"
+)
 
-func isArmoured(content []byte) bool { return bytes.HasPrefix(content, []byte(armor.Header)) }
+// otherKey matches the start of a private key that is not inside an age file.
+var otherKey = regexp.MustCompile(`PRIVATE KEY-----|(?i:AGE-SECRET-KEY-1)[0-9A-Za-z]{58}`)
 
-// IsAgeEncrypted reports whether content starts like a file that is encrypted with age, in binary or armoured form.
+// IsAgeEncrypted reports whether content is a file that is encrypted with age, in binary or armoured form. The armour
+// may have any text around it, except for another key, which takes precedence.
 func IsAgeEncrypted(content []byte) bool {
-	return isArmoured(content) || bytes.HasPrefix(content, []byte(ageHeader))
+	isArmoured := bytes.Contains(content, []byte(armor.Header)) && !otherKey.Match(content)
+	return isArmoured || bytes.HasPrefix(content, []byte(ageHeader))
 }
 
 // IsVisiblyEncrypted reports whether a key file is encrypted with age, or contains PEM private keys that are all
@@ -67,23 +78,59 @@ func DecryptIfNeeded(content []byte, passphrases func() ([]string, error)) ([]by
 	if err := fipsmode.Check("an encrypted key file", "ChaCha20-Poly1305"); err != nil {
 		return nil, err
 	}
-	return privatekey.TryPassphrases(passphrases, func(p string) ([]byte, error) { return decrypt(content, p) })
+	sealed, err := removeArmour(content)
+	if err != nil {
+		return nil, err
+	}
+	if !bytes.HasPrefix(sealed, []byte(ageHeader+"-> scrypt ")) {
+		return nil, hints.Wrap("if it is encrypted to an age recipient, decrypt it first with age -d -i IDENTITY",
+			errors.New("the file is not encrypted with a passphrase, or is damaged"))
+	}
+	return privatekey.TryPassphrases(passphrases, func(p string) ([]byte, error) { return decrypt(sealed, p) })
 }
 
-func decrypt(content []byte, passphrase string) ([]byte, error) {
+// removeArmour returns the binary form of an age file, and may overwrite content. Unlike age's own reader, it accepts
+// the changes that editors, mail programs and password managers make to a PEM file.
+func removeArmour(content []byte) ([]byte, error) {
+	if bytes.HasPrefix(content, []byte(ageHeader)) {
+		return content, nil
+	}
+	file, err := textfile.Blocks(content)
+	if err != nil {
+		return nil, damagedErr(err)
+	}
+	blocks := slices.DeleteFunc(file.Blocks, func(b *pem.Block) bool { return b.Type != ageBlockType })
+	switch len(blocks) {
+	case 0:
+		return nil, damagedErr(errors.New("there is other text in front of BEGIN on the same line"))
+	case 1:
+		return blocks[0].Bytes, nil
+	}
+	return nil, hints.Wrap("save each key in a separate file", errors.New("the file contains several encrypted keys"))
+}
+
+func damagedErr(cause error) error {
+	return hints.Wrap("copy the file again, with all its lines, or use another copy",
+		fmt.Errorf("the encrypted key is damaged: %w", cause))
+}
+
+func decrypt(sealed []byte, passphrase string) ([]byte, error) {
 	identity, err := age.NewScryptIdentity(passphrase)
 	if err != nil {
 		return nil, err
 	}
-	var sealed io.Reader = bytes.NewReader(content)
-	if isArmoured(content) {
-		sealed = armor.NewReader(sealed)
-	}
-	r, err := age.Decrypt(sealed, identity)
-	if err != nil {
+	r, err := age.Decrypt(bytes.NewReader(sealed), identity)
+	if errors.As(err, new(*age.NoIdentityMatchError)) {
 		return nil, ErrPassphrase
+	} else if err != nil {
+		return nil, damagedErr(err)
 	}
-	return io.ReadAll(io.LimitReader(r, MaxSize))
+	plain, err := io.ReadAll(io.LimitReader(r, MaxSize))
+	if err != nil {
+		secret.Wipe(plain)
+		return nil, damagedErr(err)
+	}
+	return plain, nil
 }
 
 // FetchPassphrases returns the passphrase from source, followed by its [secret.Alternatives]: the forms with white

@@ -141,6 +141,7 @@ func FuzzParse(f *testing.F) {
 	for _, name := range []string{"pkcs8.pem", "ecparam.pem", "aes256.pem", "scrypt.pem", "ssh.pem", "ssh-encrypted.pem", "public.pem", "ssh.pub"} {
 		f.Add([]byte(sample(f, name)))
 	}
+	f.Add([]byte("# alice\r" + encrypt(f, sample(f, "pkcs8.pem"), passphraseRecipient(f))))
 	stop := errors.New("no passphrase") // deriving a key is slow on purpose
 	f.Fuzz(func(t *testing.T, content []byte) {
 		if _, spki, err := callerkey.ParsePublic(content); err == nil {
