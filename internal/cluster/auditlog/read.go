@@ -11,6 +11,7 @@ import (
 	"iter"
 	"strings"
 
+	"github.com/keycustodian/keycustodian/internal/system/filescan"
 	"github.com/keycustodian/keycustodian/internal/text/textfile"
 )
 
@@ -149,8 +150,8 @@ func parseRecord(text []byte) (record ParsedRecord, length int) {
 
 // forEachLine calls visit for each non-blank line of file, which may be compressed with gzip or encoded in UTF-16.
 // Lines are numbered from 1 and truncated to maxLine bytes.
-func forEachLine(file io.Reader, visit func(number int, line []byte)) error {
-	r, err := newTextReader(file)
+func forEachLine(name string, file io.Reader, visit func(number int, line []byte)) error {
+	r, err := newTextReader(name, file)
 	if err != nil {
 		return err
 	}
@@ -170,23 +171,32 @@ func forEachLine(file io.Reader, visit func(number int, line []byte)) error {
 	}
 }
 
-// newTextReader returns a reader for the content of file, decompressed and converted to UTF-8 if necessary.
-func newTextReader(file io.Reader) (*bufio.Reader, error) {
+// A packedError reports a file that the user must unpack first.
+type packedError struct{ error }
+
+// newTextReader returns a reader for the content of file, decompressed and converted to UTF-8 if necessary. It returns
+// a [packedError] for an archive, and for any compression other than gzip.
+func newTextReader(name string, file io.Reader) (*bufio.Reader, error) {
 	r := bufio.NewReaderSize(file, maxLine)
-	head, err := r.Peek(2)
-	if string(head) == "\x1f\x8b" { // the gzip magic number
+	head, err := r.Peek(filescan.HeadSize)
+	unpackErr := filescan.CheckUnpacked(name, head) // has the command for the outer layer
+	if bytes.HasPrefix(head, []byte("\x1f\x8b")) {  // the gzip magic number
 		var unpacked *gzip.Reader
 		if unpacked, err = gzip.NewReader(r); err != nil {
 			return nil, err
 		}
 		r = bufio.NewReaderSize(unpacked, maxLine)
-		head, err = r.Peek(2)
+		head, err = r.Peek(filescan.HeadSize)
 	}
-	if errors.Is(err, io.EOF) {
-		return r, nil
-	} else if err != nil {
+	switch {
+	case err != nil && !errors.Is(err, io.EOF):
 		return nil, err
+	case filescan.CheckUnpacked(name, head) != nil:
+		return nil, packedError{unpackErr}
+	case len(head) < 2:
+		return r, nil
 	}
+	head = head[:2]
 
 	// UTF-16 text starts with a byte order mark, or with an ASCII character, in which exactly one byte is zero.
 	isUTF16 := string(head) == "\xff\xfe" || string(head) == "\xfe\xff" || (head[0] == 0) != (head[1] == 0)

@@ -3,10 +3,12 @@ package auditlog
 import (
 	"bytes"
 	"cmp"
+	"errors"
 	"fmt"
 	"io"
 	"maps"
 	"slices"
+	"unicode/utf8"
 
 	"github.com/keycustodian/keycustodian/dkek"
 )
@@ -77,24 +79,45 @@ func (r *Report) addNote(format string, args ...any) {
 	}
 }
 
-// Read adds the records in file to the verification. name identifies the file in the report.
+// Read adds the records in file to the verification. name identifies the file in the report. A file whose
+// format is unsupported counts as a problem, because it may hide a modified record.
 func (v *Verifier) Read(name string, file io.Reader) error {
 	v.files = append(v.files, name)
-	return forEachLine(file, func(number int, line []byte) {
+	var hasRecords, hasOtherLines, hasBinary bool
+	err := forEachLine(name, file, func(number int, line []byte) {
 		pos, records := position{file: int32(len(v.files) - 1), line: uint32(number)}, 0
 		for record := range ParseLine(line) {
 			records++
 			v.add(&record, pos)
 		}
 		if records > 0 {
+			hasRecords = true
 			return
 		}
 		v.report.OtherLines++
+		hasOtherLines, hasBinary = true, hasBinary || isBinary(line)
 		if bytes.Contains(line, []byte(`"`+Format+`"`)) {
 			v.report.addNote("%s has an incomplete record, which was ignored; a crash or a full disk can cause this",
 				v.location(pos))
 		}
 	})
+	switch {
+	case errors.As(err, new(packedError)):
+		v.report.addProblem("%v", err)
+	case err != nil || hasRecords:
+		return err
+	case hasBinary:
+		v.report.addProblem("%s is not text, so it was not checked: decompress or decrypt it first", name)
+	case hasOtherLines:
+		v.report.addNote("%s has no audit record, so all its lines were ignored", name)
+	}
+	return nil
+}
+
+// isBinary reports whether line resembles compressed or encrypted data. Text in a legacy encoding does not, and neither
+// do the zeros that a crash can leave.
+func isBinary(line []byte) bool {
+	return !utf8.Valid(line) && slices.ContainsFunc(line, func(c byte) bool { return c < '\t' })
 }
 
 // position identifies a line in one of the files.

@@ -236,3 +236,32 @@ func FuzzVerify(f *testing.F) {
 		}
 	})
 }
+
+func TestAFileThatWasNotReadIsNamed(t *testing.T) {
+	gzipped := func(content string) string {
+		var b bytes.Buffer
+		w := gzip.NewWriter(&b)
+		w.Write([]byte(content))
+		w.Close()
+		return b.String()
+	}
+	records := text(changes(nil, "", creates(3)...))
+	tar := strings.Repeat("x", 257) + "ustar\n" + records
+	for content, want := range map[string]string{
+		"\xfd7zXZ\x00":                 "xz -dc",
+		"\x28\xb5\x2f\xfd\n" + records: "zstd -dc",
+		tar:                            "tar -x",
+		gzipped(tar):                   "gzip -dc",
+		"\x04\x22\x4d\x18\xa7\x01":     "not text",
+	} {
+		if r := verify(t, Expectations{}, records, content); r.ProblemCount != 1 || !strings.Contains(r.Problems[0], want) {
+			t.Errorf("want %q in %q", want, r.Problems)
+		}
+	}
+	for _, content := range []string{"sshd: J\xf6rg logged in\n", strings.Repeat("\x00", 100)} {
+		r := verify(t, Expectations{}, records, content, "")
+		if r.ProblemCount != 0 || strings.Count(strings.Join(r.Notes, "\n"), "has no audit record") != 1 {
+			t.Errorf("%q: %+v", content, r)
+		}
+	}
+}
