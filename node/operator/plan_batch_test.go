@@ -77,3 +77,26 @@ func TestOnlyAQuickDeviceCreatesKeysTogether(t *testing.T) {
 		}
 	})
 }
+
+func TestAnInterruptedPlanReportsItsProgress(t *testing.T) {
+	inPlanLab(t, func(t *testing.T, l *planLab) {
+		var steps []plandoc.Step
+		for i := range 80 {
+			steps = append(steps, rawStep("key", `"round":1,"after":{"name":"k/%02d","type":"aes-256"}`, i))
+		}
+		ctx, interrupt := context.WithCancel(l.ctx)
+		defer interrupt()
+		var sent atomic.Int32
+		traced := client.WithTrace(ctx, func(route string) func(client.Answer, error) {
+			if route == api.KeyCreate && sent.Add(1) == 75 {
+				interrupt()
+			}
+			return nil
+		})
+		op, p := l.approve(theAuthor, l.propose(nil, steps...))
+		if err := op.FollowPlan(traced, p, operator.PlanOptions{}); err == nil || p.Done < 50 || p.Done >= 75 {
+			t.Errorf("%d steps are reported after about 74: %v", p.Done, err)
+		}
+		must(t, op.FollowPlan(l.ctx, p, operator.PlanOptions{}))
+	})
+}

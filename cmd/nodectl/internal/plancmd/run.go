@@ -203,5 +203,5 @@ func explainInterruption(ctx context.Context, p *operator.Plan, err error) error
 	if p.Done == 0 && p.Steps[0].Kind == plandoc.KindInit { // a cluster setup that has not created the cluster yet
 		hint = "run the same command again to resume; " + abandonSetupHint
 	}
-	return cli.WithHint(hint, fmt.Errorf("%s after %s of plan %.16s", why, stepsDone(p), p.ID))
+	return cli.WithHint(hint, fmt.Errorf("%s after at least %s of plan %.16s", why, stepsDone(p), p.ID))
 }

@@ -15,7 +15,7 @@ func TestAnInterruptionSaysHowToResume(t *testing.T) {
 	ctx, interrupt := context.WithCancel(t.Context())
 	interrupt()
 	err := explainInterruption(ctx, p, ctx.Err())
-	if err.Error() != "interrupted after 1 of 3 steps of plan 5d1c" || !strings.Contains(operator.Hint(err), "resume") {
+	if err.Error() != "interrupted after at least 1 of 3 steps of plan 5d1c" || !strings.Contains(operator.Hint(err), "resume") {
 		t.Errorf("%v; hint: %s", err, operator.Hint(err))
 	}
 	if err := explainInterruption(ctx, p, operator.ErrPlanDiffers); err != operator.ErrPlanDiffers {

@@ -31,6 +31,9 @@ import (
 // maxOpenSteps limits how many ceremonies a plan has open at a time, which leaves capacity for unrelated ceremonies.
 const maxOpenSteps = fsm.MaxOpenCeremonies / 2
 
+// maxBatchSteps limits the steps in a batch, including those without a ceremony. Progress is recorded after each batch.
+const maxBatchSteps = 64
+
 // startedStep is a step that the author has started, with the ceremony that it waits for.
 type startedStep struct {
 	*plan.Step
@@ -92,18 +95,24 @@ func (r *Run) driveGroup(ctx context.Context, group []*plan.Step) (*plan.Step, e
 		if step, err := r.driveBatch(ctx); err != nil {
 			return step, err
 		}
+		if len(r.unstarted) > 0 {
+			// Record the progress, or an interrupted plan would appear to have changed nothing. An error can be
+			// ignored, because drive confirms the remaining steps at the end of the group.
+			_ = r.advance(ctx, r.unstarted[0].Index)
+		}
 	}
 	return nil, nil
 }
 
-// driveBatch starts steps from r.unstarted until maxOpenSteps of them have a ceremony or none is left, and then
+// driveBatch starts up to maxBatchSteps steps from r.unstarted, until maxOpenSteps of them have a ceremony, and then
 // completes them. On error, it also returns the step that failed.
 func (r *Run) driveBatch(ctx context.Context) (*plan.Step, error) {
 	var open []startedStep
 	// A verb normally signs its ceremony as soon as it has opened it. While r.postponed is not nil, the ceremony can be
 	// collected there instead, and signPostponed then signs the whole batch.
 	r.postponed = map[*plan.Step]api.Ceremony{}
-	for ; len(r.unstarted) > 0 && len(open) < maxOpenSteps; r.unstarted = r.unstarted[1:] {
+	later := max(0, len(r.unstarted)-maxBatchSteps) // the number of steps that must be left for later batches
+	for ; len(r.unstarted) > later && len(open) < maxOpenSteps; r.unstarted = r.unstarted[1:] {
 		started, err := r.resumeStep(ctx, r.unstarted[0])
 		if err == nil && started.ceremonyID == "" {
 			started, err = r.startStep(ctx, r.unstarted[0])
