@@ -43,7 +43,7 @@ func TestPickEscrow(t *testing.T) {
 		"gzip":              {files{"a": first, "b.escrow.gz": []byte("\x1f\x8b")}, 0, "a", "gzip -dc < b.escrow.gz > b.escrow"},
 		"zstd":              {files{"a.escrow": []byte("\x28\xb5\x2f\xfd")}, 0, "", "compressed with zstd"},
 		"bzip2":             {files{"a.escrow.bz2": []byte("BZh9")}, 0, "", "compressed with bzip2"},
-		"only an archive":   {files{"alice.zip": zipped("alice", first)}, 0, "", "unzip -p alice.zip alice > alice"},
+		"only an archive":   {files{"alice.zip": zipped("alice", first)}, 0, "", "unzip -jn alice.zip -d ."},
 		"newer in archive":  {files{"a": first, "b.zip": zipped("b", rebuilt)}, 0, "a", "you need: b.zip is an archive"},
 		"encrypted":         {files{"a": first, "B.ESCROW.gpg": []byte("?")}, 0, "a", "you need: B.ESCROW.gpg"},
 		"partial download":  {files{"a": first, "download": rebuilt[:700]}, 0, "a", "you need: download"},

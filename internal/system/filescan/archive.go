@@ -11,7 +11,6 @@ import (
 	"io"
 	"os"
 	"path/filepath"
-	"regexp"
 	"slices"
 	"strings"
 
@@ -71,15 +70,19 @@ func CheckUnpacked(path string, head []byte) error {
 
 func (f format) unpackErr(path string) error {
 	target := "FILE" // nothing can be written beside a pipe
+	ifUnpacked := ""
 	if info, err := os.Stat(path); err == nil && info.Mode().IsRegular() {
 		target = unusedPath(unpackedPath(path))
+		if exists(unpackedPath(path)) {
+			ifUnpacked = "if " + unpackedPath(path) + " is its content, move the compressed file elsewhere; otherwise "
+		}
 	}
 	state := "compressed with " + f.name
 	if f.name == "tar" {
 		state = "a tar archive"
 	}
 	command := fmt.Sprintf(f.command, quotePath(path), quotePath(target), quotePath(filepath.Dir(path)))
-	return fmt.Errorf("%s is %s: unpack it first (%s)", path, state, command)
+	return fmt.Errorf("%s is %s: %sunpack it first (%s)", path, state, ifUnpacked, command)
 }
 
 // unpackedSuffix is appended to the name of an unpacked file if the name would otherwise be that of an existing file.
@@ -123,8 +126,8 @@ type member struct {
 	unpackErr func() error // returns an error with the command that unpacks the member beside the archive
 }
 
-// zipWildcard matches the characters that are special in a member's name on the command line of unzip.
-var zipWildcard = regexp.MustCompile(`[][*?\\]|^-`)
+// An unpackCommand returns a shell command that writes a member to target or, if that exists, to an unused path.
+type unpackCommand func(target string) string
 
 // walkArchive calls visit for each member of the file at path that is not hidden. It returns an error if it could not
 // visit them all, as for the formats that the standard library cannot read.
@@ -135,16 +138,15 @@ func walkArchive(path string, f format, visit func(member)) error {
 	}
 	defer file.Close()
 
-	// visitNamed visits one member of an archive. command must write that member to standard output.
-	visitNamed := func(name string, r io.Reader, command string) error {
+	// visitNamed visits one member of an archive.
+	visitNamed := func(name string, r io.Reader, command unpackCommand) error {
 		content, head, err := peek(r)
 		if err != nil || isHidden(name) {
 			return err
 		}
 		visit(member{name, head, content, func() error {
-			target := unusedPath(filepath.Join(filepath.Dir(path), filepath.Base(name)))
-			return fmt.Errorf("%s is an archive that contains %s: unpack it first (%s > %s)",
-				path, name, command, quotePath(target))
+			target := filepath.Join(filepath.Dir(path), filepath.Base(name))
+			return fmt.Errorf("%s is an archive that contains %s: unpack it first (%s)", path, name, command(target))
 		}})
 		return nil
 	}
@@ -152,7 +154,7 @@ func walkArchive(path string, f format, visit func(member)) error {
 	stream, tarFlags := io.Reader(file), "-xOf"
 	switch f.name {
 	case "zip":
-		return walkZip(file, visitNamed)
+		return walkZip(file, f, visitNamed)
 	case "gzip":
 		tarFlags = "-xzOf"
 		if stream, err = gzip.NewReader(file); err != nil {
@@ -175,7 +177,16 @@ func walkArchive(path string, f format, visit func(member)) error {
 	return nil
 }
 
-func walkZip(file *os.File, visit func(name string, r io.Reader, command string) error) error {
+// walkZip visits the regular files in a zip archive. Their command unpacks the whole archive, because unzip converts
+// names that are not ASCII, and would then not find a single member by its name.
+func walkZip(file *os.File, f format, visit func(name string, r io.Reader, command unpackCommand) error) error {
+	command := func(target string) string {
+		dir := filepath.Dir(target)
+		if exists(target) {
+			dir = unusedPath(target)
+		}
+		return fmt.Sprintf(f.command, quotePath(file.Name()), "", quotePath(dir))
+	}
 	info, err := file.Stat()
 	if err != nil {
 		return err
@@ -192,8 +203,7 @@ func walkZip(file *os.File, visit func(name string, r io.Reader, command string)
 		if isEncrypted := entry.Flags&1 != 0; err != nil || isEncrypted {
 			return errUnsearchable
 		}
-		pattern := words.ShellQuote(zipWildcard.ReplaceAllString(entry.Name, `\$0`))
-		err = visit(entry.Name, content, fmt.Sprintf("unzip -p %s %s", quotePath(file.Name()), pattern))
+		err = visit(entry.Name, content, command)
 		content.Close()
 		if err != nil {
 			return err
@@ -202,8 +212,8 @@ func walkZip(file *os.File, visit func(name string, r io.Reader, command string)
 	return nil
 }
 
-// walkTar visits the regular files in a tar archive. command writes the member that is appended to it.
-func walkTar(r io.Reader, command string, visit func(name string, r io.Reader, command string) error) error {
+// walkTar visits the regular files in a tar archive. extract writes the member that is appended to it.
+func walkTar(r io.Reader, extract string, visit func(name string, r io.Reader, command unpackCommand) error) error {
 	limited := &io.LimitedReader{R: r, N: maxTarSize}
 	archive := tar.NewReader(limited)
 	for range maxMembers {
@@ -215,7 +225,10 @@ func walkTar(r io.Reader, command string, visit func(name string, r io.Reader, c
 		} else if entry.Typeflag != tar.TypeReg {
 			continue
 		}
-		if err := visit(entry.Name, archive, command+" -- "+words.ShellQuote(entry.Name)); err != nil {
+		command := func(target string) string {
+			return extract + " -- " + words.ShellQuote(entry.Name) + " > " + quotePath(unusedPath(target))
+		}
+		if err := visit(entry.Name, archive, command); err != nil {
 			return err
 		}
 	}

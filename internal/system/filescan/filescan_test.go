@@ -128,7 +128,7 @@ func TestPrintedCommandsUnpackAndOverwriteNothing(t *testing.T) {
 		"xz.backup":      {valid, "xz", "xz"},
 		"odd.zip":        {zipped(t, files{odd: valid}), "", "unzip"},
 		"flag.zip":       {zipped(t, files{"-x": valid}), "", "unzip"},
-		"taken.zip":      {zipped(t, files{"taken": valid}), "", "unzip"},
+		"windows.zip":    {zipped(t, files{"Sicherung M\x84rz/new.backup": valid}), "", "unzip"},
 		"12:00.tar":      {tarred(t, files{odd: valid}), "", "tar"},
 		"flag.tar.gz":    {gzipped(tarred(t, files{"-x": valid})), "", "tar"},
 		"all.tar.bz2":    {tarred(t, files{"./taken": valid}), "bzip2", "bzip2"},
@@ -159,6 +159,21 @@ func TestPrintedCommandsUnpackAndOverwriteNothing(t *testing.T) {
 				t.Errorf("after %s: found %q, skipped %v, and the other file contains %q", command, found, listSkipped(), taken)
 			}
 		})
+	}
+}
+
+func TestAdviceIfTheUnpackedNameIsTaken(t *testing.T) {
+	for name, row := range map[string]struct{ content, want string }{
+		"all.zip":    {zipped(t, files{"all.tar": valid}), "(unzip -jn all.zip -d all.tar.unpacked)"},
+		"all.tar.xz": {"\xfd7zXZ\x00", "if all.tar is its content, move the compressed file"},
+	} {
+		t.Chdir(t.TempDir())
+		must(t, os.WriteFile(name, []byte(row.content), 0o600))
+		must(t, os.WriteFile("all.tar", nil, 0o600))
+		_, listSkipped := ReadDir(".", Backup, parse)
+		if advice := listSkipped()[0].Err.Error(); !strings.Contains(advice, row.want) {
+			t.Errorf("want %q in %q", row.want, advice)
+		}
 	}
 }
 
