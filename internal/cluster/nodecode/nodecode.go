@@ -52,14 +52,18 @@ var errMalformed = errors.New("the node code is incomplete or mistyped")
 // LineWrapHint is the hint to show when an argument starts with [Prefix] but cannot be parsed.
 const LineWrapHint = "copy the whole code; if it is wrapped over several lines, put it in quotes"
 
-// HasPrefix reports whether text starts with [Prefix], ignoring case and leading white space.
-func HasPrefix(text string) bool {
-	return strings.HasPrefix(strings.ToLower(strings.TrimSpace(text)), Prefix)
+// HasPrefix reports whether text starts with [Prefix], ignoring the same characters as [Parse].
+func HasPrefix(text string) bool { return strings.HasPrefix(normalise(text), Prefix) }
+
+func normalise(text string) string {
+	isAdded := func(r rune) bool { return unicode.IsSpace(r) || r == '>' || r == '`' }
+	return strings.ToLower(strings.Join(strings.FieldsFunc(text, isAdded), ""))
 }
 
-// Parse decodes and validates a node code. It ignores case, and any white space that a mail program may have added.
+// Parse decodes and validates a node code. It ignores case, and the white space, quoting marks (>) and backticks that
+// a mail or chat program may have added.
 func Parse(text string) (Code, error) {
-	text = strings.ToLower(strings.Join(strings.Fields(text), ""))
+	text = normalise(text)
 	rest, found := strings.CutPrefix(text, Prefix)
 	if !found || len(text) > maxLength {
 		return Code{}, fmt.Errorf("not a node code: a code must begin with %q and have at most %d characters",

@@ -22,6 +22,10 @@ func TestCodesSurviveMailButNoMistake(t *testing.T) {
 		if got, err := Parse(text[:i] + "\r\n " + strings.ToUpper(text[i:])); got != c {
 			t.Fatalf("%s is read as %+v, %v", text, got, err)
 		}
+		quoted := "> `" + text[:i] + "\n> " + text[i:] + "`"
+		if got, err := Parse(quoted); got != c || !HasPrefix(quoted) {
+			t.Fatalf("%s is read as %+v, %v", quoted, got, err)
+		}
 		for _, wrong := range []string{text[:i], text[:i] + text[i+1:], text[:i] + string(text[i]^1) + text[i+1:]} {
 			if _, err := Parse(wrong); err == nil {
 				t.Fatalf("%s is accepted for %s", wrong, text)

@@ -79,6 +79,10 @@ func TestCertificatesAsPeopleSaveThem(t *testing.T) {
 			t.Errorf("%s: %d, %v", how, len(found), err)
 		}
 	}
+	mislabelled := EncodePEM([][]byte{append([]byte("\x30\x0b"), signedDataOID...)})
+	if _, err := Decode(mislabelled); err == nil || !strings.Contains(err.Error(), "-print_certs") {
+		t.Error(err)
+	}
 	if _, err := Decode([]byte("-----BEGIN PKCS7-----\nAAAA\n-----END PKCS7-----\n")); err == nil || !strings.Contains(err.Error(), "-print_certs") {
 		t.Error(err)
 	}

@@ -23,6 +23,10 @@ const MaxFile = 1 << 20
 // signedDataOID is the content type, in DER, that appears near the start of a PKCS #7 bundle.
 var signedDataOID = []byte("\x06\x09\x2a\x86\x48\x86\xf7\x0d\x01\x07\x02")
 
+var errPKCS7 = errors.New("PKCS #7 bundles are not supported: extract the certificates with openssl pkcs7 -print_certs")
+
+func isPKCS7(der []byte) bool { return bytes.Contains(der[:min(len(der), 20)], signedDataOID) }
+
 // ParseCertificate parses one certificate in DER with [publickey.ParseCertificate], which the device drivers use too.
 func ParseCertificate(der []byte) (*x509.Certificate, error) { return publickey.ParseCertificate(der) }
 
@@ -34,7 +38,7 @@ func Decode(content []byte) ([]*x509.Certificate, error) {
 		return []*x509.Certificate{certificate}, nil
 	}
 	// PKCS #7 bundles are not supported. They are detected, here in DER and below in PEM, only for a better error.
-	isBundle := bytes.Contains(content[:min(len(content), 20)], signedDataOID)
+	isBundle := isPKCS7(content)
 	file, err := textfile.Blocks(content)
 	if err != nil {
 		return nil, err
@@ -52,6 +56,9 @@ func Decode(content []byte) ([]*x509.Certificate, error) {
 		}
 		certificate, err := ParseCertificate(block.Bytes)
 		if err != nil {
+			if isPKCS7(block.Bytes) { // some CAs label a bundle as a certificate
+				err = errPKCS7
+			}
 			parseErr = errors.Join(parseErr, err)
 			continue
 		}
@@ -62,8 +69,7 @@ func Decode(content []byte) ([]*x509.Certificate, error) {
 	case len(found) > 0 || parseErr != nil:
 		return found, parseErr
 	case isBundle:
-		return nil, errors.New("PKCS #7 bundles are not supported: " +
-			"extract the certificates with openssl pkcs7 -print_certs")
+		return nil, errPKCS7
 	case len(file.Blocks) > 0:
 		return nil, fmt.Errorf("no certificate found, only %s", file.DescribeTypes())
 	}

@@ -68,7 +68,8 @@ func (a *App) WarnIfEscrowKeyExposed(path string) {
 		}
 	}
 	a.Infof("warning: %s is not encrypted and is beside its escrow file, so any copy of that directory reveals "+
-		"a share of the DKEK: store them separately, or encrypt the key as docs/tasks/escrow.md describes", path)
+		"a share of the DKEK: store them separately, or encrypt the key as docs/tasks/escrow-storage.md describes",
+		path)
 }
 
 // WarnOfExposedEscrowKeys calls [App.WarnIfEscrowKeyExposed] for the NAME.key of everybody who has an escrow file in
