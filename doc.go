@@ -21,6 +21,7 @@
 // Start with [github.com/keycustodian/keycustodian/node], which runs a node inside your program. If the
 // program uses hashicorp/raft, [github.com/keycustodian/keycustodian/node/raftfsm] wraps its state machine
 // so that the nodes share its log. The command cmd/sealedkv is a complete example.
+// Build the program with GOEXPERIMENT=runtimesecret, or temporary copies of secrets stay in its memory.
 //
 // # Operate a cluster
 //

@@ -3,6 +3,8 @@
 // inside the database's processes and share its log. The program is an example to copy from, and "sealedkv -h" lists
 // what a production database would need in addition.
 //
+// Build the program with GOEXPERIMENT=runtimesecret, or temporary copies of secrets stay in its memory.
+//
 // Start with the function run. Each of these files then shows one part of such a program:
 //
 //   - table.go: the replicated state machine

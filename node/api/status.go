@@ -242,6 +242,9 @@ type NodeStatus struct {
 	// Unchecked describes what the node needs for a restart but cannot check, such as a secret that is not in a file.
 	// Releases up to 0.6.0 omit it.
 	Unchecked []string `json:"unchecked,omitempty"`
+	// NoRuntimeSecret is true if the node's program does not wipe temporary copies of secrets, which requires a build
+	// with GOEXPERIMENT=runtimesecret. Releases up to 0.7.0 omit it.
+	NoRuntimeSecret bool `json:"no_runtimesecret,omitempty"`
 }
 
 // Disk reports the capacity of a disk.

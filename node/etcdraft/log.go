@@ -2,6 +2,8 @@
 // databases and other programs built on that library; for hashicorp/raft, see package node/raftfsm. Its
 // API is stable.
 //
+// Build the program with GOEXPERIMENT=runtimesecret, or temporary copies of secrets stay in its memory.
+//
 // The host program continues to run its own Raft loop. It wraps its [raft.Node] in a [Log], and reports each Ready
 // and each applied entry to that Log. To distinguish them from Raft's nodes, this package calls the embedded
 // nodes custodians.

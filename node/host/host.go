@@ -2,6 +2,8 @@
 // of a Raft group of their own. It is for authors of an adapter to another Raft library. Package node
 // exports the same types under the same names. Its API is stable.
 //
+// Build the program with GOEXPERIMENT=runtimesecret, or temporary copies of secrets stay in its memory.
+//
 // The program that embeds the nodes is the host program. Each member of its Raft group runs one node.
 // An adapter implements [HostLog], and optionally [HostTerm] and [HostTransfer]. Adapters already exist
 // for hashicorp/raft (node.OnRaft) and etcd-io/raft (the module node/etcdraft). The host program's state

@@ -2,6 +2,8 @@
 // under a key of the cluster. It is for authors of replicated databases who want encryption at rest without a second
 // Raft group. Its API is stable.
 //
+// Build the program with GOEXPERIMENT=runtimesecret, or temporary copies of secrets stay in its memory.
+//
 // The program is called the host. Wrap its state machine with [New], pass the result to [node.NewRaft], and call
 // [FSM.Start]. To write a value, encrypt it with [FSM.Seal] and commit it with [FSM.Propose]. To read it, call
 // [FSM.Open] on any server. Values are encrypted under data keys, which the cluster's key wraps and the FSM replicates.

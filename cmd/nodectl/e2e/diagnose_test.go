@@ -16,6 +16,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -63,6 +64,9 @@ func TestDiagnoseNamesCauses(t *testing.T) {
 	p := proctest.StartCluster(t, 3)
 	a, b, c := p.Nodes[0], p.Nodes[1], p.Nodes[2]
 	awaitCause(p, localdevice.VerdictOK, "", "cluster", []string{"3 of 3 members respond"})
+	if !secret.WipesTemporaries() {
+		awaitCause(p, localdevice.VerdictWarning, "", "weakness", []string{c.Name, "GOEXPERIMENT=runtimesecret"})
+	}
 
 	c.Pause()
 	awaitCause(p, localdevice.VerdictBroken, c.Name, "node",

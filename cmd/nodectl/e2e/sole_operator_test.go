@@ -70,7 +70,8 @@ func TestOnePersonWithOneCard(t *testing.T) {
 // wantNoLastingWarning fails if output has a warning, except about where this test stores its secrets and keys.
 func wantNoLastingWarning(t *testing.T, output string) {
 	t.Helper()
-	expected := regexp.MustCompile(`seal secret|sam\.key|only the device of`)
+	// The tests build nodectl without GOEXPERIMENT=runtimesecret, so it leaves temporary copies.
+	expected := regexp.MustCompile(`seal secret|sam\.key|only the device of|temporary\s+copies`)
 	for _, warning := range regexp.MustCompile(`(?mi)^warning.*(?:\n +.*)*`).FindAllString(output, -1) {
 		if !expected.MatchString(warning) {
 			t.Errorf("unexpected %s", warning)

@@ -2,6 +2,8 @@
 // programs that embed a node and want to serve Vault's Transit API, PKCS #11, ssh-agent or Kubernetes KMS
 // themselves. Its API is stable.
 //
+// Build the program with GOEXPERIMENT=runtimesecret, or temporary copies of secrets stay in its memory.
+//
 // The custodian that [FromNode] returns has the permissions of the embedding program. It can change
 // and delete every key in the cluster, and use any key that is not restricted to other clients. Any
 // program that can connect to a service backed by this custodian has the same permissions. To grant

@@ -2,6 +2,8 @@
 // replicated register, and signs each one. The signing key is protected and replicated by custodians: nodes that
 // run inside the program's processes and share its Raft log. Run notary -h to see what the example omits.
 //
+// Build the program with GOEXPERIMENT=runtimesecret, or temporary copies of secrets stay in its memory.
+//
 // Start with the function open in this file. notary.go contains the Raft loop and the replicated state. raft.go and
 // http.go contain the storage and the transport that any program built on etcd's raft needs.
 package main

@@ -9,6 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/apiform"
+	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/datadir"
 	"github.com/keycustodian/keycustodian/node/internal/local"
@@ -44,7 +45,7 @@ func (s *Server) cachedStatus(view *fsm.View, fresh bool) api.Status {
 			Name: n.Name(), Address: n.AdvertiseAddress(), State: health.State, Missing: health.Missing,
 			Cause: health.Cause, Version: health.Version,
 			Embedded: local.IsEmbedded(), Time: n.Now().UTC(), Disk: datadir.DiskUsage(s.settings.Dir),
-			SealCopyChecked: s.lifecycle.SealCopyVerifiedAt(),
+			SealCopyChecked: s.lifecycle.SealCopyVerifiedAt(), NoRuntimeSecret: !secret.WipesTemporaries(),
 		},
 		LogTime: local.FromLogTime(view.Time()),
 	}

@@ -185,6 +185,7 @@ func diagnose(cluster string, probes []*NodeProbe) []Cause {
 		e.findLostShares, e.findPendingRemovals, e.findUnresponsive, e.findNonMembers, e.findPartitions, e.findSealed,
 		e.findDisks, e.findDevices, e.findUnready, e.findIsolated, e.findLagging, e.findDiverged, e.findShareShortage,
 		e.findRestartProblems, e.findVersions, e.findCeremonies, e.findProtections, e.findNodeWarnings,
+		e.findUnwipedBuilds,
 	} {
 		check()
 	}

@@ -1,6 +1,8 @@
 package diagnose
 
 import (
+	"strings"
+
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -34,5 +36,15 @@ func (e *examination) findProtections() {
 			verdict = localdevice.VerdictBroken
 		}
 		e.report(verdict, noNode, safety.ProtectionLabel(row.Name), row.Text, row.Remedy)
+	}
+}
+
+// findUnwipedBuilds warns of the members whose programs do not wipe temporary copies of secrets.
+func (e *examination) findUnwipedBuilds() {
+	names := e.memberNames(func(p *memberInfo) bool { return p.hasStatus() && p.probe.status.Node.NoRuntimeSecret })
+	if len(names) > 0 {
+		e.report(localdevice.VerdictWarning, noNode, string(api.TopicWeakness),
+			"the program of "+strings.Join(names, ", ")+" leaves temporary copies of secrets in memory",
+			"build it with GOEXPERIMENT=runtimesecret, for Linux on amd64 or arm64")
 	}
 }

@@ -47,3 +47,17 @@ func TestDiagnosisWhileRequiredSinksFail(t *testing.T) {
 		t.Errorf("it does not say that the cluster cannot tolerate the loss of another node: %+v", causes)
 	}
 }
+
+func TestAnUnwipedBuildIsOnlyAWarning(t *testing.T) {
+	probes := ward3()
+	before := diagnose("ours", probes)
+	probes[1].status.Node.NoRuntimeSecret = true
+	after := diagnose("ours", probes)
+	isWarning := func(c Cause) bool {
+		return c.Verdict == localdevice.VerdictWarning && strings.Contains(c.Fix, "GOEXPERIMENT=runtimesecret") &&
+			strings.Contains(c.What, "of "+probes[1].status.Node.Name+" leaves")
+	}
+	if len(after) != len(before)+1 || !slices.ContainsFunc(after, isWarning) {
+		t.Errorf("the causes are %+v", after)
+	}
+}
