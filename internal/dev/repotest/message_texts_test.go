@@ -69,7 +69,8 @@ type messageNames map[string]bool
 func (names messageNames) isMessage(e ast.Expr) bool {
 	switch e := e.(type) {
 	case *ast.BasicLit:
-		return threeWords.MatchString(e.Value) && !strings.HasSuffix(e.Value, ` KEY"`) // a type of PEM block
+		isPEMType := strings.HasSuffix(e.Value, ` KEY"`) || e.Value == `"AGE ENCRYPTED FILE"`
+		return threeWords.MatchString(e.Value) && !isPEMType
 	case *ast.Ident:
 		return names[e.Name]
 	case *ast.SelectorExpr:
