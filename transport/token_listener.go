@@ -30,6 +30,10 @@ func NewTokenListener(l net.Listener) *TokenListener {
 	return t
 }
 
+// MaxConnsPerClient returns how many authenticated connections one client may have. The process's limit on open
+// files can lower that number.
+func (l *TokenListener) MaxConnsPerClient() int { return authenticatedLimits.maxAdmittedPerSource }
+
 // Accept returns the next connection without waiting for a free slot. The connection's first Read
 // waits instead, so that one caller cannot block the server's accept loop.
 func (l *TokenListener) Accept() (net.Conn, error) {

@@ -6,14 +6,12 @@ import (
 	"crypto"
 	"crypto/rand"
 	"crypto/sha256"
-	"crypto/tls"
 	"encoding/base64"
 	"errors"
 	"fmt"
 	"io"
 	"maps"
 	"net/http"
-	"net/http/httptest"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -21,6 +19,7 @@ import (
 	"strings"
 	"sync"
 	"sync/atomic"
+	"syscall"
 	"testing"
 	"time"
 
@@ -104,10 +103,8 @@ func TestRollingRestartBehindNginx(t *testing.T) {
 func TestTimeoutsBehindNginx(t *testing.T) {
 	testtier.Programs(t, "nginx")
 	t.Parallel()
-	const slowDelay, failoverTimeout = 11 * time.Second, 15 * time.Second
+	const slowDelay, failoverTimeout = 11 * time.Second, 10 * time.Second
 	certificate := newServerCertificate(t)
-	pair, err := tls.LoadX509KeyPair(certificate.file, certificate.file)
-	must(t, err)
 
 	// The fake nodes delay the first attempt of each request: for a key named slow by slowDelay, and otherwise forever.
 	var mu sync.Mutex
@@ -129,11 +126,7 @@ func TestTimeoutsBehindNginx(t *testing.T) {
 	})
 	var nodes []string
 	for range 3 {
-		node := httptest.NewUnstartedServer(handler)
-		node.TLS = &tls.Config{Certificates: []tls.Certificate{pair}}
-		node.StartTLS()
-		t.Cleanup(node.Close)
-		nodes = append(nodes, node.Listener.Addr().String())
+		nodes = append(nodes, serveTLS(t, certificate, handler))
 	}
 	address, _ := startBalancer(t, nodes, certificate, map[string]string{"proxy_read_timeout 150s": "proxy_read_timeout 20s"})
 
@@ -207,7 +200,7 @@ func startBalancer(
 	t *testing.T, nodes []string, certificate serverCertificate, changes map[string]string,
 ) (address, accessLog string) {
 	dir, address := t.TempDir(), proctest.FreeAddress(t)
-	settings := readPage(t, "integration/transit.md").find("proxy_pass")
+	settings := fmt.Sprintf(balancerSettings, readPage(t, "integration/transit.md").find("proxy_pass"))
 	replace := func(example, own string) {
 		if !strings.Contains(settings, example) {
 			t.Fatalf("no %q in\n%s", example, settings)
@@ -222,9 +215,9 @@ func startBalancer(
 		replace(example, own)
 	}
 	for _, file := range []string{"fullchain.pem", "privkey.pem", "nodes-ca.pem"} {
-		replace("/etc/nginx/"+file, certificate.file)
+		settings = strings.ReplaceAll(settings, "/etc/nginx/"+file, certificate.file) // unless changes has replaced it
 	}
-	must(t, os.WriteFile(filepath.Join(dir, "conf"), fmt.Appendf(nil, balancerSettings, settings), 0o600))
+	must(t, os.WriteFile(filepath.Join(dir, "conf"), []byte(settings), 0o600))
 	args := []string{"-p", dir, "-c", "conf", "-e", "stderr"}
 	if out, err := exec.Command("nginx", append(args, "-t")...).CombinedOutput(); err != nil {
 		t.Fatalf("%v\n%s", err, out)
@@ -232,6 +225,7 @@ func startBalancer(
 	var log bytes.Buffer
 	nginx := exec.CommandContext(t.Context(), "nginx", args...)
 	nginx.Stderr, nginx.SysProcAttr = &log, demo.ChildAttributes()
+	nginx.Cancel = func() error { return nginx.Process.Signal(syscall.SIGTERM) } // also stops any workers
 	must(t, proctest.StartChild(nginx))
 	t.Cleanup(func() {
 		if nginx.Wait(); t.Failed() {
@@ -244,4 +238,16 @@ func startBalancer(
 		return err
 	})
 	return address, filepath.Join(dir, "access")
+}
+
+func TestALowLimitOnOpenFilesIsLogged(t *testing.T) {
+	testtier.Long(t)
+	t.Parallel()
+	p := proctest.StartCluster(t, 1)
+	n := p.Nodes[0]
+	n.Program = withDescriptors(t, t.TempDir(), 1024)
+	openTransitPorts(p, newServerCertificate(t))
+	if log := n.LogTail(); !strings.Contains(log, "limit on open files") || !strings.Contains(log, "LimitNOFILE") {
+		t.Errorf("the log has no warning:\n%s", log)
+	}
 }

@@ -115,10 +115,14 @@ func (s *server) explainDenial(ctx context.Context, apiErr *api.Error, verb api.
 	if verb == api.VerbList { // a lookup is often only the first step of an operation
 		otherVerbs = ` It also needs "create" to create a key, "sign" to sign, and "manage" to change or delete a key.`
 	}
-	return refuse(http.StatusForbidden, "permission denied: %s. %s needs the permission %q for %s.%s An operator can "+
+	namespaceAdvice := ""
+	if strings.HasPrefix(name, rootNamespace) { // an agent does not know its prefixes, so it cannot ignore "root"
+		namespaceAdvice = " If VAULT_NAMESPACE is root, unset it first, because it becomes part of the key's name."
+	}
+	return refuse(http.StatusForbidden, "permission denied: %s. %s needs the permission %q for %s.%s%s An operator can "+
 		"grant it with nodectl client set %s --add-verbs %s --wait. If the client's prefixes do not cover the key, "+
 		"use --add-prefix %s",
-		apiErr.Message, subject, verb, name, otherVerbs, clientName, verb, prefix)
+		apiErr.Message, subject, verb, name, otherVerbs, namespaceAdvice, clientName, verb, prefix)
 }
 
 // usageVerbs are the verbs to which a key's usage can be restricted.

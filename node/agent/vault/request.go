@@ -69,7 +69,7 @@ var headers = fieldTable{
 	"X-Vault-Policy-Override":       noEffect(asText), // there are no policies that may be overridden
 	"X-Vault-No-Request-Forwarding": noEffect(asText), // the handler is never a Vault standby server
 	"X-Vault-Forward":               noEffect(asText),
-	"X-Vault-Inconsistent":          noEffect(asText),
+	"X-Vault-Inconsistent":          noEffect(asText), // only a node's Host reads it
 }
 
 // readFields validates the headers and decodes the request's fields (its parameters) into q.fields. table declares
@@ -161,6 +161,9 @@ func (q *request) readHeaders(all http.Header) error {
 // form's Content-Type, contains "=" and does not start like JSON. Otherwise it is parsed as JSON.
 func (q *request) readBody(w http.ResponseWriter, r *http.Request) (map[string]any, error) {
 	limit, advice := int64(MaxBody), "generate a key with the datakey endpoint, and use it to encrypt the data locally"
+	if operationName, _, _ := strings.Cut(q.pattern, "/"); operationName == "sign" || operationName == "verify" {
+		advice = "with an RSA or ECDSA key, hash the data locally, and send the digest with prehashed=true"
+	}
 	if q.caller.anonymous {
 		limit, advice = MaxOpenBody, "that is the limit for requests without a token"
 	}

@@ -105,6 +105,8 @@ func SharedRoutes() []Route {
 	return routes
 }
 
+const rootNamespace = "root/"
+
 var errNoToken = refuse(http.StatusForbidden, "permission denied: missing client token: send it as X-Vault-Token").
 	withReason(reasonToken)
 
@@ -120,6 +122,10 @@ func (s *server) handleShared(w http.ResponseWriter, r *http.Request) (*response
 	if err := s.authenticate(r, q.caller.presented); err != nil {
 		q.delayRefusedRenewal() // throttles clients that retry a token renewal in a tight loop
 		return nil, err
+	}
+	// In Vault, the namespace "root" means no namespace. It remains a prefix for a client that may have keys there.
+	if q.caller.namespace == rootNamespace && !s.identity.mayUseKeysUnder(rootNamespace) {
+		q.caller.namespace = ""
 	}
 	e, err := q.route(nodeEndpoints)
 	if err != nil {

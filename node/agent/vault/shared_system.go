@@ -118,6 +118,13 @@ func (id Identity) mayUseMount(path string) bool {
 	return isMount || slices.ContainsFunc(id.Prefixes, func(p string) bool { return strings.HasPrefix(path+"/", p) })
 }
 
+// mayUseKeysUnder reports whether any key name with the given prefix is among the client's permitted names.
+func (id Identity) mayUseKeysUnder(prefix string) bool {
+	return slices.ContainsFunc(id.Prefixes, func(permitted string) bool {
+		return strings.HasPrefix(prefix, permitted) || strings.HasPrefix(permitted, prefix)
+	})
+}
+
 // acceptMount validates a mount request but stores nothing, because a node serves paths without mounting. It exists for
 // programs that mount a path before they use it.
 func acceptMount(s *server, _ context.Context, q *request) (*response, error) {

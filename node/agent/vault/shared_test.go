@@ -212,3 +212,30 @@ func TestSharedBatchIsBounded(t *testing.T) {
 	s.refuses("PUT db/encrypt/k", object("batch_input", items, "plaintext", make([]byte, 4000)), 413, "for each item")
 	s.refuses("PUT db/encrypt/k", object("plaintext", "", "more", make([]int, 32000)), 413, "32000 values")
 }
+
+func TestTheRootNamespaceAtANode(t *testing.T) {
+	t.Parallel()
+	owner, h := serve(t), &host{clients: map[string]vault.Identity{}}
+	all, handler := agent.FromClient(owner.cluster.Client()), vault.NewShared(h)
+	owner.must("PUT db/keys/k", object("type", "ecdsa-p256"))
+	owner.must("PUT root/db/keys/k", object("type", "ed25519"))
+	inRoot := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		r.Header.Set("X-Vault-Namespace", "root")
+		handler.ServeHTTP(w, r)
+	})
+	for prefix, want := range map[string]string{"db/": "ecdsa-p256", "root/db/": "ed25519", "": "ed25519"} {
+		h.clients["token"] = vault.Identity{Prefixes: []string{prefix}, Custodian: user{Custodian: all}}
+		if got := withToken(t, inRoot, "token").must("GET db/keys/k", "")["type"]; got != want {
+			t.Errorf("a client with the prefix %q reads a key of type %v, want %s", prefix, got, want)
+		}
+	}
+	owner.another(agent.FromClient(owner.limited(fsm.List))).refuses("GET root/db/keys/k", "", 403, "VAULT_NAMESPACE")
+}
+
+func TestAdviceForALargeBody(t *testing.T) {
+	t.Parallel()
+	s, large := serve(t), strings.Repeat(" ", vault.MaxBody+1)
+	for operation, advice := range map[string]string{"sign": "prehashed", "verify": "prehashed", "encrypt": "datakey"} {
+		s.refuses("PUT db/"+operation+"/k", large, 413, advice)
+	}
+}

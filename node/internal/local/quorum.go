@@ -65,9 +65,12 @@ func (n *Node) timeSinceLogEvent(eventTime func(replog.Log) time.Time) (time.Dur
 //
 // An embedded node may use the log of its host program instead of its own Raft log. It then counts as
 // being in contact for as long as that log reports a leader.
-func (n *Node) HasQuorum() bool {
+func (n *Node) HasQuorum() bool { return n.HadQuorumWithin(QuorumTimeout) }
+
+// HadQuorumWithin is like [Node.HasQuorum], but uses the given timeout, which it also scales.
+func (n *Node) HadQuorumWithin(timeout time.Duration) bool {
 	age, ok := n.timeSinceLogEvent(replog.Log.LastContact)
-	return ok && age < n.ScaleTimeout(QuorumTimeout)
+	return ok && age < n.ScaleTimeout(timeout)
 }
 
 // AwaitQuorum is like [Node.HasQuorum], but keeps requests from failing merely because they arrive just

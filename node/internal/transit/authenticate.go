@@ -3,6 +3,7 @@ package transit
 import (
 	"net/http"
 	"strings"
+	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
@@ -21,6 +22,22 @@ var errUnknownToken = &api.Error{
 
 var errRebuilding = &api.Error{
 	Code: api.CodeUnavailable, Message: "the cluster is being rebuilt", Hint: hints.FinishRebuild,
+}
+
+// A load balancer sets the header consistencyHeader to requireQuorum to avoid nodes that are cut off from the others.
+// If no node accepts the request, the balancer repeats it without the header.
+//
+// Nodes of earlier releases ignore this header without a warning. The value is none of Vault's, such as "fail", because
+// clients that send those must still be served without a quorum.
+const consistencyHeader, requireQuorum = "X-Vault-Inconsistent", "require-quorum"
+
+// contactTimeout is how long after its last contact with a majority a node accepts a request with requireQuorum. A
+// leader that is cut off counts as being in contact until its lease expires, and must refuse within three seconds.
+const contactTimeout = 1500 * time.Millisecond
+
+var errQuorumRequired = &api.Error{
+	Code: api.CodeNoQuorum, Message: "this node has no quorum, which the request requires",
+	Hint: "use another node, or repeat the request without the header " + consistencyHeader,
 }
 
 // Authenticate implements [vault.Host]. It accepts a client token or a login session, and reserves the resources
@@ -83,6 +100,9 @@ func (p *Port) usableView(r *http.Request) (*fsm.View, error) {
 	}
 	if !p.Node.IsMember() || p.Node.Err() != nil {
 		return nil, notReadyError()
+	}
+	if r.Header.Get(consistencyHeader) == requireQuorum && !p.Node.HadQuorumWithin(contactTimeout) {
+		return nil, errQuorumRequired
 	}
 	view, _, err := p.Node.RecentView(r.Context())
 	if err != nil {

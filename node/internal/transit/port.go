@@ -41,6 +41,8 @@ const (
 	stopTimeout  = 5 * time.Second
 	// refusalLogInterval is the minimum time between log lines about refusals with the same status and reason.
 	refusalLogInterval = time.Minute
+	// minConnsPerClient is the connection limit below which an ordinary application's requests may fail under load.
+	minConnsPerClient = 256
 )
 
 // Config holds the components of the node that the port uses.
@@ -78,6 +80,10 @@ func Serve(listener net.Listener, config Config) *Port {
 	}
 	// A token listener has separate limits for authenticated and unauthenticated connections.
 	limited := transport.NewTokenListener(accept.WithRetry(listener, p.Node.Logger()))
+	if allowed := limited.MaxConnsPerClient(); allowed < minConnsPerClient {
+		p.Node.Logger().Warn("the limit on open files allows each client only a few connections to the Transit port",
+			"connections", allowed, "hint", "raise the hard limit to 131072 (LimitNOFILE, ulimit -n), and restart the node")
+	}
 	// HTTP/2 is disabled so that the connection limit also limits concurrent requests.
 	settings := &tls.Config{
 		MinVersion: tls.VersionTLS12, NextProtos: []string{"http/1.1"}, GetCertificate: p.certificate,

@@ -4,7 +4,9 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"net"
 	"strings"
+	"syscall"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
@@ -29,6 +31,9 @@ func WithStartHint(cfg *settings.Config, err error) error {
 		return cli.WithHint(hinted.Hint, err)
 	case errors.Is(err, node.ErrInUse):
 		return cli.WithHint("stop the other process that is using this data directory", err)
+	case errors.Is(err, syscall.EADDRINUSE):
+		return cli.WithHint("stop the program that is using this port, or choose another port in the "+
+			failedListenSetting(cfg, err)+" setting", err)
 	case osHint != "":
 		return cli.WithHint(osHint, err)
 	case errors.Is(err, fs.ErrNotExist) && !isLogDamaged: // a Raft log with a missing file needs the repair hint below
@@ -42,4 +47,19 @@ func WithStartHint(cfg *settings.Config, err error) error {
 			"Only if that is impossible, run nodectl cluster remove "+cfg.Name+" on another node. "+
 			"After the removal, start this node with an empty data directory"+hints.KeepDataDir+
 			" and join it again, as nodectl node replace does", err)
+}
+
+// failedListenSetting returns the name of the setting with the address at which err reports a failure to listen.
+func failedListenSetting(cfg *settings.Config, err error) string {
+	netErr, ok := errors.AsType[*net.OpError](err)
+	if !ok || netErr.Addr == nil {
+		return "listen"
+	}
+	for name, address := range map[string]string{"api-listen": cfg.APIListen, "transit-listen": cfg.TransitListen} {
+		resolved, err := net.ResolveTCPAddr("tcp", address)
+		if err == nil && resolved.String() == netErr.Addr.String() {
+			return name
+		}
+	}
+	return "listen"
 }

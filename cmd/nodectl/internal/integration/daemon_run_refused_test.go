@@ -116,6 +116,19 @@ func TestTheMachinesTroubleCostsNoNode(t *testing.T) {
 			}
 		}
 	}
+	taken, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer taken.Close()
+	for name, setting := range map[string]*string{"listen": &cfg.Listen, "api-listen": &cfg.APIListen, "transit-listen": &cfg.TransitListen} {
+		*setting = taken.Addr().String()
+		err := node.Config{Listen: cfg.Listen, APIListen: cfg.APIListen, TransitListen: cfg.TransitListen}.Available()
+		if said := new(cli.App).HintFor(daemon.WithStartHint(cfg, err)); !strings.Contains(said, "the "+name+" setting") {
+			t.Errorf("the port of %s is taken: %q", name, said)
+		}
+		*setting = ""
+	}
 	lost := daemon.WithStartHint(cfg, &node.DamagedLogError{Path: "/data/raft/log.db", Cause: open(syscall.ENOENT)})
 	if said := new(cli.App).HintFor(lost); !strings.Contains(said, "cluster remove late") || !strings.Contains(said, "an empty data directory") {
 		t.Errorf("a lost log: %q", said)

@@ -89,3 +89,44 @@ func checkStaleState(t *testing.T, f *transitFixture) {
 	f.want(200, f.owner, "GET a/keys/aes", "", outdated)
 	f.want(200, f.owner, "PUT a/keys/aes", "{}", outdated)
 }
+
+// withConsistency adds the header X-Vault-Inconsistent to each request.
+type withConsistency struct {
+	http.RoundTripper
+	value string
+}
+
+func (c withConsistency) RoundTrip(r *http.Request) (*http.Response, error) {
+	r.Header.Set("X-Vault-Inconsistent", c.value)
+	return c.RoundTripper.RoundTrip(r)
+}
+
+func TestACutOffNodeRefusesRequestsThatRequireAQuorum(t *testing.T) {
+	for _, role := range []string{"leader", "follower"} {
+		t.Run(role, func(t *testing.T) {
+			run(t, 3, nodetest.Options{}, func(t *testing.T, f *transitFixture) {
+				if f.at = f.Follower(); role == "leader" {
+					f.at = f.Leader()
+				}
+				direct := f.http.Transport
+				want := func(status int, value string) {
+					t.Helper()
+					f.http = &http.Client{Transport: withConsistency{direct, value}}
+					f.want(status, f.owner, "PUT a/sign/ec", input)
+				}
+				virtualtime.Sleep(5 * time.Second)
+				want(200, "require-quorum")
+				for _, m := range f.Members {
+					if m != f.at {
+						f.Network.Partition(m.Host, f.at.Host)
+					}
+				}
+				virtualtime.Sleep(3 * time.Second)
+				want(503, "require-quorum")
+				for _, value := range []string{"", "fail", "forward-active-node", "await-state"} { // those of Vault's clients
+					want(200, value)
+				}
+			})
+		})
+	}
+}
