@@ -15,7 +15,7 @@ type JWKS struct {
 	// CAFile, if set, names a PEM file of certificate authorities to trust instead of the system's. It is read at
 	// each fetch.
 	CAFile string
-	// Transport, if set, performs the requests, and CAFile is not used. It can add a proxy or credentials.
+	// Transport, if set, performs the requests, and neither CAFile nor HTTPS_PROXY is used. It can add credentials.
 	Transport http.RoundTripper
 }
 

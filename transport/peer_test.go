@@ -5,6 +5,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"os"
+	"os/exec"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -301,4 +303,14 @@ func TestCallRemovedRetriesWithTheAlternateKey(t *testing.T) {
 			t.Error(err)
 		}
 	})
+}
+
+// Go reads the variable once, so the calls run in a process of its own. The hosts are not loopback addresses, which Go
+// would exempt, and the proxy does not exist.
+func TestPeersIgnoreAProxy(t *testing.T) {
+	child := exec.Command(os.Args[0], "-test.v", "-test.run=^TestCall(TellsWhoCalls|AtIsAnsweredAtItsAddress)$")
+	child.Env = []string{"HTTPS_PROXY=http://127.0.0.1:1", "HTTP_PROXY=http://127.0.0.1:1"}
+	if output, err := child.CombinedOutput(); err != nil || bytes.Count(output, []byte("--- PASS")) != 2 {
+		t.Errorf("%v: %s", err, output)
+	}
 }

@@ -22,6 +22,7 @@ import (
 
 const (
 	fetchTimeout  = 5 * time.Second
+	proxyTimeout  = 3 * time.Second
 	maxSetSize    = 256 << 10
 	maxHeaderSize = 32 << 10
 )
@@ -77,27 +78,52 @@ func (j JWKS) LoadRootCAs() (*x509.CertPool, error) {
 	return roots, nil
 }
 
-// fetch sends a GET request and returns the response body. The caller must have checked that address is allowed.
-// fetch avoids http.Client, so that it does not follow redirects, which could lead to other hosts.
-func (j JWKS) fetch(ctx context.Context, address string) ([]byte, error) {
-	transport := j.Transport
-	if transport == nil {
-		roots, err := j.LoadRootCAs()
-		if err != nil {
-			return nil, err
-		}
-		transport = &http.Transport{
-			DialContext: (&net.Dialer{Timeout: fetchTimeout}).DialContext, TLSHandshakeTimeout: fetchTimeout,
-			TLSClientConfig: &tls.Config{RootCAs: roots}, DisableKeepAlives: true,
-			MaxResponseHeaderBytes: maxHeaderSize,
-		}
-	}
+// proxyFor selects the proxy for a request, from HTTPS_PROXY and NO_PROXY. Tests replace it.
+var proxyFor = http.ProxyFromEnvironment
 
-	request, err := http.NewRequestWithContext(ctx, http.MethodGet, address, nil)
+// fetch returns the content at address, which the caller must have checked to be allowed. It tries the environment's
+// proxy first, if one applies, and then connects directly. TLS is end to end, so the proxy cannot supply the content.
+func (j JWKS) fetch(ctx context.Context, address string) ([]byte, error) {
+	request, err := http.NewRequest(http.MethodGet, address, nil)
 	if err != nil {
 		return nil, err
 	}
-	response, err := transport.RoundTrip(request)
+	if j.Transport != nil {
+		return download(ctx, j.Transport, request, fetchTimeout)
+	}
+	roots, err := j.LoadRootCAs()
+	if err != nil {
+		return nil, err
+	}
+	direct := &http.Transport{
+		DialContext: (&net.Dialer{Timeout: fetchTimeout}).DialContext, TLSHandshakeTimeout: fetchTimeout,
+		TLSClientConfig: &tls.Config{RootCAs: roots}, DisableKeepAlives: true,
+		MaxResponseHeaderBytes: maxHeaderSize,
+	}
+	proxy, err := proxyFor(request)
+	if err != nil || proxy == nil {
+		return download(ctx, direct, request, fetchTimeout)
+	}
+
+	proxied := direct.Clone()
+	proxied.Proxy = http.ProxyURL(proxy)
+	// This error is never reported. It can quote the proxy's response, or a password that was parsed as an address.
+	if content, err := download(ctx, proxied, request, proxyTimeout); err == nil {
+		return content, nil
+	}
+	content, err := download(ctx, direct, request, fetchTimeout)
+	if err != nil {
+		return nil, fmt.Errorf("the request through HTTPS_PROXY failed, and so did a direct one: %w", err)
+	}
+	return content, nil
+}
+
+// download sends request and returns the response body. It avoids http.Client, so that it does not follow redirects,
+// which could lead to other hosts.
+func download(ctx context.Context, via http.RoundTripper, request *http.Request, limit time.Duration) ([]byte, error) {
+	ctx, cancel := context.WithTimeoutCause(ctx, limit, fmt.Errorf("no response within %.0f seconds", limit.Seconds()))
+	defer cancel()
+	response, err := via.RoundTrip(request.WithContext(ctx))
 	if err != nil {
 		return nil, err
 	}

@@ -47,8 +47,6 @@ func (s keySource) cacheFile() string {
 
 // fetchSet fetches a source's key set. If the source is a discovery document, discovered is the URL of the set.
 func (j JWKS) fetchSet(ctx context.Context, source keySource) (content []byte, discovered string, err error) {
-	ctx, cancel := context.WithTimeoutCause(ctx, fetchTimeout, errors.New("no response within 5 seconds"))
-	defer cancel()
 	content, err = j.fetch(ctx, source.address)
 	if err != nil || !source.usesDiscovery() {
 		return content, "", err
