@@ -7,6 +7,7 @@ import (
 	"iter"
 	"sync"
 
+	"github.com/keycustodian/keycustodian/node/agent/internal/newest"
 	"github.com/keycustodian/keycustodian/node/agent/internal/stale"
 	"github.com/keycustodian/keycustodian/node/agent/internal/unusable"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -23,6 +24,7 @@ const maxHandles = 10_000
 // Key and Encrypt set a flag with [stale.Mark].
 type remote struct {
 	client func() *client.Client // returns the client for the next request
+	seen   newest.Versions
 
 	// handles caches one handle for each key version. The client combines concurrent signatures into one request only
 	// if they use the same handle.
@@ -56,8 +58,21 @@ func (r *remote) Keys(ctx context.Context, prefix string) iter.Seq2[api.Key, err
 	if filter.Limit > 0 {
 		query.Limit = min(filter.Limit, api.MaxPage) // later pages are fetched only if the caller continues iterating
 	}
-	return r.client().Keys(ctx, query)
+	return func(yield func(api.Key, error) bool) {
+		for key, err := range r.client().Keys(ctx, query) {
+			r.seen.Record(key.Name, key.Newest)
+			if !yield(key, err) {
+				return
+			}
+		}
+	}
 }
+
+// SeenVersions implements [newest.Source].
+func (r *remote) SeenVersions() *newest.Versions { return &r.seen }
+
+// SeenVersions implements [newest.Source] for the wrapper that [Recorded] returns.
+func (r *recorded) SeenVersions() *newest.Versions { return newest.Of(r.wrapped) }
 
 func (r *remote) Key(ctx context.Context, name string) (api.Key, error) {
 	var key api.Key
@@ -65,6 +80,7 @@ func (r *remote) Key(ctx context.Context, name string) (api.Key, error) {
 	if err != nil {
 		return key, err
 	}
+	r.seen.Record(key.Name, key.Newest)
 	if isPossiblyStale(response) {
 		stale.Mark(ctx)
 		// If the requested version appears to be disabled, it may have been enabled since. Return a retryable error.
@@ -109,7 +125,7 @@ func (r *remote) CreateKey(ctx context.Context, spec api.KeyCreateRequest) (api.
 }
 
 func (r *remote) RotateKey(ctx context.Context, name string) (api.Key, error) {
-	return r.client().KeyRotate(ctx, api.KeyRequest{Key: name})
+	return r.updateKey(ctx, api.KeyRotate, api.KeyRequest{Key: name})
 }
 
 // handle returns the handle of a key version, bound to ctx. Handles are cached because a version's public key never

@@ -62,5 +62,6 @@ func (r *remote) LabelKey(ctx context.Context, name string, labels map[string]st
 func (r *remote) updateKey(ctx context.Context, route string, request any) (api.Key, error) {
 	var key api.Key
 	_, err := r.client().Do(ctx, route, request, &key)
+	r.seen.Record(key.Name, key.Newest)
 	return key, err
 }

@@ -14,6 +14,7 @@ import (
 	"sync"
 	"testing"
 
+	"github.com/keycustodian/keycustodian/node/agent/internal/newest"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -155,5 +156,29 @@ func TestUsesOfAPublicKey(t *testing.T) {
 		if _, err := a.keyFor(a.token.registerLocked(pair[1]), mechanism{mechanismInfo: mechanisms[ckmECDH1Derive]}, ckaDerive); err == nil {
 			t.Errorf("with %v, the public key derives", key.Usage)
 		}
+	}
+}
+
+// observed is a custodian that another protocol of the agent shares.
+type observed struct {
+	*rotating
+	seen newest.Versions
+}
+
+func (o *observed) SeenVersions() *newest.Versions { return &o.seen }
+
+func TestASearchFindsTheVersionThatTheAgentHasShown(t *testing.T) {
+	t.Parallel()
+	custodian := &observed{rotating: &rotating{fake: newFake(t)}}
+	custodian.rotate(t)
+	c, session := connect(t, serverOf(t, Config{Custodian: custodian}), 2)
+	search := []attribute{{ckaClass, number(ckoPrivateKey)}, {ckaLabel, []byte("www")}}
+	before := c.one(session, search...)
+	custodian.rotate(t)
+	for key := range custodian.Keys(t.Context(), "") {
+		custodian.seen.Record(key.Name, key.Newest)
+	}
+	if c.one(session, search...) == before {
+		t.Error("the key's name still selects the previous version")
 	}
 }

@@ -10,6 +10,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/keycustodian/keycustodian/node/agent/internal/newest"
 	"github.com/keycustodian/keycustodian/node/agent/internal/unusable"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -29,6 +30,7 @@ const maxCachedLists = 1000
 // for a large token (more than smallTokenLimit keys), which uses the narrower selections where it can.
 type token struct {
 	config Config
+	seen   *newest.Versions // a rotation that the agent has seen makes the cached lists stale
 
 	mu            sync.Mutex
 	lists         map[selection]*cachedList
@@ -55,12 +57,13 @@ type cachedList struct {
 	lock chan struct{} // a cancellable mutex for the other fields: receive to lock, send to unlock
 	listing
 	requestedAt, receivedAt time.Time
+	rotations               uint64 // token.seen.Rotations() when the list was requested
 }
 
 func newToken(config Config) *token {
 	return &token{
 		config: config, lists: map[selection]*cachedList{}, chains: map[string]storedChain{},
-		handles: map[string]uint64{}, objects: map[uint64]*object{},
+		handles: map[string]uint64{}, objects: map[uint64]*object{}, seen: newest.Of(config.Custodian),
 	}
 }
 
@@ -173,7 +176,8 @@ func (t *token) list(ctx context.Context, sel selection, freshAfter time.Time) (
 	fresh := time.Since(entry.receivedAt) < listTTL &&
 		entry.requestedAt.After(t.invalidatedAt) && entry.requestedAt.After(freshAfter)
 	t.mu.Unlock()
-	if fresh {
+	rotations := t.seen.Rotations()
+	if fresh && entry.rotations == rotations {
 		return entry.listing, nil
 	}
 
@@ -192,6 +196,7 @@ func (t *token) list(ctx context.Context, sel selection, freshAfter time.Time) (
 	}
 	maps.Copy(t.chains, list.chains)
 	entry.listing, entry.requestedAt, entry.receivedAt = list, requestedAt, time.Now()
+	entry.rotations = rotations
 	return list, nil
 }
 

@@ -4,7 +4,10 @@ import (
 	"context"
 	"crypto/rand"
 	"encoding/base64"
+	"errors"
+	"slices"
 
+	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -20,7 +23,7 @@ func encrypt(s *server, ctx context.Context, q *request) (*response, error) {
 			return q.prepareEncryption(it, it.data("plaintext"))
 		})
 		q.runKeyOps(ctx, all)
-		all.each(setCiphertextResult)
+		q.finishEncryptions(ctx, all)
 	})
 }
 
@@ -33,12 +36,44 @@ func (q *request) prepareEncryption(it *item, plaintext []byte) error {
 	return q.checkMinEncryption(it.op.version)
 }
 
-// setCiphertextResult sets the result of an item that has been encrypted. The ciphertext is in Vault's format:
+// finishEncryptions sets the results of the items that have been encrypted. A ciphertext is in Vault's format:
 // "vault:vN:" followed by base64, where N is the key version.
-func setCiphertextResult(it *item) error {
-	version := it.op.version
-	it.result = map[string]any{"ciphertext": encode(version, it.output, base64.StdEncoding), "key_version": version}
-	return nil
+func (q *request) finishEncryptions(ctx context.Context, all items) {
+	q.repeatOutdatedEncryptions(ctx, all)
+	all.each(func(it *item) error {
+		version := it.op.version
+		q.server.seen.Record(q.keyName, version)
+		it.result = map[string]any{"ciphertext": encode(version, it.output, base64.StdEncoding), "key_version": version}
+		return nil
+	})
+}
+
+// repeatOutdatedEncryptions encrypts items again if a lagging node chose an older version than the agent has seen.
+// The first results remain if a repair has lost the newer version, or if no node with a quorum can be reached.
+func (q *request) repeatOutdatedEncryptions(ctx context.Context, all items) {
+	seen := q.server.seen.Get(q.keyName)
+	outdated := slices.DeleteFunc(slices.Clone(all), func(it *item) bool {
+		return it.failure != nil || it.number("key_version") != 0 || it.op.version >= seen
+	})
+	if len(outdated) == 0 {
+		return
+	}
+	first, ref := outdated[0], agent.Ref(q.keyName, seen)
+	result, err := q.server.custodian.Encrypt(ctx, ref, first.input.Input, first.input.Additional)
+	switch {
+	case errors.Is(err, &api.Error{Code: api.CodeNotFound}):
+		q.server.seen.Forget(q.keyName, seen)
+	case errors.Is(err, &api.Error{Code: api.CodeNoQuorum}):
+	case err != nil:
+		failure := q.explainKeyOpError(ctx, first.op, err)
+		outdated.each(func(*item) error { return failure })
+	default:
+		for _, it := range outdated {
+			it.op.version = seen
+		}
+		first.output = result.Ciphertext
+		q.runKeyOps(ctx, outdated[1:])
+	}
 }
 
 // decrypt serves Vault's decrypt endpoint.
@@ -77,7 +112,7 @@ func dataKey(s *server, ctx context.Context, q *request) (*response, error) {
 	return s.processItems(ctx, q, nil, func(all items) {
 		all.each(func(it *item) error { return q.prepareEncryption(it, plaintext) })
 		q.runKeyOps(ctx, all)
-		all.each(setCiphertextResult)
+		q.finishEncryptions(ctx, all)
 		single := all[0] // this endpoint accepts no batch
 		if single.failure == nil && q.pathValue("{kind}") == "plaintext" {
 			single.result["plaintext"] = base64.StdEncoding.EncodeToString(plaintext)

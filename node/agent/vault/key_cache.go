@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/node/agent"
+	"github.com/keycustodian/keycustodian/node/agent/internal/stale"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -79,8 +80,11 @@ func (q *request) keyFor(version uint32) (api.Key, error) {
 	cache, lookup := q.server.keyCache, &q.keyLookup
 	lookup.mu.Lock()
 	defer lookup.mu.Unlock()
+	seen := q.server.seen.Get(q.keyName)
 	if !lookup.cached && !lookup.fetched {
 		lookup.key, lookup.cached = cache.get(q.keyName)
+		// Evicting the entry after a rotation would not suffice, because a slower lookup could store it again.
+		lookup.cached = lookup.cached && lookup.key.Newest >= seen
 	}
 	requested, enabled := agent.Version(lookup.key, version)
 	if lookup.cached && enabled && requested.Number == lookup.key.Newest {
@@ -91,11 +95,15 @@ func (q *request) keyFor(version uint32) (api.Key, error) {
 	}
 
 	now := time.Now()
-	key, err := q.server.lookUpKey(q.http.Context(), q.keyName)
+	ctx, wasStale := stale.WithTracking(q.http.Context())
+	key, err := q.server.lookUpKey(ctx, q.keyName)
 	lookup.fetched, lookup.err = true, err
 	if err != nil {
 		cache.evict(q.keyName)
 		return lookup.key, err
+	}
+	if key.Newest < seen && !wasStale() {
+		q.server.seen.Forget(q.keyName, seen)
 	}
 	lookup.key = key
 	cache.put(q.keyName, cachedKey{key: key, fetchedAt: now})

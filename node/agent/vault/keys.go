@@ -55,6 +55,7 @@ func (s *server) lookUpKey(ctx context.Context, name string) (api.Key, error) {
 	if err != nil {
 		return key, s.explain(ctx, err, api.VerbList, name)
 	}
+	s.seen.Record(name, key.Newest)
 	if !isDeleted(key) {
 		return key, nil
 	}
@@ -131,6 +132,7 @@ func isListable(key api.Key) bool {
 // describeKey returns the response that describes a key and its enabled versions. The caller may already have modified
 // the key, so a failure to fetch a certificate chain only causes a warning.
 func (s *server) describeKey(ctx context.Context, q *request, key api.Key) *response {
+	s.seen.Record(key.Name, key.Newest)
 	versions := map[string]any{}
 	for _, v := range key.Versions {
 		if v.State != api.VersionEnabled {

@@ -26,7 +26,7 @@ func rewrap(s *server, ctx context.Context, q *request) (*response, error) {
 			q.runKeyOps(ctx, round)
 			round.each(func(it *item) error { return q.prepareEncryption(it, it.output) })
 			newest.encrypt(ctx, q, round)
-			round.each(setCiphertextResult)
+			q.finishEncryptions(ctx, round)
 			if !slices.ContainsFunc(round, func(it *item) bool { return it.failure == nil }) {
 				// The whole round failed, perhaps because of an outage. Put all remaining items into the next round,
 				// so that the request does not wait for that outage in round after round.

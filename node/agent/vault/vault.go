@@ -22,6 +22,7 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/node/agent"
+	"github.com/keycustodian/keycustodian/node/agent/internal/newest"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -72,7 +73,8 @@ type server struct {
 	tokens         *store[tokens, token]
 	mounts         *store[mounts, mount]
 	keyCache       *keyCache
-	probe          probe // caches the cluster's health
+	seen           *newest.Versions // nil in a node, whose state only advances
+	probe          probe            // caches the cluster's health
 	refused        func(*http.Request, Refusal)
 	failures       failureLog
 }
@@ -82,6 +84,7 @@ func New(config Config) http.Handler {
 	return &server{
 		custodian: config.Custodian, permanentToken: config.Token, client: config.Client,
 		failures: failureLog{logger: config.Log}, keyCache: &keyCache{}, refused: config.Refused,
+		seen: newest.Of(config.Custodian),
 		tokens: newStore[tokens](config.State, "vault-tokens.json",
 			"delete the file, which revokes all tokens except the permanent one"),
 		mounts: newStore[mounts](config.State, "vault-mounts.json",

@@ -1,0 +1,91 @@
+package vault_test
+
+import (
+	"fmt"
+	"strings"
+	"sync"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/node/agent"
+	"github.com/keycustodian/keycustodian/node/agent/internal/agenttest"
+	"github.com/keycustodian/keycustodian/node/agent/vault"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+func TestAShownVersionIsUsed(t *testing.T) {
+	t.Parallel()
+	s := serve(t)
+	custodian := agent.Recorded(agent.FromClient(s.cluster.Client()), func(agent.Use) {})
+	s.Handler = vault.New(vault.Config{Custodian: custodian})
+	elsewhere := agent.FromClient(s.cluster.Client())
+	s.must("PUT db/keys/k", object("type", "ecdsa-p256"))
+	sign := func() float64 { return s.must("PUT db/sign/k", object("input", b64("a")))["key_version"].(float64) }
+	for way, show := range map[string]func(){
+		"read":                      func() { s.must("GET db/keys/k", "") },
+		"rotate":                    func() { s.must("PUT db/keys/k/rotate", "") },
+		"another protocol's lookup": func() { custodian.Key(t.Context(), "db/k") },
+		"another protocol's list": func() {
+			for range custodian.Keys(t.Context(), "db/") {
+			}
+		},
+	} {
+		sign() // fills the cache
+		var others sync.WaitGroup
+		for range 4 {
+			others.Go(func() { s.ask("PUT db/sign/k", object("input", b64("a"))) })
+		}
+		key, err := elsewhere.RotateKey(t.Context(), "db/k")
+		agenttest.Must(t, err)
+		show()
+		others.Wait()
+		if used := sign(); used < float64(key.Newest) {
+			t.Errorf("%s showed version %d, but the agent signed with %v", way, key.Newest, used)
+		}
+	}
+}
+
+func TestANodeThatMissedARotationDoesNotChooseTheVersion(t *testing.T) {
+	t.Parallel()
+	cluster := nodetest.Start(t, 3)
+	remote := cluster.Client()
+	s := &served{t, vault.New(vault.Config{Custodian: agent.FromClient(remote)}), cluster}
+	s.must("PUT db/keys/k", "")
+	lagging, plaintext := cluster.Follower(), object("plaintext", b64("a"))
+	cluster.Eventually("the follower has the key", func() bool {
+		_, err := cluster.Socket(lagging).KeyShow(t.Context(), api.KeyQuery{Key: "db/k"})
+		return err == nil
+	})
+	old := s.must("PUT db/encrypt/k", plaintext)["ciphertext"]
+	for _, m := range cluster.Members {
+		cluster.Network.Partition(lagging.Host, m.Host)
+	}
+	remote.Prefer(cluster.Leader().Addr())
+	s.must("PUT db/keys/k/rotate", "")
+	for route, body := range map[string]string{
+		"encrypt/k": `{"batch_input": [` + plaintext + "," + plaintext + "]}", "datakey/wrapped/k": "",
+		"rewrap/k": object("ciphertext", old),
+	} {
+		remote.Prefer(lagging.Addr())
+		if got := fmt.Sprint(s.must("PUT db/"+route, body)); strings.Contains(got, ":v1:") || !strings.Contains(got, ":v2:") {
+			t.Errorf("%s: %s", route, got)
+		}
+	}
+}
+
+// repaired is a custodian whose cluster can be exchanged for one that is missing a version.
+type repaired struct{ agent.Custodian }
+
+func TestAnAgentAcceptsThatARepairLostAVersion(t *testing.T) {
+	t.Parallel()
+	s, restored := serve(t), serve(t)
+	custodian := &repaired{agent.FromClient(s.cluster.Client())}
+	s.Handler = vault.New(vault.Config{Custodian: custodian})
+	s.must("PUT db/keys/k", "")
+	s.must("PUT db/keys/k/rotate", "")
+	restored.must("PUT db/keys/k", "")
+	custodian.Custodian = agent.FromClient(restored.cluster.Client())
+	if got := s.must("PUT db/encrypt/k", object("plaintext", b64("a"))); got["key_version"] != 1.0 {
+		t.Errorf("encrypted: %v", got)
+	}
+}
