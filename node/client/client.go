@@ -32,6 +32,7 @@ import (
 	"net"
 	"net/http"
 	"runtime"
+	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -79,6 +80,8 @@ type Config struct {
 	// It also creates files next to it, so the directory must be writable. If Key belongs to one of the
 	// file's operators, the client saves only confirmed removals of members. Operators add members with nodectl.
 	File string
+
+	listed []string // the addresses in the cluster file, if [ClusterFile.Config] created this Config
 }
 
 func (c *Config) validate() error {
@@ -143,7 +146,8 @@ type Client struct {
 
 	mu             sync.Mutex // guards the fields below
 	members        Pins
-	fixedAddresses bool // the user chose the addresses, so membership changes do not update them
+	givenAddresses []string // the addresses that the user chose, if any; only an explicit refresh drops them
+	fixedAddresses bool     // the members' addresses are not added to givenAddresses
 	addresses      []string
 	trustedKeys    map[Fingerprint]bool     // the trusted server keys: the members', and their verified rotations
 	noQuorumAt     time.Time                // when a lookup last found no node with a quorum
@@ -265,6 +269,12 @@ func (c *Client) Addresses() []string {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	addresses := append(append([]string(nil), c.addresses[c.preferred:]...), c.addresses[:c.preferred]...)
+	if len(c.givenAddresses) > 0 { // fail over to the given addresses first, since the others may be unreachable
+		isNotGiven := func(address string) bool { return !slices.Contains(c.givenAddresses, address) }
+		given := slices.DeleteFunc(slices.Clone(addresses[1:]), isNotGiven)
+		others := slices.DeleteFunc(slices.Clone(addresses[1:]), func(a string) bool { return !isNotGiven(a) })
+		addresses = slices.Concat(addresses[:1], given, others)
+	}
 	if c.links != nil {
 		addresses = c.links.openFirst(addresses)
 	}

@@ -90,7 +90,7 @@ func (f *ClusterFile) Write(path string) error {
 func (f *ClusterFile) Config(key crypto.Signer) Config {
 	return Config{
 		Addresses: f.Addresses(), Members: f.Fingerprints(), Key: key,
-		Cluster: f.Cluster.ID, Incarnation: f.Cluster.Incarnation, Changes: f.Cluster.Changes,
+		Cluster: f.Cluster.ID, Incarnation: f.Cluster.Incarnation, Changes: f.Cluster.Changes, listed: f.Addresses(),
 	}
 }
 

@@ -25,6 +25,7 @@ func TestClusterFileRoundTrip(t *testing.T) {
 		t.Errorf("%+v, %v", got, err)
 	}
 	config := client.Config{Addresses: []string{"h:1"}, Members: []string{strings.Repeat("0", 64)}, Cluster: want.Cluster.ID, Incarnation: 1, Changes: 7}
+	config.SetListed("h:1")
 	if !reflect.DeepEqual(got.Config(nil), config) {
 		t.Errorf("a client is configured as %+v", got.Config(nil))
 	}

@@ -41,3 +41,6 @@ func (c *Client) AwaitRefresh() { c.refresher.wait(true) }
 
 // SetProbeTransport replaces the transport for liveness probes.
 func (c *Client) SetProbeTransport(transport http.RoundTripper) { c.probe.Transport = transport }
+
+// SetListed sets the addresses that ClusterFile.Config would record.
+func (c *Config) SetListed(addresses ...string) { c.listed = addresses }

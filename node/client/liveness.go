@@ -183,3 +183,16 @@ func (c *Client) sendProbe(ctx context.Context, req *http.Request) error {
 	}
 	return resp.Body.Close()
 }
+
+// responds reports whether a trusted node at address responds to a probe within c.probeDelay.
+func (c *Client) responds(ctx context.Context, address string) bool {
+	ctx, cancel := context.WithTimeout(ctx, c.probeDelay)
+	defer cancel()
+	probeURL := "https://" + address + c.routes[api.HealthAlive].Path
+	probe, err := http.NewRequestWithContext(ctx, http.MethodGet, probeURL, nil)
+	if err != nil {
+		return false
+	}
+	resp, err := c.probe.Do(probe)
+	return err == nil && resp.Body.Close() == nil
+}

@@ -14,7 +14,7 @@ import (
 
 // This file maintains the list of members that a client trusts. A refresh polls the nodes for their lists. Since one
 // node may be malicious, a list replaces the client's own only if enough known members return it. Such a list is
-// called confirmed; see [Client.Refresh]. If the user chose the client's addresses (Client.fixedAddresses), only an
+// called confirmed; see [Client.Refresh]. If the user chose the client's addresses (Client.givenAddresses), only an
 // explicit refresh replaces them.
 
 const (
@@ -111,7 +111,7 @@ func (c *Client) setMembersLocked(p Pins) {
 			c.trustedKeys[f] = true
 		}
 	}
-	addresses := mergeAddresses(nil, p.all())
+	addresses := mergeAddresses(c.givenAddresses, p.all())
 	if !c.fixedAddresses && len(addresses) > 0 && !slices.Equal(addresses, c.addresses) {
 		c.addresses, c.preferred = addresses, 0
 	}
@@ -132,15 +132,24 @@ func (c *Client) setMembersLocked(p Pins) {
 // If all lists are older than the client's own, Refresh changes nothing and returns [ErrOlder]. A client on a Unix
 // socket pins no keys, so Refresh only returns the list.
 func (c *Client) Refresh(ctx context.Context) (api.Cluster, error) {
+	if clusterfile.IsImplicitRefresh(ctx) {
+		return c.refresh(ctx, implicitRefresh)
+	}
 	return c.refresh(ctx, explicitRefresh)
 }
 
-// These are the values of the parameter automatic. An automatic refresh is one that runs in the background.
-const explicitRefresh, automaticRefresh = false, true
+// refreshKind specifies who started a refresh, and thus what happens to the addresses that the user chose.
+type refreshKind int
+
+const (
+	explicitRefresh  refreshKind = iota // the user: the members' addresses replace them
+	implicitRefresh                     // a command, as part of other work: the members' addresses are added
+	automaticRefresh                    // the client, in the background: they are unchanged if they are fixed
+)
 
 // refresh implements Refresh. An automatic refresh preserves the addresses that the user chose, but also polls the
 // other known members if the responses from those addresses are inconclusive.
-func (c *Client) refresh(ctx context.Context, automatic bool) (api.Cluster, error) {
+func (c *Client) refresh(ctx context.Context, kind refreshKind) (api.Cluster, error) {
 	c.loadNewerFile()
 	known, addresses := c.Pins(), c.Addresses()
 	p, err := c.pollMembers(ctx, known, addresses)
@@ -148,7 +157,7 @@ func (c *Client) refresh(ctx context.Context, automatic bool) (api.Cluster, erro
 		return api.Cluster{}, err
 	}
 	allAddresses := mergeAddresses(addresses, known.all())
-	canPollMore := automatic && len(allAddresses) > len(addresses)
+	canPollMore := kind == automaticRefresh && len(allAddresses) > len(addresses)
 	// The poll is conclusive if most confirmed members returned the same list, or if all replies match the known one.
 	if canPollMore && !p.hasMajority() && !p.unchanged() {
 		if p, err = c.pollMembers(ctx, known, allAddresses); err != nil {
@@ -161,13 +170,21 @@ func (c *Client) refresh(ctx context.Context, automatic bool) (api.Cluster, erro
 		if list, err = p.newestUndisputed(); err != nil {
 			return api.Cluster{}, err
 		}
-	} else if automatic {
-		list = p.keepTunnelAddresses(list) // behind a tunnel, the advertised addresses may be unreachable
+	}
+	if kind != explicitRefresh {
+		probeCtx, cancel := context.WithTimeout(ctx, 2*c.probeDelay) // a malicious node may list any number of moves
+		defer cancel()
+		c.keepEditedAddresses(probeCtx, p, list)
+		if !confirmed { // applyPoll takes unconfirmed addresses from all replies
+			for _, r := range p.replies {
+				c.keepEditedAddresses(probeCtx, p, r.list)
+			}
+		}
 	}
 	if c.socket != "" {
 		return list, nil
 	}
-	if err := c.applyPoll(p, list, confirmed, automatic); err != nil {
+	if err := c.applyPoll(p, list, confirmed, kind); err != nil {
 		return list, err
 	}
 	if err := c.saveFile(confirmed); err != nil {
@@ -183,7 +200,7 @@ func (c *Client) refresh(ctx context.Context, automatic bool) (api.Cluster, erro
 
 // applyPoll updates the client's members after a poll that resulted in list. A confirmed list replaces the members.
 // Otherwise, the new members from all replies are added as unconfirmed.
-func (c *Client) applyPoll(p *poll, list api.Cluster, confirmed, automatic bool) error {
+func (c *Client) applyPoll(p *poll, list api.Cluster, confirmed bool, kind refreshKind) error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if list.OlderThan(c.members.Cluster) { // a concurrent refresh has installed a newer list
@@ -203,11 +220,14 @@ func (c *Client) applyPoll(p *poll, list api.Cluster, confirmed, automatic bool)
 		defer c.closeIdle() // pins are checked only when a connection is opened
 	}
 
-	c.fixedAddresses = c.fixedAddresses && automatic // an explicit refresh overrides the user's choice of addresses
+	c.fixedAddresses = c.fixedAddresses && kind == automaticRefresh
+	if kind == explicitRefresh {
+		c.givenAddresses = nil
+	}
 
 	previous := slices.Concat(c.addresses[c.preferred:], c.addresses[:c.preferred]) // in the order of preference
 	c.setMembersLocked(next)
-	if automatic && !c.fixedAddresses { // preserve the order: the program may have put its nearest node first
+	if kind != explicitRefresh && !c.fixedAddresses { // preserve the order: the nearest node may be first
 		kept := slices.DeleteFunc(previous, func(address string) bool { return !slices.Contains(c.addresses, address) })
 		c.addresses, c.preferred = mergeAddresses(kept, next.all()), 0
 	}

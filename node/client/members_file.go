@@ -37,7 +37,9 @@ func (c *Client) initMembers(config Config) error {
 	c.fixedAddresses = len(config.Addresses) != len(config.Members)
 	for i, fingerprint := range config.Members {
 		m := api.Endpoint{Fingerprint: fingerprint}
-		if !c.fixedAddresses {
+		if len(config.listed) == len(config.Members) {
+			m.Address = config.listed[i]
+		} else if !c.fixedAddresses {
 			m.Address = config.Addresses[i]
 		}
 		known.Cluster.Members = append(known.Cluster.Members, m)
@@ -67,6 +69,12 @@ func (c *Client) initMembers(config Config) error {
 	}
 
 	c.setMembersLocked(known)
+	isUnlisted := func(address string) bool { return config.listed != nil && !slices.Contains(config.listed, address) }
+	if c.fixedAddresses || slices.ContainsFunc(config.Addresses, isUnlisted) {
+		c.givenAddresses, c.addresses = config.Addresses, config.Addresses
+	} else if c.file == "" {
+		c.addresses = mergeAddresses(config.Addresses, known.all()) // the program may have reordered them
+	}
 	// Automatic refreshes require a key and a member list with a known version (a non-zero Incarnation). A key in
 	// ssh-agent may prompt the user, which is justified only if the result of the refresh will be saved.
 	_, mayPrompt := config.Key.(*SSHAgentKey)

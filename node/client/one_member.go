@@ -27,11 +27,21 @@ func (c *Client) roundFor(ctx context.Context, call *call, response any, isSecon
 		return c.newRound(call, addresses, response, isSecondRound)
 	}
 	if slices.Contains(addresses, member.Address) {
-		addresses = nil // only the member's own address is needed
+		addresses = c.tunnelsTo(member)
 	}
 	r := c.newRound(call, append(addresses, member.Address), response, isSecondRound)
 	r.onlyMember = &member
 	return r
+}
+
+// tunnelsTo returns the addresses that the user chose, any of which may lead to member, unless they include its own.
+func (c *Client) tunnelsTo(member api.Endpoint) []string {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if slices.Contains(c.givenAddresses, member.Address) {
+		return nil
+	}
+	return slices.Clone(c.givenAddresses)
 }
 
 // checkServer returns an error unless the server presented the key of r.onlyMember, which must not be nil.

@@ -271,27 +271,33 @@ func (p *poll) newestUndisputed() (api.Cluster, error) {
 	return best, nil
 }
 
-// keepTunnelAddresses restores the client's known addresses in list if the client seems to use tunnels: that is, if a
-// member responded at a known address that the cluster does not advertise. The advertised addresses may then be
-// unreachable. It modifies list.Members in place.
-func (p *poll) keepTunnelAddresses(list api.Cluster) api.Cluster {
+// keepEditedAddresses restores the known addresses in list that the user may have chosen, such as those of tunnels. It
+// restores all of them if a member responded at a known address that the cluster does not advertise, and otherwise
+// those of the members that have not moved. It modifies list.Members in place.
+func (c *Client) keepEditedAddresses(ctx context.Context, p *poll, list api.Cluster) {
 	known, advertised := mergeAddresses(nil, p.known.Cluster.Members), mergeAddresses(nil, list.Members)
 	viaTunnel := func(r reply) bool {
 		isMember := containsKey(list.Members, r.serverKey)
 		return isMember && slices.Contains(known, r.address) && !slices.Contains(advertised, r.address)
 	}
-	if !slices.ContainsFunc(p.replies, viaTunnel) {
-		return list
+	usesTunnels := slices.ContainsFunc(p.replies, viaTunnel)
+	// An edited address looks like the previous address of a member that has moved. The poll does not distinguish them
+	// if it ended early, used other addresses, or could not reach that member.
+	hasMoved := func(from, to string) bool {
+		if from == "" || slices.Contains(advertised, from) {
+			return true
+		}
+		return !c.responds(ctx, from) && c.responds(ctx, to)
 	}
 	for i, m := range list.Members {
 		for _, old := range p.known.Cluster.Members {
 			sameID := old.ID != "" && old.ID == m.ID
 			rotatedKey := slices.ContainsFunc(p.replies,
 				func(r reply) bool { return r.voter == old.Fingerprint && r.serverKey == m.Fingerprint })
-			if old.Fingerprint == m.Fingerprint || sameID || rotatedKey {
+			sameMember := old.Fingerprint == m.Fingerprint || sameID || rotatedKey
+			if sameMember && (usesTunnels || !hasMoved(old.Address, m.Address)) {
 				list.Members[i].Address = old.Address
 			}
 		}
 	}
-	return list
 }

@@ -87,6 +87,9 @@ func (s *Store) RefreshMembers(ctx context.Context) ([]api.Endpoint, error) {
 	if s.File == nil {
 		return nil, nil
 	}
+	if !s.TrustRemovals {
+		ctx = clusterfile.WithImplicitRefresh(ctx)
+	}
 	done := s.Busy(describe.RouteActivity(api.ClusterShow))
 	cluster, err := s.Client.Refresh(ctx)
 	done()

@@ -52,7 +52,7 @@ func (s *Session) RefreshAndClose(ctx context.Context) {
 	}
 	ctx, cancel := context.WithTimeout(ctx, refreshTimeout)
 	defer cancel()
-	if cluster, err := s.Refresh(ctx); err == nil {
+	if cluster, err := s.Refresh(clusterfile.WithImplicitRefresh(ctx)); err == nil {
 		if err := s.TrustStore().Save(ctx, cluster); err != nil {
 			hint := ""
 			if errors.Is(err, trust.ErrMemberGone) {
@@ -128,7 +128,7 @@ func (s *Session) RefreshLoop(ctx context.Context, ticks <-chan time.Time, log *
 
 // refreshAndSave fetches the member list, and saves it if the session has a cluster file.
 func (s *Session) refreshAndSave(ctx context.Context) error {
-	cluster, err := s.Refresh(ctx)
+	cluster, err := s.Refresh(clusterfile.WithImplicitRefresh(ctx))
 	if err != nil || s.File == nil {
 		return err
 	}

@@ -11,6 +11,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -160,7 +161,7 @@ func printRemovalWarnings(ctx context.Context, s *cli.Session, m api.Endpoint) {
 // refreshAfterRemoval updates the members in the cluster file, as "nodectl cluster refresh" does, because another
 // operator may have removed a member in the meantime. A failure is printed but does not fail the command.
 func refreshAfterRemoval(ctx context.Context, s *cli.Session, removed api.Endpoint) {
-	gone, err := s.Operator().RefreshMembers(ctx)
+	gone, err := s.Operator().RefreshMembers(clusterfile.WithImplicitRefresh(ctx))
 	if err != nil {
 		s.App.Infof("note: the cluster file was not refreshed: %s; run nodectl cluster refresh to update it",
 			api.Plain(err.Error()))
