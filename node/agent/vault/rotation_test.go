@@ -9,7 +9,6 @@ import (
 	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/agent/internal/agenttest"
 	"github.com/keycustodian/keycustodian/node/agent/vault"
-	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -53,7 +52,7 @@ func TestANodeThatMissedARotationDoesNotChooseTheVersion(t *testing.T) {
 	s.must("PUT db/keys/k", "")
 	lagging, plaintext := cluster.Follower(), object("plaintext", b64("a"))
 	cluster.Eventually("the follower has the key", func() bool {
-		_, err := cluster.Socket(lagging).KeyShow(t.Context(), api.KeyQuery{Key: "db/k"})
+		_, err := lagging.ShowKey(t.Context(), "db/k")
 		return err == nil
 	})
 	old := s.must("PUT db/encrypt/k", plaintext)["ciphertext"]
