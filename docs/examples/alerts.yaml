@@ -64,7 +64,7 @@ groups:
         for: 5m
         annotations:
           summary: "the disk of {{ $labels.instance }} has {{ $value | humanize1024 }}B left: free some space, because the node cannot store changes on a full disk"
-          manual: docs/repair/repair-disk.md
+          manual: docs/repair/repair-start.md#free-disk-space
       - alert: CustodianCutOff
         expr: keycustodian_members - keycustodian_members_reachable > 0 and on() (min(up{job="keycustodian"}) == 1)
         for: 5m
@@ -76,13 +76,13 @@ groups:
         for: 10m
         annotations:
           summary: "the clock of {{ $labels.instance }} is {{ $value }} s ahead of the other nodes' clocks"
-          manual: docs/repair/repair-clock.md
+          manual: docs/repair/repair-start.md#correct-a-clock
       - alert: CustodiansLogTimeAhead
         expr: max(keycustodian_log_time_ahead_seconds) > 60
         for: 10m
         annotations:
           summary: "the time in the Raft log is {{ $value | humanizeDuration }} ahead, so new ceremonies expire that much later"
-          manual: docs/repair/repair-clock.md
+          manual: docs/repair/repair-start.md#correct-a-clock
       - alert: CustodianRecordDamaged
         expr: keycustodian_warnings{topic="record"} > 0
         for: 5m
@@ -94,7 +94,7 @@ groups:
         for: 10m
         annotations:
           summary: "a node would not work after a restart: run nodectl cluster diagnose before you restart any node"
-          manual: docs/repair/repair-restart.md
+          manual: docs/repair/repair-start.md#if-a-node-would-not-restart
       - alert: CustodianAuditSinkFails
         expr: keycustodian_audit_sink_up == 0
         for: 2m
@@ -111,7 +111,7 @@ groups:
         for: 2m
         annotations:
           summary: "a scheduled drill is waiting for approval: find its ID with nodectl cluster status, then run nodectl approve ID"
-          manual: docs/tasks/drills.md
+          manual: docs/tasks/backups.md#run-a-drill
       - alert: CustodiansDrillOld # three days overdue, or after 93 days if there is no schedule
         expr: >-
           max(keycustodian_keys) > 0 unless on()
@@ -119,7 +119,7 @@ groups:
         for: 1h
         annotations:
           summary: "the recovery drill is overdue: check nodectl cluster status, then run nodectl dkek drill"
-          manual: docs/tasks/drills.md
+          manual: docs/tasks/backups.md#run-a-drill
       - alert: CustodiansBackupOld
         expr: max(keycustodian_keys) > 0 unless on() (keycustodian_backup_age_seconds >= 0 < 2 * 24 * 3600)
         for: 1h

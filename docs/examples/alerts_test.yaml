@@ -91,7 +91,7 @@ tests:
         eval_time: 20m
         exp_alerts:
           - exp_labels: {instance: c}
-            exp_annotations: {summary: "the disk of c has 1MiB left: free some space, because the node cannot store changes on a full disk", manual: docs/repair/repair-disk.md}
+            exp_annotations: {summary: "the disk of c has 1MiB left: free some space, because the node cannot store changes on a full disk", manual: docs/repair/repair-start.md#free-disk-space}
   - name: each warning fires only one alert
     interval: 1m
     input_series:
@@ -116,7 +116,7 @@ tests:
       - alertname: CustodiansLogTimeAhead
         eval_time: 45m
         exp_alerts:
-          - exp_annotations: {summary: "the time in the Raft log is 2h 0m 0s ahead, so new ceremonies expire that much later", manual: docs/repair/repair-clock.md}
+          - exp_annotations: {summary: "the time in the Raft log is 2h 0m 0s ahead, so new ceremonies expire that much later", manual: docs/repair/repair-start.md#correct-a-clock}
   - name: a running node has lost a file
     interval: 1m
     input_series:
@@ -125,7 +125,7 @@ tests:
       - alertname: CustodiansRestartUnsafe
         eval_time: 15m
         exp_alerts:
-          - exp_annotations: {summary: "a node would not work after a restart: run nodectl cluster diagnose before you restart any node", manual: docs/repair/repair-restart.md}
+          - exp_annotations: {summary: "a node would not work after a restart: run nodectl cluster diagnose before you restart any node", manual: docs/repair/repair-start.md#if-a-node-would-not-restart}
   - name: an audit sink fails, and later loses records
     interval: 1m
     input_series:
@@ -158,13 +158,13 @@ tests:
       - alertname: CustodiansDrillWaits
         eval_time: 20m
         exp_alerts:
-          - exp_annotations: {summary: "a scheduled drill is waiting for approval: find its ID with nodectl cluster status, then run nodectl approve ID", manual: docs/tasks/drills.md}
+          - exp_annotations: {summary: "a scheduled drill is waiting for approval: find its ID with nodectl cluster status, then run nodectl approve ID", manual: docs/tasks/backups.md#run-a-drill}
       - alertname: CustodiansDrillOld
         eval_time: 70m
       - alertname: CustodiansDrillOld
         eval_time: 150m
         exp_alerts:
-          - exp_annotations: {summary: "the recovery drill is overdue: check nodectl cluster status, then run nodectl dkek drill", manual: docs/tasks/drills.md}
+          - exp_annotations: {summary: "the recovery drill is overdue: check nodectl cluster status, then run nodectl dkek drill", manual: docs/tasks/backups.md#run-a-drill}
   - name: drills by hand
     interval: 1m
     input_series:

@@ -1,5 +1,5 @@
 # Gives node a of compose.yaml a card. Copy this file beside compose.yaml, as compose.override.yaml.
-# It requires the image with the hardware drivers. See docs/getting-started/containers-card.md.
+# It requires the image with the hardware drivers. See docs/getting-started/containers.md#use-cards.
 
 services:
   a:

@@ -11,11 +11,11 @@ seal-source: credential:seal
 device: soft:/var/lib/keycustodian/device
 # device: pkcs11:serial=0123456789abcdef?module-path=/usr/lib/softhsm/libsofthsm2.so&pin-source=credential:pin
 # A spare token for verifying shares, if the device is a card or token. It is erased on every use.
-# Without a spare, use the value memory: docs/tasks/scratch-device.md.
+# Without a spare, use the value memory: docs/tasks/smartcard-hsm.md#the-scratch-device.
 # scratch: smartcard-hsm:serial=DENK0100001?pin-source=credential:pin&so-pin-source=credential:so-pin
-# Start a drill 30 days after the last successful one. Each drill requires approval: docs/tasks/drills.md.
+# Start a drill 30 days after the last successful one. Each drill requires approval: docs/tasks/backups.md#run-a-drill.
 # drill-every: 30d
-# Scheduled backups: docs/reference/backups.md. The unit needs ReadWritePaths= for the directory.
+# Scheduled backups: docs/tasks/backups.md#schedule-backups. The unit needs ReadWritePaths= for the directory.
 # backup-dir: /var/backups/keycustodian
 # backup-every: 1d
 # backup-keep: 30
@@ -24,7 +24,7 @@ device: soft:/var/lib/keycustodian/device
 # audit-best-effort: syslog+tls://logs.example
 # How long to retain audit records of changes in the data directory. The default is for ever.
 # audit-keep: 400d
-# An ordinary certificate for browsers and monitoring; it may be renewed in place: docs/integration/transit.md.
+# An ordinary certificate for browsers and monitoring; it may be renewed in place: docs/integration/transit.md#the-certificate.
 # api-cert: /etc/keycustodian/fullchain.pem
 # api-cert-key: /etc/keycustodian/privkey.pem
 # Hosts from which the keys of JWT issuers may be fetched, and their private CA: docs/integration/transit.md.

@@ -217,7 +217,7 @@ func assessScratchDevices(st *api.Status) finding {
 		f.text = "no scratch device is configured at " + list(without) +
 			", so a reshare or the replacement of a node cannot finish"
 		f.remedy = "in each of those nodes' configurations, set scratch to a spare device, which they can share, " +
-			"or set scratch: memory, which needs none; then restart them (docs/tasks/scratch-device.md)"
+			"or set scratch: memory, which needs none; then restart them (docs/tasks/smartcard-hsm.md#the-scratch-device)"
 	}
 
 	// A drill or reshare needs a scratch device that can hold at least one of the cluster's keys. A scratch device is
@@ -306,7 +306,7 @@ func assessBackups(st *api.Status) finding {
 			problems = append(problems, "no recent backup was stored by the fetcher "+strings.Join(late, ", nor by "))
 		}
 		f.text = strings.Join(append(problems, DescribeLoss(st.Offsite)), "; ")
-		f.remedy = "keep nodectl cluster backup fetch running on another machine (docs/tasks/offsite-backups.md), " +
+		f.remedy = "keep nodectl cluster backup fetch running on another machine (docs/tasks/backups.md#fetch-backups-to-another-site), " +
 			"or remove a fetcher that you no longer use with nodectl client remove NAME"
 	}
 	return f

@@ -218,7 +218,7 @@ func MissingKeysWarning(offsite *api.Offsite) string {
 		if f.HasMissingKeys {
 			return "the fetcher " + f.Name + " has an older backup with key versions that the cluster does not: " +
 				"keep that file, and all old escrow and share files. The fetcher's log names the file and the keys " +
-				"(docs/tasks/offsite-backups.md)"
+				"(docs/tasks/backups.md#fetch-backups-to-another-site)"
 		}
 	}
 	return ""

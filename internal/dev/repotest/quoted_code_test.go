@@ -24,8 +24,8 @@ func TestQuotedCodeIsCompiled(t *testing.T) {
 			}
 		}
 	}
-	if quotes < 8 {
-		t.Errorf("only %d quotes were found", quotes)
+	if quotes == 0 {
+		t.Error("no quote was found")
 	}
 }
 

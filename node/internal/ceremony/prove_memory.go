@@ -21,7 +21,7 @@ import (
 func describeDeviceNeeded(nodeName, test string) string {
 	return fmt.Sprintf("%s must unwrap keys, which needs a scratch device, but %s has scratch: memory: "+
 		"plug in a spare there, run nodectl device enroll --blank=scratch --config FILE, and restart the node "+
-		"(docs/tasks/scratch-device.md)", test, nodeName)
+		"(docs/tasks/smartcard-hsm.md#the-scratch-device)", test, nodeName)
 }
 
 // provesInMemory reports whether this node is configured to check shares in memory, and req, which the operators have

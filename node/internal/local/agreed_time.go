@@ -140,7 +140,7 @@ func (n *Node) DeletionTime(ctx context.Context) (time.Time, error) {
 		return poll.agreed, nil
 	}
 	return time.Time{}, &fsm.Error{Code: fsm.WrongState, Message: "cannot measure the waiting period of a deletion, " +
-		"because " + problem + ": correct the clocks (timedatectl), or see docs/repair/repair-clock.md"}
+		"because " + problem + ": correct the clocks (timedatectl), or see docs/repair/repair-start.md#correct-a-clock"}
 }
 
 // StartClockPolling starts a goroutine that polls the members for their status reports, and thus their clocks. It

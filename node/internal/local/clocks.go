@@ -117,7 +117,7 @@ func (c *ClockComparison) Warnings() []string {
 		warnings = append(warnings, fmt.Sprintf("most members' clocks are %s the cluster's log time, %s: "+
 			"until they reach it, keys cannot be deleted, scheduled rotations pause, and no more clients expire. "+
 			"Set the clocks (timedatectl). If they are right, they were ahead before: "+
-			"see docs/repair/repair-clock.md", describeSkew(c.agreed.Sub(c.floor)), c.floor.UTC().Format(time.RFC3339)))
+			"see docs/repair/repair-start.md#correct-a-clock", describeSkew(c.agreed.Sub(c.floor)), c.floor.UTC().Format(time.RFC3339)))
 	}
 	if c.deletionDelay > 0 {
 		warnings = append(warnings, fmt.Sprintf("the clocks were set forward while deletions were pending: "+

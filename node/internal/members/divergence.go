@@ -91,7 +91,7 @@ func (m *Manager) stopIfDiverged(ctx context.Context, machine *state.State) {
 		m.PeerIndexes.Advance(raft.ServerID(member.ID.String()), index)
 		if response.Digest != ownDigest {
 			mismatches++
-			m.node.Logger().Error("state differs between nodes; see docs/repair/repair-diverged.md",
+			m.node.Logger().Error("state differs between nodes; see docs/repair/repair-node.md#if-a-node-has-diverged",
 				"index", index, "here", ownDigest.String(), "peer", member.Name, "there", response.Digest.String())
 		}
 	}
@@ -104,7 +104,7 @@ func (m *Manager) stopIfDiverged(ctx context.Context, machine *state.State) {
 		}
 		m.node.StopWithError(fmt.Errorf(
 			"node: the state at log index %d differs from that of %d of %d members, so this node "+
-				"must be replaced; %s: see docs/repair/repair-diverged.md",
+				"must be replaced; %s: see docs/repair/repair-node.md#if-a-node-has-diverged",
 			index, mismatches, memberCount, backupNote))
 	}
 }

@@ -268,7 +268,7 @@ func (m *Manager) pollForRollback(ctx context.Context, member MemberIdentity, la
 			startErr := fmt.Errorf(
 				"node: start refused: %w (removal reported by the member at %s). "+
 					"If that member was recovered and this node has run since then, do not wipe anything, "+
-					"and see docs/repair/repair-quorum.md", replog.ErrRemoved, member.Addr)
+					"and see docs/repair/repair-quorum.md#if-the-lost-nodes-return", replog.ErrRemoved, member.Addr)
 			send(rollbackPollResult{member: member.Node, startErr: startErr})
 			return
 		case errors.Is(err, syscall.ECONNREFUSED) && time.Since(start) >= connRefusedGracePeriod:

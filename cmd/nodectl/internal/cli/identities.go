@@ -68,7 +68,7 @@ func (a *App) WarnIfEscrowKeyExposed(path string) {
 		}
 	}
 	a.Infof("warning: %s is not encrypted and is beside its escrow file, so any copy of that directory reveals "+
-		"a share of the DKEK: store them separately, or encrypt the key as docs/tasks/escrow-storage.md describes",
+		"a share of the DKEK: store them separately, or encrypt the key as docs/tasks/escrow.md#encrypt-the-escrow-key describes",
 		path)
 }
 

@@ -17,7 +17,7 @@ func rekeyAdvice(status api.Status) []string {
 	}
 	command, hasOneNode := "nodectl cluster change --rekey", len(status.Members) == 1
 	if hasOneNode { // that plan requires two members
-		command = "see docs/reference/rekey.md#rekey-without-a-plan"
+		command = "see docs/tasks/rekey.md#rekey-without-a-plan"
 	}
 	if !slices.ContainsFunc(status.Protections, isExposed) {
 		if len(status.RebuiltFrom) == 0 {

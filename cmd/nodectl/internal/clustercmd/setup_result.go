@@ -114,7 +114,7 @@ func safekeepingAdvice(status api.Status, author string) []string {
 	keep := []string{
 		"each operator must keep their key, its passphrase, a copy of both, and the cluster file",
 		"each node's administrator must keep copies of its seal secret, config.yaml and any PINs off that machine",
-		author + " must keep the backup at another site. For later backups, see docs/tasks/offsite-backups.md",
+		author + " must keep the backup at another site. For later backups, see docs/tasks/backups.md#fetch-backups-to-another-site",
 	}
 	if e := status.DKEK.Escrow; e != nil {
 		keep = append(keep,

@@ -67,7 +67,7 @@ expires first. It does not wait for devices.`,
 
 			// The nodes cannot tell by themselves that all of their clocks are stale.
 			if behind := time.Since(st.Node.Time); a.Output != "json" && !st.Node.Time.IsZero() && behind > time.Hour {
-				a.Infof("warning: %s's clock is %s behind this machine's: see docs/repair/repair-clock.md",
+				a.Infof("warning: %s's clock is %s behind this machine's: see docs/repair/repair-start.md#correct-a-clock",
 					st.Node.Name, words.Duration(behind.Round(time.Minute)))
 			}
 

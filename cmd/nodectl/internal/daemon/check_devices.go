@@ -43,7 +43,7 @@ func (c *checker) checkScratch(ctx context.Context) error {
 }
 
 // ScratchHint refers the user to the documentation on scratch devices.
-const ScratchHint = "see docs/tasks/scratch-device.md"
+const ScratchHint = "see docs/tasks/smartcard-hsm.md#the-scratch-device"
 
 // checkScratchURI returns an error if the node would reject the scratch device at every verification.
 // device is the URI of the node's own device.

@@ -127,7 +127,7 @@ func (e *examination) quorumRepairAdvice() string {
 			"does not help, use nodectl cluster recover, because a rebuild could lose keys and revocations"
 	}
 	return ifLost + "take the short route, a rebuild from the backups of " + e.bestStatus.Node.Name + " and the " +
-		"off-site ones, which have every change that it knows: docs/repair/repair-survivor.md. If the lost nodes " +
+		"off-site ones, which have every change that it knows: docs/repair/repair-quorum.md#choose-a-route. If the lost nodes " +
 		"may still run (a rebuild fences nobody), the nodes are embedded, keys must not count as imported, " +
 		"or you have no blank device for every node, use nodectl cluster recover instead: " + quorumRepairPage
 }
@@ -360,7 +360,7 @@ func (e *examination) findDiverged() {
 					fmt.Sprintf("its state after entry %d differs from that of %s", index, strings.Join(majority,
 						", ")),
 					"the node may have keys that no other node has, so import them before you replace it: "+
-						"see docs/repair/repair-diverged.md")
+						"see docs/repair/repair-node.md#if-a-node-has-diverged")
 			}
 		}
 	}

@@ -115,7 +115,7 @@ func (b *blankCmd) convertSpare(
 		return err
 	}
 	b.App.Infof("card %s has new PINs, and is no longer a spare: on each node that used it, prepare another spare "+
-		"or set scratch: memory (docs/tasks/scratch-device.md)", card.Serial)
+		"or set scratch: memory (docs/tasks/smartcard-hsm.md#the-scratch-device)", card.Serial)
 	return b.recordPINChange(ctx, card.Serial, soPIN, oldSOPIN, newSOPIN)
 }
 

@@ -54,7 +54,7 @@ func (e keyEncryption) check(path string) error {
 		return cli.UsageErrorf("--encrypt-escrow-key cannot be combined with --no-passphrase")
 	}
 	if keys, _ := cli.InspectEscrowKey(path); keys != nil {
-		return cli.WithHint("encrypt the existing key with age -p, as docs/tasks/escrow-storage.md describes",
+		return cli.WithHint("encrypt the existing key with age -p, as docs/tasks/escrow.md#encrypt-the-escrow-key describes",
 			fmt.Errorf("%s already exists without a passphrase, and is never overwritten", path))
 	}
 	return nil

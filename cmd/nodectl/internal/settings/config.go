@@ -96,7 +96,7 @@ func (c *Config) Settings() []Setting {
 		{"scratch", "",
 			"`URI` of a spare device for verifying DKEK shares, which is erased each time, " +
 				"or \"memory\" to verify them in this machine's memory; " +
-				"needed if device is hardware, see docs/tasks/scratch-device.md", &c.Scratch, PerNode},
+				"needed if device is hardware, see docs/tasks/smartcard-hsm.md#the-scratch-device", &c.Scratch, PerNode},
 		{"drill-every", "",
 			"request the operators' approval for a drill (a test of the DKEK shares) this `DURATION` after " +
 				"the last successful one; by default never", &c.DrillEvery, Preferred},

@@ -103,7 +103,7 @@ func (r *changer) draftRewrap(rekey plan.RekeyTerms, shares plan.ShareTerms) err
 		if found < 0 {
 			hint := "choose two members that you trust, and pass --writer NODE --checker NODE"
 			if len(r.Members) == 1 {
-				hint = "in a cluster of one node, run nodectl dkek rekey --before FILE instead (docs/reference/rekey.md)"
+				hint = "in a cluster of one node, run nodectl dkek rekey --before FILE instead (docs/tasks/rekey.md#rekey-without-a-plan)"
 			}
 			return hints.Wrap(hint, errors.New("a rekey requires two different remaining members to re-encrypt the keys, "+
 				"and their hosts see every key"))

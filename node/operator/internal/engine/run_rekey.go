@@ -163,7 +163,7 @@ func (s *retireRunner) do(ctx context.Context, r *Run, step *plan.Step) (none ap
 	before := r.newestBackup(s.RekeyTerms)
 	if localfile.IsAbsent(before) {
 		return none, session.NewBlocked(session.GuardBackup,
-			"copy the backup from before the rekey to that path; if it is lost, see docs/repair/repair-rekey.md",
+			"copy the backup from before the rekey to that path; if it is lost, see docs/tasks/rekey.md#if-a-rekey-stops",
 			fmt.Errorf("cannot retire the former DKEK: the backup %s does not exist", before))
 	}
 	state, err := r.verbsFor(step).RetireDKEK(ctx, verbs.Retire{

@@ -173,7 +173,7 @@ func (r retirer) compareVersions(ctx context.Context, oldVersions, newVersions b
 	missing, destroyed := oldVersions.missingFrom(newVersions)
 	if missing != nil {
 		return session.NewBlocked(session.GuardComparison,
-			"nothing was erased; find the cause first (see docs/repair/repair-rekey.md). "+
+			"nothing was erased; find the cause first (see docs/tasks/rekey.md#if-a-rekey-stops). "+
 				"If the difference is expected because you restored an earlier backup, pass --no-compare",
 			fmt.Errorf("%s in the new backup, compared with %s: %s",
 				words.Count(len(missing), "key version is missing or changed", "key versions are missing or changed"),
