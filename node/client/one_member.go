@@ -12,8 +12,8 @@ import (
 type memberKey struct{}
 
 // WithMember returns a context whose requests accept a response only from the given member, identified by its key.
-// Use it to compare the members' responses. If the member's address is not among the client's, for example because
-// the client uses tunnels, the request is also sent to the client's addresses, so it must be safe to repeat.
+// Use it to compare the members' responses. If the member's address is not among the client's, or does not respond,
+// the request may also be sent to the addresses that the user chose, so it must be safe to repeat.
 // WithMember has no effect on [Client.Refresh] or on a Unix socket.
 func WithMember(ctx context.Context, member api.Endpoint) context.Context {
 	return context.WithValue(ctx, memberKey{}, member)
@@ -27,9 +27,12 @@ func (c *Client) roundFor(ctx context.Context, call *call, response any, isSecon
 		return c.newRound(call, addresses, response, isSecondRound)
 	}
 	if slices.Contains(addresses, member.Address) {
-		addresses = c.tunnelsTo(member)
+		// A tunnel may lead to another node, which would perform the request, so the member's own address comes first.
+		addresses = append([]string{member.Address}, c.tunnelsTo(member)...)
+	} else {
+		addresses = append(addresses, member.Address)
 	}
-	r := c.newRound(call, append(addresses, member.Address), response, isSecondRound)
+	r := c.newRound(call, addresses, response, isSecondRound)
 	r.onlyMember = &member
 	return r
 }

@@ -58,22 +58,21 @@ func (q *request) repeatOutdatedEncryptions(ctx context.Context, all items) {
 	if len(outdated) == 0 {
 		return
 	}
-	first, ref := outdated[0], agent.Ref(q.keyName, seen)
-	result, err := q.server.custodian.Encrypt(ctx, ref, first.input.Input, first.input.Additional)
-	switch {
-	case errors.Is(err, &api.Error{Code: api.CodeNotFound}):
+	// A request for that version makes the client fail over to a node that has it. Its result must not be used: after
+	// a host program's restore, a node deliberately chooses an older version, because the newer one will be lost.
+	first := outdated[0].input
+	_, err := q.server.custodian.Encrypt(ctx, agent.Ref(q.keyName, seen), first.Input, first.Additional)
+	if errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
 		q.server.seen.Forget(q.keyName, seen)
-	case errors.Is(err, &api.Error{Code: api.CodeNoQuorum}):
-	case err != nil:
-		failure := q.explainKeyOpError(ctx, first.op, err)
-		outdated.each(func(*item) error { return failure })
-	default:
-		for _, it := range outdated {
-			it.op.version = seen
-		}
-		first.output = result.Ciphertext
-		q.runKeyOps(ctx, outdated[1:])
+		return
 	}
+	if errors.Is(err, &api.Error{Code: api.CodeNoQuorum}) {
+		return
+	}
+	for _, it := range outdated {
+		it.op.version = 0
+	}
+	q.runKeyOps(ctx, outdated)
 }
 
 // decrypt serves Vault's decrypt endpoint.

@@ -1,6 +1,7 @@
 package vault_test
 
 import (
+	"context"
 	"fmt"
 	"strings"
 	"sync"
@@ -9,6 +10,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/agent/internal/agenttest"
 	"github.com/keycustodian/keycustodian/node/agent/vault"
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -86,5 +88,26 @@ func TestAnAgentAcceptsThatARepairLostAVersion(t *testing.T) {
 	custodian.Custodian = agent.FromClient(restored.cluster.Client())
 	if got := s.must("PUT db/encrypt/k", object("plaintext", b64("a"))); got["key_version"] != 1.0 {
 		t.Errorf("encrypted: %v", got)
+	}
+}
+
+// restoredHost is a custodian whose nodes choose version 1, as they do if the host program's backup has no later one.
+type restoredHost struct{ agent.Custodian }
+
+func (r restoredHost) Encrypt(ctx context.Context, ref string, plain, additional []byte) (api.EncryptResponse, error) {
+	if !strings.Contains(ref, "@") {
+		ref += "@1"
+	}
+	return r.Custodian.Encrypt(ctx, ref, plain, additional)
+}
+
+func TestAnAgentAcceptsADeliberateChoiceOfAnOlderVersion(t *testing.T) {
+	t.Parallel()
+	s := serve(t)
+	s.Handler = vault.New(vault.Config{Custodian: restoredHost{agent.FromClient(s.cluster.Client())}})
+	s.must("PUT db/keys/k", "")
+	s.must("PUT db/keys/k/rotate", "")
+	if got := s.must("PUT db/encrypt/k", object("plaintext", b64("a"))); got["key_version"] != 1.0 {
+		t.Errorf("encrypted under a version that will be lost: %v", got)
 	}
 }
