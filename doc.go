@@ -39,7 +39,7 @@
 // [github.com/keycustodian/keycustodian/hsm] defines the interface to a device.
 //
 // Each package's first paragraph says who needs it and whether its API is stable. Later releases keep a
-// stable API working, apart from the corrections in docs/reference/older-releases.md.
+// stable API working, apart from the corrections in CHANGELOG.md.
 //
 // The manual begins at docs/README.md.
 // Read docs/design/threats.md for what a compromised host can obtain: with a software device, that

@@ -1,6 +1,9 @@
 // Command packaging builds the release artefacts of a commit: deb and rpm packages, tar.gz archives and container
 // images, with checksums, third-party licences and a software bill of materials (SBOM). Start with packAll.
 //
+// To reproduce an image with the hardware drivers, use the same commit, the same Go and C toolchains, and the same
+// versions of libc6, libpcsclite1 and their -dev packages.
+//
 // It is a separate module, so that programs that use keycustodian as a library do not inherit its dependencies.
 package main
 

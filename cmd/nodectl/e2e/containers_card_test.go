@@ -5,6 +5,7 @@ package e2e
 import (
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 
@@ -13,7 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
-// docs/getting-started/containers-card.md runs as printed, with emulated cards and one enrolled type. Node a is the
+// docs/getting-started/containers.md#use-cards runs as printed, with emulated cards and one enrolled type. Node a is the
 // only member, so no software device can have made the signature.
 func TestAContainerUsesACard(t *testing.T) {
 	requireDocker(t)
@@ -25,7 +26,8 @@ func TestAContainerUsesACard(t *testing.T) {
 	}
 	t.Cleanup(func() { rig.Close() })
 	h := newDockerHost(t, "device enroll", "device enroll --types ecdsa-p256")
-	page, cardPage := readPage(t, "getting-started/containers.md"), readPage(t, "getting-started/containers-card.md")
+	page, cardPage := readPage(t, "getting-started/containers.md"), readPage(t, "getting-started/containers.md")
+	cardPage.blocks = slices.DeleteFunc(cardPage.blocks, func(b *block) bool { return !isForCards(b) })
 	plug := func(reader int) {
 		card, err := applet.New(applet.Options{})
 		h.site.must(err)
@@ -57,11 +59,11 @@ func TestAContainerUsesACard(t *testing.T) {
 	setUp, _, _ := strings.Cut(cardPage.next("--so-pin-source fd:0"), "for n in b c")
 	h.paste(setUp)
 	cardPage.end()
-	h.paste(nodectl + page.find("cluster setup") + page.find("client add"))
+	h.paste(nodectl + page.find("cluster setup"))
 	h.poll("docker compose exec -T a nodectl device list", `smartcard-hsm.*\bready\b`)
 
-	h.paste(strings.TrimSpace(page.find("keys/first")) + ` | jq -r '.data.keys["1"].public_key' > first.pub`)
-	sign := strings.Replace(strings.TrimSpace(page.find("sign/first")), ":8202", ":8201", 1)
+	h.paste(createInContainer + ` | jq -r '.data.keys["1"].public_key' > first.pub`)
+	sign := strings.Replace(signInContainer, ":8202", ":8201", 1)
 	verify := sign + ` | jq -r .data.signature | cut -d: -f3 | base64 -d > first.sig
 printf hello | openssl dgst -sha256 -verify first.pub -signature first.sig`
 	h.poll(verify, "Verified OK")

@@ -22,7 +22,7 @@ type deployment struct {
 	*site
 	guide   *page
 	kcv     string
-	printed struct{ person, node, setUp, escrow, status, token string } // the output that the page shows
+	printed struct{ person, node, setUp, escrow string } // the output that the page shows
 }
 
 // deploy runs the commands of docs/getting-started/deploy.md in the order of the page.
@@ -65,7 +65,7 @@ func (s *site) deploy() *deployment {
 	}
 	status := next("cluster status")
 	d.printed.setUp, d.printed.escrow = hers.output, checked
-	d.printed.status = alice.repeat(status, `(?s)Keys work on 3 of 3.*stored by alice.*lose\s+nothing(.*ready +0 of 0){3}`)
+	alice.repeat(status, `(?s)Keys work on 3 of 3.*stored by alice.*lose\s+nothing(.*ready +0 of 0){3}`)
 	alice.carry(carol, "cluster.json")
 	carol.run(renamed(status, "alice.pem", "carol.pem") + "rm cluster.json") // later checks of her escrow file need none
 
@@ -84,7 +84,7 @@ func (d *deployment) giveToken() {
 	}
 	alice, app := d.at("alice"), d.at("app")
 	adding := alice.start(add).await(regexp.MustCompile(`waiting for approvals.*\n`))
-	d.printed.token = adding.approvedBy(d.at("bob"), approve)
+	adding.approvedBy(d.at("bob"), approve)
 	alice.carry(app, "web.token", "fullchain.pem")
 	if response := app.run(d.at("a").directRequest(request)); !strings.Contains(response, `"name":"orders"`) {
 		d.t.Errorf("the response does not describe the new key: %s", response)
@@ -128,7 +128,7 @@ func (s *site) readGuide() *page {
 	s.t.Helper()
 	p := readPage(s.t, "getting-started/deploy.md")
 	p.blocks = slices.DeleteFunc(p.blocks, isForSoleOperator)
-	p.skipOutput("alone-status", "alone-rebuilt")
+	p.skipOutput("alone-status")
 	if !s.transit {
 		for _, b := range p.blocks {
 			b.commands = transitParts.ReplaceAllString(b.commands, "")
@@ -215,12 +215,9 @@ func TestTheFirstTokenWorksAtAReplacedNode(t *testing.T) {
 	d := s.deploy()
 	s.narrow = false
 	d.guide.shows("deploy-person", d.printed.person)
-	d.guide.shows("deploy-node", sortIndentedLines(d.printed.node))
+	d.guide.shows("deploy-node", d.printed.node)
 	d.guide.shows("deploy-review", regexp.MustCompile(`(?s)^.*type yes to continue: yes\n`).FindString(d.printed.setUp))
-	d.guide.shows("deploy-done", regexp.MustCompile(`(?s)plan \w+ is done.*`).FindString(d.printed.setUp))
 	d.guide.shows("deploy-escrow", d.printed.escrow)
-	d.guide.shows("deploy-status", d.printed.status)
-	d.guide.shows("deploy-token", d.printed.token)
 	d.guide.end()
 
 	testtier.Programs(t, "jq")
@@ -238,13 +235,6 @@ func TestTheFirstTokenWorksAtAReplacedNode(t *testing.T) {
 	r.page.shows("node-replace-plan", replaced)
 	r.page.shows("node-replace-status", status)
 	r.page.end()
-}
-
-// sortIndentedLines sorts the operators that node setup lists, which are in the order of their random fingerprints.
-func sortIndentedLines(output string) string {
-	return regexp.MustCompile(`(?m)(?:^  .*\n)+`).ReplaceAllStringFunc(output, func(list string) string {
-		return strings.Join(slices.Sorted(strings.Lines(list)), "")
-	})
 }
 
 // The cluster of docs/getting-started/deploy.md loses two of its three machines, and Alice her share of the escrow. The shares of Bob

@@ -56,14 +56,13 @@ func TestOnePersonWithOneCard(t *testing.T) {
 	safe.carry(b, "sam.*", "cluster.json", "first.backup", "release.pub")
 	b.run(edit.Replace(guide.next("device enroll")))
 	rebuilt := b.run(guide.next("--from"))
-	guide.shows("alone-rebuilt", rebuilt)
-	if _, end, _ := strings.Cut(rebuilt, "\ndone "); end == "" || strings.Count(end, "\n") > 20 {
+	if _, end, _ := strings.Cut(rebuilt, "\ndone "); !strings.Contains(end, "the cluster is rebuilt") || strings.Count(end, "\n") > 20 {
 		t.Errorf("the last screen does not show that the rebuild is done:\n%s", rebuilt)
 	}
 	b.run(sign)
 	b.run(guide.next("device retire"))
 	wantNoLastingWarning(t, b.run(status))
-	guide.skipOutput("deploy-person", "deploy-node", "deploy-review", "deploy-done", "deploy-escrow", "deploy-status", "deploy-token")
+	guide.skipOutput("deploy-person", "deploy-node", "deploy-review", "deploy-escrow")
 	guide.end()
 }
 

@@ -38,17 +38,21 @@ func TestUseAKey(t *testing.T) {
 	second.run("export PATH='" + goRoot + "/bin':$PATH GOCACHE='" + goCache + "' GOFLAGS='" +
 		os.Getenv("GOFLAGS") + " " + proctest.Trimpath() + " -modfile='")
 	second.run("go telemetry off")
-	program := regexp.MustCompile("(?s)`([\\w.]+)`:\n\n```(?:python|go)\n(.*?)```")
+	program := regexp.MustCompile("(?s)`([\\w.]+)`:\n\n```python\n(.*?)```")
 	for _, file := range program.FindAllSubmatch(read(filepath.Join(docs, use.name)), -1) {
 		save(string(file[1]), file[2])
 	}
 
 	use.next("export VAULT_ADDR") // TestTheFirstTokenWorksAtAReplacedNode runs it
-	first.start(use.next("nodectl dev")).await(regexp.MustCompile(`(?m)^ready$`))
-	second.run(use.next("transit.env"))
+	first.start("nodectl dev --transit --dir /tmp/tutorial").await(regexp.MustCompile(`(?m)^ready$`))
+	second.run(". /tmp/tutorial/transit.env")
 	use.shows("use-curl", second.run(use.next("curl")))
-	use.shows("use-python", second.run(use.next("python3")))
-	use.shows("use-go", second.run(use.next("go run")))
+	save("main.go", read("testdata/transit_client/main.go"))
+	for _, command := range []string{use.next("python3"), "go run main.go"} {
+		if output := second.run(command); !regexp.MustCompile(`vault:v1:\S+\nsecret\n`).MatchString(output) {
+			t.Errorf("%s does not print a ciphertext and its plaintext:\n%s", command, output)
+		}
+	}
 	use.end()
 
 	save("hvac_client.py", read("../../../node/agent/vault/testdata/hvac_client.py"))

@@ -16,17 +16,18 @@ func TestTutorial(t *testing.T) {
 	s.narrow = true
 
 	dev := first.start(tutorial.next("nodectl dev")).await(regexp.MustCompile(`(?s)\nready\n.*Ctrl-C to stop\n`))
-	tutorial.shows("tutorial-dev", dev.output)
 	tutorial.showsSettled("tutorial-devices", second, tutorial.next("./env"), `node-3`)
-	tutorial.shows("tutorial-key", second.run(tutorial.next("key create")))
+	second.run(tutorial.next("key create"))
 	second.run(tutorial.next("rm node-3/device"))
-	tutorial.shows("tutorial-meanwhile", second.run(tutorial.next("key sign")))
+	second.run(tutorial.next("key sign"))
 
 	third.start(tutorial.next("nodectl run"))
 	tutorial.showsSettled("tutorial-diagnose", second, tutorial.next("diagnose"), `device replace --node node-3`)
 	second.repeat("nodectl cluster status", `last\s+used\s+by\s+node-3`) // device replace prints this once it is recorded
-	tutorial.shows("tutorial-replace", second.run(tutorial.next("device replace")))
-	tutorial.showsSettled("tutorial-copies", second, tutorial.next("key show"), `version 1 +enabled, on (node-\d, )*node-3`)
+	if output := second.run(tutorial.next("device replace")); !regexp.MustCompile(`wipe\s+or`).MatchString(output) {
+		t.Errorf("there is no reminder to wipe the old device:\n%s", output)
+	}
+	second.repeat(tutorial.next("key show"), `version 1 +enabled, on (node-\d, )*node-3`)
 
 	dev.interrupt().result()
 	tutorial.shows("tutorial-compare", second.run(tutorial.next("cmp")))

@@ -21,9 +21,8 @@ func TestReleasedNodesFollowTheUpgradePage(t *testing.T) {
 	alice := d.at("alice")
 	const healthy = `Keys work on 3 of 3 nodes`
 
-	d.narrow = true
 	alice.run(guide.next("ceremony list"))
-	guide.showsSettled("upgrade-before", alice, guide.next("cluster status"), healthy)
+	alice.repeat(guide.next("cluster status"), healthy)
 	guide.next("apt install")
 	// This is what the package does on each machine. TestPackagesUnderSystemd installs real packages.
 	for _, name := range nodes {
@@ -32,7 +31,8 @@ func TestReleasedNodesFollowTheUpgradePage(t *testing.T) {
 		alice.repeat("nodectl cluster status", healthy)
 	}
 	alice.repeat("nodectl cluster status -o json", `"upgrade_to"`)
-	guide.shows("upgrade-enable", alice.run(guide.next("cluster upgrade")))
-	guide.showsSettled("upgrade-after", alice, guide.next("cluster status"), healthy)
+	alice.run(guide.next("cluster upgrade"))
+	alice.repeat(`nodectl cluster status -o json > status.json; grep -q '"upgrade_to"' status.json || echo enabled`, `(?m)^enabled$`)
+	alice.repeat("nodectl cluster status", healthy)
 	guide.end()
 }

@@ -57,10 +57,8 @@ BenchmarkAudited/encrypt=1-2 1 1.2 this/openbao
 `)}})
 	want := "|---|---|\n| read a key: 0.70 with 1 caller | " + causeQuorumRead + " |\n" +
 		"| verify: 0.90 with 32 callers | " + causeUnknown + " |\n\n"
-	for _, page := range []string{"README.md", "docs/design/performance.md"} {
-		if !strings.Contains(pages[page], want) {
-			t.Errorf("%s lacks\n%s", page, want)
-		}
+	if page := "docs/design/performance.md"; !strings.Contains(pages[page], want) {
+		t.Errorf("%s lacks\n%s", page, want)
 	}
 }
 

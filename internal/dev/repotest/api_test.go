@@ -54,7 +54,7 @@ func TestAPIIsAsNoted(t *testing.T) {
 	}
 	if t.Failed() {
 		t.Error("If a released name has changed, describe what breaks and what to use instead in\n" +
-			"docs/reference/older-releases.md#corrections-to-compatibility. To record an intended change, run make generate")
+			"CHANGELOG.md. To record an intended change, run make generate")
 	}
 }
 

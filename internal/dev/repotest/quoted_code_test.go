@@ -14,9 +14,6 @@ func TestQuotedCodeIsCompiled(t *testing.T) {
 	source := exampleSource(t)
 	quotes := 0
 	for _, page := range append(sourceFiles(t, inManual), "README.md") {
-		if page == "docs/getting-started/use-a-key.md" { // TestUseAKey runs its program
-			continue
-		}
 		for _, quote := range regexp.MustCompile("(?s)```go\n(.*?)```").FindAllStringSubmatch(read(t, page), -1) {
 			quotes++
 			if !strings.Contains(source, flat(quote[1])) {

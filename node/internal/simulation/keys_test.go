@@ -164,7 +164,7 @@ func (w *world) rotate(c caller, name string) {
 		expected = append(expected, w.unlessAt(fsm.MinCommandVersion(fsm.KindKeyReserve))...)
 	}
 	// keys.md: "Rotating requires one version that is not deleted, although it may be disabled".
-	// Below command version 11 that rotation is refused: older-releases.md.
+	// Below command version 11 that rotation is refused.
 	if !w.lives(name) {
 		expected = append(expected, api.CodeWrongState)
 	} else if w.newest(name).state == api.VersionPending {

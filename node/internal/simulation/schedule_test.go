@@ -28,7 +28,7 @@ func (w *world) setSchedule() {
 func (w *world) compareSchedule(c caller, name string) {
 	s, newest := w.settings[name], w.newest(name)
 	key, _ := w.show(c, newest)
-	// older-releases.md: below command version 11, the schedule ends when the newest version is destroyed.
+	// Below command version 11, the schedule ends when the newest version is destroyed.
 	noSilentLoss.require(key.RotateEverySeconds == int64(s.every.Seconds()) || s.fragile && key.RotateEverySeconds == 0,
 		"%s is rotated every %d seconds, and should be every %v", name, key.RotateEverySeconds, s.every)
 	if !s.scheduled {

@@ -36,7 +36,17 @@ the first operators. It writes the cluster file, which contains addresses, the n
 fingerprint and the list of operators, but no secrets. Operators and clients need a copy.
 
 This is one step of a manual set-up. nodectl cluster setup performs all the steps in one
-plan, including dual control, an escrow and a backup.`,
+plan, including dual control, an escrow and a backup. The manual steps are:
+
+ 1. Start every node, and run this command on the first. Send the cluster file to the
+    operators over a tamper-proof channel, because nodectl trusts the nodes in it.
+ 2. For each other node, an operator runs nodectl cluster token --wait, and root runs
+    nodectl cluster join on that node. Each operator then runs nodectl cluster refresh,
+    verifies the new member's key, and runs nodectl cluster accept.
+ 3. With hardware, enter the SO-PIN on each node. Then run nodectl dkek create, or
+    nodectl dkek import to use an existing DKEK.
+ 4. Before you create keys, run nodectl dkek escrow, set backup-dir on the nodes, and
+    turn on dual control with nodectl operator policy --dual-control --wait.`,
 		Example: `  nodectl cluster init --operator alice.pem.pub
   nodectl cluster init --operator alice.pem.pub ` +
 			`--operator bob.pem.pub --operator carol.pem.pub --approvals 2`,
