@@ -14,16 +14,11 @@ func TestChangePages(t *testing.T) {
 	change, approve := r.page.next("cluster change"), r.page.next("approve ID")
 	refusal, _ := r.at("alice").start("nodectl cluster change --send-share --threshold 2").result()
 	r.says(refusal, "your escrow file is not specified (--escrow DIR)")
-	r.narrow = true
-	r.page.shows("shares-change", r.changeWithSentShares(change, approve))
-	r.page.showsSettled("shares-status", r.at("alice"), r.page.next("dkek status"), `(?s)(epoch 2 good.*){3}`)
-	r.narrow = false
+	r.changeWithSentShares(change, approve)
+	r.at("alice").repeat("nodectl dkek status", `(?s)(epoch 2 good.*){3}`)
 	r.loseShares()
 	withoutFlag := strings.NewReplacer(" --send-share", "")
-	atNodes := readPage(t, "repair/enter-escrow.md")
-	entered := r.changeWithFiles(withoutFlag.Replace(change), withoutFlag.Replace(approve), atNodes.next("dkek reshare"))
-	atNodes.shows("enter-reshare", entered)
-	atNodes.end()
+	r.changeWithFiles(withoutFlag.Replace(change), withoutFlag.Replace(approve), r.page.next("dkek reshare"))
 	r.page.end()
 }
 
@@ -44,8 +39,8 @@ func (r *repair) loseShares() {
 	r.at("alice").repeat("nodectl cluster diagnose", `--send-share`)
 }
 
-// changeWithSentShares runs Alice's change and Bob's approval, which both send a share, and returns her output.
-func (r *repair) changeWithSentShares(change, approve string) string {
+// changeWithSentShares runs Alice's change and Bob's approval, which both send a share.
+func (r *repair) changeWithSentShares(change, approve string) {
 	r.t.Helper()
 	hers := r.at("alice").start(change).await(approval)
 	his := r.at("bob").start(approve)
@@ -57,12 +52,11 @@ func (r *repair) changeWithSentShares(change, approve string) string {
 		}
 	}
 	r.wantShares(2, 3)
-	return hers.output
 }
 
 // changeWithFiles runs Alice's change and Bob's approval. The plan must ask for the command with which Alice enters her
-// file at a, and Bob does the same at b. It returns the output at a.
-func (r *repair) changeWithFiles(change, approve, enterFile string) string {
+// file at a, and Bob does the same at b.
+func (r *repair) changeWithFiles(change, approve, enterFile string) {
 	r.t.Helper()
 	hers := r.at("alice").start(change).await(approval)
 	his := r.at("bob").start(approve)
@@ -81,5 +75,4 @@ func (r *repair) changeWithFiles(change, approve, enterFile string) string {
 	hers.wait()
 	his.wait()
 	r.wantShares(2, 3)
-	return atA.output
 }

@@ -50,15 +50,14 @@ func TestDeployUnderSystemd(t *testing.T) {
 	r.appSigns()
 }
 
-// deadMachine replaces b with d. TestTheFirstTokenWorksAtAReplacedNode checks the page's output.
+// deadMachine replaces b with d.
 func (r *repair) deadMachine() {
 	r.replaceDeadMachine()
 	r.retireDeadDevice()
-	r.page.skipOutput("node-replace-setup", "node-replace-plan", "node-replace-status")
 }
 
-// replaceDeadMachine follows steps 1 and 2 of the page, and returns the output of node setup and node replace.
-func (r *repair) replaceDeadMachine() (setUp, replaced string) {
+// replaceDeadMachine follows steps 1 and 2 of the page.
+func (r *repair) replaceDeadMachine() {
 	r.page = readPage(r.t, "repair/repair-node.md")
 	lost, replacement := r.at("b"), r.at("d")
 	lost.carry(replacement, "/etc/keycustodian/config.yaml", "/etc/keycustodian/fullchain.pem", "/etc/keycustodian/privkey.pem")
@@ -70,20 +69,19 @@ func (r *repair) replaceDeadMachine() (setUp, replaced string) {
 	r.diagnose()
 	alice := r.at("alice")
 	alice.carry(replacement, "cluster.json")
-	setUp = replacement.run(r.page.next("node setup"))
-	replaced = alice.start(r.page.next("node replace")).approvedBy(r.at("bob"), r.page.next("approve ID"))
+	r.says(replacement.run(r.page.next("node setup")), "node d has the fingerprint")
+	replaced := alice.start(r.page.next("node replace")).approvedBy(r.at("bob"), r.page.next("approve ID"))
 	r.says(replaced, "last used by b, still has the DKEK")
-	return setUp, replaced
 }
 
-// retireDeadDevice follows the rest of the page after replaceDeadMachine, and returns the output of cluster status.
-func (r *repair) retireDeadDevice() (status string) {
+// retireDeadDevice follows the rest of the page after replaceDeadMachine.
+func (r *repair) retireDeadDevice() {
 	alice, replacement := r.at("alice"), r.at("d")
 	alice.run(r.page.next("device retire"))
-	status = alice.repeat(r.page.next("cluster status"), threeNodesReady)
+	r.page.next("diverged.backup") // TestRepairPages runs it
+	alice.repeat("nodectl cluster status", threeNodesReady)
 	encrypt := strings.NewReplacer(`"type":"aes256-gcm96"`, `"plaintext":"c2VjcmV0"`, "keys/orders", "encrypt/orders")
 	r.says(r.at("app").run(replacement.directRequest(encrypt.Replace(r.guide.find("curl")))), "vault:v1:")
-	return status
 }
 
 // stolenMachine calls the new machine e, since the page's d is a member by now. TestStolenPage checks the page's output.

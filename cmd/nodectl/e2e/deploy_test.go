@@ -225,15 +225,12 @@ func TestTheFirstTokenWorksAtAReplacedNode(t *testing.T) {
 	r.says(d.at("app").run(use.next("export VAULT_ADDR")+d.at("a").directRequest(use.find("curl"))), "vault:v1:", "secret")
 
 	r.narrow = true
-	setUp, replaced := r.replaceDeadMachine()
+	r.replaceDeadMachine()
 	stolenDisk := readPage(t, "repair/stolen-disk.md") // it replaces the node in the same way
 	const listsOldDevice = `(?s)Keys work on 3 of 3 nodes\.\n.*has\s+the\s+DKEK:\s+wipe\s+or.*use\s+--lost\n(.*ready +2 of 2){3}`
 	stolenDisk.showsSettled("stolen-disk-status", d.at("alice"), stolenDisk.next("cluster status"), listsOldDevice)
 	stolenDisk.end()
-	status := r.retireDeadDevice()
-	r.page.shows("node-replace-setup", setUp)
-	r.page.shows("node-replace-plan", replaced)
-	r.page.shows("node-replace-status", status)
+	r.retireDeadDevice()
 	r.page.end()
 }
 

@@ -32,7 +32,6 @@ func TestNodePages(t *testing.T) {
 		{"tasks/seal-copy.md", r.followSealCopyPage},
 		{"tasks/seal-secret.md", r.followSealSecretPage},
 		{"repair/repair-start.md", r.followStartPage},
-		{"repair/repair-restart.md", r.followRestartPage},
 		{"tasks/move-node.md", r.followMovePage},
 		{"tasks/notify-approvers.md", r.followNotifyPage},
 	} {
@@ -117,20 +116,22 @@ func (r *repair) followStartPage() {
 	if err == nil {
 		r.t.Error("the check accepts a misspelt setting")
 	}
-	guide.shows("start-check", refusal, `line \d+`)
+	r.says(refusal, `unknown field "log-levl"`)
 	a.run("sed -i /log-levl/d /etc/keycustodian/config.yaml")
 	a.run(check)
-	a.run(guide.next("systemctl start"))
-	guide.showsSettled("start-status", r.at("alice"), guide.next("cluster status"), statusWithoutWarnings)
+	a.run("systemctl start keycustodian")
+	r.at("alice").repeat("nodectl cluster status --wait --timeout 2m", statusWithoutWarnings)
 
 	guide.next("node setup") // TestTheDocumentedSealSecretSurvives runs it
+	r.loseIdentityFile()
 }
 
-func (r *repair) followRestartPage() {
-	guide, alice, b := r.page, r.at("alice"), r.at("b")
+// loseIdentityFile follows docs/repair/repair-start.md#if-a-node-would-not-restart.
+func (r *repair) loseIdentityFile() {
+	alice, b := r.at("alice"), r.at("b")
 	b.run("mv /var/lib/keycustodian/identity .")
 	const reportsFile = `broken +restart +b may not work after a restart:\s+\S+/identity\s+is\s+missing\.`
-	guide.showsSettled("restart-diagnose", alice, guide.next("cluster diagnose"), reportsFile)
+	alice.repeat("nodectl cluster diagnose", reportsFile)
 	b.run("mv identity /var/lib/keycustodian")
 	alice.repeat("nodectl cluster status", statusWithoutWarnings)
 }

@@ -50,10 +50,8 @@ nodectl cluster backup --out custodians.backup`)
 	r.says(alice.run("nodectl key rule show root-ca"), "2 of alice, bob")
 }
 
-// skipOtherTestsParts accepts the output, which TestAKeyFromJustBeforeTheLossSurvivesARebuild checks, and the command
-// with person files, which TestDeployedClusterSurvivesTwoMachines runs.
+// skipOtherTestsParts accepts the command with person files, which TestDeployedClusterSurvivesTwoMachines runs.
 func (r *rebuild) skipOtherTestsParts() {
-	r.page.skipOutput("rebuild-script", "rebuild-review", "rebuild-done", "rebuild-escrow", "rebuild-status")
 	r.page.find("CODE-C alice.person")
 }
 

@@ -83,8 +83,8 @@ func (r *rebuild) prepareMachines() (generated string) {
 	return generated
 }
 
-// setUpWithSentShares is steps 4 to 6. It returns the output of Carol's check.
-func (r *rebuild) setUpWithSentShares() (checked string) {
+// setUpWithSentShares is steps 4 to 6.
+func (r *rebuild) setUpWithSentShares() {
 	r.t.Helper()
 	alice, carol := r.at("alice"), r.at("carol")
 	carol.carry(alice, "carol.escrow") // so that the new file gets another name
@@ -104,15 +104,14 @@ func (r *rebuild) setUpWithSentShares() (checked string) {
 	r.says(r.his.output, "sent your share to b", strings.TrimSpace(carol.run("grep -o 'age1.*' carol.person")))
 	file := regexp.MustCompile(`carol-\w+\.escrow`).FindString(r.hers.output)
 	alice.carry(carol, "cluster.json", file)
-	checked = carol.run(renamed(r.page.next("dkek check"), "FILE", file))
+	checked := carol.run(renamed(r.page.next("dkek check"), "FILE", file))
 	r.says(checked, r.kcv)
 	r.says(r.his.output, regexp.MustCompile(`sharing ID\s+(\w+)`).FindStringSubmatch(checked)[1])
-	return checked
 }
 
 // checkAndRetire is step 7.
 func (r *rebuild) checkAndRetire() {
 	r.t.Helper()
-	r.at("alice").repeat(r.page.next("cluster status"), `Keys work on 3 of 3`)
+	r.at("alice").repeat("nodectl cluster status", `Keys work on 3 of 3`)
 	r.at("alice").run(r.page.next("device retire"))
 }

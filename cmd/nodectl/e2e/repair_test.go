@@ -28,7 +28,7 @@ func TestRepairPages(t *testing.T) {
 	}{
 		{"repair/repair-device.md", r.device},
 		{"repair/repair-logs.md", r.logs},
-		{"repair/repair-diverged.md", r.diverged},
+		{"repair/repair-node.md", r.diverged},
 		{"repair/repair-quorum.md", r.quorum},
 		{"repair/repair-everything.md", r.everything},
 	} {
@@ -79,16 +79,12 @@ func (r *repair) quorum() {
 
 	r.narrow = true
 	defer func() { r.narrow = false }()
-	r.page.shows("quorum-plan", survivor.run(r.page.next("--lost")))
-	sign := r.page.next("approve plan.json")
-	r.page.shows("quorum-sign", r.begin("alice", sign).wait())
-	r.begin("bob", renamed(sign, "alice", "bob")).wait()
-	r.page.shows("quorum-apply", r.begin("a", r.page.next("--signature")).wait())
+	r.recoverAtA()
 	r.awaitMember("a")
 	survivor.node.AwaitHealth(func(h api.Health) bool { return h.Ready })
 	r.appSigns()
 
-	setUp := r.page.next("node setup")
+	const setUp = "nodectl node setup --name b --listen 10.0.0.2:7400 --cluster cluster.json --seal-copy /media/usb"
 	for _, name := range []string{"b", "c"} {
 		machine := r.at(name)
 		alice.carry(machine, "cluster.json")
@@ -96,8 +92,26 @@ func (r *repair) quorum() {
 	}
 	r.changeWithSentShares(r.page.next("cluster change"), r.page.next("approve ID"))
 	alice.carry(r.at("app"), "cluster.json")
-	r.page.showsSettled("quorum-status", alice, r.page.next("cluster status"), threeNodesReady)
+	alice.repeat("nodectl cluster status", threeNodesReady)
 	alice.run(r.page.next("device retire"))
+
+	r.page.next("scp") // TestAKeyFromJustBeforeTheLossSurvivesARebuild runs this block and the next
+	r.page.next("disable --now")
+	r.page.next("second.backup") // TestSecondClusterPage runs it
+}
+
+// recoverAtA follows steps 2 to 4 of docs/repair/repair-quorum.md. The survivor's own backups stand in for the off-site
+// ones.
+func (r *repair) recoverAtA() {
+	r.t.Helper()
+	survivor := r.at("a")
+	plan := strings.Replace(r.page.next("--lost"), "/root/backups", survivor.path("offsite"), 1)
+	planned := survivor.run("cp -r /var/backups/keycustodian offsite\n" + plan)
+	r.says(planned, "a remains a member", "b is lost", "c is lost", "only 1 of the holders of DKEK shares")
+	sign := r.page.next("approve plan.json")
+	r.says(r.begin("alice", sign).wait(), "b, c will be permanently removed")
+	r.begin("bob", renamed(sign, "alice", "bob")).wait()
+	r.says(r.begin("a", r.page.next("--signature")).wait(), "executed the recovery plan")
 }
 
 // threeNodesReady matches the status once each of three devices has reported that it holds both key versions.
@@ -215,16 +229,21 @@ func (r *repair) diagnose() {
 	})
 }
 
-// leadsHere checks that the output has a message that docs/repair/repair.md lists in the row of the present page.
+// symptoms lists, for each repair page, the messages that report the problem which it repairs.
+var symptoms = map[string][]string{
+	"repair/repair-device.md": {"is gone", "does not hold the DKEK"},
+	"repair/repair-node.md":   {"the node is down", "unreachable members"},
+	"repair/repair-shares.md": {"can no longer reconstruct the DKEK"},
+	"repair/repair-quorum.md": {"no quorum", "voters are active"},
+	"repair/repair-logs.md":   {"nodectl cluster restore"},
+}
+
+// leadsHere checks that the output has one of the present page's symptoms.
 func (r *repair) leadsHere(output string) error {
-	r.t.Helper()
-	start, err := os.ReadFile("../../../docs/repair/repair.md")
-	r.must(err)
-	row := regexp.MustCompile(`(?m)^\|.*\(` + regexp.QuoteMeta(filepath.Base(r.page.name)) + `\) \|.*`).Find(start)
-	for _, message := range regexp.MustCompile("`(.*?)`").FindAllSubmatch(row, -1) {
-		if strings.Contains(strings.Join(strings.Fields(output), " "), string(message[1])) {
+	for _, message := range symptoms[r.page.name] {
+		if strings.Contains(strings.Join(strings.Fields(output), " "), message) {
 			return nil
 		}
 	}
-	return fmt.Errorf("no message of %q in\n%s", row, output)
+	return fmt.Errorf("no message of %q in\n%s", symptoms[r.page.name], output)
 }

@@ -30,27 +30,27 @@ func (r *repair) logs() {
 	a.node.Start()
 	r.must(r.leadsHere(a.node.AwaitExit(r.t, api.ExitFinal)))
 
-	r.page.shows("restore-inspect", r.each(r.page.next("backup inspect"), "alice", "bob"))
+	r.says(r.each(r.page.next("backup inspect"), "alice", "bob"), "hash", "verified")
 	r.page.shows("restore-plan", r.chooseRestorePlan(r.page.next("--accept-loss"), nodes), lostEntries)
 
 	sign := r.page.next("approve plan.json")
 	alice.carry(bob, "plan.json")
-	r.page.shows("restore-sign", alice.run(sign), lostEntries)
+	r.says(alice.run(sign), "from the backup with the hash")
 	bob.run(renamed(sign, "alice", "bob"))
 	for _, name := range nodes {
 		alice.carry(r.at(name), "plan.json", "alice.sig")
 		bob.carry(r.at(name), "bob.sig")
 	}
-	r.page.shows("restore-apply", r.each(r.page.next("--signature"), nodes...))
+	r.says(r.each(r.page.next("--signature"), nodes...), "executed the recovery plan")
 
 	r.each(r.page.next("systemctl start"), nodes...)
 	for _, name := range nodes {
 		r.awaitMember(name)
 	}
 	r.each(r.page.next("cluster refresh"), "alice", "bob")
-	drill := alice.start(r.page.next("dkek drill")).await(regexp.MustCompile(`nodectl approve \w+\n`))
-	bob.run(r.page.next("approve ID"))
-	r.page.shows("restore-drill", drill.wait())
+	drill := alice.start("nodectl dkek drill --wait").await(regexp.MustCompile(`nodectl approve \w+\n`))
+	bob.run("nodectl approve ID")
+	r.says(drill.wait(), "drill: success")
 }
 
 // chooseRestorePlan runs command on each node, and writes the plan that loses the most entries to Alice's plan.json. It
@@ -73,17 +73,20 @@ func (r *repair) chooseRestorePlan(command string, nodes []string) (chosenOutput
 	return chosenOutput
 }
 
-// diverged runs the commands of docs/repair/repair-diverged.md. No node diverges here. The file that it would write is
-// replaced by a backup from before the restore, which likewise has a key that the cluster is missing.
+// diverged follows docs/repair/repair-node.md#if-a-node-has-diverged. No node diverges here. The file that it would
+// write is replaced by a backup from before the restore, which likewise has a key that the cluster is missing.
 // TestADivergedNodeIsReplacedWithoutLosingItsKeys has a node that really diverges.
 func (r *repair) diverged() {
 	r.narrow = true
 	defer func() { r.narrow = false }()
 	alice, b := r.at("alice"), r.at("b")
-	b.run(r.page.next("systemctl stop"))
+	for _, text := range []string{"node setup", "node replace", "approve ID", "device retire"} {
+		r.page.next(text) // TestTheFirstTokenWorksAtAReplacedNode runs it
+	}
+	b.run("systemctl stop keycustodian")
 	alice.repeat("nodectl cluster status", `Keys work on 2 of 3`)
-	r.page.shows("diverged-import", alice.run("cd later\n"+r.page.next("key import-backup")+"cd ..; rm -r later"))
-	r.page.shows("diverged-keys", alice.run(r.page.next("key list")))
+	r.says(alice.run("cd later\n"+r.page.next("key import-backup")+"cd ..; rm -r later"), "imported 1 version")
+	r.says(alice.run("nodectl key list"), "db/later", "db/tables")
 	b.run("systemctl start keycustodian")
 	r.awaitMember("b")
 }

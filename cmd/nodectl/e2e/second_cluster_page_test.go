@@ -8,20 +8,15 @@ import (
 )
 
 // Nodes b and c continue as a second cluster after a recovery on a, and the application creates a key there. Alice
-// rescues that key by docs/repair/repair-second-cluster.md.
+// rescues that key by docs/repair/repair-quorum.md#if-the-lost-nodes-return.
 func TestSecondClusterPage(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
-	r := &repair{deployment: deploy(t), page: readPage(t, "repair/repair-second-cluster.md")}
+	r := &repair{deployment: deploy(t), page: readPage(t, "repair/repair-quorum.md")}
 	alice, app, survivor := r.at("alice"), r.at("app"), r.at("a")
 	r.each("systemctl stop keycustodian", "b", "c")
 	survivor.node.AwaitHealth(func(h api.Health) bool { return !h.Quorum })
-	recovery := readPage(t, "repair/repair-quorum.md")
-	survivor.run(recovery.next("--lost"))
-	sign := recovery.next("approve plan.json")
-	r.begin("alice", sign).wait()
-	r.begin("bob", renamed(sign, "alice", "bob")).wait()
-	r.begin("a", recovery.next("--signature")).wait()
+	r.recoverAtA()
 	r.awaitMember("a")
 	survivor.node.AwaitHealth(func(h api.Health) bool { return h.Ready })
 	alice.run("cp cluster.json second.json; nodectl cluster refresh")
@@ -36,13 +31,11 @@ func TestSecondClusterPage(t *testing.T) {
 	survivor.run("systemctl start keycustodian")
 	r.awaitMember("a")
 
-	r.narrow = true
 	const bothAreFenced = `(?s)(It\s+reports\s+that\s+it\s+is\s+fenced.*){2}`
-	r.page.showsSettled("second-status", alice, r.page.next("cluster status"), bothAreFenced)
-	r.at("b").repeat(r.page.next("cluster backup"), `verified it`)
+	alice.repeat("nodectl cluster status", bothAreFenced)
+	r.at("b").repeat(r.page.find("cluster backup"), `verified it`)
 	r.each("systemctl stop keycustodian", "b", "c")
-	r.page.shows("second-import", r.begin("alice", r.page.next("import-backup")).wait())
-	r.page.end()
+	r.says(r.begin("alice", "nodectl key import-backup second.backup").wait(), "imported 1 version")
 
 	alice.carry(app, "cluster.json")
 	app.run(`nodectl key sign db/second --in tables.txt --out second.sig

@@ -24,7 +24,7 @@ func TestStolenPage(t *testing.T) {
 
 	r.replaceDevice()
 	start := readPage(t, "repair/repair.md")
-	start.showsSettled("repair-diagnose", alice, start.next("cluster diagnose"), `(?s)no usable device on b.*device replace`)
+	alice.repeat(start.next("cluster diagnose"), `(?s)no usable device on b.*device replace`)
 	start.end()
 	r.approved(`nodectl device replace --node b --reason "card stolen" --wait`)
 	alice.run(r.page.next("card stolen"))

@@ -2,18 +2,16 @@ package e2e
 
 import (
 	"fmt"
-	"strings"
 	"testing"
 	"time"
 
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// Alice and Bob follow docs/repair/repair-survivor.md. The off-site backup predates the last key.
-// This test also checks the output on docs/repair/repair-everything.md.
+// Alice and Bob follow docs/repair/repair-quorum.md#rebuild-instead. The off-site backup predates the last key.
 func TestAKeyFromJustBeforeTheLossSurvivesARebuild(t *testing.T) {
 	t.Parallel()
-	r, additions := deploy(t).rebuildOn("d", "e", "f"), readPage(t, "repair/repair-survivor.md")
+	r, additions := deploy(t).rebuildOn("d", "e", "f"), readPage(t, "repair/repair-quorum.md")
 	alice, survivor := r.at("alice"), r.at("a")
 	alice.run("nodectl cluster backup --out offsite.backup; nodectl key create db/last --type ecdsa-p256")
 	alice.run("nodectl --addr " + survivor.node.Addr + " key public db/last > last.pub") // the survivor has applied it
@@ -32,22 +30,15 @@ func TestAKeyFromJustBeforeTheLossSurvivesARebuild(t *testing.T) {
 	alice.repeat("nodectl cluster diagnose", `(?s)short\s+route.*fences\s+nobody.*imported.*cluster\s+recover`)
 
 	r.copyBackups("offsite.backup")
-	scp := fmt.Sprintf(`scp() { cp %s/${1##*/} "$2"; }`+"\n", survivor.path("backups")) + additions.next("scp")
+	scp := fmt.Sprintf(`scp() { cp %s/${1##*/} "$2"; }`+"\n", survivor.path("backups")) + additions.find("scp")
 	alice.run(scp)
 	r.at("bob").run(scp)
-	r.narrow = true
-	script := strings.ReplaceAll(r.prepareMachines(), "root@127.0.0.1", "root@10.0.0.4")
-	r.page.shows("rebuild-script", script, `backups/\S+`, `--operator-key \S+`)
-	survivor.run(additions.next("disable --now"))
-	checked := r.setUpWithSentShares()
-	r.page.shows("rebuild-review", r.hers.output)
-	r.page.shows("rebuild-done", r.hers.output)
-	r.page.shows("rebuild-escrow", checked)
+	r.says(r.prepareMachines(), "using the backup backups/a-")
+	survivor.run(additions.find("disable --now"))
+	r.setUpWithSentShares()
 	alice.repeat("nodectl cluster status", threeNodesReady)
 	r.checkAndRetire()
-	r.page.showsSettled("rebuild-status", r.at("alice"), r.page.find("cluster status"), threeNodesReady)
-	additions.showsSettled("survivor-keys", alice, additions.next("key list"), `(?s)db/last.*db/tables`)
-	additions.end()
+	alice.repeat("nodectl key list", `(?s)db/last.*db/tables`)
 
 	alice.carry(r.at("app"), "last.pub")
 	r.at("app").run(`nodectl key sign db/last --in tables.txt --out last.sig

@@ -9,7 +9,17 @@
 // the operators signed may be applied without them, and [LaterOperatorChanges] returns those.
 //
 // People paste the commands unchecked, so each one must only protect, must run, and must rest on later evidence. Any
-// other change is only described. docs/design/repairs.md explains these rules.
+// other change is only described:
+//
+//   - A command adds a missing key version, disables something, or takes access away. A deleted version is only
+//     disabled, because applications may have used it since the repair.
+//   - It names only what the cluster has after the preceding commands. A version returns only once its key has its rule
+//     and its clients again.
+//   - Only the cluster's own last state yields commands. A backup from before an earlier repair cannot show whether a
+//     change was lost or reversed on purpose, so its warnings recur for as long as the file is retained.
+//
+// If several backups differ about one subject, only the newest difference is named. An adopted symmetric version is
+// recognised only by its name and number.
 package missing
 
 import (

@@ -118,7 +118,7 @@ var limits = []limit{
 	{"fsm.MaxOperatorChanges", count, "changes to the operators or the policy in the cluster's lifetime", tooMany + "; the count never goes down"},
 	{"node/client.signTimeout", duration, "wait for a signature from [ssh-agent](approvals.md#keys-in-ssh-agent)", "the command fails"},
 	{"fsm.MaxDeviceCommandTTL", duration, "lifetime of a device command that an operator has signed",
-		badRequest + "; check the [clocks](../repair/repair-clock.md)"},
+		badRequest + "; check the [clocks](../repair/repair-start.md#correct-a-clock)"},
 	{"fsm.MaxClients", count, "clients", tooMany + "; remove one"},
 	{"fsm.MaxClientPrefixes", count, "prefixes of a client", tooMany},
 	{"fsm.MaxUseLimits", count, "[rate limits and hours](../tasks/clients.md#rate-limits-and-hours) of a client", tooMany},

@@ -13,46 +13,105 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 )
 
-const pagePath = "../../../docs/design/repairs.md"
+const pagePath = "../../../docs/repair/repair.md"
 
-// The words in the cells. The page defines them.
+// recordOutcomes states whether a cluster has each kind of record after each procedure. A rehearsal changes nothing, so
+// its column states whether its report lists the record. An import is into a cluster that shares only the DKEK.
+const recordOutcomes = `
+| kind | record | recover | restore | resume | rebuild | rehearsal | import |
+|---|---|---|---|---|---|---|---|
+| cluster | the policy | kept | kept | kept | kept | listed | dropped |
+| members | a member that is not declared lost | kept | kept | kept | dropped | ignored | dropped |
+| removed | a removed member's node key | kept | kept | kept | kept | ignored | dropped |
+| changes | the history of the members | kept | kept | kept | dropped | ignored | dropped |
+| tokens | a join token | kept | dropped | dropped | dropped | ignored | dropped |
+| clients | a client | kept | kept | kept | kept | listed | dropped |
+| governs | a removed operator's key | kept | kept | kept | kept | ignored | dropped |
+| sharings | a sharing of the DKEK | kept | kept | kept | dropped | ignored | dropped |
+| ceremonies | a closed ceremony | kept | kept | kept | dropped | ignored | dropped |
+| keys | a key | kept | kept | kept | kept | listed | kept |
+| versions | a live key version | kept | kept | kept | kept | listed | kept |
+| tombstones | that a key version was destroyed | kept | kept | kept | kept | ignored | dropped |
+| coverage | that a member's device holds a version | kept | kept | kept | dropped | ignored | dropped |
+| aborts | an object that a device has yet to delete | dropped | dropped | dropped | dropped | ignored | dropped |
+| requests | a result that a retry would receive | kept | kept | kept | dropped | ignored | dropped |
+| audit | an audit record | kept | kept | kept | dropped | ignored | dropped |
+| rules | an approval rule | kept | kept | kept | kept | listed | dropped |
+| former devices | a lost device | kept | kept | kept | kept | ignored | kept |
+| certificates | a key's certificate | kept | kept | kept | kept | ignored | kept |
+| issuers | the chain of that certificate | kept | kept | kept | kept | ignored | kept |
+| schedules | a rotation schedule | kept | kept | kept | kept | ignored | kept |
+| attestations | a device's statement about a key | kept | kept | kept | kept | ignored | kept |
+| removed clients | a removed client | kept | kept | kept | kept | ignored | dropped |
+| inherited | a record from an earlier rebuild | kept | kept | kept | kept | ignored | dropped |`
+
+// otherChangeOutcomes continues the page's table of later changes, with the procedures that are not repairs.
+const otherChangeOutcomes = `
+| later change | rehearsal | import |
+|---|---|---|
+| the policy is made stricter | warned | lost |
+| an operator is removed | named | holds |
+| a member is removed | ignored | holds |
+| a node key is rotated | ignored | holds |
+| a join token is revoked | ignored | holds |
+| an open ceremony is denied | ignored | holds |
+| a client is removed | named | holds |
+| a client is restricted | named | holds |
+| a device is recorded as lost | named | warned |
+| a key is created | named | warned |
+| a key is rotated | named | warned |
+| a key is restricted to clients | named | warned |
+| a key gets an approval rule | named | warned |
+| a key is disabled | named | warned |
+| a key is destroyed | named | warned |
+| a deletion is cancelled | ignored | holds |
+| a certificate is removed | ignored | lost |
+| a rotation is scheduled | ignored | lost |
+| the DKEK is replaced | warned | warned |`
+
+// The words in the cells. The page defines those for later changes.
 const (
 	kept, dropped, listed  = "kept", "dropped", "listed"
 	holds, named, warned   = "holds", "named", "warned"
 	refused, lost, ignored = "refused", "lost", "ignored"
 )
 
-// A pageTable has the cells of a table in the page, by the row's first cell and then by the column's heading.
+// A pageTable has the cells of a table, by the row's first cell and then by the column's heading.
 type pageTable map[string]map[string]string
 
-// readTable returns the page's table whose first column has the given heading.
+// readTable joins the tables, in the page and above, whose first column has the given heading.
 func readTable(t *testing.T, heading string) pageTable {
 	page, err := os.ReadFile(pagePath)
 	clustertest.Must(t, err)
 	split := func(line string) []string {
 		return strings.Split(strings.NewReplacer("`", "", "*", "").Replace(strings.Trim(line, "| ")), " | ")
 	}
-	for paragraph := range strings.SplitSeq(string(page), "\n\n") {
+	table := pageTable{}
+	for _, paragraph := range append(strings.Split(string(page), "\n\n"), recordOutcomes, otherChangeOutcomes) {
 		lines := strings.Split(strings.TrimSpace(paragraph), "\n")
 		columns := split(lines[0])
 		if columns[0] != heading {
 			continue
 		}
-		table := pageTable{}
 		for _, line := range lines[2:] {
 			cells := split(line)
-			if len(cells) != len(columns) || table[cells[0]] != nil {
+			if len(cells) != len(columns) || table[cells[0]][columns[1]] != "" {
 				t.Fatalf("%s: malformed or repeated row: %s", pagePath, line)
 			}
-			table[cells[0]] = map[string]string{}
+			if table[cells[0]] == nil {
+				table[cells[0]] = map[string]string{}
+			}
 			for i, column := range columns {
 				table[cells[0]][column] = cells[i]
 			}
 		}
-		return table
 	}
-	t.Fatalf("%s has no table whose first column is %q", pagePath, heading)
-	return nil
+	for row, cells := range table {
+		if len(cells) <= len(procedures) {
+			t.Fatalf("the row %q does not have an outcome for every procedure", row)
+		}
+	}
+	return table
 }
 
 // allKinds returns the tables of the state, including any that is added later.
@@ -109,7 +168,7 @@ func TestProceduresDoWhatThePageStates(t *testing.T) {
 			t.Logf("output:\n%s", strings.Join(r.output, "\n"))
 			checkCell := func(table pageTable, row, got string) {
 				if want := table[row][p.name]; got != want {
-					t.Errorf("%s: got %q, but the page has %q", row, got, want)
+					t.Errorf("%s: got %q, but the table has %q", row, got, want)
 				}
 			}
 			for _, kind := range allKinds() {

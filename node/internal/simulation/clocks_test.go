@@ -38,7 +38,7 @@ func clockActions() []action {
 	}
 }
 
-// stepOneClock checks repair-clock.md: "One wrong clock among three is outvoted".
+// stepOneClock checks repair-start.md: "one wrong clock among three is outvoted".
 func (w *world) stepOneClock() {
 	w.settle()
 	need(len(w.members) >= 3)
@@ -57,7 +57,7 @@ func (w *world) stepOneClock() {
 	w.compareClients()
 }
 
-// bootStale checks repair-clock.md: a deletion "is refused, or keeps its whole waiting period".
+// bootStale checks that a deletion under stale clocks is refused, or keeps its whole waiting period.
 func (w *world) bootStale() {
 	w.settle()
 	w.stopWaiting()

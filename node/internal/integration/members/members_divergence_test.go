@@ -56,7 +56,7 @@ func TestANodeThatDiffersStops(t *testing.T) {
 }
 
 // One node has applied commands where the others have entries without a command. It alone has two
-// keys, and a version of a third. The steps of docs/repair/repair-diverged.md bring all of them
+// keys, and a version of a third. The steps of docs/repair/repair-node.md bring all of them
 // back, including the key whose name the majority has used again.
 func TestADivergedNodeIsReplacedWithoutLosingItsKeys(t *testing.T) {
 	testtier.Long(t)
