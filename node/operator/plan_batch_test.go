@@ -88,14 +88,14 @@ func TestAnInterruptedPlanReportsItsProgress(t *testing.T) {
 		defer interrupt()
 		var sent atomic.Int32
 		traced := client.WithTrace(ctx, func(route string) func(client.Answer, error) {
-			if route == api.KeyCreate && sent.Add(1) == 75 {
+			if route == api.KeyCreate && sent.Add(1) == 40 {
 				interrupt()
 			}
 			return nil
 		})
 		op, p := l.approve(theAuthor, l.propose(nil, steps...))
-		if err := op.FollowPlan(traced, p, operator.PlanOptions{}); err == nil || p.Done < 50 || p.Done >= 75 {
-			t.Errorf("%d steps are reported after about 74: %v", p.Done, err)
+		if err := op.FollowPlan(traced, p, operator.PlanOptions{}); err == nil || p.Done < 30 || p.Done > 40 {
+			t.Errorf("%d steps are reported after about 39: %v", p.Done, err)
 		}
 		must(t, op.FollowPlan(l.ctx, p, operator.PlanOptions{}))
 	})

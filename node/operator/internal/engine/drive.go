@@ -54,6 +54,7 @@ func (r *Run) drive(ctx context.Context) error {
 			r.detectInfeasible(ctx)
 		}
 		if step, err := r.driveGroup(ctx, steps[r.nextStep:end]); err != nil {
+			r.recordPartialGroup(ctx, end)
 			return withResumeHint(fmt.Errorf("%s: %w", step, err))
 		}
 		confirmed, err := r.Poll(ctx, verbs.StallTimeout, func() (bool, error) {
@@ -72,6 +73,19 @@ func (r *Run) drive(ctx context.Context) error {
 		}
 	}
 	return nil
+}
+
+// partialGroupTimeout limits how long an interrupted plan spends on finding out which steps it has completed.
+const partialGroupTimeout = 2 * time.Second
+
+// recordPartialGroup records the completed steps of a group that has stopped before the step end, even if ctx is done.
+func (r *Run) recordPartialGroup(ctx context.Context, end int) {
+	if end-r.nextStep < 2 {
+		return // a single step that failed is not complete
+	}
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), partialGroupTimeout)
+	defer cancel()
+	_ = r.advance(ctx, end) // the caller reports the original error, and the progress as a lower bound
 }
 
 // driveGroup executes the steps of a group that are not done yet. On error, it also returns the step that failed.
