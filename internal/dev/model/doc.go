@@ -33,6 +33,11 @@
 // package fsm compare the state machine with [Ceremonies]. A [Fault] disables one protocol rule,
 // and the tests check that each fault causes a violation.
 //
-// The tests list the configurations that are searched, and docs/design/threats.md lists what the
-// models omit. `make test-all` runs the searches that take seconds, and `make model` runs the rest too.
+// The tests list the configurations that are searched, with up to five nodes. `make test-all` runs the
+// searches that take seconds, and `make model` runs the rest too.
+//
+// The models omit incorrectly split shares, a second compromised node, exports, escrows, a host
+// program's log, the effects of clocks other than expiry, and events between a check and the action
+// that depends on it. Unlike the models, the software does not remember which members are offline,
+// so a reshare can leave no spare share; see docs/design/threats.md.
 package model

@@ -5,8 +5,6 @@ import (
 	"encoding/json"
 	"fmt"
 	"net/http"
-	"os"
-	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -20,9 +18,58 @@ import (
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
-const operatorTable = `the table "An operator" in docs/design/threats.md`
+// operatorOutcomes lists what each route does for one operator, without and with dual control. "asks" means that the
+// request only opens a ceremony. A word after a route names a case, as in "key.delete sooner". The section
+// "An operator" in docs/design/threats.md summarises this table.
+var operatorOutcomes = []struct {
+	outcomes [2]string
+	routes   []string
+}{
+	{[2]string{"yes", "asks"}, []string{
+		"client.add", "client.set more", "client.limit looser", "client.unlimit",
+		"token.create",
+		"key.delete sooner",
+		"device.wipe", "device.aside delete",
+		"key.import-open",
+	}},
+	{[2]string{"yes", "yes"}, []string{
+		"key.sign", "key.verify", "key.encrypt", "key.decrypt", "key.derive", "key.mac", "random",
+		"key.create", "key.import", "device.aside", "key.rotate", "key.labels", "key.schedule",
+		"key.certificate-set", "key.attestation-add", "key.import-send",
+		"key.delete", "key.undelete",
+		"key.disable", "key.disable-marked", "key.enable", "key.enable-marked",
+		"client.remove", "client.set", "client.limit", "token.remove",
+		"member.remove", "member.leave",
+		"device.retire", "key.destroy-except", "operator.accept",
+		"cluster.upgrade",
+		"plan.post", "plan.list", "plan.show",
+		"ceremony.approve", "ceremony.deny",
+		"cluster.backup", "cluster.backup-confirm", "cluster.backup-check", "cluster.plan",
+		"health.alive", "health.ready", "health.state", "openapi", "metrics", "whoami", "cluster.show",
+		"cluster.successions", "cluster.status", "cluster.inheritance", "setup.check", "member.list", "device.list",
+		"device.info", "dkek.status", "policy.show",
+		"operator.list", "operator.chain", "operator.made", "client.list", "client.removed", "token.list",
+		"audit.list", "key.list", "key.show", "key.last-uses", "key.public", "key.certificate", "key.attestation",
+		"key.rules", "ceremony.list", "ceremony.show", "ceremony.attached",
+		"dkek.rekey-check",
+	}},
+	{[2]string{"asks", "asks"}, []string{
+		"operator.govern",
+		"dkek.create", "dkek.import", "dkek.reshare", "dkek.rekey", "dkek.drill", "dkek.export", "dkek.escrow",
+		"device.replace",
+		"key.export", "key.rule", "key.set", "key.request", "key.sign ruled", "key.delete ruled",
+	}},
+	{[2]string{"no", "no"}, []string{
+		"key.fetch", "cluster.go-on",
+		"cluster.inherit",
+		"setup.enter", "dkek.escrow-collect", "dkek.escrow-send",
+		"setup.prepare", "cluster.init", "cluster.join", "cluster.rotate-key", "cluster.reconnect", "secret.seal",
+		"secret.pin", "secret.so-pin", "secret.shares", "secret.share-key", "device.reseal", "device.pin-change",
+		"device.pin-unblock", "dkek.written", "dkek.escrow-file", "node.profile",
+	}},
+}
 
-// Every route does for one operator of two who must approve what the table in docs/design/threats.md says.
+// Every route does what operatorOutcomes specifies for one operator of two who must approve.
 func TestWhatOneOperatorCanDo(t *testing.T) {
 	testtier.Long(t)
 	for column, dual := range []bool{false, true} {
@@ -36,7 +83,7 @@ func TestWhatOneOperatorCanDo(t *testing.T) {
 					scene(o)
 				})
 			}
-			compareWithTable(t, found, readOperatorTable(t, column))
+			compareWithTable(t, found, outcomesByRoute(t, column))
 		})
 	}
 }
@@ -45,38 +92,32 @@ func compareWithTable(t *testing.T, found, table map[string]string) {
 	for _, route := range api.Routes() {
 		if _, tried := found[route.Name]; !tried {
 			t.Errorf("route %s is not tried: add o.try(%[1]q, REQUEST) to a scene in httpapi_one_operator_scenes_test.go, "+
-				"and `%[1]s` to a row of %s: | WHAT IT DOES | `%[1]s` | yes, asks or no | yes, asks or no |", route.Name, operatorTable)
+				"and add the route to operatorOutcomes", route.Name)
 		}
 	}
 	for name, got := range found {
 		if want, listed := table[name]; !listed {
-			t.Errorf("%s lacks `%s`: add it to a row that has %q in this column, or add | WHAT IT DOES | `%[2]s` | ... |", operatorTable, name, got)
+			t.Errorf("%q is missing from operatorOutcomes; its outcome is %q", name, got)
 		} else if got != want {
-			t.Errorf("%s: %s, but %s says %q", name, got, operatorTable, want)
+			t.Errorf("%s: got %s, want %s", name, got, want)
 		}
 	}
 	for name := range table {
 		if _, tried := found[name]; !tried {
-			t.Errorf("%s has `%s`, which is not tried", operatorTable, name)
+			t.Errorf("operatorOutcomes has %q, which is not tried", name)
 		}
 	}
 }
 
-// readOperatorTable returns one of the last two columns, by the routes. A route can have several cases, as "key.delete sooner".
-func readOperatorTable(t *testing.T, column int) map[string]string {
-	page, err := os.ReadFile("../../../../docs/design/threats.md")
-	clustertest.Must(t, err)
-	_, section, _ := strings.Cut(string(page), "\n### An operator\n")
-	section, _, _ = strings.Cut(section, "\n#")
-	table, names := map[string]string{}, regexp.MustCompile("`([^`]+)`")
-	for line := range strings.Lines(section) {
-		if cells := strings.Split(line, "|"); len(cells) == 6 {
-			for _, name := range names.FindAllStringSubmatch(cells[2], -1) {
-				if _, twice := table[name[1]]; twice {
-					t.Errorf("%s has `%s` twice", operatorTable, name[1])
-				}
-				table[name[1]] = strings.Trim(cells[3+column], " *")
+// outcomesByRoute returns one column of operatorOutcomes.
+func outcomesByRoute(t *testing.T, column int) map[string]string {
+	table := map[string]string{}
+	for _, row := range operatorOutcomes {
+		for _, name := range row.routes {
+			if _, twice := table[name]; twice {
+				t.Errorf("operatorOutcomes has %q twice", name)
 			}
+			table[name] = row.outcomes[column]
 		}
 	}
 	return table
