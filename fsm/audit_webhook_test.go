@@ -16,7 +16,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
-// The receiver of docs/tasks/notify-approvers.md gets all records of a cluster, twice.
+// The receiver docs/examples/call-approvers.py gets all records of a cluster, twice.
 func TestTheManualsReceiverCallsApprovers(t *testing.T) {
 	testtier.Programs(t, "python3")
 	l := ready(t, 1) // its ceremonies expired years ago

@@ -12,8 +12,8 @@ import (
 var ErrAuditSink = local.ErrAuditSink
 
 // AuditSink is a destination for audit records. A node sends it a record of each change in the cluster and of each
-// key operation at that node. See docs/reference/audit-records.md for the options, the exact guarantee and the
-// records.
+// key operation at that node. See docs/tasks/audit.md for the options, and docs/reference/audit-records.md for
+// the exact guarantee and the records.
 type AuditSink struct {
 	// URL is file:/PATH, syslog: or syslog:/SOCKET, syslog+tls://HOST, syslog+tcp://HOST,
 	// syslog+udp://HOST or https://HOST/PATH. Options follow a #, as in

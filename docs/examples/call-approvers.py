@@ -2,6 +2,24 @@
 """Receives audit records, and runs COMMAND NAME for each approver whom a ceremony waits for.
 
 Usage: call-approvers.py PORT TOKEN-FILE COMMAND
+
+Every node sends all changes, so a receiver on one node is enough while that node runs.
+
+1. Write a script that takes the approver's name as its argument and the message on stdin. It must
+   finish within 4 seconds:
+
+     #!/bin/sh
+     exec mail -s "A request is waiting for your approval" "$1@example.com"
+
+2. Write a random secret to a file that only the node and the receiver can read, and start the
+   receiver on the node's machine:
+
+     python3 call-approvers.py 8099 /etc/keycustodian/approvers-token /usr/local/bin/call-approver
+
+3. Add the receiver to the node's config.yaml, and restart the node:
+
+     audit-best-effort:
+       - http://127.0.0.1:8099/#token-source=file:/etc/keycustodian/approvers-token
 """
 import hmac, json, subprocess, sys
 from datetime import datetime, timedelta, timezone

@@ -104,7 +104,7 @@ func TestAPlanWhoseAuthorIsKilledEarlyMayHaveBegun(t *testing.T) {
 			}
 		}})
 		r.Network.Plug("127.0.2.1")
-		virtualtime.Sleep(16 * time.Second) // plans.md: it "has not reported for 15 seconds"
+		virtualtime.Sleep(16 * time.Second) // a plan is stopped once its author has not reported for 15 seconds
 		clustertest.WantProtection(r.Cluster, r.Members[1], api.ProtectionPlans, api.ProtectionUnknown, 1)
 	})
 }

@@ -21,10 +21,9 @@ func TestAccessPages(t *testing.T) {
 	d.narrow = true
 	followTransitPage(d)
 	followClientsPage(d)
-	followTokensPage(d)
 	followApplyPage(d)
-	followStolenCredentialsPage(d)
-	followStolenClientPage(d)
+	revokeStolenOperator(d)
+	revokeStolenClient(d)
 	followMoveFromVaultPage(d)
 }
 
@@ -38,18 +37,19 @@ func approveAsBob(d *deployment, request, approve string) (requested, review str
 
 func followClientsPage(d *deployment) {
 	guide, alice, billing := readPage(d.t, "tasks/clients.md"), d.at("alice"), d.at("billing")
-	guide.shows("clients-new", billing.run(guide.next("client new")))
+	expectWords(d.t, billing.run(guide.next("client new")), "wrote billing.pem .* [0-9a-f]{64}")
 	billing.carry(alice, "billing.pem.pub")
 	alice.carry(billing, "cluster.json")
 
-	added, review := approveAsBob(d, guide.next("client add"), guide.next("approve ID"))
-	guide.shows("clients-add", added)
-	guide.shows("clients-approve", review)
-	guide.shows("clients-limit", alice.run(guide.next("client limit")))
-	alice.run(guide.next("key create"))
+	added, review := approveAsBob(d, guide.next("client add"), "nodectl approve ID")
+	expectWords(d.t, added, "added user billing")
+	expectWords(d.t, review, "its fingerprint [0-9a-f]{64} role user prefixes billing/ verbs sign,list")
 	sign := guide.next("key sign")
-	guide.shows("clients-sign", billing.run(sign))
+	expectWords(d.t, billing.run("echo 'invoice 1' > invoice.txt\n"+sign), "signed by billing/invoices@1")
 
+	replaceTokenWithLogin(d, guide)
+
+	expectWords(d.t, alice.run(guide.next("client limit")), `billing/\* 100/1h`)
 	changed, _ := approveAsBob(d, guide.next("client set"), "nodectl approve ID")
 	expectWords(d.t, changed, "billing gets the verbs: verify .*billing now expires.* 100/1h")
 	expectWords(d.t, alice.run(guide.next("client remove")), "removed the client's limit on billing/")
@@ -57,63 +57,74 @@ func followClientsPage(d *deployment) {
 	guide.end()
 }
 
-func followTokensPage(d *deployment) {
-	guide, alice, shop, node := readPage(d.t, "tasks/tokens.md"), d.at("alice"), d.at("shop"), d.at("a")
+// replaceTokenWithLogin follows the sections of the clients page on tokens and logins.
+func replaceTokenWithLogin(d *deployment, guide *page) {
+	alice, shop, node := d.at("alice"), d.at("shop"), d.at("a")
 	added, _ := approveAsBob(d, guide.next("--token"), "nodectl approve ID")
-	guide.shows("tokens-add", added)
+	expectWords(d.t, added, "added user shop-token .* the token is in shop.token")
 	alice.carry(shop, "shop.token", "fullchain.pem")
-	use := node.directRequest(guide.next("call()"))
-	guide.shows("tokens-use", shop.run(use))
+	// A place retains variables, but not functions.
+	call := node.directRequest(`call() {
+    echo "X-Vault-Token: $VAULT_TOKEN" |
+        curl -sS --cacert fullchain.pem -H @- -d "$2" "https://10.0.0.1:8200/v1/$1"
+}
+`)
+	expectWords(d.t, shop.run(call+`export VAULT_TOKEN=$(cat shop.token)
+call transit/keys/shop-orders '{"type":"aes256-gcm96"}' | jq -r '.errors // .data.name'
+call transit/encrypt/shop-orders '{"plaintext":"c2VjcmV0"}' | jq -r '.errors // .data.ciphertext' | tee order.enc`),
+		"^shop-orders vault:v1:")
 
 	issuer, claims := testissuer.New("RS256"), testissuer.ClaimsOf("system:serviceaccount:shop:web")
 	claims["iss"], claims["aud"] = "https://issuer.example", []string{"keycustodian"}
 	d.must(os.WriteFile(alice.path("jwks.json"), issuer.JWKS(), 0o600))
 	d.must(os.WriteFile(shop.path("shop.jwt"), []byte(issuer.Sign(claims)), 0o600))
-	_, review := approveAsBob(d, guide.next("--issuer"), guide.next("approve ID"))
-	guide.shows("tokens-login-review", review)
-	guide.showsSettled("tokens-session", shop, node.directRequest(guide.next("auth/jwt/login")), "valid for 900 seconds")
+	_, review := approveAsBob(d, guide.next("--issuer"), "nodectl approve ID")
+	expectWords(d.t, review, `issuer https://issuer.example audience keycustodian claim "sub" = "system:serviceaccount:shop:web"`)
+	const printLength = `jq -r '.errors // "valid for \(.auth.lease_duration) seconds"' session.json`
+	shop.repeat(node.directRequest(guide.next("auth/jwt/login"))+printLength, "valid for 900 seconds")
 
-	alice.run(guide.next("client remove"))
-	call := regexp.MustCompile(`(?s)call\(\) \{.*?\n\}\n`).FindString(use) // a place retains variables, but not functions
-	decrypt := call + guide.next("transit/decrypt")
-	guide.shows("tokens-decrypt", shop.run(decrypt))
+	alice.run("nodectl client remove shop-token")
+	decrypt := call + `call transit/decrypt/shop-orders "{\"ciphertext\":\"$(cat order.enc)\"}" |
+    jq -r '.errors // (.data.plaintext | @base64d)'`
+	expectWords(d.t, shop.run(decrypt), "^secret$")
 	shop.repeat("VAULT_TOKEN=$(cat shop.token)\n"+decrypt, "no client has this token")
-	guide.end()
 }
 
 func followApplyPage(d *deployment) {
 	guide, alice := readPage(d.t, "tasks/apply.md"), d.at("alice")
 	alice.run(guide.next("nodectl export"))
 	alice.run("nodectl client new --out reports.pem")
-	example := regexp.MustCompile("(?s)```yaml\n(.*?)```").FindStringSubmatch(guide.content)[1]
+	example := regexp.MustCompile("(?s)```yaml\n(.*?) *```").FindStringSubmatch(guide.content)[1]
+	example = regexp.MustCompile(`(?m)^   `).ReplaceAllString(example, "") // it is inside a numbered step
 	d.must(os.WriteFile(alice.path("custodian.yaml"), []byte(example), 0o600))
 
-	const approver = `operator \w+: [0-9a-f]{64}` // a rule's approvers are sorted by fingerprint
-	guide.shows("apply-diff", alice.run(strings.TrimSpace(guide.next("--diff"))+" || test $? = 7"), approver)
-	apply := alice.start(guide.next("nodectl apply"))
-	guide.shows("apply-plan", apply.approvedBy(d.at("bob"), guide.next("approve ID")), approver)
-	guide.showsSettled("apply-check", alice, guide.next("--diff"), "no changes")
+	diff := guide.next("--diff")
+	expectWords(d.t, alice.run(strings.TrimSpace(diff)+" || test $? = 7"), "4 differences; nothing was changed")
+	applied := alice.start(guide.next("nodectl apply")).approvedBy(d.at("bob"), "nodectl approve ID")
+	expectWords(d.t, applied, "step 1 set the approval rule of key ca/root .* is done: 4 of 4 steps")
+	alice.repeat(diff, "no changes")
 	guide.end()
 }
 
-// followStolenCredentialsPage removes the operator Carol, so it runs after the pages that name her.
-func followStolenCredentialsPage(d *deployment) {
-	guide, alice, carol := readPage(d.t, "repair/stolen-credentials.md"), d.at("alice"), d.at("carol")
+// revokeStolenOperator removes the operator Carol, so it runs after the pages that name her.
+func revokeStolenOperator(d *deployment) {
+	guide, alice, carol := readPage(d.t, "repair/stolen.md"), d.at("alice"), d.at("carol")
 	for _, name := range []string{"carol", "app"} {
 		alice.carry(d.at(name), "cluster.json")
 		d.at(name).run("export NODECTL_CLUSTER=cluster.json NODECTL_KEY=" + name + ".pem\nnodectl cluster refresh")
 	}
 	carol.run("nodectl key create planted --type ecdsa-p256\nnodectl key disable db/tables")
 
-	removal := alice.start(guide.next("operator remove"))
-	guide.shows("credentials-remove", removal.approvedBy(d.at("bob"), guide.next("approve ID")))
+	removal := alice.start(guide.find("operator remove")).approvedBy(d.at("bob"), "nodectl approve ID")
+	expectWords(d.t, removal, "carol will still have an escrow share .* 2 of 2 must approve")
 	awaitRevocation(carol)
-	guide.showsSettled("credentials-made", alice, guide.next("operator made"), `former\s+operator`)
-	alice.run(guide.next("nodectl audit"))
-	alice.run(guide.next("key enable"))
+	made := alice.repeat("nodectl operator made carol", `former\s+operator`)
+	expectWords(d.t, made, "disabled key db/tables .* key planted")
+	alice.run(guide.find("nodectl audit"))
+	alice.run("nodectl client list\nnodectl cluster token list\nnodectl key list\nnodectl cluster status")
+	alice.run("nodectl key enable db/tables")
 	d.at("app").repeat("nodectl key sign db/tables --in tables.txt --out again.sig", "signed by")
-	guide.shows("credentials-operators", alice.run(guide.next("operator list")))
-	guide.end()
+	expectWords(d.t, alice.run("nodectl operator list"), `FINGERPRINT( (alice|bob) \w+){2}$`)
 }
 
 // awaitRevocation waits until the cluster refuses the key in the place's NODECTL_KEY.
@@ -122,23 +133,21 @@ func awaitRevocation(at *place) {
 	at.repeat("nodectl cluster refresh || echo revoked", `(?m)^revoked$`)
 }
 
-// followStolenClientPage replaces the key pair of the client app, so it runs after the pages that use the old one.
-func followStolenClientPage(d *deployment) {
-	guide, alice, app := readPage(d.t, "repair/stolen-client.md"), d.at("alice"), d.at("app")
+// revokeStolenClient replaces the key pair of the client app, so it runs after the pages that use the old one.
+func revokeStolenClient(d *deployment) {
+	guide, alice, app := readPage(d.t, "repair/stolen.md"), d.at("alice"), d.at("app")
 	app.run("nodectl key create db/planted --type ecdsa-p256")
 
-	guide.shows("stolen-client-remove", alice.run(guide.next("client remove")))
+	expectWords(d.t, alice.run(guide.find("client remove")), "remove it there too.* removed app")
 	awaitRevocation(app)
-	changes := alice.repeat(guide.next("nodectl audit"), `db/planted`)
-	guide.shows("stolen-client-audit", changes, `\b\d+ \d{4}-\S+`) // SEQ and TIME
-	alice.run(guide.next("ceremony list"))
-	alice.run(guide.next("key disable"))
+	alice.repeat(renamed(guide.find("nodectl audit"), "carol", "app"), `db/planted`)
+	alice.run("nodectl ceremony list\nnodectl key list\nnodectl key disable db/planted")
 
-	app.run(guide.next("client new"))
+	app.run("nodectl client new --out app-new.pem")
 	app.carry(alice, "app-new.pem.pub")
-	approveAsBob(d, guide.next("client add"), "nodectl approve ID")
-	sign := guide.next("key sign")
-	guide.showsSettled("stolen-client-sign", app, sign, "signed by")
+	const add = "nodectl client add --name app --public app-new.pem.pub --prefix db/ --verbs create,sign,list --wait"
+	approveAsBob(d, add, "nodectl approve ID")
+	const sign = "nodectl --key app-new.pem key sign db/tables --in tables.txt --out new.sig"
+	app.repeat(sign, "signed by")
 	app.repeat("rm -f new.sig\n"+strings.Replace(sign, "app-new.pem", "app.pem", 1), `belongs\s+to\s+no\s+client`)
-	guide.end()
 }

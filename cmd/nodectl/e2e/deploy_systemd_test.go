@@ -84,14 +84,15 @@ func (r *repair) retireDeadDevice() {
 	r.says(r.at("app").run(replacement.directRequest(encrypt.Replace(r.guide.find("curl")))), "vault:v1:")
 }
 
-// stolenMachine calls the new machine e, since the page's d is a member by now. TestStolenPage checks the page's output.
+// stolenMachine calls the new machine e, since the page's d is a member by now.
 func (r *repair) stolenMachine() {
 	r.page = readPage(r.t, "repair/stolen.md")
 	r.replaceStolenMachine("e")
 	r.retireStolenDKEK()
-	r.at("alice").run(r.page.next("cluster status"))
-	r.page.next("card stolen") // TestStolenPage runs it
-	r.page.skipOutput("stolen-replace", "stolen-check", "stolen-status")
+	r.at("alice").run("nodectl cluster status")
+	for _, command := range []string{"card stolen", "operator remove", "client remove", "nodectl audit"} {
+		r.page.next(command) // TestStolenPage or TestAccessPages runs it
+	}
 }
 
 // A repeated node setup restarts the unit of a waiting node with the forgotten flags, and adapts its sandbox.

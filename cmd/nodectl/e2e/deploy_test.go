@@ -226,10 +226,8 @@ func TestTheFirstTokenWorksAtAReplacedNode(t *testing.T) {
 
 	r.narrow = true
 	r.replaceDeadMachine()
-	stolenDisk := readPage(t, "repair/stolen-disk.md") // it replaces the node in the same way
 	const listsOldDevice = `(?s)Keys work on 3 of 3 nodes\.\n.*has\s+the\s+DKEK:\s+wipe\s+or.*use\s+--lost\n(.*ready +2 of 2){3}`
-	stolenDisk.showsSettled("stolen-disk-status", d.at("alice"), stolenDisk.next("cluster status"), listsOldDevice)
-	stolenDisk.end()
+	d.at("alice").repeat("nodectl cluster status", listsOldDevice)
 	r.retireDeadDevice()
 	r.page.end()
 }

@@ -33,25 +33,24 @@ func TestNodePages(t *testing.T) {
 		{"tasks/seal-secret.md", r.followSealSecretPage},
 		{"repair/repair-start.md", r.followStartPage},
 		{"tasks/move-node.md", r.followMovePage},
-		{"tasks/notify-approvers.md", r.followNotifyPage},
 	} {
 		r.page = readPage(t, procedure.page)
 		procedure.follow()
 		r.page.end()
 	}
+	r.notifyApprovers()
 	r.appSigns()
 }
 
 func (r *repair) followMonitoringPage() {
 	guide, alice, a := r.page, r.at("alice"), r.at("a")
-	guide.showsSettled("monitor-status", alice, guide.next("cluster status"), `(?s)`+statusWithoutWarnings+`(.*ready +1 of 1){3}`)
+	alice.repeat(guide.next("cluster status"), `(?s)`+statusWithoutWarnings+`(.*ready +1 of 1){3}`)
 
-	add := alice.start(guide.next("client add")).await(regexp.MustCompile(`waiting for approvals.*\n`))
-	r.at("bob").run(guide.next("approve ID"))
-	guide.shows("monitor-add", add.wait())
+	added, _ := approveAsBob(r.deployment, guide.next("client add"), "nodectl approve ID")
+	r.says(added, "added auditor monitor")
 
-	scrape := strings.ReplaceAll(guide.next("/metrics"), "10.0.0.1:7400", a.node.Addr)
-	guide.showsSettled("monitor-metrics", alice, scrape, `keycustodian_ready 1`)
+	scrape := "curl -sS --insecure --cert monitor.crt --key monitor.pem https://" + a.node.Addr + "/metrics"
+	alice.repeat(scrape+" | grep ^keycustodian_ready", `keycustodian_ready 1`)
 }
 
 func (r *repair) followMembersPage() {
@@ -153,8 +152,9 @@ func readyRow(name, address string) string {
 }
 
 // followNotifyPage runs the receiver at a, with a script that stores each message in a file instead of mailing it.
-func (r *repair) followNotifyPage() {
-	guide, alice, a := r.page, r.at("alice"), r.at("a")
+// notifyApprovers follows the steps at the top of docs/examples/call-approvers.py.
+func (r *repair) notifyApprovers() {
+	alice, a := r.at("alice"), r.at("a")
 	receiver, err := os.ReadFile(docs + "/examples/call-approvers.py")
 	r.must(err)
 	r.must(os.WriteFile(a.path("call-approvers.py"), receiver, 0o600))
@@ -164,17 +164,18 @@ func (r *repair) followNotifyPage() {
 	local := strings.NewReplacer("8099", port, "/usr/local/bin", a.home)
 
 	a.run("umask 077; openssl rand -hex 16 > /etc/keycustodian/approvers-token")
-	a.start(local.Replace(guide.next("call-approvers.py"))).await(regexp.MustCompile(`listening on`))
-	sinks := regexp.MustCompile("(?s)```yaml\n(.*?)```").FindStringSubmatch(guide.content)[1]
+	start := regexp.MustCompile(`python3 call-approvers.py .*`).FindString(string(receiver))
+	a.start(local.Replace(start)).await(regexp.MustCompile(`listening on`))
+	sinks := regexp.MustCompile(`audit-best-effort:\n.*\n`).FindString(string(receiver))
 	a.run("cat >> /etc/keycustodian/config.yaml <<END\n" + local.Replace(sinks) + "END\nsystemctl restart keycustodian")
 	r.awaitMember("a")
 	alice.repeat("nodectl cluster status", `Keys work on 3 of 3`)
 
 	r.approved("nodectl key rule set release --approvals 2 --wait")
 	alice.run("nodectl key create release --type ecdsa-p256; echo data > release.tar")
-	request := startRequest(alice, guide.next("key sign"))
+	request := startRequest(alice, `nodectl key sign release --in release.tar --out release.sig --reason "test" --wait`)
 	id := r.ceremony // the receiver first gets the earlier ceremonies, whose messages would change r.ceremony
-	guide.showsSettled("notify-message", a, "cat bob.mail", id)
+	r.says(a.repeat("cat bob.mail", id), "ceremony_kind: key-use", "asker: alice:", "key: release", "reason: test")
 	alice.run("nodectl ceremony deny " + id)
 	if _, err := request.result(); err == nil {
 		r.t.Error("the cancelled request has succeeded")

@@ -8,7 +8,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
-// One cluster follows the pages on approval rules, plans, operators, the policy, auditing and the console. Each page
+// One cluster follows the pages on approvals, operators and auditing. Each page
 // builds on the state that the previous one has left.
 func TestOperatorPages(t *testing.T) {
 	testtier.Long(t)
@@ -19,11 +19,9 @@ func TestOperatorPages(t *testing.T) {
 	d.at("carol").run("export NODECTL_CLUSTER=$PWD/cluster.json NODECTL_KEY=$PWD/carol.pem")
 	d.narrow = true
 	followApprovalsPage(d)
-	followPlansPage(d)
+	approveAPlan(d)
 	followOperatorsPage(d)
-	followPolicyPage(d)
 	followAuditPage(d)
-	followConsolePage(d)
 }
 
 // startRequest starts a command that needs approvals, and waits until it has printed the line with the ID.
@@ -43,20 +41,22 @@ func expectWords(t *testing.T, output, pattern string) {
 func followApprovalsPage(d *deployment) {
 	guide := readPage(d.t, "tasks/approvals.md")
 	alice, bob, carol := d.at("alice"), d.at("bob"), d.at("carol")
-	rule := startRequest(alice, guide.next("key rule set"))
-	guide.shows("approvals-rule", rule.approvedBy(bob, guide.next("approve ID")))
-	alice.run(guide.next("key create"))
-	guide.showsSettled("approvals-show", alice, guide.next("key rule show"), `confirmed by +\S+, \S+, \S+\n`)
+	approveRule := guide.next("approve ID")
+	rule := startRequest(alice, guide.next("key rule set")).approvedBy(bob, approveRule)
+	expectWords(d.t, rule, "new approval rule for key release: 2 of alice, bob, carol")
+	alice.repeat(guide.next("key rule show"), `confirmed by +\S+, \S+, \S+\n`)
 
 	d.each("head -c 10240 /dev/zero > release.tar", "alice", "bob", "carol") // an empty archive
 	sign := startRequest(carol, guide.next("key sign"))
 	approve := guide.next("--file")
-	review := alice.run(approve)
+	expectWords(d.t, alice.run(approve), "release.tar matches the request")
 	sign.await(regexp.MustCompile(`1 of 2.*\n`))
 	bob.run(approve)
-	guide.shows("approvals-sign", sign.wait())
-	guide.shows("approvals-review", review)
-	guide.shows("approvals-verify", carol.run(guide.next("key verify")))
+	expectWords(d.t, sign.wait(), "0 of 2.* signed by release@1")
+	expectWords(d.t, carol.run("nodectl key verify release --in release.tar --sig release.sig"), "good signature by release@1")
+
+	console := alice.start("BROWSER=true " + guide.next("--open")).await(regexp.MustCompile(`http://\S+\n`))
+	expectWords(d.t, console.interrupt().wait(), `http://127.0.0.1:\d+/#secret=\S+`)
 	guide.end()
 }
 
@@ -68,35 +68,31 @@ func followOperatorsPage(d *deployment) {
 	carol.start("nodectl client add --name reports --public reports.pem.pub --prefix reports/ --verbs sign --wait").
 		approvedBy(bob, "nodectl approve ID")
 
-	guide.shows("operators-person", dave.run(guide.next("person new")))
+	expectWords(d.t, dave.run(guide.next("person new")), "wrote dave.person.* operator key [0-9a-f]{64}")
 	dave.carry(alice, "dave.person")
-	guide.shows("operators-rules", alice.run(guide.next("key rule list")))
-	alice.start(guide.next("key rule set")).approvedBy(bob, "nodectl approve ID")
+	rules := alice.start(guide.next("key rule set")).approvedBy(bob, "nodectl approve ID")
+	expectWords(d.t, rules, "APPROVALS release 2 of alice, bob, carol")
 	checkUnsafeOperatorChanges(d)
 
 	request := startRequest(alice, guide.next("--remove carol"))
-	review := bob.run(guide.next("approve ID"))
-	guide.shows("operators-request", request.wait())
-	guide.shows("operators-approve", review)
+	expectWords(d.t, bob.run("nodectl approve ID"), `\+ added dave [0-9a-f]{64} .*- removed carol`)
+	expectWords(d.t, request.wait(), "carol will still have an escrow share .* left behind: client reports")
 	expectWords(d.t, alice.run("nodectl operator made carol"), "client reports")
-	guide.shows("operators-accept", alice.run(guide.next("operator accept")))
-	guide.shows("operators-refresh", bob.run(guide.next("cluster refresh")))
+	expectWords(d.t, alice.run(guide.next("operator accept")), "accepted client reports")
+	expectWords(d.t, bob.run(guide.find("cluster refresh")), "verified operator set 2, in which 2 of 3 must approve")
 	// Carol still holds a share of the escrow, so a rebuild could not inherit the people.
 	expectWords(d.t, alice.run("nodectl cluster backup --out left.backup; nodectl node commands --from left.backup ::1"),
 		"warning: .* carol has an escrow share .* add alice.person bob.person dave.person to")
 
 	alice.carry(dave, "cluster.json")
-	guide.shows("operators-list", dave.run(guide.next("operator list")))
+	operators := dave.run("nodectl --key dave.pem --cluster cluster.json operator list")
+	expectWords(d.t, operators, `FINGERPRINT( (alice|bob|dave) \w+){3}$`)
 	if output, err := carol.start("nodectl key list").result(); err == nil {
 		d.t.Errorf("Carol still has access:\n%s", output)
 	}
-	guide.end()
-}
 
-func followPolicyPage(d *deployment) {
-	guide, alice := readPage(d.t, "tasks/policy.md"), d.at("alice")
-	alice.start(guide.next("--copies 2")).approvedBy(d.at("bob"), "nodectl approve ID")
-	guide.shows("operators-policy", alice.run(guide.next("operator policy")))
+	alice.start(guide.next("--copies 2")).approvedBy(bob, "nodectl approve ID")
+	expectWords(d.t, alice.run("nodectl operator policy"), "copies 2 ")
 	guide.end()
 }
 
@@ -123,7 +119,7 @@ func checkUnsafeOperatorChanges(d *deployment) {
 func followAuditPage(d *deployment) {
 	guide := readPage(d.t, "tasks/audit.md")
 	alice, bob, nodes := d.at("alice"), d.at("bob"), []string{"a", "b", "c", "d"}
-	addSink := guide.next("audit-required")
+	search, addSink := guide.next("--since 7d"), guide.next("audit-required")
 	for _, name := range nodes {
 		machine := d.at(name)
 		machine.run(strings.ReplaceAll(addSink, "/var/log/keycustodian", machine.home))
@@ -131,7 +127,7 @@ func followAuditPage(d *deployment) {
 	}
 	alice.repeat("nodectl cluster status", `Keys work on 4 of 4`)
 	require := startRequest(alice, guide.next("--require-audit"))
-	guide.shows("audit-require", require.approvedBy(bob, "nodectl approve ID"))
+	require.approvedBy(bob, "nodectl approve ID")
 	expectWords(d.t, alice.run("nodectl operator policy"), "auditing required")
 
 	d.at("app").run("nodectl key sign db/tables --in tables.txt --out audited.sig")
@@ -139,34 +135,23 @@ func followAuditPage(d *deployment) {
 	for _, name := range nodes {
 		collect += "cp " + d.at(name).path("audit.jsonl") + " " + name + ".jsonl\n"
 	}
-	guide.shows("audit-uses", alice.run(collect+guide.next("jq -r 'select")))
-	// The chains are sorted by node ID. The number of records depends on the elections, and on the node that signed.
+	expectWords(d.t, alice.run(collect+guide.next("jq -r 'select")), `^\S+ client app db/tables@1 ok$`)
 	verified := alice.repeat(collect+guide.next("audit verify"), `ok: no gap`)
-	guide.shows("audit-verify", verified, `uses [a-d] `, `\b1-\d+`, `to \d+`, `\d+ duplicates`)
-	guide.shows("audit-changes", alice.run(guide.next("--since 7d")), `\b\d+ \d{4}-\S+`) // SEQ and TIME
+	expectWords(d.t, verified, "ANCHORED HEAD changes .* ok: no gap and no changed record")
+	expectWords(d.t, alice.run(search), "bob removed operator carol, approved by alice, bob .* bob changed the policy")
 	guide.end()
 }
 
-func followPlansPage(d *deployment) {
-	guide := readPage(d.t, "tasks/plans.md")
+// approveAPlan adds the node d, and checks the lines of the review that docs/tasks/approvals.md explains.
+func approveAPlan(d *deployment) {
 	alice, bob, machine := d.at("alice"), d.at("bob"), d.at("d")
 	alice.carry(machine, "cluster.json")
 	machine.run("nodectl node setup --name d --listen 10.0.0.4:7400 --cluster cluster.json --seal-copy /media/usb")
 
-	author := startRequest(alice, guide.next("cluster change"))
+	author := startRequest(alice, `nodectl cluster change --add CODE-D --reason "a node in the new rack"`)
 	id := d.ceremony
-	guide.showsSettled("plans-list", bob, guide.next("plan list"), `running`)
-	review, progress, _ := strings.Cut(bob.run(guide.next("approve ID")), "type yes to continue: yes\n")
+	bob.repeat("nodectl plan list", `running`)
+	expectWords(d.t, bob.run("nodectl approve ID"), "new member d .* sees the DKEK .* is done: 4 of 4 steps")
 	author.wait()
-	guide.shows("plans-review", review+"type yes to continue:\n")
-	guide.shows("plans-progress", progress)
-	guide.showsSettled("plans-show", bob, renamed(guide.next("plan show"), "ID", id), `done, 4 of 4`)
-	guide.end()
-}
-
-func followConsolePage(d *deployment) {
-	guide := readPage(d.t, "tasks/console.md")
-	console := d.at("alice").start("BROWSER=true " + guide.next("--open")).await(regexp.MustCompile(`http://\S+\n`))
-	guide.shows("console-start", console.interrupt().wait(), `secret=\S+`)
-	guide.end()
+	bob.repeat("nodectl plan show "+id, `done, 4 of 4`)
 }

@@ -102,7 +102,7 @@ func (u *agentUser) run(signatures int32, script string, want ...string) {
 }
 
 // Bob is an operator with an Ed25519 key in OpenSSH's agent, and ci a client with a P-256 key in a token.
-// The counts are those of docs/reference/approvals.md.
+// The counts are those of docs/reference/access.md.
 func TestKeysInSSHAgent(t *testing.T) {
 	testtier.Programs(t, "ssh-agent", "ssh-add", "ssh-keygen", "softhsm2-util", "pkcs11-tool")
 	testtier.Files(t, softHSMModule)

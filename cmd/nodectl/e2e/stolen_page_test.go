@@ -16,11 +16,10 @@ func TestStolenPage(t *testing.T) {
 	r := &repair{deployment: deploy(t), page: readPage(t, "repair/stolen.md")}
 	r.narrow = true
 	alice := r.at("alice")
-	replaced, checked := r.replaceStolenMachine("d")
-	r.page.shows("stolen-replace", replaced)
-	r.page.shows("stolen-check", checked)
+	r.replaceStolenMachine("d")
 	r.retireStolenDKEK()
-	r.page.showsSettled("stolen-status", alice, r.page.next("cluster status"), `(?s)Keys work on 3 of 3(.*ready +1 of 1){3}`)
+	status := alice.repeat("nodectl cluster status", `(?s)Keys work on 3 of 3(.*ready +1 of 1){3}`)
+	r.says(status, "last used by c, is lost with a former DKEK")
 
 	r.replaceDevice()
 	start := readPage(t, "repair/repair.md")
@@ -29,14 +28,16 @@ func TestStolenPage(t *testing.T) {
 	r.approved(`nodectl device replace --node b --reason "card stolen" --wait`)
 	alice.run(r.page.next("card stolen"))
 	r.refused("alice", "nodectl dkek create --reason stolen", "nodectl dkek rekey")
+	for _, command := range []string{"operator remove", "client remove", "nodectl audit"} {
+		r.page.next(command) // TestAccessPages runs it
+	}
 	r.page.end()
 	r.allRetired()
 	r.appSigns()
 }
 
-// replaceStolenMachine destroys c, and follows the page up to Carol's check, with a new machine of this name. It returns
-// the output of Alice's replacement and of that check.
-func (r *repair) replaceStolenMachine(name string) (replaced, checked string) {
+// replaceStolenMachine destroys c, and follows the page up to Carol's check, with a new machine of this name.
+func (r *repair) replaceStolenMachine(name string) {
 	r.t.Helper()
 	alice, bob, machine := r.at("alice"), r.at("bob"), r.at(name)
 	r.at("c").destroy()
@@ -46,9 +47,8 @@ func (r *repair) replaceStolenMachine(name string) (replaced, checked string) {
 	machine.run(renamed(r.page.next("node setup"), "d", name))
 
 	replace := r.begin("alice", renamed(r.page.next("--stolen --with"), "CODE-D", machine.code)).await(approval)
-	approved := bob.run(r.page.next("approve ID"))
-	replaced = replace.wait()
-	output := replaced + approved
+	approved := bob.run("nodectl approve ID")
+	output := replace.wait() + approved
 	r.says(output, "removed c", "the thief still has", "db/tables", "must show the sharing", "operators who did not take part")
 	r.says(bob.run("nodectl --cluster late.json approve ID"), "already done", "your cluster file still trusts it")
 	for _, person := range []string{"alice", "bob"} { // their former files are still there
@@ -57,9 +57,8 @@ func (r *repair) replaceStolenMachine(name string) (replaced, checked string) {
 		}
 	}
 
-	checked = r.begin("carol", r.page.next("dkek check")).wait()
+	checked := r.begin("carol", r.page.next("dkek check")).wait()
 	r.says(checked, r.dkek().KCV)
-	return replaced, checked
 }
 
 // retireStolenDKEK follows the page's step that erases the shares of the former DKEK.

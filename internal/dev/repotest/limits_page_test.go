@@ -111,12 +111,12 @@ var limits = []limit{
 	{"fsm.MaxFormerDevices", count, "listed former devices, which left the cluster with the DKEK", "further devices are counted and audited, but not listed"},
 	{"fsm.MaxFormerDevicesPerMember", count, "listed former devices of one member", "further devices are counted and audited, but not listed"},
 	{"fsm.MaxOnlyCopiesLen", size, "the names of the objects that exist only in one device", "further objects are counted, but not listed"},
-	{"fsm.MaxStaleFor", duration, "`stale-for` of the [policy](../tasks/policy.md)", badRequest},
+	{"fsm.MaxStaleFor", duration, "`stale-for` of the [policy](../tasks/operators.md#change-the-policy)", badRequest},
 
 	{what: "Operators and clients"},
 	{"fsm.MaxOperators", count, "operators", badRequest},
 	{"fsm.MaxOperatorChanges", count, "changes to the operators or the policy in the cluster's lifetime", tooMany + "; the count never goes down"},
-	{"node/client.signTimeout", duration, "wait for a signature from [ssh-agent](approvals.md#keys-in-ssh-agent)", "the command fails"},
+	{"node/client.signTimeout", duration, "wait for a signature from [ssh-agent](access.md#keys-in-ssh-agent)", "the command fails"},
 	{"fsm.MaxDeviceCommandTTL", duration, "lifetime of a device command that an operator has signed",
 		badRequest + "; check the [clocks](../repair/repair-start.md#correct-a-clock)"},
 	{"fsm.MaxClients", count, "clients", tooMany + "; remove one"},
@@ -147,7 +147,7 @@ var limits = []limit{
 	{"fsm.MaxOpenPermitsPerCaller", count, "pending dual-control changes from one caller", tooMany + "; complete or deny some"},
 	{"fsm.MaxOpenNonOperatorPermits", count, "pending dual-control changes from all callers other than operators", tooMany + "; complete or deny some"},
 	{"fsm.MaxOpenKeyUses", count, "open approval requests from all callers", tooMany + "; other ceremonies can still be opened"},
-	{"internal/pki/tobesigned.MaxSize", size, "[bytes to be signed](approvals.md#see-what-is-signed) that approvers see", "they see only the digest"},
+	{"internal/pki/tobesigned.MaxSize", size, "[bytes to be signed](access.md#see-what-is-signed) that approvers see", "they see only the digest"},
 	{"fsm.MaxRuleChanges", count, "changes to [approval rules](../tasks/approvals.md) in the cluster's lifetime", tooMany + "; the count never goes down"},
 
 	{what: "Plans"},

@@ -3,7 +3,10 @@
 // A rate limit applies to the whole cluster, but nothing is written to the Raft log. Instead, one member counts
 // the operations of each client, and the node that receives a request calls that member. All members
 // periodically copy each other's counts, so that the next member can take over if the first is unreachable.
-// docs/reference/access.md#how-exact-a-rate-is describes how accurate the limits are.
+// docs/tasks/clients.md#rate-limits-and-hours describes how accurate the limits are.
+//
+// A retry at another node is normally not counted again, unless it encrypts or computes a MAC
+// with a key that is restricted to named clients.
 package limit
 
 import (

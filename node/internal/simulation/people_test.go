@@ -17,7 +17,7 @@ var clientNames = []string{"app", "batch"}
 // removalsWin is the command version from which an operator cannot deny their own removal.
 const removalsWin = 7
 
-// countsMeet is how long after a fault the nodes may differ in their counts of uses: docs/reference/access.md.
+// countsMeet is how long after a fault the nodes may differ in their counts of uses: docs/tasks/clients.md.
 const countsMeet = 3 * time.Second
 
 func peopleActions() []action {
