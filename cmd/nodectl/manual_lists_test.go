@@ -34,7 +34,7 @@ func TestTheManualListsRolesPermissionsAndKeyTypes(t *testing.T) {
 	}
 	for _, keyType := range hsm.KeyTypes() {
 		if !keyType.Legacy() { // the generated table of devices.md has those
-			wantRow("docs/reference/keys.md", string(keyType))
+			wantRow("docs/tasks/keys.md", string(keyType))
 		}
 	}
 }

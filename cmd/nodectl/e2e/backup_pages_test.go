@@ -17,9 +17,7 @@ func TestBackupAndDKEKPages(t *testing.T) {
 	r := &repair{deployment: deploy(t)}
 	r.narrow = true
 	r.followBackupsPage()
-	r.followDrillsPage()
 	r.followEscrowPage()
-	r.followEscrowStoragePage()
 	r.followExportPage()
 	r.followRekeyPage()
 	r.followSizingPage()
@@ -36,49 +34,49 @@ func (r *repair) requestWithApproval(text string) *job {
 func (r *repair) followBackupsPage() {
 	r.page = readPage(r.t, "tasks/backups.md")
 	alice := r.at("alice")
-	r.page.shows("backups-download", alice.run(r.page.next("cluster backup --out")))
-	r.page.shows("backups-inspect", alice.run(r.page.next("backup inspect")))
-	status := r.page.next("cluster status")
-	r.page.showsSettled("backups-status", alice, status, `stored by alice;[^;]*lose\s+nothing`)
+	r.says(alice.run(r.page.next("cluster backup --out")), "read it back and verified it")
+	if inspected := alice.run(r.page.next("backup inspect")); !regexp.MustCompile(`verified +yes`).MatchString(inspected) {
+		r.t.Errorf("the backup is not verified:\n%s", inspected)
+	}
+	alice.repeat("nodectl cluster status", `stored by alice;[^;]*lose\s+nothing`)
 	alice.run("nodectl key create release --type ed25519")
-	r.page.showsSettled("backups-behind", alice, status, `lose\s+1\s+key\s+version`)
+	alice.repeat("nodectl cluster status", `lose\s+1\s+key\s+version`)
+
+	for _, text := range []string{"client new", "client add", "install -d"} {
+		r.page.next(text) // TestOffsiteBackupsPage runs it
+	}
+
+	r.says(alice.start(r.page.next("dkek drill")).approvedBy(r.at("bob"), "nodectl approve ID"), "drill: success")
+	r.says(alice.run(r.page.next("--escrow")), "good: it passes verification", "shares needed", "restorable")
+	alice.repeat("nodectl cluster status -o wide", `2\s+of\s+2\s+sampled`)
 	r.page.end()
 }
 
-func (r *repair) followDrillsPage() {
-	r.page = readPage(r.t, "tasks/drills.md")
-	alice := r.at("alice")
-	r.page.shows("drills-drill", r.requestWithApproval("dkek drill").wait())
-	r.page.shows("drills-rehearse", alice.run(r.page.next("--escrow")))
-	r.page.showsSettled("drills-status", alice, r.page.next("cluster status"), `2\s+of\s+2\s+sampled`)
-	r.page.end()
-}
+// sharingID matches the identifier of an escrow in the output of dkek check.
+var sharingID = regexp.MustCompile(`(?m)^sharing ID\s+(\S+)`)
 
 func (r *repair) followEscrowPage() {
 	r.page = readPage(r.t, "tasks/escrow.md")
 	alice, dave := r.at("alice"), r.at("dave")
-	r.page.shows("escrow-person", dave.run(r.page.next("person new")))
+	dave.run(r.page.next("person new"))
 	dave.carry(alice, "dave.person")
 
-	request := r.requestWithApproval("dkek escrow --threshold")
+	request := alice.start(r.page.next("dkek escrow --threshold")).await(regexp.MustCompile(`waiting for approvals`))
+	r.at("bob").run("nodectl approve ID")
 	writerName := regexp.MustCompile(`on (\w), for`) // the node that received the request
 	writer := r.at(writerName.FindStringSubmatch(request.await(writerName).output)[1])
-	written := writer.run(r.page.next("dkek escrow /media/usb"))
-	r.page.shows("escrow-request", request.wait(), writerName.String())
-	r.page.shows("escrow-write", written)
+	r.says(writer.run(r.page.next("dkek escrow /media/usb")), "dave.escrow: give it to dave")
+	r.says(request.wait(), "escrow: success")
 
 	writer.carry(alice, "/media/usb/alice.escrow")
-	r.page.shows("escrow-check", alice.run(r.page.next("dkek check")))
-	r.page.shows("escrow-recorded", alice.run(renamed(r.page.next("ceremony show"), "ID", r.ceremony)))
-	r.page.end()
-}
+	checked := alice.run(r.page.next("dkek check"))
+	r.says(checked, "good: it matches", "2 of 4: alice, bob, carol, dave")
+	sharing := sharingID.FindStringSubmatch(checked)[1]
+	r.says(alice.run("nodectl ceremony show "+r.ceremony), sharing)
 
-func (r *repair) followEscrowStoragePage() {
-	r.page = readPage(r.t, "tasks/escrow-storage.md")
-	alice := r.at("alice")
 	r.page.next("age -p") // TestEscrowKeyWithAPassphrase runs it
 	alice.run(r.page.next("--paper") + "grep ^0 alice.txt > typed.txt")
-	r.page.shows("paper-check", alice.run(r.page.next("typed.txt")))
+	r.says(alice.run(r.page.next("typed.txt")), "good: it matches", sharing)
 	alice.run("rm alice.txt typed.txt")
 	r.page.end()
 }
@@ -95,28 +93,28 @@ func (r *repair) followExportPage() {
 	r.page.end()
 }
 
+func isForRekeyWithoutPlan(b *block) bool { return b.heading == "Rekey without a plan" }
+
 func (r *repair) followRekeyPage() {
 	r.page = readPage(r.t, "tasks/rekey.md")
 	alice, bob, dave := r.at("alice"), r.at("bob"), r.at("dave")
-	r.page.showsSettled("rekey-check", alice, r.page.next("--check"), `obstacles +none`)
+	alice.repeat(r.page.next("--check"), `obstacles +none`)
 
 	rekey := r.page.next("--rekey")
-	output := alice.start(rekey).approvedBy(bob, r.page.next("approve ID"))
-	r.page.shows("rekey-run", output)
+	output := alice.start(rekey).approvedBy(bob, "nodectl approve ID")
 	alice.carry(dave, "dave.escrow")
 	checked := dave.run(r.page.next("dkek check"))
-	r.page.shows("rekey-dave", checked)
-	sharing := regexp.MustCompile(`(?m)^sharing ID\s+(\S+)`).FindStringSubmatch(checked)[1]
-	r.says(strings.Join(strings.Fields(output), " "),
-		sharing, "can still decrypt all existing keys from old backups", "copy the new backup off site")
+	r.says(checked, "good: it matches", "2 of 3: alice, bob, dave")
+	r.says(strings.Join(strings.Fields(output), " "), sharingID.FindStringSubmatch(checked)[1],
+		"will see both DKEKs and every key", "can still decrypt all existing keys from old backups",
+		"copy the new backup off site", "keep the former escrow files")
+	alice.repeat("nodectl dkek status", `step 5 of 5`)
 
-	repairPage := readPage(r.t, "repair/repair-rekey.md") // a resumed rekey ends in the same state
-	repairPage.showsSettled("repair-rekey-finished", alice, repairPage.find("dkek status"), `step 5 of 5`)
-
-	retire := alice.start(r.page.next("--retire"))
-	const anyFile = `[\w-]+\.escrow \(sharing` // the order of the new files is not fixed
-	r.page.shows("rekey-retire", retire.approvedBy(bob, r.page.next("approve ID")), anyFile)
-	r.page.showsSettled("rekey-status", alice, r.page.next("dkek status"), `(?s)(epoch 3 good.*){3}rekey +done`)
+	retired := alice.start(r.page.next("--retire")).approvedBy(bob, "nodectl approve ID")
+	r.says(strings.Join(strings.Fields(retired), " "), "can no longer be restored into this cluster",
+		"destroy the escrow and share files of the DKEK "+r.kcv, "keep the files of the current DKEK")
+	alice.repeat("nodectl dkek status", `(?s)(epoch 3 good.*){3}rekey +done`)
+	r.page.blocks = slices.DeleteFunc(r.page.blocks, isForRekeyWithoutPlan) // TestRekeyOfOneCard runs them
 	r.page.end()
 
 	r.says(alice.run(rekey), "already done")

@@ -59,7 +59,7 @@ nodectl dkek check alice.escrow --identity alice.key --passphrase-file wrong.txt
 	output, _ = d.at("carol").start(send).result()
 	expect(output, "your escrow key was not found", 1)
 
-	bob.run(renamed(readPage(t, "tasks/escrow-storage.md").find("age -p"), "alice", "bob"))
+	bob.run(renamed(readPage(t, "tasks/escrow.md").find("age -p"), "alice", "bob"))
 	output = bob.run("nodectl dkek check bob.escrow --identity bob.key")
 	expect(output, prompt, 1)
 	expect(output, warning, 0)

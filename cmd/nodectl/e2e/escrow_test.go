@@ -50,7 +50,7 @@ func makeEscrow(p *proctest.Cluster, names []string) (opened string, identities 
 // returns a directory that contains only the typed text.
 func typeFromPaper(t *testing.T, p *proctest.Cluster, name string) string {
 	t.Helper()
-	page, desk, dir := readPage(t, "tasks/escrow-storage.md"), newSite(t).at(name), t.TempDir()
+	page, desk, dir := readPage(t, "tasks/escrow.md"), newSite(t).at(name), t.TempDir()
 	desk.run("cp " + p.Path(name+".escrow") + " " + p.Path(name+".key") + " .")
 	desk.run(renamed(page.find("--paper"), "alice", name))
 	check := renamed(page.find("typed.txt"), "alice", name)

@@ -12,28 +12,26 @@ import (
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
-// The operators of docs/getting-started/deploy.md follow the page.
+// The operators of docs/getting-started/deploy.md set up a fetcher.
+// TestBackupAndDKEKPages runs the rest of the page.
 func TestOffsiteBackupsPage(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
-	d, guide := deploy(t), readPage(t, "tasks/offsite-backups.md")
+	d, guide := deploy(t), readPage(t, "tasks/backups.md")
 	d.narrow = true
 	alice, bob, offsite := d.at("alice"), d.at("bob"), d.at("offsite")
-	guide.shows("offsite-key", offsite.run(guide.next("client new")))
+	fingerprint := regexp.MustCompile(`[0-9a-f]{64}`).FindString(offsite.run(guide.find("client new")))
 	offsite.carry(alice, "offsite.pem.pub")
 	alice.carry(offsite, "cluster.json")
 
-	add := alice.start(guide.next("client add")).await(regexp.MustCompile(`waiting for approvals.*\n`))
-	review := bob.run(guide.next("approve ID"))
-	guide.shows("offsite-add", add.wait())
-	guide.shows("offsite-approve", review)
+	add := alice.start(guide.find("client add")).await(regexp.MustCompile(`waiting for approvals.*\n`))
+	r := &repair{deployment: d}
+	r.says(bob.run("nodectl approve ID"), fingerprint, "every backup")
+	r.says(add.wait(), "added fetcher offsite")
 
-	offsite.run(withoutFetcherUnit.Replace(guide.next("install -d")))
-	guide.next("journalctl") // the service's terminal takes the place of the journal
-	guide.shows("offsite-log", startFetcher(offsite).output)
-
-	guide.showsSettled("offsite-status", alice, guide.next("cluster status"), `stored by offsite;[^;]*lose\s+nothing`)
-	guide.end()
+	offsite.run(withoutFetcherUnit.Replace(guide.find("install -d")))
+	startFetcher(offsite)
+	alice.repeat("nodectl cluster status", `stored by offsite;[^;]*lose\s+nothing`)
 }
 
 // withoutFetcherUnit removes what needs the package's user and unit from the page's commands.
@@ -52,13 +50,13 @@ func startFetcher(at *place) *job {
 func TestFetchContinuesAfterARebuild(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
-	p, s, guide := proctest.StartCluster(t, 3), newSite(t), readPage(t, "tasks/offsite-backups.md")
+	p, s, guide := proctest.StartCluster(t, 3), newSite(t), readPage(t, "tasks/backups.md")
 	public, shareFiles := p.CreateKey("k"), exportDKEK(p, p.Nodes[0], p.Nodes[1])
 	alice, offsite := s.at("alice"), s.at("offsite")
 	alice.run(fmt.Sprintf("export NODECTL_KEY=%s NODECTL_CLUSTER=%s", p.Path("alice.pem"), p.Path("cluster.json")))
-	offsite.run(guide.next("client new"))
+	offsite.run(guide.find("client new"))
 	offsite.carry(alice, "offsite.pem.pub")
-	alice.run(guide.next("client add"))
+	alice.run(guide.find("client add"))
 
 	// The role survives export and apply, whose review says what it can read.
 	alice.run("nodectl export > cluster.yaml; nodectl apply --diff cluster.yaml; nodectl client remove offsite")
@@ -70,7 +68,7 @@ func TestFetchContinuesAfterARebuild(t *testing.T) {
 	alice.carry(offsite, p.Path("cluster.json"))
 	offsite.run(install)
 	service := startFetcher(offsite)
-	status := guide.find("cluster status")
+	const status = "nodectl cluster status"
 	alice.repeat(status, `off-site .*stored by offsite`)
 
 	for _, n := range p.Nodes {

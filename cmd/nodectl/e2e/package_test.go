@@ -251,7 +251,7 @@ func (m machine) withoutTPM() {
 	m.dropIn(nodeUnit, renamed(readPage(m.site.t, "tasks/seal-secret.md").find("RequiresMountsFor"), "a", m.name))
 }
 
-// scheduleBackups does what docs/reference/backups.md says, with a short period.
+// scheduleBackups does what docs/tasks/backups.md says, with a short period.
 func (m machine) scheduleBackups() {
 	m.site.t.Helper()
 	m.run(`install -d -o keycustodian -m 700 /var/backups/keycustodian

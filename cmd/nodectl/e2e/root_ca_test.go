@@ -7,11 +7,10 @@ import (
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
-// caSession follows docs/tasks/root-ca.md and the pages that continue it. Alice signs, and Bob and Carol approve.
+// caSession follows docs/tasks/root-ca.md. Alice signs, and Bob and Carol approve.
 type caSession struct {
 	*deployment
 	page     *page
-	approve  string // the page's command for approvers
 	approved string // the last ceremony that was approved
 }
 
@@ -29,30 +28,27 @@ func TestRootCA(t *testing.T) {
 			s.at("carol").run(renamed(s.guide.find("export NODECTL_CLUSTER"), "alice", "carol"))
 			s.narrow = true
 
-			rule := guide.next("key rule set")
-			s.approve = guide.next("approve ID")
-			alice.start(rule).approvedBy(s.at("bob"), s.approve)
+			alice.start(guide.next("key rule set")).approvedBy(s.at("bob"), "nodectl approve ID")
 			s.approved = s.ceremony
 
-			create := guide.next("key create ca/root")
+			create, importCA := guide.next("key create ca/root"), guide.find("key import-ca")
+			r := &repair{deployment: s.deployment}
 			if imported {
 				alice.run("openssl req -x509 -newkey rsa:2048 -noenc -keyout root.key " +
 					"-subj /CN=Old -days 3650 -out root.crt\n" +
 					`printf 'R\t400101000000Z\t200101000000Z,superseded\t1001\tunknown\t/CN=gone\n' > index.txt`)
-				importPage := readPage(t, "tasks/ca-import.md")
-				importPage.shows("ca-import", s.sign(importPage.next("key import-ca"), "0x1001", "superseded"))
-				importPage.end()
-				guide.skipOutput("root-ca-create", "root-ca-review", "root-ca-check")
+				r.says(s.sign(importCA, "0x1001", "superseded"), "/CN=gone", "revoking works: root.crl has 1 revocation")
+				guide.skipOutput("root-ca-review")
 				s.issue()
 			} else {
-				guide.shows("root-ca-create", s.sign(create, `CA certificate for O="Example", CN="Example Root"`))
+				r.says(s.sign(create, `CA certificate for O="Example", CN="Example Root"`), "certificate stored with ca/root@1")
 				review, check := s.issue()
-				guide.shows("root-ca-review", review, `0x[0-9a-f]+`, `\d+ bytes`)
-				guide.shows("root-ca-check", check)
+				guide.shows("root-ca-review", review)
+				r.says(check, "issuing.crt: OK")
 			}
-			guide.end()
 			s.revoke()
-			s.followReference()
+			s.renewAndRollOver()
+			guide.end()
 		})
 	}
 }
@@ -63,7 +59,7 @@ func (s *caSession) approveAll(j *job, words ...string) (seen string) {
 	opened := func() bool { return s.ceremony != s.approved }
 	for j.until(opened); opened(); j.until(opened) {
 		s.approved = s.ceremony
-		command := renamed(s.approve, "ID", s.approved)
+		command := "nodectl approve " + s.approved
 		shown := s.at("bob").run(command)
 		seen += shown
 		if strings.Contains(shown, "asks to sign") { // who opens an import has approved it
@@ -105,10 +101,8 @@ const opensslRequest = "openssl req -newkey ec -pkeyopt group:P-256 -noenc "
 // revoke revokes a certificate, and checks that the next CRL still lists it.
 func (s *caSession) revoke() {
 	alice := s.at("alice")
-	guide := readPage(s.t, "tasks/ca-crl.md")
-	revoke := guide.next("--revoke")
-	s.approve = guide.next("approve ID")
-	check := guide.next("openssl verify")
+	revoke := s.page.next("--revoke")
+	const check = "openssl verify -CAfile root.crt -CRLfile root.crl -crl_check_all stolen.crt"
 	alice.run(opensslRequest + "-keyout stolen.key -subj /CN=Stolen -out stolen.csr")
 	s.sign("nodectl key certificate sign ca/root@1 --csr stolen.csr --valid-for 1d --out stolen.crt --wait")
 	alice.run(check)
@@ -119,19 +113,19 @@ func (s *caSession) revoke() {
 	}
 	withoutRevocation := strings.NewReplacer("--revoke stolen.crt", "", "--revoke-reason keyCompromise", "")
 	s.sign(withoutRevocation.Replace(revoke), "key compromise")
-	verdict, _ := alice.start(check).result()
-	guide.shows("root-ca-revoked", verdict)
-	guide.end()
+	if verdict, _ := alice.start(check).result(); !strings.Contains(verdict, "certificate revoked") {
+		s.t.Errorf("openssl does not report the revocation:\n%s", verdict)
+	}
 }
 
-// followReference runs the reference's commands, apart from the recipe in signed_bytes_test.go.
-func (s *caSession) followReference() {
-	alice, reference := s.at("alice"), readPage(s.t, "reference/ca.md")
-	s.sign(reference.next("--renew"), "(7300 days)", "Example Issuing CA", "example.org")
+// renewAndRollOver renews both certificates, replaces the root's key, and cross-signs another CA.
+func (s *caSession) renewAndRollOver() {
+	alice := s.at("alice")
+	s.sign(s.page.next("--renew"), "(7300 days)", "Example Issuing CA", "example.org")
 	alice.run("nodectl key certificate show ca/root@1 | cmp - root-renewed.crt")
-	s.sign(reference.next("rollover"), "ca/root@1", "ca/root@2", "key compromise")
+	s.sign(s.page.next("rollover"), "ca/root@1", "ca/root@2", "key compromise")
 	alice.run(opensslRequest + "-x509 -keyout partner.key -subj /CN=Partner -days 3650 -out partner.crt")
-	s.sign(reference.next("--cross"), `CA certificate for CN="Partner"`, "example.net")
+	s.sign(s.page.next("--cross"), `CA certificate for CN="Partner"`, "example.net")
 	const verify = "openssl verify -crl_check_all -CRLfile root.crl -CRLfile root-2.crl "
 	alice.run(verify + "-trusted next/new.crt -untrusted next/old-with-new.crt issuing.crt issuing-renewed.crt")
 	alice.run(verify + "-trusted root.crt -untrusted next/new-with-old.crt partner-cross.crt")

@@ -1,6 +1,9 @@
 package e2e
 
 import (
+	"os"
+	"path/filepath"
+	"regexp"
 	"strings"
 	"testing"
 
@@ -44,14 +47,26 @@ approve & nodectl agent --wait --attach all -- sh -c 'eval "$(nodectl agent --en
 	pkcs11-tool --module /usr/lib/*/pkcs11/p11-kit-client.so --sign -m SHA256-RSA-PKCS --id $(printf rsa@1 | basenc --base16) -i file -o file.p11'; wait
 `
 
-// The recipe of the manual works as pasted, and approvers see what openssl, ssh-keygen, curl and pkcs11-tool sign.
+// The recipe in sign-draft.sh works as pasted, and approvers see what openssl, ssh-keygen, curl and pkcs11-tool sign.
 func TestApproversSeeWhatProgramsSign(t *testing.T) {
 	testtier.Programs(t, "bash", "openssl", "ssh-keygen", "curl", "pkcs11-tool")
 	testtier.Files(t, "/usr/lib/*/pkcs11/p11-kit-client.so")
 	t.Parallel()
-	page := readPage(t, "reference/ca.md")
-	script := approving + page.find("issue()") + "approve &\n" + page.find("root.ext") +
-		"wait\napprove --file draft.pem &\n" + page.find("issuing.ext") + throughTheAgent
+	path, err := filepath.Abs(docs + "/examples/sign-draft.sh")
+	if err != nil {
+		t.Fatal(err)
+	}
+	example, err := os.ReadFile(path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	blocks := regexp.MustCompile(`(?m)(?:^#   .*\n)+`).FindAllString(string(example), -1) // the commands in its header
+	if len(blocks) != 2 {
+		t.Fatalf("%s has %d blocks of commands, want 2", path, len(blocks))
+	}
+	uncomment := strings.NewReplacer("#   ", "", "sign-draft.sh", path).Replace
+	script := approving + "approve &\n" + uncomment(blocks[0]) +
+		"wait\napprove --file draft.pem &\n" + uncomment(blocks[1]) + throughTheAgent
 	said := newPrograms(t, proctest.StartCluster(t, 3)).run(t, "set +x\n"+script, func(string) {})
 	wanted := []string{
 		"alice asks to sign with root-ca@1: root.pem", `a CA certificate for CN="Example Root"`, "any path length", "(3650 days)",

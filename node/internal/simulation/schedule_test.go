@@ -36,17 +36,17 @@ func (w *world) compareSchedule(c caller, name string) {
 	}
 	last := func() api.KeyVersion { return key.Versions[len(key.Versions)-1] }
 	due := func() bool { return key.RotateAt != nil && key.RotateAt.Before(w.now()) }
-	// reference/keys.md: "A key whose newest version is disabled or deleted is not rotated".
+	// key schedule --help: "A key whose newest version is disabled or deleted is not rotated".
 	switch _, r := w.rekey(); {
 	case !due(), last().State == api.VersionDisabled:
 	case last().State != api.VersionEnabled:
 		w.requireWarning(api.TopicRotation, "the schedule of "+name+" waits")
 	case makesNoKeys(r), s.copies > len(w.members):
-		// reference/keys.md: "cluster status warns if a rotation is half an hour late".
+		// tasks/keys.md: "cluster status warns if a rotation is half an hour late".
 		warned := slices.Contains(w.status(c).Topics, api.TopicRotation)
 		key, _ = w.show(c, newest)
 		statusHolds.require(warned || w.now().Sub(*key.RotateAt) < 31*time.Minute, "%s is overdue unnoticed", name)
-	default: // reference/keys.md: "The nodes whose devices can hold the key take turns of five minutes".
+	default: // The nodes whose devices can hold the key take turns of five minutes.
 		for end := time.Now().Add(5*time.Minute + patience); due(); key, _ = w.show(c, newest) {
 			allEnds.require(time.Now().Before(end), "%s is not rotated", name)
 			time.Sleep(5 * time.Second)

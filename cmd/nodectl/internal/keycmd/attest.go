@@ -32,6 +32,13 @@ sign the key's name, so pass --public to specify the public key that you expect.
 A statement proves which card generated the key. It does not prove when, or that the
 key stayed in hardware: whoever has the DKEK can decrypt the wrapped key.
 
+With -o json, result is verified, invalid or absent. Unless it is verified, reason
+explains why. If test_root is true, the root is that of emulated cards, and the result
+proves nothing. The field absent is symmetric, imported or destroyed for such a version,
+device if no card generated it, upgrade if the cluster needs nodectl cluster upgrade,
+or missing if no node has stored a statement. The vendor's root cannot be used under
+GODEBUG=fips140=only.
+
 Exits 0 if the statement is verified, 5 if it is invalid, and 6 if there is none.
 Any other exit code means that there is no result.
 See docs/tasks/attestation.md.`,

@@ -1,0 +1,47 @@
+//go:build pkcs11 && linux
+
+package e2e
+
+import (
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+)
+
+// A sole operator with one node and one card follows the section "Rekey without a plan" of docs/tasks/rekey.md. The
+// commands differ from the page's in that they enrol only one key type.
+func TestRekeyOfOneCard(t *testing.T) {
+	testtier.Root(t)
+	testtier.Programs(t, "pcscd", "openssl")
+	t.Parallel()
+	a, guide := newSite(t).at("a"), readPage(t, "tasks/rekey.md")
+	guide.blocks = slices.DeleteFunc(guide.blocks, func(b *block) bool { return !isForRekeyWithoutPlan(b) })
+	plug := a.cardReaders(2)
+	plug()
+	a.run(`nodectl person new sam --no-passphrase
+nodectl device enroll --types ecdsa-p256 --blank --config /etc/keycustodian/config.yaml --so-pin-source file:/media/usb/a.so-pin
+nodectl node setup --name a --listen 10.0.0.1:7400 --seal-copy /media/usb --operator sam.person \
+    --so-pin-source file:/media/usb/a.so-pin --scratch memory`)
+	a.run(`export NODECTL_CLUSTER=cluster.json NODECTL_KEY=sam.pem
+nodectl cluster setup CODE-A sam.person
+nodectl key create release --type ecdsa-p256
+nodectl key public release > release.pub`)
+
+	plug()
+	a.run(strings.Replace(guide.next("--blank=scratch"), "device enroll", "device enroll --types ecdsa-p256", 1))
+	a.repeat("nodectl cluster status", `Keys work on 1 of 1`)
+	if output, err := a.start(guide.next("--before")).result(); err == nil || !strings.Contains(output, "dkek escrow") {
+		t.Fatalf("the rekey does not stop for an escrow: %v\n%s", err, output)
+	}
+	a.run(guide.next("dkek escrow"))
+	a.run(guide.next("dkek rekey"))
+	a.run(guide.next("--retire"))
+	guide.end()
+
+	a.repeat("nodectl dkek status", `rekey +done`)
+	a.run("nodectl cluster backup inspect after.backup --escrow new/sam.escrow --identity sam.key")
+	a.run("nodectl key sign release --in sam.person --out sig")
+	a.run("openssl dgst -sha256 -verify release.pub -signature sig sam.person")
+}
