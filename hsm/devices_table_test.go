@@ -14,17 +14,17 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
-var update = flag.Bool("update", false, "write the table in docs/reference/devices.md again")
+var update = flag.Bool("update", false, "write the table in testdata/operations.md again")
 
 const updateCommand = "make generate TEST=TestDevicesTableWithTokens"
 
 const (
-	devicesFile = "../docs/reference/devices.md"
+	devicesFile = "testdata/operations.md"
 	tableBegin  = "<!-- measured: begin -->\n"
 	tableEnd    = "<!-- measured: end -->\n"
 )
 
-// checkDevicesTable checks that the table in docs/reference/devices.md shows what the devices do: every
+// checkDevicesTable checks that the table in testdata/operations.md shows what the devices do: every
 // operation with every type and size of key. It does not cover physical cards. Without tokenKinds,
 // the last column is not checked.
 func checkDevicesTable(t *testing.T, tokenKinds ...kind) {

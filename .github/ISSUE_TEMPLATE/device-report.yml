@@ -6,7 +6,7 @@ body:
     attributes:
       value: >-
         keycustodian was tested only with emulated devices, so every report helps. To create one, follow
-        `docs/tasks/device-report.md`. **This issue is public.** Do not paste a PIN, `enrolment.json` or the terminal's
+        `docs/tasks/smartcard-hsm.md`. **This issue is public.** Do not paste a PIN, `enrolment.json` or the terminal's
         output. The last two can contain the device's serial number.
   - type: input
     id: device

@@ -33,7 +33,7 @@ func TestTheManualListsRolesPermissionsAndKeyTypes(t *testing.T) {
 		wantRow("docs/reference/access.md", permission)
 	}
 	for _, keyType := range hsm.KeyTypes() {
-		if !keyType.Legacy() { // the generated table of devices.md has those
+		if !keyType.Legacy() { // hsm/testdata/operations.md has those
 			wantRow("docs/tasks/keys.md", string(keyType))
 		}
 	}

@@ -27,8 +27,8 @@ var (
 	hostDecryptable = []string{hsm.BlobSmartCardHSM, hsm.BlobPKCS11} // a host cannot decrypt a YubiHSM's wrapped keys
 )
 
-// questions lists what is unverified on physical devices. docs/tasks/device-report.md summarises those that have a
-// skipReason. The tests of each key run in this order.
+// questions lists what is unverified on physical devices. The report lists those that have a skipReason as
+// not tried. The tests of each key run in this order.
 //
 // A card ends each response with a status word, a 2-byte result code. statusWordsOf lists the status words that one
 // command received, and sawStatus searches those of all commands. A command is identified in hexadecimal by its

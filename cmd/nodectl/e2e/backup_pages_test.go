@@ -82,15 +82,14 @@ func (r *repair) followEscrowPage() {
 }
 
 func (r *repair) followExportPage() {
-	r.page = readPage(r.t, "tasks/dkek-export.md")
-	request := r.requestWithApproval("dkek export --holder")
-	write := r.page.next("share-a.pbe")
-	written := r.at("a").run(write)
+	guide := readPage(r.t, "tasks/existing-card.md") // TestACardsOwnerMovesInAndOut runs the other blocks
+	request := r.at("alice").start(guide.find("dkek export --holder")).await(approval)
+	r.at("bob").run("nodectl approve ID")
+	write := guide.find("dkek export share-a.pbe")
+	r.at("a").run(write)
 	r.at("b").run(renamed(write, "a", "b"))
-	r.page.shows("export-request", request.wait(), `on [ab]:`) // the nodes are in the order of their IDs
-	r.page.shows("export-write", written)
-	r.page.showsSettled("export-status", r.at("alice"), r.page.next("dkek status"), `(?s)(good.*){3}\(export\)`)
-	r.page.end()
+	r.says(request.wait(), "export: success")
+	r.at("alice").repeat("nodectl dkek status", `(?s)(good.*){3}\(export\)`)
 }
 
 func isForRekeyWithoutPlan(b *block) bool { return b.heading == "Rekey without a plan" }
@@ -126,11 +125,10 @@ func (r *repair) followRekeyPage() {
 
 // followSizingPage shortens the measurements, which would otherwise take minutes.
 func (r *repair) followSizingPage() {
-	r.page = readPage(r.t, "tasks/sizing.md")
+	r.page = readPage(r.t, "reference/nodes.md")
 	alice := r.at("alice")
 	alice.repeat("nodectl device list", `(?s)(\bready\b.*){3}`)
 	speed := strings.Replace(r.page.next("--for 20s"), "--for 20s", "--for 200ms", 1)
-	const figures, nodeColumns = `[\d.]+ \d+%(?: [\d.]+){3}`, `SUM(?: [ABC]){3}` // the nodes may be in any order
-	r.page.shows("sizing-speed", alice.run(speed), figures, nodeColumns)
+	r.says(alice.run(speed), "CLUSTER")
 	r.page.end()
 }

@@ -12,8 +12,8 @@ import (
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
-// exampleCard and exampleSpare are the serial numbers of a node's card and its scratch card in the manual.
-const exampleCard, exampleSpare = "DENK0100000", "DENK0100001"
+// exampleCard is the serial number of a node's card in the manual.
+const exampleCard = "DENK0100000"
 
 // withFewTypes shortens an enrolment.
 func withFewTypes(command string) string {
@@ -43,13 +43,13 @@ func (p *place) cardReaders(count int) (plug func() (serial string, pull func())
 	}
 }
 
-// reportedCard is the card whose output the manual shows. It has the capacity that is reported for a real one, and
-// lets the PIN clear its DKEK, as a real one probably does.
+// reportedCard is a card with the capacity that is reported for a real one. It lets the PIN
+// clear its DKEK, as a real one probably does.
 var reportedCard = applet.Options{Memory: 40 << 10, Quirks: applet.Quirks{ClearsDKEK: true}}
 
 // The commands of docs/tasks/smartcard-hsm.md, with fewer enrolled types. The card of the running member is then
-// replaced with the commands that device enroll prints. The cluster also serves the pages on tokens, attestations,
-// scratch devices, PINs and the test of a device.
+// replaced with the commands that device enroll prints. The cluster also serves the pages on tokens, attestations
+// and PINs.
 func TestBlankCardsArePreparedAsThePageStates(t *testing.T) {
 	testtier.Root(t)
 	testtier.Programs(t, "pcscd", "softhsm2-util")
@@ -65,32 +65,25 @@ func TestBlankCardsArePreparedAsThePageStates(t *testing.T) {
 	page.next("apt-get install")
 	first, _ := plug()
 	prepare := withFewTypes(page.next("--blank"))
-	d.narrow = true
-	withExampleSerial := strings.NewReplacer(first, exampleCard).Replace
-	page.shows("card-prepare", withExampleSerial(a.run(prepare)))
-	spare, _ := plug()
-	scratchPage := readPage(t, "tasks/scratch-device.md")
-	prepareSpare := scratchPage.next("--blank=scratch")
-	prepared := withExampleSerial(a.run(withFewTypes(prepareSpare)))
-	scratchPage.shows("scratch-prepare", strings.ReplaceAll(prepared, spare, exampleSpare))
+	a.run(prepare)
+	plug()
+	a.run(withFewTypes(page.find("--blank=scratch")))
 	setUp := page.next("node setup")
 	a.run(strings.Replace(setUp, "--scratch memory", "", 1)) // as the page says for a node with a spare
 	withoutCard := strings.Replace(setUp, "--so-pin-source file:/media/usb/node-a.so-pin", "", 1)
 	d.at("b").run(renamed(withoutCard, "a", "b"))
 	tokenPage := readPage(t, "tasks/pkcs11-token.md")
-	token := d.setUpToken(tokenPage)
+	d.setUpToken(tokenPage)
 	setUp = d.guide.find("cluster setup")
 	hers := alice.start(setUp)
 	bob.run(renamed(setUp, "alice.pem", "bob.pem"))
 	hers.wait()
 	d.each(d.guide.find("export NODECTL_CLUSTER"), "alice", "bob")
-	list := alice.repeat(page.next("device list"), `(?s)(\bready +0 of 0.*){3}`)
-	page.shows("card-list", withExampleSerial(strings.ReplaceAll(list, token, exampleToken)))
-	d.checkTokenPage(tokenPage, token)
+	alice.repeat("nodectl device list", `(?s)(\bready +\w+ +0 of 0.*){3}`)
+	alice.repeat("nodectl device info --node c", `(?s)state +ready\n.*weakness +the token is software`)
 	d.followAttestationPage(first)
-	d.checkScratchPage(scratchPage)
+	alice.start(page.find("dkek drill")).approvedBy(bob, "nodectl approve ID")
 	d.followPINPage(first)
-	d.narrow = false
 
 	replacement, _ := plug()
 	prepare = strings.Replace(prepare, "node-a.so-pin", "new.so-pin", 1)
@@ -110,6 +103,6 @@ func TestBlankCardsArePreparedAsThePageStates(t *testing.T) {
 	if !strings.Contains(output, "type yes to continue") {
 		t.Errorf("a card with a DKEK was erased without a prompt:\n%s", output)
 	}
+	d.reportDevice(page, first)
 	page.end()
-	d.followReportPage(first)
 }

@@ -53,7 +53,7 @@ for id in 04 05; do ` + cardTool + `--delete-object --type privkey --id $id; don
 	signInCard    = cardTool + "--sign -m SHA256-RSA-PKCS -i 01.pub -o signature --id "
 )
 
-// The commands of docs/tasks/existing-card.md and move-out.md, with OpenSC. They differ from the pages in the card's
+// The commands of docs/tasks/existing-card.md, with OpenSC. They differ from the page in the card's
 // serial, in fewer enrolled types, and in that sc-hsm-tool gets its passwords as arguments.
 func TestACardsOwnerMovesInAndOut(t *testing.T) {
 	testtier.Root(t)
@@ -88,23 +88,24 @@ sc-hsm-tool --import-dkek-share share-b.pbe`)
 	alice.carry(carol, "*.person")
 	a.run("rm *.pbe /etc/keycustodian/pin")
 
-	// Shell code stands in for scp and for systemd's prompt.
-	scp := strings.NewReplacer("scp", "cp", "root@10.0.0.1:", a.home, "root@10.0.0.2:", b.home, "root@10.0.0.3:", c.home)
-	(&repair{d, page}).paste(scp.Replace(page.next("scp")))
-	wants(a.run(page.next("device list --local")), serial)
-	a.run(strings.Replace(page.next("systemd-ask-password"), "systemd-ask-password PIN:", "echo $PIN", 1))
-	edit := strings.NewReplacer("DENK0100000", serial, "device enroll", "device enroll --types rsa-2048,ecdsa-p256,ecdsa-p192",
-		"10.0.0.2", "10.0.0.1", "10.0.0.3", "10.0.0.1") // each place substitutes its own address
+	alice.carry(a, "*.person", "share-a.pbe")
+	bob.carry(b, "*.person", "share-b.pbe")
+	alice.carry(c, "*.person")
+	// Shell code stands in for systemd's prompt.
+	wants(a.run(strings.Replace(page.next("device list --local"), "systemd-ask-password PIN:", "echo $PIN", 1)), serial)
+	edit := strings.NewReplacer("DENK0100000", serial, "device enroll", "device enroll --types rsa-2048,ecdsa-p256,ecdsa-p192")
 	a.run(edit.Replace(page.next("device enroll")))
 	setUp := edit.Replace(page.next("--adopt"))
 	refusal, _ := a.start(strings.Replace(setUp, "--adopt", "", 1)).result()
 	wants(refusal, "is not blank.* add --adopt")
-	d.narrow = true
-	withExampleSerial := strings.NewReplacer(serial, exampleCard).Replace
-	page.shows("move-in-setup", withExampleSerial(a.run(setUp)))
+	wants(a.run(setUp), `cannot adopt "old" in slot 3`, `cannot adopt "meter" in slot 6`)
+	const usualSetUp = "nodectl node setup --listen 10.0.0.1:7400 --seal-copy /media/usb " + // see substitutions
+		"--operator alice.person --operator bob.person --operator carol.person"
+	const soPIN = " --so-pin-source file:/media/usb/b.so-pin"
 	b.cardReaders(1)()
-	b.run(edit.Replace(page.next("--blank")))
-	c.run(edit.Replace(page.next("--name c")))
+	b.run(edit.Replace("nodectl device enroll --blank --config /etc/keycustodian/config.yaml") + soPIN)
+	b.run(usualSetUp + " --name b" + soPIN)
+	c.run(usualSetUp + " --name c")
 
 	setUp, enter := page.next("cluster setup"), page.next("dkek import")
 	hers, his := alice.start(setUp), bob.start(renamed(setUp, "alice.pem", "bob.pem"))
@@ -113,7 +114,7 @@ sc-hsm-tool --import-dkek-share share-b.pbe`)
 	entering := a.start(enter)
 	b.run(renamed(enter, "a", "b"))
 	entering.wait()
-	page.shows("move-in-plan", withExampleSerial(hers.wait()))
+	wants(hers.wait(), "adopt 2 keys from the card of a")
 	wants(his.wait(), `"Root CA" -> root-ca, with its certificate`, `not adopted.*"old"`, "a later rekey erases")
 	// Only the approver who signs the escrow first can fetch their own file.
 	for person, output := range map[*place]string{bob: his.output, carol: late.wait()} {
@@ -123,8 +124,7 @@ sc-hsm-tool --import-dkek-share share-b.pbe`)
 		}
 	}
 	carol.run("nodectl --cluster cluster.json dkek check carol.escrow --identity carol.key")
-	page.shows("move-in-keys", alice.run(page.next("key list")))
-	d.narrow = false
+	wants(alice.run("nodectl --cluster cluster.json --key alice.pem key list"), "root-ca rsa-2048", "web/tls ecdsa-p256")
 	d.each(d.guide.find("export NODECTL_CLUSTER"), "alice", "bob")
 	wants(alice.run("nodectl key show web/tls -o json"), `"has_attestation": ?true`)
 	wants(alice.run("nodectl key show root-ca"), "pkcs11.id=01", "pkcs11.label=.?Root CA")
@@ -135,16 +135,12 @@ sc-hsm-tool --import-dkek-share share-b.pbe`)
 	wants(alice.run("nodectl key import four 4.key"), "pkcs11.id=04", `"Root CA": it is already used by key root-ca`)
 	wants(alice.run("nodectl key import five 5.key"), "warning: the attestation")
 
-	d.narrow = true
-	page.shows("move-in-quarantine", withExampleSerial(alice.run(page.next("device quarantine"))))
-	d.narrow = false
+	wants(alice.run("nodectl device quarantine --node a"), "3 rsa-1024 old", "6 ecdsa-p192 meter")
 	saveOldKey := page.next("--wrap-key")
-	page.end()
 
-	page = readPage(t, "tasks/move-out.md")
-	d.narrow = true
-	page.shows("move-out-export", alice.start(page.next("key export-all")).approvedBy(bob, "nodectl approve ID"))
-	d.narrow = false
+	page.next("dkek export --holder") // TestBackupAndDKEKPages runs these two
+	page.next("dkek export share-a.pbe")
+	wants(alice.start(page.next("key export-all")).approvedBy(bob, "nodectl approve ID"), "key check value")
 	wants(alice.run(page.find("key export-all")), "nothing to do")
 	alice.plugCard()
 	eachLine(alice, page.next("--unwrap-key"))

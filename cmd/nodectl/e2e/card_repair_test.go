@@ -23,8 +23,7 @@ func TestCardsAreReplacedAndRebuilt(t *testing.T) {
 		t.Helper()
 		alice.repeat("nodectl device list", serial+`.*\bready\b`)
 	}
-	// replace follows the page, and returns the output of device replace.
-	replace := func(name, serial string) (provisioned string) {
+	replace := func(name, serial string) {
 		t.Helper()
 		r := &repair{d, readPage(t, "repair/repair-device.md")}
 		edit := strings.NewReplacer(enrol, enrolOneType, "b-new", serial)
@@ -32,14 +31,12 @@ func TestCardsAreReplacedAndRebuilt(t *testing.T) {
 		r.paste(next("--blank"))
 		// device replace mentions the old device only once the restarted node has reported its new one.
 		alice.repeat("nodectl cluster status", `last\s+used\s+by\s+`+name)
-		provisioned = alice.start(next("device replace")).approvedBy(d.at("bob"), next("approve ID"))
+		alice.start(next("device replace")).approvedBy(d.at("bob"), "nodectl approve ID")
 		r.paste(next("device info"))
 		r.paste(next("device retire"))
-		r.page.skipOutput("replace-device-provision", "replace-device-info")
 		r.page.end()
 		r.allRetired()
 		wantReady(serial)
-		return provisioned
 	}
 
 	// Cards replace the software devices of a and b. Then b's card breaks, and b checks new shares in memory.
@@ -50,13 +47,8 @@ func TestCardsAreReplacedAndRebuilt(t *testing.T) {
 	replace("b", broken)
 	pull()
 	serial, _ = plug()
-	d.narrow = true
-	provisioned := replace("b", serial)
-	page := readPage(t, "repair/repair-device.md")
-	page.shows("replace-device-provision", strings.ReplaceAll(provisioned, broken, exampleCard))
-	info := alice.repeat(page.find("device info"), `(?s)state +ready\n.*keys +1 of 1`)
-	page.shows("replace-device-info", strings.ReplaceAll(info, serial, exampleSpare))
-	d.narrow = false
+	replace("b", serial)
+	alice.repeat("nodectl device info --node b", `(?s)state +ready\n.*keys +1 of 1`)
 	d.at("b").run("echo 'scratch: memory' >> /etc/keycustodian/config.yaml\nsystemctl restart keycustodian")
 	alice.repeat(`rm -f custodians.backup; nodectl cluster backup --out custodians.backup
 nodectl node commands --from custodians.backup 127.0.0.1 127.0.0.2 127.0.0.3`, "--scratch memory")

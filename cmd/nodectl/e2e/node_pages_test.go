@@ -28,7 +28,6 @@ func TestNodePages(t *testing.T) {
 	}{
 		{"tasks/monitoring.md", r.followMonitoringPage},
 		{"tasks/members.md", r.followMembersPage},
-		{"tasks/seal-copy.md", r.followSealCopyPage},
 		{"tasks/seal-secret.md", r.followSealSecretPage},
 		{"repair/repair-start.md", r.followStartPage},
 		{"tasks/members.md", r.followMovePage},
@@ -77,23 +76,18 @@ func (r *repair) followMembersPage() {
 	r.wantShares(2, 3)
 }
 
-func (r *repair) followSealCopyPage() {
-	guide, a := r.page, r.at("a")
-	a.run("rm /media/usb/a.seal")
-	copySecret := strings.Replace(guide.next("seal copy"), "/run/credentials/keycustodian.service/seal", a.node.Seal, 1)
-	guide.shows("seal-copy", a.run(copySecret))
-	guide.next("node setup") // TestTheDocumentedSealSecretSurvives runs it
-}
-
 // followSealSecretPage runs without a TPM. TestTheDocumentedSealSecretSurvives runs the same steps with one.
 func (r *repair) followSealSecretPage() {
 	guide, a := r.page, r.at("a")
-	guide.shows("seal-check", a.run(guide.next("seal check")))
-	guide.shows("seal-new", a.run(guide.next("seal new")))
-	guide.shows("seal-reseal", a.run(guide.next("device reseal")))
-	r.says(a.run(guide.next("systemctl restart")), "the copy matches")
+	check := guide.next("seal check")
+	a.run("rm /media/usb/a.seal")
+	a.run(strings.Replace(guide.next("seal copy"), "/run/credentials/keycustodian.service/seal", a.node.Seal, 1))
+	r.says(a.run(check), "the copy matches")
+	r.says(a.run(guide.next("device reseal")), "the copy matches")
+	a.run("systemctl restart keycustodian")
 	r.awaitMember("a")
 
+	guide.next("node setup") // TestTheDocumentedSealSecretSurvives runs it
 	guide.next("LoadCredentialEncrypted")
 	guide.next("seal enter")        // see TestRunWaitsForItsSeal
 	guide.next("RequiresMountsFor") // see withoutTPM

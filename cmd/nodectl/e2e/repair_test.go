@@ -64,8 +64,7 @@ func (r *repair) device() {
 	r.replaceDevice()
 	r.diagnose()
 	r.page.next("--blank") // TestCardsAreReplacedAndRebuilt runs it
-	r.page.skipOutput("replace-device-provision", "replace-device-info")
-	r.paste(r.page.next("device replace") + r.page.next("approve ID"))
+	r.paste(r.page.next("device replace") + "nodectl approve ID   # Bob\n")
 	r.follow("device info")
 	r.follow("device retire")
 }

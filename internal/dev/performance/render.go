@@ -18,7 +18,7 @@ var templates embed.FS
 // The template of a page has its file's name. It gives the whole file, or the part between the two markers.
 var (
 	wholePages  = []string{"docs/design/performance.md", "docs/design/performance.svg"}
-	markedPages = []string{"README.md", "docs/tasks/sizing.md"}
+	markedPages = []string{"README.md", "docs/reference/nodes.md"}
 )
 
 const beginMarker, endMarker = "<!-- make performance writes from here -->\n", "<!-- to here -->\n"

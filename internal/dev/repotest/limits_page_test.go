@@ -161,7 +161,7 @@ var limits = []limit{
 	{what: "The DKEK"},
 	{"dkek.MaxHolders", count, "nodes with a share, or people in an [escrow](../tasks/escrow.md)", "the ceremony is refused; specify fewer"},
 	{"dkek.MaxPersonNameLen", size, "name of a person in an escrow", "it is refused"},
-	{"fsm.MaxShareFiles", count, "share files entered on one node in an [import](../tasks/dkek-export.md#import-a-dkek)", badRequest},
+	{"fsm.MaxShareFiles", count, "share files entered on one node in an [import](../tasks/existing-card.md)", badRequest},
 	{"fsm.MaxRetainedSharings", count, "stored sharings (divisions of the DKEK into shares)", "old sharings that are not current are discarded"},
 
 	{what: "Devices"},

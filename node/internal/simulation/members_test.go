@@ -24,8 +24,8 @@ func (w *world) join() {
 	w.settle()
 }
 
-// removeMember tries to remove any member, whatever has failed. nodes.md promises a refusal for a holder
-// if "too few reachable members with a readable share would remain to meet the threshold".
+// removeMember tries to remove any member, whatever has failed. The help of cluster remove promises a refusal
+// for a holder unless "enough other holders respond with a readable share".
 func (w *world) removeMember() {
 	m := pick(w, w.members)
 	c := caller{pick(w, w.cluster.Operators), pick(w, those(w.running(), func(at *member) bool { return at != m }))}

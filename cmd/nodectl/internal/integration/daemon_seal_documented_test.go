@@ -270,15 +270,13 @@ func TestTheDocumentedSealSecretSurvives(t *testing.T) {
 	if err := os.Remove(m.dir + "/usb/a.seal"); err != nil {
 		t.Fatal(err)
 	}
-	m.do(documentedCommands(t, "docs/tasks/seal-copy.md", "## 1. Copy the secret", "nodectl")...)
-	m.do(documentedCommands(t, "docs/tasks/seal-copy.md", "## 2. Encrypt the secret without PCR 7", "nodectl")...)
+	const page = "docs/tasks/seal-secret.md"
+	for _, section := range []string{"## Make a new copy", "## Check your copy", "## Firmware updates and Secure Boot"} {
+		m.do(documentedCommands(t, page, section, "nodectl")...)
+	}
 	m.boot("shim 3")
 	same("taken over")
-	for _, step := range []string{
-		"## 1. Check your copy", "## 2. Create a new secret", "## 3. Give the node the new secret", "## 4. Check the result",
-	} {
-		m.do(documentedCommands(t, "docs/tasks/seal-secret.md", step, "nodectl", "mkdir")...)
-	}
+	m.do(documentedCommands(t, page, "## Change the secret", "nodectl", "mkdir")...)
 	m.boot("shim 4")
 	same("under another secret")
 }

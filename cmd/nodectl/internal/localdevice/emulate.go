@@ -86,7 +86,7 @@ func openEmulatedCard(dir string, latency time.Duration) (*applet.Card, error) {
 	case errors.Is(err, hsm.ErrStorage) && errors.As(err, &pathErr) && filepath.Base(pathErr.Path) == "quirks.json":
 		// The user writes this optional file to adjust the card's behaviour, and can therefore repair it.
 		return nil, cli.WithHint(
-			"correct that file, or delete it; docs/reference/devices.md shows its fields", pathErr)
+			"correct that file, or delete it; see docs/tasks/smartcard-hsm.md#emulate-a-card", pathErr)
 	case errors.Is(err, hsm.ErrInUse):
 		return nil, cli.WithHint(
 			"stop the other nodectl device emulate process that uses this card, or pass a different --dir",
