@@ -49,7 +49,7 @@ def on_page_content(_html, page, files, **_):
     """Renders a page with GitHub's anchors. Links to anything but a file of the manual lead to the repository."""
     tokens, headings, slugs = parser.parse(Path(page.file.abs_src_path).read_text()), [], []
     if page.file.src_uri == "reference/devices.md":  # Only the site shows the generated table of operations.
-        tokens += parser.parse((Path(page.file.src_dir).parent / "hsm/testdata/operations.md").read_text())
+        tokens += parser.parse((Path(__file__).resolve().parents[3] / "hsm/testdata/operations.md").read_text())
     for opening, inline in zip(tokens, tokens[1:]):
         if opening.type == "heading_open":
             title = "".join(child.content for child in inline.children if child.type != "html_inline")
