@@ -30,6 +30,20 @@ import (
 // Such code must also pass the cluster's entries and snapshot section to a Replica. Otherwise they will be
 // missing from the snapshot that it writes.
 //
+// Mark the cluster's entries with a tag byte with which none of the host's entries begins, and remove it before Apply.
+// A decoder may read past the host's part of a snapshot: after a json.Decoder, restore the replica from
+// io.MultiReader(decoder.Buffered(), content).
+//
+// A build of the host that embeds no node may be unable to read a snapshot with the section, even an empty one. If so,
+// omit the section until all servers are upgraded. To block cluster init until then, have HostLog.Append return an
+// error that wraps [ErrNotAppended].
+//
+// Before the host restores a backup, it must check that the section comes from the current cluster. A rebuilt cluster
+// is a new one, so read the host's data and wrapped data keys from an older backup, and propose them as new entries.
+//
+// nodectl cluster setup waits until the node whose name sorts first is the leader. If the log does not implement
+// [HostTransfer], transfer the leadership yourself.
+//
 // Apply, Snapshot and Restore must not be called concurrently. Raft calls them one at a time.
 type Replica struct{ host *hostlog.Replica }
 

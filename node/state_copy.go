@@ -56,6 +56,8 @@ func (c *stateCopy) position() replog.Position {
 //     used before the log has been read.
 //   - Store the wrapped data keys outside the log.
 //   - List the keys in [Config.LogKeys]. They cannot have an approval rule, because approvals need the log.
+//   - If the cluster requires auditing, configure a required sink on each node. Without one, the node refuses to use
+//     the key, so the log cannot start, and auditing cannot be turned off either.
 //   - Call KeepState before a member stores data that was encrypted at another member. A node saves the key version
 //     automatically before it returns a ciphertext, derived secret or MAC to its own program. It also saves a
 //     changed state once a minute, and when it closes.

@@ -38,8 +38,8 @@ const usage = `sealedkv is one process of a small replicated database that is en
 Each process needs its own loopback address, and uses port 7200 for the API, 7300
 for Raft and 7400 for its custodian (an embedded keycustodian node). Manage the
 custodians like any other nodes, with nodectl and the socket DIR/custodian/socket.
-docs/integration/embedding.md#try-the-example shows how to set up and replace them.
-Then use the API:
+docs/integration/embedding.md shows how to embed them in your own program.
+The API has these requests:
 
   curl -L -T FILE   http://127.0.0.1:7200/values/NAME    put a value of up to 1 MiB
   curl -L           http://127.0.0.1:7200/values/NAME    get it
@@ -55,6 +55,47 @@ and write), no TLS for the API or Raft (so it accepts only loopback addresses), 
 no way to add or remove members. Anyone with access to its files can see how many
 values there are, how long they are and which of them changed, and can replace the
 files with old ones.
+
+To try it, start three servers from a checkout of the repository:
+
+  GOEXPERIMENT=runtimesecret go build -o bin/ ./cmd/sealedkv ./cmd/nodectl
+  export PATH=$PWD/bin:$PATH NODECTL_CLUSTER=cluster.json NODECTL_KEY=alice.pem
+  mkdir D && cd D
+  start() {
+    nodectl seal new --out $1.seal
+    sealedkv --dir $1 --name $1 --seal-source file:$1.seal --peers a=127.0.0.1,b=127.0.0.2,c=127.0.0.3 2> $1.log &
+    echo $! > $1.pid
+  }
+  start a; start b; start c
+
+When they have started, set up a trial cluster with one operator and no escrow:
+
+  nodectl person new alice --no-passphrase
+  for n in a b c; do nodectl --addr unix:$n/custodian/socket node prepare --operator alice.person; done > codes
+  nodectl cluster setup $(cat codes) alice.person --no-escrow --yes
+
+Create the key that wraps the data keys:
+
+  nodectl key create sealedkv --type aes-256 --usage encrypt,decrypt
+
+Store a value:
+
+  curl -fsSL --retry 5 -X PUT -d hello http://127.0.0.1:7200/values/greeting
+
+Destroy server c, and start an empty one. A real database must also remove an
+emptied server from its Raft group and add it again, because it has lost its votes.
+
+  kill $(cat c.pid); wait $(cat c.pid); rm -r c c.seal
+  start c
+
+When it has started, replace its node:
+
+  nodectl --addr unix:c/custodian/socket node prepare --cluster cluster.json > code
+  nodectl node replace c --with $(cat code) --yes
+
+Read the value, and then stop the servers with kill $(cat ?.pid):
+
+  curl -fsSL --retry 5 http://127.0.0.1:7200/values/greeting
 
 `
 

@@ -15,7 +15,16 @@
 //
 // A device retains its DKEK and its keys, so later runs of the program only log in, and need no shares.
 //
+// Store each backup, with the key's type and public key, before you use the key. With a software device in a file, also
+// call Sync or Close, or a crash can lose the new key. Cards and PKCS #11 tokens cannot read each other's backups. A
+// software device reads both formats, and writes one for a token if you pass [hsm.BlobPKCS11] to Wrap.
+//
+// For a card or token, build with -tags pkcs11, and add pin-source and so-pin-source to the device's URI. A card
+// generates no keys unless its URI also has enrolment=FILE, with a file from nodectl device enroll --blank. To avoid
+// hundreds of dependencies, replace the module github.com/hashicorp/vault with this repository's dkek/vault.
+//
 // This protects less than a cluster does. The whole DKEK passes through the program's memory, the shares are not
-// encrypted, and a key has no second copy until the program has stored its backup. There are no approvals, permissions
-// or audit records. See docs/integration/standalone.md.
+// encrypted and cannot be revoked, and a key has no second copy until the program has stored its backup. There are no
+// approvals, permissions or audit records. If all devices are lost and too few shares remain, the backups are
+// unreadable.
 package standalone

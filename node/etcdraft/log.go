@@ -26,6 +26,11 @@
 // The notary command is a complete example. The module works with versions 3.6 and 3.7 of raft. It is a separate
 // module because programs that use hashicorp/raft do not need etcd's library.
 //
+// Set StepDownOnRemoval in the raft.Config. Otherwise a removed leader continues to lead, and if only one voter is
+// left, the custodians cannot confirm their state and eventually refuse key operations. Also run
+// [node.Node.HandOnLead]. The program still links hashicorp/raft, raft-boltdb and boltdb/bolt, because package node
+// imports them.
+//
 // Log does not implement [node.HostTerm], because a ReadIndex does not wait for an entry that is in the leader's log
 // but not yet committed. An idle custodian therefore confirms its state only once a minute by default. If it is
 // partitioned, it may refuse key operations that much earlier than stale-for specifies.

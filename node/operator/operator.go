@@ -18,7 +18,33 @@
 // wrapped. To write or enter them at a node, call [New] with only a Client for that node's Unix socket.
 //
 // Unless stated otherwise, a request specifies a member by its name, its ID, or a unique prefix of either. The texts of
-// events, questions, errors and reviews are meant for display, and may change in any release.
+// events, questions, errors and reviews are meant for display, and may change in any release. Log [Hint]
+// with an error, since it often returns the next step.
+//
+// Outside development, keep operators' keys off the nodes' machines: enough of them can obtain the DKEK.
+//
+// # Approving from a program
+//
+// Decide from the structured fields of a [Review], as the examples do, and never by Terms.Kind alone. For example, a
+// reshare normally only replaces the shares, but during a rekey one reshare generates a new DKEK and another erases the
+// shares of the former DKEK. Compare these fields with what you expect:
+//
+//   - For a provision, check Recipients. If Terms.Successor is set, the approval also covers that reshare.
+//   - For a reshare, check Holders, Terms.Plan.Threshold, Terms.Plan.IsRekey and Terms.Retire.
+//   - For a rewrap, check Recipients, because those machines see every key.
+//   - For an escrow, check Terms.Escrow.People and Terms.Escrow.Plan.Threshold.
+//   - For a permit, check Terms.Permit and Requester.
+//
+// A ceremony that rewraps keys or erases the shares of a former DKEK always has Warnings. NewMembers cause neither a
+// warning nor a Refusal, so always check them too. Obtain each one's fingerprint from its own machine, and pass it to
+// [Operator.AcceptMembers].
+//
+// # Plans
+//
+// [Operator.PlanSetup], [Operator.PlanReplacement], [Operator.PlanClusterChange] and [Operator.PlanChanges] create
+// plans. The author and each approver call [Operator.ApprovePlan] and then [Operator.FollowPlan], and repeat both after
+// an interruption. The approval is stored next to the cluster file, so a restarted program needs no second review. To
+// set up a cluster, every operator calls PlanSetup, on an Operator from [New] whose client connects to one node.
 package operator
 
 import (

@@ -22,6 +22,22 @@
 // A host that calls raft.NewRaft itself must take the precautions that [node.NewRaft] lists. Every host must restore
 // backups with [FSM.RestoreBackup] rather than raft.Raft.Restore. Hosts that need more control use [node.Replica] and
 // package envelope directly.
+//
+// # Adding nodes to an existing database
+//
+// Rehearse on a copy of the data. The nodes' entries remain in the Raft log and may stop an old build of the host, and
+// nodectl cannot check which builds the servers run.
+//
+//  1. If the server IDs are not valid node names, set [Config].Name to derive names that never change.
+//  2. Wrap the state machine, also in code that reads the log or snapshots without Raft, such as raft.RecoverCluster.
+//     Existing entries and snapshots remain readable, unless they begin with "\x00KCFSM" or "\x00KCSNAP".
+//  3. Upgrade the servers one at a time, and continue to use raft.Raft.Apply until all are upgraded.
+//  4. Set up the cluster.
+//  5. Seal new writes, and then rewrite each old value. Plaintext remains in backups, in the log until a snapshot
+//     replaces it, and possibly on the disk.
+//
+// To move from node.Replica, set [Config].SplitEntry and SplitSnapshot. Stop all servers before you start the new
+// build, because the old one cannot read the new entries and snapshots.
 package raftfsm
 
 import (

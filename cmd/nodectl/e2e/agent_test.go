@@ -8,7 +8,6 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
-	"slices"
 	"strings"
 	"syscall"
 	"testing"
@@ -22,50 +21,43 @@ import (
 // programs that Debian does not have.
 const clientsSetting = "KEYCUSTODIAN_CLIENTS"
 
-// agentPages has the pages of docs that are about the agent, and the number of recipes in each. Later recipes use the
-// keys and files of earlier ones.
-var agentPages = []struct {
-	name    string
-	recipes int
-}{
-	{"integration/agent.md", 7}, {"integration/agent-pkcs11.md", 6}, {"integration/agent-tls.md", 6},
-	{"integration/agent-dnssec.md", 4}, {"integration/agent-vault.md", 4}, {"integration/agent-kubernetes.md", 3},
-}
+// halfwayMarker is the line that the script of recipes prints halfway through.
+const halfwayMarker = "== halfway"
 
-// powerDNSSteps has the headings of the recipes that TestAgent/PowerDNS runs in a separate mount namespace.
-var powerDNSSteps = []string{"1. Offer a key to PowerDNS", "2. Assign the key to a zone", "3. Check the result"}
-
-// recipes returns the recipes of agentPages as one script, which prints the heading before each.
+// recipes returns the recipes of the agent's pages as one script, completed with those of agent_recipes_test.go.
 func recipes(t *testing.T) string {
 	t.Helper()
-	if all, err := filepath.Glob(filepath.Join(docs, "*/agent*.md")); err != nil || len(all) != len(agentPages) {
-		t.Fatalf("agentPages does not list %v: %v", all, err)
-	}
-	var script strings.Builder
-	for _, page := range agentPages {
-		count, guide := 0, readPage(t, page.name)
-		for _, b := range guide.blocks {
-			if !b.fenced { // an example that cannot be pasted
-				continue
-			}
-			count++
-			if page.name == "integration/agent-dnssec.md" && slices.Contains(powerDNSSteps, b.heading) {
-				continue
-			}
-			if b.above != "<!-- make clients -->" || os.Getenv(clientsSetting) != "" {
-				fmt.Fprintf(&script, "echo %s\n%s", agentcmd.ShellQuote("== "+b.heading), guide.recordIfShown(b.commands))
-			}
+	agent, pkcs11 := readPage(t, "integration/agent.md"), readPage(t, "integration/agent-pkcs11.md")
+	vault := readPage(t, "integration/agent-vault.md")
+	ifClients := func(commands string) string {
+		if os.Getenv(clientsSetting) == "" {
+			return ""
 		}
-		if count != page.recipes {
-			t.Fatalf("%s has %d recipes, and agentPages says %d", page.name, count, page.recipes)
-		}
+		return commands
 	}
-	// The manual uses fixed ports and a fixed folder; the test uses free ones.
-	text := strings.NewReplacer(
-		"/run/www-keys", filepath.Join(publicFolder(t), "keys"),
-		"/run/keycustodian-agent/kms", "kms/kms",
-		"--kms-key app/etcd &\n", "--kms-key app/etcd &\nnodectl agent --dir kms --env\n", // waits for the socket
-	).Replace(script.String())
+	nginxLines := strings.Replace(pkcs11.find("ssl_certificate_key"), "/etc/keycustodian-agent/", "certificates/", 1)
+	script := []string{
+		agent.next("client add"), agent.next("mkdir certificates"),
+		agent.find("key create ssh/me"), "ssh-add -l", gitRecipe,
+		"ssh-keygen -q -t ed25519 -N '' -f user", agent.find("app/ssh-ca"), "ssh-keygen -L -f user-cert.pub",
+		"date > file", agent.find("age --encrypt"),
+
+		pkcs11.next("export MODULE="), `p11tool --provider "$MODULE" --list-all`, pkcs11.next("cat > openssl.cnf"),
+		digestRecipe, generateRecipe, selfTestRecipe,
+		ifClients(strings.Replace(stepCARecipe, "KEY_LINES", pkcs11.find(`"kms"`), 1)),
+		relayRecipe, "echo " + halfwayMarker, strings.Replace(nginxRecipe, "KEY_LINES", nginxLines, 1),
+		renewalRecipe, apacheRecipe, gnuTLSRecipe, ifClients(openDNSSECRecipe),
+
+		vault.next("call()"), ifClients(vault.next("sops encrypt")), ifClients(vault.next("cosign")), hvacRecipe,
+		agent.find("key create app/etcd"), kmsRecipe,
+	}
+	// The tests of the packages run the commands for systemd, and only a Kubernetes cluster could run kubectl.
+	for _, text := range []string{"systemctl enable", "usermod", "kms.conf", "kubectl"} {
+		agent.find(text)
+	}
+	agent.end()
+	// The recipes use fixed ports and a fixed folder; the test uses free ones.
+	text := strings.ReplaceAll(strings.Join(script, "\n"), "/run/www-keys", filepath.Join(publicFolder(t), "keys"))
 	return regexp.MustCompile(`\b844[3-6]\b`).ReplaceAllStringFunc(text, freePort(t))
 }
 
@@ -151,39 +143,34 @@ func TestAgent(t *testing.T) {
 	// through, the node dies that the agent asks first.
 	t.Run("recipes", func(t *testing.T) {
 		said := m.run(t, recipes(t), func(line string) {
-			if line == "== 2. Start nginx" {
+			if line == halfwayMarker {
 				p.Nodes[0].Kill()
 			}
 		})
-		for _, want := range []string{"== 2. Start nginx\n", "\nvault:v1:"} {
+		for _, want := range []string{
+			"\n" + halfwayMarker + "\n", " ssh/me (ECDSA)\n", `Good "git" signature for me@example.org`, "Label: app/www\n",
+			"\nVerified OK\n", "\nNo errors\n", "\nserved\n", "\nvault:v1:", "v2\nok\napp/etcd@1\n",
+		} {
 			if !strings.Contains(said, want) {
 				t.Errorf("%q is missing in\n%s", want, said)
 			}
 		}
-		agent, pkcs11 := readPage(t, "integration/agent.md"), readPage(t, "integration/agent-pkcs11.md")
-		agent.shows("agent-start", m.recorded(agent, "mkdir certificates"))
-		agent.shows("agent-check", m.recorded(agent, "ssh-add -l"))
-		agent.shows("agent-git", m.recorded(agent, "verify-commit"))
-		pkcs11.shows("pkcs11-list", m.recorded(pkcs11, "--list-all"))
-		pkcs11.shows("pkcs11-check", m.recorded(pkcs11, "-verify www.pub"))
-		pkcs11.shows("pkcs11-test", m.recorded(pkcs11, "--test"))
-		servers, kubernetes := readPage(t, "integration/agent-tls.md"), readPage(t, "integration/agent-kubernetes.md")
-		servers.shows("pkcs11-nginx", m.recorded(servers, "cat nginx.pid"))
-		kubernetes.shows("kubernetes-status", m.recorded(kubernetes, "KeyManagementService/Status"))
 	})
 
 	// The recipe writes to /etc/pkcs11, of which it gets its own.
 	t.Run("PowerDNS", func(t *testing.T) {
 		testtier.Programs(t, "pdns_server", "pdnsutil", "drill", "ldns-verify-zone")
-		page := readPage(t, "integration/agent-dnssec.md")
+		page := readPage(t, "integration/agent-pkcs11.md")
 		recipe := "trap 'kill $(jobs -p) || true' EXIT\nmount --mkdir -t tmpfs tmpfs /etc/pkcs11\n" +
-			page.next("key create") + page.next("pdns_server") + page.recordIfShown(page.next("ldns-verify-zone"))
+			page.find("key create dns/zone") + powerDNSRecipe
 		for keyType, algorithm := range map[string]string{"ecdsa-p256": "ecdsa256", "rsa-2048": "rsasha256"} {
 			own := newPrograms(t, p)
 			script := strings.NewReplacer("ecdsa-p256", keyType, "ecdsa256", algorithm, "dns/zone", "dns/"+keyType,
 				"/run/dns-keys", filepath.Join(own.home, "keys"), "8053", freePort(t)("8053")).Replace(recipe)
-			own.run(t, "exec unshare --mount bash -euxc "+agentcmd.ShellQuote(script), func(string) {})
-			page.shows("dnssec-verify", own.recorded(page, "ldns-verify-zone"))
+			said := own.run(t, "exec unshare --mount bash -euxc "+agentcmd.ShellQuote(script), func(string) {})
+			if !strings.Contains(said, "Zone is verified and complete") {
+				t.Errorf("the zone was not verified:\n%s", said)
+			}
 		}
 	})
 

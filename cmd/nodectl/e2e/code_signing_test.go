@@ -34,7 +34,37 @@ approve_next() {
 }
 `
 
-// TestCodeSigningPage runs each recipe, which verifies its own signature, three times: with a new key, after a rotation
+// The commands that the page describes only in words.
+const (
+	verifyBinaries = `osslsigncode verify -CAfile code.crt -in app-signed.exe
+sbverify --cert code.crt boot-signed.efi
+cat > system.conf <<END
+[system]
+compatible=example
+bootloader=noop
+[keyring]
+path=code.crt
+check-purpose=codesign
+END
+rauc --conf system.conf info update.raucb
+`
+	// jarsigner -verify also succeeds for an unsigned archive.
+	verifyArchive = `rm -f code-trust.p12
+keytool -importcert -noprompt -keystore code-trust.p12 -storepass changeit -alias code -file code.crt
+jarsigner -verify -strict -keystore code-trust.p12 -storepass changeit app-signed.jar code | grep -x 'jar verified.'
+`
+	gpgSign = `gpg --batch --local-user =Example --clearsign --output InRelease Release
+gpgv --keyring ./repository.gpg InRelease
+`
+	certifySecondVersion = `nodectl key certificate sign app/code@2 --self --subject CN=Example2 --for code --valid-for 365d --out code-2.crt
+`
+	signAfterApproval = `nodectl agent --wait --reason "version 1.4" -- \
+    sbsign --engine pkcs11 --key "$KEY" --cert code.crt --output boot-signed.efi boot.efi
+sbverify --cert code.crt boot-signed.efi
+`
+)
+
+// TestCodeSigningPage runs each recipe and verifies its signature three times: with a new key, after a rotation
 // to a version without a certificate, and with the certified new version under an approval rule.
 func TestCodeSigningPage(t *testing.T) {
 	testtier.Programs(t, "bash", "jq", "osslsigncode", "sbsign", "sbverify", "rauc", "mksquashfs", "jar", "jarsigner",
@@ -46,27 +76,25 @@ func TestCodeSigningPage(t *testing.T) {
 		asOperator = "NODECTL_KEY=$operator"
 		clean      = "rm -f ./*-signed.* update.raucb InRelease"
 	)
-	page := readPage(t, "integration/code-signing.md")
-	java, gpgKey, gpgSign := page.find("jarsigner"), page.find("--generate-key"), page.find("--clearsign")
-	var sign, recordedSign string
-	for _, tool := range []string{"osslsigncode", "sbsign", "rauc bundle", "jarsigner"} {
-		sign += page.find(tool)
-		recordedSign += page.recordIfShown(page.find(tool))
-	}
+	page := readPage(t, "integration/agent-pkcs11.md")
+	module, _, _ := strings.Cut(page.find("export MODULE="), "\n")
+	java, gpgKey := page.find("jarsigner")+verifyArchive, page.find("--generate-key")
+	sign := page.find("osslsigncode") + verifyBinaries + java
 	script := []string{
-		codeSigningSetup, page.next("key create"), page.next("export PKCS11_MODULE_PATH"),
-		asClient, recordedSign, page.next("--card-status"), gpgKey, page.recordIfShown(gpgSign), clean,
+		codeSigningSetup, module, page.find("key create app/code"), page.find("export PKCS11_MODULE_PATH"),
+		asClient, sign, page.find("--card-status"), gpgKey, gpgSign, clean,
 
-		asOperator, page.next("key rotate"),
+		asOperator, "nodectl key rotate app/code",
 		asClient, sign, "gpgconf --kill all", gpgSign, clean,
 
-		asOperator, page.next("code-2.crt"),
-		asClient, renamed(java, "app/code", "app/code@1"), page.next("KEY="),
+		asOperator, certifySecondVersion,
+		asClient, renamed(java, "app/code", "app/code@1"), "KEY='pkcs11:id=app%2Fcode%402'; cp code-2.crt code.crt",
 		"gpgconf --kill all; gpg --card-status", gpgSign, renamed(gpgKey, "Example", "Example2"),
 
 		asOperator, "nodectl key rule set app/code --approvals 1 --approvers alice --wait",
-		asClient, "approve_next &", page.next("agent --wait"), "wait $!", clean,
-		"approve_next &", page.next("key request"), "wait $!", sign, renamed(gpgSign, "Example", "Example2"),
+		asClient, "approve_next &", signAfterApproval, "wait $!", clean,
+		"approve_next &", `nodectl key request app/code@2 --count 5 --reason "version 1.4" --wait`, "wait $!",
+		sign, renamed(gpgSign, "Example", "Example2"),
 	}
 	m := newPrograms(t, proctest.StartCluster(t, 1))
 	output := m.run(t, strings.Join(script, "\n"), func(string) {})
@@ -78,10 +106,4 @@ func TestCodeSigningPage(t *testing.T) {
 			t.Errorf("%q appears %d times, want %d:\n%s", message, got, want, output)
 		}
 	}
-	page.shows("signing-windows", m.recorded(page, "osslsigncode"))
-	page.shows("signing-efi", m.recorded(page, "sbsign"))
-	page.shows("signing-rauc", m.recorded(page, "rauc bundle"), `rauc-Message: \S+`)
-	page.shows("signing-java", m.recorded(page, "jarsigner"))
-	page.shows("signing-gnupg", m.recorded(page, "--clearsign"))
-	page.end()
 }

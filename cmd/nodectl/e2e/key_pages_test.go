@@ -2,6 +2,7 @@ package e2e
 
 import (
 	"regexp"
+	"strings"
 	"testing"
 
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
@@ -70,8 +71,10 @@ openssl rand -hex 32 > key.hex`)
 }
 
 func (d *deployment) followVaultImportPage() {
-	guide := readPage(d.t, "tasks/vault-key-import.md")
-	request := d.at("alice").start(vaultStub + guide.next("vault write"))
-	guide.shows("vault-import", request.approvedBy(d.at("bob"), "nodectl approve ID"))
-	guide.end()
+	commands := readPage(d.t, "integration/move-from-vault.md").find("vault write")
+	request := d.at("alice").start(vaultStub + renamed(commands, "invoices", "orders"))
+	output := request.approvedBy(d.at("bob"), "nodectl approve ID")
+	if !strings.Contains(output, "name       transit/orders\n") || !strings.Contains(output, "type       aes-256\n") {
+		d.t.Errorf("the import does not show the key:\n%s", output)
+	}
 }

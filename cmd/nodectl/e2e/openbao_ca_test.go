@@ -16,7 +16,30 @@ import (
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
-// The CA of docs/integration/openbao-ca.md issues certificates through its PKI API and through ACME. It still does so
+// The commands that the page leaves to OpenBao's own manual.
+const (
+	openBaoRole = `bao write pki/roles/web allowed_domains=example.org allow_subdomains=true key_type=ec max_ttl=720h \
+    allow_localhost=false allow_ip_sans=false
+`
+	openBaoACME = `bao secrets tune -allowed-response-headers=Link -allowed-response-headers=Location \
+    -allowed-response-headers=Replay-Nonce pki
+bao write pki/config/cluster path="$BAO_ADDR/v1/pki"
+bao write pki/config/acme enabled=true allowed_roles=web default_directory_policy=role:web
+`
+	openBaoIssue = `bao write -field=certificate pki/issue/web common_name=www.example.org ttl=1h > www.pem
+openssl verify -CAfile ca-1.pem www.pem
+`
+	openBaoSwitchToken = `bao patch sys/external-keys/configs/keycustodian token=@openbao-2.token
+rm openbao-2.token
+`
+	openBaoSecondRoot = `bao write sys/external-keys/configs/keycustodian/keys/ca-2 name=ca-2 version=1
+bao write -f sys/external-keys/configs/keycustodian/keys/ca-2/grants/pki
+bao write -field=certificate pki/root/rotate/kms external_key_ref=keycustodian:ca-2 \
+    issuer_name=ca-2 common_name="Example CA 2" ttl=87600h > ca-2.pem
+`
+)
+
+// The CA of docs/integration/agent-vault.md issues certificates through its PKI API and through ACME. It still does so
 // after a change of its token, a replaced device, a rebuild, a rotation of its key and the move to a new key.
 func TestOpenBaoCAPage(t *testing.T) {
 	testtier.Release(t)
@@ -30,7 +53,7 @@ func TestOpenBaoCAPage(t *testing.T) {
 	bao := startDevOpenBao(t, program)
 	if !hasExternalKeys(t, bao) {
 		t.Skipf("%s has no external keys: set %s to a build that has them, such as the one that "+
-			"docs/integration/openbao-ca.md names", program, openBaoVariable)
+			"docs/integration/agent-vault.md names", program, openBaoVariable)
 	}
 
 	ca := newOpenBaoCA(t, program, bao)
@@ -90,7 +113,7 @@ type openBaoCA struct {
 func newOpenBaoCA(t *testing.T, program string, bao transit) *openBaoCA {
 	d := deploy(t)
 	ca := &openBaoCA{
-		repair: &repair{d, readPage(t, "integration/openbao-ca.md")}, alice: d.at("alice"), admin: d.at("admin"),
+		repair: &repair{d, readPage(t, "integration/agent-vault.md")}, alice: d.at("alice"), admin: d.at("admin"),
 		certificate: newServerCertificate(t), acme: newACMEClient(t, bao.url+"/v1/pki/acme/directory"), root: "ca-1.pem",
 	}
 	const openPort = `printf 'transit-listen: %s\napi-cert: %[2]s\napi-cert-key: %[2]s\n' >> /etc/keycustodian/config.yaml
@@ -118,7 +141,7 @@ func (ca *openBaoCA) approve(commands string) string {
 
 // checkCommands returns the commands of the page that issue a certificate and verify it, for the current issuer.
 func (ca *openBaoCA) checkCommands() string {
-	return strings.ReplaceAll(ca.page.find("openssl verify"), "ca-1.pem", ca.root)
+	return strings.ReplaceAll(openBaoIssue, "ca-1.pem", ca.root)
 }
 
 // checkIssues checks that the PKI API and ACME issue certificates that openssl accepts.
@@ -129,7 +152,7 @@ func (ca *openBaoCA) checkIssues() {
 	ca.admin.run("openssl verify -CAfile " + ca.root + " -verify_hostname acme.example.org acme.pem")
 }
 
-// checkFails checks that OpenBao issues no certificate, and that its error has a symptom from the page's table.
+// checkFails checks that OpenBao issues no certificate, and that its error has the symptom.
 func (ca *openBaoCA) checkFails(symptom string) {
 	ca.t.Helper()
 	output, err := ca.admin.start(ca.checkCommands()).result()
@@ -139,19 +162,19 @@ func (ca *openBaoCA) checkFails(symptom string) {
 	ca.says(output, symptom)
 }
 
-// create follows the numbered steps.
+// create follows the page, and adds a role and ACME.
 func (ca *openBaoCA) create() {
 	guide := ca.page
-	ca.narrow = true
+	for _, recipe := range []string{"call()", "sops encrypt", "cosign"} {
+		guide.next(recipe) // see TestAgent
+	}
+	guide.skipOutput("agent-vault-encrypt")
 	ca.alice.run(guide.next("key create"))
-	guide.shows("openbao-token", ca.approve(guide.next("client add")))
+	ca.approve(guide.next("client add"))
 	ca.alice.carry(ca.admin, "openbao-1.token")
 	ca.admin.run(strings.Replace(guide.next("plugin=transit"), "keys.example.org:8200", ca.balancer, 1))
-	guide.shows("openbao-connect", ca.admin.run(guide.next("secrets enable")))
-	ca.admin.run(guide.next("root/generate"))
-	ca.admin.run(guide.next("config/acme"))
-	guide.shows("openbao-verify", ca.admin.run(guide.next("openssl verify")))
-	ca.narrow = false
+	ca.admin.run(openBaoRole + openBaoACME)
+	ca.says(ca.admin.run(openBaoIssue), "www.pem: OK")
 	for _, names := range []string{"common_name=localhost", "common_name=www.example.org ip_sans=192.0.2.7"} {
 		if _, err := ca.admin.start("bao write pki/issue/web ttl=1h " + names).result(); err == nil {
 			ca.t.Errorf("the role issued a certificate for %s", names)
@@ -198,20 +221,19 @@ func (ca *openBaoCA) replaceToken() {
 	load := ca.admin.start(`until [ -e stop ]; do
 bao write -field=serial_number pki/issue/web common_name=load.example.org ttl=1h > /dev/null; echo issued
 done`).await(regexp.MustCompile("issued"))
-	ca.approve(ca.page.next("client add"))
+	ca.approve(renamed(ca.page.find("client add"), "openbao-1", "openbao-2"))
 	ca.alice.carry(ca.admin, "openbao-2.token")
-	switchToken := ca.page.next("bao patch")
-	ca.admin.run(switchToken)
+	ca.admin.run(openBaoSwitchToken)
 	ca.admin.run(ca.checkCommands())
-	ca.alice.run(ca.page.next("client remove"))
+	ca.alice.run("nodectl client remove openbao-1")
 	ca.checkIssues()
 	ca.admin.run("touch stop")
 	load.wait()
 
 	ca.alice.carry(ca.admin, "openbao-1.token", "openbao-2.token")
-	ca.admin.run(renamed(switchToken, "openbao-2", "openbao-1"))
+	ca.admin.run(renamed(openBaoSwitchToken, "openbao-2", "openbao-1"))
 	ca.checkFails("no client has this token")
-	ca.admin.run(switchToken)
+	ca.admin.run(openBaoSwitchToken)
 }
 
 // replaceLostDevice replaces the device of b, and then sends OpenBao's requests to that node alone.
@@ -272,17 +294,17 @@ func (ca *openBaoCA) recoverFromRotation() {
 	ca.balancer, _ = startBalancer(ca.t, ca.ports, ca.certificate, changes)
 	ca.connectTo(ca.balancer)
 	ca.checkIssues()
-	ca.alice.run(ca.page.find("key schedule"))
+	ca.alice.run("nodectl key schedule openbao/ca-1 --rotate-every 0")
 	ca.alice.run("nodectl key rotate openbao/ca-1") // the line must also work while the newest version is enabled
 	ca.checkIssues()
 }
 
 // moveToNewKey changes the issuer. The previous issuer must still sign its revocation list.
 func (ca *openBaoCA) moveToNewKey() {
-	ca.alice.run(ca.page.next("key create"))
-	ca.admin.run(ca.page.next("root/rotate"))
+	ca.alice.run(renamed(ca.page.find("key create"), "ca-1", "ca-2"))
+	ca.admin.run(openBaoSecondRoot)
 	ca.admin.run(ca.checkCommands() + "mv www.pem previous.pem")
-	ca.admin.run(ca.page.next("root/replace"))
+	ca.admin.run("bao write pki/root/replace default=ca-2")
 	ca.root = "ca-2.pem"
 	ca.checkIssues()
 

@@ -16,20 +16,20 @@ import (
 func (m machine) startNginx() {
 	m.site.t.Helper()
 	agent, recipes := readPage(m.site.t, "integration/agent.md"), readPage(m.site.t, "integration/agent-pkcs11.md")
-	servers := readPage(m.site.t, "integration/agent-tls.md")
 	module, _, _ := strings.Cut(recipes.find("export MODULE="), "\n")
 	m.run(module + `
 export NODECTL_KEY=$PWD/app.pem NODECTL_CLUSTER=$PWD/cluster.json
 eval "$(nodectl agent --dir /run/keycustodian-agent --env)"
 ln -s /etc/keycustodian-agent certificates
 ` + recipes.find("cat > openssl.cnf"))
-	server := regexp.MustCompile(`(?s)server \{.*?\}`).FindString(servers.find("cat > nginx.conf"))
-	m.run("cat > /etc/nginx/sites-enabled/default <<'END'\n" + strings.Replace(server, "certificates/", "/etc/keycustodian-agent/", 1) + "\nEND")
+	server := regexp.MustCompile(`(?s)server \{.*?\}`).FindString(nginxRecipe)
+	server = strings.Replace(server, "KEY_LINES", recipes.find("ssl_certificate_key"), 1)
+	m.run("cat > /etc/nginx/sites-enabled/default <<'END'\n" + server + "\nEND")
 	// The first handshake of a worker starts its relay. That must not happen while apt has removed nodectl for a moment.
 	m.run("sed -i 's/^worker_processes .*/worker_processes 1;/' /etc/nginx/nginx.conf")
 	m.run(agent.find("usermod"))
 	// On a busy machine a start of the agent may take longer than a relay usually waits.
-	m.run(strings.Replace(servers.find("nginx.service.d"), "--relay", "--relay --patience "+proctest.SettleTime.String(), 1))
+	m.run(strings.Replace(recipes.find("nginx.service.d"), "--relay", "--relay --patience "+proctest.SettleTime.String(), 1))
 }
 
 // servesDuring makes handshakes with nginx before, during and after a step. None may fail.

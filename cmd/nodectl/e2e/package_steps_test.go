@@ -117,7 +117,7 @@ func (m machine) opensSocketsAgain() {
 // The socket kms opens by the steps of its page.
 func (m machine) servesKubernetes() {
 	m.run("nodectl key create app/etcd --type aes-256 --usage encrypt,decrypt")
-	m.run(readPage(m.site.t, "integration/agent-kubernetes.md").find("kms.conf"))
+	m.run(readPage(m.site.t, "integration/agent.md").find("kms.conf"))
 	m.works()
 	protocols := new(http.Protocols)
 	protocols.SetUnencryptedHTTP2(true)

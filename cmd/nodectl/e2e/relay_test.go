@@ -304,7 +304,7 @@ func noHandshakeFails(h *webHost) {
 	h.stopServers(servers)
 }
 
-// outagesEnd checks what docs/integration/agent-tls.md says about servers during an outage.
+// outagesEnd checks what docs/integration/agent-pkcs11.md says about servers during an outage.
 func outagesEnd(h *webHost) {
 	t := h.t
 	keys := h.certify("app/ec@1")

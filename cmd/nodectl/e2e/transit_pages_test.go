@@ -83,9 +83,16 @@ func TestUseAKey(t *testing.T) {
 // followTransitPage sends the page's requests directly to a node. TestRollingRestartBehindNginx tests the balancer.
 func followTransitPage(d *deployment) {
 	guide, app, node := readPage(d.t, "integration/transit.md"), d.at("app"), d.at("a")
-	guide.showsSettled("transit-health", app, node.directRequest(guide.next("sys/health")), "200")
+	app.repeat(node.directRequest(guide.next("sys/health")), `^200\n$`)
 	guide.next("proxy_pass")
-	guide.shows("transit-encrypt", app.run(node.directRequest(guide.next("transit/encrypt"))))
+	const encrypt = `echo "X-Vault-Token: $(cat web.token)" |
+    curl -sS --cacert fullchain.pem -H @- -d '{"plaintext":"c2VjcmV0"}' \
+        https://keys.example.org:8200/v1/transit/encrypt/orders |
+    jq -r '.errors // .data.ciphertext'
+`
+	if output := app.run(node.directRequest(encrypt)); !strings.HasPrefix(output, "vault:v1:") {
+		d.t.Errorf("the node returned no ciphertext: %s", output)
+	}
 	guide.next("RENEWED_LINEAGE") // certbot's hook; TestTheCertificateOfTheAPIIsRenewed replaces the files itself
 	guide.end()
 }
@@ -93,8 +100,8 @@ func followTransitPage(d *deployment) {
 // followMoveFromVaultPage imports a key in the format of Vault's export, and decrypts a ciphertext in Vault's format.
 func followMoveFromVaultPage(d *deployment) {
 	guide, alice, billing := readPage(d.t, "integration/move-from-vault.md"), d.at("alice"), d.at("billing")
-	guide.next("vault list") // see TestCheckOfTheOldServer
-	guide.skipOutput("move-check")
+	guide.next("vault list")  // see TestCheckOfTheOldServer
+	guide.next("vault write") // see followVaultImportPage
 
 	key := make([]byte, 32)
 	rand.Read(key)
@@ -109,11 +116,10 @@ func followMoveFromVaultPage(d *deployment) {
 	d.must(os.WriteFile(alice.path("export.json"), []byte(export), 0o600))
 	alice.start("nodectl key import transit/invoices export.json --wait").approvedBy(d.at("bob"), "nodectl approve ID")
 
-	added, _ := approveAsBob(d, guide.next("--token"), "nodectl approve ID")
-	guide.shows("move-client", added)
-	alice.carry(billing, "billing.token", "fullchain.pem")
-	guide.showsSettled("move-decrypt", billing, d.at("a").directRequest(guide.next("oldest.enc")), "invoice 1")
+	approveAsBob(d, guide.next("--token"), "nodectl approve ID")
 	guide.next("--issuer") // see TestUseAKey
+	alice.carry(billing, "billing.token", "fullchain.pem")
+	billing.repeat(d.at("a").directRequest(guide.next("oldest.enc")), `^invoice 1\n$`)
 	guide.end()
 }
 
@@ -142,7 +148,6 @@ x509-CA-A: ok
 	if err != nil || string(said) != want {
 		t.Errorf("%v\n%s", err, said)
 	}
-	guide.shows("move-check", string(said))
 	check = strings.Replace(check, "mount=transit", "mount=Prod", 1)
 	said, err = exec.Command("sh", "-c", vault+check).CombinedOutput()
 	if err != nil || !strings.Contains(string(said), "mac: rename") {

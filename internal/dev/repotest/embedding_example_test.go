@@ -38,16 +38,15 @@ func main() {
 }
 `
 
-// The example of docs/integration/embedding-own-raft.md starts on a machine on which nothing was prepared for it but
+// The example of package node starts on a machine on which nothing was prepared for it but
 // its seal secret, and says what it waits for.
 func TestTheEmbeddingExampleStartsAsPasted(t *testing.T) {
 	testtier.Long(t)
 	t.Chdir(root)
-	const heading = "## 1. Open the node"
-	page := read(t, "docs/integration/embedding-own-raft.md")
-	example := regexp.MustCompile("(?s)" + heading + "\n.*?```go\n(.*?)```").FindStringSubmatch(page)
+	const file = "node/example_test.go"
+	example := regexp.MustCompile(`(?s)func Example\(\) \{\n.*?\n(.*?)\tfmt\.Printf`).FindStringSubmatch(read(t, file))
 	if example == nil {
-		t.Fatal("docs/integration/embedding-own-raft.md has no example under", heading)
+		t.Fatal(file, "has no example")
 	}
 	machine, err := os.MkdirTemp("", "example") // the path of t.TempDir may be too long for a socket
 	if err != nil {

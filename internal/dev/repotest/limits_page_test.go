@@ -81,7 +81,7 @@ var limits = []limit{
 	{"fsm.MaxRetainedRequests", count, "stored request IDs of changes", forgotten + "; a retry with a discarded ID counts as a new change"},
 	{"node/agent/vault.MaxBody", size, "body of a request to the agent's [Vault API](../integration/agent-vault.md)", "HTTP status 413"},
 
-	{what: "The [Transit port](transit.md#limits-of-the-port) of a node"},
+	{what: "The [Transit port](../integration/transit.md#limits-of-the-port) of a node"},
 	{"transport.maxUnauthenticatedConns", count, "unauthenticated connections (one address may use half)",
 		"up to the same number wait, and the oldest connections are closed within a second to admit them"},
 	{"transport.maxAuthenticatedConns", count, "connections authenticated by a token (one client may use half)",

@@ -195,8 +195,8 @@ func TestRecordedAnswers(t *testing.T) {
 func TestDifferencesAreListed(t *testing.T) {
 	shown := map[string]bool{}
 	for path, heading := range map[string]string{
-		"../../../docs/reference/transit.md": "Differences from Vault",
-		"DESIGN.md":                          "Minor differences from OpenBao",
+		"../../../docs/integration/transit.md": "Differences from Vault",
+		"DESIGN.md":                            "Minor differences from OpenBao",
 	} {
 		page, err := os.ReadFile(path)
 		if err != nil {
