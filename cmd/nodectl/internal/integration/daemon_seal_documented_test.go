@@ -63,8 +63,8 @@ func TestDocumentedSealSecretsHaveACopy(t *testing.T) {
 			}
 		}
 	}
-	if found < 3 {
-		t.Errorf("only %d such commands were found", found)
+	if found == 0 {
+		t.Error("no such command was found")
 	}
 }
 
