@@ -13,9 +13,9 @@ type manualSetup struct{ *repair }
 func (d *deployment) manually() manualSetup { return manualSetup{&repair{deployment: d}} }
 
 // startNode sets up a machine without node setup, and starts its node.
-func (m manualSetup) startNode(name string) {
+func (m manualSetup) startNode(name string) string {
 	m.t.Helper()
-	m.says(m.at(name).run(renamed(`nodectl seal new --out /media/usb/a.seal
+	return m.at(name).run(renamed(`nodectl seal new --out /media/usb/a.seal
 systemd-creds encrypt --name=seal --with-key=tpm2 --tpm2-pcrs=23 /media/usb/a.seal /etc/keycustodian/seal.cred
 cat > /etc/keycustodian/config.yaml <<END
 name: a
@@ -26,7 +26,7 @@ seal-source: credential:seal
 END
 systemctl enable --now keycustodian
 nodectl seal check /media/usb/a.seal
-`, "a", name)), "the copy matches")
+`, "a", name))
 }
 
 // initialise creates the cluster on the machine a, and gives its cluster file to Alice and Bob.
@@ -68,7 +68,7 @@ func TestManualSetup(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
 	m := newSite(t).withPeople().manually()
-	m.startNode("a")
+	m.says(m.startNode("a"), "the copy matches")
 	m.startNode("b")
 	m.startNode("c")
 	m.initialise()
