@@ -98,6 +98,8 @@ packages-check: deps packages ## Build the packages, check the debs with lintian
 	packaging/emulation_test.sh bin/packages
 
 site: ## Build the manual as a website in bin/site, and check its links and code blocks. Requires mkdocs, mkdocs-material and python3-markdown-it.
+	rm -rf bin/.site-pages
+	go test -vet=off ./cmd/nodectl ./node/api -run '^TestReferenceOf(Commands|Routes)$$' -update
 	PYTHONDONTWRITEBYTECODE=1 mkdocs build -f internal/dev/site/mkdocs.yml
 
 # With empty caches, the modules are downloaded while the standard library is compiled.

@@ -36,6 +36,10 @@ type flagGroup struct {
 // flagLinks maps each flag that the page already describes to a Markdown link to that description.
 type flagLinks map[flagRow]string
 
+const commandsIntroduction = "# Commands\n\n" +
+	"This page lists every command with its flags. `nodectl COMMAND --help` also has a description and examples.\n" +
+	"A flag that several commands have is described under [Shared flags](#shared-flags), or under the first of them.\n\n"
+
 func TestReferenceOfCommands(t *testing.T) {
 	groups := flagGroups(t)
 	described := flagLinks{}
@@ -65,7 +69,7 @@ func TestReferenceOfCommands(t *testing.T) {
 	for _, group := range groups {
 		fmt.Fprintf(&sections, "### %s\n\n%s", group.title, flagTable(group.flags))
 	}
-	testpage.Check(t, "commands.md", "commands", strings.Join(index, ",\n")+"\n\n"+sections.String())
+	testpage.WriteForSite(t, "commands.md", commandsIntroduction+strings.Join(index, ",\n")+"\n\n"+sections.String())
 }
 
 // flagGroups returns the groups that sharedFlags defines.

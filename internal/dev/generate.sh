@@ -40,10 +40,10 @@ if [ -n "${TEST:-}" ] && [ -z "$(select_tests "$devices" "${pages[@]}")" ]; then
 fi
 
 # This package comes first, because the others embed openapi.json and compile node/client/routes_gen.go.
-update ./node/api TestDocumentEqualsRoutes TestClientMethodsAreGenerated TestReferenceOfRoutes
+update ./node/api TestDocumentEqualsRoutes TestClientMethodsAreGenerated
 update ./internal/cluster/hints TestReferenceOfErrors
 update ./cmd/nodectl/internal/settings TestReferenceOfSettings
-update ./cmd/nodectl TestReferenceOfCommands
+update ./node/internal/integration/api TestAClusterOverHTTP
 update ./internal/dev/repotest TestAPIIsAsNoted TestReferenceOfLimits
 go run ./internal/dev/performance
 

@@ -11,6 +11,22 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
+const routesIntroduction = `# HTTP routes
+
+[HTTP API](http-api.md) explains how to connect. A route that is marked as a change requires a request ID.
+
+| who | meaning |
+|---|---|
+| anyone | any caller, even without a certificate |
+| operator | a caller with an [operator's](../tasks/operators.md) key |
+| user | a client that uses the keys whose names match its prefixes. It needs the permission shown in parentheses |
+| auditor | a client with read-only access |
+| approver | a client that [approves operations with keys](../tasks/approvals.md) |
+| fetcher | a client that [downloads backups](../tasks/backups.md) |
+| socket | a caller on the node's Unix socket, which never counts as an operator |
+
+`
+
 func TestReferenceOfRoutes(t *testing.T) {
 	rows := [][]string{{"route", "who", "change", "what it does"}}
 	for _, r := range api.Routes() {
@@ -31,7 +47,7 @@ func TestReferenceOfRoutes(t *testing.T) {
 		}
 		rows = append(rows, []string{testpage.Code(r.Pattern()), strings.Join(callers, ", "), change, testpage.Text(r.Doc)})
 	}
-	testpage.Check(t, "http-api.md", "routes", testpage.Table(rows))
+	testpage.WriteForSite(t, "routes.md", routesIntroduction+testpage.Table(rows))
 }
 
 func TestEveryHeaderIsDocumented(t *testing.T) {

@@ -70,7 +70,7 @@ BenchmarkTransit/sign-rsa=32-2 1 2000 library 1600 this 0.8 this/library 1.2 thi
 BenchmarkTransit/batch-sign-p256=32-2 1 500 this
 `)}})
 	for _, want := range []string{
-		"Of the 3 comparisons", "[slower](#where-it-is-slower) in 1.",
+		"Of the 3 comparisons", "is slower in 1.",
 		"| sign with RSA-2048 | 1,600 | 2,000 | 0.80 |\n",
 		"| sign 100 values with P-256 | 500 | not measured | not measured |\n",
 	} {

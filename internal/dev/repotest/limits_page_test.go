@@ -67,7 +67,7 @@ var limits = []limit{
 	{what: "Requests"},
 	{"node/api.MaxBody", size, "body of a request", tooLarge},
 	{"node/api.MaxMessage", size, "plaintext, additional data, MAC input, or message to sign with Ed25519 or ML-DSA",
-		tooLarge + "; sign a digest, or use [envelope encryption](../integration/go-client.md#envelope-encryption)"},
+		tooLarge + "; sign a digest, or use [envelope encryption](../integration/go-client.md)"},
 	{"node/api.MaxCiphertext", size, "ciphertext", tooLarge},
 	{"node/api.MaxInputs", count, "inputs or items in one request", badRequest},
 	{"node/api.MaxRandom", size, "random bytes in one request", badRequest},
@@ -176,7 +176,7 @@ var limits = []limit{
 
 	{what: "Audit records"},
 	{"fsm.MaxAuditRecords", count, "records of changes in the replicated state", forgotten + "; [sinks](../tasks/audit.md) retain them"},
-	{"fsm.MaxAuditDetailLen", size, "`detail` of a change record", "the other [facts](audit-records.md#facts) follow in further records"},
+	{"fsm.MaxAuditDetailLen", size, "`detail` of a change record", "the other [facts](audit-records.md) follow in further records"},
 	{"fsm.MaxAuditDetailJSONLen", size, "`detail` of a change record, encoded as ASCII JSON", "the other facts follow in further records"},
 	{"node/internal/audit.maxSearched", count, "records that one request searches", "the page ends early, and indicates where the next one starts"},
 	{"node/internal/audit.maxBacklog", count, "records of key operations queued for a sink", "a best-effort sink loses the oldest"},

@@ -64,6 +64,9 @@ const releasedPages = `
 	tasks/escrow tasks/existing-card tasks/key-import tasks/keys tasks/members tasks/monitoring
 	tasks/offsite-backups tasks/pins tasks/rekey tasks/seal-secret tasks/smartcard-hsm tasks/upgrade
 
+	getting-started/containers-card reference/backups repair/repair-clock repair/repair-disk repair/repair-rekey
+	repair/repair-restart tasks/drills tasks/escrow-storage tasks/pkcs11-token tasks/scratch-device
+
 	integration/embedding#try-the-example integration/embedding#use-your-databases-raft-log
 	repair/repair-device#errors repair/repair-start#correct-a-clock repair/repair-start#restore-the-seal-secret
 	tasks/backups#give-hardware-a-scratch-token tasks/backups#run-a-drill tasks/clients#rate-limits-and-hours
@@ -81,8 +84,8 @@ var releasedTitles = map[string][]string{
 	},
 }
 
-// A page that a release names is still there, or has a row in the table of former names. A section that a release
-// names still has its anchor.
+// A page that a release names is still there, or has a row in the table of former names, from which the packages and
+// the website generate a forwarding page. A section that a release names still has its anchor.
 func TestFormerPagesCanBeFound(t *testing.T) {
 	t.Chdir(root)
 	const table = "docs/operations.md"
@@ -95,6 +98,8 @@ func TestFormerPagesCanBeFound(t *testing.T) {
 			t.Errorf(`a release names docs/%s.md#%s: restore the heading, or leave <a id="%[2]s"></a> and a link on that page`, name, section)
 		case err != nil && !strings.Contains(rows, "\n| `"+name+".md` | ["):
 			t.Errorf("a release names docs/%s.md, which is neither a page nor a row of %s", name, table)
+		case err == nil && strings.Contains(rows, "\n| `"+name+".md` | ["):
+			t.Errorf("docs/%s.md exists, so a forwarding page would replace it: remove its row from %s", name, table)
 		}
 	}
 }
@@ -124,7 +129,8 @@ func TestAnchorsOfHeadingsAndElements(t *testing.T) {
 	}
 }
 
-// The pages and sections that code, units and examples name exist.
+// The pages and sections that code, units and examples name exist. A section must be a heading, because an <a id>
+// marks a line that only forwards the readers of earlier releases.
 func TestNamedPagesExist(t *testing.T) {
 	t.Chdir(root)
 	named, found := regexp.MustCompile(`\bdocs/[a-z0-9/-]+\.md\b(?:#[a-z0-9-]+)?`), 0
@@ -136,7 +142,7 @@ func TestNamedPagesExist(t *testing.T) {
 			page, section, _ := strings.Cut(name, "#")
 			if _, err := os.Stat(page); err != nil {
 				t.Errorf("%s names %s, which does not exist", file, page)
-			} else if section != "" && !slices.Contains(anchorsOf(read(t, page)), section) {
+			} else if section != "" && !slices.Contains(headingAnchorsOf(read(t, page)), section) {
 				t.Errorf("%s names %s, which has no such heading", file, name)
 			}
 		}
@@ -197,8 +203,8 @@ func linksOf(t *testing.T, page string) (links []link) {
 	return links
 }
 
-// anchorsOf returns the anchors of a page's headings and <a id> elements. GitHub numbers repeated headings.
-func anchorsOf(page string) (anchors []string) {
+// headingAnchorsOf returns the anchors of a page's headings. GitHub numbers repeated headings.
+func headingAnchorsOf(page string) (anchors []string) {
 	page = fencedCode.ReplaceAllString(page, "")
 	seen := map[string]int{}
 	for _, heading := range headingRow.FindAllStringSubmatch(page, -1) {
@@ -208,6 +214,13 @@ func anchorsOf(page string) (anchors []string) {
 		}
 		anchors = append(anchors, name)
 	}
+	return anchors
+}
+
+// anchorsOf returns the anchors of a page's headings and <a id> elements.
+func anchorsOf(page string) []string {
+	anchors := headingAnchorsOf(page)
+	page = fencedCode.ReplaceAllString(page, "")
 	for _, tag := range anchorTag.FindAllStringSubmatch(inlineCode.ReplaceAllString(page, ""), -1) {
 		anchors = append(anchors, tag[1])
 	}

@@ -11,15 +11,27 @@ from urllib.parse import unquote, urlsplit
 
 from markdown.extensions.toc import nest_toc_tokens
 from markdown_it import MarkdownIt
+from mkdocs.structure.files import File
 from mkdocs.structure.toc import get_toc
 
 REPOSITORY = "https://github.com/keycustodian/keycustodian/blob/main/"
+SITE_PAGES = Path(__file__).resolve().parents[3] / "bin/.site-pages"  # `make site` generates these pages first.
+FORMER_PAGE = re.compile(r"(?m)^\| `([a-z0-9/-]+)\.md` \| \[[^\]]+\]\(([^)]+)\)")  # a row of operations.md
+REDIRECT = """<!doctype html>
+<meta charset="utf-8"><title>Moved</title><meta http-equiv="refresh" content="0; url={0}">
+<p>This page has <a href="{0}">moved</a>.</p>
+"""
+LONG_CELL = 60  # characters
 parser = MarkdownIt().enable(["table", "strikethrough"])
 log = logging.getLogger("mkdocs.site")  # In strict mode, a warning fails the build.
 
 
 def links_of(token):
     return [child for child in token.children or [] if child.type == "link_open"]
+
+
+def site_pages():
+    return sorted(page.relative_to(SITE_PAGES).as_posix() for page in SITE_PAGES.rglob("*.md"))
 
 
 def on_config(config):
@@ -39,10 +51,32 @@ def on_config(config):
                 unlisted.remove(target)
                 outline[-1]["entries"].append(target)
     config.nav = outline[0]["entries"] + sorted(unlisted)
+    reference = next(entry["Reference"] for entry in config.nav if isinstance(entry, dict) and "Reference" in entry)
+    reference[:0] = site_pages()
+
+
+def on_files(files, config):
+    """Adds the pages that only the website has."""
+    for page in site_pages():
+        files.append(File(page, str(SITE_PAGES), config.site_dir, config.use_directory_urls))
 
 
 def on_page_markdown(_text, **_):
     return ""  # Bypasses MkDocs' parser, which would warn about the links that leave docs/.
+
+
+def label_wide_tables(tokens):
+    """Marks the tables of prose that have three columns or more, so that a phone shows each row as a labelled block."""
+    for token, following in zip(tokens, tokens[1:]):
+        if token.type == "table_open":
+            table, titles, cells = token, [], 0
+        elif token.type == "th_open":
+            titles.append("".join(child.content for child in following.children))
+        elif token.type == "td_open":
+            token.attrs["data-title"] = titles[cells % len(titles)]
+            cells += 1
+            if len(titles) >= 3 and sum(len(child.content) for child in following.children) > LONG_CELL:
+                table.attrs["data-wide"] = ""
 
 
 def on_page_content(_html, page, files, **_):
@@ -66,6 +100,7 @@ def on_page_content(_html, page, files, **_):
                 link.attrs["href"] = url._replace(path=file.url_relative_to(page.file)).geturl()
             elif Path(page.file.abs_src_path).parent.joinpath(url.path).exists():
                 link.attrs["href"] = url._replace(path=REPOSITORY + path).geturl()
+    label_wide_tables(tokens)
     page.title, page.toc = headings[0]["name"], get_toc(nest_toc_tokens(headings))
     return parser.renderer.render(tokens, parser.options, {})
 
@@ -80,9 +115,24 @@ def on_post_page(output, page, **_):
             log.warning(f"{page.file.src_uri}:{token.map[0] + 1}: the code block is not rendered as code")
 
 
+def write_redirects(docs, site):
+    """Forwards each former name of a page. packaging/contents.go does the same for the packages."""
+    rows = FORMER_PAGE.findall((docs / "operations.md").read_text())
+    if not rows:
+        log.warning("operations.md has no former names")
+    for former, current in rows:
+        path = site / f"{former}.html"
+        if path.exists():
+            log.warning(f"operations.md lists {former}.md as a former name, but the page exists")
+            continue
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(REDIRECT.format("../" * former.count("/") + current.replace(".md", ".html")))
+
+
 def on_post_build(config):
-    """Warns about broken links and anchors, and about resources that a browser would load from another host."""
+    """Writes the redirects. Then warns about broken links and anchors, and about resources on another host."""
     site = Path(config.site_dir).resolve()
+    write_redirects(Path(config.docs_dir), site)
     pages = {path: path.read_text() for path in site.rglob("*.html")}
     del pages[site / "404.html"]  # Its links begin at the root of the web server.
     for path, text in pages.items():

@@ -58,6 +58,26 @@ func Check(t *testing.T, page, part, want string) {
 	}
 }
 
+// siteDir holds the reference pages that only the website has. internal/dev/site/hooks.py reads them from there.
+// The directory is hidden, so that the tests of the repository skip it.
+const siteDir = "bin/.site-pages/reference"
+
+// WriteForSite writes a reference page that is not committed, if the test runs with -update, as in "make site".
+func WriteForSite(t *testing.T, page, content string) {
+	t.Helper()
+	if !*Update {
+		return
+	}
+	root, _ := locatePackage(t)
+	dir := filepath.Join(root, siteDir)
+	if err := os.MkdirAll(dir, 0o755); err != nil {
+		t.Fatal(err)
+	}
+	if err := os.WriteFile(filepath.Join(dir, page), []byte(content), 0o644); err != nil {
+		t.Fatal(err)
+	}
+}
+
 // CheckFile compares the file at path with want, or writes it with -update.
 func CheckFile(t *testing.T, path string, want []byte) {
 	t.Helper()

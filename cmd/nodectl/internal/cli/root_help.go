@@ -40,6 +40,12 @@ code or one of usage, unreachable, outcome_unknown (with "request_id") and faile
 the code is unapproved, "pending" contains the ceremony that is waiting for approvals.
 Only results are printed on stdout.
 
+A flag such as --out replaces a file atomically, so its directory must be writable.
+The file retains its owner, group, mode and ACL, except that secret output has at most
+mode 0600 and no ACL. An empty file with mode 0600, as from mktemp, gets the mode of a
+new file. Another user's file in a shared directory becomes yours. A symbolic link is
+followed if you or root own it. Other hard links retain the old content.
+
 Help texts cite pages such as docs/tasks/keys.md. The packages install the docs
 directory in /usr/share/doc/keycustodian or /usr/share/doc/keycustodian-hardware.
 

@@ -5,11 +5,11 @@ import (
 	"os"
 	"os/exec"
 	"regexp"
-	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
 
+	"github.com/keycustodian/keycustodian/internal/dev/testpage"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -38,23 +38,18 @@ func TestAlarms(t *testing.T) {
 	promtool(t, "", "test", "rules", "alerts_test.yaml")
 }
 
-// metricsAreDocumented compares a scrape with docs/reference/metrics.md, which must have the same metrics
-// with the same descriptions. The examples use no others.
+// metricsAreDocumented generates the table of docs/reference/metrics.md from a scrape. It also checks that the examples
+// use only documented metrics.
 func metricsAreDocumented(t *testing.T, scrape string) {
 	t.Helper()
-	page, err := os.ReadFile("../../../../docs/reference/metrics.md")
-	if err != nil {
-		t.Fatal(err)
-	}
 	help := regexp.MustCompile(`(?m)^# HELP (keycustodian_\S+) (.*)\n# TYPE \S+ (\S+)$`)
-	var rows []string
+	rows := [][]string{{"name", "type", "meaning"}}
 	for _, m := range help.FindAllStringSubmatch(scrape, -1) {
-		rows = append(rows, "| `"+m[1]+"` | "+m[3]+" | "+m[2]+" |")
+		rows = append(rows, []string{testpage.Code(m[1]), m[3], m[2]})
 	}
-	written := slices.DeleteFunc(strings.Split(string(page), "\n"), func(line string) bool { return !strings.HasPrefix(line, "| `keycustodian_") })
-	if !slices.Equal(rows, written) {
-		t.Errorf("docs/reference/metrics.md should have:\n%s", strings.Join(rows, "\n"))
-	}
+	testpage.Check(t, "metrics.md", "metrics", testpage.Table(rows))
+	page, err := os.ReadFile("../../../../docs/reference/metrics.md")
+	clustertest.Must(t, err)
 	ofSinks, err := os.ReadFile("../../../../docs/reference/audit-records.md") // this cluster has no sinks
 	clustertest.Must(t, err)
 	page = append(page, ofSinks...)
