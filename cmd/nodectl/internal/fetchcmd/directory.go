@@ -277,7 +277,7 @@ func (d *directory) verifyAndStore(
 		// The download precedes a backup that another member signed, and either member may be malicious. Store it
 		// anyway, so that one backup with an inflated Raft index cannot block all later backups.
 		d.log.Warn("the backups of two members contradict each other: the new one has an older state, but is stored; "+
-			"either member may be compromised, so read docs/tasks/backups.md#fetch-backups-to-another-site before you rebuild from them",
+			"either member may be compromised, so read docs/tasks/backups.md#if-the-fetcher-logs-a-warning before you rebuild from them",
 			"file", path, "older_than", stored.file.Name)
 	}
 

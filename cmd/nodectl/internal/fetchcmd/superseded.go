@@ -67,7 +67,7 @@ func (d *directory) logMissingKeys(ctx context.Context, trusted client.ClusterFi
 	}
 	for _, f := range findings[:min(len(findings), maxLogged)] {
 		d.log.Warn("an older backup has key versions that the cluster does not: keep that file, "+
-			"and ask an operator to read docs/tasks/backups.md#fetch-backups-to-another-site",
+			"and ask an operator to read docs/tasks/backups.md#if-the-fetcher-logs-a-warning",
 			"finding", f.Text, "commands", strings.Join(f.Commands[:min(len(f.Commands), maxLogged)], "; "))
 	}
 }
