@@ -123,7 +123,8 @@ func allInputs(t *testing.T) map[string]bool {
 	walk((&cli.App{Streams: cli.Streams{Out: io.Discard}, Getenv: os.Getenv, Commands: program{}.commands}).RootCommand())
 	variable := regexp.MustCompile(`(?:[gG]etenv|LookupEnv)\("(\w+)"|"((?:NODECTL|KEYCUSTODIAN|VAULT|BAO)_[A-Z_]+)"`)
 	err := filepath.WalkDir("..", func(path string, _ fs.DirEntry, err error) error {
-		if err != nil || !strings.HasSuffix(path, ".go") || strings.HasSuffix(path, "_test.go") || strings.Contains(path, "proctest") {
+		if err != nil || !strings.HasSuffix(path, ".go") || strings.HasSuffix(path, "_test.go") || strings.Contains(path, "proctest") ||
+			strings.Contains(path, "testdata") {
 			return err
 		}
 		source, err := os.ReadFile(path)
