@@ -2,6 +2,7 @@ package main
 
 import (
 	"crypto/x509"
+	"encoding/base64"
 	"encoding/pem"
 	"errors"
 	"os"
@@ -47,7 +48,8 @@ func TestThePluginRepeatsNoSecret(t *testing.T) {
 	path := useCluster(t, memberstest.SetMembers(1, memberstest.Start(t, "a")))
 	const planted = "plum-Ladder-83-quartz"
 	key := "-----BEGIN PRIVATE KEY-----\n" + planted + "\n-----END PRIVATE KEY-----"
-	if err := os.WriteFile(path+".pem", []byte(armor.Header+"\nAAAA\n"+armor.Footer+"\n"), 0o600); err != nil {
+	header := base64.StdEncoding.EncodeToString([]byte("age-encryption.org/v1\n-> scrypt ")) // calls for a passphrase
+	if err := os.WriteFile(path+".pem", []byte(armor.Header+"\n"+header+"\n"+armor.Footer+"\n"), 0o600); err != nil {
 		t.Fatal(err)
 	}
 	for _, given := range [][2]string{ // the plugin reads the last one first
