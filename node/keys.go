@@ -154,6 +154,8 @@ func (n *Node) EnableMarked(ctx context.Context, ref, mark string) error {
 //
 // During the waiting period the key cannot be used, and [Node.UndeleteKey] cancels the deletion. A destroyed key
 // can be recovered only by restoring the cluster from an older backup.
+// Unlike nodectl, which skips missing and deleted versions, the HTTP API refuses a range that has a missing version
+// or nothing left to delete.
 func (n *Node) DeleteKey(ctx context.Context, ref string, after time.Duration) error {
 	return n.keys.Load().ScheduleDeletion(ctx, n.local.SelfCaller(), fsm.RequestID{}, ref, after)
 }

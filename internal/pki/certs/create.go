@@ -101,6 +101,8 @@ type Algorithm struct {
 
 // AlgorithmFor returns the algorithm that [Sign] uses with a key. For the keys that crypto/x509 supports, it is
 // that package's default.
+// An ECDSA key uses SHA-384 on brainpoolP384r1, SHA-512 on brainpoolP512r1, and SHA-256 on the other generic
+// curves.
 func AlgorithmFor(public crypto.PublicKey) Algorithm {
 	// These are AlgorithmIdentifiers in DER. ecdsaWithSHA2 omits the last byte, which selects the hash.
 	const ecdsaWithSHA2 = "\x30\x0a\x06\x08\x2a\x86\x48\xce\x3d\x04\x03"
