@@ -23,14 +23,6 @@ func TestBackupAndDKEKPages(t *testing.T) {
 	r.followSizingPage()
 }
 
-// requestWithApproval starts the page's next block as Alice, and lets Bob approve with the block after it.
-func (r *repair) requestWithApproval(text string) *job {
-	r.t.Helper()
-	request := r.at("alice").start(r.page.next(text)).await(regexp.MustCompile(`waiting for approvals`))
-	r.at("bob").run(r.page.next("approve ID"))
-	return request
-}
-
 func (r *repair) followBackupsPage() {
 	r.page = readPage(r.t, "tasks/backups.md")
 	alice := r.at("alice")
