@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"encoding/base64"
 	"errors"
 	"fmt"
 	"io"
@@ -157,7 +158,9 @@ func newInputMachine(t *testing.T) *inputMachine {
 	t.Cleanup(m.node.close)
 	for name, content := range map[string]string{
 		"alice.escrow": string(escrow), "pin": "193755", "so-pin": "0011223344556678", "seal": strings.Repeat("5e", 32),
-		"locked.pem": armor.Header + "\nAAAA\n" + armor.Footer + "\n", "share.pbe": "Salted__" + strings.Repeat("s", 56),
+		"locked.pem": armor.Header + "\n" + base64.StdEncoding.EncodeToString([]byte("age-encryption.org/v1\n-> scrypt ")) +
+			"\n" + armor.Footer + "\n",
+		"share.pbe": "Salted__" + strings.Repeat("s", 56),
 		"encrypted.pem": "-----BEGIN EC PRIVATE KEY-----\nProc-Type: 4,ENCRYPTED\nDEK-Info: AES-128-CBC," + strings.Repeat("0", 32) +
 			"\n\nAAAAAAAAAAAAAAAAAAAAAA==\n-----END EC PRIVATE KEY-----\n",
 	} {
