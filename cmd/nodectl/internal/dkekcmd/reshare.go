@@ -23,8 +23,9 @@ func warnOfResetSharing(ctx context.Context, s *cli.Session, request api.Reshare
 		return
 	}
 	if flags := flagsToKeepSharing(status, fsm.Policy{Threshold: policy.Threshold}, request); flags != nil {
-		s.App.Infof("warning: this reshare uses the default holders or threshold, which differ from the current ones; "+
-			"to keep those, run nodectl dkek reshare with %s", strings.Join(flags, " "))
+		s.App.Infof("warning: this reshare uses the default holders or threshold, which differ from the current ones. "+
+			"That is right for a new member; otherwise, to keep those, run nodectl dkek reshare with %s",
+			strings.Join(flags, " "))
 	}
 }
 
@@ -36,8 +37,7 @@ func flagsToKeepSharing(status api.Status, policy fsm.Policy, request api.Reshar
 			flags = append(flags, "--holder "+m.Name)
 		}
 	}
-	// A reshare that is due is meant to change the holders, for example to include a new member.
-	if len(request.Holders) > 0 || len(flags) == len(status.Members) || current.ReshareDue != "" {
+	if len(request.Holders) > 0 || len(flags) == len(status.Members) {
 		flags = nil
 	}
 	if request.Threshold == 0 && current.Threshold > policy.LeastThreshold(len(current.Holders)) {
