@@ -50,9 +50,6 @@ func metricsAreDocumented(t *testing.T, scrape string) {
 	testpage.Check(t, "metrics.md", "metrics", testpage.Table(rows))
 	page, err := os.ReadFile("../../../../docs/reference/metrics.md")
 	clustertest.Must(t, err)
-	ofSinks, err := os.ReadFile("../../../../docs/reference/audit-records.md") // this cluster has no sinks
-	clustertest.Must(t, err)
-	page = append(page, ofSinks...)
 	for _, file := range []string{"alerts.yaml", "alerts_test.yaml", "dashboard.json"} {
 		content, err := os.ReadFile("../../../../docs/examples/" + file)
 		if err != nil {
