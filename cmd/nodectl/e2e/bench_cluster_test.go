@@ -52,13 +52,13 @@ func startBenchCluster(b *testing.B, program string) *benchCluster {
 // benchClusters has the side this, and in a trial with another build the side against.
 type benchClusters map[string]*benchCluster
 
-func startBenchClusters(b *testing.B) benchClusters {
+func startBenchClusters(b *testing.B, on disk) benchClusters {
 	if *benchProgram == "" {
 		b.Skip("needs -program: use make performance")
 	}
-	all := benchClusters{"this": startBenchCluster(b, *benchProgram)}
+	all := benchClusters{"this": startBenchCluster(b, on(b, *benchProgram))}
 	if *benchAgainst != "" {
-		all["against"] = startBenchCluster(b, *benchAgainst)
+		all["against"] = startBenchCluster(b, on(b, *benchAgainst))
 	}
 	return all
 }

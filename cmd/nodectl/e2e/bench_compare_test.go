@@ -15,8 +15,8 @@ type peers struct {
 
 // BenchmarkCompare measures the nodes' own API, its clients and a failover. Callers ask the leader.
 func BenchmarkCompare(b *testing.B) {
-	ours := startBenchClusters(b)
-	s := peers{ours, ours["this"], startOpenBao(b, false)}
+	ours := startBenchClusters(b, localDisk)
+	s := peers{ours, ours["this"], startOpenBao(b, localDisk, false)}
 	row(b, "sign=1", func(b *testing.B) { s.sign(b, 1, 1000) })
 	row(b, "sign=32", func(b *testing.B) { s.sign(b, 32, 3000) })
 	row(b, "batch", s.batch)

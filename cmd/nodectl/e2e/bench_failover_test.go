@@ -39,7 +39,7 @@ func (s peers) failover(b *testing.B) {
 // BenchmarkHung stops a node with SIGSTOP, and reports for how many seconds no signature and no create succeeds for
 // callers that were using that node.
 func BenchmarkHung(b *testing.B) {
-	ours := startBenchClusters(b)
+	ours := startBenchClusters(b, localDisk)
 	for i, role := range []string{"leader", "follower"} {
 		row(b, role, func(b *testing.B) {
 			all := map[string][]float64{}

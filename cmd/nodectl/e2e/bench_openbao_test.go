@@ -37,12 +37,12 @@ audit "file" "file" {
   options { file_path = "audit.jsonl" }
 }`
 
-func startOpenBao(b *testing.B, audited bool) *openBao {
+func startOpenBao(b *testing.B, on disk, audited bool) *openBao {
 	program := os.Getenv(openBaoVariable)
 	if program == "" {
 		b.Skipf("set %s to the path of bao", openBaoVariable)
 	}
-	o := &openBao{b: b, program: program, dir: b.TempDir(), certificate: newServerCertificate(b)}
+	o := &openBao{b: b, program: on(b, program), dir: b.TempDir(), certificate: newServerCertificate(b)}
 	audit := ""
 	if audited {
 		audit = baoAudit

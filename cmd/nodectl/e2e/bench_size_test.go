@@ -20,7 +20,7 @@ import (
 // restarts and repairs.
 func BenchmarkSize(b *testing.B) {
 	spare := scaled(createRounds) * createsInRound // a cluster has at most a million keys
-	sides, builds := startBenchClusters(b), map[string]string{}
+	sides, builds := startBenchClusters(b, localDisk), map[string]string{}
 	for side, p := range sides {
 		builds[side] = p.Program
 		p.fill(b, 1000)

@@ -41,7 +41,7 @@ func BenchmarkAudited(b *testing.B) {
 
 // compareTransit reports requests a second. The name of a row is [agent-][batch-]OPERATION=CALLERS.
 func compareTransit(b *testing.B, audited bool, rows ...string) {
-	clusters, bao := startBenchClusters(b), startOpenBao(b, audited)
+	clusters, bao := startBenchClusters(b, localDisk), startOpenBao(b, localDisk, audited)
 	sides := map[string]*transitSide{}
 	for name, p := range clusters {
 		if audited {

@@ -63,6 +63,9 @@ var groups = []struct {
 		{"sign", "Compare/sign", ""},
 		{"create a key", "Compare/create", ""},
 	}},
+	{"Own API, with 20 ms for each sync", " on a slow disk", "openbao", []operation{
+		{"create a key", "SlowDisk/create", ""},
+	}},
 }
 
 // rates are the requests a second of both sides with some callers.
