@@ -5,7 +5,7 @@ go 1.26.0
 replace github.com/keycustodian/keycustodian => ../..
 
 require (
-	github.com/keycustodian/keycustodian v0.7.0
+	github.com/keycustodian/keycustodian v0.8.0
 	go.etcd.io/raft/v3 v3.7.0
 	google.golang.org/protobuf v1.36.12
 )
