@@ -115,7 +115,8 @@ func (c *ClockComparison) Warnings() []string {
 	// The log time never goes back. So either the clocks are stale, or most of them were ahead before.
 	if c.isStale(0) {
 		warnings = append(warnings, fmt.Sprintf("most members' clocks are %s the cluster's log time, %s: "+
-			"until they reach it, keys cannot be deleted, scheduled rotations pause, and no more clients expire. "+
+			"until they reach it, keys cannot be deleted, scheduled rotations pause, "+
+			"and clients, approvals and join tokens that are still valid do not expire. "+
 			"Set the clocks (timedatectl). If they are right, they were ahead before: "+
 			"see docs/repair/repair-start.md#correct-a-clock", describeSkew(c.agreed.Sub(c.floor)), c.floor.UTC().Format(time.RFC3339)))
 	}

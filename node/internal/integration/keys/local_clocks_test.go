@@ -225,6 +225,7 @@ func TestABootIn1970(t *testing.T) {
 		b.wantSigns(app, true)
 		b.wantSigns(guest, false)
 		b.wantWarning("behind the cluster's log time")
+		b.wantWarning("clients, approvals and join tokens that are still valid do not expire")
 		b.wantDeletionRefused("behind the cluster's log time")
 
 		b.setClocks(0, b.Members...)
