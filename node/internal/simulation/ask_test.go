@@ -76,6 +76,9 @@ func (w *world) ask(c caller, route string, request, answer any, expected ...api
 	rand.Read(id[:])
 	time.Sleep(2 * time.Millisecond) // its records have another time than those of the request before
 	began, mayBeDone := w.now(), false
+	if clockError := time.Duration(c.at.clockError.Load()); clockError < 0 {
+		began = began.Add(clockError) // after a boot with stale clocks, the audit records have stale times
+	}
 	if changes(route) {
 		w.settled = false
 	}

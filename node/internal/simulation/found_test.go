@@ -45,7 +45,7 @@ var mixedFaults = []knownFault{
 	{"hidden_scratch", 23, "", "scratch_devices is good .* has none"},
 	{"hidden_leaver", 39, "", "dkek_access is good .*has left: true"},
 	{"hidden_download", 23, "", "backups is good .* no file has"},
-	{"hidden_plan", 3, "", "plans is good .* the last plan has stopped"},
+	{"hidden_plan", 31, "", "plans is good .* the last plan has stopped"},
 }
 
 // possibleIn says, for the faults that only some clusters can have, which those are. The search skips the others.
