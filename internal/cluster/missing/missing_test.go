@@ -391,6 +391,21 @@ func TestOnlyALaterDKEKCallsForARekey(t *testing.T) {
 	})
 }
 
+// A restore of an old backup can continue with the DKEK that replaced the backup's. The backup's own DKEK is then the
+// older one, even if other evidence shows it in use after the backup was written.
+func TestARestoreAcrossARekeyCallsForNoOtherRekey(t *testing.T) {
+	inSite(t, func(t *testing.T, s *site) {
+		state := s.stateOf(s.backUp("state.backup"))
+		beforeRekey := missing.Escrow{Path: "old.escrow", KCV: state.KCV, Time: time.Now().Add(time.Hour).UnixMilli()}
+		state.Restore, state.KCV = true, dkek.KCV{1}
+
+		report := missing.Find(t.Context(), state, missing.Evidence{Escrows: []missing.Escrow{beforeRekey}})
+		if len(report) != 0 {
+			t.Errorf("got %q, want no differences", report.Texts())
+		}
+	})
+}
+
 func TestForgedTextStaysText(t *testing.T) {
 	inSite(t, func(t *testing.T, s *site) {
 		device := fsm.FormerDevice{Serial: "--wiped", KCV: dkek.KCV{1}, Lost: "x'; reboot\n$(id)"}

@@ -252,6 +252,7 @@ func TestTheDocumentedSealSecretSurvives(t *testing.T) {
 	m.boot("shim 2")
 	m.do(documentedCommands(t, "docs/repair/repair-start.md", "## Restore the seal secret", "nodectl")...)
 	same("from the copy")
+	m.boot("shim 2") // frees the TPM's object slots, or the command would fail with any copy
 	m.do("mkdir /media/usb/other", "nodectl seal new --out /media/usb/other/a.seal")
 	if m.setUpAsMember("node", "setup", "--seal-copy", m.dir+"/usb/other") == 0 {
 		t.Error("node setup accepted another node's copy")
