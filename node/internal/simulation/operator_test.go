@@ -233,6 +233,11 @@ func (w *world) open(c caller, route string, request any, opened *api.Ceremony, 
 	if q, _ := request.(api.ReshareRequest); route == api.DKEKRekey || q.Retire != "" || ownRemoval || w.oneIn(2) {
 		return w.ask(c, route, request, opened, expected...)
 	}
+	// A drill runs at the node that responds, so a repeated command resumes it only at the same node. That node would
+	// change if the killed process added c.at to the cluster file.
+	if route == api.DKEKDrill && !w.clusterFileLists(c) {
+		w.execute(process{caller: c}, refreshMembers)
+	}
 	reason := w.unique("request %d")
 	err := w.interrupted(c, c, 6, func(ctx context.Context, op *operator.Operator) (err error) {
 		*opened, err = openWith(ctx, op, request, reason)
@@ -258,6 +263,12 @@ func (w *world) open(c caller, route string, request any, opened *api.Ceremony, 
 		expected = append(expected, api.CodeWrongState)
 	}
 	return w.ask(c, route, request, opened, expected...)
+}
+
+// clusterFileLists reports whether the caller's cluster file has the address of the caller's node.
+func (w *world) clusterFileLists(c caller) bool {
+	file, _ := w.ownClusterFile(c.person)
+	return slices.Contains(file.Config(c.Key).Addresses, c.at.Addr())
 }
 
 func openWith(ctx context.Context, op *operator.Operator, request any, reason string) (api.Ceremony, error) {
