@@ -38,10 +38,15 @@ func (c *comparison) compareClients(src source) {
 }
 
 func (c *comparison) addRemovedClient(src source, client *fsm.Client) {
+	c.addClientWithoutAccess(src, client, "was removed")
+}
+
+// addClientWithoutAccess reports a client that has no access according to src. cause completes "the client ...".
+func (c *comparison) addClientWithoutAccess(src source, client *fsm.Client, cause string) {
 	if c.absent[client.Fingerprint] {
 		return
 	}
-	text := fmt.Sprintf("client %s has access, but was removed %v", client.Name, src)
+	text := fmt.Sprintf("client %s has access, but %s %v", client.Name, cause, src)
 	if c.addChange(Access, "remove client "+client.Name, src, text, command("client remove", []string{client.Name})) {
 		c.absent[client.Fingerprint] = true
 	}
@@ -55,9 +60,12 @@ func (c *comparison) addNarrowedClients(src source, rows [][]byte) {
 	}
 	for _, narrowed := range c.state.View.NarrowedClients(rows) {
 		client := byName[narrowed.Name]
-		hasExpired := narrowed.Result != nil && narrowed.Result.Expired(time.Now().UnixMilli())
-		if narrowed.Result == nil || hasExpired || c.absent[client.Fingerprint] {
+		if narrowed.Result == nil || c.absent[client.Fingerprint] {
 			c.addRemovedClient(src, client) // it has kept none of its access
+			continue
+		}
+		if narrowed.Result.Ends != client.Ends && narrowed.Result.Expired(time.Now().UnixMilli()) {
+			c.addClientWithoutAccess(src, client, "has expired") // no command can set an expiry in the past
 			continue
 		}
 		text := fmt.Sprintf("client %s has its previous permissions or issuer keys, but was changed %v: %s",

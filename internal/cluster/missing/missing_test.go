@@ -297,6 +297,27 @@ func TestALimitIsNotRelaxed(t *testing.T) {
 	})
 }
 
+func TestAnExpiredClientIsNotReportedAsRemoved(t *testing.T) {
+	inSite(t, func(t *testing.T, s *site) {
+		s.addClient("app")
+		unlimited := s.backUp("unlimited.backup")
+		s.must(s.client.ClientSet(t.Context(), api.ClientSetRequest{Client: "app", ValidForSeconds: 60}))
+		expiring := s.backUp("expiring.backup")
+		limit := api.Limit{Keys: "*", Count: 5, PerSeconds: 60}
+		s.must(s.client.ClientLimit(t.Context(), api.ClientLimitRequest{Client: "app", Limit: limit}))
+		s.backUp("limited.backup")
+		time.Sleep(2 * time.Minute)
+
+		// An expiry cannot be set in the past, so only a removal takes the access away.
+		wantText(t, s.find(unlimited), "client app has access, but has expired")
+		wantCommands(t, s.find(unlimited), "nodectl client remove app")
+
+		// Here the client has expired anyway, and must have its limit if it is renewed.
+		wantText(t, s.find(expiring), "client app has its previous permissions")
+		wantCommands(t, s.find(expiring), "nodectl client limit app --prefix '' --rate 5/60s")
+	})
+}
+
 func TestTheLatestRestrictionIsReported(t *testing.T) {
 	inSite(t, func(t *testing.T, s *site) {
 		app := api.ClientAddRequest{Name: "app", Role: api.User, Prefixes: []string{""},
