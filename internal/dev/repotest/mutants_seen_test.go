@@ -125,7 +125,10 @@ type testProgram struct{ binary, pkg, overlay string }
 func compile(folder, pkg, tags, overlay string) (testProgram, error) {
 	p := testProgram{filepath.Join(folder, strings.ReplaceAll(pkg, "/", "-")+".test"), pkg, overlay}
 	build := exec.Command("go", "test", "-c", "-vet=off", "-ldflags=-s -w", "-tags", tags, "-overlay", overlay, "-o", p.binary)
-	build.Dir = pkg // which may be in a module of its own
+	build.Dir = pkg
+	if _, err := os.Stat(filepath.Join(pkg, "go.mod")); err == nil {
+		build.Args = append(build.Args, "-modfile=") // GOFLAGS names a file of the main module
+	}
 	if out, err := build.CombinedOutput(); err != nil {
 		return p, fmt.Errorf("%s does not compile: %w\n%s", pkg, err, out)
 	}

@@ -24,7 +24,7 @@ type knownFault struct {
 var knownFaults = []knownFault{
 	{"needed_holder", 8607, "damage shares", "was removed: only .* have good shares"},
 	{"last_card", 2474, "pull devices", "while no other one could serve"},
-	{"locked_key", 1041, "", "does not warn that nobody can use"},
+	{"locked_key", 1054, "", "does not warn that nobody can use"},
 	{"deleted_newest", 1101, "delete the newest version", "key.rotate: wrong_state: .* the newest version"},
 	{"fixed_copies", 123, "remove a member", "this advice does not help a key that exists"},
 	{"second_rekey", 1, "take steps of a rekey", "a second rekey succeeds"},

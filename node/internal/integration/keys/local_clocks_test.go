@@ -247,6 +247,9 @@ func TestADeletionUnderStaleClocksKeepsItsWait(t *testing.T) {
 			correct(b)
 			b.wantWarning("the clocks were set forward")
 		},
+		"correction that does not reach the deadline": func(b *boards) {
+			b.setClocks(deletionWait/2, b.Members...)
+		},
 		"power cut afterwards": func(b *boards) {
 			b.setClocks(month, b.Members...)
 			virtualtime.Sleep(2 * time.Second)
