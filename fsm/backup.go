@@ -53,8 +53,6 @@ func (v *View) WriteBackup(w io.Writer, node dkek.NodeID, signer crypto.Signer, 
 	if !ok {
 		return errors.New("fsm: backup: the cluster has not been set up yet")
 	}
-	// If the content allows, label the state with a lower command version, so that older releases can read it.
-	v = v.downgradeForBackup()
 
 	// The signature precedes the snapshot in the file, so the snapshot is encoded twice: here to
 	// compute its hash, and below to write it.

@@ -7,14 +7,15 @@ import "github.com/keycustodian/keycustodian/dkek"
 // A cluster has its own command version, which determines the commands that its log may contain.
 // It can be lower than this constant, since a [VersionRaise] is accepted only when every member
 // supports the new version.
-const CommandVersion = 14
+const CommandVersion = 15
 
-// MaxAutoUpgradeVersion is the highest command version that needs no operator's consent. Once all members
-// have been upgraded, the leader raises the cluster up to this version by itself.
+// MinLiveVersion is the highest command version of the previous release, and the lowest at which a cluster is meant
+// to run. Code outside this package may assume it.
 //
-// An operator must enable later versions, because older releases cannot read the cluster's backups
-// afterwards. A new cluster is an exception: it is raised to the latest version when it is created.
-const MaxAutoUpgradeVersion = 10
+// The leader raises a cluster with older data to this version by itself, which does not prevent a return to the
+// previous release. An operator must enable the later versions, because they do prevent it. A new cluster is an
+// exception: it is raised to [CommandVersion] when it is created.
+const MinLiveVersion = 14
 
 // CommandVersion returns the cluster's current command version, or 0 if there is no cluster yet.
 func (v *View) CommandVersion() uint64 {

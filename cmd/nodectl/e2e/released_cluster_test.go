@@ -411,7 +411,7 @@ func restoreAll(p *proctest.Cluster, backup string) {
 	}
 	p.AwaitReady()
 	p.Nodectl(nil, "cluster", "refresh")
-	awaitVersion(p, max(int(before.CommandVersion), fsm.MaxAutoUpgradeVersion))
+	awaitVersion(p, max(int(before.CommandVersion), fsm.MinLiveVersion))
 }
 
 // moved makes a new cluster with the old DKEK from its share files, and imports the keys of the

@@ -186,7 +186,7 @@ const deviceFull = "a key is evicted from the device, and reloaded from its wrap
 
 // internalLimits bound what only nodes make, or are implied by a limit in the table.
 var internalLimits = []string{
-	"fsm.MaxAborts", "fsm.MaxAutoUpgradeVersion", "fsm.MaxBatchItems", "fsm.MaxBlobKinds",
+	"fsm.MaxAborts", "fsm.MinLiveVersion", "fsm.MaxBatchItems", "fsm.MaxBlobKinds",
 	"fsm.MaxCeremonyRequestBytes", "fsm.MaxDeviceCertBytes", "fsm.MaxDeviceReports", "fsm.MaxDeviceReportsPerNode",
 	"fsm.MaxErrorMessageLen", "fsm.MaxIncarnation", "fsm.MaxMemberChanges",
 	"fsm.MaxPublicKeyBytes", "fsm.MaxSignatureBytes", "fsm.MaxSnapshotRowBytes", "hsm.MaxRandom",

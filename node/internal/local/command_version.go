@@ -14,7 +14,7 @@ import (
 // the next one, the leader raises the version, and older builds can no longer run as members.
 //
 // The leader does this automatically only up to the enabled version ([Node.enabledVersion]), which is
-// initially [fsm.MaxAutoUpgradeVersion]. Higher versions require [Node.UpgradeCommandVersion], which an
+// initially [fsm.MinLiveVersion]. Higher versions require [Node.UpgradeCommandVersion], which an
 // operator requests. Only in a newly created cluster does the node call it unprompted.
 //
 // After such an upgrade, each node records the new version in [enabledVersionFile], and treats it as
@@ -137,7 +137,7 @@ func (n *Node) AwaitCommandVersion(ctx context.Context, version uint64, feature 
 // that the node supports. It waits for the automatic raises, and then performs the remaining ones
 // itself, unless the cluster turns out to have a DKEK already.
 func (n *Node) UpgradeNewCluster(ctx context.Context) error {
-	lastAutomatic := min(n.MaxCommandVersion(), fsm.MaxAutoUpgradeVersion)
+	lastAutomatic := min(n.MaxCommandVersion(), fsm.MinLiveVersion)
 	if err := n.awaitVersionLocally(ctx, lastAutomatic, "all features of this build"); err != nil {
 		return err
 	}

@@ -13,11 +13,11 @@ import (
 // The cluster's command version determines which formats may be written to the log. Raising it
 // locks out older releases, which can then read neither the log nor new backups. The leader
 // therefore raises it automatically only as far as the enabled version, which is initially
-// [fsm.MaxAutoUpgradeVersion]. Operators enable later versions with "nodectl cluster upgrade",
+// [fsm.MinLiveVersion]. Operators enable later versions with "nodectl cluster upgrade",
 // which this file implements.
 
 // enabledVersionFile is the name of the file that holds the cluster ID and the highest command
-// version that this node has seen active, if that is above [fsm.MaxAutoUpgradeVersion].
+// version that this node has seen active, if that is above [fsm.MinLiveVersion].
 //
 // Restoring an older backup lowers the cluster's command version. But the restore does not roll back
 // the data that the nodes have pinned on their own disks, and that data may need the higher version.
@@ -89,7 +89,7 @@ func (n *Node) AvailableUpgrade(view *fsm.View) uint64 {
 
 // enabledVersion returns the highest command version that this node, as the leader, activates
 // without an operator's request.
-func (n *Node) enabledVersion() uint64 { return max(fsm.MaxAutoUpgradeVersion, n.savedVersion.Load()) }
+func (n *Node) enabledVersion() uint64 { return max(fsm.MinLiveVersion, n.savedVersion.Load()) }
 
 // loadEnabledVersion reads [enabledVersionFile] into n.savedVersion. A file that is missing,
 // unreadable or from another cluster is ignored. At worst, operators then have to repeat an upgrade

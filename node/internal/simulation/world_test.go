@@ -322,7 +322,7 @@ func (w *world) enabledVersion() uint64 {
 	if w.enabled {
 		return fsm.CommandVersion
 	}
-	return max(w.version, fsm.MaxAutoUpgradeVersion)
+	return max(w.version, fsm.MinLiveVersion)
 }
 
 // unlessAt returns the refusal of a feature that came with a command version, if the cluster may be

@@ -355,7 +355,7 @@ func describeCommandVersion(st api.Status) string {
 	switch {
 	case len(upgraded) == 0 || st.UpgradeTo > 0: // printStatus reports an available upgrade in a separate row
 		return row
-	case st.CommandVersion >= fsm.MaxAutoUpgradeVersion: // an operator must enable any higher version
+	case st.CommandVersion >= fsm.MinLiveVersion: // an operator must enable any higher version
 		return row + ", can be raised when all read more: " + members
 	}
 	return row + ", raised when all read more: " + members

@@ -22,7 +22,7 @@ func TestOnlyFailedAttestationsAreTriedAgain(t *testing.T) {
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
 	synctest.Test(t, func(t *testing.T) {
-		older := func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(fsm.MaxAutoUpgradeVersion) }
+		older := func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(fsm.MinLiveVersion) }
 		f := startMixed(t, 2, nodetest.Options{Configure: older}, 0)
 		m, other := f.Members[0], f.Members[1]
 		for i := range 4 {

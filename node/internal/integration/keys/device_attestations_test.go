@@ -189,7 +189,7 @@ func TestAttestationsWaitForTheUpgrade(t *testing.T) {
 		}
 		f := clustertest.Start(t, 1, nodetest.Options{
 			Plug:      func(int) nodetest.Opener { return open },
-			Configure: func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(fsm.MaxAutoUpgradeVersion) },
+			Configure: func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(fsm.MinLiveVersion) },
 		})
 		m := f.Members[0]
 		asOlderBuild := func() { // which saved nothing at a creation

@@ -19,11 +19,11 @@ import (
 )
 
 // beforeAutomatic is a command version that the leader raises by itself.
-const beforeAutomatic = fsm.MaxAutoUpgradeVersion - 1
+const beforeAutomatic = fsm.MinLiveVersion - 1
 
 func readAutomatic(t *testing.T, m *nodetest.Member) {
 	t.Helper()
-	clustertest.Must(t, clustertest.SetMaxVersion(t.Context(), m.Node, fsm.MaxAutoUpgradeVersion))
+	clustertest.Must(t, clustertest.SetMaxVersion(t.Context(), m.Node, fsm.MinLiveVersion))
 }
 
 // stays checks that the command version does not change for some time.
@@ -51,7 +51,7 @@ func TestTheVersionIsRaisedAfterTheLast(t *testing.T) {
 			t.Errorf("status says command version %d", status.CommandVersion)
 		}
 		for _, m := range status.Members {
-			if want := map[bool]uint64{true: beforeAutomatic, false: fsm.MaxAutoUpgradeVersion}[m.Name == "node-1"]; m.ReadsTo != want {
+			if want := map[bool]uint64{true: beforeAutomatic, false: fsm.MinLiveVersion}[m.Name == "node-1"]; m.ReadsTo != want {
 				t.Errorf("status says that %s reads to %d", m.Name, m.ReadsTo)
 			}
 		}
@@ -60,8 +60,8 @@ func TestTheVersionIsRaisedAfterTheLast(t *testing.T) {
 		// with the old build.
 		c.Members[2].Crash()
 		readAutomatic(t, c.Members[1])
-		if s := clustertest.StatusOnSocket(t.Context(), c.Leader().Node); !reads(s, "node-1", fsm.MaxAutoUpgradeVersion) ||
-			!reads(s, "node-2", fsm.MaxAutoUpgradeVersion) {
+		if s := clustertest.StatusOnSocket(t.Context(), c.Leader().Node); !reads(s, "node-1", fsm.MinLiveVersion) ||
+			!reads(s, "node-2", fsm.MinLiveVersion) {
 			t.Fatal("not all members have reported")
 		}
 		stays(t, c, "with a member that is away")
@@ -75,7 +75,7 @@ func TestTheVersionIsRaisedAfterTheLast(t *testing.T) {
 		raised := 0
 		c.Eventually("the version is raised", func() bool {
 			for _, m := range c.Members {
-				if cluster, _ := m.View().Cluster(); cluster.Version == fsm.MaxAutoUpgradeVersion {
+				if cluster, _ := m.View().Cluster(); cluster.Version == fsm.MinLiveVersion {
 					for r := range m.View().Audit(0) {
 						if r.Action == "version raise" {
 							raised++
@@ -86,7 +86,7 @@ func TestTheVersionIsRaisedAfterTheLast(t *testing.T) {
 			}
 			return false
 		})
-		if raised != fsm.MaxAutoUpgradeVersion-1 { // a cluster begins with version 1
+		if raised != fsm.MinLiveVersion-1 { // a cluster begins with version 1
 			t.Errorf("%d audit records of it", raised)
 		}
 	})
@@ -159,7 +159,7 @@ func TestAnUpgradedClusterHasTheNewestVersionAtOnce(t *testing.T) {
 			t.Fatal(err)
 		}
 		virtualtime.Sleep(time.Second)
-		if version := commandVersion(first); version != fsm.MaxAutoUpgradeVersion {
+		if version := commandVersion(first); version != fsm.MinLiveVersion {
 			t.Errorf("after a second the command version is %d", version)
 		}
 	})
@@ -205,7 +205,7 @@ func TestTheVersionWaitsForNonvoters(t *testing.T) {
 		}
 		c.Eventually("without it the version is raised", func() bool {
 			for _, m := range c.Members {
-				if cluster, _ := m.View().Cluster(); cluster.Version == fsm.MaxAutoUpgradeVersion {
+				if cluster, _ := m.View().Cluster(); cluster.Version == fsm.MinLiveVersion {
 					return true
 				}
 			}

@@ -34,7 +34,7 @@ func installThisBuild(members ...*nodetest.Member) {
 func TestOperatorsEnableANewCommandVersion(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := startAt(t, fsm.MaxAutoUpgradeVersion)
+		c := startAt(t, fsm.MinLiveVersion)
 		wantStatus := func(version, upgradeTo uint64) {
 			t.Helper()
 			if s := clustertest.StatusOnSocket(t.Context(), c.Leader().Node); s.CommandVersion != version || s.UpgradeTo != upgradeTo {
@@ -45,10 +45,10 @@ func TestOperatorsEnableANewCommandVersion(t *testing.T) {
 		if _, err := c.Members[0].Upgrade(t.Context()); !errors.Is(err, fsm.WrongState) || !strings.Contains(err.Error(), c.Members[2].Name) {
 			t.Fatalf("with an older member: %v", err)
 		}
-		wantStatus(fsm.MaxAutoUpgradeVersion, 0)
+		wantStatus(fsm.MinLiveVersion, 0)
 
 		installThisBuild(c.Members[2])
-		wantStatus(fsm.MaxAutoUpgradeVersion, fsm.CommandVersion)
+		wantStatus(fsm.MinLiveVersion, fsm.CommandVersion)
 		err := clustertest.LocalOf(c.Leader().Node).AwaitCommandVersion(t.Context(), fsm.CommandVersion, "a feature")
 		if !errors.Is(err, fsm.WrongState) || !strings.Contains(err.Error(), "nodectl cluster upgrade") {
 			t.Errorf("a feature that is not enabled: %v", err)
@@ -65,12 +65,12 @@ func TestOperatorsEnableANewCommandVersion(t *testing.T) {
 func TestAnUpgradeAsksTheMembersAgain(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := startAt(t, fsm.MaxAutoUpgradeVersion)
+		c := startAt(t, fsm.MinLiveVersion)
 		installThisBuild(c.Members...)
 		leader := c.Leader()
 		other := clustertest.LocalOf(c.Members[(slices.Index(c.Members, leader)+1)%3].Node)
 		clustertest.StatusOnSocket(t.Context(), leader.Node) // the leader keeps the members' answers for a moment
-		other.SetMaxVersionForTest(fsm.MaxAutoUpgradeVersion)
+		other.SetMaxVersionForTest(fsm.MinLiveVersion)
 		if _, err := leader.Upgrade(t.Context()); !errors.Is(err, fsm.WrongState) {
 			t.Fatalf("just after a member has returned to an older build: %v", err)
 		}
@@ -85,12 +85,12 @@ func TestARestoreReturnsToTheEnabledVersion(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
-	for _, want := range []uint64{fsm.MaxAutoUpgradeVersion, fsm.CommandVersion} {
+	for _, want := range []uint64{fsm.MinLiveVersion, fsm.CommandVersion} {
 		synctest.Test(t, func(t *testing.T) {
 			c := startAt(t, 6)
 			installThisBuild(c.Members...)
 			file := clustertest.Backup(t, c)
-			if want > fsm.MaxAutoUpgradeVersion {
+			if want > fsm.MinLiveVersion {
 				clustertest.Call(c, c.Leader(), api.ClusterUpgrade, api.UpgradeRequest{}, nil)
 			}
 			virtualtime.Sleep(time.Second)
@@ -109,7 +109,7 @@ func TestARepeatedInitEnablesNothing(t *testing.T) {
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
 	synctest.Test(t, func(t *testing.T) {
-		c := nodetest.StartWith(t, 3, nodetest.Options{Configure: func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(fsm.MaxAutoUpgradeVersion) }})
+		c := nodetest.StartWith(t, 3, nodetest.Options{Configure: func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(fsm.MinLiveVersion) }})
 		installThisBuild(c.Members...)
 		// This is the last step of Init, which the call below reaches only if the node has not read its log yet.
 		clustertest.Must(t, clustertest.LocalOf(c.Leader().Node).UpgradeNewCluster(t.Context()))
@@ -120,7 +120,7 @@ func TestARepeatedInitEnablesNothing(t *testing.T) {
 		if !errors.Is(err, node.ErrHasCluster) {
 			clustertest.Must(t, err)
 		}
-		if got := commandVersion(c.Leader()); got != fsm.MaxAutoUpgradeVersion {
+		if got := commandVersion(c.Leader()); got != fsm.MinLiveVersion {
 			t.Errorf("the version is %d", got)
 		}
 	})
