@@ -36,6 +36,9 @@ func (v *View) CommonVersion() (version uint64) {
 	return version
 }
 
+// Supports reports whether the cluster's command version allows the kind of c and the fields that are set in it.
+func (v *View) Supports(c Command) bool { return c.minVersion() <= v.clusterVersion() }
+
 // A Header contains the fields that all commands have in common.
 type Header struct {
 	// Request identifies the request, so that a retry is not applied a second time.

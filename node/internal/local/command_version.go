@@ -4,206 +4,181 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
-// The cluster's command version determines which formats may be written to the log. During a
-// rolling upgrade, it must stay at a version that every member supports. Once all of them support
-// the next one, the leader raises the version, and older builds can no longer run as members.
+// The cluster's command version determines which formats may be written to the log. It rises only to a version that
+// every member supports, and builds that do not support it can then no longer run as members.
 //
-// The leader does this automatically only up to the enabled version ([Node.enabledVersion]), which is
-// initially [fsm.MinLiveVersion]. Higher versions require [Node.UpgradeCommandVersion], which an
-// operator requests. Only in a newly created cluster does the node call it unprompted.
+// The leader raises the version by itself as far as [Node.enabledVersion], which is at least [fsm.MinLiveVersion].
+// A cluster with older data is therefore below that floor only for seconds, unless a member is dead. Other packages
+// assume the floor, and [Node.Propose] refuses what a cluster below it cannot store.
 //
-// After such an upgrade, each node records the new version in [enabledVersionFile], and treats it as
-// enabled. If a restore from an old backup lowers the version, the leader can thus raise it again by itself.
-//
-// A request that depends on a newer format first waits for its version with [Node.AwaitCommandVersion].
+// Higher versions require [Node.UpgradeCommandVersion], which an operator requests. A request that depends on one of
+// those first calls [Node.RequireCommandVersion].
 
 const (
 	// versionCheckInterval is how often the leader checks whether it can raise the command version.
 	// It also checks whenever the leadership, the member table or the cluster's settings change.
 	versionCheckInterval = 10 * time.Second
 
-	// versionRetryDelay is the initial delay before a check that failed with errVersionUnconfirmed is
-	// retried. It exceeds reportTTL, for which the members' status reports are cached, so that the
-	// retry polls the members again.
-	versionRetryDelay = 2 * reportTTL
+	// versionRecordTimeout is how long a raise waits for a member that has just started with a new build to record
+	// that in the replicated state.
+	versionRecordTimeout = 10 * time.Second
 )
 
-// errVersionUnconfirmed indicates that all members support the next command version according to
-// the replicated state, but that one of them did not confirm this when it was polled.
-var errVersionUnconfirmed = errors.New("a member has not confirmed that it supports the next command version")
+// RequireCommandVersion fails with [fsm.WrongState] unless the cluster's command version is at least version, which
+// should be above [fsm.MinLiveVersion]. The message names feature, a phrase such as "--not-lost", as what is
+// unavailable. The call requires a quorum.
+func (n *Node) RequireCommandVersion(ctx context.Context, version uint64, feature string) error {
+	view, err := n.LatestView(ctx)
+	if err != nil || view.CommandVersion() >= version {
+		return err
+	}
+	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
+		"%s requires command version %d, but the cluster is at %d: "+
+			"once all members have this build, run nodectl cluster upgrade", feature, version, view.CommandVersion())}
+}
 
-// StartVersionRaiser starts a goroutine that raises the command version as far as possible whenever
+// raiseToFloorFor raises the cluster to [fsm.MinLiveVersion] if command is too new for the older data with which the
+// cluster has started. It fails if a member prevents that. Commands that the old version supports are not held up,
+// because the removal of a dead member is one of them.
+func (n *Node) raiseToFloorFor(ctx context.Context, command fsm.Command) error {
+	view := n.View()
+	if view.CommandVersion() >= fsm.MinLiveVersion || view.Supports(command) {
+		return nil
+	}
+	return n.raiseCommandVersion(ctx, n.SelfCaller(), fsm.MinLiveVersion)
+}
+
+// StartVersionRaiser starts a goroutine that raises the command version as far as is enabled whenever
 // this node is the leader. On every node, the goroutine also keeps [enabledVersionFile] up to date.
 func (n *Node) StartVersionRaiser(membership *Membership) {
 	stateChanged := membership.State.Watch(fsm.TableMembers, fsm.TableCluster)
-	replicatedLog := membership.Log
 	n.loadEnabledVersion(membership)
 	n.Go(func(ctx context.Context) {
-		backoff := versionRetryDelay
 		for {
-			leaderChanged := replicatedLog.LeaderChanged()
+			leaderChanged := membership.Log.LeaderChanged()
 			n.saveEnabledVersion(membership)
-			err := n.raiseVersionIfLeader(ctx)
 
-			delay := versionCheckInterval
-			switch {
-			case errors.Is(err, errVersionUnconfirmed):
-				delay = backoff
-				backoff = min(2*backoff, versionCheckInterval)
-			case err != nil && ctx.Err() == nil:
-				n.config.Logger.Info("cannot upgrade the cluster's command version yet, will retry", "reason", err)
+			view := n.View()
+			if target := min(view.CommonVersion(), n.enabledVersion()); n.IsLeader() && view.CommandVersion() < target {
+				if err := n.raiseCommandVersion(ctx, n.SelfCaller(), target); err != nil && ctx.Err() == nil {
+					n.Logger().Info("cannot upgrade the cluster's command version yet, will retry", "reason", err)
+				}
 			}
 
 			select {
 			case <-ctx.Done():
 				return
 			case <-stateChanged:
-				backoff = versionRetryDelay
 			case <-leaderChanged:
-				backoff = versionRetryDelay
-			case <-time.After(delay):
+			case <-time.After(versionCheckInterval):
 			}
 		}
 	})
 }
 
-// raiseVersionIfLeader raises the command version one step at a time, for as long as this node is
-// the leader and the next version is both enabled and supported by every member.
-func (n *Node) raiseVersionIfLeader(ctx context.Context) error {
-	for {
-		// CommonVersion is the highest version that all members support according to the state.
-		view := n.View()
-		cluster, ok := view.Cluster()
-		if !ok || !n.IsLeader() || cluster.Version >= min(view.CommonVersion(), n.enabledVersion()) {
-			return nil
-		}
-
-		// The state may be out of date: a member that is down may have been downgraded, and could
-		// not start again after the raise. So every member must also confirm its support now.
-		n.RefreshReports(ctx, view)
-		for m := range view.Members() {
-			if n.reportedMaxVersion(m) <= cluster.Version {
-				return errVersionUnconfirmed
-			}
-		}
-
-		if err := n.proposeVersionRaise(ctx, n.SelfCaller(), cluster.Version+1); err != nil {
-			return err
-		}
-	}
-}
-
-// proposeVersionRaise proposes, on behalf of caller, to raise the command version to version, which
-// must be one above the active version.
-func (n *Node) proposeVersionRaise(ctx context.Context, caller Caller, version uint64) error {
-	command := n.NewCommand(caller, NewRequestID(), &fsm.VersionRaise{Version: version})
-	if _, err := n.Propose(ctx, command); err != nil {
-		return err
-	}
-	n.config.Logger.Info("upgraded the cluster's command version; nodes can no longer run builds that predate it",
-		"from", version-1, "to", version)
-	return nil
-}
-
-// versionWaitTimeout is how long a request waits for the command version to rise by one step. It
-// exceeds versionCheckInterval because a leader that runs an older release may take only one step
-// per check.
-const versionWaitTimeout = versionCheckInterval + 5*time.Second
-
-// AwaitKindSupport calls [Node.AwaitCommandVersion] for the version that introduced a kind of command.
-func (n *Node) AwaitKindSupport(ctx context.Context, kind fsm.Kind, feature string) error {
-	return n.AwaitCommandVersion(ctx, fsm.MinCommandVersion(kind), feature)
-}
-
-// AwaitCommandVersion waits until the cluster's command version is at least version. It requires a
-// quorum. Waiting helps when the leader is about to raise the version, as just after a node has joined.
-//
-// It fails with [fsm.WrongState] if operators have not enabled the version, or if the version stops
-// rising, as when a member is down or does not support it. The message names feature, a phrase such as
-// "dual control", as what is unavailable.
-func (n *Node) AwaitCommandVersion(ctx context.Context, version uint64, feature string) error {
-	if _, err := n.LatestView(ctx); err != nil {
-		return err
-	}
-	return n.awaitVersionLocally(ctx, version, feature)
-}
-
-// UpgradeNewCluster raises a cluster that this node has just created to the highest command version
-// that the node supports. It waits for the automatic raises, and then performs the remaining ones
-// itself, unless the cluster turns out to have a DKEK already.
-func (n *Node) UpgradeNewCluster(ctx context.Context) error {
-	lastAutomatic := min(n.MaxCommandVersion(), fsm.MinLiveVersion)
-	if err := n.awaitVersionLocally(ctx, lastAutomatic, "all features of this build"); err != nil {
-		return err
-	}
+// raiseCommandVersion raises the cluster's command version to at least target, on behalf of caller. It fails with
+// [fsm.WrongState] unless every member supports that version.
+func (n *Node) raiseCommandVersion(ctx context.Context, caller Caller, target uint64) error {
 	view, err := n.LatestView(ctx)
 	if err != nil {
 		return err
 	}
-	// An existing cluster can reach this point too. A host program may request the creation of the cluster at
-	// every start. Until the node has applied its log, that looks like the retry of an interrupted creation.
-	// A DKEK shows that the cluster is not new after all, so only operators may upgrade it.
-	if _, hasDKEK := view.ProvenSharing(); hasDKEK {
+	if _, exists := view.Cluster(); !exists {
+		return ErrNoCluster
+	}
+	if view.CommandVersion() >= target {
 		return nil
 	}
-	_, err = n.UpgradeCommandVersion(ctx, n.SelfCaller())
-	return err
+	if err := n.awaitMemberSupport(ctx, target); err != nil {
+		return err
+	}
+
+	// Without the lock, concurrent callers would propose each step several times.
+	if err := n.versionRaiseLock.Acquire(ctx); err != nil {
+		return err
+	}
+	defer n.versionRaiseLock.Release()
+	for next := n.View().CommandVersion() + 1; next <= target; next = n.View().CommandVersion() + 1 {
+		if err := n.proposeVersionRaise(ctx, caller, next); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
-// awaitVersionLocally is like [Node.AwaitCommandVersion], but watches the local state without first
-// bringing it up to date.
-func (n *Node) awaitVersionLocally(ctx context.Context, version uint64, feature string) error {
+// awaitMemberSupport polls the members, and returns an error that names those that do not support target. It waits
+// briefly for a member that reports its support, but has yet to record that in the replicated state.
+//
+// A member that does not respond is judged by the state alone. It must not block the raise if it has recorded its
+// support, because its repair may require the new version.
+func (n *Node) awaitMemberSupport(ctx context.Context, target uint64) error {
 	membership, err := n.Membership()
 	if err != nil {
 		return err
 	}
-	timer := time.NewTimer(versionWaitTimeout)
-	defer timer.Stop()
-
-	var highestSeen uint64
+	n.PollMembers(ctx, n.View()) // a member may just have restarted with another build
+	timeout := time.After(versionRecordTimeout)
 	for {
-		changed := membership.Log.AppliedChanged() // before reading the state, so that no change is missed
-		cluster, ok := n.View().Cluster()
-		switch {
-		case !ok:
-			return ErrNoCluster
-		case cluster.Version >= version:
-			return nil
-		case version > n.enabledVersion():
-			return &fsm.Error{
-				Code: fsm.WrongState,
-				Message: fmt.Sprintf("the cluster is at command version %d, which does not support %s: "+
-					"once all members have this build, run nodectl cluster upgrade",
-					cluster.Version, feature),
+		changed := membership.State.Changed() // before reading the state, so that no change is missed
+		view := n.View()
+		var outdated, unrecorded []string
+		for _, m := range SortedMembers(view) {
+			switch reported := n.ReportedMaxVersion(m); {
+			case reported >= target && m.ReadsTo < target:
+				unrecorded = append(unrecorded, m.Name)
+			case m.ReadsTo < target || (reported != 0 && reported < target):
+				outdated = append(outdated, m.Name)
 			}
-		case cluster.Version > highestSeen:
-			// The timeout applies to each step separately.
-			highestSeen = cluster.Version
-			timer.Reset(versionWaitTimeout)
 		}
-
+		if len(outdated) > 0 {
+			return outdatedMembersError(view, target, outdated)
+		}
+		if len(unrecorded) == 0 {
+			return nil
+		}
 		select {
 		case <-changed:
-		case <-timer.C:
-			return &fsm.Error{
-				Code: fsm.WrongState,
-				Message: fmt.Sprintf("the cluster is at command version %d, which does not support %s: "+
-					"upgrade the members that the cluster status lists as outdated", cluster.Version, feature),
-			}
+		case <-timeout:
+			return outdatedMembersError(view, target, unrecorded)
 		case <-ctx.Done():
 			return ctx.Err()
 		}
 	}
 }
 
-// reportedMaxVersion returns the highest command version that m supports according to its status
+func outdatedMembersError(view *fsm.View, target uint64, names []string) error {
+	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
+		"the cluster is at command version %d, and these members have not reported that they support version %d: %s. "+
+			"Start them with this build, or remove those that are gone with nodectl cluster remove. "+
+			"Then run nodectl cluster upgrade", view.CommandVersion(), target, strings.Join(names, ", "))}
+}
+
+// proposeVersionRaise proposes, on behalf of caller, to raise the command version to version, which
+// must be one above the active version. It also succeeds if another node has raised the version first.
+func (n *Node) proposeVersionRaise(ctx context.Context, caller Caller, version uint64) error {
+	_, err := n.Propose(ctx, n.NewCommand(caller, NewRequestID(), &fsm.VersionRaise{Version: version}))
+	if errors.Is(err, fsm.WrongState) {
+		if view, readErr := n.LatestView(ctx); readErr == nil && view.CommandVersion() >= version {
+			return nil
+		}
+	}
+	if err != nil {
+		return err
+	}
+	n.Logger().Info("upgraded the cluster's command version; nodes can no longer run builds that predate it",
+		"from", version-1, "to", version)
+	return nil
+}
+
+// ReportedMaxVersion returns the highest command version that m supports according to its status
 // report. It returns 0 if m is another member and did not send a report when it was last polled.
-func (n *Node) reportedMaxVersion(m *fsm.Member) uint64 {
+func (n *Node) ReportedMaxVersion(m *fsm.Member) uint64 {
 	if cached := n.CachedReport(m.ID); m.ID != n.ID() && !cached.responded {
 		return 0
 	}

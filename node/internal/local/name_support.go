@@ -40,3 +40,13 @@ func (n *Node) AwaitClientNameSupport(ctx context.Context, client *fsm.ClientAdd
 	}
 	return n.AwaitKeyNameSupport(ctx, client.Prefixes...)
 }
+
+// AwaitKindSupport calls [Node.AwaitCommandVersion] for the version that introduced a kind of command.
+func (n *Node) AwaitKindSupport(ctx context.Context, kind fsm.Kind, feature string) error {
+	return n.AwaitCommandVersion(ctx, fsm.MinCommandVersion(kind), feature)
+}
+
+// AwaitCommandVersion calls [Node.RequireCommandVersion].
+func (n *Node) AwaitCommandVersion(ctx context.Context, version uint64, feature string) error {
+	return n.RequireCommandVersion(ctx, version, feature)
+}

@@ -104,6 +104,7 @@ type Node struct {
 
 	maxCommandVersion atomic.Uint64 // highest command version that the node supports; tests can override it
 	savedVersion      atomic.Uint64 // command version stored in enabledVersionFile; 0 if none
+	versionRaiseLock  wait.Lock     // held while this node proposes to raise the command version
 
 	clusterAtStart atomic.Pointer[dkek.ClusterID] // nil if the node was in no cluster when it started
 	membership     atomic.Pointer[Membership]     // nil until EnterCluster
@@ -126,6 +127,7 @@ func New(config Config) *Node {
 	n.clocks.poll.Store(&clockPoll{})
 	n.clocks.history.record.Store(&timeRecord{})
 	n.barrierBatch.lock = wait.NewLock()
+	n.versionRaiseLock = wait.NewLock()
 	n.ctx, n.cancel = context.WithCancel(context.Background())
 	return n
 }

@@ -40,6 +40,9 @@ func (n *Node) ProposeAsSelf(ctx context.Context, body fsm.Body) (fsm.Result, er
 // If the node has required audit sinks, Propose also waits until they have the command's audit record.
 // Maintenance commands, which keep the cluster itself running ([fsm.IsMaintenance]), are exempt.
 //
+// If the command is too new for a cluster that is still below [fsm.MinLiveVersion], Propose first raises the cluster
+// to that version. It fails with [fsm.WrongState] if a member prevents that.
+//
 // Callers distinguish these errors:
 //
 //   - An [*fsm.Error] means that the state machine, or the leader's validation, rejected the command.
@@ -49,6 +52,9 @@ func (n *Node) ProposeAsSelf(ctx context.Context, body fsm.Body) (fsm.Result, er
 //   - [replog.ErrHostRestored] means that the host program's log was rolled back, so changes are refused.
 //   - [ErrNoCluster] means that the node has no log yet.
 func (n *Node) Propose(ctx context.Context, command fsm.Command) (fsm.Result, error) {
+	if err := n.raiseToFloorFor(ctx, command); err != nil {
+		return fsm.Result{}, err
+	}
 	if !fsm.IsMaintenance(command.Body) {
 		return n.proposeAudited(ctx, command)
 	}

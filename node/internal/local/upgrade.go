@@ -5,15 +5,12 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
-	"strings"
 
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
-// The cluster's command version determines which formats may be written to the log. Raising it
-// locks out older releases, which can then read neither the log nor new backups. The leader
-// therefore raises it automatically only as far as the enabled version, which is initially
-// [fsm.MinLiveVersion]. Operators enable later versions with "nodectl cluster upgrade",
+// Raising the command version above [fsm.MinLiveVersion] locks out the previous release, which can then read neither
+// the log nor new backups. Operators therefore enable those versions themselves, with "nodectl cluster upgrade",
 // which this file implements.
 
 // enabledVersionFile is the name of the file that holds the cluster ID and the highest command
@@ -28,53 +25,28 @@ const enabledVersionFile = "command-version"
 // UpgradeCommandVersion raises the cluster's command version to the highest one that this node
 // supports, on behalf of caller, and returns the version that is then active.
 //
-// It fails with [fsm.WrongState] unless every member supports that version. A member that is down does
-// not in itself block the upgrade, because repairing that member may require the new version. Such a
-// member is judged only by the version last recorded for it in the replicated state.
+// It fails with [fsm.WrongState] unless every member supports that version; see [Node.awaitMemberSupport].
 func (n *Node) UpgradeCommandVersion(ctx context.Context, caller Caller) (uint64, error) {
-	view, err := n.LatestView(ctx)
-	if err != nil {
+	if err := n.raiseCommandVersion(ctx, caller, n.MaxCommandVersion()); err != nil {
 		return 0, err
 	}
-	target := n.MaxCommandVersion()
-	if view.CommandVersion() >= target {
-		return view.CommandVersion(), nil
-	}
+	return n.View().CommandVersion(), nil
+}
 
-	// Poll the members for their status reports. A maximum age of 0 bypasses the cache, since a member
-	// may just have restarted with another build.
-	n.refreshReportsOlderThan(ctx, view, 0)
-	var outdated []string
-	for m := range view.Members() {
-		// Each member's highest supported version is known from two sources.
-		recorded := m.ReadsTo               // from the replicated state
-		reported := n.reportedMaxVersion(m) // from the poll; 0 if the member sent no report
-		if recorded < target || (reported != 0 && reported < target) {
-			outdated = append(outdated, m.Name)
-		}
+// UpgradeNewCluster raises a cluster that this node has just created to the highest command version
+// that the node supports, unless the cluster turns out to have a DKEK already.
+func (n *Node) UpgradeNewCluster(ctx context.Context) error {
+	view, err := n.LatestView(ctx)
+	if err != nil {
+		return err
 	}
-	if len(outdated) > 0 {
-		return 0, &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
-			"these members have not reported that they support command version %d: %s. "+
-				"Start them with the new build, or remove those that are gone",
-			target, strings.Join(outdated, ", "))}
+	// An existing cluster can reach this point too. A host program may request the creation of the cluster at
+	// every start. Until the node has applied its log, that looks like the retry of an interrupted creation.
+	// A DKEK shows that the cluster is not new after all, so only operators may upgrade it.
+	if _, hasDKEK := view.ProvenSharing(); hasDKEK {
+		return nil
 	}
-
-	// Each command raises the version by one.
-	for view.CommandVersion() < target {
-		next := view.CommandVersion() + 1
-		proposeErr := n.proposeVersionRaise(ctx, caller, next)
-		if errors.Is(proposeErr, fsm.WrongState) {
-			// The leader or another operator may have raised the version first, which counts as success.
-			// LatestView brings n.View up to date. If it fails, the check below uses the stale view.
-			_, _ = n.LatestView(ctx)
-		}
-		view = n.View()
-		if proposeErr != nil && view.CommandVersion() < next {
-			return 0, proposeErr
-		}
-	}
-	return target, nil
+	return n.raiseCommandVersion(ctx, n.SelfCaller(), n.MaxCommandVersion())
 }
 
 // AvailableUpgrade returns the highest command version that all members support, if an operator still
