@@ -1,5 +1,7 @@
 # The scripts of a deb go on with these lines.
 
+is_enabled() { [ "$(systemctl is-enabled "$1" 2>/dev/null)" = enabled ]; }
+
 control() {
 	if [ "$1" != start ] || is_enabled "$2"; then
 		deb-systemd-invoke "$1" "$2"
@@ -10,15 +12,12 @@ control() {
 	fi
 }
 
-# Prints the file of apt's log History or Terminal.
-apt_log_file() { log= && eval "$(apt-config shell log "Dir::Log::$1/f" 2>/dev/null)" && echo "$log"; }
-
-# Prints what the present run of apt has written to that log, if apt runs this script.
-apt_log() {
-	log=$(apt_log_file "$1")
+# Prints what the present run of apt has written to its history, if apt runs this script.
+apt_history() {
+	log= && eval "$(apt-config shell log Dir::Log::History/f 2>/dev/null)"
 	[ -n "$DPKG_FRONTEND_LOCKED" ] && [ -f "$log" ] || return 0
-	tac "$log" | sed -E '/^(End-Date|Log ended):/Q; /^(Start-Date|Log started):/q'
+	tac "$log" | sed -E '/^End-Date:/Q; /^Start-Date:/q'
 }
 
 # apt changes between the two packages by a plain removal and an installation. Only its history says that both belong together.
-apt_does() { apt_log History | grep -qE "^($1): (.*, )?keycustodian(-hardware)?:"; }
+apt_installs() { apt_history | grep -qE "^Install: (.*, )?keycustodian(-hardware)?:"; }

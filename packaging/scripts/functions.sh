@@ -11,7 +11,6 @@ notes=/run/keycustodian-package
 
 say() { echo "keycustodian: $*" >&2; }
 has_systemd() { [ -d /run/systemd/system ]; }
-is_enabled() { [ "$(systemctl is-enabled "$1" 2>/dev/null)" = enabled ]; }
 noted() { cat "$notes/$1" 2>/dev/null || true; }
 note() { mkdir -p $notes && echo "$2" >>"$notes/$1"; }
 
@@ -80,11 +79,8 @@ restart_units() {
 	! runs $node || restart_unit $node || say "the node did not start again: systemctl status $node"
 }
 
-# Enables and starts what a removal has disabled and stopped.
+# Starts what a removal has stopped.
 bring_back_units() {
-	for unit in $(noted enabled); do
-		is_enabled "$unit" || { echo "Enabling $unit again." && systemctl --quiet enable "$unit"; } || say "$unit is disabled: systemctl enable $unit"
-	done
 	for unit in $units; do
 		if noted ran | grep -qxF "$unit" && ! runs "$unit"; then
 			echo "Starting $unit again."
