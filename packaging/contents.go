@@ -8,7 +8,6 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
-	"regexp"
 	"slices"
 	"strings"
 )
@@ -64,12 +63,6 @@ func (b *build) contents(generatedDir, format string) ([]file, error) {
 		return nil, err
 	}
 
-	forwarders, err := b.forwardingFiles()
-	if err != nil {
-		return nil, err
-	}
-	all = append(all, forwarders...)
-
 	// Examples that are systemd units are installed as units. The other examples are documentation.
 	examples, err := filepath.Glob(filepath.Join(root, "docs/examples/*"))
 	if err != nil || len(examples) == 0 {
@@ -113,27 +106,6 @@ func (b *build) contents(generatedDir, format string) ([]file, error) {
 	}
 	slices.SortFunc(all, func(a, b file) int { return strings.Compare(a.path, b.path) })
 	return all, readErr
-}
-
-// formerPage matches a row of docs/operations.md. Its groups are a page's former name and the place of its subject
-// today, both relative to docs.
-var formerPage = regexp.MustCompile("(?m)^\\| `([a-z0-9/-]+\\.md)` \\| \\[[^\\]]+\\]\\(([^)]+)\\)")
-
-// forwardingFiles returns a file of one line for each former name of a page, so that a name that an earlier release
-// prints still opens. internal/dev/site/hooks.py creates the website's redirects from the same rows.
-func (b *build) forwardingFiles() ([]file, error) {
-	table, err := os.ReadFile(filepath.Join(root, "docs/operations.md"))
-	if err != nil {
-		return nil, err
-	}
-	var all []file
-	for _, row := range formerPage.FindAllStringSubmatch(string(table), -1) {
-		former, current := row[1], row[2]
-		toDocs := strings.Repeat("../", strings.Count(former, "/"))
-		line := fmt.Sprintf("This page has moved to [docs/%s](%s).\n", current, toDocs+current)
-		all = append(all, file{b.doc("docs/" + former), []byte(line), 0o644})
-	}
-	return all, nil
 }
 
 // generatedFiles returns the completion scripts and man pages, at the paths that the shells and man search.

@@ -119,30 +119,3 @@ func TestManualIsComplete(t *testing.T) {
 		}
 	}
 }
-
-// Every former name in docs/operations.md opens in a package. TestManualIsComplete checks where the files lead.
-func TestFormerPageNamesOpen(t *testing.T) {
-	b := build{name: "keycustodian", dir: t.TempDir()}
-	all, err := b.contents("", "deb")
-	if err != nil {
-		t.Fatal(err)
-	}
-	pages := map[string]string{}
-	for _, f := range all {
-		if _, isDuplicate := pages[f.path]; isDuplicate {
-			t.Errorf("the package has %s twice", f.path)
-		}
-		pages[f.path] = string(f.content)
-	}
-	for line := range strings.Lines(pages[b.doc("docs/operations.md")]) {
-		if row, ok := strings.CutPrefix(line, "| `"); ok {
-			if name, _, _ := strings.Cut(row, "`"); pages[b.doc("docs/"+name)] == "" {
-				t.Errorf("the package has no file for the former name %s", name)
-			}
-		}
-	}
-	want := "This page has moved to [docs/tasks/backups.md#run-a-drill](../tasks/backups.md#run-a-drill).\n"
-	if got := pages[b.doc("docs/")+"tasks/drills.md"]; got != want {
-		t.Errorf("tasks/drills.md is %q, want %q", got, want)
-	}
-}

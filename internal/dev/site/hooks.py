@@ -16,11 +16,6 @@ from mkdocs.structure.toc import get_toc
 
 REPOSITORY = "https://github.com/keycustodian/keycustodian/blob/main/"
 SITE_PAGES = Path(__file__).resolve().parents[3] / "bin/.site-pages"  # `make site` generates these pages first.
-FORMER_PAGE = re.compile(r"(?m)^\| `([a-z0-9/-]+)\.md` \| \[[^\]]+\]\(([^)]+)\)")  # a row of operations.md
-REDIRECT = """<!doctype html>
-<meta charset="utf-8"><title>Moved</title><meta http-equiv="refresh" content="0; url={0}">
-<p>This page has <a href="{0}">moved</a>.</p>
-"""
 LONG_CELL = 60  # characters
 parser = MarkdownIt().enable(["table", "strikethrough"])
 log = logging.getLogger("mkdocs.site")  # In strict mode, a warning fails the build.
@@ -115,24 +110,9 @@ def on_post_page(output, page, **_):
             log.warning(f"{page.file.src_uri}:{token.map[0] + 1}: the code block is not rendered as code")
 
 
-def write_redirects(docs, site):
-    """Forwards each former name of a page. packaging/contents.go does the same for the packages."""
-    rows = FORMER_PAGE.findall((docs / "operations.md").read_text())
-    if not rows:
-        log.warning("operations.md has no former names")
-    for former, current in rows:
-        path = site / f"{former}.html"
-        if path.exists():
-            log.warning(f"operations.md lists {former}.md as a former name, but the page exists")
-            continue
-        path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_text(REDIRECT.format("../" * former.count("/") + current.replace(".md", ".html")))
-
-
 def on_post_build(config):
-    """Writes the redirects. Then warns about broken links and anchors, and about resources on another host."""
+    """Warns about broken links and anchors, and about resources on another host."""
     site = Path(config.site_dir).resolve()
-    write_redirects(Path(config.docs_dir), site)
     pages = {path: path.read_text() for path in site.rglob("*.html")}
     del pages[site / "404.html"]  # Its links begin at the root of the web server.
     for path, text in pages.items():
