@@ -53,7 +53,7 @@ func TestAPIIsAsNoted(t *testing.T) {
 		}
 	}
 	if t.Failed() {
-		t.Error("If a released name has changed, describe what breaks and what to use instead in\n" +
+		t.Error("If the change breaks a program that follows the previous release's user docs, add an upgrade step to\n" +
 			"CHANGELOG.md. To record an intended change, run make generate")
 	}
 }
@@ -139,32 +139,7 @@ func exported(t *testing.T) []string {
 	for _, o := range objects {
 		lines = append(lines, describe(o)...)
 	}
-	for _, o := range objects {
-		lines = withReleasedName(lines, o)
-	}
 	exportedOnce = lines
-	return lines
-}
-
-// withReleasedName handles a type that was renamed after its release, and whose released name remains as an alias in
-// the same package. It rewrites the lines to use the released name, so that they can be compared with those of the
-// releases, and adds a line for the new name.
-func withReleasedName(lines []string, o types.Object) []string {
-	if _, ok := o.Type().(*types.Named); !ok || !isType(o) {
-		return lines
-	}
-	scope, prefix := o.Pkg().Scope(), o.Pkg().Name()+"."
-	for _, name := range scope.Names() {
-		alias, ok := scope.Lookup(name).(*types.TypeName)
-		if !ok || !alias.Exported() || !alias.IsAlias() || types.Unalias(alias.Type()) != o.Type() {
-			continue
-		}
-		current := regexp.MustCompile(`\b` + regexp.QuoteMeta(prefix+o.Name()) + `\b`)
-		for i := range lines {
-			lines[i] = current.ReplaceAllString(lines[i], prefix+name)
-		}
-		lines = append(lines, "type "+prefix+o.Name()+" = "+prefix+name)
-	}
 	return lines
 }
 

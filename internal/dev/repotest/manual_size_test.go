@@ -1,24 +1,28 @@
 package repotest
 
 import (
-	"maps"
 	"path"
 	"regexp"
-	"slices"
-	"strconv"
 	"strings"
 	"testing"
 )
 
 const (
-	budgetsFile = "internal/dev/repotest/testdata/budgets.txt"
-	maxPages    = 62
+	maxPages = 62
 	// wordsPerSentence converts a budget of words into one of sentences, so that compressing sentences gains nothing.
 	wordsPerSentence = 13
 )
 
-// maxWords is the most that the budgets of each group may add up to. Do not raise these: remove a subject instead.
-var maxWords = map[string]int{"docs": 75_000, "DESIGN.md": 42_000, "README.md": 800}
+// The groups of files that share a budget.
+const (
+	manualPages    = "the pages in docs"
+	designFiles    = "the DESIGN.md files"
+	readme         = "README.md"
+	otherRootPages = "the other pages in the root"
+)
+
+// maxWords is the budget of each group. Do not raise these: remove a subject instead.
+var maxWords = map[string]int{manualPages: 75_000, designFiles: 42_000, readme: 800, otherRootPages: 9_500}
 
 var (
 	tableRow    = regexp.MustCompile(`(?m)^\|.*$`)
@@ -26,16 +30,17 @@ var (
 	sentenceEnd = regexp.MustCompile("[\\pL)`][.?!]\\**\\s")
 )
 
-// budgetGroup returns the group whose sum includes the file, or "" if the file needs no budget. Each file in the root
-// is a group of its own.
+// budgetGroup returns the group whose budget includes the file, or "" if there is none.
 func budgetGroup(name string) string {
 	switch {
 	case inManual(name):
-		return "docs"
+		return manualPages
 	case path.Base(name) == "DESIGN.md":
-		return "DESIGN.md"
+		return designFiles
+	case name == "README.md":
+		return readme
 	case path.Dir(name) == "." && path.Ext(name) == ".md":
-		return name
+		return otherRootPages
 	}
 	return ""
 }
@@ -48,50 +53,25 @@ func countSentences(page string) int {
 	return len(sentenceEnd.FindAllString(page, -1))
 }
 
-func readBudgets(t *testing.T) map[string]int {
-	t.Helper()
-	budgets := map[string]int{}
-	for line := range strings.Lines(read(t, budgetsFile)) {
-		if line = strings.TrimSpace(line); line == "" || strings.HasPrefix(line, "#") {
-			continue
-		}
-		name, number, _ := strings.Cut(line, " ")
-		words, err := strconv.Atoi(number)
-		if err != nil || words <= 0 || budgets[name] != 0 {
-			t.Fatalf("%s: %q must be a file that is not listed yet, and its number of words", budgetsFile, line)
-		}
-		budgets[name] = words
-	}
-	return budgets
-}
-
-// Every page, design and root file is within its budget, and the budgets are within their sums. Words are counted as
-// wc -w counts them, so commands, output and generated text are included.
+// Each group of files is within its budget. Words are counted as wc -w counts them, so commands, output and generated
+// text are included.
 func TestTheManualStaysShort(t *testing.T) {
 	t.Chdir(root)
-	budgets, sums := readBudgets(t), map[string]int{}
+	words, sentences := map[string]int{}, map[string]int{}
 	for _, name := range sourceFiles(t, func(name string) bool { return budgetGroup(name) != "" }) {
-		text := read(t, name)
-		budget, isListed := budgets[name]
-		delete(budgets, name)
-		sums[budgetGroup(name)] += budget
-		switch words, sentences := len(strings.Fields(text)), countSentences(text); {
-		case !isListed:
-			t.Errorf("%s has %d words, but no budget in %s", name, words, budgetsFile)
-		case words > budget:
-			t.Errorf("%s has %d words, and a budget of %d: remove a subject, or take words from another budget in %s",
-				name, words, budget, budgetsFile)
-		case sentences > budget/wordsPerSentence:
-			t.Errorf("%s has %d sentences, and a budget of %d: remove a subject instead of shortening sentences",
-				name, sentences, budget/wordsPerSentence)
-		}
+		group, text := budgetGroup(name), read(t, name)
+		words[group] += len(strings.Fields(text))
+		sentences[group] += countSentences(text)
 	}
-	for _, name := range slices.Sorted(maps.Keys(budgets)) {
-		t.Errorf("%s lists %s, which does not exist or needs no budget", budgetsFile, name)
-	}
-	for group, limit := range maxWords {
-		if sums[group] > limit {
-			t.Errorf("the budgets of %s add up to %d words, but must be at most %d", group, sums[group], limit)
+	for group, budget := range maxWords {
+		t.Logf("%s: %d of %d words, %d of %d sentences", group, words[group], budget, sentences[group], budget/wordsPerSentence)
+		switch {
+		case words[group] == 0:
+			t.Errorf("%s: no file was found", group)
+		case words[group] > budget:
+			t.Errorf("%s: too many words: remove a subject", group)
+		case sentences[group] > budget/wordsPerSentence:
+			t.Errorf("%s: too many sentences: remove a subject instead of shortening sentences", group)
 		}
 	}
 	if pages := len(sourceFiles(t, inManual)); pages > maxPages {
@@ -103,8 +83,9 @@ func TestTheManualStaysShort(t *testing.T) {
 func TestPagesNameNoRelease(t *testing.T) {
 	t.Chdir(root)
 	var numbers []string
-	for _, heading := range regexp.MustCompile(`(?m)^## (\d+\.\d+\.\d+)`).FindAllStringSubmatch(read(t, "CHANGELOG.md"), -1) {
-		numbers = append(numbers, regexp.QuoteMeta(heading[1]))
+	headingOrRow := regexp.MustCompile(`(?m)^(?:##|\|) (\d+\.\d+\.\d+)`)
+	for _, match := range headingOrRow.FindAllStringSubmatch(read(t, "CHANGELOG.md"), -1) {
+		numbers = append(numbers, regexp.QuoteMeta(match[1]))
 	}
 	if len(numbers) == 0 {
 		t.Fatal("CHANGELOG.md has no release")

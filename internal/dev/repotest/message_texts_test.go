@@ -20,8 +20,8 @@ const (
 // readsMessages lists the files, or the functions in them, that may look at the text of a message, and why.
 var readsMessages = map[string]string{
 	"internal/cluster/causes/causes.go":    "the one place for texts that come without a code",
-	"internal/text/marker/marker.go":       "the one parser of the markers that released programs write",
-	"fsm/key_clients.go IsClientNotListed": "released API; an fsm.Error is stored, so it cannot get a field",
+	"internal/text/marker/marker.go":       "the one parser of the markers in stored requests",
+	"fsm/key_clients.go IsClientNotListed": "an fsm.Error is stored, so it cannot get a field",
 
 	"node/operator/internal/verbs/device.go findFormerDevice": "it matches a stored name, whose suffix is part of the format",
 

@@ -15,7 +15,7 @@ import (
 	"testing"
 )
 
-// The sentences with which a package states whether its API is stable.
+// The sentences with which a package states whether its API is stable. The module's doc.go defines the word.
 const (
 	stableAPI       = "Its API is stable."
 	partlyStableAPI = "The part of its API that the module's testdata/api.txt lists is stable, and the rest may change."
