@@ -38,8 +38,9 @@
 // [github.com/keycustodian/keycustodian/node/nodetest] starts a cluster in memory for your tests, and
 // [github.com/keycustodian/keycustodian/hsm] defines the interface to a device.
 //
-// Each package's first paragraph says who needs it and whether its API is stable. Later releases keep a
-// stable API working, apart from the corrections in CHANGELOG.md.
+// Each package's first paragraph says who needs it and whether its API is stable. A program that uses a
+// stable API as the previous release documents it keeps working, unless CHANGELOG.md has an upgrade step for
+// the change. Every release opens the data that any earlier release has stored.
 //
 // The manual begins at docs/README.md.
 // Read docs/design/threats.md for what a compromised host can obtain: with a software device, that
