@@ -122,25 +122,23 @@ func TestARemovalAfterTheReshareNeedsNoApproverToReturn(t *testing.T) {
 	})
 }
 
-func TestARemovalWarnsIfNoNodeCanPassOnApprovals(t *testing.T) {
+// The members report their own versions, so no such report may waive an approval.
+func TestARemovalWaitsForApprovalsAtALowCommandVersion(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		const versionOf030 = 10
 		c := nodetest.StartWith(t, 3, nodetest.Options{
-			Operators: 2, Approvals: 2, Configure: func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(versionOf030) },
+			Operators: 2, Approvals: 2, Configure: func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(10) },
 		})
 		r := &replacing{Cluster: c, t: t, old: c.Members[0], change: &clusterChange{Remove: []string{c.Members[0].Name}}}
-		var events string
 		r.configs[0] = c.OperatorConfig(0)
 		r.configs[0].Path = filepath.Join(t.TempDir(), "cluster.json")
 		must(t, r.configs[0].Cluster.Write(r.configs[0].Path))
-		r.configs[0].Notify = func(e operator.Event) { events += e.Text + "\n" }
 		r.lose(r.old)
 		r.beginAlone(r.wantPlan("remove reshare backup"))
 		virtualtime.Sleep(time.Second)
-		if r.isMember(r.old.Name) || !strings.Contains(events, "does not wait for the other operators") {
-			t.Errorf("want the removal, with a warning:\n%s", events)
+		if !r.isMember(r.old.Name) {
+			t.Error("the member was removed with one of two approvals")
 		}
 	})
 }

@@ -39,7 +39,7 @@ func (s *removeRunner) do(ctx context.Context, r *Run, step *plan.Step) (none ap
 	if m.Stolen {
 		return none, r.verbsFor(step).RemoveStolen(ctx, m.Endpoint, step.Plan.Doc.Reason)
 	}
-	if err := r.checkRemovalApproved(ctx, step); err != nil {
+	if err := r.checkRemovalApproved(step); err != nil {
 		return none, err
 	}
 	// Unless the plan accepts the loss of keys, simulate the remaining steps and check that none would be lost.
@@ -68,29 +68,15 @@ func (s *removeRunner) do(ctx context.Context, r *Run, step *plan.Step) (none ap
 
 // checkRemovalApproved returns a [plan.WaitingError] until enough operators have approved the plan. The nodes let one
 // operator remove a member, but a removal is permanent, and a member that does not respond may only be stopped.
-func (r *Run) checkRemovalApproved(ctx context.Context, step *plan.Step) error {
+func (r *Run) checkRemovalApproved(step *plan.Step) error {
 	// An earlier ceremony of the operators has completed, so they have approved. Their programs may have exited since,
 	// and restarted nodes no longer have their reports. A permit does not count, because it requires dual control.
 	neededApprovals := func(s *plan.Step) bool { return s.Ceremony != 0 && s.Ceremony != fsm.CeremonyPermit }
 	if slices.ContainsFunc(step.Plan.Steps[:step.Index], neededApprovals) {
 		return nil
 	}
-	_, waitErr := r.collectApprovals(step, r.howToApprove())
-	if waitErr == nil {
-		return nil
-	}
-
-	// Approvals reach the author only through members that store plans. Without any, the wait would never end.
-	hasNoRelay, _ := r.majorityOfViews(ctx, func(ctx context.Context, v *memberView) (bool, error) {
-		st, err := v.status(ctx)
-		supportsPlans := func(m api.Endpoint) bool { return wire.SupportsPlans(st, m.ID) }
-		return !slices.ContainsFunc(r.remainingMembers(r.plan), supportsPlans), err
-	})
-	if !hasNoRelay {
-		return waitErr
-	}
-	r.Warnf("%s does not wait for the other operators, because nodes up to 0.3.0 cannot pass on their approvals", step)
-	return nil
+	_, err := r.collectApprovals(step, r.howToApprove())
+	return err
 }
 
 // pinUpdater implements [participatoryRunner] for the runners that add or remove a member.
