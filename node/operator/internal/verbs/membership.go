@@ -15,6 +15,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
+	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
@@ -158,6 +159,9 @@ func (v *Verbs) RemoveStolen(ctx context.Context, m api.Endpoint, reason string)
 		ctx = client.WithMember(ctx, other) // the member used so far may not know the new leader yet
 	}
 
+	lost := api.RetireRequest{Lost: true, Reason: cmp.Or(reason, "machine stolen")}
+	device := wire.MemberDevice(status, m.ID) // as it was before the removal
+
 	// The removal has added m's device to the former devices, those that left the cluster with the DKEK in them.
 	// Fetch that list again.
 	status.DKEK, err = v.Client.DKEKStatus(v.WithTrace(ctx))
@@ -165,14 +169,32 @@ func (v *Verbs) RemoveStolen(ctx context.Context, m api.Endpoint, reason string)
 		return err
 	}
 	d := wire.LastFormerDevice(status, m.ID)
+	if d.Index == 0 && device.KCV != "" && status.CommandVersion < fsm.MinLiveVersion {
+		// m has held the cluster at a command version in which a removal records no device. The node commits this
+		// request once the leader has raised the version.
+		lost.Serial, lost.KCV = device.Serial, status.DKEK.KCV
+		return v.recordUnlistedLoss(ctx, device.Kind, lost)
+	}
 	if d.Open == 0 { // m has no former device, or an operator has already recorded what became of it
 		return nil
 	}
-	lost := api.RetireRequest{Serial: d.Serial, Index: d.Index, Lost: true, Reason: cmp.Or(reason, "machine stolen")}
+	lost.Serial, lost.Index = d.Serial, d.Index
 	if _, err := v.Client.DeviceRetire(v.WithTrace(ctx), lost); err != nil {
 		return err
 	}
 	v.Infof("recorded the device %s %s as lost", d.Kind, d.Serial)
+	return nil
+}
+
+// recordUnlistedLoss records the loss of a removed member's device that the cluster does not list. A second call of
+// [Verbs.RemoveStolen] would not find the serial number, so the error's hint contains it.
+func (v *Verbs) recordUnlistedLoss(ctx context.Context, kind string, lost api.RetireRequest) error {
+	if _, err := v.Client.DeviceRetire(v.WithTrace(ctx), lost); err != nil {
+		hint := fmt.Sprintf("resolve the error above, and run nodectl device retire %s --kcv %s --lost --reason %s",
+			words.ShellQuote(lost.Serial), words.ShellQuote(lost.KCV), words.ShellQuote(lost.Reason))
+		return hints.Wrap(hint, fmt.Errorf("the member was removed, but its device is not recorded as lost: %w", err))
+	}
+	v.Infof("recorded the device %s %s as lost", kind, lost.Serial)
 	return nil
 }
 
@@ -191,11 +213,6 @@ func (v *Verbs) removeStolenMember(ctx context.Context, status api.Status, m api
 			"resolve the error above, and run the same command again (docs/repair/stolen.md)", err)
 	}
 	v.Infof("removed %s: the other members no longer accept its key", m.Name)
-	if status.CommandVersion < fsm.MinCommandVersion(fsm.KindDeviceRetire) {
-		v.Warnf("the device of %s is not recorded as lost, because the cluster is not upgraded (command version %d). "+
-			"nodectl cluster status will not warn about the stolen keys; see docs/repair/stolen.md",
-			m.Name, status.CommandVersion)
-	}
 	if status.HostLog != nil { // only a warning, so that the rekey that follows does not wait for the administrator
 		v.Warnf("the host program's administrator must shut the stolen server %s out of that program's Raft group; "+
 			"until then, the server still receives the log and can be the leader", m.Name)
