@@ -51,10 +51,10 @@ type CeremonyOptions struct {
 	// ceremony invalidates open requests like any other change.
 	IfChanged bool
 	// AcceptOutage allows a provision, or the dealing step of a rekey, to erase the last device that serves a
-	// key. It requires command version 12, and other ceremonies reject it.
+	// key. Other ceremonies reject it.
 	AcceptOutage bool
 	// AllowCollection lets the operators who open or approve an escrow download its files over the network.
-	// It requires command version 12, and other ceremonies reject it.
+	// Other ceremonies reject it.
 	AllowCollection bool
 }
 

@@ -19,9 +19,9 @@ type DKEK struct {
 	Proven bool `json:"proven"`
 	// Unproven is the epoch of a staged sharing that no drill has proven yet.
 	Unproven uint64 `json:"unproven,omitempty"`
-	// UnprovenHolders are the node IDs of the staged sharing's holders. Nodes before 0.5.0 omit the field.
+	// UnprovenHolders are the node IDs of the staged sharing's holders.
 	UnprovenHolders []string `json:"unproven_holders,omitempty"`
-	// UnprovenAt are the names of those holders that have yet to test it. Nodes up to 0.7.0 omit the field.
+	// UnprovenAt are the names of those holders that have yet to test it.
 	UnprovenAt []string `json:"unproven_at,omitempty"`
 	// Threshold is the number of holders required to reconstruct the DKEK.
 	Threshold int `json:"threshold"`
@@ -29,13 +29,13 @@ type DKEK struct {
 	Holders []ShareHolder `json:"holders"`
 	// ReshareDue, if set, explains why a reshare is due.
 	ReshareDue string `json:"reshare_due,omitempty"`
-	// Escrow is the newest known escrow of this DKEK, if any. Nodes before 0.3.0 omit the field.
+	// Escrow is the newest known escrow of this DKEK, if any.
 	Escrow *Escrow `json:"escrow,omitempty"`
 	// FormerDevices left the cluster with the DKEK, and are not known to be wiped or destroyed.
 	FormerDevices []FormerDevice `json:"former_devices,omitempty"`
 	// Rekey is the most recent replacement of the DKEK. It is omitted if none has been started.
 	Rekey *Rekey `json:"rekey,omitempty"`
-	// Recovery describes how the keys could be recovered now. It is omitted if there is no DKEK, and by older nodes.
+	// Recovery describes how the keys could be recovered now. It is omitted if there is no DKEK.
 	Recovery *KeyRecovery `json:"recovery,omitempty"`
 	// Files are all known escrows and exports of the DKEK, oldest first. Those of the former DKEK are listed for as
 	// long as it wraps a key.

@@ -170,7 +170,6 @@ func TestIfChangedOpensOnlyChanges(t *testing.T) {
 				return alice.SetKeyRule(t.Context(), request)
 			},
 		} {
-			// An older node answers IfChanged with the same code as these terms.
 			_, err := open(api.CeremonyTerms{ExpiresSeconds: 1})
 			if !errors.Is(err, &api.Error{Code: api.CodeBadRequest}) {
 				t.Errorf("%d: a refused change: %v", i, err)

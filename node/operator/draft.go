@@ -282,7 +282,7 @@ type ClientChange struct {
 	Before *Rights `json:"before,omitempty"`
 	After  *Rights `json:"after,omitempty"`
 	// Revives allows adding a token that was removed before the plan, which nodes otherwise refuse. The review warns
-	// of it, and release 0.5.0 cannot read such a plan.
+	// of it.
 	Revives bool `json:"revives,omitempty"`
 }
 

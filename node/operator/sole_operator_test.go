@@ -10,11 +10,9 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node/api"
-	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/operator"
 )
@@ -148,13 +146,5 @@ func TestAnEscrowOfOneRebuildsForATeam(t *testing.T) {
 		s.setup.EscrowThreshold = 0
 		must(t, s.sendingShare(ctx, alice))
 		s.wantOldEscrowWarning(true)
-	})
-}
-
-func TestAnOldNodeStopsASoleOperatorsSetupBeforeItStarts(t *testing.T) {
-	inSoleSite(t, func(t *testing.T, s *soleSite) {
-		_ = clustertest.SetMaxVersion(t.Context(), s.nodes[1].Node, fsm.SoleEscrowSince-1) // no cluster to report to
-		wantText(t, s.once(t.Context(), s.people[0]), "cannot create an escrow of one person")
-		s.checkUnchanged()
 	})
 }

@@ -25,11 +25,6 @@ import (
 // OpenDKEKExport opens an export of the DKEK. options.Holders is the quorum that writes the files. If
 // it is empty, the quorum consists of the first holders that are members and can read their shares.
 func (m *Manager) OpenDKEKExport(ctx context.Context, options Options) (*Info, error) {
-	// Wait until the cluster's command version supports exports, which came with KindFileWritten.
-	if err := m.node.AwaitKindSupport(ctx, fsm.KindFileWritten, "an export of the DKEK"); err != nil {
-		return nil, err
-	}
-
 	// Open calls fill to set the fields of the request that are specific to an export.
 	fill := func(ctx context.Context, view *fsm.View, req *fsm.CeremonyRequest) error {
 		source, ok := view.ProvenSharing()

@@ -37,10 +37,6 @@ func (m *Manager) OpenDKEKImport(
 	if err := validateImportParts(m.node.View(), parts); err != nil {
 		return nil, err
 	}
-	// Wait until the cluster's command version supports share files, which came with KindFileWritten.
-	if err := m.node.AwaitKindSupport(ctx, fsm.KindFileWritten, "an import of a DKEK"); err != nil {
-		return nil, err
-	}
 
 	// Open calls fill to set the fields of the request that are specific to an import.
 	fill := func(_ context.Context, view *fsm.View, req *fsm.CeremonyRequest) error {
@@ -66,11 +62,6 @@ func (m *Manager) OpenDKEKImport(
 	return m.Open(ctx, fsm.CeremonyCreate, options, fill)
 }
 
-// importedKCVSince is the first command version at which all members can decode
-// [PrepareRequest.ImportedKCV]. That field tells the future holders the check value of the imported DKEK,
-// so that they can recognise a device that already has this DKEK.
-const importedKCVSince = 12
-
 // importedKCV returns the check value that req specifies for an imported DKEK. It returns zero if
 // req is not an import of a DKEK, or specifies no check value.
 func importedKCV(req *fsm.CeremonyRequest) dkek.KCV {
@@ -84,10 +75,6 @@ func importedKCV(req *fsm.CeremonyRequest) dkek.KCV {
 // The files must yield the cluster's current DKEK.
 func (m *Manager) OpenReshareFromFiles(ctx context.Context, parts []ImportPart, options Options) (*Info, error) {
 	if err := validateImportParts(m.node.View(), parts); err != nil {
-		return nil, err
-	}
-	// Wait until the cluster's command version supports share files, which came with KindFileWritten.
-	if err := m.node.AwaitKindSupport(ctx, fsm.KindFileWritten, "a reshare from share files"); err != nil {
 		return nil, err
 	}
 

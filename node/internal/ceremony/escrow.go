@@ -47,15 +47,6 @@ func (m *Manager) OpenEscrow(ctx context.Context, people []fsm.EscrowPerson, opt
 			return nil, &fsm.Error{Code: fsm.BadRequest, Message: text.Truncate(err.Error(), fsm.MaxErrorMessageLen)}
 		}
 	}
-	// Wait until the cluster's command version supports escrows, which came with KindFileWritten.
-	if err := m.node.AwaitKindSupport(ctx, fsm.KindFileWritten, "an escrow of the DKEK"); err != nil {
-		return nil, err
-	}
-	if len(people) == 1 && options.Threshold == 1 {
-		if err := m.node.AwaitCommandVersion(ctx, fsm.SoleEscrowSince, "an escrow of one person"); err != nil {
-			return nil, err
-		}
-	}
 
 	fill := func(ctx context.Context, view *fsm.View, req *fsm.CeremonyRequest) error {
 		return m.planEscrow(ctx, view, req, people, options.Threshold)

@@ -14,8 +14,7 @@ import (
 // marker "[device SERIAL is not lost]".
 //
 // The node that opens the ceremony calls refuseLostDevices. Each holder calls it again before it
-// releases a share to a recipient, because the loss may be recorded after the opening, and because the
-// opener may run an older version of the program without this check.
+// releases a share to a recipient, because the loss may be recorded after the opening.
 //
 // Each member reports its own device's serial number. The check therefore prevents mistakes, but
 // does not stop a compromised member that reports a false one.

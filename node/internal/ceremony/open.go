@@ -248,18 +248,6 @@ func (m *Manager) checkDrillCanSucceed(ctx context.Context, view *fsm.View, sour
 // OpenOperatorChange opens a ceremony that replaces the operators, the number of required approvals
 // and the policy with those in proposal. The existing operators approve it.
 func (m *Manager) OpenOperatorChange(ctx context.Context, proposal fsm.Proposal, options Options) (*Info, error) {
-	if proposal.Policy.DualControl {
-		// Dual control needs permits, so the command version must support the command that consumes one.
-		if err := m.node.AwaitKindSupport(ctx, fsm.KindPermitUsed, "dual control"); err != nil {
-			return nil, err
-		}
-	}
-	if proposal.Policy.RequireAudit {
-		if err := m.node.AwaitCommandVersion(ctx, fsm.RequireAuditSince, "required auditing"); err != nil {
-			return nil, err
-		}
-	}
-
 	fill := func(ctx context.Context, view *fsm.View, req *fsm.CeremonyRequest) error {
 		// Once auditing is required, a member without a required audit sink refuses audited
 		// operations.
@@ -298,12 +286,6 @@ func (m *Manager) openWithRecipients(
 	ctx context.Context, kind fsm.CeremonyKind, options Options,
 	fill func(context.Context, *fsm.View, *fsm.CeremonyRequest) ([]dkek.NodeID, error),
 ) (*Info, error) {
-	if options.AcceptOutage || options.AllowCollection {
-		const feature = "signed consent to an outage or to downloading escrow files"
-		if err := m.node.AwaitCommandVersion(ctx, fsm.RequestFlagsSince, feature); err != nil {
-			return nil, err
-		}
-	}
 	view, err := m.node.LatestView(ctx)
 	if err != nil {
 		return nil, err
@@ -442,7 +424,7 @@ func (m *Manager) prepareRecipients(
 	}
 	// If req imports a DKEK from share files and states its check value, pass that on. A recipient's
 	// device may have that DKEK already, and may then not need to be erased.
-	if kcv := importedKCV(req); kcv != (dkek.KCV{}) && m.node.View().CommandVersion() >= importedKCVSince {
+	if kcv := importedKCV(req); kcv != (dkek.KCV{}) {
 		prepare.ImportedKCV = kcv[:]
 	}
 

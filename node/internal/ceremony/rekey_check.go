@@ -56,7 +56,7 @@ type rekeyCheckResponse struct {
 	// one, it is empty, [fsm.NoDevice], or the kind of [hostDeviceInfo]. It is not set after a trial.
 	ScratchKind string `cbor:"2,keyasint,omitempty"`
 	// UntestedTypes lists the key types that a trial skipped because the scratch device does not
-	// support them. It is sent to other members only from command version untestedTypesSince on.
+	// support them.
 	UntestedTypes []hsm.KeyType `cbor:"3,keyasint,omitempty"`
 }
 
@@ -120,11 +120,6 @@ func (m *Manager) checkNextRekeyStep(
 	ctx context.Context, view *fsm.View, writer, checker dkek.NodeID,
 ) (check RekeyCheck) {
 	m.survey.Refresh(ctx, view)
-	if cluster, ok := view.Cluster(); ok && cluster.Version < fsm.RekeySince {
-		check.Obstacles = []string{fmt.Sprintf("the cluster is at command version %d, but a rekey requires %d: "+
-			"upgrade every member (see nodectl cluster status)", cluster.Version, fsm.RekeySince)}
-		return check
-	}
 
 	const acceptOutage = false
 	_, inProgress := view.FormerSharing()
@@ -332,7 +327,7 @@ func (m *Manager) queryRekeyCheck(
 // handleRekeyCheck serves [MethodRekeyCheck]. It reports a failed check or trial in the response, and
 // returns an error only if ctx is done.
 func (m *Manager) handleRekeyCheck(
-	ctx context.Context, from *fsm.Member, request rekeyCheckRequest,
+	ctx context.Context, _ *fsm.Member, request rekeyCheckRequest,
 ) (rekeyCheckResponse, error) {
 	// Just after a restore, the replicated state may still list a previous device for this node.
 	// If the update fails, it is retried in the background.
@@ -342,12 +337,6 @@ func (m *Manager) handleRekeyCheck(
 	var checkErr error
 	if request.RunTrial {
 		response.UntestedTypes, checkErr = m.scratch.runRewrapTrial(ctx, m.node.View())
-		cluster, ok := m.node.View().Cluster()
-		// Below command version untestedTypesSince, the caller may run a release that cannot decode UntestedTypes.
-		allCanDecodeTypes := ok && cluster.Version >= untestedTypesSince
-		if from.ID != m.node.ID() && !allCanDecodeTypes {
-			response.UntestedTypes = nil
-		}
 	} else {
 		checkErr = m.device.CheckCanReprovision(ctx)
 		response.ScratchKind = m.scratch.configuredTokenKind(ctx)

@@ -24,10 +24,6 @@ const (
 	// rewrapTrialTTL is how long a success is cached for one device and key type. A trial that timed
 	// out therefore resumes with the remaining types when it is requested again.
 	rewrapTrialTTL = time.Hour
-
-	// untestedTypesSince is the first command version in which all members can decode
-	// rekeyCheckResponse.UntestedTypes, the list of key types that a trial skipped.
-	untestedTypesSince = 11
 )
 
 // rewrapTrialKey is the key of the cache of successful trials, [ScratchManager.trialPassedAt].

@@ -102,18 +102,6 @@ func TestASignedFieldAcceptsAnOutage(t *testing.T) {
 	})
 }
 
-func TestASignedPermissionNamesTheUpgrade(t *testing.T) {
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
-		older := func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(fsm.RequestFlagsSince - 1) }
-		c := nodetest.StartWith(t, 1, nodetest.Options{Configure: older})
-		_, err := c.Leader().OpenRekey(t.Context(), node.CeremonyOptions{AcceptOutage: true})
-		wantText(t, fmt.Sprint(err), "nodectl cluster upgrade")
-		_, err = c.Leader().OpenRekey(t.Context(), node.CeremonyOptions{Reason: api.OutageAccepted})
-		clustertest.Must(t, err)
-	})
-}
-
 // The other card fails after the refill was opened. The refill waits, and goes on when that card is back.
 func TestARefillChecksAgainBeforeItErases(t *testing.T) {
 	clustertest.NeedsOwnRaft(t)

@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
-	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
@@ -266,7 +265,7 @@ func TestImportOfABackupFromARekey(t *testing.T) {
 			file = clustertest.Backup(t, r.Cluster)
 		})
 		for share, want := range map[*dkek.Secret]int{former: 2, present: 3} {
-			next, call := rebuild(t, []*dkek.Secret{share}, fsm.CommandVersion)
+			next, call := rebuild(t, []*dkek.Secret{share})
 			report, err := keybackup.Import(t.Context(), call, clustertest.ReadBackup(t, file), keybackup.Options{})
 			if err != nil || report.Imported != want || len(report.LeftOut) != 3-want {
 				t.Errorf("%+v, %v, want %d keys", report, err, want)

@@ -96,7 +96,8 @@ func TestADeviceThatIsLostInItsRefillHasTheNewDKEK(t *testing.T) {
 	testtier.Long(t)
 	clustertest.NeedsOwnRaft(t)
 	t.Parallel()
-	for _, version := range []uint64{fsm.ExposureSince - 1, fsm.ExposureSince} {
+	const storesExposureSince = 11
+	for _, version := range []uint64{storesExposureSince - 1, fsm.CommandVersion} {
 		synctest.Test(t, func(t *testing.T) {
 			r := startRekeying(t, 3, nodetest.Options{Configure: func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(version) }})
 			clustertest.RekeyUpTo(r.Cluster, api.RekeyRefill)
@@ -109,7 +110,7 @@ func TestADeviceThatIsLostInItsRefillHasTheNewDKEK(t *testing.T) {
 			proven, _ := r.Leader().View().ProvenSharing()
 			wantWeakness(t, r.Cluster, fmt.Sprint("is lost with the DKEK ", proven.KCV))
 			for d := range r.Leader().View().FormerDevices() {
-				if stored := d.KCV == proven.KCV; stored != (version >= fsm.ExposureSince) {
+				if stored := d.KCV == proven.KCV; stored != (version >= storesExposureSince) {
 					t.Errorf("at version %d its row has %v", version, d.KCV)
 				}
 			}
@@ -228,8 +229,8 @@ func (r *rekeying) exportDKEK() (shares []*dkek.Secret) {
 }
 
 // rebuild starts a cluster of one node with the DKEK of these shares.
-func rebuild(t *testing.T, shares []*dkek.Secret, version uint64) (*nodetest.Cluster, keybackup.Call) {
-	next := nodetest.StartWith(t, 1, nodetest.Options{Blank: true, Configure: func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(version) }})
+func rebuild(t *testing.T, shares []*dkek.Secret) (*nodetest.Cluster, keybackup.Call) {
+	next := nodetest.StartWith(t, 1, nodetest.Options{Blank: true})
 	m := next.Leader()
 	id := clustertest.OpenImport(t, m, dkek.KCV{}, clustertest.ImportPart(m, len(shares)))
 	next.Approve(id, len(next.Operators))
@@ -255,16 +256,15 @@ func TestARebuildKeepsWhatIsExposed(t *testing.T) {
 		for _, test := range []struct {
 			shares         []*dkek.Secret
 			file           []byte
-			version        uint64
 			older          int
 			report, status string
 		}{
-			{stolen, before, fsm.ExposureSince, 0, "lost and contains this cluster's DKEK", "card is lost with the DKEK"},
-			{stolen, during, fsm.ExposureSince, 2, "was replacing", "card is lost with the DKEK"},
-			{fresh, after, fsm.ExposureSince, 2, "ec@1: a former DKEK can decrypt this key from an old backup: if", "card is lost with a former DKEK"},
-			{fresh, after, fsm.ExposureSince - 1, 0, "ec@1: a former DKEK can decrypt this key from an old backup, although", ""},
+			{stolen, before, 0, "lost and contains this cluster's DKEK", "card is lost with the DKEK"},
+			{stolen, during, 2, "was replacing", "card is lost with the DKEK"},
+			{fresh, after, 2, "ec@1: a former DKEK can decrypt this key from an old backup: if",
+				"card is lost with a former DKEK"},
 		} {
-			next, call := rebuild(t, test.shares, test.version)
+			next, call := rebuild(t, test.shares)
 			for range 2 {
 				report, err := keybackup.Import(t.Context(), call, clustertest.ReadBackup(t, test.file), keybackup.Options{})
 				if older := next.Leader().View().RekeyCounts().Older; err != nil || older != test.older || !strings.Contains(fmt.Sprint(report), test.report) {
@@ -272,10 +272,8 @@ func TestARebuildKeepsWhatIsExposed(t *testing.T) {
 				}
 				wantWeakness(t, next, test.status)
 			}
-			if test.status != "" { // a rekey alone replaces no key
-				clustertest.RekeyUpTo(next, api.RekeyDone)
-				wantWeakness(t, next, "card is lost with a former DKEK")
-			}
+			clustertest.RekeyUpTo(next, api.RekeyDone) // a rekey alone replaces no key
+			wantWeakness(t, next, "card is lost with a former DKEK")
 		}
 	})
 }
@@ -289,7 +287,7 @@ func TestOneKeyDoesNotStopARebuild(t *testing.T) {
 			_, err := r.Leader().CreateKey(t.Context(), spec)
 			clustertest.Must(t, err)
 		}
-		next, call := rebuild(t, r.exportDKEK(), fsm.CommandVersion)
+		next, call := rebuild(t, r.exportDKEK())
 		_, err := next.Leader().CreateKey(t.Context(), node.KeySpec{Name: "aes", Type: hsm.AES256})
 		clustertest.Must(t, err)
 		report, err := keybackup.Import(t.Context(), call, clustertest.ReadBackup(t, clustertest.Backup(t, r.Cluster)), keybackup.Options{})

@@ -356,11 +356,6 @@ func TestWhatBlocksARekey(t *testing.T) {
 		options nodetest.Options
 		cause   func(*rekeying)
 	}{
-		"upgrade every member": {nodetest.Options{Configure: func(m *nodetest.Member) {
-			if m.Name == "node-2" || m.Name == "node-0" {
-				m.Config.Memory.ReadUpTo(fsm.RekeySince - 1)
-			}
-		}}, func(*rekeying) {}},
 		"is not retired yet":             {cause: func(r *rekeying) { clustertest.RekeyUpTo(r.Cluster, api.RekeyRetire) }},
 		"holder node-2 does not respond": {cause: func(r *rekeying) { r.Members[2].Crash() }},
 		"cluster change --remove NODE":   {cause: func(r *rekeying) { r.Members[1].Crash() }},

@@ -14,7 +14,6 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/approvalwait"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
-	"github.com/keycustodian/keycustodian/internal/caller/retry"
 	"github.com/keycustodian/keycustodian/internal/caller/trust"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
@@ -83,8 +82,7 @@ func (e *Engine) ReviewPlan(ctx context.Context, id string) (*ReviewedPlan, erro
 	}
 	return nil, &api.Error{Code: api.CodeNotFound, Message: fmt.Sprintf("there is no plan %.64q", id),
 		Hint: "run nodectl plan list to check the ID. " +
-			"If the plan is not listed, ask its author to run their command again. " +
-			"Nodes of 0.3.0 or older cannot store plans: ask the author for the --plan-out file"}
+			"If the plan is not listed, ask its author to run their command again"}
 }
 
 // plansWithPrefix reviews the plans whose IDs begin with prefix, merging the journal's copies with the members'.
@@ -219,7 +217,7 @@ func (p *ReviewedPlan) post(
 	return slices.Concat(queryMembers(ctx, members, func(ctx context.Context) ([]api.PlanReport, error) {
 		q := api.PlanPostRequest{ID: p.ID, Approvers: clients, PlanProgress: progress}
 		posted, err := c.PlanPost(ctx, q)
-		if errors.Is(err, &api.Error{Code: api.CodeNotFound}) && !retry.IsUnknownRoute(err) { // the plan is unknown
+		if errors.Is(err, &api.Error{Code: api.CodeNotFound}) { // the plan is unknown
 			q.Document = p.Content
 			posted, err = c.PlanPost(ctx, q)
 		}

@@ -70,20 +70,20 @@ func (e *Engine) AddForecast(ctx context.Context, p *ReviewedPlan) {
 	}
 }
 
-// statusForForecast returns the status from a member that has a quorum and reports the cluster's protections. The
-// status is empty if there is no cluster yet.
+// statusForForecast returns the status from a member that has a quorum. The status is empty if there is no cluster
+// yet.
 func (e *Engine) statusForForecast(ctx context.Context, p *ReviewedPlan) (api.Status, error) {
 	if e.Trust.File.Cluster.ID == "" {
 		return api.Status{}, nil
 	}
-	usable := func(st api.Status) bool { return st.Protections != nil && st.Quorum }
+	usable := func(st api.Status) bool { return st.Quorum }
 	st, err := e.Client.ClusterStatus(e.WithTrace(ctx))
 	if err != nil || usable(st) {
 		return st, err
 	}
 	st = wire.FindFirst(queryMembers(ctx, e.remainingMembers(p), e.Client.ClusterStatus), usable)
 	if !usable(st) {
-		return st, errors.New("no responding member has a quorum and runs release 0.5.0 or later")
+		return st, errors.New("no responding member has a quorum")
 	}
 	return st, nil
 }

@@ -2,7 +2,6 @@ package engine
 
 import (
 	"context"
-	"errors"
 	"sync"
 
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
@@ -17,12 +16,6 @@ import (
 //
 // A plan renames a token's client in two steps, which remove the token and add it again. The local journal records
 // that the plan itself made the removal, so that the second step is allowed.
-
-// isRemovedToken reports whether a node refused to add a token because the token was removed earlier.
-func isRemovedToken(err error) bool {
-	refusal, ok := errors.AsType[*api.Error](err)
-	return ok && refusal.Cause == api.CauseTokenRemoved
-}
 
 // recordRemoval records that this step has removed a token, if a later step adds the token under another name.
 func (c *clientRunner) recordRemoval(r *Run, step *plan.Step) error {

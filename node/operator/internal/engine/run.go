@@ -101,8 +101,8 @@ func (e *Engine) FollowPlan(ctx context.Context, p *ReviewedPlan, options Option
 	received := r.post(ctx)
 	r.notifyProgress("")
 	if received == 0 {
-		e.Notef("no node has stored the plan (nodes up to 0.3.0 cannot), so the other approvers cannot fetch it. " +
-			"The author can write the plan with --plan-out FILE and send them the file. Alternatively, upgrade a node")
+		e.Notef("no node has stored the plan, so the other approvers cannot fetch it. " +
+			"The author can write the plan with --plan-out FILE and send them the file")
 	}
 
 	// Post the progress periodically. The responses contain the other people's reports, including cancellations.

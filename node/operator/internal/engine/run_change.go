@@ -103,13 +103,8 @@ func (c *clientRunner) send(ctx context.Context, r *Run, step *plan.Step) error 
 			// A client with neither a key nor a login has a token, of which the plan knows only the fingerprint.
 			q.Fingerprint = c.Fingerprint
 		}
+		q.Revive = c.mayRevive(r, step)
 		_, err := verbs.SendGuarded(ctx, v, v.Client.ClientAdd, q)
-		// Revive allows a token that was removed earlier to be added again. It is set only after a refusal, because
-		// nodes of release 0.5.0 reject the field.
-		if isRemovedToken(err) && c.mayRevive(r, step) {
-			q.Revive = true
-			_, err = verbs.SendGuarded(ctx, v, v.Client.ClientAdd, q)
-		}
 		return err
 	}
 	return c.sendUpdate(ctx, v)

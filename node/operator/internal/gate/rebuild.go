@@ -165,7 +165,7 @@ func (g *Gate) diffClients(ctx context.Context) (string, error) {
 func (g *Gate) diffRecords(ctx context.Context) (string, error) {
 	planned := cmp.Or(plan.FindTerms[*plan.Import](g.Plan.Steps).Records, &plan.Records{})
 	actual, err := g.Session.Client.ClusterInheritance(ctx)
-	if err != nil && !errors.Is(err, &api.Error{Code: api.CodeNotFound}) { // release 0.5.0 has no such route
+	if err != nil {
 		return "", err
 	}
 	if actual.Digest != planned.Digest {

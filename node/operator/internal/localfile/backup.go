@@ -11,7 +11,6 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/backupfile"
-	"github.com/keycustodian/keycustodian/internal/caller/retry"
 	"github.com/keycustodian/keycustodian/internal/caller/trust"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
@@ -77,9 +76,8 @@ func WriteBackup(ctx context.Context, s *session.Session, path string) (*fsm.Bac
 	}
 
 	// The client tries the node that responded last, so the confirmation normally reaches the sender of the backup.
-	// Nodes up to 0.3.0 do not have this route.
 	stored := api.BackupConfirmRequest{Index: summary.Index, At: time.UnixMilli(summary.Time).UTC()}
-	if _, err := s.Client.ClusterBackupConfirm(ctx, stored); err != nil && !retry.IsUnknownRoute(err) {
+	if _, err := s.Client.ClusterBackupConfirm(ctx, stored); err != nil {
 		s.Warnf("%s is stored and verified, but the status may not show it, because the cluster could not be "+
 			"notified: %v. The backup is usable, so keep it", path, err)
 	}

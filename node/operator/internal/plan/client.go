@@ -76,7 +76,6 @@ func (c *ClientChange) Explain() review.Step {
 }
 
 // HasAuthOrExpiry reports whether the client uses a token or a login, or has an expiry before or after the change.
-// Such a step requires the command version [fsm.ClientAuthSince].
 func (c *ClientChange) HasAuthOrExpiry() bool {
 	hasExpiry := func(r *Permissions) bool { return r != nil && r.EndsAt != nil }
 	return c.Auth != api.AuthKey || hasExpiry(c.Before) || hasExpiry(c.After)
@@ -156,7 +155,6 @@ func (c *ClientChange) bindingMatchesFingerprint() bool {
 }
 
 // NeedsInlineLimits reports whether the step changes several limits, or one limit together with other permissions.
-// Such a step requires the command version [fsm.InlineLimitsSince].
 func (c *ClientChange) NeedsInlineLimits() bool {
 	before := orEmpty(c.Before)
 	changed := len(ChangedLimits(before, cmp.Or(c.After, before)))

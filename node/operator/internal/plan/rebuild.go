@@ -26,7 +26,7 @@ type Import struct {
 	// Unsigned records that the approvers accept a backup that no member has signed.
 	Unsigned bool `json:"unsigned,omitempty"`
 
-	// Records is nil if the new nodes or the plan's author run release 0.5.0.
+	// Records is nil in a stored plan that release 0.5.0 wrote.
 	Records *Records `json:"records,omitempty"`
 }
 
@@ -45,8 +45,7 @@ type Records struct {
 func (r *Records) addFacts(facts *Facts) {
 	if r == nil {
 		facts.Warnings = append(facts.Warnings, "the new cluster will forget destroyed keys, removed clients and "+
-			"operators, and who else has the DKEK. To keep these records, first upgrade all nodes and the plan "+
-			"author's program to a release after 0.5.0")
+			"operators, and who else has the DKEK. To keep these records, cancel this plan and create a new one")
 		return
 	}
 	summary := fmt.Sprintf("records carried over: %s, %s, %s, %s, %s, and who authorised each client",

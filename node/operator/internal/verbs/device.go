@@ -223,16 +223,6 @@ func (v *Verbs) RetireDevice(ctx context.Context, params api.RetireRequest) (api
 // To record a lost device of which the cluster has no entry, the operator specifies the key check value (KCV) of the
 // device's DKEK. The result then contains at most a serial number.
 func (v *Verbs) deviceToRetire(ctx context.Context, params api.RetireRequest) (d api.FormerDevice, err error) {
-	if params.Kept { // an older node would only report an unknown field
-		status, err := v.Client.ClusterStatus(v.WithTrace(ctx))
-		if need := fsm.MinCommandVersion(fsm.KindDeviceKeep); err == nil && status.CommandVersion < need {
-			return d, hints.Wrap("upgrade every member, and run nodectl cluster upgrade", &api.Error{
-				Code: api.CodeWrongState,
-				Message: fmt.Sprintf("cannot record a device as kept until the cluster is upgraded "+
-					"(requires command version %d)", need),
-			})
-		}
-	}
 	status, err := v.Client.DKEKStatus(v.WithTrace(ctx))
 	if err != nil {
 		return d, err

@@ -100,8 +100,10 @@ func (v *Verbs) open(ctx context.Context, prepare func(fsm.OperatorSet) (intent,
 	var id fsm.CeremonyID // the node uses the request ID as the ceremony ID
 	rand.Read(id[:])
 	opened, err := want.send(client.WithRequestID(v.WithTrace(ctx), id))
-	if err != nil && want.unchanged {
-		return opened, v.asUnchanged(ctx, err)
+	if want.unchanged && errors.Is(err, &api.Error{Code: api.CodeUnchanged}) {
+		return opened, session.ErrUnchanged
+	} else if err != nil && want.unchanged {
+		return opened, err
 	} else if err != nil {
 		// If an existing ceremony blocks the request, explain why it could not be reused.
 		for other, differenceErr := range differences {
@@ -138,20 +140,6 @@ func (v *Verbs) open(ctx context.Context, prepare func(fsm.OperatorSet) (intent,
 		return opened, hints.Wrap(stillOpenHint(opened), err)
 	}
 	return approved, nil
-}
-
-// asUnchanged returns [session.ErrUnchanged] if sendErr confirms that a request changes nothing. Otherwise it returns
-// sendErr, or the error that prevented the confirmation.
-func (v *Verbs) asUnchanged(ctx context.Context, sendErr error) error {
-	if errors.Is(sendErr, &api.Error{Code: api.CodeBadRequest}) {
-		// An older node rejects the IfChanged field. Rely on the local comparison, provided that there is a quorum.
-		if err := v.checkQuorum(ctx); err != nil {
-			return err
-		}
-	} else if !errors.Is(sendErr, &api.Error{Code: api.CodeUnchanged}) {
-		return sendErr
-	}
-	return session.ErrUnchanged
 }
 
 // checkQuorum returns an error if no node that has a quorum responds. As a side effect, the client tries the node that

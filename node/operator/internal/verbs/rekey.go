@@ -3,15 +3,12 @@ package verbs
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 	"time"
 
-	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/caller/retry"
-	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/internal/text/marker"
@@ -60,12 +57,6 @@ func (p Rekey) start(v *Verbs) execution {
 	return &rekeyer{Rekey: p, Verbs: v}
 }
 
-// outageField returns the value for a request's AcceptOutage field. An older cluster does not support the field, and
-// relies instead on the phrase that Rekey.start adds to the ceremony's reason.
-func (r *rekeyer) outageField(status api.Status) bool {
-	return r.AcceptOutage && status.CommandVersion >= fsm.RequestFlagsSince
-}
-
 // CheckRekey returns what would block a rekey with these options.
 func (v *Verbs) CheckRekey(ctx context.Context, p Rekey) (api.RekeyCheck, error) {
 	r := rekeyer{Rekey: p, Verbs: v}
@@ -101,10 +92,6 @@ func (r *rekeyer) checkLostDevices(status api.Status) error {
 // An obstacle blocks the rekey, whereas a warning does not.
 func (r *rekeyer) findObstacles(ctx context.Context, rekey *api.Rekey) (api.RekeyCheck, error) {
 	found, err := r.Client.DKEKRekeyCheck(r.WithTrace(ctx), r.Hosts)
-	if retry.IsUnknownRoute(err) {
-		return found, hints.Wrap("upgrade every member first: docs/tasks/upgrade.md",
-			errors.New("the responding node runs a version that is too old to replace the DKEK"))
-	}
 	if r.AcceptOutage {
 		// Outages is a subset of Obstacles. The caller accepts them, so they become warnings.
 		isOutage := func(text string) bool { return slices.Contains(found.Outages, text) }
@@ -265,7 +252,7 @@ func (v *Verbs) RekeyStatus(ctx context.Context) (api.Status, error) {
 // rekeyFailureHint explains how to continue a rekey after its ceremony c has failed.
 func rekeyFailureHint(c api.Ceremony) string {
 	see := "see nodectl ceremony show " + c.ID
-	if causes.ReplacesDKEK(c) {
+	if c.ReplacesDKEK {
 		return see + "; the DKEK was not replaced; to retry, run nodectl dkek rekey --before FILE with a new FILE"
 	}
 	return see + "; to retry the step, run nodectl dkek rekey"
@@ -273,7 +260,7 @@ func rekeyFailureHint(c api.Ceremony) string {
 
 // failedDealWarning returns a warning if the most recent deal failed, and "" otherwise. list is ordered newest first.
 func failedDealWarning(list []api.Ceremony) string {
-	last := slices.IndexFunc(list, causes.ReplacesDKEK)
+	last := slices.IndexFunc(list, func(c api.Ceremony) bool { return c.ReplacesDKEK })
 	if last < 0 || list[last].State != api.CeremonyFailed {
 		return ""
 	}

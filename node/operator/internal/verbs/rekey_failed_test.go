@@ -9,8 +9,8 @@ import (
 
 func TestAFailedDealIsNotTakenForARekey(t *testing.T) {
 	t.Parallel()
-	done := api.Ceremony{Action: "replace the DKEK", State: api.CeremonyDone}
-	lost := api.Ceremony{Action: done.Action, State: api.CeremonyFailed, Outcome: "lost"}
+	done := api.Ceremony{ReplacesDKEK: true, State: api.CeremonyDone}
+	lost := api.Ceremony{ReplacesDKEK: true, State: api.CeremonyFailed, Outcome: "lost"}
 	other := api.Ceremony{Kind: "rewrap", State: api.CeremonyFailed}
 	if got := failedDealWarning([]api.Ceremony{other, lost, done}); !strings.Contains(got, "not replaced; to retry, run nodectl dkek rekey --before FILE") {
 		t.Errorf("after a failure: %q", got)

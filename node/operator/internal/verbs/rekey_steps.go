@@ -118,7 +118,7 @@ func (r *rekeyer) deal(ctx context.Context, status api.Status) (none api.Ceremon
 		want.Holders = append(want.Holders, api.Endpoint{ID: h.Node, Name: h.Name})
 	}
 	return r.open(ctx, func(fsm.OperatorSet) (intent, error) {
-		params := api.RekeyRequest{Step: api.RekeyDeal, AcceptOutage: r.outageField(status), CeremonyTerms: r.Terms}
+		params := api.RekeyRequest{Step: api.RekeyDeal, AcceptOutage: r.AcceptOutage, CeremonyTerms: r.Terms}
 		return intent{
 			kind: fsm.CeremonyReshare, terms: r.Terms, acceptOutage: params.AcceptOutage, confirm: r.confirmHolders,
 			send:  bindRequest(r.Client.DKEKRekey, params),
@@ -246,7 +246,7 @@ func (r *rekeyer) repeatStep(ctx context.Context, status api.Status, c api.Cerem
 		targets, _ := provisionTargets(c)
 		for _, d := range due {
 			if m, err := r.FindMember(d.Name); err == nil && slices.Contains(targets, m.ID) {
-				return r.provision(ctx, status, d)
+				return r.provision(ctx, d)
 			}
 		}
 	}
@@ -286,7 +286,7 @@ func (r *rekeyer) refill(ctx context.Context, status api.Status) (State, error) 
 	due, waitReason, blockedErr := verify.NextToReprovision(status, r.WithoutEscrow)
 	state := State{Step: api.RekeyRefill, Waiting: waitReason}
 	for _, d := range due {
-		c, err := r.provision(ctx, status, d)
+		c, err := r.provision(ctx, d)
 		if err != nil {
 			return state, err
 		}
@@ -295,10 +295,10 @@ func (r *rekeyer) refill(ctx context.Context, status api.Status) (State, error) 
 	return state, blockedErr
 }
 
-func (r *rekeyer) provision(ctx context.Context, status api.Status, d safety.Device) (api.Ceremony, error) {
+func (r *rekeyer) provision(ctx context.Context, d safety.Device) (api.Ceremony, error) {
 	r.Infof("reprovisioning device %s %s of %s", d.Kind, d.Serial, d.Name)
 	r.refilling = append(r.refilling, d.Name)
-	params := api.ReplaceRequest{Node: d.Name, AcceptOutage: r.outageField(status), CeremonyTerms: r.Terms}
+	params := api.ReplaceRequest{Node: d.Name, AcceptOutage: r.AcceptOutage, CeremonyTerms: r.Terms}
 	return r.ReplaceDevice(ctx, params)
 }
 
