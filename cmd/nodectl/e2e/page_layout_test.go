@@ -261,5 +261,5 @@ func (l outputLine) layOut(t *testing.T) string {
 	if !wasWrappable || columnsOf(l.String()) <= pageColumns {
 		return l.String() + "\n"
 	}
-	return proctest.OnTerminal(t, pageColumns, func(w io.Writer) { cli.Remark(w, cli.Cell{Terminal: l.prefix()}, l.text) })
+	return proctest.OnTerminal(t, pageColumns, func(w io.Writer) { cli.Remark(w, l.prefix(), l.text) })
 }

@@ -157,7 +157,7 @@ func TestOutputLayoutDoesNotDependOnPaths(t *testing.T) {
 		return proctest.OnTerminal(t, pageColumns, func(w io.Writer) {
 			cli.Row(w, "stored in", "the directory "+dir+" of this node, which "+strings.Repeat("is long and ", 6)+"ends")
 			cli.Row(w, "barely fits", strings.Repeat("so ", 13)+dir)
-			cli.Remark(w, cli.Cell{Terminal: "  fix: "}, "check that "+dir+" exists, and then run nodectl cluster status --wait")
+			cli.Remark(w, "  fix: ", "check that "+dir+" exists, and then run nodectl cluster status --wait")
 			fmt.Fprintln(w)
 			cli.Header(w, "NAME", "DIRECTORY", "STATE")
 			cli.Row(w, "a", dir, "open, and has been so for as long as anybody remembers")

@@ -106,7 +106,7 @@ func VersionState(v api.KeyVersion) string {
 	if v.Deleted != nil {
 		text += fmt.Sprintf(", deleted by %v", v.Deleted)
 	} else if v.DeleteAt != nil {
-		text += ", not known by whom"
+		text += ", requester unknown"
 	}
 	if len(v.Awaiting) > 0 {
 		text += ", not confirmed by " + strings.Join(v.Awaiting, ", ")
@@ -124,16 +124,16 @@ func VersionState(v api.KeyVersion) string {
 		text += ", in no device until it is loaded from its wrapped copy"
 	}
 	if len(v.Homes) > 0 { // the nodes whose devices are able to load the version
-		text += ", can live on " + strings.Join(v.Homes, ", ")
+		text += ", compatible with the devices of " + strings.Join(v.Homes, ", ")
 	}
 	if v.Imported != "" {
-		text += ", imported: made elsewhere, where backups of it may be"
+		text += ", imported (copies may exist outside the cluster)"
 	}
 	if v.Certificate != nil {
 		text += ", certificate until " + words.Time(v.Certificate.ExpiresAt)
 	}
 	if v.Older { // created before the last rekey
-		text += ", older than the DKEK"
+		text += ", older than the DKEK (a former DKEK can unwrap it from old backups)"
 	}
 	if v.Weak != "" && !v.Gone() {
 		text += ", weak: " + v.Weak

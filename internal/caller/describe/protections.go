@@ -23,9 +23,6 @@ func LoweredProtections(
 	status, err := c.ClusterStatus(ctx)
 	if err != nil {
 		return nil
-	} else if status.Protections == nil {
-		return []string{"cannot check that every key will still have a working device, " +
-			"because the node runs a release before 0.5.0: check the other devices with nodectl cluster status"}
 	}
 
 	after := safety.NewProjection(status)

@@ -51,7 +51,7 @@ func activeApproverCount(rule api.KeyRule) int { return len(rule.Approvers) - le
 
 // OperatorChangeWarnings returns warnings about replacing the operators in set with operators: which keys would have
 // too few approvers or lose one of the clients to which they are restricted, and who would retain an escrow share.
-// It returns nil if the approval rules cannot be read, as with a node whose release predates them.
+// It returns nil if the approval rules cannot be read.
 func OperatorChangeWarnings(
 	ctx context.Context, c *client.Client, set fsm.OperatorSet, operators []fsm.Operator,
 ) []string {
@@ -136,7 +136,7 @@ func approverShortageWarnings(rules []api.KeyRule, operators []fsm.Operator) (wa
 const maxKeysInWarning = 5
 
 // RestrictedKeyWarnings returns warnings about the keys whose permitted clients include a client, operator or node that
-// is being removed. It returns nil if the node cannot list those keys, as is the case in older releases.
+// is being removed. It returns nil if the node cannot list those keys.
 func RestrictedKeyWarnings(ctx context.Context, c *client.Client, name, fingerprint string) (warnings []string) {
 	if fingerprint == "" {
 		return nil

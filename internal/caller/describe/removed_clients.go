@@ -7,7 +7,7 @@ import (
 )
 
 // FetchRemovedClients returns the fingerprints of the clients that a node lists as removed. The set is empty if the
-// query fails, as it does in release 0.5.0, so use it only for warnings. The nodes themselves reject a removed token.
+// query fails, so use it only for warnings. The nodes themselves reject a removed token.
 func FetchRemovedClients(ctx context.Context, c *client.Client) map[string]bool {
 	list, _ := c.ClientRemoved(ctx)
 	removed := map[string]bool{}

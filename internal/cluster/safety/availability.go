@@ -44,8 +44,8 @@ func Availability(nodes []api.NodeAvailability, classes []api.KeyClass) *api.Ava
 	return a
 }
 
-// DescribeAvailability returns a headline, followed by the sentences that qualify it. It returns nil if a is nil, as
-// in the status of an older release. A deadline is shown in the time zone of now.
+// DescribeAvailability returns a headline, followed by the sentences that qualify it. It returns nil if a is nil.
+// A deadline is shown in the time zone of now.
 func DescribeAvailability(a *api.Availability, now time.Time) []string {
 	if a == nil {
 		return nil

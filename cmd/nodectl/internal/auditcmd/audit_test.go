@@ -22,11 +22,11 @@ func TestParseMoment(t *testing.T) {
 }
 
 func TestTextOfARecordIsNotShownAsAFact(t *testing.T) {
-	got := detailCell(api.AuditRecord{
+	got := formatDetail(api.AuditRecord{
 		Target: "c1",
 		Detail: "denied by bob: no key=other\tactor_name=bob\tkey=release\tceremony=c1\treason=\"a key=b\"",
 	})
-	if got.Terminal != `"denied by bob: no key=other" key=release reason="a key=b"` {
-		t.Errorf("shown as %s", got.Terminal)
+	if got != `"denied by bob: no key=other" key=release reason="a key=b"` {
+		t.Errorf("shown as %s", got)
 	}
 }

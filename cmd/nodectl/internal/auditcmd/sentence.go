@@ -15,7 +15,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// A Sentence describes an audit record for people, on a terminal and in the console. Its fields contain untrusted
+// A Sentence describes an audit record for people, in nodectl audit and the console. Its fields contain untrusted
 // text, which must be sanitised for display.
 type Sentence struct {
 	Who    string `json:"who"`              // such as "alice"
@@ -105,13 +105,8 @@ func describeTarget(target string, fact func(name string) string) string {
 	return title + " to " + use + " with key " + key
 }
 
-// printSentences prints one sentence for each record on a terminal, and the full table in a pipe. Only the sentences
-// need findApprovers.
+// printSentences prints one sentence for each record.
 func printSentences(w io.Writer, records []api.AuditRecord, findApprovers func() Approvers) {
-	if !cli.IsScreen(w) {
-		printRecords(w, records)
-		return
-	}
 	approvers := findApprovers()
 	cli.Header(w, "SEQ", "TIME", cli.Column{Name: "EVENT", ID: true})
 	for _, r := range records {

@@ -252,7 +252,7 @@ func showBackup(a *cli.App, b *fsm.BackupSummary, checks backupfile.OriginChecks
 			cli.Row(w, "to rebuild", shown.Rebuild)
 		}
 		for _, line := range rehearsal {
-			cli.Row(w, cli.Label(line.Label), line.Text)
+			cli.Row(w, line.Label, line.Text)
 		}
 	})
 }

@@ -45,10 +45,10 @@ func showInput(a *cli.App, out io.Writer, in *operator.Input) error {
 			cli.Row(w, mark+line.Label, line.Text)
 		}
 		if len(in.Message) > api.MaxAttached { // too large for an attachment, so it came from the approver's file
-			cli.Row(w, cli.Label("checked here"),
+			cli.Row(w, "verified locally",
 				fmt.Sprintf("%d bytes of your file have the digest below", len(in.Message)))
 		} else if in.Message != nil {
-			cli.Row(w, cli.Label("checked here"), fmt.Sprintf("these %d bytes have the digest below; "+
+			cli.Row(w, "verified locally", fmt.Sprintf("these %d bytes have the digest below; "+
 				"ceremony show --save FILE saves them", len(in.Message)))
 		}
 		cli.Row(w, "DIGEST TO COMPARE", in.Digest+" ("+in.Hash+")")

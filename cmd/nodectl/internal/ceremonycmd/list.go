@@ -52,7 +52,7 @@ func ceremonyList(a *cli.App) *cobra.Command {
 			return a.PrintResult(list, func(w io.Writer) {
 				cli.Header(w, cli.Column{Name: "ID", ID: true}, "KIND", "STATE", "APPROVALS",
 					cli.Column{Name: "EXPIRES", Optional: 1},
-					cli.Column{Name: "ASKED BY", TerminalName: "REQUESTER"}, "REASON")
+					"REQUESTER", "REASON")
 				for _, ceremony := range list.Ceremonies {
 					cli.Row(w, ceremony.ID, ceremony.Kind, describe.CeremonyState(ceremony),
 						fmt.Sprintf("%d/%d", len(ceremony.Approvals), ceremony.Needed),

@@ -51,7 +51,7 @@ func Approve(ctx context.Context, s *cli.Session, id, file string) error {
 		return WithRuleHint(review.Ceremony, err)
 	}
 	a.Infof("approved: %d of %d", len(after.Approvals), after.Needed)
-	return a.PrintID(after, "ceremony ID", after.ID)
+	return a.PrintID(after, after.ID)
 }
 
 // deny shows a ceremony and signs a denial.
@@ -86,7 +86,7 @@ func deny(ctx context.Context, s *cli.Session, id, reason string) error {
 	} else {
 		a.Infof("denied")
 	}
-	return a.PrintID(after, "ceremony ID", after.ID)
+	return a.PrintID(after, after.ID)
 }
 
 // WithRuleHint adds a hint about the key's approval rule if c concerns a key and err has the code CodeNotAllowed.
@@ -101,13 +101,10 @@ func WithRuleHint(c api.Ceremony, err error) error {
 func showLines(a *cli.App, out io.Writer, r *operator.Review) error {
 	return a.PrintTable(out, func(w io.Writer) {
 		for _, line := range r.Lines {
-			if line.Label == "state (unverified)" {
-				line.Text = cli.RewordDetail(r.Ceremony.Outcome, line.Text).For(w)
-			}
 			if line.Detail && line.Label != "" {
 				line.Label = "  " + line.Label
 			}
-			cli.Row(w, cli.Label(line.Label), line.Text)
+			cli.Row(w, line.Label, line.Text)
 		}
 	})
 }

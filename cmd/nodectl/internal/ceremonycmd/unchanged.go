@@ -46,7 +46,7 @@ func PrintOpenResult(a *cli.App, c api.Ceremony, err error) error {
 		return err
 	}
 	WarnIfPending(a, c)
-	return a.PrintID(c, "ceremony ID", c.ID)
+	return a.PrintID(c, c.ID)
 }
 
 // WarnIfPending warns if c is still collecting approvals. Call it before a command exits with code 0.

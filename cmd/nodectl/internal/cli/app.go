@@ -12,7 +12,7 @@
 //
 //   - Results go to stdout. Progress, warnings, confirmation prompts and errors go to stderr.
 //   - Messages, table cells and JSON are sanitised, because text from a node may contain terminal control characters.
-//   - Tables are fitted to a terminal, but have all their columns in a pipe, where scripts read them.
+//   - Text has the same words and rows everywhere. Only a terminal gets shortened tables, wrapping and prompts.
 package cli
 
 import (
@@ -74,7 +74,7 @@ type App struct {
 	ProgressDelay    time.Duration   // how long an operation runs before progress is shown; 0 means one second
 	SSHAgentErr      error           // if not nil, loading the caller's key from ssh-agent fails with this error
 	keys             *keyCache       // set by Run
-	announced        *sync.Map       // the IDs in the approval commands that a terminal has shown; set by Run
+	announced        *sync.Map       // the IDs in the approval commands that have been printed; set by Run
 	selfApprove      bool            // an operator approves their own request under dual control
 }
 

@@ -108,8 +108,8 @@ type approvalPendingError struct {
 
 func (e *approvalPendingError) Unwrap() error { return e.error }
 
-// LogPending prints how many approvals a request has, how much time is left, and the command that approves it. A
-// terminal shows that command only once.
+// LogPending prints how many approvals a request has, how much time is left, and the command that approves it,
+// unless that command has already been printed.
 func (a *App) LogPending(p api.Pending) {
 	command := "; approve with: nodectl ceremony approve " + p.Ceremony
 	if a.isAnnounced(p.Ceremony) {
@@ -122,19 +122,18 @@ func (a *App) LogPending(p api.Pending) {
 // approvalCommand matches a command that approves a ceremony or a plan by its full ID.
 var approvalCommand = regexp.MustCompile(`nodectl (?:ceremony|plan) approve ([0-9a-f]{32,})`)
 
-// shortenApproval replaces the approval commands in message with "nodectl approve" if stderr is a terminal, and records
-// their IDs for isAnnounced. Elsewhere it returns message unchanged, because scripts search for the longer commands.
+// shortenApproval replaces the approval commands in message with "nodectl approve", and records their IDs for
+// isAnnounced.
 func (a *App) shortenApproval(message string) string {
-	if _, onTerminal := terminalWidth(a.Err); !onTerminal || a.announced == nil {
-		return message
-	}
-	for _, match := range approvalCommand.FindAllStringSubmatch(message, -1) {
-		a.announced.Store(match[1], true)
+	if a.announced != nil {
+		for _, match := range approvalCommand.FindAllStringSubmatch(message, -1) {
+			a.announced.Store(match[1], true)
+		}
 	}
 	return approvalCommand.ReplaceAllString(message, "nodectl approve $1")
 }
 
-// isAnnounced reports whether the terminal has shown the command that approves id.
+// isAnnounced reports whether the command that approves id has been printed.
 func (a *App) isAnnounced(id string) (found bool) {
 	if a.announced != nil {
 		_, found = a.announced.Load(id)

@@ -63,9 +63,6 @@ func (a *App) printError(err error, message, hint string) {
 		a.printJSONError(err, message, hint)
 		return
 	}
-	if _, onTerminal := terminalWidth(a.Err); onTerminal && ceremonyFailure.MatchString(message) {
-		message = Reword(message).Terminal
-	}
 	fmt.Fprintf(a.Err, "nodectl: %s\n", message)
 	if hint != "" {
 		fmt.Fprintf(a.Err, "hint: %s\n", a.shortenApproval(hint))

@@ -32,10 +32,9 @@ func (s *Session) OperatorConfig() operator.Config {
 		notify(operator.Event{Kind: operator.EventIdle}) // end the progress line before prompting
 		return s.App.confirmQuestion(ctx, q)
 	}
-	_, onTerminal := terminalWidth(s.App.Err)
 	return operator.Config{
 		Client: s.Client, LoadSigner: s.OperatorKey, Cluster: s.File, Path: s.App.ClusterPath(),
-		Notify: notify, Confirm: confirm, Brief: onTerminal,
+		Notify: notify, Confirm: confirm, Brief: true,
 	}
 }
 

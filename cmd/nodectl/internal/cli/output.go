@@ -34,16 +34,9 @@ func (a *App) PrintResult(data any, render func(w io.Writer)) error {
 	return a.PrintTable(a.Out, render)
 }
 
-// PrintID is like [App.PrintResult] for a command whose result is one ID. On a terminal, label precedes the ID,
-// which is omitted if the command for the approvers has shown it. Elsewhere the ID stands alone, so that a script can
+// PrintID is like [App.PrintResult] for a command whose result is one ID. The ID stands alone, so that a script can
 // capture it.
-func (a *App) PrintID(data any, label, id string) error {
-	if _, isTerminal := terminalWidth(a.Out); isTerminal {
-		if a.isAnnounced(id) {
-			return a.PrintResult(data, func(io.Writer) {})
-		}
-		id = label + ": " + id
-	}
+func (a *App) PrintID(data any, id string) error {
 	return a.PrintResult(data, func(w io.Writer) { Row(w, id) })
 }
 

@@ -31,8 +31,8 @@ A flag that restricts or verifies something, such as --usage or --kcv, rejects a
 value, so that an unset shell variable cannot disable it. An empty prefix is valid, and
 matches every key. An empty filter of key list or audit matches everything.
 
-On a terminal, tables are shortened to fit its width unless you pass -o wide. Piped
-output always includes all columns.
+On a terminal, tables are shortened to fit its width unless you pass -o wide. A pipe
+gets the same text, with all columns. The text may change, so scripts should use -o json.
 
 With -o json, an error is printed as JSON on the last line of stderr, with the fields
 "code" and "message", and "hint" if there is one. The code is either the node's error

@@ -48,7 +48,7 @@ func (a *App) keyPath() string { return a.FlagOrEnv(a.Key, "NODECTL_KEY", a.conf
 
 // Session is a connection to a cluster, or to the Unix socket of one node.
 type Session struct {
-	// PrintsStatus omits the note about a stale status on a terminal, if the status itself warns of a lost quorum.
+	// PrintsStatus omits the note about a stale status, if the text of the status itself warns of a lost quorum.
 	PrintsStatus bool
 
 	*client.Client
@@ -166,7 +166,7 @@ func (s *Session) CallNoProgress(ctx context.Context, route string, request, res
 // omitRepeatedNote clears the age in metadata if [Session.PrintsStatus] applies to response.
 func (s *Session) omitRepeatedNote(metadata client.Answer, response any) client.Answer {
 	if st, ok := response.(*api.Status); ok && s.PrintsStatus && slices.Contains(st.Topics, api.TopicQuorum) {
-		if _, onTerminal := terminalWidth(s.App.Out); onTerminal && s.App.Output != "json" {
+		if s.App.Output != "json" {
 			metadata.StateAge = 0
 		}
 	}

@@ -8,7 +8,6 @@ import (
 	"regexp"
 	"slices"
 	"strings"
-	"text/tabwriter"
 
 	"golang.org/x/term"
 
@@ -17,14 +16,13 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// A command prints a table by passing [App.PrintTable] a function that calls [Header] and [Row]. On a terminal, that
-// function's writer is a *screen, which collects the cells so that they can be fitted to the terminal's width. Any
-// other destination is called a pipe here, and receives all columns in full.
+// A command prints a table by passing [App.PrintTable] a function that calls [Header] and [Row]. That function's
+// writer is a *screen, which collects the cells so that they can be aligned, and fitted to the width of a terminal.
+// The function cannot tell whether the output goes to a terminal, so its words and rows are the same everywhere.
 
-// Column describes a column of a table. In a pipe, only Name is used.
+// Column describes a column of a table, and how a narrow terminal may shorten it.
 type Column struct {
-	Name         string // the heading
-	TerminalName string // if not empty, replaces Name on a terminal
+	Name string // the heading
 	// ID allows hexadecimal IDs to be shortened with [words.ShortID]. It must not be set if a command accepts
 	// these IDs only in full.
 	ID bool
@@ -33,17 +31,11 @@ type Column struct {
 	Optional int
 }
 
-// Cell is a value that has one form for scripts and another for people at a terminal.
-type Cell struct{ Pipe, Terminal string }
-
-func (c Cell) String() string { return c.Pipe }
-
-// For returns the form that suits w, the writer that [App.PrintTable] passed to its render function.
-func (c Cell) For(w io.Writer) string {
-	if _, onScreen := w.(*screen); onScreen {
-		return c.Terminal
-	}
-	return c.Pipe
+// IsBrief reports whether the render function that received w from [App.PrintTable] may omit routine details, because
+// the output is not wide.
+func IsBrief(w io.Writer) bool {
+	s, ok := w.(*screen)
+	return ok && !s.wide
 }
 
 // Header starts a table, which ends at an empty line. Each heading is either a [Column] or a column's name.
@@ -55,7 +47,7 @@ func Header(w io.Writer, headings ...any) {
 			column.Name = fmt.Sprint(heading)
 		}
 		names[i] = column.Name
-		column.Name = api.OneLine(cmp.Or(column.TerminalName, column.Name))
+		column.Name = api.OneLine(column.Name)
 		columns[i] = column
 	}
 	if s, ok := w.(*screen); ok {
@@ -65,18 +57,14 @@ func Header(w io.Writer, headings ...any) {
 	Row(w, names...)
 }
 
-// Row prints one line of a table, or a label and its value. Control characters in the cells do not
-// reach the terminal.
+// Row prints one line of a table, or a label and its value. Control characters in the cells do not reach the
+// terminal. If w is not from [App.PrintTable], the cells are separated by tabs.
 func Row(w io.Writer, cells ...any) {
-	s, onScreen := w.(*screen)
 	texts := make([]string, len(cells))
 	for i, cell := range cells {
-		if both, ok := cell.(Cell); ok {
-			cell = both.For(w)
-		}
 		texts[i] = api.OneLine(fmt.Sprint(cell))
 	}
-	if onScreen {
+	if s, ok := w.(*screen); ok {
 		s.currentTable().add(texts)
 		return
 	}
@@ -87,33 +75,33 @@ func Row(w io.Writer, cells ...any) {
 }
 
 // Remark prints label and text below a row. On a terminal, the text is wrapped independently of the columns.
-func Remark(w io.Writer, label Cell, text string) {
+func Remark(w io.Writer, label, text string) {
 	if s, ok := w.(*screen); ok {
 		t := s.currentTable()
-		t.rows = append(t.rows, row{label: label.Terminal, text: api.OneLine(text)})
+		t.rows = append(t.rows, row{label: label, text: api.OneLine(text)})
 		return
 	}
-	fmt.Fprintln(w, label.Pipe+api.OneLine(text))
+	fmt.Fprintln(w, label+api.OneLine(text))
 }
 
 // PrintTable prints the rows that render writes, in aligned columns. If out is a terminal, the rows are fitted to its
 // width, except with --output wide.
 func (a *App) PrintTable(out io.Writer, render func(w io.Writer)) error {
-	if width, ok := terminalWidth(out); ok {
-		return a.printFitted(out, width, render)
+	width, isTerminal := terminalWidth(out)
+	if !isTerminal {
+		width = unlimitedWidth
 	}
-	w := tabwriter.NewWriter(out, 0, 8, columnGap, ' ', 0)
-	render(w)
-	return w.Flush()
+	return a.printFitted(out, width, render)
 }
 
+// printFitted implements [App.PrintTable]. If width is unlimitedWidth, it prints all columns in full.
 func (a *App) printFitted(out io.Writer, width int, render func(w io.Writer)) error {
 	s := screen{wide: a.Output == "wide"}
 	render(&s)
 	var page strings.Builder
 	shortened := false
 	for _, t := range s.tables {
-		if s.wide {
+		if s.wide || width == unlimitedWidth {
 			t.write(&page, t.allColumns(), unlimitedWidth)
 			continue
 		}
@@ -137,7 +125,7 @@ func terminalWidth(out io.Writer) (int, bool) {
 	return cmp.Or(width, help.Width), err == nil // a serial line reports 0
 }
 
-// screen collects the output for a terminal.
+// screen collects the output of a render function.
 type screen struct {
 	tables []*table
 	wide   bool // --output wide

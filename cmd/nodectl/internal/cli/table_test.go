@@ -13,10 +13,10 @@ const (
 )
 
 func someTable(w io.Writer) {
-	Header(w, "NAME", Column{Name: "ID", ID: true}, Column{Name: "SUFFRAGE", TerminalName: "ROLE", Optional: 2},
+	Header(w, "NAME", Column{Name: "ID", ID: true}, Column{Name: "ROLE", Optional: 2},
 		Column{Name: "ADDRESS", Optional: 1}, "EMPTY", "WHY")
 	Row(w, "a", someID, "voter", "10.0.0.1:7400", "", "its disk is full, and it has stopped")
-	Row(w, "東京都", someID, Cell{Pipe: "", Terminal: "none"}, "", "", "")
+	Row(w, "東京都", someID, "none", "", "", "")
 }
 
 func TestTablesFitTheTerminal(t *testing.T) {
@@ -59,7 +59,7 @@ func TestWideAndPipesHaveEverything(t *testing.T) {
 	a.PrintResult(nil, someTable)
 	for got, want := range map[*strings.Builder]string{
 		&wide:  "NAME ID ROLE ADDRESS EMPTY WHY\na ID voter 10.0.0.1:7400 - its disk is full, and it has stopped\n東京都 ID none - - -\n",
-		&piped: "NAME ID SUFFRAGE ADDRESS EMPTY WHY\na ID voter 10.0.0.1:7400 - its disk is full, and it has stopped\n東京都 ID - - - -\n",
+		&piped: "NAME ID ROLE ADDRESS EMPTY WHY\na ID voter 10.0.0.1:7400 - its disk is full, and it has stopped\n東京都 ID none - - -\n",
 	} {
 		if strings.Join(strings.FieldsFunc(strings.ReplaceAll(got.String(), someID, "ID"), func(r rune) bool { return r == ' ' }), " ") != want {
 			t.Errorf("\n%s", got)

@@ -75,10 +75,10 @@ func clientList(a *cli.App) *cobra.Command {
 func printClients(w io.Writer, clients []api.Client) {
 	// A narrow terminal may omit the Optional columns. Those with lower numbers are allotted space first.
 	cli.Header(w, "NAME", "ROLE", "PREFIXES", "VERBS", cli.Column{Name: "FINGERPRINT", Optional: 3},
-		cli.Column{Name: "ADDED-BY", TerminalName: "ADDED BY", Optional: 1},
-		cli.Column{Name: "RIGHTS-FROM", TerminalName: "GRANTED BY", Optional: 2})
+		cli.Column{Name: "ADDED BY", Optional: 1},
+		cli.Column{Name: "GRANTED BY", Optional: 2})
 	for _, c := range clients {
-		cli.Row(w, c.Name, c.Role, cli.PrefixesCell(c.Prefixes), verbsCell(c), c.Fingerprint, c.Added, c.Granted)
+		cli.Row(w, c.Name, c.Role, describe.Prefixes(c.Prefixes), formatVerbs(c), c.Fingerprint, c.Added, c.Granted)
 	}
 	if slices.ContainsFunc(clients, hasLimits) {
 		fmt.Fprintln(w)
@@ -88,14 +88,14 @@ func printClients(w io.Writer, clients []api.Client) {
 }
 
 // printAuth lists the clients that have a token, a login or an expiry. This is a separate table because
-// scripts depend on the columns of the main one.
+// most clients have none of these.
 func printAuth(w io.Writer, clients []api.Client) {
 	hasPermanentKey := func(c api.Client) bool { return c.Auth == api.AuthKey && c.EndsAt == nil }
 	for i, c := range slices.DeleteFunc(slices.Clone(clients), hasPermanentKey) {
 		if i == 0 {
 			fmt.Fprintln(w)
-			cli.Header(w, "CLIENT", "AUTH", cli.Column{Name: "ENDS", TerminalName: "EXPIRES"},
-				cli.Column{Name: "ENDED", TerminalName: "EXPIRED"}, "LOGIN")
+			cli.Header(w, "CLIENT", "AUTH", "EXPIRES",
+				"EXPIRED", "LOGIN")
 		}
 		var terms []string
 		for _, row := range describe.Login(c.Login) { // each row is a label and a value
@@ -113,13 +113,12 @@ func formatExpiry(c api.Client) string {
 	return describe.ClientExpiry(c.EndsAt)
 }
 
-// verbsCell formats a client's verbs. On a terminal, the complete set is abbreviated to "all".
-func verbsCell(c api.Client) cli.Cell {
-	joined := describe.JoinVerbs(c.Verbs)
+// formatVerbs formats a client's verbs. The complete set is abbreviated to "all".
+func formatVerbs(c api.Client) string {
 	if missing := without(api.Verbs(), c.Verbs); len(missing) == 0 {
-		return cli.Cell{Pipe: joined, Terminal: "all"}
+		return "all"
 	}
-	return cli.Cell{Pipe: joined, Terminal: strings.ReplaceAll(joined, ",", ", ")}
+	return strings.ReplaceAll(describe.JoinVerbs(c.Verbs), ",", ", ")
 }
 
 func clientRemove(a *cli.App) *cobra.Command {

@@ -228,17 +228,12 @@ func (cmd *addCommand) run(ctx context.Context, a *cli.App) (err error) {
 		return err
 	}
 	cmd.printJWKSHostNote(a)
-	return a.PrintID(added, "fingerprint", added.Fingerprint)
+	return a.PrintID(added, added.Fingerprint)
 }
 
 // addClient sends the request and prints a confirmation. It adds hints to the common errors.
 func addClient(ctx context.Context, s *cli.Session, request api.ClientAddRequest) (added api.Client, _ error) {
 	if err := s.Call(ctx, api.ClientAdd, request, &added); err != nil {
-		if request.Role == api.Fetcher { // nodes up to release 0.5.0 only report an unknown role
-			err = hints.WrapIfCode(api.CodeBadRequest,
-				"if the error reports an unknown role, the cluster is too old for fetchers: "+
-					"upgrade all nodes and run nodectl cluster upgrade", err)
-		}
 		return added, hints.WrapIfCode(api.CodeExists,
 			"to change an existing client, use nodectl client set. To add a new one, choose another name, "+
 				"and another key or different login settings. "+

@@ -113,8 +113,8 @@ func describeChanges(before, after api.Client) (lines []string) {
 			lines = append(lines, fmt.Sprintf("%s %s: %s", after.Name, what, list))
 		}
 	}
-	add("gets the prefixes", cli.PrefixesCell(gained).Terminal)
-	add("loses the prefixes", cli.PrefixesCell(lost).Terminal)
+	add("gets the prefixes", describe.Prefixes(gained))
+	add("loses the prefixes", describe.Prefixes(lost))
 	add("gets the verbs", describe.JoinVerbs(without(after.Verbs, before.Verbs)))
 	add("loses the verbs", describe.JoinVerbs(without(before.Verbs, after.Verbs)))
 	if formatExpiry(before) != formatExpiry(after) {

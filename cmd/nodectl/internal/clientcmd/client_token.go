@@ -57,7 +57,7 @@ func newToken(ctx context.Context, a *cli.App, out string) error {
 	}
 	a.Infof("wrote %s (keep it secret); in the file for nodectl apply, declare the client with "+
 		`"auth: token", an expiry in "ends", and this fingerprint`, out)
-	return a.PrintID(map[string]string{"fingerprint": fingerprint, "out": out}, "fingerprint", fingerprint)
+	return a.PrintID(map[string]string{"fingerprint": fingerprint, "out": out}, fingerprint)
 }
 
 // addToken implements "client add --token". If out is "-", it registers and prints a new token. Otherwise
@@ -193,7 +193,7 @@ func addStoredToken(
 		return err
 	}
 	s.App.Infof("the token is in %s; the output shows only its fingerprint, which is not secret", path)
-	return s.App.PrintID(added, "fingerprint", added.Fingerprint)
+	return s.App.PrintID(added, added.Fingerprint)
 }
 
 // isRefusal reports whether err proves that the request added no client and is not waiting for approval.

@@ -134,5 +134,5 @@ func initCluster(ctx context.Context, a *cli.App, request api.InitRequest, out s
 		a.Infof(hints.OrImportDKEK)
 	}
 	response.Before = false // a repeated command prints the same result, also as JSON
-	return a.PrintID(response, "cluster ID", response.Cluster.ID)
+	return a.PrintID(response, response.Cluster.ID)
 }

@@ -69,7 +69,7 @@ provides it with the keys and a DKEK share.`,
 			if wasMember := joined.Before; wasMember {
 				a.Infof("node %s is already a member of cluster %s; the token was not needed",
 					joined.Node, joined.Cluster.ID)
-				return a.PrintID(joined, "node ID", joined.Node)
+				return a.PrintID(joined, joined.Node)
 			}
 			next := "in a new cluster, run nodectl dkek create. If the cluster already has a DKEK, " +
 				"run nodectl dkek reshare to give the node a share, and nodectl device replace to provision its device"
@@ -81,7 +81,7 @@ provides it with the keys and a DKEK share.`,
 			a.Infof("node %s joined cluster %s. next: %s", joined.Node, joined.Cluster.ID, next)
 			a.Infof("if the cluster has keys, run nodectl cluster backup now: " +
 				"this node cannot restore backups from before it joined")
-			return a.PrintID(joined, "node ID", joined.Node)
+			return a.PrintID(joined, joined.Node)
 		},
 	}
 	c.Flags().StringVar(&file, "token-file", "", "`FILE` with the token; - is stdin")

@@ -32,7 +32,7 @@ func clusterMembers(a *cli.App) *cobra.Command {
 // printMembers writes the member table. A narrow terminal may omit the Optional columns, the highest number first.
 func printMembers(w io.Writer, members []api.Member) {
 	cli.Header(w, "NAME", cli.Column{Name: "ID", ID: true, Optional: 1}, "ADDRESS",
-		cli.Column{Name: "SUFFRAGE", TerminalName: "ROLE"}, "STATE",
+		"ROLE", "STATE",
 		"REACHABLE", cli.Column{Name: "FINGERPRINT", ID: true, Optional: 2})
 	for _, m := range members {
 		suffrage := m.Suffrage

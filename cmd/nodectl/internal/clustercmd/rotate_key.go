@@ -30,7 +30,7 @@ rotations. Join tokens with the old fingerprint are out of date, so create new o
 			if err := callSocket(ctx, a, api.ClusterRotate, request, &rotated); err != nil {
 				return err
 			}
-			return a.PrintID(rotated, "fingerprint", rotated.Fingerprint)
+			return a.PrintID(rotated, rotated.Fingerprint)
 		},
 	}
 	c.Flags().StringVar(&node, "node", "", "fail unless the socket belongs to `NODE`")

@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/internal/text/words"
@@ -74,7 +75,7 @@ func printSetupResult(ctx context.Context, a *cli.App, c *client.Client, p *oper
 		cli.Row(w, "cluster file", r.ClusterFile)
 		cli.Row(w, "KCV", r.KCV)
 		if r.Sharing != "" {
-			cli.Row(w, cli.Label("sharing"),
+			cli.Row(w, "sharing ID",
 				r.Sharing+": nodectl dkek check must show this for every escrow file")
 		}
 		rows := func(label string, texts []string) {
@@ -91,7 +92,7 @@ func printSetupResult(ctx context.Context, a *cli.App, c *client.Client, p *oper
 				if showsDone && status.Topics[i] == api.TopicFormerDevice {
 					continue // there is one for each old device, and one of the next steps covers them all
 				}
-				text = cli.RewordWarning(status.Topics[i], text).For(w)
+				text = describe.Warning(status.Topics[i], text)
 			}
 			cli.Row(w, "warning", text)
 		}

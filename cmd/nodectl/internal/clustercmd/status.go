@@ -23,9 +23,6 @@ import (
 
 // clusterStatus returns the "cluster status" command. The status includes the protections: the node's assessments of
 // the cluster's safeguards, such as its backups.
-//
-// Scripts parse the table, so some texts differ between a pipe and a terminal. A [cli.Cell] holds both forms, and its
-// For method selects one. A form that is not set is empty.
 func clusterStatus(a *cli.App) *cobra.Command {
 	var wait bool
 	c := &cobra.Command{
@@ -34,11 +31,11 @@ func clusterStatus(a *cli.App) *cobra.Command {
 		Example: `  nodectl cluster status
   nodectl cluster status -o json
   nodectl cluster status --wait --timeout 2m`,
-		Long: `Shows the cluster as one node sees it. On a terminal, the output begins with whether
-keys work, followed by any problems, the escrow, which failures the cluster tolerates,
-the backups and the members. Details of the keys, the DKEK, the devices and the
-protections appear only if they need attention; -o wide shows everything. The command
-exits with 0 even without a quorum.
+		Long: `Shows the cluster as one node sees it. The output begins with whether keys work,
+followed by any problems, the escrow, which failures the cluster tolerates, the backups
+and the members. Details of the keys, the DKEK, the devices and the protections appear
+only if they need attention; -o wide shows everything. The command exits with 0 even
+without a quorum.
 
 With --wait, the command retries until a node has a quorum and is up to date, which
 is useful in a script that has just started the nodes. It exits with 3 if --timeout
@@ -77,24 +74,10 @@ expires first. It does not wait for devices.`,
 			}
 
 			return a.PrintResult(st, func(w io.Writer) {
-				if cli.IsScreen(w) {
-					printSummary(w, st, onlyCopies)
-					st.Warnings = nil // already printed
-				} else {
-					st.Warnings = append(onlyCopies, st.Warnings...)
-					for _, row := range st.Protections {
-						if row.Recommendation != "" {
-							a.Infof("warning: %s", row.Recommendation) // on stderr, because scripts parse the table
-						}
-					}
-				}
+				printSummary(w, st, onlyCopies)
 				// Print the node's own key separately, because the keys in the member table came from the leader.
 				if a.Output == "wide" && st.Node.Fingerprint != "" {
 					cli.Row(w, "own key", st.Node.Fingerprint+" of "+st.Node.Name)
-				}
-				// On a terminal, printStatus includes this text in the table instead.
-				if text := (cli.Cell{Pipe: describeOffsite(st.Offsite)}).For(w); text != "" {
-					a.Infof("off-site backup: %s", text) // on stderr, because scripts parse the table
 				}
 				if cli.IsBrief(w) && hasCurrentState(st) {
 					printBriefStatus(w, st)
@@ -129,12 +112,9 @@ func onlyCopyWarnings(ctx context.Context, s *cli.Session, st api.Status) (warni
 	return warnings
 }
 
-// describeOffsite describes the newest off-site backup. It returns "" if o is nil, which means that the node runs an
-// older release that does not report off-site backups.
+// describeOffsite describes the newest off-site backup.
 func describeOffsite(o *api.Offsite) string {
 	switch {
-	case o == nil:
-		return ""
 	case o.At.IsZero() && len(o.Fetchers) > 0:
 		return "none usable from the fetcher " + o.Fetchers[0].Name + "; " + safety.DescribeLoss(o)
 	case o.At.IsZero():
@@ -170,7 +150,7 @@ func printStatus(w io.Writer, st api.Status) {
 	stateRow("command version", describeCommandVersion(st))
 	printAvailableUpgrade(w, st)
 	stateRow("operators", fmt.Sprintf("%d of %d must approve", st.Approvals, st.Operators))
-	stateRow("keys", describeKeys(w, st))
+	stateRow("keys", describeKeys(st))
 	dkekcmd.PrintDKEK(w, st.DKEK)
 	stateRow("can still be lost", describeTolerance(st))
 	if safety.WorksAlone(&st) {
@@ -181,9 +161,6 @@ func printStatus(w io.Writer, st api.Status) {
 	printDrills(w, st.Drills)
 	printOpenCeremonies(w, st)
 	printUnknownProtections(w, st)
-	for _, warning := range st.Warnings {
-		cli.Row(w, "warning", cli.ResolveManualPaths(warning))
-	}
 
 	if len(st.Members) == 0 {
 		return
@@ -209,11 +186,10 @@ func printOpenCeremonies(w io.Writer, st api.Status) {
 }
 
 // describeKeys counts the keys, and their versions by condition.
-func describeKeys(w io.Writer, st api.Status) string {
-	oneDevice := cli.Cell{Pipe: "with no second home", Terminal: "that only one device can hold"}.For(w)
-	keys := fmt.Sprintf("%d, %s, %d pending deletion, %d on fewer devices than wanted, %d %s",
-		st.Keys.Keys, words.Count(st.Keys.Versions, "version"),
-		st.Keys.Pending, st.Keys.Short, st.Keys.OneHome, oneDevice)
+func describeKeys(st api.Status) string {
+	keys := fmt.Sprintf(
+		"%d, %s, %d pending deletion, %d on fewer devices than wanted, %d that only one device can hold",
+		st.Keys.Keys, words.Count(st.Keys.Versions, "version"), st.Keys.Pending, st.Keys.Short, st.Keys.OneHome)
 	if st.Keys.OnDemand > 0 {
 		keys += fmt.Sprintf(", %d loaded on demand", st.Keys.OnDemand)
 	}
@@ -253,21 +229,17 @@ func describeLeader(st api.Status) string {
 	return leader
 }
 
-// printRestore prints whether a blank device could be provisioned now, which the status calls a restore.
+// printRestore prints whether a blank device could be provisioned now, which the API calls a restore.
 func printRestore(w io.Writer, st api.Status) {
-	restore := cli.Cell{Pipe: "works now", Terminal: "can be replaced"}
-	if why := st.Restore.Why; !st.Restore.Possible {
-		restore = cli.Cell{Pipe: "WOULD NOT WORK: " + why, Terminal: "CANNOT BE REPLACED: " + why}
+	verdict := "can be replaced"
+	if !st.Restore.Possible {
+		verdict = "CANNOT BE REPLACED: " + st.Restore.Why
 	}
-	cli.Row(w, cli.Cell{Pipe: "a restore", Terminal: "a dead device"}, restore)
+	cli.Row(w, "a dead device", verdict)
 	if needed := st.Restore.Needed; needed > 0 {
-		holders, operators := strings.Join(st.Restore.Holders, ", "), words.Count(st.Restore.Approvals, "operator")
-		cli.Row(w, "  needs", cli.Cell{
-			Pipe: fmt.Sprintf("%d of %s, and %s",
-				needed, cmp.Or(holders, "the holders, of whom none answers"), operators),
-			Terminal: fmt.Sprintf("%s (available on %s) and the approval of %s",
-				words.Count(needed, "share"), cmp.Or(holders, "no node"), operators),
-		})
+		holders := cmp.Or(strings.Join(st.Restore.Holders, ", "), "no node")
+		cli.Row(w, "  needs", fmt.Sprintf("%s (available on %s) and the approval of %s",
+			words.Count(needed, "share"), holders, words.Count(st.Restore.Approvals, "operator")))
 	}
 }
 
@@ -290,24 +262,21 @@ func printBackups(w io.Writer, st api.Status) {
 	if gap := st.BackupGap; gap != nil && !gap.AtLeast { // omit a count that is only a lower bound
 		cli.Row(w, "  in no backup", words.Count(gap.Versions, "key version"))
 	}
-	if text := (cli.Cell{Terminal: describeOffsite(st.Offsite)}).For(w); text != "" {
-		cli.Row(w, "off-site", text)
+	if st.Offsite != nil {
+		cli.Row(w, "off-site", describeOffsite(st.Offsite))
 	}
 }
 
 // printUnknownProtections lists the protections that the node cannot evaluate.
 // Failed protections are already included in st.Warnings.
 func printUnknownProtections(w io.Writer, st api.Status) {
-	switch {
-	case st.Protections == nil:
-		cli.Row(w, "unknown", "the protections: this node runs a release before 0.5.0")
-	case !st.Quorum:
+	if !st.Quorum {
 		cli.Row(w, "unknown", "the protections: the state of this node may be outdated")
-	default:
-		for _, row := range st.Protections {
-			if row.State == api.ProtectionUnknown {
-				cli.Row(w, "unknown", safety.ProtectionLabel(row.Name)+": "+row.Text)
-			}
+		return
+	}
+	for _, row := range st.Protections {
+		if row.State == api.ProtectionUnknown {
+			cli.Row(w, "unknown", safety.ProtectionLabel(row.Name)+": "+row.Text)
 		}
 	}
 }
@@ -336,27 +305,32 @@ func printDrills(w io.Writer, d *api.Drills) {
 	}
 }
 
+// canRaiseVersion reports whether a member or this program supports a higher command version than the cluster's.
+func canRaiseVersion(st api.Status) bool {
+	supportsMore := func(m api.Member) bool { return m.ReadsTo > st.CommandVersion }
+	return st.CommandVersion < fsm.CommandVersion || slices.ContainsFunc(st.Members, supportsMore)
+}
+
 // describeCommandVersion formats the cluster's command version, which determines the formats that it may write.
-// If some members support a higher version that cannot be enabled yet, it lists them and the members that lag behind.
+// If a higher version cannot be enabled yet, it names the members that must be upgraded first.
 func describeCommandVersion(st api.Status) string {
-	row, upgraded, behind := fmt.Sprint(st.CommandVersion), []string{}, []string{}
+	row := fmt.Sprint(st.CommandVersion)
+	switch {
+	case len(st.Members) == 0: // the node is in no cluster
+		return row
+	case st.CommandVersion < fsm.MinLiveVersion: // printSummary names the members that block the raise
+		return fmt.Sprintf("%s, raised to %d automatically once every member supports that", row, fsm.MinLiveVersion)
+	case st.UpgradeTo > 0 || !canRaiseVersion(st): // printAvailableUpgrade has its own row
+		return row
+	}
+	var behind []string
 	for _, m := range st.Members {
-		if m.ReadsTo > st.CommandVersion { // ReadsTo is the highest version that m supports
-			upgraded = append(upgraded, fmt.Sprintf("%s to %d", m.Name, m.ReadsTo))
-		} else {
+		if m.ReadsTo <= st.CommandVersion { // ReadsTo is the highest version that m supports
 			behind = append(behind, m.Name)
 		}
 	}
-	members := strings.Join(upgraded, ", ")
-	if len(behind) > 0 {
-		members += "; still to upgrade: " + strings.Join(behind, ", ")
+	if len(behind) == 0 {
+		return row + "; to raise it, run nodectl cluster upgrade"
 	}
-
-	switch {
-	case len(upgraded) == 0 || st.UpgradeTo > 0: // printStatus reports an available upgrade in a separate row
-		return row
-	case st.CommandVersion >= fsm.MinLiveVersion: // an operator must enable any higher version
-		return row + ", can be raised when all read more: " + members
-	}
-	return row + ", raised when all read more: " + members
+	return row + "; to raise it, upgrade " + strings.Join(behind, ", ") + ", and then run nodectl cluster upgrade"
 }

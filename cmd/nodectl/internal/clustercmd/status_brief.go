@@ -22,12 +22,12 @@ func hasCurrentState(st api.Status) bool {
 // printBriefStatus is like printStatus, but shows the details of a subject only if that subject needs attention.
 func printBriefStatus(w io.Writer, st api.Status) {
 	cli.Row(w, "cluster", st.Cluster.ID+" "+st.Cluster.Name)
-	if slices.ContainsFunc(st.Members, func(m api.Member) bool { return m.ReadsTo > st.CommandVersion }) {
+	if canRaiseVersion(st) {
 		cli.Row(w, "command version", describeCommandVersion(st))
 		printAvailableUpgrade(w, st)
 	}
 	if k := st.Keys; k.Pending+k.Short+k.OneHome+k.Older > 0 {
-		cli.Row(w, "keys", describeKeys(w, st))
+		cli.Row(w, "keys", describeKeys(st))
 	}
 	switch escrow := st.DKEK.Escrow; {
 	case dkekNeedsAttention(st.DKEK):

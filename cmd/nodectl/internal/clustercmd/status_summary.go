@@ -8,6 +8,8 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/diagnose"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -18,7 +20,7 @@ var urgentTopics = []api.Topic{
 	api.TopicRestart,
 }
 
-// printSummary writes the start of the status for a terminal: whether keys work, and then the problems, worst first.
+// printSummary writes the start of the status: whether keys work, and then the problems, worst first.
 // onlyCopies is the result of onlyCopyWarnings.
 func printSummary(w io.Writer, st api.Status, onlyCopies []string) {
 	diagnose.PrintAvailability(w, st.Availability)
@@ -31,10 +33,19 @@ func printSummary(w io.Writer, st api.Status, onlyCopies []string) {
 	for _, text := range onlyCopies {
 		problems = append(problems, problem{text: text})
 	}
+	for _, m := range st.Members {
+		if st.CommandVersion < fsm.MinLiveVersion && m.ReadsTo < fsm.MinLiveVersion {
+			problems = append(problems, problem{
+				text: fmt.Sprintf("%s is down or outdated, and keeps the cluster at command version %d: "+
+					"changes that require version %d are refused", m.Name, st.CommandVersion, fsm.MinLiveVersion),
+				fix: diagnose.OutdatedMemberFix(m.Name), rank: len(urgentTopics),
+			})
+		}
+	}
 	for i, text := range st.Warnings {
 		p := problem{text: text, rank: len(urgentTopics)}
 		if len(st.Topics) == len(st.Warnings) {
-			p.text = cli.RewordWarning(st.Topics[i], text).For(w)
+			p.text = describe.Warning(st.Topics[i], text)
 			p.fix = cmp.Or(diagnose.WarningFix(&st, st.Topics[i], text), diagnose.SealSecretFix(st.WarningCauses[text]))
 			if rank := slices.Index(urgentTopics, st.Topics[i]); rank >= 0 {
 				p.rank = rank

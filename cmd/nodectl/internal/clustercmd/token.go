@@ -95,7 +95,7 @@ func tokenList(a *cli.App) *cobra.Command {
 			}
 			return a.PrintResult(list, func(w io.Writer) {
 				cli.Header(w, cli.Column{Name: "FINGERPRINT", ID: true}, "NAME", "EXPIRES", "USED",
-					cli.Column{Name: "MADE-BY", TerminalName: "MADE BY"})
+					"MADE BY")
 				for _, t := range list.Tokens {
 					cli.Row(w, t.Fingerprint, t.Name, words.Time(t.ExpiresAt), cli.YesNo(t.Used), t.Made)
 				}

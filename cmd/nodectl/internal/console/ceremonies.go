@@ -8,6 +8,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/text/marker"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator"
@@ -45,7 +46,7 @@ func (c *cluster) ceremonies(ctx context.Context, q ceremoniesRequest) (any, err
 	rows := []listedCeremony{}
 	awaitsCaller := c.waitingForCaller(ctx, list.Ceremonies)
 	for _, ceremony := range list.Ceremonies {
-		ceremony.Detail = cli.RewordDetail(ceremony.Outcome, ceremony.Detail).Terminal
+		ceremony.Detail = describe.CeremonyDetail(ceremony)
 		plan, step, _ := marker.ParseStep(ceremony.Reason)
 		rows = append(rows, listedCeremony{Ceremony: ceremony, ClaimedPlan: plan, ClaimedStep: step,
 			Who: ceremonycmd.RequesterName(ceremony), What: operator.Purpose(ceremony), Mine: awaitsCaller[ceremony.ID],
@@ -55,7 +56,7 @@ func (c *cluster) ceremonies(ctx context.Context, q ceremoniesRequest) (any, err
 }
 
 // waitingForCaller returns the set of IDs of the ceremonies that need an approval which the caller can give. If the
-// query fails, as it does on a node of an older release, it falls back to every open ceremony in all.
+// query fails, it falls back to every open ceremony in all.
 func (c *cluster) waitingForCaller(ctx context.Context, all []api.Ceremony) map[string]bool {
 	var mine api.Ceremonies
 	if err := c.call(ctx, api.CeremonyList, api.CeremonyListQuery{Mine: true, Limit: api.MaxPage}, &mine); err != nil {

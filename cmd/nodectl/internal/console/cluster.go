@@ -15,6 +15,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/diagnose"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 )
@@ -209,7 +210,7 @@ func (c *cluster) state(ctx context.Context, _ empty) (any, error) {
 func (c *cluster) diagnosis(ctx context.Context, _ empty) (any, error) {
 	causes, err := diagnose.FindCauses(ctx, c.app, c.key)
 	for i, cause := range causes {
-		causes[i].What = cli.RewordWarning(api.Topic(cause.Check), cause.What).Terminal
+		causes[i].What = describe.Warning(api.Topic(cause.Check), cause.What)
 	}
 	// The copy is never nil, so that an empty result is encoded as [] and not as null.
 	return slices.DeleteFunc(append([]diagnose.Cause{}, causes...), diagnose.Cause.AwaitsApprovals), err

@@ -35,10 +35,10 @@ type keyView struct {
 func newKeyView(k api.Key) keyView {
 	view := keyView{Key: k, States: keycmd.FormatVersionStates(k)}
 	if k.Rule != nil {
-		view.RuleText = cli.Reword(keycmd.FormatRule(k.Rule)).Terminal
+		view.RuleText = keycmd.FormatRule(k.Rule)
 	}
 	for _, v := range k.Versions {
-		view.VersionTexts = append(view.VersionTexts, keycmd.VersionCell(v).Terminal)
+		view.VersionTexts = append(view.VersionTexts, describe.VersionState(v))
 		if len(v.Public) > 0 && !v.Gone() {
 			view.PublicPEM = string(pem.EncodeToMemory(&pem.Block{Type: "PUBLIC KEY", Bytes: v.Public}))
 			view.PublicOf = v.Number

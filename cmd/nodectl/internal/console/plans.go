@@ -7,6 +7,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/plancmd"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/caller/trust"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator"
@@ -44,11 +45,7 @@ func checkConsoleCanApprove(p *operator.Plan) error {
 }
 
 func (c *cluster) newPlanView(p *operator.Plan) planView {
-	review := plancmd.NewReview(p)
-	for i, line := range review.Summary {
-		review.Summary[i].Label = cli.Label(line.Label).Terminal
-	}
-	return planView{review, plancmd.DisplayState(p), len(p.Steps), c.followers.state(p.ID),
+	return planView{plancmd.NewReview(p), plancmd.DisplayState(p), len(p.Steps), c.followers.state(p.ID),
 		newProblem(checkConsoleCanApprove(p), c.app.HintFor)}
 }
 
@@ -62,7 +59,7 @@ func (c *cluster) plans(ctx context.Context, _ empty) (any, error) {
 		for _, p := range plans {
 			view := c.newPlanView(p)
 			view.Steps, view.Summary = nil, nil
-			view.Intention = cli.Reword(p.Intention).Terminal
+			view.Intention = describe.Intention(p.Intention)
 			list = append(list, view)
 		}
 		return err

@@ -9,6 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator"
@@ -67,7 +68,7 @@ func (c *cluster) review(ctx context.Context, q reviewRequest) (any, error) {
 		}
 		result = review{Ceremony: r.Ceremony, Sentence: r.Summary, Digest: r.Digest, Unknown: r.UnknownKeys,
 			Refusal: newProblem(r.Refusal, c.app.HintFor), Lines: markLines(r.Lines, r.UnknownKeys)}
-		result.Ceremony.Detail = cli.RewordDetail(r.Ceremony.Outcome, r.Ceremony.Detail).Terminal
+		result.Ceremony.Detail = describe.CeremonyDetail(r.Ceremony)
 		if note := ceremonycmd.SelfApprovalNote(ctx, s, r.Ceremony); note != "" {
 			result.Notes = []string{note}
 		}
@@ -91,7 +92,7 @@ func markLines(all []operator.Line, unknownKeys []string) (lines []line) {
 		alarm := l.Code == operator.LineUnknownKey || (!isQuote && slices.ContainsFunc(unknownKeys, isMentioned))
 		folded = l.Code == operator.LineRoutine || isQuote || (folded && l.Detail)
 		lines = append(lines, line{
-			Label: cli.Label(l.Label).Terminal, Text: cmp.Or(strings.TrimSpace(l.Text), "-"), Detail: l.Detail,
+			Label: l.Label, Text: cmp.Or(strings.TrimSpace(l.Text), "-"), Detail: l.Detail,
 			Alarm: alarm, Warning: l.Warning, Folded: folded && !alarm,
 			Added: l.Code == operator.LineAdded, Removed: l.Code == operator.LineRemoved,
 		})

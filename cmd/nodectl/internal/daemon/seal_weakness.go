@@ -10,6 +10,7 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
+	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
 )
 
@@ -68,11 +69,11 @@ func (s sealInspector) sealWeakness(cfg *settings.Config) string {
 func (s sealInspector) fileWeakness(dir, path, exposed string) string {
 	if relative, err := filepath.Rel(dir, path); err == nil && relative != ".." && !strings.HasPrefix(relative, "../") {
 		if _, err := os.Stat(path); err == nil {
-			return "it lies in the data folder: one copy of that folder is " + exposed
+			return safety.SealInDataDirectory + exposed
 		}
 	}
 	if s.isOnDataDisk(dir, path) {
-		return "it lies on the disk that holds the data: one disk is " + exposed
+		return safety.SealOnDataDisk + exposed
 	}
 	return ""
 }
@@ -92,7 +93,7 @@ func (s sealInspector) isOnDataDisk(dir, path string) bool {
 func (s sealInspector) credentialWeakness(dir, name, path, exposed string) string {
 	content, err := os.ReadFile(path)
 	if errors.Is(err, fs.ErrPermission) {
-		return "how it is encrypted cannot be seen: chmod a+r " + path
+		return safety.SealUnreadable + "chmod a+r " + path
 	}
 	requires, err := parseBinding(content)
 	if err != nil {
@@ -103,7 +104,7 @@ func (s sealInspector) credentialWeakness(dir, name, path, exposed string) strin
 	unstablePCRs := slices.DeleteFunc(requires.pcrs, func(pcr int) bool { return slices.Contains(stablePCRs, pcr) })
 	switch {
 	case requires.tpm && len(unstablePCRs) > 0:
-		return fmt.Sprintf("a firmware or dbx update locks it out (PCR %s): %s",
+		return fmt.Sprintf("%s (PCR %s): %s", safety.SealBoundToFirmware,
 			strings.Trim(fmt.Sprint(unstablePCRs), "[]"), fix)
 	case requires.tpm:
 		return "" // a stolen data disk is useless without the TPM
@@ -112,9 +113,9 @@ func (s sealInspector) credentialWeakness(dir, name, path, exposed string) strin
 	case !requires.host && !s.isOnDataDisk(dir, path):
 		return "" // the key is publicly known, but a stolen data disk does not reveal the credential
 	case s.hasTPM():
-		return "one disk is " + exposed + ": " + fix
+		return safety.SealDiskReveals + exposed + ": " + fix
 	}
-	return "one disk is " + exposed + `: docs/tasks/seal-secret.md, "Without a TPM"`
+	return safety.SealDiskReveals + exposed + `: docs/tasks/seal-secret.md, "Without a TPM"`
 }
 
 // SameDisk reports whether the file at path is known to share an unencrypted disk with the data directory dir.

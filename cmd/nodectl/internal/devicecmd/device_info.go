@@ -12,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -63,7 +64,7 @@ func printDetails(w io.Writer, d api.DeviceDetails) {
 	cli.Row(w, "state", cli.FormatNodeState(state, d.Why))
 	cli.Row(w, "logged in", cli.YesNo(d.LoggedIn))
 	cli.Row(w, "KCV", d.KCV)
-	cli.Row(w, "DKEK", cli.Reword(dkekExposure(d.Device)))
+	cli.Row(w, "DKEK", dkekExposure(d.Device))
 
 	free := fmt.Sprintf("%d free", d.FreeSlots)
 	if d.FreeSlots < 0 {
@@ -74,7 +75,7 @@ func printDetails(w io.Writer, d api.DeviceDetails) {
 		cli.Row(w, "restored",
 			fmt.Sprintf("%d proven since the start, %d failed so far", progress.Done, progress.Failed))
 		if progress.Unable > 0 {
-			cli.Row(w, cli.Label("elsewhere"), "it cannot hold "+words.Count(progress.Unable, "key")+
+			cli.Row(w, "unsupported", "it cannot hold "+words.Count(progress.Unable, "key")+
 				" because of the type or the kind of wrapping: other nodes' devices are used instead")
 		}
 		if progress.Full {
@@ -89,12 +90,12 @@ func printDetails(w io.Writer, d api.DeviceDetails) {
 	if wrapFormats == "" {
 		wrapFormats = "none: " + hsm.ErrWrapsNothing.Error()
 	}
-	cli.Row(w, cli.Label("blobs"), wrapFormats)
+	cli.Row(w, "wrap formats", wrapFormats)
 	if d.Weakness != "" {
-		cli.Row(w, "weakness", cli.Reword(d.Weakness))
+		cli.Row(w, "weakness", describe.Weakness(d.Weakness))
 	}
 	for _, o := range d.Aside {
-		cli.Row(w, cli.Cell{Pipe: "kept aside", Terminal: "quarantined"},
+		cli.Row(w, "quarantined",
 			fmt.Sprintf("slot %d %s %q: %s", o.Slot, o.Type, o.Label, o.Why))
 	}
 	if d.UnknownObjects > 0 {

@@ -10,6 +10,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -74,9 +75,9 @@ func PrintDevices(w io.Writer, devices []api.Device) {
 	cli.Header(w, "NODE", cli.Column{Name: "KIND", Optional: 1}, cli.Column{Name: "SERIAL", Optional: 2}, "STATE",
 		cli.Column{Name: "KCV", Optional: 3}, "KEYS", cli.Column{Name: "FAILED", Optional: failedRank},
 		cli.Column{Name: "SLOTS", Optional: 7}, cli.Column{Name: "DKEK", Optional: 6},
-		cli.Column{Name: "RATE", TerminalName: "USES/S", Optional: 4}, cli.Column{Name: "WAITING", Optional: 5},
-		cli.Column{Name: "UNDER-WAY", TerminalName: "RUNNING", Optional: 9},
-		cli.Column{Name: "AT-ONCE", TerminalName: "PARALLEL", Optional: 10},
+		cli.Column{Name: "USES/S", Optional: 4}, cli.Column{Name: "WAITING", Optional: 5},
+		cli.Column{Name: "RUNNING", Optional: 9},
+		cli.Column{Name: "PARALLEL", Optional: 10},
 		cli.Column{Name: "CAPACITY", Optional: 8}, "WEAKNESS")
 
 	for _, d := range devices {
@@ -88,9 +89,8 @@ func PrintDevices(w io.Writer, devices []api.Device) {
 		if d.Silent {
 			state = "no answer"
 		}
-		row := []any{d.Name, d.Kind, d.Serial, state, d.KCV, FormatKeyCount(d), failed, d.Slots,
-			cli.Reword(dkekExposure(d))}
-		cli.Row(w, append(append(row, loadCells(d.Load)...), cli.Reword(d.Weakness))...)
+		row := []any{d.Name, d.Kind, d.Serial, state, d.KCV, FormatKeyCount(d), failed, d.Slots, dkekExposure(d)}
+		cli.Row(w, append(append(row, loadCells(d.Load)...), describe.Weakness(d.Weakness))...)
 	}
 }
 
@@ -126,7 +126,7 @@ func dkekExposure(d api.Device) string {
 	case devicekind.Named(d.Kind).Software:
 		return "in software"
 	case d.Combines: // the device itself reconstructs the DKEK from the shares
-		return "put together by the device"
+		return "reconstructed by the device"
 	}
-	return "put together by the host"
+	return "reconstructed by the host"
 }

@@ -37,7 +37,7 @@ on a member's device belong to its cluster; run nodectl key list to see their na
 			}
 
 			for _, o := range objects {
-				if o.Certificate != nil { // print a note instead of a row, because scripts count the rows
+				if o.Certificate != nil { // a certificate is part of its key, and has no row
 					a.Infof("slot %d also has a certificate %q, stored with that key", o.Slot, o.Label)
 				}
 			}

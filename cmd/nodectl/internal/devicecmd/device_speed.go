@@ -134,7 +134,7 @@ func (r *speedResult) computeTotals() {
 // printTable prints a row for each concurrency level, with the rates of the cluster and of each measured device.
 func (r *speedResult) printTable(w io.Writer) {
 	measured := slices.DeleteFunc(slices.Clone(r.Devices), func(d speedDevice) bool { return d.Why != "" })
-	head := []any{"CALLERS", "CLUSTER", cli.Column{Name: "SHARE", TerminalName: "SHARE OF SUM"}}
+	head := []any{"CALLERS", "CLUSTER", "SHARE OF SUM"}
 	for _, d := range measured {
 		head = append(head, strings.ToUpper(d.Node))
 	}

@@ -173,7 +173,7 @@ func (r *speedRun) remaining() []*speedNode {
 }
 
 // checkNodes calls check concurrently for the remaining nodes, and excludes those for which it fails. It returns an
-// error if ctx is done, if a node is too old to be measured, or if no node remains.
+// error if ctx is done, or if no node remains.
 func (r *speedRun) checkNodes(ctx context.Context, timeout time.Duration,
 	check func(context.Context, *speedNode) error) error {
 	checkCtx, cancel := context.WithTimeout(ctx, timeout)
@@ -190,9 +190,6 @@ func (r *speedRun) checkNodes(ctx context.Context, timeout time.Duration,
 	}
 
 	for i, err := range errs {
-		if errors.Is(err, errNodeTooOld) {
-			return cli.WithHint("upgrade that node first", fmt.Errorf("node %s %w", nodes[i].device.Node, err))
-		}
 		if err != nil {
 			r.exclude(nodes[i], err)
 		}
@@ -203,10 +200,7 @@ func (r *speedRun) checkNodes(ctx context.Context, timeout time.Duration,
 	return nil
 }
 
-var (
-	errNodeTooOld = errors.New("runs an older release that does not support measuring a single device")
-	errNoDevice   = errors.New("none of the devices can be measured: the notes above give the reason for each")
-)
+var errNoDevice = errors.New("none of the devices can be measured: the notes above give the reason for each")
 
 // exclude removes a node from further measurements and prints the reason.
 func (r *speedRun) exclude(n *speedNode, cause error) {
@@ -218,15 +212,12 @@ func (r *speedRun) exclude(n *speedNode, cause error) {
 	r.app.Infof("note: skipping the device of %s: %s", n.device.Node, n.device.Why)
 }
 
-// probe checks that a node is reachable and understands r.request. The key does not exist yet, so the expected
+// probe checks that a node is reachable and accepts r.request. The key does not exist yet, so the expected
 // response is "not found".
 func (r *speedRun) probe(ctx context.Context, n *speedNode) error {
 	_, err := n.direct.Do(ctx, api.KeySign, r.request, nil)
-	switch {
-	case errors.Is(err, &api.Error{Code: api.CodeNotFound}):
+	if errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
 		return nil
-	case errors.Is(err, &api.Error{Code: api.CodeBadRequest}): // the node does not support the field Here
-		return errNodeTooOld
 	}
 	return err
 }

@@ -57,9 +57,9 @@ func updateAvailability(row *api.NodeAvailability, status *api.Status) {
 	}
 }
 
-// PrintAvailability writes a paragraph on whether keys work. It writes nothing in a pipe, or if a is nil.
+// PrintAvailability writes a paragraph on whether keys work. It writes nothing if a is nil.
 func PrintAvailability(w io.Writer, a *api.Availability) {
-	if a == nil || !cli.IsScreen(w) {
+	if a == nil {
 		return
 	}
 	for _, line := range safety.DescribeAvailability(a, time.Now()) {

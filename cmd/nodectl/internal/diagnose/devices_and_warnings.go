@@ -181,7 +181,7 @@ func (e *examination) findShareShortage() {
 		return // neither a proven nor a staged sharing is known
 	}
 	provisioning := e.bestStatus.Restore      // whether a blank device could be provisioned now
-	keyRecovery := e.bestStatus.DKEK.Recovery // how the keys could be recovered now; nil from older nodes
+	keyRecovery := e.bestStatus.DKEK.Recovery // how the keys could be recovered now; may be nil
 	switch missing := provisioning.Needed - len(provisioning.Holders); {
 	case slices.Contains(e.bestStatus.Topics, api.TopicLost): // findLostShares has reported the shortage
 	case missing > 0:
@@ -251,10 +251,14 @@ func (e *examination) findVersions() {
 			e.report(localdevice.VerdictWarning, m.Name, "version",
 				fmt.Sprintf("the node supports command versions up to %d only, which blocks the cluster's upgrade (%s)",
 					m.ReadsTo, cmp.Or(m.Version, "its release is unknown")),
-				"upgrade and start the node; only if it is lost for good: nodectl cluster remove "+
-					m.Name)
+				OutdatedMemberFix(m.Name))
 		}
 	}
+}
+
+// OutdatedMemberFix returns the remedy for a member that prevents the cluster's command version from rising.
+func OutdatedMemberFix(name string) string {
+	return "upgrade and start the node; only if it is lost for good: nodectl cluster remove " + name
 }
 
 // findLostShares relays the most serious warning: too few shares remain to reconstruct the DKEK.
@@ -323,7 +327,7 @@ func (e *examination) relayWarnings(status *api.Status, node string, topics map[
 	}
 }
 
-// SealSecretFix returns the remedy that a terminal shows for a weakness of the seal secret, and "" for other warnings.
+// SealSecretFix returns the remedy that the text output shows for a weakness of the seal secret, and "" for other warnings.
 func SealSecretFix(cause api.Cause) string {
 	if cause != api.CauseSealSecretWeak {
 		return ""
@@ -348,10 +352,6 @@ func WarningFix(status *api.Status, topic api.Topic, text string) string {
 	}
 
 	switch topic {
-	case api.TopicCopies:
-		if causes.IsMissingRemedy(status, text) {
-			return "each device loads its missing keys automatically; run nodectl device list to see the progress"
-		}
 	case api.TopicCertificate:
 		return "write the new certificate and its key to the same files; the node reloads them within seconds"
 	case api.TopicRecord:

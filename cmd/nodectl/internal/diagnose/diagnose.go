@@ -40,11 +40,11 @@ type Cause struct {
 func Command(a *cli.App) *cobra.Command {
 	return &cobra.Command{
 		Use: "diagnose", Short: "check every node, and show what is wrong and how to fix it", Args: cobra.NoArgs,
-		Long: `Checks every node, and reports what is wrong, on which node, and how to fix it. On a
-terminal, the output begins with whether keys work. An interrupted plan is listed
-first, followed by the other problems, worst first. If something is broken, a terminal
-groups the likely consequences below it, and only counts the weaknesses of the
-configuration; -o wide shows everything.
+		Long: `Checks every node, and reports what is wrong, on which node, and how to fix it. The
+output begins with whether keys work. An interrupted plan is listed first, followed by
+the other problems, worst first. If something is broken, its likely consequences are
+grouped below it, and the weaknesses of the configuration are only counted; -o wide
+shows everything.
 
 The command contacts the addresses in --addr (which may list several local sockets),
 those in the cluster file, and those that the nodes report. It needs no quorum, and
@@ -103,13 +103,10 @@ func printCauses(a *cli.App, causes []Cause) error {
 		if len(causes) > 0 {
 			PrintAvailability(w, causes[0].Availability)
 		}
-		switch {
-		case cli.IsBrief(w):
-			printGrouped(w, forTerminal(causes))
-		case cli.IsScreen(w):
-			printFindings(w, forTerminal(causes))
-		default:
-			printFindings(w, causes)
+		if cli.IsBrief(w) {
+			printGrouped(w, forText(causes))
+		} else {
+			printFindings(w, forText(causes))
 		}
 	})
 	if err != nil {
@@ -122,9 +119,9 @@ func printCauses(a *cli.App, causes []Cause) error {
 	return localdevice.ErrorIfBroken(verdicts)
 }
 
-// forTerminal returns a copy of causes in which audit sinks precede the failures that they can cause, and
-// weaknesses of the seal secret have a remedy.
-func forTerminal(causes []Cause) []Cause {
+// forText returns a copy of causes in which audit sinks precede the failures that they can cause, and weaknesses
+// of the seal secret have a remedy.
+func forText(causes []Cause) []Cause {
 	var first, rest []Cause
 	for _, c := range causes {
 		c.Fix = cmp.Or(c.Fix, SealSecretFix(c.warningCause))

@@ -9,6 +9,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -18,7 +19,7 @@ import (
 func printFindings(w io.Writer, causes []Cause) {
 	cli.Header(w, "VERDICT", "NODE", "CHECK", "FOUND")
 	for _, c := range causes {
-		cli.Row(w, c.Verdict, c.Node, c.Check, cli.RewordWarning(api.Topic(c.Check), c.What))
+		cli.Row(w, c.Verdict, c.Node, c.Check, describe.Warning(api.Topic(c.Check), c.What))
 		printFix(w, c.Fix)
 	}
 }
@@ -26,18 +27,18 @@ func printFindings(w io.Writer, causes []Cause) {
 // conditionalClause matches the start of advice that applies only in some cases.
 var conditionalClause = regexp.MustCompile(`([;.]) ((?i:if|only if) )`)
 
-// printFix writes a remedy, which begins with the advice for the most likely case. On a terminal, the advice for each
-// other case starts a new line, so that the first stands out.
+// printFix writes a remedy, which begins with the advice for the most likely case. Unless the output is wide, the advice
+// for each other case starts a new line, so that the first stands out.
 func printFix(w io.Writer, fix string) {
 	fix = cli.ResolveManualPaths(fix)
 	if cli.IsBrief(w) {
 		label := "  fix: "
 		for line := range strings.Lines(conditionalClause.ReplaceAllString(api.OneLine(fix), "$1\n$2")) {
-			cli.Remark(w, cli.Cell{Terminal: label}, strings.TrimSpace(line))
+			cli.Remark(w, label, strings.TrimSpace(line))
 			label = "     - "
 		}
 	} else if fix != "" {
-		cli.Remark(w, cli.Cell{Pipe: "\t\t\tmend: ", Terminal: "  fix: "}, fix)
+		cli.Remark(w, "  fix: ", fix)
 	}
 }
 

@@ -48,7 +48,7 @@ func TestSealSecretRemedyDependsOnTheCause(t *testing.T) {
 		WarningCauses: map[string]api.Cause{"reworded": "seal_secret_weak"},
 	}}
 	e.findNodeWarnings()
-	if got := forTerminal(e.causes); !strings.Contains(got[0].Fix, "seal-secret.md") || got[1].Fix != "" {
+	if got := forText(e.causes); !strings.Contains(got[0].Fix, "seal-secret.md") || got[1].Fix != "" {
 		t.Errorf("got %+v, want a remedy for the first warning only", got)
 	}
 }

@@ -18,12 +18,6 @@ func (e *examination) findProtections() {
 		return
 	}
 	rows := e.bestStatus.Protections
-	for _, probe := range e.probes {
-		// If e.bestStatus is from a release without protections, fall back to another status.
-		if rows == nil && probe.status != nil && probe.status.Quorum {
-			rows = probe.status.Protections
-		}
-	}
 	const maxRows = 32 // a node's response must not bury the other findings
 	for _, row := range rows[:min(len(rows), maxRows)] {
 		verdict := localdevice.VerdictWarning

@@ -92,15 +92,15 @@ func showEscrow(a *cli.App, info operator.EscrowInfo) error {
 		Good bool `json:"good"`
 	}{info, true}
 	return a.PrintResult(shown, func(w io.Writer) {
-		cli.Row(w, "share", cli.Reword("good: it matches its dealers' commitments"))
+		cli.Row(w, "share", "good: it matches the verification data in the file")
 		cli.Row(w, "person", shown.Person+" "+shown.Recipient)
 		cli.Row(w, "cluster", shown.Cluster+" "+shown.ClusterName)
 		cli.Row(w, "KCV", shown.KCV)
-		cli.Row(w, cli.Label("it takes"),
+		cli.Row(w, "shares needed",
 			fmt.Sprintf("%d of %d: %s", shown.Threshold, len(shown.People), strings.Join(shown.People, ", ")))
 		cli.Row(w, "made", fmt.Sprintf("%s in ceremony %s, from the shares of epoch %d", words.Time(shown.Made),
 			shown.Ceremony, shown.Epoch))
-		cli.Row(w, cli.Label("sharing"), shown.Sharing)
+		cli.Row(w, "sharing ID", shown.Sharing)
 	})
 }
 

@@ -231,7 +231,7 @@ func PrintDKEK(w io.Writer, d api.DKEK) {
 			if h.Share.OK {
 				health += "good"
 			} else {
-				health += "BAD: " + cli.Reword(h.Share.Text).For(w)
+				health += "BAD: " + h.Share.Text
 			}
 		}
 		reach := "reachable"

@@ -71,7 +71,6 @@ func (f *retireFlags) run(a *cli.App, c *cobra.Command, flags ceremonycmd.Ceremo
 		if status, err := s.DKEKStatus(ctx); err == nil && state.Done {
 			cluster, _ := s.ClusterStatus(ctx)
 			for _, text := range escrowfile.RetirementAdvice(".", status, cluster.Offsite) {
-				// Scripts written for older releases tolerate additional lines only if they have this prefix.
 				a.Infof("warning: %s", text)
 			}
 		}

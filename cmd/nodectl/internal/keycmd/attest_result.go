@@ -145,7 +145,7 @@ func (r attestResult) print(w io.Writer) {
 	cli.Row(w, "root SHA-256", r.RootSHA256)
 	cli.Row(w, "proves", r.Proves)
 	for _, limit := range r.NotProven {
-		cli.Row(w, cli.Label("not proven"), limit)
+		cli.Row(w, "not verified", limit)
 	}
 	if r.Out != "" {
 		cli.Row(w, "bundle", r.Out)

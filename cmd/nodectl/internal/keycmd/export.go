@@ -99,7 +99,7 @@ func exportKey(ctx context.Context, s *cli.Session, ref, out string, f ceremonyc
 		}
 		s.App.Infof("%s: nodectl key export --ceremony %s --out %s --wait", state, opened.ID, out)
 		ceremonycmd.WarnIfPending(s.App, opened)
-		return s.App.PrintID(opened, "ceremony ID", opened.ID)
+		return s.App.PrintID(opened, opened.ID)
 	}
 	if opened, err = op.WaitFor(ctx, opened, api.CeremonyApproved); err != nil {
 		return err
@@ -131,7 +131,7 @@ func saveExportedKey(ctx context.Context, s *cli.Session, c api.Ceremony, out st
 	s.App.Infof("wrote %s: %s@%d, wrapped under the DKEK with check value %X; "+
 		"protect the file like a backup, and delete it once it is imported", out, name, version, key.KCV[:])
 	warnIfWeakOrOlder(ctx, s, name, version)
-	return s.App.PrintID(c, "ceremony ID", c.ID)
+	return s.App.PrintID(c, c.ID)
 }
 
 // warnIfWeakOrOlder warns about two properties of version n that the exported file cannot record. A weak version can

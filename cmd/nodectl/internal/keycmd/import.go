@@ -1,7 +1,6 @@
 package keycmd
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -262,11 +261,7 @@ func importWrappedKeys(
 					"and without --usage, --label, --client, --copies or --legacy",
 					request.Name, request.Version-1, request.Version)
 			}
-			err = withImportHint(request, fmt.Errorf("%s: %w", path, err))
-			if file, readErr := keyfile.Read(request.File); readErr == nil {
-				err = withUpgradeHint(ctx, s, cmp.Or(file.Type, hsm.KeyType(request.Type)), err)
-			}
-			return err
+			return withImportHint(request, fmt.Errorf("%s: %w", path, err))
 		}
 		warnIfMetadataDropped(ctx, s, path, request, key)
 		// Later versions inherit the key's settings, so their requests omit them.

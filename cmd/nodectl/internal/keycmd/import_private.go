@@ -163,7 +163,6 @@ func (p *privateImport) run(
 	}
 
 	key, pending, err := p.ceremony.Operator(s).ImportKey(ctx, q)
-	err = withUpgradeHint(ctx, s, keyType, err)
 	switch {
 	case errors.As(err, new(*hints.Error)): // the error already has a hint
 		return err
@@ -176,7 +175,7 @@ func (p *privateImport) run(
 		s.App.Infof("the node will import the keys once the ceremony is approved; " +
 			"then run this command again to complete the remaining steps")
 		ceremonycmd.WarnIfPending(s.App, *pending)
-		return s.App.PrintID(pending, "ceremony ID", pending.ID)
+		return s.App.PrintID(pending, pending.ID)
 	}
 	s.App.Infof("the key is imported; anyone with a copy of the key file still has the key")
 	return onImported(s.App, key)

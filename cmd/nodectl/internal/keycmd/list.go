@@ -39,10 +39,9 @@ func showKeyWithUses(a *cli.App, key api.Key, uses *api.LastUses) error {
 			cli.Row(w, "clients", "only "+strings.Join(key.Clients, ", "))
 		}
 		if key.Rule != nil {
-			cli.Row(w, "approvals", cli.Reword(FormatRule(key.Rule)))
+			cli.Row(w, "approvals", FormatRule(key.Rule))
 		}
-		cli.Row(w, "copies", cli.Cell{Pipe: fmt.Sprint(key.Copies),
-			Terminal: "at least " + words.Count(key.Copies, "device") + " must hold a new version"})
+		cli.Row(w, "copies", "at least "+words.Count(key.Copies, "device")+" must hold a new version")
 		if text := formatSchedule(key); text != "" {
 			cli.Row(w, "rotated", text)
 		}
@@ -52,7 +51,7 @@ func showKeyWithUses(a *cli.App, key api.Key, uses *api.LastUses) error {
 				words.Count(key.Omitted, "old destroyed version"), key.Name))
 		}
 		for _, v := range key.Versions {
-			cli.Row(w, fmt.Sprintf("version %d", v.Number), VersionCell(v))
+			cli.Row(w, fmt.Sprintf("version %d", v.Number), describe.VersionState(v))
 		}
 	})
 }
@@ -132,13 +131,6 @@ show reports which confirmations are missing, and why a version is weak.`,
 		"only keys with a version that predates the current DKEK, which a former DKEK can decrypt from an old backup")
 	c.Flags().IntVar(&limit, "limit", 0, "maximum `NUMBER` of keys to list; 0 lists all")
 	return c
-}
-
-// VersionCell describes a key version. The version's mark is a user's text, so only what follows it is reworded.
-func VersionCell(v api.KeyVersion) cli.Cell {
-	text := describe.VersionState(v)
-	_, rest, _ := strings.Cut(text, v.Mark)
-	return cli.Cell{Pipe: text, Terminal: strings.TrimSuffix(text, rest) + cli.Reword(rest).Terminal}
 }
 
 // FormatVersionStates summarises the states of a key's versions, as in "enabled" or "2 enabled, 1 destroyed, 1

@@ -116,5 +116,5 @@ func keyCells(k api.Key) []any {
 		rule = FormatRule(k.Rule)
 	}
 	return []any{k.Name, k.Type, len(k.Versions) + k.Omitted,
-		FormatVersionStates(k) + formatDeleters(k), formatLabels(k.Labels), cli.Reword(rule)}
+		FormatVersionStates(k) + formatDeleters(k), formatLabels(k.Labels), rule}
 }

@@ -121,7 +121,7 @@ func FormatRule(rule *api.KeyRule) string {
 	slices.Sort(names)
 	text := fmt.Sprintf("%d of %s", rule.Approvals, strings.Join(names, ", "))
 	if rule.ExcludesAsker {
-		text += " (not the one who asks)"
+		text += " (excluding the requester)"
 	}
 	return text
 }
@@ -145,7 +145,7 @@ func ruleList(a *cli.App) *cobra.Command {
 			return a.PrintResult(list, func(w io.Writer) {
 				cli.Header(w, "KEY", "APPROVALS")
 				for _, rule := range list.Rules {
-					cli.Row(w, rule.Key, cli.Reword(FormatRule(&rule)))
+					cli.Row(w, rule.Key, FormatRule(&rule))
 				}
 			})
 		},
@@ -178,7 +178,7 @@ rotate a key, or add a node.`,
 			rule := &list.Rules[0]
 			return a.PrintResult(rule, func(w io.Writer) {
 				cli.Row(w, "key", rule.Key)
-				cli.Row(w, "approvals", cli.Reword(FormatRule(rule)))
+				cli.Row(w, "approvals", FormatRule(rule))
 				for _, o := range rule.Approvers {
 					cli.Row(w, "  approver", o.Name+" "+o.Fingerprint)
 				}
@@ -187,7 +187,7 @@ rotate a key, or add a node.`,
 					cli.Row(w, "operators",
 						"must approve too: to enable, delete or export the key, and to change the rule")
 				}
-				cli.Row(w, cli.Label("pinned at"), strings.Join(rule.Pinned, ", "))
+				cli.Row(w, "confirmed by", strings.Join(rule.Pinned, ", "))
 				if len(rule.NotPinned) > 0 {
 					cli.Row(w, "NOT CONFIRMED BY", strings.Join(rule.NotPinned, ", "))
 				}
@@ -261,7 +261,7 @@ func requestUses(ctx context.Context, s *cli.Session, request api.KeyUsesRequest
 
 	if c.State == api.CeremonyFailed {
 		return cli.WithHint("if you still need the operations, run this command again to open a new ceremony",
-			fmt.Errorf("ceremony %s ended: %s %s", c.ID, c.Outcome, c.Detail))
+			fmt.Errorf("ceremony %s ended: %s %s", c.ID, c.Outcome, describe.CeremonyDetail(c)))
 	}
-	return s.App.PrintID(c, "ceremony ID", c.ID)
+	return s.App.PrintID(c, c.ID)
 }

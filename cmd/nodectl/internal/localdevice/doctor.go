@@ -118,7 +118,7 @@ func reportFindings(a *cli.App, findings []Finding) error {
 		for _, f := range findings {
 			cli.Row(w, f.Verdict, f.Check, f.What)
 			if f.Fix != "" {
-				fmt.Fprintf(w, "\t\t%s: %s\n", cli.Cell{Pipe: "mend", Terminal: "fix"}.For(w), api.OneLine(f.Fix))
+				fmt.Fprintf(w, "  fix: %s\n", api.OneLine(f.Fix))
 			}
 		}
 	})

@@ -220,7 +220,7 @@ func (e *enrollCmd) save(record enrol.Record) error {
 }
 
 func printRecord(w io.Writer, record enrol.Record) {
-	cli.Header(w, "TYPE", cli.Column{Name: "COMES BACK", TerminalName: "RESTORABLE"}, "FAILED AT", "WHY")
+	cli.Header(w, "TYPE", "RESTORABLE", "FAILED AT", "WHY")
 	for _, r := range record.Results {
 		cli.Row(w, r.Type, cli.YesNo(r.Back), r.Step, r.Why)
 	}

@@ -12,6 +12,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 	"github.com/keycustodian/keycustodian/internal/text/words"
@@ -162,7 +163,7 @@ func (s DeviceSummary) PrintRows(w io.Writer) {
 	cli.Row(w, "free",
 		fmt.Sprintf("%s of %d slots, %s bytes", FormatCount(s.FreeSlots), s.Slots, FormatCount(s.FreeBytes)))
 	if s.Weakness != "" {
-		cli.Row(w, "weakness", cli.Reword(s.Weakness))
+		cli.Row(w, "weakness", describe.Weakness(s.Weakness))
 	}
 	if s.Member != "" {
 		cli.Row(w, "can be a member", s.describeEligibility())

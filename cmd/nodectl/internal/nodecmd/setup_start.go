@@ -18,6 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/daemon"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/sealcmd"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/internal/cluster/nodecode"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -240,7 +241,7 @@ func (s *setup) printNextSteps() {
 			"nodectl --addr %s seal enter", s.app.Addr)
 	} else if config, err := daemon.NodeConfig(&s.cfg, nil); !s.embedded && err == nil && config.SealWeakness != "" {
 		s.app.Infof("warning: the seal secret is badly protected: %s; see docs/tasks/seal-secret.md",
-			config.SealWeakness)
+			describe.Weakness(config.SealWeakness))
 	}
 	s.app.Infof("node %s is waiting to join a cluster, which %d of these operators must approve:",
 		s.cfg.Name, s.request.Approvals)

@@ -22,6 +22,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator"
@@ -107,7 +108,7 @@ func printPlans(a *cli.App, plans []*operator.Plan, all bool) error {
 		for _, p := range listed {
 			cli.Row(w, p.ID, p.Author, DisplayState(p.Plan), fmt.Sprintf("%d/%d", p.Done, len(p.Steps)),
 				cli.YesNo(p.Approved), words.Time(p.Deadline),
-				strings.TrimSuffix(cli.Reword(p.Intention).For(w)+": "+p.Reason, ": "))
+				strings.TrimSuffix(describe.Intention(p.Intention)+": "+p.Reason, ": "))
 		}
 	})
 }

@@ -75,11 +75,11 @@ func writeReview(w io.Writer, p *operator.Plan) {
 	writeSteps(w, p, 0)
 	fmt.Fprintln(w)
 	for _, line := range p.Lines {
-		cli.Row(w, cli.Label(line.Label), line.Text)
+		cli.Row(w, line.Label, line.Text)
 	}
 }
 
-// writeBriefReview writes the review for a terminal, which states each risk only once, in the summary.
+// writeBriefReview writes the default review, which states each risk only once, in the summary.
 func writeBriefReview(w io.Writer, p *operator.Plan) {
 	steps, summary := p.Brief()
 	for _, line := range steps {
@@ -87,7 +87,7 @@ func writeBriefReview(w io.Writer, p *operator.Plan) {
 	}
 	fmt.Fprintln(w)
 	for _, line := range summary {
-		cli.Row(w, cli.Label(cmp.Or(line.Label, " ")), line.Text)
+		cli.Row(w, cmp.Or(line.Label, " "), line.Text)
 	}
 	fmt.Fprintln(w, "-o wide shows the rest of the review")
 }
@@ -97,7 +97,7 @@ func writeSteps(w io.Writer, p *operator.Plan, skip int) {
 	writeDetails := func(label string, texts ...string) {
 		for _, text := range texts {
 			if text != "" {
-				cli.Row(w, cli.Label("  "+label), text)
+				cli.Row(w, "  "+label, text)
 			}
 		}
 	}
@@ -105,8 +105,8 @@ func writeSteps(w io.Writer, p *operator.Plan, skip int) {
 		cli.Row(w, fmt.Sprintf("step %d", skip+i+1), step.Text)
 		writeDetails("", step.Details...)
 		writeDetails("sees the DKEK", strings.Join(step.SeesDKEK, ", "))
-		writeDetails("final", step.Final)   // what cannot be undone
-		writeDetails("pauses", step.Pauses) // what is unavailable during the step
+		writeDetails("irreversible", step.Final)
+		writeDetails("interruption", step.Pauses)
 		writeDetails("WARNING", step.Warnings...)
 	}
 }
@@ -118,6 +118,6 @@ func writeProgress(w io.Writer, p *operator.Plan) {
 		cli.Row(w, "  "+r.Name, strings.TrimSuffix(string(r.State)+": "+r.Detail, ": "))
 	}
 	if err := refusalUnlessDone(p); err != nil {
-		cli.Row(w, cli.Label("cannot go on"), api.Plain(err.Error()))
+		cli.Row(w, "cannot resume", api.Plain(err.Error()))
 	}
 }

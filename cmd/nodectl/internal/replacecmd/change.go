@@ -134,7 +134,7 @@ func (o *changeOptions) run(ctx context.Context, s *cli.Session) error {
 	return s.App.PrintResult(result, func(w io.Writer) {
 		cli.Row(w, "KCV", result.KCV)
 		if result.Sharing != "" {
-			cli.Row(w, cli.Label("sharing"),
+			cli.Row(w, "sharing ID",
 				result.Sharing+": nodectl dkek check must show this for every new escrow file")
 		}
 		for _, text := range result.Next {

@@ -63,7 +63,7 @@ let waiting = new Map();
 // loadWaitingPlans updates waiting, and requests each review that is neither loaded nor in flight.
 // A review queries every node, so the function waits at most a second for reviews, to avoid delaying the overview.
 export async function loadWaitingPlans() {
-  const ids = await callAPI("plans/waiting").catch(() => []); // nodes up to 0.3.0 have no plans
+  const ids = await callAPI("plans/waiting").catch(() => []); // the rest of the overview does not need them
   waiting = new Map(ids.map((id) => [id, waiting.get(id) ?? { id }]));
   for (const entry of waiting.values()) {
     entry.request ??= callAPI("plan/review", { id: entry.id })
