@@ -92,10 +92,6 @@ func showOperatorChain(ctx context.Context, r *request, q *api.ChainQuery) (api.
 		return chain, nil // q.After+1 would overflow
 	}
 	for record := range r.view.OperatorChanges(max(q.After+1, firstSignedSet)) {
-		// Programs of release 0.5.0 and older cannot decode some changes of the policy, and are asked to upgrade.
-		if err := r.checkCanDecodeCeremony(record.Open); err != nil {
-			return api.GovernChain{}, err
-		}
 		wire := api.GovernRecord{Number: record.Number, Open: record.Open, Approvals: approvalsToWire(record.Approvals)}
 		chain.Records = append(chain.Records, wire)
 		if len(chain.Records) == api.MaxPage {
@@ -130,7 +126,6 @@ func listClients(ctx context.Context, r *request) (api.Clients, error) {
 // usage of its limits. times converts a log index to the time of that entry.
 func (r *request) clientToWire(c *fsm.Client, times *logTimes) api.Client {
 	wire := apiform.Client(c)
-	wire.Fingerprint = r.listedFingerprint(c).String() // c.Fingerprint, except for some logins shown to old programs
 	wire.Added, wire.Granted = attributionToWire(r.view, c.Acts.Added), attributionToWire(r.view, c.Acts.Granted)
 	wire.AddedAt = times.at(c.Index)
 	wire.Ended = c.Expired(r.node.CurrentLogTime(r.view))

@@ -21,23 +21,20 @@ func listRemovedClients(ctx context.Context, r *request) (api.RemovedClients, er
 }
 
 // checkTokenNotRemoved refuses to add a token that was removed, since it may have been stolen. The check is here and
-// not in the state machine, so that it also protects a cluster below command version 13.
-//
-// There is one exception: nodectl up to 0.5.0 renames a client by removing its token and adding it again.
+// not in the state machine, so that it protects a cluster at every command version.
 func (r *request) checkTokenNotRemoved(ctx context.Context, add *fsm.ClientAdd) error {
 	view, err := r.node.BatchedLatestView(ctx) // a follower may not have applied the removal yet
 	if err != nil {
 		return err
 	}
-	removed := view.RemovedClients()
-	i := slices.IndexFunc(removed, func(c *fsm.RemovedClient) bool { return c.Fingerprint == add.Fingerprint })
-	if i < 0 || r.mayBeRenameByOldProgram(view, removed[i], add) {
+	hasToken := func(c *fsm.RemovedClient) bool { return c.Fingerprint == add.Fingerprint }
+	if !slices.ContainsFunc(view.RemovedClients(), hasToken) {
 		return nil
 	}
 	return &api.Error{
 		Code: api.CodeNotAllowed, Cause: api.CauseTokenRemoved,
 		Message: fmt.Sprintf("the token of client %s was removed, and may have been stolen", add.Name),
-		Hint: "give the client a new token. To make the removed one work again, use a nodectl newer than 0.5.0: " +
+		Hint: "give the client a new token. To make the removed one work again, run " +
 			"nodectl apply FILE --revive-token " + add.Name,
 	}
 }

@@ -15,10 +15,10 @@ import (
 func TestARemovedTokenIsAddedOnlyWithRevive(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
-	for _, version := range []uint64{12, 13} {
+	for _, version := range []uint64{12, fsm.CommandVersion} { // 12 finds removals in the audit records
 		synctest.Test(t, func(t *testing.T) {
 			readUpTo := func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(version) }
-			c := nodetest.StartWith(t, 3, nodetest.Options{Configure: readUpTo, Operators: 2, Approvals: 1})
+			c := nodetest.StartWith(t, 3, nodetest.Options{Configure: readUpTo})
 			follower := clustertest.Others(c, c.Leader())[0]
 			operator := clustertest.NewBrowser(t, c, c.Operators[0].Key)
 			add := func(name, userAgent string, revive bool) api.Error {
@@ -42,7 +42,7 @@ func TestARemovedTokenIsAddedOnlyWithRevive(t *testing.T) {
 				{"web", "curl", false, true},
 				{"other", "curl", false, true},
 				{"web", "Go-http-client/1.1", false, true},
-				{"renamed", "Go-http-client/1.1", false, false}, // apply --prune of release 0.5.0
+				{"renamed", "Go-http-client/1.1", false, true},
 				{"web", "curl", true, false},
 				{"web", "curl", false, true},
 			} {
@@ -50,10 +50,6 @@ func TestARemovedTokenIsAddedOnlyWithRevive(t *testing.T) {
 				if (step.refused && got.Cause != api.CauseTokenRemoved) || (!step.refused && got.Code != "") {
 					t.Errorf("version %d, %+v: %+v", version, step, got)
 				}
-			}
-			operator = clustertest.NewBrowser(t, c, c.Operators[1].Key)
-			if got := add("another", "Go-http-client/1.1", false); got.Cause != api.CauseTokenRemoved {
-				t.Errorf("version %d, an operator who has not removed it: %+v", version, got)
 			}
 			var list api.RemovedClients
 			clustertest.Call(c, follower, api.ClientRemoved, nil, &list)
@@ -64,7 +60,7 @@ func TestARemovedTokenIsAddedOnlyWithRevive(t *testing.T) {
 	}
 }
 
-func TestAnOldAuditorSeesThatALoginHasChanged(t *testing.T) {
+func TestAChangedLoginKeepsItsFingerprintForEveryCaller(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 1)
@@ -76,31 +72,19 @@ func TestAnOldAuditorSeesThatALoginHasChanged(t *testing.T) {
 		clustertest.Call(c, m, api.ClientAdd, q, nil)
 		change := fsm.LoginChange{JWKSURL: "https://b.invalid"}
 		clustertest.Call(c, m, api.ClientSet, api.ClientSetRequest{Client: "ci", Login: (*api.LoginChange)(&change)}, nil)
-		first, present := login.Fingerprint().String(), login.With(&change).Fingerprint().String()
+		want := login.Fingerprint().String()
 
 		operator := clustertest.NewBrowser(t, c, c.Operators[0].Key)
 		auditor := clustertest.AddBrowser(t, c, operator, api.Auditor)
-		for i, row := range []struct {
-			caller          *clustertest.Browser
-			userAgent, want string
-		}{
-			{auditor, "Go-http-client/1.1", present},
-			{auditor, "curl", first},
-			{operator, "Go-http-client/1.1", first},
-		} {
-			reply := row.caller.Send(m, "GET", "/v1/clients", "", nil, "User-Agent", row.userAgent)
-			got := clustertest.Decode[api.Clients](t, reply).Clients[1]
-			if got.Name != "ci" || got.Fingerprint != row.want {
-				t.Errorf("row %d: %s has the fingerprint %s, want %s", i, got.Name, got.Fingerprint, row.want)
+		for role, caller := range map[string]*clustertest.Browser{"auditor": auditor, "operator": operator} {
+			for _, userAgent := range []string{"Go-http-client/1.1", "curl"} {
+				reply := caller.Send(m, "GET", "/v1/clients", "", nil, "User-Agent", userAgent)
+				got := clustertest.Decode[api.Clients](t, reply).Clients[1]
+				if got.Name != "ci" || got.Fingerprint != want {
+					t.Errorf("%s, %s: %s has the fingerprint %s, want %s",
+						role, userAgent, got.Name, got.Fingerprint, want)
+				}
 			}
-		}
-
-		current := nodetest.NewOperator("current")
-		add := api.ClientAddRequest{Name: "current", Role: api.Auditor, Public: current.Public().Public}
-		clustertest.Call(c, m, api.ClientAdd, add, nil)
-		list, err := clustertest.Dial(c, current, m).ClientList(t.Context())
-		if err != nil || list.Clients[1].Fingerprint != first {
-			t.Errorf("this build's client is taken for an old one: %+v, %v", list, err)
 		}
 	})
 }
