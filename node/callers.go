@@ -37,8 +37,8 @@ func (c Caller) toLocal() local.Caller {
 // it from its session. The host program has no session. If it calls as a login, it therefore acts as the workload
 // with the empty subject, which no session can have.
 func (n *Node) keyOperationCaller(c Caller) local.Caller {
-	caller, view := c.toLocal(), n.local.View()
-	if view.CommandVersion() >= fsm.WorkloadsSince && view.AuthOf(c.Fingerprint) == fsm.AuthLogin {
+	caller := c.toLocal()
+	if n.local.View().AuthOf(c.Fingerprint) == fsm.AuthLogin {
 		caller.Workload.ID = fsm.SubjectID("")
 	}
 	return caller

@@ -145,20 +145,18 @@ func TestAnAPIOnASharedPort(t *testing.T) {
 	}
 }
 
-// A replica of an older build would skip an Init with dual control, and go on without the cluster.
-func TestNoInitWithDualControlOnAHostsLog(t *testing.T) {
+func TestInitWithDualControlOnAHostsLog(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		cluster := nodetest.StartWith(t, 1, nodetest.Options{Hosted: true, Blank: true})
 		m := cluster.NewMember()
 		m.Start()
 		options := node.InitOptions{Operators: []node.Operator{cluster.Operators[0].Public()}, Policy: node.Policy{DualControl: true}}
-		if _, err := m.Init(t.Context(), options); !errors.Is(err, fsm.BadRequest) || !strings.Contains(err.Error(), "operator policy --dual-control") {
-			t.Fatalf("with dual control: %v", err)
+		if _, err := m.Init(t.Context(), options); err != nil {
+			t.Fatal(err)
 		}
-		options.Policy.DualControl = false
-		if _, err := m.Node.Init(t.Context(), options); err != nil {
-			t.Errorf("without it: %v", err)
+		if created, ok := m.View().Cluster(); !ok || !created.Policy.DualControl {
+			t.Errorf("the cluster has no dual control: %+v", created)
 		}
 	})
 }

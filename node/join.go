@@ -250,11 +250,10 @@ type InitOptions struct {
 	Operators []Operator
 	// Approvals is the number of operators who must approve a ceremony. Zero means one.
 	Approvals int
-	// Policy is the initial policy. The zero value suits most clusters. With [Config].Replica, DualControl and
-	// RequireAudit can be turned on only after Init.
+	// Policy is the initial policy. The zero value suits most clusters.
 	Policy Policy
-	// RebuiltFrom lists the clusters that this one replaces, newest first, so that their tokens can be added.
-	// It turns on Policy.Rebuilding: see [ErrRebuilding]. It cannot be used with [Config].Replica.
+	// RebuiltFrom lists the clusters that this one replaces, newest first, so that their tokens can be added. It turns
+	// on Policy.Rebuilding: see [ErrRebuilding]. It cannot be used if the host's log needs one of [Config].LogKeys.
 	RebuiltFrom []dkek.ClusterID
 }
 
@@ -266,19 +265,13 @@ type InitOptions struct {
 // The cluster uses the newest command version of this build, so nodes whose build does not support that version
 // cannot join.
 func (n *Node) Init(ctx context.Context, options InitOptions) (dkek.ClusterID, error) {
-	return n.initCluster(ctx, false /* hostUpToDate */, options)
-}
-
-// initCluster implements Init. hostUpToDate indicates that the caller has verified that no server of the host program
-// runs an older build.
-func (n *Node) initCluster(ctx context.Context, hostUpToDate bool, options InitOptions) (dkek.ClusterID, error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	resuming := n.isInitInterrupted()
 	if err := n.checkCanEnterCluster(); err != nil && !resuming {
 		return dkek.ClusterID{}, err
 	}
-	if err := n.checkInitFeatures(options, hostUpToDate); err != nil {
+	if err := n.checkInitFeatures(options); err != nil {
 		return dkek.ClusterID{}, err
 	}
 	command, err := n.buildInitCommand(options, resuming)
@@ -341,36 +334,17 @@ func (n *Node) isInitInterrupted() bool {
 	return !exists
 }
 
-// checkInitFeatures rejects the features with which this node cannot create a cluster. See initCluster for
-// hostUpToDate.
-func (n *Node) checkInitFeatures(options InitOptions, hostUpToDate bool) error {
-	// A host's replica that runs an older build would skip an Init with dual control, required auditing or a rebuild,
-	// and would continue without the cluster. Turning a feature on later is safe, because such a replica stops when
-	// the command version is raised.
-	hosted := n.config.Replica != nil
-	mayHaveOlderBuilds := hosted && !hostUpToDate
-	if options.Policy.DualControl && mayHaveOlderBuilds {
-		return fmt.Errorf("node: init: %w", &fsm.Error{
-			Code: fsm.BadRequest,
-			Message: "a cluster that uses a host program's Raft log must start without dual control: " +
-				"turn it on afterwards, with nodectl operator policy --dual-control",
-		})
-	}
+// checkInitFeatures rejects the features with which this node cannot create a cluster.
+func (n *Node) checkInitFeatures(options InitOptions) error {
 	if options.Policy.RequireAudit && !n.config.reportedSettings().RequiredSink {
 		return local.BadRequest(
 			"cannot create a cluster that requires auditing: configure a required audit sink on this node first")
 	}
-	if options.Policy.RequireAudit && mayHaveOlderBuilds {
-		return local.BadRequest("a cluster that uses a host program's Raft log must start without required auditing: " +
-			"turn it on afterwards, with nodectl operator policy --require-audit")
-	}
 	// LogKeys are the keys with which the host encrypts its log, and no key can be used during a rebuild.
-	logNeedsKey := hosted && len(n.config.LogKeys) > 0
-	if len(options.RebuiltFrom) > 0 && (mayHaveOlderBuilds || logNeedsKey) {
-		return local.BadRequest("cannot rebuild a cluster on a host program's Raft log this way: " +
-			"import the DKEK and the keys step by step instead. " +
-			"A rebuild requires a plan that covers all the program's servers. " +
-			"It is impossible if the log needs a key (Config.LogKeys)")
+	logNeedsKey := n.config.Replica != nil && len(n.config.LogKeys) > 0
+	if len(options.RebuiltFrom) > 0 && logNeedsKey {
+		return local.BadRequest("cannot rebuild a cluster on a host program's Raft log this way, because the log " +
+			"needs a key (Config.LogKeys): import the DKEK and the keys step by step instead")
 	}
 	return nil
 }

@@ -27,10 +27,9 @@ func (n *Node) Explain(err error) error {
 // apiBackend extends Node with the methods that package httpapi needs, without adding them to the public API.
 type apiBackend struct{ *Node }
 
-// InitCluster creates a cluster as [Node.Init] does. hostUpToDate indicates that the caller has verified that no
-// server of the host program runs an older build.
-func (n apiBackend) InitCluster(ctx context.Context, settings fsm.Init, hostUpToDate bool) error {
-	_, err := n.initCluster(ctx, hostUpToDate, InitOptions{
+// InitCluster creates a cluster as [Node.Init] does.
+func (n apiBackend) InitCluster(ctx context.Context, settings fsm.Init) error {
+	_, err := n.Init(ctx, InitOptions{
 		Name: settings.Name, Operators: settings.Operators, Approvals: settings.Approvals, Policy: settings.Policy,
 		RebuiltFrom: settings.RebuiltFrom,
 	})

@@ -16,7 +16,7 @@ type Attestation struct {
 	// them, and one that verifies is enough.
 	Statements []AttestationStatement `json:"statements,omitempty"`
 	// Absent is the reason why there is no statement: "symmetric", "destroyed", "imported", "device" (this kind of
-	// device signs none), "upgrade" (the cluster stores none before command version 11), or "missing".
+	// device signs none), "upgrade" (the cluster's command version is too low to store one), or "missing".
 	Absent string `json:"absent,omitempty"`
 	// Reason explains Absent in a sentence.
 	Reason string `json:"reason,omitempty"`
@@ -32,7 +32,7 @@ type AttestationStatement struct {
 	Chain []byte `json:"chain"`
 }
 
-// KeyAttestationRequest adds a statement to an imported version. It requires command version 11.
+// KeyAttestationRequest adds a statement to an imported version.
 type KeyAttestationRequest struct {
 	// Key is NAME, for the newest version, or NAME@VERSION.
 	Key string `json:"key"`

@@ -17,7 +17,7 @@ type AuditRecord struct {
 	At time.Time `json:"at"`
 	// Actor is the caller's fingerprint. It is empty if the node initiated the change itself.
 	Actor string `json:"actor,omitempty"`
-	// ActorName is the actor's name at that time, from Detail. It is empty before command version 8.
+	// ActorName is the actor's name at that time, from Detail. It is empty in records from before command version 8.
 	ActorName string `json:"actor_name,omitempty"`
 	// Node is the ID of the node that proposed the change.
 	Node string `json:"node"`
@@ -25,8 +25,8 @@ type AuditRecord struct {
 	Action string `json:"action"`
 	// Target identifies what was changed, for example by a key name or a node ID.
 	Target string `json:"target,omitempty"`
-	// Detail is a human-readable description. From command version 8, it is followed by facts, each written as a
-	// tab and name=value. A value that begins with a quotation mark is a JSON string.
+	// Detail is a human-readable description. In records from command version 8 on, it is followed by facts, each
+	// written as a tab and name=value. A value that begins with a quotation mark is a JSON string.
 	Detail string `json:"detail,omitempty"`
 	// Hash covers this record and the previous record's hash, so the records form a chain. It has 64 hexadecimal
 	// digits.
@@ -68,8 +68,7 @@ type Audit struct {
 	Missing []AuditGap `json:"missing,omitempty"`
 }
 
-// AuditQuery requests a page of the audit records that match all filters. Nodes of release 0.2.0 or earlier
-// support only After and Limit, and reject the other parameters with bad_request.
+// AuditQuery requests a page of the audit records that match all filters.
 type AuditQuery struct {
 	// After is the Seq of the last record on the previous page.
 	After uint64 `query:"after"`

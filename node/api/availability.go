@@ -23,8 +23,8 @@ type NodeAvailability struct {
 	// State is "working", "forwarding" (to other members, because its own device is unusable), "failing",
 	// "unreachable" or "unknown". An unreachable member may still serve the applications that can reach it.
 	State string `json:"state"`
-	// Until is when the member will stop serving key operations, unless a quorum confirms its state before then.
-	// It is omitted in normal operation, and for other members than the responding one before command version 13.
+	// Until is when the member will stop serving key operations, unless a quorum confirms its state before then. It is
+	// omitted in normal operation.
 	Until time.Time `json:"until,omitzero"`
 }
 

@@ -42,8 +42,7 @@ type Offsite struct {
 	// Overdue is true if the cluster has a client with the role fetcher, which should by now have stored a backup that
 	// includes the first of these changes.
 	Overdue bool `json:"overdue,omitempty"`
-	// Fetchers describes each client with the role fetcher, starting with the one that is furthest behind. Releases up
-	// to 0.6.0 omit this field and the following ones.
+	// Fetchers describes each client with the role fetcher, starting with the one that is furthest behind.
 	Fetchers []OffsiteFetcher `json:"fetchers,omitempty"`
 	// MayNeedFormerDKEK is true if the DKEK was replaced, and the newest off-site backup, or that of any fetcher, is
 	// not known to be under the current DKEK, or a fetcher reports HasMissingKeys. The escrow files of the former DKEK
@@ -62,7 +61,6 @@ type OffsiteFetcher struct {
 	Current bool `json:"current"`
 	// Overdue is true if the fetcher should by now have stored a newer backup.
 	Overdue bool `json:"overdue,omitempty"`
-	// HasMissingKeys is true if the fetcher stores an older backup with key versions that are missing from the
-	// cluster. Nodes and fetchers up to release 0.7.0 do not report that.
+	// HasMissingKeys is true if the fetcher stores an older backup with key versions that are missing from the cluster.
 	HasMissingKeys bool `json:"has_missing_keys,omitempty"`
 }

@@ -1,7 +1,7 @@
 package api
 
 // Cause is a machine-readable reason for an error or a warning. It is more specific than a [Code], [Topic] or state.
-// Causes are stable, and more may be added. Most messages have none, and nodes before 0.5.0 send none.
+// Causes are stable, and more may be added. Most messages have none.
 type Cause string
 
 // Causes of errors.

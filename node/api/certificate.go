@@ -20,7 +20,7 @@ type Certificate struct {
 	Chain [][]byte `json:"chain"`
 }
 
-// KeyCertificateRequest stores or removes a certificate chain. It requires command version 9.
+// KeyCertificateRequest stores or removes a certificate chain.
 type KeyCertificateRequest struct {
 	// Key is NAME, for the newest version, or NAME@VERSION.
 	Key string `json:"key"`

@@ -32,13 +32,11 @@ type LoginBinding struct {
 	// JWKSURL is the https address from which each node fetches the issuer's keys.
 	JWKSURL string `json:"jwks_url,omitempty"`
 	// DiscoveryURL is the https address at which each node finds the issuer's OpenID configuration, which names the
-	// address of its keys. It requires command version 12.
+	// address of its keys.
 	DiscoveryURL string `json:"discovery_url,omitempty"`
-	// SessionSeconds is the lifetime of a session, from 1 minute to 32 days. Zero means 15 minutes, and any other
-	// value requires command version 12.
+	// SessionSeconds is the lifetime of a session, from 1 minute to 32 days. Zero means 15 minutes.
 	SessionSeconds int64 `json:"session_seconds,omitempty"`
-	// ClaimPatterns are further claims. Each must match one of its patterns, or be a list with an item that does. In
-	// a pattern, "*" matches any text, including "/" and ":". A claim's patterns must be distinct and in ascending
-	// order. The field requires command version 12.
+	// ClaimPatterns are further claims. Each must match one of its patterns, or be a list with an item that does. In a
+	// pattern, "*" matches any text, including "/" and ":". A claim's patterns must be distinct and in ascending order.
 	ClaimPatterns map[string][]string `json:"claim_patterns,omitempty"`
 }

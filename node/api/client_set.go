@@ -21,17 +21,16 @@ type ClientSetRequest struct {
 	// RemoveVerbs are the verbs to revoke.
 	RemoveVerbs []Verb `json:"remove_verbs,omitempty"`
 	// Limits restrict how often and when the client uses keys. Each entry replaces the limit with the same Keys, and an
-	// entry with neither a count nor hours removes that limit. Other limits are unchanged. The field requires command
-	// version 11.
+	// entry with neither a count nor hours removes that limit. Other limits are unchanged.
 	Limits []Limit `json:"limits,omitempty"`
-	// EndsAt sets the expiry of a client of any role, even if it has already expired. It requires command version 11.
+	// EndsAt sets the expiry of a client of any role, even if it has already expired.
 	EndsAt *time.Time `json:"ends_at,omitempty"`
 	// ValidForSeconds is an alternative to EndsAt. It counts from when the change is applied, after any approvals.
 	ValidForSeconds int64 `json:"valid_for_seconds,omitempty"`
 	// Forever removes the expiry. It is an alternative to EndsAt and ValidForSeconds.
 	Forever bool `json:"forever,omitempty"`
-	// Login changes the settings of a login, which retains its fingerprint. Shortening the session lifetime ends all
-	// of the login's sessions. The field requires command version 12.
+	// Login changes the settings of a login, which retains its fingerprint. Shortening the session lifetime ends all of
+	// the login's sessions.
 	Login *LoginChange `json:"login,omitempty"`
 }
 

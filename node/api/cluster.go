@@ -117,12 +117,12 @@ type Member struct {
 	// Settings are the member's settings on which the cluster relies. They are omitted until it has reported them.
 	Settings *NodeSettings `json:"settings,omitempty"`
 	// SealedPorts are the ports on which the member listens even without its seal secret: its health port and its
-	// Transit port. Releases up to 0.6.0 omit them.
+	// Transit port.
 	SealedPorts []uint16 `json:"sealed_ports,omitempty"`
 	// SealSource is the kind of source from which the member reads its seal secret at a start: "credential", "fd",
-	// "file" or "prompt". With "prompt", a person must enter the secret. It is recorded from command version 14.
+	// "file" or "prompt". With "prompt", a person must enter the secret.
 	SealSource string `json:"seal_source,omitempty"`
-	// MemberSettings are the member's settings as the cluster has recorded them. Releases up to 0.7.0 omit them.
+	// MemberSettings are the member's settings as the cluster has recorded them.
 	MemberSettings *MemberSettings `json:"member_settings,omitempty"`
 }
 
@@ -171,7 +171,7 @@ type MemberRemoveRequest struct {
 	// loss of the DKEK. Under dual control, this requires approvals.
 	AcceptLoss bool `json:"accept_loss,omitempty"`
 	// AcceptLastCopy removes the member even if its device may have the last copy of a quarantined key. AcceptLoss
-	// implies it. Nodes before release 0.6.0 reject the field, so set it after an error with the cause "last_copy".
+	// implies it. Without either, such a removal fails with the cause "last_copy".
 	AcceptLastCopy bool `json:"accept_last_copy,omitempty"`
 }
 

@@ -34,9 +34,8 @@ type Device struct {
 	Restored *Restored `json:"restored,omitempty"`
 	// Weakness, if set, explains why the device provides less protection than it could.
 	Weakness string `json:"weakness,omitempty"`
-	// OnlyCopies is a human-readable list of the objects of which the cluster had no copy when the node last
-	// reported. It is recorded from command version 13.
-	OnlyCopies string `json:"only_copies,omitempty" cbor:"-"` // not sent to peers: older ones reject unknown fields
+	// OnlyCopies is a human-readable list of the objects of which the cluster had no copy when the node last reported.
+	OnlyCopies string `json:"only_copies,omitempty" cbor:"-"` // each member reads it from the replicated state
 	// Combines is true if the device itself reconstructs the DKEK from shares, and false if its host does.
 	Combines bool `json:"combines"`
 	// ReportedAt is when the device's node last reported its state. It is the zero time (year 1) if
@@ -44,8 +43,8 @@ type Device struct {
 	ReportedAt time.Time `json:"reported_at"`
 	// Silent is true if the device's node is not responding. The other fields are then from its last report.
 	Silent bool `json:"silent,omitempty"`
-	// Load is the device's workload, and is set only in the list of devices. It is omitted if the
-	// device's node is not responding or is too old to report it.
+	// Load is the device's workload, and is set only in the list of devices. It is omitted if the device's node is not
+	// responding.
 	Load *DeviceLoad `json:"load,omitempty"`
 }
 
@@ -149,8 +148,7 @@ type ReplaceRequest struct {
 	// NewDKEK applies only during a rekey, before the keys are rewrapped. If it is true, the device receives the new
 	// DKEK and can generate keys. Otherwise the device receives the former DKEK and loads the existing keys.
 	NewDKEK bool `json:"new_dkek,omitempty"`
-	// AcceptOutage lets a rekey erase the device even if no other device serves its keys. It requires command
-	// version 12.
+	// AcceptOutage lets a rekey erase the device even if no other device serves its keys.
 	AcceptOutage bool `json:"accept_outage,omitempty"`
 	CeremonyTerms
 }

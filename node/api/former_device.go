@@ -30,7 +30,7 @@ type FormerDevice struct {
 	// DKEK, so Open is 1.
 	Kept string `json:"kept,omitempty"`
 	// OnlyCopies is a human-readable list of the device's objects of which the cluster had no copy when the node last
-	// reported. It is recorded from command version 13.
+	// reported. It is empty if the device left before command version 13.
 	OnlyCopies string `json:"only_copies,omitempty"`
 }
 
@@ -42,11 +42,11 @@ type RetireRequest struct {
 	Index uint64 `json:"index"`
 	// Lost is true if somebody else may have the device, and false if it was wiped or destroyed.
 	Lost bool `json:"lost,omitempty"`
-	// Kept records instead that the owner is keeping the device without wiping it. It requires command version 13.
+	// Kept records instead that the owner is keeping the device without wiping it.
 	Kept bool `json:"kept,omitempty"`
 	// Reason is stored in the audit record.
 	Reason string `json:"reason"`
 	// KCV, together with Lost, reports the loss of a device even if it has no FormerDevice entry. It is the key check
-	// value of the newest DKEK that the device may have. Index is then ignored. The field requires command version 11.
+	// value of the newest DKEK that the device may have. Index is then ignored.
 	KCV string `json:"kcv,omitempty"`
 }

@@ -102,7 +102,7 @@ type KeyVersion struct {
 	// KCV is the key check value of the DKEK that wraps the version.
 	KCV string `json:"kcv"`
 	// BlobHash is the hexadecimal SHA-256 of a symmetric version's wrapped key, which identifies the version in a
-	// backup. A rekey changes it. It is omitted for a destroyed version, and by nodes of release 0.5.0 or earlier.
+	// backup. A rekey changes it. It is omitted for a destroyed version.
 	BlobHash string `json:"blob_hash,omitempty"`
 	// Imported is set for a version that was generated outside the cluster. It is the hexadecimal SHA-256 of the
 	// imported wrapped key or, for a key imported in plaintext, the Source of its ImportedKey. The cluster
@@ -123,7 +123,7 @@ type KeyVersion struct {
 	// HasAttestation is true if an attestation statement is stored. This does not imply that the statement is valid.
 	HasAttestation bool `json:"has_attestation,omitempty"`
 	// DataKeys is the number of data keys that the version wraps for the program that embeds the nodes. It is reported
-	// only if that program uses the Go package node/raftfsm, and not by releases up to 0.6.0.
+	// only if that program uses the Go package node/raftfsm.
 	DataKeys int `json:"data_keys,omitempty"`
 }
 
@@ -187,28 +187,25 @@ type KeyImportRequest struct {
 	// next version of the existing key. That version inherits the key's usage, labels and policy, so
 	// the request must not specify them.
 	Version uint32 `json:"version,omitempty"`
-	// KeepNumber allows Version to be any unused number, so that versions can be imported in any
-	// order and with gaps. The key is created if it does not exist. Otherwise its oldest version must
-	// have been imported. The field requires command version 7.
+	// KeepNumber allows Version to be any unused number, so that versions can be imported in any order and with gaps.
+	// The key is created if it does not exist. Otherwise its oldest version must have been imported.
 	KeepNumber bool `json:"keep_number,omitempty"`
 	// Reserved, with KeepNumber, is the highest version number that the key had at its origin.
 	// Later rotations use higher numbers.
 	Reserved uint32 `json:"reserved,omitempty"`
 	// Disabled imports the version as disabled: nobody can use it before it is enabled.
 	Disabled bool `json:"disabled,omitempty"`
-	// Older marks a version that predated the DKEK in its original cluster. It requires command version 11.
+	// Older marks a version that predated the DKEK in its original cluster.
 	Older bool `json:"older,omitempty"`
-	// Weak explains why the version can be guessed, if a weakness is known. It requires command version 11.
+	// Weak explains why the version can be guessed, if a weakness is known.
 	Weak string `json:"weak,omitempty"`
-	// CreatedAt is when the version was created in the cluster that this one was rebuilt from. It requires command
-	// version 13.
+	// CreatedAt is when the version was created in the cluster that this one was rebuilt from.
 	CreatedAt *time.Time `json:"created_at,omitempty"`
-	// Mark is the mark with which the version was disabled in the cluster that this one was rebuilt from. It requires
-	// command version 13.
+	// Mark is the mark with which the version was disabled in the cluster that this one was rebuilt from.
 	Mark string `json:"mark,omitempty"`
 	// WrappedHash is the SHA-256 of the wrapped key's ciphertext, as a backup records it for a key that was first
 	// imported in plaintext. A PKCS #11 wrapped key does not authenticate its key type, so nodes use the hash to refuse
-	// a second import of that ciphertext as another type. The field requires command version 13.
+	// a second import of that ciphertext as another type.
 	WrappedHash []byte `json:"wrapped_hash,omitempty"`
 	// Type is the key type. It may be omitted if the file specifies it.
 	Type string `json:"type,omitempty"`
@@ -270,7 +267,7 @@ type KeyCreateRequest struct {
 	RotateEverySeconds int64 `json:"rotate_every_seconds,omitempty"`
 }
 
-// KeyScheduleRequest sets or removes a key's rotation schedule. It requires command version 9.
+// KeyScheduleRequest sets or removes a key's rotation schedule.
 type KeyScheduleRequest struct {
 	// Key is the name of the key.
 	Key string `json:"key"`
@@ -286,8 +283,7 @@ type KeyRequest struct {
 }
 
 // KeyMarkRequest disables versions and tags them with a mark, or enables the versions that have the mark. A program can
-// thus re-enable the versions that it disabled, without enabling those that somebody else disabled. The request
-// requires command version 8.
+// thus re-enable the versions that it disabled, without enabling those that somebody else disabled.
 type KeyMarkRequest struct {
 	// Key is NAME for all versions or NAME@VERSION for one.
 	Key string `json:"key"`
@@ -297,8 +293,8 @@ type KeyMarkRequest struct {
 
 // KeyDeleteRequest schedules the deletion of key versions after a waiting period.
 type KeyDeleteRequest struct {
-	// Key is NAME for all versions or NAME@VERSION for one. From command version 11 on, NAME@1-40 or
-	// NAME@1-3,7 names several, which must all exist and be older than the newest.
+	// Key is NAME for all versions or NAME@VERSION for one. NAME@1-40 or NAME@1-3,7 names several, which must all exist
+	// and be older than the newest.
 	Key string `json:"key"`
 	// AfterSeconds is the waiting period. If it is omitted, the cluster's policy applies, by default 7 days.
 	AfterSeconds *int64 `json:"after_seconds,omitempty"`

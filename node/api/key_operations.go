@@ -48,10 +48,9 @@ func HashName(hash crypto.Hash) string {
 	return ""
 }
 
-// Item is one input of a batch request to sign, encrypt, decrypt or compute a MAC. A batch has 1 to 1000
-// items, which all use the same key version. Limits and audit records count each item. A batch fails with
-// the code "bad_request" if the operation requires approvals, or if the node runs release 0.4.0 or older.
-// In that case, send a separate request for each input.
+// Item is one input of a batch request to sign, encrypt, decrypt or compute a MAC. A batch has 1 to 1000 items, which
+// all use the same key version. Limits and audit records count each item. A batch fails with the code "bad_request" if
+// the operation requires approvals. In that case, send a separate request for each input.
 type Item struct {
 	// Input is the digest, message, plaintext or ciphertext.
 	Input []byte `json:"input"`
@@ -84,8 +83,7 @@ type SignRequest struct {
 	Here bool `json:"here,omitempty"`
 	// Message shows approvers what would be signed, if the key requires approvals. It is the message whose digest is
 	// the request's single input or, for Ed25519, the input itself. Approvers can read it while approvals are pending,
-	// unless it exceeds 262144 bytes. Send it only after an error response with "wants_message", because older releases
-	// reject the field.
+	// unless it exceeds 262144 bytes. An error response with "wants_message" asks for it.
 	Message []byte `json:"message,omitempty"`
 	// Items is a batch in which each input has its own result or error. If it is set, Inputs must be empty.
 	Items []Item `json:"items,omitempty"`
@@ -138,8 +136,7 @@ type EncryptRequest struct {
 	Hash string `json:"hash,omitempty"`
 	// Confirm guards against encrypting with an old version on a node that has missed a rotation. The node first tries,
 	// for about a second, to confirm the newest version with a quorum, but encrypts even if that fails. After a
-	// confirmation, the response header X-Custodian-State-Age is 0. Releases up to 0.4.0 reject the field with the code
-	// "bad_request".
+	// confirmation, the response header X-Custodian-State-Age is 0.
 	Confirm bool `json:"confirm,omitempty"`
 	// Items is a batch in which each input has its own result or error. If it is set, Plaintext and Additional
 	// must be empty.

@@ -27,9 +27,9 @@ type OperatorSet struct {
 // operators of the previous set, so a caller that has pinned an older set can verify the current one.
 type GovernChain struct {
 	Records []GovernRecord `json:"records"`
-	// Digest is the digest of the current operator set in the node's state. Releases up to 0.6.0 omit it.
+	// Digest is the digest of the current operator set in the node's state.
 	Digest string `json:"digest,omitempty"`
-	// Incarnation is the incarnation of the node's state. Releases up to 0.6.0 omit it.
+	// Incarnation is the incarnation of the node's state.
 	Incarnation uint64 `json:"incarnation,omitempty"`
 	// Recoveries lists the last recoveries and restores that this node has carried out, oldest first.
 	Recoveries []Recovery `json:"recoveries,omitempty"`
@@ -123,8 +123,7 @@ type Clients struct {
 	Clients []Client `json:"clients"`
 }
 
-// RemovedClients lists the last 10,000 removed clients. Below command version 13, it has only the removals that are
-// among the last 10,000 audit records.
+// RemovedClients lists the last 10,000 removed clients.
 type RemovedClients struct {
 	Clients []RemovedClient `json:"clients"`
 }
@@ -137,7 +136,7 @@ type RemovedClient struct {
 	Fingerprint string `json:"fingerprint"`
 }
 
-// ClientAddRequest adds a client. Tokens, logins and expiry times require command version 11.
+// ClientAddRequest adds a client.
 type ClientAddRequest struct {
 	// Name is a human-readable name that matches [a-z0-9][a-z0-9._-]{0,62} and is unique among clients. An
 	// approver's name must not contain "." or "_".
@@ -150,7 +149,7 @@ type ClientAddRequest struct {
 	Prefixes []string `json:"prefixes,omitempty"`
 	// Verbs are the actions that a user may perform on those keys.
 	Verbs []Verb `json:"verbs,omitempty"`
-	// Limits are a user's initial limits. They require command version 11.
+	// Limits are a user's initial limits.
 	Limits []Limit `json:"limits,omitempty"`
 	// Auth is "token" or "login". It is omitted for a client that authenticates with a key.
 	Auth ClientAuth `json:"auth,omitempty"`

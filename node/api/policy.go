@@ -23,8 +23,8 @@ type Policy struct {
 	Rebuilding *bool `json:"rebuilding,omitempty"`
 	// RequireAudit obliges every node to have a required audit sink: a destination for audit records whose failure
 	// blocks requests. A node without one refuses key operations and audited changes, except for an operator's
-	// protective changes, such as disabling a key, and a change that only turns this setting off. The setting requires
-	// command version 13, and can be turned on only while every member reports such a sink. Responses omit the field if
-	// it is false. A request can omit the field to leave it unchanged.
+	// protective changes, such as disabling a key, and a change that only turns this setting off. The setting can be
+	// turned on only while every member reports such a sink. Responses omit the field if it is false. A request can
+	// omit the field to leave it unchanged.
 	RequireAudit *bool `json:"require_audit,omitempty"`
 }

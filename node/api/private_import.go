@@ -1,7 +1,7 @@
 package api
 
-// PrivateImportRequest opens a ceremony to import private keys that are not wrapped under the DKEK. It
-// contains no secret: the keys follow in a PrivateKeysRequest. It requires command version 9.
+// PrivateImportRequest opens a ceremony to import private keys that are not wrapped under the DKEK. It contains no
+// secret: the keys follow in a PrivateKeysRequest.
 type PrivateImportRequest struct {
 	// Name is the name of the key, which is created if it does not exist. If it exists, its oldest version must
 	// have been imported, and the request must omit Usage, Labels, Copies, Clients and Legacy.

@@ -16,8 +16,8 @@ const (
 // temporarily unavailable during a rekey.
 //
 // The refill step erases each device, which causes an outage if no other device serves one of its keys. Unless the
-// outage is accepted, nodes refuse to refill such a device, and to start a rekey that would require it. From command
-// version 12, a request's AcceptOutage field has the same effect as the prefix.
+// outage is accepted, nodes refuse to refill such a device, and to start a rekey that would require it. A request's
+// AcceptOutage field has the same effect as the prefix.
 const OutageAccepted = "[outage accepted]"
 
 // Rekey reports the progress of a rekey, the replacement of the DKEK.
@@ -64,9 +64,8 @@ type RekeyRequest struct {
 	Step string `json:"step"`
 	// RekeyHosts applies only to the rewrap step.
 	RekeyHosts
-	// AcceptOutage permits a rekey that will have to erase the last device that serves a key. It applies only
-	// to the deal step, and the request to refill that device must also accept the outage. It requires command
-	// version 12.
+	// AcceptOutage permits a rekey that will have to erase the last device that serves a key. It applies only to the
+	// deal step, and the request to refill that device must also accept the outage.
 	AcceptOutage bool `json:"accept_outage,omitempty"`
 	CeremonyTerms
 }

@@ -37,22 +37,22 @@ type SetupState struct {
 	DeviceSerial string `json:"device_serial,omitempty"`
 	// Problems describes any unreachable peers, and any reason why the node's device cannot be provisioned.
 	Problems []string `json:"problems,omitempty"`
-	// Settings are the node's settings on which the cluster relies. Releases before 0.5.0 omit them.
+	// Settings are the node's settings on which the cluster relies.
 	Settings *NodeSettings `json:"settings,omitempty"`
-	// MemberSettings are the settings that backups will record. Release 0.5.0 and older ones omit them.
+	// MemberSettings are the settings that backups will record.
 	MemberSettings *MemberSettings `json:"member_settings,omitempty"`
-	// ReadsTo is the highest command version that the node supports. Release 0.5.0 and older ones omit it.
+	// ReadsTo is the highest command version that the node supports.
 	ReadsTo uint64 `json:"reads_to,omitempty"`
 	// Types are the key types that the node's device can hold.
 	Types []string `json:"types,omitempty"`
 	// BlobKinds are the formats of wrapped keys that the node's device can read.
 	BlobKinds []string `json:"blob_kinds,omitempty"`
-	// SOState is the state of the SO-PIN: "entered", "missing" or "unneeded". Releases before 0.5.0 omit it.
+	// SOState is the state of the SO-PIN: "entered", "missing" or "unneeded".
 	SOState SOPINState `json:"so_state,omitempty"`
-	// APIAddress is the address on which the node's API listens. Releases before 0.5.0 omit it.
+	// APIAddress is the address on which the node's API listens.
 	APIAddress string `json:"api_address,omitempty"`
-	// HostLog describes the log of the host program that embeds the node. It is omitted if the node has its own
-	// log, is already a member, or runs a release before 0.5.0.
+	// HostLog describes the log of the host program that embeds the node. It is omitted if the node has its own log or
+	// is already a member.
 	HostLog *HostLog `json:"host_log,omitempty"`
 	// Card is the content of the node's card when the node was prepared with Adopt. The node continues to
 	// report it after becoming a member.
@@ -83,8 +83,8 @@ type MemberSettings struct {
 	Scratch bool `json:"scratch,omitempty"`
 	// JWKS is true if the node may fetch the keys of JWT issuers.
 	JWKS bool `json:"jwks,omitempty"`
-	// SealSource is the kind of source from which the node reads its seal secret at a start: "credential", "fd",
-	// "file" or "prompt". It is omitted if a host program supplies the secret, and by releases up to 0.7.0.
+	// SealSource is the kind of source from which the node reads its seal secret at a start: "credential", "fd", "file"
+	// or "prompt". It is omitted if a host program supplies the secret.
 	SealSource string `json:"seal_source,omitempty"`
 	// ScratchInMemory is true if the node checks new DKEK shares in its memory. Scratch is then true too.
 	ScratchInMemory bool `json:"scratch_in_memory,omitempty"`
@@ -98,7 +98,7 @@ type CardInventory struct {
 	KCV string `json:"kcv"`
 	// Objects lists the card's keys, and the certificates and data that belong to no key, sorted by slot.
 	Objects []CardObject `json:"objects"`
-	// IDs are the PKCS #11 IDs of the objects, in the same order; absent from nodes of release 0.5.0.
+	// IDs are the PKCS #11 IDs of the objects, in the same order.
 	IDs [][]byte `json:"ids,omitempty"`
 }
 
@@ -139,9 +139,8 @@ type SetupEnterRequest struct {
 	Signatures [][]byte `json:"signatures"`
 	// Token is the join token. It is empty for the node that creates the cluster.
 	Token string `json:"token,omitempty"`
-	// TransferLead requests a leadership transfer instead of entering the cluster. If the node leads the host
-	// program's log, it transfers leadership to the node that creates the plan's cluster. It requires release
-	// 0.5.0 or later.
+	// TransferLead requests a leadership transfer instead of entering the cluster. If the node leads the host program's
+	// log, it transfers leadership to the node that creates the plan's cluster.
 	TransferLead bool `json:"transfer_lead,omitempty"`
 }
 

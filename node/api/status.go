@@ -23,8 +23,8 @@ type Status struct {
 	LogTime time.Time `json:"log_time"`
 	// UpgradeTo is a newer command version that every member supports, but that the operators have not yet enabled.
 	UpgradeTo uint64 `json:"upgrade_to,omitempty"`
-	// CommandVersion is the newest command version that may be written. Up to version 10, it rises
-	// automatically once every member supports the next version. Operators must enable later versions.
+	// CommandVersion is the newest command version that may be written. Up to version 14, it rises automatically once
+	// every member supports the next version. Operators must enable later versions.
 	CommandVersion uint64   `json:"command_version"`
 	Members        []Member `json:"members"`
 	DKEK           DKEK     `json:"dkek"`
@@ -41,7 +41,7 @@ type Status struct {
 	CanLose CanLose `json:"can_lose"`
 	// Restore reports whether a blank device could be provisioned now.
 	Restore Restore `json:"restore"`
-	// Drills describes the last successful drill and the drill schedule. Older releases omit it.
+	// Drills describes the last successful drill and the drill schedule.
 	Drills *Drills `json:"drills,omitempty"`
 	// Backup is the newest backup known to the node. It is omitted if there is none.
 	Backup *Backup `json:"backup,omitempty"`
@@ -54,22 +54,19 @@ type Status struct {
 	// "sink_missing", "jwks_fails", "seal_secret_weak", "file_damaged" or "implied_verb".
 	WarningCauses map[string]Cause `json:"warning_causes,omitzero"`
 	// WarningMembers maps the entries of Warnings that another member reported about itself to that member's name.
-	// Releases up to 0.7.0 do not relay such warnings.
 	WarningMembers map[string]string `json:"warning_members,omitempty"`
-	// Protections assesses each of the cluster's safeguards. Releases before 0.5.0 omit this field and those
-	// declared after it.
+	// Protections assesses each of the cluster's safeguards.
 	Protections []Protection `json:"protections,omitempty"`
 	// RefusedLogins describes the logins that this node has refused in the last ten minutes, with the reasons.
 	// They are not reported as warnings, because anybody can cause them.
 	RefusedLogins []string `json:"refused_logins,omitempty"`
 	// KeyClasses reports which devices can use which key versions.
 	KeyClasses []KeyClass `json:"key_classes,omitempty"`
-	// Quarantine lists the key versions that exist only in the quarantine of devices. It omits the devices of nodes
-	// before release 0.6.0.
+	// Quarantine lists the key versions that exist only in the quarantine of devices.
 	Quarantine []QuarantinedKeys `json:"quarantine,omitempty"`
 	// BackupGap describes the key versions that are not in any backup. It is omitted if there are none.
 	BackupGap *BackupGap `json:"backup_gap,omitempty"`
-	// Offsite describes what could not be recovered if all nodes were lost. Releases up to 0.5.0 omit it.
+	// Offsite describes what could not be recovered if all nodes were lost.
 	Offsite *Offsite `json:"offsite,omitempty"`
 	// StoppedPlans are the plans that stopped partway.
 	StoppedPlans []StoppedPlan `json:"stopped_plans,omitempty"`
@@ -78,7 +75,7 @@ type Status struct {
 	RebuiltFrom []string `json:"rebuilt_from,omitempty"`
 	// RequireAudit is true if the policy requires every node to have a required audit sink.
 	RequireAudit bool `json:"require_audit,omitempty"`
-	// Availability reports on which members applications can use keys. Releases up to 0.5.0 omit it.
+	// Availability reports on which members applications can use keys.
 	Availability *Availability `json:"availability,omitempty"`
 }
 
@@ -96,8 +93,8 @@ type Backup struct {
 	// Before describes the later changes that make a new backup necessary, such as "the DKEK was made" or "a
 	// rule was changed".
 	Before []string `json:"before,omitempty"`
-	// Unconfirmed is true if the backup was sent to a caller that does not confirm backups, so it may never
-	// have been stored. It is reported from command version 11.
+	// Unconfirmed is true if the backup was sent to a caller that does not confirm backups, so it may never have been
+	// stored.
 	Unconfirmed bool `json:"unconfirmed,omitempty"`
 }
 
@@ -108,7 +105,7 @@ type BackupConfirmRequest struct {
 	// At is the creation time that the backup file records, to the millisecond.
 	At time.Time `json:"at"`
 	// HasMissingKeys is true if the caller also stores an older backup with key versions that are missing from this
-	// one. Nodes up to release 0.7.0 reject the field.
+	// one.
 	HasMissingKeys bool `json:"has_missing_keys,omitempty"`
 }
 
@@ -121,9 +118,9 @@ type HostLog struct {
 	// WithoutCustodian are the names of the log's servers that have no node in this cluster. While one of them
 	// is the leader, the cluster accepts no changes.
 	WithoutCustodian []string `json:"without_custodian,omitempty"`
-	// Servers lists all servers of the log. Releases before 0.5.0 omit it.
+	// Servers lists all servers of the log.
 	Servers []HostServer `json:"servers,omitzero"`
-	// Cluster is the ID of the cluster that was created in the log, if any. Releases before 0.5.0 omit it.
+	// Cluster is the ID of the cluster that was created in the log, if any.
 	Cluster string `json:"cluster,omitempty"`
 }
 
@@ -200,7 +197,7 @@ type NodeStatus struct {
 	ID string `json:"id,omitempty"`
 	// Name is the node's name.
 	Name string `json:"name"`
-	// Address is the host:port at which other members reach the node. Older releases omit it.
+	// Address is the host:port at which other members reach the node.
 	Address string `json:"address,omitempty"`
 	// State is "open" if the node is operational, "sealed" if it is waiting for a secret or cannot read the log, or
 	// "unready" if it cannot use keys for another reason.
@@ -217,7 +214,7 @@ type NodeStatus struct {
 	// cluster cannot resume from such a backup.
 	BackupTooOld bool `json:"backup_too_old,omitempty"`
 	// LastBackupCurrent is true if the node has no quorum, and its backup directory has a backup with every change in
-	// its state. Releases up to 0.7.0 omit it.
+	// its state.
 	LastBackupCurrent bool `json:"last_backup_current,omitempty"`
 	// Time is the current time on the node's clock.
 	Time time.Time `json:"time"`
@@ -237,13 +234,12 @@ type NodeStatus struct {
 	// It is omitted if the node never has.
 	SealCopyChecked *time.Time `json:"seal_copy_checked,omitempty"`
 	// SettingDigests maps the name of each setting with which nodectl started the node to a short digest of its value.
-	// It is only reported on the node's socket, and not by releases up to 0.5.0.
+	// It is only reported on the node's socket.
 	SettingDigests map[string]string `json:"setting_digests,omitempty"`
 	// Unchecked describes what the node needs for a restart but cannot check, such as a secret that is not in a file.
-	// Releases up to 0.6.0 omit it.
 	Unchecked []string `json:"unchecked,omitempty"`
 	// NoRuntimeSecret is true if the node's program does not wipe temporary copies of secrets, which requires a build
-	// with GOEXPERIMENT=runtimesecret. Releases up to 0.7.0 omit it.
+	// with GOEXPERIMENT=runtimesecret.
 	NoRuntimeSecret bool `json:"no_runtimesecret,omitempty"`
 }
 

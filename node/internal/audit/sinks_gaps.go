@@ -25,7 +25,7 @@ import (
 // other members. It verifies the records against g.Hash, the hash of record g.Last.
 
 const (
-	// MethodRecords is the RPC that fetches change records from a member. Older nodes do not support it.
+	// MethodRecords is the RPC that fetches change records from a member.
 	MethodRecords = "audit.records"
 	// maxRange is the maximum number of records in one request. It divides segmentSize, so that an
 	// aligned range lies within one file.
@@ -247,8 +247,7 @@ func (s *Sinks) fetch(ctx context.Context, q Range, hash dkek.Hash) ([]*fsm.Audi
 		}
 	}
 	if len(unavailable) > 0 {
-		return nil, fmt.Errorf("will retry; "+
-			"the members that may have the records do not respond or run an older release: %s",
+		return nil, fmt.Errorf("will retry; the members that may have the records do not respond: %s",
 			strings.Join(unavailable, ", "))
 	}
 	return nil, nil

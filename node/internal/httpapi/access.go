@@ -138,7 +138,7 @@ func (r *request) clientToWire(c *fsm.Client, times *logTimes) api.Client {
 // addClient adds a client and returns it. A client token that was removed may have been stolen, so adding it
 // again requires q.Revive.
 func addClient(ctx context.Context, r *request, q *api.ClientAddRequest) (api.Client, error) {
-	body, err := r.buildClientAdd(ctx, q)
+	body, err := clientAddFromWire(q)
 	if err != nil {
 		return api.Client{}, err
 	}
@@ -159,9 +159,8 @@ func addClient(ctx context.Context, r *request, q *api.ClientAddRequest) (api.Cl
 	return r.clientWithWarnings(client, newLogTimes(r.view)), nil
 }
 
-// buildClientAdd converts q to a command. For each newer feature that q uses, it waits for the command version
-// which shows that all members support the feature.
-func (r *request) buildClientAdd(ctx context.Context, q *api.ClientAddRequest) (*fsm.ClientAdd, error) {
+// clientAddFromWire converts q to a command.
+func clientAddFromWire(q *api.ClientAddRequest) (*fsm.ClientAdd, error) {
 	verbs, err := verbsFromWire(q.Verbs)
 	if err != nil {
 		return nil, err
@@ -178,35 +177,11 @@ func (r *request) buildClientAdd(ctx context.Context, q *api.ClientAddRequest) (
 	if body.Ends, body.ValidFor, err = expiryFromWire(q.EndsAt, q.ValidForSeconds); err != nil {
 		return nil, err
 	}
-
-	if body.Login.HasOptions() {
-		const feature = "logins with a discovery address, a session length or claim patterns"
-		if err := r.node.AwaitCommandVersion(ctx, fsm.LoginOptionsSince, feature); err != nil {
-			return nil, err
-		}
-	}
-	if body.Auth != fsm.AuthKey || body.Ends != 0 || body.ValidFor != 0 {
-		err := r.node.AwaitCommandVersion(ctx, fsm.ClientAuthSince, "tokens, logins and client expiry")
-		if err != nil {
-			return nil, err
-		}
-	}
-	if err := r.node.AwaitClientNameSupport(ctx, body); err != nil {
-		return nil, err
-	}
-	if body.Limits, err = r.parseInlineLimits(ctx, q.Limits); err != nil {
+	if body.Limits, err = inlineLimitsFromWire(q.Limits); err != nil {
 		return nil, err
 	}
 	if q.Role == api.Approver {
 		body.Public = q.Public
-		if err := r.node.AwaitCommandVersion(ctx, fsm.ApproversSince, "the approver role"); err != nil {
-			return nil, err
-		}
-	}
-	if q.Role == api.Fetcher {
-		if err := r.node.AwaitCommandVersion(ctx, fsm.FetchersSince, "the fetcher role"); err != nil {
-			return nil, err
-		}
 	}
 	return body, nil
 }

@@ -180,10 +180,6 @@ func acceptChange(ctx context.Context, r *request, q *api.AcceptRequest) (ack ap
 		}
 	}
 
-	const feature = "accepting responsibility for clients and deletions"
-	if err := r.node.AwaitKindSupport(ctx, fsm.KindAccept, feature); err != nil {
-		return ack, err
-	}
 	if err := r.propose(ctx, body); err != nil {
 		return ack, err
 	}

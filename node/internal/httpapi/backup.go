@@ -94,8 +94,7 @@ func (s *Server) backupWarnings(w *warnings, view *fsm.View, newest *api.Backup)
 	w.addIf(api.TopicBackup, newest != nil && newest.Unconfirmed,
 		"the newest backup may not exist: the program that downloaded it has not confirmed saving the file. "+
 			"If that was a program such as curl, check its file with nodectl cluster backup inspect. "+
-			"Otherwise run nodectl cluster backup with the current release: "+
-			"nodectl 0.3.0 and older cannot save this cluster's backups")
+			"Otherwise run nodectl cluster backup")
 	if newest != nil && len(newest.Lacks) > 0 {
 		w.addf(api.TopicBackup,
 			"create a backup now (nodectl cluster backup): "+

@@ -20,26 +20,8 @@ func setClient(ctx context.Context, r *request, q *api.ClientSetRequest) (api.Cl
 	if err != nil {
 		return api.ClientChange{}, err
 	}
-
-	// The cluster's command version must support each feature that the change uses.
-	if err := r.node.AwaitKindSupport(ctx, fsm.KindClientSet, "changes to a client's permissions"); err != nil {
+	if body.Limits, err = inlineLimitsFromWire(q.Limits); err != nil {
 		return api.ClientChange{}, err
-	}
-	if err := r.node.AwaitKeyNameSupport(ctx, slices.Concat(q.Prefixes, q.AddPrefixes)...); err != nil {
-		return api.ClientChange{}, err
-	}
-	if body.Limits, err = r.parseInlineLimits(ctx, q.Limits); err != nil {
-		return api.ClientChange{}, err
-	}
-	if body.ChangesExpiry() {
-		if err := r.node.AwaitCommandVersion(ctx, fsm.ClientAuthSince, "client expiry"); err != nil {
-			return api.ClientChange{}, err
-		}
-	}
-	if body.Login != nil {
-		if err := r.node.AwaitCommandVersion(ctx, fsm.LoginOptionsSince, "changes to a login"); err != nil {
-			return api.ClientChange{}, err
-		}
 	}
 
 	body.Fingerprint = before.Fingerprint

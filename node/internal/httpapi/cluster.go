@@ -87,21 +87,19 @@ func showStatus(ctx context.Context, r *request) (api.Status, error) {
 }
 
 func initCluster(ctx context.Context, r *request, q *api.InitRequest) (api.InitResponse, error) {
-	return r.createCluster(ctx, q, fsm.Init{}, false /* hostChecked */)
+	return r.createCluster(ctx, q, fsm.Init{})
 }
 
 // createCluster creates a cluster with this node as its first member. A retry succeeds, with Before set
 // in the response.
 //
-// command holds the settings that only a signed plan can specify, and the rest comes from q. hostChecked
-// applies to an embedded node, and asserts that no server of the host program runs an older build.
-func (r *request) createCluster(ctx context.Context, q *api.InitRequest, command fsm.Init,
-	hostChecked bool) (api.InitResponse, error) {
+// command holds the settings that only a signed plan can specify, and the rest comes from q.
+func (r *request) createCluster(ctx context.Context, q *api.InitRequest, command fsm.Init) (api.InitResponse, error) {
 	command.Name, command.Approvals, command.Policy.DualControl = q.Name, q.Approvals, q.DualControl
 	for _, o := range q.Operators {
 		command.Operators = append(command.Operators, fsm.Operator{Name: o.Name, Public: o.Public})
 	}
-	err := r.server.lifecycle.InitCluster(ctx, command, hostChecked)
+	err := r.server.lifecycle.InitCluster(ctx, command)
 	isRetry := errors.Is(err, local.ErrHasCluster) &&
 		r.matchesExistingCluster(q, approval.NormaliseOperators(command.Operators))
 	if err != nil && !isRetry {

@@ -211,9 +211,7 @@ func (s *Server) deviceDetails(ctx context.Context, _ struct{}) (api.DeviceDetai
 	d.UnknownObjects = status.Objects.Undetermined
 	d.Aside = quarantinedToWire(status.Objects.Quarantined)
 	truncateQuarantined(&d, maxQuarantined)
-	if local.CanSendV4Fields(view) { // below command version 4, a member may be unable to decode Copies
-		d.Copies = quarantinedToWire(status.Objects.ForeignCopies)
-	}
+	d.Copies = quarantinedToWire(status.Objects.ForeignCopies)
 	return d, nil
 }
 

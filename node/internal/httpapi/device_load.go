@@ -10,7 +10,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// MethodLoad is the RPC that returns the utilisation of a member's device. Older releases do not support it.
+// MethodLoad is the RPC that returns the utilisation of a member's device.
 const MethodLoad = "device.load"
 
 // loadTimeout is how long a request to list the devices waits for responses to [MethodLoad].
@@ -37,8 +37,8 @@ func (s *Server) handleLoad(context.Context, *fsm.Member, local.Empty) (DeviceLo
 	}, nil
 }
 
-// queryLoads returns the utilisation of the members' devices, by node ID. The entry is nil for a member that
-// responds with an error, as an older release does. A member that does not respond has no entry.
+// queryLoads returns the utilisation of the members' devices, by node ID. The entry is nil for a member that responds
+// with an error. A member that does not respond has no entry.
 func (s *Server) queryLoads(ctx context.Context, view *fsm.View) map[string]*api.DeviceLoad {
 	type result struct {
 		load      *api.DeviceLoad

@@ -27,13 +27,11 @@ import (
 // With q.KCV, the check value of its DKEK, a lost device does not have to be in the list.
 func retireDevice(ctx context.Context, r *request, q *api.RetireRequest) (api.Ack, error) {
 	var body fsm.Body = &fsm.DeviceRetire{Serial: q.Serial, Index: q.Index, Lost: q.Lost, Reason: q.Reason}
-	feature := "retiring a device"
 	if q.Kept {
 		if q.Lost || q.KCV != "" {
 			return api.Ack{}, local.Malformed("kept cannot be combined with lost or kcv")
 		}
 		body = &fsm.DeviceKeep{Serial: q.Serial, Index: q.Index, Reason: q.Reason}
-		feature = "recording a device as kept"
 	}
 	if q.KCV != "" {
 		kcv, err := dkek.ParseKCV(q.KCV)
@@ -42,12 +40,8 @@ func retireDevice(ctx context.Context, r *request, q *api.RetireRequest) (api.Ac
 				"Specify it only for a lost device")
 		}
 		body = &fsm.DeviceLost{Serial: q.Serial, KCV: kcv, Reason: q.Reason}
-		feature = "recording the loss of a device that is not listed"
 	}
 
-	if err := r.node.AwaitKindSupport(ctx, body.Kind(), feature); err != nil {
-		return api.Ack{}, err
-	}
 	if err := r.propose(ctx, body); err != nil {
 		return api.Ack{}, err
 	}

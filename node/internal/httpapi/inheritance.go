@@ -9,9 +9,6 @@ import (
 
 // inheritRecords adds a batch of records from the previous cluster's backup to a cluster that is being rebuilt.
 func inheritRecords(ctx context.Context, r *request, q *api.InheritRequest) (api.Ack, error) {
-	if err := r.node.AwaitKindSupport(ctx, fsm.KindInherit, "inheriting the records of a backup"); err != nil {
-		return api.Ack{}, err
-	}
 	err := r.propose(ctx, &fsm.Inherit{Batch: q.Batch})
 	return api.Ack{Index: r.view.Index()}, err
 }

@@ -63,6 +63,17 @@ func (r *request) asCaller() local.Caller {
 	return c
 }
 
+// asProtectiveCaller is like [request.asCaller], for disabling a key or cancelling its deletion. These changes must
+// work at every command version, but a cluster below [fsm.MinLiveVersion] may refuse a command that names a workload.
+// They need no approval, so omitting the workload affects only the audit record.
+func (r *request) asProtectiveCaller() local.Caller {
+	c := r.asCaller()
+	if r.node.View().CommandVersion() < fsm.MinLiveVersion {
+		c.Workload = fsm.Workload{}
+	}
+	return c
+}
+
 // listKeys returns a page of the keys that the caller may see. The page is cut short at [api.MaxPageBytes].
 func listKeys(ctx context.Context, r *request, q *api.KeyListQuery) (api.Keys, error) {
 	if err := r.refreshView(ctx); err != nil {
@@ -333,7 +344,7 @@ func enableKey(ctx context.Context, r *request, q *api.KeyRequest) (api.Key, err
 // disableKey disables key versions. Like other protective changes, it uses [request.withLateAudit], so that a
 // failing audit sink cannot block it.
 func disableKey(ctx context.Context, r *request, q *api.KeyRequest) (api.Key, error) {
-	err := r.server.keys.SetDisabled(r.withLateAudit(ctx), r.asCaller(), r.id, q.Key, true /* disabled */)
+	err := r.server.keys.SetDisabled(r.withLateAudit(ctx), r.asProtectiveCaller(), r.id, q.Key, true /* disabled */)
 	return r.keyResponse(q.Key, err)
 }
 
@@ -347,12 +358,12 @@ func enableMarked(ctx context.Context, r *request, q *api.KeyMarkRequest) (api.K
 // The caller can then undo its own change without enabling a version that somebody else has disabled.
 func disableMarked(ctx context.Context, r *request, q *api.KeyMarkRequest) (api.Key, error) {
 	ctx = r.withLateAudit(ctx)
-	err := r.server.keys.SetDisabledWithMark(ctx, r.asCaller(), r.id, q.Key, q.Mark, true /* disabled */)
+	err := r.server.keys.SetDisabledWithMark(ctx, r.asProtectiveCaller(), r.id, q.Key, q.Mark, true /* disabled */)
 	return r.keyResponse(q.Key, err)
 }
 
 func undeleteKey(ctx context.Context, r *request, q *api.KeyRequest) (api.Key, error) {
-	err := r.server.keys.CancelDeletion(r.withLateAudit(ctx), r.asCaller(), r.id, q.Key)
+	err := r.server.keys.CancelDeletion(r.withLateAudit(ctx), r.asProtectiveCaller(), r.id, q.Key)
 	return r.keyResponse(q.Key, err)
 }
 

@@ -29,9 +29,8 @@ func limitFromWire(l api.Limit) (fsm.UseLimit, error) {
 	return fsm.UseLimit{Keys: l.Keys, Count: uint64(l.Count), Seconds: uint64(l.PerSeconds), Hours: hours}, err
 }
 
-// parseInlineLimits converts the limits of a request that also sets a client's permissions. It fails if
-// the cluster's command version does not support them.
-func (r *request) parseInlineLimits(ctx context.Context, wire []api.Limit) (limits []fsm.UseLimit, err error) {
+// inlineLimitsFromWire converts the limits of a request that also sets a client's permissions.
+func inlineLimitsFromWire(wire []api.Limit) (limits []fsm.UseLimit, err error) {
 	if len(wire) == 0 {
 		return nil, nil
 	} else if len(wire) > 2*fsm.MaxUseLimits { // enough to remove every limit and add a full set of new ones
@@ -39,15 +38,11 @@ func (r *request) parseInlineLimits(ctx context.Context, wire []api.Limit) (limi
 	}
 	limits = make([]fsm.UseLimit, len(wire))
 	for i, l := range wire {
-		// l.Keys is a key name, or a prefix followed by "*". Older command versions reject capital letters in it.
-		if err := r.node.AwaitKeyNameSupport(ctx, l.Keys); err != nil {
-			return nil, err
-		}
 		if limits[i], err = limitFromWire(l); err != nil {
 			return nil, err
 		}
 	}
-	return limits, r.node.AwaitCommandVersion(ctx, fsm.InlineLimitsSince, "permissions and limits in one request")
+	return limits, nil
 }
 
 func unlimitClient(ctx context.Context, r *request, q *api.ClientUnlimitRequest) (api.Client, error) {
@@ -55,16 +50,10 @@ func unlimitClient(ctx context.Context, r *request, q *api.ClientUnlimitRequest)
 }
 
 // setLimit proposes a limit for a client and returns the updated client. A newLimit in which only Keys is
-// set removes the limit for those keys. It fails if the cluster's command version does not support the limit.
+// set removes the limit for those keys.
 func (r *request) setLimit(ctx context.Context, name string, newLimit fsm.UseLimit) (api.Client, error) {
 	client, err := r.findClient(ctx, name)
 	if err != nil {
-		return api.Client{}, err
-	}
-	if err := r.node.AwaitKindSupport(ctx, fsm.KindClientLimit, "client limits"); err != nil {
-		return api.Client{}, err
-	}
-	if err := r.node.AwaitKeyNameSupport(ctx, newLimit.Keys); err != nil {
 		return api.Client{}, err
 	}
 	if err := r.propose(ctx, &fsm.ClientLimit{Fingerprint: client.Fingerprint, Limit: newLimit}); err != nil {

@@ -4,8 +4,8 @@ import (
 	"encoding/json"
 )
 
-// largePageBytes is the page size for lists that older clients expect in a single response. It is just
-// below the 16 MiB that a client accepts.
+// largePageBytes is the page size for lists that should rarely need a second page. It is just below the 16 MiB that a
+// client accepts.
 const largePageBytes = 15 << 20
 
 // pageSize is an io.Writer that counts the encoded bytes of a page's entries.

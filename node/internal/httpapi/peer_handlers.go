@@ -53,8 +53,7 @@ func handleForwarded[Q, A any](s *Server, method string, handle func(ctx context
 	})
 }
 
-// statusReport returns the status that this node reports to other members. Some fields are set only if
-// the cluster's command version shows that every member can decode them.
+// statusReport returns the status that this node reports to other members.
 func (s *Server) statusReport() local.StatusReport {
 	n, health := s.node, s.Health()
 	report := local.StatusReport{
@@ -85,20 +84,15 @@ func (s *Server) statusReport() local.StatusReport {
 
 	// The device and the ceremonies exist only once the node is unsealed, that is, can decrypt its files.
 	if n.SealedErr() == nil {
-		if local.CanSendV4Fields(n.View()) {
-			report.BlockedCeremonies = s.blockedCeremonies()
-			report.RefusedVersions = s.device.Reconciler().RefusedVersions()
-		}
-		if local.CanReportRemovals(n.View()) {
-			report.ScheduledRemovals = s.parts.Members.ScheduledRemovals()
-		}
-		if view := n.View(); local.CanReportAvailability(view) {
-			report.Availability = new(s.ownAvailability(view))
-		}
+		view := n.View()
+		report.BlockedCeremonies = s.blockedCeremonies()
+		report.RefusedVersions = s.device.Reconciler().RefusedVersions()
+		report.ScheduledRemovals = s.parts.Members.ScheduledRemovals()
+		report.Availability = new(s.ownAvailability(view))
 		// The former share is this node's share of the DKEK that a rekey replaced.
-		report.FormerShareMissing = s.ceremonies.IsFormerShareMissing(n.View())
-		report.NoQuorum = local.CanReportNoQuorum(n.View()) && !n.HasQuorum()
-		report.AuditSinkFailing = local.CanReportSinkFailure(n.View()) && n.AuditErr() != nil
+		report.FormerShareMissing = s.ceremonies.IsFormerShareMissing(view)
+		report.NoQuorum = !n.HasQuorum()
+		report.AuditSinkFailing = n.AuditErr() != nil
 		// To restore, here, is to load into the device the key versions that it should hold.
 		if p := s.device.RestoreProgress(); !p.At.IsZero() {
 			report.RestoreProgress = &local.RestoreProgress{

@@ -108,9 +108,8 @@ type Components struct {
 // Lifecycle provides the operations that involve the whole node. Package node implements it.
 type Lifecycle interface {
 	// InitCluster creates a cluster, after filling in the Cluster, Member and Hosted fields of first, the
-	// cluster's first command. If the node shares its host program's Raft log, that command reaches all of the
-	// program's servers. hostChecked is true if they are all known to be able to decode it.
-	InitCluster(ctx context.Context, first fsm.Init, hostChecked bool) error
+	// cluster's first command.
+	InitCluster(ctx context.Context, first fsm.Init) error
 	Join(ctx context.Context, token *api.JoinToken) error
 	Unseal(ctx context.Context, seal *hsm.Secret) error
 	// Reseal replaces the seal secret present with next, and re-encrypts the node's files.

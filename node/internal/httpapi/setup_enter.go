@@ -36,7 +36,7 @@ func enterByPlan(ctx context.Context, r *request, q *api.SetupEnterRequest) (api
 	}
 	// A plan for a new cluster names the one node that creates it. Every other node joins with a token.
 	if first, ok := doc.InitTerms(); ok && first.Node == r.node.ID().String() {
-		return api.Ack{}, p.initCluster(ctx, r, first, r.server.planCoversHostServers(doc))
+		return api.Ack{}, p.initCluster(ctx, r, first)
 	}
 	if err := p.checkToken(doc, q.Token); err != nil {
 		return api.Ack{}, err
@@ -45,9 +45,8 @@ func enterByPlan(ctx context.Context, r *request, q *api.SetupEnterRequest) (api
 	return api.Ack{}, err
 }
 
-// initCluster creates the cluster with the terms of a plan's first step. hostChecked is true if the node shares its
-// host program's Raft log, and all servers on that log are known to be able to decode the cluster's first command.
-func (p *preparation) initCluster(ctx context.Context, r *request, terms plandoc.Init, hostChecked bool) (err error) {
+// initCluster creates the cluster with the terms of a plan's first step.
+func (p *preparation) initCluster(ctx context.Context, r *request, terms plandoc.Init) (err error) {
 	var first fsm.Init
 	if terms.Policy != nil {
 		if first.Policy, err = policyFromWire(*terms.Policy); err != nil {
@@ -65,7 +64,7 @@ func (p *preparation) initCluster(ctx context.Context, r *request, terms plandoc
 	q := api.InitRequest{
 		Name: terms.Name, Operators: p.Operators, Approvals: p.Approvals, DualControl: terms.DualControl,
 	}
-	_, err = r.createCluster(ctx, &q, first, hostChecked)
+	_, err = r.createCluster(ctx, &q, first)
 	return err
 }
 

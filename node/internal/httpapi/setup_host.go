@@ -35,17 +35,6 @@ func (s *Server) describeHost() *api.HostLog {
 	return h
 }
 
-// planCoversHostServers reports whether a plan has a member for each server of the host program. Every server on the
-// log must run a build that can decode the cluster's first command, and the operators have checked the builds of the
-// plan's members only.
-func (s *Server) planCoversHostServers(doc *plandoc.Document) bool {
-	h := s.describeHost()
-	isUnplanned := func(server api.HostServer) bool {
-		return !slices.ContainsFunc(doc.Members, func(m plandoc.Member) bool { return m.Name == server.Name })
-	}
-	return h != nil && len(h.Servers) > 0 && !slices.ContainsFunc(h.Servers, isUnplanned)
-}
-
 // transferLeadership transfers the leadership of the host program's log to the node that creates the plan's
 // cluster. It does nothing if this node is not the leader or a transfer is already in progress.
 func (s *Server) transferLeadership(ctx context.Context, doc *plandoc.Document) error {

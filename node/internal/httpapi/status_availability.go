@@ -4,7 +4,6 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/local"
@@ -18,7 +17,7 @@ func (s *Server) availability(view *fsm.View, classes []api.KeyClass) *api.Avail
 		if m.ID == s.node.ID() {
 			reported = s.ownAvailability(view)
 		} else if s.node.IsReachable(m.ID) {
-			reported = peerAvailability(view, s.node.MemberStatus(m.ID))
+			reported = peerAvailability(s.node.MemberStatus(m.ID))
 		}
 		row := api.NodeAvailability{ID: m.ID.String(), Name: m.Name, State: reported.State}
 		// Ignore an impossible deadline, because JSON cannot encode a year after 9999.
@@ -60,16 +59,11 @@ func (s *Server) ownAvailability(view *fsm.View) local.Availability {
 	return own
 }
 
-// peerAvailability returns the availability in another member's report. Before command version 13 there is none, and
-// the other fields settle only the clear cases.
-func peerAvailability(view *fsm.View, report local.StatusReport) local.Availability {
-	switch {
-	case report.Availability != nil:
-		return *report.Availability
-	case report.AuditSinkFailing || causes.IsSinkFailure(report.Problem) || view.Rebuilding():
-		return local.Availability{State: api.KeysFailing}
-	case report.State == api.StateOpen && report.Problem == "":
-		return local.Availability{State: api.KeysWorking}
+// peerAvailability returns the availability in another member's report. The report has none if the member is sealed,
+// or responded with an error.
+func peerAvailability(report local.StatusReport) local.Availability {
+	if report.Availability == nil {
+		return local.Availability{State: api.KeysUnknown}
 	}
-	return local.Availability{State: api.KeysUnknown}
+	return *report.Availability
 }

@@ -8,7 +8,6 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/apiform"
-	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
@@ -301,10 +300,7 @@ func (s *Server) provisionStatus(view *fsm.View, quorum bool) api.Restore {
 // anyMemberCanAudit reports whether some member can take part in the log and has no failing required audit sink.
 func (s *Server) anyMemberCanAudit(view *fsm.View) bool {
 	for m := range view.Members() {
-		report := s.node.MemberStatus(m.ID)
-		// Before command version 7, a sink failure appears only in Problem, where another problem can hide it.
-		fails := report.AuditSinkFailing || causes.IsSinkFailure(report.Problem)
-		if s.node.CanParticipate(m.ID) && !fails {
+		if s.node.CanParticipate(m.ID) && !s.node.MemberStatus(m.ID).AuditSinkFailing {
 			return true
 		}
 	}

@@ -28,14 +28,3 @@ type ScheduledRemoval struct {
 	Node dkek.NodeID `cbor:"1,keyasint"` // the absent member
 	At   int64       `cbor:"2,keyasint"` // Unix milliseconds, by the leader's clock
 }
-
-// reportRemovalsSince is the command version that introduced [StatusReport.ScheduledRemovals].
-const reportRemovalsSince = 5
-
-// CanReportRemovals reports whether [StatusReport.ScheduledRemovals] may be sent to other members.
-// Members reject a response with an unknown field, so the field must be omitted until the cluster's
-// command version shows that all of them know it.
-func CanReportRemovals(view *fsm.View) bool {
-	cluster, ok := view.Cluster()
-	return ok && cluster.Version >= reportRemovalsSince
-}

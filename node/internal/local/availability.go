@@ -12,15 +12,6 @@ type Availability struct {
 	UntilMillis int64  `cbor:"2,keyasint,omitempty"` // see [Node.ServingDeadline]; Unix time on the member's clock
 }
 
-// reportAvailabilitySince is the command version that introduced [StatusReport.Availability].
-const reportAvailabilitySince = 13
-
-// CanReportAvailability reports whether every member can decode [StatusReport.Availability].
-func CanReportAvailability(view *fsm.View) bool {
-	cluster, ok := view.Cluster()
-	return ok && cluster.Version >= reportAvailabilitySince
-}
-
 // ServingDeadline predicts whether [Node.RecentView] would find the state recent enough, without contacting other
 // members. If so, deadline is when the state will become too old, or zero while a quorum keeps confirming it.
 func (n *Node) ServingDeadline(view *fsm.View) (deadline time.Time, serving bool) {

@@ -36,10 +36,6 @@ const (
 
 // A StatusReport is a member's description of its own condition, sent in response to a poll.
 //
-// Members reject a response with an unknown field. Newer fields must therefore stay empty until the
-// cluster's command version shows that every member knows them. The comment of each such field names
-// the condition.
-//
 // A sealed member is one that cannot start work, typically because it is waiting for the secret that
 // decrypts its data on disk. It does not set RestoreProgress, or any field from BlockedCeremonies onwards.
 type StatusReport struct {
@@ -68,33 +64,25 @@ type StatusReport struct {
 	MaxCommandVersion uint64 `cbor:"9,keyasint"`
 
 	// BlockedCeremonies lists the open ceremonies in which the member cannot perform its step.
-	// It is sent only if [CanSendV4Fields] is true.
 	BlockedCeremonies []BlockedCeremony `cbor:"10,keyasint,omitempty"`
 
 	// RefusedVersions lists a limited number of key versions that the member's device refused to
 	// load, although it supports their key type and wrapping format.
-	// It is sent only if [CanSendV4Fields] is true.
 	RefusedVersions []fsm.VersionRef `cbor:"11,keyasint,omitempty"`
 
 	// ScheduledRemovals lists the members that this member, as the leader, is going to remove.
-	// It is sent only if [CanReportRemovals] is true.
 	ScheduledRemovals []ScheduledRemoval `cbor:"12,keyasint,omitempty"`
 
 	// AuditSinkFailing is true if a required audit sink of the member is failing or missing.
-	// It is sent only if [CanReportSinkFailure] is true.
 	AuditSinkFailing bool `cbor:"13,keyasint,omitempty"`
 
-	// FormerShareMissing is true if the member should have a share of the DKEK from before a rekey,
-	// but cannot read it. A rekey requires command version 10, so the field is never set while the
-	// cluster has a member that is too old to decode it.
+	// FormerShareMissing is true if the member should have a share of the DKEK from before a rekey, but cannot read it.
 	FormerShareMissing bool `cbor:"14,keyasint,omitempty"`
 
 	// NoQuorum is true if the member has had no recent contact with a majority (see [Node.HasQuorum]).
-	// It is sent only if [CanReportNoQuorum] is true.
 	NoQuorum bool `cbor:"15,keyasint,omitempty"`
 
 	// Availability reports whether the member serves key operations.
-	// It is sent only if [CanReportAvailability] is true.
 	Availability *Availability `cbor:"16,keyasint,omitempty"`
 }
 
@@ -102,24 +90,6 @@ type StatusReport struct {
 // refers to sharing.
 func ShareBelongsTo(share *fsm.ShareHealth, sharing *fsm.SharingRow) bool {
 	return share.Epoch == sharing.Plan.Epoch && share.Attempt == sharing.Plan.Attempt
-}
-
-// reportSinkFailureSince is the command version that introduced [StatusReport.AuditSinkFailing].
-const reportSinkFailureSince = 7
-
-// CanReportSinkFailure reports whether every member can decode [StatusReport.AuditSinkFailing].
-func CanReportSinkFailure(view *fsm.View) bool {
-	cluster, ok := view.Cluster()
-	return ok && cluster.Version >= reportSinkFailureSince
-}
-
-// reportNoQuorumSince is the command version that introduced [StatusReport.NoQuorum].
-const reportNoQuorumSince = 12
-
-// CanReportNoQuorum reports whether every member can decode [StatusReport.NoQuorum].
-func CanReportNoQuorum(view *fsm.View) bool {
-	cluster, ok := view.Cluster()
-	return ok && cluster.Version >= reportNoQuorumSince
 }
 
 // BlockedCeremony explains why a member cannot perform its step of a ceremony.

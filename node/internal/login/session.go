@@ -37,8 +37,7 @@ type Session struct {
 	Subject string // the JWT's "sub" claim, for display only
 	Issued  time.Time
 	Expires time.Time
-	// Workload distinguishes the programs that share a login, and approvals are bound to it. It is zero while
-	// the command version is below [fsm.WorkloadsSince].
+	// Workload distinguishes the programs that share a login, and approvals are bound to it.
 	Workload fsm.Workload
 }
 
@@ -53,11 +52,10 @@ type statement struct {
 	Ends        int64            `cbor:"7,keyasint"` // the expiry, in Unix milliseconds
 	// Seconds is the client's session length at the time of the login. Shortenings is how often that length had been
 	// reduced: a further reduction invalidates the session, even if the length is later restored.
-	// Both are 0 while the cluster can have members of release 0.4.0, which would reject the fields.
 	Seconds     int64  `cbor:"8,keyasint,omitempty"`
 	Shortenings uint64 `cbor:"9,keyasint,omitempty"`
-	// Workload identifies the program that logged in; newWorkloadID derives it from the JWT's subject. It is zero
-	// while the command version is below [fsm.WorkloadsSince], since older members reject the field.
+	// Workload identifies the program that logged in; newWorkloadID derives it from the JWT's subject. It is zero in a
+	// session that was issued below command version 13: see [statement.workload].
 	Workload dkek.Hash `cbor:"10,keyasint,omitzero"`
 }
 
@@ -67,7 +65,7 @@ func lifetime(seconds int64) time.Duration {
 }
 
 // session converts the statement to a Session, which expires no later than its client.
-func (s *statement) session(view *fsm.View, token string, client *fsm.Client) Session {
+func (s *statement) session(token string, client *fsm.Client) Session {
 	expiry := s.Ends
 	if client.Ends != 0 { // 0 means that the client never expires
 		expiry = min(expiry, client.Ends)
@@ -75,7 +73,7 @@ func (s *statement) session(view *fsm.View, token string, client *fsm.Client) Se
 	issued := time.UnixMilli(s.Ends).Add(-lifetime(s.Seconds))
 	return Session{
 		Token: token, Client: client, Subject: s.Subject, Issued: issued, Expires: time.UnixMilli(expiry),
-		Workload: s.workload(view, token),
+		Workload: s.workload(token),
 	}
 }
 
@@ -86,16 +84,14 @@ func (l *Manager) issueSession(view *fsm.View, client *fsm.Client, subject strin
 		Cluster: l.node.ClusterID(), Incarnation: view.Incarnation(), Signer: key.Fingerprint,
 		Client: client.Fingerprint, Index: client.Index, Subject: displaySubject(subject),
 		Seconds: client.Login.SessionSeconds, Shortenings: client.Shortenings,
-		Ends: l.node.AgreedTime().Add(lifetime(client.Login.SessionSeconds)).UnixMilli(),
-	}
-	if view.CommandVersion() >= fsm.WorkloadsSince {
-		s.Workload = newWorkloadID(subject)
+		Ends:     l.node.AgreedTime().Add(lifetime(client.Login.SessionSeconds)).UnixMilli(),
+		Workload: newWorkloadID(subject),
 	}
 	signed, err := fsm.SignStatement(key.Signer, fsm.DomainSession, s)
 	if err != nil {
 		return Session{}, err
 	}
-	return s.session(view, encodeSession(signed), client), nil
+	return s.session(encodeSession(signed), client), nil
 }
 
 func encodeSession(s fsm.Signed) string {
@@ -182,7 +178,7 @@ func (l *Manager) VerifySession(view *fsm.View, token string) (Session, error) {
 	if !cached {
 		l.sessions.put(hash, stmt)
 	}
-	return stmt.session(view, token, client), nil
+	return stmt.session(token, client), nil
 }
 
 // originalBinding returns the binding with which client was added. FirstLogin is nil until the binding is changed.

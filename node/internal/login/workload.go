@@ -35,18 +35,14 @@ func newWorkloadID(subject string) (id dkek.Hash) {
 	return id
 }
 
-// workload returns the workload of a session, given its token and s, the token's signed content. The result is zero
-// while the command version is below [fsm.WorkloadsSince].
-func (s *statement) workload(view *fsm.View, token string) fsm.Workload {
-	if view.CommandVersion() < fsm.WorkloadsSince {
-		return fsm.Workload{}
-	}
+// workload returns the workload of a session, given its token and s, the token's signed content.
+func (s *statement) workload(token string) fsm.Workload {
 	w := fsm.Workload{ID: s.Workload, Subject: s.Subject}
 	if w.ID != (dkek.Hash{}) {
 		return w
 	}
 
-	// The session was issued before the upgrade to that version, so it has no ID, only the result of displaySubject.
+	// The session was issued below command version 13, so it has no ID, only the result of displaySubject.
 	// Derive the ID from that subject, unless it is unusable or displaySubject may have truncated it or replaced a
 	// character. In those cases, hash the token, so that the session is a workload of its own.
 	mayBeAltered := len(s.Subject) > maxSubjectLen-utf8.UTFMax || strings.Contains(s.Subject, " ")

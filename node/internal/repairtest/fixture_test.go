@@ -109,7 +109,7 @@ func (f *fixture) startRebuiltCluster(isHosted bool) {
 	f.check(clustertest.LifecycleOf(first.Node).InitCluster(f.t.Context(), fsm.Init{
 		Name: "test", Operators: cluster.Operators.Operators, Approvals: 1,
 		Policy: fsm.Policy{Rebuilding: true}, RebuiltFrom: []dkek.ClusterID{cluster.ID},
-	}, true /* hostChecked */))
+	}))
 	for range 5 {
 		c.Add()
 	}

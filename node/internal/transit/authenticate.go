@@ -27,8 +27,7 @@ var errRebuilding = &api.Error{
 // A load balancer sets the header consistencyHeader to requireQuorum to avoid nodes that are cut off from the others.
 // If no node accepts the request, the balancer repeats it without the header.
 //
-// Nodes of earlier releases ignore this header without a warning. The value is none of Vault's, such as "fail", because
-// clients that send those must still be served without a quorum.
+// The value is none of Vault's, such as "fail", because clients that send those must still be served without a quorum.
 const consistencyHeader, requireQuorum = "X-Vault-Inconsistent", "require-quorum"
 
 // contactTimeout is how long after its last contact with a majority a node accepts a request with requireQuorum. A

@@ -189,22 +189,6 @@ func TestARequestWithoutTheFieldRetainsRequiredAuditing(t *testing.T) {
 	})
 }
 
-func TestRequiredAuditingNeedsTheUpgrade(t *testing.T) {
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
-		f := clustertest.Start(t, 1, nodetest.Options{
-			Configure: func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(fsm.RequireAuditSince - 1) },
-		})
-		withSink(f, f.Members[0])
-		if err := proposeAudit(f, true); err == nil || !strings.Contains(err.Error(), "required auditing") {
-			t.Errorf("turning the policy on: %v", err)
-		}
-		if st, _ := clustertest.StatusOn(f.Cluster, f.Members[0], api.TopicAudit); sinksRow(st).Recommendation != "" {
-			t.Errorf("the policy is recommended: %+v", sinksRow(st))
-		}
-	})
-}
-
 func TestANewNodeWithoutARequiredSinkUsesNoKey(t *testing.T) {
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)

@@ -78,8 +78,8 @@ func TestAStolenMemberIsRemovedWhileASinkFails(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
-	// The older version cannot say in the log that a loss is accepted.
-	for name, version := range map[string]uint64{"newest": fsm.CommandVersion, "older": fsm.AcceptLossSince - 1} {
+	// Command version 10 cannot record in the log that a loss is accepted.
+	for name, version := range map[string]uint64{"newest": fsm.CommandVersion, "older": 10} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c := nodetest.StartWith(t, 3, nodetest.Options{

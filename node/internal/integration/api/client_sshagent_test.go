@@ -216,7 +216,7 @@ func TestAClientInSSHAgentIsRemoved(t *testing.T) {
 	})
 }
 
-// impatient ends a connection whose handshake takes longer than a node of 0.2.0 waits.
+// impatient ends a connection whose handshake takes too long.
 type impatient struct {
 	net.Conn
 	began time.Time

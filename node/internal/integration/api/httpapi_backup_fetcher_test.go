@@ -75,17 +75,3 @@ func TestAFetcherSurvivesARestore(t *testing.T) {
 		f.Eventually("the fetcher gets a backup", func() bool { return fetcher.ClusterBackup(t.Context(), verifyDownload) == nil })
 	})
 }
-
-func TestAFetcherNeedsTheUpgrade(t *testing.T) {
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
-		f := clustertest.Start(t, 1, nodetest.Options{
-			Configure: func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(fsm.FetchersSince - 1) },
-		})
-		add := api.ClientAddRequest{Name: "offsite", Public: nodetest.NewOperator("offsite").Public().Public, Role: api.Fetcher}
-		_, err := f.OperatorConfig(0).Client.ClientAdd(t.Context(), add)
-		if refusal, ok := errors.AsType[*api.Error](err); !ok || !strings.Contains(refusal.Message+refusal.Hint, "upgrade") {
-			t.Errorf("got %v", err)
-		}
-	})
-}

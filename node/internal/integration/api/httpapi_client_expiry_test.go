@@ -6,7 +6,6 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -128,22 +127,5 @@ func TestTokensAndLoginsAtTheAPI(t *testing.T) {
 		if !strings.Contains(warned, "is a login") {
 			t.Errorf("the status warns %q", warned)
 		}
-	})
-}
-
-func TestAnEndNeedsAnUpgradedCluster(t *testing.T) {
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
-		older := func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(fsm.ClientAuthSince - 1) }
-		remote := nodetest.StartWith(t, 1, nodetest.Options{Configure: older}).OperatorConfig(0).Client
-		add := signingUser("app")
-		add.Public, add.ValidForSeconds = nodetest.NewOperator("app").Public().Public, 60
-		_, err := remote.ClientAdd(t.Context(), add)
-		wantSaid(t, "adding", err, "client expiry")
-		add.ValidForSeconds = 0
-		_, err = remote.ClientAdd(t.Context(), add)
-		clustertest.Must(t, err)
-		_, err = remote.ClientSet(t.Context(), api.ClientSetRequest{Client: "app", ValidForSeconds: 60})
-		wantSaid(t, "setting", err, "client expiry")
 	})
 }

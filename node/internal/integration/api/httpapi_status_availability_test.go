@@ -9,7 +9,6 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
@@ -81,29 +80,26 @@ func TestAvailabilityMatchesOperations(t *testing.T) {
 	})
 }
 
-// Before command version 13, members do not report their availability, so it is inferred from their other fields.
-func TestAvailabilityOfFencedDivergedAndOlderNodes(t *testing.T) {
+func TestAvailabilityOfFencedAndDivergedNodes(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
-	for version, fenced := range map[uint64]string{12: "It is unknown whether keys work on ", fsm.CommandVersion: "Key operations fail on "} {
-		synctest.Test(t, func(t *testing.T) {
-			c := nodetest.StartWith(t, 3, nodetest.Options{Configure: func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(version) }})
-			leader := c.Leader()
-			others := clustertest.Others(c, leader)
-			check := func(at *nodetest.Member, want string) {
-				t.Helper()
-				virtualtime.Sleep(time.Minute)
-				a := clustertest.StatusOnSocket(t.Context(), at.Node).Availability
-				if got := strings.Join(safety.DescribeAvailability(a, time.Now()), " "); !strings.Contains(got, want) {
-					t.Errorf("command version %d: got %q, want %q", version, got, want)
-				}
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.Start(t, 3)
+		leader := c.Leader()
+		others := clustertest.Others(c, leader)
+		check := func(at *nodetest.Member, want string) {
+			t.Helper()
+			virtualtime.Sleep(time.Minute)
+			a := clustertest.StatusOnSocket(t.Context(), at.Node).Availability
+			if got := strings.Join(safety.DescribeAvailability(a, time.Now()), " "); !strings.Contains(got, want) {
+				t.Errorf("got %q, want %q", got, want)
 			}
-			check(leader, "Keys work on 3 of 3 nodes.")
-			clustertest.Must(t, clustertest.LocalOf(others[0].Node).Fence())
-			check(leader, "Keys work on 2 of 3 nodes. "+fenced+others[0].Name)
-			check(others[0], "Keys work on 2 of 3 nodes. Key operations fail on "+others[0].Name)
-			clustertest.LocalOf(others[1].Node).StopWithError(errors.New("the state differs")) // as a diverged node does
-			check(leader, "Keys work on 1 of 3 nodes.")
-		})
-	}
+		}
+		check(leader, "Keys work on 3 of 3 nodes.")
+		clustertest.Must(t, clustertest.LocalOf(others[0].Node).Fence())
+		check(leader, "Keys work on 2 of 3 nodes. Key operations fail on "+others[0].Name)
+		check(others[0], "Keys work on 2 of 3 nodes. Key operations fail on "+others[0].Name)
+		clustertest.LocalOf(others[1].Node).StopWithError(errors.New("the state differs")) // as a diverged node does
+		check(leader, "Keys work on 1 of 3 nodes.")
+	})
 }

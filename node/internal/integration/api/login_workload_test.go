@@ -146,41 +146,37 @@ func TestAProgramThatCallsAsALoginIsAWorkloadOfItsOwn(t *testing.T) {
 	})
 }
 
-func TestSessionsAndApprovalsOutlastTheUpgradeToWorkloads(t *testing.T) {
+// Command version 12 cannot bind an approval to a workload.
+func TestALoginObtainsNoApprovalUntilItCanBeBoundToTheWorkload(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := &loginFixture{issuer: testissuer.New("ES256")}
 		f.Fixture = clustertest.Start(t, 3, nodetest.Options{Transit: true, Configure: func(m *nodetest.Member) {
-			m.Config.Memory.ReadUpTo(fsm.WorkloadsSince - 1)
+			m.Config.Memory.ReadUpTo(12)
 		}})
 		f.web = f.TransitClient("127.0.3.1")
 		f.addSharedLogin()
-		old := map[string][2]string{}
-		for name, pair := range similarSubjects {
-			first := f.sessionOf(pair[0])
-			virtualtime.Sleep(time.Millisecond) // otherwise both sessions can be the same
-			old[name] = [2]string{first, f.sessionOf(pair[1])}
+		app, toy := f.sessionOf("repo:acme/app"), f.sessionOf("repo:acme/toy")
+		if got := f.signText(f.Leader(), app, "text"); !strings.Contains(got.body, "version") {
+			t.Errorf("a request for approval: %s", got.body)
 		}
-		app := old["another repository"][0]
-		content, err := base64.RawURLEncoding.DecodeString(strings.TrimPrefix(app, api.SessionPrefix))
-		clustertest.Must(t, err)
-		if header := content[64]; header != 0xa7 {
-			t.Errorf("the statement begins with %#x, want a map of the 7 fields that older members know", header)
+		for c := range f.Leader().View().OpenCeremonies() {
+			t.Errorf("ceremony %v would be valid for every workload", c.ID)
 		}
-		f.Approve(f.signText(f.Leader(), app, "before").ceremony(), 1)
+
+		// The login can still use a key without a rule, and disable a version.
+		f.Create(f.Leader(), "transit/plain", hsm.ECDSAP256)
+		f.ask(f.Leader(), "POST", "transit/sign/plain", app, `{"input":"dGV4dA=="}`).want(200, "vault:v1:")
+		clustertest.Call(f.Cluster, f.Leader(), api.KeyRotate, api.KeyRequest{Key: "transit/plain"}, nil)
+		f.ask(f.Leader(), "POST", "transit/keys/plain/config", app, `{"min_decryption_version":2}`).want(200, "")
 
 		for _, m := range f.Members {
 			clustertest.Must(t, clustertest.SetMaxVersion(t.Context(), m.Node, fsm.CommandVersion))
 		}
-		clustertest.Call(f.Cluster, f.Leader(), api.ClusterUpgrade, api.UpgradeRequest{}, nil)
-		virtualtime.Sleep(time.Second)
-
-		f.signText(f.Follower(), app, "before").want(200, "vault:v1:")
-		for name, pair := range old {
-			f.wantSeparate(name, pair[0], pair[1])
-		}
-		renewed := f.sessionOf(similarSubjects["another repository"][0])
-		f.signText(f.Leader(), renewed, "another repository").want(200, "vault:v1:")
+		f.Eventually("the version is raised", func() bool {
+			return f.Leader().View().CommandVersion() >= fsm.MinLiveVersion
+		})
+		f.wantSeparate("text", app, toy)
 	})
 }
 
