@@ -102,7 +102,7 @@ type DeviceDetails struct {
 	// Why, if set, explains why the device's keys cannot be used now.
 	Why string `json:"why,omitempty"`
 	// Cause is the machine-readable form of Why: "device_in_use", "device_storage", or empty.
-	Cause Cause `json:"cause,omitempty" cbor:"-"` // not sent to peers: older ones reject unknown fields
+	Cause Cause `json:"cause,omitempty"`
 	// LoggedIn is true if the device has accepted the PIN.
 	LoggedIn bool `json:"logged_in"`
 	// FreeSlots is a lower bound on how many more keys the device can hold, or -1 if unknown.

@@ -97,8 +97,8 @@ type DKEKFiles struct {
 	// Threshold is how many of People are needed to reconstruct the DKEK. Both fields are omitted for an export.
 	Threshold int      `json:"threshold,omitempty"`
 	People    []string `json:"people,omitempty"`
-	// Recipients maps each of People to their age recipient (public key). It is omitted if the escrow's ceremony is no
-	// longer in the cluster's state.
+	// Recipients maps each of People to their age recipient (public key). It is omitted if the node's record of the
+	// files does not include them.
 	Recipients map[string]string `json:"recipients,omitempty"`
 	// FormerOperators are the entries of People whose operator key has since been removed, even if they have a
 	// new one.

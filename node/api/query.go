@@ -6,8 +6,6 @@ import (
 	"reflect"
 	"strconv"
 	"unicode/utf8"
-
-	"github.com/keycustodian/keycustodian/internal/text/phrase"
 )
 
 // EncodeQuery converts a struct with `query` tags, or a pointer to one, into URL values. It omits fields
@@ -38,7 +36,7 @@ func DecodeQuery(values url.Values, query any) error {
 		field, ok := fields[name]
 		if !ok {
 			return &Error{Code: CodeBadRequest, Cause: CauseUnknownParameter,
-				Message: fmt.Sprintf(phrase.UnknownParameter+" %.40q", name)}
+				Message: fmt.Sprintf("unknown query parameter %.40q", name)}
 		}
 		if len(given) != 1 {
 			return fmt.Errorf("query parameter %s must appear only once, not %d times", name, len(given))

@@ -1,11 +1,9 @@
-// Package causes classifies a node's errors, warnings and other messages. It is the one place that matches them by
-// their text. It prefers the machine-readable [api.Cause], but three kinds of message have none:
+// Package causes tells why a request failed, or why a node warns, without depending on the wording of a message.
 //
-//   - responses from nodes older than 0.5.0;
-//   - errors and details that are stored in the replicated state;
-//   - messages between members, because members reject unknown fields.
-//
-// Package phrase defines the texts, because released programs write and match them too.
+// A node sets an [api.Cause] where an error or a warning arises, and clients read only that cause. The exception is
+// text in the replicated state: the refusals of the state machine, the weaknesses of devices, and the details of
+// ceremonies and audit records. Their formats have no field for a cause, so this package classifies them by the
+// constants in package phrase, from which they are also written.
 package causes
 
 import (
@@ -17,39 +15,49 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// FromError returns the cause of the [api.Error] in err's chain, or "" if there is none or it is not recognised.
+// Wrap returns an error that has the text and the chain of err, and for which [FromError] returns cause.
+func Wrap(cause api.Cause, err error) error { return &causeError{err, cause} }
+
+type causeError struct {
+	error
+	cause api.Cause
+}
+
+func (e *causeError) Unwrap() error { return e.error }
+
+// FromError returns the cause of the [api.Error] in err's chain, or else the cause that [Wrap] has added, or "".
 func FromError(err error) api.Cause {
-	switch e, ok := errors.AsType[*api.Error](err); {
-	case !ok:
-		return ""
-	case e.Cause != "":
+	if e, ok := errors.AsType[*api.Error](err); ok {
 		return e.Cause
-	case e.Code == api.CodeNotFound && strings.Contains(e.Message, phrase.UnknownRoute):
-		return api.CauseUnknownRoute
-	case e.Code == api.CodeBadRequest && strings.Contains(e.Message, phrase.UnknownParameter):
-		return api.CauseUnknownParameter
-	case e.Code == api.CodeNoDKEK && strings.Contains(e.Message, phrase.CreateDKEK):
-		return api.CauseDKEKNotCreated
-	case e.Code == api.CodeNotAllowed && strings.HasPrefix(e.Message, phrase.KeyForbidsPrefix):
+	}
+	if e, ok := errors.AsType[*causeError](err); ok {
+		return e.cause
+	}
+	return ""
+}
+
+// FromRefusal returns the cause of a refusal by the state machine, or "" if it has none. A refusal is stored as the
+// result of its request, and has only a code and a message.
+func FromRefusal(code api.Code, message string) api.Cause {
+	subject, isAboutKey := strings.CutPrefix(message, phrase.KeyPrefix)
+	nameEnd := strings.IndexByte(subject, ' ') // a key's name has no spaces
+	if !isAboutKey || nameEnd < 0 {
+		return ""
+	}
+	predicate := subject[nameEnd:]
+	forbids := strings.HasPrefix(predicate, phrase.KeyUsageInfix) ||
+		predicate == phrase.ClientNotListedSuffix || predicate == phrase.LoginNotAdmittedSuffix
+	switch {
+	case code == api.CodeNotAllowed && forbids:
 		return api.CauseKeyForbids
-	case e.Code == api.CodeExists && strings.HasSuffix(e.Message, phrase.KeyUnchangedSuffix):
+	case code == api.CodeExists && predicate == phrase.KeyUnchangedSuffix:
 		return api.CauseKeyUnchanged
 	}
 	return ""
 }
 
-// FromDevice returns the reason why a device is unusable, or "" if no reason is recognised.
-func FromDevice(d api.DeviceDetails) api.Cause {
-	switch {
-	case d.Cause != "":
-		return d.Cause
-	case strings.Contains(d.Why, phrase.DeviceStorage):
-		return api.CauseDeviceStorage
-	case strings.Contains(d.Why, phrase.DeviceInUse):
-		return api.CauseDeviceInUse
-	}
-	return ""
-}
+// FromDevice returns the reason why a device is unusable, or "" if the node reports none.
+func FromDevice(d api.DeviceDetails) api.Cause { return d.Cause }
 
 // FromWeakness returns the cause of a device's weakness in the replicated state, or "" if it has none.
 func FromWeakness(weakness string) api.Cause {
@@ -68,59 +76,17 @@ func WithoutUntestedExport(weakness string) string {
 	return strings.TrimSuffix(strings.TrimSuffix(weakness, phrase.PINExportUntested), "; ")
 }
 
-// FromWarning returns the cause of the warning with the given text, or "" if it is not recognised. warningCauses is
-// the WarningCauses field of the response that contained the warning. Only the warnings of an [api.Status] have a
-// topic.
-//
-// If the node sent no causes, the cause is inferred from the text. Within a topic, a warning about an ongoing failure
-// is recognised by the absence of the remedy that the other warnings suggest, such as a nodectl command.
-func FromWarning(warningCauses map[string]api.Cause, topic api.Topic, text string) api.Cause {
-	switch {
-	case warningCauses != nil:
-		return warningCauses[text]
-	case strings.HasPrefix(text, phrase.EscrowDuePrefix):
-		return api.CauseEscrowDue
-	case topic == api.TopicBackup && !strings.Contains(text, "nodectl"):
-		return api.CauseBackupFails
-	case topic == api.TopicAudit && !strings.Contains(text, "nodectl"):
-		return api.CauseSinkFails
-	case topic == api.TopicLogin && !strings.Contains(text, phrase.AddLoginAgain):
-		return api.CauseJWKSFails
-	}
-	return ""
+// FromWarning returns the cause of the warning with the given text, or "" if it has none. warningCauses is the
+// WarningCauses field of the response that contained the warning.
+func FromWarning(warningCauses map[string]api.Cause, _ api.Topic, text string) api.Cause {
+	return warningCauses[text]
 }
 
-// IsMissingRemedy reports whether a warning suggests no nodectl command and comes from a node that sent no causes.
-func IsMissingRemedy(status *api.Status, text string) bool {
-	return status.WarningCauses == nil && !strings.Contains(text, "nodectl")
-}
+// IsMissingRemedy returns false, because the warnings of every supported node contain their remedy or have a cause.
+func IsMissingRemedy(*api.Status, string) bool { return false }
 
 // IsStarting reports whether a node is still starting, and has not yet read its identity.
-func IsStarting(n api.NodeStatus) bool {
-	return n.Cause == api.CauseStarting || strings.Contains(n.Missing, phrase.Starting)
-}
-
-// IsAlteredEntry reports whether message states that a member rejected a log entry because the Raft log of the
-// host program, which embeds the node, had altered it.
-func IsAlteredEntry(message string) bool {
-	return strings.HasPrefix(message, phrase.AlteredEntryPrefix)
-}
-
-// IsWriteFailure reports whether a member cannot write a file. waitReason is the Missing field of the member's status,
-// which describes what a sealed or unready node is waiting for.
-func IsWriteFailure(waitReason string) bool {
-	return strings.HasPrefix(waitReason, phrase.NoSpacePrefix) || strings.HasPrefix(waitReason, phrase.WriteErrorPrefix)
-}
-
-// IsReceivingSnapshot reports whether a member is receiving a snapshot. waitReason is as for [IsWriteFailure].
-func IsReceivingSnapshot(waitReason string) bool {
-	return strings.HasPrefix(waitReason, phrase.ReceivingSnapshotPrefix)
-}
-
-// IsSinkFailure reports whether a member's required audit sink is failing. waitReason is as for [IsWriteFailure].
-func IsSinkFailure(waitReason string) bool {
-	return strings.Contains(waitReason, phrase.SinkFailure)
-}
+func IsStarting(n api.NodeStatus) bool { return n.Cause == api.CauseStarting }
 
 // IsWrongKCV reports whether the detail of a failed ceremony states that the shares yielded a DKEK with the wrong
 // key check value (KCV).
@@ -133,7 +99,7 @@ func EscrowSharingHash(escrow api.Ceremony) string {
 }
 
 // ReplacesDKEK reports whether a ceremony is the reshare that begins a rekey.
-func ReplacesDKEK(c api.Ceremony) bool { return c.ReplacesDKEK || c.Action == phrase.ReplaceDKEK }
+func ReplacesDKEK(c api.Ceremony) bool { return c.ReplacesDKEK }
 
 // MentionsCeremony reports whether the message of err contains a ceremony's ID, as it does when a request
 // conflicts with that ceremony. err must not be nil.

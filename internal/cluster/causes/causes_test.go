@@ -1,53 +1,51 @@
 package causes
 
 import (
+	"errors"
 	"fmt"
+	"io"
 	"testing"
 
+	"github.com/keycustodian/keycustodian/internal/text/phrase"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-func TestErrorsOfOldAndNewNodes(t *testing.T) {
+func TestClientsReadOnlyTheCause(t *testing.T) {
+	for _, e := range []*api.Error{
+		{Code: api.CodeNotFound, Message: "there is no such route"},
+		{Code: api.CodeNotAllowed, Message: "key a can be used only for sign, not for derive"},
+		{Code: api.CodeNotAllowed, Message: "reworded", Cause: api.CauseKeyForbids},
+	} {
+		if got := FromError(fmt.Errorf("wrapped: %w", e)); got != e.Cause {
+			t.Errorf("%q: got %q, want %q", e, got, e.Cause)
+		}
+	}
+}
+
+func TestWrapAddsOnlyACause(t *testing.T) {
+	err := Wrap(api.CauseKeyForbids, io.EOF)
+	if FromError(err) != api.CauseKeyForbids || !errors.Is(err, io.EOF) || err.Error() != io.EOF.Error() {
+		t.Errorf("got %v with the cause %q", err, FromError(err))
+	}
+}
+
+func TestRefusalsAreMatchedExactly(t *testing.T) {
 	for _, c := range []struct {
 		code    api.Code
 		message string
 		want    api.Cause
 	}{
-		{api.CodeNotFound, "there is no such route", api.CauseUnknownRoute},
-		{api.CodeBadRequest, `unknown query parameter "key"`, api.CauseUnknownParameter},
-		{api.CodeNoDKEK, "the cluster has no DKEK yet: run dkek create", api.CauseDKEKNotCreated},
-		{api.CodeNotAllowed, "key a is for sign, not for derive", api.CauseKeyForbids},
+		{api.CodeNotAllowed, "key a can be used only for sign, not for derive", api.CauseKeyForbids},
+		{api.CodeNotAllowed, "key a" + phrase.ClientNotListedSuffix, api.CauseKeyForbids},
+		{api.CodeNotAllowed, "key a" + phrase.LoginNotAdmittedSuffix, api.CauseKeyForbids},
 		{api.CodeExists, "key a already has these clients and copies", api.CauseKeyUnchanged},
-		{api.CodeExists, "there is a key a already: names are not used again", ""},
-		{api.CodeBadRequest, `label "no such route"`, ""},
+		{api.CodeNotAllowed, "key operations are refused", ""},
+		{api.CodeNotAllowed, "key a", ""},
+		{api.CodeBadRequest, "key a can be used only for sign, not for derive", ""},
+		{api.CodeExists, "key a has the label x already has these clients and copies", ""},
 	} {
-		for _, e := range []*api.Error{{Message: c.message}, {Message: "reworded", Cause: c.want}} {
-			e.Code = c.code
-			if got := FromError(fmt.Errorf("wrapped: %w", e)); got != c.want {
-				t.Errorf("%q: got %q, want %q", e, got, c.want)
-			}
-		}
-	}
-}
-
-func TestWarningsOfOldAndNewNodes(t *testing.T) {
-	for _, c := range []struct {
-		topic api.Topic
-		text  string
-		want  api.Cause
-	}{
-		{api.TopicBackup, "a writes no scheduled backups", api.CauseBackupFails},
-		{api.TopicBackup, "make a backup now (nodectl cluster backup)", ""},
-		{api.TopicAudit, "the audit sink a fails", api.CauseSinkFails},
-		{api.TopicLogin, "the setting jwks-hosts does not allow a", api.CauseJWKSFails},
-		{api.TopicLogin, "remove it, and add it again", ""},
-	} {
-		if got := FromWarning(nil, c.topic, c.text); got != c.want {
-			t.Errorf("%q: got %q, want %q", c.text, got, c.want)
-		}
-		sent := map[string]api.Cause{"reworded": c.want}
-		if FromWarning(sent, c.topic, "reworded") != c.want || FromWarning(sent, c.topic, c.text) != "" {
-			t.Errorf("%q: the text counts although the node sends causes", c.text)
+		if got := FromRefusal(c.code, c.message); got != c.want {
+			t.Errorf("%s, %q: got %q, want %q", c.code, c.message, got, c.want)
 		}
 	}
 }

@@ -19,9 +19,10 @@ const (
 
 // readsMessages lists the files, or the functions in them, that may look at the text of a message, and why.
 var readsMessages = map[string]string{
-	"internal/cluster/causes/causes.go":    "the one place for texts that come without a code",
-	"internal/text/marker/marker.go":       "the one parser of the markers in stored requests",
-	"fsm/key_clients.go IsClientNotListed": "an fsm.Error is stored, so it cannot get a field",
+	"internal/cluster/causes/causes.go":      "the one place for stored texts, which have no cause",
+	"node/internal/httpapi/member_causes.go": "a member's report has no cause at command version 14",
+	"internal/text/marker/marker.go":         "the one parser of the markers in stored requests",
+	"fsm/key_clients.go IsClientNotListed":   "an fsm.Error is stored, so it cannot get a field",
 
 	"node/operator/internal/verbs/device.go findFormerDevice": "it matches a stored name, whose suffix is part of the format",
 
@@ -56,7 +57,7 @@ var readsMessages = map[string]string{
 }
 
 var (
-	messageField = regexp.MustCompile(`^(Error|Message|Hint|Text|Detail|Reason|Why|Missing|Warnings|Obstacles)$`)
+	messageField = regexp.MustCompile(`^(Error|Message|Hint|Text|Detail|Reason|Why|Missing|Problem|Warnings|Obstacles)$`)
 	threeWords   = regexp.MustCompile(`\pL+[:,]? \pL+[:,]? \pL+`)
 	textSearch   = regexp.MustCompile(`^(strings|slices)\.(Contains|Has...fix|Cut|Cut...fix|(Last)?Index|EqualFold)$` +
 		`|\.(Match|Find)String|^fmt\.Sscan`)

@@ -9,7 +9,6 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/apiform"
-	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/device"
@@ -163,7 +162,7 @@ func deviceInfo(ctx context.Context, r *request, q *api.DeviceQuery) (api.Device
 		id = m.ID
 	}
 	d, err := callOnMember(ctx, r, id, MethodDevice, struct{}{}, r.server.deviceDetails)
-	d.Cause = causes.FromDevice(d) // another member's response does not include the cause
+	d.Cause = deviceCause(d)
 	return d, err
 }
 
@@ -223,6 +222,9 @@ const maxQuarantined, maxQuarantinedToMember = 50_000, 3000
 // response would not fit into an RPC with 1 KiB to spare.
 func (s *Server) detailsForMember(ctx context.Context, q struct{}) (api.DeviceDetails, error) {
 	d, err := s.deviceDetails(ctx, q)
+	if !s.maySendCauses() {
+		d.Cause = ""
+	}
 	if encoded, _ := local.WireEncoder.Marshal(d); len(encoded) > transport.MaxBodySize-1024 {
 		truncateQuarantined(&d, maxQuarantinedToMember)
 	}

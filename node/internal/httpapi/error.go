@@ -121,7 +121,7 @@ func errorMappings() []errorMapping {
 // ToAPIError converts a non-nil error to the form in which the API reports it. An unrecognised error
 // gets the code [api.CodeInternal]. The result is a new value, which the caller may modify.
 func (s *Server) ToAPIError(err error) *api.Error {
-	apiErr, mustInferCause := s.classifyError(err)
+	apiErr := s.classifyError(err)
 
 	// Identify the device, the share holder and the node that the error concerns.
 	var deviceErr *hsm.Error
@@ -147,21 +147,23 @@ func (s *Server) ToAPIError(err error) *api.Error {
 		apiErr.Cause = api.CauseSinkMissing
 	case errors.As(err, new(members.LastCopyError)):
 		apiErr.Cause = api.CauseLastCopy
-	case mustInferCause:
-		apiErr.Cause = causes.FromError(apiErr)
+	case errors.As(err, new(*local.PeerError)):
+		// This node checks its own state before it calls a peer, so a peer's ErrNoDKEK does not show that the
+		// cluster has no DKEK.
 	case errors.Is(err, local.ErrNoDKEK) && !errors.As(err, new(local.DKEKBeingCreatedError)):
 		apiErr.Cause = api.CauseDKEKNotCreated
+	case apiErr.Cause == "":
+		apiErr.Cause = causes.FromError(err)
 	}
 	return apiErr
 }
 
-// classifyError returns a new API error with the code, message and hint for err. mustInferCause is true if
-// err comes from the state machine or from another node, since such errors carry no cause.
-func (s *Server) classifyError(err error) (apiErr *api.Error, mustInferCause bool) {
-	apiErr = &api.Error{Code: api.CodeInternal, Message: err.Error(), Hint: hints.Default(api.CodeInternal)}
+// classifyError returns a new API error with the code, message and hint for err.
+func (s *Server) classifyError(err error) *api.Error {
+	apiErr := &api.Error{Code: api.CodeInternal, Message: err.Error(), Hint: hints.Default(api.CodeInternal)}
 	if wrapped, ok := errors.AsType[*api.Error](err); ok {
 		*apiErr = *wrapped
-		return apiErr, false
+		return apiErr
 	}
 
 	stateErr, isStateErr := errors.AsType[*fsm.Error](err)
@@ -177,8 +179,9 @@ func (s *Server) classifyError(err error) (apiErr *api.Error, mustInferCause boo
 	switch {
 	case isStateErr && !outcomeUnknown:
 		apiErr.Code, apiErr.Message, apiErr.Hint = api.Code(stateErr.Code), stateErr.Message, ""
+		apiErr.Cause = causes.FromRefusal(apiErr.Code, stateErr.Message)
 		// An altered entry is a command whose bytes were changed by the Raft log of the program that embeds the node.
-		if causes.IsAlteredEntry(stateErr.Message) { // match the text, since the error may be from another node
+		if stateErr == hostlog.ErrNotCommand {
 			apiErr.Hint = hintHostProgram
 		}
 		if fsm.IsClientNotListed(stateErr) {
@@ -201,7 +204,7 @@ func (s *Server) classifyError(err error) (apiErr *api.Error, mustInferCause boo
 	default:
 		s.applyErrorMapping(apiErr, err)
 	}
-	return apiErr, isStateErr || isPeerErr
+	return apiErr
 }
 
 // applyErrorMapping sets the code and the hint of apiErr from the first of the [errorMappings] that

@@ -229,7 +229,7 @@ func publicKey(ctx context.Context, r *request, q *api.KeyQuery) (api.PublicKey,
 		return api.PublicKey{}, err
 	}
 	if key.Type.Symmetric() {
-		return api.PublicKey{}, &api.Error{Code: api.CodeNotAllowed,
+		return api.PublicKey{}, &api.Error{Code: api.CodeNotAllowed, Cause: api.CauseKeyForbids,
 			Message: fmt.Sprintf("key %s is symmetric (%s) and has no public key", key.Name, key.Type),
 			Hint:    "use an AES key with encrypt, decrypt or mac, and an HMAC key with mac"}
 	}

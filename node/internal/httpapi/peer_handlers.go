@@ -27,7 +27,11 @@ func (s *Server) registerPeerHandlers() {
 	// contain yet, because a node that cannot catch up must be able to report why.
 	local.HandleAnyPeer(s.node, "node.word",
 		func(context.Context, dkek.Fingerprint, struct{}) (local.StatusReport, error) {
-			return s.statusReport(), nil
+			report := s.statusReport()
+			if !s.maySendCauses() {
+				report.ProblemCause = ""
+			}
+			return report, nil
 		})
 	handleForwarded(s, MethodDevice, s.detailsForMember)
 	handleForwarded(s, orders.Method, s.orders.Execute)
@@ -67,16 +71,17 @@ func (s *Server) statusReport() local.StatusReport {
 	//  3. A shortage of disk space, if the node's state is open.
 	//  4. A slow disk, if the node's state is open.
 	if err := s.lifecycle.SpaceErr(); err != nil && report.State == api.StateOpen && report.Problem == "" {
-		report.Problem = api.Plain(err.Error())
+		report.Problem, report.ProblemCause = api.Plain(err.Error()), local.ProblemDisk
 	}
 	if took, slow := n.SlowWriteTime(); slow && report.State == api.StateOpen && report.Problem == "" {
 		report.Problem = fmt.Sprintf("%sto its slow disk: each of the latest writes took at least %v, "+
 			"which delays changes and elections. Check the disk's load, or replace the disk",
 			phrase.WriteErrorPrefix, took.Round(100*time.Millisecond))
+		report.ProblemCause = local.ProblemDisk
 	}
 	progress := s.snapshotProgress(n.ID())
 	if progress != "" && report.State != api.StateSealed && !report.LogUnwritable {
-		report.Problem = progress
+		report.Problem, report.ProblemCause = progress, local.ProblemSnapshot
 	}
 	if m, err := n.Membership(); err == nil {
 		report.AppliedIndex = m.Log.AppliedIndex()

@@ -23,7 +23,6 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
-	"github.com/keycustodian/keycustodian/internal/text/phrase"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/audit"
@@ -278,7 +277,7 @@ func (s *Server) findEndpoint(r *http.Request) (endpoint, error) {
 		}
 	}
 	return endpoint{}, &api.Error{Code: api.CodeNotFound, Cause: api.CauseUnknownRoute,
-		Message: "there is " + phrase.UnknownRoute, Hint: "GET /openapi.json lists the available routes"}
+		Message: "there is no such route", Hint: "GET /openapi.json lists the available routes"}
 }
 
 // setNodeHeaders sets the response headers for the node's ID, if it is known, and the state's age in seconds.

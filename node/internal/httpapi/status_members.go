@@ -5,7 +5,6 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/internal/local"
@@ -33,7 +32,7 @@ func (s *Server) memberWarnings(w *warnings, view *fsm.View, status api.Status) 
 		w.addIf(api.TopicSealed, report.State == api.StateSealed && s.node.IsReachable(m.ID),
 			"%s is %.300s: on that node, run nodectl seal enter (for a PIN, nodectl device enter pin)",
 			m.Name, report.Problem)
-		writeFailed := causes.IsWriteFailure(report.Problem)
+		writeFailed := problemCause(report) == local.ProblemDisk
 		// StateOpen means that the node is operational. Its report can still contain a problem.
 		w.addIf(api.TopicDisk, report.State == api.StateOpen && s.node.IsReachable(m.ID) && writeFailed,
 			"%s has %.300s", m.Name, report.Problem)

@@ -5,7 +5,6 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/internal/text/phrase"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/local"
@@ -40,7 +39,7 @@ func (s *Server) snapshotWarnings(w *warnings, view *fsm.View) {
 		// Only the sender and the receiver know the progress. Prefer the receiver's own report.
 		report := s.node.MemberStatus(m.ID)
 		text := s.snapshotProgress(m.ID)
-		if s.node.IsReachable(m.ID) && causes.IsReceivingSnapshot(report.Problem) {
+		if s.node.IsReachable(m.ID) && problemCause(report) == local.ProblemSnapshot {
 			text = report.Problem
 		}
 		w.addIf(api.TopicSnapshot, text != "" && !report.LogUnwritable, "%s is %.300s", m.Name, text)

@@ -36,8 +36,8 @@ const (
 
 // A StatusReport is a member's description of its own condition, sent in response to a poll.
 //
-// A sealed member is one that cannot start work, typically because it is waiting for the secret that
-// decrypts its data on disk. It does not set RestoreProgress, or any field from BlockedCeremonies onwards.
+// A sealed member is one that cannot start work, typically because it is waiting for the secret that decrypts its data
+// on disk. It does not set RestoreProgress, or the fields BlockedCeremonies to Availability.
 type StatusReport struct {
 	State        string `cbor:"1,keyasint"` // "open", "sealed" or "unready", as in api.Health
 	BuildVersion string `cbor:"2,keyasint"` // version of the member's binary
@@ -84,7 +84,19 @@ type StatusReport struct {
 
 	// Availability reports whether the member serves key operations.
 	Availability *Availability `cbor:"16,keyasint,omitempty"`
+
+	// ProblemCause classifies Problem. It is sent from command version [fsm.MemberReportCausesSince].
+	ProblemCause ProblemCause `cbor:"17,keyasint,omitempty"`
 }
+
+// ProblemCause is the machine-readable form of [StatusReport.Problem]. It is empty for a problem that other members
+// only display.
+type ProblemCause string
+
+const (
+	ProblemDisk     ProblemCause = "disk"     // the member cannot write a large file, or its disk is slow
+	ProblemSnapshot ProblemCause = "snapshot" // the member is receiving a snapshot
+)
 
 // ShareBelongsTo reports whether share, a member's report on the health of its share of the DKEK,
 // refers to sharing.

@@ -10,7 +10,6 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/keys/issuerkeys"
-	"github.com/keycustodian/keycustodian/internal/text/phrase"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/text"
@@ -237,7 +236,7 @@ func (l *Manager) keyProblem(binding *fsm.LoginBinding) string {
 	case len(pinnedKeys(binding)) > 0:
 		return ""
 	case host == "":
-		return "fail: the client has no usable issuer key or JWKS URL: remove the client and " + phrase.AddLoginAgain
+		return "fail: the client has no usable issuer key or JWKS URL: remove the client and add it again"
 	case set == nil:
 		return "fail: the setting jwks-hosts does not allow " + host
 	}

@@ -1,21 +1,17 @@
 package api_test
 
 import (
-	"bytes"
-	"io"
 	"net/url"
 	"testing"
 	"testing/synctest"
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/internal/cluster/causes"
-	"github.com/keycustodian/keycustodian/internal/cluster/safety"
-	"github.com/keycustodian/keycustodian/internal/text/phrase"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
-	"github.com/keycustodian/keycustodian/node/internal/datadir"
-	"github.com/keycustodian/keycustodian/node/internal/hostlog"
+	"github.com/keycustodian/keycustodian/node/internal/httpapi"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
@@ -23,22 +19,30 @@ import (
 func TestRefusalsHaveCauses(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		c := nodetest.StartWith(t, 1, nodetest.Options{Blank: true})
+		c := nodetest.Start(t, 1)
 		queryErr := api.DecodeQuery(url.Values{"later": {"1"}}, &api.KeyQuery{})
-		usageErr := &fsm.Error{Code: fsm.NotAllowed, Message: "key a is for sign, not for derive"}
+		clustertest.Call(c, c.Leader(), api.KeyCreate,
+			api.KeyCreateRequest{Name: "a", Type: string(hsm.ECDSAP256), Usage: []api.Verb{api.VerbSign}}, nil)
+		usageErr := c.Leader().View().May(c.Leader().Fingerprint(), fsm.Derive, "a")
+		otherErr := &fsm.Error{Code: fsm.NotAllowed, Message: "key operations are refused"}
+		markedErr := causes.Wrap(api.CauseKeyForbids, otherErr)
+		peerErr := &local.PeerError{Code: "no-dkek", Message: local.ErrNoDKEK.Error(), Sentinel: local.ErrNoDKEK}
 		for err, want := range map[error]api.Cause{
 			local.ErrNoDKEK:               api.CauseDKEKNotCreated,
 			local.DKEKBeingCreatedError{}: "",
 			hsm.ErrSharesMissing:          "",
 			queryErr:                      api.CauseUnknownParameter,
 			usageErr:                      api.CauseKeyForbids,
+			otherErr:                      "",
+			markedErr:                     api.CauseKeyForbids,
+			peerErr:                       "",
 		} {
 			if got := clustertest.APIOf(c.Leader().Node).ToAPIError(err).Cause; got != want {
 				t.Errorf("%v: got %q, want %q", err, got, want)
 			}
 		}
 		if status, err := c.Socket(c.Leader()).ClusterStatus(t.Context()); err != nil || status.WarningCauses == nil {
-			t.Errorf("the status looks like that of a node without causes: %v", err)
+			t.Errorf("the status has no map of causes: %v", err)
 		}
 	})
 }
@@ -54,30 +58,27 @@ func TestSealSecretWeaknessHasACause(t *testing.T) {
 	})
 }
 
-func TestMembersSendNoCause(t *testing.T) {
-	encoded, err := local.WireEncoder.Marshal(api.DeviceDetails{Cause: api.CauseDeviceInUse})
-	if err != nil || bytes.Contains(encoded, []byte(api.CauseDeviceInUse)) {
-		t.Errorf("a member of an earlier release would refuse %q: %v", encoded, err)
-	}
-}
-
-// Released programs and other members know these messages only by their texts.
-func TestMatchedTextsAreNotReworded(t *testing.T) {
-	ofDevice := func(err error) api.Cause { return causes.FromDevice(api.DeviceDetails{Why: err.Error()}) }
-	noDKEK := &api.Error{Code: api.CodeNoDKEK, Message: local.ErrNoDKEK.Error()}
-	for name, recognised := range map[string]bool{
-		"ErrNoDKEK":    causes.FromError(noDKEK) == api.CauseDKEKNotCreated,
-		"ErrInUse":     ofDevice(hsm.ErrInUse) == api.CauseDeviceInUse,
-		"ErrStorage":   ofDevice(hsm.ErrStorage) == api.CauseDeviceStorage,
-		"EscrowStop":   causes.FromWarning(nil, "", safety.EscrowDueWarning) == api.CauseEscrowDue,
-		"ErrStarting":  causes.IsStarting(api.NodeStatus{Missing: local.ErrStarting.Error()}),
-		"ErrNoCommand": causes.IsAlteredEntry(hostlog.ErrNotCommand.Message),
-		"ErrAuditSink": causes.IsSinkFailure(local.ErrAuditSink.Error()),
-		"NoSpace":      causes.IsWriteFailure(phrase.NoSpacePrefix),
-		"NotWritten":   causes.IsWriteFailure(datadir.WrapWriteError("a snapshot", io.ErrShortWrite).Error()),
+func TestTheDeviceOfAnotherMemberHasACause(t *testing.T) {
+	t.Parallel()
+	for version, sent := range map[uint64]api.Cause{
+		fsm.MinLiveVersion: "", fsm.MemberReportCausesSince: api.CauseDeviceInUse,
 	} {
-		if !recognised {
-			t.Errorf("%s was reworded", name)
-		}
+		synctest.Test(t, func(t *testing.T) {
+			readUpTo := func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(version) }
+			c := nodetest.StartWith(t, 2, nodetest.Options{Configure: readUpTo})
+			m, other := c.Members[0], c.Members[1]
+			other.Device.Plan(hsmtest.Plan{Op: hsmtest.OpInfo, Times: -1, Err: hsm.ErrInUse})
+
+			var report api.DeviceDetails
+			caller := clustertest.LocalOf(m.Node)
+			err := caller.CallMember(t.Context(), other.ID(), httpapi.MethodDevice, struct{}{}, &report)
+			if err != nil || report.Cause != sent {
+				t.Errorf("version %d: the report has the cause %q, want %q: %v", version, report.Cause, sent, err)
+			}
+			details, err := c.Socket(m).DeviceInfo(t.Context(), api.DeviceQuery{Node: other.Name})
+			if err != nil || details.Cause != api.CauseDeviceInUse {
+				t.Errorf("command version %d: %q has the cause %q: %v", version, details.Why, details.Cause, err)
+			}
+		})
 	}
 }

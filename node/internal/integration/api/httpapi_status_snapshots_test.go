@@ -10,10 +10,12 @@ import (
 
 	"github.com/hashicorp/raft"
 
+	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -23,8 +25,18 @@ func TestAMemberWithoutSnapshotsIsWarnedOf(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
+	for version, sent := range map[uint64]local.ProblemCause{
+		fsm.MinLiveVersion: "", fsm.MemberReportCausesSince: local.ProblemDisk,
+	} {
+		testMemberWithoutSnapshots(t, version, sent)
+	}
+}
+
+// testMemberWithoutSnapshots runs a cluster at a command version, at which the member must send the cause sent.
+func testMemberWithoutSnapshots(t *testing.T, version uint64, sent local.ProblemCause) {
 	synctest.Test(t, func(t *testing.T) {
-		c := nodetest.Start(t, 3)
+		readUpTo := func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(version) }
+		c := nodetest.StartWith(t, 3, nodetest.Options{Configure: readUpTo})
 		m, other := c.Members[1], c.Members[2]
 		var free atomic.Int64
 		var failing atomic.Pointer[error]
@@ -52,6 +64,9 @@ func TestAMemberWithoutSnapshotsIsWarnedOf(t *testing.T) {
 			}
 		}
 		warns("without room", m.Name+" has no room for a snapshot of the state: 0 MiB are free")
+		if got := clustertest.LocalOf(other.Node).MemberStatus(m.ID()).ProblemCause; got != sent {
+			t.Errorf("command version %d: the report has the cause %q, want %q", version, got, sent)
+		}
 		free.Store(1 << 39)
 		denied := error(syscall.EACCES)
 		failing.Store(&denied)
