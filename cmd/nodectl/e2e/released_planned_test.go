@@ -174,6 +174,8 @@ func (r release) hasSample(archive string) bool {
 		return r.offers("cluster change")
 	case "applying.tar.gz":
 		return r.offers("cluster backup fetch")
+	case "solo.tar.gz":
+		return bytes.Contains(r.file("api.txt"), []byte("ScratchInMemory"))
 	case "undone.tar.gz":
 		return bytes.Contains(r.file("api.txt"), []byte("RecoverStatement) VerifyCluster("))
 	}

@@ -23,6 +23,8 @@ type release struct {
 	folder string
 }
 
+const releasedDir = "../../../testdata/released"
+
 // eachRelease runs a test for every recorded version.
 func eachRelease(t *testing.T, test func(t *testing.T, r release)) {
 	t.Helper()

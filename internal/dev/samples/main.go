@@ -76,6 +76,8 @@ func write(folder string) (err error) {
 		{"undone.tar.gz", (*generator).undone, "internal/caller/trust/recovery.go"},
 		{"files/unsigned.backup", (*generator).unsignedBackup, "fsm/backup_unsigned.go"},
 		{"files/known-removals", (*generator).knownRemovals, "node/internal/recovery/member_removals.go"},
+		{"solo.tar.gz", (*generator).solo, "fsm/key_import_permit.go"},
+		{"files/relabelled.backup", (*generator).relabelledBackup, "fsm/backup_version_test.go"},
 	}
 	if isMissing(plansSource) { // these take 5 MB, so later versions have planned.tar.gz in their place
 		steps = append(steps, []step{

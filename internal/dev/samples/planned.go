@@ -5,15 +5,20 @@ import (
 	"crypto/tls"
 	_ "embed"
 	"encoding/base64"
+	"encoding/json"
 	"fmt"
 	"net/http"
 	"net/http/httptest"
 	"os"
 	"path/filepath"
 	"time"
+
+	"github.com/keycustodian/keycustodian/node/api"
 )
 
 var (
+	//go:embed common.sh
+	commonScript string
 	//go:embed setup.sh
 	setupScript string
 	//go:embed planned.sh
@@ -26,26 +31,28 @@ var (
 	applyingScript string
 	//go:embed undone.sh
 	undoneScript string
+	//go:embed solo.sh
+	soloScript string
 )
 
 // planned makes a small cluster by plans, with tokens and logins. Its last plan is interrupted during a rekey.
-func (m *generator) planned() { m.recordCluster("planned", plannedScript) }
+func (m *generator) planned() { m.recordCluster("planned", setupScript+plannedScript) }
 
 // rebuilt creates a cluster that was rebuilt from a backup, with the names and logins of command version 12. Its last
 // plan, a cluster change, is interrupted.
-func (m *generator) rebuilt() { m.recordCluster("rebuilt", rebuiltScript) }
+func (m *generator) rebuilt() { m.recordCluster("rebuilt", setupScript+rebuiltScript) }
 
 // fenced creates a cluster with required auditing, an off-site backup and a paper escrow. It was recovered at one node,
 // which has fenced the other two.
-func (m *generator) fenced() { m.recordCluster("fenced", fencedScript) }
+func (m *generator) fenced() { m.recordCluster("fenced", setupScript+fencedScript) }
 
 // applying creates a cluster with a fetcher's directory. Its last plan, an apply, is interrupted.
-func (m *generator) applying() { m.recordCluster("applying", applyingScript) }
+func (m *generator) applying() { m.recordCluster("applying", setupScript+applyingScript) }
 
 // undone creates a cluster with two fetchers, in which a recovery has undone a change of the operators. It also saves
 // the file in which a KMS plugin has recorded the version of one key.
 func (m *generator) undone() {
-	m.recordCluster("undone", undoneScript)
+	m.recordCluster("undone", setupScript+undoneScript)
 	states, err := filepath.Glob(filepath.Join(m.work, "undone/agent/kms.json.*"))
 	check(err)
 	if len(states) != 1 {
@@ -54,14 +61,40 @@ func (m *generator) undone() {
 	m.writeFile("files/"+filepath.Base(states[0]), awaitFile(states[0]))
 }
 
-// recordCluster sets up a cluster, runs a script against it, and writes its directory to NAME.tar.gz.
+// solo creates a cluster of one node and one person, with the formats of command version 14. It also saves the node's
+// file agreed-time.
+func (m *generator) solo() {
+	m.recordCluster("solo", soloScript)
+	m.writeFile("files/agreed-time", awaitFile(filepath.Join(m.work, "solo/D/node-1/data/agreed-time")))
+}
+
+// relabelledBackup upgrades the cluster of release 0.2.0, and saves a backup of it. The cluster is then at command
+// version 10 and uses nothing that version 6 lacks, so the backup is labelled as version 6.
+func (m *generator) relabelledBackup() {
+	c := m.start(m.unpack("../62f5b3d/cluster.tar.gz", "relabelled").dir)
+	defer c.stop()
+	for end := time.Now().Add(startTimeout); ; time.Sleep(50 * time.Millisecond) {
+		var status api.Status
+		check(json.Unmarshal(c.queryJSON("cluster status"), &status))
+		if status.CommandVersion == 10 {
+			break
+		}
+		if time.Now().After(end) {
+			panic(fmt.Errorf("the cluster stays at command version %d", status.CommandVersion))
+		}
+	}
+	c.nodectl("cluster", "backup", "--out", c.at("relabelled.backup"))
+	m.saveFile(c, "relabelled.backup")
+}
+
+// recordCluster runs a script that sets up a cluster, and writes its directory to NAME.tar.gz.
 func (m *generator) recordCluster(name, script string) {
 	c := &devCluster{generator: m, dir: filepath.Join(m.work, name)}
 	check(os.MkdirAll(c.at("D"), 0o700))
 	issuer := c.startIssuer()
 	defer issuer.Close()
 	m.run("env", "-C", c.dir, "PATH="+m.work+":"+os.Getenv("PATH"),
-		"bash", "-euxo", "pipefail", "-c", setupScript+script, "bash", issuer.URL)
+		"bash", "-euxo", "pipefail", "-c", commonScript+script, "bash", issuer.URL)
 	c.packAll(name + ".tar.gz")
 }
 

@@ -1,0 +1,58 @@
+# Sets up one node for one person, who holds the whole escrow in one file. A restore then loses two key versions that a
+# fetcher still stores. One of them is imported again, with the approval that the key's rule requires.
+start() {
+	nodectl run --config D/node-1/config.yaml > D/node-1/log 2>&1 &
+	await nodectl key list
+}
+fetch() { nodectl --cluster offsite.json --key offsite.pem cluster backup fetch --dir offsite --once; }
+nodectl person new alice --no-passphrase
+NODECTL_CLUSTER='' prepare 1 --operator alice.person --scratch memory
+mkdir setup
+nodectl --timeout 3m cluster setup "$(cat node-1.code)" alice.person --dir setup --yes
+
+for version in 1 2; do openssl genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256 -out "imported.$version.pem"; done
+nodectl key import imported imported.1.pem --yes --wait
+nodectl client new --out offsite.pem
+nodectl client add --name offsite --public offsite.pem.pub --role fetcher --wait
+cp D/cluster.json offsite.json
+nodectl cluster backup --out early.backup
+
+nodectl key import imported imported.2.pem --version 2 --yes --wait
+nodectl key export imported@2 --out imported.2.key --reason sample --wait
+nodectl key create lost --type ecdsa-p256
+fetch
+
+stop D/node-1/pid
+rm -r D/node-1/data/raft D/node-1/data-backups/*
+restore=(cluster restore early.backup --config D/node-1/config.yaml --plan restore.json)
+nodectl "${restore[@]}" --accept-loss --reason sample
+nodectl operator sign restore.json --out alice.sig --yes
+nodectl "${restore[@]}" --signature alice.sig --yes
+rm early.backup
+start
+nodectl cluster refresh
+
+nodectl key rule set imported --approvals 1 --wait
+nodectl --timeout 1m key import imported imported.2.key --version 2 --yes --wait &
+waiting() { nodectl ceremony list --mine -o json | field id | head -1 | grep .; }
+await waiting
+nodectl ceremony approve "$(waiting)" --yes
+wait $!
+nodectl key create deleted --type ecdsa-p256
+nodectl key delete deleted --yes
+nodectl cluster backup --out solo.backup
+cp D/cluster.json offsite.json
+fetch
+
+# The file agreed-time records an expiry that passes while the log is idle. If the node finds that file damaged, it also
+# records a delay for the pending deletion.
+stop D/node-1/pid
+echo damaged > D/node-1/data/agreed-time
+start
+await grep -qv damaged D/node-1/data/agreed-time
+cp D/node-1/data/agreed-time delayed
+nodectl client add --name expired --token --out expired.token --valid-for 10s --prefix transit/ --verbs list --wait
+hasExpiry() { ! cmp -s delayed D/node-1/data/agreed-time; }
+await hasExpiry
+rm delayed
+finish
