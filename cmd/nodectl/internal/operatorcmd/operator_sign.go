@@ -39,7 +39,8 @@ that created it, and are not verified.
 
 The command warns if the plan undoes a change that your cluster file or your escrow files
 show, and ends with the commands that repeat it. It reads the escrow files next to the
-cluster file and in the current directory.
+cluster file and in the current directory. It refuses a plan that does not prove which
+operators and DKEK it leads to.
 
 A restore plan identifies its backup by a hash. Compare it with the hash that
 nodectl cluster backup inspect shows.`,
@@ -75,7 +76,10 @@ func SignPlan(a *cli.App, c *cobra.Command, path, out string) error {
 	for _, note := range plan.Notes {
 		a.Infof("reported by the node, unverified: %s", note)
 	}
-	commands := warnOfMissingChanges(ctx, a, statement, plan.Proof, clusterFile)
+	commands, err := warnOfMissingChanges(ctx, a, statement, plan.Proof, clusterFile)
+	if err != nil {
+		return err
+	}
 	a.Infof("reason: %s", statement.Reason)
 	if a.Yes { // otherwise the prompt shows the summary
 		a.Infof("the plan: %s", review.Summary)

@@ -18,17 +18,20 @@ import (
 
 // warnOfMissingChanges warns about what the state of a recovery plan is missing, according to the signer's cluster
 // file, which may be nil, and escrow files. It returns the commands that repeat those changes.
+//
+// It returns an error if proof does not prove the plan's state, and the plan must then not be signed. Signatures do not
+// cover the proof, so a node could otherwise evade the comparison by omitting it.
 func warnOfMissingChanges(
 	ctx context.Context, a *cli.App, statement *fsm.RecoverStatement, proof []byte, file *client.ClusterFile,
-) (commands []string) {
+) (commands []string, _ error) {
 	if statement.LogKey != "" { // such a plan adopts no state
-		return nil
+		return nil, nil
 	}
 	view, err := statement.VerifyCluster(proof)
 	if err != nil {
-		a.Infof("warning: the plan does not prove its operators and DKEK, so they were not compared with your files; " +
-			"unless its node runs release 0.6.0 or older, do not sign, and create a new plan")
-		return nil
+		return nil, cli.WithHint("create a new plan with nodectl cluster recover, restore or resume; "+
+			"if that plan is refused too, do not trust the node that created it",
+			fmt.Errorf("the plan was not signed, because it does not prove its operators and DKEK: %w", err))
 	}
 	state := missing.StateOf("the plan's state", view)
 	state.Lost, state.Restore = statement.Lost, statement.Restore != nil
@@ -54,7 +57,7 @@ func warnOfMissingChanges(
 	if slices.ContainsFunc(report, func(d missing.Difference) bool { return d.Kind == missing.Operators }) {
 		commands = []string{"nodectl cluster refresh"} // returns the cluster file to the plan's operators
 	}
-	return append(commands, report.Commands()...)
+	return append(commands, report.Commands()...), nil
 }
 
 func describeOperators(set fsm.OperatorSet) string {

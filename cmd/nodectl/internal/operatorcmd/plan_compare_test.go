@@ -30,7 +30,10 @@ func TestASignerIsWarnedOfWhatAPlanUndoes(t *testing.T) {
 			a := &cli.App{Streams: cli.Streams{Err: &output}, Getenv: func(name string) string {
 				return map[string]string{"NODECTL_CLUSTER": filepath.Join(dir, "cluster.json")}[name]
 			}}
-			commands := warnOfMissingChanges(t.Context(), a, statement, proof, file)
+			commands, err := warnOfMissingChanges(t.Context(), a, statement, proof, file)
+			if err != nil {
+				t.Fatal(err)
+			}
 			warnings := output.String()
 			if !strings.Contains(warnings, wantWarning) || (wantWarning == "") != (warnings == "") || !slices.Equal(commands, wantCommands) {
 				t.Errorf("want %q and %q, got %q and %q", wantWarning, wantCommands, warnings, commands)
@@ -66,8 +69,5 @@ func TestASignerIsWarnedOfWhatAPlanUndoes(t *testing.T) {
 		check(file, "newer DKEK")
 		statement.Restore = &fsm.RestoreTerms{KCV: dkek.KCV{2}} // a restore that carries the rekey over
 		check(file, "")
-
-		statement.State = dkek.Hash{1}
-		check(file, "does not prove")
 	})
 }
