@@ -25,10 +25,6 @@ func (im *importer) warn(format string, args ...any) {
 	im.report.Warnings = append(im.report.Warnings, fmt.Sprintf(format, args...))
 }
 
-// canRecordExposure reports whether the cluster can record the backup's lost devices, and imported versions that are
-// weak or older than the DKEK.
-func (im *importer) canRecordExposure() bool { return im.status.CommandVersion >= fsm.ExposureSince }
-
 // importFormerDevices warns about the devices that left the backup's cluster and may be able to unwrap its keys, and
 // records the lost ones in the target cluster. It also warns if the target's DKEK was being replaced.
 // It runs before the first key is imported, so that an interrupted import leaves no key without these warnings.
@@ -106,16 +102,11 @@ func (im *importer) listsFormerDevice(former *fsm.FormerDevice) bool {
 		func(d api.FormerDevice) bool { return d.Serial == former.Serial })
 }
 
-// recordLoss records a lost device unless the cluster already lists it. If the cluster is too old, it only warns.
+// recordLoss records a lost device unless the cluster already lists it.
 func (im *importer) recordLoss(ctx context.Context, q api.RetireRequest) error {
 	if slices.ContainsFunc(im.status.DKEK.FormerDevices, func(d api.FormerDevice) bool {
 		return d.Serial == q.Serial && d.KCV == q.KCV && d.Lost != ""
 	}) {
-		return nil
-	}
-	if !im.canRecordExposure() {
-		im.warn("this cluster cannot record the lost device, so its status will not show the loss: " +
-			"run nodectl cluster upgrade, then import again")
 		return nil
 	}
 	return im.call(ctx, api.DeviceRetire, q, new(api.Ack))

@@ -3,6 +3,7 @@ package keybackup_test
 import (
 	"fmt"
 	"regexp"
+	"strings"
 	"testing"
 	"time"
 
@@ -12,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/keybackup"
+	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
 func TestAnImportWarnsOfRemovedAndKeptDevices(t *testing.T) {
@@ -41,5 +43,26 @@ func TestAnImportWarnsOfRemovedAndKeptDevices(t *testing.T) {
 			clustertest.Must(t, err)
 		}
 		wantWarning(`and is recorded as kept \(in the safe\)`)
+	})
+}
+
+func TestNoKeyIsImportedIfALostDeviceCannotBeRecorded(t *testing.T) {
+	held := func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(10) }
+	withRebuildInto(t, nodetest.Options{Configure: held}, func(t *testing.T, r rebuild) {
+		m := r.source.Leader()
+		m.Close()
+		m.NewDevice()
+		m.Start()
+		virtualtime.Sleep(time.Minute)
+		for d := range m.View().FormerDevices() {
+			request := api.RetireRequest{Serial: d.Serial, Index: d.Index, Lost: true, Reason: "stolen"}
+			_, err := clustertest.Dial(r.source, r.source.Operators[0], m).DeviceRetire(t.Context(), request)
+			clustertest.Must(t, err)
+		}
+		r.backup = clustertest.Backup(t, r.source)
+		report, err := r.run(r.call, keybackup.Options{})
+		if err == nil || !strings.Contains(err.Error(), "command version") || report.Imported != 0 {
+			t.Errorf("imported %d versions: %v", report.Imported, err)
+		}
 	})
 }

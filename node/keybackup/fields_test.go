@@ -49,7 +49,7 @@ func CheckEveryField(t *testing.T, view *fsm.View) {
 		Version: fsm.Version{N: 1, State: fsm.Enabled, Material: fsm.Material{Blob: blob}, Imported: &fsm.Imported{}},
 	}
 	outcome := func() (sent string) {
-		im := importer{backup: view, status: api.Status{CommandVersion: fsm.CommandVersion}}
+		im := importer{backup: view}
 		source, _ := view.Cluster()
 		im.status.RebuiltFrom = []string{source.ID.String()}
 		im.send = func(_ context.Context, _ string, request, response any) error {

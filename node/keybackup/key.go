@@ -250,7 +250,7 @@ func nameConflict(target api.Key) error {
 // mayHaveReservedNumbers reports whether an earlier import may have skipped versions of target, the cluster's key, and
 // reserved their numbers. The cluster does not report that, and accepts those versions only out of sequence.
 func (im *importer) mayHaveReservedNumbers(target api.Key) bool {
-	if len(target.Versions) == 0 || im.status.CommandVersion < fsm.MinCommandVersion(fsm.KindKeyImportAt) {
+	if len(target.Versions) == 0 {
 		return false
 	}
 	oldest := target.Versions[0]
@@ -284,19 +284,13 @@ func (im *importer) importVersion(
 		return err
 	}
 	// KeepNumber permits a version out of sequence, and Reserved stops rotations from reusing the backup's numbers.
-	// They are set only if necessary, because clusters of older command versions reject them.
 	if outOfSequence || uint64(target.Newest)+1 != v.N {
 		q.KeepNumber, q.Reserved = true, uint32(key.Next()-1)
 	}
 
-	// Carry over as much of the version's history as the cluster can record.
-	if im.canRecordExposure() {
-		// Older means that an earlier DKEK may have wrapped v, so that this DKEK and an old backup could reveal it.
-		q.Older, q.Weak = im.backup.IsOlder(v), v.Weak
-	}
-	if im.status.CommandVersion >= fsm.ImportHistorySince {
-		q.WrappedHash = v.WrappedHash() // set if v was originally imported in plaintext
-	}
+	// Older means that an earlier DKEK may have wrapped v, so that this DKEK and an old backup could reveal it.
+	q.Older, q.Weak = im.backup.IsOlder(v), v.Weak
+	q.WrappedHash = v.WrappedHash() // set if v was originally imported in plaintext
 	if im.preservesHistory() {
 		q.CreatedAt = new(time.UnixMilli(v.FirstCreated()).UTC())
 		// A version that was pending deletion is also imported as disabled. Its mark is dropped, so that the
@@ -324,11 +318,6 @@ func (im *importer) importVersion(
 				"so the program that disabled it will not re-enable it: "+
 				"when you need the version, run nodectl key enable", v.Mark)
 	}
-	if !bytes.Equal(v.WrappedHash(), q.WrappedHash) {
-		im.addNote(key.Name, v.N,
-			"the key was originally imported in plaintext, so an operator may know it; "+
-				"this cluster does not record that, so note it in your own records")
-	}
 	stored, ok := findVersion(updated, v)
 	if !ok {
 		return errors.New("internal error: the imported key version is missing from the node's response")
@@ -341,8 +330,7 @@ func (im *importer) importVersion(
 // from the backup's cluster, whose programs must recognise their versions.
 func (im *importer) preservesHistory() bool {
 	source, _ := im.backup.Cluster() // every verified backup has one
-	isSuccessor := slices.Contains(im.status.RebuiltFrom, source.ID.String())
-	return isSuccessor && im.status.CommandVersion >= fsm.ImportHistorySince
+	return slices.Contains(im.status.RebuiltFrom, source.ID.String())
 }
 
 // newImportRequest builds the request that imports v from the blob wrapped. If createsKey is true, the request also

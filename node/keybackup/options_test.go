@@ -32,11 +32,17 @@ type rebuild struct {
 }
 
 func withRebuild(t *testing.T, policy node.Policy, test func(*testing.T, rebuild)) {
+	withRebuildInto(t, nodetest.Options{Policy: policy}, test)
+}
+
+// withRebuildInto is like withRebuild, but starts the empty cluster with the options target.
+func withRebuildInto(t *testing.T, target nodetest.Options, test func(*testing.T, rebuild)) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		share := clustertest.NewExistingCards(t, 1).Shares[0]
-		start := func(policy node.Policy) *nodetest.Cluster {
-			c := nodetest.StartWith(t, 1, nodetest.Options{Blank: true, Policy: policy})
+		start := func(options nodetest.Options) *nodetest.Cluster {
+			options.Blank = true
+			c := nodetest.StartWith(t, 1, options)
 			id := clustertest.OpenImport(t, c.Leader(), dkek.KCV{}, clustertest.ImportPart(c.Leader(), 1))
 			c.Approve(id, 1)
 			clustertest.EnterShares(c, c.Leader(), share.Clone())
@@ -44,7 +50,7 @@ func withRebuild(t *testing.T, policy node.Policy, test func(*testing.T, rebuild
 			clustertest.AwaitDevices(c)
 			return c
 		}
-		first, next := start(node.Policy{}), start(policy)
+		first, next := start(nodetest.Options{}), start(target)
 		for _, name := range []string{"a", "b", "c", "d"} {
 			_, err := first.Leader().CreateKey(t.Context(), node.KeySpec{Name: name, Type: hsm.AES256, RotateEvery: time.Hour})
 			clustertest.Must(t, err)
