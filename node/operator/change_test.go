@@ -326,36 +326,25 @@ func TestAStepStopsIfItsFormerValueHasChanged(t *testing.T) {
 	})
 }
 
-func TestRightsWithLimitsNeedAnUpgradedCluster(t *testing.T) {
+// A cluster that cannot store a client together with its limits must not add the client without them.
+func TestALowCommandVersionDropsNoLimit(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		older := func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(fsm.InlineLimitsSince - 1) }
-		op := operator.New(nodetest.StartWith(t, 1, nodetest.Options{Configure: older}).OperatorConfig(0))
-		plain := operator.Rights{Prefixes: []string{"a"}, Verbs: []api.Verb{api.VerbSign}}
-		limited := plain
-		limited.Limits = []api.Limit{{Keys: "a", Count: 1, PerSeconds: 1}}
-		app := newClientChange(nodetest.NewOperator("app"), api.User, &limited)
-		_, err := op.PlanChanges(t.Context(), "test", "", 0, []operator.Change{app})
-		if err == nil || !strings.Contains(operator.Hint(err), "cluster upgrade") {
-			t.Errorf("the plan: %v", err)
-		}
-		_, err = op.Client().ClientAdd(t.Context(), api.ClientAddRequest{
-			Name: app.Name, Public: app.Public, Role: app.Role, Prefixes: plain.Prefixes, Verbs: plain.Verbs,
-			Limits: limited.Limits,
+		held := func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(10) }
+		c := nodetest.StartWith(t, 1, nodetest.Options{Configure: held})
+		op := operator.New(c.OperatorConfig(0))
+		app := newClientChange(nodetest.NewOperator("app"), api.User, &operator.Rights{
+			Prefixes: []string{"a"}, Verbs: []api.Verb{api.VerbSign},
+			Limits: []api.Limit{{Keys: "a", Count: 1, PerSeconds: 1}},
 		})
-		if err == nil || !strings.Contains(err.Error(), "cluster upgrade") {
-			t.Errorf("the request: %v", err)
-		}
-		ending := plain
-		ending.EndsAt, app.After = new(time.Now().AddDate(1, 0, 0).Truncate(time.Second)), &ending
-		_, err = op.PlanChanges(t.Context(), "test", "", 0, []operator.Change{app})
-		if err == nil || !strings.Contains(operator.Hint(err), "cluster upgrade") {
-			t.Errorf("a plan with an end: %v", err)
-		}
-		for _, app.After = range []*operator.Rights{&plain, &limited, &plain} { // each is one released command
-			followChanges(t, []operator.Change{app}, op)
-			app.Before = app.After
-			virtualtime.Sleep(time.Second) // plans are ordered by their time
+		p, err := op.PlanChanges(t.Context(), "test", "", 0, []operator.Change{app})
+		must(t, err)
+		must(t, op.ApprovePlan(t.Context(), p))
+		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Minute)
+		defer cancel()
+		wantText(t, op.FollowPlan(ctx, p, operator.PlanOptions{}), "command version")
+		for added := range c.Leader().View().Clients() {
+			t.Errorf("client %s was added", added.Name)
 		}
 	})
 }

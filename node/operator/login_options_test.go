@@ -2,12 +2,10 @@ package operator_test
 
 import (
 	"testing"
-	"testing/synctest"
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/api"
-	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
@@ -34,18 +32,5 @@ func TestARebuildKeepsLoginOptions(t *testing.T) {
 		s.loseNodes()
 		s.rebuild(s.once)
 		s.checkService() // the fingerprint covers the whole binding
-	})
-}
-
-func TestLoginOptionsNeedAnUpgradedCluster(t *testing.T) {
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
-		older := func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(fsm.LoginOptionsSince - 1) }
-		op := operator.New(nodetest.StartWith(t, 1, nodetest.Options{Configure: older}).OperatorConfig(0))
-		q := loginWithOptions()
-		_, err := op.Client().ClientAdd(t.Context(), q)
-		wantText(t, err, "claim patterns")
-		_, err = op.PlanChanges(t.Context(), "add", "", 0, addingLogin(q))
-		wantText(t, err, "upgrade to command version 12")
 	})
 }

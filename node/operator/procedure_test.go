@@ -242,25 +242,21 @@ func TestAStaleStateEndsNoProcedure(t *testing.T) {
 	})
 }
 
-func TestARekeySignsAnOutageAsTheClusterCan(t *testing.T) {
+func TestARekeySignsAnOutageOnlyInTheStepsThatCauseIt(t *testing.T) {
 	t.Parallel()
-	for version, hasField := range map[uint64]bool{11: false, 12: true} {
-		synctest.Test(t, func(t *testing.T) {
-			reads := func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(version) }
-			options := nodetest.Options{Operators: 2, Approvals: 2, Configure: reads}
-			r := &rekeying{Cluster: nodetest.StartWith(t, 1, options), t: t}
-			r.rekey = operator.Rekey{Before: filepath.Join(t.TempDir(), "before"), Resume: true, AcceptOutage: true}
-			clustertest.MakeKey(t, r.Leader(), "k")
-			for _, want := range []bool{hasField, false, hasField} { // deal, rewrap and refill
-				state := r.step(r.rekey)
-				review, err := r.first().Review(t.Context(), state.Ceremonies[0].ID)
-				must(t, err)
-				o, shown := review.Terms, strings.Contains(fmt.Sprint(review.Warnings), "accepts an outage")
-				if o.AcceptOutage != want || o.Reason != api.OutageAccepted || !shown {
-					t.Errorf("%s at %d: %v, %q, %q", state.Step, version, o.AcceptOutage, o.Reason, review.Warnings)
-				}
-				r.finish(state)
+	synctest.Test(t, func(t *testing.T) {
+		r := &rekeying{Cluster: nodetest.StartWith(t, 1, nodetest.Options{Operators: 2, Approvals: 2}), t: t}
+		r.rekey = operator.Rekey{Before: filepath.Join(t.TempDir(), "before"), Resume: true, AcceptOutage: true}
+		clustertest.MakeKey(t, r.Leader(), "k")
+		for _, want := range []bool{true, false, true} { // deal, rewrap and refill
+			state := r.step(r.rekey)
+			review, err := r.first().Review(t.Context(), state.Ceremonies[0].ID)
+			must(t, err)
+			shown := strings.Contains(fmt.Sprint(review.Warnings), "accepts an outage")
+			if review.Terms.AcceptOutage != want || (want && !shown) {
+				t.Errorf("%s: %v, %q", state.Step, review.Terms.AcceptOutage, review.Warnings)
 			}
-		})
-	}
+			r.finish(state)
+		}
+	})
 }

@@ -52,6 +52,9 @@ func (dr *Drafter) draftAdoptions(
 		case s.DKEK.KCV != "" && !strings.EqualFold(s.DKEK.KCV, card.KCV):
 			return nil, hints.Wrap("omit --kcv, and use only cards with the same DKEK",
 				fmt.Errorf("the card of %s has the DKEK %.16q, not %.16q", code.Name, card.KCV, s.DKEK.KCV))
+		case len(card.IDs) != len(card.Objects):
+			return nil, fmt.Errorf("invalid response from node %s: %d PKCS #11 IDs for the %d objects on its card",
+				code.Name, len(card.IDs), len(card.Objects))
 		default:
 			s.DKEK = new(*s.DKEK) // modify a copy of the caller's value
 			s.DKEK.KCV = card.KCV
@@ -69,10 +72,6 @@ type identityOwners map[keylabel.Attribute]string
 // assign predicts which IDs and labels the node will store when it adopts the objects in order, and returns a warning
 // for each one that a key will lose. ids holds the PKCS #11 ID of each object.
 func (owners identityOwners) assign(objects []plan.CardObject, ids [][]byte) (warnings []string) {
-	if len(ids) != len(objects) {
-		return []string{"the keys may lose their PKCS #11 IDs and labels: " +
-			"upgrade the node, and run nodectl node setup again"}
-	}
 	for i, o := range objects {
 		if o.Name == "" {
 			continue // the object is not adopted

@@ -42,7 +42,4 @@ func TestTheFirstKeyOwnsAnIDOrLabel(t *testing.T) {
 	if len(got) != 1 || !strings.Contains(got[0], `"a" is already used by key a-1`) {
 		t.Errorf("warnings for a name that is another key's label: %q", got)
 	}
-	if got := (identityOwners{}).assign(objects, nil); len(got) != 1 || !strings.Contains(got[0], "upgrade") {
-		t.Errorf("warnings for an inventory without IDs: %q", got)
-	}
 }

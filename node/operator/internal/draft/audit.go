@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -50,11 +49,7 @@ func planRequiresAudit(p *engine.ReviewedPlan) bool {
 
 // sinkProblem describes why a prepared node cannot be a member of a cluster that requires auditing, or returns "".
 func sinkProblem(state api.SetupState) string {
-	// ReadsTo is the highest command version that the node supports. Old releases report no Settings.
-	switch {
-	case state.ReadsTo < fsm.RequireAuditSince || state.Settings == nil:
-		return "its release does not support required auditing: upgrade the node"
-	case !state.Settings.RequiredSink:
+	if state.Settings == nil || !state.Settings.RequiredSink {
 		return "auditing is required, but the node has no required audit sink: set audit-required on the node, " +
 			"restart it, and run nodectl node setup again unless it has already joined (docs/tasks/audit.md)"
 	}

@@ -6,7 +6,6 @@ import (
 	"slices"
 	"time"
 
-	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/engine"
@@ -34,43 +33,7 @@ func (dr *Drafter) PlanChanges(
 	if err != nil {
 		return nil, err
 	}
-	status, err := dr.Client.ClusterStatus(ctx)
-	if err != nil {
-		return nil, err
-	} else if err := checkClientFeatures(status.CommandVersion, steps); err != nil {
-		return nil, err
-	} else if err := checkNames(status.CommandVersion, steps); err != nil {
-		return nil, err
-	}
 	return dr.NewPlan(ctx, engine.Draft{Intention: intention, Reason: reason, Lifetime: lifetime, Steps: steps})
-}
-
-// checkClientFeatures returns an error if a client change uses a feature that the given command version does not allow.
-func checkClientFeatures(version uint64, steps []plan.Terms) error {
-	const hint = "nothing was changed; first run nodectl cluster upgrade"
-	for _, s := range steps {
-		switch c, ok := s.(*plan.ClientChange); {
-		case !ok: // not a client change
-		case version < fsm.InlineLimitsSince && c.NeedsInlineLimits():
-			return hints.Wrap(hint,
-				fmt.Errorf("setting the permissions and limits of client %s in one step "+
-					"requires a cluster upgrade to command version %d",
-					c.Name, fsm.InlineLimitsSince))
-		case version < fsm.ClientAuthSince && c.HasAuthOrExpiry():
-			return hints.Wrap(hint, fmt.Errorf(
-				"setting a token, login or expiry for client %s requires a cluster upgrade to command version %d",
-				c.Name, fsm.ClientAuthSince))
-		case version < fsm.LoginOptionsSince && ((*fsm.LoginBinding)(c.Login).HasOptions() || c.LoginChange() != nil):
-			return hints.Wrap(hint,
-				fmt.Errorf("changing the issuer keys, discovery address, session length or claim pattern of login %s "+
-					"requires a cluster upgrade to command version %d", c.Name, fsm.LoginOptionsSince))
-		case version < fsm.FetchersSince && c.Role == api.Fetcher:
-			return hints.Wrap(hint,
-				fmt.Errorf("the fetcher role of client %s requires a cluster upgrade to command version %d",
-					c.Name, fsm.FetchersSince))
-		}
-	}
-	return nil
 }
 
 // A phase determines when a step runs. The steps of a plan are not applied atomically, so they are ordered such that no

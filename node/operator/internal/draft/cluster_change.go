@@ -175,7 +175,7 @@ func (r *changer) resolveLeaving(ctx context.Context) error {
 func (r *changer) draftChange(ctx context.Context) error {
 	if err := r.checkRemainingMembers(); err != nil {
 		return err
-	} else if err := r.draftMembers(ctx, "--add"); err != nil {
+	} else if err := r.draftMembers(ctx); err != nil {
 		return err
 	}
 	shares, policy, err := r.newShareTerms(ctx)
@@ -342,7 +342,7 @@ func (r *changer) chooseRekey() error {
 func (r *changer) currentDKEKSuffices() bool {
 	d := r.status.DKEK
 	files := d.Files
-	if files == nil && d.Escrow != nil { // nodes older than 0.5.0 report only the newest escrow
+	if files == nil && d.Escrow != nil { // the list may be missing an escrow that was stored before release 0.5.0
 		files = []api.DKEKFiles{{KCV: d.KCV, People: d.Escrow.People, Threshold: d.Escrow.Threshold}}
 	}
 	// differs reports whether f, the files of one escrow or export, hold the current DKEK for other people or with

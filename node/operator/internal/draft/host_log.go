@@ -22,12 +22,10 @@ func (dr *Drafter) hostLogProblems(
 	}
 	for name, state := range states {
 		switch hostLog := state.HostLog; {
-		case state.Member, clusterID != "" && state.Settings == nil:
-			// Nothing can be checked: members do not report their log, nor do nodes older than 0.5.0 (no Settings).
+		case state.Member: // members do not report their log
 		case hostLog == nil && usesHostLog:
 			all = append(all, "node "+name+": other nodes use a host program's Raft log, "+
-				"but this node does not, or is older than 0.5.0: "+
-				"run it in the same host program, with release 0.5.0 or later")
+				"but this node does not: run it in the same host program")
 		case hostLog == nil: // neither the node nor the cluster uses a host log
 		case !usesHostLog:
 			all = append(all, "node "+name+": it uses a host program's Raft log, but the cluster has its own log: "+

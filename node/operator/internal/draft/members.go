@@ -75,8 +75,6 @@ func (r *changer) isHolder(id string) bool {
 	return slices.ContainsFunc(r.status.DKEK.Holders, func(h api.ShareHolder) bool { return h.Node == id })
 }
 
-func (r *changer) supportsPlans(id string) bool { return wire.SupportsPlans(r.status, id) }
-
 // cannotProvisionErr returns the error for a cluster that cannot provision a device (Restore.Possible is false).
 func (r *changer) cannotProvisionErr() error {
 	advice := "fix the problems that nodectl cluster diagnose reports, and run the same command again"
@@ -92,9 +90,8 @@ func (r *changer) cannotProvisionErr() error {
 }
 
 // draftMembers fills in r.Members and r.newHolders. It starts from the members that the caller has pinned (r.Trust),
-// after unpinning the leaving nodes that are already gone and refreshing the rest. flag is the command-line flag that
-// specifies new nodes, for use in hints.
-func (r *changer) draftMembers(ctx context.Context, flag string) error {
+// after unpinning the leaving nodes that are already gone and refreshing the rest.
+func (r *changer) draftMembers(ctx context.Context) error {
 	if err := r.checkMemberSinks(); err != nil {
 		return err
 	}
@@ -120,16 +117,14 @@ func (r *changer) draftMembers(ctx context.Context, flag string) error {
 			r.Members = append(r.Members, plandoc.Member{Endpoint: old, Leaves: true, Stolen: r.stolen})
 		}
 	}
-	return r.draftNewHolders(ctx, flag)
+	return r.draftNewHolders(ctx)
 }
 
 // draftNewHolders resolves each entry of r.Add and appends it to r.newHolders. An entry is a member's name, or the
 // code that "nodectl node setup" printed on a new node. Nodes that have yet to join are also added to r.Members, and
 // checked for problems. Every new holder is marked with Joins, even if it is already a member.
-func (r *changer) draftNewHolders(ctx context.Context, flag string) error {
+func (r *changer) draftNewHolders(ctx context.Context) error {
 	var codes []nodecode.Code
-	canAdmit := slices.ContainsFunc(r.Members,
-		func(m plandoc.Member) bool { return !m.Leaves && r.supportsPlans(m.ID) })
 	for _, text := range r.Add {
 		code, parseErr := nodecode.Parse(text) // fails for a member's name, which is matched first
 		i := slices.IndexFunc(r.Members, func(m plandoc.Member) bool {
@@ -143,11 +138,6 @@ func (r *changer) draftNewHolders(ctx context.Context, flag string) error {
 		case parseErr != nil:
 			return session.Invalidf("the new node must be a member's name or a code printed by nodectl node setup: %w",
 				parseErr)
-		case !canAdmit:
-			return session.NewBlocked(session.GuardObstacle,
-				"upgrade a member, or let the new node join with a token (docs/tasks/members.md) "+
-					"and pass its name to "+flag,
-				errors.New("members of release 0.3.0 or older cannot add a node as part of a plan"))
 		default:
 			i, codes = len(r.Members), append(codes, code)
 			r.Members = append(r.Members, joiningMember(code))

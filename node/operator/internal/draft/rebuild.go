@@ -49,8 +49,7 @@ type rebuilder struct {
 	oldCluster *fsm.Cluster       // the lost cluster, as recorded in the backup
 	local      engine.LocalBackup // what the engine needs to review and import the backup
 
-	hasOldNodes bool                // the new cluster is on a command version too old to inherit records
-	formerFile  *client.ClusterFile // the caller's cluster file for the lost cluster, or nil
+	formerFile *client.ClusterFile // the caller's cluster file for the lost cluster, or nil
 
 	omittedVersions map[string][]uint64 // the live versions that are left out, by key; set by scanKeys
 }
@@ -252,8 +251,8 @@ func (dr *Drafter) checkRebuildOmissions(q *Rebuild, p *engine.ReviewedPlan) err
 	return nil
 }
 
-// queryNewDevices returns the capabilities of the new nodes' devices, and sets r.hasOldNodes. It returns an error if
-// the nodes already form a cluster that is not a rebuild of the lost one.
+// queryNewDevices returns the capabilities of the new nodes' devices. It returns an error if the nodes already form
+// a cluster that is not a rebuild of the lost one.
 func (dr *Drafter) queryNewDevices(
 	ctx context.Context, r *rebuilder, members []plandoc.Member,
 ) (devices []api.Device, _ error) {
@@ -267,20 +266,15 @@ func (dr *Drafter) queryNewDevices(
 				fmt.Errorf("node %s already belongs to a cluster that was not rebuilt from a backup of cluster %s",
 					members[0].Name, r.backup.Cluster))
 		case st.DKEK.KCV != "": // once the DKEK exists, only a majority of the nodes needs to be reachable
-			r.hasOldNodes = st.CommandVersion < fsm.MinCommandVersion(fsm.KindInherit)
 			return st.Devices, nil
 		}
 	}
-	// There is no cluster with a DKEK yet, so every node must respond. ReadsTo is the highest command version that a
-	// node supports, and KindInherit is the command that takes over the lost cluster's records.
+	// There is no cluster with a DKEK yet, so every node must respond.
 	for _, m := range members {
 		state, err := dr.QuerySetupState(ctx, m.Endpoint, nil)
 		if err != nil {
 			return nil, err
-		} else if state.Settings == nil {
-			return nil, fmt.Errorf("node %s must run release 0.5.0 or later for a rebuild", m.Name)
 		}
-		r.hasOldNodes = r.hasOldNodes || state.ReadsTo < fsm.MinCommandVersion(fsm.KindInherit)
 		devices = append(devices,
 			api.Device{Name: m.Name, Kind: m.DeviceKind, Types: state.Types, BlobKinds: state.BlobKinds})
 	}

@@ -272,7 +272,7 @@ func (r *rebuilder) checkLosses(found *backupKeys, devices []api.Device) error {
 			hint = "add a node whose device can import these keys. A temporary node with a software device " +
 				"converts the keys, but sees the DKEK (docs/repair/repair-everything.md)"
 			if keytype.ByName(class.keyType).Generic {
-				hint = "software devices and nodes before release 0.6.0 cannot hold " + string(class.keyType) + ": " +
+				hint = "software devices cannot hold " + string(class.keyType) + ": " +
 					hints.WrappedCurveDevice
 			}
 			losses = append(losses, "no new device can import "+keys)

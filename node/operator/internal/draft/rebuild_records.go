@@ -26,9 +26,6 @@ const maxRemovedClients = 10 * fsm.MaxClients
 // operator must get the same records, so they depend only on the backup, the escrow and the flags.
 // checkValue identifies the DKEK that the rebuild imports.
 func (r *rebuilder) addRecords(keys *backupKeys, checkValue string, escrowFile []byte) error {
-	if r.hasOldNodes {
-		return nil // the new cluster's command version cannot store the records; the plan's review warns of this
-	}
 	kcv, _ := dkek.ParseKCV(checkValue) // scanKeys has checked it
 	view := r.backup.State
 	// The lost cluster's last operators are recorded with the removed ones, because the rebuild may leave some out.
@@ -154,8 +151,7 @@ func (dr *Drafter) checkHasRecords(p *engine.ReviewedPlan, draft engine.Draft) e
 		dr.Trust.File.Operators.Number > p.OperatorSets[0].Number {
 		return nil
 	}
-	hint := fmt.Sprintf("%s must run nodectl plan cancel %.16s, and repeat the command with a release after 0.5.0",
-		p.Author, p.ID)
+	hint := fmt.Sprintf("%s must run nodectl plan cancel %.16s, and repeat the command", p.Author, p.ID)
 	return hints.Wrap(hint,
 		fmt.Errorf("the plan of %s does not restore the backup's records of what was removed, destroyed or exposed",
 			p.Author))

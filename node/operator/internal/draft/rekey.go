@@ -8,7 +8,6 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
@@ -133,13 +132,6 @@ func (r *changer) draftEscrow(shares plan.ShareTerms, check api.RekeyCheck) erro
 		return verify.NoEscrowDue(check, which)
 	}
 
-	// This writer is the holder that writes the escrow files. It need not be the writer of the rewrap.
-	writer := slices.IndexFunc(shares.Holders, r.supportsPlans)
-	if writer < 0 {
-		return session.NewBlocked(session.GuardEscrow,
-			"upgrade a node that holds a DKEK share, or run nodectl dkek reshare and then follow docs/tasks/rekey.md",
-			errors.New("nodes of release 0.3.0 or older cannot distribute escrow files as part of a plan"))
-	}
 	// The threshold defaults to that of the former escrow, and otherwise to a majority of the people. After the deal,
 	// the former escrow appears only in DKEK.Files, which lists the escrows and exports, oldest first.
 	oldThreshold := cmp.Or(current, &api.Escrow{}).Threshold
@@ -151,12 +143,9 @@ func (r *changer) draftEscrow(shares plan.ShareTerms, check api.RekeyCheck) erro
 	if oldThreshold == 1 || len(r.Escrow) == 1 { // only an escrow of one person has a threshold of 1
 		oldThreshold = 0
 	}
-	if len(r.Escrow) == 1 && r.status.CommandVersion < fsm.SoleEscrowSince {
-		return session.NewBlocked(session.GuardEscrow, "upgrade all nodes, and run nodectl cluster upgrade",
-			fmt.Errorf("an escrow of one person requires command version %d", fsm.SoleEscrowSince))
-	}
 	threshold := cmp.Or(r.EscrowThreshold, oldThreshold, len(r.Escrow)/2+1)
-	r.Steps = append(r.Steps, &plan.Escrow{Threshold: threshold, People: r.Escrow, Writer: shares.Holders[writer]},
+	// Any holder can write the escrow files. It need not be the writer of the rewrap.
+	r.Steps = append(r.Steps, &plan.Escrow{Threshold: threshold, People: r.Escrow, Writer: shares.Holders[0]},
 		&plan.Backup{}) // the first backup that can be used with the new escrow files
 	return nil
 }

@@ -151,7 +151,7 @@ func (r *replacer) draft(ctx context.Context) error {
 	if !r.status.Restore.Possible { // the holders' shares cannot provision a device
 		return r.cannotProvisionErr()
 	}
-	if err := r.draftMembers(ctx, "--with"); err != nil {
+	if err := r.draftMembers(ctx); err != nil {
 		return err
 	} else if r.successorAlreadyHolder() {
 		return session.NewBlocked(session.GuardObstacle,

@@ -136,9 +136,6 @@ func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.ReviewedPlan
 				}
 				return dr.PlanSetup(ctx, s)
 			}
-			if err := dr.checkSoleEscrowSupport(ctx, s, codes); err != nil {
-				return p, err
-			}
 		}
 
 		if p != nil {
@@ -163,25 +160,6 @@ func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.ReviewedPlan
 			return nil, err
 		}
 	}
-}
-
-// checkSoleEscrowSupport returns an error if s has an escrow of one person, and a node is too old to create it. The
-// plan would otherwise stop after it has created a DKEK that has no escrow.
-func (dr *Drafter) checkSoleEscrowSupport(ctx context.Context, s Setup, codes []nodecode.Code) error {
-	if len(s.Escrow) != 1 {
-		return nil
-	}
-	for _, code := range codes {
-		state, err := dr.QuerySetupState(ctx, joiningMember(code).Endpoint, nil)
-		if err != nil {
-			return err
-		}
-		if state.ReadsTo < fsm.SoleEscrowSince {
-			return hints.Wrap("install this release there, and run nodectl node setup again",
-				fmt.Errorf("node %s runs a release that cannot create an escrow of one person", code.Name))
-		}
-	}
-	return nil
 }
 
 // parseNodeCodes validates the nodes and the escrow options in s, and returns the node codes sorted by name.
