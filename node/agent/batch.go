@@ -19,8 +19,7 @@ func (r *remote) UseBatch(ctx context.Context, op batch.Operation, items []api.I
 	version, results, err := r.sendItems(ctx, op, items)
 	switch {
 	case errors.Is(err, &api.Error{Code: api.CodeBadRequest}):
-		// A node rejects batches if the key requires approvals, or if the node runs release 0.4.0 or older. The
-		// caller falls back to individual requests.
+		// A node rejects batches if the key requires approvals. The caller falls back to individual requests.
 		return 0, nil, nil
 	case len(results) > len(items):
 		return 0, nil, fmt.Errorf("agent: %s: invalid response from the cluster: %d results for %d items; "+

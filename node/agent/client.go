@@ -3,7 +3,6 @@ package agent
 import (
 	"context"
 	"crypto"
-	"errors"
 	"iter"
 	"sync"
 
@@ -99,11 +98,6 @@ func (r *remote) Encrypt(ctx context.Context, key string, plaintext, additional 
 	var result api.EncryptResponse
 	request := api.EncryptRequest{Key: key, Plaintext: plaintext, Additional: additional, Confirm: stale.IsTracked(ctx)}
 	response, err := r.client().Do(ctx, api.KeyEncrypt, request, &result)
-	if request.Confirm && errors.Is(err, &api.Error{Code: api.CodeBadRequest}) {
-		// Nodes up to release 0.4.0 reject the Confirm field. Retry without it, leaving the version unconfirmed.
-		stale.Mark(ctx)
-		return r.client().Encrypt(ctx, key, plaintext, additional)
-	}
 	if isPossiblyStale(response) {
 		stale.Mark(ctx)
 	}

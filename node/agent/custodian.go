@@ -53,11 +53,11 @@ type Custodian interface {
 	Random(ctx context.Context, n int) ([]byte, error)
 }
 
-// IsKeyName reports whether name is a valid key name in every cluster. Such a name has 1 to 128 characters from a-z,
+// IsKeyName reports whether name is a valid key name in lower case. Such a name has 1 to 128 characters from a-z,
 // 0-9 and "._/-", and starts with a letter or a digit. It cannot contain @, which separates a name from a version.
 //
-// Clusters accept upper-case letters from command version 12 on. IsKeyName rejects them regardless, so that key names
-// which were derived with its help do not change.
+// Clusters also accept upper-case letters. IsKeyName rejects them, so that key names which were derived with its help
+// do not change.
 func IsKeyName(name string) bool {
 	for i, c := range name {
 		isAlphanumeric := ('a' <= c && c <= 'z') || ('0' <= c && c <= '9')

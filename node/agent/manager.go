@@ -21,8 +21,7 @@ type Manager interface {
 }
 
 // Marker is a [Manager] that can tag the versions that it disables, so that a program can later enable only those. The
-// result of [FromClient] implements it. A cluster below command version 8 refuses both methods with
-// [api.CodeWrongState], and a node whose release predates them responds with [api.CodeNotFound].
+// result of [FromClient] implements it.
 type Marker interface {
 	Manager
 	// DisableMarked is like DisableKey, but tags the versions that were enabled with mark, a string of 1 to 64 bytes.

@@ -34,8 +34,8 @@ func (k messageSigner) SignMessage(_ io.Reader, message []byte, opts crypto.Sign
 }
 
 // attachMessage resends a signing request together with the unhashed message, which a node has requested for the
-// approvers. It returns false if there is no message that it may attach. The response is ignored, because a node of an
-// earlier release rejects the field, and the request works without it.
+// approvers. It returns false if there is no message that it may attach. The response is ignored, because the request
+// can also be approved without the message.
 func (c *Client) attachMessage(ctx context.Context, original *call, request any) bool {
 	signing, ok := request.(api.SignRequest)
 	hash, err := api.HashNamed(signing.Hash)

@@ -122,7 +122,8 @@ func (c *Client) url(address string, call *call) string {
 	return target
 }
 
-// userAgent lets nodes distinguish this client from those of release 0.5.0 and earlier, which send Go's default.
+// userAgent identifies this client. It must differ from Go's default, for which nodes of release 0.8.0 skip the check
+// for revived tokens.
 const userAgent = "keycustodian/0.6"
 
 // send adds the call's headers to req and sends it.

@@ -246,7 +246,7 @@ func (r *round) handleRejection(address string, answer Answer, apiErr *api.Error
 	case r.onlyMember != nil: // the caller has selected one member, so there is no failover
 		return true
 	case fallback.stale != nil:
-		// Prefer the stale response: a node of an earlier release may reject based on an even older state.
+		// Prefer the stale response: this node may have rejected the request based on an even older state.
 	case apiErr.Code == api.CodeLimited:
 		// Wait for the outstanding requests. An earlier node may have counted the operation, and still perform it.
 		r.client.Prefer(address)

@@ -20,8 +20,8 @@ const (
 	// maxConnections limits the connections of an http.Transport to one node. Further requests wait
 	// until one is free.
 	maxConnections = 128
-	// maxDials limits the concurrent connection attempts to one node. A node of the
-	// first release treats more than 32 handshakes from one host as an attack.
+	// maxDials limits the concurrent connection attempts to one node, so that a burst of requests does not
+	// occupy the node with handshakes.
 	maxDials = 16
 	// writeBuffer is the size of the largest TLS record, so that a request to encrypt 4 KiB, or 100 short
 	// values, is sent in one write. Each write costs both the client and the node a system call.
@@ -49,13 +49,8 @@ func (d *dialer) dial(ctx context.Context, _, address string) (net.Conn, error) 
 	defer cancel()
 	name, _, _ := net.SplitHostPort(address)
 	conn, err := d.dialTLS(ctx, address, name)
+	// If the key is not pinned, the node may have rotated it. Pin the successor and reconnect.
 	var pinErr *PinError
-	if errors.As(err, &pinErr) && net.ParseIP(name) == nil {
-		// A node that does not know protocolPinned presents its ordinary certificate if the client
-		// requests a server name in that certificate. Retry without a name.
-		conn, err = d.dialTLS(ctx, address, "")
-	}
-	// If the key is still not pinned, the node may have rotated it. Pin the successor and reconnect.
 	if errors.As(err, &pinErr) && d.pinRotatedKey(ctx, address, pinErr.Fingerprint) {
 		return d.dialTLS(ctx, address, "")
 	}

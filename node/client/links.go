@@ -32,8 +32,8 @@ const (
 	// refusalTTL is how long an agent's failure to sign is cached. No link is opened in that time, so that a user
 	// who has refused is not prompted again for each node and each request.
 	refusalTTL = 10 * time.Second
-	// legacyHandshakeTimeout is the handshake timeout of nodes up to release 0.2.0.
-	legacyHandshakeTimeout = 2 * time.Second
+	// nodeHandshakeTimeout is how long a node waits for a caller to complete the TLS handshake.
+	nodeHandshakeTimeout = 90 * time.Second
 )
 
 // linkPool holds the links of one key, at most one for each address. Links use HTTP/2, so concurrent requests need
@@ -133,7 +133,7 @@ func (l *linkTransport) getOrConnect(ctx context.Context, address string) (*link
 // connect opens a link and stores it in the pool, in place of any previous link to the address.
 func (l *linkTransport) connect(address string) (*link, error) {
 	// Try an anonymous handshake first, so that handshakeLock is not held while waiting for a node that is down.
-	// It also finds the TLS server name, possibly none, under which the node presents its pinned key.
+	// It also finds the TLS server name, possibly none, with which the handshake succeeds.
 	trial, err := l.dialer.dial(l.key.ctx, "", address)
 	if err != nil {
 		return nil, err
@@ -189,10 +189,10 @@ func (l *linkTransport) handshake(address, serverName string) (*link, error) {
 	switch {
 	case key.err != nil: // err contains only the text of this error, since crypto/tls does not wrap it
 		return nil, key.err
-	case err != nil && key.elapsed >= legacyHandshakeTimeout:
+	case err != nil && key.elapsed >= nodeHandshakeTimeout:
 		return nil, &SSHAgentError{
 			fmt.Errorf("the signature took %s, and %w", words.Duration(key.elapsed.Round(time.Second)), errSignedLate),
-			"touch the security key immediately, or upgrade the nodes: releases up to 0.2.0 wait only two seconds"}
+			"touch the security key immediately"}
 	}
 	return ln, err
 }

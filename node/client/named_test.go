@@ -2,15 +2,11 @@ package client_test
 
 import (
 	"context"
-	"crypto"
 	"crypto/tls"
 	"crypto/x509"
-	"io"
-	"log"
 	"math/big"
 	"net"
 	"net/http"
-	"strings"
 	"testing"
 	"time"
 
@@ -71,36 +67,5 @@ func TestAnOrdinaryCertificateForTheNodesName(t *testing.T) {
 		if err := asks(t, server.Addr(), server.Fingerprint().String()); err != nil {
 			t.Errorf("%s: %v", name, err)
 		}
-	}
-}
-
-// A node of the first release shows such a certificate to every client that sends its name.
-func TestAnOrdinaryCertificateAtAnOldNode(t *testing.T) {
-	own, ordinary := certificateFor(t, "node"), certificateFor(t, "a.example.org")
-	server := &http.Server{
-		Handler: (&fake{}).handler(map[string]answer{api.HealthAlive: say(api.Health{})}),
-		TLSConfig: &tls.Config{GetCertificate: func(hello *tls.ClientHelloInfo) (*tls.Certificate, error) {
-			if hello.ServerName != "" {
-				return ordinary, nil
-			}
-			return own, nil
-		}},
-		ErrorLog: log.New(io.Discard, "", 0),
-	}
-	listener, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer server.Close()
-	go server.ServeTLS(listener, "", "")
-	fingerprint, err := client.KeyFingerprint(own.PrivateKey.(crypto.Signer).Public())
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := asks(t, listener.Addr().String(), fingerprint.String()); err != nil {
-		t.Error(err)
-	}
-	if err := asks(t, listener.Addr().String(), strings.Repeat("0", 64)); err == nil {
-		t.Error("a key that is not pinned is accepted")
 	}
 }

@@ -13,7 +13,7 @@ import (
 
 const (
 	// refreshInterval is the time after which a response triggers a refresh even if it announces no change.
-	// Address changes are not announced, and nodes up to release 0.3.0 announce nothing.
+	// Address changes are not announced.
 	refreshInterval = 10 * time.Minute
 	// refreshRetryDelay is the delay after a refresh that found nothing new. It limits the cost of false announcements.
 	refreshRetryDelay = time.Second

@@ -50,8 +50,7 @@ func (c *Client) ClusterBackup(ctx context.Context, read func(io.Reader) error) 
 type willConfirmKey struct{}
 
 // WithBackupConfirmation returns a context for [Client.ClusterBackup] with which the backup is recorded as taken only
-// after a call of [Client.ClusterBackupConfirm]. Nodes up to release 0.3.0 do not have that route, and record a
-// backup as soon as they have sent it.
+// after a call of [Client.ClusterBackupConfirm].
 func WithBackupConfirmation(ctx context.Context) context.Context {
 	return context.WithValue(ctx, willConfirmKey{}, true)
 }

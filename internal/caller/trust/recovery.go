@@ -62,8 +62,8 @@ func (s *Store) FollowRecovery(ctx context.Context) (fsm.OperatorSet, error) {
 	}
 	for m, other := range chains {
 		if other.Digest != next.Digest().String() {
-			return pinned, hints.Wrap("upgrade "+m.Name+" if it runs an older release, or stop it if it was declared "+
-				"lost, and try again; otherwise compare your cluster file with those of the other operators",
+			return pinned, hints.Wrap("stop "+m.Name+" if it was declared lost, and try again; "+
+				"otherwise compare your cluster file with those of the other operators",
 				fmt.Errorf("a node reports a recovery with operator set %d, but %s does not confirm that set",
 					next.Number, m.Name))
 		}

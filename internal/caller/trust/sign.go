@@ -5,10 +5,8 @@ import (
 	"crypto"
 	"crypto/ed25519"
 	"errors"
-	"fmt"
 
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -31,41 +29,29 @@ func mayExceedCard(key crypto.Signer, statement []byte) bool {
 	return inAgent && signsWhole && len(statement) > maxCardStatement
 }
 
-// SignCeremony signs the approval or denial of a ceremony, depending on domain. If the request may be too
-// long for a card, it signs the request's hash, provided that the cluster accepts that. It returns early
-// if ctx is done, since a key in ssh-agent may wait for the user to touch it.
+// SignCeremony signs the approval or denial of a ceremony, depending on domain, as [SignStatement] does.
+//
+// It signs the whole request if the cluster does not accept prehashed signatures. A dead member can hold a cluster at
+// such a command version, and removing that member requires approvals.
 func SignCeremony(ctx context.Context, key crypto.Signer, domain fsm.Domain, c api.Ceremony) ([]byte, error) {
-	return secret.Await(ctx, func() ([]byte, error) {
-		request := c.Open
-		mayBeTooLong := mayExceedCard(key, request)
-		if mayBeTooLong && c.TakesPrehashed {
-			return fsm.SignPrehashed(key, domain, request)
-		}
-		signature, err := fsm.SignMessage(key, domain, request)
-		if mayBeTooLong && errors.Is(err, client.ErrSSHAgentRefused) {
-			err = hints.Wrap("if you declined to sign, nothing is wrong. "+
-				"Otherwise upgrade all nodes and run nodectl cluster upgrade, "+
-				"so that the card only has to sign a hash. "+
-				"Then approve or deny ceremony "+c.ID,
-				fmt.Errorf("%w. The data to sign has %d bytes, which may be too long for a card", err, len(request)))
-		}
-		return signature, err
-	})
+	return sign(ctx, key, domain, c.Open, c.TakesPrehashed && mayExceedCard(key, c.Open))
 }
 
-// SignStatement signs a statement such as a plan. The verifier may be an old release that rejects prehashed
-// signatures, so it signs the hash only if ssh-agent refuses a statement that may be too long for a card.
-// It reports that fallback through notef.
+// SignStatement signs a statement such as a plan, or its hash if the statement may be too long for a card. It returns
+// early if ctx is done, since a key in ssh-agent may wait for the user to touch it.
 func SignStatement(
-	ctx context.Context, key crypto.Signer, domain fsm.Domain, statement []byte, notef func(string, ...any),
+	ctx context.Context, key crypto.Signer, domain fsm.Domain, statement []byte, _ func(string, ...any),
 ) ([]byte, error) {
-	signature, err := secret.Await(ctx, func() ([]byte, error) { return fsm.SignMessage(key, domain, statement) })
-	if !mayExceedCard(key, statement) || !errors.Is(err, client.ErrSSHAgentRefused) {
-		return signature, err
-	}
-	notef("ssh-agent refused to sign %d bytes, which may be too long for a card; signing the hash instead, "+
-		"which nodes of release 0.3.0 or earlier do not accept; upgrade any such nodes", len(statement))
-	return secret.Await(ctx, func() ([]byte, error) { return fsm.SignPrehashed(key, domain, statement) })
+	return sign(ctx, key, domain, statement, mayExceedCard(key, statement))
+}
+
+func sign(ctx context.Context, key crypto.Signer, domain fsm.Domain, statement []byte, prehash bool) ([]byte, error) {
+	return secret.Await(ctx, func() ([]byte, error) {
+		if prehash {
+			return fsm.SignPrehashed(key, domain, statement)
+		}
+		return fsm.SignMessage(key, domain, statement)
+	})
 }
 
 // SignerFingerprint returns the fingerprint of a key, in hexadecimal.

@@ -6,7 +6,6 @@ import (
 	"crypto/x509"
 	"errors"
 	"net"
-	"strings"
 	"testing"
 
 	"golang.org/x/crypto/ssh"
@@ -17,11 +16,15 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// smallCard is an ssh-agent that signs 255 bytes at most.
-type smallCard struct{ agent.Agent }
+// smallCard is an ssh-agent that signs limit bytes at most. It counts its refusals.
+type smallCard struct {
+	agent.Agent
+	limit, refusals int
+}
 
-func (c smallCard) Sign(key ssh.PublicKey, data []byte) (*ssh.Signature, error) {
-	if len(data) > 255 {
+func (c *smallCard) Sign(key ssh.PublicKey, data []byte) (*ssh.Signature, error) {
+	if len(data) > c.limit {
+		c.refusals++
 		return nil, errors.New("too long")
 	}
 	return c.Agent.Sign(key, data)
@@ -30,7 +33,7 @@ func (c smallCard) Sign(key ssh.PublicKey, data []byte) (*ssh.Signature, error) 
 func TestACardSignsStatementsOfEveryLength(t *testing.T) {
 	public, private, _ := ed25519.GenerateKey(nil)
 	spki, _ := x509.MarshalPKIXPublicKey(public)
-	card := smallCard{agent.NewKeyring()}
+	card := &smallCard{Agent: agent.NewKeyring(), limit: 255}
 	card.Add(agent.AddedKey{PrivateKey: private})
 	key, err := client.OpenSSHAgentKey(t.Context(),
 		client.SSHAgentConfig{Dial: func(context.Context) (net.Conn, error) {
@@ -54,8 +57,15 @@ func TestACardSignsStatementsOfEveryLength(t *testing.T) {
 			t.Errorf("a plan of %d bytes: %v", length, err)
 		}
 	}
-	_, err = SignCeremony(t.Context(), key, fsm.DomainApproval, api.Ceremony{Open: make([]byte, 5000)})
-	if err == nil || !strings.Contains(err.Error(), "5000 bytes") {
-		t.Errorf("in a cluster that takes no prehashed signatures: %v", err)
+	if card.refusals > 0 {
+		t.Errorf("the card received %d statements that were too long", card.refusals)
+	}
+
+	// The removal of a dead member must be approvable at every command version.
+	card.limit = 1000
+	request := make([]byte, maxCardStatement+1)
+	signature, err := SignCeremony(t.Context(), key, fsm.DomainApproval, api.Ceremony{Open: request})
+	if err != nil || (fsm.Approval{Signature: signature}).IsPrehashed() {
+		t.Errorf("in a cluster that accepts no prehashed signatures: %x, %v", signature, err)
 	}
 }

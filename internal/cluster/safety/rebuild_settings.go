@@ -109,8 +109,7 @@ func CompareSettings(previous, next SettingsByNode) (effects []Effect) {
 		}
 		effects = append(effects, Effect{Text: text, Bad: len(unaudited)+len(unreported) > 0})
 	} else if len(unreported) > 0 {
-		text := mayBeMissing + "the settings of " + list(unreported) +
-			" are not known (no response, or release 0.5.0)"
+		text := mayBeMissing + "the settings of " + list(unreported) + " are not known (no response)"
 		effects = append(effects, Effect{Text: text, Bad: true})
 	}
 	return effects

@@ -1,7 +1,6 @@
 package safety
 
 import (
-	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -15,7 +14,7 @@ func assessRequiredSinks(st *api.Status) finding {
 	f := assessUniformSetting(st, "required audit sink", "audit-required", hasRequiredSink)
 	with, without, _ := partitionBySetting(st.Members, hasRequiredSink)
 	if !st.RequireAudit {
-		if len(with) == len(st.Members) && st.CommandVersion >= fsm.RequireAuditSince {
+		if len(with) == len(st.Members) {
 			f.advice = "every member has a required audit sink, but a replaced or rebuilt node could run without one: " +
 				"to prevent that, run nodectl operator policy --require-audit"
 		}

@@ -25,7 +25,8 @@ type state struct {
 }
 
 // stateFiles returns the paths of the files that may record the active version. The first is for the plugin's key
-// alone. The second is the only one that releases up to 0.6.0 use, and they overwrite it whichever key it records.
+// alone. The second belongs to the first key that is recorded in it, and is the only file that releases up to 0.6.0
+// wrote.
 func (p *plugin) stateFiles() []string {
 	if p.config.State == "" {
 		return nil
@@ -44,11 +45,6 @@ func (p *plugin) loadState() error {
 		if saved.Key == p.config.Key && saved.Number > p.active.Number {
 			p.active = saved.version
 		}
-	}
-	if !p.active.isZero() {
-		// Copy the record before an older release overwrites it. A failure, as in a read-only directory, must not
-		// prevent the plugin from serving the version that is already recorded.
-		_ = p.writeStateFiles(p.active)
 	}
 	return nil
 }

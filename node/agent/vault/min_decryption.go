@@ -4,8 +4,8 @@ package vault
 // older versions in the cluster. Each such version gets a mark, a string that records why it was disabled. Lowering the
 // minimum enables only the marked versions, and so never one that an operator has disabled.
 //
-// Marks are optional. The custodian, the handler's connection to the cluster, may not implement them, and an older
-// cluster refuses them. Without marks, the minimum can be raised, but a request to lower it is refused.
+// Marks are optional: the custodian, the handler's connection to the cluster, may not implement them. Without marks,
+// the minimum can be raised, but a request to lower it is refused.
 
 import (
 	"context"
@@ -50,18 +50,11 @@ func (s *server) applyMinDecryption(ctx context.Context, q *request, key api.Key
 // reported min_decryption_version is still correct if a step fails.
 func (s *server) enableFrom(ctx context.Context, key api.Key, oldest uint32) (api.Key, error) {
 	name, previousMin := key.Name, minDecryption(key)
-	refuseLowering := func(why string) error {
-		return invalid("min_decryption_version cannot be lowered from %d through this API, "+
-			"because an operator may also have disabled the older versions (%s): "+
-			"to enable a version and lower the minimum, run nodectl key enable %s",
-			previousMin, why, agent.Ref(name, oldest))
-	}
 	for _, v := range slices.Backward(key.Versions) {
 		if v.Number < oldest || v.State != api.VersionDisabled {
 			continue
 		}
-		marked := v.Mark == minimumMark
-		if !marked && v.Number >= previousMin {
+		if v.Mark != minimumMark && v.Number >= previousMin {
 			continue // the previous minimum allowed this version, so it was disabled for another reason
 		}
 		// An unmarked version below the previous minimum was disabled either by an operator, or by a minimum that
@@ -69,13 +62,14 @@ func (s *server) enableFrom(ctx context.Context, key api.Key, oldest uint32) (ap
 		// If they are not, the request is refused.
 		marker, ok := s.custodian.(agent.Marker)
 		if !ok {
-			return key, refuseLowering("this server cannot tell who disabled a version")
+			return key, invalid("min_decryption_version cannot be lowered from %d through this API, "+
+				"because an operator may also have disabled the older versions "+
+				"(this server cannot tell who disabled a version): "+
+				"to enable a version and lower the minimum, run nodectl key enable %s",
+				previousMin, agent.Ref(name, oldest))
 		}
 		var err error
 		if key, err = marker.EnableMarked(ctx, agent.Ref(name, v.Number), minimumMark); err != nil {
-			if apiErr, unsupported := marksUnsupported(err); unsupported && !marked {
-				return key, refuseLowering(api.Plain(apiErr.Message))
-			}
 			return key, s.explain(ctx, err, api.VerbManage, name)
 		}
 	}
@@ -83,7 +77,7 @@ func (s *server) enableFrom(ctx context.Context, key api.Key, oldest uint32) (ap
 }
 
 // disableBefore disables the versions below oldest in the cluster, so that no agent can use them. It sets minimumMark
-// on them if the custodian and the cluster support marks.
+// on them if the custodian supports marks.
 func (s *server) disableBefore(ctx context.Context, key api.Key, oldest uint32) (api.Key, error) {
 	name := key.Name
 	marker, useMarks := s.custodian.(agent.Marker)
@@ -97,9 +91,9 @@ func (s *server) disableBefore(ctx context.Context, key api.Key, oldest uint32) 
 		}
 		if useMarks {
 			key, err = marker.DisableMarked(ctx, agent.Ref(name, v.Number), minimumMark)
-			if _, unsupported := marksUnsupported(err); unsupported {
-				useMarks = false // retry this version below, and disable the remaining ones without a mark
-			}
+			// Taking access away must work even while a dead member holds the cluster at a command version without
+			// marks. If the refusal has another cause, the request without a mark fails too.
+			useMarks = !errors.Is(err, &api.Error{Code: api.CodeWrongState})
 		}
 		if !useMarks {
 			key, err = manager.DisableKey(ctx, agent.Ref(name, v.Number))
@@ -109,11 +103,4 @@ func (s *server) disableBefore(ctx context.Context, key api.Key, oldest uint32) 
 		}
 	}
 	return key, nil
-}
-
-// marksUnsupported reports whether err has one of the codes with which an older node or cluster refuses a mark. These
-// codes can have other causes, but a retry without the mark then fails for the same reason.
-func marksUnsupported(err error) (apiErr *api.Error, ok bool) {
-	ok = errors.As(err, &apiErr) && (apiErr.Code == api.CodeNotFound || apiErr.Code == api.CodeWrongState)
-	return apiErr, ok
 }

@@ -133,18 +133,17 @@ func TestAnOperatorWinsDuringAChangeOfTheMinimum(t *testing.T) {
 	}
 }
 
-// older is a custodian that refuses marks.
-type older struct {
+// refusesMarks is a custodian whose cluster is held at a command version without marks.
+type refusesMarks struct {
 	agent.Custodian
 	agent.Manager
-	code api.Code
 }
 
-func (c older) DisableMarked(context.Context, string, string) (api.Key, error) {
-	return api.Key{}, &api.Error{Code: c.code, Message: "no marks"}
+func (c refusesMarks) DisableMarked(context.Context, string, string) (api.Key, error) {
+	return api.Key{}, &api.Error{Code: api.CodeWrongState, Message: "no marks"}
 }
 
-func (c older) EnableMarked(ctx context.Context, key, mark string) (api.Key, error) {
+func (c refusesMarks) EnableMarked(ctx context.Context, key, mark string) (api.Key, error) {
 	return c.DisableMarked(ctx, key, mark)
 }
 
@@ -154,17 +153,16 @@ func TestWithoutMarksTheMinimumOnlyRises(t *testing.T) {
 	custodian := agent.FromClient(s.cluster.Client())
 	manager := custodian.(agent.Manager)
 	for key, c := range map[string]agent.Custodian{
-		"node":    older{custodian, manager, api.CodeNotFound},
-		"cluster": older{custodian, manager, api.CodeWrongState},
+		"cluster": refusesMarks{custodian, manager},
 		"program": struct {
 			agent.Custodian
 			agent.Manager
 		}{custodian, manager},
 	} {
 		s.another(c).play(key, "3 !1 3")
-		s.must("PUT db/keys/"+key+"/config", object("min_decryption_version", 1)) // after the upgrade
+		s.must("PUT db/keys/"+key+"/config", object("min_decryption_version", 1)) // with marks
 		if got := s.states("db/" + key); got != "disabled, disabled, enabled" {
-			t.Errorf("with an older %s: %s", key, got)
+			t.Errorf("with a %s without marks: %s", key, got)
 		}
 	}
 }
