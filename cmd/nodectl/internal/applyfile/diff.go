@@ -339,9 +339,6 @@ func (d *diff) compareKey(want Key) error {
 	if before.Copies == after.Copies && slices.Equal(before.Clients, after.Clients) {
 		return nil // only the labels or the rotation schedule change
 	}
-	if d.status.CommandVersion < fsm.KeyPolicyChangeSince {
-		return want.Errorf("to change the clients or copies of a key, first run nodectl cluster upgrade")
-	}
 	// A change of clients or copies must be approvable under both the current rule and the new one.
 	return cmp.Or(d.checkCopies(want.Place, old.Copies, after.Copies),
 		d.checkApprovable(want.Place, oldRule), d.checkApprovable(want.Place, d.newRules[want.Name]))
@@ -367,15 +364,12 @@ func (k Key) appliedTo(settings api.KeyCreateRequest) api.KeyCreateRequest {
 	return settings
 }
 
-// checkNewKey checks that the policy, the command version and the number of members allow a key to be created.
+// checkNewKey checks that the policy and the number of members allow a key to be created.
 func (d *diff) checkNewKey(at Place, settings api.KeyCreateRequest) error {
-	switch keyType := hsm.KeyType(settings.Type); {
-	case keyType.Legacy() && (!settings.Legacy || !slices.Contains(d.policy.Legacy, settings.Type)):
+	if hsm.KeyType(settings.Type).Legacy() && (!settings.Legacy || !slices.Contains(d.policy.Legacy, settings.Type)) {
 		return at.Field("type").Errorf(
 			"%s is a legacy key type: it requires legacy: true on the key, and must be listed in policy.legacy",
 			settings.Type)
-	case fsm.KeyTypeSince(keyType) > d.status.CommandVersion:
-		return at.Field("type").Errorf("to create keys of type %s, first run nodectl cluster upgrade", settings.Type)
 	}
 	return d.checkCopies(at, 0, settings.Copies)
 }

@@ -147,10 +147,6 @@ func (d *diff) compareClient(want Client) error {
 	return nil
 }
 
-// byFingerprintSince is the command version that every member must support before a client can be added by its key's
-// fingerprint alone, without the public key.
-const byFingerprintSince = 12
-
 // checkNewClient returns an error if the client cannot be added.
 func (d *diff) checkNewClient(want Client) error {
 	// at is the position in the file that errors refer to. credentialOwner is the client that has want's
@@ -161,8 +157,6 @@ func (d *diff) checkNewClient(want Client) error {
 	}
 	// An approver's key must meet the same requirements as an operator's, so it is validated as a set of one.
 	singletonSet := fsm.OperatorSet{Approvals: 1, Operators: []fsm.Operator{{Name: want.Name, Public: want.Public}}}
-	// ReadsTo is the highest command version that a member supports.
-	needsPublicKey := func(m api.Member) bool { return max(m.ReadsTo, d.status.CommandVersion) < byFingerprintSince }
 	switch role := d.roles[want.Fingerprint]; {
 	case role == api.Operator:
 		return at.Errorf("this key belongs to an operator or a member, so a client cannot use it: " +
@@ -174,9 +168,6 @@ func (d *diff) checkNewClient(want Client) error {
 	case want.Public == nil && want.Role == api.Approver:
 		return at.Errorf("adding an approver requires its public key, not just a fingerprint: " +
 			"set the public field to the path of its .pub file")
-	case want.Public == nil && want.Auth == api.AuthKey && slices.ContainsFunc(d.status.Members, needsPublicKey):
-		return at.Errorf("adding a client requires its public key (or auth: token) " +
-			"until all members run release 0.5.0 or later: set the public field to the path of its .pub file")
 	case want.Role == api.Approver && singletonSet.Validate() != nil:
 		return at.Errorf("an approver cannot sign with this key: %w; "+
 			"ask %s to generate a new key with nodectl client new", singletonSet.Validate(), want.Name)

@@ -28,13 +28,12 @@ func (d *diff) withExistingLoginFingerprints() *File {
 	file := *d.file
 	file.Clients = slices.Clone(file.Clients)
 	entries := indexBy(file.Clients, func(c Client) string { return c.Fingerprint })
-	supportsUpdates := d.status.CommandVersion >= fsm.LoginOptionsSince
 	for i, want := range file.Clients {
 		old := d.clients[want.Name]
 		isOtherClient := func(name string) bool { return name != "" && name != want.Name }
 		fromOther := isOtherClient(d.oldClients[want.Fingerprint].Name)
 		toOther := isOtherClient(entries[old.Fingerprint].Name) || isOtherClient(entries[fileFingerprint(old)].Name)
-		if !supportsUpdates || fromOther || toOther {
+		if fromOther || toOther {
 			continue
 		}
 		// ChangeTo only computes the update. It returns nil if none is possible, or if either client is not a login.

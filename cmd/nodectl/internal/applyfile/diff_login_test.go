@@ -14,16 +14,14 @@ func TestDiffChangesALoginInPlace(t *testing.T) {
 			"{issuer: i, audience: a, claims: {sub: %s}, jwks-url: 'https://%s'}},", name, sub, host)
 	}
 	for _, row := range []struct {
-		version       uint64
 		clients, want string
 	}{
-		{12, entry("ci", "s", "now"), ""},
-		{12, entry("ci", "s", "next"), "change client ci;"},
-		{12, entry("ci", "s", "first"), "change client ci;"},
-		{11, entry("ci", "s", "next"), "remove client ci;add client ci;"},
-		{12, entry("ci", "other", "next"), "remove client ci;add client ci;"},
-		{12, entry("ci", "s", "next") + entry("x", "s", "now"), "remove client ci;add client ci;add client x;"},
-		{12, entry("x", "s", "now"), "client ci already uses this login"},
+		{entry("ci", "s", "now"), ""},
+		{entry("ci", "s", "next"), "change client ci;"},
+		{entry("ci", "s", "first"), "change client ci;"},
+		{entry("ci", "other", "next"), "remove client ci;add client ci;"},
+		{entry("ci", "s", "next") + entry("x", "s", "now"), "remove client ci;add client ci;add client x;"},
+		{entry("x", "s", "now"), "client ci already uses this login"},
 	} {
 		ci := api.Client{Name: "ci", Role: api.User, Auth: api.AuthLogin, Prefixes: []string{"n"}, Verbs: api.Verbs(),
 			Login: &api.LoginBinding{Issuer: "i", Audience: "a", Claims: map[string]string{"sub": "s"}, JWKSURL: "https://first"}}
@@ -33,7 +31,7 @@ func TestDiffChangesALoginInPlace(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		d := diff{file: file, cluster: clusterToCompare(), status: api.Status{CommandVersion: row.version}}
+		d := diff{file: file, cluster: clusterToCompare()}
 		d.cluster.Clients = append(d.cluster.Clients, ci)
 		got, err := "", d.compute()
 		for _, change := range d.changes {

@@ -95,7 +95,7 @@ func TestDiff(t *testing.T) {
 		}
 		d := diff{
 			file: f, cluster: clusterToCompare(), caller: keyOfPerson("alice").Fingerprint,
-			status: api.Status{CommandVersion: fsm.CommandVersion, Members: make([]api.Member, 3)},
+			status: api.Status{Members: make([]api.Member, 3)},
 			prune:  strings.HasSuffix(row[0], "# prune"),
 		}
 		if carol := &d.cluster.Clients[1]; strings.Contains(row[0], "# ended") {
@@ -141,7 +141,7 @@ func TestDiffOfTokensLoginsAndEnds(t *testing.T) {
 		{sampleLogin + ", fingerprint: " + fingerprintOf("x"), "", "if you have changed the login, delete this line"},
 		{"login: {issuer: i, audience: a, claims: {sub: s}}", "", "web.login: a login requires either"},
 	} {
-		d := diff{cluster: clusterToCompare(), status: api.Status{CommandVersion: fsm.CommandVersion}}
+		d := diff{cluster: clusterToCompare()}
 		d.cluster.Clients = append(d.cluster.Clients, api.Client{
 			Name: "web", Fingerprint: fingerprintOf("web"), Role: api.User, Auth: api.AuthToken,
 			Prefixes: []string{"n"}, Verbs: api.Verbs(), EndsAt: new(time.Date(2020, 1, 1, 0, 0, 0, 0, time.UTC)),

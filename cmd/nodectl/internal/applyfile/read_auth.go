@@ -136,7 +136,8 @@ func (c *Client) resolveFingerprint(v value) {
 	c.Fingerprint = cmp.Or(c.Fingerprint, actual)
 	caveat := ""
 	if c.Login != nil {
-		caveat = ". If nodectl 0.4.0 exported the file, export it again instead: that release omits claim patterns"
+		// A file that release 0.4.0 exported has no claim patterns. Deleting its fingerprint would widen the login.
+		caveat = ". Otherwise export the file again, because the login may be missing its claim patterns"
 	}
 	v.at("fingerprint").require(c.Fingerprint == actual,
 		"does not match the %s, whose fingerprint is %s: if you have changed the %s, delete this line%s",

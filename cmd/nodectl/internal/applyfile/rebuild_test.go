@@ -8,7 +8,6 @@ import (
 	"testing/synctest"
 
 	"github.com/keycustodian/keycustodian/dkek"
-	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -36,7 +35,7 @@ version: 1`)
 		{"other", "", "exported", 3, false},
 		{"plain", "", "", 3, false},
 	} {
-		d := diff{file: f, cluster: clusterToCompare(), status: api.Status{CommandVersion: fsm.CommandVersion}}
+		d := diff{file: f, cluster: clusterToCompare()}
 		versions := []api.KeyVersion{{State: api.VersionEnabled, Imported: row.source}}
 		if d.cluster.Keys = nil; row.present != "" {
 			d.cluster.Keys = []api.Key{{Name: row.present, Type: "aes-256", Versions: versions}}
@@ -60,7 +59,7 @@ version: 1`)
 	}
 	imported := api.Key{Name: "other", Versions: []api.KeyVersion{{State: api.VersionEnabled, Imported: "a backup"}}}
 	for _, present := range [][]api.Key{nil, {imported}} {
-		d := diff{file: f, cluster: clusterToCompare(), status: api.Status{CommandVersion: fsm.CommandVersion}}
+		d := diff{file: f, cluster: clusterToCompare()}
 		d.cluster.Keys = present
 		if err := d.compute(); err != nil {
 			t.Fatal(err)
@@ -94,7 +93,7 @@ func TestAnImportIsRecognisedAtAThresholdOfOne(t *testing.T) {
 
 func TestARebuildGoesOnAfterApply(t *testing.T) {
 	f, err := parse("policy: {stale-for: 5s}\nkeys: {new: {type: aes-256}}\nversion: 1")
-	d := diff{file: f, cluster: clusterToCompare(), status: api.Status{CommandVersion: fsm.CommandVersion}}
+	d := diff{file: f, cluster: clusterToCompare()}
 	if d.cluster.Policy.Rebuilding = new(true); err != nil || d.compute() != nil {
 		t.Fatal("the file is refused", err)
 	}
@@ -124,13 +123,5 @@ func TestTokensOfOtherClustersAreNamed(t *testing.T) {
 		if got := fmt.Sprint(len(d.changes), d.foreignTokens, d.maybeForeignTokens, d.inheritedTokens()); got != want || err != nil {
 			t.Errorf("got %s, want %s: %v", got, want, err)
 		}
-	}
-}
-
-func TestOlderMembersNeedAClientsKey(t *testing.T) {
-	f, _ := parse("clients: {n: {role: auditor, fingerprint: " + fingerprintOf("x") + "}}\nversion: 1")
-	d := diff{file: f, cluster: clusterToCompare(), status: api.Status{Members: []api.Member{{ReadsTo: 12}, {ReadsTo: 11}}}}
-	if err := d.compute(); err == nil || !strings.Contains(err.Error(), "requires its public key") {
-		t.Error(err)
 	}
 }

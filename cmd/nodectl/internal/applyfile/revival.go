@@ -17,7 +17,7 @@ import (
 
 // removedFingerprints returns the fingerprints of the client keys, tokens and logins that are known to have been
 // removed. Besides the cluster's list of removed clients, it searches the newest removals in the audit log, because
-// nodes of release 0.5.0 have no such list, and the log may reach further back. Failed queries are ignored.
+// the log may reach further back. Failed queries are ignored.
 func removedFingerprints(ctx context.Context, s *cli.Session) map[string]bool {
 	removed := describe.FetchRemovedClients(ctx, s.Client)
 	page, _ := s.AuditList(ctx, api.AuditQuery{Kind: "client.remove", Newest: true, Limit: api.MaxPage})

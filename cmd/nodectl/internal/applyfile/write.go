@@ -28,15 +28,14 @@ type document struct {
 }
 
 type policyEntry struct {
-	Approvals   int      `json:"approvals"`
-	DualControl bool     `json:"dual-control"`
-	Copies      int      `json:"copies"`
-	Threshold   int      `json:"threshold"`
-	StaleFor    string   `json:"stale-for"`
-	DeleteAfter string   `json:"delete-after,omitempty"`
-	Legacy      []string `json:"legacy"`
-	// RequireAudit is omitted if it is off, so that older releases can read the file.
-	RequireAudit bool `json:"require-audit,omitempty"`
+	Approvals    int      `json:"approvals"`
+	DualControl  bool     `json:"dual-control"`
+	Copies       int      `json:"copies"`
+	Threshold    int      `json:"threshold"`
+	StaleFor     string   `json:"stale-for"`
+	DeleteAfter  string   `json:"delete-after,omitempty"`
+	Legacy       []string `json:"legacy"`
+	RequireAudit bool     `json:"require-audit,omitempty"`
 }
 
 type clientEntry struct {

@@ -15,7 +15,6 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -129,12 +128,7 @@ func fetchRecords(ctx context.Context, call CallFunc, query api.AuditQuery) (api
 			query.Limit = min(limit-len(all.Records), api.MaxPage)
 		}
 		var page api.Audit
-		err := call(ctx, api.AuditList, query, &page)
-		if causes.FromError(err) == api.CauseUnknownParameter {
-			return all, cli.WithHint("upgrade the node, or choose another with --addr. "+
-				"This node supports only --after and --limit",
-				errors.New("the node runs an older release that cannot filter audit records"))
-		} else if err != nil {
+		if err := call(ctx, api.AuditList, query, &page); err != nil {
 			return all, err
 		}
 		all.Records = append(all.Records, page.Records...)
@@ -160,19 +154,7 @@ func fetchRecords(ctx context.Context, call CallFunc, query api.AuditQuery) (api
 
 // printOmissions reports the records that the node is missing or that lie beyond the limit, and how to get them.
 func printOmissions(a *cli.App, query api.AuditQuery, list api.Audit) {
-	gaps := list.Missing
-	// A node of an older release does not report gaps. For an unfiltered query, the sequence numbers reveal them.
-	unfiltered := query == api.AuditQuery{After: query.After, Limit: query.Limit}
-	if gaps == nil && unfiltered {
-		after := query.After
-		for _, r := range list.Records {
-			if r.Seq > after+1 {
-				gaps = append(gaps, api.AuditGap{First: after + 1, Last: r.Seq - 1})
-			}
-			after = r.Seq
-		}
-	}
-	for _, gap := range gaps {
+	for _, gap := range list.Missing {
 		a.Infof("note: this node does not have records %d to %d: use --addr to query a node that joined earlier, "+
 			"or read an audit sink", gap.First, gap.Last)
 	}

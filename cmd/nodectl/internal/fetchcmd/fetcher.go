@@ -161,10 +161,6 @@ func (f *fetcher) confirm(ctx context.Context, b *fsm.BackupSummary) error {
 	q := api.BackupConfirmRequest{Index: b.Index, At: time.UnixMilli(b.Time).UTC()}
 	q.HasMissingKeys = len(f.dir.keyCheck.findings) > 0
 	_, err := f.client.ClusterBackupConfirm(ctx, q)
-	if q.HasMissingKeys && errors.Is(err, &api.Error{Code: api.CodeBadRequest}) {
-		q.HasMissingKeys = false // nodes up to release 0.7.0 reject the field
-		_, err = f.client.ClusterBackupConfirm(ctx, q)
-	}
 	return err
 }
 

@@ -14,7 +14,6 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/caller/retry"
-	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -104,7 +103,7 @@ func confirmAndDelete(ctx context.Context, a *cli.App, s *cli.Session, ref strin
 		if !reportUsesFirst && isUnapproved(err) && a.Output != "json" {
 			reportLastUses(ctx, s, ref)
 		}
-		return withRangesHint(ref, err)
+		return err
 	}
 	if !reportUsesFirst {
 		uses = reportLastUses(ctx, s, ref)
@@ -209,14 +208,4 @@ func narrowRanges(ctx context.Context, s *cli.Session, ref string) (string, erro
 	}
 	ref = name + "@" + string(fsm.FormatVersionRanges(numbers))
 	return ref, checkKeyOrRanges(ref)
-}
-
-// withRangesHint adds an upgrade hint to a bad-request error if ref has version ranges. Nodes up to release 0.3.0
-// reject even well-formed ranges.
-func withRangesHint(ref string, err error) error {
-	if _, ranges := fsm.CutVersionRanges(ref); ranges == "" {
-		return err
-	}
-	return hints.WrapIfCode(api.CodeBadRequest,
-		"nodes up to 0.3.0 do not support version ranges: upgrade them, then run nodectl cluster upgrade", err)
 }

@@ -2,13 +2,11 @@ package keycmd
 
 import (
 	"context"
-	"errors"
 	"io"
 	"path/filepath"
 	"slices"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/backupfile"
 	"github.com/keycustodian/keycustodian/internal/caller/escrowfile"
 	"github.com/keycustodian/keycustodian/internal/caller/userfile"
@@ -62,10 +60,6 @@ func findMissing(ctx context.Context, s *cli.Session, path string) (missing.Repo
 	status, err := s.Client.ClusterStatus(ctx)
 	if err != nil {
 		return nil, err
-	}
-	if status.CommandVersion < fsm.ExposureSince {
-		// A node of release 0.3.0 or earlier would record the download as a backup that was stored.
-		return nil, errors.New("first run nodectl cluster upgrade")
 	}
 	var state missing.State
 	err = s.Client.ClusterBackup(client.WithBackupConfirmation(ctx), func(backup io.Reader) (err error) {

@@ -119,9 +119,8 @@ NAME must match [a-z0-9][A-Za-z0-9._/-]{0,127}, and can never be reused.`,
 						err = hints.WrapIfCode(api.CodeNotAllowed, legacyHint(request.Type,
 							"; you also need permission to create keys (see nodectl client list)"), err)
 					}
-					err = hints.WrapIfCode(api.CodeExists,
+					return hints.WrapIfCode(api.CodeExists,
 						"choose a different name, or add a version to the existing key with nodectl key rotate", err)
-					return withUpgradeHint(ctx, s, hsm.KeyType(request.Type), err)
 				}
 				// Warn about the key's clients that authenticate with a bearer token, which any recipient can reuse.
 				// Their names come from the response, since the caller may lack permission to list clients.
@@ -287,7 +286,7 @@ func keyChange(a *cli.App, verb, short, route string) *cobra.Command {
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 				var key api.Key
 				if err := s.Call(ctx, route, api.KeyRequest{Key: args[0]}, &key); err != nil {
-					return withRangesHint(args[0], err)
+					return err
 				}
 				var uses *api.LastUses
 				switch verb {

@@ -10,7 +10,6 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/caller/retry"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -25,7 +24,7 @@ const (
 
 // A LastUseReport describes who last used a key, so that a user who disables or deletes the key can see whether a
 // program still needs it. Each member records its own operations, so the report is incomplete if a member does not
-// respond or runs an old release. The report is empty if the caller lacks permission to see the records.
+// respond. The report is empty if the caller lacks permission to see the records.
 type LastUseReport struct {
 	Uses  *api.LastUses `json:"-"`     // nil if the query failed
 	Lines []string      `json:"lines"` // human-readable text
@@ -59,17 +58,13 @@ func NewLastUseReport(ref string, uses api.LastUses, err error) LastUseReport {
 	switch {
 	case isPermissionDenied(err):
 		return LastUseReport{}
-	case retry.IsUnknownRoute(err):
-		return LastUseReport{Warns: true, Lines: []string{"cannot check when " + ref + " was last used: " +
-			"this node's release does not record key use, so the key may still be in use"}}
 	case err != nil:
 		return LastUseReport{Warns: true, Lines: []string{fmt.Sprintf(
 			"cannot check when %s was last used: %s; the key may still be in use", ref, api.Plain(err.Error()))}}
 	}
 
 	wasRequested := len(uses.Used) > 0 || len(uses.Refused) > 0
-	// Silent lists the members that did not respond, and Older those whose release records no operations.
-	incomplete := len(uses.Silent) > 0 || len(uses.Older) > 0
+	incomplete := len(uses.Silent) > 0 // some members did not respond
 	r := LastUseReport{Uses: &uses, Warns: wasRequested || incomplete}
 	r.addUses(uses.Used, "was last used")
 	r.addUses(uses.Refused, "was not enabled when it was requested")
@@ -82,10 +77,6 @@ func NewLastUseReport(ref string, uses api.LastUses, err error) LastUseReport {
 	if len(uses.Silent) > 0 {
 		r.addLine("cannot check whether the key was used on %s: no response, so the key may still be in use there",
 			strings.Join(uses.Silent, ", "))
-	}
-	if len(uses.Older) > 0 {
-		r.addLine("cannot check whether the key was used on %s: releases up to 0.3.0 do not record key use, "+
-			"so the key may still be in use there", strings.Join(uses.Older, ", "))
 	}
 	return r
 }

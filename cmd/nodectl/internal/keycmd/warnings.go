@@ -47,7 +47,7 @@ func warnIfUnusable(a *cli.App, key api.Key) {
 }
 
 // DescribeDeletionEffects returns the warnings about deleting ref, which is NAME, NAME@VERSION or NAME@RANGES. It
-// returns none if the key cannot be fetched. It sends its requests through call.
+// returns none if the key cannot be fetched. It sends its request through call.
 func DescribeDeletionEffects(
 	ctx context.Context, call func(ctx context.Context, route string, request, response any) error, ref string,
 ) []string {
@@ -63,7 +63,7 @@ func DescribeDeletionEffects(
 	var effects []string
 	if isSingleVersion {
 		ranges = fsm.FormatVersionRanges([]uint64{number})
-		effects = append(effects, describeVersionDeletion(ctx, call, ref, key, number))
+		effects = append(effects, describeVersionDeletion(ref, key, number))
 	}
 	effects = append(effects, describeDataKeyEffect(ref, key, ranges))
 	return slices.DeleteFunc(effects, func(effect string) bool { return effect == "" })
@@ -101,10 +101,7 @@ func describeDataKeyEffect(ref string, key api.Key, selected fsm.VersionRanges) 
 
 // describeVersionDeletion returns a warning if ref, which names the given version of key, is the key's newest or last
 // remaining version. It returns "" otherwise.
-func describeVersionDeletion(
-	ctx context.Context, call func(ctx context.Context, route string, request, response any) error,
-	ref string, key api.Key, number uint64,
-) string {
+func describeVersionDeletion(ref string, key api.Key, number uint64) string {
 	isOtherLiveVersion := func(v api.KeyVersion) bool { return v.Number != uint32(number) && describe.IsLiveVersion(v) }
 	if !slices.ContainsFunc(key.Versions, isOtherLiveVersion) {
 		return fmt.Sprintf(
@@ -114,15 +111,6 @@ func describeVersionDeletion(
 	if uint32(number) != key.Newest {
 		return ""
 	}
-
-	effect := fmt.Sprintf("%s is the newest version: operations with %s that specify no version will fail, and "+
+	return fmt.Sprintf("%s is the newest version: operations with %s that specify no version will fail, and "+
 		"scheduled rotation will stop. To avoid that, rotate first: nodectl key rotate %[2]s", ref, key.Name)
-	var status api.Status
-	err := call(ctx, api.ClusterStatus, nil, &status)
-	// If the command version is unknown, assume that it is too low to rotate a key whose newest version is deleted.
-	if err != nil || status.CommandVersion < fsm.RotateAfterDeleteSince {
-		effect += fmt.Sprintf(". Below command version %d, the key cannot be rotated after the deletion, "+
-			"and loses its schedule. To raise that version, run nodectl cluster upgrade", fsm.RotateAfterDeleteSince)
-	}
-	return effect
 }

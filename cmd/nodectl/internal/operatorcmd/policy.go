@@ -66,21 +66,12 @@ working sink, provided that the ceremony changes nothing else.`,
 	c.RunE = func(c *cobra.Command, _ []string) error {
 		// changes maps each flag to the edit that it makes. Only the edits of flags that were passed are applied.
 		changes := map[string]func(*api.Policy){
-			"copies":       func(p *api.Policy) { p.Copies = requested.Copies },
-			"stale-for":    func(p *api.Policy) { p.StaleForSeconds = int64(staleFor / time.Second) },
-			"delete-after": func(p *api.Policy) { p.DeleteAfterSeconds = int64(deleteAfter / time.Second) },
-			"threshold":    func(p *api.Policy) { p.Threshold = requested.Threshold },
-			// A node of an older release rejects the next two fields, so neither is set if it is off and stays off.
-			"dual-control": func(p *api.Policy) {
-				if dualControl || describe.HasDualControl(*p) {
-					p.DualControl = &dualControl
-				}
-			},
-			"require-audit": func(p *api.Policy) {
-				if requireAudit || describe.RequiresAudit(*p) {
-					p.RequireAudit = &requireAudit
-				}
-			},
+			"copies":        func(p *api.Policy) { p.Copies = requested.Copies },
+			"stale-for":     func(p *api.Policy) { p.StaleForSeconds = int64(staleFor / time.Second) },
+			"delete-after":  func(p *api.Policy) { p.DeleteAfterSeconds = int64(deleteAfter / time.Second) },
+			"threshold":     func(p *api.Policy) { p.Threshold = requested.Threshold },
+			"dual-control":  func(p *api.Policy) { p.DualControl = &dualControl },
+			"require-audit": func(p *api.Policy) { p.RequireAudit = &requireAudit },
 			"end-rebuild": func(p *api.Policy) {
 				if endRebuild {
 					p.Rebuilding = new(false)
