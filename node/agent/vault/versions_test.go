@@ -152,14 +152,17 @@ func TestWithoutMarksTheMinimumOnlyRises(t *testing.T) {
 	s := serve(t)
 	custodian := agent.FromClient(s.cluster.Client())
 	manager := custodian.(agent.Manager)
-	for key, c := range map[string]agent.Custodian{
-		"cluster": refusesMarks{custodian, manager},
-		"program": struct {
+	for key, test := range map[string]struct {
+		custodian agent.Custodian
+		steps     string
+	}{
+		"cluster": {refusesMarks{custodian, manager}, "3"},
+		"program": {struct {
 			agent.Custodian
 			agent.Manager
-		}{custodian, manager},
+		}{custodian, manager}, "3 !1 3"},
 	} {
-		s.another(c).play(key, "3 !1 3")
+		s.another(test.custodian).play(key, test.steps)
 		s.must("PUT db/keys/"+key+"/config", object("min_decryption_version", 1)) // with marks
 		if got := s.states("db/" + key); got != "disabled, disabled, enabled" {
 			t.Errorf("with a %s without marks: %s", key, got)
