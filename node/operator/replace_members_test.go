@@ -8,7 +8,6 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -191,25 +190,6 @@ func TestATheftAsksBeforeTheRemoval(t *testing.T) {
 			t.Error(err)
 		}
 	})
-}
-
-// A cluster at an early command version lists no devices that have left, so its status will not warn of the theft.
-func TestATheftThatCannotBeRecordedIsNamed(t *testing.T) {
-	t.Parallel()
-	since := fsm.MinCommandVersion(fsm.KindDeviceRetire)
-	for version, want := range map[uint64]bool{since - 1: true, since: false} {
-		synctest.Test(t, func(t *testing.T) {
-			reads := func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(version) }
-			c := nodetest.StartWith(t, 3, nodetest.Options{Configure: reads})
-			config, warned := c.OperatorConfig(0), false
-			config.Confirm = func(context.Context, operator.Question) error { return nil }
-			config.Notify = func(e operator.Event) { warned = warned || strings.Contains(e.Text, "not recorded as lost") }
-			must(t, operator.New(config).RemoveStolen(t.Context(), operator.Replacement{Node: c.Follower().Name, Stolen: true}))
-			if warned != want {
-				t.Errorf("at command version %d: warned is %v", version, warned)
-			}
-		})
-	}
 }
 
 // Without a record of the removal, the author cannot tell a retire that comes too early from one whose journal is lost.

@@ -37,7 +37,7 @@ func Sleep(ctx context.Context, d time.Duration) error {
 }
 
 // IsUnknownRoute reports whether err means that the node does not implement the requested API route, as can happen
-// if it runs an older release.
+// if it runs the previous release.
 func IsUnknownRoute(err error) bool {
 	return causes.FromError(err) == api.CauseUnknownRoute
 }

@@ -11,7 +11,6 @@ package keycmd
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -185,23 +184,6 @@ func legacyHint(keyType, suffix string) string {
 	}
 	return "this weak key type requires --legacy and a policy that allows it " +
 		"(nodectl operator policy --legacy " + keyType + " --wait)" + suffix
-}
-
-// withUpgradeHint adds a hint to a node's error if keyType uses a generic curve (see [legacyHint]) for which the
-// cluster's command version is too low. A node of an older release cannot supply this hint, because it does not know
-// that an upgrade would help.
-func withUpgradeHint(ctx context.Context, s *cli.Session, keyType hsm.KeyType, err error) error {
-	if !keytype.ByName(keyType).Generic || !errors.As(err, new(*api.Error)) {
-		return err
-	}
-	var status api.Status
-	if statusErr := s.Call(ctx, api.ClusterStatus, nil, &status); statusErr != nil {
-		return err
-	}
-	if status.CommandVersion == 0 || status.CommandVersion >= fsm.KeyTypeSince(keyType) {
-		return err
-	}
-	return hints.Wrap("for keys of type "+string(keyType)+", upgrade every node and run nodectl cluster upgrade", err)
 }
 
 // TypeNames returns the names of the key types, as --type accepts them.
