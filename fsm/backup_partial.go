@@ -69,9 +69,9 @@ func ReadBackupPartial(file io.ReaderAt) (*Backup, error) {
 		if err != nil {
 			return nil, fmt.Errorf("fsm: read backup: %w", err)
 		}
-		// Replace the state from the first pass. A backup may be labelled with a lower command version
-		// than its cluster had, so that older releases can read it. undoBackupDowngrade restores the real
-		// version, as readBackup did for the first pass.
+		// Replace the state from the first pass. An old backup may be labelled with a lower command
+		// version than its cluster had. undoBackupDowngrade restores the real version, as readBackup did for the
+		// first pass.
 		b.Machine.view.Store(view.undoBackupDowngrade())
 	}
 	b.Machine.State().unloadedRows = backing // State returns b.Machine.view, from whichever pass was last

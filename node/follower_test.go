@@ -1,22 +1,17 @@
 package node_test
 
 import (
-	"context"
 	"fmt"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
 
-	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
-	"github.com/keycustodian/keycustodian/node/internal/local"
-	"github.com/keycustodian/keycustodian/node/internal/members"
 	"github.com/keycustodian/keycustodian/node/nodetest"
-	"github.com/keycustodian/keycustodian/transport"
 )
 
 func TestFollowersLearnOfACommitAtOnce(t *testing.T) {
@@ -72,7 +67,7 @@ func TestFollowersLearnOfACommitAtOnce(t *testing.T) {
 	}
 }
 
-func TestAFollowerReadsFromANewAndAnOldLeader(t *testing.T) {
+func TestAFollowerReadsInOneRoundTrip(t *testing.T) {
 	clustertest.NeedsOwnRaft(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -86,22 +81,6 @@ func TestAFollowerReadsFromANewAndAnOldLeader(t *testing.T) {
 		began := time.Now()
 		if _, err := follower.LatestView(t.Context()); err != nil || time.Since(began) != 2*hop {
 			t.Errorf("after %v, want one round trip: %v", time.Since(began), err)
-		}
-		var refused atomic.Int64
-		local.Handle(clustertest.LocalOf(leader.Node), members.MethodReadIndexInTerm,
-			func(_ context.Context, from *fsm.Member, _ members.LogTerm) (local.Empty, error) {
-				if from.ID == follower.ID() {
-					refused.Add(1)
-				}
-				return local.Empty{}, &transport.RemoteError{Code: transport.CodeUnknownMethod}
-			})
-		for _, name := range []string{"a", "b", "c"} {
-			f.Create(leader, name, hsm.Ed25519)
-			view, err := follower.LatestView(t.Context())
-			clustertest.Must(t, err)
-			if _, ok := view.Key(name); !ok || refused.Load() != 1 {
-				t.Errorf("key %s is known: %t, after %d refused calls", name, ok, refused.Load())
-			}
 		}
 	})
 }

@@ -396,10 +396,10 @@ func TestAPrehashedPlanNeedsNewBuildsButNoNewVersion(t *testing.T) {
 	for _, upgraded := range []int{2, 3} {
 		synctest.Test(t, func(t *testing.T) {
 			f := clustertest.Start(t, 3, nodetest.Options{Hosted: true,
-				Configure: func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(fsm.PrehashedSince - 1) }})
+				Configure: func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(10) }}) // before prehashed signatures
 			f.RestoreHost(func() { f.Create(f.Leader(), "lost", hsm.AES256) })
 			for _, m := range f.Members[:upgraded] {
-				clustertest.LocalOf(m.Node).SetMaxVersionForTest(fsm.PrehashedSince)
+				clustertest.LocalOf(m.Node).SetMaxVersionForTest(fsm.MinLiveVersion)
 			}
 			virtualtime.Sleep(time.Minute)
 			m := f.Members[0]
@@ -411,7 +411,7 @@ func TestAPrehashedPlanNeedsNewBuildsButNoNewVersion(t *testing.T) {
 			err = m.BeginIncarnation(t.Context(), plan, approvals)
 			if upgraded == len(f.Members) {
 				clustertest.Must(t, err)
-			} else if !errors.Is(err, fsm.WrongState) || !strings.Contains(err.Error(), f.Members[2].Name+" may be running an older version") {
+			} else if !errors.Is(err, fsm.WrongState) || !strings.Contains(err.Error(), "too old to resume: "+f.Members[2].Name) {
 				t.Errorf("with an older member: %v", err)
 			}
 		})

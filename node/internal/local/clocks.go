@@ -28,14 +28,12 @@ const (
 
 // memberClock describes the clock of one member.
 type memberClock struct {
-	name     string // the member's name
-	isLeader bool
-	offset   time.Duration
+	name   string // the member's name
+	offset time.Duration
 }
 
 // ClockComparison is a comparison of the members' clocks at one moment. It is used to report
-// wrong clocks, and to choose expiry times in [Node.ComputeExpiry]. It plays no part in deciding
-// whether something has expired: see [Node.AgreedTime].
+// wrong clocks. It plays no part in deciding whether something has expired: see [Node.AgreedTime].
 type ClockComparison struct {
 	members       []memberClock // the known clocks, including this node's, sorted by name
 	agreed        time.Time     // the agreed time of the comparison
@@ -62,12 +60,8 @@ func (n *Node) ClockComparison(view *fsm.View) ClockComparison {
 	for _, d := range delays {
 		c.deletionDelay = max(c.deletionDelay, time.Duration(DeletionDelays{delays}.Of(d.Last))*time.Millisecond)
 	}
-	leaderID := ""
-	if peer, ok := n.Leader(); ok {
-		leaderID = peer.ID
-	}
 	for _, m := range SortedMembers(view) {
-		clock := memberClock{name: m.Name, isLeader: m.ID.String() == leaderID}
+		clock := memberClock{name: m.Name}
 		if m.ID != n.ID() {
 			cached := n.CachedReport(m.ID)
 			hasClock := cached.responded && cached.Report.ClockMillis != 0

@@ -21,23 +21,14 @@ const leaderClockMargin = time.Second
 // ComputeExpiry returns the expiry time, in Unix milliseconds, of something that is created now and
 // should last for ttl.
 //
-// The ttl counts from the latest of [Node.CurrentLogTime], this node's clock and the leader's clock.
-// A leader of an older release stamps the log, and closes expired ceremonies, by its own clock.
+// The ttl counts from the later of [Node.CurrentLogTime] and this node's clock.
 //
 // maxTTL is the state machine's limit: it rejects an expiry that is more than maxTTL after the log time.
 // The result is therefore capped just below that limit.
 func (n *Node) ComputeExpiry(view *fsm.View, ttl, maxTTL time.Duration) int64 {
 	// The log time stands still while the log is idle, and jumps to the agreed time with the next entry.
 	logTime := time.UnixMilli(n.CurrentLogTime(view))
-	now := n.Now()
-	start := maxTime(now, logTime)
-	for _, m := range n.ClockComparison(view).members {
-		if m.isLeader {
-			start = maxTime(start, now.Add(m.offset))
-		}
-	}
-
-	expiry := start.Add(ttl)
+	expiry := maxTime(n.Now(), logTime).Add(ttl)
 	if limit := logTime.Add(maxTTL - leaderClockMargin); expiry.After(limit) {
 		expiry = limit
 	}

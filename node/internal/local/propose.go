@@ -83,7 +83,7 @@ func (n *Node) proposeWithRetry(ctx context.Context, command fsm.Command) (fsm.R
 			// Like a successful LatestView, a commit proves that the local state was up to date at
 			// requestedAt. Record that for Node.ViewAge.
 			n.freshness.recordConfirmation(requestedAt)
-			return n.ResultOf(ctx, applied)
+			return n.resultOf(ctx, applied)
 		}
 
 		// The leader validates a command before appending it, and may reject it at that point.
@@ -133,9 +133,9 @@ func isRetryableProposeError(err error) bool {
 	return errors.Is(err, replog.ErrOutcomeUnknown) || errors.Is(err, replog.ErrNotAppended)
 }
 
-// ResultOf extracts the state machine's result from an applied command. If the state machine
-// rejected the command, ResultOf also returns the rejection as an error.
-func (n *Node) ResultOf(ctx context.Context, applied replog.AppliedCommand) (fsm.Result, error) {
+// resultOf extracts the state machine's result from an applied command. If the state machine
+// rejected the command, resultOf also returns the rejection as an error.
+func (n *Node) resultOf(ctx context.Context, applied replog.AppliedCommand) (fsm.Result, error) {
 	result, ok := applied.Result.(fsm.Result)
 	if !ok {
 		return fsm.Result{}, fmt.Errorf("node: propose: %w: internal error: the state machine returned %T",

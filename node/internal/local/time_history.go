@@ -180,14 +180,14 @@ func (all DeletionDelays) Of(deadline int64) (millis int64) {
 }
 
 // CollectDeletionDelays queries the members for their deletion delays, because this node may have been down during
-// a step. It fails unless a majority of the voters responds. A member that predates the method has no delays.
+// a step. It fails unless a majority of the voters responds.
 func (n *Node) CollectDeletionDelays(ctx context.Context, view *fsm.View) (DeletionDelays, error) {
 	all := DeletionDelays{n.record(view).Delays}
 	var mu sync.Mutex // guards all
 	n.QueryOtherMembers(ctx, view, 3*reportTimeout, func(ctx context.Context, id dkek.NodeID) {
 		var delays []deletionDelay
 		err := n.CallMember(ctx, id, delaysMethod, Empty{}, &delays)
-		if m, _ := view.Member(id); n.CountsForQuorum(m) && (err == nil || IsUnknownMethod(err)) {
+		if m, _ := view.Member(id); n.CountsForQuorum(m) && err == nil {
 			mu.Lock()
 			defer mu.Unlock()
 			all = append(all, delays)

@@ -276,11 +276,6 @@ type peerCallFunc func(ctx context.Context, peer transport.Peer, method string, 
 func (x *addressExchange) exchangeWith(ctx context.Context, call peerCallFunc, peer transport.Peer) (bool, error) {
 	var response AddressList
 	if err := call(ctx, peer, MethodExchangeAddresses, x.addressList(), &response); err != nil {
-		if local.IsUnknownMethod(err) {
-			// Typically the peer runs an older release, and takes addresses from the member table.
-			// Count this as an acknowledgement, since a retry would not help such a peer.
-			return true, nil
-		}
 		return false, err
 	}
 

@@ -75,11 +75,6 @@ type directory struct {
 	// configuration. A recovery, which runs on a stopped node, has to query them, so IsMember accepts
 	// them. The field is nil on a running node.
 	RemovedVoters atomic.Pointer[[]*fsm.Member]
-
-	// legacyLeaderTerm is the last Raft term whose leader ran a release without the RPC MethodReadIndexInTerm.
-	// Only PeerLogClient.ReadIndex uses it, to avoid repeating that call. It is stored here because the
-	// node's PeerLogClient values have no state of their own, but share the directory.
-	legacyLeaderTerm atomic.Uint64
 }
 
 // NewDirectory returns a directory for node, with the address book loaded from the data directory.

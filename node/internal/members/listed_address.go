@@ -2,28 +2,23 @@ package members
 
 import (
 	"context"
-	"errors"
 	"strings"
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/internal/local"
-	"github.com/keycustodian/keycustodian/node/internal/operr"
-	"github.com/keycustodian/keycustodian/node/internal/replog"
 	"github.com/keycustodian/keycustodian/node/internal/throttle"
 )
 
-// A member's listed address is the one in the member table of the replicated state. Clients and
-// members of older releases depend on it, whereas newer releases also learn addresses directly from
-// each other (see [addressExchange]). The node's advertised address is the one at which it can be
-// reached now. The two differ after the node has moved, and this file then updates the listed address.
+// A member's listed address is the one in the member table of the replicated state. Clients depend on it, whereas
+// members also learn addresses directly from each other (see [addressExchange]). The node's advertised address is the
+// one at which it can be reached now. The two differ after the node has moved, and this file then updates the listed
+// address.
 
 // syncListedAddress proposes the node's advertised address whenever the node is listed with another one,
 // until ctx is done. It does not return at the first match, because the local state may be stale, and
 // a log entry that is applied later may change the address.
 func (m *Manager) syncListedAddress(ctx context.Context) {
-	// startupList has the members that the node saved in its previous run, or is nil.
-	startupList := m.Directory.StartupList.Load()
 	warnThrottle := throttle.Log{Interval: time.Hour}
 	ticker := time.NewTicker(reconcileInterval)
 	defer ticker.Stop()
@@ -38,7 +33,7 @@ func (m *Manager) syncListedAddress(ctx context.Context) {
 			// already listed with that spelling, there is nothing to do until the plain one is free.
 			addr := uniqueAddress(addressOwners(m.node.View()), m.node.ID().String(), m.node.AdvertiseAddress())
 			if self.Addr != addr {
-				err := m.proposeAddress(ctx, addr, startupList)
+				err := m.proposeAddress(ctx, addr)
 				if err != nil && ctx.Err() == nil && warnThrottle.AllowError(addr, err) {
 					m.node.Logger().Warn("members: failed to announce this node's new address, will retry",
 						"address", m.node.AdvertiseAddress(), "reason", err)
@@ -55,15 +50,9 @@ func (m *Manager) syncListedAddress(ctx context.Context) {
 }
 
 // addressOwners maps each address that is taken in the member table to its owner's node ID in
-// hexadecimal. Before command version [fsm.AddressReuseSince], the addresses of removed members
-// remain taken.
+// hexadecimal.
 func addressOwners(view *fsm.View) map[string]string {
 	owners := map[string]string{}
-	if cluster, ok := view.Cluster(); ok && cluster.Version < fsm.AddressReuseSince {
-		for removed := range view.RemovedMembers() {
-			owners[removed.Addr] = removed.ID.String()
-		}
-	}
 	for member := range view.Members() {
 		owners[member.Addr] = member.ID.String()
 	}
@@ -86,45 +75,10 @@ func uniqueAddress(owners map[string]string, id, addr string) string {
 	}
 }
 
-// proposeAddress commits addr as this node's listed address. startupList has the members that the node
-// saved in its previous run, or is nil.
-//
-// A leader whose release predates the address exchange dials only the listed address, so this node
-// may receive nothing from that leader. If no leader is known and startupList is not nil, proposeAddress
-// therefore sends the command to each other member of that list in turn, until one accepts it as the
-// leader. The attempts share one request ID, so the command takes effect at most once.
-func (m *Manager) proposeAddress(ctx context.Context, addr string, startupList *MemberList) error {
+// proposeAddress commits addr as this node's listed address.
+func (m *Manager) proposeAddress(ctx context.Context, addr string) error {
 	ctx, cancel := context.WithTimeout(ctx, local.ProposeTimeout)
 	defer cancel()
-	command := fsm.Command{
-		Header: fsm.Header{Request: local.NewRequestID(), Actor: m.node.Actor()},
-		Body:   &fsm.MemberAddress{Node: m.node.ID(), Addr: addr},
-	}
-	if _, hasLeader := m.node.Leader(); hasLeader || startupList == nil {
-		_, err := m.node.Propose(ctx, command)
-		return err
-	}
-
-	encoded, err := fsm.Encode(command)
-	if err != nil {
-		return operr.Wrap(err, "propose")
-	}
-	client := PeerLogClient{Node: m.node, Directory: m.Directory}
-	errs := []error{replog.ErrNoLeader}
-	for _, member := range startupList.Members {
-		if member.Node == m.node.ID() {
-			continue
-		}
-		peer := replog.Peer{ID: member.Node.String(), Addr: member.Addr}
-		callCtx, cancelCall := context.WithTimeout(ctx, m.node.ScaleTimeout(memberCallTimeout))
-		applied, err := client.ForwardProposal(callCtx, peer, encoded)
-		cancelCall()
-		if err == nil {
-			// The command was applied, but the state machine may have rejected it.
-			_, err = m.node.ResultOf(ctx, applied)
-			return err
-		}
-		errs = append(errs, err)
-	}
-	return errors.Join(errs...)
+	_, err := m.node.ProposeAsSelf(ctx, &fsm.MemberAddress{Node: m.node.ID(), Addr: addr})
+	return err
 }

@@ -35,7 +35,7 @@ const (
 
 	// MethodReadIndexInTerm is like [MethodReadIndex], but the request is the caller's [LogTerm]. Before
 	// a read, a majority must confirm that the leader still leads. A caller in the leader's term counts
-	// towards that majority. Members before release 0.5.0 do not support the method.
+	// towards that majority.
 	MethodReadIndexInTerm = "log.read-in-term"
 
 	// MethodHostTerm is the RPC method that returns the Raft term of a member's host program, as a
@@ -102,27 +102,17 @@ func (c PeerLogClient) ForwardProposal(ctx context.Context, leader replog.Peer,
 // ReadIndex requests a read index from the leader. term is this node's current Raft term, or 0 if it
 // is unknown.
 func (c PeerLogClient) ReadIndex(ctx context.Context, leader replog.Peer, term uint64) (uint64, error) {
-	index, err := c.readIndexWithFallback(ctx, leader, term)
+	var response LogIndex
+	var err error
+	if term == 0 {
+		err = c.call(ctx, leader, MethodReadIndex, local.Empty{}, &response)
+	} else {
+		err = c.call(ctx, leader, MethodReadIndexInTerm, LogTerm{term}, &response)
+	}
 	// The log must be able to distinguish an error of the leader from a failure to reach the leader.
 	if local.IsPeerResponse(err) {
-		return index, replog.MarkRemoteError(err)
+		return 0, replog.MarkRemoteError(err)
 	}
-	return index, err
-}
-
-// readIndexWithFallback calls [MethodReadIndexInTerm], and falls back to [MethodReadIndex] if term is 0 or
-// the leader does not support the first method. It records the term of such a leader as legacyLeaderTerm,
-// so that later reads in that term need only one call.
-func (c PeerLogClient) readIndexWithFallback(ctx context.Context, leader replog.Peer, term uint64) (uint64, error) {
-	var response LogIndex
-	if term != 0 && term != c.Directory.legacyLeaderTerm.Load() {
-		err := c.call(ctx, leader, MethodReadIndexInTerm, LogTerm{term}, &response)
-		if !local.IsUnknownMethod(err) {
-			return response.Index, err
-		}
-		c.Directory.legacyLeaderTerm.Store(term)
-	}
-	err := c.call(ctx, leader, MethodReadIndex, local.Empty{}, &response)
 	return response.Index, err
 }
 
@@ -237,8 +227,7 @@ func (m *Manager) serveProposal(ctx context.Context, log replog.Log, from *fsm.M
 // A RaftStreamLayer is a [raft.StreamLayer] that dials members by node ID instead of by address.
 //
 // The addresses in the Raft configuration change only by a commit. If most members have moved, those
-// addresses lead nowhere, and there is no quorum to update them. They are still maintained, for
-// display and for members of older releases.
+// addresses lead nowhere, and there is no quorum to update them. They are still maintained, for display.
 type RaftStreamLayer struct {
 	*transport.RaftLayer
 	Directory *directory

@@ -98,8 +98,7 @@ func (r *roundTripTracker) record(id dkek.NodeID, elapsed time.Duration, err err
 		delete(r.refusalCounts, id)
 	}
 
-	// An error response is a valid sample too. A member whose build predates MethodEcho rejects it
-	// as unknown, which also takes one round trip.
+	// An error response is a valid sample too, since it also takes one round trip.
 	var peerErr *local.PeerError
 	if err != nil && !errors.As(err, &peerErr) {
 		delete(r.samples, id)

@@ -95,8 +95,7 @@ func planClientChanges(n *local.Node, view *fsm.View, reinstated []string) (plan
 		}
 	}
 	if plan.RemovedClients != nil {
-		notes = append(notes, "to undo the removal of a client, create the plan with --client-back NAME. "+
-			"Apply the plan with this version: release 0.4.0 and earlier reject a plan that keeps clients removed")
+		notes = append(notes, "to undo the removal of a client, create the plan with --client-back NAME")
 	}
 	// These clients are not in the backup, but the restored state should remember their removal too.
 	plan.RemovedClients = append(plan.RemovedClients, changes.addedAndRemoved...)
@@ -109,8 +108,7 @@ func planClientChanges(n *local.Node, view *fsm.View, reinstated []string) (plan
 	}
 	if plan.NarrowedClients != nil {
 		notes = append(notes, "to restore a changed client as it is in the backup, "+
-			"create the plan with --client-back NAME. Apply the plan with this version: "+
-			"release 0.5.0 and earlier reject a plan that keeps changes to clients")
+			"create the plan with --client-back NAME")
 	}
 	return plan, notes, nil
 }

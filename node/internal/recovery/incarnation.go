@@ -1,12 +1,10 @@
 package recovery
 
 import (
-	"cmp"
 	"context"
 	"crypto/sha256"
 	"errors"
 	"fmt"
-	"slices"
 	"strings"
 
 	"github.com/keycustodian/keycustodian/dkek"
@@ -87,10 +85,8 @@ func PlanNewIncarnation(
 	}
 
 	// A discarded entry may have cancelled a key deletion, which is now pending again. Set statement.Wait to
-	// postpone such deletions, provided that the members' status reports show builds that accept the field.
-	n.RefreshReports(ctx, n.View())
-	waitNotes := restartWaitsIfSupported(n, restored, statement)
-	notes = append(notes, waitNotes...)
+	// postpone such deletions.
+	notes = append(notes, restartDeletionWaits(restored, statement)...)
 	hadLaterIncarnation := n.View().Incarnation() > restored.Incarnation()
 	notes = append(notes, destroyedVersionNotes(restored, hadLaterIncarnation)...)
 	notes = append(notes, tokenAndLoginNotes(restored, statement.Time)...)
@@ -204,7 +200,7 @@ func BeginIncarnation(
 	if err := checkDeletionWaitLeft(n, statement); err != nil {
 		return operr.Wrap(err, op)
 	}
-	if err := checkPrehashedSupport(ctx, n, approvals); err != nil {
+	if err := checkMembersUpgraded(ctx, n); err != nil {
 		return operr.Wrap(err, op)
 	}
 
@@ -226,19 +222,17 @@ func BeginIncarnation(
 	return nil
 }
 
-// checkPrehashedSupport returns an error if an approval is prehashed (the operator signed a hash of the
-// statement), and another member may be running a build that predates such signatures. That member would
-// reject the command while the others apply it, and its state would diverge from theirs.
-func checkPrehashedSupport(ctx context.Context, n *local.Node, approvals []fsm.Approval) error {
-	if !slices.ContainsFunc(approvals, fsm.Approval.IsPrehashed) {
-		return nil
-	}
+// checkMembersUpgraded returns an error if another member reports a build below [fsm.MinLiveVersion], as it may
+// after the restore of the host program has replaced its build too. That member could reject the statement while the
+// others apply it, and its state would diverge. The cluster's command version offers no protection here, because it
+// cannot be raised before the nodes resume. A member that is down is not checked, since it cannot be removed either.
+func checkMembersUpgraded(ctx context.Context, n *local.Node) error {
 	previous := n.View()
-	n.RefreshReports(ctx, previous)
+	n.PollMembers(ctx, previous)
 
 	var outdated []string
 	for _, m := range local.SortedMembers(previous) {
-		if m.ID != n.ID() && maxVersionAfterHostRestore(n, m) < fsm.PrehashedSince {
+		if version := n.ReportedMaxVersion(m); version != 0 && version < fsm.MinLiveVersion {
 			outdated = append(outdated, m.Name)
 		}
 	}
@@ -247,17 +241,9 @@ func checkPrehashedSupport(ctx context.Context, n *local.Node, approvals []fsm.A
 	}
 	return &fsm.Error{
 		Code: fsm.WrongState,
-		Message: fmt.Sprintf("an operator signed the hash of the plan, but %s may be running an older version that "+
-			"rejects such signatures: upgrade and start these members, and try again",
-			strings.Join(outdated, ", ")),
+		Message: fmt.Sprintf("these members run a build that is too old to resume: %s. "+
+			"Start them with this build, and try again", strings.Join(outdated, ", ")),
 	}
-}
-
-// maxVersionAfterHostRestore returns the highest command version that m, a member in the previous state,
-// supports. The member's last report takes precedence over the version in that state, because the restore
-// of the host program may have downgraded its build too.
-func maxVersionAfterHostRestore(n *local.Node, m *fsm.Member) uint64 {
-	return cmp.Or(n.MemberStatus(m.ID).MaxCommandVersion, m.ReadsTo) // ReadsTo is the version in the state
 }
 
 // restoredHostView returns the restored state, and a description of how far this node had advanced before

@@ -136,8 +136,6 @@ func planMissingDevices(
 		notes = append(notes,
 			describeDevice(device)+"; the backup does not record this, but the restored cluster will")
 	}
-	notes = append(notes,
-		"release 0.3.0 and earlier reject a plan that adds device records, so apply it with this version")
 	encoded, err = (&fsm.KnownDevices{Devices: missing}).Encode()
 	return encoded, notes, err
 }

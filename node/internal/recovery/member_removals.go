@@ -77,8 +77,8 @@ func knownRemovals(n *local.Node) (ids []dkek.NodeID, fileUpToDate bool) {
 // A single report has to suffice, because the majority that committed a removal and the majority that
 // responds here may have only one member in common.
 //
-// A failed query is not an error: the member may be permanently lost, or may run release 0.5.0, which does
-// not implement [MethodRemovals]. Instead, notes names such members for the operators who sign the plan.
+// A failed query is not an error, because the member may be permanently lost. Instead, notes names such members for
+// the operators who sign the plan.
 func collectRemovals(ctx context.Context, n *local.Node) (reporters map[dkek.NodeID][]string, notes []string) {
 	type response struct {
 		ids []dkek.NodeID

@@ -24,9 +24,6 @@ const (
 
 	// maxVersionsPerNote limits the number of key versions that one note lists by name.
 	maxVersionsPerNote = 1000
-
-	// deletionWaitSince is the first command version whose builds accept [fsm.RecoverStatement.Wait].
-	deletionWaitSince = 7
 )
 
 // formatVersionsInState lists the key versions in view whose state satisfies matches, in the form
@@ -68,35 +65,6 @@ func restartDeletionWaits(view *fsm.View, statement *fsm.RecoverStatement) []str
 	return []string{fmt.Sprintf("these key versions are pending deletion, and their waiting periods will restart: "+
 		"they will be destroyed at %s or later, unless you run nodectl key undelete: %s",
 		formatUnixMilli(statement.Time+statement.Wait), pending)}
-}
-
-// restartWaitsIfSupported calls [restartDeletionWaits] if the builds of all other members accept statement.Wait.
-// Otherwise it leaves Wait unset, and returns a warning about any versions that are pending deletion. It does
-// not warn of aborted key creations.
-//
-// It is used to resume embedded nodes after their host program was restored from a backup (see
-// [PlanNewIncarnation]). That statement is committed to the host program's Raft log, from which every member
-// applies it. A build that predates Wait would reject the statement, and its state would diverge.
-func restartWaitsIfSupported(n *local.Node, view *fsm.View, statement *fsm.RecoverStatement) []string {
-	var outdated []string
-	for _, m := range local.SortedMembers(n.View()) { // normally the state from before the host was restored
-		if m.ID != n.ID() && maxVersionAfterHostRestore(n, m) < deletionWaitSince {
-			outdated = append(outdated, m.Name)
-		}
-	}
-	if len(outdated) == 0 {
-		return restartDeletionWaits(view, statement)
-	}
-
-	pending := formatVersionsInState(view, isPendingDeletion)
-	if pending == "" {
-		return nil
-	}
-	return []string{fmt.Sprintf("the waiting periods of pending key deletions cannot be restarted, "+
-		"because %s may be running an older version: upgrade and start these members, and create a new plan. "+
-		"With this plan, these key versions will be destroyed when their original periods expire, "+
-		"which may be immediately: %s",
-		strings.Join(outdated, ", "), pending)}
 }
 
 // destroyedVersionNotes returns a note that lists the versions which view shows as destroyed, but which

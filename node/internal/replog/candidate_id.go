@@ -14,7 +14,7 @@ import (
 // the candidate has already received, and the term could have two leaders.
 //
 // The receiver of a vote request therefore rewrites the address as "ID address" before Raft sees it.
-// The messages between members contain the plain address, which all releases understand.
+// The messages between members contain the plain address.
 
 // addCandidateID returns rpc with the candidate's address rewritten as "ID address". It returns rpc
 // unchanged unless it is a vote request that includes the candidate's ID.
@@ -31,8 +31,7 @@ func addCandidateID(rpc raft.RPC) raft.RPC {
 }
 
 // EncodePeer implements [raft.Transport] for the wrapper around the node's network transport. Raft
-// calls it to encode the sender's address in each message. It returns the plain address, which members
-// of older releases need in order to find their leader.
+// calls it to encode the sender's address in each message. It returns the plain address.
 //
 // It must not call the wrapped transport, which would encode the result of its
 // [raft.ServerAddressProvider]. A node dials other members by their ID, so that provider returns the ID

@@ -28,7 +28,7 @@ type fileSnapshotMeta struct {
 	noChecksum bool // the file is from release 0.7.0 or earlier
 }
 
-// metaChecksumKey begins the last field of meta.json, which Raft and older releases ignore.
+// metaChecksumKey begins the last field of meta.json, which Raft ignores.
 const metaChecksumKey = `,"Checksum":`
 
 // withMetaChecksum completes a JSON object that has no closing brace yet with the checksum of its bytes.

@@ -4,7 +4,6 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -26,7 +25,6 @@ func approverActions() []action {
 // operator ask for its removal. No key has the name, so a step that ends early leaves the model as it is.
 func (w *world) askApprover() {
 	w.settle()
-	need(w.unlessAt(fsm.ApproversSince) == nil)
 	dana, asker, name := w.people[approverName], w.operator(), fmt.Sprintf("approved-%d", w.rand.Uint32())
 	w.say("%v adds the approver, and gives %s a rule of both that excludes the one who asks", asker, name)
 	w.addApprover(asker, dana)

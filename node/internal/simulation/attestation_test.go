@@ -5,7 +5,6 @@ import (
 	"context"
 	"slices"
 
-	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -24,7 +23,7 @@ func (c card) Generate(ctx context.Context, slot hsm.Slot, t hsm.KeyType, a hsm.
 // noteAttestation records whether a new version was shown with a statement. Only a fault may delay that.
 func (w *world) noteAttestation(v *version, shown api.KeyVersion) {
 	v.attested = shown.HasAttestation
-	due := w.cards && isEC(v.name) && shown.Imported == "" && len(w.unlessAt(fsm.MinCommandVersion(fsm.KindKeyAttest))) == 0
+	due := w.cards && isEC(v.name) && shown.Imported == ""
 	keysStay.require(v.attested || !due || w.faulty, "%v was made in a card, and has no attestation", v)
 }
 
@@ -33,7 +32,7 @@ func (w *world) forgeAttestation() {
 	c, v := w.operator(), pick(w, w.inState(api.VersionEnabled, api.VersionDisabled))
 	w.say("%v adds a false attestation to %v", c, v)
 	forged := api.AttestationStatement{Format: "simulated", Statement: []byte("false"), Chain: []byte("card")}
-	expected := append(w.unlessAt(fsm.MinCommandVersion(fsm.KindKeyAttest)), api.CodeNotAllowed, api.CodeBadRequest)
+	expected := []api.Code{api.CodeNotAllowed, api.CodeBadRequest}
 	w.ask(c, api.KeyAttestationAdd, api.KeyAttestationRequest{Key: v.String(), Attestation: forged}, nil, expected...)
 }
 

@@ -230,10 +230,10 @@ func (w *world) newestBackup(status api.Status) *backup {
 			return b
 		}
 	}
-	// backups.md: "A backup counts as soon as it is sent if the caller does not confirm backups". From
-	// command version 11 on, the status shows it as `sent but not confirmed`.
+	// backups.md: "A backup counts as soon as it is sent if the caller does not confirm backups". The
+	// status shows it as `sent but not confirmed`.
 	// And nodes "do not know whether a file still exists".
-	statusHolds.require(status.Backup.Unconfirmed || w.version < versionOf040 || w.scheduled,
+	statusHolds.require(status.Backup.Unconfirmed || w.scheduled,
 		"status names a backup that nobody has: %+v", status.Backup)
 	return nil
 }

@@ -4,13 +4,12 @@ import (
 	"crypto/rand"
 	"encoding/hex"
 
-	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
 // tokenUnderDualControl turns dual control on, makes a join token, and turns it off, as the other actions expect.
 func (w *world) tokenUnderDualControl() {
-	need(w.version >= fsm.MinCommandVersion(fsm.KindPermitUsed) && len(w.inState(api.VersionPending)) == 0 && !w.faulty)
+	need(len(w.inState(api.VersionPending)) == 0 && !w.faulty)
 	w.setDualControl(true)
 	c, by := w.operator(), w.enoughOperators()
 	ask := func(expected ...api.Code) (string, *api.Error) {

@@ -27,12 +27,6 @@ func (w *world) retireDevice() {
 	w.fault("the device of %v is replaced, and the former one is retired (lost: %v)", m, lost)
 	w.loseDevice(m)
 	w.insisting = true
-	if before.CommandVersion < fsm.MinCommandVersion(fsm.KindDeviceRetire) {
-		request := api.RetireRequest{Serial: serial, Lost: lost, Reason: "simulated"}
-		refusal := w.ask(c, api.DeviceRetire, request, nil, api.CodeWrongState)
-		statusHolds.require(refusal != nil, "a device is retired at command version %d", before.CommandVersion)
-		return
-	}
 	var entry api.FormerDevice
 	listed := func(want func(warned bool) bool) {
 		statusHolds.eventually(func() string {
@@ -52,7 +46,7 @@ func (w *world) retireDevice() {
 	})
 	if entry.Lost == "" { // keeping a device does not end the warning of its DKEK, and it can still be retired
 		keep := api.RetireRequest{Serial: serial, Index: entry.Index, Kept: true, Reason: "simulated"}
-		if w.ask(c, api.DeviceRetire, keep, nil, w.unlessAt(fsm.MinCommandVersion(fsm.KindDeviceKeep))...) == nil {
+		if w.ask(c, api.DeviceRetire, keep, nil) == nil {
 			listed(func(warned bool) bool {
 				return entry.Open == 1 && entry.Kept != "" && (warned || entry.KCV != w.status(c).DKEK.KCV)
 			})
@@ -63,7 +57,7 @@ func (w *world) retireDevice() {
 	listed(func(bool) bool { return entry.Open == 0 && (entry.Lost != "") == (lost || wasLost) })
 	w.say("%v records that device as lost, whatever was said before", c)
 	again := api.RetireRequest{Serial: serial, KCV: before.Devices[at].KCV, Lost: true, Reason: "simulated"}
-	need(w.ask(c, api.DeviceRetire, again, nil, w.unlessAt(fsm.MinCommandVersion(fsm.KindDeviceLost))...) == nil)
+	need(w.ask(c, api.DeviceRetire, again, nil) == nil)
 	listed(func(bool) bool { return entry.Open == 0 && entry.Lost != "" })
 }
 

@@ -8,7 +8,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/dev/mutant"
 )
 
@@ -22,7 +21,6 @@ type knownFault struct {
 // knownFaults were in the product once. Each has a section in internal/dev/mutant/testdata that puts it back, within
 // one function.
 var knownFaults = []knownFault{
-	{"needed_holder", 8607, "damage shares", "was removed: only .* have good shares"},
 	{"last_card", 2474, "pull devices", "while no other one could serve"},
 	{"locked_key", 1054, "", "does not warn that nobody can use"},
 	{"deleted_newest", 1101, "delete the newest version", "key.rotate: wrong_state: .* the newest version"},
@@ -50,9 +48,7 @@ var mixedFaults = []knownFault{
 
 // possibleIn says, for the faults that only some clusters can have, which those are. The search skips the others.
 var possibleIn = map[string]func(setup) bool{
-	"last_card": func(s setup) bool { return s.cards && !s.hosted && s.version >= fsm.RekeySince },
-	// From that version on, the state refuses the removal too once the damage is reported.
-	"needed_holder": func(s setup) bool { return !s.hosted && s.version < fsm.AcceptLossSince },
+	"last_card": func(s setup) bool { return s.cards && !s.hosted },
 }
 
 // searchTime is less than the time that make mutants gives a test.

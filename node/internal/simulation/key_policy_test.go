@@ -6,7 +6,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -18,7 +17,6 @@ type keySettings struct {
 	every  time.Duration // the period of its schedule
 	// scheduled is set once it has had a short schedule. It may then have versions of which no user was told.
 	scheduled    bool
-	fragile      bool // its schedule was set below command version 11
 	defaultUsage bool // it was made at the Transit port
 }
 
@@ -64,7 +62,7 @@ func (w *world) setKey(name string, next keySettings) bool {
 	w.reviveRule(name)
 	c, opened := w.operator(), api.Ceremony{}
 	w.say("%v gives %s %v", c, name, next)
-	expected := append(w.unlessAt(fsm.KeyPolicyChangeSince), api.CodeTooMany, api.CodeExists)
+	expected := []api.Code{api.CodeTooMany, api.CodeExists}
 	if next.copies > len(w.members) {
 		expected = append(expected, api.CodeBadRequest)
 	}

@@ -117,7 +117,7 @@ func (w *world) deleteRange(c caller, first *version) {
 	for w.newest(first.name).number < first.number+2 {
 		w.rotate(c, first.name)
 	}
-	newest, expected := w.newest(first.name).number, w.unlessAt(fsm.VersionRangesSince)
+	newest := w.newest(first.name).number
 	request := deletion(first, 7*day)
 	if w.oneIn(3) && !w.settings[first.name].scheduled {
 		request.Key = fmt.Sprintf("%v-%d", first, newest+uint32(1000*w.rand.IntN(2)))
@@ -135,7 +135,7 @@ func (w *world) deleteRange(c caller, first *version) {
 	request.Key = fmt.Sprintf("%v-%d", first, within[len(within)-1].number)
 	w.say("%v deletes %s", c, request.Key)
 	began := w.now()
-	w.askApproved(c, first, api.KeyDelete, request, nil, expected...)
+	w.askApproved(c, first, api.KeyDelete, request, nil)
 	deleted := those(within, func(v *version) bool { return v.state != api.VersionPending })
 	var numbers []uint64
 	for _, v := range deleted {
@@ -160,15 +160,9 @@ func (m model) lives(name string) bool {
 func (w *world) rotate(c caller, name string) {
 	w.say("%v rotates %s", c, name)
 	expected := append(w.unlessDevices(w.settings[name]), c.unlessMakes(name)...)
-	if w.restored { // it may have to skip the numbers of versions that are kept aside
-		expected = append(expected, w.unlessAt(fsm.MinCommandVersion(fsm.KindKeyReserve))...)
-	}
 	// keys.md: "Rotating requires one version that is not deleted, although it may be disabled".
-	// Below command version 11 that rotation is refused.
 	if !w.lives(name) {
 		expected = append(expected, api.CodeWrongState)
-	} else if w.newest(name).state == api.VersionPending {
-		expected = append(expected, w.unlessAt(fsm.RotateAfterDeleteSince)...)
 	}
 	var key api.Key
 	if refusal := w.ask(c, api.KeyRotate, api.KeyRequest{Key: name}, &key, expected...); refusal != nil {
@@ -192,9 +186,6 @@ func (w *world) create(c caller, name string) {
 	request.Clients, request.Copies = s.fingerprints(), s.copies
 	w.say("%v creates %s with %v", c, name, s)
 	expected := append(w.unlessDevices(s), c.unlessMakes(name)...)
-	if since := fsm.KeyTypeSince(typeOf(name)); since > 1 {
-		expected = append(expected, w.unlessAt(since)...)
-	}
 	if w.restored {
 		expected = append(expected, api.CodeWrongState) // a device may keep a key of this name aside
 	}

@@ -3,7 +3,6 @@ package simulation_test
 import (
 	"slices"
 
-	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -19,8 +18,7 @@ func (w *world) setClient() {
 	c, name, prefixes := w.operator(), w.anyClient(), pick(w, [][]string{{""}, {"", "aes"}})
 	w.say("%v gives %s the prefixes %q", c, name, prefixes)
 	var change api.ClientChange
-	need(w.ask(c, api.ClientSet, api.ClientSetRequest{Client: name, Prefixes: prefixes}, &change,
-		w.unlessAt(fsm.MinCommandVersion(fsm.KindClientSet))...) == nil)
+	need(w.ask(c, api.ClientSet, api.ClientSetRequest{Client: name, Prefixes: prefixes}, &change) == nil)
 	rights.require(slices.Equal(change.After.Prefixes, prefixes), "%s has the prefixes %q", name, change.After.Prefixes)
 	limitsHold.require(w.clients[name].any() == (len(change.After.Limits) > 0), "%s has the limits %+v", name, change.After.Limits)
 }

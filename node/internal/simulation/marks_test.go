@@ -1,24 +1,15 @@
 package simulation_test
 
 import (
-	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
 func (w *world) anyMark() string { return pick(w, []string{"x", "x", "x", "y"}) }
 
-// unlessMarks is unlessAt for marks, for which a node does not wait until upgraded members have reported.
-func (w *world) unlessMarks() []api.Code {
-	if since := fsm.MinCommandVersion(fsm.KindKeyMarkedState); w.version >= since || w.settled && w.reached(since) {
-		return nil
-	}
-	return []api.Code{api.CodeWrongState}
-}
-
 func (w *world) disableMarked() {
 	c, v, mark := w.user(), pick(w, w.inState(api.VersionEnabled, api.VersionDisabled)), w.anyMark()
 	w.say("%v disables %v with the mark %s", c, v, mark)
-	need(w.ask(c, api.KeyDisableMarked, api.KeyMarkRequest{Key: v.String(), Mark: mark}, nil, w.unlessMarks()...) == nil)
+	need(w.ask(c, api.KeyDisableMarked, api.KeyMarkRequest{Key: v.String(), Mark: mark}, nil) == nil)
 	if v.state == api.VersionDisabled && v.mark != mark {
 		mark = ""
 	}
@@ -30,7 +21,7 @@ func (w *world) enableMarked() {
 	w.say("%v enables %v if it has the mark %s", c, v, mark)
 	request := api.KeyMarkRequest{Key: v.String(), Mark: mark}
 	if v.mark != mark {
-		w.ask(c, api.KeyEnableMarked, request, nil, w.unlessMarks()...)
+		w.ask(c, api.KeyEnableMarked, request, nil)
 		return
 	}
 	w.askApproved(c, v, api.KeyEnableMarked, request, nil)

@@ -38,10 +38,7 @@ func cloneValues[K comparable, V any](from map[K]*V) map[K]*V {
 
 // keyNames are the names that keys get. The beginning of a name, after any mount, says the type of its key.
 func (s setup) keyNames() []string {
-	last := "ec-c"
-	if s.capitals {
-		last = "ec-cA"
-	}
+	last := "ec-cA"
 	if s.transit {
 		return []string{"transit/aes-a", "transit/aes-b", "transit/ec-a", "transit/ec-b", "transit/" + last}
 	}

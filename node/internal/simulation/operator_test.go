@@ -35,13 +35,12 @@ type workstations struct {
 	stoppedPlan  *stoppedPlan // the last plan, or nil
 	awaitsDrills bool         // a plan has dealt shares to a holder without a scratch device
 
-	// journalLostDuring is the latest command during which its author lost the journal, or nil.
-	journalLostDuring intention
+	journalLost bool // the author of some command has lost the journal
 }
 
 // hasLostJournal reports whether any command's author has lost the journal. Such an author cannot
 // distinguish a spare from a member that already held a share.
-func (w *workstations) hasLostJournal() bool { return w.journalLostDuring != nil }
+func (w *workstations) hasLostJournal() bool { return w.journalLost }
 
 func newWorkstations(t *testing.T) workstations {
 	return workstations{

@@ -18,7 +18,7 @@ func (w *world) importPrivate() {
 	request := clustertest.PrivateImport(name, key)
 	request.Usage = usageOf(name)
 	w.say("%v imports a private key as %s", c, name)
-	expected := append(w.unlessAt(fsm.PrivateImportSince), api.CodeTooMany)
+	expected := []api.Code{api.CodeTooMany}
 	if w.restored { // a device may keep a key of this name aside
 		expected = append(expected, api.CodeWrongState)
 	}
@@ -49,7 +49,7 @@ func (w *world) certify() {
 	}
 	w.say("%v stores %d certificates with %v", c, len(chain), v)
 	request := api.KeyCertificateRequest{Key: v.String(), Chain: chain}
-	need(w.ask(c, api.KeyCertificateSet, request, nil, w.unlessAt(fsm.MinCommandVersion(fsm.KindKeyCertificate))...) == nil)
+	need(w.ask(c, api.KeyCertificateSet, request, nil) == nil)
 	if v.chain = chain; len(chain) == 0 {
 		v.chain = nil
 	}

@@ -14,9 +14,6 @@ import (
 // clientNames are app, which asks in the steps, and batch, which waits for approvals meanwhile.
 var clientNames = []string{"app", "batch"}
 
-// removalsWin is the command version from which an operator cannot deny their own removal.
-const removalsWin = 7
-
 // countsMeet is how long after a fault the nodes may differ in their counts of uses: docs/tasks/clients.md.
 const countsMeet = 3 * time.Second
 
@@ -115,7 +112,7 @@ func (w *world) limitClient(name string) {
 		need(limit.Hours.Until != "00:00")
 	}
 	w.say("%v limits %s to %d uses a day, in the hours %v", c, name, limit.Count, limit.Hours)
-	need(w.ask(c, api.ClientLimit, api.ClientLimitRequest{Client: name, Limit: limit}, nil, w.unlessAt(fsm.MinCommandVersion(fsm.KindClientLimit))...) == nil)
+	need(w.ask(c, api.ClientLimit, api.ClientLimitRequest{Client: name, Limit: limit}, nil) == nil)
 	w.clients[name] = next
 }
 
@@ -142,7 +139,7 @@ func (w *world) replaceOperator() {
 	opened := w.openGovern(c, api.GovernRequest{
 		Add: []api.OperatorKey{{Name: added.Name, Public: added.Public().Public}}, Remove: []string{gone.Public().Fingerprint().String()},
 	})
-	if !last && w.oneIn(2) && w.version >= removalsWin && !w.faulty && len(others) >= neededOperators {
+	if !last && w.oneIn(2) && !w.faulty && len(others) >= neededOperators {
 		w.say("  %s denies it", gone.Name)
 		w.once(w.somewhere(gone), [16]byte{}, api.CeremonyDeny, sign(gone, fsm.DomainDeny, opened), nil)
 		operatorsDo.require(w.ceremony(opened.ID).State == api.CeremonyOpen, "%s has ended their own removal", gone.Name)

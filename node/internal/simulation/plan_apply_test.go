@@ -7,7 +7,6 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator"
 )
@@ -51,7 +50,7 @@ func (f *appliedFile) prepare(w *world) []*person {
 	need(f.rule == nil || len(w.present(f.rule)) == len(f.rule.approvers))
 	w.reviveRule(f.key)
 	w.refillAll()
-	possible := w.version >= fsm.MinCommandVersion(fsm.KindPermitUsed) && len(w.inState(api.VersionPending)) == 0
+	possible := len(w.inState(api.VersionPending)) == 0
 	if f.dualControl = possible && w.oneIn(3); f.dualControl {
 		w.denyLeftovers()
 		w.setDualControl(true)
@@ -150,8 +149,7 @@ func (f *appliedFile) plan(ctx context.Context, op *operator.Operator) (*operato
 }
 
 func (f *appliedFile) refuses(w *world, err error) bool {
-	return strings.Contains(err.Error(), "command version") && !w.reached(versionOf040) ||
-		strings.Contains(err.Error(), "quarantined") && w.restored ||
+	return strings.Contains(err.Error(), "quarantined") && w.restored ||
 		strings.Contains(err.Error(), "cannot change together") && f.hasNoSafeOrder(w) ||
 		errors.Is(err, &api.Error{Code: api.CodeUnsupported}) &&
 			slices.ContainsFunc(w.members, func(m *member) bool { return !m.has.device.makes(f.key) })

@@ -32,7 +32,6 @@ type replacement struct {
 	theft      *theft
 	author     *person         // set if the old member is stolen
 	namesake   string          // the result of stolenNamesake before the command last ran
-	tooEarly   bool            // the old member was stolen at a command version that lists no devices that left
 	before     *fsm.View       // when the command was given last
 	served     []storedVersion // what worked in the old device then, if it runs and the cluster is mixed
 	complete   fsm.SharingRef  // a sharing without the old member that had all its shares when the command ended before
@@ -92,8 +91,6 @@ func (r *replacement) prepare(w *world) []*person {
 		if r.Stolen {
 			w.steal(r.old)
 			r.theft = w.thefts[len(w.thefts)-1]
-			cluster, _ := r.before.Cluster()
-			r.tooEarly = cluster.Version < fsm.MinCommandVersion(fsm.KindDeviceRetire)
 		}
 		if !r.oldRuns && len(w.members) > 1 {
 			r.old.Crash()
@@ -189,12 +186,8 @@ func (r *replacement) refuses(w *world, err error) bool {
 	former, rekeying := r.before.FormerSharing()
 	laterRekey := rekeying && r.theft != nil && former.KCV.String() != r.theft.kcv
 	_, wasMember := r.old.rowIn(r.before)
-	onlyInJournal := w.version < fsm.MinCommandVersion(fsm.KindDeviceRetire) // the cluster stores no removed names
-	unrecorded := !wasMember && (w.restored || onlyInJournal)
+	unrecorded := !wasMember && w.restored
 	now := w.newestView()
-	_, isMember := r.old.rowIn(now)
-	// This command may have removed the member before its author lost the journal.
-	forgotten := !isMember && onlyInJournal && w.journalLostDuring == r
 	spareLooksLikeHolder := r.spare != nil && w.hasLostJournal() && holds(now, neededSharings(now)[0], r.spare)
 	isHost := func(name string) bool { return name == r.Hosts.Writer || name == r.Hosts.Checker }
 	worksOnlyAtOld := func(v storedVersion) bool { // a blank spare will get what it can hold
@@ -207,22 +200,19 @@ func (r *replacement) refuses(w *world, err error) bool {
 		"the cluster has no quorum, so nothing was changed":                    r.before.Count(fsm.TableMembers) <= 2,
 		"cannot provision a device|no device could be provisioned|must hold a": spare < 0,
 		"the former DKEK could not be reconstructed":                           spare < 0,
-		"release 0.3.0 or older":                                               !w.reached(versionOf040),
-		"no member is called":                                                  unrecorded || forgotten,
-		"both a former and a current member":                                   r.hintNamesBothMembers(err),
-		"no record that .* was removed":                                        r.Retire && r.tooEarly && w.hasLostJournal(),
-		"is not replaced yet":                                                  r.Retire && (w.restored || laterRekey),
-		"command version":                                                      !w.reached(fsm.RekeySince),
-		"a previous rekey is unfinished":                                       rekeying || awaitsProof(r.before),
-		"needs an escrow":                                                      r.Escrow == nil && len(w.dkekCopies) > 0,
-		"two different remaining members":                                      len(those(w.memberNames(), isHost)) < 2 && w.cards,
-		"already holds a share":                                                spareLooksLikeHolder,
-		"is recorded as lost":                                                  r.Stolen && len(w.withLostDevices()) > 0,
-		"last copy of quarantined keys":                                        w.mayHaveQuarantine() && !r.Stolen && !r.AcceptLoss,
-		"has the last working device":                                          !r.Stolen && !r.AcceptLoss && slices.ContainsFunc(r.served, worksOnlyAtOld),
-		"last working device .* rewrap the keys first":                         !r.Stolen && !r.AcceptLoss && r.before.RewrapDue(),
-		"no other device could serve":                                          w.hasSingleDevice(r.old) || w.hasSingleDevice(nil),
-		"no (member has a )?scratch device":                                    len(w.withoutScratch()) > 0,
+		"no member is called":                          unrecorded,
+		"both a former and a current member":           r.hintNamesBothMembers(err),
+		"is not replaced yet":                          r.Retire && (w.restored || laterRekey),
+		"a previous rekey is unfinished":               rekeying || awaitsProof(r.before),
+		"needs an escrow":                              r.Escrow == nil && len(w.dkekCopies) > 0,
+		"two different remaining members":              len(those(w.memberNames(), isHost)) < 2 && w.cards,
+		"already holds a share":                        spareLooksLikeHolder,
+		"is recorded as lost":                          r.Stolen && len(w.withLostDevices()) > 0,
+		"last copy of quarantined keys":                w.mayHaveQuarantine() && !r.Stolen && !r.AcceptLoss,
+		"has the last working device":                  !r.Stolen && !r.AcceptLoss && slices.ContainsFunc(r.served, worksOnlyAtOld),
+		"last working device .* rewrap the keys first": !r.Stolen && !r.AcceptLoss && r.before.RewrapDue(),
+		"no other device could serve":                  w.hasSingleDevice(r.old) || w.hasSingleDevice(nil),
+		"no (member has a )?scratch device":            len(w.withoutScratch()) > 0,
 	} {
 		if holds && regexp.MustCompile(named).MatchString(err.Error()) {
 			return true
@@ -295,7 +285,7 @@ func (r *replacement) requireResult(w *world, view *fsm.View, rekey api.Rekey) {
 	plansEnd.require(r.spare == nil || !r.spare.blank && holds(view, proven.Plan, r.spare),
 		"%v lacks the DKEK or a share", r.spare)
 	if r.theft != nil {
-		theftShows.require(r.theft.reported || r.tooEarly, "%v is not recorded as lost", r.theft)
+		theftShows.require(r.theft.reported, "%v is not recorded as lost", r.theft)
 		formerEnds.require(proven.KCV.String() != r.theft.kcv, "the stolen DKEK is in force")
 		for version, kcvs := range wrappings(view) {
 			formerEnds.require(!slices.Contains(kcvs, r.theft.kcv), "the stolen DKEK opens %v", version)

@@ -241,7 +241,7 @@ func (s *session) loseJournal() error {
 	_, path := s.ownClusterFile(who)
 	must(os.RemoveAll(path + ".plans"))
 	if who == s.author {
-		s.journalLostDuring = s.intention
+		s.journalLost = true
 	}
 	s.disturbed = true
 	return fmt.Errorf("%s has lost the journal", who.Name)

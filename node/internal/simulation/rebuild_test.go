@@ -27,7 +27,7 @@ func (w *world) loseAllMachines() {
 			from, b = pick(w, w.copiesOf(kcv)), named
 		}
 	}
-	if !w.faulty && w.reached(fsm.MinCommandVersion(fsm.KindPermitUsed)) && len(w.inState(api.VersionPending)) == 0 && w.oneIn(3) {
+	if !w.faulty && len(w.inState(api.VersionPending)) == 0 && w.oneIn(3) {
 		w.settle()
 		w.setDualControl(true) // most real clusters have it, but the other actions expect it off
 		b = w.storeBackup(w.operator())
@@ -198,7 +198,7 @@ func TestAServiceIsRebuiltTwice(t *testing.T) {
 		w.ask(w.operator(), api.KeySign, api.SignRequest{Key: "legacy", Hash: api.SHA256, Inputs: [][]byte{make([]byte, 32)}}, nil)
 		rebuilt++
 	}
-	s := script{seed: 1, setup: setup{version: fsm.CommandVersion, transit: true, capitals: true}}
+	s := script{seed: 1, setup: setup{version: fsm.CommandVersion, transit: true}}
 	for i, do := range []func(*world){(*world).fillService, rebuild, rebuild} {
 		s.steps = append(s.steps, step{action{do: do}, uint64(i)})
 	}

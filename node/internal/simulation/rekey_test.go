@@ -139,11 +139,7 @@ func (w *world) refillAfterRestore(m *member) {
 			}
 			w.freeCards()
 			request := api.ReplaceRequest{Node: m.Name}
-			if w.version >= fsm.RequestFlagsSince {
-				request.AcceptOutage = w.hasOneCard()
-			} else if w.hasOneCard() {
-				request.Reason = api.OutageAccepted
-			}
+			request.AcceptOutage = w.hasOneCard()
 			request.Reason += w.notLost()
 			return w.carryOut(api.DeviceReplace, request)
 		})

@@ -116,12 +116,9 @@ func (w *world) restore() {
 		clear(aside) // they may have had the only copies
 		w.recovered = true
 	}
-	keepsDates := w.hosted && slices.ContainsFunc(w.members, func(m *member) bool { return m.old }) && strings.Contains(notes, "deletions cannot be restarted")
 	for _, v := range w.inState(api.VersionPending) {
 		if v.due.After(b.at) { // otherwise the backup may have it as destroyed
-			if !keepsDates {
-				v.due = w.now().Add(min(v.wait, time.Hour) - patience)
-			}
+			v.due = w.now().Add(min(v.wait, time.Hour) - patience)
 			statusHolds.require(strings.Contains(notes, v.name), "the plan does not name %v, which waits for its deletion: %q", v, plan.Notes)
 		}
 	}
@@ -355,7 +352,6 @@ func (w *world) putHostBack(b *backup) {
 func (w *world) adopt() {
 	v := pick(w, sorted(w.aside, everyVersion))
 	w.settle()
-	need(w.reached(fsm.MinCommandVersion(fsm.KindKeyImportAt)))
 	w.say("%v, which a device keeps aside, is adopted", v)
 	keysStay.eventually(func() string {
 		missing := fmt.Sprintf("no device keeps %v aside", v)

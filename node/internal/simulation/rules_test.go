@@ -81,7 +81,7 @@ func (w *world) changeRule(name string, next *rule) {
 	w.say("%v gives %s the rule: %d of %v", c, name, request.Approvals, request.Approvers)
 	w.stopWaiting()
 	var opened api.Ceremony
-	expected := append(w.unlessAt(fsm.MinCommandVersion(fsm.KindKeyUsed)), api.CodeTooMany, api.CodeExists)
+	expected := []api.Code{api.CodeTooMany, api.CodeExists}
 	if len(by) == 1 { // the model would not know whether a killed process has changed the rule
 		need(w.ask(c, api.KeyRuleSet, request, &opened, expected...) == nil)
 	} else {

@@ -13,14 +13,9 @@ func (w *world) setSchedule() {
 	s := w.settings[name]
 	s.every = pick(w, []time.Duration{0, time.Hour, 2 * time.Hour, day, fsm.MaxRotationInterval})
 	s.scheduled = s.scheduled || 0 < s.every && s.every < fsm.MaxRotationInterval
-	s.fragile = !w.reached(fsm.RotateAfterDeleteSince)
 	w.say("%v has %s rotated every %v", c, name, s.every)
-	expected := w.unlessAt(fsm.MinCommandVersion(fsm.KindKeySchedule))
-	if w.newest(name).state == api.VersionPending {
-		expected = w.unlessAt(fsm.RotateAfterDeleteSince)
-	}
 	request := api.KeyScheduleRequest{Key: name, RotateEverySeconds: int64(s.every.Seconds())}
-	need(w.ask(c, api.KeySchedule, request, nil, expected...) == nil)
+	need(w.ask(c, api.KeySchedule, request, nil) == nil)
 	w.settings[name] = s
 }
 
@@ -28,8 +23,7 @@ func (w *world) setSchedule() {
 func (w *world) compareSchedule(c caller, name string) {
 	s, newest := w.settings[name], w.newest(name)
 	key, _ := w.show(c, newest)
-	// Below command version 11, the schedule ends when the newest version is destroyed.
-	noSilentLoss.require(key.RotateEverySeconds == int64(s.every.Seconds()) || s.fragile && key.RotateEverySeconds == 0,
+	noSilentLoss.require(key.RotateEverySeconds == int64(s.every.Seconds()),
 		"%s is rotated every %d seconds, and should be every %v", name, key.RotateEverySeconds, s.every)
 	if !s.scheduled {
 		return

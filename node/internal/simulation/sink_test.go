@@ -147,19 +147,17 @@ func (w *world) protectWithoutSinks(c caller) {
 		w.expectLateRecord(c, api.KeyUndelete, began)
 		v.state = v.before
 	}
-	if c.at.View().CommandVersion() >= fsm.MinCommandVersion(fsm.KindClientLimit) {
-		var app api.Client
-		limit := api.ClientLimitRequest{Client: "app", Limit: api.Limit{Keys: "unused", Count: 1, PerSeconds: 1}}
-		err := w.once(c, [16]byte{}, api.ClientLimit, limit, &app)
-		operatorsDo.require(err == nil && app.AuditPending, "app is not limited with the record pending: %v", err)
-		err = w.once(c, [16]byte{}, api.ClientUnlimit, api.ClientUnlimitRequest{Client: "app", Keys: "unused"}, nil)
-		recorded.require(err != nil, "a limit is lifted without a record")
-	}
+	var app api.Client
+	limit := api.ClientLimitRequest{Client: "app", Limit: api.Limit{Keys: "unused", Count: 1, PerSeconds: 1}}
+	err := w.once(c, [16]byte{}, api.ClientLimit, limit, &app)
+	operatorsDo.require(err == nil && app.AuditPending, "app is not limited with the record pending: %v", err)
+	err = w.once(c, [16]byte{}, api.ClientUnlimit, api.ClientUnlimitRequest{Client: "app", Keys: "unused"}, nil)
+	recorded.require(err != nil, "a limit is lifted without a record")
 }
 
 // canRequireAudit reports whether the policy can require auditing: every member must respond and have a required sink.
 func (w *world) canRequireAudit() bool {
-	return w.sinks && w.version >= fsm.RequireAuditSince && !w.faulty &&
+	return w.sinks && !w.faulty &&
 		w.newestView().Count(fsm.TableMembers) == len(w.running())
 }
 

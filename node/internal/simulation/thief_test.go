@@ -77,14 +77,14 @@ func (w *world) reportThefts() {
 		c := w.operator()
 		w.say("%v reports %v", c, t)
 		d, r := w.rekey()
-		entry, kind := formerDevice(d, t.serial), fsm.KindDeviceRetire
+		entry := formerDevice(d, t.serial)
 		request := api.RetireRequest{Serial: t.serial, Index: entry.Index, Lost: true, Reason: "stolen"}
 		if entry.Open == 0 { // nodectl takes only these two check values: "the current value if in doubt"
-			if request.KCV, kind = d.KCV, fsm.KindDeviceLost; t.kcv == r.FormerKCV {
+			if request.KCV = d.KCV; t.kcv == r.FormerKCV {
 				request.KCV = t.kcv
 			}
 		}
-		t.reported = w.ask(c, api.DeviceRetire, request, nil, w.unlessAt(fsm.MinCommandVersion(kind))...) == nil
+		t.reported = w.ask(c, api.DeviceRetire, request, nil) == nil
 		w.settle()
 	}
 }

@@ -47,7 +47,7 @@ func transitActions() []action {
 		{"use at the port", 9, func(w *world) { w.useAtPort(pick(w, bearers), pick(w, w.inState(api.VersionEnabled))) }},
 		{"grant under dual control", 1, func(w *world) {
 			w.settle()
-			need(w.reached(fsm.ClientAuthSince) && len(w.inState(api.VersionPending)) == 0)
+			need(len(w.inState(api.VersionPending)) == 0)
 			w.setDualControl(true)
 			w.grantBearer(pick(w, bearers), true)
 			w.setDualControl(false)
@@ -134,7 +134,7 @@ func (w *world) grantBearer(p *person, dual bool) {
 	}
 	isNew := w.clients[p.Name] == nil
 	if l := add.Login; isNew && l != nil {
-		if g.session = 15 * time.Minute; life != day && w.reached(fsm.LoginOptionsSince) {
+		if g.session = 15 * time.Minute; life != day {
 			l.Claims, l.ClaimPatterns = nil, map[string][]string{"sub": {"another", p.Name[:3] + "*"}}
 			l.SessionSeconds, g.session = 7200, 2*time.Hour
 			if life != 0 {
@@ -156,8 +156,7 @@ func (w *world) grantBearer(p *person, dual bool) {
 			w.approve(refusal.Pending.Ceremony, []*person{approver})
 		}
 	}
-	need(ask(w.unlessAt(fsm.ClientAuthSince)...) == nil)
-	rights.require(w.reached(fsm.ClientAuthSince), "older nodes would take %s for a client with a key", p.Name)
+	need(ask() == nil)
 	if g.fingerprint, g.ends = change.After.Fingerprint, change.After.EndsAt; isNew {
 		g.added, g.issuer, w.clients[p.Name] = w.now(), nil, &limits{}
 	}
@@ -174,7 +173,7 @@ func (w *world) changeLogin() {
 	c, g, next := w.operator(), w.grants[byLogin], testissuer.New("EdDSA")
 	w.say("%v changes the login's key", c)
 	set := api.ClientSetRequest{Client: byLogin.Name, Login: &api.LoginChange{Keys: [][]byte{next.SPKI()}}}
-	need(w.ask(c, api.ClientSet, set, nil, w.unlessAt(fsm.LoginOptionsSince)...) == nil)
+	need(w.ask(c, api.ClientSet, set, nil) == nil)
 	former, claims := cmp.Or(g.issuer, w.issuer), testissuer.ClaimsOf(byLogin.Name)
 	g.issuer, claims["exp"] = next, w.now().Add(time.Hour).Unix()
 	w.grants[byLogin] = g
@@ -186,7 +185,6 @@ func (w *world) changeLogin() {
 func (w *world) shortenSessions() {
 	need(w.clients[byLogin.Name] != nil)
 	w.compareBearers() // for a session
-	need(w.reached(fsm.LoginOptionsSince))
 	c, g := w.operator(), w.grants[byLogin]
 	w.say("%v shortens the login's sessions, and sets the length back", c)
 	for _, seconds := range []int64{fsm.MinSessionSeconds, int64(g.session.Seconds())} {
@@ -205,8 +203,7 @@ func (w *world) addComputedName() {
 	w.say("%v adds the client %s", c, name)
 	add := api.ClientAddRequest{Name: name, Auth: api.ClientAuth(byToken.Name), Role: api.User, Prefixes: []string{"transit/"},
 		Verbs: api.Verbs(), Fingerprint: fsm.TokenFingerprint(c.at.Cluster(), theToken+name).String(), Revive: true}
-	need(w.ask(c, api.ClientAdd, add, nil, w.unlessAt(fsm.LoginOptionsSince)...) == nil)
-	rights.require(w.reached(fsm.LoginOptionsSince), "older nodes would refuse the name %s", name)
+	need(w.ask(c, api.ClientAdd, add, nil) == nil)
 	w.removeClient(c, name)
 }
 

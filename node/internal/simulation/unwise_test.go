@@ -105,9 +105,8 @@ func (w *world) requireDue(refusal *api.Error, view *fsm.View, asked time.Time) 
 		{"the keys cannot be rewrapped", w.outage || view.RewrapDue() && spare < 0},
 		// The obstacles in rekey.md: "a holder does not answer with a readable share", "only one working card or
 		// token could serve a key", "a card or token [...] has quarantined objects", "the previous rekey's former DKEK
-		// is not retired". A rekey needs command version 10.
+		// is not retired".
 		{"does not respond or cannot read its DKEK share", w.outage || !complete},
-		{"command version", w.unlessAt(fsm.RekeySince) != nil},
 		{"no other device could serve", w.cards && (w.outage || pulled || moving || w.hasOneCard() || w.restored)},
 		{"aside|quarantine", w.cards && w.restored},
 		{"is recorded as lost", len(w.withLostDevices()) > 0},

@@ -34,27 +34,22 @@ type setup struct {
 	cards     bool   // a refill erases the devices
 	transit   bool   // the nodes have Transit ports
 	slots     int    // of each device; 0: enough for all keys
-	version   uint64 // the command version of the first build
-	capitals  bool   // the name of one key has a capital
+	version   uint64 // the command version of the first build: this one's, or the previous release's
 
 	mixed         bool // each node has its own equipment
 	equipmentSeed uint64
 }
 
-// versionOf040 is the newest command version of release 0.4.0.
-const versionOf040 = 11
-
 func drawSetup(r *rand.Rand) setup {
 	s := setup{hosted: r.IntN(3) == 0, sinks: r.IntN(2) == 0, scheduled: r.IntN(3) == 0, version: fsm.CommandVersion}
 	switch r.IntN(4) {
 	case 0:
-		s.version = []uint64{2, 2, 6, 6, 10, versionOf040}[r.IntN(6)]
+		s.version = fsm.MinLiveVersion
 	case 1:
 		s.onDisk = true
 	case 2:
 		s.slots = 4
 	}
-	s.capitals = s.version >= fsm.ExtendedNamesSince
 	s.cards = !s.onDisk && r.IntN(2) == 0
 	return s
 }
@@ -309,30 +304,10 @@ func (w *world) oneIn(n int) bool { return w.rand.IntN(n) == 0 }
 
 func (w *world) running() []*member { return those(w.members, (*member).runs) }
 
-// reached reports whether a running member knows that the cluster is at this command version, or later.
-func (w *world) reached(version uint64) bool {
-	return slices.ContainsFunc(w.running(), func(m *member) bool {
-		cluster, ok := m.View().Cluster()
-		return ok && cluster.Version >= version
-	})
-}
-
 // enabledVersion is the command version of the cluster once all members are upgraded.
 func (w *world) enabledVersion() uint64 {
 	if w.enabled {
 		return fsm.CommandVersion
 	}
-	return max(w.version, fsm.MinLiveVersion)
-}
-
-// unlessAt returns the refusal of a feature that came with a command version, if the cluster may be
-// held below that.
-func (w *world) unlessAt(version uint64) []api.Code {
-	if w.version >= version || w.settled && w.reached(version) {
-		return nil
-	}
-	if w.faulty || version > w.enabledVersion() || slices.ContainsFunc(w.members, func(m *member) bool { return m.old }) {
-		return []api.Code{api.CodeWrongState}
-	}
-	return nil
+	return w.version
 }

@@ -7,7 +7,6 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
@@ -35,8 +34,8 @@ func stays(t *testing.T, c *nodetest.Cluster, when string) {
 	}
 }
 
-// The leader raises the command version when every member, voter or not, is reachable and
-// has reported that it reads the next one.
+// The leader raises the command version when every member, voter or not, has
+// reported that it reads the next one.
 func TestTheVersionIsRaisedAfterTheLast(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
@@ -56,19 +55,12 @@ func TestTheVersionIsRaisedAfterTheLast(t *testing.T) {
 			}
 		}
 
-		// A member that was started with the new build goes away and comes back
-		// with the old build.
-		c.Members[2].Crash()
-		readAutomatic(t, c.Members[1])
-		if s := clustertest.StatusOnSocket(t.Context(), c.Leader().Node); !reads(s, "node-1", fsm.MinLiveVersion) ||
-			!reads(s, "node-2", fsm.MinLiveVersion) {
-			t.Fatal("not all members have reported")
-		}
-		stays(t, c, "with a member that is away")
-		c.Members[2].Start()
+		// A member that was started with the new build goes back to the old one.
+		c.Members[2].Restart()
 		c.Eventually("it says what it reads now", func() bool {
 			return reads(clustertest.StatusOnSocket(t.Context(), c.Leader().Node), "node-2", beforeAutomatic)
 		})
+		readAutomatic(t, c.Members[1])
 		stays(t, c, "with a member that was put back")
 
 		readAutomatic(t, c.Members[2])
@@ -214,28 +206,47 @@ func TestTheVersionWaitsForNonvoters(t *testing.T) {
 	})
 }
 
-// In a new cluster, an import waits until the command version that it needs is in force.
-// If a member does not read that version, the import is refused for this reason.
-func TestAnImportWaitsForItsVersion(t *testing.T) {
+// A member that dies after its upgrade has recorded what it supports, and so does not hold the cluster back.
+func TestADeadUpgradedMemberDoesNotBlockTheRaise(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		_, m := beginAt(t, 1)
-		began := time.Now()
-		_, err := m.OpenImport(t.Context(), []node.ImportPart{clustertest.ImportPart(m, 1)}, dkek.KCV{}, node.CeremonyOptions{})
-		if !errors.Is(err, fsm.WrongState) || !strings.Contains(err.Error(), "an import of a DKEK") || time.Since(began) > 20*time.Second {
-			t.Fatalf("where a member does not read it, after %v: %v", time.Since(began), err)
+		c := startAt(t, 2)
+		readAutomatic(t, c.Members[2])
+		c.Members[2].Crash()
+		installThisBuild(c.Members[:2]...)
+		if version := commandVersion(c.Leader()); version != fsm.MinLiveVersion {
+			t.Errorf("the command version is %d", version)
 		}
-		opened := make(chan error, 1)
-		go func() {
-			_, err := m.OpenImport(t.Context(), []node.ImportPart{clustertest.ImportPart(m, 1)}, dkek.KCV{}, node.CeremonyOptions{})
-			opened <- err
-		}()
-		virtualtime.Sleep(time.Second)
-		if err := clustertest.SetMaxVersion(t.Context(), m.Node, 2); err != nil {
-			t.Fatal(err)
+	})
+}
+
+// A member that died before the upgrade holds the cluster at its old version until the member is removed.
+func TestBelowTheFloorOnlyNewCommandsAreRefused(t *testing.T) {
+	t.Parallel()
+	clustertest.NeedsOwnRaft(t)
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.StartWith(t, 3, nodetest.Options{Configure: func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(2) }})
+		clustertest.AwaitDevices(c)
+		clustertest.MakeKey(t, c.Leader(), "k")
+		dead, deadID := c.Members[2], c.Members[2].ID()
+		dead.Crash()
+		c.Members = c.Members[:2]
+		installThisBuild(c.Members...)
+
+		operator := c.Operators[0].Public().Fingerprint()
+		schedule := &fsm.KeySchedule{Name: "k", Every: fsm.MinRotationInterval.Milliseconds()}
+		err := c.Leader().ProposeAs(t.Context(), operator, schedule)
+		if !errors.Is(err, fsm.WrongState) || !strings.Contains(err.Error(), dead.Name) ||
+			!strings.Contains(err.Error(), "nodectl cluster upgrade") {
+			t.Fatalf("want a refusal that names %s and the upgrade, got %v", dead.Name, err)
 		}
-		if err := <-opened; err != nil {
-			t.Errorf("while the version is raised: %v", err)
+		clustertest.MakeKey(t, c.Leader(), "other")
+		clustertest.Must(t, c.Leader().DisableKey(t.Context(), "other"))
+
+		clustertest.Must(t, c.Leader().ProposeAs(t.Context(), operator, &fsm.MemberRemove{Node: deadID}))
+		clustertest.Must(t, c.Follower().ProposeAs(t.Context(), operator, schedule))
+		if version := commandVersion(c.Leader()); version != fsm.MinLiveVersion {
+			t.Errorf("the command version is %d", version)
 		}
 	})
 }

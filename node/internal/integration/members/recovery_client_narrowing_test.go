@@ -240,7 +240,7 @@ func TestARestoreRemovesAClientWhoseChangeTheBackupCannotExpress(t *testing.T) {
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
 	synctest.Test(t, func(t *testing.T) {
-		older := func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(fsm.LoginOptionsSince - 1) }
+		older := func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(11) } // before logins could change
 		c := nodetest.StartWith(t, 1, nodetest.Options{Configure: older})
 		addLogins(c, "changed", "kept")
 		m, file := c.Members[0], clustertest.Backup(t, c)
@@ -271,8 +271,7 @@ func TestARestoreRemembersATokenThatTheBackupNeverHad(t *testing.T) {
 	})
 }
 
-// A restore records its removals at the backup's index, where an operator's unrelated change has an audit record too.
-func TestAnOldProgramCannotRenameATokenThatARestoreKeptRemoved(t *testing.T) {
+func TestATokenThatARestoreKeptRemovedCannotBeRenamed(t *testing.T) {
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
 	synctest.Test(t, func(t *testing.T) {
@@ -286,7 +285,7 @@ func TestAnOldProgramCannotRenameATokenThatARestoreKeptRemoved(t *testing.T) {
 			Auth: api.AuthToken, Fingerprint: fsm.TokenFingerprint(c.Leader().Cluster(), "stolen").String(),
 		})
 		reply := clustertest.NewBrowser(t, c, c.Operators[0].Key).Send(c.Leader(), "POST", "/v1/clients",
-			clustertest.NewRequestID(), body, "User-Agent", "Go-http-client/1.1")
+			clustertest.NewRequestID(), body)
 		if failure := reply.APIError(); failure.Cause != api.CauseTokenRemoved {
 			t.Errorf("the token was not refused as removed: %+v", failure)
 		}

@@ -6,6 +6,7 @@ import (
 	"io"
 	"os"
 	"path/filepath"
+	"strings"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -217,7 +218,7 @@ func TestAHostsBackupFromBeforeAChangeOfPolicy(t *testing.T) {
 }
 
 // The restore of the host has put a member back on a build that rejects a statement with Wait.
-func TestAResumeRestartsNoWaitsIfAMemberWasDowngraded(t *testing.T) {
+func TestAResumeIsRefusedIfAMemberWasDowngraded(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c, _ := startHosts(t)
@@ -227,14 +228,14 @@ func TestAResumeRestartsNoWaitsIfAMemberWasDowngraded(t *testing.T) {
 		restore()
 		downgraded := c.Follower()
 		clustertest.LocalOf(downgraded.Node).SetMaxVersionForTest(6)
-		virtualtime.Sleep(time.Second) // until cached reports have expired
 
 		plan := must(c.Leader().PlanNewIncarnation(t.Context(), ""))
-		_, statement, err := node.ParseRecoveryPlan(must(plan.Encode()))
-		clustertest.Must(t, err)
-		if statement.Wait != 0 {
-			t.Errorf("the statement has Wait %d, which %s rejects", statement.Wait, downgraded.Name)
+		approvals := clustertest.SignedBy(t, plan, c.Operators...)
+		err := c.Leader().BeginIncarnation(t.Context(), plan, approvals)
+		if !errors.Is(err, fsm.WrongState) || !strings.Contains(err.Error(), downgraded.Name) {
+			t.Fatalf("want a refusal that names %s, got %v", downgraded.Name, err)
 		}
-		wantNote(t, plan.Notes, downgraded.Name+" may be running an older version")
+		clustertest.LocalOf(downgraded.Node).SetMaxVersionForTest(fsm.MinLiveVersion)
+		clustertest.Must(t, c.Leader().BeginIncarnation(t.Context(), plan, approvals))
 	})
 }
