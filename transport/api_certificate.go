@@ -16,24 +16,6 @@ import (
 // that it pins the node key. It is only a marker, and is never negotiated.
 const protocolPinned = "keycustodian-pinned"
 
-// extensionPSKModes is the number of the TLS extension psk_key_exchange_modes (RFC 8446, section
-// 4.2.9), which a client sends if it supports session resumption.
-const extensionPSKModes = 45
-
-// clientPinsNodeKey reports whether an API client expects the node's own key.
-//
-// Clients of release 0.1.0 pin the key, but do not offer protocolPinned. They are recognised by a
-// combination that common TLS libraries do not send by default: only TLS 1.3, only HTTP/1.1, and no
-// support for resumption.
-func clientPinsNodeKey(hello *tls.ClientHelloInfo) bool {
-	if slices.Contains(hello.SupportedProtos, protocolPinned) {
-		return true
-	}
-	return slices.Equal(hello.SupportedVersions, []uint16{tls.VersionTLS13}) &&
-		slices.Equal(hello.SupportedProtos, []string{protocolHTTP1}) &&
-		!slices.Contains(hello.Extensions, extensionPSKModes)
-}
-
 // SetAPICertificate replaces [Config.APICertificate] for future connections. If cert is nil, every
 // client is presented with the node's own key.
 func (s *Server) SetAPICertificate(cert *tls.Certificate) { s.apiCert.Store(cert) }
@@ -43,7 +25,8 @@ func (s *Server) SetAPICertificate(cert *tls.Certificate) { s.apiCert.Store(cert
 // Otherwise it returns the node's own.
 func (s *Server) selectAPICertificate(hello *tls.ClientHelloInfo) (*tls.Certificate, error) {
 	cert := s.apiCert.Load()
-	if cert != nil && !clientPinsNodeKey(hello) && certificateSuitsClient(cert, hello) {
+	pinsNodeKey := slices.Contains(hello.SupportedProtos, protocolPinned)
+	if cert != nil && !pinsNodeKey && certificateSuitsClient(cert, hello) {
 		return cert, nil
 	}
 	return &s.identities.Load().current.certificate, nil

@@ -46,16 +46,15 @@ func certificateFor(t *testing.T, names []string, addresses ...net.IP) (*tls.Cer
 	return &tls.Certificate{Certificate: [][]byte{der}, PrivateKey: key}, f
 }
 
-// Clients that compare keys see the node's own key. So do those of the first release, which do
-// not say that they compare keys. All others see the ordinary certificate, if it is valid for
-// what they connect to.
+// Clients that compare keys see the node's own key. All others see the ordinary certificate, if it is
+// valid for what they connect to.
 func TestWhoSeesTheOrdinaryCertificate(t *testing.T) {
-	firstRelease := &tls.Config{MinVersion: tls.VersionTLS13, NextProtos: []string{"http/1.1"}, SessionTicketsDisabled: true}
 	says := &tls.Config{NextProtos: []string{"h2", "keycustodian-pinned"}, ClientSessionCache: tls.NewLRUClientSessionCache(1)}
 	ordinary := map[string]*tls.Config{
 		"a browser":            {NextProtos: []string{"h2", "http/1.1"}, ClientSessionCache: tls.NewLRUClientSessionCache(1)},
 		"HTTP/1.1 alone":       {NextProtos: []string{"http/1.1"}},
 		"TLS 1.3 alone":        {MinVersion: tls.VersionTLS13, NextProtos: []string{"h2", "http/1.1"}},
+		"both":                 {MinVersion: tls.VersionTLS13, NextProtos: []string{"http/1.1"}},
 		"no ALPN":              {MinVersion: tls.VersionTLS13},
 		"both, with a session": {MinVersion: tls.VersionTLS13, NextProtos: []string{"http/1.1"}, ClientSessionCache: tls.NewLRUClientSessionCache(1)},
 	}
@@ -98,10 +97,8 @@ func TestWhoSeesTheOrdinaryCertificate(t *testing.T) {
 			{3, "10.0.0.4:7400", "a.example.org", nameKey},
 		} {
 			own := r.nodes[at.node].Fingerprint()
-			for name, config := range map[string]*tls.Config{"the first release": firstRelease, "one that says so": says} {
-				if got := shown(at.addr, at.name, config); got != own {
-					t.Errorf("%s by %q: %s does not see the node's own key", at.addr, at.name, name)
-				}
+			if got := shown(at.addr, at.name, says); got != own {
+				t.Errorf("%s by %q: a client that pins the node key does not see it", at.addr, at.name)
 			}
 			for name, config := range ordinary {
 				if got := shown(at.addr, at.name, config); got != at.want {

@@ -36,8 +36,8 @@ func atOnce(times int, do func() error) (failed int32, first error) {
 	return count.Load(), first
 }
 
-// asksOnce asks node 0's API for something over a connection of its own, as clients of the
-// first release do for each request that finds no idle one.
+// asksOnce asks node 0's API for something over a connection of its own, as HTTP/1.1 clients
+// do for each request that finds no idle one.
 func (r *rig) asksOnce(host string, identity *transport.Identity) error {
 	conn, err := r.dialTLS(host, r.addrs[0], "http/1.1", identity)
 	if err != nil {

@@ -29,7 +29,7 @@ type quickConn struct {
 // method must be idempotent, because its handler may run twice.
 //
 // CallQuick falls back to Call if the connection for quick calls is in use or is not open, or if the member does not
-// respond on it within half a second. Members before release 0.7.0 never accept such a connection.
+// respond on it within half a second.
 func (p *Peers) CallQuick(ctx context.Context, peer Peer, method string, body []byte) ([]byte, error) {
 	if validateCall(method, body) != nil || !p.server.config.Directory.IsMember(peer.Fingerprint) {
 		return p.Call(ctx, peer, method, body) // reports the error
