@@ -13,7 +13,6 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/soft"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
@@ -21,8 +20,6 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
-	"github.com/keycustodian/keycustodian/node/internal/local"
-	"github.com/keycustodian/keycustodian/node/internal/selfcheck"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -264,22 +261,6 @@ func TestEveryMemberReportsTheSettingsAndRulesOfAnother(t *testing.T) {
 				t.Errorf("with fatal = %v, the status has %q and %v", fatal, warning, status.WarningCauses)
 			}
 		}
-
-		leader := clustertest.LocalOf(f.Leader().Node)
-		var released map[int]any
-		clustertest.Must(t, leader.CallMember(t.Context(), m.ID(), selfcheck.Method, local.Empty{}, &released))
-		for field := range released {
-			if field > 5 {
-				t.Errorf("release 0.7.0 would reject %v", released)
-			}
-		}
-
-		// A member of release 0.7.0 knows only the first method.
-		local.Handle(clustertest.LocalOf(m.Node), selfcheck.MethodV2, func(context.Context, *fsm.Member, local.Empty) (local.Empty, error) {
-			return local.Empty{}, errors.New("unknown method")
-		})
-		clustertest.Must(t, clustertest.LocalOf(m.Node).Files().Write("rules/damaged", []byte("x")))
-		wantRestartWarning(t, f, f.Leader(), m.Name+" may not work after a restart", "rules/damaged")
 	})
 }
 

@@ -32,9 +32,7 @@ const (
 	// Method is the name of the RPC that returns a member's Report.
 	Method = "backup.newest"
 	// MethodFetchers is the name of the RPC that returns the newest backup that each fetcher has confirmed.
-	MethodFetchers = "backup.fetchers"
-	// MethodFetchersV2 is like MethodFetchers, but includes the field that release 0.7.0 would reject.
-	MethodFetchersV2 = "backup.fetchers-v2"
+	MethodFetchers = "backup.fetchers-v2"
 	// maxPending is how many sent backups are remembered for confirmation.
 	maxPending = 64
 )
@@ -86,14 +84,10 @@ func (b *Manager) Dir() string { return b.schedule.Dir }
 // runs the schedule in the background, until the node stops.
 func (b *Manager) Start(m *local.Membership) {
 	n := b.node
-	// Each callback builds the response to another member's query. forMembers omits the fields that members
-	// with an older release may be unable to decode.
-	b.newest.Start(func(r *Record) Report { return Report{r.forMembers(n.View()), b.LastError(n.ID())} })
+	// Each callback builds the response to another member's query.
+	b.newest.Start(func(r *Record) Report { return Report{r, b.LastError(n.ID())} })
 	b.offsite.Start(func(r offsiteRecords) sentRecord { return r.sentRecord })
 	local.Handle(n, MethodFetchers, func(context.Context, *fsm.Member, local.Empty) (fetcherRecords, error) {
-		return b.offsite.Value().Fetchers.withoutMissingKeys(), nil
-	})
-	local.Handle(n, MethodFetchersV2, func(context.Context, *fsm.Member, local.Empty) (fetcherRecords, error) {
 		return b.offsite.Value().Fetchers, nil
 	})
 	n.StartChangeLoop(nil /* timer only */, exchange.Interval, func(ctx context.Context) { b.Refresh(ctx, n.View()) })
@@ -113,15 +107,14 @@ var ErrKeyRotating = errors.New("cannot sign a backup while this node's key is b
 //
 // willConfirm means that the caller will report back once it has stored the backup, which is then recorded
 // by [Manager.Confirm]. Otherwise the backup is recorded as soon as it has been written completely, and is
-// marked as unconfirmed if the command version supports that.
+// marked as unconfirmed.
 func (b *Manager) Send(w io.Writer, view *fsm.View, willConfirm bool) error {
 	record, err := b.write(w, view, b.node.AgreedTime())
 	if err != nil {
 		return err
 	}
 	if !willConfirm {
-		// Contents.Version is the cluster's command version in the backup.
-		record.Unconfirmed = record.Contents.Version >= unconfirmedSince
+		record.Unconfirmed = true
 		b.recordNewest(record)
 		return nil
 	}
@@ -173,8 +166,8 @@ func (b *Manager) write(w io.Writer, view *fsm.View, created time.Time) (*Record
 
 // recordNewest stores r as the newest backup if it sorts after the known one (see [Record.sortKey]).
 //
-// Below the command version contentsSince, members send records without the field Contents. A record with
-// Contents therefore also replaces a record of the same backup that has none.
+// A stored record may have no Contents. A record with Contents therefore also replaces a record of the same
+// backup that has none.
 func (b *Manager) recordNewest(r *Record) {
 	b.newest.Update(func(newest **Record) bool {
 		if old := *newest; old != nil {
@@ -191,8 +184,8 @@ func (b *Manager) recordNewest(r *Record) {
 
 // Refresh queries the other members for their reports and their off-site records.
 //
-// If a member returns no report, its last error is cleared. Either it is unreachable, which the status
-// reports separately, or it runs an older release, which has no schedule.
+// If a member returns no report, its last error is cleared. The status reports separately that the member
+// is unreachable.
 func (b *Manager) Refresh(ctx context.Context, view *fsm.View) {
 	var queries sync.WaitGroup
 	defer queries.Wait()

@@ -23,8 +23,7 @@ import (
 const fetchersTimeout = time.Second
 
 // A sentRecord describes a backup that was sent to a caller. Members exchange the newest one that a
-// remote caller confirmed. They use a separate RPC for that and not [Report], their message about the newest
-// backup of any kind, because older releases reject unknown fields in a Report.
+// remote caller confirmed. That is separate from [Report], their message about the newest backup of any kind.
 type sentRecord struct {
 	Record   Record    `cbor:"1,keyasint"`
 	Digest   dkek.Hash `cbor:"2,keyasint"` // see [fsm.View.BackupDigest]
@@ -37,18 +36,7 @@ type sentRecord struct {
 // fetcherRecords holds the newest backup that each fetcher has confirmed, by the client's fingerprint.
 type fetcherRecords map[dkek.Fingerprint]sentRecord
 
-// withoutMissingKeys returns a copy of the records that release 0.7.0 can decode.
-func (records fetcherRecords) withoutMissingKeys() fetcherRecords {
-	stripped := maps.Clone(records)
-	for fetcher, r := range stripped {
-		r.HasMissingKeys = false
-		stripped[fetcher] = r
-	}
-	return stripped
-}
-
-// offsiteRecords is the content of the file of off-site backups. Members exchange its two parts in separate RPCs,
-// because older releases know only the first.
+// offsiteRecords is the content of the file of off-site backups. Members exchange its two parts in separate RPCs.
 type offsiteRecords struct {
 	sentRecord                // the newest backup that any remote caller has confirmed, or zero
 	Fetchers   fetcherRecords `cbor:"5,keyasint,omitempty"` // replaced on each change, since readers share it
@@ -102,7 +90,7 @@ func (b *Manager) recordOffsite(newest sentRecord, byCaller fetcherRecords) {
 }
 
 // attributeByName returns r as the record of the fetcher whose name it contains, or nil if another caller may have
-// confirmed it. Older releases store and send only such a record.
+// confirmed it. A file that release 0.6.0 or older wrote has only such a record.
 func attributeByName(r sentRecord, view *fsm.View) fetcherRecords {
 	cluster, ok := view.Cluster()
 	isNamesake := func(o fsm.Operator) bool { return o.Name == r.StoredBy }
@@ -128,7 +116,7 @@ func (b *Manager) offsiteOf(fetcher dkek.Fingerprint, view *fsm.View) sentRecord
 
 // refreshOffsite queries the other members for their newest off-site backups, and updates b.currentAt.
 func (b *Manager) refreshOffsite(ctx context.Context, view *fsm.View) {
-	// Preserve a fetcher's record from an older release, before another caller's replaces it.
+	// Preserve a fetcher's record from a file of an older release, before another caller's replaces it.
 	b.recordOffsite(sentRecord{}, attributeByName(b.offsite.Value().sentRecord, view))
 
 	var queries sync.WaitGroup
@@ -155,14 +143,10 @@ func (b *Manager) refreshOffsite(ctx context.Context, view *fsm.View) {
 	b.currentAt = currentAt
 }
 
-// queryFetchers stores the fetchers' records of another member. The call fails if it runs release 0.6.0 or older.
+// queryFetchers stores the fetchers' records of another member.
 func (b *Manager) queryFetchers(ctx context.Context, member dkek.NodeID) {
 	var records fetcherRecords
-	err := b.node.CallMember(ctx, member, MethodFetchersV2, local.Empty{}, &records)
-	if err != nil {
-		err = b.node.CallMember(ctx, member, MethodFetchers, local.Empty{}, &records)
-	}
-	if err != nil {
+	if err := b.node.CallMember(ctx, member, MethodFetchers, local.Empty{}, &records); err != nil {
 		return
 	}
 	maps.DeleteFunc(records, func(_ dkek.Fingerprint, r sentRecord) bool { return !b.isPlausible(&r.Record) })

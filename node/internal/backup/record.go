@@ -19,11 +19,8 @@ import (
 //  2. A rewrap ceremony wraps the keys under the new DKEK. Until then, [fsm.View.RewrapDue] is true.
 //  3. The former DKEK is retired, and the cluster can no longer unwrap the keys in older backups.
 
-// contentsSince is the first command version at which all members can decode Record.Contents.
-const contentsSince = 7
-
-// unconfirmedSince is the first command version at which all members can decode Record.Unconfirmed.
-const unconfirmedSince = 11
+// lastVersionWithoutContents is the highest command version of a backup whose stored [Record] may have no Contents.
+const lastVersionWithoutContents = 6
 
 // BeforeDKEK appears in api.Backup.Before if the backup predates the DKEK (device key encryption key).
 // Such a backup cannot be restored at all.
@@ -36,7 +33,7 @@ type Record struct {
 	Index       uint64        `cbor:"3,keyasint"` // log index of the backup's state
 	By          dkek.NodeID   `cbor:"4,keyasint"` // member that created the backup
 	Members     []dkek.NodeID `cbor:"5,keyasint"` // members in the backup's state
-	// Contents is nil only if the backup is from before contentsSince.
+	// Contents is nil only in a stored record of a backup up to lastVersionWithoutContents.
 	Contents *Contents `cbor:"6,keyasint,omitempty"`
 	// Unconfirmed is true if the backup was sent to a caller that does not confirm storing backups.
 	Unconfirmed bool `cbor:"7,keyasint,omitempty"`
@@ -51,7 +48,7 @@ type Contents struct {
 	// a greater value. It is 0 if there was no rekey, or while any key is still wrapped under the former DKEK.
 	Rekeyed uint64 `cbor:"4,keyasint,omitempty"`
 	// Rebuilding is true if the cluster was being rebuilt, so that keys and clients of the previous cluster
-	// may be missing. It requires command version 12.
+	// may be missing.
 	Rebuilding bool `cbor:"5,keyasint,omitempty"`
 }
 
@@ -83,21 +80,6 @@ func recordOf(view *fsm.View, by dkek.NodeID, at int64) *Record {
 	return r
 }
 
-// forMembers returns r without the fields that some members may be unable to decode at the cluster's
-// command version. It does not modify r, which may be nil.
-func (r *Record) forMembers(view *fsm.View) *Record {
-	version := contentsOf(view).Version
-	if r == nil || version >= unconfirmedSince {
-		return r
-	}
-	stripped := *r
-	stripped.Unconfirmed = false
-	if version < contentsSince {
-		stripped.Contents = nil
-	}
-	return &stripped
-}
-
 // sortKey returns a key for [slices.Compare] that orders backups by their state, and then by creation
 // time.
 func (r *Record) sortKey() []uint64 { return []uint64{r.Incarnation, r.Index, uint64(max(r.Time, 0))} }
@@ -121,8 +103,8 @@ func (r *Record) urgentChanges(view *fsm.View) (changes []string) {
 	}
 	current := contentsOf(view)
 
-	// A record without Contents only reveals that it predates contentsSince. Assume the same DKEK and rules.
-	saved := Contents{Version: contentsSince - 1, DKEK: current.DKEK, Rules: current.Rules}
+	// A record without Contents only reveals that its command version is low. Assume the same DKEK and rules.
+	saved := Contents{Version: lastVersionWithoutContents, DKEK: current.DKEK, Rules: current.Rules}
 	if r.Contents != nil {
 		saved = *r.Contents
 	}

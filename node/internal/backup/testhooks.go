@@ -14,9 +14,6 @@ func RecordForTest(view *fsm.View, by dkek.NodeID) *Record { return recordOf(vie
 // UrgentChangesForTest returns the changes since r that call for a new backup.
 func UrgentChangesForTest(r *Record, view *fsm.View) []string { return r.urgentChanges(view) }
 
-// RecordForMembersForTest returns r as it is sent to the members of view.
-func RecordForMembersForTest(r *Record, view *fsm.View) *Record { return r.forMembers(view) }
-
 // WriteFileForTest writes a scheduled backup.
 func WriteFileForTest(ctx context.Context, b *Manager, member string, now time.Time) error {
 	return b.writeFile(ctx, member, now)

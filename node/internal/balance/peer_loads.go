@@ -38,7 +38,7 @@ type peer struct {
 	overdue       measurement // how far the peer's running operations were behind schedule, as last reported
 	lastContact   time.Time   // the time of the last response or poll
 	polling       bool        // a poll is in progress
-	reportsNoLoad bool        // its responses contain no load: it has a software device or runs an older version
+	reportsNoLoad bool        // its responses contain no load, because it has a software device
 }
 
 // NewPeerLoads returns an empty PeerLoads.

@@ -206,15 +206,14 @@ func (d *Manager) addRecords(records ...*Record) {
 }
 
 // Refresh updates the history from view, and queries the other members for their reports. If a member
-// does not respond, its last known schedule is retained. A member that runs an older program without
-// the RPC yields an empty report, and so counts as having no schedule.
+// does not respond, its last known schedule is retained.
 func (d *Manager) Refresh(ctx context.Context, view *fsm.View) {
 	if !d.node.IsMember() || !d.isHistoryLoaded() {
 		return
 	}
 	d.recordFromState(view)
 	d.history.QueryMembers(ctx, view, func(from dkek.NodeID, report Report, err error) {
-		if err == nil || local.IsUnknownMethod(err) {
+		if err == nil {
 			d.mergeReport(view, from, report)
 		}
 	})

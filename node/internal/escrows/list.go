@@ -15,7 +15,7 @@ import (
 )
 
 const (
-	// listFile stores this node's List. It is separate from historyFile, because earlier releases reject unknown
+	// listFile stores this node's List. It is separate from historyFile, because release 0.8.0 rejects unknown
 	// fields in that file.
 	listFile = "escrow-list"
 	// ListMethod is the peer call that fetches a member's List.

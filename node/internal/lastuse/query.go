@@ -65,7 +65,7 @@ func (t *Tracker) handleQueryKey(_ context.Context, _ *fsm.Member, q keyQuery) (
 }
 
 // QueryKey queries all members for the last use and the last refusal of the given versions of a key. The result
-// names the members that did not respond or are too old to support the query.
+// names the members that did not respond.
 func (t *Tracker) QueryKey(ctx context.Context, view *fsm.View, key string, versions []uint64) api.LastUses {
 	type result struct {
 		keyResponse
@@ -90,19 +90,16 @@ func (t *Tracker) QueryKey(ctx context.Context, view *fsm.View, key string, vers
 	used, refused := latestUses{}, latestUses{}
 	var since int64 // the time from which the histories of all responding members are complete
 	for _, r := range results {
-		switch name := r.Member.Name; {
-		case local.IsUnknownMethod(r.Result.err): // the member runs an older release
-			uses.Older = append(uses.Older, name)
-		case r.Result.err != nil:
-			uses.Silent = append(uses.Silent, name)
-		default:
-			since = max(since, r.Result.Since)
-			for _, e := range r.Result.Events {
-				if e.Refused {
-					refused.add(e, name)
-				} else {
-					used.add(e, name)
-				}
+		if r.Result.err != nil {
+			uses.Silent = append(uses.Silent, r.Member.Name)
+			continue
+		}
+		since = max(since, r.Result.Since)
+		for _, e := range r.Result.Events {
+			if e.Refused {
+				refused.add(e, r.Member.Name)
+			} else {
+				used.add(e, r.Member.Name)
 			}
 		}
 	}
@@ -158,7 +155,7 @@ func (t *Tracker) Refresh(ctx context.Context, view *fsm.View) {
 				return nil
 			}
 			if err := t.node.CallMember(ctx, m.ID, methodQueryPending, local.Empty{}, &events); err != nil {
-				return nil // the status already shows which members are unreachable or run an older version
+				return nil // the status already shows which members are unreachable
 			}
 			return events
 		})

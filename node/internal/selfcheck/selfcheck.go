@@ -23,11 +23,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
-// These peer RPCs make a member check itself. The response is a [Report].
-const (
-	Method   = "node.check" // omits the fields after ShareIndex, which release 0.7.0 would reject
-	MethodV2 = "node.check-v2"
-)
+// Method is the peer RPC that makes a member check itself. The response is a [Report].
+const Method = "node.check-v2"
 
 const (
 	checkInterval  = 5 * time.Minute // between the checks that nobody has requested
@@ -109,16 +106,11 @@ func New(n *local.Node) *Checker {
 		scrubRequests: make(chan chan struct{}), firstSecrets: map[string]*secret.Bytes{}}
 }
 
-// Start serves [Method] and [MethodV2], and checks the node periodically until it stops. The log of m must be open.
+// Start serves [Method], and checks the node periodically until it stops. The log of m must be open.
 func (c *Checker) Start(m *local.Membership, subjects Subjects) {
 	c.subjects = subjects
 	c.recordLogFile(m)
 	local.Handle(c.node, Method, func(ctx context.Context, _ *fsm.Member, _ local.Empty) (Report, error) {
-		r, err := c.requestCheck(ctx)
-		r.Repaired, r.Settings, r.SettingsFatal = "", nil, false
-		return r, err
-	})
-	local.Handle(c.node, MethodV2, func(ctx context.Context, _ *fsm.Member, _ local.Empty) (Report, error) {
 		r, err := c.requestCheck(ctx)
 		r.Warnings = subjects.Warnings()
 		return r, err
@@ -240,12 +232,8 @@ func (c *Checker) Refresh(ctx context.Context, view *fsm.View) {
 // queryMember makes another member check itself, and returns its report with the size limited.
 func (c *Checker) queryMember(ctx context.Context, id dkek.NodeID) Report {
 	var r Report
-	err := c.node.CallMember(ctx, id, MethodV2, local.Empty{}, &r)
-	if err != nil {
-		err = c.node.CallMember(ctx, id, Method, local.Empty{}, &r)
-	}
-	if err != nil {
-		return Report{} // the member may be an older release, or down, which other warnings cover
+	if err := c.node.CallMember(ctx, id, Method, local.Empty{}, &r); err != nil {
+		return Report{} // other warnings cover a member that is down
 	}
 	r.Files, r.Device, r.Secrets, r.Settings = limit(r.Files), limit(r.Device), limit(r.Secrets), limit(r.Settings)
 	r.Unchecked, r.Repaired = nil, text.Truncate(r.Repaired, maxTextLen)

@@ -1,7 +1,6 @@
 package keys_test
 
 import (
-	"context"
 	"errors"
 	"slices"
 	"strings"
@@ -10,15 +9,11 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
-	"github.com/keycustodian/keycustodian/node/internal/lastuse"
-	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/nodetest"
-	"github.com/keycustodian/keycustodian/transport"
 )
 
 func (f *keysFixture) lastUses(ref string) (uses api.LastUses) {
@@ -64,13 +59,6 @@ func TestLastUseAtAnotherNode(t *testing.T) {
 		f.follower.Start()
 		if got := answered(); !got.Since.After(lost) {
 			t.Errorf("the use at %v is lost, but uses are said to be known since %v", lost, got.Since)
-		}
-
-		local.Handle(clustertest.LocalOf(f.follower.Node), lastuse.MethodQueryKey, func(context.Context, *fsm.Member, any) (any, error) {
-			return nil, &transport.RemoteError{Code: transport.CodeUnknownMethod}
-		})
-		if got := f.lastUses("k"); !slices.Equal(got.Older, []string{name}) || len(got.Silent) > 0 {
-			t.Errorf("with a member of an older release: %+v", got)
 		}
 	})
 }

@@ -226,9 +226,5 @@ func TestWhatOutdatesARecord(t *testing.T) {
 				f.t.Errorf("%+v: %q, want %q", r, got, c.want)
 			}
 		}
-		// Members of earlier versions refuse a field that they do not know.
-		if r := backup.RecordForTest(view, f.Leader().ID()); backup.RecordForMembersForTest(r, fsm.New().State()).Contents != nil || r.Contents == nil {
-			f.t.Error("the contents are sent below their command version, or were dropped from the record")
-		}
 	})
 }

@@ -115,16 +115,15 @@ func TestAnOperatorsBackupDoesNotHideAStoppedFetcherAfterARekey(t *testing.T) {
 	})
 }
 
-// Release 0.6.0 decodes backup.offsite strictly, and stores and sends only the newest record of any caller.
-func TestFetchersRecordsAreCompatibleWithOlderReleases(t *testing.T) {
+// A file of release 0.6.0 has only the newest record of any caller.
+func TestAFetchersRecordIsRecoveredFromAnOldFile(t *testing.T) {
 	withFixture(t, 2, nodetest.Options{}, func(f *fixture) {
 		old, m, vault := f.Members[0], f.Members[1], f.addFetcher("vault")
 		oldNode := clustertest.LocalOf(old.Node)
 		refuse := func(context.Context, *fsm.Member, local.Empty) (local.Empty, error) {
-			return local.Empty{}, errors.New("unknown method")
+			return local.Empty{}, errors.New("unavailable")
 		}
 		local.Handle(oldNode, backup.MethodFetchers, refuse)
-		local.Handle(oldNode, backup.MethodFetchersV2, refuse)
 		f.fetchAs(vault, old)
 		f.wantFetchers(api.OffsiteFetcher{Name: "vault", Current: true})
 
@@ -158,15 +157,6 @@ func TestEveryMemberKnowsOfKeysThatOnlyAnOlderBackupHas(t *testing.T) {
 		status, warnings := clustertest.StatusOn(f.Cluster, other, api.TopicBackup)
 		if !status.Offsite.MayNeedFormerDKEK || !strings.Contains(warnings, "the fetcher vault has an older backup") {
 			f.t.Errorf("the status has %+v and the warnings %q", status.Offsite, warnings)
-		}
-
-		// Release 0.7.0 rejects any field but these four.
-		var released map[[32]byte]map[int]any
-		clustertest.Must(f.t, clustertest.LocalOf(other.Node).CallMember(f.t.Context(), m.ID(), backup.MethodFetchers, local.Empty{}, &released))
-		for _, record := range released {
-			if len(record) != 4 {
-				f.t.Errorf("%s sends %v", backup.MethodFetchers, record)
-			}
 		}
 
 		f.fetchAs(vault, other)

@@ -161,10 +161,10 @@ func TestOffsiteLossOutlastsTheAuditRecords(t *testing.T) {
 	})
 }
 
-// Backups at the highest version that a cluster reaches by itself are labelled with a lower one, for older releases.
+// Backups continue while a cluster cannot leave a low command version.
 func TestOffsiteLossAtOlderCommandVersions(t *testing.T) {
 	testtier.Long(t)
-	for _, version := range []uint64{6, fsm.MinLiveVersion, 12} {
+	for _, version := range []uint64{6, fsm.MinLiveVersion} {
 		t.Run(fmt.Sprint(version), func(t *testing.T) {
 			options := nodetest.Options{Configure: func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(version) }}
 			withFixture(t, 2, options, func(f *fixture) {
