@@ -74,7 +74,7 @@ func RuleNotRestoredError(name string) error {
 		Code: api.CodeNoQuorum,
 		Message: fmt.Sprintf(
 			"the approval rule of key %s was missing from the restored backup and is not reinstated yet", name),
-		Hint: "try again; if an older release wrote the backup, all members must be running first: " +
+		Hint: "try again; if the backup has a low command version, all members must be running first: " +
 			"see nodectl cluster status",
 	}
 }

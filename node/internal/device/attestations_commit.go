@@ -47,11 +47,10 @@ func (a *AttestationStore) touch(versions touchedSet) {
 }
 
 // acceptanceSummary summarises the parts of view that affect, for many versions at once, whether the
-// cluster accepts a statement: the incarnation, the support for attestations, and which member has
-// which device. The result is only compared for equality. If it changes, all versions are examined.
+// cluster accepts a statement: the incarnation, whether old data has been upgraded, and which member
+// has which device. The result is only compared for equality. If it changes, all versions are examined.
 func acceptanceSummary(view *fsm.View) string {
-	supportsAttestations := view.CommandVersion() >= fsm.MinCommandVersion(fsm.KindKeyAttest)
-	summary := fmt.Sprint(view.Incarnation(), supportsAttestations)
+	summary := fmt.Sprint(view.Incarnation(), view.CommandVersion() >= fsm.MinLiveVersion)
 	for member := range view.Members() {
 		if member.Device != nil {
 			summary += fmt.Sprint(" ", member.ID, member.Device.Serial)

@@ -23,11 +23,10 @@ import (
 // against the digest in the ceremony request.
 
 const (
-	// MethodFetchAttachment is the peer RPC that returns the attachment of a ceremony. Releases
-	// before 0.3.0 do not support it.
+	// MethodFetchAttachment is the peer RPC that returns the attachment of a ceremony.
 	MethodFetchAttachment = "key.attached"
 	// MethodOfferAttachment is the peer RPC by which a node announces that it has the attachment of a
-	// ceremony. Releases before 0.3.0 do not support it.
+	// ceremony.
 	MethodOfferAttachment = "key.offer"
 
 	// attachmentTimeout is how long a node waits for the responses of the other members.

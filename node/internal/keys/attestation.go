@@ -23,11 +23,11 @@ func (k *Keys) AddAttestation(
 	if err := k.CheckReady(); err != nil {
 		return err
 	}
-	// Wait for a command version that supports attestations. This also brings the local state up to date.
-	if err := k.node.AwaitKindSupport(ctx, fsm.KindKeyAttest, "attestations"); err != nil {
+	view, err := k.node.LatestView(ctx) // another node may just have imported the version
+	if err != nil {
 		return err
 	}
-	key, version, err := FindVersion(k.node.View(), ref)
+	key, version, err := FindVersion(view, ref)
 	if err != nil {
 		return err
 	}
@@ -59,13 +59,13 @@ func ExplainNoAttestation(view *fsm.View, version *fsm.Version) (code, reason st
 	case isGeneratorKnown && !devicekind.Named(kind).Attests:
 		return "device", fmt.Sprintf("the key was generated in device %s, and devices of kind %s do not attest keys",
 			serial, kind)
-	case view.CommandVersion() < fsm.MinCommandVersion(fsm.KindKeyAttest):
-		return "upgrade", "the cluster cannot store attestations yet. If a card signed one, its node keeps it " +
-			"until you run nodectl cluster upgrade"
+	case view.CommandVersion() < fsm.MinLiveVersion:
+		return "upgrade", "the cluster has not been upgraded yet. If a card signed an attestation, its node keeps it " +
+			"until then: run nodectl cluster upgrade"
 	}
 	return "missing", "no node has stored an attestation. If the device's node is stopped, start it and try again. " +
 		"Other possible causes: the device does not attest keys; its card reader truncated the response; " +
-		"the key was removed from the card under release 0.3.0 or older"
+		"the key was removed from the card before its attestation was saved"
 }
 
 // deviceKindBySerial returns the kind of the current or former device with the given serial number,

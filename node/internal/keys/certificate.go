@@ -38,11 +38,10 @@ func (k *Keys) SetCertificate(
 		}
 	}
 
-	// Wait for a command version that supports certificates. This also brings the local state up to date.
-	if err := k.node.AwaitKindSupport(ctx, fsm.KindKeyCertificate, "certificates"); err != nil {
+	view, err := k.node.LatestView(ctx) // another node may just have created the version
+	if err != nil {
 		return err
 	}
-	view := k.node.View()
 	if err := k.node.Authorise(view, caller, fsm.Manage, name); err != nil {
 		return err
 	}
@@ -73,8 +72,8 @@ func (k *Keys) SetCertificate(
 }
 
 // storeImportedCertificate stores the certificate that came with an imported version. It does nothing
-// if the version already has a chain, or if the cluster's command version does not support
-// certificates. It also ignores a certificate that is empty, malformed, too large or for another key.
+// if the version already has a chain. It also ignores a certificate that is empty, malformed, too large
+// or for another key.
 func (k *Keys) storeImportedCertificate(
 	ctx context.Context, caller local.Caller, version *fsm.Version, certificate []byte,
 ) error {
@@ -83,8 +82,7 @@ func (k *Keys) storeImportedCertificate(
 	if !ok || view.Chain(version.Key, version.N) != nil {
 		return nil
 	}
-	isSupported := view.CommandVersion() >= fsm.MinCommandVersion(fsm.KindKeyCertificate)
-	if !isSupported || !device.IsStorableCertificate(version.Material.Public, certificate) {
+	if !device.IsStorableCertificate(version.Material.Public, certificate) {
 		return nil
 	}
 	ref := FormatVersionRef(key.Name, uint32(version.N))

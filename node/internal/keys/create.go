@@ -33,17 +33,7 @@ func (k *Keys) Create(ctx context.Context, caller local.Caller, spec Spec) error
 		return err
 	}
 	if spec.RotateEvery != 0 {
-		if err := k.checkRotationSchedule(ctx, spec.RotateEvery); err != nil {
-			return operr.Wrap(err, "create key")
-		}
-	}
-	if err := k.node.AwaitKeyNameSupport(ctx, spec.Name); err != nil {
-		return operr.Wrap(err, "create key")
-	}
-	// Skip the wait if the key type is a legacy one and the request has not opted in with spec.Legacy.
-	// planCreate refuses such a request at every command version, so an upgrade would not help.
-	if spec.Legacy || !spec.Type.Legacy() {
-		if err := k.awaitKeyTypeSupport(ctx, spec.Type); err != nil {
+		if err := checkRotationInterval(spec.RotateEvery); err != nil {
 			return operr.Wrap(err, "create key")
 		}
 	}
@@ -60,17 +50,6 @@ func (k *Keys) Create(ctx context.Context, caller local.Caller, spec Spec) error
 		return operr.Wrap(err, "create key %s", spec.Name)
 	}
 	return nil
-}
-
-// awaitKeyTypeSupport waits until the cluster's command version supports keyType. No device may get a
-// key of that type earlier, because an older build could not read the key, or a device file that contains it.
-func (k *Keys) awaitKeyTypeSupport(ctx context.Context, keyType hsm.KeyType) error {
-	minVersion := fsm.KeyTypeSince(keyType)
-	needsNoUpgrade := minVersion <= 1 // 1 is the first version; 0 is an unknown type, which later checks reject
-	if cluster, ok := k.node.View().Cluster(); needsNoUpgrade || (ok && cluster.Version >= minVersion) {
-		return nil
-	}
-	return k.node.AwaitCommandVersion(ctx, minVersion, "keys of type "+string(keyType))
 }
 
 // Rotate generates a new version of the named key, with the same guarantees as [Keys.Create], and
@@ -146,9 +125,9 @@ func newestDeletedError(view *fsm.View, key *fsm.Key, newest *fsm.Version) error
 		return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("key %s is %s", key.Name, newest.State)}
 	}
 	message := fmt.Sprintf(
-		"the newest version of key %s is %s, and adding another requires command version %d: "+
+		"the newest version of key %s is %s, and the cluster's command version is too low to add another: "+
 			"run nodectl cluster upgrade",
-		key.Name, newest.State, fsm.RotateAfterDeleteSince)
+		key.Name, newest.State)
 	if newest.State == fsm.Pending {
 		message += fmt.Sprintf(", or first cancel the deletion with nodectl key undelete %s@%d", key.Name, newest.N)
 	}

@@ -36,10 +36,6 @@ func (k *Keys) ExportTerms(
 	if err := k.CheckReady(); err != nil {
 		return nil, err
 	}
-	// Exports require the same command version as imports.
-	if err := k.node.AwaitKindSupport(ctx, fsm.KindKeyImport, "key exports"); err != nil {
-		return nil, err
-	}
 	name, _, err := SplitVersion(ref)
 	if err != nil {
 		return nil, err

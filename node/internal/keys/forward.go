@@ -10,7 +10,6 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
-	"github.com/keycustodian/keycustodian/node/internal/balance"
 	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
@@ -31,12 +30,13 @@ import (
 
 const (
 	// MethodForward is the peer RPC that performs a key operation in the receiving node's device.
+	// This build only serves it. A node of release 0.8.0 calls nothing else for a minute if it has called
+	// [MethodBalancedForward] on a member that was still starting, as happens in a rolling upgrade.
 	MethodForward = "key.use"
 	// MethodBalancedForward is like [MethodForward], but the receiving node reports the load of its
-	// device, and may decline if the device is busy. Release 0.1.0 does not support it.
+	// device, and may decline if the device is busy.
 	MethodBalancedForward = "key.pass-on"
-	// MethodDeviceLoad is the peer RPC that returns the load of the receiving node's device. Release
-	// 0.1.0 does not support it.
+	// MethodDeviceLoad is the peer RPC that returns the load of the receiving node's device.
 	MethodDeviceLoad = "key.load"
 
 	// forwardTimeout is the base timeout of a forwarded operation. See [Keys.forwardTimeoutFor].
@@ -115,33 +115,17 @@ func (k *Keys) forwardOperation(ctx context.Context, target *routeTarget, req Fo
 	start := time.Now()
 	peer := target.member.ID
 
-	// Use MethodBalancedForward, unless the peer has recently turned out not to support it.
-	if !k.legacyPeers.contains(peer) {
-		var balanced BalancedResponse
-		err = k.node.CallMember(ctx, peer, MethodBalancedForward,
-			BalancedRequest{Request: req, MaxCostMicros: maxCost.Microseconds()}, &balanced)
-		switch {
-		case local.IsUnknownMethod(err):
-			k.legacyPeers.add(peer) // and fall back to MethodForward below
-		case err != nil:
-			return balanced.Response, balanced.Busy, err
-		default:
-			// Loads are recorded for each kind of operation (target.work). The difference between the two
-			// durations is the network latency.
-			callDuration, peerDuration := time.Since(start), durationFromMicros(balanced.ElapsedMicros)
-			k.peerLoads.RecordResponse(peer, target.work, balanced.deviceLoad(), callDuration, peerDuration)
-			return balanced.Response, balanced.Busy, nil
-		}
+	var balanced BalancedResponse
+	err = k.node.CallMember(ctx, peer, MethodBalancedForward,
+		BalancedRequest{Request: req, MaxCostMicros: maxCost.Microseconds()}, &balanced)
+	if err != nil {
+		return ForwardResponse{}, false, err
 	}
-
-	// The peer runs an older release, which reports no load. Attribute the whole duration of the call
-	// to its device.
-	if err := k.node.CallMember(ctx, peer, MethodForward, req, &resp); err != nil {
-		return resp, false, err
-	}
-	elapsed := time.Since(start)
-	k.peerLoads.RecordResponse(peer, target.work, balance.Load{Duration: elapsed}, elapsed, elapsed)
-	return resp, false, nil
+	// Loads are recorded for each kind of operation (target.work). The difference between the two
+	// durations is the network latency.
+	callDuration, peerDuration := time.Since(start), durationFromMicros(balanced.ElapsedMicros)
+	k.peerLoads.RecordResponse(peer, target.work, balanced.deviceLoad(), callDuration, peerDuration)
+	return balanced.Response, balanced.Busy, nil
 }
 
 // handleForward serves [MethodForward]. It performs the operation in this node's device, and audits

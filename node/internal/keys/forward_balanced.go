@@ -2,7 +2,6 @@ package keys
 
 import (
 	"context"
-	"sync"
 	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
@@ -154,30 +153,4 @@ func (k *Keys) forwardedOperationKind(req ForwardRequest) balance.OperationKind 
 		}
 	}
 	return op.workFor(fsm.Verbs(req.Verb), req.Input, k.node.ID())
-}
-
-// legacyPeerSet caches which members run a release without [MethodBalancedForward]. The zero value
-// is an empty set.
-type legacyPeerSet struct {
-	mu     sync.Mutex
-	expiry map[dkek.NodeID]time.Time
-}
-
-// legacyPeerTTL is how long a member stays in a [legacyPeerSet]. Entries expire because the member
-// may be upgraded.
-const legacyPeerTTL = time.Minute
-
-func (s *legacyPeerSet) contains(id dkek.NodeID) bool {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	return time.Now().Before(s.expiry[id])
-}
-
-func (s *legacyPeerSet) add(id dkek.NodeID) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.expiry == nil {
-		s.expiry = map[dkek.NodeID]time.Time{}
-	}
-	s.expiry[id] = time.Now().Add(legacyPeerTTL)
 }

@@ -129,9 +129,6 @@ func (k *Keys) planImport(
 	if err := requireOperatorOrHost(view, caller, "import"); err != nil {
 		return nil, err
 	}
-	if err := k.awaitImportSupport(ctx, view, spec); err != nil {
-		return nil, err
-	}
 
 	// A new key records the file's PKCS #11 ID and label, by which applications find it, in its own labels.
 	spec.Labels = labelsWithIdentity(view, spec, file)
@@ -168,6 +165,13 @@ func (k *Keys) planImport(
 	if err := k.checkAESSizeKnown(view, file); err != nil {
 		return nil, err
 	}
+	// The certificate is stored after the key, when it is too late to refuse the import.
+	storesCertificates := view.Supports(fsm.Command{Body: &fsm.KeyCertificate{}})
+	if !storesCertificates && device.IsStorableCertificate(public, file.Certificate) {
+		if err := k.node.RequireCommandVersion(ctx, fsm.MinLiveVersion, "an import with a certificate"); err != nil {
+			return nil, err
+		}
+	}
 	if spec.isLostVersion || source.wasPlaintext { // a plaintext key has the approvals of its own ceremony
 		return plan, nil
 	}
@@ -179,8 +183,14 @@ func (k *Keys) planImport(
 // during the wait. The errors are those of [Keys.AwaitPermit].
 func (k *Keys) awaitImportPermit(ctx context.Context, view *fsm.View, plan *versionPlan) error {
 	name := plan.key.Name
-	if _, exists := view.Key(name); !exists || view.Rebuilding() || view.CommandVersion() < fsm.ImportPermitSince {
+	if _, exists := view.Key(name); !exists || view.Rebuilding() {
 		return nil
+	}
+	// Below the floor, the state machine has no permits for imports, and would accept the version without approvals.
+	if view.CommandVersion() < fsm.MinLiveVersion {
+		if err := k.node.RequireCommandVersion(ctx, fsm.MinLiveVersion, "an import into an existing key"); err != nil {
+			return err
+		}
 	}
 	// If a restore has dropped the key's rule from the state, wait until it is back.
 	if err := k.awaitRuleRestored(ctx, name); err != nil {
@@ -198,39 +208,6 @@ func (k *Keys) awaitImportPermit(ctx context.Context, view *fsm.View, plan *vers
 		}
 		return permit
 	})
-}
-
-// awaitImportSupport waits until the cluster's command version supports imports, and each of the
-// features that spec uses. view must be the result of a read barrier for this request.
-func (k *Keys) awaitImportSupport(ctx context.Context, view *fsm.View, spec ImportSpec) error {
-	awaitVersion := func(version uint64, feature string) error {
-		if view.CommandVersion() >= version {
-			return nil // AwaitCommandVersion would repeat the read barrier, which is a round trip to a quorum
-		}
-		return k.node.AwaitCommandVersion(ctx, version, feature)
-	}
-	if err := awaitVersion(fsm.MinCommandVersion(fsm.KindKeyImport), "key imports"); err != nil {
-		return err
-	}
-	if err := k.node.AwaitKeyNameSupport(ctx, spec.Name); err != nil {
-		return err
-	}
-	if err := k.awaitKeyTypeSupport(ctx, spec.Type); err != nil {
-		return err
-	}
-	if spec.KeepNumber {
-		err := awaitVersion(fsm.MinCommandVersion(fsm.KindKeyImportAt), "imports that keep version numbers")
-		if err != nil {
-			return err
-		}
-	}
-	if spec.Created != 0 || spec.Mark != "" || len(spec.WrappedHash) > 0 {
-		return awaitVersion(fsm.ImportHistorySince, "importing a key's history (such as its creation time)")
-	}
-	if spec.Older || spec.Weak != "" {
-		return awaitVersion(fsm.ExposureSince, "marking an import as weak or older than the DKEK")
-	}
-	return nil
 }
 
 // ruleBoundNameError returns the error for an attempt to give a different name to a version of the

@@ -44,10 +44,9 @@ type Keys struct {
 	HostLogKeys  HostLogKeys      // the keys with which the host program encrypts its Raft log
 	Limits       *limit.Limiter   // enforces the rate limits of clients
 
-	// The next three fields serve to choose the device that performs a key operation.
+	// The next two fields serve to choose the device that performs a key operation.
 	peerLoads        *balance.PeerLoads // the estimated load of the other nodes' devices
 	latencyDeviation balance.Deviation  // how much longer than expected operations usually take
-	legacyPeers      legacyPeerSet      // members whose software is too old for MethodBalancedForward
 
 	lostSkips    lostSkipCache   // members to skip when searching for versions that a restore dropped
 	attachments  attachmentStore // the messages to be signed, for approvers to inspect

@@ -241,13 +241,9 @@ func (k *Keys) reserveLostNumbers(
 		return key.Next(), ctx.Err() // if ctx is done, the queries may have missed a lost version
 	}
 
-	err := k.node.AwaitKindSupport(ctx, fsm.KindKeyReserve, "rotating a key that has quarantined versions")
-	if err != nil {
-		return 0, err
-	}
 	ctx, cancel := local.WithProposeTimeout(ctx)
 	defer cancel()
 	reserve := &fsm.KeyReserve{Name: key.Name, Through: highest}
-	_, err = k.node.Propose(ctx, k.node.NewCommand(caller, local.NewRequestID(), reserve))
+	_, err := k.node.Propose(ctx, k.node.NewCommand(caller, local.NewRequestID(), reserve))
 	return highest + 1, err
 }

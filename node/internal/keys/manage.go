@@ -2,7 +2,7 @@ package keys
 
 import (
 	"context"
-	"fmt"
+	"log/slog"
 	"maps"
 	"math"
 	"slices"
@@ -36,39 +36,9 @@ func (k *Keys) SetDisabled(
 func (k *Keys) SetDisabledWithMark(
 	ctx context.Context, caller local.Caller, requestID fsm.RequestID, ref, mark string, disable bool,
 ) error {
-	if err := k.CheckReady(); err != nil {
-		return err
-	}
-	if err := k.awaitMarkSupport(ctx); err != nil {
-		return err
-	}
 	return k.proposeChange(ctx, caller, requestID, ref, func(name string, version uint64) fsm.Body {
 		return &fsm.KeyMarkedState{Change: fsm.KeyState{Name: name, Version: version, Disable: disable}, Mark: mark}
 	})
-}
-
-// awaitMarkSupport waits until the cluster's command version supports marks. If a member's build is
-// too old for that version, it fails without waiting, so that the caller still has time to disable the
-// key without a mark.
-func (k *Keys) awaitMarkSupport(ctx context.Context) error {
-	view, err := k.node.LatestView(ctx)
-	if err != nil {
-		return err
-	}
-	minVersion := fsm.MinCommandVersion(fsm.KindKeyMarkedState)
-	if cluster, ok := view.Cluster(); ok && cluster.Version >= minVersion {
-		return nil
-	}
-	for member := range view.Members() {
-		if member.ReadsTo < minVersion { // ReadsTo is the highest command version that the member supports
-			return &fsm.Error{
-				Code: fsm.WrongState,
-				Message: fmt.Sprintf("marking key versions requires command version %d: "+
-					"upgrade the members that the cluster status lists as outdated", minVersion),
-			}
-		}
-	}
-	return k.node.AwaitKindSupport(ctx, fsm.KindKeyMarkedState, "marking key versions")
 }
 
 // innerKeyChange unwraps a command that has been wrapped to add a mark ([fsm.KeyMarkedState]) or a reason
@@ -86,13 +56,10 @@ func innerKeyChange(body fsm.Body) fsm.Body {
 
 // withReason adds the caller's reason to a command that deletes or enables versions, so that the audit
 // record includes the reason. It takes the reason from the [ApprovalOptions] in ctx, and wraps body in a
-// [fsm.KeyReasoned]. It returns body unchanged for other commands, if there is no reason, or if the
-// cluster's command version cannot record one.
-func (k *Keys) withReason(ctx context.Context, body fsm.Body) fsm.Body {
+// [fsm.KeyReasoned]. It returns body unchanged for other commands, or if there is no reason.
+func withReason(ctx context.Context, body fsm.Body) fsm.Body {
 	reason := approvalOptionsFrom(ctx).Reason
-	cluster, ok := k.node.View().Cluster()
-	isSupported := ok && cluster.Version >= fsm.MinCommandVersion(fsm.KindKeyReasoned)
-	if reason == "" || !isSupported {
+	if reason == "" {
 		return body
 	}
 
@@ -108,6 +75,34 @@ func (k *Keys) withReason(ctx context.Context, body fsm.Body) fsm.Body {
 	return body
 }
 
+// withoutUnsupportedNote returns the body of command without its reason, or without the mark with which it disables,
+// if the cluster's command version cannot store that note. It then logs the note instead. A dead member can hold a
+// cluster below [fsm.MinLiveVersion], and that must not prevent disabling or deleting a key.
+func (k *Keys) withoutUnsupportedNote(ctx context.Context, ref string, command fsm.Command) (fsm.Body, error) {
+	var note slog.Attr
+	switch b := command.Body.(type) {
+	case *fsm.KeyReasoned:
+		note = slog.String("reason", b.Reason)
+	case *fsm.KeyMarkedState:
+		if !b.Change.Disable {
+			return b, nil // without its mark, the command would also enable what others have disabled
+		}
+		note = slog.String("mark", text.Truncate(b.Mark, fsm.MaxMarkLen))
+	default:
+		return b, nil
+	}
+	if k.node.View().Supports(command) {
+		return command.Body, nil
+	}
+	view, err := k.latestViewForChange(ctx) // the local state may merely be stale
+	if err != nil || view.Supports(command) {
+		return command.Body, err
+	}
+	k.node.Logger().Warn("keys: the cluster cannot store the reason or mark of a requested change; "+
+		"run nodectl cluster upgrade", "key", ref, "caller", command.Actor.Who.String(), note)
+	return innerKeyChange(command.Body), nil
+}
+
 // ScheduleDeletion schedules key versions for destruction after a waiting period. If after is zero,
 // the waiting period in the cluster's policy applies.
 //
@@ -119,7 +114,7 @@ func (k *Keys) ScheduleDeletion(
 	if after != 0 && after < time.Millisecond {
 		return local.BadRequest("invalid deletion delay %v: must be at least 1ms, or 0 for the policy's delay", after)
 	}
-	ref, ranges, err := k.parseVersionRanges(ctx, ref)
+	ref, ranges, err := parseVersionRanges(ref)
 	if err != nil {
 		return err
 	}
@@ -130,7 +125,7 @@ func (k *Keys) ScheduleDeletion(
 
 // CancelDeletion cancels a pending deletion. ref is as in [Keys.ScheduleDeletion].
 func (k *Keys) CancelDeletion(ctx context.Context, caller local.Caller, requestID fsm.RequestID, ref string) error {
-	ref, ranges, err := k.parseVersionRanges(ctx, ref)
+	ref, ranges, err := parseVersionRanges(ref)
 	if err != nil {
 		return err
 	}
@@ -139,14 +134,10 @@ func (k *Keys) CancelDeletion(ctx context.Context, caller local.Caller, requestI
 	})
 }
 
-// parseVersionRanges splits a reference such as "db@1-3,7" into the key's name and the ranges. It
-// validates the ranges, and waits until the cluster's command version supports them. If ref has no
-// ranges, it is returned unchanged.
-func (k *Keys) parseVersionRanges(ctx context.Context, ref string) (string, fsm.VersionRanges, error) {
+// parseVersionRanges splits a reference such as "db@1-3,7" into the key's name and the ranges, which it
+// validates. If ref has no ranges, it is returned unchanged.
+func parseVersionRanges(ref string) (string, fsm.VersionRanges, error) {
 	ref, ranges := fsm.CutVersionRanges(ref)
-	if err := k.CheckReady(); err != nil {
-		return ref, "", err
-	}
 	if ranges == "" {
 		return ref, "", nil
 	}
@@ -155,7 +146,7 @@ func (k *Keys) parseVersionRanges(ctx context.Context, ref string) (string, fsm.
 	if err := ranges.CheckBelow(math.MaxUint64); err != nil {
 		return "", "", err
 	}
-	return ref, ranges, k.node.AwaitCommandVersion(ctx, fsm.VersionRangesSince, "ranges of versions")
+	return ref, ranges, nil
 }
 
 // SetLabels replaces all labels of the named key.
@@ -195,7 +186,10 @@ func (k *Keys) proposeChange(
 	if err := k.awaitRuleApproval(ctx, command); err != nil {
 		return err
 	}
-	command.Body = k.withReason(ctx, command.Body)
+	command.Body = withReason(ctx, command.Body)
+	if command.Body, err = k.withoutUnsupportedNote(ctx, ref, command); err != nil {
+		return err
+	}
 	// A permit is the operators' approval under dual control. It is separate from the key's rule.
 	return k.ProposeWithPermit(ctx, command, func() error {
 		ctx, cancel := local.WithProposeTimeout(ctx)

@@ -147,11 +147,6 @@ func findPermitCeremony(view *fsm.View, permit *fsm.Permit, reason string, now i
 func (k *Keys) openPermitCeremony(ctx context.Context, options ApprovalOptions, permit *fsm.Permit) error {
 	ctx, cancel := local.WithProposeTimeout(ctx)
 	defer cancel()
-	// After the restore of an older backup, the command version may be too low for permits. Support for
-	// the PermitUsed command stands for support for permits in general.
-	if err := k.node.AwaitKindSupport(ctx, fsm.KindPermitUsed, "dual control"); err != nil {
-		return err
-	}
 	// openCeremony prepares a ceremony request, and has the callback complete it.
 	err := k.openCeremony(ctx, options, func(_ context.Context, view *fsm.View, request *fsm.CeremonyRequest) error {
 		request.Kind = fsm.CeremonyPermit

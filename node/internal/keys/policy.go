@@ -28,10 +28,6 @@ func (k *Keys) PolicyTerms(
 	if err := fsm.ValidateKeyName(name); err != nil {
 		return nil, err
 	}
-	err := k.node.AwaitCommandVersion(ctx, fsm.KeyPolicyChangeSince, "changing a key's clients and copies")
-	if err != nil {
-		return nil, err
-	}
 	// The request names the key's approval rule. If a restore has dropped that rule from the state, wait
 	// until it is back.
 	if err := k.awaitRuleRestored(ctx, name); err != nil {

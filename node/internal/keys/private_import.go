@@ -48,17 +48,11 @@ func (k *Keys) PlanPrivateImport(
 	if err := k.CheckReady(); err != nil {
 		return nil, nil, err
 	}
-	// AwaitCommandVersion also brings the local state up to date for the checks below.
-	if err := k.node.AwaitCommandVersion(ctx, fsm.PrivateImportSince, "the import of private keys"); err != nil {
+	view, err := k.node.LatestView(ctx) // the caller may just have become an operator
+	if err != nil {
 		return nil, nil, err
 	}
-	if err := requireOperatorOrHost(k.node.View(), caller, "import"); err != nil {
-		return nil, nil, err
-	}
-	if err := k.node.AwaitKeyNameSupport(ctx, request.Name); err != nil {
-		return nil, nil, err
-	}
-	if err := k.awaitKeyTypeSupport(ctx, request.Type); err != nil {
+	if err := requireOperatorOrHost(view, caller, "import"); err != nil {
 		return nil, nil, err
 	}
 	if err := fsm.ValidateKeyName(request.Name); err != nil {
@@ -73,7 +67,7 @@ func (k *Keys) PlanPrivateImport(
 	if err := k.awaitRuleRestored(ctx, request.Name); err != nil {
 		return nil, nil, err
 	}
-	view := k.node.View()
+	view = k.node.View()
 	if _, ok := view.ProvenSharing(); !ok { // the cluster has no DKEK yet
 		return nil, nil, local.NoDKEKError(view)
 	}

@@ -33,10 +33,7 @@ const (
 func (k *Keys) SetRotationSchedule(
 	ctx context.Context, caller local.Caller, requestID fsm.RequestID, name string, interval time.Duration,
 ) error {
-	if err := k.CheckReady(); err != nil {
-		return err
-	}
-	if err := k.checkRotationSchedule(ctx, interval); err != nil {
+	if err := checkRotationInterval(interval); err != nil {
 		return err
 	}
 	// A schedule applies to the whole key, so the callback ignores the parsed name and version number.
@@ -45,9 +42,8 @@ func (k *Keys) SetRotationSchedule(
 	})
 }
 
-// checkRotationSchedule validates a rotation interval, and waits until the cluster's command version
-// supports schedules.
-func (k *Keys) checkRotationSchedule(ctx context.Context, interval time.Duration) error {
+// checkRotationInterval validates a rotation interval.
+func checkRotationInterval(interval time.Duration) error {
 	millis := interval.Milliseconds()
 	if millis == 0 {
 		// Only an interval of exactly zero means "no schedule". One below a millisecond also truncates to zero,
@@ -58,7 +54,7 @@ func (k *Keys) checkRotationSchedule(ctx context.Context, interval time.Duration
 	if err := fsm.ValidateRotationInterval(millis); err != nil {
 		return err
 	}
-	return k.node.AwaitKindSupport(ctx, fsm.KindKeySchedule, "scheduled rotation")
+	return nil
 }
 
 // startRotationScheduler starts the background loop that performs the due rotations for which it is
@@ -76,10 +72,13 @@ func (k *Keys) startRotationScheduler() {
 }
 
 // rotateDueKeys performs the due rotations for which it is this node's turn. It skips the keys in
-// failedAt, and adds those whose rotation fails. It does nothing without a quorum, or while the cluster
-// is being rebuilt from a backup.
+// failedAt, and adds those whose rotation fails. It does nothing without a quorum, below
+// [fsm.MinLiveVersion], or while the cluster is being rebuilt from a backup.
 func (k *Keys) rotateDueKeys(ctx context.Context, failedAt map[fsm.KeyID]time.Time) {
 	view := k.node.View()
+	if view.CommandVersion() < fsm.MinLiveVersion {
+		return
+	}
 	for key, schedule := range view.DueRotations(k.node.CurrentLogTime(view)) {
 		if ctx.Err() != nil || !k.node.HasQuorum() || view.Rebuilding() {
 			return

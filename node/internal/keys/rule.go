@@ -48,20 +48,6 @@ func (k *Keys) RuleTerms(ctx context.Context, change RuleRequest) (fillTermsFunc
 		return nil, err
 	}
 
-	// Wait until the cluster's command version supports rules, and the features that this rule uses.
-	if err := k.node.AwaitKindSupport(ctx, fsm.KindKeyUsed, "approval rules"); err != nil {
-		return nil, err
-	}
-	if err := k.node.AwaitKeyNameSupport(ctx, change.Key); err != nil {
-		return nil, err
-	}
-	if change.ExcludesRequester {
-		err := k.node.AwaitCommandVersion(ctx, fsm.ApproversSince, "approval rules that exclude the requester")
-		if err != nil {
-			return nil, err
-		}
-	}
-
 	if err := k.awaitRuleRestored(ctx, change.Key); err != nil {
 		return nil, err
 	}

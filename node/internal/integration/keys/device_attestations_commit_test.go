@@ -11,9 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
-	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
-	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
 // The file of the first version is missing, so each comparison of all versions tries to read it. The files of the
@@ -22,16 +20,10 @@ func TestOnlyFailedAttestationsAreTriedAgain(t *testing.T) {
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
 	synctest.Test(t, func(t *testing.T) {
-		older := func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(fsm.MinLiveVersion) }
-		f := startMixed(t, 2, nodetest.Options{Configure: older}, 0)
+		f := startMixed(t, 2, heldAt(10) /* stores no attestations */, 0)
 		m, other := f.Members[0], f.Members[1]
 		for i := range 4 {
 			f.Create(m, fmt.Sprint("k", i), hsm.ECDSAP256)
-		}
-		for _, member := range f.Members {
-			member.Close()
-			member.Config.Memory.ReadUpTo(fsm.CommandVersion)
-			member.Start()
 		}
 		virtualtime.Sleep(time.Minute)
 		var files []string
@@ -61,7 +53,10 @@ func TestOnlyFailedAttestationsAreTriedAgain(t *testing.T) {
 				t.Errorf("%s: %d statements after %d scans, want %d after %d", when, committed, n, wantCommitted, wantScans)
 			}
 		}
-		clustertest.Call(f.Cluster, m, api.ClusterUpgrade, api.UpgradeRequest{}, new(api.Upgrade))
+		for _, member := range f.Members {
+			clustertest.LocalOf(member.Node).SetMaxVersionForTest(fsm.CommandVersion)
+		}
+		f.Eventually("the data is upgraded", func() bool { return m.View().CommandVersion() >= fsm.MinLiveVersion })
 		check("after the upgrade", time.Second, 1, 1)
 		check("with unreadable files", 10*time.Second, 1, 0)
 		other.Crash()

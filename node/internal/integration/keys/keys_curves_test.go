@@ -34,27 +34,6 @@ func wantErrorWith(t *testing.T, err error, text string) {
 	}
 }
 
-func TestGenericCurvesRequireTheUpgrade(t *testing.T) {
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
-		f := clustertest.Start(t, 1, nodetest.Options{
-			Plug: plugGenericCurves, Policy: node.Policy{Legacy: []hsm.KeyType{hsm.ECDSAP192}},
-			Configure: func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(12) },
-		})
-		ctx, m, c := t.Context(), f.Leader(), f.OperatorConfig(0).Client
-		for _, keyType := range []hsm.KeyType{hsm.ECDSAP192, hsm.ECDSASecp256k1} {
-			want := string(keyType) + ": once all members have this build, run nodectl cluster upgrade"
-			_, err := m.CreateKey(ctx, node.KeySpec{Name: "k", Type: keyType, Legacy: true})
-			wantErrorWith(t, err, want)
-			file, _ := f.KeyOfExistingCard(keyType)
-			_, err = c.KeyImport(ctx, api.KeyImportRequest{Name: "k", File: file, Legacy: true})
-			wantErrorWith(t, err, want)
-			_, err = c.KeyImportOpen(ctx, clustertest.PrivateImport("k", clustertest.PlainKey(t, keyType)))
-			wantErrorWith(t, err, want)
-		}
-	})
-}
-
 func TestSoftwareDevicesExplainTheRefusalOfACurve(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

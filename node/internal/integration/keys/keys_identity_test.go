@@ -19,9 +19,7 @@ import (
 func TestAnImportedKeyRetainsItsIDAndLabel(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		// The labels need no new command version.
-		older := func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(12) }
-		f := clustertest.Start(t, 1, nodetest.Options{Configure: older})
+		f := clustertest.Start(t, 1, nodetest.Options{})
 		ctx, m := t.Context(), f.Leader()
 		remote := clustertest.Dial(f.Cluster, f.Operators[0], m)
 		for name, id := range map[string]string{"web": "CAFE", "gone": "dead"} {

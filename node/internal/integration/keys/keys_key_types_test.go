@@ -5,10 +5,8 @@ import (
 	"crypto"
 	"crypto/hmac"
 	"errors"
-	"strings"
 	"testing"
 	"testing/synctest"
-	"time"
 
 	"filippo.io/mldsa"
 	circlsign "github.com/cloudflare/circl/sign"
@@ -22,7 +20,6 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
-	"github.com/keycustodian/keycustodian/transport"
 )
 
 // Cloudflare's circl is an independent implementation. Each side verifies what the other signs, under the same seed.
@@ -86,28 +83,6 @@ func TestHMACKeys(t *testing.T) {
 		} {
 			if used, err := m.UseKey(t.Context(), m.Self(), refused); !errors.As(err, new(*fsm.Error)) {
 				t.Errorf("%+v: %x, %v", refused, used.Output, err)
-			}
-		}
-	})
-}
-
-// An older build would not open the file of a device that ever had such a key.
-func TestAnOlderClusterMakesNoKeyOfANewType(t *testing.T) {
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
-		m := (&nodetest.Cluster{T: t, Network: transport.NewMemory()}).NewMember()
-		m.Config.Memory.ReadUpTo(fsm.KeyTypeSince(hsm.HMAC256) - 1)
-		m.Start()
-		t.Cleanup(func() {
-			m.Close()
-			time.Sleep(time.Minute) // see nodetest: some goroutines end by their own timeouts
-		})
-		_, err := m.Init(t.Context(), node.InitOptions{Name: "old", Operators: []fsm.Operator{nodetest.NewOperator("alice").Public()}})
-		clustertest.Must(t, err)
-		for _, keyType := range []hsm.KeyType{hsm.HMAC256, hsm.MLDSA65} {
-			_, err := m.CreateKey(t.Context(), node.KeySpec{Name: "k", Type: keyType})
-			if !errors.Is(err, fsm.WrongState) || !strings.Contains(err.Error(), "does not support keys of type "+string(keyType)+": upgrade") {
-				t.Error(err)
 			}
 		}
 	})

@@ -246,7 +246,7 @@ func TestARuleReturnsWhenEveryMemberHasRunOrIsRemoved(t *testing.T) {
 	clustertest.NeedsOwnRaft(t)
 	for _, removed := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {
-			older := func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(fsm.MinCommandVersion(fsm.KindRuleRestore) - 1) }
+			older := func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(5) }
 			r := ruled{nodetest.StartWith(t, 3, nodetest.Options{Operators: 3, Configure: older}), t}
 			r.create("root", hsm.ECDSAP256)
 			file := clustertest.Backup(t, r.Cluster)

@@ -1,0 +1,120 @@
+package keys_test
+
+import (
+	"bytes"
+	"crypto/rand"
+	"crypto/x509"
+	"errors"
+	"log/slog"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/keyfile"
+	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+// heldAt returns options for a cluster that cannot rise above a command version, as if it had started with old data
+// and a dead member.
+func heldAt(version uint64) nodetest.Options {
+	return nodetest.Options{Configure: func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(version) }}
+}
+
+func wantUpgradeRefusal(t *testing.T, what string, err error) {
+	t.Helper()
+	if !errors.Is(err, fsm.WrongState) {
+		t.Errorf("%s: got %v, want a refusal", what, err)
+		return
+	}
+	wantErrorWith(t, err, "nodectl cluster upgrade")
+}
+
+func TestOldDataAcceptsNoImportIntoAnExistingKey(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		options := heldAt(fsm.MinLiveVersion - 1)
+		options.Operators = 2
+		f := clustertest.Start(t, 1, options)
+		m, ctx := f.Leader(), t.Context()
+		importVersion := func(version uint64) error {
+			file, _ := f.KeyOfExistingCard(hsm.ECDSAP256)
+			spec := clustertest.ImportSpec("k", file)
+			spec.Version = version
+			_, err := m.ImportKey(ctx, spec)
+			return err
+		}
+		clustertest.Must(t, importVersion(1))
+		rule, err := m.OpenKeyRule(ctx, "k", 2, nil, node.CeremonyOptions{})
+		clustertest.Must(t, err)
+		f.Approve(rule.ID, 1)
+
+		wantUpgradeRefusal(t, "a file", importVersion(2))
+		file, _ := f.KeyOfExistingCard(hsm.ECDSAP256)
+		slots := strangers(f, hsm.ECDSAP256, clustertest.BlobOf(t, file))
+		_, err = m.AdoptAside(ctx, m.Self(), slots[0], "k@3")
+		wantUpgradeRefusal(t, "a device object", err)
+		if n := m.View().Count(fsm.TableVersions); n != 1 {
+			t.Errorf("the key has %d versions", n)
+		}
+	})
+}
+
+func TestOldDataAcceptsNoImportWhoseCertificateWouldBeLost(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		f := clustertest.Start(t, 1, heldAt(8))
+		m := f.Leader()
+		plain, public := f.KeyOfExistingCard(hsm.ECDSAP256)
+		key, err := keyfile.Read(plain)
+		clustertest.Must(t, err)
+		template := &x509.Certificate{NotAfter: time.Now().Add(time.Hour)}
+		key.Certificate, err = x509.CreateCertificate(rand.Reader, template, template, public, f.Operators[0].Key)
+		clustertest.Must(t, err)
+		certified, err := keyfile.Write(*key, nil)
+		clustertest.Must(t, err)
+
+		_, err = m.ImportKey(t.Context(), clustertest.ImportSpec("k", certified))
+		wantUpgradeRefusal(t, "a file with a certificate", err)
+		_, err = m.ImportKey(t.Context(), clustertest.ImportSpec("k", plain))
+		clustertest.Must(t, err)
+	})
+}
+
+// Command version 2 stores neither marks nor reasons, and version 8 stores both.
+func TestOldDataLetsKeysBeDisabledAndDeleted(t *testing.T) {
+	t.Parallel()
+	for version, wantLogged := range map[uint64]bool{2: true, 8: false} {
+		synctest.Test(t, func(t *testing.T) {
+			log, options := &clustertest.UsageLog{T: t}, heldAt(version)
+			options.Logger = log.Logger(slog.LevelWarn)
+			f := clustertest.Start(t, 1, options)
+			m, ctx := f.Leader(), node.WithApproval(t.Context(), node.ApprovalOptions{Reason: "it has leaked"})
+			wantState := func(name string, want fsm.VersionState, change func() error) {
+				t.Helper()
+				f.Create(m, name, hsm.AES256)
+				clustertest.Must(t, change())
+				key, _ := m.View().Key(name)
+				if v, _ := m.View().Version(key.ID, 1); v.State != want {
+					t.Errorf("at command version %d, key %s is %s, want %s", version, name, v.State, want)
+				}
+			}
+			wantState("deleted", fsm.Pending, func() error { return m.DeleteKey(ctx, "deleted", time.Hour) })
+			wantState("disabled", fsm.Disabled, func() error { return m.DisableKey(ctx, "disabled") })
+			wantState("marked", fsm.Disabled, func() error { return m.DisableMarked(ctx, "marked", "my-mark") })
+			for _, text := range []string{"it has leaked", "my-mark"} {
+				if logged := bytes.Contains(log.Bytes(), []byte(text)); logged != wantLogged {
+					t.Errorf("at command version %d, %q is logged: %v", version, text, logged)
+				}
+			}
+			if err := m.EnableMarked(ctx, "disabled", "my-mark"); wantLogged {
+				wantUpgradeRefusal(t, "enabling by a mark", err)
+			} else {
+				clustertest.Must(t, err)
+			}
+		})
+	}
+}
