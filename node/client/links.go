@@ -6,7 +6,6 @@ import (
 	"crypto/sha256"
 	"crypto/tls"
 	"errors"
-	"fmt"
 	"io"
 	"net"
 	"net/http"
@@ -18,7 +17,6 @@ import (
 	"golang.org/x/sync/singleflight"
 
 	"github.com/keycustodian/keycustodian/internal/approvalwait"
-	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
 // This file manages the connections of a key in ssh-agent. Each TLS handshake costs a signature, for which the user
@@ -32,8 +30,6 @@ const (
 	// refusalTTL is how long an agent's failure to sign is cached. No link is opened in that time, so that a user
 	// who has refused is not prompted again for each node and each request.
 	refusalTTL = 10 * time.Second
-	// nodeHandshakeTimeout is how long a node waits for a caller to complete the TLS handshake.
-	nodeHandshakeTimeout = 90 * time.Second
 )
 
 // linkPool holds the links of one key, at most one for each address. Links use HTTP/2, so concurrent requests need
@@ -147,10 +143,6 @@ func (l *linkTransport) connect(address string) (*link, error) {
 		return nil, l.refusal
 	}
 	ln, err := l.handshake(address, serverName)
-	if errors.Is(err, errSignedLate) {
-		// A second signature may be faster: the agent may have cached the PIN, or the hardware key the touch.
-		ln, err = l.handshake(address, serverName)
-	}
 	if errors.As(err, new(*SSHAgentError)) {
 		l.refusal, l.refusedAt = err, time.Now()
 	}
@@ -168,9 +160,6 @@ func (l *linkTransport) connect(address string) (*link, error) {
 	return ln, nil
 }
 
-// errSignedLate means that a handshake failed after signing took so long that the node probably timed out.
-var errSignedLate = errors.New("the node stopped waiting for it")
-
 // handshake opens a link, at the cost of one signature. It waits for the response to a ping, because a TLS 1.3
 // client cannot tell any sooner that the node has abandoned the handshake. The ping thus fails in place of the caller's
 // first request, whose failure would leave the caller unable to tell whether the node had executed it.
@@ -186,13 +175,8 @@ func (l *linkTransport) handshake(address, serverName string) (*link, error) {
 	if err == nil {
 		ln, err = l.startHTTP(ctx, conn.(*tls.Conn), address)
 	}
-	switch {
-	case key.err != nil: // err contains only the text of this error, since crypto/tls does not wrap it
+	if key.err != nil { // err contains only the text of this error, since crypto/tls does not wrap it
 		return nil, key.err
-	case err != nil && key.elapsed >= nodeHandshakeTimeout:
-		return nil, &SSHAgentError{
-			fmt.Errorf("the signature took %s, and %w", words.Duration(key.elapsed.Round(time.Second)), errSignedLate),
-			"touch the security key immediately"}
 	}
 	return ln, err
 }
@@ -248,17 +232,14 @@ func (l *linkTransport) keepAlive(ln *link, address string) {
 // handshakeKey signs for one handshake. It pauses the handshake's timeout meanwhile, and records the outcome.
 type handshakeKey struct {
 	*SSHAgentKey
-	pause   func() (resume func())
-	elapsed time.Duration
-	err     error
+	pause func() (resume func())
+	err   error
 }
 
 // SignMessage implements crypto.MessageSigner.
 func (k *handshakeKey) SignMessage(random io.Reader, message []byte,
 	options crypto.SignerOpts) (signature []byte, _ error) {
 	defer k.pause()()
-	start := time.Now()
 	signature, k.err = k.SSHAgentKey.SignMessage(random, message, options)
-	k.elapsed = time.Since(start)
 	return signature, k.err
 }
