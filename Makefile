@@ -36,7 +36,7 @@ SHARED := $(filter-out -modfile=%,$(shell go env GOFLAGS)) -trimpath -gcflags=al
 # Without inlining, our own packages compile in about half the time. The rig's programs, and the tests of erased secrets,
 # are optimised like a release.
 NO_INLINING := "-gcflags=github.com/keycustodian/...=-dwarf=false -l"
-TESTING := demo generate test plain-rest hardware faults check race race-all hosted hosted-all compatibility
+TESTING := demo generate test plain-rest hardware faults check race race-all hosted hosted-all
 TESTING += chaos simulate simulate-seeded stalls mutants
 $(TESTING): export GOFLAGS := $(SHARED) $(NO_INLINING) $(NEWEST)
 oldest modules etcdraft: export GOFLAGS := $(SHARED) $(NO_INLINING)
@@ -46,14 +46,14 @@ demo generate test stalls: export GOGC ?= 400
 
 .PHONY: help demo stalls build build-hardware packages packages-check deps test test-all test-rest plain plain-rest hardware faults modules etcdraft slowest
 .PHONY: generate oldest
-.PHONY: check race race-all hosted hosted-all fuzz compatibility release-check clients openbao-ca mutants model simulate simulate-seeded chaos fire performance bench released
-.PHONY: site vuln bench-peer bench-size rig rig-up rig-rebuild rig-down rig-test rig-soak rig-speed
+.PHONY: check race race-all hosted hosted-all fuzz release-check clients openbao-ca mutants model simulate simulate-seeded chaos performance released
+.PHONY: site vuln rig rig-up rig-rebuild rig-down rig-test rig-soak rig-speed
 
 # `make help` prints these groups, with the description that follows each target. Add a new target to one of them.
 HELP_COMMON  := build demo test generate test-all check site help
 HELP_RELEASE := build-hardware packages packages-check vuln release-check released
 HELP_TESTS   := deps plain hardware faults modules etcdraft oldest race hosted slowest
-HELP_LONG    := race-all hosted-all compatibility clients openbao-ca fuzz chaos simulate simulate-seeded stalls model mutants performance
+HELP_LONG    := race-all hosted-all clients openbao-ca fuzz chaos simulate simulate-seeded stalls model mutants performance
 HELP_RIG     := rig-up rig-down rig-rebuild rig-test rig-soak rig-speed rig
 
 help: ## List the targets.
@@ -155,12 +155,9 @@ hosted: deps ## Run selected cluster tests with nodes that are embedded in a hos
 hosted-all: deps ## Run all cluster tests with nodes that are embedded in a host program.
 	$(ALL) KEYCUSTODIAN_TEST_HOSTED=1 $(TESTRUN) -mode hosted -- $(GOTEST) $$(go list ./node ./node/internal/... | grep -v '/simulation$$')
 
-compatibility: deps ## Test this build with every release's scripts and programs.
-	KEYCUSTODIAN_TESTS=release go test $(GOTEST) -run '^TestReleased' ./...
-	KEYCUSTODIAN_TESTS=release go test $(GOTEST) -tags=pkcs11 -run '^TestReleased(PKCS11|PCSC)Scripts$$' ./cmd/nodectl
-
 release-check: ## Run the full test suite for a release (takes hours). See RELEASING.md.
-	for target in test-all check 'oldest OLDEST=./...' compatibility hosted-all race-all fuzz rig chaos simulate simulate-seeded stalls model mutants clients packages-check; do $(MAKE) $$target || exit 1; done
+	for target in test-all check 'oldest OLDEST=./...' hosted-all race-all fuzz rig chaos simulate simulate-seeded stalls model mutants clients packages-check; do $(MAKE) $$target || exit 1; done
+	KEYCUSTODIAN_TESTS=release go test $(NEWEST) -trimpath $(GOTEST) -run '^TestReleasedDatabasesOpen$$' ./cmd/sealedkv
 
 # Programs of others that use a cluster by nodectl agent, and are in no package of Debian's.
 # OpenDNSSEC's is taken out of its package, which would set up a user for the services.
@@ -274,16 +271,8 @@ performance: deps build ## Run the benchmarks and update the manual's figures (t
 	  echo "openbao: $$OPENBAO_VERSION"; echo "note: $$NOTE"; \
 	} | go run ./internal/dev/performance -record $(if $(KEYS),large,main) $(if $(ROWS)$(SCALE)$(AGAINST)$(PROFILES),-out bin/.performance)
 
-bench: performance
-bench-peer:
-	@$(MAKE) --no-print-directory performance ROWS='(Transit|Audited|Compare)'
-bench-size:
-	@$(MAKE) --no-print-directory performance ROWS=Size
-
 chaos: deps ## Inject every known fault into five nodes under load. Requires root.
 	$(ALL) KEYCUSTODIAN_CHAOS=full go test -timeout 60m -tags faults -run '^TestChaos$$' -v ./cmd/nodectl/e2e/faults
-
-fire: chaos
 
 model: ## Search the model of key sharing for forbidden states (takes over an hour and 4 GB of memory).
 	$(ALL) KEYCUSTODIAN_TESTS=release go test -count=1 -p 1 -parallel 1 -timeout 240m -run '^TestModel' -v ./internal/dev/model ./fsm
@@ -305,7 +294,7 @@ stalls: ## Pause goroutines at random to expose flaky tests. Tests the packages 
 mutants: deps ## Remove each safety check in turn, and verify that its test fails.
 	KEYCUSTODIAN_TESTS=release go test -vet=off -run '^TestMutantsAreSeen$$' -v -parallel 6 -timeout 180m ./internal/dev/repotest
 
-released: deps ## Record the interfaces and sample data of COMMIT (default HEAD) for the compatibility tests.
+released: deps ## Record the stored data and the documented names of COMMIT (default HEAD) for the compatibility tests.
 	internal/dev/samples/record.sh $(or $(COMMIT),HEAD)
 
 COMPOSE := $(shell docker compose version >/dev/null 2>&1 && echo docker compose || echo docker-compose) -f docker/compose.yaml
