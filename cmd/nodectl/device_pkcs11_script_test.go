@@ -13,17 +13,11 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/demo"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
-	"github.com/keycustodian/keycustodian/internal/dev/releasetest"
 )
 
 func TestPKCS11Scripts(t *testing.T) {
 	t.Parallel()
 	testscript.Run(t, withSoftHSM())
-}
-
-func TestReleasedPKCS11Scripts(t *testing.T) {
-	t.Parallel()
-	releasetest.Each(t, func(t *testing.T, r releasetest.Release) { r.RunScripts(t, releasetest.SoftHSM, withSoftHSM()) })
 }
 
 // withSoftHSM gives each script SoftHSM2's module in $MODULE, and a folder of tokens.

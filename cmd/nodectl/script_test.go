@@ -22,7 +22,6 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/applet"
 	"github.com/keycustodian/keycustodian/hsm/smartcard"
-	"github.com/keycustodian/keycustodian/internal/dev/releasetest"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
@@ -61,15 +60,6 @@ func TestScriptsWithOtherPrograms(t *testing.T) {
 func TestScriptsWithShareFiles(t *testing.T) {
 	testtier.Long(t)
 	runScripts(t, "testdata/share_files")
-}
-
-func TestReleasedScripts(t *testing.T) {
-	testtier.Programs(t, "curl", "openssl", "ssh-keygen")
-	t.Parallel()
-	releasetest.Each(t, func(t *testing.T, r releasetest.Release) {
-		r.CheckKeptScripts(t)
-		r.RunScripts(t, releasetest.FakeNode, withFakeNode(""))
-	})
 }
 
 func runScripts(t *testing.T, folder string) {

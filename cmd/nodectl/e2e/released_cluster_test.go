@@ -24,7 +24,8 @@ import (
 )
 
 // The folders of a cluster of a released version work with this version, with everything in
-// them: keys, rights, shares, backups. The parts run one after the other.
+// them: keys, rights, shares, backups. The leader raises the command version by itself. The parts run one after the
+// other.
 func TestReleasedClusterGoesOn(t *testing.T) {
 	testtier.Programs(t, "ip")
 	t.Parallel()
@@ -36,6 +37,7 @@ func TestReleasedClusterGoesOn(t *testing.T) {
 		dir := r.unpack("cluster.tar.gz")
 		p := r.start(filepath.Join(dir, "D"))
 		p.AwaitReady()
+		awaitVersion(p, fsm.MinLiveVersion)
 		e := newExistingKeys(r, dir)
 		t.Run("command lines print the same fields", func(t *testing.T) { r.answers(t, p) })
 		t.Run("every key does what it did", func(t *testing.T) { e.worksIn(t, p) })
@@ -48,6 +50,10 @@ func TestReleasedClusterGoesOn(t *testing.T) {
 		})
 		t.Run("people's shares bring the DKEK in", func(t *testing.T) { e.fromEscrow(t, p) })
 		t.Run("the backup is restored where no log is left", func(t *testing.T) { e.restored(t, p) })
+		t.Run("cluster upgrade enables the newest version", func(t *testing.T) {
+			enableNewestVersion(p)
+			e.worksIn(t, p)
+		})
 		t.Run("the DKEK is replaced", func(t *testing.T) {
 			rekeyAndRetire(p)
 			p.ReplaceDevice(p.Nodes[2])

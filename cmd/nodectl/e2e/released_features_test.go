@@ -30,7 +30,7 @@ func TestReleasedFeaturesGoOn(t *testing.T) {
 	testtier.Files(t, "/usr/lib/*/pkcs11/p11-kit-client.so")
 	t.Parallel()
 	eachRelease(t, func(t *testing.T, r release) {
-		if !r.offers("key rule set") || r.offers("plan approve") {
+		if !r.hasSample("features.tar.gz") {
 			return // it has no such sample
 		}
 		t.Parallel()

@@ -19,7 +19,7 @@ func TestReleasedRecoveredClusterRetainsItsProtections(t *testing.T) {
 	testtier.Programs(t, "ip")
 	t.Parallel()
 	eachRelease(t, func(t *testing.T, r release) {
-		if !r.offers("cluster backup fetch") || !proctest.InOwnNetwork(t) {
+		if !r.hasSample("fenced.tar.gz") || !proctest.InOwnNetwork(t) {
 			return
 		}
 		dir := r.unpack("fenced.tar.gz")
@@ -55,7 +55,7 @@ func TestReleasedRecoveredClusterRetainsItsProtections(t *testing.T) {
 func TestReleasedUnsignedBackupIsRead(t *testing.T) {
 	t.Parallel()
 	eachRelease(t, func(t *testing.T, r release) {
-		if !r.offers("cluster backup extract") {
+		if !r.hasSample("files/unsigned.backup") {
 			return
 		}
 		var want struct{ Public []byte }

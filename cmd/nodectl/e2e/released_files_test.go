@@ -179,7 +179,7 @@ func (r release) joinToken(t *testing.T, dir string) {
 }
 
 func (r release) lockedKey(t *testing.T, _ string) {
-	if filepath.Base(r.folder) != releasetest.Newest().Commit {
+	if filepath.Base(r.folder) != releasetest.Previous().Commit {
 		testtier.Long(t) // deriving the key from the passphrase takes a second for each release
 	}
 	path := filepath.Join(r.folder, "files", "locked")

@@ -14,7 +14,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
-	"github.com/keycustodian/keycustodian/internal/dev/releasetest"
+	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -22,7 +22,7 @@ import (
 // A released cluster under dual control goes on with its imported keys, certificates, HMAC and ML-DSA keys,
 // schedules, and the agent's tokens. The parts run one after the other.
 func TestReleasedDualControlGoesOn(t *testing.T) {
-	testtier.Programs(t, "ip", "git", "bash", "curl", "openssl")
+	testtier.Programs(t, "ip", "bash", "curl", "openssl")
 	t.Parallel()
 	eachGoverned(t, "governed", func(t *testing.T, g *governed) {
 		g.p.AwaitReady()
@@ -32,13 +32,12 @@ func TestReleasedDualControlGoesOn(t *testing.T) {
 		t.Run("a schedule that is due rotates its key", g.rotates)
 		t.Run("the CA continues its CRL when the approver agrees", g.continuesCRL)
 		t.Run("tokens and mounts are as they were", g.tokens)
-		t.Run("the release's nodectl makes a backup", g.oldBackup)
 	})
 }
 
 // This build finishes a rekey that a release has left with any step due.
 func TestReleasedRekeyIsFinished(t *testing.T) {
-	testtier.Programs(t, "ip", "git")
+	testtier.Programs(t, "ip")
 	t.Parallel()
 	for _, due := range []string{api.RekeyDeal, api.RekeyRewrap, api.RekeyRefill, api.RekeyDrop, api.RekeyRetire, api.RekeyDone} {
 		t.Run(due, func(t *testing.T) {
@@ -51,25 +50,21 @@ func TestReleasedRekeyIsFinished(t *testing.T) {
 // governed is a cluster of governed.tar.gz or rekey-STEP.tar.gz, whose ceremonies need the operator bob too.
 type governed struct {
 	*existingKeys
-	p       *proctest.Cluster
-	nodectl string // of the release
+	p *proctest.Cluster
 }
 
 // eachGoverned starts the cluster of an archive, for each release that has these archives.
 func eachGoverned(t *testing.T, archive string, test func(*testing.T, *governed)) {
 	eachRelease(t, func(t *testing.T, r release) {
-		if !r.offers("dkek rekey") || r.offers("plan approve") || testing.Short() {
-			return
-		}
-		nodectl := releasetest.Release{Commit: filepath.Base(r.folder)}.Nodectl(t) // the build may need the network
-		if !proctest.InOwnNetwork(t) {
+		if !r.hasSample("governed.tar.gz") || !proctest.InOwnNetwork(t) {
 			return
 		}
 		dir := r.unpack(archive + ".tar.gz")
-		g := &governed{newExistingKeys(release{t, dir}, dir), r.start(filepath.Join(dir, "D")), nodectl}
+		g := &governed{newExistingKeys(release{t, dir}, dir), r.start(filepath.Join(dir, "D"))}
 		for _, n := range g.p.Nodes {
 			n.AwaitHealth(func(h api.Health) bool { return h.Quorum })
 		}
+		awaitVersion(g.p, fsm.MinLiveVersion)
 		g.p.Nodectl(nil, "cluster", "backup", "inspect", g.path(archive+".backup"))
 		test(t, g)
 		for _, n := range g.p.Nodes {
@@ -155,7 +150,7 @@ openssl crl -in next.crl -noout -text | grep 0BADC0DE
 { openssl verify -CAfile root.crt -CRLfile next.crl -crl_check web.crt 2>&1 || true; } | grep 'certificate revoked'`, g.dir)
 }
 
-// oldTokens runs under the agent, in the folder that internal/dev/samples/tokens.sh wrote.
+// oldTokens runs under the agent, in the sample's directory agent.
 const oldTokens = `
 answers() { [ "$(curl --silent --show-error --output body --write-out '%{http_code}' \
 	--header 'X-Vault-Request: true' --header "X-Vault-Token: $(cat token.$2)" "$VAULT_ADDR/v1/$3" "${@:4}")" = $1 ] || { cat body; false; }; }
@@ -182,10 +177,6 @@ func (g *governed) tokens(t *testing.T) {
 	}
 	newPrograms(t, g.p).run(t, "cd "+g.path("agent")+`
 		nodectl agent --dir "$HOME" --state "$PWD/state" --prefix released/ --listen 127.0.0.1:0 -- bash -eux check`, func(string) {})
-}
-
-func (g *governed) oldBackup(t *testing.T) {
-	g.p.Nodectl(nil, "cluster", "backup", "inspect", backupBy(t, g.nodectl, g.p))
 }
 
 func (g *governed) finishRekey(t *testing.T, due string) {
@@ -232,5 +223,4 @@ func (g *governed) finishRekey(t *testing.T, due string) {
 		}
 	}
 	g.p.CreateKey("today")
-	g.oldBackup(t)
 }

@@ -39,7 +39,7 @@ func TestReleasedExportApplies(t *testing.T) {
 	testtier.Programs(t, "ip")
 	t.Parallel()
 	eachRelease(t, func(t *testing.T, r release) {
-		if !r.offers("plan approve") || !proctest.InOwnNetwork(t) {
+		if !r.hasSample("planned.tar.gz") || !proctest.InOwnNetwork(t) {
 			return
 		}
 		dir := r.unpack("planned.tar.gz")
@@ -166,21 +166,6 @@ type sample struct {
 
 // sampleSettles is how long the nodes of a sample get to elect a leader, by their own clock.
 const sampleSettles = 30 * time.Second
-
-// hasSample reports whether the release must have an archive, judging by the feature that the archive needs.
-func (r release) hasSample(archive string) bool {
-	switch archive {
-	case "rebuilt.tar.gz":
-		return r.offers("cluster change")
-	case "applying.tar.gz":
-		return r.offers("cluster backup fetch")
-	case "solo.tar.gz":
-		return bytes.Contains(r.file("api.txt"), []byte("ScratchInMemory"))
-	case "undone.tar.gz":
-		return bytes.Contains(r.file("api.txt"), []byte("RecoverStatement) VerifyCluster("))
-	}
-	return r.offers("plan approve")
-}
 
 func eachSample(t *testing.T, archive string, test func(sample)) {
 	eachRelease(t, func(t *testing.T, r release) {

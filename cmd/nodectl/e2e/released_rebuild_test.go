@@ -15,7 +15,6 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/apiform"
-	"github.com/keycustodian/keycustodian/internal/dev/releasetest"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -40,25 +39,6 @@ func TestReleasedBackupsAreRebuilt(t *testing.T) {
 				})
 			}
 		}
-	})
-}
-
-// This build's nodectl rebuilds a cluster on the nodes of a release.
-func TestReleasedNodesAcceptARebuild(t *testing.T) {
-	testtier.Programs(t, "ip")
-	t.Parallel()
-	releasetest.Each(t, func(t *testing.T, r releasetest.Release) {
-		if !r.Has(t, "node/operator/internal/plan/rebuild.go") {
-			return
-		}
-		program := r.Nodectl(t)
-		if !proctest.InOwnNetwork(t) {
-			return
-		}
-		data := release{t, filepath.Join("../../../testdata/released", r.Commit)}
-		l := lostCluster{t, data, release{t, data.unpack("cluster.tar.gz")}, "cluster"}
-		p := l.rebuild("custodians.backup", escrowFiles(l.files.folder, "escrow"), func(p *proctest.Cluster) { p.Program = program })
-		newExistingKeys(l.release, l.files.folder).worksIn(t, p)
 	})
 }
 
@@ -122,8 +102,8 @@ func (l lostCluster) planned() {
 }
 
 // rebuild returns a new cluster of one node. Its operators have their former keys and cluster file.
-func (l lostCluster) rebuild(backup string, files dkekFiles, set ...func(*proctest.Cluster)) *proctest.Cluster {
-	t, p := l.t, proctest.StartNodes(l.t, 1, set...)
+func (l lostCluster) rebuild(backup string, files dkekFiles) *proctest.Cluster {
+	t, p := l.t, proctest.StartNodes(l.t, 1)
 	former, err := client.ReadClusterFile(l.path("D/cluster.json"))
 	must(t, err)
 	os.Link(l.path("D/operator.pem"), l.path("developer.pem")) // where nodectl dev has made the cluster
@@ -145,14 +125,7 @@ func (l lostCluster) rebuild(backup string, files dkekFiles, set ...func(*procte
 	for i := range commands {
 		commands[i] = slices.Concat(commands[i], setUp, people, files.named)
 	}
-	output := p.SetUpWithFiles(p.Nodes[0], files.entered, commands...)
-	t.Log(output)
-	status, _, err := p.Client().Status(t.Context())
-	must(t, err)
-	inherits := status.CommandVersion >= fsm.MinCommandVersion(fsm.KindInherit)
-	if warns := strings.Contains(output, "the new cluster will forget"); warns == inherits {
-		t.Errorf("at command version %d, the review warns of forgotten records: %t", status.CommandVersion, warns)
-	}
+	t.Log(p.SetUpWithFiles(p.Nodes[0], files.entered, commands...))
 	p.Nodectl(nil, "cluster", "backup", "--out", l.path("rebuilt.backup"))
 	if was, is := l.access(backup), l.access("rebuilt.backup"); was != is {
 		t.Errorf("the cluster had\n%s\nand has\n%s", was, is)

@@ -9,15 +9,17 @@ import (
 	"io"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
+	"github.com/keycustodian/keycustodian/internal/dev/releasetest"
 )
 
-// release is a released version whose data and commands must work with this one. folder is its
-// folder in testdata/released, where README.md lists the files.
+// release is a directory with data that a release has stored: either its directory in testdata/released, where
+// README.md lists the files, or an unpacked archive.
 type release struct {
 	t      testing.TB
 	folder string
@@ -25,17 +27,45 @@ type release struct {
 
 const releasedDir = "../../../testdata/released"
 
-// eachRelease runs a test for every recorded version.
+func newRelease(t testing.TB, r releasetest.Release) release {
+	return release{t, filepath.Join(releasedDir, r.Commit)}
+}
+
+// eachRelease runs a subtest for every release.
 func eachRelease(t *testing.T, test func(t *testing.T, r release)) {
 	t.Helper()
-	lists, err := filepath.Glob("../../../testdata/released/*/api.txt")
-	if err != nil || len(lists) == 0 {
-		t.Fatalf("no released version is recorded: %v", err)
+	for _, r := range releasetest.All() {
+		t.Run(r.Commit, func(t *testing.T) { test(t, newRelease(t, r)) })
 	}
-	for _, list := range lists {
-		folder := filepath.Dir(list)
-		t.Run(filepath.Base(folder), func(t *testing.T) { test(t, release{t, folder}) })
+}
+
+// since reports whether r is the directory of the named release, or of a later one.
+func (r release) since(name string) bool {
+	return slices.ContainsFunc(releasetest.All(), func(other releasetest.Release) bool {
+		return other.Commit == filepath.Base(r.folder) && other.Since(name)
+	})
+}
+
+// hasSample reports whether the release must have a sample. It does not check the directory, so that a lost sample
+// fails its test.
+func (r release) hasSample(name string) bool {
+	switch name {
+	case "features.tar.gz":
+		return r.since("0.2.0") && !r.since("0.4.0")
+	case "governed.tar.gz":
+		return r.since("0.3.0") && !r.since("0.4.0")
+	case "planned.tar.gz", "attested.tar.gz":
+		return r.since("0.4.0")
+	case "rebuilt.tar.gz":
+		return r.since("0.5.0")
+	case "applying.tar.gz", "fenced.tar.gz", "files/unsigned.backup":
+		return r.since("0.6.0")
+	case "undone.tar.gz":
+		return r.since("0.7.0")
+	case "solo.tar.gz":
+		return r.since("0.8.0")
 	}
+	return true
 }
 
 func (r release) file(name string) []byte {
@@ -45,11 +75,6 @@ func (r release) file(name string) []byte {
 		r.t.Fatal(err)
 	}
 	return content
-}
-
-// offers reports whether the release has a command.
-func (r release) offers(command string) bool {
-	return bytes.Contains(r.file("commands.txt"), []byte("command "+command+" "))
 }
 
 func (r release) json(name string, into any) {

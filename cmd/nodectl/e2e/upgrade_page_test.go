@@ -7,12 +7,12 @@ import (
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
-// A cluster is deployed with nodes of the newest release, which are then upgraded as the page describes.
+// A cluster is deployed with nodes of the previous release, which are then upgraded as the page describes.
 func TestReleasedNodesFollowTheUpgradePage(t *testing.T) {
 	testtier.Long(t)
 	testtier.Programs(t, "git", "tar")
 	t.Parallel()
-	released := releasetest.Newest().Nodectl(t)
+	released := releasetest.Previous().Nodectl(t)
 	s, nodes := newSite(t), []string{"a", "b", "c"}
 	for _, name := range nodes {
 		s.at(name).node.Program = released
@@ -21,6 +21,7 @@ func TestReleasedNodesFollowTheUpgradePage(t *testing.T) {
 	alice := d.at("alice")
 	const healthy = `Keys work on 3 of 3 nodes`
 
+	alice.run(guide.next("cluster upgrade"))
 	alice.run(guide.next("ceremony list"))
 	alice.repeat(guide.next("cluster status"), healthy)
 	guide.next("apt install")

@@ -7,6 +7,7 @@ import (
 	"crypto"
 	"fmt"
 	"os"
+	"slices"
 	"strings"
 	"testing"
 
@@ -213,4 +214,17 @@ func TestNodeSetupWithAYubiHSMAsTheSpare(t *testing.T) {
 	if !strings.Contains(said, "shows its state only after a login") || !strings.Contains(said, "cannot start the node") {
 		t.Errorf("set-up did not warn and continue:\n%s", said)
 	}
+}
+
+// awaitMember waits until the cluster could fill a device, and its status says this of a member.
+func (p planCluster) awaitMember(n *proctest.Node, what string, is func(api.Member) bool) {
+	p.T.Helper()
+	p.Eventually(n.Name+" "+what, func(ctx context.Context) error {
+		st, _, err := p.Client().Status(ctx)
+		found := slices.ContainsFunc(st.Members, func(m api.Member) bool { return m.Name == n.Name && is(m) })
+		if err == nil && !(found && st.Quorum && st.Restore.Possible) {
+			err = fmt.Errorf("%+v", st)
+		}
+		return err
+	})
 }

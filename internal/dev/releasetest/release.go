@@ -1,8 +1,6 @@
-// Package releasetest compares the behaviour of this build with that of the released versions, whose programs it
-// builds from the Git history. Only tests import it.
+// Package releasetest lists the releases, and builds their programs from the Git history. Only tests import it.
 //
-// Start with [Each], which runs a subtest for each release. The file differences.txt lists the permitted differences.
-// [Release.Differences] fails a test both for an unlisted difference and for a listed one that does not occur.
+// Tests of a rolling upgrade run the programs of [Previous]. Tests of stored data cover [All] releases.
 package releasetest
 
 import (
@@ -17,48 +15,34 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/internal/dev/testcache"
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 // Release is a released version. Its samples are in testdata/released/COMMIT.
-type Release struct {
-	Name, Commit string
-	// Upgraded is the command version that its clusters have with nodes of this build, until cluster upgrade.
-	Upgraded int
-}
+type Release struct{ Name, Commit string }
 
-// all lists the releases, the oldest first.
-var all = []Release{
-	{"0.1.0", "71ddf92", 10}, {"0.2.0", "62f5b3d", 10}, {"0.3.0", "1ba50a7", 10}, {"0.4.0", "8ce9ebc", 11},
-	{"0.5.0", "1a1e1fe", 12}, {"0.6.0", "76754b5", 13}, {"0.7.0", "82e449c", 13},
-}
-
-// Newest returns the newest release.
-func Newest() Release { return all[len(all)-1] }
-
-// Each runs a subtest for every release: for the newest with make test-all, for the others with make release-check.
-// The name of the calling test must begin with TestReleased, because make compatibility selects tests by that.
-func Each(t *testing.T, test func(*testing.T, Release)) {
-	t.Helper()
-	testtier.Programs(t, "git", "tar")
-	if !strings.HasPrefix(t.Name(), "TestReleased") {
-		t.Fatal("the name of this test must begin with TestReleased")
-	}
-	if testing.Short() {
-		t.Skip("takes long: it runs the programs or scripts of a release")
-	}
-	for i, r := range all {
-		t.Run(r.Name, func(t *testing.T) {
-			if i < len(all)-1 {
-				testtier.Release(t)
-			}
-			test(t, r)
-		})
+// All returns the releases, the oldest first.
+func All() []Release {
+	return []Release{
+		{"0.1.0", "71ddf92"}, {"0.2.0", "62f5b3d"}, {"0.3.0", "1ba50a7"}, {"0.4.0", "8ce9ebc"},
+		{"0.5.0", "1a1e1fe"}, {"0.6.0", "76754b5"}, {"0.7.0", "82e449c"}, {"0.8.0", "9a7fe07"},
 	}
 }
 
-// Source returns a folder with the source of the release. All tests share it, so none may change it.
-func (r Release) Source(t testing.TB) string {
+// Previous returns the newest release, which is the only one whose programs work with this build.
+func Previous() Release {
+	all := All()
+	return all[len(all)-1]
+}
+
+// Since reports whether r is the named release or a later one. It panics if no release has that name.
+func (r Release) Since(name string) bool {
+	all := All()
+	first := slices.IndexFunc(all, func(other Release) bool { return other.Name == name })
+	return slices.Contains(all[first:], r)
+}
+
+// source returns a folder with the source of the release. All tests share it, so none may change it.
+func (r Release) source(t testing.TB) string {
 	t.Helper()
 	return testcache.Path(t, "source-"+r.Commit, func(folder string) {
 		archive := filepath.Join(t.TempDir(), "source.tar")
@@ -80,22 +64,10 @@ func repoRoot(t testing.TB) string {
 	return strings.TrimSpace(run(t, ".", "git", "rev-parse", "--show-toplevel"))
 }
 
-// Has reports whether the release's source contains one of the files. A test uses it to find out
-// whether the release has a feature, and passes every path that the feature's file has had.
-func (r Release) Has(t testing.TB, paths ...string) bool {
-	t.Helper()
-	for _, path := range paths {
-		if _, err := os.Stat(filepath.Join(r.Source(t), path)); err == nil {
-			return true
-		}
-	}
-	return false
-}
-
 // Nodectl returns the path of the release's nodectl, which is built once on a machine.
 func (r Release) Nodectl(t testing.TB) string {
 	t.Helper()
-	source := r.Source(t)
+	source := r.source(t)
 	return testcache.Path(t, "nodectl-"+r.Commit+"-"+runtime.GOARCH, func(program string) {
 		build(t, source, program, "./cmd/nodectl")
 	})
@@ -104,25 +76,10 @@ func (r Release) Nodectl(t testing.TB) string {
 // Sealedkv returns the path of the release's sealedkv, which is built once on a machine.
 func (r Release) Sealedkv(t testing.TB) string {
 	t.Helper()
-	source := r.Source(t)
+	source := r.source(t)
 	return testcache.Path(t, "sealedkv-"+r.Commit+"-"+runtime.GOARCH, func(program string) {
 		build(t, source, program, "./cmd/sealedkv")
 	})
-}
-
-// Build compiles a Go file of package main with the packages of the release, and returns the path of the program.
-func (r Release) Build(t testing.TB, file string) string {
-	t.Helper()
-	content, err := os.ReadFile(file) // so go test repeats the test when the file has changed
-	if err != nil {
-		t.Fatal(err)
-	}
-	program := filepath.Join(t.TempDir(), "program")
-	if err := os.WriteFile(program+".go", content, 0o600); err != nil {
-		t.Fatal(err)
-	}
-	build(t, r.Source(t), program, program+".go")
-	return program
 }
 
 // build uses the -trimpath of the test's own build, so that the standard library is not compiled again.

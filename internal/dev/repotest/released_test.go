@@ -2,66 +2,11 @@ package repotest
 
 import (
 	"os"
-	"os/exec"
 	"path/filepath"
 	"strings"
 	"testing"
 	"unicode"
-
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
-
-// released lists the folders of the versions that later builds must not break, see
-// testdata/released/README.md.
-func released(t *testing.T) []string {
-	t.Helper()
-	lists, err := filepath.Glob("testdata/released/*/api.txt")
-	if err != nil || len(lists) == 0 {
-		t.Fatalf("no released version is recorded: %v", err)
-	}
-	var folders []string
-	for _, list := range lists {
-		folders = append(folders, filepath.Dir(list))
-	}
-	return folders
-}
-
-// What a released version exports still exists and has not changed, and types that
-// implement one of its interfaces still do.
-func TestReleasedAPIIsThere(t *testing.T) {
-	t.Chdir(root)
-	now := exported(t)
-	for _, folder := range released(t) {
-		content, err := os.ReadFile(filepath.Join(folder, "api.txt"))
-		if err != nil {
-			t.Fatal(err)
-		}
-		if broken, _ := compareAPI(strings.Split(strings.TrimSpace(string(content)), "\n"), now); len(broken) > 0 {
-			t.Errorf("programs written against %s may not compile any more:\n%s", filepath.Base(folder), strings.Join(broken, "\n"))
-		}
-	}
-}
-
-// Programs that were written against a released version compile with this one, and run.
-func TestReleasedProgramsRun(t *testing.T) {
-	testtier.Long(t)
-	t.Chdir(root)
-	programs, err := filepath.Glob("testdata/released/*/program")
-	if err != nil || len(programs) == 0 {
-		t.Fatalf("no program of a released version: %v", err)
-	}
-	for _, folder := range programs {
-		dependOn(folder)
-		// The directory is outside this module. Given the files instead, go run compiles them with this module.
-		files, err := filepath.Glob(folder + "/*.go")
-		if err != nil {
-			t.Fatal(err)
-		}
-		if out, err := exec.Command("go", append([]string{"run"}, files...)...).CombinedOutput(); err != nil {
-			t.Errorf("%s: %v\n%s", folder, err, out)
-		}
-	}
-}
 
 // Go omits a directory that has a go.mod from the module's zip, which every program that imports a package downloads.
 func TestSamplesAreOutsideTheModule(t *testing.T) {

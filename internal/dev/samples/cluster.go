@@ -182,3 +182,14 @@ func (c *devCluster) replaceInConfigs(old, new string) {
 		check(os.WriteFile(file, bytes.ReplaceAll(content, []byte(old), []byte(new)), 0o600))
 	}
 }
+
+// sign keeps the public key of released/NAME, and its signature of the message.
+func (c *devCluster) sign(name string) {
+	check(os.WriteFile(c.at("public."+name+".pem"), c.nodectl("key", "public", "released/"+name), 0o644))
+	c.nodectl("key", "sign", "released/"+name, "--in", c.at("message"), "--out", c.at("sig."+name))
+}
+
+// mac keeps a MAC of the message by the first version of released/NAME.
+func (c *devCluster) mac(name string) {
+	c.nodectl("key", "mac", "released/"+name+"@1", "--in", c.at("message"), "--out", c.at("mac."+name))
+}

@@ -4,8 +4,7 @@
 //
 //	go run ./internal/dev/samples testdata/released/VERSION
 //
-// Start with make released, which runs it for any commit. It needs age, curl, openssl, pkcs11-tool,
-// p11-kit's module and tar.
+// Start with make released, which runs it for a commit. It needs age, curl, openssl and tar.
 package main
 
 import (
@@ -31,14 +30,10 @@ func main() {
 	}
 }
 
-// plansSource is in the source of every version that has plans.
-const plansSource = "node/operator/plan.go"
-
 // step makes a sample.
 type step struct {
 	output   string
 	generate func(*generator)
-	requires string // a file of the source; a version without it has no such sample
 }
 
 // write makes each sample that the folder lacks. A step that fails panics with an error.
@@ -60,40 +55,27 @@ func write(folder string) (err error) {
 	check(os.MkdirAll(filepath.Join(folder, "files"), 0o755))
 	m.run("go", "build", "-trimpath", "-o", m.program, "./cmd/nodectl")
 	steps := []step{
-		{"cluster.tar.gz", (*generator).cluster, "."},
-		{"node.tar.gz", (*generator).node, "."},
-		{"reseal.tar.gz", (*generator).reseal, "."},
-		{"card.tar.gz", (*generator).card, "."},
-		{"files/yubihsm.json", (*generator).yubiHSM, "hsm/keyblob/yubihsm.go"},
-		{"files/section", (*generator).section, "."},
-		{"files/blob.json", (*generator).blob, "."},
-		{"files/plain.json", (*generator).plain, "."},
-		{"planned.tar.gz", (*generator).planned, plansSource},
-		{"rebuilt.tar.gz", (*generator).rebuilt, "node/operator/internal/draft/rebuild.go"},
-		{"attested.tar.gz", (*generator).attested, "hsm/applet/testroot.go"},
-		{"fenced.tar.gz", (*generator).fenced, "cmd/nodectl/internal/fetchcmd"},
-		{"applying.tar.gz", (*generator).applying, "cmd/nodectl/internal/fetchcmd"},
-		{"undone.tar.gz", (*generator).undone, "internal/caller/trust/recovery.go"},
-		{"files/unsigned.backup", (*generator).unsignedBackup, "fsm/backup_unsigned.go"},
-		{"files/known-removals", (*generator).knownRemovals, "node/internal/recovery/member_removals.go"},
-		{"solo.tar.gz", (*generator).solo, "fsm/key_import_permit.go"},
-		{"files/relabelled.backup", (*generator).relabelledBackup, "fsm/backup_version_test.go"},
-	}
-	if isMissing(plansSource) { // these take 5 MB, so later versions have planned.tar.gz in their place
-		steps = append(steps, []step{
-			{"features.tar.gz", (*generator).features, "fsm/key_use.go"},
-			{"files/uses", (*generator).counts, "fsm/key_use.go"},
-			{"governed.tar.gz", (*generator).governed, "node/api/rekey.go"},
-			rekeyStep("deal", "governed", (*devCluster).openDeal),
-			rekeyStep("rewrap", "governed", (*devCluster).deal),
-			rekeyStep("refill", "rekey-rewrap", (*devCluster).rewrap),
-			rekeyStep("drop", "rekey-refill", (*devCluster).holdDrop),
-			rekeyStep("retire", "rekey-refill", (*devCluster).refill),
-			rekeyStep("done", "rekey-retire", (*devCluster).retire),
-		}...)
+		{"cluster.tar.gz", (*generator).cluster},
+		{"node.tar.gz", (*generator).node},
+		{"reseal.tar.gz", (*generator).reseal},
+		{"card.tar.gz", (*generator).card},
+		{"files/yubihsm.json", (*generator).yubiHSM},
+		{"files/section", (*generator).section},
+		{"files/blob.json", (*generator).blob},
+		{"files/plain.json", (*generator).plain},
+		{"planned.tar.gz", (*generator).planned},
+		{"rebuilt.tar.gz", (*generator).rebuilt},
+		{"attested.tar.gz", (*generator).attested},
+		{"fenced.tar.gz", (*generator).fenced},
+		{"applying.tar.gz", (*generator).applying},
+		{"undone.tar.gz", (*generator).undone},
+		{"files/unsigned.backup", (*generator).unsignedBackup},
+		{"files/known-removals", (*generator).knownRemovals},
+		{"solo.tar.gz", (*generator).solo},
+		{"documented.txt", (*generator).documented},
 	}
 	for _, step := range steps {
-		if isMissing(m.path(step.output)) && !isMissing(step.requires) {
+		if isMissing(m.path(step.output)) {
 			fmt.Println(step.output)
 			step.generate(m)
 		}

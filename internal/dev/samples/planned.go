@@ -5,15 +5,12 @@ import (
 	"crypto/tls"
 	_ "embed"
 	"encoding/base64"
-	"encoding/json"
 	"fmt"
 	"net/http"
 	"net/http/httptest"
 	"os"
 	"path/filepath"
 	"time"
-
-	"github.com/keycustodian/keycustodian/node/api"
 )
 
 var (
@@ -66,25 +63,6 @@ func (m *generator) undone() {
 func (m *generator) solo() {
 	m.recordCluster("solo", soloScript)
 	m.writeFile("files/agreed-time", awaitFile(filepath.Join(m.work, "solo/D/node-1/data/agreed-time")))
-}
-
-// relabelledBackup upgrades the cluster of release 0.2.0, and saves a backup of it. The cluster is then at command
-// version 10 and uses nothing that version 6 lacks, so the backup is labelled as version 6.
-func (m *generator) relabelledBackup() {
-	c := m.start(m.unpack("../62f5b3d/cluster.tar.gz", "relabelled").dir)
-	defer c.stop()
-	for end := time.Now().Add(startTimeout); ; time.Sleep(50 * time.Millisecond) {
-		var status api.Status
-		check(json.Unmarshal(c.queryJSON("cluster status"), &status))
-		if status.CommandVersion == 10 {
-			break
-		}
-		if time.Now().After(end) {
-			panic(fmt.Errorf("the cluster stays at command version %d", status.CommandVersion))
-		}
-	}
-	c.nodectl("cluster", "backup", "--out", c.at("relabelled.backup"))
-	m.saveFile(c, "relabelled.backup")
 }
 
 // recordCluster runs a script that sets up a cluster, and writes its directory to NAME.tar.gz.
