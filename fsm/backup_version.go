@@ -19,7 +19,5 @@ func (v *View) undoBackupDowngrade() *View {
 	if v.CommandVersion() != relabelledBackupLabel || v.CommonVersion() <= relabelledBackupVersion {
 		return v
 	}
-	t := newTxn(v, v.Index(), Command{})
-	t.updateCluster(func(c *Cluster) { c.Version = relabelledBackupVersion })
-	return t.commit()
+	return v.withCommandVersion(relabelledBackupVersion)
 }

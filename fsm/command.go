@@ -39,6 +39,28 @@ func (v *View) CommonVersion() (version uint64) {
 // Supports reports whether the cluster's command version allows the kind of c and the fields that are set in it.
 func (v *View) Supports(c Command) bool { return c.minVersion() <= v.clusterVersion() }
 
+// NeedsLiveVersion reports whether c is refused because the cluster is below [MinLiveVersion]. Unlike [View.Supports],
+// it also considers values that old versions reject, such as the type of a key or the request of a ceremony. c.Time
+// must be set.
+func (v *View) NeedsLiveVersion(c Command) bool {
+	switch version := v.CommandVersion(); {
+	case version >= MinLiveVersion:
+		return false
+	case !v.Supports(c):
+		return true
+	case version == 0:
+		return false // there is no cluster yet
+	}
+	return Validate(v, c) != nil && Validate(v.withCommandVersion(MinLiveVersion), c) == nil
+}
+
+// withCommandVersion returns a copy of v in which the cluster has the given command version.
+func (v *View) withCommandVersion(version uint64) *View {
+	t := newTxn(v, v.Index(), Command{})
+	t.updateCluster(func(c *Cluster) { c.Version = version })
+	return t.commit()
+}
+
 // A Header contains the fields that all commands have in common.
 type Header struct {
 	// Request identifies the request, so that a retry is not applied a second time.

@@ -15,8 +15,6 @@ type LastUses struct {
 	Since time.Time `json:"since"`
 	// Silent names the members that did not respond. Their operations are missing.
 	Silent []string `json:"silent,omitempty"`
-	// Older names the members whose release does not record operations. Their operations are missing.
-	Older []string `json:"older,omitempty"`
 }
 
 // LastUse is a caller's request for one version of a key.

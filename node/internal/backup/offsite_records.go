@@ -146,7 +146,7 @@ func (b *Manager) refreshOffsite(ctx context.Context, view *fsm.View) {
 // queryFetchers stores the fetchers' records of another member.
 func (b *Manager) queryFetchers(ctx context.Context, member dkek.NodeID) {
 	var records fetcherRecords
-	if err := b.node.CallMember(ctx, member, MethodFetchers, local.Empty{}, &records); err != nil {
+	if err := b.node.RequestReport(ctx, member, MethodFetchers, local.Empty{}, &records); err != nil {
 		return
 	}
 	maps.DeleteFunc(records, func(_ dkek.Fingerprint, r sentRecord) bool { return !b.isPlausible(&r.Record) })

@@ -119,7 +119,7 @@ func (r *Record[V, R]) QueryMembers(ctx context.Context, view *fsm.View,
 	handle func(from dkek.NodeID, report R, err error)) {
 	r.node.QueryOtherMembers(ctx, view, queryTimeout, func(ctx context.Context, id dkek.NodeID) {
 		var report, none R
-		if err := r.node.CallMember(ctx, id, r.names.Method, local.Empty{}, &report); err != nil {
+		if err := r.node.RequestReport(ctx, id, r.names.Method, local.Empty{}, &report); err != nil {
 			handle(id, none, err)
 			return
 		}

@@ -125,7 +125,7 @@ func callOnMember[Q, A any](ctx context.Context, r *request, id dkek.NodeID, met
 		return callLocal(ctx, q)
 	}
 	var response A
-	err := r.node.CallMember(ctx, id, method, q, &response)
+	err := r.node.RequestReport(ctx, id, method, q, &response)
 	switch name := local.MemberName(r.view, id); {
 	case err == nil || ctx.Err() != nil:
 		return response, err

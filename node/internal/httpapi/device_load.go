@@ -68,6 +68,6 @@ func (s *Server) queryLoad(ctx context.Context, id dkek.NodeID) (load DeviceLoad
 	if id == s.node.ID() {
 		return s.handleLoad(ctx, nil, local.Empty{})
 	}
-	err = s.node.CallMember(ctx, id, MethodLoad, local.Empty{}, &load)
+	err = s.node.RequestReport(ctx, id, MethodLoad, local.Empty{}, &load)
 	return load, err
 }

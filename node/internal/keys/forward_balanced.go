@@ -116,7 +116,7 @@ func (k *Keys) pollDeviceLoad(peer dkek.NodeID, stateIndex uint64) {
 	defer cancel()
 	var resp BalancedResponse
 	start := time.Now()
-	err := k.node.CallMember(ctx, peer, MethodDeviceLoad, DeviceLoadRequest{StateIndex: stateIndex}, &resp)
+	err := k.node.RequestReport(ctx, peer, MethodDeviceLoad, DeviceLoadRequest{StateIndex: stateIndex}, &resp)
 	k.peerLoads.EndPoll(peer, resp.deviceLoad(), time.Since(start), err == nil)
 }
 

@@ -72,13 +72,10 @@ func (k *Keys) startRotationScheduler() {
 }
 
 // rotateDueKeys performs the due rotations for which it is this node's turn. It skips the keys in
-// failedAt, and adds those whose rotation fails. It does nothing without a quorum, below
-// [fsm.MinLiveVersion], or while the cluster is being rebuilt from a backup.
+// failedAt, and adds those whose rotation fails. It does nothing without a quorum, or while
+// the cluster is being rebuilt from a backup.
 func (k *Keys) rotateDueKeys(ctx context.Context, failedAt map[fsm.KeyID]time.Time) {
 	view := k.node.View()
-	if view.CommandVersion() < fsm.MinLiveVersion {
-		return
-	}
 	for key, schedule := range view.DueRotations(k.node.CurrentLogTime(view)) {
 		if ctx.Err() != nil || !k.node.HasQuorum() || view.Rebuilding() {
 			return

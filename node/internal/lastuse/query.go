@@ -81,7 +81,7 @@ func (t *Tracker) QueryKey(ctx context.Context, view *fsm.View, key string, vers
 		if m.ID == t.node.ID() {
 			r.keyResponse, r.err = t.handleQueryKey(ctx, m, q)
 		} else {
-			r.err = t.node.CallMember(ctx, m.ID, MethodQueryKey, q, &r.keyResponse)
+			r.err = t.node.RequestReport(ctx, m.ID, MethodQueryKey, q, &r.keyResponse)
 		}
 		return r
 	})
@@ -154,7 +154,7 @@ func (t *Tracker) Refresh(ctx context.Context, view *fsm.View) {
 			if m.ID == t.node.ID() {
 				return nil
 			}
-			if err := t.node.CallMember(ctx, m.ID, methodQueryPending, local.Empty{}, &events); err != nil {
+			if err := t.node.RequestReport(ctx, m.ID, methodQueryPending, local.Empty{}, &events); err != nil {
 				return nil // the status already shows which members are unreachable
 			}
 			return events

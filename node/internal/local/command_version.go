@@ -30,9 +30,8 @@ const (
 	versionRecordTimeout = 10 * time.Second
 )
 
-// RequireCommandVersion fails with [fsm.WrongState] unless the cluster's command version is at least version, which
-// should be above [fsm.MinLiveVersion]. The message names feature, a phrase such as "--not-lost", as what is
-// unavailable. The call requires a quorum.
+// RequireCommandVersion fails with [fsm.WrongState] unless the cluster's command version is at least version. The
+// message names feature, a phrase such as "--not-lost", as what is unavailable. The call requires a quorum.
 func (n *Node) RequireCommandVersion(ctx context.Context, version uint64, feature string) error {
 	view, err := n.LatestView(ctx)
 	if err != nil || view.CommandVersion() >= version {
@@ -48,7 +47,13 @@ func (n *Node) RequireCommandVersion(ctx context.Context, version uint64, featur
 // because the removal of a dead member is one of them.
 func (n *Node) raiseToFloorFor(ctx context.Context, command fsm.Command) error {
 	view := n.View()
-	if view.CommandVersion() >= fsm.MinLiveVersion || view.Supports(command) {
+	if view.CommandVersion() >= fsm.MinLiveVersion {
+		return nil
+	}
+	if command.Time == 0 { // the leader sets it only later; command is a copy
+		command.Time = n.CurrentLogTime(view)
+	}
+	if !view.NeedsLiveVersion(command) {
 		return nil
 	}
 	return n.raiseCommandVersion(ctx, n.SelfCaller(), fsm.MinLiveVersion)

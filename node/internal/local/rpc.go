@@ -22,18 +22,25 @@ import (
 // codes and back, so that [errors.Is] works for them across a call. Use [Handle] to serve a method
 // and [Node.CallMember] to call it.
 
-// WireEncoder and WireDecoder convert the bodies of RPCs to and from deterministic CBOR. Decoding
-// is strict: in particular, an unknown field is an error.
+// WireEncoder and WireDecoder convert the bodies of RPCs, and the node's own files, to and from deterministic CBOR.
+// Decoding is strict: in particular, an unknown field is an error, because it might restrict what the message permits.
 var (
 	WireEncoder = mustMode(cbor.CoreDetEncOptions().EncMode())
-	WireDecoder = mustMode(cbor.DecOptions{
+	WireDecoder = newDecoder(cbor.ExtraDecErrorUnknownField)
+)
+
+// reportDecoder is like [WireDecoder], but ignores unknown fields. See [Node.RequestReport].
+var reportDecoder = newDecoder(cbor.ExtraDecErrorNone)
+
+func newDecoder(extraErrors cbor.ExtraDecErrorCond) cbor.DecMode {
+	return mustMode(cbor.DecOptions{
 		DupMapKey:         cbor.DupMapKeyEnforcedAPF,
-		ExtraReturnErrors: cbor.ExtraDecErrorUnknownField,
+		ExtraReturnErrors: extraErrors,
 		IndefLength:       cbor.IndefLengthForbidden,
 		TagsMd:            cbor.TagsForbidden,
 		MaxNestedLevels:   16,
 	}.DecMode())
-)
+}
 
 func mustMode[M any](mode M, err error) M {
 	if err != nil {
@@ -129,13 +136,6 @@ func FromWireError(err error) error {
 	return peerErr
 }
 
-// IsUnknownMethod reports whether err is a peer's response that it has no handler for the method,
-// typically because it runs an older release.
-func IsUnknownMethod(err error) bool {
-	var peerErr *PeerError
-	return errors.As(err, &peerErr) && peerErr.Code == transport.CodeUnknownMethod
-}
-
 // CallMember is like [Node.CallPeer], but looks up the fingerprint and address of a member in the
 // local state. It fails if id is not a member.
 func (n *Node) CallMember(ctx context.Context, id dkek.NodeID, method string, request, response any) error {
@@ -145,6 +145,20 @@ func (n *Node) CallMember(ctx context.Context, id dkek.NodeID, method string, re
 	}
 	peer := transport.Peer{Fingerprint: transport.Fingerprint(member.Fingerprint), Addr: member.Addr}
 	return n.CallPeer(ctx, peer, method, request, response)
+}
+
+// RequestReport is like [Node.CallMember], but ignores unknown fields in the response, so that a later release can add
+// some. It is for methods that only report on the member. A response that grants or restricts something must be
+// understood in full.
+func (n *Node) RequestReport(ctx context.Context, id dkek.NodeID, method string, request, report any) error {
+	var encoded cbor.RawMessage
+	if err := n.CallMember(ctx, id, method, request, &encoded); err != nil {
+		return err
+	}
+	if err := reportDecoder.Unmarshal(encoded, report); err != nil {
+		return operr.Wrap(err, "call %s: cannot decode the response", method)
+	}
+	return nil
 }
 
 // CallPeer calls a method of another node, and decodes the result into response, which must be a

@@ -110,13 +110,6 @@ type BlockedCeremony struct {
 	Reason   string         `cbor:"2,keyasint"`
 }
 
-// CanSendV4Fields reports whether every member can decode the RPC fields that were introduced with
-// command version 4, the version that also introduced [fsm.KindKeyWeak].
-func CanSendV4Fields(view *fsm.View) bool {
-	cluster, ok := view.Cluster()
-	return ok && cluster.Version >= fsm.MinCommandVersion(fsm.KindKeyWeak)
-}
-
 // RestoreProgress counts how many of the key versions that a device should hold have been loaded
 // into it. It is converted to api.Restored, and so must have the same fields.
 type RestoreProgress struct {
@@ -211,7 +204,7 @@ func (n *Node) refreshReportsOlderThan(ctx context.Context, view *fsm.View, maxA
 func (n *Node) pollMemberStatus(ctx context.Context, view *fsm.View, id dkek.NodeID, lastJoinIndex uint64) bool {
 	var report StatusReport
 	sentAt := n.clocks.uptime()
-	err := n.CallMember(ctx, id, statusReportMethod, struct{}{}, &report)
+	err := n.RequestReport(ctx, id, statusReportMethod, struct{}{}, &report)
 	if err != nil && errors.Is(ctx.Err(), context.Canceled) {
 		return false // the caller cancelled the poll, which reveals nothing about the member
 	}

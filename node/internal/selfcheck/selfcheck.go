@@ -232,7 +232,7 @@ func (c *Checker) Refresh(ctx context.Context, view *fsm.View) {
 // queryMember makes another member check itself, and returns its report with the size limited.
 func (c *Checker) queryMember(ctx context.Context, id dkek.NodeID) Report {
 	var r Report
-	if err := c.node.CallMember(ctx, id, Method, local.Empty{}, &r); err != nil {
+	if err := c.node.RequestReport(ctx, id, Method, local.Empty{}, &r); err != nil {
 		return Report{} // other warnings cover a member that is down
 	}
 	r.Files, r.Device, r.Secrets, r.Settings = limit(r.Files), limit(r.Device), limit(r.Secrets), limit(r.Settings)

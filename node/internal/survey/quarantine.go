@@ -61,7 +61,7 @@ func (s *Collector) refreshQuarantines(ctx context.Context, view *fsm.View, insp
 		case inspect && !s.Node.IsReachable(m.ID):
 			return nil // the removal of a failed member must not wait for the longer timeout
 		default:
-			err = s.Node.CallMember(ctx, m.ID, MethodQuarantine, QuarantineRequest{Inspect: inspect}, &report)
+			err = s.Node.RequestReport(ctx, m.ID, MethodQuarantine, QuarantineRequest{Inspect: inspect}, &report)
 		}
 		if err == nil {
 			s.quarantines.Store(m.ID, truncateReport(report))

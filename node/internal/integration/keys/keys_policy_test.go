@@ -164,8 +164,8 @@ func TestAdviceAboutKeysAtCommandVersion10(t *testing.T) {
 		clustertest.Must(t, m.UndeleteKey(t.Context(), "k@2"))
 		clustertest.Must(t, rotate())
 		_, err := m.OpenKeyPolicy(t.Context(), "k", onlyMembers(m), node.CeremonyOptions{})
-		if err == nil {
-			t.Error("a change of the key's policy was opened")
-		}
+		wantAdvice(t, err, "nodectl cluster upgrade")
+		_, err = m.CreateKey(t.Context(), node.KeySpec{Name: "hasCapitals", Type: hsm.AES256})
+		wantAdvice(t, err, "nodectl cluster upgrade")
 	})
 }
