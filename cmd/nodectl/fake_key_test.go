@@ -244,9 +244,6 @@ func (f *fake) destroyExcept(_ api.Who, _, request any) (any, error) {
 
 func (f *fake) sign(_ api.Who, _, request any) (any, error) {
 	r := request.(*api.SignRequest)
-	if f.lie == "earlier" && r.Here {
-		return nil, refuse(api.CodeBadRequest, `json: unknown field "here"`)
-	}
 	k, n, err := f.named(r.Key)
 	if err != nil {
 		return nil, err

@@ -27,7 +27,7 @@ func TestOperatorsAcceptTheLossOfAShare(t *testing.T) {
 		t.Fatalf("a plain removal: %s", said)
 	}
 	code, _, said := p.Try(nil, "cluster", "remove", "node-3", "--accept-loss", "--yes")
-	_, id, waits := strings.Cut(said, "nodectl ceremony approve ")
+	_, id, waits := strings.Cut(said, "nodectl approve ")
 	if code == 0 || !waits || !strings.Contains(said, "warning: without this member") {
 		t.Fatalf("exit %d: %s", code, said)
 	}

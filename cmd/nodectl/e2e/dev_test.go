@@ -115,7 +115,7 @@ func killed(t *testing.T, d *proctest.Dev) {
 	wrapped := wrapElsewhere(t, d, "node-2", "2")
 	d.Restart("node-2")
 	d.Eventually("node-2 is back", func() bool {
-		out, code := d.Nodectl("--addr", "unix:"+d.Path("node-2/socket"), "cluster", "status")
+		out, code := d.Nodectl("--addr", "unix:"+d.Path("node-2/socket"), "cluster", "status", "-o", "wide")
 		return code == 0 && strings.Contains(out, "node-2, open")
 	})
 	if again := d.Pid("node-2"); again == pid || !alive(again) {
@@ -139,7 +139,7 @@ func killed(t *testing.T, d *proctest.Dev) {
 	if key, err := keyfile.Read(content); err != nil || key.Type != hsm.ECDSAP256 || key.Label != "existing/old@1" || key.Public == nil {
 		t.Errorf("the exported file: %+v, %v", key, err)
 	}
-	if out := d.Must("audit"); !strings.Contains(out, "key.export") {
+	if out := d.Must("audit", "-o", "wide"); !strings.Contains(out, "key.export") {
 		t.Errorf("no audit record of the export: %s", out)
 	}
 }
@@ -241,7 +241,7 @@ func refused(t *testing.T, d *proctest.Dev) {
 		}
 	}
 	copied(t, d)
-	if out := d.Must("cluster", "status"); !strings.Contains(out, "works now") {
+	if out := d.Must("cluster", "status", "-o", "wide"); !strings.Contains(out, "can be replaced") {
 		t.Error(out)
 	}
 }
@@ -347,7 +347,7 @@ func TestRunStartsSealed(t *testing.T) {
 	}
 	says := func(what string) func() bool {
 		return func() bool {
-			out, _ := d.Nodectl("--addr", "unix:"+socket, "cluster", "status")
+			out, _ := d.Nodectl("--addr", "unix:"+socket, "cluster", "status", "-o", "wide")
 			return strings.Contains(out, what)
 		}
 	}

@@ -37,7 +37,6 @@ func TestCommandsNameWhatIsLeftToDo(t *testing.T) {
 		t.Errorf("want one ID and no warning about defaults: %s", output)
 	}
 	r.says(alice.run("nodectl dkek reshare --no-wait"), "with --holder a --holder b", "warning: nothing has changed yet")
-	r.says(alice.run("nodectl dkek reshare --no-wait 2>&1 | cat"), "nodectl ceremony approve ")
 
 	a.run("systemctl stop keycustodian; rm -r /var/backups/keycustodian; systemctl start keycustodian")
 	a.repeat("ls /var/backups/keycustodian", `\.backup`)

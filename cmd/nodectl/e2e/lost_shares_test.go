@@ -114,7 +114,7 @@ func TestAllMachinesBurn(t *testing.T) {
 		p.Nodectl(nil, "--timeout", proctest.SettleTime.String(), "key", "import-backup", backup)
 	}
 	p.AwaitSignature(p.Nodes[2], "db/old", publics["db/old"])
-	if records := p.Nodectl(nil, "audit"); strings.Contains(records, "key.disable") {
+	if records := p.Nodectl(nil, "audit", "-o", "wide"); strings.Contains(records, "key.disable") {
 		t.Errorf("what was disabled could be used until a second step: %s", records)
 	}
 	if shown := p.Nodectl(nil, "key", "show", "k"); !strings.Contains(shown, "disabled, on") {

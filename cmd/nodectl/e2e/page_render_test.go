@@ -103,7 +103,7 @@ func TestOutputComparison(t *testing.T) {
 		return text + "        2 of 3 must approve\n"
 	}
 	waiting := func(approvals int) string {
-		const format = "waiting for approvals, %d of 2, expires in 1 hour; approve with: nodectl ceremony approve 0badf00d\n"
+		const format = "waiting for approvals, %d of 2, expires in 1 hour; approve with: nodectl approve 0badf00d\n"
 		return fmt.Sprintf(format, approvals)
 	}
 	for _, c := range []struct {

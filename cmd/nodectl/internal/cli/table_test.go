@@ -79,7 +79,7 @@ func TestWhatIsCopiedStaysWhole(t *testing.T) {
 		fmt.Fprintln(w)
 		Header(w, "HEAD", "STATE", "WHY")
 		Row(w, someID, "unchecked", "late\x1b")
-		fmt.Fprint(w, "\t\tmend: install -m 644 one-long-name another-long-name\n")
+		fmt.Fprint(w, "\t\tfix: install -m 644 one-long-name another-long-name\n")
 	})
 	want := `
 a warning  it is gone, so run
@@ -93,7 +93,7 @@ ID ID
 HEAD   ID
 STATE  unchecked
 WHY    late` + " " + `
-  mend: install -m 644 one-long-name another-long-name
+  fix: install -m 644 one-long-name another-long-name
 `
 	if "\n"+strings.ReplaceAll(out.String(), someID, "ID") != want {
 		t.Errorf("\n%s", out.String())

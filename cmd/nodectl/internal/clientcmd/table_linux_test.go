@@ -14,8 +14,8 @@ func TestTablesOnATerminalAndInAPipe(t *testing.T) {
 	rows := []api.Client{{
 		Name: "app", Role: "user", Prefixes: []string{""}, Verbs: []api.Verb{"sign", "list"}, Fingerprint: key,
 	}}
-	released := "NAME ROLE PREFIXES VERBS FINGERPRINT ADDED-BY RIGHTS-FROM" +
-		" app user * sign,list " + key + " not known not known"
+	piped := "NAME ROLE PREFIXES VERBS FINGERPRINT ADDED BY GRANTED BY" +
+		" app user (all keys) sign, list " + key + " not known not known"
 	show := func(w io.Writer) { printClients(w, rows) }
-	proctest.CheckTable(t, show, released, []string{"(all keys)"}, nil)
+	proctest.CheckTable(t, show, piped, []string{"(all keys)"}, nil)
 }

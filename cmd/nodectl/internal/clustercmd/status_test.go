@@ -21,7 +21,7 @@ func TestStatusOfANodeThatIsAlone(t *testing.T) {
 	printStatus(&text, st)
 	for _, line := range []string{
 		"answered by\tnode-1, sealed: its seal secret is missing\n", "leader\twas node-3\n",
-		"  needs\t2 of the holders, of whom none answers, and 1 operator\n",
+		"  needs\t2 shares (available on no node) and the approval of 1 operator\n",
 	} {
 		if !strings.Contains(text.String(), line) {
 			t.Errorf("lacks %q:\n%s", line, text.String())
@@ -32,7 +32,7 @@ func TestStatusOfANodeThatIsAlone(t *testing.T) {
 	text.Reset()
 	printStatus(&text, st)
 	for _, line := range []string{
-		"node-1, unready: the log cannot be written\n", "leader\tnode-3\n", "2 of node-1, node-2, and",
+		"node-1, unready: the log cannot be written\n", "leader\tnode-3\n", "(available on node-1, node-2)",
 	} {
 		if !strings.Contains(text.String(), line) {
 			t.Errorf("lacks %q:\n%s", line, text.String())

@@ -14,8 +14,8 @@ func TestTablesOnATerminalAndInAPipe(t *testing.T) {
 	rows := []api.Member{{
 		Name: "node-1", ID: id, Address: "10.0.0.1:7400", Suffrage: "voter", State: "open", Fingerprint: key,
 	}}
-	released := "NAME ID ADDRESS SUFFRAGE STATE REACHABLE FINGERPRINT" +
+	piped := "NAME ID ADDRESS ROLE STATE REACHABLE FINGERPRINT" +
 		" node-1 " + id + " 10.0.0.1:7400 voter open no " + key
 	show := func(w io.Writer) { printMembers(w, rows) }
-	proctest.CheckTable(t, show, released, []string{"ADDRESS", "-o wide"}, []string{"SUFFRAGE"})
+	proctest.CheckTable(t, show, piped, []string{"ADDRESS", "-o wide"}, nil)
 }

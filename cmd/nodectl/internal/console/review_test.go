@@ -13,7 +13,7 @@ func TestWhatMattersIsNotFolded(t *testing.T) {
 	stranger := strings.Repeat("ab", 32)
 	lines := []operator.Line{
 		{Label: "reason", Text: stranger, Code: operator.LineQuote},
-		{Label: "asked for by", Text: stranger, Code: operator.LineRoutine},
+		{Label: "requested by", Text: stranger, Code: operator.LineRoutine},
 		{Label: "label", Text: "DOES NOT MATCH YOUR CLUSTER FILE"},
 		{Label: "later", Code: "of_a_later_version"},
 		{Label: "approvals", Code: operator.LineRoutine},

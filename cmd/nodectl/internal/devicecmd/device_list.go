@@ -25,10 +25,10 @@ func deviceList(a *cli.App, machine localdevice.HostEnv) *cobra.Command {
   STATE      "no answer" if the node does not respond; KEYS is then its last report
   KEYS       how many of the cluster's key versions the device holds
   FAILED     key versions that failed to load or verify; the node retries them
-  USES/S     key operations per second (RATE in a pipe)
+  USES/S     key operations per second
   WAITING    operations queued for the device
-  RUNNING    operations in progress (UNDER-WAY in a pipe)
-  PARALLEL   how many operations can run at once (AT-ONCE in a pipe)
+  RUNNING    operations in progress
+  PARALLEL   how many operations can run at once
   CAPACITY   how many operations per second are possible, for the recent workload
   DKEK       where the complete DKEK has been in memory
 

@@ -13,8 +13,8 @@ func TestTablesOnATerminalAndInAPipe(t *testing.T) {
 		Name: "node-1", Kind: "smartcard-hsm", Serial: "DENK0100000", State: "ready", KCV: "0123456789ABCDEF",
 		Restored: &api.Restored{Failed: 7},
 	}}
-	released := "NODE KIND SERIAL STATE KCV KEYS FAILED SLOTS DKEK RATE WAITING UNDER-WAY AT-ONCE CAPACITY WEAKNESS" +
-		" node-1 smartcard-hsm DENK0100000 ready 0123456789ABCDEF 0 of 0 7 0 put together by the host - - - - - -"
+	piped := "NODE KIND SERIAL STATE KCV KEYS FAILED SLOTS DKEK USES/S WAITING RUNNING PARALLEL CAPACITY WEAKNESS" +
+		" node-1 smartcard-hsm DENK0100000 ready 0123456789ABCDEF 0 of 0 7 0 reconstructed by the host - - - - - -"
 	show := func(w io.Writer) { PrintDevices(w, rows) }
-	proctest.CheckTable(t, show, released, []string{"FAILED"}, []string{"WEAKNESS"})
+	proctest.CheckTable(t, show, piped, []string{"FAILED"}, []string{"WEAKNESS"})
 }

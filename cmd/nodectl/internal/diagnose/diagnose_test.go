@@ -310,7 +310,7 @@ func TestDiagnoseConcludes(t *testing.T) {
 			var got []string
 			for _, c := range diagnose("ours", heard) {
 				if c.Verdict != localdevice.VerdictOK && c.Verdict != localdevice.VerdictUnchecked && c.Fix == "" &&
-					!slices.Contains([]string{"clock", "record", "lost", "address"}, c.Check) {
+					!slices.Contains([]string{"clock", "copies", "record", "lost", "address"}, c.Check) {
 					t.Errorf("nothing mends %+v", c)
 				}
 				got = append(got, fmt.Sprintf("%s/%s/%s/%s", c.Verdict, c.Node, c.Check, c.What))

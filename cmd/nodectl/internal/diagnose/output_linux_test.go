@@ -14,7 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// Only a terminal lists a required sink before its consequences, and wraps advice around its commands.
+// A required sink precedes its consequences. Only a terminal wraps advice around its commands.
 func TestFindingsOnATerminalAndInAPipe(t *testing.T) {
 	fix := strings.Repeat("word ", 12) + "journalctl -u keycustodian"
 	causes := []Cause{
@@ -37,7 +37,7 @@ func TestFindingsOnATerminalAndInAPipe(t *testing.T) {
 	if !regexp.MustCompile(`(?s)quorum.*sink.*unready.*fix: .*\n +journalctl -u keycustodian`).Match(shown) {
 		t.Errorf("on a terminal:\n%s", shown)
 	}
-	if !regexp.MustCompile(`(?s)quorum.*unready.*mend: ` + fix + `.*sink`).MatchString(piped.String()) {
+	if !regexp.MustCompile(`(?s)quorum.*sink.*unready.*fix: ` + fix).MatchString(piped.String()) {
 		t.Errorf("in a pipe:\n%s", &piped)
 	}
 }
@@ -53,7 +53,7 @@ func TestSealSecretRemedyDependsOnTheCause(t *testing.T) {
 	}
 }
 
-func TestATerminalShowsTheCauseAndThenItsConsequences(t *testing.T) {
+func TestTheCauseIsShownBeforeItsConsequences(t *testing.T) {
 	finding := func(verdict localdevice.Verdict, node, check, what, fix string) Cause {
 		return Cause{Node: node, Finding: localdevice.Finding{Verdict: verdict, Check: check, What: what, Fix: fix}}
 	}

@@ -42,7 +42,7 @@ func TestPulledBesideACardInUse(t *testing.T) {
 	info := d.nodectl(1, "device", "info", "--device", uri)
 	d.says(info, pulled.Serial()+" was not found", pcsctest.Reader(0), "hint: plug in the device")
 	doctor := d.nodectl(1, "device", "doctor", "--device", uri)
-	d.says(doctor, pulled.Serial()+" was not found", "mend: plug the token in, or put the card into a reader",
+	d.says(doctor, pulled.Serial()+" was not found", "fix: plug the token in, or put the card into a reader",
 		card.Serial()+", which a node or nodectl is using")
 	for _, said := range []string{info, doctor} {
 		if strings.Contains(said, "in use") || strings.Contains(said, "stop") || strings.Contains(said, "end the") {

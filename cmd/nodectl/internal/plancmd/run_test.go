@@ -32,8 +32,8 @@ func TestTheReviewHasTheRisksOfStepsThatAreReportedDone(t *testing.T) {
 		Text: "A", Details: []string{"B"}, SeesDKEK: []string{"C", "D"}, Final: "E", Pauses: "F", Warnings: []string{"G"},
 	}}}
 	var out strings.Builder
-	err := new(cli.App).PrintTable(&out, func(w io.Writer) { writeReview(w, p) })
-	const want = "step 1 A B sees the DKEK C, D final E pauses F WARNING G"
+	err := (&cli.App{Output: "wide"}).PrintTable(&out, func(w io.Writer) { writeReview(w, p) })
+	const want = "step 1 A B sees the DKEK C, D irreversible E interruption F WARNING G"
 	if got := strings.Join(strings.Fields(out.String()), " "); err != nil || got != want {
 		t.Errorf("got %q, %v", got, err)
 	}
