@@ -63,9 +63,10 @@ func (r *request) asCaller() local.Caller {
 	return c
 }
 
-// asProtectiveCaller is like [request.asCaller], for disabling a key or cancelling its deletion. These changes must
-// work at every command version, but a cluster below [fsm.MinLiveVersion] may refuse a command that names a workload.
-// They need no approval, so omitting the workload affects only the audit record.
+// asProtectiveCaller is like [request.asCaller], for disabling a key, cancelling its deletion, and setting its labels,
+// in which the Transit port records which versions it disables. These changes must work at every command version, but a
+// cluster below [fsm.MinLiveVersion] may refuse a command that names a workload. They need no approval, so omitting the
+// workload affects only the audit record.
 func (r *request) asProtectiveCaller() local.Caller {
 	c := r.asCaller()
 	if r.node.View().CommandVersion() < fsm.MinLiveVersion {
@@ -384,7 +385,7 @@ func deleteKey(ctx context.Context, r *request, q *api.KeyDeleteRequest) (api.Ke
 }
 
 func labelKey(ctx context.Context, r *request, q *api.KeyLabelsRequest) (api.Key, error) {
-	err := r.server.keys.SetLabels(ctx, r.asCaller(), r.id, q.Key, q.Labels)
+	err := r.server.keys.SetLabels(ctx, r.asProtectiveCaller(), r.id, q.Key, q.Labels)
 	return r.keyResponse(q.Key, err)
 }
 

@@ -157,9 +157,7 @@ func TestALoginObtainsNoApprovalUntilItCanBeBoundToTheWorkload(t *testing.T) {
 		f.web = f.TransitClient("127.0.3.1")
 		f.addSharedLogin()
 		app, toy := f.sessionOf("repo:acme/app"), f.sessionOf("repo:acme/toy")
-		if got := f.signText(f.Leader(), app, "text"); !strings.Contains(got.body, "version") {
-			t.Errorf("a request for approval: %s", got.body)
-		}
+		f.signText(f.Leader(), app, "text").want(400, "cluster")
 		for c := range f.Leader().View().OpenCeremonies() {
 			t.Errorf("ceremony %v would be valid for every workload", c.ID)
 		}
