@@ -25,6 +25,7 @@ var readsMessages = map[string]string{
 	"fsm/key_clients.go IsClientNotListed":   "an fsm.Error is stored, so it cannot get a field",
 
 	"node/operator/internal/verbs/device.go findFormerDevice": "it matches a stored name, whose suffix is part of the format",
+	"internal/caller/describe/stored.go CeremonyDetail":       "it rewords a stored detail for display",
 
 	"cmd/nodectl/internal/applyfile/syntax.go syntaxError": foreignError,
 	"hsm/keyfile/keyfile.go certificateKey":                foreignError,
