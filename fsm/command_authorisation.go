@@ -66,17 +66,16 @@ func (v *View) authorise(caller dkek.Fingerprint, verb Verbs, name string) *Erro
 // in [KeyVerbs].
 func (v *View) authoriseByKey(caller dkek.Fingerprint, verb Verbs, key *Key) *Error {
 	if operations := verb & KeyVerbs; !operations.isSubsetOf(key.Usage) {
-		return refuse(NotAllowed, phrase.KeyForbidsPrefix+"%s can be used only for %s, not for %s",
+		return refuse(NotAllowed, phrase.KeyPrefix+"%s"+phrase.KeyUsageInfix+"%s, not for %s",
 			key.Name, key.Usage, operations)
 	}
 	if verb&KeyVerbs != 0 && !v.Admits(key.Policy, caller) {
 		// The key's policy restricts it to a list of clients. Such a key admits no login, even a listed
 		// one. Any member can create a session for a login, and could thus bypass the list.
 		if v.AuthOf(caller) == AuthLogin {
-			return refuse(NotAllowed, phrase.KeyForbidsPrefix+"%s is restricted to specific clients, "+
-				"so it cannot be used through a JWT login: use a listed client that has a key or a token", key.Name)
+			return refuse(NotAllowed, phrase.KeyPrefix+"%s"+phrase.LoginNotAdmittedSuffix, key.Name)
 		}
-		return refuse(NotAllowed, phrase.KeyForbidsPrefix+"%s"+phrase.ClientNotListedSuffix, key.Name)
+		return refuse(NotAllowed, phrase.KeyPrefix+"%s"+phrase.ClientNotListedSuffix, key.Name)
 	}
 	return nil
 }

@@ -129,7 +129,7 @@ func (t *txn) keyForPolicyChange(change *KeyPolicyChange) (*Key, *Error) {
 			"the current clients or copies of key %s do not match the ceremony request: request the change again",
 			change.Name)
 	case change.After.Equal(change.Before):
-		return nil, refuse(Exists, "key %s"+phrase.KeyUnchangedSuffix, change.Name)
+		return nil, refuse(Exists, phrase.KeyPrefix+"%s"+phrase.KeyUnchangedSuffix, change.Name)
 	}
 	return key, nil
 }

@@ -56,9 +56,6 @@ func FromRefusal(code api.Code, message string) api.Cause {
 	return ""
 }
 
-// FromDevice returns the reason why a device is unusable, or "" if the node reports none.
-func FromDevice(d api.DeviceDetails) api.Cause { return d.Cause }
-
 // FromWeakness returns the cause of a device's weakness in the replicated state, or "" if it has none.
 func FromWeakness(weakness string) api.Cause {
 	if weakness == phrase.SealBesideDevice {
@@ -76,18 +73,6 @@ func WithoutUntestedExport(weakness string) string {
 	return strings.TrimSuffix(strings.TrimSuffix(weakness, phrase.PINExportUntested), "; ")
 }
 
-// FromWarning returns the cause of the warning with the given text, or "" if it has none. warningCauses is the
-// WarningCauses field of the response that contained the warning.
-func FromWarning(warningCauses map[string]api.Cause, _ api.Topic, text string) api.Cause {
-	return warningCauses[text]
-}
-
-// IsMissingRemedy returns false, because the warnings of every supported node contain their remedy or have a cause.
-func IsMissingRemedy(*api.Status, string) bool { return false }
-
-// IsStarting reports whether a node is still starting, and has not yet read its identity.
-func IsStarting(n api.NodeStatus) bool { return n.Cause == api.CauseStarting }
-
 // IsWrongKCV reports whether the detail of a failed ceremony states that the shares yielded a DKEK with the wrong
 // key check value (KCV).
 func IsWrongKCV(detail string) bool { return strings.HasPrefix(detail, phrase.WrongKCVPrefix) }
@@ -97,9 +82,6 @@ func EscrowSharingHash(escrow api.Ceremony) string {
 	hash, _, _ := strings.Cut(strings.TrimPrefix(escrow.Detail, phrase.EscrowSharingPrefix), ",")
 	return hash
 }
-
-// ReplacesDKEK reports whether a ceremony is the reshare that begins a rekey.
-func ReplacesDKEK(c api.Ceremony) bool { return c.ReplacesDKEK }
 
 // MentionsCeremony reports whether the message of err contains a ceremony's ID, as it does when a request
 // conflicts with that ceremony. err must not be nil.

@@ -7,7 +7,6 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/text/phrase"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -60,7 +59,8 @@ func (f Facts) RemovalLoss(id dkek.NodeID) *Loss {
 
 // EscrowDueWarning is the warning that nodectl will stop a rekey, because share files are known for the former DKEK
 // but not yet for the new one. See [Facts.EscrowDue].
-const EscrowDueWarning = phrase.EscrowDuePrefix + " before step 3 until the new DKEK has an escrow or " +
+const EscrowDueWarning = "people have files of the DKEK that is replaced, so nodectl dkek rekey stops " +
+	"before step 3 until the new DKEK has an escrow or " +
 	"an export (nodectl dkek escrow), unless you pass --without-escrow. " +
 	"Keys cannot be created or rotated while the rekey is stopped"
 

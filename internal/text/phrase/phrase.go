@@ -44,14 +44,3 @@ const (
 	WriteErrorPrefix        = "trouble writing "
 	ReceivingSnapshotPrefix = "receiving a snapshot from the leader"
 )
-
-// Parts of messages that nothing matches.
-const (
-	KeyForbidsPrefix    = KeyPrefix
-	CreateDKEK          = "dkek create"
-	Starting            = "it is starting"
-	EscrowDuePrefix     = "people have files of the DKEK that is replaced, so nodectl dkek rekey stops"
-	AlteredEntryPrefix  = "the host's log gave Replica.Apply an entry that is no command"
-	SinkFailureWithHint = "a required audit sink does not take records: nodectl cluster diagnose says why"
-	ReplaceDKEK         = "replace the DKEK"
-)

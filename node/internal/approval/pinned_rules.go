@@ -14,6 +14,8 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/causes"
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
@@ -227,8 +229,9 @@ func (r *PinnedRules) RuleFor(view *fsm.View, key *fsm.Key, version *fsm.Version
 func (r *PinnedRules) checkCaseConflictLocked(name string) error {
 	for _, other := range r.namesByLowerCase[strings.ToLower(name)] {
 		if other != name && r.byName[other].latest().RequiresApproval() {
-			return &fsm.Error{Code: fsm.NotAllowed, Message: fmt.Sprintf("key %s differs only in case from %s, "+
+			err := &fsm.Error{Code: fsm.NotAllowed, Message: fmt.Sprintf("key %s differs only in case from %s, "+
 				"which requires approval: the key cannot be used until that approval rule is removed", name, other)}
+			return causes.Wrap(api.CauseKeyForbids, err)
 		}
 	}
 	return nil
@@ -255,7 +258,6 @@ func (r *PinnedRules) verifyAndPin(view *fsm.View, name string) (*pinnedRule, er
 		return pinned, nil // another goroutine has done the work
 	}
 	cannotPin := func(err error) error {
-		// This message must not begin with phrase.KeyForbidsPrefix: the fault is this node's, not the key's.
 		return fmt.Errorf("cannot use key %s, because this node cannot verify and store its approval rule: %w",
 			name, err)
 	}

@@ -7,7 +7,6 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/text/phrase"
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 )
 
@@ -47,9 +46,10 @@ func (e *ResultError) Is(target error) bool { return target == replog.ErrOutcome
 
 // ErrNotCommand is the result of applying an entry that cannot be a command of any version. Typically, the
 // host added a tag to distinguish the entry from its own entries, and did not remove that tag.
-var ErrNotCommand = &fsm.Error{Code: fsm.WrongState, Message: phrase.AlteredEntryPrefix + ": the entry was skipped. " +
-	"Replica.Apply must receive exactly the bytes that were passed to RaftOptions.Tag or HostLog.Append, " +
-	"so the program's state machine must remove its tag first"}
+var ErrNotCommand = &fsm.Error{Code: fsm.WrongState,
+	Message: "the host's log gave Replica.Apply an entry that is no command: the entry was skipped. " +
+		"Replica.Apply must receive exactly the bytes that were passed to RaftOptions.Tag or HostLog.Append, " +
+		"so the program's state machine must remove its tag first"}
 
 // explainNonCommand returns result, with its error replaced by [ErrNotCommand] if the entry was skipped
 // because it is not a command. That error names the likely cause, and is not stored in the state.

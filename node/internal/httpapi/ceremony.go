@@ -9,7 +9,6 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
-	"github.com/keycustodian/keycustodian/internal/text/phrase"
 	"github.com/keycustodian/keycustodian/internal/text/subject"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/ceremony"
@@ -80,9 +79,6 @@ func showCeremony(ctx context.Context, r *request, q *api.CeremonyQuery) (api.Ce
 	}
 	row, err := r.findCeremony(q.ID)
 	if err != nil {
-		return api.Ceremony{}, err
-	}
-	if err := r.checkCanDecodeCeremony(row.Open); err != nil {
 		return api.Ceremony{}, err
 	}
 
@@ -184,7 +180,7 @@ func (s *Server) ceremonyToWire(view *fsm.View, c *fsm.Ceremony, times *logTimes
 	case req.Permit != nil:
 		wire.Action = req.Permit.String()
 	case req.Plan != nil && req.Plan.IsRekey():
-		wire.Action, wire.ReplacesDKEK = phrase.ReplaceDKEK, true
+		wire.Action, wire.ReplacesDKEK = "replace the DKEK", true
 	case req.Retire != dkek.KCV{}:
 		wire.Action = "erase the shares of the former DKEK"
 	}

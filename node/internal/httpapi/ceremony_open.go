@@ -204,10 +204,6 @@ func openOperatorChange(ctx context.Context, r *request, q *api.GovernRequest) (
 			return api.Ceremony{}, err
 		}
 	}
-	// Refuse a proposal that the caller's program is too old to decode.
-	if err := r.checkCanDecodeProposal(&proposal); err != nil {
-		return api.Ceremony{}, err
-	}
 	proposal.Operators, err = proposedOperators(cluster.Operators, q)
 	if err != nil {
 		return api.Ceremony{}, err

@@ -10,6 +10,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/approvalwait"
+	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/replog"
@@ -313,11 +314,11 @@ func (k *Keys) openKeyUseCeremony(ctx context.Context, options ApprovalOptions, 
 		request.Use = requested
 		request.Rule = view.Rule(requested.Name).Ref()
 		if request.Rule == nil {
-			return &fsm.Error{
+			return causes.Wrap(api.CauseKeyForbids, &fsm.Error{
 				Code: fsm.NotAllowed,
 				Message: fmt.Sprintf("key %s needs approvals, but its rule is missing from the cluster's state: "+
 					"see nodectl cluster status", requested.Name),
-			}
+			})
 		}
 		return nil
 	})

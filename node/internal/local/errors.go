@@ -4,7 +4,6 @@ import (
 	"errors"
 	"fmt"
 
-	"github.com/keycustodian/keycustodian/internal/text/phrase"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/internal/datadir"
 	"github.com/keycustodian/keycustodian/node/internal/replog"
@@ -32,8 +31,7 @@ var (
 	ErrStale = errors.New("node: this node has had no contact with a quorum for longer than the policy allows")
 
 	// ErrNoDKEK indicates that the cluster has no proven DKEK yet.
-	ErrNoDKEK = errors.New("node: the cluster has no DKEK yet: run " + phrase.CreateDKEK +
-		", or dkek import for existing keys")
+	ErrNoDKEK = errors.New("node: the cluster has no DKEK yet: run dkek create, or dkek import for existing keys")
 
 	// ErrNotHere indicates that an operation could be performed neither in this node's device nor by
 	// forwarding it. It may still succeed if the caller sends it to another node.
@@ -64,7 +62,7 @@ var ErrBackupTooOld = errors.New(
 		"restore a later backup (if the host program omits the keycustodian section from snapshots, fix that first)")
 
 // ErrStarting indicates that the node is sealed because it is still starting. It wraps [ErrSealed].
-var ErrStarting = fmt.Errorf("%w: "+phrase.Starting, ErrSealed)
+var ErrStarting = fmt.Errorf("%w: it is starting", ErrSealed)
 
 // ErrUnchanged indicates that no ceremony was opened, because the requested setting is already active.
 var ErrUnchanged = errors.New("node: the requested setting is already in effect, so no ceremony was opened")

@@ -13,7 +13,6 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
-	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -58,7 +57,7 @@ func printDetails(w io.Writer, d api.DeviceDetails) {
 	cli.Row(w, "model", d.Model+" "+d.Firmware)
 	state := d.State
 	// A node reports a device that it cannot open as "gone", even if the device is only in use by another process.
-	if state == "gone" && causes.FromDevice(d) == api.CauseDeviceInUse {
+	if state == "gone" && d.Cause == api.CauseDeviceInUse {
 		state = "in use"
 	}
 	cli.Row(w, "state", cli.FormatNodeState(state, d.Why))

@@ -30,9 +30,10 @@ func TestDetailsOfADeviceThatDoesNotCount(t *testing.T) {
 
 // A device that another program uses is not called gone.
 func TestADeviceInUseIsNotGone(t *testing.T) {
-	for why, want := range map[string]string{hsm.ErrInUse.Error(): "in use: ", hsm.ErrGone.Error(): "gone: "} {
+	const why = "the device cannot be opened"
+	for cause, want := range map[api.Cause]string{api.CauseDeviceInUse: "in use: ", "": "gone: "} {
 		var text strings.Builder
-		printDetails(&text, api.DeviceDetails{Device: api.Device{State: "gone"}, Why: why})
+		printDetails(&text, api.DeviceDetails{Device: api.Device{State: "gone"}, Why: why, Cause: cause})
 		if !strings.Contains(text.String(), want+why) {
 			t.Errorf("%s: no %q in\n%s", why, want, text.String())
 		}

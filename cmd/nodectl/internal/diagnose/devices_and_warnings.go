@@ -8,7 +8,6 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
-	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/internal/text/words"
@@ -116,11 +115,11 @@ func (e *examination) deviceProblem(name string, d api.DeviceDetails) (what, fix
 	hasOtherDKEK := d.KCV != "" && d.KCV != e.bestStatus.DKEK.KCV
 
 	switch {
-	case d.State == "gone" && causes.FromDevice(d) == api.CauseDeviceStorage:
+	case d.State == "gone" && d.Cause == api.CauseDeviceStorage:
 		return device + " cannot be used" + why,
 			"make its storage writable again, and the node resumes automatically; " +
 				"for details, run nodectl device doctor on that node"
-	case d.State == "gone" && causes.FromDevice(d) == api.CauseDeviceInUse:
+	case d.State == "gone" && d.Cause == api.CauseDeviceInUse:
 		return device + " cannot be used" + why,
 			"stop the other program that uses the device, and the node resumes automatically; " +
 				"for details, run nodectl device doctor on that node"
@@ -341,7 +340,7 @@ func WarningFix(status *api.Status, topic api.Topic, text string) string {
 	if way := status.DKEK.Recovery; topic == api.TopicLost && way != nil && way.Way == api.ByReshare {
 		return hints.SendShares
 	}
-	switch causes.FromWarning(status.WarningCauses, topic, text) {
+	switch status.WarningCauses[text] {
 	case api.CauseBackupFails:
 		return "let the node write to its backup-dir; under systemd the unit needs ReadWritePaths= for it"
 	case api.CauseSinkFails:

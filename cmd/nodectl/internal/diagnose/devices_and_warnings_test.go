@@ -11,8 +11,9 @@ import (
 // Nobody is told to replace a token whose storage cannot be written.
 func TestDeviceWithReadOnlyStorage(t *testing.T) {
 	var e examination
-	for why, replace := range map[string]bool{hsm.ErrStorage.Error() + ": read-only file system": false, hsm.ErrGone.Error(): true} {
-		what, fix := e.deviceProblem("a", api.DeviceDetails{Device: api.Device{Kind: "pkcs11", Serial: "1", State: "gone"}, Why: why})
+	for why, cause := range map[string]api.Cause{hsm.ErrStorage.Error(): api.CauseDeviceStorage, hsm.ErrGone.Error(): ""} {
+		replace, device := cause == "", api.Device{Kind: "pkcs11", Serial: "1", State: "gone"}
+		what, fix := e.deviceProblem("a", api.DeviceDetails{Device: device, Why: why, Cause: cause})
 		if strings.Contains(fix, "device replace") != replace || strings.Contains(what, "is gone") != replace || !strings.Contains(what, why) {
 			t.Errorf("%s: %s: %s", why, what, fix)
 		}

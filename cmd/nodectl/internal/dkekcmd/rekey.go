@@ -13,7 +13,6 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
-	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator"
@@ -121,7 +120,7 @@ func showRekeyCheck(ctx context.Context, s *cli.Session, r operator.Rekey) error
 		return err
 	}
 	for _, warning := range result.Warnings {
-		isEscrowDue := causes.FromWarning(result.WarningCauses, "" /* topic */, warning) == api.CauseEscrowDue
+		isEscrowDue := result.WarningCauses[warning] == api.CauseEscrowDue
 		canUsePlan := result.Checker != "" && result.Checker != result.Writer // a plan requires two members
 		if isEscrowDue && canUsePlan && status.Step == api.RekeyDone {        // no escrow can exist before the rekey
 			s.App.Infof("note: the new DKEK will need an escrow, which nodectl cluster change --rekey creates")

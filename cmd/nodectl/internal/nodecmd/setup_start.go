@@ -19,7 +19,6 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/sealcmd"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
-	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/internal/cluster/nodecode"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -131,7 +130,7 @@ func (s *setup) startProcess(logPath string, onExit func(error)) error {
 func (s *setup) waitForStartup(ctx context.Context) (status api.Status, err error) {
 	waitErr := s.pollUntil(ctx, func() bool {
 		status, err = s.socket.ClusterStatus(ctx)
-		return err != nil || !causes.IsStarting(status.Node)
+		return err != nil || status.Node.Cause != api.CauseStarting
 	})
 	return status, cmp.Or(err, waitErr)
 }

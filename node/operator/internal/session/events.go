@@ -5,7 +5,6 @@ import (
 	"fmt"
 
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
-	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 )
@@ -101,7 +100,7 @@ func (s *Session) ShowIdle() { s.notify(EventIdle, "") }
 // is the response's WarningCauses field, which maps the text of a warning to its cause.
 func (s *Session) ShowWarnings(warnings []string, warningCauses map[string]api.Cause) {
 	for _, text := range warnings {
-		if s.muted == nil || !s.muted(EventWarning, causes.FromWarning(warningCauses, "" /* topic */, text)) {
+		if s.muted == nil || !s.muted(EventWarning, warningCauses[text]) {
 			s.notify(EventWarning, text)
 		}
 	}

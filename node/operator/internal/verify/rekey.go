@@ -10,7 +10,6 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
@@ -168,7 +167,7 @@ func KeyLoadingProgress(status api.Status) (string, error) {
 func EscrowDueMatcher(check api.RekeyCheck) func(warning string) bool {
 	return func(warning string) bool {
 		// FromWarning returns the machine-readable code of a warning. Only warnings in a status have a topic.
-		return causes.FromWarning(check.WarningCauses, "" /* topic */, warning) == api.CauseEscrowDue
+		return check.WarningCauses[warning] == api.CauseEscrowDue
 	}
 }
 
