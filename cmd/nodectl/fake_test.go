@@ -424,11 +424,32 @@ func (f *fake) chainAfter(_ api.Who, query, _ any) (any, error) {
 
 // putBack returns the plan of a node whose host program was restored from a backup.
 func (f *fake) putBack(reason string) ([]byte, error) {
-	statement, err := fsm.EncodeRecoverStatement(&fsm.RecoverStatement{
-		Cluster: f.cluster, Incarnation: 2, Node: f.id, Reason: reason, Time: 1, Restore: &fsm.RestoreTerms{Loses: 7},
+	entry, err := fsm.Encode(fsm.Command{
+		Header: fsm.Header{
+			Request: fsm.RequestID{1}, Time: 1, Actor: fsm.Actor{Who: fsm.FingerprintOf(f.spki()), Node: f.id},
+		},
+		Body: &fsm.Init{
+			Cluster: f.cluster, Name: "test", Operators: f.set_.Operators, Approvals: f.set_.Approvals,
+			Member: fsm.NewMember{ID: f.id, Name: "node-1", Public: f.spki(), Addr: "127.0.0.1:7400", ReadsTo: 1},
+		},
 	})
 	if err != nil {
 		return nil, err
 	}
-	return (&node.RecoveryPlan{Format: 1, Kind: node.PlanRestore, Statement: statement, Notes: []string{"the state ends at entry 3"}}).Encode()
+	machine := fsm.New()
+	if result := machine.Apply(1, entry); result.Err != nil {
+		return nil, result.Err
+	}
+	view := machine.State()
+	statement, err := fsm.EncodeRecoverStatement(&fsm.RecoverStatement{
+		Cluster: f.cluster, Incarnation: 2, Node: f.id, Reason: reason, Time: 1, Restore: &fsm.RestoreTerms{Loses: 7},
+		State: view.Digest(),
+	})
+	if err != nil {
+		return nil, err
+	}
+	return (&node.RecoveryPlan{
+		Format: 1, Kind: node.PlanRestore, Statement: statement, Proof: view.ProveCluster(),
+		Notes: []string{"the state ends at entry 3"},
+	}).Encode()
 }

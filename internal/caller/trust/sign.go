@@ -39,9 +39,7 @@ func SignCeremony(ctx context.Context, key crypto.Signer, domain fsm.Domain, c a
 
 // SignStatement signs a statement such as a plan, or its hash if the statement may be too long for a card. It returns
 // early if ctx is done, since a key in ssh-agent may wait for the user to touch it.
-func SignStatement(
-	ctx context.Context, key crypto.Signer, domain fsm.Domain, statement []byte, _ func(string, ...any),
-) ([]byte, error) {
+func SignStatement(ctx context.Context, key crypto.Signer, domain fsm.Domain, statement []byte) ([]byte, error) {
 	return sign(ctx, key, domain, statement, mayExceedCard(key, statement))
 }
 

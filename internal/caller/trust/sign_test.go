@@ -52,7 +52,7 @@ func TestACardSignsStatementsOfEveryLength(t *testing.T) {
 		if err := errors.Join(err, fsm.VerifyMessage(spki, fsm.DomainApproval, statement, signature)); err != nil {
 			t.Errorf("a ceremony of %d bytes: %v", length, err)
 		}
-		signature, err = SignStatement(t.Context(), key, fsm.DomainRecover, statement, t.Logf)
+		signature, err = SignStatement(t.Context(), key, fsm.DomainRecover, statement)
 		if err := errors.Join(err, fsm.VerifyMessage(spki, fsm.DomainRecover, statement, signature)); err != nil {
 			t.Errorf("a plan of %d bytes: %v", length, err)
 		}

@@ -9,7 +9,6 @@ package vault
 
 import (
 	"context"
-	"errors"
 	"slices"
 
 	"github.com/keycustodian/keycustodian/node/agent"
@@ -91,11 +90,7 @@ func (s *server) disableBefore(ctx context.Context, key api.Key, oldest uint32) 
 		}
 		if useMarks {
 			key, err = marker.DisableMarked(ctx, agent.Ref(name, v.Number), minimumMark)
-			// Taking access away must work even while a dead member holds the cluster at a command version without
-			// marks. If the refusal has another cause, the request without a mark fails too.
-			useMarks = !errors.Is(err, &api.Error{Code: api.CodeWrongState})
-		}
-		if !useMarks {
+		} else {
 			key, err = manager.DisableKey(ctx, agent.Ref(name, v.Number))
 		}
 		if err != nil {

@@ -133,40 +133,19 @@ func TestAnOperatorWinsDuringAChangeOfTheMinimum(t *testing.T) {
 	}
 }
 
-// refusesMarks is a custodian whose cluster is held at a command version without marks.
-type refusesMarks struct {
-	agent.Custodian
-	agent.Manager
-}
-
-func (c refusesMarks) DisableMarked(context.Context, string, string) (api.Key, error) {
-	return api.Key{}, &api.Error{Code: api.CodeWrongState, Message: "no marks"}
-}
-
-func (c refusesMarks) EnableMarked(ctx context.Context, key, mark string) (api.Key, error) {
-	return c.DisableMarked(ctx, key, mark)
-}
-
 func TestWithoutMarksTheMinimumOnlyRises(t *testing.T) {
 	t.Parallel()
 	s := serve(t)
 	custodian := agent.FromClient(s.cluster.Client())
 	manager := custodian.(agent.Manager)
-	for key, test := range map[string]struct {
-		custodian agent.Custodian
-		steps     string
-	}{
-		"cluster": {refusesMarks{custodian, manager}, "3"},
-		"program": {struct {
-			agent.Custodian
-			agent.Manager
-		}{custodian, manager}, "3 !1 3"},
-	} {
-		s.another(test.custodian).play(key, test.steps)
-		s.must("PUT db/keys/"+key+"/config", object("min_decryption_version", 1)) // with marks
-		if got := s.states("db/" + key); got != "disabled, disabled, enabled" {
-			t.Errorf("with a %s without marks: %s", key, got)
-		}
+	withoutMarks := struct {
+		agent.Custodian
+		agent.Manager
+	}{custodian, manager}
+	s.another(withoutMarks).play("program", "3 !1 3")
+	s.must("PUT db/keys/program/config", object("min_decryption_version", 1)) // with marks
+	if got := s.states("db/program"); got != "disabled, disabled, enabled" {
+		t.Errorf("with a program without marks: %s", got)
 	}
 }
 

@@ -216,38 +216,6 @@ func TestAClientInSSHAgentIsRemoved(t *testing.T) {
 	})
 }
 
-// impatient ends a connection whose handshake takes too long.
-type impatient struct {
-	net.Conn
-	began time.Time
-}
-
-func (c impatient) Write(p []byte) (int, error) {
-	if time.Since(c.began) > 2*time.Second {
-		c.Close()
-	}
-	return c.Conn.Write(p)
-}
-
-func TestASlowTouchAtAFormerNode(t *testing.T) {
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
-		c := nodetest.StartWith(t, 1, nodetest.Options{Blank: true})
-		a := agentWith(t, map[string]crypto.Signer{"alice": c.Operators[0].Key})
-		a.touch = 3 * time.Second
-		remote := newClient(t, client.Config{Key: a.key(), Addresses: []string{c.Members[0].Addr()}, Members: []string{c.Members[0].Fingerprint().String()},
-			Dial: func(ctx context.Context, address string) (net.Conn, error) {
-				conn, err := c.Network.Host("127.0.1.1").Dial(ctx, address)
-				return impatient{conn, time.Now()}, err
-			}})
-		_, err := remote.Do(t.Context(), api.KeyDisable, api.KeyRequest{Key: "k"}, nil)
-		if failed, ok := err.(*client.SSHAgentError); !ok || !strings.Contains(failed.Hint, "touch the security key immediately") {
-			t.Error(err)
-		}
-		a.wasAsked(2, "a try and one more")
-	})
-}
-
 func TestNamesOfKeysInSSHAgent(t *testing.T) {
 	p256, _ := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	old, _ := rsa.GenerateKey(rand.Reader, 1024)

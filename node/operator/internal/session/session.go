@@ -174,6 +174,6 @@ func (s *Session) SignStatement(ctx context.Context, domain fsm.Domain, statemen
 		return fsm.Approval{}, err
 	}
 	fingerprint, _ := client.KeyFingerprint(key.Public()) // Signer has checked the key
-	signature, err := trust.SignStatement(ctx, key, domain, statement, s.Infof)
+	signature, err := trust.SignStatement(ctx, key, domain, statement)
 	return fsm.Approval{Operator: dkek.Fingerprint(fingerprint), Signature: signature}, err
 }

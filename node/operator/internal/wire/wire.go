@@ -210,9 +210,3 @@ func JoinTruncated(names []string) string {
 	}
 	return strings.Join(names, ", ")
 }
-
-// SupportsPlans reports whether a node can store plans and relay their approvals. The result is false for a member
-// that runs release 0.3.0 or older, which reads command versions up to 10.
-func SupportsPlans(st api.Status, id string) bool {
-	return !slices.ContainsFunc(st.Members, func(m api.Member) bool { return m.ID == id && m.ReadsTo <= 10 })
-}
