@@ -378,7 +378,10 @@ func (f *fake) clusterHandlers() handlers {
 				}
 			}
 			if f.lie == "long lists" {
-				return api.Audit{Records: []api.AuditRecord{{Seq: 5}, {Seq: 6}}, Head: "h", Next: 6}, nil
+				return api.Audit{
+					Records: []api.AuditRecord{{Seq: 5}, {Seq: 6}}, Missing: []api.AuditGap{{First: 2, Last: 4}},
+					Head: "h", Next: 6,
+				}, nil
 			}
 			return api.Audit{Records: records, Head: "h"}, nil
 		},

@@ -326,7 +326,7 @@ func (e *examination) relayWarnings(status *api.Status, node string, topics map[
 	}
 }
 
-// SealSecretFix returns the remedy that the text output shows for a weakness of the seal secret, and "" for other warnings.
+// SealSecretFix returns the remedy for a weakness of the seal secret, and "" for other warnings. JSON omits it.
 func SealSecretFix(cause api.Cause) string {
 	if cause != api.CauseSealSecretWeak {
 		return ""

@@ -302,6 +302,8 @@ func TestDiagnoseConcludes(t *testing.T) {
 		"logins fail at b and c": {func(a, b, c *NodeProbe) {
 			b.status.Warnings, b.status.Topics = []string{"no host"}, []api.Topic{api.TopicLogin}
 			c.status.Warnings, c.status.Topics = []string{"no keys"}, []api.Topic{api.TopicLogin}
+			b.status.WarningCauses = map[string]api.Cause{"no host": api.CauseJWKSFails}
+			c.status.WarningCauses = map[string]api.Cause{"no keys": api.CauseJWKSFails}
 		}, []string{"warning/b/login/no host", "warning/c/login/no keys", "ok//cluster/"}},
 	} {
 		t.Run(name, func(t *testing.T) {

@@ -27,8 +27,8 @@ func printFindings(w io.Writer, causes []Cause) {
 // conditionalClause matches the start of advice that applies only in some cases.
 var conditionalClause = regexp.MustCompile(`([;.]) ((?i:if|only if) )`)
 
-// printFix writes a remedy, which begins with the advice for the most likely case. Unless the output is wide, the advice
-// for each other case starts a new line, so that the first stands out.
+// printFix writes a remedy, which begins with the advice for the most likely case. Unless the output is wide, the
+// advice for each other case starts a new line, so that the first stands out.
 func printFix(w io.Writer, fix string) {
 	fix = cli.ResolveManualPaths(fix)
 	if cli.IsBrief(w) {
