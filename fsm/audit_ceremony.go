@@ -285,9 +285,11 @@ func (t *txn) ceremonyOpenAttrs(c *Ceremony, req *CeremonyRequest) auditAttrs {
 	}
 
 	// AcceptOutage lets keys become unavailable during a rekey. AllowCollection lets operators download the
-	// files of an escrow. Requests that predate these flags have a phrase in their reason instead, such as
-	// "[outage accepted]". Earlier releases wrote no attribute for such a phrase, and replaying their logs
-	// must produce the same records. The attributes therefore depend on the flags alone.
+	// files of an escrow. A request of format 1 can have a marker in its reason instead of a field. Stored logs
+	// must produce the same records when they are replayed, so the attributes depend on the fields alone.
 	return attrs.with("accept_outage", valueIf(req.AcceptOutage, "true")).
-		with("allow_collection", valueIf(req.AllowCollection, "true"))
+		with("allow_collection", valueIf(req.AllowCollection, "true")).
+		with("not_lost", req.NotLost...).
+		with("plan", req.Step.Plan).
+		with("step", valueIf(req.Step.Number != 0, formatInt(req.Step.Number)))
 }

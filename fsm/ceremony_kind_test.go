@@ -38,7 +38,7 @@ func TestEveryCeremonyKindHasItsRow(t *testing.T) {
 func TestEveryFieldOfOpenHasItsRow(t *testing.T) {
 	checkedElsewhere := []string{
 		"Format", "Cluster", "Incarnation", "Ceremony", "Kind", "Purpose", "Reason", "Opener", "Expires", "Govern",
-		"Source", "Recipients", "Files", "Rule", "Retire",
+		"Source", "Recipients", "Files", "Rule", "Retire", "NotLost", "Step",
 	}
 	for i, field := range reflect.VisibleFields(reflect.TypeFor[CeremonyRequest]()) {
 		if slices.Contains(checkedElsewhere, field.Name) {

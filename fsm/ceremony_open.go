@@ -89,6 +89,9 @@ func (t *txn) checkCeremonyRequest(req *CeremonyRequest, cmd *CeremonyOpen) *Err
 	if err := validateText("reason", req.Reason, MaxReasonLen); err != nil {
 		return err
 	}
+	if err := t.checkNoMarkers(req); err != nil {
+		return err
+	}
 	switch {
 	case req.Ceremony == CeremonyID{}:
 		return refuse(BadRequest, "malformed ceremony request: the ceremony ID is missing")

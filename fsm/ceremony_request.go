@@ -7,8 +7,14 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// CeremonyRequestFormat is the required value of [CeremonyRequest.Format].
-const CeremonyRequestFormat = 1
+// Values of [CeremonyRequest.Format]. [View.RequestFormat] returns the one for a new request.
+const (
+	// CeremonyRequestFormat is the format of requests from before command version [PlainReasonSince]. Markers in
+	// their Reason can grant permissions.
+	CeremonyRequestFormat = 1
+	// PlainReasonFormat is the format of later requests, whose Reason is only text.
+	PlainReasonFormat = 2
+)
 
 // A CeremonyRequest describes everything that the approvers of a ceremony agree to. Error messages
 // and some field names call it an "Open".
@@ -20,7 +26,7 @@ const CeremonyRequestFormat = 1
 // its comment describes. A kind is used as a noun: "a create" creates the first DKEK, and "a rewrap"
 // wraps the keys under the new DKEK after a rekey. The versions mentioned below are command versions.
 type CeremonyRequest struct {
-	Format      int            `cbor:"1,keyasint"` // must be CeremonyRequestFormat
+	Format      int            `cbor:"1,keyasint"` // CeremonyRequestFormat or PlainReasonFormat
 	Cluster     dkek.ClusterID `cbor:"2,keyasint"`
 	Incarnation uint64         `cbor:"3,keyasint"`
 	Ceremony    CeremonyID     `cbor:"4,keyasint"` // the ID of the new ceremony
@@ -95,11 +101,18 @@ type CeremonyRequest struct {
 
 	// AcceptOutage allows keys to become temporarily unavailable during a rekey. It may be set in a
 	// provision, or in a reshare that deals a new DKEK. Read it through [CeremonyRequest.AcceptsOutage],
-	// because older requests express it in Reason. Since version 12.
+	// because format 1 can express it in Reason. Since version 12.
 	AcceptOutage bool `cbor:"30,keyasint,omitempty"`
 	// AllowCollection allows operators to download the files of an escrow through a node's API. Read it
 	// through [CeremonyRequest.AllowsCollection], for the same reason. Since version 12.
 	AllowCollection bool `cbor:"31,keyasint,omitempty"`
+
+	// NotLost lists the serial numbers of devices that may receive the DKEK although they are recorded as lost.
+	// Any kind may set it. Read it through [CeremonyRequest.NotLostSerials]. Since version 15.
+	NotLost []string `cbor:"32,keyasint,omitempty"`
+	// Step identifies the step of an operators' plan for which the ceremony is opened. Any kind may set it.
+	// Read it through [CeremonyRequest.PlanStep]. Since version 15.
+	Step StepRef `cbor:"33,keyasint,omitzero"`
 }
 
 // A requestFieldSet is a bit set of the kind-specific fields of a [CeremonyRequest].
@@ -125,8 +138,8 @@ const (
 )
 
 // kindSpecificFields describes the fields in a [requestFieldSet]. Each kind of ceremony requires some
-// of them, allows some, and forbids the rest (see [ceremonyKindSpec]). Source, Recipients, Files, Rule
-// and Retire are not in the table, because [CeremonyRequest.validate] checks them separately.
+// of them, allows some, and forbids the rest (see [ceremonyKindSpec]). Source, Recipients, Files, Rule,
+// Retire, NotLost and Step are not in the table, because [CeremonyRequest.validate] checks them separately.
 //
 // Validation visits the entries in order and returns the first error.
 var kindSpecificFields = []struct {
@@ -378,7 +391,7 @@ func parseCeremonyRequestAt(version uint64, encoded []byte) (*CeremonyRequest, *
 	}
 	var req CeremonyRequest
 	err := unmarshalCanonical(encoded, &req)
-	if err != nil || req.Format != CeremonyRequestFormat || req.minVersion() > version {
+	if err != nil || !req.hasValidFormat() || req.minVersion() > version {
 		return nil, refuse(BadRequest,
 			"cannot read the ceremony request: it may require a newer release, so finish upgrading the cluster; "+
 				"otherwise the request is malformed")

@@ -1,6 +1,7 @@
 package fsm
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 
@@ -19,6 +20,9 @@ import (
 // A holder that left them to the state machine would have to trust the Raft leader.
 func (r *CeremonyRequest) validate(version uint64) *Error {
 	if err := r.validateRekey(); err != nil {
+		return err
+	}
+	if err := cmp.Or(validateNotLost(r.NotLost), r.Step.validate()); err != nil {
 		return err
 	}
 	// spec describes this kind of ceremony: its fields, where it sends shares, and any check of its own.
@@ -121,6 +125,7 @@ func (r *CeremonyRequest) minVersion() uint64 {
 	for _, f := range kindSpecificFields {
 		require(f.minVersion, f.isSet(r))
 	}
+	require(PlainReasonSince, r.Format == PlainReasonFormat)
 	require(shareFilesSince, len(r.Files) > 0)
 	require(rulesSince, r.Rule != nil)
 	// r.Change proposes a new approval rule for a key.

@@ -40,7 +40,7 @@ func TestOpenIsCheckedWhole(t *testing.T) {
 	}
 	l.refusals([]refusal{
 		{"garbage", fsm.BadRequest, a, a, func() fsm.Body { return &fsm.CeremonyOpen{Open: []byte{0xff}} }},
-		{"another format", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) { o.Format = 2 })},
+		{"another format", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) { o.Format = 3 })},
 		{"another cluster", fsm.Conflict, a, a, with(func(o *fsm.CeremonyRequest) { o.Cluster[0]++ })},
 		{"another incarnation", fsm.Conflict, a, a, with(func(o *fsm.CeremonyRequest) { o.Incarnation++; l.addRecipients(o, b) })},
 		{"no ID", fsm.BadRequest, a, a, with(func(o *fsm.CeremonyRequest) { o.Ceremony = fsm.CeremonyID{}; l.addRecipients(o, b) })},

@@ -63,7 +63,7 @@ var laterFields = []string{
 	"Device.OnlyCopies", "MemberReport.Settings",
 	"KeyImport.Older", "KeyImport.Weak", "CeremonyRequest.KeyPolicy", "MemberRemove.AcceptLoss", "Ranges",
 	"ClientAdd.Limits", "ClientSet.Limits", "Auth", "Login", "Workload", "ClientAdd.Ends", "ClientSet.Ends", "ValidFor", "Forever",
-	"AcceptOutage", "AllowCollection",
+	"AcceptOutage", "AllowCollection", "NotLost", "CeremonyRequest.Step",
 	"KeyImport.Mark", "Imported.Created",
 }
 
@@ -153,6 +153,12 @@ func TestGoldenStatements(t *testing.T) {
 			want := golden["Fields of a CeremonyRequest since command version 12"]
 			if want == nil || !bytes.HasSuffix(whole, want) {
 				t.Errorf("an Open with both permissions encodes to\n%x, %v", whole, err)
+			}
+			whole, err = fsm.EncodeCeremonyRequest(
+				&fsm.CeremonyRequest{NotLost: []string{"s"}, Step: fsm.StepRef{Plan: "ab", Number: 3}})
+			want = golden["Fields of a CeremonyRequest since command version 15"]
+			if want == nil || !bytes.HasSuffix(whole, want) {
+				t.Errorf("a request with NotLost and Step encodes to\n%x, %v", whole, err)
 			}
 		}
 		if s, ok := v.Interface().(*fsm.RecoverStatement); ok {

@@ -56,6 +56,11 @@ type CeremonyOptions struct {
 	// AllowCollection lets the operators who open or approve an escrow download its files over the network.
 	// Other ceremonies reject it.
 	AllowCollection bool
+	// NotLost lists the serial numbers of devices that may receive the DKEK although they are recorded as lost.
+	// It requires command version 15.
+	NotLost []string
+	// Step is the step of an operators' plan for which the ceremony is opened. It requires command version 15.
+	Step fsm.StepRef
 }
 
 // CeremonyInfo describes a ceremony as this node sees it. The Open field of the embedded [fsm.Ceremony] is the

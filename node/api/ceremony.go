@@ -8,6 +8,19 @@ type CeremonyTerms struct {
 	Reason string `json:"reason,omitempty"`
 	// ExpiresSeconds is the lifetime of the ceremony, from 60 to 86400. Zero means 3600.
 	ExpiresSeconds int64 `json:"expires_seconds,omitempty"`
+	// NotLost lists the serial numbers of up to 32 devices that may receive the DKEK although they are recorded as
+	// lost. The approvers sign it. It requires command version 15.
+	NotLost []string `json:"not_lost,omitempty"`
+	// PlanStep is the step of a plan for which the ceremony is opened. It requires command version 15.
+	PlanStep StepRef `json:"plan_step,omitzero"`
+}
+
+// StepRef identifies a step of a plan.
+type StepRef struct {
+	// Plan is the plan's full ID.
+	Plan string `json:"plan"`
+	// Number is the position of the step, counted from 1.
+	Number int `json:"number"`
 }
 
 // Ceremony states.
@@ -44,6 +57,11 @@ type Ceremony struct {
 	Detail string `json:"detail,omitempty"`
 	// Reason is the reason that was specified when the ceremony was opened.
 	Reason string `json:"reason,omitempty"`
+	// Format is the format of the ceremony request: 2 if it was opened at command version 15 or later, otherwise 1.
+	Format int `json:"format,omitempty"`
+	// NotLost and PlanStep are as specified when the ceremony was opened. Only format 2 has them.
+	NotLost  []string `json:"not_lost,omitempty"`
+	PlanStep StepRef  `json:"plan_step,omitzero"`
 	// AskedBy is the requester. It is omitted if a node initiated the ceremony itself.
 	AskedBy *Asker `json:"asked_by,omitempty"`
 	// OpenedBy is the name of the node that opened the ceremony.

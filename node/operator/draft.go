@@ -37,6 +37,9 @@ type Setup struct {
 	// NoEscrow omits the escrow, and NoDualControl leaves dual control off.
 	NoEscrow, NoDualControl bool
 	Reason                  string
+	// NotLost lists the serial numbers of devices that may receive the DKEK although they are recorded as lost. It
+	// requires command version 15.
+	NotLost []string
 	// Lifetime is how long the plan is valid. Zero means one day.
 	Lifetime time.Duration
 	// NoWait creates a plan instead of waiting for the first operator's plan.
@@ -114,7 +117,7 @@ func (op *Operator) PlanSetup(ctx context.Context, s Setup) (*Plan, error) {
 		Name: s.Name, Nodes: s.Nodes, People: s.People, Escrow: s.Escrow, Threshold: s.Threshold,
 		EscrowThreshold: s.EscrowThreshold, NoEscrow: s.NoEscrow, NoDualControl: s.NoDualControl, Reason: s.Reason,
 		Lifetime: s.Lifetime, NoWait: s.NoWait, DKEK: (*draft.DKEKSource)(s.DKEK), From: (*draft.Rebuild)(s.From),
-		RequireAudit: s.RequireAudit, OfferAudit: s.OfferAudit, EscrowKeys: s.EscrowKeys,
+		RequireAudit: s.RequireAudit, OfferAudit: s.OfferAudit, EscrowKeys: s.EscrowKeys, NotLost: s.NotLost,
 	}))
 }
 
@@ -140,6 +143,9 @@ type Replacement struct {
 	Retire bool
 
 	Reason string
+	// NotLost lists the serial numbers of devices that may receive the DKEK although they are recorded as lost. It
+	// requires command version 15.
+	NotLost []string
 	// Expires is how long the plan is valid. Zero means one day.
 	Expires time.Duration
 	// AcceptLoss removes the member even if it has the last working device that can hold a key. Stolen implies it.
@@ -182,6 +188,9 @@ type ClusterChange struct {
 	Retire bool
 
 	Reason string
+	// NotLost lists the serial numbers of devices that may receive the DKEK although they are recorded as lost. It
+	// requires command version 15.
+	NotLost []string
 	// Expires is how long the plan is valid. Zero means one day.
 	Expires time.Duration
 	// AcceptLoss removes a member even if it has the last working device that can hold a key.
@@ -200,7 +209,7 @@ func (op *Operator) PlanClusterChange(ctx context.Context, q ClusterChange) (*Pl
 	return publicPlan(op.drafter.PlanClusterChange(ctx, draft.ClusterChange{
 		Add: q.Add, Remove: q.Remove, Threshold: q.Threshold, DKEK: (*draft.DKEKSource)(q.DKEK), Rekey: q.Rekey,
 		Hosts: q.Hosts, Escrow: q.Escrow, EscrowThreshold: q.EscrowThreshold, Retire: q.Retire, Reason: q.Reason,
-		Expires: q.Expires, AcceptLoss: q.AcceptLoss,
+		Expires: q.Expires, AcceptLoss: q.AcceptLoss, NotLost: q.NotLost,
 	}))
 }
 

@@ -18,7 +18,7 @@ import (
 
 // CheckTermsOfStep runs those checks of the gate that compare a ceremony request with the terms of its step.
 func (p *Plan) CheckTermsOfStep(o *fsm.CeremonyRequest) error {
-	step := p.inner.StepForReason(o.Reason)
+	step := p.inner.StepForRequest(o)
 	if err := gate.CheckCommonFields(step, o, 0); err != nil {
 		return err
 	}
@@ -91,7 +91,7 @@ func (op *Operator) Admit(ctx context.Context, p *Plan, c api.Ceremony) error {
 
 // CheckAgainstPlan runs those checks of the gate that ask no node.
 func (op *Operator) CheckAgainstPlan(p *Plan, reason string, o *fsm.CeremonyRequest) error {
-	step := p.inner.StepForReason(reason)
+	step := p.inner.StepForListed(api.Ceremony{Reason: reason})
 	if err := gate.CheckCommonFields(step, o, 0); err != nil {
 		return err
 	}
@@ -111,7 +111,7 @@ func (op *Operator) CheckAhead(ctx context.Context, p *Plan, all []api.Ceremony)
 // CheckAgainstStep returns the kind of the step that a ceremony request names, and how it differs from the terms of that step.
 // Unlike the whole gate it asks no member, so it shows what holds if all members lie.
 func (op *Operator) CheckAgainstStep(p *Plan, o *fsm.CeremonyRequest) (kind string, _ error) {
-	step := p.inner.StepForReason(o.Reason)
+	step := p.inner.StepForRequest(o)
 	if step == nil {
 		return "", nil
 	}

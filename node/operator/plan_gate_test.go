@@ -92,7 +92,9 @@ func TestTheGateRefusesWhatOneNodeMakesUp(t *testing.T) {
 			"did not confirm":              func(o *fsm.CeremonyRequest) { o.Expires-- },
 			"would expire":                 func(o *fsm.CeremonyRequest) { o.Expires += 2 * 3600_000 },
 			"field Cites":                  func(o *fsm.CeremonyRequest) { o.Cites = &fsm.Cite{} },
-			"reason":                       func(o *fsm.CeremonyRequest) { o.Reason = api.OutageAccepted + " " + o.Reason },
+			"reason":                       func(o *fsm.CeremonyRequest) { o.Reason += " and more" },
+			"is not lost":                  func(o *fsm.CeremonyRequest) { o.NotLost = []string{"S"} },
+			"does not identify the step":   func(o *fsm.CeremonyRequest) { o.Step = fsm.StepRef{} },
 			"is not current":               func(o *fsm.CeremonyRequest) { o.Source.Epoch-- },
 			"step 3]":                      func(o *fsm.CeremonyRequest) { o.Reason = strings.Replace(o.Reason, "2]", "3]", 1) },
 			"the plan has a different key": func(o *fsm.CeremonyRequest) { o.Opener.Fingerprint[0]++ },
@@ -151,7 +153,7 @@ func TestTheGateKeepsToThePlannedMembersAndDevices(t *testing.T) {
 			m.Endpoint = cluster.Members[i]
 			p, err := op.DraftPlan(l.ctx, []plandoc.Member{m}, rawStep("provision", `"node":"%s"`, spare.ID()))
 			must(t, err)
-			o.Reason = p.TermsOfStep(1).Reason
+			o.Reason, o.Step = p.TermsOfStep(1).Reason, fsm.StepRef(p.TermsOfStep(1).PlanStep)
 			return op.CheckAgainstPlan(p, o.Reason, o)
 		}
 		must(t, check(l.Members[0].Name, plandoc.Member{Leaves: true}))
@@ -173,7 +175,7 @@ func TestTheGateKeepsTheDKEKFromTheHostOfAPlannedCard(t *testing.T) {
 		p, err := op.DraftPlan(l.ctx, []plandoc.Member{{Endpoint: m[0], DeviceKind: "smartcard-hsm"}},
 			rawStep("reshare", `"holders":[%q,%q,%q],"threshold":2`, m[0].ID, m[1].ID, m[2].ID))
 		must(t, err)
-		o.Reason = p.TermsOfStep(1).Reason
+		o.Reason, o.Step = p.TermsOfStep(1).Reason, fsm.StepRef(p.TermsOfStep(1).PlanStep)
 		l.refused(op.CheckAgainstPlan(p, o.Reason, o), "would combine the shares itself")
 	})
 }

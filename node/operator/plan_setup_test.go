@@ -170,8 +170,8 @@ func (s *site) checkResult(keepers ...int) {
 	}
 	c, err := socket.CeremonyShow(t.Context(), api.CeremonyQuery{ID: status.DKEK.Escrow.Ceremony})
 	must(t, err)
-	if o, err := fsm.ParseCeremonyRequest(c.Open); err != nil || o.AllowCollection {
-		t.Errorf("approvers of release 0.4.0 cannot read the escrow: %v", err)
+	if o, err := fsm.ParseCeremonyRequest(c.Open); err != nil || !o.AllowCollection {
+		t.Errorf("the escrow does not allow the collection in its field: %v", err)
 	}
 	for i, f := range s.people {
 		// After an interrupted escrow, the file has a longer name.
@@ -358,6 +358,7 @@ func (s *site) openOther(ctx context.Context, step int) {
 	plans, err := op.Plans(ctx)
 	must(s.T, err)
 	terms := api.CeremonyTerms{Reason: fmt.Sprintf("[plan %.32s step %d]", plans[0].ID, step)}
+	terms.PlanStep = api.StepRef{Plan: plans[0].ID, Number: step}
 	switch step {
 	case 2:
 		ctx := client.WithApproval(ctx, client.Approval{Reason: terms.Reason})

@@ -500,7 +500,7 @@ func TestAlteredStepsOfAReplacementAreRefused(t *testing.T) {
 			"no new DKEK":           {"deal", func(o *fsm.CeremonyRequest) { o.Plan.Previous[0]++ }},
 			"a new DKEK":            {"reshare retire", func(o *fsm.CeremonyRequest) { clear(o.Plan.Previous[:]) }},
 			"a successor":           {"provision refill", func(o *fsm.CeremonyRequest) { o.Successor = &fsm.Successor{} }},
-			"an outage":             {all, func(o *fsm.CeremonyRequest) { o.Reason = api.OutageAccepted + " " + o.Reason }},
+			"an outage":             {all, func(o *fsm.CeremonyRequest) { o.AcceptOutage = true }},
 			"an outage by field":    {all, func(o *fsm.CeremonyRequest) { o.AcceptOutage = true }},
 			"collection":            {all, func(o *fsm.CeremonyRequest) { o.AllowCollection = true }},
 			"the stolen DKEK":       {"refill", func(o *fsm.CeremonyRequest) { o.Source.KCV = opens["deal"]().Source.KCV }},

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/text/marker"
 	"github.com/keycustodian/keycustodian/internal/text/textfile"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -56,6 +57,15 @@ type Document struct {
 	KCV     string   `json:"kcv,omitempty"`
 	Members []Member `json:"members"`
 	Steps   []Step   `json:"steps"`
+	// NotLost lists the serial numbers of devices that may receive the DKEK although they are recorded as lost. Read
+	// it through [Document.NotLostSerials].
+	NotLost []string `json:"not_lost,omitempty"`
+}
+
+// NotLostSerials returns d.NotLost, together with the devices that a stored plan of release 0.8.0 or earlier names by
+// markers in its reason.
+func (d *Document) NotLostSerials() []string {
+	return append(marker.NotLostSerials(d.Reason), d.NotLost...)
 }
 
 // A Summary holds the fields of a posted document that a node needs in order to report a stalled plan.
@@ -153,6 +163,9 @@ func Parse(content []byte) (*Document, error) {
 		return nil, fmt.Errorf("a plan's lifetime must be between 1m and %s", words.Duration(MaxLifetime))
 	case !isShortLine(d.Intention) || !isShortLine(d.Reason):
 		return nil, fmt.Errorf("a plan's reason and intention must each be one line of at most %d bytes", maxTextLen)
+	}
+	if err := fsm.ValidateNotLost(d.NotLost); err != nil {
+		return nil, err
 	}
 	return d, checkMembers(d.Members)
 }

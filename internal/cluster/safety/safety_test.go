@@ -234,11 +234,3 @@ func TestShareLossNamesTheRemainingHolders(t *testing.T) {
 		}
 	}
 }
-
-func TestTheStoredRemedyForALostDeviceIsAsReleased(t *testing.T) {
-	const released = "replace that device or remove a first; if the device was not lost, cancel any open ceremony " +
-		`or plan for this step, and repeat the command with --reason "[device S1 is not lost]"`
-	if got := safety.LostDeviceRemedy("a", "S1"); got != released {
-		t.Errorf("got %q, want %q", got, released)
-	}
-}

@@ -1,9 +1,8 @@
 // Package marker formats and parses markers: fixed phrases, such as "[outage accepted]", that programs
 // recognise in the free-text reason or purpose of a ceremony.
 //
-// Released programs depend on these phrases, so they must never change. Add a new permission as a field of
-// fsm.CeremonyRequest rather than as a marker, unless, like [NotLost], it overrides a guard that applies at
-// every command version.
+// Stored ceremony requests and plans contain these phrases, so they must never change. A reason's markers count only
+// in a request from before command version 15. Add a new permission as a field of fsm.CeremonyRequest.
 package marker
 
 import (
@@ -40,11 +39,8 @@ func ParseStep(reason string) (id string, step int, ok bool) {
 // HasStep reports whether reason starts with the marker of a step of any plan.
 func HasStep(reason string) bool { return planStep.MatchString(reason) }
 
-// WithOutage prefixes reason with the marker by which the operators accept an outage.
-func WithOutage(reason string) string { return strings.TrimSpace(outage + " " + reason) }
-
-// HasOutage reports whether reason starts with the marker of [WithOutage]. People also type this marker by
-// hand, so it need not be followed by a space.
+// HasOutage reports whether reason starts with the marker by which the operators accept an outage. It need not
+// be followed by a space.
 func HasOutage(reason string) bool { return strings.HasPrefix(reason, outage) }
 
 // NotLost returns the marker which declares that a device is wrongly recorded as lost.
@@ -52,8 +48,8 @@ func NotLost(serial string) string { return "[device " + serial + " is not lost]
 
 var notLost = regexp.MustCompile(`\[device ([^\]]+) is not lost\]`)
 
-// NotLostSerials returns the serial of each [NotLost] in a reason. The marker may appear anywhere, so that it can be
-// combined with the markers that begin a reason.
+// NotLostSerials returns the serial of each device that a marker declares to be wrongly recorded as lost. Such a
+// marker may appear anywhere in reason.
 func NotLostSerials(reason string) (serials []string) {
 	for _, match := range notLost.FindAllStringSubmatch(reason, -1) {
 		serials = append(serials, match[1])

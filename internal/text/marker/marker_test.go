@@ -69,7 +69,7 @@ func FuzzMarkers(f *testing.F) {
 		if plan, step, _ := marker.ParseStep(reason); plan != id || step != len(text)+1 || marker.HasOutage(reason) {
 			t.Errorf("%q is misread", reason)
 		}
-		if reason := marker.WithOutage(text); !marker.HasOutage(reason) || marker.HasStep(reason) {
+		if reason := "[outage accepted] " + text; !marker.HasOutage(reason) || marker.HasStep(reason) {
 			t.Errorf("%q is misread", reason)
 		}
 		if purpose := marker.RequestedBy("alice") + marker.Remark(text); marker.ParseRequester(purpose) != "alice" {

@@ -8,7 +8,6 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
-	"github.com/keycustodian/keycustodian/internal/text/marker"
 	"github.com/keycustodian/keycustodian/internal/text/phrase"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/device"
@@ -160,13 +159,13 @@ func (r *runner) importDKEK(ctx context.Context, quorum []dkek.NodeID, shareCoun
 // provisions a replacement, and then a rekey provisions the replacement again. In that case:
 //
 //   - request loads a DKEK that is also in a device recorded as lost, and
-//   - the text of request.Reason contains the marker of a step of a plan.
+//   - request is a step of a plan.
 func reprovisionFollows(view *fsm.View, request *fsm.CeremonyRequest) bool {
 	for former := range view.FormerDevices() {
 		// former is a device that has left the cluster. Lost is not empty if it is recorded as lost, and
 		// Exposure names the DKEK that it must be assumed to contain.
 		if former.Lost != "" && former.Exposure(view).KCV == request.Source.KCV {
-			return marker.HasStep(request.Reason)
+			return request.PlanStep() != fsm.StepRef{}
 		}
 	}
 	return false

@@ -10,8 +10,7 @@ import (
 // refuseLostDevices returns an error if request would load the DKEK into a device that an operator has
 // recorded as lost, and that a thief may therefore have had.
 //
-// Such a record can be false. The approvers override it by signing a request whose reason contains the
-// marker "[device SERIAL is not lost]".
+// Such a record can be false. The approvers override it by signing a request that lists the device in NotLost.
 //
 // The node that opens the ceremony calls refuseLostDevices. Each holder calls it again before it
 // releases a share to a recipient, because the loss may be recorded after the opening.
@@ -27,19 +26,12 @@ func refuseLostDevices(view *fsm.View, request *fsm.CeremonyRequest) error {
 		return nil // a key import that needs no shares, because a software device wraps the keys itself
 	}
 
-	signedReason := request.Reason
-	if request.Cites != nil {
-		// This is a reshare that follows a provision, and inherits (cites) the provision's approvals. The
-		// operators have not signed the reshare's own reason, so a marker there must not count.
-		signedReason = ""
-	}
-
 	checkDevice := func(node dkek.NodeID, serial string) error {
 		if serial == fsm.NoDevice || serial == inMemorySerial {
 			return nil // a placeholder, not a device that could be stolen
 		}
 		name := local.MemberName(view, node)
-		if err := lost.Check(name, serial, signedReason); err != nil {
+		if err := lost.Check(name, serial, request.NotLostSerials()); err != nil {
 			return &fsm.Error{
 				Code:    fsm.WrongState,
 				Message: err.Error() + ": " + safety.LostDeviceRemedy(name, serial),

@@ -72,6 +72,9 @@ type Options struct {
 	// AcceptOutage permits a rekey to erase the last device that serves a key. AllowCollection permits
 	// operators to download the files of an escrow through the API. Both are copied into the request.
 	AcceptOutage, AllowCollection bool
+	// NotLost and Step are copied into the request too, and require command version [fsm.PlainReasonSince].
+	NotLost []string
+	Step    fsm.StepRef
 }
 
 // defaultDrillSampleSize is the size of a drill's sample of key versions if [Options.Sample] is 0.
@@ -286,6 +289,9 @@ func (m *Manager) openWithRecipients(
 	ctx context.Context, kind fsm.CeremonyKind, options Options,
 	fill func(context.Context, *fsm.View, *fsm.CeremonyRequest) ([]dkek.NodeID, error),
 ) (*Info, error) {
+	if err := m.checkFieldsSupported(ctx, options); err != nil {
+		return nil, err
+	}
 	view, err := m.node.LatestView(ctx)
 	if err != nil {
 		return nil, err
@@ -304,6 +310,9 @@ func (m *Manager) openWithRecipients(
 
 	nodeKey := m.node.CurrentKey()
 	req := m.newCeremonyRequest(view, kind, options, nodeKey)
+	if err := refuseMarkers(req); err != nil {
+		return nil, err
+	}
 	if err := m.node.Failpoint(ctx, "viewed"); err != nil {
 		return nil, err
 	}
@@ -346,6 +355,34 @@ func (m *Manager) openWithRecipients(
 	return m.Get(ctx, req.Ceremony)
 }
 
+// checkFieldsSupported returns an error if options has a field that the cluster's command version cannot store.
+func (m *Manager) checkFieldsSupported(ctx context.Context, options Options) error {
+	switch {
+	case len(options.NotLost) > 0:
+		return m.node.RequireCommandVersion(ctx, fsm.PlainReasonSince, "--not-lost")
+	case options.Step != fsm.StepRef{}:
+		return m.node.RequireCommandVersion(ctx, fsm.PlainReasonSince, "plan_step")
+	}
+	return nil
+}
+
+// refuseMarkers returns an error if req has format 1, and a marker in its reason would grant a permission that its
+// fields do not. Every member honours the markers of that format, so the only way to ignore one is not to open the
+// ceremony.
+func refuseMarkers(req *fsm.CeremonyRequest) error {
+	// With --accept-outage, the nodectl of 0.8.0 sets the field where it applies, but also adds the marker to every
+	// step of a rekey. The marker permits nothing in a rewrap.
+	if req.AcceptsOutage() && !req.AcceptOutage && req.Kind != fsm.CeremonyRewrap {
+		return local.BadRequest("a reason cannot accept an outage: remove [outage accepted] from it, " +
+			"and use nodectl dkek rekey --accept-outage")
+	}
+	if len(req.NotLostSerials()) > len(req.NotLost) {
+		return local.BadRequest("a reason cannot declare that a device is not lost: " +
+			"upgrade all nodes and nodectl, run nodectl cluster upgrade, and use --not-lost SERIAL")
+	}
+	return nil
+}
+
 // newCeremonyRequest returns a request with the fields that all kinds of ceremony have in common. view must
 // contain a cluster.
 func (m *Manager) newCeremonyRequest(
@@ -353,7 +390,7 @@ func (m *Manager) newCeremonyRequest(
 ) *fsm.CeremonyRequest {
 	cluster, _ := view.Cluster()
 	req := &fsm.CeremonyRequest{
-		Format:      fsm.CeremonyRequestFormat,
+		Format:      view.RequestFormat(),
 		Cluster:     cluster.ID,
 		Incarnation: cluster.Incarnation,
 		Ceremony:    options.ID,
@@ -364,11 +401,10 @@ func (m *Manager) newCeremonyRequest(
 		Expires:     m.node.ComputeExpiry(view, cmp.Or(options.Expires, defaultCeremonyTTL), fsm.MaxCeremonyTTL),
 		Govern:      cluster.Operators.Ref(), // the operator set that is to approve the request
 
-		// These two fields are set only from options. An older client instead grants the same permissions
-		// with a marker in Reason, such as "[outage accepted]". Do not derive the fields from such a
-		// marker: that client does not know them, and could not parse the request.
 		AcceptOutage:    options.AcceptOutage,
 		AllowCollection: options.AllowCollection,
+		NotLost:         options.NotLost,
+		Step:            options.Step,
 	}
 	if req.Ceremony == (fsm.CeremonyID{}) {
 		rand.Read(req.Ceremony[:])

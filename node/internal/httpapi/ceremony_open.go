@@ -32,7 +32,7 @@ func (r *request) ceremonyOptions(t api.CeremonyTerms) (ceremony.Options, error)
 	}
 	return ceremony.Options{
 		ID: fsm.CeremonyID(r.id), Reason: t.Reason, Purpose: fsm.RequesterPurpose(r.caller.Name),
-		Expires: time.Duration(t.ExpiresSeconds) * time.Second,
+		Expires: time.Duration(t.ExpiresSeconds) * time.Second, NotLost: t.NotLost, Step: fsm.StepRef(t.PlanStep),
 	}, nil
 }
 

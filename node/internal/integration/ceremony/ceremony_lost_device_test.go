@@ -14,7 +14,6 @@ import (
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
-	"github.com/keycustodian/keycustodian/internal/text/marker"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -34,7 +33,7 @@ func serialOf(m *nodetest.Member) string {
 
 func wantLostRefusal(t *testing.T, err error, serial string) {
 	t.Helper()
-	if !errors.Is(err, fsm.WrongState) || !strings.Contains(err.Error(), marker.NotLost(serial)) {
+	if !errors.Is(err, fsm.WrongState) || !strings.Contains(err.Error(), "device "+serial+", which is recorded") {
 		t.Fatalf("want a refusal because of the lost device %s, got %v", serial, err)
 	}
 }
@@ -43,37 +42,34 @@ func wantLostRefusal(t *testing.T, err error, serial string) {
 func TestARekeyGivesALostDeviceTheDKEKOnlyIfThatIsAccepted(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
-	for _, version := range []uint64{12, fsm.CommandVersion} {
-		synctest.Test(t, func(t *testing.T) {
-			readUpTo := func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(version) }
-			r := startRekeying(t, 3, nodetest.Options{Configure: readUpTo})
-			stolen, serial := r.Members[2], serialOf(r.Members[2])
-			recordLoss(r.Cluster, serial)
-			wantWeakness(t, r.Cluster, stolen.Name+" still uses this device")
-			check, err := r.Leader().CheckRekey(t.Context(), dkek.NodeID{}, dkek.NodeID{})
-			if clustertest.Must(t, err); !slices.Contains(check.Warnings, safety.LostDeviceWarning(stolen.Name, serial)) {
-				t.Errorf("the check warns of %q", check.Warnings)
-			}
-			for _, reason := range []string{"", marker.NotLost("another")} {
-				_, err := r.Leader().OpenRekey(t.Context(), node.CeremonyOptions{Reason: reason})
-				wantLostRefusal(t, err, serial)
-			}
-
-			accepting := "it is in the safe " + marker.NotLost(serial)
-			clustertest.RekeyStepFor(r.Cluster, accepting)
-			for range 3 { // the rewrap, and the refills of the other devices
-				clustertest.RekeyStep(r.Cluster)
-			}
-			_, err = stolen.OpenProvision(t.Context(), node.CeremonyOptions{})
+	synctest.Test(t, func(t *testing.T) {
+		r := startRekeying(t, 3, nodetest.Options{})
+		stolen, serial := r.Members[2], serialOf(r.Members[2])
+		recordLoss(r.Cluster, serial)
+		wantWeakness(t, r.Cluster, stolen.Name+" still uses this device")
+		check, err := r.Leader().CheckRekey(t.Context(), dkek.NodeID{}, dkek.NodeID{})
+		if clustertest.Must(t, err); !slices.Contains(check.Warnings, safety.LostDeviceWarning(stolen.Name, serial)) {
+			t.Errorf("the check warns of %q", check.Warnings)
+		}
+		for _, notLost := range [][]string{nil, {"another"}} {
+			_, err := r.Leader().OpenRekey(t.Context(), node.CeremonyOptions{NotLost: notLost})
 			wantLostRefusal(t, err, serial)
-			if kcv := clustertest.DeviceKCV(t, stolen); kcv != r.first {
-				t.Fatalf("the lost device has the DKEK %v", kcv)
-			}
-			clustertest.RekeyStepFor(r.Cluster, accepting)
-			wantAccess(r.Cluster, api.ProtectionBad)
-			wantWeakness(t, r.Cluster, fmt.Sprint("is lost with the DKEK ", clustertest.DeviceKCV(t, r.Members[0])))
-		})
-	}
+		}
+
+		accepting := node.CeremonyOptions{NotLost: []string{serial}}
+		r.stepWith(r.Leader().OpenRekey, accepting)
+		for range 3 { // the rewrap, and the refills of the other devices
+			clustertest.RekeyStep(r.Cluster)
+		}
+		_, err = stolen.OpenProvision(t.Context(), node.CeremonyOptions{})
+		wantLostRefusal(t, err, serial)
+		if kcv := clustertest.DeviceKCV(t, stolen); kcv != r.first {
+			t.Fatalf("the lost device has the DKEK %v", kcv)
+		}
+		r.stepWith(stolen.OpenProvision, accepting)
+		wantAccess(r.Cluster, api.ProtectionBad)
+		wantWeakness(t, r.Cluster, fmt.Sprint("is lost with the DKEK ", clustertest.DeviceKCV(t, r.Members[0])))
+	})
 }
 
 func TestHoldersReleaseNoShareToADeviceThatIsLostAfterTheOpening(t *testing.T) {
@@ -97,7 +93,7 @@ func TestHoldersReleaseNoShareToADeviceThatIsLostAfterTheOpening(t *testing.T) {
 		}
 		clustertest.Deny(t, c, id)
 
-		id = clustertest.OpenProvision(t, m, node.CeremonyOptions{Reason: marker.NotLost(serial)})
+		id = clustertest.OpenProvision(t, m, node.CeremonyOptions{NotLost: []string{serial}})
 		clustertest.Call(c, c.Leader(), api.CeremonyShow, api.CeremonyQuery{ID: id.String()}, &shown)
 		if !slices.Contains(shown.Warnings, safety.LostDeviceWarning(m.Name, serial)) {
 			t.Errorf("the warnings are %q", shown.Warnings)

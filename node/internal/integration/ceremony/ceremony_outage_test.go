@@ -52,7 +52,7 @@ func TestTheLastWorkingCardIsRefilledOnlyIfThatIsAccepted(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		r := startWithCards(t, 3)
-		m, accepted := r.Members[0], node.CeremonyOptions{Reason: api.OutageAccepted + " at night"}
+		m, accepted := r.Members[0], node.CeremonyOptions{AcceptOutage: true}
 		r.pull(r.Members[1:]...)
 		needsAcceptance := func(open func(context.Context, node.CeremonyOptions) (*node.CeremonyInfo, error)) {
 			t.Helper()
@@ -122,7 +122,7 @@ func TestARefillChecksAgainBeforeItErases(t *testing.T) {
 	})
 }
 
-// The reason of a refill is signed, so one that waits cannot accept the outage afterwards.
+// The request of a refill is signed, so one that waits cannot accept the outage afterwards.
 func TestAWaitingRefillSaysHowToAcceptTheOutage(t *testing.T) {
 	clustertest.NeedsOwnRaft(t)
 	t.Parallel()
@@ -137,7 +137,7 @@ func TestAWaitingRefillSaysHowToAcceptTheOutage(t *testing.T) {
 		_, said := clustertest.StatusOn(r.Cluster, m, api.TopicCeremony)
 		wantText(t, said, "--accept-outage", "nodectl ceremony deny "+id.String())
 		clustertest.Deny(t, r.Cluster, id)
-		id = clustertest.OpenProvision(t, m, node.CeremonyOptions{Reason: api.OutageAccepted})
+		id = clustertest.OpenProvision(t, m, node.CeremonyOptions{AcceptOutage: true})
 		r.Approve(id, 1)
 		r.Done(id)
 	})

@@ -111,3 +111,19 @@ func (r *rekeying) finish() {
 	clustertest.AwaitCopies(r.t, r.Cluster, r.Members[0], len(r.Members), "ec", "aes")
 	r.keysWork()
 }
+
+// stepWith is [clustertest.RekeyStep] for a ceremony that needs options.
+func (r *rekeying) stepWith(
+	open func(context.Context, node.CeremonyOptions) (*node.CeremonyInfo, error), options node.CeremonyOptions,
+) {
+	r.t.Helper()
+	before := clustertest.RekeyStatus(r.Cluster)
+	opened, err := open(r.t.Context(), options)
+	clustertest.Must(r.t, err)
+	r.Approve(opened.ID, len(r.Operators))
+	r.Done(opened.ID)
+	r.Eventually("the rekey is past "+before.Step, func() bool {
+		now := clustertest.RekeyStatus(r.Cluster)
+		return now.Step != before.Step || len(now.NotRefilled) < len(before.NotRefilled)
+	})
+}

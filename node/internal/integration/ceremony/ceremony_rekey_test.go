@@ -335,11 +335,12 @@ func TestAKeyThatSoftwareDoesNotSupport(t *testing.T) {
 			if before && clustertest.Hosted() {
 				return // there, the only device for a key is never erased
 			}
-			clustertest.RekeyStepFor(r.Cluster, api.OutageAccepted)
+			accepted := node.CeremonyOptions{AcceptOutage: true}
+			r.stepWith(r.Leader().OpenRekey, accepted)
 			clustertest.RekeyUpTo(r.Cluster, api.RekeyRefill)
 			if before {
 				clustertest.RekeyStep(r.Cluster)
-				clustertest.RekeyStepFor(r.Cluster, api.OutageAccepted)
+				r.stepWith(card.OpenProvision, accepted)
 				virtualtime.Sleep(time.Minute) // the retire is refused until the card has loaded the key, and reported that
 				clustertest.RekeyUpTo(r.Cluster, api.RekeyDone)
 			} else if row := clustertest.AwaitEnd(r.Cluster, clustertest.OpenRekeyStep(r.Cluster)); !strings.Contains(row.Detail, "odd@1") {

@@ -20,7 +20,7 @@ import (
 //
 // A verb here is an operator action from package verbs, such as a reshare. It opens a ceremony and passes it to an
 // Approver. The author has already reviewed the plan, so stepApprover leaves the decision to the run's gate, which
-// signs a ceremony only if it matches the step. A ceremony's reason text identifies its plan and step.
+// signs a ceremony only if it matches the step.
 type stepApprover struct {
 	run  *Run
 	step *plan.Step
@@ -29,6 +29,26 @@ type stepApprover struct {
 // verbsFor returns verbs that use a [stepApprover] for step.
 func (r *Run) verbsFor(step *plan.Step) *verbs.Verbs {
 	return &verbs.Verbs{Session: r.Session, Approver: stepApprover{r, step}}
+}
+
+// termsFor returns the terms of the step's ceremony in the form that the cluster accepts.
+func (r *Run) termsFor(step *plan.Step) api.CeremonyTerms {
+	terms := step.CeremonyTerms()
+	if !r.hasPlainReasons {
+		terms.PlanStep = api.StepRef{} // the marker in the reason identifies the step
+	}
+	return terms
+}
+
+// updateRequestFormat sets r.hasPlainReasons before a step that sends ceremony terms. Operators can upgrade the cluster
+// while a plan runs, so it queries the command version until that has happened.
+func (r *Run) updateRequestFormat(ctx context.Context, step *plan.Step) error {
+	if r.hasPlainReasons || step.Ceremony == 0 || step.Ceremony == fsm.CeremonyPermit {
+		return nil
+	}
+	status, err := r.Client.ClusterStatus(r.WithTrace(ctx))
+	r.hasPlainReasons = err == nil && status.CommandVersion >= fsm.PlainReasonSince
+	return err
 }
 
 // RefreshPins updates the pinned members, the locally verified list with which a ceremony is compared.
@@ -112,6 +132,6 @@ func (a stepApprover) SendGuarded(
 func (r *Run) wasDenied(ctx context.Context, step *plan.Step) bool {
 	list, _ := r.Client.CeremonyList(ctx, api.CeremonyListQuery{Limit: api.MaxPage})
 	return slices.ContainsFunc(list.Ceremonies, func(c api.Ceremony) bool {
-		return fsm.Outcome(c.Outcome) == fsm.OutcomeDenied && r.plan.StepForReason(c.Reason) == step
+		return fsm.Outcome(c.Outcome) == fsm.OutcomeDenied && r.plan.StepForListed(c) == step
 	})
 }

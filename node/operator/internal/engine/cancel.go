@@ -45,8 +45,7 @@ func (e *Engine) CancelPlan(ctx context.Context, p *ReviewedPlan, reason string)
 	}
 	list, err := e.Client.CeremonyList(e.WithTrace(ctx), api.CeremonyListQuery{Open: true, Limit: api.MaxPage})
 	for _, c := range list.Ceremonies {
-		// If a plan opened the ceremony, its reason names the plan and the step.
-		if step := p.StepForReason(c.Reason); step != nil {
+		if step := p.StepForListed(c); step != nil {
 			denyErr := e.denyStep(ctx, step, c.ID, decision.Detail)
 			err = errors.Join(err, denyErr)
 		}
@@ -61,7 +60,7 @@ func (e *Engine) denyStep(ctx context.Context, step *plan.Step, id, reason strin
 		return err
 	}
 	// The step was derived from the node's unsigned list. Confirm it with c.Open, the request that approvers sign.
-	if req, err := fsm.ParseCeremonyRequest(c.Open); err != nil || step.Plan.StepForReason(req.Reason) != step {
+	if req, err := fsm.ParseCeremonyRequest(c.Open); err != nil || step.Plan.StepForRequest(req) != step {
 		return err // nil if the ceremony does not belong to step, in which case it is left alone
 	} else if c.State == api.CeremonyApproved && req.Permit == nil { // an approved permit can still be denied
 		e.Notef("%s is already approved, and will still run: see nodectl ceremony show %s", step, c.ID)

@@ -219,6 +219,9 @@ func (r *Run) participateIfValid(ctx context.Context, step *plan.Step) error {
 // perform calls the do method of the step's runner once. The context carries the reason and the lifetime for the
 // permit, in case the request opens one.
 func (r *Run) perform(ctx context.Context, step *plan.Step) (api.Ceremony, error) {
+	if err := r.updateRequestFormat(ctx, step); err != nil {
+		return api.Ceremony{}, err
+	}
 	defer r.muteVerbs()()
 	terms := step.CeremonyTerms()
 	approval := client.Approval{Reason: terms.Reason, Expires: time.Duration(terms.ExpiresSeconds) * time.Second}

@@ -28,6 +28,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
 	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
+	"github.com/keycustodian/keycustodian/internal/text/marker"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/journal"
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
@@ -98,6 +99,7 @@ func parseForReview(content []byte) (*ReviewedPlan, error) {
 type Draft struct {
 	Intention string // what the plan is to achieve; a repeated command finds its plan by this text
 	Reason    string
+	NotLost   []string         // see [plandoc.Document.NotLost]
 	Lifetime  time.Duration    // 0 means 24 hours
 	Members   []plandoc.Member // NewPlan adds any other pinned members
 	Steps     []plan.Terms
@@ -121,8 +123,15 @@ func (e *Engine) NewPlan(ctx context.Context, draft Draft) (*ReviewedPlan, error
 		Format: plandoc.Format, Intention: draft.Intention, Reason: draft.Reason, Author: own, Nonce: rand.Text(),
 		Created: now, Deadline: now.Add(cmp.Or(draft.Lifetime, 24*time.Hour)), Cluster: file.Cluster.ID,
 		Incarnation: max(file.Cluster.Incarnation, 1), Operators: *file.Operators, Members: slices.Clone(draft.Members),
+		NotLost: draft.NotLost,
+	}
+	if marker.NotLostSerials(doc.Reason) != nil { // the approvers could not tell it from the marker of a stored plan
+		return nil, session.Invalidf("a reason cannot declare that a device is not lost: use --not-lost SERIAL")
 	}
 	if doc.Cluster != "" {
+		if err := e.CheckNotLostSupported(ctx, doc.NotLost); err != nil {
+			return nil, err
+		}
 		sharing, err := e.Client.DKEKStatus(e.WithTrace(ctx))
 		if err != nil {
 			return nil, err

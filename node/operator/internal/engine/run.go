@@ -50,6 +50,8 @@ type Run struct {
 	ownFingerprint string // the caller's fingerprint
 	isOperator     bool
 
+	hasPlainReasons bool // the cluster is known to have the command version fsm.PlainReasonSince
+
 	nextStep         int                    // all steps before this index are done
 	performed        map[int]bool           // the steps whose runner's do method has succeeded in this run, by index
 	views            map[string]*memberView // each member's cached responses, by member ID
@@ -314,8 +316,8 @@ func (r *Run) approveOpen(ctx context.Context, handled map[string]bool) (found b
 	var steps []*plan.Step
 	var open []api.Ceremony
 	for _, listed := range slices.Backward(list.Ceremonies) {
-		step := r.plan.StepForReason(listed.Reason)
-		// Any client can open a ceremony whose reason refers to the plan. Such a ceremony must not stop the run.
+		step := r.plan.StepForListed(listed)
+		// Any client can open a ceremony that refers to the plan. Such a ceremony must not stop the run.
 		notByAuthor := listed.AskedBy != nil && listed.AskedBy.Fingerprint != r.plan.Doc.Author
 		if step == nil || handled[listed.ID] || notByAuthor {
 			continue

@@ -43,7 +43,7 @@ func (c *policyRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Cer
 	}
 	return r.verbsFor(step).Govern(ctx, api.GovernRequest{
 		Number: step.Operators.Number, Approvals: c.ApprovalsAfter, Policy: &policy,
-		CeremonyTerms: step.CeremonyTerms(),
+		CeremonyTerms: r.termsFor(step),
 	})
 }
 
@@ -223,7 +223,7 @@ func (c *keyRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.C
 	if err != nil || !c.ChangesPolicy() { // a key's policy is its clients and copies, which need a ceremony
 		return none, err
 	}
-	return r.verbsFor(step).SetKeyPolicy(ctx, c.Request(step))
+	return r.verbsFor(step).SetKeyPolicy(ctx, c.Request(r.termsFor(step)))
 }
 
 // ruleRunner sets or removes the approval rule of a key.
@@ -255,7 +255,7 @@ func (c *ruleRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.
 		return none, step.ConflictError("the approval rule of key " + c.Key)
 	}
 	q := api.KeyRuleRequest{
-		CeremonyTerms: step.CeremonyTerms(), Key: c.Key, Approvals: c.After.Approvals,
+		CeremonyTerms: r.termsFor(step), Key: c.Key, Approvals: c.After.Approvals,
 		ExcludesAsker: c.After.ExcludesAsker,
 	}
 	for _, a := range c.After.Approvers {

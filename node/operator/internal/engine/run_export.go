@@ -27,13 +27,13 @@ func (s *exportRunner) done(ctx context.Context, v *memberView, step *plan.Step)
 		return v.Client.CeremonyList(ctx, api.CeremonyListQuery{Limit: api.MaxPage})
 	})
 	return slices.ContainsFunc(list.Ceremonies, func(c api.Ceremony) bool {
-		counts := c.ID == signed.Ceremony || (!v.isAuthor() && step.Plan.StepForReason(c.Reason) == step)
+		counts := c.ID == signed.Ceremony || (!v.isAuthor() && step.Plan.StepForListed(c) == step)
 		return counts && c.State == api.CeremonyDone
 	}), err
 }
 
 func (s *exportRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Ceremony, error) {
-	return r.verbsFor(step).ExportKey(ctx, api.KeyExportRequest{Key: s.Ref(), CeremonyTerms: step.CeremonyTerms()})
+	return r.verbsFor(step).ExportKey(ctx, api.KeyExportRequest{Key: s.Ref(), CeremonyTerms: r.termsFor(step)})
 }
 
 // participate fetches and writes the author's file if it is missing. It does so for a completed ceremony too, because

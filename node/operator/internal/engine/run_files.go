@@ -51,10 +51,10 @@ func (s *escrowRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Cer
 	if err := localfile.CheckDir(cmp.Or(r.options.Folder, ".")); err != nil {
 		return api.Ceremony{}, err
 	}
-	// The request's AllowCollection field is not set, because the reason text of a plan's ceremony already allows the
-	// collection. Approvers that run release 0.4.0 cannot parse the field, and would stop in the middle of a rekey.
 	q := s.Request()
-	q.CeremonyTerms = step.CeremonyTerms()
+	q.CeremonyTerms = r.termsFor(step)
+	// At command version 14, the step's marker allows the collection, and approvers that run 0.8.0 refuse the field.
+	q.AllowCollection = r.hasPlainReasons
 	c, err := r.verbsFor(step).Escrow(ctx, q)
 	s.openedID = c.ID
 	return c, err
@@ -269,7 +269,7 @@ func (r *Run) promptForFiles(ctx context.Context, step *plan.Step) error {
 	}
 	list, err := r.Client.CeremonyList(ctx, api.CeremonyListQuery{Open: true, Limit: api.MaxPage})
 	for _, c := range list.Ceremonies {
-		if c.State == api.CeremonyApproved && r.plan.StepForReason(c.Reason) == step && c.ID != r.promptedCeremony {
+		if c.State == api.CeremonyApproved && r.plan.StepForListed(c) == step && c.ID != r.promptedCeremony {
 			sent, err := r.sendShareIfRequested(ctx, step, c.ID)
 			if errors.As(err, new(plan.WaitingError)) {
 				return nil // the receiving node may lag behind, so the next call tries again

@@ -112,7 +112,7 @@ func (s *provisionRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.
 	if err != nil {
 		return api.Ceremony{}, err
 	}
-	q := api.ReplaceRequest{Node: s.Node, NewDKEK: status.Rekey != nil, CeremonyTerms: step.CeremonyTerms()}
+	q := api.ReplaceRequest{Node: s.Node, NewDKEK: status.Rekey != nil, CeremonyTerms: r.termsFor(step)}
 	return r.verbsFor(step).ReplaceDevice(ctx, q)
 }
 
@@ -126,7 +126,7 @@ func (s *reshareRunner) done(ctx context.Context, v *memberView, step *plan.Step
 }
 
 func (s *reshareRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Ceremony, error) {
-	q := api.ReshareRequest{Holders: s.Holders, Threshold: s.Threshold, CeremonyTerms: step.CeremonyTerms()}
+	q := api.ReshareRequest{Holders: s.Holders, Threshold: s.Threshold, CeremonyTerms: r.termsFor(step)}
 	q.At = s.From.Parts() // the nodes at which files are entered, if the DKEK comes from files
 	return r.verbsFor(step).Reshare(ctx, q)
 }

@@ -204,6 +204,6 @@ func (s *resumeRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Cer
 	}
 	return r.verbsFor(step).Govern(ctx, api.GovernRequest{
 		Number: step.Operators.Number, Approvals: step.Operators.Approvals, Policy: new(s.Request()),
-		CeremonyTerms: step.CeremonyTerms(),
+		CeremonyTerms: r.termsFor(step),
 	})
 }

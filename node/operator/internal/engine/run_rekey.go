@@ -48,7 +48,7 @@ func (r *Run) newestBackup(s plan.RekeyTerms) string {
 
 // rekeyFor returns the rekey procedure for a step, with no safety check waived, and the cluster's status.
 func (r *Run) rekeyFor(ctx context.Context, step *plan.Step, s plan.RekeyTerms) (verbs.Rekey, api.Status, error) {
-	rekey := verbs.Rekey{Before: filepath.Join(r.options.Folder, s.BackupName()), Terms: step.CeremonyTerms()}
+	rekey := verbs.Rekey{Before: filepath.Join(r.options.Folder, s.BackupName()), Terms: r.termsFor(step)}
 	for _, other := range step.Plan.Steps {
 		if rewrap, ok := other.Terms.(*plan.Rewrap); ok {
 			// One member, the writer, rewraps the keys, and the checker verifies the result.
@@ -168,15 +168,14 @@ func (s *retireRunner) do(ctx context.Context, r *Run, step *plan.Step) (none ap
 	}
 	state, err := r.verbsFor(step).RetireDKEK(ctx, verbs.Retire{
 		Before: before, After: r.backupPath(step), Holders: s.Holders, Threshold: s.Threshold,
-		Terms: step.CeremonyTerms(),
+		Terms: r.termsFor(step),
 	})
 	if err != nil || state.Done {
 		return none, err
 	}
 	c := state.Ceremonies[0]
-	// The reason of a plan's ceremony names its step. If it does not name this step, the ceremony was opened outside
-	// the plan, and the plan's approvers will never sign it.
-	if c.State == api.CeremonyOpen && step.Plan.StepForReason(c.Reason) != step {
+	// The plan's approvers will never sign a ceremony that was opened outside the plan.
+	if c.State == api.CeremonyOpen && step.Plan.StepForListed(c) != step {
 		return none, session.NewBlocked(session.GuardOrder,
 			"run nodectl ceremony deny "+c.ID+", then run this command again",
 			errors.New("another ceremony that retires the former DKEK is open"))

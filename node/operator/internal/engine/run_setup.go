@@ -267,9 +267,9 @@ func (s *createRunner) done(ctx context.Context, v *memberView, _ *plan.Step) (b
 func (s *createRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Ceremony, error) {
 	if s.From != nil { // people enter share files or escrow files at the nodes
 		return r.verbsFor(step).ImportDKEK(ctx, api.ImportDKEKRequest{
-			At: s.From.At, KCV: s.From.KCV, Threshold: s.Threshold, CeremonyTerms: step.CeremonyTerms(),
+			At: s.From.At, KCV: s.From.KCV, Threshold: s.Threshold, CeremonyTerms: r.termsFor(step),
 		})
 	}
-	q := api.CreateDKEKRequest{Threshold: s.Threshold, CeremonyTerms: step.CeremonyTerms()}
+	q := api.CreateDKEKRequest{Threshold: s.Threshold, CeremonyTerms: r.termsFor(step)}
 	return r.verbsFor(step).CreateDKEK(ctx, q)
 }

@@ -171,12 +171,10 @@ func (g *Gate) checkAgainstPlan(c api.Ceremony, expected *plan.Step) (*plan.Step
 	if err != nil {
 		return nil, nil, g.planDiffersError(c, err)
 	}
-	// The request's Reason, a text for the approvers, identifies the step. In a planned ceremony it
-	// starts with "[plan ID step N]".
-	step := g.Plan.StepForReason(req.Reason)
+	step := g.Plan.StepForRequest(req)
 	if step == nil || (expected != nil && step != expected) {
 		return nil, nil, g.planDiffersError(c,
-			fmt.Errorf("its reason is %.100q, which does not identify the expected step", req.Reason))
+			fmt.Errorf("it does not identify the expected step (its reason is %.100q)", req.Reason))
 	}
 	fieldsErr := CheckCommonFields(step, req, g.Session.ClockSkew)
 	participantsErr := CheckParticipants(step, req)

@@ -51,14 +51,15 @@ func (g *Gate) CheckPreconditions(ctx context.Context, step *plan.Step, req *fsm
 	case *plan.Resume: // ends a rebuild
 		return g.checkRebuildComplete(ctx, step)
 	case *plan.Provision:
-		return g.checkCanProvision(ctx, terms, step.Plan.Doc.Reason)
+		return g.checkCanProvision(ctx, terms, step.Plan.Doc.NotLostSerials())
 	case *plan.Deal: // starts a rekey, which goes on to load the new DKEK into every member's device
 		return g.AwaitMajorityStatus(ctx, func(status api.Status) error {
-			return verify.NoLostDeviceGetsDKEK(status, step.Plan.Doc.Reason, func(string) bool { return true })
+			everyMember := func(string) bool { return true }
+			return verify.NoLostDeviceGetsDKEK(status, step.Plan.Doc.NotLostSerials(), everyMember)
 		})
 	case *plan.Refill: // reprovisions one device during a rekey
 		return g.AwaitMajorityStatus(ctx, func(status api.Status) error {
-			return checkCanReprovision(terms, status, step.Plan.Doc.Reason)
+			return checkCanReprovision(terms, status, step.Plan.Doc.NotLostSerials())
 		})
 	case *plan.PolicyChange:
 		return g.confirmPreviousPolicy(ctx, step, terms)
@@ -132,11 +133,11 @@ func (g *Gate) checkAuditRequired(ctx context.Context, terms *plan.Create) error
 }
 
 // checkCanProvision checks that the device to provision neither holds the former DKEK nor is
-// recorded as lost. The plan's reason can override such a record: see [verify.DeviceNotLost].
+// recorded as lost. The plan can override such a record: see [verify.DeviceNotLost].
 //
 // Provisioning a device that holds the former DKEK can erase the device. Only a [plan.Refill] step may do
 // that, because its review announces the erasure, and checkCanReprovision checks that it is safe.
-func (g *Gate) checkCanProvision(ctx context.Context, terms *plan.Provision, reason string) error {
+func (g *Gate) checkCanProvision(ctx context.Context, terms *plan.Provision, notLost []string) error {
 	return g.AwaitMajorityStatus(ctx, func(status api.Status) error {
 		device := wire.MemberDevice(status, terms.Node)
 		// During a rekey, NotRefilled names the members whose devices still have the former DKEK.
@@ -145,19 +146,19 @@ func (g *Gate) checkCanProvision(ctx context.Context, terms *plan.Provision, rea
 			return session.NewBlocked(session.GuardOrder, "run nodectl dkek rekey to reprovision the device",
 				fmt.Errorf("the device of %s still has the former DKEK, because a rekey is unfinished", device.Name))
 		}
-		return verify.NoLostDeviceGetsDKEK(status, reason, func(id string) bool { return id == terms.Node })
+		return verify.NoLostDeviceGetsDKEK(status, notLost, func(id string) bool { return id == terms.Node })
 	})
 }
 
 // checkCanReprovision checks that a rekey may now load the new DKEK into the device of terms.Node,
 // which erases the device if it is hardware. The error is a [plan.WaitingError] if a hardware device is
 // next, but another device is still loading its keys.
-func checkCanReprovision(terms *plan.Refill, status api.Status, reason string) error {
+func checkCanReprovision(terms *plan.Refill, status api.Status, notLost []string) error {
 	if err := verify.SharesNotLost(status); err != nil {
 		return err
 	}
 	isTarget := func(id string) bool { return id == terms.Node }
-	if err := verify.NoLostDeviceGetsDKEK(status, reason, isTarget); err != nil {
+	if err := verify.NoLostDeviceGetsDKEK(status, notLost, isTarget); err != nil {
 		return err
 	}
 	// The planned rekey must have finished rewrapping the keys. terms.Former identifies that rekey by the

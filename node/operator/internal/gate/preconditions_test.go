@@ -42,7 +42,7 @@ func TestAPlannedRefillHasTheGuardsOfARekey(t *testing.T) {
 		}
 		row.change(&st)
 		refill := &plan.Refill{RekeyTerms: plan.RekeyTerms{Former: former}, Provision: plan.Provision{Node: "b"}}
-		err, stopped := checkCanReprovision(refill, st, ""), &session.Blocked{}
+		err, stopped := checkCanReprovision(refill, st, nil), &session.Blocked{}
 		if errors.As(err, &stopped); stopped.Guard != row.guard || errors.As(err, new(plan.WaitingError)) != row.waits {
 			t.Errorf("%s: %v", name, err)
 		}

@@ -57,6 +57,8 @@ var requestFieldChecks = map[string]fieldCheck{
 	"Govern":      checkedByGate, // the operator set under which the request is approved
 	"Source":      checkedByGate,
 	"Recipients":  checkedByGate,
+	"NotLost":     checkedByGate,
+	"Step":        checkedByGate,
 
 	"Plan":      checkedByStep,
 	"Successor": checkedByStep,
@@ -75,14 +77,15 @@ var requestFieldChecks = map[string]fieldCheck{
 	"Rewrap":    checkedByStep,
 	"KeyPolicy": checkedByStep,
 
-	// These two waive safeguards. No step lists them, so they must be false.
+	// These two waive safeguards. Only an escrow step permits the first, and no step permits the second.
 	"AllowCollection": checkedByStep,
 	"AcceptOutage":    checkedByStep,
 }
 
 // CheckCommonFields checks that req is of the step's ceremony kind and sets no field that the step
-// does not permit. It also checks the incarnation, operator set, reason, requester and expiry time.
-// skew is the tolerated difference between the local clock and the cluster's.
+// does not permit. It also checks the incarnation, operator set, step, reason, requester and expiry
+// time, and that req overrides only those records of lost devices that the plan does. skew is the tolerated
+// difference between the local clock and the cluster's.
 func CheckCommonFields(step *plan.Step, req *fsm.CeremonyRequest, skew time.Duration) error {
 	if step.Ceremony == 0 || req.Kind != step.Ceremony { // 0 means that the step has no ceremony
 		return fmt.Errorf("the step does not permit a ceremony of kind %s", req.Kind)
@@ -96,6 +99,14 @@ func CheckCommonFields(step *plan.Step, req *fsm.CeremonyRequest, skew time.Dura
 	}
 
 	doc := step.Plan.Doc
+	if step.Plan.StepForRequest(req) != step {
+		return errors.New("the ceremony does not identify the step")
+	}
+	for _, serial := range req.NotLostSerials() {
+		if !slices.Contains(doc.NotLostSerials(), serial) {
+			return fmt.Errorf("the ceremony declares that device %q is not lost, but the plan does not", serial)
+		}
+	}
 	operators := step.Operators // a copy
 	// req.Govern refers to an operator set by a value, its Ref, that depends on the cluster ID. The sets in
 	// a plan omit that ID, so it is taken from req. That is safe, because Gate.checkAgainstClusterFile

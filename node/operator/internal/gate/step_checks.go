@@ -195,7 +195,7 @@ func checkClientStep(change *plan.ClientChange, req *fsm.CeremonyRequest) error 
 func checkKeyStep(change *plan.KeyChange, step *plan.Step, req *fsm.CeremonyRequest) error {
 	previousClients := wire.JoinFunc(req.KeyPolicy.Before.Clients, dkek.Fingerprint.String) // joined with "; "
 	return cmp.Or(
-		verify.KeyPolicyChange(req, change.Request(step)),
+		verify.KeyPolicyChange(req, change.Request(step.CeremonyTerms())),
 		checkRuleMatchesReview(req, change.Rule),
 		verify.Equal("list of current clients", previousClients, strings.Join(change.Before.Clients, "; ")),
 	)

@@ -11,7 +11,6 @@ import (
 	"github.com/keycustodian/keycustodian/internal/caller/userfile"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
-	"github.com/keycustodian/keycustodian/internal/text/marker"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
@@ -25,23 +24,22 @@ import (
 // step cannot be found. The plan is not verified, and errors are ignored, because the plan only helps to choose among
 // the user's own files.
 func plannedSharing(ctx context.Context, s *session.Session, req *fsm.CeremonyRequest) string {
-	// If a plan opened the ceremony, the reason begins with "[plan ID step N]". Steps are numbered from 1.
-	planIDPrefix, step, ok := marker.ParseStep(req.Reason)
-	if !ok {
+	step := req.PlanStep()
+	if step == (fsm.StepRef{}) {
 		return ""
 	}
 	list, _ := s.Client.PlanList(ctx)
 	for _, listed := range list.Plans {
-		if !strings.HasPrefix(listed.ID, planIDPrefix) {
+		if !strings.HasPrefix(listed.ID, step.Plan) {
 			continue
 		}
 		details, _ := s.Client.PlanShow(ctx, api.PlanQuery{ID: listed.ID})
 		doc, err := plandoc.Parse(details.Document)
-		if err != nil || step > len(doc.Steps) {
+		if err != nil || step.Number > len(doc.Steps) {
 			continue
 		}
 		var terms struct{ From plan.Source } // the step's source of the DKEK
-		if err := json.Unmarshal(doc.Steps[step-1].Terms, &terms); err == nil {
+		if err := json.Unmarshal(doc.Steps[step.Number-1].Terms, &terms); err == nil {
 			return terms.From.Sharing
 		}
 	}

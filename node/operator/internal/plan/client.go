@@ -64,7 +64,7 @@ func (c *ClientChange) Explain() review.Step {
 			s.Warnings = append(s.Warnings, "client "+c.Name+": "+warning)
 		}
 	}
-	if c.HasAuthOrExpiry() {
+	if c.hasAuthOrExpiry() {
 		s.AddField("ends", describe.ClientExpiry(old.EndsAt), describe.ClientExpiry(next.EndsAt))
 	}
 	s.AddField("prefixes", wire.JoinFunc(old.Prefixes, formatPrefix), wire.JoinFunc(next.Prefixes, formatPrefix))
@@ -75,8 +75,8 @@ func (c *ClientChange) Explain() review.Step {
 	return s
 }
 
-// HasAuthOrExpiry reports whether the client uses a token or a login, or has an expiry before or after the change.
-func (c *ClientChange) HasAuthOrExpiry() bool {
+// hasAuthOrExpiry reports whether the client uses a token or a login, or has an expiry before or after the change.
+func (c *ClientChange) hasAuthOrExpiry() bool {
 	hasExpiry := func(r *Permissions) bool { return r != nil && r.EndsAt != nil }
 	return c.Auth != api.AuthKey || hasExpiry(c.Before) || hasExpiry(c.After)
 }

@@ -33,7 +33,7 @@ func (s *Escrow) Request() api.EscrowRequest {
 // Describe implements [Terms]. It validates the escrow and describes it to the approvers. Each person's Recipient is
 // the age public key to which that person's file is encrypted.
 func (s *Escrow) Describe(step *Step) (Facts, error) {
-	facts := Facts{Ceremony: fsm.CeremonyEscrow, RequestFields: []string{"Escrow"}}
+	facts := Facts{Ceremony: fsm.CeremonyEscrow, RequestFields: []string{"Escrow", "AllowCollection"}}
 	writer, err := step.Plan.Member(s.Writer)
 	if err != nil || writer.Leaves {
 		return facts, errors.New("the node that writes the escrow files must stay a member of the cluster")

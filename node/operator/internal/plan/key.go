@@ -129,8 +129,8 @@ func (c *KeyChange) Describe(step *Step) (Facts, error) {
 }
 
 // Request returns the API request that changes the key's clients and copies. c.Before must not be nil.
-func (c *KeyChange) Request(step *Step) api.KeySetRequest {
-	q := api.KeySetRequest{CeremonyTerms: step.CeremonyTerms(), Key: c.After.Name, Clients: c.After.Clients}
+func (c *KeyChange) Request(terms api.CeremonyTerms) api.KeySetRequest {
+	q := api.KeySetRequest{CeremonyTerms: terms, Key: c.After.Name, Clients: c.After.Clients}
 	q.AnyClient = len(q.Clients) == 0
 	if c.Before.Copies != c.After.Copies {
 		q.Copies = &c.After.Copies

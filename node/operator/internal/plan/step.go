@@ -1,9 +1,11 @@
 package plan
 
 import (
+	"cmp"
 	"encoding/json"
 	"fmt"
 	"reflect"
+	"strings"
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
@@ -150,20 +152,42 @@ func EncodeStep(s Terms) (plandoc.Step, error) {
 // StepTTL is the longest time for which the ceremony of a step is open.
 const StepTTL = 12 * time.Hour
 
-// CeremonyTerms returns the reason and lifetime of the step's ceremony. The reason identifies the plan and the step.
-// The ceremony expires a minute before the plan's deadline, but lasts at least a minute and at most [StepTTL].
+// CeremonyTerms returns the terms of the step's ceremony at command version [fsm.PlainReasonSince].
+//
+// The reason begins with a marker that names the plan and the step. It is the same at every command version, so that
+// an open ceremony still matches its step after an upgrade. The ceremony expires a minute before the plan's deadline,
+// but lasts at least a minute and at most [StepTTL].
 func (step *Step) CeremonyTerms() api.CeremonyTerms {
-	reason := marker.WithStep(step.Plan.ID, step.Index+1, step.Plan.Doc.Reason)
-	lifetime := max(min(time.Until(step.Plan.Doc.Deadline)-time.Minute, StepTTL), time.Minute)
-	return api.CeremonyTerms{Reason: reason, ExpiresSeconds: int64(lifetime / time.Second)}
+	doc, ref := step.Plan.Doc, api.StepRef{Plan: step.Plan.ID, Number: step.Index + 1}
+	lifetime := max(min(time.Until(doc.Deadline)-time.Minute, StepTTL), time.Minute)
+	return api.CeremonyTerms{
+		Reason: marker.WithStep(ref.Plan, ref.Number, doc.Reason), ExpiresSeconds: int64(lifetime / time.Second),
+		NotLost: doc.NotLostSerials(), PlanStep: ref,
+	}
 }
 
-// StepForReason returns the step that a ceremony's reason identifies, or nil if it identifies no step of this plan.
-func (p *Plan) StepForReason(reason string) *Step {
-	const idPrefixLen = 32 // the number of digits of the plan's ID that a reason contains
-	idPrefix, stepNumber, ok := marker.ParseStep(reason)
-	if !ok || idPrefix != p.ID[:idPrefixLen] || stepNumber > len(p.Steps) {
+// StepForRequest returns the step that a ceremony request identifies, or nil if it identifies no step of this plan.
+func (p *Plan) StepForRequest(req *fsm.CeremonyRequest) *Step {
+	ref := req.PlanStep()
+	if req.Kind == fsm.CeremonyPermit && ref == (fsm.StepRef{}) {
+		// A node opens a permit in response to the change itself, whose request has a reason but no step. The marker
+		// only selects the step with which the gate compares the permit.
+		ref.Plan, ref.Number, _ = marker.ParseStep(req.Reason)
+	}
+	if ref.Number < 1 || ref.Number > len(p.Steps) || !strings.HasPrefix(p.ID, ref.Plan) {
 		return nil
 	}
-	return p.Steps[stepNumber-1] // ParseStep accepts only numbers from 1
+	return p.Steps[ref.Number-1]
+}
+
+// StepForListed is like [Plan.StepForRequest], but relies on a node's unsigned description of the ceremony.
+func (p *Plan) StepForListed(c api.Ceremony) *Step {
+	req := &fsm.CeremonyRequest{
+		Format: cmp.Or(c.Format, fsm.CeremonyRequestFormat), // a node of 0.8.0 omits the format
+		Reason: c.Reason, Step: fsm.StepRef(c.PlanStep),
+	}
+	if c.Kind == fsm.CeremonyPermit.String() {
+		req.Kind = fsm.CeremonyPermit
+	}
+	return p.StepForRequest(req)
 }

@@ -16,7 +16,6 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
-	"github.com/keycustodian/keycustodian/internal/text/marker"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
@@ -99,10 +98,9 @@ func isRekeyProvision(ctx context.Context, s *session.Session, req *fsm.Ceremony
 	})
 }
 
-// warnOfLostDevices adds a warning for each "[device SERIAL is not lost]" marker in reason. Once signed, the marker
-// overrides the cluster's record that the device is lost.
-func (x *explainer) warnOfLostDevices(reason string) {
-	for _, serial := range marker.NotLostSerials(reason) {
+// warnOfLostDevices adds a warning for each device whose record as lost the approver would override.
+func (x *explainer) warnOfLostDevices(notLost []string) {
+	for _, serial := range notLost {
 		x.warn("this lets device " + serial + " get the DKEK even if it is recorded as lost: " +
 			"approve only if you know that nobody else has that device")
 	}

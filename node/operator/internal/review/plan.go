@@ -56,9 +56,7 @@ func ExplainPlan(s *session.Session, p PlanSummary) []Line {
 	if p.Doc.Reason != "" {
 		x.addRow("reason", p.Doc.Reason)
 	}
-	// The text "[device SERIAL is not lost]" in a signed reason lets that device receive the DKEK, even if the
-	// cluster has recorded it as lost.
-	x.warnOfLostDevices(p.Doc.Reason)
+	x.warnOfLostDevices(p.Doc.NotLostSerials())
 	x.addRow("valid until", words.Time(p.Doc.Deadline))
 	// A plan that creates a cluster has no cluster ID, so nothing prevents its use on an existing cluster. Warn if the
 	// approver's cluster file already names a cluster. Omit the warning if they have approved this plan before,

@@ -153,7 +153,7 @@ func (x *explainer) explain(ctx context.Context, kind kindSpec, reported api.Cer
 		x.warn("this ceremony accepts an outage: a device may be erased even if no other device can serve its keys. " +
 			"Those keys are then unusable until they are loaded again")
 	}
-	x.warnOfLostDevices(req.Reason)
+	x.warnOfLostDevices(req.NotLostSerials())
 	if req.AllowsCollection() {
 		x.warn("any operator who opens or approves this ceremony can download everybody's encrypted file; " +
 			"decrypting a file still requires its owner's escrow key")
@@ -167,6 +167,9 @@ func (x *explainer) explain(ctx context.Context, kind kindSpec, reported api.Cer
 
 	if req.Purpose != "" {
 		x.addRow("purpose", req.Purpose)
+	}
+	if req.Step != (fsm.StepRef{}) {
+		x.addRow("plan", fmt.Sprintf("step %d of %s", req.Step.Number, req.Step.Plan))
 	}
 	x.addRowWithCode(LineQuote, "reason", req.Reason)
 	for _, stuck := range reported.Waiting {

@@ -11,6 +11,7 @@ import (
 	"context"
 	"crypto"
 	"errors"
+	"fmt"
 	"slices"
 	"strings"
 	"time"
@@ -176,4 +177,27 @@ func (s *Session) SignStatement(ctx context.Context, domain fsm.Domain, statemen
 	fingerprint, _ := client.KeyFingerprint(key.Public()) // Signer has checked the key
 	signature, err := trust.SignStatement(ctx, key, domain, statement)
 	return fsm.Approval{Operator: dkek.Fingerprint(fingerprint), Signature: signature}, err
+}
+
+// CheckNotLostSupported returns an error if notLost lists a device, but the cluster's command version cannot store
+// such a list. It lets a command fail before it changes anything, also if the responding node runs release 0.8.0.
+func (s *Session) CheckNotLostSupported(ctx context.Context, notLost []string) error {
+	if len(notLost) == 0 {
+		return nil
+	}
+	status, err := s.Client.ClusterStatus(s.WithTrace(ctx))
+	if err != nil {
+		return err
+	}
+	return CheckNotLostVersion(status, notLost)
+}
+
+// CheckNotLostVersion is like [Session.CheckNotLostSupported] for a caller that already has the status.
+func CheckNotLostVersion(status api.Status, notLost []string) error {
+	if len(notLost) == 0 || status.CommandVersion >= fsm.PlainReasonSince {
+		return nil
+	}
+	return &api.Error{Code: api.CodeWrongState, Message: fmt.Sprintf(
+		"--not-lost requires command version %d, but the cluster is at %d: once all members have this build, "+
+			"run nodectl cluster upgrade", fsm.PlainReasonSince, status.CommandVersion)}
 }

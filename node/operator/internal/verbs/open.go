@@ -18,6 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 	"github.com/keycustodian/keycustodian/node/operator/internal/verify"
+	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
 // intent describes the ceremony that the caller wants: how to request it, and how to verify what a node has opened.
@@ -49,16 +50,21 @@ func (i intent) lifetime() time.Duration {
 	return cmp.Or(time.Duration(i.terms.ExpiresSeconds)*time.Second, time.Hour)
 }
 
-// checkPermissions returns an error unless request agrees with i.acceptOutage and i.allowCollection. An older cluster
-// has no fields for these permissions, and relies on a phrase in the reason, such as "[outage accepted]". Both forms
-// count, so that a ceremony from before an upgrade matches too.
+// checkPermissions returns an error unless request has exactly the permissions and the step that i asks for.
 func (i intent) checkPermissions(request *fsm.CeremonyRequest) error {
+	// A request of format 1 has no Step. A marker in the reason names the step, and allows the collection of files.
 	requested := fsm.CeremonyRequest{
-		Kind: i.kind, Reason: i.terms.Reason, AcceptOutage: i.acceptOutage, AllowCollection: i.allowCollection,
+		Format: request.Format, Kind: i.kind, Reason: i.terms.Reason, AllowCollection: i.allowCollection,
+		Step: fsm.StepRef(i.terms.PlanStep),
+	}
+	if !wire.SameSet(request.NotLostSerials(), i.terms.NotLost) {
+		return fmt.Errorf("the ceremony declares that the devices %q are not lost, but --not-lost specifies %q",
+			request.NotLostSerials(), i.terms.NotLost)
 	}
 	return cmp.Or(
-		verify.Equal("acceptance of an outage", request.AcceptsOutage(), requested.AcceptsOutage()),
+		verify.Equal("acceptance of an outage", request.AcceptsOutage(), i.acceptOutage),
 		verify.Equal("permission to collect files", request.AllowsCollection(), requested.AllowsCollection()),
+		verify.Equal("step of a plan", request.PlanStep(), requested.PlanStep()),
 	)
 }
 
@@ -97,6 +103,9 @@ func (v *Verbs) open(ctx context.Context, prepare func(fsm.OperatorSet) (intent,
 		}
 	}
 
+	if err := v.CheckNotLostSupported(ctx, want.terms.NotLost); err != nil {
+		return api.Ceremony{}, err
+	}
 	var id fsm.CeremonyID // the node uses the request ID as the ceremony ID
 	rand.Read(id[:])
 	opened, err := want.send(client.WithRequestID(v.WithTrace(ctx), id))

@@ -11,7 +11,6 @@ import (
 	"github.com/keycustodian/keycustodian/internal/caller/retry"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
-	"github.com/keycustodian/keycustodian/internal/text/marker"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
@@ -51,9 +50,6 @@ type rekeyer struct {
 }
 
 func (p Rekey) start(v *Verbs) execution {
-	if p.AcceptOutage {
-		p.Terms.Reason = marker.WithOutage(p.Terms.Reason)
-	}
 	return &rekeyer{Rekey: p, Verbs: v}
 }
 
@@ -64,6 +60,9 @@ func (v *Verbs) CheckRekey(ctx context.Context, p Rekey) (api.RekeyCheck, error)
 	if err != nil {
 		return api.RekeyCheck{}, err
 	}
+	if err := session.CheckNotLostVersion(status, r.Terms.NotLost); err != nil {
+		return api.RekeyCheck{}, err
+	}
 	found, err := r.findObstacles(ctx, status.DKEK.Rekey)
 	if lostErr := r.checkLostDevices(status); lostErr != nil {
 		found.Obstacles = append(found.Obstacles, lostErr.Error()+": "+session.Hint(lostErr))
@@ -72,12 +71,12 @@ func (v *Verbs) CheckRekey(ctx context.Context, p Rekey) (api.RekeyCheck, error)
 }
 
 // checkLostDevices returns an error if the next deal or refill would pass the new DKEK to a member whose device is
-// recorded as lost. The nodes refuse such a ceremony, unless its reason overrides the record with [marker.NotLost].
+// recorded as lost. The nodes refuse such a ceremony, unless r.Terms.NotLost overrides the record.
 //
-// The test runs locally because the request in findObstacles does not include the reason. The node cannot tell whether
+// The test runs locally because the request in findObstacles does not include that list. The node cannot tell whether
 // the record will be overridden, and so reports only a warning.
 func (r *rekeyer) checkLostDevices(status api.Status) error {
-	return verify.NoLostDeviceGetsDKEK(status, r.Terms.Reason, func(id string) (getsDKEK bool) {
+	return verify.NoLostDeviceGetsDKEK(status, r.Terms.NotLost, func(id string) (getsDKEK bool) {
 		switch rekey := status.DKEK.Rekey; rekey.Step {
 		case api.RekeyDone, api.RekeyDeal: // the whole rekey is still ahead, so every member counts
 			return true

@@ -70,7 +70,8 @@ func (r *rekeyer) obstacleHint(found api.RekeyCheck) string {
 // deal prompts for confirmation, writes the backup, and opens the reshare that generates a new DKEK for the current
 // holders.
 func (r *rekeyer) deal(ctx context.Context, status api.Status) (none api.Ceremony, err error) {
-	if err := r.checkLostDevices(status); err != nil { // fail before prompting or writing the backup
+	// Fail before prompting or writing the backup.
+	if err := cmp.Or(session.CheckNotLostVersion(status, r.Terms.NotLost), r.checkLostDevices(status)); err != nil {
 		return none, err
 	}
 	found, err := r.preflight(ctx, status)
@@ -182,8 +183,15 @@ func (r *rekeyer) rewrap(ctx context.Context, status api.Status) (none api.Cerem
 	})
 }
 
+// hasSameTerms reports whether request has the reason and the permissions that r would ask for.
+func (r *rekeyer) hasSameTerms(request *fsm.CeremonyRequest) bool {
+	acceptOutage := r.AcceptOutage && request.Kind != fsm.CeremonyRewrap // a rewrap erases no device
+	return request.Reason == r.Terms.Reason && request.AcceptsOutage() == acceptOutage &&
+		wire.SameSet(request.NotLostSerials(), r.Terms.NotLost)
+}
+
 // resumeCeremonies returns the ceremonies that are already open for the current step. It approves only those that the
-// caller opened with the same reason and has not signed. The others require a separate review.
+// caller opened with the same terms and has not signed. The others require a separate review.
 func (r *rekeyer) resumeCeremonies(ctx context.Context, status api.Status) (all []api.Ceremony, err error) {
 	for _, id := range status.DKEK.Rekey.Ceremonies {
 		c, err := r.Client.CeremonyShow(r.WithTrace(ctx), api.CeremonyQuery{ID: id})
@@ -197,7 +205,7 @@ func (r *rekeyer) resumeCeremonies(ctx context.Context, status api.Status) (all 
 		if err := r.checkHosts(request, status.Cluster.Members); err != nil {
 			return nil, err
 		}
-		if request.Reason == r.Terms.Reason && r.needsOwnApproval(ctx, c) {
+		if r.hasSameTerms(request) && r.needsOwnApproval(ctx, c) {
 			if c, err = r.repeatStep(ctx, status, c); err != nil {
 				return nil, err
 			}

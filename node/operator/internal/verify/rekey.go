@@ -41,14 +41,14 @@ func SharesNotLost(status api.Status) error {
 }
 
 // NoLostDeviceGetsDKEK returns an error if a device that is recorded as lost would be given the DKEK.
-// getsDKEK reports whether the member with the given node ID is to receive the DKEK. reason is as for
+// getsDKEK reports whether the member with the given node ID is to receive the DKEK. notLost is as for
 // [DeviceNotLost].
-func NoLostDeviceGetsDKEK(status api.Status, reason string, getsDKEK func(nodeID string) bool) error {
+func NoLostDeviceGetsDKEK(status api.Status, notLost []string, getsDKEK func(nodeID string) bool) error {
 	for _, device := range status.Devices {
 		if !getsDKEK(device.Node) {
 			continue
 		}
-		if err := DeviceNotLost(safety.LostDevicesFromStatus(status), device.Name, device.Serial, reason); err != nil {
+		if err := DeviceNotLost(safety.LostDevicesFromStatus(status), device.Name, device.Serial, notLost); err != nil {
 			return err
 		}
 	}
@@ -59,11 +59,10 @@ func NoLostDeviceGetsDKEK(status api.Status, reason string, getsDKEK func(nodeID
 // and so must not be given the DKEK. memberName is the member that uses the device.
 //
 // A single operator can record any device as lost, so the record may be false. The approvers can
-// override it through reason, the free text that they sign as part of the ceremony or plan. If reason
-// declares that this device is not lost, the device is accepted. See [safety.LostDevices.Check].
-func DeviceNotLost(lost safety.LostDevices, memberName, serial, reason string) error {
-	if err := lost.Check(memberName, serial, reason); err != nil {
-		return session.NewBlocked(session.GuardOrder, safety.LostDeviceHint(memberName, serial), err)
+// override it through notLost, which they sign as part of the ceremony or plan. See [safety.LostDevices.Check].
+func DeviceNotLost(lost safety.LostDevices, memberName, serial string, notLost []string) error {
+	if err := lost.Check(memberName, serial, notLost); err != nil {
+		return session.NewBlocked(session.GuardOrder, safety.LostDeviceRemedy(memberName, serial), err)
 	}
 	return nil
 }
