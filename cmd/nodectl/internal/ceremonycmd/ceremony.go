@@ -26,6 +26,7 @@ func Command(a *cli.App) *cobra.Command {
 // CeremonyFlags are the flags of all commands that open a ceremony.
 type CeremonyFlags struct {
 	Reason         string
+	NotLost        []string      // set by [cli.AddNotLostFlag], in the commands that have that flag
 	expires        time.Duration // the ceremony's lifetime
 	wait, NoWait   bool          // --wait and --no-wait
 	WaitsByDefault bool          // not a flag: the command waits unless NoWait is set
@@ -51,9 +52,9 @@ func (f *CeremonyFlags) Register(c *cobra.Command) {
 	cli.AddWaitFlags(c, &f.wait, &f.NoWait, usage)
 }
 
-// Terms returns the ceremony's reason and lifetime, as specified by the flags.
+// Terms returns the ceremony's terms, as specified by the flags.
 func (f *CeremonyFlags) Terms() api.CeremonyTerms {
-	return api.CeremonyTerms{Reason: f.Reason, ExpiresSeconds: int64(f.expires / time.Second)}
+	return api.CeremonyTerms{Reason: f.Reason, ExpiresSeconds: int64(f.expires / time.Second), NotLost: f.NotLost}
 }
 
 // ShouldWait reports whether the command should wait for the ceremony to complete.

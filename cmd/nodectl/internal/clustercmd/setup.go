@@ -119,7 +119,7 @@ See docs/repair/repair-everything.md.`,
 	flags.RegisterSendShare(c, "in a rebuild")
 	dkekSource.Register(c)
 	flags.Register(a, c)
-	cli.AddNotLostFlag(c)
+	cli.AddNotLostFlag(c, &setup.NotLost)
 	flags.RegisterFileFlags(c)
 	return c
 }

@@ -48,7 +48,7 @@ waits for both ceremonies.`,
 		"during a rekey, before keys are rewrapped: load the new DKEK instead of the former one, "+
 			"so that the device can generate keys")
 	f.Register(c)
-	cli.AddNotLostFlag(c)
+	cli.AddNotLostFlag(c, &f.NotLost)
 	c.MarkFlagRequired("node")
 	return c
 }

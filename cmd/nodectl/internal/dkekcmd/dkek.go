@@ -53,7 +53,7 @@ nodectl cluster setup includes this step.`,
 	c.Flags().IntVar(&request.Threshold, "threshold", 0,
 		"`NUMBER` of holders required to reconstruct the DKEK; 0 means a majority")
 	ceremonyFlags.Register(c)
-	cli.AddNotLostFlag(c)
+	cli.AddNotLostFlag(c, &ceremonyFlags.NotLost)
 	return c
 }
 
@@ -165,7 +165,7 @@ After a reshare from files, the cluster treats the DKEK as imported.`,
 	escrows.register(c)
 	retire.register(a, c)
 	ceremonyFlags.Register(c)
-	cli.AddNotLostFlag(c)
+	cli.AddNotLostFlag(c, &ceremonyFlags.NotLost)
 	return c
 }
 
@@ -190,7 +190,7 @@ that a failed device could be replaced.`,
 	c.Flags().BoolVar(&request.InForce, "in-force", false,
 		"test the current shares, even if newer ones await verification")
 	ceremonyFlags.Register(c)
-	cli.AddNotLostFlag(c)
+	cli.AddNotLostFlag(c, &ceremonyFlags.NotLost)
 	return c
 }
 

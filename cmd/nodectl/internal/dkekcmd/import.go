@@ -112,7 +112,7 @@ key never leaves this process, and the node receives only the decrypted share.`,
 	passwords.register(c)
 	escrows.register(c)
 	ceremonyFlags.Register(c)
-	cli.AddNotLostFlag(c)
+	cli.AddNotLostFlag(c, &ceremonyFlags.NotLost)
 	return c
 }
 

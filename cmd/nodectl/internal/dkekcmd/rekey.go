@@ -87,7 +87,7 @@ docs/tasks/rekey.md.`,
 		"erase a card or token even if no other device serves its keys meanwhile")
 	c.Flags().BoolVar(&a.Yes, "yes", false, "do not prompt for confirmation")
 	ceremonyFlags.Register(c)
-	cli.AddNotLostFlag(c)
+	cli.AddNotLostFlag(c, &ceremonyFlags.NotLost)
 	return c
 }
 

@@ -51,7 +51,7 @@ func (p *privateImport) register(c *cobra.Command, a *cli.App) {
 	cli.RejectEmpty(c, "node")
 	p.ceremony.WaitsByDefault = true
 	p.ceremony.Register(c)
-	cli.AddNotLostFlag(c)
+	cli.AddNotLostFlag(c, &p.ceremony.NotLost)
 }
 
 // configureApproval applies the reason, expiry and waiting of the ceremony flags to the command's other requests that

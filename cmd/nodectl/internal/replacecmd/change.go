@@ -70,7 +70,7 @@ func ChangeCommand(a *cli.App) *cobra.Command {
 	o.rekey.register(c)
 	o.source.Register(c)
 	o.plan.Register(a, c)
-	cli.AddNotLostFlag(c)
+	cli.AddNotLostFlag(c, &o.NotLost)
 	o.plan.RegisterFileFlags(c)
 	o.plan.RegisterSendShare(c, "with --escrow")
 	return c

@@ -75,7 +75,7 @@ func Command(a *cli.App) *cobra.Command {
 	f.BoolVar(&o.Retire, "retire", false, "with --stolen, erase the shares of the former DKEK")
 	o.rekey.register(c)
 	o.plan.Register(a, c)
-	cli.AddNotLostFlag(c)
+	cli.AddNotLostFlag(c, &o.NotLost)
 	o.plan.RegisterFileFlags(c)
 	return c
 }

@@ -34,6 +34,7 @@ type ClusterChange struct {
 	Retire          bool // erase the shares of the former DKEK
 
 	Reason     string
+	NotLost    []string
 	Expires    time.Duration
 	AcceptLoss bool // remove a member even if a key loses its last device
 }

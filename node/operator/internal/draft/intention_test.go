@@ -39,7 +39,7 @@ func TestIntentionsAreAsReleased(t *testing.T) {
 
 // A new field must become part of the intention, or be listed here as one that a repeated command may change.
 func TestEveryFieldOfARequestAffectsItsIntention(t *testing.T) {
-	exempt := []string{"Reason", "Expires", "AcceptLoss", "EscrowPath"}
+	exempt := []string{"Reason", "NotLost", "Expires", "AcceptLoss", "EscrowPath"}
 	change, replacement := fullRequests()
 	for _, request := range []interface{ intention() string }{change, replacement} {
 		original := request.intention()

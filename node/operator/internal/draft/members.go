@@ -46,6 +46,7 @@ func (dr *Drafter) newChanger(
 ) *changer {
 	st.DKEK.Rekey = cmp.Or(st.DKEK.Rekey, &api.Rekey{Step: api.RekeyDone}) // treat "never rekeyed" as "done"
 	draft := engine.Draft{Intention: intention, Reason: q.Reason, Lifetime: q.Expires, Previous: previous}
+	draft.NotLost = q.NotLost
 	return &changer{ClusterChange: q, Draft: draft, Drafter: dr, status: st}
 }
 
@@ -247,7 +248,7 @@ func (r *changer) checkLostDevices() error {
 			continue
 		}
 		lost := safety.LostDevicesFromStatus(r.status)
-		if err := verify.DeviceNotLost(lost, m.Name, m.DeviceSerial, r.Draft.Reason); err != nil {
+		if err := verify.DeviceNotLost(lost, m.Name, m.DeviceSerial, r.Draft.NotLost); err != nil {
 			return err
 		}
 	}

@@ -29,6 +29,7 @@ type Replacement struct {
 	Retire          bool
 
 	Reason     string
+	NotLost    []string
 	Expires    time.Duration
 	AcceptLoss bool
 }
@@ -50,7 +51,7 @@ func (q Replacement) intention() string {
 func (q Replacement) toClusterChange() ClusterChange {
 	c := ClusterChange{
 		Rekey: q.Stolen, Hosts: q.Hosts, Escrow: q.Escrow, EscrowThreshold: q.EscrowThreshold, Retire: q.Retire,
-		Reason: q.Reason, Expires: q.Expires, AcceptLoss: q.AcceptLoss && !q.Stolen,
+		Reason: q.Reason, NotLost: q.NotLost, Expires: q.Expires, AcceptLoss: q.AcceptLoss && !q.Stolen,
 	}
 	if q.With != "" {
 		c.Add = []string{q.With}

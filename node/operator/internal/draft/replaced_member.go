@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/cluster/nodecode"
 	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -21,6 +22,9 @@ func (dr *Drafter) RemoveStolen(ctx context.Context, q Replacement) error {
 	old, st, err := dr.findReplaced(ctx, q)
 	if err != nil {
 		return err
+	}
+	if err := session.CheckNotLostVersion(st, q.NotLost); err != nil {
+		return hints.Wrap("to remove the stolen member now, run the command without --not-lost", err)
 	}
 	// Prompt if the node is still a member, or if its device is still Open, which means that no operator has recorded
 	// what became of it.

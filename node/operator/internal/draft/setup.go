@@ -43,6 +43,7 @@ type Setup struct {
 	Threshold, EscrowThreshold int
 	NoEscrow, NoDualControl    bool
 	Reason                     string
+	NotLost                    []string
 	Lifetime                   time.Duration
 	NoWait                     bool
 	DKEK                       *DKEKSource // nil generates a DKEK instead of importing one
@@ -194,7 +195,7 @@ func (dr *Drafter) draftSetup(
 	ctx context.Context, s Setup, codes []nodecode.Code, rebuild *rebuilder,
 ) (_ engine.Draft, err error) {
 	first := codes[0].ID.String()
-	d := engine.Draft{Intention: "cluster setup", Reason: s.Reason, Lifetime: s.Lifetime}
+	d := engine.Draft{Intention: "cluster setup", Reason: s.Reason, NotLost: s.NotLost, Lifetime: s.Lifetime}
 	d.Steps = []plan.Terms{&plan.Init{Name: cmp.Or(s.Name, "keycustodian"), Node: first, DualControl: !s.NoDualControl}}
 	for i, code := range codes {
 		d.Members = append(d.Members, joiningMember(code))
@@ -219,7 +220,7 @@ func (dr *Drafter) draftSetup(
 		// because they import those records only after they have received the DKEK.
 		lost := safety.LostDevicesFromView(rebuild.backup.State)
 		for _, m := range d.Members {
-			if err := verify.DeviceNotLost(lost, m.Name, m.DeviceSerial, s.Reason); err != nil {
+			if err := verify.DeviceNotLost(lost, m.Name, m.DeviceSerial, s.NotLost); err != nil {
 				return d, err
 			}
 		}

@@ -80,7 +80,7 @@ func (r *changer) findWaitingPlan(ctx context.Context, own *engine.ReviewedPlan)
 // remainingChanges returns the parts of p's document that determine what an approval authorises. Besides the members
 // and steps, these are:
 //
-//   - The reason, because a phrase in it can override a check, such as that for a lost device.
+//   - The reason, and the devices that are declared not to be lost.
 //   - The epoch and KCV of the sharing from which the plan starts. A reshare step counts as done only once the
 //     cluster has a higher epoch.
 //
@@ -88,7 +88,7 @@ func (r *changer) findWaitingPlan(ctx context.Context, own *engine.ReviewedPlan)
 // stolen member without waiting for approvals. An operator who then runs the same command drafts a plan without that
 // member, and the two plans must still compare equal.
 func (r *changer) remainingChanges(p *engine.ReviewedPlan) plandoc.Document {
-	changes := plandoc.Document{Epoch: p.Doc.Epoch, KCV: p.Doc.KCV, Reason: p.Doc.Reason}
+	changes := plandoc.Document{Epoch: p.Doc.Epoch, KCV: p.Doc.KCV, Reason: p.Doc.Reason, NotLost: p.Doc.NotLost}
 	for _, m := range p.Doc.Members {
 		if !m.Leaves || wire.IsMember(r.status, m.ID) {
 			changes.Members = append(changes.Members, m)
