@@ -193,29 +193,21 @@ func TestAKeptDeviceIsReportedUntilARekey(t *testing.T) {
 	})
 }
 
-// Below command version 13, a node reports no names, and nothing can be recorded as kept.
-func TestOnlyCopiesAreReportedAfterTheUpgrade(t *testing.T) {
+// Below command version 13, a node reports no names.
+func TestOnlyCopiesAreReportedAfterTheRaise(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		older := func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(12) }
 		ctx, c := t.Context(), nodetest.StartWith(t, 1, nodetest.Options{Configure: older})
-		op, m := operator.New(c.OperatorConfig(0)), c.Leader()
+		m := c.Leader()
 		_, err := m.Device.Generate(ctx, 7, hsm.AES256, hsm.Attributes{Label: "Old VPN"})
 		must(t, err)
 		m.Config.Memory.ReadUpTo(0)
 		m.Restart()
-		want := func(onlyCopies string) {
-			t.Helper()
-			virtualtime.Sleep(10 * time.Second)
-			if row, _ := m.View().Member(m.ID()); row.ReadsTo != fsm.CommandVersion || row.Device.OnlyCopies != onlyCopies {
-				t.Fatalf("the node reads up to %d and reports %q, want %q", row.ReadsTo, row.Device.OnlyCopies, onlyCopies)
-			}
-		}
-		want("")
-		_, _, err = op.RetireDevice(ctx, api.RetireRequest{Serial: "card", Kept: true, Reason: "in the safe"})
-		wantText(t, err, "requires command version 13")
-		_, err = m.Upgrade(ctx)
-		must(t, err)
-		want(`aes-256 "Old VPN"`)
+		c.Eventually("the node reports the object", func() bool {
+			row, ok := m.View().Member(m.ID())
+			return ok && row.Device != nil && row.ReadsTo == fsm.CommandVersion &&
+				row.Device.OnlyCopies == `aes-256 "Old VPN"`
+		})
 	})
 }

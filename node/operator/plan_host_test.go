@@ -116,16 +116,9 @@ func TestAHostedSetupIsRefusedBeforeAnyChange(t *testing.T) {
 		_, err := op.Client().SetupEnter(ctx, api.SetupEnterRequest{TransferLead: true})
 		wantText(t, err, "0 of the 2 approvals")
 
-		// A server of an unknown build is added after the review.
 		for _, m := range s.nodes {
 			s.prepare(m, 1)
 		}
-		p, err := op.PlanSetup(ctx, s.setup)
-		must(t, err)
-		must(t, op.ApprovePlan(ctx, p))
-		must(t, leader.Embedder.AddNonvoter("late", "127.0.0.99:7300", 0, 0).Error())
-		options := operator.PlanOptions{Folder: alice.folder, EscrowKeys: alice.keys}
-		wantText(t, op.FollowPlan(ctx, p, options), "without dual control")
 		s.checkUnchanged()
 
 		s.lead(leader)
