@@ -122,7 +122,7 @@ func TestEscrowFilesGoOnlyToTheApproversOfAPlan(t *testing.T) {
 				api.EscrowPerson{Name: name, Recipient: identity.Recipient().String()})
 		}
 		for reason, allowed := range map[string]int{
-			"by hand": 0, "[plan B] by hand": 0, "[plan 0123456789abcdef0123456789abcdef step 1]": 2, "by field": 2,
+			"by hand": 0, "[plan B] by hand": 0, "[plan 0123456789abcdef0123456789abcdef step 1]": 0, "by field": 2,
 		} {
 			request.Reason, request.AllowCollection = reason, reason == "by field"
 			opened, err := alice.Escrow(t.Context(), request)
