@@ -108,7 +108,7 @@ type CeremonyRequest struct {
 	AllowCollection bool `cbor:"31,keyasint,omitempty"`
 
 	// NotLost lists the serial numbers of devices that may receive the DKEK although they are recorded as lost.
-	// Any kind may set it. Read it through [CeremonyRequest.NotLostSerials]. Since version 15.
+	// It excludes Cites. Read it through [CeremonyRequest.NotLostSerials]. Since version 15.
 	NotLost []string `cbor:"32,keyasint,omitempty"`
 	// Step identifies the step of an operators' plan for which the ceremony is opened. Any kind may set it.
 	// Read it through [CeremonyRequest.PlanStep]. Since version 15.

@@ -62,10 +62,11 @@ func (r *CeremonyRequest) AllowsCollection() bool {
 // NotLostSerials returns the serial numbers of the devices that may receive the DKEK although they are recorded as
 // lost. The marker is "[device SERIAL is not lost]".
 //
-// The result is nil for a reshare that inherits the approvals of a provision, because no operator signs its request.
+// No operator signs the request of a reshare that inherits the approvals of a provision. Its markers therefore do not
+// count, and it is malformed if it has NotLost.
 func (r *CeremonyRequest) NotLostSerials() []string {
 	if r.Cites != nil {
-		return nil
+		return r.NotLost
 	}
 	return append(marker.NotLostSerials(r.markerText()), r.NotLost...)
 }

@@ -62,9 +62,18 @@ func TestMarkersCountOnlyInFormat1(t *testing.T) {
 }
 
 func TestAnUnsignedReshareOverridesNoLoss(t *testing.T) {
-	req := fsm.CeremonyRequest{Format: fsm.PlainReasonFormat, NotLost: []string{"S"}, Cites: &fsm.Cite{}}
+	req := readyAt(t, fsm.PlainReasonSince, 3).changedReshare(func(*fsm.CeremonyRequest, *fsm.SharingRow) {})
+	req.Cites, req.Reason = &fsm.Cite{}, "[device S is not lost]"
 	if got := req.NotLostSerials(); got != nil {
-		t.Errorf("got %q", got)
+		t.Errorf("the marker yields %q", got)
+	}
+	req.Format, req.NotLost = fsm.PlainReasonFormat, []string{"S"}
+	encoded, err := fsm.EncodeCeremonyRequest(req)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if _, err := fsm.ParseCeremonyRequest(encoded); err == nil || !strings.Contains(err.Error(), "NotLost") {
+		t.Errorf("the field yields %v", err)
 	}
 }
 

@@ -25,6 +25,9 @@ func (r *CeremonyRequest) validate(version uint64) *Error {
 	if err := cmp.Or(validateNotLost(r.NotLost), r.Step.validate()); err != nil {
 		return err
 	}
+	if r.Cites != nil && len(r.NotLost) > 0 {
+		return refuse(BadRequest, "malformed ceremony request: NotLost requires the ceremony's own approvals")
+	}
 	// spec describes this kind of ceremony: its fields, where it sends shares, and any check of its own.
 	spec := r.Kind.spec()
 	if spec == unknownCeremonyKind {

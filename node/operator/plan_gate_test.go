@@ -94,7 +94,7 @@ func TestTheGateRefusesWhatOneNodeMakesUp(t *testing.T) {
 			"field Cites":                  func(o *fsm.CeremonyRequest) { o.Cites = &fsm.Cite{} },
 			"reason":                       func(o *fsm.CeremonyRequest) { o.Reason += " and more" },
 			"is not lost":                  func(o *fsm.CeremonyRequest) { o.NotLost = []string{"S"} },
-			"does not identify the step":   func(o *fsm.CeremonyRequest) { o.Step = fsm.StepRef{} },
+			"does not identify":            func(o *fsm.CeremonyRequest) { o.Step = fsm.StepRef{} },
 			"is not current":               func(o *fsm.CeremonyRequest) { o.Source.Epoch-- },
 			"step 3]":                      func(o *fsm.CeremonyRequest) { o.Reason = strings.Replace(o.Reason, "2]", "3]", 1) },
 			"the plan has a different key": func(o *fsm.CeremonyRequest) { o.Opener.Fingerprint[0]++ },

@@ -102,6 +102,9 @@ func CheckCommonFields(step *plan.Step, req *fsm.CeremonyRequest, skew time.Dura
 	if step.Plan.StepForRequest(req) != step {
 		return errors.New("the ceremony does not identify the step")
 	}
+	if req.Escrow != nil && !req.AllowsCollection() {
+		return errors.New("the ceremony does not allow the collection of its files, which the step requires")
+	}
 	for _, serial := range req.NotLostSerials() {
 		if !slices.Contains(doc.NotLostSerials(), serial) {
 			return fmt.Errorf("the ceremony declares that device %q is not lost, but the plan does not", serial)
