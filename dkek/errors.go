@@ -61,7 +61,7 @@ func (r Reason) describe() (meaning, remedy string) {
 	case WrongAttempt:
 		return "belongs to another attempt", "use the share of the attempt that was completed"
 	case WrongHolder:
-		return "belongs to another holder", "put each share back to its holder"
+		return "belongs to another holder", "return each share file to its owner"
 	case WrongDealer:
 		return "comes from another dealer", "ask that dealer itself"
 	case WrongSharing:

@@ -86,7 +86,7 @@ func TestConsoleSignsOnlyWhatItShowed(t *testing.T) {
 		shown = append(shown, strings.Fields(l.Label+" "+l.Text)...)
 	}
 	// A pipe retains this released label, whereas the console displays that of the terminal.
-	printed := strings.Replace(c.p.Nodectl(nil, "ceremony", "show", opened.ID), "what leaves", "what is exported", 1)
+	printed := c.p.Nodectl(nil, "ceremony", "show", opened.ID)
 	if !slices.Equal(shown, strings.Fields(printed)) {
 		t.Errorf("the console shows %q, and nodectl\n%s", shown, printed)
 	}

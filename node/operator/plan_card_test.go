@@ -305,7 +305,7 @@ func TestWhatStaysInACardBlocksItsErasure(t *testing.T) {
 	testtier.Long(t)
 	withOwnCard(t, func(t *testing.T, s cardSite) {
 		s.moveIn()
-		wantText(t, clustertest.DeviceOf(s.nodes[0].Node).CheckCanReprovision(t.Context()), "in slot 5 an object that is nowhere else")
+		wantText(t, clustertest.DeviceOf(s.nodes[0].Node).CheckCanReprovision(t.Context()), "the only copy of the object in slot 5")
 	})
 }
 

@@ -504,7 +504,7 @@ func TestARehearsalSaysWhatComesBack(t *testing.T) {
 			return fmt.Errorf("%v, %v", lines, err)
 		}
 		for _, want := range []string{
-			"app/data@1, app/data@2", "2 of bob, dave for root", "users with a token: token", "copies 2", "not proven",
+			"app/data@1, app/data@2", "2 of bob, dave for root", "users with a token: token", "copies 2", "not verified",
 		} {
 			wantText(t, rehearse(s.escrowOf(2)), want)
 		}

@@ -95,7 +95,7 @@ func (s *ScratchManager) testUntilOnePasses(
 // rejected. err is one of the rejections.
 func noKeyRestoredError(err error) error {
 	return &approval.AbortError{Detail: fmt.Sprintf(
-		"no key comes back under these shares, though their check value is right: nothing has changed: %v", err)}
+		"no key could be restored with these shares, though their check value is right: nothing has changed: %v", err)}
 }
 
 // deviceFaultError wraps an error other than the rejection of a key, typically a fault of the device.

@@ -335,7 +335,7 @@ func (r *runner) stepCreateOrReshare(
 	// If some holder could not prove its quorum, the new sharing stays staged until a drill proves it.
 	if names := r.manager.holdersWithoutProofDevice(view, req); len(names) > 0 {
 		return r.closeCeremony(ctx, fsm.OutcomeUnproven, "no scratch device at "+strings.Join(names, ", ")+
-			": the shares of before stay until a drill at each has proven the new ones")
+			": the previous shares remain in use until a drill on each of these nodes verifies the new ones")
 	}
 	// Success makes the new sharing the current one. A holder may have failed since it stored its share,
 	// so the ceremony stays open until enough holders confirm that they can still read theirs.

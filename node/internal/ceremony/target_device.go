@@ -143,6 +143,6 @@ func (m *Manager) checkCanInitialise(ctx context.Context) error {
 		return err
 	}
 	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
-		"the device %s %s of %s could not be initialised, so no share is asked for: %v: %s; then try again",
+		"the device %s %s of %s could not be initialised, so no shares were requested: %v: %s; then try again",
 		info.Kind, info.Serial, m.node.Name(), pinErr, pinErr.Hint())}
 }

@@ -121,7 +121,7 @@ func (d *Device) checkNoOnlyCopies(ctx context.Context, info hsm.Info, objects [
 
 	first := onlyCopies[0]
 	abortErr := &approval.AbortError{Detail: fmt.Sprintf(
-		"device %s holds in slot %d an object that is nowhere else (%s %q), so it is not initialised: %s",
+		"device %s has the only copy of the object in slot %d (%s %q), so it is not initialised: %s",
 		info.Serial, first.Slot, cmp.Or(first.Type, "unknown type"), first.Label,
 		d.onlyCopiesHint(info, onlyCopies))}
 	const maxOthersBytes = fsm.MaxReasonLen / 3 // the names are only one part of a message
@@ -139,7 +139,7 @@ func (e *OnlyCopiesError) Unwrap() error { return e.AbortError }
 // onlyCopiesHint returns advice for the operator on the objects that prevent the device from being
 // erased.
 func (d *Device) onlyCopiesHint(info hsm.Info, onlyCopies []QuarantinedObject) string {
-	adoptOrDelete := "adopt or delete what nodectl device aside --node " + d.node.Name() + " lists"
+	adoptOrDelete := "adopt or delete the objects that nodectl device quarantine --node " + d.node.Name() + " lists"
 	hasForeign := slices.ContainsFunc(onlyCopies, func(o QuarantinedObject) bool { return o.Why == reasonForeign })
 	// Some kinds of device can be shared with other programs. The setting initialised=yes makes the node
 	// preserve their objects. A device with that setting needs no SO-PIN, so NeedsSOPIN shows that the

@@ -138,7 +138,7 @@ func TestNoShareForADeviceWithAnUnknownKey(t *testing.T) {
 			t.Errorf("it ended as %s after %d releases: %s", row.Outcome, len(row.Releases), row.Detail)
 		}
 		if _, err := c.Leader().OpenProvision(t.Context(), node.CeremonyOptions{Node: m.ID()}); err == nil ||
-			!strings.Contains(err.Error(), "nodectl device aside --node "+m.Name) {
+			!strings.Contains(err.Error(), "nodectl device quarantine --node "+m.Name) {
 			t.Errorf("another one is opened: %v", err)
 		}
 	})

@@ -148,7 +148,7 @@ func TestMadeUpKeysOfAnotherDKEKWithItsCheckValue(t *testing.T) {
 		makeUp(t, c.Follower(), 20, func(m *fsm.Material) { m.Blob, m.Public = blob, public })
 		before, _ := c.Leader().View().ProvenSharing()
 		plugScratch(c, func(card *scratchCard) hsm.Device { return sameValue{card, before.KCV} })
-		if row := typeTwo(t, c, a, b); row.Outcome != fsm.OutcomeFailed || !strings.Contains(row.Detail, "no key comes back") {
+		if row := typeTwo(t, c, a, b); row.Outcome != fsm.OutcomeFailed || !strings.Contains(row.Detail, "no key could be restored") {
 			t.Errorf("%s: %s", row.Outcome, row.Detail)
 		}
 		if now, _ := c.Leader().View().ProvenSharing(); now.Ref() != before.Ref() {
@@ -226,7 +226,7 @@ func TestReshareFromFilesOfAnotherDKEKWithItsCheckValue(t *testing.T) {
 		clustertest.MakeKey(t, c.Leader(), "k")
 		before, _ := c.Leader().View().ProvenSharing()
 		plugScratch(c, func(card *scratchCard) hsm.Device { return sameValue{card, before.KCV} })
-		if row := typeAnything(t, c); row.Outcome != fsm.OutcomeFailed || !strings.Contains(row.Detail, "no key comes back") {
+		if row := typeAnything(t, c); row.Outcome != fsm.OutcomeFailed || !strings.Contains(row.Detail, "no key could be restored") {
 			t.Errorf("%s: %s", row.Outcome, row.Detail)
 		}
 		if now, _ := c.Leader().View().ProvenSharing(); now.Ref() != before.Ref() {
@@ -260,7 +260,7 @@ func TestDrillOfAnotherDKEKWithItsCheckValue(t *testing.T) {
 				t.Fatal(err)
 			}
 			c.Approve(opened.ID, 1)
-			if row := clustertest.AwaitEnd(c, opened.ID); row.Outcome != fsm.OutcomeFailed || !strings.Contains(row.Detail, "no key comes back") {
+			if row := clustertest.AwaitEnd(c, opened.ID); row.Outcome != fsm.OutcomeFailed || !strings.Contains(row.Detail, "no key could be restored") {
 				t.Errorf("the drill at %s: %s: %s", m.Name, row.Outcome, row.Detail)
 			}
 		}

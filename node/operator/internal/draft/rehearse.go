@@ -62,16 +62,16 @@ func (dr *Drafter) RehearseRebuild(ctx context.Context, path string, own localfi
 
 	lines := []review.Line{
 		{Label: "your share", Text: "good: it passes verification, and is labelled with the DKEK of all these keys"},
-		{Label: "it takes", Text: fmt.Sprintf("any %d of %s, whose files must all show the sharing %v",
+		{Label: "shares needed", Text: fmt.Sprintf("any %d of %s, whose files must all show the sharing %v",
 			sharing.Threshold, wire.JoinTruncated(file.Names()), file.SharingHash())},
 	}
 	for _, text := range r.describeContents(keys, steps) {
-		lines = append(lines, review.Line{Label: "comes back", Text: api.OneLine(text)})
+		lines = append(lines, review.Line{Label: "restorable", Text: api.OneLine(text)})
 	}
 	const limits = "the DKEK was not reconstructed, so only a real rebuild would detect a wrongly generated share " +
 		"or a bad wrapped key; other people's escrow files and changes after your last backup were not checked"
 	lines = append(lines, review.WarningLines(r.local.Warnings)...)
-	lines = append(lines, review.Line{Label: "not proven", Text: limits})
+	lines = append(lines, review.Line{Label: "not verified", Text: limits})
 	for _, command := range report.Commands() {
 		lines = append(lines, review.Line{Label: "afterwards", Text: api.OneLine(command)})
 	}

@@ -46,7 +46,7 @@ func resharePurpose(req *fsm.CeremonyRequest) string {
 func (x *explainer) explainReshare(context.Context) {
 	req := x.request
 	if len(req.Files) > 0 {
-		x.addRow("what is dealt", "shares from the files that people enter on the nodes below, not the nodes' shares")
+		x.addRow("source", "shares from the files that people enter on the nodes below, not the nodes' shares")
 		x.addRow("the normal way", "nodectl dkek reshare without files, while enough holders have their shares")
 	}
 	switch {
@@ -109,7 +109,7 @@ func (x *explainer) warnOfLostDevices(notLost []string) {
 // explainEscrow shows which people would receive a share, and which nodes would deal the shares.
 func (x *explainer) explainEscrow(ctx context.Context) {
 	e := x.request.Escrow
-	x.addRow("who has the DKEK then",
+	x.addRow("DKEK access",
 		fmt.Sprintf("any %d of these %d people, for ever", e.Plan.Threshold, len(e.People)))
 	var people []api.EscrowPerson
 	for _, p := range e.People {
@@ -118,7 +118,7 @@ func (x *explainer) explainEscrow(ctx context.Context) {
 			fmt.Sprintf("%s, %s, file written at %s", p.Name, p.Recipient, x.session.NodeName(p.Writer)))
 	}
 	for _, d := range e.Plan.Dealers {
-		x.addDetail("dealt by", x.session.NodeName(d.Node)+" "+words.ShortID(d.Fingerprint.String()))
+		x.addDetail("distributed by", x.session.NodeName(d.Node)+" "+words.ShortID(d.Fingerprint.String()))
 	}
 	status, _ := x.session.Client.DKEKStatus(x.session.WithTrace(ctx)) // a warning must not make the review fail
 	for _, text := range RemovedOperatorWarnings(status, people) {
@@ -134,7 +134,7 @@ func (x *explainer) explainShareFiles(context.Context) {
 }
 
 func (x *explainer) explainDrill(context.Context) {
-	x.addRow("blobs to prove", strconv.Itoa(x.request.Sample))
+	x.addRow("keys to test", strconv.Itoa(x.request.Sample))
 }
 
 // FewerHoldersWarning returns a warning if a pinned member would receive no share of the new DKEK, and "" otherwise.

@@ -38,7 +38,7 @@ func (x *explainer) explainUse(use *fsm.KeyUse, requester trust.Caller) {
 	if use.Action.Verb() != fsm.Manage { // enabling and deleting are not bound to the key material
 		x.addRowWithCode(code, "its fingerprint", use.Material.String())
 	}
-	x.addRowWithCode(code, "asked for by", requester.String())
+	x.addRowWithCode(code, "requested by", requester.String())
 	x.setLastCodeIf(LineUnknownKey, isUnknownCaller(requester))
 	if !use.Workload.IsZero() {
 		x.addRow("only for workload", workloadText(use.Workload))
@@ -206,7 +206,7 @@ func (x *explainer) explainExport(ctx context.Context) {
 		x.addRow("what it signs", "its own certificate request in the exported file, even if the key is disabled, "+
 			"pending deletion or not a signing key")
 	}
-	x.addRow("what leaves", "its wrapped key: anybody who also has the DKEK then has the key")
+	x.addRow("what is exported", "its wrapped key: anybody who also has the DKEK then has the key")
 	who, code := describeFetcher(ctx, x.session, export)
 	x.addRowWithCode(code, "who fetches it", who)
 }

@@ -50,15 +50,15 @@ func (x *explainer) explainProposal(ctx context.Context) {
 		if _, stays := current.Find(operator.Fingerprint()); stays {
 			x.addDetail("stays", text)
 		} else {
-			x.addRowWithCode(LineAdded, "+ comes", text)
+			x.addRowWithCode(LineAdded, "+ added", text)
 		}
 	}
 	for _, operator := range current.Operators {
 		if _, stays := next.Find(operator.Fingerprint()); !stays {
-			x.addRowWithCode(LineRemoved, "- goes", operator.Name+" "+operator.Fingerprint().String())
+			x.addRowWithCode(LineRemoved, "- removed", operator.Name+" "+operator.Fingerprint().String())
 		}
 	}
-	x.addRow("policy from then on", describe.Policy(apiform.Policy(proposal.Policy)))
+	x.addRow("new policy", describe.Policy(apiform.Policy(proposal.Policy)))
 	if proposal.EndsRebuild {
 		x.warn(EndRebuildWarning)
 	}
@@ -103,7 +103,7 @@ func (x *explainer) explainPermit(ctx context.Context) {
 		x.explainUse(permit.Delete, x.session.Trust.LookupCaller(ctx, permit.Delete.By.String()))
 		return
 	}
-	x.addRow("asked for by", x.requester.String())
+	x.addRow("requested by", x.requester.String())
 	x.setLastCodeIf(LineUnknownKey, isUnknownCaller(x.requester)) // tags that line for programs that read the review
 	x.addRow("permits", "to "+permit.String()+", once")
 	switch {
@@ -198,7 +198,7 @@ func (x *explainer) explainPermissions(after, before *fsm.ClientPermissions) {
 		if before == nil || slices.Equal(field.entries(before), entries) {
 			continue
 		}
-		x.addDetail("until now", cmp.Or(strings.Join(field.entries(before), field.separator), "none"))
+		x.addDetail("currently", cmp.Or(strings.Join(field.entries(before), field.separator), "none"))
 		if field.separator != "" {
 			x.addChanges(field.entries(before), entries)
 		}
@@ -221,10 +221,10 @@ func (x *explainer) explainPermissions(after, before *fsm.ClientPermissions) {
 func (x *explainer) explainExpiry(after, before *fsm.ClientPermissions) {
 	expiryChanges := (before != nil && before.Ends != after.Ends) || after.ValidFor != 0
 	if expiryChanges || after.Ends != 0 || after.Auth != fsm.AuthKey {
-		x.addRow("ends", expiryText(after))
+		x.addRow("expires", expiryText(after))
 	}
 	if expiryChanges && before != nil {
-		x.addDetail("until now", expiryText(before))
+		x.addDetail("currently", expiryText(before))
 	}
 }
 

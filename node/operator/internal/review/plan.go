@@ -97,7 +97,7 @@ func (x *explainer) explainRisks(steps []Step) {
 		first := len(risks)
 		hosts = append(hosts, step.SeesDKEK...)
 		risks = append(risks,
-			Line{Label: "final", Text: step.Final, Warning: true}, Line{Label: "pauses", Text: step.Pauses})
+			Line{Label: "irreversible", Text: step.Final, Warning: true}, Line{Label: "interruption", Text: step.Pauses})
 		for _, text := range step.Warnings {
 			risks = append(risks, Line{Label: "WARNING", Text: text, Warning: true})
 		}

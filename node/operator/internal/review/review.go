@@ -245,7 +245,7 @@ func (x *explainer) explainProgress(reported api.Ceremony) {
 	addRoutine := func(label, text string) {
 		x.add(Line{Label: label, Text: text, Unverified: true, Code: LineRoutine})
 	}
-	addRoutine("state (unverified)", describe.CeremonyState(reported)+" "+reported.Detail)
+	addRoutine("state (unverified)", describe.CeremonyState(reported)+" "+describe.CeremonyDetail(reported))
 	if reported.EndedAt != nil {
 		x.addUnverified("ended (unverified)", words.Time(*reported.EndedAt))
 	}
@@ -274,11 +274,11 @@ func (x *explainer) explainHolders(req *fsm.CeremonyRequest) {
 	}
 	if len(req.Files) > 0 {
 		if req.Plan.KCV != (dkek.KCV{}) {
-			x.addRow("KCV must be", req.Plan.KCV.String())
+			x.addRow("expected KCV", req.Plan.KCV.String())
 		} else {
-			x.addRow("KCV must be", "not specified: compare the key check value yourself afterwards")
+			x.addRow("expected KCV", "not specified: compare the key check value yourself afterwards")
 		}
-		x.addRow("origin from then on", fmt.Sprintf("%s: the cluster cannot know who has seen the DKEK",
+		x.addRow("new origin", fmt.Sprintf("%s: the cluster cannot know who has seen the DKEK",
 			req.Plan.Origin))
 	}
 	if req.Successor != nil { // a reshare that is approved together with this provision

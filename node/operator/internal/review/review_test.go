@@ -20,8 +20,8 @@ func TestAnApproverSeesKindBindingAndEnd(t *testing.T) {
 		shown += l.Label + ": " + l.Text + "\n"
 	}
 	for _, want := range []string{
-		"auth: a login", "issuer: i", "audience: a", `claim: "sub" = "s"`, "https://i", "ends: 90 days after",
-		"auth: a token", "ends: NEVER\nuntil now: 1970-01-01T00:00:01Z",
+		"auth: a login", "issuer: i", "audience: a", `claim: "sub" = "s"`, "https://i", "expires: 90 days after",
+		"auth: a token", "expires: NEVER\ncurrently: 1970-01-01T00:00:01Z",
 	} {
 		if !strings.Contains(shown, want) {
 			t.Errorf("no %q in:\n%s", want, shown)

@@ -74,7 +74,7 @@ func (v *Verbs) WaitFor(ctx context.Context, c api.Ceremony, state string) (api.
 			hint += "; if you used escrow files, check that --with is the same on every node, and that the files " +
 				"come from one escrow: nodectl dkek check must print the same sharing for all of them"
 		}
-		return c, hints.Wrap(hint, fmt.Errorf("ceremony %s ended: %s: %s", c.ID, c.Outcome, c.Detail))
+		return c, hints.Wrap(hint, fmt.Errorf("ceremony %s ended: %s: %s", c.ID, c.Outcome, describe.CeremonyDetail(c)))
 	}
 	if c.Outcome == string(fsm.OutcomeUnproven) {
 		return c, hints.Wrap("connect a scratch device to each of those nodes, and run nodectl dkek drill --node NODE; "+
