@@ -28,9 +28,8 @@ func Command(a *cli.App) *cobra.Command {
 	c := &cobra.Command{
 		Use: "audit", Short: "print the audit records, oldest first", Args: cobra.NoArgs,
 		Long: `Prints the hash-chained audit records, one for each change that the cluster accepted.
-On a terminal, each record is a sentence, such as "alice added client web, approved by
-alice, bob". Use -o wide for a table with the details, or -o json for all fields. A pipe
-receives the table.
+Each record is a sentence, such as "alice added client web, approved by alice, bob".
+Use -o wide for a table with the details, or -o json for all fields.
 
 Key operations, such as signing, are listed only if they required approval. Each node
 counts all operations that it performed or refused, and logs the counts every 10 seconds
