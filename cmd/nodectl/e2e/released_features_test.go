@@ -13,6 +13,7 @@ import (
 	"path/filepath"
 	"reflect"
 	"regexp"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -172,11 +173,15 @@ func (f *oldFeatures) counted(t *testing.T) {
 
 func (f *oldFeatures) ruled(t *testing.T) {
 	for _, approver := range []string{f.p.Path("alice.pem"), f.path("bob.pem")} {
-		id := regexp.MustCompile(`ceremony approve ([0-9a-f]+)`).FindStringSubmatch(f.sign(t, "released/ruled", "third"))
-		if id == nil {
-			t.Fatalf("it does not wait for %s", filepath.Base(approver))
+		refusal := f.sign(t, "released/ruled", "third")
+		var waiting api.Ceremonies
+		output := f.p.Nodectl(nil, "--key", approver, "ceremony", "list", "--mine", "-o", "json")
+		must(t, json.Unmarshal([]byte(output), &waiting))
+		i := slices.IndexFunc(waiting.Ceremonies, func(c api.Ceremony) bool { return strings.Contains(refusal, c.ID) })
+		if i < 0 {
+			t.Fatalf("it does not wait for %s: %s\n%s", filepath.Base(approver), refusal, output)
 		}
-		f.p.Nodectl(nil, "--key", approver, "ceremony", "approve", id[1], "--yes")
+		f.p.Nodectl(nil, "--key", approver, "ceremony", "approve", waiting.Ceremonies[i].ID, "--yes")
 	}
 	if said := f.sign(t, "released/ruled", "third"); said != "" {
 		t.Error(said)
