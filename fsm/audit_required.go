@@ -9,14 +9,14 @@ package fsm
 // RequireAudit, and ensures that a [Proposal], the content of a ceremony that changes the operators or
 // the policy, cannot turn the setting off unnoticed.
 
-// RequireAuditSince is the first command version that has [Policy.RequireAudit].
-const RequireAuditSince = 13
+// requireAuditSince is the first command version that has [Policy.RequireAudit].
+const requireAuditSince = 13
 
 // RequiresAudit reports whether [Policy.RequireAudit] is set in the current policy.
 func (v *View) RequiresAudit() bool { return v.clusterRow != nil && v.clusterRow.Policy.RequireAudit }
 
 // hasRequireAuditField reports whether the proposal sets a field that was introduced in command
-// version [RequireAuditSince]. It returns false if p is nil.
+// version [requireAuditSince]. It returns false if p is nil.
 func (p *Proposal) hasRequireAuditField() bool {
 	return p != nil && (p.Policy.RequireAudit || p.EndsRequireAudit)
 }

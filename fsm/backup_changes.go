@@ -160,11 +160,11 @@ func (t *txn) replayOperatorChange(encodedReq []byte, approvals []Approval) (*Op
 	if err := t.applyOperatorChange(encodedReq, approvals); err != nil {
 		return nil, err
 	}
-	if req.Proposal.hasRequireAuditField() && t.clusterVersion() < RequireAuditSince {
+	if req.Proposal.hasRequireAuditField() && t.clusterVersion() < requireAuditSince {
 		// The change uses Policy.RequireAudit, but the backup's command version predates that setting. At
 		// that version, the restored cluster would refuse any proposal to turn the setting off again, so
 		// the version is raised.
-		t.updateCluster(func(c *Cluster) { c.Version = RequireAuditSince })
+		t.updateCluster(func(c *Cluster) { c.Version = requireAuditSince })
 		// The new version also has a table of removed clients. Populate it from the audit records, as an
 		// ordinary upgrade does.
 		t.backfillRemovedClients()

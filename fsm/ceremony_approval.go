@@ -126,8 +126,8 @@ func (r *CeremonyRequest) countMissingApprovals(set OperatorSet, rule *RuleRecor
 	// overlap is the number of further approvals that can count for both groups. If all of the rule's
 	// approvers are operators, each of their approvals does.
 	overlap := min(operatorGap.missing, approverGap.missing)
-	if overlap > 0 && rule.Rule.minVersion() >= ApproversSince {
-		// Only a rule that names clients or excludes the requester requires command version ApproversSince.
+	if overlap > 0 && rule.Rule.minVersion() >= approversSince {
+		// Only a rule that names clients or excludes the requester requires command version approversSince.
 		// Under such a rule there may be too few candidates who are in both groups, so count them.
 		inBoth := 0
 		for _, candidate := range approverGap.candidates {

@@ -83,8 +83,8 @@ func (cmd *CeremonyDeny) apply(t *txn) (Value, *Error) {
 
 	updated := *c
 	updated.Denials = append(slices.Clone(c.Denials), cmd.Denial)
-	if cmd.Reason != "" && t.clusterVersion() >= ApproversSince {
-		// The field Objections was introduced in command version ApproversSince. Objections[i] is the
+	if cmd.Reason != "" && t.clusterVersion() >= approversSince {
+		// The field Objections was introduced in command version approversSince. Objections[i] is the
 		// reason for Denials[i], so earlier denials without a reason get "".
 		updated.Objections = make([]string, len(updated.Denials))
 		copy(updated.Objections, c.Objections)

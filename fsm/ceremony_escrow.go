@@ -30,8 +30,8 @@ type Escrow struct {
 	People []EscrowPerson `cbor:"2,keyasint"`
 }
 
-// SoleEscrowSince is the first command version in which a sole operator can create an escrow of one person.
-const SoleEscrowSince = 14
+// soleEscrowSince is the first command version in which a sole operator can create an escrow of one person.
+const soleEscrowSince = 14
 
 // CheckOperators returns an error if operators may not create the escrow. An escrow of one person gives that
 // person every key for ever, so it requires a sole operator, who can already obtain them all.
@@ -87,7 +87,7 @@ func (r *CeremonyRequest) validateEscrow(version uint64) *Error {
 	if err := plan.ValidateEscrowPeople(r.Ceremony, r.Escrow.Whose()); err != nil {
 		return refuse(BadRequest, "%v", err)
 	}
-	if plan.Threshold < 2 && version < SoleEscrowSince {
+	if plan.Threshold < 2 && version < soleEscrowSince {
 		// Members that run an older release refuse the request with exactly this text.
 		return refuse(BadRequest, "dkek: escrow plan: %v: "+
 			"threshold 1 would give one person the whole DKEK: it must be at least 2", dkek.ErrInvalidPlan)

@@ -200,7 +200,7 @@ func init() {
 		},
 		CeremonyKeyImport: {
 			name:                 "key-import",
-			minVersion:           PrivateImportSince,
+			minVersion:           privateImportSince,
 			requiredFields:       fieldKeyImport,
 			shareFlow:            flowToOneNode, // an import has one recipient, even if it needs no shares
 			alwaysNeedsOperators: true,
@@ -269,7 +269,7 @@ func init() {
 		},
 		CeremonyRewrap: {
 			name:           "rewrap",
-			minVersion:     RekeySince,
+			minVersion:     rekeySince,
 			requiredFields: fieldRewrap,
 			shareFlow:      flowToHostMemory,
 			prepare:        (*txn).prepareRewrap,
@@ -279,7 +279,7 @@ func init() {
 		},
 		CeremonyKeyPolicy: {
 			name:                 "key-policy",
-			minVersion:           KeyPolicyChangeSince,
+			minVersion:           keyPolicyChangeSince,
 			requiredFields:       fieldKeyPolicy,
 			alwaysNeedsOperators: true,
 			outlivesOpener:       true,

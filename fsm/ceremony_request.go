@@ -231,7 +231,7 @@ var kindSpecificFields = []struct {
 	},
 	{
 		field:      fieldKeyImport,
-		minVersion: PrivateImportSince,
+		minVersion: privateImportSince,
 		isSet:      func(r *CeremonyRequest) bool { return r.Import != nil },
 		keyName:    func(r *CeremonyRequest) string { return r.Import.Name },
 		requester:  func(r *CeremonyRequest) *dkek.Fingerprint { return &r.Import.By },
@@ -255,7 +255,7 @@ var kindSpecificFields = []struct {
 	},
 	{
 		field:      fieldRewrap,
-		minVersion: RekeySince,
+		minVersion: rekeySince,
 		isSet:      func(r *CeremonyRequest) bool { return r.Rewrap != nil },
 		keyName:    noKeyName,
 		requester:  noRequester,
@@ -272,7 +272,7 @@ var kindSpecificFields = []struct {
 	},
 	{
 		field:      fieldKeyPolicy,
-		minVersion: KeyPolicyChangeSince,
+		minVersion: keyPolicyChangeSince,
 		isSet:      func(r *CeremonyRequest) bool { return r.KeyPolicy != nil },
 		keyName:    func(r *CeremonyRequest) string { return r.KeyPolicy.Name },
 		requester:  noRequester,
@@ -280,7 +280,7 @@ var kindSpecificFields = []struct {
 	},
 	{
 		field:      fieldAcceptOutage,
-		minVersion: RequestFlagsSince,
+		minVersion: requestFlagsSince,
 		isSet:      func(r *CeremonyRequest) bool { return r.AcceptOutage },
 		keyName:    noKeyName,
 		requester:  noRequester,
@@ -289,7 +289,7 @@ var kindSpecificFields = []struct {
 	},
 	{
 		field:      fieldAllowCollection,
-		minVersion: RequestFlagsSince,
+		minVersion: requestFlagsSince,
 		isSet:      func(r *CeremonyRequest) bool { return r.AllowCollection },
 		keyName:    noKeyName,
 		requester:  noRequester,

@@ -11,9 +11,9 @@ import (
 // rises. Call the methods in this file, which handle both formats, instead of reading the fields.
 
 const (
-	// RequestFlagsSince is the first command version in which a [CeremonyRequest] can have the fields
+	// requestFlagsSince is the first command version in which a [CeremonyRequest] can have the fields
 	// AcceptOutage and AllowCollection.
-	RequestFlagsSince = 12
+	requestFlagsSince = 12
 	// PlainReasonSince is the first command version with [PlainReasonFormat], and so with the fields NotLost and Step.
 	PlainReasonSince = 15
 )

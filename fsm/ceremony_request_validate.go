@@ -132,26 +132,26 @@ func (r *CeremonyRequest) minVersion() uint64 {
 	require(shareFilesSince, len(r.Files) > 0)
 	require(rulesSince, r.Rule != nil)
 	// r.Change proposes a new approval rule for a key.
-	require(ApproversSince, r.Change != nil && r.Change.Rule.minVersion() == ApproversSince)
+	require(approversSince, r.Change != nil && r.Change.Rule.minVersion() == approversSince)
 	// Former, in a dealing plan, refers to the DKEK that a rekey replaced.
-	require(RekeySince, r.Plan != nil && r.Plan.Former != nil)
-	require(RekeySince, r.Escrow != nil && r.Escrow.Plan.Former != nil)
-	require(RekeySince, r.Retire != dkek.KCV{})                     // a reshare that retires the former DKEK
-	require(VersionRangesSince, r.Use != nil && r.Use.Ranges != "") // Ranges selects versions of a key
-	require(WorkloadsSince, !r.workload().IsZero())
+	require(rekeySince, r.Plan != nil && r.Plan.Former != nil)
+	require(rekeySince, r.Escrow != nil && r.Escrow.Plan.Former != nil)
+	require(rekeySince, r.Retire != dkek.KCV{})                     // a reshare that retires the former DKEK
+	require(versionRangesSince, r.Use != nil && r.Use.Ranges != "") // Ranges selects versions of a key
+	require(workloadsSince, !r.workload().IsZero())
 
 	if proposal := r.Proposal; proposal != nil {
 		require(dualControlSince, proposal.Policy.DualControl || proposal.EndsDualControl)
 		require(rebuildSince, proposal.Policy.Rebuilding || proposal.EndsRebuild)
-		require(RequireAuditSince, proposal.hasRequireAuditField())
+		require(requireAuditSince, proposal.hasRequireAuditField())
 	}
 	if permit := r.Permit; permit != nil {
-		require(VersionRangesSince, permit.Delete != nil && permit.Delete.Ranges != "")
+		require(versionRangesSince, permit.Delete != nil && permit.Delete.Ranges != "")
 		require(AcceptLossSince, permit.Remove != nil) // the removal of a member despite the loss of its share
-		require(ImportPermitSince, permit.Import != nil)
+		require(importPermitSince, permit.Import != nil)
 		// Before and Client are a client's permissions before and after the change.
-		require(ClientAuthSince, permit.Client.hasAuthOrExpiry() || permit.Before.hasAuthOrExpiry())
-		require(LoginOptionsSince, permit.Client.hasLoginOptions() || permit.Before.hasLoginOptions())
+		require(clientAuthSince, permit.Client.hasAuthOrExpiry() || permit.Before.hasAuthOrExpiry())
+		require(loginOptionsSince, permit.Client.hasLoginOptions() || permit.Before.hasLoginOptions())
 	}
 	return version
 }

@@ -115,13 +115,13 @@ func (b *ClientAdd) minVersion() uint64 {
 	hasExpiry := b.Ends != 0 || b.ValidFor != 0
 	switch {
 	case b.Login.HasOptions():
-		return LoginOptionsSince
+		return loginOptionsSince
 	case hasAuth || hasExpiry:
-		return ClientAuthSince
+		return clientAuthSince
 	case len(b.Limits) > 0:
-		return InlineLimitsSince
+		return inlineLimitsSince
 	case len(b.Public) > 0:
-		return ApproversSince
+		return approversSince
 	}
 	return 1
 }
@@ -218,12 +218,12 @@ func (b *ClientAdd) validate(version uint64) *Error {
 //
 // All members must refuse a command with the same error, even those whose build knows only users and
 // auditors. An approver without a public key is therefore refused as an unknown role, and so is a fetcher
-// below [FetchersSince].
+// below [fetchersSince].
 func (b *ClientAdd) validateRoleAndPermissions(version uint64) *Error {
 	switch {
 	case len(b.Public) > 0: // only an approver has a public key
 		return b.validateApprover()
-	case b.Role == RoleFetcher && version >= FetchersSince: // below that, refuse it exactly as older builds do
+	case b.Role == RoleFetcher && version >= fetchersSince: // below that, refuse it exactly as older builds do
 		return b.validateFetcher()
 	case b.Role == RoleAuditor && (len(b.Prefixes) > 0 || b.Verbs != 0):
 		return refuse(BadRequest, "an auditor cannot have key prefixes or verbs: omit them, or choose the role user")

@@ -11,13 +11,13 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// ClientAuthSince is the first command version in which a client can authenticate with a client
+// clientAuthSince is the first command version in which a client can authenticate with a client
 // token or a login, or have an expiry time.
-const ClientAuthSince = 11
+const clientAuthSince = 11
 
-// LoginOptionsSince is the first command version in which a login can be changed, or have a
+// loginOptionsSince is the first command version in which a login can be changed, or have a
 // discovery URL, a session length or claim patterns.
-const LoginOptionsSince = 12
+const loginOptionsSince = 12
 
 // ClientAuth is the method by which a [Client] authenticates. It is fixed when the client is added.
 //
@@ -92,7 +92,7 @@ type LoginBinding struct {
 	ClaimPatterns map[string][]string `cbor:"8,keyasint,omitempty"`
 }
 
-// HasOptions reports whether the binding uses a field that requires [LoginOptionsSince]. It returns
+// HasOptions reports whether the binding uses a field that requires [loginOptionsSince]. It returns
 // false if l is nil.
 func (l *LoginBinding) HasOptions() bool {
 	if l == nil {

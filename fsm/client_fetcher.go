@@ -1,8 +1,8 @@
 package fsm
 
-// FetchersSince is the command version that introduced fetchers. A fetcher is a client with [RoleFetcher],
+// fetchersSince is the command version that introduced fetchers. A fetcher is a client with [RoleFetcher],
 // such as a scheduled job, which may download the cluster's backups and do nothing else.
-const FetchersSince = 13
+const fetchersSince = 13
 
 // validateFetcher checks that a new fetcher has no permissions or limits for keys. A fetcher must also
 // authenticate with a private key, which [validateClientAuth] checks.

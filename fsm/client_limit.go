@@ -21,9 +21,9 @@ const (
 	allDaysMask    = 1<<7 - 1 // [UseHours.Days] with all seven days set
 )
 
-// InlineLimitsSince is the first command version in which [ClientAdd] and [ClientSet] can carry
+// inlineLimitsSince is the first command version in which [ClientAdd] and [ClientSet] can carry
 // limits. In earlier versions, each limit needs a separate [ClientLimit] command.
-const InlineLimitsSince = 11
+const inlineLimitsSince = 11
 
 // UseLimit restricts how often, and at what times, a client may perform operations with a set of
 // keys. The state machine only validates and stores limits. The nodes enforce them, since they count

@@ -35,7 +35,7 @@ type ClientPermissions struct {
 	ValidFor int64 `cbor:"10,keyasint,omitempty"`
 }
 
-// hasAuthOrExpiry reports whether r uses a field that requires [ClientAuthSince]. It returns false
+// hasAuthOrExpiry reports whether r uses a field that requires [clientAuthSince]. It returns false
 // if r is nil.
 func (r *ClientPermissions) hasAuthOrExpiry() bool {
 	if r == nil {
@@ -46,7 +46,7 @@ func (r *ClientPermissions) hasAuthOrExpiry() bool {
 	return hasAuth || hasExpiry
 }
 
-// hasLoginOptions reports whether r has a login that requires command version [LoginOptionsSince].
+// hasLoginOptions reports whether r has a login that requires command version [loginOptionsSince].
 // That is the case if the binding uses an option of that version, such as a discovery URL, or has
 // been changed since the client was added. It returns false if r is nil.
 func (r *ClientPermissions) hasLoginOptions() bool {

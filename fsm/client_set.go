@@ -62,11 +62,11 @@ func (b *ClientSet) changesOnlyExpiry() bool {
 func (b *ClientSet) minVersion() uint64 {
 	switch {
 	case b.Login != nil:
-		return LoginOptionsSince
+		return loginOptionsSince
 	case b.ChangesExpiry():
-		return ClientAuthSince
+		return clientAuthSince
 	case len(b.Limits) > 0:
-		return InlineLimitsSince
+		return inlineLimitsSince
 	}
 	return 1
 }

@@ -6,9 +6,9 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
-// WorkloadsSince is the first command version in which commands and requests for approval can name a
+// workloadsSince is the first command version in which commands and requests for approval can name a
 // [Workload].
-const WorkloadsSince = 13
+const workloadsSince = 13
 
 // Workload identifies one of the programs that share a login.
 //
@@ -18,7 +18,7 @@ const WorkloadsSince = 13
 // state machine relies on the member that verified the caller's session to report it correctly.
 //
 // The zero value means that the caller is not a login, or that the command version was below
-// [WorkloadsSince].
+// [workloadsSince].
 type Workload struct {
 	// ID identifies the workload. An approval is matched to a workload by ID alone.
 	//
@@ -40,7 +40,7 @@ func SubjectID(subject string) dkek.Hash {
 func (w Workload) IsZero() bool { return w == Workload{} }
 
 // covers reports whether an approval for w applies to the caller's workload. An approval that was
-// requested before [WorkloadsSince] names no workload, and remains valid for every workload of its
+// requested before [workloadsSince] names no workload, and remains valid for every workload of its
 // login.
 func (w Workload) covers(caller Workload) bool { return w.IsZero() || w.ID == caller.ID }
 
@@ -49,7 +49,7 @@ func (w Workload) minVersion() uint64 {
 	if w.IsZero() {
 		return 1
 	}
-	return WorkloadsSince
+	return workloadsSince
 }
 
 // validate checks that w is either zero, or has an ID and a subject that passes [validateText].
@@ -84,12 +84,12 @@ func (r *CeremonyRequest) workload() Workload {
 
 // requireWorkload checks that a request for approval names a workload if the requester (use.By) is a
 // login. This ties the approval to one program, since an approval without a workload is valid for all
-// programs that share the login. The check applies from [WorkloadsSince] on.
+// programs that share the login. The check applies from [workloadsSince] on.
 //
 // Even an honest member can fail the check, if it verified the session just before the command version
 // was raised. The error therefore advises a retry.
 func (t *txn) requireWorkload(use *KeyUse) *Error {
-	if t.clusterVersion() >= WorkloadsSince && use.Workload.IsZero() && t.AuthOf(use.By) == AuthLogin {
+	if t.clusterVersion() >= workloadsSince && use.Workload.IsZero() && t.AuthOf(use.By) == AuthLogin {
 		return refuse(WrongState, "the approval request does not identify which program using this JWT login sent "+
 			"it: log in at the Transit port, and send the request again")
 	}

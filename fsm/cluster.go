@@ -180,7 +180,7 @@ func (*Init) Kind() Kind { return KindInit }
 func (b *Init) initialCommandVersion() uint64 {
 	switch {
 	case b.Policy.RequireAudit:
-		return RequireAuditSince
+		return requireAuditSince
 	case b.Policy.Rebuilding || len(b.RebuiltFrom) > 0:
 		return rebuildSince
 	case b.Policy.DualControl:

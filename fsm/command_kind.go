@@ -105,7 +105,7 @@ const (
 //     review them. Two values cause nothing to be listed: effectNone, and effectAttributedInRow, which
 //     means that the changed row itself names its author.
 //
-// A constant such as ExposureSince is a command version. It is named after one feature of that version,
+// A constant such as exposureSince is a command version. It is named after one feature of that version,
 // which need not be the kind that uses it here.
 var kindSpecs = map[Kind]kindSpec{
 	KindInit:         newKindSpec[Init](1, exemptMaintenance, noKeyRule, effectNone),
@@ -129,7 +129,7 @@ var kindSpecs = map[Kind]kindSpec{
 	// effectDeviceRetired covers every claim about a device's fate: wiped, lost or kept.
 	KindDeviceRetire: newKindSpec[DeviceRetire](formerDevicesSince, exemptIfProtective, noKeyRule,
 		effectDeviceRetired),
-	KindDeviceLost: newKindSpec[DeviceLost](ExposureSince, exemptProtective, noKeyRule, effectDeviceRetired),
+	KindDeviceLost: newKindSpec[DeviceLost](exposureSince, exemptProtective, noKeyRule, effectDeviceRetired),
 	KindDeviceKeep: newKindSpec[DeviceKeep](keptDevicesSince, auditRequired, noKeyRule, effectDeviceRetired),
 
 	KindClientAdd:    newKindSpec[ClientAdd](1, auditRequired, noKeyRule, effectAttributedInRow),
@@ -184,8 +184,8 @@ var kindSpecs = map[Kind]kindSpec{
 	KindKeyRotateDue:   newKindSpec[KeyRotateDue](schedulesSince, auditRequired, noKeyRule, effectNone),
 	KindKeyAttest:      newKindSpec[KeyAttest](11, auditRequired, noKeyRule, effectKeyAttestation),
 
-	KindRewrapped:  newKindSpec[Rewrapped](RekeySince, auditRequired, noKeyRule, effectNone),
-	KindDropFormer: newKindSpec[DropFormer](RekeySince, exemptMaintenance, noKeyRule, effectNone),
+	KindRewrapped:  newKindSpec[Rewrapped](rekeySince, auditRequired, noKeyRule, effectNone),
+	KindDropFormer: newKindSpec[DropFormer](rekeySince, exemptMaintenance, noKeyRule, effectNone),
 }
 
 // A kindSpec holds the properties that all commands of one kind share.

@@ -23,13 +23,13 @@ import (
 // report. That report can be out of date, since the device may have been provisioned with a newer DKEK
 // afterwards. In case of doubt, the assessment assumes the newer DKEK, which is the worse case.
 
-// ExposureSince is the first command version in which a cluster can record risks to its keys that it
+// exposureSince is the first command version in which a cluster can record risks to its keys that it
 // has not observed itself:
 //
 //   - [DeviceLost] records a device as lost, even one that the state does not list.
 //   - [KeyImport.Older] states that an earlier DKEK has wrapped the imported key.
 //   - [KeyImport.Weak] states that the imported key has a known weakness.
-const ExposureSince = 11
+const exposureSince = 11
 
 // unknownOlderKCV stands for an unknown DKEK that precedes the current one. It is recorded as the
 // first DKEK ([Version.Born]) of a key version that was imported with [KeyImport.Older].

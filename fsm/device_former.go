@@ -75,7 +75,7 @@ func (t *txn) recordFormerDevice(m *Member) {
 	if t.clusterVersion() < formerDevicesSince || device == nil {
 		return
 	}
-	if t.clusterVersion() >= ExposureSince && !t.isClusterDKEK(device.KCV) {
+	if t.clusterVersion() >= exposureSince && !t.isClusterDKEK(device.KCV) {
 		// The member's last report shows no DKEK of the cluster, but the device may have been
 		// provisioned since. If a provision ceremony has released shares for the device, assume that it
 		// has their DKEK. m.Emptied is the log index at which the device was last wiped or replaced, so
@@ -121,10 +121,10 @@ func (t *txn) recordFormerDevice(m *Member) {
 // formerDeviceKCV returns the check value to record for a device that has left the given member.
 // rowSerial identifies the row that will be written: it is device.Serial or [overflowSerial].
 //
-// Since command version [ExposureSince], the result assumes the worst case: the newest DKEK that the device
+// Since command version [exposureSince], the result assumes the worst case: the newest DKEK that the device
 // may have. In earlier versions it is simply the value that the member reported.
 func (t *txn) formerDeviceKCV(node dkek.NodeID, device *Device, rowSerial string) dkek.KCV {
-	if t.clusterVersion() < ExposureSince {
+	if t.clusterVersion() < exposureSince {
 		return device.KCV
 	}
 	// The row exists already if the device has left before, or if it is the overflow row. If that row shows

@@ -66,7 +66,7 @@
 // During an upgrade, members run different releases, and a new release also replays entries that an
 // old one wrote. The cluster therefore has a command version, which determines the kinds and fields
 // that its log may contain, and their effect. A [VersionRaise] increases it once every member
-// supports the next version. A constant whose name ends in Since, such as [RekeySince], is the
+// supports the next version. A constant whose name ends in Since, such as [rekeySince], is the
 // first command version that has a feature or a change of behaviour. Code compares the constant
 // with t.clusterVersion(), and preserves the old behaviour below it.
 //

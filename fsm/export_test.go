@@ -17,6 +17,21 @@ type (
 	Message    = commandMessage
 )
 
+// For the tests of what old command versions allow.
+const (
+	ApproversSince       = approversSince
+	ClientAuthSince      = clientAuthSince
+	ExtendedNamesSince   = extendedNamesSince
+	FetchersSince        = fetchersSince
+	KeyPolicyChangeSince = keyPolicyChangeSince
+	LoginOptionsSince    = loginOptionsSince
+	PrehashedSince       = prehashedSince
+	RequireAuditSince    = requireAuditSince
+	SoleEscrowSince      = soleEscrowSince
+	VersionRangesSince   = versionRangesSince
+	WorkloadsSince       = workloadsSince
+)
+
 // NewBody lets tests find every kind.
 func NewBody(kind Kind) Body { return newBody(kind) }
 

@@ -8,10 +8,10 @@ package fsm
 // A version counts as "deleted" as soon as it is Pending, but remains "live" until it is destroyed.
 // A Pending version is therefore both.
 
-// RotateAfterDeleteSince is the first command version in which a key whose newest version is
+// rotateAfterDeleteSince is the first command version in which a key whose newest version is
 // deleted can still get new versions and keep its rotation schedule, provided that other versions
 // remain. In earlier command versions, the state of the newest version alone decides.
-const RotateAfterDeleteSince = 11
+const rotateAfterDeleteSince = 11
 
 // Deleted reports whether a version in this state is pending deletion or has been destroyed.
 func (s VersionState) Deleted() bool { return s != Enabled && s != Disabled }
@@ -35,7 +35,7 @@ func (v *View) KeyDeleted(key *Key) bool {
 // The [KeyImportAt] command skips this check if it only supplies a missing version: one whose number
 // is below the newest, or one that was lost in a recovery, restore or rebuild.
 func (v *View) TakesVersions(key *Key) bool {
-	if v.clusterVersion() < RotateAfterDeleteSince {
+	if v.clusterVersion() < rotateAfterDeleteSince {
 		return !v.newestVersionState(key).Deleted()
 	}
 	return !v.KeyDeleted(key)
@@ -48,7 +48,7 @@ func (v *View) canHaveSchedule(key *Key) bool {
 	if v.newestVersionState(key).Live() {
 		return true
 	}
-	return v.clusterVersion() >= RotateAfterDeleteSince && v.LiveVersions(key.ID) > 0
+	return v.clusterVersion() >= rotateAfterDeleteSince && v.LiveVersions(key.ID) > 0
 }
 
 // StalledSchedules returns the keys whose scheduled rotation is due but will not run, because their

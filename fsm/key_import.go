@@ -113,16 +113,16 @@ func (*KeyImport) Kind() Kind { return KindKeyImport }
 // minVersion returns the command version that the optional fields require, or 1 if they require none.
 func (b *KeyImport) minVersion() uint64 {
 	if b.hasHistory() {
-		return ImportHistorySince
+		return importHistorySince
 	}
 	if b.Older || b.Weak != "" {
-		return ExposureSince
+		return exposureSince
 	}
 	if b.Former {
-		return RekeySince
+		return rekeySince
 	}
 	if len(b.Import.Wrapped) > 0 {
-		return PrivateImportSince
+		return privateImportSince
 	}
 	return 1
 }

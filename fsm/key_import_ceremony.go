@@ -16,8 +16,8 @@ import (
 // Source, and the holders release their shares so that the recipient can reconstruct the DKEK in
 // its host's memory and wrap the keys there.
 
-// PrivateImportSince is the first command version that supports [CeremonyKeyImport].
-const PrivateImportSince = 9
+// privateImportSince is the first command version that supports [CeremonyKeyImport].
+const privateImportSince = 9
 
 // ImportTerms is the part of a ceremony request that describes the keys that a [CeremonyKeyImport]
 // imports. They become versions of one named key. The terms contain no key material.

@@ -9,9 +9,9 @@ import "time"
 //   - The mark, a tag that a program attaches to the versions that it disables, so that it can later
 //     enable only those versions (see KeyMarkedState).
 
-// ImportHistorySince is the first command version in which a rebuild preserves the creation times and marks of
+// importHistorySince is the first command version in which a rebuild preserves the creation times and marks of
 // key versions. See [Imported.Created] and [KeyImport.Mark].
-const ImportHistorySince = 13
+const importHistorySince = 13
 
 // maxJSONYear is the last year that the API's JSON encoding of a time can represent.
 const maxJSONYear = 9999

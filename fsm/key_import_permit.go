@@ -11,8 +11,8 @@ import (
 // cluster, where neither dual control nor the key's approval rule applies. The import therefore needs the
 // same approvals as that of a plaintext key: those of the operators, and those that the rule requires.
 
-// ImportPermitSince is the first command version that has [Permit.Import], and requires it.
-const ImportPermitSince = 14
+// importPermitSince is the first command version that has [Permit.Import], and requires it.
+const importPermitSince = 14
 
 // VersionTerms identifies the key version whose import a [Permit] allows.
 type VersionTerms struct {
@@ -45,7 +45,7 @@ func (p *Permit) ruleKeyName() string {
 // needs approvals. It returns false if the key does not exist, and during a rebuild, whose plan the
 // operators have approved.
 func (v *View) ImportNeedsApproval(name string) bool {
-	if v.CommandVersion() < ImportPermitSince || v.Rebuilding() {
+	if v.CommandVersion() < importPermitSince || v.Rebuilding() {
 		return false
 	}
 	_, exists := v.Key(name)

@@ -7,13 +7,13 @@ import "strings"
 // and can exist before its key does. A key that was created with different capitalisation would
 // otherwise escape the rule that was meant for it.
 
-// ExtendedNamesSince is the first command version that allows upper-case letters in key names, and
+// extendedNamesSince is the first command version that allows upper-case letters in key names, and
 // "_" and "." in client names. In earlier command versions, the checks refuse those characters with
 // the same messages as older builds do.
-const ExtendedNamesSince = 12
+const extendedNamesSince = 12
 
 // ValidateKeyName checks that name matches [a-z0-9][A-Za-z0-9._/-]{0,127}. A cluster accepts
-// upper-case letters only from command version [ExtendedNamesSince].
+// upper-case letters only from command version [extendedNamesSince].
 func ValidateKeyName(name string) *Error { return validateKeyName(CommandVersion, name) }
 
 // validateKeyName checks a key name by the rules of the given command version.
@@ -21,7 +21,7 @@ func validateKeyName(commandVersion uint64, name string) *Error {
 	// isValidName accepts a-z and 0-9 anywhere, and extraChars after the first character.
 	extraChars := "._/-"
 	description := "(a-z 0-9 . _ / -) and start with a letter or digit"
-	if commandVersion >= ExtendedNamesSince {
+	if commandVersion >= extendedNamesSince {
 		extraChars = "._/-ABCDEFGHIJKLMNOPQRSTUVWXYZ"
 		description = "(a-z A-Z 0-9 . _ / -) and start with a-z or a digit"
 	}
@@ -33,7 +33,7 @@ func validateKeyName(commandVersion uint64, name string) *Error {
 }
 
 // ValidateClientName checks that name matches [a-z0-9][a-z0-9._-]{0,62}. A cluster accepts "_" and
-// "." only from command version [ExtendedNamesSince].
+// "." only from command version [extendedNamesSince].
 //
 // A client with [RoleApprover] must satisfy the stricter [ValidateName]. An approval rule names both
 // operators and such clients as its approvers, so their names have the same syntax.
@@ -43,7 +43,7 @@ func ValidateClientName(role Role, name string) *Error {
 
 // validateClientName checks a client name by the rules of the given command version.
 func validateClientName(commandVersion uint64, role Role, name string) *Error {
-	if commandVersion < ExtendedNamesSince || role == RoleApprover {
+	if commandVersion < extendedNamesSince || role == RoleApprover {
 		return ValidateName(name)
 	}
 	if !isValidName(name, MaxShortNameLen, "._-") {
@@ -58,7 +58,7 @@ func validateClientName(commandVersion uint64, role Role, name string) *Error {
 // name of a key, even a destroyed one, or from a name whose rule requires approvals. An exact match is
 // not an error.
 func (v *View) CheckSpelling(name string) *Error {
-	if v.clusterVersion() < ExtendedNamesSince {
+	if v.clusterVersion() < extendedNamesSince {
 		return nil // all names are in lower case
 	}
 

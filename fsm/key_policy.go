@@ -13,8 +13,8 @@ import (
 // safe: a member can propose one in any operator's name, and could thus add itself to the key's
 // clients. A ceremony requires the operators' signatures.
 
-// KeyPolicyChangeSince is the first command version in which the policy of a key can be changed.
-const KeyPolicyChangeSince = 11
+// keyPolicyChangeSince is the first command version in which the policy of a key can be changed.
+const keyPolicyChangeSince = 11
 
 // KeyPolicyChange is the part of a ceremony request that describes a [CeremonyKeyPolicy]. The
 // change takes effect with the ceremony's last approval.

@@ -7,8 +7,8 @@ import (
 )
 
 const (
-	// VersionRangesSince is the first command version that supports [VersionRanges].
-	VersionRangesSince = 11
+	// versionRangesSince is the first command version that supports [VersionRanges].
+	versionRangesSince = 11
 
 	// maxVersionRangesLen is the maximum length of a VersionRanges string, in bytes.
 	maxVersionRangesLen = 256
@@ -108,7 +108,7 @@ func (r VersionRanges) CheckBelow(newest uint64) *Error {
 // minVersion returns the lowest command version that supports a command containing r.
 func (r VersionRanges) minVersion() uint64 {
 	if r != "" {
-		return VersionRangesSince
+		return versionRangesSince
 	}
 	return 1
 }

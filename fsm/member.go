@@ -98,7 +98,7 @@ type ShareHealth struct {
 }
 
 // Removed is the row of a removed member. While the row exists, no node can join under the same ID or
-// node key. Before the command version [AddressReuseSince], the address cannot be reused either. The
+// node key. Before the command version [addressReuseSince], the address cannot be reused either. The
 // state retains the newest [MaxRemovedMembers] rows. The row key ([Change.Key]) is the ID.
 type Removed struct {
 	ID          dkek.NodeID      `cbor:"1,keyasint"`

@@ -2,16 +2,16 @@ package fsm
 
 import "github.com/keycustodian/keycustodian/dkek"
 
-// AddressReuseSince is the first command version in which a member can take over the address of a
+// addressReuseSince is the first command version in which a member can take over the address of a
 // removed member.
 //
 // The Raft library records a vote by the candidate's address alone, so a node that took over a
 // candidate's address within one term could receive the votes meant for that candidate. Every
 // build that supports this command version records the candidate's node ID as well.
-const AddressReuseSince = 5
+const addressReuseSince = 5
 
 // checkAddressUnused returns an error if the node with the given ID cannot use addr because
-// another member has that address. Below [AddressReuseSince], the addresses of removed members are
+// another member has that address. Below [addressReuseSince], the addresses of removed members are
 // refused as well.
 func (t *txn) checkAddressUnused(addr string, id dkek.NodeID) *Error {
 	for m := range t.Members() {
@@ -19,7 +19,7 @@ func (t *txn) checkAddressUnused(addr string, id dkek.NodeID) *Error {
 			return refuse(Exists, "address %s is already used by member %s", addr, m.Name)
 		}
 	}
-	if t.clusterVersion() >= AddressReuseSince {
+	if t.clusterVersion() >= addressReuseSince {
 		return nil
 	}
 	for removed := range t.RemovedMembers() {

@@ -179,7 +179,7 @@ func (t *txn) checkPermitRequest(request *CeremonyRequest, _ *Ceremony) *Error {
 		if err := t.authorise(permit.By, Manage, permit.Delete.Name); err != nil {
 			return err
 		}
-		// Several workloads can share a login. Since [WorkloadsSince], a login's request must name one of
+		// Several workloads can share a login. Since [workloadsSince], a login's request must name one of
 		// them, or else all of them could use the permit.
 		if err := t.requireWorkload(permit.Delete); err != nil {
 			return err

@@ -155,7 +155,7 @@ func (p *Permit) changesLogin() bool {
 	// was added. hasChangedLogin tests for that difference.
 	if !p.Client.hasChangedLogin() && !p.Before.hasChangedLogin() {
 		// The bindings can still be unequal in an inconsistent permit, for example if Client has the
-		// original binding and Before has none. Builds from before [LoginOptionsSince] accept such a
+		// original binding and Before has none. Builds from before [loginOptionsSince] accept such a
 		// permit and do not describe it as a change of login. String must return the same text as those
 		// builds, because the text is stored in the replicated state.
 		return false

@@ -37,7 +37,7 @@ type Recover struct {
 
 	// Approvals are the operators' signatures of Statement, in the signature domain [DomainRecover].
 	// Signatures over a hash of Statement, which [SignPrehashed] creates for smart cards, are accepted
-	// at every command version, but builds that predate [PrehashedSince] reject them.
+	// at every command version, but builds that predate [prehashedSince] reject them.
 	Approvals []Approval `cbor:"2,keyasint"`
 
 	// Sharing is needed for a restore if there was a reshare or a rekey after the backup. It is the later

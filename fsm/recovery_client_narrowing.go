@@ -182,9 +182,9 @@ func (c *Client) validateNarrowed(commandVersion uint64) *Error {
 func (c *Client) minVersion() uint64 {
 	switch {
 	case c.FirstLogin != nil: // set once the login's issuer keys or session length have been changed
-		return LoginOptionsSince
+		return loginOptionsSince
 	case c.Ends != 0:
-		return ClientAuthSince
+		return clientAuthSince
 	case len(c.Limits) > 0:
 		return MinCommandVersion(KindClientLimit)
 	}

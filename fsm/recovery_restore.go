@@ -227,7 +227,7 @@ func (t *txn) applyRestoreTerms(terms *RestoreTerms, sharings []*SharingRow) {
 		if sharing.Plan.Former != nil {
 			// The sharing belongs to or follows a rekey, so the cluster had reached the command version
 			// for rekeys, even if the backup is older.
-			t.updateCluster(func(c *Cluster) { c.Version = max(c.Version, RekeySince) })
+			t.updateCluster(func(c *Cluster) { c.Version = max(c.Version, rekeySince) })
 		}
 		t.activateSharing(sharing)
 	}

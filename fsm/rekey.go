@@ -29,8 +29,8 @@ import (
 // This file has the queries about the progress of a rekey, and the checks that order its steps. The
 // current sharing is called "proven" in names such as ProvenSharing and Cluster.Proven.
 
-// RekeySince is the first command version in which the DKEK can be replaced.
-const RekeySince = 10
+// rekeySince is the first command version in which the DKEK can be replaced.
+const rekeySince = 10
 
 // FormerSharing returns the last sharing of the former DKEK. It returns false if there has been no
 // rekey, or if the former DKEK is retired.

@@ -14,14 +14,14 @@ import (
 // Operators and clients are identified by their public keys. The parameter named set is always an
 // operator set of the cluster, against which the rule is evaluated.
 
-// ApproversSince is the command version that introduced clients with the role [RoleApprover], and
+// approversSince is the command version that introduced clients with the role [RoleApprover], and
 // rules that do not count the requester's own approval ([KeyRule.ExcludesAsker]).
-const ApproversSince = 8
+const approversSince = 8
 
 // minVersion returns the lowest command version that supports the rule.
 func (r KeyRule) minVersion() uint64 {
 	if len(r.Clients) > 0 || r.ExcludesAsker {
-		return ApproversSince
+		return approversSince
 	}
 	return rulesSince
 }

@@ -137,8 +137,8 @@ func (t *txn) checkRelease(release *Release, c *Ceremony) *Error {
 				sharing.Plan.Epoch, sharing.Plan.Attempt, sharing.Status)
 		}
 	default:
-		// Before command version RekeySince, ReleaseFormer is an unknown purpose like any other.
-		if release.Purpose == ReleaseFormer && t.clusterVersion() >= RekeySince {
+		// Before command version rekeySince, ReleaseFormer is an unknown purpose like any other.
+		if release.Purpose == ReleaseFormer && t.clusterVersion() >= rekeySince {
 			return t.checkFormerShareRelease(release, c)
 		}
 		return refuse(BadRequest, "invalid share release: unknown purpose %.40q", release.Purpose)

@@ -14,9 +14,9 @@ import (
 // key signs the SHA-256 of the message. It is an ordinary Ed25519 signature (not Ed25519ph) preceded
 // by a tag byte. [VerifyMessage] accepts both forms for the statements that people sign.
 
-// PrehashedSince is the first command version in which commands can contain prehashed signatures. The
+// prehashedSince is the first command version in which commands can contain prehashed signatures. The
 // exception is [Recover], which can contain them at any version.
-const PrehashedSince = 11
+const prehashedSince = 11
 
 // prehashedTag is the first byte of a prehashed signature. The form is unambiguous, because a plain
 // Ed25519 signature is one byte shorter, and an ECDSA signature begins with 0x30.
@@ -66,13 +66,13 @@ func isPrehashed(signature []byte) bool {
 }
 
 // supportedSignature returns the signature of an approval in a command, or nil if the signature is
-// prehashed and the cluster's command version is below [PrehashedSince].
+// prehashed and the cluster's command version is below [prehashedSince].
 //
 // Such a cluster may have members with older builds, which refuse a prehashed signature as invalid. All
 // members must reach the same state, so this build has to refuse it too. The caller goes on to verify
 // the nil signature, which fails with the same error as in those builds.
 func (t *txn) supportedSignature(approval Approval) []byte {
-	if t.clusterVersion() < PrehashedSince && isPrehashed(approval.Signature) {
+	if t.clusterVersion() < prehashedSince && isPrehashed(approval.Signature) {
 		return nil
 	}
 	return approval.Signature

@@ -22,7 +22,7 @@ type RekeyCheck struct {
 	// done, or if no member could do it.
 	Writer, Checker dkek.NodeID
 	// Outages is the subset of Obstacles in which the rekey would erase the last device that serves a key.
-	// [CeremonyOptions.AcceptOutage] or api.OutageAccepted overrides them.
+	// [CeremonyOptions.AcceptOutage] overrides them.
 	Outages []string
 	// MissingShares is the subset of Obstacles that concerns holders without a readable share.
 	MissingShares []string

@@ -12,14 +12,6 @@ const (
 	RekeyDone   = "done"
 )
 
-// OutageAccepted is a prefix for a ceremony's reason. By signing such a reason, the approvers accept that some keys are
-// temporarily unavailable during a rekey.
-//
-// The refill step erases each device, which causes an outage if no other device serves one of its keys. Unless the
-// outage is accepted, nodes refuse to refill such a device, and to start a rekey that would require it. A request's
-// AcceptOutage field has the same effect as the prefix.
-const OutageAccepted = "[outage accepted]"
-
 // Rekey reports the progress of a rekey, the replacement of the DKEK.
 type Rekey struct {
 	// Step is the step that is due: "deal", "rewrap", "refill", "drop", "retire" or "done".

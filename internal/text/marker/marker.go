@@ -43,9 +43,6 @@ func HasStep(reason string) bool { return planStep.MatchString(reason) }
 // be followed by a space.
 func HasOutage(reason string) bool { return strings.HasPrefix(reason, outage) }
 
-// NotLost returns the marker which declares that a device is wrongly recorded as lost.
-func NotLost(serial string) string { return "[device " + serial + " is not lost]" }
-
 var notLost = regexp.MustCompile(`\[device ([^\]]+) is not lost\]`)
 
 // NotLostSerials returns the serial of each device that a marker declares to be wrongly recorded as lost. Such a

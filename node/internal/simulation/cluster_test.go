@@ -52,7 +52,7 @@ func (w *world) fill(m *member) {
 		if spare, _ := w.spareShares(w.newestView(), nil); spare < 0 {
 			w.repairShares()
 		}
-		terms := api.CeremonyTerms{Reason: w.notLost()}
+		terms := api.CeremonyTerms{NotLost: w.notLost()}
 		return w.carryOut(api.DeviceReplace, api.ReplaceRequest{Node: m.Name, CeremonyTerms: terms})
 	})
 	m.blank = false

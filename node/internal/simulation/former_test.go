@@ -6,7 +6,6 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/text/marker"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -71,14 +70,29 @@ func formerDevice(d api.DKEK, serial string) api.FormerDevice {
 	return api.FormerDevice{}
 }
 
-// notLost returns a reason with which the operators let the members' devices get the DKEK, although some are recorded
-// as lost. stolen.md: the nodes refuse that otherwise.
-func (w *world) notLost() (reason string) {
+// notLost returns the serial numbers with which the operators let the members' devices get the DKEK, although some are
+// recorded as lost. stolen.md: the nodes refuse that otherwise. The list requires the newest command version, so the
+// operators first finish the upgrade.
+func (w *world) notLost() (serials []string) {
 	for _, m := range w.withLostDevices() {
 		row, _ := m.rowIn(w.newestView())
-		reason += marker.NotLost(row.Device.Serial)
+		serials = append(serials, row.Device.Serial)
 	}
-	return reason
+	if serials == nil || w.enabledVersion() == fsm.CommandVersion {
+		return serials
+	}
+	for _, m := range those(w.members, func(m *member) bool { return m.old }) {
+		w.fault("  %v is upgraded", m)
+		w.upgrade(m)
+	}
+	allEnds.eventually(func() string {
+		if _, err := w.running()[0].Upgrade(w.ctx()); err != nil {
+			return err.Error()
+		}
+		return ""
+	})
+	w.enabled = true
+	return serials
 }
 
 // mayHaveQuarantine reports whether a device can hold a key that the state does not have.

@@ -48,7 +48,7 @@ func (w *world) dueProcedure(withoutEscrow bool) operator.Procedure {
 		w.before[d.KCV] = before
 	}
 	hosts := w.rewrapRequest().RekeyHosts
-	terms := api.CeremonyTerms{Reason: w.notLost()}
+	terms := api.CeremonyTerms{NotLost: w.notLost()}
 	return operator.Rekey{Before: before, Resume: true, Hosts: hosts, WithoutEscrow: withoutEscrow, Terms: terms}
 }
 

@@ -116,7 +116,7 @@ func (w *world) goOnWithRekey(r api.Rekey) {
 			hosts.Writer, hosts.Checker = running[0].Name, running[1].Name
 		}
 		state, err := w.stepProcedure(operator.Rekey{
-			Hosts: hosts, WithoutEscrow: true, AcceptOutage: w.hasOneCard(), Terms: api.CeremonyTerms{Reason: w.notLost()},
+			Hosts: hosts, WithoutEscrow: true, AcceptOutage: w.hasOneCard(), Terms: api.CeremonyTerms{NotLost: w.notLost()},
 		})
 		missing := fmt.Sprintf("%s: %s %v", r.Step, state.Waiting, err)
 		for _, c := range state.Ceremonies {
@@ -139,8 +139,7 @@ func (w *world) refillAfterRestore(m *member) {
 			}
 			w.freeCards()
 			request := api.ReplaceRequest{Node: m.Name}
-			request.AcceptOutage = w.hasOneCard()
-			request.Reason += w.notLost()
+			request.AcceptOutage, request.NotLost = w.hasOneCard(), w.notLost()
 			return w.carryOut(api.DeviceReplace, request)
 		})
 	}
