@@ -66,8 +66,7 @@ type RekeyRequest struct {
 type RekeyCheck struct {
 	// Obstacles describes the problems that would prevent the rekey from completing, and their remedies.
 	Obstacles []string `json:"obstacles"`
-	// Outages are the entries of Obstacles that operators can override, either with accept_outage or with a
-	// reason that starts with "[outage accepted]".
+	// Outages are the entries of Obstacles that operators can override with accept_outage.
 	Outages []string `json:"outages,omitempty"`
 	// MissingShares are the entries of Obstacles that concern a holder without a readable share.
 	MissingShares []string `json:"missing_shares,omitempty"`

@@ -68,15 +68,15 @@ func resealed(t *testing.T, d *proctest.Dev) {
 
 // scripts runs the scripts of a folder at the same time.
 func scripts(t *testing.T, d *proctest.Dev, dir string) {
-	params := withCluster(t, d, d.Program)
+	params := withCluster(t, d)
 	params.Dir = dir
 	testscript.Run(t, params)
 }
 
 // withCluster gives scripts a development cluster, and a program as their nodectl.
-func withCluster(t *testing.T, d *proctest.Dev, program string) testscript.Params {
+func withCluster(t *testing.T, d *proctest.Dev) testscript.Params {
 	folder := t.TempDir()
-	if err := os.Symlink(program, filepath.Join(folder, "nodectl")); err != nil {
+	if err := os.Symlink(d.Program, filepath.Join(folder, "nodectl")); err != nil {
 		t.Fatal(err)
 	}
 	return testscript.Params{

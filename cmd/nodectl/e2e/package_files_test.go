@@ -12,12 +12,11 @@ import (
 	"github.com/keycustodian/keycustodian/internal/dev/testcache"
 )
 
-// releasedPackages returns a folder with the deb of 0.2.0, made by that release's own tool. It is the newest release
-// whose scripts and units differ from those of this build.
+// releasedPackages returns a folder with the deb of the previous release, made by that release's own tool.
 func releasedPackages(t *testing.T) string {
 	t.Helper()
-	const name, commit = "0.2.0", "62f5b3d"
-	program := releasetest.Release{Commit: commit}.Nodectl(t)
+	release := releasetest.Previous()
+	name, commit, program := release.Name, release.Commit, release.Nodectl(t)
 	return testcache.Path(t, "packages-"+commit+"-"+runtime.GOARCH, func(folder string) {
 		mustRun(t, `git -C ../../.. archive "$1" | tar -C "$2" -x
 cd "$2/packaging"

@@ -24,9 +24,8 @@ func (m machine) isUpgradedFromRelease() {
 	m.works()
 }
 
-// The removal of the released package stops and disables all units.
 func (m machine) changesFromRelease() {
-	m.apt("keycustodian-hardware_", "Enabling "+nodeUnit, "Starting "+nodeUnit, "Starting "+socketUnit)
+	m.apt("keycustodian-hardware_", "Restarting "+nodeUnit, "Restarting "+agentUnit)
 	m.run("test -f /usr/share/polkit-1/rules.d/60-keycustodian.rules")
 	m.works()
 }

@@ -29,7 +29,7 @@ const (
 )
 
 // Three Debian 13 machines with a running systemd get their packages from apt, and follow the manual for node and agent: a and b
-// with 0.2.0, c with this version. Then the packages are upgraded, changed and removed while clients make and use keys.
+// with the previous release, c with this version. Then the packages are upgraded, changed and removed while clients make and use keys.
 // The escrow and the backup schedule of a and b are from before their upgrade.
 //
 // The guests have no TPM, so the seal secret is on "another disk", as docs/tasks/seal-secret.md describes. LimitMEMLOCK is lower than in
@@ -47,8 +47,6 @@ func TestPackagesUnderSystemd(t *testing.T) {
 	for i, packages := range []string{released, released, present} {
 		m := machine{s.at(string(rune('a' + i))), install}
 		m.boot(image, fmt.Sprintf("10.0.0.%d", i+1))
-		// The pages omit the socket, which a released program does not find by itself.
-		m.run("export NODECTL_ADDR=unix:/run/keycustodian/socket")
 		m.download(packages)
 		m.apt("keycustodian_")
 		m.expect("inactive", "disabled")
@@ -74,10 +72,8 @@ func TestPackagesUnderSystemd(t *testing.T) {
 	d.addAgentClient()
 	for _, m := range []machine{a, b} {
 		m.scheduleBackups()
-		m.run("mkdir /etc/keycustodian-agent") // the released unit does not start without it
 	}
 	for _, m := range all {
-		m.run("unset NODECTL_ADDR") // the remaining commands are an operator's
 		m.startAgent()
 	}
 

@@ -23,12 +23,7 @@ func RekeyStatus(c *nodetest.Cluster) api.Rekey {
 // OpenRekeyStep opens and approves the ceremony of the next rekey step. In the refill step, it provisions the first
 // member by name that still has the former DKEK. It returns the zero ID for the drop step, which has no ceremony.
 // It bypasses package operator, so that tests exercise the nodes' own checks.
-func OpenRekeyStep(c *nodetest.Cluster) fsm.CeremonyID {
-	c.T.Helper()
-	return openRekeyStep(c, "")
-}
-
-func openRekeyStep(c *nodetest.Cluster, reason string) (id fsm.CeremonyID) {
+func OpenRekeyStep(c *nodetest.Cluster) (id fsm.CeremonyID) {
 	c.T.Helper()
 	var openErr error
 	defer func() {
@@ -38,7 +33,7 @@ func openRekeyStep(c *nodetest.Cluster, reason string) (id fsm.CeremonyID) {
 	}()
 	c.Eventually("the step is opened", func() bool { // a node that has just started does not answer yet
 		var opened *node.CeremonyInfo
-		ctx, leader, options := c.T.Context(), c.Leader(), node.CeremonyOptions{Reason: reason}
+		ctx, leader, options := c.T.Context(), c.Leader(), node.CeremonyOptions{}
 		switch view := leader.View(); RekeyStatus(c).Step {
 		case api.RekeyDone, api.RekeyDeal:
 			opened, openErr = leader.OpenRekey(ctx, options)
@@ -70,14 +65,8 @@ func openRekeyStep(c *nodetest.Cluster, reason string) (id fsm.CeremonyID) {
 // RekeyStep does the step that is due; of the refill, one device.
 func RekeyStep(c *nodetest.Cluster) {
 	c.T.Helper()
-	RekeyStepFor(c, "")
-}
-
-// RekeyStepFor is RekeyStep with a reason.
-func RekeyStepFor(c *nodetest.Cluster, reason string) {
-	c.T.Helper()
 	before := RekeyStatus(c)
-	if id := openRekeyStep(c, reason); id != (fsm.CeremonyID{}) {
+	if id := OpenRekeyStep(c); id != (fsm.CeremonyID{}) {
 		c.Done(id)
 	}
 	awaitProgress(c, before)
