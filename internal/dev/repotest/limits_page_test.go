@@ -138,6 +138,7 @@ var limits = []limit{
 	{"fsm.MaxOpenCeremonies", count, "open ceremonies, excluding those for key operations and changes to the operators", tooMany + "; deny one"},
 	{"fsm.MaxCeremonyTTL", duration, "lifetime of a ceremony or an approval", badRequest},
 	{"fsm.MaxReasonLen", size, "reason for a ceremony or a denial", badRequest},
+	{"fsm.MaxNotLost", count, "devices that a ceremony declares not lost", badRequest},
 	{"fsm.MaxShortTextLen", size, "purpose of a ceremony", badRequest},
 	{"fsm.MaxRetainedCeremonies", count, "stored ceremonies", "old, closed ceremonies are discarded"},
 	{"fsm.MaxRecipients", count, "nodes that receive shares in one ceremony, to provision or test a device", badRequest},
@@ -186,7 +187,7 @@ const deviceFull = "a key is evicted from the device, and reloaded from its wrap
 
 // internalLimits bound what only nodes make, or are implied by a limit in the table.
 var internalLimits = []string{
-	"fsm.MaxAborts", "fsm.MinLiveVersion", "fsm.MaxBatchItems", "fsm.MaxBlobKinds",
+	"fsm.MaxAborts", "fsm.MaxBatchItems", "fsm.MaxBlobKinds",
 	"fsm.MaxCeremonyRequestBytes", "fsm.MaxDeviceCertBytes", "fsm.MaxDeviceReports", "fsm.MaxDeviceReportsPerNode",
 	"fsm.MaxErrorMessageLen", "fsm.MaxIncarnation", "fsm.MaxMemberChanges",
 	"fsm.MaxPublicKeyBytes", "fsm.MaxSignatureBytes", "fsm.MaxSnapshotRowBytes", "hsm.MaxRandom",

@@ -115,7 +115,8 @@ func TestAsideInADeviceThatCannotBeUsed(t *testing.T) {
 			c.Approve(opened.ID, 1)
 			return clustertest.AwaitEnd(c, opened.ID)
 		}
-		if _, err := m.OpenProvision(t.Context(), node.CeremonyOptions{}); err == nil || !strings.Contains(err.Error(), "nodectl device quarantine --node "+m.Name) {
+		if _, err := m.OpenProvision(t.Context(), node.CeremonyOptions{}); err == nil ||
+			!strings.Contains(err.Error(), "nodectl device quarantine --node "+m.Name) {
 			t.Errorf("it is to be filled: %v", err)
 		}
 		aside := clustertest.Decode[api.DeviceDetails](t, b.Get(c.Leader(), "/v1/device?node="+m.Name)).Aside

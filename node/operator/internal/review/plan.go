@@ -97,7 +97,8 @@ func (x *explainer) explainRisks(steps []Step) {
 		first := len(risks)
 		hosts = append(hosts, step.SeesDKEK...)
 		risks = append(risks,
-			Line{Label: "irreversible", Text: step.Final, Warning: true}, Line{Label: "interruption", Text: step.Pauses})
+			Line{Label: "irreversible", Text: step.Final, Warning: true},
+			Line{Label: "interruption", Text: step.Pauses})
 		for _, text := range step.Warnings {
 			risks = append(risks, Line{Label: "WARNING", Text: text, Warning: true})
 		}
