@@ -1,8 +1,10 @@
 // Package marker formats and parses markers: fixed phrases, such as "[outage accepted]", that programs
 // recognise in the free-text reason or purpose of a ceremony.
 //
-// Stored ceremony requests and plans contain these phrases, so they must never change. A reason's markers count only
-// in a request from before command version 15. Add a new permission as a field of fsm.CeremonyRequest.
+// Stored ceremony requests and plans contain these phrases, so they are part of those formats. A reason's markers
+// count only in a request from before command version 15.
+//
+// Add a new permission as a field of fsm.CeremonyRequest.
 package marker
 
 import (

@@ -154,21 +154,19 @@ func TestTheStatusDoesNotCountAMemberWithoutALeader(t *testing.T) {
 }
 
 // Release 0.4.0 reads up to command version 11, and refuses a report with a field that it does not know.
-func TestAReportNamesALostQuorumOnlyIfAllMembersCanReadThat(t *testing.T) {
+func TestAReportNamesALostQuorum(t *testing.T) {
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
-	for version, want := range map[uint64]bool{11: false, 12: true} {
-		synctest.Test(t, func(t *testing.T) {
-			c := startAt(t, version)
-			leader, away := c.Leader(), c.Follower()
-			at := slices.IndexFunc(c.Members, func(m *nodetest.Member) bool { return m != leader && m != away })
-			asked := clustertest.LocalOf(c.Members[at].Node)
-			c.Network.Partition(away.Host, leader.Host)
-			virtualtime.Sleep(2 * local.QuorumTimeout)
-			asked.RefreshReports(t.Context(), asked.View())
-			if report := asked.MemberStatus(away.ID()); report.MaxCommandVersion == 0 || report.NoQuorum != want {
-				t.Errorf("at command version %d: %+v", version, report)
-			}
-		})
-	}
+	synctest.Test(t, func(t *testing.T) {
+		c := startAt(t, fsm.MinLiveVersion)
+		leader, away := c.Leader(), c.Follower()
+		at := slices.IndexFunc(c.Members, func(m *nodetest.Member) bool { return m != leader && m != away })
+		asked := clustertest.LocalOf(c.Members[at].Node)
+		c.Network.Partition(away.Host, leader.Host)
+		virtualtime.Sleep(2 * local.QuorumTimeout)
+		asked.RefreshReports(t.Context(), asked.View())
+		if report := asked.MemberStatus(away.ID()); !report.NoQuorum {
+			t.Errorf("the report is %+v", report)
+		}
+	})
 }
