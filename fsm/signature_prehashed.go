@@ -57,9 +57,8 @@ func prehashedSigningInput(domain Domain, message []byte) []byte {
 	return append([]byte("keycustodian v2 "+domain+"\x00"), digest[:]...)
 }
 
-// IsPrehashed reports whether the approval's signature has the form that [SignPrehashed] creates. It
-// does not verify the signature.
-func (a Approval) IsPrehashed() bool { return isPrehashed(a.Signature) }
+// TakesPrehashed reports whether the cluster's command version accepts approvals that [SignPrehashed] has created.
+func (v *View) TakesPrehashed() bool { return v.clusterVersion() >= prehashedSince }
 
 func isPrehashed(signature []byte) bool {
 	return len(signature) == 1+ed25519.SignatureSize && signature[0] == prehashedTag
@@ -72,7 +71,7 @@ func isPrehashed(signature []byte) bool {
 // members must reach the same state, so this build has to refuse it too. The caller goes on to verify
 // the nil signature, which fails with the same error as in those builds.
 func (t *txn) supportedSignature(approval Approval) []byte {
-	if t.clusterVersion() < prehashedSince && isPrehashed(approval.Signature) {
+	if !t.TakesPrehashed() && isPrehashed(approval.Signature) {
 		return nil
 	}
 	return approval.Signature

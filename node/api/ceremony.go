@@ -74,7 +74,7 @@ type Ceremony struct {
 	// Open is the ceremony request: the exact bytes that operators sign. Decide whether to sign from
 	// these bytes, never from the other fields.
 	Open []byte `json:"open"`
-	// TakesPrehashed is always true: an Ed25519 key may sign a hash of Open. See "Signed statements" in docs/format.md.
+	// TakesPrehashed is true if an Ed25519 key may sign a hash of Open. See "Signed statements" in docs/format.md.
 	TakesPrehashed bool `json:"takes_prehashed,omitempty"`
 	// Needed is the number of required approvals. It is 0 for a reshare that was approved together with a preceding
 	// provision (see Successor).

@@ -147,9 +147,9 @@ func (p *Projection) updateFaultTolerance() {
 	}
 
 	// With the nodes' own log, the count above always applies. With a host program's log, it applies only if the
-	// status lists the servers, which releases before 0.5.0 do not, and the steps are a plan, which deals shares.
-	// A single command does not change the host program's voters, so the reported number remains valid.
-	if p.after.HostLog == nil || (host.Servers != nil && p.dealsShares) {
+	// steps are a plan, which deals shares. A single command does not change the host program's voters, so the reported
+	// number remains valid.
+	if p.after.HostLog == nil || p.dealsShares {
 		canLose.Voters = max(0, reachable-(voters/2+1))
 	}
 	canLose.Nodes = min(canLose.Voters, canLose.Shares)

@@ -302,7 +302,7 @@ func assessBackups(st *api.Status) finding {
 			problems = append(problems, f.text)
 		}
 		late := fetcherNames(st.Offsite, func(f api.OffsiteFetcher) bool { return f.Overdue })
-		if late != nil { // older nodes do not list the fetchers
+		if late != nil {
 			problems = append(problems, "no recent backup was stored by the fetcher "+strings.Join(late, ", nor by "))
 		}
 		f.text = strings.Join(append(problems, DescribeLoss(st.Offsite)), "; ")

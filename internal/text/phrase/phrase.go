@@ -3,6 +3,8 @@
 //
 // The code that writes such a message and the code that reads it (mostly package causes) use the same constant. A
 // Prefix must begin its message, and a Suffix must end it. For a new distinction, add a field or an api.Cause instead.
+//
+// A stored refusal that is caused by another ceremony contains the full ID of that ceremony.
 package phrase
 
 // Phrases in the refusals of the state machine. Each refusal consists of KeyPrefix, the name of a key, and one of the

@@ -12,7 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/text"
 )
 
-// An object in the device is quarantined ("kept aside" in messages) if the cluster cannot account for it,
+// An object in the device is quarantined if the cluster cannot account for it,
 // for example because another program created it. The node deletes such an object by itself only if it
 // belongs to an aborted request or a destroyed version (see matchRequest). This file implements what an
 // operator can do with it: delete it, or wrap it so that the cluster can adopt (import) it as a key.

@@ -30,8 +30,8 @@ type weakScanScope struct {
 func (r *Reconciler) markWeakKeys(ctx context.Context) (time.Duration, error) {
 	d := r.device
 	cluster, ok := r.node.View().Cluster()
-	if !ok || cluster.Version < fsm.MinLiveVersion {
-		return 0, nil // the cluster may be unable to store the marks yet
+	if !ok || !r.node.View().Supports(fsm.Command{Body: &fsm.KeyWeak{}}) {
+		return 0, nil // the cluster cannot store the marks yet
 	}
 	if d.health.Load() == nil || !d.IsReported() {
 		return 0, nil // the device has not been probed, or the cluster does not know it yet

@@ -49,7 +49,7 @@ func (e *ResultError) Is(target error) bool { return target == replog.ErrOutcome
 var ErrNotCommand = &fsm.Error{Code: fsm.WrongState,
 	Message: "the host's log gave Replica.Apply an entry that is no command: the entry was skipped. " +
 		"Replica.Apply must receive exactly the bytes that were passed to RaftOptions.Tag or HostLog.Append, " +
-		"so the program's state machine must remove its tag first"}
+		"so the program's state machine must remove its tag first. Fix the program, and restart it"}
 
 // explainNonCommand returns result, with its error replaced by [ErrNotCommand] if the entry was skipped
 // because it is not a command. That error names the likely cause, and is not stored in the state.

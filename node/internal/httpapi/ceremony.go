@@ -160,7 +160,7 @@ func (s *Server) ceremonyToWire(view *fsm.View, c *fsm.Ceremony, times *logTimes
 		ID: c.ID.String(), Kind: c.Kind.String(), State: ceremonyState(c), Outcome: string(c.Outcome), Detail: c.Detail,
 		OpenedBy: local.MemberName(view, c.Opener), OpenedAt: local.FromLogTime(c.Time),
 		ExpiresAt: local.FromLogTime(c.Expires), Open: c.Open, Approvals: []api.Approval{},
-		Revision: revision(view, c), TakesPrehashed: true,
+		Revision: revision(view, c), TakesPrehashed: view.TakesPrehashed(),
 	}
 	if c.Outcome != fsm.OutcomeOpen {
 		ended := local.FromLogTime(c.ClosedAt)

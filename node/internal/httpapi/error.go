@@ -180,10 +180,6 @@ func (s *Server) classifyError(err error) *api.Error {
 	case isStateErr && !outcomeUnknown:
 		apiErr.Code, apiErr.Message, apiErr.Hint = api.Code(stateErr.Code), stateErr.Message, ""
 		apiErr.Cause = causes.FromRefusal(apiErr.Code, stateErr.Message)
-		// An altered entry is a command whose bytes were changed by the Raft log of the program that embeds the node.
-		if stateErr == hostlog.ErrNotCommand {
-			apiErr.Hint = hintHostProgram
-		}
 		if fsm.IsClientNotListed(stateErr) {
 			apiErr.Hint = hintClientNotListed
 		}

@@ -75,13 +75,16 @@ func withReason(ctx context.Context, body fsm.Body) fsm.Body {
 	return body
 }
 
-// withoutUnsupportedNote returns the body of command without its reason, or without the mark with which it disables,
-// if the cluster's command version cannot store that note. It then logs the note instead. A dead member can hold a
-// cluster below [fsm.MinLiveVersion], and that must not prevent disabling or deleting a key.
+// withoutUnsupportedNote returns the body of command without the reason with which it deletes or the mark with which it
+// disables, if the cluster's command version cannot store that note. It then logs the note instead. A dead member can
+// hold a cluster below [fsm.MinLiveVersion], and that must not prevent disabling or deleting a key.
 func (k *Keys) withoutUnsupportedNote(ctx context.Context, ref string, command fsm.Command) (fsm.Body, error) {
 	var note slog.Attr
 	switch b := command.Body.(type) {
 	case *fsm.KeyReasoned:
+		if b.Delete == nil {
+			return b, nil // enabling grants access, so it can wait until its reason can be stored
+		}
 		note = slog.String("reason", b.Reason)
 	case *fsm.KeyMarkedState:
 		if !b.Change.Disable {

@@ -102,3 +102,24 @@ func TestWeakKeysMustBeReplaced(t *testing.T) {
 		}
 	})
 }
+
+// A card's firmware may be updated before a dead member is removed, and the keys could then no longer be identified.
+func TestWeakKeysAreMarkedInOldData(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		known, device, options := new(atomic.Bool), soft.NewMemory(soft.Options{}), heldAt(4)
+		options.Plug = func(int) nodetest.Opener {
+			return func(context.Context) (hsm.Device, error) { return guessable{device, known}, nil }
+		}
+		f := clustertest.Start(t, 1, options)
+		m := f.Members[0]
+		f.Create(m, "weak", hsm.AES256)
+		known.Store(true)
+		f.RestartReady(m)
+		f.Eventually("the key is marked", func() bool {
+			key, _ := m.View().Key("weak")
+			version, _ := m.View().Version(key.ID, 1)
+			return version.Weak != ""
+		})
+	})
+}

@@ -110,10 +110,14 @@ func TestOldDataLetsKeysBeDisabledAndDeleted(t *testing.T) {
 					t.Errorf("at command version %d, %q is logged: %v", version, text, logged)
 				}
 			}
-			if err := m.EnableMarked(ctx, "disabled", "my-mark"); wantLogged {
-				wantUpgradeRefusal(t, "enabling by a mark", err)
-			} else {
-				clustertest.Must(t, err)
+			for how, err := range map[string]error{
+				"by a mark": m.EnableMarked(ctx, "disabled", "my-mark"), "with a reason": m.EnableKey(ctx, "marked"),
+			} {
+				if wantLogged {
+					wantUpgradeRefusal(t, "enabling "+how, err)
+				} else {
+					clustertest.Must(t, err)
+				}
 			}
 		})
 	}

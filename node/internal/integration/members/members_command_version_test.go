@@ -250,3 +250,19 @@ func TestBelowTheFloorOnlyNewCommandsAreRefused(t *testing.T) {
 		}
 	})
 }
+
+// Removing a dead member may need approvals, so a signer must learn which signatures the old version accepts.
+func TestACeremonyReportsWhetherItTakesPrehashedSignatures(t *testing.T) {
+	t.Parallel()
+	for version, want := range map[uint64]bool{10: false, 11: true} {
+		synctest.Test(t, func(t *testing.T) {
+			c := startAt(t, version)
+			var opened api.Ceremony
+			clustertest.Call(c, c.Leader(), api.OperatorGovern,
+				api.GovernRequest{Number: 1, Policy: &api.Policy{Copies: 2, DeleteAfterSeconds: 60}}, &opened)
+			if opened.TakesPrehashed != want {
+				t.Errorf("at command version %d, TakesPrehashed is %t", version, opened.TakesPrehashed)
+			}
+		})
+	}
+}

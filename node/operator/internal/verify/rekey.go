@@ -165,7 +165,6 @@ func KeyLoadingProgress(status api.Status) (string, error) {
 // of a rekey, announces that the rekey will pause until the new DKEK has an escrow.
 func EscrowDueMatcher(check api.RekeyCheck) func(warning string) bool {
 	return func(warning string) bool {
-		// FromWarning returns the machine-readable code of a warning. Only warnings in a status have a topic.
 		return check.WarningCauses[warning] == api.CauseEscrowDue
 	}
 }
