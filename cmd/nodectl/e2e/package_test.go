@@ -66,6 +66,8 @@ func TestPackagesUnderSystemd(t *testing.T) {
 	c.run("test ! -e /var/lib/keycustodian; chmod 755 /media/seal; umask 077; " + setUp)
 	r.initialise()
 	r.join("b")
+	// The tests' build of nodectl does not look for the socket of an installed node.
+	c.run("export NODECTL_ADDR=unix:/run/keycustodian/socket")
 	r.join("c")
 	r.createDKEK()
 	d.makeEscrow()
@@ -73,6 +75,7 @@ func TestPackagesUnderSystemd(t *testing.T) {
 	for _, m := range []machine{a, b} {
 		m.scheduleBackups()
 	}
+	c.run("unset NODECTL_ADDR") // the remaining commands are an operator's
 	for _, m := range all {
 		m.startAgent()
 	}

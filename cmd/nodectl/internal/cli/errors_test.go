@@ -33,10 +33,10 @@ func TestHintAboutAnotherProgramsPort(t *testing.T) {
 }
 
 func TestHintAboutAnOlderNode(t *testing.T) {
-	for message, want := range map[string]bool{"there is no such route": true, "there is no such key": false} {
-		hint := new(App).HintFor(&api.Error{Code: api.CodeNotFound, Message: message, Hint: "the node's hint"})
+	for cause, want := range map[api.Cause]bool{api.CauseUnknownRoute: true, "": false} {
+		hint := new(App).HintFor(&api.Error{Code: api.CodeNotFound, Cause: cause, Hint: "the node's hint"})
 		if strings.Contains(hint, "upgrade it") != want {
-			t.Errorf("%s: %s", message, hint)
+			t.Errorf("cause %q: %s", cause, hint)
 		}
 	}
 }

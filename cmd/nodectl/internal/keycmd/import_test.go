@@ -16,7 +16,8 @@ func TestAnImportWithoutADKEKSaysToImportOne(t *testing.T) {
 	var said strings.Builder
 	a := &cli.App{Streams: cli.Streams{Err: &said}}
 	a.ReportError(withImportHint(api.KeyImportRequest{},
-		&api.Error{Code: api.CodeNoDKEK, Message: node.ErrNoDKEK.Error(), Hint: hints.Default(api.CodeNoDKEK)}))
+		&api.Error{Code: api.CodeNoDKEK, Cause: api.CauseDKEKNotCreated,
+			Message: node.ErrNoDKEK.Error(), Hint: hints.Default(api.CodeNoDKEK)}))
 	if text := said.String(); !strings.Contains(text, "nodectl dkek import") || strings.Contains(text, "dkek create") {
 		t.Error(text)
 	}

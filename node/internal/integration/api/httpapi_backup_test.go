@@ -56,8 +56,7 @@ func TestABackupIsOfTheNewestState(t *testing.T) {
 func TestABackupCountsWhenItIsConfirmed(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
-	// Command version 10 cannot record that a backup is unconfirmed.
-	for _, version := range []uint64{10, fsm.CommandVersion} {
+	for _, version := range []uint64{fsm.MinLiveVersion, fsm.CommandVersion} {
 		synctest.Test(t, func(t *testing.T) {
 			c := nodetest.StartWith(t, 2, nodetest.Options{Blank: true, Configure: func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(version) }})
 			remote := clustertest.Dial(c, c.Operators[0], c.Members[0])
@@ -82,7 +81,7 @@ func TestABackupCountsWhenItIsConfirmed(t *testing.T) {
 				t.Fatalf("version %d, after its confirmation: %+v", version, got)
 			}
 			clustertest.Call(c, c.Members[0], api.ClusterBackup, nil, &file)
-			if got := newest(); !got.At.After(at) || got.Unconfirmed != (version > 10) {
+			if got := newest(); !got.At.After(at) || !got.Unconfirmed {
 				t.Errorf("version %d, for a caller that does not confirm: %+v", version, got)
 			}
 			if s, warning := clustertest.StatusOn(c, c.Members[1], api.TopicBackup); (warning != "") != s.Backup.Unconfirmed {
