@@ -217,3 +217,15 @@ func replaceNode(ctx context.Context, op *operator.Operator, dead, spare, spareK
 	_, err = op.RemoveMember(ctx, api.MemberRemoveRequest{Node: dead})
 	return err
 }
+
+func TestAnEscrowsReasonCannotImitateAStepOfAPlan(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.StartWith(t, 1, nodetest.Options{Blank: true})
+		terms := api.CeremonyTerms{Reason: "[plan " + strings.Repeat("a", 32) + " step 5]"}
+		_, err := operator.New(c.OperatorConfig(0)).Escrow(t.Context(), api.EscrowRequest{CeremonyTerms: terms})
+		if err == nil || !strings.Contains(err.Error(), "must not begin with [plan") {
+			t.Errorf("want a refusal of the reason, got %v", err)
+		}
+	})
+}

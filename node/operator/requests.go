@@ -3,7 +3,9 @@ package operator
 import (
 	"context"
 
+	"github.com/keycustodian/keycustodian/internal/text/marker"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 	"github.com/keycustodian/keycustodian/node/operator/internal/verbs"
 )
 
@@ -37,6 +39,10 @@ func (op *Operator) Drill(ctx context.Context, q api.DrillRequest) (api.Ceremony
 // Escrow opens the ceremony that deals shares of the DKEK to people, and approves it. Their files are written
 // afterwards, at the nodes: see [Operator.WriteEscrowFiles].
 func (op *Operator) Escrow(ctx context.Context, q api.EscrowRequest) (api.Ceremony, error) {
+	// At command version 14, nodes cannot tell such a request from a plan's step, whose files may be collected.
+	if marker.HasStep(q.Reason) && q.PlanStep == (api.StepRef{}) {
+		return api.Ceremony{}, session.Invalidf("the reason for an escrow must not begin with [plan ID step N]")
+	}
 	return op.verbs.Escrow(ctx, q)
 }
 

@@ -168,7 +168,7 @@ func (k *Keys) planImport(
 	// The certificate is stored after the key, when it is too late to refuse the import.
 	storesCertificates := view.Supports(fsm.Command{Body: &fsm.KeyCertificate{}})
 	if !storesCertificates && device.IsStorableCertificate(public, file.Certificate) {
-		if err := k.node.RequireCommandVersion(ctx, fsm.MinLiveVersion, "an import with a certificate"); err != nil {
+		if err := k.node.RaiseToFloor(ctx); err != nil {
 			return nil, err
 		}
 	}
@@ -187,10 +187,8 @@ func (k *Keys) awaitImportPermit(ctx context.Context, view *fsm.View, plan *vers
 		return nil
 	}
 	// Below the floor, the state machine has no permits for imports, and would accept the version without approvals.
-	if view.CommandVersion() < fsm.MinLiveVersion {
-		if err := k.node.RequireCommandVersion(ctx, fsm.MinLiveVersion, "an import into an existing key"); err != nil {
-			return err
-		}
+	if err := k.node.RaiseToFloor(ctx); err != nil {
+		return err
 	}
 	// If a restore has dropped the key's rule from the state, wait until it is back.
 	if err := k.awaitRuleRestored(ctx, name); err != nil {

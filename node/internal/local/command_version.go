@@ -42,9 +42,18 @@ func (n *Node) RequireCommandVersion(ctx context.Context, version uint64, featur
 			"once all members have this build, run nodectl cluster upgrade", feature, version, view.CommandVersion())}
 }
 
-// raiseToFloorFor raises the cluster to [fsm.MinLiveVersion] if command is too new for the older data with which the
-// cluster has started. It fails if a member prevents that. Commands that the old version supports are not held up,
-// because the removal of a dead member is one of them.
+// RaiseToFloor returns nil once the cluster is at [fsm.MinLiveVersion], and raises older data to that version if
+// necessary. It fails with [fsm.WrongState] if a member prevents that. A safety check that old versions cannot
+// support must call it first.
+func (n *Node) RaiseToFloor(ctx context.Context) error {
+	if n.View().CommandVersion() >= fsm.MinLiveVersion {
+		return nil
+	}
+	return n.raiseCommandVersion(ctx, n.SelfCaller(), fsm.MinLiveVersion)
+}
+
+// raiseToFloorFor calls [Node.RaiseToFloor] if command is too new for the older data with which the cluster has
+// started. Commands that the old version supports are not held up, because the removal of a dead member is one of them.
 func (n *Node) raiseToFloorFor(ctx context.Context, command fsm.Command) error {
 	view := n.View()
 	if view.CommandVersion() >= fsm.MinLiveVersion {
@@ -56,7 +65,7 @@ func (n *Node) raiseToFloorFor(ctx context.Context, command fsm.Command) error {
 	if !view.NeedsLiveVersion(command) {
 		return nil
 	}
-	return n.raiseCommandVersion(ctx, n.SelfCaller(), fsm.MinLiveVersion)
+	return n.RaiseToFloor(ctx)
 }
 
 // StartVersionRaiser starts a goroutine that raises the command version as far as is enabled whenever
@@ -158,10 +167,14 @@ func (n *Node) awaitMemberSupport(ctx context.Context, target uint64) error {
 }
 
 func outdatedMembersError(view *fsm.View, target uint64, names []string) error {
+	lastStep := "Then run nodectl cluster upgrade"
+	if target <= fsm.MinLiveVersion { // that command would also enable a version that the operators may not want yet
+		lastStep = "The cluster then reaches that version by itself, without nodectl cluster upgrade"
+	}
 	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
 		"the cluster is at command version %d, and these members have not reported that they support version %d: %s. "+
-			"Start them with this build, or remove those that are gone with nodectl cluster remove. "+
-			"Then run nodectl cluster upgrade", view.CommandVersion(), target, strings.Join(names, ", "))}
+			"Start them with this build, or remove those that are gone with nodectl cluster remove. %s",
+		view.CommandVersion(), target, strings.Join(names, ", "), lastStep)}
 }
 
 // proposeVersionRaise proposes, on behalf of caller, to raise the command version to version, which

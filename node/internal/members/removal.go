@@ -153,9 +153,8 @@ func (m *Manager) checkRemoval(ctx context.Context, view *fsm.View, removal *fsm
 		// Under dual control, accepting the loss needs approvals. At this command version, however,
 		// proposeRemoval sends a plain removal, for which the state machine would not require them.
 		refusal += fmt.Sprintf(
-			". Under dual control, --accept-loss requires command version %d, which a dead member keeps the cluster "+
-				"from reaching: turn dual control off for this removal, then run nodectl cluster upgrade",
-			fsm.AcceptLossSince)
+			". Under dual control, --accept-loss requires command version %d, and a dead member prevents nodectl "+
+				"cluster upgrade: turn dual control off for this removal, and on again afterwards", fsm.AcceptLossSince)
 	case removal.AcceptLoss:
 		return nil // under dual control, the state machine checks the approvals
 	default:

@@ -119,10 +119,6 @@ func TestTheLeadersClockIsWrong(t *testing.T) {
 				c.Done(opened.ID)
 				target := clustertest.BlankDevice(c, c.Members[2])
 				id := clustertest.OpenProvision(t, honest, node.CeremonyOptions{Node: target.ID(), Expires: 10 * time.Minute})
-				// A leader of an older release would close the ceremony by its own clock.
-				if row, _ := honest.View().Ceremony(id); row.Expires <= leader.Config.Now().UnixMilli() {
-					t.Error("the new ceremony has already expired by the leader's clock")
-				}
 				c.Approve(id, 1)
 				c.Done(id)
 				if opened, err = honest.OpenDrill(t.Context(), node.CeremonyOptions{Expires: fsm.MaxCeremonyTTL}); err != nil {
