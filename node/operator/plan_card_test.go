@@ -326,9 +326,9 @@ func TestNoMistakeErasesTheCard(t *testing.T) {
 		op := s.connect(alice)
 		defer op.Close()
 		_, err := op.CreateDKEK(ctx, api.CreateDKEKRequest{})
-		wantText(t, err, "nowhere else")
+		wantText(t, err, "has the only copy")
 		_, err = op.ImportDKEK(ctx, api.ImportDKEKRequest{At: wrong.DKEK.At, KCV: wrong.DKEK.KCV})
-		wantText(t, err, "nowhere else")
+		wantText(t, err, "has the only copy")
 		s.moveIn()
 	})
 }

@@ -170,8 +170,8 @@ func (s *site) checkResult(keepers ...int) {
 	}
 	c, err := socket.CeremonyShow(t.Context(), api.CeremonyQuery{ID: status.DKEK.Escrow.Ceremony})
 	must(t, err)
-	if o, err := fsm.ParseCeremonyRequest(c.Open); err != nil || !o.AllowCollection {
-		t.Errorf("the escrow does not allow the collection in its field: %v", err)
+	if o, err := fsm.ParseCeremonyRequest(c.Open); err != nil || !o.AllowsCollection() {
+		t.Errorf("the escrow does not allow the collection of its files: %v", err)
 	}
 	for i, f := range s.people {
 		// After an interrupted escrow, the file has a longer name.
@@ -366,7 +366,7 @@ func (s *site) openOther(ctx context.Context, step int) {
 	case 4:
 		op.CreateDKEK(ctx, api.CreateDKEKRequest{Threshold: 3, CeremonyTerms: terms})
 	case 5:
-		op.Escrow(ctx, api.EscrowRequest{Threshold: 2, People: s.setup.Escrow[:2], CeremonyTerms: terms})
+		op.Escrow(ctx, api.EscrowRequest{Threshold: 2, People: s.setup.Escrow[:2], AllowCollection: true, CeremonyTerms: terms})
 	}
 }
 
