@@ -33,7 +33,7 @@ func (w *world) begin(what, route string, request any) {
 		w.requireDue(refusal, view, asked)
 	}
 	need(refusal == nil)
-	if request == any(api.RekeyRequest{Step: api.RekeyDeal}) {
+	if rekey, ok := request.(api.RekeyRequest); ok && rekey.Step == api.RekeyDeal {
 		w.requireOtherCards()
 	}
 	for _, p := range w.besidesOpener(opened.ID, w.enoughOperators()) { // it ends early if one of its nodes restarts
