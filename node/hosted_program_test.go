@@ -41,7 +41,9 @@ func TestInitNamesWhatTheProgramDoesWrong(t *testing.T) {
 				if err == nil || !strings.Contains(err.Error(), test.says) || time.Since(start) > 10*time.Second {
 					t.Fatalf("after %v: %v", time.Since(start), err)
 				}
-				if said := m.Explained(err); !strings.Contains(strings.ToLower(said.Message+said.Hint), "fix the program") || strings.Contains(said.Message, "repeat") {
+				said := m.Explained(err)
+				if advice := strings.ToLower(said.Message + said.Hint); !strings.Contains(advice, "fix the program") ||
+					strings.Contains(said.Message, "repeat") {
 					t.Errorf("%+v", said)
 				}
 			})

@@ -13,9 +13,9 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
-// The leader's clock is set ahead while everything runs. With one hour, everything works with
-// the default settings. With two hours nodectl names the clock and signs nothing, unless the
-// caller accepts the difference.
+// The leader's clock is set ahead while everything runs. Everything works at the other members. If the leader opens
+// a ceremony while it is two hours ahead, nodectl names the clock and signs nothing, unless the caller accepts the
+// difference.
 func TestLiarByItsClock(t *testing.T) {
 	t.Parallel()
 	p := proctest.StartCluster(t, 3)
@@ -55,13 +55,14 @@ func TestLiarByItsClock(t *testing.T) {
 
 	setClock(2)
 	p.Nodectl(nil, at("cluster", "token")...)
-	code, _, said := p.Try(nil, at("dkek", "drill")...)
+	p.Nodectl(nil, at("dkek", "drill")...)
+	code, _, said := p.Try(nil, "--addr", leader.Addr, "dkek", "drill")
 	for _, part := range []string{"the ceremony would expire", leader.Name, "Nothing was approved, and ceremony", "--clocks-apart 121m"} {
 		if code != 1 || !strings.Contains(said, part) {
 			t.Errorf("exit %d, want %q in\n%s", code, part, said)
 		}
 	}
-	p.Nodectl(nil, at("dkek", "drill", "--clocks-apart", "2h1m")...)
+	p.Nodectl(nil, "--addr", leader.Addr, "dkek", "drill", "--clocks-apart", "2h1m")
 	p.Nodectl(nil, at("key", "create", "k", "--type", "ecdsa-p256")...)
 	p.Nodectl(nil, at("key", "delete", "k", "--yes")...)
 }
