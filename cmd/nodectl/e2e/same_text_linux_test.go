@@ -39,7 +39,9 @@ func TestATerminalAndAPipeGetTheSameWords(t *testing.T) {
 	}
 	// words omits what changes between two runs: IDs, times and measurements.
 	varying := regexp.MustCompile(`[0-9a-f]{32,}|[0-9][0-9.]*`)
-	words := func(text string) string { return strings.Join(strings.Fields(varying.ReplaceAllString(text, "N")), " ") }
+	words := func(text string) string {
+		return strings.Join(strings.Fields(varying.ReplaceAllString(text, "N")), " ")
+	}
 
 	// Without -o wide, a terminal shortens some of these tables by omitting their empty columns.
 	for _, args := range []string{
