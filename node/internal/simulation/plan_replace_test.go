@@ -190,6 +190,7 @@ func (r *replacement) refuses(w *world, err error) bool {
 	now := w.newestView()
 	spareLooksLikeHolder := r.spare != nil && w.hasLostJournal() && holds(now, neededSharings(now)[0], r.spare)
 	isHost := func(name string) bool { return name == r.Hosts.Writer || name == r.Hosts.Checker }
+	remaining := those(w.members, func(m *member) bool { return m != r.old })
 	worksOnlyAtOld := func(v storedVersion) bool { // a blank spare will get what it can hold
 		return !slices.ContainsFunc(w.eligible(v), func(m *member) bool {
 			_, joined := m.rowIn(now)
@@ -205,7 +206,7 @@ func (r *replacement) refuses(w *world, err error) bool {
 		"is not replaced yet":                          r.Retire && (w.restored || laterRekey),
 		"a previous rekey is unfinished":               rekeying || awaitsProof(r.before),
 		"needs an escrow":                              r.Escrow == nil && len(w.dkekCopies) > 0,
-		"two different remaining members":              len(those(w.memberNames(), isHost)) < 2 && w.cards,
+		"two different remaining members":              len(remaining) < 2 || w.cards && len(those(w.memberNames(), isHost)) < 2,
 		"already holds a share":                        spareLooksLikeHolder,
 		"is recorded as lost":                          r.Stolen && len(w.withLostDevices()) > 0,
 		"last copy of quarantined keys":                w.mayHaveQuarantine() && !r.Stolen && !r.AcceptLoss,

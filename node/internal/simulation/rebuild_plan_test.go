@@ -85,7 +85,7 @@ func (w *world) startMachines(operators []*person) (codes []string) {
 	must(os.RemoveAll(w.members[0].Config.Dir))
 	w.members, w.cluster.Members, w.cluster.Operators = nil, nil, operators
 	var hosts raft.Configuration
-	for range firstNodes {
+	for range w.firstNodes() {
 		m := w.newSpare()
 		codes, hosts.Servers = append(codes, w.startSpare(m, nil)), append(hosts.Servers, clustertest.ServerOf(m.Member))
 	}

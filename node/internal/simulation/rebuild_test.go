@@ -55,7 +55,7 @@ func (w *world) replaceCluster() {
 	w.forgetCluster()
 	w.mixed = false
 	story := w.story
-	w.startBlank(firstNodes)
+	w.startBlank(w.firstNodes())
 	for _, name := range clientNames {
 		w.addClient(w.operator(), name)
 	}

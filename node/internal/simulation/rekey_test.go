@@ -103,6 +103,9 @@ func (w *world) refillAll() {
 func (w *world) goOnWithRekey(r api.Rekey) {
 	w.say("  the rekey goes on: %s", r.Step)
 	w.addScratchDevices()
+	if r.Step == api.RekeyRefill && w.hosted && w.hasOneCard() { // a host accepts no outage, and its refusal advises this
+		w.join()
+	}
 	resumable.eventually(func() string {
 		if _, now := w.rekey(); now.Step != r.Step || len(now.NotRefilled) < len(r.NotRefilled) {
 			return ""

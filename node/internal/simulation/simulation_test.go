@@ -24,6 +24,7 @@ var (
 	onlyPlans = flag.Bool("plans", false, "skip the seeds that draw no plans")
 	onlyPort  = flag.Bool("transit", false, "skip the seeds that draw no tokens and logins")
 	onlyMixed = flag.Bool("mixed", false, "skip the seeds whose nodes are all alike")
+	onlyNodes = flag.Int("nodes", 0, "skip the seeds whose clusters start with another number of nodes")
 	rebuilds  = flag.Bool("rebuilds", false, "shorten each run, and end it with the loss of all machines and a few more steps")
 	nodeLogs  = flag.Bool("logs", false, "print the logs of the nodes")
 )
@@ -94,7 +95,7 @@ func draw(seed uint64) script {
 
 // drawAll is draw with the features that only some seeds have.
 func drawAll(seed uint64) script {
-	return draw(seed).withTransit().withMixed().withPlans().withSlowSyncs().withClocks().withRebuild()
+	return draw(seed).withTransit().withMixed().withFewerNodes().withPlans().withSlowSyncs().withClocks().withRebuild()
 }
 
 // urnOf has each action as often as its weight says.
@@ -213,8 +214,11 @@ func simulate(t *testing.T, seeds iter.Seq[uint64]) {
 		if *onlyPlans && !drawsPlans(seed) || *onlyPort && !drawsTransit(seed) || *onlyMixed && !drawsMixed(seed) {
 			continue
 		}
-		t.Logf("seed %d", seed) // a node that panics ends the process
 		s := drawAll(seed)
+		if *onlyNodes != 0 && s.setup.firstNodes() != *onlyNodes {
+			continue
+		}
+		t.Logf("seed %d", seed) // a node that panics ends the process
 		o := s.run(t)
 		runs, steps = runs+1, steps+len(o.taken)
 		for _, step := range o.taken {

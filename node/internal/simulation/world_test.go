@@ -35,6 +35,7 @@ type setup struct {
 	transit   bool   // the nodes have Transit ports
 	slots     int    // of each device; 0: enough for all keys
 	version   uint64 // the command version of the first build: this one's, or the previous release's
+	fewer     int    // how many nodes fewer than usualNodes it has
 
 	mixed         bool // each node has its own equipment
 	equipmentSeed uint64
@@ -60,7 +61,10 @@ const (
 	neededOperators = 2
 )
 
-const firstNodes = 3
+const usualNodes = 3
+
+// firstNodes returns the number of nodes with which a cluster starts, also after a rebuild.
+func (s setup) firstNodes() int { return usualNodes - s.fewer }
 
 type person = nodetest.Operator
 
@@ -162,8 +166,8 @@ func newWorld(t *testing.T, s setup) *world {
 }
 
 func (w *world) start() {
-	w.say("three nodes start: %+v", w.setup)
-	w.startBlank(firstNodes)
+	w.say("a cluster of %d starts: %+v", w.firstNodes(), w.setup)
+	w.startBlank(w.firstNodes())
 	said := len(w.story)
 	w.cluster.CreateDKEK()
 	for _, name := range clientNames {
