@@ -26,12 +26,15 @@ type Device struct {
 	fsm.Device
 	Node       dkek.NodeID
 	Name       string       // the member's name
-	Responsive bool         // whether the member can take part in the cluster
+	Responsive bool         // whether the member can take part in the cluster, or only its disk prevents that
 	Loaded     api.Restored // the device's progress in loading keys
 	Refused    []string     // names of some of the key versions that the device could not load
 	// Refill is the log index at which an open ceremony to provision the device was approved, or 0 if there is none.
 	Refill uint64
 	Lost   bool // whether an operator has recorded the device as lost
+	// LogUnwritable is true if the member cannot write its log. Its state then goes stale, and it stops serving keys,
+	// so its device cannot stand in for one that is erased.
+	LogUnwritable bool
 	// Quarantine lists the key versions that are in the device but not in the replicated state, as the member last
 	// reported them. It is empty if this node has received no report.
 	Quarantine Quarantine
@@ -76,6 +79,9 @@ func (d Device) describeFailedKeys() string {
 
 // describeProblem explains why the device is not working.
 func (d Device) describeProblem() string {
+	if d.LogUnwritable {
+		return d.Name + " cannot write to its disk"
+	}
 	if !d.Responsive {
 		return d.Name + " does not answer"
 	}
@@ -94,7 +100,7 @@ func (f Facts) device(id dkek.NodeID) Device {
 func (f Facts) countDependentOn(d Device, serves func(Device, KeyGroup) bool) int {
 	return f.countVersions(func(k KeyGroup) bool {
 		return d.canLoad(k) && !slices.ContainsFunc(f.Devices, func(other Device) bool {
-			return other.Node != d.Node && serves(other, k)
+			return other.Node != d.Node && !other.LogUnwritable && serves(other, k)
 		})
 	})
 }
@@ -109,7 +115,7 @@ func (f Facts) describeOutageOf(d Device, serves func(Device, KeyGroup) bool) st
 		d.Name, words.Count(count, "key version"))
 	var problems []string
 	for _, other := range f.Devices {
-		if other.Node != d.Node && !other.isWorking() {
+		if other.Node != d.Node && (other.LogUnwritable || !other.isWorking()) {
 			problems = append(problems, other.describeProblem())
 		}
 	}
@@ -206,7 +212,7 @@ func (f Facts) PendingRefills() (r Refills) {
 			continue
 		case !d.Responsive:
 			unresponsive = append(unresponsive, d.Name)
-		case !d.isWorking():
+		case d.LogUnwritable || !d.isWorking():
 			r.Unavailable = append(r.Unavailable, d.describeProblem()+
 				", so it cannot receive the new DKEK: repair or replace it (nodectl device info --node "+d.Name+")")
 		case d.isHardware():

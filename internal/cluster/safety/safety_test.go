@@ -173,6 +173,7 @@ func TestOutage(t *testing.T) {
 		"loading":        {func(d *safety.Device) { d.Loaded.Total = 1 }, false, true},
 		"failing":        {func(d *safety.Device) { d.Loaded.Failed = 1 }, true, true},
 		"silent":         {func(d *safety.Device) { d.Responsive = false }, true, true},
+		"full disk":      {func(d *safety.Device) { d.LogUnwritable = true }, true, true},
 		"gone":           {func(d *safety.Device) { d.State = "gone" }, true, true},
 		"unknown state":  {func(d *safety.Device) { d.State = "overheated" }, true, true},
 		"another DKEK":   {func(d *safety.Device) { d.KCV = dkek.KCV{3} }, true, true},

@@ -163,6 +163,11 @@ func deviceFacts(
 ) safety.Device {
 	d := safety.Device{Device: *m.Device, Node: m.ID, Name: m.Name, Responsive: n.CanParticipate(m.ID),
 		Refill: ProvisionApprovalIndex(view, m.ID)}
+	// A full disk keeps a member out of commits, but is no fault of its device. Such a member cannot commit the
+	// state of its device either, so only its report shows that the device has failed.
+	if status.LogUnwritable && status.Availability != nil && n.IsReachable(m.ID) {
+		d.Responsive, d.LogUnwritable = status.Availability.State != api.KeysForwarding, true
+	}
 	// A sealed member, such as one whose seal secret or PIN is missing, cannot report that its device is out of use.
 	if status.State == api.StateSealed {
 		d.State = "locked"

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
@@ -89,5 +90,42 @@ func TestStatusCountsFullDisks(t *testing.T) {
 			return s.Quorum && s.Restore.Possible && s.CanLose.Nodes == 1
 		})
 		virtualtime.Sleep(time.Second)
+	})
+}
+
+// A full disk keeps a member out of commits, but its device still counts for the keys, unless it has failed too.
+func TestAFullDiskIsNotBlamedOnTheDevice(t *testing.T) {
+	t.Parallel()
+	clustertest.NeedsOwnRaft(t)
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.Start(t, 1)
+		m := c.Members[0]
+		m.Close()
+		fill := onTightDisk(m.Config.Memory)
+		m.Start()
+		create := func(name string) error {
+			_, err := m.CreateKey(t.Context(), node.KeySpec{Name: name, Type: hsm.ECDSAP256})
+			return err
+		}
+		c.Eventually("a key is created", func() bool { return create("k") == nil })
+		fill(true)
+		if create("other") == nil {
+			t.Fatal("a key was acknowledged on a full disk")
+		}
+		local := clustertest.LocalOf(m.Node)
+		awaitStatus := func() (status api.Status) {
+			c.Eventually("the disk is reported", func() bool { return local.MemberStatus(m.ID()).LogUnwritable })
+			return clustertest.StatusOnSocket(t.Context(), m.Node)
+		}
+		status := awaitStatus()
+		if len(status.KeyClasses[0].Nodes) != 1 || !strings.Contains(strings.Join(status.Warnings, "\n"), "cannot be written") {
+			t.Errorf("the keys are %+v, and the warnings %q", status.KeyClasses, status.Warnings)
+		}
+
+		m.Device.Plan(hsmtest.Plan{Times: -1, Err: hsm.ErrGone})
+		clustertest.DeviceOf(m.Node).Probe(t.Context())
+		if classes := awaitStatus().KeyClasses; len(classes[0].Nodes) != 0 {
+			t.Errorf("with a failed device, the keys are %+v", classes)
+		}
 	})
 }
