@@ -64,9 +64,11 @@ func (s *SlotTable) loadUnlessPaused(
 	ctx context.Context, key *fsm.Key, version *fsm.Version, mayEvict bool,
 ) (loaded *loadedKey, err error) {
 	d := s.device
-	erasures := d.eraseCount.Load()
+	erasures, writes := d.eraseCount.Load(), d.writeCount.Load()
 	counts := func(err error) bool {
 		switch {
+		case d.writeCount.Load() == writes:
+			return false // for example, the key was already in the device, and failed its proof
 		case d.eraseCount.Load() != erasures, errors.Is(err, ErrRekey), errors.Is(err, ErrDeviceBlank):
 			return false // the key is not the cause
 		case errors.Is(err, hsm.ErrFull), isClashError(err):

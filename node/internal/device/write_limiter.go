@@ -39,8 +39,9 @@ type WriteTask struct {
 
 // A WriteLimiter keeps retries from wearing out a device, whose memory survives only a limited number of writes.
 //
-// A task pauses after [MaxWriteAttempts] consecutive failures, or after the first if the device has refused the
-// task's key. Unplugging the device ends all pauses. So does a restart, since they are not persisted.
+// A task pauses after [MaxWriteAttempts] consecutive failures. One is never enough, because a card also signs while
+// it unwraps a key, and may fail to do so only once. Unplugging the device ends all pauses. So does a restart, since
+// they are not persisted.
 //
 // The zero value is ready for use, and its methods may be called concurrently.
 type WriteLimiter struct {
@@ -83,8 +84,7 @@ func (l *WriteLimiter) Record(task WriteTask, serial string, err error) {
 	l.lastFailureAt = time.Now()
 	failure := l.failures[task]
 	failure.count++
-	keyRefused := task.Version != (fsm.VersionRef{}) && isRefusal(err)
-	if keyRefused || failure.count >= MaxWriteAttempts {
+	if failure.count >= MaxWriteAttempts {
 		failure.pause = min(max(2*failure.pause, firstWritePause), maxWritePause)
 		failure.retryAt = time.Now().Add(failure.pause)
 		failure.pauseErr = fmt.Errorf("node: device %s failed to %s (%w); %w for %v: "+

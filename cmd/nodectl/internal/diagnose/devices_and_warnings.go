@@ -83,7 +83,7 @@ func (e *examination) findDeviceProblems(name string, d api.DeviceDetails) {
 			fmt.Sprintf("%s could not be loaded into the device or verified, out of %d",
 				words.Count(keyLoading.Failed, "key version"), keyLoading.Total),
 			"the node retries automatically, and logs the cause: journalctl -u keycustodian. "+
-				"After a refusal, it waits an hour or more, unless you unplug the device for 15 seconds")
+				"After three failed writes, it waits an hour or more, unless you unplug the device for 15 seconds")
 	}
 	if quarantined := d.Aside; len(quarantined) > 0 {
 		what := words.Count(len(quarantined)+d.MoreAside, "quarantined object belongs", "quarantined objects belong") +

@@ -17,6 +17,7 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -178,7 +179,7 @@ func TestACardRefusesWritesForADay(t *testing.T) {
 	}
 }
 
-// A key that the card refuses waits an hour after the first attempt, and the card is no home of it.
+// A key that the card refuses waits an hour after three attempts, and the card is no home of it.
 func TestAKeyThatTheCardRefusesWaitsAnHour(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
@@ -190,18 +191,60 @@ func TestAKeyThatTheCardRefusesWaitsAnHour(t *testing.T) {
 		card.refuse(insUnwrap)
 		m.Start()
 		virtualtime.Sleep(59 * time.Minute)
-		if _, err := f.signedBy(m, "k"); err == nil || card.refusals.Load() != 1 {
+		if _, err := f.signedBy(m, "k"); err == nil || card.refusals.Load() != device.MaxWriteAttempts {
 			t.Errorf("%d attempts within an hour, and the operation returns %v", card.refusals.Load(), err)
 		}
 		if refused := clustertest.DeviceOf(m.Node).Reconciler().RefusedVersions(); len(refused) != 1 {
 			t.Errorf("the refused versions are %v", refused)
 		}
 		card.refuses.Store(nil)
-		virtualtime.Sleep(3 * time.Minute)
+		virtualtime.Sleep(6 * time.Minute)
 		if progress := m.RestoreProgress(); progress.Done != 1 {
 			t.Errorf("after the pause: %+v", progress)
 		}
 	})
+}
+
+// A card fails to sign when the node proves a key. One failure pauses nothing. Repeated ones do, since the node
+// then unwraps the key again and again.
+func TestAFailedSignatureIsNoRefusedWrite(t *testing.T) {
+	t.Parallel()
+	const insSign = 0x68
+	for name, c := range map[string]struct {
+		evicted  bool
+		failures int64
+		paused   bool
+	}{
+		"in the card":    {false, 1, false},
+		"just unwrapped": {true, 1, false},
+		"never signs":    {true, 1000, true},
+		"each minute":    {false, device.MaxWriteAttempts + 1, false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				f, m, _ := startWithCard(t)
+				f.Create(m, "k", hsm.ECDSAP256)
+				if c.evicted {
+					f.stopAndEvict(m, "k@1")
+				} else {
+					m.Close()
+				}
+				var signatures atomic.Int64
+				f.cards[m].watch(func(command []byte) ([]byte, error) {
+					if command[1] == insSign && signatures.Add(1) <= c.failures {
+						return []byte{0x6F, 0x00}, nil
+					}
+					return nil, nil
+				})
+				m.Start()
+				virtualtime.Sleep(10 * time.Minute)
+				_, err := f.signedBy(m, "k")
+				if paused := strings.Contains(f.deviceWarnings(m), "the node pauses"); paused != c.paused || (err != nil) != c.paused {
+					t.Errorf("paused is %v after %d signatures, and the operation returns %v", paused, signatures.Load(), err)
+				}
+			})
+		})
+	}
 }
 
 // A login that fails without costing a try is paused like any other write.
