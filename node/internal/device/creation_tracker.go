@@ -3,9 +3,11 @@ package device
 import (
 	"context"
 	"fmt"
+	"slices"
 	"sync"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
 )
 
 // A CreationTracker records the requests for which this process is creating a key in the device, or
@@ -19,7 +21,7 @@ import (
 // A client's request can take several attempts. Each attempt makes these calls, in order:
 //
 //  1. Begin.
-//  2. RecordAttempt, before it creates the object in the device.
+//  2. RecordAttempt and RecordSlots, before it creates the object in the device.
 //  3. SetCommitting, before and after it proposes the key.
 //  4. MarkResolved, if the request is committed.
 //  5. End.
@@ -33,12 +35,16 @@ type CreationTracker struct {
 	// Such a request may have left an object in the device, and remains here after End.
 	// The value is true if any of the request's attempts was an import.
 	unresolved map[fsm.RequestID]bool
+
+	// slots holds the slots that the attempts of each unresolved request have used.
+	slots map[fsm.RequestID][]hsm.Slot
 }
 
 func newCreationTracker() *CreationTracker {
 	return &CreationTracker{
 		active:     make(map[fsm.RequestID]*inFlightCreation),
 		unresolved: make(map[fsm.RequestID]bool),
+		slots:      make(map[fsm.RequestID][]hsm.Slot),
 	}
 }
 
@@ -59,7 +65,10 @@ func (c *CreationTracker) isInFlight(request fsm.RequestID) bool {
 // WasAttempted reports whether an attempt for the request is running, or the request was passed to
 // RecordAttempt but not yet to MarkResolved.
 func (c *CreationTracker) WasAttempted(request fsm.RequestID) bool {
-	return c.isInFlight(request) || c.hasUnresolvedAttempt(request)
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	_, isUnresolved := c.unresolved[request]
+	return isUnresolved || c.active[request] != nil
 }
 
 // Begin starts an attempt for the request. If another attempt is still running, for example because
@@ -119,21 +128,28 @@ func (c *CreationTracker) RecordAttempt(request fsm.RequestID, isImport bool) (m
 	return isRetry && !wasImport && !isImport
 }
 
-// MarkResolved discards the record that RecordAttempt made. An attempt calls it if it finds the
+// RecordSlots records the slots in which an attempt is about to create the objects of the request.
+func (c *CreationTracker) RecordSlots(request fsm.RequestID, slots ...hsm.Slot) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.slots[request] = append(c.slots[request], slots...)
+}
+
+// hasCreated reports whether this process created the object in slot for a request that is still unresolved. The
+// request alone does not show that, because an earlier process may have attempted it too.
+func (c *CreationTracker) hasCreated(request fsm.RequestID, slot hsm.Slot) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return slices.Contains(c.slots[request], slot)
+}
+
+// MarkResolved discards the records of the request. An attempt calls it if it finds the
 // request committed after its proposal.
 func (c *CreationTracker) MarkResolved(request fsm.RequestID) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	delete(c.unresolved, request)
-}
-
-// hasUnresolvedAttempt reports whether the request was passed to RecordAttempt, but not yet to
-// MarkResolved.
-func (c *CreationTracker) hasUnresolvedAttempt(request fsm.RequestID) bool {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	_, ok := c.unresolved[request]
-	return ok
+	delete(c.slots, request)
 }
 
 // End ends the running attempt for the request, and wakes any calls to Begin that are waiting for it.

@@ -17,7 +17,8 @@ import (
 // The object of a failed creation, called an orphan, is normally deleted after the node has committed an
 // [fsm.Abort] of its request. That is impossible for a duplicate, because the replicated state refuses to
 // abort a request that has created a key. It is also unnecessary. A request creates at most one key, so the
-// committed version shows that the duplicate will never become one.
+// committed version shows that the duplicate will never become one. It may have been one in entries that the log
+// has lost, however, so it is preserved like an orphan ([Device.preserveOrphan]).
 //
 // In this file, a proof is a test in which the device uses an object to show that it is a particular key
 // ([Device.ProveKey]). To claim a slot is to acquire exclusive ownership of it in the [SlotTable].
@@ -170,43 +171,34 @@ func (r *Reconciler) deleteDuplicate(ctx context.Context, view *fsm.View, dup ta
 		d.slots.releaseUnknown(dup.slot)
 		return nil
 	}
-	if r.isNewerThanLog(dup.tag) {
+	if r.isNewerThanLog(dup) {
 		// The log was restored from an old copy, and the object may have been a key in the lost part.
 		d.slots.releaseQuarantined(dup.slot, dup.tag, reasonNewerThanLog)
 		return nil
 	}
 
-	if !version.State.Live() {
-		// The version is destroyed. The object is either a duplicate or the destroyed key, so no proof is
-		// needed. First persist that the Destroy was applied. Otherwise the node could delete the object
-		// and then restart from a log without the Destroy.
-		if err := r.membership.Log.SyncAppliedIndex(view.Index()); err != nil {
+	if version.State.Live() {
+		public, err := VersionPublicKey(version)
+		if err == nil {
+			err = d.ProveKey(ctx, dup.slot, key, version, public)
+		}
+		if !errors.Is(err, ErrWrongKey) { // the proof was impossible, or the object is the key after all
 			d.slots.releaseUnknown(dup.slot)
 			return err
 		}
-		r.node.Logger().Info("upkeep: deleting a leftover object of a destroyed key from the device",
-			"slot", dup.slot, "key", key.Name, "version", version.N)
-		d.slots.DeleteAndRelease(ctx, dup.slot)
-		return nil
+	} else if err := r.membership.Log.SyncAppliedIndex(view.Index()); err != nil {
+		// The version is destroyed. The object is either a duplicate or the destroyed key, so no proof is
+		// needed. But unless the Destroy is persisted as applied, the node could delete the object and then
+		// restart from a log without the Destroy.
+		d.slots.releaseUnknown(dup.slot)
+		return err
 	}
 
-	public, err := VersionPublicKey(version)
-	if err != nil {
-		d.slots.releaseUnknown(dup.slot)
+	if err := d.preserveOrphan(ctx, dup, KeyLabel(key.Name, version.N), key.Type); err != nil {
 		return err
 	}
-	err = d.ProveKey(ctx, dup.slot, key, version, public)
-	switch {
-	case errors.Is(err, ErrWrongKey):
-		d.slots.DeleteAndRelease(ctx, dup.slot)
-		r.node.Logger().Info("upkeep: deleted an unused object that a repeated key creation left in the device",
-			"slot", dup.slot, "request", dup.tag.request)
-		return nil
-	case err != nil:
-		d.slots.releaseUnknown(dup.slot)
-		return err
-	}
-	// The proof succeeded, so the object is the key after all.
-	d.slots.releaseUnknown(dup.slot)
+	r.node.Logger().Info("upkeep: deleting an unused object that a repeated key creation left in the device",
+		"slot", dup.slot, "key", key.Name, "version", version.N)
+	d.slots.DeleteAndRelease(ctx, dup.slot)
 	return nil
 }

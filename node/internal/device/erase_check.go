@@ -62,8 +62,8 @@ func (d *Device) listContents(ctx context.Context, info hsm.Info) ([]hsm.Object,
 // determined. The error is an [approval.AbortError], which aborts a ceremony, in these cases:
 //
 //   - The device holds the only copy of an object. A key whose wrapped key is committed does not count.
-//     Nor does an object that a node created for a key that is now destroyed, or whose creation was
-//     aborted.
+//     Nor does an object that a node created for a key that is now destroyed, or whose creation this
+//     process began and aborted.
 //   - The device could not be given a DKEK again afterwards.
 //   - A rekey still needs the DKEK in the device. See [Device.CheckDKEKErasable].
 func (d *Device) CheckSafeToErase(ctx context.Context) error {

@@ -130,7 +130,7 @@ func (s *SlotTable) ReleaseOrphan(slot hsm.Slot, tag ObjectTag, object hsm.Objec
 	s.releaseWithContent(slot, SlotContent{state: slotOrphan, Tag: tag, Object: object})
 }
 
-// ClaimOrphan claims the slot of an orphan that an earlier attempt at request left behind, and
+// ClaimOrphan claims the slot of an orphan that this process left behind in an attempt at request, and
 // returns the slot and its content. It returns 0 and nil if there is no such orphan.
 func (s *SlotTable) ClaimOrphan(request fsm.RequestID) (hsm.Slot, *SlotContent) {
 	s.mu.Lock()
@@ -139,7 +139,8 @@ func (s *SlotTable) ClaimOrphan(request fsm.RequestID) (hsm.Slot, *SlotContent) 
 		return 0, nil
 	}
 	for slot, content := range s.otherSlots { // the slots that do not hold a known key
-		if content.state == slotOrphan && content.Tag.request == request {
+		isOrphan := content.state == slotOrphan && content.Tag.request == request
+		if isOrphan && s.device.creations.hasCreated(request, slot) {
 			s.setLocked(slot, SlotContent{state: slotClaimed, Tag: content.Tag})
 			return slot, content
 		}

@@ -35,8 +35,8 @@ func (d *Device) isSafeToErase(ctx context.Context, view *fsm.View, object hsm.O
 	}
 
 	// A node created the object, and the tag names the request for which it did so.
-	if isAborted(view, tag) {
-		return true // the creation was abandoned, so the object never became a key
+	if isAborted(view, tag) && d.creations.hasCreated(tag.request, object.Slot) {
+		return true // this process abandoned the creation, so the object never became a key
 	}
 	version, ok := view.VersionByRequest(tag.request)
 	// After the cluster is restored from a backup, a retried request can create a second key. The object

@@ -9,6 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node/internal/local"
+	"github.com/keycustodian/keycustodian/node/internal/text"
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
@@ -19,7 +20,7 @@ import (
 // An orphan cannot simply be deleted, because its proposal may still be committed. The node therefore
 // proposes an [fsm.Abort] of the request. Of the creation and the Abort, whichever is committed first
 // takes effect. If that is the Abort, the node deletes the object and confirms the deletion to the
-// cluster.
+// cluster. An object from an earlier process needs more care: see orphans_preserve.go.
 //
 // Besides the request ID, a tag records the cluster's incarnation (a number that grows with each recovery
 // or restore) and the node's Raft index at the time when the object was created. They show whether a
@@ -118,18 +119,19 @@ func (r *Reconciler) checkMayDelete(ctx context.Context) error {
 	return nil
 }
 
-// isNewerThanLog reports whether the object with the given tag was created at a log index that this
+// isNewerThanLog reports whether an object was created at a log index that this
 // node's Raft log has since lost. Such an object must not be deleted.
 //
 // A node tags objects only with indexes that are in its log. A tag beyond the end of the log at startup
 // therefore has two possible explanations. Either this process created the object, in which case the
-// [CreationTracker] has an unresolved attempt for the request. Or the log was restored from an old copy,
+// [CreationTracker] has recorded its slot. Or the log was restored from an old copy,
 // and the object may have become a key in the part that was lost.
 //
 // A comparison with the current index would miss the second case, because new commands advance that index
 // past the one in the tag.
-func (r *Reconciler) isNewerThanLog(tag ObjectTag) bool {
-	return tag.index > r.membership.Log.LastIndexAtOpen() && !r.device.creations.hasUnresolvedAttempt(tag.request)
+func (r *Reconciler) isNewerThanLog(object taggedSlot) bool {
+	isBeyondLog := object.tag.index > r.membership.Log.LastIndexAtOpen()
+	return isBeyondLog && !r.device.creations.hasCreated(object.tag.request, object.slot)
 }
 
 // resolveOrphan proposes an Abort of the orphan's request, unless the request is still running or is
@@ -146,8 +148,12 @@ func (r *Reconciler) resolveOrphan(ctx context.Context, view *fsm.View, orphan t
 	if _, aborted := view.Aborted(orphan.tag.request); aborted {
 		return nil // deleteAborted deletes the object if the Abort is this node's
 	}
-	if r.isNewerThanLog(orphan.tag) {
+	if r.isNewerThanLog(orphan) {
 		slots.quarantineOrphan(orphan, reasonNewerThanLog)
+		return nil
+	}
+	if r.device.shouldQuarantine(view, orphan) {
+		slots.quarantineOrphan(orphan, "a crash interrupted its creation, or the log lost it: adopt it if it was in use")
 		return nil
 	}
 
@@ -232,6 +238,8 @@ func (r *Reconciler) deleteAborted(ctx context.Context) error {
 func (d *Device) deleteByRequests(
 	ctx context.Context, requests map[fsm.RequestID]bool,
 ) (remaining map[fsm.RequestID]bool, err error) {
+	// A destroyed key that is still quarantined from an early scan would be saved like a duplicate.
+	d.slots.reclassifyTagged(d.node.View())
 	listSeq := d.slots.currentChangeSeq()
 	view := d.node.View()
 	// The device can be searched by tag, but some cards overwrite tags. listAll is true if the table
@@ -250,7 +258,7 @@ func (d *Device) deleteByRequests(
 		if _, ok := matchRequest(view, object, requests, requestBySlot); !ok {
 			continue
 		}
-		if err := d.claimAndDelete(ctx, object.Slot, listSeq); err != nil {
+		if err := d.claimAndDelete(ctx, view, object, listSeq); err != nil {
 			errs = append(errs, err)
 		}
 	}
@@ -271,9 +279,16 @@ func (d *Device) deleteByRequests(
 	return remaining, errors.Join(errs...)
 }
 
-// claimAndDelete deletes the object in slot. It returns nil without deleting anything if the slot cannot
-// be claimed; see [SlotTable.claimForDeletion], which also describes listSeq.
-func (d *Device) claimAndDelete(ctx context.Context, slot hsm.Slot, listSeq uint64) error {
+// claimAndDelete deletes an orphan or the object of a destroyed version. It returns nil without deleting anything
+// if the slot cannot be claimed; see [SlotTable.claimForDeletion], which also describes listSeq.
+func (d *Device) claimAndDelete(ctx context.Context, view *fsm.View, object hsm.Object, listSeq uint64) error {
+	slot, label := object.Slot, text.SanitiseLabel(object.Label)
+	tag, tagged := parseTag(object.Tag)
+	_, isDestroyed := view.VersionByRequest(tag.request)
+	// Only the table can distinguish a symmetric duplicate from the destroyed key of the same request.
+	state := d.slots.stateOf(slot, tag)
+	isDuplicate := object.Type.Symmetric() && (state == slotDuplicate || state == slotQuarantined)
+
 	// Check before the claim. A failure after it causes a scan, which would start the next attempt at once.
 	if err := d.writes.Check(deleteTask(slot)); err != nil {
 		return err
@@ -282,11 +297,17 @@ func (d *Device) claimAndDelete(ctx context.Context, slot hsm.Slot, listSeq uint
 	if !claimed {
 		return nil
 	}
+	if tagged && (!isDestroyed || isDuplicate) {
+		if err := d.preserveOrphan(ctx, taggedSlot{slot, tag}, label, object.Type); err != nil {
+			return err
+		}
+	}
 	if err := d.deleteObject(ctx, slot); err != nil {
 		d.slots.releaseUnknown(slot)
 		return fmt.Errorf("node: cannot delete the object in slot %d: %w", slot, err)
 	}
 	d.slots.ReleaseEmpty(slot)
+	d.node.Logger().Info("upkeep: deleted an object from the device", "slot", slot, "label", label)
 	return nil
 }
 

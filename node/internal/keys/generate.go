@@ -53,6 +53,7 @@ func (k *Keys) createProvenObject(ctx context.Context, plan *versionPlan) (*unco
 	if err != nil {
 		return nil, err
 	}
+	k.device.Creations().RecordSlots(plan.requestID, slot, spare)
 
 	var created *uncommittedKey
 	if resumed != nil {

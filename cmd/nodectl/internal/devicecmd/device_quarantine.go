@@ -221,9 +221,9 @@ func deviceQuarantineList(a *cli.App) *cobra.Command {
 		Short: "list, adopt or delete a device's quarantined objects",
 		Args:  cobra.NoArgs,
 		Long: `Lists the quarantined objects in a node's device. These are not keys of the cluster:
-another program created them, or they date from before a restore. They have no known
-backup, so the device cannot be wiped or reprovisioned until you adopt or delete them.
-You can do so even if the device is otherwise unusable.`,
+another program created them, or they date from before a restore or crash. They have no
+known backup, so the device cannot be wiped or reprovisioned until you adopt or delete
+them. You can do so even if the device is otherwise unusable.`,
 		Example: "  nodectl device quarantine --node node-2",
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)

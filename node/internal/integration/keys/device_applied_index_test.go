@@ -40,14 +40,14 @@ func TestMarkIsOnDiskBeforeADestroyedKeyIsDeleted(t *testing.T) {
 func TestMarkIsOnDiskBeforeAnAbortedObjectIsDeleted(t *testing.T) {
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
-	f := clustertest.Start(t, 1, nodetest.Options{Dir: t.TempDir()})
+	f := clustertest.Start(t, 1, nodetest.Options{Dir: t.TempDir(), Slots: smallDevice.Slots})
 	m := f.Members[0]
 	for i := range byte(2) {
 		f.CrashDuring(m, hsmtest.Plan{Op: hsmtest.OpWrap}, func(ctx context.Context) {
 			m.CreateKey(ctx, node.KeySpec{Name: "k", Type: hsm.Ed25519, RequestID: clustertest.RequestID(i + 1)})
 		})
 		m.Device.Unwrapped().Close()
-		device, err := soft.Open(soft.Options{Path: m.DeviceFile(), Seal: m.Seal})
+		device, err := soft.Open(soft.Options{Path: m.DeviceFile(), Seal: m.Seal, Slots: smallDevice.Slots})
 		if err != nil {
 			t.Fatal(err)
 		}

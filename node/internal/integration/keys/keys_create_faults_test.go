@@ -62,7 +62,7 @@ func TestCrashAfterGenerate(t *testing.T) { // 17
 	for _, op := range []hsmtest.Op{hsmtest.OpWrap, hsmtest.OpUnwrap, hsmtest.OpSign, hsmtest.OpDelete} {
 		t.Run(string(op), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				f := clustertest.Start(t, 1, nodetest.Options{})
+				f := clustertest.Start(t, 1, smallDevice)
 				m := f.Members[0]
 				f.Create(m, "before", hsm.ECDSAP256)
 				f.CrashDuring(m, hsmtest.Plan{Op: op}, func(ctx context.Context) {
@@ -162,7 +162,7 @@ func TestProposalOfUnknownOutcome(t *testing.T) { // 18
 func TestCrashBetweenAbortAndDeletion(t *testing.T) { // 20
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		f := clustertest.Start(t, 1, nodetest.Options{})
+		f := clustertest.Start(t, 1, smallDevice)
 		m := f.Members[0]
 		f.CrashDuring(m, hsmtest.Plan{Op: hsmtest.OpWrap}, func(ctx context.Context) {
 			m.CreateKey(ctx, node.KeySpec{Name: "k", Type: hsm.ECDSAP256, RequestID: clustertest.RequestID(7)})

@@ -415,7 +415,7 @@ func TestCrashInAnImport(t *testing.T) { // 17b
 	for _, op := range []hsmtest.Op{hsmtest.OpWrap, hsmtest.OpSign, hsmtest.OpDelete} {
 		t.Run(string(op), func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				f := clustertest.Start(t, 1, nodetest.Options{})
+				f := clustertest.Start(t, 1, smallDevice)
 				m := f.Members[0]
 				file, _ := f.KeyOfExistingCard(hsm.ECDSAP256)
 				spec := clustertest.ImportSpec("k", file)

@@ -1,0 +1,200 @@
+package keys_test
+
+import (
+	"context"
+	"crypto"
+	"os"
+	"path"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/hsmtest"
+	"github.com/keycustodian/keycustodian/hsm/soft"
+	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
+	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+// smallDevice has too few slots to spare one for a quarantined orphan.
+var smallDevice = nodetest.Options{Slots: 8}
+
+// savedOrphans returns the files in which m has saved wrapped keys.
+func savedOrphans(m *nodetest.Member) []string {
+	return clustertest.FileNames(m.Config.Memory, "orphans/")
+}
+
+// importOrphan imports the only saved orphan of m as the key "found", with the type in the file's name.
+func importOrphan(t *testing.T, m *nodetest.Member) {
+	t.Helper()
+	files := savedOrphans(m)
+	if len(files) != 1 {
+		t.Fatalf("the saved orphans are %q, want one", files)
+	}
+	spec := clustertest.ImportSpec("found", clustertest.ReadFile(m.Config.Memory, files[0]))
+	spec.Type = hsm.KeyType(strings.TrimPrefix(path.Ext(files[0]), "."))
+	_, err := m.ImportKey(t.Context(), spec)
+	clustertest.Must(t, err)
+}
+
+func wantPublicKey(t *testing.T, m *nodetest.Member, name string, want crypto.PublicKey) {
+	t.Helper()
+	key, err := m.Key(t.Context(), name)
+	clustertest.Must(t, err)
+	if !want.(interface{ Equal(crypto.PublicKey) bool }).Equal(key.Public()) {
+		t.Errorf("%s is another key", name)
+	}
+}
+
+// crashInCreation ends m after its device has generated the key "team/k" for the request.
+func crashInCreation(f *clustertest.Fixture, m *nodetest.Member, keyType hsm.KeyType, request byte) node.KeySpec {
+	spec := node.KeySpec{Name: "team/k", Type: keyType, RequestID: clustertest.RequestID(request)}
+	f.CrashDuring(m, hsmtest.Plan{Op: hsmtest.OpWrap}, func(ctx context.Context) { m.CreateKey(ctx, spec) })
+	return spec
+}
+
+// The data directory loses exactly the entries of an acknowledged key, whose object then looks like the leftover
+// of a crash.
+func TestAKeyThatTheLogHasLostIsQuarantined(t *testing.T) {
+	t.Parallel()
+	clustertest.NeedsOwnRaft(t)
+	synctest.Test(t, func(t *testing.T) {
+		f := clustertest.Start(t, 1, nodetest.Options{Dir: t.TempDir()})
+		m, saved := f.Members[0], t.TempDir()
+		f.Create(m, "before", hsm.ECDSAP256)
+		virtualtime.Sleep(time.Minute)
+		clustertest.Must(t, os.CopyFS(saved, os.DirFS(m.Config.Dir)))
+		acknowledged := f.Create(m, "last", hsm.ECDSAP256).Public()
+		m.Close()
+		clustertest.Must(t, os.RemoveAll(m.Config.Dir))
+		clustertest.Must(t, os.Mkdir(m.Config.Dir, 0o700))
+		clustertest.Must(t, os.CopyFS(m.Config.Dir, os.DirFS(saved)))
+		device, err := soft.Open(soft.Options{Path: m.DeviceFile(), Seal: m.Seal})
+		clustertest.Must(t, err)
+		m.Device = hsmtest.Fault(device)
+		m.Config.Device.Device = m.Device
+		m.Node, err = node.Open(t.Context(), m.Config)
+		clustertest.Must(t, err)
+		virtualtime.Sleep(time.Minute)
+
+		quarantined := clustertest.ObjectSummary(m.Node).Quarantined
+		if len(quarantined) != 1 || quarantined[0].Label != "last@1" {
+			t.Fatalf("the quarantine has %+v, want last@1", quarantined)
+		}
+		_, err = m.AdoptAside(t.Context(), m.Self(), quarantined[0].Slot, "last@1")
+		clustertest.Must(t, err)
+		wantPublicKey(t, m, "last", acknowledged)
+		f.CheckSign(m, "last")
+	})
+}
+
+func TestCrashesInCreationsDoNotFillTheDevice(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		f := clustertest.Start(t, 1, nodetest.Options{Slots: 64})
+		m := f.Members[0]
+		for i := range byte(5) {
+			crashInCreation(f, m, hsm.ECDSAP256, i+1)
+			m.Start()
+			virtualtime.Sleep(time.Minute)
+		}
+		quarantined := clustertest.ObjectSummary(m.Node).Quarantined
+		if len(quarantined) != 2 || len(f.Objects(m)) != 2 || len(savedOrphans(m)) != 3 {
+			t.Errorf("%d objects, with %+v in quarantine and %q saved", len(f.Objects(m)), quarantined, savedOrphans(m))
+		}
+	})
+}
+
+func TestADeletedOrphanCanBeImported(t *testing.T) {
+	t.Parallel()
+	for name, c := range map[string]struct {
+		members int
+		options nodetest.Options
+		repeat  bool // the request is repeated, which makes the object a duplicate
+	}{
+		"small device":     {1, smallDevice, false},
+		"three members":    {3, nodetest.Options{}, false},
+		"repeated request": {1, nodetest.Options{}, true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				f := clustertest.Start(t, c.members, c.options)
+				m := f.Members[0]
+				spec := crashInCreation(f, m, hsm.ECDSAP256, 7)
+				orphan := f.Objects(m)[0]
+				m.Start()
+				virtualtime.Sleep(time.Minute)
+				if c.repeat {
+					_, err := m.CreateKey(t.Context(), spec)
+					clustertest.Must(t, err)
+				}
+				f.AwaitReconciled(m)
+				importOrphan(t, m)
+				wantPublicKey(t, m, "found", orphan.Public)
+			})
+		})
+	}
+}
+
+// A retry deletes the object that it has resumed if its proposal is refused.
+func TestARetryDoesNotResumeTheObjectOfAnEarlierProcess(t *testing.T) {
+	t.Parallel()
+	clustertest.NeedsOwnRaft(t)
+	synctest.Test(t, func(t *testing.T) {
+		f := clustertest.Start(t, 3, nodetest.Options{})
+		m := f.Follower()
+		f.Create(m, "before", hsm.ECDSAP256)
+		clustertest.Must(t, clustertest.TakeSnapshot(m.Node))
+		spec := crashInCreation(f, m, hsm.ECDSAP256, 7)
+		f.Network.Isolate(m.Host) // which holds up the sweep
+		m.Start()
+		f.Eventually("the device is listed", func() bool { return clustertest.ObjectSummary(m.Node).Orphans == 1 })
+		if _, resumed := clustertest.DeviceOf(m.Node).Slots().ClaimOrphan(spec.RequestID); resumed != nil {
+			t.Error("the object was resumed")
+		}
+	})
+}
+
+func TestAnOrphanThatCannotBeSavedStays(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		f := clustertest.Start(t, 1, smallDevice)
+		m := f.Members[0]
+		crashInCreation(f, m, hsm.ECDSAP256, 7)
+		m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpWrap, Times: -1, Err: hsm.ErrUnsupported})
+		m.Start()
+		virtualtime.Sleep(time.Minute)
+		if n := len(f.Objects(m)); n != 1 {
+			t.Fatalf("%d objects, want 1", n)
+		}
+		if err := clustertest.DeviceOf(m.Node).CheckSafeToErase(t.Context()); err == nil {
+			t.Error("the device may be erased")
+		}
+		m.Device.Heal()
+		f.AwaitReconciled(m)
+		importOrphan(t, m)
+	})
+}
+
+// A symmetric duplicate has the same metadata as the key of its request.
+func TestADestroySavesADuplicateButNotTheKey(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		f := clustertest.Start(t, 1, smallDevice)
+		m := f.Members[0]
+		f.Create(m, "k", hsm.AES256)
+		tag := tagFor(clustertest.FirstVersion(m, "k").Request, 1, 1<<40) // from a part of the log that is lost
+		m.Close()
+		f.Objects(m) // logs in
+		_, err := m.Device.Unwrapped().Generate(t.Context(), 5, hsm.AES256, hsm.Attributes{Label: "k@1", Tag: tag})
+		clustertest.Must(t, err)
+		m.Start()
+		virtualtime.Sleep(time.Minute)
+		clustertest.Must(t, m.DeleteKey(t.Context(), "k", time.Millisecond))
+		f.Eventually("the device is empty", func() bool { return len(f.Objects(m)) == 0 })
+		importOrphan(t, m) // would refuse the destroyed key
+	})
+}
