@@ -64,7 +64,7 @@ func OnRaft(r *raft.Raft, options RaftOptions) HostLog { return hostlog.OnRaft(r
 //   - It writes the candidate of a vote to stable before the term. In Raft's own order, a crash between the two writes
 //     can lead to the election of a server that is missing committed entries.
 //   - It keeps a follower from installing a snapshot that is older than its state, and from applying uncommitted
-//     entries. If the server's snapshot conflicts with the leader's log, it logs that and shuts Raft down.
+//     entries. If what it has applied conflicts with the leader's log, it logs that and shuts Raft down.
 //   - It shuts Raft down if the leader cannot store a change of the configuration, which Raft would adopt anyway,
 //     or if a follower cannot replace uncommitted entries. Restart the server then.
 //   - It lowers CommitTimeout to at most 10 ms, so that followers soon learn of a revocation. config is not modified.

@@ -53,6 +53,13 @@ func (n *Node) openLog(ctx context.Context, m *local.Membership) (replog.Log, er
 	streams := members.RaftStreamLayer{RaftLayer: n.local.Server().Raft(), Directory: n.members.Directory}
 	raftTransport := replog.NewTransport(streams, n.local.ScaleTimeout(raftTransportTimeout), n.local.Logger())
 	peers := members.PeerLogClient{Node: n.local, Directory: n.members.Directory}
+	stop := func(cause error) {
+		if errors.Is(cause, replog.ErrDiverged) {
+			n.members.StopDiverged(m.State.State(), cause)
+		} else {
+			n.local.StopWithError(cause)
+		}
+	}
 	config := replog.RaftConfig{
 		ID: n.local.ID().String(), ClusterID: m.ID.String(), Dir: n.logDir(), Machine: m.State,
 		Peers: peers, FetchLogEnd: peers.LogEnd, Logger: n.local.Logger(),
@@ -63,7 +70,7 @@ func (n *Node) openLog(ctx context.Context, m *local.Membership) (replog.Log, er
 		EndsWithRestore:  func(index uint64) bool { return endsWithRestore(m.State.State(), index) },
 		CheckMember:      n.members.CheckRollbackWith,
 		OnPeerIndex:      n.members.PeerIndexes.Advance,
-		OnFatal:          n.local.StopWithError,
+		OnFatal:          stop,
 		HeartbeatTimeout: n.heartbeatTimeout(),
 		SnapshotAfter:    n.config.Timing.SnapshotAfter,
 		TrailingLogs:     n.config.Timing.TrailingLogs,

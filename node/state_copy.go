@@ -214,11 +214,13 @@ func (n *Node) persistCurrentState() error {
 // startFormerBlobPurge starts a goroutine that rewrites the snapshot, or the copy of the state, once a rekey has
 // dropped the last key that was wrapped under the former DKEK. The old file still contains such wrapped keys.
 func (n *Node) startFormerBlobPurge(m *local.Membership) {
-	needsPurge := false // whether the file may contain keys under the former DKEK
+	// NotRewrapped counts what is wrapped under the former DKEK alone, and FormerBlobs what is wrapped under both.
+	hasFormerBlobs := func(counts fsm.RekeyCounts) bool { return counts.NotRewrapped+counts.FormerBlobs > 0 }
+	// The log that was replayed at the start may already have dropped the keys that the snapshot contains.
+	restored := m.State.RestoredRekeyCounts()
+	needsPurge := restored != nil && hasFormerBlobs(*restored)
 	n.local.StartChangeLoop(m.State.Watch(fsm.TableVersions), stateCopyInterval, func(context.Context) {
-		counts := m.State.State().RekeyCounts()
-		// NotRewrapped counts what is wrapped under the former DKEK alone, and FormerBlobs what is wrapped under both.
-		if underFormerDKEK := counts.NotRewrapped + counts.FormerBlobs; underFormerDKEK > 0 {
+		if hasFormerBlobs(m.State.State().RekeyCounts()) {
 			needsPurge = true
 			return
 		}

@@ -95,7 +95,7 @@ func (c *Client) runAutomaticRefresh(ctx context.Context, cancel context.CancelF
 }
 
 // knowsNewerThan reports whether the client's member list is newer than the announced version, which then calls for
-// no refresh. For example, a node that was restarted without a quorum announces the version from its last snapshot.
+// no refresh. For example, a node that was restarted without a quorum may announce an old version.
 func (c *Client) knowsNewerThan(announced string) bool {
 	var list api.Cluster
 	_, err := fmt.Sscanf(announced, "%d.%d", &list.Incarnation, &list.Changes)

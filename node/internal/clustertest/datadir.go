@@ -10,9 +10,12 @@ import (
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
-// RemoveStateCopy removes the copy of the state that a stopped member keeps next to a host's log.
-// At its start the member then knows only what the log has, like a member with its own Raft.
-func RemoveStateCopy(m *nodetest.Member) { WriteFile(m.Config.Memory, "state", nil) }
+// ForgetCommits makes a stopped member start with only its last snapshot, as if its disk had been too full to
+// record what it applied. It resets the mark, and removes the copy of the state that belongs to a host's log.
+func ForgetCommits(m *nodetest.Member) {
+	LogOf(m.Config.Memory).Mark = nil
+	WriteFile(m.Config.Memory, "state", nil)
+}
 
 // FileNames returns the names of the files in memory that begin with a prefix.
 func FileNames(m *node.Memory, prefix string) []string {

@@ -102,6 +102,10 @@ func RecoverAt(t *testing.T, c *nodetest.Cluster, m *nodetest.Member, lost ...st
 // CheckSignAt signs with a key at a member, and verifies the signature there.
 func CheckSignAt(t *testing.T, m *nodetest.Member, name string) {
 	t.Helper()
+	// A node that started long before the others does not make a request wait for the first election.
+	for began := time.Now(); !LocalOf(m.Node).ConfirmedSinceStart() && time.Since(began) < 5*time.Second; {
+		time.Sleep(50 * time.Millisecond)
+	}
 	key, err := m.Key(t.Context(), name)
 	if err != nil {
 		t.Fatalf("%s: %s: %v", m.Name, name, err)

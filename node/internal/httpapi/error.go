@@ -228,6 +228,7 @@ func (s *Server) applyErrorMapping(apiErr *api.Error, err error) {
 	}
 	var hostLeaderErr *hostlog.HostLeaderError // the instance that leads the host's log has no working node
 	isStale := apiErr.Code == api.CodeStale
+	needsQuorum := isStale || apiErr.Hint == hints.Default(api.CodeNoQuorum)
 	hostRestored := errors.Is(err, replog.ErrHostRestored) // the host program was restored from its own backup
 	blockedByRestore := hostRestored && (isStale || apiErr.Code == api.CodeWrongState)
 	switch {
@@ -240,6 +241,10 @@ func (s *Server) applyErrorMapping(apiErr *api.Error, err error) {
 	case apiErr.Hint == hints.Default(api.CodeNoQuorum) && s.node.IsCatchingUp():
 		apiErr.Hint = "this node is starting or catching up: " +
 			"wait with nodectl cluster status --wait and try again, or use another node"
+	case needsQuorum && s.node.DiskErr() != nil:
+		apiErr.Hint = hintDisk
+	case needsQuorum && s.node.View().Count(fsm.TableMembers) == 1:
+		apiErr.Hint = "try again in a moment; if that fails, see the log of this node, which is the only member"
 	}
 
 	var notLeaderErr *replog.NotLeaderError

@@ -84,9 +84,7 @@ func (s *Server) freshnessErr(view *fsm.View, maxAge time.Duration) error {
 	n := s.node
 	// The log must have been up to date with a quorum recently. However short maxAge is, allow at least
 	// QuorumTimeout, which spans several Raft heartbeats.
-	age, hasReplicated := n.ReplicationAge()
-	isIsolated := !hasReplicated && !n.HasQuorum()
-	if isIsolated || age > max(maxAge, n.ScaleTimeout(local.QuorumTimeout)) {
+	if age, _ := n.ReplicationAge(); age > max(maxAge, n.ScaleTimeout(local.QuorumTimeout)) {
 		return local.ErrStale
 	}
 
@@ -96,11 +94,7 @@ func (s *Server) freshnessErr(view *fsm.View, maxAge time.Duration) error {
 	if n.ConfirmedSinceStart() || n.HostRestoredErr() != nil {
 		return n.StaleErr(view)
 	}
-	reason := n.NotCaughtUpError() // never nil
-	if reason == local.ErrStateNotLoaded {
-		return local.ErrStale // that default reason would mislead: the state is loaded, but unconfirmed
-	}
-	return reason
+	return n.NotCaughtUpError()
 }
 
 // deviceReadinessErr returns the reason why this node's device cannot perform key operations, or nil.

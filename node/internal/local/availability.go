@@ -20,8 +20,7 @@ func (n *Node) ServingDeadline(view *fsm.View) (deadline time.Time, serving bool
 		return time.Time{}, false
 	}
 	hostRestored := n.HostRestoredErr() != nil
-	catchingUp := !n.ConfirmedSinceStart() && n.hasLeader() && !hostRestored
-	if catchingUp || n.isRestorePending() {
+	if !n.ConfirmedSinceStart() && !hostRestored {
 		return time.Time{}, false
 	}
 

@@ -26,8 +26,7 @@ var (
 		"node: this node is already in a cluster: joining another requires an empty data directory")
 
 	// ErrStale indicates that the node has been out of contact with a quorum for longer than the
-	// policy allows, so that its state is too old to authorise key operations. Health checks also
-	// report it if no quorum has confirmed the state since the node started.
+	// policy allows, so that its state is too old to authorise key operations.
 	ErrStale = errors.New("node: this node has had no contact with a quorum for longer than the policy allows")
 
 	// ErrNoDKEK indicates that the cluster has no proven DKEK yet.
@@ -44,10 +43,9 @@ var (
 	ErrInUse = datadir.ErrInUse
 )
 
-// ErrStateNotLoaded indicates that the node's copy of the replicated state is still empty or
-// incomplete. After a start, a member applies its log only once a leader has told it how much of the
-// log is committed. The error therefore wraps [replog.ErrNoLeader].
-var ErrStateNotLoaded = fmt.Errorf("node: this node has not loaded the cluster's state since it started: %w",
+// ErrStateNotLoaded indicates that the node's copy of the replicated state may be empty or incomplete,
+// because no leader has confirmed it since the node started. The error therefore wraps [replog.ErrNoLeader].
+var ErrStateNotLoaded = fmt.Errorf("node: no quorum has confirmed this node's state since it started: %w",
 	replog.ErrNoLeader)
 
 // ErrCatchingUp indicates that there is a leader, but that this node has not yet applied all the

@@ -43,9 +43,6 @@ const (
 	// A leader backs off for up to about 10 seconds between attempts to reach a member that was down.
 	catchUpTimeout = 20 * time.Second
 
-	// leaderPollInterval is how often confirmAfterRestore checks whether a leader has been elected.
-	leaderPollInterval = quickConfirmTimeout / 20
-
 	// confirmationsPerStaleLimit caps the number of background confirmations within one staleness
 	// limit when they are expensive. With the default limit of an hour, there is one a minute.
 	confirmationsPerStaleLimit = 60
@@ -210,8 +207,8 @@ func staleError(age, limit time.Duration, barrierErr error) error {
 // RecentView returns a view that is recent enough to authorise a key operation, and its age.
 //
 // If the local state is older than the staleness limit, RecentView tries to confirm it, and returns an
-// error that wraps [ErrStale] if that fails. It also fails if the node is fenced ([ErrFenced]), has not
-// loaded its state ([Node.AwaitLoadedView]), or has a restored state that no quorum has accepted.
+// error that wraps [ErrStale] if that fails. It also fails if the node is fenced ([ErrFenced]), or if no
+// quorum has confirmed the state since the start ([Node.AwaitLoadedView]).
 func (n *Node) RecentView(ctx context.Context) (*fsm.View, time.Duration, error) {
 	if err := n.FencedErr(); err != nil {
 		return nil, 0, err
@@ -219,15 +216,6 @@ func (n *Node) RecentView(ctx context.Context) (*fsm.View, time.Duration, error)
 	view, err := n.AwaitLoadedView(ctx)
 	if err != nil {
 		return nil, 0, err
-	}
-	if n.isRestorePending() {
-		// This node's state comes from a backup. The other members may have abandoned that restore and
-		// carried on, revoking permissions that the backup still grants. So require a confirmation,
-		// whatever the age of the state.
-		if err := n.confirmAfterRestore(ctx); err != nil {
-			return nil, 0, err
-		}
-		view = n.View()
 	}
 
 	cluster, _ := view.Cluster()
@@ -244,45 +232,18 @@ func (n *Node) RecentView(ctx context.Context) (*fsm.View, time.Duration, error)
 	return n.View(), 0, nil
 }
 
-// confirmAfterRestore waits briefly for the first leader after a restore, and then confirms the
-// state. Unlike [Node.AwaitQuorum], it waits even if there has been no leader for a long time,
-// because the other members may only just have been started.
-func (n *Node) confirmAfterRestore(ctx context.Context) error {
-	electionCtx, cancel := context.WithTimeout(ctx, n.ScaleTimeout(confirmTimeout))
-	defer cancel()
-	for !n.hasLeader() {
-		if !wait.Sleep(electionCtx, leaderPollInterval) {
-			break
-		}
-	}
-	return n.confirmState(ctx, quickConfirmTimeout)
-}
-
-// isRestorePending reports whether the node's own Raft log was restored from a backup, and the
-// restore has not taken effect yet. It takes effect once a majority of the voters run with the
-// restored log.
-func (n *Node) isRestorePending() bool {
-	if m := n.membership.Load(); m != nil && !n.ConfirmedSinceStart() {
-		raftLog, ok := m.Log.(*replog.Raft)
-		return ok && raftLog.IsRestorePending()
-	}
-	return false
-}
-
-// AwaitLoadedView returns the local state once the node has loaded as much of it as it can.
+// AwaitLoadedView returns the local state once a quorum has confirmed it since the start, and performs a read
+// barrier if none has yet.
 //
-// Just after a start, the node may have applied only part of its log, so that the state is empty or is
-// missing a client or the newest version of a key. AwaitLoadedView therefore performs a read barrier,
-// except in two cases in which it returns a non-empty state at once:
-//
-//   - A quorum has confirmed the state since the start.
-//   - There is no leader. A barrier could not succeed, and the node is to keep serving without a quorum.
+// Until then, the state may be older than one that the node has served, and so may be missing a revocation.
+// The disk may have been too full to record the applied index, or may be an older copy. The state may also
+// come from a restore that the other members have abandoned.
 //
 // If the barrier fails, the error normally wraps [ErrCatchingUp] or [ErrStateNotLoaded].
 func (n *Node) AwaitLoadedView(ctx context.Context) (*fsm.View, error) {
 	view := n.View()
 	_, hasState := view.Cluster()
-	if hasState && (n.ConfirmedSinceStart() || !n.hasLeader()) {
+	if hasState && n.ConfirmedSinceStart() {
 		return view, nil
 	}
 
@@ -299,7 +260,7 @@ func (n *Node) AwaitLoadedView(ctx context.Context) (*fsm.View, error) {
 		return nil, err // not ErrStateNotLoaded, because waiting would not help
 	}
 	if err != nil {
-		if hasState {
+		if hasState && n.hasLeader() {
 			return nil, fmt.Errorf("%w: %w", ErrCatchingUp, err)
 		}
 		if hostErr := n.hostStateErr(); hostErr != nil { // the host program's log cannot deliver the state

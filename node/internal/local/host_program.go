@@ -24,6 +24,10 @@ import (
 //
 // The fallback also applies to a fenced node, so the caller must check [Node.FencedErr] first.
 func (n *Node) RecentViewForHost(ctx context.Context) (*fsm.View, time.Duration, error) {
+	if view := n.View(); n.hostMayUseSavedState(view) {
+		return view, n.ViewAge(view), nil
+	}
+
 	// If RecentView failed a moment ago, it would probably wait for another read barrier to time out, and
 	// the host's log would stall for that long on every key operation. Skip it for a while.
 	fallbackAt := n.hostFallbackAt.Load()
@@ -42,6 +46,16 @@ func (n *Node) RecentViewForHost(ctx context.Context) (*fsm.View, time.Duration,
 	n.hostFallbackAt.Store(&now)
 	view = n.View()
 	return view, n.ViewAge(view), nil
+}
+
+// hostMayUseSavedState reports whether the host program may use view between the node's start and the first
+// election, for which the program may have to decrypt its log. The staleness limit applies.
+func (n *Node) hostMayUseSavedState(view *fsm.View) bool {
+	if _, hosted := n.HostLog(); !hosted || n.ConfirmedSinceStart() || n.hasLeader() {
+		return false
+	}
+	cluster, hasState := view.Cluster()
+	return hasState && n.ViewAge(view) <= cluster.Policy.StaleTime()
 }
 
 // hostMayUseStaleState reports whether [Node.RecentViewForHost] may fall back to the local state.

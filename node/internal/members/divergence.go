@@ -97,16 +97,23 @@ func (m *Manager) stopIfDiverged(ctx context.Context, machine *state.State) {
 	}
 
 	if mismatches > memberCount/2 {
-		backupNote := "its wrapped keys were saved to " + divergedBackupFile + " in its data directory"
-		if err := m.saveDivergedState(machine.State()); err != nil {
-			backupNote = fmt.Sprintf("keep its data directory, because %s could not be written (%v)",
-				divergedBackupFile, err)
-		}
-		m.node.StopWithError(fmt.Errorf(
-			"node: the state at log index %d differs from that of %d of %d members, so this node "+
-				"must be replaced; %s: see docs/repair/repair-node.md#if-a-node-has-diverged",
-			index, mismatches, memberCount, backupNote))
+		cause := fmt.Errorf("the state at log index %d differs from that of %d of %d members",
+			index, mismatches, memberCount)
+		m.StopDiverged(machine.State(), cause)
 	}
+}
+
+// StopDiverged saves view, the state of this node that differs from the majority's, and then stops the node with
+// an error that wraps cause and names the repair.
+func (m *Manager) StopDiverged(view *fsm.View, cause error) {
+	backupNote := "its wrapped keys were saved to " + divergedBackupFile + " in its data directory"
+	if err := m.saveDivergedState(view); err != nil {
+		backupNote = fmt.Sprintf("keep its data directory, because %s could not be written (%v)",
+			divergedBackupFile, err)
+	}
+	m.node.StopWithError(fmt.Errorf(
+		"node: %w, so this node must be replaced; %s: see docs/repair/repair-node.md#if-a-node-has-diverged",
+		cause, backupNote))
 }
 
 // saveDivergedState writes a backup of view to [divergedBackupFile]. The diverged state may contain a

@@ -331,7 +331,7 @@ func (m *Manager) startPeerIndexLoops(log replog.Log) {
 //
 // Such a late check can miss a rollback, because a leader may already have resent the lost entries.
 func (m *Manager) retryRollbackChecks(ctx context.Context, log replog.Log) (incomplete bool) {
-	// Without a snapshot, the state is empty until a leader reaches this node. knownMembers therefore also
+	// The state may be empty until a leader reaches this node. knownMembers therefore also
 	// returns members from other sources, such as the list that the node saved in its previous run.
 	members := m.Directory.knownMembers()
 	if _, hasOwnLog := log.(RaftGroup); !hasOwnLog {

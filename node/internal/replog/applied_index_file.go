@@ -40,7 +40,8 @@ func (p Position) Before(q Position) bool {
 //
 // Its purpose is to detect that the log was lost or replaced with an older copy. A node that ran on
 // such a log could repeat or contradict an action that it has already taken. The file is therefore
-// stored outside the log's directory. A [Raft] compares the recorded position with its log at startup.
+// stored outside the log's directory. A [Raft] records committed entries just before it applies them. At
+// startup, it compares the position with its log, and applies the log up to there.
 // An embedded node that shares its host program's log (package hostlog) compares the position with its
 // state, once the state has caught up with that log.
 //

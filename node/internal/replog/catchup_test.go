@@ -156,7 +156,7 @@ func TestGuard08ALogThatFollowsNoSnapshotStopsTheNode(t *testing.T) {
 	t.Parallel()
 	onVirtualTime(t, func(t *testing.T) {
 		c := (&catchUp{takes: time.Second, differs: true}).start(t)
-		if err := c.member.stopped(); !errors.Is(err, errDiverged) || c.member.Stats().SnapshotRestores != 1 {
+		if err := c.member.stopped(); !errors.Is(err, ErrDiverged) || c.member.Stats().SnapshotRestores != 1 {
 			t.Errorf("after %d snapshots: %v", c.member.Stats().SnapshotRestores, err)
 		}
 	})

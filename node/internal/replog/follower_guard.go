@@ -13,12 +13,14 @@ import (
 // errFollowerStorage is a follower's response to entries that match its log, but that it could not store.
 var errFollowerStorage = errors.New("the follower cannot read or write its Raft log")
 
-// errDiverged means that this server has applied entries that the leader does not have. Every leader has all
-// committed entries, so that requires a forced recovery, or a raft.Restore by a host's leader that was then deposed.
-var errDiverged = errors.New("this server's Raft log conflicts with the leader's")
+// ErrDiverged means that this server has applied entries that the leader does not have. Every leader has all
+// committed entries, so that requires a member that runs from an older copy of its disk, a forced recovery, or a
+// raft.Restore by a host's leader that was then deposed.
+var ErrDiverged = errors.New("this server's Raft log conflicts with the leader's")
 
 // A followerGuard corrects the way in which hashicorp/raft handles a leader's requests, so that a follower never
-// returns to an earlier state or configuration, and never applies an entry that was not committed.
+// returns to an earlier state or configuration, never replaces an entry that it has applied, and never applies
+// one that was not committed.
 //
 // Its decisions depend on Raft's state, so the [heartbeatGuard] calls it only while Raft's main loop is handling no
 // other request.
@@ -27,7 +29,13 @@ type followerGuard struct {
 	logs raft.LogStore           // the store that Raft uses
 	stop func(*raft.Raft, error) // called if the server cannot continue safely
 
-	repairsTail bool // logs includes a [tailRepairLog]
+	appliedFile *AppliedIndexFile // empty for a host program's Raft
+	repairsTail bool              // logs includes a [tailRepairLog]
+}
+
+// appliedIndex returns the last index that this server has ever applied. Raft's own starts at the snapshot.
+func (g followerGuard) appliedIndex() uint64 {
+	return max(g.raft().AppliedIndex(), g.appliedFile.Latest().Index)
 }
 
 // handle responds to rpc itself, or passes it to deliver, possibly in a corrected form. deliver must return only after
@@ -62,7 +70,7 @@ func (g followerGuard) handleSnapshot(rpc raft.RPC, request *raft.InstallSnapsho
 	own := newestSnapshotEnd(r)
 	switch {
 	case err != nil: // the leader will retry
-	case !matchesLog && end.Index > r.AppliedIndex():
+	case !matchesLog && end.Index > g.appliedIndex():
 		deliver(rpc)
 		return
 	case conflictsWithSnapshot(end, own) || (end.Index > own.Index && !matchesLog):
@@ -96,6 +104,21 @@ func (g followerGuard) replacesEntries(request *raft.AppendEntriesRequest) bool 
 	})
 }
 
+// findAppliedConflict returns the first entry in request that would replace one that this server has applied.
+func (g followerGuard) findAppliedConflict(request *raft.AppendEntriesRequest) (_ LogEnd, conflicts bool) {
+	applied := g.appliedIndex()
+	for _, entry := range request.Entries {
+		if entry.Index > applied {
+			break
+		}
+		// Raft does not replace an entry that it cannot read.
+		if own, found, _ := readEntry(g.logs, entry.Index); found && own.Term != entry.Term {
+			return LogEnd{Index: entry.Index, Term: entry.Term}, true
+		}
+	}
+	return LogEnd{}, false
+}
+
 // handleEntries delivers a corrected copy of an AppendEntries request, and corrects the response.
 func (g followerGuard) handleEntries(rpc raft.RPC, request *raft.AppendEntriesRequest, deliver func(raft.RPC)) {
 	corrected := *request // with an in-memory transport, the sender shares the original
@@ -106,17 +129,23 @@ func (g followerGuard) handleEntries(rpc raft.RPC, request *raft.AppendEntriesRe
 	corrected.LeaderCommitIndex = committedMatchIndex(request)
 
 	r := g.raft()
+	var conflict LogEnd
+	var conflicts bool
 	switch {
 	case request.PrevLogEntry > r.LastIndex():
 		// A write that failed may still have left the previous entry in the store. Raft would find it there, and
 		// accept the request without ever adopting a configuration from that write. No entry has the term 0.
 		corrected.PrevLogTerm = 0
 	case request.PrevLogEntry <= r.AppliedIndex(): // otherwise the request follows any snapshot
-		if last, conflicts := trimToSnapshot(&corrected, newestSnapshotEnd(r)); conflicts {
-			err := g.stopDiverged(last)
-			rpc.Respond(&raft.AppendEntriesResponse{Term: request.Term, LastLog: r.LastIndex()}, err)
-			return
-		}
+		conflict, conflicts = trimToSnapshot(&corrected, newestSnapshotEnd(r))
+	}
+	if !conflicts {
+		conflict, conflicts = g.findAppliedConflict(&corrected)
+	}
+	if conflicts {
+		err := g.stopDiverged(conflict)
+		rpc.Respond(&raft.AppendEntriesResponse{Term: request.Term, LastLog: r.LastIndex()}, err)
+		return
 	}
 
 	// If Raft fails to replace entries, it misjudges where its log ends until it is restarted. It would then reject
@@ -144,7 +173,7 @@ func (g followerGuard) handleEntries(rpc raft.RPC, request *raft.AppendEntriesRe
 
 // stopDiverged stops this server because it has applied another entry than the leader's, and returns the cause.
 func (g followerGuard) stopDiverged(entry LogEnd) error {
-	err := fmt.Errorf("%w at entry %d, which this server has already applied", errDiverged, entry.Index)
+	err := fmt.Errorf("%w at entry %d, which this server has already applied", ErrDiverged, entry.Index)
 	g.stop(g.raft(), err)
 	return err
 }

@@ -158,7 +158,7 @@ func TestAFollowerWhoseSnapshotConflictsStops(t *testing.T) {
 	onVirtualTime(t, func(t *testing.T) {
 		h := newScriptedHost(t)
 		h.sendSnapshot(10)
-		if accepted, err := h.sendEntries(9, 9, 6, 9); accepted || !errors.Is(err, errDiverged) || h.State() != raft.Shutdown {
+		if accepted, err := h.sendEntries(9, 9, 6, 9); accepted || !errors.Is(err, ErrDiverged) || h.State() != raft.Shutdown {
 			t.Errorf("accepted %v with the error %v, and the server is %v", accepted, err, h.State())
 		}
 	})

@@ -30,7 +30,9 @@ type fsmAdapter struct {
 	appliedBytes   atomic.Int64  // total size of the commands applied since the log was opened
 	restoreCount   atomic.Uint64 // number of snapshots restored since the log was opened
 	wasMember      atomic.Bool   // whether an applied or restored configuration has included this node
+	wasSoleVoter   atomic.Bool   // whether this node is the only voter in the last such configuration
 	appliedChanged wait.Signal   // fires when appliedIndex may have increased
+	replayed       chan struct{} // closed when [Raft.replayCommitted] has finished
 
 	// abortSnapshots makes the writing or restoring of a snapshot fail with ErrClosed. [Raft.Close]
 	// sets it when its context is done, since a large snapshot could otherwise delay the shutdown.
@@ -38,20 +40,32 @@ type fsmAdapter struct {
 
 	// These fields are used only during startup and by Raft's state machine goroutine, and so need
 	// no lock.
-	stopErr    error // the Machine's fatal error; once it is set, no more entries are applied
-	restoreErr error // the result of the last Restore, saved because at startup Raft only logs it
+	stopErr    error  // the Machine's fatal error; once it is set, no more entries are applied
+	restoreErr error  // the result of the last Restore, saved because at startup Raft only logs it
+	raftIndex  uint64 // the last index that Raft has delivered; behind appliedIndex after a replay
 }
 
 // ApplyBatch implements [raft.BatchingFSM]. Raft passes it commands and configurations in log order,
 // but not its internal entries, such as no-ops and barriers.
 func (a *fsmAdapter) ApplyBatch(entries []*raft.Log) []any {
+	<-a.replayed
+	a.raftIndex = entries[len(entries)-1].Index
+	if a.stopErr == nil {
+		// Record the entries before any request can see their effect, so that a crash cannot make this node
+		// forget that they were committed. A failure must not keep a revocation from being applied, so it is
+		// left to [Raft.appliedIndexLoop], which logs it and retries.
+		a.appliedFile.Advance(Position{Incarnation: a.machine.Incarnation(), Index: a.raftIndex})
+		_ = a.appliedFile.Sync()
+	}
+
 	results := make([]any, len(entries))
 	for i, entry := range entries {
-		if a.stopErr != nil {
+		switch {
+		case a.stopErr != nil:
 			results[i] = NotAppliedResult{Cause: a.stopErr}
-			continue
+		case entry.Index > a.appliedIndex.Load(): // otherwise it was replayed at the start
+			results[i] = a.applyEntry(entry)
 		}
-		results[i] = a.applyEntry(entry)
 	}
 	a.appliedChanged.Broadcast()
 	return results
@@ -91,6 +105,7 @@ func (a *fsmAdapter) applyEntry(entry *raft.Log) any {
 // log if a later configuration does not. Absence alone is not enough to stop the log, because a node
 // that joins also applies the configurations from before it was added.
 func (a *fsmAdapter) trackMembership(configuration raft.Configuration) {
+	a.wasSoleVoter.Store(isSoleVoter(configuration, a.selfID))
 	for _, server := range configuration.Servers {
 		if server.ID == a.selfID {
 			a.wasMember.Store(true)
@@ -111,11 +126,18 @@ func (a *fsmAdapter) stopApplying(err error) {
 // Apply implements [raft.FSM]. In practice, Raft calls ApplyBatch instead.
 func (a *fsmAdapter) Apply(entry *raft.Log) any { return a.ApplyBatch([]*raft.Log{entry})[0] }
 
+// errReplayUnconfirmed means that the state has entries from [Raft.replayCommitted] that Raft has yet to deliver.
+var errReplayUnconfirmed = errors.New("node: cannot take a snapshot until a leader has confirmed the log")
+
 // Snapshot implements [raft.FSM].
 func (a *fsmAdapter) Snapshot() (raft.FSMSnapshot, error) {
 	if a.stopErr != nil {
 		// Entries have been skipped, but Raft would label the snapshot as if it included them.
 		return nil, a.stopErr
+	}
+	if a.raftIndex < a.appliedIndex.Load() {
+		// Raft would label the snapshot with its own index, so that the later entries were applied twice.
+		return nil, errReplayUnconfirmed
 	}
 	snapshot, err := a.machine.Snapshot()
 	if err != nil {
@@ -137,6 +159,7 @@ func (a *fsmAdapter) Restore(content io.ReadCloser) error {
 	}
 
 	a.restoreCount.Add(1)
+	a.raftIndex = meta.Index
 	a.configIndex.Store(meta.ConfigurationIndex)
 	a.appliedFile.Advance(Position{Incarnation: a.machine.Incarnation(), Index: meta.Index})
 	// Do not use meta.Index, which may be the index of a no-op or a barrier. If this node becomes the

@@ -22,13 +22,14 @@ func NewHostRaft(config *raft.Config, machine raft.FSM, logs raft.LogStore, stab
 	adjusted := *config
 	adjusted.CommitTimeout = min(config.CommitTimeout, maxHostCommitTimeout)
 	stop := func(r *raft.Raft, cause error) {
-		if errors.Is(cause, errDiverged) {
+		if errors.Is(cause, ErrDiverged) {
 			cause = fmt.Errorf("%w; remove this server from the group, and add it again with empty stores", cause)
 		}
 		hostLogger(config).Error("shutting down Raft", "error", cause)
 		go r.Shutdown().Error() // closes the transport once Raft's goroutines, which may include this one, have exited
 	}
-	guarded := newGuardedRaft(unpipelinedTransport{transport}, followerGuard{logs: logs, stop: stop})
+	follower := followerGuard{logs: logs, stop: stop, appliedFile: new(AppliedIndexFile)}
+	guarded := newGuardedRaft(unpipelinedTransport{transport}, follower)
 	votes := &orderedVoteStore{StableStore: stable}
 	guardedTransport := guarded.transport.withFeaturesOf(transport)
 	r, err := raft.NewRaft(&adjusted, machine, guarded.logs, votes, snapshots, guardedTransport)

@@ -16,6 +16,9 @@ import (
 //
 // The result is the zero time if this member has not known a leader since the log was opened.
 func (l *Raft) LastContact() time.Time {
+	if l.isSoleVoterWithoutDisk() {
+		return time.Now()
+	}
 	// Raft may have recorded a contact for a vote, which alone is no evidence of a quorum.
 	if l.LeaderLastSeen().IsZero() {
 		return time.Time{}

@@ -219,7 +219,7 @@ func (l *Raft) monitorLoop(events <-chan raft.Observation) {
 	}
 }
 
-// appliedIndexLoop persists the applied index periodically, until l.stopLoops is closed.
+// appliedIndexLoop persists the applied index after a snapshot or a failed write, until l.stopLoops is closed.
 func (l *Raft) appliedIndexLoop() {
 	for {
 		select {

@@ -17,6 +17,6 @@ const (
 	storeLockTimeout = time.Second
 
 	// AppliedIndexSyncInterval is how often a running log writes its applied index to the
-	// [AppliedIndexFile], if the index has changed.
+	// [AppliedIndexFile], if the file is behind.
 	AppliedIndexSyncInterval = time.Second
 )

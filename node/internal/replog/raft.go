@@ -11,7 +11,6 @@ import (
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
 
-	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
@@ -76,8 +75,8 @@ type Raft struct {
 
 var _ Log = (*Raft)(nil)
 
-// OpenRaft opens the stores and starts Raft. It fails if the stores are damaged, belong to another
-// node or cluster, or end before the applied index that is recorded in the [AppliedIndexFile].
+// OpenRaft opens the stores, starts Raft, and applies the entries that are known to be committed. It fails if
+// the stores are damaged, belong to another node or cluster, or end before the index in the [AppliedIndexFile].
 //
 // A node with empty stores does not belong to a group yet. Either call [Raft.Bootstrap], or have the
 // leader of an existing group add it.
@@ -134,8 +133,29 @@ func OpenRaft(config RaftConfig) (_ *Raft, err error) {
 	if err := l.startRaft(logger, alignedLog, leaderNotify); err != nil {
 		return nil, fmt.Errorf("node: open log: %w", err)
 	}
+	l.replayCommitted(alignedLog.restoredIndex.Load())
 	l.startLoops(leaderNotify)
 	return l, nil
+}
+
+// replayCommitted applies the entries after the snapshot that this node knows to be committed. Raft would apply
+// none of them until a leader has committed a new entry. It delivers them again then, and they are skipped.
+func (l *Raft) replayCommitted(snapshotIndex uint64) {
+	defer close(l.fsm.replayed)
+	committed := l.appliedFile.Latest().Index
+	if isSoleVoter(l.raft.GetConfiguration().Configuration(), l.fsm.selfID) {
+		// Whatever a sole voter has stored is on a quorum. The file may be behind if the disk is full.
+		committed = l.lastIndexAtOpen
+	}
+	for index := snapshotIndex + 1; index <= committed && l.fsm.stopErr == nil; index++ {
+		var entry raft.Log
+		if err := l.stores.log.GetLog(index, &entry); err != nil {
+			l.fsm.stopApplying(fmt.Errorf("node: replay entry %d: %w", index, err))
+		} else if entry.Type == raft.LogCommand || entry.Type == raft.LogConfiguration {
+			l.fsm.applyEntry(&entry)
+		}
+	}
+	_ = l.appliedFile.Sync() // as in ApplyBatch
 }
 
 // raftEventBufferSize is the capacity of the channels on which Raft reports events. If the receiver
@@ -162,6 +182,9 @@ func (c *RaftConfig) prepareStores(stores *raftStores) (*AppliedIndexFile, uint6
 			"no action is needed", "dropped", droppedDescription)
 	}
 	appliedFile, err := OpenAppliedIndexFile(c.appliedIndexPath(), hasState, lastIndex)
+	if c.Dir == "" && c.Memory != nil {
+		appliedFile, err = c.Memory.Mark, c.Memory.Mark.checkLogNotBehind(lastIndex)
+	}
 	if err != nil {
 		return nil, 0, err
 	}
@@ -189,6 +212,7 @@ func (l *Raft) initComponents(alignedLog *snapshotAlignedLog) {
 		checkMeta:   l.checkSnapshotMembers,
 		alignLog:    alignedLog.alignWithSnapshot,
 		fail:        l.fail,
+		replayed:    make(chan struct{}),
 	}
 	l.receiver = &snapshotReceiver{stop: l.stopLoops}
 
@@ -224,14 +248,10 @@ func (l *Raft) initTracker() {
 // startRaft starts the library, which restores the newest snapshot, and sets l.raft.
 func (l *Raft) startRaft(logger hclog.Logger, alignedLog *snapshotAlignedLog, leaderNotify chan<- bool) error {
 	conf := l.config.hashicorpConfig(logger, leaderNotify)
-	stop := func(_ *raft.Raft, cause error) {
-		if errors.Is(cause, errDiverged) {
-			cause = fmt.Errorf("node: %w; "+hints.Rejoin, cause)
-		}
-		l.fail(cause)
-	}
-	logs := notifyingLog{alignedLog, &l.tracker.idleThrottle}
-	guarded := newGuardedRaft(l.tracker, followerGuard{logs: logs, stop: stop, repairsTail: true})
+	guarded := newGuardedRaft(l.tracker, followerGuard{
+		logs: notifyingLog{alignedLog, &l.tracker.idleThrottle}, appliedFile: l.appliedFile, repairsTail: true,
+		stop: func(_ *raft.Raft, cause error) { l.fail(cause) },
+	})
 	transport := guarded.transport.withFeaturesOf(l.tracker) // closed by Raft's shutdown
 
 	// NewRaft writes the current term. If that fails, the [voteStore] stops the log and terminates the

@@ -68,7 +68,7 @@ func (l *Raft) recordLeaderProgress() {
 // therefore counts as current for as long as the leader's heartbeats arrive.
 func (l *Raft) CurrentAsOf() time.Time {
 	contact := l.LastContact()
-	if l.leaderTerm.Load() != nil {
+	if l.leaderTerm.Load() != nil || l.isSoleVoterWithoutDisk() {
 		return contact
 	}
 	current, isBehind := l.progress.lastCurrent(l.raft.AppliedIndex())

@@ -71,10 +71,6 @@ func (g *restoreGuard) isPending() bool {
 	return max(lastIndex, g.log.fsm.appliedIndex.Load()) <= g.restoreEnd().Index
 }
 
-// IsRestorePending reports whether this node's state comes from the restore of a backup that has not
-// yet taken effect in the cluster.
-func (l *Raft) IsRestorePending() bool { return l.restoreGuard.isPending() }
-
 // checkVoterRestored returns nil if this node may request the given member's vote. While a restore
 // is pending, it queries the member, and returns an error if the query fails or the member still has
 // its old log.

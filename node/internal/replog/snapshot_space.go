@@ -1,6 +1,7 @@
 package replog
 
 import (
+	"errors"
 	"fmt"
 	"io"
 	"sync/atomic"
@@ -227,4 +228,10 @@ func (l *Raft) SnapshotWriteErr() error {
 }
 
 // TakeSnapshot makes Raft take a snapshot now, and waits until it has been written.
-func (l *Raft) TakeSnapshot() error { return l.raft.Snapshot().Error() }
+func (l *Raft) TakeSnapshot() error {
+	err := l.raft.Snapshot().Error()
+	if errors.Is(err, raft.ErrNothingNewToSnapshot) && l.AppliedIndex() > newestSnapshotEnd(l.raft).Index {
+		return errReplayUnconfirmed
+	}
+	return err
+}

@@ -1,6 +1,8 @@
 package replog
 
 import (
+	"cmp"
+
 	"github.com/hashicorp/raft"
 
 	"github.com/keycustodian/keycustodian/node/api"
@@ -11,6 +13,7 @@ import (
 type MemoryStores struct {
 	Log       logAndStableStore
 	Snapshots raft.SnapshotStore
+	Mark      *AppliedIndexFile
 
 	// DiskSpace returns the size and free space of the simulated disk, which are checked when a
 	// snapshot is written. If DiskSpace is nil, space is unlimited.
@@ -24,10 +27,11 @@ type logAndStableStore interface {
 	raft.StableStore
 }
 
-// Init creates empty stores in m if m.Log is nil, and otherwise leaves m unchanged. It returns m.
+// Init creates empty stores in m if m.Log is nil, and an empty mark if m.Mark is nil. It returns m.
 func (m *MemoryStores) Init() *MemoryStores {
 	if m.Log == nil {
 		m.Log, m.Snapshots = raft.NewInmemStore(), raft.NewInmemSnapshotStore()
 	}
+	m.Mark = cmp.Or(m.Mark, new(AppliedIndexFile))
 	return m
 }

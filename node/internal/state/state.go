@@ -30,8 +30,9 @@ type State struct {
 	// that program is responsible for supplying the right cluster's state.
 	Cluster dkek.ClusterID
 
-	standIn        atomic.Pointer[fsm.View] // the stand-in view, or nil
-	standInEverSet atomic.Bool              // whether SetStandInView has ever been called
+	standIn        atomic.Pointer[fsm.View]        // the stand-in view, or nil
+	standInEverSet atomic.Bool                     // whether SetStandInView has ever been called
+	restoredCounts atomic.Pointer[fsm.RekeyCounts] // see RestoredRekeyCounts
 
 	mu                 sync.Mutex // guards the following fields
 	watchers           []watcher
@@ -215,9 +216,13 @@ func (s *State) Restore(content io.Reader) error {
 	if err := s.Machine.Restore(r); err != nil {
 		return fmt.Errorf("node: snapshot: %w", err)
 	}
+	s.restoredCounts.Store(new(s.Machine.State().RekeyCounts()))
 	s.markAllChanged()
 	return nil
 }
+
+// RestoredRekeyCounts returns the counts of the last snapshot that was restored, or nil if there was none.
+func (s *State) RestoredRekeyCounts() *fsm.RekeyCounts { return s.restoredCounts.Load() }
 
 // Incarnation implements [replog.Machine]. The incarnation increases with each recovery or restore of the cluster.
 func (s *State) Incarnation() uint64 {

@@ -95,7 +95,7 @@ func TestWhatIsYetToArriveIsNotMissing(t *testing.T) {
 		}
 		c.CreateDKEK()
 		c.CrashAll()
-		clustertest.RemoveStateCopy(m)
+		clustertest.ForgetCommits(m)
 		m.Start()
 		c.Eventually("it has read its snapshot", func() bool { _, ok := m.View().Cluster(); return ok })
 		if said := healthOf(m.Node).Missing; !strings.Contains(said, "no leader") {

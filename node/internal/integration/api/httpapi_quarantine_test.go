@@ -155,7 +155,7 @@ func TestWithoutAStateNoKeyIsKeptAside(t *testing.T) {
 			t.Fatal(err)
 		}
 		c.CrashAll()
-		clustertest.RemoveStateCopy(m)
+		clustertest.ForgetCommits(m)
 		m.Start()
 		said := func(query string) (unknown int, aside []string) {
 			d := clustertest.Decode[api.DeviceDetails](t, b.Get(m, "/v1/device"+query))

@@ -48,6 +48,7 @@ func TestAStartWithoutAMajorityDelaysOnlyTheFirstRequests(t *testing.T) {
 		c := nodetest.StartWith(t, 3, nodetest.Options{Blank: true})
 		m, b := c.Members[0], clustertest.NewBrowser(t, c, c.Operators[0].Key)
 		c.CrashAll()
+		clustertest.ForgetCommits(m)
 		m.Start()
 		for _, limit := range []time.Duration{2 * time.Second, 0} {
 			began := time.Now()

@@ -361,6 +361,7 @@ func TestKeysStayOnDiskWhileAMemberLacksItsState(t *testing.T) {
 		f.session(m, "app")
 		f.issuer.Unavailable.Store(true)
 		f.CrashAll()
+		clustertest.ForgetCommits(m)
 		m.Start()
 		virtualtime.Sleep(30 * time.Second)
 		f.Members[1].Start()

@@ -61,7 +61,7 @@ func TestObjectsKeptAsideTooEarlyAreTheirKeys(t *testing.T) {
 		f.Create(m, "k", hsm.ECDSAP256)
 		f.CrashAll()
 		clustertest.WriteFile(m.Config.Memory, "slots", nil)
-		clustertest.RemoveStateCopy(m)
+		clustertest.ForgetCommits(m)
 		m.Start()
 		f.Eventually("it has listed its object", func() bool {
 			status, err := m.Node.Device(t.Context())

@@ -183,6 +183,7 @@ func TestANodeWithoutAStateSaysToTryAgain(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f, ctx := startKeysFixture(t, nodetest.Options{}), t.Context()
 		f.CrashAll(f.Members...)
+		clustertest.ForgetCommits(f.follower)
 		f.follower.Start()
 		virtualtime.Sleep(30 * time.Second)
 		if _, known := f.follower.View().Cluster(); known {

@@ -28,7 +28,7 @@ func TestAMemberThatStartsAloneSaysSo(t *testing.T) {
 		key := f.Create(f.Leader(), "k", hsm.Ed25519)
 		f.CrashAll()
 		alone := f.Members[0]
-		clustertest.RemoveStateCopy(alone)
+		clustertest.ForgetCommits(alone)
 		alone.Start()
 		use := node.KeyUse{Key: "k", Verb: fsm.Sign, Input: []byte("text")}
 		_, used := alone.UseKey(t.Context(), alone.Self(), use)

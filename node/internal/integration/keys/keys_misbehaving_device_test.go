@@ -178,10 +178,15 @@ func TestALoadedKeyIsProven(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				f, m, device := startLying(t, 2)
 				key := f.Create(m, "a", test.keyType)
-				f.Create(m, "b", test.keyType) // its proof takes the slot of the first key
+				f.Create(m, "b", test.keyType)
 				row, _ := m.View().Key("b")
 				other, _ := m.View().Version(row.ID, 1)
+				m.Close()
+				for _, object := range f.Objects(m) { // the node must load the key again
+					clustertest.Must(t, m.Device.Unwrapped().Delete(t.Context(), object.Slot))
+				}
 				device.tell(test.lies(other.Material.Blob, key.Public()))
+				m.Start()
 				test.use.Key = "a"
 				if used, err := m.UseKey(t.Context(), m.Self(), test.use); err == nil || !strings.Contains(err.Error(), test.says) {
 					t.Errorf("it answered %x, %v, want %q", used.Output, err, test.says)

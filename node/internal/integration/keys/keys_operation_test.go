@@ -231,16 +231,16 @@ func TestAMinorityWorksForAWhile(t *testing.T) {
 	})
 }
 
-// A node that starts without a majority has only its last snapshot. It does not say of a
+// A node that starts without a majority may have only its last snapshot. It does not say of a
 // later key, which it cannot know, that it does not exist.
-func TestAMinorityThatStartsKnowsItsSnapshot(t *testing.T) {
+func TestAMinorityThatStartsDeniesNoKey(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := clustertest.Start(t, 3, nodetest.Options{Policy: fsm.Policy{Copies: 3}})
 		f.Create(f.Leader(), "k", hsm.ECDSAP256)
 		f.CrashAll()
 		alone := f.Members[0]
-		clustertest.RemoveStateCopy(alone)
+		clustertest.ForgetCommits(alone)
 		alone.Start()
 		virtualtime.Sleep(10 * time.Second)
 		sign := func() error {

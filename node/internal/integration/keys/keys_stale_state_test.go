@@ -48,7 +48,7 @@ func TestAHalfReadLogDecidesNothing(t *testing.T) {
 			t.Fatal(err)
 		}
 		f.Network.Delay(leader.Host, behind.Host, 100*time.Millisecond)
-		clustertest.RemoveStateCopy(behind)
+		clustertest.ForgetCommits(behind)
 		behind.Start()
 		f.Eventually("a part is read", func() bool { _, ok := behind.View().Cluster(); return ok })
 		if key, ok := behind.View().Key("k"); ok && key.Newest == 2 {

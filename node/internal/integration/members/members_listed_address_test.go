@@ -30,7 +30,7 @@ func TestListedAddressIsUpdatedDespiteAStaleSnapshot(t *testing.T) {
 				cluster.serves("away")
 
 				cluster.stop(1)
-				clustertest.RemoveStateCopy(m)
+				clustertest.ForgetCommits(m)
 				if !hasStartupList {
 					clustertest.RemoveFile(m.Config.Memory, members.MemberListFile)
 				}

@@ -163,6 +163,7 @@ func TestRollbackCheckIsRetriedWithAnEmptyState(t *testing.T) {
 		m.Crash()
 		clustertest.MembersOf(witness.Node).PeerIndexes.Advance(id, 1000)
 		c.Network.Isolate(m.Host)
+		clustertest.ForgetCommits(m)
 		m.Start()
 		virtualtime.Sleep(time.Second)
 		if index := m.View().Index(); index != 0 {

@@ -49,7 +49,7 @@ func TestAResumeLearnsOfRemovalsFromOtherMembers(t *testing.T) {
 		// The witnesses also remember the removal without their copy of the state.
 		for _, m := range []*nodetest.Member{witness, leader} {
 			m.Close()
-			clustertest.RemoveStateCopy(m)
+			clustertest.ForgetCommits(m)
 			m.Start()
 			virtualtime.Sleep(time.Minute)
 		}

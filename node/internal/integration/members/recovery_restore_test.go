@@ -247,22 +247,6 @@ func TestADeviceIsReportedOnceARestoreHasALeader(t *testing.T) {
 	})
 }
 
-// The first member has long been without a leader when a majority starts. A use there waits for the election.
-func TestAUseWaitsForTheFirstElectionOfARestore(t *testing.T) {
-	t.Parallel()
-	clustertest.NeedsOwnRaft(t)
-	synctest.Test(t, func(t *testing.T) {
-		c, file := clustertest.StartBackedUp(t)
-		virtualtime.Sleep(5 * time.Second)
-		clustertest.LoseLogs(c)
-		plan := clustertest.RestoreAll(t, c, c.Members[:1], file, node.RestoreOptions{AcceptLoss: true})
-		clustertest.Must(t, clustertest.Restore(t, c, c.Members[1], file, plan, clustertest.SignedBy(t, plan, c.Operators...)))
-		virtualtime.Sleep(10 * time.Second)
-		c.Members[1].Start()
-		clustertest.CheckSignAt(t, c.Members[0], "k-0")
-	})
-}
-
 // A member that a plan names as lost returns before the restored ones start. It may be part of a majority of the former cluster.
 func TestARestoredNodeDoesNotStartBesideALostOne(t *testing.T) {
 	testtier.Long(t)
