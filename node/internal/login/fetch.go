@@ -22,7 +22,6 @@ import (
 
 const (
 	fetchTimeout  = 5 * time.Second
-	proxyTimeout  = 3 * time.Second
 	maxSetSize    = 256 << 10
 	maxHeaderSize = 32 << 10
 )
@@ -81,47 +80,47 @@ func (j JWKS) LoadRootCAs() (*x509.CertPool, error) {
 // proxyFor selects the proxy for a request, from HTTPS_PROXY and NO_PROXY. Tests replace it.
 var proxyFor = http.ProxyFromEnvironment
 
-// fetch returns the content at address, which the caller must have checked to be allowed. It tries the environment's
-// proxy first, if one applies, and then connects directly. TLS is end to end, so the proxy cannot supply the content.
+// fetch returns the content at address, which the caller must have checked to be allowed. TLS is end to end, so a
+// proxy cannot supply the content.
 func (j JWKS) fetch(ctx context.Context, address string) ([]byte, error) {
 	request, err := http.NewRequest(http.MethodGet, address, nil)
 	if err != nil {
 		return nil, err
 	}
 	if j.Transport != nil {
-		return download(ctx, j.Transport, request, fetchTimeout)
+		return download(ctx, j.Transport, request)
 	}
 	roots, err := j.LoadRootCAs()
 	if err != nil {
 		return nil, err
 	}
-	direct := &http.Transport{
+	content, err := download(ctx, &http.Transport{
+		Proxy: proxyFor, OnProxyConnectResponse: checkProxyResponse,
 		DialContext: (&net.Dialer{Timeout: fetchTimeout}).DialContext, TLSHandshakeTimeout: fetchTimeout,
 		TLSClientConfig: &tls.Config{RootCAs: roots}, DisableKeepAlives: true,
 		MaxResponseHeaderBytes: maxHeaderSize,
+	}, request)
+	// The original error can quote a password that was parsed as the proxy's address.
+	if opErr, ok := errors.AsType[*net.OpError](err); ok && opErr.Op == "proxyconnect" {
+		return nil, errors.New("cannot connect to the proxy: check HTTPS_PROXY, or add the issuer to NO_PROXY")
 	}
-	proxy, err := proxyFor(request)
-	if err != nil || proxy == nil {
-		return download(ctx, direct, request, fetchTimeout)
-	}
+	return content, err
+}
 
-	proxied := direct.Clone()
-	proxied.Proxy = http.ProxyURL(proxy)
-	// This error is never reported. It can quote the proxy's response, or a password that was parsed as an address.
-	if content, err := download(ctx, proxied, request, proxyTimeout); err == nil {
-		return content, nil
+// checkProxyResponse reports a proxy's refusal by its status code, because the proxy's own text can quote a password.
+func checkProxyResponse(_ context.Context, _ *url.URL, _ *http.Request, response *http.Response) error {
+	if response.StatusCode == http.StatusOK {
+		return nil
 	}
-	content, err := download(ctx, direct, request, fetchTimeout)
-	if err != nil {
-		return nil, fmt.Errorf("the request through HTTPS_PROXY failed, and so did a direct one: %w", err)
-	}
-	return content, nil
+	return fmt.Errorf("the proxy responded with HTTP status %d: check HTTPS_PROXY, or add the issuer to NO_PROXY",
+		response.StatusCode)
 }
 
 // download sends request and returns the response body. It avoids http.Client, so that it does not follow redirects,
 // which could lead to other hosts.
-func download(ctx context.Context, via http.RoundTripper, request *http.Request, limit time.Duration) ([]byte, error) {
-	ctx, cancel := context.WithTimeoutCause(ctx, limit, fmt.Errorf("no response within %.0f seconds", limit.Seconds()))
+func download(ctx context.Context, via http.RoundTripper, request *http.Request) ([]byte, error) {
+	ctx, cancel := context.WithTimeoutCause(ctx, fetchTimeout,
+		fmt.Errorf("no response within %.0f seconds", fetchTimeout.Seconds()))
 	defer cancel()
 	response, err := via.RoundTrip(request.WithContext(ctx))
 	if err != nil {

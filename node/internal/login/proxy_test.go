@@ -45,8 +45,6 @@ func TestFetchThroughAProxy(t *testing.T) {
 		switch user {
 		case "refuses":
 			fmt.Fprintf(conn, "HTTP/1.1 407 wrong password %s\r\n\r\n", password)
-		case "hangs":
-			io.Copy(io.Discard, conn)
 		default:
 			tunnels.Add(1)
 			upstream, _ := net.Dial("tcp", issuer.Listener.Addr().String())
@@ -66,17 +64,18 @@ func TestFetchThroughAProxy(t *testing.T) {
 		tunnels  int32
 	}{
 		{"works", ca, keySource{address: hidden + "/keys"}, "", 1},
-		{"works", "", keySource{address: hidden + "/keys"}, "HTTPS_PROXY failed", 1},
+		{"works", "", keySource{address: hidden + "/keys"}, "certificate", 1},
 		{"works", ca, keySource{address: issuer.URL + "/moved"}, "status 302", 1},
 		{"works", ca, keySource{address: issuer.URL + "/large"}, "longer than", 1},
 		{"works", ca, keySource{address: hidden + discoveryPath, issuer: "i"}, "jwks-hosts does not allow", 1},
-		{"refuses", ca, keySource{address: issuer.URL + "/keys"}, "", 0},
-		{"refuses", ca, keySource{address: hidden + "/keys"}, "HTTPS_PROXY failed", 0},
-		{"hangs", ca, keySource{address: issuer.URL + "/keys"}, "", 0},
+		{"refuses", ca, keySource{address: issuer.URL + "/keys"}, "the proxy responded with HTTP status 407", 0},
+		{"is down", ca, keySource{address: issuer.URL + "/keys"}, "cannot connect to the proxy", 0},
 	} {
-		proxyFor = http.ProxyURL(&url.URL{
-			Scheme: "http", Host: proxy.Listener.Addr().String(), User: url.UserPassword(row.user, "hunter2"),
-		})
+		host := proxy.Listener.Addr().String()
+		if row.user == "is down" {
+			host = "127.0.0.1:1"
+		}
+		proxyFor = http.ProxyURL(&url.URL{Scheme: "http", Host: host, User: url.UserPassword(row.user, "hunter2")})
 		tunnels.Store(0)
 		content, _, err := JWKS{CAFile: row.ca}.fetchSet(t.Context(), row.source)
 		wantError(t, fmt.Sprint(row), err, row.failure)
