@@ -132,6 +132,7 @@ var limits = []limit{
 	{"fsm.MaxLoginKeySize", size, "one pinned key of an issuer", badRequest},
 	{"fsm.MaxRebuiltFrom", count, "former clusters whose tokens can work after rebuilds", badRequest},
 	{"cmd/nodectl/internal/applyfile.MaxBytes", size, "[file of clients, keys and rules](../tasks/apply.md)", "it is refused"},
+	{"cmd/nodectl/internal/applyfile.MaxSeparators", count, "commas, colons, brackets and list items in that file", "it is refused"},
 	{"cmd/nodectl/internal/applyfile.MaxDepth", count, "levels of nesting in that file", "it is refused"},
 
 	{what: "Ceremonies and approvals"},

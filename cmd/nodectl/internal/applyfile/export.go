@@ -4,7 +4,7 @@ import (
 	"context"
 	_ "embed" // for the schema
 	"encoding/json"
-	"fmt"
+	"errors"
 	"slices"
 	"strings"
 
@@ -23,7 +23,7 @@ var schema []byte
 const maxExportKeys = MaxBytes / 100
 
 var errTooLong = cli.WithHint("export the keys in parts, with --prefix",
-	fmt.Errorf("the exported file would exceed %d MiB, the most that nodectl apply can read", MaxBytes>>20))
+	errors.New("the exported file would be larger than nodectl apply can read"))
 
 // ExportCommand returns the command "nodectl export".
 func ExportCommand(a *cli.App) *cobra.Command {

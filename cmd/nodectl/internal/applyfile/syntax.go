@@ -8,6 +8,7 @@ import (
 	"io"
 	"regexp"
 	"sort"
+	"strings"
 	"unicode"
 	"unicode/utf8"
 
@@ -22,6 +23,22 @@ const (
 	MaxDepth = 16
 )
 
+// MaxSeparators limits the punctuation that can introduce a value, and thus the memory of the syntax tree. The parsers
+// build that tree before anything can be checked, at about 200 bytes for each value.
+const MaxSeparators = 1_000_000
+
+// countSeparators counts the characters in text that can introduce a value, including those in strings and comments.
+func countSeparators(text []byte) (count int) {
+	previous := rune(0)
+	for _, r := range string(text) {
+		if strings.ContainsRune(",:?[{", r) || (previous == '-' && unicode.IsSpace(r)) {
+			count++
+		}
+		previous = r
+	}
+	return count
+}
+
 // parseTree parses YAML or JSON into a syntax tree in which all aliases are expanded.
 func parseTree(content []byte) (root *yaml.Node, err error) {
 	text := textfile.Plain(bytes.Clone(content)) // removes a byte-order mark, and converts UTF-16
@@ -33,6 +50,10 @@ func parseTree(content []byte) (root *yaml.Node, err error) {
 		}
 	}
 
+	if countSeparators(text) > MaxSeparators {
+		return nil, fmt.Errorf("the file has more than %d commas, colons, brackets and list items: "+
+			"split it into several files", MaxSeparators)
+	}
 	if json.Valid(text) { // the YAML parser rejects some valid JSON, such as surrogate pairs
 		root, err = parseJSON(text)
 	} else {

@@ -218,7 +218,7 @@ func (c *Cluster) Export(asJSON bool) ([]byte, error) {
 	if !asJSON {
 		content, err = toYAML(content)
 	}
-	if len(content) > MaxBytes {
+	if len(content) > MaxBytes || countSeparators(content) > MaxSeparators {
 		return nil, errTooLong
 	}
 	return content, err
