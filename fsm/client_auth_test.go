@@ -151,9 +151,8 @@ func TestAnEndedClientIsRefusedByLogTime(t *testing.T) {
 	l.now = ends
 	l.must(l.alice, a, &fsm.ClientSet{Fingerprint: dana.fingerprint(), Forever: true})
 	l.refused(fsm.NotAllowed, erin, a, l.approving(use, dana))
-	if l.approve(use, dana); l.machine.State().May(app.fingerprint(), fsm.List, "k") == nil {
-		t.Error("the client has a right after its end")
-	}
+	l.approve(use, dana)
+	l.refused(fsm.NotAllowed, app, a, &fsm.KeyLabels{Name: "k"})
 }
 
 func TestDualControlCoversKindBindingAndEnd(t *testing.T) {

@@ -20,13 +20,11 @@ const MaxClientTTL = 36500 * 24 * time.Hour
 // year 9999, the last year that RFC 3339 can represent.
 const expiryUpperBound = 253370764800000
 
-// Now returns the later of clock and the log time, in Unix milliseconds. Nodes check a client's
-// expiry against this value because neither source is sufficient alone: the log time does not
-// advance while the log is idle, and a clock can be set back.
+// Now returns the later of clock and the log time, in Unix milliseconds. Neither is sufficient alone: the log time
+// does not advance while the log is idle, and a clock can be set back.
 func (v *View) Now(clock time.Time) int64 { return max(clock.UnixMilli(), v.Time()) }
 
-// Expired reports whether the client has expired by now, which is typically the result of
-// [View.Now].
+// Expired reports whether the client has expired by now.
 func (c *Client) Expired(now int64) bool { return c.Ends != 0 && now >= c.Ends }
 
 // CheckEnd returns an [Error] that states the expiry time if the client has expired by now.
@@ -57,9 +55,7 @@ func (t *txn) checkClientNotExpired(fingerprint dkek.Fingerprint) *Error {
 
 // authorise checks that the caller may perform verb on the named key.
 //
-// It shadows the method of the View that t embeds. [View.authorise] checks a client's expiry against the
-// log time of the previous command, and so would admit a client that has expired since. This method
-// first checks the expiry against the time of the current command.
+// It shadows the method of the View that t embeds, and also checks a client's expiry against the time of the command.
 func (t *txn) authorise(caller dkek.Fingerprint, verb Verbs, name string) *Error {
 	if err := t.checkClientNotExpired(caller); err != nil {
 		return err

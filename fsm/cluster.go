@@ -60,6 +60,9 @@ type Cluster struct {
 	// Origin is the ID of the first cluster in a series of rebuilds, if a finished rebuild has carried that
 	// ID over. Otherwise it is zero. Read it through [View.OriginID]. It requires command version 13.
 	Origin dkek.ClusterID `cbor:"16,keyasint,omitzero"`
+
+	// TimeReset is the log time that the last [TimeReset] set, or 0. It requires command version 15.
+	TimeReset int64 `cbor:"17,keyasint,omitempty"`
 }
 
 func (*Cluster) table() Table       { return TableCluster }

@@ -29,8 +29,7 @@ import (
 // that the key's usage and [KeyPolicy] allow. A member is the caller when, for example, a host program
 // uses a key through its embedded node.
 //
-// May checks a client's expiry against the log time, which can lag behind the clock; see
-// [View.Now].
+// May does not check a client's expiry, because a view does not know the current time; see [Client.CheckEnd].
 func (v *View) May(caller dkek.Fingerprint, verb Verbs, name string) error {
 	if err := v.authorise(caller, verb, name); err != nil {
 		return err
@@ -99,7 +98,7 @@ func (v *View) inClientList(clients []dkek.Fingerprint, caller dkek.Fingerprint)
 	return false
 }
 
-// authoriseByRole checks that the caller is an operator, a member, or an unexpired client that may
+// authoriseByRole checks that the caller is an operator, a member, or a client that may
 // perform verb on keys with the given name.
 func (v *View) authoriseByRole(caller dkek.Fingerprint, verb Verbs, name string) *Error {
 	if _, ok := v.Operator(caller); ok {
@@ -109,9 +108,6 @@ func (v *View) authoriseByRole(caller dkek.Fingerprint, verb Verbs, name string)
 	client, isClient := v.Client(caller)
 	var permissionErr *Error
 	if isClient {
-		if err := client.checkNotExpired(v.Time()); err != nil {
-			return err
-		}
 		// An approver has no verbs, but may list the keys whose approval rule names it.
 		if client.Role == RoleApprover && verb == List && v.Rule(name).Names(caller) {
 			return nil

@@ -14,6 +14,7 @@ const (
 	KindInit         Kind = 1
 	KindVersionRaise Kind = 2
 	KindRecover      Kind = 3
+	KindTimeReset    Kind = 4
 
 	// Join tokens, members and their devices.
 	KindTokenCreate     Kind = 10
@@ -111,6 +112,7 @@ var kindSpecs = map[Kind]kindSpec{
 	KindInit:         newKindSpec[Init](1, exemptMaintenance, noKeyRule, effectNone),
 	KindVersionRaise: newKindSpec[VersionRaise](1, exemptMaintenance, noKeyRule, effectNone),
 	KindRecover:      newKindSpec[Recover](1, exemptMaintenance, noKeyRule, effectNone),
+	KindTimeReset:    newKindSpec[TimeReset](TimeResetSince, exemptMaintenance, noKeyRule, effectNone),
 	KindInherit:      newKindSpec[Inherit](13, auditRequired, noKeyRule, effectNone),
 
 	KindTokenCreate:   newKindSpec[TokenCreate](1, auditRequired, noKeyRule, effectAttributedInRow),

@@ -32,7 +32,7 @@ func TestKindsThatAFailingSinkBlocks(t *testing.T) {
 // A new kind without a rule must be listed here. List it only if it neither enables nor deletes a key.
 func TestKindsThatNoRuleAppliesTo(t *testing.T) {
 	free := []Kind{
-		1, 2, 3, 10, 11, 12, 13, 14, 15, 16, 17, 20, 21, 22, 23, 24, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39,
+		1, 2, 3, 4, 10, 11, 12, 13, 14, 15, 16, 17, 20, 21, 22, 23, 24, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39,
 		50, 51, 54, 55, 56, 57, 58, 59, 60, 61, 62, 63, 64, 65, 66, 67, 68, 70, 74, 75, 76, 77, 78, 79, 84, 85,
 		88, 90,
 	}

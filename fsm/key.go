@@ -97,7 +97,7 @@ type Version struct {
 	Request RequestID    `cbor:"4,keyasint"` // request that created the version; identifies retries
 	Created int64        `cbor:"5,keyasint"` // log time, in Unix milliseconds
 
-	// DeleteAfter is the log time from which a Pending version may be destroyed.
+	// DeleteAfter is the deadline of a Pending version: the log time of its deletion plus the waiting period.
 	DeleteAfter int64 `cbor:"6,keyasint,omitempty"`
 
 	// Before is the state before the deletion, which is restored if the deletion is cancelled.

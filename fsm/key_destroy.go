@@ -214,6 +214,18 @@ func (b *KeyUndelete) apply(t *txn) (Value, *Error) {
 // them. If any of the versions is not due, the whole command fails.
 type Destroy struct {
 	Items []VersionRef `cbor:"1,keyasint"`
+
+	// Deadline makes versions due up to that [Version.DeleteAfter], even if the log time is earlier. The leader
+	// measures waiting periods in running time, and appends the command only once they are over. The bound protects a
+	// version that is undeleted and deleted again meanwhile. Since command version 15.
+	Deadline int64 `cbor:"2,keyasint,omitempty"`
+}
+
+func (b *Destroy) minVersion() uint64 {
+	if b.Deadline != 0 {
+		return TimeResetSince
+	}
+	return 1
 }
 
 // Kind implements [Body].
@@ -238,7 +250,7 @@ func (b *Destroy) apply(t *txn) (Value, *Error) {
 		if !ok {
 			return Value{}, refuse(NotFound, "version %d of key %v does not exist", ref.N, ref.Key)
 		}
-		if version.State != Pending || t.now < version.DeleteAfter {
+		if version.State != Pending || max(t.now, b.Deadline) < version.DeleteAfter {
 			return Value{}, refuse(WrongState, "version %d of key %v is %s and not due for destruction",
 				ref.N, ref.Key, version.State)
 		}

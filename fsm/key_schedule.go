@@ -180,7 +180,7 @@ func (t *txn) removeScheduleIfObsolete(destroyed VersionRef) {
 	}
 }
 
-// rescheduleAfterRecovery adjusts all schedules during a recovery or restore. It postpones
+// rescheduleAfterRecovery adjusts all schedules during a recovery, restore or [TimeReset]. It postpones
 // rotations until [postRecoveryRotationDelay] from now, but leaves none more than one interval
 // away. The upper bound can also bring a rotation forward, which is necessary if the recovery has
 // set the log time back.

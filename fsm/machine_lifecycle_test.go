@@ -43,6 +43,7 @@ func story(t testing.TB) *lab {
 	l.self(b, &fsm.DestroyConfirm{Node: b.id, Serial: "node-b-device", Items: []fsm.VersionRef{ref}})
 	l.self(a, &fsm.DestroyConfirm{Node: a.id, Serial: "node-a-device", Items: []fsm.VersionRef{ref}})
 	l.must(l.bob, a, &fsm.DestroyExcept{Items: []fsm.VersionRef{ref}, Nodes: []dkek.NodeID{c.id}, Reason: "lost"})
+	l.must(l.bob, a, &fsm.TimeReset{})
 	l.must(user, b, l.certify("app/one", 2, "leaf", "issuer"))
 	l.must(user, b, l.certify("app/one", 2))
 	l.must(user, b, l.certify("app/one", 2, "leaf", "issuer"))

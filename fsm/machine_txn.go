@@ -52,7 +52,8 @@ type txn struct {
 }
 
 // newTxn starts a transaction that applies c to v at the given log index. Its log time is not before
-// that of v, even if the clock of the leader that stamped c is behind. Only [Recover] sets it back.
+// that of v, even if the clock of the leader that stamped c is behind. Only [Recover] and [TimeReset]
+// set it back.
 func newTxn(v *View, index uint64, c Command) *txn {
 	return &txn{
 		View:     *v,

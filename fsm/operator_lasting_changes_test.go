@@ -15,6 +15,7 @@ func TestEveryChangeByAnOperatorHasItsEffect(t *testing.T) {
 		"ceremony approve", "ceremony deny", "ceremony close", // all ceremonies end with the removal
 		"key mac",         // a use changes nothing
 		"token remove",    // a token lasts only for a short time
+		"time reset",      // it only follows the clocks
 		"key reserve",     // it only skips numbers
 		"dual control on", // it comes with a "policy change"
 	}

@@ -213,8 +213,7 @@ func (t *txn) checkRecoveryMatchesState(s *RecoverStatement) *Error {
 // beginIncarnation makes the changes that a recovery and a restore have in common. The caller must
 // have verified s.
 func (t *txn) beginIncarnation(s *RecoverStatement, lostMembers []*Member) {
-	// No other command can set the log time back. This one must be able to, because a leader with a
-	// wrong clock may have advanced it by years.
+	// Wrong clocks may have advanced the log time by years, so start from the time of the plan.
 	t.now = t.command.Time
 
 	// A restore that names no backup file means that the host program was restored from a backup of its
