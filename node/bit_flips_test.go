@@ -57,10 +57,7 @@ func TestBitFlipsInEveryKindOfFile(t *testing.T) {
 		clustertest.Backup(t, f.Cluster)
 		clustertest.Must(t, clustertest.TakeSnapshot(m.Node))
 		f.Create(m, "later", hsm.Ed25519)
-		clustertest.Call(f.Cluster, m, api.ClientAdd, api.ClientAddRequest{ // its expiry is saved in agreed-time
-			Name: "guest", Role: api.Auditor, Public: nodetest.NewOperator("guest").Public().Public, ValidForSeconds: 60,
-		}, nil)
-		virtualtime.Sleep(90 * time.Second)
+		virtualtime.Sleep(15 * time.Second) // for running-time
 		f.CrashAll()
 		intact := readTree(t, root)
 

@@ -57,6 +57,7 @@ type VersionInfo struct {
 	Public      []byte // DER SubjectPublicKeyInfo, or nil for a symmetric key
 	Created     time.Time
 	DeleteAfter time.Time     // zero unless its deletion is pending
+	DeleteIn    time.Duration // the running time that a pending deletion still has to wait
 	HeldBy      []dkek.NodeID // nodes whose devices hold the version
 	BlobKind    string        // the format of the wrapped key, which never changes
 	Homes       []dkek.NodeID // eligible nodes: their devices could hold it and have not refused it; none if destroyed
@@ -100,7 +101,7 @@ type KeyPage struct {
 // keyInfo returns the details of key as recorded in view.
 func (n *Node) keyInfo(view *fsm.View, key *fsm.Key) KeyInfo {
 	const noRequestedVersion = 0 // any old destroyed version may be omitted
-	d := keys.Describe(view, key, noRequestedVersion, n.local.DeviceRefusesVersion)
+	d := keys.Describe(n.local, view, key, noRequestedVersion)
 	info := KeyInfo{ID: d.ID, Name: d.Name, Type: d.Type, Usage: d.Usage, Labels: d.Labels, Copies: d.Copies,
 		Clients: d.Clients, Legacy: d.Legacy, Created: d.Created, Newest: d.Newest, Omitted: d.OmittedVersions}
 	for _, version := range d.Versions {

@@ -113,30 +113,3 @@ func endsWithRestore(view *fsm.View, index uint64) bool {
 	}
 	return false
 }
-
-// stampAndValidate runs on the leader before a command is appended. It adds the agreed time to the command and
-// validates it against the current state. A command that it rejects never reaches the log.
-func (n *Node) stampAndValidate(m *local.Membership, command []byte) ([]byte, error) {
-	stamped, err := fsm.Stamp(command, n.local.StampTime(m.State.State()))
-	if err != nil {
-		return nil, err
-	}
-	decoded, err := fsm.Decode(stamped)
-	if err != nil {
-		return nil, err
-	}
-	if err := fsm.Validate(m.State.Machine.State(), decoded); err != nil {
-		return nil, err
-	}
-	reasoned, isReasoned := decoded.Body.(*fsm.KeyReasoned)
-	isDeletion := decoded.Body.Kind() == fsm.KindKeyDelete || (isReasoned && reasoned.Delete != nil)
-	// A retry of a deletion that was applied must get its original result, whatever the clocks read now.
-	if !isDeletion || m.State.State().HasResult(decoded.Request) {
-		return stamped, nil
-	}
-	now, err := n.local.DeletionTime(n.local.Context())
-	if err != nil {
-		return nil, err
-	}
-	return fsm.Stamp(command, now)
-}

@@ -85,8 +85,10 @@ type KeyVersion struct {
 	Public []byte `json:"public,omitempty"`
 	// CreatedAt is when the version was created, in log time.
 	CreatedAt time.Time `json:"created_at"`
-	// DeleteAt is when a pending deletion is due.
+	// DeleteAt is when a pending deletion is due if the cluster keeps running.
 	DeleteAt *time.Time `json:"delete_at,omitempty"`
+	// DeleteInSeconds is the running time that remains of a pending deletion's waiting period.
+	DeleteInSeconds int64 `json:"delete_in_seconds,omitempty"`
 	// Deleted identifies who requested the deletion. It is omitted if nobody did, or if the requester is unknown.
 	Deleted *Act `json:"deleted,omitempty"`
 	// HeldBy are the names of the nodes whose devices currently hold the version.

@@ -15,6 +15,7 @@ const (
 	ClusterPlan          = "cluster.plan"
 	ClusterGoOn          = "cluster.go-on"
 	ClusterUpgrade       = "cluster.upgrade"
+	ClusterResetTime     = "cluster.reset-time"
 	MemberList           = "member.list"
 	MemberRemove         = "member.remove"
 	MemberLeave          = "member.leave"
@@ -93,6 +94,9 @@ func clusterRoutes() []Route {
 			Request: UpgradeRequest{}, Response: Upgrade{}, Changes: true, Doing: "upgrading the cluster",
 			Doc: "Completes an upgrade by enabling the newest command version that this node supports. " +
 				"Every member must support that version. Cannot be undone."},
+		{Name: ClusterResetTime, Method: post, Path: "/v1/cluster/reset-time", Who: operatorRoles(),
+			Request: ResetTimeRequest{}, Response: Ack{}, Changes: true, Doing: "resetting the time",
+			Doc: "Sets the cluster's time back to the members' clocks, after those were ahead for over an hour."},
 		{Name: MemberList, Method: get, Path: "/v1/members", Who: readerRoles(), Response: Members{},
 			Doing: "listing members",
 			Doc:   "Lists the members."},

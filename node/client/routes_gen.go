@@ -156,6 +156,14 @@ func (c *Client) ClusterUpgrade(ctx context.Context, request api.UpgradeRequest)
 	return do[api.Upgrade](ctx, c, api.ClusterUpgrade, request)
 }
 
+// ClusterResetTime calls POST /v1/cluster/reset-time. Sets the cluster's time back to the members' clocks, after those
+// were ahead for over an hour.
+//
+// Allowed for: operator.
+func (c *Client) ClusterResetTime(ctx context.Context, request api.ResetTimeRequest) (api.Ack, error) {
+	return do[api.Ack](ctx, c, api.ClusterResetTime, request)
+}
+
 // MemberList calls GET /v1/members. Lists the members.
 //
 // Allowed for: operator, auditor, socket.

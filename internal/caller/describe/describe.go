@@ -103,6 +103,12 @@ func VersionState(v api.KeyVersion) string {
 	if v.DeleteAt != nil {
 		text += " at " + words.Time(*v.DeleteAt)
 	}
+	if left := time.Duration(v.DeleteInSeconds) * time.Second; left > 0 {
+		if left > time.Hour {
+			left = left.Round(time.Hour)
+		}
+		text += ", after " + words.Duration(left) + " of running time"
+	}
 	if v.Deleted != nil {
 		text += fmt.Sprintf(", deleted by %v", v.Deleted)
 	} else if v.DeleteAt != nil {

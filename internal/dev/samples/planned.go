@@ -59,10 +59,10 @@ func (m *generator) undone() {
 }
 
 // solo creates a cluster of one node and one person, with the formats of command version 14. It also saves the node's
-// file agreed-time.
+// file running-time.
 func (m *generator) solo() {
 	m.recordCluster("solo", soloScript)
-	m.writeFile("files/agreed-time", awaitFile(filepath.Join(m.work, "solo/D/node-1/data/agreed-time")))
+	m.writeFile("files/running-time", awaitFile(filepath.Join(m.work, "solo/D/node-1/data/running-time")))
 }
 
 // recordCluster runs a script that sets up a cluster, and writes its directory to NAME.tar.gz.

@@ -43,16 +43,4 @@ nodectl key delete deleted --yes
 nodectl cluster backup --out solo.backup
 cp D/cluster.json offsite.json
 fetch
-
-# The file agreed-time records an expiry that passes while the log is idle. If the node finds that file damaged, it also
-# records a delay for the pending deletion.
-stop D/node-1/pid
-echo damaged > D/node-1/data/agreed-time
-start
-await grep -qv damaged D/node-1/data/agreed-time
-cp D/node-1/data/agreed-time delayed
-nodectl client add --name expired --token --out expired.token --valid-for 10s --prefix transit/ --verbs list --wait
-hasExpiry() { ! cmp -s delayed D/node-1/data/agreed-time; }
-await hasExpiry
-rm delayed
 finish

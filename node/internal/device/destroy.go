@@ -1,7 +1,6 @@
 package device
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -16,7 +15,7 @@ import (
 //
 //  1. A request to delete the version makes it pending for a waiting period, during which the
 //     deletion can be cancelled.
-//  2. When the period is over, the leader proposes an [fsm.Destroy]. That removes the wrapped key
+//  2. When the period has passed in running time, the leader proposes an [fsm.Destroy]. That removes the wrapped key
 //     from the replicated state, and leaves a tombstone that lists the members with a device.
 //     The step is postponed while a host program's data keys need the version: see destroy_data_keys.go.
 //  3. Each of those members deletes the version from its device, and proposes an
@@ -45,47 +44,21 @@ func (r *Reconciler) proposeDueDestroys(ctx context.Context) (time.Duration, err
 		return 0, nil
 	}
 
-	now := r.node.AgreedTime().UnixMilli()
-	var overdue []*fsm.Version
-	untilNext := time.Duration(0)
+	var due []fsm.VersionRef
 	view := r.node.View()
-	for v := range view.PendingVersions() { // earliest deadline first
+	finished, untilNext := r.membership.State.Countdowns.Finished()
+	for v := range finished {
 		if key, ok := view.KeyByID(v.Key); ok && r.rules.IsRuleMissing(view, key.Name) {
 			// This node has pinned an approval rule for the key, but the replicated state is missing that
 			// rule, for example after a restore from an older backup. The deletion may thus have been
 			// accepted without the approvals that the rule requires, so skip the version.
 			continue
 		}
-		if v.DeleteAfter > now {
-			untilNext = time.Duration(v.DeleteAfter-now) * time.Millisecond
-			break
-		}
-		overdue = append(overdue, v)
+		due = append(due, v.Ref())
 	}
-	if len(overdue) == 0 {
+	if len(due) == 0 {
 		return untilNext, nil
 	}
-
-	// A deadline is too early if it was set by stale clocks, so check the clocks before destroying anything.
-	confirmedNow, err := r.node.DeletionTime(ctx)
-	if err != nil {
-		return 0, nil // the status reports the clocks
-	}
-	delays, err := r.node.CollectDeletionDelays(ctx, view)
-	if err != nil {
-		return destroyRetryDelay, err
-	}
-	var due []fsm.VersionRef
-	for _, v := range overdue {
-		late := confirmedNow.UnixMilli() - v.DeleteAfter
-		if delay := delays.Of(v.DeleteAfter); late >= delay {
-			due = append(due, v.Ref())
-		} else {
-			remaining := time.Duration(min(delay-late, reconcileInterval.Milliseconds())) * time.Millisecond
-			untilNext = min(cmp.Or(untilNext, remaining), remaining)
-		}
-	}
-
 	if err := r.destroyUnlessNeeded(ctx, view, due); err != nil {
 		// Typically, a deletion was cancelled in the meantime or there is no quorum.
 		return destroyRetryDelay, err
@@ -107,13 +80,20 @@ func (r *Reconciler) proposeDestroys(ctx context.Context, refs []fsm.VersionRef)
 func (r *Reconciler) proposeDestroy(ctx context.Context, refs []fsm.VersionRef) error {
 	ctx, cancel := context.WithTimeout(ctx, local.ProposeTimeout)
 	defer cancel()
-	// LatestView is called only for its error. An embedded node may share the Raft log of its host
-	// program, which can restore that log from a backup. The restored state could show a deletion as
-	// pending although it was cancelled after the backup. LatestView fails if it detects such a restore.
-	if _, err := r.node.LatestView(ctx); err != nil {
+	// An embedded node may share the Raft log of its host program, which can restore that log from a backup. The
+	// restored state could show a deletion as pending although it was cancelled after the backup. LatestView fails if
+	// it detects such a restore.
+	view, err := r.node.LatestView(ctx)
+	if err != nil {
 		return err
 	}
-	_, err := r.node.ProposeAsSelf(ctx, &fsm.Destroy{Items: refs})
+	destroy := &fsm.Destroy{Items: refs}
+	for _, ref := range refs {
+		if v, ok := view.Version(ref.Key, ref.N); ok && view.CommandVersion() >= fsm.TimeResetSince {
+			destroy.Deadline = max(destroy.Deadline, v.DeleteAfter)
+		}
+	}
+	_, err = r.node.ProposeAsSelf(ctx, destroy)
 	return err
 }
 

@@ -128,7 +128,7 @@ func (r *request) clientToWire(c *fsm.Client, times *logTimes) api.Client {
 	wire := apiform.Client(c)
 	wire.Added, wire.Granted = attributionToWire(r.view, c.Acts.Added), attributionToWire(r.view, c.Acts.Granted)
 	wire.AddedAt = times.at(c.Index)
-	wire.Ended = c.Expired(r.node.CurrentLogTime(r.view))
+	wire.Ended = c.Expired(r.node.ExpiryTime(r.view))
 	for i := range c.Limits {
 		wire.Limits[i].Used = int64(r.server.keys.Limits.Usage(c, &c.Limits[i]))
 	}

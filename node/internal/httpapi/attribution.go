@@ -116,7 +116,8 @@ func listChangesByOperator(ctx context.Context, r *request, q *api.MadeQuery) (a
 			report.MoreDeletions++
 			continue
 		}
-		deletion := api.Deletion{Key: nameOfVersion(r.view, v), DeleteAt: local.FromLogTime(v.DeleteAfter),
+		due, _ := r.node.DeletionTime(v)
+		deletion := api.Deletion{Key: nameOfVersion(r.view, v), DeleteAt: due.UTC(),
 			Deleted: attributionToWire(r.view, v.Deleted)}
 		report.Deletions = append(report.Deletions, deletion)
 	}

@@ -115,7 +115,7 @@ func (r *request) recheckRefusal(ctx context.Context, refusal error) error {
 func (r *request) checkAccess() error {
 	// Ends is the client's expiry time, or 0 if it never expires.
 	if c := r.caller.client; c != nil && c.Ends != 0 {
-		now := r.node.CurrentLogTime(r.view)
+		now := r.node.ExpiryTime(r.view)
 		if expiryErr, expired := errors.AsType[*fsm.Error](c.CheckEnd(now)); expired {
 			if !r.route.May(api.Anyone) {
 				return &api.Error{Code: api.CodeForbidden, Message: expiryErr.Message,

@@ -18,11 +18,11 @@ const maxExpiryNotice = 30 * 24 * time.Hour
 // expired less than that period ago. The period is a sixth of the client's validity period, up to
 // maxExpiryNotice. Both lists are sorted by expiry time.
 //
-// Expiry is judged by the current log time. If wrong clocks have pushed the log time ahead, clients
+// Expiry is judged by the cluster's time. If wrong clocks have pushed that ahead, clients
 // expire early. The end of the notice period is therefore judged by the agreed time
 // alone, so that those clients are still listed.
 func clientsNearExpiry(view *fsm.View, n *local.Node) (expiring, expired []*fsm.Client) {
-	clock, now := n.AgreedTime(), n.CurrentLogTime(view)
+	clock, now := n.AgreedTime(), n.ExpiryTime(view)
 	for c := range view.Clients() {
 		if c.Ends == 0 {
 			continue // the client never expires

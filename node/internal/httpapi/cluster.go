@@ -46,6 +46,7 @@ func clusterEndpoints() map[string]endpoint {
 		api.ClusterGoOn:          withBody(beginIncarnation),
 		api.ClusterInherit:       withBody(inheritRecords),
 		api.ClusterInheritance:   withoutBody(showInheritance),
+		api.ClusterResetTime:     withBody(resetTime),
 		api.ClusterUpgrade:       withBody(upgradeCluster),
 		api.MemberList:           withoutBody(showMembers),
 		api.MemberRemove:         withBody(removeMember),

@@ -110,7 +110,7 @@ func parseKeyFilter(q api.KeyListQuery) (filter keys.Filter, err error) {
 // keyToWire converts a key to its API form. Old destroyed versions are omitted from a very long list,
 // except for includeVersion, which may be 0 for none.
 func (r *request) keyToWire(key *fsm.Key, includeVersion uint64) api.Key {
-	info := keys.Describe(r.view, key, includeVersion, r.node.DeviceRefusesVersion)
+	info := keys.Describe(r.node, r.view, key, includeVersion)
 	wire := api.Key{
 		Name: info.Name, Type: string(info.Type), Usage: verbsToWire(info.Usage), Labels: info.Labels,
 		Copies: info.Copies, Legacy: info.Legacy, CreatedAt: local.FromLogTime(key.Created),
@@ -173,7 +173,7 @@ func (r *request) versionToWire(v keys.VersionDetails) api.KeyVersion {
 	}
 	if !v.DeleteAfter.IsZero() {
 		due := v.DeleteAfter.UTC()
-		wire.DeleteAt = &due
+		wire.DeleteAt, wire.DeleteInSeconds = &due, int64(v.DeleteIn.Round(time.Second).Seconds())
 	}
 	wire.HeldBy, wire.Homes = device.MemberNames(r.view, v.HeldBy), device.MemberNames(r.view, v.Homes)
 	if v.LaterHomes != nil {

@@ -9,7 +9,6 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/keys"
-	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
 func setKeySchedule(ctx context.Context, r *request, q *api.KeyScheduleRequest) (api.Key, error) {
@@ -23,30 +22,12 @@ func rotationPeriod(seconds int64) time.Duration {
 	return time.Duration(max(-1, min(seconds, math.MaxInt64/int64(time.Second)))) * time.Second
 }
 
-// keysDelayedByLogTime counts the keys whose next rotation is more than one period away because the log time is
-// ahead of now, and collects the first few of their names. A lead of up to [keys.RotationGracePeriod] is tolerated.
-//
-// The log time, view.Time, follows the agreed time, but does not go back with it.
-func keysDelayedByLogTime(view *fsm.View, now time.Time) (delayed examples) {
-	tolerated := now.Add(keys.RotationGracePeriod).UnixMilli()
-	if view.Time() <= tolerated {
-		return delayed
-	}
-	for key, schedule := range view.DueRotations(math.MaxInt64) { // however far in the future
-		if periodStart := schedule.Due - schedule.Every; periodStart > tolerated {
-			delayed.add(func() string { return key.Name })
-		}
-	}
-	return delayed
-}
-
-// scheduleWarnings warns about three kinds of scheduled rotation that are not taking place:
+// scheduleWarnings warns about two kinds of scheduled rotation that are not taking place:
 //
 //   - An overdue rotation was due more than a grace period ago.
-//   - A delayed rotation was scheduled while a clock was ahead; see [keysDelayedByLogTime].
 //   - A stalled rotation is suspended because the key's newest version is deleted.
 //
-// It also sets counts.Overdue to the number of overdue and delayed rotations.
+// It also sets counts.Overdue to the number of overdue rotations.
 func scheduleWarnings(w *warnings, view *fsm.View, now time.Time, counts *api.KeyCounts) {
 	if view.Rebuilding() { // scheduled rotation is suspended during a rebuild
 		return
@@ -55,13 +36,7 @@ func scheduleWarnings(w *warnings, view *fsm.View, now time.Time, counts *api.Ke
 	for key := range view.DueRotations(now.Add(-keys.RotationGracePeriod).UnixMilli()) {
 		overdue.add(func() string { return key.Name })
 	}
-	delayed := keysDelayedByLogTime(view, now)
-	counts.Overdue = overdue.count + delayed.count
-	w.addIf(api.TopicRotation, delayed.count > 0,
-		"the scheduled rotation of %s has stopped until %s, because the clocks are behind the log time: %s. "+
-			"Rotate manually (nodectl key rotate NAME), or correct whichever is wrong: "+
-			"see docs/repair/repair-start.md#correct-a-clock",
-		words.Count(delayed.count, "key"), local.FromLogTime(view.Time()).Format(time.RFC3339), delayed)
+	counts.Overdue = overdue.count
 	w.addIf(api.TopicRotation, overdue.count > 0,
 		"the scheduled rotation of %s is overdue: %s. Run nodectl key rotate NAME to rotate now or see the error",
 		words.Count(overdue.count, "key"), overdue)

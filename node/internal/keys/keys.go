@@ -157,6 +157,7 @@ type VersionDetails struct {
 	Public      []byte        // DER SubjectPublicKeyInfo; nil for a symmetric key
 	Created     time.Time     // log time of the creation
 	DeleteAfter time.Time     // earliest time of destruction; zero unless a deletion is pending
+	DeleteIn    time.Duration // the running time that remains until then
 	HeldBy      []dkek.NodeID // nodes whose devices hold the version
 	BlobKind    string        // format of the wrapped key, which is fixed at creation
 
@@ -264,11 +265,8 @@ func versionsToDisplay(view *fsm.View, key *fsm.Key, requested uint64) (shown []
 // Describe returns the details of key as of view. If the key has very many versions, old destroyed
 // ones are omitted, except for the one with the requested number, which may be 0 for none.
 //
-// deviceRefuses reports whether a node's device has refused to load a version. Such a node is not
-// listed in [VersionDetails.Homes].
-func Describe(
-	view *fsm.View, key *fsm.Key, requested uint64, deviceRefuses func(dkek.NodeID, fsm.VersionRef) bool,
-) Details {
+// [VersionDetails.Homes] omits a node if n knows that its device has refused to load the version.
+func Describe(n *local.Node, view *fsm.View, key *fsm.Key, requested uint64) Details {
 	details := Details{
 		ID:      key.ID,
 		Name:    key.Name,
@@ -292,6 +290,9 @@ func Describe(
 	eligibleByKind := make(map[string][]dkek.NodeID)
 	for _, v := range versions {
 		entry := describeVersion(view, v)
+		if v.State == fsm.Pending {
+			entry.DeleteAfter, entry.DeleteIn = n.DeletionTime(v)
+		}
 		if v.State.Live() { // not destroyed
 			kind := v.Material.BlobKind
 			if _, cached := eligibleByKind[kind]; !cached {
@@ -300,7 +301,7 @@ func Describe(
 			for _, id := range eligibleByKind[kind] {
 				if awaitsNewDKEK(view, id, v) {
 					entry.LaterHomes = append(entry.LaterHomes, id)
-				} else if !deviceRefuses(id, v.Ref()) {
+				} else if !n.DeviceRefusesVersion(id, v.Ref()) {
 					entry.Homes = append(entry.Homes, id)
 				}
 			}
@@ -310,7 +311,7 @@ func Describe(
 	return details
 }
 
-// describeVersion returns the details of v, except for Homes and LaterHomes.
+// describeVersion returns the details of v, except for Homes, LaterHomes and the time of its deletion.
 func describeVersion(view *fsm.View, v *fsm.Version) VersionDetails {
 	details := VersionDetails{
 		Number:   v.N,
@@ -327,9 +328,6 @@ func describeVersion(view *fsm.View, v *fsm.Version) VersionDetails {
 	}
 	if v.Imported != nil {
 		details.Imported = v.Imported.Source
-	}
-	if v.State == fsm.Pending {
-		details.DeleteAfter = time.UnixMilli(v.DeleteAfter)
 	}
 	if tombstone, ok := view.Tombstone(v.Key, v.N); ok {
 		details.Awaiting = slices.Clone(tombstone.Awaiting)

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"strings"
-	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -33,8 +32,8 @@ func (e *notEnabledError) Unwrap() []error {
 	if e.version.State != fsm.Pending { // not pending deletion
 		return []error{e.refusal}
 	}
-	hint := fmt.Sprintf("if the key is still needed, an operator must run nodectl key undelete %s@%d before %s",
-		e.keyName, e.version.N, local.FromLogTime(e.version.DeleteAfter).Format(time.RFC3339))
+	hint := fmt.Sprintf("if the key is still needed, an operator must run nodectl key undelete %s@%d before it is destroyed",
+		e.keyName, e.version.N)
 	if e.defaultedToNewest && e.version.N > 1 {
 		hint += fmt.Sprintf("; or, if an older version is enabled, specify it, as in %s@%d, "+
 			"or create a new version with nodectl key rotate %[1]s", e.keyName, e.version.N-1)

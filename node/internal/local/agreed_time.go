@@ -7,11 +7,12 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/internal/state"
 	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
 // The agreed time is the median of this node's clock and the other voters' clocks, so one wrong clock among three has
-// no effect on it. Of two middle clocks the earlier one counts, because a time that is ahead does lasting harm,
+// no effect on it. Of two middle clocks the earlier one counts, because a time that is ahead does more harm,
 // unless that clock is known to be stale.
 //
 // A clock is represented by its origin: its reading minus this node's uptime, which is monotonic. An origin changes
@@ -25,30 +26,26 @@ const (
 	// clockPrecision bounds the error in the reading of another member's clock. It is also the polling interval
 	// after a start, and the age up to which a reading counts as fresh.
 	clockPrecision = time.Second
-
-	// maxDeletionSpread is the largest [clockPoll.spread] at which keys are deleted. It allows for years of drift at
-	// a site without NTP.
-	maxDeletionSpread = time.Hour
 )
 
 // clockState holds what a node knows about the time.
 type clockState struct {
-	startedAt time.Time                 // by the monotonic clock
-	skipped   atomic.Int64              // nanoseconds that a test has added to the uptime
-	poll      atomic.Pointer[clockPoll] // never nil
-	history   timeHistory
+	startedAt time.Time                  // by the monotonic clock
+	skipped   atomic.Int64               // nanoseconds that a test has added to the uptime
+	poll      atomic.Pointer[clockPoll]  // never nil
+	record    atomic.Pointer[timeRecord] // never nil; once loaded, only the polling goroutine replaces it
 }
 
 // clockPoll is the immutable result of polling the clocks.
 type clockPoll struct {
-	members     int           // the number of members at the time
-	own         time.Time     // the origin of this node's clock
-	others      []time.Time   // the known origins of the other voters' clocks, sorted
-	rank        int           // the position of the median among all known clocks, from 0
-	majority    int           // the number of clocks that form a majority
-	hasMajority bool          // more than half of the clocks are known
-	spread      time.Duration // if so, more than half of the clocks are within this distance of the median
-	agreed      time.Time     // the agreed time at the end of the poll
+	members      int         // the number of members at the time
+	own          time.Time   // the origin of this node's clock
+	others       []time.Time // the known origins of the other voters' clocks, sorted
+	rank         int         // the position of the median among all known clocks, from 0
+	majority     int         // the number of clocks that form a majority
+	isConclusive bool        // enough clocks are known to outvote a wrong one
+	isDisputed   bool        // most clocks are known, but no majority of them agrees
+	agreed       time.Time   // the agreed time at the end of the poll
 }
 
 // median returns the origin of the agreed time, given the origin of this node's clock. It prefers that clock if it
@@ -89,96 +86,104 @@ func (n *Node) AgreedTime() time.Time {
 	return poll.median(own).Add(uptime)
 }
 
-// CurrentLogTime estimates the log time that a command would get now, in Unix milliseconds. Clients expire by this
-// time. It is the agreed time, unless the node knows that a later time has passed, as after a boot with stale clocks.
-func (n *Node) CurrentLogTime(view *fsm.View) int64 {
-	return max(n.AgreedTime().UnixMilli(), n.timeFloor(view))
+// trustedTime returns the agreed time in Unix milliseconds. If the clocks are known to be stale, it continues from the
+// last good reading instead, by the running time.
+func (n *Node) trustedTime(view *fsm.View) int64 {
+	now, record := n.AgreedTime().UnixMilli(), n.timeRecord(view)
+	if record.isStale(now) {
+		return max(record.Floor, record.Latest, view.Time())
+	}
+	return max(record.Floor, now)
+}
+
+// CurrentLogTime estimates the log time that a command would get now, in Unix milliseconds.
+func (n *Node) CurrentLogTime(view *fsm.View) int64 { return max(n.trustedTime(view), view.Time()) }
+
+// ExpiryTime returns the time by which clients, sessions and JWTs expire at this node, in Unix milliseconds. While no
+// majority of the clocks agrees, this node's clock counts if it is later, since the others may be the stale ones.
+func (n *Node) ExpiryTime(view *fsm.View) int64 {
+	now := n.trustedTime(view)
+	if n.clocks.poll.Load().isDisputed {
+		return max(now, n.Now().UnixMilli())
+	}
+	return now
 }
 
 // AwaitAgreedTime is like [Node.AgreedTime], but first polls the clocks if the readings are outdated or too few. It
 // returns false if most clocks are still unknown, so that a wrong clock on this node would not be outvoted.
-//
-// A host's log can commit while most members are down, so there the clocks that respond must suffice.
 func (n *Node) AwaitAgreedTime(ctx context.Context) (time.Time, bool) {
 	own, uptime := n.readClock()
 	poll := n.clocks.poll.Load()
-	_, isHosted := n.HostLog()
-	if (poll.hasMajority || isHosted) && !poll.isOutdated(n.View(), own) {
+	if poll.isConclusive && !poll.isOutdated(n.View(), own) {
 		return poll.median(own).Add(uptime), true
 	}
-	poll = n.pollClocks(ctx, 0)
-	return poll.agreed, poll.hasMajority || isHosted
+	poll = n.pollClocks(ctx)
+	return poll.agreed, poll.isConclusive
 }
 
 // StampTime returns the time with which this node, as the leader, stamps a command.
 func (n *Node) StampTime(view *fsm.View) time.Time {
-	now, ok := n.AwaitAgreedTime(n.ctx)
-	if !ok {
-		return time.UnixMilli(n.timeFloor(view))
+	if _, ok := n.AwaitAgreedTime(n.ctx); !ok {
+		return time.UnixMilli(max(view.Time(), n.timeRecord(view).Floor))
 	}
-	return maxTime(now, time.UnixMilli(n.record(view).Expiry))
-}
-
-// DeletionTime returns the agreed time from fresh readings, for starting or ending the waiting period of a deletion.
-// It returns an [fsm.Error] if the clocks are far apart, or are known to be stale.
-func (n *Node) DeletionTime(ctx context.Context) (time.Time, error) {
-	problem := "no majority of the members' clocks agrees"
-	for _, maxAge := range []time.Duration{clockPrecision, 0} { // the clocks may just have been corrected
-		poll := n.pollClocks(ctx, maxAge)
-		if !poll.hasMajority || poll.spread > maxDeletionSpread {
-			continue
-		}
-		if skew := poll.agreed.Sub(time.UnixMilli(n.timeFloor(n.View()))); skew < -clockSkewTolerance {
-			problem = "most members' clocks are " + describeSkew(skew) + " the cluster's log time"
-			continue
-		}
-		if stepped := &n.clocks.history.stepped; stepped.Load() {
-			// The query makes the members record the step now. Otherwise they would also delay this deletion.
-			_, _ = n.CollectDeletionDelays(ctx, n.View())
-			stepped.Store(false)
-		}
-		return poll.agreed, nil
-	}
-	return time.Time{}, &fsm.Error{Code: fsm.WrongState, Message: "cannot measure the waiting period of a deletion, " +
-		"because " + problem + ": correct the clocks (timedatectl), or see docs/repair/repair-start.md#correct-a-clock"}
+	return time.UnixMilli(n.trustedTime(view))
 }
 
 // StartClockPolling starts a goroutine that polls the members for their status reports, and thus their clocks. It
-// polls at once if this node's clock is set, so that the step is on the disk before the next power cut.
-func (n *Node) StartClockPolling() {
-	Handle(n, delaysMethod, n.handleDelays)
+// polls at once if this node's clock is set. The goroutine also maintains [timeFile], and corrects the log time.
+func (n *Node) StartClockPolling(m *Membership) {
+	Handle(n, countdownsMethod, func(context.Context, *fsm.Member, Empty) ([]state.SavedCountdown, error) {
+		return m.State.Countdowns.Save(maxSentCountdowns), nil
+	})
 	n.Go(func(ctx context.Context) {
-		for {
-			isStarting := !n.ConfirmedSinceStart()
-			poll := n.pollClocks(ctx, 0)
+		for leaseEnd := int64(0); ctx.Err() == nil; {
+			isCurrent := n.ConfirmedSinceStart() // until then, the state may list too few voters and deletions
+			poll := n.pollClocks(ctx)
+			if isCurrent {
+				leaseEnd = n.recordRunningTime(ctx, m, poll, leaseEnd)
+				n.correctLogTime(ctx, poll)
+			}
 			due := wait.AfterAligned(clockPollInterval)
 			for mustPoll := false; !mustPoll; {
 				select {
 				case <-ctx.Done():
-					return
+					mustPoll = true
 				case <-due:
 					mustPoll = true
 				case <-wait.AfterAligned(clockPrecision):
 					own, _ := n.readClock()
-					mustPoll = isStarting || !poll.hasMajority || poll.isOutdated(n.View(), own)
+					mustPoll = !isCurrent || !poll.isConclusive || poll.isOutdated(n.View(), own)
 				}
 			}
+		}
+		if n.ConfirmedSinceStart() {
+			n.saveTimeFile(m, 0 /* lease */)
 		}
 	})
 }
 
-// pollClocks polls the members whose readings are older than maxAge, and publishes the result. It also updates the
-// node's [timeHistory], which may write to the disk.
-func (n *Node) pollClocks(ctx context.Context, maxAge time.Duration) *clockPoll {
-	// While the node replays its log, its state may list too few voters and deletions.
-	isCurrent := n.ConfirmedSinceStart() || n.IsLeader()
+// correctLogTime sets the log time back if this node is the leader, and most clocks agree on an earlier time that is
+// not stale.
+func (n *Node) correctLogTime(ctx context.Context, poll *clockPoll) {
 	view := n.View()
-	n.refreshReportsOlderThan(ctx, view, maxAge)
+	isAhead := view.Time()-n.trustedTime(view) > clockSkewTolerance.Milliseconds()
+	isAgreed := poll.isConclusive && !poll.isDisputed
+	if !isAhead || !isAgreed || !n.IsLeader() || view.CommandVersion() < fsm.TimeResetSince {
+		return
+	}
+	ctx, cancel := context.WithTimeout(ctx, ProposeTimeout)
+	defer cancel()
+	if _, err := n.ProposeAsSelf(ctx, &fsm.TimeReset{}); err != nil {
+		n.Logger().Info("clocks: cannot set the log time back yet, will retry", "reason", err)
+	}
+}
+
+// pollClocks polls the members, and publishes the result.
+func (n *Node) pollClocks(ctx context.Context) *clockPoll {
+	view := n.View()
+	n.PollMembers(ctx, view)
 	poll := n.tallyClocks(view)
 	n.clocks.poll.Store(poll)
-	if isCurrent && poll.hasMajority {
-		n.updateHistory()
-	}
 	return poll
 }
 
@@ -199,18 +204,20 @@ func (n *Node) tallyClocks(view *fsm.View) *clockPoll {
 	slices.SortFunc(poll.others, time.Time.Compare)
 
 	poll.rank = len(poll.others) / 2
-	if floor := time.UnixMilli(n.timeFloor(view)); floor.Sub(poll.median(own).Add(uptime)) > clockSkewTolerance {
+	if record := n.timeRecord(view); record.isStale(poll.median(own).Add(uptime).UnixMilli()) {
 		poll.rank = (len(poll.others) + 1) / 2
 	}
 	median := poll.median(own)
 	poll.majority, poll.agreed = voters/2+1, median.Add(uptime)
-	distances := []time.Duration{own.Sub(median).Abs()}
-	for _, origin := range poll.others {
-		distances = append(distances, origin.Sub(median).Abs())
+	agreeing := 0
+	for _, origin := range append([]time.Time{own}, poll.others...) {
+		if origin.Sub(median).Abs() <= clockSkewTolerance {
+			agreeing++
+		}
 	}
-	slices.Sort(distances)
-	if poll.hasMajority = len(distances) >= poll.majority; poll.hasMajority {
-		poll.spread = distances[poll.majority-1]
-	}
+	// A host's log can commit while most members are down, so there the clocks that respond must suffice.
+	_, isHosted := n.HostLog()
+	hasMajority := len(poll.others)+1 >= poll.majority
+	poll.isConclusive, poll.isDisputed = hasMajority || isHosted, hasMajority && agreeing < poll.majority
 	return poll
 }

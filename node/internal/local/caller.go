@@ -81,11 +81,9 @@ func (n *Node) Authorise(view *fsm.View, caller Caller, verb fsm.Verbs, keyName 
 func (n *Node) checkMayUseKeys(view *fsm.View, caller Caller) error {
 	switch caller.Kind {
 	case CallerClient:
-		// Ends is the client's expiry time, or 0 if it has none. The permission check that follows
-		// (View.May or View.MayUse) compares Ends only with the log time, which does not advance while the
-		// log is idle. So check the agreed time too. The permission check rejects an unknown client.
+		// The permission check that follows rejects an unknown client, but does not check the expiry.
 		if client, ok := view.Client(caller.Fingerprint); ok && client.Ends != 0 {
-			return client.CheckEnd(n.CurrentLogTime(view))
+			return client.CheckEnd(n.ExpiryTime(view))
 		}
 		return nil
 	case CallerSelf, CallerMember, CallerOperator:

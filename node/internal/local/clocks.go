@@ -33,15 +33,15 @@ type memberClock struct {
 }
 
 // ClockComparison is a comparison of the members' clocks at one moment. It is used to report
-// wrong clocks. It plays no part in deciding whether something has expired: see [Node.AgreedTime].
+// wrong clocks. It plays no part in deciding whether something has expired: see [Node.ExpiryTime].
 type ClockComparison struct {
-	members       []memberClock // the known clocks, including this node's, sorted by name
-	agreed        time.Time     // the agreed time of the comparison
-	MedianOffset  time.Duration // how far the median clock is ahead of this node's clock
-	disagree      bool          // most clocks are known, but no majority agrees
-	LogTimeSkew   time.Duration // how far the log time is ahead of the median; 0 if there is no log time
-	floor         time.Time     // see Node.timeFloor
-	deletionDelay time.Duration // the longest of this node's deletion delays
+	members      []memberClock // the known clocks, including this node's, sorted by name
+	agreed       time.Time     // the agreed time of the comparison
+	MedianOffset time.Duration // how far the median clock is ahead of this node's clock
+	disagree     bool          // most clocks are known, but no majority agrees
+	LogTimeSkew  time.Duration // how far the log time is ahead of the median; 0 if there is no log time
+	floor        time.Time     // a time that the cluster takes to have passed
+	canReset     bool          // the command version has [fsm.TimeReset]
 }
 
 // ClockComparison compares the clocks of the members in view, using their cached status reports. It
@@ -50,15 +50,11 @@ func (n *Node) ClockComparison(view *fsm.View) ClockComparison {
 	poll := n.tallyClocks(view)
 	median := poll.median(poll.own)
 	c := ClockComparison{
-		agreed: poll.agreed, floor: time.UnixMilli(n.timeFloor(view)), MedianOffset: clampOffset(median.Sub(poll.own)),
-		disagree: poll.spread > clockSkewTolerance,
+		agreed: poll.agreed, MedianOffset: clampOffset(median.Sub(poll.own)), disagree: poll.isDisputed,
+		floor: time.UnixMilli(n.CurrentLogTime(view)), canReset: view.CommandVersion() >= fsm.TimeResetSince,
 	}
 	if view.Time() != 0 {
 		c.LogTimeSkew = time.UnixMilli(view.Time()).Sub(poll.agreed)
-	}
-	delays := n.record(view).Delays
-	for _, d := range delays {
-		c.deletionDelay = max(c.deletionDelay, time.Duration(DeletionDelays{delays}.Of(d.Last))*time.Millisecond)
 	}
 	for _, m := range SortedMembers(view) {
 		clock := memberClock{name: m.Name}
@@ -106,18 +102,14 @@ func (c *ClockComparison) Warnings() []string {
 		warnings = []string{c.disagreementWarning()}
 	}
 
-	// The log time never goes back. So either the clocks are stale, or most of them were ahead before.
-	if c.isStale(0) {
-		warnings = append(warnings, fmt.Sprintf("most members' clocks are %s the cluster's log time, %s: "+
-			"until they reach it, keys cannot be deleted, scheduled rotations pause, "+
-			"and clients, approvals and join tokens that are still valid do not expire. "+
-			"Set the clocks (timedatectl). If they are right, they were ahead before: "+
-			"see docs/repair/repair-start.md#correct-a-clock", describeSkew(c.agreed.Sub(c.floor)), c.floor.UTC().Format(time.RFC3339)))
-	}
-	if c.deletionDelay > 0 {
-		warnings = append(warnings, fmt.Sprintf("the clocks were set forward while deletions were pending: "+
-			"to keep their whole waiting period, these keys will be destroyed up to %s after the time shown",
-			words.Duration(c.deletionDelay.Round(time.Second))))
+	if c.isStale(0) { // or most clocks were ahead before
+		remedy := "nodectl cluster reset-time"
+		if !c.canReset {
+			remedy = "nodectl cluster upgrade"
+		}
+		warnings = append(warnings, fmt.Sprintf("most members' clocks are %s the cluster's time, %s, "+
+			"by which clients and approvals expire: set the clocks (timedatectl). If they are right, run %s",
+			describeSkew(c.agreed.Sub(c.floor)), c.floor.UTC().Format(time.RFC3339), remedy))
 	}
 	return warnings
 }
@@ -150,8 +142,8 @@ func (c *ClockComparison) disagreementWarning() string {
 	}
 	return fmt.Sprintf(
 		"the members' clocks differ, and no majority of them agrees "+
-			"(offsets from the responding node's clock: %s). Keys keep working, but cannot be deleted "+
-			"while the clocks are over an hour apart: correct the wrong clocks, and check their time synchronisation (timedatectl)",
+			"(offsets from the responding node's clock: %s). A node whose clock is ahead may refuse clients "+
+			"as expired: correct the wrong clocks, and check their time synchronisation (timedatectl)",
 		strings.Join(offsets, ", "))
 }
 

@@ -125,7 +125,7 @@ func New(config Config) *Node {
 	n.maxCommandVersion.Store(fsm.CommandVersion)
 	n.clocks.startedAt = time.Now()
 	n.clocks.poll.Store(&clockPoll{})
-	n.clocks.history.record.Store(&timeRecord{})
+	n.clocks.record.Store(&timeRecord{})
 	n.barrierBatch.lock = wait.NewLock()
 	n.versionRaiseLock = wait.NewLock()
 	n.ctx, n.cancel = context.WithCancel(context.Background())

@@ -158,7 +158,7 @@ func (l *Manager) fetchInto(state *setState, source keySource) error {
 // activeRoles returns the login clients that have not expired.
 func (l *Manager) activeRoles(view *fsm.View) []*fsm.Client {
 	return slices.DeleteFunc(slices.Collect(view.Clients()), func(c *fsm.Client) bool {
-		return c.Auth != fsm.AuthLogin || c.Expired(l.node.CurrentLogTime(view))
+		return c.Auth != fsm.AuthLogin || c.Expired(l.node.ExpiryTime(view))
 	})
 }
 

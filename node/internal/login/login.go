@@ -132,12 +132,12 @@ func (l *Manager) authenticate(
 		return err
 	}
 	login.verified = true
-	login.subject, err = checkClaims(client.Login, payload, l.node.AgreedTime())
+	login.subject, err = checkClaims(client.Login, payload, time.UnixMilli(l.node.ExpiryTime(view)))
 	if err != nil {
 		return err
 	}
 	// CheckEnd checks the expiry of the client itself, not that of the JWT.
-	return client.CheckEnd(l.node.CurrentLogTime(view))
+	return client.CheckEnd(l.node.ExpiryTime(view))
 }
 
 // auditRefusal audits a refused login, but only if its JWT has a valid signature. It returns the error for the

@@ -3,6 +3,7 @@ package login
 import (
 	"cmp"
 	"context"
+	"time"
 
 	"github.com/go-jose/go-jose/v4"
 
@@ -24,8 +25,9 @@ func (l *Manager) selectClient(
 	}
 
 	// Check the claims first, so that a JWT from another issuer does not wait for a fetch of this issuer's keys.
-	_, err := checkClaims(unprefixed.Login, signed.UnsafePayloadWithoutVerification(), l.node.AgreedTime())
-	if err != nil || unprefixed.Expired(l.node.CurrentLogTime(view)) {
+	now := l.node.ExpiryTime(view)
+	_, err := checkClaims(unprefixed.Login, signed.UnsafePayloadWithoutVerification(), time.UnixMilli(now))
+	if err != nil || unprefixed.Expired(now) {
 		return prefixed
 	}
 	// Any other error means that ctx is done, which is no evidence against the signature.

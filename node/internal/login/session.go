@@ -84,7 +84,7 @@ func (l *Manager) issueSession(view *fsm.View, client *fsm.Client, subject strin
 		Cluster: l.node.ClusterID(), Incarnation: view.Incarnation(), Signer: key.Fingerprint,
 		Client: client.Fingerprint, Index: client.Index, Subject: displaySubject(subject),
 		Seconds: client.Login.SessionSeconds, Shortenings: client.Shortenings,
-		Ends:     l.node.AgreedTime().Add(lifetime(client.Login.SessionSeconds)).UnixMilli(),
+		Ends:     l.node.ExpiryTime(view) + lifetime(client.Login.SessionSeconds).Milliseconds(),
 		Workload: newWorkloadID(subject),
 	}
 	signed, err := fsm.SignStatement(key.Signer, fsm.DomainSession, s)
@@ -145,7 +145,7 @@ func (l *Manager) VerifySession(view *fsm.View, token string) (Session, error) {
 	}
 
 	// Check that the session is still valid, and that the signer was entitled to issue it.
-	now := l.node.AgreedTime()
+	now := time.UnixMilli(l.node.ExpiryTime(view))
 	client, exists := view.Client(stmt.Client)
 	switch {
 	case stmt.Ends <= now.UnixMilli():
@@ -171,7 +171,7 @@ func (l *Manager) VerifySession(view *fsm.View, token string) (Session, error) {
 			"the session would last longer than its login allows: check that the nodes' clocks agree")
 	}
 	// The client has an expiry of its own.
-	if err := client.CheckEnd(l.node.CurrentLogTime(view)); err != nil {
+	if err := client.CheckEnd(now.UnixMilli()); err != nil {
 		return Session{}, err
 	}
 

@@ -125,7 +125,7 @@ func (d *directory) IsMember(f transport.Fingerprint) bool {
 func (d *directory) IsClient(f transport.Fingerprint) bool {
 	view := d.node.View()
 	if client, ok := view.Client(dkek.Fingerprint(f)); ok {
-		return client.Auth == fsm.AuthKey && !client.Expired(d.node.CurrentLogTime(view))
+		return client.Auth == fsm.AuthKey && !client.Expired(d.node.ExpiryTime(view))
 	}
 	_, isOperator := view.Operator(dkek.Fingerprint(f))
 	return isOperator

@@ -30,6 +30,9 @@ type State struct {
 	// that program is responsible for supplying the right cluster's state.
 	Cluster dkek.ClusterID
 
+	// Countdowns measures the waiting periods of the pending deletions.
+	Countdowns Countdowns
+
 	standIn        atomic.Pointer[fsm.View]        // the stand-in view, or nil
 	standInEverSet atomic.Bool                     // whether SetStandInView has ever been called
 	restoredCounts atomic.Pointer[fsm.RekeyCounts] // see RestoredRekeyCounts
@@ -45,7 +48,11 @@ const maxChangedVersions = 1 << 16
 
 // New returns the state of a cluster before its first command. With a zero ID, the state belongs
 // to the cluster that the first command names.
-func New(cluster dkek.ClusterID) *State { return &State{Machine: fsm.New(), Cluster: cluster} }
+func New(cluster dkek.ClusterID) *State {
+	machine := fsm.New()
+	return &State{Machine: machine, Cluster: cluster,
+		Countdowns: Countdowns{view: machine.State(), byDeadline: map[int64]countdown{}}}
+}
 
 // SetStandInView makes [State.State] return view until the state machine has reached the view's position. It wakes
 // all watchers.
@@ -160,6 +167,7 @@ func (s *State) Apply(index uint64, command []byte) (any, error) {
 		tables |= 1 << change.Table
 	}
 	created := s.Machine.State().Count(fsm.TableVersions) > versionsBefore
+	s.Countdowns.observe(s.Machine.State(), result.Changes)
 	s.recordChangedVersions(result.Changes, created)
 	if created {
 		tables &^= 1<<fsm.TableVersions | 1<<fsm.TableCoverage // Watch explains this exception
@@ -217,6 +225,7 @@ func (s *State) Restore(content io.Reader) error {
 		return fmt.Errorf("node: snapshot: %w", err)
 	}
 	s.restoredCounts.Store(new(s.Machine.State().RekeyCounts()))
+	s.Countdowns.observeSnapshot(s.Machine.State())
 	s.markAllChanged()
 	return nil
 }

@@ -143,7 +143,7 @@ func (p *Port) lookupClient(view *fsm.View, token string) (*fsm.Client, error) {
 	if !haveClient || client.Auth != fsm.AuthToken || client.Role != fsm.RoleUser {
 		return nil, errUnknownToken
 	}
-	if err := client.CheckEnd(p.Node.CurrentLogTime(view)); err != nil {
+	if err := client.CheckEnd(p.Node.ExpiryTime(view)); err != nil {
 		return nil, err
 	}
 	return client, nil

@@ -186,6 +186,7 @@ var phrases = map[string]string{
 	"share.erase":            "erased an old share",
 	"share.release":          "released a share in $",
 	"sharing.proven":         "recorded that the new DKEK shares are verified",
+	"time.reset":             "set the log time back to the clocks",
 	"token.create":           "created join token $",
 	"token.remove":           "removed join token $",
 	"version.raise":          "enabled newer features in cluster $",

@@ -40,6 +40,7 @@ func Command(a *cli.App) *cobra.Command {
 		backupcmd.RecoverCommand(a),
 		backupcmd.ResumeCommand(a),
 		clusterUpgrade(a),
+		clusterResetTime(a),
 	)
 }
 

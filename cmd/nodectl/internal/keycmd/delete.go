@@ -24,7 +24,8 @@ func keyDelete(a *cli.App) *cobra.Command {
 		Use: "delete NAME", Short: "destroy a key, or some of its versions, after a wait", Args: cobra.ExactArgs(1),
 		Long: `Destroys a key in every device and deletes the wrapped key, after a waiting period of 7
 days, unless the cluster's policy or --after sets another. Until then, key undelete
-cancels the deletion. A period of less than a minute, even from the policy, is treated
+cancels the deletion. Only the time in which the cluster runs counts, and key show
+prints what is left. A period of less than a minute, even from the policy, is treated
 as immediate and requires confirmation or --yes. Old disks and backups are not erased.
 The name of a destroyed key cannot be reused.
 
@@ -109,31 +110,10 @@ func confirmAndDelete(ctx context.Context, a *cli.App, s *cli.Session, ref strin
 		uses = reportLastUses(ctx, s, ref)
 	}
 	if !immediate {
-		if warning := staleClockWarning(key, waitSeconds, time.Now()); warning != "" {
-			defer a.Infof("warning: %s", warning)
-		}
 		// Defer this note so that it follows the list of versions, which can be long.
 		defer a.Infof("to cancel the deletion, run nodectl key undelete %s", ref)
 	}
 	return showKeyWithUses(a, key, uses)
-}
-
-// staleClockWarning returns a warning if key was just deleted, and is due much sooner than waitSeconds after now.
-// Nodes that booted with the time of their last shutdown cannot tell by themselves that it is stale.
-func staleClockWarning(key api.Key, waitSeconds int64, now time.Time) string {
-	var latest time.Time // other versions may have been deleted before
-	for _, v := range key.Versions {
-		if v.DeleteAt != nil && v.DeleteAt.After(latest) {
-			latest = *v.DeleteAt
-		}
-	}
-	behind := now.Add(time.Duration(waitSeconds) * time.Second).Sub(latest)
-	if latest.IsZero() || behind < time.Hour {
-		return ""
-	}
-	return fmt.Sprintf("the nodes' clocks are %s behind this machine's. If they are corrected while all nodes are "+
-		"stopped, the waiting period is shortened by that much: correct them now (timedatectl), or cancel the deletion",
-		words.Duration(behind.Round(time.Minute)))
 }
 
 // DeletionWarning returns the text that a user confirms before the key or versions in ref are deleted. immediate

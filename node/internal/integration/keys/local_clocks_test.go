@@ -26,23 +26,31 @@ const (
 	tenYears = 120 * month
 	// deletionWait is short enough to pass in virtual time.
 	deletionWait = 4 * time.Minute
+	// clockPoll is how often nodes poll the clocks, and save the countdowns of deletions.
+	clockPoll = 10 * time.Second
 )
 
-// boards is a cluster of three nodes with the keys ca and orders, whose clocks can be set.
+// boards is a cluster of up to three nodes with the keys ca and orders, whose clocks can be set.
 type boards struct {
 	*clustertest.Fixture
 	t     *testing.T
 	ahead [3]atomic.Int64
 }
 
-func withBoards(t *testing.T, test func(t *testing.T, b *boards)) {
+func withBoards(t *testing.T, test func(t *testing.T, b *boards)) { withBoardsOf(t, 3, test) }
+
+func withBoardsOf(t *testing.T, size int, test func(t *testing.T, b *boards)) {
+	withBoardsAt(t, size, fsm.CommandVersion, test)
+}
+
+func withBoardsAt(t *testing.T, size int, version uint64, test func(t *testing.T, b *boards)) {
 	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		b := &boards{t: t}
-		b.Fixture = clustertest.Start(t, 3, nodetest.Options{Now: func(member int) time.Time {
+		b.Fixture = clustertest.Start(t, size, nodetest.Options{Now: func(member int) time.Time {
 			return time.Now().Add(time.Duration(b.ahead[member].Load()))
-		}})
+		}, Configure: func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(version) }})
 		b.Create(b.Leader(), "ca", hsm.ECDSAP256)
 		b.Create(b.Leader(), "orders", hsm.ECDSAP256)
 		test(t, b)
@@ -119,14 +127,6 @@ func (b *boards) wantWarning(want string) {
 	}
 }
 
-func (b *boards) wantDeletionRefused(why string) {
-	b.t.Helper()
-	err := b.Follower().DeleteKey(b.t.Context(), "orders", deletionWait)
-	if err == nil || !strings.Contains(err.Error(), why) || !strings.Contains(err.Error(), "correct the clocks") {
-		b.t.Errorf("the deletion: %v", err)
-	}
-}
-
 func TestOneWrongClockIsOutvoted(t *testing.T) {
 	for name, ahead := range map[string]time.Duration{"ahead": tenYears, "behind": -tenYears} {
 		t.Run(name, func(t *testing.T) {
@@ -178,32 +178,14 @@ func TestANewLeaderIsOutvotedFromItsStart(t *testing.T) {
 			virtualtime.Sleep(5 * time.Second)
 			b.wantSigns(app, true)
 		}
-		b.wantDestroyedAt(due, 0)
+		b.wantDestroyedAt(due, 3*clockPoll) // each power cut loses the time since the last poll
 	})
 }
 
-func TestClocksThatDisagreeDestroyNothing(t *testing.T) {
+func TestClocksThatDisagreeDoNotAffectDeletions(t *testing.T) {
 	withBoards(t, func(t *testing.T, b *boards) {
-		app := b.addClient("app", month)
 		b.setClocks(tenYears, b.Members[0])
 		b.setClocks(-tenYears, b.Members[1])
-		virtualtime.Sleep(15 * time.Second)
-		b.wantSigns(app, true)
-		b.wantWarning("Keys keep working, but cannot be deleted")
-		b.wantDeletionRefused("no majority")
-
-		b.setClocks(0, b.Members[1])
-		b.deleteOrders()
-		b.setClocks(-tenYears, b.Members[1])
-		virtualtime.Sleep(2 * deletionWait)
-		clustertest.Must(t, b.Leader().UndeleteKey(t.Context(), "orders"))
-	})
-}
-
-func TestClocksThatHaveDriftedApartStillDelete(t *testing.T) {
-	withBoards(t, func(t *testing.T, b *boards) {
-		b.setClocks(time.Minute, b.Members[0])
-		b.setClocks(-time.Minute, b.Members[1])
 		virtualtime.Sleep(15 * time.Second)
 		b.wantWarning("no majority of them agrees")
 		b.wantDestroyedAt(b.deleteOrders(), 0)
@@ -213,26 +195,19 @@ func TestClocksThatHaveDriftedApartStillDelete(t *testing.T) {
 func TestABootIn1970(t *testing.T) {
 	withBoards(t, func(t *testing.T, b *boards) {
 		app, guest := b.addClient("app", month), b.addClient("guest", time.Minute)
-		var writes atomic.Int64
-		clustertest.OnChange(b.Members[0].Config.Memory, func(name string) error {
-			if name == "agreed-time" {
-				writes.Add(1)
-			}
-			return nil
-		})
-		virtualtime.Sleep(time.Minute + 20*time.Second)
+		visitor := b.addClient("visitor", 5*time.Minute)
+		virtualtime.Sleep(time.Minute + time.Second)
 		b.boot(backTo1970(), b.Members...)
 		b.wantSigns(app, true)
+		b.wantSigns(visitor, true)
 		b.wantSigns(guest, false)
-		b.wantWarning("behind the cluster's log time")
-		b.wantWarning("clients, approvals and join tokens that are still valid do not expire")
-		b.wantDeletionRefused("behind the cluster's log time")
+		b.wantWarning("behind the cluster's time")
 
-		b.setClocks(0, b.Members...)
 		b.wantDestroyedAt(b.deleteOrders(), 0)
-		if writes.Load() != 1 {
-			t.Errorf("the file was written %d times for one expiry", writes.Load())
-		}
+		b.wantSigns(visitor, false)
+		b.boot(backTo1970(), b.Members...)
+		b.wantSigns(visitor, false)
+		b.wantSigns(app, true)
 	})
 }
 
@@ -243,10 +218,7 @@ func TestADeletionUnderStaleClocksKeepsItsWait(t *testing.T) {
 		virtualtime.Sleep(15 * time.Second)
 	}
 	for name, events := range map[string]func(b *boards){
-		"correction": func(b *boards) {
-			correct(b)
-			b.wantWarning("the clocks were set forward")
-		},
+		"correction": correct,
 		"correction that does not reach the deadline": func(b *boards) {
 			b.setClocks(deletionWait/2, b.Members...)
 		},
@@ -255,6 +227,7 @@ func TestADeletionUnderStaleClocksKeepsItsWait(t *testing.T) {
 			virtualtime.Sleep(2 * time.Second)
 			b.boot(month, b.Members...)
 		},
+		"correction while all nodes are stopped": func(b *boards) { b.boot(month, b.Members...) },
 		"correction by restarts": func(b *boards) {
 			for _, m := range b.Members {
 				b.boot(month, m)
@@ -265,8 +238,9 @@ func TestADeletionUnderStaleClocksKeepsItsWait(t *testing.T) {
 			absent := b.Follower()
 			absent.Crash()
 			correct(b)
+			virtualtime.Sleep(time.Minute)
 			absent.Start()
-			virtualtime.Sleep(5 * time.Second)
+			virtualtime.Sleep(2 * clockPoll)
 			// Only absent can win the election, because the other follower has missed an entry.
 			leader := b.Leader()
 			isOther := func(m *nodetest.Member) bool { return m != leader && m != absent }
@@ -285,7 +259,7 @@ func TestADeletionUnderStaleClocksKeepsItsWait(t *testing.T) {
 				b.boot(0, b.Members...)
 				due := b.deleteOrders()
 				events(b)
-				b.wantDestroyedAt(due, time.Second)
+				b.wantDestroyedAt(due, clockPoll)
 			})
 		})
 	}
@@ -319,7 +293,7 @@ func TestADeletionThatCommitsAfterTheCorrectionKeepsItsWait(t *testing.T) {
 		time.AfterFunc(time.Second, func() { b.setClocks(month, b.Members...) })
 		due := time.Now().Add(deletionWait)
 		_ = b.Leader().DeleteKey(t.Context(), "orders", deletionWait) // it may time out, but commits
-		b.wantDestroyedAt(due, time.Second)
+		b.wantDestroyedAt(due, 20*time.Second)                        // the period starts at the commit
 	})
 }
 
@@ -337,32 +311,35 @@ func TestOfTwoClocksAStaleOneIsIgnored(t *testing.T) {
 	})
 }
 
-func TestADeletionIsOnTimeAcrossAPowerCut(t *testing.T) {
-	withBoards(t, func(t *testing.T, b *boards) {
-		due := b.deleteOrders()
-		b.CrashAll()
-		virtualtime.Sleep(deletionWait / 2)
-		for _, m := range b.Members {
-			m.Start()
-		}
-		b.wantDestroyedAt(due, 0)
-	})
-}
-
 func TestADamagedTimeFileDestroysNothingEarly(t *testing.T) {
 	withBoards(t, func(t *testing.T, b *boards) {
 		app := b.addClient("app", 2*month)
-		b.deleteOrders()
-		b.setClocks(month, b.Members...)
+		due := b.deleteOrders()
 		virtualtime.Sleep(15 * time.Second)
+		b.CrashAll()
 		for i, m := range b.Members {
-			content := clustertest.ReadFile(m.Config.Memory, "agreed-time")
+			content := clustertest.ReadFile(m.Config.Memory, "running-time")
 			content[len(content)-1-4*i] ^= 0x40
-			clustertest.WriteFile(m.Config.Memory, "agreed-time", content)
+			clustertest.WriteFile(m.Config.Memory, "running-time", content)
 		}
 		b.boot(month, b.Members...)
-		virtualtime.Sleep(time.Minute)
 		b.wantSigns(app, true)
+		virtualtime.Sleep(time.Until(due))
 		clustertest.Must(t, b.Leader().UndeleteKey(t.Context(), "orders"))
+	})
+}
+
+func TestAStalePeerDoesNotReviveAClient(t *testing.T) {
+	withBoardsOf(t, 2, func(t *testing.T, b *boards) {
+		guest, right := b.addClient("guest", 24*time.Hour), b.Members[0]
+		b.CrashAll()
+		b.setClocks(month, right)
+		for _, m := range b.Members {
+			m.Start()
+		}
+		virtualtime.Sleep(15 * time.Second)
+		b.Members = b.Members[:1]
+		b.wantSigns(guest, false)
+		b.Members = b.Members[:2]
 	})
 }
