@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 
 	"github.com/keycustodian/keycustodian/dkek"
 )
@@ -138,6 +139,17 @@ type BackupSummary struct {
 
 	// Versions is the number of key versions in each state of their life cycle, such as [Enabled].
 	Versions map[VersionState]int
+
+	auditHashes []dkek.Hash // of the audit records in the backup
+}
+
+// DivergesFrom reports whether the audit log of s proves that its state did not develop from that of earlier, a backup
+// of the same cluster. It returns false if s no longer has the audit records from that part of the history.
+func (s *BackupSummary) DivergesFrom(earlier *BackupSummary) bool {
+	ownSeq, _ := s.State.AuditHead()
+	seq, hash := earlier.State.AuditHead()
+	isEvicted := seq+uint64(len(s.auditHashes)) <= ownSeq
+	return !isEvicted && !slices.Contains(s.auditHashes, hash)
 }
 
 // VerifyBackup is like [ReadBackup], but returns only a summary. It does not hold the keys and their
@@ -157,6 +169,7 @@ func ScanBackup(r io.Reader, onKey func(*Key), onVersion func(*Version)) (*Backu
 func scanBackup(r io.Reader, allowUnsigned bool, onKey func(*Key), onVersion func(*Version)) (*BackupSummary, error) {
 	countByState := map[VersionState]int{}
 	countByClass := map[VersionClass]int{} // for the Census of BackupSummary.State
+	var auditHashes []dkek.Hash
 	b, err := readBackup(r, allowUnsigned, func(current row) (skip bool) {
 		// readBackup reuses the memory of current for the next row, so the callbacks receive copies.
 		switch current := current.(type) {
@@ -166,6 +179,8 @@ func scanBackup(r io.Reader, allowUnsigned bool, onKey func(*Key), onVersion fun
 			onVersion(current.cloneUnpacked())
 		case *Key:
 			onKey(new(*current))
+		case *AuditRecord:
+			auditHashes = append(auditHashes, current.Hash)
 		}
 		return isOmittedFromSummary(current)
 	})
@@ -178,6 +193,7 @@ func scanBackup(r io.Reader, allowUnsigned bool, onKey func(*Key), onVersion fun
 		Sets:            b.Sets,
 		State:           b.Machine.State(),
 		Versions:        countByState,
+		auditHashes:     auditHashes,
 	}, nil
 }
 

@@ -127,6 +127,9 @@ type Config struct {
 	RemoveAfter time.Duration
 	// Backups makes the node write backups of the cluster's state. The zero value writes none.
 	Backups BackupSchedule
+	// MachineID identifies the node's machine, on which no backup counts as off-site. It is intended for tests. The
+	// default is the content of /etc/machine-id.
+	MachineID string
 	// AuditSinks receive the records of changes, and of this node's key operations, as they occur.
 	AuditSinks []AuditSink
 	// AuditKeep is how long the node retains the records of changes on its disk. A record is retained longer if it

@@ -20,7 +20,7 @@ type BackupCheck struct {
 }
 
 // Offsite describes what would be lost together with all nodes: the changes after the newest backup that a remote
-// caller has confirmed. Files that were copied from a node's backup directory are not taken into account.
+// caller has confirmed. A file on a member's machine does not count, nor does a copy from a node's backup directory.
 //
 // If the cluster has clients with the role fetcher, only their confirmations count, and the figures are those of the
 // fetcher that is furthest behind.
@@ -63,4 +63,6 @@ type OffsiteFetcher struct {
 	Overdue bool `json:"overdue,omitempty"`
 	// HasMissingKeys is true if the fetcher stores an older backup with key versions that are missing from the cluster.
 	HasMissingKeys bool `json:"has_missing_keys,omitempty"`
+	// MissingKeys names those versions and their file, if the fetcher has reported them.
+	MissingKeys string `json:"missing_keys,omitempty"`
 }

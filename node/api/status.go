@@ -107,6 +107,8 @@ type BackupConfirmRequest struct {
 	// HasMissingKeys is true if the caller also stores an older backup with key versions that are missing from this
 	// one.
 	HasMissingKeys bool `json:"has_missing_keys,omitempty"`
+	// MissingKeys names those versions and their file. It is optional, and requires command version 15.
+	MissingKeys string `json:"missing_keys,omitempty"`
 }
 
 // HostLog describes the replicated log of the host programs that embed the nodes. Embedded nodes can store their

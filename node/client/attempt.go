@@ -19,6 +19,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/system/machine"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -145,6 +146,9 @@ func (c *Client) send(req *http.Request, call *call, read func(io.Reader) error,
 	}
 	if call.route.Name == api.ClusterBackup && req.Context().Value(willConfirmKey{}) != nil {
 		req.Header.Set(api.HeaderWillConfirm, "1") // see WithBackupConfirmation
+	}
+	if call.route.Name == api.ClusterBackupConfirm {
+		req.Header.Set(api.HeaderMachine, machine.Hash(machine.ID()))
 	}
 
 	connected := false

@@ -60,7 +60,7 @@ func (c *Cluster) NewMember() *Member {
 		cluster: c, Seal: secret.Random(secret.KeySize),
 	}
 	m.Config = node.Config{
-		Name: m.Name, Listen: m.Host + ":7400",
+		Name: m.Name, Listen: m.Host + ":7400", MachineID: m.Host,
 		Network: c.Network.Host(m.Host), Seal: secret.StaticSource(m.Seal),
 	}
 	if c.options.Logger != nil {

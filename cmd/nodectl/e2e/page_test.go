@@ -334,7 +334,7 @@ func (p *place) start(commands string) *job {
 	}
 	c := exec.Command("sh", "-c", shell, "sh", p.substitutions().Replace(commands))
 	path := strings.Join([]string{filepath.Dir(realBinary(s.t)), s.dir, os.Getenv("PATH")}, ":")
-	c.Dir, c.Env = p.home, []string{"HOME=" + p.home, "PATH=" + path}
+	c.Dir, c.Env = p.home, []string{"HOME=" + p.home, "PATH=" + path, "KEYCUSTODIAN_TEST_MACHINE=" + p.home}
 	if p.guest != nil {
 		c = p.guest.command(append([]string{"env", "--chdir", p.home}, c.Args...)...)
 		c.Env = []string{"HOME=" + p.home, "PATH=/usr/local/bin:/usr/sbin:/usr/bin", "TERM=dumb", "SYSTEMD_PAGER="}

@@ -20,7 +20,8 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
-// maxClockSkew is how far the times of two backups may contradict their order in the log.
+// maxClockSkew is how far the times of two backups may contradict their order in the log before their contents are
+// compared.
 const maxClockSkew = 10 * time.Minute
 
 const (
@@ -136,9 +137,14 @@ func SelectNewest(ctx context.Context, out Reporter, path string, q Query) (stri
 	}
 	chosen := choices[0]
 
-	// A backup that is behind in the log but was written later shows that two copies of the cluster have run.
+	// A backup that is behind in the log but dated later comes from a second copy of the cluster, or from a wrong
+	// clock. Only its content shows which.
 	diverges := func(f File) bool {
-		return f.Cluster == chosen.Cluster && !f.hasStateOf(chosen) && f.Time > chosen.Time+maxClockSkew.Milliseconds()
+		if f.Cluster != chosen.Cluster || f.hasStateOf(chosen) || f.Time <= chosen.Time+maxClockSkew.Milliseconds() {
+			return false
+		}
+		b, err := Verify(ctx, out.StartProgress, f.Path, f.Path)
+		return err != nil || candidates[chosen].DivergesFrom(b)
 	}
 	if i := slices.IndexFunc(files, diverges); i >= 0 {
 		choices = append(choices, files[i])

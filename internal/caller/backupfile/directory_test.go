@@ -5,11 +5,13 @@ import (
 	"cmp"
 	"compress/gzip"
 	"fmt"
+	"io"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"regexp"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -116,7 +118,7 @@ func TestPickBackup(t *testing.T) {
 			} else if err == nil && !strings.Contains(out.String(), "using the backup "+got) {
 				t.Errorf("the choice is not reported: %s", &out)
 			}
-			if strings.Count(out.String(), "verifying") > 1 && row.files["a"] != foreign {
+			if strings.Count(out.String(), "verifying") > 1 && row.files["a"] != foreign && row.files["a"] != diverged {
 				t.Errorf("more than one file of the cluster was verified: %s", &out)
 			}
 		})
@@ -237,4 +239,50 @@ func TestOnlyLineEndsMayFollowABackup(t *testing.T) {
 			t.Errorf("with %.8q: %v, %v", suffix, verifyErr, openErr)
 		}
 	}
+}
+
+// A backup that is behind in the log but dated later is a reason to refuse the directory only if its history differs.
+func TestAWrongClockIsNoDivergence(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		dir, disk, image := t.TempDir(), t.TempDir(), t.TempDir()
+		var offset atomic.Int64
+		now := func(int) time.Time { return time.Now().Add(time.Duration(offset.Load())) }
+		c := nodetest.StartWith(t, 1, nodetest.Options{Dir: disk, Now: now})
+		m := c.Members[0]
+		const year = 365 * 24 * time.Hour
+		backUp := func(name string, clockError time.Duration) {
+			c.Client()
+			offset.Store(int64(clockError))
+			time.Sleep(time.Minute)
+			must(t, c.Socket(m).ClusterBackup(t.Context(), func(r io.Reader) error {
+				content, err := io.ReadAll(r)
+				must(t, err)
+				return os.WriteFile(filepath.Join(dir, name), content, 0o600)
+			}))
+			offset.Store(0)
+			time.Sleep(time.Minute)
+		}
+		backUp("ahead", 10*year)
+		m.Close()
+		must(t, os.CopyFS(image, os.DirFS(disk)))
+		m.Start()
+		backUp("right", 0)
+		c.Client()
+		c.Client()
+		backUp("behind", -20*year)
+		path, err := backupfile.SelectNewest(t.Context(), new(transcript), dir, backupfile.Query{})
+		if filepath.Base(path) != "behind" {
+			t.Errorf("got %q, %v", path, err)
+		}
+
+		m.Close()
+		must(t, os.RemoveAll(disk))
+		must(t, os.Rename(image, disk))
+		m.Start()
+		must(t, os.Remove(filepath.Join(dir, "right")))
+		backUp("reverted", time.Hour)
+		if _, err := backupfile.SelectNewest(t.Context(), new(transcript), dir, backupfile.Query{}); !strings.Contains(fmt.Sprint(err), "diverged copies") {
+			t.Errorf("with a backup of another history: %v", err)
+		}
+	})
 }

@@ -27,6 +27,10 @@ func Delay(state *fsm.View) time.Duration {
 	return time.Duration(keys) * 3 * time.Millisecond
 }
 
+// MissingKeysSince is the command version from which a fetcher reports the names of missing key versions, and nodes
+// store them. Nodes that do not support this version reject a request or a file with that field.
+const MissingKeysSince = 15
+
 // MaxIncarnations is the number of incarnations, including its latest, of which a member's last backup is retained.
 const MaxIncarnations = 10
 
@@ -74,7 +78,8 @@ func (r Retention) IsDue(files []File, now time.Time) bool {
 	return len(positions) == 0 || r.isDueAfter(files[positions[len(positions)-1]].Time, now)
 }
 
-// Expired returns the files to delete. The first of these rules that applies to a file decides:
+// Expired returns the files that the history no longer needs. It does not read them, so only those that missing.Pruner
+// returns may be deleted. The first of these rules that applies to a file decides:
 //
 //  1. The newest file and the last Keep scheduled backups are retained.
 //  2. Each member's last backup of an incarnation is retained, for that member's latest [MaxIncarnations]. A recovery

@@ -52,18 +52,23 @@ func (c *comparison) collectBackups(evidence Evidence) (files []backupFile, rela
 	}
 	files = append(files, c.listBackups(evidence.BackupDirs)...)
 	// Only the first difference about a subject is reported, and it should be the latest change.
-	slices.SortStableFunc(files, newestFirst)
-	return files, related
+	return sortNewestFirst(files), related
 }
 
-// compareBackups compares those of files that the state is not known to contain.
+// compareBackups compares files with the state. Of those that precede it in its own log, it compares only the keys.
 func (c *comparison) compareBackups(ctx context.Context, files []backupFile, related []dkek.ClusterID) {
 	compared := map[series]uint64{}   // the highest log index that has been compared
 	needsEarlier := map[series]bool{} // the last compared file has missing versions only under another DKEK
 	for _, file := range files {
 		own := series{file.Cluster, file.Incarnation, file.Node}
 		isSuperseded := file.Index <= compared[own]
-		if c.contains(file) || (isSuperseded && !needsEarlier[own]) {
+		if c.isPrecededBy(file) {
+			// The log may have been rolled back since, and have reached the file's index again by other entries.
+			if hasAll, err := c.state.hasVersionsOf(ctx, file.path); hasAll || err != nil {
+				continue
+			}
+			isSuperseded = true
+		} else if isSuperseded && !needsEarlier[own] {
 			continue
 		}
 		// Only the content shows whether another cluster was rebuilt from this one, which it cannot be if it is older.
@@ -88,8 +93,8 @@ func (c *comparison) compareBackups(ctx context.Context, files []backupFile, rel
 	}
 }
 
-// contains reports whether the state is the result of the same log as file, up to the same or a later entry.
-func (c *comparison) contains(file backupFile) bool {
+// isPrecededBy reports whether file belongs to the state's incarnation, and has the same or a lower log index.
+func (c *comparison) isPrecededBy(file backupFile) bool {
 	sameLog := file.Cluster == c.cluster.ID && file.Incarnation == c.cluster.Incarnation
 	return sameLog && file.Index <= c.state.View.Index()
 }
@@ -99,7 +104,7 @@ func (c *comparison) readBackup(ctx context.Context, file backupFile) (source, *
 	if file.skipErr != nil {
 		return source{}, nil, file.skipErr
 	}
-	keys, err := c.newKeyComparison()
+	keys, err := c.state.newKeyComparison()
 	if err != nil {
 		return source{}, nil, err
 	}
@@ -155,9 +160,18 @@ func (c *comparison) listBackups(dirs []string) []backupFile {
 	return slices.DeleteFunc(append(usable, skipped...), backupFile.Unsigned)
 }
 
-// newestFirst orders backups by their times. A wrong clock can cause more files to be read, but none to be skipped.
-func newestFirst(a, b backupFile) int {
-	return cmp.Or(cmp.Compare(b.Time, a.Time), cmp.Compare(b.Incarnation, a.Incarnation), cmp.Compare(b.Index, a.Index))
+// sortNewestFirst sorts files in place, and returns them. It orders the backups of one cluster by their positions in
+// its log, because their times may come from a wrong clock. Clusters can only be ordered by time.
+func sortNewestFirst(files []backupFile) []backupFile {
+	latest := map[dkek.ClusterID]int64{}
+	for _, f := range files {
+		latest[f.Cluster] = max(latest[f.Cluster], f.Time)
+	}
+	slices.SortStableFunc(files, func(a, b backupFile) int {
+		return cmp.Or(cmp.Compare(latest[b.Cluster], latest[a.Cluster]),
+			cmp.Compare(b.Incarnation, a.Incarnation), cmp.Compare(b.Index, a.Index))
+	})
+	return files
 }
 
 // peekBackup reads the header of the backup at path.
@@ -216,7 +230,7 @@ func scanBackup(
 func LaterOperatorChanges(ctx context.Context, view *fsm.View, dirs []string) (longest []fsm.OperatorSetRecord) {
 	c := newComparison(StateOf("", view))
 	verified := map[series]uint64{} // the highest log index that has been verified
-	for _, file := range slices.SortedFunc(slices.Values(c.listBackups(dirs)), newestFirst) {
+	for _, file := range sortNewestFirst(c.listBackups(dirs)) {
 		own := series{file.Cluster, file.Incarnation, file.Node}
 		if file.skipErr != nil || !file.follows(c.state.View) || file.Index <= verified[own] {
 			continue

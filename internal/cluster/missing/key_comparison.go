@@ -34,13 +34,13 @@ type withdrawnVersion struct {
 	later fsm.VersionState
 }
 
-func (c *comparison) newKeyComparison() (*keyComparison, error) {
-	index, err := c.state.keys()
+func (s State) newKeyComparison() (*keyComparison, error) {
+	index, err := s.keys()
 	if err != nil {
-		return nil, fmt.Errorf("read the keys of %s: %w", c.state.Name, err)
+		return nil, fmt.Errorf("read the keys of %s: %w", s.Name, err)
 	}
 	return &keyComparison{
-		index: index, kcv: c.state.KCV,
+		index: index, kcv: s.KCV,
 		keys: map[fsm.KeyID]*keySummary{}, counterpart: map[*keySummary]*keySummary{},
 	}, nil
 }

@@ -37,11 +37,16 @@ func versionIDs(name string, v *fsm.Version) []versionID {
 	return ids
 }
 
-// generatedID identifies the key material of a live version that its cluster generated. It is zero for any other
-// version. It distinguishes two keys with the same name, number and creation time, which can exist because the log's
-// time stands still after a clock was ahead.
+// rowID identifies a version's row and its key material. Neither a rekey nor the version's destruction changes it.
+func rowID(v *fsm.Version) versionID {
+	return hashID(slices.Concat(binary.BigEndian.AppendUint64(v.Key[:], v.N), v.Material.Public, v.Material.Check))
+}
+
+// generatedID identifies the key material of a version that its cluster generated, even after its destruction. It is
+// zero for any other version. It distinguishes two keys with the same name, number and creation time, which can exist
+// because the log's time can stand still or repeat.
 func generatedID(v *fsm.Version) versionID {
-	if v.Imported != nil || v.Adopted || !v.State.Live() {
+	if v.Imported != nil || v.Adopted {
 		return versionID{}
 	}
 	return hashID(slices.Concat(v.Material.Public, v.Material.Check))

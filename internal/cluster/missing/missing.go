@@ -2,7 +2,7 @@
 //
 // A later state does not always contain an earlier one. A recovery, restore, resume or rebuild discards changes, and
 // those can include new keys and revocations. Every command that adopts, merges or discards a state therefore calls
-// [Find], instead of comparing log positions or times.
+// [Find], instead of comparing log positions or times. For the same reason, a [Pruner] selects the backups to delete.
 //
 // One member can forge a backup, and the other evidence is not signed either. Find therefore changes nothing. It
 // describes each difference, with the commands by which the operators can repeat the change. Only the changes that
@@ -38,8 +38,9 @@ import (
 type Evidence struct {
 	// Backups are the paths of backup files, which may belong to any cluster.
 	Backups []string
-	// BackupDirs are directories. Of the backups in them, Find reads each member's last one in each incarnation. It
-	// ignores those of clusters that no rebuild connects with the state or with one of Backups.
+	// BackupDirs are directories. Find reads the backups in them that precede the state in its incarnation, and each
+	// member's last one in each incarnation. It ignores those of clusters that no rebuild connects with the state or
+	// with one of Backups.
 	BackupDirs []string
 
 	ClusterFile *ClusterFile // the user's file for the state's cluster
@@ -147,7 +148,7 @@ func CommandLines(commands []string) []string {
 // Find returns what the evidence has and state does not: live key versions, a newer DKEK, signed changes of the
 // operators or the policy, and anything that took access away from a client, token, member, device or key.
 //
-// Find reads no backup that state is known to contain, which is any earlier one of the same incarnation. For other
+// In an earlier backup of the same incarnation, Find searches only for key versions, and ignores any damage. For other
 // backups it cannot tell a discarded change from one that was later reversed on purpose, and reports both, but
 // without commands. A file that cannot be read, also because ctx is done, is reported as [Unreadable].
 func Find(ctx context.Context, state State, evidence Evidence) Report {

@@ -32,7 +32,9 @@ type State struct {
 	// IsQuarantined reports whether a device of the running cluster has quarantined the version NAME@NUMBER.
 	IsQuarantined func(version string) bool
 
-	keys func() (*keyIndex, error) // called only if there is another state to compare with
+	// These are called only if there is another state to compare with.
+	keys func() (*keyIndex, error)
+	rows func() (map[versionID]bool, error) // the [rowID] of each version
 }
 
 // A keyScanner calls onKey for each key of a state, and then onVersion for each version.
@@ -43,21 +45,29 @@ func StateOf(name string, view *fsm.View) State { return newState(name, view, vi
 
 // StateOfBackup returns the State for the backup file at path, of which b is the verified summary.
 func StateOfBackup(path string, b *fsm.BackupSummary) State {
-	return newState(path, b.State, func(onKey func(*fsm.Key), onVersion func(*fsm.Version)) error {
-		_, err := scanBackup(context.Background(), path, onKey, onVersion)
+	return newState(path, b.State, scannerOf(context.Background(), path))
+}
+
+func scannerOf(ctx context.Context, path string) keyScanner {
+	return func(onKey func(*fsm.Key), onVersion func(*fsm.Version)) error {
+		_, err := scanBackup(ctx, path, onKey, onVersion)
 		return err
-	})
+	}
 }
 
 // ReadState returns the State for a backup that can be read only once, such as a download.
 func ReadState(name string, backup io.Reader) (State, error) {
-	index := newKeyIndex()
-	b, err := fsm.ScanBackup(backup, index.addKey, index.addVersion)
+	index, rows := newKeyIndex(), map[versionID]bool{}
+	b, err := fsm.ScanBackup(backup, index.addKey, func(v *fsm.Version) {
+		index.addVersion(v)
+		rows[rowID(v)] = true
+	})
 	if err != nil {
 		return State{}, err
 	}
 	state := StateOf(name, b.State)
 	state.keys = func() (*keyIndex, error) { return index, nil }
+	state.rows = func() (map[versionID]bool, error) { return rows, nil }
 	return state, nil
 }
 
@@ -68,11 +78,20 @@ func newState(name string, view *fsm.View, scanKeys keyScanner) State {
 		OmitsClient:    func(*fsm.Client) bool { return false },
 		ReinstatesRule: func(string) bool { return false },
 		IsQuarantined:  func(string) bool { return false },
-		keys: sync.OnceValues(func() (*keyIndex, error) {
-			index := newKeyIndex()
-			return index, scanKeys(index.addKey, index.addVersion)
-		}),
-	}
+	}.withKeys(scanKeys)
+}
+
+// withKeys returns a copy of s that reads its keys from scanKeys when they are first needed.
+func (s State) withKeys(scanKeys keyScanner) State {
+	s.keys = sync.OnceValues(func() (*keyIndex, error) {
+		index := newKeyIndex()
+		return index, scanKeys(index.addKey, index.addVersion)
+	})
+	s.rows = sync.OnceValues(func() (map[versionID]bool, error) {
+		rows := map[versionID]bool{}
+		return rows, scanKeys(func(*fsm.Key) {}, func(v *fsm.Version) { rows[rowID(v)] = true })
+	})
+	return s
 }
 
 // A source is a piece of evidence.
@@ -136,7 +155,7 @@ func (c *comparison) compareNodeRecords(records NodeRecords) {
 
 // comparePreviousState compares the state that a node had last.
 func (c *comparison) comparePreviousState(previous *fsm.View) {
-	keys, err := c.newKeyComparison()
+	keys, err := c.state.newKeyComparison()
 	if err == nil {
 		err = previous.ScanKeys(keys.addKey, keys.addVersion)
 	}

@@ -217,8 +217,9 @@ func MissingKeysWarning(offsite *api.Offsite) string {
 	for _, f := range cmp.Or(offsite, &api.Offsite{}).Fetchers {
 		if f.HasMissingKeys {
 			return "the fetcher " + f.Name + " has an older backup with key versions that the cluster does not: " +
-				"keep that file, and all old escrow and share files. The fetcher's log names the file and the keys " +
-				"(docs/tasks/backups.md#fetch-backups-to-another-site)"
+				"keep that file, and all old escrow and share files. " +
+				cmp.Or(f.MissingKeys, "The fetcher's log names the file and the keys") +
+				" (docs/tasks/backups.md#missing-key-versions)"
 		}
 	}
 	return ""

@@ -6,13 +6,13 @@
 // of the newest one in a local file, and polls the other members for theirs.
 //
 // A scheduled backup gets its final file name only after it has been read back and verified. Pruning
-// deletes only files whose header names this node and this cluster.
+// deletes only files whose header names this node and this cluster, and never the last copy of a key version.
 package backup
 
 import (
+	"cmp"
 	"context"
 	"errors"
-	"fmt"
 	"io"
 	"slices"
 	"sync"
@@ -21,6 +21,9 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/backuppolicy"
+	"github.com/keycustodian/keycustodian/internal/cluster/missing"
+	"github.com/keycustodian/keycustodian/internal/system/machine"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/exchange"
 	"github.com/keycustodian/keycustodian/node/internal/local"
@@ -48,15 +51,17 @@ type Report struct {
 type Manager struct {
 	node     *local.Node
 	schedule Schedule
+	machine  string // a hash of the machine ID, or empty
 	// The next two fields are used only by the goroutine that runs the schedule.
-	last          lastFile // the scheduled backup that this node most recently wrote or verified
-	namesMigrated bool     // whether migrateFileNames has completed
+	last   lastFile // the scheduled backup that this node most recently wrote or verified
+	pruner missing.Pruner
 
 	published atomic.Pointer[lastFile] // a copy of last for other goroutines; nil before the schedule's first pass
 
 	// An exchange.Record[V, R] persists a value of type V, and serves it to other members as an R.
-	newest  *exchange.Record[*Record, Report]            // the newest backup, or nil if none is known
-	offsite *exchange.Record[offsiteRecords, sentRecord] // the newest off-site backups
+	newest   *exchange.Record[*Record, Report]            // the newest backup, or nil if none is known
+	offsite  *exchange.Record[offsiteRecords, sentRecord] // the newest off-site backups
+	machines *exchange.Record[machineReports, machineReport]
 
 	mu        sync.Mutex
 	lastError map[dkek.NodeID]string
@@ -67,14 +72,20 @@ type Manager struct {
 }
 
 // New returns a Manager for n. It reads no files and starts no goroutines until [Manager.Start] is
-// called.
-func New(n *local.Node, schedule Schedule) *Manager {
+// called. An empty machineID selects that of the system.
+func New(n *local.Node, schedule Schedule, machineID string) *Manager {
 	names := exchange.Names{File: recordFile, Method: Method, Subject: "backup: the record of the newest backup"}
 	offsite := exchange.Names{
 		File: "backup-offsite", Method: "backup.offsite", Subject: "backup: the record of off-site backups",
 	}
+	machines := exchange.Names{
+		File: "backup-machines", Method: MethodMachine, Subject: "backup: the record of machines",
+	}
 	return &Manager{node: n, schedule: schedule, lastError: map[dkek.NodeID]string{},
-		newest: exchange.New[*Record, Report](n, names), offsite: exchange.New[offsiteRecords, sentRecord](n, offsite)}
+		machine:  machine.Hash(cmp.Or(machineID, machine.ID())),
+		machines: exchange.New[machineReports, machineReport](n, machines),
+		newest:   exchange.New[*Record, Report](n, names),
+		offsite:  exchange.New[offsiteRecords, sentRecord](n, offsite)}
 }
 
 // Dir returns the directory to which this node writes backups, or "" if it writes none.
@@ -87,6 +98,8 @@ func (b *Manager) Start(m *local.Membership) {
 	// Each callback builds the response to another member's query.
 	b.newest.Start(func(r *Record) Report { return Report{r, b.LastError(n.ID())} })
 	b.offsite.Start(func(r offsiteRecords) sentRecord { return r.sentRecord })
+	b.machines.Start(func(r machineReports) machineReport { return r[n.ID()] })
+	b.recordMachine(n.ID(), machineReport{Hash: b.machine})
 	local.Handle(n, MethodFetchers, func(context.Context, *fsm.Member, local.Empty) (fetcherRecords, error) {
 		return b.offsite.Value().Fetchers, nil
 	})
@@ -133,8 +146,11 @@ func (b *Manager) Send(w io.Writer, view *fsm.View, willConfirm bool) error {
 // remember sending that backup.
 //
 // remoteCaller is the caller's name. It is empty if the caller uses the node's Unix socket, in which
-// case the backup does not count as off-site. fingerprint identifies the caller.
-func (b *Manager) Confirm(q *api.BackupConfirmRequest, remoteCaller string, fingerprint dkek.Fingerprint) bool {
+// case the backup does not count as off-site. Nor does it count if machineHash identifies a member's machine.
+// fingerprint identifies the caller.
+func (b *Manager) Confirm(
+	ctx context.Context, q *api.BackupConfirmRequest, remoteCaller, machineHash string, fingerprint dkek.Fingerprint,
+) bool {
 	b.mu.Lock()
 	pending := slices.Clone(b.pending)
 	b.mu.Unlock()
@@ -143,12 +159,21 @@ func (b *Manager) Confirm(q *api.BackupConfirmRequest, remoteCaller string, fing
 			continue
 		}
 		b.recordNewest(&sent.Record)
-		if remoteCaller != "" {
-			sent.StoredBy = remoteCaller
-			ofFetcher := sent
-			ofFetcher.HasMissingKeys = q.HasMissingKeys
-			b.recordOffsite(sent, fetcherRecords{fingerprint: ofFetcher})
+		if remoteCaller == "" {
+			return true
 		}
+		sent.StoredBy = remoteCaller
+		ofFetcher := sent
+		ofFetcher.HasMissingKeys = q.HasMissingKeys
+		if b.node.View().CommandVersion() >= backuppolicy.MissingKeysSince {
+			ofFetcher.MissingKeys = shorten(q.MissingKeys)
+		}
+		if b.isMembersMachine(ctx, machineHash) {
+			b.node.Logger().Warn("backup: a download is not off-site: its machine ID is a member's", "by", remoteCaller)
+			sent = sentRecord{}
+			ofFetcher.Digest, ofFetcher.Record.Contents = dkek.Hash{}, &Contents{} // see isOnMembersMachine
+		}
+		b.recordOffsite(sent, fetcherRecords{fingerprint: ofFetcher})
 		return true
 	}
 	return false
@@ -164,13 +189,14 @@ func (b *Manager) write(w io.Writer, view *fsm.View, created time.Time) (*Record
 	return record, view.WriteBackup(w, n.ID(), key.Signer, record.Time)
 }
 
-// recordNewest stores r as the newest backup if it sorts after the known one (see [Record.sortKey]).
+// recordNewest stores r as the newest backup if it sorts after the known one (see [Record.sortKey]), or if a
+// clock that was ahead has dated the known one.
 //
 // A stored record may have no Contents. A record with Contents therefore also replaces a record of the same
 // backup that has none.
 func (b *Manager) recordNewest(r *Record) {
 	b.newest.Update(func(newest **Record) bool {
-		if old := *newest; old != nil {
+		if old := *newest; old != nil && !exchange.IsInFuture(b.node, old.Time) {
 			order := slices.Compare(r.sortKey(), old.sortKey())
 			addsContents := old.Contents == nil && r.Contents != nil
 			if order < 0 || (order == 0 && !addsContents) {
@@ -190,6 +216,7 @@ func (b *Manager) Refresh(ctx context.Context, view *fsm.View) {
 	var queries sync.WaitGroup
 	defer queries.Wait()
 	queries.Go(func() { b.refreshOffsite(ctx, view) })
+	queries.Go(func() { b.refreshMachines(ctx, view) })
 	b.newest.QueryMembers(ctx, view, func(from dkek.NodeID, report Report, _ error) {
 		b.setLastError(from, report.LastError)
 		if report.Newest != nil && b.isPlausible(report.Newest) {
@@ -207,12 +234,11 @@ func (b *Manager) isPlausible(r *Record) bool {
 		!exchange.IsInFuture(b.node, r.Time)
 }
 
-// setLastError stores a member's last error. The text may come from another node, so it is truncated and
-// reduced to one line.
+// setLastError stores a member's last error.
 func (b *Manager) setLastError(id dkek.NodeID, text string) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.lastError[id] = api.OneLine(fmt.Sprintf("%.400s", text))
+	b.lastError[id] = shorten(text)
 }
 
 // LastError returns the reason why a member's last scheduled backup failed, or "" if no failure is

@@ -9,6 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/backuppolicy"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/exchange"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
@@ -34,8 +35,8 @@ func (b *Manager) OffsiteStatus(view *fsm.View, liveVersions int) *api.Offsite {
 	}
 
 	type fetcherLoss struct {
-		name           string
-		hasMissingKeys bool
+		name   string
+		newest sentRecord
 		*api.Offsite
 	}
 	var losses []fetcherLoss
@@ -44,7 +45,7 @@ func (b *Manager) OffsiteStatus(view *fsm.View, liveVersions int) *api.Offsite {
 		newest := b.offsiteOf(c.Fingerprint, view)
 		loss := b.estimateLoss(view, &newest, liveVersions)
 		loss.Overdue = b.isOverdue(view, c, loss)
-		losses = append(losses, fetcherLoss{c.Name, newest.HasMissingKeys, loss})
+		losses = append(losses, fetcherLoss{c.Name, newest, loss})
 		mayNeedFormerDKEK = mayNeedFormerDKEK || newest.mayNeedFormerDKEK(view)
 	}
 	slices.SortFunc(losses, func(x, y fetcherLoss) int {
@@ -56,7 +57,8 @@ func (b *Manager) OffsiteStatus(view *fsm.View, liveVersions int) *api.Offsite {
 	status.MayNeedFormerDKEK = mayNeedFormerDKEK
 	for _, loss := range losses {
 		status.Fetchers = append(status.Fetchers, api.OffsiteFetcher{
-			Name: loss.name, Current: loss.Since.IsZero(), Overdue: loss.Overdue, HasMissingKeys: loss.hasMissingKeys,
+			Name: loss.name, Current: loss.Since.IsZero(), Overdue: loss.Overdue,
+			HasMissingKeys: loss.newest.HasMissingKeys, MissingKeys: shorten(loss.newest.MissingKeys),
 		})
 	}
 	return status
@@ -77,12 +79,14 @@ func severity(loss *api.Offsite) int {
 // time for the changes that precede its addition.
 func (b *Manager) isOverdue(view *fsm.View, fetcher *fsm.Client, loss *api.Offsite) bool {
 	deadline := b.node.AgreedTime().Add(-backuppolicy.Delay(view) - overdueDelay)
-	if loss.Since.IsZero() || !loss.Since.Before(deadline) {
+	// A time that a wrong clock put in the future must not suspend the warning until then.
+	isRecent := func(t time.Time) bool { return !t.Before(deadline) && !exchange.IsInFuture(b.node, t.UnixMilli()) }
+	if loss.Since.IsZero() || isRecent(loss.Since) {
 		return false
 	}
 	for r := range view.Audit(0) {
 		if r.Index == fetcher.Index {
-			return local.FromLogTime(r.Time).Before(deadline)
+			return !isRecent(local.FromLogTime(r.Time))
 		}
 	}
 	return true // the record of the addition has been evicted
@@ -107,7 +111,7 @@ func (b *Manager) estimateLoss(view *fsm.View, offsite *sentRecord, liveVersions
 	// Nothing is missing if the backup is current or newer than view. It can be newer while a restarted node replays
 	// its log. Only within one incarnation does a later state include an earlier one.
 	isAheadOfView := record.Incarnation == view.Incarnation() && record.Index > view.Index()
-	if isAheadOfView || offsite.Digest == view.BackupDigest() {
+	if (isAheadOfView && !offsite.isOnMembersMachine()) || offsite.Digest == view.BackupDigest() {
 		return loss
 	}
 

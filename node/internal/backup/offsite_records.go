@@ -30,8 +30,13 @@ type sentRecord struct {
 	Versions int       `cbor:"3,keyasint"` // number of key versions, including destroyed ones
 	StoredBy string    `cbor:"4,keyasint"` // name of the caller that confirmed it
 	// HasMissingKeys is copied from the confirmation, and is set only within [fetcherRecords].
-	HasMissingKeys bool `cbor:"6,keyasint,omitempty"`
+	HasMissingKeys bool   `cbor:"6,keyasint,omitempty"`
+	MissingKeys    string `cbor:"7,keyasint,omitempty"` // likewise, from [backuppolicy.MissingKeysSince]
 }
+
+// isOnMembersMachine reports whether r is the record of a fetcher that runs on a member's machine. Its backup would be
+// lost with the nodes, so r describes one that restores nothing: it has no digest, and its contents have no DKEK.
+func (r sentRecord) isOnMembersMachine() bool { return r.StoredBy != "" && r.Digest == dkek.Hash{} }
 
 // fetcherRecords holds the newest backup that each fetcher has confirmed, by the client's fingerprint.
 type fetcherRecords map[dkek.Fingerprint]sentRecord
@@ -163,7 +168,8 @@ func (b *Manager) IsCopyStale(ctx context.Context, view *fsm.View, digest dkek.H
 	}
 	isRecorded := func() bool {
 		if c, ok := view.Client(caller); ok && c.Role == fsm.RoleFetcher {
-			return b.offsiteOf(caller, view).Digest == digest
+			record := b.offsiteOf(caller, view)
+			return record.Digest == digest || record.isOnMembersMachine() // another download would not count either
 		}
 		return b.offsite.Value().Digest == digest
 	}

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"slices"
 	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
@@ -78,9 +79,6 @@ func (b *Manager) writeIfDue(ctx context.Context) error {
 		b.node.Logger().Warn("backup: created the backup directory, which did not exist; "+
 			"if it belongs on another file system, check that this is mounted", "dir", b.schedule.Dir)
 	}
-	if err := b.migrateFileNames(self.Name); err != nil {
-		return err
-	}
 	writeErr := b.writeSurvivorBackup(self.Name, now)
 	files, err := b.listFiles(self.Name, now)
 	if err != nil {
@@ -96,7 +94,7 @@ func (b *Manager) writeIfDue(ctx context.Context) error {
 			return writeErr // the newest file is damaged too, so the older ones must not be pruned
 		}
 	}
-	pruneErr := b.prune(self.Name, now) // prune even after a failure, since the disk may be full
+	pruneErr := b.prune(ctx, self.Name, now) // prune even after a failure, since the disk may be full
 	return errors.Join(writeErr, pruneErr)
 }
 
@@ -117,6 +115,11 @@ func (b *Manager) isDue(view *fsm.View, files []backuppolicy.File, now time.Time
 	// A few rare changes, such as a new member or a rekey, would impair a restore from the file. The cluster
 	// status warns of them until a backup has them, so they do not wait for the delay.
 	isUrgent := len(r.missingMembers(view)) > 0 || len(r.urgentChanges(view)) > 0
+	// After a clock was corrected, last may not be the file that was written last.
+	followsLast := func(f backuppolicy.File) bool {
+		return f.Incarnation == last.Incarnation && f.Index > last.Index && f.Index <= view.Index()
+	}
+	isUrgent = isUrgent || slices.ContainsFunc(files, followsLast)
 	return isUrgent || (now.Sub(last.Time) >= b.last.delay && b.last.digest != view.BackupDigest())
 }
 

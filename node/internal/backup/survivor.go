@@ -76,8 +76,7 @@ func (b *Manager) committedView() (*fsm.View, bool) {
 }
 
 // confirmationTime returns when a quorum last confirmed view. The other members may have continued without this
-// node, so a later date would overstate what the backup contains. Beside their backups, it would also look like
-// a diverged copy of the cluster: behind in the log, but written later.
+// node, so a later date would overstate what the backup contains.
 //
 // The last command in view counts as a confirmation, because a quorum committed it after all earlier ones. Without
 // that, a node whose read barriers were rare or failing would date its backup before others that it supersedes.

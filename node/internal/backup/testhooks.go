@@ -20,7 +20,9 @@ func WriteFileForTest(ctx context.Context, b *Manager, member string, now time.T
 }
 
 // PruneForTest deletes the scheduled backups that are no longer retained.
-func PruneForTest(b *Manager, member string, now time.Time) error { return b.prune(member, now) }
+func PruneForTest(b *Manager, member string, now time.Time) error {
+	return b.prune(context.Background(), member, now)
+}
 
 // SetOffsitePositionForTest loads the node's record of the off-site backup, and changes its incarnation and log index.
 func SetOffsitePositionForTest(b *Manager, incarnation, index uint64) error {

@@ -60,13 +60,14 @@ func serveBackup(ctx context.Context, w http.ResponseWriter, r *request) error {
 }
 
 // confirmBackup records that the caller has stored a backup that this node sent. The backup counts as
-// off-site unless the caller uses the node's Unix socket.
-func confirmBackup(_ context.Context, r *request, q *api.BackupConfirmRequest) (api.Ack, error) {
+// off-site unless the caller uses the node's Unix socket, or runs on a member's machine.
+func confirmBackup(ctx context.Context, r *request, q *api.BackupConfirmRequest) (api.Ack, error) {
 	remoteCaller := r.caller.Name // empty for a backup that stays on this host
 	if r.caller.Role == api.Socket {
 		remoteCaller = ""
 	}
-	if !r.server.parts.Backups.Confirm(q, remoteCaller, r.caller.Fingerprint) {
+	machineHash := r.http.Header.Get(api.HeaderMachine)
+	if !r.server.parts.Backups.Confirm(ctx, q, remoteCaller, machineHash, r.caller.Fingerprint) {
 		return api.Ack{}, &api.Error{Code: api.CodeNotFound,
 			Message: "this node is not expecting a confirmation of that backup",
 			Hint:    "confirm it at the node that sent it; if that node has restarted since, create another backup"}
@@ -89,7 +90,7 @@ func checkBackup(ctx context.Context, r *request, q *api.BackupCheckRequest) (ap
 }
 
 // backupWarnings warns if the newest backup is unconfirmed or outdated, and if a member's scheduled
-// backups are failing. newest is nil if no backup is known.
+// backups are failing or have missing keys. newest is nil if no backup is known.
 func (s *Server) backupWarnings(w *warnings, view *fsm.View, newest *api.Backup) {
 	w.addIf(api.TopicBackup, newest != nil && newest.Unconfirmed,
 		"the newest backup may not exist: the program that downloaded it has not confirmed saving the file. "+
@@ -107,6 +108,10 @@ func (s *Server) backupWarnings(w *warnings, view *fsm.View, newest *api.Backup)
 			newest.At.Format(time.RFC3339), strings.Join(newest.Before, ", and before "))
 	}
 	for _, m := range local.SortedMembers(view) {
+		missing := s.parts.Backups.MissingKeys(m.ID)
+		w.addIf(api.TopicBackup, missing != "", "%s has an older backup with key versions that the cluster does not: "+
+			"keep that file, and all old escrow and share files. %s (docs/tasks/backups.md#missing-key-versions)",
+			m.Name, missing)
 		failure := s.parts.Backups.LastError(m.ID)
 		if failure != "" {
 			w.addCause(api.TopicBackup, api.CauseBackupFails,

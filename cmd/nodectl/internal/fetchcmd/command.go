@@ -9,7 +9,9 @@
 //   - A download gets its final name only after it has been verified, and is confirmed only once it is durable.
 //   - Only verified files of the current cluster count towards the retention, and no other backup is ever deleted.
 //   - No member's backup can block those of another member, or displace that member's last one of an incarnation.
-//   - The directory and the cluster file are the only persistent state, so the process can be killed at any time.
+//   - A file is never deleted if it has a live key version that the newest backup neither has nor records as destroyed.
+//   - The directory, the cluster file and a record of the directory beside it are the only persistent state, so the
+//     process can be killed at any time.
 package fetchcmd
 
 import (
@@ -36,7 +38,7 @@ The command polls the nodes and downloads a backup after each change. It verifie
 file, stores it and confirms it, so that nodectl cluster status shows what is off-site.
 It retains each member's newest backup, and one for each day. It keeps the members in
 its cluster file up to date. It retries after a failure, but exits if the directory
-disappears.`,
+has lost its file .fetcher, as it does if its file system is not mounted.`,
 		Example: `  nodectl cluster backup fetch --dir backups
   nodectl cluster backup fetch --dir backups --once`,
 		Args: cobra.NoArgs,
@@ -62,7 +64,7 @@ disappears.`,
 				return err
 			}
 			defer f.close()
-			if err := dir.createIfMissing(); err != nil {
+			if err := dir.prepare(f.clusterPath); err != nil {
 				return err
 			}
 

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"io/fs"
 	"log/slog"
 	"os"
 	"path/filepath"
@@ -19,6 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/caller/trust"
 	"github.com/keycustodian/keycustodian/internal/cluster/backuppolicy"
 	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
+	"github.com/keycustodian/keycustodian/internal/cluster/missing"
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -56,6 +56,7 @@ type directory struct {
 	newestBySigner map[string]*storedBackup      // the backup with the highest log position, by signerOf
 
 	keyCheck keyCheck
+	pruner   missing.Pruner
 }
 
 // fileVersion identifies a file's content well enough to avoid verifying it at every poll.
@@ -83,27 +84,8 @@ func signerOf(b *fsm.BackupSummary) string {
 // latestOperators returns the last of a backup's chain of operator sets, in which each set has signed the next.
 func latestOperators(b *fsm.BackupSummary) fsm.OperatorSet { return b.Sets[len(b.Sets)-1] }
 
-// isMissing reports whether the directory does not exist.
-func (d *directory) isMissing() bool {
-	_, err := os.Stat(d.path)
-	return errors.Is(err, fs.ErrNotExist)
-}
-
-// createIfMissing creates the directory, with a warning. If the directory belongs on a file system that is not mounted,
-// the backups go to the disk below the mount point, and the cluster records them as stored all the same.
-func (d *directory) createIfMissing() error {
-	wasMissing := d.isMissing()
-	if err := os.MkdirAll(d.path, 0o700); err != nil {
-		return err
-	}
-	if wasMissing {
-		d.log.Warn("created the backup directory, which did not exist; "+
-			"if it belongs on another file system, check that this is mounted", "dir", d.path)
-	}
-	return nil
-}
-
-// scanAndPrune verifies the trusted cluster's new and modified files, and deletes expired and unfinished ones.
+// scanAndPrune verifies the trusted cluster's new and modified files, and deletes unfinished ones. It also deletes
+// expired ones, except for those with key versions that are missing from the newest.
 func (d *directory) scanAndPrune(ctx context.Context, trusted client.ClusterFile) error {
 	entries, err := os.ReadDir(d.path)
 	if err != nil {
@@ -142,7 +124,7 @@ func (d *directory) scanAndPrune(ctx context.Context, trusted client.ClusterFile
 
 	d.verifyCache = checked
 	d.rebuildHistory(verified, trusted)
-	for _, file := range d.retention.Expired(d.history) {
+	for _, file := range d.pruner.Deletable(ctx, d.path, d.history, d.retention) {
 		d.remove(file.Name)
 	}
 	return nil
@@ -236,6 +218,9 @@ const staleNodeAdvice = "; if this persists, ask an operator to check the nodes 
 func (d *directory) verifyAndStore(
 	ctx context.Context, body io.Reader, trusted client.ClusterFile,
 ) (*fsm.BackupSummary, error) {
+	if err := d.checkMarker(); err != nil {
+		return nil, err
+	}
 	prefix := filepath.Join(d.path, namePrefix(trusted))
 	path := prefix + time.Now().UTC().Format(nameLayout)
 	temp, err := atomicfile.Create(path, atomicfile.Options{Mode: 0o600})

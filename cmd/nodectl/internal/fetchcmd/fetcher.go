@@ -46,15 +46,14 @@ type fetcher struct {
 }
 
 // run polls until ctx is done. It retries after a failure, since the cause can be repaired while it runs. It returns an
-// error only if the directory has disappeared: creating it again could hide that a file system was unmounted.
+// error only if the directory's marker has disappeared: a sandboxed service must restart to write to a new mount.
 func (f *fetcher) run(ctx context.Context) error {
 	f.dir.log.Info("fetching backups", "cluster", f.file.Cluster.ID, "dir", f.dir.path)
 	var lastWarning time.Time
 	for ctx.Err() == nil {
 		delay, pollErr := f.poll(ctx)
-		if pollErr != nil && f.dir.isMissing() {
-			return hints.Wrap("if it is on another file system, mount that again; then restart the command",
-				fmt.Errorf("the backup directory %s no longer exists", f.dir.path))
+		if err := f.dir.checkMarker(); err != nil {
+			return err
 		}
 		refreshErr := f.client.Pins().Warning // from the client's last refresh of the member list
 		err := errors.Join(pollErr, refreshErr)
@@ -159,7 +158,10 @@ func (f *fetcher) poll(ctx context.Context) (delay time.Duration, _ error) {
 // the next check reports that the directory is behind.
 func (f *fetcher) confirm(ctx context.Context, b *fsm.BackupSummary) error {
 	q := api.BackupConfirmRequest{Index: b.Index, At: time.UnixMilli(b.Time).UTC()}
-	q.HasMissingKeys = len(f.dir.keyCheck.findings) > 0
+	q.HasMissingKeys = len(f.dir.keyCheck.findings) > 0 || f.dir.pruner.Missing != ""
+	if b.State.CommandVersion() >= backuppolicy.MissingKeysSince {
+		q.MissingKeys = f.dir.pruner.Missing
+	}
 	_, err := f.client.ClusterBackupConfirm(ctx, q)
 	return err
 }

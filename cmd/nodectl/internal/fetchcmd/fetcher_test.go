@@ -18,6 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/backuppolicy"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
+	"github.com/keycustodian/keycustodian/internal/system/machine"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -77,6 +78,7 @@ func (s *site) newFetcher() *fetcher {
 		clusterPath: s.clusterPath, key: s.key.Key, dial: s.Network.Host("127.0.3.1").Dial,
 	}
 	s.must(f.reloadClusterFile())
+	s.must(f.dir.prepare(f.clusterPath))
 	s.t.Cleanup(f.close)
 	return f
 }
@@ -245,7 +247,7 @@ func TestADamagedFileIsFetchedAgain(t *testing.T) {
 		s.must(os.Truncate(damaged, 1000))
 		s.must(os.WriteFile(filepath.Join(s.dir, "."+filepath.Base(damaged)+".X.new"), nil, 0o600))
 		s.poll(f)
-		if files := s.files("*.backup"); len(files) != 2 || files[0] != damaged || len(s.files(".*")) != 0 {
+		if files := s.files("*.backup"); len(files) != 2 || files[0] != damaged || len(s.files(".*.new")) != 0 {
 			t.Errorf("want the damaged file, a new one and no unfinished one, got %v", s.files("*"))
 		}
 	})
@@ -264,11 +266,28 @@ func TestFetchSettlesAfterTheClockIsSetBack(t *testing.T) {
 	})
 }
 
+func TestAFetcherOnAMembersMachineDoesNotCount(t *testing.T) {
+	options := nodetest.Options{Configure: func(m *nodetest.Member) { m.Config.MachineID = machine.ID() }}
+	inSiteWith(t, 1, options, func(t *testing.T, s *site) {
+		f := s.newFetcher()
+		virtualtime.Sleep(time.Minute)
+		s.poll(f)
+		if delay, err := f.poll(t.Context()); delay != 0 || err != nil {
+			t.Errorf("the same state was downloaded again: %v, %v", delay, err)
+		}
+		status, err := s.OperatorConfig(0).Client.ClusterStatus(t.Context())
+		s.must(err)
+		if loss := status.Offsite; !loss.At.IsZero() || loss.Fetchers[0].Current {
+			t.Errorf("the status has %+v", loss)
+		}
+	})
+}
+
 func TestFetchKeepsTheFilesOfAFormerCluster(t *testing.T) {
 	inSite(t, 1, func(t *testing.T, s *site) {
 		f := s.newFetcher()
 		s.poll(f)
-		pattern, before := namePrefix(f.trustedClusterFile())+"*", s.files("*")
+		pattern, before := namePrefix(f.trustedClusterFile())+"*", s.files("[^.]*")
 		s.CrashAll()
 		s.startCluster(1)
 		f.dial, f.dir.retention.Interval = s.Network.Host("127.0.3.1").Dial, time.Second
@@ -334,32 +353,47 @@ func TestFetchUsesTheMembersInTurn(t *testing.T) {
 	})
 }
 
-func TestTheFetcherExitsIfItsDirectoryVanishes(t *testing.T) {
+func TestTheFetcherExitsIfItsMountVanishes(t *testing.T) {
 	inSite(t, 1, func(t *testing.T, s *site) {
 		f := s.newFetcher()
 		s.poll(f)
-		s.must(os.Rename(s.dir, filepath.Join(t.TempDir(), "moved")))
+		s.must(os.Rename(s.dir, filepath.Join(t.TempDir(), "unmounted")))
+		s.must(os.Mkdir(s.dir, 0o700))
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
-		if err := f.run(ctx); !strings.Contains(fmt.Sprint(err), s.dir+" no longer exists") {
-			t.Errorf("got %v", err)
-		}
-		if _, err := os.Stat(s.dir); err == nil {
-			t.Error("the running fetcher created the directory again")
+		if err := f.run(ctx); !errors.Is(err, errNotMounted) || len(s.files("*")) > 0 {
+			t.Errorf("got %v, and the files %v below the mount point", err, s.files("*"))
 		}
 	})
 }
 
-func TestCreatingTheDirectoryCausesAWarning(t *testing.T) {
-	var log bytes.Buffer
-	d := &directory{path: filepath.Join(t.TempDir(), "mount", "backups"), log: slog.New(slog.NewTextHandler(&log, nil))}
-	for range 2 {
-		if err := d.createIfMissing(); err != nil {
-			t.Fatal(err)
+func TestAMissingMountIsNotWrittenTo(t *testing.T) {
+	must := (&site{t: t}).must
+	for name, row := range map[string]struct {
+		subdirectory string
+		isRecorded   bool // this release has already used the directory
+	}{
+		"a subdirectory":                  {"backups", true},
+		"the mount point":                 {"", true},
+		"the first start after an update": {"backups", false},
+	} {
+		mount, away := filepath.Join(t.TempDir(), "mount"), filepath.Join(t.TempDir(), "away")
+		clusterPath := filepath.Join(t.TempDir(), "cluster.json")
+		d := &directory{path: filepath.Join(mount, row.subdirectory)}
+		must(os.MkdirAll(d.path, 0o700))
+		if row.isRecorded {
+			must(d.prepare(clusterPath))
 		}
-		if text := log.String(); strings.Count(text, "level=WARN") != 1 || !strings.Contains(text, d.path) {
-			t.Errorf("want one warning that names the directory, got %q", text)
+
+		must(os.Rename(mount, away))
+		must(os.Mkdir(mount, 0o700))
+		if err := d.prepare(clusterPath); !errors.Is(err, errNotMounted) {
+			t.Errorf("%s: got %v without the mount", name, err)
 		}
+		must(os.Remove(mount)) // fails if anything was written
+		must(os.Rename(away, mount))
+		must(d.prepare(clusterPath))
+		must(d.checkMarker())
 	}
 }
 

@@ -10,12 +10,12 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// A recovery, restore or rebuild can discard keys that the directory has already stored. This file reports them.
+// A rollback or a repair can discard keys that the directory has already stored. This file reports them.
 
 // maxLogged limits the findings of one comparison that are logged, and the commands of each finding.
 const maxLogged = 10
 
-// A keyCheck is the result of comparing the newest backup with those from before a recovery, restore or rebuild.
+// A keyCheck is the result of comparing the newest backup with the older ones.
 type keyCheck struct {
 	newest   *storedBackup // the backup that was compared, or nil before the first comparison
 	findings missing.Report
@@ -30,7 +30,7 @@ func (d *directory) isKeyCheckDue() bool {
 		return false
 	case d.newest.rebuilding: // the rebuild has yet to import keys
 		return false
-	case last == nil || len(d.keyCheck.findings) > 0:
+	case last == nil || len(d.keyCheck.findings) > 0 || d.pruner.Missing != "":
 		return true
 	}
 	before, now := last.statement, d.newest.statement
@@ -67,7 +67,7 @@ func (d *directory) logMissingKeys(ctx context.Context, trusted client.ClusterFi
 	}
 	for _, f := range findings[:min(len(findings), maxLogged)] {
 		d.log.Warn("an older backup has key versions that the cluster does not: keep that file, "+
-			"and ask an operator to read docs/tasks/backups.md#if-the-fetcher-logs-a-warning",
+			"and ask an operator to read docs/tasks/backups.md#missing-key-versions",
 			"finding", f.Text, "commands", strings.Join(f.Commands[:min(len(f.Commands), maxLogged)], "; "))
 	}
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/backuppolicy"
+	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -115,4 +116,63 @@ func TestInventedSignersDoNotFillTheDisk(t *testing.T) {
 	if !slices.Equal(retained, want) {
 		t.Errorf("retained %q, want %q", retained, want)
 	}
+}
+
+// saveDisk returns a function that reverts the only member to its present disk.
+func (s *site) saveDisk() (revert func()) {
+	m, image := s.Members[0], s.t.TempDir()
+	m.Close()
+	s.must(os.CopyFS(image, os.DirFS(s.options.Dir)))
+	m.Start()
+	s.Leader()
+	return func() {
+		m.Close()
+		s.must(os.RemoveAll(s.options.Dir))
+		s.must(os.Rename(image, s.options.Dir))
+		m.Start()
+		s.Leader()
+	}
+}
+
+func TestTheOnlyFilesWithAKeySurviveARollback(t *testing.T) {
+	nodeDir := t.TempDir()
+	options := nodetest.Options{Dir: t.TempDir(), Configure: func(m *nodetest.Member) {
+		m.Config.Backups = node.BackupSchedule{Dir: nodeDir, Every: time.Minute, Keep: 1}
+	}}
+	inSiteWith(t, 1, options, func(t *testing.T, s *site) {
+		f := s.newFetcher()
+		var log strings.Builder
+		f.dir.retention.Interval, f.dir.log = time.Second, slog.New(slog.NewTextHandler(&log, nil))
+		create := func(name string) {
+			_, err := s.Leader().CreateKey(t.Context(), node.KeySpec{Name: name, Type: hsm.ECDSAP256})
+			s.must(err)
+			virtualtime.Sleep(2 * time.Minute)
+		}
+		revert := s.saveDisk()
+		create("payroll")
+		s.poll(f)
+		fetched := filepath.Join(s.dir, f.dir.newest.file.Name)
+		written, _ := filepath.Glob(nodeDir + "/*.backup")
+
+		revert()
+		for i := range 4 {
+			create(fmt.Sprint("later", i))
+		}
+		create("payroll") // the same name and number, but another key
+		s.poll(f)
+		s.poll(f)
+		status, err := s.OperatorConfig(0).Client.ClusterStatus(t.Context())
+		s.must(err)
+		for _, path := range []string{fetched, written[len(written)-1]} {
+			if files, _ := filepath.Glob(filepath.Dir(path) + "/*.backup"); len(files) != 2 || files[0] != path {
+				t.Errorf("want %s and the newest backup, got %v", path, files)
+			}
+			if !strings.Contains(strings.Join(status.Warnings, "\n"), "(payroll@1), according to "+path) {
+				t.Errorf("the status does not report the key in %s: %q", path, status.Warnings)
+			}
+		}
+		if !strings.Contains(log.String(), "nodectl key import-backup "+fetched) {
+			t.Errorf("the fetcher logs no command:\n%s", &log)
+		}
+	})
 }

@@ -67,7 +67,7 @@ func BenchmarkBackupCost(b *testing.B) {
 		began, before := time.Now(), created.Load()
 		var backups sync.WaitGroup
 		for _, m := range c.Members {
-			scheduler := backup.New(clustertest.LocalOf(m.Node), backup.Schedule{Dir: dir, Every: 24 * time.Hour, Keep: 2})
+			scheduler := backup.New(clustertest.LocalOf(m.Node), backup.Schedule{Dir: dir, Every: 24 * time.Hour, Keep: 2}, m.Host)
 			backups.Go(func() {
 				check(backup.WriteFileForTest(b.Context(), scheduler, m.Name, began))
 				check(backup.PruneForTest(scheduler, m.Name, began))

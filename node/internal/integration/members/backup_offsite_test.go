@@ -4,11 +4,13 @@ import (
 	"bytes"
 	"fmt"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+	"github.com/keycustodian/keycustodian/internal/system/machine"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -132,7 +134,7 @@ func TestOffsiteLossAfterARestore(t *testing.T) {
 		time.Sleep(look)
 		clustertest.MakeKey(f.t, m, "later")
 		f.wantLoss(m, 1, 1)
-		backups := backup.New(clustertest.LocalOf(m.Node), backup.Schedule{})
+		backups := backup.New(clustertest.LocalOf(m.Node), backup.Schedule{}, m.Host)
 		// The restore of a host's log lowers the index, and can lower the incarnation.
 		for _, incarnation := range []uint64{1, 3} {
 			clustertest.Must(f.t, backup.SetOffsitePositionForTest(backups, incarnation, m.View().Index()+100))
@@ -177,4 +179,48 @@ func TestOffsiteLossAtOlderCommandVersions(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestABackupOnAMembersMachineIsNotOffsite(t *testing.T) {
+	withFixture(t, 3, nodetest.Options{}, func(f *fixture) {
+		m, neighbour := f.Members[0], f.Members[1]
+		clustertest.MakeKey(f.t, m, "release")
+		neighbour.Close()
+		neighbour.Config.MachineID = machine.ID() // that of the test's clients
+		neighbour.Start()
+		wantNoBackup := func(when string, sender *nodetest.Member) {
+			f.Leader()
+			f.fetch(sender)
+			if loss := f.status(sender).Offsite; !loss.At.IsZero() || loss.Versions != 1 {
+				f.t.Errorf("%s: %+v", when, loss)
+			}
+		}
+		wantNoBackup("on the sender's machine", neighbour)
+		wantNoBackup("on another member's machine", m)
+		neighbour.Close()
+		m.Restart()
+		wantNoBackup("on the machine of a member that is down", m)
+
+		neighbour.Config.MachineID = "another"
+		neighbour.Start()
+		f.fetch(m)
+		f.wantLoss(m, 0, 0)
+	})
+}
+
+func TestAWrongClockDoesNotHideAStoppedFetcher(t *testing.T) {
+	var offset atomic.Int64
+	now := func(int) time.Time { return time.Now().Add(time.Duration(offset.Load())) }
+	withFixture(t, 1, nodetest.Options{Now: now}, func(f *fixture) {
+		m := f.Members[0]
+		f.fetchAs(f.addFetcher("vault"), m)
+		offset.Store(int64(10 * 365 * 24 * time.Hour))
+		time.Sleep(look)
+		clustertest.MakeKey(f.t, m, "k")
+		offset.Store(0)
+		time.Sleep(overdue)
+		if loss := f.status(m).Offsite; !loss.Overdue {
+			f.t.Errorf("got %+v", loss)
+		}
+	})
 }

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/backupfile"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
@@ -167,4 +168,35 @@ func TestStatusWarnsOfBackups(t *testing.T) {
 			t.Errorf("it has %d members", members)
 		}
 	})
+}
+
+func TestBackupsContinueAfterAWrongClock(t *testing.T) {
+	const year = 365 * 24 * time.Hour
+	for name, clockError := range map[string]time.Duration{"ahead": 10 * year, "in 1970": -29 * year} {
+		t.Run(name, func(t *testing.T) {
+			var offset atomic.Int64
+			now := func(int) time.Time { return time.Now().Add(time.Duration(offset.Load())) }
+			withFixture(t, 1, nodetest.Options{Now: now}, func(f *fixture) {
+				m := f.Members[0]
+				f.schedule(m, 5)
+				first := f.files("")[0]
+				offset.Store(int64(clockError))
+				clustertest.MakeKey(f.t, m, "meanwhile")
+				time.Sleep(2 * look)
+				offset.Store(0)
+				time.Sleep(2 * look)
+				clustertest.MakeKey(f.t, m, "afterwards")
+				time.Sleep(2 * look)
+
+				path, err := backupfile.SelectNewest(f.t.Context(), silentReporter{}, f.dir, backupfile.Query{})
+				clustertest.Must(f.t, err)
+				if keys := readBackupFile(f.t, path).Machine.State().Count(fsm.TableKeys); keys != 2 || !slices.Contains(f.files(""), first) {
+					f.t.Errorf("%s has %d keys, and the files are %v; the first was %s", path, keys, f.files(""), first)
+				}
+				if age := time.Since(f.status(m).Backup.At); age < 0 || age > 2*look || f.warning(m) != "" {
+					f.t.Errorf("the newest backup is %v old; warnings: %s", age, f.warning(m))
+				}
+			})
+		})
+	}
 }

@@ -1,0 +1,102 @@
+package missing_test
+
+import (
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/backuppolicy"
+	"github.com/keycustodian/keycustodian/internal/cluster/missing"
+	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+)
+
+// inForkedSite writes the backups of a node whose disk is reverted after it has created k@2. The clock stands still, so
+// the second k@2 differs from the first only in its key material.
+func inForkedSite(t *testing.T, test func(*testing.T, *site)) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		stopped, disk, image := time.Now(), t.TempDir(), t.TempDir()
+		var isRunning atomic.Bool
+		now := func(int) time.Time {
+			if isRunning.Load() {
+				return time.Now()
+			}
+			return stopped
+		}
+		s := &site{t: t, dir: t.TempDir()}
+		s.Cluster = nodetest.StartWith(t, 1, nodetest.Options{Dir: disk, Now: now})
+		s.client = s.OperatorConfig(0).Client
+		m := s.Members[0]
+		rotate := func() { s.must(s.client.KeyRotate(t.Context(), api.KeyRequest{Key: "k"})) }
+		s.create("k")
+		s.backUp("common")
+		m.Close()
+		s.must(nil, os.CopyFS(image, os.DirFS(disk)))
+		m.Start()
+		s.Leader()
+		rotate()
+		s.backUp("lost")
+		s.create("other")
+		s.backUp("continued")
+
+		m.Close()
+		s.must(nil, os.RemoveAll(disk))
+		s.must(nil, os.Rename(image, disk))
+		m.Start()
+		s.Leader()
+		rotate()
+		s.backUp("reused")
+		isRunning.Store(true)
+		virtualtime.Sleep(time.Minute)
+		s.must(nil, m.ProposeAs(t.Context(), s.Operators[0].Public().Fingerprint(), &fsm.KeyDelete{Name: "k", After: 1}))
+		virtualtime.Sleep(2 * time.Minute)
+		s.Eventually("k is destroyed", func() bool { return m.View().Count(fsm.TableTombstones) == 2 })
+		s.backUp("destroyed")
+		test(t, s)
+	})
+}
+
+func TestPruningComparesKeyMaterial(t *testing.T) {
+	inForkedSite(t, func(t *testing.T, s *site) {
+		s.must(nil, os.WriteFile(filepath.Join(s.dir, "damaged"), s.read(filepath.Join(s.dir, "reused"))[:999], 0o600))
+		var pruner missing.Pruner // shared, so that it has results for the previous newest backup
+		for _, row := range []struct{ files, deletable, missing string }{
+			{"common lost continued", "common lost", ""},
+			{"common lost reused", "common", "(k@2), according to " + filepath.Join(s.dir, "lost")},
+			{"common lost reused destroyed", "common reused", "(k@2), according to " + filepath.Join(s.dir, "lost")},
+			{"common damaged reused", "common", ""},
+			{"common reused damaged", "", ""},
+		} {
+			var files []backuppolicy.File
+			for i, name := range strings.Fields(row.files) {
+				files = append(files, backuppolicy.File{Name: name, Time: time.Unix(int64(i), 0)})
+			}
+			var deletable []string
+			for _, f := range slices.Backward(pruner.Deletable(t.Context(), s.dir, files, backuppolicy.Retention{Interval: time.Second, Keep: 1})) {
+				deletable = append(deletable, f.Name)
+			}
+			hasReport := strings.HasSuffix(pruner.Missing, row.missing) && (pruner.Missing == "") == (row.missing == "")
+			if strings.Join(deletable, " ") != row.deletable || !hasReport {
+				t.Errorf("%+v: got %q and %q", row, deletable, pruner.Missing)
+			}
+		}
+	})
+}
+
+func TestAKeyFromBeforeARollbackIsFound(t *testing.T) {
+	inForkedSite(t, func(t *testing.T, s *site) {
+		s.must(nil, os.Remove(filepath.Join(s.dir, "continued")))
+		texts := s.find(filepath.Join(s.dir, "destroyed")).Texts()
+		if len(texts) != 1 || !strings.Contains(texts[0], "(k@2), according to "+filepath.Join(s.dir, "lost")) {
+			t.Errorf("got %q", texts)
+		}
+	})
+}
