@@ -29,7 +29,7 @@
 //   - Nodes that have applied the same commands have the same [Machine.Digest].
 //   - A retry of a request changes nothing and returns the first result, provided that the result
 //     was recorded and is among the latest [MaxRetainedRequests].
-//   - The log time ([View.Time]) never decreases, except at a [Recover].
+//   - The log time ([View.Time]) never decreases, except at a [Recover] or a [TimeReset].
 //   - Every build skips a log entry that is not a valid command at the cluster's command version.
 //     A build that does not support that version stops.
 //   - No field of a command or row holds an unencrypted private key, share, PIN or DKEK (device key
