@@ -137,6 +137,18 @@ type Version struct {
 	// know the first DKEK, and may store an estimate or the placeholder [unknownOlderKCV]. Since command
 	// version 10.
 	Born dkek.KCV `cbor:"15,keyasint,omitzero"`
+
+	// DeleteWait is the whole waiting period of a Pending version, in milliseconds. It is zero if the
+	// deletion was requested before command version 15.
+	DeleteWait int64 `cbor:"16,keyasint,omitempty"`
+}
+
+// postpone moves the deadline of a pending version, which must then wait for at least waitMillis.
+func (v *Version) postpone(deadline, waitMillis int64) {
+	v.DeleteAfter = deadline
+	if v.DeleteWait != 0 {
+		v.DeleteWait = max(v.DeleteWait, waitMillis)
+	}
 }
 
 func (*Version) table() Table           { return TableVersions }

@@ -81,7 +81,7 @@ func (cmd *Abort) apply(t *txn) (Value, *Error) {
 
 	// A delayed proposal of the request may arrive after AbortConfirm has removed the Aborted row.
 	// It must not create a key whose object is gone, so store a refusal as the request's result.
-	if !t.HasResult(cmd.Request) {
+	if !t.hasResult(cmd.Request) {
 		t.putRow(&requestRow{
 			ID:      cmd.Request,
 			Index:   t.logIndex,

@@ -143,6 +143,9 @@ func (b *KeyDelete) apply(t *txn) (Value, *Error) {
 		version.Before = version.State // the state that KeyUndelete restores
 		version.State = Pending
 		version.DeleteAfter = t.now + waitMillis
+		if t.clusterVersion() >= TimeResetSince {
+			version.DeleteWait = waitMillis
+		}
 		version.Deleted = deletedBy
 		// A program that disables a version can tag it with a mark, and later enable all versions with
 		// that mark (see KeyMarkedState). That must not enable a deleted version.
@@ -197,7 +200,7 @@ func (b *KeyUndelete) apply(t *txn) (Value, *Error) {
 		}
 		version.State = version.Before
 		version.Before = 0
-		version.DeleteAfter = 0
+		version.DeleteAfter, version.DeleteWait = 0, 0
 		version.Deleted = nil
 		return true
 	})

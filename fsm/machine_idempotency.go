@@ -90,8 +90,8 @@ func commandContentHash(c Command, encodedBody []byte) [8]byte {
 	return [8]byte(hash.Sum(nil)[:8])
 }
 
-// HasResult reports whether the state retains the result of a request, which a retry would receive.
-func (v *View) HasResult(id RequestID) bool {
+// hasResult reports whether the state retains the result of a request, which a retry would receive.
+func (v *View) hasResult(id RequestID) bool {
 	_, ok := getRow[*requestRow](v, TableRequests, string(id[:]))
 	return ok
 }

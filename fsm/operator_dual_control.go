@@ -259,7 +259,7 @@ func (t *txn) onDualControlEnabled() {
 		}
 	}
 	for _, version := range postponed {
-		version.DeleteAfter = due
+		version.postpone(due, wait.Milliseconds())
 		t.putRow(&version)
 	}
 

@@ -249,7 +249,7 @@ func (t *txn) deferErasures(waitMillis int64) {
 	}
 	for _, version := range pending {
 		remainingMillis := version.DeleteAfter - t.nextMeta.Time
-		version.DeleteAfter = t.now + max(waitMillis, remainingMillis)
+		version.postpone(t.now+max(waitMillis, remainingMillis), waitMillis)
 		t.putRow(&version)
 	}
 

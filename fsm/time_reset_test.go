@@ -20,6 +20,7 @@ func TestATimeResetCorrectsWhatWasStampedAhead(t *testing.T) {
 
 	l.now += tenYearsMillis
 	l.must(l.alice, a, during)
+	duringEnds := l.now + hour
 	token := newPerson("token").fingerprint()
 	l.must(l.alice, a, &fsm.TokenCreate{Fingerprint: token, Name: "b", Expires: l.now + hour})
 	provision := l.open(fsm.CeremonyProvision, a)
@@ -28,12 +29,13 @@ func TestATimeResetCorrectsWhatWasStampedAhead(t *testing.T) {
 
 	l.now -= tenYearsMillis
 	l.refused(fsm.NotAllowed, newPerson("during"), a, &fsm.TimeReset{})
+	wrongTime := l.machine.State().Time()
 	l.self(a, &fsm.TimeReset{})
 	view := l.machine.State()
 	if view.Time() != l.now {
 		t.Errorf("the log time is %d ms ahead", view.Time()-l.now)
 	}
-	for name, want := range map[string]int64{"before": beforeEnds, "during": l.now + hour} {
+	for name, want := range map[string]int64{"before": beforeEnds, "during": duringEnds - (wrongTime - l.now)} {
 		if client, _ := view.Client(newPerson(name).fingerprint()); client.Ends != want {
 			t.Errorf("client %s expires %d ms too late", name, client.Ends-want)
 		}
@@ -56,4 +58,19 @@ func TestADestroyCoversOnlyTheDeadlinesThatItsProposerSaw(t *testing.T) {
 	l.refused(fsm.WrongState, a, a, destroy)
 	destroy.Deadline += 2
 	l.self(a, destroy)
+}
+
+func TestATimeResetRevivesNoClientThatHasUsedUpItsValidity(t *testing.T) {
+	const hour = 3600_000
+	l := ready(t, 1)
+	a, guest := l.nodes[0], addUser("guest")
+	l.now += tenYearsMillis
+	guest.ValidFor = hour
+	l.must(l.alice, a, guest)
+	wrongTime := l.now + 2*hour
+	l.now = wrongTime - tenYearsMillis
+	l.must(l.alice, a, &fsm.TimeReset{Previous: wrongTime})
+	if client, _ := l.machine.State().Client(guest.Fingerprint); !client.Expired(l.now) {
+		t.Errorf("the client is valid for another %d ms", client.Ends-l.now)
+	}
 }

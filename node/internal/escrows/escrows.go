@@ -186,7 +186,7 @@ func (t *Tracker) recordOf(c *fsm.Ceremony) *Record {
 	}
 	r := &Record{
 		Ceremony: c.ID, Incarnation: request.Incarnation, Index: cmp.Or(c.Closed, c.Opened), KCV: request.Source.KCV,
-		// Log time never goes back, so a leader with a wrong clock may have left it far in the future.
+		// Wrong clocks may have stamped the ceremony far in the future.
 		Time: min(cmp.Or(c.ClosedAt, c.Time), t.node.Now().UnixMilli()),
 	}
 	if request.Escrow != nil {

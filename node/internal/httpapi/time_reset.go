@@ -24,6 +24,7 @@ func resetTime(ctx context.Context, r *request, q *api.ResetTimeRequest) (api.Ac
 			"most members' clocks read %s, but yours reads %s: correct the wrong clocks first (timedatectl)",
 			now.UTC().Format(time.RFC3339), q.Now.UTC().Format(time.RFC3339))}
 	}
-	_, err := r.node.Propose(ctx, r.node.NewCommand(r.asCaller(), r.id, &fsm.TimeReset{}))
+	reset := &fsm.TimeReset{Previous: r.node.CurrentLogTime(r.node.View())}
+	_, err := r.node.Propose(ctx, r.node.NewCommand(r.asCaller(), r.id, reset))
 	return api.Ack{}, err
 }

@@ -69,16 +69,21 @@ func (n *Node) timeRecord(view *fsm.View) timeRecord {
 	switch cluster, ok := view.Cluster(); {
 	case !ok:
 		return timeRecord{}
-	case r.Incarnation != cluster.Incarnation:
+	case r.Floor == 0 && cluster.Version < fsm.TimeResetSince:
+		// Release 0.8.0 took one reading for proof, so its log time may be wrong. Prefer any clock that is not
+		// behind the whole audit log.
+		first := startAt(cluster, max(view.Time(), r.Latest))
+		for oldest := range view.Audit(0 /* from the oldest */) {
+			if now := n.AgreedTime().UnixMilli(); now >= oldest.Time {
+				first.Floor = min(first.Floor, now)
+			}
+			break
+		}
+		return first
+	case r.Floor == 0 || r.Incarnation != cluster.Incarnation:
 		return startAt(cluster, view.Time())
 	case r.TimeReset != cluster.TimeReset:
 		return startAt(cluster, cluster.TimeReset)
-	case r.Floor == 0:
-		// The writer of previousTimeFile took one reading for proof, and may have copied it into the log time.
-		for oldest := range view.Audit(0 /* from the oldest */) {
-			r.Floor = oldest.Time
-			break
-		}
 	}
 	// The monotonic clock may be fast. Discounting a thousandth of it keeps Floor a lower bound.
 	passed := elapsed - elapsed/1000

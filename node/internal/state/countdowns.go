@@ -36,9 +36,10 @@ type SavedCountdown struct {
 // deadlineOf returns the key of v's countdown.
 func deadlineOf(v *fsm.Version) int64 { return v.DeleteAfter / 1000 }
 
-// periodOf returns the time from the log time of view to v's deadline.
+// periodOf returns the waiting period of v. If the row does not record it, the result is right only if view is the state
+// in which the deadline was set.
 func periodOf(view *fsm.View, v *fsm.Version) time.Duration {
-	return min(time.UnixMilli(v.DeleteAfter).Sub(time.UnixMilli(view.Time())), fsm.MaxDeleteWait)
+	return time.Duration(cmp.Or(v.DeleteWait, v.DeleteAfter-view.Time())) * time.Millisecond
 }
 
 // observe starts a countdown for each deadline that a command has set. after is the state after that command.
@@ -47,6 +48,7 @@ func (c *Countdowns) observe(after *fsm.View, changes []fsm.Change) {
 	defer c.mu.Unlock()
 	before := c.view
 	c.view = after
+	started := map[int64]time.Time{}
 	for _, change := range changes {
 		if change.Table != fsm.TableVersions {
 			continue
@@ -56,14 +58,14 @@ func (c *Countdowns) observe(after *fsm.View, changes []fsm.Change) {
 		if !ok || v.State != fsm.Pending || c.byDeadline[deadlineOf(v)].index >= after.Index() {
 			continue // no deletion, or one that is being replayed
 		}
-		ends := []time.Time{time.Now().Add(periodOf(after, v)), c.byDeadline[deadlineOf(v)].end}
-		if old, ok := before.Version(ref.Key, ref.N); ok && old.State == fsm.Pending {
-			if old.DeleteAfter == v.DeleteAfter {
-				continue
-			}
-			ends = append(ends, c.endLocked(old)) // postponing a deletion must not shorten its wait
+		if old, ok := before.Version(ref.Key, ref.N); !ok || old.DeleteAfter != v.DeleteAfter {
+			deadline := deadlineOf(v)
+			ends := []time.Time{time.Now().Add(periodOf(after, v)), started[deadline], c.byDeadline[deadline].end}
+			started[deadline] = slices.MaxFunc(ends, time.Time.Compare)
 		}
-		c.byDeadline[deadlineOf(v)] = countdown{after.Index(), slices.MaxFunc(ends, time.Time.Compare)}
+	}
+	for deadline, end := range started {
+		c.byDeadline[deadline] = countdown{after.Index(), end}
 	}
 }
 
@@ -74,14 +76,14 @@ func (c *Countdowns) observeSnapshot(view *fsm.View) {
 	c.view, c.incomplete = view, true
 }
 
-// endLocked returns the end of v's countdown. If v has none, its period is unknown, and it must wait for at least the
-// policy's.
+// endLocked returns the end of v's countdown. If v has none, it must wait for its whole period, or for at least
+// the policy's if its own is unknown.
 func (c *Countdowns) endLocked(v *fsm.Version) time.Time {
 	if known, ok := c.byDeadline[deadlineOf(v)]; ok {
 		return known.end
 	}
 	period := periodOf(c.view, v)
-	if cluster, ok := c.view.Cluster(); ok {
+	if cluster, ok := c.view.Cluster(); ok && v.DeleteWait == 0 {
 		period = max(period, cluster.Policy.DeleteTime())
 	}
 	return time.Now().Add(period)

@@ -243,7 +243,7 @@ func TestTwoClocksDiffer(t *testing.T) {
 	})
 }
 
-// All clocks were years ahead. A restore ends the warning of the log's time.
+// All clocks were years ahead when the backup was made.
 func TestARestoreSetsTheLogsTimeBack(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
@@ -260,13 +260,9 @@ func TestARestoreSetsTheLogsTimeBack(t *testing.T) {
 			wrong.Store(true)
 			virtualtime.Sleep(15 * time.Second)
 			clustertest.MakeKey(t, c.Leader(), key)
-			wrong.Store(false)
-			virtualtime.Sleep(15 * time.Second)
-			if said := clockWarnings(t, c.Follower()); !strings.Contains(said, "behind the cluster's log time") {
-				t.Fatalf("the warnings: %q", said)
-			}
 			file := clustertest.Backup(t, c)
 			c.CrashAll()
+			wrong.Store(false)
 			clustertest.RestoreAll(t, c, c.Members, file, node.RestoreOptions{AcceptLoss: true})
 			virtualtime.Sleep(time.Minute)
 			if said := clockWarnings(t, c.Follower()); said != "" {

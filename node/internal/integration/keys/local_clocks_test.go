@@ -314,9 +314,13 @@ func TestOfTwoClocksAStaleOneIsIgnored(t *testing.T) {
 func TestADamagedTimeFileDestroysNothingEarly(t *testing.T) {
 	withBoards(t, func(t *testing.T, b *boards) {
 		app := b.addClient("app", 2*month)
-		due := b.deleteOrders()
+		b.deleteOrders()
 		virtualtime.Sleep(15 * time.Second)
+		for _, m := range b.Members {
+			clustertest.Must(t, clustertest.TakeSnapshot(m.Node))
+		}
 		b.CrashAll()
+		due := time.Now().Add(deletionWait)
 		for i, m := range b.Members {
 			content := clustertest.ReadFile(m.Config.Memory, "running-time")
 			content[len(content)-1-4*i] ^= 0x40
@@ -324,8 +328,7 @@ func TestADamagedTimeFileDestroysNothingEarly(t *testing.T) {
 		}
 		b.boot(month, b.Members...)
 		b.wantSigns(app, true)
-		virtualtime.Sleep(time.Until(due))
-		clustertest.Must(t, b.Leader().UndeleteKey(t.Context(), "orders"))
+		b.wantDestroyedAt(due, clockPoll)
 	})
 }
 

@@ -143,14 +143,11 @@ func Expiry(req *fsm.CeremonyRequest, lifetime, skew time.Duration) error {
 // Hint returns advice for the operator on how to resolve the error.
 func (e *ExpiryError) Hint() string {
 	hint := "correct the wrong clock, check its time synchronisation with timedatectl, and try again"
-	// A lifetime starts no earlier than log time. If a leader's clock once ran ahead, log time stays
-	// ahead even after that clock is corrected, so new ceremonies still appear to last too long. The
-	// operator can accept that by raising the skew with --clocks-apart. Suggest a value that covers the
-	// excess, rounded up to whole minutes and with a minute to spare.
+	// The operator can accept a ceremony that appears to last too long by raising the skew with --clocks-apart. Suggest
+	// a value that covers the excess, rounded up to whole minutes and with a minute to spare.
 	if e.excess > 0 && e.excess < fsm.MaxCeremonyTTL {
 		suggestedSkew := (e.excess + time.Minute).Truncate(time.Minute) + time.Minute
-		hint += fmt.Sprintf("; the time in the Raft log never goes back, so until the clocks catch up with it, "+
-			"pass --clocks-apart %s to let a ceremony stay open that much longer",
+		hint += fmt.Sprintf("; if you cannot, pass --clocks-apart %s to let a ceremony stay open that much longer",
 			api.FormatSeconds(int64(suggestedSkew/time.Second)))
 	}
 	return hint
