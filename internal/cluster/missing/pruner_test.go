@@ -5,7 +5,6 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
-	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -18,21 +17,14 @@ import (
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
-// inForkedSite writes the backups of a node whose disk is reverted after it has created k@2. The clock stands still, so
-// the second k@2 differs from the first only in its key material.
+// inForkedSite writes the backups of a node whose disk is reverted after it has created k@2. The node then creates
+// another k@2, and destroys k.
 func inForkedSite(t *testing.T, test func(*testing.T, *site)) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		stopped, disk, image := time.Now(), t.TempDir(), t.TempDir()
-		var isRunning atomic.Bool
-		now := func(int) time.Time {
-			if isRunning.Load() {
-				return time.Now()
-			}
-			return stopped
-		}
+		disk, image := t.TempDir(), t.TempDir()
 		s := &site{t: t, dir: t.TempDir()}
-		s.Cluster = nodetest.StartWith(t, 1, nodetest.Options{Dir: disk, Now: now})
+		s.Cluster = nodetest.StartWith(t, 1, nodetest.Options{Dir: disk})
 		s.client = s.OperatorConfig(0).Client
 		m := s.Members[0]
 		rotate := func() { s.must(s.client.KeyRotate(t.Context(), api.KeyRequest{Key: "k"})) }
@@ -54,8 +46,6 @@ func inForkedSite(t *testing.T, test func(*testing.T, *site)) {
 		s.Leader()
 		rotate()
 		s.backUp("reused")
-		isRunning.Store(true)
-		virtualtime.Sleep(time.Minute)
 		s.must(nil, m.ProposeAs(t.Context(), s.Operators[0].Public().Fingerprint(), &fsm.KeyDelete{Name: "k", After: 1}))
 		virtualtime.Sleep(2 * time.Minute)
 		s.Eventually("k is destroyed", func() bool { return m.View().Count(fsm.TableTombstones) == 2 })
