@@ -483,9 +483,14 @@ func TestAKeyIsNotMistakenForOneWithItsNameAndCreationTime(t *testing.T) {
 		s, own := backUpNewKey()
 		_, other := backUpNewKey()
 
-		report := missing.Find(t.Context(), s.stateOf(own), missing.Evidence{Backups: []string{other}})
-		if texts := strings.Join(report.Texts(), "\n"); !strings.Contains(texts, "k@1") {
-			t.Errorf("the other key is not reported as missing:\n%s", texts)
+		s.must(nil, s.Leader().ProposeAs(t.Context(), s.Operators[0].Public().Fingerprint(), &fsm.KeyDelete{Name: "k", After: 1}))
+		s.Eventually("k is destroyed", func() bool { return s.Leader().View().Count(fsm.TableTombstones) == 1 })
+
+		for _, path := range []string{own, s.backUp("destroyed.backup")} {
+			report := missing.Find(t.Context(), s.stateOf(path), missing.Evidence{Backups: []string{other}})
+			if texts := strings.Join(report.Texts(), "\n"); !strings.Contains(texts, "is missing (k@1)") {
+				t.Errorf("%s: the other key is not reported as missing:\n%s", path, texts)
+			}
 		}
 	})
 }
