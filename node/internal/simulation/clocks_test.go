@@ -23,11 +23,7 @@ func (s script) withClocks() script {
 	if s.seed < firstClockSeed || s.seed%3 != 0 {
 		return s
 	}
-	r := rand.New(rand.NewPCG(s.seed, firstClockSeed))
-	for _, a := range urnOf(clockActions()) {
-		s.steps = slices.Insert(s.steps, r.IntN(len(s.steps)), step{a, r.Uint64()})
-	}
-	return s
+	return s.withInserted(rand.New(rand.NewPCG(s.seed, firstClockSeed)), urnOf(clockActions()))
 }
 
 // clockActions correct the clocks before they end, because the other actions rely on world.now.
@@ -47,7 +43,7 @@ func (w *world) stepOneClock() {
 	need(len(w.status(w.operator()).Ceremonies) == 0)
 	w.say("the clock of %v is wrong by %v for a minute", m, by)
 	m.clockError.Store(int64(by))
-	w.deleteForAnHour(false)
+	w.deleteForAnHour()
 	time.Sleep(time.Minute)
 	w.requireWarning(api.TopicClock, m.Name+"'s clock is")
 	m.clockError.Store(0)
@@ -62,7 +58,7 @@ func (w *world) bootStale() {
 	w.settle()
 	w.stopWaiting()
 	const outage = 3 * time.Hour
-	behind, logTime := outage, time.UnixMilli(w.members[0].View().Time())
+	behind := outage
 	in1970 := w.oneIn(2)
 	w.fault("all nodes lose power, and boot with the time of the power cut, or in 1970: %t", in1970)
 	w.cluster.CrashAll()
@@ -75,32 +71,27 @@ func (w *world) bootStale() {
 	}
 	w.reconnect()
 	time.Sleep(20 * time.Second)
-	w.deleteForAnHour(in1970)
+	learnOutcome := w.tryDeletion(time.Hour)
 
 	w.say("the clocks are corrected")
 	for _, m := range w.members {
 		m.clockError.Store(0)
 	}
 	time.Sleep(11 * time.Second)
-	w.delayed += w.now().Sub(logTime)
 	w.restart(pick(w, w.members))
 	w.settle()
+	learnOutcome()
 	time.Sleep(time.Minute)
 	w.compareKeys(w.members[:1])
 }
 
-// deleteForAnHour tries to delete a version that has no approval rule, if there is one.
-func (w *world) deleteForAnHour(mustBeRefused bool) {
-	candidates := those(w.inState(api.VersionEnabled), func(v *version) bool { return w.rules[v.name] == nil })
-	if len(candidates) == 0 || w.policy.DualControl != nil && *w.policy.DualControl {
+// deleteForAnHour deletes a version that has no approval rule, if there is one.
+func (w *world) deleteForAnHour() {
+	if len(w.deletable()) == 0 {
 		return
 	}
-	c, v, began := w.operator(), pick(w, candidates), w.now()
+	c, v, began := w.operator(), pick(w, w.deletable()), w.now()
 	w.say("%v deletes %v after an hour", c, v)
-	if mustBeRefused {
-		keysStay.require(w.once(c, [16]byte{}, api.KeyDelete, deletion(v, time.Hour), nil) != nil, "%v is deleted", v)
-		return
-	}
 	w.ask(c, api.KeyDelete, deletion(v, time.Hour), nil)
 	v.deleted(began, time.Hour)
 }

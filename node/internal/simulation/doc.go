@@ -49,6 +49,12 @@
 // In a third of the seeds, the syncs of the nodes' own Raft logs take up to a second at times (slow_syncs_test.go).
 // A third of the seeds from 1,000 on also have stale boots and clock steps (clocks_test.go).
 //
+// The seeds from 10,000 on add the faults that no healthy majority corrects. Half of them start with one node or two,
+// which -nodes selects. In half, clocks jump and return (clock_jumps_test.go), and in half a node starts alone just
+// after a change (served_test.go). A quarter end when a machine returns to an earlier disk image, or a log loses its
+// last write (disks_test.go). Those runs check that a copy of each key remains, but do not repair the cluster.
+// TestSingleFaults runs each of these faults with few other steps, and -rounds gives it more seeds.
+//
 // TestPrintedCommandsObeyTheRules has its own histories of grants, removals and repairs, and runs the commands that
 // each repair prints (advice_test.go).
 //

@@ -106,6 +106,11 @@ func (w *world) forgetUses() {
 // jump moves all clocks ahead. To let days pass on timers would take hours of heartbeats.
 func (w *world) jump(d time.Duration) {
 	w.say("%v pass", d)
+	for _, v := range w.inState(api.VersionPending) {
+		if len(w.running()) == 0 && !v.mayBeGone(w.now()) { // a deletion waits for its period in running time
+			v.due = v.due.Add(d)
+		}
+	}
 	w.ahead.Add(int64(d))
 	for _, m := range w.running() {
 		local.SkipTimeForTest(clustertest.LocalOf(m.Node), d)
@@ -140,6 +145,14 @@ func (w *world) upgrade(m *member) {
 	m.old = false
 	m.Config.Memory.ReadUpTo(0)
 	w.restart(m)
+}
+
+func (w *world) upgradeNodes() {
+	for _, m := range those(w.members, func(m *member) bool { return m.old }) {
+		w.fault("%v is upgraded", m)
+		w.upgrade(m)
+	}
+	w.settle()
 }
 
 func (w *world) loseDevice(m *member) {
@@ -271,12 +284,8 @@ func (w *world) finish() {
 	w.stopWaiting()
 	w.settle()
 	w.compareKeys(w.members[:1])
-	for _, m := range those(w.members, func(m *member) bool { return m.old }) {
-		w.fault("%v is upgraded", m)
-		w.upgrade(m)
-	}
-	w.settle()
-	w.jump(8*day + w.delayed)
+	w.upgradeNodes()
+	w.jump(8 * day)
 	allEnds.eventually(func() string {
 		for _, c := range w.status(w.operator()).Ceremonies {
 			return fmt.Sprintf("a %s ceremony is %s", c.Kind, c.State)

@@ -29,6 +29,11 @@ const (
 	claimsHold    property = "the status claims no protection that a trial refutes"
 	adviceIsSafe  property = "the commands that a repair prints only protect, run, and rest on later evidence"
 	refusalsDue   property = "the cause that a refusal names is there"
+
+	lastCopyStays property = "no acknowledged key is erased from its last copy"
+	neverOlder    property = "a node never serves a state older than one that it has served"
+	periodsHold   property = "no version is destroyed before its whole period has passed in running time"
+	clocksRecover property = "once the clocks are right again, deletions complete and valid clients work"
 )
 
 // A failure is a property that does not hold. It ends its run, as the value of a panic.

@@ -95,7 +95,17 @@ func draw(seed uint64) script {
 
 // drawAll is draw with the features that only some seeds have.
 func drawAll(seed uint64) script {
-	return draw(seed).withTransit().withMixed().withFewerNodes().withPlans().withSlowSyncs().withClocks().withRebuild()
+	s := draw(seed).withTransit().withMixed().withFewerNodes().withPlans().withSlowSyncs().withClocks()
+	return s.withLoneStarts().withClockJumps().withRebuild().withDiskFault()
+}
+
+// withInserted inserts a step for each action at a random position.
+func (s script) withInserted(r *rand.Rand, inserted []action) script {
+	s.steps = slices.Clone(s.steps)
+	for _, a := range inserted {
+		s.steps = slices.Insert(s.steps, r.IntN(len(s.steps)), step{a, r.Uint64()})
+	}
+	return s
 }
 
 // urnOf has each action as often as its weight says.
@@ -147,6 +157,9 @@ func (s script) run(t *testing.T) (o outcome) {
 			o.taken = append(o.taken, next)
 			if w.take(next); len(w.story) == said {
 				o.taken = o.taken[:len(o.taken)-1]
+			}
+			if w.over {
+				return
 			}
 		}
 		w.take(step{action: action{do: (*world).finish}})
@@ -240,7 +253,8 @@ func simulate(t *testing.T, seeds iter.Seq[uint64]) {
 		}
 	}
 	var counts []string
-	for _, a := range slices.Concat(actions(), planActions(), transitActions(), mixedActions(), clockActions()) {
+	for _, a := range slices.Concat(actions(), planActions(), transitActions(), mixedActions(), clockActions(),
+		clockJumpActions(), servedActions(), diskActions()) {
 		counts = append(counts, fmt.Sprintf("%s: %d", a.name, taken[a.name]))
 	}
 	t.Logf("%d runs, %d steps (%s)", runs, steps, strings.Join(counts, ", "))

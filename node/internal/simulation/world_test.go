@@ -79,6 +79,9 @@ type member struct {
 
 	clockError atomic.Int64 // how far its clock is ahead of world.now
 
+	dataImage, deviceImage diskImage // of an earlier time; zero until takeImages
+	reverted               bool      // it has returned to dataImage
+
 	damaged map[string][]byte // what its damaged share files held, by name
 
 	has   equipment // zero unless the cluster is mixed
@@ -97,8 +100,7 @@ type world struct {
 	setup
 	cluster       *nodetest.Cluster
 	members       []*member
-	ahead         atomic.Int64  // how far all clocks have jumped
-	delayed       time.Duration // the most by which corrections of the clocks may have delayed a deletion
+	ahead         atomic.Int64 // how far all clocks have jumped
 	people        map[string]*person
 	connections   map[caller]*client.Client
 	web           *http.Client // for the Transit ports
@@ -132,6 +134,7 @@ type world struct {
 	denied    []string  // ceremonies that a repair has ended
 	insisting bool      // requests must succeed in spite of faults, as status has promised
 	restored  bool      // a backup was restored
+	over      bool      // a disk has lost data, so the model no longer applies and no step follows
 
 	lastCard      *lastCard
 	lackedScratch bool // a software device was pulled at some time, or hardware had no scratch device
@@ -266,6 +269,9 @@ func (w *world) take(s step) {
 		}()
 		s.do(w)
 	}()
+	if w.over {
+		return
+	}
 	w.insisting = false
 	w.watchWaiting()
 	w.keepFiles()
@@ -307,6 +313,8 @@ func those[T any](all []T, keep func(T) bool) []T {
 func (w *world) oneIn(n int) bool { return w.rand.IntN(n) == 0 }
 
 func (w *world) running() []*member { return those(w.members, (*member).runs) }
+
+func (w *world) hasMajority() bool { return len(w.running()) > len(w.members)/2 }
 
 // enabledVersion is the command version of the cluster once all members are upgraded.
 func (w *world) enabledVersion() uint64 {
