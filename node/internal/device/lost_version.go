@@ -22,14 +22,22 @@ type LostVersion struct {
 }
 
 // AsLostVersion reports whether an object is a lost version, and if so describes it. That requires
-// that a node created the object in an earlier incarnation of the cluster, that view has no version
-// for the object's request, and that the label ends in a valid version number.
+// that [AsUnrecordedVersion] accepts the object, and that it is from an earlier incarnation of the cluster.
 func AsLostVersion(view *fsm.View, object hsm.Object) (LostVersion, bool) {
 	// A node tags each object that it creates with the request ID and the cluster's incarnation, a number
 	// that grows with each recovery or restore.
+	if tag, _ := parseTag(object.Tag); tag.Incarnation >= view.Incarnation() {
+		return LostVersion{}, false
+	}
+	return AsUnrecordedVersion(view, object)
+}
+
+// AsUnrecordedVersion describes an object that a node created, if view has no version for the object's request and
+// the label ends in a valid version number. In the current incarnation, such an object is either the leftover of a
+// creation, or a version that a damaged or reverted log has lost.
+func AsUnrecordedVersion(view *fsm.View, object hsm.Object) (LostVersion, bool) {
 	tag, tagged := parseTag(object.Tag)
-	cluster, ok := view.Cluster()
-	if !tagged || !ok || tag.Incarnation >= cluster.Incarnation {
+	if !tagged {
 		return LostVersion{}, false
 	}
 	if _, ok := view.VersionByRequest(tag.request); ok {

@@ -200,7 +200,7 @@ func (k *Keys) latestViewForAdoption(ctx context.Context, object hsm.Object, ref
 	if err != nil {
 		return nil, err
 	}
-	lost, isLost := device.AsLostVersion(view, object)
+	lost, isLost := device.AsUnrecordedVersion(view, object)
 	labelName, isFullName := lost.KeyName() // a label holds only the end of a long name
 	newName, _, _ := strings.Cut(ref, "@")
 	keepsName := newName == "" || (isFullName && newName == labelName)
@@ -250,8 +250,9 @@ func (k *Keys) adoptionSpec(view *fsm.View, object hsm.Object, ref string) (spec
 	if isPinned && pinnedName != spec.Name {
 		return spec, ruleBoundNameError(pinnedName)
 	}
-	if isLost && !isPinned { // the key may have a rule even if this node has not pinned the version
-		if err := k.checkLabelAllowsName(view, lost, spec.Name); err != nil {
+	// The key may have a rule even if this node has not pinned the version, as after a revert of its data directory.
+	if labelled, ok := device.AsUnrecordedVersion(view, object); ok && !isPinned {
+		if err := k.checkLabelAllowsName(view, labelled, spec.Name); err != nil {
 			return spec, err
 		}
 	}

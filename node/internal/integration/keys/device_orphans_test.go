@@ -3,6 +3,7 @@ package keys_test
 import (
 	"context"
 	"crypto"
+	"errors"
 	"os"
 	"path"
 	"strings"
@@ -10,9 +11,9 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
-	"github.com/keycustodian/keycustodian/hsm/soft"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -56,6 +57,51 @@ func crashInCreation(f *clustertest.Fixture, m *nodetest.Member, keyType hsm.Key
 	return spec
 }
 
+// revertDataAfter calls change, and restarts m with the data directory from before that call and its present device.
+func revertDataAfter(t *testing.T, m *nodetest.Member, change func()) {
+	saved := t.TempDir()
+	virtualtime.Sleep(time.Minute)
+	clustertest.Must(t, os.CopyFS(saved, os.DirFS(m.Config.Dir)))
+	change()
+	m.Close()
+	clustertest.Must(t, os.RemoveAll(m.Config.Dir))
+	clustertest.Must(t, os.Mkdir(m.Config.Dir, 0o700))
+	clustertest.Must(t, os.CopyFS(m.Config.Dir, os.DirFS(saved)))
+	m.Start()
+	virtualtime.Sleep(time.Minute)
+}
+
+func TestAVersionThatTheLogHasLostStaysUnderItsRule(t *testing.T) {
+	t.Parallel()
+	clustertest.NeedsOwnRaft(t)
+	synctest.Test(t, func(t *testing.T) {
+		f := clustertest.Start(t, 1, nodetest.Options{Dir: t.TempDir(), Operators: 3})
+		m := f.Members[0]
+		ruled{f.Cluster, t}.setRule("root")
+		f.Create(m, "root", hsm.ECDSAP256)
+		var acknowledged crypto.PublicKey
+		revertDataAfter(t, m, func() {
+			_, err := m.RotateKey(t.Context(), "root", clustertest.RequestID(1))
+			clustertest.Must(t, err)
+			key, err := m.Key(t.Context(), "root@2")
+			clustertest.Must(t, err)
+			acknowledged = key.Public()
+		})
+
+		slot := clustertest.ObjectSummary(m.Node).Quarantined[0].Slot
+		if _, err := m.AdoptAside(t.Context(), m.Self(), slot, "free"); !errors.Is(err, fsm.NotAllowed) {
+			t.Fatalf("the adoption under a name without a rule: %v", err)
+		}
+		backup := clustertest.Backup(t, f.Cluster)
+		m.Close()
+		clustertest.RestoreAll(t, f.Cluster, f.Members, backup, node.RestoreOptions{AcceptLoss: true})
+		virtualtime.Sleep(time.Minute)
+		_, err := m.AdoptAside(t.Context(), m.Self(), slot, "root@2")
+		clustertest.Must(t, err)
+		wantPublicKey(t, m, "root@2", acknowledged)
+	})
+}
+
 // The data directory loses exactly the entries of an acknowledged key, whose object then looks like the leftover
 // of a crash.
 func TestAKeyThatTheLogHasLostIsQuarantined(t *testing.T) {
@@ -63,28 +109,16 @@ func TestAKeyThatTheLogHasLostIsQuarantined(t *testing.T) {
 	clustertest.NeedsOwnRaft(t)
 	synctest.Test(t, func(t *testing.T) {
 		f := clustertest.Start(t, 1, nodetest.Options{Dir: t.TempDir()})
-		m, saved := f.Members[0], t.TempDir()
+		m := f.Members[0]
 		f.Create(m, "before", hsm.ECDSAP256)
-		virtualtime.Sleep(time.Minute)
-		clustertest.Must(t, os.CopyFS(saved, os.DirFS(m.Config.Dir)))
-		acknowledged := f.Create(m, "last", hsm.ECDSAP256).Public()
-		m.Close()
-		clustertest.Must(t, os.RemoveAll(m.Config.Dir))
-		clustertest.Must(t, os.Mkdir(m.Config.Dir, 0o700))
-		clustertest.Must(t, os.CopyFS(m.Config.Dir, os.DirFS(saved)))
-		device, err := soft.Open(soft.Options{Path: m.DeviceFile(), Seal: m.Seal})
-		clustertest.Must(t, err)
-		m.Device = hsmtest.Fault(device)
-		m.Config.Device.Device = m.Device
-		m.Node, err = node.Open(t.Context(), m.Config)
-		clustertest.Must(t, err)
-		virtualtime.Sleep(time.Minute)
+		var acknowledged crypto.PublicKey
+		revertDataAfter(t, m, func() { acknowledged = f.Create(m, "last", hsm.ECDSAP256).Public() })
 
 		quarantined := clustertest.ObjectSummary(m.Node).Quarantined
 		if len(quarantined) != 1 || quarantined[0].Label != "last@1" {
 			t.Fatalf("the quarantine has %+v, want last@1", quarantined)
 		}
-		_, err = m.AdoptAside(t.Context(), m.Self(), quarantined[0].Slot, "last@1")
+		_, err := m.AdoptAside(t.Context(), m.Self(), quarantined[0].Slot, "last@1")
 		clustertest.Must(t, err)
 		wantPublicKey(t, m, "last", acknowledged)
 		f.CheckSign(m, "last")
