@@ -9,6 +9,7 @@ import (
 	"crypto/sha256"
 	"fmt"
 	"os"
+	"slices"
 	"strings"
 )
 
@@ -16,21 +17,28 @@ import (
 // machine.
 const TestVariable = "KEYCUSTODIAN_TEST_MACHINE"
 
-// ID returns this machine's ID, or "" if the system has none. Most containers have no machine ID, and use that of the
-// running kernel instead. Send only its [Hash]: the ID is confidential, because other programs derive keys from it.
+// ID returns this machine's IDs, separated by spaces: that of the system, and that of the running kernel, which a
+// container shares with its host. Send only their [Hash]: other programs derive keys from the first.
 func ID() string {
-	id := os.Getenv(TestVariable)
+	var ids []string
 	for _, path := range []string{"/etc/machine-id", "/proc/sys/kernel/random/boot_id"} {
 		content, _ := os.ReadFile(path) // a missing file is equivalent to an empty one
-		id = cmp.Or(id, strings.TrimSpace(string(content)))
+		ids = append(ids, strings.TrimSpace(string(content)))
 	}
-	return id
+	return cmp.Or(os.Getenv(TestVariable), strings.Join(ids, " "))
 }
 
-// Hash returns a hash of a machine ID, or "" if id is empty.
-func Hash(id string) string {
-	if id == "" {
-		return ""
+// Hash replaces each of the IDs with its hash.
+func Hash(ids string) string {
+	hashes := strings.Fields(ids)
+	for i, id := range hashes {
+		hashes[i] = fmt.Sprintf("%x", sha256.Sum256([]byte("keycustodian v1 machine\x00"+id)))
 	}
-	return fmt.Sprintf("%x", sha256.Sum256([]byte("keycustodian v1 machine\x00"+id)))
+	return strings.Join(hashes, " ")
+}
+
+// Same reports whether two results of [Hash] have an ID in common.
+func Same(a, b string) bool {
+	others := strings.Fields(b)
+	return slices.ContainsFunc(strings.Fields(a), func(hash string) bool { return slices.Contains(others, hash) })
 }

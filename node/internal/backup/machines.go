@@ -8,6 +8,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/system/machine"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -53,8 +54,8 @@ func (b *Manager) refreshMachines(ctx context.Context, view *fsm.View) {
 func (b *Manager) isMembersMachine(ctx context.Context, hash string) bool {
 	view := b.node.View()
 	b.refreshMachines(ctx, view)
-	isMatch := func(m *fsm.Member) bool { return b.machines.Value()[m.ID].Hash == hash }
-	return hash != "" && slices.ContainsFunc(slices.Collect(view.Members()), isMatch)
+	isMatch := func(m *fsm.Member) bool { return machine.Same(b.machines.Value()[m.ID].Hash, hash) }
+	return slices.ContainsFunc(slices.Collect(view.Members()), isMatch)
 }
 
 // MissingKeys describes the key versions that only an older file in a member's backup directory has, or returns "".
