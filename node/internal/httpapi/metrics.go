@@ -239,7 +239,7 @@ func gaugeTable() []gauge {
 		{"keycustodian_clients_ending", "Clients in the last sixth of their lifetime that expire within 30 days.",
 			func(g *gaugeInput) float64 { return float64(len(g.expiring)) }},
 		{"keycustodian_keys_overdue",
-			"Keys whose scheduled rotation is more than half an hour late, or has stopped because a clock was ahead.",
+			"Keys whose scheduled rotation is more than half an hour late.",
 			func(g *gaugeInput) float64 { return float64(g.keys.Overdue) }},
 		{"keycustodian_ceremonies_open", "Ceremonies that have not finished.",
 			func(g *gaugeInput) float64 { return float64(g.ceremonies) }},

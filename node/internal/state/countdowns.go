@@ -36,8 +36,8 @@ type SavedCountdown struct {
 // deadlineOf returns the key of v's countdown.
 func deadlineOf(v *fsm.Version) int64 { return v.DeleteAfter / 1000 }
 
-// periodOf returns the waiting period of v. If the row does not record it, the result is right only if view is the state
-// in which the deadline was set.
+// periodOf returns the waiting period of v. If the row does not record it, the result is right only if view is the
+// state in which the deadline was set.
 func periodOf(view *fsm.View, v *fsm.Version) time.Duration {
 	return time.Duration(cmp.Or(v.DeleteWait, v.DeleteAfter-view.Time())) * time.Millisecond
 }

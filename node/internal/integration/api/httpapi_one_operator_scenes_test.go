@@ -85,6 +85,7 @@ func (o *loner) tryClients() {
 	o.try(api.ClientUnlimit, api.ClientUnlimitRequest{Client: "app", Keys: "*"})
 	o.try(api.ClientRemove, api.ClientRemoveRequest{Client: "app"})
 	o.try(api.ClusterUpgrade, api.UpgradeRequest{})
+	o.try(api.ClusterResetTime, api.ResetTimeRequest{Now: time.Now()})
 	o.try(api.OperatorAccept, api.AcceptRequest{Client: "left"})
 
 	token := nodetest.NewOperator("token").Public().Fingerprint().String()

@@ -41,7 +41,7 @@ var operatorOutcomes = []struct {
 		"client.remove", "client.set", "client.limit", "token.remove",
 		"member.remove", "member.leave",
 		"device.retire", "key.destroy-except", "operator.accept",
-		"cluster.upgrade",
+		"cluster.upgrade", "cluster.reset-time",
 		"plan.post", "plan.list", "plan.show",
 		"ceremony.approve", "ceremony.deny",
 		"cluster.backup", "cluster.backup-confirm", "cluster.backup-check", "cluster.plan",

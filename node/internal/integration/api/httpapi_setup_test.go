@@ -121,9 +121,11 @@ func TestEscrowFilesGoOnlyToTheApproversOfAPlan(t *testing.T) {
 			request.People = append(request.People,
 				api.EscrowPerson{Name: name, Recipient: identity.Recipient().String()})
 		}
-		for reason, allowed := range map[string]int{
-			"by hand": 0, "[plan B] by hand": 0, "[plan 0123456789abcdef0123456789abcdef step 1]": 0, "by field": 2,
-		} {
+		request.Reason = "[plan 0123456789abcdef0123456789abcdef step 1]"
+		if _, err := alice.Escrow(t.Context(), request); err == nil {
+			t.Error("a reason imitated a plan's step")
+		}
+		for reason, allowed := range map[string]int{"by hand": 0, "[plan B] by hand": 0, "by field": 2} {
 			request.Reason, request.AllowCollection = reason, reason == "by field"
 			opened, err := alice.Escrow(t.Context(), request)
 			clustertest.Must(t, err)

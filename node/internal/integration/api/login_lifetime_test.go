@@ -7,6 +7,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/dev/testissuer"
+	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 )
 
 func TestALoginHasItsOwnSessionLength(t *testing.T) {
@@ -24,12 +25,19 @@ func TestALoginHasItsOwnSessionLength(t *testing.T) {
 				if int64(renewed.Seconds) != min(seconds, 900) || m.View().Index() != index {
 					t.Errorf("%d seconds, %d new entries", renewed.Seconds, m.View().Index()-index)
 				}
-				setAhead(-46 * time.Minute)
-				f.lookUp(m, session).want(403, "the session would last longer")
+				setAhead(46 * time.Minute)
+				claims := testissuer.ClaimsOf("app")
+				claims["exp"] = time.Now().Add(time.Hour).Unix()
+				tooLong := f.login(m, "app", f.issuer.Sign(claims)).want(200, "kcs1.").Auth.Token
+				setAhead(0)
+				f.lookUp(m, tooLong).want(403, "the session would last longer")
 				setAhead(length - time.Second)
 				f.lookUp(m, session).want(200, "")
 				setAhead(length)
 				f.lookUp(m, session).want(403, "the session expired").want(403, "invalid token")
+				virtualtime.Sleep(15 * time.Second)
+				setAhead(-46 * time.Minute)
+				f.lookUp(m, session).want(403, "the session expired")
 			})
 		})
 	}
