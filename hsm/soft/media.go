@@ -83,6 +83,7 @@ func (d *disk) WriteAt(p []byte, offset int64) (int, error) {
 	if size, err := d.size(); err == nil && size < offset {
 		d.hasGap.Store(true)
 	}
+	preallocate(d.currentFile(), offset)
 	return d.currentFile().WriteAt(p, offset)
 }
 

@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/node/internal/datadir"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
@@ -121,7 +122,13 @@ func (r *RejectedPINs) SendIfSafe(
 	if attempt == (pinAttempt{}) {
 		return send() // the device cannot reject this PIN
 	}
-	if err := r.recordPending(attempt); err != nil {
+	err = r.recordPending(attempt)
+	if kind == UserPINKind && datadir.IsDiskFull(err) && hasAllUserTries(ctx, device) {
+		// A full disk must not stop the keys. The device's own counter serves as the record instead: if the
+		// PIN is wrong, a try is missing at the next start.
+		err = nil
+	}
+	if err != nil {
 		return fmt.Errorf("the PIN was not sent to the device, because the attempt could not be recorded: %w", err)
 	}
 	err = send()
@@ -137,6 +144,13 @@ func (r *RejectedPINs) SendIfSafe(
 		return errors.Join(err, saveErr)
 	}
 	return err // the outcome is unknown, so the attempt remains on record
+}
+
+// hasAllUserTries reports whether device shows no wrong user PIN since the last correct one. A card does not report
+// its maximum, so three tries, the usual number, count as all.
+func hasAllUserTries(ctx context.Context, device hsm.Device) bool {
+	tries, err := device.Tries(ctx)
+	return err == nil && (tries.UserRight || tries.User >= max(tries.UserMax, 3))
 }
 
 // cannotRejectSOPIN reports whether the device that info describes is blank and will not verify soPIN.

@@ -220,6 +220,37 @@ func TestALockedDeviceIsNotReplaced(t *testing.T) {
 	})
 }
 
+func TestAFullDiskAllowsALoginButNoSecondWrongPIN(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		f, m, device := startMoody(t)
+		f.Create(m, "k", hsm.ECDSAP256)
+		clustertest.OnChange(m.Config.Memory, func(name string) error {
+			if name == "pin-rejected" {
+				return syscall.ENOSPC
+			}
+			return nil
+		})
+		restartWith := func(pin string) {
+			m.Close()
+			m.Config.Device.PIN = source(pin)
+			device.out.Store(true)
+			m.Start()
+			virtualtime.Sleep(time.Minute)
+		}
+		restartWith(nodetest.PIN)
+		f.CheckSign(m, "k")
+
+		before := tries(f, m)
+		restartWith(clustertest.WrongPIN)
+		logins := m.Device.Calls(hsmtest.OpLogin)
+		restartWith(clustertest.WrongPIN)
+		if left := tries(f, m); left != before-1 || m.Device.Calls(hsmtest.OpLogin) != logins {
+			t.Errorf("%d tries were spent, want 1", before-left)
+		}
+	})
+}
+
 func TestAPINOfUnknownOutcomeCountsAsRejected(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
