@@ -85,7 +85,7 @@ func TestOnlyTheProgramUsesKeysByAnOldState(t *testing.T) {
 		}
 		m.Restart()
 		f.Network.Isolate(m.Host)
-		if err := use(m.Self()); !errors.Is(err, node.ErrStale) {
+		if err := use(m.Self()); !errors.Is(err, node.ErrNoLeader) {
 			t.Errorf("after a restart: %v", err)
 		}
 	})

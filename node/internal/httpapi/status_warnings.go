@@ -66,7 +66,10 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 		return w
 	}
 	s.hostWarnings(&w, view, status.HostLog)
-	w.addIf(api.TopicQuorum, !status.Quorum,
+	// No other node can help a sole voter that cannot write, and its own warning names the disk.
+	isOtherVoter := func(m *fsm.Member) bool { return m.Voter && m.ID != s.node.ID() }
+	isBlockedByDisk := s.node.DiskErr() != nil && !slices.ContainsFunc(slices.Collect(view.Members()), isOtherVoter)
+	w.addIf(api.TopicQuorum, !status.Quorum && !isBlockedByDisk,
 		"no quorum: changes are refused, and keys remain usable under the last known policy for at most %v",
 		words.Duration(cluster.Policy.StaleTime()))
 	w.addIf(api.TopicRebuild, view.Rebuilding(),

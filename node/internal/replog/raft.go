@@ -223,6 +223,7 @@ func (l *Raft) initComponents(alignedLog *snapshotAlignedLog) {
 
 	// From now on, an unrecoverable error in a store stops the log.
 	l.stores.stable.fail = l.fail
+	l.stores.stable.awaitRetry = l.awaitSpaceIfSoleVoter
 	l.stores.monitored.fail = l.fail
 	l.stores.checksummed.fail = l.fail
 }

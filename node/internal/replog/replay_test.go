@@ -247,3 +247,30 @@ func TestANewSoleVoterFirstAppliesWhatTheOthersCommitted(t *testing.T) {
 		}
 	})
 }
+
+func TestASoleVoterThatCannotSaveItsTermKeepsRunning(t *testing.T) {
+	t.Parallel()
+	onVirtualTime(t, func(t *testing.T) {
+		cluster, disk := newTestCluster(t), &fullDisk{InmemStore: raft.NewInmemStore()}
+		d := disks{"a": {Log: disk, Snapshots: raft.NewInmemSnapshotStore()}}
+		a := cluster.start("a", d.use)
+		cluster.bootstrap(a)
+		a.mustPropose("served")
+		disk.full.Store(true)
+		if _, err := a.propose("refused"); err == nil {
+			t.Fatal("the disk is not full")
+		}
+		for range 2 {
+			virtualtime.Sleep(time.Minute)
+			_, err := a.ReadBarrier(t.Context())
+			cluster.must(err)
+			a.wantValues("served")
+			a.close()
+			a = cluster.start("a", d.use)
+		}
+		virtualtime.Sleep(time.Minute)
+		disk.full.Store(false)
+		cluster.until(a.IsLeader)
+		a.mustPropose("later")
+	})
+}

@@ -15,7 +15,7 @@ import (
 // ErrDisk means that this node cannot write its log, or a snapshot that the leader sends, because its
 // disk is full or failing. While it cannot store entries, the node continues with the state that it
 // has, and rejects changes. It normally recovers by itself once a write succeeds. A failure to write
-// Raft's current term also matches ErrDisk, but stops the log permanently.
+// Raft's current term also matches ErrDisk, but stops the log permanently, except at a sole voter.
 var ErrDisk = errors.New("the log cannot be written on this node's disk")
 
 // A diskFailure describes a failed write to the log.

@@ -162,14 +162,16 @@ func TestATermThatCannotBeWrittenStopsTheLog(t *testing.T) {
 	})
 }
 
-// A start on a full disk is refused with the reason, and does not end the goroutine that asked for
+// A start on a failing disk is refused with the reason, and does not end the goroutine that asked for
 // it.
-func TestAStartOnAFullDiskIsRefused(t *testing.T) {
+func TestAStartOnAFailingDiskIsRefused(t *testing.T) {
 	t.Parallel()
 	onVirtualTime(t, func(t *testing.T) {
 		var disk fullDisk
 		cluster, a, b, c := threeNodes(t, withDisk(&disk))
 		c.close()
+		disk.lost = syscall.EIO
+		disk.tried.Store(true)
 		disk.full.Store(true)
 		_, config := cluster.memory("c")
 		config.Memory = &MemoryStores{Log: &disk, Snapshots: raft.NewInmemSnapshotStore()}
@@ -179,7 +181,7 @@ func TestAStartOnAFullDiskIsRefused(t *testing.T) {
 			_, err := OpenRaft(config)
 			ended <- err
 		}()
-		if err := <-ended; !errors.Is(err, ErrDisk) || !errors.Is(err, syscall.ENOSPC) {
+		if err := <-ended; !errors.Is(err, ErrDisk) || !errors.Is(err, syscall.EIO) {
 			t.Errorf("the start: %v", err)
 		}
 		if _, err := cluster.leader(a, b).propose("go on"); err != nil {

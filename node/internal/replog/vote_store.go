@@ -9,6 +9,8 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+
+	"github.com/keycustodian/keycustodian/node/internal/datadir"
 )
 
 // Keys in Raft's stable store.
@@ -39,6 +41,9 @@ type voteStore struct {
 	// the library with this store.
 	fail func(error)
 
+	// awaitRetry, if not nil, is called after a failed write. It waits, and reports whether to try again.
+	awaitRetry func(error) bool
+
 	mu          sync.Mutex // guards the following fields
 	savedTerm   uint64     // the current term, if this process has written it, or 0
 	pendingTerm uint64     // the term of a vote whose candidate has not been set yet, or 0
@@ -58,12 +63,26 @@ func (v *voteStore) SetUint64(key []byte, value uint64) error {
 	if value != 0 && value == v.savedTerm {
 		return nil
 	}
-	defer v.writes.recordSince(time.Now())
-	if err := v.StableStore.SetUint64(key, value); err != nil {
+	stored, readErr := v.StableStore.GetUint64(key)
+	isStored := readErr == nil && stored == value // Raft starts by writing back the term that it has read
+	err := v.write(func() error { return v.StableStore.SetUint64(key, value) })
+	if err != nil && !(isStored && datadir.IsDiskFull(err)) {
 		return v.failAndExitOnError(err)
 	}
 	v.savedTerm = value
 	return nil
+}
+
+// write calls attempt until it succeeds or v.awaitRetry gives up, and measures each call.
+func (v *voteStore) write(attempt func() error) error {
+	for {
+		start := time.Now()
+		err := attempt()
+		v.writes.recordSince(start)
+		if err == nil || v.awaitRetry == nil || !v.awaitRetry(err) {
+			return err
+		}
+	}
 }
 
 // failAndExitOnError handles the result of writing the current term. After a failure, it calls v.fail
@@ -94,8 +113,7 @@ func (v *voteStore) Set(key, value []byte) error {
 	}
 	record := binary.BigEndian.AppendUint64(nil, term)
 	record = append(record, value...)
-	defer v.writes.recordSince(time.Now())
-	return v.StableStore.Set([]byte(keyVote), record)
+	return v.write(func() error { return v.StableStore.Set([]byte(keyVote), record) })
 }
 
 // GetUint64 implements [raft.StableStore]. It reads the term of a vote from the combined record.

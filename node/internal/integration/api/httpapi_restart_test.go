@@ -92,6 +92,9 @@ func TestASingleNodeServesItsKeysOnAFullDisk(t *testing.T) {
 			if keys := status.Availability; keys.Working != 1 || !keys.Until.IsZero() {
 				t.Errorf("%s, the status reports %+v", when, keys)
 			}
+			if warnings := strings.Join(status.Warnings, "\n"); strings.Contains(warnings, "no quorum") {
+				t.Errorf("%s, the status warns: %s", when, warnings)
+			}
 		}
 
 		fill(true)

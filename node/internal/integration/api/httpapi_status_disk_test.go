@@ -54,7 +54,9 @@ func TestStatusCountsFullDisks(t *testing.T) {
 			t.Errorf("with one disk full: %+v, %+v, quorum %v", s.CanLose, s.Restore, s.Quorum)
 		}
 
-		stuck.Restart()
+		stuck.Crash()
+		clustertest.ForgetCommits(stuck)
+		stuck.Start()
 		if err := make(c.Leader(), "two"); err != nil {
 			t.Fatal(err)
 		}

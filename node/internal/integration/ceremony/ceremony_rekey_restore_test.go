@@ -171,6 +171,7 @@ func TestAnOldSnapshotDamagesNoFormerShare(t *testing.T) {
 			m.Crash()
 		}
 		virtualtime.Sleep(time.Minute) // no leader is left that could bring it up to date
+		clustertest.ForgetCommits(late)
 		late.Start()
 		virtualtime.Sleep(time.Minute)
 		if former, _ := r.Members[0].View().FormerSharing(); late.View().Index() >= former.Proven {

@@ -176,7 +176,7 @@ func TestANewKeyBeforeAnyKeyIsProven(t *testing.T) {
 	})
 }
 
-// A node that starts without a majority has the state of its snapshot, and cannot evict later keys. Its device is not full for that reason.
+// A node that starts without a majority may have the state of its snapshot, and then cannot evict later keys. Its device is not full for that reason.
 func TestANewKeyBeforeTheLogIsReplayed(t *testing.T) {
 	testtier.Long(t)
 	clustertest.NeedsOwnRaft(t)
@@ -189,6 +189,7 @@ func TestANewKeyBeforeTheLogIsReplayed(t *testing.T) {
 		clustertest.MakeKeys(t, m, "unknown", 8)
 		virtualtime.Sleep(time.Minute)
 		f.CrashAll()
+		clustertest.ForgetCommits(m)
 		m.Start()
 		virtualtime.Sleep(10 * time.Second)
 		if o := clustertest.ObjectSummary(m.Node); o.Orphans < 3 { // a new key needs two slots

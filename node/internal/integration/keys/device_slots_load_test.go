@@ -197,6 +197,7 @@ func TestAKeyThatIsHereIsNotUnwrappedAgain(t *testing.T) {
 		}
 		m.Crash()
 		f.Network.Isolate(m.Host)
+		clustertest.ForgetCommits(m)
 		before := m.Device.Calls(hsmtest.OpUnwrap)
 		m.Start()
 		f.Eventually("the device is listed", func() bool { return clustertest.ObjectSummary(m.Node).Orphans == count })
