@@ -68,7 +68,7 @@ func (p *Peers) recordPlans(updates []planProgress) {
 	})
 }
 
-// mergePlans merges updates into a copy of known. It returns at most maxPlans unexpired plans, newest first.
+// mergePlans merges updates into a copy of known. It returns at most maxPlans plans, newest first.
 func mergePlans(known, updates []planProgress, now time.Time) []planProgress {
 	all := slices.Clone(known)
 	for _, update := range updates {
@@ -79,7 +79,9 @@ func mergePlans(known, updates []planProgress, now time.Time) []planProgress {
 		update.Reported = min(update.Reported, now.UnixMilli())
 		i := slices.IndexFunc(all, func(p planProgress) bool { return p.ID == update.ID })
 		if i < 0 {
-			all = append(all, update)
+			if !update.isOutsideRetention(now) {
+				all = append(all, update)
+			}
 			continue
 		}
 		stored := &all[i]
@@ -90,7 +92,8 @@ func mergePlans(known, updates []planProgress, now time.Time) []planProgress {
 			stored.Reported, stored.Running = update.Reported, update.Running
 		}
 	}
-	all = slices.DeleteFunc(all, func(p planProgress) bool { return p.isOutsideRetention(now) })
+	// A plan that has not ended stays, because this node's clock may be wrong. StoppedPlans omits it meanwhile.
+	all = slices.DeleteFunc(all, func(p planProgress) bool { return p.Ended && p.isOutsideRetention(now) })
 	slices.SortFunc(all, func(a, b planProgress) int {
 		return cmp.Or(cmp.Compare(b.Created, a.Created), cmp.Compare(a.ID, b.ID))
 	})
@@ -102,9 +105,9 @@ func mergePlans(known, updates []planProgress, now time.Time) []planProgress {
 		laterPlanBegun[p.Intention] = laterPlanBegun[p.Intention] || p.Done > 0
 	}
 
-	// If there are too many plans, first evict the oldest of those that have ended or have completed no step.
+	// If there are too many plans, first evict the oldest of those that have ended, expired or completed no step.
 	for i := len(all) - 1; i >= 0 && len(all) > maxPlans; i-- {
-		if all[i].Ended || all[i].Done == 0 {
+		if all[i].Ended || all[i].Done == 0 || all[i].isOutsideRetention(now) {
 			all = slices.Delete(all, i, i+1)
 		}
 	}
