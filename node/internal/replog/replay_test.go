@@ -193,13 +193,16 @@ func TestOnlyASoleVoterConfirmsItsStateOnAFullDisk(t *testing.T) {
 				cluster.bootstrap(a)
 				cluster.must(a.AddMember(t.Context(), b.peer()))
 				a.mustPropose("served")
+				served := a.appliedFile.Latest()
 				test.change(a, b)
 				a.close()
 				b.close()
 				cluster.heal()
 
-				if test.isSole {
-					d["a"].Mark = nil // a full disk can keep it from being written
+				// A full disk can keep the mark from being written.
+				d["a"].Mark = new(AppliedIndexFile)
+				if !test.isSole {
+					d["a"].Mark.Advance(served)
 				}
 				d.setFull("a", true)
 				d.setFull("b", true)
