@@ -187,7 +187,7 @@ func TestAHoldersClockIsWrong(t *testing.T) {
 	})
 }
 
-// After most clocks were ahead, the log's time stays ahead when they are right again. Status says until when.
+// After most clocks were ahead, the leader sets the log time back once they are right again.
 func TestTheLogsTimeIsAhead(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -221,8 +221,7 @@ func TestTheLogsTimeIsAhead(t *testing.T) {
 		join(t, c, c.Members[1], 60)
 		ahead.Store(0)
 		virtualtime.Sleep(15 * time.Second)
-		said := clockWarnings(t, c.Members[1])
-		if !strings.HasPrefix(said, "most members' clocks are 2 hours 59 minutes") || strings.Contains(said, "node-") {
+		if said := clockWarnings(t, c.Members[1]); said != "" {
 			t.Errorf("after they were set right: %s", said)
 		}
 	})
