@@ -285,6 +285,7 @@ func (w *world) finish() {
 	w.settle()
 	w.compareKeys(w.members[:1])
 	w.upgradeNodes()
+	time.Sleep(11 * time.Second) // a node starts to count the deletions of a snapshot when it next compares the clocks
 	w.jump(8 * day)
 	allEnds.eventually(func() string {
 		for _, c := range w.status(w.operator()).Ceremonies {
