@@ -23,7 +23,7 @@ var withoutWait = []string{
 	"client new", "client remove", "cluster accept", "cluster backup", "cluster backup extract",
 	"cluster backup fetch", "cluster backup inspect", "cluster diagnose", "cluster init", "cluster join",
 	"cluster leave", "cluster members", "cluster reconnect", "cluster refresh", "cluster rotate-key",
-	"cluster token list", "cluster token remove", "cluster upgrade", "completion", "completion bash",
+	"cluster reset-time", "cluster token list", "cluster token remove", "cluster upgrade", "completion", "completion bash",
 	"completion fish", "completion powershell", "completion zsh", "console", "conventions", "demo", "dev",
 	"device doctor", "device emulate", "device enroll", "device enter pin", "device enter seal",
 	"device enter so-pin", "device info", "device init", "device list", "device mechanisms", "device objects",
