@@ -158,7 +158,7 @@ func (b *Manager) Confirm(
 		if sent.Record.Index != q.Index || sent.Record.Time != q.At.UnixMilli() {
 			continue
 		}
-		b.recordNewest(&sent.Record)
+		b.recordNewest(new(sent.Record))
 		if remoteCaller == "" {
 			return true
 		}
@@ -169,7 +169,7 @@ func (b *Manager) Confirm(
 			ofFetcher.MissingKeys = shorten(q.MissingKeys)
 		}
 		if b.isMembersMachine(ctx, machineHash) {
-			b.node.Logger().Warn("backup: a download is not off-site: its machine ID is a member's", "by", remoteCaller)
+			b.node.Logger().Warn("backup: a download is not off-site: it comes from a member's machine", "by", remoteCaller)
 			sent = sentRecord{}
 			ofFetcher.Digest, ofFetcher.Record.Contents = dkek.Hash{}, &Contents{} // see isOnMembersMachine
 		}

@@ -194,6 +194,9 @@ func TestABackupOnAMembersMachineIsNotOffsite(t *testing.T) {
 			if loss := f.status(sender).Offsite; !loss.At.IsZero() || loss.Versions != 1 {
 				f.t.Errorf("%s: %+v", when, loss)
 			}
+			if newest := f.status(sender).Backup; newest == nil || time.Since(newest.At) > time.Minute {
+				f.t.Errorf("%s: the newest backup is %+v", when, newest)
+			}
 		}
 		wantNoBackup("on the sender's machine", neighbour)
 		wantNoBackup("on another member's machine", m)
