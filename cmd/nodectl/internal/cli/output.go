@@ -162,13 +162,13 @@ func UnknownObjectsMessage(count int) string {
 		" in the device cannot be identified until the node has received the cluster's state"
 }
 
-// OnlyCopyWarning returns a warning about the first quarantined object that a node created in an earlier incarnation,
-// that is, before a recovery or restore. Such an object may be the only copy of a key. It returns "" if there is none.
-func OnlyCopyWarning(node string, quarantined []api.AsideObject, incarnation uint64) string {
+// OnlyCopyWarning returns a warning about the first quarantined object that a node created. Such an object may be the
+// only copy of a key. It returns "" if there is none.
+func OnlyCopyWarning(node string, quarantined []api.AsideObject) string {
 	for _, o := range quarantined {
-		if o.Incarnation > 0 && o.Incarnation < incarnation {
+		if o.Incarnation > 0 {
 			return fmt.Sprintf("a quarantined object such as %.64q may be the only copy of a key that was "+
-				"created after the restored backup, or lost in a recovery; "+
+				"created after the restored backup, or that the log has lost; "+
 				"to keep it, run nodectl device quarantine adopt %d --node %s", o.Label, o.Slot, node)
 		}
 	}

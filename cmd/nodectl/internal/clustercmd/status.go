@@ -105,7 +105,7 @@ func onlyCopyWarnings(ctx context.Context, s *cli.Session, st api.Status) (warni
 			continue
 		}
 		d, err := s.DeviceInfo(ctx, api.DeviceQuery{Node: m.ID})
-		if text := cli.OnlyCopyWarning(m.Name, d.Aside, st.Cluster.Incarnation); err == nil && text != "" {
+		if text := cli.OnlyCopyWarning(m.Name, d.Aside); err == nil && text != "" {
 			warnings = append(warnings, "on "+m.Name+": "+text)
 		}
 	}

@@ -88,7 +88,7 @@ func (e *examination) findDeviceProblems(name string, d api.DeviceDetails) {
 	if quarantined := d.Aside; len(quarantined) > 0 {
 		what := words.Count(len(quarantined)+d.MoreAside, "quarantined object belongs", "quarantined objects belong") +
 			" to no key"
-		if warning := cli.OnlyCopyWarning(name, quarantined, e.bestStatus.Cluster.Incarnation); warning != "" {
+		if warning := cli.OnlyCopyWarning(name, quarantined); warning != "" {
 			what += "; " + warning
 		}
 		e.report(localdevice.VerdictWarning, name, "device", what, "nodectl device quarantine --node "+name)
