@@ -79,7 +79,8 @@ func (r *rebuilder) includesClient(c *fsm.Client, set fsm.OperatorSet) bool {
 			"until you allow another with nodectl key set", c.Name)
 	case isOperator:
 		r.warn("left out: client %s, who is now an operator", c.Name)
-	case c.Expired(r.backup.Time): // it was already unusable in the lost cluster, so no warning is needed
+	case c.Expired(min(r.backup.Time, time.Now().UnixMilli())): // the backup's time may come from a wrong clock
+		// It was already unusable in the lost cluster, so no warning is needed.
 	case c.Expired(time.Now().UnixMilli()):
 		r.warn("left out: client %s, which expired at %s; if you still need it, add it after the rebuild",
 			c.Name, words.Time(time.UnixMilli(c.Ends)))
