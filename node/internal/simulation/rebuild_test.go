@@ -108,7 +108,12 @@ func (w *world) importKeys(b *backup) (keybackup.Report, error) {
 	c := w.operator()
 	call := func(_ context.Context, route string, request, answer any) error {
 		said := len(w.story)
-		if refusal := w.ask(c, route, request, answer, api.Codes()...); refusal != nil {
+		refusal := w.ask(c, route, request, answer, api.Codes()...)
+		if refusal != nil && refusal.Pending != nil { // a further version of a key that has a rule
+			w.approveImport(refusal.Pending.Ceremony)
+			refusal = w.ask(c, route, request, answer, api.Codes()...)
+		}
+		if refusal != nil {
 			w.story = w.story[:said]
 			return refusal
 		}
@@ -128,6 +133,20 @@ func (w *world) importKeys(b *backup) (keybackup.Report, error) {
 		}
 	}
 	return keybackup.Import(w.ctx(), call, b.content, keybackup.Options{})
+}
+
+// approveImport approves the import of a key version, as the approvers of the key and as enough operators.
+func (w *world) approveImport(id string) {
+	name, _, _ := strings.Cut(w.ceremony(id).Key, "@")
+	by := w.enoughOperators()
+	if r := w.rules[name]; r != nil {
+		by = slices.Concat(w.approvers(r), by)
+	}
+	for _, p := range by {
+		if w.ceremony(id).State == api.CeremonyOpen {
+			w.approve(id, []*person{p})
+		}
+	}
 }
 
 // rebuildHasInherited reports whether a plan has rebuilt the cluster. Single commands drop marks and destroyed versions.
