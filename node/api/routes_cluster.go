@@ -96,7 +96,7 @@ func clusterRoutes() []Route {
 				"Every member must support that version. Cannot be undone."},
 		{Name: ClusterResetTime, Method: post, Path: "/v1/cluster/reset-time", Who: operatorRoles(),
 			Request: ResetTimeRequest{}, Response: Ack{}, Changes: true, Doing: "resetting the time",
-			Doc: "Sets the cluster's time back to the members' clocks, after those were ahead for over an hour."},
+			Doc: "Sets the cluster's time back to the members' clocks, after nodes came to trust a later time."},
 		{Name: MemberList, Method: get, Path: "/v1/members", Who: readerRoles(), Response: Members{},
 			Doing: "listing members",
 			Doc:   "Lists the members."},

@@ -28,6 +28,9 @@ const (
 	// trustDelay is the running time for which the agreed time must stay ahead before the node trusts it.
 	trustDelay = time.Hour
 
+	// maxDowntime is the longest power cut that a node believes without waiting for trustDelay.
+	maxDowntime = 365 * 24 * time.Hour
+
 	// timeLease is how far a running node saves [timeRecord.Latest] ahead, so that nothing that expires before the next
 	// write is valid again after a power cut.
 	timeLease = time.Minute + 2*clockPollInterval
@@ -53,6 +56,15 @@ type timeRecord struct {
 	Delays     cbor.RawMessage        `cbor:"3,keyasint,omitempty"` // only in previousTimeFile, and ignored
 
 	uptimeMillis int64 // when the times were current
+	hasReading   bool  // this process has added an agreed time
+}
+
+// trustAcrossRestart raises the floor to shortly before a time from just before or after a restart. The monotonic clock
+// cannot show whether such a time is wrong, so a later step back must revive nothing, unless the time is implausible.
+func (r *timeRecord) trustAcrossRestart(at int64) {
+	if at-r.Floor <= maxDowntime.Milliseconds() {
+		r.Floor = max(r.Floor, at-trustDelay.Milliseconds())
+	}
 }
 
 // isStale reports whether now is behind a time that has certainly passed.
@@ -96,7 +108,12 @@ func (n *Node) timeRecord(view *fsm.View) timeRecord {
 func (n *Node) updateTimeRecord(poll *clockPoll) {
 	view := n.View()
 	r := n.timeRecord(view)
-	switch now := poll.agreed.UnixMilli(); {
+	now := poll.agreed.UnixMilli()
+	if poll.isConclusive && !r.hasReading {
+		r.trustAcrossRestart(now)
+		r.hasReading = true
+	}
+	switch {
 	case !poll.isConclusive:
 		r.Watched = 0
 	case r.isStale(now):
@@ -145,6 +162,7 @@ func (n *Node) LoadTimeFile(m *Membership) {
 	}
 	m.State.Countdowns.Merge(1 /* quorum */, record.Countdowns)
 	record.Countdowns, record.Delays = nil, nil
+	record.trustAcrossRestart(record.Latest)
 	n.clocks.record.Store(&record)
 }
 

@@ -44,7 +44,8 @@ func (w *world) jumpAndReturn() {
 	if w.oneIn(3) {
 		wrong = []*member{pick(w, w.members)}
 	}
-	w.setClocks(wrong, by, w.oneIn(2))
+	startsAtBoot := w.oneIn(2)
+	w.setClocks(wrong, by, startsAtBoot)
 	w.watchExpired(expired, pick(w, []time.Duration{4 * time.Second, time.Minute}))
 	learnOutcome := func() []*version { return nil }
 	if w.oneIn(2) {
@@ -55,7 +56,8 @@ func (w *world) jumpAndReturn() {
 		}, nil)
 		w.watchExpired(expired, 15*time.Second)
 	}
-	w.setClocks(wrong, 0, w.oneIn(3))
+	endsAtBoot := w.oneIn(3)
+	w.setClocks(wrong, 0, endsAtBoot)
 	w.watchExpired(expired, 15*time.Second)
 	w.settle()
 	deleted = append(deleted, learnOutcome()...)
@@ -87,6 +89,10 @@ func (w *world) jumpAndReturn() {
 	}
 	if by > 0 && w.enabledVersion() < fsm.TimeResetSince {
 		w.upgradeCluster() // until then, the log time cannot go back, and operators refuse ceremonies that expire by it
+	}
+	if by > 0 && by < 365*day && (startsAtBoot || endsAtBoot) { // nodes trust such a time, since it looks like a long power cut
+		w.say("an operator resets the time")
+		w.ask(w.operator(), api.ClusterResetTime, api.ResetTimeRequest{Now: w.now()}, nil)
 	}
 	clocksRecover.eventually(func() string {
 		if ahead := time.UnixMilli(w.newestView().Time()).Sub(w.now()); ahead > time.Minute {

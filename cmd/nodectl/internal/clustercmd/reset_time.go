@@ -7,18 +7,24 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
 func clusterResetTime(a *cli.App) *cobra.Command {
-	return &cobra.Command{
+	c := &cobra.Command{
 		Use: "reset-time", Short: "confirm the nodes' clocks after they were ahead for long", Args: cobra.NoArgs,
-		Long: `Sets the cluster's time back to the nodes' clocks. Nodes come to trust clocks that are
-ahead for over an hour, and then take the right time for a stale one. Run this command
-when cluster status names it. The nodes' clocks must agree with this machine's.`,
+		Long: `Sets the cluster's time back to the nodes' clocks. Nodes can come to trust clocks that
+are ahead, and then take the right time for a stale one. Run this command when cluster
+status names it. The nodes' clocks must agree with this machine's.`,
 		Example: "  nodectl cluster reset-time",
 		RunE: func(c *cobra.Command, _ []string) error {
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
+				what := "this sets the cluster's time back to " + words.Time(time.Now()) +
+					": if that time is wrong, expired clients can work again, and valid ones can expire early"
+				if err := a.Confirm(ctx, what); err != nil {
+					return err
+				}
 				var result api.Ack
 				request := api.ResetTimeRequest{Now: time.Now()}
 				if err := s.Call(ctx, api.ClusterResetTime, request, &result); err != nil {
@@ -28,4 +34,6 @@ when cluster status names it. The nodes' clocks must agree with this machine's.`
 			})
 		},
 	}
+	c.Flags().BoolVar(&a.Yes, "yes", false, "do not prompt for confirmation")
+	return c
 }

@@ -34,10 +34,14 @@ func (b *boards) resetTime(now time.Time) error {
 
 func TestABootWithAClockThatIsAheadDestroysNothing(t *testing.T) {
 	withBoardsOf(t, 1, func(t *testing.T, b *boards) {
-		due := b.deleteOrders()
+		app, due := b.addClient("app", month), b.deleteOrders()
 		virtualtime.Sleep(time.Minute)
 		b.boot(tenYears, b.Members...)
 		b.wantDestroyedAt(due, clockPoll+5*time.Second)
+		b.setClocks(0, b.Members...)
+		virtualtime.Sleep(15 * time.Second)
+		b.wantSigns(app, true)
+		b.wantNoClockWarning()
 	})
 }
 
@@ -100,19 +104,39 @@ func TestClocksThatWereAheadLeaveNoTrace(t *testing.T) {
 }
 
 func TestSettingTheClockBackRevivesNoClient(t *testing.T) {
-	withBoardsOf(t, 1, func(t *testing.T, b *boards) {
-		app, guest := b.addClient("app", 2*month), b.addClient("guest", 24*time.Hour)
-		b.boot(month, b.Members...) // after a month without power
-		b.wantSigns(guest, false)
-		b.setClocks(-time.Hour, b.Members...)
-		b.wantSigns(guest, false)
-
-		b.setClocks(month, b.Members...)
-		virtualtime.Sleep(2*time.Hour + time.Minute)
-		b.boot(time.Hour, b.Members...) // into the time without power
-		b.wantSigns(guest, false)
-		b.wantSigns(app, true)
-	})
+	for name, row := range map[string]struct{ forward, back func(*boards) }{
+		"after a month without power": {
+			func(b *boards) { b.boot(month, b.Members...) },
+			func(b *boards) { b.setClocks(0, b.Members...) },
+		},
+		"a stale boot after a correction": {
+			func(b *boards) { b.setClocks(month, b.Members...) },
+			func(b *boards) { b.boot(0, b.Members...) },
+		},
+		"hours after a correction": {
+			func(b *boards) { b.setClocks(month, b.Members...); virtualtime.Sleep(2*time.Hour + time.Minute) },
+			func(b *boards) { b.setClocks(0, b.Members...) },
+		},
+		"to before the cluster's creation": {
+			func(b *boards) { b.setClocks(month, b.Members...) },
+			func(b *boards) { b.setClocks(-time.Hour, b.Members...) },
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withBoardsOf(t, 1, func(t *testing.T, b *boards) {
+				app, guest := b.addClient("app", 2*month), b.addClient("guest", 24*time.Hour)
+				virtualtime.Sleep(15 * time.Second)
+				row.forward(b)
+				virtualtime.Sleep(2 * time.Second)
+				b.wantSigns(guest, false)
+				row.back(b)
+				virtualtime.Sleep(15 * time.Second)
+				b.wantSigns(guest, false)
+				b.wantSigns(app, true)
+				b.wantWarning("nodectl cluster reset-time")
+			})
+		})
+	}
 }
 
 func TestAnOperatorResetsATimeThatWasTrusted(t *testing.T) {
