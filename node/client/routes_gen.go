@@ -156,8 +156,8 @@ func (c *Client) ClusterUpgrade(ctx context.Context, request api.UpgradeRequest)
 	return do[api.Upgrade](ctx, c, api.ClusterUpgrade, request)
 }
 
-// ClusterResetTime calls POST /v1/cluster/reset-time. Sets the cluster's time back to the members' clocks, after those
-// were ahead for over an hour.
+// ClusterResetTime calls POST /v1/cluster/reset-time. Sets the cluster's time back to the members' clocks, after nodes
+// came to trust a later time.
 //
 // Allowed for: operator.
 func (c *Client) ClusterResetTime(ctx context.Context, request api.ResetTimeRequest) (api.Ack, error) {
