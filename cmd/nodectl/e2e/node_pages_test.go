@@ -110,6 +110,7 @@ func (r *repair) followStartPage() {
 
 	guide.next("node setup") // TestTheDocumentedSealSecretSurvives runs it
 	r.loseIdentityFile()
+	r.says(r.at("alice").run(guide.next("reset-time")), "follows the nodes' clocks")
 }
 
 // loseIdentityFile follows docs/repair/repair-start.md#if-a-node-would-not-restart.
