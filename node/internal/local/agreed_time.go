@@ -93,7 +93,7 @@ func (n *Node) trustedTime(view *fsm.View) int64 {
 	if record.isStale(now) {
 		return max(record.Floor, record.Latest, view.Time())
 	}
-	return max(record.Floor, now)
+	return max(record.Floor-clockPrecision.Milliseconds(), now) // the floor is no more precise than its readings
 }
 
 // CurrentLogTime estimates the log time that a command would get now, in Unix milliseconds.
