@@ -93,6 +93,7 @@ func (w *world) jumpAndReturn() {
 	if by > 0 && by < 365*day && (startsAtBoot || endsAtBoot) { // nodes trust such a time, since it looks like a long power cut
 		w.say("an operator resets the time")
 		w.ask(w.operator(), api.ClusterResetTime, api.ResetTimeRequest{Now: w.now()}, nil)
+		w.settle()
 	}
 	clocksRecover.eventually(func() string {
 		if ahead := time.UnixMilli(w.newestView().Time()).Sub(w.now()); ahead > time.Minute {
