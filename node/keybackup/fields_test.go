@@ -23,7 +23,7 @@ var notInTheRequest = map[string]string{
 
 	"Version.Material.BlobKind": fromTheBlob, "Version.Material.Check": fromTheBlob, "Version.Imported.Mark": fromTheBlob,
 
-	"Version.DeleteAfter": deletion, "Version.Before": deletion, "Version.Deleted": deletion,
+	"Version.DeleteAfter": deletion, "Version.DeleteWait": deletion, "Version.Before": deletion, "Version.Deleted": deletion,
 
 	"Version.Former": "the blob under the cluster's DKEK is chosen: see TestImportOfABackupFromARekey",
 	"Schedule.Every": "it is set after the last version",
