@@ -46,11 +46,11 @@ func TestRefusedLoginsAreShownButAreNoWarning(t *testing.T) {
 	t.Error("the refusals are not shown")
 }
 
-// Only an object from before a restore is called the only copy of a key, and it stays a warning.
+// Only an object that a node created is called the only copy of a key, and it stays a warning.
 func TestAnObjectMayBeTheOnlyCopy(t *testing.T) {
 	status := &api.Status{Node: api.NodeStatus{ID: "1", Name: "a", State: "open"}, Cluster: api.Cluster{ID: "c", Incarnation: 2},
 		Members: []api.Member{{ID: "1", Name: "a", Suffrage: "voter"}}}
-	for made, want := range []bool{false, true, false} {
+	for made, want := range []bool{false, true, true} {
 		device := &api.DeviceDetails{Aside: []api.AsideObject{{Slot: 7, Label: "ca@1", Incarnation: uint64(made)}}}
 		said := false
 		for _, c := range diagnose("c", []*NodeProbe{{Endpoint: api.Endpoint{ID: "1", Name: "a"}, status: status, device: device}}) {
