@@ -28,7 +28,7 @@ const (
 	// trustDelay is the running time for which the agreed time must stay ahead before the node trusts it.
 	trustDelay = time.Hour
 
-	// maxDowntime is the longest power cut that a node believes without waiting for trustDelay.
+	// maxDowntime is the longest power cut that a node trusts without waiting for trustDelay.
 	maxDowntime = 365 * 24 * time.Hour
 
 	// timeLease is how far a running node saves [timeRecord.Latest] ahead, so that nothing that expires before the next
