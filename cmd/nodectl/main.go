@@ -88,6 +88,7 @@ type program struct {
 
 // commands adds the top-level commands to root, in the groups that nodectl help shows.
 func (p program) commands(a *cli.App, root *cobra.Command) {
+	a.OfferApproval = ceremonycmd.OfferApproval
 	group := func(title string, commands ...*cobra.Command) {
 		root.AddGroup(&cobra.Group{ID: title, Title: title})
 		for _, c := range commands {

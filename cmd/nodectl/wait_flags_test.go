@@ -75,7 +75,7 @@ func TestPlansCannotBeToldNotToWait(t *testing.T) {
 func TestCommandsWithApprovalsTakeBothWaitFlags(t *testing.T) {
 	eachCommand(func(c *cobra.Command) {
 		has := func(name string) bool { return c.Flags().Lookup(name) != nil }
-		asks := has("wait") || has("no-wait") || has("reason") && has("expires")
+		asks := has("wait") || has("no-wait") || has("reason") && has("approve-within")
 		asks = asks && !has("plan-out")                           // a plan advances only while its command runs
 		if !asks || c.CommandPath() == "nodectl cluster status" { // that waits for a quorum
 			return

@@ -25,45 +25,37 @@ func Command(a *cli.App) *cobra.Command {
 
 // CeremonyFlags are the flags of all commands that open a ceremony.
 type CeremonyFlags struct {
-	Reason         string
-	NotLost        []string      // set by [cli.AddNotLostFlag], in the commands that have that flag
-	expires        time.Duration // the ceremony's lifetime
-	wait, NoWait   bool          // --wait and --no-wait
-	WaitsByDefault bool          // not a flag: the command waits unless NoWait is set
-	IfChanged      bool          // skip a ceremony that would change nothing
-	force          bool          // open the ceremony even if it would change nothing
-	clockSkew      time.Duration // the tolerated difference between the cluster's clocks and this machine's
+	Reason        string
+	NotLost       []string      // set by [cli.AddNotLostFlag], in the commands that have that flag
+	approveWithin time.Duration // the ceremony's lifetime
+	NoWait        bool          // do not wait for approvals, or for the ceremony to complete
+	IfChanged     bool          // skip a ceremony that would change nothing
+	force         bool          // open the ceremony even if it would change nothing
+	clockSkew     time.Duration // the tolerated difference between the cluster's clocks and this machine's
 
+	// NeedsFiles is not a flag. It marks a ceremony whose files are written or entered on the nodes once it is approved.
+	NeedsFiles bool
 	// BeforeOpen is not a flag. If it is set, [RunCeremony] calls it before it opens the ceremony.
 	BeforeOpen func(context.Context, *cli.Session)
 }
 
 // Register adds the flags to a command.
 func (f *CeremonyFlags) Register(c *cobra.Command) {
-	c.Flags().StringVar(&f.Reason, "reason", "", "`TEXT` for the audit log")
-	cli.SecondsVar(c.Flags(), &f.expires, "expires", time.Hour, "the ceremony expires after `DURATION`, 24h at most")
+	cli.AddApprovalFlags(c, &f.Reason, &f.approveWithin, &f.NoWait)
 	cli.DurationVar(c.Flags(), &f.clockSkew, "clocks-apart", operator.DefaultClockSkew,
 		"tolerate a difference of up to `DURATION` between the cluster's clocks and this machine's; "+
 			"the ceremony may then stay open that much longer")
-	usage := "wait for the ceremony to finish, and show progress"
-	if f.WaitsByDefault {
-		usage += " (the default)"
-	}
-	cli.AddWaitFlags(c, &f.wait, &f.NoWait, usage)
 }
 
 // Terms returns the ceremony's terms, as specified by the flags.
 func (f *CeremonyFlags) Terms() api.CeremonyTerms {
-	return api.CeremonyTerms{Reason: f.Reason, ExpiresSeconds: int64(f.expires / time.Second), NotLost: f.NotLost}
+	return api.CeremonyTerms{Reason: f.Reason, ExpiresSeconds: int64(f.approveWithin / time.Second), NotLost: f.NotLost}
 }
-
-// ShouldWait reports whether the command should wait for the ceremony to complete.
-func (f *CeremonyFlags) ShouldWait() bool { return f.wait || (f.WaitsByDefault && !f.NoWait) }
 
 // Validate returns a usage error if a duration is out of its range, or if flags contradict each other.
 func (f *CeremonyFlags) Validate() error {
-	if f.expires < time.Minute || f.expires > fsm.MaxCeremonyTTL {
-		return cli.UsageErrorf("--expires must be between 1 minute and %s", words.Duration(fsm.MaxCeremonyTTL))
+	if err := cli.ValidateApprovalFlags(f.Reason, f.approveWithin); err != nil {
+		return err
 	}
 	if f.IfChanged && f.force {
 		return cli.UsageErrorf("--if-changed and --force cannot be used together")
@@ -81,8 +73,11 @@ func (f *CeremonyFlags) Operator(s *cli.Session) *operator.Operator {
 	return operator.New(config)
 }
 
-// RunCeremony opens a ceremony by calling open, an Operator method, with request. It waits for the ceremony to
-// complete if the flags require that, and prints the result.
+// RunCeremony opens a ceremony by calling open, an Operator method, with request. Unless f.NoWait is set, it waits
+// for the ceremony to complete. It then prints the result.
+//
+// A ceremony that writes or reads files completes only through further commands on the nodes, which the caller may
+// have to run. RunCeremony therefore waits only for its approval, unless the caller passed --wait.
 func RunCeremony[R any](
 	a *cli.App, c *cobra.Command, f CeremonyFlags,
 	open func(*operator.Operator, context.Context, R) (api.Ceremony, error), request R,
@@ -100,7 +95,15 @@ func RunCeremony[R any](
 			return PrintOpenResult(a, ceremony, err) // treats operator.ErrUnchanged as a success
 		}
 		printExportInstructions(ctx, s, ceremony)
-		if f.ShouldWait() {
+		waitsForFiles, _ := c.Flags().GetBool("wait")
+		switch {
+		case f.NoWait:
+		case f.NeedsFiles && !waitsForFiles:
+			ceremony, err = op.WaitFor(ctx, ceremony, api.CeremonyApproved)
+			if err == nil && ceremony.State == api.CeremonyApproved {
+				a.Infof("the ceremony is approved, and completes once its files are written or entered on the nodes")
+			}
+		default:
 			ceremony, err = op.Wait(ctx, ceremony)
 		}
 		return PrintOpenResult(a, ceremony, err)

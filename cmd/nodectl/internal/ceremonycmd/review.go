@@ -16,13 +16,22 @@ import (
 // Approve shows a ceremony, prompts for confirmation, and signs an approval. If file is not empty, Approve signs only
 // if that file matches the ceremony's input, such as the message that a key would sign.
 func Approve(ctx context.Context, s *cli.Session, id, file string) error {
-	a, op := s.App, s.Operator()
-	review, err := op.Review(ctx, id)
+	after, err := reviewAndApprove(ctx, s, id, file)
 	if err != nil {
 		return err
 	}
+	return s.App.PrintID(after, after.ID)
+}
+
+// reviewAndApprove is like [Approve], but returns the ceremony and prints nothing on stdout.
+func reviewAndApprove(ctx context.Context, s *cli.Session, id, file string) (after api.Ceremony, _ error) {
+	a, op := s.App, s.Operator()
+	review, err := op.Review(ctx, id)
+	if err != nil {
+		return after, err
+	}
 	if err := showLines(a, a.Err, review); err != nil {
-		return err
+		return after, err
 	}
 
 	// review.Refusal is the reason, if any, why the ceremony cannot be approved. It is returned only after the input
@@ -32,7 +41,7 @@ func Approve(ctx context.Context, s *cli.Session, id, file string) error {
 		refusalErr = compareFile(ctx, a, review.Terms, review.Input, file)
 	}
 	if err := showInput(a, a.Err, review.Input); err != nil || refusalErr != nil {
-		return cmp.Or(err, refusalErr)
+		return after, cmp.Or(err, refusalErr)
 	}
 	if file != "" {
 		a.Infof("%s matches the request", file)
@@ -44,14 +53,13 @@ func Approve(ctx context.Context, s *cli.Session, id, file string) error {
 	}
 
 	if err := confirmApproval(ctx, s, review); err != nil {
-		return err
+		return after, err
 	}
-	after, err := op.Approve(ctx, review)
-	if err != nil {
-		return WithRuleHint(review.Ceremony, err)
+	if after, err = op.Approve(ctx, review); err != nil {
+		return after, WithRuleHint(review.Ceremony, err)
 	}
 	a.Infof("approved: %d of %d", len(after.Approvals), after.Needed)
-	return a.PrintID(after, after.ID)
+	return after, nil
 }
 
 // deny shows a ceremony and signs a denial.

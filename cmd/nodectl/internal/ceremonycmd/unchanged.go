@@ -45,14 +45,5 @@ func PrintOpenResult(a *cli.App, c api.Ceremony, err error) error {
 	} else if err != nil {
 		return err
 	}
-	WarnIfPending(a, c)
-	return a.PrintID(c, c.ID)
-}
-
-// WarnIfPending warns if c is still collecting approvals. Call it before a command exits with code 0.
-func WarnIfPending(a *cli.App, c api.Ceremony) {
-	if c.State == api.CeremonyOpen {
-		a.Infof("warning: nothing has changed yet, because approvals are missing; "+
-			"to see the result later, run nodectl ceremony show %.8s", c.ID)
-	}
+	return a.PrintCeremony(c)
 }

@@ -56,8 +56,8 @@ restrict. Both keep the subject, key and extensions, and report what differs. Th
 result expires no later than the issuer's certificate.
 
 If the key needs approvals, the approvers see the decoded certificate. With --out
-FILE, the serial number and time are saved in FILE.pending, and you run the same
-command again after the approval. Without an output file, the command waits.`,
+FILE, the serial number and time are saved in FILE.pending, so that you can repeat the
+command after an interruption or after --no-wait.`,
 		Example: `  nodectl key certificate sign ca/root --self --ca --subject "CN=Example Root" --valid-for 3650d --out root.crt
   nodectl key certificate sign ca/root --csr issuing.csr --ca --path-length 0 --valid-for 1825d --out issuing.crt
   nodectl key certificate sign ca/root --renew root.crt --valid-for 3650d --out renewed.crt
@@ -72,12 +72,10 @@ command again after the approval. Without an output file, the command waits.`,
 			}
 			// A later run can resume only from the draft, FILE.pending. Without an output file there is no draft, so
 			// this run must wait for the approvals.
-			noWait, _ := c.Flags().GetBool("no-wait")
-			if noWait && c.Flags().Changed("no-wait") && !isFileOutput(f.out) {
+			if !a.Approval.Wait && !isFileOutput(f.out) {
 				return cli.UsageErrorf(
 					"--no-wait requires --out FILE, because the command resumes from FILE.pending")
 			}
-			a.Approval.Wait = a.Approval.Wait || !isFileOutput(f.out)
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error { return f.run(ctx, s, args[0]) })
 		},
 	}

@@ -60,6 +60,8 @@ type App struct {
 	LocalSockets []string
 	// Commands adds all commands and their shell completion to root.
 	Commands func(a *App, root *cobra.Command)
+	// OfferApproval, if set, lets the caller approve the ceremony that their own request is waiting for.
+	OfferApproval func(ctx context.Context, s *Session, id string)
 
 	Addr, clusterFlag, Key, PassphraseFile string // --addr, --cluster, --key and --passphrase-file
 
@@ -76,6 +78,7 @@ type App struct {
 	keys             *keyCache       // set by Run
 	announced        *sync.Map       // the IDs in the approval commands that have been printed; set by Run
 	selfApprove      bool            // an operator approves their own request under dual control
+	wait             *approvalWait   // set by WithApprovalProgress; nil in other commands
 }
 
 // Run runs one command line and returns the exit code.

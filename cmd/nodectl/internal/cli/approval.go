@@ -16,8 +16,8 @@ import (
 )
 
 // A request that needs approvals is not executed immediately. The cluster opens a ceremony to collect the approvals,
-// and responds with an error that describes the ceremony in an [api.Pending]. With --wait, the command waits for the
-// approvers. Otherwise it fails, and the user repeats it once they have approved.
+// and responds with an error that describes the ceremony in an [api.Pending]. The command waits for the approvers.
+// With --no-wait it prints the ceremony's ID instead, and the user repeats it once they have approved.
 
 // AddWaitFlags adds the mutually exclusive flags --wait and --no-wait, and replaces c.PreRunE to validate them.
 // --wait=false is equivalent to --no-wait. If neither flag is given, both variables are false.
@@ -28,76 +28,127 @@ func AddWaitFlags(c *cobra.Command, wait, noWait *bool, usage string) {
 		if *wait && *noWait {
 			return UsageErrorf("--wait and --no-wait cannot be used together")
 		}
-		*noWait = *noWait || (c.Flags().Changed("wait") && !*wait)
+		*noWait = HasNoWait(c)
 		return nil
 	}
 }
 
-// WithApprovalFlags adds --reason, --wait, --no-wait and --expires to a command that may need approvals, because of a
-// key's approval rule or because of dual control. It also applies [App.WithApprovalProgress].
+// HasNoWait reports whether the user passed --no-wait or --wait=false to c.
+func HasNoWait(c *cobra.Command) bool {
+	wait, _ := c.Flags().GetBool("wait")
+	noWait, _ := c.Flags().GetBool("no-wait")
+	return noWait || (c.Flags().Changed("wait") && !wait)
+}
+
+// AddApprovalFlags adds --reason, --approve-within, --wait and --no-wait to a command that may need approvals. Such a
+// command waits for them unless noWait is set. Validate the values with [ValidateApprovalFlags].
+func AddApprovalFlags(c *cobra.Command, reason *string, within *time.Duration, noWait *bool) {
+	c.Flags().StringVar(reason, "reason", "", "`TEXT` for the audit log, and for the approvers if any are needed")
+	SecondsVar(c.Flags(), within, "approve-within", time.Hour,
+		"`DURATION` within which approvals must be collected and used, 24h at most")
+	AddWaitFlags(c, new(bool), noWait, "wait for any required approvals, and for the result (the default)")
+}
+
+// ValidateApprovalFlags returns a usage error if the value of --reason or --approve-within is invalid.
+func ValidateApprovalFlags(reason string, within time.Duration) error {
+	if within < time.Minute || within > fsm.MaxCeremonyTTL {
+		return UsageErrorf("--approve-within must be between 1 minute and %s", words.Duration(fsm.MaxCeremonyTTL))
+	}
+	if len(reason) > fsm.MaxReasonLen || !utf8.ValidString(reason) {
+		return UsageErrorf("--reason must be valid UTF-8 of at most %d bytes", fsm.MaxReasonLen)
+	}
+	return nil
+}
+
+// WithApprovalFlags calls [AddApprovalFlags] for a command whose requests may need approvals, because of a key's
+// approval rule or because of dual control. It also applies [App.WithApprovalProgress].
 func (a *App) WithApprovalFlags(c *cobra.Command) *cobra.Command {
-	f := c.Flags()
-	f.StringVar(&a.Approval.Reason, "reason", "", "`TEXT` for the audit log, and for the approvers if any are needed")
-	var noWait bool // not read, because these commands do not wait by default
-	AddWaitFlags(c, &a.Approval.Wait, &noWait, "wait for any required approvals, and show progress")
-	if f.Lookup("expires") == nil { // the command that creates a join token defines its own --expires
-		SecondsVar(f, &a.Approval.Expires, "expires", 0,
-			"`DURATION` within which approvals must be collected and used (default 1h, at most 24h); "+
-				"it does not make the result expire")
+	var within time.Duration
+	var noWait bool
+	AddApprovalFlags(c, &a.Approval.Reason, &within, &noWait)
+	run := c.RunE
+	c.RunE = func(c *cobra.Command, args []string) error {
+		if err := ValidateApprovalFlags(a.Approval.Reason, within); err != nil {
+			return err
+		}
+		a.Approval.Wait = !noWait
+		if c.Flags().Changed("approve-within") { // otherwise the node applies the same default
+			a.Approval.Expires = within
+		}
+		return run(c, args)
 	}
 	return a.WithApprovalProgress(c)
 }
 
-// WithApprovalProgress wraps c.RunE so that it validates a.Approval, prints progress while it waits for approvals, and
-// identifies the pending ceremony in its error. Call it directly for a command that fills in a.Approval itself.
+// approvalWait is the state of a command's wait for approvals.
+type approvalWait struct {
+	started chan struct{} // closed by the first report
+
+	mu         sync.Mutex  // serialises the reports of concurrent requests
+	pending    api.Pending // the latest report
+	reportedAt time.Time
+}
+
+// WithApprovalProgress wraps c.RunE so that its sessions call [Session.ReportPending] while a request waits for
+// approvals. It identifies the pending ceremony if the command is interrupted or does not wait. Call it directly for a
+// command that fills in a.Approval itself.
 func (a *App) WithApprovalProgress(c *cobra.Command) *cobra.Command {
 	run := c.RunE
 	c.RunE = func(c *cobra.Command, args []string) error {
-		if d := a.Approval.Expires; d != 0 && (d < time.Minute || d > fsm.MaxCeremonyTTL) {
-			return UsageErrorf("--expires must be between 1 minute and %s", words.Duration(fsm.MaxCeremonyTTL))
-		}
-		if len(a.Approval.Reason) > fsm.MaxReasonLen || !utf8.ValidString(a.Approval.Reason) {
-			return UsageErrorf("--reason must be valid UTF-8 of at most %d bytes", fsm.MaxReasonLen)
-		}
-
-		var mu sync.Mutex       // serialises the reports of concurrent requests
-		var pending api.Pending // the latest progress report
-		var reportedAt time.Time
-		a.Approval.Progress = func(p api.Pending) {
-			mu.Lock()
-			defer mu.Unlock()
-			pending, reportedAt = p, time.Now()
-			a.LogPending(p)
+		w := &approvalWait{started: make(chan struct{})}
+		a.wait = w
+		a.Approval.Voided = func(p api.Pending) {
+			a.Infof("ceremony %.8s is void with %d of %d approvals, because the operators, the key or its rule "+
+				"changed: approvals start again", p.Ceremony, p.Approvals, p.Needed)
 		}
 		err := run(c, args)
 		interrupted := errors.Is(err, context.DeadlineExceeded) || errors.Is(err, context.Canceled)
-		if interrupted && pending.Ceremony != "" {
-			pending.SecondsLeft = max(0, pending.SecondsLeft-int64(time.Since(reportedAt)/time.Second))
-			return &approvalPendingError{err, pending}
+		if interrupted && w.pending.Ceremony != "" {
+			w.pending.SecondsLeft = max(0, w.pending.SecondsLeft-int64(time.Since(w.reportedAt)/time.Second))
+			return &approvalPendingError{err, w.pending}
 		}
-		var apiErr *api.Error
-		if errors.As(err, &apiErr) && apiErr.Pending != nil {
-			return WithHint("approvers run nodectl ceremony approve "+apiErr.Pending.Ceremony+
-				"; repeat this command with --wait, and it completes once they have approved", err)
+		apiErr, ok := errors.AsType[*api.Error](err)
+		if !ok || apiErr.Pending == nil || a.Approval.Wait {
+			return err
 		}
-		return err
+		id := apiErr.Pending.Ceremony
+		a.Infof("%s", api.Plain(err.Error()))
+		a.Infof("approvers run nodectl ceremony approve %s; then repeat this command to complete it", id)
+		return a.printUnapproved(map[string]any{"id": id, "state": api.CeremonyOpen, "pending": apiErr.Pending}, id)
 	}
 	return c
 }
 
-// WithExpiresWarning makes c and its subcommands print a warning if they succeed with --expires but without
-// --valid-for. Users may assume that --expires limits the lifetime of the result, but it only limits the approvals.
-func (a *App) WithExpiresWarning(c *cobra.Command) *cobra.Command {
-	c.PersistentPostRun = func(ran *cobra.Command, _ []string) {
-		if ran.Flags().Changed("expires") && !ran.Flags().Changed("valid-for") {
-			a.Infof("warning: --expires limits only the time for approvals: " +
-				"the permission or change itself does not expire, and stays until somebody undoes it")
-			if ran.Flag("valid-for") != nil {
-				a.Infof("warning: to make the client expire, run nodectl client set NAME --valid-for DURATION --wait")
-			}
-		}
+// PrintCeremony prints the ID of a command's ceremony, and reports if that ceremony is still missing approvals.
+func (a *App) PrintCeremony(c api.Ceremony) error {
+	if c.State == api.CeremonyOpen {
+		return a.printUnapproved(c, c.ID)
 	}
-	return c
+	return a.PrintID(c, c.ID)
+}
+
+// printUnapproved prints the result of a command that did not wait for the approvals of the ceremony id.
+func (a *App) printUnapproved(result any, id string) error {
+	a.Infof("nothing has changed yet, because approvals are missing; "+
+		"to see their state, run nodectl ceremony show %.8s", id)
+	return a.PrintID(result, id)
+}
+
+// ReportPending prints the progress of a request that waits for approvals. The first time that it sees a ceremony, it
+// also offers the caller to approve it. The command must be wrapped by [App.WithApprovalProgress].
+func (s *Session) ReportPending(ctx context.Context, p api.Pending) {
+	w := s.App.wait
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.reportedAt.IsZero() {
+		close(w.started)
+	}
+	isNew := p.Ceremony != w.pending.Ceremony
+	w.pending, w.reportedAt = p, time.Now()
+	s.App.logPending(p)
+	if isNew && s.App.OfferApproval != nil {
+		s.App.OfferApproval(ctx, s, p.Ceremony)
+	}
 }
 
 // approvalPendingError reports that a command was interrupted or timed out while it waited for approvals.
@@ -108,9 +159,9 @@ type approvalPendingError struct {
 
 func (e *approvalPendingError) Unwrap() error { return e.error }
 
-// LogPending prints how many approvals a request has, how much time is left, and the command that approves it,
+// logPending prints how many approvals a request has, how much time is left, and the command that approves it,
 // unless that command has already been printed.
-func (a *App) LogPending(p api.Pending) {
+func (a *App) logPending(p api.Pending) {
 	command := "; approve with: nodectl ceremony approve " + p.Ceremony
 	if a.isAnnounced(p.Ceremony) {
 		command = ""

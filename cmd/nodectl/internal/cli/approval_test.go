@@ -15,7 +15,7 @@ func TestTimeoutWhileWaitingNamesTheCeremony(t *testing.T) {
 	var said strings.Builder
 	a := &App{Streams: Streams{Err: &said}, Output: "json"}
 	c := a.WithApprovalFlags(&cobra.Command{RunE: func(*cobra.Command, []string) error {
-		a.Approval.Progress(api.Pending{Ceremony: "c1", Approvals: 1, Needed: 2})
+		(&Session{App: a}).ReportPending(t.Context(), api.Pending{Ceremony: "c1", Approvals: 1, Needed: 2})
 		return fmt.Errorf("still waits: %w", context.DeadlineExceeded)
 	}})
 	want := `{"code":"unapproved","message":"still waits: context deadline exceeded","hint":"retry with a longer --timeout",` +

@@ -83,9 +83,7 @@ func (a *App) eventPrinter() func(operator.Event) {
 		}
 		switch e.Kind {
 		case operator.EventBusy:
-			if !a.Approval.Wait { // the wait for approvals prints its own progress
-				endBusy = a.StartProgress(e.Text)
-			}
+			endBusy = a.StartProgress(e.Text)
 		case operator.EventProgress:
 			line.Show(e.Text)
 		case operator.EventIdle:

@@ -58,6 +58,10 @@ func (p *progressLine) End() {
 // time. Call done exactly once, and print nothing before that, since the output would share the progress line.
 func (a *App) StartProgress(activity string) (done func()) {
 	stop, stopped := make(chan struct{}), make(chan struct{})
+	var waitStarted <-chan struct{} // a wait for approvals prints its own progress
+	if a.wait != nil {
+		waitStarted = a.wait.started
+	}
 	go func() {
 		defer close(stopped)
 		line := a.ProgressLine()
@@ -67,6 +71,8 @@ func (a *App) StartProgress(activity string) (done func()) {
 		for start := time.Now(); ; {
 			select {
 			case <-stop:
+				return
+			case <-waitStarted:
 				return
 			case <-ticker.C:
 			}

@@ -100,6 +100,9 @@ func (a *App) connect(ctx context.Context, s *Session) (*Session, error) {
 		config.Addresses = addresses
 	}
 	config.Approval, config.Dial = a.Approval, a.Dial
+	if a.wait != nil {
+		config.Approval.Progress = func(p api.Pending) { s.ReportPending(ctx, p) }
+	}
 	if !isSocket {
 		if config.Key, err = s.OperatorKey(ctx); err != nil {
 			return nil, err
@@ -146,9 +149,6 @@ func (s *Session) OperatorKey(ctx context.Context) (crypto.Signer, error) {
 // Call sends a request to the named route. On stderr, it shows progress if the response is slow, and prints any
 // warnings about the response.
 func (s *Session) Call(ctx context.Context, route string, request, response any) error {
-	if s.App.Approval.Wait { // the wait for approvals prints its own progress
-		return s.CallNoProgress(ctx, route, request, response)
-	}
 	stopProgress := s.App.StartProgress(describe.RouteActivity(route))
 	metadata, err := s.send(ctx, route, request, response)
 	stopProgress()

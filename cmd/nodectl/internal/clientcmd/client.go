@@ -26,7 +26,7 @@ import (
 func Command(a *cli.App) *cobra.Command {
 	// These subcommands can grant access, so under dual control they may need the operators' approval.
 	withGrantOptions := func(c *cobra.Command) *cobra.Command {
-		return a.WithExpiresWarning(a.WithDualControl(a.WithRequestIDFlag(c)))
+		return a.WithDualControl(a.WithRequestIDFlag(c))
 	}
 	return cli.GroupCommand("client", "manage the programs, auditors and approvers that use the cluster",
 		clientNew(a), withGrantOptions(clientAdd(a)), clientList(a), withGrantOptions(clientSet(a)),

@@ -29,7 +29,7 @@ A card or token also requires its SO-PIN. If the node has no so-pin-source setti
 run nodectl device enter so-pin first. The node uses an entered SO-PIN only once.
 
 If the node itself replaces a lost node, specify the lost node with --replaces. The
-same approval then also covers the reshare that drops the old share, and --wait
+same approval then also covers the reshare that drops the old share, and the command
 waits for both ceremonies.`,
 		Example: `  nodectl device replace --node node-2 --reason "token broke" --wait
   nodectl device replace --node node-4 --replaces node-2 --reason "host destroyed" --wait`,

@@ -32,7 +32,7 @@ func Command(a *cli.App) *cobra.Command {
 
 func dkekCreate(a *cli.App) *cobra.Command {
 	var request api.CreateDKEKRequest
-	ceremonyFlags := ceremonycmd.CeremonyFlags{WaitsByDefault: true}
+	var ceremonyFlags ceremonycmd.CeremonyFlags
 	c := &cobra.Command{
 		Use: "create", Short: "generate and split the DKEK, and provision every device",
 		Long: `Opens the ceremony that generates the DKEK, splits it among all members and loads it
@@ -65,7 +65,7 @@ func dkekReshare(a *cli.App) *cobra.Command {
 	var passwords passwordFlags
 	var escrows escrowFlags
 	var retire retireFlags
-	ceremonyFlags := ceremonycmd.CeremonyFlags{WaitsByDefault: true}
+	var ceremonyFlags ceremonycmd.CeremonyFlags
 	c := &cobra.Command{
 		Use:   "reshare [--at NODE=COUNT... | FILE.pbe... | --escrow FILE]",
 		Short: "distribute new shares of the same DKEK to all or selected members",
@@ -149,8 +149,7 @@ After a reshare from files, the cluster treats the DKEK as imported.`,
 			if request.At, err = cli.ParseAtFlag(entryNodes); err != nil {
 				return err
 			}
-			// With --at, the ceremony cannot complete until the files are entered.
-			ceremonyFlags.NoWait = ceremonyFlags.NoWait || awaitsFiles
+			ceremonyFlags.NeedsFiles = awaitsFiles
 			ceremonyFlags.BeforeOpen = func(ctx context.Context, s *cli.Session) { warnOfResetSharing(ctx, s, request) }
 			return ceremonycmd.RunCeremony(a, c, ceremonyFlags, (*operator.Operator).Reshare, request)
 		},
@@ -171,7 +170,7 @@ After a reshare from files, the cluster treats the DKEK as imported.`,
 
 func dkekDrill(a *cli.App) *cobra.Command {
 	var request api.DrillRequest
-	ceremonyFlags := ceremonycmd.CeremonyFlags{WaitsByDefault: true}
+	var ceremonyFlags ceremonycmd.CeremonyFlags
 	c := &cobra.Command{
 		Use: "drill", Short: "verify the shares and a sample of wrapped keys on a scratch device",
 		Long: `Opens the ceremony that provisions a scratch device as if it replaced a broken one,

@@ -22,7 +22,7 @@ import (
 func dkekEscrow(a *cli.App) *cobra.Command {
 	var request api.EscrowRequest
 	var people []string
-	var ceremonyFlags ceremonycmd.CeremonyFlags
+	ceremonyFlags := ceremonycmd.CeremonyFlags{NeedsFiles: true}
 	c := &cobra.Command{
 		Use:   "escrow ([FILE.person...] [--person NAME=RECIPIENT...] --threshold NUMBER | DIR)",
 		Short: "split the DKEK among people, in files encrypted to their escrow keys",

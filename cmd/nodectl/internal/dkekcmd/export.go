@@ -20,7 +20,7 @@ func dkekExport(a *cli.App) *cobra.Command {
 	var request api.ExportDKEKRequest
 	var holders []string
 	var passwordSource string
-	var ceremonyFlags ceremonycmd.CeremonyFlags
+	ceremonyFlags := ceremonycmd.CeremonyFlags{NeedsFiles: true}
 	c := &cobra.Command{
 		Use: "export [FILE.pbe]", Short: "export the DKEK as share files, each written on a different node",
 		Long: `Exports the DKEK as share files (.pbe), from which sc-hsm-tool can provision a

@@ -22,7 +22,7 @@ func dkekImport(a *cli.App) *cobra.Command {
 	var entryNodes []string
 	var passwords passwordFlags
 	var escrows escrowFlags
-	var ceremonyFlags ceremonycmd.CeremonyFlags
+	ceremonyFlags := ceremonycmd.CeremonyFlags{NeedsFiles: true}
 	c := &cobra.Command{
 		Use:   "import (--at NODE=COUNT... | FILE.pbe... | --escrow FILE)",
 		Short: "import an existing DKEK from its share files or from escrow files",

@@ -20,7 +20,7 @@ import (
 
 func dkekRekey(a *cli.App) *cobra.Command {
 	var rekey operator.Rekey
-	ceremonyFlags := ceremonycmd.CeremonyFlags{WaitsByDefault: true}
+	var ceremonyFlags ceremonycmd.CeremonyFlags
 	var check bool
 	c := &cobra.Command{
 		Use: "rekey [--check | --before FILE]", Short: "replace the DKEK, or resume its replacement",
@@ -96,7 +96,7 @@ docs/tasks/rekey.md.`,
 func runOrStep(
 	ctx context.Context, s *cli.Session, f ceremonycmd.CeremonyFlags, p operator.Procedure,
 ) (operator.State, error) {
-	if f.ShouldWait() {
+	if !f.NoWait {
 		return f.Operator(s).Run(ctx, p)
 	}
 	return f.Operator(s).Step(ctx, p)

@@ -12,7 +12,8 @@ import (
 )
 
 // withSocketSession calls fn with a session on the local node's Unix socket. fn writes or enters the files of a
-// ceremony of the given kind, and fails unless that ceremony is approved. With --wait, fn is called after the approval.
+// ceremony of the given kind, and fails unless that ceremony is approved. If it is still collecting approvals,
+// withSocketSession waits for them, or with --no-wait prints its ID instead of calling fn.
 func withSocketSession(
 	a *cli.App, c *cobra.Command, kind fsm.CeremonyKind, fn func(context.Context, *cli.Session) error,
 ) error {
@@ -24,20 +25,25 @@ func withSocketSession(
 	}
 	s := &cli.Session{Client: socket, App: a}
 	defer s.Close()
-	if wait, _ := c.Flags().GetBool("wait"); wait {
-		if err := awaitFileCeremony(ctx, s, kind); err != nil {
+	open, found, err := findOpenFileCeremony(ctx, s, kind)
+	switch {
+	case err != nil:
+		return err
+	case found && cli.HasNoWait(c):
+		return a.PrintCeremony(open)
+	case found:
+		if _, err := ceremonycmd.AwaitApproval(ctx, s, open); err != nil {
 			return err
 		}
 	}
 	return fn(ctx, s)
 }
 
-// awaitFileCeremony waits for the approval of the ceremony of the given kind that writes or reads files. It returns
-// immediately if no such ceremony is collecting approvals.
-func awaitFileCeremony(ctx context.Context, s *cli.Session, kind fsm.CeremonyKind) error {
+// findOpenFileCeremony returns a ceremony of the given kind that writes or reads files and is collecting approvals.
+func findOpenFileCeremony(ctx context.Context, s *cli.Session, kind fsm.CeremonyKind) (api.Ceremony, bool, error) {
 	list, err := s.Client.CeremonyList(ctx, api.CeremonyListQuery{Open: true, Limit: api.MaxPage})
 	if err != nil {
-		return err
+		return api.Ceremony{}, false, err
 	}
 	for _, listed := range list.Ceremonies {
 		if listed.Kind != kind.String() || listed.State != api.CeremonyOpen {
@@ -45,17 +51,16 @@ func awaitFileCeremony(ctx context.Context, s *cli.Session, kind fsm.CeremonyKin
 		}
 		ceremony, err := ceremonycmd.FindCeremony(ctx, s, listed.ID)
 		if err != nil {
-			return err
+			return api.Ceremony{}, false, err
 		}
 		request, err := fsm.ParseCeremonyRequest(ceremony.Open)
 		if err != nil {
-			return err
+			return api.Ceremony{}, false, err
 		}
 		if request.Plan != nil && len(request.Files) == 0 { // it deals shares without reading files
 			continue
 		}
-		_, err = ceremonycmd.AwaitApproval(ctx, s, ceremony)
-		return err
+		return ceremony, true, nil
 	}
-	return nil
+	return api.Ceremony{}, false, nil
 }

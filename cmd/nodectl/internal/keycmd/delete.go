@@ -6,6 +6,7 @@ import (
 	"math"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -16,6 +17,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/caller/retry"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
 )
 
 func keyDelete(a *cli.App) *cobra.Command {
@@ -82,9 +84,14 @@ func confirmAndDelete(ctx context.Context, a *cli.App, s *cli.Session, ref strin
 	// The user should see who last used the key before a prompt or a wait for approvals. If there is neither, that
 	// query follows the deletion request, so that a slow member cannot use up the command's timeout.
 	var uses *api.LastUses
-	reportUsesFirst := (a.IsInteractive() && !a.Yes) || a.Approval.Wait
-	if reportUsesFirst {
-		uses = reportLastUses(ctx, s, ref)
+	reportUses := sync.OnceFunc(func() { uses = reportLastUses(ctx, s, ref) })
+	if a.IsInteractive() && !a.Yes {
+		reportUses()
+	}
+	approval := s.ApprovalFor(ctx)
+	approval.Progress = func(p api.Pending) {
+		reportUses()
+		s.ReportPending(ctx, p)
 	}
 
 	// A script has to confirm only a deletion that leaves no time to cancel it.
@@ -98,16 +105,13 @@ func confirmAndDelete(ctx context.Context, a *cli.App, s *cli.Session, ref strin
 
 	// The request specifies the waiting period, so that a concurrent policy change cannot alter it.
 	var key api.Key
-	if err := s.Call(ctx, api.KeyDelete, api.KeyDeleteRequest{Key: ref, AfterSeconds: &waitSeconds}, &key); err != nil {
-		// The last uses still matter if the deletion is only awaiting approvals. With -o json, however, a failed
-		// command must print nothing but the error on stderr.
-		if !reportUsesFirst && isUnapproved(err) && a.Output != "json" {
-			reportLastUses(ctx, s, ref)
-		}
-		return err
+	request := api.KeyDeleteRequest{Key: ref, AfterSeconds: &waitSeconds}
+	err := s.Call(client.WithApproval(ctx, approval), api.KeyDelete, request, &key)
+	if err == nil || isUnapproved(err) {
+		reportUses()
 	}
-	if !reportUsesFirst {
-		uses = reportLastUses(ctx, s, ref)
+	if err != nil {
+		return err
 	}
 	if !immediate {
 		// Defer this note so that it follows the list of versions, which can be long.

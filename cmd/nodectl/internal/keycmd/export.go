@@ -19,7 +19,7 @@ import (
 
 func keyExport(a *cli.App) *cobra.Command {
 	var out, ceremonyID string
-	f := ceremonycmd.CeremonyFlags{WaitsByDefault: true}
+	var f ceremonycmd.CeremonyFlags
 	c := &cobra.Command{
 		Use: "export NAME --out FILE", Short: "export a key, wrapped under the DKEK, with operators' approvals",
 		Long: `Exports the newest version of a key, or NAME@VERSION. The command opens a ceremony,
@@ -54,7 +54,10 @@ else can, because the approvals are tied to your key. Each download is audited.`
 					if !strings.EqualFold(opened.ID, ceremonyID) {
 						return trust.ErrCeremonyMismatch
 					}
-					if wait, _ := c.Flags().GetBool("wait"); wait {
+					if opened.State == api.CeremonyOpen {
+						if f.NoWait {
+							return a.PrintCeremony(opened)
+						}
 						if opened, err = ceremonycmd.AwaitApproval(ctx, s, opened); err != nil {
 							return err
 						}
@@ -90,7 +93,7 @@ func exportKey(ctx context.Context, s *cli.Session, ref, out string, f ceremonyc
 	if err != nil {
 		return err
 	}
-	if !f.ShouldWait() {
+	if f.NoWait {
 		state := "when the export is approved, run"
 		// Write no file even if the ceremony is already approved. A script runs "key export --ceremony" next,
 		// which fails if the file exists.
@@ -98,8 +101,7 @@ func exportKey(ctx context.Context, s *cli.Session, ref, out string, f ceremonyc
 			state = "the export is approved, but --no-wait writes no file; to download it, run"
 		}
 		s.App.Infof("%s: nodectl key export --ceremony %s --out %s --wait", state, opened.ID, out)
-		ceremonycmd.WarnIfPending(s.App, opened)
-		return s.App.PrintID(opened, opened.ID)
+		return s.App.PrintCeremony(opened)
 	}
 	if opened, err = op.WaitFor(ctx, opened, api.CeremonyApproved); err != nil {
 		return err

@@ -211,7 +211,7 @@ func importBackup(
 	case errors.Is(err, keybackup.ErrNeedsRestriction):
 		return cli.WithHint("restrict each key with nodectl key set, then run this command again. "+
 			"To leave the key as it is, import the versions with --as NEWNAME", err)
-	case errors.Is(err, &api.Error{Code: api.CodeUnapproved}): // WithApprovalFlags adds the hint
+	case errors.Is(err, &api.Error{Code: api.CodeUnapproved}): // WithApprovalFlags reports the ceremony
 		return err
 	case errors.Is(err, keybackup.ErrForged):
 		return cli.WithHint("the backup is forged: delete the imported key version without using it, "+

@@ -49,7 +49,6 @@ func (p *privateImport) register(c *cobra.Command, a *cli.App) {
 	f.StringVar(&p.node, "node", "",
 		"`NODE` that receives and wraps the private key; by default one with a software device, or the node contacted")
 	cli.RejectEmpty(c, "node")
-	p.ceremony.WaitsByDefault = true
 	p.ceremony.Register(c)
 	cli.AddNotLostFlag(c, &p.ceremony.NotLost)
 }
@@ -59,7 +58,7 @@ func (p *privateImport) register(c *cobra.Command, a *cli.App) {
 func (p *privateImport) configureApproval(a *cli.App) {
 	terms := p.ceremony.Terms()
 	a.Approval.Reason, a.Approval.Expires = terms.Reason, time.Duration(terms.ExpiresSeconds)*time.Second
-	a.Approval.Wait = p.ceremony.ShouldWait()
+	a.Approval.Wait = !p.ceremony.NoWait
 }
 
 func (p *privateImport) wipe() {
@@ -154,7 +153,7 @@ func (p *privateImport) run(
 	ctx context.Context, s *cli.Session, request api.KeyImportRequest, onImported func(*cli.App, api.Key) error,
 ) error {
 	keyType := p.versions[0].Type
-	q := operator.KeyImport{NoWait: !p.ceremony.ShouldWait(), Request: api.PrivateImportRequest{
+	q := operator.KeyImport{NoWait: p.ceremony.NoWait, Request: api.PrivateImportRequest{
 		Name: request.Name, Usage: request.Usage, Labels: request.Labels, Copies: request.Copies,
 		Clients: request.Clients, Legacy: request.Legacy, Node: p.node, CeremonyTerms: p.ceremony.Terms(),
 	}}
@@ -174,8 +173,7 @@ func (p *privateImport) run(
 	case pending != nil:
 		s.App.Infof("the node will import the keys once the ceremony is approved; " +
 			"then run this command again to complete the remaining steps")
-		ceremonycmd.WarnIfPending(s.App, *pending)
-		return s.App.PrintID(pending, pending.ID)
+		return s.App.PrintCeremony(*pending)
 	}
 	s.App.Infof("the key is imported; anyone with a copy of the key file still has the key")
 	return onImported(s.App, key)

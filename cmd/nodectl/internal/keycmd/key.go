@@ -35,23 +35,22 @@ func Command(a *cli.App) *cobra.Command {
 	// Each With method adds shared flags or behaviour to a command, and returns that command:
 	//
 	//   - WithRequestIDFlag adds --request-id, an idempotency key for retrying a change.
-	//   - WithApprovalFlags adds --reason, --wait, --no-wait and --expires, for a command that may need approvals.
+	//   - WithApprovalFlags adds --reason, --wait, --no-wait and --approve-within, if approvals may be needed.
 	//   - WithDualControl adds the same flags, and signs the calling operator's own approval automatically.
-	//   - WithExpiresWarning warns that --expires limits the time for approvals, not the lifetime of the change.
 	return cli.GroupCommand("key", "create, use, rotate and destroy keys",
-		a.WithRequestIDFlag(keyCreate(a)), a.WithExpiresWarning(a.WithRequestIDFlag(keyImport(a))),
-		a.WithExpiresWarning(a.WithApprovalFlags(keyImportBackup(a))), keyExport(a), keyExportAll(a),
+		a.WithRequestIDFlag(keyCreate(a)), a.WithRequestIDFlag(keyImport(a)),
+		a.WithApprovalFlags(keyImportBackup(a)), keyExport(a), keyExportAll(a),
 		keyList(a), keyShow(a), keyPublic(a),
 		a.WithApprovalFlags(keySign(a)), keyVerify(a), keyEncrypt(a),
 		a.WithApprovalFlags(keyDecrypt(a)), a.WithApprovalFlags(keyDerive(a)), a.WithApprovalFlags(keyMAC(a)),
 		keyImportCA(a), keyAttest(a),
-		certcmd.CSRCommand(a), certcmd.Command(a), a.WithExpiresWarning(keyRule(a)), a.WithExpiresWarning(keySet(a)),
+		certcmd.CSRCommand(a), certcmd.Command(a), keyRule(a), keySet(a),
 		a.WithApprovalFlags(keyRequest(a)), a.WithRequestIDFlag(keySchedule(a)),
 		a.WithRequestIDFlag(keyChange(a, "rotate", "add a version and make it the newest", api.KeyRotate)),
 		a.WithRequestIDFlag(keyChange(a, "disable", "disable a key, or one version", api.KeyDisable)),
-		a.WithExpiresWarning(a.WithApprovalFlags(a.WithRequestIDFlag(
-			keyChange(a, "enable", "enable a disabled key or version", api.KeyEnable)))),
-		a.WithExpiresWarning(a.WithDualControl(a.WithRequestIDFlag(keyDelete(a)))),
+		a.WithApprovalFlags(a.WithRequestIDFlag(
+			keyChange(a, "enable", "enable a disabled key or version", api.KeyEnable))),
+		a.WithDualControl(a.WithRequestIDFlag(keyDelete(a))),
 		a.WithRequestIDFlag(keyChange(a, "undelete", "cancel a pending deletion", api.KeyUndelete)),
 		a.WithRequestIDFlag(keyLabels(a)), a.WithRequestIDFlag(keyDestroyExcept(a)))
 }

@@ -208,7 +208,7 @@ requests its own approval.
 
 If a request for the same NUMBER is already open, the command reuses it. The command
 fails if that request has been used, has a different reason or allows less time.`,
-		Example: `  nodectl key request release --count 20 --expires 2h --reason "1.4" --wait`,
+		Example: `  nodectl key request release --count 20 --approve-within 2h --reason "1.4" --wait`,
 		RunE: func(c *cobra.Command, args []string) error {
 			if err := cli.CheckKeyRef(args[0]); err != nil {
 				return err
@@ -243,25 +243,26 @@ func requestUses(ctx context.Context, s *cli.Session, request api.KeyUsesRequest
 	s.App.Infof("ceremony %s is %s and expires at %s; approvers run nodectl ceremony approve %[1]s", c.ID, c.State,
 		words.Time(c.ExpiresAt))
 
-	line := s.App.ProgressLine()
-	for wait && c.State == api.CeremonyOpen {
-		line.Show(fmt.Sprintf("waiting for approvals, %d of %d", len(c.Approvals), c.Needed))
+	for reported := -1; wait && c.State == api.CeremonyOpen; {
+		if len(c.Approvals) != reported {
+			reported = len(c.Approvals)
+			s.ReportPending(ctx, api.Pending{Ceremony: c.ID, Approvals: reported, Needed: c.Needed,
+				SecondsLeft: int64(time.Until(c.ExpiresAt) / time.Second)})
+		}
 		err := retry.Sleep(ctx, time.Second)
 		if err == nil {
 			err = s.CallNoProgress(ctx, api.KeyUses, request, &c)
 		}
 		// Continue to poll after a transient error, until the ceremony expires.
 		if err != nil && (!retry.IsTransient(err) || time.Now().After(c.ExpiresAt)) {
-			line.End()
 			return cli.WithHint("this command stopped waiting, but did not cancel the ceremony; "+
 				"an operator can check it with nodectl ceremony show "+c.ID, err)
 		}
 	}
-	line.End()
 
 	if c.State == api.CeremonyFailed {
 		return cli.WithHint("if you still need the operations, run this command again to open a new ceremony",
 			fmt.Errorf("ceremony %s ended: %s %s", c.ID, c.Outcome, describe.CeremonyDetail(c)))
 	}
-	return s.App.PrintID(c, c.ID)
+	return s.App.PrintCeremony(c)
 }

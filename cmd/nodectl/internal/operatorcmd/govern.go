@@ -16,7 +16,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// runGovernCeremony opens a ceremony that changes the operators or the policy, waits for it if f requests that, and
+// runGovernCeremony opens a ceremony that changes the operators or the policy, waits for it unless f.NoWait is set, and
 // prints the result. If change is not nil, it is applied to the current policy to produce the proposed one.
 func runGovernCeremony(
 	a *cli.App, c *cobra.Command, request api.GovernRequest, f ceremonycmd.CeremonyFlags, change func(*api.Policy),
@@ -55,7 +55,7 @@ func runGovernCeremony(
 			return err
 		}
 		ceremony, err := op.Govern(ctx, request)
-		if err == nil && f.ShouldWait() {
+		if err == nil && !f.NoWait {
 			ceremony, err = op.Wait(ctx, ceremony)
 		}
 		if err != nil {

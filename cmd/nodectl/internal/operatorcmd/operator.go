@@ -113,7 +113,7 @@ operator's place in approval rules or in the escrow.`,
 	cli.RejectEmpty(c, "remove")
 	c.Flags().IntVar(&approvals, "approvals", 0, "new `NUMBER` of approvals that a ceremony needs; 0 means no change")
 	f.Register(c)
-	return a.WithExpiresWarning(c)
+	return c
 }
 
 func operatorRemove(a *cli.App) *cobra.Command {
@@ -141,7 +141,7 @@ nodectl operator made.`,
 	}
 	c.Flags().IntVar(&approvals, "approvals", 0, "new `NUMBER` of approvals that a ceremony needs; 0 means no change")
 	f.Register(c)
-	return a.WithExpiresWarning(c)
+	return c
 }
 
 func operatorList(a *cli.App) *cobra.Command {

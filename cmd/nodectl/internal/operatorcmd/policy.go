@@ -100,7 +100,7 @@ working sink, provided that the ceremony changes nothing else.`,
 			}
 		})
 	}
-	return a.WithExpiresWarning(c)
+	return c
 }
 
 func showPolicy(a *cli.App, c *cobra.Command) error {

@@ -43,8 +43,8 @@ type Flags struct {
 // always waits. It accepts --wait so that the flag works with every command that needs approvals.
 func (f *Flags) Register(a *cli.App, c *cobra.Command) {
 	c.Flags().StringVar(&f.Reason, "reason", "", "`TEXT` shown to the approvers and recorded in the audit log")
-	cli.SecondsVar(c.Flags(), &f.Expires, "expires", 24*time.Hour,
-		"`DURATION` after which the plan expires and no more steps are signed")
+	cli.SecondsVar(c.Flags(), &f.Expires, "approve-within", 24*time.Hour,
+		"`DURATION` within which the plan must be approved and its steps signed")
 	c.Flags().BoolVar(&f.DryRun, "dry-run", false, "show the plan, and change nothing")
 	c.Flags().StringVar(&f.planOutPath, "plan-out", "", "also write the signed plan to `FILE`, for nodectl approve")
 	cli.MarkOutputFlags(c, "plan-out")
