@@ -18,9 +18,8 @@ const maxExpiryNotice = 30 * 24 * time.Hour
 // expired less than that period ago. The period is a sixth of the client's validity period, up to
 // maxExpiryNotice. Both lists are sorted by expiry time.
 //
-// Expiry is judged by the cluster's time. If wrong clocks have pushed that ahead, clients
-// expire early. The end of the notice period is therefore judged by the agreed time
-// alone, so that those clients are still listed.
+// Clocks that were ahead for hours make clients expire early, even after the clocks are corrected. The end of the
+// notice period is therefore judged by the agreed time alone, so that those clients are still listed.
 func clientsNearExpiry(view *fsm.View, n *local.Node) (expiring, expired []*fsm.Client) {
 	clock, now := n.AgreedTime(), n.ExpiryTime(view)
 	for c := range view.Clients() {

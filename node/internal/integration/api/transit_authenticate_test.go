@@ -166,10 +166,21 @@ func TestATokenAfterAClockThatWasAhead(t *testing.T) {
 		m.Config.Now = func() time.Time { return time.Now().Add(time.Duration(ahead.Load())) }
 	}
 	run(t, 1, nodetest.Options{Configure: configure}, func(t *testing.T, f *transitFixture) {
-		token := f.token("app", "a/", fsm.Sign, time.Hour)
-		ahead.Store(int64(24 * time.Hour))
-		f.token("other", "a/", fsm.Sign, 0) // moves the log's time
-		ahead.Store(0)
+		virtualtime.Sleep(15 * time.Second) // until its first poll of the clocks, a new node trusts the log's time
+		token := f.token("app", "a/", fsm.Sign, 12*time.Hour)
+		runAhead := func(client string, d time.Duration) {
+			ahead.Store(int64(24 * time.Hour))
+			f.token(client, "a/", fsm.Sign, 0) // moves the log's time
+			virtualtime.Sleep(d)
+			f.want(403, token, "PUT a/sign/ec", input, "expired at")
+			ahead.Store(0)
+			virtualtime.Sleep(15 * time.Second)
+		}
+
+		runAhead("first", time.Minute)
+		f.want(200, token, "PUT a/sign/ec", input)
+
+		runAhead("second", 2*time.Hour+time.Minute) // long enough for the node to trust the wrong time
 		f.want(403, token, "PUT a/sign/ec", input, "expired at")
 		if _, warned := clustertest.StatusOn(f.Cluster, f.at, api.TopicClientEnd); !strings.Contains(warned, "app") {
 			t.Errorf("the status does not name the client that ended early: %q", warned)
