@@ -13,15 +13,19 @@ const (
 	DefaultSOPIN = "3537363231383830"
 )
 
+// yubiHSMFactoryPIN selects the authentication key with which every YubiHSM is shipped.
+const yubiHSMFactoryPIN = "0001password"
+
 var (
-	// ErrDefaultPIN means that a PIN was not sent to the device because it is [DefaultPIN] or [DefaultSOPIN].
+	// ErrDefaultPIN means that a PIN was not sent to the device because it is [DefaultPIN], [DefaultSOPIN] or a
+	// YubiHSM's factory PIN.
 	ErrDefaultPIN = errors.New("the publicly known default PIN is not allowed")
 	// ErrFewTries means that [HasDefaultPIN] did not try the PIN, because a wrong guess could leave too few tries.
 	ErrFewTries = errors.New("too few tries are left to test for the default PIN safely")
 )
 
-// RefuseDefaultPINs wraps device so that operations with [DefaultPIN] or [DefaultSOPIN] fail with
-// [ErrDefaultPIN] before the PIN is sent. The defaults are accepted only as the old PIN in ChangePIN
+// RefuseDefaultPINs wraps device so that operations with [DefaultPIN], [DefaultSOPIN] or a YubiHSM's factory PIN
+// fail with [ErrDefaultPIN] before the PIN is sent. The defaults are accepted only as the old PIN in ChangePIN
 // and ChangeSOPIN, so that they can be replaced.
 //
 // The wrapper forwards [SOPINChanger], [Peeker], [Attester], [KeyInspector], [Trier], [DKEKClearer] and
@@ -185,7 +189,7 @@ func HasDefaultPIN(ctx context.Context, device Device) (bool, error) {
 	return err == nil, err
 }
 
-func isDefaultPIN(pin *Secret) bool { return equalsAny(pin, DefaultPIN) }
+func isDefaultPIN(pin *Secret) bool { return equalsAny(pin, DefaultPIN, yubiHSMFactoryPIN) }
 
 // isDefaultSOPIN recognises the SO-PIN both as 16 hexadecimal digits and as the 8 bytes that
 // they encode.

@@ -52,6 +52,7 @@ func TestDefaultPINsAreNotSent(t *testing.T) {
 	const soBytes = "57621880"
 	for what, err := range map[string]error{
 		"login":                   device.Login(ctx, text(hsm.DefaultPIN)),
+		"login to a new YubiHSM":  device.Login(ctx, text("0001password")),
 		"unblock by the SO-PIN":   device.UnblockPIN(ctx, text(hsm.DefaultSOPIN), text("111111")),
 		"unblock by its bytes":    device.UnblockPIN(ctx, text(soBytes), text("111111")),
 		"unblock to the PIN":      device.UnblockPIN(ctx, text("0000000000000000"), text(hsm.DefaultPIN)),

@@ -22,8 +22,8 @@ import (
 	"testing"
 )
 
-// PIN selects the factory's authentication key, and contains its password.
-const PIN = "0001" + factoryPassword
+// PIN selects the device's only authentication key, and contains its password.
+const PIN = "0001" + password
 
 // randomSerial returns a serial number of eight digits. The drivers lock a device by its serial number for the whole
 // machine, so tests in different processes must not share one.
@@ -48,8 +48,7 @@ func NewHost(t testing.TB) *Host {
 	return h
 }
 
-// AddDevice connects a device in its factory state, until the test t ends. The module finds the device when it is
-// next initialised.
+// AddDevice connects an empty device, until the test t ends. The module finds the device when it is next initialised.
 func (h *Host) AddDevice(t testing.TB) *Device {
 	t.Helper()
 	device := newDevice(randomSerial())

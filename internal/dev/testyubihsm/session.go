@@ -18,9 +18,9 @@ import (
 const SessionTimeout = 30 * time.Second
 
 const (
-	maxSessions     = 16
-	factoryKeyID    = 1
-	factoryPassword = "password"
+	maxSessions  = 16
+	factoryKeyID = 1
+	password     = "stand-in" // the drivers refuse the factory's password
 
 	sessionKeySize = 16
 	challengeSize  = 8
@@ -54,7 +54,7 @@ type session struct {
 // factoryAuthenticationKey returns the only object of a new device. Its value is an encryption key and a MAC key.
 func factoryAuthenticationKey() *object {
 	const salt, iterations = "Yubico", 10_000
-	value, err := pbkdf2.Key(sha256.New, factoryPassword, []byte(salt), iterations, 2*sessionKeySize)
+	value, err := pbkdf2.Key(sha256.New, password, []byte(salt), iterations, 2*sessionKeySize)
 	if err != nil {
 		panic(err)
 	}

@@ -6,10 +6,12 @@ import (
 	"os"
 	"os/exec"
 	"testing"
+
+	"github.com/keycustodian/keycustodian/internal/dev/testyubihsm"
 )
 
 func TestReportsOfTokensDiffer(t *testing.T) {
-	const pin, soPIN, label, owned = "0001password", "partition owner", "token of Alice", "&initialised=yes"
+	const pin, soPIN, label, owned = testyubihsm.PIN, "partition owner", "token of Alice", "&initialised=yes"
 	for module, v := range map[string]struct {
 		uri  string
 		want []string
