@@ -315,6 +315,23 @@ func TestDoctorAndPINs(t *testing.T) {
 	}
 }
 
+func TestDoctorSuggestsReplacingTheDeviceOfANode(t *testing.T) {
+	dir := t.TempDir()
+	config := filepath.Join(dir, "config.yaml")
+	for path, content := range map[string]string{
+		config:                         "dir: " + dir + "\nlisten: 127.0.0.1:7400\ndevice: card:" + t.TempDir() + "\n",
+		filepath.Join(dir, "identity"): "",
+	} {
+		if err := os.WriteFile(path, []byte(content), 0o600); err != nil {
+			t.Fatal(err)
+		}
+	}
+	findings, _, _ := healthy(t).examined("--config", config)
+	if fix := findings["DKEK"].Fix; !strings.Contains(fix, "device replace") || strings.Contains(fix, "device init") {
+		t.Errorf("the fix is %q; all findings: %+v", fix, findings)
+	}
+}
+
 // The doctor reports what a device is, and does not ask one that another process uses.
 func TestDoctorAndDevices(t *testing.T) {
 	p := healthy(t)

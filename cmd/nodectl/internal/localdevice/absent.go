@@ -26,7 +26,7 @@ func (l *Local) checkExists() error {
 	}
 	hint := "correct the URI, or create the device: nodectl device init --device URI"
 	switch {
-	case l.configPath != "" && l.nodeHasRun():
+	case l.nodeHasRun():
 		// The node creates its device when it first starts, so the file has gone missing since.
 		hint = "restore the device's file; if it is lost, start the node to create a blank device, " +
 			"then run nodectl device replace --node NODE --reason TEXT --wait"
@@ -39,9 +39,11 @@ func (l *Local) checkExists() error {
 	return cli.WithHint(hint, fmt.Errorf("device %s: %w", drivers.Redact(l.cfg.Device), errAbsent))
 }
 
-// nodeHasRun reports whether the node configured by --config (l.configPath) has been started before, which is
+// nodeHasRun reports whether the device comes from the configuration of a node that has been started before, which is
 // the case if its data directory contains an identity file.
-func (l *Local) nodeHasRun() bool { return exists(filepath.Join(l.cfg.Dir, "identity")) }
+func (l *Local) nodeHasRun() bool {
+	return l.cfg.Dir != "" && exists(filepath.Join(l.cfg.Dir, "identity"))
+}
 
 // needsDirCreated reports whether the directory of path is missing and the user must create it. A node
 // creates only its own data directory.

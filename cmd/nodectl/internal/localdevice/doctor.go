@@ -87,6 +87,10 @@ The SO-PIN is never tested, because a wrong SO-PIN uses up a try permanently.`,
 	return c
 }
 
+// nodeDeviceFix is the fix for a node's device that has no DKEK. The cluster checks that no key is lost before it
+// erases the device, which device init cannot do.
+const nodeDeviceFix = replaceCommand + ". If the node is not in a cluster yet, run nodectl cluster setup"
+
 const specifyDeviceHint = "nodectl device doctor --device URI"
 
 // diagnoseSpecified checks the device and the module that the flags name.
@@ -171,7 +175,12 @@ func (l *Local) diagnose(ctx context.Context, tryDefault bool) []Finding {
 		fmt.Sprintf("%s %s, firmware %s", summary.Kind, summary.Serial, summary.Firmware), ""}}
 	// An ineligible device is a PKCS #11 token that cannot wrap keys under a DKEK, so it has no DKEK to check.
 	if summary.Member != ineligible {
-		findings = append(findings, summary.checkDKEK())
+		finding := summary.checkDKEK()
+		isEmpty := summary.State == string(hsm.Blank) || summary.State == string(hsm.NoBackup)
+		if isEmpty && l.nodeHasRun() {
+			finding.Fix = nodeDeviceFix
+		}
+		findings = append(findings, finding)
 	}
 	switch {
 	case devicekind.Named(summary.Kind).Module: // a PKCS #11 token, whose PINs diagnoseModule reports on

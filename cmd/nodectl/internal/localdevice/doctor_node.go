@@ -46,8 +46,8 @@ func (d *doctor) diagnoseInstalledNode(ctx context.Context) []Finding {
 		}
 		findings = append(findings, d.host.diagnoseModule(ctx, module)...)
 	}
-	d.local.cfg.Device = uri
-	d.local.cfg.Socket = cmp.Or(values["socket"], filepath.Join(cmp.Or(values["dir"], settings.DefaultDir), "socket"))
+	d.local.cfg.Device, d.local.cfg.Dir = uri, cmp.Or(values["dir"], settings.DefaultDir)
+	d.local.cfg.Socket = cmp.Or(values["socket"], filepath.Join(d.local.cfg.Dir, "socket"))
 	return append(findings, d.local.diagnose(ctx, false /* tryDefault */)...)
 }
 

@@ -42,7 +42,8 @@ var deviceHints = []struct {
 		"query the node over its socket (nodectl --addr unix:/run/keycustodian/socket device info), " +
 		"or stop it first (systemctl stop keycustodian)"},
 	{hsm.ErrDefaultPIN, "choose another PIN; if the device still has the default, change it first: " +
-		"nodectl device pin change --device URI (with --so for the SO-PIN)"},
+		"nodectl device pin change --device URI (with --so for the SO-PIN). " +
+		"In a YubiHSM, replace the factory's authentication key with Yubico's tool"},
 	{hsm.ErrSOPINBlocked, "replace the device: prepare a blank one (docs/repair/repair-device.md), " +
 		"then run nodectl device replace --node NODE --reason TEXT --wait"},
 	{hsm.ErrPINBlocked, "set a new PIN with the SO-PIN: nodectl device pin unblock --device URI"},
@@ -54,18 +55,24 @@ var deviceHints = []struct {
 		"for a test device, use nodectl device enroll --scratch"},
 	{hsm.ErrTooManyShares, "the device already has a complete DKEK; " +
 		"to load a different one, reinitialise the device, which deletes its keys"},
-	{hsm.ErrNoBackup, "reinitialise the device, which deletes its keys: nodectl device init --device URI"},
+	{hsm.ErrNoBackup, reinitialiseHint},
 	{hsm.ErrFull, "list the device's keys with nodectl device objects --device URI, and delete other programs' " +
 		"unneeded keys with those programs; a node frees space among its own keys automatically"},
 	{hsm.ErrWrongDKEK, "compare the key check values (KCV) shown by " +
 		"nodectl device info --device URI --pin-source SOURCE and nodectl dkek status"},
 	{hsm.ErrBadBlob, "fetch the wrapped key again: this copy is modified or truncated"},
 	{hsm.ErrUnsupported, "list what the device supports: nodectl device mechanisms --device URI"},
-	{hsm.ErrWrongState, "check the device's state: nodectl device info --device URI; " +
-		"to reinitialise it, which deletes its keys: nodectl device init --device URI"},
+	{hsm.ErrWrongState, "check the device's state: nodectl device info --device URI; " + reinitialiseHint},
 	{hsm.ErrNotLoggedIn, "try again with the device's current PIN; another program has changed the PIN or logged out"},
 	{hsm.ErrGone, "plug in the device, then check it with nodectl device doctor"},
 }
+
+// replaceCommand erases a member's device, and loads the cluster's DKEK and keys into it.
+const replaceCommand = "nodectl device replace --node NODE --reason TEXT"
+
+// reinitialiseHint is the hint for a device that must be erased, and that may be a member's.
+const reinitialiseHint = "to reinitialise a member's device, run " + replaceCommand +
+	"; for any other, run nodectl device init --device URI, which deletes its keys"
 
 // otherTokenDirHint is the hint for a SoftHSM2 token that is in a different token directory.
 const otherTokenDirHint = "select that directory's configuration file, " +
