@@ -313,6 +313,9 @@ func (*MemberReport) Kind() Kind { return KindMemberReport }
 
 // minVersion returns the lowest command version that supports the fields that are set in b.
 func (b *MemberReport) minVersion() uint64 {
+	if b.Settings != nil && len(b.Settings.LoopbackPorts) > 0 {
+		return LoopbackPortsSince
+	}
 	if b.Settings != nil && (b.Settings.SealSource != "" || b.Settings.ScratchInMemory) {
 		return SealSourceSince
 	}

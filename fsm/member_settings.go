@@ -14,6 +14,9 @@ const MemberSettingsSince = 13
 // [MemberSettings.ScratchInMemory].
 const SealSourceSince = 14
 
+// LoopbackPortsSince is the first command version that has [MemberSettings.LoopbackPorts].
+const LoopbackPortsSince = 15
+
 // MemberSettings is the part of a node's configuration that a backup records, so that the nodes of a rebuild can be
 // set up like the lost ones and compared with them. No node ever applies these values. A zero field means that the
 // setting is absent.
@@ -44,6 +47,10 @@ type MemberSettings struct {
 
 	// ScratchInMemory means that Scratch stands for the node's memory. It is false below command version 14.
 	ScratchInMemory bool `cbor:"13,keyasint,omitempty"`
+
+	// LoopbackPorts lists those of the three ports above that accept only connections from the node's own machine. It
+	// is empty below command version 15.
+	LoopbackPorts []uint16 `cbor:"14,keyasint,omitempty"`
 }
 
 // IsSealSourceKind reports whether [MemberSettings.SealSource] can record kind. Adding a kind requires a new command
@@ -72,6 +79,9 @@ func (s *MemberSettings) validate() *Error {
 	intervals := []int64{s.BackupEverySeconds, s.DrillEverySeconds, s.AuditKeepSeconds}
 	if s.BackupKeep < 0 || slices.Min(intervals) < 0 || slices.Max(intervals) > maxSeconds {
 		return refuse(BadRequest, "malformed request: a number in the member's settings is out of range")
+	}
+	if len(s.LoopbackPorts) > 3 {
+		return refuse(BadRequest, "malformed request: the member's settings have more than three loopback ports")
 	}
 	if s.SealSource != "" && !IsSealSourceKind(s.SealSource) {
 		return refuse(BadRequest, "malformed request: the kind of seal source is unknown")

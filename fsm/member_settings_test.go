@@ -55,3 +55,17 @@ func TestTheSealSourceIsStoredFromVersion14(t *testing.T) {
 		t.Errorf("got %+v, want %+v", m.Settings, want)
 	}
 }
+
+func TestLoopbackPortsAreStoredFromVersion15(t *testing.T) {
+	l, a := labAtVersion(t, 14)
+	want := &fsm.MemberSettings{TransitPort: 8200, LoopbackPorts: []uint16{8200}}
+	if l.apply(l.as(a, a, reportOfSettings(a, want))).Err == nil {
+		t.Error("version 14 accepts loopback ports")
+	}
+	l.self(a, &fsm.VersionRaise{Version: 15})
+	l.self(a, reportOfSettings(a, want))
+	l.refused(fsm.BadRequest, a, a, reportOfSettings(a, &fsm.MemberSettings{LoopbackPorts: []uint16{1, 2, 3, 4}}))
+	if m, _ := l.machine.State().Member(a.id); !want.Equal(m.ValidSettings()) {
+		t.Errorf("got %+v, want %+v", m.Settings, want)
+	}
+}

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/system/machine"
 )
 
 // memberSettings returns the part of a validated configuration that the cluster's backups record.
@@ -25,7 +26,19 @@ func (c *Config) memberSettings() fsm.MemberSettings {
 		ScratchInMemory:    c.ScratchInMemory,
 		JWKS:               len(c.JWKS.Hosts) > 0,
 		SealSource:         c.sealSourceKind(),
+		LoopbackPorts:      c.loopbackPorts(),
 	}
+}
+
+// loopbackPorts returns the fixed ports on which the node listens only for its own machine.
+func (c *Config) loopbackPorts() (ports []uint16) {
+	for _, address := range []string{c.APIListen, c.TransitListen, c.HealthListen} {
+		host, _, _ := net.SplitHostPort(address)
+		if port := portOf(address); port != 0 && machine.IsLoopback(host) {
+			ports = append(ports, port)
+		}
+	}
+	return ports
 }
 
 // sealSourceKind returns the kind of the seal secret's source, such as "file", or "" if the kind is unknown.

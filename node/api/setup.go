@@ -88,6 +88,8 @@ type MemberSettings struct {
 	SealSource string `json:"seal_source,omitempty"`
 	// ScratchInMemory is true if the node checks new DKEK shares in its memory. Scratch is then true too.
 	ScratchInMemory bool `json:"scratch_in_memory,omitempty"`
+	// LoopbackPorts lists those of the three ports that accept only connections from the node's own machine.
+	LoopbackPorts []uint16 `json:"loopback_ports,omitempty"`
 }
 
 // CardInventory is the content of a card that another program has set up.

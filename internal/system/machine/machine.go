@@ -1,5 +1,6 @@
 // Package machine identifies the machine on which the program runs, so that a node can recognise a backup that is
 // stored on a member's machine. An address cannot show that: a machine has several, and a proxy hides them.
+// It also recognises the addresses that only the machine itself can reach.
 //
 // Programs outside this module cannot import this package.
 package machine

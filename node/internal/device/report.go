@@ -175,6 +175,9 @@ func (d *Device) pendingReport(h *Health, view *fsm.View) *fsm.MemberReport {
 	if view.CommandVersion() < fsm.SealSourceSince {
 		own.SealSource, own.ScratchInMemory = "", false
 	}
+	if view.CommandVersion() < fsm.LoopbackPortsSince {
+		own.LoopbackPorts = nil
+	}
 	var changedSettings *fsm.MemberSettings
 	if view.CommandVersion() >= fsm.MemberSettingsSince && !own.Equal(self.Settings) {
 		changedSettings = &own

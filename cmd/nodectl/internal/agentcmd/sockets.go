@@ -15,6 +15,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/system/machine"
 	"github.com/keycustodian/keycustodian/internal/system/unixsocket"
 )
 
@@ -142,8 +143,7 @@ func (s *agentSockets) open(a *cli.App, dir string, o agentOptions) error {
 // The token is generated on first use, and stored in a file that only the current user can read.
 func listenTCP(a *cli.App, s *agentSockets, o agentOptions) error {
 	host, _, err := net.SplitHostPort(o.listen)
-	isLoopback := host == "localhost" || net.ParseIP(host).IsLoopback()
-	if err != nil || !isLoopback {
+	if err != nil || !machine.IsLoopback(host) {
 		return cli.UsageErrorf(
 			"--listen %.200q: must be a loopback address such as 127.0.0.1:8200, because requests are not encrypted",
 			o.listen)

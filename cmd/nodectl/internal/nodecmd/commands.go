@@ -19,6 +19,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/backupfile"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
+	"github.com/keycustodian/keycustodian/internal/system/machine"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -117,7 +118,8 @@ func printSetupCommands(ctx context.Context, a *cli.App, path, sshUser string, a
 			a.Infof("warning: the backup does not record the settings of %q: "+
 				"add the flags for its audit sinks, ports and schedules", members[i].Name)
 		}
-		commands = append(commands, formatSetupCommand(members[i], operators, address, sshUser))
+		commands = append(commands,
+			formatSetupCommand(members[i], backup.State.CommandVersion(), operators, address, sshUser))
 	}
 	a.Infof("review these commands before you run them, and replace any value that begins with %s; "+
 		"add no quotes", placeholder)
@@ -144,8 +146,9 @@ const stickDir = "/media/usb"
 
 // formatSetupCommand returns the shell command that prepares the machine at address to replace m. The host never comes
 // from the backup: the command may send the TLS private key over SSH, and a forged backup must not be able to choose
-// the recipient.
-func formatSetupCommand(m *fsm.Member, operators fsm.OperatorSet, address machineAddress, sshUser string) string {
+// the recipient. commandVersion is that of the backup.
+func formatSetupCommand(m *fsm.Member, commandVersion uint64, operators fsm.OperatorSet, address machineAddress,
+	sshUser string) string {
 	command := "nodectl node setup"
 	addFlagIf := func(condition bool, flag string, value any) {
 		if condition {
@@ -153,24 +156,34 @@ func formatSetupCommand(m *fsm.Member, operators fsm.OperatorSet, address machin
 		}
 	}
 	addFlag := func(flag string, value any) { addFlagIf(true, flag, value) }
-	hostPort := func(port any) string { return net.JoinHostPort(address.host, fmt.Sprint(port)) }
 
 	s := cmp.Or(m.ValidSettings(), &fsm.MemberSettings{})
+	listenAddress := func(port uint16) string {
+		host := address.host
+		switch {
+		case machine.IsLoopback(host): // no port is opened to the network
+		case commandVersion < fsm.LoopbackPortsSince: // the backup does not show whether the port was open
+			host = placeholder + "-HOST"
+		case slices.Contains(s.LoopbackPorts, port):
+			host = "127.0.0.1"
+		}
+		return net.JoinHostPort(host, fmt.Sprint(port))
+	}
 	hasCard := m.Device != nil && m.Device.Kind == localdevice.SmartCardHSM
 	hasToken := m.Device != nil && !hasCard && !devicekind.Named(m.Device.Kind).Software
 	hasTerminal := sshUser == "" && s.TransitPort == 0 // with a Transit port, stdin carries the certificate
 	// Base prevents a forged name from placing the file outside the stick.
 	cardSOPIN := "file:" + stickDir + "/" + filepath.Base(m.Name) + ".so-pin"
 	addFlag("name", m.Name)
-	addFlag("listen", hostPort(address.port))
+	addFlag("listen", net.JoinHostPort(address.host, address.port))
 	addFlag("seal-copy", stickDir)
 	addFlagIf(hasCard, "so-pin-source", cardSOPIN)
 	addFlagIf(hasToken, "device", placeholder+"-URI")
 	addFlagIf(hasToken && !hasTerminal, "so-pin-source", placeholder+"-SOURCE")
 	addFlagIf(s.ScratchInMemory, "scratch", settings.ScratchInMemory)
-	addFlagIf(s.APIPort != 0, "api-listen", hostPort(s.APIPort))
-	addFlagIf(s.TransitPort != 0, "transit-listen", hostPort(s.TransitPort))
-	addFlagIf(s.HealthPort != 0, "health-listen", hostPort(s.HealthPort))
+	addFlagIf(s.APIPort != 0, "api-listen", listenAddress(s.APIPort))
+	addFlagIf(s.TransitPort != 0, "transit-listen", listenAddress(s.TransitPort))
+	addFlagIf(s.HealthPort != 0, "health-listen", listenAddress(s.HealthPort))
 	addFlagIf(s.JWKS, "jwks-hosts", placeholder+"-HOSTS")
 	addFlagIf(len(s.RequiredSinks) > 0, "audit-required", sinkURLs(s.RequiredSinks, "audit.jsonl"))
 	addFlagIf(len(s.BestEffortSinks) > 0, "audit-best-effort", sinkURLs(s.BestEffortSinks, "audit-best-effort.jsonl"))

@@ -25,8 +25,22 @@ func TestSetupCommandHasTheRecordedSettings(t *testing.T) {
 		"--device 'FILL-IN-URI' --so-pin-source 'FILL-IN-SOURCE' --transit-listen '[::1]:8200' --health-listen '[::1]:81' " +
 		"--audit-required 'file:/var/log/keycustodian/audit.jsonl,https://FILL-IN-ADDRESS' --audit-best-effort syslog: " +
 		"--backup-every 1h0m0s --backup-keep 9 --approvals 3 --api-cert-stdin"
-	if got := formatSetupCommand(m, fsm.OperatorSet{Approvals: 3}, machineAddress{"::1", "7500"}, ""); got != want {
+	if got := formatSetupCommand(m, fsm.CommandVersion, fsm.OperatorSet{Approvals: 3}, machineAddress{"::1", "7500"}, ""); got != want {
 		t.Errorf("got  %s\nwant %s", got, want)
+	}
+}
+
+func TestSetupCommandOpensNoLoopbackPort(t *testing.T) {
+	m := &fsm.Member{Name: "node-a"}
+	m.Settings = &fsm.MemberSettings{TransitPort: 8200, HealthPort: 81, LoopbackPorts: []uint16{8200}}
+	for version, want := range map[uint64]string{
+		fsm.LoopbackPortsSince:     "--transit-listen 127.0.0.1:8200 --health-listen 192.0.2.4:81 ",
+		fsm.LoopbackPortsSince - 1: "--transit-listen 'FILL-IN-HOST:8200' --health-listen 'FILL-IN-HOST:81' ",
+	} {
+		got := formatSetupCommand(m, version, fsm.OperatorSet{}, machineAddress{"192.0.2.4", "7400"}, "")
+		if !strings.Contains(got, want) {
+			t.Errorf("command version %d: got %s, want %s", version, got, want)
+		}
 	}
 }
 
@@ -37,7 +51,7 @@ func TestSetupCommandQuotesTheTextsOfABackup(t *testing.T) {
 	address := machineAddress{"127.0.0.1", "$(echo 1)"} // the port can come from the backup
 	want := "node|setup|--name|" + m.Name + "|--listen|127.0.0.1:$(echo 1)|"
 	for _, user := range []string{"", "root"} {
-		out, err := exec.Command("sh", "-c", standIns+formatSetupCommand(m, fsm.OperatorSet{}, address, user)).Output()
+		out, err := exec.Command("sh", "-c", standIns+formatSetupCommand(m, fsm.CommandVersion, fsm.OperatorSet{}, address, user)).Output()
 		if err != nil || !strings.HasPrefix(string(out), want) {
 			t.Errorf("--ssh %q: %s, %v", user, out, err)
 		}
@@ -53,7 +67,7 @@ func TestPlaceholdersAcceptAPastedURI(t *testing.T) {
 	m := &fsm.Member{Name: "node-a", Device: &fsm.Device{Kind: "pkcs11"}}
 	m.Settings = &fsm.MemberSettings{Scratch: true, ScratchInMemory: true, RequiredSinks: []string{"https"}}
 	for user, soPIN := range map[string]string{"": "", "root": "--so-pin-source|file:/so pin|"} {
-		command := formatSetupCommand(m, fsm.OperatorSet{}, machineAddress{"127.0.0.1", "7400"}, user)
+		command := formatSetupCommand(m, fsm.CommandVersion, fsm.OperatorSet{}, machineAddress{"127.0.0.1", "7400"}, user)
 		out, err := exec.Command("sh", "-c", standIns+paste.Replace(command)).Output()
 		want := "|--device|" + uri + "|" + soPIN + "--scratch|memory|--audit-required|https://" + address + "|"
 		if err != nil || !strings.Contains(string(out), want) {
@@ -74,7 +88,7 @@ cat() { :; }; test() { false; }; `
 	m := &fsm.Member{Name: "../a b", Device: &fsm.Device{Kind: "smartcard-hsm"}}
 	m.Settings = &fsm.MemberSettings{Scratch: true, TransitPort: 8200}
 	for _, user := range []string{"", "root"} {
-		command := formatSetupCommand(m, fsm.OperatorSet{}, machineAddress{"127.0.0.1", "7400"}, user)
+		command := formatSetupCommand(m, fsm.CommandVersion, fsm.OperatorSet{}, machineAddress{"127.0.0.1", "7400"}, user)
 		if out, err := exec.Command("sh", "-c", standIns+command).Output(); err != nil || string(out) != own+setUp {
 			t.Errorf("--ssh %q: %s, %v", user, out, err)
 		}

@@ -44,6 +44,7 @@ func TestSettingsAreReportedOnlyWhenTheyChange(t *testing.T) {
 		}
 		m.Start()
 		file := []string{"file"}
-		awaitReport(fsm.MemberSettings{HealthPort: 7401, AuditKeepSeconds: 48 * 3600, RequiredSinks: file, BestEffortSinks: file})
+		awaitReport(fsm.MemberSettings{HealthPort: 7401, AuditKeepSeconds: 48 * 3600, RequiredSinks: file, BestEffortSinks: file,
+			LoopbackPorts: []uint16{7401}})
 	})
 }
