@@ -23,6 +23,8 @@
 // generates no keys unless its URI also has enrolment=FILE, with a file from nodectl device enroll --blank. To avoid
 // hundreds of dependencies, replace the module github.com/hashicorp/vault with this repository's dkek/vault.
 //
+// Build the program with GOEXPERIMENT=runtimesecret, or temporary copies of secrets stay in its memory.
+//
 // This protects less than a cluster does. The whole DKEK passes through the program's memory, the shares are not
 // encrypted and cannot be revoked, and a key has no second copy until the program has stored its backup. There are no
 // approvals, permissions or audit records. If all devices are lost and too few shares remain, the backups are
