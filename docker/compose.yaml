@@ -10,6 +10,9 @@ x-node: &node
   tmpfs: ["/run/pcscd:uid=7400,gid=7400", /tmp]
   cap_drop: [ALL]
   cap_add: [IPC_LOCK] # secrets are locked in memory
+  # Equal limits forbid swapping, and Docker has no other setting for that.
+  mem_limit: 1024g
+  memswap_limit: 1024g
   stop_grace_period: 30s
 x-environment: &environment
   DEVICE: ${DEVICE:-smartcard-hsm}

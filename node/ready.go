@@ -2,9 +2,11 @@ package node
 
 import (
 	"context"
+	"os"
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
 // Ready returns nil if this node can use keys, and otherwise the reason why it cannot, such as [ErrSealed],
@@ -38,6 +40,12 @@ func (n apiBackend) InitCluster(ctx context.Context, settings fsm.Init) error {
 
 // SealCopyVerifiedAt returns when a copy of the seal secret was last verified, or nil if none has been.
 func (n apiBackend) SealCopyVerifiedAt() *time.Time { return n.sealCopyVerifiedAt.Load() }
+
+// CanBeSwapped reports whether the kernel may write the node's keys to swap. A node without a data directory is for
+// tests, so its keys need no protection.
+func (n apiBackend) CanBeSwapped() bool {
+	return n.config.Dir != "" && secret.CanBeSwapped(os.DirFS("/"))
+}
 
 // CertificateWarning returns the status warning about the API's certificate files, or "" if there is none.
 func (n apiBackend) CertificateWarning() string {

@@ -37,6 +37,7 @@ jobs:
       # Docker engine, because tests share paths, ports and process IDs with the engine.
       - name: Start Debian with Go and Docker
         run: |
+          sudo swapoff --all # or the status of every node under test has a warning
           mkdir -p ~/ci-cache/go-build ~/ci-cache/modules
           docker run --detach --name ci --init --privileged --cgroupns host --ulimit memlock=-1 --env CI \
             --volume ~/ci-cache/go-build:/root/.cache/go-build --volume ~/ci-cache/modules:/go/pkg/mod \

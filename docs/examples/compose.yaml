@@ -7,6 +7,9 @@ x-container: &container
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
   ulimits: {memlock: 8388608} # secrets are locked in memory
+  # Equal limits forbid swapping, and Docker has no other setting for that.
+  mem_limit: 1024g
+  memswap_limit: 1024g
 
 x-node: &node
   <<: *container

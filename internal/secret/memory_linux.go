@@ -2,20 +2,16 @@ package secret
 
 import (
 	"os"
-	"sync/atomic"
 
 	"golang.org/x/sys/unix"
 )
-
-// mlockFailed is set once the memory of any secret could not be locked. It is never cleared.
-var mlockFailed atomic.Bool
 
 // allocatePages returns zeroed memory for a secret of n bytes, rounded up to whole pages. The
 // memory is mapped outside the Go heap, locked so that it cannot be swapped out, and excluded from
 // core dumps.
 //
 // These protections are best effort. If the memory cannot be mapped or locked, allocatePages
-// returns unlocked memory, and [HasUnlockedMemory] reports true from then on.
+// returns unlocked memory. See also [CanBeSwapped].
 func allocatePages(n int) []byte {
 	pageSize := os.Getpagesize()
 	size := (n + pageSize - 1) / pageSize * pageSize
@@ -25,12 +21,9 @@ func allocatePages(n int) []byte {
 	data, err := unix.Mmap(-1, 0, size, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_PRIVATE|unix.MAP_ANON)
 	if err != nil {
 		// The process may have run out of address space or mappings. Fall back to the Go heap.
-		mlockFailed.Store(true)
 		return make([]byte, size)
 	}
-	if err := unix.Mlock(data); err != nil {
-		mlockFailed.Store(true)
-	}
+	unix.Mlock(data)
 	unix.Madvise(data, unix.MADV_DONTDUMP)
 	return data
 }
@@ -45,11 +38,6 @@ func (m *mapping) free() {
 	m.data = nil
 }
 
-// HasUnlockedMemory reports whether this process has ever stored a secret in memory that it could
-// not lock, and that may therefore be written to swap. The usual cause is that the process lacks
-// CAP_IPC_LOCK and has reached RLIMIT_MEMLOCK.
-func HasUnlockedMemory() bool { return mlockFailed.Load() }
-
 // HardenProcess protects the memory of this process from core dumps and from other processes of
 // the same user: it sets RLIMIT_CORE to 0 and calls [SetNonDumpable]. It also raises the soft limit
 // on locked memory to the hard limit. Call it once at startup, before any secret is read.
@@ -57,8 +45,7 @@ func HardenProcess() error {
 	var limit unix.Rlimit
 	if err := unix.Getrlimit(unix.RLIMIT_MEMLOCK, &limit); err == nil && limit.Cur < limit.Max {
 		limit.Cur = limit.Max
-		// A failure is not fatal. If the limit proves too low, HasUnlockedMemory reports it.
-		unix.Setrlimit(unix.RLIMIT_MEMLOCK, &limit)
+		unix.Setrlimit(unix.RLIMIT_MEMLOCK, &limit) // locking is best effort
 	}
 	if err := unix.Setrlimit(unix.RLIMIT_CORE, &unix.Rlimit{}); err != nil {
 		return err

@@ -15,10 +15,6 @@ func (m *mapping) free() {
 	m.data = nil
 }
 
-// HasUnlockedMemory reports whether secrets may be stored in memory that can be swapped out. On
-// this system it always returns true.
-func HasUnlockedMemory() bool { return true }
-
 // HardenProcess does nothing on this system. On Linux it protects the memory of the process from
 // core dumps and from other processes.
 func HardenProcess() error { return nil }

@@ -36,7 +36,8 @@ func TestMapping(t *testing.T) {
 	if !strings.Contains(flags, " dd") {
 		t.Errorf("not left out of core dumps: %s", flags)
 	}
-	if !HasUnlockedMemory() && !strings.Contains(flags, " lo") {
+	// The flags were read first, so this call only finds out whether the limit allows the lock.
+	if unix.Mlock(b.memory.data) == nil && !strings.Contains(flags, " lo") {
 		t.Errorf("not locked: %s", flags)
 	}
 	if address%uintptr(os.Getpagesize()) != 0 {

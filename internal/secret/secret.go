@@ -15,7 +15,7 @@
 // A Bytes has these properties:
 //
 //   - On Linux its memory is outside the Go heap, locked against swapping and excluded from core
-//     dumps. If mapping or locking fails, it uses unlocked memory, and [HasUnlockedMemory] reports that.
+//     dumps. If mapping or locking fails, it uses unlocked memory.
 //   - fmt and log/slog print a placeholder for it. The JSON, gob, XML, CBOR and text encoders fail.
 //   - [Bytes.Wipe] overwrites its memory.
 //
@@ -59,7 +59,7 @@ type mapping struct {
 // On Linux each non-empty secret has its own memory pages, which isolates it from other secrets. It
 // therefore costs about four system calls, and at least one page (typically 4 KiB) of the
 // RLIMIT_MEMLOCK allowance. Thousands of secrets are fine if the limit permits. Beyond the limit, New
-// uses unlocked memory; see [HasUnlockedMemory].
+// uses unlocked memory.
 func New(n int) *Bytes {
 	m := &mapping{data: allocatePages(n)}
 	b := &Bytes{memory: m, length: n}

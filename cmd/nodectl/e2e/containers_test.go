@@ -75,12 +75,10 @@ func TestContainers(t *testing.T) {
 	signs()
 	page.end()
 
-	const unlocked = "cannot be locked"
-	if log := h.paste("docker logs $B"); strings.Contains(log, unlocked) {
-		t.Error("the memlock limit of the compose file is too low")
+	limits := h.paste("docker inspect -f 'no swap: {{and .HostConfig.Memory (eq .HostConfig.Memory .HostConfig.MemorySwap)}}' $B")
+	if !strings.Contains(limits, "no swap: true") {
+		t.Errorf("the compose file allows swapping: %s", limits)
 	}
-	h.paste("sed -i 's/memlock: [0-9]*/memlock: 1/' compose.yaml; docker compose up -d c")
-	h.poll("docker compose logs c", unlocked)
 }
 
 // isForCards reports whether a block is in the part of the page that TestAContainerUsesACard runs.

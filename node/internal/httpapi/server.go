@@ -121,6 +121,8 @@ type Lifecycle interface {
 	Distrust() []error
 	// CertificateWarning describes a problem with the API's certificate, or returns "".
 	CertificateWarning() string
+	// CanBeSwapped reports whether the kernel may write the node's keys to swap.
+	CanBeSwapped() bool
 	// SpaceErr returns an error if a large file, such as a snapshot, cannot be written.
 	SpaceErr() error
 }

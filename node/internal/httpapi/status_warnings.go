@@ -139,6 +139,8 @@ func (s *Server) OwnWarnings() (own []selfcheck.Warning) {
 	s.distanceWarning(w, view)
 	certificate := s.lifecycle.CertificateWarning()
 	w.addIf(api.TopicCertificate, certificate != "", "the API's certificate %s", certificate)
+	w.addIf(api.TopicWeakness, s.lifecycle.CanBeSwapped(), "the node's keys can be written to swap: "+
+		"set MemorySwapMax=0 in its systemd unit, give its container no swap, or turn swap off")
 	for i, text := range w.texts {
 		own = append(own, selfcheck.Warning{Topic: string(w.topics[i]), Cause: string(w.causes[text]), Text: text})
 	}
@@ -149,6 +151,7 @@ func (s *Server) OwnWarnings() (own []selfcheck.Warning) {
 // so a member must not be able to add those to this node's status.
 var relayedTopics = []api.Topic{
 	api.TopicRecord, api.TopicDevice, api.TopicAudit, api.TopicLogin, api.TopicDistance, api.TopicCertificate,
+	api.TopicWeakness,
 }
 
 // relayedWarnings adds the warnings that the other members last reported about themselves.

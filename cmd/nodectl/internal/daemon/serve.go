@@ -15,7 +15,6 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
-	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -93,10 +92,6 @@ func Serve(ctx context.Context, a *cli.App, cfg *settings.Config, start Opener) 
 		notify("STATUS=")
 	} else {
 		notify("READY=1\nSTATUS=")
-	}
-	if secret.HasUnlockedMemory() {
-		logger.Warn("some secrets cannot be locked in memory, and may reach swap: raise the memlock limit " +
-			"(LimitMEMLOCK= under systemd), and restart the node")
 	}
 
 	select {

@@ -31,6 +31,9 @@ func TestExampleUnits(t *testing.T) {
 		if want := fmt.Sprintf("\nRestartPreventExitStatus=%d\n", api.ExitFinal); name == "keycustodian.service" && !strings.Contains(string(content), want) {
 			t.Errorf("the unit has no %q", want)
 		}
+		if strings.HasSuffix(name, ".service") && !strings.Contains(string(content), "\nMemorySwapMax=0\n") {
+			t.Errorf("%s allows swapping", name)
+		}
 		if err := os.WriteFile(filepath.Join(folder, name), []byte(strings.ReplaceAll(string(content), "/usr/local/bin/nodectl", program)), 0o644); err != nil {
 			t.Fatal(err)
 		}
