@@ -61,7 +61,7 @@ func (lf *loginFlags) completeLogin(ctx context.Context, a *cli.App) error {
 		return nil
 	}
 	if lf.keysFlag.count > 1 {
-		a.Infof("warning: only the last --issuer-keys is used; to trust several keys, put them in one file")
+		return cli.UsageErrorf("--issuer-keys cannot be repeated: to trust several keys, put them in one file")
 	}
 	const hint = "specify a file with the issuer's public keys or certificates as PEM, or its JWK set"
 	content, err := a.ReadInput(ctx, lf.issuerKeysPath, cli.MaxKeyFile, hint)
