@@ -26,12 +26,6 @@ func TestCommandsNameWhatIsLeftToDo(t *testing.T) {
 		}
 	}
 
-	alice.run("nodectl key create labelled --type aes-256 --label pkcs11.label=old --label team=web")
-	r.says(alice.run("nodectl key labels labelled team=db"), "warning: removed pkcs11.label", "pkcs11.label=old")
-	if output := alice.run("nodectl key labels labelled"); strings.Contains(output, "warning") {
-		t.Errorf("an ordinary label causes a warning: %s", output)
-	}
-
 	output := alice.start("nodectl dkek reshare --holder a --holder b").approvedBy(bob, "nodectl approve ID")
 	if ids := regexp.MustCompile(`[0-9a-f]{32}`).FindAllString(output, -1); len(ids) != 2 || strings.Contains(output, "default") {
 		t.Errorf("want the ID in one message and as the result, and no warning about defaults: %s", output)

@@ -26,6 +26,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/keys/keylabel"
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -287,7 +288,9 @@ func keyChange(a *cli.App, verb, short, route string) *cobra.Command {
 func keyLabels(a *cli.App) *cobra.Command {
 	var flagLabels []string
 	c := &cobra.Command{
-		Use: "labels NAME [LABEL=VALUE...]", Short: "replace all labels of a key", Args: cobra.MinimumNArgs(1),
+		Use: "labels NAME [LABEL=VALUE...]", Short: "replace the labels of a key", Args: cobra.MinimumNArgs(1),
+		Long: `Replaces the labels of a key. Those that store settings of PKCS #11 and Transit, such as
+pkcs11.label, change only if you specify them. To clear one, pass an empty value.`,
 		Example: `  nodectl key labels db/backup owner=storage tier=gold
   nodectl key labels db/backup --label owner=storage`,
 		RunE: func(c *cobra.Command, args []string) error {
@@ -302,19 +305,31 @@ func keyLabels(a *cli.App) *cobra.Command {
 				labels = map[string]string{}
 			}
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
-				previous, _ := s.KeyShow(ctx, api.KeyQuery{Key: args[0]}) // an error only suppresses the warning
+				previous, err := s.KeyShow(ctx, api.KeyQuery{Key: args[0]})
+				if err != nil {
+					return err
+				}
+				retainSettingLabels(labels, previous)
 				request := api.KeyLabelsRequest{Key: args[0], Labels: labels}
 				var key api.Key
 				if err := s.Call(ctx, api.KeyLabels, request, &key); err != nil {
 					return err
 				}
-				warnOfRemovedLabels(a, previous, key)
 				return showKey(a, key)
 			})
 		},
 	}
 	c.Flags().StringArrayVar(&flagLabels, "label", nil, "label to set, as `NAME=VALUE`; repeatable")
 	return c
+}
+
+// retainSettingLabels adds to labels the settings of PKCS #11 and Transit that key has and labels omits.
+func retainSettingLabels(labels map[string]string, key api.Key) {
+	for _, name := range keylabel.All() {
+		if _, isSpecified := labels[name]; !isSpecified && key.Labels[name] != "" {
+			labels[name] = key.Labels[name]
+		}
+	}
 }
 
 func keyDestroyExcept(a *cli.App) *cobra.Command {

@@ -2,12 +2,10 @@ package keycmd
 
 import (
 	"strconv"
-	"strings"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/keys/keylabel"
-	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -49,20 +47,5 @@ func printEnableNotes(a *cli.App, key api.Key) {
 		a.Infof("note: the versions %v are enabled, although min_decryption_version was set to %d through Vault's "+
 			"Transit API; to disable them, set it again, or run nodectl key disable %s@VERSION for each",
 			below, minimum, key.Name)
-	}
-}
-
-// warnOfRemovedLabels warns if key no longer has a label of previous that PKCS #11 or Transit depends on.
-func warnOfRemovedLabels(a *cli.App, previous, key api.Key) {
-	var removed, arguments []string
-	for _, name := range keylabel.All() {
-		if _, kept := key.Labels[name]; !kept && previous.Labels[name] != "" {
-			removed = append(removed, name)
-			arguments = append(arguments, words.ShellQuote(name+"="+previous.Labels[name]))
-		}
-	}
-	if removed != nil {
-		a.Infof("warning: removed %s, on which PKCS #11 or Transit clients depend; to undo that, repeat this command "+
-			"and add %s", strings.Join(removed, ", "), strings.Join(arguments, " "))
 	}
 }
