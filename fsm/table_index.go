@@ -47,8 +47,6 @@ const (
 	indexImportedVersions = "i" // imported versions, by a short hash of each value that identifies them
 	indexMixedCaseNames   = "s" // keys and rules with capitals in their name, by table and lower-case name
 	indexUncertifiedKeys  = "x" // keys whose newest version needs a certificate, by ID; see key_uncertified.go
-
-	indexKeysByImplyingVerb = "v" // keys with two purposes, by verb and client; see key_implied_verbs.go
 )
 
 // indexKeysOf returns the keys of the index entries for r, which may be nil. The result can contain
@@ -109,9 +107,6 @@ func indexKeysOf(r row) (keys []string) {
 		}
 		for _, client := range r.Policy.Clients {
 			add(clientIndexPrefix(client))
-		}
-		for _, prefix := range implyingVerbIndexPrefixes(r) {
-			add(prefix)
 		}
 	}
 	return keys

@@ -41,6 +41,4 @@ const (
 	CauseSealSecretWeak Cause = "seal_secret_weak"
 	// CauseFileDamaged means that a running member's data file or software device is missing, changed or unreadable.
 	CauseFileDamaged Cause = "file_damaged"
-	// CauseImpliedVerb means that a client can achieve more than its verbs name, because a key serves two purposes.
-	CauseImpliedVerb Cause = "implied_verb"
 )

@@ -40,9 +40,6 @@ type Key struct {
 	Versions []KeyVersion `json:"versions"`
 	// Omitted is the number of omitted versions.
 	Omitted int `json:"omitted,omitempty"`
-	// Warnings describe clients that can achieve more with the key than their verbs name. They are set only if an
-	// operator creates, imports, changes or looks up this one key.
-	Warnings []string `json:"warnings,omitempty"`
 	// AuditPending is true in the response to a change that was made although a required audit sink (a destination for
 	// audit records whose failure normally blocks changes) is failing. The sink receives the record when it recovers.
 	AuditPending bool `json:"audit_pending,omitempty"`

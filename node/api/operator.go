@@ -111,9 +111,6 @@ type Client struct {
 	Added *Act `json:"added,omitempty"`
 	// Granted records who last granted permissions to the client. It is omitted if that is unknown.
 	Granted *Act `json:"granted,omitempty"`
-	// Warnings describe keys with which the client can achieve more than its verbs name. They are set only in the
-	// response to a request that adds the client or changes its permissions.
-	Warnings []string `json:"warnings,omitempty"`
 	// AuditPending is true in the response to a request that set a limit although a required audit sink is failing.
 	AuditPending bool `json:"audit_pending,omitempty"`
 }

@@ -51,7 +51,7 @@ type Status struct {
 	// "quorum", "device" or "clock".
 	Topics []Topic `json:"topics,omitempty"`
 	// WarningCauses maps some entries of Warnings to a machine-readable cause: "backup_fails", "sink_fails",
-	// "sink_missing", "jwks_fails", "seal_secret_weak", "file_damaged" or "implied_verb".
+	// "sink_missing", "jwks_fails", "seal_secret_weak" or "file_damaged".
 	WarningCauses map[string]Cause `json:"warning_causes,omitzero"`
 	// WarningMembers maps the entries of Warnings that another member reported about itself to that member's name.
 	WarningMembers map[string]string `json:"warning_members,omitempty"`

@@ -18,8 +18,3 @@ func TestCommandsCanBeRepeated(t *testing.T) {
 	testtier.Long(t)
 	scripts(t, proctest.StartDev(t, realBinary(t), filepath.Join(t.TempDir(), "d")), "testdata/repeat")
 }
-
-func TestImpliedVerbsAreReported(t *testing.T) {
-	testtier.Long(t)
-	scripts(t, proctest.StartDev(t, realBinary(t), filepath.Join(t.TempDir(), "d")), "testdata/implied_verbs")
-}

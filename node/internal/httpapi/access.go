@@ -156,7 +156,7 @@ func addClient(ctx context.Context, r *request, q *api.ClientAddRequest) (api.Cl
 		return api.Client{}, &fsm.Error{Code: fsm.NotFound,
 			Message: "the change was applied, but another request has removed the client since: see nodectl audit"}
 	}
-	return r.clientWithWarnings(client, newLogTimes(r.view)), nil
+	return r.clientToWire(client, newLogTimes(r.view)), nil
 }
 
 // clientAddFromWire converts q to a command.

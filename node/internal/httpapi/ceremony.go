@@ -173,7 +173,7 @@ func (s *Server) ceremonyToWire(view *fsm.View, c *fsm.Ceremony, times *logTimes
 	}
 	wire.Reason, wire.Key = req.Reason, req.KeyName()
 	wire.Format, wire.NotLost, wire.PlanStep = req.Format, req.NotLost, api.StepRef(req.Step)
-	wire.Warnings = append(s.parts.Survey.Warnings(view, c, req), s.impliedByCeremony(view, c, req)...)
+	wire.Warnings = s.parts.Survey.Warnings(view, c, req)
 	wire.WarningCauses = safety.WarningCauses(wire.Warnings)
 	switch {
 	case req.Use != nil:

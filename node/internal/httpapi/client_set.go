@@ -35,7 +35,7 @@ func setClient(ctx context.Context, r *request, q *api.ClientSetRequest) (api.Cl
 			Message: "the change was applied, but another request has removed the client since: see nodectl audit"}
 	}
 	at := newLogTimes(r.view)
-	return api.ClientChange{Before: r.clientToWire(before, at), After: r.clientWithWarnings(after, at),
+	return api.ClientChange{Before: r.clientToWire(before, at), After: r.clientToWire(after, at),
 		AuditPending: r.auditPending}, nil
 }
 

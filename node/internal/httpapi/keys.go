@@ -221,7 +221,7 @@ func showKey(ctx context.Context, r *request, q *api.KeyQuery) (api.Key, error) 
 	}
 	// The members' cached reports show which devices refuse the key. A poll would make every lookup wait for a
 	// member that hangs.
-	return r.keyWithWarnings(key, version.N), nil
+	return r.keyToWire(key, version.N), nil
 }
 
 func publicKey(ctx context.Context, r *request, q *api.KeyQuery) (api.PublicKey, error) {
@@ -334,7 +334,7 @@ func (r *request) keyResponse(ref string, err error) (api.Key, error) {
 	if !ok {
 		return api.Key{}, local.NotFound("there is no key %.128s", name)
 	}
-	return r.keyWithWarnings(key, number), nil
+	return r.keyToWire(key, number), nil
 }
 
 func enableKey(ctx context.Context, r *request, q *api.KeyRequest) (api.Key, error) {

@@ -97,7 +97,6 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 	absentClientWarnings(&w, view)
 	formerOperatorWarnings(&w, view, status.Keys)
 
-	s.impliedVerbWarnings(&w, view)
 	configurationWarnings(&w, view, cluster, status)
 	return w
 }

@@ -311,6 +311,9 @@ func (k *Keys) authoriseInView(view *fsm.View, age time.Duration, caller local.C
 	if err := op.normalise(key); err != nil {
 		return nil, result, err
 	}
+	if err := checkSecondPurpose(view, caller, key, op); err != nil {
+		return nil, result, err
+	}
 	result.Age, result.Node = age, k.node.ID()
 
 	needsOnlyPublicKey := op.Verb == fsm.Verify || (op.Verb == fsm.Encrypt && !key.Type.Symmetric())

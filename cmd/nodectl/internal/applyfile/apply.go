@@ -132,8 +132,7 @@ func (x *applyCommand) run(ctx context.Context, s *cli.Session) error {
 
 // warnings returns the warnings about the file and its changes. revived holds the names of the revived clients.
 func (x *applyCommand) warnings(d *diff, revived []string) []string {
-	warnings := slices.Concat(x.file.unmatchedWarnings(d.cluster), x.file.issuerKeyWarnings, x.file.loginWarnings(),
-		d.impliedVerbWarnings())
+	warnings := slices.Concat(x.file.unmatchedWarnings(d.cluster), x.file.issuerKeyWarnings, x.file.loginWarnings())
 	if len(d.toImport) > 0 && x.skipNewKeys {
 		warnings = append(warnings,
 			"because of --skip-new-keys, these keys are not created: "+summariseNames(d.toImport))
@@ -228,9 +227,6 @@ func (x *applyCommand) applyChanges(ctx context.Context, s *cli.Session, d *diff
 	}
 	if slices.ContainsFunc(d.changes, createsKey) {
 		a.Infof("warning: the new keys may not be backed up yet: run nodectl cluster backup --out FILE")
-	}
-	if !d.hasAllKeys {
-		printImpliedVerbs(ctx, s)
 	}
 	if resumed { // the cluster may have changed since the plan was created
 		if d, err = x.compare(ctx, s); err != nil {
@@ -328,7 +324,7 @@ func (x *applyCommand) compare(ctx context.Context, s *cli.Session) (*diff, erro
 		}
 	}
 
-	d := &diff{file: x.file, cluster: cluster, hasAllKeys: hasAllKeys, prune: x.prune}
+	d := &diff{file: x.file, cluster: cluster, prune: x.prune}
 	if d.status, err = s.ClusterStatus(ctx); err != nil {
 		return nil, err
 	}

@@ -31,8 +31,6 @@ type diff struct {
 	caller  string // the fingerprint of the caller's key, if the session has one
 	prune   bool   // remove the clients that the file omits
 
-	hasAllKeys bool // cluster.Keys is complete
-
 	// These fields hold the results.
 	changes                       []operator.Change
 	unlistedClients, unlistedKeys []string // names that stay in the cluster although the file omits them

@@ -240,17 +240,9 @@ func addClient(ctx context.Context, s *cli.Session, request api.ClientAddRequest
 				"To replace a client, run nodectl client remove first", err)
 	}
 	s.App.Infof("added %s %s", added.Role, added.Name)
-	printWarnings(s.App, added)
 	if added.EndsAt != nil {
 		s.App.Infof("the client expires at %s; to change that, use nodectl client set --valid-for DURATION --wait",
 			formatExpiry(added))
 	}
 	return added, nil
-}
-
-// printWarnings prints the node's warnings about a client that was added or changed.
-func printWarnings(a *cli.App, c api.Client) {
-	for _, warning := range c.Warnings {
-		a.Infof("warning: %s", warning)
-	}
 }

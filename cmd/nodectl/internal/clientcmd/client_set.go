@@ -81,7 +81,6 @@ stolen, remove the client.`,
 				for _, line := range describeChanges(change.Before, change.After) {
 					a.Infof("%s", line)
 				}
-				printWarnings(a, change.After)
 				warnAboutLogin(a, change.After.Login)
 				login.printJWKSHostNote(a)
 				return a.PrintResult(change, func(w io.Writer) { printClients(w, []api.Client{change.After}) })

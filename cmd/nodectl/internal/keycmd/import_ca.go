@@ -147,7 +147,6 @@ func (f *caImport) run(c *cobra.Command, a *cli.App, name, path string) error {
 		// The callback runs once the key is imported.
 		return f.private.run(ctx, s, request, func(_ *cli.App, key api.Key) error {
 			f.private.wipe() // wipe the key now, since the approvals for the CRL can take hours
-			printNodeWarnings(a, key)
 			if err := revocations.SignAndWrite(ctx, s, ref, f.validFor); err != nil {
 				a.Infof("keep the key file: the new CRL has not been written yet, " +
 					"so you will need to run this command again")

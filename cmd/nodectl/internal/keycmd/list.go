@@ -29,7 +29,6 @@ func showKey(a *cli.App, key api.Key) error { return showKeyWithUses(a, key, nil
 func showKeyWithUses(a *cli.App, key api.Key, uses *api.LastUses) error {
 	warnIfSingleEligibleDevice(a, key)
 	warnIfUnusable(a, key)
-	printNodeWarnings(a, key)
 	return a.PrintResult(keyOutput{key, uses}, func(w io.Writer) {
 		cli.Row(w, "name", key.Name)
 		cli.Row(w, "type", key.Type)

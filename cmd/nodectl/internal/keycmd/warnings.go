@@ -22,13 +22,6 @@ func warnIfSingleClient(a *cli.App, name string, clients []string) {
 	}
 }
 
-// printNodeWarnings prints the warnings that a node has returned with key.
-func printNodeWarnings(a *cli.App, key api.Key) {
-	for _, warning := range key.Warnings {
-		a.Infof("warning: %s", warning)
-	}
-}
-
 // warnIfUnusable warns if none of the clients to which a key is restricted exists, or if the newest version is
 // deleted, so that operations must specify a version. It prints nothing if all versions are deleted.
 func warnIfUnusable(a *cli.App, key api.Key) {

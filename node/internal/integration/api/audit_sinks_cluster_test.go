@@ -172,7 +172,7 @@ func TestAForwardedUseNeedsBothRecords(t *testing.T) {
 		asked, worker := f.Members[0], f.Members[1]
 		front, back := withSink(f, asked), withSink(f, worker)
 		f.Create(asked, "k", hsm.AES256)
-		bob := clustertest.AddUser(f, "bob", []string{"k"}, fsm.MAC)
+		bob := clustertest.AddUser(f, "bob", []string{"k"}, fsm.MAC|fsm.Decrypt)
 		virtualtime.Sleep(time.Second)
 		asked.Device.Plan(hsmtest.Plan{Times: -1, Err: &hsm.Error{Op: "any", Device: "test", Err: hsm.ErrGone}})
 		use := func() error {
