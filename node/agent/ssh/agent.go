@@ -7,7 +7,8 @@
 //
 // The agent lists the newest usable version of each key under a prefix. Programs try only the
 // listed keys, but servers abort a login after six rejected keys. An older version is therefore
-// listed only if a file in [Config.Folder] contains its public key or a certificate for it.
+// listed only if a file in [Config.Folder] contains its public key or a certificate for it. These keys sign
+// no certificates. A certificate authority needs an agent of its own: see [Config.Authority].
 //
 // While the cluster is unavailable, the agent responds promptly with a cached list, so that logins
 // with other keys are not delayed. Signing always requires the cluster.
@@ -44,11 +45,15 @@ const callTimeout = time.Minute
 type Config struct {
 	// Prefix restricts the agent to the keys whose names begin with it. If it is empty, DefaultPrefix is used.
 	Prefix string
+	// Authority, if not empty, is the key of a certificate authority, as NAME or NAME@VERSION. The agent then
+	// ignores Prefix, offers only that key, and signs only SSH certificates.
+	Authority string
 	// Folder, if not empty, is a directory of *.pub files in the format of ssh-keygen. Each file contains
 	// a certificate for a key, or the public key of an older version that should also be listed. The
 	// directory is read each time the keys are listed.
 	Folder string
-	// Log receives warnings about files in Folder that cannot be read. If it is nil, they are discarded.
+	// Log receives warnings about files in Folder that cannot be read, and about data that a key must not
+	// sign. If it is nil, they are discarded.
 	Log *slog.Logger
 	// Memory caches the list of keys. A server that creates an agent for each connection should pass the
 	// same Memory to all of them. If it is nil, the agent uses a cache of its own.
@@ -98,7 +103,7 @@ func (k *keyring) Sign(key ssh.PublicKey, data []byte) (*ssh.Signature, error) {
 	return k.SignWithFlags(key, data, 0)
 }
 
-// SignWithFlags signs with any usable version under the prefix. A program that has the public
+// SignWithFlags signs with any usable version of the agent's keys. A program that has the public
 // key of an older version can use it even if it is not listed.
 func (k *keyring) SignWithFlags(key ssh.PublicKey, data []byte, flags sshagent.SignatureFlags) (*ssh.Signature, error) {
 	algorithm := "" // selects the key's default; only RSA has a choice

@@ -107,8 +107,7 @@ func TestSigners(t *testing.T) {
 	t.Parallel()
 	u := newUser(t, api.KeyCreateRequest{Name: "ssh/ca", Type: "ecdsa-p256"}, api.KeyCreateRequest{Name: "ssh/rsa", Type: "rsa-2048"})
 	u.write("rsa.pub", u.public("ssh/rsa"))
-	u.write("ca", u.public("ssh/ca"))
-	u.must("ssh-keygen", "-U", "-s", "ca", "-I", "me", "-n", "root", "rsa.pub")
+	u.certify("rsa.pub")
 	signers, err := u.agent.Signers()
 	if err != nil || len(signers) != 3 {
 		t.Fatalf("%d signers, %v; want those of the authority, of a certificate and of its key", len(signers), err)

@@ -1,6 +1,7 @@
 package ssh
 
 import (
+	"cmp"
 	"context"
 	"crypto"
 	"crypto/x509"
@@ -70,21 +71,46 @@ func (k *keyring) list() ([]identity, error) {
 func (k *keyring) load(ctx context.Context) ([]identity, error) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
-	var usable []identity
+	usable, err := k.fetchIdentities(ctx)
+	if err != nil {
+		return nil, err
+	}
 	known := map[string]identity{}
-	for key, err := range k.custodian.Keys(ctx, k.config.Prefix) {
-		if err != nil {
-			return nil, err
-		}
-		for _, id := range usableIdentities(key) {
-			usable = append(usable, id)
-			known[string(id.public.Marshal())] = id
-		}
+	for _, id := range usable {
+		known[string(id.public.Marshal())] = id
 	}
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	k.byPublicKey = known
 	return usable, nil
+}
+
+// fetchIdentities returns the usable versions of the authority's key if there is one, or else of the keys under the
+// prefix.
+func (k *keyring) fetchIdentities(ctx context.Context) (usable []identity, err error) {
+	if k.config.Authority == "" {
+		for key, err := range k.custodian.Keys(ctx, k.config.Prefix) {
+			if err != nil {
+				return nil, err
+			}
+			usable = append(usable, usableIdentities(key)...)
+		}
+		return usable, nil
+	}
+
+	name, number, err := agent.ParseRef(k.config.Authority)
+	if err != nil {
+		return nil, err
+	}
+	key, err := k.custodian.Key(ctx, name)
+	if err != nil {
+		return nil, err
+	}
+	if number != 0 {
+		version, _ := agent.Version(key, number) // usableIdentities skips a version that is absent or not enabled
+		key.Versions = []api.KeyVersion{version}
+	}
+	return usableIdentities(key), nil
 }
 
 // usableIdentities returns the enabled versions of key, newest first. It returns none if the key may not sign or
@@ -132,9 +158,9 @@ func (k *keyring) find(key ssh.PublicKey) (identity, error) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	if id, ok = k.byPublicKey[string(blob)]; !ok {
-		return identity{}, fmt.Errorf("agent/ssh: no usable key with the name prefix %s matches the public key %s: "+
+		return identity{}, fmt.Errorf("agent/ssh: no usable key in %s matches the public key %s: "+
 			"check with nodectl key list that the key exists and is enabled",
-			k.config.Prefix, ssh.FingerprintSHA256(underlyingKey(key)))
+			cmp.Or(k.config.Authority, k.config.Prefix+"*"), ssh.FingerprintSHA256(underlyingKey(key)))
 	}
 	return id, nil
 }
@@ -228,6 +254,11 @@ func (s messageSigner) Sign(random io.Reader, data []byte) (*ssh.Signature, erro
 }
 
 func (s messageSigner) SignWithAlgorithm(random io.Reader, data []byte, algorithm string) (*ssh.Signature, error) {
+	config := s.device.keyring.config
+	if err := config.checkPurpose(data); err != nil {
+		config.Log.Warn("ssh-agent: refusing to sign", "key", s.device.id.ref, "error", err)
+		return nil, err
+	}
 	s.device.message = data
 	signer, err := ssh.NewSignerFromSigner(s.device)
 	if err != nil {

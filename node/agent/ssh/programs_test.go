@@ -42,14 +42,32 @@ func newUser(t *testing.T, keys ...api.KeyCreateRequest) *user {
 		}
 	}
 	u.agent = keyssh.New(t.Context(), u.custodian, keyssh.Config{Folder: u.folder})
-	u.socket = filepath.Join(u.folder, "socket")
-	l, err := net.Listen("unix", u.socket)
-	if err != nil {
-		t.Fatal(err)
-	}
-	t.Cleanup(func() { l.Close() })
-	go accept(l, func(c net.Conn) { sshagent.ServeAgent(u.agent, c) })
+	u.socket = u.listen("socket", u.agent)
 	return u
+}
+
+// listen serves an agent on a socket in the folder, and returns the socket's path.
+func (u *user) listen(name string, served sshagent.Agent) string {
+	u.t.Helper()
+	l, err := net.Listen("unix", filepath.Join(u.folder, name))
+	if err != nil {
+		u.t.Fatal(err)
+	}
+	u.t.Cleanup(func() { l.Close() })
+	go accept(l, func(c net.Conn) { sshagent.ServeAgent(served, c) })
+	return l.Addr().String()
+}
+
+// certify has ssh-keygen certify a public key file with the key ssh/ca, which the user's own agent must refuse.
+func (u *user) certify(file string) {
+	u.t.Helper()
+	u.write("ca", u.public("ssh/ca"))
+	arguments := []string{"-U", "-s", "ca", "-I", "me", "-n", "root", "-V", "-1h:+1h", file}
+	if out, err := u.run("ssh-keygen", arguments...); err == nil {
+		u.t.Fatalf("the agent for logins signed a certificate: %s", out)
+	}
+	socket := u.listen("ca.s", keyssh.New(u.t.Context(), u.custodian, keyssh.Config{Authority: "ssh/ca"}))
+	u.must("env", append([]string{"SSH_AUTH_SOCK=" + socket, "ssh-keygen"}, arguments...)...)
 }
 
 func accept(l net.Listener, serve func(net.Conn)) {
@@ -198,7 +216,7 @@ func TestAuthority(t *testing.T) {
 			if out, err := u.login(port); err == nil {
 				t.Errorf("logged in without a certificate: %s", out)
 			}
-			u.must("ssh-keygen", "-U", "-s", "ca", "-I", "me", "-n", "root", "-V", "-1h:+1h", "me.pub")
+			u.certify("me.pub")
 			if out, err := u.login(port); err != nil || out != "in\n" {
 				t.Errorf("%v\n%s", err, out)
 			}

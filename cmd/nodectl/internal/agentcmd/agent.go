@@ -33,6 +33,7 @@ type agentOptions struct {
 	dir, state, group string
 	certificates      string
 	prefix, sshPrefix string
+	sshAuthority      string
 	kmsKey            string
 	listen, metrics   string
 	protocols         []string // nil without --protocols
@@ -115,6 +116,9 @@ open them. See docs/integration/agent.md for instructions for each program.`,
 	flags.BoolVar(&o.keepKeys, "pkcs11-keep-keys", false,
 		"refuse C_DestroyObject for keys, even if the client has permission to delete them")
 	flags.StringVar(&o.sshPrefix, "ssh-prefix", ssh.DefaultPrefix, "offer only keys with this name `PREFIX` to ssh")
+	flags.StringVar(&o.sshAuthority, "ssh-authority", "",
+		"offer only this `KEY` to ssh, and sign only certificates with it; other keys sign no certificates")
+	cli.RejectEmpty(c, "ssh-authority")
 	flags.StringVar(&o.certificates, "certificates", "",
 		"`DIR` containing certificates for the keys: X.509 for PKCS#11, *.pub for ssh")
 	flags.StringVar(&o.kmsKey, "kms-key", "", "AES `KEY` that Kubernetes encrypts with; enables the kms socket")

@@ -57,9 +57,11 @@ func lookupProtocol(name string) (protocol, bool) {
 	return protocols[i], true
 }
 
-// isRequested reports whether the user explicitly requested a protocol. --listen counts as a request for vault.
+// isRequested reports whether the user explicitly requested a protocol. --listen counts as a request for vault, and
+// --ssh-authority as one for ssh.
 func (o agentOptions) isRequested(protocol string) bool {
-	return slices.Contains(o.protocols, protocol) || (protocol == "vault" && o.listen != "")
+	byFlag := (protocol == "vault" && o.listen != "") || (protocol == "ssh" && o.sshAuthority != "")
+	return byFlag || slices.Contains(o.protocols, protocol)
 }
 
 // allows reports whether --protocols is unset or includes protocol.
@@ -87,6 +89,8 @@ func (o agentOptions) checkProtocols() error {
 			strings.Join(o.protocols, ","))
 	case o.listen != "" && !o.allows("vault"):
 		return cli.UsageErrorf("--listen requires the vault protocol: add vault to --protocols")
+	case o.sshAuthority != "" && !o.allows("ssh"):
+		return cli.UsageErrorf("--ssh-authority requires the ssh protocol: add ssh to --protocols")
 	case o.kmsKey != "" && !o.allows("kms"):
 		return cli.UsageErrorf("--kms-key requires the kms protocol: add kms to --protocols")
 	case o.stdio && slices.ContainsFunc(o.protocols, func(name string) bool { return name != "pkcs11" }):

@@ -47,14 +47,20 @@ type agentServer struct {
 // kmsCheckTimeout is how long the check of --kms-key waits for the cluster.
 const kmsCheckTimeout = 5 * time.Second
 
-// checkOptions validates --certificates and --kms-key. An unavailable cluster is not an error, so that the agent can
-// start before the cluster does.
+// checkOptions validates --certificates, --ssh-authority and --kms-key. An unavailable cluster is not an error, so that
+// the agent can start before the cluster does.
 func (s *agentServer) checkOptions(ctx context.Context) error {
 	if dir := s.options.certificates; dir != "" {
 		if info, err := os.Stat(dir); err != nil {
 			return fmt.Errorf("--certificates: %w", err)
 		} else if !info.IsDir() {
 			return cli.UsageErrorf("--certificates %s: must be a directory", dir)
+		}
+	}
+
+	if ref := s.options.sshAuthority; ref != "" {
+		if err := cli.CheckKeyRef(ref); err != nil {
+			return err
 		}
 	}
 
@@ -110,7 +116,7 @@ func (s *agentServer) serve(ctx context.Context, socket agentSocket) error {
 
 // serveSSH serves the ssh-agent protocol until ctx is done, and then allows pending requests a grace period to finish.
 func (s *agentServer) serveSSH(ctx context.Context, socket agentSocket) error {
-	config := ssh.Config{Prefix: s.options.sshPrefix, Folder: s.options.certificates,
+	config := ssh.Config{Prefix: s.options.sshPrefix, Authority: s.options.sshAuthority, Folder: s.options.certificates,
 		Log: s.requests.logger, Memory: &ssh.Memory{}}
 	graceCtx, cancel := service.WithGracePeriod(ctx)
 	defer cancel()
