@@ -147,6 +147,9 @@ func TestAge(t *testing.T) {
 			t.Errorf("%v: %v", to, err)
 			continue
 		}
+		if to[1] == "-e" && !strings.Contains(sealed, "\n-> p256tagv2 ") {
+			t.Errorf("%v: the plugin wrote a tag that links files: %.40q", to, sealed)
+		}
 		for _, program := range []string{newer, older} {
 			if plain, err := run(t, sealed, program, "-d", "-i", file); err != nil || plain != "a secret" {
 				t.Errorf("%v, then %s -d: %q, %v", to, program, plain, err)

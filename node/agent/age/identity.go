@@ -2,7 +2,7 @@
 // use the age library; the age command uses age-plugin-keycustodian instead. Its API is stable.
 //
 // The recipient of such a file is the public key of an ECDSA P-256 key whose usage includes
-// derive. It has the form age1tag1..., and age 1.3 or later can encrypt to it without a plugin.
+// derive. It has the form age1tag1..., and age 1.4 or later can encrypt to it without a plugin.
 //
 // To decrypt a file, pass an [Identity] to age.Decrypt. An Identity refers to the key by name, and
 // decrypts files that were encrypted to any usable version of it. The cluster performs only the
@@ -93,17 +93,17 @@ func (i *Identity) unwrap(tagged []stanza) ([]byte, error) {
 	var openErr, destroyedErr error
 	for _, version := range slices.Backward(key.Versions) {
 		ref := agent.Ref(key.Name, version.Number)
-		recipient, public, err := recipientOf(version)
+		recipient, err := recipientOf(version)
 		if err != nil { // a destroyed version has no public key
 			destroyedErr = fmt.Errorf("age: cannot decrypt: the file was encrypted either to another key or to %s, "+
 				"which is %s; try your other identities", ref, version.State)
 			continue
 		}
 		for _, s := range tagged {
-			if !s.isFor(recipient) {
+			if !s.isFor(recipient.tagged) {
 				continue
 			}
-			fileKey, err := s.open(&exchanger{ctx: ctx, custodian: custodian, ref: ref, public: public})
+			fileKey, err := s.open(&exchanger{ctx: ctx, custodian: custodian, ref: ref, public: recipient.public})
 			if err == nil {
 				return fileKey, nil
 			}
@@ -117,7 +117,7 @@ func (i *Identity) unwrap(tagged []stanza) ([]byte, error) {
 
 // Recipient returns the recipient to which new files should be encrypted, which is that of the key's
 // newest version. It returns an error if that version is not usable.
-func (i *Identity) Recipient(ctx context.Context) (*tag.Recipient, error) {
+func (i *Identity) Recipient(ctx context.Context) (*Recipient, error) {
 	if !keyname.Valid(i.Key) {
 		return nil, fmt.Errorf("age: invalid key name %.140q: specify the name without a version, "+
 			"because one identity decrypts files for all versions", i.Key)
@@ -137,8 +137,7 @@ func (i *Identity) Recipient(ctx context.Context) (*tag.Recipient, error) {
 			"create a new version with nodectl key rotate",
 			agent.Ref(key.Name, key.Newest), version.State)
 	}
-	recipient, _, err := recipientOf(version)
-	return recipient, err
+	return recipientOf(version)
 }
 
 // lookupKey fetches the key's metadata, and checks that its type and usage are suitable for age.
@@ -155,23 +154,26 @@ func (i *Identity) lookupKey(ctx context.Context, custodian agent.Custodian) (ap
 	return key, nil
 }
 
-// recipientOf returns the public key of a key version, both as an age recipient and as an ECDSA key.
-func recipientOf(version api.KeyVersion) (*tag.Recipient, *ecdsa.PublicKey, error) {
+// recipientOf returns the public key of a key version as a recipient.
+func recipientOf(version api.KeyVersion) (*Recipient, error) {
 	public, err := x509.ParsePKIXPublicKey(version.Public)
 	if err != nil {
-		return nil, nil, err
+		return nil, err
 	}
 	point, ok := public.(*ecdsa.PublicKey)
 	if !ok || point.Curve != elliptic.P256() {
-		return nil, nil, errors.New("age: not a P-256 key: use a key of type ecdsa-p256")
+		return nil, errors.New("age: not a P-256 key: use a key of type ecdsa-p256")
 	}
 	raw, err := point.Bytes()
 	if err != nil {
-		return nil, nil, err
+		return nil, err
 	}
 
 	// raw is 0x04 || X || Y. age expects the compressed point: 0x02 or 0x03 for the parity of Y, then X.
 	x, yParity := raw[1:33], raw[64]&1
-	recipient, err := tag.NewClassicRecipient(append([]byte{0x02 + yParity}, x...))
-	return recipient, point, err
+	tagged, err := tag.NewClassicRecipient(append([]byte{0x02 + yParity}, x...))
+	if err != nil {
+		return nil, err
+	}
+	return &Recipient{tagged: tagged, public: point}, nil
 }

@@ -22,8 +22,8 @@ type fixedKey struct {
 
 func (k fixedKey) Key(_ context.Context, name string) (api.Key, error) {
 	public, err := x509.MarshalPKIXPublicKey(k.private.PublicKey())
-	versions := []api.KeyVersion{{Number: 1, Public: public}}
-	return api.Key{Name: name, Type: "ecdsa-p256", Usage: []api.Verb{api.VerbDerive}, Versions: versions}, err
+	versions := []api.KeyVersion{{Number: 1, State: api.VersionEnabled, Public: public}}
+	return api.Key{Name: name, Type: "ecdsa-p256", Usage: []api.Verb{api.VerbDerive}, Newest: 1, Versions: versions}, err
 }
 
 func (k fixedKey) Derive(_ context.Context, _ string, der []byte) ([]byte, error) {
@@ -60,5 +60,25 @@ func TestStanzasOfEachVersionOfAge(t *testing.T) {
 		if err != nil || string(fileKey) != "sixteen byte key" {
 			t.Errorf("%s does not give the file key: %v", s.kind, err)
 		}
+	}
+}
+
+func TestNewFilesHaveTheTagThatDoesNotLinkThem(t *testing.T) {
+	private, err := ecdh.P256().NewPrivateKey([]byte("a P-256 key of 32 bytes to test."))
+	if err != nil {
+		t.Fatal(err)
+	}
+	connect := func(context.Context) (agent.Custodian, error) { return fixedKey{private: private}, nil }
+	identity := Identity{Key: "files", Connect: connect}
+	recipient, err := identity.Recipient(t.Context())
+	if err != nil {
+		t.Fatal(err)
+	}
+	stanzas, err := recipient.Wrap([]byte("sixteen byte key"))
+	if err != nil || len(stanzas) != 1 || stanzas[0].Type != "p256tagv2" {
+		t.Fatalf("want one p256tagv2 stanza, got %v, %v", stanzas, err)
+	}
+	if fileKey, err := identity.Unwrap(stanzas); err != nil || string(fileKey) != "sixteen byte key" {
+		t.Errorf("the stanza does not give the file key: %v", err)
 	}
 }
