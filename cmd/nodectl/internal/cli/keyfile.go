@@ -159,6 +159,11 @@ func (a *App) PassphraseSource(confirm bool) (secret.Source, error) {
 		}
 		return secret.ParseSource("file:"+path, "passphrase")
 	}
+	return a.passphrasePrompt(confirm)
+}
+
+// passphrasePrompt is like [App.PassphraseSource], but ignores the passphrase file.
+func (a *App) passphrasePrompt(confirm bool) (secret.Source, error) {
 	if a.NoPrompt {
 		return nil, errors.New("a passphrase is required, but prompting is disabled")
 	}

@@ -18,9 +18,9 @@ func (a *App) NewKeyCommand(noun, short, acceptedBy, example string) *cobra.Comm
 		Use:   "new --out FILE",
 		Short: short,
 		Long: `Generates an Ed25519 key pair. The private key is written to FILE (PKCS#8 PEM,
-mode 0600), which must not exist yet. If you set a passphrase, FILE is encrypted
-in age's armoured scrypt format. The public key is written to FILE.pub, for use
-with ` + acceptedBy + `.
+mode 0600), which must not exist yet. With --passphrase or --passphrase-file,
+FILE is encrypted in age's armoured scrypt format. The public key is written to
+FILE.pub, for use with ` + acceptedBy + `.
 
 The private key never leaves this machine: nodes only receive signatures.`,
 		Example: example,
@@ -46,13 +46,20 @@ The private key never leaves this machine: nodes only receive signatures.`,
 			}
 
 			var source secret.Source // nil leaves the key unencrypted
-			if passphraseFlag != "" || a.FlagOrEnv(a.PassphraseFile, "NODECTL_PASSPHRASE_FILE", "") != "" {
-				var err error
-				if source, err = a.PassphraseSource(promptTwice); err != nil {
-					return err
-				}
-			} else if c.Flags().Changed("passphrase-file") {
-				return EmptyFlagError("passphrase-file")
+			var err error
+			switch {
+			case a.PassphraseFile != "":
+				source, err = a.PassphraseSource(promptTwice)
+			case passphraseFlag != "":
+				source, err = a.passphrasePrompt(promptTwice)
+			case c.Flags().Changed("passphrase-file"):
+				err = EmptyFlagError("passphrase-file")
+			case noun == "operator" && a.Getenv("NODECTL_PASSPHRASE_FILE") != "":
+				// The variable belongs to the user's own key, whereas a client's key is for someone else.
+				source, err = a.PassphraseSource(promptTwice)
+			}
+			if err != nil {
+				return err
 			}
 			private, public, fingerprint, err := GenerateKey(c.Context(), name, source)
 			if err != nil {
