@@ -20,14 +20,15 @@ func keyAttest(a *cli.App) *cobra.Command {
 		Use: "attest [NAME] --root FILE", Short: "verify that a SmartCard-HSM generated a key",
 		Long: `Verifies the statement that a SmartCard-HSM signed when it generated the newest
 version of a key, or a specific version such as NAME@2. The check runs on this machine,
-against the vendor's root certificate in --root. No root is built in or read from a card.
+against the vendor's root certificate in --root. Its SHA-256 must be that of CardContact's
+DESRCACC100001, unless it is a test root.
 
 To generate a key in a card, run key create or key rotate with the --addr of a node
 that has one.
 
 --out saves a verified statement as a bundle. With --bundle in place of NAME, an
 auditor verifies that file, and needs no cluster and no key file. The card does not
-sign the key's name, so pass --public to specify the public key that you expect.
+sign the key's name, so --bundle requires --public, the public key that you expect.
 
 A statement proves which card generated the key. It does not prove when, or that the
 key stayed in hardware: whoever has the DKEK can decrypt the wrapped key.
@@ -69,6 +70,9 @@ func (f attestFlags) validate(args []string) error {
 		return cli.UsageErrorf("specify either the NAME of a key or --bundle FILE")
 	case f.root == "":
 		return cli.WithHint(rootHint, cli.UsageErrorf("key attest requires --root FILE"))
+	case f.bundle != "" && f.public == "":
+		return cli.WithHint("pass your own copy of the public key, or its certificate",
+			cli.UsageErrorf("--bundle requires --public FILE, because a card does not sign the key's name"))
 	case f.out == "-":
 		return cli.UsageErrorf("--out must be a file, not -, because the result is printed on stdout")
 	case len(args) == 1:

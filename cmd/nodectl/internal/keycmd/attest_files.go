@@ -21,6 +21,9 @@ const (
 	// maxAttestFileSize is the size limit, in bytes, of a root certificate or bundle file.
 	maxAttestFileSize = 256 << 10
 
+	// vendorRootSHA256 is the fingerprint of DESRCACC100001, CardContact's root certificate for SmartCard-HSMs.
+	vendorRootSHA256 = "453a391015c5fbb60116c838ed613591828bf62ac8a1aca276ce4e60525ec3e3"
+
 	rootHint   = "pass the vendor's root certificate, such as DESRCACC100001; to get it, see docs/tasks/attestation.md"
 	bundleHint = "pass the file that nodectl key attest --out wrote"
 	publicHint = "pass a public key, a certificate or a certificate request, in PEM or DER"
@@ -81,13 +84,22 @@ func parseBundle(content []byte) (api.Attestation, error) {
 	return b.Attestation, nil
 }
 
-// parseRoot parses a root certificate in binary, hexadecimal, base64 or PEM.
+// parseRoot parses a root certificate in binary, hexadecimal, base64 or PEM. Anyone can create a root with the vendor's
+// name, so it accepts only the vendor's own, and test roots, whose results are marked as proving nothing.
 func parseRoot(content []byte) (*cvc.Root, error) {
 	// The first candidate is the most likely decoding. "root" is the field to decode if the file is JSON.
 	if decoded := textfile.DecodeCandidates(content, "root"); len(decoded) > 0 {
 		content = decoded[0]
 	}
-	return cvc.ParseRoot(content)
+	root, err := cvc.ParseRoot(content)
+	if err != nil {
+		return nil, err
+	}
+	if sum := fmt.Sprintf("%x", root.SHA256); sum != vendorRootSHA256 && !root.ForTests() {
+		return nil, fmt.Errorf("%s is not the vendor's root certificate: its SHA-256 is %s, but must be %s",
+			root.Name, sum, vendorRootSHA256)
+	}
+	return root, nil
 }
 
 // parseExpectedKey returns the SubjectPublicKeyInfo of a public key, of a certificate request, or of

@@ -19,6 +19,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/hsm/applet"
+	"github.com/keycustodian/keycustodian/hsm/cvc"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -76,8 +77,9 @@ func TestChangedBundles(t *testing.T) {
 		}, api.ExitDone},
 	} {
 		_, b := storedBundle(t)
+		public := bytes.Clone(b.Public)
 		c.change(&b)
-		code, out, wrote := attestOffline(t, b, nil)
+		code, out, wrote := attestOffline(t, b, public)
 		if code != c.code || !strings.Contains(out, want) || wrote != (code == api.ExitDone) {
 			t.Errorf("want exit %d and %q, got exit %d, bundle written: %t\n%s", c.code, want, code, wrote, out)
 		}
@@ -97,6 +99,7 @@ func TestBundleIsComparedWithTheAuditorsKey(t *testing.T) {
 		api.ExitDone:    {b.Public, inPEM("PUBLIC KEY", b.Public), right, inPEM("CERTIFICATE", right)},
 		api.ExitInvalid: {wrong, request, append(inPEM("CERTIFICATE", wrong), inPEM("CERTIFICATE", right)...)},
 		api.ExitFailed:  {{}, applet.TestRoot()},
+		api.ExitUsage:   {nil}, // no --public
 	} {
 		for i, file := range files {
 			if code, out, _ := attestOffline(t, b, file); code != want || strings.Contains(out, "matches") != (want == 0) {
@@ -114,6 +117,23 @@ func TestRootsAsPeopleSaveThem(t *testing.T) {
 	} {
 		if root, err := parseRoot([]byte(saved)); err != nil || root.SHA256 != sha256.Sum256(raw) {
 			t.Errorf("%.30q: %v", saved, err)
+		}
+	}
+}
+
+func TestARootWithTheVendorsNameIsRefused(t *testing.T) {
+	key, _ := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
+	for _, name := range []string{"DESRCACC100001", "DESRCACC100002"} {
+		template := cvc.Template{Authority: name, Holder: name, Public: key.Public(), Role: cvc.RoleRoot}
+		forged, err := template.Certificate(func(digest []byte) ([]byte, error) {
+			signature, _ := ecdsa.SignASN1(rand.Reader, key, digest)
+			return cvc.Plain(key.Curve, signature)
+		})
+		if err != nil {
+			t.Fatal(err)
+		}
+		if _, err := parseRoot(forged); err == nil || !strings.Contains(err.Error(), "not the vendor's root") {
+			t.Errorf("%s: %v", name, err)
 		}
 	}
 }
