@@ -20,7 +20,7 @@ func TestKeysForLoginsSignNoCertificates(t *testing.T) {
 		t.Fatal(err)
 	}
 	public := signers[0].PublicKey()
-	certificate := &ssh.Certificate{Key: public, CertType: ssh.UserCert}
+	certificate := &ssh.Certificate{Key: public, CertType: ssh.UserCert, ValidPrincipals: []string{"root"}}
 	if err := certificate.SignCert(rand.Reader, signers[0]); err == nil || !strings.Contains(err.Error(), "--ssh-authority") {
 		t.Errorf("a signer for logins, given a certificate: %v", err)
 	}
@@ -70,7 +70,7 @@ func TestAnAuthorityIsNamedExactly(t *testing.T) {
 		if err != nil || len(signers) != 1 || string(ssh.MarshalAuthorizedKey(signers[0].PublicKey())) != u.public(ref) {
 			t.Fatalf("%s: %d signers, %v", ref, len(signers), err)
 		}
-		certificate := &ssh.Certificate{Key: hosts, CertType: ssh.UserCert, ValidBefore: ssh.CertTimeInfinity}
+		certificate := &ssh.Certificate{Key: hosts, CertType: ssh.UserCert, ValidPrincipals: []string{"root"}, ValidBefore: ssh.CertTimeInfinity}
 		if err := certificate.SignCert(rand.Reader, signers[0]); err != nil {
 			t.Fatalf("%s: %v", ref, err)
 		}
