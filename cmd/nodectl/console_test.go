@@ -131,10 +131,10 @@ func TestConsoleChecksItsOwnCeremony(t *testing.T) {
 	c.refuses("a reason is required", "device/replace", proctest.Object{"node": "node-1", "reason": " "})
 	c.refuses("no member is called", "device/replace", proctest.Object{"node": "node", "reason": "broke"})
 	c.f.set(func(f *fake) { f.two, f.changes = true, f.changes+1 })
-	c.refuses("have not accepted", "device/replace", proctest.Object{"node": "node-2", "reason": "broke"})
+	c.refuses("have not accepted node", "device/replace", proctest.Object{"node": "node-2", "reason": "broke"})
 	c.Console = c.p.StartConsole() // the cluster file has node-2 by now
 	c.Token = c.Post("enter", nil).Token
-	c.refuses("have not accepted", "device/replace", proctest.Object{"node": "node-2", "reason": "broke"})
+	c.refuses("have not accepted node", "device/replace", proctest.Object{"node": "node-2", "reason": "broke"})
 	c.p.Nodectl(nil, "cluster", "accept", "--yes")
 	if answer := c.Post("device/replace", proctest.Object{"node": "node-2", "reason": "broke"}); strings.Contains(answer.Message, "have not accepted") {
 		t.Errorf("after cluster accept: %+v", answer)

@@ -275,6 +275,8 @@ func (c *cluster) setUp() *cluster {
 			c.mustNodectl(p, "cluster", "join", "--token-file", c.path("token"))
 		}
 	}
+	c.mustNodectl(nil, "cluster", "refresh")
+	c.mustNodectl(nil, "cluster", "accept", "--yes")
 	c.mustNodectl(nil, "dkek", "create", "--reason", "first deal")
 	c.mustNodectl(nil, "key", "create", custodianKey, "--type", "aes-256", "--usage", "encrypt,decrypt")
 	return c

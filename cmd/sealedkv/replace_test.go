@@ -24,7 +24,6 @@ func TestADeadCustodianIsReplacedFromGo(t *testing.T) {
 	}
 	ctx, c := t.Context(), startSealed(t, "a", "b", "c")
 	c.must(c.nodes[0], "PUT", "/values/"+plantedName, []byte(plantedValue))
-	c.mustNodectl(nil, "cluster", "accept", "--yes")
 	content, err := os.ReadFile(c.path("alice.pem"))
 	check(err)
 	key, err := client.ParseKey(content)

@@ -27,9 +27,9 @@ type Approval struct {
 	Wait bool
 	// Progress, if set, is called when a request begins to wait, and after each further approval.
 	Progress func(api.Pending)
-	// Voided, if set, is called with the last progress of a ceremony that a change has invalidated during the wait,
-	// such as a change of the operators or of the key's rule. The wait continues with a new ceremony.
-	Voided func(api.Pending)
+	// Replaced, if set, is called with the last progress of a ceremony when the request begins to wait for another one.
+	// Either a change has voided the ceremony and its approvals, or the request needs both ceremonies.
+	Replaced func(api.Pending)
 	// Attach selects the messages that the approvers can read, among those signed with [Key.MessageSigner] or
 	// with Ed25519. The zero value attaches certificates and the other kinds listed at [api.AttachKnown].
 	Attach api.Attach
@@ -108,8 +108,8 @@ func (c *Client) runUntilApproved(ctx context.Context, call *call, request, resp
 			}
 			pending := *apiErr.Pending
 			expiry = time.Now().Add(time.Duration(pending.SecondsLeft) * time.Second)
-			if call.approval.Voided != nil && waitStarted && pending.Ceremony != last.Ceremony {
-				call.approval.Voided(last)
+			if call.approval.Replaced != nil && waitStarted && pending.Ceremony != last.Ceremony {
+				call.approval.Replaced(last)
 			}
 			progressed := pending.Ceremony != last.Ceremony || pending.Approvals != last.Approvals
 			if call.approval.Progress != nil && ctx.Err() == nil && progressed {

@@ -147,6 +147,19 @@ func (op *Operator) ApprovePlan(ctx context.Context, p *Plan) error {
 	return op.engine.ApprovePlan(ctx, inner)
 }
 
+// UnacceptedMembers returns the existing members that p retains and the caller has not accepted. They may receive
+// shares, and following p accepts them, so a program must not approve p unless a person has compared their keys.
+// The nodes that p adds are not included, because nobody can accept a node before it is a member.
+func (op *Operator) UnacceptedMembers(p *Plan) []api.Endpoint {
+	var keys []string
+	for _, m := range p.internal().Doc.Members {
+		if !m.Joins && !m.Leaves {
+			keys = append(keys, m.Fingerprint)
+		}
+	}
+	return op.session.UnacceptedMembersByKey(keys)
+}
+
 // PlanOptions are the caller's own settings for following a plan. They are not part of the plan.
 type PlanOptions struct {
 	// Progress, if set, is called when the number of finished steps or the reason for waiting changes. The first call

@@ -26,9 +26,9 @@ func TestOperatorsAcceptTheLossOfAShare(t *testing.T) {
 	if said := p.MustFail(1, "cluster", "remove", "node-3", "--yes"); !strings.Contains(said, "--accept-loss") {
 		t.Fatalf("a plain removal: %s", said)
 	}
-	code, _, said := p.Try(nil, "cluster", "remove", "node-3", "--accept-loss", "--yes")
+	code, _, said := p.Try(nil, "cluster", "remove", "node-3", "--accept-loss", "--yes", "--no-wait")
 	_, id, waits := strings.Cut(said, "nodectl approve ")
-	if code == 0 || !waits || !strings.Contains(said, "warning: without this member") {
+	if code != 0 || !waits || !strings.Contains(said, "warning: without this member") {
 		t.Fatalf("exit %d: %s", code, said)
 	}
 	code, _, said = p.Try(nil, "--key", bob, "ceremony", "approve", id[:8], "--yes")

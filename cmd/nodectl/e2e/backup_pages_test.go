@@ -56,9 +56,8 @@ func (r *repair) followEscrowPage() {
 	request := alice.start(r.page.next("dkek escrow --threshold")).await(regexp.MustCompile(`waiting for approvals`))
 	r.at("bob").run("nodectl approve ID")
 	writerName := regexp.MustCompile(`on (\w), for`) // the node that received the request
-	writer := r.at(writerName.FindStringSubmatch(request.await(writerName).output)[1])
+	writer := r.at(writerName.FindStringSubmatch(request.wait())[1])
 	r.says(writer.run(r.page.next("dkek escrow /media/usb")), "dave.escrow: give it to dave")
-	r.says(request.wait(), "escrow: success")
 
 	writer.carry(alice, "/media/usb/alice.escrow")
 	checked := alice.run(r.page.next("dkek check"))
@@ -77,10 +76,10 @@ func (r *repair) followExportPage() {
 	guide := readPage(r.t, "tasks/existing-card.md") // TestACardsOwnerMovesInAndOut runs the other blocks
 	request := r.at("alice").start(guide.find("dkek export --holder")).await(approval)
 	r.at("bob").run("nodectl approve ID")
+	r.says(request.wait(), "the ceremony is approved")
 	write := guide.find("dkek export share-a.pbe")
 	r.at("a").run(write)
 	r.at("b").run(renamed(write, "a", "b"))
-	r.says(request.wait(), "export: success")
 	r.at("alice").repeat("nodectl dkek status", `(?s)(good.*){3}\(export\)`)
 }
 

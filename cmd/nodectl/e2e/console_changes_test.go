@@ -1,6 +1,7 @@
 package e2e
 
 import (
+	"strings"
 	"testing"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
@@ -19,8 +20,8 @@ func TestConsoleMarksAChangeAndNamesItsApprovers(t *testing.T) {
 	p.Nodectl(nil, "operator", "add", p.Path("bob.pem.pub"), "--wait")
 	p.Nodectl(nil, "operator", "policy", "--approvals", "2", "--dual-control", "--wait")
 	change := []string{"client", "set", "web", "--prefix", "web/", "--prefix", "release/", "--verbs", "sign,decrypt"}
-	if code, _, output := p.Try(nil, change...); code == 0 {
-		t.Fatalf("the change needed no approval: %s", output)
+	if code, _, output := p.Try(nil, append(change, "--no-wait")...); !strings.Contains(output, "nothing has changed yet") {
+		t.Fatalf("exit %d, want a request for approval: %s", code, output)
 	}
 
 	// The page shows that it is loading for as long as its requests get no response.

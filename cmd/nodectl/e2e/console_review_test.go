@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"strings"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -44,8 +45,8 @@ func usesARule(p *proctest.Cluster, b *proctest.Browser) {
 	input := bytes.Repeat([]byte("version 2.0"), 200_000) // the page reads it in three pieces
 	right, wrong := writeInput(p, "release.tar", input), writeInput(p, "other.tar", input[1:])
 	sign := []string{"--key", p.Path("ci.pem"), "key", "sign", "release", "--in", right, "--out", p.Path("release.sig"), "--reason", "version 2.0"}
-	if code, _, said := p.Try(nil, sign...); code == 0 {
-		p.T.Fatalf("signed without an approval: %s", said)
+	if code, _, said := p.Try(nil, append(sign, "--no-wait")...); !strings.Contains(said, "nothing has changed yet") {
+		p.T.Fatalf("exit %d, want a request for approval: %s", code, said)
 	}
 	b.Click("nav a", "Overview")
 	b.AwaitText("#attention", "ci asks to sign with release")

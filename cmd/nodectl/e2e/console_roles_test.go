@@ -66,7 +66,7 @@ func approverReadsACertificate(p *proctest.Cluster, b *proctest.Browser) {
 	certificate := certificateOfCA(p)
 	sign := []string{"--key", p.Path("ci.pem"), "key", "sign", "release-ca", "--in", writeInput(p, "ca.tbs", certificate.RawTBSCertificate),
 		"--out", p.Path("ca.sig"), "--reason", "ticket 812"}
-	p.Try(nil, sign...)
+	p.Nodectl(nil, append(sign, "--no-wait")...)
 	opensAs(p, b, "rita", "approver")
 	b.Await(`[...document.querySelectorAll("nav a:not([hidden])")].map((a) => a.hash).join() === "#ceremonies,#plans,#keys"`)
 	b.AwaitText("#ceremony-list", "ticket 812")

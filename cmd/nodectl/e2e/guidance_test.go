@@ -30,7 +30,7 @@ func TestCommandsNameWhatIsLeftToDo(t *testing.T) {
 	if ids := regexp.MustCompile(`[0-9a-f]{32}`).FindAllString(output, -1); len(ids) != 2 || strings.Contains(output, "default") {
 		t.Errorf("want the ID in one message and as the result, and no warning about defaults: %s", output)
 	}
-	r.says(alice.run("nodectl dkek reshare --no-wait"), "with --holder a --holder b", "warning: nothing has changed yet")
+	r.says(alice.run("nodectl dkek reshare --no-wait"), "with --holder a --holder b", "nothing has changed yet")
 
 	a.run("systemctl stop keycustodian; rm -r /var/backups/keycustodian; systemctl start keycustodian")
 	a.repeat("ls /var/backups/keycustodian", `\.backup`)

@@ -25,7 +25,7 @@ nodectl key rule set ca/root --approvers bob --approvals 1 --wait
 seq 100000 | awk '{ printf "R\t491231000000Z\t200101000000Z,superseded\t7%031X\tunknown\t/CN=x\n", $1 }' >index.txt`)
 	const sign = "nodectl key certificate sign ca/root --crl --from index.txt --revoke 0xabc " +
 		"--revoke-reason keyCompromise --valid-for 1d --out root.crl"
-	if said, err := alice.start(sign).await(approval).result(); err == nil || !strings.Contains(said, ".unsigned") {
+	if said, err := alice.start(sign + " --no-wait").await(approval).result(); err != nil || !strings.Contains(said, ".unsigned") {
 		t.Fatalf("without approvals: %v\n%s", err, said)
 	}
 	const approve = "NODECTL_KEY=bob.pem nodectl ceremony approve ID --yes --file "

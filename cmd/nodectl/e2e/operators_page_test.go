@@ -49,10 +49,9 @@ func followApprovalsPage(d *deployment) {
 	d.each("head -c 10240 /dev/zero > release.tar", "alice", "bob", "carol") // an empty archive
 	sign := startRequest(carol, guide.next("key sign"))
 	approve := guide.next("--file")
+	sign.await(regexp.MustCompile(`approved: 1 of 2`)) // Carol is prompted for her own approval
 	expectWords(d.t, alice.run(approve), "release.tar matches the request")
-	sign.await(regexp.MustCompile(`1 of 2.*\n`))
-	bob.run(approve)
-	expectWords(d.t, sign.wait(), "0 of 2.* signed by release@1")
+	expectWords(d.t, sign.wait(), "0 of 2.* release.tar matches the request .* signed by release@1")
 	expectWords(d.t, carol.run("nodectl key verify release --in release.tar --sig release.sig"), "good signature by release@1")
 
 	console := alice.start("BROWSER=true " + guide.next("--open")).await(regexp.MustCompile(`http://\S+\n`))
@@ -112,7 +111,7 @@ func checkUnsafeOperatorChanges(d *deployment) {
 	}
 
 	const ruleWarning = "key release .* cannot be used after this change"
-	expectWords(d.t, alice.run("nodectl operator remove bob"), ruleWarning)
+	expectWords(d.t, alice.run("nodectl operator remove bob --no-wait"), ruleWarning)
 	expectWords(d.t, alice.run("nodectl ceremony deny "+d.ceremony), ruleWarning)
 }
 

@@ -53,18 +53,15 @@ func TestRootCA(t *testing.T) {
 	}
 }
 
-// approveAll approves each ceremony that the job opens, and checks that Bob sees these words. It returns Bob's output.
+// approveAll has Bob approve each ceremony that the job opens, and checks that he sees these words. It returns his
+// output. Alice approves at the prompt of her own command.
 func (s *caSession) approveAll(j *job, words ...string) (seen string) {
 	s.t.Helper()
 	opened := func() bool { return s.ceremony != s.approved }
 	for j.until(opened); opened(); j.until(opened) {
 		s.approved = s.ceremony
 		command := "nodectl approve " + s.approved
-		shown := s.at("bob").run(command)
-		seen += shown
-		if strings.Contains(shown, "asks to sign") { // who opens an import has approved it
-			s.at("carol").run(command)
-		}
+		seen += s.at("bob").run(command)
 	}
 	for _, want := range words {
 		if !strings.Contains(strings.Join(strings.Fields(seen), " "), want) {
@@ -87,11 +84,10 @@ func (s *caSession) issue() (review, check string) {
 	alice := s.at("alice")
 	alice.run(s.page.next("key csr"))
 	command := s.page.next("--csr issuing.csr")
-	request := alice.start(strings.Replace(command, " --wait", "", 1))
-	if _, err := request.result(); err == nil {
-		s.t.Error("the root signs without approvals")
-	}
+	request := alice.start(strings.TrimSuffix(strings.TrimSpace(command), " --wait") + " --no-wait\ntest ! -e issuing.crt")
+	expectWords(s.t, request.wait(), "nothing has changed yet")
 	review = s.approveAll(request, "example.org")
+	s.at("carol").run("nodectl approve " + s.approved)
 	alice.run(command + "\ntest ! -e issuing.crt.pending")
 	return review, alice.run(s.page.next("certificate set"))
 }

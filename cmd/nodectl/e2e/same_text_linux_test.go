@@ -47,7 +47,7 @@ func TestATerminalAndAPipeGetTheSameWords(t *testing.T) {
 	for _, args := range []string{
 		"cluster status", "cluster status -o wide", "cluster diagnose -o wide", "cluster members",
 		"device list -o wide", "device info", "key show k", "key rule show k", "key list -o wide",
-		"client list -o wide", "audit --limit 5", "audit --limit 5 -o wide", "key request k --count 1",
+		"client list -o wide", "audit --limit 5", "audit --limit 5 -o wide", "key request k --count 1 --no-wait",
 	} {
 		// The cluster's state can change between the two runs, so a difference must persist to count.
 		var shown, piped string

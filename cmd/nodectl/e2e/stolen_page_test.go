@@ -77,9 +77,7 @@ func (r *repair) approved(command string) {
 	if j.until(func() bool { return approval.MatchString(j.output) }); approval.MatchString(j.output) {
 		r.at("bob").run("nodectl ceremony approve ID")
 	}
-	if _, err := j.result(); err != nil { // it does not wait for the approval
-		r.at("alice").run(command)
-	}
+	j.wait()
 }
 
 func (r *repair) says(output string, texts ...string) {

@@ -25,14 +25,12 @@ func TestASecondStepWaitsForApprovals(t *testing.T) {
 
 	const onNode = "nodectl --addr unix:/tmp/tutorial/node-1/socket "
 	for _, steps := range []struct{ first, second, file string }{
-		{"dkek escrow --threshold 2 alice.person bob.person", onNode + "dkek escrow .", "bob.escrow"},
+		{"dkek escrow --threshold 2 alice.person bob.person --no-wait", onNode + "dkek escrow .", "bob.escrow"},
 		{"key export k --out k.key --no-wait", "nodectl key export --ceremony $(cat id) --out k.key", "k.key"},
 	} {
 		alice.run("nodectl " + steps.first + " > id")
-		if output, err := alice.start(steps.second).result(); err == nil {
-			t.Fatalf("%s succeeded without approvals:\n%s", steps.second, output)
-		}
-		waiting := alice.start(steps.second + " --wait").await(approval)
+		alice.run(steps.second + " --no-wait | cmp - id\ntest ! -e " + steps.file)
+		waiting := alice.start(steps.second).await(approval)
 		bob.run("nodectl approve " + approval.FindStringSubmatch(waiting.output)[1])
 		waiting.wait()
 		alice.run("test -s " + steps.file)

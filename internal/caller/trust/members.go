@@ -177,8 +177,16 @@ func (s *Store) writeAccepted(members []api.Endpoint) error {
 // ReportUnaccepted tells the user how to accept the given members. It does nothing if there are none.
 func (s *Store) ReportUnaccepted(members []api.Endpoint) {
 	if len(members) > 0 {
-		s.Notef("you have not accepted %s yet: compare each key with the fingerprint that nodectl node setup or "+
-			"cluster join printed on that machine, then run nodectl cluster accept",
-			describe.MemberNames(members))
+		s.Notef("you have not accepted %s yet: %s", describe.MemberNames(members), AcceptHint)
 	}
+}
+
+// AcceptHint explains how to accept new members.
+const AcceptHint = "compare each key with the fingerprint that nodectl node setup or cluster join printed on that " +
+	"machine, then run nodectl cluster accept"
+
+// UnacceptedError returns the error for an approval that is refused because it involves these unaccepted members.
+func UnacceptedError(members []api.Endpoint) error {
+	return hints.Wrap(AcceptHint,
+		fmt.Errorf("nothing was approved, because you have not accepted %s yet", describe.MemberNames(members)))
 }

@@ -33,7 +33,7 @@ await grep -q first D/node-1/data/backup-offsite
 
 stop D/node-1/pid
 await nodectl key create missed --type ecdsa-p256
-nodectl operator add carol.person -o json > ceremony.json
+nodectl operator add carol.person --no-wait -o json > ceremony.json
 bob approve "$(field id < ceremony.json)" --yes
 rm ceremony.json
 await settled

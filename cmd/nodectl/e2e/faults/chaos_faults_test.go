@@ -110,6 +110,7 @@ func (f *chaos) burnt(n *proctest.Node) func() *proctest.Node {
 		f.Nodes[slices.Index(f.Nodes, n)] = next
 		f.Join(next, "--via", f.Nodes[(slices.Index(f.Nodes, next)+1)%len(f.Nodes)].Name)
 		f.Nodectl(nil, "cluster", "refresh")
+		f.Nodectl(nil, "cluster", "accept", "--yes")
 		f.Nodectl(nil, "--timeout", proctest.SettleTime.String(), "device", "replace", "--node", next.Name,
 			"--replaces", n.Name, "--reason", "its machine burnt", "--wait")
 		f.Nodectl(nil, "cluster", "remove", n.Name, "--yes")

@@ -136,7 +136,7 @@ func (c *crashes) patientClient() *http.Client {
 func crashOfATypedShare(t *testing.T, c *crashes) {
 	victim := c.follower()
 	victim.DieAt("dealt")
-	id := c.open("dkek", "import", "--at", victim.Name, at(c.others(victim)...))
+	id := c.open("dkek", "import", "--no-wait", "--at", victim.Name, at(c.others(victim)...))
 	c.enters(victim, api.SecretShares, new(api.Ceremony), secret.Random(dkek.Size))
 	victim.AwaitDeath()
 	victim.Start()

@@ -339,7 +339,7 @@ func (c *crashes) blankDevice(n *proctest.Node) {
 func (c *crashes) provision(n *proctest.Node, point string) (id string) {
 	c.T.Helper()
 	n.DieAt(point)
-	id = c.open("device", "replace", "--node", n.Name, at(c.others(n)...))
+	id = c.open("device", "replace", "--no-wait", "--node", n.Name, at(c.others(n)...))
 	n.AwaitDeath()
 	return id
 }
@@ -386,7 +386,7 @@ func crashBeforePins(t *testing.T, c *crashes) {
 	pins := victim.Content("pins")
 	c.Nodectl(nil, "operator", "new", "--out", c.Path("bob.pem"))
 	victim.DieAt("applied CeremonyApprove")
-	id := c.open("operator", "add", c.Path("bob.pem.pub"), at(c.others(victim)...))
+	id := c.open("operator", "add", "--no-wait", c.Path("bob.pem.pub"), at(c.others(victim)...))
 	victim.AwaitDeath()
 	c.ends(id, "success")
 	if !bytes.Equal(pins, victim.Content("pins")) {

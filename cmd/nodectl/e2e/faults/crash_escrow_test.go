@@ -28,7 +28,7 @@ func (c *crashes) crashInEscrow(point string, deals bool, outcome string) {
 		victim = slices.MinFunc(c.Nodes, byID)
 	}
 	people := map[string]*age.X25519Identity{"alice": nil, "bob": nil}
-	args := []string{"dkek", "escrow", "--threshold", "2", at(c.others(victim)...)}
+	args := []string{"dkek", "escrow", "--no-wait", "--threshold", "2", at(c.others(victim)...)}
 	for name := range people {
 		identity, err := age.GenerateX25519Identity()
 		if err != nil {

@@ -39,7 +39,7 @@ func (c *crashes) crashInExport(point string) {
 	victim := c.follower()
 	other := c.others(victim)[0]
 	victim.DieAt(point)
-	id := c.open("dkek", "export", "--holder", victim.Name, "--holder", other.Name, at(c.others(victim)...))
+	id := c.open("dkek", "export", "--no-wait", "--holder", victim.Name, "--holder", other.Name, at(c.others(victim)...))
 	c.diesWriting(victim, func(ctx context.Context) error {
 		return c.exported(ctx, victim, secret.Random(keyblob.ShareKeySize), new([]byte))
 	})

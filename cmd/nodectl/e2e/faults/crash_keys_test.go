@@ -284,7 +284,7 @@ func crashInARestore(t *testing.T, c *crashes) {
 	keys := len(c.AwaitAgreement())
 	c.blankDevice(n)
 	n.SignalAt(keys/2, syscall.SIGKILL, "after Unwrap")
-	id := c.open("device", "replace", "--node", n.Name, at(c.others(n)...))
+	id := c.open("device", "replace", "--no-wait", "--node", n.Name, at(c.others(n)...))
 	n.AwaitDeath()
 	back := n.Objects()
 	if len(back) == 0 || len(back) >= keys {

@@ -84,6 +84,7 @@ func (r *rig) burntDown(n *proctest.Node) func() {
 		r.machines.sh(n, "cat >/beside/token && chown --reference=/beside /beside/token", token)
 		r.machines.at(n, "nodectl", "--addr", "unix:/beside/socket", "cluster", "join", "--token-file", "/beside/token")
 		r.Nodectl(nil, "cluster", "refresh")
+		r.Nodectl(nil, "cluster", "accept", "--yes")
 		r.Nodectl(nil, "--timeout", proctest.SettleTime.String(), "device", "replace", "--node", n.Name, "--replaces", lost, "--reason", "burnt down", "--wait")
 		r.Nodectl(nil, "cluster", "remove", lost, "--yes")
 		r.Eventually("the cluster file lacks it", func(context.Context) error { // the node that refresh asks may not know of the removal yet

@@ -12,10 +12,10 @@ import (
 
 // OfferApproval shows the review of the ceremony that the caller's request is waiting for, and prompts for the
 // caller's approval, if that approval would count. Without a terminal, it prints the command that approves instead.
-// It only reports errors, because other approvers may still complete the ceremony.
+// It only reports errors, because other approvers may still complete the ceremony. For file, see [Approve].
 //
 // It ignores --yes. A node has composed the ceremony, so only the review shows what the signature would permit.
-func OfferApproval(ctx context.Context, s *cli.Session, id string) {
+func OfferApproval(ctx context.Context, s *cli.Session, id, file string) {
 	if !awaitsCaller(ctx, s, id) {
 		return
 	}
@@ -31,7 +31,7 @@ func OfferApproval(ctx context.Context, s *cli.Session, id string) {
 	app, session := *s.App, *s
 	app.Yes, session.App = false, &app
 	app.Infof("you are an approver of this request")
-	if _, err := reviewAndApprove(ctx, &session, id, ""); err != nil && ctx.Err() == nil {
+	if _, err := reviewAndApprove(ctx, &session, id, file); err != nil && ctx.Err() == nil {
 		app.Infof("your approval was not added: %s; still waiting, press Ctrl-C to stop", api.Plain(err.Error()))
 	}
 }

@@ -120,12 +120,15 @@ func showLines(a *cli.App, out io.Writer, r *operator.Review) error {
 // confirmApproval prompts the user to confirm an approval.
 //
 // A ceremony can involve new members, whose keys the user has not yet accepted into the local trust store. An
-// interactive confirmation also accepts them. --yes does not, because a person must compare their keys.
+// interactive confirmation also accepts them. With --yes the approval is refused, because a person must compare
+// their keys.
 func confirmApproval(ctx context.Context, s *cli.Session, r *operator.Review) error {
 	prompt, members := "approve ceremony "+r.Ceremony.ID, r.NewMembers
-	if len(members) == 0 || s.App.Yes || !s.App.IsInteractive() {
-		s.TrustStore().ReportUnaccepted(members)
+	if len(members) == 0 {
 		return s.App.Confirm(ctx, prompt)
+	}
+	if s.App.Yes || !s.App.IsInteractive() {
+		return trust.UnacceptedError(members)
 	}
 	s.App.Infof("compare each new member's key with the fingerprint that nodectl node setup or cluster join " +
 		"printed on its machine")

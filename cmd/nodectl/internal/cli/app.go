@@ -60,8 +60,9 @@ type App struct {
 	LocalSockets []string
 	// Commands adds all commands and their shell completion to root.
 	Commands func(a *App, root *cobra.Command)
-	// OfferApproval, if set, lets the caller approve the ceremony that their own request is waiting for.
-	OfferApproval func(ctx context.Context, s *Session, id string)
+	// OfferApproval, if set, lets the caller approve the ceremony that their own request is waiting for. file is
+	// the input of the request's key operation, or empty.
+	OfferApproval func(ctx context.Context, s *Session, id, file string)
 
 	Addr, clusterFlag, Key, PassphraseFile string // --addr, --cluster, --key and --passphrase-file
 

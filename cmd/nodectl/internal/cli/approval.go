@@ -1,8 +1,10 @@
 package cli
 
 import (
+	"cmp"
 	"context"
 	"errors"
+	"os"
 	"regexp"
 	"sync"
 	"time"
@@ -83,6 +85,7 @@ func (a *App) WithApprovalFlags(c *cobra.Command) *cobra.Command {
 // approvalWait is the state of a command's wait for approvals.
 type approvalWait struct {
 	started chan struct{} // closed by the first report
+	input   string        // the regular file with the input of the command's key operation, if any
 
 	mu         sync.Mutex  // serialises the reports of concurrent requests
 	pending    api.Pending // the latest report
@@ -95,12 +98,8 @@ type approvalWait struct {
 func (a *App) WithApprovalProgress(c *cobra.Command) *cobra.Command {
 	run := c.RunE
 	c.RunE = func(c *cobra.Command, args []string) error {
-		w := &approvalWait{started: make(chan struct{})}
+		w := &approvalWait{started: make(chan struct{}), input: inputFile(c)}
 		a.wait = w
-		a.Approval.Voided = func(p api.Pending) {
-			a.Infof("ceremony %.8s is void with %d of %d approvals, because the operators, the key or its rule "+
-				"changed: approvals start again", p.Ceremony, p.Approvals, p.Needed)
-		}
 		err := run(c, args)
 		interrupted := errors.Is(err, context.DeadlineExceeded) || errors.Is(err, context.Canceled)
 		if interrupted && w.pending.Ceremony != "" {
@@ -114,24 +113,39 @@ func (a *App) WithApprovalProgress(c *cobra.Command) *cobra.Command {
 		id := apiErr.Pending.Ceremony
 		a.Infof("%s", api.Plain(err.Error()))
 		a.Infof("approvers run nodectl ceremony approve %s; then repeat this command to complete it", id)
-		return a.printUnapproved(map[string]any{"id": id, "state": api.CeremonyOpen, "pending": apiErr.Pending}, id)
+		a.ReportUnapproved(id)
+		return a.PrintID(map[string]any{"id": id, "state": api.CeremonyOpen, "pending": apiErr.Pending}, id)
 	}
 	return c
+}
+
+// inputFile returns the file that --in or --peer names, or "" if there is none that can be read a second time.
+func inputFile(c *cobra.Command) string {
+	flag := c.Flag("in")
+	if flag == nil {
+		flag = c.Flag("peer")
+	}
+	if flag == nil || flag.Value.String() == "-" {
+		return ""
+	}
+	if info, err := os.Stat(flag.Value.String()); err != nil || !info.Mode().IsRegular() {
+		return ""
+	}
+	return flag.Value.String()
 }
 
 // PrintCeremony prints the ID of a command's ceremony, and reports if that ceremony is still missing approvals.
 func (a *App) PrintCeremony(c api.Ceremony) error {
 	if c.State == api.CeremonyOpen {
-		return a.printUnapproved(c, c.ID)
+		a.ReportUnapproved(c.ID)
 	}
 	return a.PrintID(c, c.ID)
 }
 
-// printUnapproved prints the result of a command that did not wait for the approvals of the ceremony id.
-func (a *App) printUnapproved(result any, id string) error {
+// ReportUnapproved reports that a command did not wait for the approvals that the ceremony id is missing.
+func (a *App) ReportUnapproved(id string) {
 	a.Infof("nothing has changed yet, because approvals are missing; "+
 		"to see their state, run nodectl ceremony show %.8s", id)
-	return a.PrintID(result, id)
 }
 
 // ReportPending prints the progress of a request that waits for approvals. The first time that it sees a ceremony, it
@@ -147,8 +161,22 @@ func (s *Session) ReportPending(ctx context.Context, p api.Pending) {
 	w.pending, w.reportedAt = p, time.Now()
 	s.App.logPending(p)
 	if isNew && s.App.OfferApproval != nil {
-		s.App.OfferApproval(ctx, s, p.Ceremony)
+		s.App.OfferApproval(ctx, s, p.Ceremony, w.input)
 	}
+}
+
+// reportIfVoided reports that the approvals of p are lost, if that is why a request now waits for another ceremony.
+// A client may not read ceremonies, but its requests also never need a second one.
+func (s *Session) reportIfVoided(ctx context.Context, p api.Pending) {
+	cause := "the operators, the key or its rule changed"
+	if c, err := s.CeremonyShow(ctx, api.CeremonyQuery{ID: p.Ceremony}); err == nil {
+		if c.State != api.CeremonyFailed {
+			return
+		}
+		cause = cmp.Or(c.Detail, c.Outcome)
+	}
+	s.App.Infof("ceremony %.8s is void, and so are its approvals (%d of %d): %s; requesting them again",
+		p.Ceremony, p.Approvals, p.Needed, cause)
 }
 
 // approvalPendingError reports that a command was interrupted or timed out while it waited for approvals.

@@ -2,6 +2,7 @@ package cli
 
 import (
 	"context"
+	"errors"
 	"fmt"
 
 	"github.com/keycustodian/keycustodian/internal/caller/trust"
@@ -41,8 +42,8 @@ func (s *Session) OperatorConfig() operator.Config {
 // confirmQuestion handles a request for confirmation from package operator. It returns nil to proceed.
 func (a *App) confirmQuestion(ctx context.Context, q operator.Question) error {
 	switch q.Topic {
-	case operator.TopicNewMembers: // nodectl points out new members in its output instead of prompting
-		return nil
+	case operator.TopicNewMembers: // a review prompts for new members itself, and shows their keys
+		return WithHint(trust.AcceptHint, errors.New(q.Text))
 	case operator.TopicRepeatStep:
 		return a.confirmRetry(ctx, q.Text)
 	case operator.TopicRetireDevice: // q.Text is also the success message, so it is worded as if already done

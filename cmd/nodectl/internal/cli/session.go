@@ -102,6 +102,7 @@ func (a *App) connect(ctx context.Context, s *Session) (*Session, error) {
 	config.Approval, config.Dial = a.Approval, a.Dial
 	if a.wait != nil {
 		config.Approval.Progress = func(p api.Pending) { s.ReportPending(ctx, p) }
+		config.Approval.Replaced = func(p api.Pending) { s.reportIfVoided(ctx, p) }
 	}
 	if !isSocket {
 		if config.Key, err = s.OperatorKey(ctx); err != nil {

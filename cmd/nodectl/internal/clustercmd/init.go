@@ -130,7 +130,7 @@ func initCluster(ctx context.Context, a *cli.App, request api.InitRequest, out s
 	}
 	if len(response.Cluster.Members) <= 1 || !response.Before {
 		a.Infof("next: for each additional node, run nodectl cluster token --wait, " +
-			"and nodectl cluster join on that node; then run nodectl dkek create")
+			"and nodectl cluster join on that node; then run nodectl cluster accept and nodectl dkek create")
 		a.Infof(hints.OrImportDKEK)
 	}
 	response.Before = false // a repeated command prints the same result, also as JSON

@@ -99,7 +99,13 @@ func runOrStep(
 	if !f.NoWait {
 		return f.Operator(s).Run(ctx, p)
 	}
-	return f.Operator(s).Step(ctx, p)
+	state, err := f.Operator(s).Step(ctx, p)
+	for _, c := range state.Ceremonies {
+		if err == nil && c.State == api.CeremonyOpen {
+			s.App.ReportUnapproved(c.ID)
+		}
+	}
+	return state, err
 }
 
 // rekeyStatus returns the progress of the latest rekey, or a placeholder if there has been none.

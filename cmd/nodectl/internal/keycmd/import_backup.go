@@ -50,7 +50,7 @@ run nodectl key rule set before the key exists. Likewise, versions are not added
 key that admits more clients than it did in the backup.
 
 Under dual control, or if a key has an approval rule, each version that is added to an
-existing key requires approvals. Without --wait, it is left out until they are given.
+existing key requires approvals. With --no-wait, it is left out until they are given.
 
 Finally, the command compares the cluster with the backup and with the others in its
 directory. It names the keys and revocations that the cluster is still missing, and

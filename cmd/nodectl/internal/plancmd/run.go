@@ -14,6 +14,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/caller/trust"
 	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator"
@@ -158,6 +159,9 @@ func reviewAndApprove(ctx context.Context, a *cli.App, op *operator.Operator, p 
 	}
 	if err := a.PrintTable(a.Err, func(w io.Writer) { writeReview(w, p) }); err != nil || p.Refusal != nil {
 		return cmp.Or(err, p.Refusal)
+	}
+	if members := op.UnacceptedMembers(p); a.Yes && len(members) > 0 {
+		return trust.UnacceptedError(members)
 	}
 	printNotice(a, notice)
 	if err := a.Confirm(ctx, fmt.Sprintf("approve plan %.16s and all its steps", p.ID)); err != nil {

@@ -106,10 +106,11 @@ func (p *Cluster) NewToken(options ...string) {
 	}
 }
 
-// AwaitVoters waits until every node is a member with a vote.
+// AwaitVoters waits until every node is a member with a vote. Alice accepts the new members.
 func (p *Cluster) AwaitVoters() {
 	p.T.Helper()
 	p.Nodectl(nil, "cluster", "refresh")
+	p.Nodectl(nil, "cluster", "accept", "--yes")
 	p.Eventually("everybody has a vote", func(ctx context.Context) error {
 		status, _, err := p.Client(p.Nodes[0]).Status(ctx)
 		for _, m := range status.Members {

@@ -8,6 +8,7 @@ package session
 
 import (
 	"context"
+	"errors"
 	"reflect"
 	"slices"
 
@@ -105,8 +106,9 @@ func (s *Session) ConfirmNewMembers(ctx context.Context, req *fsm.CeremonyReques
 		return nil
 	}
 	text := "the ceremony involves new members that you have not accepted: " + describe.MemberNames(members)
-	if err := s.AskToConfirm(ctx, TopicNewMembers, text); err != nil {
-		return hints.Wrap("verify each member's fingerprint on its machine, call AcceptMembers, and try again", err)
+	err := s.AskToConfirm(ctx, TopicNewMembers, text)
+	if err == nil || errors.As(err, new(*hints.Error)) { // the program may have its own way to accept members
+		return err
 	}
-	return nil
+	return hints.Wrap("verify each member's fingerprint on its machine, call AcceptMembers, and try again", err)
 }

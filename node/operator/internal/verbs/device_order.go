@@ -20,6 +20,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/keys/keylabel"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 )
 
@@ -50,11 +51,11 @@ func (v *Verbs) WipeDevice(ctx context.Context, node string) (d api.DeviceDetail
 	if err := v.Approver.Confirm(ctx, session.TopicWipeDevice, prompt); err != nil {
 		return d, ack, err
 	}
-	request := api.WipeRequest{Node: d.Node, Serial: d.Serial}
-	if request.OperatorWord, err = v.signOrder(ctx, d, fsm.DeviceStatement{Act: fsm.ActWipe}); err != nil {
-		return d, ack, err
-	}
-	ack, err = SendGuarded(v.WithTrace(ctx), v, v.Client.DeviceWipe, request)
+	wipe := fsm.DeviceStatement{Act: fsm.ActWipe}
+	ack, err = v.sendOrder(ctx, d, wipe, func(ctx context.Context, order api.OperatorWord) (api.Ack, error) {
+		request := api.WipeRequest{Node: d.Node, Serial: d.Serial, OperatorWord: order}
+		return SendGuarded(ctx, v, v.Client.DeviceWipe, request)
+	})
 	return d, ack, err
 }
 
@@ -135,11 +136,44 @@ func (v *Verbs) DeleteObject(ctx context.Context, node string, slot uint32) (api
 }
 
 func (v *Verbs) sendQuarantineOrder(ctx context.Context, d api.DeviceDetails, s fsm.DeviceStatement) (api.Ack, error) {
-	order, err := v.signOrder(ctx, d, s)
+	return v.sendOrder(ctx, d, s, func(ctx context.Context, order api.OperatorWord) (api.Ack, error) {
+		return SendGuarded(ctx, v, v.Client.DeviceAside, api.AsideRequest{Node: d.Node, OperatorWord: order})
+	})
+}
+
+// sendOrder signs statement for the device d, and passes the order to send, which may wait for approvals.
+//
+// An approval can arrive after the order has expired. The node then refuses the order without using the approval, so
+// sendOrder signs a second one.
+func (v *Verbs) sendOrder(
+	ctx context.Context, d api.DeviceDetails, statement fsm.DeviceStatement,
+	send func(context.Context, api.OperatorWord) (api.Ack, error),
+) (api.Ack, error) {
+	order, err := v.signOrder(ctx, d, statement)
 	if err != nil {
 		return api.Ack{}, err
 	}
-	return SendGuarded(v.WithTrace(ctx), v, v.Client.DeviceAside, api.AsideRequest{Node: d.Node, OperatorWord: order})
+	approval := v.Client.ApprovalFor(ctx)
+	var ceremony string // the ceremony that the order has waited for
+	showProgress := approval.Progress
+	approval.Progress = func(p api.Pending) {
+		ceremony = p.Ceremony
+		if showProgress != nil {
+			showProgress(p)
+		}
+	}
+	ack, sendErr := send(client.WithApproval(v.WithTrace(ctx), approval), order)
+	if ceremony == "" || !errors.Is(sendErr, &api.Error{Code: api.CodeExpired}) {
+		return ack, sendErr
+	}
+	c, err := v.Client.CeremonyShow(v.WithTrace(ctx), api.CeremonyQuery{ID: ceremony})
+	if err != nil || c.State != api.CeremonyApproved {
+		return ack, sendErr
+	}
+	if order, err = v.signOrder(ctx, d, statement); err != nil {
+		return api.Ack{}, err
+	}
+	return send(v.WithTrace(ctx), order)
 }
 
 // fetchDevice returns the details of a member's device, before the caller signs an order for it. The name is resolved

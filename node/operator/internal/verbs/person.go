@@ -52,7 +52,6 @@ func (interactiveApprover) AcceptsLifetime(got, want time.Duration) bool {
 func (p interactiveApprover) CheckMembersAndExpiry(
 	ctx context.Context, request *fsm.CeremonyRequest, lifetime time.Duration,
 ) error {
-	p.Trust.ReportUnaccepted(p.UnacceptedMembersIn(request))
 	if err := p.ConfirmNewMembers(ctx, request); err != nil {
 		return err
 	}
