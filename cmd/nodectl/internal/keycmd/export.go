@@ -54,7 +54,7 @@ else can, because the approvals are tied to your key. Each download is audited.`
 					if !strings.EqualFold(opened.ID, ceremonyID) {
 						return trust.ErrCeremonyMismatch
 					}
-					if opened.State == api.CeremonyOpen {
+					if opened.Kind == fsm.CeremonyKeyExport.String() && opened.State == api.CeremonyOpen {
 						if f.NoWait {
 							return a.PrintCeremony(opened)
 						}
