@@ -12,28 +12,29 @@ func TestLoginWarnings(t *testing.T) {
 		hub, lab, other = gitHubIssuer, "https://gitlab.com", "https://issuer.example"
 		server          = "https://git.example/_services/token"
 
-		noOwner, star, oldForm = "identifies an owner", "a wildcard only in", "OWNER@OWNER-ID"
+		refused                = "admits nobody"
+		noOwner, star, oldForm = "may be able to log in", "a wildcard only in", "OWNER@OWNER-ID"
 	)
 	for _, test := range []struct {
 		issuer string
 		claims string // NAME=VALUE is exact, and NAME~PATTERN is a pattern
 		want   []string
 	}{
-		{lab, "ref_path~refs/tags/*", []string{noOwner}},
-		{lab, "user_login=alice", []string{noOwner}},
-		{lab, "project_path~acme*", []string{noOwner}},
-		{lab, "namespace_id~12*", []string{noOwner}},
+		{lab, "ref_path~refs/tags/*", []string{refused}},
+		{lab, "user_login=alice", []string{refused}},
+		{lab, "project_path~acme*", []string{refused}},
+		{lab, "namespace_id~12*", []string{refused}},
 		{lab, "namespace_id=12 ref_path~refs/tags/*", nil},
 		{lab, "/project_path~acme/*", nil},
 		{lab, "sub~project_path:acme/*", nil},
-		{hub, "environment=production ref~refs/tags/*", []string{noOwner}},
-		{hub, "ref=refs/heads/main", []string{noOwner}},
-		{hub, "job_workflow_ref=acme/ci/.github/workflows/a.yml@refs/heads/main", []string{noOwner}},
-		{hub, "sub=environment:repo", []string{noOwner}},
-		{hub, "sub~repo:acme*", []string{noOwner}},
-		{hub, "sub~*@1/*:pull_request", []string{noOwner}},
-		{hub, "sub~repository_owner:*", []string{noOwner}},
-		{hub, "repository~acme/* repository~*/app", []string{noOwner}},
+		{hub, "environment=production ref~refs/tags/*", []string{refused}},
+		{hub, "ref=refs/heads/main", []string{refused}},
+		{hub, "job_workflow_ref=acme/ci/.github/workflows/a.yml@refs/heads/main", []string{refused}},
+		{hub, "sub=environment:repo", []string{refused}},
+		{hub, "sub~repo:acme*", []string{refused}},
+		{hub, "sub~*@1/*:pull_request", []string{refused}},
+		{hub, "sub~repository_owner:*", []string{refused}},
+		{hub, "repository~acme/* repository~*/app", []string{refused}},
 		{hub, "repository_owner_id=1 ref=refs/heads/main", nil},
 		{hub, "sub=environment:production:repository_owner:acme", nil},
 		{hub, "sub~repo:acme@1/*", nil},
@@ -41,7 +42,7 @@ func TestLoginWarnings(t *testing.T) {
 		{hub, "sub~repo:acme/*", []string{oldForm}},
 		{hub, "sub=repo:acme/app:pull_request", []string{oldForm}},
 		{server, "sub~repo:acme/*", nil},
-		{server, "actor=alice", []string{noOwner}},
+		{server, "actor=alice", []string{refused}},
 		{other, "ref_path~refs/tags/* environment=production", []string{noOwner}},
 		{other, "sub~system:serviceaccount:*:web", []string{noOwner}},
 		{other, "sub=system:serviceaccount:shop:web", nil},

@@ -41,6 +41,7 @@ func ClaimsOf(subject string) Claims {
 type Issuer struct {
 	Unavailable    atomic.Bool  // if set, requests fail with status 503
 	HasUnusableKey atomic.Bool  // if set, the JWK set also contains an encryption key
+	HasNoKeys      atomic.Bool  // if set, the JWK set is empty
 	Fetches        atomic.Int64 // counts the requests received
 
 	algorithm string
@@ -128,6 +129,9 @@ func (i *Issuer) JWK() string {
 
 // JWKS returns the JWK set.
 func (i *Issuer) JWKS() []byte {
+	if i.HasNoKeys.Load() {
+		return []byte(`{"keys":[]}`)
+	}
 	keys := i.JWK()
 	if i.HasUnusableKey.Load() {
 		keys += `,{"kid":"unusable","use":"enc"}`

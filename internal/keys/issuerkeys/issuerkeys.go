@@ -35,6 +35,9 @@ const ed25519Base64Len = 43
 
 const typesHint = "keys must be RSA with 2048 to 4096 bits, P-256, P-384 or Ed25519"
 
+// ErrUnusableSet means that a JWK set is well formed, but has no usable key or more than [MaxSet] entries.
+var ErrUnusableSet = errors.New("the JWK set is unusable")
+
 // A Key is one of an issuer's public keys.
 type Key struct {
 	ID     string // the "kid" (key ID) of the JWK; may be empty
@@ -66,7 +69,7 @@ func Parse(content []byte) (encoded [][]byte, skipped []string, err error) {
 }
 
 // ParseSet parses a JWK set. It skips the keys that cannot be used to verify JWTs, and returns a message for each in
-// skipped. It returns an error if no usable key remains.
+// skipped. It returns an error that wraps [ErrUnusableSet] if no usable key remains.
 func ParseSet(content []byte) (keys []Key, skipped []string, err error) {
 	var set struct{ Keys []json.RawMessage }
 	err = json.Unmarshal(content, &set)
@@ -78,8 +81,8 @@ func ParseSet(content []byte) (keys []Key, skipped []string, err error) {
 		return nil, nil, errors.New(`not a JWK set: expected a JSON object with a "keys" array`)
 	}
 	if len(set.Keys) > MaxSet {
-		return nil, nil, fmt.Errorf("the JWK set has more than %d keys: use a set with only the issuer's signing keys",
-			MaxSet)
+		return nil, nil, fmt.Errorf("%w: it has more than %d keys: use a set with only the issuer's signing keys",
+			ErrUnusableSet, MaxSet)
 	}
 	for i, entry := range set.Keys {
 		if key, err := parseJWK(entry); err != nil {
@@ -90,7 +93,7 @@ func ParseSet(content []byte) (keys []Key, skipped []string, err error) {
 	}
 	if len(keys) == 0 {
 		reason := cmp.Or(strings.Join(skipped, "; "), typesHint)
-		return nil, skipped, errors.New("the JWK set has no public key for signatures: " + reason)
+		return nil, skipped, fmt.Errorf("%w: it has no public key for signatures: %s", ErrUnusableSet, reason)
 	}
 	return keys, skipped, nil
 }

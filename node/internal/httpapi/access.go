@@ -8,6 +8,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/apiform"
+	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/audit"
 	"github.com/keycustodian/keycustodian/node/internal/local"
@@ -143,6 +144,10 @@ func addClient(ctx context.Context, r *request, q *api.ClientAddRequest) (api.Cl
 		return api.Client{}, err
 	}
 
+	if err := safety.CheckLoginOwner(body.Login); err != nil {
+		return api.Client{}, &api.Error{Code: api.CodeBadRequest, Message: err.Error(),
+			Hint: "without one, strangers can get a matching JWT; see docs/reference/access.md#logins"}
+	}
 	if body.Auth == fsm.AuthToken && !q.Revive {
 		if err := r.checkTokenNotRemoved(ctx, body); err != nil {
 			return api.Client{}, err

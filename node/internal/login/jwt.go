@@ -12,6 +12,7 @@ import (
 	"github.com/go-jose/go-jose/v4/jwt"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/internal/keys/issuerkeys"
 )
 
@@ -112,6 +113,9 @@ func checkClaims(binding *fsm.LoginBinding, payload []byte, now time.Time) (subj
 			"iss, sub and jti must be strings; exp, nbf and iat must be numbers")
 	}
 	subject = claims.Subject
+	if safety.CheckLoginOwner(binding) != nil {
+		return subject, errNoOwner
+	}
 	clockHint := ": this node's time is " + formatTime(now)
 	switch {
 	case claims.Issuer == "":

@@ -2,6 +2,7 @@ package login
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"maps"
 	"slices"
@@ -9,6 +10,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/internal/keys/issuerkeys"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/local"
@@ -57,7 +59,7 @@ func (s *setState) keysAt(now time.Time) []issuerkeys.Key {
 	return s.keys
 }
 
-// setFile is the on-disk form of the last valid key set from a source. node/DESIGN.md describes the format.
+// setFile is the on-disk form of the last well-formed key set from a source. node/DESIGN.md describes the format.
 type setFile struct {
 	Format     int    `cbor:"1,keyasint"`
 	Fetched    int64  `cbor:"2,keyasint"` // in Unix milliseconds
@@ -126,7 +128,10 @@ func (l *Manager) refresh(ctx context.Context, set *keySet) {
 }
 
 // fetchInto fetches a key set, stores it in state and writes it to disk. state retains its old keys if the set
-// cannot be fetched or parsed, but has the new keys if only the write fails.
+// cannot be fetched or is malformed, but has the new keys if only the write fails.
+//
+// A well-formed set without usable keys is stored too, because the issuer has withdrawn the old keys. fetchInto then
+// returns an error, so that the status reports why logins fail.
 func (l *Manager) fetchInto(state *setState, source keySource) error {
 	content, discovered, err := l.jwks.fetchSet(l.node.Context(), source)
 	if err != nil {
@@ -140,7 +145,7 @@ func (l *Manager) fetchInto(state *setState, source keySource) error {
 		}
 	}
 	state.skipped = skipped
-	if parseErr != nil {
+	if parseErr != nil && !errors.Is(parseErr, issuerkeys.ErrUnusableSet) {
 		return parseErr
 	}
 
@@ -152,7 +157,10 @@ func (l *Manager) fetchInto(state *setState, source keySource) error {
 	if err != nil {
 		return err
 	}
-	return l.node.Files().Write(source.cacheFile(), encoded)
+	if err := l.node.Files().Write(source.cacheFile(), encoded); err != nil {
+		return err
+	}
+	return parseErr
 }
 
 // activeRoles returns the login clients that have not expired.
@@ -201,13 +209,16 @@ func (l *Manager) deleteUnusedSets() {
 }
 
 // Warnings returns messages about the roles that cannot log in at this node, or will soon be unable to, because
-// their issuer's keys are unavailable. Roles with the same problem share a message. The result maps each message to
-// its machine-readable cause, which is empty unless the keys are to be fetched from an HTTPS URL.
+// they name no owner or their issuer's keys are unavailable. Roles with the same problem share a message. The result
+// maps each message to its machine-readable cause, which is empty unless keys cannot be fetched from an HTTPS URL.
 func (l *Manager) Warnings(view *fsm.View) map[string]api.Cause {
 	rolesByProblem := map[string][]string{}
 	causeByProblem := map[string]api.Cause{}
 	for _, role := range l.activeRoles(view) {
-		if problem := l.keyProblem(role.Login); problem != "" {
+		if err := safety.CheckLoginOwner(role.Login); err != nil {
+			problem := "admit nobody: " + err.Error() + ". Remove the client, and add it again with such a claim"
+			rolesByProblem[problem] = append(rolesByProblem[problem], role.Name)
+		} else if problem := l.keyProblem(role.Login); problem != "" {
 			rolesByProblem[problem] = append(rolesByProblem[problem], role.Name)
 			if httpsHostPort(sourceOf(role.Login).address) != "" {
 				causeByProblem[problem] = api.CauseJWKSFails

@@ -48,6 +48,10 @@ const (
 var errUnverified = forbidden("the role is unknown, or this node cannot verify the JWT's signature with the issuer's " +
 	"keys: an operator can check with nodectl client list and nodectl cluster diagnose")
 
+// errNoOwner is the refusal for a stored login that [safety.CheckLoginOwner] rejects, and for its sessions.
+var errNoOwner = forbidden("the role admits nobody, because none of its claims identifies an owner: " +
+	"an operator must remove the client, and add it again with such a claim")
+
 func forbidden(reason string) error { return &api.Error{Code: api.CodeForbidden, Message: reason} }
 
 // A Manager handles the logins and sessions of one node. It is safe for concurrent use.

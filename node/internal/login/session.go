@@ -12,6 +12,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -123,7 +124,7 @@ func parseSession(token string) (*statement, fsm.Signed) {
 // [local.Node.DecideWithRecheck], which retries a refusal with the latest state, because a stale view may not contain
 // the client or the signing member yet.
 //
-// The checks of the signature and of the binding's fingerprint are cached. All other checks run on every call.
+// The checks of the signature and of the binding's fingerprint and owner are cached. All others run on every call.
 func (l *Manager) VerifySession(view *fsm.View, token string) (Session, error) {
 	hash := sha256.Sum256([]byte(token))
 	stmt, cached := l.sessions.get(hash)
@@ -163,6 +164,8 @@ func (l *Manager) VerifySession(view *fsm.View, token string) (Session, error) {
 		// original binding as its fingerprint.
 		return Session{}, forbidden("invalid session: the client's fingerprint does not match its login settings, " +
 			"so this node's state is corrupt or forged: use another node, and notify the operators")
+	case !cached && safety.CheckLoginOwner(client.Login) != nil: // a client's issuer and claims never change
+		return Session{}, errNoOwner
 	case stmt.Shortenings != client.Shortenings || stmt.exceedsSessionLength(client.Login):
 		return Session{}, forbidden("the session is no longer valid, because the login's session length was " +
 			"shortened: log in again")

@@ -11,6 +11,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator"
 )
@@ -154,6 +155,9 @@ func (d *diff) checkNewClient(want Client) error {
 	at, credentialOwner := want.Field("public"), d.oldClients[want.Fingerprint]
 	if want.Auth != api.AuthKey {
 		at = want.Place
+	}
+	if err := safety.CheckLoginOwner((*fsm.LoginBinding)(want.Login)); err != nil {
+		return want.Field("login").Errorf("%w", err)
 	}
 	// An approver's key must meet the same requirements as an operator's, so it is validated as a set of one.
 	singletonSet := fsm.OperatorSet{Approvals: 1, Operators: []fsm.Operator{{Name: want.Name, Public: want.Public}}}

@@ -14,6 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -179,6 +180,9 @@ func (cmd *addCommand) readLogin(ctx context.Context, a *cli.App) error {
 			return cli.UsageErrorf("--claim must be NAME=VALUE, and a name cannot be repeated")
 		}
 		login.Claims[name] = value
+	}
+	if err := safety.CheckLoginOwner((*fsm.LoginBinding)(login)); err != nil {
+		return cli.WithHint("without one, strangers can get a matching JWT; see docs/reference/access.md#logins", err)
 	}
 	warnAboutLogin(a, login)
 	return cmd.completeLogin(ctx, a)

@@ -10,6 +10,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/apiform"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
@@ -79,6 +80,8 @@ func (r *rebuilder) includesClient(c *fsm.Client, set fsm.OperatorSet) bool {
 			"until you allow another with nodectl key set", c.Name)
 	case isOperator:
 		r.warn("left out: client %s, who is now an operator", c.Name)
+	case safety.CheckLoginOwner(c.Login) != nil: // nodes would refuse the step
+		r.warn("left out: login %s, which names no owner; after the rebuild, add it with a claim that does", c.Name)
 	case c.Expired(min(r.backup.Time, time.Now().UnixMilli())): // the backup's time may come from a wrong clock
 		// It was already unusable in the lost cluster, so no warning is needed.
 	case c.Expired(time.Now().UnixMilli()):
