@@ -290,8 +290,8 @@ type ClientChange struct {
 	// Before is nil if the client is added, and After is nil if it is removed.
 	Before *Rights `json:"before,omitempty"`
 	After  *Rights `json:"after,omitempty"`
-	// Revives allows adding a token that was removed before the plan, which nodes otherwise refuse. The review warns
-	// of it.
+	// Revives allows adding a key, token or login that was removed before the plan. The step fails otherwise. The
+	// review warns of it.
 	Revives bool `json:"revives,omitempty"`
 }
 

@@ -76,3 +76,21 @@ func TestASavedRenameRevivesNoTokenThatWasRemovedMeanwhile(t *testing.T) {
 		}
 	})
 }
+
+func TestAPlanRevivesAKeyOnlyIfItStatesThat(t *testing.T) {
+	inPlanLab(t, func(t *testing.T, l *planLab) {
+		step := func(round int, name, terms string) plandoc.Step {
+			return rawStep("client", `"round":%d,"name":%q,"fingerprint":"%s","role":"auditor",%s:{}`,
+				round, name, dkek.Fingerprint{1}, terms)
+		}
+		l.carryOut(l.propose(nil, step(1, "web", `"after"`)))
+		l.carryOut(l.propose(nil, step(1, "web", `"before"`), step(2, "shop", `"after"`)))
+		rename := l.propose(nil, step(1, "shop", `"before"`), step(2, "app", `"after"`))
+		_, err := l.configs[theAuthor].Client.ClientRemove(l.ctx, api.ClientRemoveRequest{Client: "shop"})
+		must(t, err)
+		if err := <-l.follow(theAuthor, rename); err == nil || !strings.Contains(err.Error(), "may have been stolen") {
+			t.Fatalf("a plan that does not state the revival: %v", err)
+		}
+		l.carryOut(l.propose(nil, step(1, "other", `"revives":true,"after"`)))
+	})
+}

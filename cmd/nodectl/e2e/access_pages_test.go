@@ -138,7 +138,7 @@ func revokeStolenClient(d *deployment) {
 	guide, alice, app := readPage(d.t, "repair/stolen.md"), d.at("alice"), d.at("app")
 	app.run("nodectl key create db/planted --type ecdsa-p256")
 
-	expectWords(d.t, alice.run(guide.find("client remove")), "remove it there too.* removed app")
+	expectWords(d.t, alice.run(guide.find("client remove")), "removed app")
 	awaitRevocation(app)
 	alice.repeat(renamed(guide.find("nodectl audit"), "carol", "app"), `db/planted`)
 	alice.run("nodectl ceremony list\nnodectl key list\nnodectl key disable db/planted")

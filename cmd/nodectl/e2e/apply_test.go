@@ -155,7 +155,7 @@ clients:
   app: {public: app.pem.pub, verbs: all, prefixes: [k], limits: {k: {rate: 5/s}}}
   carol: {public: carol.pem.pub, role: approver}
   shop: {login: {issuer: i, audience: a, claims: {sub: s}, issuer-keys: app.pem.pub}, verbs: all, prefixes: [k]}
-keys: {k: {type: ed25519, clients: [app]}}
+keys: {k: {type: ed25519, clients: [app]}, ca: {type: ed25519}}
 rules: {ca: {approvals: 1, approvers: [carol]}}
 version: 1`)))
 	file := from.Path("export.yaml")

@@ -20,7 +20,7 @@ func TestWarningsAboutLogins(t *testing.T) {
 	scripts(t, proctest.StartDev(t, realBinary(t), filepath.Join(t.TempDir(), "d")), "testdata/login_warnings")
 }
 
-func TestApplyRevivesNoRemovedToken(t *testing.T) {
+func TestApplyRevivesNoRemovedClient(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
 	scripts(t, proctest.StartDev(t, realBinary(t), filepath.Join(t.TempDir(), "d")), "testdata/revival")

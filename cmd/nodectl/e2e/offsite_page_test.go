@@ -60,7 +60,7 @@ func TestFetchContinuesAfterARebuild(t *testing.T) {
 
 	// The role survives export and apply, whose review says what it can read.
 	alice.run("nodectl export > cluster.yaml; nodectl apply --diff cluster.yaml; nodectl client remove offsite")
-	if review := alice.run("nodectl apply cluster.yaml"); !strings.Contains(review, "every backup") {
+	if review := alice.run("nodectl apply cluster.yaml --revive offsite"); !strings.Contains(review, "every backup") {
 		t.Errorf("the review is\n%s", review)
 	}
 

@@ -35,6 +35,6 @@ func (r *request) checkTokenNotRemoved(ctx context.Context, add *fsm.ClientAdd) 
 		Code: api.CodeNotAllowed, Cause: api.CauseTokenRemoved,
 		Message: fmt.Sprintf("the token of client %s was removed, and may have been stolen", add.Name),
 		Hint: "give the client a new token. To make the removed one work again, run " +
-			"nodectl apply FILE --revive-token " + add.Name,
+			"nodectl apply FILE --revive " + add.Name,
 	}
 }

@@ -114,7 +114,7 @@ func (f *appliedFile) changes(now appliedState) (all []operator.Change) {
 	if public := f.client.Public(); !now.rights.Equal(f.rights) {
 		all = append(all, &operator.ClientChange{
 			Name: f.client.Name, Fingerprint: public.Fingerprint().String(), Public: public.Public, Role: api.User,
-			Before: now.rights, After: f.rights,
+			Before: now.rights, After: f.rights, Revives: now.rights == nil, // it may have been removed
 		})
 	}
 	if k := now.key; k.Labels["label"] != f.label {

@@ -28,14 +28,13 @@ import (
 //
 //   - A key that awaits its import from a backup is skipped, because a new key would take its name permanently.
 //   - A client with a foreign token, one that was created for another cluster and cannot work here, is skipped.
-//   - A revived client, one whose credential was removed from the cluster, causes a warning. If the credential is a
-//     token, the client must also be named with --revive-token.
+//   - A revived client, one whose credential was removed from the cluster, must be named with --revive.
 type applyCommand struct {
 	planFlags       plancmd.Flags
 	onlyDiff, prune bool
 	createKeys      bool
 	skipNewKeys     bool
-	reviveTokens    []string // the clients named with --revive-token
+	revive          []string // the clients named with --revive
 	path            string
 	file            *File
 }
@@ -65,8 +64,8 @@ Anything that the file omits is left unchanged, except that --prune removes
 unlisted clients. The command never deletes, disables or replaces a key.
 
 During a rebuild, it skips keys that have yet to be imported, and exits with
-code 7. It rejects a file that contains the token of a removed client, unless
-you pass that client's name to --revive-token.`,
+code 7. It rejects a file that would add a removed client again, unless you pass
+that client's name to --revive.`,
 		Example: `  nodectl apply custodian.yaml --diff
   nodectl apply custodian.yaml --reason "new billing service"
   nodectl apply custodian.yaml --prune`,
@@ -94,8 +93,7 @@ you pass that client's name to --revive-token.`,
 		"create missing keys even if they appear to be awaiting import from a backup")
 	c.Flags().BoolVar(&x.skipNewKeys, "skip-new-keys", false,
 		"do not create missing keys, so that they can be imported later")
-	c.Flags().StringSliceVar(&x.reviveTokens, "revive-token", nil,
-		"make the removed token of client `NAME` valid again; repeatable")
+	c.Flags().StringSliceVar(&x.revive, "revive", nil, "give the removed client `NAME` its access back; repeatable")
 	x.planFlags.Register(a, c)
 	return c
 }
@@ -108,8 +106,10 @@ func (x *applyCommand) run(ctx context.Context, s *cli.Session) error {
 		return err
 	}
 	a := s.App
-	removed := removedFingerprints(ctx, s)
-	revived := d.markRevivals(removed)
+	// Without the list of removed clients, a revival would go unnoticed. --diff changes nothing, so it can continue.
+	if err := d.findRevivals(ctx, s); err != nil && !x.onlyDiff {
+		return err
+	}
 	result := applyResult{
 		Changes: []operator.PlanStep{}, ToImport: d.toImport, ForeignTokens: d.foreignTokens,
 		rebuilding: describe.IsRebuilding(d.policy),
@@ -120,7 +120,7 @@ func (x *applyCommand) run(ctx context.Context, s *cli.Session) error {
 	printUnlisted(a, "clients are kept unless you pass --prune", d.unlistedClients)
 	printUnlisted(a, "keys are kept", d.unlistedKeys)
 
-	result.Warnings = x.warnings(d, revived)
+	result.Warnings = x.warnings(d)
 	for _, warning := range result.Warnings {
 		a.Infof("warning: %s: %s", x.path, warning)
 	}
@@ -130,8 +130,8 @@ func (x *applyCommand) run(ctx context.Context, s *cli.Session) error {
 	return x.applyChanges(ctx, s, d, result)
 }
 
-// warnings returns the warnings about the file and its changes. revived holds the names of the revived clients.
-func (x *applyCommand) warnings(d *diff, revived []string) []string {
+// warnings returns the warnings about the file and its changes.
+func (x *applyCommand) warnings(d *diff) []string {
 	warnings := slices.Concat(x.file.unmatchedWarnings(d.cluster), x.file.issuerKeyWarnings, x.file.loginWarnings())
 	if len(d.toImport) > 0 && x.skipNewKeys {
 		warnings = append(warnings,
@@ -147,17 +147,6 @@ func (x *applyCommand) warnings(d *diff, revived []string) []string {
 		warnings = append(warnings, "these clients' tokens may be for another cluster, in which case they will "+
 			"not work here: "+summariseNames(d.maybeForeignTokens)+
 			". If a token is rejected, generate a new one with nodectl client new --token")
-	}
-	if len(revived) > 0 {
-		warnings = append(warnings, "the keys, tokens or logins of these clients were removed earlier, "+
-			"and this file makes them work again: "+summariseNames(revived)+
-			". If that is not intended, remove these clients from the file. "+
-			"If the file was already applied, also run nodectl client remove for each")
-	}
-	if names := d.inheritedTokens(); len(names) > 0 {
-		warnings = append(warnings, "the rebuild did not restore the tokens of these clients, and this "+
-			"file makes them work again; check that they were not revoked in the previous cluster: "+
-			summariseNames(names))
 	}
 	if d.mayBlockImport {
 		warnings = append(warnings, "a key import may be unfinished (the DKEK was imported, and no key has been "+
@@ -213,9 +202,9 @@ func (x *applyCommand) applyChanges(ctx context.Context, s *cli.Session, d *diff
 	}
 
 	resumed := plan.Approved // the caller approved this plan in a previous run
-	// Only a new plan is checked for revived tokens. A plan renames a client by removing its token and adding it
-	// again, so after an interruption between those steps, the rename looks like a revival. Old releases had no
-	// such check, so their plans have yet to pass it.
+	// Only a new plan is checked for revivals. A plan renames a client by removing it and adding it again, so after
+	// an interruption between those steps, the rename looks like a revival. The steps of a resumed plan refuse to
+	// revive a client by themselves. Old releases had no such check, so their plans have yet to pass it.
 	if !resumed || fromOldRelease {
 		if err := x.checkRevivals(d); err != nil {
 			return err
@@ -384,7 +373,7 @@ func (x *applyCommand) fetchAffectedKeys(ctx context.Context, s *cli.Session, cl
 		}
 	}
 
-	// One matching key is enough to prevent the warning that a rule or limit matches nothing.
+	// One matching key is enough to show that a rule or limit matches something.
 	for pattern := range x.file.unmatchedPatterns(cluster) {
 		first, err := s.KeyList(ctx, api.KeyListQuery{Prefix: strings.TrimSuffix(pattern, "*"), Limit: 1})
 		if err != nil {

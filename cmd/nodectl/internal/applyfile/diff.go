@@ -161,6 +161,9 @@ func (d *diff) matchesRule(want Rule, old api.KeyRule) bool {
 // compareRule adds and validates a change if want differs from the key's current rule.
 func (d *diff) compareRule(want Rule) error {
 	old := d.oldRules[want.Key]
+	if want.Approvals > 0 && old.ExcludesAsker && !want.IncludesAsker {
+		want.ExcludesAsker = true
+	}
 	if d.matchesRule(want, old) {
 		return nil
 	}
@@ -188,10 +191,24 @@ func (d *diff) compareRule(want Rule) error {
 			"the rule could never be changed again, because no operator could get the approval of %s; "+
 				"add an approver to the rule", describe.RuleFromWire(next))
 	}
+	// A misspelt name would leave the intended key without its rule.
+	if old.Approvals == 0 && !d.hasKey(want.Key) {
+		return want.Errorf("key %s is neither in the file nor in the cluster: "+
+			"correct the name, or define the key in the keys section", want.Key)
+	}
 
 	d.newRules[want.Key] = next
 	d.changes = append(d.changes, &operator.RuleChange{Key: want.Key, Before: old, After: next})
 	return d.checkApprovable(want.Place, old) // the current rule governs its own replacement
+}
+
+// hasKey reports whether the cluster or the file has a key with the given name. It must run before compareKeys.
+func (d *diff) hasKey(name string) bool {
+	_, inCluster := d.oldKeys[name]
+	_, inFile := slices.BinarySearchFunc(d.file.Keys, name, func(k Key, name string) int {
+		return cmp.Compare(k.Name, name)
+	})
+	return inCluster || inFile
 }
 
 // resolveApprover returns the operator or approver client that has the given name after the changes, or the zero

@@ -9,6 +9,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/clientcmd"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
@@ -133,7 +134,15 @@ func (d *diff) compareClient(want Client) error {
 		d.clients[want.Name] = old
 	}
 
+	// A client that replaces another keeps the omitted settings of that client's limits too.
+	oldLimits := slices.Concat(d.oldClients[want.Name].Limits, d.oldClients[want.Fingerprint].Limits)
 	for _, l := range want.Limits {
+		if !l.isRemoval() {
+			var err error
+			if l.Limit, err = clientcmd.MergeLimit(oldLimits, l.Limit, l.Lifted); err != nil {
+				return l.Errorf("%s", strings.ReplaceAll(err.Error(), "--", "")) // the message names flags
+			}
+		}
 		if err := setLimit(change.After, l); err != nil {
 			return err
 		}

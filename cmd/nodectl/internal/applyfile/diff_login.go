@@ -21,12 +21,27 @@ func fileFingerprint(c api.Client) string {
 	return (*fsm.LoginBinding)(c.Login).Fingerprint().String()
 }
 
+// withSessionLengthOf returns c with the session length of old, if both are logins and the file omits that field.
+func (c Client) withSessionLengthOf(old *api.LoginBinding) Client {
+	omitsLength := c.Login != nil && c.Login.SessionSeconds == 0 && !c.DefaultSession
+	if omitsLength && old != nil {
+		c.Login = new(*c.Login)
+		c.Login.SessionSeconds = old.SessionSeconds
+		c.Fingerprint = (*fsm.LoginBinding)(c.Login).Fingerprint().String()
+	}
+	return c
+}
+
 // withExistingLoginFingerprints returns a copy of d.file that has the cluster's fingerprint for each login that is
 // unchanged or can be updated in place. A login whose binding is transferred to or from another client keeps the
-// file's fingerprint, so that it is removed and added instead.
+// file's fingerprint, so that it is removed and added instead. The copy also has the current session length of each
+// login for which the file specifies none.
 func (d *diff) withExistingLoginFingerprints() *File {
 	file := *d.file
 	file.Clients = slices.Clone(file.Clients)
+	for i, want := range file.Clients {
+		file.Clients[i] = want.withSessionLengthOf(d.clients[want.Name].Login)
+	}
 	entries := indexBy(file.Clients, func(c Client) string { return c.Fingerprint })
 	for i, want := range file.Clients {
 		old := d.clients[want.Name]

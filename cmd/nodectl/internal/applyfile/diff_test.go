@@ -54,6 +54,13 @@ func TestDiff(t *testing.T) {
 		{"policy: {copies: 2}\nkeys: {k: {type: aes-256, copies: 1}}", "[change the policy change key k]"},
 		{"clients: {" + app + "}}\nrules: {k: none} # prune", "[remove client carol remove the approval rule of key k]"},
 
+		{"rules: {own: {approvals: 1, approvers: [alice]}}", "[]"}, // exclude-asker stays, and the rule has no key
+		{"keys: {n: {type: aes-256}}\nrules: {n: {approvals: 1, approvers: [bob]}}",
+			"[set the approval rule of key n create key n]"},
+
+		{"rules: {n: {approvals: 1, approvers: [bob]}}", "line 1: rules.n: key n is neither in the file nor in the cluster"},
+		{"rules: {own: {approvals: 1, approvers: [alice], exclude-asker: false}}", "line 1: rules.own: this change requires"},
+		{"clients: {" + app + ", limits: {k: {days: mon}}}}", "line 1: clients.app.limits.k: hours and days require zone"},
 		{"policy: {approvals: 3}", "line 1: policy.approvals: must be at most 2"},
 		{"policy: {copies: 4}", "line 1: policy.copies: must be at most 3"},
 		{"keys:\n  k:\n    type: aes-128", "line 3: keys.k.type: cannot be changed on an existing key (currently aes-256)"},
@@ -209,6 +216,45 @@ func TestLabelsOfTheProductStayUnlessTheFileNamesThem(t *testing.T) {
 		}
 		if !strings.HasPrefix(got, want) {
 			t.Errorf("%s: %s", labels, got)
+		}
+	}
+}
+
+func TestALimitKeepsItsOmittedSettings(t *testing.T) {
+	for _, row := range [][2]string{ // the limit in the file, and the result
+		{"{rate: 2/s}", "2 mon,tue 08:00-18:00 UTC"},
+		{"{hours: 9-17}", "1 mon,tue 09:00-17:00 UTC"},
+		{"{days: sat}", "1 sat 08:00-18:00 UTC"},
+		{"{zone: Europe/Berlin}", "1 mon,tue 08:00-18:00 Europe/Berlin"},
+		{"{rate: any}", "0 mon,tue 08:00-18:00 UTC"},
+		{"{hours: any}", "1 mon,tue 00:00-24:00 UTC"},
+		{"{days: any}", "1  08:00-18:00 UTC"},
+		{"{days: mon-sun}", "1  08:00-18:00 UTC"},
+		{"{hours: any, days: any}", "1"},
+		{"{rate: any, hours: any, days: any}", ""},
+		{"none", ""},
+	} {
+		for _, key := range []string{"app", "replacement"} {
+			text := "clients: {app: {public: " + key + ", verbs: [mac], prefixes: [k], limits: {k: " + row[0] + "}}}\nversion: 1"
+			f, err := Parse([]byte(text), func(name string) ([]byte, error) { return keyOfPerson(name).Public, nil })
+			if err != nil {
+				t.Fatal(row, err)
+			}
+			d := diff{file: f, cluster: clusterToCompare()}
+			d.cluster.Keys = nil
+			d.cluster.Clients[0].Limits[0].Hours = &api.Hours{Days: []string{"mon", "tue"}, From: "08:00", Until: "18:00", Zone: "UTC"}
+			if err := d.compute(); err != nil {
+				t.Fatal(row, err)
+			}
+			got := ""
+			for _, l := range d.changes[len(d.changes)-1].(*operator.ClientChange).After.Limits {
+				if got = fmt.Sprint(l.Count); l.Hours != nil {
+					got += fmt.Sprintf(" %s %s-%s %s", strings.Join(l.Hours.Days, ","), l.Hours.From, l.Hours.Until, l.Hours.Zone)
+				}
+			}
+			if got != row[1] {
+				t.Errorf("%s with the key %s: got %q, want %q", row[0], key, got, row[1])
+			}
 		}
 	}
 }

@@ -12,6 +12,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/clientcmd"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -54,12 +55,18 @@ type Client struct {
 	// Clusters applies only to a client with a token. It holds the IDs of the clusters for which the token may have
 	// been created: the cluster that exported the file, and those from which that cluster was rebuilt.
 	Clusters []string `json:",omitempty"`
+
+	// DefaultSession is true if a login's session-length is "default". Login.SessionSeconds is then zero, as it is if
+	// the file omits the field.
+	DefaultSession bool
 }
 
-// Limit restricts how often or when a client may use some keys. With neither a count nor hours, it removes the limit.
+// Limit restricts how often or when a client may use some keys. It holds only the settings that the file specifies,
+// and the others stay unchanged. Without any setting, it removes the limit.
 type Limit struct {
 	Place
 	api.Limit
+	clientcmd.Lifted
 }
 
 // Key holds the settings of a key, without its versions.
@@ -81,6 +88,7 @@ type Rule struct {
 	Approvals     int
 	Approvers     []Approver // sorted by name
 	ExcludesAsker bool       // the requester's own approval does not count
+	IncludesAsker bool       // the file sets exclude-asker to false; if it omits the field, neither flag is set
 }
 
 // Approver is an operator, or a client with the role approver.

@@ -58,8 +58,8 @@ func (x *applyCommand) planIntention(d *diff, l layout) (string, error) {
 	if len(d.toImport) > 0 { // an unfinished plan that creates these keys must not be resumed
 		intention += " before an import"
 	}
-	if len(x.reviveTokens) > 0 { // an unfinished plan that was created without the flag cannot add these tokens
-		intention += " --revive-token"
+	if len(x.revive) > 0 { // an unfinished plan that was created without the flag cannot add these clients
+		intention += " --revive-token" // data, so it does not follow the name of the flag
 	}
 	return intention, nil
 }

@@ -22,8 +22,9 @@ import (
 
 // These keywords can be written in place of a value.
 const (
-	none      = "none"
-	anyClient = "any"
+	none          = "none"
+	anyClient     = "any"
+	defaultLength = "default"
 )
 
 // Load reads and parses the file at path, or stdin if path is "-". Relative paths of public keys are resolved against
@@ -219,7 +220,7 @@ func readRule(v value) (rule Rule) {
 		v.readObject(fieldReaders{
 			"approvals":     func(v value) { rule.Approvals = v.number(1, fsm.MaxOperators) },
 			"approvers":     func(v value) { rule.Approvers = readApprovers(v) },
-			"exclude-asker": func(v value) { rule.ExcludesAsker = v.boolean() },
+			"exclude-asker": func(v value) { rule.ExcludesAsker, rule.IncludesAsker = v.boolean(), !v.boolean() },
 		}, "approvals", "approvers")
 	}
 	v.at("approvals").require(rule.Approvals <= len(rule.Approvers),

@@ -45,9 +45,9 @@ func readExpiry(v value) time.Time {
 	return at.UTC().Truncate(time.Millisecond)
 }
 
-// readLogin reads a login binding, which specifies the JWTs that a client may log in with. fingerprint is the client's
-// fingerprint as written in the file, or empty.
-func (r *reader) readLogin(v value, fingerprint string) *api.LoginBinding {
+// readLogin reads a login binding, which specifies the JWTs that a client may log in with, into c.
+// c.Fingerprint must be the fingerprint as written in the file, or empty.
+func (r *reader) readLogin(v value, c *Client) {
 	binding := &fsm.LoginBinding{Claims: map[string]string{}}
 	var keys []byte
 	v.readObject(fieldReaders{
@@ -63,6 +63,10 @@ func (r *reader) readLogin(v value, fingerprint string) *api.LoginBinding {
 		"claim-patterns": func(v value) { binding.ClaimPatterns = readPatterns(v) },
 		"discovery-url":  func(v value) { binding.DiscoveryURL = v.nonEmpty() },
 		"session-length": func(v value) {
+			if v.is(defaultLength) {
+				c.DefaultSession = true
+				return
+			}
 			binding.SessionSeconds = v.seconds(fsm.MinSessionSeconds*time.Second, fsm.MaxSessionSeconds*time.Second)
 		},
 	}, "issuer", "audience")
@@ -78,12 +82,12 @@ func (r *reader) readLogin(v value, fingerprint string) *api.LoginBinding {
 	for _, block := range exported.Blocks {
 		binding.Keys = append(binding.Keys, block.Bytes)
 	}
-	if keys != nil && binding.Fingerprint().String() != fingerprint {
+	if keys != nil && binding.Fingerprint().String() != c.Fingerprint {
 		binding.Keys = r.parseIssuerKeys(v.at("issuer-keys"), keys)
 	}
 	bindingErr, _ := errors.AsType[*fsm.Error](binding.Validate())
 	v.checkFSMError(bindingErr)
-	return (*api.LoginBinding)(binding)
+	c.Login = (*api.LoginBinding)(binding)
 }
 
 // loginWarnings returns the warnings about the file's logins, including logins that already exist in the cluster.

@@ -62,7 +62,7 @@ func (r *reader) readClient(v value) Client {
 	c.Place = v.Place
 
 	if login.node != nil {
-		c.Login = r.readLogin(login, c.Fingerprint)
+		r.readLogin(login, &c)
 	}
 	c.resolveFingerprint(v)
 	v.require(r.nameByFingerprint[c.Fingerprint] == "", "cannot use the same %s as client %s",
@@ -140,31 +140,36 @@ func readLimit(v value) (l Limit) {
 	if !v.is(none) {
 		var span, days, zone string
 		v.readObject(fieldReaders{
-			"rate":  func(v value) { l.Count, l.PerSeconds = readRate(v) },
+			"rate":  func(v value) { l.readRate(v) },
 			"hours": func(v value) { span = v.nonEmpty() },
 			"days":  func(v value) { days = v.nonEmpty() },
 			"zone":  func(v value) { zone = v.nonEmpty() },
 		})
-		l.Hours = readHours(v, span, days, zone)
-		v.require(l.Count > 0 || l.Hours != nil,
-			"a limit requires rate, hours or days; to remove the limit, set it to %s", none)
+		l.readHours(v, span, days, zone)
+		v.require(!l.isRemoval(), "a limit requires rate, hours or days; to remove the limit, set it to %s", none)
 	}
 	l.Place, l.Keys = v.Place, v.name
 	return l
 }
 
-func readRate(v value) (count, seconds int64) {
+// isRemoval reports whether l has no setting, as for "none".
+func (l Limit) isRemoval() bool {
+	return l.Count == 0 && l.Hours == nil && l.Lifted == clientcmd.Lifted{}
+}
+
+func (l *Limit) readRate(v value) {
 	count, seconds, err := clientcmd.ParseRate(v.nonEmpty())
 	longest := int64(fsm.MaxUsePeriod / time.Second)
 	v.require(err == nil && count <= fsm.MaxUseCount && seconds <= longest,
 		"must be a rate such as 100/h or 5/10m, with 1 to %d operations in a period of 1s to %s",
 		fsm.MaxUseCount, api.FormatSeconds(longest))
-	return count, seconds
+	l.Count, l.PerSeconds, l.AnyRate = count, seconds, v.is(clientcmd.Any)
 }
 
 // readHours parses the time window of a limit, if it has one, and normalises it to the form that nodes report.
 // span, days and zone are the texts of the limit's fields "hours", "days" and "zone", or empty if omitted.
-func readHours(limit value, span, days, zone string) *api.Hours {
+func (l *Limit) readHours(limit value, span, days, zone string) {
+	l.AnyHours, l.AnyDays = span == clientcmd.Any, days == clientcmd.Any
 	h, err := clientcmd.ParseHours(span, days, zone)
 	if err != nil {
 		// ParseHours also serves the command line, so its message begins with a flag such as --days. Report the error
@@ -175,7 +180,19 @@ func readHours(limit value, span, days, zone string) *api.Hours {
 		limit.require(false, "%s", message)
 	}
 	if h == nil {
-		return nil
+		return
+	}
+	l.Hours = h
+
+	// List the days in the order of the week. Nodes report the whole week as a nil list.
+	week := []string{"mon", "tue", "wed", "thu", "fri", "sat", "sun"}
+	h.Days = slices.DeleteFunc(week, func(day string) bool { return !slices.Contains(h.Days, day) })
+	l.AnyDays = l.AnyDays || len(h.Days) == len(week)
+	if len(h.Days) == 0 || l.AnyDays {
+		h.Days = nil
+	}
+	if span == "" || l.AnyHours {
+		return
 	}
 
 	// time.Parse rejects 24:00, so it is parsed as 00:00. A window that ends at midnight is normalised to 24:00.
@@ -187,12 +204,4 @@ func readHours(limit value, span, days, zone string) *api.Hours {
 	limit.at("hours").require(fromErr == nil && untilErr == nil && hasDuration,
 		"must be two different times from 00:00 to 24:00, such as 08:00-18:00")
 	h.From, h.Until = from.Format(clock), strings.Replace(until.Format(clock), "00:00", midnight, 1)
-
-	// List the days in the order of the week. A nil list means every day.
-	week := []string{"mon", "tue", "wed", "thu", "fri", "sat", "sun"}
-	h.Days = slices.DeleteFunc(week, func(day string) bool { return !slices.Contains(h.Days, day) })
-	if len(h.Days) == 0 || len(h.Days) == len(week) {
-		h.Days = nil
-	}
-	return h
 }

@@ -140,7 +140,6 @@ func TestErrorsNameLineAndField(t *testing.T) {
 		{"verbs: [list, sign]", "", "line 18: clients.no: a client with the user role requires verbs"},
 		{`"*"`, "*", "line 15: put * in quotes"},
 		{"8-0", "8-8", "line 15: roles.signer.limits.*.hours: must be two different times"},
-		{", zone: UTC", "", "line 15: roles.signer.limits.*: hours and days require zone"},
 		{"1/h", "0/h", "line 16: roles.signer.limits.db/*.rate: must be a rate"},
 		{"app.pub", "other.pub", "line 19: clients.no.public: no file other.pub"},
 		{"public: app.pub", "", "line 18: clients.no: the field public or fingerprint is missing"},

@@ -9,7 +9,8 @@ import (
 )
 
 // An approval rule applies to one key name. A client's limit applies to a pattern: a key name, or a prefix followed
-// by "*". A misspelt name or pattern silently restricts nothing, so apply warns about those that match no key.
+// by "*". A misspelt name or pattern silently restricts nothing, so apply refuses such a rule (see compareRule). It only
+// warns about such a limit, because a client may create its keys later.
 
 // restrictedPatterns returns the key names and patterns on which the file sets a rule or a limit, each with the
 // position of one occurrence. It omits the entries that remove a rule or a limit.
@@ -49,14 +50,15 @@ func (f *File) unmatchedPatterns(cluster *Cluster) map[string]Place {
 	return places
 }
 
-// unmatchedWarnings returns warnings about the rules and limits that match no key. These are not errors, because the
-// key may be created later.
+// unmatchedWarnings returns warnings about the limits that match no key.
 func (f *File) unmatchedWarnings(cluster *Cluster) (texts []string) {
 	places := f.unmatchedPatterns(cluster)
 	for _, pattern := range slices.Sorted(maps.Keys(places)) {
+		if strings.HasPrefix(places[pattern].Path, "rules.") {
+			continue
+		}
 		text := places[pattern].Errorf("matches no key in the cluster or the file, so it has no effect yet").Error()
-		isLimit := !strings.HasPrefix(places[pattern].Path, "rules.")
-		if isLimit && !strings.HasSuffix(pattern, "*") {
+		if !strings.HasSuffix(pattern, "*") {
 			text += "; for a prefix, write " + pattern + "*"
 		}
 		texts = append(texts, text)

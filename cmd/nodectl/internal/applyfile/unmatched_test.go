@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-func TestRulesAndLimitsWithoutAKeyGetAWarning(t *testing.T) {
+func TestLimitsWithoutAKeyGetAWarning(t *testing.T) {
 	f, err := Parse([]byte(`clients:
   app:
     {public: app, verbs: all, prefixes: [""], limits: {
@@ -19,7 +19,6 @@ version: 1`), func(name string) ([]byte, error) { return keyOfPerson(name).Publi
 	const text = ": matches no key in the cluster or the file, so it has no effect yet"
 	want := []string{
 		"line 4: clients.app.limits.db/" + text + "; for a prefix, write db/*",
-		"line 6: rules.db/mian" + text,
 		"line 4: clients.app.limits.web/*" + text,
 	}
 	if got := f.unmatchedWarnings(clusterToCompare()); !slices.Equal(got, want) {

@@ -173,6 +173,7 @@ func newClientEntry(c api.Client, clusters []string) clientEntry {
 			Issuer: l.Issuer, Audience: l.Audience, Claims: l.Claims, Patterns: l.ClaimPatterns,
 			Keys: publicPEM(l.Keys...), JWKSURL: l.JWKSURL, DiscoveryURL: l.DiscoveryURL,
 		}
+		e.Login.Session = defaultLength // written so that apply detects when the sessions become longer
 		if l.SessionSeconds != 0 {
 			e.Login.Session = api.FormatSeconds(l.SessionSeconds)
 		}

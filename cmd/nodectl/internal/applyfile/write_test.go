@@ -84,7 +84,8 @@ func randomClient(r *rand.Rand, name string) (api.Client, Client) {
 		ends = new(time.UnixMilli(1 + r.Int64N(4e12)).UTC())
 		c.EndsAt = ends
 	}
-	return c, Client{Place{}, name, c.Fingerprint, c.Public, c.Role, c.Prefixes, c.Verbs, limits, c.Auth, c.Login, ends, nil}
+	defaultSession := c.Login != nil && c.Login.SessionSeconds == 0
+	return c, Client{Place{}, name, c.Fingerprint, c.Public, c.Role, c.Prefixes, c.Verbs, limits, c.Auth, c.Login, ends, nil, defaultSession}
 }
 
 func randomKey(r *rand.Rand, name string, policy api.Policy) (api.Key, Key) {

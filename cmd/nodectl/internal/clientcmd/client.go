@@ -135,7 +135,7 @@ func clientRemove(a *cli.App) *cobra.Command {
 // Remove removes the client with the given name or fingerprint. It reports the limits that were dropped,
 // and warns about the keys and approval rules that name the client.
 func Remove(ctx context.Context, s *cli.Session, client string) error {
-	removed := findClient(ctx, s, client) // only for the messages below; the zero Client if the query fails
+	removed, _ := findClient(ctx, s, client) // only for the messages below: a failed query must not delay the removal
 	var ack api.Ack
 	if err := s.Call(ctx, api.ClientRemove, api.ClientRemoveRequest{Client: client}, &ack); err != nil {
 		return err
@@ -153,11 +153,5 @@ func Remove(ctx context.Context, s *cli.Session, client string) error {
 		s.App.Infof("warning: %s", warning)
 	}
 
-	// "nodectl apply" registers the clients that a configuration file declares, and that file may still list this one.
-	consequence := "the next apply will add it again"
-	if removed.Auth == api.AuthToken {
-		consequence = "apply will reject the file"
-	}
-	s.App.Infof("note: if this client is listed in a file for nodectl apply, remove it there too, or %s", consequence)
 	return s.App.ReportSuccess(ack, "removed %s", client)
 }

@@ -1,6 +1,7 @@
 package clientcmd
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -23,8 +24,9 @@ func clientLimit(a *cli.App) *cobra.Command {
 		Use:   "limit CLIENT [KEY]",
 		Short: "limit how often and at which hours a client uses keys",
 		Long: `Limits how often and at which hours a client can use a key. With --prefix, all matching
-keys share one limit. A new limit replaces the client's existing limit on the same key
-or prefix. An operation must satisfy all limits that cover its key.
+keys share one limit. If the client already has a limit on the same key or prefix, the
+settings that you omit stay unchanged. To lift one, set it to any. An operation must
+satisfy all limits that cover its key.
 
 The rate applies to the total across all nodes, in a sliding window. Nodes that cannot
 reach each other count separately. A range of hours such as 22:00-06:00 ends on the next
@@ -32,7 +34,8 @@ day. To see the current limits, run nodectl client list. See also
 docs/tasks/clients.md#rate-limits-and-hours.`,
 		Example: `  nodectl client limit ci release --rate 20/d
   nodectl client limit app --prefix db/ --rate 500/10s
-  nodectl client limit ci --prefix "" --hours 08:00-18:00 --days mon-fri --zone Europe/Berlin`,
+  nodectl client limit ci --prefix "" --hours 08:00-18:00 --days mon-fri --zone Europe/Berlin
+  nodectl client limit ci --prefix "" --days any`,
 		Args: cobra.RangeArgs(1, 2),
 		RunE: func(c *cobra.Command, args []string) error {
 			var limit api.Limit
@@ -40,7 +43,7 @@ docs/tasks/clients.md#rate-limits-and-hours.`,
 			if limit.Keys, err = limitedKeys(c, args, prefix); err != nil {
 				return err
 			}
-			if rate == "" && hours == "" && days == "" {
+			if rate == "" && hours == "" && days == "" && zone == "" {
 				return cli.WithHint("to remove a limit, use nodectl client unlimit",
 					cli.UsageErrorf("client limit requires --rate, --hours or --days"))
 			}
@@ -51,33 +54,90 @@ docs/tasks/clients.md#rate-limits-and-hours.`,
 				return err
 			}
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
-				return setLimit(ctx, s, args[0], limit)
+				lifted := Lifted{AnyRate: rate == Any, AnyHours: hours == Any, AnyDays: days == Any}
+				return setLimit(ctx, s, args[0], limit, lifted)
 			})
 		},
 	}
 	c.Flags().StringVar(&prefix, "prefix", "", "`PREFIX` of key names, instead of KEY; \"\" is every key")
 	c.Flags().StringVar(&rate, "rate", "",
-		"`COUNT/TIME`: at most COUNT operations in any window of TIME, such as 100/h or 5/10m")
+		"`COUNT/TIME`: at most COUNT operations in any window of TIME, such as 100/h or 5/10m; or any")
 	c.Flags().StringVar(&hours, "hours", "",
-		"allowed hours as `FROM-UNTIL`, such as 08:00-18:00; by default all day")
+		"allowed hours as `FROM-UNTIL`, such as 08:00-18:00; or any")
 	c.Flags().StringVar(&days, "days", "",
-		"`DAYS` on which the allowed hours start, such as mon-fri or sat,sun; by default every day")
+		"`DAYS` on which the allowed hours start, such as mon-fri or sat,sun; or any")
 	c.Flags().StringVar(&zone, "zone", "", "time `ZONE` for --hours and --days, such as Europe/Berlin or UTC")
 	cli.RejectEmpty(c, "rate", "hours", "days")
 	return c
 }
 
-// setLimit sets a client's limit, and reports any existing limit on the same keys. A limit covers key names regardless
-// of case, but replaces only a limit with exactly the same spelling.
-func setLimit(ctx context.Context, s *cli.Session, name string, limit api.Limit) error {
-	before := findClient(ctx, s, name).Limits
+// Any is the value that lifts the rate, the hours or the days of a limit.
+const Any = "any"
+
+// Lifted records which settings of a limit were set to [Any].
+type Lifted struct{ AnyRate, AnyHours, AnyDays bool }
+
+// MergeLimit returns the complete limit that results from change, which holds only the specified settings. A setting
+// that is neither specified nor lifted comes from the limit on the same keys in existing, if there is one.
+func MergeLimit(existing []api.Limit, change api.Limit, lifted Lifted) (api.Limit, error) {
+	var old api.Limit
+	if i := slices.IndexFunc(existing, func(l api.Limit) bool { return l.Keys == change.Keys }); i >= 0 {
+		old = existing[i]
+	}
+	if change.Count == 0 && !lifted.AnyRate {
+		change.Count, change.PerSeconds = old.Count, old.PerSeconds
+	}
+	hours, oldHours := *cmp.Or(change.Hours, &api.Hours{}), cmp.Or(old.Hours, &api.Hours{})
+	wasAllDay := oldHours.From == dayStart && oldHours.Until == dayEnd
+	if hours.From == "" && !lifted.AnyHours && !wasAllDay {
+		hours.From, hours.Until = oldHours.From, oldHours.Until
+	}
+	if hours.Days == nil && !lifted.AnyDays {
+		hours.Days = oldHours.Days
+	}
+
+	if hours.From == "" && len(hours.Days) == 0 { // the limit does not depend on the time
+		if hours.Zone != "" && !lifted.AnyHours && !lifted.AnyDays {
+			return change, cli.UsageErrorf("--zone requires --hours or --days")
+		}
+		change.Hours = nil
+		return change, nil
+	}
+	hours.From, hours.Until = cmp.Or(hours.From, dayStart), cmp.Or(hours.Until, dayEnd)
+	hours.Zone = cmp.Or(hours.Zone, oldHours.Zone)
+	if hours.Zone == "" {
+		return change, cli.UsageErrorf("--hours and --days require --zone, such as Europe/Berlin or UTC")
+	}
+	change.Hours = &hours
+	return change, nil
+}
+
+// dayStart and dayEnd are the hours of a limit that restricts only the days.
+const dayStart, dayEnd = "00:00", "24:00"
+
+// setLimit adds or changes a client's limit, and reports any existing limit on the same keys. A limit covers key names
+// regardless of case, but changes only a limit with exactly the same spelling.
+func setLimit(ctx context.Context, s *cli.Session, name string, change api.Limit, lifted Lifted) error {
+	existing, err := findClient(ctx, s, name)
+	if err != nil {
+		return err
+	}
+	before := existing.Limits
+	limit, err := MergeLimit(before, change, lifted)
+	if err != nil {
+		return err
+	}
+	if limit.Count == 0 && limit.Hours == nil {
+		return cli.WithHint("to remove a limit, use nodectl client unlimit",
+			cli.UsageErrorf("a limit requires --rate, --hours or --days"))
+	}
 	var client api.Client
 	if err := s.Call(ctx, api.ClientLimit, api.ClientLimitRequest{Client: name, Limit: limit}, &client); err != nil {
 		return err
 	}
 	for _, l := range before {
 		if l.Keys == limit.Keys {
-			s.App.Infof("this replaces the client's limit on %s, which was: %s", l.Keys, formatLimit(l))
+			s.App.Infof("this changes the client's limit on %s, which was: %s", l.Keys, formatLimit(l))
 		} else if strings.EqualFold(l.Keys, limit.Keys) {
 			s.App.Infof("warning: the client's limit on %s covers the same keys, and still applies: %s; "+
 				"if the new limit should replace it, remove the old one with nodectl client unlimit",
@@ -89,19 +149,17 @@ func setLimit(ctx context.Context, s *cli.Session, name string, limit api.Limit)
 }
 
 // findClient returns the client with the given name or fingerprint, or the zero Client if there is none.
-// It also returns the zero Client if the query fails, because a failed lookup must not prevent a command such as
-// "client remove" from revoking access.
-func findClient(ctx context.Context, s *cli.Session, client string) api.Client {
+func findClient(ctx context.Context, s *cli.Session, client string) (api.Client, error) {
 	var list api.Clients
 	if _, err := s.Do(ctx, api.ClientList, nil, &list); err != nil {
-		return api.Client{}
+		return api.Client{}, err
 	}
 	for _, c := range list.Clients {
 		if c.Name == client || c.Fingerprint == client {
-			return c
+			return c, nil
 		}
 	}
-	return api.Client{}
+	return api.Client{}, nil
 }
 
 func formatLimit(l api.Limit) string {
@@ -179,10 +237,10 @@ func warnIfIneffective(ctx context.Context, s *cli.Session, limit api.Limit) {
 	}
 }
 
-// ParseRate parses a rate of the form COUNT/TIME, such as "5/10m" or "100/h". For an empty string, which
-// means no rate limit, it returns zeros.
+// ParseRate parses a rate of the form COUNT/TIME, such as "5/10m" or "100/h". For an empty string or
+// [Any], it returns zeros.
 func ParseRate(text string) (count, seconds int64, err error) {
-	if text == "" {
+	if text == "" || text == Any {
 		return 0, 0, nil
 	}
 	number, per, _ := strings.Cut(text, "/")
@@ -204,18 +262,18 @@ func ParseRate(text string) (count, seconds int64, err error) {
 	return count, int64(period / time.Second), nil
 }
 
-// ParseHours parses the values of --hours, --days and --zone. It returns nil if all are empty. Validating
-// the times and the zone is left to the node.
+// ParseHours parses the values of --hours, --days and --zone, for [MergeLimit]. A value that is empty or [Any] leaves
+// its fields empty, and the result is nil if all do. Validating the times and the zone is left to the node.
 func ParseHours(span, days, zone string) (*api.Hours, error) {
-	switch {
-	case span == "" && days == "" && zone == "":
-		return nil, nil
-	case span == "" && days == "":
-		return nil, cli.UsageErrorf("--zone requires --hours or --days")
-	case zone == "":
-		return nil, cli.UsageErrorf("--hours and --days require --zone, such as Europe/Berlin or UTC")
-	case span == "":
-		span = "00:00-24:00"
+	names, err := parseDays(days)
+	if err != nil {
+		return nil, err
+	}
+	if span == "" || span == Any {
+		if names == nil && zone == "" {
+			return nil, nil
+		}
+		return &api.Hours{Days: names, Zone: zone}, nil
 	}
 	from, until, ok := strings.Cut(span, "-")
 	if !ok {
@@ -227,14 +285,13 @@ func ParseHours(span, days, zone string) (*api.Hours, error) {
 		}
 		return text
 	}
-	names, err := parseDays(days)
-	return &api.Hours{Days: names, From: withMinutes(from), Until: withMinutes(until), Zone: zone}, err
+	return &api.Hours{Days: names, From: withMinutes(from), Until: withMinutes(until), Zone: zone}, nil
 }
 
 // parseDays expands a comma-separated list of days and ranges into three-letter day names. A range may
 // wrap around the end of the week, as in "fri-mon".
 func parseDays(text string) (names []string, err error) {
-	if text == "" {
+	if text == "" || text == Any {
 		return nil, nil
 	}
 	week := []string{"monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"}

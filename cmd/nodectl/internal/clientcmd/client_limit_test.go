@@ -31,7 +31,7 @@ func FuzzLimitFlags(f *testing.F) {
 		if count, seconds, err := ParseRate(rate); err == nil && rate != "" && (count < 1 || seconds < 1) {
 			t.Errorf("%q: %d in %d s", rate, count, seconds)
 		}
-		if hours, err := ParseHours(span, days, "UTC"); err == nil && days != "" && len(hours.Days) == 0 {
+		if hours, err := ParseHours(span, days, "UTC"); err == nil && days != "" && days != Any && len(hours.Days) == 0 {
 			t.Errorf("%q is every day", days)
 		}
 	})

@@ -91,7 +91,10 @@ func addToken(ctx context.Context, s *cli.Session, request api.ClientAddRequest,
 		}
 		for _, id := range status.RebuiltFrom {
 			previous, err := tokenFingerprint(id, token)
-			if err == nil && findClient(ctx, s, previous).Name != "" { // the name is empty if no client was found
+			if err != nil {
+				continue
+			}
+			if found, _ := findClient(ctx, s, previous); found.Name != "" { // the name is empty if no client was found
 				request.Fingerprint = previous
 			}
 		}
@@ -165,7 +168,7 @@ func addStoredToken(
 	ctx context.Context, s *cli.Session, request api.ClientAddRequest, path string, isNew bool,
 ) (err error) {
 	readCtx, checkFresh := retry.TrackStaleReads(ctx)
-	added := findClient(readCtx, s, request.Fingerprint)
+	added, _ := findClient(readCtx, s, request.Fingerprint) // after an error, the node detects a duplicate
 	if matchesRequest(added, request) {
 		if err := checkFresh(); err != nil { // a stale read could show a client that has been removed
 			return err

@@ -1,6 +1,7 @@
 package keycmd
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"io"
@@ -32,11 +33,13 @@ func ruleSet(a *cli.App) *cobra.Command {
 	var request api.KeyRuleRequest
 	var f ceremonycmd.CeremonyFlags
 	c := &cobra.Command{
-		Use: "set NAME --approvals NUMBER", Short: "set or change a key's rule", Args: cobra.ExactArgs(1),
+		Use: "set NAME [--approvals NUMBER]", Short: "set or change a key's rule", Args: cobra.ExactArgs(1),
 		Long: `Opens a ceremony that sets an M-of-N approval rule for a key. Every signature,
 decryption, key agreement and MAC then requires NUMBER approvals, as does exporting,
 deleting or enabling the key, or changing its rule. The operators approve a key's
 first rule. Set the rule before you create the key, so that it is never unprotected.
+
+If the key already has a rule, the settings that you omit stay unchanged.
 
 Specify more approvers than NUMBER. If fewer than NUMBER of them still have their own
 keys, nobody can use the key or change its rule any more.
@@ -45,13 +48,14 @@ Approvers are operators, or clients with the approver role. If the rule includes
 a client, everything except key operations also requires the operators' approval. To
 verify an approver's key, specify the approver as NAME=FINGERPRINT.
 
-Approvers may approve their own requests, unless you pass --exclude-asker. Requesters
-are identified by their key, so a person who uses a second key is not recognised.`,
+Approvers may approve their own requests, unless you pass --exclude-asker, which
+--exclude-asker=false undoes. Requesters are identified by their key, so a person who
+uses a second key is not recognised.`,
 		Example: `  nodectl key rule set root-ca --approvals 2 --wait
   nodectl key rule set root-ca --approvals 2 --approvers alice,bob,carol --wait
   nodectl key rule set release --approvals 1 --approvers bob,dana --exclude-asker --wait`,
 		RunE: func(c *cobra.Command, args []string) error {
-			if request.Approvals < 1 {
+			if request.Approvals < 1 && c.Flags().Changed("approvals") {
 				return cli.WithHint("to remove a rule, run nodectl key rule remove NAME --wait",
 					cli.UsageErrorf("--approvals must be 1 or more"))
 			}
@@ -61,11 +65,10 @@ are identified by their key, so a person who uses a second key is not recognised
 	}
 	c.Flags().IntVar(&request.Approvals, "approvals", 0, "`NUMBER` of approvers who must sign")
 	c.Flags().StringSliceVar(&request.Approvers, "approvers", nil,
-		"`NAMES` of the operators and approvers who may approve; by default all current operators")
+		"`NAMES` of the operators and approvers who may approve; in a first rule, by default all operators")
 	cli.RejectEmpty(c, "approvers")
 	c.Flags().BoolVar(&request.ExcludesAsker, "exclude-asker", false,
 		"do not count an approver's approval of their own request")
-	c.MarkFlagRequired("approvals")
 	f.Register(c)
 	f.RegisterIfChanged(c)
 	return c
@@ -85,20 +88,58 @@ func ruleRemove(a *cli.App) *cobra.Command {
 	return c
 }
 
-// changeRule opens the ceremony that sets or removes a rule, and signs it if it matches the request. A request for
-// zero approvals removes the rule.
+// changeRule opens the ceremony that sets or removes a rule, and signs it if it matches the request. c is the command
+// "set" or "remove".
 func changeRule(a *cli.App, c *cobra.Command, request api.KeyRuleRequest, f ceremonycmd.CeremonyFlags) error {
 	if err := CheckKeyName(request.Key); err != nil {
 		return err
 	}
 	request.CeremonyTerms = f.Terms()
 	open := func(op *operator.Operator, ctx context.Context, q api.KeyRuleRequest) (_ api.Ceremony, err error) {
+		if c.Name() == "set" {
+			if q, err = withCurrentSettings(ctx, op, q, c.Flags().Changed("exclude-asker")); err != nil {
+				return api.Ceremony{}, err
+			}
+		}
 		if q.IfChanged, err = f.ShouldSkipUnchanged(ctx, op, q.Key); err != nil {
 			return api.Ceremony{}, err
 		}
 		return op.SetKeyRule(ctx, q)
 	}
 	return ceremonycmd.RunCeremony(a, c, f, open, request)
+}
+
+// withCurrentSettings returns q with each omitted setting taken from the key's current rule, if it has one.
+// setsExclusion reports whether q.ExcludesAsker was specified.
+func withCurrentSettings(
+	ctx context.Context, op *operator.Operator, q api.KeyRuleRequest, setsExclusion bool,
+) (api.KeyRuleRequest, error) {
+	list, err := op.Client().KeyRuleList(ctx, api.KeyRuleQuery{Key: q.Key})
+	if err != nil {
+		return q, err
+	}
+	var current api.KeyRule
+	if len(list.Rules) > 0 {
+		current = list.Rules[0]
+	}
+	q.Approvals = cmp.Or(q.Approvals, current.Approvals)
+	if q.Approvals == 0 { // the request would remove the rule
+		return q, cli.UsageErrorf("key %s has no rule yet, so --approvals is required", q.Key)
+	}
+	if !setsExclusion {
+		q.ExcludesAsker = current.ExcludesAsker
+	}
+	if len(q.Approvers) > 0 {
+		return q, nil
+	}
+	if len(current.Former) > 0 {
+		return q, cli.UsageErrorf("--approvers is required, because not all approvers of key %s remain: %s",
+			q.Key, FormatRule(&current))
+	}
+	for _, approver := range current.Approvers { // the fingerprint prevents a name from selecting another key
+		q.Approvers = append(q.Approvers, approver.Name+"="+approver.Fingerprint)
+	}
+	return q, nil
 }
 
 // FormatRule formats a rule as in "2 of alice, bob, carol", and marks the approvers who can no longer approve.

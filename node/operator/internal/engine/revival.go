@@ -2,9 +2,12 @@ package engine
 
 import (
 	"context"
+	"fmt"
+	"slices"
 	"sync"
 
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/journal"
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
@@ -14,28 +17,40 @@ import (
 // A revival adds a client's key, token or login again after it was removed. The credential may have been removed
 // because it was stolen, so a revival must be deliberate.
 //
-// A plan renames a token's client in two steps, which remove the token and add it again. The local journal records
+// A plan renames a client in two steps, which remove its credential and add it again. The local journal records
 // that the plan itself made the removal, so that the second step is allowed.
 
-// recordRemoval records that this step has removed a token, if a later step adds the token under another name.
+// recordRemoval records that this step has removed a credential, if a later step adds that credential again.
 func (c *clientRunner) recordRemoval(r *Run, step *plan.Step) error {
 	for _, later := range step.Plan.Steps[step.Index+1:] {
 		add, ok := later.Terms.(*plan.ClientChange)
-		if ok && add.Auth == api.AuthToken && add.Fingerprint == c.Fingerprint {
-			return journal.Write(r.journal, journal.RenamedTokenRecordName(later.Index), true)
+		if ok && add.Before == nil && add.Fingerprint == c.Fingerprint {
+			return journal.Write(r.journal, journal.RenamedClientRecordName(later.Index), true)
 		}
 	}
 	return nil
 }
 
-// mayRevive reports whether the step may add a removed token: the plan declares the revival, or has itself removed the
-// token to rename it.
+// mayRevive reports whether the step may add a removed credential: the plan declares the revival, or has itself removed
+// the credential to rename its client.
 //
-// Only the journal proves the second case. A removal step also counts as done if somebody else has removed the token,
-// for example after a theft.
+// Only the journal proves the second case. A removal step also counts as done if somebody else has removed the
+// client, for example after a theft.
 func (c *clientRunner) mayRevive(r *Run, step *plan.Step) bool {
-	removedByPlan, _ := journal.Read[bool](r.journal, journal.RenamedTokenRecordName(step.Index)) // false if unreadable
+	removedByPlan, _ := journal.Read[bool](r.journal, journal.RenamedClientRecordName(step.Index)) // false on error
 	return c.Revives || removedByPlan
+}
+
+// checkNotRemoved returns an error if the step adds a key or a login that was removed. A node refuses only a removed
+// token, because an operator who adds a single key or login does so deliberately.
+func (c *clientRunner) checkNotRemoved(ctx context.Context, r *Run) error {
+	list, err := r.viewOf(anyMember).Client.ClientRemoved(ctx)
+	isSame := func(removed api.RemovedClient) bool { return removed.Fingerprint == c.Fingerprint }
+	if err != nil || !slices.ContainsFunc(list.Clients, isSame) {
+		return err
+	}
+	return hints.Wrap("cancel the plan. To give the client its access back, run nodectl apply FILE --revive "+c.Name,
+		fmt.Errorf("the plan would add client %s again, which was removed and may have been stolen", c.Name))
 }
 
 // forecastRevivals returns a warning for each step that adds a removed credential without declaring the revival.

@@ -104,6 +104,11 @@ func (c *clientRunner) send(ctx context.Context, r *Run, step *plan.Step) error 
 			q.Fingerprint = c.Fingerprint
 		}
 		q.Revive = c.mayRevive(r, step)
+		if !q.Revive && c.Auth != api.AuthToken {
+			if err := c.checkNotRemoved(ctx, r); err != nil {
+				return err
+			}
+		}
 		_, err := verbs.SendGuarded(ctx, v, v.Client.ClientAdd, q)
 		return err
 	}

@@ -88,7 +88,7 @@ func (j Journal) CreateDir() error {
 	return localfile.MkdirAll(j.dir)
 }
 
-// These are the names of a journal's records. See also [StepRecordName] and [RenamedTokenRecordName].
+// These are the names of a journal's records. See also [StepRecordName] and [RenamedClientRecordName].
 const (
 	RecordPlan     = "plan"      // api.PostedPlan
 	RecordApproval = "approval"  // api.PlanReport
@@ -107,9 +107,9 @@ type SignedStep struct {
 // StepRecordName returns the name of the [SignedStep] record for the step with the given zero-based index.
 func StepRecordName(index int) string { return fmt.Sprintf("step-%d", index+1) }
 
-// RenamedTokenRecordName returns the name of a boolean record for the step with the given index, which adds a client
-// token under a new name. The record is true once the same plan has removed the token under its old name.
-func RenamedTokenRecordName(index int) string { return fmt.Sprintf("rename-%d", index+1) }
+// RenamedClientRecordName returns the name of a boolean record for the step with the given index, which adds a client
+// under a new name. The record is true once the same plan has removed the client under its old name.
+func RenamedClientRecordName(index int) string { return fmt.Sprintf("rename-%d", index+1) }
 
 // Read decodes the named record. If the record does not exist, Read returns the zero value and no error.
 func Read[T any](j Journal, name string) (value T, err error) {

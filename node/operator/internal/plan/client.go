@@ -29,7 +29,7 @@ type ClientChange struct {
 	Login       *api.LoginBinding `json:"login,omitempty"`   // the current binding, or that of an added client
 	Before      *Permissions      `json:"before,omitempty"`  // nil if the client is added
 	After       *Permissions      `json:"after,omitempty"`   // nil if it is removed
-	Revives     bool              `json:"revives,omitempty"` // permits adding a token that was removed before the plan
+	Revives     bool              `json:"revives,omitempty"` // permits adding a client that was removed before the plan
 }
 
 func (c *ClientChange) Subject() string { return "client " + c.Fingerprint }
