@@ -81,12 +81,11 @@ func TestCommandsPickFilesFromADirectory(t *testing.T) {
 	}
 	_, _, stderr := p.Try(nil, "cluster", "change", "--escrow", ".", "--dry-run")
 	expect(stderr, "using the escrow file "+current)
-	const unverified = "warning: your new escrow file could not be verified"
-	expect(run("cluster change --retire --dry-run --identity alice.key --dir "+t.TempDir()), unverified)
-	if output := run("cluster change --retire --dry-run --identity alice.key"); strings.Contains(output, unverified) {
-		t.Errorf("the escrow file is intact:\n%s", output)
-	}
 	const retire = "dkek reshare --retire --before . --backup "
+	for _, line := range []string{"cluster change --retire --yes --dir", retire + "after.backup --yes --escrow"} {
+		expect(p.MustFail(1, append(strings.Fields(line), t.TempDir())...), "your new escrow file could not be verified")
+	}
+	run("cluster change --retire --dry-run --identity alice.key")
 	for _, line := range []string{"cluster change --retire", retire + "after.backup", retire + "."} {
 		destroy, keep, _ := strings.Cut(run(line+" --yes"), "keep the files of the current DKEK")
 		expect(destroy, `"KCV `+d.Rekey.FormerKCV, "alice.escrow (sharing", `'bob'\''s file'`)

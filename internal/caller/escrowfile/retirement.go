@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"slices"
-	"strings"
 
 	"filippo.io/age"
 
@@ -22,30 +21,21 @@ const OffsiteAdvice = "copy the new backup off site, or check that your backup f
 const offsiteWarning = "the off-site backups may still need the old escrow files, " +
 	"because no backup under the new DKEK is known to be in each off-site location: " + OffsiteAdvice
 
-// RetirementWarnings returns the reasons why the keys might not survive the loss of all nodes once the former DKEK is
-// retired. It decrypts the caller's file of the current escrow, which it searches for in dir, and checks whether the
-// off-site backups still need the former DKEK. loadKeys returns the caller's escrow keys, and is nil if there are none.
+// CheckBeforeRetirement returns an error if the caller, who is in the current escrow, cannot decrypt their file of it.
+// Once the former DKEK is retired, such files are all that a rebuild can use. The file is searched for in dir. loadKeys
+// returns the caller's escrow keys, and is nil if there are none.
 //
-// The result is nil unless the retirement is the next step of a rekey.
-func RetirementWarnings(
-	ctx context.Context, dir string, st api.Status, loadKeys func(context.Context) ([]*age.X25519Identity, error),
-) (warnings []string) {
-	if st.DKEK.Rekey == nil || st.DKEK.Rekey.Step != api.RekeyRetire {
+// The result is nil unless [safety.MayDelayRetirement] is true.
+func CheckBeforeRetirement(
+	ctx context.Context, dir string, d api.DKEK, loadKeys func(context.Context) ([]*age.X25519Identity, error),
+) error {
+	if d.Escrow == nil || !safety.MayDelayRetirement(d) {
 		return nil
 	}
-	if st.DKEK.Escrow != nil {
-		if err := verifyOwnFile(ctx, dir, st.DKEK, loadKeys); err != nil {
-			warnings = append(warnings, fmt.Sprintf("your new escrow file could not be verified: %v; "+
-				"before you retire the former DKEK, each of %s should run nodectl dkek check FILE --identity KEYFILE, "+
-				"which must print the KCV %s", err, strings.Join(st.DKEK.Escrow.People, ", "), st.DKEK.KCV))
-		}
+	if err := verifyOwnFile(ctx, dir, d, loadKeys); err != nil {
+		return fmt.Errorf("cannot retire the former DKEK, because your new escrow file could not be verified: %w", err)
 	}
-	if warning := safety.MissingKeysWarning(st.Offsite); warning != "" {
-		warnings = append(warnings, warning)
-	} else if st.Offsite != nil && st.Offsite.MayNeedFormerDKEK {
-		warnings = append(warnings, offsiteWarning)
-	}
-	return warnings
+	return nil
 }
 
 // verifyOwnFile decrypts and verifies the caller's share of the escrow d.Escrow, and wipes it.

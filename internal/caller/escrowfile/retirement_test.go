@@ -48,9 +48,13 @@ func TestRetirementOpensTheCallersEscrowFile(t *testing.T) {
 		"undecryptable one": {damagedDir, ceremony, "damaged.escrow: ", keyOf(f.PersonName)},
 	} {
 		d := api.DKEK{KCV: f.KCV(), Rekey: &api.Rekey{Step: api.RekeyRetire}, Escrow: &api.Escrow{Ceremony: row.ceremony}}
-		got := strings.Join(RetirementWarnings(t.Context(), row.dir, api.Status{DKEK: d}, row.loadKeys), "\n")
-		if !strings.Contains(got, row.want) || (got == "") != (row.want == "") {
-			t.Errorf("%s: got %q, want %q", name, got, row.want)
+		err := CheckBeforeRetirement(t.Context(), row.dir, d, row.loadKeys)
+		if (err == nil) != (row.want == "") || (err != nil && !strings.Contains(err.Error(), row.want)) {
+			t.Errorf("%s: got %v, want %q", name, err, row.want)
+		}
+		d.FormerDevices = []api.FormerDevice{{KCV: d.KCV, Lost: "stolen"}}
+		if err := CheckBeforeRetirement(t.Context(), row.dir, d, row.loadKeys); err != nil {
+			t.Errorf("%s: the replacement of a stolen DKEK is delayed: %v", name, err)
 		}
 	}
 }
@@ -58,9 +62,6 @@ func TestRetirementOpensTheCallersEscrowFile(t *testing.T) {
 func TestRetirementSparesTheEscrowThatOffsiteBackupsNeed(t *testing.T) {
 	for _, needed := range []bool{false, true} {
 		st := api.Status{DKEK: api.DKEK{Rekey: &api.Rekey{Step: api.RekeyRetire}}, Offsite: &api.Offsite{MayNeedFormerDKEK: needed}}
-		if warnings := RetirementWarnings(t.Context(), t.TempDir(), st, nil); (warnings != nil) != needed {
-			t.Errorf("needed is %v, but the warnings are %q", needed, warnings)
-		}
 		advice := strings.Join(RetirementAdvice(t.TempDir(), st.DKEK, st.Offsite), "\n")
 		if strings.Contains(advice, "under the new DKEK, destroy") != needed || strings.Contains(advice, "then destroy") == needed {
 			t.Errorf("needed is %v, but the advice is %q", needed, advice)
@@ -71,9 +72,8 @@ func TestRetirementSparesTheEscrowThatOffsiteBackupsNeed(t *testing.T) {
 func TestRetirementSparesTheEscrowOfARetainedBackup(t *testing.T) {
 	offsite := &api.Offsite{MayNeedFormerDKEK: true, Fetchers: []api.OffsiteFetcher{{Name: "a"}, {Name: "vault", HasMissingKeys: true}}}
 	st := api.Status{DKEK: api.DKEK{Rekey: &api.Rekey{Step: api.RekeyRetire}}, Offsite: offsite}
-	for _, texts := range [][]string{RetirementWarnings(t.Context(), t.TempDir(), st, nil), RetirementAdvice(t.TempDir(), st.DKEK, offsite)} {
-		if text := strings.Join(texts, "\n"); !strings.Contains(text, "the fetcher vault") || strings.Contains(text, "destroy") {
-			t.Errorf("got %q", text)
-		}
+	text := strings.Join(RetirementAdvice(t.TempDir(), st.DKEK, offsite), "\n")
+	if !strings.Contains(text, "the fetcher vault") || strings.Contains(text, "destroy") {
+		t.Errorf("got %q", text)
 	}
 }

@@ -100,7 +100,11 @@ func (r *sentRecord) mayNeedFormerDKEK(view *fsm.View) bool {
 	if !ok || proven.Plan.Former == nil {
 		return false
 	}
-	return r.HasMissingKeys || r.Record.Incarnation != view.Incarnation() || !r.Record.safetyFacts(view).UnderCurrent
+	record := r.Record
+	if r.isOnMembersMachine() {
+		record.Contents = nil // only a marker, which would make the fetcher block the retirement permanently
+	}
+	return r.HasMissingKeys || record.Incarnation != view.Incarnation() || !record.safetyFacts(view).UnderCurrent
 }
 
 // estimateLoss describes the changes in view that are missing from one off-site backup, which is zero if none is known.

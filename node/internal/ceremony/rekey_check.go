@@ -58,6 +58,8 @@ type rekeyCheckResponse struct {
 	// UntestedTypes lists the key types that a trial skipped because the scratch device does not
 	// support them.
 	UntestedTypes []hsm.KeyType `cbor:"3,keyasint,omitempty"`
+	// SplitMembers is the result of [local.Node.UnresolvedSplitMembers]. It is not set after a trial.
+	SplitMembers []dkek.NodeID `cbor:"4,keyasint,omitempty"`
 }
 
 // RekeyCheck is the result of [Manager.CheckRekey]. Its strings are messages for operators. It is
@@ -272,7 +274,7 @@ func (m *Manager) findRekeyObstacles(
 }
 
 // queryDevicesForRekey queries whether each member's device can be reprovisioned. It returns the
-// obstacles that they report, and the members grouped by the kind of their scratch device.
+// obstacles that they report, including split members, and the members grouped by the kind of their scratch device.
 func (m *Manager) queryDevicesForRekey(
 	ctx context.Context, view *fsm.View,
 ) (obstacles []string, membersByScratchKind map[string][]*fsm.Member) {
@@ -280,14 +282,41 @@ func (m *Manager) queryDevicesForRekey(
 		return m.queryRekeyCheck(ctx, member, rekeyCheckRequest{})
 	}
 	membersByScratchKind = map[string][]*fsm.Member{}
+	var split []dkek.NodeID
 	for _, response := range local.QueryMembers(ctx, m.node, view, PeerCallTimeout, query) {
+		split = append(split, response.Result.SplitMembers...)
 		if response.Result.Obstacle != "" {
 			obstacles = append(obstacles, response.Member.Name+": "+response.Result.Obstacle)
 		}
 		kind := response.Result.ScratchKind
 		membersByScratchKind[kind] = append(membersByScratchKind[kind], response.Member)
 	}
-	return obstacles, membersByScratchKind
+	return append(obstacles, splitMemberObstacles(view, split)...), membersByScratchKind
+}
+
+// splitMemberObstacles returns an obstacle for each of the given members that may still have keys which the cluster
+// does not, because a rekey would prevent their import. There is none if the current DKEK is recorded as stolen.
+func splitMemberObstacles(view *fsm.View, split []dkek.NodeID) (obstacles []string) {
+	for d := range view.FormerDevices() {
+		if d.Lost != "" && !d.Exposure(view).Replaced {
+			return nil
+		}
+	}
+	current, _ := view.ProvenSharing()
+	for _, id := range split {
+		if !local.MayHoldUnsavedKeys(view, id) { // the member that reported it may be lagging
+			continue
+		}
+		name := local.MemberName(view, id)
+		if removed, ok := view.Removed(id); ok {
+			name = removed.Name
+		}
+		obstacles = append(obstacles, fmt.Sprintf("%[1]s has diverged or was fenced, and may have keys that cannot "+
+			"be imported after a rekey: import its backup with nodectl key import-backup, remove the node if it is "+
+			"a member, and run nodectl device retire %[1]s --wiped (or --kept) --reason TEXT. %[2]s",
+			name, safety.StolenDKEKAdvice(current.KCV.String())))
+	}
+	return slices.Compact(slices.Sorted(slices.Values(obstacles)))
 }
 
 // hardwareDeviceKinds returns the distinct kinds of the members' hardware devices, in sorted order.
@@ -338,7 +367,10 @@ func (m *Manager) handleRekeyCheck(
 	if request.RunTrial {
 		response.UntestedTypes, checkErr = m.scratch.runRewrapTrial(ctx, m.node.View())
 	} else {
+		var listErr error
+		response.SplitMembers, listErr = m.node.UnresolvedSplitMembers(m.node.View())
 		checkErr = m.device.CheckCanReprovision(ctx)
+		checkErr = cmp.Or(checkErr, listErr)
 		response.ScratchKind = m.scratch.configuredTokenKind(ctx)
 	}
 	response.Obstacle = describeRekeyObstacle(checkErr)

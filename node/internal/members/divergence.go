@@ -29,6 +29,10 @@ const (
 	// index. The request is a [LogIndex], and the response is a [digestResponse].
 	MethodStateDigest = "state.digest"
 
+	// methodDiverged is the RPC method with which a member reports that it has diverged, just before it stops. The
+	// request and the response are empty.
+	methodDiverged = "state.diverged"
+
 	// divergenceCheckInterval is the time between two comparisons.
 	divergenceCheckInterval = 30 * time.Second
 
@@ -45,14 +49,17 @@ type digestResponse struct {
 	Digest dkek.Hash `cbor:"2,keyasint"`
 }
 
-// startDivergenceChecks registers the handler for [MethodStateDigest], and starts the periodic
-// comparison.
+// startDivergenceChecks registers the handlers for [MethodStateDigest] and [methodDiverged], and starts the
+// periodic comparison.
 func (m *Manager) startDivergenceChecks(machine *state.State) {
 	local.Handle(m.node, MethodStateDigest,
 		func(_ context.Context, _ *fsm.Member, request LogIndex) (digestResponse, error) {
 			digest, known := machine.DigestAt(request.Index)
 			return digestResponse{known, digest}, nil
 		})
+	local.Handle(m.node, methodDiverged, func(_ context.Context, from *fsm.Member, _ local.Empty) (local.Empty, error) {
+		return local.Empty{}, m.node.RecordSplitMember(from.ID)
+	})
 	m.node.Go(func(ctx context.Context) {
 		for wait.Sleep(ctx, divergenceCheckInterval) {
 			m.stopIfDiverged(ctx, machine)
@@ -103,14 +110,18 @@ func (m *Manager) stopIfDiverged(ctx context.Context, machine *state.State) {
 	}
 }
 
-// StopDiverged saves view, the state of this node that differs from the majority's, and then stops the node with
-// an error that wraps cause and names the repair.
+// StopDiverged saves view, the state of this node that differs from the majority's, and notifies the other members.
+// It then stops the node with an error that wraps cause and names the repair.
 func (m *Manager) StopDiverged(view *fsm.View, cause error) {
 	backupNote := "its wrapped keys were saved to " + divergedBackupFile + " in its data directory"
 	if err := m.saveDivergedState(view); err != nil {
 		backupNote = fmt.Sprintf("keep its data directory, because %s could not be written (%v)",
 			divergedBackupFile, err)
 	}
+	// The others then refuse a rekey, which would prevent the import of this node's keys. An error cannot be acted on.
+	m.node.QueryOtherMembers(m.node.Context(), view, memberCallTimeout, func(ctx context.Context, id dkek.NodeID) {
+		_ = m.node.CallMember(ctx, id, methodDiverged, local.Empty{}, &local.Empty{})
+	})
 	m.node.StopWithError(fmt.Errorf(
 		"node: %w, so this node must be replaced; %s: see docs/repair/repair-node.md#if-a-node-has-diverged",
 		cause, backupNote))

@@ -96,6 +96,12 @@ func (f *Fencer) Start(membership *local.Membership, operators *approval.PinnedO
 	f.node.StartChangeLoop(membership.State.Watch(fsm.TableRemoved), noticeInterval, func(ctx context.Context) {
 		running := f.deliverAll(ctx)
 		f.runningLost.Store(&running)
+		for _, m := range running {
+			if err := f.node.RecordSplitMember(m.ID); err != nil {
+				f.node.Logger().Warn("cannot record that a lost member is running, will retry", "member", m.Name,
+					"error", err)
+			}
+		}
 	})
 }
 

@@ -80,7 +80,8 @@ With --retire, the reshare is the last step of a rekey, and also erases the shar
 the former DKEK. Backups from before the keys were rewrapped can then no longer be
 restored, including those of a program that embeds the nodes. The command first
 compares the backup from before the rekey with a new one, and fails if a key is
-missing. See docs/tasks/rekey.md.
+missing. It also decrypts your new escrow file, which is in the current directory
+unless you pass --escrow. See docs/tasks/rekey.md.
 
 A reshare requires a threshold of holders with their shares. If too many are permanently
 lost, the new shares can be created from a copy of the DKEK outside the cluster: all
@@ -112,9 +113,10 @@ After a reshare from files, the cluster treats the DKEK as imported.`,
   nodectl dkek reshare share-a.pbe
   nodectl dkek reshare --escrow alice.escrow --identity alice.key --with alice,bob`,
 		RunE: func(c *cobra.Command, files []string) error {
+			retire.takeEscrowFlags(&escrows)
 			hasEscrowFiles, hasShareFiles := len(escrows.files) > 0, len(files) > 0
 			awaitsFiles := len(entryNodes) > 0
-			if err := retire.validate(awaitsFiles || hasShareFiles || hasEscrowFiles); err != nil {
+			if err := retire.validate(awaitsFiles || hasShareFiles || escrows.anySet()); err != nil {
 				return err
 			}
 

@@ -1,8 +1,10 @@
 package dkekcmd
 
 import (
+	"cmp"
 	"context"
 	"io"
+	"path/filepath"
 
 	"filippo.io/age"
 	"github.com/spf13/cobra"
@@ -10,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/internal/caller/escrowfile"
+	"github.com/keycustodian/keycustodian/internal/caller/userfile"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator"
 )
@@ -20,6 +23,8 @@ import (
 type retireFlags struct {
 	enabled, noCompare   bool
 	oldBackup, newBackup string
+
+	escrowPath, escrowKeyPath string // the values of --escrow and --identity
 }
 
 func (f *retireFlags) register(a *cli.App, c *cobra.Command) {
@@ -34,8 +39,19 @@ func (f *retireFlags) register(a *cli.App, c *cobra.Command) {
 	c.Flags().BoolVar(&a.Yes, "yes", false, "with --retire, do not prompt for confirmation")
 }
 
+// takeEscrowFlags moves a single --escrow and --identity from escrows to f, if --retire is set. They then name the file
+// to verify, not one to enter.
+func (f *retireFlags) takeEscrowFlags(escrows *escrowFlags) {
+	if f.enabled && len(escrows.files) == 1 {
+		f.escrowPath, escrows.files = escrows.files[0], nil
+	}
+	if f.enabled && len(escrows.identities) == 1 {
+		f.escrowKeyPath, escrows.identities = escrows.identities[0], nil
+	}
+}
+
 // validate returns a usage error for an invalid combination of flags. fromFiles is true if the reshare starts from
-// share files or escrow files.
+// files.
 func (f *retireFlags) validate(fromFiles bool) error {
 	hasOldBackup := f.oldBackup != ""
 	comparisonChosen := hasOldBackup != f.noCompare // exactly one of --before and --no-compare
@@ -43,7 +59,7 @@ func (f *retireFlags) validate(fromFiles bool) error {
 	case !f.enabled && *f != retireFlags{}:
 		return cli.UsageErrorf("--before, --backup and --no-compare require --retire")
 	case f.enabled && fromFiles:
-		return cli.UsageErrorf("--retire cannot be combined with share files, --at or --escrow: " +
+		return cli.UsageErrorf("--retire cannot be combined with share files, --at, --with or a second --escrow: " +
 			"reshare from the files first, then run nodectl dkek reshare --retire without them")
 	case f.enabled && (f.newBackup == "" || !comparisonChosen):
 		return cli.UsageErrorf("--retire requires --backup FILE for a new backup, and --before FILE " +
@@ -58,7 +74,9 @@ func (f *retireFlags) run(a *cli.App, c *cobra.Command, flags ceremonycmd.Ceremo
 		return err
 	}
 	return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
-		warnBeforeRetirement(ctx, a, s)
+		if err := f.checkEscrow(ctx, s); err != nil {
+			return err
+		}
 		state, err := runOrStep(ctx, s, flags, operator.Retire{
 			Before: f.oldBackup, After: f.newBackup, WithoutComparison: f.noCompare,
 			Holders: q.Holders, Threshold: q.Threshold, Terms: q.CeremonyTerms,
@@ -78,17 +96,15 @@ func (f *retireFlags) run(a *cli.App, c *cobra.Command, flags ceremonycmd.Ceremo
 	})
 }
 
-// warnBeforeRetirement checks the caller's new escrow file in the working directory, and the off-site backups.
-func warnBeforeRetirement(ctx context.Context, a *cli.App, s *cli.Session) {
-	status, err := s.ClusterStatus(ctx)
-	if err != nil {
-		return // the retirement reports that the cluster is unreachable
+// checkEscrow verifies the caller's new escrow file, which is in the working directory unless --escrow is set.
+func (f *retireFlags) checkEscrow(ctx context.Context, s *cli.Session) error {
+	a, dir := s.App, cmp.Or(f.escrowPath, ".")
+	if !userfile.IsDir(dir) {
+		dir = filepath.Dir(dir)
 	}
 	var loadKeys func(context.Context) ([]*age.X25519Identity, error)
-	if path := a.EscrowKeyPath(); path != "" {
+	if path := cmp.Or(f.escrowKeyPath, a.EscrowKeyPath()); path != "" {
 		loadKeys = func(ctx context.Context) ([]*age.X25519Identity, error) { return a.ReadIdentities(ctx, path) }
 	}
-	for _, text := range escrowfile.RetirementWarnings(ctx, ".", status, loadKeys) {
-		a.Infof("warning: %s", text)
-	}
+	return a.CheckEscrowBeforeRetirement(ctx, s.Client, dir, "--escrow", loadKeys)
 }

@@ -153,18 +153,10 @@ func (f *Flags) warnOfExposedEscrowKeys(a *cli.App, p *operator.Plan) {
 	}
 }
 
-// warnBeforeRetirement checks the caller's new escrow file and the off-site backups, if p erases the shares of the
-// former DKEK.
-func (f *Flags) warnBeforeRetirement(ctx context.Context, a *cli.App, op *operator.Operator, p *operator.Plan) {
+// checkBeforeRetirement verifies the caller's new escrow file, if p erases the shares of the former DKEK.
+func (f *Flags) checkBeforeRetirement(ctx context.Context, a *cli.App, op *operator.Operator, p *operator.Plan) error {
 	if !slices.ContainsFunc(p.Steps, func(s operator.PlanStep) bool { return s.Kind == "retire" }) {
-		return
+		return nil
 	}
-	status, err := op.Client().ClusterStatus(ctx)
-	if err != nil {
-		a.Infof("warning: cannot check your new escrow file and the off-site backups: %v", err)
-		return
-	}
-	for _, text := range escrowfile.RetirementWarnings(ctx, f.Options.Folder, status, f.EscrowKeyLoader(a)) {
-		a.Infof("warning: %s", text)
-	}
+	return a.CheckEscrowBeforeRetirement(ctx, op.Client(), f.Options.Folder, "--dir", f.EscrowKeyLoader(a))
 }

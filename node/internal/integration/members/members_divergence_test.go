@@ -102,6 +102,7 @@ func TestADivergedNodeIsReplacedWithoutLosingItsKeys(t *testing.T) {
 			t.Fatalf("the node does not stop and name its backup: %v", err)
 		}
 		diverged.Close()
+		wantSplitObstacles(t, others[0], 1)
 		if _, err := others[0].Key(ctx, "signer"); !errors.Is(err, node.ErrNotFound) {
 			t.Fatalf("the test needs a key that the majority does not have: %v", err)
 		}
@@ -127,6 +128,12 @@ func TestADivergedNodeIsReplacedWithoutLosingItsKeys(t *testing.T) {
 
 		remove := api.MemberRemoveRequest{Node: diverged.Name}
 		clustertest.Call(f.Cluster, others[0], api.MemberRemove, remove, new(api.Ack))
+		wantSplitObstacles(t, others[0], 1)
+		for _, d := range clustertest.StatusOnSocket(ctx, others[0].Node).DKEK.FormerDevices {
+			wiped := api.RetireRequest{Serial: d.Serial, Index: d.Index, Reason: "imported"}
+			clustertest.Call(f.Cluster, others[0], api.DeviceRetire, wiped, new(api.Ack))
+		}
+		wantSplitObstacles(t, others[0], 0)
 		clustertest.WipeMember(diverged)
 		clustertest.JoinAgain(t, f.Cluster, diverged)
 		f.Provision(diverged)

@@ -83,6 +83,15 @@ func wantWarning(t *testing.T, c *nodetest.Cluster, m *nodetest.Member, want str
 	}
 }
 
+// wantSplitObstacles checks how many diverged or fenced members block a rekey.
+func wantSplitObstacles(t *testing.T, m *nodetest.Member, want int) {
+	t.Helper()
+	check, err := m.CheckRekey(t.Context(), dkek.NodeID{}, dkek.NodeID{})
+	if got := strings.Count(strings.Join(check.Obstacles, ""), "has diverged or was fenced"); err != nil || got != want {
+		t.Fatalf("want %d obstacles for split members, got %q, %v", want, check.Obstacles, err)
+	}
+}
+
 // refuseMethod makes a member respond to a peer call as release 0.5.0 does, which does not know it.
 func refuseMethod(t *testing.T, m *nodetest.Member, method string) {
 	unknown := func(context.Context, transport.Fingerprint, []byte) ([]byte, error) {
@@ -165,6 +174,15 @@ func TestLostMembersAreFencedAndTheirKeysRescued(t *testing.T) {
 		if _, warnings := clustertest.StatusOn(c, recovered, api.TopicSecondCluster); warnings != "" {
 			t.Errorf("a warning about stopped members: %s", warnings)
 		}
+
+		// Stopped members block a rekey until their devices are retired, unless the DKEK is stolen.
+		recovered.Restart()
+		virtualtime.Sleep(30 * time.Second)
+		wantSplitObstacles(t, recovered, 2)
+		kcv := clustertest.StatusOnSocket(t.Context(), recovered.Node).DKEK.KCV
+		theft := api.RetireRequest{Serial: "escrow-files", KCV: kcv, Lost: true, Reason: "stolen"}
+		clustertest.Call(c, recovered, api.DeviceRetire, theft, new(api.Ack))
+		wantSplitObstacles(t, recovered, 0)
 	})
 }
 

@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/backupfile"
 	"github.com/keycustodian/keycustodian/internal/caller/retry"
+	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -48,7 +49,7 @@ func (v *Verbs) RetireDKEK(ctx context.Context, p Retire) (State, error) {
 	return retirer{Retire: p, Verbs: v, confirmDestroyed: true}.step(ctx)
 }
 
-// step compares the backups, prompts for confirmation, and opens the reshare that retires the former DKEK.
+// step checks the backups, prompts for confirmation, and opens the reshare that retires the former DKEK.
 func (r retirer) step(ctx context.Context) (none State, err error) {
 	// Exactly one of Before and WithoutComparison must be set.
 	if r.After == "" || (r.Before == "") != r.WithoutComparison {
@@ -84,6 +85,13 @@ func (r retirer) step(ctx context.Context) (none State, err error) {
 		if err != nil || !r.needsOwnApproval(ctx, c) {
 			return State{Step: api.RekeyRetire, Ceremonies: []api.Ceremony{c}}, err
 		}
+	}
+	cluster, err := r.RekeyStatus(ctx)
+	if err != nil {
+		return none, err
+	}
+	if err := safety.CheckFetchersBeforeRetirement(cluster); err != nil {
+		return none, &session.Blocked{Guard: session.GuardBackup, Err: err}
 	}
 	if err := r.compareBackups(ctx, status); err != nil {
 		return none, err
