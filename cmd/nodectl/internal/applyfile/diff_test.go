@@ -56,7 +56,7 @@ func TestDiff(t *testing.T) {
 
 		{"rules: {own: {approvals: 1, approvers: [alice]}}", "[]"}, // exclude-asker stays, and the rule has no key
 		{"keys: {n: {type: aes-256}}\nrules: {n: {approvals: 1, approvers: [bob]}}",
-			"[set the approval rule of key n create key n]"},
+			"[set the approval rule of key n create key n (aes-256, for encrypt,decrypt,mac)]"},
 
 		{"rules: {n: {approvals: 1, approvers: [bob]}}", "line 1: rules.n: key n is neither in the file nor in the cluster"},
 		{"rules: {own: {approvals: 1, approvers: [alice], exclude-asker: false}}", "line 1: rules.own: this change requires"},
