@@ -158,12 +158,14 @@ func (t *txn) permitAttrs(p *Permit) auditAttrs {
 		)
 	case p.Token != nil: // a join token
 		return attrs.with("token", p.Token.Name).with("lifetime_s", formatInt(p.Token.Seconds))
-	case p.Delete != nil: // the deletion of a key, with a shorter waiting period than the policy's
+	case p.Delete != nil: // the deletion of a key
 		return append(attrs.with(subject.Key, p.Delete.Name), p.Delete.auditAttrs()...)
 	case p.Remove != nil: // the removal of a member
 		return attrs.with("member", t.formatNode(p.Remove.Node))
 	case p.Import != nil: // the attributes of every ceremony about a key already name that key
 		return attrs.with("versions", formatInt(p.Import.Version)).with("source", p.Import.Source.String())
+	case p.Rotate != nil:
+		return attrs.with("every_ms", valueIf(p.Rotate.Every != 0, formatInt(p.Rotate.Every)))
 	}
 	device := p.Device // wiping a device, or deleting a quarantined object from it
 	return attrs.with("member", t.formatNode(device.Node)).

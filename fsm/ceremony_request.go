@@ -266,7 +266,7 @@ var kindSpecificFields = []struct {
 		field:      fieldPermit,
 		minVersion: dualControlSince,
 		isSet:      func(r *CeremonyRequest) bool { return r.Permit != nil },
-		keyName:    func(r *CeremonyRequest) string { return r.Permit.ruleKeyName() },
+		keyName:    func(r *CeremonyRequest) string { return r.Permit.RuleKeyName() },
 		requester:  func(r *CeremonyRequest) *dkek.Fingerprint { return &r.Permit.By },
 		message:    "malformed ceremony request: Permit must be set for a dual-control change, and for no other kind",
 	},
@@ -301,8 +301,8 @@ func noKeyName(*CeremonyRequest) string              { return "" }
 func noRequester(*CeremonyRequest) *dkek.Fingerprint { return nil }
 
 // KeyName returns the name of the key that the ceremony is about, and whose approval rule therefore
-// applies. It returns "" if there is none, and for every permit except that for an import, even one
-// that allows deleting a key.
+// applies. It returns "" if there is none, and for every permit except that for an import or a rotation,
+// even one that allows deleting a key.
 func (r *CeremonyRequest) KeyName() string {
 	for _, f := range kindSpecificFields {
 		if f.isSet(r) && f.keyName(r) != "" {

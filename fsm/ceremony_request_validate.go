@@ -149,6 +149,7 @@ func (r *CeremonyRequest) minVersion() uint64 {
 		require(versionRangesSince, permit.Delete != nil && permit.Delete.Ranges != "")
 		require(AcceptLossSince, permit.Remove != nil) // the removal of a member despite the loss of its share
 		require(importPermitSince, permit.Import != nil)
+		require(KeyPermitsSince, permit.Rotate != nil || permit.FullWait)
 		// Before and Client are a client's permissions before and after the change.
 		require(clientAuthSince, permit.Client.hasAuthOrExpiry() || permit.Before.hasAuthOrExpiry())
 		require(loginOptionsSince, permit.Client.hasLoginOptions() || permit.Before.hasLoginOptions())

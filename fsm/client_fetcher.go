@@ -14,9 +14,9 @@ func (b *ClientAdd) validateFetcher() *Error {
 }
 
 // mayNeedPermit reports whether a command can need a [Permit]. Under dual control, any command can.
-// Otherwise an import into a key with an approval rule can, and so can a command that adds or changes a
-// fetcher: a fetcher receives every wrapped key, unattended and for as long as it exists, so no single
-// operator may grant that access.
+// Otherwise an import into a key with an approval rule can, or its rotation, and so can a command that adds
+// or changes a fetcher: a fetcher receives every wrapped key, unattended and for as long as it exists, so no
+// single operator may grant that access.
 func (v *View) mayNeedPermit(body Body) bool {
 	if v.DualControl() {
 		return true
@@ -31,6 +31,8 @@ func (v *View) mayNeedPermit(body Body) bool {
 		return v.ImportNeedsApproval(b.Name)
 	case *KeyImportAt:
 		return v.ImportNeedsApproval(b.Import.Name)
+	case *KeyRotate, *KeySchedule, *KeyCreate:
+		return v.Count(TableRules) > 0
 	}
 	return false
 }

@@ -70,14 +70,16 @@ func (w Workload) auditAttrs(prefix string) auditAttrs {
 }
 
 // workload returns the workload that requested the ceremony, or the zero value. Only two kinds of
-// request can name one: a request under a key's approval rule, and a request for a permit to delete a
-// key early under dual control.
+// request can name one: a request under a key's approval rule, and a request for a permit to delete or
+// rotate a key.
 func (r *CeremonyRequest) workload() Workload {
 	switch {
 	case r.Use != nil:
 		return r.Use.Workload
 	case r.Permit != nil && r.Permit.Delete != nil:
 		return r.Permit.Delete.Workload
+	case r.Permit != nil && r.Permit.Rotate != nil:
+		return r.Permit.Rotate.Workload
 	}
 	return Workload{}
 }

@@ -168,7 +168,8 @@ func (t *txn) addNewestVersion(key *Key, material Material) {
 	t.restartSchedule(key.ID)
 }
 
-// KeyRotate is the command that adds a newly generated version to a key.
+// KeyRotate is the command that adds a newly generated version to a key. If the key has an approval rule, the
+// command requires a [Permit].
 type KeyRotate struct {
 	Name     string   `cbor:"1,keyasint"`
 	Material Material `cbor:"2,keyasint"`
@@ -194,6 +195,11 @@ func (b *KeyRotate) apply(t *txn) (Value, *Error) {
 		return Value{}, refuse(WrongState,
 			"key %s is deleted: to rotate it, first run nodectl key undelete, which works until the key is destroyed",
 			b.Name)
+	}
+	if t.clusterVersion() >= KeyPermitsSince {
+		if err := t.CheckStaysDisabled(t.caller(), key); err != nil {
+			return Value{}, err
+		}
 	}
 	if err := t.checkVersionLimits(key, key.Next()); err != nil {
 		return Value{}, err

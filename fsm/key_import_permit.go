@@ -33,14 +33,6 @@ func (v *VersionTerms) validate(commandVersion uint64) *Error {
 	return validateKeyName(commandVersion, v.Name)
 }
 
-// ruleKeyName returns the name of the key whose approval rule applies to the permit, or "" if there is none.
-func (p *Permit) ruleKeyName() string {
-	if p.Import == nil {
-		return ""
-	}
-	return p.Import.Name
-}
-
 // ImportNeedsApproval reports whether adding a foreign version (see [Version.Foreign]) to the named key
 // needs approvals. It returns false if the key does not exist, and during a rebuild, whose plan the
 // operators have approved.

@@ -12,7 +12,10 @@ func (l *lab) rotateTo(newest uint64) *fsm.Key {
 		if key, _ := l.machine.State().Key("k"); key.Newest >= newest {
 			return key
 		}
-		l.self(l.nodes[0], &fsm.KeyRotate{Name: "k", Material: l.material(l.nodes[0])})
+		if l.lacks(l.nodes[0], l.rotation()) != nil {
+			l.signedBy(l.permitOf(l.nodes[0], l.rotation()), l.alice, l.bob)
+		}
+		l.self(l.nodes[0], l.rotation())
 	}
 }
 

@@ -49,6 +49,8 @@ type txn struct {
 	// validateOnly is set if the caller needs to know only whether the command is refused. The body
 	// may then return after its last check, without writing anything.
 	validateOnly bool
+	// isDryRun is set by [dryRun], whose caller needs to know which approvals the command is missing.
+	isDryRun bool
 }
 
 // newTxn starts a transaction that applies c to v at the given log index. Its log time is not before

@@ -21,7 +21,8 @@ import (
 //
 // Two cases need a permit even if dual control is off (see [View.mayNeedPermit]). One is granting access
 // to a client with [RoleFetcher], which downloads backups and so receives every wrapped key. The other is
-// importing a version into a key that has an approval rule (see [View.ImportNeedsApproval]).
+// adding a version to a key that has an approval rule (see [View.ImportNeedsApproval] and
+// [View.RotationNeedsApproval]).
 
 // dualControlSince is the first command version that has [Policy.DualControl].
 const dualControlSince = 8
@@ -45,7 +46,7 @@ func (t *txn) applyUnderDualControl() (Value, *Error) {
 		ceremony := t.Permitting(permit, t.now)
 		if ceremony == nil {
 			t.missingPermit = permit
-			if permit.Import != nil { // dual control may be off, and the key's approvers may be needed too
+			if permit.RuleKeyName() != "" { // dual control may be off, and the key's approvers may be needed too
 				return Value{}, refuse(Unapproved, "the request to %s requires approvals", permit)
 			}
 			return Value{}, refuse(Unapproved, "dual control requires the approval of %s to %s",
@@ -67,8 +68,15 @@ func (t *txn) requiredPermits() []*Permit {
 	if permit := t.permitForImport(caller); permit != nil {
 		permits = append(permits, permit)
 	}
+	if permit := t.permitForRotation(caller); permit != nil && t.requiresKeyPermits() {
+		permits = append(permits, permit)
+	}
 	return permits
 }
+
+// requiresKeyPermits reports whether the permits of [KeyPermitsSince] are required. A dry run reports them at every
+// command version, so that a node can refuse a change that the cluster would accept without approvals.
+func (t *txn) requiresKeyPermits() bool { return t.isDryRun || t.clusterVersion() >= KeyPermitsSince }
 
 // permitsForGrants returns a permit for each join token that the command created, and for each client
 // that gained access. It inspects the rows that were written and not the kind of command, so that no
@@ -97,20 +105,15 @@ func (t *txn) permitsForGrants(caller dkek.Fingerprint) (permits []*Permit) {
 	return permits
 }
 
-// permitForDestruction returns the permit for an early key deletion, or for a member's removal that
-// risks the loss of the DKEK. It returns nil for any other command.
+// permitForDestruction returns the permit for a key deletion, or for a member's removal that
+// risks the loss of the DKEK. It returns nil if the command needs neither.
 func (t *txn) permitForDestruction(caller dkek.Fingerprint) *Permit {
 	body := t.command.Body
 	if wrapper, ok := body.(*KeyReasoned); ok {
 		body = wrapper.Inner() // the wrapper only adds a reason for the audit record
 	}
-	// Deleting a key needs a permit if its waiting period, After, is shorter than the cluster policy's.
-	// An After of 0 selects the policy's period.
-	if b, ok := body.(*KeyDelete); ok && b.After != 0 && b.After < t.cluster().Policy.DeleteTime().Milliseconds() {
-		key, _ := t.Key(b.Name)
-		deletion := b.Operation(key, caller) // describes the deletion for the approvers
-		deletion.Workload = t.command.Workload
-		return &Permit{By: caller, Delete: deletion}
+	if b, ok := body.(*KeyDelete); ok {
+		return t.permitForDeletion(caller, b)
 	}
 	// Removing a member needs a permit if the command accepts that too few readable shares may remain.
 	if b, ok := body.(*MemberRemove); ok && b.AcceptLoss {
@@ -118,6 +121,22 @@ func (t *txn) permitForDestruction(caller dkek.Fingerprint) *Permit {
 		return &Permit{By: caller, Remove: &RemoveTerms{Node: member.ID, Name: member.Name}}
 	}
 	return nil
+}
+
+// permitForDeletion returns the permit for a deletion, or nil if it needs none. Every caller needs one to shorten the
+// policy's waiting period. An operator also needs one for the full period, unless their own approval would be enough.
+// A client does not, because several operators have granted its permission to delete.
+func (t *txn) permitForDeletion(caller dkek.Fingerprint, b *KeyDelete) *Permit {
+	fullWait := b.After == 0 || b.After >= t.cluster().Policy.DeleteTime().Milliseconds() // 0 selects that period
+	_, isOperator := t.Operator(caller)
+	needsOthers := isOperator && t.cluster().Operators.Approvals > 1 && t.requiresKeyPermits()
+	if fullWait && !needsOthers {
+		return nil
+	}
+	key, _ := t.Key(b.Name)
+	deletion := b.Operation(key, caller) // describes the deletion for the approvers
+	deletion.Workload = t.command.Workload
+	return &Permit{By: caller, Delete: deletion, FullWait: fullWait}
 }
 
 // joinTokenTerms describes a join token that was created at the log time now, for use in a permit.
@@ -151,6 +170,9 @@ func (v *View) Permitting(requested *Permit, now int64) *Ceremony {
 // MissingPermit returns the permit that operators must approve before the command can succeed in v.
 // The command's Time must be set. The result is nil if the command would succeed, if it would fail for
 // another reason, or if v already has a result for its request ID.
+//
+// Below [KeyPermitsSince], the result can be a permit that the cluster can neither approve nor enforce. The command
+// must then not be proposed.
 func MissingPermit(v *View, command Command) *Permit {
 	if command.Body == nil || !v.mayNeedPermit(command.Body) {
 		return nil
@@ -162,6 +184,7 @@ func MissingPermit(v *View, command Command) *Permit {
 // it. If v already has a result for the command's request ID, the command is not applied.
 func dryRun(v *View, command Command) *txn {
 	t := newTxn(v, v.Index()+1, command)
+	t.isDryRun = true
 	if _, isRepeated := t.previousResult(); !isRepeated {
 		t.checkAndApply() // callers need only what this records in t, not the result
 	}
@@ -169,7 +192,7 @@ func dryRun(v *View, command Command) *txn {
 }
 
 // checkPermitRequest checks whether a ceremony of kind [CeremonyPermit] may be opened. Any caller who
-// may manage a key can request a permit to delete it early, and a member can request an import for its
+// may delete or rotate a key can request the permit for that, and a member can request an import for its
 // host program. All other permits are for operators.
 func (t *txn) checkPermitRequest(request *CeremonyRequest, _ *Ceremony) *Error {
 	permit := request.Permit
@@ -182,6 +205,10 @@ func (t *txn) checkPermitRequest(request *CeremonyRequest, _ *Ceremony) *Error {
 		// Several workloads can share a login. Since [workloadsSince], a login's request must name one of
 		// them, or else all of them could use the permit.
 		if err := t.requireWorkload(permit.Delete); err != nil {
+			return err
+		}
+	case permit.Rotate != nil:
+		if err := t.authorise(permit.By, Rotate, permit.Rotate.Name); err != nil {
 			return err
 		}
 	case permit.Import != nil && permit.By == t.proposer().Fingerprint:

@@ -13,7 +13,7 @@ import (
 // ceremony of kind [CeremonyPermit]. Once that ceremony is approved, the requester may make the change
 // one time, before the ceremony expires.
 //
-// Exactly one of Client, Token, Delete, Device, Remove and Import is set.
+// Exactly one of Client, Token, Delete, Device, Remove, Import and Rotate is set.
 type Permit struct {
 	// By is the fingerprint of the requester, who is the only caller that may make the change.
 	By dkek.Fingerprint `cbor:"1,keyasint"`
@@ -27,8 +27,8 @@ type Permit struct {
 	// Token permits creating a join token.
 	Token *TokenTerms `cbor:"4,keyasint,omitempty"`
 
-	// Delete permits deleting a key with a shorter waiting period than the cluster policy's. It is
-	// a [KeyUse] with [ActionDelete], because approval rules describe a deletion in the same way.
+	// Delete permits deleting a key. It is a [KeyUse] with [ActionDelete], because approval rules describe
+	// a deletion in the same way. Its waiting period is shorter than the cluster policy's, unless FullWait is set.
 	Delete *KeyUse `cbor:"5,keyasint,omitempty"`
 
 	// Device permits wiping a device, or deleting a quarantined object from it.
@@ -42,6 +42,13 @@ type Permit struct {
 	// approval rule, its approvers must approve as well, and the permit is needed even without dual
 	// control. It requires command version 14.
 	Import *VersionTerms `cbor:"8,keyasint,omitempty"`
+
+	// FullWait marks a Delete with at least the policy's waiting period. It requires command version 15.
+	FullWait bool `cbor:"9,keyasint,omitempty"`
+
+	// Rotate permits rotating a key that has an approval rule, or giving it a schedule. The rule's approvers
+	// must approve as well, and the permit is needed even without dual control. It requires command version 15.
+	Rotate *RotationTerms `cbor:"10,keyasint,omitempty"`
 }
 
 // RemoveTerms identifies the member that a [MemberRemove] command with AcceptLoss may remove.
@@ -134,18 +141,33 @@ func (p *Permit) String() string {
 		return "give client " + p.Client.Name + " more rights"
 	case p.Token != nil:
 		return "make a join token"
+	case p.Delete != nil && p.FullWait:
+		return "delete key " + p.Delete.Ref()
 	case p.Delete != nil:
 		return "delete key " + p.Delete.Ref() + " sooner than the policy's wait"
 	case p.Remove != nil:
 		return "remove member " + p.Remove.Name + " even if too few good shares remain"
 	case p.Import != nil:
 		return "import " + versionName(p.Import.Name, p.Import.Version)
+	case p.Rotate != nil:
+		return p.Rotate.describe()
 	case p.Device == nil: // no change is set, so the permit is invalid
 		return "change nothing"
 	case p.Device.Act == ActWipe:
 		return "wipe device " + p.Device.Serial
 	}
 	return fmt.Sprintf("delete the object in slot %d of device %s", p.Device.Slot, p.Device.Serial)
+}
+
+// RuleKeyName returns the name of the key whose approval rule applies to the permit, or "" if there is none.
+func (p *Permit) RuleKeyName() string {
+	switch {
+	case p.Import != nil:
+		return p.Import.Name
+	case p.Rotate != nil:
+		return p.Rotate.Name
+	}
+	return ""
 }
 
 // changesLogin reports whether the permit changes an existing client's [LoginBinding], which specifies
@@ -170,12 +192,14 @@ func (p *Permit) validate(version uint64) *Error {
 	changeCount := 0
 	for _, isSet := range []bool{
 		p.Client != nil, p.Token != nil, p.Delete != nil, p.Device != nil, p.Remove != nil, p.Import != nil,
+		p.Rotate != nil,
 	} {
 		if isSet {
 			changeCount++
 		}
 	}
-	if changeCount != 1 || (p.Before != nil && p.Client == nil) {
+	hasStrayField := (p.Before != nil && p.Client == nil) || (p.FullWait && p.Delete == nil)
+	if changeCount != 1 || hasStrayField {
 		return refuse(BadRequest, "malformed request: a dual control request must describe exactly one change")
 	}
 
@@ -205,6 +229,8 @@ func (p *Permit) validate(version uint64) *Error {
 		return validateText("member", p.Remove.Name, MaxShortNameLen)
 	case p.Import != nil:
 		return p.Import.validate(version)
+	case p.Rotate != nil:
+		return p.Rotate.validate(version)
 	default: // p.Device is set
 		if p.Device.Act != ActWipe && p.Device.Act != ActDelete {
 			return refuse(BadRequest, "malformed dual control request: the device action must be %s or %s",

@@ -23,12 +23,13 @@ const rulesSince = 6
 //
 //   - signing, decrypting, deriving a secret and computing a MAC
 //   - enabling, deleting or exporting the key, and importing a private key under its name
+//   - rotating the key, or giving it a rotation schedule
 //   - changing the key's own policy, or the rule itself
 //
 // The rule names its approvers, who can be operators or clients. Their approval is normally enough. In
 // two cases, the cluster's usual number of operators must approve as well:
 //
-//   - The action is an export, an import or a change of the key's policy.
+//   - The action is an export, an import, a rotation, a schedule or a change of the key's policy.
 //   - The rule names clients, and the action is not a cryptographic operation. Clients thus cannot, by
 //     themselves, enable or delete the key or replace its rule.
 //

@@ -153,7 +153,8 @@ func TestARuleGuardsDeletionEnablingAndExport(t *testing.T) {
 
 	l.signedBy(l.useOf("k", fsm.ActionDelete, 0, nil), l.alice, l.bob)
 	l.refused(fsm.Unapproved, l.alice, a, &fsm.KeyDelete{Name: "k", After: 1})
-	l.must(l.alice, a, &fsm.KeyRotate{Name: "k", Material: l.material(a)})
+	l.signedBy(l.permitOf(l.alice, l.rotation()), l.alice, l.bob)
+	l.must(l.alice, a, l.rotation())
 	l.refused(fsm.Unapproved, l.alice, a, &fsm.KeyDelete{Name: "k"}) // nobody has approved the loss of version 2
 	l.signedBy(l.useOf("k", fsm.ActionDelete, 0, nil), l.alice, l.bob)
 	l.must(l.alice, a, &fsm.KeyDelete{Name: "k"})

@@ -25,8 +25,9 @@ type ApprovalOptions struct {
 	Attach api.Attach
 }
 
-// WithApproval returns a context that makes key operations, [Node.EnableKey], [Node.DeleteKey] and
-// [Node.ImportKey] request approvals with the given options. By default, they state no reason and do not wait.
+// WithApproval returns a context that makes key operations, [Node.EnableKey], [Node.DeleteKey], [Node.ImportKey],
+// [Node.RotateKey] and [Node.ScheduleRotation] request approvals with the given options. By default, they state no
+// reason and do not wait.
 // Pass the context to [Key.WithContext] to obtain a crypto.Signer that waits for approvals.
 func WithApproval(ctx context.Context, options ApprovalOptions) context.Context {
 	return keys.WithApproval(ctx, keys.ApprovalOptions(options))
@@ -34,7 +35,8 @@ func WithApproval(ctx context.Context, options ApprovalOptions) context.Context 
 
 // OpenKeyRule opens a ceremony that sets the approval rule of the named key, which need not exist yet. The rule
 // requires the given number of approvals from the operators and approvers listed in approvers. An empty list stands
-// for all current operators. Passing zero approvals removes the rule.
+// for all current operators. Passing zero approvals removes the rule. A rule cannot require more
+// approvals than the cluster's policy does.
 //
 // If the key already has a rule, that rule determines who approves the ceremony. Otherwise the operators approve it.
 func (n *Node) OpenKeyRule(ctx context.Context, name string, approvals int, approvers []string,

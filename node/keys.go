@@ -58,6 +58,9 @@ func (n *Node) CreateKey(ctx context.Context, spec KeySpec) (*Key, error) {
 
 // RotateKey adds a version to a key, with the same guarantees as [Node.CreateKey]. The new version becomes the
 // default. Retrying with the same request ID is idempotent. If request is zero, a new ID is generated.
+//
+// A disabled key must be enabled first. If the key has an approval rule, the rotation needs approvals: see
+// [WithApproval].
 func (n *Node) RotateKey(ctx context.Context, name string, request RequestID) (*Key, error) {
 	version, err := n.keys.Load().Rotate(ctx, n.local.SelfCaller(), name, request)
 	if err != nil {
@@ -68,7 +71,7 @@ func (n *Node) RotateKey(ctx context.Context, name string, request RequestID) (*
 
 // ScheduleRotation makes the cluster rotate a key whenever its newest version reaches the age every, which must
 // be between one hour and ten years. Zero cancels the schedule. One member performs the rotation, and only while
-// the newest version is enabled. ScheduleRotation requires command version 9.
+// the newest version is enabled. If the key has an approval rule, a new schedule needs approvals.
 func (n *Node) ScheduleRotation(ctx context.Context, name string, every time.Duration) error {
 	return n.keys.Load().SetRotationSchedule(ctx, n.local.SelfCaller(), fsm.RequestID{}, name, every)
 }

@@ -72,10 +72,11 @@ func keyRoutes() []Route {
 				"Each download is recorded first."},
 		{Name: KeyRotate, Method: post, Path: "/v1/key/rotate", Who: userRoles(), Verb: VerbRotate,
 			Request: KeyRequest{}, Response: Key{}, Changes: true, Doing: "rotating the key",
-			Doc: "Rotates a key by adding a new version."},
+			Doc: "Rotates a key by adding a new version. Only an operator can rotate a disabled key. " +
+				"Under an approval rule, a rotation requires approvals."},
 		{Name: KeySchedule, Method: post, Path: "/v1/key/schedule", Who: userRoles(), Verb: VerbRotate,
 			Request: KeyScheduleRequest{}, Response: Key{}, Changes: true, Doing: "setting the rotation schedule",
-			Doc: "Sets or removes a key's rotation schedule."},
+			Doc: "Sets or removes a key's rotation schedule. Under an approval rule, setting one requires approvals."},
 		{Name: KeySet, Method: post, Path: "/v1/key/set", Who: operatorRoles(),
 			Request: KeySetRequest{}, Response: Ceremony{}, Changes: true, Doing: "opening the ceremony",
 			Doc: "Opens a ceremony that changes which clients a key is restricted to, or its number of copies. " +

@@ -122,8 +122,9 @@ func TestTheReviewOfACeremonyShowsEverySignedField(t *testing.T) {
 			func(p *fsm.Permit) { p.Client, p.Token = nil, nil },
 			func(p *fsm.Permit) { p.Client, p.Token, p.Remove = nil, nil, nil },
 			func(p *fsm.Permit) {
-				p.Client, p.Token, p.Remove, p.Import, p.Device.Act = nil, nil, nil, nil, fsm.ActDelete
+				p.Client, p.Token, p.Remove, p.Import, p.Rotate, p.Device.Act = nil, nil, nil, nil, nil, fsm.ActDelete
 			},
+			func(p *fsm.Permit) { p.Client, p.Token, p.Remove, p.Import = nil, nil, nil, nil },
 		} {
 			try(fsm.CeremonyPermit, func(o *fsm.CeremonyRequest) { o.Permit.Delete = nil; adjust(o.Permit) })
 		}

@@ -21,6 +21,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/envelope"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/raftfsm"
+	"github.com/keycustodian/keycustodian/transport"
 )
 
 type server struct {
@@ -31,6 +32,7 @@ type server struct {
 	node    *node.Node
 	onApply atomic.Pointer[func()]
 	member  *nodetest.Member
+	network *transport.Memory
 	cluster *nodetest.Cluster
 	logged  logBuffer
 }
@@ -50,6 +52,7 @@ func startServers(t *testing.T, count int) []*server {
 		nodes = append(nodes, s.node)
 	}
 	servers[0].cluster = nodetest.Begin(t, nodes...)
+	servers[0].cluster.Network = servers[0].network
 	must(t, servers[0].createKey("rows"))
 	return servers
 }
@@ -62,18 +65,18 @@ func startBlankServers(t *testing.T, count int) []*server {
 	var transports []*raft.InmemTransport
 	for range count {
 		m := machines.NewMember()
-		address, transport := raft.NewInmemTransport(raft.ServerAddress(m.Name))
+		address, link := raft.NewInmemTransport(raft.ServerAddress(m.Name))
 		for _, other := range transports {
-			other.Connect(address, transport)
-			transport.Connect(other.LocalAddr(), other)
+			other.Connect(address, link)
+			link.Connect(other.LocalAddr(), other)
 		}
-		s := &server{t: t, name: m.Name, member: m}
+		s := &server{t: t, name: m.Name, member: m, network: machines.Network}
 		m.Config.Logger = slog.New(slog.NewTextHandler(&s.logged, nil))
 		s.rows = &store{}
 		s.newRaft = func(f raft.FSM) (_ *raft.Raft, err error) {
 			config, logs := raft.DefaultConfig(), raft.NewInmemStore()
 			config.LocalID, config.LogLevel = raft.ServerID(m.Name), "OFF"
-			s.raft, err = node.NewRaft(config, observedFSM{f.(raft.BatchingFSM), s}, logs, logs, raft.NewInmemSnapshotStore(), transport)
+			s.raft, err = node.NewRaft(config, observedFSM{f.(raft.BatchingFSM), s}, logs, logs, raft.NewInmemSnapshotStore(), link)
 			return s.raft, err
 		}
 		var err error
@@ -89,7 +92,7 @@ func startBlankServers(t *testing.T, count int) []*server {
 		} else {
 			must(t, servers[0].raft.AddVoter(id, address, 0, 0).Error())
 		}
-		servers, transports = append(servers, s), append(transports, transport)
+		servers, transports = append(servers, s), append(transports, link)
 	}
 	return servers
 }

@@ -15,8 +15,8 @@
 //   - An entry from Propose is applied only if the state has the data keys of its values, even if a backup is
 //     restored concurrently.
 //   - Propose reports no success for a value whose data key is wrapped under a destroyed key version.
-//   - The leader destroys no key version that wraps a data key, unless the whole key is deleted. After a rotation, it
-//     rewraps the data keys under the newest version: see [FSM.Rewrap].
+//   - The leader destroys no key version that wraps a data key. After a rotation, it rewraps the data keys under
+//     the newest version: see [FSM.Rewrap].
 //   - A backup is verified before Raft receives it.
 //
 // A host that calls raft.NewRaft itself must take the precautions that [node.NewRaft] lists. Every host must restore

@@ -10,6 +10,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
@@ -17,6 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/envelope"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/raftfsm"
 )
 
@@ -52,11 +54,11 @@ func (s *server) rotate() {
 	must(s.t, err)
 }
 
-// rotateBeforeRewrap rotates the key, and disables version 1 so that the leader cannot rewrap its data keys.
+// rotateBeforeRewrap disables version 1 so that the leader cannot rewrap its data keys, and lets an operator rotate.
 func (s *server) rotateBeforeRewrap() {
 	s.t.Helper()
 	must(s.t, s.node.DisableKey(s.t.Context(), "rows@1"))
-	s.rotate()
+	clustertest.Call(s.cluster, s.cluster.Members[0], api.KeyRotate, api.KeyRequest{Key: "rows"}, nil)
 }
 
 // deleteNow deletes key versions with the shortest waiting period, and leaves time for their destruction.
@@ -134,7 +136,10 @@ func TestAKeyWithARuleIsNotRewrappedUnasked(t *testing.T) {
 		must(t, err)
 		a.cluster.Approve(rule.ID, 1)
 		a.cluster.Done(rule.ID)
-		a.rotate()
+		clustertest.WithApprovals(a.cluster, func() error {
+			_, err := a.node.RotateKey(t.Context(), "rows", node.RequestID{})
+			return err
+		})
 		virtualtime.Sleep(6 * time.Minute)
 		a.expectWarning("the program must call Rewrap itself")
 		if a.logged.contains("cannot rewrap") {
@@ -206,27 +211,57 @@ func TestADataKeyThatRacesWithTheDestruction(t *testing.T) {
 	})
 }
 
-func TestDeletingTheWholeKeyOnlyWarns(t *testing.T) {
+func TestTheLastVersionThatWrapsDataKeysCannotBeDeleted(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		a := startServers(t, 1)[0]
+		refused := func(ref string) {
+			t.Helper()
+			err := a.node.DeleteKey(t.Context(), ref, time.Millisecond)
+			if err == nil || !strings.Contains(err.Error(), "wraps 1 data key of the host program") {
+				t.Fatalf("%s: %v", ref, err)
+			}
+		}
+		a.put("row", "value")
+		refused("rows")
+		refused("rows@1")
+		a.rotateBeforeRewrap()
+		a.deleteNow("rows@1")
+		refused("rows")
+		refused("rows@2") // the data key is under version 1, and needs another version to move to
+		must(t, a.node.UndeleteKey(t.Context(), "rows@1"))
+		must(t, a.node.EnableKey(t.Context(), "rows@1"))
+		a.expect("row", "value")
+	})
+}
+
+// A deletion from an older release, or one that overtakes the first data key, is not refused.
+func TestAWholeKeyThatWrapsDataKeysIsNotDestroyed(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		a := startServers(t, 1)[0]
+		a.put("row", "value")
+		_, err := clustertest.LocalOf(a.node).ProposeAsSelf(t.Context(), &fsm.KeyDelete{Name: "rows", After: 1})
+		must(t, err)
+		virtualtime.Sleep(2 * time.Minute)
+		a.expectVersion(1, api.VersionPending, 1)
+		a.expectWarning("the deletion of key versions waits")
+		if a.set(t.Context(), "pending", nil) == nil {
+			t.Error("a write was accepted under a deleted key")
+		}
+		must(t, a.node.UndeleteKey(t.Context(), "rows"))
+		a.expect("row", "value")
+	})
+}
+
+func TestAValueUnderADestroyedVersionIsNotStored(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		a := startServers(t, 1)[0]
 		a.put("row", "value")
 		sealed, err := a.Seal(t.Context(), []byte("late"), []byte("late"))
 		must(t, err)
-		a.rotateBeforeRewrap()
+		id, underOld := a.dataKey("row")
+		a.rotateAndRewrap()
 		a.deleteNow("rows@1")
-		must(t, a.node.DeleteKey(t.Context(), "rows", 2*time.Minute))
-		virtualtime.Sleep(time.Minute)
-		a.expectVersion(1, api.VersionPending, 1) // undeleting the key must still save the values
-		a.expectWarning("values will be lost")
-		if a.set(t.Context(), "pending", nil) == nil {
-			t.Error("a write was accepted under a deleted key")
-		}
-
-		virtualtime.Sleep(2 * time.Minute)
-		a.expectVersion(1, api.VersionDestroyed, 1)
-		if a.set(t.Context(), "destroyed", nil) == nil {
-			t.Error("a write was accepted under a destroyed key")
-		}
+		must(t, raftfsm.PutUnchecked(t.Context(), a.FSM, id, underOld)) // as release 0.6.0 can leave it
 		_, err = a.Propose(t.Context(), setEntry("late", sealed), sealed)
 		if !errors.Is(err, raftfsm.ErrVersionDestroyed) || a.rows.get("late") != nil {
 			t.Errorf("a value that was sealed before the destruction: %v", err)

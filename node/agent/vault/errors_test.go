@@ -28,12 +28,8 @@ func TestRotateLeavesADisabledKey(t *testing.T) {
 	s.must("PUT db/keys/part/rotate", "")
 
 	blind := s.another(agent.FromClient(s.limited(fsm.Rotate)))
-	for key, warned := range map[string]bool{"off": true, "part": false} {
-		status, said := blind.ask("PUT db/keys/"+key+"/rotate", "")
-		if status != 200 || strings.Contains(fmt.Sprint(said["warnings"]), "nodectl key disable") != warned {
-			t.Errorf("%s without the right to list: %d %v", key, status, said)
-		}
-	}
+	blind.refuses("PUT db/keys/off/rotate", "", 400, "nodectl key enable db/off@3")
+	blind.must("PUT db/keys/part/rotate", "")
 }
 
 func TestErrorsNameTheCause(t *testing.T) {

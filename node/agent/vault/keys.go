@@ -267,37 +267,12 @@ func (s *server) findExistingKey(ctx context.Context, q *request) (key api.Key, 
 	return key, err == nil, err
 }
 
-// allDisabled reports whether some of the versions are disabled, and none is enabled.
-func allDisabled(versions []api.KeyVersion) bool {
-	return slices.ContainsFunc(versions, isAvailable) &&
-		!slices.ContainsFunc(versions, func(v api.KeyVersion) bool { return v.State == api.VersionEnabled })
-}
-
-// rotateKey adds a version to a key. It refuses a disabled key, which a new version would make usable again. The check
-// is best effort: the client may be permitted to rotate the key but not to read it, and an operator may disable the key
-// after the lookup. In those cases the rotation succeeds with a warning.
+// rotateKey adds a version to a key.
 func rotateKey(s *server, ctx context.Context, q *request) (*response, error) {
-	key, err := s.lookUpKey(ctx, q.keyName)
-	switch {
-	case err != nil && !isDenied(err):
-		return nil, err
-	case err == nil && allDisabled(key.Versions):
-		return nil, invalid("key %s is disabled, and rotating it would make it usable again: "+
-			"an operator must run nodectl key enable %s or nodectl key rotate %[1]s",
-			q.keyName, agent.Ref(q.keyName, key.Newest))
-	}
-
-	key, err = s.custodian.RotateKey(ctx, q.keyName)
+	key, err := s.custodian.RotateKey(ctx, q.keyName)
 	s.keyCache.evict(q.keyName)
 	if err != nil {
 		return nil, s.explain(ctx, err, api.VerbRotate, q.keyName)
-	}
-
-	isNewest := func(v api.KeyVersion) bool { return v.Number == key.Newest }
-	olderVersions := slices.DeleteFunc(slices.Clone(key.Versions), isNewest)
-	if allDisabled(olderVersions) {
-		q.warn("key %s was disabled, but its new version is enabled: to disable that too, "+
-			"run nodectl key disable %[1]s", q.keyName)
 	}
 	if warning := describe.MissingCertificateWarning(key); warning != "" {
 		q.warn("%s", warning)

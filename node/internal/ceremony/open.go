@@ -259,11 +259,32 @@ func (m *Manager) OpenOperatorChange(ctx context.Context, proposal fsm.Proposal,
 				return err
 			}
 		}
+		if err := checkRulesStayBacked(view, proposal.Approvals); err != nil {
+			return err
+		}
 		proposal.Operators = approval.NormaliseOperators(proposal.Operators)
 		req.Proposal = &proposal
 		return nil
 	}
 	return m.Open(ctx, fsm.CeremonyOperatorChange, options, fill)
+}
+
+// checkRulesStayBacked refuses to lower the operators' approvals below those of a key's rule, which that many operators
+// could then bypass by exporting the DKEK. It ignores a rule that has lost too many approvers to be changed.
+func checkRulesStayBacked(view *fsm.View, approvals int) error {
+	cluster, _ := view.Cluster()
+	set := cluster.Operators
+	if approvals < 1 || approvals >= set.Approvals {
+		return nil
+	}
+	for record := range view.NewestRules() {
+		if rule := record.Rule; rule.Approvals > approvals && rule.Spare(view.Approvers(rule, set), set) >= 0 {
+			return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
+				"the policy cannot require fewer approvals than the %d of key %s, whose rule could then be bypassed: "+
+					"first run nodectl key rule set %[2]s --approvals %d", rule.Approvals, record.Name, approvals)}
+		}
+	}
+	return nil
 }
 
 // Open opens a ceremony of the given kind. It builds a request from the latest replicated state, and

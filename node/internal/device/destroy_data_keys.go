@@ -8,7 +8,7 @@ import (
 )
 
 // destroyUnlessNeeded proposes the destruction of due, the versions in view whose waiting period is over. It leaves a
-// version pending while that version wraps data keys of the host program, unless the whole key is due.
+// version pending while that version wraps data keys of the host program.
 //
 // The state machine cannot make this check, because the data keys are not part of its state.
 func (r *Reconciler) destroyUnlessNeeded(ctx context.Context, view *fsm.View, due []fsm.VersionRef) error {
@@ -27,10 +27,6 @@ func (r *Reconciler) destroyUnlessNeeded(ctx context.Context, view *fsm.View, du
 	if err := r.proposeDestroys(ctx, others); err != nil || len(wrapping) == 0 {
 		return err
 	}
-	// While any version can still be used or undeleted, the operators may expect the host's values to survive.
-	if len(wrapping) == countLiveVersions(view, key) {
-		return r.proposeDestroys(ctx, wrapping)
-	}
 
 	unneeded := func() []fsm.VersionRef {
 		counts := dataKeys.CountByVersion()
@@ -42,14 +38,4 @@ func (r *Reconciler) destroyUnlessNeeded(ctx context.Context, view *fsm.View, du
 	// Count again in a frozen table. A data key that was wrapped before the deletion may still be on its way into
 	// the log. After that, the host refuses to store one under a deleted version.
 	return dataKeys.Freeze(ctx, func() error { return r.proposeDestroys(ctx, unneeded()) })
-}
-
-// countLiveVersions returns the number of versions of key that have not been destroyed.
-func countLiveVersions(view *fsm.View, key *fsm.Key) (count int) {
-	for version := range view.Versions(key.ID) {
-		if version.State.Live() {
-			count++
-		}
-	}
-	return count
 }

@@ -45,11 +45,7 @@ func (s *Server) dataKeyWarnings(w *warnings, view *fsm.View) {
 		}
 	}
 
-	isWholeKeyDeleted := view.KeyDeleted(key)
-	w.addIf(api.TopicDeletedInUse, pending.count > 0 && isWholeKeyDeleted,
-		"the host program's values will be lost, because the whole key that wraps its data keys is being deleted: %s. "+
-			"To keep the values, run nodectl key undelete %s", pending, key.Name)
-	w.addIf(api.TopicDeletedInUse, pending.count > 0 && !isWholeKeyDeleted,
+	w.addIf(api.TopicDeletedInUse, pending.count > 0,
 		"the deletion of key versions waits, because they wrap data keys of the host program: %s. "+
 			"Meanwhile, the values under those data keys may be unreadable. Run nodectl key undelete %s@VERSION, "+
 			"and delete the version again after the leader has rewrapped its data keys under a newer one",

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
@@ -46,6 +47,11 @@ func (k *Keys) Create(ctx context.Context, caller local.Caller, spec Spec) error
 	if err := k.checkLostVersionConflict(ctx, k.node.View(), plan, noPublicKeyHash); err != nil {
 		return operr.Wrap(err, "create key")
 	}
+	if spec.RotateEvery != 0 {
+		if err := k.awaitRotationPermit(ctx, caller, plan.requestID, spec.Name, spec.RotateEvery); err != nil {
+			return operr.Wrap(err, "create key")
+		}
+	}
 	if _, err := k.createVersion(ctx, plan); err != nil {
 		return operr.Wrap(err, "create key %s", spec.Name)
 	}
@@ -53,7 +59,8 @@ func (k *Keys) Create(ctx context.Context, caller local.Caller, spec Spec) error
 }
 
 // Rotate generates a new version of the named key, with the same guarantees as [Keys.Create], and
-// returns its number. If requestID is zero, a new ID is generated.
+// returns its number. If requestID is zero, a new ID is generated. If the key has an approval rule, the
+// rotation needs approvals. Only an operator can rotate a disabled key.
 func (k *Keys) Rotate(ctx context.Context, caller local.Caller, name string, requestID fsm.RequestID) (uint64, error) {
 	if err := k.CheckReady(); err != nil {
 		return 0, err
@@ -94,6 +101,14 @@ func (k *Keys) rotate(
 	if scheduled && !k.isRotationDue(view, key) {
 		return key.Newest, nil
 	}
+	if !isRetry && !scheduled {
+		if err := view.CheckStaysDisabled(k.node.ActorOf(caller).Who, key); err != nil {
+			return 0, operr.Wrap(err, "rotate key")
+		}
+		if err := k.awaitRotationPermit(ctx, caller, requestID, name, 0 /* no schedule */); err != nil {
+			return 0, operr.Wrap(err, "rotate key")
+		}
+	}
 	var number uint64
 	if !isRetry {
 		// This is the key's next number, or a higher one if lost versions have to be skipped.
@@ -115,6 +130,33 @@ func (k *Keys) rotate(
 		return 0, operr.Wrap(err, "rotate key %s", name)
 	}
 	return version.N, nil
+}
+
+// awaitRotationPermit obtains the approvals, if any, that the named key's rule requires for a rotation, or for a
+// schedule with the given interval. It is called before the device does any work, so that no object occupies a slot
+// during the wait. The errors are those of [Keys.AwaitPermit].
+func (k *Keys) awaitRotationPermit(
+	ctx context.Context, caller local.Caller, requestID fsm.RequestID, name string, interval time.Duration,
+) error {
+	// If a restore has dropped the key's rule from the state, wait until it is back.
+	if err := k.awaitRuleRestored(ctx, name); err != nil {
+		return err
+	}
+	if !k.node.View().RotationNeedsApproval(name) {
+		return nil
+	}
+	permit := &fsm.Permit{
+		By:     k.node.ActorOf(caller).Who,
+		Rotate: &fsm.RotationTerms{Name: name, Every: interval.Milliseconds(), Workload: caller.Workload},
+	}
+	return k.AwaitPermit(ctx, func(latest *fsm.View) *fsm.Permit {
+		_, isCommitted := latest.VersionByRequest(requestID) // another attempt has consumed the permit
+		isApproved := latest.Permitting(permit, k.node.CurrentLogTime(latest)) != nil
+		if isCommitted || isApproved || !latest.RotationNeedsApproval(name) {
+			return nil
+		}
+		return permit
+	})
 }
 
 // newestDeletedError explains why a key for which [fsm.View.TakesVersions] is false cannot get a new

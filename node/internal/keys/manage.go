@@ -2,6 +2,7 @@ package keys
 
 import (
 	"context"
+	"fmt"
 	"log/slog"
 	"maps"
 	"math"
@@ -10,6 +11,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/text"
@@ -202,14 +204,16 @@ func (k *Keys) proposeChange(
 	})
 }
 
-// CheckChange applies two checks that the state machine cannot, because they depend on what nodes know
-// locally. It returns nil for a command that does not enable, disable or delete key versions.
+// CheckChange applies the checks that the state machine cannot, because they depend on what nodes know
+// locally. It returns nil for a command that does not enable, disable, delete or schedule key versions.
 //
 //   - If the host program has declared that it encrypts its own Raft log with a key, the key's newest
 //     version must not be disabled or deleted, since the program could then neither write nor start.
+//   - The key that wraps the host program's data keys must not lose its last version.
 //   - A restore can drop a key's approval rule from the state, until a node that has pinned the rule
-//     adds it again. Meanwhile the key must not be enabled or deleted, since the state machine would
-//     require no approvals. CheckChange waits for the rule as long as the [ApprovalOptions] in ctx allow.
+//     adds it again. Meanwhile the key must not be enabled, deleted or given a schedule, since the state
+//     machine would require no approvals. CheckChange waits for the rule as long as the [ApprovalOptions]
+//     in ctx allow.
 func (k *Keys) CheckChange(ctx context.Context, body fsm.Body) error {
 	ruleKeyName := fsm.RuleKeyName(body) // empty unless the command enables or deletes versions
 	subjectToRule := ruleKeyName != ""
@@ -224,6 +228,8 @@ func (k *Keys) CheckChange(ctx context.Context, body fsm.Body) error {
 	case *fsm.KeyDelete:
 		name, version = b.Name, b.Version
 		mayStopNewest = b.Ranges == "" // version ranges cannot include the newest version
+	case *fsm.KeySchedule:
+		name, subjectToRule = b.Name, b.Every != 0
 	}
 	if !mayStopNewest && !subjectToRule {
 		return nil
@@ -238,9 +244,41 @@ func (k *Keys) CheckChange(ctx context.Context, body fsm.Body) error {
 		}
 	}
 	if subjectToRule {
-		return k.awaitRuleRestored(ctx, name)
+		if err := k.awaitRuleRestored(ctx, name); err != nil {
+			return err
+		}
+	}
+	if deletion, ok := innerKeyChange(body).(*fsm.KeyDelete); ok {
+		return k.checkKeepsDataKeys(k.node.View(), deletion) // awaitRuleRestored has brought the view up to date
 	}
 	return nil
+}
+
+// checkKeepsDataKeys refuses a deletion that would leave no version of the key that wraps the host program's data keys.
+// They could then not be rewrapped, and all of the program's values would become unreadable at once.
+func (k *Keys) checkKeepsDataKeys(view *fsm.View, deletion *fsm.KeyDelete) error {
+	dataKeys, key, ok := k.node.HostDataKeys(view)
+	if !ok || key.Name != deletion.Name || view.KeyDeleted(key) {
+		return nil
+	}
+	selectsAll := deletion.Version == 0 && deletion.Ranges == ""
+	counts, total := dataKeys.CountByVersion(), 0
+	for version := range view.Versions(key.ID) {
+		isSelected := selectsAll || version.N == deletion.Version || deletion.Ranges.Has(version.N)
+		if !isSelected && !version.State.Deleted() {
+			return nil
+		}
+		if version.State.Live() {
+			total += counts[version.N]
+		}
+	}
+	if total == 0 {
+		return nil
+	}
+	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
+		"key %s wraps %s of the host program, whose values would all be lost without it: "+
+			"to replace a version, first run nodectl key rotate %[1]s; to stop its use, run nodectl key disable %[1]s",
+		key.Name, words.Count(total, "data key"))}
 }
 
 // DestroyExcept lets an operator stop waiting for the given nodes when a version is destroyed. Normally,

@@ -11,7 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
-// Under dual control, some changes, such as adding a client or deleting a key early, need the approval
+// Under dual control, some changes, such as adding a client or deleting a key, need the approval
 // of several operators. An fsm.Permit describes one such change, and the operators approve it in a permit
 // ceremony. The code in this file opens that ceremony and waits for the approvals.
 //
@@ -147,12 +147,18 @@ func findPermitCeremony(view *fsm.View, permit *fsm.Permit, reason string, now i
 func (k *Keys) openPermitCeremony(ctx context.Context, options ApprovalOptions, permit *fsm.Permit) error {
 	ctx, cancel := local.WithProposeTimeout(ctx)
 	defer cancel()
+	if permit.Rotate != nil || permit.FullWait {
+		feature := "the request to " + permit.String() + " needs approvals, which"
+		if err := k.node.RequireCommandVersion(ctx, fsm.KeyPermitsSince, feature); err != nil {
+			return err
+		}
+	}
 	// openCeremony prepares a ceremony request, and has the callback complete it.
 	err := k.openCeremony(ctx, options, func(_ context.Context, view *fsm.View, request *fsm.CeremonyRequest) error {
 		request.Kind = fsm.CeremonyPermit
 		request.Permit = permit
-		if permit.Import != nil {
-			request.Rule = view.Rule(permit.Import.Name).Ref()
+		if name := permit.RuleKeyName(); name != "" {
+			request.Rule = view.Rule(name).Ref()
 		}
 		request.Purpose = fmt.Sprintf("%.200s", permit)
 		return nil
@@ -177,7 +183,7 @@ func permitPendingError(view *fsm.View, ceremony *fsm.Ceremony, permit *fsm.Perm
 		approvers = "operators and the key's approvers"
 	}
 	// Dual control is not always the reason: adding a client that fetches backups needs a permit regardless, and so
-	// does an import into a key with an approval rule.
+	// does a new version of a key with an approval rule.
 	prefix := ""
 	if view.DualControl() {
 		prefix = "dual control: "

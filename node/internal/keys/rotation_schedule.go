@@ -29,7 +29,7 @@ const (
 
 // SetRotationSchedule schedules the named key for automatic rotation, which is normally due when its
 // newest version is as old as interval. No rotation is performed while that version is not enabled. An
-// interval of zero removes the schedule.
+// interval of zero removes the schedule. Any other change needs approvals if the key has an approval rule.
 func (k *Keys) SetRotationSchedule(
 	ctx context.Context, caller local.Caller, requestID fsm.RequestID, name string, interval time.Duration,
 ) error {

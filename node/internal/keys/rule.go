@@ -3,9 +3,11 @@ package keys
 import (
 	"bytes"
 	"context"
+	"fmt"
 	"slices"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
@@ -62,8 +64,36 @@ func (k *Keys) RuleTerms(ctx context.Context, change RuleRequest) (fillTermsFunc
 		rule, err := change.resolveRule(view)
 		request.Change = &fsm.RuleChange{Name: change.Key, Rule: rule}
 		request.Rule = view.Rule(change.Key).Ref() // the rule that is replaced
-		return err
+		if err != nil {
+			return err
+		}
+		return checkPolicyBacksRule(view, change.Key, rule)
 	}, nil
+}
+
+// checkPolicyBacksRule refuses a rule that requires more approvals than the cluster's policy. That many operators can
+// export the DKEK, and use the key elsewhere, so the rule would promise more than it provides.
+//
+// A key that has such a rule already can still change its approvers, and a rebuild can restore the rule of a backup.
+func checkPolicyBacksRule(view *fsm.View, name string, rule fsm.KeyRule) error {
+	cluster, _ := view.Cluster()
+	set := cluster.Operators
+	current := view.Rule(name)
+	isNoStricter := current != nil && rule.Approvals <= current.Rule.Approvals
+	if rule.Approvals <= set.Approvals || isNoStricter || view.Rebuilding() {
+		return nil
+	}
+	if rule.Approvals > len(rule.Named()) {
+		return nil // the state machine refuses a rule with too few approvers, and reports that
+	}
+	remedy := fmt.Sprintf("run nodectl operator policy --approvals %d", rule.Approvals)
+	if missing := rule.Approvals - len(set.Operators); missing > 0 {
+		remedy = fmt.Sprintf("add %s with nodectl operator add, and %s", words.Count(missing, "more operator"), remedy)
+	}
+	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
+		"key %s cannot require %d approvals, because the policy lets %s export the DKEK and so bypass the rule: "+
+			"set the rule with --approvals %d, or first %s",
+		name, rule.Approvals, words.Count(set.Approvals, "operator"), set.Approvals, remedy)}
 }
 
 // resolveRule returns the requested rule, with the approvers' names resolved to their public keys in

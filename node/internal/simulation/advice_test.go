@@ -218,7 +218,8 @@ func (h *history) change(count int) {
 		case 0:
 			h.createKey()
 		case 1, 2:
-			h.try(api.KeyRotate, api.KeyRequest{Key: name})
+			h.say("%s is rotated", name)
+			_ = h.callWithApprovals(h.ctx(), api.KeyRotate, api.KeyRequest{Key: name}, nil) // it may be refused
 		case 3:
 			h.try(api.KeyDisable, api.KeyRequest{Key: version})
 		case 4:

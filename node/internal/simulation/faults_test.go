@@ -316,7 +316,9 @@ func (w *world) finish() {
 	for _, name := range those(w.keyNames(), w.lives) {
 		if w.settings[name].copies > len(w.members) {
 			w.requireWarning(api.TopicCopies, name+" cannot be rotated")
-			w.rotate(w.operator(), name)
+			if w.canPermit(name) {
+				w.rotate(w.operator(), name)
+			}
 		}
 	}
 }

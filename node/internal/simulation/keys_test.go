@@ -160,15 +160,22 @@ func (m model) lives(name string) bool {
 func (w *world) rotate(c caller, name string) {
 	w.say("%v rotates %s", c, name)
 	expected := append(w.unlessDevices(w.settings[name]), c.unlessMakes(name)...)
-	// keys.md: "Rotating requires one version that is not deleted, although it may be disabled".
+	// keys.md: "Rotation requires at least one version that is not deleted".
 	if !w.lives(name) {
 		expected = append(expected, api.CodeWrongState)
 	}
-	var key api.Key
-	if refusal := w.ask(c, api.KeyRotate, api.KeyRequest{Key: name}, &key, expected...); refusal != nil {
-		need(w.unlessDevices(w.settings[name]) != nil && w.lowerCopies(name, refusal))
-		w.ask(c, api.KeyRotate, api.KeyRequest{Key: name}, &key)
+	// keys.md: "Only an operator can rotate a disabled key".
+	staysDisabled := !slices.Contains(w.cluster.Operators, c.person) &&
+		!slices.ContainsFunc(w.inState(api.VersionEnabled), func(v *version) bool { return v.name == name })
+	if staysDisabled {
+		expected = append(expected, api.CodeWrongState)
 	}
+	var key api.Key
+	if refusal := w.askPermitted(c, name, api.KeyRotate, api.KeyRequest{Key: name}, &key, expected...); refusal != nil {
+		need(!staysDisabled && w.unlessDevices(w.settings[name]) != nil && w.lowerCopies(name, refusal))
+		w.askPermitted(c, name, api.KeyRotate, api.KeyRequest{Key: name}, &key)
+	}
+	keysStop.require(!staysDisabled || w.settings[name].scheduled, "%s was disabled, and %v has rotated it", name, c)
 	keysStop.require(w.lives(name) || w.settings[name].scheduled, "%s was deleted, and has a new version", name)
 	w.made(c, key)
 }

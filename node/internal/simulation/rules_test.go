@@ -166,6 +166,33 @@ func (w *world) askApproved(c caller, v *version, route string, request, answer 
 	w.spend(c.at, p)
 }
 
+// canPermit reports whether the cluster's command version allows the rotation of a key.
+func (w *world) canPermit(name string) bool {
+	return w.rules[name] == nil || w.newestView().CommandVersion() >= fsm.KeyPermitsSince
+}
+
+// askPermitted is ask for a rotation or a new schedule, which the operators and the approvers of the key's rule permit.
+// The step ends if the cluster's command version has no such permits.
+func (w *world) askPermitted(c caller, name, route string, request, answer any, expected ...api.Code) *api.Error {
+	if w.rules[name] == nil {
+		return w.ask(c, route, request, answer, expected...)
+	}
+	need(w.canPermit(name))
+	w.reviveRule(name)
+	p := permit{c.person, route, ref{name: name}}
+	refusal := w.ask(c, route, request, answer, append(expected, api.CodeUnapproved, api.CodeTooMany)...)
+	need(refusal == nil || refusal.Code != api.CodeTooMany)
+	if refusal != nil && refusal.Pending != nil {
+		w.approved[p]++
+		w.approveByBoth(refusal.Pending.Ceremony, name)
+		refusal = w.ask(c, route, request, answer, expected...)
+	}
+	if refusal == nil {
+		approvals.require(w.spend(c.at, p), "%v: %s of %s", c, route, name)
+	}
+	return refusal
+}
+
 // requestUses gets approvals for several signatures, and makes some or all of them.
 func (w *world) requestUses() {
 	c, v, count := w.somewhere(w.cluster.Operators[0]), w.ruledPair(), 3

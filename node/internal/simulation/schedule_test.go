@@ -15,7 +15,11 @@ func (w *world) setSchedule() {
 	s.scheduled = s.scheduled || 0 < s.every && s.every < fsm.MaxRotationInterval
 	w.say("%v has %s rotated every %v", c, name, s.every)
 	request := api.KeyScheduleRequest{Key: name, RotateEverySeconds: int64(s.every.Seconds())}
-	need(w.ask(c, api.KeySchedule, request, nil) == nil)
+	if s.every == 0 || s.every == w.settings[name].every {
+		need(w.ask(c, api.KeySchedule, request, nil) == nil)
+	} else {
+		need(w.askPermitted(c, name, api.KeySchedule, request, nil) == nil)
+	}
 	w.settings[name] = s
 }
 

@@ -337,7 +337,7 @@ func (d *diff) compareKey(want Key) error {
 	}
 
 	if !exists {
-		d.changes = append(d.changes, &operator.KeyChange{After: after, Tokens: tokens})
+		d.changes = append(d.changes, &operator.KeyChange{After: after, Tokens: tokens, Rule: d.oldRules[want.Name]})
 		return d.checkNewKey(want.Place, after)
 	}
 

@@ -42,7 +42,7 @@ end, even after Ctrl-C or an error. Afterwards key list shows it as destroyed, w
 its public key, and the audit log shows its creation and deletion. The wrapped key
 remains in backups taken during the run, and in the nodes' logs until their next
 snapshot. Under dual control, the key is destroyed only after the policy's waiting
-period, and is pending deletion until then.
+period. If its deletion needs another operator's approval, it is only disabled.
 
 Run the command as an operator, or as a user with the create, sign and manage
 permissions. It reports and skips any node that does not respond, or whose device

@@ -40,8 +40,10 @@ type speedRun struct {
 	duration time.Duration // the length of each measurement
 	levels   []int         // the concurrency levels to measure
 
+	isOperator  bool   // the caller is an operator
 	keyName     string // the name of the temporary key
 	deleteAfter int64  // the waiting period of the key's deletion, in seconds
+	onlyDisable bool   // the key's deletion would need approvals
 	nodes       []*speedNode
 	request     api.SignRequest
 	imprecise   bool // some measurement counted fewer than minSignatures
@@ -70,7 +72,7 @@ func (r *speedRun) run(ctx context.Context, s *cli.Session) (*speedResult, error
 	if err := r.prepareRequest(ctx); err != nil {
 		return nil, err
 	}
-	if err := r.chooseWaitingPeriod(ctx); err != nil {
+	if err := r.chooseCleanup(ctx); err != nil {
 		return nil, err
 	}
 	if err := r.checkNodes(ctx, probeTimeout, r.probe); err != nil {
@@ -130,7 +132,8 @@ func (r *speedRun) prepareRequest(ctx context.Context) error {
 	}
 	// An operator may use any key name. A client is restricted to its actions (Verbs) and key name prefixes.
 	prefix := ""
-	if who.Role != api.Operator {
+	r.isOperator = who.Role == api.Operator
+	if !r.isOperator {
 		for _, verb := range []api.Verb{api.VerbCreate, api.VerbSign, api.VerbManage} {
 			if len(who.Prefixes) == 0 || !slices.Contains(who.Verbs, verb) {
 				return cli.WithHint("run this as an operator, or as a user who may create, sign and manage",
@@ -152,18 +155,29 @@ func (r *speedRun) prepareRequest(ctx context.Context) error {
 	return nil
 }
 
-// chooseWaitingPeriod sets r.deleteAfter to the policy's waiting period if dual control is on, because an earlier
-// deletion would need approvals. Otherwise the temporary key is destroyed immediately.
-func (r *speedRun) chooseWaitingPeriod(ctx context.Context) error {
-	var policy api.Policy
-	if _, err := r.nodes[0].failover.Do(ctx, api.PolicyShow, nil, &policy); err != nil {
+// chooseCleanup decides how the temporary key is disposed of without approvals. Normally it is destroyed immediately.
+// Under dual control, it is deleted with the policy's waiting period, or only disabled if that needs approvals too.
+func (r *speedRun) chooseCleanup(ctx context.Context) error {
+	c := r.nodes[0].failover
+	policy, err := c.PolicyShow(ctx)
+	if err != nil || !describe.HasDualControl(policy) {
 		return err
 	}
-	if policy.DualControl != nil && *policy.DualControl {
-		r.deleteAfter = policy.DeleteAfterSeconds
-		r.app.Infof("note: dual control is on, so the temporary key will be pending deletion for %s",
-			describe.Seconds(r.deleteAfter))
+	if r.isOperator {
+		operators, err := c.OperatorList(ctx)
+		if err != nil {
+			return err
+		}
+		r.onlyDisable = operators.Approvals > 1
 	}
+	if r.onlyDisable {
+		r.app.Infof("note: dual control is on, so the temporary key will be disabled until you run nodectl key delete %s",
+			r.keyName)
+		return nil
+	}
+	r.deleteAfter = policy.DeleteAfterSeconds
+	r.app.Infof("note: dual control is on, so the temporary key will be pending deletion for %s",
+		describe.Seconds(r.deleteAfter))
 	return nil
 }
 
@@ -252,10 +266,13 @@ func (r *speedRun) measureWithTempKey(ctx context.Context, s *cli.Session) (*spe
 	return result, err
 }
 
-// deleteKey deletes the temporary key with the waiting period r.deleteAfter.
+// deleteKey deletes the temporary key with the waiting period r.deleteAfter, or disables it.
 func (r *speedRun) deleteKey(ctx context.Context, s *cli.Session) error {
 	ctx, cancel := context.WithTimeout(ctx, cleanupTimeout)
 	defer cancel()
+	if r.onlyDisable {
+		return s.Call(ctx, api.KeyDisable, api.KeyRequest{Key: r.keyName}, nil)
+	}
 	return s.Call(ctx, api.KeyDelete, api.KeyDeleteRequest{Key: r.keyName, AfterSeconds: &r.deleteAfter}, nil)
 }
 

@@ -29,7 +29,8 @@ days, unless the cluster's policy or --after sets another. Until then, key undel
 cancels the deletion. Only the time in which the cluster runs counts, and key show
 prints what is left. A period of less than a minute, even from the policy, is treated
 as immediate and requires confirmation or --yes. Old disks and backups are not erased.
-The name of a destroyed key cannot be reused.
+The name of a destroyed key cannot be reused. Under dual control, an operator's deletion
+needs approval, so use key disable in an emergency.
 
 The key stops working immediately, not at the end of the period. A warning reports who
 last used it, which you can check beforehand with key show. During the period, cluster

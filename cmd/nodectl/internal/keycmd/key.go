@@ -39,15 +39,16 @@ func Command(a *cli.App) *cobra.Command {
 	//   - WithApprovalFlags adds --reason, --wait, --no-wait and --approve-within, if approvals may be needed.
 	//   - WithDualControl adds the same flags, and signs the calling operator's own approval automatically.
 	return cli.GroupCommand("key", "create, use, rotate and destroy keys",
-		a.WithRequestIDFlag(keyCreate(a)), a.WithRequestIDFlag(keyImport(a)),
+		a.WithApprovalFlags(a.WithRequestIDFlag(keyCreate(a))), a.WithRequestIDFlag(keyImport(a)),
 		a.WithApprovalFlags(keyImportBackup(a)), keyExport(a), keyExportAll(a),
 		keyList(a), keyShow(a), keyPublic(a),
 		a.WithApprovalFlags(keySign(a)), keyVerify(a), keyEncrypt(a),
 		a.WithApprovalFlags(keyDecrypt(a)), a.WithApprovalFlags(keyDerive(a)), a.WithApprovalFlags(keyMAC(a)),
 		keyImportCA(a), keyAttest(a),
 		certcmd.CSRCommand(a), certcmd.Command(a), keyRule(a), keySet(a),
-		a.WithApprovalFlags(keyRequest(a)), a.WithRequestIDFlag(keySchedule(a)),
-		a.WithRequestIDFlag(keyChange(a, "rotate", "add a version and make it the newest", api.KeyRotate)),
+		a.WithApprovalFlags(keyRequest(a)), a.WithApprovalFlags(a.WithRequestIDFlag(keySchedule(a))),
+		a.WithApprovalFlags(a.WithRequestIDFlag(
+			keyChange(a, "rotate", "add a version and make it the newest", api.KeyRotate))),
 		a.WithRequestIDFlag(keyChange(a, "disable", "disable a key, or one version", api.KeyDisable)),
 		a.WithApprovalFlags(a.WithRequestIDFlag(
 			keyChange(a, "enable", "enable a disabled key or version", api.KeyEnable))),
@@ -242,11 +243,10 @@ func keyChange(a *cli.App, verb, short, route string) *cobra.Command {
 	switch verb {
 	case "rotate":
 		details = "Previous versions are unchanged, so NAME@1 continues to work.\n" +
-			"The new version is enabled, even if all others are disabled."
+			"The new version is enabled, so only an operator can rotate a disabled key.\n" +
+			"If the key has an approval rule, the rotation needs approval."
 	case "disable":
 		details += "\nPrograms that use a disabled version fail at once. A warning shows who used it last."
-		details += "\nnodectl key rotate would add a usable version, so stop any timers that run it.\n" +
-			"The key's own schedule does not rotate it while its newest version is disabled."
 	case "undelete":
 		details += "\nNAME@1-40 and NAME@1-3,7 select several versions."
 		check = checkKeyOrRanges

@@ -20,7 +20,9 @@ func keySchedule(a *cli.App) *cobra.Command {
 		Long: `Rotates a key automatically whenever its newest version is DURATION old. DURATION
 must be at least an hour, or 0 to remove the schedule. If the newest version is
 already that old, the key is rotated at once. A key whose newest version is disabled
-or deleted is not rotated. One node performs the rotations for the whole cluster.`,
+or deleted is not rotated. One node performs the rotations for the whole cluster.
+
+If the key has an approval rule, a new schedule needs approval, but its rotations do not.`,
 		Example: "  nodectl key schedule db/backup --rotate-every 90d\n  nodectl key schedule db/backup --rotate-every 0",
 		RunE: func(c *cobra.Command, args []string) error {
 			ctx, cancel := a.Context(c)

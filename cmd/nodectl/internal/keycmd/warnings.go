@@ -65,31 +65,23 @@ func DescribeDeletionEffects(
 // describeDataKeyEffect returns a warning if ref includes versions that wrap data keys of a host program, or "".
 // selected has the versions in ref, and is empty if ref is the whole key.
 func describeDataKeyEffect(ref string, key api.Key, selected fsm.VersionRanges) string {
-	var deletedCount, totalCount int // numbers of data keys
-	isWholeKey := true
+	count, leavesVersion := 0, false
 	for _, v := range key.Versions {
-		if describe.IsLiveVersion(v) || v.State == api.VersionPending {
-			totalCount += v.DataKeys
-		}
 		switch {
 		case !describe.IsLiveVersion(v):
 		case selected == "" || selected.Has(uint64(v.Number)):
-			deletedCount += v.DataKeys
+			count += v.DataKeys
 		default:
-			isWholeKey = false
+			leavesVersion = true
 		}
 	}
-	switch {
-	case isWholeKey && totalCount > 0:
-		return fmt.Sprintf("%s wraps %s of the host program: once the whole key is destroyed, "+
-			"all of the program's encrypted values are lost", key.Name, words.Count(totalCount, "data key"))
-	case deletedCount > 0:
-		return fmt.Sprintf("%s still wraps %s of the host program, so its destruction will wait. "+
-			"The values under those data keys may be unreadable until you run nodectl key undelete %[1]s. "+
-			"Delete it only after the leader has rewrapped the data keys under a newer version",
-			ref, words.Count(deletedCount, "data key"))
+	if count == 0 || !leavesVersion { // the node refuses to delete the last version
+		return ""
 	}
-	return ""
+	return fmt.Sprintf("%s still wraps %s of the host program, so its destruction will wait. "+
+		"The values under those data keys may be unreadable until you run nodectl key undelete %[1]s. "+
+		"Delete it only after the leader has rewrapped the data keys under a newer version",
+		ref, words.Count(count, "data key"))
 }
 
 // describeVersionDeletion returns a warning if ref, which names the given version of key, is the key's newest or last

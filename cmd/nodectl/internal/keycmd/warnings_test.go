@@ -28,7 +28,7 @@ func TestADeletionWarnsOfDataKeys(t *testing.T) {
 		"rows@4":   "rows@4 still wraps 2 data keys",
 		"rows@3-4": "rows@3-4 still wraps 2 data keys",
 		"rows@5":   "rows@5 still wraps 4 data keys",
-		"rows":     "rows wraps 7 data keys of the host program: once the whole key is destroyed",
+		"rows":     "",
 	} {
 		got := strings.Join(DescribeDeletionEffects(t.Context(), call, ref), "\n")
 		if !strings.Contains(got, want) || (want == "" && got != "") {

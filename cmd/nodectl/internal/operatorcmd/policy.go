@@ -27,10 +27,10 @@ shares that have no settings of their own. With flags, it opens a ceremony that 
 the specified settings and leaves the others unchanged.
 
 With --dual-control, these actions need as many operators' approvals as a ceremony:
-adding a client or extending its permissions, creating a join token, deleting a key
-sooner than the policy's waiting period, relaxing a limit, wiping a device, and
-deleting a quarantined object. Turning it on revokes all join tokens, and gives pending
-deletions the policy's full waiting period.
+adding a client or extending its permissions, creating a join token, an operator's
+deletion of a key, shortening a deletion's waiting period, relaxing a limit, wiping a
+device, and deleting a quarantined object. Turning it on revokes all join tokens, and
+gives pending deletions the policy's full waiting period.
 
 With --require-audit, a node without a required audit sink refuses key operations and
 changes. Every member must have such a sink when you turn it on. Turning it off needs no

@@ -117,8 +117,9 @@ func (o *loner) tryKeys() {
 	for _, route := range []string{api.KeyRotate, api.KeyDisable, api.KeyEnable} {
 		o.try(route, api.KeyRequest{Key: "old"})
 	}
-	o.try(api.KeyDelete, api.KeyDeleteRequest{Key: "old"})
+	o.together(api.KeyDelete, api.KeyDeleteRequest{Key: "old"})
 	o.try(api.KeyUndelete, api.KeyRequest{Key: "old"})
+	o.try(api.KeyDelete, api.KeyDeleteRequest{Key: "old@1"})
 	o.try(api.KeyDelete+" sooner", api.KeyDeleteRequest{Key: "old", AfterSeconds: new(int64(0))})
 }
 
@@ -157,6 +158,8 @@ func (o *loner) tryUses() {
 	o.try(api.KeyUses, api.KeyUsesRequest{Key: "ec", Verb: api.VerbSign, Count: 2})
 	o.try(api.KeySign+" ruled", sign)
 	o.try(api.KeyDelete+" ruled", api.KeyDeleteRequest{Key: "ec"})
+	o.try(api.KeyRotate+" ruled", api.KeyRequest{Key: "ec"})
+	o.try(api.KeySchedule+" ruled", api.KeyScheduleRequest{Key: "ec", RotateEverySeconds: 86400})
 }
 
 func (o *loner) tryCeremonies() {

@@ -28,7 +28,7 @@ var operatorOutcomes = []struct {
 	{[2]string{"yes", "asks"}, []string{
 		"client.add", "client.set more", "client.limit looser", "client.unlimit",
 		"token.create",
-		"key.delete sooner",
+		"key.delete", "key.delete sooner",
 		"device.wipe", "device.aside delete",
 		"key.import-open",
 	}},
@@ -36,7 +36,7 @@ var operatorOutcomes = []struct {
 		"key.sign", "key.verify", "key.encrypt", "key.decrypt", "key.derive", "key.mac", "random",
 		"key.create", "key.import", "device.aside", "key.rotate", "key.labels", "key.schedule",
 		"key.certificate-set", "key.attestation-add", "key.import-send",
-		"key.delete", "key.undelete",
+		"key.undelete",
 		"key.disable", "key.disable-marked", "key.enable", "key.enable-marked",
 		"client.remove", "client.set", "client.limit", "token.remove",
 		"member.remove", "member.leave",
@@ -58,6 +58,7 @@ var operatorOutcomes = []struct {
 		"dkek.create", "dkek.import", "dkek.reshare", "dkek.rekey", "dkek.drill", "dkek.export", "dkek.escrow",
 		"device.replace",
 		"key.export", "key.rule", "key.set", "key.request", "key.sign ruled", "key.delete ruled",
+		"key.rotate ruled", "key.schedule ruled",
 	}},
 	{[2]string{"no", "no"}, []string{
 		"key.fetch", "cluster.go-on",

@@ -8,7 +8,6 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
@@ -28,13 +27,9 @@ func TestNoApproverCanBeLostWhomARuleNeeds(t *testing.T) {
 			key              string
 			approvals, spare int
 		}{{"a", 2, 2}, {"b", 3, 1}, {"c", 4, 0}} {
-			clustertest.Call(c, m, api.KeyRuleSet, api.KeyRuleRequest{Key: step.key, Approvals: step.approvals}, new(api.Ceremony))
-			for row := range m.View().Ceremonies() {
-				if row.Outcome == fsm.OutcomeOpen {
-					c.Approve(row.ID, 1)
-					c.Done(row.ID)
-				}
-			}
+			id := clustertest.OpenStricterRule(c, step.key, step.approvals)
+			c.Approve(id, 1)
+			c.Done(id)
 			s, warnings := clustertest.StatusOn(c, m, api.TopicWeakness)
 			if s.CanLose.Operators != step.spare || strings.Contains(warnings, "would lock key "+step.key) != (step.spare == 0) {
 				t.Errorf("with %d of 4 approvers, %d keys can be lost: %s", step.approvals, s.CanLose.Operators, warnings)

@@ -53,7 +53,7 @@ func (f *loginFixture) sessionOf(sub string) string {
 // ceremony returns the ID of the ceremony whose approval a refused request needs.
 func (a answer) ceremony() (id fsm.CeremonyID) {
 	a.t.Helper()
-	a.want(403, "needs the approval")
+	a.want(403, "ceremony")
 	_, err := hex.Decode(id[:], regexp.MustCompile(`[0-9a-f]{32}`).Find([]byte(a.body)))
 	clustertest.Must(a.t, err)
 	return id
@@ -104,7 +104,10 @@ func TestOnlyTheRequestingWorkloadCanDelete(t *testing.T) {
 	inCluster(t, 3, func(t *testing.T, f *loginFixture) {
 		f.addSharedLogin()
 		m, app, toy := f.Follower(), f.sessionOf("repo:acme/app"), f.sessionOf("repo:acme/toy")
-		f.ask(m, "POST", "transit/keys/k/rotate", toy, "").want(200, "")
+		rotate := func(session string) answer { return f.ask(m, "POST", "transit/keys/k/rotate", session, "") }
+		f.Approve(rotate(toy).ceremony(), 1)
+		rotate(app).ceremony()
+		rotate(toy).want(200, "")
 		f.ask(m, "POST", "transit/keys/k/config", app, `{"deletion_allowed":true}`).want(200, "")
 		f.Approve(f.ask(m, "DELETE", "transit/keys/k", app, "").ceremony(), 1)
 		f.ask(m, "DELETE", "transit/keys/k", toy, "").ceremony()

@@ -38,7 +38,7 @@ func TestUnchangedSettingsVoidNoRequest(t *testing.T) {
 		clustertest.MakeKey(t, m, "plain")
 		unchanged(m.OpenKeyRule(ctx, "plain", 0, nil, ifChanged))
 		succeeds(opens(m.OpenKeyRule(ctx, "k", 1, nil, ifChanged)))
-		waiting := opens(m.OpenKeyRule(ctx, "k", 2, nil, ifChanged))
+		waiting := opens(m.OpenKeyRule(ctx, "k", 1, []string{c.Operators[0].Name}, ifChanged))
 
 		same := fsm.Proposal{Operators: []fsm.Operator{c.Operators[0].Public(), c.Operators[1].Public()}, Approvals: 1}
 		unchanged(m.OpenGovern(ctx, same, ifChanged))

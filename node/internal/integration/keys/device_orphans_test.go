@@ -81,8 +81,10 @@ func TestAVersionThatTheLogHasLostStaysUnderItsRule(t *testing.T) {
 		f.Create(m, "root", hsm.ECDSAP256)
 		var acknowledged crypto.PublicKey
 		revertDataAfter(t, m, func() {
-			_, err := m.RotateKey(t.Context(), "root", clustertest.RequestID(1))
-			clustertest.Must(t, err)
+			clustertest.WithApprovals(f.Cluster, func() error {
+				_, err := m.RotateKey(t.Context(), "root", clustertest.RequestID(1))
+				return err
+			})
 			key, err := m.Key(t.Context(), "root@2")
 			clustertest.Must(t, err)
 			acknowledged = key.Public()

@@ -41,12 +41,7 @@ func startRuled(t *testing.T) ruled {
 
 func (r ruled) setRule(name string) {
 	r.t.Helper()
-	opened, err := r.Leader().OpenKeyRule(r.t.Context(), name, 2, []string{r.Operators[0].Name, r.Operators[1].Name, r.Operators[2].Name},
-		node.CeremonyOptions{})
-	if err != nil {
-		r.t.Fatal(err)
-	}
-	r.Approve(opened.ID, 1)
+	r.Approve(clustertest.OpenStricterRule(r.Cluster, name, 2, r.Operators[:3]...), 1)
 }
 
 func (r ruled) create(name string, keyType hsm.KeyType) *node.Key {

@@ -7,7 +7,6 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
-	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -43,9 +42,7 @@ func TestEveryImportIntoAKeyNeedsApprovals(t *testing.T) {
 					return err
 				}
 				clustertest.Must(t, asHost(1)())
-				rule, err := m.OpenKeyRule(ctx, "k", 2, nil, node.CeremonyOptions{})
-				clustertest.Must(t, err)
-				f.Approve(rule.ID, 1)
+				f.Approve(clustertest.OpenStricterRule(f.Cluster, "k", 2), 1)
 
 				for i, way := range []struct {
 					name string

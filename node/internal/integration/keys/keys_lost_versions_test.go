@@ -58,7 +58,10 @@ func (h history) create(name string, keyType hsm.KeyType) {
 
 func (h history) rotate(name string) {
 	h.t.Helper()
-	h.must(h.Leader().RotateKey(h.t.Context(), name, fsm.RequestID{}))
+	clustertest.WithApprovals(h.Cluster, func() error {
+		_, err := h.Leader().RotateKey(h.t.Context(), name, fsm.RequestID{})
+		return err
+	})
 }
 
 func (h history) setRule(name string) {

@@ -48,7 +48,7 @@ func TestOldDataAcceptsNoImportIntoAnExistingKey(t *testing.T) {
 			return err
 		}
 		clustertest.Must(t, importVersion(1))
-		rule, err := m.OpenKeyRule(ctx, "k", 2, nil, node.CeremonyOptions{})
+		rule, err := m.OpenKeyRule(ctx, "k", 1, nil, node.CeremonyOptions{})
 		clustertest.Must(t, err)
 		f.Approve(rule.ID, 1)
 

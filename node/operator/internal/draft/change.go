@@ -3,6 +3,7 @@ package draft
 import (
 	"context"
 	"fmt"
+	"reflect"
 	"slices"
 	"time"
 
@@ -105,7 +106,7 @@ func OrderChanges(changes []plan.Change) ([]plan.Terms, error) {
 
 	// addKey depends on the rule changes, and addClient on both the rule changes and the key changes.
 	for _, c := range keys {
-		o.addKey(c)
+		o.addKeyAndSchedule(c)
 	}
 	for _, c := range clients {
 		if err := o.addClient(c); err != nil {
@@ -145,6 +146,31 @@ func (o *ordering) markApproversNeeded(rule api.KeyRule) {
 	for _, fingerprint := range plan.ClientApprovers(rule) {
 		o.neededApprovers[fingerprint] = true
 	}
+}
+
+// addKeyAndSchedule adds the steps of a key change. If the key has an approval rule before or after the plan, a new
+// schedule can need a ceremony of its own. It then gets a separate step, which follows all others for that key.
+func (o *ordering) addKeyAndSchedule(c plan.KeyChange) {
+	finalRule := c.Rule
+	if change := o.rules[c.After.Name]; change != nil {
+		finalRule = change.After
+	}
+	if !c.SetsSchedule() || (c.Rule.Approvals == 0 && finalRule.Approvals == 0) {
+		o.addKey(c)
+		return
+	}
+	schedule := plan.KeyChange{After: c.After, Rotated: c.Rotated, Rule: finalRule}
+	if c.Before == nil {
+		c.After.RotateEverySeconds, schedule.Rotated = 0, time.Now().UTC()
+	} else {
+		c.After.RotateEverySeconds = c.Before.RotateEverySeconds
+	}
+	schedule.Before = new(c.After)
+	if !reflect.DeepEqual(c.Before, &c.After) {
+		o.addKey(c)
+	}
+	o.markApproversNeeded(finalRule)
+	o.add(phaseGrant, &schedule)
 }
 
 // addKey adds the steps of a key change. Their phases depend on how the key's client list changes.

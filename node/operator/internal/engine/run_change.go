@@ -222,8 +222,8 @@ func (c *keyRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.C
 			return none, err
 		}
 	}
-	if interval := want.RotateEverySeconds; key.RotateEverySeconds != interval {
-		_, err = r.Client.KeySchedule(ctx, api.KeyScheduleRequest{Key: want.Name, RotateEverySeconds: interval})
+	if key.RotateEverySeconds != want.RotateEverySeconds {
+		_, err = verbs.SendGuarded(ctx, r.verbsFor(step), r.Client.KeySchedule, c.ScheduleRequest())
 	}
 	if err != nil || !c.ChangesPolicy() { // a key's policy is its clients and copies, which need a ceremony
 		return none, err

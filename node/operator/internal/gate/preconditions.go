@@ -64,6 +64,9 @@ func (g *Gate) CheckPreconditions(ctx context.Context, step *plan.Step, req *fsm
 	case *plan.PolicyChange:
 		return g.confirmPreviousPolicy(ctx, step, terms)
 	case *plan.KeyChange:
+		if req.Permit != nil { // the step only sets a schedule
+			return g.confirmPreviousRule(ctx, step, req, terms.Rule)
+		}
 		return g.confirmPreviousKeySettings(ctx, step, req, terms)
 	case *plan.RuleChange:
 		return g.confirmPreviousRule(ctx, step, req, terms.Before)

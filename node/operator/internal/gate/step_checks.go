@@ -193,6 +193,12 @@ func checkClientStep(change *plan.ClientChange, req *fsm.CeremonyRequest) error 
 // starts from the approval rule and the clients shown in the review. The previous number of copies
 // is left to [Gate.confirmPreviousKeySettings].
 func checkKeyStep(change *plan.KeyChange, step *plan.Step, req *fsm.CeremonyRequest) error {
+	if req.Permit != nil { // the step gives a schedule to a key with an approval rule
+		if !verify.PermitMatches(req.Permit, change.ScheduleRequest()) {
+			return errors.New("the ceremony permits something other than the rotation schedule of this step")
+		}
+		return checkRuleMatchesReview(req, change.Rule)
+	}
 	previousClients := wire.JoinFunc(req.KeyPolicy.Before.Clients, dkek.Fingerprint.String) // joined with "; "
 	return cmp.Or(
 		verify.KeyPolicyChange(req, change.Request(step.CeremonyTerms())),

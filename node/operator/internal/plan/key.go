@@ -41,6 +41,18 @@ func (c *KeyChange) ChangesPolicy() bool {
 	return c.Before != nil && (c.Before.Copies != c.After.Copies || !slices.Equal(c.Before.Clients, c.After.Clients))
 }
 
+// SetsSchedule reports whether the key gets a rotation schedule, or another interval. That needs a permit if the key has
+// an approval rule.
+func (c *KeyChange) SetsSchedule() bool {
+	interval := c.After.RotateEverySeconds
+	return interval != 0 && (c.Before == nil || c.Before.RotateEverySeconds != interval)
+}
+
+// ScheduleRequest returns the API request that sets or removes the key's rotation schedule.
+func (c *KeyChange) ScheduleRequest() api.KeyScheduleRequest {
+	return api.KeyScheduleRequest{Key: c.After.Name, RotateEverySeconds: c.After.RotateEverySeconds}
+}
+
 // Explain implements [Change]. It describes a change that is not yet part of a plan, and so assumes that the plan's
 // deadline will be in 24 hours.
 func (c *KeyChange) Explain() review.Step { return c.explain(time.Now().Add(24 * time.Hour)) }
@@ -69,7 +81,7 @@ func (c *KeyChange) explain(deadline time.Time) review.Step {
 			s.Final = fmt.Sprintf("key %s becomes due for rotation at %s", next.Name, words.Time(due))
 		}
 	}
-	if c.ChangesPolicy() && c.Rule.Approvals > 0 {
+	if (c.ChangesPolicy() || c.SetsSchedule()) && c.Rule.Approvals > 0 {
 		s.Details = append(s.Details, "needs the approval of "+describe.RuleFromWire(c.Rule).String())
 	}
 	for _, name := range c.Tokens {
@@ -115,11 +127,15 @@ func (c *KeyChange) Describe(step *Step) (Facts, error) {
 		return facts, errors.New("the name, type, usage and legacy permission of a key cannot change; " +
 			"create a new key instead")
 	}
-	if c.ChangesPolicy() {
+	switch {
+	case c.ChangesPolicy():
 		facts.Ceremony = fsm.CeremonyKeyPolicy
 		facts.RequestFields = []string{"KeyPolicy"} // the optional fields that the ceremony request may have
 		facts.Approvers = ClientApprovers(c.Rule)
-	} else {
+	case c.SetsSchedule() && c.Rule.Approvals > 0:
+		facts.Ceremony, facts.RequestFields = fsm.CeremonyPermit, []string{"Permit"}
+		facts.Approvers = ClientApprovers(c.Rule)
+	default:
 		facts.Unapproved = "creating a key, or changing its labels or schedule, does not wait for approvals"
 	}
 	if slices.Equal(next.Clients, []string{NoClient}) {

@@ -99,7 +99,7 @@ func ReturningOperatorWarnings(
 func (x *explainer) explainPermit(ctx context.Context) {
 	permit := x.request.Permit
 	if permit.Delete != nil {
-		// The permit shortens the waiting period of a key's deletion, which it describes as a key operation.
+		// The permit describes a key's deletion as a key operation.
 		x.explainUse(permit.Delete, x.session.Trust.LookupCaller(ctx, permit.Delete.By.String()))
 		return
 	}
@@ -129,6 +129,14 @@ func (x *explainer) explainPermit(ctx context.Context) {
 		x.addRow(fmt.Sprintf("version %d", permit.Import.Version), "identified as "+permit.Import.Source.String())
 		x.addRow("what it allows", "a key from outside this cluster becomes that version, and protects new data if it "+
 			"is the newest. Whoever has a copy can use it without approvals, for example in the cluster that it came from")
+	case permit.Rotate != nil:
+		if every := permit.Rotate.Every; every != 0 {
+			x.addRow("schedule", "every "+words.Duration(time.Duration(every)*time.Millisecond)+", without further approvals")
+		}
+		x.addRow("what it allows", "a new version becomes the default for all requests, which cannot be undone")
+		if workload := permit.Rotate.Workload; !workload.IsZero() {
+			x.addRow("only for workload", workloadText(workload))
+		}
 	case permit.Device != nil: // a wipe, or the deletion of a quarantined object (one unknown to the cluster)
 		device := permit.Device
 		x.addRow("device", fmt.Sprintf("%s %s of node %s", device.Kind, device.Serial, x.session.NodeName(device.Node)))

@@ -25,7 +25,8 @@ import (
 // A GuardedRequest is an API request that may need an approved permit under dual control.
 type GuardedRequest interface {
 	api.ClientAddRequest | api.ClientSetRequest | api.ClientLimitRequest | api.ClientUnlimitRequest |
-		api.TokenCreateRequest | api.KeyDeleteRequest | api.MemberRemoveRequest | api.WipeRequest | api.AsideRequest
+		api.TokenCreateRequest | api.KeyDeleteRequest | api.MemberRemoveRequest | api.WipeRequest | api.AsideRequest |
+		api.KeyScheduleRequest
 }
 
 // PermitMatches reports whether permit allows the change in request and nothing more, except that
@@ -59,13 +60,20 @@ func PermitMatches[R GuardedRequest](permit *fsm.Permit, request R) bool {
 		})
 
 	case api.KeyDeleteRequest:
-		if permit.Delete == nil || req.AfterSeconds == nil {
+		if permit.Delete == nil {
 			return false
 		}
 		// A key is deleted after a delay, which the permit has in After. There, 0 selects the delay in the
 		// cluster's policy, so a request for an immediate deletion becomes a delay of 1 ms.
-		delayMillis := max(*req.AfterSeconds*1000, 1)
+		var delayMillis int64
+		if req.AfterSeconds != nil {
+			delayMillis = max(*req.AfterSeconds*1000, 1)
+		}
 		return permit.Delete.After == delayMillis && permit.Delete.Ref() == req.Key
+
+	case api.KeyScheduleRequest:
+		want := fsm.RotationTerms{Name: req.Key, Every: req.RotateEverySeconds * 1000}
+		return want.Every != 0 && permit.Rotate != nil && *permit.Rotate == want
 
 	case api.MemberRemoveRequest:
 		// A removal needs a permit only if the request sets AcceptLoss, which allows it to leave fewer
