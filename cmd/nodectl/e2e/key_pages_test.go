@@ -28,7 +28,8 @@ func (d *deployment) followKeysPage() {
 	alice.run(guide.next("key decrypt"))
 	r.says(alice.run(guide.next("key schedule")), "every 30 days")
 	alice.repeat(guide.next("key show"), `last used.*\(decrypt`)
-	r.says(alice.run(guide.next("key delete")), "type yes", "pending deletion", "nodectl key undelete db/orders@1")
+	deletion := alice.start(guide.next("key delete")).approvedBy(d.at("bob"), "nodectl approve ID")
+	r.says(deletion, "type yes", "pending deletion", "nodectl key undelete db/orders@1")
 
 	alice.run("nodectl key decrypt db/orders --in secret-2.enc | cmp - secret.txt")
 	alice.repeat("nodectl key decrypt db/orders@1 --in secret.enc", "is pending deletion")

@@ -284,7 +284,7 @@ openssl verify -CAfile ca-1.pem -crl_check -CRLfile crl.pem acme.pem`)
 func (ca *openBaoCA) recoverFromRotation() {
 	ca.alice.run("nodectl key schedule openbao/ca-1 --rotate-every 30d; nodectl key rotate openbao/ca-1")
 	ca.checkFails("expected public key data of type string")
-	ca.alice.run("nodectl key delete openbao/ca-1@2")
+	ca.alice.start("nodectl key delete openbao/ca-1@2").approvedBy(ca.at("bob"), "nodectl approve ID")
 	if _, err := ca.admin.start(ca.checkCommands()).result(); err == nil {
 		ca.t.Error("deleting the new version has repaired the CA, but the page says that it does not")
 	}

@@ -119,7 +119,7 @@ func (s *caSession) renewAndRollOver() {
 	alice := s.at("alice")
 	s.sign(s.page.next("--renew"), "(7300 days)", "Example Issuing CA", "example.org")
 	alice.run("nodectl key certificate show ca/root@1 | cmp - root-renewed.crt")
-	s.sign(s.page.next("rollover"), "ca/root@1", "ca/root@2", "key compromise")
+	s.sign(s.page.next("rollover"), "rotate key ca/root", "ca/root@1", "ca/root@2", "key compromise")
 	alice.run(opensslRequest + "-x509 -keyout partner.key -subj /CN=Partner -days 3650 -out partner.crt")
 	s.sign(s.page.next("--cross"), `CA certificate for CN="Partner"`, "example.net")
 	const verify = "openssl verify -crl_check_all -CRLfile root.crl -CRLfile root-2.crl "
