@@ -17,8 +17,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
-// All examples in the help and in the code blocks of the manual are valid command lines. Those that usually
-// need approvals show --wait, unless the command waits by default.
+// All examples in the help and in the code blocks of the manual are valid command lines.
 func TestExamplesAreUnderstood(t *testing.T) {
 	testtier.Long(t)
 	var pages []string
@@ -36,9 +35,6 @@ func TestExamplesAreUnderstood(t *testing.T) {
 			if err := checkCommand(args); err != nil {
 				t.Errorf("%s: nodectl %s: %v", place, strings.Join(args, " "), err)
 			}
-			if omitsWait(args) {
-				t.Errorf("%s: nodectl %s: add --wait", place, strings.Join(args, " "))
-			}
 		}
 	}
 	for _, page := range pages {
@@ -52,29 +48,6 @@ func TestExamplesAreUnderstood(t *testing.T) {
 		t.Errorf("only %d commands were found in the manual", found)
 	}
 	eachCommand(func(c *cobra.Command) { check(c.CommandPath()+" --help", "```\n"+c.Example) })
-}
-
-func TestOmittedWaitFlagsAreFound(t *testing.T) {
-	for line, want := range map[string]bool{
-		"--key alice.pem client add --name a":   true,
-		"client add --name a --wait":            false,
-		"key delete old --after 0s":             true,
-		"key delete old":                        false,
-		"dkek escrow --threshold 2":             true,
-		"--addr unix:/s dkek escrow /media/usb": false,
-	} {
-		if got := omitsWait(strings.Fields(line)); got != want {
-			t.Errorf("%s: got %t, want %t", line, got, want)
-		}
-	}
-}
-
-// omitsWait reports whether a command line usually needs approvals, and does not wait for them. Commands at a node's
-// socket are exempt: they need no approvals, or they follow them.
-func omitsWait(args []string) bool {
-	line := strings.Join(args, " ")
-	atSocket := strings.Contains(line, "--addr unix:") || socketStep.MatchString(line)
-	return usuallyNeedsApprovals.MatchString(line) && !waitFlag.MatchString(line) && !atSocket
 }
 
 func TestWrongExamplesAreFound(t *testing.T) {
@@ -104,13 +77,6 @@ var (
 	sentence = regexp.MustCompile(`(?:^| )(?:#|//) .*|^\s*(?:nodectl|hint|warning|note|fix): .*`)
 	// The page tests write these blocks, in which the program's advice is wrapped at any word.
 	generatedOutput = regexp.MustCompile("(?s)<!-- output [^\n]*-->\n```text\n.*?```")
-
-	usuallyNeedsApprovals = regexp.MustCompile(`^(--\S+ \S+ )*(client (add|set|unlimit)|cluster token( -|$)|` +
-		`cluster remove .*--accept-loss|key delete .*--after|dkek (escrow|export|import)|` +
-		`device (replace|wipe|quarantine delete)|key (rule (set|remove)|request|set )|operator (add|remove|policy -))`)
-	// These forms of the commands work only at a node's socket, which they find without --addr.
-	socketStep = regexp.MustCompile(`^dkek (escrow /|(export|import) \S+\.pbe|import --escrow)`)
-	waitFlag   = regexp.MustCompile(` --(no-)?wait\b`)
 )
 
 // commandsIn returns the arguments of each call of nodectl in the fenced and indented blocks of a page.

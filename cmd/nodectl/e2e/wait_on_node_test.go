@@ -7,7 +7,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
-// With --wait, a command that continues an earlier command's ceremony can start before the approval. It prints what the
+// A command that continues an earlier command's ceremony can start before the approval. It prints what the
 // approvers must run, and completes without being repeated.
 func TestASecondStepWaitsForApprovals(t *testing.T) {
 	testtier.Long(t)
