@@ -316,7 +316,7 @@ rig-up: build-hardware ## Start a five-node cluster with emulated cards. For oth
 rig-rebuild: FROM = operator
 rig-rebuild: ## Erase the rig's nodes, and rebuild the cluster from operator/rebuild.backup. Use the same DEVICE as for rig-up.
 	bin/nodectl --cluster "$(FROM)/cluster.json" cluster backup inspect "$(FROM)/rebuild.backup" \
-		--escrow "$(FROM)/alice.escrow" --identity "$(FROM)/alice.key"
+		--escrow "$(FROM)" --identity "$(FROM)/alice.key"
 	$(COMPOSE) down -v -t 0
 	tar -c -C "$(FROM)" . | $(COMPOSE) run --rm -T --no-deps --entrypoint tar setup -x -C /operator
 	$(COMPOSE) up -d --no-build

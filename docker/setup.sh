@@ -16,7 +16,7 @@ prepare() {
 
 # enter PERSON NODE enters an escrow file. The node refuses it until the plan has come that far.
 enter() {
-	until nodectl --addr "unix:/nodes/$2/socket" dkek import --escrow "$1.escrow" --identity "$1.key" --with alice,bob >"$1.log" 2>&1; do
+	until nodectl --addr "unix:/nodes/$2/socket" dkek import --escrow . --identity "$1.key" --with alice,bob >"$1.log" 2>&1; do
 		sleep 1
 	done
 }
@@ -26,7 +26,7 @@ if [ -e rebuild.backup ]; then
 	enter alice a &
 	enter bob b &
 	nodectl --timeout 4m cluster setup $codes alice.person bob.person carol.person \
-		--from rebuild.backup --escrow alice.escrow --yes --retries 1 || { cat alice.log bob.log && exit 1; }
+		--from rebuild.backup --escrow . --yes --retries 1 || { cat alice.log bob.log && exit 1; }
 	rm -r rebuild.backup alice.log bob.log
 elif [ ! -e app.pem ]; then
 	for person in alice bob carol; do
@@ -36,7 +36,7 @@ elif [ ! -e app.pem ]; then
 	# Alice is the only operator, so dual control would add nothing.
 	nodectl cluster setup $codes alice.person bob.person carol.person --no-dual-control --yes --retries 1
 	for person in bob carol; do
-		nodectl dkek check "$(ls -t $person*.escrow | head -n 1)" --identity $person.key
+		nodectl dkek check . --identity $person.key
 	done
 	nodectl client new --out app.pem
 	nodectl client add --name app --public app.pem.pub --role user --prefix app/ --verbs create,sign,list

@@ -193,6 +193,7 @@ func (l *life) isToldSecrets() {
 		{"/v1/device/pin/change", []string{"PIN", "next PIN"}, 200},
 		{"/v1/device/pin/unblock", []string{"wrong SO-PIN", "last PIN"}, 403},
 		{"/v1/device/pin/unblock", []string{"SO-PIN", "last PIN"}, 200},
+		{"/v1/device/reseal/prepare", []string{seal, "next seal secret"}, 0},
 		{"/v1/device/reseal", []string{"next seal secret", seal}, 0},
 		{"/v1/device/reseal", []string{seal, "next seal secret"}, 0},
 	} {

@@ -27,7 +27,12 @@ import (
 //
 // It contains resealMagic, followed by the former secret (32 bytes) encrypted under the new one. The
 // [secret.Box] has the purpose resealPurpose, and authenticates resealMagic as its context.
+//
+// preparedResealFile has the same content, but is written while everything is still under the former secret. A start
+// with that secret ignores the file, and a start with the new one begins the change.
 const (
+	preparedResealFile = "next-seal"
+
 	resealFile    = "reseal"
 	resealMagic   = "KCRESEAL1\n"
 	resealPurpose = "reseal"
@@ -43,15 +48,8 @@ const (
 func (n *Node) Reseal(ctx context.Context, present, next *hsm.Secret) error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	switch {
-	case n.local.Context().Err() != nil:
-		return replog.ErrClosed
-	case n.Sealed() != nil:
-		return n.Sealed()
-	case next.Len() != secret.KeySize:
-		return local.Malformed("the new seal secret must be %d bytes long", secret.KeySize)
-	case next.Equal(present):
-		return local.Malformed("the new seal secret must differ from the current one")
+	if err := n.checkCanReseal(present, next); err != nil {
+		return err
 	}
 
 	// The node records when an operator last verified a backup copy of the secret. beginReseal clears that time,
@@ -80,10 +78,64 @@ func (n *Node) Reseal(ctx context.Context, present, next *hsm.Secret) error {
 	return nil
 }
 
+// PrepareReseal lets the node start with either present or next. Call it before you store next where the node reads its
+// seal secret, and call [Node.Reseal] afterwards: a restart is then safe at any point. A start with next completes the
+// change by itself. Only the secret of the latest call is accepted. The caller must wipe both secrets.
+func (n *Node) PrepareReseal(ctx context.Context, present, next *hsm.Secret) error {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	if err := n.checkCanReseal(present, next); err != nil {
+		return err
+	}
+	former, err := n.verifyReseal(present, next)
+	former.Wipe()
+	if err != nil || former != nil || n.local.SealSecretEquals(next) {
+		return err // nil if the change has already begun or is complete
+	}
+	// Changing the secret to itself has no effect, but reveals a device that would refuse the real change. By then the
+	// caller would have replaced the stored secret.
+	if err := n.resealDevice(ctx, n.newResealer(present, present)); err != nil {
+		return fmt.Errorf("node: reseal: nothing was changed: %w", err)
+	}
+	content, err := encodeResealFile(present, next)
+	if err != nil {
+		return err
+	}
+	return n.local.Files().Write(preparedResealFile, content)
+}
+
+// checkCanReseal returns an error if the node is not running unsealed, or next is not a usable new secret.
+func (n *Node) checkCanReseal(present, next *secret.Bytes) error {
+	switch {
+	case n.local.Context().Err() != nil:
+		return replog.ErrClosed
+	case n.Sealed() != nil:
+		return n.Sealed()
+	case next.Len() != secret.KeySize:
+		return local.Malformed("the new seal secret must be %d bytes long", secret.KeySize)
+	case next.Equal(present):
+		return local.Malformed("the new seal secret must differ from the current one")
+	}
+	return nil
+}
+
 // beginReseal verifies present and writes the reseal file, unless an earlier attempt has written it. It returns
 // a copy of the former secret, which the caller must wipe. If the change to next is already complete, it
 // returns nil without verifying present.
 func (n *Node) beginReseal(present, next *secret.Bytes) (*secret.Bytes, error) {
+	former, err := n.verifyReseal(present, next)
+	if err != nil || former != nil || n.local.SealSecretEquals(next) {
+		return former, err
+	}
+	if err := n.writeResealFile(present, next); err != nil {
+		return nil, err
+	}
+	return present.Clone(), nil
+}
+
+// verifyReseal checks that present is the secret to be replaced, unless the change to next is complete. If that change
+// has begun and is unfinished, it returns a copy of the former secret, which the caller must wipe.
+func (n *Node) verifyReseal(present, next *secret.Bytes) (*secret.Bytes, error) {
 	former, err := readFormerSeal(n.local.Files(), next)
 	if errors.Is(err, local.ErrSealed) {
 		return nil, &fsm.Error{Code: fsm.Conflict,
@@ -107,21 +159,26 @@ func (n *Node) beginReseal(present, next *secret.Bytes) (*secret.Bytes, error) {
 	if !n.local.SealSecretEquals(present) {
 		return nil, wrongSecretErr
 	}
-	if err := n.writeResealFile(present, next); err != nil {
+	return nil, nil
+}
+
+func encodeResealFile(present, next *secret.Bytes) ([]byte, error) {
+	box, err := secret.NewBox(next, resealPurpose)
+	if err != nil {
 		return nil, err
 	}
-	return present.Clone(), nil
+	content := []byte(resealMagic)
+	present.With(func(p []byte) { content = append(content, box.Seal(p, []byte(resealMagic))...) })
+	return content, nil
 }
 
 // writeResealFile clears the time at which a copy of present was verified, and then writes the reseal file.
 // If either step fails, it tries to undo both.
 func (n *Node) writeResealFile(present, next *secret.Bytes) error {
-	box, err := secret.NewBox(next, resealPurpose)
+	content, err := encodeResealFile(present, next)
 	if err != nil {
 		return err
 	}
-	content := []byte(resealMagic)
-	present.With(func(p []byte) { content = append(content, box.Seal(p, []byte(resealMagic))...) })
 	verifiedAt := n.sealCopyVerifiedAt.Load()
 	rollBack := func(cause error) error {
 		undoErr := n.undoBeginReseal(verifiedAt)
@@ -148,7 +205,25 @@ func (n *Node) undoBeginReseal(verifiedAt *time.Time) error {
 // readFormerSeal decrypts the reseal file with seal and returns the former secret. It returns nil if no reseal
 // is in progress. The error wraps [local.ErrSealed] if seal is not the new secret or the file is damaged.
 func readFormerSeal(f datadir.Files, seal *secret.Bytes) (*secret.Bytes, error) {
-	content, err := f.Read(resealFile)
+	return decryptResealFile(f, resealFile, seal)
+}
+
+// readFormerSealAtStartup is like [readFormerSeal], but also returns the former secret if seal is the new secret of a
+// change that was only prepared.
+func readFormerSealAtStartup(f datadir.Files, seal *secret.Bytes) (*secret.Bytes, error) {
+	former, err := readFormerSeal(f, seal)
+	if former != nil || err != nil {
+		return former, err
+	}
+	former, err = decryptResealFile(f, preparedResealFile, seal)
+	if errors.Is(err, local.ErrSealed) { // seal may be the present secret
+		return nil, nil
+	}
+	return former, err
+}
+
+func decryptResealFile(f datadir.Files, name string, seal *secret.Bytes) (*secret.Bytes, error) {
+	content, err := f.Read(name)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, nil
 	}
@@ -189,7 +264,18 @@ func (n *Node) reseal(ctx context.Context, r *local.Resealer) error {
 	if err := n.local.FinishReseal(r); err != nil {
 		return err
 	}
-	return n.local.Files().Remove(resealFile)
+	return n.removeResealFiles()
+}
+
+// removeResealFiles ends a reseal. The reseal file goes last, so that an interrupted removal is repeated.
+func (n *Node) removeResealFiles() error {
+	files := n.local.Files()
+	if _, err := files.Read(preparedResealFile); !errors.Is(err, fs.ErrNotExist) {
+		if err := files.Remove(preparedResealFile); err != nil {
+			return err
+		}
+	}
+	return files.Remove(resealFile)
 }
 
 func (n *Node) resealDevice(ctx context.Context, r *local.Resealer) error {
@@ -208,6 +294,11 @@ func (n *Node) resumeReseal(ctx context.Context, former, seal *secret.Bytes) (lo
 	identity, err := readIdentityDuringReseal(n.local.Files(), former, seal)
 	if err != nil {
 		return local.Identity{}, err
+	}
+	if _, err := n.local.Files().Read(resealFile); errors.Is(err, fs.ErrNotExist) { // the change was only prepared
+		if err := n.writeResealFile(former, seal); err != nil {
+			return local.Identity{}, err
+		}
 	}
 	// The device may be sealed under either secret.
 	if err := n.openDevice(ctx, seal); err != nil {
@@ -240,7 +331,7 @@ func (n *Node) resealAtStartup(ctx context.Context, r *local.Resealer) error {
 			return err
 		}
 	}
-	return n.local.Files().Remove(resealFile)
+	return n.removeResealFiles()
 }
 
 // readIdentityDuringReseal decrypts the identity file with the new secret, and falls back to the former one.

@@ -214,6 +214,9 @@ func TestResealRefusedByTheDevice(t *testing.T) {
 		}
 		copied := clustertest.ReadFile(r.Config.Memory, "seal-copy")
 		next := secret.Random(secret.KeySize)
+		if err := r.PrepareReseal(t.Context(), r.Seal, next); !errors.Is(err, hsm.ErrOwnSeal) {
+			t.Errorf("preparation: %v", err)
+		}
 		if err := r.Reseal(t.Context(), r.Seal, next); !errors.Is(err, hsm.ErrOwnSeal) || !strings.Contains(err.Error(), "nothing was changed") {
 			t.Errorf("reseal: %v", err)
 		}
@@ -224,6 +227,35 @@ func TestResealRefusedByTheDevice(t *testing.T) {
 		r.Start() // under the former secret
 		if err := r.Sealed(); err != nil {
 			t.Error(err)
+		}
+	})
+}
+
+// After the preparation, the node starts with whichever secret the machine stores.
+func TestPreparedResealStartsWithEitherSecret(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		r := startResealed(t)
+		present, next := r.Seal, secret.Random(secret.KeySize)
+		if err := r.PrepareReseal(t.Context(), secret.Random(secret.KeySize), next); !errors.Is(err, fsm.NotAllowed) {
+			t.Errorf("a preparation without the present secret: %v", err)
+		}
+		if err := r.PrepareReseal(t.Context(), present, next); err != nil {
+			t.Fatal(err)
+		}
+		for _, stored := range []*hsm.Secret{present, next} {
+			r.Crash()
+			r.cluster.Network.Resume(r.Host)
+			r.change(stored)
+			r.Start()
+			r.isWhole(stored)
+		}
+		r.opensNothing(present)
+		if clustertest.ReadFile(r.Config.Memory, "next-seal") != nil {
+			t.Error("the preparation is left")
+		}
+		if err := r.Reseal(t.Context(), present, next); err != nil {
+			t.Errorf("the repeated command: %v", err)
 		}
 	})
 }

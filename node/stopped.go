@@ -76,7 +76,7 @@ func (n *Node) loadForRecovery(ctx context.Context) (*approval.PinnedOperators, 
 	n.local.SetSealSecret(seal)
 	// A former secret exists only while a reseal (a change of the seal secret) is unfinished. The files may then
 	// be encrypted under either secret.
-	former, err := readFormerSeal(n.local.Files(), seal)
+	former, err := readFormerSealAtStartup(n.local.Files(), seal)
 	if err != nil {
 		return nil, err
 	}

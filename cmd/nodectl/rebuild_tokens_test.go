@@ -25,6 +25,7 @@ func TestASoftwareClusterMovesToTokens(t *testing.T) {
 	m.run("person new alice --no-passphrase")
 	m.run("person new bob --no-passphrase")
 	m.run("cluster setup alice.person bob.person --no-dual-control --yes " + m.prepare(m.Add("old")))
+	proctest.ShortenEscrowNames(t, ".")
 	for _, keyType := range []string{"aes-256", "hmac-256", "rsa-2048", "ecdsa-p256", "ed25519"} {
 		m.run("key create " + keyType + " --type " + keyType)
 	}

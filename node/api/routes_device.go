@@ -2,15 +2,16 @@ package api
 
 // The names of the routes for devices.
 const (
-	DeviceList       = "device.list"
-	DeviceInfo       = "device.info"
-	DeviceReplace    = "device.replace"
-	DeviceWipe       = "device.wipe"
-	DeviceRetire     = "device.retire"
-	DeviceAside      = "device.aside"
-	DeviceReseal     = "device.reseal"
-	DevicePINChange  = "device.pin-change"
-	DevicePINUnblock = "device.pin-unblock"
+	DeviceList          = "device.list"
+	DeviceInfo          = "device.info"
+	DeviceReplace       = "device.replace"
+	DeviceWipe          = "device.wipe"
+	DeviceRetire        = "device.retire"
+	DeviceAside         = "device.aside"
+	DeviceReseal        = "device.reseal"
+	DeviceResealPrepare = "device.reseal-prepare"
+	DevicePINChange     = "device.pin-change"
+	DevicePINUnblock    = "device.pin-unblock"
 )
 
 // deviceRoutes returns the routes for the members' devices. See [Route] for the fields.
@@ -45,6 +46,10 @@ func deviceRoutes() []Route {
 			Secrets: []string{"present seal secret", "new seal secret"}, Response: Ack{}, Changes: true,
 			Doing: "changing the seal secret",
 			Doc:   "Re-encrypts the node's key, share and software device under a new seal secret."},
+		{Name: DeviceResealPrepare, Method: post, Path: "/v1/device/reseal/prepare", Who: socketOnly(),
+			Secrets: []string{"present seal secret", "new seal secret"}, Response: Ack{}, Changes: true,
+			Doing: "preparing to change the seal secret",
+			Doc:   "Lets the node start with either seal secret. A start with the new one completes the change."},
 		{Name: DevicePINChange, Method: post, Path: "/v1/device/pin/change", Who: socketOnly(),
 			Secrets: []string{"present PIN", "new PIN"}, Response: Ack{}, Changes: true, Doing: "changing the PIN",
 			Doc: "Changes the PIN of the node's device."},

@@ -271,7 +271,7 @@ func TestKeysOnGenericCurvesAreAdoptedAndRebuilt(t *testing.T) {
 		must(t, err)
 
 		for _, person := range s.people[:2] {
-			s.escrows[person.Name], err = os.ReadFile(filepath.Join(person.folder, person.Name+".escrow"))
+			s.escrows[person.Name], err = os.ReadFile(escrowPath(person.folder, person.Name))
 			must(t, err)
 		}
 		s.setup.From = &operator.Rebuild{Backup: s.backUp()}

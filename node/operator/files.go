@@ -23,7 +23,8 @@ func (op *Operator) Backup(ctx context.Context, path string) (*fsm.BackupSummary
 	return localfile.WriteBackup(ctx, op.session, path)
 }
 
-// WriteEscrowFiles writes the files that the approved escrow assigns to a node, as NAME.escrow in the directory folder.
+// WriteEscrowFiles writes the files that the approved escrow assigns to a node, into the directory folder.
+// Each is named NAME-KCV-SHARING.escrow, after its owner, its DKEK and the start of its sharing ID.
 // The client must be connected to that node's Unix socket. Each file is synced and read back before the cluster records
 // it as written. WriteEscrowFiles returns the ceremony and the paths of the files that it has recorded, even after an
 // error. The ceremony ends soon after its last file is recorded.

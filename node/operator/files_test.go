@@ -49,7 +49,7 @@ func escrowFiles(t *testing.T, c *nodetest.Cluster) (files []operator.EscrowFile
 		person := api.EscrowPerson{Name: name, Recipient: key.Recipient().String(), Node: c.Members[0].Name}
 		request.People = append(request.People, person)
 		keys := func(context.Context) ([]*age.X25519Identity, error) { return []*age.X25519Identity{key}, nil }
-		files = append(files, operator.EscrowFile{Name: filepath.Join(folder, name+".escrow"), Identities: keys})
+		files = append(files, operator.EscrowFile{Name: name, Identities: keys})
 	}
 	_, err := operator.New(c.OperatorConfig(0)).Escrow(t.Context(), request)
 	must(t, err)
@@ -72,7 +72,7 @@ func escrowFiles(t *testing.T, c *nodetest.Cluster) (files []operator.EscrowFile
 	_, err = atNode(c, 0).Wait(t.Context(), written)
 	must(t, err)
 	for i := range files {
-		files[i].Content, err = os.ReadFile(files[i].Name)
+		files[i].Content, err = os.ReadFile(escrowPath(folder, files[i].Name))
 		must(t, err)
 	}
 	return files

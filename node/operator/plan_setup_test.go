@@ -17,6 +17,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek/escrow"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/escrowfile"
 	"github.com/keycustodian/keycustodian/internal/cluster/nodecode"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -174,7 +175,6 @@ func (s *site) checkResult(keepers ...int) {
 		t.Errorf("the escrow does not allow the collection of its files: %v", err)
 	}
 	for i, f := range s.people {
-		// After an interrupted escrow, the file has a longer name.
 		paths, _ := filepath.Glob(filepath.Join(s.people[keepers[i]].folder, f.Name+"*.escrow"))
 		isCurrent := func(path string) bool {
 			content, err := os.ReadFile(path)
@@ -238,6 +238,17 @@ func TestSetupIsFinishedByANewPlanAfterItsDeadline(t *testing.T) {
 	})
 }
 
+// escrowPath returns the path of a person's newest escrow file in folder, or "".
+func escrowPath(folder, person string) string {
+	files, _ := escrowfile.List(folder)
+	for _, f := range files {
+		if f.PersonName == person {
+			return f.Path
+		}
+	}
+	return ""
+}
+
 // runAndLoseKey is run for a person whose escrow key fits the plan, and then does not open the file.
 func (s *site) runAndLoseKey(ctx context.Context, f founder) error {
 	return s.run(ctx, &f, s.setup, func(int, string) { f.identity = s.people[2].identity })
@@ -252,14 +263,14 @@ func TestSetupChecksTheOwnEscrowFile(t *testing.T) {
 			if f.Name == "alice" {
 				return s.run(ctx, f, s.setup, nil)
 			}
-			wantText(t, s.runAndLoseKey(ctx, *f), "bob.escrow")
+			wantText(t, s.runAndLoseKey(ctx, *f), ".escrow")
 			return nil
 		})
 		s.checkResult(0, 0, 0)
 		bob := s.people[1]
-		wantText(t, s.runAndLoseKey(t.Context(), *bob), "bob.escrow")
+		wantText(t, s.runAndLoseKey(t.Context(), *bob), ".escrow")
 
-		path := filepath.Join(bob.folder, "bob.escrow")
+		path := escrowPath(bob.folder, "bob")
 		good, err := os.ReadFile(path)
 		must(t, err)
 		file, err := escrow.Parse(good)

@@ -184,7 +184,7 @@ func TestARebuildKeepsOnlyConfirmedPeople(t *testing.T) {
 		people, holders := s.setup.People, s.setup.Escrow
 		s.setup.Escrow = holders[:2]
 		s.both(s.once)
-		own, err := os.ReadFile(filepath.Join(s.people[0].folder, "alice.escrow"))
+		own, err := os.ReadFile(escrowPath(s.people[0].folder, "alice"))
 		must(t, err)
 		first := s.backUp()
 		virtualtime.Sleep(time.Minute)

@@ -54,7 +54,7 @@ func inLostSiteOn(t *testing.T, hosted bool, test func(*testing.T, *lostSite)) {
 		s.former = s.service()
 		for i, keeper := range []int{0, 1, 0} {
 			name := s.people[i].Name
-			s.escrows[name], _ = os.ReadFile(filepath.Join(s.people[keeper].folder, name+".escrow"))
+			s.escrows[name], _ = os.ReadFile(escrowPath(s.people[keeper].folder, name))
 		}
 		s.setup.From = &operator.Rebuild{Backup: s.backUp()}
 		s.setup.DKEK = &operator.DKEKSource{Escrow: s.escrows["alice"]}
@@ -515,7 +515,7 @@ func TestARehearsalSaysWhatComesBack(t *testing.T) {
 		other := newSite(t, nodetest.Options{})
 		other.both(func(ctx context.Context, f *founder) error { return other.run(ctx, f, other.setup, nil) })
 		file.Identities = other.people[0].keys
-		file.Content, _ = os.ReadFile(filepath.Join(other.people[0].folder, "alice.escrow"))
+		file.Content, _ = os.ReadFile(escrowPath(other.people[0].folder, "alice"))
 		wantText(t, rehearse(file), "last.backup requires the DKEK")
 	})
 }

@@ -3,7 +3,6 @@ package operator_test
 import (
 	"errors"
 	"os"
-	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
@@ -44,7 +43,7 @@ func (s *soleSite) prepareAll(operators []api.OperatorKey) {
 func (s *soleSite) setUp() {
 	must(s.T, s.once(s.T.Context(), s.people[0]))
 	var err error
-	s.escrows["alice"], err = os.ReadFile(filepath.Join(s.people[0].folder, "alice.escrow"))
+	s.escrows["alice"], err = os.ReadFile(escrowPath(s.people[0].folder, "alice"))
 	must(s.T, err)
 }
 

@@ -57,15 +57,15 @@ func (r *repair) followEscrowPage() {
 	r.at("bob").run("nodectl approve ID")
 	writerName := regexp.MustCompile(`on (\w), for`) // the node that received the request
 	writer := r.at(writerName.FindStringSubmatch(request.wait())[1])
-	r.says(writer.run(r.page.next("dkek escrow /media/usb")), "dave.escrow: give it to dave")
+	r.says(writer.run(r.page.next("dkek escrow /media/usb")), ".escrow: give it to dave")
 
-	writer.carry(alice, "/media/usb/alice.escrow")
+	writer.carry(alice, "/media/usb/alice-*.escrow")
 	checked := alice.run(r.page.next("dkek check"))
 	r.says(checked, "good: it matches", "2 of 4: alice, bob, carol, dave")
 	sharing := sharingID.FindStringSubmatch(checked)[1]
 	r.says(alice.run("nodectl ceremony show "+r.ceremony), sharing)
 
-	r.page.next("age -p") // TestEscrowKeyWithAPassphrase runs it
+	r.page.next("--identity -") // TestEscrowKeyWithAPassphrase runs it
 	alice.run(r.page.next("--paper") + "grep ^0 alice.txt > typed.txt")
 	r.says(alice.run(r.page.next("typed.txt")), "good: it matches", sharing)
 	alice.run("rm alice.txt typed.txt")
@@ -92,7 +92,7 @@ func (r *repair) followRekeyPage() {
 
 	rekey := r.page.next("--rekey")
 	output := alice.start(rekey).approvedBy(bob, "nodectl approve ID")
-	alice.carry(dave, "dave.escrow")
+	alice.carry(dave, "dave-*.escrow")
 	checked := dave.run(r.page.next("dkek check"))
 	r.says(checked, "good: it matches", "2 of 3: alice, bob, dave")
 	r.says(strings.Join(strings.Fields(output), " "), sharingID.FindStringSubmatch(checked)[1],

@@ -44,8 +44,9 @@ type backedUpCluster struct {
 func startBackedUpCluster(b *testing.B, keys int) *backedUpCluster {
 	p := &backedUpCluster{benchCluster: startBenchNodes(b)}
 	p.Nodectl(nil, "person", "new", "bob", "--dir", p.Dir, "--no-passphrase")
-	p.Nodectl(nil, "person", "new", "alice", "--dir", p.Dir)
+	p.Nodectl(nil, "person", "new", "alice", "--dir", p.Dir, "--no-passphrase")
 	p.Nodectl(nil, p.setupCommand(p.benchCluster)...)
+	proctest.ShortenEscrowNames(b, p.Dir)
 	p.withAES = true
 	p.fill(b, keys)
 	for _, n := range slices.Backward(p.Nodes) { // the timed node is last, since it may write a backup at once

@@ -118,11 +118,12 @@ sc-hsm-tool --import-dkek-share share-b.pbe`)
 	wants(his.wait(), `"Root CA" -> root-ca, with its certificate`, `not adopted.*"old"`, "a later rekey erases")
 	// Only the approver who signs the escrow first can fetch their own file.
 	for person, output := range map[*place]string{bob: his.output, carol: late.wait()} {
-		if !strings.Contains(output, "wrote "+person.name+".escrow") {
+		if !strings.Contains(output, "wrote "+person.name+"-") {
 			wants(output, "get your escrow file from alice")
-			alice.carry(person, person.name+".escrow")
+			alice.carry(person, person.name+"-*.escrow")
 		}
 	}
+	d.shortenEscrowNames("alice", "bob", "carol")
 	carol.run("nodectl --cluster cluster.json dkek check carol.escrow --identity carol.key")
 	wants(alice.run("nodectl --cluster cluster.json --key alice.pem key list"), "root-ca rsa-2048", "web/tls ecdsa-p256")
 	d.each(d.guide.find("export NODECTL_CLUSTER"), "alice", "bob")

@@ -56,6 +56,7 @@ func (s *site) deploy() *deployment {
 		hers.wait()
 	}
 	his.wait()
+	s.shortenEscrowNames("alice", "bob")
 	alice.run("mv carol.escrow " + carol.home + "; rm *.backup")
 	checked := carol.run(next("dkek check"))
 	d.kcv = regexp.MustCompile(`\b[0-9A-F]{16}\b`).FindString(checked)
@@ -149,6 +150,7 @@ func (s *site) withPeople() *deployment {
 		if d.realScrypt && p == alice {
 			d.printed.person = p.run(command)
 			p.encryptCheaply(p.operatorKey())
+			p.useWrittenEscrowKey(d.printed.person)
 			continue
 		}
 		p.run(renamed(command, "alice", p.name) + " --no-passphrase")
@@ -164,6 +166,15 @@ func (s *site) withPeople() *deployment {
 		alice.run(createCertificate)
 	}
 	return d
+}
+
+// writtenEscrowKey matches the lines that person new shows to be written down.
+var writtenEscrowKey = regexp.MustCompile(`(?m)^  AGE-SECRET-KEY-1\n(?:  .*\n){3}`)
+
+// useWrittenEscrowKey replaces the escrow key's file with the text in the output of person new.
+func (p *place) useWrittenEscrowKey(output string) {
+	p.site.t.Helper()
+	p.site.must(os.WriteFile(p.path(p.name+".key"), []byte(writtenEscrowKey.FindString(output)), 0o600))
 }
 
 // operatorKey returns the key of the operator at this place, decrypted.

@@ -48,8 +48,7 @@ func (d *deployment) followPINPage(serial string) {
 		return renamed(withoutPrompts.Replace(guide.next(text)), exampleCard, serial)
 	}
 
-	a.run(next("pin change"))
-	a.run(next("mv "))
+	a.run("echo 135724681357 | " + strings.TrimSpace(next("pin change")) + " --new-source fd:0")
 	a.run("systemctl restart keycustodian")
 	a.repeat("nodectl --addr unix:/run/keycustodian/socket device info", `state +ready\nlogged in +yes`)
 	a.run(next("pin unblock"))

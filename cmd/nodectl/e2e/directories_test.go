@@ -46,6 +46,7 @@ func TestCommandsPickFilesFromADirectory(t *testing.T) {
 	run("person new bob --no-passphrase")
 	const setup = "cluster setup alice.person bob.person --no-dual-control --yes"
 	run(setup + prepareNodes(p, "old"))
+	proctest.ShortenEscrowNames(t, ".")
 	run("key create orders --type aes-256")
 	run("cluster backup --out last.backup")
 	p.Nodes[0].Stop()
@@ -71,7 +72,11 @@ func TestCommandsPickFilesFromADirectory(t *testing.T) {
 	if err := json.Unmarshal([]byte(p.Nodectl(nil, "dkek", "status", "-o", "json")), &d); err != nil {
 		t.Fatal(err)
 	}
-	current, newerDKEK := "alice-"+d.Escrow.Ceremony[:8]+".escrow", " is for the newer DKEK "+d.KCV
+	named, _ := filepath.Glob("alice-" + d.KCV + "-*.escrow")
+	if len(named) != 1 {
+		t.Fatalf("want one file with the KCV %s in its name, got %v", d.KCV, named)
+	}
+	current, newerDKEK := named[0], " is for the newer DKEK "+d.KCV
 	expect(run(check+"alice.escrow --cluster none"), current+newerDKEK)
 	expect(run(rehearse+"rebuilt.backup --escrow alice.escrow"), "rebuilt.backup is outdated", current+newerDKEK)
 	for _, output := range []string{run(check + "."), run(rehearse + ". --escrow .")} {

@@ -203,7 +203,7 @@ func TestHostRepairsRunAsPrinted(t *testing.T) {
 	alice.run(extract)
 	bob.run(extract)
 	alicesRebuild := alice.start(rebuild)
-	bob.run(strings.ReplaceAll(rebuild, "alice.escrow", "bob.escrow"))
+	bob.run(rebuild)
 	wantOutput(alicesRebuild.wait(), "you are accepting an UNSIGNED backup")
 	d.exec(guide.next("/rows"))
 	wantOutput(d.readValue("curl -fsSL --retry 5 http://127.0.0.1:7200/values/greeting"), "hello")

@@ -1,6 +1,8 @@
 package e2e
 
 import (
+	"io"
+	"regexp"
 	"strings"
 	"testing"
 
@@ -22,12 +24,13 @@ func TestEscrowKeyWithAPassphrase(t *testing.T) {
 	const prompt, warning = "passphrase: ", ".key is not encrypted"
 
 	// Two new keys need one passphrase and its confirmation. An existing operator key supplies its passphrase.
-	output := d.at("dave").run("nodectl person new dave --encrypt-escrow-key")
+	output := d.at("dave").run("nodectl person new dave")
 	expect(output, prompt, 1)
 	expect(output, "passphrase again: ", 1)
-	output = alice.run("rm alice.key alice.person; nodectl person new alice --encrypt-escrow-key")
+	output = alice.run("rm alice.key alice.person; nodectl person new alice")
 	expect(output, prompt, 1)
 	expect(output, "passphrase again: ", 0)
+	written := writtenEscrowKey.FindString(output)
 	alice.run(`age -d -o plain alice.key; grep -F "$(age-keygen -y plain)" alice.person; rm plain`)
 	alice.carry(bob, "alice.person")
 
@@ -43,6 +46,7 @@ func TestEscrowKeyWithAPassphrase(t *testing.T) {
 		expect(output, prompt, 1)
 		expect(output, "checked with your escrow key", 1)
 	}
+	d.shortenEscrowNames("alice", "bob")
 	expect(hers.output, warning, 0)
 	expect(his.output, "warning: bob"+warning, 1)
 
@@ -53,13 +57,19 @@ nodectl dkek check alice.escrow --identity alice.key --passphrase-file wrong.txt
 		expect(output, "the passphrase is wrong", 1)
 	}
 
+	// Alice has forgotten her passphrase, and types what she wrote down.
+	typing := alice.start(readPage(t, "tasks/escrow.md").find("--identity -")).await(regexp.MustCompile("Ctrl-D"))
+	io.WriteString(typing.keyboard, strings.ToLower(written)+"\x04")
+	expect(typing.wait(), "good: it matches", 1)
+	expect(typing.output, prompt, 0)
+
 	// A key that was not found is not reported as the wrong key.
 	send := strings.TrimSpace(renamed(setUp, "alice.pem", "keys/bob.pem")) + " --escrow bob.escrow --send-share"
 	bob.carry(d.at("carol"), "bob.escrow", "alice.person", "bob.person")
 	output, _ = d.at("carol").start(send).result()
 	expect(output, "your escrow key was not found", 1)
 
-	bob.run(renamed(readPage(t, "tasks/escrow.md").find("age -p"), "alice", "bob"))
+	expect(bob.run("nodectl person new bob"), prompt, 1) // encrypts the existing key
 	output = bob.run("nodectl dkek check bob.escrow --identity bob.key")
 	expect(output, prompt, 1)
 	expect(output, warning, 0)
@@ -102,14 +112,14 @@ func TestSendShareNamesEverythingThatIsMissing(t *testing.T) {
 	hers.wait()
 	his.wait()
 
-	bob.run("mkdir safe bank; mv bob.key safe; mv bob.escrow bank")
+	bob.run("mkdir safe bank; mv bob.key safe; mv bob-*.escrow bank")
 	const nodectl = "nodectl --cluster cluster.json --key "
 	hers = alice.start(nodectl + "alice.pem cluster change --rekey alice.person bob.person").await(approval)
 	expect(bob.run(nodectl+"bob.pem approve ID"),
-		"bob.escrow: NOT checked", "nodectl dkek check bob.escrow --identity bob.key")
+		".escrow: NOT checked", "nodectl dkek check bob-", ".escrow --identity bob.key")
 	hers.wait()
 
-	bob.run("mv bob.escrow bank")
+	bob.run("mv bob-*.escrow bank")
 	const noKey = "(--identity KEYFILE)"
 	for command, missing := range map[string][]string{
 		"approve 5d1c09be":                          {"(--dir DIR)", noKey},

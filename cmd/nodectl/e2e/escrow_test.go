@@ -39,10 +39,11 @@ func makeEscrow(p *proctest.Cluster, names []string) (opened string, identities 
 		written[i] = p.Nodectl(p.Nodes[i], "dkek", "escrow", p.Dir)
 	}
 	for i, name := range names {
-		if !strings.Contains(written[i%2], p.Path(name+".escrow")) {
+		if !strings.Contains(written[i%2], p.Path(name+"-")) {
 			p.T.Errorf("%s wrote %q", p.Nodes[i%2].Name, written[i%2])
 		}
 	}
+	proctest.ShortenEscrowNames(p.T, p.Dir)
 	return opened, identities
 }
 

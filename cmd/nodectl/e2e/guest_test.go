@@ -60,7 +60,8 @@ mkdir -m 755 upper work root
 mount -t overlay guest -o "lowerdir=$2,upperdir=upper,workdir=work" root
 rm -r root/etc/systemd/system/*.wants
 echo 'APT::Get::Assume-Yes "true"; quiet "1"; Binary::apt::DPkg::Progress-Fancy "false";' > root/etc/apt/apt.conf.d/answer
-mkdir root/media/usb`
+mkdir root/media/usb
+mount -t tmpfs -o mode=755 stick root/media/usb`
 
 // boot makes a place a guest, whose node has this IP address. It is switched off when the test ends.
 func (p *place) boot(image, address string) {

@@ -142,6 +142,7 @@ func TestARebuildOntoASupersededDKEKCallsForARekey(t *testing.T) {
 	run("person new bob --no-passphrase")
 	const setup = "cluster setup alice.person bob.person --no-dual-control --yes"
 	run(setup + prepareNodes(p, "old-a", "old-b"))
+	proctest.ShortenEscrowNames(t, ".")
 	run("key create orders --type aes-256")
 	if err := os.Mkdir("offsite", 0o700); err != nil {
 		t.Fatal(err)
@@ -191,6 +192,7 @@ func TestARebuildKeepsItsHoldersAndOmissions(t *testing.T) {
 	run("person new alice --no-passphrase")
 	run("person new accountant --no-passphrase")
 	run("cluster setup alice.person accountant.person --no-dual-control --yes " + prepareNodes(p, "old"))
+	proctest.ShortenEscrowNames(t, ".")
 	run("key create orders --type aes-256")
 	run("key create leaked --type ecdsa-p256")
 	if err := os.Mkdir("offsite", 0o700); err != nil {

@@ -83,7 +83,7 @@ func (r *repair) followSealSecretPage() {
 	a.run("rm /media/usb/a.seal")
 	a.run(strings.Replace(guide.next("seal copy"), "/run/credentials/keycustodian.service/seal", a.node.Seal, 1))
 	r.says(a.run(check), "the copy matches")
-	r.says(a.run(guide.next("device reseal")), "the copy matches")
+	r.says(a.run(guide.next("device reseal")), "changed the seal secret and stored it")
 	a.run("systemctl restart keycustodian")
 	r.awaitMember("a")
 

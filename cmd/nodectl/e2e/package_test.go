@@ -128,7 +128,7 @@ func (d *deployment) makeEscrow() {
 	}
 	d.at("alice").start(open).approvedBy(d.at("bob"), "nodectl ceremony approve ID")
 	write := readPage(d.t, "tasks/escrow.md").find("dkek escrow /media/usb")
-	d.each(write+"for file in /media/usb/*.escrow; do mv $file ../$(basename $file .escrow); done", "a", "b")
+	d.each(write+"for file in /media/usb/*.escrow; do name=$(basename ${file%%-*}); mv $file ../$name/$name.escrow; done", "a", "b")
 }
 
 // checkEscrow checks that the cluster knows the escrow, and that each person's file belongs to its DKEK.

@@ -148,6 +148,8 @@ func (p *place) substitutions() *strings.Replacer {
 		"nodectl node setup", fmt.Sprintf(`nodectl node setup --config %[1]s/etc/config.yaml --dir %[1]s/data \
 			--socket %[1]s/run/socket --backup-dir %[1]s/backups --seal-source credential:seal \
 			--start-command 'printf "systemctl start keycustodian? "; read -r done < /dev/tty'`, p.home),
+		"nodectl device reseal", "nodectl device reseal --config "+p.path("etc/config.yaml"),
+		"nodectl device pin change", "nodectl device pin change --config "+p.path("etc/config.yaml"),
 		// paths
 		"/etc/keycustodian", p.node.Dir,
 		"/etc/systemd/system", p.path("units"),
@@ -229,9 +231,10 @@ func (s *site) at(name string) *place {
 			T: s.t, Name: name, Dir: p.path("etc"), Addr: proctest.FreeAddress(s.t), APIAddress: "unix:" + p.path("run/socket"),
 			Seal: p.path("credentials/seal"), Env: []string{"CREDENTIALS_DIRECTORY=" + p.path("credentials")},
 		}
-		for _, folder := range []string{"etc", "units", "usb", "run", "credentials"} {
+		for _, folder := range []string{"etc", "units", "run", "credentials"} {
 			s.must(os.MkdirAll(p.path(folder), 0o700))
 		}
+		s.must(os.Symlink(proctest.Stick(s.t), p.path("usb")))
 		s.must(os.WriteFile(p.path(".state"), nil, 0o600))
 		s.t.Cleanup(p.node.Kill)
 		s.places[name] = p
@@ -253,6 +256,14 @@ func (p *place) path(name string) string { return filepath.Join(p.home, name) }
 func (p *place) carry(to *place, files ...string) {
 	p.site.t.Helper()
 	p.run("cp " + strings.Join(files, " ") + " " + to.home)
+}
+
+// shortenEscrowNames renames the escrow files at these places to NAME.escrow.
+func (s *site) shortenEscrowNames(places ...string) {
+	s.t.Helper()
+	for _, name := range places {
+		proctest.ShortenEscrowNames(s.t, s.at(name).home)
+	}
 }
 
 // destroy ends the node, and deletes everything that the machine had.

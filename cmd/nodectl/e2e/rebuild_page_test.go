@@ -32,6 +32,7 @@ nodectl cluster backup --out custodians.backup`)
 		r.at(name).destroy()
 	}
 	rehearse := strings.TrimSpace(readPage(r.t, "tasks/backups.md").find("--escrow"))
+	rehearse = strings.Replace(rehearse, "--escrow .", "--escrow alice.escrow", 1)
 	for _, name := range []string{"alice", "carol"} { // Carol has no cluster file
 		r.says(r.begin(name, renamed(rehearse, "alice", name)).wait(),
 			r.kcv, "any 2 of alice, bob, carol", "db/tables@1", "for root-ca", "users with a key: app", "not verified")

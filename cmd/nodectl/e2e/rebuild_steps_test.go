@@ -87,7 +87,7 @@ func (r *rebuild) prepareMachines() (generated string) {
 func (r *rebuild) setUpWithSentShares() {
 	r.t.Helper()
 	alice, carol := r.at("alice"), r.at("carol")
-	carol.carry(alice, "carol.escrow") // so that the new file gets another name
+	carol.carry(alice, "carol.escrow") // the directory also has her old file
 	command := r.withCodes(r.page.next("--send-share"))
 	foreign := strings.Replace(command, "--escrow .", "--escrow "+r.at("bob").path("bob.escrow"), 1)
 	r.refused("alice", foreign, "--send-share requires your own escrow file")
@@ -102,7 +102,7 @@ func (r *rebuild) setUpWithSentShares() {
 		r.t.Errorf("no file is entered at a node, but the output is\n%s", output)
 	}
 	r.says(r.his.output, "sent your share to b", strings.TrimSpace(carol.run("grep -o 'age1.*' carol.person")))
-	file := regexp.MustCompile(`carol-\w+\.escrow`).FindString(r.hers.output)
+	file := regexp.MustCompile(`carol-[\w-]+\.escrow`).FindString(r.hers.output)
 	alice.carry(carol, "cluster.json", file)
 	checked := carol.run(renamed(r.page.next("dkek check"), "FILE", file))
 	r.says(checked, r.kcv)

@@ -41,7 +41,7 @@ nodectl key public release > release.pub`)
 	guide.end()
 
 	a.repeat("nodectl dkek status", `rekey +done`)
-	a.run("nodectl cluster backup inspect after.backup --escrow new/sam.escrow --identity sam.key")
+	a.run("nodectl cluster backup inspect after.backup --escrow new --identity sam.key")
 	a.run("nodectl key sign release --in sam.person --out sig")
 	a.run("openssl dgst -sha256 -verify release.pub -signature sig sam.person")
 }

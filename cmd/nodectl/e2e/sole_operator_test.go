@@ -37,7 +37,7 @@ func TestOnePersonWithOneCard(t *testing.T) {
 	wantNoLastingWarning(t, a.run(status+nodectl+"cluster diagnose"))
 	a.run(nodectl + "key public release > release.pub")
 	safe := s.at("safe")
-	a.run("mv sam.escrow sam.key " + safe.home)
+	a.run("mv sam-*.escrow sam.key " + safe.home)
 
 	pull()
 	plug()
@@ -53,7 +53,7 @@ func TestOnePersonWithOneCard(t *testing.T) {
 	a.destroy()
 	b := s.at("b")
 	b.cardReaders(1)()
-	safe.carry(b, "sam.*", "cluster.json", "first.backup", "release.pub")
+	safe.carry(b, "sam.*", "sam-*.escrow", "cluster.json", "first.backup", "release.pub")
 	b.run(edit.Replace(guide.next("device enroll")))
 	rebuilt := b.run(guide.next("--from"))
 	if _, end, _ := strings.Cut(rebuilt, "\ndone "); !strings.Contains(end, "the cluster is rebuilt") || strings.Count(end, "\n") > 20 {

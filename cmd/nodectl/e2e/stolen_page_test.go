@@ -42,7 +42,6 @@ func (r *repair) replaceStolenMachine(name string) {
 	alice, bob, machine := r.at("alice"), r.at("bob"), r.at(name)
 	r.at("c").destroy()
 	alice.carry(machine, "cluster.json")
-	r.at("carol").run("mv carol.escrow former.escrow") // so that she gets the new one
 	bob.run("cp cluster.json late.json")
 	machine.run(renamed(r.page.next("node setup"), "d", name))
 
@@ -52,11 +51,12 @@ func (r *repair) replaceStolenMachine(name string) {
 	r.says(output, "removed c", "the thief still has", "db/tables", "must show the sharing", "operators who did not take part")
 	r.says(bob.run("nodectl --cluster late.json approve ID"), "already done", "your cluster file still trusts it")
 	for _, person := range []string{"alice", "bob"} { // their former files are still there
-		if !regexp.MustCompile(person + `-\w+\.escrow:\s+checked`).MatchString(output) {
+		if !regexp.MustCompile(person + `-[\w-]+\.escrow:\s+checked`).MatchString(output) {
 			r.t.Errorf("the new escrow file of %s was not checked:\n%s", person, output)
 		}
 	}
 
+	alice.carry(r.at("carol"), "carol-*.escrow")
 	checked := r.begin("carol", r.page.next("dkek check")).wait()
 	r.says(checked, r.dkek().KCV)
 }

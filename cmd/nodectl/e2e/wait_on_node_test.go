@@ -25,7 +25,7 @@ func TestASecondStepWaitsForApprovals(t *testing.T) {
 
 	const onNode = "nodectl --addr unix:/tmp/tutorial/node-1/socket "
 	for _, steps := range []struct{ first, second, file string }{
-		{"dkek escrow --threshold 2 alice.person bob.person --no-wait", onNode + "dkek escrow .", "bob.escrow"},
+		{"dkek escrow --threshold 2 alice.person bob.person --no-wait", onNode + "dkek escrow .", "bob-*.escrow"},
 		{"key export k --out k.key --no-wait", "nodectl key export --ceremony $(cat id) --out k.key", "k.key"},
 	} {
 		alice.run("nodectl " + steps.first + " > id")

@@ -6,7 +6,6 @@ import (
 	"context"
 	"crypto"
 	"fmt"
-	"os"
 	"slices"
 	"strings"
 	"testing"
@@ -131,7 +130,7 @@ func TestLifeOfAYubiHSMCluster(t *testing.T) {
 	p.devices[first].AddOwnersObjects()
 
 	t.Log("set-up")
-	p.Nodectl(nil, "person", "new", "alice", "--dir", p.Dir)
+	p.Nodectl(nil, "person", "new", "alice", "--dir", p.Dir, "--no-passphrase")
 	setup := []string{"cluster", "setup", "--dir", p.Dir, "--no-escrow", "--yes", p.Path("alice.person")}
 	for _, n := range p.Nodes {
 		setup = append(setup, p.Prepare(n, p.Path("alice.person")))
@@ -206,9 +205,8 @@ func TestNodeSetupWithAYubiHSMAsTheSpare(t *testing.T) {
 	p.Cluster = &proctest.Cluster{T: t, Dir: t.TempDir()}
 	p.pin = "file:" + writeInput(p.Cluster, "pin", []byte(testyubihsm.PIN))
 	p.Nodectl(nil, "operator", "new", "--out", p.Path("alice.pem"))
-	must(t, os.Mkdir(p.Path("usb"), 0o700))
 	said := p.MustFail(1, "node", "setup", "--name", "a", "--listen", proctest.FreeAddress(t),
-		"--config", p.Path("etc/config.yaml"), "--dir", p.Path("data"), "--seal-copy", p.Path("usb"),
+		"--config", p.Path("etc/config.yaml"), "--dir", p.Path("data"), "--seal-copy", proctest.Stick(t),
 		"--operator", p.Path("alice.pem.pub"), "--start-command", "false", // fails after all checks
 		"--device", p.uri(p.host.AddDevice(t)), "--scratch", p.uri(p.host.AddDevice(t)))
 	if !strings.Contains(said, "shows its state only after a login") || !strings.Contains(said, "cannot start the node") {

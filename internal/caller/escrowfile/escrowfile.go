@@ -72,7 +72,7 @@ func Parse(path string, content []byte) (File, error) {
 		}
 		return File{parsed, path, decoded}, nil
 	}
-	hint := "specify a NAME.escrow file that nodectl dkek escrow wrote"
+	hint := "specify an escrow file that nodectl dkek escrow wrote"
 	if errors.Is(err, dkek.Damaged) || errors.Is(err, dkek.Truncated) {
 		hint = "use another copy of the file; if there is none, use other people's escrow files"
 	}

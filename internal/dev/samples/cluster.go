@@ -147,6 +147,7 @@ func (c *devCluster) escrow(people ...string) {
 	c.nodectl(line...)
 	check(os.Mkdir(c.at("escrow"), 0o755))
 	c.onNode(1, "dkek", "escrow", c.at("escrow"))
+	c.run("sh", "-c", `for file in "$0"/*.escrow; do mv "$file" "${file%-*-*}.escrow"; done`, c.at("escrow"))
 }
 
 // shareFiles writes the two files of an export.

@@ -27,6 +27,8 @@ prepare() {
 		--api-cert "$PWD/D/api.crt" --api-cert-key "$PWD/D/api.key" --jwks-ca "$PWD/D/api.crt" \
 		--jwks-hosts "${issuer#https://}" --seal-source "file:$PWD/D/seal/$1" --seal-copy copies "${@:2}" > "node-$1.code"
 }
+# The tests find the escrow files of every release as NAME.escrow.
+shorten() { for file in "$1"/*-*.escrow; do mv "$file" "${file%%-*}.escrow"; done; }
 approved() {
 	rm -f approved.plan
 	nodectl --timeout 3m "$@" --plan-out approved.plan --yes &

@@ -5,3 +5,4 @@ mkdir setup
 bob cluster setup $(cat ./*.code) ./*.person --dir setup --yes &
 nodectl --timeout 3m cluster setup $(cat ./*.code) ./*.person --dir setup --yes
 wait $!
+shorten setup

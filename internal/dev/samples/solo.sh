@@ -9,6 +9,7 @@ nodectl person new alice --no-passphrase
 NODECTL_CLUSTER='' prepare 1 --operator alice.person --scratch memory
 mkdir setup
 nodectl --timeout 3m cluster setup "$(cat node-1.code)" alice.person --dir setup --yes
+shorten setup
 
 for version in 1 2; do openssl genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256 -out "imported.$version.pem"; done
 nodectl key import imported imported.1.pem --yes --wait

@@ -22,16 +22,17 @@ import (
 // secrets the request body contains. They are wiped when the handler returns.
 func deviceEndpoints() map[string]endpoint {
 	return map[string]endpoint{
-		api.SecretPIN:        withSecrets(1, enterPIN),
-		api.SecretSOPIN:      withSecrets(1, enterSOPIN),
-		api.DeviceList:       withoutBody(listDevices),
-		api.DeviceInfo:       withBody(deviceInfo),
-		api.DeviceWipe:       withBody(wipeDevice),
-		api.DeviceRetire:     withBody(retireDevice),
-		api.DeviceAside:      withBody(resolveQuarantine),
-		api.DeviceReseal:     withSecrets(2, resealNode),
-		api.DevicePINChange:  withSecrets(2, changePIN),
-		api.DevicePINUnblock: withSecrets(2, unblockPIN),
+		api.SecretPIN:           withSecrets(1, enterPIN),
+		api.SecretSOPIN:         withSecrets(1, enterSOPIN),
+		api.DeviceList:          withoutBody(listDevices),
+		api.DeviceInfo:          withBody(deviceInfo),
+		api.DeviceWipe:          withBody(wipeDevice),
+		api.DeviceRetire:        withBody(retireDevice),
+		api.DeviceAside:         withBody(resolveQuarantine),
+		api.DeviceReseal:        withSecrets(2, resealNode),
+		api.DeviceResealPrepare: withSecrets(2, prepareReseal),
+		api.DevicePINChange:     withSecrets(2, changePIN),
+		api.DevicePINUnblock:    withSecrets(2, unblockPIN),
 	}
 }
 
@@ -84,6 +85,18 @@ func unblockPIN(ctx context.Context, r *request, secrets []*secret.Bytes) (api.A
 // resealNode replaces the seal secret, under which the node's secrets are encrypted on disk. secrets holds
 // the current seal secret and the new one.
 func resealNode(ctx context.Context, r *request, secrets []*secret.Bytes) (api.Ack, error) {
+	return callWithSeals(ctx, secrets, r.server.lifecycle.Reseal)
+}
+
+// prepareReseal lets the node start with either of the two seal secrets that [resealNode] accepts.
+func prepareReseal(ctx context.Context, r *request, secrets []*secret.Bytes) (api.Ack, error) {
+	return callWithSeals(ctx, secrets, r.server.lifecycle.PrepareReseal)
+}
+
+// callWithSeals parses the current and the new seal secret, and passes them to change.
+func callWithSeals(
+	ctx context.Context, secrets []*secret.Bytes, change func(ctx context.Context, present, next *secret.Bytes) error,
+) (api.Ack, error) {
 	var keys [2]*secret.Bytes
 	for i, what := range []string{"current seal secret", "new seal secret"} {
 		key, err := secret.ReadKey(ctx, secret.StaticSource(secrets[i]), what)
@@ -93,7 +106,7 @@ func resealNode(ctx context.Context, r *request, secrets []*secret.Bytes) (api.A
 		defer key.Wipe()
 		keys[i] = key
 	}
-	return api.Ack{}, r.server.lifecycle.Reseal(ctx, keys[0], keys[1])
+	return api.Ack{}, change(ctx, keys[0], keys[1])
 }
 
 // listDevices returns the members' devices, each with its current utilisation (load). A device is marked

@@ -113,6 +113,8 @@ type Lifecycle interface {
 	Unseal(ctx context.Context, seal *hsm.Secret) error
 	// Reseal replaces the seal secret present with next, and re-encrypts the node's files.
 	Reseal(ctx context.Context, present, next *hsm.Secret) error
+	// PrepareReseal lets the node start with either secret until Reseal is called.
+	PrepareReseal(ctx context.Context, present, next *hsm.Secret) error
 	// CheckSeal verifies a copy of the seal secret and records that the copy exists.
 	CheckSeal(copied *hsm.Secret) error
 	// SealCopyVerifiedAt returns when a copy of the seal secret was last verified, or nil if none has been.

@@ -49,6 +49,7 @@ func wrongPart(p *proctest.Cluster, liar, writer *proctest.Node) {
 		}
 		p.Nodectl(nil, "dkek", "escrow", "--threshold", "2", "--person", "alice="+alice+"@"+writer.Name, "--person", "bob="+bob+"@"+writer.Name)
 		p.Nodectl(writer, "dkek", "escrow", folder)
+		proctest.ShortenEscrowNames(p.T, folder)
 		code, _, said := p.Try(nil, "dkek", "check", folder+"/alice.escrow", "--identity", key)
 		if bad := strings.Contains(said, "node "+id.String()+" generated an invalid share for alice: does not match its commitment"); bad != (lie != "") ||
 			bad != (code == 1) {

@@ -63,7 +63,7 @@ func (r *rig) dkek() *dkek.Secret {
 	var partials []*dkek.Secret
 	for i, n := range writers {
 		r.machines.at(n, "sh", "-c", "rm -rf /beside/escrow && mkdir /beside/escrow && nodectl --addr unix:/beside/socket dkek escrow /beside/escrow")
-		file, err := escrow.Parse(r.machines.sh(n, "cat /beside/escrow/"+names[i]+".escrow && rm -r /beside/escrow", nil))
+		file, err := escrow.Parse(r.machines.sh(n, "cat /beside/escrow/"+names[i]+"-*.escrow && rm -r /beside/escrow", nil))
 		if err != nil {
 			r.T.Fatal(err)
 		}

@@ -104,7 +104,7 @@ that wraps all keys in the backup. It does not reconstruct the DKEK, so it canno
 that the keys can be unwrapped.`,
 		Example: `  nodectl cluster backup inspect custodians.backup
   nodectl cluster backup inspect custodians.backup -o json
-  nodectl cluster backup inspect custodians.backup --escrow alice.escrow --identity alice.key`,
+  nodectl cluster backup inspect custodians.backup --escrow . --identity alice.key`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
 			ctx, cancel := a.Context(c)

@@ -2,7 +2,6 @@ package cli
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -47,7 +46,7 @@ func InspectEscrowKey(path string) (keys []*age.X25519Identity, encrypted bool) 
 	content, _ := os.ReadFile(path) // an unreadable file yields no keys
 	content = textfile.Plain(content)
 	defer secret.Wipe(content)
-	keys, _ = parseIdentities(string(content))
+	keys, _ = personfile.ParseEscrowKeys(string(content))
 	return keys, callerkey.IsAgeEncrypted(content)
 }
 
@@ -92,40 +91,12 @@ func (a *App) ReadIdentities(ctx context.Context, path string) ([]*age.X25519Ide
 		return nil, err
 	}
 	defer secret.Wipe(content)
-	found, err := parseIdentities(string(content))
+	found, err := personfile.ParseEscrowKeys(string(content))
 	if err != nil {
-		return nil, WithHint("specify a key file written by nodectl person new (NAME.key) or age-keygen",
+		return nil, WithHint("specify a key file written by nodectl person new (NAME.key) or age-keygen, "+
+			"or type the key exactly as you wrote it down",
 			fmt.Errorf("%s: %w", path, err))
 	}
 	a.WarnIfEscrowKeyExposed(path)
-	return found, nil
-}
-
-// parseIdentities parses X25519 age keys, one per line. It skips other lines, including keys of other types, but fails
-// if it finds no X25519 key or a malformed one. Errors never quote a line, since it may be secret.
-func parseIdentities(text string) (found []*age.X25519Identity, err error) {
-	noKeyErr := errors.New("the file contains no age key (AGE-SECRET-KEY-1...)")
-	lineNumber := 0
-	for line := range strings.Lines(text) {
-		lineNumber++
-		// In concatenated files, any line can start with a byte-order mark.
-		line = strings.ToUpper(strings.TrimSpace(strings.TrimPrefix(line, "\uFEFF")))
-		switch {
-		case strings.HasPrefix(line, "AGE-SECRET-KEY-1"):
-			identity, err := age.ParseX25519Identity(line)
-			if err != nil {
-				return nil, fmt.Errorf("line %d: invalid age key: a character is wrong or missing", lineNumber)
-			}
-			found = append(found, identity)
-		case strings.HasPrefix(line, "AGE-PLUGIN-"), strings.HasPrefix(line, "AGE-SECRET-KEY-PQ-1"):
-			noKeyErr = fmt.Errorf("line %d: unsupported type of age key: "+
-				"an escrow key must begin with AGE-SECRET-KEY-1", lineNumber)
-		case strings.HasPrefix(line, "-----BEGIN"):
-			noKeyErr = fmt.Errorf("line %d: this is a PEM file, not an age key (AGE-SECRET-KEY-1...)", lineNumber)
-		}
-	}
-	if len(found) == 0 {
-		return nil, noKeyErr
-	}
 	return found, nil
 }

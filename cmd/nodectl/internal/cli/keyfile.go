@@ -75,6 +75,9 @@ func readKeyFile(ctx context.Context, path string) ([]byte, error) {
 func (a *App) ReadSecretKey(ctx context.Context, path string) (content []byte, err error) {
 	if path == "-" {
 		path = "stdin"
+		if a.IsInteractive() {
+			a.Infof("type the escrow key, beginning with AGE-SECRET-KEY-1, and then press Enter and Ctrl-D")
+		}
 		content, err = a.ReadInput(ctx, "-", MaxKeyFile, "check the input: it is too large to be a key")
 	} else {
 		content, err = readPrivateKeyFile(ctx, path)

@@ -12,6 +12,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
+	"github.com/keycustodian/keycustodian/dkek/escrow"
 	"github.com/keycustodian/keycustodian/internal/caller/escrowfile"
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 )
@@ -24,7 +25,7 @@ const outputFlagAnnotation = "replaces-file"
 //   - the caller's key, escrow key, cluster file or passphrase file
 //   - a secret that another flag specifies as file:PATH
 //   - the file that --root, --config, --identity or --escrow specifies
-//   - an escrow file in the directory that --escrow specifies
+//   - any escrow file
 func MarkOutputFlags(c *cobra.Command, flags ...string) {
 	for _, name := range flags {
 		if err := c.Flags().SetAnnotation(name, outputFlagAnnotation, []string{"true"}); err != nil {
@@ -52,7 +53,7 @@ func (a *App) checkOutputs(flags *pflag.FlagSet) error {
 		if isSameFile(output.Value.String(), a.EscrowKeyPath()) {
 			return UsageErrorf("--%s would overwrite your escrow key: specify another file", output.Name)
 		}
-		if isEscrowFileIn(inputs["escrow"], output.Value.String()) {
+		if isEscrowFile(output.Value.String()) {
 			return UsageErrorf("--%s would overwrite an escrow file: specify another file", output.Name)
 		}
 		for name, path := range inputs {
@@ -64,16 +65,14 @@ func (a *App) checkOutputs(flags *pflag.FlagSet) error {
 	return nil
 }
 
-// isEscrowFileIn reports whether path refers to a file in dir that has the content or the extension of an escrow file.
-func isEscrowFileIn(dir, path string) bool {
-	files, _ := escrowfile.List(dir)
-	if slices.ContainsFunc(files, func(f escrowfile.File) bool { return isSameFile(path, f.Path) }) {
-		return true
+// isEscrowFile reports whether path refers to a file that has the content or the extension of an escrow file.
+func isEscrowFile(path string) bool {
+	if info, err := os.Stat(path); err != nil || !info.Mode().IsRegular() || info.Size() > escrow.MaxFileSize {
+		return false
 	}
-	entries, _ := os.ReadDir(dir) // none if dir is not a directory
-	return slices.ContainsFunc(entries, func(entry fs.DirEntry) bool {
-		return filepath.Ext(entry.Name()) == ".escrow" && isSameFile(path, filepath.Join(dir, entry.Name()))
-	})
+	content, _ := os.ReadFile(path) // an unreadable file fails to parse
+	_, err := escrowfile.Parse(path, content)
+	return err == nil || filepath.Ext(path) == ".escrow"
 }
 
 // isSameFile reports whether two paths refer to the same regular file.

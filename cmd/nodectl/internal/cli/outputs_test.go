@@ -32,7 +32,7 @@ func TestOutputCannotReplaceEscrowInputs(t *testing.T) {
 	}
 }
 
-func TestOutputCannotReplaceFileInEscrowDirectory(t *testing.T) {
+func TestOutputCannotReplaceAnEscrowFile(t *testing.T) {
 	t.Chdir(t.TempDir())
 	app := &App{Getenv: func(string) string { return "" }}
 	for output, protected := range map[string]bool{"alice.escrow": true, "old.plan": false} {
@@ -40,10 +40,9 @@ func TestOutputCannotReplaceFileInEscrowDirectory(t *testing.T) {
 			t.Fatal(err)
 		}
 		c := &cobra.Command{}
-		c.Flags().String("escrow", "", "")
 		c.Flags().String("plan-out", "", "")
 		MarkOutputFlags(c, "plan-out")
-		if err := c.ParseFlags([]string{"--escrow=.", "--plan-out", output}); err != nil {
+		if err := c.ParseFlags([]string{"--plan-out", output}); err != nil {
 			t.Fatal(err)
 		}
 		if err := app.checkOutputs(c.Flags()); (err != nil) != protected {
@@ -54,7 +53,7 @@ func TestOutputCannotReplaceFileInEscrowDirectory(t *testing.T) {
 
 func TestEscrowFileIsRecognisedUnderAnyName(t *testing.T) {
 	const dir = "../../../../internal/caller/escrowfile/testdata"
-	if !isEscrowFileIn(dir, dir+"/alice.txt") {
+	if !isEscrowFile(dir + "/alice.txt") {
 		t.Error("the text form of an escrow file is not protected")
 	}
 }

@@ -17,6 +17,25 @@ const SourceHelp = "read from `SOURCE`: file:PATH, credential:NAME, fd:N or prom
 type SecretInput struct {
 	Name, Source string // if Source is empty, the node uses its own source
 	IsSealSecret bool   // the input is parsed as a 256-bit seal secret
+
+	Value *secret.Bytes // if the caller has already read the secret, it is sent instead of reading Source
+}
+
+// Read reads the secret from Source. The caller must wipe it.
+func (input SecretInput) Read(ctx context.Context) (s *secret.Bytes, err error) {
+	source, err := secret.ParseSource(input.Source, input.Name)
+	if err != nil {
+		return nil, &UsageError{Cause: err}
+	}
+	if input.IsSealSecret {
+		s, err = secret.ReadKey(ctx, source, input.Name)
+	} else {
+		s, err = source(ctx)
+	}
+	if err != nil {
+		return nil, WithSourceHint(input.Source, err)
+	}
+	return s, nil
 }
 
 // SendSecrets reads secrets and sends them to route over the node's Unix socket.
@@ -39,28 +58,21 @@ func (a *App) SendSecrets(ctx context.Context, route string, response any, input
 		}
 	}()
 	for i, input := range inputs {
-		if input.Source == "" { // an empty body makes the node use its own source
+		if input.Source == "" && input.Value == nil { // an empty body makes the node use its own source
 			bodies = append(bodies, nil)
 			continue
 		}
-		source, err := secret.ParseSource(input.Source, input.Name)
-		if err != nil {
-			return &UsageError{Cause: err}
-		}
-		var s *secret.Bytes
-		if input.IsSealSecret {
-			s, err = secret.ReadKey(ctx, source, input.Name)
-		} else {
-			s, err = source(ctx)
-		}
-		if err != nil {
-			return WithSourceHint(input.Source, err)
+		s := input.Value
+		if s == nil {
+			if s, err = input.Read(ctx); err != nil {
+				return err
+			}
+			defer s.Wipe()
 		}
 		s.With(func(p []byte) { bodies = append(bodies, bytes.Clone(p)) })
 		if alternatives := secret.Alternatives(s); i == 0 && len(alternatives) > 0 {
 			alternatives[0].With(func(p []byte) { fallbacks = append(fallbacks, bytes.Clone(p)) })
 		}
-		s.Wipe()
 	}
 
 	defer a.StartProgress(describe.RouteActivity(route))()

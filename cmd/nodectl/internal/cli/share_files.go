@@ -50,7 +50,7 @@ func (a *App) ReadEscrow(ctx context.Context, path, keyPath string) (file operat
 		return file, nil
 	}
 	content, err := ReadFile(ctx, path, escrow.MaxFileSize,
-		"specify a NAME.escrow file written by nodectl dkek escrow, or save one paper share as plain text")
+		"specify an escrow file written by nodectl dkek escrow, or save one paper share as plain text")
 	if err != nil {
 		return file, SecretFileError("FILE", err, secret.RedactKeyPath)
 	}

@@ -103,11 +103,15 @@ func printSetupResult(ctx context.Context, a *cli.App, c *client.Client, p *oper
 	})
 }
 
+// checkWrittenKey is the command that verifies an escrow key that a person has written down.
+const checkWrittenKey = "nodectl dkek check . --identity -"
+
 // safekeepingAdvice lists the files and secrets that each person must store. author is the name of the plan's author.
 func safekeepingAdvice(status api.Status, author string) []string {
 	if safety.WorksAlone(&status) {
 		return []string{
 			"your escrow file and escrow key in two different places, with a second copy of each",
+			"the escrow key that you wrote down, apart from the escrow file. To verify it: " + checkWrittenKey,
 			"copies of your operator key, person file and cluster file, each seal secret and any SO-PIN, off the machines",
 			"a backup at another site, and a new one after each new key or device: nodectl cluster backup --out FILE",
 		}
@@ -120,6 +124,7 @@ func safekeepingAdvice(status api.Status, author string) []string {
 	if e := status.DKEK.Escrow; e != nil {
 		keep = append(keep,
 			strings.Join(e.People, ", ")+" must keep their own escrow file and escrow key in two different places",
+			"each of them must also keep the escrow key that they wrote down. To verify it: "+checkWrittenKey,
 			author+" must keep other people's escrow files only until their owners have checked them")
 	}
 	return keep

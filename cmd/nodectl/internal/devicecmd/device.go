@@ -10,6 +10,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/sealcmd"
 )
 
 // Command returns the command "nodectl device". If machine is nil, the subcommands inspect the real host.
@@ -22,7 +23,7 @@ func Command(a *cli.App, machine *localdevice.HostEnv) *cobra.Command {
 		deviceReplace(a),
 		a.WithDualControl(deviceWipe(a)),
 		deviceRetire(a),
-		deviceReseal(a),
+		sealcmd.ResealCommand(a),
 		localdevice.PINCommand(a),
 		deviceEnter(a),
 		deviceQuarantine(a),

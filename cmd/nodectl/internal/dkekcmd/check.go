@@ -28,8 +28,9 @@ func dkekCheck(a *cli.App) *cobra.Command {
 		Use: "check FILE --identity KEYFILE", Short: "check a person's escrow file offline, and show what is in it",
 		Long: `Decrypts a file that nodectl dkek escrow wrote, and verifies the share against the
 commitments (public check values) of the nodes that created it. --identity is the
-person's escrow key, in the format of age-keygen. It may be protected by a passphrase,
-and - reads it from stdin. The command contacts no node and writes no file.
+person's escrow key, in the format of age-keygen, and may be protected by a passphrase.
+To verify a key that you have written down, pass --identity -, type the key, and press
+Ctrl-D. The command contacts no node and writes no file.
 
 If FILE is a directory, the command checks your newest escrow file in it.
 
@@ -43,9 +44,9 @@ command that reads escrow files accepts that text, and still requires the escrow
 A file for a former DKEK also passes the check. The command warns if the escrow files
 or backups beside it, or your cluster files, show that it is outdated. Otherwise
 compare its key check value (KCV) with nodectl dkek status.`,
-		Example: `  nodectl dkek check alice.escrow --identity alice.key
-  nodectl dkek check alice.escrow --identity alice.key --paper > alice.txt
-  age -d alice.key.age | nodectl dkek check alice.escrow --identity -`,
+		Example: `  nodectl dkek check . --identity alice.key
+  nodectl dkek check . --identity alice.key --paper > alice.txt
+  nodectl dkek check /media/usb --identity -`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
 			if identity == "" {

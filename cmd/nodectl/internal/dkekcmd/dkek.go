@@ -111,7 +111,7 @@ After a reshare from files, the cluster treats the DKEK as imported.`,
   nodectl dkek reshare --retire --before before.backup --backup after.backup
   nodectl dkek reshare --at node-1 --at node-2 --reason "the shares of b and c are lost"
   nodectl dkek reshare share-a.pbe
-  nodectl dkek reshare --escrow alice.escrow --identity alice.key --with alice,bob`,
+  nodectl dkek reshare --escrow . --identity alice.key --with alice,bob`,
 		RunE: func(c *cobra.Command, files []string) error {
 			retire.takeEscrowFlags(&escrows)
 			hasEscrowFiles, hasShareFiles := len(escrows.files) > 0, len(files) > 0

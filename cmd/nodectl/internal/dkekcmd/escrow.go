@@ -36,8 +36,9 @@ choose the holder that writes the file. The default is the node that receives th
 request. A sole operator can pass a single person, and omit --threshold.
 
 Once the ceremony is approved, run the command with DIR on each of those nodes,
-through its Unix socket. It writes that node's NAME.escrow files, which no node can
-decrypt. Give each file to its owner, who verifies it with nodectl dkek check.
+through its Unix socket. It writes that node's files, which no node can decrypt. Each
+is named NAME-KCV-SHARING.escrow, after its owner, its DKEK and its sharing ID. Give
+each file to its owner, who verifies it with nodectl dkek check.
 
 nodectl dkek import --escrow imports the DKEK into a new cluster. Anyone who has
 NUMBER of the files and their escrow keys can decrypt every key. The files never
@@ -127,7 +128,8 @@ func writeEscrowFiles(a *cli.App, c *cobra.Command, dir string) error {
 		a.WarnOfExposedEscrowKeys(dir)
 		files := []file{}
 		for _, path := range paths {
-			files = append(files, file{strings.TrimSuffix(filepath.Base(path), ".escrow"), path})
+			fields := strings.Split(filepath.Base(path), "-") // NAME-KCV-SHARING.escrow, where NAME may have hyphens
+			files = append(files, file{strings.Join(fields[:len(fields)-2], "-"), path})
 		}
 		return a.PrintResult(struct {
 			Ceremony string `json:"ceremony"`

@@ -53,7 +53,7 @@ key never leaves this process, and the node receives only the decrypted share.`,
 		Example: `  nodectl dkek import --at node-1=2 --at node-2 --kcv 1AA7FB4A1C9B1F44 --reason "cards of 2023" --wait
   nodectl dkek import share-1.pbe share-2.pbe
   nodectl dkek import share.pbe --password-parts 2
-  nodectl dkek import --escrow alice.escrow --identity alice.key --with alice,bob`,
+  nodectl dkek import --escrow . --identity alice.key --with alice,bob`,
 		RunE: func(c *cobra.Command, files []string) error {
 			hasEscrowFiles, hasShareFiles := len(escrows.files) > 0, len(files) > 0
 			opensCeremony := len(entryNodes) > 0

@@ -104,10 +104,13 @@ type tpmMachine struct {
 
 func newTPMMachine(t *testing.T) *tpmMachine {
 	m := &tpmMachine{machine: newMachine(t)}
-	for _, folder := range []string{"usb", "etc", "tpm", "credentials"} {
+	for _, folder := range []string{"etc", "tpm", "credentials"} {
 		if err := os.Mkdir(filepath.Join(m.dir, folder), 0o700); err != nil {
 			t.Fatal(err)
 		}
+	}
+	if err := os.Symlink(proctest.Stick(t), m.dir+"/usb"); err != nil {
+		t.Fatal(err)
 	}
 	t.Setenv("SYSTEMD_TPM2_DEVICE", "swtpm:path="+m.dir+"/tpm.socket")
 	t.Setenv("TPM2TOOLS_TCTI", "swtpm:path="+m.dir+"/tpm.socket")
@@ -159,7 +162,8 @@ func (m *tpmMachine) boot(policy string) {
 func (m *tpmMachine) do(lines ...string) {
 	m.t.Helper()
 	here := strings.NewReplacer("/media/usb", m.dir+"/usb", "/etc/keycustodian", m.dir+"/etc",
-		"/run/credentials/keycustodian.service", m.dir+"/credentials")
+		"/run/credentials/keycustodian.service", m.dir+"/credentials",
+		"device reseal", "device reseal --config "+m.dir+"/etc/config.yaml")
 	for _, line := range lines {
 		words := strings.Fields(here.Replace(line))
 		if strings.HasPrefix(line, "nodectl node setup") {
@@ -217,7 +221,7 @@ func (m *tpmMachine) up() string {
 // With another TPM it can be restored from its copy. A node that was set up as an earlier
 // README said does not open after such an update, unless its secret was moved before.
 func TestTheDocumentedSealSecretSurvives(t *testing.T) {
-	testtier.Programs(t, "swtpm", "tpm2_pcrextend", "tpm2_shutdown", "systemd-creds")
+	testtier.Programs(t, "swtpm", "tpm2_pcrextend", "tpm2_shutdown", "tpm2_flushcontext", "systemd-creds")
 	testtier.Root(t)
 	if !proctest.InOwnProcess(t) {
 		return
@@ -277,6 +281,7 @@ func TestTheDocumentedSealSecretSurvives(t *testing.T) {
 	}
 	m.boot("shim 3")
 	same("taken over")
+	m.do("tpm2_flushcontext -t") // without a resource manager, each use of the TPM occupies one of its few slots
 	m.do(documentedCommands(t, page, "## Change the secret", "nodectl", "mkdir")...)
 	m.boot("shim 4")
 	same("under another secret")

@@ -14,6 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cardtest"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/applet"
 	"github.com/keycustodian/keycustodian/hsm/smartcard"
@@ -35,7 +36,7 @@ type cardHost struct {
 
 func newCardHost(t *testing.T) *cardHost {
 	h := &cardHost{ward: newWard(t), cardDirs: map[string]string{}, wrap: func(d hsm.Device) hsm.Device { return d }}
-	h.config, h.soPINFile = filepath.Join(h.dir, "config.yaml"), filepath.Join(t.TempDir(), "so-pin")
+	h.config, h.soPINFile = filepath.Join(h.dir, "config.yaml"), filepath.Join(proctest.Stick(t), "so-pin")
 	h.opener = func(ctx context.Context, uri string, seal *hsm.Secret, enrols bool) (hsm.Token, error) {
 		serial, query, _ := strings.Cut(strings.TrimPrefix(uri, cardURI), "?")
 		token, err := cardtest.Open(ctx, "card:"+h.cardDirs[serial]+"?"+query, seal, enrols)
@@ -205,8 +206,9 @@ func TestBlankWithoutAConfigurationPrintsTheURI(t *testing.T) {
 	h := newCardHost(t)
 	serial := h.plug()
 	t.Chdir(h.dir)
+	h.must(os.Symlink(filepath.Dir(h.soPINFile), "usb"))
 	stdout, _ := h.nodectl(true, "device", "enroll", "--blank", "--types", "ecdsa-p256", "--out", "a&b.json",
-		"--so-pin-source", "file:so-pin", "--device", cardURI+serial+"?timeout=90s", "-o", "json")
+		"--so-pin-source", "file:usb/so-pin", "--device", cardURI+serial+"?timeout=90s", "-o", "json")
 	var result struct{ URI string }
 	h.must(json.Unmarshal([]byte(stdout), &result))
 	want := fmt.Sprintf("%s%s?pin-source=file:%[3]s/device-%[2]s.pin&enrolment=%[3]s/a%%26b.json&timeout=90s",
@@ -385,7 +387,12 @@ func TestBlankFailsBeforeItChangesTheCard(t *testing.T) {
 	h.refuses("--blank=scratch", "scratch")
 	h.refuses("replace the placeholder", "--device", cardURI+"FILL-IN-SERIAL")
 	h.refuses("away from the node", "--so-pin-source", "")
-	h.refuses("cannot store the SO-PIN", "--so-pin-source", h.source("unmounted/so-pin"))
+	h.refuses("cannot store the SO-PIN", "--so-pin-source", "file:"+h.soPINFile+"/absent/so-pin")
+	mountPoint := t.TempDir()
+	h.refuses("on this machine's own disk", "--so-pin-source", "file:"+mountPoint+"/so-pin")
+	if written, err := os.ReadDir(mountPoint); err != nil || len(written) > 0 {
+		t.Errorf("the bare mount point has %v: %v", written, err)
+	}
 	h.must(os.WriteFile(h.config, []byte("device: 'soft:/device'\n"), 0o600))
 	h.refuses("without quotes")
 	if state := h.inspect(serial).State; state != string(hsm.Blank) {

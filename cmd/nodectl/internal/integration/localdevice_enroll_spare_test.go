@@ -6,6 +6,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/node"
 )
 
@@ -39,7 +40,7 @@ func TestTheSpareReplacesADeadCard(t *testing.T) {
 			sharedFile := filepath.Join(h.dir, "scratch-"+spare+".so-pin")
 			shared := h.read(sharedFile)
 
-			h.soPINFile = filepath.Join(t.TempDir(), "new.so-pin")
+			h.soPINFile = filepath.Join(proctest.Stick(t), "new.so-pin")
 			chosen := []string{"--device", cardURI + spare, "--yes", spare}
 			h.refuses("add --device " + cardURI + spare)
 			h.refuses("--yes "+spare, "--device", cardURI+spare)

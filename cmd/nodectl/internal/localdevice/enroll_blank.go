@@ -233,6 +233,9 @@ func (b *blankCmd) prepareCard(ctx context.Context, token hsm.Token, card Device
 			return err
 		}
 	}
+	if err := b.checkNewSOPINPath(); err != nil {
+		return err
+	}
 	if !blank {
 		if err := b.confirmUsedCard(ctx, token, card); err != nil {
 			return err

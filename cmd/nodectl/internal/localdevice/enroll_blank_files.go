@@ -14,9 +14,9 @@ import (
 	"path/filepath"
 	"strconv"
 	"strings"
-	"syscall"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/secretstore"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
 	"github.com/keycustodian/keycustodian/hsm/drivers"
 	"github.com/keycustodian/keycustodian/hsm/enrol"
@@ -136,25 +136,22 @@ func (b *blankCmd) checkPINFiles(ctx context.Context, card DeviceSummary) error 
 	return nil
 }
 
-// onSameFileSystem reports whether both paths exist and are on one file system.
-func onSameFileSystem(path, other string) bool {
-	var a, b syscall.Stat_t
-	return syscall.Stat(path, &a) == nil && syscall.Stat(other, &b) == nil && a.Dev == b.Dev
+// checkNewSOPINPath returns an error if the SO-PIN of the node's device would be generated on the node's own disk.
+func (b *blankCmd) checkNewSOPINPath() error {
+	path, isFile := strings.CutPrefix(b.soPINSource, "file:")
+	if b.role != roleDevice || !isFile || !cli.IsMissingOrEmpty(path) {
+		return nil
+	}
+	return secretstore.CheckRemovable("SO-PIN", path, b.dir, b.dataDir())
 }
 
 // storePINs durably creates the files of the SO-PIN and the PIN, unless they exist, and lets the node read those that
 // it needs.
 func (b *blankCmd) storePINs() error {
-	soPINPath, isFile := strings.CutPrefix(b.soPINSource, "file:")
-	if isFile {
+	if soPINPath, isFile := strings.CutPrefix(b.soPINSource, "file:"); isFile {
 		if err := b.createPINFile(soPINPath, "SO-PIN", generateSOPIN()); err != nil {
 			return err
 		}
-	}
-	isOnOwnDisk := isFile && (onSameFileSystem(soPINPath, b.dir) || onSameFileSystem(soPINPath, "/"))
-	if b.role == roleDevice && isOnOwnDisk {
-		b.App.Infof("warning: %s is on this machine's own disk: if a removable disk should be mounted there, "+
-			"move the file away before you mount it, and then onto that disk", secret.RedactPath(soPINPath))
 	}
 	pinPath := strings.TrimPrefix(b.PIN, "file:")
 	if err := b.createPINFile(pinPath, "PIN", generatePIN()); err != nil {

@@ -3,18 +3,22 @@ package localdevice
 import (
 	"context"
 	"errors"
+	"net"
+	"os"
+	"path/filepath"
 
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
 // PINCommand returns the command group "nodectl device pin".
 //
-// With --device or --config, its commands open the device directly (setLocalPIN). Otherwise they send the PINs
-// to a running node (setNodePIN). A source specifies where to read a PIN, such as file:PATH or prompt.
+// Its commands send the PINs to a running node (setNodePIN), or else open the device directly
+// (setLocalPIN). A source specifies where to read a PIN, such as file:PATH or prompt.
 func PINCommand(a *cli.App) *cobra.Command {
 	return cli.GroupCommand("pin", "change or unblock the PIN of a node's device, or of a device on this machine",
 		devicePINChange(a), devicePINUnblock(a))
@@ -26,11 +30,12 @@ func devicePINChange(a *cli.App) *cobra.Command {
 	var l *Local
 	c := &cobra.Command{
 		Use: "change", Short: "change the PIN", Args: cobra.NoArgs,
-		Long: `Changes the PIN of a node's device. You cannot change the PIN of a software device
-whose URI has no pin-source, because that PIN is derived from the seal secret.
+		Long: `Changes the PIN of a node's device, and writes the new one to the file or credential
+that pin-source names in the device's URI. You cannot change the PIN of a software
+device whose URI has no pin-source, because that PIN is derived from the seal secret.
 
-With --device or --config, the command opens a device on this machine directly, so
-its node must be stopped. You can then pass --so to change the SO-PIN instead. A wrong
+With --device, or with the --config of a stopped node, the command opens the device
+directly. You can then pass --so to change the SO-PIN instead. A wrong
 SO-PIN permanently uses up one try. The well-known default PIN and SO-PIN (648219,
 3537363231383830) are accepted as current values, but not as new ones.`,
 		Example: `  nodectl device pin change
@@ -42,7 +47,7 @@ SO-PIN permanently uses up one try. The well-known default PIN and SO-PIN (64821
 				return setLocalPIN(a, c, l, pinChange{
 					authSource: oldSource, newSource: newSource, authKind: soPIN, newKind: soPIN, send: ChangeSOPIN,
 				})
-			case l.IsSpecified():
+			case l.opensDirectly(c.Context()):
 				return setLocalPIN(a, c, l, pinChange{
 					authSource: oldSource, newSource: newSource, authKind: userPIN, newKind: userPIN,
 					send: func(ctx context.Context, t hsm.Token, old, new *hsm.Secret) error {
@@ -53,7 +58,8 @@ SO-PIN permanently uses up one try. The well-known default PIN and SO-PIN (64821
 				return cli.UsageErrorf(
 					"--so requires direct access to the device: stop its node, and pass --device URI or --config FILE")
 			}
-			return setNodePIN(a, c, api.DevicePINChange, cli.SecretInput{Name: "current PIN", Source: oldSource},
+			return setNodePIN(a, c, l.configPath, api.DevicePINChange,
+				cli.SecretInput{Name: "current PIN", Source: oldSource},
 				cli.SecretInput{Name: "new PIN", Source: newSource})
 		},
 	}
@@ -74,12 +80,14 @@ the PIN is reset to the one that the node uses (pin-source in the device's URI).
 The SO-PIN defaults to the one entered on the node, or to so-pin-source in the URI.
 A software device without these sources derives both from the seal secret.
 
-With --device or --config, the command opens a device on this machine directly, so
-its node must be stopped. It then defaults to the sources in the URI, or prompts.`,
+A PIN from --new-source is written to the file or credential that pin-source names.
+
+With --device, or with the --config of a stopped node, the command opens the device
+directly. It then defaults to the sources in the URI, or prompts.`,
 		Example: `  nodectl device pin unblock
   nodectl device pin unblock --device smartcard-hsm:serial=DENK0100000`,
 		RunE: func(c *cobra.Command, _ []string) error {
-			if l.IsSpecified() {
+			if l.opensDirectly(c.Context()) {
 				return setLocalPIN(a, c, l, pinChange{
 					authSource: soSource, newSource: newSource, authKind: soPIN, newKind: userPIN,
 					send: func(ctx context.Context, t hsm.Token, so, new *hsm.Secret) error {
@@ -87,7 +95,7 @@ its node must be stopped. It then defaults to the sources in the URI, or prompts
 					},
 				})
 			}
-			return setNodePIN(a, c, api.DevicePINUnblock,
+			return setNodePIN(a, c, l.configPath, api.DevicePINUnblock,
 				cli.SecretInput{Name: "SO-PIN", Source: soSource}, cli.SecretInput{Name: "new PIN", Source: newSource})
 		},
 	}
@@ -99,18 +107,66 @@ its node must be stopped. It then defaults to the sources in the URI, or prompts
 	return c
 }
 
-// setNodePIN requests that a running node change or unblock its device's PIN, depending on route.
-func setNodePIN(a *cli.App, c *cobra.Command, route string, authPIN, newPIN cli.SecretInput) error {
+// opensDirectly reports whether the user has specified a device, or the configuration of a node that is not running.
+func (l *Local) opensDirectly(ctx context.Context) bool {
+	if l.cfg.Device != "" || l.configPath == "" {
+		return l.IsSpecified()
+	}
+	var cfg settings.Config
+	if info, err := os.Stat(l.configPath); err != nil || !info.Mode().IsRegular() { // a pipe can be read only once
+		return true
+	} else if cfg.Load(ctx, &cobra.Command{}, l.App.Getenv, l.configPath) != nil {
+		return true // Open reports the error
+	}
+	conn, err := net.Dial("unix", cfg.Socket)
+	if err == nil {
+		conn.Close()
+	}
+	return err != nil
+}
+
+// setNodePIN requests that a running node change or unblock its device's PIN, depending on route. configFlag is the
+// value of --config.
+func setNodePIN(a *cli.App, c *cobra.Command, configFlag, route string, authPIN, newPIN cli.SecretInput) error {
 	ctx, cancel := a.Context(c)
 	defer cancel()
+	node, err := settings.LoadLocalNode(ctx, a, configFlag)
+	if err != nil {
+		return err
+	}
+	socket, err := a.SocketClient() // fail before prompting for a PIN
+	if err != nil {
+		return err
+	}
+	socket.Close()
+	for _, input := range []*cli.SecretInput{&authPIN, &newPIN} {
+		if input.Source == "" {
+			continue
+		}
+		if input.Value, err = input.Read(ctx); err != nil {
+			return err
+		}
+		defer input.Value.Wipe()
+	}
+	var file pinFile
+	if newPIN.Value != nil {
+		if file, err = stagePINFile(ctx, &node.Config, node.Path, userPIN, newPIN.Value); err != nil {
+			return err
+		}
+		defer file.discard()
+	}
+
 	var ack api.Ack
 	if err := a.SendSecrets(ctx, route, &ack, authPIN, newPIN); err != nil {
 		return err
 	}
-	if newPIN.Source == "" {
+	if newPIN.Value == nil {
 		return a.ReportSuccess(ack, "the device's PIN was reset to the one that the node uses, with all tries left")
 	}
-	return a.ReportSuccess(ack, "the PIN was changed: also update the source from which the node reads it")
+	if err := file.commit(); err != nil {
+		return err
+	}
+	return file.report(a, userPIN)
 }
 
 // pinChange describes how to set a PIN on a device that the command opens directly.
@@ -169,6 +225,15 @@ func setLocalPIN(a *cli.App, c *cobra.Command, l *Local, change pinChange) error
 	}
 	defer newPIN.Wipe()
 
+	var file pinFile
+	if !restoresConfiguredPIN {
+		configPath, _ := filepath.Abs(l.configPath) // it is only compared with the service's
+		if file, err = stagePINFile(ctx, &l.cfg, configPath, change.newKind, newPIN); err != nil {
+			return err
+		}
+		defer file.discard()
+	}
+
 	replacesAuthPIN := !change.unblocks()
 	send := func() error { return change.send(ctx, token, authPIN, newPIN) }
 	if err := l.attemptPIN(ctx, token, change.authKind, authPIN, replacesAuthPIN, send); err != nil {
@@ -179,9 +244,9 @@ func setLocalPIN(a *cli.App, c *cobra.Command, l *Local, change pinChange) error
 	if replacesAuthPIN {
 		oldPIN = authPIN
 	}
-	if err := l.recordPINChange(ctx, info.Serial, change.newKind, oldPIN, newPIN); err != nil {
-		return err
+	recordErr := l.recordPINChange(ctx, info.Serial, change.newKind, oldPIN, newPIN)
+	if err := file.commit(); err != nil || recordErr != nil {
+		return errors.Join(err, recordErr)
 	}
-	return a.ReportSuccess(api.Ack{},
-		"the %s was changed: also update the source from which the node reads it", change.newKind)
+	return file.report(a, change.newKind)
 }

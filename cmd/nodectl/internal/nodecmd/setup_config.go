@@ -13,7 +13,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/daemon"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/secretstore"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
@@ -124,7 +124,7 @@ func (s *setup) defaults() map[string]string {
 	}
 	if s.service.systemd {
 		defaults[variable("socket")] = serviceSocket
-		if daemon.HasTPM() {
+		if secretstore.HasTPM() {
 			defaults[variable("seal-source")] = sealInTPM
 		}
 	}

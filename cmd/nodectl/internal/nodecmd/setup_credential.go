@@ -32,9 +32,9 @@ func (s *setup) restoreCredential(ctx context.Context, c *cobra.Command) error {
 		return cli.WithHint("run this command as root, with the node's data directory in place",
 			fmt.Errorf("cannot verify the copy of the seal secret: %w", err))
 	}
-	if s.cfg.SealSource != sealInTPM {
+	if !s.machineSeal().InTPM() {
 		return cli.WithHint("to unseal the node, run nodectl seal enter; see docs/tasks/seal-secret.md",
-			cli.UsageErrorf("this member does not store its seal secret in the TPM: seal-source is not %s", sealInTPM))
+			cli.UsageErrorf("this member does not store its seal secret in the TPM"))
 	}
 	if err := secret.SetNonDumpable(); err != nil {
 		return err
@@ -48,7 +48,7 @@ func (s *setup) restoreCredential(ctx context.Context, c *cobra.Command) error {
 	if err := s.checkNodeSeal(copied); err != nil {
 		return err
 	}
-	credential, err := encryptInTPM(ctx, copied)
+	credential, err := s.machineSeal().EncodeSeal(ctx, copied)
 	if err != nil {
 		return err
 	}

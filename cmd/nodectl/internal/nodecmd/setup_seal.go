@@ -8,12 +8,11 @@ import (
 	"errors"
 	"fmt"
 	"os"
-	"os/exec"
 	"path/filepath"
-	"strings"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/sealcmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/secretstore"
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
@@ -40,16 +39,10 @@ func (s *setup) sealCopyPath() string {
 	return filepath.Join(s.sealCopyDir, s.cfg.Name+".seal")
 }
 
-// sealPath returns the file in which the machine stores the seal secret, or "" if the source has no such file.
-func (s *setup) sealPath() string {
-	if s.cfg.SealSource == sealInTPM {
-		return filepath.Join(filepath.Dir(s.configPath), "seal.cred")
-	}
-	if path, found := strings.CutPrefix(s.cfg.SealSource, "file:"); found {
-		return path
-	}
-	return ""
-}
+// machineSeal returns the file in which the machine stores the seal secret. Its path is empty if there is none.
+func (s *setup) machineSeal() secretstore.File { return secretstore.LocateSeal(&s.cfg, s.configPath) }
+
+func (s *setup) sealPath() string { return s.machineSeal().Path }
 
 // planSeal chooses the seal secret without writing anything. It prefers the secret stored on the machine, then the one
 // in the copy, and otherwise generates one. The plan is empty if the machine already has data that is encrypted with a
@@ -68,10 +61,13 @@ func (s *setup) planSeal(ctx context.Context) (p sealPlan, err error) {
 		return p, cli.WithHint("mount the disk with the copy, and specify its directory with --seal-copy",
 			fmt.Errorf("changing seal-source requires the node's seal secret, but %s does not exist", s.sealCopyPath()))
 	}
-	if !p.writeCopy {
-		if p.secret, err = readSeal(ctx, s.sealCopyPath()); err != nil {
-			return p, err
-		}
+	if p.writeCopy {
+		err = sealcmd.CheckCopyPath(s.sealCopyPath(), s.cfg.Dir, s.machineSeal())
+	} else {
+		p.secret, err = readSeal(ctx, s.sealCopyPath())
+	}
+	if err != nil {
+		return p, err
 	}
 	if secretInUse {
 		if err := s.checkNodeSeal(p.secret); err != nil {
@@ -93,8 +89,8 @@ func (s *setup) planSeal(ctx context.Context) (p sealPlan, err error) {
 	} else if err := s.checkOwnCopy(p.secret); err != nil && !secretInUse {
 		return p, err
 	}
-	if s.cfg.SealSource == sealInTPM {
-		p.credential, err = encryptInTPM(ctx, p.secret)
+	if stored := s.machineSeal(); stored.InTPM() {
+		p.credential, err = stored.EncodeSeal(ctx, p.secret)
 	} else {
 		p.writeFile = s.sealPath() != ""
 	}
@@ -104,7 +100,7 @@ func (s *setup) planSeal(ctx context.Context) (p sealPlan, err error) {
 // reuseMachineSeal returns the secret that the machine already stores, which must equal copied unless that is nil.
 // It warns if node setup has no record of the secret. The caller must wipe the result, even after an error.
 func (s *setup) reuseMachineSeal(ctx context.Context, copied *secret.Bytes) (*secret.Bytes, error) {
-	stored, err := s.readMachineSeal(ctx)
+	stored, err := s.machineSeal().ReadSeal(ctx)
 	if err != nil {
 		return stored, err
 	}
@@ -201,61 +197,7 @@ func (s *setup) checkSealPaths() error {
 }
 
 func readSeal(ctx context.Context, path string) (*secret.Bytes, error) {
-	source, err := secret.ParseSource("file:"+path, "seal secret")
-	if err != nil {
-		return nil, err
-	}
-	return secret.ReadKey(ctx, source, "seal secret")
-}
-
-func (s *setup) readMachineSeal(ctx context.Context) (*secret.Bytes, error) {
-	if s.cfg.SealSource != sealInTPM {
-		return readSeal(ctx, s.sealPath())
-	}
-	credential, err := os.ReadFile(s.sealPath())
-	if err != nil {
-		return nil, err
-	}
-	return decryptInTPM(ctx, credential)
-}
-
-// encryptInTPM encrypts the seal secret as a systemd credential, and verifies that the TPM can decrypt the result.
-// No firmware or boot loader uses the TPM's register PCR 23, so the credential is bound to the TPM alone, and remains
-// readable after an update of Secure Boot. See docs/tasks/seal-secret.md.
-func encryptInTPM(ctx context.Context, seal *secret.Bytes) (credential []byte, err error) {
-	text, err := secret.FormatPaperCopy(seal, "keycustodian: seal secret")
-	if err != nil {
-		return nil, err
-	}
-	defer text.Wipe()
-	text.With(func(p []byte) { credential, err = systemdCreds(ctx, p, "encrypt", "--with-key=tpm2", "--tpm2-pcrs=23") })
-	if err != nil {
-		return nil, err
-	}
-	decrypted, err := decryptInTPM(ctx, credential)
-	decrypted.Wipe()
-	return credential, err
-}
-
-func decryptInTPM(ctx context.Context, credential []byte) (*secret.Bytes, error) {
-	return secret.ReadKey(ctx, func(ctx context.Context) (*secret.Bytes, error) {
-		plain, err := systemdCreds(ctx, credential, "decrypt")
-		if err != nil {
-			return nil, err
-		}
-		return secret.Take(plain), nil
-	}, "seal secret")
-}
-
-func systemdCreds(ctx context.Context, input []byte, args ...string) ([]byte, error) {
-	c := exec.CommandContext(ctx, "systemd-creds", append(args, "--name=seal", "-", "-")...)
-	c.Stdin = bytes.NewReader(input)
-	out, err := commandOutput(c)
-	if err != nil {
-		return nil, cli.WithHint("using the TPM requires systemd 250 or later and the TPM libraries "+
-			"(Debian: tpm2-tools); to run without the TPM, pass --seal-source prompt", err)
-	}
-	return out, nil
+	return secretstore.File{Path: path}.ReadSeal(ctx)
 }
 
 // checkPrivateDir checks that a file that is not world-readable can be created in dir. If ownedByNode is set, it also

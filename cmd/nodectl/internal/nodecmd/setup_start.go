@@ -170,10 +170,6 @@ func (s *setup) unseal(ctx context.Context) (api.Status, error) {
 		os.Remove(s.sealRecordPath()) // the hash by which checkOwnCopy recognises the copy is no longer needed
 		s.app.Infof("verified %s, the copy of the seal secret: store it away from this machine, "+
 			"and separately from other nodes' copies", path)
-		if daemon.SameDisk(s.cfg.Dir, path) {
-			s.app.Infof("warning: %s is on the same disk as the node's data, "+
-				"so anyone with that disk can decrypt the data: move the copy to removable media", path)
-		}
 	}
 
 	if status, err = s.requireUnsealed(ctx); err != nil {

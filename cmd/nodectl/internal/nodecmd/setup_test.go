@@ -38,7 +38,7 @@ func TestMain(m *testing.M) {
 }
 
 func TestNodeSetup(t *testing.T) {
-	runScripts(t, "refusals", "rebuild_flags", "so_pin_placeholder", "again", "prompt", "replacement")
+	runScripts(t, "refusals", "rebuild_flags", "so_pin_placeholder", "again", "prompt", "replacement", "unmounted", "reseal")
 }
 
 func TestNodeSetupDropsNoSetting(t *testing.T) { runScripts(t, "edited", "copied", "running") }
@@ -83,10 +83,10 @@ func runScripts(t *testing.T, names ...string) {
 		env.Defer(func() { busy.Close() })
 		env.Vars = append(env.Vars, "FREE="+proctest.FreeAddress(t), "BUSY="+busy.Addr().String(),
 			"FREE_TOO="+proctest.FreeAddress(t), "XDG_STATE_HOME="+env.WorkDir+"/state", "NODECTL_ADDR=unix:"+env.WorkDir+"/data/socket")
-		return os.Mkdir(env.WorkDir+"/usb", 0o700)
+		return os.Symlink(proctest.Stick(t), env.WorkDir+"/usb")
 	}
 	p.Cmds = map[string]func(*testscript.TestScript, bool, []string){
-		"setup": setupCommand, "crash": crash, "capture": capture,
+		"setup": setupCommand, "exit": proctest.ExitCommand, "crash": crash, "capture": capture,
 	}
 	testscript.Run(t, p)
 }

@@ -7,10 +7,12 @@ import (
 	"crypto/x509"
 	"fmt"
 	"io"
+	"os"
 	"path/filepath"
 
 	"filippo.io/age"
 	"github.com/spf13/cobra"
+	"golang.org/x/term"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/dkek"
@@ -40,44 +42,23 @@ func Read(ctx context.Context, a *cli.App, path string) (personfile.Person, erro
 	return p, nil
 }
 
-// keyEncryption holds the flags that select which of a person's new keys have a passphrase.
-type keyEncryption struct {
-	noPassphrase, encryptEscrowKey bool
-}
-
-// check rejects --encrypt-escrow-key if the command would leave the escrow key at path unencrypted.
-func (e keyEncryption) check(path string) error {
-	if !e.encryptEscrowKey {
-		return nil
-	}
-	if e.noPassphrase {
-		return cli.UsageErrorf("--encrypt-escrow-key cannot be combined with --no-passphrase")
-	}
-	if keys, _ := cli.InspectEscrowKey(path); keys != nil {
-		return cli.WithHint("encrypt the existing key with age -p, as docs/tasks/escrow.md#encrypt-the-escrow-key describes",
-			fmt.Errorf("%s already exists without a passphrase, and is never overwritten", path))
-	}
-	return nil
-}
-
 func personNew(a *cli.App) *cobra.Command {
 	var dir string
-	var encryption keyEncryption
+	var noPassphrase bool
 	c := &cobra.Command{
 		Use: "new NAME", Short: "generate a person's keys, and a public file to share", Args: cobra.ExactArgs(1),
-		Long: `Writes three files. NAME.pem is the operator key, which signs approvals and is
-encrypted with a passphrase. NAME.key is the escrow key, in age format, which decrypts
-the person's escrow file. NAME.person contains the name and both public keys. Send it
-to the people who set up the cluster.
+		Long: `Writes three files. NAME.pem is the operator key, which signs approvals. NAME.key is
+the escrow key, in age format, which decrypts the person's escrow file. One passphrase
+encrypts both. NAME.person contains the name and both public keys. Send it to the
+people who set up the cluster.
 
-By default NAME.key has no passphrase, because it may go unused for years.
---encrypt-escrow-key encrypts it with the operator key's passphrase, or with a new one
-if that key has none. Write the passphrase down, and store it separately from the keys.
+On a terminal, the command also shows the escrow key for you to write down. Typed into
+a file, or into --identity -, that text opens your escrow file without the passphrase.
+To see it again, repeat the command.
 
-Existing key files are reused, and never overwritten. With --key, the specified key
-is used instead of NAME.pem.`,
+Existing keys are reused, and an unencrypted NAME.key is encrypted. With --key, the
+specified key is used instead of NAME.pem.`,
 		Example: `  nodectl person new alice
-  nodectl person new alice --encrypt-escrow-key
   nodectl person new bob --key ssh-agent:yubikey`,
 		RunE: func(c *cobra.Command, args []string) error {
 			name, base := args[0], filepath.Join(dir, args[0])
@@ -87,13 +68,18 @@ is used instead of NAME.pem.`,
 			if len(name) > dkek.MaxPersonNameLen {
 				return cli.UsageErrorf("a person's name must have at most %d characters", dkek.MaxPersonNameLen)
 			}
-			if err := encryption.check(base + personfile.EscrowKeyExtension); err != nil {
-				return err
-			}
-			path := base + personfile.Extension
-			if !cli.IsMissingOrEmpty(path) {
+			a.SharePassphrase()
+			path, keyPath := base+personfile.Extension, base+personfile.EscrowKeyExtension
+			var err error
+			switch {
+			case cli.IsMissingOrEmpty(path):
+				err = createFiles(c.Context(), a, name, base, noPassphrase)
+			case !noPassphrase && canShowSecret(a) && !cli.IsMissingOrEmpty(keyPath):
+				err = showEscrowKey(c.Context(), a, name, base)
+			default:
 				a.Infof("%s already exists: nothing was changed", path)
-			} else if err := createFiles(c.Context(), a, name, base, encryption); err != nil {
+			}
+			if err != nil {
 				return err
 			}
 			p, err := Read(c.Context(), a, path)
@@ -111,26 +97,23 @@ is used instead of NAME.pem.`,
 		},
 	}
 	c.Flags().StringVar(&dir, "dir", "", "write the files to `DIR`; by default the current directory")
-	c.Flags().BoolVar(&encryption.noPassphrase, "no-passphrase", false, "do not encrypt NAME.pem")
-	c.Flags().BoolVar(&encryption.encryptEscrowKey, "encrypt-escrow-key", false,
-		"also encrypt NAME.key, with the operator key's passphrase")
+	c.Flags().BoolVar(&noPassphrase, "no-passphrase", false, "do not encrypt NAME.pem and NAME.key")
 	return c
 }
 
 // createFiles creates any missing keys and the person file, whose paths are base plus an extension. It writes the
 // person file last, so that this file exists only if both keys do.
-func createFiles(ctx context.Context, a *cli.App, name, base string, e keyEncryption) (err error) {
+func createFiles(ctx context.Context, a *cli.App, name, base string, noPassphrase bool) (err error) {
 	// Package age would silently generate a key without a public key.
 	if err := fipsmode.Check("an escrow key", "X25519"); err != nil {
 		return err
 	}
-	a.SharePassphrase()
 	p := personfile.Person{Name: name}
-	p.Public, err = ensureOperatorKey(ctx, a, name, base+personfile.OperatorKeyExtension, e.noPassphrase)
+	p.Public, err = ensureOperatorKey(ctx, a, name, base+personfile.OperatorKeyExtension, noPassphrase)
 	if err != nil {
 		return err
 	}
-	if p.Recipient, err = ensureEscrowKey(ctx, a, base+personfile.EscrowKeyExtension, e.encryptEscrowKey); err != nil {
+	if p.Recipient, err = ensureEscrowKey(ctx, a, base+personfile.EscrowKeyExtension, noPassphrase); err != nil {
 		return err
 	}
 	if err := atomicfile.Write(base+personfile.Extension, p.Encode(), 0o644); err != nil {
@@ -139,6 +122,18 @@ func createFiles(ctx context.Context, a *cli.App, name, base string, e keyEncryp
 	a.Infof("wrote %s, which is public: give it to the operators, and to whoever sets up a node",
 		base+personfile.Extension)
 	return nil
+}
+
+// showEscrowKey shows the escrow key of an existing person, and encrypts its file if necessary.
+func showEscrowKey(ctx context.Context, a *cli.App, name, base string) error {
+	// Unlocking the operator key supplies the passphrase, so that both keys have the same one.
+	if path := base + personfile.OperatorKeyExtension; !cli.IsMissingOrEmpty(path) {
+		if _, err := ensureOperatorKey(ctx, a, name, path, false /* unencrypted */); err != nil {
+			return err
+		}
+	}
+	_, err := ensureEscrowKey(ctx, a, base+personfile.EscrowKeyExtension, false /* noPassphrase */)
+	return err
 }
 
 // ensureOperatorKey returns the operator's public key in DER. It uses the key specified by --key, or else the key at
@@ -173,32 +168,71 @@ func ensureOperatorKey(ctx context.Context, a *cli.App, name, path string, unenc
 }
 
 // ensureEscrowKey returns the recipient (public key) of the age key at path, which it generates if the file is missing
-// or empty. If encrypt is true, a generated key is encrypted with a passphrase.
-func ensureEscrowKey(ctx context.Context, a *cli.App, path string, encrypt bool) (string, error) {
+// or empty. Unless noPassphrase is set, it leaves the file encrypted, and shows the key to be written down.
+func ensureEscrowKey(ctx context.Context, a *cli.App, path string, noPassphrase bool) (_ string, err error) {
+	var identities []*age.X25519Identity
 	if cli.IsMissingOrEmpty(path) {
-		identity, err := age.GenerateX25519Identity()
-		if err != nil {
-			return "", err
-		}
-		text := fmt.Appendf(nil, "# public key: %s\n%s\n", identity.Recipient(), identity)
-		defer secret.Wipe(text)
-		if encrypt {
-			if text, err = cli.EncryptKey(ctx, text, a.NewKeyPassphrase); err != nil {
-				return "", err
-			}
-		}
-		cli.RemoveIfEmpty(path)
-		if err := cli.WritePrivate(path, text); err != nil {
-			return "", err
-		}
-		a.Infof("wrote %s, your escrow key: keep it secret, and store it separately from your escrow file", path)
-		if encrypt {
-			a.Infof("write the passphrase down, and store it separately: %s is useless without it", path)
-		}
+		identities, err = generateEscrowKey(ctx, a, path, noPassphrase)
+	} else if identities, _ = cli.InspectEscrowKey(path); identities != nil && !noPassphrase {
+		err = encryptEscrowKey(ctx, a, path)
+	} else {
+		identities, err = a.ReadIdentities(ctx, path)
 	}
-	found, err := a.ReadIdentities(ctx, path)
 	if err != nil {
 		return "", err
 	}
-	return found[0].Recipient().String(), nil
+	switch {
+	case noPassphrase:
+	case canShowSecret(a):
+		a.Infof("write down your escrow key, which works even if you forget the passphrase, and lock the paper away:")
+		fmt.Fprint(a.Err, personfile.FormatEscrowKey(identities[0]))
+	default:
+		a.Infof("if you forget the passphrase, %s is lost: repeat this command on a terminal to write the key down", path)
+	}
+	return identities[0].Recipient().String(), nil
+}
+
+func generateEscrowKey(ctx context.Context, a *cli.App, path string, noPassphrase bool) ([]*age.X25519Identity, error) {
+	identity, err := age.GenerateX25519Identity()
+	if err != nil {
+		return nil, err
+	}
+	text := fmt.Appendf(nil, "# public key: %s\n%s\n", identity.Recipient(), identity)
+	defer secret.Wipe(text)
+	if !noPassphrase {
+		if text, err = cli.EncryptKey(ctx, text, a.NewKeyPassphrase); err != nil {
+			return nil, err
+		}
+	}
+	cli.RemoveIfEmpty(path)
+	if err := cli.WritePrivate(path, text); err != nil {
+		return nil, err
+	}
+	a.Infof("wrote %s, your escrow key: keep it secret, and store it separately from your escrow file", path)
+	return []*age.X25519Identity{identity}, nil
+}
+
+// encryptEscrowKey replaces the unencrypted file at path with its encryption.
+func encryptEscrowKey(ctx context.Context, a *cli.App, path string) error {
+	text, err := a.ReadSecretKey(ctx, path)
+	if err != nil {
+		return err
+	}
+	defer secret.Wipe(text)
+	encrypted, err := cli.EncryptKey(ctx, text, a.NewKeyPassphrase)
+	if err != nil {
+		return err
+	}
+	if err := atomicfile.Write(path, encrypted, 0o600); err != nil {
+		return err
+	}
+	a.Infof("encrypted %s with the passphrase: its earlier copies are still unencrypted", path)
+	return nil
+}
+
+// canShowSecret reports whether stderr is a terminal that a person reads. A program that requests JSON may provide a
+// terminal too, and log what appears on it.
+func canShowSecret(a *cli.App) bool {
+	file, isFile := a.Err.(*os.File)
+	return isFile && term.IsTerminal(int(file.Fd())) && a.Output != "json"
 }

@@ -9,11 +9,14 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"path/filepath"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/secretstore"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -95,10 +98,33 @@ func writeCopyAndReport(a *cli.App, seal *secret.Bytes, out, name string) error 
 	if err := cli.CheckName(name); err != nil {
 		return err
 	}
+	if isBelowMountPoint(out) {
+		if err := secretstore.CheckRemovable("seal secret", out); err != nil {
+			return err
+		}
+	}
 	if err := WriteCopy(a, seal, out, name); err != nil {
 		return err
 	}
 	return a.PrintResult(map[string]string{"name": name, "out": out}, func(io.Writer) {})
+}
+
+// isBelowMountPoint reports whether path is in a directory where removable disks are mounted. Any other path may be
+// meant for the node itself, for example as the secret of a container.
+func isBelowMountPoint(path string) bool {
+	path, _ = filepath.Abs(path) // fails only without a working directory, where no file can be written
+	return strings.HasPrefix(path, "/media/") || strings.HasPrefix(path, "/mnt/")
+}
+
+// CheckCopyPath returns an error if a new copy of the seal secret at path would be on the node's own disk. stored is
+// the file from which the node reads the secret. If that is unencrypted and on the same disk, as in a test cluster, the
+// copy reveals nothing more, and the node's status reports the weakness.
+func CheckCopyPath(path, dataDir string, stored secretstore.File) error {
+	isPlainFile := stored.Path != "" && !stored.InTPM()
+	if isPlainFile && secretstore.SameDisk(stored.Path, path) && secretstore.SameDisk(stored.Path, dataDir) {
+		return nil
+	}
+	return secretstore.CheckRemovable("copy of the seal secret", path, dataDir)
 }
 
 // WriteCopy writes a copy of a node's seal secret to a new file that only its owner can read.

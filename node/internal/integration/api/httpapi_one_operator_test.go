@@ -65,7 +65,7 @@ var operatorOutcomes = []struct {
 		"cluster.inherit",
 		"setup.enter", "dkek.escrow-collect", "dkek.escrow-send",
 		"setup.prepare", "cluster.init", "cluster.join", "cluster.rotate-key", "cluster.reconnect", "secret.seal",
-		"secret.pin", "secret.so-pin", "secret.shares", "secret.share-key", "device.reseal", "device.pin-change",
+		"secret.pin", "secret.so-pin", "secret.shares", "secret.share-key", "device.reseal", "device.reseal-prepare", "device.pin-change",
 		"device.pin-unblock", "dkek.written", "dkek.escrow-file", "node.profile",
 	}},
 }

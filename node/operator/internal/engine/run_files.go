@@ -165,10 +165,11 @@ func (s *escrowRunner) collect(ctx context.Context, r *Run, req *fsm.CeremonyReq
 		response, err := r.Client.EscrowCollect(ctx, q)
 		if err != nil {
 			return err
-		} else if err := localfile.SaveEscrowFile(req, name, path, response.File); err != nil {
-			return err
 		}
 		content = response.File
+		if path, err = localfile.SaveEscrowFile(req, name, r.options.Folder, content); err != nil {
+			return err
+		}
 	}
 	advice := fmt.Sprintf("give it to %s, who should run nodectl dkek check %s --identity %[1]s.key",
 		name, filepath.Base(path))
@@ -185,10 +186,6 @@ func (s *escrowRunner) collect(ctx context.Context, r *Run, req *fsm.CeremonyReq
 	_, err := r.Client.EscrowCollect(ctx, q)
 	if err == nil || errors.Is(err, &api.Error{Code: api.CodeExists}) {
 		r.Infof("wrote %s: %s", path, advice)
-		// FindEscrowFile chooses a longer file name if the usual one is taken.
-		if usual := name + ".escrow"; filepath.Base(path) != usual {
-			r.Notef("the existing file %s does not belong to this escrow, and was left unchanged", usual)
-		}
 	}
 	return err
 }

@@ -1,6 +1,7 @@
 package localfile
 
 import (
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"errors"
@@ -15,6 +16,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek/escrow"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/internal/caller/escrowfile"
 	"github.com/keycustodian/keycustodian/internal/caller/retry"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/text/words"
@@ -26,7 +28,7 @@ import (
 // node, its writer. A user on that node's machine fetches the file from the local node, saves it, and reports its hash.
 // The cluster then records the file as written.
 
-// WriteEscrowFiles writes the files that the approved escrow assigns to the local node, as NAME.escrow in dir. It skips
+// WriteEscrowFiles writes the files that the approved escrow assigns to the local node into dir. It skips
 // files that the cluster has already recorded, and returns the paths of the newly recorded ones, even after an error.
 func WriteEscrowFiles(ctx context.Context, s *session.Session, dir string) (
 	_ api.Ceremony, paths []string, _ error,
@@ -61,8 +63,8 @@ func WriteEscrowFiles(ctx context.Context, s *session.Session, dir string) (
 		if err != nil {
 			return c.Ceremony, paths, err
 		}
-		path := filepath.Join(dir, name+".escrow")
-		if err := SaveEscrowFile(c.request, name, path, content); err != nil {
+		path, err := SaveEscrowFile(c.request, name, dir, content)
+		if err != nil {
 			return c.Ceremony, paths, err
 		}
 
@@ -95,11 +97,15 @@ func fetchEscrowFile(ctx context.Context, s *session.Session, req *fsm.CeremonyR
 	}
 }
 
-// SaveEscrowFile checks that content is the named person's file for the escrow req, and writes it to a new file.
-func SaveEscrowFile(req *fsm.CeremonyRequest, name, path string, content []byte) error {
-	verify := func(data []byte) error {
-		f, err := escrow.Parse(data)
-		if err != nil {
+// SaveEscrowFile checks that content is the named person's file for the escrow req, writes it to a new file in dir, and
+// returns that file's path.
+//
+// The file's name is NAME-KCV-SHARING.escrow, with the start of the sharing ID. The files of different escrows thus
+// never replace each other when people copy them, and the name shows which DKEK a file belongs to.
+func SaveEscrowFile(req *fsm.CeremonyRequest, name, dir string, content []byte) (path string, _ error) {
+	var f *escrow.File
+	verify := func(data []byte) (err error) {
+		if f, err = escrow.Parse(data); err != nil {
 			return err
 		}
 		if f.PersonName != name || f.Ceremony != req.Ceremony || f.Sharing.Plan.Hash() != req.Escrow.Plan.Hash() {
@@ -108,20 +114,23 @@ func SaveEscrowFile(req *fsm.CeremonyRequest, name, path string, content []byte)
 		return nil
 	}
 	if err := verify(content); err != nil {
-		return fmt.Errorf("the node returned the wrong file for %s, so none was written: %w; "+
+		return "", fmt.Errorf("the node returned the wrong file for %s, so none was written: %w; "+
 			"report this node to the operators", name, err)
+	}
+	path = filepath.Join(dir, fmt.Sprintf("%s-%s-%.8s.escrow", name, f.Sharing.Plan.KCV, f.SharingHash()))
+	if info, err := os.Lstat(path); err == nil && info.Mode().IsRegular() && info.Size() == 0 {
+		os.Remove(path) // a killed command has left it
 	}
 	err := writeVerified(path, content, verify)
 	if errors.Is(err, fs.ErrExist) {
-		return hints.Wrap("retry with another directory while the escrow ceremony is open; "+
-			"keep the existing file, which may belong to the only escrow of this DKEK or a former one",
+		return "", hints.Wrap("retry with another directory while the escrow ceremony is open",
 			fmt.Errorf("%s already exists, and will not be overwritten", path))
 	}
 	if err != nil {
-		return hints.Wrap("retry, with another directory if necessary: "+
+		return "", hints.Wrap("retry, with another directory if necessary: "+
 			"the same share can be written again while the escrow ceremony is open", err)
 	}
-	return nil
+	return path, nil
 }
 
 // noEscrowError returns the error to report when no escrow is open. It describes how the last one ended, if any.
@@ -168,20 +177,14 @@ func noEscrowError(ctx context.Context, s *session.Session) error {
 			c.ID, ended, strings.Join(written, "; ")))
 }
 
-// FindEscrowFile searches dir for the named person's file of the escrow req, and returns its path, content and
-// parsed form. If there is none, it returns only the path at which to create it: NAME.escrow, or NAME-CEREMONY.escrow
-// if that name is taken.
+// FindEscrowFile searches dir for the named person's file of the escrow req, whatever its name, and returns its path,
+// content and parsed form. All results are empty if there is none.
 func FindEscrowFile(dir string, req *fsm.CeremonyRequest, name string) (path string, _ []byte, _ *escrow.File) {
-	shortPath := filepath.Join(dir, name+".escrow")
-	longPath := filepath.Join(dir, fmt.Sprintf("%s-%.8s", name, req.Ceremony.String())+".escrow")
-	for _, candidate := range []string{longPath, shortPath} {
-		content, _ := os.ReadFile(candidate) // a missing file fails to parse
-		if f, err := escrow.Parse(content); err == nil && f.Ceremony == req.Ceremony && f.PersonName == name {
-			return candidate, content, f
+	files, _ := escrowfile.List(cmp.Or(dir, "."))
+	for _, f := range files {
+		if f.Ceremony == req.Ceremony && f.PersonName == name {
+			return f.Path, f.Content, f.File
 		}
 	}
-	if IsAbsent(shortPath) {
-		return shortPath, nil, nil
-	}
-	return longPath, nil, nil
+	return "", nil, nil
 }

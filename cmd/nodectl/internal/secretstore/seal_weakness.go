@@ -1,4 +1,4 @@
-package daemon
+package secretstore
 
 import (
 	"errors"
@@ -118,8 +118,8 @@ func (s sealInspector) credentialWeakness(dir, name, path, exposed string) strin
 	return safety.SealDiskReveals + exposed + `: docs/tasks/seal-secret.md, "Without a TPM"`
 }
 
-// SameDisk reports whether the file at path is known to share an unencrypted disk with the data directory dir.
-func SameDisk(dir, path string) bool { return newSealInspector().isOnDataDisk(dir, path) }
+// SealWeakness describes a weakness in how this machine stores the node's seal secret, or returns "".
+func SealWeakness(cfg *settings.Config) string { return newSealInspector().sealWeakness(cfg) }
 
 // HasTPM reports whether this machine has a TPM 2.0.
 func HasTPM() bool { return newSealInspector().hasTPM() }
@@ -129,10 +129,10 @@ func (s sealInspector) hasTPM() bool {
 	return err == nil && strings.TrimSpace(string(version)) == "2"
 }
 
-// needsSealCopy reports whether the administrator should store a copy of the seal secret away from the machine.
+// NeedsSealCopy reports whether the administrator should store a copy of the seal secret away from the machine.
 // If a person enters the secret, a copy already exists. A plain file on the data disk is suitable only for testing,
-// and has its own warning. weakness is the result of sealWeakness.
-func needsSealCopy(cfg *settings.Config, weakness string) bool {
+// and has its own warning. weakness is the result of [SealWeakness].
+func NeedsSealCopy(cfg *settings.Config, weakness string) bool {
 	isFileOnDataDisk := strings.HasPrefix(cfg.SealSource, "file:") && weakness != ""
 	return cfg.SealSource != "prompt" && !isFileOnDataDisk
 }

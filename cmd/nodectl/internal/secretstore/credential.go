@@ -1,4 +1,4 @@
-package daemon
+package secretstore
 
 // This file locates a systemd credential (a secret that systemd passes to a service) and determines how it is
 // encrypted. A credential can be bound to the TPM (Trusted Platform Module) and to its PCRs (platform configuration

@@ -1,4 +1,4 @@
-package daemon
+package secretstore
 
 import (
 	"fmt"
@@ -8,6 +8,9 @@ import (
 	"strings"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
 // storage describes the disks that hold a file.
@@ -59,6 +62,36 @@ func (s *storage) addDevice(device string) {
 // sharesUnencryptedDisk reports whether s and other have a disk in common and neither is encrypted. Someone who
 // steals the disks of one can then read the other too.
 func (s storage) sharesUnencryptedDisk(other storage) bool {
-	return !s.encrypted && !other.encrypted &&
-		slices.ContainsFunc(s.disks, func(disk string) bool { return slices.Contains(other.disks, disk) })
+	return !s.encrypted && !other.encrypted && s.sharesDisk(other)
+}
+
+func (s storage) sharesDisk(other storage) bool {
+	return slices.ContainsFunc(s.disks, func(disk string) bool { return slices.Contains(other.disks, disk) })
+}
+
+// SameDisk reports whether two files are known to share a disk. A file that does not exist yet is on the disk of the
+// nearest directory above it that does.
+func SameDisk(path, other string) bool {
+	return nearestStorage(path).sharesDisk(nearestStorage(other))
+}
+
+func nearestStorage(path string) storage {
+	s, err := storageOf("/sys", path)
+	if parent := filepath.Dir(path); err != nil && parent != path {
+		return nearestStorage(parent)
+	}
+	return s
+}
+
+// CheckRemovable returns an error if a secret that belongs on a removable disk would be written to one of this
+// machine's own: the disk of the root directory, or of one of nodePaths. That happens if nothing is mounted at path.
+// An encrypted disk is refused too, because the only copy of the secret would be lost with the machine.
+func CheckRemovable(what, path string, nodePaths ...string) error {
+	isOnSameDisk := func(own string) bool { return SameDisk(path, own) }
+	if !isOnSameDisk("/") && !slices.ContainsFunc(nodePaths, isOnSameDisk) {
+		return nil
+	}
+	return cli.WithHint("mount the disk, such as a USB stick, and repeat the command; without one, "+
+		"use a directory in /dev/shm, and move the file to another machine before the next reboot",
+		fmt.Errorf("cannot store the %s in %s, which is on this machine's own disk", what, secret.RedactPath(path)))
 }

@@ -1,0 +1,157 @@
+// Package secretstore knows where and how a machine stores its node's seal secret and PINs: in a plain file, or in a
+// systemd credential that the TPM encrypts. Start with [Locate], whose result reads and replaces such a secret.
+//
+// The package also finds the disks that hold a file, so that a copy of a secret is never written to the machine's own
+// disk ([CheckRemovable]), and so that a node can report a seal secret that is stored with its data ([SealWeakness]).
+package secretstore
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
+	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
+)
+
+// A File is the file from which a node obtains a secret at each start.
+type File struct {
+	Path       string // empty if the secret has no known file, for example because it is typed
+	credential string // the name of the encrypted systemd credential; empty for a plain file
+}
+
+// Locate returns the file behind source, a setting of the node whose configuration is at configPath.
+func Locate(source, configPath string) File {
+	if path, isFile := strings.CutPrefix(source, "file:"); isFile {
+		return File{Path: path}
+	}
+	name, isCredential := strings.CutPrefix(source, "credential:")
+	if !isCredential || configPath != settings.ServiceConfig { // only the packaged service has a known unit
+		return File{}
+	}
+	c, found := findCredential("" /* root */, settings.ServiceName+".service", name)
+	switch {
+	case !found:
+		return File{}
+	case c.encrypted:
+		return File{Path: c.path, credential: name}
+	}
+	return File{Path: c.path}
+}
+
+// LocateSeal is like [Locate] for the seal secret. If no unit names the credential "seal", it is in seal.cred beside
+// the configuration, where nodectl node setup puts it.
+func LocateSeal(cfg *settings.Config, configPath string) File {
+	f := Locate(cfg.SealSource, configPath)
+	if f.Path == "" && cfg.SealSource == "credential:seal" {
+		return File{Path: filepath.Join(filepath.Dir(configPath), "seal.cred"), credential: "seal"}
+	}
+	return f
+}
+
+// InTPM reports whether the file is an encrypted credential.
+func (f File) InTPM() bool { return f.credential != "" }
+
+// Source returns a source that reads the file, and decrypts it if necessary. what names the secret in errors.
+func (f File) Source(what string) secret.Source {
+	return func(ctx context.Context) (*secret.Bytes, error) {
+		if !f.InTPM() {
+			source, err := secret.ParseSource("file:"+f.Path, what)
+			if err != nil {
+				return nil, err
+			}
+			return source(ctx)
+		}
+		encrypted, err := os.ReadFile(f.Path)
+		if err != nil {
+			return nil, err
+		}
+		plain, err := f.runSystemdCreds(ctx, encrypted, "decrypt")
+		if err != nil {
+			return nil, err
+		}
+		return secret.Take(plain), nil
+	}
+}
+
+// ReadSeal returns the seal secret in the file. The caller must wipe it.
+func (f File) ReadSeal(ctx context.Context) (*secret.Bytes, error) {
+	return secret.ReadKey(ctx, f.Source("seal secret"), "seal secret")
+}
+
+// EncodeSeal is like [File.Encode] for a seal secret.
+func (f File) EncodeSeal(ctx context.Context, seal *secret.Bytes) ([]byte, error) {
+	text, err := secret.FormatPaperCopy(seal, "keycustodian: seal secret")
+	if err != nil {
+		return nil, err
+	}
+	defer text.Wipe()
+	return f.Encode(ctx, text)
+}
+
+// Encode returns the content that the file must have to yield value. The caller must wipe it.
+//
+// Encode encrypts a credential with the TPM, and verifies that the TPM can decrypt the result. No firmware or boot
+// loader uses the TPM's register PCR 23, so the credential is bound to the TPM alone, and remains readable after an
+// update of Secure Boot. See docs/tasks/seal-secret.md.
+func (f File) Encode(ctx context.Context, value *secret.Bytes) (content []byte, err error) {
+	if !f.InTPM() {
+		value.With(func(p []byte) { content = bytes.Clone(p) })
+		return content, nil
+	}
+	value.With(func(p []byte) {
+		content, err = f.runSystemdCreds(ctx, p, "encrypt", "--with-key=tpm2", "--tpm2-pcrs=23")
+	})
+	if err != nil {
+		return nil, err
+	}
+	decrypted, err := f.runSystemdCreds(ctx, content, "decrypt")
+	secret.Wipe(decrypted)
+	return content, err
+}
+
+// Stage writes content to a temporary file, with the owner and mode of f, for [File.Commit]. A command
+// thus finds out that f cannot be replaced before it changes the secret. The caller must defer Discard.
+func (f File) Stage(content []byte) (*atomicfile.File, error) {
+	// Without ReferencePath the group would lose its access, through which the node may read the file.
+	staged, err := atomicfile.Create(f.Path, atomicfile.Options{Mode: 0o600, ReferencePath: f.Path})
+	if err != nil {
+		return nil, cli.WithHint("nothing was changed: run the command as root", err)
+	}
+	if _, err := staged.Write(content); err != nil {
+		staged.Discard()
+		return nil, err
+	}
+	return staged, nil
+}
+
+// Commit durably replaces f with the result of [File.Stage].
+func (f File) Commit(staged *atomicfile.File) error {
+	if err := staged.Commit(); err != nil {
+		return err
+	}
+	target, err := atomicfile.Resolve(f.Path)
+	if err != nil {
+		return err
+	}
+	return atomicfile.SyncDir(filepath.Dir(target))
+}
+
+func (f File) runSystemdCreds(ctx context.Context, input []byte, args ...string) ([]byte, error) {
+	var stderr strings.Builder
+	c := exec.CommandContext(ctx, "systemd-creds", append(args, "--name="+f.credential, "-", "-")...)
+	c.Stdin, c.Stderr = bytes.NewReader(input), &stderr
+	out, err := c.Output()
+	if err != nil {
+		return nil, cli.WithHint("using the TPM requires systemd 250 or later and the TPM libraries "+
+			"(Debian: tpm2-tools); to run without the TPM, pass --seal-source prompt",
+			fmt.Errorf("%s: %w: %s", strings.Join(c.Args, " "), err, strings.TrimSpace(stderr.String())))
+	}
+	return out, nil
+}
