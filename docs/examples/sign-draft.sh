@@ -23,7 +23,7 @@
 set -eo pipefail
 
 openssl asn1parse -in "$2" -strparse 4 -noout -out signed.der
-nodectl key sign "$1" --in signed.der --hash sha384 --out signature.der --reason "$3" --wait
+nodectl key sign "$1" --in signed.der --hash sha384 --out signature.der --reason "$3"
 
 ecdsa_with_sha384=300A06082A8648CE3D040303
 bit_string_header=$(printf 03%02X00 $(($(wc -c < signature.der) + 1)))

@@ -62,7 +62,7 @@ func (im *importer) noteFewerCopies(key *fsm.Key, target api.Key) {
 	if target.Copies < key.Policy.Copies {
 		im.addNote(key.Name, wholeKey,
 			"the key had %d copies, but has %d in this cluster: "+
-				"once there are enough devices, run nodectl key set %s --copies %d --wait",
+				"once there are enough devices, run nodectl key set %s --copies %d",
 			key.Policy.Copies, target.Copies, key.Name, key.Policy.Copies)
 	} else if key.Policy.Copies == 0 && target.Copies < im.defaultCopies {
 		im.addNote(key.Name, wholeKey,
@@ -82,7 +82,7 @@ func (im *importer) checkClients(key *fsm.Key, target api.Key) error {
 		return nil
 	}
 	im.addLeftOut(key.Name, wholeKey, "the key was restricted to specific clients, but admits others in this cluster: "+
-		"first run nodectl key set %s --client %s --wait", key.Name, strings.Join(allowed, " --client "))
+		"first run nodectl key set %s --client %s", key.Name, strings.Join(allowed, " --client "))
 	return ErrNeedsRestriction
 }
 

@@ -145,7 +145,7 @@ func revokeStolenClient(d *deployment) {
 
 	app.run("nodectl client new --out app-new.pem")
 	app.carry(alice, "app-new.pem.pub")
-	const add = "nodectl client add --name app --public app-new.pem.pub --prefix db/ --verbs create,sign,list --wait"
+	const add = "nodectl client add --name app --public app-new.pem.pub --prefix db/ --verbs create,sign,list"
 	approveAsBob(d, add, "nodectl approve ID")
 	const sign = "nodectl --key app-new.pem key sign db/tables --in tables.txt --out new.sig"
 	app.repeat(sign, "signed by")

@@ -117,7 +117,7 @@ func TestTheCommandsAfterARestoreRepeatEverything(t *testing.T) {
 
 	run(commands...)
 	// The restricted key has no command, but a warning that describes these steps.
-	run("device quarantine adopt db/new@1", "key disable db/new@1", "key set db/new --client app --wait")
+	run("device quarantine adopt db/new@1", "key disable db/new@1", "key set db/new --client app")
 	run("key decrypt db/rotated@2 --in DIR/ciphertext")
 	if code, _, stderr := p.Try(nil, "key", "import-backup", p.Dir); code != 0 || finalCommands(stderr) != nil {
 		t.Errorf("changes are still missing after the commands (exit %d):\n%s", code, stderr)

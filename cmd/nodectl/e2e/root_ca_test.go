@@ -84,7 +84,7 @@ func (s *caSession) issue() (review, check string) {
 	alice := s.at("alice")
 	alice.run(s.page.next("key csr"))
 	command := s.page.next("--csr issuing.csr")
-	request := alice.start(strings.TrimSuffix(strings.TrimSpace(command), " --wait") + " --no-wait\ntest ! -e issuing.crt")
+	request := alice.start(strings.TrimSpace(command) + " --no-wait\ntest ! -e issuing.crt")
 	expectWords(s.t, request.wait(), "nothing has changed yet")
 	review = s.approveAll(request, "example.org")
 	s.at("carol").run("nodectl approve " + s.approved)

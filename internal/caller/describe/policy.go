@@ -13,7 +13,7 @@ import (
 // SingleApprovalWarning is the warning for a cluster that has dual control and needs only one approval.
 const SingleApprovalWarning = "one operator can still act alone under dual control, " +
 	"because only one approval is required: once there are several operators, " +
-	"run nodectl operator policy --approvals 2 --wait"
+	"run nodectl operator policy --approvals 2"
 
 // Policy describes a cluster's policy in one line.
 func Policy(p api.Policy) string {

@@ -167,11 +167,11 @@ func RestrictedKeyWarnings(ctx context.Context, c *client.Client, name, fingerpr
 	if locked != nil {
 		warnings = append(warnings,
 			fmt.Sprintf("without %s nobody can use key %s until operators allow another client: "+
-				"run nodectl key set NAME --client CLIENT --wait", name, listFirst(locked)))
+				"run nodectl key set NAME --client CLIENT", name, listFirst(locked)))
 	}
 	if shared != nil {
 		warnings = append(warnings,
-			fmt.Sprintf("%s is still listed as a client of key %s: run nodectl key set NAME --remove-client %s --wait",
+			fmt.Sprintf("%s is still listed as a client of key %s: run nodectl key set NAME --remove-client %s",
 				name, listFirst(shared), fingerprint))
 	}
 	if page.Next != "" || max(len(locked), len(shared)) > maxKeysInWarning {

@@ -222,7 +222,7 @@ func (s *Store) reportReturn(before, after fsm.OperatorSet, previousPath string)
 	for _, o := range after.Operators {
 		if _, known := before.Find(o.Fingerprint()); !known {
 			s.Infof("warning: %s (%s) is an operator again, or was added since the recovery; "+
-				"to remove this key, run nodectl operator remove %[1]s --wait", o.Name, o.Fingerprint())
+				"to remove this key, run nodectl operator remove %[1]s", o.Name, o.Fingerprint())
 		}
 	}
 }

@@ -103,7 +103,7 @@ func restrictCommand(key string, clients []string) string {
 	for _, client := range clients {
 		flags = append(flags, flag("--client", client))
 	}
-	return command("key set", []string{key}, append(flags, waitFlag)...)
+	return command("key set", []string{key}, flags...)
 }
 
 // addWithdrawnVersion reports that src has disabled or deleted v. A deleted version is only disabled, which can be
@@ -198,7 +198,7 @@ func ruleCommand(key string, rule fsm.KeyRule) string {
 	if rule.ExcludesAsker {
 		flags = append(flags, "--exclude-asker")
 	}
-	return command("key rule set", []string{key}, append(flags, waitFlag)...)
+	return command("key rule set", []string{key}, flags...)
 }
 
 // enforces reports whether every set of approvals that satisfies rule also satisfies other.

@@ -103,7 +103,7 @@ func (c *comparison) addAdoptableVersions(src source, k *keyComparison, versions
 			doubtful = append(doubtful, name)
 			continue
 		}
-		commands = append(commands, command("device quarantine adopt", []string{name}, waitFlag))
+		commands = append(commands, command("device quarantine adopt", []string{name}))
 		if v.state != fsm.Enabled {
 			commands = append(commands, command("key disable", []string{name}))
 		}
@@ -115,7 +115,7 @@ func (c *comparison) addAdoptableVersions(src source, k *keyComparison, versions
 	if restricted != nil {
 		text += suggest(joinFirst(restricted)+" would be open to other clients until restricted again: "+
 			"for each that should return, with the approvers at hand", "nodectl device quarantine adopt VERSION",
-			"nodectl key disable VERSION", "nodectl key set NAME --client CLIENT --wait", "nodectl key enable VERSION")
+			"nodectl key disable VERSION", "nodectl key set NAME --client CLIENT", "nodectl key enable VERSION")
 	}
 	c.add("adoptable in "+src.name, Difference{Kind: KeyVersions, Source: src.name, Text: text, Commands: commands})
 }
@@ -139,19 +139,19 @@ func (c *comparison) addImportableVersions(src source, k *keyComparison, version
 	}
 	// The commands name their keys, because the file may have others that must not return.
 	for chunk := range slices.Chunk(names, maxPerKind) {
-		commands = append(commands, command("key import-backup", slices.Concat([]string{src.name}, chunk), waitFlag))
+		commands = append(commands, command("key import-backup", slices.Concat([]string{src.name}, chunk)))
 	}
 
 	text, importKeys := describeMissing(src.name, versions), command("key import-backup", []string{src.name})
 	if doubtful != nil {
-		text += suggest(fmt.Sprintf(returnCondition, joinFirst(doubtful)), importKeys+" NAME "+waitFlag)
+		text += suggest(fmt.Sprintf(returnCondition, joinFirst(doubtful)), importKeys+" NAME")
 	}
 	// There is no command, because the clients' prefixes and limits may treat another name differently.
 	if renamed != nil {
 		text += suggest(fmt.Sprintf("those of %s can return only under a new name, which applications must then use "+
 			"for the data of those versions, because the old name reuses their numbers: "+
 			"for each key, set its approval rule, if any, for the new name; then",
-			joinFirst(renamed)), importKeys+" NAME --as NEWNAME "+waitFlag)
+			joinFirst(renamed)), importKeys+" NAME --as NEWNAME")
 	}
 	c.add("importable from "+src.name, Difference{Kind: KeyVersions, Source: src.name, Text: text, Commands: commands})
 }

@@ -31,7 +31,7 @@ func (c *comparison) addRemovedMember(src source, member *fsm.Member) {
 	if c.keepsMember(member) {
 		c.addChange(Access, "member "+member.ID.String(), src,
 			fmt.Sprintf("%s is a member, but was removed %v; once the cluster can do without it, run %s",
-				member.Name, src, command("cluster remove", []string{member.Name}, waitFlag)))
+				member.Name, src, command("cluster remove", []string{member.Name})))
 	}
 }
 

@@ -256,9 +256,5 @@ func command(verb string, operands []string, flags ...string) string {
 	return strings.Join(slices.Concat([]string{"nodectl", verb}, quoted, flags), " ")
 }
 
-// waitFlag is passed to the commands that may need approvals. Without it, the next command would run while the
-// ceremony is open, and an approved change of the operators would cancel the other open ceremonies.
-const waitFlag = "--wait"
-
 // flag returns a flag with its quoted value.
 func flag(name, value string) string { return name + " " + words.ShellQuote(value) }

@@ -139,7 +139,7 @@ func TestAnEarlierIncarnationIsEvidence(t *testing.T) {
 		s.create("payroll")
 		s.must(s.client.KeyDelete(t.Context(), api.KeyDeleteRequest{Key: "k"}))
 		last := s.backUp("last one.backup")
-		importKey := "nodectl key import-backup '" + last + "' payroll --wait"
+		importKey := "nodectl key import-backup '" + last + "' payroll"
 		wantCommands(t, s.find(older), importKey, "nodectl key disable k@1")
 
 		// The operators may have restored the backup in order to save k, so no command withdraws it any more.
@@ -156,7 +156,7 @@ func TestALostRotationIsImportedUnderAnAcceptableName(t *testing.T) {
 		state := s.stateOf(s.backUp("older.backup"))
 		s.must(s.client.KeyRotate(t.Context(), api.KeyRequest{Key: "k"}))
 		newer := s.backUp("newer.backup")
-		evidence, importKey := missing.Evidence{Backups: []string{newer}}, "nodectl key import-backup "+newer+" k --wait"
+		evidence, importKey := missing.Evidence{Backups: []string{newer}}, "nodectl key import-backup "+newer+" k"
 
 		report := missing.Find(t.Context(), state, evidence)
 		wantCommands(t, report)
@@ -179,7 +179,7 @@ func TestADeletedVersionIsDisabledOnlyAfterItsSuccessorHasReturned(t *testing.T)
 		evidence := missing.Evidence{Backups: []string{s.backUp("newer.backup")}}
 
 		wantCommands(t, missing.Find(t.Context(), state, evidence),
-			"nodectl device quarantine adopt k@2 --wait", "nodectl key disable k@1")
+			"nodectl device quarantine adopt k@2", "nodectl key disable k@1")
 	})
 }
 
@@ -248,7 +248,7 @@ func TestARestrictionNamesOnlyRemainingClients(t *testing.T) {
 		s.restrict(one, two, s.addClient("added-later"))
 		s.must(s.client.ClientRemove(t.Context(), api.ClientRemoveRequest{Client: "two"}))
 		s.backUp("newer.backup")
-		wantCommands(t, s.find(older), "nodectl client remove two", "nodectl key set k --client one --wait")
+		wantCommands(t, s.find(older), "nodectl client remove two", "nodectl key set k --client one")
 	})
 }
 
@@ -348,7 +348,7 @@ func TestADamagedBackupHidesNoOther(t *testing.T) {
 		s.must(nil, os.WriteFile(damaged, content, 0o600))
 
 		report := s.find(older)
-		wantCommands(t, report, "nodectl key import-backup "+intact+" payroll --wait")
+		wantCommands(t, report, "nodectl key import-backup "+intact+" payroll")
 		if report[0].Kind != missing.Unreadable || report[0].Source != damaged {
 			t.Errorf("the damaged file is not reported first: %q", report.Texts())
 		}

@@ -34,7 +34,7 @@ func (c *comparison) compareOperatorHistory(src source) {
 	// A policy that the cluster's machines cannot meet is refused, or makes the next commands fail.
 	if flags := stricterPolicyFlags(c.cluster.Policy, other.Policy); flags != nil {
 		c.addChange(Operators, "policy", src, fmt.Sprintf("the policy was stricter %v", src)+
-			suggest("if the cluster can comply", command("operator policy", nil, append(flags, waitFlag)...)))
+			suggest("if the cluster can comply", command("operator policy", nil, flags...)))
 	}
 }
 
@@ -70,7 +70,7 @@ func (c *comparison) compareLaterOperators(src source, later fsm.OperatorSet) {
 	if later.Approvals != current.Approvals && later.Approvals != c.operators.Approvals {
 		c.addChange(Operators, "approvals", src,
 			fmt.Sprintf("the number of required approvals is %d, but was changed to %d %v; "+
-				"if that suits the operators, run nodectl operator policy --approvals %[2]d --wait",
+				"if that suits the operators, run nodectl operator policy --approvals %[2]d",
 				c.operators.Approvals, later.Approvals, src))
 	}
 }
@@ -83,7 +83,7 @@ func (c *comparison) addRemovedOperator(src source, removed fsm.Operator) {
 	}
 	subject := "remove operator " + operator.Fingerprint().String()
 	text := fmt.Sprintf("the key of %s is valid as an operator's, but was removed %v", operator.Name, src)
-	remove := command("operator remove", []string{operator.Name}, waitFlag)
+	remove := command("operator remove", []string{operator.Name})
 	if len(c.operators.Operators) <= c.operators.Approvals {
 		c.addChange(Operators, subject, src, text+suggest("once there are enough other operators", remove))
 	} else if c.addChange(Operators, subject, src, text, remove) {

@@ -120,7 +120,7 @@ func (s *server) explainDenial(ctx context.Context, apiErr *api.Error, verb api.
 		namespaceAdvice = " If VAULT_NAMESPACE is root, unset it first, because it becomes part of the key's name."
 	}
 	return refuse(http.StatusForbidden, "permission denied: %s. %s needs the permission %q for %s.%s%s An operator can "+
-		"grant it with nodectl client set %s --add-verbs %s --wait. If the client's prefixes do not cover the key, "+
+		"grant it with nodectl client set %s --add-verbs %s. If the client's prefixes do not cover the key, "+
 		"use --add-prefix %s",
 		apiErr.Message, subject, verb, name, otherVerbs, namespaceAdvice, clientName, verb, prefix)
 }

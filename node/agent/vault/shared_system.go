@@ -134,7 +134,7 @@ func acceptMount(s *server, _ context.Context, q *request) (*response, error) {
 	}
 	if !s.identity.mayUseMount(path) {
 		return nil, refuse(http.StatusForbidden, "permission denied: the client has no access to keys under %.140q: "+
-			"an operator can grant it with nodectl client set NAME --add-prefix PREFIX --wait",
+			"an operator can grant it with nodectl client set NAME --add-prefix PREFIX",
 			path+"/")
 	}
 	settings, err := q.newMountSettings()

@@ -84,7 +84,7 @@ func (q *request) checkMinEncryption(version uint32) error {
 	if isDenied(err) {
 		q.warn("key_version was not checked against min_encryption_version, "+
 			"because the client does not have the %q permission; "+
-			"an operator can grant it with nodectl client set NAME --add-verbs %[1]s --wait", api.VerbList)
+			"an operator can grant it with nodectl client set NAME --add-verbs %[1]s", api.VerbList)
 		return nil
 	}
 	if err != nil {

@@ -119,7 +119,7 @@ func (r *request) checkAccess() error {
 		if expiryErr, expired := errors.AsType[*fsm.Error](c.CheckEnd(now)); expired {
 			if !r.route.May(api.Anyone) {
 				return &api.Error{Code: api.CodeForbidden, Message: expiryErr.Message,
-					Hint: "ask an operator to extend it: nodectl client set " + c.Name + " --valid-for DURATION --wait"}
+					Hint: "ask an operator to extend it: nodectl client set " + c.Name + " --valid-for DURATION"}
 			}
 			r.caller = Caller{Role: api.Anyone, Fingerprint: c.Fingerprint}
 		}
@@ -138,7 +138,7 @@ func (r *request) checkAccess() error {
 	}
 	return &api.Error{Code: api.CodeForbidden,
 		Message: "the key " + r.caller.Fingerprint.String() + " belongs to no client or operator of this cluster",
-		Hint:    "ask an operator to run nodectl client add --wait, which also works for a key that was removed"}
+		Hint:    "ask an operator to run nodectl client add, which also works for a key that was removed"}
 }
 
 // admitPinnedOperator reports whether the caller may use a diagnostic route although the node has no

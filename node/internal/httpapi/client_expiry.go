@@ -54,7 +54,7 @@ func clientExpiryWarnings(w *warnings, view *fsm.View, n *local.Node) {
 				others = fmt.Sprintf(", and %d more after it (nodectl client list)", len(clients)-maxExamples)
 			}
 			w.addf(api.TopicClientEnd, "client %s %s at %s%s. If it is still needed, run "+
-				"nodectl client set %[1]s --valid-for DURATION --wait. Otherwise run nodectl client remove %[1]s",
+				"nodectl client set %[1]s --valid-for DURATION. Otherwise run nodectl client remove %[1]s",
 				c.Name, verb, local.FromLogTime(c.Ends).UTC().Format(time.RFC3339), others)
 		}
 	}

@@ -147,13 +147,13 @@ func joinCluster(ctx context.Context, r *request, q *api.JoinRequest) (api.JoinR
 	if errors.As(err, &mismatch) {
 		return api.JoinResponse{}, &api.Error{Code: api.CodeExpired,
 			Message: "the join token is stale: " + err.Error(),
-			Hint: "create a new token with nodectl cluster token --wait: " +
+			Hint: "create a new token with nodectl cluster token: " +
 				"the node at this token's address has rotated its key, or is a different node"}
 	}
 	if ctx.Err() == nil && isDialError(err) {
 		return api.JoinResponse{}, &api.Error{Code: api.CodeInternal, Message: err.Error(),
 			Hint: "this node cannot reach the member named in the join token: check that member and the firewalls. " +
-				"To join through another member, create a new token with nodectl cluster token --via NODE --wait"}
+				"To join through another member, create a new token with nodectl cluster token --via NODE"}
 	}
 	if errors.Is(err, replog.ErrRemoved) { // the error explains how the node can join again
 		return api.JoinResponse{}, &api.Error{Code: api.CodeWrongState, Message: err.Error()}

@@ -75,7 +75,7 @@ func unblockPIN(ctx context.Context, r *request, secrets []*secret.Bytes) (api.A
 		if secrets[0].Len() == 0 { // the derived SO-PIN was used
 			apiErr.Hint = "the device's PINs do not match those derived from the seal secret: " +
 				"stop the node, delete the device's file, start the node, then run " +
-				"nodectl device replace --node NODE --reason TEXT --wait to restore the keys from the cluster"
+				"nodectl device replace --node NODE --reason TEXT to restore the keys from the cluster"
 		}
 		return api.Ack{}, apiErr
 	}

@@ -31,7 +31,7 @@ type errorMapping struct {
 }
 
 const (
-	hintProvision   = "to load the DKEK into the device, run nodectl device replace --node NODE --reason TEXT --wait"
+	hintProvision   = "to load the DKEK into the device, run nodectl device replace --node NODE --reason TEXT"
 	hintDisk        = "nothing was changed: free disk space on that node, which then resumes by itself"
 	hintPIN         = "run nodectl device enter pin on that node, then try again"
 	hintHostProgram = "fix the program that embeds this node and restart it: see Replica in the Go package node"
@@ -69,7 +69,7 @@ func errorMappings() []errorMapping {
 		{device.ErrDeviceBlank, api.CodeNoDKEK, hintProvision},
 		{device.ErrForeignDKEK, api.CodeNoDKEK,
 			"use the device that belongs to this node. If nothing on the connected device is needed, you can instead " +
-				"erase and provision it with nodectl device replace --node NODE --reason TEXT --wait"},
+				"erase and provision it with nodectl device replace --node NODE --reason TEXT"},
 		{local.ErrNotHere, api.CodeUnavailable,
 			"no node that responds has a device that can use the key: see nodectl cluster status"},
 		{local.ErrForbidden, api.CodeForbidden, hints.Default(api.CodeForbidden)},
@@ -87,7 +87,7 @@ func errorMappings() []errorMapping {
 		{replog.ErrTooLarge, api.CodeTooLarge, hints.Default(api.CodeTooLarge)},
 		{device.ErrSOPINRejected, api.CodeWrongPIN, "run nodectl device enter so-pin on that node"},
 		{device.ErrSOPINLastTry, api.CodePINBlocked,
-			"connect another device, then run nodectl device replace --node NODE --reason TEXT --wait"},
+			"connect another device, then run nodectl device replace --node NODE --reason TEXT"},
 		{device.ErrPINRejected, api.CodeWrongPIN,
 			"enter the correct PIN, or reset it with the SO-PIN: run nodectl device pin unblock on that node"},
 		{device.ErrPINLastTry, api.CodePINBlocked, hints.Default(api.CodePINBlocked)},

@@ -9,7 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-const hintClientNotListed = "ask an operator to run nodectl key set NAME --add-client FINGERPRINT --wait; " +
+const hintClientNotListed = "ask an operator to run nodectl key set NAME --add-client FINGERPRINT; " +
 	"nodectl key show lists the allowed clients"
 
 // openKeyPolicy opens a ceremony that changes a key's number of copies or its list of allowed clients.
@@ -58,10 +58,10 @@ func absentClientWarnings(w *warnings, view *fsm.View) {
 			singularReason = "is a login, which cannot use a restricted key"
 		}
 		w.addIf(api.TopicKeyClients, unusable.count > 0, "nobody can use key %s: all allowed clients %s. "+
-			"Allow another with nodectl key set NAME --client CLIENT --wait. List the keys with nodectl key list --client %v",
+			"Allow another with nodectl key set NAME --client CLIENT. List the keys with nodectl key list --client %v",
 			unusable, pluralReason, client)
 		w.addIf(api.TopicKeyClients, usable.count > 0, "an allowed client of key %s %s. "+
-			"Remove the entry with nodectl key set NAME --remove-client %v --wait", usable, singularReason, client)
+			"Remove the entry with nodectl key set NAME --remove-client %v", usable, singularReason, client)
 		if unusable.count+usable.count > 0 {
 			warned++
 		}

@@ -168,7 +168,7 @@ func refillTodo(facts safety.Facts, notRefilled []string) string {
 	blockers := slices.Concat(refills.Unavailable, refills.Failures, facts.RefillOutages())
 	if facts.EscrowDue() { // escrow or share files are known for the former DKEK, but not for the new one
 		blockers = append(blockers,
-			"the new DKEK needs an escrow or export: run nodectl dkek escrow --threshold N FILE.person... --wait, "+
+			"the new DKEK needs an escrow or export: run nodectl dkek escrow --threshold N FILE.person..., "+
 				"or skip it with --without-escrow")
 	}
 	// No device can be refilled while too few shares are available, so that is reported as the only blocker.

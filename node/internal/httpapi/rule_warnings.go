@@ -23,25 +23,25 @@ func ruleWarnings(w *warnings, view *fsm.View, operators fsm.OperatorSet, now in
 		case left < rule.Rule.Approvals && left < len(view.ApproversAt(rule.Rule, operators, 0)):
 			// No approver has expired at time 0, so expiry explains at least part of the shortage.
 			w.addf(api.TopicRule, "key %s cannot be used: it needs the approval of %s, "+
-				"but too many approvers have expired. To renew one, run nodectl client set NAME --valid-for DURATION --wait",
+				"but too many approvers have expired. To renew one, run nodectl client set NAME --valid-for DURATION",
 				rule.Name, rule.Rule)
 		case left < rule.Rule.Approvals && len(rule.Rule.Clients) > 0:
 			// The rule's approvers include clients as well as operators, so the advice covers both.
 			w.addf(api.TopicRule, "key %s cannot be used: it needs the approval of %s, "+
 				"but the cluster has only %d of them. Add the others again with their original keys: "+
-				"run nodectl client add --role approver --wait, or nodectl operator add --wait",
+				"run nodectl client add --role approver, or nodectl operator add",
 				rule.Name, rule.Rule, left)
 		case left < rule.Rule.Approvals:
 			w.addf(api.TopicRule,
 				"key %s cannot be used: it needs the approval of %s, but the operators include only %d of them. "+
-					"Add the others again with their original keys: run nodectl operator add --wait",
+					"Add the others again with their original keys: run nodectl operator add",
 				rule.Name, rule.Rule, left)
 		case rule.Rule.Spare(active, operators) < 0:
 			// The rule excludes the requester from approving, and too few approvers remain without the requester.
 			w.addf(api.TopicRule,
 				"no operator can use key %s or change its rule: it needs the approval of %s, "+
 					"but every operator is among the %d remaining approvers and cannot approve their own request. "+
-					"Add an operator to make the requests: run nodectl operator add --wait", rule.Name, rule.Rule, left)
+					"Add an operator to make the requests: run nodectl operator add", rule.Name, rule.Rule, left)
 		case rule.RequiresApproval() && left == rule.Rule.Approvals:
 			noSpareApprover = append(noSpareApprover, rule.Name)
 		}
@@ -56,12 +56,12 @@ func ruleWarnings(w *warnings, view *fsm.View, operators fsm.OperatorSet, now in
 		}
 		w.addf(api.TopicWeakness, "losing one approver's key would lock key %s permanently: "+
 			"all remaining approvers must sign, even to change the rule. "+
-			"To add approvers, run nodectl key rule set --wait", names)
+			"To add approvers, run nodectl key rule set", names)
 	}
 	if strictest != nil && strictest.Rule.Approvals > operators.Approvals {
 		w.addf(api.TopicWeakness,
 			"key %s needs %d approvals, but any %d of the operators together can bypass that by obtaining the DKEK, "+
-				"which decrypts every key. To prevent that, run nodectl operator policy --approvals %[2]d --wait",
+				"which decrypts every key. To prevent that, run nodectl operator policy --approvals %[2]d",
 			strictest.Name, strictest.Rule.Approvals, operators.Approvals)
 	}
 }

@@ -61,15 +61,15 @@ func operatorWarnings(w *warnings, cluster *fsm.Cluster) {
 	operators, approvals := len(cluster.Operators.Operators), cluster.Operators.Approvals
 	w.addIf(api.TopicWeakness, approvals == 1,
 		"a single operator can extract every key, because ceremonies require only one approval. "+
-			"Once there are three operators, run nodectl operator policy --approvals 2 --wait")
+			"Once there are three operators, run nodectl operator policy --approvals 2")
 	w.addIf(api.TopicWeakness, operators > 1 && !cluster.Policy.DualControl,
 		"dual control is off: one operator can add clients and nodes, and destroy a key immediately. "+
-			"To turn it on, run nodectl operator policy --dual-control --wait")
+			"To turn it on, run nodectl operator policy --dual-control")
 	w.addIf(api.TopicWeakness, operators > 2 && approvals == 1 && cluster.Policy.DualControl,
 		"dual control does not restrain an operator while only one approval is required: "+
-			"run nodectl operator policy --approvals 2 --wait")
+			"run nodectl operator policy --approvals 2")
 	w.addIf(api.TopicWeakness, approvals == operators,
 		"losing one operator key would block all ceremonies, because every operator (%d in total) must approve. "+
-			"Add a spare operator with nodectl operator add FILE.pub --wait",
+			"Add a spare operator with nodectl operator add FILE.pub",
 		operators)
 }

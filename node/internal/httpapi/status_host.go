@@ -84,7 +84,7 @@ func (s *Server) hostWarnings(w *warnings, view *fsm.View, h *api.HostLog) {
 		w.addf(api.TopicHost,
 			"these servers of the host program have not joined this cluster: %s. "+
 				"If one becomes the Raft leader, nothing can be changed. "+
-				"For each, run nodectl cluster token --wait, then nodectl cluster join with that token on the server",
+				"For each, run nodectl cluster token, then nodectl cluster join with that token on the server",
 			strings.Join(h.WithoutCustodian, ", "))
 	}
 }
@@ -111,7 +111,7 @@ func (s *Server) restoredWarning(w *warnings, view *fsm.View) {
 func hostLeaderHint(leaderErr *hostlog.HostLeaderError) string {
 	const lead = "use the host program to transfer Raft leadership to another member"
 	if leaderErr.Cause == nil { // the leader has no custodian
-		return fmt.Sprintf("%s; then run nodectl cluster token --wait, "+
+		return fmt.Sprintf("%s; then run nodectl cluster token, "+
 			"and nodectl cluster join with that token on %.63s", lead, leaderErr.Leader)
 	}
 	return fmt.Sprintf("%s, or start the node on %.63s. If that node is sealed, run nodectl seal enter there",

@@ -72,6 +72,6 @@ func deviceWarning(name string, reported *fsm.Device) string {
 	case state == device.StateGone:
 		return fmt.Sprintf("%s: its device does not respond: see nodectl device info --node %s", name, name)
 	}
-	return fmt.Sprintf("%s: its device (%s) does not hold the DKEK: run nodectl device replace --node %s --reason TEXT --wait",
+	return fmt.Sprintf("%s: its device (%s) does not hold the DKEK: run nodectl device replace --node %s --reason TEXT",
 		name, reported.State, name)
 }

@@ -24,7 +24,7 @@ func (s *Server) restartWarnings(w *warnings, view *fsm.View) {
 				"%s may have no working device after a restart: %s. Do not restart it yet. If the file was moved or "+
 					"its permissions were changed, undo that. Otherwise check the shares with nodectl dkek status, "+
 					"run nodectl cluster backup, and have the operators ready. Then stop only this node, move away "+
-					"what is left of the file, start the node, and run nodectl device replace --node %[1]s --reason TEXT --wait",
+					"what is left of the file, start the node, and run nodectl device replace --node %[1]s --reason TEXT",
 				m.Name, strings.Join(report.Device, "; "))
 		}
 		settings := api.OneLine(strings.Join(report.Settings, "; "))

@@ -238,8 +238,8 @@ func (s *Server) keyWarnings(w *warnings, view *fsm.View, status *api.Status) {
 	limitWarnings(w, view)
 	w.addIf(api.TopicCopies, status.Keys.Short > 0,
 		"%s on fewer devices than the policy requires. If too few devices are left, such keys cannot be rotated: "+
-			"add a node. To require fewer copies of one key instead, use nodectl key set NAME --copies N --wait. "+
-			"To change the default, use nodectl operator policy --copies N --wait",
+			"add a node. To require fewer copies of one key instead, use nodectl key set NAME --copies N. "+
+			"To change the default, use nodectl operator policy --copies N",
 		words.Count(status.Keys.Short, "key version is", "key versions are"))
 	// A home of a key version is a device that could hold it. OneHome counts the versions with at most one.
 	w.addIf(api.TopicCopies, status.Keys.OneHome > 0 && view.Count(fsm.TableMembers) > 1,

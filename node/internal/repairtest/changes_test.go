@@ -51,7 +51,7 @@ var changes = []change{{
 		f.govern(func(p *fsm.Proposal) { p.Policy.DeleteWait = (720 * time.Hour).Milliseconds() })
 	},
 	holdsIn: func(_ *fixture, v *fsm.View) bool { return policyOf(v).DeleteTime() == 720*time.Hour },
-	warning: "nodectl operator policy --delete-after 720h0m0s --wait",
+	warning: "nodectl operator policy --delete-after 720h0m0s",
 	refusal: "last change of operators or policy",
 }, {
 	name: "an operator is removed",
@@ -60,7 +60,7 @@ var changes = []change{{
 		cluster, _ := v.Cluster()
 		return !slices.ContainsFunc(cluster.Operators.Operators, func(o fsm.Operator) bool { return o.Name == "operator-1" })
 	},
-	commands: []string{"nodectl operator remove operator-1 --wait"},
+	commands: []string{"nodectl operator remove operator-1"},
 	refusal:  "last change of operators or policy",
 }, {
 	name:    "a member is removed",
@@ -103,8 +103,8 @@ var changes = []change{{
 	make:    func(f *fixture) { f.createKey("new") },
 	holdsIn: func(_ *fixture, v *fsm.View) bool { return versionOf(v, "new", 1).State.Live() },
 	commands: []string{
-		"nodectl key import-backup BACKUP new --wait", "nodectl key import-backup BACKUP new to-rotate --wait",
-		"nodectl device quarantine adopt new@1 --wait",
+		"nodectl key import-backup BACKUP new", "nodectl key import-backup BACKUP new to-rotate",
+		"nodectl device quarantine adopt new@1",
 	},
 	warning: "missing (new@1",
 }, {
@@ -112,8 +112,8 @@ var changes = []change{{
 	make:    func(f *fixture) { must(f.Leader().RotateKey(f.t.Context(), "to-rotate", node.RequestID{})) },
 	holdsIn: func(_ *fixture, v *fsm.View) bool { return versionOf(v, "to-rotate", 2).State.Live() },
 	commands: []string{
-		"nodectl key import-backup BACKUP new to-rotate --wait",
-		"nodectl device quarantine adopt to-rotate@2 --wait",
+		"nodectl key import-backup BACKUP new to-rotate",
+		"nodectl device quarantine adopt to-rotate@2",
 	},
 	warning: "to-rotate@2), according to",
 }, {
@@ -123,7 +123,7 @@ var changes = []change{{
 		f.approve(f.Leader().OpenKeyPolicy(f.t.Context(), "to-restrict", edit, node.CeremonyOptions{}))
 	},
 	holdsIn:  func(_ *fixture, v *fsm.View) bool { return keyOf(v, "to-restrict").Policy.Clients != nil },
-	commands: []string{"nodectl key set to-restrict --client app --wait"},
+	commands: []string{"nodectl key set to-restrict --client app"},
 	warning:  "key to-restrict admits other clients",
 }, {
 	name: "a key gets an approval rule",
@@ -131,7 +131,7 @@ var changes = []change{{
 		f.approve(f.Leader().OpenKeyRule(f.t.Context(), "to-guard", 1, []string{"operator-0"}, node.CeremonyOptions{}))
 	},
 	holdsIn:  func(_ *fixture, v *fsm.View) bool { return v.Rule("to-guard").RequiresApproval() },
-	commands: []string{"nodectl key rule set to-guard --approvals 1 --approvers operator-0 --wait"},
+	commands: []string{"nodectl key rule set to-guard --approvals 1 --approvers operator-0"},
 	warning:  "key to-guard has a weaker approval rule",
 }, {
 	name:     "a key is disabled",

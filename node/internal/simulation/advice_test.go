@@ -272,7 +272,7 @@ func (h *history) paste(command string) error {
 	for fields := strings.Fields(strings.ReplaceAll(command, "'", ""))[1:]; len(fields) > 0; fields = fields[1:] {
 		if !strings.HasPrefix(fields[0], "--") {
 			words = append(words, fields[0])
-		} else if fields[0] != "--wait" {
+		} else {
 			flags[fields[0]] = append(flags[fields[0]], strings.Split(fields[1], ",")...)
 			fields = fields[1:]
 		}
@@ -310,7 +310,7 @@ func (h *history) paste(command string) error {
 	return fmt.Errorf("%q is not known to protect", kind)
 }
 
-// callWithApprovals sends an operator's request, and repeats it after the operators have approved it, as --wait does.
+// callWithApprovals sends an operator's request, and repeats it after the operators have approved it, as nodectl does.
 func (h *history) callWithApprovals(_ context.Context, route string, request, response any) error {
 	c := caller{h.cluster.Operators[0], h.running()[0]}
 	refusal := h.ask(c, route, request, response, api.Codes()...)

@@ -155,7 +155,7 @@ func SelfApprovalNote(ctx context.Context, s *cli.Session, c api.Ceremony) strin
 		return "note: this is your own request, so the approval rule of key " + c.Key + " does not count your approval"
 	}
 	return "note: this is your own request, and the approval rule of key " + c.Key + " allows self-approval; " +
-		"to forbid that, use nodectl key rule set --exclude-asker --wait"
+		"to forbid that, use nodectl key rule set --exclude-asker"
 }
 
 func showReview(a *cli.App, out io.Writer, r *operator.Review) error {

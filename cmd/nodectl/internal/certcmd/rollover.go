@@ -48,7 +48,7 @@ The link certificates expire no later than either root.
 If the key needs approvals, the rotation and each certificate are approved separately.
 To resume, run the same command again. It reuses existing files, and a new root that
 is stored.`,
-		Example: "  nodectl key certificate rollover ca/root@1 --valid-for 3650d --dir rollover --wait",
+		Example: "  nodectl key certificate rollover ca/root@1 --valid-for 3650d --dir rollover",
 		RunE: func(c *cobra.Command, args []string) error {
 			if err := cmp.Or(cli.CheckKeyRef(args[0]), cli.CheckKeyRef(cmp.Or(f.to, args[0]))); err != nil {
 				return err

@@ -50,9 +50,9 @@ can run the command again after approval or an interruption. --issuer creates a 
 for any JWT with the specified issuer, audience and claims. NAME is its Vault role.
 
 Permissions: create sign verify encrypt decrypt derive mac rotate manage list random.`,
-		Example: `  nodectl client add --name app --public app.pem.pub --role user --prefix db/ --verbs sign,verify,list --wait
-  nodectl client add --name reviewer --public reviewer.pem.pub --role auditor --wait
-  nodectl client add --name web --token --valid-for 90d --out web.token --prefix transit/ --verbs all --wait`,
+		Example: `  nodectl client add --name app --public app.pem.pub --role user --prefix db/ --verbs sign,verify,list
+  nodectl client add --name reviewer --public reviewer.pem.pub --role auditor
+  nodectl client add --name web --token --valid-for 90d --out web.token --prefix transit/ --verbs all`,
 		Args: cobra.MaximumNArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
 			if len(args) == 1 { // like "operator add", accept the key file as an argument
@@ -149,7 +149,7 @@ func (cmd *addCommand) parseFlags(isSet func(flag string) bool) (err error) {
 	case cmd.token && !isSet("valid-for"):
 		return cli.UsageErrorf("--token requires --valid-for, such as 90d or forever")
 	case req.Role == api.Approver && hasPermissions:
-		return cli.WithHint("to assign an approver to a key, use nodectl key rule set --approvers NAMES --wait",
+		return cli.WithHint("to assign an approver to a key, use nodectl key rule set --approvers NAMES",
 			cli.UsageErrorf("an approver cannot have --verbs or --prefix"))
 	case req.Role == api.Auditor && hasPermissions:
 		return cli.UsageErrorf("an auditor is read-only and cannot have --verbs or --prefix")
@@ -245,7 +245,7 @@ func addClient(ctx context.Context, s *cli.Session, request api.ClientAddRequest
 	}
 	s.App.Infof("added %s %s", added.Role, added.Name)
 	if added.EndsAt != nil {
-		s.App.Infof("the client expires at %s; to change that, use nodectl client set --valid-for DURATION --wait",
+		s.App.Infof("the client expires at %s; to change that, use nodectl client set --valid-for DURATION",
 			formatExpiry(added))
 	}
 	return added, nil

@@ -183,8 +183,8 @@ func clientUnlimit(a *cli.App) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "unlimit CLIENT [KEY]",
 		Short: "remove a client's limit on a key or a prefix",
-		Example: `  nodectl client unlimit ci release --wait
-  nodectl client unlimit app --prefix db/ --wait`,
+		Example: `  nodectl client unlimit ci release
+  nodectl client unlimit app --prefix db/`,
 		Args: cobra.RangeArgs(1, 2),
 		RunE: func(c *cobra.Command, args []string) error {
 			ctx, cancel := a.Context(c)

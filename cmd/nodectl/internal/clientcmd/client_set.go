@@ -33,11 +33,11 @@ of any role, even expired ones, and does not change a client's token.
 For a login, you can also change the issuer's keys and the session length. Reducing the
 length ends all existing sessions, but other changes do not. If an issuer's key was
 stolen, remove the client.`,
-		Example: `  nodectl client set app --add-verbs decrypt --add-prefix mail/ --wait
-  nodectl client set app --remove-verbs manage --wait
-  nodectl client set app --prefix db/ --verbs sign,list --wait
-  nodectl client set app --valid-for 90d --wait
-  nodectl client set shop --issuer-keys jwks.json --wait`,
+		Example: `  nodectl client set app --add-verbs decrypt --add-prefix mail/
+  nodectl client set app --remove-verbs manage
+  nodectl client set app --prefix db/ --verbs sign,list
+  nodectl client set app --valid-for 90d
+  nodectl client set shop --issuer-keys jwks.json`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) (err error) {
 			request.Client = args[0]

@@ -40,13 +40,13 @@ plan, including dual control, an escrow and a backup. The manual steps are:
 
  1. Start every node, and run this command on the first. Send the cluster file to the
     operators over a tamper-proof channel, because nodectl trusts the nodes in it.
- 2. For each other node, an operator runs nodectl cluster token --wait, and root runs
+ 2. For each other node, an operator runs nodectl cluster token, and root runs
     nodectl cluster join on that node. Each operator then runs nodectl cluster refresh,
     verifies the new member's key, and runs nodectl cluster accept.
  3. With hardware, enter the SO-PIN on each node. Then run nodectl dkek create, or
     nodectl dkek import to use an existing DKEK.
  4. Before you create keys, run nodectl dkek escrow, set backup-dir on the nodes, and
-    turn on dual control with nodectl operator policy --dual-control --wait.`,
+    turn on dual control with nodectl operator policy --dual-control.`,
 		Example: `  nodectl cluster init --operator alice.pem.pub
   nodectl cluster init --operator alice.pem.pub ` +
 			`--operator bob.pem.pub --operator carol.pem.pub --approvals 2`,
@@ -129,7 +129,7 @@ func initCluster(ctx context.Context, a *cli.App, request api.InitRequest, out s
 			response.Cluster.ID, response.Cluster.Name, out)
 	}
 	if len(response.Cluster.Members) <= 1 || !response.Before {
-		a.Infof("next: for each additional node, run nodectl cluster token --wait, " +
+		a.Infof("next: for each additional node, run nodectl cluster token, " +
 			"and nodectl cluster join on that node; then run nodectl cluster accept and nodectl dkek create")
 		a.Infof(hints.OrImportDKEK)
 	}

@@ -27,7 +27,7 @@ verify it before they run nodectl cluster accept.
 
 Alternatively, nodectl cluster change --add adds a node without a join token, and also
 provides it with the keys and a DKEK share.`,
-		Example: `  nodectl cluster token --wait > token
+		Example: `  nodectl cluster token > token
   nodectl cluster join --token-file token`,
 		Args: cobra.MaximumNArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
@@ -53,14 +53,14 @@ provides it with the keys and a DKEK share.`,
 					err = fmt.Errorf("%s: %w", file, err)
 				}
 				return cli.WithHint(
-					"copy the complete token, or create a new one with nodectl cluster token --wait", err)
+					"copy the complete token, or create a new one with nodectl cluster token", err)
 			}
 
 			var joined api.JoinResponse
 			if err := callSocket(ctx, a, api.ClusterJoin, api.JoinRequest{Token: text}, &joined); err != nil {
 				for _, code := range []api.Code{api.CodeNotFound, api.CodeNotAllowed, api.CodeExpired} {
 					err = hints.WrapIfCode(code, "join tokens expire and work only once: "+
-						"ask an operator to create a new one with nodectl cluster token --wait", err)
+						"ask an operator to create a new one with nodectl cluster token", err)
 				}
 				return err
 			}

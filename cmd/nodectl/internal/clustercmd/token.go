@@ -24,7 +24,7 @@ secret and the list of operators that you have verified. The cluster stores only
 fingerprint of a key derived from the secret, so no node sees the secret before use.
 
 nodectl cluster change --add needs no join token, and also gives the node keys and a share.`,
-		Example: `  nodectl cluster token --expires 1h --wait > token`,
+		Example: `  nodectl cluster token --expires 1h > token`,
 		Args:    cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)

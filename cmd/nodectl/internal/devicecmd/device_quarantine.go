@@ -29,7 +29,7 @@ func deviceQuarantine(a *cli.App) *cobra.Command {
 	newSubcommand := func(act fsm.DeviceAct, short, long, exampleFlags string) *cobra.Command {
 		c := &cobra.Command{
 			Use: string(act) + " SLOT --node NODE", Short: short, Long: long, Args: cobra.ExactArgs(1),
-			Example: "  nodectl device quarantine " + string(act) + " 7 --node node-2" + exampleFlags + " --wait",
+			Example: "  nodectl device quarantine " + string(act) + " 7 --node node-2" + exampleFlags,
 			RunE: func(c *cobra.Command, args []string) error {
 				if act == fsm.ActAdopt && strings.Contains(args[0], "@") {
 					if node != "" || name != "" || deleteAfter {
@@ -181,14 +181,14 @@ func adoptObject(ctx context.Context, s *cli.Session, node string, slot uint32, 
 			ack = deleteAck
 		} else if !errors.Is(err, &api.Error{Code: api.CodeNotFound}) { // the node may already have deleted the object
 			return fmt.Errorf("%s, but could not be deleted from that slot: %w; "+
-				"to retry only the deletion, run nodectl device quarantine delete %d --node %s --wait",
+				"to retry only the deletion, run nodectl device quarantine delete %d --node %s",
 				adopted, err, slot, node)
 		}
 		return a.ReportSuccess(ack, "%s, and was deleted from that slot", adopted)
 	}
 	if !isCustodianObject {
 		return a.ReportSuccess(ack, "%s; an object that another program created keeps its slot, label and ID. "+
-			"To delete it, run nodectl device quarantine delete %d --node %s --wait",
+			"To delete it, run nodectl device quarantine delete %d --node %s",
 			adopted, slot, node)
 	}
 	// The node's deletion can fail, so check the slot again. The adoption has succeeded even if this query fails.

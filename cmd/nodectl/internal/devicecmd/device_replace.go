@@ -31,8 +31,8 @@ run nodectl device enter so-pin first. The node uses an entered SO-PIN only once
 If the node itself replaces a lost node, specify the lost node with --replaces. The
 same approval then also covers the reshare that drops the old share, and the command
 waits for both ceremonies.`,
-		Example: `  nodectl device replace --node node-2 --reason "token broke" --wait
-  nodectl device replace --node node-4 --replaces node-2 --reason "host destroyed" --wait`,
+		Example: `  nodectl device replace --node node-2 --reason "token broke"
+  nodectl device replace --node node-4 --replaces node-2 --reason "host destroyed"`,
 		Args: cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
 			if f.Reason == "" {

@@ -260,7 +260,7 @@ func (r *speedRun) measureWithTempKey(ctx context.Context, s *cli.Session) (*spe
 		if err != nil { // only deleteErr is returned, so print the error of the creation or measurement here
 			r.app.Infof("nodectl: %v", err)
 		}
-		return nil, cli.WithHint("if the key exists, run nodectl key delete "+r.keyName+" --after 0s --yes --wait",
+		return nil, cli.WithHint("if the key exists, run nodectl key delete "+r.keyName+" --after 0s --yes",
 			fmt.Errorf("the temporary key %s was not deleted: %w", r.keyName, deleteErr))
 	}
 	return result, err

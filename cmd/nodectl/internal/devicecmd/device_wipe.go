@@ -27,7 +27,7 @@ its Unix socket.
 A card or token also requires its SO-PIN. If the node has no so-pin-source setting,
 run nodectl device enter so-pin first. The node uses an entered SO-PIN only once, so
 enter it again before device replace.`,
-		Example: "  nodectl device wipe --node node-2 --wait",
+		Example: "  nodectl device wipe --node node-2",
 		RunE: func(c *cobra.Command, _ []string) error {
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 				d, ack, err := s.Operator().WipeDevice(ctx, node)
@@ -35,7 +35,7 @@ enter it again before device replace.`,
 					return err
 				}
 				return a.ReportSuccess(ack,
-					"erased; to reprovision the device, run nodectl device replace --node %s --reason TEXT --wait", d.Name)
+					"erased; to reprovision the device, run nodectl device replace --node %s --reason TEXT", d.Name)
 			})
 		},
 	}

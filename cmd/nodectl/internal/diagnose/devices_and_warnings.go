@@ -111,7 +111,7 @@ func (e *examination) deviceProblem(name string, d api.DeviceDetails) (what, fix
 	if d.Why != "" {
 		why = ": " + d.Why
 	}
-	replace := "nodectl device replace --node " + name + ` --reason "new device" --wait`
+	replace := "nodectl device replace --node " + name + ` --reason "new device"`
 	hasOtherDKEK := d.KCV != "" && d.KCV != e.bestStatus.DKEK.KCV
 
 	switch {

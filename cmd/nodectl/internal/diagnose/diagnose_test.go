@@ -393,7 +393,7 @@ func TestDiagnoseEmbeddedNodesWithoutACluster(t *testing.T) {
 // Each advice is one that can be followed: while a ceremony may be filling a device, another one is
 // not opened for it, and why keys were not loaded is only in the node's log.
 func TestAdviceForDevices(t *testing.T) {
-	const replace = `nodectl device replace --node c --reason "new device" --wait`
+	const replace = `nodectl device replace --node c --reason "new device"`
 	for name, test := range map[string]struct {
 		says func(a, c *NodeProbe)
 		want string

@@ -43,9 +43,9 @@ each file to its owner, who verifies it with nodectl dkek check.
 nodectl dkek import --escrow imports the DKEK into a new cluster. Anyone who has
 NUMBER of the files and their escrow keys can decrypt every key. The files never
 expire, and a reshare does not invalidate them.`,
-		Example: `  nodectl dkek escrow --threshold 2 alice.person bob.person carol.person --wait
+		Example: `  nodectl dkek escrow --threshold 2 alice.person bob.person carol.person
   nodectl dkek escrow --threshold 2 --person alice=age1... --person bob=age1... \
-    --person carol=age1...@node-2 --wait
+    --person carol=age1...@node-2
   nodectl dkek escrow /media/usb`,
 		Args: cobra.ArbitraryArgs,
 		RunE: func(c *cobra.Command, args []string) error {

@@ -39,7 +39,7 @@ encrypted with the password. To load the files into a card, run:
 
 Anyone who has all t files and their passwords can decrypt every key. The files never
 expire, and a reshare does not invalidate them.`,
-		Example: `  nodectl dkek export --reason "to cards, for the vault" --wait
+		Example: `  nodectl dkek export --reason "to cards, for the vault"
   nodectl dkek export share-a.pbe`,
 		Args: cobra.MaximumNArgs(1),
 		RunE: func(c *cobra.Command, files []string) error {

@@ -28,7 +28,7 @@ const (
 
 // registerHint is the advice for a key that the cluster does not permit to fetch backups.
 const registerHint = "the key must belong to an unexpired client with the role fetcher; to add it, an operator runs " +
-	"nodectl client add --name NAME --public FILE.pub --role fetcher --wait"
+	"nodectl client add --name NAME --public FILE.pub --role fetcher"
 
 func isForbidden(err error) bool { return errors.Is(err, &api.Error{Code: api.CodeForbidden}) }
 
@@ -86,7 +86,7 @@ func (f *fetcher) reloadClusterFile() error {
 	}
 	if file.HasOperator(f.key) {
 		return hints.Wrap(
-			"create a key with nodectl client new, and add it with nodectl client add --role fetcher --wait",
+			"create a key with nodectl client new, and add it with nodectl client add --role fetcher",
 			errors.New("this command runs unattended, and does not accept an operator's key"))
 	}
 

@@ -406,7 +406,7 @@ func TestAnUnregisteredFetcherLogsHowToRegister(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 		defer cancel()
 		s.must(f.run(ctx))
-		if !strings.Contains(log.String(), "--role fetcher --wait") {
+		if !strings.Contains(log.String(), "--role fetcher") {
 			t.Errorf("the log has no remedy:\n%s", &log)
 		}
 	})

@@ -356,7 +356,7 @@ var troubleTexts = map[string][]string{
 	"The PIN is blocked": {"PIN is blocked",
 		"set a new PIN with the SO-PIN: nodectl device pin unblock --device URI"},
 	"The SO-PIN is blocked": {"SO-PIN is blocked for good",
-		"replace the device: prepare a blank one (docs/repair/repair-device.md), then run nodectl device replace --node NODE --reason TEXT --wait",
+		"replace the device: prepare a blank one (docs/repair/repair-device.md), then run nodectl device replace --node NODE --reason TEXT",
 		"test: TestALockedDeviceIsNotReplaced"},
 	"The device has the default PIN": {"the publicly known default PIN is not allowed",
 		"choose another PIN; if the device still has the default, change it first: nodectl device pin change --device URI (with " +

@@ -41,8 +41,8 @@ NAME selects all versions, NAME@2 selects one, and NAME@1-40 or NAME@1-3,7 selec
 several. Approvers review a range as one change. A range must end before the newest
 version. Versions that are already deleted keep their waiting periods, so it is safe to
 repeat the command.`,
-		Example: `  nodectl key delete old --after 24h --wait
-  nodectl key delete old@1 --after 0s --yes --wait
+		Example: `  nodectl key delete old --after 24h
+  nodectl key delete old@1 --after 0s --yes
   nodectl key delete db/tables@1-40`,
 		RunE: func(c *cobra.Command, args []string) error {
 			if err := checkKeyOrRanges(args[0]); err != nil {

@@ -178,6 +178,6 @@ func warnIfNoBackupOrEscrow(ctx context.Context, s *cli.Session, imported time.T
 	}
 	if status.DKEK.Escrow == nil {
 		s.App.Infof("warning: the cluster has recorded no escrow of its DKEK, which you need to recover the keys " +
-			"if all nodes are lost; run nodectl dkek escrow --threshold N FILE.person... --wait")
+			"if all nodes are lost; run nodectl dkek escrow --threshold N FILE.person...")
 	}
 }

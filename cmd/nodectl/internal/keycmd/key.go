@@ -184,7 +184,7 @@ func legacyHint(keyType, suffix string) string {
 			"and a policy that allows the type (docs/tasks/keys.md)" + suffix
 	}
 	return "this weak key type requires --legacy and a policy that allows it " +
-		"(nodectl operator policy --legacy " + keyType + " --wait)" + suffix
+		"(nodectl operator policy --legacy " + keyType + ")" + suffix
 }
 
 // TypeNames returns the names of the key types, as --type accepts them.

@@ -51,12 +51,12 @@ verify an approver's key, specify the approver as NAME=FINGERPRINT.
 Approvers may approve their own requests, unless you pass --exclude-asker, which
 --exclude-asker=false undoes. Requesters are identified by their key, so a person who
 uses a second key is not recognised.`,
-		Example: `  nodectl key rule set root-ca --approvals 2 --wait
-  nodectl key rule set root-ca --approvals 2 --approvers alice,bob,carol --wait
-  nodectl key rule set release --approvals 1 --approvers bob,dana --exclude-asker --wait`,
+		Example: `  nodectl key rule set root-ca --approvals 2
+  nodectl key rule set root-ca --approvals 2 --approvers alice,bob,carol
+  nodectl key rule set release --approvals 1 --approvers bob,dana --exclude-asker`,
 		RunE: func(c *cobra.Command, args []string) error {
 			if request.Approvals < 1 && c.Flags().Changed("approvals") {
-				return cli.WithHint("to remove a rule, run nodectl key rule remove NAME --wait",
+				return cli.WithHint("to remove a rule, run nodectl key rule remove NAME",
 					cli.UsageErrorf("--approvals must be 1 or more"))
 			}
 			request.Key = args[0]
@@ -79,7 +79,7 @@ func ruleRemove(a *cli.App) *cobra.Command {
 	c := &cobra.Command{
 		Use: "remove NAME", Short: "remove a key's rule", Args: cobra.ExactArgs(1),
 		Long:    "Opens a ceremony that removes a key's approval rule. The rule's approvers must\napprove the removal.",
-		Example: `  nodectl key rule remove root-ca --reason "retired" --wait`,
+		Example: `  nodectl key rule remove root-ca --reason "retired"`,
 		RunE: func(c *cobra.Command, args []string) error {
 			return changeRule(a, c, api.KeyRuleRequest{Key: args[0]}, f)
 		},
@@ -249,7 +249,7 @@ requests its own approval.
 
 If a request for the same NUMBER is already open, the command reuses it. The command
 fails if that request has been used, has a different reason or allows less time.`,
-		Example: `  nodectl key request release --count 20 --approve-within 2h --reason "1.4" --wait`,
+		Example: `  nodectl key request release --count 20 --approve-within 2h --reason "1.4"`,
 		RunE: func(c *cobra.Command, args []string) error {
 			if err := cli.CheckKeyRef(args[0]); err != nil {
 				return err

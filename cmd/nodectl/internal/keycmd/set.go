@@ -29,9 +29,9 @@ approval, and applies to all versions of the key.
 Specify a client by fingerprint or by name. A compromised node could return the wrong
 fingerprint for a name, so if you grant access by name, the command prompts you to
 confirm the fingerprint. Pass --yes to skip the prompt.`,
-		Example: `  nodectl key set payroll --client app --reason "app has a new key" --wait
-  nodectl key set payroll --add-client reports --remove-client app --wait
-  nodectl key set db/backup --copies 2 --wait`,
+		Example: `  nodectl key set payroll --client app --reason "app has a new key"
+  nodectl key set payroll --add-client reports --remove-client app
+  nodectl key set db/backup --copies 2`,
 		RunE: func(c *cobra.Command, args []string) error {
 			if err := CheckKeyName(args[0]); err != nil {
 				return err

@@ -18,7 +18,7 @@ import (
 func warnIfSingleClient(a *cli.App, name string, clients []string) {
 	if len(clients) == 1 {
 		a.Infof("warning: only one client can use %s. If that client's key is lost or replaced, %[1]s is locked "+
-			"until operators approve another one: nodectl key set %[1]s --client CLIENT --wait", name)
+			"until operators approve another one: nodectl key set %[1]s --client CLIENT", name)
 	}
 }
 
@@ -31,7 +31,7 @@ func warnIfUnusable(a *cli.App, key api.Key) {
 	if len(key.Clients) > 0 && len(key.AbsentClients) == len(key.Clients) {
 		a.Infof("warning: nobody can use %s: it is restricted to clients that do not exist or are logins "+
 			"(which cannot use a restricted key). To allow another client, "+
-			"run nodectl key set %[1]s --client CLIENT --wait", key.Name)
+			"run nodectl key set %[1]s --client CLIENT", key.Name)
 	}
 	if !describe.IsLiveVersion(key.Versions[len(key.Versions)-1]) {
 		a.Infof("warning: the newest version of %s is deleted, so key operations must specify an older version "+

@@ -29,7 +29,7 @@ func (l *Local) checkExists() error {
 	case l.nodeHasRun():
 		// The node creates its device when it first starts, so the file has gone missing since.
 		hint = "restore the device's file; if it is lost, start the node to create a blank device, " +
-			"then run nodectl device replace --node NODE --reason TEXT --wait"
+			"then run nodectl device replace --node NODE --reason TEXT"
 	case l.needsDirCreated(path):
 		hint = missingDirHint
 	case l.configPath != "":

@@ -223,7 +223,7 @@ func (s DeviceSummary) checkDKEK() Finding {
 	case hsm.SharesMissing:
 		f.Verdict, f.Fix = VerdictWarning,
 			"nodectl dkek create or dkek import, for a new cluster. "+
-				"If the cluster has a DKEK, run nodectl device replace --node NODE --reason TEXT --wait"
+				"If the cluster has a DKEK, run nodectl device replace --node NODE --reason TEXT"
 	case hsm.NoBackup: // initialised without a DKEK, so no key can be wrapped
 		f.Verdict, f.Fix = VerdictBroken, "nodectl device init --device URI, which deletes its keys"
 		if devicekind.Named(s.Kind).SharedWithOthers { // another program has initialised the token
@@ -261,7 +261,7 @@ func (s DeviceSummary) CheckSOPINTries() Finding {
 	case s.SOTries == 0:
 		f.Verdict, f.What = VerdictBroken, "the SO-PIN is permanently blocked"
 		f.Fix = "prepare a blank device (docs/repair/repair-device.md), " +
-			"then run nodectl device replace --node NODE --reason TEXT --wait"
+			"then run nodectl device replace --node NODE --reason TEXT"
 	case s.SOTries <= fewTries:
 		f.Verdict, f.Fix = VerdictWarning, "find the correct SO-PIN before you try again, or plan to replace the device"
 	}

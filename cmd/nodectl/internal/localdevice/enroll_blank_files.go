@@ -298,7 +298,7 @@ func (b *blankCmd) nextCommands(serial string) []string {
 	}
 	return append(commands,
 		atSocket+" device enter so-pin --source "+soPINSource,
-		"nodectl device replace --node "+cmp.Or(b.configured["name"], "NAME")+" --reason 'new card' --wait"+
+		"nodectl device replace --node "+cmp.Or(b.configured["name"], "NAME")+" --reason 'new card'"+
 			"   # an operator")
 }
 

@@ -45,7 +45,7 @@ var deviceHints = []struct {
 		"nodectl device pin change --device URI (with --so for the SO-PIN). " +
 		"In a YubiHSM, replace the factory's authentication key with Yubico's tool"},
 	{hsm.ErrSOPINBlocked, "replace the device: prepare a blank one (docs/repair/repair-device.md), " +
-		"then run nodectl device replace --node NODE --reason TEXT --wait"},
+		"then run nodectl device replace --node NODE --reason TEXT"},
 	{hsm.ErrPINBlocked, "set a new PIN with the SO-PIN: nodectl device pin unblock --device URI"},
 	{hsm.ErrBadPINFormat, "use a PIN in the format that the device requires; nothing was sent to the device"},
 	{hsm.ErrFewTries, "log in with the correct PIN first, which resets the retry counter"},

@@ -66,7 +66,7 @@ func WithDeviceHint(cfg *settings.Config, err error) error {
 	case errors.Is(err, hsm.ErrStorage):
 		return cli.WithHint("restore the correct file, secret or version of this program. "+
 			"Only if that is impossible, move the file to a safe place and run "+
-			"nodectl device replace --node NODE --reason TEXT --wait, which restores its keys from the cluster", err)
+			"nodectl device replace --node NODE --reason TEXT, which restores its keys from the cluster", err)
 	}
 	return cli.WithHint("correct the device's URI, or plug in the device", err)
 }

@@ -85,9 +85,9 @@ nodectl person new, or a public key such as the .pub file from nodectl operator 
 With --remove, the same ceremony also removes an operator, with the effects that the
 help of nodectl operator remove describes. The new operator does not take the removed
 operator's place in approval rules or in the escrow.`,
-		Example: `  nodectl operator add bob.person --wait
-  nodectl operator add bob.pem.pub carol.pem.pub --approvals 2 --wait
-  nodectl operator add dave.person --remove carol --reason "Dave succeeds Carol" --wait`,
+		Example: `  nodectl operator add bob.person
+  nodectl operator add bob.pem.pub carol.pem.pub --approvals 2
+  nodectl operator add dave.person --remove carol --reason "Dave succeeds Carol"`,
 		Args: cobra.MinimumNArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
 			ctx, cancel := a.Context(c)
@@ -132,7 +132,7 @@ rules that include this operator (see nodectl key rule list).
 The removal revokes the operator's join tokens. The clients, pending deletions and
 members that the operator added remain. This command lists them, and so does
 nodectl operator made.`,
-		Example: `  nodectl operator remove bob --reason "left the company" --wait`,
+		Example: `  nodectl operator remove bob --reason "left the company"`,
 		Args:    cobra.MinimumNArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
 			request := api.GovernRequest{Approvals: approvals, Remove: args, CeremonyTerms: f.Terms()}

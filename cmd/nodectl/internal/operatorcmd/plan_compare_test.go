@@ -63,7 +63,7 @@ func TestASignerIsWarnedOfWhatAPlanUndoes(t *testing.T) {
 		later := *file
 		later.Operators = new(trust.OperatorSetToWire(
 			fsm.OperatorSet{Cluster: cluster.ID, Number: 2, Approvals: 1, Operators: []fsm.Operator{kept}}))
-		check(&later, "the key of "+removed.Name, "nodectl cluster refresh", "nodectl operator remove "+removed.Name+" --wait")
+		check(&later, "the key of "+removed.Name, "nodectl cluster refresh", "nodectl operator remove "+removed.Name+"")
 
 		writeEscrow(dkek.KCV{2}, view.Time()+1000)
 		check(file, "newer DKEK")

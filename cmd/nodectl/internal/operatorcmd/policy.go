@@ -36,11 +36,11 @@ With --require-audit, a node without a required audit sink refuses key operation
 changes. Every member must have such a sink when you turn it on. Turning it off needs no
 working sink, provided that the ceremony changes nothing else.`,
 		Example: `  nodectl operator policy
-  nodectl operator policy --copies 2 --reason "two devices before a key counts" --wait
-  nodectl operator policy --legacy rsa-1024 --delete-after 30d --wait
-  nodectl operator policy --approvals 2 --wait
-  nodectl operator policy --dual-control --wait
-  nodectl operator policy --require-audit --wait`,
+  nodectl operator policy --copies 2 --reason "two devices before a key counts"
+  nodectl operator policy --legacy rsa-1024 --delete-after 30d
+  nodectl operator policy --approvals 2
+  nodectl operator policy --dual-control
+  nodectl operator policy --require-audit`,
 		Args: cobra.NoArgs,
 	}
 	flags := c.Flags()

@@ -36,7 +36,7 @@ func TestARecoveryCarriesOverOperatorsFromABackup(t *testing.T) {
 		plan := must(s.PlanRecovery(t.Context(), node.RecoverOptions{Lost: []string{c.Members[1].Name, c.Members[2].Name}}))
 		wantNote(t, plan.Notes, "this node has missed a change of the operators")
 		wantNote(t, plan.Notes, "payroll@1")
-		if want := []string{"nodectl key import-backup " + offsite + " payroll --wait"}; !slices.Equal(plan.Commands, want) {
+		if want := []string{"nodectl key import-backup " + offsite + " payroll"}; !slices.Equal(plan.Commands, want) {
 			t.Errorf("the commands are %q, want %q", plan.Commands, want)
 		}
 
@@ -78,7 +78,7 @@ func TestARestoreComparesWithTheOldLog(t *testing.T) {
 
 		plan := must(clustertest.PlanRestore(t, c, c.Members[0], file, node.RestoreOptions{AcceptLoss: true}))
 		wantNote(t, plan.Notes, "later@1")
-		want := []string{"nodectl device quarantine adopt later@1 --wait", "nodectl key disable k-0@1"}
+		want := []string{"nodectl device quarantine adopt later@1", "nodectl key disable k-0@1"}
 		if !slices.Equal(plan.Commands, want) {
 			t.Errorf("the commands are %q, want %q", plan.Commands, want)
 		}

@@ -75,7 +75,7 @@ func (dr *Drafter) chooseAudit(ctx context.Context, s Setup, d engine.Draft) (en
 			return withRequiredAudit(d), nil
 		case s.RequireAudit != nil && *s.RequireAudit != on && !canTurnOn:
 			return d, hints.Wrap(
-				fmt.Sprintf("first run nodectl operator policy --require-audit=%t --wait", *s.RequireAudit),
+				fmt.Sprintf("first run nodectl operator policy --require-audit=%t", *s.RequireAudit),
 				session.Invalidf("the cluster already exists, and its policy has require-audit=%t", on))
 		}
 		return d, nil

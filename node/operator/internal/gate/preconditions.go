@@ -112,7 +112,7 @@ func (g *Gate) checkDualControl(ctx context.Context, terms *plan.Create) error {
 		return policy.DualControl != nil && *policy.DualControl, err
 	})
 	if err == nil && !enabled {
-		return hints.Wrap("if you created the cluster that way, run nodectl operator policy --dual-control --wait, "+
+		return hints.Wrap("if you created the cluster that way, run nodectl operator policy --dual-control, "+
 			"and then this command again",
 			fmt.Errorf("%w: the cluster was created without dual control", ErrPlanDiffers))
 	}
@@ -131,7 +131,7 @@ func (g *Gate) checkAuditRequired(ctx context.Context, terms *plan.Create) error
 	if err != nil || required {
 		return err
 	}
-	return hints.Wrap("run nodectl operator policy --require-audit --wait, and then this command again",
+	return hints.Wrap("run nodectl operator policy --require-audit, and then this command again",
 		fmt.Errorf("%w: the cluster's policy does not require auditing", ErrPlanDiffers))
 }
 

@@ -135,7 +135,7 @@ func SaveEscrowFile(req *fsm.CeremonyRequest, name, dir string, content []byte) 
 
 // noEscrowError returns the error to report when no escrow is open. It describes how the last one ended, if any.
 func noEscrowError(ctx context.Context, s *session.Session) error {
-	const openCommand = "nodectl dkek escrow --person NAME=RECIPIENT... --wait"
+	const openCommand = "nodectl dkek escrow --person NAME=RECIPIENT..."
 	list, err := s.ListCeremonies(ctx, api.CeremonyListQuery{})
 	if err != nil {
 		return err

@@ -44,7 +44,7 @@ func WriteShareFile(
 	}
 	if c == nil {
 		return api.Ceremony{},
-			hints.Wrap("an operator must first run nodectl dkek export --wait", errors.New("no export ceremony is open"))
+			hints.Wrap("an operator must first run nodectl dkek export", errors.New("no export ceremony is open"))
 	}
 	isWriter := slices.ContainsFunc(c.request.Quorum, c.isLocal) // Quorum lists the holders that write a file
 	if err := c.checkReady("export", isWriter, "the open export ceremony assigns no file to this node"); err != nil {

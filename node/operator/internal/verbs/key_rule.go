@@ -156,13 +156,13 @@ func (v *Verbs) findClientApprover(ctx context.Context, name string) (fsm.Operat
 		})
 	}
 	return fsm.Operator{}, hints.Wrap("check the name with nodectl operator list and nodectl client list, "+
-		"or add the approver with nodectl client add --role approver --wait",
+		"or add the approver with nodectl client add --role approver",
 		fmt.Errorf("%.80q is neither an operator nor a client with the approver role", name))
 }
 
 // reviewRule returns an error if rule cannot be satisfied. Otherwise it describes the rule and warns of its risks.
 func (v *Verbs) reviewRule(set fsm.OperatorSet, key string, rule fsm.KeyRule) error {
-	const hint = "specify more approvers; to add one, run nodectl client add --role approver --wait"
+	const hint = "specify more approvers; to add one, run nodectl client add --role approver"
 	named := rule.Named()
 	// spare is the number of approvers beyond those required. If the requester's own approval does not count
 	// (ExcludesAsker) and every operator is an approver, it is one less, because one of them has to make the request.
@@ -197,7 +197,7 @@ func (v *Verbs) reviewRule(set fsm.OperatorSet, key string, rule fsm.KeyRule) er
 	// the wrapped key, and so bypass a rule that requires more approvals.
 	if rule.Approvals > set.Approvals {
 		v.Warnf("any %d of the operators can bypass this rule by approving an export of the DKEK; "+
-			"to prevent that, run nodectl operator policy --approvals %d --wait", set.Approvals, rule.Approvals)
+			"to prevent that, run nodectl operator policy --approvals %d", set.Approvals, rule.Approvals)
 	}
 	return nil
 }

@@ -85,7 +85,7 @@ func NextToReprovision(status api.Status, withoutEscrow bool) (next []safety.Dev
 	if IsRekeyAwaitingEscrow(status.DKEK.Rekey) && !withoutEscrow {
 		return nil, "", session.NewBlocked(session.GuardEscrow,
 			"if an unfinished nodectl node replace includes the escrow, run that command again. Otherwise run "+
-				"nodectl dkek escrow --threshold N FILE.person... --wait or nodectl dkek export --wait, "+
+				"nodectl dkek escrow --threshold N FILE.person... or nodectl dkek export, "+
 				"write the files as that command describes, and run nodectl cluster backup --out FILE. "+
 				"Keep the old files until you have that backup. Then repeat nodectl dkek rekey with the same flags, "+
 				"including any --accept-outage. To skip the escrow, add --without-escrow",
@@ -155,7 +155,7 @@ func KeyLoadingProgress(status api.Status) (string, error) {
 	devices := ClassifyForReprovision(status)
 	if devices.Failures != nil {
 		return "", session.NewBlocked(session.GuardDevices, "resolve the problems above, then run this command again; "+
-			"to reprovision another device anyway, run nodectl device replace --node NODE --reason TEXT --wait",
+			"to reprovision another device anyway, run nodectl device replace --node NODE --reason TEXT",
 			errors.New("the rekey stopped before erasing the next device: "+strings.Join(devices.Failures, "; ")))
 	}
 	return strings.Join(devices.Loading, "; "), nil
