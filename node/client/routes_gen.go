@@ -394,6 +394,15 @@ func (c *Client) DeviceReseal(ctx context.Context, presentSealSecret, newSealSec
 	return enter[api.Ack](ctx, c, api.DeviceReseal, presentSealSecret, newSealSecret)
 }
 
+// DeviceResealPrepare calls POST /v1/device/reseal/prepare. Lets the node start with either seal secret. A start with
+// the new one completes the change. The request is never repeated, and the caller wipes the secrets: see
+// [Client.Enter].
+//
+// Allowed for: socket.
+func (c *Client) DeviceResealPrepare(ctx context.Context, presentSealSecret, newSealSecret []byte) (api.Ack, error) {
+	return enter[api.Ack](ctx, c, api.DeviceResealPrepare, presentSealSecret, newSealSecret)
+}
+
 // DevicePINChange calls POST /v1/device/pin/change. Changes the PIN of the node's device. The request is never
 // repeated, and the caller wipes the secrets: see [Client.Enter].
 //
@@ -633,14 +642,16 @@ func (c *Client) KeyFetch(ctx context.Context, request api.KeyFileRequest) (api.
 	return do[api.KeyFile](ctx, c, api.KeyFetch, request)
 }
 
-// KeyRotate calls POST /v1/key/rotate. Rotates a key by adding a new version.
+// KeyRotate calls POST /v1/key/rotate. Rotates a key by adding a new version. Only an operator can rotate a disabled
+// key. Under an approval rule, a rotation requires approvals.
 //
 // Allowed for: operator, user (rotate).
 func (c *Client) KeyRotate(ctx context.Context, request api.KeyRequest) (api.Key, error) {
 	return do[api.Key](ctx, c, api.KeyRotate, request)
 }
 
-// KeySchedule calls POST /v1/key/schedule. Sets or removes a key's rotation schedule.
+// KeySchedule calls POST /v1/key/schedule. Sets or removes a key's rotation schedule. Under an approval rule, setting
+// one requires approvals.
 //
 // Allowed for: operator, user (rotate).
 func (c *Client) KeySchedule(ctx context.Context, request api.KeyScheduleRequest) (api.Key, error) {
