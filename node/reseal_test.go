@@ -236,6 +236,7 @@ func TestPreparedResealStartsWithEitherSecret(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		r := startResealed(t)
+		r.dies(-1)
 		present, next := r.Seal, secret.Random(secret.KeySize)
 		if err := r.PrepareReseal(t.Context(), secret.Random(secret.KeySize), next); !errors.Is(err, fsm.NotAllowed) {
 			t.Errorf("a preparation without the present secret: %v", err)

@@ -70,8 +70,13 @@ func runScripts(t *testing.T, folder string) {
 	params := withFakeNode(folder)
 	setUp := params.Setup
 	params.Setup = func(env *testscript.Env) error {
-		if script := env.T().(testing.TB); slices.Contains(slowScripts, path.Base(script.Name())) {
+		script := env.T().(testing.TB)
+		name := path.Base(script.Name())
+		if slices.Contains(slowScripts, name) {
 			testtier.Long(script)
+		}
+		if name == "seal" {
+			env.Setenv("STICK", proctest.Stick(script))
 		}
 		return setUp(env)
 	}

@@ -12,7 +12,7 @@ device: soft:/var/lib/keycustodian/device
 # device: pkcs11:serial=0123456789abcdef?module-path=/usr/lib/softhsm/libsofthsm2.so&pin-source=credential:pin
 # A spare token for verifying shares, if the device is a card or token. It is erased on every use.
 # Without a spare, use the value memory: docs/tasks/smartcard-hsm.md#the-scratch-device.
-# scratch: smartcard-hsm:serial=DENK0100001?pin-source=credential:pin&so-pin-source=credential:so-pin
+# scratch: smartcard-hsm:serial=DENK0100001?pin-source=credential:scratch-pin&so-pin-source=credential:so-pin
 # Start a drill 30 days after the last successful one. Each drill requires approval: docs/tasks/backups.md#run-a-drill.
 # drill-every: 30d
 # Scheduled backups: docs/tasks/backups.md#schedule-backups. The unit needs ReadWritePaths= for the directory.

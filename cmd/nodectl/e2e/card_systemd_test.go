@@ -37,7 +37,7 @@ func TestACardUnderSystemd(t *testing.T) {
 	a.says("nodectl device doctor", "keys of 2 types") // the configuration has only the card so far
 	setUp := page.next("node setup")
 	// The guest has no TPM. With a file, the node needs no prompt when apt restarts it.
-	a.run("mkdir /media/seal; " + strings.TrimSpace(setUp) + " --seal-source file:/media/seal/a.seal")
+	a.run("mkdir /srv/seal; " + strings.TrimSpace(setUp) + " --seal-source file:/srv/seal/a.seal")
 	withoutCard := strings.Replace(setUp, "--so-pin-source file:/media/usb/node-a.so-pin", "", 1)
 	for _, name := range []string{"b", "c"} {
 		d.at(name).run(renamed(withoutCard, "a", name))

@@ -61,9 +61,9 @@ func TestPackagesUnderSystemd(t *testing.T) {
 	r.startNode("a")
 	r.startNode("b")
 	d.at("alice").carry(c.place, "*.person")
-	setUp := strings.TrimSpace(renamed(d.guide.find("node setup"), "a", "c")) + " --seal-source file:/media/seal/c.seal"
-	c.says("mkdir -m 700 /media/seal; ! "+setUp, "must be able to own and read files")
-	c.run("test ! -e /var/lib/keycustodian; chmod 755 /media/seal; umask 077; " + setUp)
+	setUp := strings.TrimSpace(renamed(d.guide.find("node setup"), "a", "c")) + " --seal-source file:/srv/seal/c.seal"
+	c.says("mkdir -m 700 /srv/seal; ! "+setUp, "must be able to own and read files")
+	c.run("test ! -e /var/lib/keycustodian; chmod 755 /srv/seal; umask 077; " + setUp)
 	r.initialise()
 	r.join("b")
 	// The tests' build of nodectl does not look for the socket of an installed node.
@@ -128,7 +128,7 @@ func (d *deployment) makeEscrow() {
 	}
 	d.at("alice").start(open).approvedBy(d.at("bob"), "nodectl ceremony approve ID")
 	write := readPage(d.t, "tasks/escrow.md").find("dkek escrow /media/usb")
-	d.each(write+"for file in /media/usb/*.escrow; do name=$(basename ${file%%-*}); mv $file ../$name/$name.escrow; done", "a", "b")
+	d.each(write+"for file in /media/usb/*.escrow; do name=$(basename $file .escrow); mv $file ../${name%%-*}/; done", "a", "b")
 }
 
 // checkEscrow checks that the cluster knows the escrow, and that each person's file belongs to its DKEK.

@@ -4,8 +4,6 @@ import (
 	"context"
 	"errors"
 	"net"
-	"os"
-	"path/filepath"
 
 	"github.com/spf13/cobra"
 
@@ -112,13 +110,7 @@ func (l *Local) opensDirectly(ctx context.Context) bool {
 	if l.cfg.Device != "" || l.configPath == "" {
 		return l.IsSpecified()
 	}
-	var cfg settings.Config
-	if info, err := os.Stat(l.configPath); err != nil || !info.Mode().IsRegular() { // a pipe can be read only once
-		return true
-	} else if cfg.Load(ctx, &cobra.Command{}, l.App.Getenv, l.configPath) != nil {
-		return true // Open reports the error
-	}
-	conn, err := net.Dial("unix", cfg.Socket)
+	conn, err := net.Dial("unix", l.loadNode(ctx).Socket) // without a configuration, Open reports the error
 	if err == nil {
 		conn.Close()
 	}
@@ -150,7 +142,7 @@ func setNodePIN(a *cli.App, c *cobra.Command, configFlag, route string, authPIN,
 	}
 	var file pinFile
 	if newPIN.Value != nil {
-		if file, err = stagePINFile(ctx, &node.Config, node.Path, userPIN, newPIN.Value); err != nil {
+		if file, err = stagePINFile(ctx, node, node.Device, userPIN, newPIN.Value); err != nil {
 			return err
 		}
 		defer file.discard()
@@ -158,7 +150,7 @@ func setNodePIN(a *cli.App, c *cobra.Command, configFlag, route string, authPIN,
 
 	var ack api.Ack
 	if err := a.SendSecrets(ctx, route, &ack, authPIN, newPIN); err != nil {
-		return err
+		return file.explainInterruption(ctx, err)
 	}
 	if newPIN.Value == nil {
 		return a.ReportSuccess(ack, "the device's PIN was reset to the one that the node uses, with all tries left")
@@ -227,8 +219,7 @@ func setLocalPIN(a *cli.App, c *cobra.Command, l *Local, change pinChange) error
 
 	var file pinFile
 	if !restoresConfiguredPIN {
-		configPath, _ := filepath.Abs(l.configPath) // it is only compared with the service's
-		if file, err = stagePINFile(ctx, &l.cfg, configPath, change.newKind, newPIN); err != nil {
+		if file, err = stagePINFile(ctx, l.loadNode(ctx), l.cfg.Device, change.newKind, newPIN); err != nil {
 			return err
 		}
 		defer file.discard()
@@ -237,7 +228,7 @@ func setLocalPIN(a *cli.App, c *cobra.Command, l *Local, change pinChange) error
 	replacesAuthPIN := !change.unblocks()
 	send := func() error { return change.send(ctx, token, authPIN, newPIN) }
 	if err := l.attemptPIN(ctx, token, change.authKind, authPIN, replacesAuthPIN, send); err != nil {
-		return err
+		return file.explainInterruption(ctx, err)
 	}
 
 	var oldPIN *hsm.Secret // unknown after an unblock

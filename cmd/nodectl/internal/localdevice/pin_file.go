@@ -1,11 +1,18 @@
 package localdevice
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"fmt"
+	"io/fs"
 	"net/url"
 	"os"
+	"path/filepath"
+	"slices"
 	"strings"
+
+	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/secretstore"
@@ -22,26 +29,53 @@ type pinFile struct {
 	staged *atomicfile.File
 }
 
-// stagePINFile prepares to write pin to the source that the URI of cfg.Device names for this kind of PIN.
+// stagePINFile prepares to write pin to the source that the URI device names for this kind of PIN. If it names none,
+// that of the same device in the node's configuration is used.
 func stagePINFile(
-	ctx context.Context, cfg *settings.Config, configPath string, kind pinKind, pin *secret.Bytes,
+	ctx context.Context, node settings.LocalNode, device string, kind pinKind, pin *secret.Bytes,
 ) (pinFile, error) {
-	source := pinSourceOf(cfg.Device, kind)
-	stored := secretstore.Locate(source, configPath)
+	source := pinSourceOf(device, kind)
+	var otherSources []string
+	for _, configured := range []string{node.Device, node.Scratch} {
+		if withoutQuery(configured) == withoutQuery(device) {
+			source = cmp.Or(source, pinSourceOf(configured, kind))
+		} else {
+			otherSources = append(otherSources, pinSourceOf(configured, kind))
+		}
+	}
+	stored := secretstore.Locate(source, node.Path)
 	if info, err := os.Stat(stored.Path); err != nil || !info.Mode().IsRegular() {
 		return pinFile{}, nil // for example, another program serves the PIN through a pipe
 	}
-	if cfg.Scratch != cfg.Device && pinSourceOf(cfg.Scratch, kind) == source {
-		return pinFile{}, cli.WithHint("copy the file, and name the copy in the URI of scratch",
-			fmt.Errorf("cannot replace %s, because it also holds the scratch device's %s", stored.Path, kind))
+	if slices.Contains(otherSources, source) {
+		return pinFile{}, cli.WithHint("copy the file, and give the URIs of device and scratch one file each",
+			fmt.Errorf("cannot replace %s, because it also holds the %s of the node's other device", stored.Path, kind))
 	}
-	content, err := stored.Encode(ctx, pin)
-	if err != nil {
-		return pinFile{}, err
+	staged, err := stored.Stage(ctx, pin)
+	if errors.Is(err, fs.ErrPermission) {
+		err = cli.WithHint("nothing was changed: run the command as root", err)
 	}
-	defer secret.Wipe(content)
-	staged, err := stored.Stage(content)
 	return pinFile{stored, staged}, err
+}
+
+// withoutQuery returns the part of a URI that identifies the device.
+func withoutQuery(uri string) string {
+	device, _, _ := strings.Cut(uri, "?")
+	return device
+}
+
+// loadNode returns the configuration in --config, or else that of the installed node, regardless of --device. It is
+// empty if there is no such file or it cannot be read, as for a device that belongs to no node.
+func (l *Local) loadNode(ctx context.Context) settings.LocalNode {
+	var node settings.LocalNode
+	node.Path, _ = filepath.Abs(cmp.Or(l.configPath, settings.ServiceConfig))    // a failure is noticed below
+	if info, err := os.Stat(node.Path); err != nil || !info.Mode().IsRegular() { // a pipe can be read only once
+		return settings.LocalNode{}
+	}
+	if node.Load(ctx, &cobra.Command{}, l.App.Getenv, node.Path) != nil {
+		return settings.LocalNode{}
+	}
+	return node
 }
 
 // pinSourceOf returns the source that a device's URI names for this kind of PIN, or "".
@@ -64,6 +98,15 @@ func (f pinFile) commit() error {
 			fmt.Errorf("the device has the new PIN, but %s could not be replaced: %w", f.stored.Path, err))
 	}
 	return nil
+}
+
+// explainInterruption adds a hint to err, the failure of a PIN change, if the device may have accepted the change.
+func (f pinFile) explainInterruption(ctx context.Context, err error) error {
+	if f.staged == nil || ctx.Err() == nil {
+		return err
+	}
+	return cli.WithHint("the device may have the new PIN, while "+f.stored.Path+" has the old one: "+
+		"to reset the device to that file's PIN, run nodectl device pin unblock", err)
 }
 
 func (f pinFile) discard() {

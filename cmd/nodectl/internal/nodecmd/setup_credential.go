@@ -48,7 +48,7 @@ func (s *setup) restoreCredential(ctx context.Context, c *cobra.Command) error {
 	if err := s.checkNodeSeal(copied); err != nil {
 		return err
 	}
-	credential, err := s.machineSeal().EncodeSeal(ctx, copied)
+	credential, err := s.machineSeal().EncryptSeal(ctx, copied)
 	if err != nil {
 		return err
 	}

@@ -90,9 +90,10 @@ func (s *setup) planSeal(ctx context.Context) (p sealPlan, err error) {
 		return p, err
 	}
 	if stored := s.machineSeal(); stored.InTPM() {
-		p.credential, err = stored.EncodeSeal(ctx, p.secret)
-	} else {
-		p.writeFile = s.sealPath() != ""
+		p.credential, err = stored.EncryptSeal(ctx, p.secret)
+	} else if stored.Path != "" {
+		p.writeFile = true
+		err = secretstore.CheckMounted("seal secret", stored.Path)
 	}
 	return p, err
 }

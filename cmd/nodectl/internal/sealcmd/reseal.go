@@ -27,10 +27,9 @@ func ResealCommand(a *cli.App) *cobra.Command {
 stores that secret where the node reads it: in the TPM or in a file. If --new names a
 file that does not exist, the command generates the secret and writes your copy there.
 
-The node may restart at any point. If the command is interrupted, repeat it.
-
-A node without a configuration file, such as an embedded one, obtains its secret in a
-way that the command cannot know. Supply the new secret to it yourself.`,
+The node may restart at any point. If the command is interrupted, repeat it. If it
+cannot replace the stored secret, as in a container, do that yourself and restart the
+node. An embedded node obtains its secret in a way that the command cannot know.`,
 		Example: `  nodectl device reseal --present file:/media/usb/a.seal --new file:/media/usb/new/a.seal`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)
@@ -110,31 +109,27 @@ func generateCopy(a *cli.App, path string, node settings.LocalNode, stored secre
 
 // prepareAndStore makes the node accept the next secret at start-up, and then replaces the stored secret with it.
 func prepareAndStore(ctx context.Context, a *cli.App, stored secretstore.File, present, next cli.SecretInput) error {
-	current, err := stored.ReadSeal(ctx)
-	if err != nil {
-		return err
-	}
+	current, storeErr := stored.ReadSeal(ctx)
 	defer current.Wipe()
-	if current.Equal(next.Value) { // an interrupted run has stored it
+	switch {
+	case storeErr != nil:
+	case current.Equal(next.Value): // an interrupted run or the user has stored it
 		return nil
-	}
-	// A third secret is that of an unfinished change, which the node would stop accepting if another were prepared.
-	if !current.Equal(present.Value) {
+	case !current.Equal(present.Value):
+		// A third secret is that of an unfinished change, which the node would stop accepting if another were prepared.
 		return cli.WithHint(presentHint+"; if an earlier change was interrupted, repeat it with the same --new",
 			fmt.Errorf("%s contains neither of the two secrets: nothing was changed", stored.Path))
 	}
-	content, err := stored.EncodeSeal(ctx, next.Value)
-	if err != nil {
-		return err
-	}
-	defer secret.Wipe(content)
-	staged, err := stored.Stage(content)
-	if err != nil {
-		return err
-	}
-	defer staged.Discard()
 	if err := a.SendSecrets(ctx, api.DeviceResealPrepare, &api.Ack{}, present, next); err != nil {
 		return err
 	}
-	return stored.Commit(staged)
+	if storeErr == nil {
+		storeErr = stored.ReplaceSeal(ctx, next.Value)
+	}
+	if storeErr != nil { // for example, the file is a container's read-only secret
+		return cli.WithHint("repeat the command as root; or store the new secret where the node reads it, "+
+			"and restart the node, which then completes the change",
+			fmt.Errorf("the node now starts with either secret, but %s could not be replaced: %w", stored.Path, storeErr))
+	}
+	return nil
 }

@@ -9,8 +9,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"path/filepath"
-	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -73,6 +71,9 @@ func sealCopy(a *cli.App) *cobra.Command {
 				return cli.WithSourceHint(source, err)
 			}
 			defer seal.Wipe()
+			if err := checkCopyIsRemovable(out); err != nil && out != "" {
+				return err
+			}
 			return writeCopyAndReport(a, seal, out, name)
 		},
 	}
@@ -98,22 +99,13 @@ func writeCopyAndReport(a *cli.App, seal *secret.Bytes, out, name string) error 
 	if err := cli.CheckName(name); err != nil {
 		return err
 	}
-	if isBelowMountPoint(out) {
-		if err := secretstore.CheckRemovable("seal secret", out); err != nil {
-			return err
-		}
+	if err := secretstore.CheckMounted("seal secret", out); err != nil {
+		return err
 	}
 	if err := WriteCopy(a, seal, out, name); err != nil {
 		return err
 	}
 	return a.PrintResult(map[string]string{"name": name, "out": out}, func(io.Writer) {})
-}
-
-// isBelowMountPoint reports whether path is in a directory where removable disks are mounted. Any other path may be
-// meant for the node itself, for example as the secret of a container.
-func isBelowMountPoint(path string) bool {
-	path, _ = filepath.Abs(path) // fails only without a working directory, where no file can be written
-	return strings.HasPrefix(path, "/media/") || strings.HasPrefix(path, "/mnt/")
 }
 
 // CheckCopyPath returns an error if a new copy of the seal secret at path would be on the node's own disk. stored is
@@ -124,7 +116,15 @@ func CheckCopyPath(path, dataDir string, stored secretstore.File) error {
 	if isPlainFile && secretstore.SameDisk(stored.Path, path) && secretstore.SameDisk(stored.Path, dataDir) {
 		return nil
 	}
-	return secretstore.CheckRemovable("copy of the seal secret", path, dataDir)
+	return checkCopyIsRemovable(path, dataDir)
+}
+
+func checkCopyIsRemovable(path string, nodePaths ...string) error {
+	if err := secretstore.CheckRemovable("copy of the seal secret", path, nodePaths...); err != nil {
+		return cli.WithHint(secretstore.MountHint+"; without one, "+
+			"use a directory in /dev/shm, and move the file to another machine before the next reboot", err)
+	}
+	return nil
 }
 
 // WriteCopy writes a copy of a node's seal secret to a new file that only its owner can read.

@@ -13,6 +13,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strconv"
 	"strings"
 )
 
@@ -76,20 +77,36 @@ func unitLines(root, unit string) []string {
 
 // binding describes what is required to decrypt a credential.
 type binding struct {
+	key string // the value of --with-key that makes systemd-creds encrypt in this way
+
 	host bool  // the host key file is required
 	tpm  bool  // the machine's TPM is required
 	pcrs []int // these PCRs must have the values that they had at encryption
 }
 
+// defaultBinding is that of a new credential. No firmware or boot loader uses the TPM's register PCR 23, so the
+// credential is bound to the TPM alone, and remains readable after an update of Secure Boot.
+var defaultBinding = binding{key: "tpm2", tpm: true, pcrs: []int{23}}
+
+// encryptArgs returns the arguments with which systemd-creds creates a credential that has this binding.
+func (b binding) encryptArgs() []string {
+	pcrs := make([]string, len(b.pcrs))
+	for i, pcr := range b.pcrs {
+		pcrs[i] = strconv.Itoa(pcr)
+	}
+	return []string{"encrypt", "--with-key=" + b.key, "--tpm2-pcrs=" + strings.Join(pcrs, "+")}
+}
+
 // bindings maps the first 16 bytes of an encrypted credential, in hexadecimal, to its binding. systemd 250 and later
 // use those bytes to identify the type of encryption.
 var bindings = map[string]binding{
-	"5a1c6a86df9d4096b1d5a65e0862f19a": {host: true},
-	"0c7cc07b117645919c4b0bea08bc20fe": {tpm: true},
-	"faf7eb9341e3412ca1a436f95a29362f": {tpm: true}, // with signed PCR values, which each update supplies
-	"93a894094874449090caf2fc93cab553": {host: true, tpm: true},
-	"af4950a849134eb1a73846304ff30c05": {host: true, tpm: true}, // also with signed PCR values
-	"058469daf6f54324800549da0f8ea2fb": {},                      // encrypted with a publicly known key
+	"5a1c6a86df9d4096b1d5a65e0862f19a": {key: "host", host: true},
+	"0c7cc07b117645919c4b0bea08bc20fe": {key: "tpm2", tpm: true},
+	"93a894094874449090caf2fc93cab553": {key: "host+tpm2", host: true, tpm: true},
+	"058469daf6f54324800549da0f8ea2fb": {key: "tpm2-absent"}, // encrypted with a publicly known key
+	// These also require signed PCR values, which each update supplies.
+	"faf7eb9341e3412ca1a436f95a29362f": {key: "tpm2-with-public-key", tpm: true},
+	"af4950a849134eb1a73846304ff30c05": {key: "host+tpm2-with-public-key", host: true, tpm: true},
 }
 
 // errUnknownCredential means that the data is not a credential in a recognised format.

@@ -83,6 +83,9 @@ func nearestStorage(path string) storage {
 	return s
 }
 
+// MountHint is the hint of the error that [CheckRemovable] returns.
+const MountHint = "mount the disk, such as a USB stick, and repeat the command"
+
 // CheckRemovable returns an error if a secret that belongs on a removable disk would be written to one of this
 // machine's own: the disk of the root directory, or of one of nodePaths. That happens if nothing is mounted at path.
 // An encrypted disk is refused too, because the only copy of the secret would be lost with the machine.
@@ -91,7 +94,16 @@ func CheckRemovable(what, path string, nodePaths ...string) error {
 	if !isOnSameDisk("/") && !slices.ContainsFunc(nodePaths, isOnSameDisk) {
 		return nil
 	}
-	return cli.WithHint("mount the disk, such as a USB stick, and repeat the command; without one, "+
-		"use a directory in /dev/shm, and move the file to another machine before the next reboot",
+	return cli.WithHint(MountHint,
 		fmt.Errorf("cannot store the %s in %s, which is on this machine's own disk", what, secret.RedactPath(path)))
+}
+
+// CheckMounted is like [CheckRemovable], but checks only a path in a directory where removable disks are mounted. Any
+// other path may be meant for the machine's own disk, for example as the secret of a container.
+func CheckMounted(what, path string) error {
+	path, _ = filepath.Abs(path) // fails only without a working directory, where no file can be written
+	if !strings.HasPrefix(path, "/media/") && !strings.HasPrefix(path, "/mnt/") {
+		return nil
+	}
+	return CheckRemovable(what, path)
 }

@@ -85,29 +85,24 @@ func (f File) ReadSeal(ctx context.Context) (*secret.Bytes, error) {
 	return secret.ReadKey(ctx, f.Source("seal secret"), "seal secret")
 }
 
-// EncodeSeal is like [File.Encode] for a seal secret.
-func (f File) EncodeSeal(ctx context.Context, seal *secret.Bytes) ([]byte, error) {
-	text, err := secret.FormatPaperCopy(seal, "keycustodian: seal secret")
+// formatSeal returns the text in which a file holds a seal secret. The caller must wipe it.
+func formatSeal(seal *secret.Bytes) (*secret.Bytes, error) {
+	return secret.FormatPaperCopy(seal, "keycustodian: seal secret")
+}
+
+// EncryptSeal returns a new credential for f that holds seal, and is bound to the TPM alone.
+func (f File) EncryptSeal(ctx context.Context, seal *secret.Bytes) ([]byte, error) {
+	text, err := formatSeal(seal)
 	if err != nil {
 		return nil, err
 	}
 	defer text.Wipe()
-	return f.Encode(ctx, text)
+	return f.encrypt(ctx, text, defaultBinding)
 }
 
-// Encode returns the content that the file must have to yield value. The caller must wipe it.
-//
-// Encode encrypts a credential with the TPM, and verifies that the TPM can decrypt the result. No firmware or boot
-// loader uses the TPM's register PCR 23, so the credential is bound to the TPM alone, and remains readable after an
-// update of Secure Boot. See docs/tasks/seal-secret.md.
-func (f File) Encode(ctx context.Context, value *secret.Bytes) (content []byte, err error) {
-	if !f.InTPM() {
-		value.With(func(p []byte) { content = bytes.Clone(p) })
-		return content, nil
-	}
-	value.With(func(p []byte) {
-		content, err = f.runSystemdCreds(ctx, p, "encrypt", "--with-key=tpm2", "--tpm2-pcrs=23")
-	})
+// encrypt returns a credential that holds value, after it has verified that this machine can decrypt it.
+func (f File) encrypt(ctx context.Context, value *secret.Bytes, b binding) (content []byte, err error) {
+	value.With(func(p []byte) { content, err = f.runSystemdCreds(ctx, p, b.encryptArgs()...) })
 	if err != nil {
 		return nil, err
 	}
@@ -116,13 +111,51 @@ func (f File) Encode(ctx context.Context, value *secret.Bytes) (content []byte, 
 	return content, err
 }
 
-// Stage writes content to a temporary file, with the owner and mode of f, for [File.Commit]. A command
-// thus finds out that f cannot be replaced before it changes the secret. The caller must defer Discard.
-func (f File) Stage(content []byte) (*atomicfile.File, error) {
+// encodeLikeCurrent returns the content that the existing file must have to yield value. A credential retains its
+// binding, which the administrator may have chosen. The caller must wipe the result.
+func (f File) encodeLikeCurrent(ctx context.Context, value *secret.Bytes) (content []byte, err error) {
+	if !f.InTPM() {
+		value.With(func(p []byte) { content = bytes.Clone(p) })
+		return content, nil
+	}
+	current, err := os.ReadFile(f.Path)
+	if err != nil {
+		return nil, err
+	}
+	b, err := parseBinding(current)
+	if err != nil {
+		return nil, fmt.Errorf("%s: %w", f.Path, err)
+	}
+	return f.encrypt(ctx, value, b)
+}
+
+// ReplaceSeal durably replaces the seal secret in the existing file.
+func (f File) ReplaceSeal(ctx context.Context, seal *secret.Bytes) error {
+	text, err := formatSeal(seal)
+	if err != nil {
+		return err
+	}
+	defer text.Wipe()
+	staged, err := f.Stage(ctx, text)
+	if err != nil {
+		return err
+	}
+	defer staged.Discard()
+	return f.Commit(staged)
+}
+
+// Stage writes value to a temporary file, with the owner, mode and encryption of f, for [File.Commit]. A command thus
+// finds out that f cannot be replaced before it changes the secret. The caller must defer Discard.
+func (f File) Stage(ctx context.Context, value *secret.Bytes) (*atomicfile.File, error) {
+	content, err := f.encodeLikeCurrent(ctx, value)
+	if err != nil {
+		return nil, err
+	}
+	defer secret.Wipe(content)
 	// Without ReferencePath the group would lose its access, through which the node may read the file.
 	staged, err := atomicfile.Create(f.Path, atomicfile.Options{Mode: 0o600, ReferencePath: f.Path})
 	if err != nil {
-		return nil, cli.WithHint("nothing was changed: run the command as root", err)
+		return nil, err
 	}
 	if _, err := staged.Write(content); err != nil {
 		staged.Discard()
@@ -150,7 +183,7 @@ func (f File) runSystemdCreds(ctx context.Context, input []byte, args ...string)
 	out, err := c.Output()
 	if err != nil {
 		return nil, cli.WithHint("using the TPM requires systemd 250 or later and the TPM libraries "+
-			"(Debian: tpm2-tools); to run without the TPM, pass --seal-source prompt",
+			"(Debian: tpm2-tools); to run without the TPM, pass --seal-source prompt to nodectl node setup",
 			fmt.Errorf("%s: %w: %s", strings.Join(c.Args, " "), err, strings.TrimSpace(stderr.String())))
 	}
 	return out, nil

@@ -14,7 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 )
 
-// A LocalNode is the configuration of a node on this machine. Both fields are empty if it is unknown.
+// A LocalNode is the configuration of a node on this machine. Its fields are empty if they are unknown.
 type LocalNode struct {
 	Config
 	Path string // the absolute path of the configuration file
@@ -31,7 +31,8 @@ func LoadLocalNode(ctx context.Context, a *cli.App, configFlag string) (LocalNod
 			return LocalNode{}, err
 		}
 	} else if _, err := os.Stat(n.Path); errors.Is(err, fs.ErrNotExist) {
-		return LocalNode{}, nil
+		// A node in a container is configured by the environment, which the command shares.
+		return LocalNode{Config: Config{SealSource: a.Getenv("KEYCUSTODIAN_SEAL_SOURCE")}}, nil
 	}
 	address := a.FlagOrEnv(a.Addr, "NODECTL_ADDR", "")
 	if err := n.Load(ctx, &cobra.Command{}, a.Getenv, n.Path); err != nil {
