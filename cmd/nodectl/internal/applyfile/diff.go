@@ -41,6 +41,7 @@ type diff struct {
 
 	// These fields describe the cluster as it will be after the changes.
 	policy          api.Policy
+	approvals       int                   // the number of operators who must approve a ceremony
 	clients         map[string]api.Client // indexed by name
 	roles           map[string]api.Who    // indexed by fingerprint; members count as operators
 	tokensAndLogins map[string]api.Client // token and login clients, indexed by fingerprint
@@ -103,12 +104,13 @@ func (d *diff) comparePolicy() error {
 		d.policy.Rebuilding = new(true)
 	}
 
-	switch approvals := valueOr(want.Approvals, d.cluster.Approvals); {
-	case approvals > len(operators):
+	d.approvals = valueOr(want.Approvals, d.cluster.Approvals)
+	switch {
+	case d.approvals > len(operators):
 		return want.Field("approvals").Errorf("must be at most %d, the number of operators", len(operators))
-	case approvals != d.cluster.Approvals || !reflect.DeepEqual(old, d.policy):
+	case d.approvals != d.cluster.Approvals || !reflect.DeepEqual(old, d.policy):
 		d.changes = append(d.changes, &operator.PolicyChange{
-			Before: old, After: d.policy, ApprovalsBefore: d.cluster.Approvals, ApprovalsAfter: approvals,
+			Before: old, After: d.policy, ApprovalsBefore: d.cluster.Approvals, ApprovalsAfter: d.approvals,
 		})
 	}
 	return d.checkCopies(want.Place, old.Copies, d.policy.Copies)
@@ -133,6 +135,11 @@ func (d *diff) compareRules() error {
 	}
 
 	for _, old := range d.cluster.Rules {
+		// A plan changes the policy before the rules, so the nodes would refuse this even if the file relaxes the rule.
+		if d.approvals < min(d.cluster.Approvals, old.Approvals) && d.isSatisfiable(old, d.wasApprover) {
+			return d.file.Policy.Field("approvals").Errorf("must be at least %d, as in the current rule of key %s: "+
+				"first apply a file that changes only the rule", old.Approvals, old.Key)
+		}
 		_, changed := d.newRules[old.Key]
 		if !changed && d.isSatisfiable(old, d.wasApprover) && !d.isSatisfiable(old, d.isApprover) {
 			return fmt.Errorf("clients: the file would leave too few approvers for key %s, "+
@@ -190,6 +197,10 @@ func (d *diff) compareRule(want Rule) error {
 		return want.Field("approvals").Errorf(
 			"the rule could never be changed again, because no operator could get the approval of %s; "+
 				"add an approver to the rule", describe.RuleFromWire(next))
+	}
+	if want.Approvals > max(d.approvals, old.Approvals) && !describe.IsRebuilding(d.policy) {
+		return want.Field("approvals").Errorf("must be at most %d, because that many operators could bypass the rule: "+
+			"raise policy.approvals", d.approvals)
 	}
 	// A misspelt name would leave the intended key without its rule.
 	if old.Approvals == 0 && !d.hasKey(want.Key) {

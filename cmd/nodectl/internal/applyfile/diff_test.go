@@ -61,6 +61,10 @@ func TestDiff(t *testing.T) {
 		{"rules: {n: {approvals: 1, approvers: [bob]}}", "line 1: rules.n: key n is neither in the file nor in the cluster"},
 		{"rules: {own: {approvals: 1, approvers: [alice], exclude-asker: false}}", "line 1: rules.own: this change requires"},
 		{"clients: {" + app + ", limits: {k: {days: mon}}}}", "line 1: clients.app.limits.k: hours and days require zone"},
+		{"rules: {k: {approvals: 2, approvers: [alice, bob]}}", "line 1: rules.k.approvals: must be at most 1"},
+		{"policy: {approvals: 2}\nrules: {k: {approvals: 2, approvers: [alice, bob]}}",
+			"[change the policy set the approval rule of key k]"},
+		{"policy: {approvals: 1}\nrules: {k: none} # strict", "line 1: policy.approvals: must be at least 2"},
 		{"policy: {approvals: 3}", "line 1: policy.approvals: must be at most 2"},
 		{"policy: {copies: 4}", "line 1: policy.copies: must be at most 3"},
 		{"keys:\n  k:\n    type: aes-128", "line 3: keys.k.type: cannot be changed on an existing key (currently aes-256)"},
@@ -107,6 +111,10 @@ func TestDiff(t *testing.T) {
 		}
 		if carol := &d.cluster.Clients[1]; strings.Contains(row[0], "# ended") {
 			carol.Ended, carol.EndsAt = true, new(time.Unix(1, 0))
+		}
+		if strings.HasSuffix(row[0], "# strict") {
+			d.cluster.Approvals = 2
+			d.cluster.Rules[0] = api.KeyRule{Key: "k", Approvals: 2, Approvers: d.cluster.Operators}
 		}
 		err = d.compute()
 		var texts []string
