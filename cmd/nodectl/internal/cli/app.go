@@ -78,6 +78,7 @@ type App struct {
 	SSHAgentErr      error           // if not nil, loading the caller's key from ssh-agent fails with this error
 	keys             *keyCache       // set by Run
 	announced        *sync.Map       // the IDs in the approval commands that have been printed; set by Run
+	answers          *answerReader   // set by Run
 	selfApprove      bool            // an operator approves their own request under dual control
 	wait             *approvalWait   // set by WithApprovalProgress; nil in other commands
 }
@@ -86,7 +87,7 @@ type App struct {
 func (a *App) Run(ctx context.Context, args []string) int {
 	a.keys = &keyCache{loaded: map[string]crypto.Signer{}}
 	defer a.keys.close()
-	a.announced = new(sync.Map)
+	a.announced, a.answers = new(sync.Map), new(answerReader)
 	root := a.RootCommand()
 	root.SetArgs(args)
 	root.SetIn(a.In)

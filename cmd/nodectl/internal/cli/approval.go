@@ -144,7 +144,7 @@ func (a *App) PrintCeremony(c api.Ceremony) error {
 
 // ReportUnapproved reports that a command did not wait for the approvals that the ceremony id is missing.
 func (a *App) ReportUnapproved(id string) {
-	a.Infof("nothing has changed yet, because approvals are missing; "+
+	a.Infof("nothing has changed yet as a result of this request, because approvals are missing; "+
 		"to see their state, run nodectl ceremony show %.8s", id)
 }
 
@@ -166,17 +166,16 @@ func (s *Session) ReportPending(ctx context.Context, p api.Pending) {
 }
 
 // reportIfVoided reports that the approvals of p are lost, if that is why a request now waits for another ceremony.
-// A client may not read ceremonies, but its requests also never need a second one.
 func (s *Session) reportIfVoided(ctx context.Context, p api.Pending) {
-	cause := "the operators, the key or its rule changed"
-	if c, err := s.CeremonyShow(ctx, api.CeremonyQuery{ID: p.Ceremony}); err == nil {
-		if c.State != api.CeremonyFailed {
-			return
-		}
-		cause = cmp.Or(c.Detail, c.Outcome)
+	c, err := s.CeremonyShow(ctx, api.CeremonyQuery{ID: p.Ceremony})
+	switch {
+	case err != nil: // a client may not read ceremonies
+		s.App.Infof("the request needs another ceremony; if the operators, the key or its rule have changed, "+
+			"the approvals of ceremony %.8s are void", p.Ceremony)
+	case c.State == api.CeremonyFailed:
+		s.App.Infof("ceremony %.8s is void, and so are its approvals (%d of %d): %s; requesting them again",
+			p.Ceremony, p.Approvals, p.Needed, cmp.Or(c.Detail, c.Outcome))
 	}
-	s.App.Infof("ceremony %.8s is void, and so are its approvals (%d of %d): %s; requesting them again",
-		p.Ceremony, p.Approvals, p.Needed, cause)
 }
 
 // approvalPendingError reports that a command was interrupted or timed out while it waited for approvals.

@@ -2,13 +2,10 @@ package cli
 
 import (
 	"bytes"
-	"context"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"io"
 	"math"
-	"os"
 	"slices"
 	"strconv"
 	"strings"
@@ -16,11 +13,8 @@ import (
 	"unicode/utf16"
 	"unicode/utf8"
 
-	"golang.org/x/term"
-
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/cluster/missing"
-	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -112,37 +106,6 @@ func YesNo(b bool) string {
 
 // DataKeyHint is the hint for content that is too long to be encrypted in one request.
 const DataKeyHint = "encrypt large data locally with a random data key, and use the cluster to encrypt only that key"
-
-// Confirm describes an action and returns nil if the user types "yes". With --yes it returns nil without prompting.
-// Otherwise it returns a usage error if stdin is not a terminal.
-func (a *App) Confirm(ctx context.Context, action string) error {
-	if a.Yes {
-		return nil
-	}
-	if !a.IsInteractive() {
-		return WithHint("check the action described above, then pass --yes to confirm it",
-			UsageErrorf("%s: not done without --yes", action))
-	}
-	fmt.Fprintf(a.Err, "%s\ntype yes to continue: ", api.OneLine(action))
-	// Await stops waiting for the blocking read when ctx is done. A failed read counts as a refusal.
-	response, err := secret.Await(ctx, func() (word string, _ error) {
-		fmt.Fscanln(a.In, &word)
-		return word, nil
-	})
-	if err != nil { // Ctrl-C leaves the cursor on the prompt's line
-		fmt.Fprintln(a.Err)
-	}
-	if response != "yes" {
-		return WithHint("nothing was changed", errors.New("not confirmed"))
-	}
-	return nil
-}
-
-// IsInteractive reports whether stdin is a terminal, so that the user can respond to prompts.
-func (a *App) IsInteractive() bool {
-	file, ok := a.In.(*os.File)
-	return ok && term.IsTerminal(int(file.Fd()))
-}
 
 // FormatNodeState joins a node's state and the description of what the node is missing. It does not repeat the state if
 // the description already starts with it.
