@@ -44,7 +44,7 @@ func (r *RotationTerms) describe() string {
 }
 
 // RotationNeedsApproval reports whether rotating the named key, or giving it a schedule, needs a permit. It returns
-// false during a rebuild, which rotates no key and restores the schedules under a plan that the operators have approved.
+// false during a rebuild, which rotates no key and restores the schedules under an approved plan.
 func (v *View) RotationNeedsApproval(name string) bool {
 	return v.Rule(name).RequiresApproval() && !v.Rebuilding()
 }

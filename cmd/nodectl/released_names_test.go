@@ -48,6 +48,7 @@ func TestRemovedNamesNeedAnUpgradeStep(t *testing.T) {
 	for _, c := range []struct{ removed, changelog, want string }{
 		{"--in", heading, "flag key sign --in"},
 		{"--in", heading + "`key sign` has no `--in`", ""},
+		{"--in", heading + "`nodectl ... --in` is gone from all commands", ""},
 		{"--in", heading + "`key sign --input` and `key verify`", "flag key sign --in"},
 		{"key sign", heading + "`nodectl key\n  sign`", ""},
 		{"key sign", heading + "`key signature`", "command key sign"},
@@ -87,7 +88,8 @@ func unexplainedRemovals(documented, current []string, changelog string) (unexpl
 		switch kind {
 		case "flag":
 			command, flagName, _ := strings.Cut(name, "--")
-			isExplained = inSteps(strings.TrimSpace(command)) && inSteps("--"+flagName)
+			namesCommand := inSteps(strings.TrimSpace(command)) || inSteps("nodectl ... --"+flagName)
+			isExplained = namesCommand && inSteps("--"+flagName)
 		case "route":
 			_, path, _ := strings.Cut(name, " ")
 			isExplained = inSteps(path)

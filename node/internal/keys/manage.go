@@ -79,7 +79,7 @@ func withReason(ctx context.Context, body fsm.Body) fsm.Body {
 
 // withoutUnsupportedNote returns the body of command without the reason with which it deletes or the mark with which it
 // disables, if the cluster's command version cannot store that note. It then logs the note instead. A dead member can
-// hold a cluster below [fsm.MinLiveVersion], and that must not prevent disabling or deleting a key.
+// hold a cluster below [fsm.MinLiveVersion], and that must not prevent taking a key out of use.
 func (k *Keys) withoutUnsupportedNote(ctx context.Context, ref string, command fsm.Command) (fsm.Body, error) {
 	var note slog.Attr
 	switch b := command.Body.(type) {

@@ -33,7 +33,7 @@ type CeremonyFlags struct {
 	force         bool          // open the ceremony even if it would change nothing
 	clockSkew     time.Duration // the tolerated difference between the cluster's clocks and this machine's
 
-	// NeedsFiles is not a flag. It marks a ceremony whose files are written or entered on the nodes once it is approved.
+	// NeedsFiles is not a flag. It marks a ceremony whose files are written or entered on the nodes after its approval.
 	NeedsFiles bool
 	// BeforeOpen is not a flag. If it is set, [RunCeremony] calls it before it opens the ceremony.
 	BeforeOpen func(context.Context, *cli.Session)

@@ -66,8 +66,7 @@ func (t theft) nextSteps() (next []string) {
 // the former DKEK.
 func retirementSteps(command string) []string {
 	return []string{escrowfile.OffsiteAdvice,
-		"keep the former escrow files, which older backups need: " +
-			"do not overwrite them with the new files, which may have the same names",
+		"keep the former escrow files, which older backups need",
 		"once all new escrow files are checked and you no longer need any older backup, run: " + command}
 }
 

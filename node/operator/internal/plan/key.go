@@ -41,8 +41,8 @@ func (c *KeyChange) ChangesPolicy() bool {
 	return c.Before != nil && (c.Before.Copies != c.After.Copies || !slices.Equal(c.Before.Clients, c.After.Clients))
 }
 
-// SetsSchedule reports whether the key gets a rotation schedule, or another interval. That needs a permit if the key has
-// an approval rule.
+// SetsSchedule reports whether the key gets a rotation schedule, or another interval. That needs a permit if the key
+// has an approval rule.
 func (c *KeyChange) SetsSchedule() bool {
 	interval := c.After.RotateEverySeconds
 	return interval != 0 && (c.Before == nil || c.Before.RotateEverySeconds != interval)

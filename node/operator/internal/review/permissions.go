@@ -131,7 +131,8 @@ func (x *explainer) explainPermit(ctx context.Context) {
 			"is the newest. Whoever has a copy can use it without approvals, for example in the cluster that it came from")
 	case permit.Rotate != nil:
 		if every := permit.Rotate.Every; every != 0 {
-			x.addRow("schedule", "every "+words.Duration(time.Duration(every)*time.Millisecond)+", without further approvals")
+			interval := words.Duration(time.Duration(every) * time.Millisecond)
+			x.addRow("schedule", "every "+interval+", without further approvals")
 		}
 		x.addRow("what it allows", "a new version becomes the default for all requests, which cannot be undone")
 		if workload := permit.Rotate.Workload; !workload.IsZero() {
