@@ -45,8 +45,8 @@ func RejoinEmptiedNode(name, nodectl string) string {
 	return "if its data directory was emptied and cannot be restored, run nodectl node replace " +
 		"(docs/repair/repair-node.md). To do this manually, run nodectl cluster remove " + name +
 		"; then nodectl cluster token; then, on that node and with that token, " +
-		nodectl + "cluster join; then nodectl dkek reshare, and nodectl device replace --node " + name +
-		" --reason TEXT"
+		nodectl + "cluster join; then nodectl cluster accept, nodectl dkek reshare, " +
+		"and nodectl device replace --node " + name + " --reason TEXT"
 }
 
 var byCode = map[api.Code]string{

@@ -67,9 +67,7 @@ func parseFailure(stderr string) (message, hint string) {
 // are already complete, so that an interrupted run can be resumed.
 func (d *devCluster) bootstrap(ctx context.Context) error {
 	first := d.nodes[0]
-	_, err := os.Stat(d.clusterFile)
-	isNew := errors.Is(err, os.ErrNotExist)
-	if isNew {
+	if _, err := os.Stat(d.clusterFile); errors.Is(err, os.ErrNotExist) {
 		if _, err := d.nodectlAt("unix:"+first.socket, noInput,
 			"cluster", "init", "--operator", d.operatorKey+".pub", "--name", "dev"); err != nil {
 			return err
@@ -82,20 +80,11 @@ func (d *devCluster) bootstrap(ctx context.Context) error {
 	}
 	for attempt := 1; ; attempt++ {
 		err := d.createDKEK(ctx)
-		if err == nil {
-			break
-		}
-		if attempt == maxDealAttempts || ctx.Err() != nil {
+		if err == nil || attempt == maxDealAttempts || ctx.Err() != nil {
 			return err
 		}
 		d.app.Infof("failed to generate the DKEK, retrying: %v", err)
 	}
-	if !isNew {
-		return nil
-	}
-	// This run added every member, so record their node keys as verified by the operator.
-	_, err = d.nodectl("cluster", "accept", "--yes")
-	return err
 }
 
 // join adds a node to the cluster if necessary, and waits until it is a voter and the cluster has a quorum.
@@ -155,6 +144,10 @@ func (d *devCluster) createDKEK(ctx context.Context) error {
 	}
 	if status.DKEK.State == "proven" {
 		return nil
+	}
+	// Until there is a DKEK, the members are those that bootstrap has added, so the operator can accept their keys.
+	if _, err := d.nodectl("cluster", "accept", "--yes"); err != nil {
+		return err
 	}
 	d.app.Infof("generating the DKEK (device key encryption key)")
 	began := time.Now()
