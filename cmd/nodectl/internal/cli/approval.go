@@ -5,7 +5,9 @@ import (
 	"context"
 	"errors"
 	"os"
+	"reflect"
 	"regexp"
+	"slices"
 	"sync"
 	"time"
 	"unicode/utf8"
@@ -156,6 +158,7 @@ func (s *Session) ReportPending(ctx context.Context, p api.Pending) {
 	defer w.mu.Unlock()
 	if w.reportedAt.IsZero() {
 		close(w.started)
+		s.reportVoidedAttempt(ctx, p.Ceremony)
 	}
 	isNew := p.Ceremony != w.pending.Ceremony
 	w.pending, w.reportedAt = p, time.Now()
@@ -173,9 +176,34 @@ func (s *Session) reportIfVoided(ctx context.Context, p api.Pending) {
 		s.App.Infof("the request needs another ceremony; if the operators, the key or its rule have changed, "+
 			"the approvals of ceremony %.8s are void", p.Ceremony)
 	case c.State == api.CeremonyFailed:
-		s.App.Infof("ceremony %.8s is void, and so are its approvals (%d of %d): %s; requesting them again",
-			p.Ceremony, p.Approvals, p.Needed, cmp.Or(c.Detail, c.Outcome))
+		s.App.reportVoided(c)
 	}
+}
+
+// reportVoidedAttempt reports if an earlier run of the command had approvals that a change has voided, which is why the
+// request now waits for the ceremony id. It does nothing for a client, which may not list ceremonies.
+func (s *Session) reportVoidedAttempt(ctx context.Context, id string) {
+	if s.File == nil || s.Signer == nil || !s.File.HasOperator(s.Signer) {
+		return
+	}
+	list, _ := s.CeremonyList(ctx, api.CeremonyListQuery{}) // the request does not depend on this report
+	i := slices.IndexFunc(list.Ceremonies, func(c api.Ceremony) bool { return c.ID == id })
+	if i < 0 {
+		return
+	}
+	current := list.Ceremonies[i]
+	for _, c := range list.Ceremonies {
+		isSameAction := c.Kind == current.Kind && c.Key == current.Key && c.Action == current.Action
+		wouldBeValid := c.Outcome == string(fsm.OutcomeVoid) && c.ExpiresAt.After(current.OpenedAt)
+		if isSameAction && wouldBeValid && len(c.Approvals) > 0 && reflect.DeepEqual(c.AskedBy, current.AskedBy) {
+			s.App.reportVoided(c)
+		}
+	}
+}
+
+func (a *App) reportVoided(c api.Ceremony) {
+	a.Infof("ceremony %.8s is void, and so are its approvals (%d of %d): %s; requesting them again",
+		c.ID, len(c.Approvals), c.Needed, cmp.Or(c.Detail, c.Outcome))
 }
 
 // approvalPendingError reports that a command was interrupted or timed out while it waited for approvals.

@@ -2,6 +2,7 @@ package cli
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -87,7 +88,10 @@ func (a *App) ReadIdentities(ctx context.Context, path string) ([]*age.X25519Ide
 		return nil, err
 	}
 	content, err := a.ReadSecretKey(ctx, path)
-	if err != nil {
+	if errors.Is(err, callerkey.ErrPassphrase) {
+		return nil, WithHint("check the passphrase; if you have forgotten it, pass --identity - "+
+			"and type the escrow key that you wrote down", err)
+	} else if err != nil {
 		return nil, err
 	}
 	defer secret.Wipe(content)

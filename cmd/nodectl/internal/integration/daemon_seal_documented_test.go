@@ -116,6 +116,16 @@ func newTPMMachine(t *testing.T) *tpmMachine {
 	t.Setenv("TPM2TOOLS_TCTI", "swtpm:path="+m.dir+"/tpm.socket")
 	t.Setenv("SYSTEMD_CREDENTIAL_SECRET", m.dir+"/host-key")
 	t.Setenv("CREDENTIALS_DIRECTORY", m.dir+"/credentials")
+	// Without the kernel's resource manager, each call would leave one of the TPM's few sessions occupied.
+	program, err := exec.LookPath("systemd-creds")
+	if err != nil {
+		t.Fatal(err)
+	}
+	wrapper := "#!/bin/sh\ntrap 'tpm2_flushcontext -l' EXIT\n" + program + ` "$@"`
+	if err := proctest.WriteScript(m.dir+"/tpm/systemd-creds", wrapper); err != nil {
+		t.Fatal(err)
+	}
+	t.Setenv("PATH", m.dir+"/tpm:"+os.Getenv("PATH"))
 	t.Cleanup(m.off)
 	return m
 }

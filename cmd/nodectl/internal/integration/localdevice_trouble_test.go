@@ -398,7 +398,8 @@ var troubleTexts = map[string][]string{
 		"the device already has a complete DKEK; to load a different one, reinitialise the device, " +
 			"which deletes its keys"},
 	"The device was initialised without shares": {"device was initialised without DKEK shares: its keys cannot be backed up",
-		"reinitialise the device, which deletes its keys: nodectl device init --device URI"},
+		"to reinitialise a member's device, run nodectl device replace --node NODE --reason TEXT; " +
+			"for any other, run nodectl device init --device URI, which deletes its keys"},
 	"The device has a different DKEK": {"blob was wrapped under another DKEK",
 		"compare the key check values (KCV) shown by nodectl device info --device URI --pin-source SOURCE " +
 			"and nodectl dkek status"},

@@ -123,8 +123,8 @@ func (f File) encodeLikeCurrent(ctx context.Context, value *secret.Bytes) (conte
 		return nil, err
 	}
 	b, err := parseBinding(current)
-	if err != nil {
-		return nil, fmt.Errorf("%s: %w", f.Path, err)
+	if err != nil { // the format of a newer systemd
+		b = defaultBinding
 	}
 	return f.encrypt(ctx, value, b)
 }
