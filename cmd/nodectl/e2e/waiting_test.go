@@ -47,7 +47,7 @@ func TestYesApprovesNoUnacceptedMember(t *testing.T) {
 	p.Nodes = append(p.Nodes, joined)
 	p.Nodectl(nil, "cluster", "refresh")
 
-	for _, args := range [][]string{{"dkek", "reshare"}, {"cluster", "change", "--threshold", "2", "--yes"}} {
+	for _, args := range [][]string{{"dkek", "reshare"}, {"cluster", "change", "--add", "node-2", "--yes"}} {
 		p.Eventually("the refusal of "+args[1], func(context.Context) error { // the new node may not respond yet
 			code, _, said := p.Try(nil, args...)
 			if code == 0 {

@@ -104,7 +104,7 @@ type tpmMachine struct {
 
 func newTPMMachine(t *testing.T) *tpmMachine {
 	m := &tpmMachine{machine: newMachine(t)}
-	for _, folder := range []string{"etc", "tpm", "credentials"} {
+	for _, folder := range []string{"bin", "etc", "tpm", "credentials"} {
 		if err := os.Mkdir(filepath.Join(m.dir, folder), 0o700); err != nil {
 			t.Fatal(err)
 		}
@@ -116,16 +116,16 @@ func newTPMMachine(t *testing.T) *tpmMachine {
 	t.Setenv("TPM2TOOLS_TCTI", "swtpm:path="+m.dir+"/tpm.socket")
 	t.Setenv("SYSTEMD_CREDENTIAL_SECRET", m.dir+"/host-key")
 	t.Setenv("CREDENTIALS_DIRECTORY", m.dir+"/credentials")
-	// Without the kernel's resource manager, each call would leave one of the TPM's few sessions occupied.
+	// Without the kernel's resource manager, each call would leave one of the TPM's few slots occupied.
 	program, err := exec.LookPath("systemd-creds")
 	if err != nil {
 		t.Fatal(err)
 	}
-	wrapper := "#!/bin/sh\ntrap 'tpm2_flushcontext -l' EXIT\n" + program + ` "$@"`
-	if err := proctest.WriteScript(m.dir+"/tpm/systemd-creds", wrapper); err != nil {
+	wrapper := "#!/bin/sh\ntrap 'for kind in t l; do tpm2_flushcontext -$kind; done' EXIT\n" + program + ` "$@"`
+	if err := proctest.WriteScript(m.dir+"/bin/systemd-creds", wrapper); err != nil {
 		t.Fatal(err)
 	}
-	t.Setenv("PATH", m.dir+"/tpm:"+os.Getenv("PATH"))
+	t.Setenv("PATH", m.dir+"/bin:"+os.Getenv("PATH"))
 	t.Cleanup(m.off)
 	return m
 }
@@ -291,7 +291,6 @@ func TestTheDocumentedSealSecretSurvives(t *testing.T) {
 	}
 	m.boot("shim 3")
 	same("taken over")
-	m.do("tpm2_flushcontext -t") // without a resource manager, each use of the TPM occupies one of its few slots
 	m.do(documentedCommands(t, page, "## Change the secret", "nodectl", "mkdir")...)
 	m.boot("shim 4")
 	same("under another secret")
