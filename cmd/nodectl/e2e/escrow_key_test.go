@@ -69,7 +69,7 @@ nodectl dkek check alice.escrow --identity alice.key --passphrase-file wrong.txt
 	output, _ = d.at("carol").start(send).result()
 	expect(output, "your escrow key was not found", 1)
 
-	expect(bob.run("nodectl person new bob"), prompt, 1) // encrypts the existing key
+	expect(bob.run("nodectl person new bob"), "encrypted bob.key", 1)
 	output = bob.run("nodectl dkek check bob.escrow --identity bob.key")
 	expect(output, prompt, 1)
 	expect(output, warning, 0)
