@@ -149,11 +149,16 @@ func (op *Operator) ApprovePlan(ctx context.Context, p *Plan) error {
 
 // UnacceptedMembers returns the existing members that p retains and the caller has not accepted. They may receive
 // shares, and following p accepts them, so a program must not approve p unless a person has compared their keys.
-// The nodes that p adds are not included, because nobody can accept a node before it is a member.
+// The nodes that p itself lets join are not included: its author took their keys from their codes.
 func (op *Operator) UnacceptedMembers(p *Plan) []api.Endpoint {
 	var keys []string
 	for _, m := range p.internal().Doc.Members {
-		if !m.Joins && !m.Leaves {
+		// m.Joins is also set for a member that has joined with a token, and that the author has only named.
+		isJoinStep := func(step *plan.Step) bool {
+			join, ok := step.Terms.(*plan.Join)
+			return ok && join.Node == m.ID
+		}
+		if !m.Leaves && !slices.ContainsFunc(p.internal().Steps, isJoinStep) {
 			keys = append(keys, m.Fingerprint)
 		}
 	}

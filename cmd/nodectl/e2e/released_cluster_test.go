@@ -39,7 +39,9 @@ func TestReleasedClusterGoesOn(t *testing.T) {
 		p.AwaitReady()
 		awaitVersion(p, fsm.MinLiveVersion)
 		e := newExistingKeys(r, dir)
-		t.Run("command lines print the same fields", func(t *testing.T) { r.answers(t, p) })
+		t.Run("command lines print the same fields", func(t *testing.T) {
+			r.answers(t, p, func(args ...string) { p.Nodectl(nil, args...) })
+		})
 		t.Run("every key does what it did", func(t *testing.T) { e.worksIn(t, p) })
 		t.Run("values open under their data keys", func(t *testing.T) { r.valuesOpen(t, p) })
 		t.Run("a client has its rights and no more", func(t *testing.T) { e.clientMay(t, p) })
@@ -68,11 +70,11 @@ func TestReleasedClusterGoesOn(t *testing.T) {
 }
 
 // answers runs the commands of the release again. All fields that scripts may read must still
-// be there, with the same types.
-func (r release) answers(t *testing.T, p *proctest.Cluster) {
+// be there, with the same types. change runs a command that may need approvals.
+func (r release) answers(t *testing.T, p *proctest.Cluster, change func(args ...string)) {
 	// The release's pending deletion has ended after a week. This one has the same fields.
 	p.CreateKey("pending-today")
-	p.Nodectl(nil, "key", "delete", "pending-today", "--yes")
+	change("key", "delete", "pending-today", "--yes")
 	var old map[string]json.RawMessage
 	r.json("answers.json", &old)
 	for line, before := range old {

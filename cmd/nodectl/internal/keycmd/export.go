@@ -54,8 +54,10 @@ else can, because the approvals are tied to your key. Each download is audited.`
 					if !strings.EqualFold(opened.ID, ceremonyID) {
 						return trust.ErrCeremonyMismatch
 					}
-					if opened.Kind == fsm.CeremonyKeyExport.String() && opened.State == api.CeremonyOpen {
-						if f.NoWait {
+					// AwaitApproval also reports why a ceremony has failed.
+					isUnapproved := opened.State == api.CeremonyOpen || opened.State == api.CeremonyFailed
+					if opened.Kind == fsm.CeremonyKeyExport.String() && isUnapproved {
+						if f.NoWait && opened.State == api.CeremonyOpen {
 							return a.PrintCeremony(opened)
 						}
 						if opened, err = ceremonycmd.AwaitApproval(ctx, s, opened); err != nil {
