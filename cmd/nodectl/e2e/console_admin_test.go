@@ -79,7 +79,7 @@ func showsAPlanOnce(p planCluster, b *proctest.Browser, id string) {
 		name := "extra-" + requester
 		p.Nodectl(nil, "client", "new", "--out", p.Path(name+".pem"))
 		_, _, said := p.Try(nil, "--key", p.Path(requester+".pem"), "client", "add", "--name", name,
-			"--public", p.Path(name+".pem.pub"), "--role", "auditor", "--reason", step.Reason)
+			"--public", p.Path(name+".pem.pub"), "--role", "auditor", "--reason", step.Reason, "--no-wait")
 		p.T.Log(said)
 		b.AwaitText("#attention", name)
 		b.Await(fmt.Sprintf(`document.querySelectorAll("#attention .notice").length === %d`, 1+2*i))

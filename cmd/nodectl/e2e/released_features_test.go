@@ -142,13 +142,14 @@ func (f *oldFeatures) same(t *testing.T) {
 	}
 }
 
-// sign signs a text as the client app, and returns the error's words if that fails.
+// sign signs a text as the client app, and returns the command's messages if it writes no signature.
 func (f *oldFeatures) sign(t *testing.T, key, text string) string {
 	in := filepath.Join(t.TempDir(), "in")
 	if err := os.WriteFile(in, []byte(text), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if code, _, said := f.p.Try(nil, "--key", f.path("app.pem"), "key", "sign", key, "--in", in, "--out", in+".sig"); code != 0 {
+	_, _, said := f.p.Try(nil, "--key", f.path("app.pem"), "key", "sign", key, "--in", in, "--out", in+".sig", "--no-wait")
+	if _, err := os.Stat(in + ".sig"); err != nil {
 		return said
 	}
 	return ""

@@ -163,7 +163,7 @@ func (o *loner) tryUses() {
 }
 
 func (o *loner) tryCeremonies() {
-	o.try(api.OperatorGovern, api.GovernRequest{Number: 2, Approvals: 1})
+	o.try(api.OperatorGovern, api.GovernRequest{Number: 2, Add: []api.OperatorKey{{Name: "dave", Public: newUser("dave").Public}}})
 	o.try(api.DKEKReshare, api.ReshareRequest{})
 	o.try(api.DKEKDrill, api.DrillRequest{Node: o.at.Name})
 	o.try(api.DKEKExport, api.ExportDKEKRequest{})
