@@ -21,6 +21,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/soft"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
+	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -29,7 +30,7 @@ import (
 
 // notFlipped lists the kinds of file in DESIGN.md that TestBitFlipsInEveryKindOfFile omits, with the reason.
 var notFlipped = map[string]string{
-	"lock": "empty", "fenced": "empty",
+	"lock": "empty", "fenced": "empty", "split": "empty",
 	"diverged.backup": "never read", "raft-before-N": "never read", "audit-before-N": "never read", "orphans": "never read",
 	"state": "a snapshot, on a host's log only", "put-back": "like mark, on a host's log only",
 	"inventory": "read only before the node enters a cluster",
@@ -57,6 +58,7 @@ func TestBitFlipsInEveryKindOfFile(t *testing.T) {
 		clustertest.Backup(t, f.Cluster)
 		clustertest.Must(t, clustertest.TakeSnapshot(m.Node))
 		f.Create(m, "later", hsm.Ed25519)
+		clustertest.Must(t, m.PrepareReseal(t.Context(), m.Seal, secret.Random(secret.KeySize)))
 		virtualtime.Sleep(15 * time.Second) // for running-time
 		f.CrashAll()
 		intact := readTree(t, root)
