@@ -126,7 +126,7 @@ func readPolicy(v value) (p Policy) {
 		"copies":        func(v value) { p.Copies = new(v.number(1, fsm.MaxVoters)) },
 		"threshold":     func(v value) { p.Threshold = new(v.number(0, dkek.MaxHolders)) },
 		"stale-for":     func(v value) { p.StaleForSeconds = new(v.seconds(0, fsm.MaxStaleFor)) },
-		"delete-after":  func(v value) { p.DeleteAfterSeconds = new(v.seconds(time.Second, fsm.MaxDeleteWait)) },
+		"delete-after":  func(v value) { p.DeleteAfterSeconds = new(v.retention(time.Second, fsm.MaxDeleteWait)) },
 		"legacy":        func(v value) { p.Legacy = v.list(0, len(hsm.KeyTypes()), legacyType) },
 		"dual-control":  func(v value) { p.DualControl = new(v.boolean()) },
 		"require-audit": func(v value) { p.RequireAudit = new(v.boolean()) },

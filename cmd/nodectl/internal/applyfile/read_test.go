@@ -133,6 +133,7 @@ func TestErrorsNameLineAndField(t *testing.T) {
 		{"  threshold", "\u00a0\u00a0threshold", "line 6: replace the no-break spaces"},
 		{"threshold: ", "threshold:\u00a0", "line 6: replace the no-break spaces"},
 		{sample, "keys:\n\u00a0\u00a0k: {type: aes-256}\nversion: 1", "line 2: replace the no-break spaces"},
+		{"2 weeks", "6m", "line 8: policy.delete-after: the unit m could mean months"},
 		{"2 weeks", "2", "line 8: policy.delete-after: the unit is missing"},
 		{"rsa-1024", "rsa-2048", "line 9: policy.legacy: \"rsa-2048\" is not a legacy"},
 		{"signer:", "auditor:", "line 11: roles.auditor: this role is built in"},

@@ -84,6 +84,13 @@ func (v value) seconds(least, most time.Duration) int64 {
 	return int64(d / time.Second)
 }
 
+// retention is like seconds, but for the time until data is destroyed.
+func (v value) retention(least, most time.Duration) int64 {
+	_, err := cli.ParseRetention(v.text())
+	v.check(err)
+	return v.seconds(least, most)
+}
+
 // list reads a sequence of minItems to maxItems items. It calls read for each item and returns the results, sorted.
 // A duplicate result is an error.
 func (v value) list(minItems, maxItems int, read func(value) string) []string {

@@ -175,6 +175,7 @@ func (a *App) RootCommand() *cobra.Command {
 	root.SetOut(a.Out) // must precede addBuiltinCommands, because cobra's completion commands capture the writer
 	a.Commands(a, root)
 	installUsageErrors(root)
+	requireDecimalFlags(root)
 	addBuiltinCommands(root)
 	return root
 }

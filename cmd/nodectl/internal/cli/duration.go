@@ -13,22 +13,28 @@ import (
 	"github.com/spf13/pflag"
 )
 
-// durationFlag is a [pflag.Value] that accepts the syntax of [ParseDuration].
+// durationFlag is a [pflag.Value] for a duration.
 type durationFlag struct {
 	value        *time.Duration
+	parse        func(string) (time.Duration, error)
 	wholeSeconds bool
 }
 
 // DurationVar defines a flag that accepts durations such as 90s, 36h, 30d, 1w and "2 days".
 func DurationVar(flags *pflag.FlagSet, value *time.Duration, name string, defaultValue time.Duration, help string) {
 	*value = defaultValue
-	flags.Var(durationFlag{value: value}, name, help)
+	flags.Var(durationFlag{value: value, parse: ParseDuration}, name, help)
 }
 
 // SecondsVar is like [DurationVar], but the flag rejects a duration that is not a whole number of seconds.
 func SecondsVar(flags *pflag.FlagSet, value *time.Duration, name string, defaultValue time.Duration, help string) {
 	*value = defaultValue
-	flags.Var(durationFlag{value: value, wholeSeconds: true}, name, help)
+	flags.Var(durationFlag{value: value, parse: ParseDuration, wholeSeconds: true}, name, help)
+}
+
+// RetentionVar is like [SecondsVar], but for the time until data is destroyed. See [ParseRetention].
+func RetentionVar(flags *pflag.FlagSet, value *time.Duration, name, help string) {
+	flags.Var(durationFlag{value: value, parse: ParseRetention, wholeSeconds: true}, name, help)
 }
 
 func (d durationFlag) Type() string { return "duration" }
@@ -41,7 +47,7 @@ func (d durationFlag) String() string {
 }
 
 func (d durationFlag) Set(text string) error {
-	parsed, err := ParseDuration(text)
+	parsed, err := d.parse(text)
 	if err != nil {
 		return err
 	}
@@ -110,4 +116,21 @@ func ParseDuration(text string) (time.Duration, error) {
 		return 0, errors.New("cannot be longer than 292 years")
 	}
 	return time.Duration(math.Round(sum)), nil
+}
+
+var (
+	minutesOrMonths     = regexp.MustCompile(`^\s*[\d.]+\s*m\s*$`)
+	fractionOrThousands = regexp.MustCompile(`[1-9]\d*\.\d{3}(\D|$)`)
+)
+
+// ParseRetention is like [ParseDuration], but for the time until data is destroyed. It refuses the spellings by which
+// a user may mean a much longer time.
+func ParseRetention(text string) (time.Duration, error) {
+	switch {
+	case minutesOrMonths.MatchString(text):
+		return 0, errors.New("the unit m could mean months or minutes: write min for minutes, or a number of days")
+	case fractionOrThousands.MatchString(text):
+		return 0, errors.New("the point could separate thousands or a fraction: write a whole number")
+	}
+	return ParseDuration(text)
 }

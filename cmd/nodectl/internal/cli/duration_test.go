@@ -47,3 +47,18 @@ func TestSecondsVar(t *testing.T) {
 		t.Errorf("1w: %v, %v", stale, err)
 	}
 }
+
+func TestParseRetention(t *testing.T) {
+	for text, want := range map[string]time.Duration{
+		"6min": 6 * time.Minute, "1h30m": 90 * time.Minute, "6m0s": 6 * time.Minute, "1.5d": 36 * time.Hour, "0s": 0,
+	} {
+		if got, err := cli.ParseRetention(text); err != nil || got != want {
+			t.Errorf("%q: %v, %v", text, got, err)
+		}
+	}
+	for _, text := range []string{"6m", " 6 m", "1.5m", "6M", "1.000d", "1.095 days"} {
+		if got, err := cli.ParseRetention(text); err == nil {
+			t.Errorf("%q: taken as %v", text, got)
+		}
+	}
+}

@@ -81,7 +81,7 @@ func NodeConfig(cfg *settings.Config, logger *slog.Logger) (node.Config, error) 
 		return c, err
 	}
 	if cfg.AuditKeep != "" {
-		if c.AuditKeep, err = cli.ParseDuration(cfg.AuditKeep); err != nil {
+		if c.AuditKeep, err = cli.ParseRetention(cfg.AuditKeep); err != nil {
 			return c, cli.UsageErrorf("audit-keep %.40q: %v", cfg.AuditKeep, err)
 		}
 		if c.AuditKeep < node.MinAuditKeep {

@@ -2,6 +2,7 @@ package keycmd
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"math"
 	"slices"
@@ -69,7 +70,7 @@ repeat the command.`,
 			})
 		},
 	}
-	cli.SecondsVar(c.Flags(), &after, "after", 0,
+	cli.RetentionVar(c.Flags(), &after, "after",
 		"`DURATION` to wait before destroying the key; by default set by the cluster's policy")
 	c.Flags().BoolVar(&a.Yes, "yes", false, "do not prompt for confirmation")
 	return c
@@ -108,7 +109,7 @@ func confirmAndDelete(ctx context.Context, a *cli.App, s *cli.Session, ref strin
 	var key api.Key
 	request := api.KeyDeleteRequest{Key: ref, AfterSeconds: &waitSeconds}
 	err := s.Call(client.WithApproval(ctx, approval), api.KeyDelete, request, &key)
-	if err == nil || isUnapproved(err) {
+	if err == nil || errors.Is(err, &api.Error{Code: api.CodeUnapproved}) {
 		reportUses()
 	}
 	if err != nil {

@@ -137,11 +137,8 @@ func keyDecrypt(a *cli.App) *cobra.Command {
 unless you specify NAME@VERSION. The input may be binary, base64 or hexadecimal. The
 output file is created with mode 0600.
 
-With an RSA key, the input may also come from openssl, which uses PKCS #1 v1.5 by
-default, or OAEP with SHA-1. The command tries each scheme in turn, unless you select
-one with --scheme or --hash. If the key has an approval rule, each attempt requires
-its own approval. The last attempt, PKCS #1 v1.5, can return wrong output for an input
-that uses another scheme, so the command then warns. In a script, pass --scheme.`,
+An RSA key uses OAEP with SHA-256, unless you pass --scheme or --hash. openssl uses
+pkcs1v15 by default. That scheme cannot reliably detect a wrong key or a changed input.`,
 		Example: `  nodectl key decrypt db/backup@1 --in data.key.enc --out data.key`,
 		RunE: func(c *cobra.Command, args []string) error {
 			ctx, cancel := a.Context(c)
@@ -170,67 +167,22 @@ that uses another scheme, so the command then warns. In a script, pass --scheme.
 	return c
 }
 
-// decrypt has the cluster decrypt a ciphertext, which may be binary or encoded as text. If decryption fails and
-// the request specifies neither a scheme nor a hash, it falls back to the RSA schemes that openssl uses: OAEP with
-// SHA-1, and then PKCS #1 v1.5.
+// decrypt has the cluster decrypt a ciphertext, which may be binary or encoded as text.
+//
+// It tries no other scheme than the requested one. About 1 in 430 OAEP ciphertexts for a 2048-bit key also has valid
+// PKCS #1 v1.5 padding, and would decrypt to wrong bytes.
 func decrypt(ctx context.Context, a *cli.App, request api.DecryptRequest) (response api.DecryptResponse, err error) {
-	s, err := a.Connect(ctx)
-	if err != nil {
-		return response, err
-	}
-	defer s.RefreshAndClose(ctx)
-
 	// A binary ciphertext is very unlikely to be valid hexadecimal or base64 by chance.
 	if decoded := textfile.DecodeCandidates(request.Ciphertext, "ciphertext"); len(decoded) > 0 {
 		request.Ciphertext = decoded[0]
 	}
-	firstErr := s.Call(ctx, api.KeyDecrypt, request, &response)
-	schemeSpecified := request.Scheme != "" || request.Hash != ""
-	if !errors.Is(firstErr, &api.Error{Code: api.CodeDecryption}) || schemeSpecified {
-		return response, firstErr
+	err = a.Call(ctx, api.KeyDecrypt, request, &response)
+	if errors.Is(err, &api.Error{Code: api.CodeDecryption}) && request.Scheme == "" && request.Hash == "" {
+		err = cli.WithHint("check the key, its version (NAME@2) and --aad, and that the input is unmodified. "+
+			"For an RSA ciphertext from openssl, pass --scheme pkcs1v15, or --hash sha1 if it uses OAEP", err)
 	}
-
-	// Only RSA keys accept a hash or a scheme, so both fallbacks fail for other keys.
-	request.Hash = api.SHA1
-	sha1Err := s.Call(ctx, api.KeyDecrypt, request, &response)
-	if sha1Err == nil {
-		a.Infof("note: the input was encrypted with OAEP and SHA-1")
-		return response, nil
-	}
-	if isUnapproved(sha1Err) {
-		return response, fmt.Errorf(
-			"decryption with OAEP and SHA-256 failed, and trying --hash sha1 needs its own approval: %w", sha1Err)
-	}
-
-	request.Hash, request.Scheme = "", api.SchemePKCS1v15
-	if len(request.Additional) == 0 { // PKCS #1 v1.5 cannot authenticate additional data
-		err := s.Call(ctx, api.KeyDecrypt, request, &response)
-		if err == nil {
-			// About 1 in 430 OAEP ciphertexts for a 2048-bit key also has valid PKCS #1 v1.5 padding.
-			a.Infof("warning: the output may be wrong: OAEP failed, so the input was decrypted as PKCS #1 v1.5, " +
-				"which cannot reliably detect a wrong scheme, a wrong key or tampering. If the input uses that scheme, " +
-				"pass --scheme pkcs1v15. Otherwise discard the output, and pass --scheme oaep with the right " +
-				"--aad, --hash and key version")
-			return response, nil
-		}
-		if isUnapproved(err) {
-			return response, fmt.Errorf(
-				"decryption with OAEP failed, and trying --scheme pkcs1v15 needs its own approval: %w", err)
-		}
-	}
-
-	// No fallback succeeded, so report the first error. A key without the legacy permission rejects SHA-1 outright,
-	// in which case the ciphertext may still be valid.
-	if errors.Is(sha1Err, &api.Error{Code: api.CodeNotAllowed}) {
-		firstErr = cli.WithHint("check the key, its version (NAME@2) and --aad, and that the input is unmodified. "+
-			"If you encrypted with openssl and OAEP, encrypt again with -pkeyopt rsa_oaep_md:sha256. "+
-			"Its default of SHA-1 requires a key created with --legacy", firstErr)
-	}
-	return response, firstErr
+	return response, err
 }
-
-// isUnapproved reports whether err means that the operation is awaiting approvals.
-func isUnapproved(err error) bool { return errors.Is(err, &api.Error{Code: api.CodeUnapproved}) }
 
 func keyDerive(a *cli.App) *cobra.Command {
 	var peer, out string

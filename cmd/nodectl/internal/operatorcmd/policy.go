@@ -49,7 +49,7 @@ working sink, provided that the ceremony changes nothing else.`,
 		"`NUMBER` of devices that must hold a new key before it is acknowledged; initially 1")
 	cli.SecondsVar(flags, &staleFor, "stale-for", 0,
 		"`DURATION` for which a node without a quorum still serves key operations; 0s disables this; initially 1h")
-	cli.SecondsVar(flags, &deleteAfter, "delete-after", 0,
+	cli.RetentionVar(flags, &deleteAfter, "delete-after",
 		"`DURATION` after which a deleted key is destroyed, unless key delete overrides it; initially 7d")
 	flags.IntVar(&requested.Threshold, "threshold", 0,
 		"minimum `NUMBER` of shares needed to reconstruct the DKEK, for future sets of shares; 0 means a majority")
