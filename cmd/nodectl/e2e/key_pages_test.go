@@ -67,7 +67,7 @@ openssl rand -hex 32 > key.hex`)
 	guide.next("--unwrap-key") // TestACardsOwnerMovesInAndOut unwraps keys with a card
 	guide.end()
 
-	const importAES = "nodectl key import db/2019 key.hex --type aes-256 --usage encrypt,decrypt --wait"
+	const importAES = "nodectl key import db/2019 key.hex --type aes-256 --encoding hex --usage encrypt,decrypt --wait"
 	alice.start(importAES).approvedBy(bob, approve)
 }
 

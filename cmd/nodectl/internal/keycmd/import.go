@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"slices"
 
 	"github.com/spf13/cobra"
 
@@ -42,8 +43,9 @@ system that it came from.
 
 FILE is a private key in PEM or DER (PKCS #8, PKCS #1 or SEC 1, encrypted or not),
 PKCS #12 or OpenSSH format, or - for stdin. Certificates in the file are stored with
-the key. With --type, FILE can be an AES or HMAC key in binary, hexadecimal or base64.
-It can also be the JSON from Vault's transit/export, whose version numbers are
+the key. With --type, FILE can be an AES or HMAC key. If that file is text, --encoding
+must specify whether to decode it, or to use the text itself as the key.
+FILE can also be the JSON from Vault's transit/export, whose version numbers are
 retained. A file from export/hmac-key requires --type, since it does not show the type.
 
 Several files become versions of one key, oldest first. If NAME already exists, set
@@ -59,11 +61,12 @@ FILE can also be a key that is already wrapped under the cluster's DKEK: either 
 output of sc-hsm-tool --wrap-key, or a bare wrapped key. It requires approvals only as
 a version of an existing key, under dual control or if NAME has an approval rule.
 
-A bare wrapped key requires --type, and a device that detects a different type rejects
-it. A software device can distinguish aes-192 from aes-256, but a card cannot. A node
-with a card therefore rejects such a key and refers you to a node with a software
-device. If there are only cards, --type is trusted. If that other node is unavailable,
-pass --trust-type. A key with the wrong type cannot be restored into a software device.
+A wrapped key requires --type unless its file records the curve or size. A device that
+detects a different type rejects it. A software device can distinguish aes-192 from
+aes-256, but a card cannot. A node with a card therefore rejects such a key and refers
+you to a node with a software device. If there are only cards, --type is trusted. If that
+other node is unavailable, pass --trust-type. A key with the wrong type cannot be
+restored into a software device.
 
 A key can be imported only once, and not after the cluster has destroyed it. nodectl
 key show marks it as "imported", because copies of it may exist and be used elsewhere.`,
@@ -78,6 +81,9 @@ key show marks it as "imported", because copies of it may exist and be used else
 			defer private.wipe()
 			request.Name, request.Copies, request.Legacy = args[0], settings.copies, settings.legacy
 			if err := validateImport(a, request, len(args)-1, settings, trustType); err != nil {
+				return err
+			}
+			if err := validateEncoding(private.encoding, hsm.KeyType(request.Type)); err != nil {
 				return err
 			}
 			if request.Labels, request.Usage, err = settings.parse(); err != nil {
@@ -112,6 +118,8 @@ key show marks it as "imported", because copies of it may exist and be used else
 		},
 	}
 	c.Flags().StringVar(&request.Type, "type", "", "`TYPE` of the key, if the file does not specify it")
+	c.Flags().StringVar(&private.encoding, "encoding", "", "`ENCODING` of an AES or HMAC key: raw, hex, base64 or text")
+	cli.RejectEmpty(c, "encoding")
 	c.Flags().BoolVar(&trustType, "trust-type", false, "trust --type, even if another node's device could verify it")
 	c.Flags().BoolVar(&request.Older, "older", false,
 		"record that the wrapped key predates its source cluster's DKEK, so that key list --older shows it")
@@ -142,6 +150,17 @@ func validateImport(
 	}
 	if _, err := hsm.ParseKeyType(request.Type); err != nil {
 		return &cli.UsageError{Cause: err}
+	}
+	return nil
+}
+
+func validateEncoding(encoding string, keyType hsm.KeyType) error {
+	switch {
+	case encoding == "":
+	case !slices.Contains(keyread.Encodings, keyread.Encoding(encoding)):
+		return cli.UsageErrorf("--encoding must be raw, hex, base64 or text")
+	case !keyType.Symmetric():
+		return cli.UsageErrorf("--encoding requires the --type of an AES or HMAC key")
 	}
 	return nil
 }
@@ -222,13 +241,11 @@ func inspectWrapped(a *cli.App, path string, content []byte, typeFlag string, tr
 	// key.Type is the NIST curve. In that case, MayHold lets --type select any curve of the same size.
 	keyType := string(key.Type) // empty if the file does not determine the type
 	switch {
-	case keyType == "" && typeFlag == "":
+	case (keyType == "" || key.CurveAssumed) && typeFlag == "":
 		return nil, cli.WithHint("specify the key type with --type",
 			cli.UsageErrorf("cannot determine the exact type of the %s key in %s", key.Family, path))
 	case keyType == "" || key.MayHold(hsm.KeyType(typeFlag)):
 		keyType = typeFlag
-	case typeFlag == "" && key.CurveAssumed:
-		a.Infof("warning: %s does not name its curve, so %s is assumed; if that is wrong, pass --type", path, keyType)
 	case typeFlag != "" && typeFlag != keyType:
 		return nil, cli.UsageErrorf("%s holds a key of type %s, not %s: correct or omit --type",
 			path, keyType, typeFlag)

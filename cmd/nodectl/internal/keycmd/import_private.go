@@ -30,6 +30,7 @@ import (
 type privateImport struct {
 	node             string // the node that receives the keys; empty lets the cluster choose
 	passphraseSource string // such as "prompt" or "file:PATH"
+	encoding         string // of a symmetric key: one of keyread.Encodings, or empty
 	ceremony         ceremonycmd.CeremonyFlags
 	versions         []privateVersion    // in ascending order of version number
 	certificates     []*x509.Certificate // certificates supplied separately from the key file
@@ -85,6 +86,7 @@ func (p *privateImport) addFile(
 		}
 		return all, err
 	}}
+	options.Encoding = keyread.Encoding(p.encoding)
 	// Await runs the parser in a goroutine, so that a cancellation does not have to wait for it.
 	file, err := secret.Await(ctx, func() (*keyread.File, error) { return keyread.Read(content, options) })
 	if err != nil {

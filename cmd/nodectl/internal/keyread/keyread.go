@@ -18,7 +18,6 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/hsm"
-	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/internal/cluster/plainkey"
 	"github.com/keycustodian/keycustodian/internal/keys/privatekey"
 	"github.com/keycustodian/keycustodian/internal/pki/certs"
@@ -31,7 +30,7 @@ const MaxFile = 4 << 20
 
 // ErrUnknownFormat means that a file is in none of the supported formats.
 var ErrUnknownFormat = errors.New("unknown file format: expected a private key in PEM, DER or PKCS #12, " +
-	"a Vault export, or a wrapped key from sc-hsm-tool")
+	"a Vault export, or a wrapped key from sc-hsm-tool; for an AES or HMAC key, pass --type")
 
 // ErrPassphrase means that the passphrase does not decrypt the file.
 var ErrPassphrase = errors.New("the passphrase is wrong, or the file is damaged")
@@ -51,6 +50,8 @@ type File struct {
 type Options struct {
 	// Type, if not empty, is the type that the key must have. It is required for a raw symmetric key.
 	Type hsm.KeyType
+	// Encoding is the encoding of a symmetric key, and requires Type. It may be empty only if the file is not text.
+	Encoding Encoding
 	// Passphrases returns the variants of the passphrase to try. It is called only for a file that needs one.
 	Passphrases func() ([]string, error)
 }
@@ -77,6 +78,9 @@ func Read(content []byte, o Options) (f *File, err error) {
 }
 
 func read(content []byte, o Options) (_ *File, readErr error) {
+	if o.Encoding != "" {
+		return fromSymmetric(content, o)
+	}
 	if f, err := fromDER(content, o); !errors.Is(err, ErrUnknownFormat) {
 		return f, err
 	}
@@ -103,7 +107,10 @@ func read(content []byte, o Options) (_ *File, readErr error) {
 		return nil, errors.New("the file is an OpenSSH public key: " +
 			"specify the private key, which usually has the same name without .pub")
 	}
-	return fromBytes(content, o)
+	if o.Type.Symmetric() {
+		return fromSymmetric(content, o)
+	}
+	return fromEncodedDER(content, o)
 }
 
 // singleKeyFile returns a File that holds one parsed private key.
@@ -256,12 +263,12 @@ func fromBlock(block *pem.Block, o Options) (*File, error) {
 	return fromDER(block.Bytes, o)
 }
 
-// fromBytes parses a raw symmetric key in binary, hexadecimal or base64. It also accepts DER in hexadecimal or base64.
-func fromBytes(content []byte, o Options) (*File, error) {
-	decoded := textfile.DecodeCandidates(content, "key") // most likely first; "key" is the field to read from JSON
+// fromEncodedDER parses DER that is written in hexadecimal or base64.
+func fromEncodedDER(content []byte, o Options) (*File, error) {
+	decoded := textfile.DecodeCandidates(content, "key") // "key" is the field to read from JSON
 	defer func() {
-		for _, raw := range decoded {
-			secret.Wipe(raw)
+		for _, der := range decoded {
+			secret.Wipe(der)
 		}
 	}()
 	for _, der := range decoded {
@@ -269,43 +276,5 @@ func fromBytes(content []byte, o Options) (*File, error) {
 			return f, err
 		}
 	}
-
-	raw, how, format := content, "", "raw bytes"
-	// Random bytes are very unlikely to be valid hexadecimal or base64, so the decoded form takes precedence.
-	// For example, 32 hexadecimal digits are a 16-byte key, never a 32-byte key.
-	if len(decoded) > 0 {
-		raw, how, format = decoded[0], " when decoded as hexadecimal or base64", "hexadecimal or base64"
-	}
-	switch size := len(raw); {
-	case o.Type.Symmetric() && size != o.Type.Bits()/8:
-		err := fmt.Errorf("the file has %d bytes%s, but a key of type %s must have %d",
-			size, how, o.Type, o.Type.Bits()/8)
-		if o.Type.Family() == hsm.FamilyHMAC {
-			err = fmt.Errorf("%w: if the text itself is the key, convert it to hexadecimal. If the key is shorter, "+
-				"write the key in hexadecimal and append zeros to reach that length", err)
-		}
-		return nil, err
-	case o.Type.Symmetric():
-		return singleKeyFile(format, newSymmetricKey(o.Type.Family(), bytes.Clone(raw)))
-	case o.Type == "":
-		var candidates []string
-		for _, t := range hsm.KeyTypes() {
-			if t.Symmetric() && t.Bits() == 8*size {
-				candidates = append(candidates, string(t))
-			}
-		}
-		if candidates != nil {
-			return nil, fmt.Errorf("the file has %d bytes in no known format: if they are a raw key, pass --type %s",
-				size, strings.Join(candidates, " or "))
-		}
-	}
 	return nil, ErrUnknownFormat
-}
-
-// newSymmetricKey returns an HMAC or AES key that takes ownership of raw.
-func newSymmetricKey(family hsm.Family, raw []byte) keyblob.PrivateKey {
-	if family == hsm.FamilyHMAC {
-		return keyblob.HMAC{Key: raw}
-	}
-	return keyblob.AES{Key: raw}
 }

@@ -55,16 +55,47 @@ func TestKeysAsPeopleSaveThem(t *testing.T) {
 		}
 	}
 	raw := sha256.Sum256([]byte("key"))
-	files := map[string][]byte{"bytes": raw[:]}
-	for name, text := range map[string]string{"hex": hex.EncodeToString(raw[:]), "base64": base64.StdEncoding.EncodeToString(raw[:])} {
-		for how, content := range textfiletest.Variants(text + "\n") {
-			files[name+", "+how] = content
+	for _, c := range []struct {
+		encoding Encoding
+		text     string
+	}{
+		{Hex, hex.EncodeToString(raw[:])},
+		{Hex, "0x" + strings.ReplaceAll(fmt.Sprintf("% X", raw), " ", ":")},
+		{Base64, base64.StdEncoding.EncodeToString(raw[:])},
+		{Base64, base64.RawURLEncoding.EncodeToString(raw[:])},
+	} {
+		for how, content := range textfiletest.Variants(c.text + "\n") {
+			f, err := Read(content, Options{Type: hsm.AES256, Encoding: c.encoding})
+			if err != nil || !bytes.Equal(f.Keys[0].Private.(keyblob.AES).Key, raw[:]) {
+				t.Errorf("%s, %s: %v", c.encoding, how, err)
+			}
+			if _, err := Read(content, with(hsm.AES256)); err == nil || !strings.Contains(err.Error(), "--encoding") {
+				t.Errorf("%s, %s, without an encoding: %v", c.encoding, how, err)
+			}
 		}
 	}
-	for how, content := range files {
-		if f, err := Read(content, with(hsm.AES256)); err != nil || !bytes.Equal(f.Keys[0].Private.(keyblob.AES).Key, raw[:]) {
-			t.Errorf("AES, %s: %v", how, err)
+}
+
+// An application may use a text as its key, even one that is valid hexadecimal or base64.
+func TestATextIsAKeyOnlyOnRequest(t *testing.T) {
+	text := strings.Repeat("ab", 16)
+	for _, content := range []string{text, text + "\n", text + "\r\n", "\uFEFF" + text} {
+		f, err := Read([]byte(content), Options{Type: hsm.HMAC256, Encoding: Text})
+		if err != nil || string(f.Keys[0].Private.(keyblob.HMAC).Key) != text {
+			t.Errorf("%q: %v", content, err)
 		}
+	}
+	for _, content := range []string{text, text[1:] + "\n"} { // both have the size of the key
+		if _, err := Read([]byte(content), with(hsm.HMAC256)); err == nil || !strings.Contains(err.Error(), "--encoding") {
+			t.Errorf("%q without an encoding: %v", content, err)
+		}
+		f, err := Read([]byte(content), Options{Type: hsm.HMAC256, Encoding: Raw})
+		if err != nil || string(f.Keys[0].Private.(keyblob.HMAC).Key) != content {
+			t.Errorf("%q as raw bytes: %v", content, err)
+		}
+	}
+	if _, err := Read([]byte("secret"), Options{Type: hsm.AES128, Encoding: Hex}); err == nil || strings.Contains(err.Error(), "'s'") {
+		t.Errorf("invalid hexadecimal: %v", err)
 	}
 }
 
@@ -121,8 +152,8 @@ func refusals(t testing.TB) map[string]string {
 		"":                       "unknown file format",
 		text + other:             "2 private keys",
 		text[:len(text)-40]:      "damaged or has no END line",
-		strings.Repeat("ab", 16): "--type aes-128",
-		zeros:                    "--type aes-256",
+		strings.Repeat("ab", 16): "pass --type",
+		zeros:                    "pass --type",
 		"ssh-ed25519 AAAA alice": "OpenSSH public key",
 
 		"{\n\"keys\": {\"1\": " + zeros + "}}":                              "invalid or truncated at line 2",
@@ -145,7 +176,7 @@ func TestRefusalsNameTheirCause(t *testing.T) {
 		}
 	}
 	// 32 digits are half of such a key, and never its bytes.
-	if _, err := Read([]byte(strings.Repeat("ab", 16)), with(hsm.AES256)); err == nil || !strings.Contains(err.Error(), "the file has 16 bytes") {
+	if _, err := Read([]byte(strings.Repeat("ab", 16)), Options{Type: hsm.AES256, Encoding: Hex}); err == nil || !strings.Contains(err.Error(), "the file has 16 bytes") {
 		t.Error(err)
 	}
 }

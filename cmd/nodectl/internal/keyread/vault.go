@@ -151,7 +151,7 @@ func parseVaultKey(kind, text string) (plainkey.Key, error) {
 	}}
 	f, err := fromPEM(copied, noPassphrase)
 	if errors.Is(err, ErrUnknownFormat) {
-		f, err = fromBytes(copied, noPassphrase)
+		f, err = fromEncodedDER(copied, noPassphrase)
 	}
 	// Ed25519 keys are normally exported as raw bytes, so a PEM or DER error would be misleading for them.
 	if errors.Is(err, ErrUnknownFormat) || (err != nil && kind == "ed25519") {
