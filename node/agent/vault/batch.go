@@ -70,6 +70,11 @@ func (s *server) processItems(
 		return &response{data: single.result}, nil
 	}
 
+	for _, name := range sortedNames(make([]string, 0, typicalFieldCount), q.fields.values) {
+		if q.fields.table[name].place == perItemOnly && !isZero(q.fields.value(name)) {
+			return nil, fieldError(name, " is not supported beside batch_input, where Vault ignores it: set it in each item")
+		}
+	}
 	elements := valueOf[[]any](q.fields, "batch_input")
 	// A node serves many clients, so it limits the size that the top-level fields reach when every item inherits
 	// them. This server also runs in nodectl agent, where s.host is nil and that limit does not apply.

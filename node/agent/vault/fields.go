@@ -34,6 +34,7 @@ const (
 	perRequest       place = iota // at the top level, where it applies to all items
 	perItem                       // in each item; see [request.inherits] for a top-level value
 	perRequestOrItem              // in an item, or at the top level as the default for all items
+	perItemOnly                   // in an item; OpenBao ignores a top-level value, so that is refused
 )
 
 // supported declares a field that the operation reads.

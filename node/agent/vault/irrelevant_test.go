@@ -67,8 +67,7 @@ func TestInputThatIsLeftOut(t *testing.T) {
 	t.Parallel()
 	s := serveWithKeys(t)
 	for body, signed := range map[string]string{
-		``: "", `{"input":null}`: "", `{"input":null,"name":"ed"}`: "", `{"batch_input":[{}]}`: "", `{"batch_input":[null]}`: "",
-		`{"input":"YQ==","batch_input":[{}]}`: "YQ==", `{"input":"YQ==","batch_input":[{"input":null}]}`: "",
+		``: "", `{"input":null}`: "", `{"input":null,"name":"ed"}`: "", `{"input":"YQ==","batch_input":[{}]}`: "YQ==",
 	} {
 		want := s.must("PUT t/sign/ed", object("input", signed))["signature"].(string)
 		if _, got := s.ask("PUT t/sign/ed", body); !strings.Contains(fmt.Sprint(got), want) {
@@ -77,7 +76,10 @@ func TestInputThatIsLeftOut(t *testing.T) {
 	}
 	// The caller has sent a message, so it does not mean the empty one.
 	s.refuses("PUT t/sign/ed?input=YQ==", "", 400, "missing input")
-	for _, body := range []string{`{"inptu":"YQ=="}`, `{"input":"Yg==","batch_input":[{"inptu":"YQ=="}]}`, `{"input":"-","batch_input":[{}]}`} {
+	for _, body := range []string{
+		`{"inptu":"YQ=="}`, `{"input":"Yg==","batch_input":[{"inptu":"YQ=="}]}`, `{"input":"-","batch_input":[{}]}`,
+		`{"batch_input":[{}]}`, `{"batch_input":[null]}`, `{"input":"YQ==","batch_input":[{"input":null}]}`,
+	} {
 		if _, got := s.ask("PUT t/sign/ed", body); !strings.Contains(fmt.Sprint(got), "missing input") {
 			t.Errorf("%s: %v", body, got)
 		}
@@ -105,4 +107,24 @@ func TestUnsupportedPathsHideNoMount(t *testing.T) {
 	for _, path := range []string{"cmac/k", "keys/keys/import", "restore/random"} {
 		s.refuses("PUT t/"+path, "", 400, "not supported")
 	}
+}
+
+func TestTheNamedHashIsUsed(t *testing.T) {
+	t.Parallel()
+	s := serveWithKeys(t)
+	s.must("PUT t/keys/hmac", object("type", "hmac", "key_size", 64))
+	for route, field := range map[string]string{"t/hmac/hmac": "hmac", "t/hash": "sum"} {
+		want := s.must("PUT "+route+"/sha2-512", object("input", "YQ=="))[field]
+		for _, name := range []string{"algorithm", "hash_algorithm"} {
+			if got := s.must("PUT "+route, object("input", "YQ==", name, "sha2-512"))[field]; got != want {
+				t.Errorf("%s with %s: got %v, want %v", route, name, got, want)
+			}
+		}
+	}
+
+	// The 64 hexadecimal digits of a SHA-256 digest are also base64, for as many bytes as a SHA-384 digest has.
+	digits := strings.Repeat("ab", 32)
+	s.refuses("PUT t/sign/ec/sha2-256", object("input", digits, "prehashed", true), 400, "must be 32 bytes, not 48")
+	s.refuses("PUT t/sign/ec", object("input", digits, "prehashed", true, "hash_algorithm", "sha2-256"), 400, "not 48")
+	s.must("PUT t/sign/ec", object("input", digits, "prehashed", true))
 }

@@ -16,15 +16,38 @@ import (
 
 // scheme holds the signature parameters of a sign or verify request.
 type scheme struct {
-	hashName  string
-	hash      crypto.Hash // 0 if hashName is not in hashes
-	prehashed bool        // the input is already a digest
-	padding   string      // the RSA padding: "pss", "pkcs1v15", or "" if unspecified
-	salt      int         // the PSS salt length in bytes, or a PSSSaltLength constant of crypto/rsa
-	jws       bool        // use the JSON Web Signature format: URL-safe base64, with ECDSA's r and s concatenated
+	hashName   string
+	hash       crypto.Hash // 0 if hashName is not in hashes
+	hashSource hashSource
+	prehashed  bool   // the input is already a digest
+	padding    string // the RSA padding: "pss", "pkcs1v15", or "" if unspecified
+	salt       int    // the PSS salt length in bytes, or a PSSSaltLength constant of crypto/rsa
+	jws        bool   // use the JSON Web Signature format: URL-safe base64, with ECDSA's r and s concatenated
 }
 
 const defaultHash = "sha2-256"
+
+// hashSource is the part of a sign or verify request that names its hash algorithm.
+type hashSource int
+
+const (
+	hashUnnamed      hashSource = iota
+	hashNamed                   // in the path, or in a field that OpenBao reads too
+	hashOnlyOldField            // only in "algorithm", which OpenBao ignores unless hash_algorithm is empty
+)
+
+func (q *request) hashSource() hashSource {
+	isSet := func(name string) bool { return q.fields.has(name) && q.fields.text(name) != "" }
+	switch {
+	case q.pathValue("{hash}") != "" || isSet("hash_algorithm"):
+		return hashNamed
+	case !isSet("algorithm"):
+		return hashUnnamed
+	case q.fields.has("hash_algorithm") || q.fields.text("algorithm") == defaultHash:
+		return hashNamed
+	}
+	return hashOnlyOldField
+}
 
 var hashes = map[string]crypto.Hash{
 	"sha2-224": crypto.SHA224, "sha2-256": crypto.SHA256, "sha2-384": crypto.SHA384, "sha2-512": crypto.SHA512,
@@ -38,7 +61,7 @@ var signedHashes = []crypto.Hash{crypto.SHA256, crypto.SHA384, crypto.SHA512}
 // ML-DSA keys ignore the requested hash. For RSA and ECDSA keys, [scheme.digest] refuses it later.
 func (q *request) scheme() (scheme, error) {
 	s := scheme{
-		hashName: q.hashName("hash_algorithm", "algorithm"), prehashed: q.fields.flag("prehashed"),
+		hashName: q.hashName(), hashSource: q.hashSource(), prehashed: q.fields.flag("prehashed"),
 		salt: q.fields.number("salt_length"), jws: q.fields.text("marshaling_algorithm") == "jws",
 	}
 	if q.fields.has("signature_algorithm") {
@@ -57,11 +80,11 @@ func (s *scheme) invalidHashError() error {
 		s.hashName)
 }
 
-// hashName returns the hash algorithm from the path, or else from the first of the named fields that is set, or else
+// hashName returns the hash algorithm from the path, or else from the first of its two fields that is set, or else
 // the default. It warns about fields that conflict with the result.
-func (q *request) hashName(names ...string) string {
+func (q *request) hashName() string {
 	chosen := q.pathValue("{hash}")
-	for _, name := range names {
+	for _, name := range []string{"hash_algorithm", "algorithm"} {
 		if text := q.fields.text(name); q.fields.has(name) && text != "" {
 			chosen = cmp.Or(chosen, text)
 			if text != chosen {
@@ -93,10 +116,10 @@ func asSalt(raw any) (any, error) {
 // digest returns the bytes to sign or verify for an item, and the hash function that produced them. Ed25519 and ML-DSA
 // sign the input itself, so their hash is 0.
 //
-// An absent input is the empty message. However, if the request has an ignored field, the client may have misspelt or
-// misplaced "input", so an absent input is then an error.
+// As in OpenBao, an absent input is an error in a batch, and otherwise the empty message. However, if the request has
+// an ignored field, the client may have misspelt or misplaced "input", so an absent input is then an error too.
 func (s *scheme) digest(q *request, item fields, keyType keytype.Type) ([]byte, crypto.Hash, error) {
-	if item.mayBeMisplaced("input") {
+	if item.mayBeMisplaced("input") || (q.fields.has("batch_input") && !item.has("input")) {
 		return nil, 0, invalid("missing input")
 	}
 	input := item.data("input")
@@ -113,14 +136,18 @@ func (s *scheme) digest(q *request, item fields, keyType keytype.Type) ([]byte, 
 	if !slices.Contains(signedHashes, s.hash) {
 		return nil, 0, s.invalidHashError()
 	}
+	if s.hashSource == hashOnlyOldField {
+		return nil, 0, keyError("algorithm: Vault ignores this field for signatures, and uses %s: "+
+			"send the hash in hash_algorithm", defaultHash)
+	}
 	if !s.prehashed {
 		h := s.hash.New()
 		h.Write(input)
 		return h.Sum(nil), s.hash, nil
 	}
 
-	// An ECDSA signature does not identify its hash function, so a digest of any supported length is accepted.
-	anyHash := keyType.Family == keytype.EC
+	// An ECDSA signature does not identify its hash function, so the digest's length selects it if the request does not.
+	anyHash := keyType.Family == keytype.EC && s.hashSource == hashUnnamed
 	for _, h := range signedHashes {
 		if len(input) == h.Size() && (anyHash || h == s.hash) {
 			return input, h, nil

@@ -119,7 +119,7 @@ var (
 		// associated data, or ciphertexts that Vault created before the key was imported would fail to decrypt.
 		"context":         rejected(asText, noContext).lenient(isText),
 		"nonce":           rejected(asText, noOwnNonce),
-		"associated_data": supported(asData).in(perRequestOrItem),
+		"associated_data": supported(asData).in(perItemOnly),
 		"padding_scheme":  paddingField,
 	}
 	encryptingFields = cipherFields.with(derivedFields).with(fieldTable{
@@ -155,7 +155,7 @@ var (
 var (
 	encryptFields = encryptingFields.with(batchFields).with(fieldTable{
 		"plaintext":                     payload(asData),
-		"key_version":                   supported(asCount).in(perRequestOrItem),
+		"key_version":                   supported(asCount).in(perItemOnly),
 		"partial_failure_response_code": supported(asNumber).lenient(anywhere),
 		"type":                          noEffect(asText), // Vault uses it to create a missing key
 	})
@@ -167,7 +167,7 @@ var (
 	rewrapFields = encryptingFields.with(batchFields).with(fieldTable{
 		"decrypt_padding_scheme": paddingField,
 		"ciphertext":             payload(asText),
-		"key_version":            supported(asCount).in(perRequestOrItem),
+		"key_version":            supported(asCount).in(perItemOnly),
 	})
 	dataKeyFields = encryptingFields.with(fieldTable{
 		"bits":        supported(asNumber).withDefault(256),
@@ -185,9 +185,10 @@ var (
 			lenient(forKeys(keytype.EC, keytype.Ed25519, keytype.MLDSA, keytype.RSA)),
 	})
 	hmacFields = batchFields.with(fieldTable{
-		"input":       payload(asData),
-		"algorithm":   supported(asText).withDefault(defaultHash),
-		"key_version": supported(asCount).in(perRequestOrItem),
+		"input":          payload(asData),
+		"algorithm":      supported(asText).withDefault(defaultHash),
+		"hash_algorithm": supported(asText).withDefault(defaultHash),
+		"key_version":    supported(asCount),
 	})
 	createFields = settingFields.with(managedFields).with(fieldTable{
 		"type": supported(asText), "key_size": supported(orOff(asNumber)),
@@ -205,8 +206,9 @@ var (
 		"source": noEffect(asOneOf("platform", "seal", "all")), // the bytes always come from a device
 	}
 	hashFields = fieldTable{
-		"input":     supported(asData),
-		"algorithm": supported(asText).withDefault(defaultHash),
-		"format":    supported(asOneOf("hex", "base64")).withDefault("hex"),
+		"input":          supported(asData),
+		"algorithm":      supported(asText).withDefault(defaultHash),
+		"hash_algorithm": supported(asText).withDefault(defaultHash),
+		"format":         supported(asOneOf("hex", "base64")).withDefault("hex"),
 	}
 )
