@@ -12,9 +12,9 @@ import (
 	"syscall"
 	"testing"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/agentcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
 // clientsSetting is the environment variable with which make clients also runs the recipes for
@@ -167,7 +167,7 @@ func TestAgent(t *testing.T) {
 			own := newPrograms(t, p)
 			script := strings.NewReplacer("ecdsa-p256", keyType, "ecdsa256", algorithm, "dns/zone", "dns/"+keyType,
 				"/run/dns-keys", filepath.Join(own.home, "keys"), "8053", freePort(t)("8053")).Replace(recipe)
-			said := own.run(t, "exec unshare --mount bash -euxc "+agentcmd.ShellQuote(script), func(string) {})
+			said := own.run(t, "exec unshare --mount bash -euxc "+words.ShellQuote(script), func(string) {})
 			if !strings.Contains(said, "Zone is verified and complete") {
 				t.Errorf("the zone was not verified:\n%s", said)
 			}

@@ -116,7 +116,7 @@ func (s *Server) localWarnings(w *warnings, view *fsm.View, status *api.Status) 
 		"no quorum, and no member responds at %s: start the members that are down. "+
 			"If their addresses have changed, pass one member's new address to this node: "+
 			"nodectl --addr unix:%s cluster reconnect HOST:PORT",
-		strings.Join(unreachable, ", "), cmp.Or(s.settings.Socket, "SOCKET"))
+		strings.Join(unreachable, ", "), words.ShellQuote(cmp.Or(s.settings.Socket, "SOCKET")))
 	w.addIf(api.TopicRestored, status.Node.BackupTooOld,
 		"changes are refused: %v. Do not erase the nodes' data directories or devices", local.ErrBackupTooOld)
 }

@@ -48,7 +48,7 @@ func TestSocketsOutOfReachAreNamed(t *testing.T) {
 		t.Errorf("says %q: %v", &said, err)
 	}
 	var hinted *hints.Error
-	if err := second.open(a, "home/run", o); !errors.As(err, &hinted) || !strings.Contains(hinted.Hint, "--env --dir 'home/run'") {
+	if err := second.open(a, "home/run", o); !errors.As(err, &hinted) || !strings.Contains(hinted.Hint, "--env --dir home/run;") {
 		t.Errorf("a second agent: %v", err)
 	}
 }

@@ -17,6 +17,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/service"
+	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
 // variable is an environment variable.
@@ -29,13 +30,10 @@ type variable struct {
 func exports(variables []variable) func(io.Writer) {
 	return func(w io.Writer) {
 		for _, v := range variables {
-			fmt.Fprintf(w, "export %s=%s\n", v.Name, ShellQuote(v.Value))
+			fmt.Fprintf(w, "export %s=%s\n", v.Name, words.ShellQuote(v.Value))
 		}
 	}
 }
-
-// ShellQuote quotes a word for a shell.
-func ShellQuote(word string) string { return "'" + strings.ReplaceAll(word, "'", `'\''`) + "'" }
 
 // agentStartTimeout is how long an agent may take to open its sockets.
 const agentStartTimeout = 5 * time.Second
@@ -73,10 +71,10 @@ func printVariables(ctx context.Context, a *cli.App, o agentOptions) error {
 		case <-ctx.Done():
 			if missing != "" {
 				return cli.WithHint(
-					"start one: nodectl agent --dir "+ShellQuote(dir)+" --protocols "+strings.Join(o.protocols, ","),
+					"start one: nodectl agent --dir "+words.ShellQuote(dir)+" --protocols "+strings.Join(o.protocols, ","),
 					fmt.Errorf("no agent is serving %s in %s", missing, dir))
 			}
-			return cli.WithHint("start one: nodectl agent --dir "+ShellQuote(dir),
+			return cli.WithHint("start one: nodectl agent --dir "+words.ShellQuote(dir),
 				fmt.Errorf("no agent is listening in %s", dir))
 		case <-time.After(agentStartTimeout / 50): // the poll interval
 		}

@@ -17,6 +17,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/internal/system/machine"
 	"github.com/keycustodian/keycustodian/internal/system/unixsocket"
+	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
 // agentSockets holds the agent's listeners, which it either opened itself or inherited from systemd.
@@ -131,7 +132,7 @@ func (s *agentSockets) open(a *cli.App, dir string, o agentOptions) error {
 		listener, err := listenUnix(path, group)
 		if err != nil {
 			return cli.WithHint("if an agent is already running there, use it: nodectl agent --env --dir "+
-				ShellQuote(dir)+"; otherwise, choose another directory with --dir",
+				words.ShellQuote(dir)+"; otherwise, choose another directory with --dir",
 				fmt.Errorf("socket %s: %w", path, err))
 		}
 		s.list = append(s.list, agentSocket{protocol: p, Listener: listener, path: path})
@@ -243,11 +244,11 @@ func ensureSocketDir(path string, group int) error {
 	case !info.IsDir():
 		return cli.UsageErrorf("--dir %s: must be a directory", path)
 	case info.Mode().Perm()&0o022 != 0: // writable by the group or by others
-		return cli.WithHint("run chmod go-w "+ShellQuote(path)+", or choose another directory with --dir",
+		return cli.WithHint("run chmod go-w "+words.ShellQuote(path)+", or choose another directory with --dir",
 			fmt.Errorf("%s: the socket directory must be writable only by its owner", path))
 	case group != noGroup && info.Mode().Perm()&(groupExecute|otherExecute) == 0:
 		return cli.WithHint(
-			"chgrp the directory to that group and run chmod g+x "+ShellQuote(path)+
+			"chgrp the directory to that group and run chmod g+x "+words.ShellQuote(path)+
 				"; alternatively, choose another directory with --dir",
 			fmt.Errorf("%s: the group specified by --group has no permission to enter this directory", path))
 	}

@@ -17,6 +17,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/crl"
 	"github.com/keycustodian/keycustodian/internal/pki/certnames"
 	"github.com/keycustodian/keycustodian/internal/pki/certs"
+	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -305,7 +306,7 @@ func (r *Revocations) addOutputCRL(
 		}
 	}
 	if slices.ContainsFunc(old.Entries, func(e crl.Entry) bool { return !listed[e.Serial.Text(16)] }) {
-		return nil, cli.WithHint("pass --from "+r.out+" to keep them, or specify a different --out",
+		return nil, cli.WithHint("pass --from "+words.ShellQuote(r.out)+" to keep them, or specify a different --out",
 			fmt.Errorf("%s has revocations that would be missing from the new CRL", r.out))
 	}
 

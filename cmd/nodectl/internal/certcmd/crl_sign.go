@@ -14,6 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/crl"
 	"github.com/keycustodian/keycustodian/internal/pki/certs"
 	"github.com/keycustodian/keycustodian/internal/pki/tobesigned"
+	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -64,7 +65,7 @@ func (r *Revocations) sign(ctx context.Context, a *cli.App, key *signer, validFo
 		return err
 	} else if !bytes.Equal(current, r.oldOutput) {
 		removeCRLDraft(r.out)
-		return cli.WithHint("run the command again, with --from "+r.out,
+		return cli.WithHint("run the command again, with --from "+words.ShellQuote(r.out),
 			fmt.Errorf("refusing to overwrite %s: it has changed since it was read", r.out))
 	}
 	if err := key.writeResult(a, r.out, "crl", "X509 CRL", der); err != nil {

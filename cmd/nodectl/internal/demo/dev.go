@@ -297,7 +297,7 @@ func (d *devCluster) reportExits(ctx context.Context) {
 			return
 		case n := <-exits:
 			d.app.Infof("%s has exited (%v); to restart it, run nodectl run --config %s",
-				n.name, cmp.Or[any](n.exitErr, "exit status 0"), n.configPath)
+				n.name, cmp.Or[any](n.exitErr, "exit status 0"), words.ShellQuote(n.configPath))
 		}
 	}
 }

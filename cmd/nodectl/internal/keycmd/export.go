@@ -14,6 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/keyfile"
 	"github.com/keycustodian/keycustodian/internal/caller/trust"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -102,7 +103,7 @@ func exportKey(ctx context.Context, s *cli.Session, ref, out string, f ceremonyc
 		if opened.State == api.CeremonyApproved {
 			state = "the export is approved, but --no-wait writes no file; to download it, run"
 		}
-		s.App.Infof("%s: nodectl key export --ceremony %s --out %s --wait", state, opened.ID, out)
+		s.App.Infof("%s: nodectl key export --ceremony %s --out %s", state, opened.ID, words.ShellQuote(out))
 		return s.App.PrintCeremony(opened)
 	}
 	if opened, err = op.WaitFor(ctx, opened, api.CeremonyApproved); err != nil {
@@ -121,7 +122,8 @@ func saveExportedKey(ctx context.Context, s *cli.Session, c api.Ceremony, out st
 	name, version := request.Export.Name, request.Export.N
 	if fetchErr != nil {
 		return hints.WrapIfCode(api.CodeNotAllowed,
-			fmt.Sprintf("request your own export: nodectl key export %s@%d --out %s", name, version, out), fetchErr)
+			fmt.Sprintf("request your own export: nodectl key export %s@%d --out %s", name, version, words.ShellQuote(out)),
+			fetchErr)
 	}
 
 	key, err := keyfile.Read(file)

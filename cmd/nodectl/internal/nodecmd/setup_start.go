@@ -20,6 +20,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/cluster/nodecode"
+	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -122,7 +123,7 @@ func (s *setup) startProcess(logPath string, onExit func(error)) error {
 	}()
 	s.app.Infof("started the node as process %d, with its log in %s", c.Process.Pid, logPath)
 	s.app.Infof("warning: the node will not start after a reboot: "+
-		"configure your service manager to run nodectl run --config %s", s.configPath)
+		"configure your service manager to run nodectl run --config %s", words.ShellQuote(s.configPath))
 	return nil
 }
 
