@@ -71,7 +71,8 @@ func printVariables(ctx context.Context, a *cli.App, o agentOptions) error {
 		case <-ctx.Done():
 			if missing != "" {
 				return cli.WithHint(
-					"start one: nodectl agent --dir "+words.ShellQuote(dir)+" --protocols "+strings.Join(o.protocols, ","),
+					"start one: nodectl agent --dir "+words.ShellQuote(dir)+
+						" --protocols "+strings.Join(o.protocols, ","),
 					fmt.Errorf("no agent is serving %s in %s", missing, dir))
 			}
 			return cli.WithHint("start one: nodectl agent --dir "+words.ShellQuote(dir),

@@ -38,8 +38,9 @@ func socketVariables(a *cli.App, o agentOptions, sockets []agentSocket) []variab
 				continue
 			}
 		}
-		if socket.name == "vault" && !o.isRequested(socket.name) {
-			warnOfVaultLogin(a)
+		if socket.name == "vault" && !o.isRequested(socket.name) && hasVaultLogin(a.Getenv) {
+			skipped = append(skipped, "vault (~/.vault-token)")
+			continue
 		}
 		all = append(all, withOpenBao(a.Getenv, socket.variables(socket.path))...)
 	}
@@ -51,18 +52,13 @@ func socketVariables(a *cli.App, o agentOptions, sockets []agentSocket) []variab
 	return all
 }
 
-// warnOfVaultLogin prints a warning if the user has the token file that vault login writes. SOPS needs only that file,
-// so such a user may have no variable that conflicts. The file is not a conflict itself, because it may be left over
-// from an expired login, or hold a token of this agent.
-func warnOfVaultLogin(a *cli.App) {
-	home := a.Getenv("HOME")
-	path := filepath.Join(home, ".vault-token")
-	if info, err := os.Stat(path); home == "" || err != nil || info.Size() == 0 {
-		return
-	}
-	a.Infof("warning: %s shows a login to another Vault, but with these variables SOPS and other Vault clients "+
-		"use this agent's keys instead, whichever address a file names; to keep using that Vault, "+
-		"add --protocols pkcs11,ssh; to use this agent without this warning, list vault in --protocols", path)
+// hasVaultLogin reports whether the user has the token file that vault login writes, and does not already use an agent.
+// SOPS needs only that file, so such a user may have no variable that conflicts. With the agent's variables, SOPS would
+// use the agent's keys, whichever address a file names.
+func hasVaultLogin(getenv func(string) string) bool {
+	home := getenv("HOME")
+	info, err := os.Stat(filepath.Join(home, ".vault-token"))
+	return home != "" && err == nil && info.Size() > 0 && getenv(vaultMarkerVar) == ""
 }
 
 // withOpenBao adapts variables for OpenBao, a fork of Vault that prefers BAO_ variables to their VAULT_ equivalents.

@@ -80,15 +80,15 @@ func TestVariablesOfOpenBaoAreReplaced(t *testing.T) {
 	}
 }
 
-func TestALoginToAnotherVaultCausesAWarning(t *testing.T) {
+func TestALoginToAnotherVaultIsAConflict(t *testing.T) {
 	t.Parallel()
 	vault, _ := lookupProtocol("vault")
 	for _, test := range []struct {
 		name, token, address string
 		protocols            []string
-		redirects, warns     bool
+		redirects, namesFile bool
 	}{
-		{name: "logged in", token: "their-secret", redirects: true, warns: true},
+		{name: "logged in", token: "their-secret", namesFile: true},
 		{name: "empty file", redirects: true},
 		{name: "vault requested", token: "their-secret", protocols: []string{"vault"}, redirects: true},
 		{name: "vault excluded", token: "their-secret", protocols: []string{"pkcs11", "ssh"}},
@@ -102,8 +102,8 @@ func TestALoginToAnotherVaultCausesAWarning(t *testing.T) {
 		a := &cli.App{Streams: cli.Streams{Err: &stderr}, Getenv: func(name string) string { return env[name] }}
 		all := socketVariables(a, agentOptions{protocols: test.protocols}, []agentSocket{{protocol: vault, path: "/v"}})
 		redirects := slices.Contains(all, variable{"VAULT_AGENT_ADDR", "unix:///v"})
-		warns := strings.Contains(stderr.String(), ".vault-token")
-		if redirects != test.redirects || warns != test.warns || strings.Contains(stderr.String(), "their-secret") {
+		namesFile := strings.Contains(stderr.String(), ".vault-token")
+		if redirects != test.redirects || namesFile != test.namesFile || strings.Contains(stderr.String(), "their-secret") {
 			t.Errorf("%s: sets %v and prints %q", test.name, all, &stderr)
 		}
 	}

@@ -66,16 +66,17 @@ func TestOneSpareIsShared(t *testing.T) {
 	first, second := newCardHost(t), newCardHost(t)
 	spare := first.plug()
 	stick := filepath.Join(t.TempDir(), "so-pin")
-	first.enrolSpare(true, "--so-pin-source", "file:"+stick)
-	if strings.Contains(first.read(first.config), stick) {
-		t.Error("the spare depends on the stick")
+	if stderr := first.enrolSpare(false, "--so-pin-source", "file:"+stick); !strings.Contains(stderr, "its own SO-PIN") {
+		t.Errorf("with the SO-PIN on a stick: %s", stderr)
 	}
+	first.enrolSpare(true)
 
 	second.cardDirs[spare] = first.cardDirs[spare]
 	second.must(os.WriteFile(second.config, []byte("scratch: memory\n"), 0o600))
 	if stderr := second.enrolSpare(false); !strings.Contains(stderr, "copy its three files scratch-"+spare) {
 		t.Errorf("without the files: %s", stderr)
 	}
+	second.refuses("another node's spare", "--device", cardURI+spare, "--yes", spare)
 	for _, file := range first.spareFiles() {
 		second.must(os.WriteFile(filepath.Join(second.dir, filepath.Base(file)), []byte(first.read(file)), 0o600))
 	}

@@ -225,8 +225,13 @@ func (b *blankCmd) prepareCard(ctx context.Context, token hsm.Token, card Device
 		b.options.Label = formerSpareLabel
 	}
 	if b.role == roleDevice && card.Label == node.ScratchLabel && !isSpare {
-		b.App.Infof("warning: the card is another node's spare, and would retain the SO-PIN that is stored there: "+
-			"to give it a new one, first copy that node's file scratch-%s.so-pin to %s", card.Serial, b.dir)
+		return cli.WithHint(
+			fmt.Sprintf("to give it a new one, first copy that node's file scratch-%s.so-pin to %s", card.Serial, b.dir),
+			errors.New("the card is another node's spare, and would retain the SO-PIN that is stored there"))
+	}
+	// The node stores a spare's SO-PIN on its disk, so it must not be one that another card may have too.
+	if b.role == roleScratch && blank && b.soPINSource != "file:"+b.cardFile(card.Serial, ".so-pin") {
+		return cli.UsageErrorf("a blank spare gets its own SO-PIN: omit --so-pin-source")
 	}
 	if !blank && !isSpare { // the file of a spare's new SO-PIN need not exist yet
 		if err := b.checkPINFiles(ctx, card); err != nil {
