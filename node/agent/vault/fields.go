@@ -134,6 +134,9 @@ func (f fields) mayBeMisplaced(name string) bool {
 // has reports whether the client supplied a value for the field.
 func (f fields) has(name string) bool { return f.values[name] != nil }
 
+// hasText reports whether the client supplied a string for the field that is not empty.
+func (f fields) hasText(name string) bool { return f.has(name) && f.text(name) != "" }
+
 // value returns the decoded value of a field, or its default if the field is absent.
 func (f fields) value(name string) any {
 	if f.has(name) {

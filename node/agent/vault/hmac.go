@@ -14,7 +14,7 @@ func isHMAC(key api.Key) bool { return keytype.ByName(key.Type).Family == keytyp
 // computeHMAC serves Vault's hmac endpoint. It computes an HMAC for each item: each element of a batch, or the request
 // itself.
 func computeHMAC(s *server, ctx context.Context, q *request) (*response, error) {
-	hashName := q.hashName()
+	hashName := q.hashName("algorithm", "hash_algorithm")
 	// Look up the key first, so that a failed lookup fails the whole request instead of each item.
 	if _, err := q.keyFor(uint32(q.fields.number("key_version"))); err != nil {
 		return nil, err

@@ -66,7 +66,7 @@ func hashIsRedundant(o occurrence) bool {
 		return o.request.pathValue("{hash}") != "" || preferred != ""
 	}
 	value := o.raw[o.name]
-	if value == "" || value == o.request.hashName() {
+	if value == "" || value == o.request.hashName("hash_algorithm", "algorithm") {
 		return true // the item does not contradict the batch's algorithm
 	}
 	signsWithoutHash := forKeys(keytype.Ed25519, keytype.MLDSA)

@@ -127,4 +127,8 @@ func TestTheNamedHashIsUsed(t *testing.T) {
 	s.refuses("PUT t/sign/ec/sha2-256", object("input", digits, "prehashed", true), 400, "must be 32 bytes, not 48")
 	s.refuses("PUT t/sign/ec", object("input", digits, "prehashed", true, "hash_algorithm", "sha2-256"), 400, "not 48")
 	s.must("PUT t/sign/ec", object("input", digits, "prehashed", true))
+	batch := `{"prehashed":true,"batch_input":[{"input":"` + digits + `","hash_algorithm":"sha2-256"}]}`
+	if _, got := s.ask("PUT t/sign/ec", batch); !strings.Contains(fmt.Sprint(got), "not 48") {
+		t.Errorf("an item that names its hash: %v", got)
+	}
 }

@@ -39,7 +39,7 @@ func hash(_ *server, _ context.Context, q *request) (*response, error) {
 	if !q.fields.has("input") {
 		return nil, invalid("missing input")
 	}
-	name := q.hashName()
+	name := q.hashName("algorithm", "hash_algorithm")
 	if hashes[name] == 0 {
 		return nil, invalid("unsupported algorithm %.40q: must be one of %s",
 			name, strings.Join(slices.Sorted(maps.Keys(hashes)), ", "))

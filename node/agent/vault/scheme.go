@@ -37,11 +37,10 @@ const (
 )
 
 func (q *request) hashSource() hashSource {
-	isSet := func(name string) bool { return q.fields.has(name) && q.fields.text(name) != "" }
 	switch {
-	case q.pathValue("{hash}") != "" || isSet("hash_algorithm"):
+	case q.pathValue("{hash}") != "" || q.fields.hasText("hash_algorithm"):
 		return hashNamed
-	case !isSet("algorithm"):
+	case !q.fields.hasText("algorithm"):
 		return hashUnnamed
 	case q.fields.has("hash_algorithm") || q.fields.text("algorithm") == defaultHash:
 		return hashNamed
@@ -61,8 +60,9 @@ var signedHashes = []crypto.Hash{crypto.SHA256, crypto.SHA384, crypto.SHA512}
 // ML-DSA keys ignore the requested hash. For RSA and ECDSA keys, [scheme.digest] refuses it later.
 func (q *request) scheme() (scheme, error) {
 	s := scheme{
-		hashName: q.hashName(), hashSource: q.hashSource(), prehashed: q.fields.flag("prehashed"),
-		salt: q.fields.number("salt_length"), jws: q.fields.text("marshaling_algorithm") == "jws",
+		hashName: q.hashName("hash_algorithm", "algorithm"), hashSource: q.hashSource(),
+		prehashed: q.fields.flag("prehashed"),
+		salt:      q.fields.number("salt_length"), jws: q.fields.text("marshaling_algorithm") == "jws",
 	}
 	if q.fields.has("signature_algorithm") {
 		s.padding = q.fields.text("signature_algorithm")
@@ -80,11 +80,11 @@ func (s *scheme) invalidHashError() error {
 		s.hashName)
 }
 
-// hashName returns the hash algorithm from the path, or else from the first of its two fields that is set, or else
+// hashName returns the hash algorithm from the path, or else from the first of the named fields that is set, or else
 // the default. It warns about fields that conflict with the result.
-func (q *request) hashName() string {
+func (q *request) hashName(names ...string) string {
 	chosen := q.pathValue("{hash}")
-	for _, name := range []string{"hash_algorithm", "algorithm"} {
+	for _, name := range names {
 		if text := q.fields.text(name); q.fields.has(name) && text != "" {
 			chosen = cmp.Or(chosen, text)
 			if text != chosen {
@@ -146,8 +146,9 @@ func (s *scheme) digest(q *request, item fields, keyType keytype.Type) ([]byte, 
 		return h.Sum(nil), s.hash, nil
 	}
 
-	// An ECDSA signature does not identify its hash function, so the digest's length selects it if the request does not.
-	anyHash := keyType.Family == keytype.EC && s.hashSource == hashUnnamed
+	// An ECDSA signature does not identify its hash function, so by default the digest's length selects it.
+	namesHash := s.hashSource != hashUnnamed || item.hasText("hash_algorithm") || item.hasText("algorithm")
+	anyHash := keyType.Family == keytype.EC && !namesHash
 	for _, h := range signedHashes {
 		if len(input) == h.Size() && (anyHash || h == s.hash) {
 			return input, h, nil

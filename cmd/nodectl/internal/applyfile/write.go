@@ -139,7 +139,7 @@ func (c *Cluster) policyEntry() policyEntry {
 	// A program that embeds a node can set a period of less than a second. That is reported as 0, and omitted here.
 	if p.DeleteAfterSeconds > 0 {
 		e.DeleteAfter = api.FormatSeconds(p.DeleteAfterSeconds)
-		if minutes, found := strings.CutSuffix(e.DeleteAfter, "m"); found { // which the reader could refuse as ambiguous
+		if minutes, found := strings.CutSuffix(e.DeleteAfter, "m"); found { // the reader may refuse m
 			e.DeleteAfter = minutes + "min"
 		}
 	}

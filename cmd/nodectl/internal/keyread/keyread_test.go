@@ -176,7 +176,8 @@ func TestRefusalsNameTheirCause(t *testing.T) {
 		}
 	}
 	// 32 digits are half of such a key, and never its bytes.
-	if _, err := Read([]byte(strings.Repeat("ab", 16)), Options{Type: hsm.AES256, Encoding: Hex}); err == nil || !strings.Contains(err.Error(), "the file has 16 bytes") {
+	_, err := Read([]byte(strings.Repeat("ab", 16)), Options{Type: hsm.AES256, Encoding: Hex})
+	if err == nil || !strings.Contains(err.Error(), "the file has 16 bytes") {
 		t.Error(err)
 	}
 }

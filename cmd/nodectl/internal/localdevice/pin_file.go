@@ -105,8 +105,8 @@ func (f pinFile) explainInterruption(ctx context.Context, err error) error {
 	if f.staged == nil || ctx.Err() == nil {
 		return err
 	}
-	return cli.WithHint("the device may have the new PIN, while "+f.stored.Path+" has the old one: "+
-		"to reset the device to that file's PIN, run nodectl device pin unblock", err)
+	return cli.WithHint("the device may have the new value, while "+f.stored.Path+" has the old one: "+
+		"keep both until you know which one the device accepts", err)
 }
 
 func (f pinFile) discard() {

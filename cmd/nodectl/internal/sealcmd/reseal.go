@@ -112,7 +112,9 @@ func prepareAndStore(ctx context.Context, a *cli.App, stored secretstore.File, p
 	current, storeErr := stored.ReadSeal(ctx)
 	defer current.Wipe()
 	switch {
+	case cli.IsMissingOrEmpty(stored.Path): // the service obtains its credential elsewhere
 	case storeErr != nil:
+		return cli.WithHint("nothing was changed: run the command as root", storeErr)
 	case current.Equal(next.Value): // an interrupted run or the user has stored it
 		return nil
 	case !current.Equal(present.Value):
@@ -127,8 +129,8 @@ func prepareAndStore(ctx context.Context, a *cli.App, stored secretstore.File, p
 		storeErr = stored.ReplaceSeal(ctx, next.Value)
 	}
 	if storeErr != nil { // for example, the file is a container's read-only secret
-		return cli.WithHint("repeat the command as root; or store the new secret where the node reads it, "+
-			"and restart the node, which then completes the change",
+		return cli.WithHint("store the new secret where the node reads it, and restart the node, "+
+			"which then completes the change",
 			fmt.Errorf("the node now starts with either secret, but %s could not be replaced: %w", stored.Path, storeErr))
 	}
 	return nil

@@ -112,7 +112,7 @@ func (f File) encrypt(ctx context.Context, value *secret.Bytes, b binding) (cont
 }
 
 // encodeLikeCurrent returns the content that the existing file must have to yield value. A credential retains its
-// binding, which the administrator may have chosen. The caller must wipe the result.
+// binding, which the administrator may have chosen, unless its format is unknown. The caller must wipe the result.
 func (f File) encodeLikeCurrent(ctx context.Context, value *secret.Bytes) (content []byte, err error) {
 	if !f.InTPM() {
 		value.With(func(p []byte) { content = bytes.Clone(p) })
