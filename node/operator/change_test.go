@@ -133,7 +133,7 @@ func checkAlteredOpens(t *testing.T, remote *client.Client, p *operator.Plan, ce
 		byState := map[string]bool{ // the state refuses wrong ones, and the gate waits for that
 			"KeyPolicy.Key": true, "KeyPolicy.Before.Copies": true, "Rule.Hash": true, "Rule": o.Rule == nil,
 		}
-		if o.Permit != nil && o.Permit.Client.Auth == fsm.AuthToken {
+		if o.Permit != nil && o.Permit.Client != nil && o.Permit.Client.Auth == fsm.AuthToken {
 			o.Permit.Client.Auth = fsm.AuthKey
 			if p.CheckTermsOfStep(o) == nil {
 				t.Errorf("%s permits a key in place of a token", c.Reason)
@@ -199,7 +199,7 @@ func TestChangesSurviveInterruptionsAndPermitOnlyTheirTerms(t *testing.T) {
 		checkAlteredOpens(t, remote, followChanges(t, []operator.Change{
 			app, auditor, &operator.KeyChange{Before: &key, After: next, Rule: rule},
 			&operator.RuleChange{Key: key.Name, Before: rule, After: ruleOf(2, c.Operators[1])},
-		}, alice, bob, c.OperatorConfig(2)), 4)
+		}, alice, bob, c.OperatorConfig(2)), 5)
 
 		got, err := remote.KeyShow(ctx, api.KeyQuery{Key: key.Name})
 		if err != nil || got.Copies != 2 || got.RotateEverySeconds != 7200 || got.Labels["team"] != "db" ||

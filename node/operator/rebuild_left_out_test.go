@@ -10,9 +10,7 @@ import (
 )
 
 func (s *lostSite) deleteTomorrow(key string) {
-	request := api.KeyDeleteRequest{Key: key, AfterSeconds: new(int64(24 * 60 * 60))}
-	_, err := s.as(0).Client().KeyDelete(s.T.Context(), request)
-	must(s.T, err)
+	s.deleteTogether(api.KeyDeleteRequest{Key: key, AfterSeconds: new(int64(24 * 60 * 60))})
 }
 
 func TestADestroyedKeyCannotReturnAsAPendingDeletion(t *testing.T) {

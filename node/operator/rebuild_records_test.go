@@ -19,11 +19,29 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
+// deleteTogether deletes a key or version, with the approvals of both operators.
+func (s *lostSite) deleteTogether(request api.KeyDeleteRequest) {
+	ctx, alice := s.T.Context(), s.as(0).Client()
+	_, err := alice.KeyDelete(ctx, request)
+	refusal, ok := errors.AsType[*api.Error](err)
+	if !ok || refusal.Pending == nil {
+		s.T.Fatalf("the deletion of %s does not wait for approvals: %v", request.Key, err)
+	}
+	for i := range 2 {
+		op := s.as(i)
+		review, err := op.Review(ctx, refusal.Pending.Ceremony)
+		must(s.T, err)
+		_, err = op.Approve(ctx, review)
+		must(s.T, err)
+	}
+	_, err = alice.KeyDelete(ctx, request)
+	must(s.T, err)
+}
+
 // destroy deletes keys or versions, and waits for the policy's period.
 func (s *lostSite) destroy(refs ...string) {
 	for _, ref := range refs {
-		_, err := s.as(0).Client().KeyDelete(s.T.Context(), api.KeyDeleteRequest{Key: ref})
-		must(s.T, err)
+		s.deleteTogether(api.KeyDeleteRequest{Key: ref})
 	}
 	virtualtime.Sleep(3 * time.Minute)
 }

@@ -159,8 +159,7 @@ func TestTheReviewOfARebuildComparesSettings(t *testing.T) {
 func TestTheReviewOfARebuildShowsWeakerProtectionsAndLostWarnings(t *testing.T) {
 	testtier.Long(t)
 	inLostSite(t, func(t *testing.T, s *lostSite) {
-		_, err := s.as(0).Client().KeyDelete(t.Context(), api.KeyDeleteRequest{Key: "app/own"})
-		must(t, err)
+		s.deleteTogether(api.KeyDeleteRequest{Key: "app/own"})
 		s.setup.From.Backup = s.backUp()
 		s.loseNodes()
 		wantWarningLine(t, s.reviewAs(0), "1 key version will no longer be scheduled for destruction")

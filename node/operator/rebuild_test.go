@@ -416,7 +416,8 @@ func TestARebuildSignsNoOtherTerms(t *testing.T) {
 			}), want)
 		}
 		s.rebuild(s.until(keysStep))
-		wantText(t, s.askBobToResume(func(q *api.GovernRequest) { q.Approvals = 1 }), "changes the operators or the number of approvals")
+		dave := []api.OperatorKey{{Name: "dave", Public: nodetest.NewOperator("dave").Public().Public}}
+		wantText(t, s.askBobToResume(func(q *api.GovernRequest) { q.Add = dave }), "changes the operators or the number of approvals")
 		wantText(t, s.askBobToResume(func(q *api.GovernRequest) { q.Policy.Copies = 1 }), "a policy that you did not request")
 
 		// Without his copy of the backup, Bob neither follows this plan nor approves another.

@@ -101,6 +101,9 @@ func (x *explainer) explainPermit(ctx context.Context) {
 	if permit.Delete != nil {
 		// The permit describes a key's deletion as a key operation.
 		x.explainUse(permit.Delete, x.session.Trust.LookupCaller(ctx, permit.Delete.By.String()))
+		if !permit.FullWait {
+			x.addRow("waiting period", "shorter than the policy's")
+		}
 		return
 	}
 	x.addRow("requested by", x.requester.String())
