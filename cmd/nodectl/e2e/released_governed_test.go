@@ -30,11 +30,11 @@ func TestReleasedDualControlGoesOn(t *testing.T) {
 		t.Run("every key does what it did", g.keysWork)
 		t.Run("a schedule that is due rotates its key", g.rotates)
 		t.Run("the CA continues its CRL when the approver agrees", g.continuesCRL)
-		t.Run("tokens and mounts are as they were", g.tokens)
 		t.Run("command lines print the same fields", func(t *testing.T) {
 			enableNewestVersion(g.p) // which can approve a deletion
 			g.answers(t, g.p, func(args ...string) { g.approvedBy(t, "bob", args...) })
 		})
+		t.Run("tokens and mounts are as they were", g.tokens)
 	})
 }
 
