@@ -186,6 +186,7 @@ func TestPassphrase(t *testing.T) {
 		t.Fatal(err)
 	}
 	lines := strings.Split(strings.TrimSpace(identities), "\n")
+	//lint:ignore SA1019 the plugin's recipients are P-256 keys
 	recipient, err := tag.ParseRecipient(strings.TrimPrefix(lines[1], "# recipient: "))
 	if err != nil {
 		t.Fatal(err)

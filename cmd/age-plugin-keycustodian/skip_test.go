@@ -8,9 +8,9 @@ import (
 	"strings"
 	"testing"
 
-	"filippo.io/age"
 	"filippo.io/age/plugin"
 
+	"github.com/keycustodian/keycustodian/internal/dev/testage"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node"
 	keyage "github.com/keycustodian/keycustodian/node/agent/age"
@@ -37,7 +37,7 @@ func TestAgeGoesOn(t *testing.T) {
 	testtier.Files(t, "/usr/bin/age")
 	cluster := nodetest.Start(t, 1)
 	folder := setUpIn(t, cluster)
-	spare, err := age.GenerateX25519Identity()
+	spare, err := testage.GenerateIdentity()
 	if err != nil {
 		t.Fatal(err)
 	}

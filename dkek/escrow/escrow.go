@@ -62,6 +62,7 @@ func parseRecipient(person dkek.Person) (*age.X25519Recipient, error) {
 	if err := person.Validate(); err != nil {
 		return nil, err
 	}
+	//lint:ignore SA1019 escrow keys are X25519 keys
 	recipient, err := age.ParseX25519Recipient(person.Recipient)
 	if err != nil {
 		return nil, fmt.Errorf("escrow: recipient of %s: no age key, or mistyped", person.Name)

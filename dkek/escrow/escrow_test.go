@@ -17,6 +17,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/dkek/escrow"
+	"github.com/keycustodian/keycustodian/internal/dev/testage"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
@@ -61,7 +62,7 @@ func newEstate(t testing.TB, n, threshold int) *estate {
 	quorum := []dkek.NodeID{node(1).Node, node(3).Node}
 
 	for i := range n {
-		identity, err := age.GenerateX25519Identity()
+		identity, err := testage.GenerateIdentity()
 		check(t, err)
 		name := fmt.Sprintf("person-%d", i)
 		e.identities[name] = identity
@@ -323,7 +324,7 @@ func TestFilesThatContradictThemselves(t *testing.T) {
 }
 
 func TestRecipientsThatAreRefused(t *testing.T) {
-	identity, err := age.GenerateX25519Identity()
+	identity, err := testage.GenerateIdentity()
 	check(t, err)
 	good := identity.Recipient().String()
 	wrong := []byte(good)
@@ -423,7 +424,7 @@ func FuzzParse(f *testing.F) {
 		if !bytes.Equal(again, refile(1, 0, body)) {
 			t.Fatalf("%x became %x", body, again)
 		}
-		identity, err := age.GenerateX25519Identity()
+		identity, err := testage.GenerateIdentity()
 		check(t, err)
 		if _, err := file.Open(identity); !errors.Is(err, escrow.ErrWrongIdentity) {
 			t.Fatalf("a stranger opens it: %v", err)

@@ -10,8 +10,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"filippo.io/age"
-
+	"github.com/keycustodian/keycustodian/internal/dev/testage"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -58,8 +57,8 @@ func TestARepeatedRequestAttaches(t *testing.T) {
 			return asking((*op).ReplaceDevice, api.ReplaceRequest{Node: c.Members[2].Name, CeremonyTerms: terms})
 		}
 		withOutage := asking((*op).ReplaceDevice, api.ReplaceRequest{Node: c.Members[2].Name, AcceptOutage: true})
-		a, _ := age.GenerateX25519Identity()
-		b, _ := age.GenerateX25519Identity()
+		a, _ := testage.GenerateIdentity()
+		b, _ := testage.GenerateIdentity()
 		escrow := func(node string, collect bool) opening {
 			return asking((*op).Escrow, api.EscrowRequest{Threshold: 2, People: []api.EscrowPerson{
 				{Name: "a", Recipient: a.Recipient().String(), Node: node},

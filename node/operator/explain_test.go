@@ -9,10 +9,9 @@ import (
 	"testing/synctest"
 	"time"
 
-	"filippo.io/age"
-
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testage"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -167,7 +166,7 @@ func TestTheReviewOfAPlanShowsEverySignedField(t *testing.T) {
 		case "escrow":
 			var people []api.EscrowPerson
 			for _, name := range []string{"a", "b"} {
-				key, err := age.GenerateX25519Identity()
+				key, err := testage.GenerateIdentity()
 				must(t, err)
 				people = append(people, api.EscrowPerson{Name: name, Recipient: key.Recipient().String()})
 			}

@@ -21,6 +21,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
+	"github.com/keycustodian/keycustodian/internal/dev/testage"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -44,7 +45,7 @@ func failsWith(t *testing.T, err error, text string) {
 func escrowFiles(t *testing.T, c *nodetest.Cluster) (files []operator.EscrowFile) {
 	request, folder := api.EscrowRequest{Threshold: 2}, t.TempDir()
 	for _, name := range []string{"alice", "bob", "carol"} {
-		key, err := age.GenerateX25519Identity()
+		key, err := testage.GenerateIdentity()
 		must(t, err)
 		person := api.EscrowPerson{Name: name, Recipient: key.Recipient().String(), Node: c.Members[0].Name}
 		request.People = append(request.People, person)

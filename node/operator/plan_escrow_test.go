@@ -9,8 +9,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"filippo.io/age"
-
+	"github.com/keycustodian/keycustodian/internal/dev/testage"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -22,7 +21,7 @@ func TestNobodyFollowsAPlanThatGivesTheirShareToAnotherKey(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := newSite(t, nodetest.Options{})
-		other, err := age.GenerateX25519Identity()
+		other, err := testage.GenerateIdentity()
 		must(t, err)
 		s.setup.Escrow[1].Recipient = other.Recipient().String()
 		s.both(func(ctx context.Context, f *founder) error {

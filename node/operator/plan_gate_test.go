@@ -11,10 +11,9 @@ import (
 	"strings"
 	"testing"
 
-	"filippo.io/age"
-
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
+	"github.com/keycustodian/keycustodian/internal/dev/testage"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator"
@@ -235,8 +234,8 @@ func (l *planLab) stepsOfEveryCeremony() []plandoc.Step {
 	policy.StaleForSeconds *= 2
 	after, _ := json.Marshal(policy)
 	approvers, _ := json.Marshal(l.configs[theAuthor].Cluster.Operators.Operators)
-	a, _ := age.GenerateX25519Identity()
-	b, _ := age.GenerateX25519Identity()
+	a, _ := testage.GenerateIdentity()
+	b, _ := testage.GenerateIdentity()
 	former, key := `"former":"`+now.KCV+`"`, `"name":"k","type":"ed25519"`
 	refill := func(i int) plandoc.Step { return rawStep("refill", `%s,"node":"%s"`, former, m[i].ID()) }
 	return []plandoc.Step{

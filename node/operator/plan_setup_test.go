@@ -19,6 +19,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/escrowfile"
 	"github.com/keycustodian/keycustodian/internal/cluster/nodecode"
+	"github.com/keycustodian/keycustodian/internal/dev/testage"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -50,7 +51,7 @@ func newSite(t *testing.T, options nodetest.Options) *site {
 	options.Blank = true
 	s := &site{Cluster: nodetest.StartWith(t, 1, options)}
 	for _, name := range []string{"alice", "bob", "carol"} {
-		identity, err := age.GenerateX25519Identity()
+		identity, err := testage.GenerateIdentity()
 		must(t, err)
 		person := nodetest.NewOperator(name)
 		f := &founder{person, t.TempDir(), identity, person.Key}

@@ -10,10 +10,9 @@ import (
 	"testing/synctest"
 	"time"
 
-	"filippo.io/age"
-
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
+	"github.com/keycustodian/keycustodian/internal/dev/testage"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -243,7 +242,7 @@ func TestARebuildRefusesTheKeysOfARemovedOperator(t *testing.T) {
 		s.setup.People[2].Public = nodetest.NewOperator("carol's new key").Public().Public
 		wantRefusal("carol has the same escrow key")
 
-		identity, err := age.GenerateX25519Identity()
+		identity, err := testage.GenerateIdentity()
 		must(t, err)
 		s.setup.Escrow[2].Recipient = identity.Recipient().String()
 		wantWarningLine(t, s.reviewAs(0), "the escrow share of carol still works")

@@ -11,10 +11,9 @@ import (
 	"testing/synctest"
 	"time"
 
-	"filippo.io/age"
-
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/nodecode"
+	"github.com/keycustodian/keycustodian/internal/dev/testage"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
@@ -110,7 +109,7 @@ func (r *replacing) prepareMachine(m *nodetest.Member, name string) *nodetest.Me
 
 func (r *replacing) escrowFor(names ...string) {
 	for _, name := range names {
-		key, err := age.GenerateX25519Identity()
+		key, err := testage.GenerateIdentity()
 		must(r.t, err)
 		r.request.Escrow = append(r.request.Escrow, api.EscrowPerson{Name: name, Recipient: key.Recipient().String()})
 	}

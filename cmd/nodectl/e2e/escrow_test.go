@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/dkek/escrow"
+	"github.com/keycustodian/keycustodian/internal/dev/testage"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
@@ -24,7 +25,7 @@ func makeEscrow(p *proctest.Cluster, names []string) (opened string, identities 
 	identities = map[string]*age.X25519Identity{}
 	written := make([]string, 2)
 	for i, name := range names {
-		identity, err := age.GenerateX25519Identity()
+		identity, err := testage.GenerateIdentity()
 		if err == nil {
 			err = os.WriteFile(p.Path(name+".key"), []byte("# "+name+"\n"+identity.String()+"\n"), 0o600)
 		}

@@ -12,6 +12,7 @@ import (
 	"filippo.io/age"
 
 	"github.com/keycustodian/keycustodian/internal/caller/callerkey"
+	"github.com/keycustodian/keycustodian/internal/dev/testage"
 	"github.com/keycustodian/keycustodian/internal/text/textfile/textfiletest"
 )
 
@@ -63,7 +64,7 @@ func TestOnlyAWrongPassphraseIsCalledWrong(t *testing.T) {
 	if _, err := callerkey.DecryptIfNeeded([]byte(intact), wrong); !errors.Is(err, callerkey.ErrPassphrase) {
 		t.Error(err)
 	}
-	identity, _ := age.GenerateX25519Identity()
+	identity, _ := testage.GenerateIdentity()
 	files := map[string]string{
 		encrypt(t, plainKey, identity.Recipient()): "not encrypted with a passphrase",
 		intact + intact: "several",
@@ -84,7 +85,7 @@ func TestOnlyAWrongPassphraseIsCalledWrong(t *testing.T) {
 
 // A note may contain both of a person's keys. The unencrypted one is usable, and must not count as protected.
 func TestAnUnencryptedKeyTakesPrecedence(t *testing.T) {
-	identity, _ := age.GenerateX25519Identity()
+	identity, _ := testage.GenerateIdentity()
 	for _, plain := range []string{identity.String() + "\n", sample(t, "pkcs8.pem")} {
 		if callerkey.IsVisiblyEncrypted([]byte(plain + encrypt(t, plainKey, passphraseRecipient(t)))) {
 			t.Errorf("%.16s counts as encrypted", plain)

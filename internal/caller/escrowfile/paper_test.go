@@ -11,10 +11,9 @@ import (
 	"strings"
 	"testing"
 
-	"filippo.io/age"
-
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/dkek/escrow"
+	"github.com/keycustodian/keycustodian/internal/dev/testage"
 	"github.com/keycustodian/keycustodian/internal/text/textfile/textfiletest"
 )
 
@@ -265,7 +264,7 @@ func TestPaperRestoresEscrowsUpToTheLargest(t *testing.T) {
 		for i := range size {
 			f.Ciphertexts = append(f.Ciphertexts, randomBytes(ciphertextSize))
 			f.PersonName = fmt.Sprintf("%0*d", dkek.MaxPersonNameLen, i)
-			recipient := must(age.GenerateX25519Identity()).Recipient().String()
+			recipient := must(testage.GenerateIdentity()).Recipient().String()
 			f.People = append(f.People, dkek.Person{Name: f.PersonName, Recipient: recipient})
 			dealing.X = append(dealing.X, byte(i+1))
 		}

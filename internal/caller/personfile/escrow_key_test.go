@@ -9,10 +9,12 @@ import (
 	"unicode"
 
 	"filippo.io/age"
+
+	"github.com/keycustodian/keycustodian/internal/dev/testage"
 )
 
 func generateKey(t testing.TB) *age.X25519Identity {
-	key, err := age.GenerateX25519Identity()
+	key, err := testage.GenerateIdentity()
 	if err != nil {
 		t.Fatal(err)
 	}

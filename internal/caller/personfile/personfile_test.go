@@ -9,12 +9,12 @@ import (
 	"strings"
 	"testing"
 
-	"filippo.io/age"
+	"github.com/keycustodian/keycustodian/internal/dev/testage"
 )
 
 func example(t testing.TB) Person {
 	public, errKey := x509.MarshalPKIXPublicKey(ed25519.NewKeyFromSeed(make([]byte, 32)).Public())
-	identity, err := age.GenerateX25519Identity()
+	identity, err := testage.GenerateIdentity()
 	if err := errors.Join(errKey, err); err != nil {
 		t.Fatal(err)
 	}

@@ -1,6 +1,5 @@
 // The versions that our own programs are built with: the newest that work together. go.mod has the
 // oldest. These are held back:
-//   - age 1.4.0 deprecates the X25519 keys of escrows, and the P-256 recipients of our plugin.
 //   - raft-boltdb 2.3.1 imports hashicorp/go-metrics/compat, which go-metrics 0.7.0 no longer has.
 //   - pflag 1.1.0 adds [=true|false] to every boolean flag in the help, and changes error messages.
 //   - prometheus/common 0.73.0 and later need one more module, for a parser that nodes do not use.

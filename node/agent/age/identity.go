@@ -93,17 +93,17 @@ func (i *Identity) unwrap(tagged []stanza) ([]byte, error) {
 	var openErr, destroyedErr error
 	for _, version := range slices.Backward(key.Versions) {
 		ref := agent.Ref(key.Name, version.Number)
-		recipient, err := recipientOf(version)
+		recipient, public, err := recipientOf(version)
 		if err != nil { // a destroyed version has no public key
 			destroyedErr = fmt.Errorf("age: cannot decrypt: the file was encrypted either to another key or to %s, "+
 				"which is %s; try your other identities", ref, version.State)
 			continue
 		}
 		for _, s := range tagged {
-			if !s.isFor(recipient.tagged) {
+			if !s.isFor(recipient) {
 				continue
 			}
-			fileKey, err := s.open(&exchanger{ctx: ctx, custodian: custodian, ref: ref, public: recipient.public})
+			fileKey, err := s.open(&exchanger{ctx: ctx, custodian: custodian, ref: ref, public: public})
 			if err == nil {
 				return fileKey, nil
 			}
@@ -117,7 +117,7 @@ func (i *Identity) unwrap(tagged []stanza) ([]byte, error) {
 
 // Recipient returns the recipient to which new files should be encrypted, which is that of the key's
 // newest version. It returns an error if that version is not usable.
-func (i *Identity) Recipient(ctx context.Context) (*Recipient, error) {
+func (i *Identity) Recipient(ctx context.Context) (*tag.Recipient, error) {
 	if !keyname.Valid(i.Key) {
 		return nil, fmt.Errorf("age: invalid key name %.140q: specify the name without a version, "+
 			"because one identity decrypts files for all versions", i.Key)
@@ -137,7 +137,8 @@ func (i *Identity) Recipient(ctx context.Context) (*Recipient, error) {
 			"create a new version with nodectl key rotate",
 			agent.Ref(key.Name, key.Newest), version.State)
 	}
-	return recipientOf(version)
+	recipient, _, err := recipientOf(version)
+	return recipient, err
 }
 
 // lookupKey fetches the key's metadata, and checks that its type and usage are suitable for age.
@@ -154,26 +155,24 @@ func (i *Identity) lookupKey(ctx context.Context, custodian agent.Custodian) (ap
 	return key, nil
 }
 
-// recipientOf returns the public key of a key version as a recipient.
-func recipientOf(version api.KeyVersion) (*Recipient, error) {
+// recipientOf returns the public key of a key version as a recipient, and as a point.
+func recipientOf(version api.KeyVersion) (*tag.Recipient, *ecdsa.PublicKey, error) {
 	public, err := x509.ParsePKIXPublicKey(version.Public)
 	if err != nil {
-		return nil, err
+		return nil, nil, err
 	}
 	point, ok := public.(*ecdsa.PublicKey)
 	if !ok || point.Curve != elliptic.P256() {
-		return nil, errors.New("age: not a P-256 key: use a key of type ecdsa-p256")
+		return nil, nil, errors.New("age: not a P-256 key: use a key of type ecdsa-p256")
 	}
 	raw, err := point.Bytes()
 	if err != nil {
-		return nil, err
+		return nil, nil, err
 	}
 
 	// raw is 0x04 || X || Y. age expects the compressed point: 0x02 or 0x03 for the parity of Y, then X.
 	x, yParity := raw[1:33], raw[64]&1
-	tagged, err := tag.NewClassicRecipient(append([]byte{0x02 + yParity}, x...))
-	if err != nil {
-		return nil, err
-	}
-	return &Recipient{tagged: tagged, public: point}, nil
+	//lint:ignore SA1019 devices cannot decrypt for hybrid recipients, which require ML-KEM
+	recipient, err := tag.NewClassicRecipient(append([]byte{0x02 + yParity}, x...))
+	return recipient, point, err
 }

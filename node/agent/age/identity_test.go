@@ -11,6 +11,7 @@ import (
 	"filippo.io/age"
 	"filippo.io/age/tag"
 
+	"github.com/keycustodian/keycustodian/internal/dev/testage"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/agent"
 	keyage "github.com/keycustodian/keycustodian/node/agent/age"
@@ -38,6 +39,7 @@ func encrypt(t *testing.T, i *keyage.Identity, others ...age.Recipient) []byte {
 	if err != nil {
 		t.Fatal(err)
 	}
+	//lint:ignore SA1019 the cluster's recipients are P-256 keys
 	parsed, err := tag.ParseRecipient(own.String())
 	if err != nil {
 		t.Fatal(err)
@@ -69,7 +71,7 @@ func decrypt(file []byte, i age.Identity) (string, error) {
 func TestVersions(t *testing.T) {
 	t.Parallel()
 	identity, remote := newIdentity(t)
-	other, err := age.GenerateX25519Identity()
+	other, err := testage.GenerateIdentity()
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -110,7 +112,7 @@ func TestFilesOfOthers(t *testing.T) {
 func TestTheNextIdentityIsTried(t *testing.T) {
 	t.Parallel()
 	identity, remote := newIdentity(t)
-	spare, err := age.GenerateX25519Identity()
+	spare, err := testage.GenerateIdentity()
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -16,7 +16,7 @@ func TestEveryKeyTypeIsSupportedOrRefused(t *testing.T) {
 			" hmac-256 hmac-384 hmac-512 mldsa-44 mldsa-65 mldsa-87"+
 			" ecdsa-brainpoolp256r1 ecdsa-brainpoolp384r1 ecdsa-brainpoolp512r1 ecdsa-secp256k1",
 		func(row keytype.Type) bool {
-			_, err := recipientOf(api.KeyVersion{Public: keytypetest.PublicDER(t, row)})
+			_, _, err := recipientOf(api.KeyVersion{Public: keytypetest.PublicDER(t, row)})
 			return err == nil
 		})
 }

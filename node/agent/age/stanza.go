@@ -5,13 +5,10 @@ import (
 	"context"
 	"crypto/ecdh"
 	"crypto/ecdsa"
-	"crypto/hkdf"
-	"crypto/sha256"
 	"crypto/x509"
 	"encoding/base64"
 	"errors"
 	"fmt"
-	"slices"
 
 	"filippo.io/age"
 	"filippo.io/age/tag"
@@ -33,8 +30,7 @@ const (
 const (
 	labelPrefix = "age-encryption.org/"
 	labelV1     = labelPrefix + "p256tag"
-	labelV2     = labelPrefix + typeV2
-	typeV2      = "p256tagv2"
+	labelV2     = labelPrefix + "p256tagv2"
 )
 
 // A stanza is an entry in an age file's header. It holds the file key, encrypted to a P-256 key with
@@ -73,22 +69,12 @@ var errMalformed = errors.New("age: a stanza of the file's header is malformed: 
 
 // isFor reports whether the stanza's tag matches recipient. Tags are short, so false matches can occur.
 func (s stanza) isFor(recipient *tag.Recipient) bool {
-	computeTag := (*tag.Recipient).Tag
+	computeTag := recipient.Tag
 	if s.label == labelV2 {
-		computeTag = computeTagV2
+		computeTag = recipient.TagV2
 	}
-	expected, err := computeTag(recipient, s.sender)
+	expected, err := computeTag(s.sender)
 	return err == nil && bytes.Equal(expected, s.tag)
-}
-
-// computeTagV2 returns the tag of a p256tagv2 stanza. It is needed because age 1.3 has no Recipient.TagV2.
-func computeTagV2(recipient *tag.Recipient, sender []byte) ([]byte, error) {
-	digest := sha256.Sum256(recipient.Bytes())
-	extracted, err := hkdf.Extract(sha256.New, slices.Concat(sender, digest[:]), []byte(labelV2))
-	if err != nil {
-		return nil, err
-	}
-	return extracted[:tagSize], nil
 }
 
 // open unwraps the file key. It returns age.ErrIncorrectIdentity if decryption fails, as it does when

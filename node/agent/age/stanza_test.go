@@ -38,7 +38,7 @@ func (k fixedKey) Derive(_ context.Context, _ string, der []byte) ([]byte, error
 	return k.private.ECDH(peer)
 }
 
-// Stanzas that age 1.3.1 and 1.4.0 wrote both open, whichever version is linked.
+// Stanzas that age 1.3.1 and 1.4.0 wrote both open.
 func TestStanzasOfEachVersionOfAge(t *testing.T) {
 	private, err := ecdh.P256().NewPrivateKey([]byte("a P-256 key of 32 bytes to test."))
 	if err != nil {

@@ -17,6 +17,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testage"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -144,10 +145,10 @@ func (f *fixture) backUpHost() {
 
 // writeEscrow deals the DKEK to two people, and retains the file of the first.
 func (f *fixture) writeEscrow() {
-	identity, writer := must(age.GenerateX25519Identity()), f.Leader()
+	identity, writer := must(testage.GenerateIdentity()), f.Leader()
 	people := []fsm.EscrowPerson{
 		{Name: "alice", Recipient: identity.Recipient().String(), Writer: writer.ID()},
-		{Name: "bob", Recipient: must(age.GenerateX25519Identity()).Recipient().String(), Writer: writer.ID()},
+		{Name: "bob", Recipient: must(testage.GenerateIdentity()).Recipient().String(), Writer: writer.ID()},
 	}
 	f.escrowCeremony = must(writer.OpenEscrow(f.t.Context(), people, node.CeremonyOptions{Threshold: 2})).ID
 	f.Approve(f.escrowCeremony, 1)

@@ -15,6 +15,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek/escrow"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
+	"github.com/keycustodian/keycustodian/internal/dev/testage"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -145,7 +146,7 @@ type escrowPeople struct {
 func (w *world) newEscrowPeople() escrowPeople {
 	e := escrowPeople{api.EscrowRequest{Threshold: 2}, map[string][]*age.X25519Identity{}, w.t.TempDir()}
 	for _, name := range append(names(w.enoughOperators()), "notary") {
-		key, err := age.GenerateX25519Identity()
+		key, err := testage.GenerateIdentity()
 		must(err)
 		e.keys[name] = append(e.keys[name], key)
 		e.request.People = append(e.request.People, api.EscrowPerson{Name: name, Recipient: key.Recipient().String()})

@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/dkek/escrow"
+	"github.com/keycustodian/keycustodian/internal/dev/testage"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -30,7 +31,7 @@ func (c *crashes) crashInEscrow(point string, deals bool, outcome string) {
 	people := map[string]*age.X25519Identity{"alice": nil, "bob": nil}
 	args := []string{"dkek", "escrow", "--no-wait", "--threshold", "2", at(c.others(victim)...)}
 	for name := range people {
-		identity, err := age.GenerateX25519Identity()
+		identity, err := testage.GenerateIdentity()
 		if err != nil {
 			c.T.Fatal(err)
 		}

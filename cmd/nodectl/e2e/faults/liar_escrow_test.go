@@ -8,11 +8,10 @@ import (
 	"os"
 	"strings"
 
-	"filippo.io/age"
-
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testage"
 	"github.com/keycustodian/keycustodian/transport"
 )
 
@@ -22,7 +21,7 @@ const escrowLie = "another part for a person"
 // keyOf writes a person's age key to a file, and returns the file and the recipient.
 func keyOf(p *proctest.Cluster, person string) (file, recipient string) {
 	p.T.Helper()
-	identity, err := age.GenerateX25519Identity()
+	identity, err := testage.GenerateIdentity()
 	file = p.Path(person + ".key")
 	if err == nil {
 		err = os.WriteFile(file, []byte(identity.String()+"\n"), 0o600)

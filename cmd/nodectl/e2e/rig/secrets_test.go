@@ -11,6 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/dkek/escrow"
+	"github.com/keycustodian/keycustodian/internal/dev/testage"
 )
 
 // holdsNoSecret searches the nodes' disks and logs for every secret of the rig. It checks that
@@ -52,7 +53,7 @@ func (r *rig) dkek() *dkek.Secret {
 	names, writers := []string{"one", "two"}, r.Nodes[:2]
 	var identities []*age.X25519Identity
 	for i, name := range names {
-		identity, err := age.GenerateX25519Identity()
+		identity, err := testage.GenerateIdentity()
 		if err != nil {
 			r.T.Fatal(err)
 		}

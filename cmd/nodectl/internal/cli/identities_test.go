@@ -11,12 +11,13 @@ import (
 	"filippo.io/age"
 
 	"github.com/keycustodian/keycustodian/internal/caller/callerkey"
+	"github.com/keycustodian/keycustodian/internal/dev/testage"
 )
 
 // writeEscrowKey writes a new escrow key to path. A passphrase, if any, is applied with a cheap scrypt.
 func writeEscrowKey(t *testing.T, path, passphrase string) {
 	t.Helper()
-	key, err := age.GenerateX25519Identity()
+	key, err := testage.GenerateIdentity()
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -4,15 +4,14 @@ import (
 	"strings"
 	"testing"
 
-	"filippo.io/age"
-
+	"github.com/keycustodian/keycustodian/internal/dev/testage"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
 // If somebody gives an age key instead of its recipient, the error says so without repeating
 // the key, since errors go into logs and onto screens.
 func TestAnAgeKeyIsNotRepeated(t *testing.T) {
-	identity, err := age.GenerateX25519Identity()
+	identity, err := testage.GenerateIdentity()
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -193,6 +193,7 @@ func ensureEscrowKey(ctx context.Context, a *cli.App, path string, noPassphrase 
 }
 
 func generateEscrowKey(ctx context.Context, a *cli.App, path string, noPassphrase bool) ([]*age.X25519Identity, error) {
+	//lint:ignore SA1019 escrow keys are X25519 keys
 	identity, err := age.GenerateX25519Identity()
 	if err != nil {
 		return nil, err

@@ -7,11 +7,10 @@ import (
 	"testing"
 	"testing/synctest"
 
-	"filippo.io/age"
-
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/internal/cluster/auditlog"
+	"github.com/keycustodian/keycustodian/internal/dev/testage"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/internal/text/subject"
 	"github.com/keycustodian/keycustodian/node"
@@ -59,7 +58,7 @@ func TestTheRecordNamesWhoFetchedAnEscrowFile(t *testing.T) {
 		sink := withSink(f, m)
 		var people []fsm.EscrowPerson
 		for _, name := range []string{"x", "y"} {
-			identity, err := age.GenerateX25519Identity()
+			identity, err := testage.GenerateIdentity()
 			clustertest.Must(t, err)
 			people = append(people, fsm.EscrowPerson{Name: name, Recipient: identity.Recipient().String()})
 		}

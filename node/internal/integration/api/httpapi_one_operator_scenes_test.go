@@ -8,10 +8,9 @@ import (
 	"net/http"
 	"time"
 
-	"filippo.io/age"
-
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testage"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -169,7 +168,7 @@ func (o *loner) tryCeremonies() {
 	o.try(api.DKEKExport, api.ExportDKEKRequest{})
 	escrow := api.EscrowRequest{Threshold: 2}
 	for _, name := range []string{"alice", "bob"} {
-		identity, err := age.GenerateX25519Identity()
+		identity, err := testage.GenerateIdentity()
 		clustertest.Must(o.t, err)
 		escrow.People = append(escrow.People, api.EscrowPerson{Name: name, Recipient: identity.Recipient().String()})
 	}

@@ -10,10 +10,9 @@ import (
 	"testing/synctest"
 	"time"
 
-	"filippo.io/age"
-
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
+	"github.com/keycustodian/keycustodian/internal/dev/testage"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -116,7 +115,7 @@ func TestEscrowFilesGoOnlyToTheApproversOfAPlan(t *testing.T) {
 		c := nodetest.StartWith(t, 1, nodetest.Options{Operators: 3, Approvals: 2})
 		alice, request := operator.New(c.OperatorConfig(0)), api.EscrowRequest{Threshold: 2}
 		for _, name := range []string{"x", "y"} {
-			identity, err := age.GenerateX25519Identity()
+			identity, err := testage.GenerateIdentity()
 			clustertest.Must(t, err)
 			request.People = append(request.People,
 				api.EscrowPerson{Name: name, Recipient: identity.Recipient().String()})

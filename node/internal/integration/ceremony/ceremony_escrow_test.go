@@ -17,6 +17,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/dkek/escrow"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testage"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
@@ -37,7 +38,7 @@ func newKeepers(t *testing.T, names []string, writers ...*nodetest.Member) keepe
 	t.Helper()
 	k := keepers{identities: map[string]*age.X25519Identity{}}
 	for i, name := range names {
-		identity, err := age.GenerateX25519Identity()
+		identity, err := testage.GenerateIdentity()
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -5,9 +5,8 @@ import (
 	"testing"
 	"testing/synctest"
 
-	"filippo.io/age"
-
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testage"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -31,7 +30,7 @@ func TestTheReviewOfACeremonyWarnsOfLowerMargins(t *testing.T) {
 		}
 		var people []api.EscrowPerson
 		for _, name := range []string{"alice", "bob", "carol"} {
-			key, err := age.GenerateX25519Identity()
+			key, err := testage.GenerateIdentity()
 			clustertest.Must(t, err)
 			people = append(people, api.EscrowPerson{Name: name, Recipient: key.Recipient().String()})
 		}

@@ -5,9 +5,8 @@ import (
 	"testing"
 	"testing/synctest"
 
-	"filippo.io/age"
-
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testage"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -49,7 +48,7 @@ func TestAReasonAllowsNoCollection(t *testing.T) {
 		c := nodetest.Start(t, 1)
 		request := api.EscrowRequest{Threshold: 2, CeremonyTerms: api.CeremonyTerms{Reason: stepMarker}}
 		for _, name := range []string{"x", "y"} {
-			identity, err := age.GenerateX25519Identity()
+			identity, err := testage.GenerateIdentity()
 			clustertest.Must(t, err)
 			person := api.EscrowPerson{Name: name, Recipient: identity.Recipient().String()}
 			request.People = append(request.People, person)

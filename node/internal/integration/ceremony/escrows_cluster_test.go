@@ -10,10 +10,9 @@ import (
 	"testing/synctest"
 	"time"
 
-	"filippo.io/age"
-
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testage"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
@@ -39,7 +38,7 @@ func openFor(c *nodetest.Cluster, people []string, written ...string) fsm.Ceremo
 
 func withNewKeys(c *nodetest.Cluster, people ...string) (persons []fsm.EscrowPerson) {
 	for _, name := range people {
-		identity, err := age.GenerateX25519Identity()
+		identity, err := testage.GenerateIdentity()
 		clustertest.Must(c.T, err)
 		persons = append(persons, fsm.EscrowPerson{Name: name, Recipient: identity.Recipient().String()})
 	}
