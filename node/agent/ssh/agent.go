@@ -5,10 +5,12 @@
 // Create an agent with [New], and serve it on a connection with ServeAgent from
 // golang.org/x/crypto/ssh/agent.
 //
-// The agent lists the newest usable version of each key under a prefix. Programs try only the
-// listed keys, but servers abort a login after six rejected keys. An older version is therefore
-// listed only if a file in [Config.Folder] contains its public key or a certificate for it. These keys sign
-// no certificates. A certificate authority needs an agent of its own: see [Config.Authority].
+// The agent signs with every enabled version of the keys under a prefix. Programs use only the keys that
+// it lists, but ssh tries them all, and servers abort a login after six rejected keys. So the agent lists each
+// key's newest version, and an older one only if a file in [Config.Folder] contains its public key or a
+// certificate for it. It lists all versions to ssh-keygen, which signs for git: see [New].
+//
+// These keys sign no certificates. A certificate authority needs an agent of its own: see [Config.Authority].
 //
 // While the cluster is unavailable, the agent responds promptly with a cached list, so that logins
 // with other keys are not delayed. Signing always requires the cluster.
@@ -46,7 +48,7 @@ type Config struct {
 	// Prefix restricts the agent to the keys whose names begin with it. If it is empty, DefaultPrefix is used.
 	Prefix string
 	// Authority, if not empty, is the key of a certificate authority, as NAME or NAME@VERSION. The agent then
-	// ignores Prefix, offers only that key, and signs only SSH certificates.
+	// ignores Prefix, and signs only SSH certificates. For NAME, it offers all enabled versions, newest first.
 	Authority string
 	// Folder, if not empty, is a directory of *.pub files in the format of ssh-keygen. Each file contains
 	// a certificate for a key, or the public key of an older version that should also be listed. The
@@ -74,6 +76,9 @@ type keyring struct {
 // New returns an agent that offers the keys which are visible through custodian. The agent is safe for
 // concurrent use. When ctx is done, its pending calls are cancelled, except that a request for the list
 // of keys continues in the background for up to a minute, to update the [Memory].
+//
+// To let git sign with a key's older versions, create an agent for each connection, and store the name of the
+// connected process in ctx with [agent.WithProgram].
 func New(ctx context.Context, custodian agent.Custodian, config Config) sshagent.ExtendedAgent {
 	if config.Prefix == "" {
 		config.Prefix = DefaultPrefix

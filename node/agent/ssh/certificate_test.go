@@ -64,10 +64,10 @@ func TestAnAuthorityIsNamedExactly(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, ref := range []string{"ssh/ca", "ssh/ca@1"} {
+	for ref, versions := range map[string]int{"ssh/ca": 2, "ssh/ca@1": 1} {
 		authority := keyssh.New(t.Context(), u.custodian, keyssh.Config{Authority: ref})
 		signers, err := authority.Signers()
-		if err != nil || len(signers) != 1 || string(ssh.MarshalAuthorizedKey(signers[0].PublicKey())) != u.public(ref) {
+		if err != nil || len(signers) != versions || string(ssh.MarshalAuthorizedKey(signers[0].PublicKey())) != u.public(ref) {
 			t.Fatalf("%s: %d signers, %v", ref, len(signers), err)
 		}
 		certificate := &ssh.Certificate{Key: hosts, CertType: ssh.UserCert, ValidPrincipals: []string{"root"}, ValidBefore: ssh.CertTimeInfinity}

@@ -35,9 +35,9 @@ type identity struct {
 
 // list returns the identities that the agent offers, sorted by key name. During an outage it uses cached versions.
 //
-// SSH servers abort a login after a few rejected keys, so list offers only the newest version of each key, and any
-// version for which Config.Folder contains a public key or a certificate. A version's certificates precede the
-// version itself, because programs try identities in the order listed.
+// SSH servers abort a login after a few rejected keys. To a program that may log in, list therefore offers only the
+// newest version of each key, and any version for which Config.Folder contains a public key or a certificate. A
+// version's certificates precede the version itself, because programs try identities in the order listed.
 func (k *keyring) list() ([]identity, error) {
 	// Memory calls k.load, and falls back to its cached list if the cluster is slow or unavailable.
 	usable, err := k.config.Memory.list(k.ctx, k.load)
@@ -47,7 +47,7 @@ func (k *keyring) list() ([]identity, error) {
 	fileKeys := k.readKeyDir()
 	var listed []identity
 	for _, id := range usable {
-		include := id.newest
+		include := id.newest || !k.mayLogIn()
 		for _, fileKey := range fileKeys {
 			if !keysEqual(underlyingKey(fileKey), id.public) {
 				continue
@@ -64,6 +64,15 @@ func (k *keyring) list() ([]identity, error) {
 		}
 	}
 	return listed, nil
+}
+
+// mayLogIn reports whether the agent's client may try the listed keys at a server. An authority's key signs no logins,
+// and ssh-keygen only searches the list for the public key that it was given.
+//
+// The protocol does not reveal why a client lists the keys: ssh announces a login only from OpenSSH 8.9, and many other
+// clients never do. A false process name gains nothing, because versions that are not listed sign too.
+func (k *keyring) mayLogIn() bool {
+	return k.config.Authority == "" && agent.ProgramOf(k.ctx).Name != "ssh-keygen"
 }
 
 // load fetches all usable versions of the signing keys, and replaces the cache k.byPublicKey with them. The result is

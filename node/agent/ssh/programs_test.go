@@ -177,6 +177,11 @@ func TestLogin(t *testing.T) {
 	t.Parallel()
 	u := newUser(t, api.KeyCreateRequest{Name: "ssh/host", Type: "ecdsa-p256"}, api.KeyCreateRequest{Name: "ssh/ec", Type: "ecdsa-p384"},
 		api.KeyCreateRequest{Name: "ssh/ed", Type: "ed25519"}, api.KeyCreateRequest{Name: "ssh/rsa", Type: "rsa-2048"})
+	for range 6 { // if these versions were listed, the server would give up before ssh reaches the other keys
+		if _, err := u.custodian.RotateKey(t.Context(), "ssh/ec"); err != nil {
+			t.Fatal(err)
+		}
+	}
 	port := u.serve("AuthorizedKeysFile " + u.folder + "/authorized_keys")
 	if out, err := u.login(port); err == nil {
 		t.Errorf("logged in without an authorized key: %s", out)
@@ -251,14 +256,18 @@ func TestGit(t *testing.T) {
 	if _, err := u.custodian.RotateKey(t.Context(), "ssh/git"); err != nil {
 		t.Fatal(err)
 	}
-	if out, err := sign(); err == nil {
-		t.Errorf("an older version is listed though no file names it: %s", out)
-	}
-	u.write("git-1.pub", first)
+	ctx := agent.WithProgram(t.Context(), agent.Program{Name: "ssh-keygen"})
+	u.socket = u.listen("keygen", keyssh.New(ctx, u.custodian, keyssh.Config{}))
 	if out, err := sign(); err != nil {
 		t.Fatalf("%v\n%s", err, out)
 	}
 	verify()
+	if _, err := u.client.Do(t.Context(), api.KeyDisable, api.KeyRequest{Key: "ssh/git@1"}, nil); err != nil {
+		t.Fatal(err)
+	}
+	if out, err := sign(); err == nil {
+		t.Errorf("a disabled version signs: %s", out)
+	}
 }
 
 // ssh-add lists the keys and can change nothing.
