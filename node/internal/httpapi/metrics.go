@@ -59,6 +59,10 @@ func newMetrics(s *Server) *metrics {
 		Name: "keycustodian_transit_refusals_total", Help: "Requests that the Transit port refused by itself.",
 	}, []string{"status", "reason"})
 	m.registry.MustRegister(m.TransitRefusals)
+	m.registry.MustRegister(prometheus.NewGaugeFunc(prometheus.GaugeOpts{
+		Name: "keycustodian_build_info", Help: "1, with the program's version as a label.",
+		ConstLabels: prometheus.Labels{"version": buildVersion()},
+	}, func() float64 { return 1 }))
 
 	m.deviceRegistry = prometheus.NewRegistry()
 	m.deviceRegistry.MustRegister(m.deviceOps, m.deviceLatency)

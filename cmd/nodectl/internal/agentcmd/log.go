@@ -67,7 +67,7 @@ type requestStats struct {
 func newRequestLog(w io.Writer, level slog.Level) *requestLog {
 	labels := []string{"protocol", "operation", "outcome"}
 	return &requestLog{
-		logger: slog.New(slog.NewTextHandler(service.NewLog(w), &slog.HandlerOptions{Level: level})),
+		logger: slog.New(service.NewTextHandler(service.NewLog(w), slog.HandlerOptions{Level: level})),
 		counts: map[requestKind]requestStats{},
 		total: prometheus.NewCounterVec(prometheus.CounterOpts{
 			Name: "keycustodian_agent_uses_total",

@@ -32,7 +32,7 @@ type Log struct {
 // NewLog returns a Log that writes to w. Its initial Logger writes to the Log itself, in text format.
 func NewLog(w io.Writer) *Log {
 	l := &Log{out: w}
-	l.Logger = slog.New(slog.NewTextHandler(l, nil))
+	l.Logger = slog.New(NewTextHandler(l, slog.HandlerOptions{}))
 	return l
 }
 

@@ -5,6 +5,7 @@ import (
 	"log/slog"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/service"
 )
 
 // Logger returns a logger that writes to w, with the level and format of the configuration.
@@ -18,12 +19,12 @@ func (c *Config) Logger(w io.Writer) (*slog.Logger, error) {
 	default:
 		return nil, cli.UsageErrorf("log-level %.40q must be debug, info, warn or error", c.LogLevel)
 	}
-	options := &slog.HandlerOptions{Level: level, ReplaceAttr: resolveManualPaths}
+	options := slog.HandlerOptions{Level: level, ReplaceAttr: resolveManualPaths}
 	switch c.LogFormat {
 	case "text":
-		return slog.New(slog.NewTextHandler(w, options)), nil
+		return slog.New(service.NewTextHandler(w, options)), nil
 	case "json":
-		return slog.New(slog.NewJSONHandler(w, options)), nil
+		return slog.New(slog.NewJSONHandler(w, &options)), nil
 	}
 	return nil, cli.UsageErrorf("log-format %.40q must be text or json", c.LogFormat)
 }
