@@ -3,7 +3,7 @@ package e2e
 // These scripts complete the recipes of the agent's pages, which show only the lines that concern keycustodian. A page's
 // lines replace KEY_LINES. Later scripts use the keys and files of earlier ones.
 const (
-	gitRecipe = `ssh-add -L > me.pub
+	gitRecipe = `nodectl key rotate ssh/me
 git init --quiet work
 git -C work -c gpg.format=ssh -c user.signingkey="key::$(cat me.pub)" -c user.name=me -c user.email=me@example.org \
     commit --quiet --allow-empty --gpg-sign --message signed

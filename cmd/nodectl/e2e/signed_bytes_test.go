@@ -32,7 +32,7 @@ openssl x509 -in issuing.pem -noout -pubkey | openssl pkey -pubin -outform der |
 
 ssh-keygen -q -t ed25519 -N '' -f user
 ssh-keygen -l -f user.pub | awk '{ print "want \"ssh-ed25519\"", $2 }'
-nodectl key public ssh/ca | ssh-keygen -i -m PKCS8 -f /dev/stdin > ca.pub
+nodectl key public ssh/ca --ssh > ca.pub
 approve & nodectl agent --wait --ssh-authority ssh/ca -- ssh-keygen -s ca.pub -U -I laptop -n alice -V +1h -O force-command=ls user.pub; wait
 echo by-ssh > file
 approve & nodectl agent --wait -- ssh-keygen -Y sign -n release -f ca.pub file; wait

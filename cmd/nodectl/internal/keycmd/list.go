@@ -2,7 +2,6 @@ package keycmd
 
 import (
 	"context"
-	"encoding/pem"
 	"fmt"
 	"io"
 	"slices"
@@ -215,27 +214,6 @@ report is printed on stderr or, with -o json, in the field last_uses.`,
 					report.print(a, "note")
 				}
 				return err
-			})
-		},
-	}
-}
-
-func keyPublic(a *cli.App) *cobra.Command {
-	return &cobra.Command{
-		Use: "public NAME", Short: "print the public key as SubjectPublicKeyInfo PEM", Args: cobra.ExactArgs(1),
-		Example: "  nodectl key public tables-2026 > tables.pub\n  nodectl key public tables-2026@1",
-		RunE: func(c *cobra.Command, args []string) error {
-			ctx, cancel := a.Context(c)
-			defer cancel()
-			if err := cli.CheckKeyRef(args[0]); err != nil {
-				return err
-			}
-			var found api.PublicKey
-			if err := a.Call(ctx, api.KeyPublic, api.KeyQuery{Key: args[0]}, &found); err != nil {
-				return err
-			}
-			return a.PrintResult(found, func(w io.Writer) {
-				w.Write(pem.EncodeToMemory(&pem.Block{Type: "PUBLIC KEY", Bytes: found.Public}))
 			})
 		},
 	}
