@@ -66,6 +66,7 @@ const (
 	KindAbort        Kind = 62 // cancel a request to create a key
 	KindAbortConfirm Kind = 63 // the object of the cancelled request has been deleted from the device
 	KindKeyWeak      Kind = 64 // a flaw in the device makes the key versions that it generated guessable
+	KindKeyEncrypted Kind = 91 // the device has encrypted a number of messages with a version
 
 	// Approval rules of keys.
 	KindRuleRestore Kind = 65 // reinstate a rule that was lost by restoring an older backup
@@ -83,7 +84,7 @@ const (
 	// Certificates, rotation schedules and attestations of keys.
 	KindKeyCertificate Kind = 75
 	KindKeySchedule    Kind = 76
-	KindKeyRotateDue   Kind = 77 // perform a scheduled rotation
+	KindKeyRotateDue   Kind = 77 // perform a rotation that is due
 	KindKeyAttest      Kind = 85
 
 	// Rewrapping keys after a rekey.
@@ -170,6 +171,7 @@ var kindSpecs = map[Kind]kindSpec{
 	KindAbort:        newKindSpec[Abort](1, exemptMaintenance, noKeyRule, effectNone),
 	KindAbortConfirm: newKindSpec[AbortConfirm](1, exemptMaintenance, noKeyRule, effectNone),
 	KindKeyWeak:      newKindSpec[KeyWeak](4, exemptMaintenance, noKeyRule, effectNone),
+	KindKeyEncrypted: newKindSpec[KeyEncrypted](EncryptionCountsSince, exemptMaintenance, noKeyRule, effectNone),
 	KindRuleRestore:  newKindSpec[RuleRestore](rulesSince, auditRequired, noKeyRule, effectApprovedChange),
 	KindKeyUsed:      newKindSpec[KeyUsed](rulesSince, auditRequired, noKeyRule, effectNone),
 	KindKeyImportAt:  newKindSpec[KeyImportAt](versionGapsSince, auditRequired, noKeyRule, effectVersionImported),

@@ -85,7 +85,7 @@ func TestCommandVersionsOfKinds(t *testing.T) {
 		10: {78, 79},
 		11: {84, 85},
 		13: {88, 90},
-		15: {4},
+		15: {4, 91},
 	}
 	for kind, name := range kindConstants(t) {
 		if since := fsm.MinCommandVersion(kind); since > fsm.CommandVersion || !slices.Contains(introduced[since], kind) {
@@ -127,7 +127,7 @@ func TestKindsOfUpkeep(t *testing.T) {
 	want := []fsm.Kind{
 		fsm.KindInit, fsm.KindVersionRaise, fsm.KindRecover, fsm.KindMemberPromote, fsm.KindMemberAddress, fsm.KindMemberRotateKey, fsm.KindMemberReport,
 		fsm.KindOldShareErased, fsm.KindDestroyConfirm, fsm.KindCover, fsm.KindCoverReset, fsm.KindAbort, fsm.KindAbortConfirm, fsm.KindKeyWeak,
-		fsm.KindDropFormer, fsm.KindTimeReset,
+		fsm.KindDropFormer, fsm.KindTimeReset, fsm.KindKeyEncrypted,
 	}
 	for kind, name := range kindConstants(t) {
 		if got := fsm.IsMaintenance(fsm.NewBody(kind)); got != slices.Contains(want, kind) {

@@ -134,9 +134,9 @@ func ValidateRotationInterval(millis int64) *Error {
 	return nil
 }
 
-// KeyRotateDue is the command with which a member performs a scheduled rotation. It is a
-// [KeyRotate] that fails unless the rotation is due. The new version restarts the schedule, so if
-// several members attempt the same rotation, only the first succeeds. Since command version 9.
+// KeyRotateDue is the command with which a member performs an automatic rotation. It is a [KeyRotate]
+// that fails unless the key's schedule is due, or [View.NeedsRotationByCount] applies. The new version ends
+// both conditions, so if several members attempt the same rotation, only the first succeeds. Since command version 9.
 type KeyRotateDue struct {
 	Rotate KeyRotate `cbor:"1,keyasint"`
 }
@@ -151,6 +151,10 @@ func (b *KeyRotateDue) apply(t *txn) (Value, *Error) {
 	key, err := t.authoriseAndGetKey(Rotate, b.Rotate.Name)
 	if err != nil {
 		return Value{}, err
+	}
+	if t.NeedsRotationByCount(key) {
+		t.auditReason = "its number of encryptions"
+		return b.Rotate.apply(t)
 	}
 	schedule, ok := t.Schedule(key.ID)
 	if !ok || schedule.Due > t.now || t.newestVersionState(key) != Enabled {

@@ -51,6 +51,7 @@ func story(t testing.TB) *lab {
 	l.must(user, b, &fsm.KeySchedule{Name: "app/two", Every: hour})
 	l.now += hour
 	l.self(a, l.rotateDue("app/two"))
+	l.self(b, &fsm.KeyEncrypted{Version: fsm.VersionRef{Key: l.createAESKey("busy").ID, N: 1}, Count: fsm.WarnAtEncryptions})
 	l.self(a, l.openCommand(l.importing("brought", true), a))
 	l.self(b, &fsm.CoverReset{Node: b.id, Serial: "node-b-device"})
 	lost := l.requestID()

@@ -32,6 +32,7 @@ type Tail struct {
 var partialReplayKinds = []Kind{
 	KindKeyCreate, KindKeyRotate, KindKeyRotateDue, KindKeyState, KindKeyMarkedState, KindKeyReasoned, KindKeyLabels,
 	KindKeyDelete, KindKeyUndelete, KindDestroy, KindDestroyConfirm, KindCover, KindCoverReset, KindMemberReport,
+	KindKeyEncrypted,
 	KindRecover, // an exception: the keys that it accesses without naming them are always loaded
 }
 

@@ -41,6 +41,7 @@ const (
 	// Indexes of key versions and keys.
 	indexPendingDeletions = "p" // versions that are pending deletion, by the time at which it is due
 	indexWeakVersions     = "w" // guessable versions that are enabled or disabled
+	indexHeavilyUsed      = "e" // enabled versions that have reached WarnAtEncryptions
 	indexTombstonesByNode = "a" // tombstones, by each node that has yet to confirm the destruction
 	indexKeysByLabel      = "l" // keys, by a short hash of each of their labels
 	indexKeysByClient     = "c" // keys, by the fingerprint of each client that their policy names
@@ -76,6 +77,9 @@ func indexKeysOf(r row) (keys []string) {
 		// r.Weak is the reason why the version can be guessed, if any.
 		if r.Weak != "" && (r.State == Enabled || r.State == Disabled) {
 			add(indexWeakVersions)
+		}
+		if r.Encryptions >= WarnAtEncryptions && r.State == Enabled {
+			add(indexHeavilyUsed)
 		}
 		if r.Imported != nil {
 			// These entries help to detect a second import of the same key. The identifiers include
