@@ -219,11 +219,11 @@ func ruleBoundNameError(name string) error {
 }
 
 // resolveImportType returns the type of the key in file. A bare blob may reveal only the family of its
-// key, such as RSA, in which case the caller must request a type. It is an error if the requested type
-// contradicts the file.
+// key, such as RSA, and a file may record only a size that several curves share. The caller must then request a
+// type. It is an error if the requested type contradicts the file.
 func resolveImportType(file *keyfile.Key, requested hsm.KeyType) (hsm.KeyType, error) {
 	switch {
-	case requested == "" && file.Type == "":
+	case requested == "" && (file.Type == "" || file.CurveAssumed):
 		return "", local.BadRequest("cannot determine the exact type of the %s key in the file: specify the type",
 			file.Family)
 	case requested == "":

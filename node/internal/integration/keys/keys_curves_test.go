@@ -106,12 +106,14 @@ func TestImportOfAFileWithoutItsCurve(t *testing.T) {
 			content, _ = file.Bytes()
 			request := api.KeyImportRequest{Name: string(keyType), File: content}
 			_, err = c.KeyImport(t.Context(), request)
+			wantErrorWith(t, err, "specify the type")
 			if keyType != hsm.ECDSAP256 {
-				wantErrorWith(t, err, "ecdsa-secp256k1, not ecdsa-p256")
-				request.Type = string(keyType)
+				request.Type = string(hsm.ECDSAP256)
 				_, err = c.KeyImport(t.Context(), request)
+				wantErrorWith(t, err, "ecdsa-secp256k1, not ecdsa-p256")
 			}
-			if err != nil {
+			request.Type = string(keyType)
+			if _, err := c.KeyImport(t.Context(), request); err != nil {
 				t.Errorf("%s: %v", keyType, err)
 			}
 		}
