@@ -78,6 +78,8 @@ type VersionInfo struct {
 	// Older indicates that the version predates the current DKEK. Anyone who has a former DKEK and a backup from
 	// that time can recover it.
 	Older bool
+	// Encryptions estimates how many messages an AES version has encrypted, in steps of 2^20. The limit is 2^32.
+	Encryptions uint64
 }
 
 // KeyFilter selects a page of keys.

@@ -115,6 +115,8 @@ type KeyVersion struct {
 	// Older is true if the version was created before a rekey introduced the current DKEK. Anyone with a former DKEK
 	// and a backup from that time can obtain the key.
 	Older bool `json:"older,omitempty"`
+	// Encryptions estimates how many messages an AES version has encrypted, in steps of 2^20. The limit is 2^32.
+	Encryptions uint64 `json:"encryptions,omitempty"`
 	// Mark is the tag of the KeyMarkRequest that disabled the version. Disabling the version in another way clears it.
 	Mark string `json:"mark,omitempty"`
 	// Certificate is set for a version that has a certificate chain.

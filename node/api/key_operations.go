@@ -49,7 +49,8 @@ func HashName(hash crypto.Hash) string {
 }
 
 // Item is one input of a batch request to sign, encrypt, decrypt or compute a MAC. A batch has 1 to 1000 items, which
-// all use the same key version. Limits and audit records count each item. A batch fails with the code "bad_request" if
+// all use the same key version, except that each ciphertext finds its own as a DecryptRequest describes.
+// Limits and audit records count each item. A batch fails with the code "bad_request" if
 // the operation requires approvals. In that case, send a separate request for each input.
 type Item struct {
 	// Input is the digest, message, plaintext or ciphertext.
@@ -103,7 +104,7 @@ type SignResponse struct {
 
 // VerifyRequest verifies a signature with the public key from the replicated state.
 type VerifyRequest struct {
-	// Key is NAME or NAME@VERSION.
+	// Key is NAME@VERSION, or NAME for any enabled version.
 	Key string `json:"key"`
 	// Input is the digest, or the whole message for Ed25519.
 	Input []byte `json:"input"`
@@ -119,7 +120,7 @@ type VerifyRequest struct {
 type VerifyResponse struct {
 	// Valid is true if the signature is valid.
 	Valid bool `json:"valid"`
-	// Version is the key version that was used.
+	// Version is the key version that made a valid signature. Otherwise it is the requested or the newest version.
 	Version uint32 `json:"version"`
 }
 
@@ -145,7 +146,7 @@ type EncryptRequest struct {
 
 // EncryptResponse contains the ciphertext.
 type EncryptResponse struct {
-	// Version is the key version that was used. Store it with the ciphertext.
+	// Version is the key version that was used. To decrypt faster after a rotation, store it with the ciphertext.
 	Version uint32 `json:"version"`
 	// Ciphertext consists of a 12-byte nonce, the encrypted data and a 16-byte tag for AES. For RSA, it is as
 	// long as the modulus.
@@ -156,7 +157,8 @@ type EncryptResponse struct {
 
 // DecryptRequest decrypts a ciphertext.
 type DecryptRequest struct {
-	// Key is NAME or NAME@VERSION.
+	// Key is NAME@VERSION, or NAME for any enabled version. With the scheme "pkcs1v15", or if the key requires approval,
+	// NAME selects only the newest version.
 	Key string `json:"key"`
 	// Ciphertext is the ciphertext from an encrypt response, of at most 262172 bytes.
 	Ciphertext []byte `json:"ciphertext"`
@@ -173,7 +175,7 @@ type DecryptRequest struct {
 
 // DecryptResponse contains the plaintext.
 type DecryptResponse struct {
-	// Version is the key version that was used.
+	// Version is the key version that was used. For a batch, it is that of the first item.
 	Version   uint32 `json:"version"`
 	Plaintext []byte `json:"plaintext"`
 	// Results contains the outcomes of the request's Items.

@@ -50,13 +50,13 @@ func (c *Client) Keys(ctx context.Context, query api.KeyListQuery) iter.Seq2[api
 	}
 }
 
-// Encrypt encrypts up to api.MaxMessage bytes with AES-GCM or, for an RSA key, uses OAEP with SHA-256. Store the
-// returned key version with the ciphertext, because Decrypt needs it in the name, as in NAME@2.
+// Encrypt encrypts up to api.MaxMessage bytes with AES-GCM or, for an RSA key, uses OAEP with SHA-256.
 func (c *Client) Encrypt(ctx context.Context, name string, plaintext, additional []byte) (api.EncryptResponse, error) {
 	return c.KeyEncrypt(ctx, api.EncryptRequest{Key: name, Plaintext: plaintext, Additional: additional})
 }
 
 // Decrypt decrypts a ciphertext from [Client.Encrypt]. additional must be the data that was passed to Encrypt.
+// Unless name specifies a version, as in NAME@2, the node tries the enabled versions: see [api.DecryptRequest].
 func (c *Client) Decrypt(ctx context.Context, name string, ciphertext, additional []byte) ([]byte, error) {
 	response, err := c.KeyDecrypt(ctx, api.DecryptRequest{Key: name, Ciphertext: ciphertext, Additional: additional})
 	return response.Plaintext, err

@@ -112,14 +112,19 @@ func (im *importer) recordLoss(ctx context.Context, q api.RetireRequest) error {
 	return im.call(ctx, api.DeviceRetire, q, new(api.Ack))
 }
 
-// noteExposure adds a note if the backup's version v, which the cluster has as target, is weak or older than the DKEK.
-// It is also called for versions that were imported earlier, so that a repeated import does not hide the risk.
+// noteExposure adds a note if the backup's version v, which the cluster has as target, is weak, heavily used, or older
+// than the DKEK. It is also called for versions that were imported earlier, so that a repeated import does not hide
+// the risk.
 func (im *importer) noteExposure(name string, v *fsm.Version, target api.KeyVersion) {
 	if target.Gone() {
 		return
 	}
 	if v.Weak != "" {
 		im.addNote(name, v.N, "the backup marks this key as weak: replace it")
+	}
+	if v.Encryptions >= fsm.WarnAtEncryptions {
+		im.addNote(name, v.N, "this version has used much of the 2^32 encryptions that AES-GCM permits, "+
+			"and the count starts again here: encrypt only with a newer version")
 	}
 	if target.Older {
 		im.addNote(name, v.N,

@@ -138,6 +138,9 @@ func VersionState(v api.KeyVersion) string {
 	if v.Certificate != nil {
 		text += ", certificate until " + words.Time(v.Certificate.ExpiresAt)
 	}
+	if v.Encryptions > 0 && !v.Gone() {
+		text += fmt.Sprintf(", about %d million encryptions", v.Encryptions/1e6)
+	}
 	if v.Older { // created before the last rekey
 		text += ", older than the DKEK (a former DKEK can unwrap it from old backups)"
 	}

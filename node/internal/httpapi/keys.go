@@ -166,7 +166,7 @@ func (r *request) versionToWire(v keys.VersionDetails) api.KeyVersion {
 	wire := api.KeyVersion{
 		Number: uint32(v.Number), State: versionStateToWire(v.State), Public: v.Public, CreatedAt: v.Created.UTC(),
 		KCV: v.KCV.String(), BlobKind: v.BlobKind, Weak: v.Weak, Mark: v.Mark, Older: v.Older,
-		Adopted: v.Adopted,
+		Adopted: v.Adopted, Encryptions: v.Encryptions,
 	}
 	if v.Imported != (dkek.Hash{}) {
 		wire.Imported = v.Imported.String()

@@ -2,6 +2,7 @@ package httpapi
 
 import (
 	"context"
+	"fmt"
 	"math"
 	"time"
 
@@ -48,4 +49,21 @@ func scheduleWarnings(w *warnings, view *fsm.View, now time.Time, counts *api.Ke
 		"the scheduled rotation of %s is paused, because the newest version is deleted: %s. "+
 			"To resume it, run nodectl key rotate NAME",
 		words.Count(stalled.count, "key"), stalled)
+}
+
+// encryptionCountWarning warns of the AES key versions that approach or have reached their limit of encryptions, and
+// with which callers still encrypt.
+func encryptionCountWarning(w *warnings, view *fsm.View, now time.Time) {
+	var versions examples
+	for version := range view.HeavilyUsedVersions() {
+		if key, ok := view.KeyByID(version.Key); ok && keys.StillEncrypts(view, key, version, now) {
+			versions.add(func() string {
+				return fmt.Sprintf("%s@%d (%d%%)", key.Name, version.N, 100*version.Encryptions/fsm.MaxEncryptions)
+			})
+		}
+	}
+	w.addIf(api.TopicRotation, versions.count > 0,
+		"%s used much of the 2^32 encryptions that AES-GCM permits: %s. At 50%%, a key without an approval rule is "+
+			"rotated. At 100%%, the version only decrypts. Run nodectl key rotate NAME, and encrypt with the newest version",
+		words.Count(versions.count, "key version has", "key versions have"), versions)
 }

@@ -235,6 +235,7 @@ func (s *Server) keyWarnings(w *warnings, view *fsm.View, status *api.Status) {
 	certificateWarnings(w, view, s.node.AgreedTime(), &status.Keys)
 	uncertifiedWarning(w, view)
 	scheduleWarnings(w, view, s.node.AgreedTime(), &status.Keys)
+	encryptionCountWarning(w, view, s.node.AgreedTime())
 	limitWarnings(w, view)
 	w.addIf(api.TopicCopies, status.Keys.Short > 0,
 		"%s on fewer devices than the policy requires. If too few devices are left, such keys cannot be rotated: "+

@@ -71,7 +71,7 @@ func (k *Keys) Rotate(ctx context.Context, caller local.Caller, name string, req
 	return k.rotate(ctx, caller, name, requestID, false /* scheduled */)
 }
 
-// rotate implements [Keys.Rotate] and scheduled rotations. If scheduled is set and no rotation is due
+// rotate implements [Keys.Rotate] and automatic rotations. If scheduled is set and no rotation is due
 // in the latest state, it adds no version and returns the number of the newest one.
 func (k *Keys) rotate(
 	ctx context.Context, caller local.Caller, name string, requestID fsm.RequestID, scheduled bool,

@@ -48,9 +48,10 @@ type Keys struct {
 	peerLoads        *balance.PeerLoads // the estimated load of the other nodes' devices
 	latencyDeviation balance.Deviation  // how much longer than expected operations usually take
 
-	lostSkips    lostSkipCache   // members to skip when searching for versions that a restore dropped
-	attachments  attachmentStore // the messages to be signed, for approvers to inspect
-	slotPairLock wait.Lock       // serialises key creations while they wait for the two slots that each needs
+	encryptions  encryptionCounter // the encryptions that this node has yet to add to the replicated counts
+	lostSkips    lostSkipCache     // members to skip when searching for versions that a restore dropped
+	attachments  attachmentStore   // the messages to be signed, for approvers to inspect
+	slotPairLock wait.Lock         // serialises key creations while they wait for the two slots that each needs
 }
 
 // Config holds the dependencies and settings of [Keys].
@@ -105,6 +106,7 @@ func (k *Keys) Start(membership *local.Membership) {
 	// quorum confirm that the copy is up to date.
 	k.node.Go(k.node.ConfirmStateLoop)
 	k.startRotationScheduler()
+	k.node.StartChangeLoop(nil /* no trigger but the timer */, encryptionReportInterval, k.commitEncryptions)
 	// The device's utilisation must be sampled at regular intervals, so it shares this loop's timer.
 	k.node.Go(func(ctx context.Context) { k.OperationLog.flushLoop(ctx, k.device.SampleUtilisation) })
 }
@@ -177,6 +179,8 @@ type VersionDetails struct {
 	Weak     string        // why the key can be guessed; empty if no weakness is known
 	Mark     string        // the tag with which it was disabled, if any; see Keys.SetDisabledWithMark
 	Older    bool          // whoever has an earlier DKEK may be able to obtain the key
+
+	Encryptions uint64 // see [fsm.Version.Encryptions]
 }
 
 // RequestID identifies a change, so that a retry does not apply the change twice.
@@ -325,6 +329,8 @@ func describeVersion(view *fsm.View, v *fsm.Version) VersionDetails {
 		Mark:     v.Mark,
 		Older:    view.IsOlder(v),
 		Adopted:  v.Adopted,
+
+		Encryptions: v.Encryptions,
 	}
 	if v.Imported != nil {
 		details.Imported = v.Imported.Source

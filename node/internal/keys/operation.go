@@ -20,7 +20,7 @@ import (
 // This file performs cryptographic operations with keys. An operation passes through these layers:
 //
 //  1. [Keys.performAndAudit], or [Keys.PerformBatch] for a batch, logs and audits the outcome.
-//  2. [Keys.performWithRotationRetry] retries if this node had missed a rotation of the key.
+//  2. [Keys.performWithMatchingVersion] finds the version that produced a ciphertext or signature.
 //  3. [Keys.authoriseAndRoute] checks permissions and limits, and obtains any required approvals.
 //  4. [Keys.routeOnce] uses this node's device, or has [Keys.routeToFastest] choose among the devices
 //     of all members.
@@ -112,44 +112,21 @@ func (k *Keys) performAndAudit(ctx context.Context, caller local.Caller, op Oper
 	if err := k.node.AuditErr(); err != nil {
 		return OperationResult{}, err
 	}
-	result, err := k.performWithRotationRetry(ctx, caller, op, number, nil /* trace */, nil /* cache */)
+	result, err := k.performWithMatchingVersion(ctx, caller, op, number, nil /* trace */, nil /* cache */)
 	k.logResults(ctx, caller, &op, number, []ItemResult{{result, err}})
 	return k.AuditResult(ctx, caller, nil /* forwardedBy */, op.Key, number, op.Verb, result, err)
 }
 
-// performWithRotationRetry performs op, and retries it once if this node turns out to have missed a
-// rotation of the key. Suppose that the caller names no version, and passes a ciphertext or signature
-// that another node made with the new version. This node would use the previous version, so the
-// decryption or verification would fail.
-//
-// trace may be nil. cache lets the items of a batch share one authorisation, and is otherwise nil.
-func (k *Keys) performWithRotationRetry(ctx context.Context, caller local.Caller, op Operation, number uint64,
-	trace *RouteTrace, cache *batchAuthCache) (OperationResult, error) {
-	result, err := k.authoriseAndRoute(ctx, caller, op, number, trace, cache)
-	badSignature := err == nil && op.Verb == fsm.Verify && !result.Valid
-	mayBeWrongVersion := badSignature || errors.Is(err, hsm.ErrDecryption)
-	if number != noVersion || !mayBeWrongVersion {
-		return result, err
-	}
-	rotated := k.catchUpAndDetectRotation(ctx, op.Key, result.Version)
-	if !rotated {
-		return result, err
-	}
-	return k.authoriseAndRoute(ctx, caller, op, number, trace, cache)
-}
-
 // logResults updates the record of the key's last use, and counts results in the operation log. A result
 // that came from another member is not counted here, because that member counts it. Consecutive successes
-// on the same node are recorded together, which makes large batches cheaper.
+// with the same version and node are recorded together, which makes large batches cheaper.
 func (k *Keys) logResults(ctx context.Context, caller local.Caller, op *Operation, number uint64,
 	results []ItemResult) {
 	for len(results) > 0 {
 		first := results[0]
 		count := 1
-		if first.Err == nil {
-			for count < len(results) && results[count].Err == nil && results[count].Node == first.Node {
-				count++
-			}
+		for count < len(results) && results[count].succeededLike(first) {
+			count++
 		}
 		k.recordLastUse(caller, op, first.Version, first.Err)
 		if k.wasHandledLocally(first.OperationResult) {
@@ -159,20 +136,6 @@ func (k *Keys) logResults(ctx context.Context, caller local.Caller, op *Operatio
 		}
 		results = results[count:]
 	}
-}
-
-// catchUpAndDetectRotation catches up with the latest state, and reports whether the named key has a version newer
-// than the given one. It returns false if version is 0 or no quorum confirms the state.
-func (k *Keys) catchUpAndDetectRotation(ctx context.Context, name string, version uint64) bool {
-	if !k.node.HasQuorum() {
-		return false
-	}
-	view, err := k.node.BatchedLatestView(ctx)
-	if err != nil {
-		return false
-	}
-	key, ok := view.Key(name)
-	return ok && version != 0 && key.Newest > version
 }
 
 // wasHandledLocally reports whether result did not come from another member. If it did, that member
@@ -325,6 +288,11 @@ func (k *Keys) authoriseInView(view *fsm.View, age time.Duration, caller local.C
 		computed, err := op.performWithPublicKey(publicKey)
 		result.Output, result.Valid = computed.Output, computed.Valid
 		return nil, result, err
+	}
+	if op.Verb == fsm.Encrypt {
+		if err := k.encryptions.checkLimit(key, version); err != nil {
+			return nil, result, err
+		}
 	}
 
 	rule, err := k.ruleRequiringApproval(view, key, version, op.Verb)

@@ -46,8 +46,15 @@ type ItemResult struct {
 	Err error
 }
 
+// succeededLike reports whether r and other are both successes, with the same version and on the same node.
+func (r ItemResult) succeededLike(other ItemResult) bool {
+	bothSucceeded := r.Err == nil && other.Err == nil
+	return bothSucceeded && r.Version == other.Version && r.Node == other.Node
+}
+
 // PerformBatch performs the operation for each item of b, which must have at least one. The first
-// item determines the key version for the others, which may run concurrently.
+// item determines the key version for the others, which may run concurrently. However, each ciphertext
+// finds its own version (see operation_versions.go).
 //
 // An error means that the batch was rejected as a whole. Otherwise the results correspond to a
 // non-empty prefix of b.Items, which is shorter than b.Items if the batch stopped early.
@@ -140,7 +147,9 @@ func (b *batchRun) performFirstItem(ctx context.Context, trace *RouteTrace) (wor
 	if !proceed || remainingItems == 0 {
 		return 0
 	}
-	b.version = max(b.version, b.results[0].Version) // replaces 0 with the version that was used
+	if !b.searchesVersions() {
+		b.version = max(b.version, b.results[0].Version) // replaces 0 with the version that was used
+	}
 
 	remainingWork := time.Since(b.startedAt) * time.Duration(remainingItems)
 	parallelism := k.parallelism(b.Here) // how many operations the devices can perform at a time
@@ -189,7 +198,7 @@ func (b *batchRun) performItem(ctx context.Context, i int, trace *RouteTrace) (p
 	if b.Partial {
 		ctx = limit.ItemContext(ctx) // charge the caller's limits for this item alone
 	}
-	result, err := b.keys.performWithRotationRetry(ctx, b.caller, op, b.version, trace, b.authCache)
+	result, err := b.keys.performWithMatchingVersion(ctx, b.caller, op, b.version, trace, b.authCache)
 	b.results[i] = ItemResult{result, err}
 
 	if b.Partial {

@@ -111,6 +111,9 @@ func (k *Keys) loadAndOperate(ctx context.Context, auth *authorisedOp, op *Opera
 		if err != nil {
 			return err
 		}
+		if op.Verb == fsm.Encrypt {
+			k.encryptions.sample(auth.version.Ref())
+		}
 		result.Output, err = dev.PerformOperation(ctx, loaded, device.Operation{
 			Verb:           op.Verb,
 			Version:        auth.version,

@@ -3,6 +3,7 @@ package keys
 import (
 	"context"
 	"errors"
+	"iter"
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
@@ -11,9 +12,11 @@ import (
 )
 
 // A key can have a schedule for automatic rotation, and the replicated state records when its next
-// rotation is due. The Raft leader is not in charge of these rotations, because its device may not
-// support the key's type. Instead, the members whose devices can hold the key take turns. Each computes
-// from the agreed time whose turn it is, so they exchange no messages about it.
+// rotation is due. An AES key also becomes due by its number of encryptions (see encryption_count.go).
+//
+// The Raft leader is not in charge of these rotations, because its device may not support the key's
+// type. Instead, the members whose devices can hold the key take turns. Each computes from the agreed
+// time whose turn it is, so they exchange no messages about it.
 
 const (
 	// rotationCheckInterval is how often a node checks for rotations that are due.
@@ -76,7 +79,7 @@ func (k *Keys) startRotationScheduler() {
 // the cluster is being rebuilt from a backup.
 func (k *Keys) rotateDueKeys(ctx context.Context, failedAt map[fsm.KeyID]time.Time) {
 	view := k.node.View()
-	for key, schedule := range view.DueRotations(k.node.CurrentLogTime(view)) {
+	for key, dueAt := range k.dueKeys(view) {
 		if ctx.Err() != nil || !k.node.HasQuorum() || view.Rebuilding() {
 			return
 		}
@@ -84,7 +87,7 @@ func (k *Keys) rotateDueKeys(ctx context.Context, failedAt map[fsm.KeyID]time.Ti
 			continue
 		}
 		// MayRotate is false if a limit on the number of versions has been reached.
-		if !k.hasRotationTurn(view, key, schedule) || !view.MayRotate(key) {
+		if !k.hasRotationTurn(view, key, dueAt) || !view.MayRotate(key) {
 			continue
 		}
 
@@ -103,13 +106,35 @@ func (k *Keys) rotateDueKeys(ctx context.Context, failedAt map[fsm.KeyID]time.Ti
 		// example because another member has performed it.
 		if err != nil && ctx.Err() == nil && k.isRotationDue(k.node.View(), key) {
 			failedAt[key.ID] = time.Now()
-			k.node.Logger().Warn("keys: a scheduled rotation failed, will retry", "key", key.Name, "reason", err)
+			k.node.Logger().Warn("keys: an automatic rotation failed, will retry", "key", key.Name, "reason", err)
 		}
 	}
 }
 
-// isRotationDue reports whether key has a schedule whose next rotation time has been reached.
+// dueKeys yields the keys for which [Keys.isRotationDue] holds. With each comes the log time from which the members
+// count their turns.
+func (k *Keys) dueKeys(view *fsm.View) iter.Seq2[*fsm.Key, int64] {
+	return func(yield func(*fsm.Key, int64) bool) {
+		for version := range view.HeavilyUsedVersions() {
+			key, ok := view.KeyByID(version.Key)
+			isDue := ok && version.N == key.Newest && view.NeedsRotationByCount(key)
+			if isDue && !yield(key, version.Created) {
+				return
+			}
+		}
+		for key, schedule := range view.DueRotations(k.node.CurrentLogTime(view)) {
+			if !yield(key, schedule.Due) {
+				return
+			}
+		}
+	}
+}
+
+// isRotationDue reports whether key needs an automatic rotation, by its number of encryptions or by its schedule.
 func (k *Keys) isRotationDue(view *fsm.View, key *fsm.Key) bool {
+	if view.NeedsRotationByCount(key) {
+		return true
+	}
 	schedule, ok := view.Schedule(key.ID)
 	return ok && schedule.Due <= k.node.CurrentLogTime(view)
 }
@@ -120,7 +145,7 @@ func (k *Keys) isRotationDue(view *fsm.View, key *fsm.Key) bool {
 //
 // Members can disagree about whose turn it is. That is harmless, because the state machine accepts
 // only the first version that is proposed for a due rotation.
-func (k *Keys) hasRotationTurn(view *fsm.View, key *fsm.Key, schedule *fsm.Schedule) bool {
+func (k *Keys) hasRotationTurn(view *fsm.View, key *fsm.Key, dueAt int64) bool {
 	newest, ok := view.Version(key.ID, key.Newest)
 	if !ok {
 		return false
@@ -134,7 +159,7 @@ func (k *Keys) hasRotationTurn(view *fsm.View, key *fsm.Key, schedule *fsm.Sched
 
 	// The turn advances by one member for each rotationTurnDuration that the rotation is overdue. The
 	// first byte of the key's ID selects the member that starts, which spreads the keys over the members.
-	overdueMillis := max(0, k.node.CurrentLogTime(view)-schedule.Due)
+	overdueMillis := max(0, k.node.CurrentLogTime(view)-dueAt)
 	turn := int64(key.ID[0]) + overdueMillis/rotationTurnDuration.Milliseconds()
 	return candidates[turn%int64(len(candidates))].ID == k.node.ID()
 }
