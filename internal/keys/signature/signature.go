@@ -1,17 +1,15 @@
-// Package signature parses and verifies signatures in the encodings that other programs commonly produce.
+// Package signature parses and verifies signatures in their standard binary formats.
 //
 // [Verify] accepts a signature only if the key has signed the input. However, one signature can have several
 // valid encodings, so never compare signatures by their bytes.
 package signature
 
 import (
-	"bytes"
 	"crypto"
 	"crypto/ecdsa"
 	"crypto/ed25519"
 	"crypto/rsa"
 	"encoding/asn1"
-	"encoding/hex"
 	"errors"
 	"fmt"
 	"math/big"
@@ -19,7 +17,6 @@ import (
 	"filippo.io/mldsa"
 
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
-	"github.com/keycustodian/keycustodian/internal/text/textfile"
 )
 
 // ErrFormat indicates that the input is not in a signature format that matches the key's type and size.
@@ -28,23 +25,14 @@ var ErrFormat = errors.New("invalid signature format for this key")
 // ecdsaSignature is the ASN.1 structure of an ECDSA signature.
 type ecdsaSignature struct{ R, S *big.Int }
 
-// Parse decodes the signature in content and returns it in the format that devices produce: DER for ECDSA, and raw
-// bytes for other algorithms. It does not verify the signature.
+// Parse returns a signature in the format that devices produce: DER for ECDSA, and raw bytes for other algorithms. It
+// does not verify the signature.
 //
-// For ECDSA, Parse also accepts the concatenation r||s, which JSON Web Signature (JWS) uses. Any signature may be
-// encoded as base64, hexadecimal, PEM, or JSON with a "signature" field. A binary signature may be followed by up
-// to two line endings. The error wraps [ErrFormat] and reports the actual length and the expected format.
+// For ECDSA, Parse also accepts the concatenation r||s, which JSON Web Signature (JWS) uses. The error wraps
+// [ErrFormat] and reports the actual length and the expected format.
 func Parse(public crypto.PublicKey, content []byte) ([]byte, error) {
-	// A lone \r is not trimmed, because it may be the last byte of the signature.
-	for _, suffix := range []string{"", "\n", "\r\n", "\n\n", "\r\n\r\n"} {
-		if signature := parseBinary(public, bytes.TrimSuffix(content, []byte(suffix))); signature != nil {
-			return signature, nil
-		}
-	}
-	for _, decoded := range textfile.DecodeCandidates(content, "signature") {
-		if signature := parseBinary(public, decoded); signature != nil {
-			return signature, nil
-		}
+	if signature := parseBinary(public, content); signature != nil {
+		return signature, nil
 	}
 	return nil, fmt.Errorf("%w: the input has %d bytes, but %s",
 		ErrFormat, len(content), describeExpectedFormat(public))
@@ -78,10 +66,9 @@ func parseBinary(public crypto.PublicKey, raw []byte) []byte {
 			return raw
 		}
 
-		// Try r||s. Hexadecimal text is rejected even if its length matches, because it may encode a shorter
-		// signature.
+		// Try r||s.
 		size := fieldSize(key)
-		if len(raw) != 2*size || isHex(raw) {
+		if len(raw) != 2*size {
 			return nil
 		}
 		der, err := asn1.Marshal(ecdsaSignature{new(big.Int).SetBytes(raw[:size]), new(big.Int).SetBytes(raw[size:])})
@@ -103,11 +90,6 @@ func parseBinary(public crypto.PublicKey, raw []byte) []byte {
 		}
 	}
 	return nil
-}
-
-func isHex(raw []byte) bool {
-	_, err := hex.Decode(make([]byte, len(raw)/2), raw)
-	return err == nil
 }
 
 // Verify reports whether signature is a valid signature of input. It accepts every format that [Parse] accepts.

@@ -10,10 +10,6 @@ import (
 	"crypto/rsa"
 	"crypto/sha256"
 	"encoding/asn1"
-	"encoding/base64"
-	"encoding/hex"
-	"encoding/json"
-	"encoding/pem"
 	"errors"
 	"fmt"
 	"math/big"
@@ -21,7 +17,6 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/internal/keys/signature"
-	"github.com/keycustodian/keycustodian/internal/text/textfile/textfiletest"
 )
 
 type signer struct {
@@ -84,25 +79,7 @@ func TestVerify(t *testing.T) {
 
 func formsOf(t *testing.T, public crypto.PublicKey, raw []byte) map[string][]byte {
 	t.Helper()
-	object, err := json.MarshalIndent(map[string]any{"key": "k", "signature": raw}, "", "  ")
-	if err != nil {
-		t.Fatal(err)
-	}
-	var colons []string
-	for _, b := range raw {
-		colons = append(colons, fmt.Sprintf("%02X", b))
-	}
-	forms := map[string][]byte{
-		"raw": raw, "a newline": append(bytes.Clone(raw), '\n'), "a line end of Windows": append(bytes.Clone(raw), "\r\n"...),
-		"base64url": []byte(base64.RawURLEncoding.EncodeToString(raw)), "JSON": object, "colons": []byte(strings.Join(colons, ":")),
-		"PEM": pem.EncodeToMemory(&pem.Block{Type: "SIGNATURE", Bytes: raw}), "quotes": []byte(`"` + base64.StdEncoding.EncodeToString(raw) + `"`),
-	}
-	for how, saved := range textfiletest.Variants(base64.StdEncoding.EncodeToString(raw) + "\n") {
-		forms["base64, "+how] = saved
-	}
-	for how, saved := range textfiletest.Variants(hex.EncodeToString(raw) + "\n") {
-		forms["hexadecimal, "+how] = saved
-	}
+	forms := map[string][]byte{"raw": raw}
 	if key, ok := public.(*ecdsa.PublicKey); ok {
 		var numbers struct{ R, S *big.Int }
 		if _, err := asn1.Unmarshal(raw, &numbers); err != nil {
@@ -110,8 +87,7 @@ func formsOf(t *testing.T, public crypto.PublicKey, raw []byte) map[string][]byt
 		}
 		size := (key.Curve.Params().BitSize + 7) / 8
 		plain := append(numbers.R.FillBytes(make([]byte, size)), numbers.S.FillBytes(make([]byte, size))...)
-		forms["r||s"], forms["r||s in base64url"] = plain, []byte(base64.RawURLEncoding.EncodeToString(plain))
-		forms["r||s in hexadecimal"] = []byte(hex.EncodeToString(plain))
+		forms["r||s"] = plain
 	}
 	return forms
 }
@@ -127,8 +103,7 @@ func FuzzRead(f *testing.F) {
 		f.Fatal(err)
 	}
 	f.Add(good)
-	f.Add([]byte(base64.StdEncoding.EncodeToString(good)))
-	f.Add([]byte(`{"signature": "AAAA"}`))
+	f.Add(make([]byte, 64))
 	f.Fuzz(func(t *testing.T, content []byte) {
 		read, err := signature.Parse(key.Public(), content)
 		if err != nil {

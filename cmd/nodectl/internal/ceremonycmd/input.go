@@ -141,10 +141,7 @@ func hashFile(
 	case fsm.ActionDerive:
 		content, err = a.ReadPeerKey(ctx, path, "pass the peer's public key with --file")
 	case fsm.ActionDecrypt:
-		content, err = a.ReadInput(ctx, path, api.MaxCiphertext, "pass the ciphertext with --file")
-		if decoded := textfile.DecodeCandidates(content, "ciphertext"); len(decoded) > 0 {
-			content = decoded[0]
-		}
+		content, _, err = a.ReadCiphertext(ctx, path)
 	default:
 		return cli.ReadInputFunc(ctx, a, path, func(r io.Reader) ([]byte, error) {
 			_, err := io.Copy(io.MultiWriter(digest, messageCopy), r)

@@ -84,14 +84,11 @@ func parseBundle(content []byte) (api.Attestation, error) {
 	return b.Attestation, nil
 }
 
-// parseRoot parses a root certificate in binary, hexadecimal, base64 or PEM. Anyone can create a root with the vendor's
+// parseRoot parses a root certificate in binary, hexadecimal or base64. Anyone can create a root with the vendor's
 // name, so it accepts only the vendor's own, and test roots, whose results are marked as proving nothing.
 func parseRoot(content []byte) (*cvc.Root, error) {
-	// The first candidate is the most likely decoding. "root" is the field to decode if the file is JSON.
-	if decoded := textfile.DecodeCandidates(content, "root"); len(decoded) > 0 {
-		content = decoded[0]
-	}
-	root, err := cvc.ParseRoot(content)
+	der, _ := cli.DecodeValue(content)
+	root, err := cvc.ParseRoot(der)
 	if err != nil {
 		return nil, err
 	}

@@ -113,7 +113,7 @@ func TestRootsAsPeopleSaveThem(t *testing.T) {
 	raw := applet.TestRoot()
 	for _, saved := range []string{
 		string(raw), string(raw) + "\r\n", fmt.Sprintf("\uFEFF%X\r\n", raw), fmt.Sprintf("% x", raw),
-		base64.StdEncoding.EncodeToString(raw), string(pem.EncodeToMemory(&pem.Block{Type: "CV CERTIFICATE", Bytes: raw})),
+		base64.StdEncoding.EncodeToString(raw),
 	} {
 		if root, err := parseRoot([]byte(saved)); err != nil || root.SHA256 != sha256.Sum256(raw) {
 			t.Errorf("%.30q: %v", saved, err)

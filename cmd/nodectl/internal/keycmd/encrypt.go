@@ -18,7 +18,6 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/secret"
-	"github.com/keycustodian/keycustodian/internal/text/textfile"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -50,12 +49,13 @@ func keyEncrypt(a *cli.App) *cobra.Command {
 	var f fileFlags
 	c := &cobra.Command{
 		Use: "encrypt NAME --in FILE --out FILE", Short: "encrypt a file",
-		Long: `Encrypts a file, and prints on stderr which key version was used. Store that number
-with the ciphertext, and decrypt with NAME@VERSION.
+		Long: `Encrypts a file with the newest version of a key, or with NAME@VERSION.
 
-With an AES key, the device encrypts up to 256 KiB, and the output is
-nonce(12) || ciphertext || tag(16). With an RSA key, nodectl encrypts locally with
-the public key, using OAEP with SHA-256.`,
+With an AES key, the device encrypts up to 256 KiB. The output is a line that names the
+version: vault:vVERSION: and the base64 of nonce(12) || ciphertext || tag(16). With
+-o json, the version and those bytes are separate fields.
+
+With an RSA key, nodectl encrypts locally with the public key, using OAEP with SHA-256.`,
 		Example: `  nodectl key encrypt db/backup --in data.key --out data.key.enc`,
 		Args:    cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
@@ -90,9 +90,16 @@ the public key, using OAEP with SHA-256.`,
 				}
 
 				name := keyName(args[0])
-				return a.WriteResult(f.out, cli.Result{Key: name, Version: response.Version,
+				result := cli.Result{Key: name, Version: response.Version,
 					Field: "ciphertext", Bytes: response.Ciphertext,
-					SuccessMessage: fmt.Sprintf("encrypted with %s@%d", name, response.Version)})
+					SuccessMessage: fmt.Sprintf("encrypted with %s@%d", name, response.Version)}
+				// key.Type may be unknown, but RSA's padding is always longer than the nonce and tag of AES-GCM.
+				isAES := len(response.Ciphertext)-len(plaintext) == api.MaxCiphertext-api.MaxMessage
+				isJSONField := f.out == "-" && a.Output == "json"
+				if isAES && !isJSONField {
+					result.Bytes, result.Text = cli.EncodeValue(response.Ciphertext, response.Version), true
+				}
+				return a.WriteResult(f.out, result)
 			})
 		},
 	}
@@ -133,25 +140,28 @@ func keyDecrypt(a *cli.App) *cobra.Command {
 	var request api.DecryptRequest
 	c := &cobra.Command{
 		Use: "decrypt NAME --in FILE --out FILE", Short: "decrypt a file", Args: cobra.ExactArgs(1),
-		Long: `Decrypts the output of nodectl key encrypt. It uses the newest version of the key,
-unless you specify NAME@VERSION. The input may be binary, base64 or hexadecimal. The
-output file is created with mode 0600.
+		Long: `Decrypts the output of nodectl key encrypt, with the enabled version that encrypted it.
+The input may also be a ciphertext in binary, base64 or hexadecimal. The output file is
+created with mode 0600.
 
 An RSA key uses OAEP with SHA-256, unless you pass --scheme or --hash. openssl uses
-pkcs1v15 by default. That scheme cannot reliably detect a wrong key or a changed input.`,
-		Example: `  nodectl key decrypt db/backup@1 --in data.key.enc --out data.key`,
+pkcs1v15 by default. That scheme cannot reliably detect a wrong key or a changed input.
+
+With pkcs1v15, or if the key has an approval rule, the command does not search for the
+version. It uses NAME@VERSION, the version that the file names, or else the newest.`,
+		Example: `  nodectl key decrypt db/backup --in data.key.enc --out data.key`,
 		RunE: func(c *cobra.Command, args []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
 			if err := cli.CheckKeyRef(args[0]); err != nil {
 				return err
 			}
-			ciphertext, err := a.ReadInput(ctx, f.in, api.MaxCiphertext,
-				"specify a file written by nodectl key encrypt, whose output is never this large")
+			ciphertext, version, err := a.ReadCiphertext(ctx, f.in)
 			if err != nil {
 				return err
 			}
-			request.Key, request.Ciphertext, request.Additional = args[0], ciphertext, []byte(f.aad)
+			request.Key = cli.WithVersion(args[0], version)
+			request.Ciphertext, request.Additional = ciphertext, []byte(f.aad)
 			response, err := decrypt(ctx, a, request)
 			if err != nil {
 				return err
@@ -167,18 +177,15 @@ pkcs1v15 by default. That scheme cannot reliably detect a wrong key or a changed
 	return c
 }
 
-// decrypt has the cluster decrypt a ciphertext, which may be binary or encoded as text.
+// decrypt has the cluster decrypt a ciphertext.
 //
 // It tries no other scheme than the requested one. About 1 in 430 OAEP ciphertexts for a 2048-bit key also has valid
 // PKCS #1 v1.5 padding, and would decrypt to wrong bytes.
 func decrypt(ctx context.Context, a *cli.App, request api.DecryptRequest) (response api.DecryptResponse, err error) {
-	// A binary ciphertext is very unlikely to be valid hexadecimal or base64 by chance.
-	if decoded := textfile.DecodeCandidates(request.Ciphertext, "ciphertext"); len(decoded) > 0 {
-		request.Ciphertext = decoded[0]
-	}
 	err = a.Call(ctx, api.KeyDecrypt, request, &response)
 	if errors.Is(err, &api.Error{Code: api.CodeDecryption}) && request.Scheme == "" && request.Hash == "" {
-		err = cli.WithHint("check the key, its version (NAME@2) and --aad, and that the input is unmodified. "+
+		err = cli.WithHint("check the key and --aad, and that the input is unmodified and its version is enabled. "+
+			"If the key has an approval rule, specify NAME@VERSION. "+
 			"For an RSA ciphertext from openssl, pass --scheme pkcs1v15, or --hash sha1 if it uses OAEP", err)
 	}
 	return response, err

@@ -1,11 +1,13 @@
 package keycmd
 
 import (
+	"context"
 	"crypto/hmac"
 	"encoding/hex"
 	"errors"
 	"fmt"
-	"io"
+	"slices"
+	"strings"
 
 	"github.com/spf13/cobra"
 
@@ -24,7 +26,8 @@ func keyMAC(a *cli.App) *cobra.Command {
 computes a CMAC. An HMAC key uses the hash that matches its size, unless you pass --hash.
 
 With --verify, the command prints no MAC. It exits 0 if the specified MAC is correct, and
-1 otherwise. Verifying a MAC requires the same permission as computing one.`,
+1 otherwise. Verifying a MAC requires the same permission as computing one. If you may
+also list the key, and it has no approval rule, NAME stands for any enabled version.`,
 		Example: `  nodectl key mac tags --in message
   nodectl key mac hooks@2 --in body.json --verify "$signature"`,
 		RunE: func(c *cobra.Command, args []string) (err error) {
@@ -46,14 +49,16 @@ With --verify, the command prints no MAC. It exits 0 if the specified MAC is cor
 			if err != nil {
 				return cli.SecretFileError("--in", err, secret.RedactPath)
 			}
+			if verify {
+				return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
+					return verifyMAC(ctx, s, request, expected)
+				})
+			}
 			var response api.MACResponse
 			if err := a.Call(ctx, api.KeyMAC, request, &response); err != nil {
 				return err
 			}
-			switch {
-			case verify:
-				return compareMAC(a, keyName(args[0]), response, expected)
-			case f.out == "-" && a.Output != "json":
+			if f.out == "-" && a.Output != "json" {
 				cli.Row(a.Out, hex.EncodeToString(response.MAC))
 				return nil
 			}
@@ -68,24 +73,59 @@ With --verify, the command prints no MAC. It exits 0 if the specified MAC is cor
 	return c
 }
 
-// compareMAC compares two MACs in constant time, and reports the result as "nodectl key verify" does. A mismatch
-// is an error, but with -o json the result is printed as well.
-func compareMAC(a *cli.App, name string, computed api.MACResponse, expected []byte) error {
-	valid := hmac.Equal(computed.MAC, expected)
-	result := map[string]any{"valid": valid, "key": name, "version": computed.Version}
-	if valid {
-		return a.PrintResult(result, func(w io.Writer) { cli.Row(w, "valid") })
+// verifyMAC has the cluster compute the MAC with each version that may have produced expected, and reports the result
+// as "nodectl key verify" does.
+func verifyMAC(ctx context.Context, s *cli.Session, request api.MACRequest, expected []byte) error {
+	ref, name := request.Key, keyName(request.Key)
+	candidates, err := findMACCandidates(ctx, s, ref)
+	if err != nil {
+		return err
 	}
-	if a.Output == "json" {
-		if err := a.PrintResult(result, nil); err != nil {
+	var newest api.MACResponse
+	for _, request.Key = range candidates {
+		var computed api.MACResponse
+		if err := s.Call(ctx, api.KeyMAC, request, &computed); err != nil {
 			return err
 		}
+		if hmac.Equal(computed.MAC, expected) {
+			return printValidity(s.App, name, computed.Version, true)
+		}
+		if computed.Version > newest.Version {
+			newest = computed
+		}
+	}
+	if err := printValidity(s.App, name, newest.Version, false); err != nil {
+		return err
 	}
 
 	hint := "check whether the MAC was computed with another key version (NAME@1) or for another file"
-	if len(expected) != len(computed.MAC) {
+	if len(expected) != len(newest.MAC) {
 		hint = fmt.Sprintf("the MAC has %d bytes instead of %d: it is truncated, or was computed with another --hash",
-			len(expected), len(computed.MAC))
+			len(expected), len(newest.MAC))
 	}
-	return cli.WithHint(hint, fmt.Errorf("the MAC does not verify under %s@%d", name, computed.Version))
+	if len(candidates) == 1 {
+		ref = cli.WithVersion(ref, newest.Version)
+	}
+	return cli.WithHint(hint, fmt.Errorf("the MAC does not verify under %s", describeCandidates(ref)))
+}
+
+// findMACCandidates returns the key references with which to verify a MAC under ref, newest first. For a bare name,
+// these are the enabled versions, unless the caller cannot list them or each would need its own approval.
+func findMACCandidates(ctx context.Context, s *cli.Session, ref string) (refs []string, err error) {
+	if strings.Contains(ref, "@") {
+		return []string{ref}, nil
+	}
+	key, _, err := s.KeyVersion(ctx, ref)
+	if err != nil && !isPermissionDenied(err) {
+		return nil, err
+	}
+	for _, version := range slices.Backward(key.Versions) {
+		if version.State == api.VersionEnabled {
+			refs = append(refs, cli.WithVersion(ref, version.Number))
+		}
+	}
+	if len(refs) == 0 || key.Rule != nil {
+		return []string{ref}, nil
+	}
+	return refs, nil
 }

@@ -4,20 +4,16 @@ import (
 	"cmp"
 	"context"
 	"crypto"
-	"crypto/rsa"
 	"encoding/hex"
 	"errors"
 	"fmt"
 	"io"
-	"os"
 	"strings"
 
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/hsm"
-	"github.com/keycustodian/keycustodian/internal/keys/keytype"
-	"github.com/keycustodian/keycustodian/internal/keys/signature"
 	"github.com/keycustodian/keycustodian/internal/pki/tobesigned"
 	"github.com/keycustodian/keycustodian/internal/system/fipsmode"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -194,118 +190,4 @@ approve, run nodectl key rule show NAME.`,
 	c.Flags().StringVar(&out, "out", "-", "`FILE` for the signature; - is stdout")
 	cli.MarkOutputFlags(c, "out")
 	return c
-}
-
-func keyVerify(a *cli.App) *cobra.Command {
-	var input signInput
-	var sigPath string
-	c := &cobra.Command{
-		Use:   "verify NAME (--in FILE | --digest HEX) --sig SIG",
-		Short: "verify a signature locally, with the public key",
-		Long: `Verifies a signature with the public key of the newest version, or of NAME@VERSION.
-SIG may be in the format of nodectl key sign, openssl or JWS, and may be encoded in
-base64 or hexadecimal. The command exits 0 if the signature is valid, and 1
-otherwise. With -o json, the field "valid" is true or false.`,
-		Example: `  nodectl key verify tables-2026 --in release.tar --sig release.sig`,
-		Args:    cobra.ExactArgs(1),
-		RunE: func(c *cobra.Command, args []string) error {
-			ctx, cancel := a.Context(c)
-			defer cancel()
-			if err := errors.Join(cli.CheckKeyRef(args[0]), input.validate()); err != nil {
-				return err
-			}
-			if sigPath == "" {
-				return cli.UsageErrorf("key verify requires --sig FILE")
-			}
-			sigData, err := a.ReadInput(ctx, sigPath, maxSignatureFileSize,
-				"the file is too large to be a signature; specify a file written by nodectl key sign")
-			if err != nil {
-				return err
-			}
-
-			var found api.PublicKey
-			if err := a.Call(ctx, api.KeyPublic, api.KeyQuery{Key: args[0]}, &found); err != nil {
-				return err
-			}
-			data, hash, err := readSignInput(ctx, a, &input, hsm.KeyType(found.Type))
-			if err != nil {
-				return err
-			}
-			public, err := cli.ParseSPKI(found.Public)
-			if err != nil {
-				return err
-			}
-			h, err := ParseHash(cmp.Or(hash, api.SHA256)) // hash is empty for Ed25519 and ML-DSA, which need none
-			if err != nil {
-				return err
-			}
-
-			valid := signature.Verify(public, data, sigData, h, input.pss)
-			result := map[string]any{"valid": valid, "key": found.Key, "version": found.Version}
-			if valid {
-				a.Infof("good signature by %s@%d", found.Key, found.Version)
-				return a.PrintResult(result, func(w io.Writer) { cli.Row(w, "valid") })
-			}
-			if a.Output == "json" {
-				if err := a.PrintResult(result, nil); err != nil {
-					return err
-				}
-			}
-
-			// Diagnose the failure, for the hint.
-			if _, err := signature.Parse(public, sigData); err != nil {
-				return cli.WithHint("specify a file written by nodectl key sign", fmt.Errorf("%s: %w", sigPath, err))
-			}
-			hint := "check whether the signature was made with another key version (NAME@1), hash or file"
-			if hash == "" {
-				hint = "check whether the signature was made with another key version (NAME@1) or for another file"
-			}
-			if flags := suggestVerifyFlags(ctx, input, public, sigData); flags != "" {
-				hint = "the signature is valid with " + flags
-			}
-			return cli.WithHint(hint, fmt.Errorf("the signature does not verify under %s@%d", found.Key, found.Version))
-		},
-	}
-	input.register(c)
-	c.Flags().StringVar(&sigPath, "sig", "", "`FILE` with the signature")
-	return c
-}
-
-// maxSignatureFileSize is the size limit of a signature file, in bytes. It is enough for an ML-DSA-87 signature
-// written as hexadecimal digits in UTF-16.
-const maxSignatureFileSize = 32 << 10
-
-// suggestVerifyFlags tries each hash and scheme, and returns the flags with which the signature verifies, or "" if
-// there are none. It has to read the input again, so it also returns "" if --in is not a regular file.
-func suggestVerifyFlags(ctx context.Context, input signInput, public crypto.PublicKey, sigData []byte) string {
-	info, err := os.Stat(input.path)
-	isFile := input.path != "-" && err == nil && info.Mode().IsRegular()
-	canReread := input.digestHex != "" || isFile
-	if !canReread || keytype.FromPublicKey(public).SignsMessages() {
-		return ""
-	}
-
-	_, isRSA := public.(*rsa.PublicKey)
-	for _, hash := range []string{api.SHA256, api.SHA384, api.SHA512, api.SHA1, api.MD5} {
-		candidate := signInput{path: input.path, digestHex: input.digestHex, hash: hash}
-		// Any key type that signs digests would do here, and the App is needed only for stdin.
-		data, _, err := readSignInput(ctx, nil, &candidate, hsm.RSA2048)
-		if err != nil {
-			continue
-		}
-		h, _ := ParseHash(hash)
-		for _, pss := range []bool{false, true} {
-			if (pss && !isRSA) || !signature.Verify(public, data, sigData, h, pss) {
-				continue
-			}
-			flags := "--hash " + hash
-			if pss {
-				flags += " --pss"
-			} else if input.pss {
-				flags += ", without --pss"
-			}
-			return flags
-		}
-	}
-	return ""
 }
