@@ -36,12 +36,12 @@ func TestTheRightPassphraseIsNotCalledWrong(t *testing.T) {
 		{curve + "brainpoolP256t1" + encrypt + " -traditional", "1.3.36.3.3.2.8.1.1.8"},
 		{curve + "sect283k1" + encrypt, "1.3.132.0.16"},
 		{generate + "ed448" + encrypt, "Ed448"},
-		{generate + "ed448" + bundle, "Ed448"},
+		{generate + "ed448" + bundle, "openssl pkcs12 -nodes"},
 		{generate + "rsa-pss -pkeyopt rsa_keygen_bits:1024" + encrypt, "RSA-PSS"},
 		{curve + "P-256; openssl pkey -in key -passout pass:right -camellia256 -traditional", "openssl pkey"},
 		{curve + "P-256; openssl pkcs8 -topk8 -in key -passout pass:right -v2prf hmacWithSHA512", ""},
-		{curve + "P-256" + bundle, ""},
-		{curve + "P-256" + bundle + " -legacy", ""},
+		{curve + "P-256" + bundle, "openssl pkcs12 -nodes"}, // crypto/x509 refuses the negative serial number
+		{curve + "P-256" + bundle + " | openssl pkcs12 -nodes -passin pass:right", ""},
 		{curve + "P-256" + bundle + " -out p12; openssl x509 -in crt -trustout; cat key", ""},
 	} {
 		shell := exec.Command("sh", "-ec", c.command)

@@ -14,7 +14,6 @@ import (
 	"encoding/pem"
 	"errors"
 	"fmt"
-	"slices"
 	"strings"
 
 	"github.com/keycustodian/keycustodian/hsm"
@@ -30,7 +29,7 @@ const MaxFile = 4 << 20
 
 // ErrUnknownFormat means that a file is in none of the supported formats.
 var ErrUnknownFormat = errors.New("unknown file format: expected a private key in PEM, DER or PKCS #12, " +
-	"a Vault export, or a wrapped key from sc-hsm-tool; for an AES or HMAC key, pass --type")
+	"the JSON of a Vault export, or a wrapped key from sc-hsm-tool; for an AES or HMAC key, pass --type")
 
 // ErrPassphrase means that the passphrase does not decrypt the file.
 var ErrPassphrase = errors.New("the passphrase is wrong, or the file is damaged")
@@ -77,7 +76,7 @@ func Read(content []byte, o Options) (f *File, err error) {
 	return f, err
 }
 
-func read(content []byte, o Options) (_ *File, readErr error) {
+func read(content []byte, o Options) (*File, error) {
 	if o.Encoding != "" {
 		return fromSymmetric(content, o)
 	}
@@ -90,27 +89,13 @@ func read(content []byte, o Options) (_ *File, readErr error) {
 	if f, err := fromVault(text, o.Type); !errors.Is(err, ErrUnknownFormat) {
 		return f, err
 	}
-
-	// If the remaining parsers fail on what looks like a malformed Vault export, report that as the cause.
-	defer func() {
-		if readErr != nil {
-			readErr = cmp.Or(malformedExportErr(text), readErr)
-		}
-	}()
 	if f, err := fromPEM(text, o); !errors.Is(err, ErrUnknownFormat) {
 		return f, err
-	}
-	if bytes.HasPrefix(text, []byte("PuTTY-User-Key-File")) {
-		return nil, errors.New("PuTTY keys are not supported: convert the file with puttygen -O private-openssh")
-	}
-	if bytes.HasPrefix(text, []byte("ssh-")) || bytes.HasPrefix(text, []byte("ecdsa-sha2-")) {
-		return nil, errors.New("the file is an OpenSSH public key: " +
-			"specify the private key, which usually has the same name without .pub")
 	}
 	if o.Type.Symmetric() {
 		return fromSymmetric(content, o)
 	}
-	return fromEncodedDER(content, o)
+	return nil, ErrUnknownFormat
 }
 
 // singleKeyFile returns a File that holds one parsed private key.
@@ -121,9 +106,6 @@ func singleKeyFile(format string, private any) (*File, error) {
 	}
 	return &File{Format: format, Keys: []plainkey.Key{key}}, nil
 }
-
-// javaKeyStoreMagics are the first bytes of JKS and JCEKS files.
-var javaKeyStoreMagics = [][]byte{{0xfe, 0xed, 0xfe, 0xed}, {0xce, 0xce, 0xce, 0xce}}
 
 // fromDER parses the binary formats: PKCS #8 (plain or encrypted), PKCS #1, SEC 1 and PKCS #12.
 func fromDER(der []byte, o Options) (*File, error) {
@@ -143,13 +125,8 @@ func fromDER(der []byte, o Options) (*File, error) {
 		return singleKeyFile("SEC 1", key)
 	}
 
-	// A short input may be a raw key that resembles a key store or DER by chance.
+	// A short input may be a raw key that resembles DER by chance.
 	const maxAESKeySize = 32
-	if len(der) > maxAESKeySize &&
-		slices.ContainsFunc(javaKeyStoreMagics, func(magic []byte) bool { return bytes.HasPrefix(der, magic) }) {
-		return nil, errors.New(
-			"this is a Java keystore: convert the file with keytool -importkeystore -deststoretype pkcs12")
-	}
 	var parts []asn1.RawValue
 	if _, err := asn1.Unmarshal(der, &parts); err != nil || len(parts) < 2 || len(der) <= maxAESKeySize {
 		return nil, ErrUnknownFormat
@@ -164,9 +141,6 @@ func fromDER(der []byte, o Options) (*File, error) {
 	case first.Tag == asn1.TagInteger: // the version of a private key that all parsers above have rejected
 		what := cmp.Or(privatekey.DescribeUnsupported(der), "the key is damaged, or is a DSA key")
 		return nil, fmt.Errorf("%w: %s", plainkey.ErrUnsupported, what)
-	case first.Tag == asn1.TagSequence:
-		return nil, errors.New(
-			"the file has no private key: it looks like a certificate, a certificate request or a public key")
 	}
 	return nil, ErrUnknownFormat
 }
@@ -184,23 +158,15 @@ func fromEncryptedPKCS8(der []byte, o Options) (*File, error) {
 	return f, err
 }
 
+// fromPEM parses PEM blocks that hold exactly one private key and any number of certificates.
 func fromPEM(text []byte, o Options) (*File, error) {
 	copied := bytes.Clone(text) // textfile.Blocks takes ownership of its input
 	defer secret.Wipe(copied)
-	if bytes.Contains(text, []byte("-----BEGIN PGP ")) {
-		return nil, errors.New(
-			"OpenPGP keys are not supported: export the key from its keyring with gpgsm --export-secret-key-p8")
-	}
 	file, err := textfile.Blocks(copied)
 	if err != nil {
 		return nil, err
 	}
-	return fromBlocks(file, o)
-}
 
-// fromBlocks parses PEM blocks that hold exactly one private key and any number of certificates. It wipes the
-// private key blocks before it returns.
-func fromBlocks(file textfile.PEM, o Options) (*File, error) {
 	var certErr error
 	var warnings []string
 	var private []*pem.Block
@@ -261,20 +227,4 @@ func fromBlock(block *pem.Block, o Options) (*File, error) {
 		return fromDER(plain, o)
 	}
 	return fromDER(block.Bytes, o)
-}
-
-// fromEncodedDER parses DER that is written in hexadecimal or base64.
-func fromEncodedDER(content []byte, o Options) (*File, error) {
-	decoded := textfile.DecodeCandidates(content, "key") // "key" is the field to read from JSON
-	defer func() {
-		for _, der := range decoded {
-			secret.Wipe(der)
-		}
-	}()
-	for _, der := range decoded {
-		if f, err := fromDER(der, o); !errors.Is(err, ErrUnknownFormat) {
-			return f, err
-		}
-	}
-	return nil, ErrUnknownFormat
 }

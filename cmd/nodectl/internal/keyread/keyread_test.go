@@ -138,6 +138,11 @@ func TestExportsOfVault(t *testing.T) {
 	if f, err := Read([]byte(vaultExport("ecdsa-p256", text)), with("")); err != nil || f.Keys[0].Source != source {
 		t.Errorf("ECDSA: %v", err)
 	}
+	block, _ := pem.Decode([]byte(text))
+	der := base64.StdEncoding.EncodeToString(block.Bytes)
+	if f, err := Read([]byte(vaultExport("ecdsa-p256", der)), with("")); err != nil || f.Keys[0].Source != source {
+		t.Errorf("ECDSA with format=der: %v", err)
+	}
 	edwards := base64.StdEncoding.EncodeToString(ed25519.NewKeyFromSeed(make([]byte, 32)))
 	if f, err := Read([]byte(vaultExport("ed25519", edwards)), with("")); err != nil || f.Keys[0].Type != hsm.Ed25519 {
 		t.Errorf("Ed25519: %v", err)
@@ -154,15 +159,11 @@ func refusals(t testing.TB) map[string]string {
 		text[:len(text)-40]:      "damaged or has no END line",
 		strings.Repeat("ab", 16): "pass --type",
 		zeros:                    "pass --type",
-		"ssh-ed25519 AAAA alice": "OpenSSH public key",
 
-		"{\n\"keys\": {\"1\": " + zeros + "}}":                              "invalid or truncated at line 2",
-		"Key  Value\n---  -----\nkeys  map[1:" + zeros + "]":                "-format=json",
-		"Key  Value\n---  -----\nkeys  map[1:" + text + " 2:" + other + "]": "-format=json",
+		"Key  Value\n---  -----\nkeys  map[1:" + text + " 2:" + other + "]": "the JSON of a Vault export",
 
 		strings.ReplaceAll(text, "EC PRIVATE", "PUBLIC"):               "only a PUBLIC KEY",
 		"-----BEGIN PRIVATE KEY-----\nAAAA\n-----END PRIVATE KEY-----": "the PRIVATE KEY PEM block is damaged",
-		"\xfe\xed\xfe\xed" + zeros:                                     "keytool -importkeystore",
 		vaultExport("chacha20-poly1305", zeros):                        `not supported: key type "chacha20-poly1305"`,
 		vaultExport("ed25519", zeros):                                  "not a valid private key",
 		`{"data":{"type":"aes256-gcm96","keys":{"1":1700000000}}}`:     "read export/encryption-key/NAME",
@@ -202,7 +203,7 @@ func TestFilesOfOtherPrograms(t *testing.T) {
 		source := sha256.Sum256(run("openssl genpkey -out key -algorithm " + algorithm + "; openssl req -x509 -key key -subj /CN=x -out crt;" +
 			"openssl pkey -in key -pubout -outform der -out out"))
 		commands := map[string]int{ // with the number of certificates
-			"cat crt key > out": 1, "openssl pkey -in key -outform der -out out": 0, "openssl pkey -in key -outform der | base64 > out": 0,
+			"cat crt key > out": 1, "openssl pkey -in key -outform der -out out": 0,
 			pkcs8 + "-passout pass:sécret": 0, pkcs8 + "-passout pass:sécret -outform der -v2 des3": 0, pkcs8 + "-passout pass:sécret -scrypt": 0,
 			pkcs12 + "-passout pass:sécret": 1, pkcs12 + "-passout pass:": 1, pkcs12 + "-passout pass:sécret -legacy": 1,
 		}
@@ -227,7 +228,7 @@ func TestFilesOfOtherPrograms(t *testing.T) {
 		"openssl genpkey -algorithm EC -pkeyopt ec_paramgen_curve:brainpoolP320r1 -out out": "not supported",
 		"openssl genpkey -algorithm X25519 -out out":                                        "not supported",
 		"openssl genrsa -out out 1536":                                                      "a key of type rsa-1536",
-		"openssl x509 -in crt -outform der -out out":                                        "looks like a certificate",
+		"openssl x509 -in crt -outform der -out out":                                        "expected a private key",
 		pkcs8 + "-passout pass:sécret -v1 PBE-SHA1-3DES":                                    "pipe it through openssl pkey",
 	} {
 		if _, err := Read(run(command), with("", "sécret")); err == nil || !strings.Contains(err.Error(), want) {

@@ -10,11 +10,9 @@ import (
 
 	"software.sslmate.com/src/go-pkcs12"
 
-	"github.com/keycustodian/keycustodian/internal/cluster/plainkey"
 	"github.com/keycustodian/keycustodian/internal/keys/privatekey"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/internal/system/fipsmode"
-	"github.com/keycustodian/keycustodian/internal/text/textfile"
 )
 
 // A PKCS #12 file specifies the iteration counts (rounds) of its own key derivations, and go-pkcs12 does not limit
@@ -26,7 +24,6 @@ import (
 // bundle is a PKCS #12 file together with what scan has found in it.
 type bundle struct {
 	der   []byte
-	key   []byte // the private key as encrypted PKCS #8, or nil if scan found none
 	parts []encryptedPart
 }
 
@@ -73,7 +70,7 @@ func fromPKCS12(der []byte, o Options) (*File, error) {
 }
 
 // scan walks der recursively and checks the iteration count of each key derivation that is visible without
-// decryption. It records the encrypted parts and the encrypted key in b.
+// decryption. It records the encrypted parts in b.
 func (b *bundle) scan(der []byte, remainingDepth int) (err error) {
 	for remainingDepth > 0 {
 		var element asn1.RawValue
@@ -85,12 +82,10 @@ func (b *bundle) scan(der []byte, remainingDepth int) (err error) {
 		if _, partErr := asn1.Unmarshal(element.FullBytes, &part); partErr == nil {
 			b.parts = append(b.parts, part)
 		}
-		var typed pkix.AlgorithmIdentifier // also matches a SafeBag, which begins with an object identifier too
+		var typed pkix.AlgorithmIdentifier
 		_, _ = asn1.Unmarshal(element.FullBytes, &typed)
-		switch id := typed.Algorithm.String(); {
-		case id == "1.2.840.113549.1.12.10.1.2": // pkcs8ShroudedKeyBag
-			b.key = typed.Parameters.Bytes
-		case id == "1.2.840.113549.1.5.12" || strings.HasPrefix(id, "1.2.840.113549.1.12.1."): // PBKDF2, pkcs-12PbeIds
+		id := typed.Algorithm.String()
+		if id == "1.2.840.113549.1.5.12" || strings.HasPrefix(id, "1.2.840.113549.1.12.1.") { // PBKDF2, pkcs-12PbeIds
 			var values struct {
 				Salt   asn1.RawValue
 				Rounds *big.Int
@@ -119,14 +114,14 @@ func (b *bundle) decrypt(passphrase string) (f *File, err error) {
 			err = errors.New("the file is damaged: copy or export the PKCS #12 file again")
 		}
 	}()
-	opts := Options{Passphrases: func() ([]string, error) { return []string{passphrase}, nil }}
+	passphrases := func() ([]string, error) { return []string{passphrase}, nil }
 
 	// An encrypted part can contain further key derivations, so decrypt and scan each part first.
 	for _, part := range b.parts {
 		// A part is encrypted with either PBES2 (RFC 8018) or a legacy scheme, so try both. The one that does not
 		// apply yields no plaintext. DecryptPBES2 requires the structure of an encrypted PKCS #8 key.
 		asPKCS8, _ := asn1.Marshal([]any{part.Scheme, part.Sealed})
-		plain, _ := privatekey.DecryptPBES2(asPKCS8, opts.Passphrases, func(p []byte) ([]byte, error) { return p, nil })
+		plain, _ := privatekey.DecryptPBES2(asPKCS8, passphrases, func(p []byte) ([]byte, error) { return p, nil })
 		// decryptLegacy returns one candidate plaintext for each encoding of the passphrase. Only the check of the
 		// iteration counts matters here, so each candidate is scanned into a throwaway bundle.
 		for _, content := range append(part.decryptLegacy(passphrase), plain) {
@@ -141,28 +136,11 @@ func (b *bundle) decrypt(passphrase string) (f *File, err error) {
 	if errors.Is(decodeErr, pkcs12.ErrIncorrectPassword) || errors.Is(decodeErr, pkcs12.ErrDecryption) {
 		return nil, privatekey.ErrPassphrase
 	}
-	if decodeErr == nil {
-		if f, err = singleKeyFile("PKCS #12", key); err == nil {
-			f.Certificates = append(append(f.Certificates, leaf), chain...)
-		}
-		return f, err
+	if decodeErr != nil {
+		return nil, fmt.Errorf(unreadablePKCS12, decodeErr)
 	}
-
-	// DecodeChain may have failed because of a certificate, so fall back to converting the file to PEM.
-	//lint:ignore SA1019 only this function returns certificates that crypto/x509 refuses, as for a negative serial
-	if blocks, err := pkcs12.ToPEM(b.der, passphrase); err == nil {
-		if f, err = fromBlocks(textfile.PEM{Blocks: blocks}, opts); err == nil {
-			f.Format = "PKCS #12"
-		}
-		return f, err
+	if f, err = singleKeyFile("PKCS #12", key); err == nil {
+		f.Certificates = append(append(f.Certificates, leaf), chain...)
 	}
-
-	// The file cannot be read, and the key is parsed only to improve the error. If its algorithm is unsupported,
-	// the PKCS #8 parser's error names that algorithm.
-	if f, err := fromEncryptedPKCS8(b.key, opts); errors.Is(err, plainkey.ErrUnsupported) {
-		return nil, err
-	} else if err == nil {
-		plainkey.Wipe(f.Keys...)
-	}
-	return nil, fmt.Errorf(unreadablePKCS12, decodeErr)
+	return f, err
 }

@@ -35,7 +35,7 @@ func fromSymmetric(content []byte, o Options) (*File, error) {
 	text := textfile.Plain(bytes.Clone(content))
 	defer secret.Wipe(text)
 	if o.Encoding == "" {
-		// Few random keys are text, but many with the right length look like UTF-16, so those are not converted.
+		// A random key may start with a byte-order mark by chance, so a file of the right length is not converted.
 		hasKeySize := len(content) == o.Type.Bits()/8
 		if isText(content) || (!hasKeySize && isText(text)) {
 			return nil, errors.New("the file is text, which could stand for several keys: " +

@@ -1,14 +1,12 @@
 package keyread
 
 import (
-	"bytes"
 	"crypto/ed25519"
 	"encoding/base64"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"maps"
-	"regexp"
 	"slices"
 	"strings"
 
@@ -98,27 +96,6 @@ func missingVersions(versions []uint32) string {
 	return strings.Join(gaps, ", ")
 }
 
-var (
-	// vaultTable matches the versions of a key as Vault prints them without -format=json: "keys  map[1:...".
-	vaultTable = regexp.MustCompile(`(?m)^(keys\s+)?map\[\d+:`)
-	// jsonObject matches text that starts like a JSON object, or that has a "keys" field anywhere.
-	jsonObject = regexp.MustCompile(`^\s*\{\s*"\w+"|"keys"\s*:`)
-)
-
-// malformedExportErr returns an explanation if text looks like a Vault export in table form or with invalid JSON.
-// Otherwise it returns nil.
-func malformedExportErr(text []byte) error {
-	var syntax *json.SyntaxError // not returned, because its message quotes the file
-	switch {
-	case vaultTable.Match(text):
-		return errors.New("the file is Vault output in table form: export the key with vault read -format=json")
-	case jsonObject.Match(text) && errors.As(json.Unmarshal(text, new(struct{})), &syntax):
-		line := 1 + bytes.Count(text[:max(0, syntax.Offset-1)], []byte("\n"))
-		return fmt.Errorf("the JSON is invalid or truncated at line %d: export the key again", line)
-	}
-	return nil
-}
-
 // parseVaultKey parses one version of an exported key. kind is Vault's name for the key type.
 func parseVaultKey(kind, text string) (plainkey.Key, error) {
 	raw, err := base64.StdEncoding.DecodeString(text)
@@ -141,17 +118,19 @@ func parseVaultKey(kind, text string) (plainkey.Key, error) {
 		return plainkey.Key{}, fmt.Errorf("%w: key type %.40q cannot be imported, or the key has the wrong size",
 			plainkey.ErrUnsupported, kind)
 	}
-	secret.Wipe(raw)
+	defer secret.Wipe(raw)
 
-	// What remains is an asymmetric key in PEM or in text-encoded DER.
+	// What remains is an asymmetric key in PEM, or in base64 if it was exported with format=der.
 	copied := []byte(text)
 	defer secret.Wipe(copied)
 	noPassphrase := Options{Passphrases: func() ([]string, error) {
 		return nil, errors.New("a Vault export must contain unencrypted keys") // follows "the key is encrypted: "
 	}}
-	f, err := fromPEM(copied, noPassphrase)
-	if errors.Is(err, ErrUnknownFormat) {
-		f, err = fromEncodedDER(copied, noPassphrase)
+	var f *File
+	if isBase64 {
+		f, err = fromDER(raw, noPassphrase)
+	} else {
+		f, err = fromPEM(copied, noPassphrase)
 	}
 	// Ed25519 keys are normally exported as raw bytes, so a PEM or DER error would be misleading for them.
 	if errors.Is(err, ErrUnknownFormat) || (err != nil && kind == "ed25519") {
