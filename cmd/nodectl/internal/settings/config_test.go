@@ -2,6 +2,7 @@ package settings
 
 import (
 	"slices"
+	"strings"
 	"testing"
 
 	"github.com/spf13/cobra"
@@ -20,6 +21,18 @@ func FuzzConfig(f *testing.F) {
 			}
 		}
 	})
+}
+
+func TestANoBreakSpaceIsNamed(t *testing.T) {
+	for _, line := range []string{"dir:\u00A0/data", "dir\u00A0: /data", "\u00A0dir: /data"} {
+		_, err := new(Config).Parse([]byte("log-level: info\n" + line + "\nlisten: a:1\n"))
+		if err == nil || !strings.Contains(err.Error(), "line 2: there is a no-break space") {
+			t.Errorf("%q: %v", line, err)
+		}
+	}
+	if _, err := new(Config).Parse([]byte("# note:\u00A0x\ndir: /my\u00A0data\n")); err != nil {
+		t.Errorf("in a comment and a value: %v", err)
+	}
 }
 
 // A blank value must not disable a setting, such as a required audit sink.

@@ -105,10 +105,14 @@ func (c *Config) Parse(content []byte) (map[string]string, error) {
 	for _, s := range c.Settings() {
 		known[s.Name] = true
 	}
-	decoder := yaml.NewDecoder(bytes.NewReader(textfile.Plain(bytes.Clone(content))))
+	text := textfile.Plain(bytes.Clone(content))
+	if err := checkSpacesAroundNames(text); err != nil {
+		return nil, err
+	}
+	decoder := yaml.NewDecoder(bytes.NewReader(text))
 	var fields map[string]yaml.Node
 	if err := decoder.Decode(&fields); err != nil && !errors.Is(err, io.EOF) {
-		return nil, explainYAMLError(content, err)
+		return nil, explainYAMLError(text, err)
 	}
 	if len(fields) == 0 { // the file was probably truncated, so the node must not start with the defaults
 		return nil, errors.New("the file contains no settings: check whether it was truncated")

@@ -13,7 +13,6 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/internal/secret"
-	"github.com/keycustodian/keycustodian/internal/text/textfile"
 )
 
 // UpdateYAML returns the content of a configuration file with the setting's current value. It appends a line, or
@@ -53,12 +52,27 @@ func (s Setting) UpdateYAML(content []byte) ([]byte, error) {
 	return updated, nil
 }
 
+// noBreakSpaceAtName matches a no-break space that indents a setting, or is next to the colon after its name.
+var noBreakSpaceAtName = regexp.MustCompile(`(?m)^( *\x{A0}[ \x{A0}]*[\w-]+:|[ \w-]*\w( *\x{A0}[ \x{A0}]*:|:\x{A0}))`)
+
+// checkSpacesAroundNames rejects a no-break space next to a setting's name. Text that was copied from a web page or a
+// mail has such spaces, which look like ordinary ones, but which YAML treats as part of the name.
+func checkSpacesAroundNames(text []byte) error {
+	found := noBreakSpaceAtName.FindIndex(text)
+	if found == nil {
+		return nil
+	}
+	line := 1 + bytes.Count(text[:found[0]], []byte("\n"))
+	return cli.WithHint("type the line again, with ordinary spaces",
+		fmt.Errorf("line %d: there is a no-break space (U+00A0) next to the setting's name", line))
+}
+
 // explainYAMLError replaces an error from the YAML parser, which often blames the wrong line and suggests no fix.
 // It reports the first line that has invalid UTF-8, is indented with tabs, or has a value that starts with a YAML
 // indicator, as [::1]:7400 does. If there is no such line, it returns the text of err with possible secrets redacted.
-func explainYAMLError(content []byte, err error) error {
+func explainYAMLError(text []byte, err error) error {
 	number := 0
-	for line := range strings.Lines(string(textfile.Plain(bytes.Clone(content)))) {
+	for line := range strings.Lines(string(text)) {
 		number++
 		if !utf8.ValidString(line) {
 			return cli.WithHint("save the file in UTF-8", fmt.Errorf("line %d: invalid UTF-8", number))
