@@ -26,7 +26,8 @@ var (
 
 // RefuseDefaultPINs wraps device so that operations with [DefaultPIN], [DefaultSOPIN] or a YubiHSM's factory PIN
 // fail with [ErrDefaultPIN] before the PIN is sent. The defaults are accepted only as the old PIN in ChangePIN
-// and ChangeSOPIN, so that they can be replaced.
+// and ChangeSOPIN, so that they can be replaced. The same applies to a user PIN that is not UTF-8, for which the
+// error is [ErrBadPINFormat].
 //
 // The wrapper forwards [SOPINChanger], [Peeker], [Attester], [KeyInspector], [Trier], [DKEKClearer] and
 // [PINRules] to device.
@@ -43,12 +44,18 @@ func (g defaultPINGuard) Login(ctx context.Context, pin *Secret) error {
 	if isDefaultPIN(pin) {
 		return g.defaultPINError(ctx, "login", "PIN")
 	}
+	if err := checkUTF8(pin); err != nil {
+		return err
+	}
 	return tryNormalisedThenRaw(pin, func(pin *Secret) error { return g.Device.Login(ctx, pin) })
 }
 
 func (g defaultPINGuard) ChangePIN(ctx context.Context, old, new *Secret) error {
 	if isDefaultPIN(new) {
 		return g.defaultPINError(ctx, "change PIN", "new PIN")
+	}
+	if err := checkUTF8(new); err != nil {
+		return err
 	}
 	return tryNormalisedThenRaw(old, func(old *Secret) error { return g.Device.ChangePIN(ctx, old, new) })
 }
@@ -60,6 +67,9 @@ func (g defaultPINGuard) UnblockPIN(ctx context.Context, soPIN, new *Secret) err
 	if isDefaultPIN(new) {
 		return g.defaultPINError(ctx, "unblock PIN", "new PIN")
 	}
+	if err := checkUTF8(new); err != nil {
+		return err
+	}
 	return tryNormalisedThenRaw(soPIN, func(soPIN *Secret) error { return g.Device.UnblockPIN(ctx, soPIN, new) })
 }
 
@@ -69,6 +79,9 @@ func (g defaultPINGuard) Initialise(ctx context.Context, o InitOptions) error {
 	}
 	if isDefaultPIN(o.PIN) {
 		return g.defaultPINError(ctx, "initialise", "PIN")
+	}
+	if err := checkUTF8(o.PIN); err != nil {
+		return err
 	}
 	return tryNormalisedThenRaw(o.SOPIN, func(soPIN *Secret) error {
 		o.SOPIN = soPIN
@@ -123,7 +136,8 @@ func (g defaultPINGuard) ClearDKEK(ctx context.Context) (bool, error) {
 	return false, &Error{Op: "clear DKEK", Device: deviceName(ctx, g.Device), Err: ErrUnsupported}
 }
 
-// CheckPIN applies the rules of the underlying device, and also rejects the default PIN.
+// CheckPIN applies the rules of the underlying device, and also rejects the default PIN and one that is not
+// UTF-8.
 func (g defaultPINGuard) CheckPIN(pin *Secret) error {
 	if err := CheckPIN(g.Device, pin); err != nil {
 		return err
@@ -131,7 +145,7 @@ func (g defaultPINGuard) CheckPIN(pin *Secret) error {
 	if isDefaultPIN(pin) {
 		return ErrDefaultPIN
 	}
-	return nil
+	return checkUTF8(pin)
 }
 
 // CheckSOPIN applies the rules of the underlying device, and also rejects the default SO-PIN.

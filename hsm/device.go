@@ -70,7 +70,7 @@ func NewSecret(b []byte) *Secret { return secret.Take(b) }
 //	fd:3                 an inherited file descriptor, which can be read only once
 //	prompt               the terminal, without echo
 //
-// The returned Source normalises text: it decodes UTF-16 and Latin-1, and strips a byte-order mark
+// The returned Source normalises text: it decodes what has a byte-order mark, and strips that mark
 // and surrounding white space. Other input loses at most a final line break, and 32 bytes of binary
 // data are left unchanged. An empty secret is an error.
 //

@@ -86,6 +86,21 @@ func CheckSOPIN(device Device, soPIN *Secret) error {
 // one. A PKCS #11 token that its owner has already initialised requires none, because the token retains its PIN.
 func NeedsSOPIN(device Device) bool { return CheckSOPIN(device, nil) != nil }
 
+// checkUTF8 rejects a user PIN that is not UTF-8. Its bytes probably differ from those that were typed or saved when
+// the PIN was set, so sending it would consume a try.
+func checkUTF8(pin *Secret) (err error) {
+	if pin.Len() == 0 {
+		return nil
+	}
+	pin.With(func(p []byte) {
+		if !secret.IsUTF8(p) {
+			err = fmt.Errorf("%w: the PIN must be UTF-8: save its file as UTF-8, "+
+				"or replace the PIN with nodectl device pin change", ErrBadPINFormat)
+		}
+	})
+	return err
+}
+
 // tryNormalisedThenRaw calls send with pin, and retries once with the PIN's original bytes if the device rejects it.
 //
 // A [Source] strips the byte-order mark and white space from a PIN file. The first version of keycustodian

@@ -112,3 +112,28 @@ func TestMarkLeavesPIN(t *testing.T) {
 		}
 	}
 }
+
+// A PIN in an unknown encoding costs hardware no try. Whichever reading of it a release has set can be replaced.
+func TestPINThatIsNotUTF8(t *testing.T) {
+	for _, test := range []struct{ is, file string }{
+		{"Kölner", "K\xF6lner\r\n"}, {"K\xF6lner", "K\xF6lner\r\n"}, {"5\x80 \x96 gut", "5\x80 \x96 gut"},
+		{"3\x001\x004\x00", "3\x001\x004\x00"},
+	} {
+		device := initialised(t, test.is, "0123456789abcdef")
+		file, hardware := fromFile(t, test.file), &strict{Device: device}
+		if err := device.Login(t.Context(), file); err != nil {
+			t.Errorf("%q in a software device: %v", test.is, err)
+		}
+		guarded := hsm.RefuseDefaultPINs(hardware)
+		for _, err := range []error{
+			guarded.Login(t.Context(), file), guarded.ChangePIN(t.Context(), file, file), hsm.CheckPIN(guarded, file),
+		} {
+			if !errors.Is(err, hsm.ErrBadPINFormat) || hardware.sent != 0 {
+				t.Errorf("%q: %v after %d PINs", test.is, err, hardware.sent)
+			}
+		}
+		if err := guarded.ChangePIN(t.Context(), file, text("314159")); err != nil {
+			t.Errorf("replacing %q: %v", test.is, err)
+		}
+	}
+}

@@ -30,7 +30,7 @@ const maxSourceSize = 4096
 //	prompt               the terminal, without echo
 //
 // The returned Source normalises text, so that the secret does not depend on the editor that saved
-// it: it decodes UTF-16 and Latin-1, and strips a byte-order mark and surrounding white space.
+// it: it decodes what has a byte-order mark, and strips that mark and surrounding white space.
 // Input that is blank or cannot be decoded is not normalised, and loses at most a final line break.
 // An empty secret is an error.
 //

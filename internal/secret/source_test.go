@@ -18,25 +18,22 @@ import (
 func TestFileSource(t *testing.T) {
 	raw := append(bytes.Repeat([]byte{0xA5}, 31), '\n')
 	for name, test := range map[string]struct{ content, want string }{
-		"as it is":                       {"648219", "648219"},
-		"newline":                        {"648219\n", "648219"},
-		"newline of another system":      {"648219\r\n", "648219"},
-		"several newlines":               {"648219\r\n\r\n", "648219"},
-		"blanks around it":               {" \t648 219 \n", "648 219"},
-		"byte-order mark":                {"\uFEFF648219\r\n", "648219"},
-		"UTF-16":                         {"\xFF\xFE6\x004\x008\x002\x001\x009\x00\r\x00\n\x00", "648219"},
-		"UTF-16, big endian":             {"\xFE\xFF\x006\x004\x008\x002\x001\x009", "648219"},
-		"UTF-16 without a mark":          {"6\x004\x008\x002\x001\x009\x00\n\x00", "648219"},
-		"UTF-16 and a line end":          {"\xFF\xFE6\x004\x008\x002\x001\x009\x00\n", "648219"},
-		"not ASCII":                      {"\xFF\xFE\xF6\x00\x3D\xD8\x00\xDE\r\x00\n\x00", "ö😀"},
-		"blanks without a width":         {"\u200B648219\u00A0\n", "648219"},
-		"Latin-1":                        {"K\xF6lner Dom \r\n", "Kölner Dom"},
-		"Latin-1, blank without a break": {"648219\xA0\r\n", "648219"},
-		"end of a file of DOS":           {"648219\r\n\x1A", "648219"},
-		"bytes":                          {" \xFF\xC0 \n", " \xFF\xC0 "},
-		"31 characters":                  {strings.Repeat("x", 31) + "\n", strings.Repeat("x", 31)},
-		"raw key that ends like text":    {string(raw), string(raw)},
-		"as long as may be":              {strings.Repeat("x", 4096), strings.Repeat("x", 4096)},
+		"as it is":                    {"648219", "648219"},
+		"newline":                     {"648219\n", "648219"},
+		"newline of another system":   {"648219\r\n", "648219"},
+		"several newlines":            {"648219\r\n\r\n", "648219"},
+		"blanks around it":            {" \t648 219 \n", "648 219"},
+		"byte-order mark":             {"\uFEFF648219\r\n", "648219"},
+		"UTF-16":                      {"\xFF\xFE6\x004\x008\x002\x001\x009\x00\r\x00\n\x00", "648219"},
+		"UTF-16, big endian":          {"\xFE\xFF\x006\x004\x008\x002\x001\x009", "648219"},
+		"not ASCII":                   {"\xFF\xFE\xF6\x00\x3D\xD8\x00\xDE\r\x00\n\x00", "ö😀"},
+		"blanks without a width":      {"\u200B648219\u00A0\n", "648219"},
+		"Latin-1 is not guessed":      {"K\xF6lner Dom\r\n", "K\xF6lner Dom"},
+		"end of a file of DOS":        {"648219\r\n\x1A", "648219"},
+		"bytes":                       {" \xFF\xC0 \n", " \xFF\xC0 "},
+		"31 characters":               {strings.Repeat("x", 31) + "\n", strings.Repeat("x", 31)},
+		"raw key that ends like text": {string(raw), string(raw)},
+		"as long as may be":           {strings.Repeat("x", 4096), strings.Repeat("x", 4096)},
 	} {
 		path := write(t, test.content, 0o600)
 		for range 2 { // a file is read again each time
@@ -232,7 +229,7 @@ func TestOthers(t *testing.T) {
 	for content, want := range map[string][]string{
 		"648219\r\n":                     nil,
 		"\uFEFF648219\r\n":               {"\uFEFF648219"},
-		"K\xF6lner Dom\n":                {"K\xF6lner Dom"},
+		"K\xF6lner Dom\n":                {"Kölner Dom"},
 		"648219 \n\n":                    {"648219 \n"},
 		"\x01\xFF\x03\x04\x05\x06\x07\n": {"\x01\xFF\x03\x04\x05\x06\x07\n"}, // a password of sc-hsm-tool
 		" 23456\x07\n":                   {" 23456\x07", " 23456\x07\n"},

@@ -2,6 +2,7 @@ package secret
 
 import (
 	"bytes"
+	"slices"
 	"unicode"
 	"unicode/utf8"
 
@@ -9,10 +10,9 @@ import (
 )
 
 // A PIN or passphrase should work whichever editor saved it. Editors add byte-order marks and line
-// breaks, and some write UTF-16 or Latin-1, so this file normalises the text of a secret. The first
-// version of this program did not, and a PIN that it set may include those extra bytes. The original
-// bytes are therefore retained as [Alternatives], which callers can try if the normalised secret is
-// rejected.
+// breaks, and some write UTF-16, so this file normalises the text of a secret. Earlier releases read some
+// files differently, and what they stored must still open. Their readings are therefore retained as
+// [Alternatives], which callers can try if the normalised secret is rejected.
 //
 // A file may also contain a raw secret, which consists of random bytes and is not text: a key of
 // [KeySize] bytes, or a password of rawPasswordSize bytes.
@@ -31,7 +31,7 @@ const rawPasswordSize = 8
 func parseSecretText(input []byte) *Bytes {
 	verbatim := trimFinalNewline(input) // the secret without normalisation
 	// textfile.Plain decodes UTF-16 and strips a byte-order mark. It may overwrite its argument.
-	decoded := decodeIfLatin1(textfile.Plain(bytes.Clone(input)))
+	decoded := textfile.Plain(bytes.Clone(input))
 	defer Wipe(decoded)
 
 	value := bytes.TrimFunc(decoded, isBlankRune)
@@ -40,6 +40,15 @@ func parseSecretText(input []byte) *Bytes {
 	}
 
 	candidates := candidateAlternatives(input, verbatim, value)
+	isOutsideLatin1 := func(c byte) bool { return c >= 0x80 && c < 0xA0 }
+	if !utf8.Valid(decoded) && !slices.ContainsFunc(decoded, isOutsideLatin1) {
+		// Releases up to 0.8.0 may have stored the secret after converting it from Latin-1.
+		converted := decodeLatin1(decoded)
+		defer Wipe(converted)
+		if text := bytes.TrimFunc(converted, isBlankRune); isText(text) {
+			candidates = slices.Insert(candidates, 0, text)
+		}
+	}
 	result := Take(bytes.Clone(value)) // Take wipes its argument
 	for _, candidate := range candidates {
 		if len(candidate) > 0 && !bytes.Equal(candidate, value) {
@@ -74,31 +83,9 @@ func mayBeRawSecretEndingInCR(input []byte) bool {
 	return (size == KeySize || size == rawPasswordSize) && bytes.HasSuffix(input, []byte("\r\n"))
 }
 
-// decodeIfLatin1 converts text to UTF-8 if it appears to be Latin-1, which Windows editors in
-// western Europe call "ANSI". In that case it wipes text. Otherwise it returns text unchanged.
-//
-// Text appears to be Latin-1 if it is not valid UTF-8, has no control characters other than tabs
-// and line breaks, and is at least two thirds ASCII, not counting surrounding white space.
-func decodeIfLatin1(text []byte) []byte {
-	nonASCII := 0
-	for _, c := range text {
-		switch {
-		case c >= 0xA0: // the printable non-ASCII characters of Latin-1
-			nonASCII++
-		case c == '\t' || c == '\r' || c == '\n':
-			// These control characters are normal in text.
-		case unicode.IsControl(rune(c)):
-			return text
-		}
-	}
-	if utf8.Valid(text) || 3*nonASCII > len(bytes.TrimSpace(text)) {
-		return text
-	}
-
-	defer Wipe(text)
-	// Each non-ASCII character takes two bytes in UTF-8. Allocate the full size, since growing the
-	// slice would leave an unwiped copy.
-	decoded := make([]byte, 0, len(text)+nonASCII)
+// decodeLatin1 returns a copy of text in UTF-8, which the caller must wipe.
+func decodeLatin1(text []byte) []byte {
+	decoded := make([]byte, 0, 2*len(text)) // growing the slice would leave an unwiped copy
 	for _, c := range text {
 		decoded = utf8.AppendRune(decoded, rune(c))
 	}
@@ -127,11 +114,18 @@ func IsBlank(text []byte) bool {
 	return len(bytes.TrimFunc(decoded, func(r rune) bool { return isBlankRune(r) || r == 0 })) == 0
 }
 
+// IsUTF8 reports whether text is valid UTF-8 without NULs, which would indicate UTF-16 without a byte-order mark.
+//
+// A [Source] returns other input unconverted. Callers must not set it as a new PIN or passphrase, because typing the
+// same characters would then give another secret.
+func IsUTF8(text []byte) bool { return utf8.Valid(text) && bytes.IndexByte(text, 0) < 0 }
+
 // Alternatives returns other interpretations of the input from which a [Source] read b, the most
 // likely first. It returns nil if there are none. The alternatives belong to b and are wiped with it.
 //
 // The first version of this program removed only a final line break from the input, so a PIN or
-// passphrase that it set may include the white space or byte-order mark of its file.
+// passphrase that it set may include the white space or byte-order mark of its file. Later releases
+// converted some input from Latin-1.
 func Alternatives(b *Bytes) []*Bytes {
 	if b == nil {
 		return nil

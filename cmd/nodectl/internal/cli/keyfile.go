@@ -261,6 +261,9 @@ func EncryptKey(ctx context.Context, plain []byte, passphrase secret.Source) ([]
 		return nil, WithHint("write a passphrase to the file, or omit --passphrase-file",
 			errors.New("the passphrase is empty, or contains only white space or a byte-order mark"))
 	}
+	if !secret.IsUTF8([]byte(passphrases[0])) {
+		return nil, WithHint("save the passphrase's file as UTF-8", errors.New("the passphrase must be UTF-8 text"))
+	}
 	recipient, err := age.NewScryptRecipient(passphrases[0])
 	if err != nil {
 		return nil, err

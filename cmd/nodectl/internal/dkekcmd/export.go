@@ -93,13 +93,16 @@ func deriveShareKey(ctx context.Context, a *cli.App, name, source string) (*secr
 			return nil, cli.WithHint("try again; no share was exported", errors.New("the two passwords differ"))
 		}
 	}
-	blank := password.Len() == 0
+	blank, isUTF8 := password.Len() == 0, false
 	if !blank {
-		password.With(func(p []byte) { blank = secret.IsBlank(p) })
+		password.With(func(p []byte) { blank, isUTF8 = secret.IsBlank(p), secret.IsUTF8(p) })
 	}
 	if blank {
 		return nil, cli.WithHint("choose a strong password: it is the file's only protection",
 			errors.New("the password is empty"))
+	}
+	if !isUTF8 {
+		return nil, cli.WithHint("save the password's file as UTF-8", errors.New("the password must be UTF-8 text"))
 	}
 	progress := a.ProgressLine()
 	defer progress.End()
