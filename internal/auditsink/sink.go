@@ -18,7 +18,6 @@ import (
 	"strconv"
 	"strings"
 
-	"github.com/keycustodian/keycustodian/internal/pki/certfile"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/internal/text/textfile"
 )
@@ -191,7 +190,7 @@ func (t tlsFiles) loadConfig() (*tls.Config, error) {
 		if err := errors.Join(certErr, keyErr); err != nil {
 			return nil, fmt.Errorf("cert and key: %w", err)
 		}
-		pair, err := certfile.Parse(textfile.StandardPEM(cert), textfile.StandardPEM(key))
+		pair, err := tls.X509KeyPair(textfile.StandardPEM(cert), textfile.StandardPEM(key))
 		if err != nil {
 			return nil, fmt.Errorf("cert %s and key %s: %w", t.cert, t.key, err)
 		}

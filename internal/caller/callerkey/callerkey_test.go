@@ -166,7 +166,9 @@ func TestJoinedPublicKeysAreRefused(t *testing.T) {
 		for _, second := range []string{pem, line, "# bob\n" + pem, line[:50]} {
 			for how, one := range textfiletest.Variants(first) {
 				forms := textfiletest.Variants(second)
-				forms["DER"] = der
+				if !bytes.Contains(one, []byte{0}) { // after UTF-16, DER is decoded like any other text
+					forms["DER"] = der
+				}
 				for other, two := range forms {
 					if _, _, err := callerkey.ParsePublic(append(bytes.Clone(one), two...)); err == nil {
 						t.Errorf("%.12q (%s) and %.12q (%s) are taken for one key", first, how, second, other)

@@ -3,7 +3,6 @@ package callerkey
 import (
 	"bytes"
 	"crypto/x509"
-	"encoding/asn1"
 	"errors"
 	"fmt"
 	"regexp"
@@ -37,8 +36,9 @@ func ParseAnyPublic(content []byte) (name string, spki []byte, err error) {
 	if spki, ok := parseSPKI(content); ok {
 		return "", bytes.Clone(spki), nil
 	}
-	if name, spki, err = parseText(content); err == nil && countKeys(content) > 1 {
-		return "", nil, errors.New("the file contains several keys: put each key in a separate file")
+	if name, spki, err = parseText(content); err == nil && mayHaveSecondKey(content) {
+		return "", nil, errors.New(
+			"the file contains several keys or mixes encodings: put each key in a separate file")
 	}
 	return name, spki, err
 }
@@ -53,31 +53,22 @@ func parseSPKI(der []byte) (spki []byte, ok bool) {
 // keyStart matches the start of a PEM block or of an OpenSSH public key.
 var keyStart = regexp.MustCompile(`-----BEGIN |(ssh|ecdsa-sha2)-[\w@.-]+[ \t]+AAAA`)
 
-// countKeys counts the keys in content, including those that parseText would mistake for a comment or other text.
-// Such keys result from concatenating files that have no final line end, or that have different encodings.
-func countKeys(content []byte) (count int) {
-	withoutNULs := bytes.ReplaceAll(content, []byte{0}, nil) // converts ASCII characters in UTF-16 to plain ASCII
-	for _, line := range nonBlankLines(withoutNULs) {
-		// Skip comment lines, even if a byte-order mark precedes the #.
-		if !strings.HasPrefix(strings.TrimLeft(strings.ToValidUTF8(line, ""), "\uFEFF"), "#") {
+// mayHaveSecondKey reports whether content has a key that parseText would mistake for a comment or other text. Such
+// keys result from concatenating files that have no final line end, or that have different encodings.
+func mayHaveSecondKey(content []byte) bool {
+	text := textfile.TrimLines(bytes.Clone(content))
+	// UTF-16 and DER have NULs, and U+FFFE is the byte-order mark of a file with the opposite byte order.
+	hasNULs := bytes.IndexByte(bytes.TrimRight(content, "\x00"), 0) >= 0
+	if (hasNULs && keyStart.Match(content)) || bytes.ContainsRune(text, '\uFFFE') {
+		return true
+	}
+	count := 0
+	for _, line := range nonBlankLines(text) {
+		if !strings.HasPrefix(line, "#") {
 			count += len(keyStart.FindAllString(line, -1))
 		}
 	}
-
-	// A key in DER can start at any offset.
-	for i := range content {
-		var value asn1.RawValue
-		if content[i] != derSequenceTag {
-			continue
-		}
-		if _, err := asn1.Unmarshal(content[i:], &value); err != nil {
-			continue
-		}
-		if _, ok := parseSPKI(value.FullBytes); ok {
-			count++
-		}
-	}
-	return count
+	return count > 1
 }
 
 // derSequenceTag is the tag of an ASN.1 SEQUENCE, and therefore the first byte of a key in DER.
@@ -96,7 +87,7 @@ var (
 )
 
 // parseText parses a public key in PEM or OpenSSH format. It returns an error if it finds a second key, but can
-// overlook one: see countKeys.
+// overlook one: see mayHaveSecondKey.
 func parseText(content []byte) (name string, spki []byte, err error) {
 	file, err := textfile.Blocks(bytes.Clone(content))
 	if err != nil {

@@ -52,9 +52,6 @@ func TestPaperIsReadAsPeopleTypeIt(t *testing.T) {
 		"page break":   strings.Replace(text, "\n020", "\n01/02/2027 page 1\n\f020", 1),
 	} {
 		for encoding, content := range textfiletest.Variants(typed) {
-			if name == "scanned" && encoding == "UTF-16 without a mark" {
-				continue // that encoding is recognised only for ASCII
-			}
 			before := bytes.Clone(content)
 			got, err := Parse("typed", content)
 			if err != nil || !bytes.Equal(got.Content, f.Content) || !bytes.Equal(content, before) {

@@ -7,6 +7,8 @@ import (
 	"strings"
 
 	"filippo.io/age"
+
+	"github.com/keycustodian/keycustodian/internal/text/textfile"
 )
 
 // The written form of an escrow key is age's own encoding, Bech32, split into groups. The last six characters are a
@@ -40,9 +42,8 @@ func FormatEscrowKey(key *age.X25519Identity) string {
 func ParseEscrowKeys(text string) (found []*age.X25519Identity, err error) {
 	noKeyErr := errors.New("the file contains no age key (AGE-SECRET-KEY-1...)")
 	var lines []string
-	for line := range strings.Lines(text) {
-		// In concatenated files, any line can start with a byte-order mark.
-		lines = append(lines, strings.ToUpper(strings.Join(strings.Fields(strings.TrimPrefix(line, "\uFEFF")), "")))
+	for line := range strings.Lines(string(textfile.TrimLines([]byte(text)))) {
+		lines = append(lines, strings.ToUpper(strings.Join(strings.Fields(line), "")))
 	}
 	for i, line := range lines {
 		body, isKey := strings.CutPrefix(joinKeyLines(lines[i:]), escrowKeyPrefix)

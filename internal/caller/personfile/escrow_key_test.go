@@ -11,6 +11,7 @@ import (
 	"filippo.io/age"
 
 	"github.com/keycustodian/keycustodian/internal/dev/testage"
+	"github.com/keycustodian/keycustodian/internal/text/textfile"
 )
 
 func generateKey(t testing.TB) *age.X25519Identity {
@@ -72,7 +73,7 @@ func FuzzParseEscrowKeys(f *testing.F) {
 		if err != nil && strings.Contains(err.Error(), key.String()[len(escrowKeyPrefix):][:8]) {
 			t.Errorf("the error quotes the key: %v", err)
 		}
-		compact := strings.ToUpper(strings.Join(strings.Fields(strings.ReplaceAll(text, "\uFEFF", "")), ""))
+		compact := strings.ToUpper(strings.Join(strings.Fields(strings.ReplaceAll(string(textfile.Plain([]byte(text))), "\uFEFF", "")), ""))
 		for _, k := range found {
 			if !strings.Contains(compact, k.String()) {
 				t.Errorf("a key was invented from %q", text)

@@ -54,10 +54,10 @@ func Parse(content []byte) (Person, error) {
 		return Person{}, err
 	}
 
-	// Pass a copy to textfile.Plain, which may wipe its argument.
+	// Pass a copy to textfile.TrimLines, which overwrites its argument.
 	var recipients []string
-	for line := range strings.Lines(string(textfile.Plain(bytes.Clone(content)))) {
-		if recipient, found := strings.CutPrefix(strings.TrimSpace(line), recipientLabel); found {
+	for line := range strings.Lines(string(textfile.TrimLines(bytes.Clone(content)))) {
+		if recipient, found := strings.CutPrefix(line, recipientLabel); found {
 			recipients = append(recipients, strings.TrimSpace(recipient))
 		}
 	}

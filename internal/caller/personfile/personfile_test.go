@@ -27,7 +27,7 @@ func TestFilesSurviveEditors(t *testing.T) {
 	for range 100 {
 		text := oneOf("", "\uFEFF")
 		for line := range strings.Lines(string(p.Encode())) {
-			text += oneOf("", "  ", "\t") + strings.TrimSpace(line) + oneOf("\n", "\r\n", " \n")
+			text += oneOf("", "  ", "\t") + strings.TrimSpace(line) + oneOf("\n", "\r\n", "\r", " \n")
 		}
 		if got, err := Parse([]byte(text)); !reflect.DeepEqual(got, p) {
 			t.Fatalf("%q is read as %v, %v", text, got, err)

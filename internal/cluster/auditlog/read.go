@@ -20,8 +20,6 @@ const (
 	maxLine = 1 << 20
 	// maxMisses bounds the work for one line: ParseLine stops after this many opening braces that start no record.
 	maxMisses = 16
-	// maxUTF16Size is the maximum size of a UTF-16 file, which has to be converted in memory.
-	maxUTF16Size = 1 << 30
 )
 
 // ParsedRecord is a record that [ParseLine] has found, with the result of its verification.
@@ -193,22 +191,6 @@ func newTextReader(name string, file io.Reader) (*bufio.Reader, error) {
 		return nil, err
 	case filescan.CheckUnpacked(name, head) != nil:
 		return nil, packedError{unpackErr}
-	case len(head) < 2:
-		return r, nil
 	}
-	head = head[:2]
-
-	// UTF-16 text starts with a byte order mark, or with an ASCII character, in which exactly one byte is zero.
-	isUTF16 := string(head) == "\xff\xfe" || string(head) == "\xfe\xff" || (head[0] == 0) != (head[1] == 0)
-	if !isUTF16 {
-		return r, nil
-	}
-	content, err := io.ReadAll(io.LimitReader(r, maxUTF16Size+1))
-	if err != nil {
-		return nil, err
-	}
-	if len(content) > maxUTF16Size {
-		return nil, errors.New("cannot read a UTF-16 file larger than 1 GiB: convert it to UTF-8")
-	}
-	return bufio.NewReaderSize(bytes.NewReader(textfile.Plain(content)), maxLine), nil
+	return bufio.NewReaderSize(textfile.NewReader(r), maxLine), nil
 }

@@ -7,7 +7,6 @@ import (
 	"errors"
 	"fmt"
 	"strconv"
-	"strings"
 	"unicode"
 	"unicode/utf8"
 
@@ -123,8 +122,8 @@ func parseHex(digits []byte, name string) (uint64, error) {
 	return binary.BigEndian.Uint64(number[:]), nil
 }
 
-// normalise returns a lower-case copy of text without spaces, separators and byte-order marks. It preserves line
-// breaks. The caller must wipe the result.
+// normalise returns a lower-case copy of text without spaces and separators. It preserves line breaks. The caller must
+// wipe the result.
 func normalise(text []byte) []byte {
 	out := make([]byte, 0, len(text))
 	for len(text) > 0 {
@@ -132,10 +131,7 @@ func normalise(text []byte) []byte {
 		switch {
 		case r == '\n' || r == '\r':
 			out = append(out, '\n')
-		case text[0] >= 0xFE, r == 0:
-			// Reduce UTF-16 text to ASCII by skipping its byte-order mark and the zero byte of each character. The mark
-			// consists of the bytes 0xFE and 0xFF, which never occur in UTF-8.
-		case unicode.IsSpace(r), strings.ContainsRune(":-\uFEFF", r): // skip
+		case unicode.IsSpace(r), r == ':', r == '-': // skip
 		case r < utf8.RuneSelf:
 			out = append(out, byte(unicode.ToLower(r)))
 		default: // not ASCII: substitute a character that the parsers reject

@@ -1,7 +1,6 @@
 package passwordparts_test
 
 import (
-	"encoding/binary"
 	"encoding/hex"
 	"fmt"
 	"math/big"
@@ -94,13 +93,6 @@ func randomPrime(random *rand.Rand) *big.Int {
 }
 
 func TestTextAsPeopleTypeIt(t *testing.T) {
-	wide := func(text string) string { // UTF-16, as PowerShell writes it
-		out := []byte("\xFF\xFE")
-		for _, c := range text {
-			out = binary.LittleEndian.AppendUint16(out, uint16(c))
-		}
-		return string(out)
-	}
 	for name, text := range map[string]string{
 		"as shown":              tenth,
 		"upper case":            strings.ToUpper(tenth),
@@ -112,8 +104,6 @@ func TestTextAsPeopleTypeIt(t *testing.T) {
 		"line ends of Windows":  strings.ReplaceAll(tenth, "\n", "\r\n"),
 		"line ends of old Macs": strings.ReplaceAll(tenth, "\n", "\r"),
 		"empty lines":           "\n\n" + strings.ReplaceAll(tenth, "\n", "\n\n"),
-		"byte-order mark":       "\uFEFF" + tenth,
-		"UTF-16":                wide(tenth),
 	} {
 		var p passwordparts.Parts
 		if err := add(&p, text); err != nil {
@@ -187,7 +177,7 @@ func FuzzPart(f *testing.F) {
 		if err == nil && p.Check([]byte(text)) == nil {
 			t.Fatalf("%q is accepted twice", text)
 		}
-		again := add(&same, "\uFEFF \r\n"+strings.ReplaceAll(strings.ReplaceAll(text, "\n", " \r\n\r\n\t"), ":", " : "))
+		again := add(&same, " \r\n"+strings.ReplaceAll(strings.ReplaceAll(text, "\n", " \r\n\r\n\t"), ":", " : "))
 		if (err == nil) != (again == nil) {
 			t.Fatalf("%q: %v, with blanks: %v", text, err, again)
 		}

@@ -138,7 +138,9 @@ func TestSavedFiles(t *testing.T) {
 		}
 	}
 	other, _ := issue(t, 90*day)
-	for content, want := range map[string]string{string(other) + string(cert): "wrong order", string(other): "does not match"} {
+	for content, want := range map[string]string{
+		string(other) + string(cert): "does not match", string(other): "does not match", string(cert) + string(other[:80]): "damaged",
+	} {
 		write(t, certPath, []byte(content))
 		if warning := certfile.Open(certPath, keyPath).Warning(time.Now()); !strings.Contains(warning, want) {
 			t.Errorf("want %q: %s", want, warning)
@@ -146,9 +148,7 @@ func TestSavedFiles(t *testing.T) {
 	}
 	write(t, certPath, cert)
 	for content, want := range map[string]string{
-		string(cert): "has no PRIVATE KEY block, only a CERTIFICATE", "": "no PEM", string(key[:80]): "line 1",
-		strings.ReplaceAll(string(key), "PRIVATE", "ENCRYPTED PRIVATE"): "is encrypted",
-		strings.ReplaceAll(string(key), "PRIVATE", "OPENSSH PRIVATE"):   "ssh-keygen -p -m PKCS8",
+		string(cert): "found a certificate rather than a key", "": "any PEM data in key", string(key[:80]): "line 1",
 	} {
 		write(t, keyPath, []byte(content))
 		if warning := certfile.Open(certPath, keyPath).Warning(time.Now()); !strings.Contains(warning, want) || !strings.Contains(warning, keyPath) {

@@ -18,71 +18,50 @@ type PEM struct {
 	After []byte
 }
 
-// utf16Begin occurs in the BEGIN line of a block that is encoded in UTF-16 of either byte order.
-var utf16Begin = []byte("-\x00-\x00B\x00E\x00G\x00I\x00N\x00")
+const beginMarker = "-----BEGIN "
 
-// Blocks parses a PEM file in any encoding that [Plain] accepts. The lines may be indented, as in a YAML file, and an
-// END line needs no line ending, as when files without a final newline are concatenated. Blocks takes ownership of
-// content. It returns an error with a line number if a block is damaged or truncated, or if the file mixes UTF-8 and
-// UTF-16.
+// Blocks parses a PEM file after [TrimLines]. An END line needs no line ending, as when files without a final newline
+// are concatenated. Blocks takes ownership of content. It never skips a block: if one is damaged or truncated, it
+// returns an error with the line number.
 func Blocks(content []byte) (PEM, error) {
-	utf8At, utf16At := bytes.Index(content, []byte("-----BEGIN ")), bytes.Index(content, utf16Begin)
-	if utf8At >= 0 && utf16At >= 0 {
-		line := 1 + bytes.Count(content[:max(utf8At, utf16At)], []byte("\n"))
-		return PEM{}, fmt.Errorf("line %d: the file mixes UTF-8 and UTF-16: save the whole file as UTF-8", line)
+	// A file is decoded in one encoding, so any block in another would look like the text around the blocks.
+	firstNUL := bytes.IndexByte(bytes.TrimRight(content, "\x00"), 0)
+	if firstNUL >= 0 && bytes.Contains(content, []byte(beginMarker)) {
+		line := 1 + bytes.Count(content[:firstNUL], []byte("\n"))
+		return PEM{}, fmt.Errorf("line %d: the file mixes UTF-8 with UTF-16 or binary data: save it all as UTF-8", line)
 	}
-	text := normaliseLines(Plain(content))
-	file := PEM{Before: text}
-	rest := text
-	for {
-		// pem.Decode silently skips a damaged block, so search the skipped text for a BEGIN line.
-		// It also requires the END line to end after its dashes, so pass it nothing beyond them.
-		length := firstBlockEnd(rest)
-		block, _ := pem.Decode(rest[:length])
-		skipped := rest
-		if block != nil {
-			// Decode consumed the skipped text and then the block, which starts at the last BEGIN line.
-			skipped = rest[:length]
-			if end := bytes.LastIndex(skipped, []byte("-----BEGIN ")); end >= 0 {
-				skipped = skipped[:end]
-			}
+	text := TrimLines(content)
+	start := indexBeginLine(text)
+	if start < 0 {
+		return PEM{Before: text}, nil
+	}
+	file, rest := PEM{Before: text[:start]}, text
+	for ; start >= 0; start = indexBeginLine(rest) {
+		rest = rest[start:]
+		encoded := rest
+		if found := endLine.FindIndex(rest); found != nil {
+			encoded = rest[:found[1]]
 		}
-		if at := indexBeginLine(skipped); at >= 0 {
-			line := 1 + bytes.Count(text[:len(text)-len(rest)+at], []byte("\n"))
+		// After a block without an END line, pem.Decode would silently return the next one.
+		block, _ := pem.Decode(encoded)
+		if block == nil || bytes.Count(encoded, []byte(beginMarker)) > 1 {
+			line := 1 + bytes.Count(text[:len(text)-len(rest)], []byte("\n"))
 			return PEM{}, fmt.Errorf("line %d: the PEM block is damaged or has no END line", line)
 		}
-		if block == nil {
-			break
-		}
-		if file.Blocks == nil {
-			file.Before = skipped
-		}
 		file.Blocks = append(file.Blocks, block)
-		rest = bytes.TrimLeft(rest[length:], " \t\uFEFF") // a concatenated file may start here
+		rest = bytes.TrimLeftFunc(rest[len(encoded):], isBlank)
 	}
-	if file.Blocks != nil {
-		file.After = bytes.TrimSpace(rest)
-	}
+	file.After = bytes.TrimSpace(rest)
 	return file, nil
 }
 
 // endLine matches the END line of a block, up to its closing dashes.
 var endLine = regexp.MustCompile(`\n-----END .*?-----`)
 
-// firstBlockEnd returns the offset after the closing dashes of the first block in text, or len(text) if there are none.
-func firstBlockEnd(text []byte) int {
-	if begin := indexBeginLine(text); begin >= 0 {
-		if found := endLine.FindIndex(text[begin:]); found != nil {
-			return begin + found[1]
-		}
-	}
-	return len(text)
-}
-
 // StandardPEM rewrites a PEM file that [Blocks] accepts in the form that crypto/tls and crypto/x509 require. Any other
 // file is only converted with [Plain], because those packages skip a damaged block and can still use the others.
 // StandardPEM takes ownership of content.
-func StandardPEM(content []byte) (standard []byte) {
+func StandardPEM(content []byte) []byte {
 	text := Plain(content)
 	scratch := bytes.Clone(text)
 	defer clear(scratch) // it may contain a private key
@@ -90,7 +69,12 @@ func StandardPEM(content []byte) (standard []byte) {
 	if err != nil {
 		return text
 	}
-	for _, block := range file.Blocks {
+	return file.Encode()
+}
+
+// Encode returns the blocks in standard form, without the text around them.
+func (f PEM) Encode() (standard []byte) {
+	for _, block := range f.Blocks {
 		standard = append(standard, pem.EncodeToMemory(block)...)
 	}
 	return standard
@@ -98,39 +82,13 @@ func StandardPEM(content []byte) (standard []byte) {
 
 // indexBeginLine returns the offset of the first line that starts a PEM block, or -1.
 func indexBeginLine(text []byte) int {
-	const begin = "-----BEGIN "
-	if bytes.HasPrefix(text, []byte(begin)) {
+	if bytes.HasPrefix(text, []byte(beginMarker)) {
 		return 0
 	}
-	if at := bytes.Index(text, []byte("\n"+begin)); at >= 0 {
+	if at := bytes.Index(text, []byte("\n"+beginMarker)); at >= 0 {
 		return at + 1
 	}
 	return -1
-}
-
-// normaliseLines removes indentation and converts CRLF and CR to LF, in place. It also removes byte-order marks at the
-// start of any line, because concatenated files can contain several.
-func normaliseLines(text []byte) []byte {
-	out := text[:0]
-	atLineStart := true
-	for i := 0; i < len(text); i++ {
-		c := text[i]
-		switch {
-		case atLineStart && bytes.HasPrefix(text[i:], utf8BOM):
-			i += len(utf8BOM) - 1
-			continue
-		case c == '\r' && i+1 < len(text) && text[i+1] == '\n':
-			continue
-		case c == '\r':
-			c = '\n'
-		case atLineStart && (c == ' ' || c == '\t'):
-			continue
-		}
-		out = append(out, c)
-		atLineStart = c == '\n'
-	}
-	clear(text[len(out):]) // the unused tail may contain part of a private key
-	return out
 }
 
 // DescribeTypes lists the types of the blocks for use in a message, as in "a CERTIFICATE and a PUBLIC KEY".

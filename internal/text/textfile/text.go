@@ -2,72 +2,57 @@
 // UTF-16, with Windows line ends, or with white space around the lines. The programs of this module use it for text
 // files that a user supplies. Start with [Plain], or with [Blocks] for PEM.
 //
-// [Plain] leaves DER, and UTF-8 text without a BOM, unchanged. It does not guarantee that its result is valid UTF-8.
+// Only a BOM selects an encoding. Content without one, such as DER, is not converted, so it may be invalid UTF-8.
 package textfile
 
 import (
 	"bytes"
-	"encoding/binary"
-	"unicode/utf16"
+	"io"
+	"unicode"
 	"unicode/utf8"
+
+	encodings "golang.org/x/text/encoding/unicode"
+	"golang.org/x/text/transform"
 )
 
-var (
-	utf8BOM    = []byte("\xEF\xBB\xBF")
-	utf16LEBOM = []byte("\xFF\xFE")
-	utf16BEBOM = []byte("\xFE\xFF")
-)
+func newDecoder() transform.Transformer { return encodings.BOMOverride(transform.Nop) }
 
-// Plain removes a leading byte-order mark, and converts UTF-16 to UTF-8. It takes ownership of content, which may be
-// secret: either the result is a subslice of content, or content has been wiped.
+// Plain converts content from the encoding that its byte-order mark specifies to UTF-8, and removes the mark. It takes
+// ownership of content, which may be secret: either the result is content, or content has been wiped.
 func Plain(content []byte) []byte {
-	switch {
-	case bytes.HasPrefix(content, utf8BOM):
-		return content[len(utf8BOM):]
-	case bytes.HasPrefix(content, utf16LEBOM):
-		return fromUTF16(content, len(utf16LEBOM), binary.LittleEndian)
-	case bytes.HasPrefix(content, utf16BEBOM):
-		return fromUTF16(content, len(utf16BEBOM), binary.BigEndian)
-	case isASCIIInUTF16(content, 0):
-		return fromUTF16(content, 0, binary.LittleEndian)
-	case isASCIIInUTF16(content, 1):
-		return fromUTF16(content, 0, binary.BigEndian)
+	if len(content) == 0 || content[0] < utf8.RuneSelf {
+		return content // no mark starts with an ASCII character, so the API's requests need not be copied
 	}
-	return content
-}
-
-// isASCIIInUTF16 reports whether content consists of at least two ASCII characters in UTF-16, without a BOM. offset
-// is the position of the non-zero byte in each pair: 0 for little endian, and 1 for big endian.
-func isASCIIInUTF16(content []byte, offset int) bool {
-	if len(content) < 4 || len(content)%2 == 1 {
-		return false
-	}
-	for i := 0; i < len(content); i += 2 {
-		if c := content[i+offset]; c == 0 || c >= utf8.RuneSelf || content[i+1-offset] != 0 {
-			return false
-		}
-	}
-	return true
-}
-
-// fromUTF16 converts content[start:] to UTF-8, and wipes content.
-func fromUTF16(content []byte, start int, order binary.ByteOrder) []byte {
 	defer clear(content)
-	plain := make([]byte, 0, len(content)/2*utf8.UTFMax) // growing the buffer would leave an unwiped copy behind
-	rest := content[start:]
-	for len(rest) >= 2 {
-		r := rune(order.Uint16(rest))
-		rest = rest[2:]
-		if utf16.IsSurrogate(r) {
-			low := rune(utf8.RuneError)
-			if len(rest) >= 2 {
-				low = rune(order.Uint16(rest))
-			}
-			if r = utf16.DecodeRune(r, low); r != utf8.RuneError {
-				rest = rest[2:]
-			}
-		}
-		plain = utf8.AppendRune(plain, r)
-	}
-	return append(plain, rest...) // an odd final byte is typically a line end that another program has appended
+	// transform.Bytes would leave unwiped copies as its buffer grows. Two bytes become at most three, as does an odd
+	// last byte, and a short buffer is the decoder's only error.
+	text := make([]byte, 3*(len(content)/2+1))
+	n, _, _ := newDecoder().Transform(text, content, true /* atEOF */)
+	return text[:n]
 }
+
+// NewReader is like [Plain] for a stream. It does not wipe its buffers.
+func NewReader(r io.Reader) io.Reader { return transform.NewReader(r, newDecoder()) }
+
+// TrimLines is like [Plain], but also converts CRLF and CR to LF, and removes the white space around each line. It
+// treats a byte-order mark as white space, because concatenated files can contain several.
+func TrimLines(content []byte) []byte {
+	text := Plain(content)
+	trimmed := text[:0]
+	for rest := text; ; {
+		end := bytes.IndexAny(rest, "\r\n")
+		if end < 0 {
+			trimmed = append(trimmed, bytes.TrimFunc(rest, isBlank)...)
+			break
+		}
+		line := bytes.TrimFunc(rest[:end], isBlank)
+		if bytes.HasPrefix(rest[end:], []byte("\r\n")) {
+			end++
+		}
+		trimmed, rest = append(append(trimmed, line...), '\n'), rest[end+1:]
+	}
+	clear(text[len(trimmed):]) // the unused tail may contain part of a private key
+	return trimmed
+}
+
+func isBlank(r rune) bool { return unicode.IsSpace(r) || r == '\uFEFF' }

@@ -14,18 +14,25 @@ import (
 func TestPlain(t *testing.T) {
 	for _, text := range []string{"648219\n", "name: Köln 😀\n", "{\"a\": 1}\n"} {
 		for name, saved := range textfiletest.Variants(text) {
-			if name == "UTF-16 without a mark" && strings.Contains(text, "ö") {
-				continue // only ASCII is recognised without a mark
-			}
 			if got := strings.TrimSpace(string(textfile.Plain(saved))); got != strings.TrimSpace(text) {
 				t.Errorf("%s: got %q", name, got)
 			}
 		}
 	}
-	for _, other := range []string{"", "a", "\x30\x59\x30\x13", "a\x00", "\x00\x00\x00\x00", "ab\x00\x00"} {
+	for _, other := range []string{"", "a", "\x30\x59\x30\x13", "a\x00", "\x00\x00\x00\x00", "ab\x00\x00", "a\x00b\x00", "\xF6l", "\xFF"} {
 		if got := textfile.Plain([]byte(other)); string(got) != other {
 			t.Errorf("%q became %q", other, got)
 		}
+	}
+}
+
+func TestPlainWipesWhatItConverts(t *testing.T) {
+	content := []byte("\xFF\xFE" + strings.Repeat("\xAC\x20", 99) + "\n") // the longest result for its size
+	if got := textfile.Plain(content); string(got) != strings.Repeat("€", 99)+"\uFFFD" {
+		t.Errorf("got %q", got)
+	}
+	if !bytes.Equal(content, make([]byte, len(content))) {
+		t.Errorf("%q is left", content)
 	}
 }
 
@@ -50,6 +57,7 @@ func TestBlocks(t *testing.T) {
 		for name, joint := range map[string]string{"nothing": "", "a mark": "\uFEFF", "blanks": " \t", "a comment": "# bob\n"} {
 			forms["joined by "+name] = []byte(strings.ReplaceAll(file.String(), "-----\n-----BEGIN", "-----"+joint+"-----BEGIN"))
 		}
+		forms["from a mail in HTML"] = []byte(strings.ReplaceAll(file.String(), "\n", "\u00A0\r\n\u00A0 "))
 		forms["old Mac"] = []byte(strings.ReplaceAll(file.String(), "\n", "\r"))
 		for name, saved := range forms {
 			got, err := textfile.Blocks(saved)
@@ -71,6 +79,7 @@ func TestDamagedBlock(t *testing.T) {
 	for name, text := range map[string]string{
 		"cut off": whole[:60], "second one cut off": whole + whole[:60], "first one damaged": strings.Replace(whole, "AAAA", "A?AA", 1) + whole,
 		"first one without its end": whole[:90] + "\n" + whole,
+		"first one in UTF-16":       string(textfiletest.Variants(whole)["PowerShell"]) + whole,
 		"joined, then cut off":      strings.TrimSpace(whole) + whole[:60],
 		"second one in UTF-16":      whole + "\xFF\xFE" + strings.Join(strings.Split(whole, ""), "\x00") + "\x00",
 	} {

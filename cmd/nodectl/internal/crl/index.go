@@ -62,10 +62,10 @@ var (
 )
 
 // parseIndex parses index.txt, the database of openssl ca and easy-rsa, and returns its revoked (status R) entries.
-// It rejects an empty file, which may be a truncated CRL.
+// text must come from textfile.TrimLines. parseIndex rejects an empty file, which may be a truncated CRL.
 func parseIndex(text string) (*List, error) {
 	const statusField, revocationField, serialField, subjectField = 1, 2, 3, 4 // the groups of indexLine
-	list := &List{index: strings.NewReplacer("\r\n", "\n", "\r", "\n", "\uFEFF", "").Replace(text)}
+	list := &List{index: text}
 	lineNumber, empty := 0, true
 	for line := range strings.Lines(list.index) {
 		lineNumber++

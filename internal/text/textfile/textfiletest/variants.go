@@ -12,15 +12,14 @@ import (
 func Variants(text string) map[string][]byte {
 	windows := strings.ReplaceAll(text, "\n", "\r\n")
 	return map[string][]byte{
-		"as it is":              []byte(text),
-		"Windows":               []byte(windows),
-		"Notepad":               []byte("\uFEFF" + windows),
-		"PowerShell":            encodeUTF16(binary.LittleEndian, "\uFEFF"+windows),
-		"UTF-16, big endian":    encodeUTF16(binary.BigEndian, "\uFEFF"+text),
-		"UTF-16 without a mark": encodeUTF16(binary.LittleEndian, windows),
-		"without its line end":  []byte(strings.TrimRight(text, "\n")),
-		"more line ends":        []byte("\n" + text + "\n\n"),
-		"blanks around it":      []byte(" " + text + " \t\n"),
+		"as it is":             []byte(text),
+		"Windows":              []byte(windows),
+		"Notepad":              []byte("\uFEFF" + windows),
+		"PowerShell":           encodeUTF16(binary.LittleEndian, "\uFEFF"+windows),
+		"UTF-16, big endian":   encodeUTF16(binary.BigEndian, "\uFEFF"+text),
+		"without its line end": []byte(strings.TrimRight(text, "\n")),
+		"more line ends":       []byte("\n" + text + "\n\n"),
+		"blanks around it":     []byte(" " + text + " \t\n"),
 	}
 }
 
