@@ -83,20 +83,24 @@ func asData(raw any) (any, error) {
 	return content, nil
 }
 
-// asNumber decodes an int, which may be negative or have a base prefix such as 0x.
+// asNumber decodes an int, which may be negative or have a base prefix such as 0x. It refuses a number such as
+// 010, which Vault reads as octal.
 func asNumber(raw any) (any, error) {
 	if raw == "" {
 		return nil, nil
 	}
 	text, _ := scalarText(raw)
-	number, err := strconv.ParseInt(text, 0, 0)
-	if err != nil {
-		number, err = strconv.ParseInt(text, 10, 0) // a value such as 08 is not valid octal
-	}
-	if err != nil {
+	decimal, decimalErr := strconv.Atoi(text)
+	prefixed, prefixedErr := strconv.ParseInt(text, 0, 0)
+	switch {
+	case decimalErr != nil && prefixedErr != nil:
 		return nil, errors.New("must be a whole number")
+	case decimalErr != nil:
+		return int(prefixed), nil
+	case prefixedErr == nil && int(prefixed) != decimal:
+		return nil, errors.New("must not have a leading zero, with which Vault would read it as octal")
 	}
-	return int(number), nil
+	return decimal, nil
 }
 
 // asCount decodes a non-negative int that is small enough to be a version number.

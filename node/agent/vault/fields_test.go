@@ -16,13 +16,14 @@ func TestSpellings(t *testing.T) {
 		texts string // in JSON
 		want  any
 	}{
-		{asNumber, `16 "16" "0x10" "020" "+16"`, 16},
+		{asNumber, `16 "16" "0x10" "+16"`, 16},
+		{asNumber, `"07" "007"`, 7},
 		{asFlag, `true "true" "True" "t" 1 "1"`, true},
 		{asFlag, `false "FALSE" 0 ""`, false},
 		{asDuration, `86400 "86400" "1d" "24h" "1440m0.5s"`, 24 * time.Hour},
 		{asList, `["a","1"] ["a",1] "a,1" "a,\t1,"`, []string{"a", "1"}},
 		{asText, `"1" 1 true`, "1"},
-		{asNumber, `1.5 "one" [1] {} 99999999999999999999`, nil},
+		{asNumber, `1.5 "one" "010" "-010" [1] {} 99999999999999999999`, nil},
 		{asCount, `-1 2147483648`, nil},
 		{asFlag, `"yes" 2 []`, nil},
 		{asDuration, `-1 "-1s" "1w" "d" true 9999999999999 "999999999d" {}`, nil},

@@ -50,7 +50,7 @@ func (q *request) verifyItems(ctx context.Context, all items, key api.Key, param
 	for i, it := range all {
 		it.do(func(it *item) (err error) {
 			if it.text("hmac") != "" {
-				checks[i], err = q.hmacCheck(ctx, it, key, params.hashName)
+				checks[i], err = q.hmacCheck(ctx, it, key, params)
 			} else {
 				checks[i], err = q.signatureCheck(ctx, it, key, params)
 			}
@@ -71,7 +71,7 @@ func (q *request) verifyItems(ctx context.Context, all items, key api.Key, param
 // hmacCheck prepares an item so that [request.runKeyOps] recomputes its HMAC, which requires the permission to create
 // HMACs. The caller must run runKeyOps before it calls isValid.
 func (q *request) hmacCheck(
-	ctx context.Context, it *item, key api.Key, hashName string,
+	ctx context.Context, it *item, key api.Key, params *scheme,
 ) (isValid func() bool, err error) {
 	if it.text("signature") != "" {
 		return nil, invalid("specify only one of signature and hmac")
@@ -80,8 +80,13 @@ func (q *request) hmacCheck(
 	if err != nil {
 		return nil, err
 	}
+	if params.hashSource == hashOnlyOldField && len(presentedMAC) == hashes[defaultHash].Size() {
+		// Vault may accept this HMAC, so it must not be reported as invalid.
+		return nil, invalid("algorithm: Vault ignores this field when it verifies, and uses %s: "+
+			"send the hash in hash_algorithm", defaultHash)
+	}
 	isValid = func() bool { return len(presentedMAC) > 0 && hmac.Equal(it.output, presentedMAC) }
-	return isValid, q.prepareHMAC(ctx, it, key, keyVersion, hashName)
+	return isValid, q.prepareHMAC(ctx, it, key, keyVersion, params.hashName)
 }
 
 // signatureCheck validates an item's fields and returns a function that verifies its signature. The functions of
