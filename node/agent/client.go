@@ -5,6 +5,7 @@ import (
 	"crypto"
 	"iter"
 	"sync"
+	"sync/atomic"
 
 	"github.com/keycustodian/keycustodian/node/agent/internal/newest"
 	"github.com/keycustodian/keycustodian/node/agent/internal/stale"
@@ -24,6 +25,8 @@ const maxHandles = 10_000
 type remote struct {
 	client func() *client.Client // returns the client for the next request
 	seen   newest.Versions
+
+	commandVersion atomic.Pointer[cachedCommandVersion] // nil until the cluster has been queried
 
 	// handles caches one handle for each key version. The client combines concurrent signatures into one request only
 	// if they use the same handle.

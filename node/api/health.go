@@ -47,4 +47,6 @@ type Identity struct {
 	ClusterOrigin string `json:"cluster_origin,omitempty"`
 	// Rebuilding is true until a rebuild has ended. ClusterOrigin is not known before that.
 	Rebuilding bool `json:"rebuilding,omitempty"`
+	// CommandVersion is the cluster's command version, as far as this node knows.
+	CommandVersion uint64 `json:"command_version,omitempty"`
 }

@@ -155,6 +155,11 @@ func (c custodian) Decrypt(ctx context.Context, key string, ciphertext, addition
 	})
 }
 
+// HasCommandVersion reports whether the node's state has the given command version or a later one.
+func (c custodian) HasCommandVersion(_ context.Context, version uint64) (bool, error) {
+	return c.node.View().CommandVersion() >= version, nil
+}
+
 func (c custodian) Derive(ctx context.Context, key string, peer []byte) ([]byte, error) {
 	return call(ctx, c.node, func(ctx context.Context) ([]byte, error) {
 		result, err := c.node.UseKey(ctx, c.node.Self(), node.KeyUse{Key: key, Verb: node.Derive, Input: peer})

@@ -25,6 +25,7 @@ const maxBatch = api.MaxInputs
 type item struct {
 	fields
 	op      keyOp          // the key operation that request.runKeyOps is to perform
+	bound   bool           // the ciphertext is bound to the item's context; see context.go
 	input   api.Item       // the key operation's input
 	output  []byte         // the key operation's output
 	result  map[string]any // the item's part of the response

@@ -2,7 +2,6 @@ package vault_test
 
 import (
 	"context"
-	"fmt"
 	"net/http/httptest"
 	"strings"
 	"testing"
@@ -13,21 +12,6 @@ import (
 	"github.com/keycustodian/keycustodian/node/agent/vault"
 	"github.com/keycustodian/keycustodian/node/api"
 )
-
-// Ceph's object gateway sends a context with every request. As in Vault, it is not bound to the ciphertext.
-func TestContextIsIgnoredWithAWarning(t *testing.T) {
-	t.Parallel()
-	s := serve(t)
-	s.must("PUT db/keys/rgw", "")
-	made := s.must("POST db/datakey/plaintext/rgw", object("context", b64("one")))
-	_, said := s.ask("POST db/decrypt/rgw", object("ciphertext", made["ciphertext"], "context", b64("another")))
-	data, _ := said["data"].(map[string]any)
-	if data["plaintext"] != made["plaintext"] || !strings.Contains(fmt.Sprint(said["warnings"]), "context") {
-		t.Errorf("decrypted: %v", said)
-	}
-	s.refuses("PUT db/verify/rgw", object("context", b64("one")), 400, "context is not supported")
-	s.refuses("PUT db/keys/bucket", object("derived", true), 400, "derived is not supported")
-}
 
 // overLimit is a custodian whose client has reached a limit.
 type overLimit struct{ stub }

@@ -1,6 +1,7 @@
 package vault
 
 import (
+	"bytes"
 	"context"
 	"crypto/rand"
 	"encoding/base64"
@@ -16,6 +17,7 @@ import (
 // each item's result. An item that fails skips the later steps.
 func encrypt(s *server, ctx context.Context, q *request) (*response, error) {
 	return s.processItems(ctx, q, nil, func(all items) {
+		q.bindContexts(ctx, all)
 		all.each(func(it *item) error {
 			if !it.has("plaintext") {
 				return invalid("missing plaintext to encrypt")
@@ -30,8 +32,12 @@ func encrypt(s *server, ctx context.Context, q *request) (*response, error) {
 // prepareEncryption prepares an item so that [request.runKeyOps] encrypts plaintext. It fails if the item requests a
 // key version below the key's min_encryption_version; see [request.checkMinEncryption].
 func (q *request) prepareEncryption(it *item, plaintext []byte) error {
+	additional, err := it.additionalData()
+	if err != nil {
+		return err
+	}
 	it.op = keyOp{verb: api.VerbEncrypt, version: uint32(it.number("key_version"))}
-	it.input = api.Item{Input: plaintext, Additional: it.data("associated_data")}
+	it.input = api.Item{Input: plaintext, Additional: additional}
 	it.output = nil // during a rewrap, output still holds the decrypted plaintext
 	return q.checkMinEncryption(it.op.version)
 }
@@ -40,7 +46,11 @@ func (q *request) prepareEncryption(it *item, plaintext []byte) error {
 // "vault:vN:" followed by base64, where N is the key version.
 func (q *request) finishEncryptions(ctx context.Context, all items) {
 	q.repeatOutdatedEncryptions(ctx, all)
+	q.repeatBoundRSAEncryptions(ctx, all)
 	all.each(func(it *item) error {
+		if it.bound {
+			it.output = append([]byte(boundMarker), it.output...)
+		}
 		version := it.op.version
 		q.server.seen.Record(q.keyName, version)
 		it.result = map[string]any{"ciphertext": encode(version, it.output, base64.StdEncoding), "key_version": version}
@@ -95,8 +105,16 @@ func prepareDecryption(it *item) error {
 		return invalid("missing ciphertext to decrypt")
 	}
 	version, ciphertext, err := decode("ciphertext", text, base64.StdEncoding)
+	if err != nil {
+		return err
+	}
+	ciphertext, it.bound = bytes.CutPrefix(ciphertext, []byte(boundMarker))
+	if it.bound && !it.hasContext() {
+		return invalid("missing context: the ciphertext decrypts only with the context with which it was encrypted")
+	}
+	additional, err := it.additionalData()
 	it.op = keyOp{verb: api.VerbDecrypt, version: version}
-	it.input = api.Item{Input: ciphertext, Additional: it.data("associated_data")}
+	it.input = api.Item{Input: ciphertext, Additional: additional}
 	return err
 }
 
@@ -109,6 +127,7 @@ func dataKey(s *server, ctx context.Context, q *request) (*response, error) {
 	plaintext := make([]byte, bits/8)
 	rand.Read(plaintext)
 	return s.processItems(ctx, q, nil, func(all items) {
+		q.bindContexts(ctx, all)
 		all.each(func(it *item) error { return q.prepareEncryption(it, plaintext) })
 		q.runKeyOps(ctx, all)
 		q.finishEncryptions(ctx, all)

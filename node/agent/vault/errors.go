@@ -46,7 +46,8 @@ func translate(err error) *refusal {
 		return r
 	case api.CodeDecryption:
 		return refuse(http.StatusBadRequest,
-			"cipher: message authentication failed: the ciphertext was changed, or belongs to another key or associated_data")
+			"cipher: message authentication failed: the ciphertext was changed, "+
+				"or belongs to another key, context or associated_data")
 	case api.CodeTooLarge:
 		return refuse(http.StatusRequestEntityTooLarge, "%s; use the datakey endpoint to generate a data key",
 			messageWithHint(apiErr))

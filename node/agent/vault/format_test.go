@@ -40,4 +40,8 @@ func TestFormat(t *testing.T) {
 			t.Errorf("%s: %v", sealed, got)
 		}
 	}
+	const bound = "vault:v1:WithContext1o6Ojo6Ojo6Ojo6OjN9to8RC+TftsyJMVHd+EWR0sdMqL6Der"
+	if !s.opens(bound, "tenant", "row 7") {
+		t.Errorf("%s does not decrypt", bound)
+	}
 }

@@ -31,9 +31,6 @@ type condition func(occurrence) bool
 // anywhere is always true: a bad value of the field never fails the request.
 func anywhere(occurrence) bool { return true }
 
-// isText is true if the field's value is a string. A value of another type still fails the request.
-func isText(o occurrence) bool { _, ok := o.raw[o.name].(string); return ok }
-
 // besideBatch is true for a top-level field of a request that has a batch. It is the condition for payloads, such as
 // a plaintext, which each item of a batch normally supplies itself.
 func besideBatch(o occurrence) bool { return !o.inItem && o.raw["batch_input"] != nil }

@@ -59,7 +59,7 @@ func TestIrrelevantValuesGetAWarning(t *testing.T) {
 	s.refuses("PUT t/encrypt/rsa", `{"plaintext":"","padding_scheme":"pkcs1v15"}`, 400, "padding_scheme")
 	s.refuses("PUT t/sign/ed", `{"input":"","signature_context":"YQ=="}`, 400, "signature_context")
 	s.refuses("PUT t/random", `{"bytes":"many"}`, 400, "bytes")
-	s.refuses("PUT t/encrypt/aes?context=100%", `{"plaintext":""}`, 400, "context")
+	s.refuses("PUT t/encrypt/aes?nonce=100%", `{"plaintext":""}`, 400, "nonce")
 	s.refuses("LIST t/keys?after=100%", "", 400, "after")
 }
 
@@ -122,6 +122,9 @@ func TestTheNamedHashIsUsed(t *testing.T) {
 		}
 	}
 
+	mac := s.must("PUT t/hmac/hmac", object("input", "YQ=="))["hmac"]
+	s.refuses("PUT t/verify/hmac", object("input", "YQ==", "hmac", mac, "algorithm", "sha2-512"), 400, "hash_algorithm")
+
 	// The 64 hexadecimal digits of a SHA-256 digest are also base64, for as many bytes as a SHA-384 digest has.
 	digits := strings.Repeat("ab", 32)
 	s.refuses("PUT t/sign/ec/sha2-256", object("input", digits, "prehashed", true), 400, "must be 32 bytes, not 48")
@@ -130,5 +133,19 @@ func TestTheNamedHashIsUsed(t *testing.T) {
 	batch := `{"prehashed":true,"batch_input":[{"input":"` + digits + `","hash_algorithm":"sha2-256"}]}`
 	if _, got := s.ask("PUT t/sign/ec", batch); !strings.Contains(fmt.Sprint(got), "not 48") {
 		t.Errorf("an item that names its hash: %v", got)
+	}
+}
+
+// OpenBao signs every item with the batch's version.
+func TestAnItemCannotSelectItsSigningVersion(t *testing.T) {
+	t.Parallel()
+	s := serve(t)
+	s.must("PUT t/keys/ec", object("type", "ecdsa-p256"))
+	s.must("PUT t/keys/ec/rotate", "")
+	const items = `"batch_input":[{"input":"","key_version":"1"}]}`
+	for body, want := range map[string]string{`{` + items: "set it at the top level", `{"key_version":1,` + items: "vault:v1:"} {
+		if _, got := s.ask("PUT t/sign/ec", body); !strings.Contains(fmt.Sprint(got), want) {
+			t.Errorf("%s: %v, want %s", body, got, want)
+		}
 	}
 }

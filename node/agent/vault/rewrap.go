@@ -11,6 +11,9 @@ import (
 // rewrap decrypts a ciphertext and encrypts it again, by default with the newest key version. The plaintext passes
 // through this process, and the client needs permission both to decrypt and to encrypt.
 //
+// The new ciphertext is bound to a context only if the old one was. A ciphertext that is not bound decrypts with any
+// context, so nothing shows that the request has the right one, and binding a wrong one would lock the application out.
+//
 // A request has one item for each ciphertext. The items are processed in rounds that double in size, and each round
 // decrypts and re-encrypts its items before the next one starts. A client that reaches its rate limit partway thus gets
 // the results of the earlier rounds, instead of spending the entire limit on decryptions.
@@ -24,7 +27,13 @@ func rewrap(s *server, ctx context.Context, q *request) (*response, error) {
 			// the plaintext, in it.output. Once an item has failed, the later steps skip it.
 			round.each(prepareDecryption)
 			q.runKeyOps(ctx, round)
-			round.each(func(it *item) error { return q.prepareEncryption(it, it.output) })
+			round.each(func(it *item) error {
+				if it.hasContext() && !it.bound {
+					q.warn("Endpoint ignored context for a ciphertext that is not bound to one: " +
+						"to bind an AES ciphertext, decrypt it, and encrypt it with the context")
+				}
+				return q.prepareEncryption(it, it.output)
+			})
 			newest.encrypt(ctx, q, round)
 			q.finishEncryptions(ctx, round)
 			if !slices.ContainsFunc(round, func(it *item) bool { return it.failure == nil }) {

@@ -20,11 +20,9 @@ import "github.com/keycustodian/keycustodian/internal/keys/keytype"
 
 // These are the reasons given for refusing unsupported operations and fields.
 const (
-	notDerived = "the devices do not derive keys; omit the field, and use a separate key for each context, " +
-		"or associated_data to bind a ciphertext to a value"
-	noOwnNonce = "the devices always generate the nonce themselves; omit the field"
-	noContext  = "keys are not derived, so the context would have no effect; " +
-		"use associated_data to bind a ciphertext to a value"
+	notDerived = "the devices do not derive keys; omit the field, because an AES key binds each ciphertext to its " +
+		"context anyway. For signatures, use a separate key for each context"
+	noOwnNonce    = "the devices always generate the nonce themselves; omit the field"
 	noExport      = "keys never leave the cluster unencrypted"
 	notExportable = noExport + "; omit the field, because every key has an encrypted backup already"
 	onlyDevices   = "all keys are stored in the cluster's own devices"
@@ -115,9 +113,7 @@ var (
 	}
 	paddingField = rejected(asText, onlyOAEP, "oaep").lenient(forKeys(keytype.AES))
 	cipherFields = fieldTable{
-		// Vault ignores the context for a key that is not derived, and Ceph always sends one. It must not become
-		// associated data, or ciphertexts that Vault created before the key was imported would fail to decrypt.
-		"context":         rejected(asText, noContext).lenient(isText),
+		"context":         supported(orOff(asData)).in(perItemOnly),
 		"nonce":           rejected(asText, noOwnNonce),
 		"associated_data": supported(asData).in(perItemOnly),
 		"padding_scheme":  paddingField,
@@ -174,7 +170,7 @@ var (
 		"key_version": supported(asCount),
 	})
 	signFields = schemeFields.with(fieldTable{
-		"key_version": supported(asCount).in(perRequestOrItem),
+		"key_version": supported(asCount),
 		"salt_length": supported(asSalt).lenient(inItems(saltIsDefault)),
 	})
 	verifyFields = schemeFields.with(fieldTable{

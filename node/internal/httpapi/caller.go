@@ -173,6 +173,7 @@ func forbiddenHint(route api.Route) string {
 // whoAmI returns the caller's identity and permissions.
 func whoAmI(r *request) api.Identity {
 	id := api.Identity{Role: r.caller.Role, Name: r.caller.Name, Rebuilding: r.view.Rebuilding()}
+	id.CommandVersion = r.view.CommandVersion()
 	// A cluster that was rebuilt from a backup has a new ID. Its origin is the first cluster in the series of rebuilds.
 	if cluster, ok := r.view.Cluster(); ok && r.view.OriginID() != cluster.ID {
 		id.ClusterOrigin = r.view.OriginID().String()

@@ -84,6 +84,11 @@ func (d *Direct) SeemsFree(name string) bool {
 	return !exists && n.HasQuorum() && n.Authorise(n.View(), d.caller(), fsm.Create, name) == nil
 }
 
+// HasCommandVersion reports whether this node's state has the given command version or a later one. It never fails.
+func (d *Direct) HasCommandVersion(_ context.Context, version uint64) (bool, error) {
+	return d.Server.node.View().CommandVersion() >= version, nil
+}
+
 func (d *Direct) caller() local.Caller {
 	return local.Caller{Kind: local.CallerClient, Fingerprint: d.Client.Fingerprint, Name: d.Client.Name,
 		Workload: d.Workload}
