@@ -30,7 +30,7 @@ func TestBackupExtract(t *testing.T) {
 		ok         bool
 	}{
 		{"cluster backup inspect @/one", "nodectl cluster backup extract", false},
-		{"cluster backup extract @/gz --out @/out", "compressed with gzip", false},
+		{"cluster backup extract @/gz --out @/out", "unpack it first", false},
 		{"cluster backup extract @/cut --out @/out", "unexpected end of data", false},
 		{"cluster backup extract @/two --out @/out", "has 2 keycustodian sections", false},
 		{"cluster backup extract @ --out @/out", "must be a regular file", false},

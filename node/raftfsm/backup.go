@@ -17,7 +17,6 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/caller/userfile"
 	"github.com/keycustodian/keycustodian/node/internal/hostlog"
 )
 
@@ -275,9 +274,6 @@ func (f *FSM) readBackup(r io.Reader) (b backup, err error) {
 	if err != nil {
 		return b, err
 	}
-	if err := userfile.CheckUncompressed("BACKUP", file); err != nil {
-		return b, fmt.Errorf("raftfsm: %w", err)
-	}
 	if bytes.HasPrefix(file, []byte(snapshotMagic)) {
 		return b, errors.New("raftfsm: the file is a Raft snapshot without its size and checksum; " +
 			"prepend its meta.json: cat meta.json state.bin > FILE")
@@ -290,7 +286,7 @@ func (f *FSM) readBackup(r io.Reader) (b backup, err error) {
 	}
 	line, rest, _ := bytes.Cut(file, []byte("\n"))
 	if err := json.Unmarshal(line, &meta); err != nil || uint64(meta.Size) > uint64(len(rest)) {
-		return b, errDamaged
+		return b, fmt.Errorf("%w; if it is compressed, unpack it first", errDamaged)
 	}
 	b.meta = meta.SnapshotMeta
 	b.snapshot = rest[:meta.Size]

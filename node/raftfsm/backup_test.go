@@ -75,7 +75,7 @@ func TestARefusedBackupsErrorNamesTheRemedy(t *testing.T) {
 		must(t, w.Close())
 		for want, err := range map[string]error{
 			"cat meta.json state.bin": a.LoadBackup(t.Context(), bytes.NewReader(state)),
-			"compressed with gzip":    a.LoadBackup(t.Context(), &compressed),
+			"unpack it first":         a.LoadBackup(t.Context(), &compressed),
 			"use LoadBackup":          a.RestoreBackup(t.Context(), startServers(t, 1)[0].backup()),
 		} {
 			if err == nil || !strings.Contains(err.Error(), want) {

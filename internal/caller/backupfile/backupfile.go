@@ -11,7 +11,6 @@ package backupfile
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -24,7 +23,6 @@ import (
 	"github.com/keycustodian/keycustodian/internal/caller/trust"
 	"github.com/keycustodian/keycustodian/internal/caller/userfile"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
-	"github.com/keycustodian/keycustodian/internal/system/filescan"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -125,10 +123,9 @@ const maxLineEnds = 16
 func readStatement(name string, file io.Reader, header *bytes.Buffer) (fsm.BackupStatement, error) {
 	statement, err := fsm.PeekBackup(io.TeeReader(file, header))
 	if err != nil {
-		io.CopyN(header, file, filescan.HeadSize) // the file may be shorter
-		compressedErr := userfile.CheckUncompressed(name, header.Bytes())
-		const hint = "use another backup; if this is a database's snapshot, run nodectl cluster backup extract first"
-		err = cmp.Or(compressedErr, hints.Wrap(hint, fmt.Errorf("%s: %w", name, err)))
+		err = hints.Wrap("if the file is compressed or encrypted, unpack it first; "+
+			"if it is a database's snapshot, run nodectl cluster backup extract; otherwise use another backup",
+			fmt.Errorf("%s: %w", name, err))
 	}
 	return statement, err
 }

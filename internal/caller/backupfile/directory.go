@@ -27,8 +27,8 @@ const maxClockSkew = 10 * time.Minute
 const (
 	skipWarning = "warning: skipping a file that may be a newer backup: %v; " +
 		"do not restore or rebuild until you know that it is not newer"
-	moveHint = "this file may be the newest backup; to use another, " +
-		"specify that file or move this one out of the directory"
+	moveHint = "this file may be the newest backup: unpack it if it is compressed or encrypted; " +
+		"then specify the backup to use, or move this file out of the directory"
 )
 
 // A Reporter shows messages and progress to the user.
@@ -41,8 +41,6 @@ type Reporter interface {
 type File struct {
 	Path string
 	fsm.BackupStatement
-
-	packedErr error // set if the backup must be unpacked before it can be used
 }
 
 func (f File) String() string {
@@ -63,13 +61,13 @@ func ComparePositions(a, b fsm.BackupStatement) int {
 }
 
 // listBackups reads the headers of the backups in dir. It groups the files by cluster, newest first.
-func listBackups(dir string) (files []File, listSkipped func() []filescan.Skipped[File]) {
-	files, listSkipped = filescan.ReadDir(dir, filescan.Backup, func(path string, content io.Reader) (File, error) {
+func listBackups(dir string) (files []File, skipped []filescan.Skipped[File]) {
+	files, skipped = filescan.ReadDir(dir, filescan.Backup, func(path string, content io.Reader) (File, error) {
 		statement, err := readStatement(path, content, new(bytes.Buffer))
 		return File{Path: path, BackupStatement: statement}, err
 	})
 	slices.SortStableFunc(files, byClusterNewestFirst)
-	return files, listSkipped
+	return files, skipped
 }
 
 func byClusterNewestFirst(a, b File) int {
@@ -97,14 +95,14 @@ type Query struct {
 //
 // A rebuild creates a cluster with a new ID, the successor, whose backups supersede those of the original cluster.
 //
-// SelectNewest fails rather than return an older backup if the newest is damaged or packed, or if a file that is named
-// as a backup has no readable header. It warns of any other file that may be a newer backup. It also fails if the
-// choice is ambiguous: several clusters remain, or two copies of one cluster have diverged.
+// SelectNewest fails rather than return an older backup if the newest is damaged, or if a file that may be a backup has
+// no readable header. It warns of a hidden backup that may be newer. It also fails if the choice is ambiguous: several
+// clusters remain, or two copies of one cluster have diverged.
 func SelectNewest(ctx context.Context, out Reporter, path string, q Query) (string, error) {
 	if !userfile.IsDir(path) {
 		return path, nil
 	}
-	files, hidden, err := listMatching(out, path, q)
+	files, hidden, err := listMatching(path, q)
 	if err != nil {
 		return "", hints.Wrap(moveHint, err)
 	}
@@ -176,23 +174,20 @@ func SelectNewest(ctx context.Context, out Reporter, path string, q Query) (stri
 	return chosen.Path, nil
 }
 
-// listMatching returns the backups in dir that match q, including packed ones, in the order of listBackups. It returns
-// the hidden backups separately. It warns of files whose content is unknown, and fails if one is named as a backup.
-func listMatching(out Reporter, dir string, q Query) (files []File, hidden []filescan.Skipped[File], err error) {
-	files, listSkipped := listBackups(dir)
-	for _, s := range listSkipped() {
+// listMatching returns the backups in dir that match q, in the order of listBackups. It returns the hidden backups
+// separately. It fails if a file that may be a backup cannot be read, and names every such file.
+func listMatching(dir string, q Query) (files []File, hidden []filescan.Skipped[File], err error) {
+	files, skipped := listBackups(dir)
+	for _, s := range skipped {
 		switch {
-		case s.Class == filescan.Packed:
-			files = append(files, File{s.Path, s.Value.BackupStatement, s.Err})
 		case s.Class == filescan.Hidden:
 			hidden = append(hidden, s)
-		case s.Class == filescan.Unreadable && err == nil:
+		case err == nil:
 			err = s.Err
 		default:
-			out.Infof(skipWarning, s.Err)
+			err = fmt.Errorf("%w; %s cannot be read either", err, s.Path)
 		}
 	}
-	slices.SortStableFunc(files, byClusterNewestFirst)
 	if q.Match == nil || (!q.MustMatch && !slices.ContainsFunc(files, q.Match)) {
 		return files, hidden, err
 	}
@@ -206,12 +201,9 @@ func listMatching(out Reporter, dir string, q Query) (files []File, hidden []fil
 // verifyAnyCopy returns the first intact backup among the files that have the same state as newest, such as the
 // complete copy of a partial download. If there is none, it returns the reason.
 func verifyAnyCopy(ctx context.Context, out Reporter, files []File, newest File) (File, *fsm.BackupSummary, error) {
-	var damagedErr, packedErr error
+	var damagedErr error
 	for _, f := range files {
 		if !f.hasStateOf(newest) {
-			continue
-		} else if f.packedErr != nil {
-			packedErr = cmp.Or(packedErr, f.packedErr)
 			continue
 		}
 		b, err := Verify(ctx, out.StartProgress, f.Path, f.Path)
@@ -223,10 +215,7 @@ func verifyAnyCopy(ctx context.Context, out Reporter, files []File, newest File)
 		}
 		damagedErr = cmp.Or(damagedErr, err)
 	}
-	if damagedErr != nil && packedErr != nil {
-		return File{}, nil, fmt.Errorf("%w; another copy may be intact: %w", damagedErr, packedErr)
-	}
-	return File{}, nil, cmp.Or(damagedErr, packedErr)
+	return File{}, nil, damagedErr
 }
 
 // mayPrefer reports whether the unusable file f, the newest of its cluster, might be the backup that the caller wants
@@ -235,8 +224,7 @@ func (q Query) mayPrefer(f, chosen File, b *fsm.BackupSummary) bool {
 	if f.Time >= chosen.Time || f.Cluster.String() == q.Cluster {
 		return true // a later backup may come from a cluster that was rebuilt from the chosen one
 	}
-	// An archive of an earlier cluster is at most worth a warning, whereas a damaged file makes the choice ambiguous.
-	return f.packedErr == nil && chosen.Cluster.String() != q.Cluster && !IsRebuiltFrom(b, f.Cluster)
+	return chosen.Cluster.String() != q.Cluster && !IsRebuiltFrom(b, f.Cluster)
 }
 
 // SubdirectoryWarnings returns warnings about backups one level below dir that were created after the given time in

@@ -7,9 +7,7 @@ import (
 	"fmt"
 	"io"
 	"os"
-	"os/exec"
 	"path/filepath"
-	"regexp"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -20,7 +18,6 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/backupfile"
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/operator"
@@ -100,8 +97,8 @@ func TestPickBackup(t *testing.T) {
 		"damaged newest":    {files: files{"a": older, "b": newer[:999]}, refusal: "b: fsm: read backup"},
 		"incarnation first": {files: files{"a": newer, "b": restored}, refusal: "b: fsm: read backup"},
 		"empty file":        {files: files{"a": older, "b.backup": ""}, refusal: "b.backup: "},
-		"compressed":        {files: files{"a": older, "b c.backup.xz": "\xfd7zXZ\x00"}, refusal: "xz -dc < 'b c.backup.xz' > 'b c.backup'"},
-		"only an archive":   {files: files{"all.backup.zip": "PK\x03\x04"}, refusal: "compressed with zip"},
+		"compressed":        {files: files{"a": older, "b c.backup.xz": "\xfd7zXZ\x00"}, refusal: "b c.backup.xz: "},
+		"two unreadable":    {files: files{"a": older, "b": gzipped(newer), "c": gzipped(older)}, refusal: "; c cannot be read"},
 		"two clusters":      {files: files{"a": foreign, "b": older}, refusal: "several clusters"},
 		"two histories":     {files: files{"a": diverged, "b": newer}, refusal: "diverged copies"},
 		"empty":             {refusal: "no usable backup"},
@@ -137,7 +134,6 @@ func TestOnlyAFileThatMayBeNewerIsMentioned(t *testing.T) {
 	older, newer, foreign, cluster := sampleBackups(t)
 	earlierForeign := edited(t, foreign, func(s *fsm.BackupStatement) { s.Time -= time.Hour.Milliseconds() })
 	laterForeign := edited(t, foreign, func(s *fsm.BackupStatement) { s.Time += time.Hour.Milliseconds() })
-	laterCopy := edited(t, newer, func(s *fsm.BackupStatement) { s.Time += time.Hour.Milliseconds() })
 	own := backupfile.Query{Cluster: cluster}
 	exact := backupfile.Query{Match: func(f backupfile.File) bool { return f.Path == "intact" }, IsExact: true}
 	const ignored, warning, refusal = "ignored", "warning", "refusal"
@@ -146,21 +142,19 @@ func TestOnlyAFileThatMayBeNewerIsMentioned(t *testing.T) {
 		query                 backupfile.Query
 		want                  string
 	}{
-		{newer, "old.backup.gz", gzipped(older), own, ignored},
-		{newer, "copy.backup.gz", gzipped(laterCopy), own, ignored},
+		{newer, "old.backup.gz", gzipped(older), own, refusal},
 		{newer, ".old.backup", older, own, ignored},
+		{newer, "alice", "KCESCROW" + gzipped(older), own, ignored},
 		{older, "planned.backup", "", exact, ignored},
-		{older, "new.backup.enc", "Salted__", own, warning},
-		{older, "new.backup.part", newer[:100], own, warning},
-		{older, "download", newer[:100], own, warning},
-		{older, "backups.tar.xz", "\xfd7zXZ\x00", own, warning},
+		{older, "new.backup.enc", "Salted__", own, refusal},
+		{older, "new.backup.part", newer[:100], own, refusal},
+		{older, "download", newer[:100], own, refusal},
+		{older, "backups.tar.xz", "\xfd7zXZ\x00" + gzipped(newer), own, refusal},
 		{older, ".new.backup", newer, own, warning},
 		{newer, "copy.backup", newer[:999], own, warning},
 		{newer, "foreign.backup", earlierForeign[:999], own, warning},
-		{newer, "foreign.gz", gzipped(earlierForeign), backupfile.Query{}, warning},
 		{newer, "ambiguous.backup", earlierForeign[:999], backupfile.Query{}, refusal},
-		{newer, "successor.gz", gzipped(laterForeign), own, refusal},
-		{foreign, "own.gz", gzipped(older), own, refusal},
+		{newer, "successor.backup", laterForeign[:999], own, refusal},
 		{older, "new.gz", gzipped(newer), own, refusal},
 	} {
 		t.Run(row.name, func(t *testing.T) {
@@ -185,28 +179,6 @@ func TestOnlyAFileThatMayBeNewerIsMentioned(t *testing.T) {
 				t.Errorf("got %s, want %s: %v\n%s", got, row.want, err, &out)
 			}
 		})
-	}
-}
-
-func TestTheAdviceForACompressedBackupSucceeds(t *testing.T) {
-	testtier.Programs(t, "sh", "gzip")
-	older, newer, _, _ := sampleBackups(t)
-	t.Chdir(t.TempDir())
-	must(t, os.WriteFile("latest.backup", []byte(older), 0o600))
-	must(t, os.WriteFile("latest.backup.gz", []byte(gzipped(newer)), 0o600))
-	var out transcript
-	_, err := backupfile.SelectNewest(t.Context(), &out, ".", backupfile.Query{})
-	command := regexp.MustCompile(`\((gzip .*)\)`).FindStringSubmatch(fmt.Sprint(err))
-	if command == nil {
-		t.Fatalf("no command in %v", err)
-	}
-	must(t, exec.Command("sh", "-c", command[1]).Run())
-	path, err := backupfile.SelectNewest(t.Context(), &out, ".", backupfile.Query{})
-	must(t, err)
-	selected, _ := os.ReadFile(path)
-	previous, _ := os.ReadFile("latest.backup")
-	if string(selected) != newer || string(previous) != older || strings.Contains(out.String(), "warning") {
-		t.Errorf("after %s, got %s and\n%s", command[1], path, &out)
 	}
 }
 

@@ -18,7 +18,6 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/dkek/escrow"
-	"github.com/keycustodian/keycustodian/internal/caller/userfile"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/system/filescan"
 	"github.com/keycustodian/keycustodian/internal/text/words"
@@ -40,6 +39,9 @@ func (f File) String() string {
 		f.Path, f.PersonName, f.KCV(), words.Time(time.UnixMilli(f.Time)), f.SharingHash())
 }
 
+// plainFileHint is the remedy for an escrow file inside an archive or a word processor's document.
+const plainFileHint = "unpack an archive first, and save a typed copy as plain text"
+
 // Parse is like [escrow.Parse], but also accepts the text form of [File.PaperText], and ignores appended line ends.
 // Its errors include path and, where one is known, a remedy.
 func Parse(path string, content []byte) (File, error) {
@@ -53,17 +55,14 @@ func Parse(path string, content []byte) (File, error) {
 		}
 	}
 	// The content is not a valid binary file, but may be the text form.
-	text, isDocument := documentContent(content)
-	decoded, paperErr := readPaper(text)
-	if err := userfile.CheckUncompressed(path, content); err != nil && paperErr != nil && !isDocument {
-		return File{}, err
-	}
+	decoded, paperErr := readPaper(content)
 	if !errors.Is(paperErr, errNotPaper) {
 		if len(content) > escrow.MaxFileSize {
 			return File{}, hints.Wrap("save one printout as plain text, and remove everything else",
 				fmt.Errorf("%s: %w: the file is longer than %d bytes", path, errPaper, escrow.MaxFileSize))
 		} else if paperErr != nil {
-			return File{}, hints.Wrap("compare the file with the paper, using the numbers at the start of the lines",
+			return File{}, hints.Wrap("save the file as plain text, and compare it with the paper, "+
+				"using the numbers at the start of the lines",
 				fmt.Errorf("%s: %w: %v", path, errPaper, paperErr))
 		}
 		parsed, err := escrow.Parse(decoded)
@@ -72,18 +71,18 @@ func Parse(path string, content []byte) (File, error) {
 		}
 		return File{parsed, path, decoded}, nil
 	}
-	hint := "specify an escrow file that nodectl dkek escrow wrote"
+	hint := "specify an escrow file that nodectl dkek escrow wrote; " + plainFileHint
 	if errors.Is(err, dkek.Damaged) || errors.Is(err, dkek.Truncated) {
 		hint = "use another copy of the file; if there is none, use other people's escrow files"
 	}
 	return File{}, hints.Wrap(hint, fmt.Errorf("%s: %w", path, err))
 }
 
-// List returns the escrow files in dir, newest first. listSkipped returns the files that may be escrow files, but
-// cannot be used as they are.
-func List(dir string) (files []File, listSkipped func() []filescan.Skipped[File]) {
+// List returns the escrow files in dir, newest first. skipped lists the files that resemble escrow files, but cannot
+// be used as they are.
+func List(dir string) (files []File, skipped []filescan.Skipped[File]) {
 	kind := filescan.Kind{Extension: ".escrow", Magic: "KCESCROW", Err: errPaper}
-	files, listSkipped = filescan.ReadDir(dir, kind, func(path string, r io.Reader) (File, error) {
+	files, skipped = filescan.ReadDir(dir, kind, func(path string, r io.Reader) (File, error) {
 		content, err := io.ReadAll(io.LimitReader(r, escrow.MaxFileSize+1))
 		if err != nil {
 			return File{}, err
@@ -93,5 +92,6 @@ func List(dir string) (files []File, listSkipped func() []filescan.Skipped[File]
 	slices.SortStableFunc(files, func(a, b File) int {
 		return cmp.Or(cmp.Compare(b.Time, a.Time), bytes.Compare(a.Ceremony[:], b.Ceremony[:]))
 	})
-	return files, listSkipped
+	// Backups are opaque too. Unlike an older backup, a wrong escrow file is detected when it is used.
+	return files, slices.DeleteFunc(skipped, func(s filescan.Skipped[File]) bool { return s.Class == filescan.Opaque })
 }

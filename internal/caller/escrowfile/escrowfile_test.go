@@ -15,9 +15,9 @@ import (
 
 // sample returns an escrow file with the given cluster ID, key check value and time.
 func sample(t testing.TB, cluster, kcv byte, made int64) []byte {
-	files, listSkipped := List("../../../dkek/escrow/testdata")
+	files, skipped := List("../../../dkek/escrow/testdata")
 	if len(files) == 0 {
-		t.Fatal(listSkipped())
+		t.Fatal(skipped)
 	}
 	f := files[0]
 	f.Sharing.Plan.Cluster, f.Sharing.Plan.KCV, f.Time = dkek.ClusterID{cluster}, dkek.KCV{kcv}, made
@@ -40,11 +40,8 @@ func TestPickEscrow(t *testing.T) {
 		"former DKEK":       {files{"a": first, "b": rekeyed, "c": rebuilt}, 1, "c", "using the escrow file c"},
 		"unrelated":         {files{"a": first, "b": rekeyed}, 0, "", "several clusters"},
 		"damaged":           {files{"a": first, "b.escrow": rebuilt[:700]}, 0, "a", "may be the escrow file you need: b.escrow"},
-		"gzip":              {files{"a": first, "b.escrow.gz": []byte("\x1f\x8b")}, 0, "a", "gzip -dc < b.escrow.gz > b.escrow"},
-		"zstd":              {files{"a.escrow": []byte("\x28\xb5\x2f\xfd")}, 0, "", "compressed with zstd"},
-		"bzip2":             {files{"a.escrow.bz2": []byte("BZh9")}, 0, "", "compressed with bzip2"},
-		"only an archive":   {files{"alice.zip": zipped("alice", first)}, 0, "", "unzip -jn alice.zip -d ."},
-		"newer in archive":  {files{"a": first, "b.zip": zipped("b", rebuilt)}, 0, "a", "you need: b.zip is an archive"},
+		"gzip":              {files{"a": first, "b.escrow.gz": []byte("\x1f\x8b")}, 0, "a", "you need: b.escrow.gz"},
+		"only an archive":   {files{"alice.zip": zipped("alice", first)}, 0, "", "no escrow file"},
 		"encrypted":         {files{"a": first, "B.ESCROW.gpg": []byte("?")}, 0, "a", "you need: B.ESCROW.gpg"},
 		"partial download":  {files{"a": first, "download": rebuilt[:700]}, 0, "a", "you need: download"},
 		"empty":             {nil, 0, "", "no escrow file"},
@@ -75,10 +72,10 @@ func zipped(name string, content []byte) []byte {
 	return archive.Bytes()
 }
 
-func TestAnArchivedEscrowFileMattersUntilItIsUnpacked(t *testing.T) {
+func TestAHiddenEscrowFileMattersUntilItIsCopied(t *testing.T) {
 	dir, content := t.TempDir(), sample(t, 1, 1, 10)
-	writeFile(t, dir+"/a.zip", zipped("a", content))
-	if got := Evidence(dkek.ClusterID{1}.String(), dir); len(got) != 1 || got[0].Path != dir+"/a.zip" {
+	writeFile(t, dir+"/.a", content)
+	if got := Evidence(dkek.ClusterID{1}.String(), dir); len(got) != 1 || got[0].Path != dir+"/.a" {
 		t.Errorf("the evidence is %v", got)
 	}
 	writeFile(t, dir+"/a", content)

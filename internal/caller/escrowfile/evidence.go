@@ -2,18 +2,18 @@ package escrowfile
 
 import (
 	"github.com/keycustodian/keycustodian/internal/cluster/missing"
+	"github.com/keycustodian/keycustodian/internal/system/filescan"
 )
 
 // Evidence describes, for [missing.Find], the escrow files in dirs that belong to the cluster with this ID, or to a
-// cluster that rebuilds connect with it. It includes packed and hidden files, and omits unreadable ones.
+// cluster that rebuilds connect with it. It includes hidden files, and omits unreadable ones.
 func Evidence(clusterID string, dirs ...string) (escrows []missing.Escrow) {
 	var files []File
 	for _, dir := range dirs {
-		found, listSkipped := List(dir)
+		found, skipped := List(dir)
 		files = append(files, found...)
-		for _, s := range listSkipped() {
-			if s.IsParsed() {
-				s.Value.Path = s.Path
+		for _, s := range skipped {
+			if s.Class == filescan.Hidden {
 				files = append(files, s.Value)
 			}
 		}

@@ -1,7 +1,6 @@
 package escrowfile
 
 import (
-	"archive/zip"
 	"bytes"
 	"compress/flate"
 	"crypto/sha256"
@@ -33,16 +32,10 @@ const (
 	firstDataPrefix = "040"
 	// maxNumberGap is how far from the previous line the number of an unnumbered line is searched for.
 	maxNumberGap = 3
-	// maxDocumentSize limits the decompressed text of a word processor's file, including its markup.
-	maxDocumentSize = 1 << 20
 )
 
 var (
 	lookAlikes = strings.NewReplacer("O", "0", "Ø", "0", "I", "1", "L", "1", "|", "1", "U", "V")
-
-	// markupStart matches the start of RTF, HTML or XML, and markup matches their control words, tags and entities.
-	markupStart = regexp.MustCompile(`^\s*(\{\\rtf|<[!?a-zA-Z])`)
-	markup      = regexp.MustCompile(`\\'[0-9a-f]{2}|\\[a-z]+-?\d*|<[!?/a-zA-Z][^<>]*>|&#?\w+;`)
 
 	// groups matches the data of a line as it is printed.
 	groups = regexp.MustCompile(`\b([0-9A-Z]{4}[\s-]+){11}[0-9A-Z]{4}\b`)
@@ -68,30 +61,9 @@ func readPaper(content []byte) ([]byte, error) {
 	return decoded, err
 }
 
-// documentContent returns the XML with the text of a file of Word or LibreOffice, which is a zip archive. It returns
-// any other content unchanged.
-func documentContent(content []byte) (_ []byte, isDocument bool) {
-	archive, err := zip.NewReader(bytes.NewReader(content), int64(len(content)))
-	if err != nil {
-		return content, false
-	}
-	for _, name := range []string{"word/document.xml", "content.xml"} {
-		if document, err := archive.Open(name); err == nil {
-			defer document.Close()
-			xml, _ := io.ReadAll(io.LimitReader(document, maxDocumentSize)) // the checksums detect any damage
-			return xml, true
-		}
-	}
-	return content, false
-}
-
-// plainText returns the text of a file in upper case, without any markup.
+// plainText returns the text of a file in upper case.
 func plainText(content []byte) string {
-	text := string(textfile.Plain(bytes.Clone(content)))
-	if markupStart.MatchString(text) {
-		text = markup.ReplaceAllString(text, "")
-	}
-	return strings.ToUpper(text)
+	return strings.ToUpper(string(textfile.Plain(bytes.Clone(content))))
 }
 
 // normalise reduces text in upper case to the characters of the alphabet.

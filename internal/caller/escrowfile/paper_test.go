@@ -13,6 +13,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/dkek/escrow"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/dev/testage"
 	"github.com/keycustodian/keycustodian/internal/text/textfile/textfiletest"
 )
@@ -110,19 +111,12 @@ func wrap(text string, width int, lineEnd string) (wrapped string) {
 // layouts returns text in the forms that people and programs produce. Each retains the line numbers.
 func layouts(text string) map[string][]byte {
 	joined := strings.ReplaceAll(text, "\n", " ")
-	xml := func(paragraph, space string) string {
-		return `<?xml version="1.0"?>` + strings.NewReplacer("\n", paragraph, " ", space).Replace(text)
-	}
 	return map[string][]byte{
 		"wrapped":           []byte(wrap(text, 60, "\n")),
 		"one per line":      []byte(wrap(text, 1, "\n")),
 		"joined":            []byte(joined),
 		"joined, no spaces": []byte(strings.ReplaceAll(joined, " ", "")),
 		"refilled, quoted":  []byte(wrap(joined, 71, "\r\n> ")),
-		"RTF":               []byte(`{\rtf1\ansi\f0\fs24 ` + strings.NewReplacer("\n", `\par `, "  ", `\'a0{\lang1033 }`).Replace(text) + "}"),
-		"HTML":              []byte("<html>" + strings.NewReplacer("\n", "<br>", " ", "&nbsp;").Replace(text)),
-		"Word":              zipped("word/document.xml", []byte(xml("</w:p><w:p>", ` </w:t><w:t xml:space="preserve">`))),
-		"LibreOffice":       zipped("content.xml", []byte(xml("</text:p><text:p>", "<text:s/>"))),
 	}
 }
 
@@ -135,6 +129,20 @@ func TestPaperIsReadInAnyLayout(t *testing.T) {
 	forms["short numbers"] = regexp.MustCompile(`(?m)^0+`).ReplaceAll([]byte(text), nil)
 	for name, content := range forms {
 		if got, err := Parse("typed", content); err != nil || !bytes.Equal(got.Content, f.Content) {
+			t.Errorf("%s: %v", name, err)
+		}
+	}
+}
+
+func TestADocumentMustBeSavedAsPlainText(t *testing.T) {
+	text := fileOf("alice").PaperText()
+	for name, content := range map[string][]byte{
+		"RTF":  []byte(`{\rtf1\ansi ` + strings.NewReplacer("\n", `\par `, " ", `\'a0`).Replace(text) + "}"),
+		"HTML": []byte("<html>" + strings.NewReplacer("\n", "<br>", " ", "&nbsp;").Replace(text)),
+		"Word": zipped("word/document.xml", []byte(text)),
+	} {
+		_, err := Parse("typed", content)
+		if hinted, ok := errors.AsType[*hints.Error](err); !ok || !strings.Contains(hinted.Hint, "as plain text") {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
@@ -288,9 +296,9 @@ func TestListReportsMistypedPaperUnderAnyName(t *testing.T) {
 	writeFile(t, dir+"/bad.txt", []byte(strings.Join(lines[1:], "")))
 	writeFile(t, dir+"/bad.escrow", []byte(strings.Join(lines[1:], "")))
 	writeFile(t, dir+"/notes.txt", []byte("001 open the safe\n"))
-	files, listSkipped := List(dir)
+	files, skipped := List(dir)
 	var unreadable []error
-	for _, s := range listSkipped() {
+	for _, s := range skipped {
 		unreadable = append(unreadable, s.Err)
 	}
 	if len(files) != 1 || len(unreadable) != 2 || strings.Count(fmt.Sprint(unreadable), "line 001") != 2 {

@@ -61,9 +61,9 @@ func PreferencesForBackup(b *fsm.BackupSummary) []Preference {
 // in turn narrows the candidates, but is skipped if no candidate satisfies it. Select returns the newest remaining
 // file, or an error if the remaining files belong to unrelated clusters.
 func Select(logf func(format string, args ...any), dir string, preferences ...Preference) (File, error) {
-	all, listSkipped := List(dir)
+	all, skipped := List(dir)
 	var unusable []error
-	for _, s := range listSkipped() {
+	for _, s := range skipped {
 		isCopy := func(f File) bool { return bytes.Equal(f.Content, s.Value.Content) }
 		if !slices.ContainsFunc(all, isCopy) {
 			unusable = append(unusable, s.Err)
@@ -82,7 +82,8 @@ func Select(logf func(format string, args ...any), dir string, preferences ...Pr
 		return File{}, err
 	} else if all == nil {
 		return File{}, hints.Wrap(
-			"specify your escrow file, or the directory that contains it: subdirectories are not searched",
+			"specify your escrow file, or the directory that contains it: subdirectories are not searched; "+
+				plainFileHint,
 			fmt.Errorf("%s: is a directory that contains no escrow file", dir))
 	}
 	files := slices.Clone(all)

@@ -9,9 +9,7 @@ import (
 	"strings"
 	"syscall"
 
-	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/secret"
-	"github.com/keycustodian/keycustodian/internal/system/filescan"
 )
 
 // Read opens the file at path, passes it to read, and closes it. The file may be a pipe, as created by the shell's
@@ -38,15 +36,6 @@ func Read[T any](ctx context.Context, path string, read func(*os.File) (T, error
 func IsDir(path string) bool {
 	info, err := os.Stat(path)
 	return err == nil && info.IsDir()
-}
-
-// CheckUncompressed returns an error with a remedy if head, the start of the file at path, is that of an archive or a
-// compressed file.
-func CheckUncompressed(path string, head []byte) error {
-	if err := filescan.CheckUnpacked(path, head); err != nil {
-		return hints.Wrap("repeat the command with the unpacked file", err)
-	}
-	return nil
 }
 
 // Await calls read and returns its result. If ctx is done first, Await returns the context's error in a

@@ -11,7 +11,6 @@ import (
 	"iter"
 	"strings"
 
-	"github.com/keycustodian/keycustodian/internal/system/filescan"
 	"github.com/keycustodian/keycustodian/internal/text/textfile"
 )
 
@@ -148,8 +147,8 @@ func parseRecord(text []byte) (record ParsedRecord, length int) {
 
 // forEachLine calls visit for each non-blank line of file, which may be compressed with gzip or encoded in UTF-16.
 // Lines are numbered from 1 and truncated to maxLine bytes.
-func forEachLine(name string, file io.Reader, visit func(number int, line []byte)) error {
-	r, err := newTextReader(name, file)
+func forEachLine(file io.Reader, visit func(number int, line []byte)) error {
+	r, err := newTextReader(file)
 	if err != nil {
 		return err
 	}
@@ -169,28 +168,18 @@ func forEachLine(name string, file io.Reader, visit func(number int, line []byte
 	}
 }
 
-// A packedError reports a file that the user must unpack first.
-type packedError struct{ error }
-
-// newTextReader returns a reader for the content of file, decompressed and converted to UTF-8 if necessary. It returns
-// a [packedError] for an archive, and for any compression other than gzip.
-func newTextReader(name string, file io.Reader) (*bufio.Reader, error) {
-	r := bufio.NewReaderSize(file, maxLine)
-	head, err := r.Peek(filescan.HeadSize)
-	unpackErr := filescan.CheckUnpacked(name, head) // has the command for the outer layer
-	if bytes.HasPrefix(head, []byte("\x1f\x8b")) {  // the gzip magic number
-		var unpacked *gzip.Reader
-		if unpacked, err = gzip.NewReader(r); err != nil {
+// newTextReader returns a reader for the content of file, decompressed and converted to UTF-8 if necessary.
+func newTextReader(file io.Reader) (*bufio.Reader, error) {
+	r := bufio.NewReader(file)
+	head, err := r.Peek(2)
+	if err != nil && !errors.Is(err, io.EOF) {
+		return nil, err
+	}
+	var content io.Reader = r
+	if string(head) == "\x1f\x8b" { // the gzip magic number
+		if content, err = gzip.NewReader(r); err != nil {
 			return nil, err
 		}
-		r = bufio.NewReaderSize(unpacked, maxLine)
-		head, err = r.Peek(filescan.HeadSize)
 	}
-	switch {
-	case err != nil && !errors.Is(err, io.EOF):
-		return nil, err
-	case filescan.CheckUnpacked(name, head) != nil:
-		return nil, packedError{unpackErr}
-	}
-	return bufio.NewReaderSize(textfile.NewReader(r), maxLine), nil
+	return bufio.NewReaderSize(textfile.NewReader(content), maxLine), nil
 }

@@ -3,7 +3,6 @@ package auditlog
 import (
 	"bytes"
 	"cmp"
-	"errors"
 	"fmt"
 	"io"
 	"maps"
@@ -83,8 +82,10 @@ func (r *Report) addNote(format string, args ...any) {
 // format is unsupported counts as a problem, because it may hide a modified record.
 func (v *Verifier) Read(name string, file io.Reader) error {
 	v.files = append(v.files, name)
-	var hasRecords, hasOtherLines, hasBinary bool
-	err := forEachLine(name, file, func(number int, line []byte) {
+	var hasRecords, hasOtherLines, hasBinary, startsBinary bool
+	err := forEachLine(file, func(number int, line []byte) {
+		// Compression can leave some records legible, so records alone do not show that the whole file was read.
+		startsBinary = startsBinary || (number == 1 && isBinary(line))
 		pos, records := position{file: int32(len(v.files) - 1), line: uint32(number)}, 0
 		for record := range ParseLine(line) {
 			records++
@@ -102,13 +103,13 @@ func (v *Verifier) Read(name string, file io.Reader) error {
 		}
 	})
 	switch {
-	case errors.As(err, new(packedError)):
-		v.report.addProblem("%v", err)
-	case err != nil || hasRecords:
+	case err != nil:
 		return err
-	case hasBinary:
+	case startsBinary || (hasBinary && !hasRecords):
 		v.report.addProblem("%s is not text, so it was not checked: decompress or decrypt it first", name)
-	case hasOtherLines:
+	case hasBinary:
+		v.report.addNote("%s has binary data, which was ignored; if it is an archive, unpack it first", name)
+	case hasOtherLines && !hasRecords:
 		v.report.addNote("%s has no audit record, so all its lines were ignored", name)
 	}
 	return nil

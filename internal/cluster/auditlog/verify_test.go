@@ -246,17 +246,15 @@ func TestAFileThatWasNotReadIsNamed(t *testing.T) {
 		return b.String()
 	}
 	records := text(changes(nil, "", creates(3)...))
-	tar := strings.Repeat("x", 257) + "ustar\n" + records
-	for content, want := range map[string]string{
-		"\xfd7zXZ\x00":                 "xz -dc",
-		"\x28\xb5\x2f\xfd\n" + records: "zstd -dc",
-		tar:                            "tar -x",
-		gzipped(tar):                   "gzip -dc",
-		"\x04\x22\x4d\x18\xa7\x01":     "not text",
+	for _, content := range []string{
+		"\xfd7zXZ\x00", "\x28\xb5\x2f\xfd\x04\x58" + records, gzipped(gzipped(records)), "\x04\x22\x4d\x18\xa7\x01",
 	} {
-		if r := verify(t, Expectations{}, records, content); r.ProblemCount != 1 || !strings.Contains(r.Problems[0], want) {
-			t.Errorf("want %q in %q", want, r.Problems)
+		if r := verify(t, Expectations{}, records, content); r.ProblemCount != 1 || !strings.Contains(r.Problems[0], "not text") {
+			t.Errorf("%.8q: %q", content, r.Problems)
 		}
+	}
+	if r := verify(t, Expectations{}, records+"\xfd7zXZ\x00"); !strings.Contains(strings.Join(r.Notes, "\n"), "has binary data") {
+		t.Errorf("binary data after the records: %+v", r)
 	}
 	for _, content := range []string{"sshd: J\xf6rg logged in\n", strings.Repeat("\x00", 100)} {
 		r := verify(t, Expectations{}, records, content, "")

@@ -20,7 +20,7 @@ import (
 type backupFile struct {
 	path string
 	fsm.BackupStatement
-	skipErr error // set if the file is packed or hidden, so that only its header is available
+	skipErr error // set if the file is hidden, so that only its header is available
 }
 
 // A series identifies the backups that one member wrote in one incarnation, of which the last contains the others.
@@ -142,15 +142,15 @@ func (c *comparison) addUnreadable(source string, err error) {
 	c.add("unreadable "+source, Difference{Kind: Unreadable, Source: source, Text: text})
 }
 
-// listBackups returns the signed backups in dirs. Those that are packed or hidden come last, so that a usable copy is
+// listBackups returns the signed backups in dirs. Those that are hidden come last, so that a usable copy is
 // compared first. It reports any other file that may be a backup. A directory that does not exist is empty.
 func (c *comparison) listBackups(dirs []string) []backupFile {
 	var usable, skipped []backupFile
 	for _, dir := range dirs {
-		found, listSkipped := filescan.ReadDir(dir, filescan.Backup, parseHeader)
+		found, skippedFiles := filescan.ReadDir(dir, filescan.Backup, parseHeader)
 		usable = append(usable, found...)
-		for _, s := range listSkipped() {
-			if s.IsParsed() {
+		for _, s := range skippedFiles {
+			if s.Class == filescan.Hidden {
 				skipped = append(skipped, backupFile{s.Path, s.Value.BackupStatement, s.Err})
 			} else if s.Path != dir || !errors.Is(s.Err, fs.ErrNotExist) {
 				c.addUnreadable(s.Path, s.Err)

@@ -365,10 +365,8 @@ func TestAnUnusableFileIsReportedIfItMayBeNewer(t *testing.T) {
 			s.must(nil, os.WriteFile(path+".gz", b.Bytes(), 0o600))
 		}
 		state := s.backUp("state.backup")
-		compress(state)
 		s.create("payroll")
 		newer := s.backUp("newer.backup")
-		compress(newer)
 		s.must(nil, os.WriteFile(newer+".sha256", nil, 0o600))
 		unreadable := func() (names []string) {
 			for _, d := range s.find(state) {
@@ -381,6 +379,7 @@ func TestAnUnusableFileIsReportedIfItMayBeNewer(t *testing.T) {
 		if got := unreadable(); got != nil {
 			t.Errorf("%q cannot matter", got)
 		}
+		compress(newer)
 		s.must(nil, os.Rename(newer, newer+".enc"))
 		s.must(nil, os.Truncate(newer+".enc", 3))
 		if got := unreadable(); !slices.Equal(got, []string{"newer.backup.enc", "newer.backup.gz"}) {

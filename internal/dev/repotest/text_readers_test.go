@@ -28,7 +28,6 @@ var (
 		"cmd/nodectl/internal/cli/output_files.go":           "an earlier output, for its format",
 		"cmd/nodectl/internal/agentcmd/sockets.go":           "its own token",
 		"cmd/nodectl/internal/agentcmd/serve.go":             "/proc",
-		"cmd/nodectl/internal/backupcmd/extract.go":          "a binary snapshot",
 		"cmd/nodectl/internal/secretstore/disks.go":          "/sys",
 		"cmd/nodectl/internal/secretstore/credential.go":     "systemd's units",
 		"cmd/nodectl/internal/secretstore/seal_weakness.go":  "systemd's units and /sys",

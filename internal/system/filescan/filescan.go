@@ -2,7 +2,7 @@
 // [ReadDir]. Programs outside this module cannot import it.
 //
 // Files are recognised by their content, whatever their names. A file that cannot be used is reported as [Skipped] if
-// its name or content suggests that it is, or contains, a file of the wanted kind. Only the others are ignored.
+// it may be, or may contain, a file of the wanted kind. Nothing is unpacked or decrypted.
 package filescan
 
 import (
@@ -12,6 +12,7 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
+	"net/http"
 	"os"
 	"path/filepath"
 	"slices"
@@ -38,128 +39,87 @@ func (k Kind) matches(path string, head []byte, err error) bool {
 	return hasName || bytes.HasPrefix(head, []byte(k.Magic)) || errors.Is(err, k.Err)
 }
 
+// headSize is the number of bytes at the start of a file that are inspected. It exceeds the size of any RSA signature
+// or share file of a card, but not that of a compressed backup.
+const headSize = 513
+
+// ordinaryPrefixes start the binary files that people store beside backups: escrow files, keys and certificates in
+// DER, programs and printouts.
+var ordinaryPrefixes = []string{"KCESCROW", "\x30\x82", "\x7fELF", "%PDF-"}
+
+// isOpaque reports whether a file that starts with head may be an archive, or may be compressed or encrypted.
+func isOpaque(head []byte) bool {
+	hasPrefix := func(prefix string) bool { return bytes.HasPrefix(head, []byte(prefix)) }
+	if len(head) < headSize || slices.ContainsFunc(ordinaryPrefixes, hasPrefix) {
+		return false
+	}
+	return strings.HasPrefix(http.DetectContentType(head), "application/") // neither text nor an image
+}
+
 // A Class states why a file was [Skipped].
 type Class int
 
 const (
-	Suspect    Class = iota // it may be, or may contain, a file of the kind
-	Unreadable              // its name declares it a file of the kind, possibly compressed, but it cannot be parsed
-	Packed                  // it was parsed, but is compressed or inside an archive
-	Hidden                  // it was parsed, but is hidden, so it may still be being written
+	Suspect Class = iota // it cannot be read, or it resembles a file of the kind but cannot be parsed
+	Opaque               // it is binary data in an unknown format, and so may contain anything
+	Hidden               // it was parsed, but is hidden, so it may still be being written
 )
 
-// Skipped describes a file that cannot be used as it is. An archive has one for each relevant file in it.
+// Skipped describes a file that cannot be used as it is.
 type Skipped[T any] struct {
 	Path  string
 	Class Class
 	Err   error // the parser's error, or one that names the file and how to use it
-	Value T     // the parser's result, if IsParsed reports true
+	Value T     // the parser's result, if Class is Hidden
 }
 
-// IsParsed reports whether s.Value is set, so that the caller can determine whether the file matters.
-func (s Skipped[T]) IsParsed() bool { return s.Class == Packed || s.Class == Hidden }
-
 // ReadDir returns the results of parse for the regular files in dir, ordered by name. It follows symbolic links.
-//
-// listSkipped returns the files that could not be used, or dir itself if it cannot be read. It searches the archives,
-// which takes time that most callers need not spend.
+// skipped lists the files that could not be used, or dir itself if it cannot be read.
 func ReadDir[T any](
 	dir string, kind Kind, parse func(path string, content io.Reader) (T, error),
-) (found []T, listSkipped func() []Skipped[T]) {
-	s := scanner[T]{kind, parse}
-	var skipped []Skipped[T]
-	var searches []func() []Skipped[T]
+) (found []T, skipped []Skipped[T]) {
 	entries, err := os.ReadDir(dir)
 	if err != nil {
-		skipped = append(skipped, Skipped[T]{Path: dir, Class: Unreadable, Err: err})
+		skipped = append(skipped, Skipped[T]{Path: dir, Class: Suspect, Err: err})
 	}
 	for _, entry := range entries {
 		path := filepath.Join(dir, entry.Name())
 		if info, err := os.Stat(path); err == nil && !info.Mode().IsRegular() {
 			continue
 		}
-		value, head, err := s.parseFile(path)
-		packing, isPacked := formatOf(head)
-		var ioErr *fs.PathError
+		value, head, err := parseFile(path, parse)
+		isHidden := strings.HasPrefix(entry.Name(), ".")
 		switch {
-		case isHidden(path) && err == nil:
+		case isHidden && err == nil:
 			err = fmt.Errorf("%s is hidden, and may be incomplete: to use it, specify that file", path)
 			skipped = append(skipped, Skipped[T]{path, Hidden, err, value})
-		case isHidden(path):
+		case isHidden:
 		case err == nil:
 			found = append(found, value)
 		case errors.Is(err, fs.ErrNotExist) && entry.Type().IsRegular():
 			// The file was deleted after the directory was listed, which is not an error.
-		case isPacked && !errors.Is(err, kind.Err):
-			searches = append(searches, func() []Skipped[T] { return s.searchArchive(path, packing) })
-		case filepath.Ext(path) == kind.Extension:
-			skipped = append(skipped, Skipped[T]{Path: path, Class: Unreadable, Err: err})
-		case kind.matches(path, head, err), errors.As(err, &ioErr):
+		case kind.matches(path, head, err), errors.As(err, new(*fs.PathError)):
 			skipped = append(skipped, Skipped[T]{Path: path, Class: Suspect, Err: err})
+		case isOpaque(head):
+			skipped = append(skipped, Skipped[T]{Path: path, Class: Opaque, Err: err})
 		}
 	}
-	return found, func() []Skipped[T] {
-		all := slices.Clone(skipped)
-		for _, search := range searches {
-			all = append(all, search()...)
-		}
-		return all
-	}
+	return found, skipped
 }
 
-func isHidden(path string) bool { return strings.HasPrefix(filepath.Base(path), ".") }
-
-// A scanner holds the arguments of [ReadDir] that apply to every file.
-type scanner[T any] struct {
-	kind  Kind
-	parse func(path string, content io.Reader) (T, error)
-}
-
-// parseFile returns the parser's result for the file at path, and the first bytes of the file.
-func (s scanner[T]) parseFile(path string) (value T, head []byte, err error) {
+// parseFile returns the result of parse for the file at path, and up to headSize bytes from the start of the file.
+func parseFile[T any](path string, parse func(string, io.Reader) (T, error)) (value T, head []byte, err error) {
 	file, err := os.Open(path)
 	if err != nil {
 		return value, nil, err
 	}
 	defer file.Close()
-	content, head, err := peek(file)
-	if err != nil {
+	content := bufio.NewReader(file)
+	head, err = content.Peek(headSize)
+	if err != nil && err != io.EOF {
 		return value, nil, err
 	}
-	value, err = s.parse(path, content)
+	head = bytes.Clone(head) // parse overwrites the buffer
+	value, err = parse(path, content)
 	return value, head, err
-}
-
-// peek returns up to [HeadSize] bytes from the start of r, and a reader for all of r.
-func peek(r io.Reader) (content io.Reader, head []byte, err error) {
-	buffered := bufio.NewReader(r)
-	head, err = buffered.Peek(HeadSize)
-	if err == io.EOF {
-		err = nil
-	}
-	return buffered, bytes.Clone(head), err
-}
-
-// searchArchive returns the files of the kind in the archive or compressed file at path. The result also includes
-// the archive itself if it could not be searched completely, or if only its name suggests the kind.
-func (s scanner[T]) searchArchive(path string, f format) (skipped []Skipped[T]) {
-	err := walkArchive(path, f, func(m member) {
-		value, err := s.parse(m.name, m.content)
-		_, isNested := formatOf(m.head)
-		if err == nil {
-			skipped = append(skipped, Skipped[T]{path, Packed, m.unpackErr(), value})
-		} else if isNested || s.kind.matches(m.name, m.head, err) {
-			skipped = append(skipped, Skipped[T]{Path: path, Class: Suspect, Err: m.unpackErr()})
-		}
-	})
-	hasName := s.kind.matches(path, nil, errUnsearchable)
-	if err == nil && (skipped != nil || !hasName) {
-		return skipped
-	}
-	// A name such as a.backup.xz declares the content, until a.backup shows that the user has unpacked the file.
-	class := Suspect
-	if err != nil && hasName && f.isNamedAfterContent && !exists(unpackedPath(path)) {
-		class = Unreadable
-	}
-	return append(skipped, Skipped[T]{Path: path, Class: class, Err: f.unpackErr(path)})
 }

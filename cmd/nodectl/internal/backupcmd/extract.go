@@ -77,12 +77,9 @@ func extractToFile(ctx context.Context, snapshot string, offset int64, out strin
 	b, err := userfile.Read(ctx, snapshot, func(file *os.File) (*fsm.BackupSummary, error) {
 		b, err := node.ExtractBackup(temp, file, offset)
 		if err != nil {
-			// If the file's magic number shows that it is compressed, report that as the cause.
-			head, _ := io.ReadAll(io.LimitReader(file, 16))
-			compressedErr := userfile.CheckUncompressed(snapshot, head)
-			err = cmp.Or(compressedErr, fmt.Errorf("%s: %w", snapshot, err))
+			return nil, fmt.Errorf("%s: %w", snapshot, err)
 		}
-		return b, err
+		return b, nil
 	})
 	if err != nil {
 		return nil, err

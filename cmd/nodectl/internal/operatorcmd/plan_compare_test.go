@@ -40,9 +40,9 @@ func TestASignerIsWarnedOfWhatAPlanUndoes(t *testing.T) {
 			}
 		}
 		writeEscrow := func(kcv dkek.KCV, time int64) {
-			samples, listSkipped := escrowfile.List("../../../../dkek/escrow/testdata")
+			samples, skipped := escrowfile.List("../../../../dkek/escrow/testdata")
 			if len(samples) == 0 {
-				t.Fatal(listSkipped())
+				t.Fatal(skipped)
 			}
 			sample := samples[0]
 			sample.Sharing.Plan.Cluster, sample.Sharing.Plan.KCV, sample.Time = cluster.ID, kcv, time

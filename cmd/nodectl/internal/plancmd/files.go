@@ -49,7 +49,7 @@ func (f *Flags) checkShareFiles(a *cli.App, flag, path string) error {
 		}
 	} else if path == "" {
 		missing = append(missing, fmt.Sprintf("your escrow file is not specified (%s DIR)", flag))
-	} else if files, listSkipped := escrowfile.List(path); files == nil && listSkipped() == nil {
+	} else if files, skipped := escrowfile.List(path); files == nil && len(skipped) == 0 {
 		missing = append(missing, fmt.Sprintf("your escrow file is not in the directory %q (%s DIR)", path, flag))
 	}
 
