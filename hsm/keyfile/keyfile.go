@@ -24,9 +24,11 @@ import (
 	"errors"
 	"fmt"
 	"strings"
+	"unicode/utf8"
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/cvc"
+	"github.com/keycustodian/keycustodian/hsm/internal/pkcs15"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 	"github.com/keycustodian/keycustodian/internal/keys/publickey"
@@ -177,16 +179,30 @@ func (k *Key) readFile(file *keyblob.File) error {
 // readDescription sets k's label and ID from a PKCS#15 description. It returns the key size that the
 // description specifies, or 0 if it specifies none.
 func (k *Key) readDescription(der []byte) (bits int, err error) {
-	d, err := parseDescription(der)
+	d, err := pkcs15.Parse(der)
 	if err != nil {
-		return 0, err
+		return 0, fmt.Errorf("%w: %v", ErrMalformed, errBadDescription)
 	}
-	if d.family != k.Family {
+	if d.Family != k.Family {
 		return 0, fmt.Errorf("%w: the file describes an %s key, but contains an %s key; export the key again",
-			ErrMalformed, d.family, k.Family)
+			ErrMalformed, d.Family, k.Family)
 	}
-	k.Label, k.ID = d.label, bytes.Clone(d.id)
-	return d.bits, nil
+	k.Label, k.ID = cleanLabel(d.Label), d.ID
+	return d.Bits, nil
+}
+
+// cleanLabel removes the C0 and C1 control characters and DEL, so that an untrusted label can be printed on
+// a terminal. It returns "" if the label is longer than MaxLabel or is not valid UTF-8.
+func cleanLabel(label string) string {
+	if len(label) > MaxLabel || !utf8.ValidString(label) {
+		return ""
+	}
+	return strings.Map(func(r rune) rune {
+		if r < ' ' || r == 0x7F || (r >= 0x80 && r < 0xA0) {
+			return -1
+		}
+		return r
+	}, label)
 }
 
 // readCertificate sets the fields of k that come from the certificate der, which must not be empty. It does

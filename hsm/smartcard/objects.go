@@ -91,9 +91,9 @@ func (d *Device) peekKey(ctx context.Context, op string, slot hsm.Slot, listed i
 	}
 	described, _ := parseDescription(descriptionFile) // empty if the file is missing or malformed
 	object := hsm.Object{
-		Slot: slot, Type: keyTypeBySize(described.family, described.bits), Attributes: described.attributes(slot),
+		Slot: slot, Type: keyTypeBySize(described.Family, described.Bits), Attributes: described.attributes(slot),
 	}
-	object.ID, object.Public = described.id, parsePublicKeyFile(certificateFile)
+	object.ID, object.Public = described.ID, parsePublicKeyFile(certificateFile)
 	object.Type = inferKeyType(object, certificateFile)
 	object.Certificate, err = d.readKeyCertificate(ctx, op, object, listed, certificateFile)
 	return object, err
@@ -143,10 +143,10 @@ func (d *Device) readKey(ctx context.Context, op string, slot hsm.Slot, listed i
 			return hsm.Object{}, err
 		}
 		described, _ = parseDescription(content)
-		object.ID, object.Attributes = described.id, described.attributes(slot)
-		object.Type = keyTypeBySize(described.family, described.bits)
+		object.ID, object.Attributes = described.ID, described.attributes(slot)
+		object.Type = keyTypeBySize(described.Family, described.Bits)
 	}
-	if described.family == hsm.FamilyAES {
+	if described.Family == hsm.FamilyAES {
 		return object, nil
 	}
 	certificateFile, err := d.readListedFile(ctx, op, fileID(prefixPublic, slot), listed)
@@ -154,7 +154,7 @@ func (d *Device) readKey(ctx context.Context, op string, slot hsm.Slot, listed i
 		return hsm.Object{}, err
 	}
 	object.Public = parsePublicKeyFile(certificateFile)
-	if object.Public == nil && described.family != "" {
+	if object.Public == nil && described.Family != "" {
 		if object.Public, err = d.recoverMissingPublicKey(ctx, op, slot, described, certificateFile); err != nil {
 			return hsm.Object{}, err
 		}
@@ -173,14 +173,14 @@ func (d *Device) recoverMissingPublicKey(
 ) (public crypto.PublicKey, err error) {
 	switch {
 	case described.isUnfinished(slot): // Unwrap was interrupted
-		public, err = d.completeKeyPair(ctx, op, slot, described.family, described.attributes(slot))
+		public, err = d.completeKeyPair(ctx, op, slot, described.Family, described.attributes(slot))
 		if errors.Is(err, hsm.ErrFull) { // the files cannot be written, so only compute the key
-			public, err = d.recoverPublicKey(ctx, op, slot, described.family, nil /* expected */)
+			public, err = d.recoverPublicKey(ctx, op, slot, described.Family, nil /* expected */)
 		}
 	case startsWithTLV(content) && !isCVCertificate(content): // an unsupported or forged certificate
 		return nil, nil
 	default: // the file is missing or truncated, or holds a CV certificate that cannot be verified
-		public, err = d.recoverPublicKey(ctx, op, slot, described.family, nil /* expected */)
+		public, err = d.recoverPublicKey(ctx, op, slot, described.Family, nil /* expected */)
 	}
 	if errors.Is(err, hsm.ErrUnsupported) || errors.Is(err, hsm.ErrBadInput) {
 		return nil, nil

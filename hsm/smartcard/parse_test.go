@@ -22,7 +22,7 @@ func TestDescriptionsOfOpenSC(t *testing.T) {
 			t.Fatal(err)
 		}
 		got, err := parseDescription(data)
-		if err != nil || got.family != want.family || got.bits != want.bits || got.label != want.label || !bytes.Equal(got.id, want.id) {
+		if err != nil || got.Family != want.Family || got.Bits != want.Bits || got.Label != want.Label || !bytes.Equal(got.ID, want.ID) {
 			t.Errorf("%+v, %v, want %+v", got, err, want)
 		}
 		// This driver encodes the description to the same bytes.
@@ -45,8 +45,8 @@ func TestDescriptionsReadBack(t *testing.T) {
 			if err != nil || got.Label != a.Label || !bytes.Equal(got.Tag, a.Tag) {
 				t.Errorf("%s: %+v, %v", keyType, got, err)
 			}
-			if d.family != keyType.Family() || d.bits != keyType.Bits() {
-				t.Errorf("%s: %s %d", keyType, d.family, d.bits)
+			if d.Family != keyType.Family() || d.Bits != keyType.Bits() {
+				t.Errorf("%s: %s %d", keyType, d.Family, d.Bits)
 			}
 		}
 	}
