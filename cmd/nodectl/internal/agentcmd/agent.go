@@ -211,12 +211,12 @@ func runAgent(ctx context.Context, a *cli.App, o agentOptions, command []string)
 	}
 
 	// Notify systemd, and serve until shutdown.
-	daemon.NotifyOrWarn(a.Getenv, requests.logger, "READY=1")
+	daemon.NotifyOrWarn(requests.logger, "READY=1")
 	select {
 	case <-ctx.Done():
 	case err = <-failed:
 	}
-	daemon.NotifyOrWarn(a.Getenv, requests.logger, "STOPPING=1")
+	daemon.NotifyOrWarn(requests.logger, "STOPPING=1")
 	cancel()
 	serving.Wait()
 	return err

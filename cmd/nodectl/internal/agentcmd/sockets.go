@@ -13,6 +13,8 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/coreos/go-systemd/v22/activation"
+
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/internal/system/machine"
@@ -69,7 +71,7 @@ func openSockets(a *cli.App, o agentOptions, forCommand bool) (s *agentSockets, 
 		}
 	}()
 
-	if s.list, err = systemdSockets(a); err != nil {
+	if s.list, err = systemdSockets(); err != nil {
 		return s, err
 	}
 	fromSystemd := len(s.list) > 0 && s.list[0].path != ""
@@ -285,21 +287,10 @@ func listenUnix(path string, group int) (net.Listener, error) {
 	return listener, nil
 }
 
-// firstSystemdFD is the first file descriptor passed by socket activation; see sd_listen_fds(3).
-const firstSystemdFD = 3
-
 // systemdSockets returns the sockets passed by systemd's socket activation, if any. The file name of each must be the
 // name of a protocol. The caller must close the returned sockets, even after an error.
-func systemdSockets(a *cli.App) (list []agentSocket, err error) {
-	if a.Getenv("LISTEN_PID") != strconv.Itoa(os.Getpid()) {
-		return nil, nil
-	}
-	count, err := strconv.Atoi(a.Getenv("LISTEN_FDS"))
-	if err != nil {
-		return nil, fmt.Errorf("cannot use systemd's socket activation: invalid LISTEN_FDS: %w", err)
-	}
-	for i := range count {
-		file := os.NewFile(uintptr(firstSystemdFD+i), "systemd socket")
+func systemdSockets() (list []agentSocket, err error) {
+	for i, file := range activation.Files(true /* unsetEnv */) {
 		listener, err := net.FileListener(file)
 		file.Close()
 		if err != nil {

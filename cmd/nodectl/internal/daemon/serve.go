@@ -53,7 +53,7 @@ func Serve(ctx context.Context, a *cli.App, cfg *settings.Config, start Opener) 
 	logWriter.Logger = logger // reports the lines that a full buffer dropped
 	a.Err = logWriter         // printing the final error must not block either
 
-	notify := func(state string) { NotifyOrWarn(a.Getenv, logger, state) } // notifies systemd
+	notify := func(state string) { NotifyOrWarn(logger, state) } // notifies systemd
 
 	// Serve probes first, because starting the node can take minutes.
 	var health probeServer

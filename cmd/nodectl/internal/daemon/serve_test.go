@@ -25,15 +25,17 @@ func TestNotify(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer conn.Close()
-	if err := Notify(func(string) string { return path }, "READY=1"); err != nil {
-		t.Fatal(err)
+	var logged bytes.Buffer
+	for _, socket := range []string{"", path} {
+		t.Setenv("NOTIFY_SOCKET", socket)
+		NotifyOrWarn(slog.New(slog.NewTextHandler(&logged, nil)), "READY=1")
+	}
+	if logged.Len() > 0 {
+		t.Fatal(&logged)
 	}
 	buffer := make([]byte, 64)
 	if n, err := conn.Read(buffer); err != nil || string(buffer[:n]) != "READY=1" {
 		t.Errorf("%q, %v", buffer[:n], err)
-	}
-	if err := Notify(func(string) string { return "" }, "READY=1"); err != nil {
-		t.Errorf("without systemd: %v", err)
 	}
 }
 
