@@ -10,6 +10,7 @@ import (
 	"regexp"
 	"runtime/debug"
 	"strings"
+	"time"
 
 	"github.com/spf13/cobra"
 
@@ -139,7 +140,11 @@ these pages.`,
 				return err
 			}
 			b := currentBuild(release)
-			return help.WriteManual(args[0], c.Root(), help.ManFooter{Version: b.Release, Date: b.Date})
+			date, err := time.Parse(time.DateOnly, cmp.Or(b.Date, "1970-01-01"))
+			if err != nil {
+				return err
+			}
+			return help.WriteManual(args[0], c.Root(), b.Release, date)
 		},
 	}
 }
