@@ -100,6 +100,13 @@ func waitsForApproval(p *proctest.Cluster, b *proctest.Browser) {
 	b.Click("#key-buttons button", "Close")
 }
 
+// showsOrdinaryText checks that Persian text stays legible, and that a direction override does not get through.
+func showsOrdinaryText(b *proctest.Browser) {
+	b.T.Helper()
+	b.Await(`(import("/dom.js").then((m) => (window.sanitise = m.sanitise)), window.sanitise)`)
+	b.Await(`sanitise("\u06cc\u200c\u062e\u202e") === "\u06cc \u062e\ufffd"`)
+}
+
 // hashesAsGo compares the page's hashes with Go's, at the lengths where the padding changes.
 func hashesAsGo(b *proctest.Browser) {
 	b.T.Helper()

@@ -50,6 +50,7 @@ func TestConsoleInABrowser(t *testing.T) {
 	changesAKey(p, b)
 	waitsForApproval(p, b)
 	hashesAsGo(b)
+	showsOrdinaryText(b)
 	readsThePages(p, b)
 
 	b.Await("(window.old = true)")

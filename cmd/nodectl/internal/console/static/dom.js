@@ -3,7 +3,8 @@
 export const $ = (selector, within = document) => within.querySelector(selector);
 
 // sanitise replaces invisible control and format characters, such as those that reverse the direction of text.
-export const sanitise = (text) => String(text).replace(/[\p{Cc}\p{Cf}]/gu, "\uFFFD");
+// The zero-width joiner and non-joiner occur in ordinary text, such as Persian, so they become spaces as in a terminal.
+export const sanitise = (text) => String(text).replace(/\p{Join_Control}/gu, " ").replace(/[\p{Cc}\p{Cf}]/gu, "\uFFFD");
 
 const isAbsent = (value) => value === undefined || value === null || value === false;
 
