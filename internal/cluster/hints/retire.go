@@ -6,6 +6,7 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/internal/devicekind"
+	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -32,7 +33,7 @@ func KeepDeviceUntil(condition string) string {
 // RetireDevice returns the hint for a device that left the cluster while it held the DKEK. device is the device's
 // serial number or the name of its node.
 func RetireDevice(device string) string {
-	return "wipe or destroy it, then run nodectl device retire " + device +
+	return "wipe or destroy it, then run nodectl device retire " + words.ShellQuote(device) +
 		" --wiped --reason TEXT; if somebody else may have it, use --lost"
 }
 

@@ -93,7 +93,8 @@ func (f *crlFlags) read(
 	r := &Revocations{issuer: chain[0], versions: versions, out: out}
 	for _, path := range f.allFrom.values {
 		if path != "" && path != f.from && !slices.Contains(f.mergeFiles, path) {
-			a.Infof("warning: only the last --from is read: pass --merge %s to keep that file's revocations", path)
+			a.Infof("warning: only the last --from is read: pass --merge %s to keep that file's revocations",
+				words.ShellQuote(path))
 		}
 	}
 	for _, path := range append([]string{f.from}, f.mergeFiles...) {

@@ -91,6 +91,8 @@ func TestIllModules(t *testing.T) {
 			"softhsm2.conf does not exist", "SOFTHSM2_CONF"},
 		"configured elsewhere": {func(p *patient) { p.env("SOFTHSM2_CONF", "/none/conf") }, "SoftHSM2",
 			localdevice.VerdictBroken, "/none does not exist", "SOFTHSM2_CONF"},
+		"a path with a space": {func(p *patient) { p.env("SOFTHSM2_CONF", "/my hsm/conf") }, "SoftHSM2",
+			localdevice.VerdictBroken, "/my hsm does not exist", "mkdir -p '/my hsm'"},
 		"no folder of tokens": {func(p *patient) { p.remove("/var/lib/softhsm/tokens") }, "SoftHSM2",
 			localdevice.VerdictBroken, "tokens does not exist", "mkdir -m 700 /var/lib/softhsm/tokens"},
 		"not in its group": {func(p *patient) { p.Gids = nil }, "SoftHSM2", localdevice.VerdictBroken,

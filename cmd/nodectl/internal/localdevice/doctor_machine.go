@@ -17,6 +17,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/drivers"
 	"github.com/keycustodian/keycustodian/hsm/pcsc"
 	"github.com/keycustodian/keycustodian/hsm/pkcs11"
+	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
 // HostEnv is the host environment that the diagnostic commands inspect. Tests substitute their own.
@@ -118,7 +119,7 @@ func (s HostEnv) checkPCSCD() Finding {
 		return Finding{check, VerdictBroken, "is not installed", "apt-get install pcscd"}
 	case errors.Is(err, fs.ErrPermission):
 		return Finding{check, VerdictBroken, fmt.Sprintf("user %d is not permitted to access %s", s.Uid, socket),
-			"ls -l " + socket + "; the socket must have mode 0666, because polkit controls access"}
+			"ls -l " + words.ShellQuote(socket) + "; the socket must have mode 0666, because polkit controls access"}
 	case errors.Is(err, syscall.ECONNREFUSED):
 		return Finding{check, VerdictBroken, "is not running, and left a stale socket",
 			"systemctl restart pcscd.socket"}

@@ -14,6 +14,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/pkcs11"
+	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
 // diagnoseModule checks a PKCS #11 module's file, its configuration if it is SoftHSM2, and its tokens. It
@@ -56,7 +57,7 @@ func (s HostEnv) checkModuleFile(module string) Finding {
 	case errors.Is(err, fs.ErrNotExist):
 		return Finding{check, VerdictBroken, module + " does not exist", install}
 	case err != nil:
-		return Finding{check, VerdictBroken, err.Error(), "ls -l " + module}
+		return Finding{check, VerdictBroken, err.Error(), "ls -l " + words.ShellQuote(module)}
 	}
 	defer file.Close()
 	library, err := elf.NewFile(file)
@@ -100,11 +101,11 @@ func (s HostEnv) checkSoftHSM() Finding {
 	if errors.Is(syscall.Access(s.Path(dir), write), syscall.EROFS) {
 		return Finding{check, VerdictBroken,
 			dir + " is on a read-only file system, and SoftHSM2 writes there at each login",
-			"findmnt --target " + dir + ", then mount it with the option rw"}
+			"findmnt --target " + words.ShellQuote(dir) + ", then mount it with the option rw"}
 	}
 	if info, err := os.Stat(s.Path(dir)); err == nil && info.Mode().Perm()&0o007 != 0 {
 		return Finding{check, VerdictWarning, dir + " is open to all users, so only the PINs protect the keys in it",
-			"chmod o= " + dir}
+			"chmod o= " + words.ShellQuote(dir)}
 	}
 	return Finding{check, VerdictOK, fmt.Sprintf("tokens are in %s (using %s, %s)", dir, conf, why), ""}
 }
@@ -135,10 +136,10 @@ func (s HostEnv) checkAccess(path string, required fs.FileMode) (hint string, er
 	}
 	info, err := os.Stat(s.Path(path))
 	if errors.Is(err, fs.ErrNotExist) {
-		return missingPathFixes[required] + path, fmt.Errorf("%s does not exist", path)
+		return missingPathFixes[required] + words.ShellQuote(path), fmt.Errorf("%s does not exist", path)
 	}
 	if err != nil {
-		return "ls -ld " + path, err
+		return "ls -ld " + words.ShellQuote(path), err
 	}
 	owner, ok := info.Sys().(*syscall.Stat_t)
 	if !ok || s.Uid == 0 {
@@ -160,9 +161,10 @@ func (s HostEnv) checkAccess(path string, required fs.FileMode) (hint string, er
 	groupHasAccess := (mode>>3)&required == required
 	if groupHasAccess && !slices.Contains(s.Gids, int(owner.Gid)) {
 		return fmt.Sprintf(
-			"add the user to the group, then log in again: usermod -aG \"$(stat -c %%G %s)\" USER", path), err
+			"add the user to the group, then log in again: usermod -aG \"$(stat -c %%G %s)\" USER",
+			words.ShellQuote(path)), err
 	}
-	return "ls -ld " + path, err
+	return "ls -ld " + words.ShellQuote(path), err
 }
 
 // checkTokens returns a finding for each token that the module lists, or one that explains why none is
@@ -176,7 +178,7 @@ func (s HostEnv) checkTokens(ctx context.Context, module string) []Finding {
 	tokens, err := s.Tokens(ctx, module)
 	if err != nil {
 		return []Finding{{"module", VerdictBroken, err.Error(),
-			"test the module with another program: pkcs11-tool --module " + module + " --list-slots"}}
+			"test the module with another program: pkcs11-tool --module " + words.ShellQuote(module) + " --list-slots"}}
 	}
 	if what, hint := s.explainNoToken(module, tokens); what != "" {
 		return []Finding{{check, VerdictBroken, what, hint}}

@@ -17,6 +17,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/drivers"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
+	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 )
@@ -69,7 +70,8 @@ func (l *Local) diagnoseThroughNode(ctx context.Context) (finding Finding, ok bo
 		finding.Verdict = VerdictBroken
 		finding.Fix = "unplug the device and plug it in again; if it is dead, replace it (docs/repair/repair-device.md)"
 	} else if device.State != string(hsm.Ready) {
-		finding.Verdict, finding.Fix = VerdictWarning, "nodectl --addr unix:"+l.cfg.Socket+" cluster diagnose"
+		finding.Verdict = VerdictWarning
+		finding.Fix = "nodectl --addr " + words.ShellQuote("unix:"+l.cfg.Socket) + " cluster diagnose"
 	}
 	if device.Why != "" {
 		finding.What += ": " + device.Why

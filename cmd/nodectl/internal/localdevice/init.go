@@ -262,8 +262,8 @@ func (i *initCmd) confirm(ctx context.Context, summary DeviceSummary, effect str
 	}
 	what := fmt.Sprintf("%s %s %s, and %s", summary.Kind, summary.Serial, effect, summary.describeLoss())
 	if !i.App.IsInteractive() {
-		return cli.WithHint("check what will be lost, then pass --yes "+summary.Serial,
-			cli.UsageErrorf("%s: not done without --yes %s", what, summary.Serial))
+		return cli.WithHint("check what will be lost, then pass --yes "+words.ShellQuote(summary.Serial),
+			cli.UsageErrorf("%s: not done without --yes %s", what, words.ShellQuote(summary.Serial)))
 	}
 	return i.App.Confirm(ctx, what)
 }

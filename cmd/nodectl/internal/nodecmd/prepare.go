@@ -6,6 +6,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -54,7 +55,7 @@ func (s *setup) addPrepareFlags(c *cobra.Command) {
 func (s *setup) requireUnsealed(ctx context.Context) (api.Status, error) {
 	status, err := s.waitForStartup(ctx)
 	if err == nil && status.Node.State == api.StateSealed {
-		err = cli.WithHint("send the missing secret with nodectl --addr "+s.app.Addr+" seal enter "+
+		err = cli.WithHint("send the missing secret with nodectl --addr "+words.ShellQuote(s.app.Addr)+" seal enter "+
 			"(for a PIN: device enter pin), then run this command again",
 			&api.Error{Code: api.CodeSealed, Message: status.Node.Missing})
 	}

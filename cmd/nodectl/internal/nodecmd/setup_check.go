@@ -19,6 +19,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/drivers"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node"
 )
 
@@ -191,7 +192,7 @@ func (s *setup) checkUnused(serial string, hasDKEK bool, objects int) error {
 		return cli.WithHint(keepAdvice+
 			"If the device contains nothing that you need, erase it while no node is running, and repeat node setup. "+
 			"You do not need the temporary DKEK from its enrolment. The enrolment remains "+
-			"valid. To erase it: nodectl device init --device '"+uri+"'",
+			"valid. To erase it: nodectl device init --device "+words.ShellQuote(uri),
 			fmt.Errorf("device %s is not blank: it contains keys or a DKEK", serial))
 	}
 	return nil

@@ -234,7 +234,7 @@ func (s *setup) enterSOPIN(ctx context.Context, d api.DeviceDetails) error {
 func (s *setup) printNextSteps() {
 	if s.cfg.SealSource == "prompt" {
 		s.app.Infof("warning: the seal secret is not stored in a TPM, so you must enter it each time the node starts: "+
-			"nodectl --addr %s seal enter", s.app.Addr)
+			"nodectl --addr %s seal enter", words.ShellQuote(s.app.Addr))
 	} else if config, err := daemon.NodeConfig(&s.cfg, nil); !s.embedded && err == nil && config.SealWeakness != "" {
 		s.app.Infof("warning: the seal secret is badly protected: %s; see docs/tasks/seal-secret.md",
 			describe.Weakness(config.SealWeakness))

@@ -12,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/caller/escrowfile"
 	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator"
 )
@@ -164,7 +165,7 @@ func (o *changeOptions) nextSteps(dkek api.DKEK, offsite *api.Offsite, keepAdvic
 				hints.RetireOrKeep(device.Kind, device.Serial, device.OnlyCopies))
 		default:
 			next = append(next, "wipe or destroy the former device of "+device.Name+", which still has the keys, and "+
-				"then record that with nodectl device retire "+device.Serial+" --wiped --reason TEXT")
+				"then record that with nodectl device retire "+words.ShellQuote(device.Serial)+" --wiped --reason TEXT")
 		}
 	}
 

@@ -172,7 +172,7 @@ func (s *escrowRunner) collect(ctx context.Context, r *Run, req *fsm.CeremonyReq
 		}
 	}
 	advice := fmt.Sprintf("give it to %s, who should run nodectl dkek check %s --identity %[1]s.key",
-		name, filepath.Base(path))
+		name, words.ShellQuote(filepath.Base(path)))
 	if own && r.options.EscrowKeys != nil {
 		if err := r.checkOwnEscrow(ctx, req, name); err != nil {
 			return err
