@@ -1,14 +1,14 @@
 # What `make test-all` needs besides Go: Debian package names; commands and files to look for.
 PACKAGES := openssl groff-base mmdebstrap openssh-client python3 curl jq gcc libc6-dev pkg-config libpcsclite-dev pcscd vsmartcard-vpcd opensc opensc-pkcs11 openpace iproute2 iptables procps util-linux softhsm2 libnss3-tools age systemd systemd-container swtpm tpm2-tools git libwrap0 p11-kit-modules libp11-kit-dev gnutls-bin easy-rsa libengine-pkcs11-openssl python3-hvac lintian skopeo chromium apache2-bin ldnsutils libluajit-5.1-2 libsodium23 libsqlite3-0
 PACKAGES += osslsigncode sbsigntool systemd-boot-efi rauc squashfs-tools default-jdk-headless gpg gpg-agent
-PACKAGES += gnupg-pkcs11-scd bzip2 unzip xz-utils zstd mkdocs mkdocs-material python3-markdown-it strace
+PACKAGES += gnupg-pkcs11-scd mkdocs mkdocs-material python3-markdown-it strace
 # Of these only the programs are taken: to install them would start servers.
 PROMETHEUS := prometheus usr/bin/prometheus usr/bin/promtool
 SSHD       := openssh-server usr/sbin/sshd
 NGINX      := nginx usr/sbin/nginx
 POWERDNS   := pdns-server usr/sbin/pdns_server usr/bin/pdnsutil
 COMMANDS := openssl groff mmdebstrap ssh ssh-add ssh-keygen sshd git python3 curl jq gcc pkg-config opensc-tool pkcs11-tool sc-hsm-tool cvc-create ip iptables pgrep unshare nsenter softhsm2-util certutil age systemd-creds systemd-analyze systemd-nspawn swtpm tpm2_pcrextend promtool prometheus nginx apache2 p11tool certtool lintian skopeo chromium pdns_server pdnsutil drill ldns-verify-zone
-COMMANDS += osslsigncode sbsign sbverify rauc mksquashfs jar jarsigner keytool gpg gpg-agent gnupg-pkcs11-scd bzip2 unzip xz zstd mkdocs strace
+COMMANDS += osslsigncode sbsign sbverify rauc mksquashfs jar jarsigner keytool gpg gpg-agent gnupg-pkcs11-scd mkdocs strace
 FILES    := /usr/sbin/pcscd /usr/include/PCSC/winscard.h /usr/lib/pcsc/drivers/serial/libifdvpcd.so /usr/lib/softhsm/libsofthsm2.so /usr/lib/*/pkcs11/p11-kit-client.so /usr/lib/*/engines-3/pkcs11.so /usr/include/p11-kit-1/p11-kit/pkcs11.h /usr/lib/python3/dist-packages/hvac/__init__.py /usr/lib/*/pdns/libbindbackend.so /usr/share/easy-rsa/easyrsa
 FILES    += /usr/lib/systemd/boot/efi/linux*.efi.stub /usr/share/mkdocs/themes/material /usr/lib/python3/dist-packages/markdown_it
 
