@@ -157,8 +157,8 @@ type EncryptResponse struct {
 
 // DecryptRequest decrypts a ciphertext.
 type DecryptRequest struct {
-	// Key is NAME@VERSION, or NAME for any enabled version. With the scheme "pkcs1v15", or if the key requires approval,
-	// NAME selects only the newest version.
+	// Key is NAME@VERSION, or NAME for any enabled version. With the scheme "pkcs1v15", or if the key requires
+	// approval, NAME selects only the newest version.
 	Key string `json:"key"`
 	// Ciphertext is the ciphertext from an encrypt response, of at most 262172 bytes.
 	Ciphertext []byte `json:"ciphertext"`

@@ -39,7 +39,8 @@ func DecodeValue(content []byte) (value []byte, version uint32) {
 		number, _ := strconv.ParseUint(prefix[1], 10, 32) // nine digits cannot overflow
 		text, version = text[len(prefix[0]):], uint32(number)
 	}
-	if value, err := base64.RawStdEncoding.DecodeString(fromBase64URL.Replace(strings.TrimRight(text, "="))); err == nil {
+	text = fromBase64URL.Replace(strings.TrimRight(text, "="))
+	if value, err := base64.RawStdEncoding.DecodeString(text); err == nil {
 		return value, version
 	}
 	return content, 0
