@@ -259,7 +259,13 @@ fuzz: ## Run each fuzz target for FUZZTIME (default 5s).
 			[ $$failed = 0 ] || exit 255; \
 		done' sh
 
-# With ROWS, SCALE, AGAINST or PROFILES the run is a trial, which writes below bin/.performance. See TESTING.md.
+# With any of these variables, the run writes to bin/.performance and leaves the manual unchanged:
+#
+#   ROWS='Transit/^batch.*=32'  runs only the matching benchmarks, like go test -bench; the result files list their names
+#   ROWS=Rebuild                times only automatic backups, device replacements and rebuilds; this needs no OpenBao
+#   SCALE=0.05                  reduces counts and durations, to test the benchmarks themselves
+#   AGAINST=FILE                compares with a nodectl from another `make build`; see this/against in the output
+#   PROFILES=DIRECTORY          profiles each node during each Transit and Audited benchmark
 BENCH := go test -vet=off -run '^$$' -timeout 0
 performance: deps build ## Run the benchmarks and update the manual's figures (takes about 21 minutes). Set KEYCUSTODIAN_OPENBAO to the path of bao.
 	@[ -n "$(KEYS)$(ROWS)" ] || [ -x "$$KEYCUSTODIAN_OPENBAO" ] || { echo "set KEYCUSTODIAN_OPENBAO to the path of bao" >&2; exit 1; }

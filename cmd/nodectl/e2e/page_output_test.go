@@ -1,5 +1,20 @@
 package e2e
 
+// To show a command's output in the manual, put an [outputMarker] above an empty text fence, with a name that is unique
+// in the manual. In the page's test, set site.narrow so that commands run at 80 columns, and pass their output to
+// page.shows. For a status, use page.showsSettled, which repeats the command until every node has caught up. The test
+// then fails if the fence is stale, and this command rewrites it:
+//
+//	make generate TEST=TestTutorial COUNT=3
+//
+// With COUNT, this also fails if the runs disagree. Paths, addresses, IDs and keys are replaced with examples, and an
+// ID has the same replacement throughout one test's part of a page. The comparison ignores line breaks, padding, times,
+// durations, log indexes, and which node responded or leads, so it does not detect a change in those
+// (page_values_test.go). TestEveryOutputMarkerIsChecked fails for a marker that no test names.
+//
+// To show the output of Go code, quote the end of an Example function, and copy its Output comment into a text fence
+// below the marker <!-- example output -->. TestQuotedOutputIsChecked compares the two.
+
 import (
 	"errors"
 	"fmt"
@@ -22,7 +37,7 @@ import (
 // outputMarker matches one of these comments, and the text fence below it:
 //
 //	<!-- output NAME -->                 shows the whole output
-//	<!-- output NAME: REGEXP -->         shows the lines that match
+//	<!-- output NAME: REGEXP -->         shows the lines that match, with their continuations, and ... for each gap
 //	<!-- output NAME except: REGEXP -->  shows the other lines
 var outputMarker = regexp.MustCompile("(?m)^( *)<!-- output ([\\w-]+)(?:( except)?: (.+))? -->\n+ *```text\n((?s:.*?))^ *```$")
 

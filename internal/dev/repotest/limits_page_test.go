@@ -37,6 +37,7 @@ var limits = []limit{
 	{"fsm.MaxKeys", count, "keys in a cluster, excluding destroyed keys", tooMany + "; delete some"},
 	{"fsm.MaxVersionsPerKey", count, "versions of a key, excluding destroyed versions", tooMany + "; delete old ones"},
 	{"fsm.MaxKeyVersionNumber", count, "version number of a key", tooMany + "; create a key with another name"},
+	{"fsm.MaxEncryptions", count, "encryptions with one version of an AES key", "`wrong_state`; rotate the key"},
 	{"fsm.MaxKeyNameLen", size, "name of a key, or a prefix", badRequest},
 	{"fsm.MaxLabels", count, "labels of a key", tooMany},
 	{"fsm.MaxLabelKeyLen", size, "name of a label", badRequest},
