@@ -2,9 +2,6 @@ package smartcard
 
 import (
 	"context"
-	"crypto/hmac"
-	"crypto/rand"
-	"crypto/sha256"
 	"errors"
 	"fmt"
 
@@ -29,7 +26,7 @@ const (
 //   - It was sent, but the outcome is unknown. It stays suspect while the card has fewer tries left than before.
 type pinState struct {
 	retained     *secret.Bytes // nil if not logged in
-	hashKey      [32]byte
+	hasher       secret.Hasher
 	suspect      map[[32]byte]int // maps a PIN's keyed hash to the tries left before it was sent, or to pinRejected
 	maxUserTries int              // unknownCount unless this Device initialised the card
 }
@@ -42,9 +39,7 @@ const pinRejected = 16
 const triesLoggedIn = -1
 
 func newPINState() pinState {
-	p := pinState{suspect: map[[32]byte]int{}, maxUserTries: unknownCount}
-	rand.Read(p.hashKey[:])
-	return p
+	return pinState{hasher: secret.NewHasher(), suspect: map[[32]byte]int{}, maxUserTries: unknownCount}
 }
 
 // dropLogin wipes the retained PIN, which disables automatic logins. It sends nothing to the card.
@@ -53,18 +48,10 @@ func (p *pinState) dropLogin() {
 	p.retained = nil
 }
 
-// hash returns the keyed hash of a PIN.
-func (p *pinState) hash(pin *secret.Bytes) (sum [32]byte) {
-	mac := hmac.New(sha256.New, p.hashKey[:])
-	pin.With(func(b []byte) { mac.Write(b) })
-	mac.Sum(sum[:0])
-	return sum
-}
-
 // refreshSuspicion reports whether pin is suspect and must not be sent. left is the current number of tries. If that
 // shows that an attempt with an unknown outcome did not use up a try, refreshSuspicion clears the suspicion.
 func (p *pinState) refreshSuspicion(pin *secret.Bytes, left int) bool {
-	pinHash := p.hash(pin)
+	pinHash := p.hasher.Sum(pin)
 	before, suspect := p.suspect[pinHash]
 	if suspect && left >= before {
 		delete(p.suspect, pinHash)
@@ -76,7 +63,7 @@ func (p *pinState) refreshSuspicion(pin *secret.Bytes, left int) bool {
 // markSuspect marks a PIN that is about to be sent. left is the number of tries before the attempt. After sending the
 // PIN, the caller passes pinHash to recordOutcome.
 func (p *pinState) markSuspect(pin *secret.Bytes, left int) (pinHash [32]byte) {
-	pinHash = p.hash(pin)
+	pinHash = p.hasher.Sum(pin)
 	if left == triesLoggedIn { // without a count to compare with, refreshSuspicion must not clear the suspicion
 		left = pinRejected
 	}
@@ -97,7 +84,7 @@ func (p *pinState) recordOutcome(pinHash [32]byte, err error) {
 }
 
 // clearSuspect clears the suspicion of a PIN that was just set.
-func (p *pinState) clearSuspect(pin *secret.Bytes) { delete(p.suspect, p.hash(pin)) }
+func (p *pinState) clearSuspect(pin *secret.Bytes) { delete(p.suspect, p.hasher.Sum(pin)) }
 
 // pinQuery returns the VERIFY command without data, which queries the state of a PIN and does not use up a try.
 func pinQuery(reference byte) apdu {
@@ -275,7 +262,7 @@ func (d *Device) loginAgain(ctx context.Context, op string) error {
 	err = d.verifyUserPIN(ctx, op, sent, left)
 	var pinErr *hsm.PINError
 	if errors.As(err, &pinErr) {
-		d.pins.suspect[d.pins.hash(sent)] = pinRejected
+		d.pins.suspect[d.pins.hasher.Sum(sent)] = pinRejected
 		d.pins.dropLogin()
 		return d.fail(op, fmt.Errorf("%w: %w", hsm.ErrNotLoggedIn, pinErr),
 			"the card was logged out, and its PIN was changed elsewhere: enter the current PIN")
