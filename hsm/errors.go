@@ -93,8 +93,7 @@ func (e *ClashError) Error() string {
 type wrapsNothingError struct{}
 
 func (wrapsNothingError) Error() string {
-	return "device wraps no keys: the keys on it can be used, but it can make none for a cluster; " +
-		"a SmartCard-HSM or Nitrokey HSM is opened as smartcard-hsm:, not as pkcs11:"
+	return "device wraps no keys: the keys on it can be used, but it can make none for a cluster"
 }
 
 func (wrapsNothingError) Is(target error) bool { return target == ErrUnsupported }

@@ -29,7 +29,7 @@ type Trier interface {
 	//
 	//   - [ErrWrapsNothing]: the device cannot hold a DKEK. The error's detail gives the reason.
 	//   - [ErrNotLoggedIn]: the probe requires a login.
-	//   - Any other [ErrUnsupported]: the device can hold a DKEK, but cannot generate and restore keys
+	//   - Any other [ErrUnsupported]: the device can hold a DKEK, but cannot generate, use and restore keys
 	//     of the types that the error's detail lists.
 	TryDKEK(ctx context.Context) error
 }

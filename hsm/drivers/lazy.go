@@ -20,9 +20,9 @@ const openRetryInterval = time.Second
 // succeeds, and are then forwarded to the device. A card's capabilities are known in advance from its
 // enrolment record, whereas a PKCS#11 token reports its capabilities when it is opened.
 type lazyDevice struct {
-	name         string // kind and serial
-	capabilities atomic.Pointer[hsm.Capabilities]
-	pinRules     atomic.Pointer[hsm.PINRules] // nil while the rules are unknown
+	name         string                                  // kind and serial
+	capabilities atomic.Pointer[func() hsm.Capabilities] // a function, because a token's key types change at login
+	pinRules     atomic.Pointer[hsm.PINRules]            // nil while the rules are unknown
 	open         func(context.Context) (hsm.Device, error)
 
 	// lock guards the fields below and is held during an attempt to open the device. It is a
@@ -36,7 +36,8 @@ type lazyDevice struct {
 
 func newLazyDevice(h hardware, open func(context.Context) (hsm.Device, error)) *lazyDevice {
 	l := &lazyDevice{name: h.name, open: open, lock: make(chan struct{}, 1)}
-	l.capabilities.Store(&h.capabilities)
+	capabilities := func() hsm.Capabilities { return h.capabilities }
+	l.capabilities.Store(&capabilities)
 	if h.pinRules != nil {
 		l.pinRules.Store(&h.pinRules)
 	}
@@ -72,7 +73,7 @@ func (l *lazyDevice) ensureOpen(ctx context.Context, op string) (hsm.Device, err
 		device, err := l.open(ctx)
 		switch {
 		case err == nil:
-			capabilities := device.Capabilities()
+			capabilities := device.Capabilities
 			l.capabilities.Store(&capabilities)
 			if pins, ok := device.(hsm.PINRules); ok {
 				l.pinRules.Store(&pins)
@@ -108,7 +109,7 @@ func (l *lazyDevice) run(ctx context.Context, op string, do func(hsm.Device) err
 	return err
 }
 
-func (l *lazyDevice) Capabilities() hsm.Capabilities { return *l.capabilities.Load() }
+func (l *lazyDevice) Capabilities() hsm.Capabilities { return (*l.capabilities.Load())() }
 
 // CheckPIN applies the device's rules. Until they are known, it accepts every PIN.
 func (l *lazyDevice) CheckPIN(pin *hsm.Secret) error {

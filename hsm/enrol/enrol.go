@@ -6,7 +6,7 @@
 //
 // Start with [Probe], on a device that has a DKEK (device key encryption key) and is logged in. Create a [Record] of
 // the results and save it with [Record.Write]. The device's driver reads it with [Load]. A [Report] optionally tests
-// further assumptions that the drivers make about hardware.
+// further assumptions that the drivers make about hardware. A driver can run the same test itself with [TryType].
 //
 // A type counts as restored only if a key of that type still works after it has been wrapped, deleted and unwrapped:
 // a key pair must match its original public key, and a symmetric key must produce the same MAC. The device must also
@@ -143,9 +143,32 @@ func findFreeSlot(ctx context.Context, device hsm.Device) (hsm.Slot, error) {
 		&hsm.Error{Op: "find a slot", Device: info.Kind + " " + info.Serial, Err: hsm.ErrFull})
 }
 
+// KeyDevice is the part of [hsm.Device] that the test of a key type uses.
+type KeyDevice interface {
+	Generate(ctx context.Context, slot hsm.Slot, t hsm.KeyType, a hsm.Attributes) (hsm.Object, error)
+	Sync(ctx context.Context) error
+	List(ctx context.Context) ([]hsm.Object, error)
+	Wrap(ctx context.Context, slot hsm.Slot, kind string) ([]byte, error)
+	Delete(ctx context.Context, slot hsm.Slot) error
+	Unwrap(ctx context.Context, slot hsm.Slot, blob []byte, a hsm.Attributes) (hsm.Object, error)
+	Sign(ctx context.Context, slot hsm.Slot, input []byte, o hsm.SignOptions) ([]byte, error)
+	Decrypt(ctx context.Context, slot hsm.Slot, ciphertext []byte, o hsm.DecryptOptions) ([]byte, error)
+	ECDH(ctx context.Context, slot hsm.Slot, peer []byte) (*hsm.Secret, error)
+	Seal(ctx context.Context, slot hsm.Slot, plaintext, additional []byte) ([]byte, error)
+	Open(ctx context.Context, slot hsm.Slot, sealed, additional []byte) ([]byte, error)
+	CMAC(ctx context.Context, slot hsm.Slot, message []byte) ([]byte, error)
+}
+
+// TryType runs the test of [Probe] for one key type in an empty slot. If the test fails, it returns the step and its
+// error, and the caller must delete the key that may remain in the slot.
+func TryType(ctx context.Context, device KeyDevice, slot hsm.Slot, keyType hsm.KeyType) (failed Step, err error) {
+	p := probe{device: device, slot: slot, keyType: keyType, progress: func(hsm.KeyType, Step) {}}
+	return p.runSteps(ctx)
+}
+
 // probe holds the state of the test of one key type.
 type probe struct {
-	device   hsm.Device
+	device   KeyDevice
 	slot     hsm.Slot
 	keyType  hsm.KeyType
 	progress func(hsm.KeyType, Step)
@@ -159,9 +182,21 @@ type probe struct {
 	attestation *hsm.Attestation // what the device signed when it generated the key, if anything
 }
 
-// run performs the steps in order until one fails. It returns an error only if the device is full or has
-// timed out, which shows nothing about the key type.
+// run tests the key type. It returns an error only if the device is full or has timed out, which shows nothing
+// about the type.
 func (p *probe) run(ctx context.Context) (Result, error) {
+	step, err := p.runSteps(ctx)
+	switch {
+	case errors.Is(err, hsm.ErrFull) || isTimeout(err):
+		return Result{}, fmt.Errorf("enrol: %s: %w", p.keyType, err)
+	case err != nil:
+		return Result{Type: p.keyType, Step: step, Why: err.Error()}, nil
+	}
+	return Result{Type: p.keyType, Back: true}, nil
+}
+
+// runSteps performs the steps in order until one fails.
+func (p *probe) runSteps(ctx context.Context) (failed Step, err error) {
 	for _, s := range []struct {
 		step Step
 		do   func(context.Context) error
@@ -170,15 +205,11 @@ func (p *probe) run(ctx context.Context) (Result, error) {
 		{Unwrapping, p.unwrap}, {Using, p.use}, {Listing, p.checkListed}, {Deleting, p.remove},
 	} {
 		p.progress(p.keyType, s.step)
-		err := s.do(ctx)
-		if errors.Is(err, hsm.ErrFull) || isTimeout(err) {
-			return Result{}, fmt.Errorf("enrol: %s: %w", p.keyType, err)
-		}
-		if err != nil {
-			return Result{Type: p.keyType, Step: s.step, Why: err.Error()}, nil
+		if err := s.do(ctx); err != nil {
+			return s.step, err
 		}
 	}
-	return Result{Type: p.keyType, Back: true}, nil
+	return "", nil
 }
 
 // isTimeout reports whether err is a timeout, such as that of a PKCS #11 module that hangs.

@@ -60,7 +60,7 @@ func TryExport(ctx context.Context, device hsm.Device, keyType hsm.KeyType) (fou
 	case !cleared:
 		return ExportRefused, nil
 	}
-	if err := p.wrapUnderNewDKEK(ctx); err != nil {
+	if err := p.wrapUnderNewDKEK(ctx, device); err != nil {
 		return ExportNotTried, fmt.Errorf("enrol: the key export test failed after the device cleared its DKEK: %w",
 			err)
 	}
@@ -69,8 +69,8 @@ func TryExport(ctx context.Context, device hsm.Device, keyType hsm.KeyType) (fou
 
 // wrapUnderNewDKEK imports random shares into a device whose DKEK was cleared, and checks that the device wraps the
 // key under the resulting DKEK.
-func (p *probe) wrapUnderNewDKEK(ctx context.Context) error {
-	status, err := p.device.DKEK(ctx)
+func (p *probe) wrapUnderNewDKEK(ctx context.Context, device hsm.Device) error {
+	status, err := device.DKEK(ctx)
 	if err != nil {
 		return err
 	}
@@ -79,7 +79,7 @@ func (p *probe) wrapUnderNewDKEK(ctx context.Context) error {
 	}
 	for range status.Missing {
 		share := secret.Random(hsm.ShareSize)
-		status, err = p.device.ImportShare(ctx, share)
+		status, err = device.ImportShare(ctx, share)
 		share.Wipe()
 		if err != nil {
 			return err

@@ -6,10 +6,10 @@ import (
 	"crypto"
 	"crypto/ecdsa"
 	"crypto/ed25519"
+	"crypto/fips140"
 	"crypto/rand"
 	"crypto/rsa"
 	"crypto/sha256"
-	"crypto/subtle"
 	"fmt"
 
 	"filippo.io/mldsa"
@@ -93,11 +93,24 @@ func (p *probe) useRSA(ctx context.Context, public *rsa.PublicKey) error {
 	if err != nil {
 		return fmt.Errorf("%s: %w", hsm.OAEP, err)
 	}
-	plain, err := p.device.Decrypt(ctx, p.slot, ciphertext, hsm.DecryptOptions{Scheme: hsm.OAEP, Hash: crypto.SHA256})
-	if err != nil {
-		return fmt.Errorf("%s: %w", hsm.OAEP, err)
+	err = p.checkDecrypts(ctx, ciphertext, text, hsm.DecryptOptions{Scheme: hsm.OAEP, Hash: crypto.SHA256})
+	if err != nil || fips140.Enforced() { // fips140=only forbids encryption with PKCS #1 v1.5
+		return err
 	}
-	if subtle.ConstantTimeCompare(plain, text) != 1 {
+	//lint:ignore SA1019 devices must decrypt what other programs have encrypted in this way
+	ciphertext, err = rsa.EncryptPKCS1v15(rand.Reader, public, text)
+	if err != nil {
+		return fmt.Errorf("%s: %w", hsm.PKCS1v15, err)
+	}
+	return p.checkDecrypts(ctx, ciphertext, text, hsm.DecryptOptions{Scheme: hsm.PKCS1v15})
+}
+
+func (p *probe) checkDecrypts(ctx context.Context, ciphertext, want []byte, o hsm.DecryptOptions) error {
+	plain, err := p.device.Decrypt(ctx, p.slot, ciphertext, o)
+	if err != nil {
+		return fmt.Errorf("%s: %w", o.Scheme, err)
+	}
+	if !bytes.Equal(plain, want) {
 		return fmt.Errorf("what it decrypts: %w", errKeyMismatch)
 	}
 	return nil

@@ -114,7 +114,8 @@ func (r *Report) Ask(ctx context.Context, token hsm.Token, dkek *hsm.Secret, pro
 	r.outcomes = map[string][]outcome{}
 	for _, t := range r.Record.Types() {
 		progress(t)
-		err := r.runKeyTests(ctx, &sample{probe: probe{device: device, slot: 1, keyType: t}, dkek: keys})
+		p := probe{device: device, slot: 1, keyType: t}
+		err := r.runKeyTests(ctx, &sample{probe: p, device: device, dkek: keys})
 		if err == nil { // check for weaknesses while the key is still in the device
 			r.weaknesses = append(r.weaknesses, strings.Split(token.CurrentWeakness(ctx), "; ")...)
 		}

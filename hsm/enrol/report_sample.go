@@ -26,6 +26,7 @@ var (
 // test method answers one question. It returns nil for yes, and errNotApplicable if the key is unsuitable for the test.
 type sample struct {
 	probe                    // the key's state, and the steps that generate, use, wrap, unwrap and remove it
+	device     hsm.Device    // probe.device, with all its methods
 	dkek       *keyblob.Keys // the device's throw-away DKEK, with which the host can decrypt the wrapped key
 	freeBefore int           // the device's free memory in bytes before the key was generated
 }

@@ -64,45 +64,39 @@ func (s *session) encrypt(h keyHandle, m []*pkcs11.Mechanism, plaintext []byte) 
 	return s.module.Encrypt(s.handle, plaintext)
 }
 
-// withAESKey calls do with the key in slot. It fails if that is not an AES key, or if size exceeds limit.
-func (t *token) withAESKey(op string, slot hsm.Slot, size, limit int, do func(*session, keyHandle) error) error {
-	return t.withKey(op, slot, func(s *session, h keyHandle) error {
-		switch {
-		case h.key.object.Type.Family() != hsm.FamilyAES:
-			return s.fail(op, hsm.ErrBadInput, "the operation requires an AES key")
-		case size > limit:
-			return s.fail(op, hsm.ErrTooLarge, fmt.Sprintf("at most %d bytes", limit))
-		}
-		return do(s, h)
-	})
+// checkAESInput returns an error if h is not an AES key, or if size exceeds limit.
+func (s *session) checkAESInput(op string, h keyHandle, size, limit int) error {
+	switch {
+	case h.key.object.Type.Family() != hsm.FamilyAES:
+		return s.fail(op, hsm.ErrBadInput, "the operation requires an AES key")
+	case size > limit:
+		return s.fail(op, hsm.ErrTooLarge, fmt.Sprintf("at most %d bytes", limit))
+	}
+	return nil
 }
 
 // seal encrypts with AES-GCM and returns the concatenation of nonce, ciphertext and tag.
-func (t *token) seal(slot hsm.Slot, plaintext, additional []byte) (sealed []byte, err error) {
-	size := max(len(plaintext), len(additional))
-	err = t.withAESKey("seal", slot, size, t.capabilities().MaxSeal, func(s *session, h keyHandle) error {
-		nonce := make([]byte, nonceSize)
-		rand.Read(nonce)
-		if !s.hasMechanism(pkcs11.CKM_AES_GCM) {
-			block := &tokenCipher{session: s, key: h}
-			gcm, err := cipher.NewGCM(block)
-			if block.err != nil || err != nil {
-				return firstErr(block.err, err)
-			}
-			sealed = gcm.Seal(nonce, nonce, plaintext, additional)
-			return block.err
+func (s *session) seal(h keyHandle, plaintext, additional []byte) ([]byte, error) {
+	if err := s.checkAESInput("seal", h, max(len(plaintext), len(additional)), s.capabilities().MaxSeal); err != nil {
+		return nil, err
+	}
+	nonce := make([]byte, nonceSize)
+	rand.Read(nonce)
+	if !s.hasMechanism(pkcs11.CKM_AES_GCM) {
+		block := &tokenCipher{session: s, key: h}
+		gcm, err := cipher.NewGCM(block)
+		if block.err != nil || err != nil {
+			return nil, firstErr(block.err, err)
 		}
+		sealed := gcm.Seal(nonce, nonce, plaintext, additional)
+		return sealed, block.err
+	}
 
-		sealed, err = s.sealGCM(h, nonce, plaintext, additional)
-		if isCode(err, pkcs11.CKR_ARGUMENTS_BAD, pkcs11.CKR_MECHANISM_PARAM_INVALID) {
-			// A token that generates its own nonce, such as AWS CloudHSM, may require an all-zero placeholder.
-			sealed, err = s.sealGCM(h, make([]byte, nonceSize), plaintext, additional)
-		}
-		if isCode(err, pkcs11.CKR_DATA_LEN_RANGE) {
-			return s.fail("seal", hsm.ErrTooLarge, "")
-		}
-		return err
-	})
+	sealed, err := s.sealGCM(h, nonce, plaintext, additional)
+	if isCode(err, pkcs11.CKR_ARGUMENTS_BAD, pkcs11.CKR_MECHANISM_PARAM_INVALID) {
+		// A token that generates its own nonce, such as AWS CloudHSM, may require an all-zero placeholder.
+		sealed, err = s.sealGCM(h, make([]byte, nonceSize), plaintext, additional)
+	}
 	return sealed, err
 }
 
@@ -128,53 +122,50 @@ func (s *session) sealGCM(h keyHandle, nonce, plaintext, additional []byte) ([]b
 }
 
 // unseal authenticates and decrypts the output of seal.
-func (t *token) unseal(slot hsm.Slot, sealed, additional []byte) (plaintext []byte, err error) {
+func (s *session) unseal(h keyHandle, sealed, additional []byte) ([]byte, error) {
 	const op = "open"
 	size := max(len(sealed)-nonceSize-tagSize, len(additional))
-	err = t.withAESKey(op, slot, size, t.capabilities().MaxSeal, func(s *session, h keyHandle) error {
-		if len(sealed) < nonceSize+tagSize {
-			return s.fail(op, hsm.ErrDecryption, "")
+	if err := s.checkAESInput(op, h, size, s.capabilities().MaxSeal); err != nil {
+		return nil, err
+	}
+	if len(sealed) < nonceSize+tagSize {
+		return nil, s.fail(op, hsm.ErrDecryption, "")
+	}
+	nonce, rest := sealed[:nonceSize], sealed[nonceSize:]
+	if !s.hasMechanism(pkcs11.CKM_AES_GCM) {
+		block := &tokenCipher{session: s, key: h}
+		gcm, err := cipher.NewGCM(block)
+		if block.err != nil || err != nil {
+			return nil, firstErr(block.err, err)
 		}
-		nonce, rest := sealed[:nonceSize], sealed[nonceSize:]
-		if !s.hasMechanism(pkcs11.CKM_AES_GCM) {
-			block := &tokenCipher{session: s, key: h}
-			gcm, err := cipher.NewGCM(block)
-			if block.err != nil || err != nil {
-				return firstErr(block.err, err)
-			}
-			plaintext, err = gcm.Open(nil, nonce, rest, additional)
-			if err != nil && block.err == nil { // the token worked, so the message is at fault
-				return s.fail(op, hsm.ErrDecryption, "")
-			}
-			return block.err
+		plaintext, err := gcm.Open(nil, nonce, rest, additional)
+		if err != nil && block.err == nil { // the token worked, so the message is at fault
+			return nil, s.fail(op, hsm.ErrDecryption, "")
 		}
+		return plaintext, block.err
+	}
 
-		parameters := pkcs11.NewGCMParams(nonce, additional, 8*tagSize)
-		defer parameters.Free()
-		plaintext, err = s.callDecrypt(h, mechanism(pkcs11.CKM_AES_GCM, parameters), rest)
-		// SoftHSM reports a wrong tag only as a general error.
-		if isCode(err, pkcs11.CKR_GENERAL_ERROR, codeAEADDecryptFailed) {
-			return s.fail(op, hsm.ErrDecryption, "")
-		}
-		return err
-	})
+	parameters := pkcs11.NewGCMParams(nonce, additional, 8*tagSize)
+	defer parameters.Free()
+	plaintext, err := s.callDecrypt(h, mechanism(pkcs11.CKM_AES_GCM, parameters), rest)
+	// SoftHSM reports a wrong tag only as a general error.
+	if isCode(err, pkcs11.CKR_GENERAL_ERROR, codeAEADDecryptFailed) {
+		return nil, s.fail(op, hsm.ErrDecryption, "")
+	}
 	return plaintext, err
 }
 
 // cmac returns the AES-CMAC of a message.
-func (t *token) cmac(slot hsm.Slot, message []byte) (mac []byte, err error) {
-	const op = "CMAC"
-	err = t.withAESKey(op, slot, len(message), t.capabilities().MaxCMAC, func(s *session, h keyHandle) error {
-		if !s.hasMechanism(pkcs11.CKM_AES_CMAC) {
-			block := &tokenCipher{session: s, key: h}
-			sum := keyblob.CMAC(block, message)
-			mac = sum[:]
-			return block.err
-		}
-		mac, err = s.callSign(h, mechanism(pkcs11.CKM_AES_CMAC, nil), message)
-		return err
-	})
-	return mac, err
+func (s *session) cmac(h keyHandle, message []byte) ([]byte, error) {
+	if err := s.checkAESInput("CMAC", h, len(message), s.capabilities().MaxCMAC); err != nil {
+		return nil, err
+	}
+	if !s.hasMechanism(pkcs11.CKM_AES_CMAC) {
+		block := &tokenCipher{session: s, key: h}
+		sum := keyblob.CMAC(block, message)
+		return sum[:], block.err
+	}
+	return s.callSign(h, mechanism(pkcs11.CKM_AES_CMAC, nil), message)
 }
 
 // hmac returns the HMAC of a message. The size limit MaxCMAC applies to HMAC as well as to CMAC.

@@ -15,7 +15,7 @@ import (
 
 // fixture opens a token for the conformance suite.
 func fixture(t *testing.T, options pkcs11.Options) hsmtest.Fixture {
-	device := open(t, options)
+	device := openWithAllTypes(t, options)
 	return hsmtest.Fixture{Device: device, Reopen: func(t *testing.T) hsm.Device {
 		info, err := device.Info(t.Context())
 		must(t, err)
@@ -23,7 +23,7 @@ func fixture(t *testing.T, options pkcs11.Options) hsmtest.Fixture {
 		if !options.Initialised { // its label may have changed
 			options.Serial, options.Token = info.Serial, ""
 		}
-		return open(t, options)
+		return openWithAllTypes(t, options)
 	}}
 }
 
@@ -59,7 +59,7 @@ func suiteFor(t *testing.T, description string) hsmtest.Suite {
 		t.Fatalf("%s needs Module, Serial, and either SOPIN or Initialised", otherToken)
 	}
 	// Otherwise each test would spend a try on a mistyped PIN.
-	device := open(t, token.Options)
+	device := openWithAllTypes(t, token.Options)
 	if !token.Initialised {
 		must(t, device.UnblockPIN(t.Context(), text(token.SOPIN), text(pin)))
 	}

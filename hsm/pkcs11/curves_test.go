@@ -17,30 +17,30 @@ import (
 	"github.com/keycustodian/keycustodian/internal/keys/keytype/keytypetest"
 )
 
+// Without a login, a token offers a generic curve only if it passes the test or is enrolled. A failure proves nothing
+// then, so the login repeats the test.
 func TestGenericCurveNeedsATrial(t *testing.T) {
 	newTokens(t, "a token")
 	module := newTrouble(t)
-	for name, c := range map[string]struct {
-		options         pkcs11.Options
-		p192, secp256k1 bool
-	}{
-		"trial":    {pkcs11.Options{}, false, true},
-		"to enrol": {pkcs11.Options{UntriedCurves: true}, true, true},
-		"enrolled": {pkcs11.Options{Types: []hsm.KeyType{hsm.ECDSAP192}}, true, false},
-	} {
-		module.at(t, "C_GenerateKeyPair", "return 140") // CKR_CURVE_NOT_SUPPORTED, for the first curve that is tried
-		c.options.Module = module.path
-		got := open(t, c.options).Capabilities()
-		if got.Supports(hsm.ECDSAP192) != c.p192 || got.Supports(hsm.ECDSASecp256k1) != c.secp256k1 {
-			t.Errorf("%s: the token offers %v", name, got.Types)
-		}
+	module.at(t, "C_GenerateKeyPair", "return 140") // CKR_CURVE_NOT_SUPPORTED, for the first curve that is tried
+	device := openWithAllTypes(t, pkcs11.Options{Module: module.path})
+	if got := device.Capabilities(); got.Supports(hsm.ECDSAP192) || !got.Supports(hsm.ECDSASecp256k1) {
+		t.Errorf("the token offers %v", got.Types)
+	}
+	must(t, device.Login(t.Context(), text(pin)))
+	if got := device.Capabilities(); !got.Supports(hsm.ECDSAP192) {
+		t.Errorf("after the login, the token offers %v", got.Types)
+	}
+	enrolled := []hsm.KeyType{hsm.ECDSAP192}
+	if got := openWithAllTypes(t, pkcs11.Options{Types: enrolled}).Capabilities(); !slices.Equal(got.Types, enrolled) {
+		t.Errorf("the enrolled token offers %v", got.Types)
 	}
 }
 
 // A key moves from SoftHSM2 to the host and back. It then agrees with points that also read as DER.
 func TestGenericCurvesInSoftHSM(t *testing.T) {
 	newTokens(t, "a token")
-	device := open(t, pkcs11.Options{Token: "a token"})
+	device := openWithAllTypes(t, pkcs11.Options{Token: "a token"})
 	prepare(t, device)
 	keys, err := keyblob.NewKeys(dkek())
 	must(t, err)
@@ -103,7 +103,7 @@ func TestGenericCurveWithFIPSOnly(t *testing.T) {
 		}
 		return
 	}
-	device := open(t, pkcs11.Options{Token: "a token"})
+	device := openWithAllTypes(t, pkcs11.Options{Token: "a token"})
 	if device.Capabilities().Supports(hsm.ECDSASecp256k1) {
 		t.Error("the curve is offered")
 	}

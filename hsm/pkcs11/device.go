@@ -39,6 +39,7 @@ type Device struct {
 	gate       *semaphore.Weighted // an ordinary call acquires one unit, an exclusive one all maxCalls
 	closed     atomic.Bool
 	generation atomic.Uint64 // incremented each time the token is opened
+	tests      *typeTests
 
 	// The following fields require exclusive access.
 	pins    pinCache
@@ -64,7 +65,13 @@ func Open(ctx context.Context, options Options) (*Device, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := d.exclusively(ctx, func() error { return d.reopenLocked() }); err != nil {
+	err = d.exclusively(ctx, func() error {
+		if err := d.reopenLocked(); err != nil {
+			return err
+		}
+		return d.testUncommonTypesLocked()
+	})
+	if err != nil {
 		return nil, errors.Join(err, d.helper.Close())
 	}
 	// The label and the slot ID may change, so reconnect by serial from now on.
@@ -83,7 +90,8 @@ func newDevice(options Options) (*Device, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &Device{options: options, helper: h, gate: semaphore.NewWeighted(maxCalls), pins: newPINCache()}, nil
+	return &Device{options: options, helper: h, gate: semaphore.NewWeighted(maxCalls), pins: newPINCache(),
+		tests: newTypeTests()}, nil
 }
 
 func (d *Device) name() string {
@@ -111,7 +119,7 @@ func (d *Device) checkUsable(ctx context.Context, op string) error {
 
 // isLong reports whether a kind of request may be slow. Many tokens block all other calls meanwhile.
 func isLong(kind byte) bool {
-	return kind == reqGenerate || kind == reqInit || kind == reqReset || kind == reqTrial
+	return kind == reqGenerate || kind == reqInit || kind == reqReset || kind == reqTrial || kind == reqSlowTest
 }
 
 // requestTimeout returns the time limit for a kind of request, given that for an ordinary call into the module.
@@ -196,6 +204,7 @@ var needsNoLogin = map[byte]bool{reqInfo: true, reqPINTries: true, reqTrial: tru
 var retryable = map[byte]bool{
 	reqInfo: true, reqPINTries: true, reqTrial: true, reqDKEK: true, reqList: true, reqWrap: true, reqSign: true,
 	reqDecrypt: true, reqECDH: true, reqSeal: true, reqUnseal: true, reqCMAC: true, reqRandom: true, reqInspect: true,
+	reqSlowTest: true,
 }
 
 // callOnce sends frame, the encoding of r, without retrying. If ctx is done first, callOnce returns,

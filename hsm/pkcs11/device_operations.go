@@ -10,6 +10,7 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
@@ -38,11 +39,13 @@ func (d *Device) Info(ctx context.Context) (info hsm.Info, err error) {
 	return info, err
 }
 
-// Capabilities returns the key types, blob formats and size limits that were determined when the token
-// was opened.
+// Capabilities returns the token's key types, blob formats and size limits.
+//
+// The types can change with the first login, because many tokens can be tested only then. A type that has failed its
+// test is omitted, unless the token holds a key of that type. [Device.Generate] refuses the type in any case.
 func (d *Device) Capabilities() hsm.Capabilities {
 	c := d.summary.Capabilities
-	c.Types = slices.DeleteFunc(slices.Clone(c.Types), isDisabled)
+	c.Types = slices.DeleteFunc(slices.Clone(c.Types), func(t hsm.KeyType) bool { return !d.offers(t) })
 	return c
 }
 
@@ -82,8 +85,11 @@ func (d *Device) callForObject(ctx context.Context, op string, r request) (hsm.O
 	return objects[0], nil
 }
 
-// Generate generates a key of type t in an empty slot.
+// Generate generates a key of type t in an empty slot. It first tests the type, unless that has passed before.
 func (d *Device) Generate(ctx context.Context, slot hsm.Slot, t hsm.KeyType, a hsm.Attributes) (hsm.Object, error) {
+	if err := d.requirePassedTest(ctx, t); err != nil {
+		return hsm.Object{}, err
+	}
 	return d.callForObject(ctx, "generate",
 		request{kind: reqGenerate, slot: slot, parts: [][]byte{[]byte(t), []byte(a.Label), a.Tag}})
 }
@@ -116,6 +122,11 @@ func (d *Device) Wrap(ctx context.Context, slot hsm.Slot, kind string) ([]byte, 
 
 // Unwrap imports a wrapped key into an empty slot, and verifies that it is the key that the blob describes.
 func (d *Device) Unwrap(ctx context.Context, slot hsm.Slot, blob []byte, a hsm.Attributes) (hsm.Object, error) {
+	if b, err := keyblob.ParseTokenBlob(blob); err == nil {
+		if err := d.checkOffered("unwrap", hsm.KeyType(b.TypeName())); err != nil {
+			return hsm.Object{}, err
+		}
+	}
 	return d.callForObject(ctx, "unwrap",
 		request{kind: reqUnwrap, slot: slot, parts: [][]byte{blob, []byte(a.Type), []byte(a.Label), a.Tag}})
 }

@@ -13,55 +13,52 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// ecdh performs an ECDH key agreement between the key in slot and the peer's public point. It returns the
+// ecdh performs an ECDH key agreement between the key h and the peer's public point. It returns the
 // X coordinate of the shared point, padded to the size of the curve's field. The token derives the secret
 // as a session object, which is destroyed after it has been read.
-func (t *token) ecdh(slot hsm.Slot, peer []byte) (shared []byte, err error) {
+func (s *session) ecdh(h keyHandle, peer []byte) ([]byte, error) {
 	const op = "ECDH"
-	err = t.withKey(op, slot, func(s *session, h keyHandle) error {
-		public, ok := h.key.object.Public.(*ecdsa.PublicKey)
-		if !ok {
-			return s.fail(op, hsm.ErrBadInput, "ECDH requires an ECDSA key")
-		}
-		// A token that accepts points outside the curve leaks its key (an invalid-curve attack).
-		if _, err := keytype.ParsePoint(public.Curve, peer); err != nil {
-			return s.fail(op, hsm.ErrBadInput, "the peer's point is not on the key's curve")
-		}
+	public, ok := h.key.object.Public.(*ecdsa.PublicKey)
+	if !ok {
+		return nil, s.fail(op, hsm.ErrBadInput, "ECDH requires an ECDSA key")
+	}
+	// A token that accepts points outside the curve leaks its key (an invalid-curve attack).
+	if _, err := keytype.ParsePoint(public.Curve, peer); err != nil {
+		return nil, s.fail(op, hsm.ErrBadInput, "the peer's point is not on the key's curve")
+	}
 
-		size := (public.Curve.Params().BitSize + 7) / 8
-		derive := func(point []byte) (pkcs11.ObjectHandle, error) {
-			ecdh := mechanism(pkcs11.CKM_ECDH1_DERIVE, pkcs11.NewECDH1DeriveParams(pkcs11.CKD_NULL, nil, point))
-			return s.module.DeriveKey(s.handle, ecdh, h.handle, []*pkcs11.Attribute{
-				attribute(pkcs11.CKA_CLASS, pkcs11.CKO_SECRET_KEY),
-				attribute(pkcs11.CKA_KEY_TYPE, pkcs11.CKK_GENERIC_SECRET),
-				attribute(pkcs11.CKA_TOKEN, false), attribute(pkcs11.CKA_PRIVATE, true),
-				attribute(pkcs11.CKA_SENSITIVE, false), attribute(pkcs11.CKA_EXTRACTABLE, true),
-				attribute(pkcs11.CKA_VALUE_LEN, size),
-			})
-		}
-		derived, err := derive(peer)
-		if err != nil && resemblesDER(peer) {
-			// The token may have misread the point. Its real DER encoding is unambiguous.
-			der, _ := asn1.Marshal(peer) // cannot fail for a byte slice
-			derived, err = derive(der)
-		}
-		if err != nil {
-			return err
-		}
+	size := (public.Curve.Params().BitSize + 7) / 8
+	derive := func(point []byte) (pkcs11.ObjectHandle, error) {
+		ecdh := mechanism(pkcs11.CKM_ECDH1_DERIVE, pkcs11.NewECDH1DeriveParams(pkcs11.CKD_NULL, nil, point))
+		return s.module.DeriveKey(s.handle, ecdh, h.handle, []*pkcs11.Attribute{
+			attribute(pkcs11.CKA_CLASS, pkcs11.CKO_SECRET_KEY),
+			attribute(pkcs11.CKA_KEY_TYPE, pkcs11.CKK_GENERIC_SECRET),
+			attribute(pkcs11.CKA_TOKEN, false), attribute(pkcs11.CKA_PRIVATE, s.loggedIn),
+			attribute(pkcs11.CKA_SENSITIVE, false), attribute(pkcs11.CKA_EXTRACTABLE, true),
+			attribute(pkcs11.CKA_VALUE_LEN, size),
+		})
+	}
+	derived, err := derive(peer)
+	if err != nil && resemblesDER(peer) {
+		// The token may have misread the point. Its real DER encoding is unambiguous.
+		der, _ := asn1.Marshal(peer) // cannot fail for a byte slice
+		derived, err = derive(der)
+	}
+	if err != nil {
+		return nil, err
+	}
 
-		values, err := s.getAttributes(derived, pkcs11.CKA_VALUE)
-		if err != nil {
-			return err
-		}
-		defer secret.Wipe(values[0])
-		if len(values[0]) > size {
-			return s.fail(op, hsm.ErrUnsupported, "the token's answer is longer than the field")
-		}
-		shared = make([]byte, size) // a token may leave out leading zeros
-		copy(shared[size-len(values[0]):], values[0])
-		return s.module.DestroyObject(s.handle, derived)
-	})
-	return shared, err
+	values, err := s.getAttributes(derived, pkcs11.CKA_VALUE)
+	if err != nil {
+		return nil, err
+	}
+	defer secret.Wipe(values[0])
+	if len(values[0]) > size {
+		return nil, s.fail(op, hsm.ErrUnsupported, "the token's answer is longer than the field")
+	}
+	shared := make([]byte, size) // a token may leave out leading zeros
+	copy(shared[size-len(values[0]):], values[0])
+	return shared, s.module.DestroyObject(s.handle, derived)
 }
 
 // resemblesDER reports whether a valid uncompressed point could be mistaken for a DER OCTET STRING. Both start

@@ -28,12 +28,15 @@ var (
 )
 
 // refusals maps the return codes with which a token declines an operation to the errors of package hsm.
+//
+// The driver checks every input that has a fixed or minimum length. A length that the token rejects therefore
+// exceeds a limit of its own, and another device may accept the input.
 var refusals = map[pkcs11.Error]error{
 	pkcs11.CKR_DATA_INVALID:                     hsm.ErrBadInput,
-	pkcs11.CKR_DATA_LEN_RANGE:                   hsm.ErrBadInput,
+	pkcs11.CKR_DATA_LEN_RANGE:                   hsm.ErrTooLarge,
 	pkcs11.CKR_DEVICE_MEMORY:                    hsm.ErrFull,
 	pkcs11.CKR_ENCRYPTED_DATA_INVALID:           hsm.ErrDecryption,
-	pkcs11.CKR_ENCRYPTED_DATA_LEN_RANGE:         hsm.ErrDecryption,
+	pkcs11.CKR_ENCRYPTED_DATA_LEN_RANGE:         hsm.ErrTooLarge,
 	pkcs11.CKR_WRAPPED_KEY_INVALID:              hsm.ErrBadBlob,
 	pkcs11.CKR_WRAPPED_KEY_LEN_RANGE:            hsm.ErrBadBlob,
 	pkcs11.CKR_SESSION_COUNT:                    hsm.ErrInUse,

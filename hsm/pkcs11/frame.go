@@ -18,6 +18,8 @@ const (
 	reqInfo        = 'I'
 	reqInspect     = 'F' // checks how well the token currently protects its keys
 	reqTrial       = 'H' // tests whether the token can hold a DKEK
+	reqTestType    = 't' // tests a key type; parts: key type
+	reqSlowTest    = 's' // like reqTestType, before a key generation: requires a login, and may take as long
 	reqInit        = 'Z' // parts: SO-PIN, PIN, label; number: share count
 	reqReset       = 'J' // replaces reqInit for a token that must not be wiped; parts: label; number: share count
 	reqProvision   = 'W' // parts: SO-PIN, PIN, wrapping key, key check value; number: share count

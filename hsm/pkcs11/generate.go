@@ -122,8 +122,7 @@ func (s *session) reserveSlot(op string, slot hsm.Slot, keyType hsm.KeyType,
 	}
 	switch {
 	case keyType != "" && !slices.Contains(s.types, keyType):
-		return nil, r, s.fail(op, hsm.ErrUnsupported,
-			fmt.Sprintf("this token makes no %.20s keys that can come back, only %v", keyType, s.types))
+		return nil, r, s.fail(op, hsm.ErrUnsupported, describeMissingType(keyType, s.types))
 	case slot < 1 || int(slot) > s.keyCapacity():
 		return nil, r, s.fail(op, hsm.ErrBadSlot, "")
 	case len(a.Label) > hsm.MaxLabel || len(a.Tag) > hsm.MaxTag:
@@ -131,6 +130,10 @@ func (s *session) reserveSlot(op string, slot hsm.Slot, keyType hsm.KeyType,
 	}
 	release, err = s.reserveIfEmpty(op, slot)
 	return release, r, err
+}
+
+func describeMissingType(missing hsm.KeyType, offered []hsm.KeyType) string {
+	return fmt.Sprintf("this token makes no %.20s keys that can come back, only %v", missing, offered)
 }
 
 // reserveIfEmpty prevents concurrent operations from creating a key in slot, until release is called as described

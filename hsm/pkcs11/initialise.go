@@ -62,7 +62,23 @@ func (t *token) initialise(soPIN, pin []byte, label string, shares int) error {
 		}
 		return fmt.Errorf("initialisation failed after the token was wiped: %v", err)
 	}
-	return nil
+	return t.checkSerialUnchanged()
+}
+
+// checkSerialUnchanged returns an error if the wipe gave the token another serial, as it does in Kryoptic. A node
+// could not find such a token again. The token has its PIN by now, so it is ready for use as an owner-managed one.
+func (t *token) checkSerialUnchanged() error {
+	info, err := t.tokenInfo()
+	if err != nil {
+		return fmt.Errorf("%w: cannot read the token's serial number after its initialisation", hsm.ErrGone)
+	}
+	serial := serialOf(t.slotID, info)
+	if serial == t.serial {
+		return nil
+	}
+	t.lost.Store(true) // the token must not receive a DKEK under its previous serial
+	return fmt.Errorf("the token was initialised, but that changed its serial number from %s to %s: "+
+		"put the new serial into its URI, and add initialised=yes, which prevents further changes", t.serial, serial)
 }
 
 // wipe deletes everything on the token.

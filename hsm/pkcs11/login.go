@@ -4,9 +4,6 @@ package pkcs11
 
 import (
 	"context"
-	"crypto/hmac"
-	"crypto/rand"
-	"crypto/sha256"
 	"errors"
 	"fmt"
 
@@ -26,30 +23,20 @@ import (
 // It also remembers the last PIN that was rejected during a login that the driver made on its own.
 type pinCache struct {
 	user     *secret.Bytes // nil if the user is not logged in
-	hashKey  [32]byte      // a random HMAC key
-	rejected [32]byte      // the HMAC of the rejected PIN, or zero if there is none
+	hasher   secret.Hasher
+	rejected [32]byte // the hash of the rejected PIN, or zero if there is none
 }
 
-func newPINCache() (p pinCache) {
-	rand.Read(p.hashKey[:])
-	return p
-}
+func newPINCache() pinCache { return pinCache{hasher: secret.NewHasher()} }
 
 func (p *pinCache) wipeUser() {
 	p.user.Wipe()
 	p.user = nil
 }
 
-func (p *pinCache) hash(pin *secret.Bytes) (sum [32]byte) {
-	mac := hmac.New(sha256.New, p.hashKey[:])
-	pin.With(func(b []byte) { mac.Write(b) })
-	mac.Sum(sum[:0])
-	return sum
-}
-
 // clearRejection allows pin to be sent again if it was rejected. It is called once pin has become the user PIN.
 func (p *pinCache) clearRejection(pin *secret.Bytes) {
-	if p.rejected == p.hash(pin) {
+	if p.rejected == p.hasher.Sum(pin) {
 		p.rejected = [32]byte{}
 	}
 }
@@ -114,7 +101,7 @@ func (d *Device) reloginLocked(op string) error {
 		d.pins.user = pin
 		return nil
 	case errors.As(err, &pinErr):
-		d.pins.rejected = d.pins.hash(pin)
+		d.pins.rejected = d.pins.hasher.Sum(pin)
 		return d.fail(op, fmt.Errorf("%w: %w", hsm.ErrNotLoggedIn, pinErr),
 			"cannot log in after reconnecting to the token, because the PIN was changed elsewhere: "+
 				"enter the current PIN")
@@ -144,7 +131,7 @@ func (d *Device) triesLocked(op string) (tries hsm.PINTries, err error) {
 
 // checkNotRejectedLocked returns an hsm.PINError if pin is the PIN that d.pins records as rejected.
 func (d *Device) checkNotRejectedLocked(op string, pin *secret.Bytes) error {
-	if d.pins.rejected == [32]byte{} || d.pins.rejected != d.pins.hash(pin) {
+	if d.pins.rejected == [32]byte{} || d.pins.rejected != d.pins.hasher.Sum(pin) {
 		return nil
 	}
 	return d.fail(op, &hsm.PINError{Left: triesUnknown},
@@ -208,6 +195,7 @@ func (d *Device) Login(ctx context.Context, pin *hsm.Secret) error {
 			return err
 		}
 		d.pins.user = pin.Clone()
+		d.testRemainingTypesLocked()
 		return nil
 	})
 }

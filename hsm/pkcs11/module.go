@@ -137,5 +137,7 @@ func (o Options) slots() int {
 	return o.Slots
 }
 
-// trimPadding removes the trailing spaces and NUL bytes from a fixed-length PKCS#11 string.
-func trimPadding(s string) string { return strings.TrimRight(s, " \x00") }
+// trimPadding removes the trailing spaces and NUL bytes from a fixed-length PKCS#11 string. It also removes leading
+// NUL bytes, which wolfPKCS11 puts into its serial and a URI cannot contain. Leading spaces stay, because they are
+// part of the serial by which a cluster knows a token.
+func trimPadding(s string) string { return strings.TrimLeft(strings.TrimRight(s, " \x00"), "\x00") }

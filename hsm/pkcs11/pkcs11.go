@@ -21,6 +21,7 @@
 //   - Such an automatic login never resends a rejected PIN, and never spends the PIN's last try.
 //   - A token is wiped only after a trial with temporary keys has shown that it can hold a DKEK (device key
 //     encryption key), unless it has no user PIN yet or its previous initialisation was not completed.
+//   - A key is generated only after a test key of its type has passed every operation and was restored.
 //   - The driver exports keys only wrapped under a key that is derived from the DKEK.
 //
 // The outcome of a call that gets no response is unknown. A token may also fail to protect its keys from
@@ -56,13 +57,9 @@ type Options struct {
 	// Slots limits the number of keys that the host may store in the token, whose own capacity may be
 	// lower. Zero, or a value above MaxSlots, means MaxSlots.
 	Slots int
-	// Types restricts the device to the key types that were successfully restored from a backup during
-	// its enrolment. If Types is nil, the driver derives the types from the token's mechanisms, and tests
-	// the less common curves when it opens the token.
+	// Types restricts the device to the key types that passed its enrolment. If Types is nil, the driver derives the
+	// types from the token's mechanisms. In both cases it also tests them: see Device.Capabilities.
 	Types []hsm.KeyType
-	// UntriedCurves offers P-192, the Brainpool curves and secp256k1 without that test, which fails in a token that
-	// generates keys only after a login. It is for callers that test each type themselves. Types overrides it.
-	UntriedCurves bool
 	// Initialised marks an owner-managed token: one that its owner has initialised with the vendor's tool,
 	// and that must not be wiped. Initialise then logs in with InitOptions.PIN and deletes only the objects
 	// that this package created. The security officer's PIN (SO-PIN) is sent only by UnblockPIN and

@@ -29,9 +29,16 @@ func TestTokenWithFewMechanisms(t *testing.T) {
 	device := open(t, pkcs11.Options{Module: module.path})
 	prepare(t, device)
 	ctx := t.Context()
-	object, err := device.Generate(ctx, 2, hsm.RSA2048, hsm.Attributes{})
+	private, err := rsa.GenerateKey(rand.Reader, 2048)
 	must(t, err)
-	public := object.Public.(*rsa.PublicKey)
+	_, err = device.Unwrap(ctx, 2, wrapInSoftware(t, keyblob.RSA{Key: private}), hsm.Attributes{})
+	must(t, err)
+	// SoftHSM's own OAEP has only SHA-1. No RSA key is therefore generated, but the one in the token remains usable.
+	_, err = device.Generate(ctx, 3, hsm.RSA3072, hsm.Attributes{})
+	if wants(t, err, hsm.ErrUnsupported); !device.Capabilities().Supports(hsm.RSA2048) {
+		t.Error("the type of a key in the token is not offered")
+	}
+	public := &private.PublicKey
 	signature, err := device.Sign(ctx, 2, digest, hsm.SignOptions{Scheme: hsm.PKCS1v15, Hash: crypto.SHA256})
 	must(t, err)
 	must(t, rsa.VerifyPKCS1v15(public, crypto.SHA256, digest, signature))
@@ -76,8 +83,7 @@ func TestTokenWithFewMechanisms(t *testing.T) {
 	}
 }
 
-// A token that cannot wrap keys lists its keys and uses them. No key is made there, and the
-// error names the driver that can.
+// A token that cannot wrap keys lists its keys and uses them. No key is made there.
 func TestTokenThatWrapsNothing(t *testing.T) {
 	newTokens(t, "a token")
 	tool(t, "--keypairgen", "--key-type", "EC:prime256v1", "--label", "a stranger", "--id", "01")
@@ -95,8 +101,8 @@ func TestTokenThatWrapsNothing(t *testing.T) {
 	must(t, err)
 	_, err = device.Generate(ctx, 1, hsm.ECDSAP256, hsm.Attributes{})
 	wants(t, err, hsm.ErrWrapsNothing)
-	if err != nil && !strings.Contains(err.Error(), "smartcard-hsm:") {
-		t.Errorf("the error does not name the driver that can: %v", err)
+	if err != nil && strings.Contains(err.Error(), "smartcard-hsm:") {
+		t.Errorf("the error has advice for a card: %v", err)
 	}
 	wants(t, device.Initialise(ctx, hsm.InitOptions{SOPIN: text(soPIN), PIN: text(pin), Shares: 1}), hsm.ErrWrapsNothing)
 	if objects, err := device.List(ctx); err != nil || len(objects) != 1 {
@@ -112,7 +118,8 @@ func TestTokenWithoutTrustedKeys(t *testing.T) {
 	module.disguise(t)
 	device := open(t, pkcs11.Options{Module: module.path})
 	must(t, device.Initialise(t.Context(), initOptions()))
-	module.at(t, "C_UnwrapKey", "return 0") // as if it unwrapped into a readable key
+	must(t, device.Login(t.Context(), text(pin))) // the first login tests the key types
+	module.at(t, "C_UnwrapKey", "return 0")       // as if it unwrapped into a readable key
 	fillToken(t, device)
 	if !module.over() {
 		t.Error("it was not tried")

@@ -48,8 +48,8 @@ type service struct {
 // tokenSummary is the response to reqOpen.
 type tokenSummary struct {
 	Serial       string
-	Weakness     string // a warning if keys can be extracted from the token
-	Capabilities hsm.Capabilities
+	Weakness     string           // a warning if keys can be extracted from the token
+	Capabilities hsm.Capabilities // Types has every type for which the token has mechanisms, whether it works or not
 	PINs         pinLimits
 }
 
@@ -57,7 +57,8 @@ type tokenSummary struct {
 // reinitialise the module, log in or out, or wipe the token.
 var exclusiveRequests = map[byte]bool{
 	reqOpen: true, reqTokens: true, reqClose: true, reqTrial: true, reqInit: true, reqReset: true, reqProvision: true,
-	reqLogin: true, reqChangePIN: true, reqUnblockPIN: true, reqChangeSOPIN: true,
+	reqLogin: true, reqChangePIN: true, reqUnblockPIN: true, reqChangeSOPIN: true, reqTestType: true,
+	reqSlowTest: true,
 }
 
 // handle executes the request in frame and returns the response frame, or nil if the request is malformed.
@@ -176,6 +177,13 @@ var tokenHandlers = map[byte]func(*token, request) ([][]byte, error){
 	reqDKEK:     func(t *token, _ request) ([][]byte, error) { return asJSON(t.dkekStatus()) },
 	reqInspect:  func(t *token, _ request) ([][]byte, error) { return asJSON(t.inspect()) },
 	reqTrial:    func(t *token, _ request) ([][]byte, error) { return nil, t.tryDKEK() },
+	reqTestType: func(t *token, r request) ([][]byte, error) { return asJSON(t.testType(hsm.KeyType(r.part(0)))) },
+	reqSlowTest: func(t *token, r request) ([][]byte, error) {
+		if err := t.checkLoggedIn("generate"); err != nil {
+			return nil, err
+		}
+		return asJSON(t.testType(hsm.KeyType(r.part(0))))
+	},
 	reqInit: func(t *token, r request) ([][]byte, error) {
 		soPIN, pin, label, shares := r.part(0), r.part(1), string(r.part(2)), int(r.number)
 		return nil, t.initialise(soPIN, pin, label, shares)
@@ -222,20 +230,35 @@ var tokenHandlers = map[byte]func(*token, request) ([][]byte, error){
 // cryptoHandlers holds the handlers for cryptographic operations, each of which returns one byte string.
 // Part 0 is the operation's input. For reqSeal and reqUnseal (AES-GCM), part 1 is the additional data.
 var cryptoHandlers = map[byte]func(*token, request) ([]byte, error){
-	reqWrap: func(t *token, r request) ([]byte, error) { return t.wrap(r.slot) },
-	reqSign: func(t *token, r request) ([]byte, error) {
-		return t.signWithSlot(r.slot, r.part(0),
-			hsm.SignOptions{Scheme: hsm.Scheme(r.part(1)), Hash: crypto.Hash(r.number)})
-	},
-	reqDecrypt: func(t *token, r request) ([]byte, error) {
-		return t.decrypt(r.slot, r.part(0),
+	reqWrap: keyHandler("wrap", func(s *session, h keyHandle, _ request) ([]byte, error) { return s.wrap(h) }),
+	reqSign: keyHandler("sign", func(s *session, h keyHandle, r request) ([]byte, error) {
+		return s.sign("sign", h, r.part(0), hsm.SignOptions{Scheme: hsm.Scheme(r.part(1)), Hash: crypto.Hash(r.number)})
+	}),
+	reqDecrypt: keyHandler("decrypt", func(s *session, h keyHandle, r request) ([]byte, error) {
+		return s.decrypt(h, r.part(0),
 			hsm.DecryptOptions{Scheme: hsm.Scheme(r.part(1)), Hash: crypto.Hash(r.number), Label: r.part(2)})
-	},
-	reqECDH:   func(t *token, r request) ([]byte, error) { return t.ecdh(r.slot, r.part(0)) },
-	reqSeal:   func(t *token, r request) ([]byte, error) { return t.seal(r.slot, r.part(0), r.part(1)) },
-	reqUnseal: func(t *token, r request) ([]byte, error) { return t.unseal(r.slot, r.part(0), r.part(1)) },
-	reqCMAC:   func(t *token, r request) ([]byte, error) { return t.cmac(r.slot, r.part(0)) },
+	}),
+	reqECDH: keyHandler("ECDH", func(s *session, h keyHandle, r request) ([]byte, error) {
+		return s.ecdh(h, r.part(0))
+	}),
+	reqSeal: keyHandler("seal", func(s *session, h keyHandle, r request) ([]byte, error) {
+		return s.seal(h, r.part(0), r.part(1))
+	}),
+	reqUnseal: keyHandler("open", func(s *session, h keyHandle, r request) ([]byte, error) {
+		return s.unseal(h, r.part(0), r.part(1))
+	}),
+	reqCMAC: keyHandler("CMAC", func(s *session, h keyHandle, r request) ([]byte, error) {
+		return s.cmac(h, r.part(0))
+	}),
 	reqRandom: func(t *token, r request) ([]byte, error) { return t.random(int(r.number)) },
+}
+
+// keyHandler returns a handler that calls do with the key in the request's slot.
+func keyHandler(op string,
+	do func(*session, keyHandle, request) ([]byte, error)) func(*token, request) ([]byte, error) {
+	return func(t *token, r request) ([]byte, error) {
+		return t.withKey(op, r.slot, func(s *session, h keyHandle) ([]byte, error) { return do(s, h, r) })
+	}
 }
 
 // attributes returns a key's label from the part at index, and its tag from the next part. It copies them,

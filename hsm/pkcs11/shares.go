@@ -108,7 +108,7 @@ func (d *Device) loginForResetLocked(op string, pin *secret.Bytes) error {
 	err = d.sendSecretsLocked(op, reqLogin, pin)
 	var pinErr *hsm.PINError
 	if errors.As(err, &pinErr) {
-		d.pins.rejected = d.pins.hash(pin)
+		d.pins.rejected = d.pins.hasher.Sum(pin)
 		return d.fail(op, hsm.ErrNotLoggedIn, "the token rejected the PIN: use the PIN that the token's owner has set")
 	}
 	return err

@@ -27,25 +27,19 @@ import (
 // hashAvailable reports whether h is a valid hash function that is linked into the program.
 func hashAvailable(h crypto.Hash) bool { return h > 0 && h <= crypto.BLAKE2b_512 && h.Available() }
 
-// withKey calls do with a session and the key in slot. op names the operation in errors. The user must be
-// logged in.
-func (t *token) withKey(op string, slot hsm.Slot, do func(*session, keyHandle) error) error {
-	return t.withLogin(op, readOnly, func(s *session) error {
+// withKey calls do with a session and the key in slot, and returns its result. op names the operation in errors.
+// The user must be logged in.
+func (t *token) withKey(op string, slot hsm.Slot, do func(*session, keyHandle) ([]byte, error)) ([]byte, error) {
+	var out []byte
+	err := t.withLogin(op, readOnly, func(s *session) error {
 		h, err := s.findKey(op, slot)
 		if err != nil {
 			return err
 		}
-		return do(s, h)
-	})
-}
-
-func (t *token) signWithSlot(slot hsm.Slot, input []byte, o hsm.SignOptions) (signature []byte, err error) {
-	const op = "sign"
-	err = t.withKey(op, slot, func(s *session, h keyHandle) error {
-		signature, err = s.sign(op, h, input, o)
+		out, err = do(s, h)
 		return err
 	})
-	return signature, err
+	return out, err
 }
 
 // sign signs input, which is the whole message for an Ed25519 or HMAC key, and otherwise a digest.
@@ -147,52 +141,74 @@ var hashMechanisms = map[crypto.Hash]struct{ hash, mgf uint }{
 	crypto.SHA512: {pkcs11.CKM_SHA512, pkcs11.CKG_MGF1_SHA512},
 }
 
-// decrypt decrypts with the RSA key in slot. If the token supports raw RSA, the driver removes the padding.
-func (t *token) decrypt(slot hsm.Slot, ciphertext []byte, o hsm.DecryptOptions) (message []byte, err error) {
+// decrypt decrypts with an RSA key.
+//
+// A token may list raw RSA and yet fail to decrypt with it, as Kryoptic does, so OAEP is left to the token if it
+// accepts the parameters. PKCS #1 v1.5 is left to it only if raw RSA fails, because a token may return random bytes
+// instead of reporting invalid padding.
+func (s *session) decrypt(h keyHandle, ciphertext []byte, o hsm.DecryptOptions) ([]byte, error) {
 	const op = "decrypt"
-	err = t.withKey(op, slot, func(s *session, h keyHandle) error {
-		public, ok := h.key.object.Public.(*rsa.PublicKey)
-		if !ok {
-			return s.fail(op, hsm.ErrBadInput, "this type of decryption requires an RSA key")
-		}
-		oaep := o.Scheme == hsm.OAEP && hashAvailable(o.Hash)
-		pkcs1 := o.Scheme == hsm.PKCS1v15 && o.Hash == 0
-		if !oaep && !pkcs1 {
-			return s.fail(op, hsm.ErrBadInput,
-				"RSA decryption requires scheme pkcs1v15 without a hash, or oaep with a hash")
-		}
-		// An RSA ciphertext must be as long as the modulus N and, as a big-endian number, less than N.
-		if len(ciphertext) != public.Size() || bytes.Compare(ciphertext, public.N.Bytes()) >= 0 {
-			return s.fail(op, hsm.ErrDecryption, "")
-		}
-		if !s.hasMechanism(pkcs11.CKM_RSA_X_509) {
-			message, err = s.decryptPadded(op, h, ciphertext, o)
-			return err
-		}
+	public, ok := h.key.object.Public.(*rsa.PublicKey)
+	if !ok {
+		return nil, s.fail(op, hsm.ErrBadInput, "this type of decryption requires an RSA key")
+	}
+	oaep := o.Scheme == hsm.OAEP && hashAvailable(o.Hash)
+	pkcs1 := o.Scheme == hsm.PKCS1v15 && o.Hash == 0
+	if !oaep && !pkcs1 {
+		return nil, s.fail(op, hsm.ErrBadInput,
+			"RSA decryption requires scheme pkcs1v15 without a hash, or oaep with a hash")
+	}
+	// An RSA ciphertext must be as long as the modulus N and, as a big-endian number, less than N.
+	if len(ciphertext) != public.Size() || bytes.Compare(ciphertext, public.N.Bytes()) >= 0 {
+		return nil, s.fail(op, hsm.ErrDecryption, "")
+	}
 
-		raw, err := s.callDecrypt(h, mechanism(pkcs11.CKM_RSA_X_509, nil), ciphertext)
-		if err != nil {
-			return err
+	hasRawRSA := s.hasMechanism(pkcs11.CKM_RSA_X_509)
+	// SoftHSM 2.6 has OAEP only with SHA-1, and accepts a label but ignores it.
+	mayIgnoreLabel := o.Hash == crypto.SHA1 && len(o.Label) > 0
+	if !hasRawRSA || (oaep && !mayIgnoreLabel) {
+		err := s.startPaddedDecryption(op, h, o)
+		if err == nil {
+			return s.finishPaddedDecryption(op, ciphertext)
 		}
-		defer secret.Wipe(raw)
-		if len(raw) > public.Size() {
-			return s.fail(op, hsm.ErrUnsupported, "the token's response is longer than the RSA modulus")
+		if !hasRawRSA || isGone(err) {
+			return nil, err
 		}
-		padded := make([]byte, public.Size()) // a token may leave out leading zeros
-		defer secret.Wipe(padded)
-		copy(padded[len(padded)-len(raw):], raw)
-		if oaep {
-			message, ok = rsapad.OpenOAEP(padded, o.Hash, o.Label)
-		} else {
-			message, ok = rsapad.OpenPKCS1(padded)
-		}
-		if !ok {
-			return s.fail(op, hsm.ErrDecryption, "")
-		}
-		message = bytes.Clone(message) // message points into padded, which is about to be wiped
-		return nil
-	})
-	return message, err
+	}
+	message, err := s.decryptRaw(op, h, ciphertext, o)
+	if !pkcs1 || !isCode(err, pkcs11.CKR_GENERAL_ERROR, pkcs11.CKR_MECHANISM_INVALID) {
+		return message, err
+	}
+	if err := s.startPaddedDecryption(op, h, o); err != nil {
+		return nil, err
+	}
+	return s.finishPaddedDecryption(op, ciphertext)
+}
+
+// decryptRaw decrypts with raw RSA, and removes the padding. ciphertext must be as long as the modulus.
+func (s *session) decryptRaw(op string, h keyHandle, ciphertext []byte, o hsm.DecryptOptions) ([]byte, error) {
+	raw, err := s.callDecrypt(h, mechanism(pkcs11.CKM_RSA_X_509, nil), ciphertext)
+	if err != nil {
+		return nil, err
+	}
+	defer secret.Wipe(raw)
+	if len(raw) > len(ciphertext) {
+		return nil, s.fail(op, hsm.ErrUnsupported, "the token's response is longer than the RSA modulus")
+	}
+	padded := make([]byte, len(ciphertext)) // a token may leave out leading zeros
+	defer secret.Wipe(padded)
+	copy(padded[len(padded)-len(raw):], raw)
+	var message []byte
+	var ok bool
+	if o.Scheme == hsm.OAEP {
+		message, ok = rsapad.OpenOAEP(padded, o.Hash, o.Label)
+	} else {
+		message, ok = rsapad.OpenPKCS1(padded)
+	}
+	if !ok {
+		return nil, s.fail(op, hsm.ErrDecryption, "")
+	}
+	return bytes.Clone(message), nil // message points into padded, which is about to be wiped
 }
 
 // callDecrypt calls C_DecryptInit and C_Decrypt.
@@ -203,20 +219,28 @@ func (s *session) callDecrypt(h keyHandle, m []*pkcs11.Mechanism, ciphertext []b
 	return s.module.Decrypt(s.handle, ciphertext)
 }
 
-// decryptPadded decrypts in a token without raw RSA, which checks and removes the padding itself.
-func (s *session) decryptPadded(op string, h keyHandle, ciphertext []byte, o hsm.DecryptOptions) ([]byte, error) {
+// startPaddedDecryption calls C_DecryptInit with a mechanism in which the token checks and removes the padding.
+func (s *session) startPaddedDecryption(op string, h keyHandle, o hsm.DecryptOptions) error {
 	m := mechanism(pkcs11.CKM_RSA_PKCS, nil)
 	if o.Scheme == hsm.OAEP {
 		ids, known := hashMechanisms[o.Hash]
 		if !known {
-			return nil, s.fail(op, hsm.ErrUnsupported, "the token does not support OAEP decryption with this hash")
+			return s.fail(op, hsm.ErrUnsupported, "the token does not support OAEP decryption with this hash")
 		}
 		m = mechanism(pkcs11.CKM_RSA_PKCS_OAEP,
 			pkcs11.NewOAEPParams(ids.hash, ids.mgf, pkcs11.CKZ_DATA_SPECIFIED, o.Label))
 	}
-	message, err := s.callDecrypt(h, m, ciphertext)
-	// SoftHSM reports invalid padding as a general error.
-	if isCode(err, pkcs11.CKR_GENERAL_ERROR) || s.isRejectedInput(err) {
+	return s.module.DecryptInit(s.handle, m, h.handle)
+}
+
+// finishPaddedDecryption calls C_Decrypt after startPaddedDecryption.
+func (s *session) finishPaddedDecryption(op string, ciphertext []byte) ([]byte, error) {
+	message, err := s.module.Decrypt(s.handle, ciphertext)
+	// Tokens report invalid padding with many codes, and SoftHSM as a general error. They must all look alike, or
+	// they could reveal what is wrong with the padding.
+	invalidPadding := isCode(err, pkcs11.CKR_GENERAL_ERROR, pkcs11.CKR_FUNCTION_FAILED, pkcs11.CKR_DATA_INVALID,
+		pkcs11.CKR_DATA_LEN_RANGE, pkcs11.CKR_ENCRYPTED_DATA_INVALID, pkcs11.CKR_ENCRYPTED_DATA_LEN_RANGE)
+	if invalidPadding || s.isRejectedInput(err) {
 		return nil, s.fail(op, hsm.ErrDecryption, "")
 	}
 	return message, err

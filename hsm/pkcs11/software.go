@@ -6,8 +6,6 @@ import (
 	"slices"
 
 	"github.com/miekg/pkcs11"
-
-	"github.com/keycustodian/keycustodian/hsm"
 )
 
 // implementation identifies a known software token, which stores its keys in ordinary files. It is empty
@@ -42,8 +40,6 @@ func (i implementation) adjustTraits(t traits) traits {
 	case implOpenCryptoki:
 		// If a listing overlaps with a change, a handle can come to refer to an object of another class.
 		t.exclusiveChanges = true
-		// openCryptoki wraps Ed25519 keys in a format that package keyblob cannot read.
-		t.excludedTypes = append(t.excludedTypes, hsm.Ed25519)
 	}
 	return t
 }

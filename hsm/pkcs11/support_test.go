@@ -5,12 +5,14 @@ package pkcs11_test
 import (
 	"crypto/sha256"
 	"os/exec"
+	"slices"
 	"testing"
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/hsm/pkcs11"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 )
 
 const (
@@ -50,7 +52,16 @@ func run(t testing.TB, name string, arguments ...string) string {
 	return string(out)
 }
 
+// open is like openWithAllTypes, but by default omits the generic curves, whose tests take a quarter of a second.
 func open(t testing.TB, options pkcs11.Options) *pkcs11.Device {
+	t.Helper()
+	if options.Types == nil {
+		options.Types = slices.DeleteFunc(hsm.KeyTypes(), func(k hsm.KeyType) bool { return keytype.ByName(k).Generic })
+	}
+	return openWithAllTypes(t, options)
+}
+
+func openWithAllTypes(t testing.TB, options pkcs11.Options) *pkcs11.Device {
 	t.Helper()
 	if options.Module == "" {
 		options.Module = softHSM

@@ -12,6 +12,7 @@ import (
 	"github.com/miekg/pkcs11"
 
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 )
 
@@ -32,9 +33,10 @@ type token struct {
 	implementation   implementation // the kind of software token, or "" for any other token
 	software         bool           // the token is known to store its keys in ordinary files
 	recordsArePublic bool           // the token is owner-managed, and its record can be read without a login
+	cardAdvice       string         // the result of devicekind.CardAdvice
 	pins             pinLimits
 	mechanisms       map[uint]pkcs11.MechanismInfo
-	types            []hsm.KeyType // the types that the token can both generate and restore from a blob
+	types            []hsm.KeyType // the types for which the token has mechanisms; the Device tests them
 	vendor           vendor        // implements the operations that differ between a YubiHSM and other tokens
 	traits           traits        // constant properties of this kind of token, such as its format of wrapped keys
 
@@ -74,6 +76,7 @@ func openToken(module *pkcs11.Ctx, o Options) (*token, error) {
 		options: o, module: module, slotID: slot, serial: serialOf(slot, info),
 		noSerial: trimPadding(info.SerialNumber) == "", implementation: implementationOf(info),
 		pins: pinLimitsOf(info), pool: newPool(info), reserved: map[hsm.Slot]bool{},
+		cardAdvice: devicekind.CardAdvice(info.ManufacturerID),
 	}
 	t.software = t.implementation != ""
 	if t.serial == "" {
@@ -109,29 +112,12 @@ func (t *token) probe() error {
 		return nil
 	}
 	for _, keyType := range hsm.KeyTypes() {
-		if t.canGenerate(keyType) && t.offersType(keyType) {
+		allowed := t.options.Types == nil || slices.Contains(t.options.Types, keyType)
+		if allowed && t.canGenerate(keyType) {
 			t.types = append(t.types, keyType)
 		}
 	}
 	return nil
-}
-
-// offersType reports whether to advertise a key type for which the token has a mechanism. A mechanism lists
-// key sizes but no curves, so a less common ("generic") curve must be tested, either here or during the
-// device's enrolment. The same applies to Ed25519, whose keys SoftHSM 2.6 generates but cannot wrap.
-func (t *token) offersType(keyType hsm.KeyType) bool {
-	switch {
-	case t.options.Types != nil: // the types that passed the test at enrolment
-		return slices.Contains(t.options.Types, keyType)
-	case keytype.ByName(keyType).Generic:
-		if t.options.UntriedCurves { // the caller will test each curve itself
-			return true
-		}
-		return t.tryCurve(keyType)
-	case keyType == hsm.Ed25519:
-		return t.tryCurve(keyType)
-	}
-	return true
 }
 
 func (t *token) hasMechanism(mechanism uint) bool { _, has := t.mechanisms[mechanism]; return has }
@@ -166,45 +152,6 @@ func (t *token) canGenerate(keyType hsm.KeyType) bool {
 	}
 	bits := uint(keyType.Bits())
 	return info.MaxKeySize == 0 || (info.MinKeySize <= bits && bits <= info.MaxKeySize)
-}
-
-// tryCurve reports whether the token can generate and wrap a key on the curve of keyType. It uses temporary
-// session objects, and returns false if the token requires a login to create them. A YubiHSM has no session objects,
-// so its documented curves are assumed to work.
-func (t *token) tryCurve(keyType hsm.KeyType) (wraps bool) {
-	if t.traits.blobKind != hsm.BlobPKCS11 {
-		return slices.Contains(yubihsmCurves, keyType)
-	}
-	// The callback returns nil even if the test fails, because an error would discard the session.
-	err := t.withSession("open", readOnly, func(s *session) error {
-		wrapKey, err := s.createCheckKey(attribute(pkcs11.CKA_WRAP, true))
-		if err != nil {
-			return nil
-		}
-		defer s.module.DestroyObject(s.handle, wrapKey)
-		private := []*pkcs11.Attribute{
-			attribute(pkcs11.CKA_TOKEN, false), attribute(pkcs11.CKA_PRIVATE, false),
-			attribute(pkcs11.CKA_SENSITIVE, false), attribute(pkcs11.CKA_EXTRACTABLE, true),
-			attribute(pkcs11.CKA_SIGN, true),
-		}
-		public := []*pkcs11.Attribute{
-			attribute(pkcs11.CKA_TOKEN, false), attribute(pkcs11.CKA_PRIVATE, false),
-			attribute(pkcs11.CKA_EC_PARAMS, keytype.ByName(keyType).OID),
-		}
-		generator := mechanism(generators[keyType.Family()], nil)
-		publicKey, key, err := s.module.GenerateKeyPair(s.handle, generator, public, private)
-		if err != nil {
-			return nil
-		}
-		defer s.module.DestroyObject(s.handle, publicKey)
-		defer s.module.DestroyObject(s.handle, key)
-		wraps = slices.ContainsFunc(s.supportedKeyWraps(), func(m uint) bool {
-			_, err := s.module.WrapKey(s.handle, mechanism(m, nil), wrapKey, key)
-			return err == nil
-		})
-		return nil
-	})
-	return err == nil && wraps
 }
 
 func (t *token) name() string { return Kind + " " + t.serial }
@@ -299,20 +246,28 @@ func (t *token) info() (hsm.Info, error) {
 	return out, err
 }
 
-// withLogin is like withSession, but fails if the user is not logged in.
-func (t *token) withLogin(op string, modifies bool, do func(*session) error) error {
+// checkLoggedIn returns an error unless the user is logged in.
+func (t *token) checkLoggedIn(op string) error {
 	if t.lost.Load() {
 		return errClosed
 	}
-	if !t.loggedIn {
-		info, err := t.info()
-		switch {
-		case err != nil:
-			return err
-		case info.State == hsm.Blank:
-			return t.fail(op, hsm.ErrNotInitialised, "")
-		}
-		return t.fail(op, hsm.ErrNotLoggedIn, "")
+	if t.loggedIn {
+		return nil
+	}
+	info, err := t.info()
+	switch {
+	case err != nil:
+		return err
+	case info.State == hsm.Blank:
+		return t.fail(op, hsm.ErrNotInitialised, "")
+	}
+	return t.fail(op, hsm.ErrNotLoggedIn, "")
+}
+
+// withLogin is like withSession, but fails if the user is not logged in.
+func (t *token) withLogin(op string, modifies bool, do func(*session) error) error {
+	if err := t.checkLoggedIn(op); err != nil {
+		return err
 	}
 	return t.withSession(op, modifies, do)
 }

@@ -29,9 +29,14 @@ import (
 // trialKey is the value of the wrapping key in a trial. It is not secret.
 const trialKey = "keycustodian v1 pkcs11 trial key"
 
-// trial tests that the token can import a wrapping key, and wrap and unwrap a key as RFC 5649 (AES key wrap
-// with padding) specifies. It then tests the given key types. It creates only session objects.
-func (standardToken) trial(s *session, op string, types []hsm.KeyType) error {
+// trial tests whether the token can hold a DKEK, and then tests the given key types (see tryTypes).
+func (s *session) trial(op string, types []hsm.KeyType) error {
+	return s.vendor.withTrialKey(s, op, func(wrapKey wrapping) error { return s.tryTypes(op, wrapKey, types) })
+}
+
+// withTrialKey tests that the token can import a wrapping key, and wrap and unwrap a key as RFC 5649 (AES key wrap
+// with padding) specifies. It creates only session objects.
+func (standardToken) withTrialKey(s *session, op string, do func(wrapping) error) error {
 	key, err := s.createBestWrappingKey(op, []byte(trialKey),
 		attribute(pkcs11.CKA_TOKEN, false), attribute(pkcs11.CKA_PRIVATE, s.loggedIn))
 	if isRefusal(err) {
@@ -75,7 +80,7 @@ func (standardToken) trial(s *session, op string, types []hsm.KeyType) error {
 		return err
 	}
 	_ = s.module.DestroyObject(s.handle, restored) // if this fails, the key is deleted with the session
-	return s.tryTypes(op, types, func(t hsm.KeyType) (flaws, error) { return s.tryType(wrapKey, t) })
+	return do(wrapKey)
 }
 
 // trialForInit runs the trial for an initialisation. It fails if the token cannot hold a DKEK, but tolerates
@@ -88,9 +93,9 @@ func (s *session) trialForInit(op string) error {
 	if r.shares > 0 {
 		// This driver has initialised the token before. Test only the wrapping, and no key types, so that a failing
 		// type cannot prevent a cluster from provisioning one of its existing tokens again.
-		return s.vendor.trial(s, op, nil)
+		return s.trial(op, nil)
 	}
-	err = s.vendor.trial(s, op, s.trialTypes())
+	err = s.trial(op, s.trialTypes())
 	if errors.Is(err, hsm.ErrUnsupported) && !errors.Is(err, hsm.ErrWrapsNothing) {
 		return nil // only individual key families failed
 	}
@@ -105,13 +110,13 @@ func (t *token) tryDKEK() error {
 		return t.cannotHoldDKEK(op, noWrapMechanism)
 	}
 	if t.loggedIn {
-		return t.withSession(op, readOnly, func(s *session) error { return s.vendor.trial(s, op, s.trialTypes()) })
+		return t.withSession(op, readOnly, func(s *session) error { return s.trial(op, s.trialTypes()) })
 	}
 
 	// withSession may discard the session if its callback fails, so the result of the trial is passed separately.
 	var trialErr error
 	err := t.withSession(op, readOnly, func(s *session) error {
-		trialErr = s.vendor.trial(s, op, s.trialTypes())
+		trialErr = s.trial(op, s.trialTypes())
 		return nil
 	})
 	if err != nil {
@@ -137,7 +142,7 @@ func (t *token) importHint() string {
 	if !strings.Contains(filepath.Base(t.options.Module), "cknfast") {
 		return ""
 	}
-	return " (an nShield allows key import if the variable CKNFAST_OVERRIDE_SECURITY_ASSURANCES contains import)"
+	return " (an nShield requires import and tokenkeys in the variable CKNFAST_OVERRIDE_SECURITY_ASSURANCES)"
 }
 
 // noWrapMechanism is the reason to pass to cannotHoldDKEK if the token has no wrapping mechanism.
@@ -145,9 +150,9 @@ const noWrapMechanism = ""
 
 // cannotHoldDKEK returns an hsm.ErrWrapsNothing error with the given reason.
 func (t *token) cannotHoldDKEK(op, reason string) error {
-	// For a token without AES, the reason stays empty: the error's default advice about smart cards is more useful.
-	if reason == noWrapMechanism && t.hasMechanism(pkcs11.CKM_AES_KEY_GEN) {
-		reason = "it wraps no keys according to RFC 5649: its module lacks the mechanism CKM_AES_KEY_WRAP_KWP"
+	if reason == noWrapMechanism {
+		reason = "it wraps no keys according to RFC 5649: its module lacks the mechanism CKM_AES_KEY_WRAP_KWP" +
+			t.cardAdvice
 	}
 	return t.fail(op, hsm.ErrWrapsNothing, reason)
 }

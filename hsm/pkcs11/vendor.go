@@ -5,6 +5,8 @@ package pkcs11
 import (
 	"math"
 
+	"github.com/miekg/pkcs11"
+
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
@@ -19,9 +21,13 @@ import (
 type vendor interface {
 	traits() traits
 
-	// trial tests whether the token can hold a DKEK, and returns hsm.ErrWrapsNothing if it cannot. It also
-	// generates and restores a key of each of the given types (see tryTypes).
-	trial(s *session, op string, types []hsm.KeyType) error
+	// withTrialKey tests whether the token can hold a DKEK, and returns hsm.ErrWrapsNothing if it cannot. If it can,
+	// withTrialKey calls do with a temporary wrapping key.
+	withTrialKey(s *session, op string, do func(wrapping) error) error
+	// newTestKey describes a temporary key for the test of a key type.
+	newTestKey(s *session, keyType hsm.KeyType) (*key, error)
+	// restoreTestKey unwraps such a key, which was wrapped under the key from withTrialKey, and sets k.flaws.
+	restoreTestKey(s *session, k *key, wrapKey wrapping, wrapped []byte) (pkcs11.ObjectHandle, error)
 	// provision stores value as the wrapping key, and then writes the record.
 	provision(t *token, op string, soPIN, pin, value []byte, r record) error
 	// wrappingKey finds the wrapping key that matches r. If there is none, it returns the zero value.
@@ -44,8 +50,8 @@ type vendor interface {
 	generate(s *session, slot hsm.Slot, keyType hsm.KeyType, a hsm.Attributes, r record) (*key, error)
 	// blob builds a key's blob from wrapped, the output of C_WrapKey.
 	blob(s *session, op string, h keyHandle, r record, wrapped []byte) ([]byte, error)
-	// unwrap imports a blob into an empty slot, and verifies that the key is the one that the blob describes.
-	unwrap(s *session, op string, slot hsm.Slot, blob []byte, a hsm.Attributes) (hsm.Object, error)
+	// parseBlob parses a blob without unwrapping it.
+	parseBlob(s *session, op string, blob []byte) (parsedBlob, error)
 	// remove deletes one of the host's keys from its slot.
 	remove(s *session, slot hsm.Slot, h keyHandle) error
 }

@@ -5,6 +5,7 @@ package pkcs11
 import (
 	"crypto/rand"
 	"crypto/sha256"
+	"errors"
 	"fmt"
 	"strings"
 	"sync"
@@ -12,6 +13,7 @@ import (
 	"github.com/miekg/pkcs11"
 
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/enrol"
 )
 
 // yubiHSM implements the [vendor] interface for a YubiHSM 2, in the files yubihsm*.go. A YubiHSM
@@ -24,11 +26,6 @@ type yubiHSM struct {
 	mu            sync.Mutex
 	staleSlots    map[hsm.Slot]bool          // slots that have an entry (see yubihsm_slots.go) but no key
 	restoredBlobs map[[sha256.Size]byte]bool // hashes of the wrapped keys that were successfully restored
-}
-
-// yubihsmCurves lists the less common curves that Yubico documents for the device.
-var yubihsmCurves = []hsm.KeyType{
-	hsm.ECDSABrainpoolP256r1, hsm.ECDSABrainpoolP384r1, hsm.ECDSABrainpoolP512r1, hsm.ECDSASecp256k1,
 }
 
 func newYubiHSM() *yubiHSM { return &yubiHSM{restoredBlobs: map[[sha256.Size]byte]bool{}} }
@@ -53,7 +50,7 @@ const (
 )
 
 // These are the labels of the driver's objects in a YubiHSM, which allows up to 40 bytes. labelTrial marks the
-// temporary objects of [yubiHSM.trial]. labelRestoring marks a data object with a wrapped copy of a key, from which
+// temporary objects of the trial. labelRestoring marks a data object with a wrapped copy of a key, from which
 // the next login recovers the key if restoreInPlace was interrupted after deleting it.
 const (
 	yubihsmPrefix  = recordName + " "
@@ -109,22 +106,21 @@ func (*yubiHSM) provision(t *token, op string, _, _, value []byte, r record) err
 	})
 }
 
-// trial tests whether the device can hold a DKEK and restore keys of the given types. It uses persistent objects
-// and deletes them afterwards, because a YubiHSM has no session objects.
-func (*yubiHSM) trial(s *session, op string, types []hsm.KeyType) error {
+// withTrialKey uses persistent objects and deletes them afterwards, because a YubiHSM has no session objects.
+func (*yubiHSM) withTrialKey(s *session, op string, do func(wrapping) error) error {
 	if !s.loggedIn {
 		return s.fail(op, hsm.ErrNotLoggedIn, "")
 	}
-	err := s.tryYubiHSM(op, types)
+	err := s.tryYubiHSM(op, do)
 	cleanupErr := s.deleteByLabel(func(label string) bool { return label == labelTrial })
 	if err == nil {
 		return cleanupErr
 	}
-	// Errors that the driver has produced are returned unchanged, except for errKeyMismatch. So are a lost device,
-	// session or login and a full memory, which reveal nothing about wrapping. Any other failure is taken to mean
-	// that the device cannot restore its keys.
+	// Errors that the driver has produced are returned unchanged, and so are a lost device, session or login and a
+	// full memory, which reveal nothing about wrapping. Any other failure is taken to mean that the device cannot
+	// restore its keys.
 	code := codeOf(err) // CKR_OK if the error does not come from the module
-	alreadyClassified := code == pkcs11.CKR_OK && err != errKeyMismatch
+	alreadyClassified := code == pkcs11.CKR_OK && errors.As(err, new(*hsm.Error))
 	unreachable := lostCodes[code] || code == pkcs11.CKR_DEVICE_REMOVED
 	if alreadyClassified || unreachable || code == pkcs11.CKR_DEVICE_MEMORY {
 		return err
@@ -133,9 +129,9 @@ func (*yubiHSM) trial(s *session, op string, types []hsm.KeyType) error {
 	return s.cannotHoldDKEK(op, fmt.Sprintf("the YubiHSM failed to wrap and restore a test key (%s): %v", hint, err))
 }
 
-// tryYubiHSM stores a wrapping key and a data object, and then generates and restores keys. The caller must
+// tryYubiHSM stores a wrapping key and a data object, restores a key, and then calls do. The caller must
 // delete the objects with labelTrial.
-func (s *session) tryYubiHSM(op string, types []hsm.KeyType) error {
+func (s *session) tryYubiHSM(op string, do func(wrapping) error) error {
 	value := make([]byte, sha256.Size)
 	rand.Read(value)
 	wrapKey, err := s.createWrappingKey(op, yubihsmWrappingTemplate(value, labelTrial))
@@ -145,45 +141,26 @@ func (s *session) tryYubiHSM(op string, types []hsm.KeyType) error {
 	if err := s.putData(labelTrial, []byte(labelTrial)); err != nil {
 		return err
 	}
-	try := func(keyType hsm.KeyType) (flaws, error) { return s.tryYubiHSMType(wrapKey, keyType) }
-	if _, err := try(hsm.ECDSAP256); err != nil { // every YubiHSM has this type
+	trialWrapping := wrapping{wrapKey, mechanismYubicoWrap}
+	// Every YubiHSM has this type. An operation that fails concerns only the type, and not the wrapping.
+	if _, step, err := s.tryType(trialWrapping, hsm.ECDSAP256); err != nil && step != enrol.Using {
 		return err
 	}
-	return s.tryTypes(op, types, try)
+	return do(trialWrapping)
 }
 
-// tryYubiHSMType generates, wraps and unwraps a key, and returns the flaws in the restored key's protective
-// attributes. It deletes the key before unwrapping it, to free its object number.
-func (s *session) tryYubiHSMType(wrapKey pkcs11.ObjectHandle, keyType hsm.KeyType) (flaws, error) {
+func (*yubiHSM) newTestKey(s *session, keyType hsm.KeyType) (*key, error) {
 	id, err := s.pickObjectNumber(classOf(keyType))
+	return &key{class: classOf(keyType), id: id, name: labelTrial, object: hsm.Object{Type: keyType}}, err
+}
+
+// restoreTestKey leaves the test of the backup to the device, because only a YubiHSM can read it.
+func (*yubiHSM) restoreTestKey(s *session, k *key, wrapKey wrapping, wrapped []byte) (pkcs11.ObjectHandle, error) {
+	handle, err := s.module.UnwrapKey(s.handle, mechanism(wrapKey.mechanism, nil), wrapKey.key, wrapped, nil)
 	if err != nil {
-		return flaws{}, err
+		return 0, err
 	}
-	k := &key{class: classOf(keyType), id: id, name: labelTrial, object: hsm.Object{Type: keyType}}
-	if err := s.generateKey(k, wrapWithAnyKey); err != nil {
-		return flaws{}, err
-	}
-	found, err := s.find(1, k.searchTemplate()...)
-	if err != nil || len(found) == 0 {
-		return flaws{}, firstErr(err, errKeyMismatch)
-	}
-	wrapped, err := s.module.WrapKey(s.handle, mechanism(mechanismYubicoWrap, nil), wrapKey, found[0])
-	if err != nil {
-		return flaws{}, err
-	}
-	if err := s.module.DestroyObject(s.handle, found[0]); err != nil {
-		return flaws{}, err
-	}
-	restored, err := s.module.UnwrapKey(s.handle, mechanism(mechanismYubicoWrap, nil), wrapKey, wrapped, nil)
-	if err != nil {
-		return flaws{}, err
-	}
-	err = s.inspectKey(keyHandle{k, restored}, noPublicKey, wrapWithAnyKey) // sets k.flaws
-	if err == nil && !keyType.Symmetric() {
-		err = s.verifyKeyPair(keyHandle{k, restored})
-	}
-	destroyErr := s.module.DestroyObject(s.handle, restored)
-	return k.flaws, firstErr(err, destroyErr)
+	return handle, s.inspectKey(keyHandle{k, handle}, noPublicKey, wrapWithAnyKey)
 }
 
 // deleteByLabel deletes the secret keys, private keys and data objects whose label satisfies match.

@@ -28,7 +28,7 @@ type yubiHSM struct {
 func addYubiHSM(t *testing.T, host *testyubihsm.Host) yubiHSM {
 	t.Helper()
 	standIn := host.AddDevice(t)
-	options := pkcs11.Options{Module: host.Module, Serial: standIn.Serial(), Initialised: true}
+	options := pkcs11.Options{Module: host.Module, Serial: standIn.Serial(), Initialised: true, Types: hsm.KeyTypes()}
 	return yubiHSM{&tokenLife{T: t, pin: testyubihsm.PIN, options: options}, standIn}
 }
 

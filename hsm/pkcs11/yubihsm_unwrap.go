@@ -27,59 +27,35 @@ import (
 // A partialError marks a failure after which the token may have changed. The parameter op names the operation
 // in error messages.
 
-// unwrap restores the key in blob under its original object number, and assigns it to slot. Success shows that the
+// parseBlob returns a blob whose key is restored under its original object number. A successful load shows that the
 // blob can be unwrapped, even if the token already holds the key (see loadIntoSlot).
-func (y *yubiHSM) unwrap(s *session, op string, slot hsm.Slot, blob []byte, a hsm.Attributes) (hsm.Object, error) {
-	wrapKey, r, err := s.requireWrappingKey(op)
-	if err != nil {
-		return hsm.Object{}, err
-	}
-	b, keyType, err := s.parseYubiHSMBlob(op, blob, r, a.Type)
-	if err != nil {
-		return hsm.Object{}, err
-	}
-	release, _, err := s.reserveSlot(op, slot, keyType, a)
-	if err != nil {
-		return hsm.Object{}, err
-	}
-	var created *key // set on success, so that release adds the key to the cache
-	defer func() { release(created) }()
-	if err := y.deleteStaleEntries(s); err != nil {
-		return hsm.Object{}, err
-	}
-	k := yubihsmKey(slot, keyType, binary.BigEndian.AppendUint16(nil, b.Number), a)
-	k.object.Public = b.Public
-	if err := y.loadIntoSlot(s, op, k, wrapKey, b); err != nil {
-		return hsm.Object{}, err
-	}
-	created = k
-	return k.object, nil
-}
-
-// parseYubiHSMBlob parses a blob and checks that it was wrapped under the token's DKEK, whose check value is in
-// the metadata record r. Unless want is empty, the key must be of that type.
-func (s *session) parseYubiHSMBlob(op string, blob []byte, r record,
-	want hsm.KeyType) (keyblob.YubiHSMBlob, hsm.KeyType, error) {
+func (y *yubiHSM) parseBlob(s *session, op string, blob []byte) (parsedBlob, error) {
 	b, err := keyblob.ParseYubiHSMBlob(blob)
 	_, cardErr := keyblob.ParseHeader(blob) // nil for the blob of a SmartCard-HSM
 	switch {
 	case !keyblob.IsYubiHSMBlob(blob) && (cardErr == nil || keyblob.IsTokenBlob(blob)):
 		// The blob comes from a SmartCard-HSM or from another kind of PKCS #11 token.
-		return b, "", s.fail(op, hsm.ErrUnsupported,
+		return parsedBlob{}, s.fail(op, hsm.ErrUnsupported,
 			"another device's blob: a YubiHSM reads only what a YubiHSM has wrapped")
 	case err != nil:
-		return b, "", s.fail(op, hsm.ErrBadBlob, err.Error())
-	case b.KCV != r.kcv:
-		return b, "", s.fail(op, hsm.ErrWrongDKEK, "")
+		return parsedBlob{}, s.fail(op, hsm.ErrBadBlob, err.Error())
 	}
 	keyType := typeOf(b.Public)
 	if b.Type == keyblob.TypeAES {
 		keyType = typeBySize(hsm.FamilyAES, 8*b.Size)
 	}
-	if keyType == "" || (want != "" && want != keyType) {
-		return b, "", s.fail(op, hsm.ErrBadBlob, "it holds another type of key")
+	load := func(slot hsm.Slot, a hsm.Attributes, wrapKey wrapping, _ record) (*key, error) {
+		if err := y.deleteStaleEntries(s); err != nil {
+			return nil, err
+		}
+		k := yubihsmKey(slot, keyType, binary.BigEndian.AppendUint16(nil, b.Number), a)
+		k.object.Public = b.Public
+		if err := y.loadIntoSlot(s, op, k, wrapKey, b); err != nil {
+			return nil, err
+		}
+		return k, nil
 	}
-	return b, keyType, nil
+	return parsedBlob{kcv: b.KCV, keyType: keyType, load: load}, nil
 }
 
 // loadIntoSlot makes the key in b available in k's slot. There are three cases:

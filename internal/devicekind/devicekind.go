@@ -95,3 +95,12 @@ func EscapedPath(uri string) string {
 	path, _, _ := strings.Cut(rest, "?")
 	return path
 }
+
+// CardAdvice returns a clause to append to the report that a PKCS #11 token cannot wrap keys, if the token is a
+// SmartCard-HSM behind OpenSC's module. For any other token it returns "". maker contains the token's manufacturer.
+func CardAdvice(maker string) string {
+	if !strings.Contains(maker, "CardContact") {
+		return ""
+	}
+	return "; for this card, use the URI smartcard-hsm:serial=SERIAL (see nodectl device list --local)"
+}

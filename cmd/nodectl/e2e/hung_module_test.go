@@ -80,10 +80,10 @@ func TestAHungModuleDoesNotHangACommand(t *testing.T) {
 	const enroll = "enroll --scratch --out enrolment.json --types ecdsa-p256,ecdsa-p384"
 	for _, c := range []struct{ args, function, call string }{
 		{"info", "C_Initialize", "C_Initialize"},
-		{"doctor", "C_Sign", "C_Sign"}, // in the test of whether the token can hold a DKEK
+		{"doctor", "C_Sign", "C_Sign"}, // in the test of a key type
 		{"init", "C_Sign", "C_Sign"},
 		{enroll, "C_Login", "C_Login"},
-		{enroll, "C_DeriveKey", "ECDH"}, // in the test of the first key type
+		{enroll, "C_DeriveKey", "C_DeriveKey"},
 	} {
 		t.Run(strings.Fields(c.args)[0]+" in "+c.function, func(t *testing.T) {
 			t.Parallel()

@@ -1,7 +1,7 @@
 /*
  * Behaves like the module of AWS CloudHSM: its owner makes users and their passwords, and the
  * module changes none of them. There are keys only, all private, with the attributes of the
- * vendor's tables. The HSM chooses the nonce of AES-GCM, and encrypts up to 16 KiB at once.
+ * vendor's tables. The HSM chooses the nonce of AES-GCM, and encrypts or decrypts up to 16 KiB at once.
  */
 #include "vendor.h"
 
@@ -89,6 +89,11 @@ static CK_RV encrypt(CK_SESSION_HANDLE s, CK_BYTE_PTR data, CK_ULONG size, CK_BY
 	return size > 16 << 10 ? CKR_DATA_LEN_RANGE : real->C_Encrypt(s, data, size, out, outs);
 }
 
+static CK_RV decrypt(CK_SESSION_HANDLE s, CK_BYTE_PTR data, CK_ULONG size, CK_BYTE_PTR out, CK_ULONG_PTR outs)
+{
+	return size > (16 << 10) + 16 ? CKR_ENCRYPTED_DATA_LEN_RANGE : real->C_Decrypt(s, data, size, out, outs);
+}
+
 static CK_RV token_info(CK_SLOT_ID slot, CK_TOKEN_INFO_PTR info)
 {
 	CK_RV rv = real->C_GetTokenInfo(slot, info);
@@ -116,6 +121,7 @@ CK_RV C_GetFunctionList(CK_FUNCTION_LIST_PTR_PTR list)
 	ours.C_Finalize = finalize;
 	ours.C_EncryptInit = encrypt_init;
 	ours.C_Encrypt = encrypt;
+	ours.C_Decrypt = decrypt;
 	ours.C_GetTokenInfo = token_info;
 	return rv;
 }

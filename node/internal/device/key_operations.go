@@ -82,7 +82,7 @@ func (d *Device) unsupportedTypeError(capabilities hsm.Capabilities, keyType hsm
 // operator.
 func CannotWrapMessage() string {
 	return hsm.ErrWrapsNothing.Error() +
-		" (nodectl device list --local shows the URI); any other token must be replaced with one that can wrap keys"
+		"; use a token that can wrap keys: see docs/reference/devices.md#which-tokens-work"
 }
 
 // CannotGenerateError returns the error for a device that cannot generate any keys. If the device cannot

@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -87,7 +88,7 @@ func printDetails(w io.Writer, d api.DeviceDetails) {
 	cli.Row(w, "types", strings.Join(d.Types, " "))
 	wrapFormats := strings.Join(d.BlobKinds, ", ")
 	if wrapFormats == "" {
-		wrapFormats = "none: " + hsm.ErrWrapsNothing.Error()
+		wrapFormats = "none: " + hsm.ErrWrapsNothing.Error() + devicekind.CardAdvice(d.Model)
 	}
 	cli.Row(w, "wrap formats", wrapFormats)
 	if d.Weakness != "" {

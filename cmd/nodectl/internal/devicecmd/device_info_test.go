@@ -8,13 +8,20 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// For a device that cannot wrap keys, the details name the driver that can.
+// For a card that cannot wrap keys through PKCS #11, the details name the driver that can.
 func TestDetailsOfADeviceThatWrapsNothing(t *testing.T) {
-	for wraps, kinds := range map[bool][]string{false: nil, true: {hsm.BlobPKCS11}} {
+	const card = "www.CardContact.de PKCS#15 emulated"
+	for _, c := range []struct {
+		model   string
+		kinds   []string
+		advises bool
+	}{{card, nil, true}, {card, []string{hsm.BlobPKCS11}, false}, {"a TPM", nil, false}} {
 		var text strings.Builder
-		printDetails(&text, api.DeviceDetails{Device: api.Device{BlobKinds: kinds}})
-		if strings.Contains(text.String(), "smartcard-hsm:") == wraps {
-			t.Errorf("blobs %q:\n%s", kinds, text.String())
+		details := api.DeviceDetails{Device: api.Device{BlobKinds: c.kinds}}
+		details.Model = c.model
+		printDetails(&text, details)
+		if strings.Contains(text.String(), "smartcard-hsm:") != c.advises {
+			t.Errorf("%+v:\n%s", c, text.String())
 		}
 	}
 }

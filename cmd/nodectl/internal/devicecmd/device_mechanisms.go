@@ -10,6 +10,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/devicekind"
 )
 
 // keyMechanisms lists the operations that a device supports for one key type.
@@ -82,7 +83,8 @@ nodectl device enroll detected.`,
 			list := listMechanisms(token.Capabilities())
 			switch {
 			case !token.Capabilities().Wraps(): // the device cannot export wrapped keys, so it may not generate any
-				a.Infof("%v", hsm.ErrWrapsNothing)
+				info, _ := token.Info(ctx) // needed only for the advice
+				a.Infof("%v%s", hsm.ErrWrapsNothing, devicekind.CardAdvice(info.Model))
 			case len(list) == 0:
 				a.Infof("the device cannot generate keys until it is enrolled: run nodectl device enroll")
 			}

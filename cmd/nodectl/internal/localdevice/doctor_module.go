@@ -14,6 +14,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/pkcs11"
+	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
@@ -224,7 +225,8 @@ func checkToken(t pkcs11.Found) Finding {
 			fmt.Sprintf("the token in slot %d does not respond: %s", t.Slot, t.Why), "unplug and reconnect the token"
 	case t.WrapsNothing: // the token has no supported mechanism for wrapping keys
 		f.Verdict, f.What, f.Fix = VerdictWarning,
-			fmt.Sprintf("%q, serial %s: %v", t.Token, t.Serial, hsm.ErrWrapsNothing),
+			fmt.Sprintf("%q, serial %s: %v", t.Token, t.Serial, hsm.ErrWrapsNothing)+
+				devicekind.CardAdvice(t.Manufacturer),
 			DeviceHint(hsm.ErrWrapsNothing)
 	case t.SOPIN == pkcs11.PINLocked:
 		f.Verdict, f.Fix = VerdictWarning, DeviceHint(hsm.ErrSOPINBlocked)

@@ -9,6 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/drivers"
 	"github.com/keycustodian/keycustodian/hsm/pkcs11"
+	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -55,7 +56,8 @@ func PrintTokens(ctx context.Context, a *cli.App, host HostEnv, module string) e
 	}
 	for _, t := range list {
 		if t.WrapsNothing && t.Serial != "" {
-			a.Infof("%s %s: %v", api.OneLine(t.Token), api.OneLine(t.Serial), hsm.ErrWrapsNothing)
+			a.Infof("%s %s: %v%s", api.OneLine(t.Token), api.OneLine(t.Serial), hsm.ErrWrapsNothing,
+				devicekind.CardAdvice(t.Manufacturer))
 		}
 	}
 	return a.PrintResult(list, func(w io.Writer) {

@@ -80,7 +80,7 @@ func TestADeviceThatWrapsNothing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		says := func(what, said string) {
 			t.Helper()
-			if !strings.Contains(said, "device wraps no keys") || !strings.Contains(said, "smartcard-hsm:") || strings.Contains(said, "enroll") ||
+			if !strings.Contains(said, "device wraps no keys") || !strings.Contains(said, "which-tokens-work") || strings.Contains(said, "enroll") ||
 				strings.Contains(said, "wipe") {
 				t.Errorf("%s: %s", what, said)
 			}
