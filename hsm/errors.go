@@ -93,7 +93,8 @@ func (e *ClashError) Error() string {
 type wrapsNothingError struct{}
 
 func (wrapsNothingError) Error() string {
-	return "device wraps no keys: the keys on it can be used, but it can make none for a cluster"
+	return "device wraps no keys: the keys on it can be used, but it can make none for a cluster " +
+		"(see docs/reference/devices.md#which-tokens-work)"
 }
 
 func (wrapsNothingError) Is(target error) bool { return target == ErrUnsupported }

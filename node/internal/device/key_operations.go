@@ -81,8 +81,7 @@ func (d *Device) unsupportedTypeError(capabilities hsm.Capabilities, keyType hsm
 // CannotWrapMessage returns the message of [hsm.ErrWrapsNothing], followed by advice for the
 // operator.
 func CannotWrapMessage() string {
-	return hsm.ErrWrapsNothing.Error() +
-		"; use a token that can wrap keys: see docs/reference/devices.md#which-tokens-work"
+	return hsm.ErrWrapsNothing.Error() + "; it must be replaced with one that can wrap keys"
 }
 
 // CannotGenerateError returns the error for a device that cannot generate any keys. If the device cannot

@@ -379,7 +379,7 @@ var troubleTexts = map[string][]string{
 		"check that the token is connected: nodectl device doctor --module PATH; nodectl device info shows whether the operation took effect",
 		"test: TestTroubleWithAToken"},
 	"The token cannot wrap keys": {"device wraps no keys: the keys on it can be used, but it can make none for a cluster",
-		"use a token that can wrap keys: see docs/reference/devices.md#which-tokens-work"},
+		"use a device that can wrap keys"},
 	"A node or another program is using the device": {"device is in use by another process",
 		"a node or another program has the device open: query the node over its socket (nodectl --addr unix:/run/keycustodian/socket device info), " +
 			"or stop it first (systemctl stop keycustodian)"},

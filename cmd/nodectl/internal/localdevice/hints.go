@@ -36,7 +36,7 @@ var deviceHints = []struct {
 		"such as softhsm2-util --init-token --free --label NAME"},
 	{pkcs11.ErrSilent, "check that the token is connected: nodectl device doctor --module PATH; " +
 		"nodectl device info shows whether the operation took effect"},
-	{hsm.ErrWrapsNothing, "use a token that can wrap keys: see docs/reference/devices.md#which-tokens-work"},
+	{hsm.ErrWrapsNothing, "use a device that can wrap keys"},
 	{hsm.ErrInUse, "a node or another program has the device open: " +
 		"query the node over its socket (nodectl --addr unix:/run/keycustodian/socket device info), " +
 		"or stop it first (systemctl stop keycustodian)"},
