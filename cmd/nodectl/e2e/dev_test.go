@@ -39,7 +39,13 @@ func alive(pid int) bool { return syscall.Kill(pid, 0) == nil }
 func TestDev(t *testing.T) {
 	testtier.Programs(t, "openssl")
 	program := realBinary(t)
-	d := proctest.StartDev(t, program, filepath.Join(t.TempDir(), "d"))
+	var d *proctest.Dev
+	t.Cleanup(func() { // runs after dev has exited
+		if d != nil && strings.Contains(d.Stderr.String(), "have not accepted") {
+			t.Errorf("dev did not accept its own members:\n%s", &d.Stderr)
+		}
+	})
+	d = proctest.StartDev(t, program, filepath.Join(t.TempDir(), "d"))
 	s := proctest.NewSecretSearch(t)
 	s.AddSeal(d.Path("seal/1"), "")
 	t.Run("openssl verifies what nodectl signed", func(t *testing.T) { scripts(t, d, "testdata/dev") })

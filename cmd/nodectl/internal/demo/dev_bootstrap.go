@@ -145,6 +145,9 @@ func (d *devCluster) createDKEK(ctx context.Context) error {
 	if status.DKEK.State == "proven" {
 		return nil
 	}
+	if _, err := d.nodectl("cluster", "refresh"); err != nil { // cluster accept reads only the cluster file
+		return err
+	}
 	// Until there is a DKEK, the members are those that bootstrap has added, so the operator can accept their keys.
 	if _, err := d.nodectl("cluster", "accept", "--yes"); err != nil {
 		return err
