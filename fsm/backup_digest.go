@@ -10,7 +10,8 @@ import (
 
 // BackupDigest returns a hash of everything in the state that a backup should preserve. To find out
 // whether a backup is out of date, compare the digest of its state with that of the current state.
-// Key operations, elections and routine checks do not change the digest.
+// Elections and routine checks do not change the digest. Nor do key operations, except each time that an
+// AES version has encrypted another 2^30 messages.
 //
 // The state maintains a checksum of each table, the sum of the hashes of its rows ([tableSum]). The
 // digest is a hash of those checksums, so its cost does not depend on the number of keys. A table is
@@ -39,6 +40,11 @@ func (v *View) BackupDigest() dkek.Hash {
 			}
 		case TableCeremonies:
 			sum = v.approvedCeremoniesSum(&scratch)
+		case TableEncryptions:
+			sum = tableSum{}
+			for c := range v.HighEncryptionCounts() {
+				sum.add(hashRow(&EncryptionCount{Key: c.Key, N: c.N, Count: c.Count / WarnAtEncryptions}, &scratch))
+			}
 		}
 		// Omit empty tables. A later release that adds a table then computes the same digest as this
 		// release, as long as the new table is empty.

@@ -163,6 +163,8 @@ func (f *backupPartFilter) skip(r row) bool {
 		f.selectIfWanted(r)
 	case *Schedule: // a key's rotation schedule; owningKeyID handles only keys and rows about versions
 		return !f.selected[r.Key]
+	case *EncryptionCount:
+		return !f.selected[r.Key]
 	case *IssuerChain: // the CA certificates above a certificate; several keys can share them
 		return false
 	}

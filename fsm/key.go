@@ -141,11 +141,6 @@ type Version struct {
 	// DeleteWait is the whole waiting period of a Pending version, in milliseconds. It is zero if the
 	// deletion was requested before command version 15.
 	DeleteWait int64 `cbor:"16,keyasint,omitempty"`
-
-	// Encryptions estimates how many messages an AES version has encrypted, up to [MaxEncryptions]. EncryptedAt is the
-	// log time at which a node last added to it. See [KeyEncrypted]. Since command version 15.
-	Encryptions uint64 `cbor:"17,keyasint,omitempty"`
-	EncryptedAt int64  `cbor:"18,keyasint,omitempty"`
 }
 
 // postpone moves the deadline of a pending version, which must then wait for at least waitMillis.

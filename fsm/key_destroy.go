@@ -277,6 +277,7 @@ func (t *txn) destroyKeyVersion(version *Version, awaiting []dkek.NodeID) {
 	t.markDestroyedIfConfirmed(tombstone) // awaiting may be empty
 
 	t.removeRow(&Coverage{Key: ref.Key, N: ref.N})
+	t.removeRow(&EncryptionCount{Key: ref.Key, N: ref.N})
 	t.removeCertificate(ref)
 	t.removeAttestations(ref)
 	t.removeScheduleIfObsolete(ref)

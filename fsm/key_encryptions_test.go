@@ -29,7 +29,7 @@ func TestEncryptionsAddUpToARotation(t *testing.T) {
 	rotate := func() *fsm.KeyRotateDue {
 		return &fsm.KeyRotateDue{Rotate: fsm.KeyRotate{Name: "k", Material: l.aesMaterial(a)}}
 	}
-	heavilyUsed := func() int { return len(slices.Collect(l.machine.State().HeavilyUsedVersions())) }
+	heavilyUsed := func() int { return len(slices.Collect(l.machine.State().HighEncryptionCounts())) }
 
 	l.refused(fsm.NotAllowed, l.alice, a, &fsm.KeyEncrypted{Version: ref, Count: 1})
 	l.refused(fsm.NotFound, a, a, &fsm.KeyEncrypted{Version: fsm.VersionRef{Key: key.ID, N: 2}, Count: 1})
@@ -50,7 +50,40 @@ func TestEncryptionsAddUpToARotation(t *testing.T) {
 	l.refused(fsm.WrongState, a, a, rotate())
 
 	l.self(a, &fsm.KeyEncrypted{Version: ref, Count: math.MaxUint64})
-	if version, _ := l.machine.State().Version(key.ID, 1); version.Encryptions != fsm.MaxEncryptions {
-		t.Errorf("the count is %d after the largest report", version.Encryptions)
+	if got := l.machine.State().EncryptionCount(ref).Count; got != fsm.MaxEncryptions {
+		t.Errorf("the count is %d after the largest report", got)
+	}
+
+	l.self(a, &fsm.KeyDelete{Name: "k", Version: 1, After: 1})
+	l.now += hour
+	l.self(a, &fsm.Destroy{Items: []fsm.VersionRef{ref}})
+	l.refused(fsm.NotFound, a, a, &fsm.KeyEncrypted{Version: ref, Count: 1})
+	if rows := l.machine.State().Count(fsm.TableEncryptions); rows != 0 {
+		t.Errorf("%d counts remain after the destruction", rows)
+	}
+}
+
+func TestOnlyManyEncryptionsOutdateABackup(t *testing.T) {
+	l := ready(t, 1)
+	ref := fsm.VersionRef{Key: l.createAESKey("k").ID, N: 1}
+	for i, wantChange := range []bool{false, true, false, true} {
+		before := l.machine.State().BackupDigest()
+		l.now++
+		l.self(l.nodes[0], &fsm.KeyEncrypted{Version: ref, Count: 1 << 29})
+		if changed := l.machine.State().BackupDigest() != before; changed != wantChange {
+			t.Errorf("report %d of 2^29 encryptions changes the digest: %v", i+1, changed)
+		}
+	}
+}
+
+// A time reset holds rotations as a recovery does, after which devices may have versions that the state does not.
+func TestARotationByCountIsHeldBackLikeAScheduledOne(t *testing.T) {
+	l := ready(t, 1)
+	key := l.createAESKey("k")
+	l.self(l.nodes[0], &fsm.KeyEncrypted{Version: fsm.VersionRef{Key: key.ID, N: 1}, Count: fsm.RotateAtEncryptions})
+	l.must(l.alice, l.nodes[0], &fsm.TimeReset{})
+	state := l.machine.State()
+	if early, late := state.NeedsRotationByCount(key, l.now+23*hour), state.NeedsRotationByCount(key, l.now+25*hour); early || !late {
+		t.Errorf("due after 23 hours: %v, and after 25: %v", early, late)
 	}
 }

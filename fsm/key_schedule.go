@@ -15,7 +15,7 @@ import (
 // schedulesSince is the first command version that supports rotation schedules.
 const schedulesSince = 9
 
-// postRecoveryRotationDelay is the time for which scheduled rotations are held back after a recovery
+// postRecoveryRotationDelay is the time for which automatic rotations are held back after a recovery
 // or restore, unless their interval is shorter.
 //
 // The recovered state may be missing the newest versions of a key, although some devices still hold
@@ -152,7 +152,7 @@ func (b *KeyRotateDue) apply(t *txn) (Value, *Error) {
 	if err != nil {
 		return Value{}, err
 	}
-	if t.NeedsRotationByCount(key) {
+	if t.NeedsRotationByCount(key, t.now) {
 		t.auditReason = "its number of encryptions"
 		return b.Rotate.apply(t)
 	}
@@ -190,6 +190,7 @@ func (t *txn) removeScheduleIfObsolete(destroyed VersionRef) {
 // set the log time back.
 func (t *txn) rescheduleAfterRecovery() {
 	earliest := t.now + postRecoveryRotationDelay.Milliseconds()
+	t.holdRotationsByCount(earliest)
 	schedules := slices.Collect(scanRows[*Schedule](&t.View, TableSchedules, byPrimaryKey, "" /* start */))
 	for _, schedule := range schedules {
 		latest := t.now + schedule.Every

@@ -46,7 +46,10 @@ const (
 	TableRemovedClients Table = 23 // the fingerprints of removed clients
 	TableInherited      Table = 24 // the records that a rebuild took over from the previous cluster
 
-	lastTable = TableInherited
+	// Since command version 15.
+	TableEncryptions Table = 25 // how many messages AES versions have encrypted
+
+	lastTable = TableEncryptions
 )
 
 // tableNames contains the name of each table, indexed by its number. "root" is a placeholder for
@@ -55,6 +58,7 @@ var tableNames = [lastTable + 1]string{
 	"root", "cluster", "members", "removed", "changes", "tokens", "clients", "governs", "sharings",
 	"ceremonies", "keys", "versions", "tombstones", "coverage", "aborts", "requests", "audit", "rules",
 	"former devices", "certificates", "issuers", "schedules", "attestations", "removed clients", "inherited",
+	"encryptions",
 }
 
 // String returns the name of the table, for use in messages.
@@ -116,6 +120,8 @@ func newRow(table Table) row {
 		return new(RemovedClient)
 	case TableInherited:
 		return new(inheritedBatch)
+	case TableEncryptions:
+		return new(EncryptionCount)
 	}
 	return nil
 }

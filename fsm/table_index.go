@@ -41,13 +41,14 @@ const (
 	// Indexes of key versions and keys.
 	indexPendingDeletions = "p" // versions that are pending deletion, by the time at which it is due
 	indexWeakVersions     = "w" // guessable versions that are enabled or disabled
-	indexHeavilyUsed      = "e" // enabled versions that have reached WarnAtEncryptions
 	indexTombstonesByNode = "a" // tombstones, by each node that has yet to confirm the destruction
 	indexKeysByLabel      = "l" // keys, by a short hash of each of their labels
 	indexKeysByClient     = "c" // keys, by the fingerprint of each client that their policy names
 	indexImportedVersions = "i" // imported versions, by a short hash of each value that identifies them
 	indexMixedCaseNames   = "s" // keys and rules with capitals in their name, by table and lower-case name
 	indexUncertifiedKeys  = "x" // keys whose newest version needs a certificate, by ID; see key_uncertified.go
+
+	indexHighEncryptionCounts = "e" // counts of encryptions that have reached WarnAtEncryptions
 )
 
 // indexKeysOf returns the keys of the index entries for r, which may be nil. The result can contain
@@ -78,9 +79,6 @@ func indexKeysOf(r row) (keys []string) {
 		if r.Weak != "" && (r.State == Enabled || r.State == Disabled) {
 			add(indexWeakVersions)
 		}
-		if r.Encryptions >= WarnAtEncryptions && r.State == Enabled {
-			add(indexHeavilyUsed)
-		}
 		if r.Imported != nil {
 			// These entries help to detect a second import of the same key. The identifiers include
 			// the public key and the wrapped key.
@@ -89,6 +87,10 @@ func indexKeysOf(r row) (keys []string) {
 					add(importedIndexPrefix(identifier))
 				}
 			}
+		}
+	case *EncryptionCount:
+		if r.Count >= WarnAtEncryptions {
+			add(indexHighEncryptionCounts)
 		}
 	case *Tombstone:
 		for _, node := range r.Awaiting {

@@ -8,14 +8,15 @@ import (
 )
 
 // Encrypt is like [Key.Encrypt], but looks up the key by name. A name without a version selects the newest version.
-// The response includes the version that was used, which must be stored with the ciphertext.
+// The response includes the version that was used, which saves Decrypt a search after a rotation.
 func (n *Node) Encrypt(ctx context.Context, key string, plaintext, additional []byte) (api.EncryptResponse, error) {
 	result, err := n.UseKey(ctx, n.Self(),
 		KeyUse{Key: key, Verb: fsm.Encrypt, Input: plaintext, Additional: additional})
 	return api.EncryptResponse{Version: uint32(result.Version), Ciphertext: result.Output}, err
 }
 
-// Decrypt decrypts a ciphertext from [Node.Encrypt]. Pass key as NAME@VERSION, with the version that encrypted it.
+// Decrypt decrypts a ciphertext from [Node.Encrypt]. Unless key is NAME@VERSION, it tries the enabled versions: see
+// [api.DecryptRequest].
 func (n *Node) Decrypt(ctx context.Context, key string, ciphertext, additional []byte) ([]byte, error) {
 	result, err := n.UseKey(ctx, n.Self(),
 		KeyUse{Key: key, Verb: fsm.Decrypt, Input: ciphertext, Additional: additional})

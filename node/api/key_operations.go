@@ -104,7 +104,8 @@ type SignResponse struct {
 
 // VerifyRequest verifies a signature with the public key from the replicated state.
 type VerifyRequest struct {
-	// Key is NAME@VERSION, or NAME for any enabled version.
+	// Key is NAME@VERSION, or NAME for any enabled version. If none of those made the signature, and the newest version
+	// is not enabled, the request fails with the code "wrong_state".
 	Key string `json:"key"`
 	// Input is the digest, or the whole message for Ed25519.
 	Input []byte `json:"input"`

@@ -122,7 +122,7 @@ func (im *importer) noteExposure(name string, v *fsm.Version, target api.KeyVers
 	if v.Weak != "" {
 		im.addNote(name, v.N, "the backup marks this key as weak: replace it")
 	}
-	if v.Encryptions >= fsm.WarnAtEncryptions {
+	if im.backup.EncryptionCount(v.Ref()).Count >= fsm.WarnAtEncryptions {
 		im.addNote(name, v.N, "this version has used much of the 2^32 encryptions that AES-GCM permits, "+
 			"and the count starts again here: encrypt only with a newer version")
 	}

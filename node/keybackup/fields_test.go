@@ -25,19 +25,16 @@ var notInTheRequest = map[string]string{
 
 	"Version.DeleteAfter": deletion, "Version.DeleteWait": deletion, "Version.Before": deletion, "Version.Deleted": deletion,
 
-	"Version.Encryptions": countedAfresh, "Version.EncryptedAt": countedAfresh,
-
 	"Version.Former": "the blob under the cluster's DKEK is chosen: see TestImportOfABackupFromARekey",
 	"Schedule.Every": "it is set after the last version",
 	"Schedule.Due":   "it follows from the time of the import",
 }
 
 const (
-	ofTheCluster  = "an ID that means something only in its own cluster"
-	origin        = "reported for all versions at once: they count as imported now"
-	fromTheBlob   = "the importing device computes it again"
-	countedAfresh = "each cluster counts its own encryptions; a high count is reported"
-	deletion      = "reported with the state: a pending deletion ends"
+	ofTheCluster = "an ID that means something only in its own cluster"
+	origin       = "reported for all versions at once: they count as imported now"
+	fromTheBlob  = "the importing device computes it again"
+	deletion     = "reported with the state: a pending deletion ends"
 )
 
 // CheckEveryField fails for a new field of a key or version until the import sends it or notes it, or notInTheRequest says why not.

@@ -102,7 +102,8 @@ func errorMappings() []errorMapping {
 				"--device URI (add --so for the SO-PIN), update the node's PIN sources, and start the node"},
 		{hsm.ErrPINBlocked, api.CodePINBlocked, hints.Default(api.CodePINBlocked)},
 		{hsm.ErrDecryption, api.CodeDecryption,
-			"the ciphertext was changed, or belongs to another key, version (NAME@2) or additional data"},
+			"the ciphertext was changed, or belongs to another key or additional data, " +
+				"or to a version that is not enabled or must be specified (NAME@2)"},
 		{hsm.ErrUnsupported, api.CodeUnsupported, "run nodectl device info --node NODE to see what a device supports"},
 		{hsm.ErrBadInput, api.CodeBadRequest, ""},
 		{hsm.ErrTooLarge, api.CodeTooLarge,

@@ -55,10 +55,10 @@ func scheduleWarnings(w *warnings, view *fsm.View, now time.Time, counts *api.Ke
 // with which callers still encrypt.
 func encryptionCountWarning(w *warnings, view *fsm.View, now time.Time) {
 	var versions examples
-	for version := range view.HeavilyUsedVersions() {
-		if key, ok := view.KeyByID(version.Key); ok && keys.StillEncrypts(view, key, version, now) {
+	for count := range view.HighEncryptionCounts() {
+		if key, ok := view.KeyByID(count.Key); ok && keys.StillEncrypts(view, key, count, now) {
 			versions.add(func() string {
-				return fmt.Sprintf("%s@%d (%d%%)", key.Name, version.N, 100*version.Encryptions/fsm.MaxEncryptions)
+				return fmt.Sprintf("%s@%d (%d%%)", key.Name, count.N, 100*count.Count/fsm.MaxEncryptions)
 			})
 		}
 	}

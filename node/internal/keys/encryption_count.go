@@ -17,7 +17,7 @@ import (
 // An AES key version may encrypt at most [fsm.MaxEncryptions] messages. Encryptions are too frequent to commit, and
 // exact counters would need memory for every key and be lost in a crash. Each node therefore samples the encryptions
 // of its own device at random, and commits each sample as [encryptionsPerSample] encryptions. The count is right on
-// average, however the load is spread over nodes, keys and restarts.
+// average, however the load is spread over nodes and keys. A restart loses only the samples that are not committed.
 //
 // At the limit, the count has a standard deviation of 1.6%. That is harmless: the chance of a repeated nonce reaches
 // the 2^-32 that NIST permits only after 41% more encryptions.
@@ -68,8 +68,8 @@ func (c *encryptionCounter) counts() map[fsm.VersionRef]int64 {
 
 // checkLimit returns an error if a version must not encrypt any more. It includes the uncommitted count, so that the
 // limit also applies to a node that has no quorum.
-func (c *encryptionCounter) checkLimit(key *fsm.Key, version *fsm.Version) error {
-	if version.Encryptions+uint64(c.counts()[version.Ref()]) < fsm.MaxEncryptions {
+func (c *encryptionCounter) checkLimit(view *fsm.View, key *fsm.Key, version *fsm.Version) error {
+	if view.EncryptionCount(version.Ref()).Count+uint64(c.counts()[version.Ref()]) < fsm.MaxEncryptions {
 		return nil
 	}
 	remedy := "run nodectl key rotate " + key.Name
@@ -91,20 +91,24 @@ func (k *Keys) commitEncryptions(ctx context.Context) {
 		proposeCtx, cancel := local.WithProposeTimeout(ctx)
 		_, err := k.node.ProposeAsSelf(proposeCtx, &fsm.KeyEncrypted{Version: ref, Count: uint64(count)})
 		cancel()
-		if err != nil && !errors.Is(err, fsm.NotFound) { // a restore may have dropped the version
+		if err != nil && !errors.Is(err, fsm.NotFound) { // the version may be destroyed, or lost in a restore
 			return
 		}
 		k.encryptions.add(ref, -count)
 	}
 }
 
-// StillEncrypts reports whether callers encrypt with a version of key: either it is the newest, or encryptions were
-// counted in the last day, and after the callers have had time to notice the latest rotation.
-func StillEncrypts(view *fsm.View, key *fsm.Key, version *fsm.Version, now time.Time) bool {
+// StillEncrypts reports whether callers encrypt with the version of key that has the given count. That version must be
+// enabled. Unless it is the newest, it must have been counted in the last day, and after the callers have had time to
+// notice the latest rotation.
+func StillEncrypts(view *fsm.View, key *fsm.Key, count *fsm.EncryptionCount, now time.Time) bool {
+	if version, ok := view.Version(key.ID, count.N); !ok || version.State != fsm.Enabled {
+		return false
+	}
 	newest, ok := view.Version(key.ID, key.Newest)
-	if !ok || version.N == newest.N {
+	if !ok || count.N == newest.N {
 		return true
 	}
-	countedAt := time.UnixMilli(version.EncryptedAt)
+	countedAt := time.UnixMilli(count.CountedAt)
 	return countedAt.Sub(time.UnixMilli(newest.Created)) > RotationGracePeriod && now.Sub(countedAt) < 24*time.Hour
 }

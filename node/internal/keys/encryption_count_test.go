@@ -22,9 +22,9 @@ func TestSampledEncryptionsEstimateTheCount(t *testing.T) {
 // BenchmarkCountEncryption measures all the work that counting adds to one encryption.
 func BenchmarkCountEncryption(b *testing.B) {
 	var counter encryptionCounter
-	key, version := &fsm.Key{Newest: 1}, &fsm.Version{N: 1}
+	view, key, version := fsm.New().State(), &fsm.Key{Newest: 1}, &fsm.Version{N: 1}
 	for b.Loop() {
-		if err := counter.checkLimit(key, version); err != nil {
+		if err := counter.checkLimit(view, key, version); err != nil {
 			b.Fatal(err)
 		}
 		counter.sample(version.Ref())

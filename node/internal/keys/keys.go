@@ -180,7 +180,7 @@ type VersionDetails struct {
 	Mark     string        // the tag with which it was disabled, if any; see Keys.SetDisabledWithMark
 	Older    bool          // whoever has an earlier DKEK may be able to obtain the key
 
-	Encryptions uint64 // see [fsm.Version.Encryptions]
+	Encryptions uint64 // see [fsm.EncryptionCount]
 }
 
 // RequestID identifies a change, so that a retry does not apply the change twice.
@@ -330,7 +330,7 @@ func describeVersion(view *fsm.View, v *fsm.Version) VersionDetails {
 		Older:    view.IsOlder(v),
 		Adopted:  v.Adopted,
 
-		Encryptions: v.Encryptions,
+		Encryptions: view.EncryptionCount(v.Ref()).Count,
 	}
 	if v.Imported != nil {
 		details.Imported = v.Imported.Source

@@ -290,7 +290,7 @@ func (k *Keys) authoriseInView(view *fsm.View, age time.Duration, caller local.C
 		return nil, result, err
 	}
 	if op.Verb == fsm.Encrypt {
-		if err := k.encryptions.checkLimit(key, version); err != nil {
+		if err := k.encryptions.checkLimit(view, key, version); err != nil {
 			return nil, result, err
 		}
 	}

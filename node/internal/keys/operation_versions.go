@@ -11,7 +11,8 @@ import (
 )
 
 // Under a key's bare name, a caller can decrypt or verify what any enabled version has produced. The node tries the
-// versions from the newest to the oldest. The caller's limits and the audit log count that as one operation.
+// versions from the newest to the oldest. The caller's limits and this node's audit log count that as one operation.
+// A member to which an attempt is forwarded audits that attempt.
 //
 // Only the newest version is used in two cases:
 //
@@ -34,7 +35,7 @@ func (op *Operation) rejectsInput(result OperationResult, err error) bool {
 
 // performWithMatchingVersion performs op. If the caller specifies no version, and the newest does not accept the
 // ciphertext or signature, it tries the older ones. It then catches up with the cluster, and starts over if this node
-// had missed a rotation. If no version accepts the input, the outcome is that of the newest.
+// had missed a rotation. If no version accepts the input, the outcome is that of the newest, unless one was unavailable.
 //
 // trace may be nil. cache lets the items of a batch share one authorisation, and is otherwise nil.
 func (k *Keys) performWithMatchingVersion(ctx context.Context, caller local.Caller, op Operation, number uint64,
@@ -44,7 +45,10 @@ func (k *Keys) performWithMatchingVersion(ctx context.Context, caller local.Call
 	}
 	result, err := k.performWithKnownVersions(ctx, caller, op, trace, cache)
 	if op.rejectsInput(result, err) && k.catchUpAndDetectRotation(ctx, op.Key, result.Version) {
-		return k.performWithKnownVersions(ctx, caller, op, trace, cache)
+		result, err = k.performWithKnownVersions(ctx, caller, op, trace, cache)
+	}
+	if errors.Is(err, hsm.ErrDecryption) {
+		k.recordPendingVersions(caller, &op)
 	}
 	return result, err
 }
@@ -52,34 +56,51 @@ func (k *Keys) performWithMatchingVersion(ctx context.Context, caller local.Call
 // performWithKnownVersions is like [Keys.performWithMatchingVersion], for the versions in this node's state.
 func (k *Keys) performWithKnownVersions(ctx context.Context, caller local.Caller, op Operation,
 	trace *RouteTrace, cache *batchAuthCache) (OperationResult, error) {
-	newestResult, newestErr := k.authoriseAndRoute(ctx, caller, op, noVersion, trace, cache)
+	failure, failureErr := k.authoriseAndRoute(ctx, caller, op, noVersion, trace, cache)
 	if !op.searchesVersions() {
-		return newestResult, newestErr
+		return failure, failureErr
 	}
 	checkLimits := k.checkAllowedHours // the attempt with the newest version was counted
-	if _, notEnabled := errors.AsType[*notEnabledError](newestErr); notEnabled {
+	if _, notEnabled := errors.AsType[*notEnabledError](failureErr); notEnabled {
 		checkLimits = k.checkAndChargeLimits
-	} else if !op.rejectsInput(newestResult, newestErr) {
-		return newestResult, newestErr
+	} else if !op.rejectsInput(failure, failureErr) && !errors.Is(failureErr, local.ErrNotHere) {
+		return failure, failureErr
 	}
 
-	for _, number := range slices.Backward(enabledVersionsBefore(k.node.View(), op.Key, newestResult.Version)) {
+	for _, number := range slices.Backward(enabledVersionsBefore(k.node.View(), op.Key, failure.Version)) {
 		if err := ctx.Err(); err != nil {
 			return OperationResult{}, err
 		}
 		auth, result, err := k.authoriseOrUsePublicKey(ctx, caller, &op, number, checkLimits)
+		checkLimits = k.checkAllowedHours
 		if err == nil && auth != nil { // without auth, op needed only the public key and is complete
 			if auth.rule != nil {
 				break
 			}
 			result, err = k.routeWithStartupRetry(ctx, caller, auth, op, result)
 		}
-		if !op.rejectsInput(result, err) {
+		if errors.Is(err, local.ErrNotHere) {
+			failure, failureErr = result, err // no device has this version, so the input may well be intact
+		} else if !op.rejectsInput(result, err) {
 			return result, err
 		}
-		checkLimits = k.checkAllowedHours
 	}
-	return newestResult, newestErr
+	return failure, failureErr
+}
+
+// recordPendingVersions records a refusal for each version of op's key that is pending deletion. Any of them may have
+// produced a ciphertext that no enabled version decrypts, and the status must warn before it is destroyed.
+func (k *Keys) recordPendingVersions(caller local.Caller, op *Operation) {
+	view := k.node.View()
+	key, ok := view.Key(op.Key)
+	if !ok {
+		return
+	}
+	for version := range view.Versions(key.ID) {
+		if version.State == fsm.Pending {
+			k.LastUses.RecordRefusal(caller, op.Verb, key.Name, version)
+		}
+	}
 }
 
 // enabledVersionsBefore returns the numbers of the named key's enabled versions below end, in ascending order.

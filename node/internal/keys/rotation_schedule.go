@@ -115,14 +115,15 @@ func (k *Keys) rotateDueKeys(ctx context.Context, failedAt map[fsm.KeyID]time.Ti
 // count their turns.
 func (k *Keys) dueKeys(view *fsm.View) iter.Seq2[*fsm.Key, int64] {
 	return func(yield func(*fsm.Key, int64) bool) {
-		for version := range view.HeavilyUsedVersions() {
-			key, ok := view.KeyByID(version.Key)
-			isDue := ok && version.N == key.Newest && view.NeedsRotationByCount(key)
-			if isDue && !yield(key, version.Created) {
+		now := k.node.CurrentLogTime(view)
+		for count := range view.HighEncryptionCounts() {
+			key, ok := view.KeyByID(count.Key)
+			isDue := ok && count.N == key.Newest && view.NeedsRotationByCount(key, now)
+			if isDue && !yield(key, key.Created) { // any fixed time lets the turn pass from member to member
 				return
 			}
 		}
-		for key, schedule := range view.DueRotations(k.node.CurrentLogTime(view)) {
+		for key, schedule := range view.DueRotations(now) {
 			if !yield(key, schedule.Due) {
 				return
 			}
@@ -132,7 +133,7 @@ func (k *Keys) dueKeys(view *fsm.View) iter.Seq2[*fsm.Key, int64] {
 
 // isRotationDue reports whether key needs an automatic rotation, by its number of encryptions or by its schedule.
 func (k *Keys) isRotationDue(view *fsm.View, key *fsm.Key) bool {
-	if view.NeedsRotationByCount(key) {
+	if view.NeedsRotationByCount(key, k.node.CurrentLogTime(view)) {
 		return true
 	}
 	schedule, ok := view.Schedule(key.ID)

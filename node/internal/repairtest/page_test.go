@@ -43,7 +43,8 @@ const recordOutcomes = `
 | schedules | a rotation schedule | kept | kept | kept | kept | ignored | kept |
 | attestations | a device's statement about a key | kept | kept | kept | kept | ignored | kept |
 | removed clients | a removed client | kept | kept | kept | kept | ignored | dropped |
-| inherited | a record from an earlier rebuild | kept | kept | kept | kept | ignored | dropped |`
+| inherited | a record from an earlier rebuild | kept | kept | kept | kept | ignored | dropped |
+| encryptions | the count of a version's encryptions | kept | kept | kept | dropped | ignored | dropped |`
 
 // otherChangeOutcomes continues the page's table of later changes, with the procedures that are not repairs.
 const otherChangeOutcomes = `

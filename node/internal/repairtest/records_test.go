@@ -50,6 +50,8 @@ func (f *fixture) storeRecords() {
 	attestation := hsm.Attestation{Format: hsm.AttestationCVC, Statement: []byte("statement"), Chain: []byte("chain")}
 	version := clustertest.FirstVersion(leader, "root")
 	f.proposeAsMember(version.Material.Maker, fsm.NewKeyAttest(version, attestation))
+	must(leader.CreateKey(ctx, node.KeySpec{Name: "busy", Type: hsm.AES256}))
+	f.proposeAsMember(leader.ID(), &fsm.KeyEncrypted{Version: clustertest.FirstVersion(leader, "busy").Ref(), Count: 1 << 20})
 	f.approve(leader.OpenKeyRule(ctx, "guarded", 1, []string{"operator-0", "operator-1"}, node.CeremonyOptions{}))
 
 	for _, name := range []string{"destroyed", "to-rotate", "to-restrict", "to-disable", "to-delete", "to-undelete", "to-guard"} {
@@ -166,6 +168,9 @@ var probes = map[fsm.Table]probe{
 	}},
 	fsm.TableRemovedClients: {listing: "revoked", isIn: func(_ *fixture, v *fsm.View) bool {
 		return slices.ContainsFunc(v.RemovedClients(), func(c *fsm.RemovedClient) bool { return c.Name == "revoked" })
+	}},
+	fsm.TableEncryptions: {isIn: func(_ *fixture, v *fsm.View) bool {
+		return v.EncryptionCount(fsm.VersionRef{Key: keyOf(v, "busy").ID, N: 1}).Count > 0
 	}},
 	fsm.TableInherited: {isIn: func(_ *fixture, v *fsm.View) bool {
 		return slices.Contains(v.RemovedNodeKeys(), inheritedNodeKey)

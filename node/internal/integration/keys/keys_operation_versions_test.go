@@ -5,10 +5,12 @@ import (
 	"crypto/rsa"
 	"crypto/sha256"
 	"errors"
+	"strings"
 	"testing"
 	"testing/synctest"
 
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -40,6 +42,14 @@ func TestABareNameDecryptsWithAnyEnabledVersion(t *testing.T) {
 		clustertest.Must(t, errors.Join(decrypt("k", 1), decrypt("k", 2), decrypt("k", 3)))
 		wantErrorWith(t, decrypt("k@3", 1), "decryption failed")
 
+		// An unavailable version does not end the search, and is not reported as a damaged ciphertext.
+		m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpOpen, Err: hsm.ErrUnsupported, Times: 1})
+		clustertest.Must(t, decrypt("k", 1))
+		m.Device.Plan(hsmtest.Plan{Op: hsmtest.OpOpen, Err: hsm.ErrUnsupported, Times: 1})
+		if err := decrypt("k", 3); errors.Is(err, &api.Error{Code: api.CodeDecryption}) {
+			t.Errorf("with version 3 unavailable: %v", err)
+		}
+
 		batch, err := app.KeyDecrypt(ctx, api.DecryptRequest{Key: "k", Items: items})
 		clustertest.Must(t, err)
 		for i := range items {
@@ -54,8 +64,15 @@ func TestABareNameDecryptsWithAnyEnabledVersion(t *testing.T) {
 		wantErrorWith(t, decrypt("k", 3), "k@3 is disabled")
 		clustertest.Must(t, decrypt("k", 1))
 
-		// The approvers of a rule sign one version, so no other may be used.
+		// The caller may still need a deleted version.
 		clustertest.Call(f.Cluster, m, api.KeyEnable, api.KeyRequest{Key: "k@3"}, nil)
+		clustertest.Call(f.Cluster, m, api.KeyDelete, api.KeyDeleteRequest{Key: "k@2"}, nil)
+		wantErrorWith(t, decrypt("k", 2), "decryption failed")
+		if _, warning := clustertest.StatusOn(f.Cluster, m, api.TopicDeletedInUse); !strings.Contains(warning, "k@2") {
+			t.Errorf("the status warns %q", warning)
+		}
+
+		// The approvers of a rule sign one version, so no other may be used.
 		rule, err := m.OpenKeyRule(ctx, "k", 1, nil, node.CeremonyOptions{})
 		clustertest.Must(t, err)
 		f.Approve(rule.ID, 1)
