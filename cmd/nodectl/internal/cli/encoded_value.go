@@ -52,6 +52,9 @@ func (a *App) ReadCiphertext(ctx context.Context, path string) (ciphertext []byt
 	const maxFileSize = 5 * api.MaxCiphertext
 	content, err := a.ReadInput(ctx, path, maxFileSize,
 		"specify a file written by nodectl key encrypt, whose output is never this large")
+	if bytes.Contains(content, []byte(":WithContext1")) {
+		return nil, 0, fmt.Errorf("%s is bound to a context, so only Vault's Transit API decrypts it", path)
+	}
 	ciphertext, version = DecodeValue(content)
 	return ciphertext, version, err
 }

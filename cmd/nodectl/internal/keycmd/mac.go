@@ -27,7 +27,8 @@ computes a CMAC. An HMAC key uses the hash that matches its size, unless you pas
 
 With --verify, the command prints no MAC. It exits 0 if the specified MAC is correct, and
 1 otherwise. Verifying a MAC requires the same permission as computing one. If you may
-also list the key, and it has no approval rule, NAME stands for any enabled version.`,
+also list the key, and it has no approval rule, NAME stands for any enabled version.
+Each version that is tried counts as one operation.`,
 		Example: `  nodectl key mac tags --in message
   nodectl key mac hooks@2 --in body.json --verify "$signature"`,
 		RunE: func(c *cobra.Command, args []string) (err error) {
@@ -41,6 +42,9 @@ also list the key, and it has no approval rule, NAME stands for any enabled vers
 			expected, err := hex.DecodeString(expectedHex)
 			if verify && (err != nil || len(expected) == 0) {
 				return cli.UsageErrorf("--verify must be a MAC in hexadecimal")
+			}
+			if verify && cli.HasNoWait(c) {
+				return cli.UsageErrorf("--verify cannot be combined with --no-wait, which exits 0 without a result")
 			}
 
 			request.Key = args[0]
@@ -98,13 +102,14 @@ func verifyMAC(ctx context.Context, s *cli.Session, request api.MACRequest, expe
 		return err
 	}
 
-	hint := "check whether the MAC was computed with another key version (NAME@1) or for another file"
+	hint := "check the file, and that the version that computed the MAC is enabled"
+	if len(candidates) == 1 {
+		ref = cli.WithVersion(ref, newest.Version)
+		hint = "check whether the MAC was computed with another key version (NAME@1) or for another file"
+	}
 	if len(expected) != len(newest.MAC) {
 		hint = fmt.Sprintf("the MAC has %d bytes instead of %d: it is truncated, or was computed with another --hash",
 			len(expected), len(newest.MAC))
-	}
-	if len(candidates) == 1 {
-		ref = cli.WithVersion(ref, newest.Version)
 	}
 	return cli.WithHint(hint, fmt.Errorf("the MAC does not verify under %s", describeCandidates(ref)))
 }

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"crypto"
-	"crypto/rsa"
 	"errors"
 	"fmt"
 	"io"
@@ -16,7 +15,6 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/hsm"
-	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 	"github.com/keycustodian/keycustodian/internal/keys/signature"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -27,9 +25,9 @@ func keyVerify(a *cli.App) *cobra.Command {
 	c := &cobra.Command{
 		Use:   "verify NAME (--in FILE | --digest HEX) --sig SIG",
 		Short: "verify a signature locally, with the public key",
-		Long: `Verifies a signature with the public key of any enabled version, or of NAME@VERSION.
-SIG may be in the format of nodectl key sign, openssl or JWS, and may be encoded in
-base64 or hexadecimal. The command exits 0 if the signature is valid, and 1
+		Long: `Verifies a signature with the public key of any enabled version, or of NAME@VERSION
+in any state. SIG may be in the format of nodectl key sign, openssl or JWS, and may be
+encoded in base64 or hexadecimal. The command exits 0 if the signature is valid, and 1
 otherwise. With -o json, the field "valid" is true or false.`,
 		Example: `  nodectl key verify tables-2026 --in release.tar --sig release.sig`,
 		Args:    cobra.ExactArgs(1),
@@ -94,6 +92,9 @@ func verifySignature(ctx context.Context, s *cli.Session, ref string, input sign
 	valid := found && (signer.State == api.VersionEnabled || !isBareName)
 	if valid {
 		s.App.Infof("good signature by %s@%d", key.Name, signer.Number)
+		if signer.State != api.VersionEnabled {
+			s.App.Infof("note: that version is %s", signer.State)
+		}
 	}
 	if err := printValidity(s.App, key.Name, cmp.Or(signer.Number, selected.Number), valid); err != nil || valid {
 		return err
@@ -112,7 +113,7 @@ func verifySignature(ctx context.Context, s *cli.Session, ref string, input sign
 		return err
 	}
 	hint := "check whether the signature was made with another key or for another file"
-	if flags := suggestVerifyFlags(ctx, input, public, sig); flags != "" {
+	if flags := suggestVerifyFlags(ctx, input, hsm.KeyType(key.Type), candidates, sig); flags != "" {
 		hint = "the signature is valid with " + flags
 	}
 	return cli.WithHint(hint, fmt.Errorf("the signature does not verify under %s", describeCandidates(ref)))
@@ -151,25 +152,30 @@ const maxSignatureFileSize = 32 << 10
 
 // suggestVerifyFlags tries each hash and scheme, and returns the flags with which the signature verifies, or "" if
 // there are none. It has to read the input again, so it also returns "" if --in is not a regular file.
-func suggestVerifyFlags(ctx context.Context, input signInput, public crypto.PublicKey, sigData []byte) string {
+func suggestVerifyFlags(
+	ctx context.Context, input signInput, keyType hsm.KeyType, versions []api.KeyVersion, sig []byte,
+) string {
 	info, err := os.Stat(input.path)
 	isFile := input.path != "-" && err == nil && info.Mode().IsRegular()
 	canReread := input.digestHex != "" || isFile
-	if !canReread || keytype.FromPublicKey(public).SignsMessages() {
+	if !canReread || keyType.SignsMessages() {
 		return ""
 	}
 
-	_, isRSA := public.(*rsa.PublicKey)
+	isRSA := keyType.Family() == hsm.FamilyRSA
 	for _, hash := range []string{api.SHA256, api.SHA384, api.SHA512, api.SHA1, api.MD5} {
 		candidate := signInput{path: input.path, digestHex: input.digestHex, hash: hash}
-		// Any key type that signs digests would do here, and the App is needed only for stdin.
-		data, _, err := readSignInput(ctx, nil, &candidate, hsm.RSA2048)
+		data, _, err := readSignInput(ctx, nil /* needed only for stdin */, &candidate, keyType)
 		if err != nil {
 			continue
 		}
 		h, _ := ParseHash(hash)
 		for _, pss := range []bool{false, true} {
-			if (pss && !isRSA) || !signature.Verify(public, data, sigData, h, pss) {
+			if pss && !isRSA {
+				continue
+			}
+			verifies := func(public crypto.PublicKey) bool { return signature.Verify(public, data, sig, h, pss) }
+			if _, found := findSigner(versions, verifies); !found {
 				continue
 			}
 			flags := "--hash " + hash

@@ -23,7 +23,7 @@ func warnIfSingleClient(a *cli.App, name string, clients []string) {
 }
 
 // warnIfUnusable warns if none of the clients to which a key is restricted exists, or if the newest version is
-// deleted, so that operations must specify a version. It prints nothing if all versions are deleted.
+// deleted, so that encryption and signing must specify a version. It prints nothing if all versions are deleted.
 func warnIfUnusable(a *cli.App, key api.Key) {
 	if !slices.ContainsFunc(key.Versions, describe.IsLiveVersion) {
 		return
@@ -34,8 +34,8 @@ func warnIfUnusable(a *cli.App, key api.Key) {
 			"run nodectl key set %[1]s --client CLIENT", key.Name)
 	}
 	if !describe.IsLiveVersion(key.Versions[len(key.Versions)-1]) {
-		a.Infof("warning: the newest version of %s is deleted, so key operations must specify an older version "+
-			"until you run nodectl key rotate %[1]s", key.Name)
+		a.Infof("warning: the newest version of %s is deleted, so to encrypt or sign you must specify an "+
+			"older version until you run nodectl key rotate %[1]s", key.Name)
 	}
 }
 
@@ -96,6 +96,6 @@ func describeVersionDeletion(ref string, key api.Key, number uint64) string {
 	if uint32(number) != key.Newest {
 		return ""
 	}
-	return fmt.Sprintf("%s is the newest version: operations with %s that specify no version will fail, and "+
+	return fmt.Sprintf("%s is the newest version: %s will not encrypt or sign unless a version is specified, and "+
 		"scheduled rotation will stop. To avoid that, rotate first: nodectl key rotate %[2]s", ref, key.Name)
 }
