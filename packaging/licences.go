@@ -35,6 +35,7 @@ var allowedLicences = []string{ownLicence, "BSD-1-Clause", "BSD-2-Clause", "BSD-
 var reviewedHashes = []string{
 	"a9acefe76ede3dc382f2b449f968571f796a3bedc8eb0ef53dd4ef41083f3fd3", // sean-/seed: includes code from Go
 	"d18f6323b71b0b768bb5e9616e36da390fbd39369a81807cca352de4e4e6aa0b", // yaml: which files have which licence
+	"75e1ca97a84a9da6051dee0114333388216f2c4a5a028296b882ff3d57274735", // blackfriday: a preface names the licence
 }
 
 var (
