@@ -82,10 +82,10 @@ func (r *Report) addNote(format string, args ...any) {
 // format is unsupported counts as a problem, because it may hide a modified record.
 func (v *Verifier) Read(name string, file io.Reader) error {
 	v.files = append(v.files, name)
-	var hasRecords, hasOtherLines, hasBinary, startsBinary bool
+	var hasRecords, hasOtherLines, hasBinary bool
 	err := forEachLine(file, func(number int, line []byte) {
 		// Compression can leave some records legible, so records alone do not show that the whole file was read.
-		startsBinary = startsBinary || (number == 1 && isBinary(line))
+		hasBinary = hasBinary || isBinary(line)
 		pos, records := position{file: int32(len(v.files) - 1), line: uint32(number)}, 0
 		for record := range ParseLine(line) {
 			records++
@@ -96,7 +96,7 @@ func (v *Verifier) Read(name string, file io.Reader) error {
 			return
 		}
 		v.report.OtherLines++
-		hasOtherLines, hasBinary = true, hasBinary || isBinary(line)
+		hasOtherLines = true
 		if bytes.Contains(line, []byte(`"`+Format+`"`)) {
 			v.report.addNote("%s has an incomplete record, which was ignored; a crash or a full disk can cause this",
 				v.location(pos))
@@ -105,10 +105,10 @@ func (v *Verifier) Read(name string, file io.Reader) error {
 	switch {
 	case err != nil:
 		return err
-	case startsBinary || (hasBinary && !hasRecords):
-		v.report.addProblem("%s is not text, so it was not checked: decompress or decrypt it first", name)
+	case hasBinary && hasRecords:
+		v.report.addProblem("%s is partly not text, so it was not checked in full: unpack it first", name)
 	case hasBinary:
-		v.report.addNote("%s has binary data, which was ignored; if it is an archive, unpack it first", name)
+		v.report.addProblem("%s is not text, so it was not checked: decompress or decrypt it first", name)
 	case hasOtherLines && !hasRecords:
 		v.report.addNote("%s has no audit record, so all its lines were ignored", name)
 	}
@@ -118,7 +118,11 @@ func (v *Verifier) Read(name string, file io.Reader) error {
 // isBinary reports whether line resembles compressed or encrypted data. Text in a legacy encoding does not, and neither
 // do the zeros that a crash can leave.
 func isBinary(line []byte) bool {
-	return !utf8.Valid(line) && slices.ContainsFunc(line, func(c byte) bool { return c < '\t' })
+	if utf8.Valid(line) {
+		return false
+	}
+	hasZeros := bytes.Contains(line, make([]byte, 8))
+	return slices.ContainsFunc(line, func(c byte) bool { return c < '\t' && (c != 0 || !hasZeros) })
 }
 
 // position identifies a line in one of the files.

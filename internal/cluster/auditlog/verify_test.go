@@ -246,15 +246,17 @@ func TestAFileThatWasNotReadIsNamed(t *testing.T) {
 		return b.String()
 	}
 	records := text(changes(nil, "", creates(3)...))
+	padding := strings.Repeat("\x00", 100)
 	for _, content := range []string{
+		"a.log" + padding + records + padding + "b.log.gz" + padding + gzipped(records) + padding, // as in a tar file
 		"\xfd7zXZ\x00", "\x28\xb5\x2f\xfd\x04\x58" + records, gzipped(gzipped(records)), "\x04\x22\x4d\x18\xa7\x01",
 	} {
 		if r := verify(t, Expectations{}, records, content); r.ProblemCount != 1 || !strings.Contains(r.Problems[0], "not text") {
 			t.Errorf("%.8q: %q", content, r.Problems)
 		}
 	}
-	if r := verify(t, Expectations{}, records+"\xfd7zXZ\x00"); !strings.Contains(strings.Join(r.Notes, "\n"), "has binary data") {
-		t.Errorf("binary data after the records: %+v", r)
+	if r := verify(t, Expectations{}, records+"J\xc3"+padding+"\n"); r.ProblemCount != 0 {
+		t.Errorf("zeros after a crash: %q", r.Problems)
 	}
 	for _, content := range []string{"sshd: J\xf6rg logged in\n", strings.Repeat("\x00", 100)} {
 		r := verify(t, Expectations{}, records, content, "")
