@@ -69,7 +69,7 @@ func TestOnlyAWrongPassphraseIsCalledWrong(t *testing.T) {
 		encrypt(t, plainKey, identity.Recipient()): "not encrypted with a passphrase",
 		intact + intact: "several",
 		intact[:100]:    "damaged",
-		"> " + strings.ReplaceAll(intact, "\n", "\n> "): "in front of BEGIN",
+		"> " + strings.ReplaceAll(intact, "\n", "\n> "): "text before it",
 	}
 	block, _ := pem.Decode([]byte(intact))
 	for length := range len(block.Bytes) {

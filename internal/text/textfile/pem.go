@@ -21,8 +21,8 @@ type PEM struct {
 const beginMarker = "-----BEGIN "
 
 // Blocks parses a PEM file after [TrimLines]. An END line needs no line ending, as when files without a final newline
-// are concatenated. Blocks takes ownership of content. It never skips a block: if one is damaged or truncated, it
-// returns an error with the line number.
+// are concatenated. Blocks takes ownership of content. If a block is damaged, truncated or quoted, it returns an error
+// with the line number. It skips only a block that is commented out with #.
 func Blocks(content []byte) (PEM, error) {
 	// A file is decoded in one encoding, so any block in another would look like the text around the blocks.
 	firstNUL := bytes.IndexByte(bytes.TrimRight(content, "\x00"), 0)
@@ -31,6 +31,18 @@ func Blocks(content []byte) (PEM, error) {
 		return PEM{}, fmt.Errorf("line %d: the file mixes UTF-8 with UTF-16 or binary data: save it all as UTF-8", line)
 	}
 	text := TrimLines(content)
+	for _, found := range beginLike.FindAllIndex(text, -1) {
+		// A BEGIN line may directly follow an END line.
+		line := text[found[0]:found[1]]
+		if bytes.HasPrefix(line, []byte("-----END ")) {
+			_, line, _ = bytes.Cut(line[len("-----END "):], []byte("-----"))
+		}
+		if !bytes.HasPrefix(bytes.TrimLeftFunc(line, isBlank), []byte(beginMarker)) {
+			return PEM{}, fmt.Errorf("line %d: the PEM block's BEGIN line is damaged: "+
+				"remove any text before it, and retype its dashes and spaces",
+				1+bytes.Count(text[:found[0]], []byte("\n")))
+		}
+	}
 	start := indexBeginLine(text)
 	if start < 0 {
 		return PEM{Before: text}, nil
@@ -54,6 +66,9 @@ func Blocks(content []byte) (PEM, error) {
 	file.After = bytes.TrimSpace(rest)
 	return file, nil
 }
+
+// beginLike matches a line that resembles a BEGIN line, even after a mail program has changed it, but no comment.
+var beginLike = regexp.MustCompile(`(?m)^(?:[^#\n].*)?(?:--|[\x{2010}-\x{2015}]-?)BEGIN[^\w\n].*`)
 
 // endLine matches the END line of a block, up to its closing dashes.
 var endLine = regexp.MustCompile(`\n-----END .*?-----`)

@@ -9,7 +9,6 @@ import (
 	"bytes"
 	"io"
 	"unicode"
-	"unicode/utf8"
 
 	encodings "golang.org/x/text/encoding/unicode"
 	"golang.org/x/text/transform"
@@ -18,17 +17,26 @@ import (
 func newDecoder() transform.Transformer { return encodings.BOMOverride(transform.Nop) }
 
 // Plain converts content from the encoding that its byte-order mark specifies to UTF-8, and removes the mark. It takes
-// ownership of content, which may be secret: either the result is content, or content has been wiped.
+// ownership of content, which may be secret. The result is a part of content if it fits, as PEM always does, so wiping
+// content wipes it too. Otherwise content has been wiped.
+//
+// UTF-16 to which a PEM block in UTF-8 was appended is not converted, so that [Blocks] can report it.
 func Plain(content []byte) []byte {
-	if len(content) == 0 || content[0] < utf8.RuneSelf {
-		return content // no mark starts with an ASCII character, so the API's requests need not be copied
+	isUTF16 := bytes.HasPrefix(content, []byte("\xFF\xFE")) || bytes.HasPrefix(content, []byte("\xFE\xFF"))
+	if !isUTF16 || bytes.Contains(content, []byte(beginMarker)) {
+		return bytes.TrimPrefix(content, []byte("\uFEFF"))
 	}
-	defer clear(content)
-	// transform.Bytes would leave unwiped copies as its buffer grows. Two bytes become at most three, as does an odd
-	// last byte, and a short buffer is the decoder's only error.
-	text := make([]byte, 3*(len(content)/2+1))
-	n, _, _ := newDecoder().Transform(text, content, true /* atEOF */)
-	return text[:n]
+	// transform.Bytes would leave unwiped copies as its buffer grows. Two bytes become at most three, and a short
+	// buffer is the decoder's only error.
+	text, even := make([]byte, 3*(len(content)/2+1)), len(content)&^1
+	n, _, _ := newDecoder().Transform(text, content[:even], true /* atEOF */)
+	text = append(text[:n], content[even:]...) // an odd last byte is typically a newline that a shell has appended
+	clear(content)
+	if len(text) > len(content) {
+		return text
+	}
+	defer clear(text)
+	return content[:copy(content, text)]
 }
 
 // NewReader is like [Plain] for a stream. It does not wipe its buffers.

@@ -28,11 +28,21 @@ func TestPlain(t *testing.T) {
 
 func TestPlainWipesWhatItConverts(t *testing.T) {
 	content := []byte("\xFF\xFE" + strings.Repeat("\xAC\x20", 99) + "\n") // the longest result for its size
-	if got := textfile.Plain(content); string(got) != strings.Repeat("€", 99)+"\uFFFD" {
+	if got := textfile.Plain(content); string(got) != strings.Repeat("€", 99)+"\n" {
 		t.Errorf("got %q", got)
 	}
 	if !bytes.Equal(content, make([]byte, len(content))) {
 		t.Errorf("%q is left", content)
+	}
+}
+
+func TestWipingTheInputWipesTheText(t *testing.T) {
+	for _, saved := range []string{"\uFEFFkey", "\xFF\xFEk\x00e\x00y\x00", "\xC2\xA0key"} {
+		content := []byte(saved)
+		text := textfile.Plain(content)
+		if clear(content); bytes.Contains(text, []byte("key")) {
+			t.Errorf("%q was copied", saved)
+		}
 	}
 }
 
@@ -80,10 +90,16 @@ func TestDamagedBlock(t *testing.T) {
 		"cut off": whole[:60], "second one cut off": whole + whole[:60], "first one damaged": strings.Replace(whole, "AAAA", "A?AA", 1) + whole,
 		"first one without its end": whole[:90] + "\n" + whole,
 		"first one in UTF-16":       string(textfiletest.Variants(whole)["PowerShell"]) + whole,
+		"quoted":                    whole + "> " + strings.ReplaceAll(whole, "\n", "\n> "),
+		"after a zero-width space":  "\u200B" + whole,
+		"after text":                strings.TrimSpace(whole) + "key: " + whole,
+		"no-break space":            whole + strings.Replace(whole, " ", "\u00A0", 1),
+		"em dashes":                 strings.ReplaceAll(whole, "-----", "\u2014\u2014-") + whole,
+		"only em dashes":            strings.ReplaceAll(whole, "-----", "\u2014"),
 		"joined, then cut off":      strings.TrimSpace(whole) + whole[:60],
 		"second one in UTF-16":      whole + "\xFF\xFE" + strings.Join(strings.Split(whole, ""), "\x00") + "\x00",
 	} {
-		if file, err := textfile.Blocks([]byte(text)); err == nil || !strings.Contains(err.Error(), "line ") {
+		if file, err := textfile.Blocks(textfile.Plain([]byte(text))); err == nil || !strings.Contains(err.Error(), "line ") {
 			t.Errorf("%s: %d blocks, %v", name, len(file.Blocks), err)
 		}
 	}

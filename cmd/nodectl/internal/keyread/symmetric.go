@@ -35,7 +35,7 @@ func fromSymmetric(content []byte, o Options) (*File, error) {
 	text := textfile.Plain(bytes.Clone(content))
 	defer secret.Wipe(text)
 	if o.Encoding == "" {
-		// A random key may start with a byte-order mark by chance, so a file of the right length is not converted.
+		// A random key may start with a byte-order mark by chance, so at the right length only UTF-8 counts as text.
 		hasKeySize := len(content) == o.Type.Bits()/8
 		if isText(content) || (!hasKeySize && isText(text)) {
 			return nil, errors.New("the file is text, which could stand for several keys: " +
