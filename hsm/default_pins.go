@@ -5,6 +5,8 @@ import (
 	"crypto/subtle"
 	"errors"
 	"fmt"
+
+	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
 // The default PIN and SO-PIN, which the SmartCard-HSM manuals use to initialise a card. They are publicly known.
@@ -93,6 +95,9 @@ func (g defaultPINGuard) Initialise(ctx context.Context, o InitOptions) error {
 func (g defaultPINGuard) ChangeSOPIN(ctx context.Context, old, new *Secret) error {
 	if isDefaultSOPIN(new) {
 		return g.defaultPINError(ctx, "change SO-PIN", "new SO-PIN")
+	}
+	if secret.Converted(new) != nil && new.Len() != soPINSize {
+		return fmt.Errorf("%w: the new SO-PIN must be UTF-8", ErrBadPINFormat)
 	}
 	if changer, ok := g.Device.(SOPINChanger); ok {
 		return tryNormalisedThenRaw(old, func(old *Secret) error { return changer.ChangeSOPIN(ctx, old, new) })

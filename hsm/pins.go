@@ -94,8 +94,8 @@ func checkUTF8(pin *Secret) (err error) {
 	}
 	pin.With(func(p []byte) {
 		if !secret.IsUTF8(p) {
-			err = fmt.Errorf("%w: the PIN must be UTF-8: save its file as UTF-8, "+
-				"or replace the PIN with nodectl device pin change", ErrBadPINFormat)
+			err = fmt.Errorf("%w: the PIN must be UTF-8: keep its file unchanged, "+
+				"and pass it as the old PIN to nodectl device pin change", ErrBadPINFormat)
 		}
 	})
 	return err
@@ -107,8 +107,11 @@ func checkUTF8(pin *Secret) (err error) {
 // did not, so a PIN that it set can include them. There is no retry if the Source changed nothing, or if
 // the device reports so few remaining tries that another wrong PIN would leave it blocked.
 func tryNormalisedThenRaw(pin *Secret, send func(*Secret) error) error {
-	err := send(pin)
 	originalForms := secret.Alternatives(pin)
+	if converted := secret.Converted(pin); converted != nil {
+		pin, originalForms = converted, []*Secret{pin} // releases up to 0.8.0 set the converted PIN
+	}
+	err := send(pin)
 	if err == nil || len(originalForms) == 0 {
 		return err
 	}

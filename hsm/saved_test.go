@@ -137,3 +137,22 @@ func TestPINThatIsNotUTF8(t *testing.T) {
 		}
 	}
 }
+
+// soToken records the SO-PINs that it is sent, and accepts any.
+type soToken struct {
+	hsm.Device
+	sent []string
+}
+
+func (d *soToken) UnblockPIN(_ context.Context, soPIN, _ *hsm.Secret) error {
+	soPIN.With(func(p []byte) { d.sent = append(d.sent, string(p)) })
+	return nil
+}
+
+func TestSOPINInLatin1CostsNoTry(t *testing.T) {
+	var d soToken
+	err := hsm.RefuseDefaultPINs(&d).UnblockPIN(t.Context(), fromFile(t, "K\xF6lner Dom\n"), text("314159"))
+	if err != nil || len(d.sent) != 1 || d.sent[0] != "Kölner Dom" {
+		t.Errorf("sent %q: %v", d.sent, err)
+	}
+}

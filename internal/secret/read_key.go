@@ -24,6 +24,10 @@ func ReadKey(ctx context.Context, source Source, secretName string) (*Bytes, err
 		text.Wipe()
 		return rawKey, nil
 	}
+	if converted := Converted(text); converted != nil && converted.Len() >= 2*KeySize && text.Len() > KeySize {
+		defer text.Wipe()
+		text = converted.Clone() // digits with a no-break space or a comment in Latin-1
+	}
 
 	switch text.Len() {
 	case KeySize: // raw bytes

@@ -26,6 +26,7 @@ func TestFileSource(t *testing.T) {
 		"byte-order mark":             {"\uFEFF648219\r\n", "648219"},
 		"UTF-16":                      {"\xFF\xFE6\x004\x008\x002\x001\x009\x00\r\x00\n\x00", "648219"},
 		"UTF-16, big endian":          {"\xFE\xFF\x006\x004\x008\x002\x001\x009", "648219"},
+		"UTF-16 and a line end":       {"\xFF\xFE6\x004\x008\x002\x001\x009\x00\n", "648219"},
 		"not ASCII":                   {"\xFF\xFE\xF6\x00\x3D\xD8\x00\xDE\r\x00\n\x00", "ö😀"},
 		"blanks without a width":      {"\u200B648219\u00A0\n", "648219"},
 		"Latin-1 is not guessed":      {"K\xF6lner Dom\r\n", "K\xF6lner Dom"},
@@ -331,4 +332,14 @@ func write(t *testing.T, content string, mode os.FileMode) string {
 		t.Fatal(err)
 	}
 	return path
+}
+
+func TestHexadecimalKeyWithALatin1Space(t *testing.T) {
+	source := func(context.Context) (*secret.Bytes, error) {
+		return fetch(t, "file:"+write(t, strings.Repeat("61", 32)+"\xA0\r\n", 0o600))
+	}
+	key, err := secret.ReadKey(t.Context(), source, "seal")
+	if err != nil || !key.Equal(secret.Take(bytes.Repeat([]byte("a"), 32))) {
+		t.Errorf("wrong key: %v", err)
+	}
 }

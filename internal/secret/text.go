@@ -116,9 +116,22 @@ func IsBlank(text []byte) bool {
 
 // IsUTF8 reports whether text is valid UTF-8 without NULs, which would indicate UTF-16 without a byte-order mark.
 //
-// A [Source] returns other input unconverted. Callers must not set it as a new PIN or passphrase, because typing the
-// same characters would then give another secret.
+// A [Source] returns other input unconverted. As a new PIN or passphrase, it would differ from the same characters
+// typed at a prompt.
 func IsUTF8(text []byte) bool { return utf8.Valid(text) && bytes.IndexByte(text, 0) < 0 }
+
+// Converted returns the alternative that results from reading b as Latin-1, or nil if b is UTF-8 or binary data. It is
+// the first of the [Alternatives], and is what releases up to 0.8.0 used instead of b.
+func Converted(b *Bytes) *Bytes {
+	isUTF8 := func(b *Bytes) (ok bool) {
+		b.With(func(p []byte) { ok = utf8.Valid(p) })
+		return ok
+	}
+	if others := Alternatives(b); len(others) > 0 && !isUTF8(b) && isUTF8(others[0]) {
+		return others[0]
+	}
+	return nil
+}
 
 // Alternatives returns other interpretations of the input from which a [Source] read b, the most
 // likely first. It returns nil if there are none. The alternatives belong to b and are wiped with it.

@@ -69,8 +69,13 @@ func (a *App) SendSecrets(ctx context.Context, route string, response any, input
 			}
 			defer s.Wipe()
 		}
+		alternatives := secret.Alternatives(s)
+		isOldOrSOPIN := i == 0 && !input.IsSealSecret && (len(inputs) > 1 || route == api.SecretSOPIN)
+		if converted := secret.Converted(s); converted != nil && isOldOrSOPIN {
+			s, alternatives = converted, []*secret.Bytes{s} // releases up to 0.8.0 set the converted PIN
+		}
 		s.With(func(p []byte) { bodies = append(bodies, bytes.Clone(p)) })
-		if alternatives := secret.Alternatives(s); i == 0 && len(alternatives) > 0 {
+		if i == 0 && len(alternatives) > 0 {
 			alternatives[0].With(func(p []byte) { fallbacks = append(fallbacks, bytes.Clone(p)) })
 		}
 	}
