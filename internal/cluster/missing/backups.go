@@ -50,7 +50,7 @@ func (c *comparison) collectBackups(evidence Evidence) (files []backupFile, rela
 		}
 		files, related = append(files, file), append(related, file.Cluster)
 	}
-	files = append(files, c.listBackups(evidence.BackupDirs)...)
+	files = append(files, c.listBackups(evidence)...)
 	// Only the first difference about a subject is reported, and it should be the latest change.
 	return sortNewestFirst(files), related
 }
@@ -142,14 +142,17 @@ func (c *comparison) addUnreadable(source string, err error) {
 	c.add("unreadable "+source, Difference{Kind: Unreadable, Source: source, Text: text})
 }
 
-// listBackups returns the signed backups in dirs. Those that are hidden come last, so that a usable copy is
+// listBackups returns the signed backups in the directories. Hidden ones come last, so that a usable copy is
 // compared first. It reports any other file that may be a backup. A directory that does not exist is empty.
-func (c *comparison) listBackups(dirs []string) []backupFile {
+func (c *comparison) listBackups(evidence Evidence) []backupFile {
 	var usable, skipped []backupFile
-	for _, dir := range dirs {
+	for i, dir := range slices.Concat(evidence.BackupDirs, evidence.OtherDirs) {
 		found, skippedFiles := filescan.ReadDir(dir, filescan.Backup, parseHeader)
 		usable = append(usable, found...)
 		for _, s := range skippedFiles {
+			if s.Class == filescan.Opaque && i >= len(evidence.BackupDirs) {
+				continue
+			}
 			if s.Class == filescan.Hidden {
 				skipped = append(skipped, backupFile{s.Path, s.Value.BackupStatement, s.Err})
 			} else if s.Path != dir || !errors.Is(s.Err, fs.ErrNotExist) {
@@ -230,7 +233,7 @@ func scanBackup(
 func LaterOperatorChanges(ctx context.Context, view *fsm.View, dirs []string) (longest []fsm.OperatorSetRecord) {
 	c := newComparison(StateOf("", view))
 	verified := map[series]uint64{} // the highest log index that has been verified
-	for _, file := range sortNewestFirst(c.listBackups(dirs)) {
+	for _, file := range sortNewestFirst(c.listBackups(Evidence{BackupDirs: dirs})) {
 		own := series{file.Cluster, file.Incarnation, file.Node}
 		if file.skipErr != nil || !file.follows(c.state.View) || file.Index <= verified[own] {
 			continue

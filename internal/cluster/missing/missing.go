@@ -42,6 +42,8 @@ type Evidence struct {
 	// member's last one in each incarnation. It ignores those of clusters that no rebuild connects with the state or
 	// with one of Backups.
 	BackupDirs []string
+	// OtherDirs are like BackupDirs, but are not meant for backups, so files in unknown formats are not reported.
+	OtherDirs []string
 
 	ClusterFile *ClusterFile // the user's file for the state's cluster
 	Escrows     []Escrow     // the user's escrow files for that cluster, and for those connected with it by rebuilds

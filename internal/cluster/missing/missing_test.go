@@ -388,6 +388,18 @@ func TestAnUnusableFileIsReportedIfItMayBeNewer(t *testing.T) {
 	})
 }
 
+func TestUnknownFormatsMatterOnlyBesideBackups(t *testing.T) {
+	inSite(t, func(t *testing.T, s *site) {
+		state, dirs := s.stateOf(s.backUp("state.backup")), []string{t.TempDir()}
+		s.must(nil, os.WriteFile(filepath.Join(dirs[0], "a.deb"), bytes.Repeat([]byte{1, 0xFE}, 999), 0o600))
+		beside := missing.Find(t.Context(), state, missing.Evidence{BackupDirs: dirs})
+		elsewhere := missing.Find(t.Context(), state, missing.Evidence{OtherDirs: dirs})
+		if len(beside) != len(elsewhere)+1 {
+			t.Errorf("got %q and %q", beside.Texts(), elsewhere.Texts())
+		}
+	})
+}
+
 func TestOnlyALaterDKEKCallsForARekey(t *testing.T) {
 	inSite(t, func(t *testing.T, s *site) {
 		state := s.stateOf(s.backUp("state.backup"))

@@ -15,6 +15,7 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 )
@@ -29,14 +30,21 @@ type Kind struct {
 // Backup is the kind of a cluster's backups.
 var Backup = Kind{Extension: ".backup", Magic: "KCBACKUP"}
 
-// checksumExtensions end the names of checksums and signatures, which are commonly named after the file they cover.
-var checksumExtensions = []string{".md5", ".sha1", ".sha256", ".sha256sum", ".sha512", ".sig", ".minisig"}
+// ordinaryExtensions end the names of checksums, signatures, keys and escrow files. These are often named after a
+// backup, or are readable only by their owner.
+var ordinaryExtensions = []string{
+	".md5", ".sha1", ".sha256", ".sha256sum", ".sha512", ".sig", ".minisig", ".key", ".pem", ".pub", ".crt", ".escrow",
+}
 
-// matches reports whether a file that failed to parse with err resembles the kind. head is the start of its content.
+// matches reports whether a file that failed to parse with err may be of the kind. head is the start of its content.
 func (k Kind) matches(path string, head []byte, err error) bool {
 	name := strings.ToLower(filepath.Base(path))
-	hasName := strings.Contains(name, k.Extension) && !slices.Contains(checksumExtensions, filepath.Ext(name))
-	return hasName || bytes.HasPrefix(head, []byte(k.Magic)) || errors.Is(err, k.Err)
+	if bytes.HasPrefix(head, []byte(k.Magic)) || errors.Is(err, k.Err) || filepath.Ext(name) == k.Extension {
+		return true
+	}
+	isKeyOrSignature := bytes.HasPrefix(head, []byte("-----BEGIN ")) && !encryptedArmour.Match(head)
+	return (strings.Contains(name, k.Extension) || errors.As(err, new(*fs.PathError))) &&
+		!isKeyOrSignature && !slices.Contains(ordinaryExtensions, filepath.Ext(name))
 }
 
 // headSize is the number of bytes at the start of a file that are inspected. It exceeds the size of any RSA signature
@@ -47,13 +55,24 @@ const headSize = 513
 // DER, programs and printouts.
 var ordinaryPrefixes = []string{"KCESCROW", "\x30\x82", "\x7fELF", "%PDF-"}
 
-// isOpaque reports whether a file that starts with head may be an archive, or may be compressed or encrypted.
-func isOpaque(head []byte) bool {
+var (
+	encryptedArmour = regexp.MustCompile(`^-----BEGIN (AGE ENCRYPTED|PGP MESSAGE|CMS)`)
+	base64Text      = regexp.MustCompile(`^[A-Za-z0-9+/\r\n]+$`)
+	ordinaryType    = regexp.MustCompile(`^(text/|image/png|image/jpeg)`) // a tar file can pass for other media
+	// ordinaryHidden matches the names of the hidden files of macOS, Vim and this program.
+	ordinaryHidden = regexp.MustCompile(`^\.(_|DS_Store$|keycustodian|.*\.(sw.|new)$)`)
+)
+
+// isOpaque reports whether a file that starts with head may be an archive, or may be compressed, encrypted or encoded.
+func isOpaque(name string, head []byte) bool {
 	hasPrefix := func(prefix string) bool { return bytes.HasPrefix(head, []byte(prefix)) }
-	if len(head) < headSize || slices.ContainsFunc(ordinaryPrefixes, hasPrefix) {
+	switch {
+	case len(head) < headSize || slices.ContainsFunc(ordinaryPrefixes, hasPrefix) || ordinaryHidden.MatchString(name):
 		return false
+	case encryptedArmour.Match(head) || base64Text.Match(head):
+		return !slices.Contains(ordinaryExtensions, filepath.Ext(name))
 	}
-	return strings.HasPrefix(http.DetectContentType(head), "application/") // neither text nor an image
+	return !ordinaryType.MatchString(http.DetectContentType(head))
 }
 
 // A Class states why a file was [Skipped].
@@ -61,7 +80,7 @@ type Class int
 
 const (
 	Suspect Class = iota // it cannot be read, or it resembles a file of the kind but cannot be parsed
-	Opaque               // it is binary data in an unknown format, and so may contain anything
+	Opaque               // it is binary or encoded data, and so may contain anything
 	Hidden               // it was parsed, but is hidden, so it may still be being written
 )
 
@@ -93,14 +112,15 @@ func ReadDir[T any](
 		case isHidden && err == nil:
 			err = fmt.Errorf("%s is hidden, and may be incomplete: to use it, specify that file", path)
 			skipped = append(skipped, Skipped[T]{path, Hidden, err, value})
-		case isHidden:
+		case isHidden && (bytes.HasPrefix(head, []byte(kind.Magic)) || bytes.HasPrefix(head, []byte{0})):
+			// The file is still being written, or a crash interrupted that.
 		case err == nil:
 			found = append(found, value)
 		case errors.Is(err, fs.ErrNotExist) && entry.Type().IsRegular():
 			// The file was deleted after the directory was listed, which is not an error.
-		case kind.matches(path, head, err), errors.As(err, new(*fs.PathError)):
+		case !isHidden && kind.matches(path, head, err):
 			skipped = append(skipped, Skipped[T]{Path: path, Class: Suspect, Err: err})
-		case isOpaque(head):
+		case isOpaque(entry.Name(), head):
 			skipped = append(skipped, Skipped[T]{Path: path, Class: Opaque, Err: err})
 		}
 	}

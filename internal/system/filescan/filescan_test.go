@@ -50,6 +50,16 @@ func TestFilesAreClassified(t *testing.T) {
 		"download":        {valid[:10], []Class{Suspect}},
 		"renamed":         {"\x1f\x8b\x08" + binary, []Class{Opaque}},
 		"all.tar":         {"a" + strings.Repeat("\x00", 511) + valid, []Class{Opaque}},
+		"x.backup.pem":    {"key", nil},
+		"x.backup.pub":    {"ssh-ed25519 AAAA", nil},
+		"x.backup.asc":    {"-----BEGIN PGP SIGNATURE-----", nil},
+		".a.backup.Ab34":  {"KCBACKUP" + binary, nil},
+		"rsa.sig":         {strings.Repeat("Ab", headSize), nil},
+		"y.backup.asc":    {"-----BEGIN PGP MESSAGE-----", []Class{Suspect}},
+		"all.tar.age":     {"-----BEGIN AGE ENCRYPTED FILE-----\n" + strings.Repeat("Ab", headSize), []Class{Opaque}},
+		"new.b64":         {strings.Repeat("S0NC\n", headSize), []Class{Opaque}},
+		"bmw.tar":         {"BMW" + strings.Repeat("\x00", 509) + valid, []Class{Opaque}},
+		".new.gz":         {"\x1f\x8b\x08" + binary, []Class{Opaque}},
 		"encrypted":       {binary, []Class{Opaque}},
 	} {
 		dir := t.TempDir()
@@ -78,5 +88,18 @@ func TestReadDirIgnoresAPrunedFileButNotABrokenLink(t *testing.T) {
 	found, skipped := ReadDir(".", Backup, prune)
 	if len(found) != 1 || len(skipped) != 1 || skipped[0].Path != "latest" || !errors.Is(skipped[0].Err, fs.ErrNotExist) {
 		t.Errorf("got %q, %v", found, skipped)
+	}
+}
+
+func TestUnreadableKeysAreOrdinary(t *testing.T) {
+	t.Chdir(t.TempDir())
+	for _, name := range []string{"bob.key", "bob.pem", "bob.escrow", "download"} {
+		must(t, os.WriteFile(name, nil, 0o600))
+	}
+	deny := func(path string, _ io.Reader) (string, error) {
+		return "", &fs.PathError{Op: "open", Path: path, Err: fs.ErrPermission}
+	}
+	if _, skipped := ReadDir(".", Backup, deny); len(skipped) != 1 || skipped[0].Path != "download" {
+		t.Errorf("got %v", skipped)
 	}
 }

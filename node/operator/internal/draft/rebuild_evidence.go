@@ -38,7 +38,8 @@ func (dr *Drafter) findMissing(
 
 	defer dr.StartProgress("comparing the backup with your other files")()
 	return missing.Find(ctx, state, missing.Evidence{
-		BackupDirs:  dirs,
+		BackupDirs:  dirs[:1],
+		OtherDirs:   dirs[1:],
 		ClusterFile: trust.Evidence(r.formerFile),
 		Escrows:     escrowfile.Evidence(r.backup.Cluster.String(), dirs...),
 	})
