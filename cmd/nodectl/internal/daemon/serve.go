@@ -52,6 +52,7 @@ func Serve(ctx context.Context, a *cli.App, cfg *settings.Config, start Opener) 
 	}
 	logWriter.Logger = logger // reports the lines that a full buffer dropped
 	a.Err = logWriter         // printing the final error must not block either
+	defer func() { a.Err = service.NewErrorWriter(logWriter) }()
 
 	notify := func(state string) { NotifyOrWarn(logger, state) } // notifies systemd
 

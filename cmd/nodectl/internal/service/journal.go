@@ -33,3 +33,21 @@ func NewTextHandler(w io.Writer, options slog.HandlerOptions) slog.Handler {
 	}
 	return slog.NewTextHandler(w, &options)
 }
+
+// NewErrorWriter returns a writer for a service's final error. w must lead to stderr. If that is systemd's journal,
+// each write begins with the priority of an error.
+func NewErrorWriter(w io.Writer) io.Writer {
+	if isJournal, _ := journal.StderrIsJournalStream(); !isJournal {
+		return w
+	}
+	return errorWriter{w}
+}
+
+type errorWriter struct{ out io.Writer }
+
+func (w errorWriter) Write(line []byte) (int, error) {
+	if _, err := w.out.Write(append([]byte(priorityPrefixes[slog.LevelError]), line...)); err != nil {
+		return 0, err
+	}
+	return len(line), nil
+}

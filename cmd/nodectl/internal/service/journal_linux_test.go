@@ -23,5 +23,10 @@ func TestOnlyTheJournalGetsPriorities(t *testing.T) {
 		if !strings.HasPrefix(out.String(), want) {
 			t.Errorf("JOURNAL_STREAM=%s: the log has %q, want %q", stream, &out, want)
 		}
+		out.Reset()
+		fmt.Fprint(NewErrorWriter(&out), "failed")
+		if (out.String() == "<3>failed") != (want != "time=") {
+			t.Errorf("JOURNAL_STREAM=%s: the final error is %q", stream, &out)
+		}
 	}
 }
