@@ -11,6 +11,7 @@ import (
 	"cmp"
 	"crypto/x509"
 	"encoding/asn1"
+	"encoding/json"
 	"encoding/pem"
 	"errors"
 	"fmt"
@@ -160,6 +161,9 @@ func fromEncryptedPKCS8(der []byte, o Options) (*File, error) {
 
 // fromPEM parses PEM blocks that hold exactly one private key and any number of certificates.
 func fromPEM(text []byte, o Options) (*File, error) {
+	if json.Valid(text) || bytes.HasPrefix(text, []byte("Key  ")) {
+		return nil, ErrUnknownFormat // PEM inside JSON, or inside a table that Vault printed, is not damaged
+	}
 	copied := bytes.Clone(text) // textfile.Blocks takes ownership of its input
 	defer secret.Wipe(copied)
 	file, err := textfile.Blocks(copied)
