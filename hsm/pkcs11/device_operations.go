@@ -41,8 +41,8 @@ func (d *Device) Info(ctx context.Context) (info hsm.Info, err error) {
 
 // Capabilities returns the token's key types, blob formats and size limits.
 //
-// The types can change with the first login, because many tokens can be tested only then. A type that has failed its
-// test is omitted, unless the token holds a key of that type. [Device.Generate] refuses the type in any case.
+// The types can change with the first login, because many tokens can be tested only then. A type is omitted if the
+// token cannot restore its keys and holds none. [Device.Generate] refuses every type that fails its test.
 func (d *Device) Capabilities() hsm.Capabilities {
 	c := d.summary.Capabilities
 	c.Types = slices.DeleteFunc(slices.Clone(c.Types), func(t hsm.KeyType) bool { return !d.offers(t) })

@@ -12,6 +12,7 @@ import (
 	"golang.org/x/sync/semaphore"
 
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/enrol"
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 )
 
@@ -21,7 +22,10 @@ import (
 //   - An uncommon type is tested when the token is opened, so that it can be listed without the PIN. Without a login,
 //     a failure proves nothing, and the test is repeated.
 //   - Any type is tested at the first login, unless the test is slow.
-//   - Any type that has not passed is tested before a key is generated.
+//   - Any offered type that has not passed is tested before a key is generated.
+//
+// Every failure prevents new keys. Few failures also withdraw the type, because an empty token, such as a
+// replacement, may be the only device that can load a cluster's existing keys.
 
 // typeStatus is what the tests have shown about a key type.
 type typeStatus int
@@ -29,8 +33,8 @@ type typeStatus int
 const (
 	typeUntested typeStatus = iota
 	typePassed
-	typeFailed
-	typeFailedButHeld // the token holds keys of the type, which must remain usable
+	typeLoadOnly  // the test failed, but existing keys can be loaded and used
+	typeWithdrawn // the test failed, and the device does not offer the type
 )
 
 // typeTests records the status of each tested type. It outlasts the helper, so a reconnection repeats no test.
@@ -51,16 +55,22 @@ func (tt *typeTests) status(t hsm.KeyType) typeStatus {
 	return tt.statuses[t]
 }
 
-func (tt *typeTests) record(t hsm.KeyType, result typeResult) {
+// recordTest sets the status of t from the result of its test.
+func (d *Device) recordTest(t hsm.KeyType, result typeResult) {
+	tt := d.tests
 	tt.mu.Lock()
 	defer tt.mu.Unlock()
 	switch {
 	case result.Failure == "":
 		tt.statuses[t] = typePassed
-	case result.Held:
-		tt.statuses[t] = typeFailedButHeld
-	default:
-		tt.statuses[t] = typeFailed
+	case result.Held, tt.statuses[t] == typeLoadOnly: // the token may since have been erased, to be filled again
+		tt.statuses[t] = typeLoadOnly
+	case result.Step == enrol.Unwrapping:
+		tt.statuses[t] = typeWithdrawn
+	case result.Step == enrol.Using, d.offersUntested(t):
+		tt.statuses[t] = typeLoadOnly
+	default: // nothing shows that the token has this uncommon type
+		tt.statuses[t] = typeWithdrawn
 	}
 }
 
@@ -95,10 +105,15 @@ func (d *Device) offers(t hsm.KeyType) bool {
 	}
 	status := d.tests.status(d.testedAs(t))
 	if status == typeUntested {
-		enrolled := d.options.Types != nil
-		return !isUncommon(t) || enrolled || d.hasSlowTest(t)
+		return d.offersUntested(t)
 	}
-	return status != typeFailed
+	return status != typeWithdrawn
+}
+
+// offersUntested reports whether the candidate t is offered before its test.
+func (d *Device) offersUntested(t hsm.KeyType) bool {
+	enrolled := d.options.Types != nil
+	return !isUncommon(t) || enrolled || d.hasSlowTest(t)
 }
 
 // checkOffered returns an error if t is a candidate that the device does not offer. The helper refuses other types.
@@ -130,7 +145,7 @@ func (d *Device) testUncommonTypesLocked() error {
 			return err
 		}
 		if err == nil && result.Failure == "" {
-			d.tests.record(t, result)
+			d.recordTest(t, result)
 		}
 	}
 	return nil
@@ -144,10 +159,12 @@ func (d *Device) testRemainingTypesLocked() {
 			continue
 		}
 		result, err := d.testTypeLocked(t)
-		if err != nil {
+		if errors.Is(err, ErrSilent) {
 			return
 		}
-		d.tests.record(t, result)
+		if err == nil {
+			d.recordTest(t, result)
+		}
 	}
 }
 
@@ -176,7 +193,7 @@ func (d *Device) requirePassedTest(ctx context.Context, t hsm.KeyType) error {
 	if err := decodeJSON(parts, &result); err != nil {
 		return err
 	}
-	d.tests.record(tested, result)
+	d.recordTest(tested, result)
 	if result.Failure != "" {
 		return d.fail(op, hsm.ErrUnsupported,
 			fmt.Sprintf("the token failed the test of %s keys (%s)", tested, result.Failure))

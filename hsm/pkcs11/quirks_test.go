@@ -95,6 +95,71 @@ func TestKeyOfAFailingTypeStaysUsable(t *testing.T) {
 	must(t, err)
 	_, err = device.Generate(ctx, 3, hsm.ECDSAP256, hsm.Attributes{})
 	wants(t, err, hsm.ErrUnsupported)
+
+	// The token is erased, and a generation repeats the test before the key has been loaded again.
+	loadDKEK(t, device)
+	_, err = device.Generate(ctx, 3, hsm.ECDSAP256, hsm.Attributes{})
+	wants(t, err, hsm.ErrUnsupported)
+	_, err = device.Unwrap(ctx, 1, blob, hsm.Attributes{})
+	must(t, err)
+}
+
+// loadECKey checks that device offers P-256, and loads and uses another device's key.
+func loadECKey(t *testing.T, device hsm.Device) {
+	t.Helper()
+	if !device.Capabilities().Supports(hsm.ECDSAP256) {
+		t.Error("the type is not offered")
+	}
+	private, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
+	must(t, err)
+	_, err = device.Unwrap(t.Context(), 1, wrapInSoftware(t, keyblob.EC{Key: private}), hsm.Attributes{})
+	must(t, err)
+	_, err = device.Sign(t.Context(), 1, digest, hsm.SignOptions{Scheme: hsm.ECDSA, Hash: crypto.SHA256})
+	must(t, err)
+}
+
+// An empty token, such as a replacement, loads a cluster's signing keys even if it has no ECDH.
+func TestEmptyTokenLoadsKeysOfATypeWithAFailingOperation(t *testing.T) {
+	device := open(t, pkcs11.Options{Module: newQuirkyToken(t, "ecdh"), Types: []hsm.KeyType{hsm.ECDSAP256}})
+	loadDKEK(t, device)
+	_, err := device.Generate(t.Context(), 1, hsm.ECDSAP256, hsm.Attributes{})
+	wants(t, err, hsm.ErrUnsupported)
+	loadECKey(t, device)
+}
+
+func TestTransientErrorDoesNotWithdrawAType(t *testing.T) {
+	for _, quirk := range []string{"once", "busy"} {
+		t.Run(quirk, func(t *testing.T) {
+			newTokens(t, "a token")
+			options := pkcs11.Options{Module: built(t, "quirks"), Types: []hsm.KeyType{hsm.ECDSAP256}}
+			device := open(t, options)
+			loadDKEK(t, device)
+			must(t, device.Close())
+
+			must(t, os.WriteFile(options.Module+"."+quirk, nil, 0o600))
+			device = open(t, options)
+			must(t, device.Login(t.Context(), text(pin)))
+			must(t, os.Remove(options.Module+"."+quirk))
+			loadECKey(t, device)
+			_, err := device.Generate(t.Context(), 2, hsm.ECDSAP256, hsm.Attributes{})
+			must(t, err)
+		})
+	}
+}
+
+// The test of a type that needs a short template must not leave the usages of other keys to the token's defaults.
+func TestTypeTestKeepsFullTemplates(t *testing.T) {
+	newTokens(t, "a token")
+	options := pkcs11.Options{Module: built(t, "quirks"), Types: []hsm.KeyType{hsm.ECDSAP256, hsm.HMAC256}}
+	device := open(t, options)
+	loadDKEK(t, device)
+	must(t, device.Close())
+
+	must(t, os.WriteFile(options.Module+".usages", nil, 0o600))
+	device = open(t, options)
+	must(t, device.Login(t.Context(), text(pin)))
+	_, err := device.Generate(t.Context(), 1, hsm.ECDSAP256, hsm.Attributes{})
+	must(t, err)
 }
 
 func TestTokenWhoseRawRSADoesNotDecrypt(t *testing.T) {

@@ -9,6 +9,7 @@ import (
 	"crypto/aes"
 	"crypto/hmac"
 	"crypto/sha256"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -62,46 +63,55 @@ func (s *session) tryTypes(op string, wrapKey wrapping, types []hsm.KeyType) err
 
 // typeResult is the response to reqTestType and reqSlowTest.
 type typeResult struct {
-	Failure string // the step that failed and why, or "" if the type passed
-	Held    bool   // the type failed, and the token holds a key of the host to which that applies
+	Step    enrol.Step // the step that failed
+	Failure string     // that step and the reason, or "" if the type passed
+	Held    bool       // the type failed, and the token holds a key of the host to which that applies
 }
 
 // testType tests one key type. An error means that the test was inconclusive. The flaws of a restored key are no
 // failure, because they concern the whole token, and Device.Inspect reports them.
-func (t *token) testType(keyType hsm.KeyType) (result typeResult, err error) {
+func (t *token) testType(keyType hsm.KeyType) (typeResult, error) {
+	// If only this type needs short templates, they must not leave the usages of other keys to the token's defaults.
+	defer t.shortTemplates.Store(t.shortTemplates.Load())
+
+	result, err := t.testTypeOnce(keyType)
+	if err != nil || result.Failure == "" {
+		return result, err
+	}
+	if !t.loggedIn {
+		return result, t.fail("test", hsm.ErrNotLoggedIn, "")
+	}
+	// Modules report transient faults with the same codes as permanent ones, so a failure counts only if it recurs.
+	if result, err = t.testTypeOnce(keyType); err != nil || result.Failure == "" {
+		return result, err
+	}
+	err = t.withSession("test", readOnly, func(s *session) (err error) {
+		result.Held, err = s.holdsType(keyType)
+		return err
+	})
+	return result, err
+}
+
+func (t *token) testTypeOnce(keyType hsm.KeyType) (result typeResult, err error) {
 	const op = "test"
-	test := func(s *session) error {
-		return s.vendor.withTrialKey(s, op, func(wrapKey wrapping) error {
+	err = t.withSession(op, readOnly, func(s *session) error {
+		err := s.vendor.withTrialKey(s, op, func(wrapKey wrapping) error {
 			_, step, err := s.tryType(wrapKey, keyType)
 			if err == nil || s.isInconclusive(err) {
 				return err
 			}
-			result.Failure = describeFailure(step, err)
+			result = typeResult{Step: step, Failure: describeFailure(step, err)}
 			return nil
 		})
-	}
-	if !t.loggedIn {
-		// The error is not passed to withSession, which would take a missing login for a lost connection.
-		var testErr error
-		err = t.withSession(op, readOnly, func(s *session) error {
-			testErr = test(s)
+		if err != nil && !t.loggedIn { // withSession would take a missing login for a lost connection
+			result.Failure = err.Error()
 			return nil
-		})
-		t.closeIdleSessions() // a failed operation may still be active in its session
-		if err == nil && (testErr != nil || result.Failure != "") {
-			err = t.fail(op, hsm.ErrNotLoggedIn, "")
 		}
-		return result, err
-	}
-
-	if err := t.withSession(op, readOnly, test); err != nil || result.Failure == "" {
-		return result, err
-	}
-	t.closeIdleSessions()
-	err = t.withSession(op, readOnly, func(s *session) (err error) {
-		result.Held, err = s.holdsType(keyType)
 		return err
 	})
+	if result.Failure != "" {
+		t.closeIdleSessions() // a failed operation may still be active in its session
+	}
 	return result, err
 }
 
@@ -123,13 +133,14 @@ func (s *session) holdsType(keyType hsm.KeyType) (bool, error) {
 	return false, err
 }
 
-// isInconclusive reports whether a test failed for a reason other than its key type: the token is full or gone.
+// isInconclusive reports whether a test failed for a reason other than its key type: the token is busy, full or gone.
 // Some modules report an input that they reject as a device error, so that counts only if the token stops responding.
 func (s *session) isInconclusive(err error) bool {
 	if isCode(err, pkcs11.CKR_DEVICE_ERROR) {
 		return s.ping() != nil
 	}
-	return isGone(err) || isCode(err, pkcs11.CKR_DEVICE_MEMORY, pkcs11.CKR_HOST_MEMORY)
+	return isGone(err) || errors.Is(err, hsm.ErrFull) || isCode(err,
+		pkcs11.CKR_DEVICE_MEMORY, pkcs11.CKR_HOST_MEMORY, pkcs11.CKR_FUNCTION_CANCELED, pkcs11.CKR_SESSION_COUNT)
 }
 
 func describeFailure(step enrol.Step, err error) string {

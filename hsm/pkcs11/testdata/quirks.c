@@ -6,6 +6,10 @@
  *     NAME.so.raw     raw RSA is listed but does not decrypt, and OAEP works with SHA-256 (Kryoptic)
  *     NAME.so.serial  C_InitToken changes the serial number (Kryoptic)
  *     NAME.so.nul     the serial number starts with NUL bytes (wolfPKCS11)
+ *     NAME.so.ecdh    ECDH is refused
+ *     NAME.so.once    the next unwrapping of an EC key fails
+ *     NAME.so.busy    every unwrapping of an EC key is cancelled
+ *     NAME.so.usages  HMAC keys must not have CKA_UNWRAP in their template, and key pairs must
  *
  * Only one session at a time may wrap or decrypt.
  */
@@ -49,12 +53,45 @@ static CK_RV unwrap(CK_SESSION_HANDLE s, CK_MECHANISM_PTR m, CK_OBJECT_HANDLE un
 	for (CK_ULONG i = 0; i < count; i++) {
 		if (template[i].type != CKA_KEY_TYPE || *(CK_KEY_TYPE *)template[i].pValue != CKK_EC)
 			continue;
+		if (has("busy"))
+			return CKR_FUNCTION_CANCELED;
+		static int failed;
+		if (has("once") && !failed++)
+			return CKR_FUNCTION_FAILED;
 		if (has("reads") && memcmp(wrapped, last, size) != 0)
 			return CKR_DEVICE_ERROR;
 		if (has("writes"))
 			invert(copy, size);
 	}
 	return real->C_UnwrapKey(s, m, under, copy, size, template, count, key);
+}
+
+static CK_RV derive(CK_SESSION_HANDLE s, CK_MECHANISM_PTR m, CK_OBJECT_HANDLE base, CK_ATTRIBUTE_PTR template, CK_ULONG count, CK_OBJECT_HANDLE_PTR key)
+{
+	return has("ecdh") ? CKR_MECHANISM_INVALID : real->C_DeriveKey(s, m, base, template, count, key);
+}
+
+static int names_unwrap(CK_ATTRIBUTE_PTR template, CK_ULONG count)
+{
+	for (CK_ULONG i = 0; i < count; i++)
+		if (template[i].type == CKA_UNWRAP)
+			return 1;
+	return 0;
+}
+
+static CK_RV generate(CK_SESSION_HANDLE s, CK_MECHANISM_PTR m, CK_ATTRIBUTE_PTR template, CK_ULONG count, CK_OBJECT_HANDLE_PTR key)
+{
+	if (has("usages") && m->mechanism == CKM_GENERIC_SECRET_KEY_GEN && names_unwrap(template, count))
+		return CKR_TEMPLATE_INCONSISTENT;
+	return real->C_GenerateKey(s, m, template, count, key);
+}
+
+static CK_RV generate_pair(CK_SESSION_HANDLE s, CK_MECHANISM_PTR m, CK_ATTRIBUTE_PTR public, CK_ULONG publics,
+	CK_ATTRIBUTE_PTR private, CK_ULONG privates, CK_OBJECT_HANDLE_PTR public_key, CK_OBJECT_HANDLE_PTR private_key)
+{
+	if (has("usages") && !names_unwrap(private, privates))
+		return CKR_TEMPLATE_INCOMPLETE;
+	return real->C_GenerateKeyPair(s, m, public, publics, private, privates, public_key, private_key);
 }
 
 static CK_RV decrypt_init(CK_SESSION_HANDLE s, CK_MECHANISM_PTR m, CK_OBJECT_HANDLE key)
@@ -115,6 +152,9 @@ CK_RV C_GetFunctionList(CK_FUNCTION_LIST_PTR_PTR list)
 	CK_RV rv = over_softhsm(list);
 	ours.C_WrapKey = wrap;
 	ours.C_UnwrapKey = unwrap;
+	ours.C_DeriveKey = derive;
+	ours.C_GenerateKey = generate;
+	ours.C_GenerateKeyPair = generate_pair;
 	ours.C_DecryptInit = decrypt_init;
 	ours.C_Decrypt = decrypt;
 	ours.C_InitToken = init_token;
