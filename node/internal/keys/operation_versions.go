@@ -35,7 +35,8 @@ func (op *Operation) rejectsInput(result OperationResult, err error) bool {
 
 // performWithMatchingVersion performs op. If the caller specifies no version, and the newest does not accept the
 // ciphertext or signature, it tries the older ones. It then catches up with the cluster, and starts over if this node
-// had missed a rotation. If no version accepts the input, the outcome is that of the newest, unless one was unavailable.
+// had missed a rotation. If no version accepts the input, the outcome is that of an unavailable version, or else that
+// of the newest.
 //
 // trace may be nil. cache lets the items of a batch share one authorisation, and is otherwise nil.
 func (k *Keys) performWithMatchingVersion(ctx context.Context, caller local.Caller, op Operation, number uint64,
