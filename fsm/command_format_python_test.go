@@ -39,7 +39,7 @@ func TestAnotherProgramReadsOurFormats(t *testing.T) {
 		Opens           []fsm.CeremonyKind
 	}
 	run("snapshot", written(t, l.machine), &got)
-	v, keys := l.machine.State(), []string{"app/one", "app/two", "attested", "estate", "lost"}
+	v, keys := l.machine.State(), []string{"app/one", "app/two", "attested", "busy", "estate", "lost"}
 	if got.Digest != v.Digest().String() || got.Cluster != "lab" || got.Index != v.Index() || !slices.Equal(got.Keys, keys) {
 		t.Errorf("snapshot: got %+v", got)
 	}

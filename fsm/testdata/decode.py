@@ -97,7 +97,7 @@ KEYS = {
     17: lambda r: r[1].encode() + b"\0" + integer(r[2]), 18: lambda r: r.get(1, "").encode() + b"\0",
     19: lambda r: r[1] + integer(r[2]), 20: lambda r: r[1], 21: lambda r: r[1],
     22: lambda r: r[1] + integer(r[2]) + integer(r[3]),
-    23: lambda r: r[1],
+    23: lambda r: r[1], 25: lambda r: r[1] + integer(r[2]),
 }
 
 
