@@ -42,6 +42,7 @@ func openPKCS11(ctx context.Context, rest string, _ *hsm.Secret, mode openMode) 
 	// The enrolment record lists the key types that passed a backup and restore test on this token.
 	// In normal use, a record restricts the token to those types. The modes for enrolment and for
 	// scratch devices ignore the record.
+	options.DeferTests = mode == modeScratch
 	enrolled := enrolment{}
 	if mode.followsEnrolment() {
 		if enrolled, err = readEnrolment(ctx, values["enrolment"]); err != nil {

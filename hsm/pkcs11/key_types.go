@@ -21,7 +21,7 @@ import (
 //
 //   - An uncommon type is tested when the token is opened, so that it can be listed without the PIN. Without a login,
 //     a failure proves nothing, and the test is repeated.
-//   - Any type is tested at the first login, unless the test is slow.
+//   - Any type is tested at the first login, unless the test is slow. [Options.DeferTests] skips these two moments.
 //   - Any offered type that has not passed is tested before a key is generated.
 //
 // Every failure prevents new keys. Few failures also withdraw the type, because an empty token, such as a
@@ -83,6 +83,9 @@ func (d *Device) isCandidate(t hsm.KeyType) bool {
 	return d.summary.Capabilities.Supports(t) && !isDisabled(t)
 }
 
+// defersTest reports whether t is tested only before a key is generated.
+func (d *Device) defersTest(t hsm.KeyType) bool { return d.options.DeferTests || d.hasSlowTest(t) }
+
 // hasSlowTest reports whether the test of t would delay a node's start. Generating an RSA key can take minutes, and
 // a YubiHSM writes every test key to its flash memory.
 func (d *Device) hasSlowTest(t hsm.KeyType) bool {
@@ -113,7 +116,7 @@ func (d *Device) offers(t hsm.KeyType) bool {
 // offersUntested reports whether the candidate t is offered before its test.
 func (d *Device) offersUntested(t hsm.KeyType) bool {
 	enrolled := d.options.Types != nil
-	return !isUncommon(t) || enrolled || d.hasSlowTest(t)
+	return !isUncommon(t) || enrolled || d.defersTest(t)
 }
 
 // checkOffered returns an error if t is a candidate that the device does not offer. The helper refuses other types.
@@ -151,11 +154,11 @@ func (d *Device) testUncommonTypesLocked() error {
 	return nil
 }
 
-// testRemainingTypesLocked tests the untested types, except the slow ones. The user must be logged in. If the token
-// stops responding, the next call reconnects, and the remaining tests wait for the next Login or Generate.
+// testRemainingTypesLocked tests the untested types, except the deferred ones. The user must be logged in. If the
+// token stops responding, the next call reconnects, and the remaining tests wait for the next Login or Generate.
 func (d *Device) testRemainingTypesLocked() {
 	for _, t := range d.summary.Capabilities.Types {
-		if !d.isCandidate(t) || d.hasSlowTest(t) || d.tests.status(t) != typeUntested {
+		if !d.isCandidate(t) || d.defersTest(t) || d.tests.status(t) != typeUntested {
 			continue
 		}
 		result, err := d.testTypeLocked(t)

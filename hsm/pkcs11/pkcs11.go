@@ -60,6 +60,9 @@ type Options struct {
 	// Types restricts the device to the key types that passed its enrolment. If Types is nil, the driver derives the
 	// types from the token's mechanisms. In both cases it also tests them: see Device.Capabilities.
 	Types []hsm.KeyType
+	// DeferTests offers every type without a test, and tests a type only before a key is generated. It is for a scratch
+	// token, which is opened for each use, while another node waits for a response.
+	DeferTests bool
 	// Initialised marks an owner-managed token: one that its owner has initialised with the vendor's tool,
 	// and that must not be wiped. Initialise then logs in with InitOptions.PIN and deletes only the objects
 	// that this package created. The security officer's PIN (SO-PIN) is sent only by UnblockPIN and

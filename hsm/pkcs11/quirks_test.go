@@ -73,6 +73,17 @@ func TestTypeWhoseBackupStaysInTheToken(t *testing.T) {
 	}
 }
 
+// Opening a scratch token and logging in must be quick, so they test no type. A generation still does.
+func TestDeferredTestsRunOnlyBeforeAGeneration(t *testing.T) {
+	device := openWithAllTypes(t, pkcs11.Options{Module: newQuirkyToken(t, "writes"), DeferTests: true})
+	loadDKEK(t, device)
+	if c := device.Capabilities(); !c.Supports(hsm.ECDSAP256) || !c.Supports(hsm.ECDSASecp256k1) {
+		t.Errorf("a type was tested, and the token offers only %v", c.Types)
+	}
+	_, err := device.Generate(t.Context(), 1, hsm.ECDSAP256, hsm.Attributes{})
+	wants(t, err, hsm.ErrUnsupported)
+}
+
 // A token that holds a key of a failing type still uses and restores it, but generates no other.
 func TestKeyOfAFailingTypeStaysUsable(t *testing.T) {
 	newTokens(t, "a token")
