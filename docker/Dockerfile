@@ -25,7 +25,7 @@ COPY bin/nodectl /usr/local/bin/nodectl
 RUN setcap cap_ipc_lock=+ep /usr/local/bin/nodectl
 USER keycustodian
 
-FROM golang:1.26-bookworm AS build
+FROM golang:1.27-bookworm AS build
 RUN apt-get update && apt-get install -y --no-install-recommends libpcsclite-dev pkg-config && rm -rf /var/lib/apt/lists/*
 WORKDIR /src
 COPY go.mod ./

@@ -345,7 +345,7 @@ type Object struct {
 	// Type is one of [KeyTypes] for a usable key. For any other object, Type is either empty or the
 	// device's own description, such as "certificate" or "rsa-1536", and Type.Family() is empty.
 	Type KeyType
-	// Public is an *rsa.PublicKey, *ecdsa.PublicKey, ed25519.PublicKey or *mldsa.PublicKey (filippo.io/mldsa).
+	// Public is an *rsa.PublicKey, *ecdsa.PublicKey, ed25519.PublicKey or *mldsa.PublicKey (crypto/mldsa).
 	// It is nil for a symmetric key, or if the device did not store the public key.
 	Public crypto.PublicKey
 	Attributes

@@ -9,13 +9,12 @@ import (
 	"crypto/ed25519"
 	"crypto/elliptic"
 	_ "crypto/md5"
+	"crypto/mldsa"
 	"crypto/rand"
 	"crypto/rsa"
 	"errors"
 	"fmt"
 	"testing"
-
-	"filippo.io/mldsa"
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/applet"

@@ -1,7 +1,7 @@
-// nfpm is held back, because 2.49.0 and later require Go 1.27.
+// nfpm is held back, because the version of anchore/ar that 2.49.2 requires could not be downloaded.
 module github.com/keycustodian/keycustodian/packaging
 
-go 1.26.4
+go 1.27.0
 
 require (
 	github.com/CycloneDX/cyclonedx-go v0.12.0

@@ -145,7 +145,7 @@ func TestLicencesThatFailTheBuild(t *testing.T) {
 
 func partsOfExample(t *testing.T, more map[string]string) ([]*part, error) {
 	tree := fstest.MapFS{
-		"go.mod":         {Data: []byte("module example.com/program\ngo 1.26\nrequire example.com/lib v1.0.0\nreplace example.com/lib => ./lib\n")},
+		"go.mod":         {Data: []byte("module example.com/program\ngo 1.27\nrequire example.com/lib v1.0.0\nreplace example.com/lib => ./lib\n")},
 		"program.go":     {Data: []byte("package program\nimport (\"embed\"; _ \"example.com/lib/sub\")\n//go:embed static\nvar static embed.FS\n")},
 		"static/own.js":  {},
 		"lib/go.mod":     {Data: []byte("module example.com/lib\n")},

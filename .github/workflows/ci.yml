@@ -41,7 +41,7 @@ jobs:
           mkdir -p ~/ci-cache/go-build ~/ci-cache/modules
           docker run --detach --name ci --init --privileged --cgroupns host --ulimit memlock=-1 --env CI \
             --volume ~/ci-cache/go-build:/root/.cache/go-build --volume ~/ci-cache/modules:/go/pkg/mod \
-            --volume /var/lib/docker --volume /tmp --workdir /src golang:1.26-bookworm sleep infinity
+            --volume /var/lib/docker --volume /tmp --workdir /src golang:1.27-bookworm sleep infinity
           docker cp . ci:/src
           docker exec --env DEBIAN_FRONTEND=noninteractive ci sh -ec '
             chown -R root:root .

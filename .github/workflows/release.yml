@@ -12,7 +12,7 @@ jobs:
   packages:
     runs-on: ubuntu-24.04
     # The image with the hardware drivers gets this system's libpcsclite, and works only with a matching pcscd.
-    container: golang:1.26-trixie
+    container: golang:1.27-trixie
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v5

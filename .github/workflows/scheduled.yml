@@ -12,7 +12,7 @@ permissions:
 jobs:
   make:
     runs-on: ubuntu-24.04
-    container: golang:1.26-bookworm
+    container: golang:1.27-bookworm
     timeout-minutes: 180
     strategy:
       fail-fast: false

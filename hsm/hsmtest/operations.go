@@ -9,6 +9,7 @@ import (
 	"crypto/ed25519"
 	"crypto/hmac"
 	_ "crypto/md5" // the hashes to test
+	"crypto/mldsa"
 	"crypto/rand"
 	"crypto/rsa"
 	_ "crypto/sha1"
@@ -17,8 +18,6 @@ import (
 	"errors"
 	"math/big"
 	"slices"
-
-	"filippo.io/mldsa"
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"

@@ -5,11 +5,10 @@ import (
 	"crypto/ecdsa"
 	"crypto/ed25519"
 	"crypto/elliptic"
+	"crypto/mldsa"
 	"crypto/rand"
 	"crypto/rsa"
 	"testing"
-
-	"filippo.io/mldsa"
 )
 
 func TestEqualKeys(t *testing.T) {

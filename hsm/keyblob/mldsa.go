@@ -2,9 +2,8 @@ package keyblob
 
 import (
 	"crypto"
+	"crypto/mldsa"
 	"fmt"
-
-	"filippo.io/mldsa"
 
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 	"github.com/keycustodian/keycustodian/internal/secret"

@@ -7,6 +7,7 @@ import (
 	"crypto/ed25519"
 	"crypto/elliptic"
 	_ "crypto/md5" // the blank imports register the hashes that PSS and OAEP can use
+	"crypto/mldsa"
 	"crypto/rand"
 	"crypto/rsa"
 	_ "crypto/sha1"
@@ -14,8 +15,6 @@ import (
 	_ "crypto/sha3"
 	_ "crypto/sha512"
 	"math/big"
-
-	"filippo.io/mldsa"
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"

@@ -5,12 +5,11 @@ import (
 	"crypto"
 	"crypto/ecdsa"
 	"crypto/ed25519"
+	"crypto/mldsa"
 	"crypto/rsa"
 	"errors"
 	"fmt"
 	"io"
-
-	"filippo.io/mldsa"
 
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -65,7 +64,7 @@ func (k *Key) Version() uint64 { return uint64(k.info.Version) }
 // Type returns the key's type, such as "ecdsa-p256".
 func (k *Key) Type() string { return k.info.Type }
 
-// Public returns *rsa.PublicKey, *ecdsa.PublicKey, ed25519.PublicKey or *mldsa.PublicKey of filippo.io/mldsa.
+// Public returns *rsa.PublicKey, *ecdsa.PublicKey, ed25519.PublicKey or *mldsa.PublicKey of crypto/mldsa.
 func (k *Key) Public() crypto.PublicKey { return k.public }
 
 // Sign signs a digest that was computed with opts.HashFunc(). For Ed25519 and ML-DSA, pass the message itself,

@@ -234,7 +234,7 @@ func (e *existingKeys) use(ctx context.Context, p *proctest.Cluster, kind, ref s
 		e.macs[ref] = mac
 		return err
 	}
-	if strings.HasPrefix(kind, "mldsa-") { // crypto/x509 does not read its public key
+	if strings.HasPrefix(kind, "mldsa-") { // it signs a message, not a digest
 		signature := filepath.Join(p.T.TempDir(), "signature")
 		p.Nodectl(nil, "key", "sign", ref, "--in", e.path("message"), "--out", signature)
 		p.Nodectl(nil, "key", "verify", ref, "--in", e.path("message"), "--sig", signature)

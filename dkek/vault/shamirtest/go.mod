@@ -1,7 +1,7 @@
 // This module is for tests only: it has both packages of the name shamir.
 module github.com/keycustodian/keycustodian/dkek/vault/shamirtest
 
-go 1.26.0
+go 1.27.0
 
 require (
 	github.com/hashicorp/vault v1.21.4

@@ -16,13 +16,13 @@ import (
 	"github.com/keycustodian/keycustodian/internal/text/textfile"
 )
 
-// ParsePublic is like [ParseAnyPublic], but for the key of a caller. It refuses the types that crypto/x509 does not
-// support, such as the Brainpool curves, because those must never authenticate anyone.
+// ParsePublic is like [ParseAnyPublic], but for the key of a caller. It refuses the types that must never
+// authenticate anyone: see [publickey.CanAuthenticate].
 func ParsePublic(content []byte) (name string, spki []byte, err error) {
 	if name, spki, err = ParseAnyPublic(content); err != nil {
 		return "", nil, err
 	}
-	if _, err := x509.ParsePKIXPublicKey(spki); err != nil {
+	if !publickey.CanAuthenticate(spki) {
 		return "", nil, errors.New(
 			"unsupported type of public key for an operator or client: use Ed25519 or ECDSA P-256")
 	}

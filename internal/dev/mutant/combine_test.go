@@ -40,7 +40,7 @@ func main() {
 func TestCombine(t *testing.T) {
 	folder := t.TempDir()
 	path := filepath.Join(folder, "main.go")
-	for name, text := range map[string]string{path: program, filepath.Join(folder, "go.mod"): "module example\n\ngo 1.26\n"} {
+	for name, text := range map[string]string{path: program, filepath.Join(folder, "go.mod"): "module example\n\ngo 1.27\n"} {
 		if err := os.WriteFile(name, []byte(text), 0o600); err != nil {
 			t.Fatal(err)
 		}

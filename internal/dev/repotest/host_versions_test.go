@@ -105,7 +105,7 @@ func programBeside(t *testing.T, moduleFile string) string {
 			t.Fatal(err)
 		}
 	}
-	goCommand(t, folder, "mod", "edit", "-go=1.26.0", "-require="+module+"@v0.0.0", "-replace="+module+"="+root,
+	goCommand(t, folder, "mod", "edit", "-go=1.27.0", "-require="+module+"@v0.0.0", "-replace="+module+"="+root,
 		"-replace=github.com/hashicorp/vault="+filepath.Join(root, "dkek", "vault"))
 	return folder
 }

@@ -8,8 +8,6 @@ import (
 	"crypto/x509"
 	"slices"
 
-	"filippo.io/mldsa"
-	mldsax509 "filippo.io/mldsa/x509"
 	"golang.org/x/crypto/cryptobyte"
 	"golang.org/x/crypto/cryptobyte/asn1"
 )
@@ -25,8 +23,8 @@ const p256Prefix = "\x30\x59\x30\x13\x06\x07\x2a\x86\x48\xce\x3d\x02\x01" +
 // oidEC is id-ecPublicKey (RFC 5480) in DER.
 var oidEC = oid(1, 2, 840, 10045, 2, 1)
 
-// ParsePublic parses the SubjectPublicKeyInfo of a key of any type. It extends crypto/x509 to ML-DSA and the generic
-// curves. Do not use it for a key that authenticates a node, an operator or a login.
+// ParsePublic parses the SubjectPublicKeyInfo of a key of any type. It extends crypto/x509 to the generic curves.
+// Do not use it for a key that authenticates a node, an operator or a login.
 func ParsePublic(der []byte) (crypto.PublicKey, error) {
 	if point, ok := bytes.CutPrefix(der, []byte(p256Prefix)); ok {
 		if public, err := ecdsa.ParseUncompressedPublicKey(elliptic.P256(), point); err == nil {
@@ -34,11 +32,7 @@ func ParsePublic(der []byte) (crypto.PublicKey, error) {
 		}
 	}
 
-	parse := mldsax509.ParsePKIXPublicKey
-	if len(der) < mldsa.MLDSA44PublicKeySize { // too short for ML-DSA, so avoid parsing twice
-		parse = x509.ParsePKIXPublicKey
-	}
-	public, err := parse(der)
+	public, err := x509.ParsePKIXPublicKey(der)
 	if err == nil {
 		return public, nil
 	}
@@ -69,7 +63,7 @@ func MarshalPublic(public crypto.PublicKey) ([]byte, error) {
 		}
 		return ByCurve(p.Curve).publicKeyInfo(point), nil
 	}
-	return mldsax509.MarshalPKIXPublicKey(public)
+	return x509.MarshalPKIXPublicKey(public)
 }
 
 // publicKeyInfo returns the SubjectPublicKeyInfo of a point. The zero byte counts the BIT STRING's unused bits.

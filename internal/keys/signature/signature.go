@@ -8,13 +8,12 @@ import (
 	"crypto"
 	"crypto/ecdsa"
 	"crypto/ed25519"
+	"crypto/mldsa"
 	"crypto/rsa"
 	"encoding/asn1"
 	"errors"
 	"fmt"
 	"math/big"
-
-	"filippo.io/mldsa"
 
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 )

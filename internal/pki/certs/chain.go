@@ -51,7 +51,7 @@ func issuerNameMatches(c, issuer *x509.Certificate) bool {
 	return bytes.Equal(issuer.RawSubject, c.RawIssuer) || issuer.Subject.String() == c.Issuer.String()
 }
 
-// ErrMLDSA means that an ML-DSA key was to sign an X.509 object, which crypto/x509 does not support.
+// ErrMLDSA means that an ML-DSA key was to sign an X.509 object, which this program does not support.
 var ErrMLDSA = errors.New("ML-DSA keys are not supported for signing certificates, certificate requests or CRLs: " +
 	"use an RSA, ECDSA or Ed25519 key")
 

@@ -5,6 +5,7 @@ import (
 	"context"
 	"crypto/ecdh"
 	"crypto/ecdsa"
+	"crypto/hpke"
 	"crypto/x509"
 	"encoding/base64"
 	"errors"
@@ -12,7 +13,6 @@ import (
 
 	"filippo.io/age"
 	"filippo.io/age/tag"
-	"filippo.io/hpke"
 
 	"github.com/keycustodian/keycustodian/node/agent"
 )

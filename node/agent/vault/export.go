@@ -3,12 +3,11 @@ package vault
 import (
 	"context"
 	"crypto/ed25519"
+	"crypto/mldsa"
 	"encoding/base64"
 	"encoding/pem"
 	"strconv"
 	"strings"
-
-	"filippo.io/mldsa"
 
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 	"github.com/keycustodian/keycustodian/node/api"

@@ -6,12 +6,11 @@ import (
 	"crypto/ecdsa"
 	"crypto/ed25519"
 	"crypto/hmac"
+	"crypto/mldsa"
 	"crypto/rsa"
 	"encoding/base64"
 	"math/big"
 	"runtime"
-
-	"filippo.io/mldsa"
 
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 	"github.com/keycustodian/keycustodian/node/api"

@@ -23,8 +23,11 @@ func newClientFingerprint(q *api.ClientAddRequest) (dkek.Fingerprint, error) {
 			return dkek.Fingerprint{}, local.Malformed("public must be a DER SubjectPublicKeyInfo of up to %d bytes",
 				fsm.MaxPublicKeyBytes)
 		}
-		_, err := parseClientKey(q.Public)
-		return fsm.FingerprintOf(q.Public), err
+		if !publickey.CanAuthenticate(q.Public) {
+			return dkek.Fingerprint{},
+				local.Malformed("public must be a DER SubjectPublicKeyInfo of a supported key type")
+		}
+		return fsm.FingerprintOf(q.Public), nil
 
 	case q.Auth == api.AuthKey && !hasPublic && !hasLogin: // the fingerprint of a public key
 		f, err := parseFingerprint(q.Fingerprint)
@@ -56,7 +59,7 @@ func newClientFingerprint(q *api.ClientAddRequest) (dkek.Fingerprint, error) {
 
 func checkIssuerKeys(keys [][]byte) error {
 	for i, key := range keys {
-		if _, err := parseClientKey(key); err != nil {
+		if !publickey.CanAuthenticate(key) {
 			return local.Malformed("login: key %d is not a DER SubjectPublicKeyInfo of a supported key type", i+1)
 		}
 	}

@@ -3,7 +3,6 @@ package httpapi
 import (
 	"context"
 	"crypto"
-	"crypto/x509"
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
@@ -143,15 +142,6 @@ func handleMAC(ctx context.Context, r *request, q *api.MACRequest) (api.MACRespo
 func handleRandom(ctx context.Context, r *request, q *api.RandomQuery) (api.RandomResponse, error) {
 	out, err := r.server.keys.Random(ctx, r.asCaller(), q.Bytes)
 	return api.RandomResponse{Random: out}, err
-}
-
-// parseClientKey parses a DER SubjectPublicKeyInfo. It rejects other data, with which no TLS client could authenticate.
-func parseClientKey(spki []byte) (crypto.PublicKey, error) {
-	public, err := x509.ParsePKIXPublicKey(spki)
-	if err != nil {
-		return nil, local.Malformed("public must be a DER SubjectPublicKeyInfo of a supported key type")
-	}
-	return public, nil
 }
 
 // stateAge returns the value of the response's [api.HeaderStateAge]: how stale the replicated state may be, in

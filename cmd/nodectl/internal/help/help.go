@@ -80,8 +80,23 @@ func printFlags(w io.Writer, title string, set *pflag.FlagSet) {
 				f.DefValue = cmp.Or(FlagDefault(f), "0") // pflag shows no default for 0
 			}
 		})
-		fmt.Fprintf(w, "\n%s:\n%s", title, set.FlagUsagesWrapped(Width))
+		fmt.Fprintf(w, "\n%s:\n%s", title, withPlainSwitches(set).FlagUsagesWrapped(Width))
 	}
+}
+
+// withPlainSwitches returns a copy of set whose boolean flags pflag lists without the suffix [=true|false], which
+// would take its width from every description.
+func withPlainSwitches(set *pflag.FlagSet) *pflag.FlagSet {
+	plain := pflag.NewFlagSet("", pflag.ContinueOnError)
+	plain.SortFlags = set.SortFlags
+	set.VisitAll(func(f *pflag.Flag) {
+		listed := *f
+		if f.Value.Type() == "bool" {
+			listed.Value = struct{ pflag.Value }{f.Value} // hides the method IsBoolFlag
+		}
+		plain.AddFlag(&listed)
+	})
+	return plain
 }
 
 // FlagDefault returns a flag's default as a user would type it ("1h", not "1h0m0s"), or "" if it is a zero value.

@@ -110,13 +110,13 @@ func singleKeyFile(format string, private any) (*File, error) {
 
 // fromDER parses the binary formats: PKCS #8 (plain or encrypted), PKCS #1, SEC 1 and PKCS #12.
 func fromDER(der []byte, o Options) (*File, error) {
+	if f, err := fromMLDSA(der); !errors.Is(err, ErrUnknownFormat) {
+		return f, err
+	}
 	if key, err := x509.ParsePKCS8PrivateKey(der); err == nil {
 		return singleKeyFile("PKCS #8", key)
 	}
 	if f, err := fromGenericCurve(der); !errors.Is(err, ErrUnknownFormat) {
-		return f, err
-	}
-	if f, err := fromMLDSA(der); !errors.Is(err, ErrUnknownFormat) {
 		return f, err
 	}
 	if key, err := x509.ParsePKCS1PrivateKey(der); err == nil {

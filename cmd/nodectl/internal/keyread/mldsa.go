@@ -2,12 +2,11 @@ package keyread
 
 import (
 	"bytes"
+	"crypto/mldsa"
 	"crypto/x509/pkix"
 	"encoding/asn1"
 	"errors"
 	"fmt"
-
-	"filippo.io/mldsa"
 
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/internal/cluster/plainkey"
@@ -21,7 +20,7 @@ var parameterSets = map[string]mldsa.Parameters{
 }
 
 // fromMLDSA parses an ML-DSA key in PKCS #8. The key must contain its seed, either alone or together with the
-// expanded key, as OpenSSL writes it.
+// expanded key, as OpenSSL writes it. crypto/x509 accepts only the first form.
 func fromMLDSA(der []byte) (*File, error) {
 	var info struct {
 		Version   int

@@ -2,6 +2,7 @@ package keyread
 
 import (
 	"crypto/ed25519"
+	"crypto/mldsa"
 	"encoding/base64"
 	"encoding/json"
 	"errors"
@@ -9,8 +10,6 @@ import (
 	"maps"
 	"slices"
 	"strings"
-
-	"filippo.io/mldsa"
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"

@@ -4,11 +4,11 @@ import (
 	"bytes"
 	"crypto"
 	"crypto/hmac"
+	"crypto/mldsa"
 	"errors"
 	"testing"
 	"testing/synctest"
 
-	"filippo.io/mldsa"
 	circlsign "github.com/cloudflare/circl/sign"
 	"github.com/cloudflare/circl/sign/mldsa/mldsa44"
 	"github.com/cloudflare/circl/sign/mldsa/mldsa65"
