@@ -1,12 +1,13 @@
 package client
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"crypto/rand"
 	"encoding/hex"
 	"encoding/json"
+	"encoding/json/jsontext"
+	jsonv2 "encoding/json/v2"
 	"errors"
 	"fmt"
 	"reflect"
@@ -374,18 +375,19 @@ func newCall(ctx context.Context, route api.Route, request any) (*call, error) {
 
 	switch {
 	case route.Request != nil:
-		body, err := json.Marshal(request)
+		// By default the encoder would replace invalid UTF-8, and the node would store the altered text.
+		body, err := jsonv2.Marshal(request, json.DefaultOptionsV1(), jsontext.AllowInvalidUTF8(false))
+		if _, isInvalidText := errors.AsType[*json.SyntaxError](err); isInvalidText {
+			return nil, &api.Error{Code: api.CodeBadRequest,
+				Message: "the request contains text that is not valid UTF-8",
+				Hint:    "nothing was sent; convert the text to UTF-8 and try again"}
+		}
 		if err != nil {
 			return nil, fmt.Errorf("client: %s: %w", route.Name, err)
 		}
 		if len(body) > api.MaxBody {
 			return nil, &api.Error{Code: api.CodeTooLarge,
 				Message: fmt.Sprintf("request is longer than %d bytes", api.MaxBody)}
-		}
-		if hadInvalidUTF8(body) {
-			return nil, &api.Error{Code: api.CodeBadRequest, Message: "the request contains text that is " +
-				"not valid UTF-8",
-				Hint: "nothing was sent; convert the text to UTF-8 and try again"}
 		}
 		c.body = body
 	case request != nil:
@@ -400,21 +402,4 @@ func newCall(ctx context.Context, route api.Route, request any) (*call, error) {
 		c.id = hex.EncodeToString(id[:])
 	}
 	return c, nil
-}
-
-// hadInvalidUTF8 reports whether encoding/json replaced invalid UTF-8 when it produced body. The encoder writes
-// the escape \ufffd only in that case, and leaves a real U+FFFD character unescaped.
-func hadInvalidUTF8(body []byte) bool {
-	for {
-		at := bytes.Index(body, []byte(`\ufffd`))
-		if at < 0 {
-			return false
-		}
-		before := body[:at]
-		// After an odd number of backslashes, the match is an escaped backslash followed by the letters "ufffd".
-		if (len(before)-len(bytes.TrimRight(before, `\`)))%2 == 0 {
-			return true
-		}
-		body = body[at+len(`\ufffd`):]
-	}
 }

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"crypto"
+	"crypto/mldsa"
 	"crypto/x509"
 	"errors"
 	"fmt"
@@ -134,7 +135,7 @@ func usableIdentities(key api.Key) []identity {
 			continue
 		}
 		raw, err := x509.ParsePKIXPublicKey(version.Public)
-		if err != nil {
+		if _, isMLDSA := raw.(*mldsa.PublicKey); err != nil || isMLDSA { // the agent signs with no ML-DSA key
 			continue
 		}
 		public, err := ssh.NewPublicKey(raw)

@@ -28,7 +28,7 @@ func requestWith(subject []byte, standard, microsoft string) []byte {
 }
 
 const (
-	usualNames = "uri:URN:a:b ip:00000000000000000000ffffc0000201 mail:x@a dns:A "
+	usualNames = "uri:URN:a:b ip:20010db8000000000000000000000001 mail:x@a dns:A "
 	otherNames = "upn:x@a dir:/CN=d rid:*a "
 )
 

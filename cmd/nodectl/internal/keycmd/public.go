@@ -2,6 +2,7 @@ package keycmd
 
 import (
 	"bytes"
+	"crypto/mldsa"
 	"crypto/x509"
 	"encoding/pem"
 	"fmt"
@@ -57,7 +58,7 @@ func printSSHKey(a *cli.App, key api.PublicKey) error {
 	if err == nil {
 		public, err = ssh.NewPublicKey(parsed)
 	}
-	if err != nil {
+	if _, isMLDSA := parsed.(*mldsa.PublicKey); err != nil || isMLDSA {
 		return cli.UsageErrorf("--ssh requires a key of type ed25519, ecdsa-p256, ecdsa-p384, ecdsa-p521 or RSA, "+
 			"but %s has the type %s", key.Key, key.Type)
 	}

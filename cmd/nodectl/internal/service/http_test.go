@@ -78,9 +78,10 @@ func answered(conn net.Conn) bool {
 }
 
 func TestSlowAndIdleConnectionsEnd(t *testing.T) {
+	const lingerTime = 500 * time.Millisecond // net/http delays closing a connection whose request it has not read in full
 	for text, want := range map[string]time.Duration{
 		"GET /": headerTimeout,
-		"PUT /1h HTTP/1.1\r\nHost: a\r\nContent-Length: 9\r\n\r\n1": readTimeout,
+		"PUT /1h HTTP/1.1\r\nHost: a\r\nContent-Length: 9\r\n\r\n1": readTimeout + lingerTime,
 		"PUT /1h HTTP/1.1\r\nHost: a\r\nContent-Length: 1\r\n\r\n1": time.Hour + idleTimeout, // as a wait for approvals
 	} {
 		synctest.Test(t, func(t *testing.T) {
