@@ -50,8 +50,10 @@ var patches = []patch{
 	{"math/rand/v2/rand.go", "runtime_rand runtime.rand", "runtime_rand runtime.seededRand"},
 
 	// Hashes are the same in every map and process. The seed decides where an iteration begins.
-	{"runtime/alg.go", "bootstrapRand()", "seededHash(uint64(i))"},
+	{"internal/runtime/maps/runtime_alg.go", "bootstrapRand()", "(uint64(i+1) * 0x9e3779b97f4a7c15)"},
 	{"internal/runtime/maps/*.go", "typ.Hasher(", "stableHash(m, typ, "},
+	{"internal/runtime/maps/runtime_fast*.go", "if memHashAESImplemented && UseAeshash {", // these bypass the Hasher
+		"if true { hash = stableHash(m, typ, abi.NoEscape(unsafe.Pointer(&key)), 0) } else if false {"},
 	{"internal/runtime/maps/table.go", "maxTableCapacity = 1024", "maxTableCapacity = 8192"},
 	{"runtime/rand.go", "func maps_rand() uint64 {\n\treturn rand()",
 		"func maps_rand() uint64 {\n\treturn seededByTime()"},
