@@ -28,7 +28,7 @@ func TestCertificateWithAnIPv4MappedAddress(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if len(c.IPAddresses) != 1 || !bytes.Equal(c.IPAddresses[0], mapped) || !slices.Equal(c.DNSNames, []string{"a"}) {
+	if len(c.IPAddresses) != 1 || !slices.Equal(c.IPAddresses[0], mapped) || !slices.Equal(c.DNSNames, []string{"a"}) {
 		t.Errorf("the names are %v and %v", c.IPAddresses, c.DNSNames)
 	}
 	if got := c.Extensions[len(c.Extensions)-1].Value; !bytes.Equal(got, names) {
