@@ -58,9 +58,13 @@ type rekeyCheckResponse struct {
 	// UntestedTypes lists the key types that a trial skipped because the scratch device does not
 	// support them.
 	UntestedTypes []hsm.KeyType `cbor:"3,keyasint,omitempty"`
-	// SplitMembers is the result of [local.Node.UnresolvedSplitMembers]. It is not set after a trial.
+	// SplitMembers is the result of [local.Node.UnresolvedSplitMembers]. It is not set after a trial, or for a caller
+	// that does not support [splitMembersSince].
 	SplitMembers []dkek.NodeID `cbor:"4,keyasint,omitempty"`
 }
+
+// splitMembersSince is the command version that a member must support to decode rekeyCheckResponse.SplitMembers.
+const splitMembersSince = 15
 
 // RekeyCheck is the result of [Manager.CheckRekey]. Its strings are messages for operators. It is
 // converted to the public type node.RekeyCheck, so the two must have the same fields.
@@ -356,7 +360,7 @@ func (m *Manager) queryRekeyCheck(
 // handleRekeyCheck serves [MethodRekeyCheck]. It reports a failed check or trial in the response, and
 // returns an error only if ctx is done.
 func (m *Manager) handleRekeyCheck(
-	ctx context.Context, _ *fsm.Member, request rekeyCheckRequest,
+	ctx context.Context, from *fsm.Member, request rekeyCheckRequest,
 ) (rekeyCheckResponse, error) {
 	// Just after a restore, the replicated state may still list a previous device for this node.
 	// If the update fails, it is retried in the background.
@@ -374,7 +378,19 @@ func (m *Manager) handleRekeyCheck(
 		response.ScratchKind = m.scratch.configuredTokenKind(ctx)
 	}
 	response.Obstacle = describeRekeyObstacle(checkErr)
+	if from.ReadsTo < splitMembersSince {
+		response.moveSplitMembersToObstacle(m.node.View())
+	}
 	return response, ctx.Err()
+}
+
+// moveSplitMembersToObstacle adapts r to release 0.8.0, which would discard a response with SplitMembers. Split members
+// block only the start of a rekey, so they are dropped while one is in progress.
+func (r *rekeyCheckResponse) moveSplitMembersToObstacle(view *fsm.View) {
+	if _, inProgress := view.FormerSharing(); !inProgress && r.Obstacle == "" {
+		r.Obstacle = strings.Join(splitMemberObstacles(view, r.SplitMembers), "; ")
+	}
+	r.SplitMembers = nil
 }
 
 // describeRekeyObstacle converts the error of a device check or trial into a message for operators. err may
