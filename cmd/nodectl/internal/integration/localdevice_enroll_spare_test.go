@@ -86,3 +86,36 @@ func TestOneSpareIsShared(t *testing.T) {
 	second.checkReady("scratch", spare, filepath.Join(second.dir, "scratch-"+spare+".so-pin"))
 	first.checkReady("scratch", spare, filepath.Join(first.dir, "scratch-"+spare+".so-pin"))
 }
+
+// A replacement card adopts the SO-PIN on the stick, so the old card's SO-PIN can also be that of the card in use.
+func TestAUsedCardBecomesASpareUnderANewSOPIN(t *testing.T) {
+	t.Parallel()
+	h := newCardHost(t)
+	old := h.plug()
+	h.enrol()
+	onStick := h.read(h.soPINFile)
+	current := h.plug()
+	h.enrol("--device", cardURI+current)
+
+	chosen := []string{"--device", cardURI + old, "--yes", old}
+	h.enrolSpare(true, append(chosen, "--so-pin-source", "file:"+h.soPINFile)...)
+	stored := filepath.Join(h.dir, "scratch-"+old+".so-pin")
+	if h.read(stored) == onStick || h.read(h.soPINFile) != onStick {
+		t.Fatal("the stick's SO-PIN is on the node's disk, or was replaced")
+	}
+	h.checkReady("scratch", old, stored)
+	h.checkReady("device", current, h.soPINFile)
+
+	// An interrupted run has not configured the card. Repeating it costs no try, and leaves the SO-PIN as it is.
+	own := h.read(stored)
+	h.must(os.Remove(h.config))
+	h.must(os.Remove(filepath.Join(h.dir, "scratch-"+old+".json")))
+	h.refuses("without --so-pin-source", append(chosen, "--blank=scratch")...)
+	link := filepath.Join(t.TempDir(), "link")
+	h.must(os.Symlink(stored, link))
+	h.enrolSpare(true, append(chosen, "--so-pin-source", "file:"+link)...)
+	if h.read(stored) != own {
+		t.Error("the spare's own SO-PIN was replaced")
+	}
+	h.checkReady("scratch", old, stored)
+}

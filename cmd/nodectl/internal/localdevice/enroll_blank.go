@@ -260,17 +260,28 @@ func (b *blankCmd) prepareCard(ctx context.Context, token hsm.Token, card Device
 			return err
 		}
 	}
-	if err := b.initialise(ctx, token, card.Kind, card.Serial, blank, options); errors.Is(err, hsm.ErrDefaultPIN) {
+	needsNewSOPIN := b.role == roleScratch && !b.usesSpareSOPINFile(card.Serial)
+	switch err := b.initialise(ctx, token, card.Kind, card.Serial, blank, options); {
+	case errors.Is(err, hsm.ErrDefaultPIN):
 		return cli.WithHint("if the card has the vendor's default SO-PIN, first erase the card and set another: "+
 			"nodectl device init --device "+b.quotedURI()+" --new-so-pin-source prompt", err)
-	} else if err != nil {
+	case err != nil && needsNewSOPIN && exists(b.cardFile(card.Serial, ".so-pin")):
+		return b.withSpareSOPINHint(card.Serial, err)
+	case err != nil:
 		return b.WithHint(err)
 	}
 	if err := b.recordPINChange(ctx, card.Serial, userPIN, nil /* oldPIN */, nil /* newPIN */); err != nil {
 		return err
 	}
+	if needsNewSOPIN {
+		options.SOPIN, err = b.replaceSpareSOPIN(ctx, token, card.Serial, options.SOPIN)
+		defer options.SOPIN.Wipe()
+		if err != nil {
+			return err
+		}
+	}
 	if b.role == roleScratch {
-		if err := b.storeSpareSOPIN(card.Serial, options.SOPIN); err != nil {
+		if err := b.chownToNode(b.cardFile(card.Serial, ".so-pin")); err != nil {
 			return err
 		}
 	}

@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/enrol"
+	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 	"github.com/keycustodian/keycustodian/node"
 )
@@ -47,18 +48,38 @@ func (b *blankCmd) configureSharedSpare(serial string) error {
 	return b.storeResult(record)
 }
 
-// storeSpareSOPIN writes the SO-PIN of a scratch card beside its other files. The node reads it for every test, and
-// --so-pin-source may name a disk that is about to be removed.
-func (b *blankCmd) storeSpareSOPIN(serial string, soPIN *hsm.Secret) (err error) {
-	path := b.cardFile(serial, ".so-pin")
-	if b.soPINSource != "file:"+path {
-		b.App.Infof("warning: copying the SO-PIN to %s, where the node can read it: no other card must have it", path)
-		soPIN.With(func(p []byte) { err = atomicfile.Write(path, p, 0o600) })
-	}
+// usesSpareSOPINFile reports whether the SO-PIN's source is the file from which the node reads that of its spare.
+func (b *blankCmd) usesSpareSOPINFile(serial string) bool {
+	own, ownErr := os.Stat(b.cardFile(serial, ".so-pin"))
+	source, sourceErr := os.Stat(strings.TrimPrefix(b.soPINSource, "file:"))
+	return ownErr == nil && sourceErr == nil && os.SameFile(own, source)
+}
+
+// replaceSpareSOPIN gives a used card that becomes a spare a new SO-PIN, stores it beside the card's other files, and
+// returns it. The node reads that file for every test, so it must not contain oldSOPIN, which belongs on a removable
+// disk and which a card in use may have too. The card must have accepted oldSOPIN, because the file is overwritten.
+// The caller must wipe the result, even after an error.
+func (b *blankCmd) replaceSpareSOPIN(
+	ctx context.Context, token hsm.Token, serial string, oldSOPIN *hsm.Secret,
+) (_ *hsm.Secret, err error) {
+	path, newSOPIN := b.cardFile(serial, ".so-pin"), secret.Take(generateSOPIN())
+	newSOPIN.With(func(p []byte) { err = atomicfile.Write(path, p, 0o600) })
 	if err != nil {
-		return fmt.Errorf("cannot store the SO-PIN: %w", err)
+		return newSOPIN, fmt.Errorf("cannot store the SO-PIN: %w", err)
 	}
-	return b.chownToNode(path)
+	change := func() error { return ChangeSOPIN(ctx, token, oldSOPIN, newSOPIN) }
+	if err := b.sendGuardedStrict(ctx, serial, soPIN, oldSOPIN, change); err != nil {
+		return newSOPIN, b.withSpareSOPINHint(serial, err)
+	}
+	b.App.Infof("card %s has a new SO-PIN, which is in %s: it no longer needs --so-pin-source", serial, path)
+	return newSOPIN, b.recordPINChange(ctx, serial, soPIN, oldSOPIN, newSOPIN)
+}
+
+// withSpareSOPINHint adds a hint to err, an error after which the card may have the result of
+// [blankCmd.replaceSpareSOPIN] instead of the SO-PIN in --so-pin-source.
+func (b *blankCmd) withSpareSOPINHint(serial string, err error) error {
+	return cli.WithHint("the card may already have the new SO-PIN in "+b.cardFile(serial, ".so-pin")+
+		": repeat the command without --so-pin-source", err)
 }
 
 // spareSOPINSource returns the source of the card's current SO-PIN if the card is a spare of this node that is to
