@@ -2,7 +2,6 @@ package describe
 
 import (
 	"fmt"
-	"regexp"
 	"slices"
 	"strings"
 
@@ -13,12 +12,6 @@ import (
 
 // gitHubIssuer is the issuer of GitHub Actions at github.com. An enterprise can append its name.
 const gitHubIssuer = "https://token.actions.githubusercontent.com"
-
-// ciJobClaim matches common claims of GitHub and GitLab that a job in anybody's repository can get. It is for issuers
-// that [safety.IsCIIssuer] does not recognise, such as a self-managed GitLab.
-var ciJobClaim = regexp.MustCompile(
-	`^(ref(_path|_type|_protected)?|(base|head|job_workflow)_ref|event_name|workflow|` +
-		`environment(_protected|_action)?|deployment_tier|pipeline_source|runner_environment|\w+_visibility)$`)
 
 // LoginWarnings returns the ways in which a login may admit other callers than its author intended. These are warnings
 // and not errors, because only the issuer knows which claim values it assigns to whom. l may be nil.
@@ -58,7 +51,7 @@ func LoginWarnings(l *api.LoginBinding) (warnings []string) {
 func mayAdmitOtherOwners(patterns map[string][]string) bool {
 	for name, alternatives := range patterns {
 		name = strings.TrimPrefix(name, "/") // a claim may be named by a JSON pointer
-		if !ciJobClaim.MatchString(name) && !slices.ContainsFunc(alternatives, hasWildcardOwner) {
+		if !safety.IsCIJobClaim(name) && !slices.ContainsFunc(alternatives, hasWildcardOwner) {
 			return false
 		}
 	}

@@ -22,29 +22,54 @@ var (
 	// or is an ID of either. It excludes job_workflow_ref, because other owners can call a reusable workflow.
 	ciOwnerClaim = regexp.MustCompile(
 		`^(repo|repository(_owner)?(_id)?|workflow_ref|enterprise(_id)?|(job_|source_)?(namespace|project)_(id|path))$`)
+
+	// ciJobClaim matches common claims of GitHub and GitLab that a job in anybody's repository can get.
+	ciJobClaim = regexp.MustCompile(
+		`^(ref(_path|_type|_protected)?|(base|head|job_workflow)_ref|event_name|workflow|` +
+			`environment(_protected|_action)?|deployment_tier|pipeline_source|runner_environment|\w+_visibility)$`)
 )
 
-var errNoOwner = errors.New("a login for GitHub or GitLab requires a claim that identifies an owner, " +
+var errNoOwner = errors.New("a login for CI jobs requires a claim that identifies an owner, " +
 	"such as repository_owner_id (GitHub), namespace_id (GitLab), or a sub with the owner's full name")
 
 // IsCIIssuer reports whether issuer is a CI service whose claims [CheckLoginOwner] knows.
 func IsCIIssuer(issuer string) bool { return ciIssuer.MatchString(issuer) }
 
-// CheckLoginOwner returns an error if l is for a known CI service, and none of its claims identifies an owner. l may
-// be nil. Nodes refuse to add such a login, and admit nobody through one that is already stored. The state machine does
+// IsCIJobClaim reports whether the named claim describes a CI job, but not the job's owner.
+func IsCIJobClaim(name string) bool { return ciJobClaim.MatchString(name) }
+
+// CheckLoginOwner returns an error if l is for a CI service, and none of its claims identifies an owner. l may be nil.
+// A service at its own address, such as a self-managed GitLab, is recognised if l has only the claims of CI jobs.
+//
+// Nodes refuse to add such a login, and admit nobody through one that is already stored. The state machine does
 // not make this check, because it must still apply the log entries that added those logins.
 func CheckLoginOwner(l *fsm.LoginBinding) error {
-	if l == nil || !IsCIIssuer(l.Issuer) {
+	if l == nil {
 		return nil
 	}
-	for name, alternatives := range ClaimsAsPatterns(l) {
+	isKnownIssuer := IsCIIssuer(l.Issuer)
+	patterns := ClaimsAsPatterns(l)
+	if len(patterns) == 0 && !isKnownIssuer {
+		return nil // the state machine refuses a login without claims, and reports that
+	}
+	for name, alternatives := range patterns {
 		name = strings.TrimPrefix(name, "/") // a claim may be named by a JSON pointer
-		admitsOthers := func(pattern string) bool { return !restrictsRepositoryOwner(name, pattern) }
+		admitsOthers := func(pattern string) bool {
+			return (isKnownIssuer || isCIClaim(name, pattern)) && !restrictsRepositoryOwner(name, pattern)
+		}
 		if !slices.ContainsFunc(alternatives, admitsOthers) {
 			return nil
 		}
 	}
 	return errNoOwner
+}
+
+// isCIClaim reports whether a claim has one of the names that GitHub and GitLab use, or is a subject in their form.
+func isCIClaim(claim, pattern string) bool {
+	if claim == "sub" {
+		return strings.HasPrefix(pattern, "repo:") || strings.HasPrefix(pattern, "project_path:")
+	}
+	return IsCIJobClaim(claim) || ciOwnerClaim.MatchString(claim)
 }
 
 // ClaimsAsPatterns returns the patterns of each claim of l. An exact claim becomes a pattern without wildcards.
