@@ -146,6 +146,9 @@ func (d *diff) compareClient(want Client) error {
 		if err := setLimit(change.After, l); err != nil {
 			return err
 		}
+		if err := d.checkLimitedKey(l, oldLimits); err != nil {
+			return err
+		}
 	}
 	if n := len(change.After.Limits); n > fsm.MaxUseLimits {
 		return want.Field("limits").Errorf("the client would have %d limits, but the maximum is %d",
@@ -155,6 +158,22 @@ func (d *diff) compareClient(want Client) error {
 		d.changes = append(d.changes, change)
 	}
 	return nil
+}
+
+// checkLimitedKey refuses a new limit on a key that does not exist, because a misspelt name would leave the intended
+// key without its limit. A prefix may match only keys that are created later.
+func (d *diff) checkLimitedKey(l Limit, oldLimits []api.Limit) error {
+	isOld := slices.ContainsFunc(oldLimits, func(old api.Limit) bool { return old.Keys == l.Keys })
+	if isOld || l.isRemoval() || strings.HasSuffix(l.Keys, "*") {
+		return nil
+	}
+	isFileKey := func(key Key) bool { return strings.EqualFold(key.Name, l.Keys) } // limits ignore case
+	isClusterKey := func(key api.Key) bool { return strings.EqualFold(key.Name, l.Keys) }
+	if slices.ContainsFunc(d.file.Keys, isFileKey) || slices.ContainsFunc(d.cluster.Keys, isClusterKey) {
+		return nil
+	}
+	return l.Errorf("key %s is neither in the file nor in the cluster: correct the name, or write %[1]s* for a prefix",
+		l.Keys)
 }
 
 // checkNewClient returns an error if the client cannot be added.

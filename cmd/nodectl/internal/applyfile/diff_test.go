@@ -82,6 +82,8 @@ func TestDiff(t *testing.T) {
 			"line 1: clients.n.public: adding an approver"},
 		{"clients: {app: {public: n, verbs: all, prefixes: [k]}}", "line 1: clients.app.limits: this client replaces"},
 		{"clients: {" + app + ", limits: {x: {rate: 1/s}}}}", "line 1: clients.app.limits.x: the limit would have no effect"},
+		{"clients: {" + app + ", limits: {kk: {rate: 1/s}}}}", "line 1: clients.app.limits.kk: key kk is neither"},
+		{"clients: {" + app + ", limits: {kk*: {rate: 1/s}}}}", "[change client app]"},
 		{"clients: {" + app + ", limits: {k: {days: mon, zone: Mars}}}}", "line 1: clients.app.limits.k.zone: unknown"},
 		{"rules: {n: {approvals: 1, approvers: [app]}}", "line 1: rules.n.approvers: app is neither an operator"},
 		{"rules: {n: {approvals: 1, approvers: [bob=" + fingerprintOf("x") + "]}}",

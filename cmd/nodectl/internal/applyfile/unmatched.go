@@ -9,8 +9,9 @@ import (
 )
 
 // An approval rule applies to one key name. A client's limit applies to a pattern: a key name, or a prefix followed
-// by "*". A misspelt name or pattern silently restricts nothing, so apply refuses such a rule (see compareRule). It
-// only warns about such a limit, because a client may create its keys later.
+// by "*". A misspelt name or pattern silently restricts nothing, so apply refuses a new rule or limit that names
+// such a key (see compareRule and checkLimitedKey). It only warns about an existing limit, and about a prefix, whose
+// keys a client may create later.
 
 // restrictedPatterns returns the key names and patterns on which the file sets a rule or a limit, each with the
 // position of one occurrence. It omits the entries that remove a rule or a limit.

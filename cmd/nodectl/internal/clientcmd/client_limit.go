@@ -131,6 +131,11 @@ func setLimit(ctx context.Context, s *cli.Session, name string, change api.Limit
 		return cli.WithHint("to remove a limit, use nodectl client unlimit",
 			cli.UsageErrorf("a limit requires --rate, --hours or --days"))
 	}
+	if existing.Name != "" { // otherwise the node reports that the client does not exist
+		if err := checkLimitedKey(ctx, s, limit, before); err != nil {
+			return err
+		}
+	}
 	var client api.Client
 	if err := s.Call(ctx, api.ClientLimit, api.ClientLimitRequest{Client: name, Limit: limit}, &client); err != nil {
 		return err
@@ -144,7 +149,6 @@ func setLimit(ctx context.Context, s *cli.Session, name string, change api.Limit
 				l.Keys, formatLimit(l))
 		}
 	}
-	warnIfIneffective(ctx, s, limit)
 	return s.App.PrintResult(client, func(w io.Writer) { printLimits(w, client) })
 }
 
@@ -219,22 +223,25 @@ func limitedKeys(c *cobra.Command, args []string, prefix string) (string, error)
 	return strings.TrimSuffix(prefix, "*") + "*", nil
 }
 
-// warnIfIneffective warns if a limit names a key that does not exist, which may be a typo, or sets a rate
-// on a key with an approval rule, because rates do not count approved operations.
-func warnIfIneffective(ctx context.Context, s *cli.Session, limit api.Limit) {
-	a, keys := s.App, limit.Keys
+// checkLimitedKey refuses a new limit on a key that does not exist, because a misspelt name would leave the intended
+// key without its limit. It warns of a rate on a key with an approval rule, because rates do not count approved
+// operations. before holds the client's current limits.
+func checkLimitedKey(ctx context.Context, s *cli.Session, limit api.Limit, before []api.Limit) error {
+	keys := limit.Keys
 	if strings.HasSuffix(keys, "*") {
-		return
+		return nil
 	}
 	var key api.Key
 	err := s.Call(ctx, api.KeyShow, api.KeyQuery{Key: keys}, &key) // errors other than "not found" are ignored
 	if key.Rule != nil && limit.Count > 0 {
-		a.Infof("warning: key %s requires approvals, and approved operations do not count towards a rate limit", keys)
+		s.App.Infof("warning: key %s requires approvals, and approved operations do not count towards a rate limit", keys)
 	}
-	if errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
-		a.Infof("warning: key %s does not exist, so check the name (limits ignore case). "+
-			"To limit all keys that start with this name, use --prefix", keys)
+	isOld := slices.ContainsFunc(before, func(l api.Limit) bool { return strings.EqualFold(l.Keys, keys) })
+	if !isOld && errors.Is(err, &api.Error{Code: api.CodeNotFound}) {
+		return cli.WithHint("correct the name; to limit all keys that start with it, including later ones, use --prefix",
+			err)
 	}
+	return nil
 }
 
 // ParseRate parses a rate of the form COUNT/TIME, such as "5/10m" or "100/h". For an empty string or
