@@ -45,6 +45,7 @@ type clockPoll struct {
 	majority     int         // the number of clocks that form a majority
 	isConclusive bool        // enough clocks are known to outvote a wrong one
 	isDisputed   bool        // most clocks are known, but no majority of them agrees
+	isStale      bool        // the agreed time is behind a time that has certainly passed
 	agreed       time.Time   // the agreed time at the end of the poll
 }
 
@@ -100,10 +101,11 @@ func (n *Node) trustedTime(view *fsm.View) int64 {
 func (n *Node) CurrentLogTime(view *fsm.View) int64 { return max(n.trustedTime(view), view.Time()) }
 
 // ExpiryTime returns the time by which clients, sessions and JWTs expire at this node, in Unix milliseconds. While no
-// majority of the clocks agrees, this node's clock counts if it is later, since the others may be the stale ones.
+// majority of the clocks agrees, or the majority is known to be stale, this node's clock counts if it is later, since
+// it may be the only right one.
 func (n *Node) ExpiryTime(view *fsm.View) int64 {
 	now := n.trustedTime(view)
-	if n.clocks.poll.Load().isDisputed {
+	if poll := n.clocks.poll.Load(); poll.isDisputed || poll.isStale {
 		return max(now, n.Now().UnixMilli())
 	}
 	return now
@@ -204,11 +206,13 @@ func (n *Node) tallyClocks(view *fsm.View) *clockPoll {
 	slices.SortFunc(poll.others, time.Time.Compare)
 
 	poll.rank = len(poll.others) / 2
-	if record := n.timeRecord(view); record.isStale(poll.median(own).Add(uptime).UnixMilli()) {
+	record := n.timeRecord(view)
+	if record.isStale(poll.median(own).Add(uptime).UnixMilli()) {
 		poll.rank = (len(poll.others) + 1) / 2
 	}
 	median := poll.median(own)
 	poll.majority, poll.agreed = voters/2+1, median.Add(uptime)
+	poll.isStale = record.isStale(poll.agreed.UnixMilli())
 	agreeing := 0
 	for _, origin := range append([]time.Time{own}, poll.others...) {
 		if origin.Sub(median).Abs() <= clockSkewTolerance {

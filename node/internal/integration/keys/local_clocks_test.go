@@ -346,3 +346,22 @@ func TestAStalePeerDoesNotReviveAClient(t *testing.T) {
 		b.Members = b.Members[:2]
 	})
 }
+
+// The two peers agree with each other, but on a time that has certainly passed.
+func TestPeersThatBootIn1970DoNotReviveAClient(t *testing.T) {
+	withBoards(t, func(t *testing.T, b *boards) {
+		app, guest := b.addClient("app", 2*month), b.addClient("guest", 24*time.Hour)
+		virtualtime.Sleep(15 * time.Second)
+		b.CrashAll()
+		b.setClocks(month, b.Members[0])
+		b.setClocks(backTo1970(), b.Members[1:]...)
+		for _, m := range b.Members {
+			m.Start()
+		}
+		virtualtime.Sleep(15 * time.Second)
+		b.wantSigns(app, true)
+		b.Members = b.Members[:1]
+		b.wantSigns(guest, false)
+		b.Members = b.Members[:3]
+	})
+}
