@@ -69,9 +69,11 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 	// No other node can help a sole voter that cannot write, and its own warning names the disk.
 	isOtherVoter := func(m *fsm.Member) bool { return m.Voter && m.ID != s.node.ID() }
 	isBlockedByDisk := s.node.DiskErr() != nil && !slices.ContainsFunc(slices.Collect(view.Members()), isOtherVoter)
-	w.addIf(api.TopicQuorum, !status.Quorum && !isBlockedByDisk,
-		"no quorum: changes are refused, and keys remain usable under the last known policy for at most %v",
-		words.Duration(cluster.Policy.StaleTime()))
+	effect := "this node serves no key"
+	if _, isServing := s.node.ServingDeadline(view); isServing {
+		effect = "keys remain usable under the last known policy for at most " + words.Duration(cluster.Policy.StaleTime())
+	}
+	w.addIf(api.TopicQuorum, !status.Quorum && !isBlockedByDisk, "no quorum: changes are refused, and %s", effect)
 	w.addIf(api.TopicRebuild, view.Rebuilding(),
 		"the rebuild is unfinished, so no key can be used: %s", hints.FinishRebuild)
 	facts := s.parts.Survey.Facts(view) // what the members last reported about their shares and devices

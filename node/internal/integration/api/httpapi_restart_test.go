@@ -53,8 +53,12 @@ func TestANodeThatStartsAloneServesNoRemovedClient(t *testing.T) {
 				if err := signAs(t, m, removed); !errors.Is(err, node.ErrNoLeader) {
 					t.Errorf("the removed client's signature: %v", err)
 				}
-				if keys := clustertest.StatusOnSocket(t.Context(), m.Node).Availability; keys != nil && keys.Working > 0 {
+				status := clustertest.StatusOnSocket(t.Context(), m.Node)
+				if keys := status.Availability; keys != nil && keys.Working > 0 {
 					t.Errorf("the status reports %+v", keys)
+				}
+				if got := strings.Join(status.Warnings, "\n"); !strings.Contains(got, "this node serves no key") {
+					t.Errorf("the status warns:\n%s", got)
 				}
 			})
 		})
