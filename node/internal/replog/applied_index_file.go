@@ -163,7 +163,8 @@ func (e *BehindMarkError) Error() string {
 		"but its Raft log and snapshots end at entry %d, so they were lost or replaced by older copies. "+
 		"The node cannot rejoin with its current ID: "+hints.Rejoin+". "+
 		"If the other nodes have no quorum, run nodectl cluster recover on one of them. "+
-		"If no node has a Raft log, restore a backup with nodectl cluster restore", e.Mark, e.Incarnation, e.Last)
+		"If this is the only node, or no node has a complete log, restore a backup with nodectl cluster restore, "+
+		"and adopt the newer keys: see docs/repair/repair-logs.md", e.Mark, e.Incarnation, e.Last)
 }
 
 // OpenAppliedIndexFile opens the file at path, and returns a [BehindMarkError] if it records an
