@@ -18,8 +18,8 @@ type Status struct {
 	Quorum bool `json:"quorum"`
 	// StateAgeSeconds is the time since the node was last in contact with a quorum, or -1 if it never was.
 	StateAgeSeconds float64 `json:"state_age_seconds"`
-	// LogTime is the time of the newest command, according to the clock of the leader at that time. It never
-	// decreases, and expiry times are compared with it.
+	// LogTime is the time of the newest command, according to the clock of the leader at that time. It is set
+	// back after most clocks were ahead.
 	LogTime time.Time `json:"log_time"`
 	// UpgradeTo is a newer command version that every member supports, but that the operators have not yet enabled.
 	UpgradeTo uint64 `json:"upgrade_to,omitempty"`
