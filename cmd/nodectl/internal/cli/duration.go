@@ -119,7 +119,7 @@ func ParseDuration(text string) (time.Duration, error) {
 }
 
 var (
-	minutesOrMonths     = regexp.MustCompile(`^\s*[\d.]+\s*m\s*$`)
+	minutesOrMonths     = regexp.MustCompile(`^\s*\+?[\d.]+\s*m\s*$`)
 	fractionOrThousands = regexp.MustCompile(`[1-9]\d*\.\d{3}(\D|$)`)
 )
 

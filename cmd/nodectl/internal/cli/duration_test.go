@@ -56,7 +56,7 @@ func TestParseRetention(t *testing.T) {
 			t.Errorf("%q: %v, %v", text, got, err)
 		}
 	}
-	for _, text := range []string{"6m", " 6 m", "1.5m", "6M", "1.000d", "1.095 days"} {
+	for _, text := range []string{"6m", "+6m", " 6 m", "1.5m", "6M", "1.000d", "1.095 days"} {
 		if got, err := cli.ParseRetention(text); err == nil {
 			t.Errorf("%q: taken as %v", text, got)
 		}
