@@ -199,6 +199,7 @@ func (s *session) run() (err error) {
 				s.launch(e.of)
 			} else if e.err != nil {
 				err = fmt.Errorf("%s: %w", e.of.Name, e.err)
+				s.repeatLostCancellation(e)
 			}
 		case <-limit:
 			now := s.shown()
@@ -265,6 +266,15 @@ func (s *session) cancelByAnybody() error {
 	}
 	s.cancelled = true
 	return operator.ErrPlanCancelled
+}
+
+// repeatLostCancellation follows threats.md if an approver has exited because the author has resumed a cancelled plan:
+// "cancel again if all nodes restart before they have seen it".
+func (s *session) repeatLostCancellation(e exit) {
+	isResumed := slices.Contains(s.cancelledPlans, s.shown().id)
+	if isResumed && e.of != s.author && errors.Is(e.err, operator.ErrPlanCancelled) {
+		s.cancel(e.of)
+	}
 }
 
 func (s *session) cancel(who *person) {
