@@ -94,7 +94,8 @@ func (r *rebuild) await(done func() bool) {
 	}
 }
 
-// enterFiles enters these people's escrow files at the nodes, with the commands that the plan must print.
+// enterFiles enters these people's escrow files at the nodes, with the commands that the plan must print. The
+// second person has new keys.
 func (r *rebuild) enterFiles(first, second string) {
 	r.t.Helper()
 	r.await(func() bool { return asksForFiles.MatchString(r.hers.output) })
@@ -103,7 +104,8 @@ func (r *rebuild) enterFiles(first, second string) {
 		command := fmt.Sprintf("nodectl --addr unix:/run/keycustodian/socket dkek import "+
 			"--escrow %[1]s.escrow --identity %[1]s.key --with %s,%s", person, first, second)
 		// Alice has only the first person's file, so her command cannot know the name of the second.
-		r.says(r.hers.output, "on "+r.machines[i]+", run: "+renamed(command, second+".escrow", "."))
+		printed := strings.NewReplacer(second+".escrow", ".", second+".key", "OLD-KEYFILE").Replace(command)
+		r.says(r.hers.output, "on "+r.machines[i]+", run: "+printed)
 		jobs = append(jobs, r.begin(r.machines[i], command))
 	}
 	for _, j := range jobs {

@@ -173,8 +173,15 @@ func runSetup(ctx context.Context, a *cli.App, setup operator.Setup, flags *plan
 	if flags.DryRun {
 		return flags.Follow(ctx, a, op, plan) // only prints the plan
 	}
-	if plan.State != api.PlanDone {
-		if err := checkEscrowKey(ctx, s, setup, flags); err != nil {
+	person, err := findOwnEscrowEntry(ctx, s, setup)
+	if err != nil {
+		return err
+	}
+	if person != nil && setup.From != nil {
+		flags.AddNewEscrowKey(a, *person)
+	}
+	if person != nil && plan.State != api.PlanDone {
+		if err := checkEscrowKeys(ctx, a, setup, *person, flags); err != nil {
 			return err
 		}
 	}
@@ -206,31 +213,48 @@ func connectToNode(ctx context.Context, a *cli.App, nodeCode string) (*cli.Sessi
 	return s, err
 }
 
-// checkEscrowKey checks, before anything is changed, that the caller has the key needed to verify their escrow file.
-// The check is skipped if there is no escrow or the caller is not among setup.People.
-func checkEscrowKey(ctx context.Context, s *cli.Session, setup operator.Setup, flags *plancmd.Flags) error {
+// findOwnEscrowEntry returns the caller's entry in the new escrow. It returns nil if there is no escrow or the caller
+// is not among setup.People.
+func findOwnEscrowEntry(ctx context.Context, s *cli.Session, setup operator.Setup) (*api.EscrowPerson, error) {
 	key, err := s.OperatorKey(ctx)
 	if err != nil {
-		return err
+		return nil, err
 	}
 	callerFingerprint, err := trust.SignerFingerprint(key)
 	i := slices.IndexFunc(setup.People, func(p api.OperatorKey) bool {
 		return fsm.FingerprintOf(p.Public).String() == callerFingerprint
 	})
 	if err != nil || setup.NoEscrow || i < 0 {
-		return err
+		return nil, err
 	}
+	return &setup.Escrow[i], nil // Escrow and People are in the same order
+}
 
-	person := setup.Escrow[i] // Escrow and People are in the same order
+// checkEscrowKeys checks, before anything is changed, that the caller, who is person, has the key needed to verify
+// their new escrow file. With --send-share, they must also have the key of an old escrow file.
+func checkEscrowKeys(
+	ctx context.Context, a *cli.App, setup operator.Setup, person api.EscrowPerson, flags *plancmd.Flags,
+) error {
 	hint := fmt.Sprintf("pass --identity %s.key, the file written by nodectl person new", person.Name)
-	load := flags.EscrowKeyLoader(s.App)
+	if setup.From != nil {
+		hint += fmt.Sprintf(". If you have new keys, put the new %s.key beside your operator key, "+
+			"and pass the old escrow key with --identity", person.Name)
+	}
+	load := flags.EscrowKeyLoader(a)
 	if load == nil {
 		return cli.WithHint(hint, cli.UsageErrorf("your escrow key is needed to check your escrow file"))
 	}
 	keys, err := load(ctx)
+	if err != nil {
+		return err
+	}
 	matches := func(k *age.X25519Identity) bool { return k.Recipient().String() == person.Recipient }
-	if err == nil && !slices.ContainsFunc(keys, matches) {
+	if !slices.ContainsFunc(keys, matches) {
 		return cli.WithHint(hint, fmt.Errorf("your escrow key does not match the person file of %s", person.Name))
 	}
-	return err
+
+	if !flags.Options.SendShare || setup.DKEK.Escrow != nil { // a named file was checked when it was read
+		return nil
+	}
+	return plancmd.CheckOwnEscrowFileIn(setup.DKEK.EscrowPath, keys)
 }

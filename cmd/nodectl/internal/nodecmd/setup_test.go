@@ -53,6 +53,8 @@ func TestNodeSetupAsksTheNodeAboutItsSink(t *testing.T) {
 
 func TestClusterSetup(t *testing.T) { runScripts(t, "cluster", "cluster_dry_run") }
 
+func TestARebuildAfterAForgottenPassphrase(t *testing.T) { runScripts(t, "rebuild_new_keys") }
+
 func TestUsedCardHintForAnExistingCluster(t *testing.T) {
 	var s setup
 	s.request.Cluster = "existing"

@@ -70,6 +70,17 @@ func (f *Flags) checkShareFiles(a *cli.App, flag, path string) error {
 		"or omit --send-share if your share is not needed or you will enter it at a node", err)
 }
 
+// CheckOwnEscrowFileIn returns an error unless dir has an escrow file that keys decrypt, as --send-share requires.
+func CheckOwnEscrowFileIn(dir string, keys []*age.X25519Identity) error {
+	files, _ := escrowfile.List(dir)
+	if slices.ContainsFunc(files, escrowfile.PreferEncryptedTo(keys)) {
+		return nil
+	}
+	return cli.WithHint("if you have new keys, pass the old escrow key with --identity KEYFILE, "+
+		"or type it with --identity -; if you have no share to send, omit --send-share",
+		fmt.Errorf("--send-share requires your own escrow file, but your escrow key decrypts none in %q", dir))
+}
+
 // describeSentShare returns the lines of the review that state where --send-share sends the caller's share, or ""
 // without that flag. It fails if the caller's escrow key, which checkShareFiles has found, cannot be read.
 func (f *Flags) describeSentShare(
@@ -123,6 +134,32 @@ func (f *Flags) EscrowKeyLoader(a *cli.App) func(context.Context) ([]*age.X25519
 		}
 	}
 	return f.Options.EscrowKeys
+}
+
+// AddNewEscrowKey makes the loader also read the default key file of person, who is the caller, unless --identity has
+// their key. A person who has replaced their keys needs the old one for the share that they contribute, and the new
+// one to verify the escrow file that they receive.
+func (f *Flags) AddNewEscrowKey(a *cli.App, person api.EscrowPerson) {
+	load := f.EscrowKeyLoader(a)
+	path := a.EscrowKeyPath()
+	if path == "" { // for example, the operator key is on a card
+		path = person.Name + ".key"
+	}
+	if load == nil || path == f.escrowKeyPath {
+		return
+	}
+	if plain, encrypted := cli.InspectEscrowKey(path); plain == nil && !encrypted {
+		return
+	}
+	var added []*age.X25519Identity
+	f.Options.EscrowKeys = func(ctx context.Context) ([]*age.X25519Identity, error) {
+		keys, err := load(ctx)
+		matches := func(k *age.X25519Identity) bool { return k.Recipient().String() == person.Recipient }
+		if err == nil && added == nil && !slices.ContainsFunc(keys, matches) {
+			added, err = a.ReadIdentities(ctx, path)
+		}
+		return slices.Concat(keys, added), err
+	}
 }
 
 // prepareFiles installs the escrow key loader, and checks that --dir is writable if the caller will store files there.

@@ -282,7 +282,8 @@ func (r *Run) promptForFiles(ctx context.Context, step *plan.Step) error {
 			}
 			status, _ := r.Client.ClusterStatus(ctx) // without a status, assume the packaged service
 			nodectl := hints.SocketCommand(status.Node.Embedded)
-			for _, line := range source.Commands(step, nodectl, r.escrowFileNames(source.Sharing)) {
+			fileNames, withNewKeys := r.findEscrowFiles(source.Sharing)
+			for _, line := range source.Commands(step, nodectl, fileNames, withNewKeys) {
 				r.Infof("%s", line)
 			}
 			if source.Sharing != "" {
@@ -310,16 +311,28 @@ func (r *Run) printOtherShareHolders(source *plan.Source, ceremony string) {
 	}
 }
 
-// escrowFileNames returns, by person, the names of the caller's files of the escrow with this sharing.
-func (r *Run) escrowFileNames(sharing string) map[string]string {
-	names := map[string]string{}
+// findEscrowFiles returns, by person, the names of the caller's files of the escrow with this sharing. It also returns
+// the people of that escrow for whom the plan's new escrow has another key.
+func (r *Run) findEscrowFiles(sharing string) (names map[string]string, withNewKeys []string) {
+	names = map[string]string{}
+	oldRecipients := map[string]string{}
 	files, _ := escrowfile.List(cmp.Or(r.EscrowDir, r.options.Folder))
 	for _, f := range files {
 		if f.SharingHash().String() == sharing {
 			names[f.PersonName] = filepath.Base(f.Path)
+			for _, p := range f.People {
+				oldRecipients[p.Name] = p.Recipient
+			}
 		}
 	}
-	return names
+	if next := plan.FindTerms[*plan.Escrow](r.plan.Steps); next != nil {
+		for _, p := range next.People {
+			if old, found := oldRecipients[p.Name]; found && old != p.Recipient {
+				withNewKeys = append(withNewKeys, p.Name)
+			}
+		}
+	}
+	return names, withNewKeys
 }
 
 // backupRunner writes a verified backup to the author's directory.

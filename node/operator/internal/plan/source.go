@@ -94,8 +94,11 @@ func checkKCV(text string) error {
 }
 
 // Commands returns what people have to run on each node, once the ceremony is approved. commandPrefix is the program's
-// name and the address of the socket. fileNames maps people to their escrow files.
-func (s *Source) Commands(step *Step, commandPrefix string, fileNames map[string]string) (lines []string) {
+// name and the address of the socket. fileNames maps people to their escrow files. withNewKeys lists the people
+// whose NAME.key no longer decrypts their file.
+func (s *Source) Commands(
+	step *Step, commandPrefix string, fileNames map[string]string, withNewKeys []string,
+) (lines []string) {
 	subcommand := "import"
 	if step.Ceremony == fsm.CeremonyReshare {
 		subcommand = "reshare"
@@ -104,7 +107,7 @@ func (s *Source) Commands(step *Step, commandPrefix string, fileNames map[string
 	for _, part := range s.At {
 		args := strings.Repeat(" FILE.pbe", part.Files)
 		if len(remainingPeople) > 0 {
-			args = s.escrowArgs(remainingPeople[:part.Files], fileNames)
+			args = s.escrowArgs(remainingPeople[:part.Files], fileNames, withNewKeys)
 			remainingPeople = remainingPeople[part.Files:]
 		}
 		m, _ := step.Plan.Member(part.Node)
@@ -115,10 +118,14 @@ func (s *Source) Commands(step *Step, commandPrefix string, fileNames map[string
 
 // escrowArgs returns the arguments with which people enter their escrow files at one node. For a person who is not in
 // fileNames, the command picks the file from the current directory.
-func (s *Source) escrowArgs(people []string, fileNames map[string]string) (args string) {
+func (s *Source) escrowArgs(people []string, fileNames map[string]string, withNewKeys []string) (args string) {
 	for _, name := range people {
 		file := words.ShellQuote(cmp.Or(fileNames[name], "."))
-		args += fmt.Sprintf(" --escrow %s --identity %s.key", file, name)
+		key := name + ".key"
+		if slices.Contains(withNewKeys, name) {
+			key = "OLD-KEYFILE"
+		}
+		args += fmt.Sprintf(" --escrow %s --identity %s", file, key)
 	}
 	return args + " --with " + strings.Join(s.People, ",")
 }
