@@ -186,7 +186,8 @@ func decrypt(ctx context.Context, a *cli.App, request api.DecryptRequest) (respo
 	if errors.Is(err, &api.Error{Code: api.CodeDecryption}) && request.Scheme == "" && request.Hash == "" {
 		err = cli.WithHint("check the key and --aad, and that the input is unmodified and its version is enabled. "+
 			"If the key has an approval rule, specify NAME@VERSION. "+
-			"For an RSA ciphertext from openssl, pass --scheme pkcs1v15, or --hash sha1 if it uses OAEP", err)
+			"For an RSA ciphertext from openssl, pass --scheme pkcs1v15. If it uses OAEP, encrypt it again with "+
+			"-pkeyopt rsa_oaep_md:sha256, because openssl's default needs --hash sha1 and a key with --legacy", err)
 	}
 	return response, err
 }
