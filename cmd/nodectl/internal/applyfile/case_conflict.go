@@ -22,7 +22,7 @@ func (f *File) checkCaseConflicts(cluster *Cluster) error {
 		}
 	}
 	for _, rule := range f.Rules {
-		if rule.Approvals > 0 { // otherwise the entry removes a rule
+		if !rule.isRemoval() {
 			if err := addSpelling(rule.Place, rule.Key); err != nil {
 				return err
 			}

@@ -165,11 +165,37 @@ func (d *diff) matchesRule(want Rule, old api.KeyRule) bool {
 		!slices.ContainsFunc(want.Approvers, isNewApprover)
 }
 
+// completeRule returns want with the settings that it omits taken from old, the key's current rule, if there is one.
+func completeRule(want Rule, old api.KeyRule) (Rule, error) {
+	if want.isRemoval() {
+		return want, nil
+	}
+	if old.Approvals == 0 && (want.OmitsApprovals || want.Approvers == nil) {
+		return want, want.Errorf("a new rule requires the fields approvals and approvers")
+	}
+	if want.OmitsApprovals {
+		want.Approvals = old.Approvals
+	}
+	if want.Approvers == nil {
+		for _, a := range old.Approvers {
+			want.Approvers = append(want.Approvers, Approver{a.Name, a.Fingerprint})
+		}
+	}
+	if old.ExcludesAsker && !want.IncludesAsker {
+		want.ExcludesAsker = true
+	}
+	if want.Approvals > len(want.Approvers) {
+		return want, want.Errorf(tooFewApprovers, want.Approvals, len(want.Approvers))
+	}
+	return want, nil
+}
+
 // compareRule adds and validates a change if want differs from the key's current rule.
 func (d *diff) compareRule(want Rule) error {
 	old := d.oldRules[want.Key]
-	if want.Approvals > 0 && old.ExcludesAsker && !want.IncludesAsker {
-		want.ExcludesAsker = true
+	want, err := completeRule(want, old)
+	if err != nil {
+		return err
 	}
 	if d.matchesRule(want, old) {
 		return nil

@@ -65,6 +65,13 @@ func TestDiff(t *testing.T) {
 		{"policy: {approvals: 2}\nrules: {k: {approvals: 2, approvers: [alice, bob]}}",
 			"[change the policy set the approval rule of key k]"},
 		{"policy: {approvals: 1}\nrules: {k: none} # strict", "line 1: policy.approvals: must be at least 2"},
+		{"rules: {k: {approvers: [carol]}, own: {approvals: 1}}", "[]"}, // omitted settings stay
+		{"rules: {k: {approvers: [bob, alice]}} # strict", "[]"},
+		{"rules: {k: {approvers: [bob]}} # strict", "line 1: rules.k: 2 approvals require"},
+		{"rules: {k: {approvers: [bob, carol]}}", "[set the approval rule of key k]"},
+		{"rules: {k: {exclude-asker: true}}", "[set the approval rule of key k]"},
+		{"rules: {old: {approvers: [bob]}}", "line 1: rules.old: a new rule requires"},
+		{"rules: {old: {approvals: 1}}", "line 1: rules.old: a new rule requires"},
 		{"policy: {approvals: 3}", "line 1: policy.approvals: must be at most 2"},
 		{"policy: {copies: 4}", "line 1: policy.copies: must be at most 3"},
 		{"keys:\n  k:\n    type: aes-128", "line 3: keys.k.type: cannot be changed on an existing key (currently aes-256)"},

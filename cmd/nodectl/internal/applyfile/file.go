@@ -81,15 +81,20 @@ type Key struct {
 	RotateEverySeconds *int64   // 0 disables scheduled rotation
 }
 
-// Rule is the approval rule of a key. If Approvals is 0, the key's rule is removed.
+// Rule is the approval rule of a key. The fields that the file omits keep their values.
 type Rule struct {
 	Place
 	Key           string
 	Approvals     int
-	Approvers     []Approver // sorted by name
+	Approvers     []Approver // sorted by name; nil if the file omits the field
 	ExcludesAsker bool       // the requester's own approval does not count
 	IncludesAsker bool       // the file sets exclude-asker to false; if it omits the field, neither flag is set
+
+	OmitsApprovals bool // Approvals is 0 because the file omits the field
 }
+
+// isRemoval reports whether the entry is "none", which removes the key's rule.
+func (r Rule) isRemoval() bool { return r.Approvals == 0 && !r.OmitsApprovals }
 
 // Approver is an operator, or a client with the role approver.
 type Approver struct {

@@ -213,6 +213,8 @@ func readFingerprint(v value, text string) string {
 	return fingerprint.String()
 }
 
+const tooFewApprovers = "%d approvals require at least as many approvers, but the rule lists %d"
+
 // readRule reads a key's approval rule. For "none", it returns a rule without approvals, which removes the key's rule.
 func readRule(v value) (rule Rule) {
 	v.checkFSMError(fsm.ValidateKeyName(v.name))
@@ -221,10 +223,11 @@ func readRule(v value) (rule Rule) {
 			"approvals":     func(v value) { rule.Approvals = v.number(1, fsm.MaxOperators) },
 			"approvers":     func(v value) { rule.Approvers = readApprovers(v) },
 			"exclude-asker": func(v value) { rule.ExcludesAsker, rule.IncludesAsker = v.boolean(), !v.boolean() },
-		}, "approvals", "approvers")
+		})
+		rule.OmitsApprovals = rule.Approvals == 0
 	}
-	v.at("approvals").require(rule.Approvals <= len(rule.Approvers),
-		"%d approvals require at least as many approvers, but the rule lists %d", rule.Approvals, len(rule.Approvers))
+	v.at("approvals").require(rule.Approvers == nil || rule.Approvals <= len(rule.Approvers),
+		tooFewApprovers, rule.Approvals, len(rule.Approvers))
 	rule.Place, rule.Key = v.Place, v.name
 	return rule
 }

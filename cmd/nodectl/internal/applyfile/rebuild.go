@@ -77,7 +77,8 @@ func (d *diff) skipKeysAwaitingImport() {
 			//
 			// If all keys so far were imported, an entry with an approval rule or the legacy flag is skipped too. Its
 			// key cannot be imported until the file has been applied, which may be why it is still missing.
-			importNeedsFile := rules[key.Name].Approvals > 0 || key.Legacy
+			rule, hasEntry := rules[key.Name]
+			importNeedsFile := (hasEntry && !rule.isRemoval()) || key.Legacy
 			return entries[key.Name].looksExported() || (!hasGeneratedKey && importNeedsFile)
 		})
 	}

@@ -25,7 +25,7 @@ func (f *File) restrictedPatterns() map[string]Place {
 		}
 	}
 	for _, r := range f.Rules {
-		if r.Approvals > 0 {
+		if !r.isRemoval() {
 			places[r.Key] = r.Place
 		}
 	}
