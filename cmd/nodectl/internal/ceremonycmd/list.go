@@ -84,6 +84,8 @@ func purpose(c api.Ceremony) string {
 		c.Action = "export"
 	} else if c.Kind == fsm.CeremonyKeyImport.String() {
 		c.Action = "import"
+	} else if c.Kind == fsm.CeremonyPermit.String() {
+		c.Key = "" // a permit's action names its key
 	}
 	what := strings.TrimSpace(c.Action + " " + c.Key)
 	if c.Reason == "" {

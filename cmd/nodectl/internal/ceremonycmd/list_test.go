@@ -8,6 +8,7 @@ import (
 	"testing/synctest"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -45,5 +46,12 @@ func TestAColonStandsOnlyBeforeAReason(t *testing.T) {
 		if got := purpose(api.Ceremony{Action: "sign", Key: "k", Reason: reason}); got != want {
 			t.Errorf("%q, want %q", got, want)
 		}
+	}
+}
+
+func TestAPermitNamesItsKeyOnce(t *testing.T) {
+	c := api.Ceremony{Kind: fsm.CeremonyPermit.String(), Action: "rotate key release", Key: "release"}
+	if got := purpose(c); got != c.Action {
+		t.Errorf("%q, want %q", got, c.Action)
 	}
 }
