@@ -50,6 +50,11 @@ func TestReleasedClusterIsUpgraded(t *testing.T) {
 	first := p.Nodes[0]
 	install(first, thisBuild)
 	p.MustFail(1, "--addr", first.Addr, "cluster", "upgrade", "--yes")
+	// A node of the previous release knows no higher version, and so reports success.
+	stderr := p.MustFail(1, "--addr", p.Nodes[1].Addr, "cluster", "upgrade", "--yes")
+	if !strings.Contains(stderr, p.Nodes[2].Name) {
+		t.Errorf("the refusal does not name the outdated members: %s", stderr)
+	}
 	p.Nodectl(nil, "dkek", "rekey", "--before", p.Path("before-rekey.backup"), "--yes")
 	install(p.Nodes[1], thisBuild)
 	install(p.Nodes[2], thisBuild)

@@ -3,6 +3,7 @@ package clustercmd
 import (
 	"context"
 	"fmt"
+	"strings"
 
 	"github.com/spf13/cobra"
 
@@ -48,10 +49,32 @@ machines of operators, approvers and backup jobs. See docs/tasks/upgrade.md.`,
 				if err := s.Call(ctx, api.ClusterUpgrade, api.UpgradeRequest{}, &result); err != nil {
 					return err
 				}
+				// A node of the previous release reports success at the highest version that it supports itself.
+				if result.CommandVersion < newest {
+					return incompleteUpgradeError(status, result.CommandVersion, newest)
+				}
 				return a.ReportSuccess(result, "the cluster is at command version %d", result.CommandVersion)
 			})
 		},
 	}
 	c.Flags().BoolVar(&a.Yes, "yes", false, "do not prompt for confirmation")
 	return c
+}
+
+// incompleteUpgradeError reports that the cluster is at the command version reached instead of target, and names the
+// members that do not support target.
+func incompleteUpgradeError(status api.Status, reached, target uint64) error {
+	var outdated []string
+	for _, m := range status.Members {
+		if m.ReadsTo < target {
+			outdated = append(outdated, m.Name)
+		}
+	}
+	if outdated == nil { // a node has just gone back to the previous release, and has yet to record that
+		outdated = []string{"the node that responded"}
+	}
+	return &api.Error{Code: api.CodeWrongState,
+		Message: fmt.Sprintf("the cluster is at command version %d, because these members do not support "+
+			"version %d: %s", reached, target, strings.Join(outdated, ", ")),
+		Hint: "upgrade those members, and then run nodectl cluster upgrade again"}
 }
