@@ -148,6 +148,9 @@ func (d *directory) rebuildHistory(verified []*storedBackup, trusted client.Clus
 	}
 }
 
+// errOlderState means that a member has sent a backup that precedes one of its own, as it does after a rollback.
+var errOlderState = errors.New("the backup has an older state")
+
 // nonMembers is the [backuppolicy.File.Member] that all signers outside the cluster file share.
 const nonMembers = "non-members"
 
@@ -256,8 +259,8 @@ func (d *directory) verifyAndStore(
 			continue
 		}
 		if signer == signerOf(b) {
-			return nil, fmt.Errorf("the backup has an older state than %s, which the same member signed%s",
-				stored.file.Name, staleNodeAdvice)
+			return nil, fmt.Errorf("%w than %s, which the same member signed%s",
+				errOlderState, stored.file.Name, staleNodeAdvice)
 		}
 		// The download precedes a backup that another member signed, and either member may be malicious. Store it
 		// anyway, so that one backup with an inflated Raft index cannot block all later backups.

@@ -171,7 +171,7 @@ func (f *fetcher) confirm(ctx context.Context, b *fsm.BackupSummary) error {
 func (f *fetcher) download(ctx context.Context) (b *fsm.BackupSummary, _ error) {
 	ctx, cancel := context.WithTimeout(client.WithBackupConfirmation(ctx), downloadTimeout)
 	defer cancel()
-	var diskErr error
+	var diskErr, rollbackErr error
 	err := f.client.ClusterBackup(ctx, func(body io.Reader) (err error) {
 		b, err = f.dir.verifyAndStore(ctx, body, f.trustedClusterFile())
 		if errors.As(err, new(*fs.PathError)) {
@@ -182,10 +182,16 @@ func (f *fetcher) download(ctx context.Context) (b *fsm.BackupSummary, _ error) 
 		if err != nil {
 			f.dir.log.Warn("download discarded; the stored backups are unaffected", "error", err)
 		}
+		if errors.Is(err, errOlderState) {
+			rollbackErr = err
+		}
 		return err
 	})
 	if diskErr != nil {
 		return nil, fmt.Errorf("cannot store the backup: %w", diskErr)
+	}
+	if err != nil && rollbackErr != nil {
+		return nil, rollbackErr // err would claim that no node responded
 	}
 	return b, err
 }

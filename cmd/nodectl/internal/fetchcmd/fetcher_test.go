@@ -239,6 +239,21 @@ func TestRejectedDownloadsDisplaceNothing(t *testing.T) {
 	})
 }
 
+func TestARollbackIsNotReportedAsAnOutage(t *testing.T) {
+	inSite(t, 1, func(t *testing.T, s *site) {
+		f := s.newFetcher()
+		s.poll(f)
+		for _, stored := range f.dir.newestBySigner {
+			stored.statement.Index += 100
+		}
+		virtualtime.Sleep(time.Second)
+		_, err := f.download(t.Context())
+		if !strings.HasPrefix(fmt.Sprint(err), "the backup has an older state than") {
+			t.Errorf("got %v", err)
+		}
+	})
+}
+
 func TestADamagedFileIsFetchedAgain(t *testing.T) {
 	inSite(t, 1, func(t *testing.T, s *site) {
 		f := s.newFetcher()
