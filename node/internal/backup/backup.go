@@ -1,6 +1,6 @@
-// Package backup writes backups of the replicated state: on request, on a schedule, after changes, and once
-// after the loss of the quorum. It also tracks the newest backup of the cluster, whichever member created
-// it, and the newest off-site backups, which are those that remote callers have confirmed storing.
+// Package backup writes backups of the replicated state: on request, on a schedule, after changes, once after
+// the loss of the quorum, and when a sole member stops. It also tracks the newest backup of the cluster, whichever
+// member created it, and the newest off-site backups, which are those that remote callers have confirmed storing.
 //
 // Start with [Manager]. Backups are not recorded in the Raft log. Instead, each member stores a [Record]
 // of the newest one in a local file, and polls the other members for theirs.
@@ -52,9 +52,10 @@ type Manager struct {
 	node     *local.Node
 	schedule Schedule
 	machine  string // a hash of the machine ID, or empty
-	// The next two fields are used only by the goroutine that runs the schedule.
-	last   lastFile // the scheduled backup that this node most recently wrote or verified
-	pruner missing.Pruner
+	// dirLock protects the backup directory and the next two fields. It is a channel, so that a wait can be cancelled.
+	dirLock chan struct{}
+	last    lastFile // the scheduled backup that this node most recently wrote or verified
+	pruner  missing.Pruner
 
 	published atomic.Pointer[lastFile] // a copy of last for other goroutines; nil before the schedule's first pass
 
@@ -82,6 +83,7 @@ func New(n *local.Node, schedule Schedule, machineID string) *Manager {
 		File: "backup-machines", Method: MethodMachine, Subject: "backup: the record of machines",
 	}
 	return &Manager{node: n, schedule: schedule, lastError: map[dkek.NodeID]string{},
+		dirLock:  make(chan struct{}, 1),
 		machine:  machine.Hash(cmp.Or(machineID, machine.ID())),
 		machines: exchange.New[machineReports, machineReport](n, machines),
 		newest:   exchange.New[*Record, Report](n, names),
@@ -109,6 +111,7 @@ func (b *Manager) Start(m *local.Membership) {
 		// new member, the cluster status shows a warning until the next backup, so react to them at once.
 		n.StartChangeLoop(m.State.Watch(fsm.TableMembers, fsm.TableCluster, fsm.TableRules),
 			min(exchange.Interval, b.schedule.Every), b.runSchedule)
+		n.Go(b.checkDirAfterStart)
 	}
 }
 

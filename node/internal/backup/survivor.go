@@ -19,6 +19,12 @@ func (b *Manager) writeSurvivorBackup(member string, now time.Time) error {
 	if b.node.HasQuorum() {
 		return nil
 	}
+	return b.writeLocalState(member, now)
+}
+
+// writeLocalState writes a backup of the state that this node has applied, unless the directory already has that
+// state or a later one. It requires no quorum.
+func (b *Manager) writeLocalState(member string, now time.Time) error {
 	view, ok := b.committedView()
 	if !ok {
 		return nil

@@ -134,6 +134,24 @@ func (s *site) saveDisk() (revert func()) {
 	}
 }
 
+func TestARollbackAfterACleanStopIsReportedAtOnce(t *testing.T) {
+	nodeDir := t.TempDir()
+	options := nodetest.Options{Dir: t.TempDir(), Configure: func(m *nodetest.Member) { m.Config.Backups.Dir = nodeDir }}
+	inSiteWith(t, 1, options, func(t *testing.T, s *site) {
+		virtualtime.Sleep(time.Minute)
+		revert := s.saveDisk()
+		_, err := s.Leader().CreateKey(t.Context(), node.KeySpec{Name: "late", Type: hsm.ECDSAP256})
+		s.must(err)
+		revert()
+		virtualtime.Sleep(5 * time.Second)
+		status, err := s.OperatorConfig(0).Client.ClusterStatus(t.Context())
+		s.must(err)
+		if !strings.Contains(strings.Join(status.Warnings, "\n"), "(late@1), according to "+nodeDir) {
+			t.Errorf("the status does not report the key: %q", status.Warnings)
+		}
+	})
+}
+
 func TestTheOnlyFilesWithAKeySurviveARollback(t *testing.T) {
 	nodeDir := t.TempDir()
 	options := nodetest.Options{Dir: t.TempDir(), Configure: func(m *nodetest.Member) {
