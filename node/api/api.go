@@ -50,8 +50,8 @@ const (
 	// HeaderWillConfirm, with any value in a backup request, announces that the caller will confirm with
 	// [ClusterBackupConfirm] that the file is stored. Until then, the node does not regard the backup as made.
 	HeaderWillConfirm = "X-Custodian-Will-Confirm"
-	// HeaderMachine, in the confirmation of a backup, has hashes of the caller's machine ID and boot ID. A backup on
-	// a member's machine does not count as off-site.
+	// HeaderMachine, in the check or confirmation of a backup, has hashes of the caller's machine ID and boot ID. A
+	// backup does not count as off-site if it is on a member's machine, or if the header is missing.
 	HeaderMachine = "X-Custodian-Machine"
 )
 

@@ -147,7 +147,7 @@ func (c *Client) send(req *http.Request, call *call, read func(io.Reader) error,
 	if call.route.Name == api.ClusterBackup && req.Context().Value(willConfirmKey{}) != nil {
 		req.Header.Set(api.HeaderWillConfirm, "1") // see WithBackupConfirmation
 	}
-	if call.route.Name == api.ClusterBackupConfirm {
+	if call.route.Name == api.ClusterBackupConfirm || call.route.Name == api.ClusterBackupCheck {
 		req.Header.Set(api.HeaderMachine, machine.Hash(machine.ID()))
 	}
 

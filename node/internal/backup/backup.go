@@ -149,10 +149,10 @@ func (b *Manager) Send(w io.Writer, view *fsm.View, willConfirm bool) error {
 // remember sending that backup.
 //
 // remoteCaller is the caller's name. It is empty if the caller uses the node's Unix socket, in which
-// case the backup does not count as off-site. Nor does it count if machineHash identifies a member's machine.
+// case the backup does not count as off-site. Nor does it count unless from is known not to be a member's machine.
 // fingerprint identifies the caller.
 func (b *Manager) Confirm(
-	ctx context.Context, q *api.BackupConfirmRequest, remoteCaller, machineHash string, fingerprint dkek.Fingerprint,
+	ctx context.Context, q *api.BackupConfirmRequest, remoteCaller string, from Machine, fingerprint dkek.Fingerprint,
 ) bool {
 	b.mu.Lock()
 	pending := slices.Clone(b.pending)
@@ -166,12 +166,16 @@ func (b *Manager) Confirm(
 			return true
 		}
 		sent.StoredBy = remoteCaller
+		isOnMembersMachine := b.isMembersMachine(ctx, from.Hash)
+		if !isOnMembersMachine && b.canCheckMachine(from) {
+			sent.Record.Members = nil // see mayBeOnMembersMachine
+		}
 		ofFetcher := sent
 		ofFetcher.HasMissingKeys = q.HasMissingKeys
 		if b.node.View().CommandVersion() >= backuppolicy.MissingKeysSince {
 			ofFetcher.MissingKeys = shorten(q.MissingKeys)
 		}
-		if b.isMembersMachine(ctx, machineHash) {
+		if isOnMembersMachine {
 			b.node.Logger().Warn("backup: a download is not off-site: it comes from a member's machine", "by", remoteCaller)
 			sent = sentRecord{}
 			ofFetcher.Digest, ofFetcher.Record.Contents = dkek.Hash{}, &Contents{} // see isOnMembersMachine

@@ -15,6 +15,15 @@ import (
 // MethodMachine is the name of the RPC that returns a member's [machineReport].
 const MethodMachine = "backup.machine"
 
+// machinesSince is the first command version at which every member responds to [MethodMachine].
+const machinesSince = 15
+
+// A Machine is what a caller has reported about its machine in [api.HeaderMachine].
+type Machine struct {
+	IsReported bool   // false if the header is missing, as it is from release 0.8.0
+	Hash       string // empty if the caller's system has no machine ID
+}
+
 // A machineReport describes a member's machine and the backups on it.
 type machineReport struct {
 	Hash string `cbor:"1,keyasint,omitempty"` // of the machine ID; see [api.HeaderMachine]
@@ -56,6 +65,18 @@ func (b *Manager) isMembersMachine(ctx context.Context, hash string) bool {
 	b.refreshMachines(ctx, view)
 	isMatch := func(m *fsm.Member) bool { return machine.Same(b.machines.Value()[m.ID].Hash, hash) }
 	return slices.ContainsFunc(slices.Collect(view.Members()), isMatch)
+}
+
+// canCheckMachine reports whether a caller's machine can be compared with those of all members. During a rolling
+// upgrade, it could be the machine of a member that does not report one yet.
+func (b *Manager) canCheckMachine(caller Machine) bool {
+	view := b.node.View()
+	for m := range view.Members() {
+		if _, isKnown := b.machines.Value()[m.ID]; !isKnown && view.CommandVersion() < machinesSince {
+			return false
+		}
+	}
+	return caller.IsReported
 }
 
 // MissingKeys describes the key versions that only an older file in a member's backup directory has, or returns "".

@@ -30,6 +30,7 @@ func (b *Manager) OffsiteStatus(view *fsm.View, liveVersions int) *api.Offsite {
 	if fetchers == nil {
 		newest := b.offsite.Value().sentRecord
 		loss := b.estimateLoss(view, &newest, liveVersions)
+		b.discountLocalBackup(loss, view, &newest, liveVersions)
 		loss.MayNeedFormerDKEK = newest.StoredBy != "" && newest.mayNeedFormerDKEK(view)
 		return loss
 	}
@@ -45,12 +46,13 @@ func (b *Manager) OffsiteStatus(view *fsm.View, liveVersions int) *api.Offsite {
 		newest := b.offsiteOf(c.Fingerprint, view)
 		loss := b.estimateLoss(view, &newest, liveVersions)
 		loss.Overdue = b.isOverdue(view, c, loss)
+		b.discountLocalBackup(loss, view, &newest, liveVersions)
 		losses = append(losses, fetcherLoss{c.Name, newest, loss})
 		mayNeedFormerDKEK = mayNeedFormerDKEK || newest.mayNeedFormerDKEK(view)
 	}
 	slices.SortFunc(losses, func(x, y fetcherLoss) int {
 		return cmp.Or(cmp.Compare(severity(y.Offsite), severity(x.Offsite)), x.At.Compare(y.At),
-			cmp.Compare(x.name, y.name))
+			cmp.Compare(x.newest.Record.Time, y.newest.Record.Time), cmp.Compare(x.name, y.name))
 	})
 
 	status := losses[0].Offsite
@@ -62,6 +64,18 @@ func (b *Manager) OffsiteStatus(view *fsm.View, liveVersions int) *api.Offsite {
 		})
 	}
 	return status
+}
+
+// discountLocalBackup changes loss to that of everything if the backup may be on a member's machine. StoredBy then
+// names the caller although At is zero. Overdue is preserved, so that a fetcher that has not been upgraded yet raises
+// no alert while it is on time.
+func (b *Manager) discountLocalBackup(loss *api.Offsite, view *fsm.View, backup *sentRecord, liveVersions int) {
+	if !backup.mayBeOnMembersMachine() {
+		return
+	}
+	total := b.estimateLoss(view, &sentRecord{}, liveVersions)
+	total.StoredBy, total.Overdue = api.OneLine(backup.StoredBy), loss.Overdue
+	*loss = *total
 }
 
 // severity ranks a fetcher's loss: an overdue change is worse than a recent one, which is worse than none.

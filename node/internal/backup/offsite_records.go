@@ -38,6 +38,11 @@ type sentRecord struct {
 // lost with the nodes, so r describes one that restores nothing: it has no digest, and its contents have no DKEK.
 func (r sentRecord) isOnMembersMachine() bool { return r.StoredBy != "" && r.Digest == dkek.Hash{} }
 
+// mayBeOnMembersMachine reports whether r describes a backup that is not known to be on another machine than the
+// members'. A node that has checked this removes the record's list of members, which is otherwise never empty, and
+// which no release reads. Unlike a new field, that mark survives storage and forwarding by release 0.8.0.
+func (r sentRecord) mayBeOnMembersMachine() bool { return len(r.Record.Members) > 0 }
+
 // fetcherRecords holds the newest backup that each fetcher has confirmed, by the client's fingerprint.
 type fetcherRecords map[dkek.Fingerprint]sentRecord
 
@@ -161,15 +166,21 @@ func (b *Manager) queryFetchers(ctx context.Context, member dkek.NodeID) {
 // IsCopyStale reports whether a caller whose newest backup has the given digest should fetch another
 // one. It also returns true if the backup is current but is not recorded as off-site, which happens if the
 // caller's confirmation was lost. Fetching again repeats the confirmation, even in a cluster that never changes.
-// For a fetcher, only its own confirmation counts.
-func (b *Manager) IsCopyStale(ctx context.Context, view *fsm.View, digest dkek.Hash, caller dkek.Fingerprint) bool {
+// For a fetcher, only its own confirmation counts, and is repeated once the fetcher's machine can be checked.
+func (b *Manager) IsCopyStale(
+	ctx context.Context, view *fsm.View, digest dkek.Hash, caller dkek.Fingerprint, from Machine,
+) bool {
 	if digest != view.BackupDigest() {
 		return true
 	}
 	isRecorded := func() bool {
 		if c, ok := view.Client(caller); ok && c.Role == fsm.RoleFetcher {
 			record := b.offsiteOf(caller, view)
-			return record.Digest == digest || record.isOnMembersMachine() // another download would not count either
+			if record.isOnMembersMachine() {
+				return true // another download would not count either
+			}
+			needsCheck := record.mayBeOnMembersMachine() && b.canCheckMachine(from)
+			return record.Digest == digest && !needsCheck
 		}
 		return b.offsite.Value().Digest == digest
 	}

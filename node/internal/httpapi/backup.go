@@ -60,14 +60,13 @@ func serveBackup(ctx context.Context, w http.ResponseWriter, r *request) error {
 }
 
 // confirmBackup records that the caller has stored a backup that this node sent. The backup counts as
-// off-site unless the caller uses the node's Unix socket, or runs on a member's machine.
+// off-site unless the caller uses the node's Unix socket, or may run on a member's machine.
 func confirmBackup(ctx context.Context, r *request, q *api.BackupConfirmRequest) (api.Ack, error) {
 	remoteCaller := r.caller.Name // empty for a backup that stays on this host
 	if r.caller.Role == api.Socket {
 		remoteCaller = ""
 	}
-	machineHash := r.http.Header.Get(api.HeaderMachine)
-	if !r.server.parts.Backups.Confirm(ctx, q, remoteCaller, machineHash, r.caller.Fingerprint) {
+	if !r.server.parts.Backups.Confirm(ctx, q, remoteCaller, r.callerMachine(), r.caller.Fingerprint) {
 		return api.Ack{}, &api.Error{Code: api.CodeNotFound,
 			Message: "this node is not expecting a confirmation of that backup",
 			Hint:    "confirm it at the node that sent it; if that node has restarted since, create another backup"}
@@ -86,7 +85,14 @@ func checkBackup(ctx context.Context, r *request, q *api.BackupCheckRequest) (ap
 	if err != nil {
 		return api.BackupCheck{}, err
 	}
-	return api.BackupCheck{Behind: r.server.parts.Backups.IsCopyStale(ctx, view, digest, r.caller.Fingerprint)}, nil
+	isStale := r.server.parts.Backups.IsCopyStale(ctx, view, digest, r.caller.Fingerprint, r.callerMachine())
+	return api.BackupCheck{Behind: isStale}, nil
+}
+
+// callerMachine returns what the request reports about the caller's machine.
+func (r *request) callerMachine() backup.Machine {
+	header := r.http.Header
+	return backup.Machine{IsReported: header.Values(api.HeaderMachine) != nil, Hash: header.Get(api.HeaderMachine)}
 }
 
 // backupWarnings warns if the newest backup is unconfirmed or outdated, and if a member's scheduled

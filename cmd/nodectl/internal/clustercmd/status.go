@@ -115,6 +115,9 @@ func onlyCopyWarnings(ctx context.Context, s *cli.Session, st api.Status) (warni
 // describeOffsite describes the newest off-site backup.
 func describeOffsite(o *api.Offsite) string {
 	switch {
+	case o.At.IsZero() && o.StoredBy != "":
+		return "none usable: " + o.StoredBy + " downloaded to a member's machine, or before an upgrade that lets " +
+			"the nodes check that; " + safety.DescribeLoss(o)
 	case o.At.IsZero() && len(o.Fetchers) > 0:
 		return "none usable from the fetcher " + o.Fetchers[0].Name + "; " + safety.DescribeLoss(o)
 	case o.At.IsZero():

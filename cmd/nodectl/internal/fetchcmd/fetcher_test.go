@@ -292,7 +292,7 @@ func TestAFetcherOnAMembersMachineDoesNotCount(t *testing.T) {
 		}
 		status, err := s.OperatorConfig(0).Client.ClusterStatus(t.Context())
 		s.must(err)
-		if loss := status.Offsite; !loss.At.IsZero() || loss.Fetchers[0].Current {
+		if loss := status.Offsite; !loss.At.IsZero() || loss.StoredBy == "" || loss.Fetchers[0].Current {
 			t.Errorf("the status has %+v", loss)
 		}
 	})

@@ -211,6 +211,46 @@ func TestABackupOnAMembersMachineIsNotOffsite(t *testing.T) {
 	})
 }
 
+// Release 0.8.0 does not report its machine, so its downloads may be on a member's.
+func TestABackupOnAnUnknownMachineIsNotOffsite(t *testing.T) {
+	withFixture(t, 1, nodetest.Options{}, func(f *fixture) {
+		m := f.Members[0]
+		clustertest.MakeKey(f.t, m, "release")
+		fetchAnonymously := func(who *nodetest.Operator) api.BackupCheckRequest {
+			var file []byte
+			remote := clustertest.Dial(f.Cluster, who, m)
+			defer remote.Close()
+			_, err := remote.Do(client.WithBackupConfirmation(f.t.Context()), api.ClusterBackup, nil, &file)
+			clustertest.Must(f.t, err)
+			b := clustertest.ReadBackup(f.t, file)
+			confirmation := api.BackupConfirmRequest{Index: b.Index, At: time.UnixMilli(b.Time)}
+			clustertest.NewBrowser(f.t, f.Cluster, who.Key).Post(m, "/v1/cluster/backup/confirm", confirmation)
+			if loss := f.status(m).Offsite; !loss.At.IsZero() || loss.Versions != 1 || loss.StoredBy == "" || loss.Overdue {
+				f.t.Errorf("got %+v", loss)
+			}
+			return api.BackupCheckRequest{Digest: m.View().BackupDigest().String()}
+		}
+		fetchAnonymously(f.Operators[0])
+
+		vault := f.addFetcher("vault")
+		time.Sleep(overdue)
+		check := fetchAnonymously(vault)
+		if body := clustertest.NewBrowser(f.t, f.Cluster, vault.Key).Post(m, "/v1/cluster/backup/check", check).Body; !bytes.Contains(body, []byte("false")) {
+			f.t.Errorf("the old fetcher must download again in vain: %s", body)
+		}
+		upgraded := clustertest.Dial(f.Cluster, vault, m)
+		defer upgraded.Close()
+		if result, err := upgraded.ClusterBackupCheck(f.t.Context(), check); err != nil || !result.Behind {
+			f.t.Errorf("the upgraded fetcher is not told to download again: %v", err)
+		}
+		time.Sleep(time.Second)
+		f.fetchAs(vault, m)
+		m.Restart()
+		f.Leader()
+		f.wantLoss(m, 0, 0)
+	})
+}
+
 func TestAWrongClockDoesNotHideAStoppedFetcher(t *testing.T) {
 	var offset atomic.Int64
 	now := func(int) time.Time { return time.Now().Add(time.Duration(offset.Load())) }
