@@ -31,7 +31,7 @@ type CeremonyOptions struct {
 	// The default is all members, except Replaces in the case of a successor.
 	Holders []dkek.NodeID
 	// Threshold is the number of holders needed to reconstruct the DKEK. The default is the lowest number that
-	// the policy allows, a majority.
+	// the policy allows, a majority. If the current threshold was raised above that minimum, it is retained.
 	Threshold int
 	// Node is the node whose device is provisioned or drilled. The default is this node.
 	Node dkek.NodeID

@@ -185,7 +185,8 @@ type ReshareRequest struct {
 	Retire string `json:"retire,omitempty"`
 	// Holders selects the new holders by name, ID or unique prefix. Empty means all members.
 	Holders []string `json:"holders,omitempty"`
-	// Threshold is the number of holders required to reconstruct the DKEK. Zero means a majority.
+	// Threshold is the number of holders required to reconstruct the DKEK. Zero means a majority, or the current
+	// threshold if that was raised.
 	Threshold int `json:"threshold,omitempty"`
 	CeremonyTerms
 }

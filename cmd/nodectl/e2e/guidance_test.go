@@ -27,8 +27,8 @@ func TestCommandsNameWhatIsLeftToDo(t *testing.T) {
 	}
 
 	output := alice.start("nodectl dkek reshare --holder a --holder b").approvedBy(bob, "nodectl approve ID")
-	if ids := regexp.MustCompile(`[0-9a-f]{32}`).FindAllString(output, -1); len(ids) != 2 || strings.Contains(output, "default") {
-		t.Errorf("want the ID in one message and as the result, and no warning about defaults: %s", output)
+	if ids := regexp.MustCompile(`[0-9a-f]{32}`).FindAllString(output, -1); len(ids) != 2 || strings.Contains(output, "every member") {
+		t.Errorf("want the ID in one message and as the result, and no warning about further holders: %s", output)
 	}
 	r.says(alice.run("nodectl dkek reshare --no-wait"), "with --holder a --holder b", "nothing has changed yet")
 

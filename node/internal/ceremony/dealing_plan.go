@@ -7,6 +7,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/causes"
+	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/internal/text/marker"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/text"
@@ -22,7 +23,6 @@ import (
 // resolveHoldersAndThreshold returns the holders and the threshold of a new sharing, with the
 // defaults that [Options] describes. The holders are sorted by node ID, as a dealing plan requires.
 func resolveHoldersAndThreshold(view *fsm.View, options Options) ([]dkek.Holder, int, error) {
-	cluster, _ := view.Cluster()
 	var holders []dkek.Holder
 	for member := range view.Members() {
 		// By default every member is a holder, except for options.Replaces, which the new sharing drops.
@@ -45,11 +45,29 @@ func resolveHoldersAndThreshold(view *fsm.View, options Options) ([]dkek.Holder,
 		}
 	}
 
-	threshold := options.Threshold
-	if threshold == 0 {
-		threshold = cluster.Policy.LeastThreshold(len(holders))
+	if options.Threshold != 0 {
+		return holders, options.Threshold, nil
 	}
-	return holders, threshold, nil
+	threshold, err := defaultThreshold(view, len(holders))
+	return holders, threshold, err
+}
+
+// defaultThreshold returns the threshold of a new sharing with n holders. It fails if a raised threshold would leave
+// the fewer holders no share to spare, because only the operators can weigh secrecy against the loss of a node.
+func defaultThreshold(view *fsm.View, n int) (int, error) {
+	cluster, _ := view.Cluster()
+	least := cluster.Policy.LeastThreshold(n)
+	current, hasDKEK := view.ProvenSharing()
+	if !hasDKEK || least == n { // the policy then allows no other threshold
+		return least, nil
+	}
+	holders := len(current.Plan.Holders)
+	threshold := safety.DefaultThreshold(cluster.Policy, current.Plan.Threshold, holders, n)
+	if n < holders && threshold >= n {
+		return 0, local.BadRequest("the threshold is %d DKEK shares, but only %d holders would remain, with none to "+
+			"spare: specify a threshold from %d to %d", threshold, n, least, n)
+	}
+	return threshold, nil
 }
 
 // newDealingPlan returns a dealing plan with the holders, threshold, epoch and attempt of a new

@@ -45,7 +45,7 @@ type Options struct {
 	// export of the DKEK, it lists the holders that write the files.
 	Holders []dkek.NodeID
 	// Threshold is the number of new shares that are needed to obtain the DKEK. For a sharing among
-	// nodes, 0 means the lowest number that the policy allows.
+	// nodes, 0 means the lowest number that the policy allows, or the current one if that was raised.
 	Threshold int
 
 	// Node is the recipient in a provision, drill or key import. Zero means this node.

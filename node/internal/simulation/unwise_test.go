@@ -101,6 +101,7 @@ func (w *world) requireDue(refusal *api.Error, view *fsm.View, asked time.Time) 
 		{"available to supply a DKEK share|too few share holders|too few shares of the former|can no longer reconstruct",
 			w.outage || spare < 0},
 		{"but the threshold is|too few of its share holders", w.outage || spare < 0},
+		{"with none to spare", hasRaisedThreshold(view)},
 		// rekey.md, if "too few former shares are left before step 2 has ended": "the keys live only in the devices".
 		{"the keys cannot be rewrapped", w.outage || view.RewrapDue() && spare < 0},
 		// The obstacles in rekey.md: "a holder does not answer with a readable share", "only one working card or

@@ -152,7 +152,7 @@ After a reshare from files, the cluster treats the DKEK as imported.`,
 				return err
 			}
 			ceremonyFlags.NeedsFiles = awaitsFiles
-			ceremonyFlags.BeforeOpen = func(ctx context.Context, s *cli.Session) { warnOfResetSharing(ctx, s, request) }
+			ceremonyFlags.BeforeOpen = func(ctx context.Context, s *cli.Session) { warnOfAddedHolders(ctx, s, request) }
 			return ceremonycmd.RunCeremony(a, c, ceremonyFlags, (*operator.Operator).Reshare, request)
 		},
 	}
@@ -162,7 +162,8 @@ After a reshare from files, the cluster treats the DKEK as imported.`,
 			"(by default 1); repeatable")
 	passwords.register(c)
 	c.Flags().IntVar(&request.Threshold, "threshold", 0,
-		"`NUMBER` of holders required to reconstruct the DKEK; 0 means a majority")
+		"`NUMBER` of holders required to reconstruct the DKEK; "+
+			"0 means a majority, or the current number if it was raised")
 	escrows.register(c)
 	retire.register(a, c)
 	ceremonyFlags.Register(c)

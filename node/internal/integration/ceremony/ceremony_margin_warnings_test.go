@@ -39,6 +39,6 @@ func TestTheReviewOfACeremonyWarnsOfLowerMargins(t *testing.T) {
 			"the escrow has no spare share, so the loss of one share makes it useless: to have a spare, add another person")
 		wantWarning(api.DKEKReshare, api.ReshareRequest{}, "")
 		clustertest.Reshare(t, c, node.CeremonyOptions{Threshold: 3})
-		wantWarning(api.DKEKReshare, api.ReshareRequest{}, "the number of nodes needed to reconstruct the DKEK falls from 3 to 2")
+		wantWarning(api.DKEKReshare, api.ReshareRequest{Threshold: 2}, "the number of nodes needed to reconstruct the DKEK falls from 3 to 2")
 	})
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
 	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
+	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/engine"
@@ -256,30 +257,28 @@ func (r *changer) chooseSource(shares plan.ShareTerms) (err error) {
 // chooseThreshold returns the threshold of the new sharing. The first of these rules that applies decides:
 //
 //   - A requested threshold is used, and must lie between the policy's minimum and the number of holders.
-//   - If the number of holders does not shrink, the result is shares.Threshold, which is the current threshold raised
-//     to the policy's minimum if necessary.
-//   - A threshold that was at the policy's minimum follows that minimum down, provided that several holders remain. A
-//     single holder would have the whole DKEK, which the operator must request explicitly.
-//   - Any other threshold is retained. If that leaves no holder to spare, an error tells the operator to choose one.
+//   - If fewer holders remain, and a raised threshold leaves none to spare, an error tells the operator to choose one.
+//     So it does for a single holder, who would have the whole DKEK.
+//   - Otherwise the result is [safety.DefaultThreshold].
 func (r *changer) chooseThreshold(shares plan.ShareTerms, policy fsm.Policy) (int, error) {
 	d, n := r.status.DKEK, len(shares.Holders)
-	switch least := policy.LeastThreshold(n); {
+	least, byDefault := policy.LeastThreshold(n), safety.DefaultThreshold(policy, d.Threshold, len(d.Holders), n)
+	isRaised := d.Threshold > policy.LeastThreshold(len(d.Holders))
+	switch {
 	case n == 0 || n > fsm.MaxVoters:
 		return 0, session.Invalidf("%d members would hold a DKEK share, but the number must be from 1 to %d",
 			n, fsm.MaxVoters)
 	case r.Threshold != 0 && (r.Threshold < least || r.Threshold > n):
 		return 0, session.Invalidf("for %s, --threshold must be from %d to %d", words.Count(n, "holder"), least, n)
-	case r.Threshold != 0 || n >= len(d.Holders):
-		return cmp.Or(r.Threshold, shares.Threshold), nil
-	case n > 1 && d.Threshold <= policy.LeastThreshold(len(d.Holders)):
-		return least, nil
-	case shares.Threshold >= n:
+	case r.Threshold != 0:
+		return r.Threshold, nil
+	case n < len(d.Holders) && (n == 1 || (isRaised && byDefault >= n)):
 		return 0, session.NewBlocked(session.GuardObstacle,
 			fmt.Sprintf("add a node, or choose a --threshold from %d to %d", least, n),
 			fmt.Errorf("the threshold is %d DKEK shares, but only %s would remain, with none to spare",
 				d.Threshold, words.Count(n, "holder")))
 	}
-	return shares.Threshold, nil
+	return byDefault, nil
 }
 
 // checkEarlyRemovals returns an error if too few shares would remain after the removals that precede the reshare, as

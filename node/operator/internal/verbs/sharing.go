@@ -9,6 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/dkek/escrow"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/review"
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
@@ -105,12 +106,20 @@ func (v *Verbs) reshare(ctx context.Context, params api.ReshareRequest) (api.Cer
 }
 
 // exactThresholdCheck returns an intent.checkReuse function that requires exactly the given threshold. A threshold of
-// 0 means the lowest that the policy allows.
+// 0 means the default that a node would choose now.
 func (v *Verbs) exactThresholdCheck(ctx context.Context, threshold int) func(*fsm.CeremonyRequest) error {
 	return func(request *fsm.CeremonyRequest) error {
-		policy, err := v.Client.PolicyShow(v.WithTrace(ctx))
-		least := fsm.Policy{Threshold: policy.Threshold}.LeastThreshold(len(request.Plan.Holders))
-		return cmp.Or(err, verify.Equal("threshold", request.Plan.Threshold, cmp.Or(threshold, least)))
+		shown, err := v.Client.PolicyShow(v.WithTrace(ctx))
+		if err != nil {
+			return err
+		}
+		current, err := v.Client.DKEKStatus(v.WithTrace(ctx))
+		if err != nil {
+			return err
+		}
+		policy, n := fsm.Policy{Threshold: shown.Threshold}, len(request.Plan.Holders)
+		byDefault := min(safety.DefaultThreshold(policy, current.Threshold, len(current.Holders), n), n)
+		return verify.Equal("threshold", request.Plan.Threshold, cmp.Or(threshold, byDefault))
 	}
 }
 
