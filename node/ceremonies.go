@@ -187,8 +187,7 @@ func (n *Node) ShareWritten(ctx context.Context, id fsm.CeremonyID, file dkek.Ha
 // approved the ceremony, each node in parts waits for [Node.EnterShares]. It then deals the entered shares: it
 // splits them into one sub-share for each holder, and only those sub-shares leave the node.
 //
-// kcv is the expected key check value of the DKEK. Pass zero if it is unknown, in which case a missing part
-// goes undetected.
+// kcv is the expected key check value of the DKEK. It is required, because only it reveals a missing or wrong part.
 func (n *Node) OpenImport(ctx context.Context, parts []ImportPart, kcv dkek.KCV,
 	options CeremonyOptions) (*CeremonyInfo, error) {
 	if _, err := n.local.Membership(); err != nil {

@@ -95,9 +95,9 @@ type CreateDKEKRequest struct {
 type ImportDKEKRequest struct {
 	// At specifies the nodes at which share files are entered, and the number of files at each.
 	At []ImportPart `json:"at"`
-	// KCV is the expected key check value, as 16 hexadecimal digits. It may be empty if the value
-	// is unknown, but a missing share then goes undetected.
-	KCV string `json:"kcv,omitempty"`
+	// KCV is the expected key check value, as 16 hexadecimal digits. It is required, because only it
+	// reveals a missing or wrong share file.
+	KCV string `json:"kcv"`
 	// Threshold is the number of holders required to reconstruct the DKEK. Zero means a majority.
 	Threshold int `json:"threshold,omitempty"`
 	CeremonyTerms

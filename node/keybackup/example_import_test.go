@@ -62,14 +62,15 @@ func ExampleFile_Import() {
 func startClusterFromShare(ctx context.Context, share []byte) *nodetest.Cluster {
 	cluster := nodetest.StartWith(nodetest.Outside(), 1, nodetest.Options{Blank: true})
 	n := cluster.Leader()
-	ceremony, err := n.OpenImport(ctx, []node.ImportPart{{Node: n.ID(), Files: 1}}, dkek.KCV{}, node.CeremonyOptions{})
+	entered := hsm.NewSecret(bytes.Clone(share))
+	defer entered.Wipe()
+	kcv := dkek.KCVOf(entered) // a single share is the DKEK
+	ceremony, err := n.OpenImport(ctx, []node.ImportPart{{Node: n.ID(), Files: 1}}, kcv, node.CeremonyOptions{})
 	if err != nil {
 		log.Fatal(err)
 	}
 	cluster.Approve(ceremony.ID, 1)
 	cluster.Eventually("the node accepts the share", func() bool {
-		entered := hsm.NewSecret(bytes.Clone(share))
-		defer entered.Wipe()
 		_, err := n.EnterShares(ctx, []*dkek.Secret{entered})
 		return err == nil
 	})

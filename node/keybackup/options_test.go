@@ -43,7 +43,7 @@ func withRebuildInto(t *testing.T, target nodetest.Options, test func(*testing.T
 		start := func(options nodetest.Options) *nodetest.Cluster {
 			options.Blank = true
 			c := nodetest.StartWith(t, 1, options)
-			id := clustertest.OpenImport(t, c.Leader(), dkek.KCV{}, clustertest.ImportPart(c.Leader(), 1))
+			id := clustertest.OpenImport(t, c.Leader(), dkek.KCVOf(share), clustertest.ImportPart(c.Leader(), 1))
 			c.Approve(id, 1)
 			clustertest.EnterShares(c, c.Leader(), share.Clone())
 			c.Done(id)

@@ -163,7 +163,8 @@ func TestNoShareIsSentForAnImportThatDiffersFromThePlan(t *testing.T) {
 		ctx, alice, bob := t.Context(), s.as(0), s.as(1)
 		p, err := alice.PlanSetup(ctx, s.setup)
 		must(t, err)
-		c, err := alice.ImportDKEK(ctx, api.ImportDKEKRequest{ // without the check value
+		c, err := alice.ImportDKEK(ctx, api.ImportDKEKRequest{
+			KCV:       "0123456789ABCDEF", // not the plan's
 			At:        []api.ImportPart{{Node: s.nodes[0].Name, Files: 1}, {Node: s.nodes[1].Name, Files: 1}},
 			Threshold: 3, CeremonyTerms: p.TermsOfStep(dkekStep),
 		})

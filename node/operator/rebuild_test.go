@@ -408,7 +408,7 @@ func TestARebuildSignsNoOtherTerms(t *testing.T) {
 		must(t, err)
 		at := []api.ImportPart{{Node: s.nodes[0].Name, Files: 1}, {Node: s.nodes[1].Name, Files: 1}}
 		for want, q := range map[string]api.ImportDKEKRequest{
-			"check value": {At: at}, "share files at": {At: at[:1], KCV: info.KCV},
+			"check value": {At: at, KCV: "0123456789ABCDEF"}, "share files at": {At: at[:1], KCV: info.KCV},
 		} {
 			wantText(t, s.askBob(dkekStep, func(op *operator.Operator, terms api.CeremonyTerms) (api.Ceremony, error) {
 				q.CeremonyTerms, q.Threshold = terms, 3

@@ -30,14 +30,22 @@ type ImportPart struct {
 }
 
 // OpenDKEKImport opens a create that imports the DKEK from share files. kcv is the check value that
-// the DKEK must have. It may be zero if it is unknown, but a missing file then goes unnoticed.
+// the DKEK must have. It is required, because any subset of the files also yields a DKEK.
 func (m *Manager) OpenDKEKImport(
 	ctx context.Context, parts []ImportPart, kcv dkek.KCV, options Options,
 ) (*Info, error) {
 	if err := validateImportParts(m.node.View(), parts); err != nil {
 		return nil, err
 	}
+	if kcv == (dkek.KCV{}) {
+		return nil, local.BadRequest("kcv: specify the DKEK's key check value, " +
+			"without which a missing or wrong share file cannot be detected")
+	}
+	return m.openImport(ctx, parts, kcv, options)
+}
 
+// openImport opens the ceremony of [Manager.OpenDKEKImport], whose arguments have been validated.
+func (m *Manager) openImport(ctx context.Context, parts []ImportPart, kcv dkek.KCV, options Options) (*Info, error) {
 	// Open calls fill to set the fields of the request that are specific to an import.
 	fill := func(_ context.Context, view *fsm.View, req *fsm.CeremonyRequest) error {
 		if _, hasDKEK := view.ProvenSharing(); hasDKEK {
@@ -211,7 +219,7 @@ func (m *Manager) findShareFileCeremony(view *fsm.View) (*fsm.Ceremony, *fsm.Cer
 		}
 	}
 
-	description, command := "import", "import"
+	description, command := "import", "import --kcv HEX"
 	if _, hasDKEK := view.ProvenSharing(); hasDKEK {
 		description, command = "reshare from share files", "reshare"
 	}

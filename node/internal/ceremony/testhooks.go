@@ -1,6 +1,8 @@
 package ceremony
 
 import (
+	"context"
+
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 )
@@ -10,6 +12,11 @@ func DealForTest(c *Manager, id fsm.CeremonyID, dealt *dkek.SubShares) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.dealtSubShares[id] = dealt
+}
+
+// OpenImportWithoutKCVForTest opens an import without a check value, as a member with release 0.8.0 can.
+func OpenImportWithoutKCVForTest(ctx context.Context, m *Manager, parts ...ImportPart) (*Info, error) {
+	return m.openImport(ctx, parts, dkek.KCV{}, Options{})
 }
 
 // DealersForTest returns the dealers that a reshare would have if all holders answered.

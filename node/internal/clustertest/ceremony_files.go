@@ -62,12 +62,18 @@ func NewExistingCards(t *testing.T, n int) *ExistingCards {
 	for range n {
 		e.Shares = append(e.Shares, secret.Random(dkek.Size))
 	}
-	whole, err := dkek.CombineXORShares(e.Shares)
+	e.KCV = KCVOfShares(t, e.Shares...)
+	return e
+}
+
+// KCVOfShares returns the check value of the DKEK that consists of these shares.
+func KCVOfShares(t *testing.T, shares ...*dkek.Secret) dkek.KCV {
+	t.Helper()
+	whole, err := dkek.CombineXORShares(shares)
 	if err != nil {
 		t.Fatal(err)
 	}
-	e.KCV = dkek.KCVOf(whole)
-	return e
+	return dkek.KCVOf(whole)
 }
 
 // OpenImport opens an import of a DKEK at a member.

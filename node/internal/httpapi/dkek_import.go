@@ -19,7 +19,7 @@ func openDKEKImport(ctx context.Context, r *request, q *api.ImportDKEKRequest) (
 		return api.Ceremony{}, err
 	}
 	options.Threshold = q.Threshold
-	var kcv dkek.KCV // the DKEK's key check value; zero if the caller does not know it
+	var kcv dkek.KCV // the DKEK's key check value; OpenDKEKImport explains why it must not be zero
 	if q.KCV != "" {
 		if kcv, err = dkek.ParseKCV(q.KCV); err != nil {
 			return api.Ceremony{}, local.Malformed("kcv: %v", err)

@@ -136,8 +136,9 @@ func (c *crashes) patientClient() *http.Client {
 func crashOfATypedShare(t *testing.T, c *crashes) {
 	victim := c.follower()
 	victim.DieAt("dealt")
-	id := c.open("dkek", "import", "--no-wait", "--at", victim.Name, at(c.others(victim)...))
-	c.enters(victim, api.SecretShares, new(api.Ceremony), secret.Random(dkek.Size))
+	share := secret.Random(dkek.Size)
+	id := c.open("dkek", "import", "--no-wait", "--at", victim.Name, "--kcv", dkek.KCVOf(share).String(), at(c.others(victim)...))
+	c.enters(victim, api.SecretShares, new(api.Ceremony), share)
 	victim.AwaitDeath()
 	victim.Start()
 	c.ends(id, "lost")

@@ -79,7 +79,7 @@ func TestAnImportIsRecognisedAtAThresholdOfOne(t *testing.T) {
 			c := nodetest.StartWith(t, 1, nodetest.Options{Blank: imports})
 			if m := c.Leader(); imports {
 				parts := []node.ImportPart{{Node: m.ID(), Files: 1}}
-				if _, err := m.OpenImport(t.Context(), parts, dkek.KCV{}, node.CeremonyOptions{}); err != nil {
+				if _, err := m.OpenImport(t.Context(), parts, dkek.KCV{1}, node.CeremonyOptions{}); err != nil {
 					t.Fatal(err)
 				}
 			}

@@ -24,14 +24,14 @@ func dkekImport(a *cli.App) *cobra.Command {
 	var escrows escrowFlags
 	ceremonyFlags := ceremonycmd.CeremonyFlags{NeedsFiles: true}
 	c := &cobra.Command{
-		Use:   "import (--at NODE=COUNT... | FILE.pbe... | --escrow FILE)",
+		Use:   "import (--at NODE=COUNT... --kcv HEX | FILE.pbe... | --escrow FILE)",
 		Short: "import an existing DKEK from its share files or from escrow files",
 		Long: `Imports the DKEK of existing SmartCard-HSMs into the cluster. Use it instead of dkek
 create. It requires all share files (.pbe) of that DKEK, and takes two steps.
 
 First, as an operator, open the ceremony with --at, which specifies how many files will
-be entered on each node. Pass the cards' key check value (KCV) with --kcv. It is the
-only way to detect that a file is missing or belongs to a different DKEK.
+be entered on each node. Pass the cards' key check value (KCV) with --kcv, by which the
+nodes detect that a file is missing or belongs to a different DKEK.
 
 Once the ceremony is approved, run the command with the files on each of those nodes,
 through its Unix socket. It prompts for each password, decrypts the files (up to 30
@@ -87,16 +87,17 @@ key never leaves this process, and the node receives only the decrypted share.`,
 
 			// There are no files to enter, so open the ceremony.
 			request.CeremonyTerms = ceremonyFlags.Terms()
-			_, err := dkek.ParseKCV(request.KCV)
-			if request.KCV != "" && err != nil {
-				return cli.UsageErrorf("--kcv: %v", err)
-			}
+			var err error
 			if request.At, err = cli.ParseAtFlag(entryNodes); err != nil {
 				return err
 			}
 			if request.KCV == "" {
-				a.Infof("note: without --kcv, a missing or wrong share file cannot be detected: " +
-					"compare the key check value (KCV) when the import completes; it must equal the original DKEK's")
+				return cli.UsageErrorf("--at requires --kcv, without which a missing or wrong share file cannot be " +
+					"detected. nodectl device info shows the key check value of a card, nodectl dkek check that of " +
+					"an escrow file, and nodectl cluster backup inspect that of a backup")
+			}
+			if _, err := dkek.ParseKCV(request.KCV); err != nil {
+				return cli.UsageErrorf("--kcv: %v", err)
 			}
 			return ceremonycmd.RunCeremony(a, c, ceremonyFlags, (*operator.Operator).ImportDKEK, request)
 		},

@@ -34,7 +34,9 @@ var scenes = []func(*loner){
 	func(o *loner) {
 		o.start(nodetest.Options{Blank: true, Hosted: true}, func() {})
 		o.try(api.DKEKCreate, api.CreateDKEKRequest{})
-		o.try(api.DKEKImport, api.ImportDKEKRequest{At: []api.ImportPart{{Node: o.Members[0].Name, Files: 1}, {Node: o.Members[1].Name, Files: 1}}})
+		o.try(api.DKEKImport, api.ImportDKEKRequest{
+			KCV: "0123456789ABCDEF", At: []api.ImportPart{{Node: o.Members[0].Name, Files: 1}, {Node: o.Members[1].Name, Files: 1}},
+		})
 		o.RestoreHost(func() { o.together(api.ClientAdd, newUser("later")) })
 		o.at = o.Leader()
 		file := clustertest.Decode[api.IncarnationPlan](o.t, o.try(api.ClusterPlan, api.IncarnationPlanRequest{Reason: "restored"})).Plan

@@ -16,6 +16,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/ceremony"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
@@ -61,7 +62,7 @@ func TestImportIntoOneNode(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.StartWith(t, 1, nodetest.Options{Blank: true})
 		e := clustertest.NewExistingCards(t, 2)
-		id := clustertest.OpenImport(t, c.Leader(), dkek.KCV{}, clustertest.ImportPart(c.Members[0], 2))
+		id := clustertest.OpenImport(t, c.Leader(), e.KCV, clustertest.ImportPart(c.Members[0], 2))
 		c.Approve(id, 1)
 		virtualtime.Sleep(time.Minute)
 		if row, _ := c.Leader().View().Sharing(1, 1); len(row.Dealings) != 0 {
@@ -96,8 +97,12 @@ func TestSharesThatAreRefused(t *testing.T) {
 		e := clustertest.NewExistingCards(t, 2)
 		m := c.Members[1]
 		_, err := m.EnterShares(t.Context(), e.Shares)
-		if !errors.Is(err, fsm.NotFound) || !strings.Contains(err.Error(), "dkek import --at "+m.Name) {
+		if !errors.Is(err, fsm.NotFound) || !strings.Contains(err.Error(), "dkek import --kcv HEX --at "+m.Name) {
 			t.Errorf("before it is opened: %v", err)
+		}
+		_, err = m.OpenImport(t.Context(), []node.ImportPart{clustertest.ImportPart(m, 1)}, dkek.KCV{}, node.CeremonyOptions{})
+		if !errors.Is(err, fsm.BadRequest) || !strings.Contains(err.Error(), "key check value") {
+			t.Fatalf("an import without a check value: %v", err)
 		}
 		id := clustertest.OpenImport(t, c.Leader(), e.KCV, clustertest.ImportPart(m, 2))
 		if _, err := m.EnterShares(t.Context(), e.Shares); !errors.Is(err, fsm.WrongState) || !strings.Contains(err.Error(), "waiting for approvals") {
@@ -285,7 +290,10 @@ func TestSharesThatCancelEachOtherOut(t *testing.T) {
 				}
 			}
 			one := secret.Random(dkek.Size)
-			id := clustertest.OpenImport(t, c.Leader(), dkek.KCV{}, clustertest.ImportPart(c.Members[0], 1), clustertest.ImportPart(c.Members[1], 1))
+			opened, err := ceremony.OpenImportWithoutKCVForTest(t.Context(), clustertest.CeremoniesOf(c.Leader().Node),
+				ceremony.ImportPart{Node: c.Members[0].ID(), Files: 1}, ceremony.ImportPart{Node: c.Members[1].ID(), Files: 1})
+			clustertest.Must(t, err)
+			id := opened.ID
 			c.Approve(id, 1)
 			clustertest.EnterShares(c, c.Members[0], one)
 			clustertest.EnterShares(c, c.Members[1], one.Clone())
@@ -295,7 +303,7 @@ func TestSharesThatCancelEachOtherOut(t *testing.T) {
 			if _, ok := c.Leader().View().ProvenSharing(); ok {
 				t.Errorf("combines %v: a DKEK of zeros is proven", combines)
 			}
-			id = clustertest.OpenImport(t, c.Leader(), dkek.KCV{}, clustertest.ImportPart(c.Members[0], 1))
+			id = clustertest.OpenImport(t, c.Leader(), dkek.KCVOf(one), clustertest.ImportPart(c.Members[0], 1))
 			c.Approve(id, 1)
 			clustertest.EnterShares(c, c.Members[0], one)
 			c.Done(id)

@@ -52,7 +52,7 @@ func (r *rekeying) export(kept keptFiles) {
 func (r *rekeying) rebuild(files []*dkek.Secret, backup []byte) {
 	next := nodetest.StartWith(r.t, 1, nodetest.Options{Blank: true})
 	m := next.Leader()
-	id := clustertest.OpenImport(r.t, m, dkek.KCV{}, clustertest.ImportPart(m, len(files)))
+	id := clustertest.OpenImport(r.t, m, clustertest.KCVOfShares(r.t, files...), clustertest.ImportPart(m, len(files)))
 	next.Approve(id, 1)
 	clustertest.EnterShares(next, m, files...)
 	next.Done(id)

@@ -232,7 +232,7 @@ func (r *rekeying) exportDKEK() (shares []*dkek.Secret) {
 func rebuild(t *testing.T, shares []*dkek.Secret) (*nodetest.Cluster, keybackup.Call) {
 	next := nodetest.StartWith(t, 1, nodetest.Options{Blank: true})
 	m := next.Leader()
-	id := clustertest.OpenImport(t, m, dkek.KCV{}, clustertest.ImportPart(m, len(shares)))
+	id := clustertest.OpenImport(t, m, clustertest.KCVOfShares(t, shares...), clustertest.ImportPart(m, len(shares)))
 	next.Approve(id, len(next.Operators))
 	clustertest.EnterShares(next, m, shares...)
 	next.Done(id)

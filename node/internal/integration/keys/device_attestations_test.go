@@ -144,7 +144,7 @@ func TestARebuildKeepsAttestations(t *testing.T) {
 		share := clustertest.NewExistingCards(t, 1).Shares[0]
 		start := func(open nodetest.Opener) *nodetest.Cluster {
 			c := nodetest.StartWith(t, 1, nodetest.Options{Blank: true, Plug: func(int) nodetest.Opener { return open }})
-			id := clustertest.OpenImport(t, c.Leader(), dkek.KCV{}, clustertest.ImportPart(c.Leader(), 1))
+			id := clustertest.OpenImport(t, c.Leader(), dkek.KCVOf(share), clustertest.ImportPart(c.Leader(), 1))
 			c.Approve(id, 1)
 			clustertest.EnterShares(c, c.Leader(), share.Clone())
 			c.Done(id)

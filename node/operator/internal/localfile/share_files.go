@@ -151,7 +151,7 @@ func findAwaitingShares(
 	var kindName, command string // for messages
 	switch kind {
 	case fsm.CeremonyCreate:
-		kindName, command = "import", "import"
+		kindName, command = "import", "import --kcv HEX"
 	case fsm.CeremonyReshare:
 		kindName, command = "reshare from share files", "reshare"
 	default:

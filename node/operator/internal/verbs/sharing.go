@@ -45,12 +45,9 @@ func (v *Verbs) CreateDKEK(ctx context.Context, params api.CreateDKEKRequest) (a
 // params.At lists the nodes at which the files are entered.
 func (v *Verbs) ImportDKEK(ctx context.Context, params api.ImportDKEKRequest) (api.Ceremony, error) {
 	return v.open(ctx, func(fsm.OperatorSet) (intent, error) {
-		var kcv dkek.KCV // the expected key check value, or zero if it is unknown
-		var err error
-		if params.KCV != "" {
-			if kcv, err = dkek.ParseKCV(params.KCV); err != nil {
-				return intent{}, session.Invalidf("KCV: %w", err)
-			}
+		kcv, err := dkek.ParseKCV(params.KCV)
+		if err != nil {
+			return intent{}, session.Invalidf("KCV: %w", err)
 		}
 		if params.At, err = v.resolveParts(params.At); err != nil {
 			return intent{}, err
