@@ -96,6 +96,7 @@ func (r *rebuild) loseKeyOfBob() {
 	r.at("bob").run(`rm bob.pem bob.person; mkdir new; cp *.person bob.escrow custodians.backup new; cd new
 nodectl person new bob --no-passphrase; export NODECTL_KEY=$PWD/bob.pem`)
 	r.at("bob").carry(r.at("alice"), "bob.person")
+	r.renewed = "bob"
 }
 
 // killAliceAnd kills Alice's command and a node, and starts both again.

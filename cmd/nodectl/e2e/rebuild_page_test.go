@@ -12,6 +12,7 @@ type rebuild struct {
 	machines  []string // in the place of a, b and c
 	hers, his *job     // cluster setup of Alice and Bob
 	edits     []string // pairs of old and new text, which Alice replaces in the script of node commands
+	renewed   string   // the person who has new keys since the escrow, if any
 }
 
 func (d *deployment) rebuildOn(machines ...string) *rebuild {
@@ -94,8 +95,7 @@ func (r *rebuild) await(done func() bool) {
 	}
 }
 
-// enterFiles enters these people's escrow files at the nodes, with the commands that the plan must print. The
-// second person has new keys.
+// enterFiles enters these people's escrow files at the nodes, with the commands that the plan must print.
 func (r *rebuild) enterFiles(first, second string) {
 	r.t.Helper()
 	r.await(func() bool { return asksForFiles.MatchString(r.hers.output) })
@@ -104,7 +104,10 @@ func (r *rebuild) enterFiles(first, second string) {
 		command := fmt.Sprintf("nodectl --addr unix:/run/keycustodian/socket dkek import "+
 			"--escrow %[1]s.escrow --identity %[1]s.key --with %s,%s", person, first, second)
 		// Alice has only the first person's file, so her command cannot know the name of the second.
-		printed := strings.NewReplacer(second+".escrow", ".", second+".key", "OLD-KEYFILE").Replace(command)
+		printed := renamed(command, second+".escrow", ".")
+		if person == r.renewed {
+			printed = renamed(printed, person+".key", "OLD-KEYFILE")
+		}
 		r.says(r.hers.output, "on "+r.machines[i]+", run: "+printed)
 		jobs = append(jobs, r.begin(r.machines[i], command))
 	}
