@@ -87,10 +87,24 @@ func (r release) answers(t *testing.T, p *proctest.Cluster, change func(args ...
 			t.Errorf("nodectl %s: %v\n%s", line, err, now)
 			continue
 		}
+		// The release counted a download to the nodes' own machine, so the optional time must now be absent.
+		if offsite := offsiteOf(was); offsite["at"] != nil {
+			delete(offsite, "at")
+			if at := offsiteOf(is)["at"]; at != nil {
+				t.Errorf("nodectl %s counts the release's backup of %v as off-site", line, at)
+			}
+		}
 		if lost := lacks(was, is, ""); lost != "" {
 			t.Errorf("nodectl %s -o json prints no%s, or of another type:\n%s", line, lost, now)
 		}
 	}
+}
+
+// offsiteOf returns the field offsite of a decoded status, or nil for any other result.
+func offsiteOf(result any) map[string]any {
+	status, _ := result.(map[string]any)
+	offsite, _ := status["offsite"].(map[string]any)
+	return offsite
 }
 
 // lacks names the first field that is missing from an answer, or has another type. A list has
