@@ -27,6 +27,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/exchange"
 	"github.com/keycustodian/keycustodian/node/internal/local"
+	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
 const (
@@ -52,8 +53,8 @@ type Manager struct {
 	node     *local.Node
 	schedule Schedule
 	machine  string // a hash of the machine ID, or empty
-	// dirLock protects the backup directory and the next two fields. It is a channel, so that a wait can be cancelled.
-	dirLock chan struct{}
+	// dirLock protects the backup directory and the next two fields.
+	dirLock wait.Lock
 	last    lastFile // the scheduled backup that this node most recently wrote or verified
 	pruner  missing.Pruner
 
@@ -83,7 +84,7 @@ func New(n *local.Node, schedule Schedule, machineID string) *Manager {
 		File: "backup-machines", Method: MethodMachine, Subject: "backup: the record of machines",
 	}
 	return &Manager{node: n, schedule: schedule, lastError: map[dkek.NodeID]string{},
-		dirLock:  make(chan struct{}, 1),
+		dirLock:  wait.NewLock(),
 		machine:  machine.Hash(cmp.Or(machineID, machine.ID())),
 		machines: exchange.New[machineReports, machineReport](n, machines),
 		newest:   exchange.New[*Record, Report](n, names),

@@ -51,10 +51,10 @@ func (b *Manager) runSchedule(ctx context.Context) {
 	if b.node.FencedErr() != nil {
 		return
 	}
-	if !b.lockDir(ctx) {
+	if b.dirLock.Acquire(ctx) != nil {
 		return
 	}
-	defer b.unlockDir()
+	defer b.dirLock.Release()
 
 	lastError := ""
 	if err := b.writeIfDue(ctx); err != nil && ctx.Err() == nil {
@@ -66,18 +66,6 @@ func (b *Manager) runSchedule(ctx context.Context) {
 	b.setLastError(b.node.ID(), lastError)
 	b.published.Store(new(b.last))
 }
-
-// lockDir acquires b.dirLock. It returns false if ctx is done first.
-func (b *Manager) lockDir(ctx context.Context) bool {
-	select {
-	case b.dirLock <- struct{}{}:
-		return true
-	case <-ctx.Done():
-		return false
-	}
-}
-
-func (b *Manager) unlockDir() { <-b.dirLock }
 
 // writeIfDue writes a backup if one is due, and deletes those that are no longer retained.
 func (b *Manager) writeIfDue(ctx context.Context) error {

@@ -37,8 +37,8 @@ func (b *Manager) WriteFinalBackup(ctx context.Context) {
 	defer cancel()
 	result := make(chan error, 1)
 	go func() {
-		if b.lockDir(ctx) {
-			defer b.unlockDir()
+		if b.dirLock.Acquire(ctx) == nil {
+			defer b.dirLock.Release()
 			result <- b.writeLocalState(self.Name, n.AgreedTime())
 		}
 	}()
@@ -71,10 +71,10 @@ func (b *Manager) checkDirAfterStart(ctx context.Context) {
 // skipDelay lets the next backup follow the last file without the usual delay. It returns false if there is no file.
 func (b *Manager) skipDelay(ctx context.Context) (hasFile bool) {
 	self, isMember := b.node.View().Member(b.node.ID())
-	if !isMember || !b.lockDir(ctx) {
+	if !isMember || b.dirLock.Acquire(ctx) != nil {
 		return false
 	}
-	defer b.unlockDir()
+	defer b.dirLock.Release()
 	files, _ := b.listFiles(self.Name, b.node.AgreedTime()) // the schedule reports an unreadable directory
 	if len(files) == 0 {
 		return false
