@@ -22,7 +22,7 @@ const (
 )
 
 // maxWords is the budget of each group. Do not raise these: remove a subject instead.
-var maxWords = map[string]int{manualPages: 75_000, designFiles: 42_000, readme: 800, otherRootPages: 9_700}
+var maxWords = map[string]int{manualPages: 75_000, designFiles: 42_000, readme: 800, otherRootPages: 9_500}
 
 var (
 	tableRow    = regexp.MustCompile(`(?m)^\|.*$`)
