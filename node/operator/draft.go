@@ -174,6 +174,11 @@ type ClusterChange struct {
 	Add []string
 	// Remove lists the full names or IDs of the members to remove, or of members that a recovery has dropped.
 	Remove []string
+	// Reshare replaces the shares even if their holders and threshold stay the same.
+	Reshare bool
+	// Holders lists the full names or IDs of all members that are to hold a share. By default these are the current
+	// holders that stay, and the nodes in Add.
+	Holders []string
 	// Threshold is the number of nodes required to reconstruct the DKEK. Zero means the minimum that the policy
 	// allows, except that a threshold which the operators have raised is retained.
 	Threshold int
@@ -202,7 +207,8 @@ type ClusterChange struct {
 //
 // If the caller already has a plan for the same change, that plan is returned if it can be resumed, or if it is
 // complete and its results are still in effect. A completed rekey counts only until its plan's deadline, and only for
-// the same Reason. Otherwise the result is a new plan for the remaining work, which may have no steps.
+// the same Reason. A completed plan never satisfies Reshare. Otherwise the result is a new plan for the remaining work,
+// which may have no steps.
 //
 // If another operator is running a plan with the same steps and reason, that plan is returned instead of a new one.
 func (op *Operator) PlanClusterChange(ctx context.Context, q ClusterChange) (*Plan, error) {
@@ -210,6 +216,7 @@ func (op *Operator) PlanClusterChange(ctx context.Context, q ClusterChange) (*Pl
 		Add: q.Add, Remove: q.Remove, Threshold: q.Threshold, DKEK: (*draft.DKEKSource)(q.DKEK), Rekey: q.Rekey,
 		Hosts: q.Hosts, Escrow: q.Escrow, EscrowThreshold: q.EscrowThreshold, Retire: q.Retire, Reason: q.Reason,
 		Expires: q.Expires, AcceptLoss: q.AcceptLoss, NotLost: q.NotLost,
+		Reshare: q.Reshare, Holders: q.Holders,
 	}))
 }
 

@@ -25,9 +25,14 @@ To add a node, run nodectl node setup --cluster FILE on the new machine, and pas
 that it prints to --add. The node joins, and receives the keys and a share. --remove is
 refused if a key would lose its last working device. See docs/tasks/members.md.
 
-To replace lost shares, pass --escrow to use escrow files, or only --at to use share files.
-With --send-share, you and each approver send your escrow share from your own machine.
-Otherwise the plan shows when and where to enter the files. See docs/repair/repair-shares.md.
+--reshare replaces the shares, for example if one is damaged or somebody may have read it.
+The holders and a raised threshold stay the same, unless you pass --holder or --threshold.
+So does the DKEK: if a device was stolen, you need --rekey.
+
+If too few shares remain, pass --escrow to use escrow files, or only --at to use share
+files. With --send-share, you and each approver send your escrow share from your own
+machine. Otherwise the plan shows when and where to enter the files. See
+docs/repair/repair-shares.md.
 
 --rekey replaces the DKEK, and creates a new escrow for the people whose .person files you
 specify. Repeating the command starts another rekey if the previous plan is done and has
@@ -45,10 +50,11 @@ type changeOptions struct {
 func ChangeCommand(a *cli.App) *cobra.Command {
 	var o changeOptions
 	c := &cobra.Command{
-		Use: "change [FILE.person...]", Short: "add or remove nodes, or replace lost shares or the DKEK",
+		Use: "change [FILE.person...]", Short: "add or remove nodes, or replace the shares or the DKEK",
 		Long: changeHelp, Args: cobra.ArbitraryArgs,
 		Example: `  nodectl cluster change --add CODE-D --add CODE-E
   nodectl cluster change --remove d --remove e
+  nodectl cluster change --reshare
   nodectl cluster change --escrow . --send-share
   nodectl cluster change --rekey alice.person bob.person dave.person
   nodectl cluster change --retire`,
@@ -62,6 +68,9 @@ func ChangeCommand(a *cli.App) *cobra.Command {
 	f := c.Flags()
 	f.StringArrayVar(&o.Add, "add", nil, "`NODE` to add: its code, or its name if it has already joined; repeatable")
 	f.StringArrayVar(&o.Remove, "remove", nil, "full name or ID of a `NODE` to remove; repeatable")
+	f.BoolVar(&o.Reshare, "reshare", false, "replace the shares of the DKEK with new ones")
+	f.StringArrayVar(&o.Holders, "holder", nil,
+		"full name or ID of each `NODE` that is to hold a share; by default the current holders and the added nodes")
 	f.IntVar(&o.Threshold, "threshold", 0,
 		"require `N` nodes to reconstruct the DKEK; by default a majority, unless the threshold was raised")
 	f.BoolVar(&o.AcceptLoss, "accept-loss", false,

@@ -26,6 +26,8 @@ import (
 // operator.
 type ClusterChange struct {
 	Add, Remove     []string           // Add holds the codes of new nodes, or the names of members
+	Reshare         bool               // replace the shares even if nothing else changes
+	Holders         []string           // the members that get a share; by default the current holders and Add
 	Threshold       int                // zero selects the default of chooseThreshold
 	DKEK            *DKEKSource        // files that replace the shares if too few remain
 	Rekey           bool               // replace the DKEK
@@ -44,17 +46,26 @@ var errNoMemberRemains = session.Invalidf(
 	"cannot remove all current members at once: keep one, and remove it with a second command")
 
 func (q ClusterChange) validate() error {
-	changes := len(q.Add)+len(q.Remove) > 0 || q.Threshold != 0 || q.DKEK != nil || q.Rekey
+	changes := q.changesShares() || q.changesMoreThanShares()
 	switch {
 	case changes == q.Retire: // exactly one of the two is required
-		return session.Invalidf("specify --add, --remove, --threshold, --escrow, --at or --rekey. " +
-			"To retire the former DKEK, pass --retire alone")
+		return session.Invalidf("specify --add, --remove, --reshare, --holder, --threshold, --escrow, --at or " +
+			"--rekey. To retire the former DKEK, pass --retire alone")
 	case !q.Rekey && (q.Hosts != api.RekeyHosts{} || len(q.Escrow) > 0 || q.EscrowThreshold != 0):
 		return session.Invalidf("--writer, --checker and the options for a new escrow require --rekey")
 	case slices.ContainsFunc(q.Remove, func(name string) bool { return fsm.ValidateName(name) != nil }):
 		return session.Invalidf("--remove requires the name or ID of a member")
 	}
 	return nil
+}
+
+func (q ClusterChange) changesShares() bool {
+	return q.Reshare || len(q.Holders) > 0 || q.Threshold != 0
+}
+
+// changesMoreThanShares reports whether q may add or remove a member, or provision a device.
+func (q ClusterChange) changesMoreThanShares() bool {
+	return len(q.Add)+len(q.Remove) > 0 || q.DKEK != nil || q.Rekey
 }
 
 // intention returns the string that identifies q's plan, so that a repeated request can find it.
@@ -65,6 +76,9 @@ func (q ClusterChange) intention() string {
 	options := fmt.Appendf(nil, "%q %q %d %v %t %s %s %d", slices.Sorted(slices.Values(q.Add)),
 		slices.Sorted(slices.Values(q.Remove)), q.Threshold, q.DKEK, q.Rekey,
 		formatHosts(q.Hosts), formatPeople(q.Escrow), q.EscrowThreshold)
+	if q.Reshare || len(q.Holders) > 0 { // any other request must still find the plan that an earlier release began
+		options = fmt.Appendf(options, " %t %q", q.Reshare, slices.Sorted(slices.Values(q.Holders)))
+	}
 	return fmt.Sprintf("change the cluster (options %.8x)", sha256.Sum256(options))
 }
 
@@ -208,9 +222,14 @@ func (r *changer) checkRemainingMembers() error {
 		return errNoMemberRemains
 	}
 	for _, m := range staying {
-		if !m.Reachable && (r.isHolder(m.ID) || slices.Contains(r.Add, m.Name)) {
+		getsShare := r.isHolder(m.ID)
+		if len(r.Holders) > 0 {
+			getsShare = slices.Contains(r.Holders, m.Name) || slices.Contains(r.Holders, m.ID)
+		}
+		if !m.Reachable && (getsShare || slices.Contains(r.Add, m.Name)) {
 			return session.NewBlocked(session.GuardObstacle,
-				"bring the member back online, or remove it with --remove "+m.Name,
+				"bring the member back online, name only other members with --holder, "+
+					"or remove it with --remove "+m.Name,
 				fmt.Errorf("member %s does not respond, so it cannot receive a DKEK share", m.Name))
 		}
 	}
@@ -218,10 +237,10 @@ func (r *changer) checkRemainingMembers() error {
 }
 
 // chooseSource sets r.source if too few shares are available, so that the DKEK must be imported from files. It also
-// sets r.forceReshare if a holder reports that its current share is damaged.
+// sets r.forceReshare if the request is for a reshare, or a holder reports that its current share is damaged.
 func (r *changer) chooseSource(shares plan.ShareTerms) (err error) {
 	d, rekey := r.status.DKEK, r.status.DKEK.Rekey
-	r.forceReshare = slices.ContainsFunc(d.Holders, func(h api.ShareHolder) bool {
+	r.forceReshare = r.Reshare || slices.ContainsFunc(d.Holders, func(h api.ShareHolder) bool {
 		return h.Share != nil && h.Share.Epoch == d.Epoch && !h.Share.OK
 	})
 	// Until a rekey has finished rewrapping, any existing keys depend on the former DKEK. formerLost means that too
@@ -230,6 +249,7 @@ func (r *changer) chooseSource(shares plan.ShareTerms) (err error) {
 		len(rekey.FormerHolders) < rekey.FormerThreshold
 	// Restore.Holders names the holders that could release their shares now.
 	enoughShares := len(r.status.Restore.Holders) >= d.Threshold
+	onlyReshares := d.KCV != "" && r.changesShares() && !r.changesMoreThanShares()
 	needsRebuild := d.Recovery != nil && d.Recovery.Way == api.ByRebuild
 	switch {
 	case r.status.Restore.Possible: // the holders' shares can provision a device
@@ -237,6 +257,8 @@ func (r *changer) chooseSource(shares plan.ShareTerms) (err error) {
 			r.Notef("enough nodes still have their DKEK shares, so no escrow or share files are needed")
 		}
 		return nil
+	case onlyReshares && enoughShares && r.status.Quorum:
+		return nil // unlike a provision, a reshare does not need the shares of the former DKEK
 	case r.DKEK == nil, enoughShares, formerLost, needsRebuild:
 		return r.cannotProvisionErr() // no files were specified, or they would not help
 	}

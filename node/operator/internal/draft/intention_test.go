@@ -41,6 +41,7 @@ func TestIntentionsAreAsReleased(t *testing.T) {
 func TestEveryFieldOfARequestAffectsItsIntention(t *testing.T) {
 	exempt := []string{"Reason", "NotLost", "Expires", "AcceptLoss", "EscrowPath"}
 	change, replacement := fullRequests()
+	change.Holders = []string{"a"}
 	for _, request := range []interface{ intention() string }{change, replacement} {
 		original := request.intention()
 		var alter func(v reflect.Value, path string)

@@ -154,14 +154,24 @@ func (r *changer) draftNewHolders(ctx context.Context) error {
 // newShareTerms returns the holders and the threshold of the next sharing. It also returns the cluster's policy, with
 // only Threshold set, for use by chooseThreshold.
 //
-// The holders are the new holders, and the current holders that stay and are reachable. If r.Retire is set, the
-// unreachable ones are included too. The threshold is the current one, raised if necessary to the policy's minimum.
+// Unless the request names the holders, they are the new holders, and the current holders that stay and are reachable.
+// If r.Retire is set, the unreachable ones are included too. The threshold is the current one, raised if necessary to
+// the policy's minimum.
 func (r *changer) newShareTerms(ctx context.Context) (s plan.ShareTerms, _ fsm.Policy, _ error) {
 	for _, m := range r.Members {
 		holds := func(h api.ShareHolder) bool { return h.Node == m.ID && (h.Reachable || r.Retire) }
-		if m.Joins || (!m.Leaves && slices.ContainsFunc(r.status.DKEK.Holders, holds)) {
+		getsShare := m.Joins || slices.ContainsFunc(r.status.DKEK.Holders, holds)
+		if len(r.Holders) > 0 {
+			getsShare = slices.Contains(r.Holders, m.Name) || slices.Contains(r.Holders, m.ID)
+		}
+		if getsShare && !m.Leaves {
 			s.Holders = append(s.Holders, m.ID)
 		}
+	}
+	if len(r.Holders) > 0 && len(s.Holders) != len(r.Holders) {
+		staying := slices.DeleteFunc(slices.Clone(r.Members), func(m plandoc.Member) bool { return m.Leaves })
+		return s, fsm.Policy{}, session.Invalidf("each --holder must be a different one of the members %s",
+			describe.MemberNames(plan.MemberEndpoints(staying)))
 	}
 	shown, err := r.Client.PolicyShow(r.WithTrace(ctx))
 	policy := fsm.Policy{Threshold: shown.Threshold}
