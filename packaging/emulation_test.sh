@@ -67,8 +67,8 @@ openssl rand -hex 32 >seal
 nodectl run --name node-a --dir "$PWD/data" --listen 127.0.0.1:7400 --socket "$PWD/socket" \
 	--seal-source "file:$PWD/seal" --device "$device&enrolment=$PWD/enrolment.json" --log-level warn &
 await test -S socket
-nodectl operator new --out alice.pem
-nodectl --addr "unix:$PWD/socket" cluster init --operator alice.pem.pub --out cluster.json
+nodectl person new alice --no-passphrase
+nodectl --addr "unix:$PWD/socket" cluster init --operator alice.person --out cluster.json
 export NODECTL_CLUSTER=cluster.json NODECTL_KEY=alice.pem
 nodectl dkek create
 nodectl key create test --type ecdsa-p256

@@ -31,8 +31,8 @@ func atFake(t *testing.T) (*proctest.Cluster, *fake) {
 		t.Fatal(err)
 	}
 	t.Cleanup(f.close)
-	p.Nodectl(nil, "operator", "new", "--out", p.Path("alice.pem"))
-	p.Nodectl(&proctest.Node{APIAddress: "unix:" + f.path}, "cluster", "init", "--operator", p.Path("alice.pem.pub"))
+	p.Nodectl(nil, "person", "new", "alice", "--dir", p.Dir, "--no-passphrase")
+	p.Nodectl(&proctest.Node{APIAddress: "unix:" + f.path}, "cluster", "init", "--operator", p.Path("alice.person"))
 	p.LoadKey()
 	p.Nodes = []*proctest.Node{{Addr: f.address()}}
 	return p, f

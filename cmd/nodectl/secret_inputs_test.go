@@ -167,7 +167,7 @@ func newInputMachine(t *testing.T) *inputMachine {
 		m.write(t, name, content)
 	}
 	for _, line := range []string{
-		"operator new --out alice.pem", "SOCKET cluster init --operator alice.pem.pub",
+		"person new alice --no-passphrase", "SOCKET cluster init --operator alice.person",
 		"dkek import --at node-1 --kcv 630DCD2966C43366",
 		"device init --device card:ready --pin-source file:pin --so-pin-source file:so-pin",
 	} {

@@ -251,9 +251,9 @@ func (c *cluster) begin() *process {
 	if err := buildNodectl(); err != nil {
 		c.t.Fatal(err)
 	}
-	c.mustNodectl(nil, "operator", "new", "--out", c.path("alice.pem"))
+	c.mustNodectl(nil, "person", "new", "alice", "--dir", c.dir, "--no-passphrase")
 	first := c.leader()
-	c.mustNodectl(first, "cluster", "init", "--operator", c.path("alice.pem.pub"), "--out", c.path("cluster.json"))
+	c.mustNodectl(first, "cluster", "init", "--operator", c.path("alice.person"), "--out", c.path("cluster.json"))
 	return first
 }
 

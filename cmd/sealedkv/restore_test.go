@@ -40,7 +40,7 @@ func TestARestoredDatabaseKeepsWhatIsPut(t *testing.T) {
 	check("at once", at)
 
 	c.mustNodectl(at, "cluster", "go-on", "--reason", "restored", "--plan", c.path("plan.json"))
-	c.mustNodectl(nil, "operator", "sign", c.path("plan.json"), "--out", c.path("alice.sig"), "--yes")
+	c.mustNodectl(nil, "approve", c.path("plan.json"), "--out", c.path("alice.sig"), "--yes")
 	c.mustNodectl(at, "cluster", "go-on", "--plan", c.path("plan.json"), "--signature", c.path("alice.sig"), "--yes")
 	c.mustNodectl(nil, "key", "create", "later", "--type", "aes-256") // changes are accepted again
 	at.end(syscall.SIGKILL)                                           // it sealed all of them

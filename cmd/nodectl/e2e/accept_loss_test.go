@@ -15,8 +15,8 @@ func TestOperatorsAcceptTheLossOfAShare(t *testing.T) {
 	t.Parallel()
 	p := proctest.StartCluster(t, 3)
 	bob := p.Path("bob.pem")
-	p.Nodectl(nil, "operator", "new", "--out", bob)
-	p.Nodectl(nil, "operator", "add", bob+".pub", "--wait")
+	p.Nodectl(nil, "person", "new", "bob", "--dir", p.Dir, "--no-passphrase")
+	p.Nodectl(nil, "operator", "add", p.Path("bob.person"), "--wait")
 	p.Nodectl(nil, "operator", "policy", "--approvals", "2", "--dual-control", "--wait")
 	if err := os.Remove(p.Nodes[1].File("shares/1-1")); err != nil {
 		t.Fatal(err)
@@ -31,7 +31,7 @@ func TestOperatorsAcceptTheLossOfAShare(t *testing.T) {
 	if code != 0 || !waits || !strings.Contains(said, "warning: without this member") {
 		t.Fatalf("exit %d: %s", code, said)
 	}
-	code, _, said = p.Try(nil, "--key", bob, "ceremony", "approve", id[:8], "--yes")
+	code, _, said = p.Try(nil, "--key", bob, "approve", id[:32], "--yes")
 	if code != 0 || !strings.Contains(said, "no device could be provisioned") {
 		t.Fatalf("exit %d: %s", code, said)
 	}

@@ -51,8 +51,8 @@ func BenchmarkApply(b *testing.B) {
 		b.Run(fmt.Sprintf("keys=%d/clients=%d", 10*clients, clients), func(b *testing.B) {
 			p := proctest.StartCluster(b, 3)
 			second, plan, file := p.Path("second.pem"), p.Path("plan"), writeApplyFile(b, p, clients)
-			p.Nodectl(nil, "operator", "new", "--out", second)
-			p.Nodectl(nil, "operator", "add", second+".pub", "--approvals", "1", "--wait")
+			p.Nodectl(nil, "person", "new", "second", "--dir", p.Dir, "--no-passphrase")
+			p.Nodectl(nil, "operator", "add", p.Path("second.person"), "--approvals", "1", "--wait")
 			p.Nodectl(nil, "operator", "policy", "--approvals", "2", "--dual-control", "--wait")
 			before := clusterTime(b, p)
 			b.ResetTimer()
@@ -63,7 +63,7 @@ func BenchmarkApply(b *testing.B) {
 				}
 			})
 			p.Eventually("the plan", func(context.Context) error { _, err := os.Stat(plan); return err })
-			if code, _, said := p.Try(nil, "--key", second, "plan", "approve", plan, "--yes"); code != 0 {
+			if code, _, said := p.Try(nil, "--key", second, "approve", plan, "--yes"); code != 0 {
 				b.Error(said[max(0, len(said)-500):])
 			}
 			author.Wait()
@@ -148,7 +148,7 @@ func TestAnExportAppliesToAnotherCluster(t *testing.T) {
 	t.Parallel()
 	from, to := proctest.StartCluster(t, 1), proctest.StartCluster(t, 1)
 	from.Nodectl(nil, "client", "new", "--out", from.Path("app.pem"))
-	from.Nodectl(nil, "operator", "new", "--out", from.Path("carol.pem"))
+	from.Nodectl(nil, "client", "new", "--out", from.Path("carol.pem"))
 	from.Nodectl(nil, "client", "add", "--name", "web", "--token", "--valid-for", "1d", "--prefix", "k", "--verbs", "all")
 	from.Nodectl(nil, "apply", "--yes", writeInput(from, "first.yaml", []byte(`policy: {dual-control: true}
 clients:

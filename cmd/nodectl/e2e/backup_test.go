@@ -155,9 +155,9 @@ func inspectsOlderBackup(p *proctest.Cluster, file string, before backupShown) {
 		"does not match the operators in the cluster file") {
 		p.T.Errorf("with other operators: %s", said)
 	}
-	p.Nodectl(nil, "operator", "new", "--out", p.Path("later.pem"))
-	p.Nodectl(nil, "operator", "add", p.Path("later.pem.pub"), "--wait")
-	p.Nodectl(nil, "operator", "pin")
+	p.Nodectl(nil, "person", "new", "later", "--dir", p.Dir, "--no-passphrase")
+	p.Nodectl(nil, "operator", "add", p.Path("later.person"), "--wait")
+	p.Nodectl(nil, "cluster", "refresh")
 	inspect(p.Path("cluster.json"), 0, "partly", "not checked whether the backup's operators were yours")
 	inspect(pinning(otherKeys), 1, "no", "not checked whether one of your members signed the backup")
 }

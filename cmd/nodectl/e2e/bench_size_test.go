@@ -243,7 +243,7 @@ func (p *benchCluster) restore(b *testing.B) {
 		return append([]string{"cluster", "restore", backup, "--config", n.Config(), "--plan", plan}, more...)
 	}
 	p.measureCommand(b, at(p.Nodes[0], "--accept-loss", "--known", strconv.Itoa(100*keys), "--reason", "logs lost")...)
-	p.Nodectl(nil, "operator", "sign", plan, "--out", signature, "--yes")
+	p.Nodectl(nil, "approve", plan, "--out", signature, "--yes")
 	for _, n := range p.Nodes {
 		p.measureCommand(b, at(n, "--signature", signature, "--yes")...)
 	}

@@ -16,8 +16,8 @@ func TestConsoleMarksAChangeAndNamesItsApprovers(t *testing.T) {
 	}
 	p := proctest.StartCluster(t, 1)
 	addClient(p, "web", "--prefix", "db/", "--prefix", "web/", "--verbs", "sign,list")
-	p.Nodectl(nil, "operator", "new", "--out", p.Path("bob.pem"))
-	p.Nodectl(nil, "operator", "add", p.Path("bob.pem.pub"), "--wait")
+	p.Nodectl(nil, "person", "new", "bob", "--dir", p.Dir, "--no-passphrase")
+	p.Nodectl(nil, "operator", "add", p.Path("bob.person"), "--wait")
 	p.Nodectl(nil, "operator", "policy", "--approvals", "2", "--dual-control", "--wait")
 	change := []string{"client", "set", "web", "--prefix", "web/", "--prefix", "release/", "--verbs", "sign,decrypt"}
 	if code, _, output := p.Try(nil, append(change, "--no-wait")...); !strings.Contains(output, "nothing has changed yet") {

@@ -235,7 +235,7 @@ func TestConsoleRepeatsAnApprovedChange(t *testing.T) {
 	if id == "" {
 		t.Fatalf("the answer names no ceremony: %+v", refused)
 	}
-	p.Nodectl(nil, "ceremony", "approve", id, "--yes")
+	p.Nodectl(nil, "approve", id, "--yes")
 	if answer := c.Post("key/enable", proctest.Object{"key": "k"}); !strings.Contains(p.Nodectl(nil, "key", "show", "k"), "enabled, on") {
 		t.Errorf("the key is not enabled: %+v", answer)
 	}

@@ -371,7 +371,7 @@ func TestRunStartsSealed(t *testing.T) {
 	if out, code := d.Nodectl("--addr", "unix:"+socket, "cluster", "join", "x"); code == 0 {
 		t.Errorf("a sealed node joined: %s", out)
 	}
-	if out, code := d.Nodectl("--addr", "unix:"+socket, "device", "enter", "seal", "--source", "file:"+wrong); code != 3 {
+	if out, code := d.Nodectl("--addr", "unix:"+socket, "seal", "enter", "--source", "file:"+wrong); code != 3 {
 		t.Errorf("the wrong secret: exit %d: %s", code, out)
 	}
 }

@@ -47,12 +47,12 @@ func TestARebuildIsEndedByHand(t *testing.T) {
 			t.Fatalf("%q: %s", args, said)
 		}
 	}
-	p.Nodectl(first, "cluster", "init", "--name", "new", "--operator", p.Path("alice.pem.pub")) // writes the cluster file
+	p.Nodectl(first, "cluster", "init", "--name", "new", "--operator", p.Path("alice.person")) // writes the cluster file
 	const finish = "repeat nodectl cluster setup --from"
 	file := writeInput(p, "file.yaml", []byte("policy: {stale-for: 5m}\nkeys: {k: {type: aes-256}}\nversion: 1\n"))
 	says(nil, finish, "apply", file, "--yes", "--create-keys")
-	p.Nodectl(nil, "operator", "new", "--out", p.Path("bob.pem"))
-	p.Nodectl(nil, "operator", "add", p.Path("bob.pem.pub"), "--approvals", "1", "--wait")
+	p.Nodectl(nil, "person", "new", "bob", "--dir", p.Dir, "--no-passphrase")
+	p.Nodectl(nil, "operator", "add", p.Path("bob.person"), "--approvals", "1", "--wait")
 	says(nil, finish, "cluster", "diagnose")
 	says(nil, finish, "cluster", "status")
 	says(p.Nodes[1], finish, "cluster", "join", strings.TrimSpace(p.Nodectl(nil, "cluster", "token")))

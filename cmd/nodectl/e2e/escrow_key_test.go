@@ -123,7 +123,7 @@ func TestSendShareNamesEverythingThatIsMissing(t *testing.T) {
 	const noKey = "(--identity KEYFILE)"
 	for command, missing := range map[string][]string{
 		"approve 5d1c09be":                          {"(--dir DIR)", noKey},
-		"plan approve 5d1c09be --dir bank":          {noKey},
+		"approve 5d1c09be --dir bank":               {noKey},
 		"approve 5d1c09be --identity safe/bob.key":  {"(--dir DIR)"},
 		"cluster change --escrow .":                 {"(--escrow DIR)", noKey},
 		"cluster change --escrow f --identity none": {"f does not exist", "none does not exist"},

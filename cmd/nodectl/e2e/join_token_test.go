@@ -19,7 +19,7 @@ func TestATokenNamesAMemberThatAnswers(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
 	p := proctest.StartNodes(t, 3)
-	p.Nodectl(p.Nodes[0], "cluster", "init", "--operator", p.Path("alice.pem.pub"))
+	p.Nodectl(p.Nodes[0], "cluster", "init", "--operator", p.Path("alice.person"))
 	for _, n := range p.Nodes[1:] {
 		p.Join(n)
 	}
@@ -58,7 +58,7 @@ func TestATokenFollowsRotatedKeys(t *testing.T) {
 	t.Parallel()
 	p := proctest.StartNodes(t, 1)
 	first := p.Nodes[0]
-	p.Nodectl(first, "cluster", "init", "--operator", p.Path("alice.pem.pub"))
+	p.Nodectl(first, "cluster", "init", "--operator", p.Path("alice.person"))
 	for range 2 {
 		p.Nodectl(first, "cluster", "rotate-key")
 	}

@@ -16,8 +16,8 @@ func TestApproversCompareALongCRL(t *testing.T) {
 	defer func() { dev.interrupt().result() }()
 	alice := s.at("alice")
 	alice.run(`. /tmp/tutorial/env
-nodectl operator new --out bob.pem
-nodectl operator add bob.pem.pub --wait
+nodectl person new bob --no-passphrase
+nodectl operator add bob.person --wait
 nodectl key create ca/root --type ecdsa-p256
 nodectl key certificate sign ca/root --self --ca --subject CN=Root --valid-for 9d --out root.crt
 nodectl key certificate sign ca/root --crl --valid-for 1d --out root.crl
@@ -28,7 +28,7 @@ seq 100000 | awk '{ printf "R\t491231000000Z\t200101000000Z,superseded\t7%031X\t
 	if said, err := alice.start(sign + " --no-wait").await(approval).result(); err != nil || !strings.Contains(said, ".unsigned") {
 		t.Fatalf("without approvals: %v\n%s", err, said)
 	}
-	const approve = "NODECTL_KEY=bob.pem nodectl ceremony approve ID --yes --file "
+	const approve = "NODECTL_KEY=bob.pem nodectl approve ID --yes --file "
 	if said, _ := alice.start(approve + "root.crl").result(); !strings.Contains(said, "does not match the request") {
 		t.Errorf("with the former CRL:\n%s", said)
 	}

@@ -126,7 +126,7 @@ func (d *deployment) makeEscrow() {
 	for _, p := range [][2]string{{"alice", "a"}, {"bob", "a"}, {"carol", "b"}} {
 		open += fmt.Sprintf(" --person %s=$(grep -o 'age1[a-z0-9]*' %[1]s.person)@%s", p[0], p[1])
 	}
-	d.at("alice").start(open).approvedBy(d.at("bob"), "nodectl ceremony approve ID")
+	d.at("alice").start(open).approvedBy(d.at("bob"), "nodectl approve ID")
 	write := readPage(d.t, "tasks/escrow.md").find("dkek escrow /media/usb")
 	d.each(write+"for file in /media/usb/*.escrow; do name=$(basename $file .escrow); mv $file ../${name%%-*}/; done", "a", "b")
 }

@@ -24,8 +24,8 @@ func startPlanCluster(t *testing.T) planCluster {
 
 func withDualControl(p *proctest.Cluster) planCluster {
 	addClient(p, "audrey", "--role", "auditor")
-	p.Nodectl(nil, "operator", "new", "--out", p.Path("bob.pem"))
-	p.Nodectl(nil, "operator", "add", p.Path("bob.pem.pub"), "--wait")
+	p.Nodectl(nil, "person", "new", "bob", "--dir", p.Dir, "--no-passphrase")
+	p.Nodectl(nil, "operator", "add", p.Path("bob.person"), "--wait")
 	p.Nodectl(nil, "operator", "policy", "--approvals", "2", "--dual-control", "--wait")
 	return planCluster{p}
 }
@@ -100,14 +100,14 @@ func TestPlanCommands(t *testing.T) {
 	id := p.awaitPlan()
 	p.start("plan", "list")(0, id)
 	p.start("--key", p.Path("audrey.pem"), "plan", "show", id[:8])(0, "app/main")
-	p.start("plan", "approve", id)(2, "not done without --yes")
-	p.start("plan", "approve", id[:16], "--yes")(2, "requires the full ID")
-	p.start("--key", p.Path("bob.pem"), "plan", "approve", id, "--yes")(2, "you are the author")
+	p.start("approve", id)(2, "not done without --yes")
+	p.start("approve", id[:16], "--yes")(2, "requires the full ID")
+	p.start("--key", p.Path("bob.pem"), "approve", id, "--yes")(2, "you are the author")
 	p.denyOpenCeremony()
 	author(1, "denied")
 	p.start(apply...)(1, "nodectl plan cancel "+id[:16])
 	p.start("--key", p.Path("bob.pem"), "plan", "cancel", id[:16], "--reason", "not today")(0, "add client app")
-	p.start("plan", "approve", id, "--yes")(1, "cancelled by bob: not today")
+	p.start("approve", id, "--yes")(1, "cancelled by bob: not today")
 
 	author = p.start(append(apply, "--plan-out", p.Path("app.plan"))...)
 	id = p.awaitPlan()
@@ -117,9 +117,9 @@ func TestPlanCommands(t *testing.T) {
 	if again := p.awaitPlan(); again != id {
 		t.Fatalf("after its restart the node has plan %s, want %s", again, id)
 	}
-	p.start("plan", "approve", p.Path("app.plan"), "--yes", "-o", "json")(0, `"state": "done"`)
+	p.start("approve", p.Path("app.plan"), "--yes", "-o", "json")(0, `"state": "done"`)
 	author(0, "is done")
-	p.start("plan", "approve", id)(0, "done")
+	p.start("approve", id)(0, "done")
 	p.Nodectl(nil, "--key", p.Path("app.pem"), "key", "sign", "app/main", "--in", p.Path("app.yaml"), "-o", "json")
 }
 
@@ -221,12 +221,9 @@ func followsAPlan(p planCluster, b *proctest.Browser) {
 func TestConsoleLeavesAnEscrowToTheCommandLine(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
-	p, people := withDualControl(proctest.StartCluster(t, 2)), t.TempDir()
-	for _, name := range []string{"alice", "bob"} {
-		p.Nodectl(nil, "person", "new", name, "--dir", people, "--no-passphrase")
-	}
+	p := withDualControl(proctest.StartCluster(t, 2))
 	author := p.start("--key", p.Path("bob.pem"), "cluster", "change", "--yes", "--dir", t.TempDir(),
-		"--rekey", people+"/alice.person", people+"/bob.person")
+		"--rekey", p.Path("alice.person"), p.Path("bob.person"))
 	id := p.awaitPlan()
 
 	c := p.StartConsole()

@@ -79,7 +79,7 @@ keys:
 		file = fmt.Appendf(file, "  transit/%d: {type: aes-256, rotate-every: 90d}\n", i)
 	}
 	r.must(os.WriteFile(alice.path("web.yaml"), append(file, "version: 1\n"...), 0o600))
-	alice.start("nodectl apply web.yaml").approvedBy(r.at("bob"), "nodectl plan approve ID")
+	alice.start("nodectl apply web.yaml").approvedBy(r.at("bob"), "nodectl approve ID")
 	n := r.at("c").node
 	n.Stop()
 	n.Reconfigure("name:", fmt.Sprintf("transit-listen: %s\napi-cert: %[2]s\napi-cert-key: %[2]s\nname:", address, c.file))

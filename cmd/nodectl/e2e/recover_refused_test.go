@@ -85,7 +85,7 @@ func signedPlan(p *proctest.Cluster, n *proctest.Node, name string, args ...stri
 	p.T.Helper()
 	plan, signature := p.Path(name+".json"), p.Path(name+".sig")
 	p.Nodectl(nil, append(args, "--config", n.Config(), "--reason", name, "--plan", plan)...)
-	p.Nodectl(nil, "operator", "sign", plan, "--out", signature, "--yes")
+	p.Nodectl(nil, "approve", plan, "--out", signature, "--yes")
 	return []string{"--plan", plan, "--signature", signature, "--yes"}
 }
 
@@ -205,8 +205,8 @@ func TestRefusedRecoveriesAndRestoresChangeNothing(t *testing.T) {
 		n.Start()
 	}
 	p.AwaitReady()
-	p.Nodectl(nil, "operator", "new", "--out", p.Path("bob.pem"))
-	p.Nodectl(nil, "operator", "add", p.Path("bob.pem.pub"), "--reason", "one more")
+	p.Nodectl(nil, "person", "new", "bob", "--dir", p.Dir, "--no-passphrase")
+	p.Nodectl(nil, "operator", "add", p.Path("bob.person"), "--reason", "one more")
 	p.Eventually("every node believes the new set", func(ctx context.Context) error {
 		for _, n := range p.Nodes {
 			var set api.OperatorSet
@@ -216,7 +216,7 @@ func TestRefusedRecoveriesAndRestoresChangeNothing(t *testing.T) {
 		}
 		return nil
 	})
-	p.Nodectl(nil, "operator", "pin")
+	p.Nodectl(nil, "cluster", "refresh")
 	for _, n := range p.Nodes {
 		n.Stop()
 	}

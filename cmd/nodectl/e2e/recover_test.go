@@ -57,12 +57,12 @@ func TestRecoverByCommandLine(t *testing.T) {
 	lost = append(lost, "--accept-loss")
 	p.Nodectl(nil, lost...)
 	p.MustFail(1, lost...) // the plan exists already
-	if said := p.MustFail(2, "operator", "sign", plan, "--out", signature); !strings.Contains(said, "node-1, node-2 will be permanently removed") {
+	if said := p.MustFail(2, "approve", plan, "--out", signature); !strings.Contains(said, "node-1, node-2 will be permanently removed") {
 		t.Errorf("what is signed: %s", said)
 	}
-	p.Nodectl(nil, "operator", "sign", plan, "--out", signature, "--yes")
-	p.Nodectl(nil, "operator", "new", "--out", p.Path("mallory.pem"))
-	p.Nodectl(nil, "--key", p.Path("mallory.pem"), "operator", "sign", plan, "--out", p.Path("mallory.sig"), "--yes")
+	p.Nodectl(nil, "approve", plan, "--out", signature, "--yes")
+	p.Nodectl(nil, "person", "new", "mallory", "--dir", p.Dir, "--no-passphrase")
+	p.Nodectl(nil, "--key", p.Path("mallory.pem"), "approve", plan, "--out", p.Path("mallory.sig"), "--yes")
 	carry := func(signature string, more ...string) []string {
 		return append(append(append([]string{}, recovery...), "--signature", signature), more...)
 	}
@@ -168,7 +168,7 @@ func TestRecoverWhereThreeOfFiveAreLost(t *testing.T) {
 		ahead: ends[ahead].isIn(t, said, "node-5 has a newer Raft log ("), lags: ends[lags].isIn(t, said, "than this node ("),
 	}
 	carry := signedPlan(p, ahead, "carry", recovery...)
-	code, _, said := p.Try(nil, "operator", "sign", p.Path("carry.json"), "--out", p.Path("unsigned"))
+	code, _, said := p.Try(nil, "approve", p.Path("carry.json"), "--out", p.Path("unsigned"))
 	for _, n := range p.Nodes {
 		if want := fmt.Sprintf("%s remains a member; its log ends at %s\n", n.Name, shown[n]); code != api.ExitUsage || !strings.Contains(said, want) {
 			t.Errorf("want %q before a signature:\n%s", want, said)

@@ -111,8 +111,8 @@ func TestRekeyWithTwoOperators(t *testing.T) {
 	p.CreateKey("early")
 	p.Nodectl(nil, "key", "rotate", "early")
 	bob, before := p.Path("bob.pem"), p.Path("before")
-	p.Nodectl(nil, "operator", "new", "--out", bob)
-	p.Nodectl(nil, "operator", "add", bob+".pub", "--approvals", "2")
+	p.Nodectl(nil, "person", "new", "bob", "--dir", p.Dir, "--no-passphrase")
+	p.Nodectl(nil, "operator", "add", p.Path("bob.person"), "--approvals", "2")
 	p.Nodectl(nil, "cluster", "refresh")
 	rekey := func(ceremonies int, args ...string) (now api.Rekey) {
 		t.Helper()
@@ -129,7 +129,7 @@ func TestRekeyWithTwoOperators(t *testing.T) {
 	p.Nodectl(nil, "key", "rotate", "early") // the numbers of keys and of live versions stay the same
 	p.Nodectl(nil, "key", "delete", "early@1", "--after", "0s", "--yes")
 	awaitShown(p, "destroyed", "key", "show", "early")
-	p.Nodectl(nil, "--key", bob, "ceremony", "approve", deal, "--yes")
+	p.Nodectl(nil, "--key", bob, "approve", deal, "--yes")
 	awaitShown(p, "step 2 of 5", "dkek", "status")
 	if said := p.MustFail(1, "dkek", "rekey", "--before", before+"/below", "--yes", "--no-wait"); !strings.Contains(said, "not a directory") {
 		t.Errorf("a backup below a file: %s", said)
@@ -145,7 +145,7 @@ func TestRekeyWithTwoOperators(t *testing.T) {
 			t.Errorf("%s has versions up to %d", path, newest)
 		}
 	}
-	p.Nodectl(nil, "--key", bob, "ceremony", "approve", rewrap, "--yes")
+	p.Nodectl(nil, "--key", bob, "approve", rewrap, "--yes")
 	awaitShown(p, "step 3 of 5", "dkek", "status")
 	if review := p.Nodectl(nil, "ceremony", "show", rekey(3).Ceremonies[0]); !strings.Contains(review, "step 3 of a rekey") {
 		t.Errorf("the review of a refill:\n%s", review)

@@ -417,7 +417,7 @@ func waitOutlasts(h *webHost) {
 	if found[0][1] != found[1][1] {
 		h.t.Errorf("two ceremonies: %q", found)
 	}
-	h.cluster.Nodectl(nil, "ceremony", "approve", found[0][1], "--file", h.dir+"/openssl.cnf", "--yes")
+	h.cluster.Nodectl(nil, "approve", found[0][1], "--file", h.dir+"/openssl.cnf", "--yes")
 	if err := sign.Wait(); err != nil {
 		h.t.Fatal(err)
 	}

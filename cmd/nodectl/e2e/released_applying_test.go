@@ -30,7 +30,7 @@ func TestReleasedApplyIsResumed(t *testing.T) {
 		s.json("apply.plan", &interrupted)
 
 		var approver sync.WaitGroup
-		approver.Go(func() { s.nodectl("bob.json", "bob.pem", "plan", "approve", s.path("apply.plan"), "--yes") })
+		approver.Go(func() { s.nodectl("bob.json", "bob.pem", "approve", s.path("apply.plan"), "--yes") })
 		apply := []string{"apply", s.path("applied.yaml")}
 		output := s.nodectl("D/cluster.json", "alice.pem", append(apply, "--yes", "-o", "json")...)
 		approver.Wait()

@@ -182,7 +182,7 @@ func (f *oldFeatures) ruled(t *testing.T) {
 		if i < 0 {
 			t.Fatalf("it does not wait for %s: %s\n%s", filepath.Base(approver), refusal, output)
 		}
-		f.p.Nodectl(nil, "--key", approver, "ceremony", "approve", waiting.Ceremonies[i].ID, "--yes")
+		f.p.Nodectl(nil, "--key", approver, "approve", waiting.Ceremonies[i].ID, "--yes")
 	}
 	if said := f.sign(t, "released/ruled", "third"); said != "" {
 		t.Error(said)

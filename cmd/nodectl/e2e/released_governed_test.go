@@ -93,7 +93,7 @@ func (g *governed) approvedBy(t *testing.T, person string, args ...string) {
 			return err
 		}
 		for _, c := range waiting.Ceremonies {
-			g.p.Nodectl(nil, "--key", key, "ceremony", "approve", c.ID, "--yes")
+			g.p.Nodectl(nil, "--key", key, "approve", c.ID, "--yes")
 			approved++
 		}
 		select {

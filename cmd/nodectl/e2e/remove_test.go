@@ -21,7 +21,7 @@ func TestARemovalFollowsThatOfAnotherOperator(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	p.Nodectl(nil, "operator", "new", "--out", key)
+	p.Nodectl(nil, "client", "new", "--out", key)
 	p.Nodectl(nil, "operator", "add", key+".pub", "--wait")
 	p.Nodectl(nil, "cluster", "remove", "node-5", "--yes")
 	p.Nodectl(nil, "--key", key, "--cluster", file, "cluster", "remove", "node-4", "--yes")

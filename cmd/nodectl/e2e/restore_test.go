@@ -58,7 +58,7 @@ func TestRestoreByCommandLine(t *testing.T) {
 		t.Errorf("of a damaged one: %s", said)
 	}
 	plan = p.PlanRestore(file, signature)
-	if said := p.MustFail(2, "operator", "sign", plan, "--out", p.Path("other.sig")); !strings.Contains(said, "hash "+shown.Hash) ||
+	if said := p.MustFail(2, "approve", plan, "--out", p.Path("other.sig")); !strings.Contains(said, "hash "+shown.Hash) ||
 		!strings.Contains(said, "no member will be removed") || strings.Contains(said, "for ever") || strings.Contains(said, "permanently") {
 		t.Errorf("what is signed: %s", said)
 	}

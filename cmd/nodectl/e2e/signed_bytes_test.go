@@ -16,7 +16,7 @@ const approving = `
 approve() {
 	until id=$(nodectl ceremony list | awk '/key-use/ { print $1; exit }') && [ -n "$id" ] && nodectl ceremony show $id --save saved.bin > /dev/null
 	do sleep 0.2; done 2> /dev/null
-	nodectl ceremony approve $id --yes "$@"
+	nodectl approve $id --yes "$@"
 }
 for key in root-ca ssh/ca; do
 	nodectl key rule set $key --approvals 1 --wait

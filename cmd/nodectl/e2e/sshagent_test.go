@@ -128,7 +128,7 @@ func TestKeysInSSHAgent(t *testing.T) {
 	u.run(2, "nodectl dkek drill")
 	u.run(2, "nodectl operator policy --stale-for 2h --wait")
 	u.run(1, "nodectl --key ci.pub key sign k --in ci.pub --out sig2 --no-wait 2>refused")
-	u.run(2, "nodectl ceremony approve --yes "+waiting, "client ci (according to node node-", "!CLUSTER FILE", "!new member")
+	u.run(2, "nodectl approve --yes "+waiting, "client ci (according to node node-", "!CLUSTER FILE", "!new member")
 	u.run(1, "nodectl --key ci.pub key sign k --in bob.pub --out sig2 --no-wait 2>refused")
 	u.run(2, "nodectl ceremony deny "+waiting)
 	u.run(3, "nodectl cluster diagnose || true", "!ssh-agent")
@@ -154,11 +154,11 @@ func newMemberStaysMarked(u *agentUser) {
 	}
 	u.run(0, `. $D/env; nodectl operator policy --approvals 2 --wait; nodectl dkek reshare --no-wait > id`, "!accept")
 	for range 2 {
-		u.run(1, "! nodectl ceremony approve $(cat id)", "node-3, key ", "not accepted yet", "nodectl cluster accept", "!CLUSTER FILE")
+		u.run(1, "! nodectl approve $(cat id)", "node-3, key ", "not accepted yet", "nodectl cluster accept", "!CLUSTER FILE")
 	}
-	u.run(1, "! nodectl ceremony approve $(cat id) --yes", "nothing was approved", "nodectl cluster accept")
+	u.run(1, "! nodectl approve $(cat id) --yes", "nothing was approved", "nodectl cluster accept")
 	u.run(1, "nodectl ceremony show $(cat id)", "not accepted yet")
 	u.run(0, "nodectl cluster accept --yes", "accepted node-3")
 	u.run(1, "nodectl ceremony show $(cat id)", "!not accepted yet")
-	u.run(2, "nodectl ceremony approve $(cat id) --yes", "approved: 2 of 2")
+	u.run(2, "nodectl approve $(cat id) --yes", "approved: 2 of 2")
 }

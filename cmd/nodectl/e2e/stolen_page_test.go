@@ -75,7 +75,7 @@ func (r *repair) approved(command string) {
 	r.t.Helper()
 	j := r.at("alice").start(command)
 	if j.until(func() bool { return approval.MatchString(j.output) }); approval.MatchString(j.output) {
-		r.at("bob").run("nodectl ceremony approve ID")
+		r.at("bob").run("nodectl approve ID")
 	}
 	j.wait()
 }

@@ -276,7 +276,7 @@ func (s *siege) foreignKeys(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	s.Nodectl(nil, "operator", "new", "--out", s.Path("app.pem"))
+	s.Nodectl(nil, "client", "new", "--out", s.Path("app.pem"))
 	s.Nodectl(nil, "client", "add", "--name", "app", "--public", s.Path("app.pem.pub"), "--prefix", "", "--verbs", "all")
 	app := &cli.App{Getenv: func(string) string { return "" }, Key: s.Path("app.pem")}
 	signer, err := app.LoadKey(t.Context())

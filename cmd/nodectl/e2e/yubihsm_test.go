@@ -204,10 +204,10 @@ func TestNodeSetupWithAYubiHSMAsTheSpare(t *testing.T) {
 	p := &yubiHSMCluster{host: testyubihsm.NewHost(t)}
 	p.Cluster = &proctest.Cluster{T: t, Dir: t.TempDir()}
 	p.pin = "file:" + writeInput(p.Cluster, "pin", []byte(testyubihsm.PIN))
-	p.Nodectl(nil, "operator", "new", "--out", p.Path("alice.pem"))
+	p.Nodectl(nil, "person", "new", "alice", "--dir", p.Dir, "--no-passphrase")
 	said := p.MustFail(1, "node", "setup", "--name", "a", "--listen", proctest.FreeAddress(t),
 		"--config", p.Path("etc/config.yaml"), "--dir", p.Path("data"), "--seal-copy", proctest.Stick(t),
-		"--operator", p.Path("alice.pem.pub"), "--start-command", "false", // fails after all checks
+		"--operator", p.Path("alice.person"), "--start-command", "false", // fails after all checks
 		"--device", p.uri(p.host.AddDevice(t)), "--scratch", p.uri(p.host.AddDevice(t)))
 	if !strings.Contains(said, "shows its state only after a login") || !strings.Contains(said, "cannot start the node") {
 		t.Errorf("set-up did not warn and continue:\n%s", said)

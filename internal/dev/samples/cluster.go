@@ -111,7 +111,7 @@ func (m *generator) cluster() {
 		}
 		c.nodectl(line...)
 	}
-	c.nodectl("operator", "new", "--out", c.at("app.pem"))
+	c.nodectl("client", "new", "--out", c.at("app.pem"))
 	c.nodectl("client", "add", "--name", "app", "--public", c.at("app.pem.pub"), "--role", "user",
 		"--prefix", "released/", "--verbs", "create,sign,decrypt,list")
 	c.nodectl("cluster", "backup", "--out", c.at("custodians.backup"))

@@ -33,7 +33,7 @@ approved() {
 	rm -f approved.plan
 	nodectl --timeout 3m "$@" --plan-out approved.plan --yes &
 	await test -e approved.plan
-	bob plan approve approved.plan --yes
+	bob approve approved.plan --yes
 	wait $!
 }
 token() { nodectl client new --token --out "$1.token" | grep -oE '[0-9a-f]{64}'; }

@@ -32,8 +32,8 @@ await test -e D/node-1/data/backup-offsite
 stop D/*/pid
 recover=(cluster recover --config D/node-1/config.yaml --plan recover.json)
 nodectl "${recover[@]}" --lost node-2,node-3 --accept-loss --reason sample
-nodectl operator sign recover.json --out alice.sig --yes
-bob operator sign recover.json --out bob.sig --yes
+nodectl approve recover.json --out alice.sig --yes
+bob approve recover.json --out bob.sig --yes
 nodectl "${recover[@]}" --signature alice.sig --signature bob.sig --yes
 rm -r D/node-1/data/raft-before-*
 

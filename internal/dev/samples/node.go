@@ -48,7 +48,7 @@ func (m *generator) node() {
 	check(os.WriteFile(c.at("token"), c.nodectl("cluster", "token", "--name", "sample"), 0o600))
 	m.saveFile(c, "token")
 	check(os.WriteFile(c.at("locked.passphrase"), []byte("correct horse battery staple\n"), 0o600))
-	c.nodectl("operator", "new", "--out", c.at("locked.pem"), "--passphrase-file", c.at("locked.passphrase"))
+	c.nodectl("client", "new", "--out", c.at("locked.pem"), "--passphrase-file", c.at("locked.passphrase"))
 	for _, name := range []string{"locked.passphrase", "locked.pem", "locked.pem.pub"} {
 		m.saveFile(c, name)
 	}
@@ -206,7 +206,7 @@ func (c *devCluster) restore(backup string) {
 	c.nodectl("cluster", "restore", backup, "--config", config(1), "--accept-loss", "--reason", "sample",
 		"--plan", c.at("restore.json"))
 	for _, name := range []string{"recover", "restore"} {
-		c.nodectl("operator", "sign", c.at(name+".json"), "--out", c.at(name+".sig"), "--yes")
+		c.nodectl("approve", c.at(name+".json"), "--out", c.at(name+".sig"), "--yes")
 		c.saveFile(c, name+".json")
 		c.saveFile(c, name+".sig")
 	}

@@ -22,7 +22,7 @@ END
 nodectl apply applied.yaml --diff || [ $? = 7 ]
 nodectl --timeout 3m apply applied.yaml --plan-out apply.plan --yes &
 await test -e apply.plan
-bob plan approve apply.plan --yes
+bob approve apply.plan --yes
 wait $!
 nodectl export --out export.yaml
 nodectl export --out export.json
@@ -39,7 +39,7 @@ await nodectl node replace node-3 --stolen --with "$(cat node-4.code)" ./*.perso
 nodectl node replace node-3 --stolen --with "$(cat node-4.code)" ./*.person --dir stolen --plan-out stolen.plan --yes &
 author=$!
 await test -e stolen.plan
-nodectl --cluster bob.json --key bob.pem plan approve stolen.plan --dir stolen --yes &
+nodectl --cluster bob.json --key bob.pem approve stolen.plan --dir stolen --yes &
 await compgen -G "bob.json.plans/*/$(field id < stolen.plan)/step-9"
 kill $author $!
 wait

@@ -48,7 +48,7 @@ await nodectl "${change[@]}" --dry-run
 nodectl "${change[@]}" --plan-out change.plan --yes &
 author=$!
 await test -e change.plan
-nodectl --cluster bob.json --key bob.pem plan approve change.plan --yes &
+nodectl --cluster bob.json --key bob.pem approve change.plan --yes &
 await compgen -G "bob.json.plans/*/$(field id < change.plan)/step-3"
 kill $author $!
 wait

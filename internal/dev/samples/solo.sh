@@ -27,7 +27,7 @@ stop D/node-1/pid
 rm -r D/node-1/data/raft D/node-1/data-backups/*
 restore=(cluster restore early.backup --config D/node-1/config.yaml --plan restore.json)
 nodectl "${restore[@]}" --accept-loss --reason sample
-nodectl operator sign restore.json --out alice.sig --yes
+nodectl approve restore.json --out alice.sig --yes
 nodectl "${restore[@]}" --signature alice.sig --yes
 rm early.backup
 start
@@ -37,7 +37,7 @@ nodectl key rule set imported --approvals 1 --wait
 nodectl --timeout 1m key import imported imported.2.key --version 2 --yes --wait &
 waiting() { nodectl ceremony list --mine -o json | field id | head -1 | grep .; }
 await waiting
-nodectl ceremony approve "$(waiting)" --yes
+nodectl approve "$(waiting)" --yes
 wait $!
 nodectl key create deleted --type ecdsa-p256
 nodectl key delete deleted --yes

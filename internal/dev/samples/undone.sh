@@ -50,8 +50,8 @@ nodectl "${recover[@]}" "${lost[@]}" --plan later.json
 rm D/node-1/data-backups/later.backup
 
 nodectl "${recover[@]}" "${lost[@]}" --plan recover.json
-nodectl operator sign recover.json --out alice.sig --yes
-bob operator sign recover.json --out bob.sig --yes
+nodectl approve recover.json --out alice.sig --yes
+bob approve recover.json --out bob.sig --yes
 nodectl "${recover[@]}" --plan recover.json --signature alice.sig --signature bob.sig --yes
 rm -r D/node-1/data/raft-before-* D/node-[23]
 start

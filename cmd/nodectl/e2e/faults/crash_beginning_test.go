@@ -42,7 +42,7 @@ func beginningRows() []crashRow {
 func crashInInit(t *testing.T, c *crashes) {
 	n := c.Nodes[0]
 	n.DieAt("after write identity")
-	if code, _, _ := c.Try(n, "cluster", "init", "--operator", c.Path("alice.pem.pub")); code == 0 {
+	if code, _, _ := c.Try(n, "cluster", "init", "--operator", c.Path("alice.person")); code == 0 {
 		t.Error("it answered")
 	}
 	n.AwaitDeath()
@@ -51,11 +51,11 @@ func crashInInit(t *testing.T, c *crashes) {
 	}
 	n.Start()
 	n.AwaitUnsealed()
-	c.Nodectl(nil, "operator", "new", "--out", c.Path("mallory.pem"))
-	if code, _, _ := c.Try(n, "cluster", "init", "--operator", c.Path("mallory.pem.pub"), "--out", c.Path("mallory.json")); code == 0 {
+	c.Nodectl(nil, "person", "new", "mallory", "--dir", c.Dir, "--no-passphrase")
+	if code, _, _ := c.Try(n, "cluster", "init", "--operator", c.Path("mallory.person"), "--out", c.Path("mallory.json")); code == 0 {
 		t.Error("another operator's init goes on")
 	}
-	c.Nodectl(n, "cluster", "init", "--operator", c.Path("alice.pem.pub"))
+	c.Nodectl(n, "cluster", "init", "--operator", c.Path("alice.person"))
 }
 
 func crashInJoin(t *testing.T, c *crashes) {

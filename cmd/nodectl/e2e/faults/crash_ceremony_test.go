@@ -73,7 +73,7 @@ func crashOfTheOpener(t *testing.T, c *crashes) {
 	if _, err := c.Client(alive...).Do(t.Context(), api.CeremonyList, api.CeremonyListQuery{Open: true}, &list); err != nil || len(list.Ceremonies) != 1 {
 		t.Fatalf("open ceremonies: %+v, %v", list.Ceremonies, err)
 	}
-	c.Nodectl(nil, "ceremony", "approve", list.Ceremonies[0].ID, "--yes", at(alive...))
+	c.Nodectl(nil, "approve", list.Ceremonies[0].ID, "--yes", at(alive...))
 	c.ends(list.Ceremonies[0].ID, "success") // without the victim
 	opener.Restart()
 }
@@ -384,9 +384,9 @@ func crashAfterProof(t *testing.T, c *crashes) {
 func crashBeforePins(t *testing.T, c *crashes) {
 	victim := c.follower()
 	pins := victim.Content("pins")
-	c.Nodectl(nil, "operator", "new", "--out", c.Path("bob.pem"))
+	c.Nodectl(nil, "person", "new", "bob", "--dir", c.Dir, "--no-passphrase")
 	victim.DieAt("applied CeremonyApprove")
-	id := c.open("operator", "add", "--no-wait", c.Path("bob.pem.pub"), at(c.others(victim)...))
+	id := c.open("operator", "add", "--no-wait", c.Path("bob.person"), at(c.others(victim)...))
 	victim.AwaitDeath()
 	c.ends(id, "success")
 	if !bytes.Equal(pins, victim.Content("pins")) {
@@ -402,7 +402,7 @@ func crashBeforePins(t *testing.T, c *crashes) {
 		}
 		return nil
 	})
-	c.Nodectl(nil, "operator", "pin")
+	c.Nodectl(nil, "cluster", "refresh")
 	c.ends(c.open("dkek", "drill", "--no-wait", "--node", victim.Name), "success")
 	if bytes.Equal(pins, victim.Content("pins")) {
 		t.Error("the pins are those of before")

@@ -56,7 +56,7 @@ func (c *crashes) crashInRewrap(victim *proctest.Node, point, outcome string) {
 	if _, err := c.Client(c.Nodes[2]).Do(c.T.Context(), api.DKEKRekey, request, &opened); err != nil {
 		c.T.Fatal(err)
 	}
-	c.Nodectl(nil, "ceremony", "approve", opened.ID, "--yes", at(c.Nodes[2]))
+	c.Nodectl(nil, "approve", opened.ID, "--yes", at(c.Nodes[2]))
 	victim.AwaitDeath()
 	victim.Restart()
 	c.ends(opened.ID, outcome)

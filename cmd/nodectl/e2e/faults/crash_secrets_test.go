@@ -254,7 +254,7 @@ func crashWithStoresBuilt(t *testing.T, c *crashes) {
 	c.Nodes = []*proctest.Node{last}
 	c.plan = c.Path("plan.json")
 	c.Nodectl(nil, "cluster", "recover", "--config", last.Config(), "--plan", c.plan, "--lost", "node-1", "--lost", "node-2", "--reason", "burnt")
-	c.Nodectl(nil, "operator", "sign", c.plan, "--out", c.Path("alice.sig"), "--yes")
+	c.Nodectl(nil, "approve", c.plan, "--out", c.Path("alice.sig"), "--yes")
 	last.DieAt("stores built")
 	c.recover(last)
 	last.AwaitDeath()

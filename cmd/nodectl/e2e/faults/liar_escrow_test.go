@@ -64,7 +64,7 @@ func (l *liar) othersFile() {
 	_, bob := keyOf(l.p, "bob")
 	opened := strings.TrimSpace(l.p.Nodectl(nil, "dkek", "escrow", "--threshold", "2",
 		"--person", "alice="+alice+"@"+l.honest[0].Name, "--person", "bob="+bob+"@"+l.p.Nodes[0].Name, "--no-wait"))
-	l.p.Nodectl(nil, "--key", l.p.Path("bob.pem"), "ceremony", "approve", opened, "--yes")
+	l.p.Nodectl(nil, "--key", l.p.Path("bob.pem"), "approve", opened, "--yes")
 	id, err := cli.ParseRequestID(opened) // the two IDs have the same form
 	if err != nil {
 		l.T.Fatal(err)

@@ -43,7 +43,7 @@ const reshareLie = "another secret"
 func TestLiarHolder(t *testing.T) {
 	t.Parallel()
 	p := proctest.StartNodes(t, 3)
-	p.Nodectl(p.Nodes[0], "cluster", "init", "--operator", p.Path("alice.pem.pub"))
+	p.Nodectl(p.Nodes[0], "cluster", "init", "--operator", p.Path("alice.person"))
 	for _, n := range p.Nodes[1:] {
 		p.Join(n)
 	}

@@ -123,7 +123,7 @@ func startLiar(t *testing.T) *liar {
 		}
 	})
 	l := &liar{p: p, alice: p.Key.(ed25519.PrivateKey), devices: map[*proctest.Node]api.DeviceDetails{}, publics: map[string]crypto.PublicKey{}}
-	p.Nodectl(nil, "operator", "new", "--out", p.Path("bob.pem"))
+	p.Nodectl(nil, "person", "new", "bob", "--dir", p.Dir, "--no-passphrase")
 	bob := &cli.App{Getenv: func(string) string { return "" }, Key: p.Path("bob.pem")}
 	signer, err := bob.LoadKey(t.Context())
 	if err != nil {
@@ -133,7 +133,7 @@ func startLiar(t *testing.T) *liar {
 	if _, l.stranger, err = ed25519.GenerateKey(rand.Reader); err != nil {
 		t.Fatal(err)
 	}
-	p.Nodectl(nil, "operator", "add", p.Path("bob.pem.pub"), "--approvals", "2")
+	p.Nodectl(nil, "operator", "add", p.Path("bob.person"), "--approvals", "2")
 	p.Nodectl(nil, "cluster", "refresh")
 	c := p.Client()
 	for name, clients := range map[string][]string{"open": nil, "named": {fingerprintOf(t, l.alice).String()}} {

@@ -154,10 +154,10 @@ func (r *rig) foreign(n *proctest.Node) func() {
 find /data -mindepth 1 -maxdepth 1 -exec mv {} /beside/others \;
 PATH=/beside/bin:$PATH
 cd /tmp
-nodectl operator new --out mallory.pem
+nodectl person new mallory --no-passphrase
 nodectl run --dir /data --name mallory --listen 127.0.0.1:7400 --socket /tmp/socket --seal-source file:/beside/seal --device soft:/tmp/device &
 until nodectl --addr unix:/tmp/socket cluster status >/dev/null 2>&1; do sleep 0.2; done
-nodectl --addr unix:/tmp/socket cluster init --operator mallory.pem.pub --out cluster.json
+nodectl --addr unix:/tmp/socket cluster init --operator mallory.person --out cluster.json
 kill $!
 wait $!
 chown -R --reference=/beside /data`, nil)

@@ -218,7 +218,7 @@ func (d *devCluster) prepare(ctx context.Context, opts devOptions) (err error) {
 	}
 
 	if _, err := os.Stat(d.operatorKey); errors.Is(err, os.ErrNotExist) {
-		if _, err := d.nodectl("operator", "new", "--out", d.operatorKey, "--name", "developer"); err != nil {
+		if _, err := d.nodectl("client", "new", "--out", d.operatorKey, "--name", "developer"); err != nil {
 			return err
 		}
 	}

@@ -30,7 +30,7 @@ func TestANodeThatDidNotStartIsRepaired(t *testing.T) {
 	must(os.WriteFile(config, []byte("seal-source: "+m.newSeal("seal")+"\n"), 0o600))
 	is := m.start("--config", config).Fingerprint
 	for _, args := range [][]string{
-		{"operator", "new", "--out", key}, {"cluster", "init", "--operator", key + ".pub", "--out", filepath.Join(m.dir, "cluster.json")},
+		{"client", "new", "--out", key}, {"cluster", "init", "--operator", key + ".pub", "--out", filepath.Join(m.dir, "cluster.json")},
 	} {
 		if _, code := m.nodectl(args...); code != 0 {
 			t.Fatalf("%s: exit code %d", args, code)

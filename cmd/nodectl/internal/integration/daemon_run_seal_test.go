@@ -141,7 +141,7 @@ func TestRunWaitsForItsSeal(t *testing.T) {
 	if _, err := os.Stat(filepath.Join(m.data, "device")); err == nil {
 		t.Error("the device was opened without the seal secret")
 	}
-	if out, code := m.nodectl("device", "enter", "seal", "--source", seal, "-o", "json"); code != 0 || bytes.Contains(out, []byte(api.StateSealed)) {
+	if out, code := m.nodectl("seal", "enter", "--source", seal, "-o", "json"); code != 0 || bytes.Contains(out, []byte(api.StateSealed)) {
 		t.Fatalf("enter the seal secret: exit %d, %s", code, out)
 	}
 	told("STATUS=")
@@ -155,7 +155,7 @@ func TestRunWaitsForItsSeal(t *testing.T) {
 	if n := m.start("--seal-source", "prompt"); n.State != api.StateSealed {
 		t.Errorf("after a restart it is %s", n.State)
 	}
-	if _, code := m.nodectl("device", "enter", "seal", "--source", other); code != 3 {
+	if _, code := m.nodectl("seal", "enter", "--source", other); code != 3 {
 		t.Errorf("another seal secret: exit %d, want 3: still sealed", code)
 	}
 	m.stop()

@@ -40,7 +40,7 @@ func startPlugged(t *testing.T, devices ...string) *proctest.Cluster {
 	for i, n := range p.Nodes {
 		switchDevice(n, devices[i])
 	}
-	p.Nodectl(p.Nodes[0], "cluster", "init", "--operator", p.Path("alice.pem.pub"))
+	p.Nodectl(p.Nodes[0], "cluster", "init", "--operator", p.Path("alice.person"))
 	for _, n := range p.Nodes[1:] {
 		p.Join(n)
 	}

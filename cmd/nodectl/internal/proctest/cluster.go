@@ -45,7 +45,7 @@ type Cluster struct {
 func StartCluster(t testing.TB, count int, set ...func(*Cluster)) *Cluster {
 	t.Helper()
 	p := StartNodes(t, count, set...)
-	p.Nodectl(p.Nodes[0], "cluster", "init", "--operator", p.Path("alice.pem.pub"))
+	p.Nodectl(p.Nodes[0], "cluster", "init", "--operator", p.Path("alice.person"))
 	for _, n := range p.Nodes[1:] {
 		p.Join(n)
 	}
@@ -71,7 +71,7 @@ func StartNodes(t testing.TB, count int, set ...func(*Cluster)) *Cluster {
 	for _, n := range p.Nodes {
 		n.AwaitUnsealed()
 	}
-	p.Nodectl(nil, "operator", "new", "--out", p.Path("alice.pem"))
+	p.Nodectl(nil, "person", "new", "alice", "--dir", p.Dir, "--no-passphrase")
 	p.LoadKey()
 	return p
 }

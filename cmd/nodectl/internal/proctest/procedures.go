@@ -96,7 +96,7 @@ func (p *Cluster) PlanRestore(file, signature string) (plan string) {
 			plan, most = path, statement.Restore.Loses
 		}
 	}
-	p.Nodectl(nil, "operator", "sign", plan, "--out", signature, "--yes")
+	p.Nodectl(nil, "approve", plan, "--out", signature, "--yes")
 	return plan
 }
 
