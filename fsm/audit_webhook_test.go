@@ -60,7 +60,7 @@ func TestTheManualsReceiverCallsApprovers(t *testing.T) {
 	post("other", nil, http.StatusUnauthorized)
 	post("secret", body, http.StatusNoContent)
 	post("secret", body, http.StatusNoContent)
-	want := "to bob\nnodectl ceremony approve " + use.Ceremony.String() + "\nceremony_kind: key-use\nasker: " + l.alice.named() +
+	want := "to bob\nnodectl approve " + use.Ceremony.String() + "\nceremony_kind: key-use\nasker: " + l.alice.named() +
 		"\nkey: release\nuse: sign\nexpires: " + auditlog.FormatTime(time.UnixMilli(use.Expires)) + "\nreason: " + use.Reason + "\n"
 	if got, _ := os.ReadFile(dir + "/call.log"); string(got) != want {
 		t.Errorf("the calls are\n%s\nwant\n%s", got, want)

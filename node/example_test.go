@@ -57,7 +57,7 @@ func Example() {
 }
 
 // The first node begins the cluster, once, with the public keys of its operators, as
-// nodectl operator new writes them.
+// nodectl person new writes them.
 func ExampleNode_Init() {
 	var n *node.Node // opened
 	content, err := os.ReadFile("alice.pem.pub")

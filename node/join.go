@@ -245,7 +245,7 @@ func (n *Node) saveClusterID(cluster dkek.ClusterID) error {
 type InitOptions struct {
 	// Name is the name of the cluster. It must match [a-z0-9][a-z0-9-]{0,62}. The default is "custodian".
 	Name string
-	// Operators lists the people who approve ceremonies, with the public keys from nodectl operator new. There must
+	// Operators lists the people who approve ceremonies, with the public keys from nodectl person new. There must
 	// be at least one. Their private keys should not be stored on any node.
 	Operators []Operator
 	// Approvals is the number of operators who must approve a ceremony. Zero means one.

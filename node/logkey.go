@@ -10,7 +10,7 @@ import (
 // the log has an approval rule, is disabled, or is pending deletion. It works without the log and changes nothing.
 //
 // The plan must be signed by the approvers of the key's rule, or by the operators if there is no rule. They sign in
-// the domain fsm.DomainRecover, as nodectl operator sign does. Then pass the plan to [Node.PermitLogKey].
+// the domain fsm.DomainRecover, as nodectl approve does. Then pass the plan to [Node.PermitLogKey].
 func (n *Node) PlanLogKey(name, reason string) (*RecoveryPlan, error) {
 	if err := n.keys.Load().CheckReady(); err != nil {
 		return nil, err

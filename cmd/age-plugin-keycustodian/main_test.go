@@ -233,7 +233,7 @@ func TestPassphrase(t *testing.T) {
 	}
 }
 
-// encryptKey encrypts a key file as nodectl operator new does with a passphrase.
+// encryptKey encrypts a key file as nodectl client new does with a passphrase.
 func encryptKey(t *testing.T, path, passphrase string) {
 	t.Helper()
 	content, err := os.ReadFile(path)

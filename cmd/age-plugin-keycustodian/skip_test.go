@@ -81,7 +81,7 @@ func TestAgeAfterAnApproval(t *testing.T) {
 	cluster.Approve(rule.ID, 1)
 	cluster.Done(rule.ID)
 	plain, said := withAge(t, "-d", sealed, own)
-	named := regexp.MustCompile(`ceremony approve (\w+), then run age again`).FindStringSubmatch(said)
+	named := regexp.MustCompile(`nodectl approve (\w+), then run age again`).FindStringSubmatch(said)
 	if plain != "" || named == nil {
 		t.Fatalf("%q, and age says %q", plain, said)
 	}

@@ -49,7 +49,7 @@ def call(record):
     expires = time_of(facts["expires"][0]) if "expires" in facts else time_of(record["at"]) + timedelta(days=1)
     if expires < datetime.now(timezone.utc):  # a new sink also gets the old records
         return
-    message = f"nodectl ceremony approve {record['target']}\n"
+    message = f"nodectl approve {record['target']}\n"
     for name in "ceremony_kind", "asker", "key", "use", "expires", "reason":
         message += "".join(f"{name}: {value}\n" for value in facts.get(name, []))
     for approver in facts.get("can_approve", []):

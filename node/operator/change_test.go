@@ -373,7 +373,7 @@ func TestAStepNamesTheCommandsForAnotherPlansCeremony(t *testing.T) {
 		if len(open.Ceremonies) != 1 {
 			t.Fatalf("%d ceremonies are open: %v", len(open.Ceremonies), err)
 		}
-		for _, command := range []string{"nodectl ceremony approve ", "nodectl ceremony deny "} {
+		for _, command := range []string{"nodectl approve ", "nodectl ceremony deny "} {
 			if hint := operator.Hint(err); !strings.Contains(hint, command+open.Ceremonies[0].ID) {
 				t.Errorf("%v (%s)", err, hint)
 			}

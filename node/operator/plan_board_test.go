@@ -141,7 +141,7 @@ func TestOneRunReplacesACancelledPlan(t *testing.T) {
 		must(t, err)
 		_, err = op.Deny(l.ctx, review, "no")
 		must(t, err)
-		if err := <-l.follow(theAuthor, file); !strings.Contains(operator.Hint(err), "plan cancel "+p.ID[:16]) {
+		if err := <-l.follow(theAuthor, file); !strings.Contains(operator.Hint(err), "ceremony deny "+p.ID[:16]) {
 			t.Errorf("after a denial: %v; hint: %s", err, operator.Hint(err))
 		}
 

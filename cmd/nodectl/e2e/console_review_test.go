@@ -51,7 +51,7 @@ func usesARule(p *proctest.Cluster, b *proctest.Browser) {
 	b.Click("nav a", "Overview")
 	b.AwaitText("#attention", "ci asks to sign with release")
 	b.AwaitText("#findings", "")
-	b.Await("!" + proctest.Visible("#findings", "nodectl ceremony approve"))
+	b.Await("!" + proctest.Visible("#findings", "nodectl approve"))
 	b.CheckScreen("overview")
 	b.Click("nav a", "Ceremonies")
 	b.Select("#ceremony-filter select", "mine")

@@ -27,7 +27,7 @@ func TestOperatorPages(t *testing.T) {
 // startRequest starts a command that needs approvals, and waits until it has printed the line with the ID.
 func startRequest(at *place, command string) *job {
 	at.site.t.Helper()
-	return at.start(command).await(regexp.MustCompile(`nodectl (?:\w+ )?approve [0-9a-f]{8,}.*\n`))
+	return at.start(command).await(regexp.MustCompile(`nodectl approve [0-9a-f]{8,}.*\n`))
 }
 
 // expectWords checks that the output matches the pattern, in which a space stands for any padding or line break.
@@ -149,8 +149,8 @@ func approveAPlan(d *deployment) {
 
 	author := startRequest(alice, `nodectl cluster change --add CODE-D --reason "a node in the new rack"`)
 	id := d.ceremony
-	bob.repeat("nodectl plan list", `running`)
+	bob.repeat("nodectl ceremony list", `running`)
 	expectWords(d.t, bob.run("nodectl approve ID"), "new member d .* sees the DKEK .* is done: 4 of 4 steps")
 	author.wait()
-	bob.repeat("nodectl plan show "+id, `done, 4 of 4`)
+	bob.repeat("nodectl ceremony show "+id, `done, 4 of 4`)
 }

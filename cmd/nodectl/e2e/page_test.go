@@ -181,7 +181,7 @@ var (
 	question = regexp.MustCompile(`(?:(passphrase|password)[^\n]*:|(type yes to continue|\(yes/no\)):|systemctl ([^\n]*)\?) $`)
 	nodeCode = regexp.MustCompile(`(?m)^(kcnode1\.\S+)\n`)
 	// approval matches the command that nodectl prints for the other operators.
-	approval = regexp.MustCompile(`nodectl (?:ceremony |plan )?approve ([0-9a-f]{8,})[\s;]`)
+	approval = regexp.MustCompile(`nodectl approve ([0-9a-f]{8,})[\s;]`)
 )
 
 // site is the machines and people of an example. They share no files.

@@ -65,9 +65,9 @@ func (p planCluster) start(args ...string) (ends func(code int, text string)) {
 func (p planCluster) awaitPlan() string {
 	p.T.Helper()
 	var list api.PostedPlans
-	waits := func(r api.PlanReport) bool { return strings.Contains(r.Detail, "plan approve") }
+	waits := func(r api.PlanReport) bool { return strings.Contains(r.Detail, "nodectl approve") }
 	p.Eventually("a plan that waits", func(context.Context) error {
-		_, printed, said := p.Try(nil, "plan", "list", "-o", "json")
+		_, printed, said := p.Try(nil, "ceremony", "list", "-o", "json")
 		list = api.PostedPlans{}
 		err := json.Unmarshal([]byte(printed), &list)
 		if err != nil || len(list.Plans) != 1 || !slices.ContainsFunc(list.Plans[0].Reports, waits) {
@@ -92,21 +92,21 @@ func TestPlanCommands(t *testing.T) {
 	p := startPlanCluster(t)
 	apply := p.applyCommand("app", "")
 	p.start(append(apply, "--dry-run")...)(0, "app/main")
-	p.start("plan", "list", "--all", "-o", "json")(0, `"plans": []`)
-	p.start("plan", "show", "abcd")(1, "there is no plan")
-	p.start("plan", "show", p.Path("app.yaml"))(2, "invalid plan file")
+	p.start("ceremony", "list", "--all", "-o", "json")(0, `"plans": []`)
+	p.start("ceremony", "show", "abcd")(1, "there is no ceremony or plan")
+	p.start("ceremony", "show", p.Path("app.yaml"))(2, "invalid plan file")
 
 	author := p.start(apply...)
 	id := p.awaitPlan()
-	p.start("plan", "list")(0, id)
-	p.start("--key", p.Path("audrey.pem"), "plan", "show", id[:8])(0, "app/main")
+	p.start("ceremony", "list")(0, id)
+	p.start("--key", p.Path("audrey.pem"), "ceremony", "show", id[:8])(0, "app/main")
 	p.start("approve", id)(2, "not done without --yes")
 	p.start("approve", id[:16], "--yes")(2, "requires the full ID")
 	p.start("--key", p.Path("bob.pem"), "approve", id, "--yes")(2, "you are the author")
 	p.denyOpenCeremony()
 	author(1, "denied")
-	p.start(apply...)(1, "nodectl plan cancel "+id[:16])
-	p.start("--key", p.Path("bob.pem"), "plan", "cancel", id[:16], "--reason", "not today")(0, "add client app")
+	p.start(apply...)(1, "nodectl ceremony deny "+id[:16])
+	p.start("--key", p.Path("bob.pem"), "ceremony", "deny", id[:16], "--reason", "not today")(0, "add client app")
 	p.start("approve", id, "--yes")(1, "cancelled by bob: not today")
 
 	author = p.start(append(apply, "--plan-out", p.Path("app.plan"))...)

@@ -425,7 +425,7 @@ func waitOutlasts(h *webHost) {
 }
 
 // logged matches the ceremony in the agent's log.
-var logged = regexp.MustCompile(`nodectl ceremony approve ([0-9a-f]+)`)
+var logged = regexp.MustCompile(`nodectl approve ([0-9a-f]+)`)
 
 // stdioEndsAtSIGTERM keeps the input open, as a daemon does that has inherited it. p11-kit then waits without limit.
 func stdioEndsAtSIGTERM(h *webHost) {

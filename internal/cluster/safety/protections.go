@@ -111,7 +111,7 @@ func assessStoppedPlans(st *api.Status) finding {
 			fmt.Sprintf("plan %.16s of %s (%s) stopped after step %d of %d",
 				p.ID, p.Author, p.Intention, p.Done, p.Steps))
 		f.remedy = "before you follow other advice, ask the plan's author to run the same command again, " +
-			"or run nodectl plan cancel ID"
+			"or run nodectl ceremony deny ID"
 	}
 	f.text = cmp.Or(strings.Join(texts, "; "), "no plan is known to have stopped half way")
 	return f

@@ -309,7 +309,7 @@ func TestFailedAuthenticationRetainsItsHint(t *testing.T) {
 type unapproved struct{ agent.Custodian }
 
 func (unapproved) Sign(context.Context, string, []byte, crypto.SignerOpts) ([]byte, error) {
-	return nil, &api.Error{Code: api.CodeUnapproved, Message: "it needs approvals", Hint: "approvers run nodectl ceremony approve"}
+	return nil, &api.Error{Code: api.CodeUnapproved, Message: "it needs approvals", Hint: "approvers run nodectl approve"}
 }
 
 // The error for missing approvals says how to get them, and nothing of the client's rights.
@@ -319,7 +319,7 @@ func TestMissingApprovals(t *testing.T) {
 	s.must("PUT db/keys/ec", object("type", "ecdsa-p256"))
 	s.Handler = vault.New(vault.Config{Custodian: unapproved{agent.FromClient(s.cluster.Client())}})
 	status, content := s.ask("PUT db/sign/ec", object("input", ""))
-	if said := fmt.Sprint(content["errors"]); status != 403 || said != "[permission denied: it needs approvals: approvers run nodectl ceremony approve]" {
+	if said := fmt.Sprint(content["errors"]); status != 403 || said != "[permission denied: it needs approvals: approvers run nodectl approve]" {
 		t.Errorf("%d %s", status, said)
 	}
 }

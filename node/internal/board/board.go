@@ -233,6 +233,6 @@ func apiError(code api.Code, format string, args ...any) *api.Error {
 
 func notFound(id string) error {
 	err := apiError(api.CodeNotFound, "this node has no plan %.64q", id)
-	err.Hint = "run nodectl plan list; after a node restart, a plan reappears when its author's command runs"
+	err.Hint = "run nodectl ceremony list; after a node restart, a plan reappears when its author's command runs"
 	return err
 }

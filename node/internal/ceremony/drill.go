@@ -46,7 +46,7 @@ func (m *Manager) checkNoUnapprovedDrill(view *fsm.View, target dkek.NodeID) err
 		isUnapprovedDrill := row.Kind == fsm.CeremonyDrill && row.Approved == 0
 		if isUnapprovedDrill && slices.Contains(row.Recipients, target) { // a drill runs at its only recipient
 			return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
-				"a drill at %s is already waiting for approvals: approve it (nodectl ceremony approve %v), "+
+				"a drill at %s is already waiting for approvals: approve it (nodectl approve %v), "+
 					"cancel it (nodectl ceremony deny %[2]v), or choose another node (--node)",
 				m.memberNameOrID(view, target), row.ID)}
 		}

@@ -164,7 +164,7 @@ func (d *Manager) openScheduledDrill(ctx context.Context, cluster *fsm.Cluster, 
 	}
 	if info.Opener == d.node.ID() {
 		d.node.Logger().Warn(
-			"drill: a scheduled drill needs the operators' approval: run nodectl ceremony approve "+info.ID.String(),
+			"drill: a scheduled drill needs the operators' approval: run nodectl approve "+info.ID.String(),
 			"reason", reason, "approvals", info.Needed, "expires", local.FromLogTime(info.Expires))
 	}
 	return nil

@@ -40,7 +40,7 @@ func (d *Manager) Status(view *fsm.View) (status api.Drills, warning string) {
 		cluster, _ := view.Cluster()
 		status.Waiting = openDrill.ID.String()
 		return status, fmt.Sprintf(
-			"a scheduled drill at %s has %d of %d approvals, and expires at %s: run nodectl ceremony approve %s",
+			"a scheduled drill at %s has %d of %d approvals, and expires at %s: run nodectl approve %s",
 			local.MemberName(view, openDrill.Recipients[0]), len(openDrill.Approvals), cluster.Operators.Approvals,
 			formatTime(local.FromLogTime(openDrill.Expires)), openDrill.ID)
 	}

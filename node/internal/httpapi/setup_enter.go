@@ -85,7 +85,7 @@ func (p *preparation) verifyPlan(r *request, q *api.SetupEnterRequest) (*plandoc
 	}
 	if signers < p.Approvals {
 		return nil, notAllowed("the plan has %d of the %d approvals that this node needs: "+
-			"more of the operators passed to nodectl node setup must run nodectl plan approve", signers, p.Approvals)
+			"more of the operators passed to nodectl node setup must run nodectl approve", signers, p.Approvals)
 	}
 	addsThisNode := func(m plandoc.Member) bool {
 		return m.Joins && m.ID == r.node.ID().String() && m.Fingerprint == r.node.Fingerprint().String()

@@ -364,7 +364,7 @@ func (k *Keys) approvalPendingError(view *fsm.View, ceremony *fsm.Ceremony, requ
 		Code: api.CodeUnapproved,
 		Message: fmt.Sprintf("to %s, key %s needs the approval of %s: ceremony %v has %d so far",
 			request.Use.Action, request.Use.Name, approvers, ceremony.ID, len(ceremony.Approvals)),
-		Hint: fmt.Sprintf("have the approvers run nodectl ceremony approve %v; then send the same request again",
+		Hint: fmt.Sprintf("have the approvers run nodectl approve %v; then send the same request again",
 			ceremony.ID),
 		Pending: &api.Pending{
 			Ceremony:     ceremony.ID.String(),

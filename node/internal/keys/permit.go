@@ -193,7 +193,7 @@ func permitPendingError(view *fsm.View, ceremony *fsm.Ceremony, permit *fsm.Perm
 		Message: prefix + fmt.Sprintf(
 			"%s must approve the request to %s: ceremony %v has %d of %d approvals",
 			approvers, permit, ceremony.ID, len(ceremony.Approvals), needed),
-		Hint: fmt.Sprintf("have the %s run nodectl ceremony approve %v; then send the same request again",
+		Hint: fmt.Sprintf("have the %s run nodectl approve %v; then send the same request again",
 			approvers, ceremony.ID),
 		Pending: &api.Pending{
 			Ceremony:    ceremony.ID.String(),

@@ -153,7 +153,7 @@ func (s *session) runToEnd() error {
 		}
 		plansEnd.require(s.disturbed && try < 4, "%v (%s)", err, operator.Hint(err))
 		s.awaitRest()
-		if strings.Contains(operator.Hint(err), "plan cancel") {
+		if strings.Contains(operator.Hint(err), "ceremony deny") {
 			s.cancel(s.author)
 		}
 		if strings.Contains(operator.Hint(err), "cluster refresh") {

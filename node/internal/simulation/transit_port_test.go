@@ -85,7 +85,7 @@ func (w *world) onceAtPort(c caller, route string, request, answer any) error {
 }
 
 var (
-	awaitedCeremony = regexp.MustCompile(`ceremony approve ([0-9a-f]+)`)
+	awaitedCeremony = regexp.MustCompile(`nodectl approve ([0-9a-f]+)`)
 	endedSession    = regexp.MustCompile(`client was removed|restored or recovered|was shortened`)
 	codeOfStatus    = map[int]api.Code{
 		400: api.CodeWrongState, 403: api.CodeForbidden, 429: api.CodeLimited,

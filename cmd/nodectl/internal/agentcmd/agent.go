@@ -231,7 +231,7 @@ func connectAgent(
 		return nil, nil, err
 	}
 	a.Approval.Progress = func(p api.Pending) {
-		requests.logger.Warn("a request is waiting for approval: approvers must run nodectl ceremony approve "+
+		requests.logger.Warn("a request is waiting for approval: approvers must run nodectl approve "+
 			p.Ceremony,
 			"approvals", p.Approvals, "needed", p.Needed)
 	}

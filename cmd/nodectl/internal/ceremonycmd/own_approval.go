@@ -21,7 +21,7 @@ func OfferApproval(ctx context.Context, s *cli.Session, id, file string) {
 	}
 	if !s.App.IsInteractive() {
 		s.App.Infof("your request does not count as your approval, and there is no terminal to prompt for it: "+
-			"to add your approval, run nodectl ceremony approve %s", id)
+			"to add your approval, run nodectl approve %s", id)
 		return
 	}
 

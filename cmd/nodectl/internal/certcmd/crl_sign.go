@@ -90,7 +90,7 @@ func (r *Revocations) writeForApprovers(a *cli.App, der []byte) error {
 		return err
 	}
 	a.Infof("note: the CRL is too large to attach to the ceremony: send the approvers %s, "+
-		"which they pass to nodectl ceremony approve ID --file FILE", path)
+		"which they pass to nodectl approve ID --file FILE", path)
 	return nil
 }
 

@@ -114,7 +114,7 @@ func (a *App) WithApprovalProgress(c *cobra.Command) *cobra.Command {
 		}
 		id := apiErr.Pending.Ceremony
 		a.Infof("%s", api.Plain(err.Error()))
-		a.Infof("approvers run nodectl ceremony approve %s; then repeat this command to complete it", id)
+		a.Infof("approvers run nodectl approve %s; then repeat this command to complete it", id)
 		a.ReportUnapproved(id)
 		return a.PrintID(map[string]any{"id": id, "state": api.CeremonyOpen, "pending": apiErr.Pending}, id)
 	}
@@ -217,7 +217,7 @@ func (e *approvalPendingError) Unwrap() error { return e.error }
 // logPending prints how many approvals a request has, how much time is left, and the command that approves it,
 // unless that command has already been printed.
 func (a *App) logPending(p api.Pending) {
-	command := "; approve with: nodectl ceremony approve " + p.Ceremony
+	command := "; approve with: nodectl approve " + p.Ceremony
 	if a.isAnnounced(p.Ceremony) {
 		command = ""
 	}
@@ -226,17 +226,15 @@ func (a *App) logPending(p api.Pending) {
 }
 
 // approvalCommand matches a command that approves a ceremony or a plan by its full ID.
-var approvalCommand = regexp.MustCompile(`nodectl (?:ceremony|plan) approve ([0-9a-f]{32,})`)
+var approvalCommand = regexp.MustCompile(`nodectl approve ([0-9a-f]{32,})`)
 
-// shortenApproval replaces the approval commands in message with "nodectl approve", and records their IDs for
-// isAnnounced.
-func (a *App) shortenApproval(message string) string {
+// recordAnnounced records, for isAnnounced, the IDs of the approval commands in a message that is being printed.
+func (a *App) recordAnnounced(message string) {
 	if a.announced != nil {
 		for _, match := range approvalCommand.FindAllStringSubmatch(message, -1) {
 			a.announced.Store(match[1], true)
 		}
 	}
-	return approvalCommand.ReplaceAllString(message, "nodectl approve $1")
 }
 
 // isAnnounced reports whether the command that approves id has been printed.

@@ -92,14 +92,14 @@ func (a *App) readKey(ctx context.Context, name string) (crypto.Signer, error) {
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
 		return nil, WithHint("specify your key file with NODECTL_KEY or --key, "+
-			"or create one with nodectl client new or nodectl operator new", err)
+			"or create one with nodectl client new or nodectl person new", err)
 	case err != nil:
 		return nil, err
 	case callerkey.IsPublic(content):
 		return a.openAgentKey(ctx, name, content)
 	}
 	hint := "specify your operator key (NAME.pem) or client key; " +
-		"to create a key file, run nodectl client new or nodectl operator new"
+		"to create a key file, run nodectl client new or nodectl person new"
 	if base, found := strings.CutSuffix(name, personfile.EscrowKeyExtension); found {
 		if keys, _ := InspectEscrowKey(name); keys != nil {
 			hint = "this is an escrow key, which belongs after --identity: " +

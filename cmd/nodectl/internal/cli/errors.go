@@ -65,7 +65,8 @@ func (a *App) printError(err error, message, hint string) {
 	}
 	fmt.Fprintf(a.Err, "nodectl: %s\n", message)
 	if hint != "" {
-		fmt.Fprintf(a.Err, "hint: %s\n", a.shortenApproval(hint))
+		a.recordAnnounced(hint)
+		fmt.Fprintf(a.Err, "hint: %s\n", hint)
 	}
 }
 

@@ -313,7 +313,7 @@ func (a *App) ReadPeerKey(ctx context.Context, path, hint string) (spki []byte, 
 }
 
 // PublicKeyHint is the hint for a file that is not the public key of an operator or client.
-const PublicKeyHint = "specify the .pub file that nodectl client new or operator new wrote next to the private key"
+const PublicKeyHint = "specify the .pub file from nodectl client new, or the .person file from nodectl person new"
 
 // privateMountHint is the advice for a file system without owners and permissions, such as FAT on a USB stick.
 const privateMountHint = "mount the file system with -o umask=077"

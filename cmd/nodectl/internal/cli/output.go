@@ -86,7 +86,9 @@ func FormatFloat(x float64) string {
 
 // Infof prints a message on stderr, as one line without control characters.
 func (a *App) Infof(format string, args ...any) {
-	fmt.Fprintln(a.Err, a.shortenApproval(ResolveManualPaths(api.OneLine(fmt.Sprintf(format, args...)))))
+	message := ResolveManualPaths(api.OneLine(fmt.Sprintf(format, args...)))
+	a.recordAnnounced(message)
+	fmt.Fprintln(a.Err, message)
 }
 
 // PrintCommands writes the commands that repeat a state's missing changes to stderr, if there are any. Call it last.

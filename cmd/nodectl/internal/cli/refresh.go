@@ -86,7 +86,7 @@ func (s *Session) UpdatePinnedOperators(ctx context.Context) {
 	defer cancel()
 	if _, err := s.TrustStore().FollowRecovery(ctx); err != nil {
 		s.App.Infof("warning: the list of operators in the cluster file may be out of date: %s; "+
-			"an operator can update it with nodectl operator pin", api.Plain(err.Error()))
+			"an operator can update it with nodectl cluster refresh", api.Plain(err.Error()))
 	}
 }
 

@@ -64,7 +64,7 @@ func clusterRefresh(a *cli.App) *cobra.Command {
 that were added or removed. Check that you expected these changes. Other commands also
 refresh the file, but an operator must run this one to acknowledge that someone else
 removed a member. For an operator, it also applies signed changes to the list of
-operators, as nodectl operator pin does.
+operators.
 
 If only one node responds, the command trusts that node. With --addr, it contacts only
 the specified addresses.`,

@@ -119,7 +119,7 @@ func NodeConfig(cfg *settings.Config, logger *slog.Logger) (node.Config, error) 
 }
 
 // sealSource returns the source of the node's seal secret. A daemon has no terminal, so the source for "prompt"
-// always fails. The node then starts sealed and waits for "nodectl device enter seal".
+// always fails. The node then starts sealed and waits for "nodectl seal enter".
 func sealSource(c *settings.Config) (secret.Source, error) {
 	if c.SealSource == "prompt" {
 		return func(context.Context) (*secret.Bytes, error) {

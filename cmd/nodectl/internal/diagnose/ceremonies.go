@@ -23,7 +23,7 @@ func (e *examination) findCeremonies() {
 				fmt.Sprintf("%s %s has %d of %s, and expires at %s",
 					c.Kind, c.ID, len(c.Approvals),
 					words.Count(c.Needed, "approval"), words.Time(c.ExpiresAt)),
-				"nodectl ceremony approve "+c.ID+", or nodectl ceremony deny "+c.ID)
+				"nodectl approve "+c.ID+", or nodectl ceremony deny "+c.ID)
 			reported := &e.causes[len(e.causes)-1]
 			reported.awaitsApprovals = true
 		}
@@ -43,7 +43,7 @@ func (e *examination) unlessProvisioning(replaceAdvice string) string {
 		}
 		step := "is provisioning a device: nodectl ceremony show "
 		if c.State == api.CeremonyOpen {
-			step = "needs approval to provision a device: nodectl ceremony approve "
+			step = "needs approval to provision a device: nodectl approve "
 		}
 		return "ceremony " + c.ID + " " + step + c.ID + "; only if it is for another device: " + replaceAdvice
 	}

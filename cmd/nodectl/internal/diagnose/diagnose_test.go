@@ -402,7 +402,7 @@ func TestAdviceForDevices(t *testing.T) {
 		"blank, and a ceremony waits": {func(a, c *NodeProbe) {
 			c.device.State, c.device.KCV = "blank", ""
 			a.status.Ceremonies = []api.Ceremony{{ID: "7", Kind: "provision", State: api.CeremonyOpen}}
-		}, "ceremony 7 needs approval to provision a device: nodectl ceremony approve 7; only if it is for another device: " + replace},
+		}, "ceremony 7 needs approval to provision a device: nodectl approve 7; only if it is for another device: " + replace},
 		"half filled by a ceremony": {func(a, c *NodeProbe) {
 			c.device.State, c.device.KCV = "shares missing", ""
 			a.status.Ceremonies = []api.Ceremony{{ID: "7", Kind: "provision", State: api.CeremonyApproved}}

@@ -281,7 +281,7 @@ func requestUses(ctx context.Context, s *cli.Session, request api.KeyUsesRequest
 		return trust.ErrCeremonyMismatch
 	}
 	ctx = client.WithRequestID(ctx, id)
-	s.App.Infof("ceremony %s is %s and expires at %s; approvers run nodectl ceremony approve %[1]s", c.ID, c.State,
+	s.App.Infof("ceremony %s is %s and expires at %s; approvers run nodectl approve %[1]s", c.ID, c.State,
 		words.Time(c.ExpiresAt))
 
 	for reported := -1; wait && c.State == api.CeremonyOpen; {

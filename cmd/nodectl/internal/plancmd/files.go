@@ -107,7 +107,7 @@ func describeRequiredShares(p *operator.Plan) string {
 	if len(people) < 2 {
 		return ""
 	}
-	wayOut := fmt.Sprintf("run nodectl plan cancel %.16s, and have %s repeat the command", p.ID, p.Author)
+	wayOut := fmt.Sprintf("run nodectl ceremony deny %.16s, and have %s repeat the command", p.ID, p.Author)
 	if p.Mine && !p.Approved {
 		wayOut = "do not approve, and repeat the command"
 	}

@@ -34,7 +34,7 @@ type Flags struct {
 	DryRun  bool
 	// Options are passed to [operator.Operator.FollowPlan], except for Progress.
 	Options operator.PlanOptions
-	// ApproverHint, if set, replaces the message that instructs the other approvers to run "nodectl plan approve".
+	// ApproverHint, if set, replaces the message that instructs the other approvers to run "nodectl approve".
 	ApproverHint string
 
 	planOutPath, escrowKeyPath string // --plan-out and --identity
@@ -137,7 +137,7 @@ func (f *Flags) printInstructions(a *cli.App, p *operator.Plan) {
 	needsApprovals := func(s operator.PlanStep) bool { return s.Ceremony != "" || s.Kind == "remove" }
 	needsOtherApprovers := p.Needed > 1 && slices.ContainsFunc(p.Steps, needsApprovals)
 	if p.Mine && needsOtherApprovers {
-		command := "nodectl plan approve " + p.ID
+		command := "nodectl approve " + p.ID
 		if f.Options.SendShare {
 			command += " --send-share"
 		}
@@ -192,7 +192,7 @@ func (f *Flags) writePlanFile(a *cli.App, p *operator.Plan) error {
 	return a.WriteOutput(f.planOutPath, content, 0o644)
 }
 
-// abandonSetupHint explains how to abandon a cluster setup before there is a cluster file, which "plan cancel" needs.
+// abandonSetupHint explains how to abandon a cluster setup before there is a cluster file, which "ceremony deny" needs.
 const abandonSetupHint = "to abandon a cluster setup before its first step, " +
 	"each operator just stops their command, and can then run it with different arguments"
 
@@ -207,7 +207,7 @@ func explainInterruption(ctx context.Context, p *operator.Plan, err error) error
 	if errors.Is(ctx.Err(), context.DeadlineExceeded) {
 		why = "timed out"
 	}
-	hint := fmt.Sprintf("run the same command again to resume, or cancel with nodectl plan cancel %.16s", p.ID)
+	hint := fmt.Sprintf("run the same command again to resume, or cancel with nodectl ceremony deny %.16s", p.ID)
 	if p.Done == 0 && p.Steps[0].Kind == plandoc.KindInit { // a cluster setup that has not created the cluster yet
 		hint = "run the same command again to resume; " + abandonSetupHint
 	}

@@ -159,7 +159,7 @@ func TestDrillsFollowTheSchedule(t *testing.T) {
 		f.schedule(30*day, f.Members[:2]...)
 		f.pass(0)
 		first := f.drills(1)
-		approve := "nodectl ceremony approve " + first.ID.String()
+		approve := "nodectl approve " + first.ID.String()
 		if len(first.Releases) > 0 || first.Approved != 0 || f.logged(approve) != 1 {
 			t.Fatalf("before any approval: %d releases, approved at %d, logged %d times", len(first.Releases), first.Approved, f.logged(approve))
 		}

@@ -178,7 +178,7 @@ func TestAClusterFileFollowsOperatorsWhoChangedAfterTheRecovery(t *testing.T) {
 				for _, name := range added {
 					u.addOperator(name)
 				}
-				u.wantFollowed() // before the members, as in nodectl operator pin
+				u.wantFollowed() // before the members, as in nodectl cluster refresh
 				u.refreshMembers()
 				u.wantFollowed()
 			})

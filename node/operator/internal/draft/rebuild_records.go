@@ -151,7 +151,7 @@ func (dr *Drafter) checkHasRecords(p *engine.ReviewedPlan, draft engine.Draft) e
 		dr.Trust.File.Operators.Number > p.OperatorSets[0].Number {
 		return nil
 	}
-	hint := fmt.Sprintf("%s must run nodectl plan cancel %.16s, and repeat the command", p.Author, p.ID)
+	hint := fmt.Sprintf("%s must run nodectl ceremony deny %.16s, and repeat the command", p.Author, p.ID)
 	return hints.Wrap(hint,
 		fmt.Errorf("the plan of %s does not restore the backup's records of what was removed, destroyed or exposed",
 			p.Author))

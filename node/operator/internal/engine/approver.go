@@ -104,7 +104,7 @@ func (a stepApprover) SendGuarded(
 	apiErr, ok := errors.AsType[*api.Error](sendErr)
 	if ok && apiErr.Code == api.CodeNotAllowed && r.wasDenied(ctx, a.step) {
 		// The node's hint suggests retrying with another reason, but the plan determines the reason.
-		const hint = "to request approval again, run nodectl plan cancel %.16s, then run the same command again"
+		const hint = "to request approval again, run nodectl ceremony deny %.16s, then run the same command again"
 		return hints.Wrap(fmt.Sprintf(hint, r.plan.ID), sendErr)
 	} else if !ok || apiErr.Pending == nil {
 		return sendErr // the request succeeded or failed without a ceremony
@@ -115,7 +115,7 @@ func (a stepApprover) SendGuarded(
 	if err != nil {
 		return err
 	} else if c.Reason != a.step.CeremonyTerms().Reason {
-		const hint = "run nodectl ceremony approve %.32[1]s or nodectl ceremony deny %.32[1]s, " +
+		const hint = "run nodectl approve %.32[1]s or nodectl ceremony deny %.32[1]s, " +
 			"then run the same command again"
 		id := api.OneLine(c.ID)
 		return hints.Wrap(fmt.Sprintf(hint, id),

@@ -141,7 +141,7 @@ func (e *Engine) cancelPreviousIfInfeasible(ctx context.Context, p *ReviewedPlan
 	if old := p.previous; old != nil && old.infeasibleErr != nil {
 		reason := fmt.Sprintf("%v; plan %.16s takes its place", old.infeasibleErr, p.ID)
 		if err := e.CancelPlan(ctx, old, reason); err != nil {
-			e.Warnf("%v; run nodectl plan cancel %.16s", err, old.ID)
+			e.Warnf("%v; run nodectl ceremony deny %.16s", err, old.ID)
 		}
 	}
 }

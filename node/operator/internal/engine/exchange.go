@@ -81,7 +81,7 @@ func (e *Engine) ReviewPlan(ctx context.Context, id string) (*ReviewedPlan, erro
 		return plans[0], nil
 	}
 	return nil, &api.Error{Code: api.CodeNotFound, Message: fmt.Sprintf("there is no plan %.64q", id),
-		Hint: "run nodectl plan list to check the ID. " +
+		Hint: "run nodectl ceremony list to check the ID. " +
 			"If the plan is not listed, ask its author to run their command again"}
 }
 
@@ -124,7 +124,7 @@ func (e *Engine) plansWithPrefix(ctx context.Context, prefix string) ([]*Reviewe
 	// operator's large plans can time out, and the other plans must still be listed.
 	for id, posted := range byID {
 		if posted.Document == nil {
-			e.Notef("skipping plan %.16q: no member sent it in time; try nodectl plan show with that ID", id)
+			e.Notef("skipping plan %.16q: no member sent it in time; try nodectl ceremony show with that ID", id)
 			delete(byID, id)
 		}
 	}

@@ -51,7 +51,7 @@ func (s *exportRunner) participate(ctx context.Context, r *Run, step *plan.Step)
 	}
 	file, err := r.verbsFor(step).FetchKey(ctx, c)
 	if err != nil {
-		return hints.Wrap("run the same command again; if that fails too, run nodectl plan cancel and retry", err)
+		return hints.Wrap("run the same command again; if that fails too, run nodectl ceremony deny and retry", err)
 	}
 	return atomicfile.Write(path, file, 0o600)
 }

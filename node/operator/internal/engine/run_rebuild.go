@@ -64,9 +64,9 @@ func (r *Run) howToApprove() string {
 	if r.plan.Backup != nil {
 		return "run the same command"
 	} else if r.options.SendShare {
-		return fmt.Sprintf("run nodectl plan approve %.16s --send-share", r.plan.ID)
+		return fmt.Sprintf("run nodectl approve %.16s --send-share", r.plan.ID)
 	}
-	return fmt.Sprintf("run nodectl plan approve %.16s", r.plan.ID)
+	return fmt.Sprintf("run nodectl approve %.16s", r.plan.ID)
 }
 
 // AnyMemberResponds reports whether any pinned member responds to the caller, even with an API error.

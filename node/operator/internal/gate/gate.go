@@ -191,7 +191,7 @@ func (g *Gate) checkAgainstPlan(c api.Ceremony, expected *plan.Step) (*plan.Step
 // a hint that tells the approver what to do.
 func (g *Gate) planDiffersError(c api.Ceremony, err error) error {
 	return hints.Wrap(fmt.Sprintf("tell the other operators, and run nodectl ceremony show %.32s; "+
-		"to cancel the plan, run nodectl plan cancel %.16s", api.OneLine(c.ID), g.Plan.ID),
+		"to cancel the plan, run nodectl ceremony deny %.16s", api.OneLine(c.ID), g.Plan.ID),
 		fmt.Errorf("%w: %v", ErrPlanDiffers, err))
 }
 

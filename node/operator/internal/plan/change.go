@@ -79,7 +79,7 @@ func linkChanges(steps []*Step) {
 
 // ConflictError returns the error for a step whose subject has changed since the plan was created.
 func (step *Step) ConflictError(subject string) error {
-	hint := fmt.Sprintf("run nodectl plan cancel %.16s, then run this command again", step.Plan.ID)
+	hint := fmt.Sprintf("run nodectl ceremony deny %.16s, then run this command again", step.Plan.ID)
 	// A rebuild is a plan that creates a new cluster from a backup. It is recognised by its Import step.
 	isRebuild := FindTerms[*Import](step.Plan.Steps) != nil
 	if isRebuild { // cancelling would not help, because a new plan from the backup would have the same step

@@ -69,7 +69,7 @@ func (s *Session) PinnedOperators(ctx context.Context) (fsm.OperatorSet, error) 
 // warning, because the change has taken effect.
 func (s *Session) PinOperatorChange(ctx context.Context) {
 	if _, err := s.Trust.RefreshOperators(s.WithTrace(ctx)); err != nil {
-		s.Warnf("the change has taken effect, but your cluster file was not updated (run nodectl operator pin): %v",
+		s.Warnf("the change has taken effect, but your cluster file was not updated (run nodectl cluster refresh): %v",
 			err)
 	}
 }

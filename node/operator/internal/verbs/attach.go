@@ -88,7 +88,7 @@ func (v *Verbs) checkReusable(
 	expires := time.UnixMilli(request.Expires)
 	switch lifetime := expires.Sub(c.OpenedAt); {
 	case request.Requester(operators).String() != caller:
-		return errors.New("someone else requested it; to approve it, run nodectl ceremony approve " + c.ID)
+		return errors.New("someone else requested it; to approve it, run nodectl approve " + c.ID)
 	case wire.HasEnded(c) || time.Now().After(expires):
 		return errors.New("the ceremony has ended or expired")
 	case !v.Approver.AcceptsLifetime(lifetime, want.lifetime()):

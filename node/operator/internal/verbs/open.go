@@ -248,7 +248,7 @@ func (v *Verbs) ApproveOpened(ctx context.Context, opened api.Ceremony) (api.Cer
 	approved, err := v.Approver.Approve(ctx, opened)
 	// An operator may request a change to a rule without being one of its approvers.
 	if opened.Kind == fsm.CeremonyKeyRule.String() && errors.Is(err, &api.Error{Code: api.CodeNotAllowed}) {
-		v.Infof("%v; the key's approvers must run nodectl ceremony approve %s", err, opened.ID)
+		v.Infof("%v; the key's approvers must run nodectl approve %s", err, opened.ID)
 		return opened, nil
 	}
 	if err != nil {
@@ -268,7 +268,7 @@ func (v *Verbs) reportMissingApprovals(c api.Ceremony) {
 		if o, err := fsm.ParseCeremonyRequest(c.Open); err == nil && o.Rule != nil && o.Rule.Approvals > 0 {
 			who = "other operators or the key's approvers"
 		}
-		v.Infof("%s needed: ask %s to run nodectl ceremony approve %s", words.Count(left, "more approval"), who, c.ID)
+		v.Infof("%s needed: ask %s to run nodectl approve %s", words.Count(left, "more approval"), who, c.ID)
 	}
 }
 

@@ -134,12 +134,12 @@ func (v *Verbs) approvePermit(
 	}
 	if request.Permit == nil || request.Permit.By.String() != caller || !matches(request.Permit) {
 		return false, fmt.Errorf("ceremony %s could not be matched with your request: "+
-			"review it with nodectl ceremony approve %[1]s", c.ID)
+			"review it with nodectl approve %[1]s", c.ID)
 	}
 	// A ceremony's default lifetime of one hour is always acceptable.
 	if time.Until(time.UnixMilli(request.Expires)) > max(lifetime, time.Hour)+v.ClockSkew {
 		return false, fmt.Errorf("ceremony %s expires later than you requested: "+
-			"review it with nodectl ceremony approve %[1]s", c.ID)
+			"review it with nodectl approve %[1]s", c.ID)
 	}
 	_, err = v.ApproveOpened(ctx, c)
 	return err == nil, err

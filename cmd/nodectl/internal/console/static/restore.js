@@ -63,7 +63,7 @@ function versionBadge(version, name) {
 function renderCeremony(c) {
   return notice(c.state === "failed" ? "bad" : "plain",
     h("p", {}, "Ceremony ", h("code", {}, c.id.slice(0, 8)), " ", ceremonyBadge(c), " ", c.detail),
-    c.state === "open" && h("p", {}, "Other operators can approve in their console or with nodectl ceremony approve."),
+    c.state === "open" && h("p", {}, "Other operators can approve in their console or with nodectl approve."),
     (c.waiting ?? []).map((w) => h("p", {}, `${w.node} is waiting: ${w.why}`)));
 }
 
