@@ -32,7 +32,7 @@ func atFake(t *testing.T) (*proctest.Cluster, *fake) {
 	}
 	t.Cleanup(f.close)
 	p.Nodectl(nil, "person", "new", "alice", "--dir", p.Dir, "--no-passphrase")
-	p.Nodectl(&proctest.Node{APIAddress: "unix:" + f.path}, "cluster", "init", "--operator", p.Path("alice.person"))
+	p.Init(&proctest.Node{APIAddress: "unix:" + f.path})
 	p.LoadKey()
 	p.Nodes = []*proctest.Node{{Addr: f.address()}}
 	return p, f

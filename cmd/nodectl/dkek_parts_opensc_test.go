@@ -42,7 +42,7 @@ func TestImportByCustodiansOfOpenSC(t *testing.T) {
 		return
 	}
 	p := proctest.StartNodes(t, 1)
-	p.Nodectl(p.Nodes[0], "cluster", "init", "--operator", p.Path("alice.person"))
+	p.Init(p.Nodes[0])
 	p.AwaitVoters()
 
 	rig, card := cardtest.ReaderAndCard(t)

@@ -6,7 +6,6 @@ import (
 	"crypto/rand"
 	"crypto/tls"
 	"crypto/x509"
-	"encoding/hex"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -246,22 +245,15 @@ func (f *fake) clusterHandlers() handlers {
 	return handlers{
 		api.ClusterInit: func(_ api.Who, _, request any) (any, error) {
 			r := request.(*api.InitRequest)
-			if f.set_.Number != 0 && f.lie == "member" {
-				return api.InitResponse{Cluster: f.wire(), Operators: trust.OperatorSetToWire(f.set_), Before: true}, nil
-			}
 			if f.set_.Number != 0 {
 				return nil, refuse(api.CodeExists, "in a cluster already")
 			}
 			rand.Read(f.cluster[:])
 			f.set_ = trust.NewOperatorSet(f.cluster, 1, r.Approvals, r.Operators)
-			set := trust.OperatorSetToWire(f.set_)
-			if f.lie == "digest" {
-				set.Digest = hex.EncodeToString(make([]byte, 32))
-			}
-			return api.InitResponse{Cluster: f.wire(), Operators: set}, nil
+			return api.InitResponse{Cluster: f.wire(), Operators: trust.OperatorSetToWire(f.set_)}, nil
 		},
 		api.ClusterJoin: func(_ api.Who, _, request any) (any, error) {
-			return api.JoinResponse{Cluster: f.wire(), Node: f.id.String(), Before: f.lie == "member"}, nil
+			return api.JoinResponse{Cluster: f.wire(), Node: f.id.String()}, nil
 		},
 		api.ClusterRotate: func(api.Who, any, any) (any, error) {
 			return api.RotateNodeKeyResponse{Fingerprint: f.holder().Fingerprint.String()}, nil

@@ -43,7 +43,7 @@ func TestMain(m *testing.M) {
 		code := a.Run(ctx, os.Args[1:])
 		stop()
 		os.Exit(code)
-	}, realCommand: main, proctest.NodeCommand: proctest.RunNode})
+	}, realCommand: main, proctest.NodeCommand: proctest.RunNode, proctest.RouteCommand: proctest.RouteMain})
 }
 
 // slowScripts names the scripts of TestScripts that belong to the second tier.

@@ -167,7 +167,7 @@ func newInputMachine(t *testing.T) *inputMachine {
 		m.write(t, name, content)
 	}
 	for _, line := range []string{
-		"person new alice --no-passphrase", "SOCKET cluster init --operator alice.person",
+		"person new alice --no-passphrase", "route SOCKET init --operator alice.person",
 		"dkek import --at node-1 --kcv 630DCD2966C43366",
 		"device init --device card:ready --pin-source file:pin --so-pin-source file:so-pin",
 	} {
@@ -208,7 +208,11 @@ func (m *inputMachine) run(t *testing.T, line, value string) (code int, output s
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), proctest.SettleTime)
 	defer cancel()
-	code = a.Run(ctx, args)
+	if args[0] == proctest.RouteCommand {
+		code = proctest.RunRoute(ctx, args[1:], a.Streams, a.Getenv)
+	} else {
+		code = a.Run(ctx, args)
+	}
 	return code, out.String() + said.String()
 }
 

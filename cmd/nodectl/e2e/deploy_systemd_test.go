@@ -115,7 +115,8 @@ func TestAForgottenFlagUnderSystemd(t *testing.T) {
 	m.run("mkdir -p /media/usb; install -d -o keycustodian /srv/audit /srv/seal; nodectl person new alice --no-passphrase")
 	m.run(setUp)
 	m.says(setUp+" --seal-source file:/srv/seal/seal --audit-required file:/srv/audit/log", "stopping", "updated")
-	m.run(nodectl + " cluster init --operator alice.person --out new.json; grep cluster.init /srv/audit/log")
+	m.run("nodectl --cluster new.json --key alice.pem cluster setup $(" + nodectl + " node prepare --operator alice.person) " +
+		"alice.person --no-escrow --yes; grep setup.enter /srv/audit/log")
 	m.says("! "+setUp+" --backup-keep 3", "edit the file")
 	m.run("systemctl is-active keycustodian; ! grep backup-keep /etc/keycustodian/config.yaml")
 }

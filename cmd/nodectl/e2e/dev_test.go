@@ -85,6 +85,13 @@ func withCluster(t *testing.T, d *proctest.Dev) testscript.Params {
 	if err := os.Symlink(d.Program, filepath.Join(folder, "nodectl")); err != nil {
 		t.Fatal(err)
 	}
+	self, err := os.Executable()
+	if err == nil {
+		err = os.Symlink(self, filepath.Join(folder, proctest.RouteCommand))
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
 	return testscript.Params{
 		Setup: func(env *testscript.Env) error {
 			env.Setenv("PATH", folder+string(os.PathListSeparator)+env.Getenv("PATH"))
@@ -368,8 +375,8 @@ func TestRunStartsSealed(t *testing.T) {
 	}
 	serve("file:" + wrong)
 	d.Eventually("it says that it is sealed", says("sealed"))
-	if out, code := d.Nodectl("--addr", "unix:"+socket, "cluster", "join", "x"); code == 0 {
-		t.Errorf("a sealed node joined: %s", out)
+	if out, code := d.Nodectl("--addr", "unix:"+socket, "node", "prepare", "--cluster", d.Path("cluster.json")); code != 3 {
+		t.Errorf("preparing a sealed node: exit %d: %s", code, out)
 	}
 	if out, code := d.Nodectl("--addr", "unix:"+socket, "seal", "enter", "--source", "file:"+wrong); code != 3 {
 		t.Errorf("the wrong secret: exit %d: %s", code, out)

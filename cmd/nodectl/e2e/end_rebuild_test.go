@@ -18,7 +18,7 @@ import (
 func TestARebuildIsEndedByHand(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
-	p := proctest.StartNodes(t, 2)
+	p := proctest.StartNodes(t, 1)
 	first := p.Nodes[0]
 	first.Stop()
 	seal, _ := hsm.ParseSource("file:"+first.Seal, "seal secret")
@@ -40,24 +40,23 @@ func TestARebuildIsEndedByHand(t *testing.T) {
 	}
 	first.Start()
 	first.AwaitHealth(func(h api.Health) bool { return h.Quorum })
-	says := func(at *proctest.Node, want string, args ...string) {
+	says := func(want string, args ...string) {
 		t.Helper()
-		_, printed, said := p.Try(at, args...)
+		_, printed, said := p.Try(nil, args...)
 		if said += printed; !strings.Contains(said, want) || strings.Contains(said, "dkek create") {
 			t.Fatalf("%q: %s", args, said)
 		}
 	}
-	p.Nodectl(first, "cluster", "init", "--name", "new", "--operator", p.Path("alice.person")) // writes the cluster file
+	p.Route(first, "init", "--name", "new", "--operator", p.Path("alice.person")) // writes the cluster file
 	const finish = "repeat nodectl cluster setup --from"
 	file := writeInput(p, "file.yaml", []byte("policy: {stale-for: 5m}\nkeys: {k: {type: aes-256}}\nversion: 1\n"))
-	says(nil, finish, "apply", file, "--yes", "--create-keys")
+	says(finish, "apply", file, "--yes", "--create-keys")
 	p.Nodectl(nil, "person", "new", "bob", "--dir", p.Dir, "--no-passphrase")
 	p.Nodectl(nil, "operator", "add", p.Path("bob.person"), "--approvals", "1", "--wait")
-	says(nil, finish, "cluster", "diagnose")
-	says(nil, finish, "cluster", "status")
-	says(p.Nodes[1], finish, "cluster", "join", strings.TrimSpace(p.Nodectl(nil, "cluster", "token")))
-	says(nil, "unfinished", "operator", "policy")
-	says(nil, "ends a rebuild without checking", "operator", "policy", "--end-rebuild", "--wait")
+	says(finish, "cluster", "diagnose")
+	says(finish, "cluster", "status")
+	says("unfinished", "operator", "policy")
+	says("ends a rebuild without checking", "operator", "policy", "--end-rebuild", "--wait")
 	if policy := p.Nodectl(nil, "operator", "policy"); strings.Contains(policy, "rebuild") || !strings.Contains(policy, "5 min") {
 		t.Error(policy)
 	}

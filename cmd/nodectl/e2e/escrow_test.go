@@ -141,7 +141,7 @@ func TestEscrowBringsAClusterBack(t *testing.T) {
 	p.CheckSecrets()
 
 	again := proctest.StartNodes(t, 3)
-	again.Nodectl(again.Nodes[0], "cluster", "init", "--operator", again.Path("alice.person"))
+	again.Init(again.Nodes[0])
 	for _, n := range again.Nodes[1:] {
 		again.Join(n)
 	}

@@ -18,7 +18,7 @@ func TestDKEKOfExistingCardsIsImportedAndExported(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
 	p := proctest.StartNodes(t, 3)
-	p.Nodectl(p.Nodes[0], "cluster", "init", "--operator", p.Path("alice.person"))
+	p.Init(p.Nodes[0])
 	for _, n := range p.Nodes[1:] {
 		p.Join(n)
 	}

@@ -19,7 +19,7 @@ func TestATokenNamesAMemberThatAnswers(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
 	p := proctest.StartNodes(t, 3)
-	p.Nodectl(p.Nodes[0], "cluster", "init", "--operator", p.Path("alice.person"))
+	p.Init(p.Nodes[0])
 	for _, n := range p.Nodes[1:] {
 		p.Join(n)
 	}
@@ -58,7 +58,7 @@ func TestATokenFollowsRotatedKeys(t *testing.T) {
 	t.Parallel()
 	p := proctest.StartNodes(t, 1)
 	first := p.Nodes[0]
-	p.Nodectl(first, "cluster", "init", "--operator", p.Path("alice.person"))
+	p.Init(first)
 	for range 2 {
 		p.Nodectl(first, "cluster", "rotate-key")
 	}
@@ -76,7 +76,7 @@ func TestATokenFollowsRotatedKeys(t *testing.T) {
 	if err := file.Write(p.Path("cluster.json")); err != nil {
 		t.Fatal(err)
 	}
-	if code, _, said := p.Try(first, "cluster", "token", "--via", fresh.Name); code != 1 || !strings.Contains(said, "has a different node key") {
+	if code, _, said := p.TryRoute(first, "token", "--via", fresh.Name); code != 1 || !strings.Contains(said, "has a different node key") {
 		t.Errorf("a key that no rotation proves: exit %d\n%s", code, said)
 	}
 }

@@ -102,7 +102,7 @@ func TestAllMachinesBurn(t *testing.T) {
 		n.AwaitUnsealed()
 	}
 	p.Nodectl(nil, "--cluster", p.Path("burnt.json"), "cluster", "backup", "inspect", backup)
-	p.Nodectl(p.Nodes[0], "cluster", "init", "--operator", p.Path("alice.person"))
+	p.Init(p.Nodes[0])
 	for _, n := range p.Nodes[1:] {
 		p.Join(n)
 	}

@@ -441,7 +441,7 @@ func restoreAll(p *proctest.Cluster, backup string) {
 func (e *existingKeys) moved(t *testing.T) {
 	p := proctest.StartNodes(t, 1)
 	n := p.Nodes[0]
-	p.Nodectl(n, "cluster", "init", "--operator", p.Path("alice.person"))
+	p.Init(n)
 	p.Nodectl(nil, "dkek", "import", "--at", n.Name+"=2", "--kcv", e.kcv(), "--reason", "the old cluster is gone")
 	p.Nodectl(n, "dkek", "import", e.path("share-1.pbe"), e.path("share-2.pbe"), "--password-source", "file:"+e.path("pw"))
 	p.AwaitReady()

@@ -26,7 +26,9 @@ func TestReleasedDualControlGoesOn(t *testing.T) {
 	t.Parallel()
 	eachGoverned(t, "governed", func(t *testing.T, g *governed) {
 		g.p.AwaitReady()
-		t.Run("a join token needs both operators", func(t *testing.T) { g.approvedBy(t, "bob", "cluster", "token", "--name", "today", "--wait") })
+		t.Run("a join token needs both operators", func(t *testing.T) {
+			g.runApprovedBy(t, "bob", g.p.TryRoute, "token", "--name", "today", "--wait")
+		})
 		t.Run("every key does what it did", g.keysWork)
 		t.Run("a schedule that is due rotates its key", g.rotates)
 		t.Run("the CA continues its CRL when the approver agrees", g.continuesCRL)
@@ -79,10 +81,16 @@ func eachGoverned(t *testing.T, archive string, test func(*testing.T, *governed)
 // approvedBy runs a command line while a person approves what waits for them. It fails if nothing did.
 func (g *governed) approvedBy(t *testing.T, person string, args ...string) {
 	t.Helper()
+	g.runApprovedBy(t, person, g.p.Try, args...)
+}
+
+// runApprovedBy is approvedBy for a command line that try runs.
+func (g *governed) runApprovedBy(t *testing.T, person string, try func(*proctest.Node, ...string) (int, string, string), args ...string) {
+	t.Helper()
 	ended, approved, key := make(chan error, 1), 0, g.path(person+".pem")
 	go func() {
 		defer close(ended)
-		if code, _, said := g.p.Try(nil, args...); code != 0 {
+		if code, _, said := try(nil, args...); code != 0 {
 			ended <- errors.New(said)
 		}
 	}()

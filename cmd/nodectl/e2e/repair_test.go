@@ -153,11 +153,8 @@ func (r *repair) paste(block string) (output string) {
 				r.t.Errorf("the second operator is warned although nothing is wrong: %v", j)
 			}
 			jobs = append(jobs, j)
-			if strings.Contains(j.commands, "nodectl approve") && strings.Contains(jobs[0].commands, "cluster token") {
-				jobs[0].wait() // the next command needs the token
-			}
 		}
-		if strings.HasPrefix(found[1], "systemctl start") || strings.Contains(found[1], "cluster join") {
+		if strings.HasPrefix(found[1], "systemctl start") {
 			for name := range commands {
 				r.awaitMember(name)
 			}

@@ -27,7 +27,6 @@ func TestStolenPage(t *testing.T) {
 	start.end()
 	r.approved(`nodectl device replace --node b --reason "card stolen" --wait`)
 	alice.run(r.page.next("card stolen"))
-	r.refused("alice", "nodectl dkek create --reason stolen", "nodectl dkek rekey")
 	for _, command := range []string{"operator remove", "client remove", "nodectl audit"} {
 		r.page.next(command) // TestAccessPages runs it
 	}

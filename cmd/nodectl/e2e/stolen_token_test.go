@@ -25,7 +25,7 @@ import (
 func (s *siege) tokens(t *testing.T) {
 	stolen := s.token(t)
 	thief, late := s.stranger(t, "thief"), s.stranger(t, "late")
-	s.Nodectl(thief, "cluster", "join", "--token-file", stolen)
+	s.Route(thief, "join", stolen)
 	s.Nodectl(nil, "cluster", "refresh")
 	_, key := thief.NodeKey()
 	s.members(t, 4)
@@ -49,7 +49,7 @@ func (s *siege) tokens(t *testing.T) {
 	useless["expired"] = s.expired(t, thief) // last: making a token deletes those that have expired
 	s.unmoved(t, func(t *testing.T) {
 		for what, token := range useless {
-			if said := s.MustFail(1, "--addr", late.Socket(), "cluster", "join", "--token-file", token); !strings.Contains(said, "expired") {
+			if code, _, said := s.TryRoute(late, "join", token); code != 1 || !strings.Contains(said, "expired") {
 				t.Errorf("a token that was %s: %s", what, said)
 			}
 		}
@@ -96,10 +96,10 @@ func (s *siege) tokens(t *testing.T) {
 }
 
 // token makes a join token, and returns its file.
-func (s *siege) token(t *testing.T, args ...string) string {
+func (s *siege) token(t *testing.T) string {
 	t.Helper()
 	path := filepath.Join(t.TempDir(), "token")
-	if err := os.WriteFile(path, []byte(s.Nodectl(nil, append([]string{"cluster", "token"}, args...)...)), 0o600); err != nil {
+	if err := os.WriteFile(path, []byte(s.Route(nil, "token")), 0o600); err != nil {
 		t.Fatal(err)
 	}
 	return path

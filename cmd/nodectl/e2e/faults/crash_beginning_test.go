@@ -42,7 +42,7 @@ func beginningRows() []crashRow {
 func crashInInit(t *testing.T, c *crashes) {
 	n := c.Nodes[0]
 	n.DieAt("after write identity")
-	if code, _, _ := c.Try(n, "cluster", "init", "--operator", c.Path("alice.person")); code == 0 {
+	if code, _, _ := c.TryRoute(n, "init", "--operator", c.Path("alice.person")); code == 0 {
 		t.Error("it answered")
 	}
 	n.AwaitDeath()
@@ -52,17 +52,17 @@ func crashInInit(t *testing.T, c *crashes) {
 	n.Start()
 	n.AwaitUnsealed()
 	c.Nodectl(nil, "person", "new", "mallory", "--dir", c.Dir, "--no-passphrase")
-	if code, _, _ := c.Try(n, "cluster", "init", "--operator", c.Path("mallory.person"), "--out", c.Path("mallory.json")); code == 0 {
+	if code, _, _ := c.TryRoute(n, "init", "--operator", c.Path("mallory.person"), "--out", c.Path("mallory.json")); code == 0 {
 		t.Error("another operator's init goes on")
 	}
-	c.Nodectl(n, "cluster", "init", "--operator", c.Path("alice.person"))
+	c.Init(n)
 }
 
 func crashInJoin(t *testing.T, c *crashes) {
 	n := c.Nodes[1]
 	c.NewToken()
 	n.DieAt("after write identity")
-	if code, _, _ := c.Try(n, "cluster", "join", "--token-file", c.Path("token")); code == 0 {
+	if code, _, _ := c.TryRoute(n, "join", c.Path("token")); code == 0 {
 		t.Error("it answered")
 	}
 	n.AwaitDeath()
@@ -147,10 +147,17 @@ func crashOfATypedShare(t *testing.T, c *crashes) {
 	}
 }
 
+// openCreate opens the ceremony that generates the DKEK, at a node other than victim, and returns its ID.
+func (c *crashes) openCreate(victim *proctest.Node) string {
+	c.T.Helper()
+	c.Leader() // the node that was killed last may have led
+	return strings.TrimSpace(c.Route(nil, "create", "--no-wait", at(c.others(victim)...), "--reason", "a row of the table"))
+}
+
 func crashWithDeviceReady(t *testing.T, c *crashes) {
 	victim := c.follower()
 	victim.DieAt("device ready")
-	id := c.open("dkek", "create", "--no-wait", at(c.others(victim)...))
+	id := c.openCreate(victim)
 	victim.AwaitDeath()
 	if status := deviceDKEK(victim); status.Shares == 0 || status.Missing != 0 {
 		t.Errorf("the device: %+v", status)
@@ -162,7 +169,7 @@ func crashWithDeviceReady(t *testing.T, c *crashes) {
 func crashOfTheLeaderAfterProof(t *testing.T, c *crashes) {
 	victim := c.Leader()
 	victim.DieAt("proof committed")
-	id := c.open("dkek", "create", "--no-wait", at(c.others(victim)...))
+	id := c.openCreate(victim)
 	victim.AwaitDeath()
 	victim.Start()
 	c.ends(id, "success")

@@ -50,11 +50,11 @@ func TestLiarByItsClock(t *testing.T) {
 	at := func(args ...string) []string { return append([]string{"--addr", honest.Addr}, args...) }
 
 	setClock(1)
-	p.Nodectl(nil, at("cluster", "token")...)
+	p.Route(nil, at("token")...)
 	p.Nodectl(nil, at("dkek", "drill")...)
 
 	setClock(2)
-	p.Nodectl(nil, at("cluster", "token")...)
+	p.Route(nil, at("token")...)
 	p.Nodectl(nil, at("dkek", "drill")...)
 	code, _, said := p.Try(nil, "--addr", leader.Addr, "dkek", "drill")
 	for _, part := range []string{"the ceremony would expire", leader.Name, "Nothing was approved, and ceremony", "--clocks-apart 121m"} {

@@ -43,14 +43,14 @@ const reshareLie = "another secret"
 func TestLiarHolder(t *testing.T) {
 	t.Parallel()
 	p := proctest.StartNodes(t, 3)
-	p.Nodectl(p.Nodes[0], "cluster", "init", "--operator", p.Path("alice.person"))
+	p.Init(p.Nodes[0])
 	for _, n := range p.Nodes[1:] {
 		p.Join(n)
 	}
 	p.AwaitVoters()
 	liar, honest := firstHolder(p)
 	wrongCreates(p)
-	p.Nodectl(nil, "--timeout", proctest.SettleTime.String(), "dkek", "create", "--reason", "first deal")
+	p.CreateDKEK()
 	p.AwaitReady()
 	p.Nodectl(nil, "key", "create", "kept", "--type", "ecdsa-p256")
 	key, err := p.Client().Key(t.Context(), "kept")
@@ -100,9 +100,9 @@ func wrongCreates(p *proctest.Cluster) {
 	for _, lie := range createLies {
 		for _, liar := range p.Nodes {
 			liar.Lie(lie.name)
-			said := p.MustFail(1, "--timeout", proctest.SettleTime.String(), "dkek", "create", "--reason", "first deal")
-			if want := strings.ReplaceAll(lie.says, "%s", liar.Name); !regexp.MustCompile(want).MatchString(said) {
-				p.T.Errorf("%s by %s: want %q in %s", lie.name, liar.Name, want, said)
+			code, _, said := p.TryRoute(nil, "--timeout", proctest.SettleTime.String(), "create", "--reason", "first deal")
+			if want := strings.ReplaceAll(lie.says, "%s", liar.Name); code != 1 || !regexp.MustCompile(want).MatchString(said) {
+				p.T.Errorf("%s by %s: exit %d, want %q in %s", lie.name, liar.Name, code, want, said)
 			}
 			if d := clusterDKEK(p); d.KCV != "" {
 				p.T.Errorf("%s by %s: there is a DKEK: %+v", lie.name, liar.Name, d)

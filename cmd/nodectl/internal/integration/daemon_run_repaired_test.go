@@ -29,13 +29,11 @@ func TestANodeThatDidNotStartIsRepaired(t *testing.T) {
 	config, key := filepath.Join(m.dir, "config.yaml"), filepath.Join(m.dir, "alice.pem")
 	must(os.WriteFile(config, []byte("seal-source: "+m.newSeal("seal")+"\n"), 0o600))
 	is := m.start("--config", config).Fingerprint
-	for _, args := range [][]string{
-		{"client", "new", "--out", key}, {"cluster", "init", "--operator", key + ".pub", "--out", filepath.Join(m.dir, "cluster.json")},
-	} {
-		if _, code := m.nodectl(args...); code != 0 {
-			t.Fatalf("%s: exit code %d", args, code)
-		}
+	if _, code := m.nodectl("client", "new", "--out", key); code != 0 {
+		t.Fatalf("client new: exit code %d", code)
 	}
+	p := &proctest.Cluster{T: t, Dir: m.dir}
+	p.Route(&proctest.Node{APIAddress: "unix:" + filepath.Join(m.data, "socket")}, "init", "--operator", key+".pub")
 	starts := func(more ...string) (int, string) {
 		var said bytes.Buffer
 		ctx, cancel := context.WithTimeout(t.Context(), proctest.SettleTime)

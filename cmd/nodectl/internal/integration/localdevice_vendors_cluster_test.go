@@ -40,12 +40,12 @@ func startPlugged(t *testing.T, devices ...string) *proctest.Cluster {
 	for i, n := range p.Nodes {
 		switchDevice(n, devices[i])
 	}
-	p.Nodectl(p.Nodes[0], "cluster", "init", "--operator", p.Path("alice.person"))
+	p.Init(p.Nodes[0])
 	for _, n := range p.Nodes[1:] {
 		p.Join(n)
 	}
 	p.AwaitVoters()
-	p.Nodectl(nil, "--timeout", proctest.SettleTime.String(), "dkek", "create", "--reason", "first deal")
+	p.CreateDKEK()
 	p.AwaitReady()
 	return p
 }

@@ -34,7 +34,7 @@ func TestMain(m *testing.M) {
 				clustercmd.Command(a), devicecmd.Command(a, nil), plancmd.Command(a))
 		}
 		os.Exit(a.Run(context.Background(), os.Args[1:]))
-	}})
+	}, proctest.RouteCommand: proctest.RouteMain})
 }
 
 func TestNodeSetup(t *testing.T) {

@@ -9,7 +9,6 @@ import (
 	"math/rand/v2"
 	"os"
 	"path/filepath"
-	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -36,21 +35,21 @@ type Cluster struct {
 
 	Clients map[string]*client.Client // by the nodes that they ask, see Client
 	Tokens  []string                  // tokens that were made
-	output  transcript                // output of nodectl, except tokens
+	output  transcript                // output of nodectl
 	Secrets []Secret                  // secrets that were imported or exported
 }
 
-// StartCluster starts count nodes, makes a cluster of them and deals the DKEK, as an operator
-// does. All processes end with the test.
+// StartCluster starts count nodes, makes a cluster of them and deals the DKEK, through single
+// routes. All processes end with the test.
 func StartCluster(t testing.TB, count int, set ...func(*Cluster)) *Cluster {
 	t.Helper()
 	p := StartNodes(t, count, set...)
-	p.Nodectl(p.Nodes[0], "cluster", "init", "--operator", p.Path("alice.person"))
+	p.Init(p.Nodes[0])
 	for _, n := range p.Nodes[1:] {
 		p.Join(n)
 	}
 	p.AwaitVoters()
-	p.Nodectl(nil, "--timeout", SettleTime.String(), "dkek", "create", "--reason", "first deal")
+	p.CreateDKEK()
 	p.AwaitReady()
 	return p
 }
@@ -86,20 +85,29 @@ func (p *Cluster) LoadKey() {
 	}
 }
 
+// Init creates a cluster on a node, with alice as its operator, and writes her cluster file.
+func (p *Cluster) Init(n *Node) {
+	p.T.Helper()
+	p.Route(n, "init", "--operator", p.Path("alice.person"))
+}
+
+// CreateDKEK generates the DKEK, and waits until the ceremony has succeeded.
+func (p *Cluster) CreateDKEK() {
+	p.T.Helper()
+	p.Route(nil, "--timeout", SettleTime.String(), "create", "--reason", "first deal")
+}
+
 // Join makes a node join with a token.
 func (p *Cluster) Join(n *Node, options ...string) {
 	p.T.Helper()
 	p.NewToken(options...)
-	p.Nodectl(n, "cluster", "join", "--token-file", p.Path("token"))
+	p.Route(n, "join", p.Path("token"))
 }
 
 // NewToken writes a token to the file token.
 func (p *Cluster) NewToken(options ...string) {
 	p.T.Helper()
-	code, token, stderr := p.Try(nil, append([]string{"cluster", "token"}, options...)...)
-	if code != 0 {
-		p.T.Fatalf("nodectl cluster token: exit %d\n%s", code, stderr)
-	}
+	token := p.Route(nil, append([]string{"token"}, options...)...)
 	p.Tokens = append(p.Tokens, token)
 	if err := os.WriteFile(p.Path("token"), []byte(token), 0o600); err != nil {
 		p.T.Fatal(err)
@@ -176,19 +184,22 @@ func (p *Cluster) Nodectl(at *Node, args ...string) string {
 
 // Try is Nodectl for commands that may fail. It also returns stderr.
 func (p *Cluster) Try(at *Node, args ...string) (code int, stdout, stderr string) {
+	var out, errs bytes.Buffer
+	code = runNodectl(p.T, args, &out, &errs, p.environment(at))
+	p.output.keep(out.String())
+	p.output.keep(errs.String())
+	return code, out.String(), errs.String()
+}
+
+// environment returns the variables of alice's commands. With a node they select that node's socket.
+func (p *Cluster) environment(at *Node) map[string]string {
 	env := map[string]string{
 		"NODECTL_CLUSTER": p.Path("cluster.json"), "NODECTL_KEY": p.Path("alice.pem"), "NODECTL_ADDR": p.Addresses,
 	}
 	if at != nil {
 		env["NODECTL_ADDR"] = at.Socket()
 	}
-	var out, errs bytes.Buffer
-	code = runNodectl(p.T, args, &out, &errs, env)
-	if len(args) < 2 || !slices.Equal(args[:2], []string{"cluster", "token"}) {
-		p.output.keep(out.String())
-	}
-	p.output.keep(errs.String())
-	return code, out.String(), errs.String()
+	return env
 }
 
 // Client returns a client for alice, which asks these nodes in this order, or all. The same

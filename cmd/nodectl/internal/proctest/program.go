@@ -51,11 +51,14 @@ var builds struct {
 	tags string
 }
 
-// Main runs the tests of a package, or a node if the program was started as one. Programs are built
-// with these tags.
+// Main runs the tests of a package, unless the program was started as [NodeCommand] or [RouteCommand].
+// Programs are built with these tags.
 func Main(m *testing.M, tags string) {
-	if filepath.Base(os.Args[0]) == NodeCommand {
+	switch filepath.Base(os.Args[0]) {
+	case NodeCommand:
 		RunNode()
+	case RouteCommand:
+		RouteMain()
 	}
 	builds.tags = tags
 	if os.Getenv(programsVariable) == "" {
