@@ -98,7 +98,7 @@ func SortPeople(ceremonyID [16]byte, people []Person) {
 // ValidateEscrowPeople checks that p is a valid dealing plan for an escrow to people, who must be
 // listed in the order of p.Holders. If it is not, the error wraps [ErrInvalidPlan].
 //
-// The plan must have a threshold of at least 2, unless it is for one person. The cluster decides who may
+// The plan must have a threshold of at least 2, unless it is for one or two people. The cluster decides who may
 // create such an escrow. The plan must also name the sharing from which it is dealt. Use
 // [Plan.ValidateEscrowSource] to check the plan against that sharing.
 func (p *Plan) ValidateEscrowPeople(ceremonyID [16]byte, people []Person) error {
@@ -114,11 +114,12 @@ func (p *Plan) ValidateEscrowPeople(ceremonyID [16]byte, people []Person) error 
 		return err
 	}
 
-	isForOnePerson := len(people) == 1 && slices.Equal(p.Holders, []Holder{people[0].Holder(ceremonyID)})
+	isHolderOf := func(holder Holder, person Person) bool { return holder == person.Holder(ceremonyID) }
+	isForOneOrTwo := len(people) <= 2 && slices.EqualFunc(p.Holders, people, isHolderOf)
 	switch {
 	case p.Previous == Hash{}: // Previous is the hash of the sharing from which the escrow is dealt
 		return fail("the source set of DKEK shares is not specified")
-	case p.Threshold < 2 && !isForOnePerson:
+	case p.Threshold < 2 && !isForOneOrTwo:
 		return fail("threshold %d would give one person the whole DKEK: it must be at least 2", p.Threshold)
 	case len(people) != len(p.Holders):
 		return fail("the number of people (%d) does not match the number of share holders (%d)",

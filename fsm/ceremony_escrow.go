@@ -33,11 +33,21 @@ type Escrow struct {
 // soleEscrowSince is the first command version in which a sole operator can create an escrow of one person.
 const soleEscrowSince = 14
 
-// CheckOperators returns an error if operators may not create the escrow. An escrow of one person gives that
-// person every key for ever, so it requires a sole operator, who can already obtain them all.
+// EitherEscrowSince is the first command version in which an escrow of two people can have a threshold of 1.
+const EitherEscrowSince = 15
+
+// CheckOperators returns an error if operators may not create the escrow. A threshold of 1 gives each person every
+// key for ever, so it requires that one operator can already obtain them all. For an escrow of one person, that must
+// also be the only operator.
 func (e *Escrow) CheckOperators(operators OperatorSet) *Error {
-	if n := len(operators.Operators); e.Plan.Threshold < 2 && n != 1 {
+	switch n := len(operators.Operators); {
+	case e.Plan.Threshold >= 2:
+	case len(e.People) == 1 && n != 1:
 		return refuse(NotAllowed, "an escrow requires at least two people, because the cluster has %d operators", n)
+	case operators.Approvals > 1:
+		return refuse(NotAllowed,
+			"the threshold of an escrow must be at least 2, because the policy requires %d approvals",
+			operators.Approvals)
 	}
 	return nil
 }
@@ -87,7 +97,8 @@ func (r *CeremonyRequest) validateEscrow(version uint64) *Error {
 	if err := plan.ValidateEscrowPeople(r.Ceremony, r.Escrow.Whose()); err != nil {
 		return refuse(BadRequest, "%v", err)
 	}
-	if plan.Threshold < 2 && version < soleEscrowSince {
+	allowsThresholdOne := version >= EitherEscrowSince || (version >= soleEscrowSince && len(r.Escrow.People) == 1)
+	if plan.Threshold < 2 && !allowsThresholdOne {
 		// Members that run an older release refuse the request with exactly this text.
 		return refuse(BadRequest, "dkek: escrow plan: %v: "+
 			"threshold 1 would give one person the whole DKEK: it must be at least 2", dkek.ErrInvalidPlan)

@@ -256,3 +256,31 @@ func TestAnEscrowOfOnePersonRequiresItsCommandVersion(t *testing.T) {
 		t.Errorf("got %v, want %q", err, want)
 	}
 }
+
+// eitherEscrow returns the request for an escrow that either of two people can open.
+func (l *lab) eitherEscrow() *fsm.CeremonyRequest {
+	o := l.escrow()
+	e := o.Escrow
+	e.People, e.Plan.Holders = e.People[:2], e.Plan.Holders[:2]
+	e.Plan.Threshold, e.Plan.Origin = 1, dkek.Single
+	return o
+}
+
+func TestAnEscrowForEitherOfTwoRequiresASingleApproval(t *testing.T) {
+	l := ready(t, 3) // two operators, of whom one must approve
+	a := l.nodes[0]
+	l.self(a, l.openCommand(l.eitherEscrow(), a))
+
+	l.govern(2, l.alice, l.bob)
+	l.refused(fsm.NotAllowed, a, a, l.openCommand(l.eitherEscrow(), a))
+}
+
+func TestAnEscrowForEitherOfTwoRequiresItsCommandVersion(t *testing.T) {
+	l := readyAt(t, fsm.EitherEscrowSince-1, 3)
+	a := l.nodes[0]
+	// The refusal is part of the state, so it must be that of release 0.8.0.
+	const want = "dkek: escrow plan: invalid plan: threshold 1 would give one person the whole DKEK: it must be at least 2"
+	if err := l.apply(l.as(a, a, l.openCommand(l.eitherEscrow(), a))).Err; err == nil || err.Message != want {
+		t.Errorf("got %v, want %q", err, want)
+	}
+}

@@ -50,6 +50,9 @@ type CeremonyOptions struct {
 	// are already in effect, no ceremony is opened and the error is [ErrUnchanged]. Without IfChanged, such a
 	// ceremony invalidates open requests like any other change.
 	IfChanged bool
+	// Stolen allows a change of operators to leave an approval rule with too few approvers, because the key of a
+	// removed operator is stolen or lost.
+	Stolen bool
 	// AcceptOutage allows a provision, or the dealing step of a rekey, to erase the last device that serves a
 	// key. Other ceremonies reject it.
 	AcceptOutage bool
@@ -118,7 +121,8 @@ func toInternalParts(parts []ImportPart) []ceremony.ImportPart {
 
 // OpenEscrow opens an escrow, the ceremony in which a threshold of holders deal shares of the DKEK to people.
 // Any options.Threshold of those people can then reconstruct the DKEK. That number must be at least 2,
-// except in a sole operator's escrow of one person, which requires command version 14.
+// except in a sole operator's escrow of one person, which requires command version 14, and in an escrow of two
+// people under a policy of one approval, which requires version 15.
 //
 // Each person's Writer is the holder that writes the person's file. If Writer is zero, it defaults to this
 // node, or to the first dealer if this node holds no share.

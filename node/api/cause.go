@@ -14,6 +14,7 @@ const (
 	CauseLastCopy         Cause = "last_copy"         // a member to remove may have a quarantined key's last copy
 	CauseRebuilding       Cause = "rebuilding"        // no key is used or generated until the rebuild is finished
 	CauseTokenRemoved     Cause = "token_removed"     // the client token was removed: see ClientAddRequest.Revive
+	CauseTooFewApprovers  Cause = "too_few_approvers" // an approval rule would be locked: see GovernRequest.Stolen
 )
 
 // Causes of the state of a node or a device.

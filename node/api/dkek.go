@@ -132,6 +132,7 @@ type ShareFile struct {
 type EscrowRequest struct {
 	// Threshold is the number of people required to reconstruct the DKEK. It must be at least 2.
 	// From command version 14, a sole operator can also create an escrow of one person, with a threshold of 1.
+	// From command version 15, two people can have a threshold of 1 if the policy requires only one approval.
 	Threshold int `json:"threshold"`
 	// People lists up to 15 people, who each receive a share.
 	People []EscrowPerson `json:"people"`

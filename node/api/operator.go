@@ -78,6 +78,9 @@ type GovernRequest struct {
 	// IfChanged makes a request that would change nothing fail with the code "unchanged", without opening a
 	// ceremony. Otherwise such a ceremony invalidates all open ceremonies, as a real change does.
 	IfChanged bool `json:"if_changed,omitempty"`
+	// Stolen declares that the key of a removed operator is stolen or lost. Without it, a change that would leave an
+	// approval rule with too few approvers fails with the cause "too_few_approvers".
+	Stolen bool `json:"stolen,omitempty"`
 	CeremonyTerms
 }
 

@@ -48,6 +48,12 @@ func (m *Manager) OpenEscrow(ctx context.Context, people []fsm.EscrowPerson, opt
 		}
 	}
 
+	if len(people) == 2 && options.Threshold == 1 {
+		if err := m.node.RequireCommandVersion(ctx, fsm.EitherEscrowSince, "an escrow for 1 of 2 people"); err != nil {
+			return nil, err
+		}
+	}
+
 	fill := func(ctx context.Context, view *fsm.View, req *fsm.CeremonyRequest) error {
 		return m.planEscrow(ctx, view, req, people, options.Threshold)
 	}

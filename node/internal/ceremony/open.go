@@ -10,6 +10,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/internal/local"
@@ -68,6 +69,8 @@ type Options struct {
 	// IfChanged, in a change of the operators, the policy or a key's approval rule, makes the call
 	// return [local.ErrUnchanged] instead of opening a ceremony that would change nothing.
 	IfChanged bool
+	// Stolen, in a change of the operators, permits leaving an approval rule with too few approvers.
+	Stolen bool
 
 	// AcceptOutage permits a rekey to erase the last device that serves a key. AllowCollection permits
 	// operators to download the files of an escrow through the API. Both are copied into the request.
@@ -262,6 +265,9 @@ func (m *Manager) OpenOperatorChange(ctx context.Context, proposal fsm.Proposal,
 		if err := checkRulesStayBacked(view, proposal.Approvals); err != nil {
 			return err
 		}
+		if err := checkRulesKeepApprovers(view, proposal.Operators); err != nil && !options.Stolen {
+			return err
+		}
 		proposal.Operators = approval.NormaliseOperators(proposal.Operators)
 		req.Proposal = &proposal
 		return nil
@@ -282,6 +288,24 @@ func checkRulesStayBacked(view *fsm.View, approvals int) error {
 			return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
 				"the policy cannot require fewer approvals than the %d of key %s, whose rule could then be bypassed: "+
 					"first run nodectl key rule set %[2]s --approvals %d", rule.Approvals, record.Name, approvals)}
+		}
+	}
+	return nil
+}
+
+// checkRulesKeepApprovers refuses operators under which a key's rule would have too few approvers, because nobody
+// could then use the key or change its rule. It ignores a rule that already has too few.
+func checkRulesKeepApprovers(view *fsm.View, operators []fsm.Operator) error {
+	cluster, _ := view.Cluster()
+	next := fsm.OperatorSet{Operators: operators}
+	for record := range view.NewestRules() {
+		rule := record.Rule
+		worksUnder := func(set fsm.OperatorSet) bool { return rule.Spare(view.Approvers(rule, set), set) >= 0 }
+		if worksUnder(cluster.Operators) && !worksUnder(next) {
+			return &api.Error{Code: api.CodeWrongState, Cause: api.CauseTooFewApprovers, Message: fmt.Sprintf(
+				"key %s requires approval by %s, and would be left with too few approvers: change its rule first, "+
+					"or run nodectl operator remove with --rules and --with. If the operator's key is stolen or lost, "+
+					"run nodectl operator remove with --stolen", record.Name, rule)}
 		}
 	}
 	return nil

@@ -209,7 +209,7 @@ func openOperatorChange(ctx context.Context, r *request, q *api.GovernRequest) (
 		return api.Ceremony{}, err
 	}
 
-	options.IfChanged = q.IfChanged
+	options.IfChanged, options.Stolen = q.IfChanged, q.Stolen
 	return r.openedResponse(r.server.ceremonies.OpenOperatorChange(r.withLateAudit(ctx), proposal, options))
 }
 

@@ -41,6 +41,7 @@ func configurationWarnings(w *warnings, view *fsm.View, cluster *fsm.Cluster, st
 	}
 	if !worksAlone {
 		soleEscrowWarning(w, status)
+		eitherEscrowWarning(w, cluster, status)
 		operatorWarnings(w, cluster)
 	}
 }
@@ -53,6 +54,15 @@ func soleEscrowWarning(w *warnings, status *api.Status) {
 		w.addf(api.TopicWeakness, "%s alone can still recover every key, with an escrow from when there was one "+
 			"operator: replace the DKEK, and give the new escrow to several people (docs/tasks/rekey.md). "+
 			"With cards, a rekey needs a spare card", status.DKEK.Files[i].People[0])
+	}
+}
+
+// eitherEscrowWarning warns if the policy now requires several approvals, which an older escrow lets one person bypass.
+func eitherEscrowWarning(w *warnings, cluster *fsm.Cluster, status *api.Status) {
+	opensForEither := func(files api.DKEKFiles) bool { return len(files.People) == 2 && files.Threshold == 1 }
+	if i := slices.IndexFunc(status.DKEK.Files, opensForEither); i >= 0 && cluster.Operators.Approvals > 1 {
+		w.addf(api.TopicWeakness, "%s alone can still recover every key, with an escrow from when one approval "+
+			"was enough: replace the DKEK (docs/tasks/rekey.md)", strings.Join(status.DKEK.Files[i].People, " or "))
 	}
 }
 

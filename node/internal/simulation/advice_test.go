@@ -356,7 +356,7 @@ func (h *history) adoptVersion(version string) error {
 // removalOf returns the request that removes the operators with matching names. The API requires fingerprints.
 func (h *history) removalOf(matches func(name string) bool) api.GovernRequest {
 	cluster, _ := h.view().Cluster()
-	request := api.GovernRequest{Number: cluster.Operators.Number}
+	request := api.GovernRequest{Number: cluster.Operators.Number, Stolen: true}
 	for _, o := range cluster.Operators.Operators {
 		if matches(o.Name) {
 			request.Remove = append(request.Remove, o.Fingerprint().String())

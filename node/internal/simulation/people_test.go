@@ -118,6 +118,7 @@ func (w *world) limitClient(name string) {
 
 func (w *world) openGovern(c caller, request api.GovernRequest) (opened api.Ceremony) {
 	request.Number = w.governs + 1
+	request.Stolen = len(request.Remove) > 0 // the removal may leave a rule with too few approvers
 	var expected []api.Code
 	if w.governBegun == request.Number { // a step that ended early may have left one open
 		expected = []api.Code{api.CodeWrongState}
@@ -162,7 +163,7 @@ func (w *world) removeOperator() {
 	others := those(w.cluster.Operators, func(p *person) bool { return p != gone })
 	c := w.somewhere(pick(w, others))
 	w.say("%v removes %s", c, gone.Name)
-	request := api.GovernRequest{Number: w.governs + 1, Remove: []string{gone.Public().Fingerprint().String()}}
+	request := api.GovernRequest{Number: w.governs + 1, Remove: []string{gone.Public().Fingerprint().String()}, Stolen: true}
 	if len(others) < neededOperators {
 		refusal := w.ask(c, api.OperatorGovern, request, nil, api.CodeBadRequest)
 		noSilentLoss.require(refusal != nil, "too few operators for a ceremony would be left")

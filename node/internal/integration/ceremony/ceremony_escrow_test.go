@@ -221,12 +221,14 @@ func TestEscrowsThatAreRefused(t *testing.T) {
 		m, outside := c.Members[0], c.Members[2]
 		k := newKeepers(t, []string{"alice", "bob"}, m, c.Members[1])
 		for name, change := range map[string]func(k *keepers, o *node.CeremonyOptions){
-			"one person is enough": func(_ *keepers, o *node.CeremonyOptions) { o.Threshold = 1 },
-			"no threshold":         func(_ *keepers, o *node.CeremonyOptions) { o.Threshold = 0 },
-			"three of two":         func(_ *keepers, o *node.CeremonyOptions) { o.Threshold = 3 },
-			"nobody":               func(k *keepers, _ *node.CeremonyOptions) { k.people = nil },
-			"one name twice":       func(k *keepers, _ *node.CeremonyOptions) { k.people[1].Name = k.people[0].Name },
-			"one key twice":        func(k *keepers, _ *node.CeremonyOptions) { k.people[1].Recipient = k.people[0].Recipient },
+			"one of three": func(k *keepers, o *node.CeremonyOptions) {
+				k.people, o.Threshold = newKeepers(t, []string{"alice", "bob", "carol"}).people, 1
+			},
+			"no threshold":   func(_ *keepers, o *node.CeremonyOptions) { o.Threshold = 0 },
+			"three of two":   func(_ *keepers, o *node.CeremonyOptions) { o.Threshold = 3 },
+			"nobody":         func(k *keepers, _ *node.CeremonyOptions) { k.people = nil },
+			"one name twice": func(k *keepers, _ *node.CeremonyOptions) { k.people[1].Name = k.people[0].Name },
+			"one key twice":  func(k *keepers, _ *node.CeremonyOptions) { k.people[1].Recipient = k.people[0].Recipient },
 			"a mistyped key": func(k *keepers, _ *node.CeremonyOptions) {
 				k.people[1].Recipient = k.people[1].Recipient[:61] + strings.Trim("qp", k.people[1].Recipient[61:])[:1]
 			},

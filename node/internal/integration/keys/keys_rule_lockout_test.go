@@ -9,8 +9,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 )
 
-// The operators remove two of a rule's three approvers, which locks its key. It works again when one of their public
-// keys is an operator's again, under any name. The rule can then be changed, and that operator removed.
+// After a theft, the operators remove two of a rule's three approvers, which locks its key. It works again when one of
+// their public keys is an operator's again, under any name. The rule can then be changed, and that operator removed.
 func TestARemovedApproverIsAddedAgain(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -18,7 +18,7 @@ func TestARemovedApproverIsAddedAgain(t *testing.T) {
 		govern := func(more ...fsm.Operator) {
 			t.Helper()
 			proposal := fsm.Proposal{Operators: append(more, r.Operators[0].Public(), r.Operators[3].Public()), Approvals: 1}
-			opened, err := r.Leader().OpenGovern(t.Context(), proposal, node.CeremonyOptions{})
+			opened, err := r.Leader().OpenGovern(t.Context(), proposal, node.CeremonyOptions{Stolen: true})
 			clustertest.Must(t, err)
 			r.approve(opened.ID, 0)
 		}

@@ -38,7 +38,7 @@ func (s *Escrow) Describe(step *Step) (Facts, error) {
 	if err != nil || writer.Leaves {
 		return facts, errors.New("the node that writes the escrow files must stay a member of the cluster")
 	}
-	if err := s.checkThreshold(len(step.Operators.Operators)); err != nil {
+	if err := s.checkThreshold(step.Operators); err != nil {
 		return facts, err
 	}
 
@@ -70,12 +70,15 @@ func (s *Escrow) Describe(step *Step) (Facts, error) {
 	who := fmt.Sprintf("any %d of %s", s.Threshold, strings.Join(names, ", "))
 	facts.Text = "create an escrow for " + who
 	facts.Irreversible = who + " together can recover every key, and this cannot be revoked"
+	if s.Threshold == 1 {
+		facts.Irreversible = strings.Join(names, " or ") + " alone can recover every key, and this cannot be revoked"
+	}
 	return facts, nil
 }
 
-// checkThreshold validates the threshold and the number of people for a cluster with that many operators.
-func (s *Escrow) checkThreshold(operators int) error {
-	n := len(s.People)
+// checkThreshold validates the threshold and the number of people for a cluster with the operators in set.
+func (s *Escrow) checkThreshold(set fsm.OperatorSet) error {
+	n, operators := len(s.People), len(set.Operators)
 	switch {
 	case n == 1 && operators > 1:
 		return fmt.Errorf("an escrow requires at least two people, because there are %d operators: "+
@@ -84,6 +87,11 @@ func (s *Escrow) checkThreshold(operators int) error {
 		return fmt.Errorf("an escrow of one person cannot have a threshold of %d: "+
 			"pass more .person files, or omit --escrow-threshold", s.Threshold)
 	case n == 1:
+		return nil
+	case n == 2 && s.Threshold == 1 && set.Approvals > 1:
+		return fmt.Errorf("the threshold of an escrow must be at least 2, because the policy requires %d approvals",
+			set.Approvals)
+	case n == 2 && s.Threshold == 1:
 		return nil
 	case s.Threshold < 2 || s.Threshold > n || n > dkek.MaxHolders:
 		return fmt.Errorf("an escrow needs from 2 to %d people (got %d). "+

@@ -12,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/caller/retry"
 	"github.com/keycustodian/keycustodian/internal/caller/trust"
+	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/review"
@@ -82,7 +83,7 @@ func (v *Verbs) Govern(ctx context.Context, params api.GovernRequest) (api.Cerem
 			return nil
 		}
 		params.IfChanged = unchanged // the node may respond "unchanged" only if the local comparison agrees
-		send := bindRequest(v.Client.OperatorGovern, params)
+		send := bindRequest(v.sendOperatorChange, params)
 		return intent{
 			kind: fsm.CeremonyOperatorChange, terms: params.CeremonyTerms, send: send, check: check,
 			unchanged: unchanged, confirm: confirm,
@@ -90,12 +91,24 @@ func (v *Verbs) Govern(ctx context.Context, params api.GovernRequest) (api.Cerem
 	})
 }
 
+// sendOperatorChange sends request. It includes the field Stolen only once a node has refused the change without it,
+// because a node of release 0.8.0 rejects that field, and does not need it.
+func (v *Verbs) sendOperatorChange(ctx context.Context, request api.GovernRequest) (api.Ceremony, error) {
+	plain := request
+	plain.Stolen = false
+	c, err := v.Client.OperatorGovern(ctx, plain)
+	if request.Stolen && causes.FromError(err) == api.CauseTooFewApprovers {
+		return v.Client.OperatorGovern(ctx, request)
+	}
+	return c, err
+}
+
 // announceProposal reports the consequences of replacing set by next.
 func (v *Verbs) announceProposal(ctx context.Context, set, next fsm.OperatorSet, removed []string, policy api.Policy) {
 	if len(removed) > 0 {
-		for _, warning := range describe.OperatorChangeWarnings(ctx, v.Client, set, next.Operators) {
-			v.Warnf("%s", warning)
-		}
+		v.Approver.WarnIfUnseen(func() []string {
+			return describe.OperatorChangeWarnings(ctx, v.Client, set, next.Operators)
+		})
 		for _, row := range describe.OperatorRemovalEffects(ctx, v.Client, removed) {
 			v.Infof("%s: %s", row[0], row[1]) // label and text
 		}

@@ -137,8 +137,9 @@ func (v *Verbs) resolveParts(parts []api.ImportPart) ([]api.ImportPart, error) {
 // Escrow opens and approves the ceremony that splits the DKEK into shares for people, encrypted to their public keys.
 func (v *Verbs) Escrow(ctx context.Context, params api.EscrowRequest) (api.Ceremony, error) {
 	return v.open(ctx, func(fsm.OperatorSet) (intent, error) {
-		isForOnePerson := len(params.People) == 1 && params.Threshold == 1
-		if n := len(params.People); !isForOnePerson && (params.Threshold < 2 || params.Threshold > n) {
+		n := len(params.People)
+		needsOnePerson := params.Threshold == 1 && (n == 1 || n == 2) // the nodes decide whether the policy allows it
+		if !needsOnePerson && (params.Threshold < 2 || params.Threshold > n) {
 			return intent{}, session.Invalidf("invalid threshold %d: must be between 2 and the number of people (%d)",
 				params.Threshold, n)
 		}
