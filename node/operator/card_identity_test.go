@@ -117,7 +117,7 @@ func TestTheRekeyCheckListsAllObstaclesOfACard(t *testing.T) {
 		virtualtime.Sleep(time.Minute)
 		op := s.connect(s.people[0])
 		defer op.Close()
-		check, err := op.CheckRekey(t.Context(), operator.Rekey{})
+		check, err := op.CheckRekey(t.Context(), operator.ClusterChange{})
 		must(t, err)
 		wantMatch(t, fmt.Sprint(check.Obstacles),
 			`SO-PIN.*"weak".*"does not wrap".*"use counter".*"may not sign".*"Brainpool"`)

@@ -48,7 +48,7 @@ func TestAnOutageRefusesOnlyAPlanThatBeginsWithTheRekey(t *testing.T) {
 
 		_, err = op.PlanClusterChange(ctx, operator.ClusterChange{Rekey: true})
 		wantText(t, err, "the rekey is blocked")
-		if hint := operator.Hint(err); !strings.Contains(hint, "nodectl dkek rekey --accept-outage") {
+		if hint := operator.Hint(err); !strings.Contains(hint, "again with --accept-outage") {
 			t.Errorf("the hint lacks the command: %s", hint)
 		}
 

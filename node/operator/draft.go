@@ -138,9 +138,14 @@ type Replacement struct {
 	// EscrowThreshold is the number of people required to reconstruct the DKEK. Zero means the threshold of the
 	// current escrow, or else a majority.
 	EscrowThreshold int
+	// AcceptOutage lets the rekey erase a card or token even if no other device serves its keys in the meantime.
+	AcceptOutage bool
 	// Retire requests a plan that erases the shares of the former DKEK. After a theft, that plan follows the one
 	// that replaces the member and the DKEK.
 	Retire bool
+	// NoCompare retires the former DKEK without comparing the keys with the backup from before the rekey. Set it if
+	// that backup is lost, or if an older one was restored.
+	NoCompare bool
 
 	Reason string
 	// NotLost lists the serial numbers of devices that may receive the DKEK although they are recorded as lost. It
@@ -184,13 +189,17 @@ type ClusterChange struct {
 	Threshold int
 	// DKEK specifies files that replace the shares if too few remain. The holders' blank devices are provisioned too.
 	DKEK *DKEKSource
-	// Rekey replaces the DKEK. Hosts, Escrow and EscrowThreshold configure the rekey, as in [Replacement].
+	// Rekey replaces the DKEK, or finishes an interrupted rekey. Hosts, Escrow, EscrowThreshold and AcceptOutage
+	// configure the rekey, as in [Replacement].
 	Rekey           bool
 	Hosts           api.RekeyHosts
 	Escrow          []api.EscrowPerson
 	EscrowThreshold int
-	// Retire erases the shares of the former DKEK, which must happen between two rekeys.
-	Retire bool
+	AcceptOutage    bool
+	// Retire erases the shares of the former DKEK, which must happen between two rekeys. With a new Reason, it repeats
+	// a completed retirement for a holder that missed it. NoCompare is as in [Replacement].
+	Retire    bool
+	NoCompare bool
 
 	Reason string
 	// NotLost lists the serial numbers of devices that may receive the DKEK although they are recorded as lost. It
@@ -212,12 +221,23 @@ type ClusterChange struct {
 //
 // If another operator is running a plan with the same steps and reason, that plan is returned instead of a new one.
 func (op *Operator) PlanClusterChange(ctx context.Context, q ClusterChange) (*Plan, error) {
-	return publicPlan(op.drafter.PlanClusterChange(ctx, draft.ClusterChange{
+	return publicPlan(op.drafter.PlanClusterChange(ctx, q.internal()))
+}
+
+// CheckRekey returns what would block the rekey that q requests, or the next step of an interrupted one. It ignores
+// the other changes in q, and changes nothing but scratch devices.
+func (op *Operator) CheckRekey(ctx context.Context, q ClusterChange) (api.RekeyCheck, error) {
+	return op.drafter.CheckRekey(ctx, q.internal())
+}
+
+func (q ClusterChange) internal() draft.ClusterChange {
+	return draft.ClusterChange{
 		Add: q.Add, Remove: q.Remove, Threshold: q.Threshold, DKEK: (*draft.DKEKSource)(q.DKEK), Rekey: q.Rekey,
 		Hosts: q.Hosts, Escrow: q.Escrow, EscrowThreshold: q.EscrowThreshold, Retire: q.Retire, Reason: q.Reason,
 		Expires: q.Expires, AcceptLoss: q.AcceptLoss, NotLost: q.NotLost,
 		Reshare: q.Reshare, Holders: q.Holders,
-	}))
+		AcceptOutage: q.AcceptOutage, NoCompare: q.NoCompare,
+	}
 }
 
 // Change is a [*PolicyChange], [*ClientChange], [*KeyChange] or [*RuleChange]. Its values must have the form and the

@@ -63,11 +63,6 @@ type Rekey struct {
 
 func (p Rekey) internal() verbs.Procedure { return verbs.Rekey(p) }
 
-// CheckRekey returns what would block a rekey with these options. It changes nothing but scratch devices.
-func (op *Operator) CheckRekey(ctx context.Context, p Rekey) (api.RekeyCheck, error) {
-	return op.verbs.CheckRekey(ctx, verbs.Rekey(p))
-}
-
 // Retire is the [Procedure] that completes a rekey with a reshare that erases the shares of the former DKEK. Backups
 // from before the rewrap can then no longer be restored, so it first compares the backups Before and After, and
 // prompts with [TopicRetire].

@@ -114,7 +114,7 @@ func TestAReplacementWarnsOnlyOfWhatItLeaves(t *testing.T) {
 		r.request.Stolen = true
 		_, err := r.plan()
 		must(t, err)
-		found, err := r.as(0).CheckRekey(t.Context(), operator.Rekey{})
+		found, err := r.as(0).CheckRekey(t.Context(), operator.ClusterChange{})
 		if err != nil || len(found.MissingShares) != 1 {
 			t.Fatalf("%+v, %v", found, err)
 		}

@@ -32,14 +32,15 @@ func CheckBeforeRetirement(
 	if d.Escrow == nil || !safety.MayDelayRetirement(d) {
 		return nil
 	}
-	if err := verifyOwnFile(ctx, dir, d, loadKeys); err != nil {
+	if err := VerifyOwnFile(ctx, dir, d, loadKeys); err != nil {
 		return fmt.Errorf("cannot retire the former DKEK, because your new escrow file could not be verified: %w", err)
 	}
 	return nil
 }
 
-// verifyOwnFile decrypts and verifies the caller's share of the escrow d.Escrow, and wipes it.
-func verifyOwnFile(
+// VerifyOwnFile decrypts and verifies the caller's share of the escrow d.Escrow, and wipes it. The arguments are as for
+// [CheckBeforeRetirement].
+func VerifyOwnFile(
 	ctx context.Context, dir string, d api.DKEK, loadKeys func(context.Context) ([]*age.X25519Identity, error),
 ) error {
 	files, _ := List(dir)

@@ -119,7 +119,7 @@ func (w *world) judgeStop(c caller, p operator.Procedure, err error, view *fsm.V
 // requireObstacle checks that the check of a rekey knows of the stop for an escrow.
 func (w *world) requireObstacle(c caller, p operator.Rekey) {
 	w.execute(process{caller: c}, func(ctx context.Context, op *operator.Operator) error {
-		found, err := op.CheckRekey(ctx, p)
+		found, err := op.CheckRekey(ctx, operator.ClusterChange{Hosts: p.Hosts, NotLost: p.Terms.NotLost})
 		statusHolds.require(err != nil || w.outage || len(found.Obstacles) > 0,
 			"the rekey stops for an escrow, and its check finds no obstacle")
 		return err

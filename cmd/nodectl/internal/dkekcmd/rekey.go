@@ -121,7 +121,9 @@ func showRekeyCheck(ctx context.Context, s *cli.Session, r operator.Rekey) error
 	if err != nil {
 		return err
 	}
-	result, err := s.Operator().CheckRekey(ctx, r)
+	result, err := s.Operator().CheckRekey(ctx, operator.ClusterChange{
+		Hosts: r.Hosts, AcceptOutage: r.AcceptOutage, NotLost: r.Terms.NotLost,
+	})
 	if err != nil {
 		return err
 	}

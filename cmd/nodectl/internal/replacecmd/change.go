@@ -2,6 +2,7 @@ package replacecmd
 
 import (
 	"context"
+	"errors"
 	"io"
 
 	"github.com/spf13/cobra"
@@ -35,9 +36,11 @@ machine. Otherwise the plan shows when and where to enter the files. See
 docs/repair/repair-shares.md.
 
 --rekey replaces the DKEK, and creates a new escrow for the people whose .person files you
-specify. Repeating the command starts another rekey if the previous plan is done and has
-expired, or if --reason differs. --retire erases the shares of the former DKEK, and is
-required before the next rekey. See docs/tasks/rekey.md.`
+specify. It also finishes an interrupted rekey, and with --dry-run it lists the obstacles.
+Repeating the command starts another rekey if the previous plan is done and has expired,
+or if --reason differs. --retire erases the shares of the former DKEK, and is required
+before the next rekey. With a new --reason, it repeats the retirement for a node that
+missed it. See docs/tasks/rekey.md.`
 
 type changeOptions struct {
 	operator.ClusterChange
@@ -90,6 +93,7 @@ func ChangeCommand(a *cli.App) *cobra.Command {
 func (o *changeOptions) parseArgs(ctx context.Context, a *cli.App, args []string) (err error) {
 	o.Reason, o.Expires = o.plan.Reason, o.plan.Expires
 	o.Hosts, o.EscrowThreshold = o.rekey.hosts, o.rekey.threshold
+	o.AcceptOutage, o.NoCompare = o.rekey.acceptOutage, o.rekey.noCompare
 	if err := validateNodeCodes("--add", o.Add...); err != nil {
 		return err
 	}
@@ -117,6 +121,12 @@ type changeResult struct {
 // plan.
 func (o *changeOptions) run(ctx context.Context, s *cli.Session) error {
 	op := s.Operator()
+	// Other changes may resolve an obstacle, so a plan that includes them only warns of it.
+	if changesMembers := len(o.Add)+len(o.Remove) > 0; o.plan.DryRun && o.Rekey && !changesMembers && o.DKEK == nil {
+		if err := o.listRekeyObstacles(ctx, s, op); err != nil {
+			return err
+		}
+	}
 	p, err := op.PlanClusterChange(ctx, o.ClusterChange)
 	if err != nil {
 		return err
@@ -151,6 +161,31 @@ func (o *changeOptions) run(ctx context.Context, s *cli.Session) error {
 			cli.Row(w, "next", text)
 		}
 	})
+}
+
+// listRekeyObstacles prints everything that blocks the rekey, and returns an error if there is anything.
+func (o *changeOptions) listRekeyObstacles(ctx context.Context, s *cli.Session, op *operator.Operator) error {
+	dkek, err := s.DKEKStatus(ctx)
+	if err != nil || (dkek.Rekey != nil && dkek.Rekey.Step == api.RekeyRetire) {
+		return err // the draft determines whether the request refers to the completed rekey
+	}
+	check, err := op.CheckRekey(ctx, o.ClusterChange)
+	if err != nil || len(check.Obstacles) == 0 {
+		return err // the draft prints the warnings
+	}
+	for _, warning := range check.Warnings {
+		s.App.Infof("warning: %s", warning)
+	}
+	err = s.App.PrintResult(check, func(w io.Writer) {
+		for _, obstacle := range check.Obstacles {
+			cli.Row(w, "obstacle", obstacle)
+		}
+	})
+	if err != nil {
+		return err
+	}
+	return cli.WithHint("fix the listed problems, then run this command again",
+		errors.New(words.Count(len(check.Obstacles), "problem blocks", "problems block")+" the rekey"))
 }
 
 // nextSteps returns the manual steps that remain after the change. The first steps concern former devices, which have

@@ -20,6 +20,8 @@ type rekeyFlags struct {
 	hosts     api.RekeyHosts
 	people    []string // the values of --person
 	threshold int      // 0 if --escrow-threshold is not set
+
+	acceptOutage, noCompare bool
 }
 
 func (o *rekeyFlags) register(c *cobra.Command) {
@@ -33,6 +35,10 @@ func (o *rekeyFlags) register(c *cobra.Command) {
 		"name and public escrow key of a holder of the new escrow, as `NAME=RECIPIENT`; repeatable")
 	f.IntVar(&o.threshold, "escrow-threshold", 0,
 		"require `N` people to recover the new DKEK from the escrow; by default as many as before")
+	f.BoolVar(&o.acceptOutage, "accept-outage", false,
+		"let the rekey erase a card or token even if no other device serves its keys meanwhile")
+	f.BoolVar(&o.noCompare, "no-compare", false,
+		"with --retire, do not compare the keys with the backup from before the rekey, if you no longer have it")
 }
 
 // readPeople returns the people who will hold the new escrow, from the .person files in paths and from --person.

@@ -84,6 +84,7 @@ func Command(a *cli.App) *cobra.Command {
 func (o *replaceOptions) parseArgs(ctx context.Context, a *cli.App, args []string) (err error) {
 	o.Node, o.Reason, o.Expires = args[0], o.plan.Reason, o.plan.Expires
 	o.Hosts, o.EscrowThreshold = o.rekey.hosts, o.rekey.threshold
+	o.AcceptOutage, o.NoCompare = o.rekey.acceptOutage, o.rekey.noCompare
 	if err := validateNodeCodes("--with", o.With); err != nil {
 		return err
 	}
@@ -95,6 +96,9 @@ func (o *replaceOptions) parseArgs(ctx context.Context, a *cli.App, args []strin
 		return cli.UsageErrorf("--retire, --writer, --checker, --person and .person files require --stolen")
 	case !o.Stolen && (o.With == "" || withConsumedFlag):
 		return cli.UsageErrorf("--with is required: pass the code that nodectl node setup printed on the new machine")
+	}
+	if o.NoCompare && !o.Retire { // the plan would be refused only after the removal
+		return cli.UsageErrorf("--no-compare requires --retire")
 	}
 	o.Escrow, err = o.rekey.readPeople(ctx, a, args[1:])
 	return err

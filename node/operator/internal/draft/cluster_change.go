@@ -34,7 +34,9 @@ type ClusterChange struct {
 	Hosts           api.RekeyHosts     // the members that rewrap the keys in a rekey
 	Escrow          []api.EscrowPerson // the people who receive escrow files of the new DKEK
 	EscrowThreshold int
+	AcceptOutage    bool // let the rekey erase the only device that serves a key
 	Retire          bool // erase the shares of the former DKEK
+	NoCompare       bool // retire without the backup from before the rekey
 
 	Reason     string
 	NotLost    []string
@@ -55,6 +57,17 @@ func (q ClusterChange) validate() error {
 		return session.Invalidf("--writer, --checker and the options for a new escrow require --rekey")
 	case slices.ContainsFunc(q.Remove, func(name string) bool { return fsm.ValidateName(name) != nil }):
 		return session.Invalidf("--remove requires the name or ID of a member")
+	}
+	return q.validateWaivers()
+}
+
+// validateWaivers returns an error if q waives a safeguard of an action that it does not request.
+func (q ClusterChange) validateWaivers() error {
+	switch {
+	case q.AcceptOutage && !q.Rekey:
+		return session.Invalidf("--accept-outage requires a plan that replaces the DKEK")
+	case q.NoCompare && !q.Retire:
+		return session.Invalidf("--no-compare requires --retire")
 	}
 	return nil
 }
@@ -346,17 +359,28 @@ func (r *changer) chooseRekey() error {
 	case suffices && interrupted:
 		// The most recent rekey stopped halfway, and its new DKEK meets this request, so it only has to be finished.
 		r.Warnf("this plan does not generate a new DKEK: it finishes the interrupted rekey of %s", when)
+	case !dropDone && r.onlyFinishesRekey():
+		r.Warnf("this plan does not generate a new DKEK: it finishes the interrupted rekey of %s. "+
+			"If the wrong people or a lost device may have its DKEK, retire the former one and rekey again", when)
 	case dropDone:
 		return session.NewBlocked(session.GuardOrder,
 			"run nodectl cluster change --retire, then run this command again",
 			fmt.Errorf("the DKEK %s, which was replaced at %s, is not retired yet", rekey.FormerKCV, when))
 	default:
 		return session.NewBlocked(session.GuardOrder,
-			"finish that rekey and retire its former DKEK (docs/tasks/rekey.md), then run the same command again",
+			"finish that rekey with nodectl cluster change --rekey, and retire its former DKEK "+
+				"(docs/tasks/rekey.md). Then run the same command again",
 			errors.New("a previous rekey is unfinished, and other people or devices may have its new DKEK"))
 	}
 	r.newDKEKDealt = true
 	return nil
+}
+
+// onlyFinishesRekey reports whether the request asks for nothing that an unfinished rekey could fail to deliver: it
+// removes no member, and names no people other than for the first escrow of the new DKEK. Such a request must be able
+// to finish any rekey, because no other can begin until then.
+func (r *changer) onlyFinishesRekey() bool {
+	return !r.removesMember() && (len(r.Escrow) == 0 || r.status.DKEK.Rekey.EscrowDue)
 }
 
 // currentDKEKSuffices reports whether everyone who is known to have the current DKEK would also receive a new one. This

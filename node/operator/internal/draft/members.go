@@ -54,10 +54,17 @@ func (dr *Drafter) newChanger(
 //
 //   - The plan is unfinished, and has no Refusal, which is a reason why it cannot continue.
 //   - If it retires a DKEK, no further rekey has changed the check value since it was drafted.
+//   - It agrees with the request on accepting an outage, and on comparing backups.
 //   - If a member has yet to be removed, the plan and the request agree on whether a key may lose its last device.
 func (r *changer) canResume() bool {
 	p := r.Previous
 	if p == nil || p.State == api.PlanDone || p.Refusal != nil || (r.Retire && p.Doc.KCV != r.status.DKEK.KCV) {
+		return false
+	}
+	if refill := plan.FindTerms[*plan.Refill](p.Steps); refill != nil && refill.AcceptOutage != r.AcceptOutage {
+		return false
+	}
+	if retire := plan.FindTerms[*plan.Retire](p.Steps); retire != nil && retire.NoCompare != r.NoCompare {
 		return false
 	}
 	return p.AcceptsLoss() == r.AcceptLoss || !r.removesMember() // AcceptLoss matters only until the removal

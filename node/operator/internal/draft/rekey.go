@@ -31,6 +31,7 @@ import (
 // threshold of the new DKEK.
 func (r *changer) draftRekey(ctx context.Context, shares plan.ShareTerms) error {
 	progress, rekey := r.status.DKEK.Rekey, plan.RekeyTerms{Former: r.status.DKEK.KCV}
+	deal := &plan.Deal{RekeyTerms: rekey, ShareTerms: shares, AcceptOutage: r.AcceptOutage}
 	switch {
 	case r.newDKEKDealt:
 		rekey.Former = progress.FormerKCV // an earlier plan has dealt the new DKEK
@@ -40,7 +41,7 @@ func (r *changer) draftRekey(ctx context.Context, shares plan.ShareTerms) error 
 		r.openRekeyErr = session.NewBlocked(session.GuardOrder,
 			"run nodectl ceremony deny "+progress.Ceremonies[0]+" to cancel it, then run the same command again",
 			errors.New("another rekey has been requested, and its first ceremony is still open"))
-		r.Steps = append(r.Steps, &plan.Deal{RekeyTerms: rekey, ShareTerms: shares})
+		r.Steps = append(r.Steps, deal)
 	case progress.Step != api.RekeyDone && !r.stolen: // another rekey's DKEK is dealt, but has yet to be proven
 		return session.NewBlocked(session.GuardOrder, progress.Todo, errors.New("a previous rekey is unfinished"))
 	case progress.Step != api.RekeyDone:
@@ -50,24 +51,40 @@ func (r *changer) draftRekey(ctx context.Context, shares plan.ShareTerms) error 
 				"retire its former DKEK (docs/tasks/rekey.md). Then run the same command again",
 			fmt.Errorf("a previous rekey is unfinished, and %s may have its new DKEK", r.leaving[0].Name))
 	default:
-		r.Steps = append(r.Steps, &plan.Deal{RekeyTerms: rekey, ShareTerms: shares})
+		r.Steps = append(r.Steps, deal)
 	}
 
 	if wire.IsRekeyStepDone(r.status, rekey.Former, api.RekeyDrop) {
 		return nil
-	} else if !wire.IsRekeyStepDone(r.status, rekey.Former, api.RekeyRewrap) {
-		if err := r.draftRewrap(rekey, shares); err != nil {
+	}
+	var rewrap []plan.Terms
+	if !wire.IsRekeyStepDone(r.status, rekey.Former, api.RekeyRewrap) {
+		step, err := r.rewrapStep(rekey, shares)
+		if err != nil {
 			return err
 		}
+		rewrap = append(rewrap, step)
 	}
 	check, err := r.checkRekey(ctx)
 	if err != nil {
 		return err
 	} else if err := r.checkOutages(check); err != nil {
 		return err
-	} else if err := r.draftEscrow(shares, check); err != nil {
+	}
+	escrow, err := r.escrowSteps(shares, check)
+	if err != nil {
 		return err
 	}
+	_, hasSoleMember := r.soleMember()
+	if hasSoleMember {
+		// The new DKEK exists only on that node until it has an escrow, so the escrow comes first.
+		r.Steps = slices.Concat(r.Steps, escrow, rewrap)
+	} else {
+		r.Steps = slices.Concat(r.Steps, rewrap, escrow)
+	}
+	// This is the first backup that can be used with the new escrow files. A sole member always gets one, because its
+	// only device is erased next.
+	r.addStepIf(escrow != nil || hasSoleMember, &plan.Backup{})
 
 	// Add a Refill step for each remaining member whose device has the former DKEK.
 	for _, software := range []bool{true, false} { // software devices first
@@ -76,7 +93,9 @@ func (r *changer) draftRekey(ctx context.Context, shares plan.ShareTerms) error 
 			getsFormer := (m.Joins || r.provisions(m)) && !r.newDKEKDealt
 			hasFormer := wire.MemberDevice(r.status, m.ID).KCV == rekey.Former || getsFormer
 			if hasFormer && !m.Leaves && devicekind.Named(m.DeviceKind).Software == software {
-				r.Steps = append(r.Steps, &plan.Refill{RekeyTerms: rekey, Provision: plan.Provision{Node: m.ID}})
+				r.Steps = append(r.Steps, &plan.Refill{
+					RekeyTerms: rekey, Provision: plan.Provision{Node: m.ID}, AcceptOutage: r.AcceptOutage,
+				})
 				if text := describe.RekeyErasureWarning(ctx, r.Client, wire.MemberDevice(r.status, m.ID)); text != "" {
 					r.Warnf("%s", text)
 				}
@@ -88,9 +107,25 @@ func (r *changer) draftRekey(ctx context.Context, shares plan.ShareTerms) error 
 	return nil
 }
 
-// draftRewrap adds the Rewrap step, which needs two different members as its writer and checker. A role that the
-// request does not specify defaults to a holder with a software device.
-func (r *changer) draftRewrap(rekey plan.RekeyTerms, shares plan.ShareTerms) error {
+// soleMember returns the member that stays in the cluster, and false if there are several.
+func (r *changer) soleMember() (plandoc.Member, bool) {
+	staying := slices.DeleteFunc(slices.Clone(r.Members), func(m plandoc.Member) bool { return m.Leaves })
+	if len(staying) != 1 {
+		return plandoc.Member{}, false
+	}
+	return staying[0], true
+}
+
+// rewrapStep returns the Rewrap step, which needs two different members as its writer and checker, unless the cluster
+// has only one. A role that the request does not specify defaults to a holder with a software device.
+func (r *changer) rewrapStep(rekey plan.RekeyTerms, shares plan.ShareTerms) (*plan.Rewrap, error) {
+	if m, ok := r.soleMember(); ok {
+		if cmp.Or(r.Hosts.Writer, m.Name) != m.Name || r.Hosts.Checker != "" {
+			return nil, session.Invalidf("the only member, %s, rewraps the keys itself: omit --writer and --checker",
+				m.Name)
+		}
+		return &plan.Rewrap{RekeyTerms: rekey, Writer: m.ID}, nil
+	}
 	names, ids := []string{r.Hosts.Writer, r.Hosts.Checker}, make([]string, 2)
 	for i, name := range names {
 		found := slices.IndexFunc(r.Members, func(m plandoc.Member) bool {
@@ -100,36 +135,32 @@ func (r *changer) draftRewrap(rekey plan.RekeyTerms, shares plan.ShareTerms) err
 			return !m.Leaves && !hasOtherRole && wanted
 		})
 		if found < 0 {
-			hint := "choose two members that you trust, and pass --writer NODE --checker NODE"
-			if len(r.Members) == 1 {
-				hint = "in a cluster of one node, run nodectl dkek rekey --before FILE instead (docs/tasks/rekey.md#rekey-without-a-plan)"
-			}
-			return hints.Wrap(hint, errors.New("a rekey requires two different remaining members to re-encrypt the keys, "+
-				"and their hosts see every key"))
+			return nil, hints.Wrap("choose two members that you trust, and pass --writer NODE --checker NODE",
+				errors.New("a rekey requires two different remaining members to re-encrypt the keys, "+
+					"and their hosts see every key"))
 		}
 		names[i], ids[i] = r.Members[found].Name, r.Members[found].ID
 	}
-	r.Steps = append(r.Steps, &plan.Rewrap{RekeyTerms: rekey, Writer: ids[0], Checker: ids[1]})
-	return nil
+	return &plan.Rewrap{RekeyTerms: rekey, Writer: ids[0], Checker: ids[1]}, nil
 }
 
-// draftEscrow adds an escrow of the new DKEK and a backup, if the request lists people to hold the escrow (r.Escrow).
-// If it lists nobody although people hold files of the DKEK that is being replaced, draftEscrow returns an error.
+// escrowSteps returns the escrow of the new DKEK, if that has none and the request lists people to hold one (r.Escrow).
+// If it lists nobody although people hold files of the DKEK that is being replaced, escrowSteps returns an error.
 //
 // The people and their escrow keys are never copied from the existing escrow. A node reports that escrow, and could
 // substitute its own keys.
-func (r *changer) draftEscrow(shares plan.ShareTerms, check api.RekeyCheck) error {
+func (r *changer) escrowSteps(shares plan.ShareTerms, check api.RekeyCheck) ([]plan.Terms, error) {
 	current, which := r.status.DKEK.Escrow, "former" // which describes the replaced DKEK in error messages
 	if r.stolen {
 		which = "stolen"
 	}
 	switch {
 	case current != nil && r.newDKEKDealt: // the new DKEK already has an escrow
-		return nil
+		return nil, nil
 	case len(r.Escrow) == 0 && current != nil:
-		return verify.EscrowRequiredError(strings.Join(current.People, ", "), which)
+		return nil, verify.EscrowRequiredError(strings.Join(current.People, ", "), which)
 	case len(r.Escrow) == 0:
-		return verify.NoEscrowDue(check, which)
+		return nil, verify.NoEscrowDue(check, which)
 	}
 
 	// The threshold defaults to that of the former escrow, and otherwise to a majority of the people. After the deal,
@@ -145,9 +176,7 @@ func (r *changer) draftEscrow(shares plan.ShareTerms, check api.RekeyCheck) erro
 	}
 	threshold := cmp.Or(r.EscrowThreshold, oldThreshold, len(r.Escrow)/2+1)
 	// Any holder can write the escrow files. It need not be the writer of the rewrap.
-	r.Steps = append(r.Steps, &plan.Escrow{Threshold: threshold, People: r.Escrow, Writer: shares.Holders[0]},
-		&plan.Backup{}) // the first backup that can be used with the new escrow files
-	return nil
+	return []plan.Terms{&plan.Escrow{Threshold: threshold, People: r.Escrow, Writer: shares.Holders[0]}}, nil
 }
 
 // checkRekey runs the preflight check of a rekey. The planned hosts may not be members yet, so it specifies two
@@ -159,12 +188,21 @@ func (r *changer) checkRekey(ctx context.Context) (api.RekeyCheck, error) {
 			hosts.Writer, hosts.Checker = m.ID, hosts.Writer // keeps the last two
 		}
 	}
-	// A missing escrow is no obstacle if the plan itself creates one.
-	return r.Verbs.CheckRekey(ctx, verbs.Rekey{Hosts: hosts, WithoutEscrow: len(r.Escrow) > 0})
+	q := r.ClusterChange
+	q.Hosts = hosts
+	return r.CheckRekey(ctx, q)
+}
+
+// CheckRekey returns what would block the rekey that q requests, in the cluster as it is now.
+func (dr *Drafter) CheckRekey(ctx context.Context, q ClusterChange) (api.RekeyCheck, error) {
+	return dr.Verbs.CheckRekey(ctx, verbs.Rekey{
+		Hosts: q.Hosts, AcceptOutage: q.AcceptOutage, Terms: api.CeremonyTerms{NotLost: q.NotLost},
+		WithoutEscrow: len(q.Escrow) > 0, // a missing escrow is no obstacle if the plan itself creates one
+	})
 }
 
 // checkOutages returns an error if the rekey would make keys temporarily unavailable and the deal is the plan's first
-// step. A plan cannot accept such an outage, so it would stop immediately.
+// step. The plan would stop immediately. If the request accepts outages, check has none.
 // A plan with steps before the deal, or one that follows a theft, only gets a warning: see warnOfObstacles.
 func (r *changer) checkOutages(check api.RekeyCheck) error {
 	beginsRekey := !r.newDKEKDealt && r.openRekeyErr == nil
@@ -176,7 +214,7 @@ func (r *changer) checkOutages(check api.RekeyCheck) error {
 	}
 	return session.NewBlocked(session.GuardObstacle,
 		"nothing was changed; add a node that can hold those keys with --add, "+
-			"or run nodectl dkek rekey --accept-outage --before FILE instead (docs/tasks/rekey.md)",
+			"or run this command again with --accept-outage",
 		errors.New("the rekey is blocked: "+strings.Join(check.Outages, "; ")))
 }
 
@@ -192,10 +230,25 @@ func (r *changer) warnOfObstacles(shares plan.ShareTerms, check api.RekeyCheck) 
 	}
 }
 
-// draftRetire drafts the steps that retire the former DKEK. There are none if no rekey is in progress.
+// repeatsRetirement reports whether the request is to retire the former DKEK a second time, for a holder that missed
+// the retirement. The caller requests that with a reason for which no previous plan has reshared.
+func (r *changer) repeatsRetirement() bool {
+	progress, p := r.status.DKEK.Rekey, r.Previous
+	if progress.Step != api.RekeyDone || progress.FormerKCV == "" || r.Draft.Reason == "" {
+		return false
+	}
+	if p == nil || p.Doc.Reason != r.Draft.Reason {
+		return true
+	}
+	return plan.FindTerms[*plan.Retire](p.Steps) != nil && p.Doc.Epoch == r.status.DKEK.Epoch
+}
+
+// draftRetire drafts the steps that retire the former DKEK. There are none if no DKEK is left to retire.
 func (r *changer) draftRetire(shares plan.ShareTerms) error {
-	if progress := r.status.DKEK.Rekey; progress.Step == api.RekeyRetire {
-		retire := &plan.Retire{RekeyTerms: plan.RekeyTerms{Former: progress.FormerKCV}, ShareTerms: shares}
+	if progress := r.status.DKEK.Rekey; progress.Step == api.RekeyRetire || r.repeatsRetirement() {
+		retire := &plan.Retire{
+			RekeyTerms: plan.RekeyTerms{Former: progress.FormerKCV}, ShareTerms: shares, NoCompare: r.NoCompare,
+		}
 		r.Steps = []plan.Terms{retire, &plan.Backup{}}
 	} else if progress.Step != api.RekeyDone {
 		return session.NewBlocked(session.GuardOrder,

@@ -26,7 +26,9 @@ type Replacement struct {
 	Hosts           api.RekeyHosts // the members that rewrap the keys after a theft
 	Escrow          []api.EscrowPerson
 	EscrowThreshold int
+	AcceptOutage    bool
 	Retire          bool
+	NoCompare       bool
 
 	Reason     string
 	NotLost    []string
@@ -52,6 +54,7 @@ func (q Replacement) toClusterChange() ClusterChange {
 	c := ClusterChange{
 		Rekey: q.Stolen, Hosts: q.Hosts, Escrow: q.Escrow, EscrowThreshold: q.EscrowThreshold, Retire: q.Retire,
 		Reason: q.Reason, NotLost: q.NotLost, Expires: q.Expires, AcceptLoss: q.AcceptLoss && !q.Stolen,
+		AcceptOutage: q.AcceptOutage, NoCompare: q.NoCompare,
 	}
 	if q.With != "" {
 		c.Add = []string{q.With}
@@ -76,6 +79,9 @@ func (dr *Drafter) PlanReplacement(ctx context.Context, q Replacement) (*engine.
 	if !q.Stolen && (q.With == "" || hasTheftOptions) {
 		return nil, session.Invalidf(
 			"a Replacement requires With or Stolen; Hosts, Escrow, EscrowThreshold and Retire require Stolen")
+	}
+	if err := q.toClusterChange().validateWaivers(); err != nil {
+		return nil, err
 	}
 	old, st, findErr := dr.findReplaced(ctx, q)
 	// An unknown name is not an error yet, because the previous plan may have removed the member.

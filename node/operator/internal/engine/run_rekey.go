@@ -9,7 +9,8 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/caller/escrowfile"
+	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/localfile"
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
@@ -46,9 +47,12 @@ func (r *Run) newestBackup(s plan.RekeyTerms) string {
 	return newest
 }
 
-// rekeyFor returns the rekey procedure for a step, with no safety check waived, and the cluster's status.
+// rekeyFor returns the options of the rekey to which a step belongs, and the cluster's status.
 func (r *Run) rekeyFor(ctx context.Context, step *plan.Step, s plan.RekeyTerms) (verbs.Rekey, api.Status, error) {
 	rekey := verbs.Rekey{Before: filepath.Join(r.options.Folder, s.BackupName()), Terms: r.termsFor(step)}
+	if deal, ok := step.Terms.(*plan.Deal); ok {
+		rekey.AcceptOutage = deal.AcceptOutage
+	}
 	for _, other := range step.Plan.Steps {
 		if rewrap, ok := other.Terms.(*plan.Rewrap); ok {
 			// One member, the writer, rewraps the keys, and the checker verifies the result.
@@ -76,6 +80,15 @@ func (s *dealRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.
 	} else if err := r.Gate.AwaitMajorityStatus(ctx, s.checkRefills); err != nil {
 		return none, err
 	}
+	// The refill would stop without the key, and no key could be created in the meantime.
+	if escrow := plan.FindTerms[*plan.Escrow](step.Plan.Steps); escrow != nil && r.options.EscrowKeys == nil {
+		isAuthor := func(p api.EscrowPerson) bool { return p.Name == r.plan.Author }
+		if erasesSoleDevice(step.Plan) && slices.ContainsFunc(escrow.People, isAuthor) {
+			return none, session.NewBlocked(session.GuardEscrow, "run the same command again with --identity KEYFILE",
+				errors.New("the rekey was not started, because your escrow key was not found: "+
+					"it must verify the new escrow file before the only device is erased"))
+		}
+	}
 	return r.verbsFor(step).DealDKEK(ctx, rekey, st, step.Plan.EscrowsNewDKEK())
 }
 
@@ -96,7 +109,7 @@ func (s *dealRunner) checkRefills(st api.Status) error {
 		return nil
 	}
 	return session.NewBlocked(session.GuardDevices,
-		"fix the devices and run the same command again, or run nodectl dkek rekey to start anyway",
+		"fix or replace the devices (docs/repair/repair-device.md), and run the same command again",
 		errors.New("the rekey was not started, because it would stop half way: "+
 			strings.Join(blockers, "; ")))
 }
@@ -128,12 +141,40 @@ func (s *refillRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Cer
 	if err := r.Gate.CheckPreconditions(ctx, step, nil); err != nil {
 		return api.Ceremony{}, err
 	}
-	c, err := (&provisionRunner{&s.Provision}).do(ctx, r, step)
-	if errors.Is(err, &api.Error{Code: api.CodeWrongState}) {
-		// The error may suggest dkek rekey, as for an outage. That command does not complete the plan.
-		err = hints.Wrap(session.Hint(err)+", then run this command again", err)
+	if erasesSoleDevice(step.Plan) {
+		if err := r.verifyAuthorsEscrowFile(ctx); err != nil {
+			return api.Ceremony{}, err
+		}
 	}
-	return c, err
+	return r.verbsFor(step).ReplaceDevice(ctx, api.ReplaceRequest{
+		Node: s.Node, NewDKEK: true, AcceptOutage: s.AcceptOutage, CeremonyTerms: r.termsFor(step),
+	})
+}
+
+// erasesSoleDevice reports whether p reprovisions a card or token in a cluster of one member.
+func erasesSoleDevice(p *plan.Plan) bool {
+	refill := plan.FindTerms[*plan.Refill](p.Steps)
+	if refill == nil || !p.HasSoleMember() {
+		return false
+	}
+	m, _ := p.Member(refill.Node) // plan.Parse has validated the ID
+	return !devicekind.Named(m.DeviceKind).Software
+}
+
+// verifyAuthorsEscrowFile returns an error if the author is in the escrow of the new DKEK, but cannot decrypt their
+// file. The escrow step does not ensure that: it accepts a missing escrow key, and may belong to an earlier plan.
+func (r *Run) verifyAuthorsEscrowFile(ctx context.Context) error {
+	d, err := r.Client.DKEKStatus(ctx)
+	if err != nil || d.Escrow == nil || !slices.Contains(d.Escrow.People, r.plan.Author) {
+		return err
+	}
+	if err := escrowfile.VerifyOwnFile(ctx, cmp.Or(r.options.Folder, "."), d, r.options.EscrowKeys); err != nil {
+		return session.NewBlocked(session.GuardEscrow,
+			"run the same command again with --dir DIR --identity KEYFILE, where DIR has your new escrow file. "+
+				"If the file or its key is lost, make another escrow first (docs/tasks/escrow.md)",
+			fmt.Errorf("the device was not erased, because your new escrow file could not be verified: %w", err))
+	}
+	return nil
 }
 
 // dropRunner waits until the copies of keys that are wrapped under the former DKEK are deleted.
@@ -155,30 +196,24 @@ func (s *dropRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.
 // retireRunner erases the shares of the former DKEK and reshares the current one.
 type retireRunner struct{ *plan.Retire }
 
-func (s *retireRunner) done(ctx context.Context, v *memberView, _ *plan.Step) (bool, error) {
-	return v.isRekeyStageDone(ctx, s.RekeyTerms, api.RekeyRetire)
+// done also requires a new sharing, because the step may repeat a retirement that a holder has missed.
+func (s *retireRunner) done(ctx context.Context, v *memberView, step *plan.Step) (bool, error) {
+	st, err := v.status(ctx)
+	return wire.IsRekeyStepDone(st, s.Former, api.RekeyRetire) && st.DKEK.Epoch > step.Plan.Doc.Epoch, err
 }
 
 func (s *retireRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.Ceremony, _ error) {
-	before := r.newestBackup(s.RekeyTerms)
-	if localfile.IsAbsent(before) {
-		return none, session.NewBlocked(session.GuardBackup,
-			"copy the backup from before the rekey to that path; if it is lost, see docs/tasks/rekey.md#if-a-rekey-stops",
-			fmt.Errorf("cannot retire the former DKEK: the backup %s does not exist", before))
+	retire := verbs.Retire{
+		After: r.backupPath(step), WithoutComparison: s.NoCompare, Again: true,
+		Holders: s.Holders, Threshold: s.Threshold, Terms: r.termsFor(step),
 	}
-	state, err := r.verbsFor(step).RetireDKEK(ctx, verbs.Retire{
-		Before: before, After: r.backupPath(step), Holders: s.Holders, Threshold: s.Threshold,
-		Terms: r.termsFor(step),
-	})
-	if err != nil || state.Done {
-		return none, err
+	if !s.NoCompare {
+		retire.Before = r.newestBackup(s.RekeyTerms)
+		if localfile.IsAbsent(retire.Before) {
+			return none, session.NewBlocked(session.GuardBackup,
+				"copy the backup from before the rekey to that path; if it is lost, pass --no-compare",
+				fmt.Errorf("cannot retire the former DKEK: the backup %s does not exist", retire.Before))
+		}
 	}
-	c := state.Ceremonies[0]
-	// The plan's approvers will never sign a ceremony that was opened outside the plan.
-	if c.State == api.CeremonyOpen && step.Plan.StepForListed(c) != step {
-		return none, session.NewBlocked(session.GuardOrder,
-			"run nodectl ceremony deny "+c.ID+", then run this command again",
-			errors.New("another ceremony that retires the former DKEK is open"))
-	}
-	return c, nil
+	return r.verbsFor(step).RetireDKEK(ctx, retire)
 }

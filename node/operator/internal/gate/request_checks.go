@@ -77,7 +77,8 @@ var requestFieldChecks = map[string]fieldCheck{
 	"Rewrap":    checkedByStep,
 	"KeyPolicy": checkedByStep,
 
-	// These two waive safeguards. Only an escrow step permits the first, and no step permits the second.
+	// These two waive safeguards. Only an escrow step permits the first, and only a step that accepts an outage
+	// permits the second.
 	"AllowCollection": checkedByStep,
 	"AcceptOutage":    checkedByStep,
 }

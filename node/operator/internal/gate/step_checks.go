@@ -147,11 +147,11 @@ func checkReshareStep(
 }
 
 // checkRewrapStep checks the ceremony of a rekey that wraps every key under the new DKEK. It must
-// run at the two planned members, one of which writes the wrapped keys while the other checks them,
+// run at the planned members, one of which writes the wrapped keys while any other checks them,
 // and it must name the planned former DKEK.
 func checkRewrapStep(terms *plan.Rewrap, step *plan.Step, req *fsm.CeremonyRequest) error {
 	// StayingMembers cannot fail here: plan.Parse makes the same call, and rejects the plan if it fails.
-	hosts, _ := step.Plan.StayingMembers(terms.Writer, terms.Checker)
+	hosts, _ := step.Plan.StayingMembers(terms.HostIDs()...)
 	return cmp.Or(verify.Rewrap(req, plan.MemberEndpoints(hosts)),
 		verify.Equal("former DKEK", req.Rewrap.Former.KCV.String(), terms.Former))
 }

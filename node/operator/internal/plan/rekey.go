@@ -2,6 +2,7 @@ package plan
 
 import (
 	"cmp"
+	"errors"
 	"slices"
 
 	"github.com/keycustodian/keycustodian/fsm"
@@ -40,10 +41,18 @@ func (p *Plan) EscrowsNewDKEK() bool {
 	})
 }
 
+// HasSoleMember reports whether the cluster has only one member after the plan.
+func (p *Plan) HasSoleMember() bool {
+	leaves := func(m plandoc.Member) bool { return m.Leaves }
+	return len(slices.DeleteFunc(slices.Clone(p.Doc.Members), leaves)) == 1
+}
+
 // Deal is the step that generates a new DKEK and deals its shares.
 type Deal struct {
 	RekeyTerms
 	ShareTerms
+	// AcceptOutage starts the rekey even if a [Refill] will have to erase the only device that serves a key.
+	AcceptOutage bool `json:"accept_outage,omitempty"`
 }
 
 func (s *Deal) Describe(step *Step) (Facts, error) {
@@ -52,6 +61,10 @@ func (s *Deal) Describe(step *Step) (Facts, error) {
 	facts.Irreversible = "the DKEK " + s.Former + " is replaced"
 	facts.Pauses = "no key can be created, rotated or imported until devices have the new DKEK"
 	facts.NewDKEK = true
+	if s.AcceptOutage {
+		facts.Details = append(facts.Details, "the rekey starts even if it will make keys temporarily unavailable")
+		facts.RequestFields = append(facts.RequestFields, "AcceptOutage")
+	}
 	facts.AnsweredPrompts = []session.Topic{session.TopicRekey, session.TopicFewerHolders}
 	kcvErr := verify.Equal("DKEK", s.Former, step.Plan.Doc.KCV) // the step must replace the cluster's DKEK
 	return facts, cmp.Or(holdersErr, s.validate(), kcvErr)
@@ -61,18 +74,31 @@ func (s *Deal) Describe(step *Step) (Facts, error) {
 type Rewrap struct {
 	RekeyTerms
 	Writer  string `json:"writer"`  // the ID of the member that rewraps the keys
-	Checker string `json:"checker"` // the ID of the member that verifies the result
+	Checker string `json:"checker"` // the ID of the member that verifies the result; empty with a sole member
+}
+
+// HostIDs returns the ID of the writer, followed by that of the checker if there is one.
+func (s *Rewrap) HostIDs() []string {
+	if s.Checker == "" {
+		return []string{s.Writer}
+	}
+	return []string{s.Writer, s.Checker}
 }
 
 func (s *Rewrap) Describe(step *Step) (Facts, error) {
-	hosts, err := step.Plan.StayingMembers(s.Writer, s.Checker)
+	hosts, err := step.Plan.StayingMembers(s.HostIDs()...)
 	if err != nil {
 		return Facts{}, err
 	}
-	names := api.RekeyHosts{Writer: hosts[0].Name, Checker: hosts[1].Name}
+	names := api.RekeyHosts{Writer: hosts[0].Name}
+	if s.Checker != "" {
+		names.Checker = hosts[1].Name
+	} else if !step.Plan.HasSoleMember() {
+		return Facts{}, errors.New("a second member must check the rewrapped keys")
+	}
 	return Facts{
 		Text:     "wrap every key under the new DKEK, at " + describe.RekeyHosts(names),
-		SeesDKEK: []string{names.Writer, names.Checker}, Warnings: []string{review.DescribeRewrapExposure(names)},
+		SeesDKEK: exposedHosts(hosts), Warnings: []string{review.DescribeRewrapExposure(names)},
 		Ceremony: fsm.CeremonyRewrap, RequestFields: []string{"Rewrap"},
 	}, s.validate()
 }
@@ -81,6 +107,8 @@ func (s *Rewrap) Describe(step *Step) (Facts, error) {
 type Refill struct {
 	RekeyTerms
 	Provision
+	// AcceptOutage erases the device even if no other device serves its keys in the meantime.
+	AcceptOutage bool `json:"accept_outage,omitempty"`
 }
 
 func (s *Refill) Describe(step *Step) (Facts, error) {
@@ -90,6 +118,11 @@ func (s *Refill) Describe(step *Step) (Facts, error) {
 	if !devicekind.Named(m.DeviceKind).Software {
 		facts.Text = "erase the device of " + m.Name + ", and load the new DKEK and the keys"
 		facts.Pauses = "one card or token at a time is out of service while it is erased and reprovisioned"
+	}
+	if s.AcceptOutage {
+		facts.Warnings = []string{"the plan accepts an outage: a key that only one card or token can serve " +
+			"is unavailable while that device is erased and reloaded"}
+		facts.RequestFields = append(facts.RequestFields, "AcceptOutage")
 	}
 	return facts, cmp.Or(memberErr, s.validate())
 }
@@ -111,12 +144,19 @@ func (s *Drop) Describe(step *Step) (Facts, error) {
 type Retire struct {
 	RekeyTerms
 	ShareTerms
+	// NoCompare omits the comparison with the backup from before the rekey.
+	NoCompare bool `json:"no_compare,omitempty"`
 }
 
 func (s *Retire) Describe(step *Step) (Facts, error) {
 	facts, holdersErr := s.ShareTerms.facts(step,
 		"erase the shares of the former DKEK "+s.Former+", and replace those of the current one")
-	facts.Details = []string{"the author first checks that a new backup has every key version of " + s.BackupName()}
+	if s.NoCompare {
+		facts.Warnings = append(facts.Warnings,
+			"the keys are not compared with a backup from before the rekey, so a missing key goes undetected")
+	} else {
+		facts.Details = []string{"the author first checks that a new backup has every key version of " + s.BackupName()}
+	}
 	facts.Irreversible = "backups from before the DKEK was replaced can no longer be restored into this cluster, " +
 		"including those of a program that embeds the nodes; key versions destroyed since then are lost"
 	facts.RequestFields = append(facts.RequestFields, "Retire")

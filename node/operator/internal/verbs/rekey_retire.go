@@ -45,8 +45,12 @@ func (p Retire) start(v *Verbs) execution { return retirer{Retire: p, Verbs: v} 
 
 // RetireDKEK is like [Verbs.Step], for a retirement that the person reviewed in advance. It also prompts about key
 // versions that were destroyed since the backup p.Before, because the review could not list them.
-func (v *Verbs) RetireDKEK(ctx context.Context, p Retire) (State, error) {
-	return retirer{Retire: p, Verbs: v, confirmDestroyed: true}.step(ctx)
+func (v *Verbs) RetireDKEK(ctx context.Context, p Retire) (api.Ceremony, error) {
+	state, err := retirer{Retire: p, Verbs: v, confirmDestroyed: true}.step(ctx)
+	if err != nil || state.Done {
+		return api.Ceremony{}, err
+	}
+	return state.Ceremonies[0], nil
 }
 
 // step checks the backups, prompts for confirmation, and opens the reshare that retires the former DKEK.
@@ -80,6 +84,10 @@ func (r retirer) step(ctx context.Context) (none State, err error) {
 	case rekey.Step != api.RekeyRetire && rekey.Step != api.RekeyDone:
 		return none, session.NewBlocked(session.GuardOrder, "run nodectl dkek rekey to resume the rekey",
 			fmt.Errorf("the former DKEK is still needed: the rekey is at step %d, %s", rekey.Number, rekey.Step))
+	case len(rekey.Ceremonies) > 0 && r.confirmDestroyed:
+		if err := r.checkOwnCeremony(ctx, rekey.Ceremonies[0]); err != nil {
+			return none, err
+		}
 	case len(rekey.Ceremonies) > 0 && !r.Again: // already open: continue only to add the caller's approval
 		c, err := r.Client.CeremonyShow(r.WithTrace(ctx), api.CeremonyQuery{ID: rekey.Ceremonies[0]})
 		if err != nil || !r.needsOwnApproval(ctx, c) {
@@ -106,6 +114,17 @@ func (r retirer) step(ctx context.Context) (none State, err error) {
 		Retire: status.Rekey.FormerKCV, Holders: r.Holders, Threshold: r.Threshold, CeremonyTerms: r.Terms,
 	})
 	return State{Step: api.RekeyRetire, Ceremonies: []api.Ceremony{c}}, err
+}
+
+// checkOwnCeremony returns an error unless the open retirement with this ID is an earlier attempt at the same step. The
+// plan's approvers would never sign any other.
+func (r retirer) checkOwnCeremony(ctx context.Context, id string) error {
+	c, err := r.Client.CeremonyShow(r.WithTrace(ctx), api.CeremonyQuery{ID: id})
+	if err != nil || r.Approver.MayReuseCeremony(c.Reason) {
+		return err
+	}
+	return session.NewBlocked(session.GuardOrder, "run nodectl ceremony deny "+c.ID+", then run this command again",
+		errors.New("another ceremony that retires the former DKEK is open"))
 }
 
 func (r retirer) wait(ctx context.Context, state *State) (err error) {

@@ -52,19 +52,13 @@ func (r *rekeyer) preflight(ctx context.Context, status api.Status) (api.RekeyCh
 	return found, err
 }
 
-// obstacleHint explains how to proceed after a failed preflight check. A plan cannot accept an outage, so its hint has
-// a separate command, with the plan's hosts and the backup path that the retirement of the former DKEK will require.
+// obstacleHint explains how to proceed after a failed preflight check.
 func (r *rekeyer) obstacleHint(found api.RekeyCheck) string {
 	const hint = "resolve the problems above, then run this command again"
-	switch {
-	case len(found.Outages) == 0:
+	if len(found.Outages) == 0 {
 		return hint
-	case !r.addsBackups: // not a step of a plan
-		return hint + "; to accept the outage, add --accept-outage"
 	}
-	return fmt.Sprintf("%s. To accept the outage, run %s --before %s --writer %s --checker %s and, "+
-		"when that finishes or stops for an escrow, run this command again", hint, safety.AcceptOutageCommand,
-		words.ShellQuote(r.Before), words.ShellQuote(r.Hosts.Writer), words.ShellQuote(r.Hosts.Checker))
+	return hint + "; to accept the outage, add --accept-outage"
 }
 
 // deal prompts for confirmation, writes the backup, and opens the reshare that generates a new DKEK for the current
