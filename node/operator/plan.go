@@ -221,8 +221,8 @@ func (op *Operator) FollowPlan(ctx context.Context, p *Plan, options PlanOptions
 }
 
 // CancelPlan cancels a plan for the caller, denies its ceremonies that are still waiting for approvals, and notifies
-// the other approvers. Their programs stop if the caller is an operator. Finished steps are not undone, and approved
-// ceremonies continue.
+// the other approvers. If the caller is an operator, their programs stop and the plan's join tokens are revoked.
+// Finished steps are not undone, and approved ceremonies continue.
 func (op *Operator) CancelPlan(ctx context.Context, p *Plan, reason string) error {
 	inner := p.internal()
 	defer p.update(inner)

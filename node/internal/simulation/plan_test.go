@@ -153,7 +153,10 @@ func (s *session) runToEnd() error {
 		}
 		plansEnd.require(s.disturbed && try < 4, "%v (%s)", err, operator.Hint(err))
 		s.awaitRest()
-		if strings.Contains(operator.Hint(err), "ceremony deny") {
+		// A hint names a plan by the first 16 digits of its ID, and a ceremony by all 32.
+		toDeny := otherCeremony.FindAllStringSubmatch(err.Error()+operator.Hint(err), -1)
+		isPlan := func(match []string) bool { return len(match[1]) == 16 }
+		if slices.ContainsFunc(toDeny, isPlan) {
 			s.cancel(s.author)
 		}
 		if strings.Contains(operator.Hint(err), "cluster refresh") {
@@ -161,8 +164,8 @@ func (s *session) runToEnd() error {
 				s.alone(p, refreshMembers)
 			}
 		}
-		if id := otherCeremony.FindStringSubmatch(err.Error() + operator.Hint(err)); id != nil {
-			s.deny(id[1])
+		if ceremonies := slices.DeleteFunc(toDeny, isPlan); len(ceremonies) > 0 {
+			s.deny(ceremonies[0][1])
 		}
 	}
 }

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 
 	"github.com/keycustodian/keycustodian/fsm"
@@ -25,7 +26,8 @@ import (
 var ErrPlanCancelled = errors.New("the plan was cancelled")
 
 // CancelPlan records the caller's cancellation of a plan, posts it to the members, and denies the plan's ceremonies
-// that can still be denied. If the caller is an operator, the programs of the other approvers stop as well.
+// that can still be denied. If the caller is an operator, the programs of the other approvers stop as well, and the
+// plan's join tokens are revoked.
 func (e *Engine) CancelPlan(ctx context.Context, p *ReviewedPlan, reason string) error {
 	decision := api.PlanProgress{State: api.PlanCancelled, Detail: api.OneLine(reason)}
 	if err := e.recordDecision(ctx, p, journal.RecordCancel, decision); err != nil {
@@ -50,7 +52,43 @@ func (e *Engine) CancelPlan(ctx context.Context, p *ReviewedPlan, reason string)
 			err = errors.Join(err, denyErr)
 		}
 	}
-	return err
+	// Tokens come last, because a permit that had not been denied yet could create another one.
+	revokeErr := e.revokeJoinTokens(ctx, p, own)
+	return errors.Join(err, revokeErr)
+}
+
+// revokeJoinTokens revokes the unused tokens that the author of a cancelled plan has created for its new members. A
+// prepared node that has received one could otherwise still join. It does nothing unless own is the fingerprint of an
+// operator, because an approver client cancels only its own participation.
+func (e *Engine) revokeJoinTokens(ctx context.Context, p *ReviewedPlan, own string) error {
+	var names []string
+	for _, step := range p.Steps {
+		if join, ok := step.Terms.(*plan.Join); ok {
+			names = append(names, join.TokenRequest(step).Name)
+		}
+	}
+	isCaller := func(o api.OperatorKey) bool { return fsm.FingerprintOf(o.Public).String() == own }
+	if names == nil || !slices.ContainsFunc(e.Trust.File.Operators.Operators, isCaller) {
+		return nil
+	}
+	const hint = "run the same command again: until its join token is revoked or expires, a new node can still join"
+	list, err := e.Client.TokenList(e.WithTrace(ctx))
+	if err != nil {
+		return hints.Wrap(hint, err)
+	}
+	for _, token := range list.Tokens {
+		isByAuthor := token.Made == nil || token.Made.By.Fingerprint == p.Doc.Author // nil if it is not recorded
+		if !isByAuthor || !slices.Contains(names, token.Name) {
+			continue
+		}
+		_, err := e.Client.TokenRemove(e.WithTrace(ctx), api.TokenRemoveRequest{Fingerprint: token.Fingerprint})
+		if err == nil {
+			e.Infof("revoked the join token of %s", token.Name)
+		} else if !errors.Is(err, &api.Error{Code: api.CodeNotFound}) { // not found: it was used or revoked meanwhile
+			return hints.Wrap(hint, err)
+		}
+	}
+	return nil
 }
 
 // denyStep denies a ceremony of a cancelled plan, unless the nodes are already carrying it out.

@@ -2,6 +2,7 @@ package engine
 
 import (
 	"context"
+	"fmt"
 	"path/filepath"
 	"slices"
 
@@ -51,7 +52,8 @@ func (s *exportRunner) participate(ctx context.Context, r *Run, step *plan.Step)
 	}
 	file, err := r.verbsFor(step).FetchKey(ctx, c)
 	if err != nil {
-		return hints.Wrap("run the same command again; if that fails too, run nodectl ceremony deny and retry", err)
+		const hint = "run the same command again; if that fails too, run nodectl ceremony deny %.16s and retry"
+		return hints.Wrap(fmt.Sprintf(hint, r.plan.ID), err)
 	}
 	return atomicfile.Write(path, file, 0o600)
 }
