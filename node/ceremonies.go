@@ -28,7 +28,8 @@ type CeremonyOptions struct {
 	// Expires is how long the ceremony may take. The default is one hour, and the maximum is 24 hours.
 	Expires time.Duration
 	// Holders are the nodes that will hold shares after a create, a reshare, or the successor of a provision.
-	// The default is all members, except Replaces in the case of a successor.
+	// The default is all members, except Replaces in the case of a successor. There is no default if the
+	// current shares were dealt without a node that was a member at that time.
 	Holders []dkek.NodeID
 	// Threshold is the number of holders needed to reconstruct the DKEK. The default is the lowest number that
 	// the policy allows, a majority. If the current threshold was raised above that minimum, it is retained.

@@ -47,8 +47,9 @@ func TestAReplacementResumesAfterTheDeviceIsFilled(t *testing.T) {
 				case "removed":
 					refused(operator.New(c.OperatorConfig(1)), spare.Name, old.Name, "node that holds a DKEK share")
 					refused(op, other.Name, old.Name, "node that holds a DKEK share")
-					refused(op, spare.Name, other.Name, "wipe")
+					refused(op, spare.Name, other.Name, "dealt without "+old.Name) // it would get a share again
 					must(t, replaceNode(ctx, op, old.Name, spare.Name, spare.Fingerprint().String()))
+					refused(op, spare.Name, other.Name, "wipe")
 				case "blank again":
 					spare.Close()
 					spare.NewDevice()
@@ -56,7 +57,7 @@ func TestAReplacementResumesAfterTheDeviceIsFilled(t *testing.T) {
 					time.Sleep(10 * time.Second)
 					refused(op, spare.Name, old.Name, "node that holds a DKEK share")
 				case "holder again":
-					holders := []string{old.Name, other.Name, spare.Name}
+					holders := []string{c.Members[0].Name, old.Name, other.Name, spare.Name}
 					reshare, err := op.Reshare(ctx, api.ReshareRequest{Holders: holders})
 					must(t, err)
 					_, err = op.Wait(ctx, reshare)

@@ -3,12 +3,14 @@ package ceremony
 import (
 	"fmt"
 	"slices"
+	"strings"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/internal/text/marker"
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/text"
 )
@@ -45,11 +47,42 @@ func resolveHoldersAndThreshold(view *fsm.View, options Options) ([]dkek.Holder,
 		}
 	}
 
-	if options.Threshold != 0 {
+	if omitted := omittedMembers(view, holders, options.Node); len(options.Holders) == 0 && len(omitted) > 0 {
+		return nil, 0, &api.Error{
+			Code: api.CodeBadRequest,
+			Message: "the holders cannot default to all members, because the current DKEK shares were dealt without " +
+				strings.Join(omitted, ", "),
+			Hint: "specify the holders, or use nodectl cluster change, which keeps the current ones; " +
+				"if that member was replaced, run nodectl cluster remove " + omitted[0],
+		}
+	}
+
+	if options.Threshold != 0 { // requested, so it may be lower than the current one
 		return holders, options.Threshold, nil
 	}
 	threshold, err := defaultThreshold(view, len(holders))
 	return holders, threshold, err
+}
+
+// omittedMembers returns the names of those candidates that were already members when the current sharing was
+// requested, and received no share. That was the operators' choice, which no default may undo. target, the node that a
+// provision names, is exempt.
+func omittedMembers(view *fsm.View, candidates []dkek.Holder, target dkek.NodeID) (names []string) {
+	current, hasDKEK := view.ProvenSharing()
+	if !hasDKEK {
+		return nil
+	}
+	requested := current.Proven // a log index, and the best estimate if the ceremony has been pruned
+	if row, ok := view.Ceremony(current.Ceremony); ok {
+		requested = row.Opened
+	}
+	for _, h := range candidates {
+		member, _ := view.Member(h.Node)
+		if member.Added < requested && current.Plan.HolderIndex(h.Node) < 0 && h.Node != target {
+			names = append(names, member.Name)
+		}
+	}
+	return names
 }
 
 // defaultThreshold returns the threshold of a new sharing with n holders. It fails if a raised threshold would leave
@@ -58,12 +91,12 @@ func defaultThreshold(view *fsm.View, n int) (int, error) {
 	cluster, _ := view.Cluster()
 	least := cluster.Policy.LeastThreshold(n)
 	current, hasDKEK := view.ProvenSharing()
-	if !hasDKEK || least == n { // the policy then allows no other threshold
+	if !hasDKEK {
 		return least, nil
 	}
 	holders := len(current.Plan.Holders)
 	threshold := safety.DefaultThreshold(cluster.Policy, current.Plan.Threshold, holders, n)
-	if n < holders && threshold >= n {
+	if threshold > least && n < holders && threshold >= n {
 		return 0, local.BadRequest("the threshold is %d DKEK shares, but only %d holders would remain, with none to "+
 			"spare: specify a threshold from %d to %d", threshold, n, least, n)
 	}

@@ -42,8 +42,9 @@ type Options struct {
 	Reason  string        // the requester's explanation for the approvers
 	Expires time.Duration // the ceremony's lifetime; 0 means defaultCeremonyTTL
 
-	// Holders lists the holders of the new sharing, by default all members except Replaces. In an
-	// export of the DKEK, it lists the holders that write the files.
+	// Holders lists the holders of the new sharing, by default all members except Replaces. It is
+	// required if the current sharing omits a member: see omittedMembers. In an export of the DKEK, it
+	// lists the holders that write the files.
 	Holders []dkek.NodeID
 	// Threshold is the number of new shares that are needed to obtain the DKEK. For a sharing among
 	// nodes, 0 means the lowest number that the policy allows, or the current one if that was raised.

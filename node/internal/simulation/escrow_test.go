@@ -217,7 +217,7 @@ func (w *world) reshareFrom(from *dkekCopy) {
 	w.addScratchDevices()
 	m := pick(w, w.members)
 	w.say("  new shares are dealt from %v", from)
-	request := api.ReshareRequest{At: []api.ImportPart{{Node: m.Name, Files: from.files}}}
+	request := api.ReshareRequest{Holders: w.holdersIfRequired(), At: []api.ImportPart{{Node: m.Name, Files: from.files}}}
 	w.enterCopy(from, m, fsm.CeremonyReshare, openApproved(w, (*operator.Operator).Reshare, request))
 }
 

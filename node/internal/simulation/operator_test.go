@@ -226,6 +226,10 @@ func (w *world) reviewAndApprove(c caller, request [16]byte, id string) (done, m
 // open is ask for a request that opens a ceremony. Half of the time it goes through package operator, which also
 // signs. If that is refused, ask repeats the request and judges the answer.
 func (w *world) open(c caller, route string, request any, opened *api.Ceremony, expected ...api.Code) *api.Error {
+	if q, ok := request.(api.ReshareRequest); ok && q.Holders == nil {
+		q.Holders = w.holdersIfRequired()
+		request = q
+	}
 	// An operator who must approve their own removal signs first. As the last one, they could not ask for the outcome.
 	govern, _ := request.(api.GovernRequest)
 	ownRemoval := govern.Remove != nil && len(w.cluster.Operators) == neededOperators

@@ -8,6 +8,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
@@ -32,7 +33,35 @@ func TestAReshareKeepsARaisedThreshold(t *testing.T) {
 		if _, err := c.Leader().OpenReshare(t.Context(), node.CeremonyOptions{Holders: three}); !errors.Is(err, fsm.BadRequest) {
 			t.Errorf("a reshare to fewer holders than the raised threshold: %v", err)
 		}
+		if _, err := c.Leader().OpenReshare(t.Context(), node.CeremonyOptions{Holders: three[:1]}); !errors.Is(err, fsm.BadRequest) {
+			t.Errorf("a reshare to one holder, who would have the whole DKEK: %v", err)
+		}
 		wantThreshold(node.CeremonyOptions{Threshold: 3}, 3)
 		wantThreshold(node.CeremonyOptions{Holders: three}, 2) // a majority follows the holders
+	})
+}
+
+func TestAReshareDoesNotWidenTheHoldersUnasked(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.Start(t, 3)
+		c.Add()
+		clustertest.Reshare(t, c, node.CeremonyOptions{})
+		if holders := clustertest.AwaitProven(t, c, 2).Plan.Holders; len(holders) != 4 {
+			t.Fatalf("a new member gets no share by default: %v", holders)
+		}
+
+		var all []dkek.NodeID
+		for _, m := range c.Members {
+			all = append(all, m.ID())
+		}
+		clustertest.Reshare(t, c, node.CeremonyOptions{Holders: all[:3]})
+		clustertest.AwaitProven(t, c, 3)
+		_, err := c.Leader().OpenReshare(t.Context(), node.CeremonyOptions{})
+		if !errors.Is(err, &api.Error{Code: api.CodeBadRequest}) {
+			t.Fatalf("a reshare without holders: %v", err)
+		}
+		clustertest.Reshare(t, c, node.CeremonyOptions{Holders: all})
+		clustertest.AwaitProven(t, c, 4)
 	})
 }
