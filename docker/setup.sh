@@ -16,7 +16,7 @@ prepare() {
 
 # enter PERSON NODE enters an escrow file. The node refuses it until the plan has come that far.
 enter() {
-	until nodectl --addr "unix:/nodes/$2/socket" dkek import --escrow . --identity "$1.key" --with alice,bob >"$1.log" 2>&1; do
+	until nodectl --addr "unix:/nodes/$2/socket" dkek enter . --identity "$1.key" --with alice,bob >"$1.log" 2>&1; do
 		sleep 1
 	done
 }

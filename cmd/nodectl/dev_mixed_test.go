@@ -63,7 +63,7 @@ func TestMixedDevices(t *testing.T) {
 	if out, code := d.Nodectl("device", "info", "--config", d.Path("node-2/config.yaml")); code != 1 || !strings.Contains(out, "in use by another process") {
 		t.Errorf("the token of a running node: exit %d: %s", code, out)
 	}
-	d.Must("dkek", "reshare", "--reason", "as a schedule has it")
+	d.Must("cluster", "change", "--reshare", "--yes", "--dir", t.TempDir(), "--reason", "as a schedule has it")
 	d.Must("device", "wipe", "--node", "node-2", "--yes")
 	d.Must("device", "replace", "--node", "node-2", "--reason", "its token was wiped", "--wait")
 	d.Eventually("the token has every key again", holdsAll)

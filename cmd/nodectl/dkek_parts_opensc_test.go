@@ -59,7 +59,7 @@ func TestImportByCustodiansOfOpenSC(t *testing.T) {
 	if err != nil {
 		t.Fatalf("sc-hsm-tool: %v\n%s", err, shown)
 	}
-	args := []string{"dkek", "import", file, "--password-parts", "2"}
+	args := []string{"dkek", "enter", file, "--password-parts", "2"}
 	for _, custodian := range []int{3, 1} {
 		_, part, found := strings.Cut(string(shown), fmt.Sprintf("Share %d of 3\n", custodian))
 		part, _, ended := strings.Cut(part, "Please note")
@@ -75,7 +75,7 @@ func TestImportByCustodiansOfOpenSC(t *testing.T) {
 
 	share := secret.Take(chip.random[len(chip.random)-dkek.Size:]) // what sc-hsm-tool asked for last
 	kcv := dkek.KCVOf(share).String()
-	p.Nodectl(nil, "dkek", "import", "--at", "node-1", "--kcv", kcv, "--reason", "existing cards")
+	p.Route(nil, "import", "--at", "node-1", "--kcv", kcv, "--reason", "existing cards")
 	code, out, said := p.Try(p.Nodes[0], args...)
 	if code != 0 || out != "KCV  "+kcv+"\n" {
 		t.Errorf("exit %d\n%s%s", code, out, said)

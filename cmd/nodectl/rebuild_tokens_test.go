@@ -78,7 +78,7 @@ func TestASoftwareClusterMovesToTokens(t *testing.T) {
 	}
 }
 
-var bothEscrowFiles = strings.Fields("--escrow alice.escrow --identity alice.key --escrow bob.escrow --identity bob.key --with alice,bob")
+var bothEscrowFiles = strings.Fields("alice.escrow --identity alice.key bob.escrow --identity bob.key --with alice,bob")
 
 // move is an operator's folder, and the nodes of all her clusters.
 type move struct{ *proctest.Cluster }

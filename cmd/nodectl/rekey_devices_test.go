@@ -80,7 +80,7 @@ func TestAStolenNodeAmongMixedDevices(t *testing.T) {
 	d := startWithABlankCard(t, "4")
 	d.Eventually("the card is reported", func() bool { return strings.Contains(d.Must("device", "list"), "smartcard-hsm") })
 	d.Must("key", "create", "old", "--type", "ecdsa-p256")
-	d.Must(strings.Fields("dkek reshare --holder node-1 --holder node-2 --holder node-4 --reason spare --wait")...)
+	d.Must(strings.Fields("cluster change --holder node-1 --holder node-2 --holder node-4 --reason spare --yes --dir " + t.TempDir())...)
 	replace := func(flags string) []string {
 		return strings.Fields("node replace node-4 --stolen --yes --dir " + d.Path("") + " " + flags)
 	}

@@ -168,7 +168,7 @@ func newInputMachine(t *testing.T) *inputMachine {
 	}
 	for _, line := range []string{
 		"person new alice --no-passphrase", "route SOCKET init --operator alice.person",
-		"dkek import --at node-1 --kcv 630DCD2966C43366",
+		"route import --at node-1 --kcv 630DCD2966C43366",
 		"device init --device card:ready --pin-source file:pin --so-pin-source file:so-pin",
 	} {
 		if code, said := m.run(t, line, ""); code != 0 {

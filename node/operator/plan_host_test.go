@@ -220,7 +220,7 @@ func TestAHostedClusterIsRebuilt(t *testing.T) {
 			}
 			return op.FollowPlan(ctx, p, operator.PlanOptions{Folder: f.folder, EscrowKeys: f.keys})
 		})
-		if !strings.Contains(printed.String(), "--addr unix:SOCKET dkek import") {
+		if !strings.Contains(printed.String(), "--addr unix:SOCKET dkek enter") {
 			t.Errorf("no command for an embedded node in:\n%s", &printed)
 		}
 		if now := s.service(); now != s.former {

@@ -142,7 +142,7 @@ func TestARepairWithSentSharesSurvivesInterruptionsAndFalseShares(t *testing.T) 
 		for who := range s.events {
 			s.wantEvent(who, "nodectl ceremony deny "+waiting.ID)
 		}
-		s.wantEvent(1, "dkek reshare --escrow . --identity bob.key --with alice,bob")
+		s.wantEvent(1, "dkek enter . --identity bob.key --with alice,bob")
 
 		wantAPICode(t, s.sendFalseShare(at[0].Node), api.CodeExists)
 		wantText(t, s.follow(0, s.options(0)), "deadline")

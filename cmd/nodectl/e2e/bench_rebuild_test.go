@@ -141,8 +141,8 @@ func (p *benchCluster) setupCommand(people *benchCluster) []string {
 // enterEscrow enters a person's escrow file as soon as the node takes it.
 func (p *benchCluster) enterEscrow(b *testing.B, n *proctest.Node, person string) {
 	for b.Context().Err() == nil {
-		if p.command(b, "--addr", n.Socket(), "dkek", "import",
-			"--escrow", person+".escrow", "--identity", person+".key", "--with", "alice,bob").Run() == nil {
+		if p.command(b, "--addr", n.Socket(), "dkek", "enter",
+			person+".escrow", "--identity", person+".key", "--with", "alice,bob").Run() == nil {
 			return
 		}
 		time.Sleep(250 * time.Millisecond)

@@ -107,9 +107,9 @@ sc-hsm-tool --import-dkek-share share-b.pbe`)
 	b.run(usualSetUp + " --name b" + soPIN)
 	c.run(usualSetUp + " --name c")
 
-	setUp, enter := page.next("cluster setup"), page.next("dkek import")
+	setUp, enter := page.next("cluster setup"), page.next("dkek enter")
 	hers, his := alice.start(setUp), bob.start(renamed(setUp, "alice.pem", "bob.pem"))
-	hers.await(regexp.MustCompile(`dkek\s+import`))
+	hers.await(regexp.MustCompile(`dkek\s+enter`))
 	late := carol.start(renamed(setUp, "alice.pem", "carol.pem")) // the plan has enough approvals already
 	entering := a.start(enter)
 	b.run(renamed(enter, "a", "b"))

@@ -18,7 +18,7 @@ func TestChangePages(t *testing.T) {
 	r.at("alice").repeat("nodectl dkek status", `(?s)(epoch 2 good.*){3}`)
 	r.loseShares()
 	withoutFlag := strings.NewReplacer(" --send-share", "")
-	r.changeWithFiles(withoutFlag.Replace(change), withoutFlag.Replace(approve), r.page.next("dkek reshare"))
+	r.changeWithFiles(withoutFlag.Replace(change), withoutFlag.Replace(approve), r.page.next("dkek enter"))
 	r.page.end()
 }
 
@@ -47,7 +47,7 @@ func (r *repair) changeWithSentShares(change, approve string) {
 	for node, output := range map[string]string{"a": hers.wait(), "b": his.wait()} {
 		r.says(output, "your escrow share will be sent to node "+node+",", "sent your share to "+node)
 		r.says(output, "the plan requires the escrow shares of alice, bob", "--with NAMES")
-		if strings.Contains(output, "dkek reshare --escrow") {
+		if strings.Contains(output, "dkek enter") {
 			r.t.Errorf("the operator is told to enter a file:\n%s", output)
 		}
 	}
@@ -65,7 +65,7 @@ func (r *repair) changeWithFiles(change, approve, enterFile string) {
 	enterFile = strings.TrimSpace(enterFile)
 	enterHisFile := strings.Replace(enterFile, ". --identity alice", "bob.escrow --identity bob", 1)
 	r.says(his.output, "on a, run: "+enterFile, "on b, run: "+enterHisFile)
-	const enter = "nodectl --addr unix:/run/keycustodian/socket dkek reshare --escrow alice.escrow --identity alice.key --with "
+	const enter = "nodectl --addr unix:/run/keycustodian/socket dkek enter alice.escrow --identity alice.key --with "
 	r.refused("a", enter+"alice,bob,carol", "3 people were specified")
 	r.refused("c", enter+"alice,bob", "expects no share files on this node")
 	atA, atB := r.begin("a", enterFile), r.begin("b", enterHisFile)

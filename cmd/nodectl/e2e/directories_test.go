@@ -53,7 +53,7 @@ func TestCommandsPickFilesFromADirectory(t *testing.T) {
 
 	move("bob.escrow", "bob's file")
 	rebuild := setup + " --from . --escrow . --at a=2" + prepareNodes(p, "a", "b")
-	enter := strings.Fields("--escrow . --identity alice.key --escrow . --identity bob.key --with alice,bob")
+	enter := strings.Fields(". --identity alice.key . --identity bob.key --with alice,bob")
 	expect(p.SetUpWithFiles(p.Nodes[1], enter, strings.Fields(rebuild)), "using the backup last.backup")
 	expect(run(rebuild), "using the backup last.backup", "using the escrow file alice.escrow")
 	expect(run("key import-backup ."), "using the backup last.backup", "1 was already present")

@@ -147,13 +147,13 @@ func TestEscrowBringsAClusterBack(t *testing.T) {
 	}
 	again.AwaitVoters()
 	a, b := again.Nodes[0], again.Nodes[2]
-	again.Nodectl(nil, "dkek", "import", "--at", a.Name, "--at", b.Name, "--kcv", kcv, "--reason", "the old cluster is gone")
+	again.Route(nil, "import", "--at", a.Name, "--at", b.Name, "--kcv", kcv, "--reason", "the old cluster is gone")
 	files := map[string]string{"carol": p.Path("carol.escrow"), "bob": typeFromPaper(t, p, "bob")}
 	give := func(n *proctest.Node, name string) []string {
-		return []string{"dkek", "import", "--escrow", files[name],
+		return []string{"dkek", "enter", files[name],
 			"--identity", p.Path(name + ".key"), "--with", "carol,bob"}
 	}
-	if code, _, said := again.Try(a, append(give(a, "carol")[:6], "--with", "alice,bob")...); code != 1 ||
+	if code, _, said := again.Try(a, append(give(a, "carol")[:5], "--with", "alice,bob")...); code != 1 ||
 		!strings.Contains(said, "who is not listed as a participant") {
 		t.Errorf("carol without carol: exit %d, %q", code, said)
 	}

@@ -44,8 +44,8 @@ func TestDKEKOfExistingCardsIsImportedAndExported(t *testing.T) {
 		files = append(files, f)
 	}
 	a, b := p.Nodes[0], p.Nodes[2]
-	p.Nodectl(nil, "dkek", "import", "--at", a.Name, "--at", b.Name+"=1", "--kcv", kcv, "--reason", "existing cards")
-	if out, want := typeIn(p, "import", []*proctest.Node{a, b}, files), "KCV  "+kcv+"\n"; out != want {
+	p.Route(nil, "import", "--at", a.Name, "--at", b.Name+"=1", "--kcv", kcv, "--reason", "existing cards")
+	if out, want := typeIn(p, "enter", []*proctest.Node{a, b}, files), "KCV  "+kcv+"\n"; out != want {
 		t.Errorf("it says %q, want %q", out, want)
 	}
 	p.AwaitReady()

@@ -26,11 +26,11 @@ func TestCommandsNameWhatIsLeftToDo(t *testing.T) {
 		}
 	}
 
-	output := alice.start("nodectl dkek reshare --holder a --holder b").approvedBy(bob, "nodectl approve ID")
-	if ids := regexp.MustCompile(`[0-9a-f]{32}`).FindAllString(output, -1); len(ids) != 2 || strings.Contains(output, "every member") {
-		t.Errorf("want the ID in one message and as the result, and no warning about further holders: %s", output)
+	output := alice.start("nodectl dkek drill").approvedBy(bob, "nodectl approve ID")
+	if ids := regexp.MustCompile(`[0-9a-f]{32}`).FindAllString(output, -1); len(ids) != 2 {
+		t.Errorf("want the ID in one message and as the result: %s", output)
 	}
-	r.says(alice.run("nodectl dkek reshare --no-wait"), "with --holder a --holder b", "nothing has changed yet")
+	r.says(alice.run("nodectl dkek drill --no-wait"), "nothing has changed yet")
 
 	a.run("systemctl stop keycustodian; rm -r /var/backups/keycustodian; systemctl start keycustodian")
 	a.repeat("ls /var/backups/keycustodian", `\.backup`)

@@ -49,21 +49,21 @@ func TestNoShareIsLeft(t *testing.T) {
 	c.LoseDevice()
 	p.Eventually("status knows the way", func(ctx context.Context) error {
 		status, _, err := p.Client().Status(ctx)
-		if err == nil && !strings.Contains(strings.Join(status.Warnings, "\n"), "nodectl dkek reshare --at") {
+		if err == nil && !strings.Contains(strings.Join(status.Warnings, "\n"), "nodectl cluster change --escrow") {
 			err = fmt.Errorf("%q", status.Warnings)
 		}
 		return err
 	})
-	if said := p.MustFail(1, "dkek", "reshare"); !strings.Contains(said, "nodectl dkek reshare --at") {
+	if said := p.MustFail(1, "cluster", "change", "--reshare", "--yes"); !strings.Contains(said, "nodectl cluster change --escrow") {
 		t.Errorf("a reshare of one share: %s", said)
 	}
 	if said := p.MustFail(1, "device", "replace", "--node", c.Name, "--reason", "the card broke", "--wait"); !strings.Contains(said,
-		"nodectl dkek reshare --at") {
+		"nodectl cluster change --escrow") {
 		t.Errorf("a device to be filled by one share: %s", said)
 	}
 
-	p.Nodectl(nil, "dkek", "reshare", "--at", a.Name, "--at", c.Name, "--reason", "two shares are lost")
-	if out, want := typeIn(p, "reshare", []*proctest.Node{a, c}, files), "KCV  "+before.KCV+"\n"; out != want {
+	p.Route(nil, "reshare", "--at", a.Name, "--at", c.Name, "--reason", "two shares are lost")
+	if out, want := typeIn(p, "enter", []*proctest.Node{a, c}, files), "KCV  "+before.KCV+"\n"; out != want {
 		t.Errorf("it says %q, want %q", out, want)
 	}
 	if now := dkekStatus(p); now.Epoch != before.Epoch+1 || now.Origin != before.Origin || !now.Proven {
@@ -107,8 +107,8 @@ func TestAllMachinesBurn(t *testing.T) {
 		p.Join(n)
 	}
 	p.AwaitVoters()
-	p.Nodectl(nil, "dkek", "import", "--at", "new-1", "--at", "new-2", "--kcv", kcv, "--reason", "all machines burnt")
-	typeIn(p, "import", p.Nodes[:2], files)
+	p.Route(nil, "import", "--at", "new-1", "--at", "new-2", "--kcv", kcv, "--reason", "all machines burnt")
+	typeIn(p, "enter", p.Nodes[:2], files)
 	p.AwaitReady()
 	for range 2 { // a repeated import is no error
 		p.Nodectl(nil, "--timeout", proctest.SettleTime.String(), "key", "import-backup", backup)

@@ -160,7 +160,7 @@ func TestARebuildOntoASupersededDKEKCallsForARekey(t *testing.T) {
 	const rekey = "nodectl cluster change --rekey "
 	rehearsal := run("cluster backup inspect offsite --escrow . --identity alice.key")
 	rebuild := strings.Fields(setup + " --from offsite --escrow . --at a=2" + prepareNodes(p, "a", "b"))
-	enter := strings.Fields("--escrow alice.escrow --identity alice.key --escrow bob.escrow --identity bob.key " +
+	enter := strings.Fields("alice.escrow --identity alice.key bob.escrow --identity bob.key " +
 		"--with alice,bob")
 	for name, output := range map[string]string{
 		"rehearsal": rehearsal, "rebuild": p.SetUpWithFiles(p.Nodes[2], enter, rebuild),
@@ -207,7 +207,7 @@ func TestARebuildKeepsItsHoldersAndOmissions(t *testing.T) {
 	if _, stderr := try(rebuild); !strings.Contains(stderr, "add"+files+" to ") {
 		t.Fatalf("the hint does not name both holders:\n%s", stderr)
 	}
-	enter := strings.Fields("--escrow alice.escrow --identity alice.key --escrow accountant.escrow " +
+	enter := strings.Fields("alice.escrow --identity alice.key accountant.escrow " +
 		"--identity accountant.key --with alice,accountant")
 	p.SetUpWithFiles(p.Nodes[0], enter, strings.Fields(rebuild+" --at a=2"+files))
 	run("cluster backup --out rebuilt.backup")

@@ -86,8 +86,8 @@ func TestFetchContinuesAfterARebuild(t *testing.T) {
 		p.Nodes = append(p.Nodes, n)
 		setup += " " + p.Prepare(n, alice.path("alice.person"))
 	}
-	rebuild := alice.start(setup + " alice.person").await(regexp.MustCompile(`(?s)yes\n.*dkek import`))
-	typeIn(p, "import", p.Nodes[:2], shareFiles)
+	rebuild := alice.start(setup + " alice.person").await(regexp.MustCompile(`(?s)yes\n.*dkek enter`))
+	typeIn(p, "enter", p.Nodes[:2], shareFiles)
 	rebuild.wait()
 	p.AwaitSignature(p.Nodes[0], "k", public)
 	alice.carry(offsite, p.Path("cluster.json"))

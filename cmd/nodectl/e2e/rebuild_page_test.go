@@ -101,8 +101,8 @@ func (r *rebuild) enterFiles(first, second string) {
 	r.await(func() bool { return asksForFiles.MatchString(r.hers.output) })
 	var jobs []*job
 	for i, person := range []string{first, second} {
-		command := fmt.Sprintf("nodectl --addr unix:/run/keycustodian/socket dkek import "+
-			"--escrow %[1]s.escrow --identity %[1]s.key --with %s,%s", person, first, second)
+		command := fmt.Sprintf("nodectl --addr unix:/run/keycustodian/socket dkek enter "+
+			"%[1]s.escrow --identity %[1]s.key --with %s,%s", person, first, second)
 		// Alice has only the first person's file, so her command cannot know the name of the second.
 		printed := renamed(command, second+".escrow", ".")
 		if person == r.renewed {

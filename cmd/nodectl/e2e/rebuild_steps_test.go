@@ -98,7 +98,7 @@ func (r *rebuild) setUpWithSentShares() {
 	if lines := strings.Count(review, "\n"); lines == 0 || (lines > 50 && !r.narrow) {
 		r.t.Errorf("the review has %d lines, want 1 to 50:\n%s", lines, review)
 	}
-	if output := r.hers.output; strings.Contains(output, "dkek import") || strings.Contains(output, "copied to") {
+	if output := r.hers.output; strings.Contains(output, "dkek enter") || strings.Contains(output, "copied to") {
 		r.t.Errorf("no file is entered at a node, but the output is\n%s", output)
 	}
 	r.says(r.his.output, "sent your share to b", strings.TrimSpace(carol.run("grep -o 'age1.*' carol.person")))

@@ -139,7 +139,7 @@ func TestRecoverWhereThreeOfFiveAreLost(t *testing.T) {
 	p := proctest.StartCluster(t, 5)
 	publics := map[string]crypto.PublicKey{"early/0": p.CreateKey("early/0"), "early/1": p.CreateKey("early/1")}
 	lags, ahead := p.Nodes[3], p.Nodes[4]
-	p.Nodectl(nil, "--timeout", proctest.SettleTime.String(), "dkek", "reshare", "--holder", "node-3", "--holder", "node-4",
+	p.Route(nil, "--timeout", proctest.SettleTime.String(), "reshare", "--holder", "node-3", "--holder", "node-4",
 		"--holder", "node-5", "--threshold", "2", "--reason", "two are enough")
 	p.AwaitAgreement()
 	lags.Stop()
@@ -191,7 +191,7 @@ func TestRecoverWhereThreeOfFiveAreLost(t *testing.T) {
 	p.Nodectl(nil, "--timeout", proctest.SettleTime.String(), "device", "replace", "--node", fresh.Name, "--reason", "in the place of node-3", "--wait")
 	publics["after"] = p.CreateKey("after")
 	p.AwaitAgreement()
-	p.Nodectl(nil, "--timeout", proctest.SettleTime.String(), "dkek", "reshare", "--reason", "three again")
+	p.Route(nil, "--timeout", proctest.SettleTime.String(), "reshare", "--reason", "three again")
 	p.Nodectl(nil, "--timeout", proctest.SettleTime.String(), "dkek", "drill", "--node", fresh.Name, "--sample", "100")
 	for _, n := range p.Nodes { // each uses its own device, while the others are paused
 		others := slices.DeleteFunc(slices.Clone(p.Nodes), func(other *proctest.Node) bool { return other == n })

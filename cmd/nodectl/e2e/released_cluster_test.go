@@ -399,10 +399,10 @@ func (e *existingKeys) kcv() string { return e.keys[0].Versions[0].KCV }
 // fromEscrow reshares from the shares of two people.
 func (e *existingKeys) fromEscrow(t *testing.T, p *proctest.Cluster) {
 	first := p.Nodes[0]
-	p.Nodectl(nil, "dkek", "reshare", "--at", first.Name+"=2", "--reason", "from the vault")
-	p.Nodectl(first, "--timeout", proctest.SettleTime.String(), "dkek", "reshare", "--with", "alice,carol",
-		"--escrow", e.path("escrow/alice.escrow"), "--identity", e.path("alice.key"),
-		"--escrow", e.path("escrow/carol.escrow"), "--identity", e.path("carol.key"))
+	p.Route(nil, "reshare", "--at", first.Name+"=2", "--reason", "from the vault")
+	p.Nodectl(first, "--timeout", proctest.SettleTime.String(), "dkek", "enter", "--with", "alice,carol",
+		e.path("escrow/alice.escrow"), "--identity", e.path("alice.key"),
+		e.path("escrow/carol.escrow"), "--identity", e.path("carol.key"))
 	if now := dkekStatus(p); now.KCV != e.kcv() || now.Epoch < 2 || !now.Proven {
 		t.Errorf("the DKEK is %+v, and was %s", now, e.kcv())
 	}
@@ -442,8 +442,8 @@ func (e *existingKeys) moved(t *testing.T) {
 	p := proctest.StartNodes(t, 1)
 	n := p.Nodes[0]
 	p.Init(n)
-	p.Nodectl(nil, "dkek", "import", "--at", n.Name+"=2", "--kcv", e.kcv(), "--reason", "the old cluster is gone")
-	p.Nodectl(n, "dkek", "import", e.path("share-1.pbe"), e.path("share-2.pbe"), "--password-source", "file:"+e.path("pw"))
+	p.Route(nil, "import", "--at", n.Name+"=2", "--kcv", e.kcv(), "--reason", "the old cluster is gone")
+	p.Nodectl(n, "dkek", "enter", e.path("share-1.pbe"), e.path("share-2.pbe"), "--password-source", "file:"+e.path("pw"))
 	p.AwaitReady()
 	p.Nodectl(nil, "key", "import-backup", e.path("custodians.backup"))
 	e.worksIn(t, p)

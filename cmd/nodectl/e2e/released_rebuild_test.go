@@ -51,14 +51,14 @@ type lostCluster struct {
 
 func (l lostCluster) path(name string) string { return filepath.Join(l.files.folder, name) }
 
-// dkekFiles are arguments of cluster setup, and of dkek import.
+// dkekFiles are arguments of cluster setup, and of dkek enter.
 type dkekFiles struct{ named, entered []string }
 
 func escrowFiles(dir, folder string) (f dkekFiles) {
 	f.entered = []string{"--with", "bob,carol"}
 	for _, name := range []string{"bob", "carol"} {
 		f.named = []string{"--escrow", filepath.Join(dir, folder, name+".escrow"), "--with", "bob,carol"}
-		f.entered = append(f.entered, "--escrow", f.named[1], "--identity", filepath.Join(dir, name+".key"))
+		f.entered = append(f.entered, f.named[1], "--identity", filepath.Join(dir, name+".key"))
 	}
 	return f
 }

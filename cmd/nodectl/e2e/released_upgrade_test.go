@@ -133,7 +133,11 @@ func (o operatorProgram) checkDailyWork(n *proctest.Node, other operatorProgram)
 	}
 
 	before := dkekStatus(o.cluster).Epoch
-	o.run(n, "dkek", "reshare", "--reason", "upgrade")
+	if o.path == realBinary(o.t) {
+		o.run(n, "cluster", "change", "--reshare", "--reason", "upgrade", "--yes", "--dir", dir)
+	} else {
+		o.run(n, "dkek", "reshare", "--reason", "upgrade") // the previous release's command
+	}
 	if after := dkekStatus(o.cluster); after.Epoch <= before || !after.Proven {
 		o.t.Errorf("after a reshare by %s from epoch %d, the DKEK is %+v", o.path, before, after)
 	}

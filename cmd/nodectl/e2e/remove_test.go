@@ -25,5 +25,5 @@ func TestARemovalFollowsThatOfAnotherOperator(t *testing.T) {
 	p.Nodectl(nil, "operator", "add", key+".pub", "--wait")
 	p.Nodectl(nil, "cluster", "remove", "node-5", "--yes")
 	p.Nodectl(nil, "--key", key, "--cluster", file, "cluster", "remove", "node-4", "--yes")
-	p.Nodectl(nil, "--key", key, "--cluster", file, "dkek", "reshare")
+	p.Nodectl(nil, "--key", key, "--cluster", file, "cluster", "change", "--reshare", "--yes", "--dir", t.TempDir())
 }

@@ -152,7 +152,7 @@ func newMemberStaysMarked(u *agentUser) {
 	if err := file.Write(path); err != nil {
 		u.t.Fatal(err)
 	}
-	u.run(0, `. $D/env; nodectl operator policy --approvals 2 --wait; nodectl dkek reshare --no-wait > id`, "!accept")
+	u.run(0, `. $D/env; nodectl operator policy --approvals 2 --wait; nodectl dkek drill --node node-3 --no-wait > id`, "!accept")
 	for range 2 {
 		u.run(1, "! nodectl approve $(cat id)", "node-3, key ", "not accepted yet", "nodectl cluster accept", "!CLUSTER FILE")
 	}

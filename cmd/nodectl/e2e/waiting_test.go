@@ -47,8 +47,8 @@ func TestYesApprovesNoUnacceptedMember(t *testing.T) {
 	p.Nodes = append(p.Nodes, joined)
 	p.Nodectl(nil, "cluster", "refresh")
 
-	for _, args := range [][]string{{"dkek", "reshare"}, {"cluster", "change", "--add", "node-2", "--yes"}} {
-		p.Eventually("the refusal of "+args[1], func(context.Context) error { // the new node may not respond yet
+	for _, args := range [][]string{{"cluster", "change", "--holder", "node-1", "--holder", "node-2", "--yes"}, {"cluster", "change", "--add", "node-2", "--yes"}} {
+		p.Eventually("the refusal of "+args[2], func(context.Context) error { // the new node may not respond yet
 			code, _, said := p.Try(nil, args...)
 			if code == 0 {
 				t.Fatalf("%q gave a share to a member that was not accepted:\n%s", args, said)
@@ -60,5 +60,5 @@ func TestYesApprovesNoUnacceptedMember(t *testing.T) {
 		})
 	}
 	p.AwaitVoters()
-	p.Nodectl(nil, "dkek", "reshare")
+	p.Route(nil, "reshare")
 }

@@ -59,7 +59,7 @@ func CeremonyDetail(c api.Ceremony) string {
 	case voidByRecovery:
 		return "cancelled by a recovery of the cluster"
 	case voidByRemoval:
-		return "a holder of the new shares was removed before they were verified; run nodectl dkek reshare"
+		return "a holder of the new shares was removed before they were verified; run nodectl cluster change --reshare"
 	}
 	var needed, current uint64
 	if _, err := fmt.Sscanf(c.Detail, voidByNewEpoch, &needed, &current); err == nil {

@@ -98,8 +98,7 @@ func (f Facts) RecoveryAdvice() string {
 // the files that would help, because people may have some of which the cluster has no record.
 func (f Facts) filesAdvice(formerLost bool) string {
 	const reshare = "create new shares from the escrow or share files of the current DKEK " +
-		"with nodectl cluster change --escrow FILE or --at NODE=COUNT " +
-		"(or manually with nodectl dkek reshare --at NODE=COUNT)"
+		"with nodectl cluster change --escrow FILE or --at NODE=COUNT"
 	switch f.fileRecoveryMethod(formerLost) {
 	case api.ByReshare:
 		return reshare

@@ -31,7 +31,7 @@ bob "${rebuild[@]}" --escrow setup/bob.escrow &
 approver=$!
 nodectl --timeout 3m "${rebuild[@]}" --escrow setup/alice.escrow 2>&1 | tee rebuild.log >&2 &
 await grep -q 'the nodes .*wait.* files of the DKEK' rebuild.log
-enter() { nodectl --addr "unix:$PWD/D/node-$1/socket" dkek import --escrow "setup/$2.escrow" --identity "$2.key" --with alice,bob; }
+enter() { nodectl --addr "unix:$PWD/D/node-$1/socket" dkek enter "setup/$2.escrow" --identity "$2.key" --with alice,bob; }
 enter 1 alice &
 enter 2 bob
 wait $approver

@@ -78,7 +78,7 @@ func (m *Manager) checkAllHoldersAvailable(ctx context.Context, view *fsm.View, 
 	}
 	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
 		"a drill of the new DKEK shares (epoch %d) requires all holders, but these are unavailable: %s: "+
-			"bring them back, or reshare without them (nodectl dkek reshare). "+
+			"bring them back, or reshare without them (nodectl cluster change --reshare --holder NODE). "+
 			"To test the current shares, run nodectl dkek drill --in-force",
 		staged.Plan.Epoch, strings.Join(unavailable, ", "))}
 }

@@ -219,12 +219,12 @@ func (m *Manager) findShareFileCeremony(view *fsm.View) (*fsm.Ceremony, *fsm.Cer
 		}
 	}
 
-	description, command := "import", "import --kcv HEX"
+	description, command := "import", "setup"
 	if _, hasDKEK := view.ProvenSharing(); hasDKEK {
-		description, command = "reshare from share files", "reshare"
+		description, command = "reshare from share files", "change"
 	}
 	return nil, nil, &fsm.Error{Code: fsm.NotFound, Message: fmt.Sprintf(
-		"no open %s expects shares at %s: an operator must first run nodectl dkek %s --at %[2]s",
+		"no open %s expects shares at %s: an operator must first run nodectl cluster %s --at %[2]s",
 		description, m.node.Name(), command)}
 }
 

@@ -231,7 +231,7 @@ func (m *Manager) checkDeviceNeedsDKEK(ctx context.Context) error {
 	}
 	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
 		"the device of %s already has the DKEK; to reprovision it, first run nodectl device wipe --node %[1]s; "+
-			"to drop a lost node's share, run nodectl dkek reshare", m.node.Name())}
+			"to drop a lost node's share, run nodectl cluster change --reshare", m.node.Name())}
 }
 
 // requestEntries obtains an entry from each recipient, and returns the entries in the same order. It

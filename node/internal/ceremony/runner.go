@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"fmt"
 	"slices"
 	"strings"
 	"sync"
@@ -291,10 +290,8 @@ func (r *runner) stepCreateOrReshare(
 	if req.Plan.DealerIndex(self) >= 0 {
 		// The DKEK may be dealt from share files, parts of it that people store outside the cluster. An
 		// operator must then first supply those files to the dealer.
-		// The hint names the nodectl subcommand for this kind of ceremony, such as "dkek import".
 		if r.needsShareFiles(req, sharing) {
-			r.setActivity(fmt.Sprintf(
-				"waiting for share files: run nodectl %s FILE... on this node", openCommandFor(req, r.node.Name())))
+			r.setActivity("waiting for share files: run nodectl dkek enter FILE... on this node")
 			return nil
 		}
 		if err := r.dealToHolders(ctx, view, sharing); err != nil {

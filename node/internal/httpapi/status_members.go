@@ -56,7 +56,7 @@ func (s *Server) memberWarnings(w *warnings, view *fsm.View, status api.Status) 
 func replacedWarning(m api.Member) string {
 	text := fmt.Sprintf("%s was replaced by %s: run nodectl cluster remove %[1]s", m.Name, m.ReplacedBy)
 	if m.Reachable {
-		text += ". To keep it as a member instead, give it a new share with nodectl dkek reshare"
+		text += ". To keep it as a member instead, give it a new share with nodectl cluster change --add " + m.Name
 	}
 	return text
 }

@@ -216,7 +216,7 @@ func (s *Server) ceremonyWarnings(w *warnings, view *fsm.View, status *api.Statu
 		return // the remaining warnings would repeat the one about lost shares
 	}
 	rekeyWarning(w, status.DKEK.Rekey)
-	reshare := "nodectl dkek reshare"
+	reshare := "nodectl cluster change --reshare"
 	if len(status.StoppedPlans) > 0 {
 		reshare = "first finish or cancel the stopped plan, which may include a reshare"
 	}
@@ -263,7 +263,8 @@ func (s *Server) unprovenWarning(view *fsm.View, staged *fsm.SharingRow, status 
 	}
 	if len(unreachable) > 0 {
 		return fmt.Sprintf("unproven: the new DKEK shares (epoch %d) must pass a drill, which needs every holder, "+
-			"but these do not respond: %s. Start them, or reshare among other nodes (nodectl dkek reshare)",
+			"but these do not respond: %s. Start them, or reshare among other nodes "+
+			"(nodectl cluster change --reshare --holder NODE)",
 			staged.Plan.Epoch, strings.Join(unreachable, ", "))
 	}
 	return fmt.Sprintf("unproven: not every holder has tested the new DKEK shares (epoch %d) yet: %s",

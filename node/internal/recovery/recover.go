@@ -455,6 +455,6 @@ func remainingHoldersNote(view *fsm.View, dealingPlan *dkek.Plan, lost []dkek.No
 			len(holders), dealingPlan.Epoch, strings.Join(holders, ", "), dealingPlan.Threshold, advice)
 	}
 	return fmt.Sprintf("%d holders of DKEK shares (epoch %d) are left (%s), and %d are needed: "+
-		"devices can still be provisioned; run nodectl dkek reshare soon",
+		"devices can still be provisioned; run nodectl cluster change --reshare soon",
 		len(holders), dealingPlan.Epoch, strings.Join(holders, ", "), dealingPlan.Threshold)
 }

@@ -72,7 +72,7 @@ func (w *world) followAdvice() {
 	statusHolds.require(way != api.ByReshare || len(present) > 0, "people lack the files for: %s", advice)
 	statusHolds.require(way != api.ByRebuild || len(former) > 0, "people lack the files for: %s", advice)
 	switch {
-	case len(present) > 0 && strings.Contains(advice, "dkek reshare --at"):
+	case len(present) > 0 && strings.Contains(advice, "cluster change --escrow"):
 		w.reshareFrom(pick(w, present))
 		w.recovered = false
 		w.fault("  the device of %v dies", w.members[0])

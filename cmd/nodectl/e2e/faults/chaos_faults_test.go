@@ -194,7 +194,7 @@ func (f *chaos) awaitTorn(n *proctest.Node) {
 // reshare makes every node release and write shares. The result is checked at the end.
 func (f *chaos) reshare() {
 	f.closeCeremonies()
-	f.Try(nil, "--timeout", "20s", "dkek", "reshare", "--reason", "shares are to be torn")
+	f.TryRoute(nil, "--timeout", "20s", "reshare", "--reason", "shares are to be torn")
 }
 
 // elect returns a function that makes a node hear of another term and vote. It pauses another

@@ -198,7 +198,7 @@ func (f *chaos) settle() {
 	f.AwaitReady()
 	f.l.CheckStates(f.Cluster)
 	f.closeCeremonies()
-	f.Nodectl(nil, "dkek", "reshare", "--reason", "every share is whole")
+	f.Route(nil, "reshare", "--reason", "every share is whole")
 	f.Nodectl(nil, "dkek", "drill", "--sample", "100", "--reason", "and brings keys back")
 	// After a clock was ahead, deletions without a wait stay pending for as long. Revive would take them back.
 	f.l.AwaitDestroyed(f.Cluster, chaosActs[proctest.ActDestroy])

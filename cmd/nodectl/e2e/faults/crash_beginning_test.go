@@ -137,7 +137,8 @@ func crashOfATypedShare(t *testing.T, c *crashes) {
 	victim := c.follower()
 	victim.DieAt("dealt")
 	share := secret.Random(dkek.Size)
-	id := c.open("dkek", "import", "--no-wait", "--at", victim.Name, "--kcv", dkek.KCVOf(share).String(), at(c.others(victim)...))
+	id := strings.TrimSpace(c.Route(nil, "import", "--no-wait", "--at", victim.Name, "--kcv", dkek.KCVOf(share).String(),
+		at(c.others(victim)...)))
 	c.enters(victim, api.SecretShares, new(api.Ceremony), share)
 	victim.AwaitDeath()
 	victim.Start()

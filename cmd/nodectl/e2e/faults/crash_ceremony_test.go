@@ -78,6 +78,17 @@ func crashOfTheOpener(t *testing.T, c *crashes) {
 	opener.Restart()
 }
 
+// openReshare opens and approves a reshare to holders through one of the nodes via, and returns its ID.
+func (c *crashes) openReshare(holders, via []*proctest.Node) string {
+	c.T.Helper()
+	c.Leader() // the node that was killed last may have led
+	args := []string{"reshare", "--no-wait", "--reason", "a row of the table", at(via...)}
+	for _, n := range holders {
+		args = append(args, "--holder", n.Name)
+	}
+	return strings.TrimSpace(c.Route(nil, args...))
+}
+
 // crashOfADealer reshares to all members except one dealer, which dies. The dealers are the
 // first holders by their IDs.
 func (c *crashes) crashOfADealer(point, outcome string) {
@@ -85,7 +96,7 @@ func (c *crashes) crashOfADealer(point, outcome string) {
 	victim := slices.MinFunc(c.Nodes, func(a, b *proctest.Node) int { return strings.Compare(c.idOf(a), c.idOf(b)) })
 	stay := c.others(victim)
 	victim.DieAt(point)
-	id := c.open("dkek", "reshare", "--no-wait", "--holder", stay[0].Name, "--holder", stay[1].Name, at(stay...))
+	id := c.openReshare(stay, stay)
 	victim.AwaitDeath()
 	victim.Restart()
 	c.ends(id, outcome)
@@ -139,7 +150,7 @@ func (c *crashes) crashOfARecipient(point string, shares int) {
 	before := c.inForce()
 	victim := c.holder()
 	victim.DieAt(point)
-	id := c.open("dkek", "reshare", "--no-wait", at(c.others(victim)...))
+	id := c.openReshare(c.Nodes, c.others(victim))
 	victim.AwaitDeath()
 	if held := victim.Shares(); len(held) != shares || !slices.Contains(held, before) {
 		c.T.Errorf("it died with the shares %v, and %s was in force", held, before)
@@ -151,7 +162,7 @@ func (c *crashes) crashOfARecipient(point string, shares int) {
 		c.T.Errorf("share %s was in force, and now %s is", before, after)
 	}
 	if epoch := epochOf(after); slices.ContainsFunc(c.Nodes, func(n *proctest.Node) bool { return len(keptShares(n, epoch)) > 0 }) {
-		c.ends(c.open("dkek", "reshare", "--no-wait"), "success") // after which every former share is erased
+		c.ends(c.openReshare(c.Nodes, c.Nodes), "success") // after which every former share is erased
 		c.inForce()
 	}
 }
@@ -184,7 +195,7 @@ func (c *crashes) reshare(victim *proctest.Node, point func(old string) string) 
 	c.T.Helper()
 	old = c.inForce()
 	victim.DieAt(point(old))
-	id := c.open("dkek", "reshare", "--no-wait", at(c.others(victim)...))
+	id := c.openReshare(c.Nodes, c.others(victim))
 	victim.AwaitDeath()
 	c.ends(id, "success")
 	fresh = awaitNewShare(c.others(victim)[0], old)
@@ -249,7 +260,7 @@ func crashOfTheLeaderBeforeClose(t *testing.T, c *crashes) {
 	victim := c.Leader()
 	others := c.others(victim)
 	victim.DieAt("appended CeremonyClose")
-	id := c.open("dkek", "reshare", "--no-wait", at(others...))
+	id := c.openReshare(c.Nodes, others)
 	victim.AwaitDeath()
 	if held := victim.Shares(); !slices.Contains(held, old) || len(held) != 2 {
 		t.Errorf("it died with the shares %v, and %s was in force", held, old)

@@ -148,10 +148,10 @@ func wrongSecret(p *proctest.Cluster, liar *proctest.Node, honest []*proctest.No
 	p.T.Error("no dealers were found without the liar")
 }
 
-// tryReshare runs dkek reshare, and returns its output and exit code.
+// tryReshare opens a reshare, and returns its output and exit code.
 func tryReshare(p *proctest.Cluster) (string, int) {
 	p.T.Helper()
-	code, printed, said := p.Try(nil, "--timeout", proctest.SettleTime.String(), "dkek", "reshare", "--reason", "somebody is suspected")
+	code, printed, said := p.TryRoute(nil, "--timeout", proctest.SettleTime.String(), "reshare", "--reason", "somebody is suspected")
 	return printed + said, code
 }
 

@@ -29,7 +29,7 @@ all logs are lost, damaged, or contain an entry that stops every node.
 
 You need the members' data directories (except the logs) and seal secrets. A threshold
 of members must also still have their shares. Otherwise, devices can only be provisioned
-again from share files (nodectl dkek reshare --at). Stop all members, then:
+again from files (docs/repair/repair-shares.md). Stop all members, then:
 
 1. On each member, write a recovery plan with --plan FILE. This fails if the backup is
    damaged, belongs to another cluster or does not list this node as a member, or if

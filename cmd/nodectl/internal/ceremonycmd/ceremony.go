@@ -35,8 +35,6 @@ type CeremonyFlags struct {
 
 	// NeedsFiles is not a flag. It marks a ceremony whose files are written or entered on the nodes after its approval.
 	NeedsFiles bool
-	// BeforeOpen is not a flag. If it is set, [RunCeremony] calls it before it opens the ceremony.
-	BeforeOpen func(context.Context, *cli.Session)
 }
 
 // Register adds the flags to a command.
@@ -86,9 +84,6 @@ func RunCeremony[R any](
 		return err
 	}
 	return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
-		if f.BeforeOpen != nil {
-			f.BeforeOpen(ctx, s)
-		}
 		op := f.Operator(s)
 		ceremony, err := open(op, ctx, request)
 		if err != nil {

@@ -189,7 +189,7 @@ func (e *examination) findShareShortage() {
 			caveat = ", as far as " + e.bestStatus.Node.Name + " can tell"
 		}
 		fix := "bring back the missing nodes. Until then, do not wipe or remove any device. " +
-			"Once enough shares are available, replace any unreadable shares with nodectl dkek reshare"
+			"Once enough shares are available, replace any unreadable shares with nodectl cluster change --reshare"
 		if keyRecovery != nil && e.bestStatus.Quorum { // the advised steps need a quorum
 			fix = keyRecovery.Advice
 		}
@@ -225,7 +225,7 @@ func (e *examination) findLostFaultTolerance() {
 	hasLostShare := func(p *memberInfo) bool { return p.Share != nil && !p.Share.OK }
 	allRespond := !slices.ContainsFunc(e.members, func(p memberInfo) bool { return !p.hasStatus() })
 	if lost := e.memberNames(hasLostShare); len(lost) > 0 && allRespond {
-		fix = "replace the unusable share of " + strings.Join(lost, ", ") + ": nodectl dkek reshare"
+		fix = "replace the unusable share of " + strings.Join(lost, ", ") + ": nodectl cluster change --reshare"
 	} else if allRespond {
 		fix = safety.MarginAdvice(e.bestStatus)
 	}

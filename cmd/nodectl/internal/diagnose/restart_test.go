@@ -55,7 +55,7 @@ func TestALostShareDoesNotCallForMissingNodes(t *testing.T) {
 	}
 	causes := diagnose("ours", probes)
 	i := slices.IndexFunc(causes, func(c Cause) bool { return c.Check == "margin" })
-	if i < 0 || !strings.Contains(causes[i].Fix, "of a: nodectl dkek reshare") {
+	if i < 0 || !strings.Contains(causes[i].Fix, "of a: nodectl cluster change --reshare") {
 		t.Errorf("the findings are %+v", causes)
 	}
 }

@@ -181,7 +181,7 @@ func (e *examination) reportNoResponse(member *memberInfo) {
 func (e *examination) reportReplaced(member *memberInfo) {
 	fix := "nodectl cluster remove " + member.Name
 	if member.participates() {
-		fix += "; or, to keep the node, give it a share again: nodectl dkek reshare"
+		fix += "; or, to keep the node, give it a share again: nodectl cluster change --add " + member.Name
 	}
 	e.report(localdevice.VerdictWarning, member.Name, "member",
 		"the node was replaced by "+member.ReplacedBy+", and is still a member", fix)

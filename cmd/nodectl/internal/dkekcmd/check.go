@@ -1,7 +1,6 @@
 package dkekcmd
 
 import (
-	"context"
 	"fmt"
 	"io"
 	"strings"
@@ -9,10 +8,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/escrowfile"
 	"github.com/keycustodian/keycustodian/internal/text/words"
-	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
@@ -34,9 +31,9 @@ Ctrl-D. The command contacts no node and writes no file.
 
 If FILE is a directory, the command checks your newest escrow file in it.
 
-The check proves that the file is consistent. Only combining enough files (nodectl dkek
-import --escrow) proves that it holds a share of the DKEK. Compare the "sharing ID" line
-with that of the other people's files, and with nodectl ceremony show.
+The check proves that the file is consistent. Only combining enough files, as a rebuild
+does, proves that it holds a share of the DKEK. Compare the "sharing ID" line with that of
+the other people's files, and with nodectl ceremony show.
 
 --paper prints the file as numbered lines that you can type or scan back in. Every
 command that reads escrow files accepts that text, and still requires the escrow key.
@@ -102,45 +99,5 @@ func showEscrow(a *cli.App, info operator.EscrowInfo) error {
 		cli.Row(w, "made", fmt.Sprintf("%s in ceremony %s, from the shares of epoch %d", words.Time(shown.Made),
 			shown.Ceremony, shown.Epoch))
 		cli.Row(w, "sharing ID", shown.Sharing)
-	})
-}
-
-// escrowFlags holds the flags with which people contribute their escrow shares to "dkek import" or "dkek reshare".
-type escrowFlags struct {
-	files        []string
-	identities   []string // the age key file for each of files
-	participants []string // the names of all contributors, including those at other nodes
-}
-
-func (f *escrowFlags) register(c *cobra.Command) {
-	c.Flags().StringArrayVar(&f.files, "escrow", nil,
-		"escrow `FILE` to enter on this node, or its directory; repeatable")
-	c.Flags().StringArrayVar(&f.identities, "identity", nil,
-		"`KEYFILE` with the escrow key for each --escrow, in the same order")
-	c.Flags().StringSliceVar(&f.participants, "with", nil,
-		"`NAMES` of everyone who enters an escrow file on any node; their number must equal the escrow's threshold")
-}
-
-func (f *escrowFlags) anySet() bool { return len(f.files)+len(f.identities)+len(f.participants) > 0 }
-
-// enterEscrowFiles passes the shares in people's escrow files to the local node, for the open ceremony of the given
-// kind. It then waits for the ceremony to complete.
-func enterEscrowFiles(a *cli.App, c *cobra.Command, kind fsm.CeremonyKind, f escrowFlags) error {
-	switch {
-	case len(f.identities) != len(f.files):
-		return cli.UsageErrorf("each escrow file requires its own escrow key: got %d --identity for %d --escrow",
-			len(f.identities), len(f.files))
-	case len(f.participants) == 0:
-		return cli.UsageErrorf("--with must list everyone who enters an escrow file; " +
-			"nodectl dkek check shows their names")
-	}
-	return enterAndWait(a, c, kind, func(ctx context.Context, op *operator.Operator) (_ api.Ceremony, err error) {
-		files := make([]operator.EscrowFile, len(f.files))
-		for i, name := range f.files {
-			if files[i], err = a.ReadEscrow(ctx, name, f.identities[i]); err != nil {
-				return api.Ceremony{}, err
-			}
-		}
-		return op.EnterEscrowFiles(ctx, kind, f.participants, files...)
 	})
 }

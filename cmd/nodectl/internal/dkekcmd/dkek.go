@@ -1,14 +1,13 @@
 // Package dkekcmd implements "nodectl dkek", the commands that manage the DKEK (device key encryption key) and its
 // shares. Start with [Command].
 //
-// Most subcommands open a ceremony, an operation that runs once enough operators have approved it. The commands that
-// move shares into or out of the cluster have two steps: an operator opens the ceremony, and after its approval
-// someone runs the command again on each node involved, over the node's Unix socket. Passwords and private age keys
-// stay in the nodectl process.
+// Most subcommands open a ceremony, an operation that runs once enough operators have approved it. Shares move into
+// or out of the cluster in two steps: an operator or a plan opens the ceremony, and after its approval someone enters
+// or writes the files on each node involved, over the node's Unix socket. Passwords and private age keys stay in the
+// nodectl process.
 package dkekcmd
 
 import (
-	"context"
 	"fmt"
 	"io"
 
@@ -16,7 +15,6 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -26,7 +24,7 @@ import (
 // Command returns the "nodectl dkek" command.
 func Command(a *cli.App) *cobra.Command {
 	return cli.GroupCommand("dkek", "the DKEK (device key encryption key), which wraps every key, and its shares",
-		dkekCreate(a), dkekImport(a), dkekStatus(a), dkekReshare(a), dkekRekey(a), dkekDrill(a), dkekExport(a),
+		dkekCreate(a), dkekEnter(a), dkekStatus(a), dkekReshare(a), dkekRekey(a), dkekDrill(a), dkekExport(a),
 		dkekEscrow(a), dkekCheck(a))
 }
 
@@ -57,114 +55,33 @@ nodectl cluster setup includes this step.`,
 	return c
 }
 
-// dkekReshare returns the command "nodectl dkek reshare". Its arguments select one of three actions: entering escrow
-// files or share files into an approved reshare, retiring the former DKEK, or opening a reshare.
+// dkekReshare returns the command "nodectl dkek reshare", which retires the former DKEK.
 func dkekReshare(a *cli.App) *cobra.Command {
 	var request api.ReshareRequest
-	var holders, entryNodes []string
-	var passwords passwordFlags
-	var escrows escrowFlags
 	var retire retireFlags
 	var ceremonyFlags ceremonycmd.CeremonyFlags
 	c := &cobra.Command{
-		Use:   "reshare [--at NODE=COUNT... | FILE.pbe... | --escrow FILE]",
-		Short: "distribute new shares of the same DKEK to all or selected members",
-		Long: `Opens the ceremony that creates new shares of the same DKEK. Run it after a member has
-joined or left, when somebody may have read a share, and on schedule. Old shares are
-erased once the new ones are verified. The DKEK stays the same, so a reshare does not
-help if a device was stolen. In that case, run nodectl cluster change --rekey.
-
-The plans of nodectl cluster change and nodectl node replace include this step.
-
-With --retire, the reshare is the last step of a rekey, and also erases the shares of
+		Use: "reshare --retire", Short: "erase the shares of the former DKEK", Args: cobra.NoArgs,
+		Long: `With --retire, the reshare is the last step of a rekey, and also erases the shares of
 the former DKEK. Backups from before the keys were rewrapped can then no longer be
 restored, including those of a program that embeds the nodes. The command first
 compares the backup from before the rekey with a new one, and fails if a key is
 missing. It also decrypts your new escrow file, which is in the current directory
-unless you pass --escrow. See docs/tasks/rekey.md.
-
-A reshare requires a threshold of holders with their shares. If too many are permanently
-lost, the new shares can be created from a copy of the DKEK outside the cluster: all
-files of an export (nodectl dkek export), all share files from which the DKEK was
-imported, or people's escrow files (nodectl dkek escrow). This takes two steps.
-
-First, as an operator, open the ceremony with --at, which specifies how many files will
-be entered on each node. The approving operators are told that the shares come from
-outside the cluster.
-
-Once the ceremony is approved, run the command with the files on each of those nodes,
-through its Unix socket. It prompts for each password, decrypts the files (up to 30
-seconds each), and waits for the ceremony to complete. The node immediately splits the
-shares among all holders. Anyone who controls a machine on which all files are entered
-can learn the DKEK, so have several people enter them on separate machines. If a
-password is split among custodians, see nodectl dkek import --help.
-
-Use --escrow to enter an escrow file instead of a .pbe file. The number of people must
-equal the escrow's threshold, and --with must list them all. Open the reshare for
-exactly that number of files.
-
-The shares must reconstruct the current DKEK: the result must have the same key check
-value (KCV), and must restore a key. Otherwise the ceremony fails and changes nothing.
-After a reshare from files, the cluster treats the DKEK as imported.`,
-		Example: `  nodectl dkek reshare --reason "node-4 joined"
-  nodectl dkek reshare --holder node-1 --holder node-2 --holder node-4
-  nodectl dkek reshare --retire --before before.backup --backup after.backup
-  nodectl dkek reshare --at node-1 --at node-2 --reason "the shares of b and c are lost"
-  nodectl dkek reshare share-a.pbe
-  nodectl dkek reshare --escrow . --identity alice.key --with alice,bob`,
-		RunE: func(c *cobra.Command, files []string) error {
-			retire.takeEscrowFlags(&escrows)
-			hasEscrowFiles, hasShareFiles := len(escrows.files) > 0, len(files) > 0
-			awaitsFiles := len(entryNodes) > 0
-			if err := retire.validate(awaitsFiles || hasShareFiles || escrows.anySet()); err != nil {
+unless you pass --escrow. See docs/tasks/rekey.md.`,
+		Example: `  nodectl dkek reshare --retire --before before.backup --backup after.backup`,
+		RunE: func(c *cobra.Command, _ []string) error {
+			if err := retire.validate(); err != nil {
 				return err
 			}
-
-			// Entering files cannot be combined with the flags that open a ceremony.
-			conflictsWithEscrow := len(entryNodes)+len(files)+len(holders)+request.Threshold > 0 || passwords.anySet()
-			hasOpeningFlags := awaitsFiles || len(holders) > 0 || request.Threshold != 0
-			switch {
-			case hasEscrowFiles && conflictsWithEscrow:
-				return cli.UsageErrorf("--escrow cannot be combined with --at, --holder, --threshold, .pbe files or " +
-					"password flags: open the reshare with --at first. After approval, " +
-					"enter escrow files and .pbe files in separate commands")
-			case hasEscrowFiles:
-				return enterEscrowFiles(a, c, fsm.CeremonyReshare, escrows)
-			case escrows.anySet():
-				return cli.UsageErrorf("--identity and --with require --escrow FILE")
-			case hasShareFiles && hasOpeningFlags:
-				return cli.UsageErrorf("share files cannot be combined with --at, --holder or --threshold: " +
-					"open the reshare with --at first, and enter the files on the nodes once it is approved")
-			case hasShareFiles:
-				return enterShareFiles(a, c, fsm.CeremonyReshare, files, passwords)
-			case passwords.anySet():
-				return cli.UsageErrorf("--password-source and --password-parts require share files as arguments")
-			}
-
-			// There are no files to enter, so open a ceremony.
 			request.CeremonyTerms = ceremonyFlags.Terms()
-			request.Holders = holders
-			if retire.enabled {
-				return retire.run(a, c, ceremonyFlags, request)
-			}
-			var err error
-			if request.At, err = cli.ParseAtFlag(entryNodes); err != nil {
-				return err
-			}
-			ceremonyFlags.NeedsFiles = awaitsFiles
-			ceremonyFlags.BeforeOpen = func(ctx context.Context, s *cli.Session) { warnOfAddedHolders(ctx, s, request) }
-			return ceremonycmd.RunCeremony(a, c, ceremonyFlags, (*operator.Operator).Reshare, request)
+			return retire.run(a, c, ceremonyFlags, request)
 		},
 	}
-	c.Flags().StringArrayVar(&holders, "holder", nil, "`NODE` that receives a share; repeatable; default: all members")
-	c.Flags().StringArrayVar(&entryNodes, "at", nil,
-		"if too few shares remain, `NODE=COUNT`: a node on which share files will be entered, and how many "+
-			"(by default 1); repeatable")
-	passwords.register(c)
+	c.Flags().StringArrayVar(&request.Holders, "holder", nil,
+		"`NODE` that receives a share; repeatable; default: all members")
 	c.Flags().IntVar(&request.Threshold, "threshold", 0,
 		"`NUMBER` of holders required to reconstruct the DKEK; "+
 			"0 means a majority, or the current number if it was raised")
-	escrows.register(c)
 	retire.register(a, c)
 	ceremonyFlags.Register(c)
 	cli.AddNotLostFlag(c, &ceremonyFlags.NotLost)

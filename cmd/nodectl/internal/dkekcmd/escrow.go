@@ -40,7 +40,7 @@ through its Unix socket. It writes that node's files, which no node can decrypt.
 is named NAME-KCV-SHARING.escrow, after its owner, its DKEK and its sharing ID. Give
 each file to its owner, who verifies it with nodectl dkek check.
 
-nodectl dkek import --escrow imports the DKEK into a new cluster. Anyone who has
+nodectl cluster setup --escrow imports the DKEK into a new cluster. Anyone who has
 NUMBER of the files and their escrow keys can decrypt every key. The files never
 expire, and a reshare does not invalidate them.`,
 		Example: `  nodectl dkek escrow --threshold 2 alice.person bob.person carol.person
@@ -120,7 +120,8 @@ func writeEscrowFiles(a *cli.App, c *cobra.Command, dir string) error {
 		Person string `json:"person"`
 		File   string `json:"file"`
 	}
-	return withSocketSession(a, c, fsm.CeremonyEscrow, func(ctx context.Context, s *cli.Session) error {
+	kinds := []fsm.CeremonyKind{fsm.CeremonyEscrow}
+	return withSocketSession(a, c, kinds, func(ctx context.Context, s *cli.Session) error {
 		ceremony, paths, err := s.Operator().WriteEscrowFiles(ctx, dir)
 		if err != nil {
 			return err

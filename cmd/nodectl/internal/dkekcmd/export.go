@@ -65,7 +65,8 @@ expire, and a reshare does not invalidate them.`,
 // writeShareFile writes the local node's share file for an approved export. The node receives a key that is derived
 // from the password, not the password itself.
 func writeShareFile(a *cli.App, c *cobra.Command, name, source string) error {
-	return withSocketSession(a, c, fsm.CeremonyExport, func(ctx context.Context, s *cli.Session) error {
+	kinds := []fsm.CeremonyKind{fsm.CeremonyExport}
+	return withSocketSession(a, c, kinds, func(ctx context.Context, s *cli.Session) error {
 		deriveKey := func(ctx context.Context) (*secret.Bytes, error) { return deriveShareKey(ctx, a, name, source) }
 		ceremony, err := s.Operator().WriteShareFile(ctx, name, deriveKey)
 		if err != nil {

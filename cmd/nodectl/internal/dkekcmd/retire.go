@@ -36,32 +36,19 @@ func (f *retireFlags) register(a *cli.App, c *cobra.Command) {
 		"with --retire, a backup `FILE` from after the rekey, or its directory; the file is created if missing")
 	c.Flags().BoolVar(&f.noCompare, "no-compare", false,
 		"with --retire, skip comparing backups; use if the --before backup is lost or an older one was restored")
+	c.Flags().StringVar(&f.escrowPath, "escrow", "", "your new escrow `FILE`, or its directory")
+	c.Flags().StringVar(&f.escrowKeyPath, "identity", "", "`KEYFILE` with your escrow key")
 	c.Flags().BoolVar(&a.Yes, "yes", false, "with --retire, do not prompt for confirmation")
 }
 
-// takeEscrowFlags moves a single --escrow and --identity from escrows to f, if --retire is set. They then name the file
-// to verify, not one to enter.
-func (f *retireFlags) takeEscrowFlags(escrows *escrowFlags) {
-	if f.enabled && len(escrows.files) == 1 {
-		f.escrowPath, escrows.files = escrows.files[0], nil
-	}
-	if f.enabled && len(escrows.identities) == 1 {
-		f.escrowKeyPath, escrows.identities = escrows.identities[0], nil
-	}
-}
-
-// validate returns a usage error for an invalid combination of flags. fromFiles is true if the reshare starts from
-// files.
-func (f *retireFlags) validate(fromFiles bool) error {
+// validate returns a usage error for an invalid combination of flags.
+func (f *retireFlags) validate() error {
 	hasOldBackup := f.oldBackup != ""
 	comparisonChosen := hasOldBackup != f.noCompare // exactly one of --before and --no-compare
 	switch {
-	case !f.enabled && *f != retireFlags{}:
-		return cli.UsageErrorf("--before, --backup and --no-compare require --retire")
-	case f.enabled && fromFiles:
-		return cli.UsageErrorf("--retire cannot be combined with share files, --at, --with or a second --escrow: " +
-			"reshare from the files first, then run nodectl dkek reshare --retire without them")
-	case f.enabled && (f.newBackup == "" || !comparisonChosen):
+	case !f.enabled:
+		return cli.UsageErrorf("--retire is required; for a plain reshare, run nodectl cluster change --reshare")
+	case f.newBackup == "" || !comparisonChosen:
 		return cli.UsageErrorf("--retire requires --backup FILE for a new backup, and --before FILE " +
 			"with the backup from before the rekey. If that backup is lost, pass --no-compare instead of --before")
 	}

@@ -9,15 +9,21 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
+	"github.com/keycustodian/keycustodian/internal/caller/userfile"
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
 // readShareFiles reads encrypted DKEK shares in the .pbe format of sc-hsm-tool. It rejects files in another format.
 // It also rejects duplicates: the shares are combined by XOR, so two equal shares would cancel out.
 func readShareFiles(ctx context.Context, files []string) ([][]byte, error) {
-	const hint = "specify a 64-byte share file from sc-hsm-tool --create-dkek-share or nodectl dkek export"
+	const hint = "specify a 64-byte share file from sc-hsm-tool --create-dkek-share or nodectl dkek export; " +
+		"for an escrow file, add --identity and --with"
 	var contents [][]byte
 	for _, name := range files {
+		if userfile.IsDir(name) {
+			return nil, cli.UsageErrorf("%s is a directory: to select an escrow file from it, add --identity and --with",
+				name)
+		}
 		content, err := cli.ReadFile(ctx, name, keyblob.ShareFile, hint)
 		if err != nil {
 			// Redact the name, in case the user passed the password or the share itself by mistake.

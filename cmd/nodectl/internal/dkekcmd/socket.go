@@ -2,6 +2,7 @@ package dkekcmd
 
 import (
 	"context"
+	"slices"
 
 	"github.com/spf13/cobra"
 
@@ -12,10 +13,10 @@ import (
 )
 
 // withSocketSession calls fn with a session on the local node's Unix socket. fn writes or enters the files of a
-// ceremony of the given kind, and fails unless that ceremony is approved. If it is still collecting approvals,
+// ceremony of one of these kinds, and fails unless that ceremony is approved. If it is still collecting approvals,
 // withSocketSession waits for them, or with --no-wait prints its ID instead of calling fn.
 func withSocketSession(
-	a *cli.App, c *cobra.Command, kind fsm.CeremonyKind, fn func(context.Context, *cli.Session) error,
+	a *cli.App, c *cobra.Command, kinds []fsm.CeremonyKind, fn func(context.Context, *cli.Session) error,
 ) error {
 	ctx, cancel := a.Context(c)
 	defer cancel()
@@ -25,42 +26,47 @@ func withSocketSession(
 	}
 	s := &cli.Session{Client: socket, App: a}
 	defer s.Close()
-	open, found, err := findOpenFileCeremony(ctx, s, kind)
+	ceremony, _, err := findFileCeremony(ctx, s, kinds)
+	awaitsApproval := ceremony.State == api.CeremonyOpen
 	switch {
 	case err != nil:
 		return err
-	case found && cli.HasNoWait(c):
-		return a.PrintCeremony(open)
-	case found:
-		if _, err := ceremonycmd.AwaitApproval(ctx, s, open); err != nil {
+	case awaitsApproval && cli.HasNoWait(c):
+		return a.PrintCeremony(ceremony)
+	case awaitsApproval:
+		if _, err := ceremonycmd.AwaitApproval(ctx, s, ceremony); err != nil {
 			return err
 		}
 	}
 	return fn(ctx, s)
 }
 
-// findOpenFileCeremony returns a ceremony of the given kind that writes or reads files and is collecting approvals.
-func findOpenFileCeremony(ctx context.Context, s *cli.Session, kind fsm.CeremonyKind) (api.Ceremony, bool, error) {
+// findFileCeremony returns the unfinished ceremony of one of these kinds that writes or reads files, and its request.
+// The request is nil if there is no such ceremony.
+func findFileCeremony(
+	ctx context.Context, s *cli.Session, kinds []fsm.CeremonyKind,
+) (api.Ceremony, *fsm.CeremonyRequest, error) {
 	list, err := s.Client.CeremonyList(ctx, api.CeremonyListQuery{Open: true, Limit: api.MaxPage})
 	if err != nil {
-		return api.Ceremony{}, false, err
+		return api.Ceremony{}, nil, err
 	}
 	for _, listed := range list.Ceremonies {
-		if listed.Kind != kind.String() || listed.State != api.CeremonyOpen {
+		hasKind := slices.ContainsFunc(kinds, func(kind fsm.CeremonyKind) bool { return listed.Kind == kind.String() })
+		if !hasKind || listed.Outcome != "" {
 			continue
 		}
 		ceremony, err := ceremonycmd.FindCeremony(ctx, s, listed.ID)
 		if err != nil {
-			return api.Ceremony{}, false, err
+			return api.Ceremony{}, nil, err
 		}
 		request, err := fsm.ParseCeremonyRequest(ceremony.Open)
 		if err != nil {
-			return api.Ceremony{}, false, err
+			return api.Ceremony{}, nil, err
 		}
 		if request.Plan != nil && len(request.Files) == 0 { // it deals shares without reading files
 			continue
 		}
-		return ceremony, true, nil
+		return ceremony, request, nil
 	}
-	return api.Ceremony{}, false, nil
+	return api.Ceremony{}, nil, nil
 }

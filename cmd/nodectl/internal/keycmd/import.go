@@ -333,7 +333,7 @@ func withImportHint(request api.KeyImportRequest, err error) error {
 	// Replace the usual advice to create a DKEK: a new DKEK could not unwrap the key.
 	if errors.As(err, &apiErr) && causes.FromError(apiErr) == api.CauseDKEKNotCreated {
 		return &api.Error{Code: apiErr.Code, Message: "the cluster has no DKEK yet",
-			Hint: "first import the DKEK under which the key is wrapped: nodectl dkek import"}
+			Hint: "first import the DKEK under which the key is wrapped: nodectl cluster setup --at NODE"}
 	}
 
 	file, readErr := keyfile.Read(request.File)

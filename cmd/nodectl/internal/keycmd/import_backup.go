@@ -27,7 +27,7 @@ func keyImportBackup(a *cli.App) *cobra.Command {
 		Use:   "import-backup BACKUP [NAME...]",
 		Short: "import the keys from a backup of a cluster that had the same DKEK",
 		Long: `Imports all keys in a backup, or only the named ones, into a new cluster that has
-imported the same DKEK (nodectl dkek import). It requires an operator's key. If BACKUP
+imported the same DKEK (nodectl cluster setup). It requires an operator's key. If BACKUP
 is a directory, the newest backup in it is used, and backups of another cluster are
 preferred to this cluster's own. After a recovery or restore, the cluster's own
 backups are preferred, unless you name the keys.

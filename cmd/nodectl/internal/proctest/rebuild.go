@@ -17,7 +17,7 @@ func (p *Cluster) Prepare(n *Node, operators ...string) string {
 	return strings.TrimSpace(p.Nodectl(nil, args...))
 }
 
-// SetUpWithFiles runs each operator's cluster setup, and dkek import with these arguments as soon as the node takes
+// SetUpWithFiles runs each operator's cluster setup, and dkek enter with these arguments as soon as the node takes
 // them. It returns what the operators were told.
 func (p *Cluster) SetUpWithFiles(n *Node, files []string, commands ...[]string) string {
 	p.T.Helper()
@@ -33,7 +33,7 @@ func (p *Cluster) SetUpWithFiles(n *Node, files []string, commands ...[]string) 
 		}()
 	}
 	p.Eventually(n.Name+" takes the files", func(context.Context) error {
-		if code, _, said := p.Try(n, append([]string{"dkek", "import"}, files...)...); code == 2 {
+		if code, _, said := p.Try(n, append([]string{"dkek", "enter"}, files...)...); code == 2 {
 			p.T.Fatal(said)
 		} else if code != 0 && len(ended) == 0 {
 			return errors.New(said)

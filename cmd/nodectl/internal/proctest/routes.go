@@ -35,6 +35,7 @@ func RunRoute(ctx context.Context, args []string, streams cli.Streams, getenv fu
 	a := &cli.App{Streams: streams, Getenv: getenv, Commands: func(a *cli.App, root *cobra.Command) {
 		a.OfferApproval = ceremonycmd.OfferApproval
 		root.AddCommand(initRoute(a), tokenRoute(a), joinRoute(a), createRoute(a))
+		root.AddCommand(importRoute(a), reshareRoute(a))
 	}}
 	return a.Run(ctx, args)
 }

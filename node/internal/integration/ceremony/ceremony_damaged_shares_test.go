@@ -79,7 +79,7 @@ func TestTheWayOutOfLostSharesIsOne(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)
 		b, last := clustertest.NewBrowser(t, c, c.Operators[0].Key), c.Members[2]
-		const from = "nodectl dkek reshare --at NODE=COUNT"
+		const from = "nodectl cluster change --escrow FILE or --at NODE=COUNT"
 		for i, m := range c.Members[:2] {
 			loseShares(c, m)
 			var status api.Status

@@ -296,7 +296,7 @@ func TestADrillIsRefusedIfTheSharesAreLost(t *testing.T) {
 		c.CrashAll()
 		clustertest.RecoverAt(t, c, c.Members[0], "node-1", "node-2")
 		_, err := c.Leader().OpenDrill(t.Context(), node.CeremonyOptions{})
-		if !errors.Is(err, fsm.WrongState) || !strings.Contains(err.Error(), "dkek reshare --at") {
+		if !errors.Is(err, fsm.WrongState) || !strings.Contains(err.Error(), "cluster change --escrow") {
 			t.Errorf("a drill with one share of two: %v", err)
 		}
 	})

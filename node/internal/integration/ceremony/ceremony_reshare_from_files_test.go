@@ -80,7 +80,7 @@ func TestReshareFromFiles(t *testing.T) {
 		clustertest.BlankDevice(c, target)
 		stuck := clustertest.OpenProvision(t, c.Leader(), node.CeremonyOptions{Node: target.ID()})
 		loseShares(c, a, b)
-		if _, err := c.Leader().OpenReshare(t.Context(), node.CeremonyOptions{}); err == nil || !strings.Contains(err.Error(), "dkek reshare --at") {
+		if _, err := c.Leader().OpenReshare(t.Context(), node.CeremonyOptions{}); err == nil || !strings.Contains(err.Error(), "cluster change --escrow") {
 			t.Errorf("a reshare of one share: %v", err)
 		}
 		c.Approve(stuck, 2)

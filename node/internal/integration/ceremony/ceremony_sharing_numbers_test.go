@@ -78,7 +78,7 @@ func TestADamagedRecordOfReportsIsSaid(t *testing.T) {
 		clustertest.WriteFile(m.Config.Memory, "reported", []byte("\n1m1\n"))
 		m.Start()
 		c.Eventually("it is said", func() bool {
-			return clustertest.HasWarning(t, c, m, "on this node", `"reported" was damaged`, "nodectl dkek reshare")
+			return clustertest.HasWarning(t, c, m, "on this node", `"reported" was damaged`, "nodectl cluster change --reshare")
 		})
 		if row := clustertest.Reshare(t, c, node.CeremonyOptions{}); row.Outcome != fsm.OutcomeSuccess {
 			t.Fatalf("%s: %s", row.Outcome, row.Detail)
@@ -133,7 +133,7 @@ func TestANumberThatIsGivenAgainAfterARestore(t *testing.T) {
 		if string(clustertest.ReadFile(away.Config.Memory, "shares/3-1")) != string(former) {
 			t.Error("a share on which others may rely was replaced")
 		}
-		for _, holders := range [][]dkek.NodeID{{rest[0].ID(), rest[1].ID()}, nil} {
+		for _, holders := range [][]dkek.NodeID{{rest[0].ID(), rest[1].ID()}, {rest[0].ID(), rest[1].ID(), away.ID()}} {
 			if row := clustertest.Reshare(t, c, node.CeremonyOptions{Holders: holders}); row.Outcome != fsm.OutcomeSuccess {
 				t.Fatalf("the recommended reshare with holders %v: %s: %s", holders, row.Outcome, row.Detail)
 			}

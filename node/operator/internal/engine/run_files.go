@@ -288,7 +288,7 @@ func (r *Run) promptForFiles(ctx context.Context, step *plan.Step) error {
 			}
 			if source.Sharing != "" {
 				r.Infof("use the escrow files for which nodectl dkek check shows sharing %.16s; "+
-					"--escrow DIR selects the right file automatically", source.Sharing)
+					"if you pass a directory, the right file is selected automatically", source.Sharing)
 			}
 			if !r.options.SendShare && r.plan.canSendShares(step) && len(source.People) == len(source.At) {
 				r.Infof("an operator can instead send their share from their own machine, " +

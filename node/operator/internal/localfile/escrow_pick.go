@@ -83,8 +83,8 @@ func resolveEscrowFiles(
 				parsed, sharing)
 			if isDirectory {
 				return nil, hints.Wrap("run nodectl dkek check on your escrow files, and use the one that shows that "+
-					"sharing. If none does, everybody must pass --escrow FILE "+
-					"with a file from the same escrow as yours", err)
+					"sharing. If none does, everybody must name "+
+					"a file from the same escrow as yours", err)
 			}
 			s.Warnf("%v; the ceremony will fail unless everybody uses the same escrow", err)
 		}

@@ -124,8 +124,7 @@ func computePartials(
 			if kcv == (dkek.KCV{}) { // the ceremony was opened without a check value, which escrow files require
 				wanted = "none"
 			}
-			return partials, hints.Wrap("after a rekey, use the newer escrow file. "+
-				"If you ran nodectl dkek import, open the import with --kcv set to the files' check value",
+			return partials, hints.Wrap("after a rekey, use the newer escrow file",
 				fmt.Errorf("%s belongs to the DKEK with check value %v, but the open ceremony specifies %v",
 					name, file.Sharing.Plan.KCV, wanted))
 		}

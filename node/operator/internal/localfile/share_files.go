@@ -148,12 +148,12 @@ func EnterShares(
 func findAwaitingShares(
 	ctx context.Context, s *session.Session, kind fsm.CeremonyKind, count int,
 ) (*fsm.CeremonyRequest, error) {
-	var kindName, command string // for messages
+	var kindName string // for messages
 	switch kind {
 	case fsm.CeremonyCreate:
-		kindName, command = "import", "import --kcv HEX"
+		kindName = "import"
 	case fsm.CeremonyReshare:
-		kindName, command = "reshare from share files", "reshare"
+		kindName = "reshare from share files"
 	default:
 		return nil, session.Invalidf("a ceremony of kind %s does not accept shares", kind)
 	}
@@ -166,8 +166,7 @@ func findAwaitingShares(
 		return nil, err
 	}
 	if c == nil {
-		return nil, hints.Wrap("an operator must first run nodectl dkek "+command+" --at NODE=COUNT "+
-			"(nodectl dkek status shows whether it has already completed); "+planHint,
+		return nil, hints.Wrap(planHint+"; nodectl dkek status shows whether they were already entered",
 			fmt.Errorf("no %s is in progress", kindName))
 	}
 

@@ -99,10 +99,6 @@ func checkKCV(text string) error {
 func (s *Source) Commands(
 	step *Step, commandPrefix string, fileNames map[string]string, withNewKeys []string,
 ) (lines []string) {
-	subcommand := "import"
-	if step.Ceremony == fsm.CeremonyReshare {
-		subcommand = "reshare"
-	}
 	remainingPeople := s.People
 	for _, part := range s.At {
 		args := strings.Repeat(" FILE.pbe", part.Files)
@@ -111,7 +107,7 @@ func (s *Source) Commands(
 			remainingPeople = remainingPeople[part.Files:]
 		}
 		m, _ := step.Plan.Member(part.Node)
-		lines = append(lines, fmt.Sprintf("on %s, run: %s dkek %s%s", m.Name, commandPrefix, subcommand, args))
+		lines = append(lines, fmt.Sprintf("on %s, run: %s dkek enter%s", m.Name, commandPrefix, args))
 	}
 	return lines
 }
@@ -125,7 +121,7 @@ func (s *Source) escrowArgs(people []string, fileNames map[string]string, withNe
 		if slices.Contains(withNewKeys, name) {
 			key = "OLD-KEYFILE"
 		}
-		args += fmt.Sprintf(" --escrow %s --identity %s", file, key)
+		args += fmt.Sprintf(" %s --identity %s", file, key)
 	}
 	return args + " --with " + strings.Join(s.People, ",")
 }

@@ -47,7 +47,7 @@ func (x *explainer) explainReshare(context.Context) {
 	req := x.request
 	if len(req.Files) > 0 {
 		x.addRow("source", "shares from the files that people enter on the nodes below, not the nodes' shares")
-		x.addRow("the normal way", "nodectl dkek reshare without files, while enough holders have their shares")
+		x.addRow("the normal way", "nodectl cluster change --reshare, while enough holders have their shares")
 	}
 	switch {
 	case req.Plan.IsRekey():

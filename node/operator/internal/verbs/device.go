@@ -117,7 +117,7 @@ func (v *Verbs) resumeReplacement(
 	case err != nil || !hasDKEK:
 		return none, cmp.Or(err, sendErr)
 	case stillHolder && !pending:
-		return none, hints.Wrap("run nodectl dkek reshare with --holder NODE for each remaining node", &api.Error{
+		return none, hints.Wrap("run nodectl cluster change --holder NODE for each remaining node", &api.Error{
 			Code: api.CodeWrongState,
 			Message: fmt.Sprintf("the device of %s is provisioned, but the replaced node %s still holds a DKEK share",
 				target.Name, replaced.Name),
