@@ -44,7 +44,6 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/nodecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/operatorcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/personcmd"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/plancmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/sealcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/versioncmd"
 )
@@ -104,7 +103,7 @@ func (p program) commands(a *cli.App, root *cobra.Command) {
 	group("Manage access",
 		clientcmd.Command(a), operatorcmd.Command(a), applyfile.ApplyCommand(a), applyfile.ExportCommand(a))
 	group("Approve and watch",
-		approvecmd.Command(a), ceremonycmd.Command(a), plancmd.Command(a), console.Command(a), auditcmd.Command(a))
+		approvecmd.Command(a), ceremonycmd.Command(a), console.Command(a), auditcmd.Command(a))
 	const about = "About nodectl"
 	group(about, cli.ConventionsCommand(), versioncmd.Command(a, releaseFile), versioncmd.ManualCommand(releaseFile))
 	root.SetHelpCommandGroupID(about)

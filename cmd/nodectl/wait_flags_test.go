@@ -16,8 +16,8 @@ import (
 var withoutWait = []string{
 	// Their approvals are files that are signed offline.
 	"cluster recover", "cluster restore", "cluster resume",
-	// They give approvals.
-	"approve", "ceremony approve", "plan approve", "operator sign",
+	// It gives approvals.
+	"approve",
 	// They need none.
 	"audit", "audit verify", "ceremony deny", "ceremony list", "ceremony show", "ceremony watch", "client list",
 	"client new", "client remove", "cluster accept", "cluster backup", "cluster backup extract",
@@ -25,15 +25,15 @@ var withoutWait = []string{
 	"cluster leave", "cluster members", "cluster reconnect", "cluster refresh", "cluster rotate-key",
 	"cluster reset-time", "cluster token list", "cluster token remove", "cluster upgrade", "completion", "completion bash",
 	"completion fish", "completion powershell", "completion zsh", "console", "conventions", "demo", "dev",
-	"device doctor", "device emulate", "device enroll", "device enter pin", "device enter seal",
+	"device doctor", "device emulate", "device enroll", "device enter pin",
 	"device enter so-pin", "device info", "device init", "device list", "device mechanisms", "device objects",
 	"device pin change", "device pin unblock", "device quarantine", "device reseal", "device retire", "device speed",
 	"dkek check", "dkek status", "export", "help", "key attest", "key certificate remove", "key certificate set",
 	"key certificate show", "key destroy-except", "key disable", "key encrypt",
 	"key labels", "key list", "key public", "key rule list", "key rule show",
 	"key show", "key undelete", "key verify", "manual", "node commands", "node prepare", "node profile", "node setup",
-	"operator accept", "operator list", "operator made", "operator new", "operator pin", "person new", "plan cancel",
-	"plan list", "plan show", "random", "run", "seal check", "seal copy", "seal enter", "seal new", "version",
+	"operator accept", "operator list", "operator made", "person new", "random",
+	"run", "seal check", "seal copy", "seal enter", "seal new", "version",
 }
 
 func TestEveryCommandThatCanNeedApprovalsHasWait(t *testing.T) {

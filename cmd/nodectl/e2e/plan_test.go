@@ -147,6 +147,47 @@ func TestOneCommandApprovesPlansAndCeremonies(t *testing.T) {
 	p.start("approve", id, "--yes")(0, "approved: 2 of 2")
 }
 
+func TestApproveListsWhatWaitsForTheCaller(t *testing.T) {
+	testtier.Long(t)
+	t.Parallel()
+	p := startPlanCluster(t)
+	bob, audrey := "--key="+p.Path("bob.pem"), "--key="+p.Path("audrey.pem")
+	author := p.start(p.applyCommand("app", "")...)
+	plan := p.awaitPlan()
+	ceremony := strings.TrimSpace(p.Nodectl(nil, bob, "operator", "policy", "--stale-for", "2h", "--no-wait"))
+
+	if list := p.Nodectl(nil, "approve"); !strings.Contains(list, plan+"  plan") || !strings.Contains(list, ceremony) {
+		t.Errorf("alice has to approve:\n%s", list)
+	}
+	for _, key := range []string{bob, audrey} {
+		if list := p.Nodectl(nil, key, "approve"); strings.Contains(list, plan) || strings.Contains(list, ceremony) {
+			t.Errorf("%s has to approve:\n%s", key, list)
+		}
+	}
+	p.start(audrey, "ceremony", "list")(0, plan)
+	p.start("approve", "--yes")(2, "--yes requires the ID")
+	p.start("ceremony", "show", plan, "--save", p.Path("saved"))(2, "--save can only be used")
+
+	// Each line of a watch has the fields of a ceremony.
+	_, watched, _ := p.Try(nil, "--timeout", "5s", "ceremony", "watch", "-o", "json")
+	kinds := map[string]string{}
+	for line := range strings.Lines(watched) {
+		var c api.Ceremony
+		if err := json.Unmarshal([]byte(line), &c); err != nil || kinds[c.ID] != "" || c.AskedBy.Name != "bob" {
+			t.Errorf("%v: %s", err, line)
+		}
+		kinds[c.ID] = c.Kind
+	}
+	if kinds[plan] != "plan" || kinds[ceremony] == "" {
+		t.Errorf("the watch printed:\n%s", watched)
+	}
+
+	p.start("ceremony", "deny", plan[:8], "--reason", "not today")(0, "cancelled plan")
+	author(1, "not today")
+	p.start("ceremony", "list", "-o", "json")(0, `"plans": []`)
+	p.start("ceremony", "list", "--all")(0, "cancelled")
+}
+
 func TestConsolePlans(t *testing.T) {
 	testtier.Programs(t, "chromium", "ip")
 	t.Parallel()

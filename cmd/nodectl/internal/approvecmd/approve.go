@@ -1,40 +1,41 @@
 // Package approvecmd implements nodectl approve. It determines whether the argument refers to a ceremony, a plan or a
-// recovery plan, and delegates the review and signing to the corresponding command.
+// recovery plan, and delegates the review and signing to the corresponding package.
 package approvecmd
 
 import (
 	"context"
-	"errors"
-	"fmt"
 	"os"
 	"strings"
 
 	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/operatorcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/plancmd"
-	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
 const help = `Shows what you are asked to approve, and signs it with your key if you agree. Pass the
-ID or the file that you were sent:
+ID or the file that you were sent. Without one, the command lists what is waiting for
+you. You can abbreviate an ID, except with --yes. To refuse, run nodectl ceremony deny.
 
-  a ceremony ID        You sign once. For a key operation, --file compares the input with your own copy.
-  a plan ID or file    You review once. Leave the command running while it checks and signs each step.
-  a recovery plan      You sign offline. Copy the signature file (--out) to the node.
+You sign a ceremony once. Its description is derived from the exact bytes that you sign.
+A line marked ! grants unusual privileges, or could not be interpreted. For a key
+operation, pass your own copy of the input with --file: the file to be signed, the
+ciphertext, or the peer's public key. If your copy differs, nothing is approved. For a
+certificate, CRL or CSR, only the signed part must match.
 
-You can abbreviate an ID, except with --yes. To see what is waiting for approval, run
-nodectl ceremony list --mine and nodectl plan list. To refuse a request, run
-nodectl ceremony deny or nodectl plan cancel.
+You review a plan once. Leave the command running while it checks and signs each step.
+If it is interrupted, run it again. To sign a step for a second time, you must confirm
+again or pass --retries; --yes is not enough.
 
-For details of the three cases, see the help of nodectl ceremony approve,
-nodectl plan approve and nodectl operator sign.`
-
-// ceremonyDigits is the number of hexadecimal digits in a ceremony ID. A plan ID is longer.
-const ceremonyDigits = 2 * len(fsm.CeremonyID{})
+You sign the plan of nodectl cluster recover, restore or resume with --out, which needs
+no network. Make sure that no member that it declares lost ever runs again, and compare
+a backup's hash with nodectl cluster backup inspect. The command warns if the plan undoes
+a change that your cluster file shows, or an escrow file next to it or in the current
+directory. Copy the signature file to the node.`
 
 // A flag that does not apply to the argument is an error, because the user relies on the check or file it requests.
 var (
@@ -53,12 +54,18 @@ type options struct {
 func Command(a *cli.App) *cobra.Command {
 	var o options
 	c := &cobra.Command{
-		Use: "approve ID|FILE", Short: "review and approve a ceremony, a plan or a recovery plan", Long: help,
-		Args: cobra.ExactArgs(1),
-		Example: `  nodectl approve 5d1c09be
+		Use: "approve [ID|FILE]", Short: "list, review and approve what is waiting for you", Long: help,
+		Args: cobra.MaximumNArgs(1),
+		Example: `  nodectl approve
+  nodectl approve 5d1c09be
   nodectl approve 74415eeb --file release.tar
   nodectl approve plan.json --out alice.sig`,
-		RunE: func(c *cobra.Command, args []string) error { return o.run(a, c, args[0]) },
+		RunE: func(c *cobra.Command, args []string) error {
+			if len(args) == 0 {
+				return listWaiting(a, c)
+			}
+			return o.run(a, c, args[0])
+		},
 	}
 	c.Flags().StringVar(&o.inputPath, "file", "", "approve only if the input of the key operation matches `FILE`")
 	cli.RejectEmpty(c, "file")
@@ -66,6 +73,20 @@ func Command(a *cli.App) *cobra.Command {
 		"`FILE` for the signature of a recovery plan; it must not exist yet")
 	o.plan.RegisterApproverFlags(a, c)
 	return c
+}
+
+// listWaiting lists what the caller can approve. It rejects the flags of an approval, so that a script whose variable
+// for the ID is empty does not appear to succeed.
+func listWaiting(a *cli.App, c *cobra.Command) (err error) {
+	c.LocalFlags().VisitAll(func(f *pflag.Flag) {
+		if f.Changed {
+			err = cli.UsageErrorf("--%s requires the ID or file to approve", f.Name)
+		}
+	})
+	if err != nil {
+		return err
+	}
+	return ceremonycmd.List(a, c, api.CeremonyListQuery{Open: true, Mine: true})
 }
 
 // run approves the ceremony, plan or recovery plan that name identifies. name is an ID, an ID prefix or a path.
@@ -81,14 +102,14 @@ func (o *options) run(a *cli.App, c *cobra.Command, name string) error {
 		return operatorcmd.SignPlan(a, c, name, o.signaturePath)
 	case !isID && isRecoveryPlan(c.Context(), a, name):
 		return cli.UsageErrorf("this is a recovery plan, which is signed offline: add --out FILE for your signature")
-	case isID && a.Yes && len(name) < ceremonyDigits: // a node could offer another ID with the same prefix
+	case isID && a.Yes && len(name) < ceremonycmd.IDDigits: // a node could offer another ID with the same prefix
 		return cli.UsageErrorf("--yes requires the full ID, but %s is abbreviated", name)
 	}
 	return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 		if plancmd.IsID(name) {
 			name = strings.ToLower(name)
 		}
-		namesCeremony, err := isCeremony(ctx, s, name)
+		namesCeremony, err := ceremonycmd.IsCeremony(ctx, s, name)
 		switch {
 		case err != nil:
 			return err
@@ -111,33 +132,4 @@ func isRecoveryPlan(ctx context.Context, a *cli.App, path string) bool {
 	}
 	_, _, err := operatorcmd.ReadPlan(ctx, a, path)
 	return err == nil
-}
-
-// isCeremony reports whether name refers to a ceremony rather than a plan. A path, or an ID that is too long for a
-// ceremony, refers to a plan. Any other ID is looked up, and must match either a ceremony or a plan.
-func isCeremony(ctx context.Context, s *cli.Session, name string) (bool, error) {
-	if !plancmd.IsID(name) || len(name) > ceremonyDigits {
-		return false, nil
-	}
-	notFound := &api.Error{Code: api.CodeNotFound}
-	_, err := ceremonycmd.FindCeremony(ctx, s, name)
-	if err != nil && !errors.Is(err, notFound) {
-		return false, err
-	}
-	matchesCeremony := err == nil
-	if matchesCeremony && len(name) == ceremonyDigits {
-		return true, nil // a complete ceremony ID takes precedence over a prefix of a plan ID
-	}
-
-	// Errors other than notFound are ignored here. If name refers to a plan, the caller loads that plan again.
-	_, planErr := s.Operator().ReviewPlan(ctx, name)
-	switch {
-	case matchesCeremony && planErr == nil:
-		return false, cli.UsageErrorf("ID %s matches both a ceremony and a plan: specify more digits", name)
-	case !matchesCeremony && errors.Is(planErr, notFound):
-		return false, &api.Error{Code: api.CodeNotFound, Message: fmt.Sprintf("there is no ceremony or plan %s", name),
-			Hint: "see nodectl ceremony list and nodectl plan list; if the nodes have restarted, " +
-				"the plan's author must run their command again to resend it"}
-	}
-	return matchesCeremony, nil
 }

@@ -5,12 +5,16 @@ package ceremonycmd
 import (
 	"cmp"
 	"context"
+	"errors"
+	"io/fs"
+	"os"
 	"time"
 	"unicode/utf8"
 
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/plancmd"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -19,8 +23,8 @@ import (
 
 // Command returns the "nodectl ceremony" command.
 func Command(a *cli.App) *cobra.Command {
-	return cli.GroupCommand("ceremony", "review, approve and deny requests that need approvals", ceremonyList(a),
-		ceremonyWatch(a), ceremonyShow(a), ceremonyApprove(a), ceremonyDeny(a))
+	return cli.GroupCommand("ceremony", "list, show and deny the ceremonies and plans that need approvals",
+		ceremonyList(a), ceremonyWatch(a), ceremonyShow(a), ceremonyDeny(a))
 }
 
 // CeremonyFlags are the flags of all commands that open a ceremony.
@@ -109,7 +113,7 @@ func RunCeremony[R any](
 // approvals are missing, it first prints the command that the approvers must run.
 func AwaitApproval(ctx context.Context, s *cli.Session, c api.Ceremony) (api.Ceremony, error) {
 	if c.State == api.CeremonyOpen {
-		s.App.Infof("approvals are missing: ask the approvers to run nodectl ceremony approve %s", c.ID)
+		s.App.Infof("approvals are missing: ask the approvers to run nodectl approve %s", c.ID)
 	}
 	return s.Operator().WaitFor(ctx, c, api.CeremonyApproved)
 }
@@ -117,10 +121,19 @@ func AwaitApproval(ctx context.Context, s *cli.Session, c api.Ceremony) (api.Cer
 func ceremonyShow(a *cli.App) *cobra.Command {
 	var savePath string
 	c := &cobra.Command{
-		Use: "show ID", Short: "show what a ceremony is about, and what it would change", Args: cobra.ExactArgs(1),
+		Use: "show ID|FILE", Short: "show what a ceremony or a plan would change, and its progress",
+		Args:    cobra.ExactArgs(1),
 		Example: "  nodectl ceremony show 74415eeb\n  nodectl ceremony show 74415eeb --save request.bin",
 		RunE: func(c *cobra.Command, args []string) error {
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
+				switch namesCeremony, err := IsCeremony(ctx, s, args[0]); {
+				case err != nil:
+					return err
+				case !namesCeremony && savePath != "":
+					return cli.UsageErrorf("--save can only be used with a ceremony ID")
+				case !namesCeremony:
+					return plancmd.Show(ctx, s, args[0])
+				}
 				found, err := FindCeremony(ctx, s, args[0])
 				if err != nil {
 					return err
@@ -160,52 +173,39 @@ func FindCeremony(ctx context.Context, s *cli.Session, id string) (api.Ceremony,
 	return found, err
 }
 
-func ceremonyApprove(a *cli.App) *cobra.Command {
-	var file string
-	c := &cobra.Command{
-		Use: "approve ID", Short: "review a ceremony, and approve it",
-		Long: `Shows what the ceremony is for and what it changes, and then signs your approval with
-your key. The description is derived from the exact bytes that you sign. Nodes release
-their DKEK shares only after enough operators have approved.
-
-For a key operation, pass your own copy of the input with --file: the file to be
-signed, the ciphertext, or the peer's public key. If your copy differs, nothing is
-approved. For a certificate, CRL or CSR in PEM or DER, only the signed part must match.
-
-If a signing request includes the data to be signed, nodectl verifies its digest and
-shows it decoded. A line marked ! grants unusual privileges, or could not be interpreted.`,
-		Example: "  nodectl ceremony list\n  nodectl ceremony approve 74415eeb\n  nodectl ceremony approve 74415eeb --file release.tar",
-		Args:    cobra.ExactArgs(1),
-		RunE: func(c *cobra.Command, args []string) error {
-			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
-				return Approve(ctx, s, args[0], file)
-			})
-		},
-	}
-	c.Flags().StringVar(&file, "file", "", "approve only if `FILE` matches the input of the key operation")
-	cli.RejectEmpty(c, "file")
-	c.Flags().BoolVar(&a.Yes, "yes", false, "do not prompt for confirmation")
-	return c
-}
-
 func ceremonyDeny(a *cli.App) *cobra.Command {
 	var reason string
 	c := &cobra.Command{
-		Use: "deny ID", Short: "review a ceremony, and deny it", Args: cobra.ExactArgs(1),
+		Use: "deny ID|FILE", Short: "deny a ceremony, or cancel a plan", Args: cobra.ExactArgs(1),
 		Long: `Shows a ceremony, and signs your denial. One denial normally cancels the ceremony.
 
 There are two exceptions. A ceremony that removes an operator's key stays open as long
 as enough other operators can still approve it. Likewise, an approver cannot cancel
 their own removal from an approval rule as long as enough others can approve it. The
-operator who requested such a ceremony can always cancel it by denying it.`,
+operator who requested such a ceremony can always cancel it by denying it.
+
+Denying a plan cancels it, denies its open ceremonies and revokes its join tokens.
+Completed steps are not undone, and an approved ceremony continues. Any operator can
+cancel a plan. A client with the approver role cancels only its own participation.`,
 		Example: `  nodectl ceremony deny 74415eeb --reason "not the file of the release"`,
 		RunE: func(c *cobra.Command, args []string) error {
 			if len(reason) > fsm.MaxReasonLen || !utf8.ValidString(reason) {
 				return cli.UsageErrorf("--reason must be valid UTF-8 of at most %d bytes", fsm.MaxReasonLen)
 			}
-			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
-				return deny(ctx, s, args[0], reason)
+			err := a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
+				switch namesCeremony, err := IsCeremony(ctx, s, args[0]); {
+				case err != nil:
+					return err
+				case namesCeremony:
+					return deny(ctx, s, args[0], reason)
+				}
+				return plancmd.Cancel(ctx, s, args[0], reason)
 			})
+			// No cluster file exists before the first step of the plan that sets up a new cluster.
+			if _, statErr := os.Stat(a.ClusterPath()); errors.Is(err, fs.ErrNotExist) && statErr != nil {
+				return cli.WithHint("specify the cluster file with --cluster; "+plancmd.AbandonSetupHint, statErr)
+			}
+			return err
 		},
 	}
 	c.Flags().StringVar(&reason, "reason", "", "`TEXT` for the requester, and for the audit log")

@@ -14,11 +14,13 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/plancmd"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/caller/retry"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 const (
@@ -31,39 +33,73 @@ const (
 func ceremonyList(a *cli.App) *cobra.Command {
 	var all, mine bool
 	c := &cobra.Command{
-		Use: "list", Short: "list open ceremonies, or all, newest first", Args: cobra.NoArgs,
-		Example: "  nodectl ceremony list --mine\n  nodectl ceremony list --all",
+		Use: "list", Short: "list open plans and ceremonies, or all, newest first", Args: cobra.NoArgs,
+		Long: `Lists the unfinished plans, and then the open ceremonies. A plan is shown as running
+while its author's command is running, and as stopped otherwise. The reason comes from
+the requester and is not verified. To see what a request really does, run
+nodectl ceremony show.
+
+Plans are listed only if your cluster file lists the operators, and not over a Unix socket.`,
+		Example: "  nodectl ceremony list\n  nodectl ceremony list --all",
 		RunE: func(c *cobra.Command, _ []string) error {
 			if all && mine {
 				return cli.UsageErrorf("--mine lists only open ceremonies, and cannot be used with --all")
 			}
-			ctx, cancel := a.Context(c)
-			defer cancel()
-			var list api.Ceremonies
-			query := api.CeremonyListQuery{Open: !all, Mine: mine, Limit: api.MaxPage}
-			if err := a.Call(ctx, api.CeremonyList, query, &list); err != nil {
-				return err
-			}
-			if list.More || len(list.Ceremonies) >= api.MaxPage {
-				// The note is deferred so that it appears below the table.
-				defer a.Infof("only the newest %d ceremonies are shown: omit --all to list every open one, "+
-					"or run nodectl audit to see older ones", len(list.Ceremonies))
-			}
-			return a.PrintResult(list, func(w io.Writer) {
-				cli.Header(w, cli.Column{Name: "ID", ID: true}, "KIND", "STATE", "APPROVALS",
-					cli.Column{Name: "EXPIRES", Optional: 1},
-					"REQUESTER", "REASON")
-				for _, ceremony := range list.Ceremonies {
-					cli.Row(w, ceremony.ID, ceremony.Kind, describe.CeremonyState(ceremony),
-						fmt.Sprintf("%d/%d", len(ceremony.Approvals), ceremony.Needed),
-						words.Time(ceremony.ExpiresAt), RequesterName(ceremony), purpose(ceremony))
-				}
-			})
+			return List(a, c, api.CeremonyListQuery{Open: !all, Mine: mine})
 		},
 	}
-	c.Flags().BoolVar(&all, "all", false, "also list ceremonies that have ended")
-	c.Flags().BoolVar(&mine, "mine", false, "list only ceremonies that are waiting for your approval")
+	c.Flags().BoolVar(&all, "all", false, "also list those that have ended or are invalid")
+	c.Flags().BoolVar(&mine, "mine", false, "list only those that are waiting for your approval")
 	return c
+}
+
+// listResult is the JSON that [List] prints.
+type listResult struct {
+	api.Ceremonies
+	Plans []plancmd.Review `json:"plans"`
+}
+
+// List prints the plans and ceremonies that query.Open and query.Mine select.
+func List(a *cli.App, c *cobra.Command, query api.CeremonyListQuery) error {
+	return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
+		var list api.Ceremonies
+		query.Limit = api.MaxPage
+		if err := s.Call(ctx, api.CeremonyList, query, &list); err != nil {
+			return err
+		}
+		if list.More || len(list.Ceremonies) >= api.MaxPage {
+			// The note is deferred so that it appears below the table.
+			defer a.Infof("only the newest %d ceremonies are shown: omit --all to list every open one, "+
+				"or run nodectl audit to see older ones", len(list.Ceremonies))
+		}
+		// A plan is verified against the cluster file. If that fails, the ceremonies may help to find out why.
+		plans, err := listPlans(ctx, s, query)
+		if err != nil {
+			a.Infof("warning: plans are not listed: %s", api.Plain(err.Error()))
+		}
+
+		result, rows := listResult{Ceremonies: list, Plans: []plancmd.Review{}}, []api.Ceremony{}
+		for _, p := range plans {
+			result.Plans, rows = append(result.Plans, plancmd.NewReview(p)), append(rows, planAsCeremony(p))
+		}
+		for _, ceremony := range list.Ceremonies {
+			// Approving a plan also signs its steps, so these are not offered separately.
+			isOfPlan := func(p *operator.Plan) bool { return p.ID == ceremony.PlanStep.Plan }
+			if !query.Mine || !slices.ContainsFunc(plans, isOfPlan) {
+				rows = append(rows, ceremony)
+			}
+		}
+		return a.PrintResult(result, func(w io.Writer) { writeList(w, rows) })
+	})
+}
+
+func writeList(w io.Writer, rows []api.Ceremony) {
+	cli.Header(w, cli.Column{Name: "ID", ID: true}, "KIND", "STATE", "APPROVALS",
+		cli.Column{Name: "EXPIRES", Optional: 1}, "REQUESTER", "REASON")
+	for _, c := range rows {
+		cli.Row(w, c.ID, c.Kind, describe.CeremonyState(c), fmt.Sprintf("%d/%d", len(c.Approvals), c.Needed),
+			words.Time(c.ExpiresAt), RequesterName(c), purpose(c))
+	}
 }
 
 // RequesterName returns the name or short fingerprint of a ceremony's requester. If no requester is recorded, it
@@ -96,19 +132,17 @@ func purpose(c api.Ceremony) string {
 
 func ceremonyWatch(a *cli.App) *cobra.Command {
 	return &cobra.Command{
-		Use: "watch", Short: "watch for ceremonies that need your approval", Args: cobra.NoArgs,
-		Long: `Prints the ceremonies that are waiting for your approval, and then each new one as
-it is opened. With --output json, each ceremony is one line of JSON.
+		Use: "watch", Short: "watch for plans and ceremonies that need your approval", Args: cobra.NoArgs,
+		Long: `Prints the plans and ceremonies that are waiting for your approval, and then each new
+one. With --output json, each is one line of JSON, in which a plan has the kind "plan".
 
 The command runs until you interrupt it or your key is removed. If the cluster is
 unreachable or has no quorum, it prints one warning and keeps retrying.`,
 		Example: "  nodectl ceremony watch\n  nodectl ceremony watch --output json",
 		RunE: func(c *cobra.Command, _ []string) error {
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
-				return watch(ctx, a, func(q api.CeremonyListQuery) (list api.Ceremonies, err error) {
-					_, err = s.Do(ctx, api.CeremonyList, q, &list)
-					return list, err
-				})
+				w := watcher{session: s}
+				return watch(ctx, a, func(q api.CeremonyListQuery) (api.Ceremonies, error) { return w.poll(ctx, q) })
 			})
 		},
 	}

@@ -89,6 +89,12 @@ func (a *App) Run(ctx context.Context, args []string) int {
 	defer a.keys.close()
 	a.announced, a.answers = new(sync.Map), new(answerReader)
 	root := a.RootCommand()
+	if err := checkRemovedCommand(root, args); err != nil {
+		if hasJSONOutputFlag(args) {
+			a.Output = "json"
+		}
+		return a.ReportError(err)
+	}
 	root.SetArgs(args)
 	root.SetIn(a.In)
 	root.SetErr(a.Err)

@@ -10,34 +10,31 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// NewKeyCommand returns the command "operator new" or "client new", depending on noun. acceptedBy names, for the help
-// text, the commands that accept the public key.
-func (a *App) NewKeyCommand(noun, short, acceptedBy, example string) *cobra.Command {
+// NewKeyCommand returns the command "client new", without its flag --token.
+func (a *App) NewKeyCommand() *cobra.Command {
 	var out, name, passphraseFlag string
 	c := &cobra.Command{
 		Use:   "new --out FILE",
-		Short: short,
+		Short: "generate a key or a token for a client",
 		Long: `Generates an Ed25519 key pair. The private key is written to FILE (PKCS#8 PEM,
 mode 0600), which must not exist yet. With --passphrase or --passphrase-file,
 FILE is encrypted in age's armoured scrypt format. The public key is written to
-FILE.pub, for use with ` + acceptedBy + `.
+FILE.pub, for use with nodectl client add.
 
 The private key never leaves this machine: nodes only receive signatures.`,
-		Example: example,
-		Args:    cobra.NoArgs,
+		Example: `  nodectl client new --out app.pem
+  nodectl client new --out reviewer.pem --passphrase prompt
+  nodectl client new --out web.token --token`,
+		Args: cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
 			if out == "" {
-				return UsageErrorf("%s new requires --out FILE", noun)
+				return UsageErrorf("client new requires --out FILE")
 			}
 			if name == "" {
 				name = NameFromPath(out)
 			}
-			nameErr := fsm.ValidateName(name)
-			if noun == "client" {
-				nameErr = fsm.ValidateClientName(fsm.RoleUser, name)
-			}
-			if nameErr != nil {
-				return &UsageError{Cause: nameErr}
+			if err := fsm.ValidateClientName(fsm.RoleUser, name); err != nil {
+				return &UsageError{Cause: err}
 			}
 			// --passphrase accepts only the word "prompt", because other users can see a command line.
 			if passphraseFlag != "" && passphraseFlag != "prompt" {
@@ -45,6 +42,7 @@ The private key never leaves this machine: nodes only receive signatures.`,
 					UsageErrorf("a passphrase cannot be passed on the command line, where other users can see it"))
 			}
 
+			// NODECTL_PASSPHRASE_FILE is ignored: it belongs to the caller's key, and this key is for someone else.
 			var source secret.Source // nil leaves the key unencrypted
 			var err error
 			switch {
@@ -54,9 +52,6 @@ The private key never leaves this machine: nodes only receive signatures.`,
 				source, err = a.passphrasePrompt(promptTwice)
 			case c.Flags().Changed("passphrase-file"):
 				err = EmptyFlagError("passphrase-file")
-			case noun == "operator" && a.Getenv("NODECTL_PASSPHRASE_FILE") != "":
-				// The variable belongs to the user's own key, whereas a client's key is for someone else.
-				source, err = a.PassphraseSource(promptTwice)
 			}
 			if err != nil {
 				return err

@@ -33,12 +33,9 @@ func Command(a *cli.App) *cobra.Command {
 		withGrantOptions(clientLimit(a)), withGrantOptions(clientUnlimit(a)), clientRemove(a))
 }
 
-// clientNew returns the command "nodectl client new", which extends the common key generation command with --token.
+// clientNew returns the command "nodectl client new", which generates a key, or a token with --token.
 func clientNew(a *cli.App) *cobra.Command {
-	c := a.NewKeyCommand("client", "generate a key or a token for a client", "nodectl client add",
-		`  nodectl client new --out app.pem
-  nodectl client new --out reviewer.pem --passphrase prompt
-  nodectl client new --out web.token --token`)
+	c := a.NewKeyCommand()
 	token := c.Flags().Bool("token", false,
 		"generate a token instead of a key, and print its fingerprint for nodectl apply")
 	newKey := c.RunE

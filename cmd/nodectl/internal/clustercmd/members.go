@@ -1,6 +1,7 @@
 package clustercmd
 
 import (
+	"context"
 	"errors"
 	"io"
 	"slices"
@@ -63,8 +64,8 @@ func clusterRefresh(a *cli.App) *cobra.Command {
 		Long: `Updates the members' addresses and keys in your cluster file, and lists the members
 that were added or removed. Check that you expected these changes. Other commands also
 refresh the file, but an operator must run this one to acknowledge that someone else
-removed a member. For an operator, it also applies signed changes to the list of
-operators.
+removed a member. If the file lists the operators, the command also verifies and applies
+their signed changes, and any recovery that has undone one.
 
 If only one node responds, the command trusts that node. With --addr, it contacts only
 the specified addresses.`,
@@ -90,9 +91,7 @@ the specified addresses.`,
 			}
 			// A member is unaccepted until the operator has verified its key and run nodectl cluster accept.
 			s.TrustStore().ReportUnaccepted(s.TrustStore().UnacceptedMembers())
-			// If the file pins a list of operators, update that too. Skip this for a caller who is not an operator,
-			// which ClientUpdatesFile indicates, because most such callers are not permitted to list the operators.
-			if s.File.Operators != nil && !s.TrustStore().ClientUpdatesFile {
+			if s.File.Operators != nil && mayFetchOperators(ctx, s) {
 				s.UpdatePinnedOperators(ctx)
 			}
 			return a.PrintResult(s.File.Cluster, func(w io.Writer) {
@@ -102,4 +101,13 @@ the specified addresses.`,
 			})
 		},
 	}
+}
+
+// mayFetchOperators reports whether the nodes let the caller fetch the changes of operators, which a user may not.
+func mayFetchOperators(ctx context.Context, s *cli.Session) bool {
+	if !s.TrustStore().ClientUpdatesFile { // the caller is a pinned operator
+		return true
+	}
+	var caller api.Identity
+	return s.Call(ctx, api.WhoAmI, nil, &caller) == nil && caller.Role != api.User
 }

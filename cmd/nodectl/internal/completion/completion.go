@@ -80,9 +80,8 @@ func argumentCompleters() map[string]completer {
 		"client CLIENT":             clientNames,
 		"operator NAME|FINGERPRINT": operatorNames,
 		"operator FILE.pub":         publicKeyFiles,
-		"ceremony ID":               ceremonyIDs,
+		"ceremony ID|FILE":          approvalIDs,
 		"nodectl approve":           approvalIDs,
-		"plan ID|FILE":              planIDs,
 		"token FINGERPRINT":         tokenFingerprints,
 	}
 }

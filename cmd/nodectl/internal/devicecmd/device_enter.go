@@ -7,12 +7,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// deviceEnter returns the command group "nodectl device enter", which sends a secret to a running node. The seal secret
-// is the secret under which a node encrypts its node key, its share and its software device on disk.
+// deviceEnter returns the command group "nodectl device enter", which sends a PIN to a running node.
 func deviceEnter(a *cli.App) *cobra.Command {
-	return cli.GroupCommand("enter", "send a secret to a waiting node over its Unix socket",
-		a.SendSecretCommand("device enter seal", api.SecretSeal, "seal secret",
-			"send a sealed node its seal secret (same as nodectl seal enter)"),
+	return cli.GroupCommand("enter", "send a PIN to a waiting node over its Unix socket",
 		a.SendSecretCommand("device enter pin", api.SecretPIN, "PIN",
 			"send a node its device's PIN; a wrong PIN uses up one attempt"),
 		a.SendSecretCommand("device enter so-pin", api.SecretSOPIN, "SO-PIN",

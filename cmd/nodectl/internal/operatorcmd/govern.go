@@ -12,7 +12,6 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/caller/retry"
-	"github.com/keycustodian/keycustodian/internal/caller/trust"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -107,29 +106,5 @@ func printRemovalEffects(ctx context.Context, s *cli.Session, set fsm.OperatorSe
 	if len(rows) > 0 {
 		s.App.Infof("the removal is done, but the changes listed above remain in effect. Undo any that you " +
 			"do not want. Then confirm the remaining clients and deletions with nodectl operator accept")
-	}
-}
-
-func operatorPin(a *cli.App) *cobra.Command {
-	return &cobra.Command{
-		Use: "pin", Short: "verify changes of operators, and update your cluster file",
-		Args:    cobra.NoArgs,
-		Example: `  nodectl operator pin`,
-		Long: `Verifies the signatures on every change of operators since your cluster file was last
-updated, and stores (pins) the current operator set in that file. Commands that need
-the current set do this automatically.
-
-If a recovery that your pinned operators signed has undone a change of operators, this
-command returns the file to the cluster's operators, and saves the old file next to it.`,
-		RunE: func(c *cobra.Command, _ []string) error {
-			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
-				set, err := s.TrustStore().FollowRecovery(ctx)
-				if err != nil {
-					return err
-				}
-				return a.ReportSuccess(trust.OperatorSetToWire(set),
-					"pinned operator set %d: digest %s", set.Number, set.Digest())
-			})
-		},
 	}
 }

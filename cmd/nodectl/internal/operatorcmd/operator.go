@@ -18,16 +18,8 @@ import (
 // Command returns the nodectl operator command.
 func Command(a *cli.App) *cobra.Command {
 	return cli.GroupCommand("operator", "manage operators, who run the cluster and approve ceremonies",
-		operatorNew(a), operatorAdd(a), operatorRemove(a), operatorList(a), operatorPolicy(a), operatorPin(a),
-		operatorSign(a), operatorMade(a), a.WithRequestIDFlag(operatorAccept(a)))
-}
-
-func operatorNew(a *cli.App) *cobra.Command {
-	return a.NewKeyCommand("operator", "generate an operator key; nodectl person new also generates an escrow key",
-		"nodectl cluster init or nodectl operator add",
-		`  nodectl operator new --out alice.pem
-  nodectl operator new --out bob.pem --name bob --passphrase prompt
-  nodectl operator new --out carol.pem --passphrase-file /run/secrets/carol`)
+		operatorAdd(a), operatorRemove(a), operatorList(a), operatorPolicy(a), operatorMade(a),
+		a.WithRequestIDFlag(operatorAccept(a)))
 }
 
 // readOperator reads an operator's .pub file. The operator's name is nameOverride if that is set, or else the name
@@ -80,13 +72,13 @@ func operatorAdd(a *cli.App) *cobra.Command {
 		Use:   "add FILE...",
 		Short: "open a ceremony that adds or replaces operators",
 		Long: `Opens a ceremony that adds operators. Each FILE is a .person file from
-nodectl person new, or a public key such as the .pub file from nodectl operator new.
+nodectl person new, or a file with a public key in PEM or OpenSSH's format.
 
 With --remove, the same ceremony also removes an operator, with the effects that the
 help of nodectl operator remove describes. The new operator does not take the removed
 operator's place in approval rules or in the escrow.`,
 		Example: `  nodectl operator add bob.person
-  nodectl operator add bob.pem.pub carol.pem.pub --approvals 2
+  nodectl operator add bob.person carol.person --approvals 2
   nodectl operator add dave.person --remove carol --reason "Dave succeeds Carol"`,
 		Args: cobra.MinimumNArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {

@@ -25,35 +25,6 @@ type signatureFile struct {
 	Signature []byte `json:"signature"`
 }
 
-func operatorSign(a *cli.App) *cobra.Command {
-	var out string
-	c := &cobra.Command{
-		Use: "sign PLAN --out FILE", Short: "sign a plan to recover or restore the cluster, offline",
-		Long: `Shows a plan written by nodectl cluster recover or restore, and signs it with your
-key. The command does not connect to any node, so you can run it on a machine without
-a network.
-
-Members that the plan declares lost are shown with their names from your cluster file.
-Make sure that none of them ever runs again. The plan's other notes come from the node
-that created it, and are not verified.
-
-The command warns if the plan undoes a change that your cluster file or your escrow files
-show, and ends with the commands that repeat it. It reads the escrow files next to the
-cluster file and in the current directory. It refuses a plan that does not prove which
-operators and DKEK it leads to.
-
-A restore plan identifies its backup by a hash. Compare it with the hash that
-nodectl cluster backup inspect shows.`,
-		Example: `  nodectl operator sign plan.json --out alice.sig`,
-		Args:    cobra.ExactArgs(1),
-		RunE:    func(c *cobra.Command, args []string) error { return SignPlan(a, c, args[0], out) },
-	}
-	c.Flags().StringVar(&out, "out", "", "`FILE` for the signature; it must not exist yet")
-	c.MarkFlagRequired("out")
-	c.Flags().BoolVar(&a.Yes, "yes", false, "do not prompt for confirmation")
-	return c
-}
-
 // SignPlan displays the recovery plan at path, prompts for confirmation unless --yes is set, and writes the caller's
 // signature to the new file out. It contacts no node, and works without a cluster file.
 func SignPlan(a *cli.App, c *cobra.Command, path, out string) error {
@@ -113,18 +84,18 @@ func SignPlan(a *cli.App, c *cobra.Command, path, out string) error {
 	return a.ReportSuccess(signed, "signed; wrote %s: copy it to the node that created the plan", out)
 }
 
-// ReadSignatures reads files written by nodectl operator sign. Verifying the signatures is left to the node.
+// ReadSignatures reads files written by nodectl approve --out. Verifying the signatures is left to the node.
 func ReadSignatures(ctx context.Context, a *cli.App, paths []string) ([]fsm.Approval, error) {
 	var approvals []fsm.Approval
 	for _, path := range paths {
 		content, err := a.ReadText(ctx, path, cli.MaxKeyFile,
-			"pass a signature file written by nodectl operator sign")
+			"pass a signature file written by nodectl approve --out")
 		if err != nil {
 			return nil, err
 		}
 		approval, err := ParseSignature(content)
 		if err != nil {
-			return nil, cli.WithHint("pass a signature file written by nodectl operator sign",
+			return nil, cli.WithHint("pass a signature file written by nodectl approve --out",
 				fmt.Errorf("%s is not a valid signature file: %w", path, err))
 		}
 		approvals = append(approvals, approval)
@@ -132,7 +103,7 @@ func ReadSignatures(ctx context.Context, a *cli.App, paths []string) ([]fsm.Appr
 	return approvals, nil
 }
 
-// ParseSignature parses a file written by nodectl operator sign. It does not verify the signature.
+// ParseSignature parses a file written by nodectl approve --out. It does not verify the signature.
 func ParseSignature(content []byte) (fsm.Approval, error) {
 	var signed signatureFile
 	if err := textfile.JSON(content, &signed, false /* strict */); err != nil {

@@ -192,8 +192,8 @@ func (f *Flags) writePlanFile(a *cli.App, p *operator.Plan) error {
 	return a.WriteOutput(f.planOutPath, content, 0o644)
 }
 
-// abandonSetupHint explains how to abandon a cluster setup before there is a cluster file, which "ceremony deny" needs.
-const abandonSetupHint = "to abandon a cluster setup before its first step, " +
+// AbandonSetupHint explains how to abandon a cluster setup before there is a cluster file, which "ceremony deny" needs.
+const AbandonSetupHint = "to abandon a cluster setup before its first step, " +
 	"each operator just stops their command, and can then run it with different arguments"
 
 // explainInterruption replaces an error caused by a signal or by --timeout with one that reports the plan's progress
@@ -209,7 +209,7 @@ func explainInterruption(ctx context.Context, p *operator.Plan, err error) error
 	}
 	hint := fmt.Sprintf("run the same command again to resume, or cancel with nodectl ceremony deny %.16s", p.ID)
 	if p.Done == 0 && p.Steps[0].Kind == plandoc.KindInit { // a cluster setup that has not created the cluster yet
-		hint = "run the same command again to resume; " + abandonSetupHint
+		hint = "run the same command again to resume; " + AbandonSetupHint
 	}
 	return cli.WithHint(hint, fmt.Errorf("%s after at least %s of plan %.16s", why, stepsDone(p), p.ID))
 }

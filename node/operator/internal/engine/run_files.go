@@ -213,7 +213,7 @@ func (r *Run) checkOwnRecipient(ctx context.Context) error {
 			if keys, err := r.options.EscrowKeys(ctx); err != nil {
 				return err
 			} else if !slices.ContainsFunc(keys, matches) {
-				return hints.Wrap("if you have that key, pass it with --identity; otherwise run nodectl plan cancel",
+				return hints.Wrap("if you have that key, pass it with --identity; otherwise run nodectl ceremony deny",
 					fmt.Errorf("the plan encrypts the share of %s to %s, which is not your escrow key",
 						self, p.Recipient))
 			}
@@ -305,7 +305,7 @@ func (r *Run) printOtherShareHolders(source *plan.Source, ceremony string) {
 	self := reportOf(r.reports(), r.ownFingerprint).Name
 	others := slices.DeleteFunc(slices.Clone(source.People), func(name string) bool { return name == self })
 	if len(others) > 0 {
-		r.Infof("this step waits for the escrow share of %s; to choose other people, run nodectl plan cancel %.16s "+
+		r.Infof("this step waits for the escrow share of %s; to choose other people, run nodectl ceremony deny %.16s "+
 			"and nodectl ceremony deny %s, then repeat the command that created the plan with --with NAMES",
 			strings.Join(others, " and of "), r.plan.ID, ceremony)
 	}

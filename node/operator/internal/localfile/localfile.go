@@ -109,7 +109,7 @@ func (c *localCeremony) checkReady(ceremonyName string, takesPart bool, uninvolv
 			errors.New(uninvolvedMessage))
 	}
 	if c.State == api.CeremonyOpen { // still collecting approvals
-		return hints.Wrap(fmt.Sprintf("%d of %d approvals; ask other operators to run nodectl ceremony approve %s",
+		return hints.Wrap(fmt.Sprintf("%d of %d approvals; ask other operators to run nodectl approve %s",
 			len(c.Approvals), c.Needed, c.ID), fmt.Errorf("the %s is not approved yet", ceremonyName))
 	}
 	return nil

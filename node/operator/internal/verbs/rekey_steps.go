@@ -208,7 +208,7 @@ func (r *rekeyer) resumeCeremonies(ctx context.Context, status api.Status) (all 
 			}
 		}
 		if c.State == api.CeremonyOpen {
-			r.Infof("ceremony %s has %d of %s: ask operators to run nodectl ceremony approve %[1]s",
+			r.Infof("ceremony %s has %d of %s: ask operators to run nodectl approve %[1]s",
 				c.ID, len(c.Approvals), words.Count(c.Needed, "approval"))
 		}
 		all = append(all, c)
