@@ -3,10 +3,12 @@ package operator_test
 import (
 	"slices"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
 // reshare carries out q, and requires a new sharing with this threshold and these holders.
@@ -69,5 +71,23 @@ func TestAReshareNeedsNoSharesOfTheFormerDKEK(t *testing.T) {
 			t.Fatal("a device can still be provisioned")
 		}
 		r.reshare(clusterChange{Reshare: true}, 2, r.old.Name, r.Members[1].Name, r.Members[2].Name)
+	})
+}
+
+func TestASingleNodeReshares(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		r := withOneApprover(t, nodetest.Start(t, 1))
+		clustertest.MakeKey(t, r.old, "k")
+		must(t, r.runAlone(clusterChange{Reshare: true}))
+		clustertest.AwaitOnlyShares(r.Cluster, clustertest.AwaitProven(t, r.Cluster, 2))
+		clustertest.CheckSignAt(t, r.old, "k")
+	})
+}
+
+func TestAReshareCanDeclareADeviceNotLost(t *testing.T) {
+	withChange(t, func(t *testing.T, r *replacing) {
+		q := clusterChange{Reshare: true, NotLost: []string{r.recordAsLost(r.old).Serial}}
+		r.reshare(q, 2, r.old.Name, r.Members[1].Name, r.Members[2].Name)
 	})
 }
