@@ -13,8 +13,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/applyfile"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/approvecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/plancmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -55,7 +55,7 @@ func (s sample) nodectl(clusterFile, keyFile string, args ...string) []byte {
 		Getenv:  func(name string) string { return env[name] },
 		Dial:    s.dial,
 		Commands: func(a *cli.App, root *cobra.Command) {
-			root.AddCommand(applyfile.ApplyCommand(a), plancmd.Command(a))
+			root.AddCommand(applyfile.ApplyCommand(a), approvecmd.Command(a))
 		},
 	}
 	if code := app.Run(s.t.Context(), append([]string{"--timeout", "5m"}, args...)); code != 0 {

@@ -16,7 +16,7 @@ func TestNewKeyLeavesNoMismatchedPair(t *testing.T) {
 		t.Fatal(err)
 	}
 	app := &App{Getenv: func(string) string { return "" }}
-	c := app.NewKeyCommand("operator", "", "", "")
+	c := app.NewKeyCommand()
 	c.SilenceErrors, c.SilenceUsage = true, true
 	c.SetArgs([]string{"--out", path})
 	if err := c.Execute(); err == nil || !strings.Contains(err.Error(), path+".pub") {
@@ -38,7 +38,7 @@ func TestAClientsKeyIsEncryptedOnlyOnRequest(t *testing.T) {
 			NoPrompt: true, PassphraseFile: flagFile,
 		}
 		path := filepath.Join(t.TempDir(), "app.pem")
-		c := app.NewKeyCommand("client", "", "", "")
+		c := app.NewKeyCommand()
 		c.SilenceErrors, c.SilenceUsage = true, true
 		c.SetArgs(append(args, "--out", path))
 		if err := c.Execute(); err != nil {
