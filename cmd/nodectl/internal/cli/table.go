@@ -115,6 +115,21 @@ func (a *App) printFitted(out io.Writer, width int, render func(w io.Writer)) er
 	return err
 }
 
+// Height returns how many lines the output of render takes on a terminal of the standard width.
+func Height(render func(w io.Writer)) (lines int) {
+	var s screen
+	render(&s)
+	var page strings.Builder
+	for _, t := range s.tables {
+		t.writeFitted(&page, help.Width)
+	}
+	for line := range strings.Lines(page.String()) {
+		columns := displayWidth(strings.TrimSuffix(line, "\n"))
+		lines += max(1, (columns+help.Width-1)/help.Width) // the terminal wraps a longer line
+	}
+	return lines
+}
+
 // terminalWidth returns the width of out in columns, and whether out is a terminal.
 func terminalWidth(out io.Writer) (int, bool) {
 	file, ok := out.(*os.File)

@@ -14,6 +14,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/devicecmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/diagnose"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/dkekcmd"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
@@ -34,8 +35,9 @@ func clusterStatus(a *cli.App) *cobra.Command {
 		Long: `Shows the cluster as one node sees it. The output begins with whether keys work,
 followed by any problems, the escrow, which failures the cluster tolerates, the backups
 and the members. Details of the keys, the DKEK, the devices and the protections appear
-only if they need attention; -o wide shows everything. The command exits with 0 even
-without a quorum.
+only if they need attention. While a member or a device does not work, it shows only the
+urgent problems and the members, and leaves the rest to nodectl cluster diagnose. -o wide
+shows everything. The command exits with 0 even without a quorum.
 
 With --wait, the command retries until a node has a quorum and is up to date, which
 is useful in a script that has just started the nodes. It exits with 3 if --timeout
@@ -73,25 +75,32 @@ expires first. It does not wait for devices.`,
 				onlyCopies = onlyCopyWarnings(ctx, s, st)
 			}
 
-			return a.PrintResult(st, func(w io.Writer) {
-				printSummary(w, st, onlyCopies)
-				// Print the node's own key separately, because the keys in the member table came from the leader.
-				if a.Output == "wide" && st.Node.Fingerprint != "" {
-					cli.Row(w, "own key", st.Node.Fingerprint+" of "+st.Node.Name)
-				}
-				if cli.IsBrief(w) && hasCurrentState(st) {
-					printBriefStatus(w, st)
-					return
-				}
-				printStatus(w, st)
-				if a.Output == "wide" {
-					printProtections(w, st.Protections)
-				}
-			})
+			return a.PrintResult(st, func(w io.Writer) { printStatusText(w, st, onlyCopies) })
 		},
 	}
 	c.Flags().BoolVar(&wait, "wait", false, "wait until the node has a quorum and has caught up")
 	return c
+}
+
+// printStatusText writes the status for people. onlyCopies is the result of onlyCopyWarnings.
+func printStatusText(w io.Writer, st api.Status, onlyCopies []string) {
+	problems := listProblems(st, onlyCopies)
+	if cli.IsBrief(w) && hasOutage(st) {
+		printOutage(w, st, problems)
+		return
+	}
+	diagnose.PrintAvailability(w, st.Availability)
+	printProblems(w, problems)
+	if cli.IsBrief(w) {
+		printBriefStatus(w, st)
+		return
+	}
+	// Print the node's own key separately, because the keys in the member table came from the leader.
+	if st.Node.Fingerprint != "" {
+		cli.Row(w, "own key", st.Node.Fingerprint+" of "+st.Node.Name)
+	}
+	printStatus(w, st)
+	printProtections(w, st.Protections)
 }
 
 // onlyCopyWarnings returns a warning for each device that may hold the only copy of a key. For example, a key that
@@ -130,17 +139,7 @@ func describeOffsite(o *api.Offsite) string {
 func printStatus(w io.Writer, st api.Status) {
 	cli.Row(w, "cluster", st.Cluster.ID+" "+st.Cluster.Name)
 	cli.Row(w, "answered by", st.Node.Name+", "+cli.FormatNodeState(st.Node.State, st.Node.Missing))
-
-	quorum := "yes"
-	if !st.Quorum {
-		quorum = "NO: changes are refused"
-		if st.StateAgeSeconds >= 0 { // -1 means that the node has never had contact with a quorum
-			age := time.Duration(math.Round(st.StateAgeSeconds)) * time.Second
-			quorum += ", last heard " + words.Duration(age) + " ago"
-		}
-	}
-	cli.Row(w, "quorum", quorum)
-
+	cli.Row(w, "quorum", describeQuorum(st))
 	cli.Row(w, "leader", describeLeader(st))
 
 	// stateRow prints a row whose value comes from the replicated state.
@@ -172,6 +171,17 @@ func printStatus(w io.Writer, st api.Status) {
 	printMembers(w, st.Members)
 	fmt.Fprintln(w)
 	devicecmd.PrintDevices(w, st.Devices)
+}
+
+func describeQuorum(st api.Status) string {
+	switch {
+	case st.Quorum:
+		return "yes"
+	case st.StateAgeSeconds < 0: // the node has never had contact with a quorum
+		return "NO: changes are refused"
+	}
+	age := time.Duration(math.Round(st.StateAgeSeconds)) * time.Second
+	return "NO: changes are refused, last heard " + words.Duration(age) + " ago"
 }
 
 func printAvailableUpgrade(w io.Writer, st api.Status) {
@@ -321,7 +331,7 @@ func describeCommandVersion(st api.Status) string {
 	switch {
 	case len(st.Members) == 0: // the node is in no cluster
 		return row
-	case st.CommandVersion < fsm.MinLiveVersion: // printSummary names the members that block the raise
+	case st.CommandVersion < fsm.MinLiveVersion: // listProblems names the members that block the raise
 		return fmt.Sprintf("%s, raised to %d automatically once every member supports that", row, fsm.MinLiveVersion)
 	case st.UpgradeTo > 0 || !canRaiseVersion(st): // printAvailableUpgrade has its own row
 		return row

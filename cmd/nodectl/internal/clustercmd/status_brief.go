@@ -13,12 +13,6 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// hasCurrentState reports whether the responding node works and has a quorum. Otherwise the reader needs the full
-// status, which shows whose view it is and how old.
-func hasCurrentState(st api.Status) bool {
-	return st.Quorum && st.Node.State == api.StateOpen && len(st.Members) > 0
-}
-
 // printBriefStatus is like printStatus, but shows the details of a subject only if that subject needs attention.
 func printBriefStatus(w io.Writer, st api.Status) {
 	cli.Row(w, "cluster", st.Cluster.ID+" "+st.Cluster.Name)

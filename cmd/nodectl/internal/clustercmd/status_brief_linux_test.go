@@ -16,6 +16,7 @@ func healthyStatus() api.Status {
 	const kcv = "897363D4EFCEDC40"
 	at := time.Unix(1e9, 0)
 	st := api.Status{
+		Node:   api.NodeStatus{Name: "node-1", State: api.StateOpen},
 		Quorum: true, CommandVersion: fsm.CommandVersion, Restore: api.Restore{Possible: true},
 		DKEK: api.DKEK{
 			State: "proven", KCV: kcv, Epoch: 2, Proven: true, Threshold: 2,
@@ -38,10 +39,7 @@ func healthyStatus() api.Status {
 }
 
 func showBriefly(t *testing.T, st api.Status) string {
-	return proctest.OnTerminal(t, 80, func(w io.Writer) {
-		printSummary(w, st, nil)
-		printBriefStatus(w, st)
-	})
+	return proctest.OnTerminal(t, 80, func(w io.Writer) { printStatusText(w, st, nil) })
 }
 
 func TestAHealthyStatusHasAtMost15Lines(t *testing.T) {

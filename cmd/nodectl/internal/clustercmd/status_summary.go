@@ -13,22 +13,24 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// urgentTopics are the topics of the warnings that explain an outage or threaten a loss of keys, worst first.
+// urgentTopics are the topics of the warnings that explain an outage or put keys at risk, worst first.
 var urgentTopics = []api.Topic{
 	api.TopicStopped, api.TopicSecondCluster, api.TopicRebuild, api.TopicRestored, api.TopicLeader, api.TopicQuorum,
-	api.TopicLost, api.TopicAudit, api.TopicSealed, api.TopicUnready, api.TopicReach, api.TopicDevice,
-	api.TopicRestart,
+	api.TopicLost, api.TopicAddress, api.TopicAudit, api.TopicSealed, api.TopicUnready, api.TopicReach,
+	api.TopicDevice, api.TopicDisk, api.TopicRestart, api.TopicRekey, api.TopicFormerDevice,
+	api.TopicDeletedInUse,
 }
 
-// printSummary writes the start of the status: whether keys work, and then the problems, worst first.
-// onlyCopies is the result of onlyCopyWarnings.
-func printSummary(w io.Writer, st api.Status, onlyCopies []string) {
-	diagnose.PrintAvailability(w, st.Availability)
+// problem is a warning of the status, with its remedy.
+type problem struct {
+	text, fix string
+	rank      int // the index of its topic in urgentTopics, or the length of that list
+}
 
-	type problem struct {
-		text, fix string
-		rank      int
-	}
+func (p problem) isUrgent() bool { return p.rank < len(urgentTopics) }
+
+// listProblems returns the cluster's problems, worst first. onlyCopies is the result of onlyCopyWarnings.
+func listProblems(st api.Status, onlyCopies []string) []problem {
 	var problems []problem
 	for _, text := range onlyCopies {
 		problems = append(problems, problem{text: text})
@@ -59,7 +61,10 @@ func printSummary(w io.Writer, st api.Status, onlyCopies []string) {
 		}
 	}
 	slices.SortStableFunc(problems, func(x, y problem) int { return x.rank - y.rank })
+	return problems
+}
 
+func printProblems(w io.Writer, problems []problem) {
 	for i, p := range problems {
 		cli.Row(w, "warning", cli.ResolveManualPaths(p.text))
 		sharesNextFix := i+1 < len(problems) && problems[i+1].fix == p.fix

@@ -10,9 +10,9 @@ import (
 
 func TestSummaryListsTheWorstProblemFirst(t *testing.T) {
 	var out strings.Builder
-	printSummary(&out, api.Status{
+	printProblems(&out, listProblems(api.Status{
 		Warnings: []string{"journal damaged", "no quorum"}, Topics: []api.Topic{api.TopicRecord, api.TopicQuorum},
-	}, []string{"only copy"})
+	}, []string{"only copy"}))
 	want := `^warning\tonly copy\nwarning\tno quorum\n *fix\tstart .*\nwarning\tjournal damaged\n *fix\tcheck .*\n\n$`
 	if !regexp.MustCompile(want).MatchString(out.String()) {
 		t.Errorf("got %q", out.String())
