@@ -1,6 +1,7 @@
 package operator_test
 
 import (
+	"fmt"
 	"maps"
 	"reflect"
 	"slices"
@@ -147,6 +148,39 @@ func TestTheReviewOfACeremonyShowsEverySignedField(t *testing.T) {
 	})
 }
 
+// The console and nodectl approve omit the routine lines of these requests, and show the digest of the input apart.
+func TestRoutineLinesHideNoTermOfASignatureOrAClient(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		op, shown := operator.New(nodetest.Start(t, 1).OperatorConfig(0)), shownFields{}
+		try := func(name string, terms any, o *fsm.CeremonyRequest) {
+			shown.try(reflect.ValueOf(terms).Elem(), name, func() string {
+				lines, err := op.LinesOfOpen(t.Context(), o)
+				must(t, err)
+				return fmt.Sprint(slices.DeleteFunc(lines, func(l operator.Line) bool { return l.Code == operator.LineRoutine }))
+			})
+		}
+		var use fsm.KeyUse
+		var client fsm.ClientPermissions
+		fillValue(reflect.ValueOf(&use).Elem())
+		fillValue(reflect.ValueOf(&client).Elem())
+		use.Action, use.Ranges = fsm.ActionSign, ""
+		try("Use", &use, &fsm.CeremonyRequest{Kind: fsm.CeremonyKeyUse, Use: &use})
+		use.Input = nil
+		try("Use", &use, &fsm.CeremonyRequest{Kind: fsm.CeremonyKeyUse, Use: &use})
+		permit := &fsm.CeremonyRequest{Kind: fsm.CeremonyPermit, Permit: &fsm.Permit{Client: &client}}
+		client.Auth = fsm.AuthLogin
+		try("Client", &client, permit)
+		client.ValidFor = 0
+		try("Client", &client, permit)
+		shown.check(t, map[string]string{
+			"the state accepts only what belongs to the key that is shown": `Use.Key Use.Material`,
+			"shown with the input": `Use.Input.Digest`,
+			"only in a deletion":   `Use.After Use.Newest`,
+		})
+	})
+}
+
 func TestTheReviewOfAPlanShowsEverySignedField(t *testing.T) {
 	t.Parallel()
 	shown := shownFields{}
@@ -284,7 +318,7 @@ func TestTheLinesOfAReviewHaveCodes(t *testing.T) {
 		check(fsm.CeremonyKeyUse, "permits", operator.LineRoutine, func(*fsm.CeremonyRequest) {})
 		check(fsm.CeremonyKeyUse, "permits", "", func(o *fsm.CeremonyRequest) { o.Use.Input = nil })
 		check(fsm.CeremonyPermit, "key", "", func(o *fsm.CeremonyRequest) { o.Use = nil })
-		check(fsm.CeremonyPermit, "its fingerprint", "", func(o *fsm.CeremonyRequest) { o.Use, o.Permit.Delete = nil, nil })
+		check(fsm.CeremonyPermit, "fingerprint", "", func(o *fsm.CeremonyRequest) { o.Use, o.Permit.Delete = nil, nil })
 		check(fsm.CeremonyCreate, "kind", "", func(*fsm.CeremonyRequest) {})
 		check(fsm.CeremonyCreate, "kind", operator.LineRoutine, func(o *fsm.CeremonyRequest) { o.Files = nil })
 	})

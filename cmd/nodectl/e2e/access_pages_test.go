@@ -43,7 +43,7 @@ func followClientsPage(d *deployment) {
 
 	added, review := approveAsBob(d, guide.next("client add"), "nodectl approve ID")
 	expectWords(d.t, added, "added user billing")
-	expectWords(d.t, review, "its fingerprint [0-9a-f]{64} role user prefixes billing/ verbs sign,list")
+	expectWords(d.t, review, "fingerprint [0-9a-f]{64} role user prefixes billing/ verbs sign,list")
 	sign := guide.next("key sign")
 	expectWords(d.t, billing.run("echo 'invoice 1' > invoice.txt\n"+sign), "signed by billing/invoices@1")
 

@@ -31,7 +31,7 @@ nodectl key create k --type ecdsa-p256
 echo data > input`)
 
 	signed := alice.run("nodectl key sign k --in input > sig\nnodectl key verify k --in input --sig sig")
-	expectWords(t, signed, "permits to sign this input.* input matches the request .*type yes.* good signature")
+	expectWords(t, signed, "asks to sign with k@1.* input matches the request .*type yes.* good signature")
 	expectWords(t, alice.run("nodectl key request k --count 2"), "to sign 2 inputs .*type yes")
 	// --yes confirms the deletion, but does not sign a ceremony that nobody has reviewed.
 	expectWords(t, alice.run("nodectl key delete k --yes"), "approve ceremony .*type yes.* pending")

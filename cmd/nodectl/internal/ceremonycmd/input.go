@@ -24,7 +24,8 @@ import (
 // approver supplies a matching file. Otherwise operator.Input.Missing explains why the message is not shown.
 
 // showInput prints the input of the key operation that a ceremony would permit, such as a message to be signed. The
-// input has a table of its own, which ends with the digest. showInput prints nothing if in is nil.
+// input has a table of its own, which ends with the digest. A message is shown only if it was verified against that
+// digest. showInput prints nothing if in is nil.
 func showInput(a *cli.App, out io.Writer, in *operator.Input) error {
 	if in == nil {
 		return nil
@@ -44,14 +45,7 @@ func showInput(a *cli.App, out io.Writer, in *operator.Input) error {
 			}
 			cli.Row(w, mark+line.Label, line.Text)
 		}
-		if len(in.Message) > api.MaxAttached { // too large for an attachment, so it came from the approver's file
-			cli.Row(w, "verified locally",
-				fmt.Sprintf("%d bytes of your file have the digest below", len(in.Message)))
-		} else if in.Message != nil {
-			cli.Row(w, "verified locally", fmt.Sprintf("these %d bytes have the digest below; "+
-				"ceremony show --save FILE saves them", len(in.Message)))
-		}
-		cli.Row(w, "DIGEST TO COMPARE", in.Digest+" ("+in.Hash+")")
+		cli.Row(w, in.What, in.Digest)
 	})
 }
 
@@ -87,6 +81,9 @@ func compareFile(ctx context.Context, a *cli.App, request *fsm.CeremonyRequest, 
 	isSignature := request.Use.Action == fsm.ActionSign
 	// Match reports whether a candidate has the ceremony's digest and, if so, stores it as in.Message.
 	if isSignature && slices.ContainsFunc(candidateMessages(content.Bytes()), in.Match) {
+		if bytes.Equal(in.Message, content.Bytes()) {
+			omitUndecodedContent(in)
+		}
 		return nil
 	}
 	// The operation is not a signature, or no candidate matched. Fall back to the digest from hashFile.
@@ -103,10 +100,16 @@ func compareFile(ctx context.Context, a *cli.App, request *fsm.CeremonyRequest, 
 			"nothing was signed: "+advice+"; to deny it, run nodectl ceremony deny "+request.Ceremony.String(),
 			fmt.Errorf("%s does not match the request: its %s would be %x", path, in.What, digest))
 	}
-	if in.Missing != "" { // the digest matches, but the file was empty or too large to buffer
-		in.Missing = fmt.Sprintf("your file matches the digest, but is empty or larger than %d MiB", crl.MaxFile>>20)
-	}
+	in.Missing = "" // the digest matches, although the file was empty or too large to buffer
 	return nil
+}
+
+// omitUndecodedContent removes the lines that quote a message of no known format, or advise reading it with another
+// program. An approver whose own file is the message needs neither. Other lines follow those, and are retained.
+func omitUndecodedContent(in *operator.Input) {
+	if described := tobesigned.Describe(in.Message); described.Kind == tobesigned.Other {
+		in.Lines = in.Lines[len(described.Lines):]
+	}
 }
 
 // candidateMessages returns the parts of a file that could be the message to be signed: the whole content and, if the

@@ -30,7 +30,7 @@ func reviewAndApprove(ctx context.Context, s *cli.Session, id, file string) (aft
 	if err != nil {
 		return after, err
 	}
-	if err := showLines(a, a.Err, review); err != nil {
+	if err := showLinesForApproval(a, a.Err, review); err != nil {
 		return after, err
 	}
 
@@ -46,7 +46,9 @@ func reviewAndApprove(ctx context.Context, s *cli.Session, id, file string) (aft
 	if file != "" {
 		a.Infof("%s matches the request", file)
 	} else if review.Input != nil && review.Input.Message == nil { // the user has seen only a digest
-		a.Infof("note: only a digest of the input is shown; pass --file FILE to compare it with your own copy")
+		a.Infof("note: pass --file FILE to compare the digest with your own copy of the input")
+	} else if review.Input != nil {
+		a.Infof("note: nodectl ceremony show %.8s --save FILE saves the data to be signed", review.Ceremony.ID)
 	}
 	if note := SelfApprovalNote(ctx, s, review.Ceremony); note != "" {
 		a.Infof("%s", note)
@@ -105,10 +107,10 @@ func WithRuleHint(c api.Ceremony, err error) error {
 	return hints.WrapIfCode(api.CodeNotAllowed, "run nodectl key rule show "+c.Key+" to see who may approve", err)
 }
 
-// showLines prints the review's description of the ceremony as a table, without the ceremony's input.
-func showLines(a *cli.App, out io.Writer, r *operator.Review) error {
+// showLines prints the lines of a review as a table.
+func showLines(a *cli.App, out io.Writer, lines []operator.Line) error {
 	return a.PrintTable(out, func(w io.Writer) {
-		for _, line := range r.Lines {
+		for _, line := range lines {
 			if line.Detail && line.Label != "" {
 				line.Label = "  " + line.Label
 			}
@@ -159,7 +161,7 @@ func SelfApprovalNote(ctx context.Context, s *cli.Session, c api.Ceremony) strin
 }
 
 func showReview(a *cli.App, out io.Writer, r *operator.Review) error {
-	if err := showLines(a, out, r); err != nil {
+	if err := showLines(a, out, r.Lines); err != nil {
 		return err
 	}
 	return showInput(a, out, r.Input)

@@ -58,7 +58,7 @@ func (x *explainer) explainUse(use *fsm.KeyUse, requester trust.Caller) {
 		digestLabel, _ := DescribeInput(use)
 		x.addRowWithCode(code, digestLabel, fmt.Sprintf("%x", use.Input.Digest))
 		if use.Input.Scheme != "" {
-			x.addRowWithCode(code, "scheme", use.Input.Scheme+" "+use.Input.Hash)
+			x.addRow("scheme", use.Input.Scheme+" "+use.Input.Hash)
 		}
 		if len(use.Input.Additional) > 0 {
 			x.addRow("sha256 of the additional data", fmt.Sprintf("%x", use.Input.Additional))

@@ -106,9 +106,13 @@ func (x *explainer) explainPermit(ctx context.Context) {
 		}
 		return
 	}
-	x.addRow("requested by", x.requester.String())
+	code := ""
+	if permit.Client != nil { // the summary repeats these two lines, and the client's own lines are many
+		code = LineRoutine
+	}
+	x.addRowWithCode(code, "requested by", x.requester.String())
 	x.setLastCodeIf(LineUnknownKey, isUnknownCaller(x.requester)) // tags that line for programs that read the review
-	x.addRow("permits", "to "+permit.String()+", once")
+	x.addRowWithCode(code, "permits", "to "+permit.String()+", once")
 	switch {
 	case permit.Client != nil:
 		x.explainPermissions(permit.Client, permit.Before)
@@ -188,7 +192,7 @@ func (x *explainer) explainPermissions(after, before *fsm.ClientPermissions) {
 		entries   func(*fsm.ClientPermissions) []string
 	}{
 		{"client", "", func(p *fsm.ClientPermissions) []string { return []string{p.Name} }},
-		{"its fingerprint", "", func(p *fsm.ClientPermissions) []string { return []string{p.Fingerprint.String()} }},
+		{"fingerprint", "", func(p *fsm.ClientPermissions) []string { return []string{p.Fingerprint.String()} }},
 		{"role", "", func(p *fsm.ClientPermissions) []string { return []string{string(p.Role)} }},
 		{"prefixes", "; ", func(p *fsm.ClientPermissions) (texts []string) {
 			for _, prefix := range p.Prefixes {
