@@ -202,7 +202,7 @@ func TestPassphrase(t *testing.T) {
 		asked = prompt
 		return "open sesame", nil
 	}}
-	identity, err := plugin.NewIdentity(lines[2], ui)
+	identity, err := plugin.NewIdentity(lines[3], ui)
 	if err != nil {
 		t.Fatal(err)
 	}

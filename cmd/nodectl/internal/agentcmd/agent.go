@@ -103,7 +103,8 @@ open them. See docs/integration/agent.md for instructions for each program.`,
 	flags := c.Flags()
 	flags.SetInterspersed(false) // flags after COMMAND belong to that command
 	flags.StringVar(&o.dir, "dir", "",
-		"`DIR` for the sockets; default: $XDG_RUNTIME_DIR/keycustodian, or $RUNTIME_DIRECTORY in a systemd service")
+		"`DIR` for the sockets; default: $XDG_RUNTIME_DIR/keycustodian or ~/.cache/keycustodian, "+
+			"or $RUNTIME_DIRECTORY in a systemd service")
 	flags.StringVar(&o.state, "state", "",
 		"`DIR` for Vault tokens, Vault mounts and kms.json; "+
 			"default: $XDG_STATE_HOME/keycustodian, or $STATE_DIRECTORY in a systemd service")

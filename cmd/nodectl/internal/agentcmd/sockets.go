@@ -103,6 +103,11 @@ func openSockets(a *cli.App, o agentOptions, forCommand bool) (s *agentSockets, 
 	if err != nil {
 		return s, err
 	}
+	if o.dir == "" { // a new user may have no cache directory yet
+		if err := os.MkdirAll(filepath.Dir(dir), 0o700); err != nil {
+			return s, cli.WithHint("choose a directory for the sockets with --dir", err)
+		}
+	}
 	return s, s.open(a, dir, o)
 }
 
@@ -176,9 +181,10 @@ func listenTCP(a *cli.App, s *agentSockets, o agentOptions) error {
 	return nil
 }
 
-// resolveSocketDir returns the directory for the sockets, which has no default under $HOME. dir is the value of --dir.
+// resolveSocketDir returns the directory for the sockets. dir is the value of --dir. Shells that su, sudo or a container
+// started have no $XDG_RUNTIME_DIR, so it falls back to the user's cache directory, as GLib does.
 func resolveSocketDir(a *cli.App, dir string) (string, error) {
-	return resolveDir(a, dir, "RUNTIME_DIRECTORY", "XDG_RUNTIME_DIR", "", "--dir")
+	return resolveDir(a, dir, "RUNTIME_DIRECTORY", "XDG_RUNTIME_DIR", ".cache", "--dir")
 }
 
 // ensureStateDir returns the directory for persistent state, and creates it if necessary. dir is the value of --state.
@@ -195,7 +201,7 @@ func resolveStateDir(a *cli.App, dir string) (string, error) {
 }
 
 // resolveDir returns the first of these that is set: flagValue, the first directory in $systemdVar,
-// $xdgVar/keycustodian, and $HOME/homeSubdir/keycustodian. An empty homeSubdir disables the last of these.
+// $xdgVar/keycustodian, and $HOME/homeSubdir/keycustodian.
 // If none is set, the error instructs the user to specify flag.
 func resolveDir(a *cli.App, flagValue, systemdVar, xdgVar, homeSubdir, flag string) (string, error) {
 	if flagValue != "" {
@@ -208,7 +214,7 @@ func resolveDir(a *cli.App, flagValue, systemdVar, xdgVar, homeSubdir, flag stri
 	if dir := a.Getenv(xdgVar); dir != "" {
 		return filepath.Join(dir, "keycustodian"), nil
 	}
-	if home := a.Getenv("HOME"); home != "" && homeSubdir != "" {
+	if home := a.Getenv("HOME"); home != "" {
 		return filepath.Join(home, homeSubdir, "keycustodian"), nil
 	}
 	return "", cli.UsageErrorf("there is no default directory because $%s is not set: specify one with %s",

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io/fs"
 	"os"
+	"path/filepath"
 
 	"github.com/spf13/cobra"
 
@@ -43,6 +44,14 @@ func (flags *recoveryFlags) register(c *cobra.Command) {
 
 // openStopped opens the data directory of the stopped node that the flags specify.
 func openStopped(ctx context.Context, a *cli.App, c *cobra.Command, flags *recoveryFlags) (*node.Stopped, error) {
+	// A running node requires an absolute path, but this flag names a directory for one command.
+	if dir := &flags.config.Backups.Dir; *dir != "" {
+		absolute, err := filepath.Abs(*dir)
+		if err != nil {
+			return nil, err
+		}
+		*dir = absolute
+	}
 	if err := flags.config.Load(ctx, c, a.Getenv, flags.configPath); err != nil {
 		return nil, err
 	}

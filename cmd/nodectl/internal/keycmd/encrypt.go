@@ -51,9 +51,10 @@ func keyEncrypt(a *cli.App) *cobra.Command {
 		Use: "encrypt NAME --in FILE --out FILE", Short: "encrypt a file",
 		Long: `Encrypts a file with the newest version of a key, or with NAME@VERSION.
 
-With an AES key, the device encrypts up to 256 KiB. The output is a line that names the
-version: vault:vVERSION: and the base64 of nonce(12) || ciphertext || tag(16). With
--o json, the version and those bytes are separate fields.
+With an AES key, the device encrypts up to 256 KiB, or 2 KiB if it is a SmartCard-HSM. The
+output is a line that names the version: vault:vVERSION: and the base64 of
+nonce(12) || ciphertext || tag(16). With -o json, the version and those bytes are
+separate fields.
 
 With an RSA key, nodectl encrypts locally with the public key, using OAEP with SHA-256.`,
 		Example: `  nodectl key encrypt db/backup --in data.key --out data.key.enc`,

@@ -1,6 +1,9 @@
 package operatorcmd
 
 import (
+	"context"
+	"errors"
+	"fmt"
 	"io"
 	"slices"
 	"time"
@@ -10,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -91,7 +95,7 @@ working sink, provided that the ceremony changes nothing else.`,
 			}
 		}
 		if len(changes) == 0 && !c.Flags().Changed("approvals") {
-			return showPolicy(a, c)
+			return a.WithSession(c, showPolicy)
 		}
 		request := api.GovernRequest{Approvals: approvals, CeremonyTerms: f.Terms()}
 		return runGovernCeremony(a, c, request, f, func(p *api.Policy) {
@@ -103,20 +107,32 @@ working sink, provided that the ceremony changes nothing else.`,
 	return c
 }
 
-func showPolicy(a *cli.App, c *cobra.Command) error {
-	ctx, cancel := a.Context(c)
-	defer cancel()
+func showPolicy(ctx context.Context, s *cli.Session) error {
 	var p api.Policy
-	if err := a.Call(ctx, api.PolicyShow, nil, &p); err != nil {
+	if err := s.Call(ctx, api.PolicyShow, nil, &p); err != nil {
 		return err
 	}
-	return a.PrintResult(p, func(w io.Writer) {
+	var set api.OperatorSet // stays empty for a user, who may read the policy but not the operators
+	if s.App.Output != "json" {
+		err := s.Call(ctx, api.OperatorList, nil, &set)
+		if err != nil && !errors.Is(err, &api.Error{Code: api.CodeForbidden}) {
+			return err
+		}
+	}
+	dualControl := cli.YesNo(describe.HasDualControl(p))
+	if describe.HasDualControl(p) && set.Approvals == 1 {
+		dualControl += ", but one operator's approval is enough"
+	}
+	return s.App.PrintResult(p, func(w io.Writer) {
+		if set.Approvals > 0 {
+			cli.Row(w, "approvals", fmt.Sprintf("%d of %s", set.Approvals, words.Count(len(set.Operators), "operator")))
+		}
 		cli.Row(w, "copies", p.Copies)
 		cli.Row(w, "stale for", describe.Seconds(p.StaleForSeconds))
 		cli.Row(w, "deletion after", describe.Seconds(p.DeleteAfterSeconds))
 		cli.Row(w, "threshold", describe.Threshold(p))
 		cli.Row(w, "legacy types", describe.Legacy(p))
-		cli.Row(w, "dual control", cli.YesNo(describe.HasDualControl(p)))
+		cli.Row(w, "dual control", dualControl)
 		if describe.RequiresAudit(p) {
 			cli.Row(w, "auditing", "required")
 		}
