@@ -56,7 +56,7 @@ func saveInput(r *operator.Review, path string) error {
 	}
 	in := r.Input
 	if in == nil || in.Message == nil {
-		return cli.WithHint("get the data from the requester, and run nodectl ceremony approve ID --file FILE",
+		return cli.WithHint("get the data from the requester, and run nodectl approve ID --file FILE",
 			errors.New("nothing to save: this ceremony does not include any data to be signed"))
 	}
 	return cli.WriteOutput(path, in.Message, 0o600)

@@ -26,14 +26,14 @@ func TestANodeThatDidNotStartIsRepaired(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	config, key := filepath.Join(m.dir, "config.yaml"), filepath.Join(m.dir, "alice.pem")
+	config := filepath.Join(m.dir, "config.yaml")
 	must(os.WriteFile(config, []byte("seal-source: "+m.newSeal("seal")+"\n"), 0o600))
 	is := m.start("--config", config).Fingerprint
-	if _, code := m.nodectl("client", "new", "--out", key); code != 0 {
-		t.Fatalf("client new: exit code %d", code)
+	if _, code := m.nodectl("person", "new", "alice", "--dir", m.dir, "--no-passphrase"); code != 0 {
+		t.Fatalf("person new: exit code %d", code)
 	}
 	p := &proctest.Cluster{T: t, Dir: m.dir}
-	p.Route(&proctest.Node{APIAddress: "unix:" + filepath.Join(m.data, "socket")}, "init", "--operator", key+".pub")
+	p.Route(&proctest.Node{APIAddress: "unix:" + filepath.Join(m.data, "socket")}, "init", "--operator", p.Path("alice.person"))
 	starts := func(more ...string) (int, string) {
 		var said bytes.Buffer
 		ctx, cancel := context.WithTimeout(t.Context(), proctest.SettleTime)

@@ -14,7 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/keycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/nodecmd"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/operatorcmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/personcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/sealcmd"
 )
@@ -32,7 +32,7 @@ func commands(machine *localdevice.HostEnv) func(*cli.App, *cobra.Command) {
 			host.RunAsNode = nil // it would start this test program, if the package is installed here
 		}
 		root.AddCommand(daemon.RunCommand(a, daemon.Start), devicecmd.Command(a, &host), sealcmd.Command(a),
-			operatorcmd.Command(a), clustercmd.Command(a), dkekcmd.Command(a), keycmd.Command(a), nodecmd.Command(a))
+			personcmd.Command(a), clustercmd.Command(a), dkekcmd.Command(a), keycmd.Command(a), nodecmd.Command(a))
 	}
 }
 
