@@ -22,6 +22,7 @@ ID or the file that you were sent. Without one, the command lists what is waitin
 you. You can abbreviate an ID, except with --yes. To refuse, run nodectl ceremony deny.
 
 You sign a ceremony once. Its description is derived from the exact bytes that you sign.
+For a key operation or a client, routine details appear only with -o wide.
 A line marked ! grants unusual privileges, or could not be interpreted. For a key
 operation, pass your own copy of the input with --file: the file to be signed, the
 ciphertext, or the peer's public key. If your copy differs, nothing is approved. For a
