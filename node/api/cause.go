@@ -11,7 +11,7 @@ const (
 	CauseDKEKNotCreated   Cause = "dkek_not_created"  // the cluster has no DKEK, and is not known to be creating one
 	CauseKeyForbids       Cause = "key_forbids"       // a key setting, such as usage or clients, forbids the operation
 	CauseKeyUnchanged     Cause = "key_unchanged"     // the key already has the requested clients and copies
-	CauseLastCopy         Cause = "last_copy"         // a member to remove may have a quarantined key's last copy
+	CauseLastCopy         Cause = "last_copy"         // a member to remove may have a key's last device or copy
 	CauseRebuilding       Cause = "rebuilding"        // no key is used or generated until the rebuild is finished
 	CauseTokenRemoved     Cause = "token_removed"     // the client token was removed: see ClientAddRequest.Revive
 	CauseTooFewApprovers  Cause = "too_few_approvers" // an approval rule would be locked: see GovernRequest.Stolen

@@ -170,8 +170,8 @@ type MemberRemoveRequest struct {
 	// AcceptLoss removes the member even if too few other holders respond and have a readable share, which risks the
 	// loss of the DKEK. Under dual control, this requires approvals.
 	AcceptLoss bool `json:"accept_loss,omitempty"`
-	// AcceptLastCopy removes the member even if its device may have the last copy of a quarantined key. AcceptLoss
-	// implies it. Without either, such a removal fails with the cause "last_copy".
+	// AcceptLastCopy removes the member even if it has the last working device for a key, or may have the last copy of
+	// a quarantined key. AcceptLoss implies it. Without either, such a removal fails with the cause "last_copy".
 	AcceptLastCopy bool `json:"accept_last_copy,omitempty"`
 }
 

@@ -172,6 +172,9 @@ type WipeRequest struct {
 	Node string `json:"node"`
 	// Serial must be the device's serial number, which guards against erasing the wrong device.
 	Serial string `json:"serial"`
+	// AcceptLoss erases the device even if it is the last working one for a key. That key is then unusable until a
+	// device that can hold it is provisioned.
+	AcceptLoss bool `json:"accept_loss,omitempty"`
 	// OperatorWord is not needed on the node's own socket.
 	OperatorWord
 }

@@ -105,7 +105,8 @@ func clusterRoutes() []Route {
 			Doc: "Removes a member and closes its connections. Fails if fewer share holders than the threshold would " +
 				"remain, or if the remaining reachable members would not form a quorum. " +
 				"Requires accept_loss if too few other members respond with a readable share. " +
-				"Requires accept_loss or accept_last_copy if the member may have the last copy of a quarantined key."},
+				"Requires accept_loss or accept_last_copy if the member has the last working device for a key, " +
+				"or may have the last copy of a quarantined key."},
 		{Name: MemberLeave, Method: post, Path: "/v1/members/leave", Who: operatorRoles(),
 			Request: MemberLeaveRequest{}, Response: Ack{}, Changes: true, Doing: "waiting for the node to leave",
 			Doc: "Removes the node that receives the request from the cluster, " +

@@ -33,7 +33,8 @@ func deviceRoutes() []Route {
 			Request: WipeRequest{}, Response: Ack{}, Changes: true, Doing: "wiping the device",
 			Doc: "Erases a device. Requires an operator's signature, except on the socket, " +
 				"where it erases only the node's own device. " +
-				"Fails if the device holds a key that has not been proven elsewhere."},
+				"Fails if the device holds a key that has not been proven elsewhere. " +
+				"Requires accept_loss if it is the last working device for a key."},
 		{Name: DeviceRetire, Method: post, Path: "/v1/device/retire", Who: operatorRoles(),
 			Request: RetireRequest{}, Response: Ack{}, Changes: true, Doing: "retiring the device",
 			Doc: "Records what became of a device that left the cluster with the DKEK: wiped, destroyed, " +

@@ -173,8 +173,8 @@ func (c *Client) MemberList(ctx context.Context) (api.Members, error) {
 
 // MemberRemove calls POST /v1/members/remove. Removes a member and closes its connections. Fails if fewer share holders
 // than the threshold would remain, or if the remaining reachable members would not form a quorum. Requires accept_loss
-// if too few other members respond with a readable share. Requires accept_loss or accept_last_copy if the member may
-// have the last copy of a quarantined key.
+// if too few other members respond with a readable share. Requires accept_loss or accept_last_copy if the member has
+// the last working device for a key, or may have the last copy of a quarantined key.
 //
 // Allowed for: operator.
 func (c *Client) MemberRemove(ctx context.Context, request api.MemberRemoveRequest) (api.Ack, error) {
@@ -364,7 +364,8 @@ func (c *Client) DeviceReplace(ctx context.Context, request api.ReplaceRequest) 
 }
 
 // DeviceWipe calls POST /v1/device/wipe. Erases a device. Requires an operator's signature, except on the socket, where
-// it erases only the node's own device. Fails if the device holds a key that has not been proven elsewhere.
+// it erases only the node's own device. Fails if the device holds a key that has not been proven elsewhere. Requires
+// accept_loss if it is the last working device for a key.
 //
 // Allowed for: operator, socket.
 func (c *Client) DeviceWipe(ctx context.Context, request api.WipeRequest) (api.Ack, error) {

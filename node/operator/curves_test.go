@@ -176,16 +176,8 @@ func TestLifecycleOfKeysOnGenericCurves(t *testing.T) {
 		virtualtime.Sleep(10 * time.Second)
 		wantCurveSignatures(t, software, keys)
 
-		var events string
-		config = f.OperatorConfig(0)
-		config.Notify = func(e operator.Event) { events += e.Text + "\n" }
-		_, err = operator.New(config).RemoveMember(ctx, api.MemberRemoveRequest{Node: card.Name})
-		if err != nil || !strings.Contains(events, "no working device can use 10 key versions") {
-			t.Errorf("the removal of the only card: %v\n%s", err, events)
-		}
-		if _, named, _ := strings.Cut(events, "no other node's device can hold "); strings.Count(named, "@") != 10 {
-			t.Errorf("the warning does not name the 10 versions:\n%s", events)
-		}
+		_, err = operator.New(f.OperatorConfig(0)).RemoveMember(ctx, api.MemberRemoveRequest{Node: card.Name})
+		wantText(t, err, "has the last working device for 10 key versions")
 	})
 }
 

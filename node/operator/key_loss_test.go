@@ -1,6 +1,7 @@
 package operator_test
 
 import (
+	"context"
 	"strings"
 	"testing"
 	"time"
@@ -49,16 +50,71 @@ func TestReplacingTheLastSuitableDeviceWarnsBothOperators(t *testing.T) {
 	})
 }
 
-func TestRemovingTheLastDeviceWarnsEvenIfItsMemberIsDown(t *testing.T) {
+func TestTheLastDeviceIsRemovedOnlyIfThatIsAccepted(t *testing.T) {
+	withReplacement(t, func(t *testing.T, r *replacing) {
+		r.leaveOneDevice()
+		removal := api.MemberRemoveRequest{Node: r.old.Name}
+		wantRefusal := func() {
+			t.Helper()
+			_, err := r.as(0).Client().MemberRemove(t.Context(), removal)
+			wantText(t, err, "has the last working device for 1 key version")
+		}
+		wantRefusal()
+		r.lose(r.old)
+		wantRefusal()
+
+		events := r.recordEvents()
+		removal.AcceptLoss = true
+		_, err := r.as(0).RemoveMember(t.Context(), removal)
+		must(t, err)
+		if strings.Contains(events(), "wipe or destroy") {
+			t.Errorf("the advice would destroy the last device of a key:\n%s", events())
+		}
+	})
+}
+
+func TestAStolenNodeIsRemovedWithTheLastDevice(t *testing.T) {
+	withReplacement(t, func(t *testing.T, r *replacing) {
+		r.leaveOneDevice()
+		events := r.recordEvents()
+		r.request.Stolen = true
+		must(t, r.as(0).RemoveStolen(t.Context(), r.request))
+		wantMatch(t, events(), "last working device for 1 key version.*because it was stolen")
+	})
+}
+
+// The dead member is removed first, so the plan depends on the device that it provisions later.
+func TestTheLastDeviceOfADeadMemberNeedsASuitableSuccessor(t *testing.T) {
 	withReplacement(t, func(t *testing.T, r *replacing) {
 		r.leaveOneDevice()
 		r.lose(r.old)
-		events := r.recordEvents()
-		_, err := r.as(0).RemoveMember(t.Context(), api.MemberRemoveRequest{Node: r.old.Name})
+		unfit := r.NewMember()
+		unfit.Config.Device.Device = onlyAES{unfit.Device}
+		r.prepareMachine(unfit, "d")
+		_, err := r.plan()
+		r.wantStopped(err, operator.GuardDevices)
+
+		spare := r.prepare("e")
+		r.finish("remove join provision reshare backup")
+		clustertest.CheckSignAt(t, spare, "k")
+	})
+}
+
+func TestTheLastDeviceIsWipedOnlyIfThatIsAccepted(t *testing.T) {
+	withReplacement(t, func(t *testing.T, r *replacing) {
+		r.leaveOneDevice()
+		r.configs[0].Confirm = func(context.Context, operator.Question) error { return nil }
+		const refusal = "has the last working device for 1 key version"
+		_, _, err := r.as(0).WipeDevice(t.Context(), r.old.Name)
+		wantText(t, err, refusal)
+		unsigned := api.WipeRequest{Node: r.old.Name, Serial: clustertest.DeviceOf(r.old.Node).Serial()}
+		_, err = r.Socket(r.old).DeviceWipe(t.Context(), unsigned)
+		wantText(t, err, refusal)
+		clustertest.CheckSignAt(t, r.old, "k")
+
+		_, _, err = r.as(0).WipeLastDevice(t.Context(), r.old.Name)
 		must(t, err)
-		if wantMatch(t, events(), "afterwards no working device .* unusable"); strings.Contains(events(), "wipe or destroy") {
-			t.Errorf("the advice would destroy the last device of a key:\n%s", events())
-		}
+		clustertest.WantProtection(r.Cluster, r.Members[1], api.ProtectionKeyDevices, api.ProtectionBad, 1)
 	})
 }
 

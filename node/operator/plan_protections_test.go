@@ -76,18 +76,6 @@ func TestAPlanKeepsTheLastDeviceOfAKey(t *testing.T) {
 	})
 }
 
-func TestASingleRemovalWarnsOfTheLastDevice(t *testing.T) {
-	withReplacement(t, func(t *testing.T, r *replacing) {
-		r.leaveOneDevice()
-		warned := false
-		r.configs[0].Notify = func(e operator.Event) { warned = warned || strings.Contains(e.Text, "no working device") }
-		_, err := r.as(0).RemoveMember(t.Context(), api.MemberRemoveRequest{Node: r.old.Name})
-		if must(t, err); !warned {
-			t.Error("there was no warning")
-		}
-	})
-}
-
 func TestAPlanWhoseAuthorIsKilledEarlyMayHaveBegun(t *testing.T) {
 	withReplacement(t, func(t *testing.T, r *replacing) {
 		r.lose(r.old)

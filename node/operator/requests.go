@@ -62,8 +62,14 @@ func (op *Operator) ReplaceDevice(ctx context.Context, q api.ReplaceRequest) (ap
 
 // WipeDevice erases a member's device, including its DKEK, after prompting with [TopicWipeDevice]. It returns the
 // device's previous details. On the node's own Unix socket, it requires no key. For dual control, see [SendGuarded].
+// The node refuses if the device is the last working one for a key.
 func (op *Operator) WipeDevice(ctx context.Context, node string) (d api.DeviceDetails, ack api.Ack, err error) {
-	return op.verbs.WipeDevice(ctx, node)
+	return op.verbs.WipeDevice(ctx, node, false /* acceptLoss */)
+}
+
+// WipeLastDevice is like [Operator.WipeDevice], but accepts that keys are left without a working device.
+func (op *Operator) WipeLastDevice(ctx context.Context, node string) (d api.DeviceDetails, ack api.Ack, err error) {
+	return op.verbs.WipeDevice(ctx, node, true /* acceptLoss */)
 }
 
 // AdoptObject turns a quarantined object in a member's device into a key of the cluster. name is NAME or NAME@VERSION.

@@ -2,9 +2,7 @@ package describe
 
 import (
 	"context"
-	"fmt"
 	"slices"
-	"strings"
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
@@ -27,47 +25,13 @@ func LoweredProtections(
 
 	after := safety.NewProjection(status)
 	simulate(after, nodeID)
-	var losesKeys bool
 	for _, effect := range after.Effects() {
-		losesKeys = losesKeys || (effect.Bad && effect.Name == api.ProtectionKeyDevices)
 		// The command is meant to leave one device fewer, so that needs a warning only if the result is unsafe.
 		if effect.Bad || effect.Name != api.ProtectionKeyDevices {
 			warnings = append(warnings, "afterwards "+api.OneLine(effect.Text))
 		}
 	}
-	if losesKeys {
-		warnings = append(warnings, soleDeviceWarnings(ctx, c, status, nodeID)...)
-	}
 	return warnings
-}
-
-// soleDeviceWarnings returns a warning that names the key versions which no other member's device can hold, if any.
-func soleDeviceWarnings(ctx context.Context, c *client.Client, status api.Status, nodeID string) []string {
-	isOtherNode := func(name string) bool {
-		return slices.ContainsFunc(status.Members, func(m api.Member) bool { return m.Name == name && m.ID != nodeID })
-	}
-	const maxNamed = 10
-	var versions []string
-	for key, err := range c.Keys(ctx, api.KeyListQuery{Limit: api.MaxPage}) {
-		if err != nil {
-			return nil // the caller's warning still counts the versions
-		}
-		for _, v := range key.Versions {
-			isUsable := v.State == api.VersionEnabled || v.State == api.VersionDisabled
-			if isUsable && !slices.ContainsFunc(v.Homes, isOtherNode) {
-				versions = append(versions, fmt.Sprintf("%s@%d", key.Name, v.Number))
-			}
-		}
-		if len(versions) > maxNamed {
-			versions = append(versions[:maxNamed], "and more")
-			break
-		}
-	}
-	if len(versions) == 0 {
-		return nil
-	}
-	return []string{"no other node's device can hold " + api.OneLine(strings.Join(versions, ", ")) +
-		": keep the old device until you have moved their data to new versions (nodectl key rotate NAME)"}
 }
 
 // retainedShareWarnings returns a warning for each operator in set who is not in next but has an escrow share.

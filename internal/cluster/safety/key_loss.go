@@ -12,10 +12,13 @@ import (
 // This file determines which keys a change of the members or devices would leave without a working device. Only
 // [Projection] decides that. An operator's program projects a status, and a node projects its [Facts].
 
-// LostClasses returns the classes of key versions that would lose their last working device.
+// LostClasses returns the classes of key versions that would lose their last working device. The device of a removed
+// member counts as working if it has a DKEK, because the member may only be stopped.
 func (p *Projection) LostClasses() (lost []api.KeyClass) {
 	for i, class := range p.before.KeyClasses {
-		if len(class.Nodes) > 0 && len(p.after.KeyClasses[i].Nodes) == 0 {
+		hadDevice := len(class.Nodes) > 0 ||
+			slices.ContainsFunc(p.removedDevices, func(d api.Device) bool { return canHold(d, class) })
+		if hadDevice && len(p.after.KeyClasses[i].Nodes) == 0 {
 			lost = append(lost, class)
 		}
 	}
@@ -59,9 +62,41 @@ func (f Facts) projectRemoval(id dkek.NodeID) *Projection {
 	return p
 }
 
-// DescribeLostKeys returns [Projection.DescribeLostKeys] for the removal of a member.
+// DescribeLostKeys returns [Projection.DescribeLostKeys] for the removal of a member, or the erasure of its device.
 func (f Facts) DescribeLostKeys(id dkek.NodeID) string {
 	return f.projectRemoval(id).DescribeLostKeys()
+}
+
+// DescribeLastDevice returns the reason for refusing to remove a member or to erase its device, or "" if every key
+// would still have a working device.
+func (f Facts) DescribeLastDevice(id dkek.NodeID) string {
+	lost := f.DescribeLostKeys(id)
+	if lost == "" {
+		return ""
+	}
+	return f.device(id).Name + " has the last working device for " + lost
+}
+
+// LastDeviceRemedy is the advice that follows [Facts.DescribeLastDevice].
+const LastDeviceRemedy = "first add, repair or bring back another device that can hold those keys"
+
+// DescribeRefillLoss returns the reason, with a remedy, for refusing to refill a member's card or token because it is
+// the last device for keys that a device with the new DKEK fails to load. It returns "" if there are no such keys.
+func (f Facts) DescribeRefillLoss(id dkek.NodeID) string {
+	if f.DescribeRefillOutage(id) == "" {
+		return ""
+	}
+	f.Keys = slices.DeleteFunc(slices.Clone(f.Keys), func(k KeyGroup) bool {
+		return !slices.ContainsFunc(f.Devices, func(d Device) bool {
+			return d.KCV == f.Current.KCV && d.canLoad(k) && d.Loaded.Failed > 0
+		})
+	})
+	refusal := f.DescribeLastDevice(id)
+	if refusal == "" {
+		return ""
+	}
+	return refusal + ", which a device with the new DKEK fails to load: " + LastDeviceRemedy +
+		". To erase the device anyway, run nodectl device wipe --node " + f.device(id).Name + " --accept-loss"
 }
 
 // DescribeLastCopies returns [Projection.DescribeLastCopies] for the removal of a member.

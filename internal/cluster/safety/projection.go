@@ -26,6 +26,8 @@ type Projection struct {
 	dealsShares   bool     // whether the steps deal new shares
 	removesMember bool     // whether the steps remove a member
 	isRebuild     bool     // whether the steps are a rebuild, in which case before describes the backup
+
+	removedDevices []api.Device // the devices that leave the cluster with a DKEK
 }
 
 // NewProjection returns a projection that starts from st and has no steps yet.
@@ -97,6 +99,7 @@ func (p *Projection) Remove(id string) {
 	}
 	if d := deviceOf(st, id); d.KCV != "" && p.member(id).ID != "" {
 		st.DKEK.FormerDevices = append(slices.Clip(st.DKEK.FormerDevices), api.FormerDevice{Name: d.Name, KCV: d.KCV})
+		p.removedDevices = append(p.removedDevices, d)
 	}
 	st.Members = slices.DeleteFunc(st.Members, func(m api.Member) bool { return m.ID == id })
 

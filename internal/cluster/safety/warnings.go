@@ -24,9 +24,9 @@ type Loss struct {
 	Acceptable bool
 }
 
-// RemovalLoss returns the loss for which a node refuses to remove a member, or nil if there is none. It counts the
+// RemovalLoss returns how a member's removal would leave too few shares to restore the keys, or nil. It counts the
 // available shares of the other members only, so a member cannot hide a loss by not responding or by misreporting its
-// own share. Keys that lose their last device cause only a warning while the shares can provision another device.
+// own share. For keys that only lose their last device, see [Facts.DescribeLastDevice].
 func (f Facts) RemovalLoss(id dkek.NodeID) *Loss {
 	after := f.Without(id)
 	// The shares of the former DKEK matter only until a rekey has rewrapped the keys under the current one.

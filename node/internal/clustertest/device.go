@@ -71,11 +71,11 @@ func SignStatement(t *testing.T, o *nodetest.Operator, s *fsm.DeviceStatement) a
 	}
 }
 
-// WipeRequest is a request to erase a member's device, signed by an operator.
+// WipeRequest is a request to erase a member's device, signed by an operator, even if no other device has its keys.
 func WipeRequest(t *testing.T, o *nodetest.Operator, m *nodetest.Member) api.WipeRequest {
 	t.Helper()
 	s := DeviceStatement(t, m, fsm.ActWipe)
-	return api.WipeRequest{Node: m.Name, Serial: s.DeviceSerial, OperatorWord: SignStatement(t, o, s)}
+	return api.WipeRequest{Node: m.Name, Serial: s.DeviceSerial, AcceptLoss: true, OperatorWord: SignStatement(t, o, s)}
 }
 
 // WrongPIN is what the source returns if the PIN was changed and the file was not.

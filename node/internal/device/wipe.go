@@ -7,6 +7,8 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/safety"
+	"github.com/keycustodian/keycustodian/node/internal/survey"
 	"github.com/keycustodian/keycustodian/node/internal/text"
 )
 
@@ -17,7 +19,10 @@ import (
 // node has a different device, if the device cannot wrap keys, if another member uses the same device,
 // or if [Device.CheckSafeToErase] fails, for example because a key would be lost. It also calls
 // checkCanReprovision, which must return an error if the cluster could not provision the device again.
-func (d *Device) Wipe(ctx context.Context, serial string, checkCanReprovision func(context.Context) error) error {
+// Unless acceptLoss is true, Wipe also refuses to erase the last working device for a key.
+func (d *Device) Wipe(
+	ctx context.Context, serial string, acceptLoss bool, checkCanReprovision func(context.Context) error,
+) error {
 	info, err := d.token.Info(ctx)
 	if err != nil {
 		return err
@@ -48,6 +53,11 @@ func (d *Device) Wipe(ctx context.Context, serial string, checkCanReprovision fu
 	if err := d.CheckSafeToErase(ctx); err != nil {
 		return err
 	}
+	if !acceptLoss {
+		if err := d.checkNotLastDevice(ctx); err != nil {
+			return err
+		}
+	}
 
 	// A device is erased by initialising it. It then waits for a DKEK share, which it is not given.
 	const (
@@ -71,4 +81,20 @@ func (d *Device) Wipe(ctx context.Context, serial string, checkCanReprovision fu
 		_ = d.ReportIfChanged(ctx)
 	}
 	return nil
+}
+
+// checkNotLastDevice polls the members, and returns an error if a key has no working device besides this one.
+func (d *Device) checkNotLastDevice(ctx context.Context) error {
+	view, err := d.node.LatestView(ctx)
+	if err != nil {
+		return err
+	}
+	d.node.PollMembers(ctx, view)
+	lastDevice := survey.ReportedFacts(d.node, view).DescribeLastDevice(d.node.ID())
+	if lastDevice == "" {
+		return nil
+	}
+	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
+		"nothing was erased, because %s: %s. To make those keys unusable until a device is provisioned, "+
+			"run nodectl device wipe --node %s --accept-loss", lastDevice, safety.LastDeviceRemedy, d.node.Name())}
 }

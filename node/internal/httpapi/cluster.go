@@ -205,8 +205,7 @@ func showMembers(ctx context.Context, r *request) (api.Members, error) {
 }
 
 // removeMember removes a member from the cluster. Two flags override safety checks: q.AcceptLoss accepts that too
-// few shares of the DKEK may remain, and q.AcceptLastCopy that the member's device may hold the only copy of a
-// quarantined key.
+// few shares of the DKEK may remain, and q.AcceptLastCopy that the member's device may be the last one for a key.
 func removeMember(ctx context.Context, r *request, q *api.MemberRemoveRequest) (api.Ack, error) {
 	if err := r.refreshView(ctx); err != nil {
 		return api.Ack{}, err

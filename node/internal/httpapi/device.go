@@ -271,7 +271,9 @@ func wipeDevice(ctx context.Context, r *request, q *api.WipeRequest) (api.Ack, e
 		return api.Ack{}, err
 	}
 	if r.caller.Role == api.Socket {
-		return api.Ack{}, r.server.orders.WipeForSocket(ctx, m.ID, q.Serial)
+		return api.Ack{}, r.server.orders.WipeForSocket(ctx, m.ID, q.Serial, q.AcceptLoss)
 	}
-	return sendDeviceOrder(ctx, r, m.ID, q.OperatorWord)
+	// An older member would reject the field, and erases a key's last device without it.
+	acceptLoss := q.AcceptLoss && (m.ID == r.node.ID() || m.ReadsTo >= orders.AcceptLossSince)
+	return sendDeviceOrder(ctx, r, m.ID, q.OperatorWord, acceptLoss)
 }

@@ -19,12 +19,14 @@ func resolveQuarantine(ctx context.Context, r *request, q *api.AsideRequest) (ap
 	if err != nil {
 		return api.Ack{}, err
 	}
-	return sendDeviceOrder(ctx, r, m.ID, q.OperatorWord)
+	return sendDeviceOrder(ctx, r, m.ID, q.OperatorWord, false /* acceptLoss */)
 }
 
 // sendDeviceOrder has member id execute an order, which is an operator's signed instruction to change
 // that member's device. If dual control requires approvals for the order, it requests them first.
-func sendDeviceOrder(ctx context.Context, r *request, id dkek.NodeID, order api.OperatorWord) (api.Ack, error) {
+func sendDeviceOrder(
+	ctx context.Context, r *request, id dkek.NodeID, order api.OperatorWord, acceptLoss bool,
+) (api.Ack, error) {
 	operator, err := parseFingerprint(order.Operator)
 	if err != nil || len(order.Statement) == 0 {
 		return api.Ack{}, &api.Error{
@@ -33,7 +35,7 @@ func sendDeviceOrder(ctx context.Context, r *request, id dkek.NodeID, order api.
 			Hint:    "use nodectl device wipe or nodectl device quarantine, which sign the order for you",
 		}
 	}
-	q := orders.Request{Statement: order.Statement,
+	q := orders.Request{Statement: order.Statement, AcceptLoss: acceptLoss,
 		By: fsm.Approval{Operator: operator, Signature: order.Signature}}
 	if err := r.server.orders.AwaitPermit(ctx, q); err != nil {
 		return api.Ack{}, err

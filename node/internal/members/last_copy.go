@@ -3,6 +3,7 @@ package members
 import (
 	"context"
 	"fmt"
+	"strings"
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
@@ -12,9 +13,10 @@ import (
 // restored from an older backup. Such keys are quarantined until an operator adopts or deletes them.
 // They exist only in devices, and the device of a removed member is usually wiped. A removal is
 // therefore refused if no working device of another member has a copy, unless an operator accepts that.
+// So is the removal of the last working device that can hold one of the cluster's keys.
 
-// A LastCopyError is the refusal to remove a member that may have the last copy of a quarantined key.
-// It wraps an [*fsm.Error].
+// A LastCopyError is the refusal to remove a member that has the last working device for a key, or may have the last
+// copy of a quarantined key. It wraps an [*fsm.Error].
 type LastCopyError struct{ error }
 
 // Unwrap returns the underlying [*fsm.Error].
@@ -23,9 +25,8 @@ func (e LastCopyError) Unwrap() error { return e.error }
 // lastCopyContextKey is the context key that [WithLastCopyAccepted] sets.
 type lastCopyContextKey struct{}
 
-// WithLastCopyAccepted returns a copy of ctx under which [Manager.Propose] removes a member even if
-// it may have the last copy of a quarantined key. The caller must have checked that an operator
-// requested this.
+// WithLastCopyAccepted returns a copy of ctx under which [Manager.Propose] removes a member despite a
+// [LastCopyError]. The caller must have checked that an operator requested this.
 //
 // The other way to accept the loss is [fsm.MemberRemove.AcceptLoss], which also waives the check that
 // enough shares remain, and needs approvals under dual control.
@@ -36,21 +37,25 @@ func WithLastCopyAccepted(ctx context.Context) context.Context {
 	return context.WithValue(ctx, lastCopyContextKey{}, true)
 }
 
-// checkLastCopies returns a [LastCopyError] if the leaving member may have the last copy of a
-// quarantined key, unless that was accepted with removal.AcceptLoss or [WithLastCopyAccepted].
-// facts describes the members' devices, including their quarantined keys.
+// checkLastCopies returns a [LastCopyError] if there is a reason for one, unless the loss was accepted with
+// removal.AcceptLoss or [WithLastCopyAccepted].
 func checkLastCopies(ctx context.Context, facts safety.Facts, leaving *fsm.Member, removal *fsm.MemberRemove) error {
-	description := facts.DescribeLastCopies(leaving.ID) // "" if the member has no last copy
+	var reasons []string
+	if lastDevice := facts.DescribeLastDevice(leaving.ID); lastDevice != "" {
+		reasons = append(reasons, lastDevice+": "+safety.LastDeviceRemedy)
+	}
+	if copies := facts.DescribeLastCopies(leaving.ID); copies != "" {
+		reasons = append(reasons, leaving.Name+" may have "+copies+": "+safety.AdoptRemedy)
+	}
 	lossAccepted := removal.AcceptLoss || ctx.Value(lastCopyContextKey{}) != nil
-	if description == "" || lossAccepted {
+	if reasons == nil || lossAccepted {
 		return nil
 	}
 	return LastCopyError{&fsm.Error{
 		Code: fsm.WrongState,
 		Message: fmt.Sprintf(
-			"%s may have %s: %s. To remove the node and lose those keys, run nodectl cluster remove %[1]s "+
-				"--accept-loss. "+
-				"If the node was stolen, run nodectl node replace %[1]s --stolen",
-			leaving.Name, description, safety.AdoptRemedy),
+			"%s. To remove the node and lose those keys, run nodectl cluster remove %s --accept-loss. "+
+				"If the node was stolen, run nodectl node replace %[2]s --stolen",
+			strings.Join(reasons, "; "), leaving.Name),
 	}}
 }

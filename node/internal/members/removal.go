@@ -117,8 +117,8 @@ func (m *Manager) awaitEarlierRemovals(ctx context.Context, view *fsm.View) erro
 // checkRemoval polls the members, and returns an error if the removal would cost the cluster any of these:
 //
 //   - Its quorum.
-//   - The ability to provision a device or to serve a key; see [safety.Facts.RemovalLoss].
-//   - The last copy of a quarantined key, which is in a device but unknown to the cluster; see [checkLastCopies].
+//   - The ability to provision a device; see [safety.Facts.RemovalLoss].
+//   - The last working device for a key, or the last copy of a quarantined key; see [checkLastCopies].
 //
 // removal.AcceptLoss overrides the last two checks, but never allows the number of holders among the
 // members to fall below the threshold.
@@ -129,7 +129,7 @@ func (m *Manager) checkRemoval(ctx context.Context, view *fsm.View, removal *fsm
 	}
 	// Refresh the members' status reports, and make the reachable holders read their shares again.
 	facts := m.survey.CollectVerifiedFacts(ctx, view)
-	// loss is nil if the removal does not cost the ability to provision a device or to serve a key.
+	// loss is nil if the removal does not cost the ability to provision a device.
 	loss := facts.RemovalLoss(leaving.ID)
 	if m.node.CountsForQuorum(leaving) {
 		if err := m.checkQuorumWithout(view, leaving); err != nil {

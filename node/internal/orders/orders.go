@@ -51,7 +51,14 @@ const (
 type Request struct {
 	Statement []byte       `cbor:"1,keyasint"` // an fsm.DeviceStatement
 	By        fsm.Approval `cbor:"2,keyasint"` // the operator's fingerprint and signature
+
+	// AcceptLoss permits a wipe of the last working device for a key. It is not signed, because the check relies on
+	// the members' reports, so a malicious member could defeat it anyway by claiming to have a working device.
+	AcceptLoss bool `cbor:"3,keyasint,omitempty"`
 }
+
+// AcceptLossSince is the command version that a member must support to decode [Request.AcceptLoss].
+const AcceptLossSince = 15
 
 // A usedOrderList is the content of usedOrdersFile, in deterministic CBOR. The file is not sealed,
 // because anyone who can modify this disk can destroy the device's keys anyway.
@@ -105,7 +112,7 @@ func (e *Executor) Execute(ctx context.Context, req Request) (api.Ack, error) {
 		"name", order.Name, "operator", operator.Name)
 	log.Warn("device: received an operator's signed request to wipe the device, or adopt or delete a quarantined key")
 	if order.Act == fsm.ActWipe {
-		err = e.Device.Wipe(ctx, order.DeviceSerial, e.Ceremonies.CheckCanReprovision)
+		err = e.Device.Wipe(ctx, order.DeviceSerial, req.AcceptLoss, e.Ceremonies.CheckCanReprovision)
 	} else {
 		caller := local.Caller{Kind: local.CallerOperator, Fingerprint: req.By.Operator, Name: operator.Name}
 		err = e.resolveQuarantined(ctx, caller, order)
@@ -123,14 +130,14 @@ func (e *Executor) Execute(ctx context.Context, req Request) (api.Ack, error) {
 
 // WipeForSocket erases this node's device for a caller on the local socket. It requires no signature,
 // because the machine's administrator could equally remove the device. It refuses any other node's device.
-func (e *Executor) WipeForSocket(ctx context.Context, node dkek.NodeID, serial string) error {
+func (e *Executor) WipeForSocket(ctx context.Context, node dkek.NodeID, serial string, acceptLoss bool) error {
 	if node != e.Node.ID() {
 		return &api.Error{
 			Code: api.CodeForbidden, Message: "another node's device cannot be wiped over this node's local socket",
 			Hint: "run the command as an operator",
 		}
 	}
-	return e.Device.Wipe(ctx, serial, e.Ceremonies.CheckCanReprovision)
+	return e.Device.Wipe(ctx, serial, acceptLoss, e.Ceremonies.CheckCanReprovision)
 }
 
 // verifyOrder decodes the order in req, and checks its signature and its target.

@@ -46,7 +46,7 @@ func (w *world) removeMember() {
 	} else if refusal := w.askRemoval(c, m, acceptLoss); refusal != nil {
 		w.say("  refused: %s", refusal.Code)
 		after, _ := w.spareShares(w.newestView(), m)
-		lastCopy := refusal.Cause == api.CauseLastCopy && w.mayHaveQuarantine() && !acceptLoss
+		lastCopy := refusal.Cause == api.CauseLastCopy && !acceptLoss && (w.mayHaveQuarantine() || w.mayHaveLastDevice(m, before))
 		due := min(spare, after) < 0 || outage || lastCopy
 		refusalsDue.require(refusal.Code == api.CodeWrongState && due, "%v", refusal)
 		return

@@ -98,7 +98,7 @@ func (w *world) replaceLastDevice() {
 	r.spare.has.device, r.spare.has.scratch = unfit, true
 	r.spare.equip(r.spare.has)
 	w.say("  %v gets %v instead", r.spare, unfit)
-	c := &command{intention: r, author: pick(w, w.cluster.Operators), folder: r.people.folder}
+	c := &command{intention: r, author: pick(w, w.cluster.Operators), folder: r.people.folder, keys: r.people.keys}
 	if !w.give(c) && w.oneIn(2) {
 		r.AcceptLoss = true
 		w.give(c)

@@ -59,7 +59,7 @@ func (w *world) changeCluster() {
 	if d, rekey := w.rekey(); rekey.Step == api.RekeyDone {
 		c.former = d.KCV
 	}
-	given := &command{intention: c, author: pick(w, w.cluster.Operators), folder: c.people.folder}
+	given := &command{intention: c, author: pick(w, w.cluster.Operators), folder: c.people.folder, keys: c.people.keys}
 	if w.give(given) && c.Rekey && c.former != "" {
 		c.ClusterChange, c.leaving, c.spares = operator.ClusterChange{Retire: true, Expires: c.Expires}, nil, nil
 		w.give(given)
@@ -119,6 +119,7 @@ func (c *clusterChange) refuses(w *world, err error) bool {
 		})
 	}
 	keepsOneDevice := func(v storedVersion) bool { return len(those(w.eligible(v), c.stays)) == 1 }
+	hasLastDevice := func(m *member) bool { return w.mayHaveLastDevice(m, c.before) }
 	for named, holds := range map[string]bool{
 		"remove all current members|0 members would hold":          n == 0 || !slices.ContainsFunc(those(w.members, isMember), c.stays),
 		"--threshold must be":                                      c.Threshold != 0 && (c.Threshold <= n/2 || c.Threshold > n),
@@ -132,7 +133,7 @@ func (c *clusterChange) refuses(w *world, err error) bool {
 		"two different remaining members":                          n < 2 || w.cards && len(those(w.memberNames(), isHost)) < 2,
 		"is recorded as lost":                                      c.Rekey && slices.ContainsFunc(w.withLostDevices(), c.stays),
 		"last copy of quarantined keys":                            w.mayHaveQuarantine() && c.leaving != nil && !c.AcceptLoss,
-		"has the last working device":                              slices.ContainsFunc(c.served, losesDevices),
+		"has the last working device":                              slices.ContainsFunc(c.served, losesDevices) || slices.ContainsFunc(c.leaving, hasLastDevice),
 		"no other device could serve":                              w.mixed && slices.ContainsFunc(liveVersions(now), keepsOneDevice),
 		"no (member has a )?scratch device":                        len(w.withoutScratch()) > 0,
 	} {

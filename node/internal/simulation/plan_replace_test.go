@@ -73,7 +73,7 @@ func (w *world) replaceNode(stolen bool) {
 	if stolen && !w.oneIn(4) {
 		r.Escrow = r.people.request.People
 	}
-	c := &command{intention: r, author: pick(w, w.cluster.Operators), folder: r.people.folder}
+	c := &command{intention: r, author: pick(w, w.cluster.Operators), folder: r.people.folder, keys: r.people.keys}
 	r.author = c.author
 	if w.give(c) && stolen {
 		r.Retire = true
@@ -210,7 +210,7 @@ func (r *replacement) refuses(w *world, err error) bool {
 		"already holds a share":                        spareLooksLikeHolder,
 		"is recorded as lost":                          r.Stolen && len(w.withLostDevices()) > 0,
 		"last copy of quarantined keys":                w.mayHaveQuarantine() && !r.Stolen && !r.AcceptLoss,
-		"has the last working device":                  !r.Stolen && !r.AcceptLoss && slices.ContainsFunc(r.served, worksOnlyAtOld),
+		"has the last working device":                  !r.Stolen && !r.AcceptLoss && (slices.ContainsFunc(r.served, worksOnlyAtOld) || w.mayHaveLastDevice(r.old, r.before)),
 		"last working device .* rewrap the keys first": !r.Stolen && !r.AcceptLoss && r.before.RewrapDue(),
 		"no other device could serve":                  w.hasSingleDevice(r.old) || w.hasSingleDevice(nil),
 		"no (member has a )?scratch device":            len(w.withoutScratch()) > 0,

@@ -10,6 +10,8 @@ import (
 	"sync"
 	"time"
 
+	"filippo.io/age"
+
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/retry"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -97,7 +99,11 @@ func (s *session) drive(ctx context.Context, op *operator.Operator) error {
 	file, err := p.Encode()
 	must(err)
 	progress := func(done int, detail string) { s.publish(planProgress{p.ID, detail, file, done, len(p.Steps)}) }
-	return op.FollowPlan(ctx, p, operator.PlanOptions{Folder: s.command.folder, Progress: progress})
+	options := operator.PlanOptions{Folder: s.command.folder, Progress: progress}
+	if keys := s.command.keys[s.author.Name]; keys != nil {
+		options.EscrowKeys = func(context.Context) ([]*age.X25519Identity, error) { return keys, nil }
+	}
+	return op.FollowPlan(ctx, p, options)
 }
 
 // approving returns the program of an approver. If no node has the plan after a moment, it takes the file.

@@ -8,6 +8,8 @@ import (
 	"strings"
 	"time"
 
+	"filippo.io/age"
+
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator"
 )
@@ -70,7 +72,8 @@ type command struct {
 	intention
 	author *person
 	folder string
-	ended  string // the ID of a plan whose cancellation the author has seen
+	keys   map[string][]*age.X25519Identity // the escrow keys, by person
+	ended  string                           // the ID of a plan whose cancellation the author has seen
 	// cancelledPlans has the IDs of all its cancelled plans. threats.md: if all nodes restart before the author has
 	// seen a cancellation, the command goes on with that plan.
 	cancelledPlans []string

@@ -37,7 +37,8 @@ member is reachable and the other reachable members would not form a quorum.
 A share holder, running or not, can be removed only if enough other holders respond with
 a readable share. --accept-loss overrides this check, but you may then never be able to
 provision a device again. Under dual control, other operators must approve its use. The
-flag is also required if the member may have the last copy of a quarantined key.
+flag is also required if the member has the last working device for a key, or may have
+the last copy of a quarantined key.
 
 NODE must be the full name, or at least 4 characters of the ID, so that a script that
 removes node-1 twice cannot remove node-10.`,
@@ -51,7 +52,7 @@ removes node-1 twice cannot remove node-10.`,
 
 				what := fmt.Sprintf("member %s (%s) will be removed permanently, with its DKEK share", m.Name, m.ID)
 				if acceptLoss {
-					what += ", even if the DKEK cannot be reconstructed without it"
+					what += ", even if the DKEK cannot be reconstructed without it, or a key is left without a device"
 				}
 				if !a.Yes { // RemoveMember also prints the warnings, but that is after the prompt
 					printRemovalWarnings(ctx, s, m)
@@ -74,7 +75,7 @@ removes node-1 twice cannot remove node-10.`,
 	}
 	c.Flags().BoolVar(&a.Yes, "yes", false, "do not prompt for confirmation")
 	c.Flags().BoolVar(&acceptLoss, "accept-loss", false,
-		"remove the member even if too few usable shares remain, or it has the last copy of a quarantined key")
+		"remove the member even if too few usable shares remain, or it has the last device or copy of a key")
 	return a.WithDualControl(c)
 }
 

@@ -44,11 +44,12 @@ func (s *removeRunner) do(ctx context.Context, r *Run, step *plan.Step) (none ap
 	}
 	// Unless the plan accepts the loss of keys, simulate the remaining steps and check that none would be lost.
 	// r.Gate checks a step when it signs the step's ceremony. This step has no ceremony, so it is checked here.
+	remaining := step.Plan.Steps[step.Index:]
+	checkNoKeyLost := func(st api.Status) error {
+		return verify.NoKeyLost(r.projectProtections(ctx, st, remaining), m.Name)
+	}
 	if !s.AcceptLoss {
-		err = r.Gate.AwaitMajorityStatus(ctx, func(st api.Status) error {
-			return verify.NoKeyLost(r.projectProtections(ctx, st, step.Plan.Steps[step.Index:]), m.Name)
-		})
-		if err != nil {
+		if err := r.Gate.AwaitMajorityStatus(ctx, checkNoKeyLost); err != nil {
 			return none, err
 		}
 	}
@@ -60,9 +61,24 @@ func (s *removeRunner) do(ctx context.Context, r *Run, step *plan.Step) (none ap
 		return none, err
 	}
 	_, err = r.verbsFor(step).RemoveMember(ctx, api.MemberRemoveRequest{Node: m.ID})
-	if s.AcceptLoss && causes.FromError(err) == api.CauseLastCopy {
-		_, err = r.verbsFor(step).RemoveMember(ctx, api.MemberRemoveRequest{Node: m.ID, AcceptLastCopy: true})
+	if causes.FromError(err) != api.CauseLastCopy {
+		return none, err
 	}
+	if !s.AcceptLoss {
+		// The node knows nothing of the devices that the plan has yet to provision, which may take over the keys of a
+		// dead member. It has just inspected the members, so its status may show a loss that the check above missed.
+		if plan.FindTerms[*plan.Provision](remaining) == nil {
+			return none, err
+		}
+		st, err := r.Client.ClusterStatus(ctx)
+		if err != nil {
+			return none, err
+		}
+		if err := checkNoKeyLost(st); err != nil {
+			return none, err
+		}
+	}
+	_, err = r.verbsFor(step).RemoveMember(ctx, api.MemberRemoveRequest{Node: m.ID, AcceptLastCopy: true})
 	return none, err
 }
 

@@ -32,13 +32,18 @@ import (
 const orderLifetime = 15 * time.Minute
 
 // WipeDevice erases a member's device, including its DKEK. It prompts with [session.TopicWipeDevice] first.
-func (v *Verbs) WipeDevice(ctx context.Context, node string) (d api.DeviceDetails, ack api.Ack, err error) {
+// acceptLoss is as in [api.WipeRequest].
+func (v *Verbs) WipeDevice(
+	ctx context.Context, node string, acceptLoss bool,
+) (d api.DeviceDetails, ack api.Ack, err error) {
 	if d, err = v.fetchDevice(ctx, node); err != nil {
 		return d, ack, err
 	}
-	prompt := fmt.Sprintf("device %s %s of node %s will be erased, including its DKEK and %s; "+
-		"keys that no other device holds will be unusable until you reprovision it with nodectl device replace",
+	prompt := fmt.Sprintf("device %s %s of node %s will be erased, including its DKEK and %s",
 		d.Kind, d.Serial, d.Name, words.Count(d.Keys, "key version"))
+	if acceptLoss {
+		prompt += "; keys that no other device holds will be unusable until you run nodectl device replace"
+	}
 	if n := len(d.Copies); n > 0 { // objects that other programs created
 		prompt += "; " + words.Count(n, "object created by another program", "objects created by other programs") +
 			" will also be erased permanently: " + describe.ForeignCopies(d)
@@ -53,7 +58,7 @@ func (v *Verbs) WipeDevice(ctx context.Context, node string) (d api.DeviceDetail
 	}
 	wipe := fsm.DeviceStatement{Act: fsm.ActWipe}
 	ack, err = v.sendOrder(ctx, d, wipe, func(ctx context.Context, order api.OperatorWord) (api.Ack, error) {
-		request := api.WipeRequest{Node: d.Node, Serial: d.Serial, OperatorWord: order}
+		request := api.WipeRequest{Node: d.Node, Serial: d.Serial, AcceptLoss: acceptLoss, OperatorWord: order}
 		return SendGuarded(ctx, v, v.Client.DeviceWipe, request)
 	})
 	return d, ack, err

@@ -204,8 +204,14 @@ func (v *Verbs) removeStolenMember(ctx context.Context, status api.Status, m api
 	if causes.FromError(err) == api.CauseLastCopy { // the removal protects the cluster, so warn and force it
 		after := safety.NewProjection(status)
 		after.Remove(m.ID)
-		v.Warnf("%s may have %s; it is being removed anyway, because it was stolen",
-			m.Name, cmp.Or(after.DescribeLastCopies(), "the last copy of quarantined keys"))
+		const warning = "%s may have %s; it is being removed anyway, because it was stolen"
+		keys, copies := after.DescribeLostKeys(), after.DescribeLastCopies()
+		if keys != "" {
+			v.Warnf(warning, m.Name, "the last working device for "+keys)
+		}
+		if copies != "" || keys == "" {
+			v.Warnf(warning, m.Name, cmp.Or(copies, "the last copy of a key"))
+		}
 		_, err = v.Client.MemberRemove(v.WithTrace(ctx), api.MemberRemoveRequest{Node: m.ID, AcceptLastCopy: true})
 	}
 	if err != nil {
