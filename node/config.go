@@ -83,8 +83,8 @@ type Config struct {
 	// then tests no shares, unless ScratchInMemory is set.
 	OpenScratch func(ctx context.Context) (hsm.Token, error)
 	// ScratchInMemory makes a node with a hardware device check new shares in locked memory instead of a scratch
-	// device, so that this process briefly holds the DKEK. Such a node refuses the tests that must unwrap keys: a
-	// drill of the current shares, and a rekey. It cannot be combined with OpenScratch.
+	// device, so that this process briefly holds the DKEK. In a rekey, the process also decrypts every key to test
+	// it. Such a node refuses a drill of the current shares. ScratchInMemory cannot be combined with OpenScratch.
 	ScratchInMemory bool
 	// DrillEvery schedules drills, the ceremonies that test the shares and some keys. The node opens a drill in its
 	// scratch device when the cluster's last successful drill is older than DrillEvery. Like any drill, it waits for

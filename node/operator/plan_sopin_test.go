@@ -19,7 +19,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
-const theftWithSpare = "remove provision reshare deal rewrap refill refill refill drop backup"
+const theftWithSpare = "remove provision reshare deal rewrap backup refill refill refill drop backup"
 
 // lastingCard is a card that can be opened again.
 type lastingCard struct{ *hsmtest.Faulty }

@@ -69,6 +69,9 @@ func (r *runner) loadDKEKIntoDevice(
 		err := r.changeDKEKInPlace(ctx, request, quorum) // fails unless the shares yield request.Source.KCV
 		return request.Source.KCV, err
 	}
+	if err := r.testKeysBeforeErase(ctx, request, quorum); err != nil {
+		return dkek.KCV{}, err
+	}
 	var kcv dkek.KCV
 	task := device.WriteTask{Action: "load the DKEK", Ceremony: r.id}
 	err := r.manager.device.LimitWrites(ctx, task, func() (err error) {
@@ -186,7 +189,7 @@ func (r *runner) changeDKEKInPlace(ctx context.Context, request *fsm.CeremonyReq
 	return withCombinedDKEK(r.gathered, quorum, request.Source.KCV, func(newDKEK *dkek.Secret) error {
 		// The device does not reload the keys that it already holds, so it would not notice if their
 		// new blobs were unusable. Test a sample of them before giving up the former DKEK.
-		if err := r.manager.scratch.testSampleInMemory(ctx, newDKEK); err != nil {
+		if err := r.manager.scratch.runInTemporaryDevice(ctx, newDKEK, rekeyKeyTest(rekeySampleSize)); err != nil {
 			return err
 		}
 		return ownDevice.ChangeDKEK(ctx, newDKEK)

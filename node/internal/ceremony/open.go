@@ -550,8 +550,6 @@ func (m *Manager) checkCanRunTests(req *fsm.CeremonyRequest, signedEntry fsm.Sig
 			"plug in its spare, configure one with the scratch setting, or specify a node that has one"
 	case inMemory && isDrill && !testsNewShares:
 		refusal.Message = describeDeviceNeeded(name, "a drill")
-	case inMemory && req.Retire != (dkek.KCV{}):
-		refusal.Message = describeDeviceNeeded(name, "the last step of a rekey")
 	default:
 		return nil
 	}

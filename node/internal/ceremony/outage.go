@@ -3,10 +3,12 @@ package ceremony
 import (
 	"context"
 	"errors"
+	"strings"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
+	"github.com/keycustodian/keycustodian/node/internal/approval"
 )
 
 // After a rekey, each device that has the former DKEK must be provisioned with the new one, which
@@ -31,6 +33,9 @@ func (m *Manager) checkProvisionOutage(
 	}
 	m.node.RefreshReports(ctx, view) // poll the members for their status
 	facts := m.survey.Facts(view)    // a summary of the members' devices and the keys that they serve
+	if err := checkRefillLoss(facts, target); err != nil {
+		return err
+	}
 	return checkOutageAccepted(facts, facts.DescribeRefillOutage(target), req)
 }
 
@@ -50,8 +55,14 @@ func (r *runner) checkOutageBeforeErase(ctx context.Context, req *fsm.CeremonyRe
 	if err != nil {
 		return err
 	}
-	r.node.RefreshReports(ctx, view)
+	r.node.PollMembers(ctx, view) // a cached report may predate the erasure of the previous device
 	facts := r.manager.survey.Facts(view)
+	if err := checkEarlierRefills(facts, req); err != nil {
+		return err
+	}
+	if err := checkRefillLoss(facts, r.node.ID()); err != nil {
+		return err
+	}
 	// DescribeOutageNow is stricter than the check at the opening. For example, it does not count on a device
 	// that is still loading its keys.
 	err = checkOutageAccepted(facts, facts.DescribeOutageNow(r.node.ID()), req)
@@ -72,6 +83,32 @@ func (r *runner) ownDeviceHasFormerDKEK(ctx context.Context, formerKCV dkek.KCV)
 		return true
 	}
 	return r.manager.device.HasDKEK(ctx, formerKCV)
+}
+
+// checkEarlierRefills makes a plan's provision wait until the devices that were erased earlier have their keys back.
+// If one of them has failed, it returns an [approval.AbortError], so that the remaining devices retain the former DKEK.
+// A provision outside a plan is exempt, because it is how operators continue once they have examined the failure.
+func checkEarlierRefills(facts safety.Facts, req *fsm.CeremonyRequest) error {
+	if req.PlanStep() == (fsm.StepRef{}) {
+		return nil
+	}
+	refills := facts.PendingRefills()
+	if refills.Failures != nil {
+		return &approval.AbortError{Detail: "the device was not erased: " + strings.Join(refills.Failures, "; ")}
+	}
+	if refills.Loading != nil {
+		return &fsm.Error{Code: fsm.WrongState, Message: strings.Join(refills.Loading, "; ")}
+	}
+	return nil
+}
+
+// checkRefillLoss returns an error if the target's device is the last one for keys that a reloaded device has failed to
+// load. The target may fail in the same way, so accepting a temporary outage does not override this check.
+func checkRefillLoss(facts safety.Facts, target dkek.NodeID) error {
+	if loss := facts.DescribeRefillLoss(target); loss != "" {
+		return &fsm.Error{Code: fsm.WrongState, Message: loss}
+	}
+	return nil
 }
 
 // checkOutageAccepted returns an error if there is an outage that is not accepted. outage describes

@@ -14,8 +14,8 @@ import (
 )
 
 // This file proves new shares at a node that has a hardware device and the setting "scratch: memory". The node
-// combines the shares in locked memory and compares the check value. It never decrypts a key there, so every test
-// that must unwrap one is refused.
+// combines the shares in locked memory and compares the check value. It decrypts keys there only in a rekey: before it
+// erases its device, and before it erases its share of the former DKEK. A drill of the current shares is refused.
 
 // describeDeviceNeeded explains why the named node, which checks shares in memory, cannot run a test.
 func describeDeviceNeeded(nodeName, test string) string {
@@ -31,8 +31,8 @@ func (r *runner) provesInMemory(req *fsm.CeremonyRequest) bool {
 	return err == nil && r.manager.scratch.inMemory && entry.DeviceKind == hostDeviceInfo.Kind
 }
 
-// proveInMemory gathers the given quorum of a new sharing, checks it in memory, and commits a report. If the proof
-// would have to unwrap keys, it returns an [approval.AbortError] before any share is requested.
+// proveInMemory gathers the given quorum of a new sharing, checks it in memory, and commits a report. For a drill
+// of the current sharing, it returns an [approval.AbortError] before any share is requested.
 func (r *runner) proveInMemory(
 	ctx context.Context, view *fsm.View, verified *approval.VerifiedCeremony, sharingRow *fsm.SharingRow,
 	quorum []dkek.NodeID,
@@ -50,11 +50,12 @@ func (r *runner) proveInMemory(
 			return &approval.AbortError{Detail: "its sharing is not the one that was approved"}
 		}
 	}
-	if dealt.Request.Retire != (dkek.KCV{}) {
-		return &approval.AbortError{Detail: describeDeviceNeeded(r.node.Name(), "the last step of a rekey")}
+	retirementTests, err := r.retirementKeyTests(view, sharingRow)
+	if err != nil {
+		return err
 	}
 
-	quorum, err := r.gatherShares(ctx, view, verified, new(sharingRow.Sharing()), quorum)
+	quorum, err = r.gatherShares(ctx, view, verified, new(sharingRow.Sharing()), quorum)
 	if err != nil {
 		return err
 	}
@@ -78,7 +79,36 @@ func (r *runner) proveInMemory(
 	if err != nil {
 		return err
 	}
+	for _, test := range retirementTests {
+		if err := r.testKeysInMemory(ctx, quorum, kcv, test); err != nil {
+			return err
+		}
+	}
 	return r.commitReport(ctx, sharingRow, quorum, kcv, hostDeviceInfo, true /* isScratch */)
+}
+
+// testKeysBeforeErase restores every key in memory under the new DKEK, if request is about to erase the former DKEK
+// from the device of a node with "scratch: memory". Such a rekey was not rehearsed in a spare, and the device may be
+// the only one that has the former DKEK.
+func (r *runner) testKeysBeforeErase(ctx context.Context, request *fsm.CeremonyRequest, quorum []dkek.NodeID) error {
+	former, rekeying := r.node.View().FormerSharing()
+	if !r.manager.scratch.inMemory || !rekeying || r.ownDevice.keysTested {
+		return nil
+	}
+	if !r.ownDeviceHasFormerDKEK(ctx, former.KCV) {
+		return nil
+	}
+	err := r.testKeysInMemory(ctx, quorum, request.Source.KCV, testRewrappedKeys)
+	r.ownDevice.keysTested = err == nil
+	return err
+}
+
+// testKeysInMemory combines the gathered quorum, which must yield kcv, and runs test in a temporary software device.
+func (r *runner) testKeysInMemory(ctx context.Context, quorum []dkek.NodeID, kcv dkek.KCV, test keyTest) error {
+	r.setActivity("testing the keys in memory")
+	return withCombinedDKEK(r.gathered, quorum, kcv, func(combined *dkek.Secret) error {
+		return r.manager.scratch.runInTemporaryDevice(ctx, combined, test)
+	})
 }
 
 // authenticateAnyKey gives the same evidence as [restoreAnyKey] that keys derive from the real DKEK, but verifies the

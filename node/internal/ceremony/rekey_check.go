@@ -32,7 +32,8 @@ import (
 // Step 1 cannot be undone, and no key can be created from then until step 3 is under way. This file
 // therefore looks for obstacles in advance. It queries the members about their shares and devices. For
 // each kind of hardware device, it also has one member run a trial, which rehearses a rewrap in that
-// member's scratch device.
+// member's scratch device. No trial is needed if all members with that kind have "scratch: memory", because each
+// then tests the rewrapped keys before its device is erased.
 //
 // Many checks use [safety.Facts], a summary of the shares, devices and keys that m.survey builds from the
 // replicated state and the members' status reports. Its methods return messages for operators.
@@ -249,11 +250,6 @@ func (m *Manager) findRekeyObstacles(
 
 	deviceObstacles, membersByScratchKind := m.queryDevicesForRekey(ctx, view)
 	obstacles = append(obstacles, deviceObstacles...)
-	for _, member := range membersByScratchKind[hostDeviceInfo.Kind] {
-		if member.Voter { // it will hold a share, and must test keys before the former DKEK is retired
-			obstacles = append(obstacles, describeDeviceNeeded(member.Name, "a rekey"))
-		}
-	}
 
 	// Before responding, each member has tried to update its device's record in the replicated state.
 	// Read the state again, so that the kinds of device are up to date.
@@ -263,8 +259,11 @@ func (m *Manager) findRekeyObstacles(
 	for _, kind := range hardwareDeviceKinds(view) {
 		candidates := membersByScratchKind[kind]
 		if len(candidates) == 0 {
-			obstacles = append(obstacles, fmt.Sprintf("no member has a scratch device of the kind %s "+
-				"in which to test rewrapping keys: plug in the spare, or configure one with the scratch setting", kind))
+			if names := namesWithDeviceKind(view, kind, membersByScratchKind[hostDeviceInfo.Kind]); names != nil {
+				obstacles = append(obstacles, fmt.Sprintf("no member has a scratch device of the kind %s "+
+					"in which to test rewrapping keys: plug in the spare, or set scratch: memory on %s and restart",
+					kind, strings.Join(names, ", ")))
+			}
 			continue
 		}
 		// A trial is slow and wears the device, so it runs only if no obstacle has been found so far.
@@ -332,6 +331,17 @@ func hardwareDeviceKinds(view *fsm.View) []string {
 		}
 	}
 	return slices.Sorted(maps.Keys(kinds))
+}
+
+// namesWithDeviceKind returns the names of the members whose devices are of the given kind, except those in excluded.
+func namesWithDeviceKind(view *fsm.View, kind string, excluded []*fsm.Member) (names []string) {
+	for _, member := range local.SortedMembers(view) {
+		isExcluded := slices.ContainsFunc(excluded, func(other *fsm.Member) bool { return other.ID == member.ID })
+		if member.Device != nil && member.Device.Kind == kind && !isExcluded {
+			names = append(names, member.Name)
+		}
+	}
+	return names
 }
 
 func hasHardwareDevice(member *fsm.Member) bool {

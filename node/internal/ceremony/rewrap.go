@@ -90,8 +90,8 @@ func (m *Manager) checkRewrapShares(ctx context.Context, view *fsm.View) *fsm.Er
 // selectRewrapHosts returns the writer followed by the checker. In a cluster of one member, it returns
 // only this node.
 //
-// A zero writer or checker is replaced by a reachable member that has a software device, since the
-// host of such a device has the DKEK anyway. Any other member must be named explicitly.
+// A zero writer or checker is replaced by a reachable member whose host sees the keys in a rekey anyway: one that has a
+// software device, or else one with "scratch: memory". Any other member must be named explicitly.
 func (m *Manager) selectRewrapHosts(view *fsm.View, writer, checker dkek.NodeID) ([]dkek.NodeID, *fsm.Error) {
 	var unspecified dkek.NodeID
 	singleMember := view.Count(fsm.TableMembers) == 1
@@ -119,14 +119,19 @@ func (m *Manager) selectRewrapHosts(view *fsm.View, writer, checker dkek.NodeID)
 	}
 
 	// Choose a member for each role that the caller left unspecified.
+	var withSoftware, withMemory []dkek.NodeID
 	for _, member := range local.SortedMembers(view) {
-		vacancy := slices.Index(hosts, unspecified)
-		if vacancy < 0 {
-			break
+		switch {
+		case member.Device == nil || !m.node.CanParticipate(member.ID) || slices.Contains(hosts, member.ID):
+		case devicekind.Named(member.Device.Kind).Software:
+			withSoftware = append(withSoftware, member.ID)
+		case member.Settings != nil && member.Settings.ScratchInMemory:
+			withMemory = append(withMemory, member.ID)
 		}
-		hasSoftwareDevice := member.Device != nil && devicekind.Named(member.Device.Kind).Software
-		if hasSoftwareDevice && m.node.CanParticipate(member.ID) && !slices.Contains(hosts, member.ID) {
-			hosts[vacancy] = member.ID
+	}
+	for _, id := range slices.Concat(withSoftware, withMemory) {
+		if vacancy := slices.Index(hosts, unspecified); vacancy >= 0 {
+			hosts[vacancy] = id
 		}
 	}
 	if singleMember {

@@ -91,8 +91,8 @@ const inMemorySerial = "memory"
 //   - If the node's configuration names a scratch token, that token is used.
 //   - Otherwise, if the node's own device is a software device, a software device in memory is used.
 //     That exposes the DKEK to the host, but the host of a software device has the DKEK anyway.
-//   - Otherwise the node has no scratch device. It may still be configured to check new shares in memory, without
-//     testing keys: see [runner.proveInMemory].
+//   - Otherwise the node has no scratch device. It may still be configured to check new shares and a
+//     rekey's keys in memory: see [runner.proveInMemory].
 //
 // The manager admits one user at a time, refuses tokens that may hold something of value, and makes
 // sure that a token which received the DKEK is erased again, even after a crash.

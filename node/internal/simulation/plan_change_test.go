@@ -120,6 +120,7 @@ func (c *clusterChange) refuses(w *world, err error) bool {
 	}
 	keepsOneDevice := func(v storedVersion) bool { return len(those(w.eligible(v), c.stays)) == 1 }
 	hasLastDevice := func(m *member) bool { return w.mayHaveLastDevice(m, c.before) }
+	removesLastDevice := slices.ContainsFunc(c.served, losesDevices) || slices.ContainsFunc(c.leaving, hasLastDevice)
 	for named, holds := range map[string]bool{
 		"remove all current members|0 members would hold":          n == 0 || !slices.ContainsFunc(those(w.members, isMember), c.stays),
 		"--threshold must be":                                      c.Threshold != 0 && (c.Threshold <= n/2 || c.Threshold > n),
@@ -133,7 +134,7 @@ func (c *clusterChange) refuses(w *world, err error) bool {
 		"two different remaining members":                          n < 2 || w.cards && len(those(w.memberNames(), isHost)) < 2,
 		"is recorded as lost":                                      c.Rekey && slices.ContainsFunc(w.withLostDevices(), c.stays),
 		"last copy of quarantined keys":                            w.mayHaveQuarantine() && c.leaving != nil && !c.AcceptLoss,
-		"has the last working device":                              slices.ContainsFunc(c.served, losesDevices) || slices.ContainsFunc(c.leaving, hasLastDevice),
+		"has the last working device":                              removesLastDevice,
 		"no other device could serve":                              w.mixed && slices.ContainsFunc(liveVersions(now), keepsOneDevice),
 		"no (member has a )?scratch device":                        len(w.withoutScratch()) > 0,
 	} {

@@ -197,6 +197,7 @@ func (r *replacement) refuses(w *world, err error) bool {
 			return m != r.old && (!joined || w.isKnownToWorkAt(m, v, r.before))
 		})
 	}
+	hasLastDevice := slices.ContainsFunc(r.served, worksOnlyAtOld) || w.mayHaveLastDevice(r.old, r.before)
 	for named, holds := range map[string]bool{
 		"the cluster has no quorum, so nothing was changed":                    r.before.Count(fsm.TableMembers) <= 2,
 		"cannot provision a device|no device could be provisioned|must hold a": spare < 0,
@@ -210,7 +211,7 @@ func (r *replacement) refuses(w *world, err error) bool {
 		"already holds a share":                        spareLooksLikeHolder,
 		"is recorded as lost":                          r.Stolen && len(w.withLostDevices()) > 0,
 		"last copy of quarantined keys":                w.mayHaveQuarantine() && !r.Stolen && !r.AcceptLoss,
-		"has the last working device":                  !r.Stolen && !r.AcceptLoss && (slices.ContainsFunc(r.served, worksOnlyAtOld) || w.mayHaveLastDevice(r.old, r.before)),
+		"has the last working device":                  !r.Stolen && !r.AcceptLoss && hasLastDevice,
 		"last working device .* rewrap the keys first": !r.Stolen && !r.AcceptLoss && r.before.RewrapDue(),
 		"no other device could serve":                  w.hasSingleDevice(r.old) || w.hasSingleDevice(nil),
 		"no (member has a )?scratch device":            len(w.withoutScratch()) > 0,

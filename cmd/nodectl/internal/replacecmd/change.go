@@ -19,8 +19,8 @@ import (
 )
 
 const changeHelp = `Changes the members, the shares or the DKEK in one plan, which each approver reviews once.
-The flags can be combined, except for --retire. If the command is interrupted, run it
-again to resume.
+The flags can be combined, but --retire only with --rekey. If the command is interrupted,
+run it again to resume.
 
 To add a node, run nodectl node setup --cluster FILE on the new machine, and pass the code
 that it prints to --add. The node joins, and receives the keys and a share. --remove is
@@ -40,7 +40,8 @@ specify. It also finishes an interrupted rekey, and with --dry-run it lists the 
 Repeating the command starts another rekey if the previous plan is done and has expired,
 or if --reason differs. --retire erases the shares of the former DKEK, and is required
 before the next rekey. With a new --reason, it repeats the retirement for a node that
-missed it. See docs/tasks/rekey.md.`
+missed it. With --rekey, it follows as a second plan, which is approved separately. See
+docs/tasks/rekey.md.`
 
 type changeOptions struct {
 	operator.ClusterChange
@@ -127,12 +128,15 @@ func (o *changeOptions) run(ctx context.Context, s *cli.Session) error {
 			return err
 		}
 	}
-	p, err := op.PlanClusterChange(ctx, o.ClusterChange)
-	if err != nil {
-		return err
-	}
-	if err := o.plan.Follow(ctx, s.App, op, p); err != nil || o.plan.DryRun {
-		return err
+	var p *operator.Plan
+	for _, change := range splitRetirement(o.ClusterChange) {
+		var err error
+		if p, err = op.PlanClusterChange(ctx, change); err != nil {
+			return err
+		}
+		if err := o.plan.Follow(ctx, s.App, op, p); err != nil || o.plan.DryRun {
+			return err
+		}
 	}
 
 	dkek, err := s.DKEKStatus(ctx)
@@ -161,6 +165,20 @@ func (o *changeOptions) run(ctx context.Context, s *cli.Session) error {
 			cli.Row(w, "next", text)
 		}
 	})
+}
+
+// splitRetirement returns the changes to plan, in order. A retirement that follows a rekey is a plan of its own,
+// because its approvers must first be able to check their new escrow files.
+func splitRetirement(change operator.ClusterChange) []operator.ClusterChange {
+	if !change.Rekey || !change.Retire {
+		return []operator.ClusterChange{change}
+	}
+	retirement := operator.ClusterChange{
+		Retire: true, NoCompare: change.NoCompare,
+		Reason: change.Reason, NotLost: change.NotLost, Expires: change.Expires,
+	}
+	change.Retire, change.NoCompare = false, false
+	return []operator.ClusterChange{change, retirement}
 }
 
 // listRekeyObstacles prints everything that blocks the rekey, and returns an error if there is anything.

@@ -6,7 +6,6 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
@@ -42,10 +41,6 @@ func TestThreeCardsReshareInMemory(t *testing.T) {
 		const refusal = " must unwrap keys, which needs a scratch device, but node-1 has scratch: memory"
 		if _, err := clustertest.OpenDrillAt(c, c.Members[1]); err == nil || !strings.Contains(err.Error(), "a drill"+refusal) {
 			t.Errorf("a drill: %v", err)
-		}
-		check, err := c.Leader().CheckRekey(t.Context(), dkek.NodeID{}, dkek.NodeID{})
-		if err != nil || !strings.Contains(strings.Join(check.Obstacles, "\n"), "a rekey"+refusal) {
-			t.Errorf("a rekey: %q, %v", check.Obstacles, err)
 		}
 	})
 }

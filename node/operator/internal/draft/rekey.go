@@ -82,9 +82,7 @@ func (r *changer) draftRekey(ctx context.Context, shares plan.ShareTerms) error 
 	} else {
 		r.Steps = slices.Concat(r.Steps, rewrap, escrow)
 	}
-	// This is the first backup that can be used with the new escrow files. A sole member always gets one, because its
-	// only device is erased next.
-	r.addStepIf(escrow != nil || hasSoleMember, &plan.Backup{})
+	backupIndex, erasesDevice := len(r.Steps), false
 
 	// Add a Refill step for each remaining member whose device has the former DKEK.
 	for _, software := range []bool{true, false} { // software devices first
@@ -96,11 +94,16 @@ func (r *changer) draftRekey(ctx context.Context, shares plan.ShareTerms) error 
 				r.Steps = append(r.Steps, &plan.Refill{
 					RekeyTerms: rekey, Provision: plan.Provision{Node: m.ID}, AcceptOutage: r.AcceptOutage,
 				})
+				erasesDevice = erasesDevice || !software
 				if text := describe.RekeyErasureWarning(ctx, r.Client, wire.MemberDevice(r.status, m.ID)); text != "" {
 					r.Warnf("%s", text)
 				}
 			}
 		}
+	}
+	// This is the first backup that can be used with the new escrow files. No device is erased without it.
+	if escrow != nil || hasSoleMember || erasesDevice {
+		r.Steps = slices.Insert(r.Steps, backupIndex, plan.Terms(&plan.Backup{}))
 	}
 	r.Steps = append(r.Steps, &plan.Drop{RekeyTerms: rekey})
 	r.warnOfObstacles(shares, check)
@@ -117,7 +120,7 @@ func (r *changer) soleMember() (plandoc.Member, bool) {
 }
 
 // rewrapStep returns the Rewrap step, which needs two different members as its writer and checker, unless the cluster
-// has only one. A role that the request does not specify defaults to a holder with a software device.
+// has only one. A role that the request does not specify defaults to the first of [changer.defaultHosts].
 func (r *changer) rewrapStep(rekey plan.RekeyTerms, shares plan.ShareTerms) (*plan.Rewrap, error) {
 	if m, ok := r.soleMember(); ok {
 		if cmp.Or(r.Hosts.Writer, m.Name) != m.Name || r.Hosts.Checker != "" {
@@ -127,21 +130,43 @@ func (r *changer) rewrapStep(rekey plan.RekeyTerms, shares plan.ShareTerms) (*pl
 		return &plan.Rewrap{RekeyTerms: rekey, Writer: m.ID}, nil
 	}
 	names, ids := []string{r.Hosts.Writer, r.Hosts.Checker}, make([]string, 2)
+	defaults := r.defaultHosts(shares)
 	for i, name := range names {
-		found := slices.IndexFunc(r.Members, func(m plandoc.Member) bool {
-			isDefault := devicekind.Named(m.DeviceKind).Software && slices.Contains(shares.Holders, m.ID)
-			wanted := m.Name == name || (name == "" && isDefault)
+		candidates := r.Members
+		if name == "" {
+			candidates = defaults
+		}
+		found := slices.IndexFunc(candidates, func(m plandoc.Member) bool {
 			hasOtherRole := m.Name == names[1-i]
-			return !m.Leaves && !hasOtherRole && wanted
+			return !m.Leaves && !hasOtherRole && (name == "" || m.Name == name)
 		})
 		if found < 0 {
 			return nil, hints.Wrap("choose two members that you trust, and pass --writer NODE --checker NODE",
 				errors.New("a rekey requires two different remaining members to re-encrypt the keys, "+
 					"and their hosts see every key"))
 		}
-		names[i], ids[i] = r.Members[found].Name, r.Members[found].ID
+		names[i], ids[i] = candidates[found].Name, candidates[found].ID
 	}
 	return &plan.Rewrap{RekeyTerms: rekey, Writer: ids[0], Checker: ids[1]}, nil
+}
+
+// defaultHosts returns the holders whose hosts see the keys in a rekey anyway: those with a software device, followed
+// by those with "scratch: memory".
+func (r *changer) defaultHosts(shares plan.ShareTerms) []plandoc.Member {
+	var withSoftware, withMemory []plandoc.Member
+	for _, m := range r.Members {
+		usesMemory := slices.ContainsFunc(r.status.Members, func(row api.Member) bool {
+			return row.ID == m.ID && row.MemberSettings != nil && row.MemberSettings.ScratchInMemory
+		})
+		switch {
+		case !slices.Contains(shares.Holders, m.ID):
+		case devicekind.Named(m.DeviceKind).Software:
+			withSoftware = append(withSoftware, m)
+		case usesMemory:
+			withMemory = append(withMemory, m)
+		}
+	}
+	return append(withSoftware, withMemory...)
 }
 
 // escrowSteps returns the escrow of the new DKEK, if that has none and the request lists people to hold one (r.Escrow).

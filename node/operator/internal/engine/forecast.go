@@ -103,14 +103,22 @@ func (e *Engine) setupStateOrZero(ctx context.Context, m plandoc.Member) api.Set
 	return state
 }
 
-// forecastMemoryChecks names the nodes that would check new shares in their memory instead of a scratch device.
+// forecastMemoryChecks names the nodes that would check new shares, or a rekey's keys, in their memory instead of a
+// scratch device.
 func (e *Engine) forecastMemoryChecks(ctx context.Context, p *ReviewedPlan) []review.Line {
+	testsKeys := func(step *plan.Step) bool {
+		switch step.Terms.(type) {
+		case *plan.Refill, *plan.Retire:
+			return true
+		}
+		return false
+	}
 	var names []string
 	for _, m := range p.Doc.Members {
-		checksShare := func(step *plan.Step) bool {
-			return step.Ceremony == fsm.CeremonyReshare && slices.Contains(step.SeesDKEK, m.Name)
+		usesMemory := func(step *plan.Step) bool {
+			return (step.Ceremony == fsm.CeremonyReshare || testsKeys(step)) && slices.Contains(step.SeesDKEK, m.Name)
 		}
-		if !slices.ContainsFunc(p.Steps, checksShare) || devicekind.Named(m.DeviceKind).Software {
+		if !slices.ContainsFunc(p.Steps, usesMemory) || devicekind.Named(m.DeviceKind).Software {
 			continue
 		}
 		if settings := e.setupStateOrZero(ctx, m).MemberSettings; settings != nil && settings.ScratchInMemory {
@@ -120,7 +128,11 @@ func (e *Engine) forecastMemoryChecks(ctx context.Context, p *ReviewedPlan) []re
 	if names == nil {
 		return nil
 	}
-	text := "the new shares are combined in the memory of " + strings.Join(names, ", ") + " (scratch: memory)"
+	action := "the new shares are combined"
+	if slices.ContainsFunc(p.Steps, testsKeys) {
+		action = "the new DKEK is combined, and every key is decrypted,"
+	}
+	text := action + " in the memory of " + strings.Join(names, ", ") + " (scratch: memory)"
 	return []review.Line{{Label: "no spare", Text: text, Unverified: true}}
 }
 

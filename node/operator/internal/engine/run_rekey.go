@@ -10,6 +10,7 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/internal/caller/escrowfile"
+	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/localfile"
@@ -83,10 +84,10 @@ func (s *dealRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.
 	// The refill would stop without the key, and no key could be created in the meantime.
 	if escrow := plan.FindTerms[*plan.Escrow](step.Plan.Steps); escrow != nil && r.options.EscrowKeys == nil {
 		isAuthor := func(p api.EscrowPerson) bool { return p.Name == r.plan.Author }
-		if erasesSoleDevice(step.Plan) && slices.ContainsFunc(escrow.People, isAuthor) {
+		if requiresVerifiedEscrow(step.Plan) && slices.ContainsFunc(escrow.People, isAuthor) {
 			return none, session.NewBlocked(session.GuardEscrow, "run the same command again with --identity KEYFILE",
 				errors.New("the rekey was not started, because your escrow key was not found: "+
-					"it must verify the new escrow file before the only device is erased"))
+					"it must verify the new escrow file before any device is erased"))
 		}
 	}
 	return r.verbsFor(step).DealDKEK(ctx, rekey, st, step.Plan.EscrowsNewDKEK())
@@ -141,7 +142,7 @@ func (s *refillRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Cer
 	if err := r.Gate.CheckPreconditions(ctx, step, nil); err != nil {
 		return api.Ceremony{}, err
 	}
-	if erasesSoleDevice(step.Plan) {
+	if requiresVerifiedEscrow(step.Plan) {
 		if err := r.verifyAuthorsEscrowFile(ctx); err != nil {
 			return api.Ceremony{}, err
 		}
@@ -151,14 +152,21 @@ func (s *refillRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.Cer
 	})
 }
 
-// erasesSoleDevice reports whether p reprovisions a card or token in a cluster of one member.
-func erasesSoleDevice(p *plan.Plan) bool {
-	refill := plan.FindTerms[*plan.Refill](p.Steps)
-	if refill == nil || !p.HasSoleMember() {
+// requiresVerifiedEscrow reports whether p erases a card or token, so that its author must first decrypt their new
+// escrow file. A missing escrow key does not delay the rekey after a theft, unless only one device is left.
+func requiresVerifiedEscrow(p *plan.Plan) bool {
+	followsTheft := slices.ContainsFunc(p.Doc.Members, func(m plandoc.Member) bool { return m.Stolen })
+	if followsTheft && !p.HasSoleMember() {
 		return false
 	}
-	m, _ := p.Member(refill.Node) // plan.Parse has validated the ID
-	return !devicekind.Named(m.DeviceKind).Software
+	return slices.ContainsFunc(p.Steps, func(step *plan.Step) bool {
+		refill, ok := step.Terms.(*plan.Refill)
+		if !ok {
+			return false
+		}
+		m, _ := p.Member(refill.Node) // plan.Parse has validated the ID
+		return !devicekind.Named(m.DeviceKind).Software
+	})
 }
 
 // verifyAuthorsEscrowFile returns an error if the author is in the escrow of the new DKEK, but cannot decrypt their

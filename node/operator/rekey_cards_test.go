@@ -1,0 +1,133 @@
+package operator_test
+
+import (
+	"context"
+	"slices"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"filippo.io/age"
+
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testage"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
+	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/operator"
+)
+
+// pickyCard is a card that rejects wrapped AES keys while rejects is true.
+type pickyCard struct {
+	hsm.Device
+	rejects *atomic.Bool
+}
+
+func (c pickyCard) Unwrap(ctx context.Context, slot hsm.Slot, blob []byte, a hsm.Attributes) (hsm.Object, error) {
+	if a.Type == hsm.AES256 && c.rejects.Load() {
+		return hsm.Object{}, &hsm.Error{Op: "unwrap", Err: hsm.ErrBadBlob}
+	}
+	return c.Device.Unwrap(ctx, slot, blob, a)
+}
+
+// cardsWithoutSpare is a cluster of emulated cards with scratch: memory. Its change is a rekey with an escrow.
+type cardsWithoutSpare struct {
+	*replacing
+	escrowKey  *age.X25519Identity
+	rejectsAES atomic.Bool
+}
+
+func withCardsWithoutSpare(t *testing.T, n int, test func(*testing.T, *cardsWithoutSpare)) {
+	testtier.Long(t)
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		r := new(cardsWithoutSpare)
+		f := clustertest.Start(t, n, nodetest.Options{
+			Plug: func(int) nodetest.Opener {
+				open := newCurveCard(t)
+				return func(ctx context.Context) (hsm.Device, error) {
+					card, err := open(ctx)
+					return pickyCard{card, &r.rejectsAES}, err
+				}
+			},
+			Configure: func(m *nodetest.Member) { m.Config.ScratchInMemory = true },
+		})
+		r.replacing = withOneApprover(t, f.Cluster)
+		clustertest.MakeKey(t, r.old, "k")
+		_, err := r.old.CreateKey(t.Context(), node.KeySpec{Name: "aes", Type: hsm.AES256})
+		must(t, err)
+		clustertest.AwaitCopies(t, r.Cluster, r.old, n, "k", "aes")
+		r.escrowKey, err = testage.GenerateIdentity()
+		must(t, err)
+		owner := api.EscrowPerson{Name: r.Operators[0].Name, Recipient: r.escrowKey.Recipient().String()}
+		r.change = &clusterChange{Rekey: true, Escrow: []api.EscrowPerson{owner}}
+		test(t, r)
+	})
+}
+
+// rekey runs r.change with the author's escrow key.
+func (r *cardsWithoutSpare) rekey() error {
+	ctx, cancel := context.WithTimeout(r.t.Context(), 5*time.Minute)
+	defer cancel()
+	p, err := r.plan()
+	must(r.t, err)
+	must(r.t, r.as(0).ApprovePlan(ctx, p))
+	return r.as(0).FollowPlan(ctx, p, operator.PlanOptions{
+		Folder: r.folder(0),
+		EscrowKeys: func(context.Context) ([]*age.X25519Identity, error) {
+			return []*age.X25519Identity{r.escrowKey}, nil
+		},
+	})
+}
+
+// rekeyAndRetire checks that the keys work at every member after both plans.
+func (r *cardsWithoutSpare) rekeyAndRetire() {
+	must(r.t, r.rekey())
+	must(r.t, r.runAlone(clusterChange{Retire: true}))
+	r.wantRekeyAt(api.RekeyDone)
+	proven, _ := r.old.View().ProvenSharing()
+	clustertest.AwaitOnlyShares(r.Cluster, proven)
+	clustertest.AwaitCopies(r.t, r.Cluster, r.old, len(r.Members), "k", "aes")
+	for _, m := range r.Members {
+		clustertest.CheckSignAt(r.t, m, "k")
+	}
+}
+
+func TestThreeCardsReplaceTheDKEKWithoutASpare(t *testing.T) {
+	withCardsWithoutSpare(t, 3, func(t *testing.T, r *cardsWithoutSpare) {
+		p := r.wantPlan(rekeySteps)
+		const exposure = "the new DKEK is combined, and every key is decrypted, in the memory of node-0, node-1, node-2 (scratch: memory)"
+		if !slices.ContainsFunc(p.Lines, func(l operator.Line) bool { return l.Text == exposure }) {
+			t.Errorf("the review does not name the hosts that see the keys: %v", p.Lines)
+		}
+		r.wantStopped(r.runAlone(*r.change), operator.GuardEscrow) // without the escrow key
+		r.wantRekeyAt(api.RekeyDone)
+		r.rekeyAndRetire()
+	})
+}
+
+func TestASoleCardReplacesTheDKEKWithoutASpare(t *testing.T) {
+	withCardsWithoutSpare(t, 1, func(t *testing.T, r *cardsWithoutSpare) {
+		r.wantRefusal(r.change, "--accept-outage")
+		r.change.AcceptOutage = true
+		r.rekeyAndRetire()
+	})
+}
+
+func TestARekeyStopsIfTheFirstCardRejectsAKey(t *testing.T) {
+	withCardsWithoutSpare(t, 3, func(t *testing.T, r *cardsWithoutSpare) {
+		r.change.AcceptOutage = true // which must not matter
+		r.rejectsAES.Store(true)
+		for range 2 {
+			wantText(t, r.rekey(), "node-0 has the new DKEK but could not load 1 key version")
+		}
+		virtualtime.Sleep(time.Minute)
+		if left := clustertest.RekeyStatus(r.Cluster).NotRefilled; len(left) != 2 {
+			t.Errorf("only %q still have the former DKEK", left)
+		}
+	})
+}
