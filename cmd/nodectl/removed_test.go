@@ -30,20 +30,40 @@ func TestRemovedCommandsNameTheirReplacements(t *testing.T) {
 		if slices.Contains(notYetRemoved, name) {
 			continue
 		}
-		for _, line := range []string{
-			name, name + " --help", "help " + name, name + " 5d1c09be --out old.file --yes",
-			"--key alice.pem -o json " + name, strings.Replace(name, " ", " --cluster=cluster.json ", 1) + " -h",
-		} {
-			var stdout, stderr strings.Builder
-			streams := cli.Streams{In: strings.NewReader(""), Out: &stdout, Err: &stderr}
-			code := run(t.Context(), strings.Fields(line), streams, func(string) string { return "" }, openIdle)
-			want := "nodectl " + name + " was removed: use nodectl " + strings.Join(replacements, " or nodectl ")
-			if code != 2 || stdout.Len() > 0 || !strings.Contains(stderr.String(), want) {
-				t.Errorf("nodectl %s: exit code %d\n%s%s", line, code, &stdout, &stderr)
+		lines := []string{
+			name, name + " --name old --yes", "--key alice.pem -o json " + name,
+			strings.Replace(name, " ", " --cluster=cluster.json -owide ", 1),
+		}
+		if name != "cluster token" { // the group remains
+			lines = append(lines, name+" --help", "help "+name, name+" 5d1c09be --out old.file -h")
+		}
+		for _, line := range lines {
+			code, output := runWithoutCluster(t, line)
+			want := " was removed: use nodectl " + strings.Join(replacements, " or nodectl ")
+			if code != 2 || !strings.Contains(output, "nodectl "+name+" ") || !strings.Contains(output, want) {
+				t.Errorf("nodectl %s: exit code %d\n%s", line, code, output)
 			}
-			if isJSON := strings.HasPrefix(stderr.String(), "{"); isJSON != strings.Contains(line, "-o json") {
-				t.Errorf("nodectl %s: wrong format: %s", line, &stderr)
+			if isJSON := strings.HasPrefix(output, "{"); isJSON != strings.Contains(line, "-o json") {
+				t.Errorf("nodectl %s: wrong format: %s", line, output)
 			}
 		}
 	}
+}
+
+func TestOtherCommandsAreNotReportedAsRemoved(t *testing.T) {
+	for _, line := range []string{
+		"", "cluster", "cluster token --help", "cluster token list", "cluster token lsit", "approve plan",
+		"--cluster plan key list", "device enter pin --help",
+	} {
+		if _, output := runWithoutCluster(t, line); strings.Contains(output, "was removed") {
+			t.Errorf("nodectl %s: %s", line, output)
+		}
+	}
+}
+
+func runWithoutCluster(t *testing.T, line string) (code int, output string) {
+	var both strings.Builder
+	streams := cli.Streams{In: strings.NewReader(""), Out: &both, Err: &both}
+	code = run(t.Context(), append([]string{}, strings.Fields(line)...), streams, func(string) string { return "" }, openIdle)
+	return code, both.String()
 }

@@ -32,32 +32,46 @@ var RemovedCommands = map[string][]string{
 // checkRemovedCommand returns a usage error if args name one of [RemovedCommands], or request its help. It must run
 // before cobra, which would complain about the old flags, or respond to --help with the help of the parent command.
 func checkRemovedCommand(root *cobra.Command, args []string) error {
-	words := commandWords(root, args)
-	if len(words) > 0 && words[0] == "help" {
-		words = words[1:]
+	words, wantsHelp := commandWords(root, args)
+	found, unknown, _ := root.Find(words)
+	// A group may remain under the name of a removed command. Its subcommands and its help still work.
+	if name := strings.Join(words, " "); len(unknown) == 0 && strings.HasSuffix(found.Use, " VERB") && !wantsHelp {
+		return removedCommandError(name+" without a subcommand", RemovedCommands[name])
 	}
-	_, unknown, _ := root.Find(words)
 	for count := len(words); count > len(words)-len(unknown); count-- {
 		name := strings.Join(words[:count], " ")
-		if replacements := RemovedCommands[name]; replacements != nil {
-			command, _, _ := strings.Cut(replacements[0], " --")
-			return WithHint("its flags may differ: see nodectl "+command+" --help",
-				UsageErrorf("nodectl %s was removed: use nodectl %s", name, strings.Join(replacements, " or nodectl ")))
+		if err := removedCommandError(name, RemovedCommands[name]); err != nil {
+			return err
 		}
 	}
 	return nil
 }
 
-// commandWords returns args without flags, and without the values of the global flags, which may precede the command.
-func commandWords(root *cobra.Command, args []string) (words []string) {
-	flags := root.PersistentFlags()
+// removedCommandError returns the error for a removed command, or nil if there are no replacements.
+func removedCommandError(name string, replacements []string) error {
+	if replacements == nil {
+		return nil
+	}
+	command, _, _ := strings.Cut(replacements[0], " --")
+	return WithHint("its flags may differ: see nodectl "+command+" --help",
+		UsageErrorf("nodectl %s was removed: use nodectl %s", name, strings.Join(replacements, " or nodectl ")))
+}
+
+// commandWords returns the words of args that precede the command's own flags, and whether help is requested.
+func commandWords(root *cobra.Command, args []string) (words []string, wantsHelp bool) {
 	for i := 0; i < len(args); i++ {
-		switch arg := args[i]; {
+		arg := args[i]
+		name, _, hasValue := strings.Cut(strings.TrimPrefix(arg, "--"), "=")
+		switch {
+		case arg == "--help", arg == "-h", arg == "help" && words == nil:
+			wantsHelp = true
 		case !strings.HasPrefix(arg, "-"):
 			words = append(words, arg)
-		case flags.Lookup(strings.TrimPrefix(arg, "--")) != nil, len(arg) == 2 && flags.ShorthandLookup(arg[1:]) != nil:
+		case arg == "-o", root.PersistentFlags().Lookup(name) != nil && !hasValue:
 			i++ // every global flag takes a value
+		case !strings.HasPrefix(arg, "-o") && root.PersistentFlags().Lookup(name) == nil:
+			return words, wantsHelp
 		}
 	}
-	return words
+	return words, wantsHelp
 }
