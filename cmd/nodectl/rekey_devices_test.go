@@ -129,11 +129,11 @@ func TestRekeyOfMixedDevices(t *testing.T) {
 	d.Must("key", "encrypt", "aes", "--in", message, "--out", d.Path("ciphertext"))
 	public := d.Must("key", "public", "ec")
 
-	if out, code := d.Nodectl("dkek", "rekey", "--check"); code != 1 || !strings.Contains(out, "--checker NODE to nodectl cluster change --rekey") {
+	if out, code := d.Nodectl("cluster", "change", "--rekey", "--dry-run"); code != 1 || !strings.Contains(out, "--checker NODE to nodectl cluster change --rekey") {
 		t.Errorf("with one software device: exit %d: %s", code, out)
 	}
-	d.Must("dkek", "rekey", "--before", d.Path("before"), "--writer", "node-1", "--checker", "node-2", "--yes")
-	d.Must("dkek", "reshare", "--retire", "--before", d.Path("before"), "--backup", d.Path("after"), "--yes")
+	d.Must("cluster", "change", "--rekey", "--dir", d.Path(""), "--writer", "node-1", "--checker", "node-2", "--yes")
+	d.Must("cluster", "change", "--retire", "--dir", d.Path(""), "--yes")
 	d.Must("--addr", status.Members[0].APIAddress, "key", "create", "new", "--type", "ecdsa-p256")
 	var list api.Devices
 	defer func() {

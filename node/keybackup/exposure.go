@@ -33,7 +33,7 @@ func (im *importer) importFormerDevices(ctx context.Context) error {
 	hasFormerDKEK := im.backup.IsFormer(im.clusterKCV)
 	if hasFormerDKEK {
 		im.warn("this cluster uses the DKEK %v, which the former cluster was replacing. If that DKEK was stolen, "+
-			"every key here is at risk, including new ones: first run nodectl dkek rekey, then rotate the keys",
+			"every key here is at risk, including new ones: first run nodectl cluster change --rekey, then rotate the keys",
 			im.clusterKCV)
 	}
 

@@ -6,7 +6,6 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
-	"path/filepath"
 	"regexp"
 	"slices"
 	"strings"
@@ -185,8 +184,7 @@ func TestAKeptDeviceIsReportedUntilARekey(t *testing.T) {
 			t.Errorf("about a kept device: %s", warning)
 		}
 
-		_, err = op.Run(ctx, operator.Rekey{Before: filepath.Join(t.TempDir(), "before"), WithoutEscrow: true})
-		must(t, err)
+		must(t, withOneApprover(t, c).runAlone(clusterChange{Rekey: true}))
 		if warning := removedDeviceWarnings(t, op); warning != "" || m.View().Count(fsm.TableFormerDevices) != 1 {
 			t.Errorf("after the rekey, the device must be listed without a warning: %q", warning)
 		}

@@ -84,11 +84,10 @@ func TestAPlanResumesAfterTheUpgrade(t *testing.T) {
 
 func TestNotLostAtVersion14ChangesNothing(t *testing.T) {
 	withRekeyAt14(t, func(t *testing.T, r *replacing) {
-		notLost, before := []string{"S"}, filepath.Join(t.TempDir(), "before")
+		notLost, before := []string{"S"}, r.backupBeforeRekey(r.status().DKEK.KCV)
 		r.change.NotLost = notLost
 		_, planErr := r.plan()
-		rekey := operator.Rekey{Before: before, Terms: api.CeremonyTerms{NotLost: notLost}}
-		_, rekeyErr := r.as(0).Step(t.Context(), rekey)
+		_, rekeyErr := r.as(0).CheckRekey(t.Context(), *r.change)
 		theft := operator.Replacement{Node: r.old.Name, Stolen: true, NotLost: notLost}
 		for _, err := range []error{planErr, rekeyErr, r.as(0).RemoveStolen(t.Context(), theft)} {
 			if !strings.Contains(fmt.Sprint(err), "nodectl cluster upgrade") {

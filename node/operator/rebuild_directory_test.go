@@ -100,16 +100,18 @@ func TestTheFormerEscrowFileCountsUntilTheRewrap(t *testing.T) {
 		ctx, alice, busy := t.Context(), s.as(0), func(string) func() { return func() {} }
 		former, err := escrowfile.Parse(filepath.Join(t.TempDir(), "alone"), s.escrows["alice"])
 		must(t, err)
-		rekey := operator.Rekey{Before: filepath.Join(t.TempDir(), "before"), WithoutEscrow: true}
+		due := api.RekeyDeal
 		for _, step := range []string{api.RekeyRewrap, api.RekeyRefill} {
 			time.Sleep(time.Second)
-			state, err := alice.Step(ctx, rekey)
+			opened, err := alice.Client().DKEKRekey(ctx, api.RekeyRequest{Step: due})
 			must(t, err)
-			bob := s.as(1)
-			review, err := bob.Review(ctx, state.Ceremonies[0].ID)
-			must(t, err)
-			_, err = bob.Approve(ctx, review)
-			must(t, err)
+			for _, op := range []*operator.Operator{alice, s.as(1)} {
+				review, err := op.Review(ctx, opened.ID)
+				must(t, err)
+				_, err = op.Approve(ctx, review)
+				must(t, err)
+			}
+			due = step
 			s.Eventually("the next step is "+step, func() bool {
 				d, err := alice.Client().DKEKStatus(ctx)
 				return err == nil && d.Rekey != nil && d.Rekey.Step == step

@@ -137,6 +137,10 @@ func TestAPlanFinishesARekeyOfSingleCeremonies(t *testing.T) {
 				r.exportShares()
 				clustertest.RekeyUpTo(r.Cluster, step)
 				r.wantRefusal(&clusterChange{Rekey: true}, "needs an escrow")
+				check, err := r.as(0).CheckRekey(t.Context(), clusterChange{Rekey: true})
+				if must(t, err); (len(check.Obstacles) > 0) != (step == api.RekeyRefill) {
+					t.Errorf("without an escrow, the obstacles are %q", check.Obstacles)
+				}
 				r.change = r.rekeyFor("carol", "dave")
 				r.finish(steps)
 				r.wantRekeyAt(api.RekeyRetire)
@@ -157,7 +161,7 @@ func TestARekeyIsFinishedWithoutItsPeopleAndByOtherHosts(t *testing.T) {
 		}
 		r.cancelAfter(p, 2)
 		r.change = &clusterChange{Rekey: true}
-		must(t, r.run(r.wantPlan("refill refill refill drop backup")))
+		r.finish("refill refill refill drop backup")
 		r.wantRekeyAt(api.RekeyRetire)
 	})
 }
@@ -303,6 +307,12 @@ func TestANewDKEKForFewerHoldersIsShown(t *testing.T) {
 		p, err := r.plan()
 		must(t, err)
 		wantWarningLine(t, p, "member "+added.Name+" gets no share")
+		opened, err := r.as(0).Client().DKEKRekey(t.Context(), api.RekeyRequest{Step: api.RekeyDeal})
+		must(t, err)
+		review, err := r.as(1).Review(t.Context(), opened.ID)
+		if must(t, err); !strings.Contains(strings.Join(review.Warnings, " "), "no share goes to "+added.Name) {
+			t.Errorf("the approvers of a single ceremony read %q", review.Warnings)
+		}
 	})
 }
 

@@ -83,12 +83,12 @@ func (r *repair) followExportPage() {
 	r.at("alice").repeat("nodectl dkek status", `(?s)(good.*){3}\(export\)`)
 }
 
-func isForRekeyWithoutPlan(b *block) bool { return b.heading == "Rekey without a plan" }
+func isForRekeyOfOneNode(b *block) bool { return b.heading == "A cluster of one node" }
 
 func (r *repair) followRekeyPage() {
 	r.page = readPage(r.t, "tasks/rekey.md")
 	alice, bob, dave := r.at("alice"), r.at("bob"), r.at("dave")
-	alice.repeat(r.page.next("--check"), `obstacles +none`)
+	alice.repeat(r.page.next("--dry-run"), `generate a new DKEK`)
 
 	rekey := r.page.next("--rekey")
 	output := alice.start(rekey).approvedBy(bob, "nodectl approve ID")
@@ -104,7 +104,7 @@ func (r *repair) followRekeyPage() {
 	r.says(strings.Join(strings.Fields(retired), " "), "can no longer be restored into this cluster",
 		"destroy the escrow and share files of the DKEK "+r.kcv, "keep the files of the current DKEK")
 	alice.repeat("nodectl dkek status", `(?s)(epoch 3 good.*){3}rekey +done`)
-	r.page.blocks = slices.DeleteFunc(r.page.blocks, isForRekeyWithoutPlan) // TestRekeyOfOneCard runs them
+	r.page.blocks = slices.DeleteFunc(r.page.blocks, isForRekeyOfOneNode) // TestRekeyOfOneCard runs them
 	r.page.end()
 
 	r.says(alice.run(rekey), "already done")

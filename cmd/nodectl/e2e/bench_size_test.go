@@ -263,9 +263,9 @@ func (p *benchCluster) rekey(b *testing.B) {
 	p.fill(b, scaled(*benchKeys/10))
 	b.ReportMetric(float64(p.keys(b)), "keys")
 	began := time.Now()
-	p.Nodectl(nil, "dkek", "rekey", "--before", p.Path("before"), "--yes")
+	p.Nodectl(nil, "cluster", "change", "--rekey", "--dir", p.Path(""), "--yes")
 	b.ReportMetric(time.Since(began).Seconds(), "s")
 	began = time.Now()
-	p.Nodectl(nil, "dkek", "reshare", "--retire", "--before", p.Path("before"), "--backup", p.Path("after"), "--yes")
+	p.Nodectl(nil, "cluster", "change", "--retire", "--dir", p.Path(""), "--yes")
 	b.ReportMetric(time.Since(began).Seconds(), "retire-s")
 }

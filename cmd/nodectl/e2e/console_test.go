@@ -79,7 +79,7 @@ func TestConsoleInABrowser(t *testing.T) {
 // showsARekey stops after the first step, and finds that in the overview.
 func showsARekey(p *proctest.Cluster, b *proctest.Browser) {
 	p.T.Helper()
-	p.Nodectl(nil, "dkek", "rekey", "--before", p.Path("before"), "--yes", "--no-wait")
+	approveRekeyStep(p, api.RekeyDeal)
 	opensAs(p, b, "audrey", "auditor")
 	b.AwaitText("main", "rekey: rewrap, step 2 of 5")
 	b.AwaitText("main", "some keys still use the former DKEK")

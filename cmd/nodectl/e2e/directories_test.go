@@ -86,18 +86,15 @@ func TestCommandsPickFilesFromADirectory(t *testing.T) {
 	}
 	_, _, stderr := p.Try(nil, "cluster", "change", "--escrow", ".", "--dry-run")
 	expect(stderr, "using the escrow file "+current)
-	const retire = "dkek reshare --retire --before . --backup "
-	for _, line := range []string{"cluster change --retire --yes --dir", retire + "after.backup --yes --escrow"} {
-		expect(p.MustFail(1, append(strings.Fields(line), t.TempDir())...), "your new escrow file could not be verified")
-	}
+	refusal := p.MustFail(1, "cluster", "change", "--retire", "--yes", "--dir", t.TempDir())
+	expect(refusal, "your new escrow file could not be verified")
 	run("cluster change --retire --dry-run --identity alice.key")
-	for _, line := range []string{"cluster change --retire", retire + "after.backup", retire + "."} {
-		destroy, keep, _ := strings.Cut(run(line+" --yes"), "keep the files of the current DKEK")
-		expect(destroy, `"KCV `+d.Rekey.FormerKCV, "alice.escrow (sharing", `'bob'\''s file'`)
-		if expect(keep, `"KCV `+d.KCV, current); strings.Contains(destroy, current) {
-			t.Errorf("the current file is to be destroyed:\n%s", destroy)
-		}
+	destroy, keep, _ := strings.Cut(run("cluster change --retire --yes"), "keep the files of the current DKEK")
+	expect(destroy, `"KCV `+d.Rekey.FormerKCV, "alice.escrow (sharing", `'bob'\''s file'`)
+	if expect(keep, `"KCV `+d.KCV, current); strings.Contains(destroy, current) {
+		t.Errorf("the current file is to be destroyed:\n%s", destroy)
 	}
+	run("cluster backup --out after.backup")
 
 	move("alice.escrow", "safe/alice.escrow")
 	expect(run(check+"safe"), "its cluster was rebuilt")

@@ -10,14 +10,14 @@ import (
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
-// A sole operator with one node and one card follows the section "Rekey without a plan" of docs/tasks/rekey.md. The
+// A sole operator with one node and one card follows the section "A cluster of one node" of docs/tasks/rekey.md. The
 // commands differ from the page's in that they enrol only one key type.
 func TestRekeyOfOneCard(t *testing.T) {
 	testtier.Root(t)
 	testtier.Programs(t, "pcscd", "openssl")
 	t.Parallel()
 	a, guide := newSite(t).at("a"), readPage(t, "tasks/rekey.md")
-	guide.blocks = slices.DeleteFunc(guide.blocks, func(b *block) bool { return !isForRekeyWithoutPlan(b) })
+	guide.blocks = slices.DeleteFunc(guide.blocks, func(b *block) bool { return !isForRekeyOfOneNode(b) })
 	plug := a.cardReaders(2)
 	plug()
 	a.run(`nodectl person new sam --no-passphrase
@@ -32,16 +32,12 @@ nodectl key public release > release.pub`)
 	plug()
 	a.run(strings.Replace(guide.next("--blank=scratch"), "device enroll", "device enroll --types ecdsa-p256", 1))
 	a.repeat("nodectl cluster status", `Keys work on 1 of 1`)
-	if output, err := a.start(guide.next("--before")).result(); err == nil || !strings.Contains(output, "dkek escrow") {
-		t.Fatalf("the rekey does not stop for an escrow: %v\n%s", err, output)
-	}
-	a.run(guide.next("dkek escrow"))
-	a.run(guide.next("dkek rekey"))
-	a.run(guide.next("--retire"))
+	a.run(guide.next("--accept-outage"))
 	guide.end()
+	a.run("nodectl cluster change --retire")
 
 	a.repeat("nodectl dkek status", `rekey +done`)
-	a.run("nodectl cluster backup inspect after.backup --escrow new --identity sam.key")
+	a.run("nodectl cluster backup inspect . --escrow . --identity sam.key")
 	a.run("nodectl key sign release --in sam.person --out sig")
 	a.run("openssl dgst -sha256 -verify release.pub -signature sig sam.person")
 }

@@ -3,9 +3,9 @@ package e2e
 import (
 	"cmp"
 	"context"
-	"encoding/json"
 	"errors"
 	"os"
+	"slices"
 	"strings"
 	"testing"
 
@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
+	"github.com/keycustodian/keycustodian/internal/dev/testage"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -29,7 +30,7 @@ func TestRekey(t *testing.T) {
 	l.Pause = upgradePause
 	stop := p.Load(proctest.Seed(t), l, upgradeClients, nil)
 	l.AwaitProgress(p)
-	before, after := p.Path("before.backup"), p.Path("after.backup")
+	before, after := p.Path("before-rekey-"+dkekStatus(p).KCV+".backup"), p.Path("after.backup")
 	says := func(said string, want ...string) {
 		t.Helper()
 		for _, text := range want {
@@ -38,14 +39,25 @@ func TestRekey(t *testing.T) {
 			}
 		}
 	}
-	says(p.Nodectl(nil, "dkek", "rekey"), "none")
-	says(p.Nodectl(nil, "dkek", "rekey", "--check"), "node-1 and node-2", "obstacles", "none")
-	says(p.MustFail(2, "dkek", "rekey", "--before", before), "stops before step 3", "cannot be undone", "--yes")
-	says(p.MustFail(1, "dkek", "rekey", "--before", before, "--yes"), "step 2 of 5", "--without-escrow")
-	says(p.Nodectl(nil, "cluster", "status"), "step 3 of 5 is due: refill", "former DKEK")
-	p.MustFail(1, "dkek", "rekey", "--check")
-	says(p.Nodectl(nil, "dkek", "rekey", "--check", "--without-escrow"), "none")
-	says(p.MustFail(1, "dkek", "reshare", "--retire", "--before", before, "--backup", after, "--yes"), "still needed")
+	change := func(args ...string) []string {
+		return append([]string{"cluster", "change", "--dir", p.Path("")}, args...)
+	}
+	rekey := slices.Clip(change(append(newEscrowFlags(t), "--rekey")...))
+	says(p.Nodectl(nil, append(rekey, "--dry-run")...), "node-1 and node-2", "generate a new DKEK")
+	says(p.MustFail(1, change("--rekey", "--yes")...), "needs an escrow")
+	says(p.MustFail(2, rekey...), "is replaced", "--yes")
+
+	// Release 0.8.0 could stop here, with single ceremonies and without a new escrow.
+	p.Nodectl(nil, "cluster", "backup", "--out", before)
+	approveRekeyStep(p, api.RekeyDeal)
+	awaitShown(p, "step 2 of 5", "dkek", "status")
+	approveRekeyStep(p, api.RekeyRewrap)
+	awaitShown(p, "step 3 of 5 is due: refill", "cluster", "status")
+	code, out, said := p.Try(nil, change("--rekey", "--dry-run")...)
+	if says(out, "obstacle", "stops before step 3"); code != 1 {
+		t.Errorf("the dry run without an escrow: exit %d: %s", code, said)
+	}
+	says(p.MustFail(1, change("--retire", "--yes")...), "the rekey is unfinished")
 	p.Nodectl(nil, "device", "replace", "--node", "node-1", "--reason", "by hand", "--wait")
 	p.Eventually("the refilled node makes a key", func(context.Context) error {
 		code, _, said := p.Try(nil, "key", "create", "alone", "--type", "ecdsa-p256", "--copies", "1")
@@ -56,22 +68,21 @@ func TestRekey(t *testing.T) {
 		return nil
 	})
 	p.Nodes[2].Kill()
-	p.Eventually("the others are refilled", func(context.Context) error {
-		if _, _, said := p.Try(nil, "dkek", "rekey", "--without-escrow"); !strings.Contains(said, "former DKEK are not responding: node-3") {
-			return errors.New(said)
+	p.Eventually("the dead node is an obstacle", func(context.Context) error {
+		if _, out, said := p.Try(nil, append(rekey, "--dry-run")...); !strings.Contains(out, "former DKEK are not responding: node-3") {
+			return errors.New(out + said)
 		}
 		return nil
 	})
 	p.Nodes[2].Start()
 	p.AwaitReady()
 	p.Eventually("the rekey goes on", func(context.Context) error {
-		if _, out, said := p.Try(nil, "dkek", "rekey", "--before", before, "--without-escrow"); !strings.Contains(out, "step 5 of 5 is due") {
+		if code, _, said := p.Try(nil, append(rekey, "--yes", "--retries", "3")...); code != 0 {
 			return errors.New(said)
 		}
 		return nil
 	})
-	says(p.MustFail(1, "dkek", "rekey", "--before", p.Path("again"), "--yes"), "no new rekey was started")
-	says(p.MustFail(1, "dkek", "rekey", "--before", before, "--yes"), "no new rekey was started", "first retire")
+	says(p.MustFail(1, append(rekey, "--reason", "again", "--yes")...), "is not retired yet", "cluster change --retire")
 	l.AwaitProgress(p)
 	stop()
 	p.CreateKey("young")
@@ -80,13 +91,12 @@ func TestRekey(t *testing.T) {
 	}
 	p.Nodectl(nil, "key", "delete", "gone", "--after", "0s", "--yes")
 	awaitShown(p, "destroyed", "key", "show", "gone")
-	says(p.MustFail(1, "dkek", "reshare", "--retire", "--before", before, "--backup", before, "--yes"), "before the rekey deleted the old wrapped keys")
-	code, _, said := p.Try(nil, "dkek", "reshare", "--retire", "--before", before, "--backup", after, "--yes")
+	code, _, said = p.Try(nil, change("--retire", "--yes")...)
 	if says(said, "will become unrecoverable", "gone@1"); code != 0 {
 		t.Fatalf("exit %d: %s", code, said)
 	}
-	says(p.Nodectl(nil, "dkek", "status"), "done", "copies of data directories")
-	says(p.MustFail(1, "dkek", "rekey", "--before", before, "--yes"), "already exists")
+	awaitShown(p, "copies of data directories", "dkek", "status")
+	p.Nodectl(nil, "cluster", "backup", "--out", after)
 
 	if opened(t, former, before) == 0 || opened(t, former, after) != 0 {
 		t.Errorf("the former DKEK opens %d keys from before, and %d from after", opened(t, former, before), opened(t, former, after))
@@ -103,53 +113,55 @@ func TestRekey(t *testing.T) {
 	p.CheckSecrets()
 }
 
-// Each step waits for a second operator. Lists say what is asked for, and a key that is made meanwhile gets into a backup.
-func TestRekeyWithTwoOperators(t *testing.T) {
+// Lists and reviews say which step of a rekey a single ceremony is.
+func TestTheCeremoniesOfARekeyAreDescribed(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
 	p := proctest.StartCluster(t, 3)
 	p.CreateKey("early")
-	p.Nodectl(nil, "key", "rotate", "early")
-	bob, before := p.Path("bob.pem"), p.Path("before")
-	p.Nodectl(nil, "person", "new", "bob", "--dir", p.Dir, "--no-passphrase")
-	p.Nodectl(nil, "operator", "add", p.Path("bob.person"), "--approvals", "2")
-	p.Nodectl(nil, "cluster", "refresh")
-	rekey := func(ceremonies int, args ...string) (now api.Rekey) {
-		t.Helper()
-		out := p.Nodectl(nil, append([]string{"dkek", "rekey", "--before", before, "--yes", "--no-wait", "-o", "json"}, args...)...)
-		if err := json.Unmarshal([]byte(out), &now); err != nil || len(now.Ceremonies) != ceremonies {
-			t.Fatalf("%v: %s", err, out)
-		}
-		return now
-	}
-	deal := rekey(1).Ceremonies[0]
+	deal := openRekeyStep(p, api.RekeyDeal)
 	if list := p.Nodectl(nil, "ceremony", "list"); !strings.Contains(list, "replace the DKEK") {
 		t.Errorf("the list:\n%s", list)
 	}
-	p.Nodectl(nil, "key", "rotate", "early") // the numbers of keys and of live versions stay the same
-	p.Nodectl(nil, "key", "delete", "early@1", "--after", "0s", "--yes")
-	awaitShown(p, "destroyed", "key", "show", "early")
-	p.Nodectl(nil, "--key", bob, "approve", deal, "--yes")
+	p.Nodectl(nil, "approve", deal, "--yes")
 	awaitShown(p, "step 2 of 5", "dkek", "status")
-	if said := p.MustFail(1, "dkek", "rekey", "--before", before+"/below", "--yes", "--no-wait"); !strings.Contains(said, "not a directory") {
-		t.Errorf("a backup below a file: %s", said)
-	}
-	rewrap := rekey(1, "--writer", "node-3", "--checker", "node-2").Ceremonies[0]
-	if said := p.MustFail(1, "dkek", "rekey", "--writer", "node-1", "--no-wait"); !strings.Contains(said, "its writer is not node-1") {
-		t.Errorf("another writer: %s", said)
-	}
-	for path, want := range map[string]uint64{before: 2, before + ".2": 3} {
-		var newest uint64
-		scanBackup(t, path, func(v *fsm.Version) { newest = max(newest, v.N) })
-		if newest != want {
-			t.Errorf("%s has versions up to %d", path, newest)
-		}
-	}
-	p.Nodectl(nil, "--key", bob, "approve", rewrap, "--yes")
+	approveRekeyStep(p, api.RekeyRewrap)
 	awaitShown(p, "step 3 of 5", "dkek", "status")
-	if review := p.Nodectl(nil, "ceremony", "show", rekey(3).Ceremonies[0]); !strings.Contains(review, "step 3 of a rekey") {
+	refill, err := p.Client().DeviceReplace(t.Context(), api.ReplaceRequest{Node: "node-1"})
+	if err != nil {
+		t.Fatal(err)
+	}
+	if review := p.Nodectl(nil, "ceremony", "show", refill.ID); !strings.Contains(review, "step 3 of a rekey") {
 		t.Errorf("the review of a refill:\n%s", review)
 	}
+}
+
+// openRekeyStep opens the deal or the rewrap by its route, and returns the ceremony's ID.
+func openRekeyStep(p *proctest.Cluster, step string) string {
+	p.T.Helper()
+	opened, err := p.Client().DKEKRekey(p.T.Context(), api.RekeyRequest{Step: step})
+	if err != nil {
+		p.T.Fatal(err)
+	}
+	return opened.ID
+}
+
+// approveRekeyStep opens the deal or the rewrap without a plan, and approves it.
+func approveRekeyStep(p *proctest.Cluster, step string) {
+	p.T.Helper()
+	p.Nodectl(nil, "approve", openRekeyStep(p, step), "--yes")
+}
+
+// newEscrowFlags returns the flags that name two people, who are not operators, for the escrow of a new DKEK.
+func newEscrowFlags(t testing.TB) (flags []string) {
+	for _, name := range []string{"yann", "zoe"} {
+		key, err := testage.GenerateIdentity()
+		if err != nil {
+			t.Fatal(err)
+		}
+		flags = append(flags, "--person", name+"="+key.Recipient().String())
+	}
+	return flags
 }
 
 // awaitShown waits until a command prints a text.
@@ -218,7 +230,7 @@ func scanBackup(t *testing.T, path string, each func(*fsm.Version)) {
 // rekeyAndRetire takes a cluster through all steps.
 func rekeyAndRetire(p *proctest.Cluster) {
 	p.T.Helper()
-	before := p.Path("before-rekey.backup")
-	p.Nodectl(nil, "dkek", "rekey", "--before", before, "--without-escrow", "--yes")
-	p.Nodectl(nil, "dkek", "reshare", "--retire", "--before", before, "--backup", p.Path("after-rekey.backup"), "--yes")
+	dir := p.T.TempDir()
+	p.Nodectl(nil, append([]string{"cluster", "change", "--rekey", "--yes", "--dir", dir}, newEscrowFlags(p.T)...)...)
+	p.Nodectl(nil, "cluster", "change", "--retire", "--yes", "--dir", dir)
 }

@@ -190,6 +190,30 @@ func (g *governed) tokens(t *testing.T) {
 		nodectl agent --dir "$HOME" --state "$PWD/state" --prefix released/ --listen 127.0.0.1:0 -- bash -eux check`, func(string) {})
 }
 
+// changeWithBob runs nodectl cluster change, and approves its plan as bob.
+func (g *governed) changeWithBob(t *testing.T, args ...string) {
+	t.Helper()
+	file, ended := filepath.Join(t.TempDir(), "plan"), make(chan string, 1)
+	go func() {
+		defer close(ended)
+		args := append([]string{"cluster", "change", "--yes", "--dir", g.path(""), "--plan-out", file}, args...)
+		if code, _, said := g.p.Try(nil, args...); code != 0 {
+			ended <- said
+		}
+	}()
+	g.p.Eventually("the plan is written", func(context.Context) error {
+		if len(ended) > 0 {
+			t.Fatal(<-ended)
+		}
+		_, err := os.Stat(file)
+		return err
+	})
+	g.p.Nodectl(nil, "--key", g.path("bob.pem"), "approve", file, "--yes", "--dir", t.TempDir())
+	if said := <-ended; said != "" {
+		t.Fatal(said)
+	}
+}
+
 func (g *governed) finishRekey(t *testing.T, due string) {
 	var was struct {
 		DKEK api.DKEK `json:"dkek status"`
@@ -202,21 +226,23 @@ func (g *governed) finishRekey(t *testing.T, due string) {
 		}
 		return nil
 	})
-	before := g.path("before.backup")
+	former := was.DKEK.Rekey.FormerKCV
+	if due != api.RekeyDeal && due != api.RekeyDone { // as the hint of the retirement advises
+		if err := os.Link(g.path("before.backup"), g.path("before-rekey-"+former+".backup")); err != nil {
+			t.Fatal(err)
+		}
+	}
 	switch due {
-	case api.RekeyDeal:
-		g.approvedBy(t, "bob", "dkek", "rekey", "--before", before, "--without-escrow", "--yes")
-	case api.RekeyRewrap, api.RekeyRefill:
-		g.approvedBy(t, "bob", "dkek", "rekey", "--without-escrow", "--yes")
+	case api.RekeyDeal, api.RekeyRewrap, api.RekeyRefill:
+		g.changeWithBob(t, append(newEscrowFlags(t), "--rekey")...)
 	case api.RekeyDrop: // the third device is blank
 		g.approvedBy(t, "bob", "device", "replace", "--node", "node-3", "--reason", "rekey", "--wait")
-		g.p.Nodectl(nil, "dkek", "rekey")
+		awaitShown(g.p, "step 5 of 5", "dkek", "status")
 	}
 	g.p.AwaitReady()
 	if due != api.RekeyDone {
-		g.approvedBy(t, "bob", "dkek", "reshare", "--retire", "--before", before, "--backup", g.path("after.backup"), "--yes")
+		g.changeWithBob(t, "--retire")
 	}
-	former := was.DKEK.Rekey.FormerKCV
 	if now := dkekStatus(g.p); now.Rekey.Step != api.RekeyDone || now.Rekey.FormerKCV != former || now.KCV == former {
 		t.Fatalf("the DKEK is %s, and was %s: %+v", now.KCV, former, now.Rekey)
 	}

@@ -55,7 +55,7 @@ func TestReleasedClusterIsUpgraded(t *testing.T) {
 	if !strings.Contains(stderr, p.Nodes[2].Name) {
 		t.Errorf("the refusal does not name the outdated members: %s", stderr)
 	}
-	p.Nodectl(nil, "dkek", "rekey", "--before", p.Path("before-rekey.backup"), "--yes")
+	p.Nodectl(nil, "cluster", "change", "--rekey", "--dir", t.TempDir(), "--yes")
 	install(p.Nodes[1], thisBuild)
 	install(p.Nodes[2], thisBuild)
 	install(first, oldProgram) // the old build reads what the new one has written to the log and the data directory

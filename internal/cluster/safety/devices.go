@@ -154,8 +154,8 @@ func (f Facts) DescribeRefillOutage(id dkek.NodeID) string {
 	return ""
 }
 
-// AcceptOutageCommand resumes a rekey despite an outage. To start a rekey, the command also requires --before.
-const AcceptOutageCommand = "nodectl dkek rekey --accept-outage"
+// AcceptOutageCommand resumes a rekey despite an outage.
+const AcceptOutageCommand = "nodectl cluster change --rekey --accept-outage"
 
 // OutageRemedy returns the advice for a refill that would cause an outage.
 func (f Facts) OutageRemedy() string {

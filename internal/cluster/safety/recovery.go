@@ -194,7 +194,7 @@ func (f Facts) staleBackupWarning() string {
 	}
 	remedy := "make a backup now (nodectl cluster backup)"
 	if f.RewrapDue {
-		remedy = "rewrap the keys (nodectl dkek rekey), then make a backup"
+		remedy = "rewrap the keys (nodectl cluster change --rekey), then make a backup"
 	}
 	return "no known backup can be restored with the new DKEK or its escrow or share files: " + remedy +
 		", and keep any files of the former DKEK until then"

@@ -2,15 +2,12 @@ package clustertest
 
 import (
 	"cmp"
-	"context"
-	"path/filepath"
 	"slices"
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/nodetest"
-	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 // RekeyStatus returns how far the rekey is, as the leader says.
@@ -26,6 +23,7 @@ func RekeyStatus(c *nodetest.Cluster) api.Rekey {
 func OpenRekeyStep(c *nodetest.Cluster) (id fsm.CeremonyID) {
 	c.T.Helper()
 	var openErr error
+	var needed int
 	defer func() {
 		if openErr != nil {
 			c.T.Logf("refused: %v", openErr)
@@ -52,12 +50,12 @@ func OpenRekeyStep(c *nodetest.Cluster) (id fsm.CeremonyID) {
 			return true
 		}
 		if openErr == nil {
-			id = opened.ID
+			id, needed = opened.ID, opened.Needed
 		}
 		return openErr == nil
 	})
 	if id != (fsm.CeremonyID{}) {
-		c.Approve(id, len(c.Operators))
+		c.Approve(id, needed)
 	}
 	return id
 }
@@ -80,62 +78,16 @@ func awaitProgress(c *nodetest.Cluster, before api.Rekey) {
 	})
 }
 
-// RekeyUpTo lets an operator do steps until this one is due. It begins a rekey if none is under way.
+// RekeyUpTo does steps until this one is due. It begins a rekey if none is under way.
 func RekeyUpTo(c *nodetest.Cluster, step string) {
 	c.T.Helper()
 	if RekeyStatus(c).Step == api.RekeyDone {
-		runOperatorStep(c)
+		RekeyStep(c)
 	}
 	for now := RekeyStatus(c).Step; now != step; now = RekeyStatus(c).Step {
 		if now == api.RekeyDone {
 			c.T.Fatalf("the rekey has ended without the step %s", step)
 		}
-		runOperatorStep(c)
+		RekeyStep(c)
 	}
-}
-
-// runOperatorStep does the step that is due through package operator, with the approvals of all operators.
-func runOperatorStep(c *nodetest.Cluster) {
-	c.T.Helper()
-	before, backup := RekeyStatus(c), filepath.Join(c.T.TempDir(), "backup")
-	rekey := operator.Rekey{Hosts: api.RekeyHosts{Writer: c.Members[0].Name}, WithoutEscrow: true}
-	if len(c.Members) > 1 {
-		rekey.Hosts.Checker = c.Members[1].Name
-	}
-	var procedure operator.Procedure = &rekey
-	switch before.Step {
-	case api.RekeyDone:
-		rekey.Before = backup
-	case api.RekeyRetire:
-		procedure = operator.Retire{After: backup, WithoutComparison: true}
-	case api.RekeyDrop:
-		awaitProgress(c, before)
-		return
-	}
-	config := c.OperatorConfig(0)
-	config.Confirm = func(context.Context, operator.Question) error { return nil }
-	op := operator.New(config)
-	defer op.Close()
-	var state operator.State
-	var stepErr error
-	defer func() {
-		if stepErr != nil {
-			c.T.Logf("refused: %v", stepErr)
-		}
-	}()
-	c.Eventually("the step is opened", func() bool {
-		state, stepErr = op.Step(c.T.Context(), procedure)
-		return stepErr == nil && state.Waiting == ""
-	})
-	for _, opened := range state.Ceremonies {
-		o, _ := fsm.ParseCeremonyRequest(opened.Open)
-		if opened.State == api.CeremonyOpen {
-			c.Approve(o.Ceremony, opened.Needed)
-		}
-		c.Done(o.Ceremony)
-	}
-	if before.Step == api.RekeyRefill {
-		before.NotRefilled = before.NotRefilled[max(0, len(state.Ceremonies)-1):] // all of them must be reported
-	}
-	awaitProgress(c, before)
 }

@@ -138,7 +138,7 @@ func rekeyStatusAfterDeal(view *fsm.View, facts safety.Facts, former *dkek.Forme
 			"in share and escrow files, and in copies of data directories"
 	case view.RewrapDue():
 		r.Step, r.Todo = api.RekeyRewrap, "the keys still depend on the former DKEK, "+
-			"and devices that have it cannot generate keys. To continue, run nodectl dkek rekey"
+			"and devices that have it cannot generate keys. To continue, run nodectl cluster change --rekey"
 	case r.NotRefilled != nil:
 		r.Step, r.Todo = api.RekeyRefill, refillTodo(facts, r.NotRefilled)
 	case counts.FormerBlobs > 0:
@@ -149,8 +149,7 @@ func rekeyStatusAfterDeal(view *fsm.View, facts safety.Facts, former *dkek.Forme
 	default:
 		r.Step, r.Todo = api.RekeyRetire, fmt.Sprintf("the nodes still hold shares of the DKEK that was replaced "+
 			"on %s, and a reshare does not renew them. "+
-			"When you no longer need any backup from before the rewrap, run nodectl cluster change --retire "+
-			"(after a rekey without a plan: nodectl dkek reshare --retire --before FILE --backup FILE)",
+			"When you no longer need any backup from before the rewrap, run nodectl cluster change --retire",
 			r.ReplacedAt.UTC().Format(time.DateOnly))
 	}
 	// If too many shares are lost during the rekey, advice on recovery replaces the advice for the step.
@@ -168,8 +167,7 @@ func refillTodo(facts safety.Facts, notRefilled []string) string {
 	blockers := slices.Concat(refills.Unavailable, refills.Failures, facts.RefillOutages())
 	if facts.EscrowDue() { // escrow or share files are known for the former DKEK, but not for the new one
 		blockers = append(blockers,
-			"the new DKEK needs an escrow or export: run nodectl dkek escrow --threshold N FILE.person..., "+
-				"or skip it with --without-escrow")
+			"the new DKEK needs an escrow, so collect a .person file from each of its people to pass to the command")
 	}
 	// No device can be refilled while too few shares are available, so that is reported as the only blocker.
 	if shortage := facts.DescribeShareShortage(); shortage != "" {
@@ -178,7 +176,7 @@ func refillTodo(facts safety.Facts, notRefilled []string) string {
 	if len(blockers) > 0 {
 		text += ". First, " + strings.Join(blockers, "; ") + ". Then"
 	}
-	return text + ": nodectl dkek rekey"
+	return text + ": nodectl cluster change --rekey"
 }
 
 // openCeremoniesOfStep returns the IDs of the open ceremonies that belong to a step of a rekey.

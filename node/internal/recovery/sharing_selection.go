@@ -182,7 +182,7 @@ func (s *sharingSelection) addToTerms(
 	// The backup may have been made in the middle of a rekey, before its keys were rewrapped.
 	if former, ok := view.FormerSharing(); ok && view.RewrapDue() {
 		notes = append(notes, "the backup was made during a rekey, so the keys must be rewrapped again "+
-			"(nodectl dkek rekey). Until then, devices that have the new DKEK serve only the keys that they hold")
+			"(nodectl cluster change --rekey). Until then, devices that have the new DKEK serve only the keys that they hold")
 		notes = append(notes, formerHoldersWarning(view, &former.Plan, lost, laterBackupAdvice)...)
 	}
 	if s.newer == nil {
@@ -202,7 +202,7 @@ func (s *sharingSelection) addToTerms(
 	if atBackup, _ := view.ProvenSharing(); atBackup.KCV != s.newerKCV {
 		notes = append(notes, fmt.Sprintf("the DKEK was replaced %s: "+
 			"the new DKEK (key check value %v) remains current, and the keys must be rewrapped again "+
-			"(nodectl dkek rekey). Until then, devices that have the new DKEK serve only the keys that they hold",
+			"(nodectl cluster change --rekey). Until then, devices that have the new DKEK serve only the keys that they hold",
 			afterBackup, s.newerKCV))
 		formerPlan := &atBackup.Plan
 		if s.former != nil {

@@ -25,8 +25,6 @@ var knownFaults = []knownFault{
 	{"locked_key", 1054, "", "does not warn that nobody can use"},
 	{"deleted_newest", 1101, "delete the newest version", "key.rotate: wrong_state: .* the newest version"},
 	{"fixed_copies", 123, "remove a member", "this advice does not help a key that exists"},
-	{"second_rekey", 1, "take steps of a rekey", "a second rekey succeeds"},
-	{"escrow_stop", 1, "take steps of a rekey", "its check finds no obstacle"},
 	{"stolen_called_former", 53, "refill all devices", "has the DKEK in force, and the warning about it is"},
 	{"advice_in_rekey", 37, "lose a majority", "and a new backup would save"},
 	{"escrow_opens_no_backup", 6, "take one step of a rekey", "they do not open its keys"},

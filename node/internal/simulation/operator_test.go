@@ -27,7 +27,6 @@ type workstations struct {
 	folder   string             // has each person's cluster file, and the backups of procedures
 	serial   int                // makes names and reasons unique
 	openers  map[string]*person // who has signed a ceremony on opening it, by its ID
-	before   map[string]string  // the backup from before a rekey, by the check value of the DKEK that it replaces
 	imported map[string]bool    // the backups in the folder that are among those that people keep
 
 	founders     []*person    // who are setting the cluster up, and so have no file of it yet
@@ -44,7 +43,7 @@ func (w *workstations) hasLostJournal() bool { return w.journalLost }
 
 func newWorkstations(t *testing.T) workstations {
 	return workstations{
-		folder: t.TempDir(), openers: map[string]*person{}, before: map[string]string{}, imported: map[string]bool{},
+		folder: t.TempDir(), openers: map[string]*person{}, imported: map[string]bool{},
 	}
 }
 
@@ -62,7 +61,6 @@ type process struct {
 	// It is killed at this event, or just after this write to the network; 0 is never. Most requests have an event
 	// before and after them.
 	lastEvent, lastWrite int64
-	whileWaiting         func() // what other people do while it waits for approvals
 }
 
 var errKilled = errors.New("the process was killed")
@@ -153,11 +151,7 @@ func (w *world) operatorOf(ctx context.Context, p process, kill func()) *operato
 		Client: remote, Signer: p.Key, Cluster: file, Path: path,
 		ClockSkew: operator.DefaultClockSkew + time.Duration(w.ahead.Load()),
 		Confirm:   func(context.Context, operator.Question) error { return nil },
-		Notify: func(e operator.Event) {
-			if notified(); p.whileWaiting != nil && strings.Contains(e.Text, "waiting for approvals") {
-				p.whileWaiting()
-			}
-		},
+		Notify:    func(operator.Event) { notified() },
 	})
 }
 
@@ -168,7 +162,6 @@ func (w *world) execute(p process, run program) (err error) {
 	file, _ := w.ownClusterFile(p.person)
 	op := w.operatorOf(ctx, p, kill)
 	defer op.Close()
-	defer w.keepProcedureBackups()
 	w.settled = false
 	if len(those(file.Cluster.Members, w.isMember)) < len(file.Cluster.Members) {
 		_, err = op.RefreshMembers(ctx)
@@ -184,12 +177,12 @@ func (w *world) execute(p process, run program) (err error) {
 	return err
 }
 
-// interrupted runs a program, may kill it, and then runs it again as next.
-func (w *world) interrupted(c, next caller, requests int64, run program) error {
+// interrupted runs a program, may kill it, and then runs it again.
+func (w *world) interrupted(c caller, requests int64, run program) error {
 	if err := w.execute(w.doomed(c, 2*requests), run); err != errKilled {
 		return err
 	}
-	return w.execute(process{caller: next}, run)
+	return w.execute(process{caller: c}, run)
 }
 
 // requireNoFalseAlarm checks that an error comes from a node or the network. No node lies here, so package operator
@@ -208,7 +201,7 @@ var oldState = regexp.MustCompile("under operator set|ceremony's operator list|b
 // reviewAndApprove approves through package operator. Unless that is done, it reports whether it may be.
 func (w *world) reviewAndApprove(c caller, request [16]byte, id string) (done, mayBeDone bool) {
 	ended := false
-	err := w.interrupted(c, c, 8, func(ctx context.Context, op *operator.Operator) error {
+	err := w.interrupted(c, 8, func(ctx context.Context, op *operator.Operator) error {
 		review, err := op.Review(ctx, id)
 		if err != nil {
 			return err
@@ -242,7 +235,7 @@ func (w *world) open(c caller, route string, request any, opened *api.Ceremony, 
 		w.execute(process{caller: c}, refreshMembers)
 	}
 	reason := w.unique("request %d")
-	err := w.interrupted(c, c, 6, func(ctx context.Context, op *operator.Operator) (err error) {
+	err := w.interrupted(c, 6, func(ctx context.Context, op *operator.Operator) (err error) {
 		*opened, err = openWith(ctx, op, request, reason)
 		return err
 	})

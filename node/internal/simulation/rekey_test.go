@@ -3,22 +3,16 @@ package simulation_test
 import (
 	"bytes"
 	"cmp"
-	"fmt"
 	"slices"
 	"strings"
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
-	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 func rekeyActions() []action {
 	return []action{
 		{"take steps of a rekey", 3, func(w *world) {
-			if w.oneIn(3) {
-				w.runProcedure()
-				return
-			}
 			for range w.rand.IntN(6) {
 				w.rekeyStep()
 				w.settle()
@@ -36,13 +30,8 @@ func (w *world) rekey() (api.DKEK, api.Rekey) {
 	return d, *cmp.Or(d.Rekey, &api.Rekey{Step: api.RekeyDone})
 }
 
-// rekeyStep begins the step that is due: through package operator, or by its route and without the guards.
+// rekeyStep begins the step that is due by its route, and so without the guards of a plan.
 func (w *world) rekeyStep() {
-	if w.oneIn(2) {
-		_, err := w.stepProcedure(w.dueProcedure(w.oneIn(2)))
-		need(err == nil)
-		return
-	}
 	switch _, r := w.rekey(); r.Step {
 	case api.RekeyDone, api.RekeyDeal:
 		w.begin("rekey", api.DKEKRekey, api.RekeyRequest{Step: api.RekeyDeal})
@@ -107,28 +96,35 @@ func (w *world) goOnWithRekey(r api.Rekey) {
 		w.join()
 	}
 	resumable.eventually(func() string {
-		if _, now := w.rekey(); now.Step != r.Step || len(now.NotRefilled) < len(r.NotRefilled) {
+		_, now := w.rekey()
+		if now.Step != r.Step || len(now.NotRefilled) < len(r.NotRefilled) {
 			return ""
 		}
 		w.denyLeftovers()
 		if r.Step == api.RekeyRefill {
 			w.freeCards()
+			return w.refillAny(now.NotRefilled)
 		}
-		hosts := w.rewrapRequest().RekeyHosts
-		if running := w.running(); hosts.Writer != "" && len(running) > 1 { // "cannot rewrap keys: specify another member"
-			hosts.Writer, hosts.Checker = running[0].Name, running[1].Name
+		request := w.rewrapRequest()
+		if running := w.running(); request.Writer != "" && len(running) > 1 { // "cannot rewrap keys: specify another member"
+			request.Writer, request.Checker = running[0].Name, running[1].Name
 		}
-		state, err := w.stepProcedure(operator.Rekey{
-			Hosts: hosts, WithoutEscrow: true, AcceptOutage: w.hasOneCard(), Terms: api.CeremonyTerms{NotLost: w.notLost()},
-		})
-		missing := fmt.Sprintf("%s: %s %v", r.Step, state.Waiting, err)
-		for _, c := range state.Ceremonies {
-			if err == nil {
-				missing += "; " + w.ended(c.ID).Detail
-			}
-		}
-		return missing
+		return "the rewrap is due: " + w.carryOut(api.DKEKRekey, request)
 	})
+}
+
+// refillAny refills the first of these members for which that succeeds. It returns what has happened.
+func (w *world) refillAny(names []string) (story string) {
+	for _, name := range names {
+		request := api.ReplaceRequest{Node: name}
+		request.AcceptOutage, request.NotLost = w.hasOneCard(), w.notLost()
+		failure := w.carryOut(api.DeviceReplace, request)
+		if failure == "" {
+			return "the refill of " + name + " is not reported"
+		}
+		story += "; " + failure
+	}
+	return "a refill is due" + story
 }
 
 // refillAfterRestore gives the new DKEK to a device that was filled while a restore had made the rewrap due again. It got the

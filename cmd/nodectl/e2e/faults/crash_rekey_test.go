@@ -18,7 +18,12 @@ func TestCrashInARekey(t *testing.T) {
 	for i, n := range c.Nodes {
 		c.create(n, fmt.Sprintf("key/%d", i), byte(i+1))
 	}
-	c.open("dkek", "rekey", "--before", c.Path("before"), "--yes", "--no-wait")
+	c.Nodectl(nil, "cluster", "backup", "--out", c.Path("before-rekey-"+c.status().DKEK.KCV+".backup"))
+	deal, err := c.Client().DKEKRekey(t.Context(), api.RekeyRequest{Step: api.RekeyDeal})
+	if err != nil {
+		t.Fatal(err)
+	}
+	c.Nodectl(nil, "approve", deal.ID, "--yes")
 	c.run(t, rekeyRows())
 }
 
@@ -78,11 +83,11 @@ func crashInRefill(t *testing.T, c *crashes) {
 
 func crashInRetire(t *testing.T, c *crashes) {
 	c.AwaitReady()
-	c.Nodectl(nil, "dkek", "rekey")
+	c.open("cluster", "change", "--rekey", "--dir", c.Path(""), "--yes")
 	c.rekeyAt(api.RekeyRetire)
 	victim := c.follower()
 	victim.DieAt("proof written")
-	c.open("dkek", "reshare", "--retire", "--before", c.Path("before"), "--backup", c.Path("after"), "--yes", at(c.others(victim)...))
+	c.open("cluster", "change", "--retire", "--dir", c.Path(""), "--yes", at(c.others(victim)...))
 	victim.AwaitDeath()
 	victim.Restart()
 	c.inForce()

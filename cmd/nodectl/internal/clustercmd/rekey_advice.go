@@ -15,10 +15,7 @@ func rekeyAdvice(status api.Status) []string {
 	isExposed := func(row api.Protection) bool {
 		return row.Name == api.ProtectionDKEKAccess && row.State == api.ProtectionBad
 	}
-	command, hasOneNode := "nodectl cluster change --rekey", len(status.Members) == 1
-	if hasOneNode { // that plan requires two members
-		command = "see docs/tasks/rekey.md#rekey-without-a-plan"
-	}
+	const command = "nodectl cluster change --rekey"
 	if !slices.ContainsFunc(status.Protections, isExposed) {
 		if len(status.RebuiltFrom) == 0 {
 			return nil
@@ -28,7 +25,7 @@ func rekeyAdvice(status api.Status) []string {
 	}
 
 	text := "a person who was removed, or anyone with a lost device, can still obtain the DKEK, so replace it: " + command
-	if status.DKEK.Escrow == nil || hasOneNode {
+	if status.DKEK.Escrow == nil {
 		return []string{text}
 	}
 	// The new DKEK needs a new escrow, so add the file with the public keys of each current escrow holder.

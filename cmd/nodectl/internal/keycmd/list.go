@@ -67,7 +67,7 @@ func warnIfSingleEligibleDevice(a *cli.App, key api.Key) {
 		// The version does not depend on a single device, or is scheduled for deletion anyway.
 	case len(v.LaterHomes) > 0: // devices that become eligible once a rekey has provisioned them
 		a.Infof("warning: only the device of %s can hold %s@%d until the rekey has reprovisioned %s; "+
-			"to continue the rekey, run nodectl dkek rekey",
+			"to continue the rekey, run nodectl cluster change --rekey",
 			v.Homes[0], key.Name, v.Number, strings.Join(v.LaterHomes, ", "))
 	default:
 		a.Infof("warning: only the device of %s can hold %s@%d. If that device fails, "+

@@ -348,7 +348,8 @@ func (r *changer) chooseRekey() error {
 	ownRekey := previous != nil && (previous.Doc.KCV == rekey.FormerKCV || previous.Doc.KCV == d.KCV)
 	dropDone, suffices := wire.IsRekeyStepDone(r.status, rekey.FormerKCV, api.RekeyDrop), r.currentDKEKSuffices()
 	when := words.Time(*rekey.ReplacedAt)
-	alreadyDone := suffices && dropDone && ownRekey && r.previousDone()
+	onlyFinished := ownRekey && plan.FindTerms[*plan.Deal](previous.Steps) == nil && !r.removesMember()
+	alreadyDone := (suffices || onlyFinished) && dropDone && ownRekey && r.previousDone()
 	interrupted := !dropDone || (ownRekey && !r.previousDone())
 	switch {
 	case alreadyDone && previous.Doc.Reason == r.Draft.Reason && time.Now().Before(previous.Doc.Deadline):
