@@ -11,7 +11,6 @@ import (
 	"fmt"
 	"math/big"
 	"os"
-	"path/filepath"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -161,14 +160,9 @@ func TestLifecycleOfKeysOnGenericCurves(t *testing.T) {
 			t.Errorf("%+v: %s", status.Keys, warnings)
 		}
 
-		rekey := &operator.Rekey{Before: filepath.Join(t.TempDir(), "before"), WithoutEscrow: true, AcceptOutage: true}
-		for step := 0; clustertest.RekeyStatus(f.Cluster).Step != api.RekeyRetire; step++ { // erases and refills the card
-			state, err := op.Step(ctx, rekey)
-			if err != nil || step == 20 {
-				t.Fatalf("rekey: %+v, %v", state, err)
-			}
-			virtualtime.Sleep(10 * time.Second)
-		}
+		rekey := clusterChange{Rekey: true, AcceptOutage: true} // erases and refills the card
+		must(t, withOneApprover(t, f.Cluster).runAlone(rekey))
+		virtualtime.Sleep(10 * time.Second)
 		backup := clustertest.Backup(t, f.Cluster)
 		clustertest.LoseLogs(f.Cluster)
 		clustertest.RestoreAll(t, f.Cluster, f.Members, backup, node.RestoreOptions{})

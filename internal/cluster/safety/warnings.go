@@ -40,7 +40,7 @@ func (f Facts) RemovalLoss(id dkek.NodeID) *Loss {
 	case holdsFormer && !after.Former.Usable():
 		loss.Description = "the former DKEK could not be reconstructed: " + after.Former.describeShortage()
 		if f.DescribeShareShortage() == "" {
-			loss.Remedy = "rewrap the keys first (nodectl dkek rekey)"
+			loss.Remedy = "rewrap the keys first (nodectl cluster change --rekey)"
 		}
 	case holdsCurrent && !after.Current.Usable():
 		loss.Description = "no device could be provisioned: " + after.Current.describeShortage()
@@ -59,9 +59,9 @@ func (f Facts) RemovalLoss(id dkek.NodeID) *Loss {
 
 // EscrowDueWarning is the warning that nodectl will stop a rekey, because share files are known for the former DKEK
 // but not yet for the new one. See [Facts.EscrowDue].
-const EscrowDueWarning = "people have files of the DKEK that is replaced, so nodectl dkek rekey stops " +
-	"before step 3 until the new DKEK has an escrow or " +
-	"an export (nodectl dkek escrow), unless you pass --without-escrow. " +
+const EscrowDueWarning = "people have files of the DKEK that is replaced, so a plan stops before step 3 " +
+	"of the rekey unless the new DKEK has an escrow or an export: " +
+	"pass each person's .person file to nodectl cluster change --rekey. " +
 	"Keys cannot be created or rotated while the rekey is stopped"
 
 // WarningCauses maps warnings to their machine-readable causes, for those that have one. It compares exact texts, so

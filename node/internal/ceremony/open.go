@@ -91,7 +91,7 @@ func (m *Manager) OpenCreate(ctx context.Context, options Options) (*Info, error
 		if _, hasDKEK := view.ProvenSharing(); hasDKEK {
 			return &fsm.Error{
 				Code:    fsm.WrongState,
-				Message: "the cluster already has a DKEK: to replace it, run nodectl dkek rekey (a reshare keeps it)",
+				Message: "the cluster already has a DKEK: to replace it, run nodectl cluster change --rekey",
 			}
 		}
 		var err error
@@ -235,8 +235,9 @@ func (m *Manager) checkDrillCanSucceed(ctx context.Context, view *fsm.View, sour
 	}
 	if view.NeedsFormer() { // keys still depend on the former DKEK
 		return &fsm.Error{
-			Code:    fsm.WrongState,
-			Message: "cannot run a drill until the keys are rewrapped under the new DKEK: run nodectl dkek rekey",
+			Code: fsm.WrongState,
+			Message: "cannot run a drill until the keys are rewrapped under the new DKEK: " +
+				"run nodectl cluster change --rekey",
 		}
 	}
 
@@ -420,7 +421,7 @@ func refuseMarkers(req *fsm.CeremonyRequest) error {
 	// step of a rekey. The marker permits nothing in a rewrap.
 	if req.AcceptsOutage() && !req.AcceptOutage && req.Kind != fsm.CeremonyRewrap {
 		return local.BadRequest("a reason cannot accept an outage: remove [outage accepted] from it, " +
-			"and use nodectl dkek rekey --accept-outage")
+			"and use nodectl cluster change --rekey --accept-outage")
 	}
 	if len(req.NotLostSerials()) > len(req.NotLost) {
 		return local.BadRequest("a reason cannot declare that a device is not lost: " +

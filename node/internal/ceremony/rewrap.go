@@ -142,7 +142,7 @@ func (m *Manager) selectRewrapHosts(view *fsm.View, writer, checker dkek.NodeID)
 			Code: fsm.WrongState,
 			Message: "too few members with a software device respond to rewrap the keys; " +
 				"specify nodes whose hosts you trust to see both DKEKs and every key: " +
-				"add --writer NODE --checker NODE to nodectl cluster change --rekey, or to nodectl dkek rekey",
+				"add --writer NODE --checker NODE to nodectl cluster change --rekey",
 		}
 	}
 	return hosts, nil

@@ -53,6 +53,7 @@ func (w *world) changeCluster() {
 	if c.Rekey && w.cards && len(stay) > 1 {
 		c.Hosts = api.RekeyHosts{Writer: stay[0].Name, Checker: stay[len(stay)-1].Name}
 	}
+	c.AcceptOutage = c.Rekey && w.cards && len(stay) == 1
 	if c.Rekey && !w.oneIn(4) {
 		c.Escrow = c.people.request.People
 	}

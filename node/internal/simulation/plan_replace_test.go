@@ -70,6 +70,7 @@ func (w *world) replaceNode(stolen bool) {
 	if stolen && w.cards && len(stay) > 1 {
 		r.Hosts = api.RekeyHosts{Writer: stay[0].Name, Checker: stay[len(stay)-1].Name}
 	}
+	r.AcceptOutage = stolen && w.cards && len(stay) == 1
 	if stolen && !w.oneIn(4) {
 		r.Escrow = r.people.request.People
 	}
