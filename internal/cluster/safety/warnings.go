@@ -46,7 +46,7 @@ func (f Facts) RemovalLoss(id dkek.NodeID) *Loss {
 		loss.Description = "no device could be provisioned: " + after.Current.describeShortage()
 		if f.Current.Usable() {
 			loss.Remedy = "bring the other share holders back online, or first distribute shares to other nodes " +
-				"(nodectl dkek reshare --holder NODE)"
+				"(nodectl cluster change --holder NODE)"
 		}
 	case after.DescribeShareShortage() != "" && lostKeys != "":
 		loss.Description = "no device would serve " + lostKeys +

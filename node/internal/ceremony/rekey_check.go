@@ -238,7 +238,7 @@ func (m *Manager) findRekeyObstacles(
 	// Every current holder takes part in dealing the new DKEK.
 	available := m.queryAvailableHolders(ctx, current)
 	remedy := "bring it back, or remove it with nodectl cluster change --remove NODE; " +
-		"if it has only lost its share, run nodectl dkek reshare"
+		"if it has only lost its share, run nodectl cluster change --reshare"
 	if len(available) < current.Plan.Threshold {
 		remedy = m.shareShortageAdvice(ctx)
 	}

@@ -47,7 +47,7 @@ func (r *changer) draftRekey(ctx context.Context, shares plan.ShareTerms) error 
 	case progress.Step != api.RekeyDone:
 		// As above, but the plan removes a stolen member (r.leaving), which may have taken part in that rekey.
 		return session.NewBlocked(session.GuardOrder,
-			"run nodectl dkek reshare now to invalidate the stolen share. Next, finish that rekey and "+
+			"run nodectl cluster change --reshare now to invalidate the stolen share. Next, finish that rekey and "+
 				"retire its former DKEK (docs/tasks/rekey.md). Then run the same command again",
 			fmt.Errorf("a previous rekey is unfinished, and %s may have its new DKEK", r.leaving[0].Name))
 	default:
