@@ -181,8 +181,8 @@ func listenTCP(a *cli.App, s *agentSockets, o agentOptions) error {
 	return nil
 }
 
-// resolveSocketDir returns the directory for the sockets. dir is the value of --dir. Shells that su, sudo or a container
-// started have no $XDG_RUNTIME_DIR, so it falls back to the user's cache directory, as GLib does.
+// resolveSocketDir returns the directory for the sockets. dir is the value of --dir. Shells that su, sudo or a
+// container started have no $XDG_RUNTIME_DIR, so it falls back to the user's cache directory, as GLib does.
 func resolveSocketDir(a *cli.App, dir string) (string, error) {
 	return resolveDir(a, dir, "RUNTIME_DIRECTORY", "XDG_RUNTIME_DIR", ".cache", "--dir")
 }
