@@ -4,22 +4,19 @@ package e2e
 
 import (
 	"slices"
-	"strings"
 	"testing"
 
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
-// A sole operator with one node and one card follows the section "A cluster of one node" of docs/tasks/rekey.md. The
-// commands differ from the page's in that they enrol only one key type.
+// A sole operator with one node and one card follows the section "A cluster of one node" of docs/tasks/rekey.md.
 func TestRekeyOfOneCard(t *testing.T) {
 	testtier.Root(t)
 	testtier.Programs(t, "pcscd", "openssl")
 	t.Parallel()
 	a, guide := newSite(t).at("a"), readPage(t, "tasks/rekey.md")
 	guide.blocks = slices.DeleteFunc(guide.blocks, func(b *block) bool { return !isForRekeyOfOneNode(b) })
-	plug := a.cardReaders(2)
-	plug()
+	a.cardReaders(1)()
 	a.run(`nodectl person new sam --no-passphrase
 nodectl device enroll --types ecdsa-p256 --blank --config /etc/keycustodian/config.yaml --so-pin-source file:/media/usb/a.so-pin
 nodectl node setup --name a --listen 10.0.0.1:7400 --seal-copy /media/usb --operator sam.person \
@@ -29,9 +26,7 @@ nodectl cluster setup CODE-A sam.person
 nodectl key create release --type ecdsa-p256
 nodectl key public release > release.pub`)
 
-	plug()
-	a.run(strings.Replace(guide.next("--blank=scratch"), "device enroll", "device enroll --types ecdsa-p256", 1))
-	a.repeat("nodectl cluster status", `Keys work on 1 of 1`)
+	a.run(guide.next("so-pin"))
 	a.run(guide.next("--accept-outage"))
 	guide.end()
 	a.run("nodectl cluster change --retire")
