@@ -224,7 +224,7 @@ func alterEach(v reflect.Value, path string, try func(path string)) {
 	try(path)
 }
 
-// stepsOfEveryCeremony returns a whole rekey, and changes of the policy, a client, a key and a rule.
+// stepsOfEveryCeremony returns a whole rekey, and changes of the policy, a client, a key, a rule and the operators.
 func (l *planLab) stepsOfEveryCeremony() []plandoc.Step {
 	remote, m := l.configs[theAuthor].Client, l.Members
 	now, statusErr := remote.DKEKStatus(l.ctx)
@@ -252,6 +252,7 @@ func (l *planLab) stepsOfEveryCeremony() []plandoc.Step {
 		refill(0), refill(1), refill(2),
 		rawStep("drop", "%s", former),
 		rawStep("retire", "%s,%s", former, l.holders(2)),
+		removingOperator(l.Operators[theLatecomer].Public().Fingerprint().String(), policy),
 	}
 }
 

@@ -12,9 +12,11 @@ import (
 // builds on the state that the previous one has left.
 func TestOperatorPages(t *testing.T) {
 	testtier.Long(t)
-	testtier.Programs(t, "jq")
+	testtier.Programs(t, "curl", "jq")
 	t.Parallel()
-	d := deploy(t)
+	s := newSite(t)
+	s.transit = true
+	d := s.deploy()
 	d.at("alice").carry(d.at("carol"), "cluster.json")
 	d.at("carol").run("export NODECTL_CLUSTER=$PWD/cluster.json NODECTL_KEY=$PWD/carol.pem")
 	d.narrow = true
@@ -59,43 +61,57 @@ func followApprovalsPage(d *deployment) {
 	guide.end()
 }
 
-// Carol leaves and Dave joins. Carol has registered a client, and is an approver of the key release.
+// Carol leaves and Dave joins. Carol has a token, has registered another client, and is an approver of the key release.
 func followOperatorsPage(d *deployment) {
 	guide := readPage(d.t, "tasks/operators.md")
 	alice, bob, carol, dave := d.at("alice"), d.at("bob"), d.at("carol"), d.at("dave")
 	carol.run("nodectl client new --out reports.pem")
-	carol.start("nodectl client add --name reports --public reports.pem.pub --prefix reports/ --verbs sign --wait").
-		approvedBy(bob, "nodectl approve ID")
+	for _, client := range []string{
+		"--name reports --public reports.pem.pub --prefix reports/ --verbs sign",
+		"--name carol-laptop --token --out carol.token --valid-for 1d --prefix transit/ --verbs encrypt",
+	} {
+		carol.start("nodectl client add "+client).approvedBy(bob, "nodectl approve ID")
+	}
+	alice.carry(carol, "fullchain.pem")
+	encrypt := d.at("a").directRequest(`echo "X-Vault-Token: $(cat carol.token)" |
+    curl -sS --cacert fullchain.pem -H @- -d '{"plaintext":"c2VjcmV0"}' https://10.0.0.1:8200/v1/transit/encrypt/orders`)
+	carol.repeat(encrypt, "vault:v1:")
 
 	expectWords(d.t, dave.run(guide.next("person new")), "wrote dave.person.* operator key [0-9a-f]{64}")
 	dave.carry(alice, "dave.person")
-	rules := alice.start(guide.next("key rule set")).approvedBy(bob, "nodectl approve ID")
-	expectWords(d.t, rules, "APPROVALS release 2 of alice, bob, carol")
 	checkUnsafeOperatorChanges(d)
 
-	request := startRequest(alice, guide.next("--remove carol"))
-	expectWords(d.t, bob.run("nodectl approve ID"), `\+ added dave [0-9a-f]{64} .*- removed carol`)
-	expectWords(d.t, request.wait(), "carol will still have an escrow share .* left behind: client reports")
-	expectWords(d.t, alice.run("nodectl operator made carol"), "client reports")
-	expectWords(d.t, alice.run(guide.next("operator accept")), "accepted client reports")
-	expectWords(d.t, bob.run(guide.find("cluster refresh")), "verified operator set 2, in which 2 of 3 must approve")
-	// Carol still holds a share of the escrow, so a rebuild could not inherit the people.
-	expectWords(d.t, alice.run("nodectl cluster backup --out left.backup; nodectl node commands --from left.backup ::1"),
-		"warning: .* carol has an escrow share .* add alice.person bob.person dave.person to")
+	request := startRequest(alice, guide.next("operator remove"))
+	review := bob.run("nodectl approve ID")
+	expectWords(d.t, review, "remove client carol-laptop .* add operator dave .* rule of key release .* remove operator carol")
+	expectWords(d.t, review, "their operator key is [0-9a-f]{64} .* left behind client reports")
+	removal := request.wait()
+	alice.carry(dave, "cluster.json", "dave-*.escrow")
+	checked := dave.run(guide.next("dkek check"))
+	expectWords(d.t, checked, "good: it matches")
+	expectWords(d.t, removal, "sharing ID "+sharingID.FindStringSubmatch(checked)[1])
 
-	alice.carry(dave, "cluster.json")
-	operators := dave.run("nodectl --key dave.pem --cluster cluster.json operator list")
-	expectWords(d.t, operators, `FINGERPRINT( (alice|bob|dave) \w+){3}$`)
 	if output, err := carol.start("nodectl key list").result(); err == nil {
 		d.t.Errorf("Carol still has access:\n%s", output)
 	}
+	carol.repeat(encrypt, "no client has this token")
+	dave.run("export NODECTL_CLUSTER=$PWD/cluster.json NODECTL_KEY=$PWD/dave.pem; head -c 10240 /dev/zero > release.tar")
+	expectWords(d.t, dave.run("nodectl operator list"), `FINGERPRINT( (alice|bob|dave) \w+){3}$`)
+	sign := startRequest(alice, "nodectl key sign release --in release.tar --out dave.sig")
+	sign.await(regexp.MustCompile(`approved: 1 of 2`))
+	dave.run("nodectl approve ID --file release.tar")
+	expectWords(d.t, sign.wait(), "signed by release@1")
+
+	expectWords(d.t, alice.run("nodectl operator made carol"), "client reports")
+	expectWords(d.t, alice.run("nodectl operator accept --client reports"), "accepted client reports")
+	bob.run(guide.find("cluster refresh"))
 
 	alice.start(guide.next("--copies 2")).approvedBy(bob, "nodectl approve ID")
 	expectWords(d.t, alice.run("nodectl operator policy"), "copies 2 ")
 	guide.end()
 }
 
-// checkUnsafeOperatorChanges checks the refusals of operator add, and the warning about a key that would be locked.
+// checkUnsafeOperatorChanges checks the refusals of operator add, and what is said about a removal that leaves things out.
 func checkUnsafeOperatorChanges(d *deployment) {
 	alice := d.at("alice")
 	for arguments, refusal := range map[string]string{
@@ -110,7 +126,14 @@ func checkUnsafeOperatorChanges(d *deployment) {
 		expectWords(d.t, output, refusal)
 	}
 
-	const ruleWarning = "key release .* cannot be used after this change"
+	expectWords(d.t, alice.run("nodectl operator remove carol --dry-run"),
+		"key release .* every remaining approver must approve.* carol will still have an escrow share .* client carol-laptop")
+	output, _ := alice.start("nodectl operator remove bob carol --approvals 2 --with dave.person").result()
+	expectWords(d.t, output, "key release .* would be left with too few approvers")
+	output, _ = alice.start("nodectl operator add dave.person --remove bob --remove carol").result()
+	expectWords(d.t, output, "key release .* would be left with too few approvers")
+
+	const ruleWarning = "key release .* every remaining approver must approve"
 	expectWords(d.t, alice.run("nodectl operator remove bob --no-wait"), ruleWarning)
 	expectWords(d.t, alice.run("nodectl ceremony deny "+d.ceremony), ruleWarning)
 }

@@ -105,8 +105,11 @@ func RemovedOperators(set fsm.OperatorSet, req *fsm.CeremonyRequest) (removed []
 
 // OperatorRemovalEffects queries a node for the activity of the operators who are being removed. It returns rows of a
 // label and a text, which show what the removal revokes (their join tokens) and what remains. A failed query only adds
-// a note, because it must not prevent the removal.
-func OperatorRemovalEffects(ctx context.Context, c *client.Client, removed []string) (rows [][2]string) {
+// a note, because it must not prevent the removal. The clients with the fingerprints in removedClients are omitted.
+func OperatorRemovalEffects(
+	ctx context.Context, c *client.Client, removed []string, removedClients ...string,
+) (rows [][2]string) {
+	isRemoved := func(c api.Client) bool { return slices.Contains(removedClients, c.Fingerprint) }
 	var activity api.Made
 	for _, operator := range removed {
 		var err error
@@ -115,6 +118,7 @@ func OperatorRemovalEffects(ctx context.Context, c *client.Client, removed []str
 				"cannot list what the operator created or changed: check clients, join tokens and pending deletions " +
 					"with nodectl client list, nodectl cluster token list and nodectl key list"})
 		}
+		activity.Clients = slices.DeleteFunc(activity.Clients, isRemoved)
 		for i, item := range ActivityItems(activity, maxListedPerKind) {
 			label := "left behind"
 			if i < len(activity.Tokens) { // ActivityItems lists the join tokens first

@@ -59,8 +59,19 @@ func OperatorChangeWarnings(
 	if err != nil {
 		return nil
 	}
-	warnings := append(approverShortageWarnings(list.Rules, operators),
-		retainedShareWarnings(ctx, c, set, operators)...)
+	return PlannedOperatorChangeWarnings(ctx, c, set, operators, list.Rules, false /* replacesDKEK */)
+}
+
+// PlannedOperatorChangeWarnings is like [OperatorChangeWarnings], for a plan that makes other changes too. rules are
+// the approval rules that the plan leaves alone.
+func PlannedOperatorChangeWarnings(
+	ctx context.Context, c *client.Client, set fsm.OperatorSet, operators []fsm.Operator,
+	rules []api.KeyRule, replacesDKEK bool,
+) []string {
+	warnings := approverShortageWarnings(rules, operators)
+	if !replacesDKEK {
+		warnings = append(warnings, retainedShareWarnings(ctx, c, set, operators)...)
+	}
 	for _, o := range set.Operators {
 		if _, stays := (fsm.OperatorSet{Operators: operators}).Find(o.Fingerprint()); !stays {
 			warnings = append(warnings, RestrictedKeyWarnings(ctx, c, o.Name, o.Fingerprint().String())...)

@@ -33,7 +33,8 @@ First, as an operator, open the ceremony. For each person, pass the .person file
 nodectl person new, or --person NAME=RECIPIENT. RECIPIENT is the public key (age1...)
 that age-keygen prints when it generates the person's escrow key. Append @NODE to
 choose the holder that writes the file. The default is the node that receives the
-request. A sole operator can pass a single person, and omit --threshold.
+request. A sole operator can pass a single person, and omit --threshold. If the policy
+requires only one approval, two people can choose --threshold 1.
 
 Once the ceremony is approved, run the command with DIR on each of those nodes,
 through its Unix socket. It writes that node's files, which no node can decrypt. Each
@@ -75,7 +76,7 @@ expire, and a reshare does not invalidate them.`,
 	c.Flags().StringArrayVar(&people, "person", nil,
 		"`NAME=RECIPIENT[@NODE]`: a person who receives a share, and their public escrow key (age1...); repeatable")
 	c.Flags().IntVar(&request.Threshold, "threshold", 0,
-		"`NUMBER` of people required to reconstruct the DKEK; at least 2, unless there is one person")
+		"`NUMBER` of people required to reconstruct the DKEK; at least 2, unless one approval is enough")
 	ceremonyFlags.Register(c)
 	return c
 }
@@ -95,6 +96,7 @@ func parsePersonFlags(request *api.EscrowRequest, people []string) error {
 		return cli.UsageErrorf("specify --person NAME=RECIPIENT for 2 to %d people to open the escrow (got %d). "+
 			"A sole operator can instead specify one person, without --threshold. "+
 			"To write the files of an approved escrow, pass only a directory", dkek.MaxHolders, len(people))
+	case len(people) == 2 && request.Threshold == 1: // the nodes accept this only if one approval is enough
 	case request.Threshold < 2 || request.Threshold > len(people):
 		return cli.UsageErrorf("--threshold must be between 2 and %d, the number of people", len(people))
 	}

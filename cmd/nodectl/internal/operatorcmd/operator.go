@@ -74,9 +74,9 @@ func operatorAdd(a *cli.App) *cobra.Command {
 		Long: `Opens a ceremony that adds operators. Each FILE is a .person file from
 nodectl person new, or a file with a public key in PEM or OpenSSH's format.
 
-With --remove, the same ceremony also removes an operator, with the effects that the
-help of nodectl operator remove describes. The new operator does not take the removed
-operator's place in approval rules or in the escrow.`,
+With --remove, the same ceremony also removes an operator. The new operator does not take
+that operator's place in approval rules or in the escrow: for that, use
+nodectl operator remove --with.`,
 		Example: `  nodectl operator add bob.person
   nodectl operator add bob.person carol.person --approvals 2
   nodectl operator add dave.person --remove carol --reason "Dave succeeds Carol"`,
@@ -103,34 +103,6 @@ operator's place in approval rules or in the escrow.`,
 	c.Flags().StringArrayVar(&remove, "remove", nil,
 		"`NAME` or fingerprint of an operator to remove in the same ceremony; repeatable")
 	cli.RejectEmpty(c, "remove")
-	c.Flags().IntVar(&approvals, "approvals", 0, "new `NUMBER` of approvals that a ceremony needs; 0 means no change")
-	f.Register(c)
-	return c
-}
-
-func operatorRemove(a *cli.App) *cobra.Command {
-	var approvals int
-	f := ceremonycmd.CeremonyFlags{IfChanged: true}
-	c := &cobra.Command{
-		Use:   "remove NAME|FINGERPRINT...",
-		Short: "open a ceremony that removes operators",
-		Long: `Opens a ceremony that removes operators. The ceremony stays open after a denial as
-long as enough other operators can still approve it. An operator therefore cannot
-block their own removal alone, unless every operator must approve.
-
-A removed operator can no longer approve key operations, so first change any approval
-rules that include this operator (see nodectl key rule list).
-
-The removal revokes the operator's join tokens. The clients, pending deletions and
-members that the operator added remain. This command lists them, and so does
-nodectl operator made.`,
-		Example: `  nodectl operator remove bob --reason "left the company"`,
-		Args:    cobra.MinimumNArgs(1),
-		RunE: func(c *cobra.Command, args []string) error {
-			request := api.GovernRequest{Approvals: approvals, Remove: args, CeremonyTerms: f.Terms()}
-			return runGovernCeremony(a, c, request, f, nil /* no policy change */)
-		},
-	}
 	c.Flags().IntVar(&approvals, "approvals", 0, "new `NUMBER` of approvals that a ceremony needs; 0 means no change")
 	f.Register(c)
 	return c

@@ -44,9 +44,9 @@ func (o *rekeyFlags) register(c *cobra.Command) {
 // readPeople returns the people who will hold the new escrow, from the .person files in paths and from --person.
 func (o *rekeyFlags) readPeople(ctx context.Context, a *cli.App, paths []string) (people []api.EscrowPerson, _ error) {
 	count := len(paths) + len(o.people) // 0 is valid, since not every plan creates an escrow
-	if o.threshold != 0 && (count == 0 || o.threshold < min(2, count) || o.threshold > count) {
+	if o.threshold < 0 || o.threshold > count || (o.threshold == 1 && count > 2) {
 		return nil, cli.UsageErrorf("--escrow-threshold must be between 2 and the number of people (you specified %d), "+
-			"or 1 for a sole operator's escrow of one person", count)
+			"or 1 for one or two people if the policy requires only one approval", count)
 	}
 
 	for _, path := range paths {

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
@@ -196,10 +197,15 @@ func (r *changer) escrowSteps(shares plan.ShareTerms, check api.RekeyCheck) ([]p
 			oldThreshold = f.Threshold
 		}
 	}
-	if oldThreshold == 1 || len(r.Escrow) == 1 { // only an escrow of one person has a threshold of 1
+	if oldThreshold == 1 || len(r.Escrow) == 1 { // several people must choose a threshold of 1 each time
 		oldThreshold = 0
 	}
 	threshold := cmp.Or(r.EscrowThreshold, oldThreshold, len(r.Escrow)/2+1)
+	if threshold == 1 && len(r.Escrow) == 2 && r.status.CommandVersion < fsm.EitherEscrowSince {
+		// The nodes would refuse the escrow only after the new DKEK has been dealt.
+		return nil, session.Invalidf("an escrow for 1 of 2 people requires command version %d: "+
+			"run nodectl cluster upgrade first", fsm.EitherEscrowSince)
+	}
 	// Any holder can write the escrow files. It need not be the writer of the rewrap.
 	return []plan.Terms{&plan.Escrow{Threshold: threshold, People: r.Escrow, Writer: shares.Holders[0]}}, nil
 }

@@ -37,6 +37,9 @@ func (e *Engine) CancelPlan(ctx context.Context, p *ReviewedPlan, reason string)
 	if err != nil {
 		return err
 	}
+	if slices.Contains(p.RemovedOperators(), own) {
+		e.Warnf("the plan removes you, so the other approvers ignore your cancellation")
+	}
 	// recordDecision has added the signed cancellation to p.Reports.
 	decision.Signature, decision.Done = reportOf(p.Reports, own).Signature, p.Done
 	if received := p.post(ctx, e.Client, e.remainingMembers(p), decision); received == nil {

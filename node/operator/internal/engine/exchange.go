@@ -156,7 +156,11 @@ func (e *Engine) reviewAll(all map[string]api.PostedPlan, own string) (plans []*
 // operator) cannot be verified, so its signature is removed. Any signature in the result is therefore an operator's.
 func (p *ReviewedPlan) verifyReports(operators []api.OperatorKey, reports []api.PlanReport) []api.PlanReport {
 	newest, clients := map[string]api.PlanReport{}, p.ApproverClients()
+	leavers := p.RemovedOperators()
 	for _, r := range reports {
+		if r.State == api.PlanCancelled && slices.Contains(leavers, r.Fingerprint) {
+			continue // an operator, or a thief with their key, must not be able to block their own removal
+		}
 		// If the fingerprint is an operator's, signer is that operator even if the signature is invalid.
 		signer, ok := plandoc.VerifySigner(operators, signatureDomain(r.PlanProgress), p.ID, r.Fingerprint, r.Signature)
 		if ok {

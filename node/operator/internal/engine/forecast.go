@@ -34,6 +34,7 @@ func (e *Engine) AddForecast(ctx context.Context, p *ReviewedPlan) {
 	p.forecast = e.forecastSOPINs(ctx, p, st)
 	p.forecast = append(p.forecast, e.forecastMemoryChecks(ctx, p)...)
 	p.forecast = append(p.forecast, e.forecastRevivals(ctx, p)...)
+	p.forecast = append(p.forecast, e.forecastOperatorRemoval(ctx, p)...)
 	if statusErr != nil {
 		text := "cannot predict which failures the cluster will survive: " + api.Plain(statusErr.Error())
 		p.forecast = append(p.forecast, review.Line{Label: "afterwards", Text: text, Unverified: true})

@@ -120,12 +120,12 @@ func (e *Engine) FollowPlan(ctx context.Context, p *ReviewedPlan, options Option
 	if r.isAuthor() {
 		err = r.drive(running)
 	} else {
-		err = r.approveSteps(running)
+		err = r.explainOwnRemoval(r.approveSteps(running))
 	}
 	stop()
 	poster.Wait()
 
-	// A change of the policy creates a new operator set, which the caller's cluster file must record.
+	// A change of the operators or the policy creates a new operator set, which the caller's cluster file must record.
 	changesPolicy := func(s *plan.Step) bool { return s.Ceremony == fsm.CeremonyOperatorChange }
 	if err == nil && r.isOperator && slices.ContainsFunc(p.Steps, changesPolicy) {
 		e.PinOperatorChange(ctx)

@@ -71,6 +71,8 @@ func newRunner(terms plan.Terms) runner {
 		return &retireRunner{s}
 	case *plan.PolicyChange:
 		return &policyRunner{s}
+	case *plan.OperatorChange:
+		return &operatorRunner{s}
 	case *plan.ClientChange:
 		return &clientRunner{s}
 	case *plan.KeyChange:

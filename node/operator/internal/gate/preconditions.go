@@ -63,6 +63,8 @@ func (g *Gate) CheckPreconditions(ctx context.Context, step *plan.Step, req *fsm
 		})
 	case *plan.PolicyChange:
 		return g.confirmPreviousPolicy(ctx, step, terms)
+	case *plan.OperatorChange:
+		return g.confirmPolicyStays(ctx, step, terms)
 	case *plan.KeyChange:
 		if req.Permit != nil { // the step only sets a schedule
 			return g.confirmPreviousRule(ctx, step, req, terms.Rule)

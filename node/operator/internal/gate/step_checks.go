@@ -65,6 +65,8 @@ func CheckStepTerms(step *plan.Step, req *fsm.CeremonyRequest) error {
 		return checkResumeStep(terms, step, req)
 	case *plan.PolicyChange:
 		return checkPolicyStep(terms, step, req)
+	case *plan.OperatorChange:
+		return checkOperatorStep(terms, step, req)
 	case *plan.ClientChange:
 		return checkClientStep(terms, req)
 	case *plan.KeyChange:

@@ -47,6 +47,9 @@ var stepKinds = map[string]Terms{
 	"client": (*ClientChange)(nil),
 	"key":    (*KeyChange)(nil),
 	"rule":   (*RuleChange)(nil),
+
+	// Operators.
+	"operators": (*OperatorChange)(nil),
 }
 
 // EmptyTerms returns new, empty terms of every kind of step, by the name of the kind.
