@@ -60,7 +60,7 @@ func TestADeviceThatTakesNoDKEKIsNotErased(t *testing.T) {
 			t.Errorf("the check of a rekey finds %q, %v", check.Obstacles, err)
 		}
 		d := clustertest.DeviceOf(m.Node)
-		err = d.Wipe(t.Context(), d.Serial(), func(context.Context) error { return nil })
+		err = d.Wipe(t.Context(), d.Serial(), false, func(context.Context) error { return nil })
 		if !strings.Contains(fmt.Sprint(err), why) {
 			t.Fatalf("wipe: %v", err)
 		}
