@@ -109,8 +109,8 @@ func FuzzAPI(f *testing.F) {
 			return
 		}
 		route := routes[i]
-		if route.Name == api.MemberLeave || route.Name == api.ClusterRotate || len(route.Who) == 0 {
-			return // the first would end the tested node; the second is not repeated
+		if route.Name == api.ClusterRotate || len(route.Who) == 0 {
+			return // a rotation is not repeated
 		}
 		ctx, cancel := context.WithTimeout(t.Context(), callTime)
 		defer cancel()

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"log/slog"
 	"net"
+	"path/filepath"
 	"regexp"
 	"slices"
 	"time"
@@ -125,7 +126,8 @@ type Config struct {
 	// the node is removed permanently, and a new one can join with its name and address. The leader measures the
 	// time from when it first found the server missing. Zero means 72 hours, and a negative value means no delay.
 	RemoveAfter time.Duration
-	// Backups makes the node write backups of the cluster's state. The zero value writes none.
+	// Backups makes the node write backups of the cluster's state. With the zero value, it writes them only if the
+	// cluster has several operators, to the subdirectory "backups" of Dir.
 	Backups BackupSchedule
 	// MachineID identifies the node's machine, on which no backup counts as off-site. It is intended for tests. The
 	// default is the content of /etc/machine-id.
@@ -170,6 +172,10 @@ const (
 	defaultBackupsRetained = 30
 	maxDrillInterval       = 10 * 365 * 24 * time.Hour
 )
+
+// defaultBackupDir returns the backup directory of a node without a [BackupSchedule]. The data directory is the only
+// place to which the node is known to be able to write.
+func (c *Config) defaultBackupDir() string { return filepath.Join(c.Dir, "backups") }
 
 // validate checks the schedule and, if backups are enabled, fills in the defaults.
 func (s *BackupSchedule) validate() error {

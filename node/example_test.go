@@ -74,7 +74,7 @@ func ExampleNode_Init() {
 }
 
 // Every other node joins the cluster, once, with its own token, which an operator made
-// with nodectl cluster token.
+// with Operator.CreateJoinToken of package operator.
 func ExampleNode_Join() {
 	var n *node.Node // opened
 	content, err := os.ReadFile("token-b")

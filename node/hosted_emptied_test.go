@@ -36,7 +36,7 @@ func TestAReshareNamesAnEmptiedDataFolder(t *testing.T) {
 		}
 		said := c.Leader().Explain(err).(*api.Error)
 		if said.Code != api.CodeUnavailable || !strings.Contains(said.Hint, "data directory was emptied") ||
-			!strings.Contains(said.Hint, "nodectl cluster remove "+emptied.Name) {
+			!strings.Contains(said.Hint, "nodectl node replace "+emptied.Name) {
 			t.Errorf("%#v", said)
 		}
 

@@ -89,7 +89,7 @@ func TestWhatIsSaidOfTheHostsLeader(t *testing.T) {
 			m := otherProgram(f)
 			hostLeader(f, m)
 			return m
-		}, "nodectl cluster join"},
+		}, "nodectl cluster change --add"},
 		"its custodian is down": {func(f *clustertest.Fixture) *nodetest.Member {
 			m := f.Leader()
 			m.Node.Close(f.T.Context()) // its host goes on

@@ -286,7 +286,7 @@ func TestABackupFromBeforeTheClusterIsRefused(t *testing.T) {
 				}
 				said := m.Explain(err).(*api.Error)
 				if said.Code != api.CodeWrongState || !strings.Contains(said.Message+said.Hint, "predates this cluster") ||
-					!strings.Contains(said.Hint, "made after cluster init") {
+					!strings.Contains(said.Hint, "made after the set-up") {
 					t.Errorf("%s: %#v", m.Name, said)
 				}
 			}

@@ -180,7 +180,7 @@ func TestACustodianIsRemovedAfterItsServer(t *testing.T) {
 		if _, err := away.Decrypt(t.Context(), "before", make([]byte, 32), nil); !errors.Is(err, node.ErrRemoved) {
 			t.Errorf("its program uses a key: %v", err)
 		}
-		for _, step := range []string{"empty data directory", "nodectl cluster token", "nodectl cluster join"} {
+		for _, step := range []string{"empty data directory", "nodectl cluster change --add"} {
 			if err := away.Err(); !errors.Is(err, node.ErrRemoved) || !strings.Contains(err.Error(), step) {
 				t.Errorf("it says nothing of %q: %v", step, err)
 			}

@@ -205,7 +205,7 @@ func (n *Node) checkJoinToken(ctx context.Context, token dkek.Fingerprint) error
 	}
 	if _, ok := view.Token(token); !ok {
 		return &fsm.Error{Code: fsm.NotFound,
-			Message: "the join token is unknown, already used or expired: create a new one with nodectl cluster token"}
+			Message: "the join token is unknown, already used or expired: repeat the command that adds this node"}
 	}
 	return nil
 }
@@ -248,10 +248,15 @@ type InitOptions struct {
 	// Operators lists the people who approve ceremonies, with the public keys from nodectl person new. There must
 	// be at least one. Their private keys should not be stored on any node.
 	Operators []Operator
-	// Approvals is the number of operators who must approve a ceremony. Zero means one.
+	// Approvals is the number of operators who must approve a ceremony. Zero means two, or one if there is only one
+	// operator.
 	Approvals int
-	// Policy is the initial policy. The zero value suits most clusters.
+	// Policy is the initial policy. The zero value suits most clusters. Dual control is turned on if more than one
+	// approval is required, unless NoDualControl is set.
 	Policy Policy
+	// NoDualControl leaves Policy.DualControl as it is. Without dual control, one operator can grant access to any key,
+	// and destroy it.
+	NoDualControl bool
 	// RebuiltFrom lists the clusters that this one replaces, newest first, so that their tokens can be added. It turns
 	// on Policy.Rebuilding: see [ErrRebuilding]. It cannot be used if the host's log needs one of [Config].LogKeys.
 	RebuiltFrom []dkek.ClusterID
@@ -355,7 +360,11 @@ func (n *Node) checkInitFeatures(options InitOptions) error {
 func (n *Node) buildInitCommand(options InitOptions, resuming bool) (*fsm.Init, error) {
 	command := &fsm.Init{
 		Name: options.Name, Member: n.newMember(), Operators: approval.NormaliseOperators(options.Operators),
-		Approvals: max(options.Approvals, 1), Policy: options.Policy, Hosted: n.config.Replica != nil,
+		Policy: options.Policy, Hosted: n.config.Replica != nil,
+	}
+	command.Approvals = approval.InitialApprovals(len(options.Operators), options.Approvals)
+	if command.Approvals > 1 && !options.NoDualControl {
+		command.Policy.DualControl = true
 	}
 	command.RebuiltFrom = options.RebuiltFrom
 	if len(command.RebuiltFrom) > 0 {

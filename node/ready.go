@@ -29,11 +29,11 @@ func (n *Node) Explain(err error) error {
 // apiBackend extends Node with the methods that package httpapi needs, without adding them to the public API.
 type apiBackend struct{ *Node }
 
-// InitCluster creates a cluster as [Node.Init] does.
+// InitCluster creates a cluster as [Node.Init] does. The caller has already applied the default of dual control.
 func (n apiBackend) InitCluster(ctx context.Context, settings fsm.Init) error {
 	_, err := n.Init(ctx, InitOptions{
 		Name: settings.Name, Operators: settings.Operators, Approvals: settings.Approvals, Policy: settings.Policy,
-		RebuiltFrom: settings.RebuiltFrom,
+		NoDualControl: !settings.Policy.DualControl, RebuiltFrom: settings.RebuiltFrom,
 	})
 	return err
 }

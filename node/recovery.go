@@ -102,7 +102,7 @@ func (n *Node) PlanNewIncarnation(ctx context.Context, reason string) (*Recovery
 	if n.Sealed() != nil {
 		return nil, ErrNoCluster
 	}
-	plan, err := recovery.PlanNewIncarnation(ctx, n.local, n.pins, n.config.Backups.Dir, reason)
+	plan, err := recovery.PlanNewIncarnation(ctx, n.local, n.pins, n.backups.Dir(), reason)
 	return (*RecoveryPlan)(plan), err
 }
 

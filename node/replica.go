@@ -35,7 +35,7 @@ import (
 // io.MultiReader(decoder.Buffered(), content).
 //
 // A build of the host that embeds no node may be unable to read a snapshot with the section, even an empty one. If so,
-// omit the section until all servers are upgraded. To block cluster init until then, have HostLog.Append return an
+// omit the section until all servers are upgraded. To block the set-up until then, have HostLog.Append return an
 // error that wraps [ErrNotAppended].
 //
 // Before the host restores a backup, it must check that the section comes from the current cluster. A rebuilt cluster

@@ -192,7 +192,7 @@ func TestAStaleTokenIsCalledSo(t *testing.T) {
 		t.Fatal(err)
 	}
 	if said.Code != api.CodeExpired || !strings.Contains(said.Message, "the join token is stale: ") ||
-		!strings.Contains(said.Message, "127.0.0.1:7400 presented the key fingerprint") || !strings.Contains(said.Hint, "cluster token") {
+		!strings.Contains(said.Message, "127.0.0.1:7400 presented the key fingerprint") || !strings.Contains(said.Hint, "repeat the command") {
 		t.Errorf("%+v", said)
 	}
 	text, err = (&api.JoinToken{Cluster: [16]byte{1}, Address: "127.0.0.1:7401", Fingerprint: [32]byte{2}, Govern: 1}).Text()
@@ -200,7 +200,7 @@ func TestAStaleTokenIsCalledSo(t *testing.T) {
 		t.Fatal(err)
 	}
 	_, answer = askSocket(t, path, http.MethodPost, "/v1/cluster/join", api.TypeJSON, `{"token":"`+text+`"}`)
-	if err := json.Unmarshal(answer, &said); err != nil || !strings.Contains(said.Hint, "cluster token --via") {
+	if err := json.Unmarshal(answer, &said); err != nil || !strings.Contains(said.Hint, "firewalls") {
 		t.Errorf("the member is gone: %+v, %v", said, err)
 	}
 }

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"os"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/internal/secret"
@@ -32,9 +33,15 @@ func OpenStopped(ctx context.Context, config Config) (_ *Stopped, err error) {
 	if err != nil {
 		return nil, err
 	}
+	backupDir := config.Backups.Dir
+	if backupDir == "" && config.Dir != "" {
+		if _, err := os.Stat(config.defaultBackupDir()); err == nil {
+			backupDir = config.defaultBackupDir()
+		}
+	}
 	s := &Stopped{
 		inner: recovery.StoppedNode{Node: n.local, Members: n.members, LogDir: n.logDir(),
-			BackupDir: config.Backups.Dir, Network: config.Network, ListenAddress: config.Listen},
+			BackupDir: backupDir, Network: config.Network, ListenAddress: config.Listen},
 		unlockDir: n.unlockDir,
 	}
 	if config.Memory != nil { // the node stores its data in memory instead of a directory

@@ -61,6 +61,7 @@ echo 135724681357 >pin
 echo 1122aabb3344ccdd >so-pin
 device="smartcard-hsm:serial=$(cat serial)?pin-source=file:$PWD/pin&so-pin-source=file:$PWD/so-pin"
 nodectl device enroll --device "$device" --scratch --types ecdsa-p256 --out enrolment.json
+nodectl device init --device "$device" --yes "$(cat serial)" # erases the temporary DKEK of the enrolment
 
 # The card is the cluster's only device, so no other device can make the signature.
 openssl rand -hex 32 >seal
@@ -68,9 +69,9 @@ nodectl run --name node-a --dir "$PWD/data" --listen 127.0.0.1:7400 --socket "$P
 	--seal-source "file:$PWD/seal" --device "$device&enrolment=$PWD/enrolment.json" --log-level warn &
 await test -S socket
 nodectl person new alice --no-passphrase
-nodectl --addr "unix:$PWD/socket" cluster init --operator alice.person --out cluster.json
+code=$(nodectl --addr "unix:$PWD/socket" node prepare --operator alice.person)
 export NODECTL_CLUSTER=cluster.json NODECTL_KEY=alice.pem
-nodectl dkek create
+nodectl cluster setup "$code" alice.person --yes
 nodectl key create test --type ecdsa-p256
 nodectl key public test >test.pub
 echo "a message" >message

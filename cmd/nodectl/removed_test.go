@@ -22,7 +22,7 @@ func TestReplacementsOfRemovedCommandsExist(t *testing.T) {
 }
 
 var notYetRemoved = []string{
-	"cluster init", "cluster join", "cluster leave", "cluster token", "dkek create", "dkek rekey", "dkek reshare",
+	"dkek rekey", "dkek reshare",
 }
 
 func TestRemovedCommandsNameTheirReplacements(t *testing.T) {

@@ -21,8 +21,8 @@ var withoutWait = []string{
 	// They need none.
 	"audit", "audit verify", "ceremony deny", "ceremony list", "ceremony show", "ceremony watch", "client list",
 	"client new", "client remove", "cluster accept", "cluster backup", "cluster backup extract",
-	"cluster backup fetch", "cluster backup inspect", "cluster diagnose", "cluster init", "cluster join",
-	"cluster leave", "cluster members", "cluster reconnect", "cluster refresh", "cluster rotate-key",
+	"cluster backup fetch", "cluster backup inspect", "cluster diagnose",
+	"cluster members", "cluster reconnect", "cluster refresh", "cluster rotate-key",
 	"cluster reset-time", "cluster token list", "cluster token remove", "cluster upgrade", "completion", "completion bash",
 	"completion fish", "completion powershell", "completion zsh", "console", "conventions", "demo", "dev",
 	"device doctor", "device emulate", "device enroll", "device enter pin",

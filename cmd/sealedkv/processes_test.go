@@ -4,7 +4,9 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"crypto"
 	"crypto/rand"
+	"crypto/x509"
 	"errors"
 	"fmt"
 	"io"
@@ -22,6 +24,9 @@ import (
 	"testing"
 	"time"
 
+	nodeapi "github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/operator"
 	"github.com/keycustodian/keycustodian/node/raftfsm"
 )
 
@@ -253,31 +258,78 @@ func (c *cluster) begin() *process {
 	}
 	c.mustNodectl(nil, "person", "new", "alice", "--dir", c.dir, "--no-passphrase")
 	first := c.leader()
-	c.mustNodectl(first, "cluster", "init", "--operator", c.path("alice.person"), "--out", c.path("cluster.json"))
+	public, err := x509.MarshalPKIXPublicKey(c.operatorKey().Public())
+	c.check(err)
+	created, err := c.socket(first).ClusterInit(c.t.Context(), nodeapi.InitRequest{
+		Name: "keycustodian", Approvals: 1, Operators: []nodeapi.OperatorKey{{Name: "alice", Public: public}},
+	})
+	c.check(err)
+	file := client.ClusterFile{Format: client.ClusterFormat, Cluster: created.Cluster, Operators: &created.Operators}
+	c.check(file.Write(c.path("cluster.json")))
 	return first
 }
 
-// startSealed starts a database, and makes its custodians a cluster with a key, by single commands.
+func (c *cluster) check(err error) {
+	c.t.Helper()
+	if err != nil {
+		c.t.Fatalf("%v\n%s", err, operator.Hint(err))
+	}
+}
+
+func (c *cluster) operatorKey() crypto.Signer {
+	content, err := os.ReadFile(c.path("alice.pem"))
+	c.check(err)
+	key, err := client.ParseKey(content)
+	c.check(err)
+	return key
+}
+
+// operator connects as alice, with her cluster file as it is now.
+func (c *cluster) operator() *operator.Operator {
+	op, err := operator.Dial(operator.Config{Path: c.path("cluster.json"), Signer: c.operatorKey()})
+	c.check(err)
+	c.t.Cleanup(op.Close)
+	return op
+}
+
+// socket connects to the socket of a process's custodian.
+func (c *cluster) socket(p *process) *client.Client {
+	socket, err := client.New(client.Config{Addresses: []string{"unix:" + c.path(p.name+"/custodian/socket")}})
+	c.check(err)
+	c.t.Cleanup(socket.Close)
+	return socket
+}
+
+// join lets the custodian of a process join with a token that op makes.
+func (c *cluster) join(op *operator.Operator, p *process) {
+	c.t.Helper()
+	token, _, err := op.CreateJoinToken(c.t.Context(), nodeapi.TokenCreateRequest{Name: p.name}, "")
+	c.check(err)
+	_, err = c.socket(p).ClusterJoin(c.t.Context(), nodeapi.JoinRequest{Token: token})
+	c.check(err)
+}
+
+// startSealed starts a database, and makes its custodians a cluster with a key. It calls single routes,
+// which every release has.
 func startSealed(t testing.TB, names ...string) *cluster {
 	t.Helper()
 	return startCluster(t, "sealed", names...).setUp()
 }
 
 func (c *cluster) setUp() *cluster {
-	t := c.t
 	first := c.begin()
 	for _, p := range c.nodes {
 		if p != first {
-			token := c.mustNodectl(nil, "cluster", "token")
-			if err := os.WriteFile(c.path("token"), []byte(token), 0o600); err != nil {
-				t.Fatal(err)
-			}
-			c.mustNodectl(p, "cluster", "join", "--token-file", c.path("token"))
+			c.join(c.operator(), p)
 		}
 	}
 	c.mustNodectl(nil, "cluster", "refresh")
 	c.mustNodectl(nil, "cluster", "accept", "--yes")
-	c.mustNodectl(nil, "dkek", "create", "--reason", "first deal")
+	op := c.operator()
+	opened, err := op.CreateDKEK(c.t.Context(), nodeapi.CreateDKEKRequest{})
+	c.check(err)
+	_, err = op.Wait(c.t.Context(), opened)
+	c.check(err)
 	c.mustNodectl(nil, "key", "create", custodianKey, "--type", "aes-256", "--usage", "encrypt,decrypt")
 	return c
 }

@@ -11,6 +11,7 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+	nodeapi "github.com/keycustodian/keycustodian/node/api"
 )
 
 // These texts must not be in any file.
@@ -103,8 +104,9 @@ func TestAProcessWithoutACustodianDoesNotKeepTheLead(t *testing.T) {
 		return nil
 	})
 	c.start(first, "sealed")
+	op := c.operator()
 	eventually(t, "make a token", func() error {
-		_, err := c.nodectl(nil, "cluster", "token")
+		_, _, err := op.CreateJoinToken(t.Context(), nodeapi.TokenCreateRequest{}, "")
 		return err
 	})
 }

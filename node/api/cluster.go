@@ -44,9 +44,10 @@ type InitRequest struct {
 	Name string `json:"name"`
 	// Operators is the initial operator set.
 	Operators []OperatorKey `json:"operators"`
-	// Approvals is how many operators must approve a ceremony, from 1 to the number of operators. Zero means 1.
+	// Approvals is how many operators must approve a ceremony, from 1 to the number of operators. Zero means 2, or 1
+	// if there is only one operator.
 	Approvals int `json:"approvals,omitempty"`
-	// DualControl enables dual control in the initial policy.
+	// DualControl enables dual control even if only one approval is required. With more, it is always enabled.
 	DualControl bool `json:"dual_control,omitempty"`
 }
 
@@ -62,7 +63,7 @@ type InitResponse struct {
 // JoinRequest instructs the receiving node to join a cluster. The token contains a secret, so
 // the request is accepted only on the Unix socket.
 type JoinRequest struct {
-	// Token is the join token, as printed by nodectl cluster token.
+	// Token is the text of the join token.
 	Token string `json:"token"`
 }
 
@@ -208,13 +209,6 @@ type ReconnectAnswer struct {
 	Name string `json:"name,omitempty"`
 	// Error explains why no member was found at the address.
 	Error string `json:"error,omitempty"`
-}
-
-// MemberLeaveRequest instructs the receiving node to leave the cluster.
-type MemberLeaveRequest struct {
-	// Node must be the ID of the receiving node. Any other node responds with bad_request, so
-	// that a misdirected request does no harm.
-	Node string `json:"node"`
 }
 
 // Token is the cluster's record of a join token. It does not contain the secret.

@@ -18,7 +18,6 @@ const (
 	ClusterResetTime     = "cluster.reset-time"
 	MemberList           = "member.list"
 	MemberRemove         = "member.remove"
-	MemberLeave          = "member.leave"
 	TokenList            = "token.list"
 	TokenCreate          = "token.create"
 	TokenRemove          = "token.remove"
@@ -107,10 +106,6 @@ func clusterRoutes() []Route {
 				"Requires accept_loss if too few other members respond with a readable share. " +
 				"Requires accept_loss or accept_last_copy if the member has the last working device for a key, " +
 				"or may have the last copy of a quarantined key."},
-		{Name: MemberLeave, Method: post, Path: "/v1/members/leave", Who: operatorRoles(),
-			Request: MemberLeaveRequest{}, Response: Ack{}, Changes: true, Doing: "waiting for the node to leave",
-			Doc: "Removes the node that receives the request from the cluster, " +
-				"with the same checks as any other removal."},
 		{Name: TokenList, Method: get, Path: "/v1/tokens", Who: readerRoles(), Response: Tokens{},
 			Doing: "listing tokens",
 			Doc:   "Lists the join tokens. The cluster never knows their secrets."},

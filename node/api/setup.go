@@ -51,8 +51,7 @@ type SetupState struct {
 	SOState SOPINState `json:"so_state,omitempty"`
 	// APIAddress is the address on which the node's API listens.
 	APIAddress string `json:"api_address,omitempty"`
-	// HostLog describes the log of the host program that embeds the node. It is omitted if the node has its own log or
-	// is already a member.
+	// HostLog describes the log of the host program that embeds the node. It is omitted if the node has its own log.
 	HostLog *HostLog `json:"host_log,omitempty"`
 	// Card is the content of the node's card when the node was prepared with Adopt. The node continues to
 	// report it after becoming a member.

@@ -27,7 +27,7 @@ type ClusterFile struct {
 	Format int `json:"format"`
 	// Cluster describes the cluster and its members, as of the last refresh.
 	Cluster api.Cluster `json:"cluster"`
-	// Operators is the operator set that the file's owner has pinned. It is written at cluster init, and changes
+	// Operators is the operator set that the file's owner has pinned. It is written at the set-up, and changes
 	// only through verified records of operator changes. It is never copied from a node's response. Clients
 	// that are not operators do not need it.
 	Operators *api.OperatorSet `json:"operators,omitempty"`

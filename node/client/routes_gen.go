@@ -181,14 +181,6 @@ func (c *Client) MemberRemove(ctx context.Context, request api.MemberRemoveReque
 	return do[api.Ack](ctx, c, api.MemberRemove, request)
 }
 
-// MemberLeave calls POST /v1/members/leave. Removes the node that receives the request from the cluster, with the same
-// checks as any other removal.
-//
-// Allowed for: operator.
-func (c *Client) MemberLeave(ctx context.Context, request api.MemberLeaveRequest) (api.Ack, error) {
-	return do[api.Ack](ctx, c, api.MemberLeave, request)
-}
-
 // TokenList calls GET /v1/tokens. Lists the join tokens. The cluster never knows their secrets.
 //
 // Allowed for: operator, auditor, socket.

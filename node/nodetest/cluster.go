@@ -123,7 +123,8 @@ func StartWith(t testing.TB, n int, options Options) *Cluster {
 	first := c.NewMember()
 	first.Start()
 	init := node.InitOptions{
-		Name: "test", Approvals: options.Approvals, Policy: options.Policy, RebuiltFrom: options.RebuiltFrom,
+		Name: "test", Approvals: max(options.Approvals, 1), RebuiltFrom: options.RebuiltFrom,
+		Policy: options.Policy, NoDualControl: !options.Policy.DualControl,
 	}
 	for _, o := range c.Operators {
 		init.Operators = append(init.Operators, o.Public())

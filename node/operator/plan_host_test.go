@@ -103,6 +103,36 @@ func TestAHostedSetupAsksForTheLeadership(t *testing.T) {
 	})
 }
 
+// The first node by name cannot lead, so another one creates the cluster.
+func TestAHostedSetupIncludesNonvoters(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		s := newSite(t, nodetest.Options{Hosted: true})
+		must(t, s.nodes[2].Embedder.DemoteVoter(clustertest.ServerOf(s.nodes[0]).ID, 0, 0).Error())
+		virtualtime.Sleep(time.Second)
+		s.both(s.runWithInterruptions)
+		s.checkResult(0, 1, 0)
+		if m, _ := s.nodes[2].View().Member(s.nodes[0].ID()); m.Voter {
+			t.Errorf("%s has become a voter", m.Name)
+		}
+	})
+}
+
+func TestAHostsNonvoterReplacesANode(t *testing.T) {
+	withReplacementOn(t, true, func(t *testing.T, r *replacing) {
+		spare := r.prepare("d")
+		server := clustertest.ServerOf(spare)
+		must(t, r.Leader().Embedder.AddNonvoter(server.ID, server.Address, 0, 0).Error())
+		const steps = "join provision reshare remove backup"
+		r.wantPlan(steps)
+		r.finish(steps)
+		clustertest.CheckSignAt(t, spare, "k")
+		if m, _ := spare.View().Member(spare.ID()); m.Voter || fmt.Sprint(slices.Compact(r.hostTasks)) != "[remove node-0]" {
+			t.Errorf("voter: %v; the host was asked for %v", m.Voter, r.hostTasks)
+		}
+	})
+}
+
 func TestAHostedSetupIsRefusedBeforeAnyChange(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -141,8 +171,8 @@ func TestAHostedReplacementWaitsForTheHost(t *testing.T) {
 		runs                bool
 		spare, steps, tasks string
 	}{
-		"dead":      {false, "d", "remove join provision reshare backup", "[remove node-0 add node-3 make node-3]"},
-		"leader":    {true, "d", "join provision reshare remove backup", "[add node-3 make node-3 remove node-0]"},
+		"dead":      {false, "d", "remove join provision reshare backup", "[remove node-0 add node-3]"},
+		"leader":    {true, "d", "join provision reshare remove backup", "[add node-3 remove node-0]"},
 		"same name": {false, "node-0", "remove join provision reshare backup", "[]"},
 	} {
 		t.Run(name, func(t *testing.T) {

@@ -294,7 +294,7 @@ func TestSetupNoticesThatDualControlIsOff(t *testing.T) {
 			s.prepare(m, 1)
 		}
 		s.lead(s.nodes[0])
-		_, err := s.Socket(s.nodes[0]).ClusterInit(t.Context(), api.InitRequest{Operators: s.setup.People[:2]})
+		_, err := s.Socket(s.nodes[0]).ClusterInit(t.Context(), api.InitRequest{Operators: s.setup.People[:2], Approvals: 1})
 		must(t, err)
 		wantText(t, s.run(t.Context(), s.people[0], s.setup, nil), "without dual control")
 	})

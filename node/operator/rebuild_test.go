@@ -477,7 +477,7 @@ func TestABackupOfAnUnfinishedRebuildDoesNotCount(t *testing.T) {
 
 func TestARebuildTakesNoDKEKIntoAClusterThatUsesKeys(t *testing.T) {
 	testtier.Long(t)
-	clustertest.NeedsOwnRaft(t) // for cluster init with dual control
+	clustertest.NeedsOwnRaft(t) // for the route that creates the cluster
 	inLostSite(t, func(t *testing.T, s *lostSite) {
 		s.loseNodes()
 		alice, ctx := s.as(0), t.Context()
@@ -488,7 +488,7 @@ func TestARebuildTakesNoDKEKIntoAClusterThatUsesKeys(t *testing.T) {
 		must(t, err)
 		must(t, alice.ApprovePlan(ctx, p))
 		_, err = s.Socket(s.nodes[0]).ClusterInit(ctx,
-			api.InitRequest{Operators: s.setup.People[:2], DualControl: true})
+			api.InitRequest{Operators: s.setup.People[:2], Approvals: 1, DualControl: true})
 		must(t, err)
 		ctx, cancel := context.WithTimeout(ctx, time.Minute)
 		defer cancel()

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -81,6 +82,28 @@ func (s *soleSite) rekey(people []api.EscrowPerson) error {
 		return err
 	}
 	return op.FollowPlan(ctx, p, operator.PlanOptions{Folder: alice.folder, EscrowKeys: alice.keys})
+}
+
+func TestPlansGrowOneNodeToThreeAndBack(t *testing.T) {
+	testtier.Long(t)
+	inSoleSite(t, func(t *testing.T, s *soleSite) {
+		ctx, alice, others := t.Context(), s.people[0], s.setup.Nodes[1:]
+		s.setup.Nodes = s.setup.Nodes[:1]
+		s.setUp()
+		change := func(q operator.ClusterChange, wantMembers, wantThreshold int) {
+			t.Helper()
+			op := s.as(0)
+			p, err := op.PlanClusterChange(ctx, q)
+			must(t, err)
+			must(t, op.ApprovePlan(ctx, p))
+			must(t, op.FollowPlan(ctx, p, operator.PlanOptions{Folder: alice.folder, EscrowKeys: alice.keys}))
+			if st := s.status(); len(st.Members) != wantMembers || st.DKEK.Threshold != wantThreshold {
+				t.Fatalf("%d members, threshold %d", len(st.Members), st.DKEK.Threshold)
+			}
+		}
+		change(operator.ClusterChange{Add: others}, 3, 2)
+		change(operator.ClusterChange{Remove: []string{s.nodes[1].Name, s.nodes[2].Name}, Threshold: 1}, 1, 1)
+	})
 }
 
 func TestColleaguesJoinASoleOperator(t *testing.T) {

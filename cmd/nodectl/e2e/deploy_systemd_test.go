@@ -116,7 +116,7 @@ func TestAForgottenFlagUnderSystemd(t *testing.T) {
 	m.run(setUp)
 	m.says(setUp+" --seal-source file:/srv/seal/seal --audit-required file:/srv/audit/log", "stopping", "updated")
 	m.run("nodectl --cluster new.json --key alice.pem cluster setup $(" + nodectl + " node prepare --operator alice.person) " +
-		"alice.person --no-escrow --yes; grep setup.enter /srv/audit/log")
+		"alice.person --no-escrow --yes; grep cluster.init /srv/audit/log")
 	m.says("! "+setUp+" --backup-keep 3", "edit the file")
 	m.run("systemctl is-active keycustodian; ! grep backup-keep /etc/keycustodian/config.yaml")
 }

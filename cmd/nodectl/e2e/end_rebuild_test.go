@@ -10,6 +10,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/drivers"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -43,7 +44,7 @@ func TestARebuildIsEndedByHand(t *testing.T) {
 	says := func(want string, args ...string) {
 		t.Helper()
 		_, printed, said := p.Try(nil, args...)
-		if said += printed; !strings.Contains(said, want) || strings.Contains(said, "dkek create") {
+		if said += printed; !strings.Contains(said, want) || strings.Contains(said, hints.FinishSetup) {
 			t.Fatalf("%q: %s", args, said)
 		}
 	}

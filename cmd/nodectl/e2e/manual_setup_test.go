@@ -1,13 +1,12 @@
 package e2e
 
 import (
-	"strings"
 	"testing"
 
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
-// manualSetup is a site that follows the single commands in the help of cluster init.
+// manualSetup is a site whose nodes are configured without node setup.
 type manualSetup struct{ *repair }
 
 func (d *deployment) manually() manualSetup { return manualSetup{&repair{deployment: d}} }
@@ -29,39 +28,25 @@ nodectl seal check /media/usb/a.seal
 `, "a", name))
 }
 
-// initialise creates the cluster on the machine a, and gives its cluster file to Alice and Bob.
-func (m manualSetup) initialise() {
+// setUpCluster prepares the running nodes a, b and c. Alice and Bob then make a cluster of them, without an escrow and
+// without dual control.
+func (m manualSetup) setUpCluster() {
 	m.t.Helper()
-	first := m.at("a")
-	m.at("alice").carry(first, "*.person")
-	first.run("nodectl cluster init --operator alice.person --operator bob.person --operator carol.person " +
-		"--approvals 2 --out cluster.json")
-	first.carry(m.at("alice"), "cluster.json")
-	first.carry(m.at("bob"), "cluster.json")
-	m.each(m.guide.find("export NODECTL_CLUSTER"), "alice", "bob")
-}
-
-// join adds a started node to the cluster. Alice and Bob accept it as a member.
-func (m manualSetup) join(name string) (joined, refreshed string) {
-	m.t.Helper()
-	alice, machine := m.at("alice"), m.at(name)
-	alice.run("nodectl cluster token --wait > " + name + ".token")
-	alice.carry(machine, name+".token")
-	joined = machine.run("nodectl cluster join --token-file " + name + ".token")
-	m.awaitMember(name)
-	refreshed = m.each("nodectl cluster refresh", "alice", "bob")
-	m.each("nodectl cluster accept", "alice", "bob")
-	return joined, refreshed
-}
-
-// createDKEK has Alice request the DKEK, and Bob approve it.
-func (m manualSetup) createDKEK() {
-	m.t.Helper()
-	creating := m.at("alice").start(`nodectl dkek create --reason "first deal"`).await(approval)
-	if review := m.at("bob").run("nodectl approve ID"); strings.Contains(strings.ToLower(review), "cluster file") {
-		m.t.Errorf("Bob is warned although he has accepted every member:\n%s", review)
+	alice, bob := m.at("alice"), m.at("bob")
+	for _, name := range []string{"a", "b", "c"} {
+		machine := m.at(name)
+		alice.carry(machine, "*.person")
+		machine.run("nodectl node prepare --operator alice.person --operator bob.person --operator carol.person > " + name + ".code")
+		machine.carry(alice, name+".code")
+		machine.carry(bob, name+".code")
 	}
-	creating.wait()
+	m.each(m.guide.find("export NODECTL_CLUSTER"), "alice", "bob")
+	const setUp = "nodectl cluster setup $(cat a.code b.code c.code) alice.person bob.person carol.person " +
+		"--no-escrow --no-dual-control --yes"
+	hers, his := alice.start(setUp), bob.start(setUp)
+	hers.wait()
+	his.wait()
+	alice.run("rm *.backup")
 }
 
 func TestManualSetup(t *testing.T) {
@@ -71,12 +56,7 @@ func TestManualSetup(t *testing.T) {
 	m.says(m.startNode("a"), "the copy matches")
 	m.startNode("b")
 	m.startNode("c")
-	m.initialise()
-	joined, refreshed := m.join("b")
-	m.says(joined, "this is b, key")
-	m.says(refreshed, "new member in the cluster file: b, key", "you have not accepted b")
-	m.join("c")
-	m.createDKEK()
+	m.setUpCluster()
 	status := m.at("alice").repeat("nodectl cluster status", `(?s)Keys work on 3 of 3.*1 voter, 1 share`)
 	m.says(status, "no escrow or export", "dual control is off")
 }

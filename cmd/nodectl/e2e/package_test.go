@@ -64,12 +64,9 @@ func TestPackagesUnderSystemd(t *testing.T) {
 	setUp := strings.TrimSpace(renamed(d.guide.find("node setup"), "a", "c")) + " --seal-source file:/srv/seal/c.seal"
 	c.says("mkdir -m 700 /srv/seal; ! "+setUp, "must be able to own and read files")
 	c.run("test ! -e /var/lib/keycustodian; chmod 755 /srv/seal; umask 077; " + setUp)
-	r.initialise()
-	r.join("b")
 	// The tests' build of nodectl does not look for the socket of an installed node.
 	c.run("export NODECTL_ADDR=unix:/run/keycustodian/socket")
-	r.join("c")
-	r.createDKEK()
+	r.setUpCluster()
 	d.makeEscrow()
 	d.addAgentClient()
 	for _, m := range []machine{a, b} {

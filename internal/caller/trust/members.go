@@ -182,7 +182,7 @@ func (s *Store) ReportUnaccepted(members []api.Endpoint) {
 }
 
 // AcceptHint explains how to accept new members.
-const AcceptHint = "compare each key with the fingerprint that nodectl node setup or cluster join printed on that " +
+const AcceptHint = "compare each key with the fingerprint that nodectl node setup printed on that " +
 	"machine, then run nodectl cluster accept"
 
 // UnacceptedError returns the error for an approval that is refused because it involves these unaccepted members.

@@ -10,7 +10,7 @@ func Default(code api.Code) string { return byCode[code] }
 
 // RestoreLaterBackup is the hint for embedded nodes whose host program was restored from a backup that predates
 // their cluster.
-const RestoreLaterBackup = "restore the host program from a backup that was made after cluster init, " +
+const RestoreLaterBackup = "restore the host program from a backup that was made after the set-up, " +
 	"then run nodectl cluster resume. " +
 	"Keep the nodes' data directories and devices, because a new cluster cannot decrypt data encrypted with " +
 	"the current keys. If there is no such backup and you accept the loss of all keys, stop all members, " +
@@ -36,17 +36,18 @@ func SocketCommand(embedded bool) string {
 // FinishRebuild is the hint for an operation that is blocked until a rebuild completes.
 const FinishRebuild = "to finish the rebuild, the operators must repeat nodectl cluster setup --from"
 
-// OrImportDKEK follows the advice to create a DKEK.
-const OrImportDKEK = "to use keys from a backup or a card, import their DKEK instead with nodectl dkek import"
+// FinishSetup is the hint for a cluster that has no DKEK yet.
+const FinishSetup = "the operators must run nodectl cluster setup; " +
+	"to use keys from a backup or a card, they add --from or --at"
 
-// RejoinEmptiedNode returns the hint for a member whose data directory was emptied. nodectl is the start of a command
-// that connects to that node's socket, and must end with a space.
-func RejoinEmptiedNode(name, nodectl string) string {
-	return "if its data directory was emptied and cannot be restored, run nodectl node replace " +
-		"(docs/repair/repair-node.md). To do this manually, run nodectl cluster remove " + name +
-		"; then nodectl cluster token; then, on that node and with that token, " +
-		nodectl + "cluster join; then nodectl cluster accept, nodectl dkek reshare, " +
-		"and nodectl device replace --node " + name + " --reason TEXT"
+// AddNode is the advice for a node that is to join an existing cluster.
+const AddNode = "run nodectl node setup there (node prepare for an embedded node), " +
+	"and pass its code to nodectl cluster change --add"
+
+// RejoinEmptiedNode returns the hint for a member whose data directory was emptied.
+func RejoinEmptiedNode(name string) string {
+	return "if its data directory was emptied and cannot be restored, run nodectl node replace " + name +
+		" (docs/repair/repair-node.md)"
 }
 
 var byCode = map[api.Code]string{
@@ -63,7 +64,7 @@ var byCode = map[api.Code]string{
 	api.CodeSealed:     "run nodectl seal enter (for a PIN, nodectl device enter pin) on that node, then try again",
 	api.CodeNoQuorum:   "bring enough nodes back online to form a quorum, then try again",
 	api.CodeStale:      "the node has had no quorum for too long: bring the other nodes back online, then try again",
-	api.CodeNoDKEK:     "run nodectl dkek create first; " + OrImportDKEK,
+	api.CodeNoDKEK:     FinishSetup,
 	api.CodeWrongPIN:   "before you try again, run nodectl device info to see how many PIN tries are left",
 	api.CodePINBlocked: "run nodectl device pin unblock on that node",
 	api.CodeDevice:     "run nodectl device info --node NODE, or nodectl device doctor as root on that node",

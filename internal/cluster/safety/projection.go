@@ -46,8 +46,14 @@ func (p *Projection) member(id string) api.Member {
 	return api.Member{}
 }
 
-// Join simulates adding a node, which must not be a member yet, as a voter. If state does not list the key types that
-// the node's device supports, they are copied from another device of the same kind.
+// IsHostNonvoter reports whether a host program's Raft group has the named server as a non-voter. The node that is
+// embedded in that server then has no vote either. host is nil if the nodes have their own log.
+func IsHostNonvoter(host *api.HostLog, name string) bool {
+	return host != nil && slices.Contains(host.Servers, api.HostServer{Name: name, Voter: false})
+}
+
+// Join simulates adding a node, which must not be a member yet, as a voter unless [IsHostNonvoter] applies. If state
+// does not list the key types that the node's device supports, they are copied from another device of the same kind.
 func (p *Projection) Join(node api.Endpoint, deviceKind string, state api.SetupState) {
 	st := &p.after
 	d := api.Device{Node: node.ID, Name: node.Name, Kind: deviceKind, Types: state.Types, BlobKinds: state.BlobKinds}
@@ -59,6 +65,9 @@ func (p *Projection) Join(node api.Endpoint, deviceKind string, state api.SetupS
 	st.Devices = append(slices.Clip(st.Devices), d)
 	p.joined = append(p.joined, node.Name)
 	member := api.Member{ID: node.ID, Name: node.Name, Suffrage: "voter", Reachable: true, Settings: state.Settings}
+	if IsHostNonvoter(cmp.Or(st.HostLog, state.HostLog), node.Name) {
+		member.Suffrage = "nonvoter"
+	}
 	if state.MemberSettings != nil {
 		member.SealSource, member.MemberSettings = state.MemberSettings.SealSource, state.MemberSettings
 	}

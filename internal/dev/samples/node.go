@@ -15,6 +15,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/envelope"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 // recordedCommands are the command lines that must print the same fields in later versions.
@@ -45,7 +46,7 @@ func (m *generator) node() {
 		c.nodectl("key", "export", "released/"+kind+"@1", "--out", c.at(kind+".key"), "--reason", "sample")
 		m.saveFile(c, kind+".key")
 	}
-	check(os.WriteFile(c.at("token"), c.nodectl("cluster", "token", "--name", "sample"), 0o600))
+	check(os.WriteFile(c.at("token"), c.joinToken(), 0o600))
 	m.saveFile(c, "token")
 	check(os.WriteFile(c.at("locked.passphrase"), []byte("correct horse battery staple\n"), 0o600))
 	c.nodectl("client", "new", "--out", c.at("locked.pem"), "--passphrase-file", c.at("locked.passphrase"))
@@ -66,6 +67,20 @@ func (m *generator) node() {
 	c.makeRelocatable()
 	m.pack("node.tar.gz", c.dir, "D/node-1", "D/seal/1", "D/wrong-pin", "D/cluster.json", "D/operator.pem",
 		"D/operator.pem.pub")
+}
+
+// joinToken registers a join token, and returns it as a line of text.
+func (c *devCluster) joinToken() []byte {
+	content, err := os.ReadFile(c.at("D/operator.pem"))
+	check(err)
+	key, err := client.ParseKey(content)
+	check(err)
+	op, err := operator.Dial(operator.Config{Path: c.at("D/cluster.json"), Signer: key})
+	check(err)
+	defer op.Close()
+	token, _, err := op.CreateJoinToken(context.Background(), api.TokenCreateRequest{Name: "sample"}, "")
+	check(err)
+	return []byte(token + "\n")
 }
 
 // startCopy starts a copy of the cluster that is in the archive.

@@ -8,6 +8,18 @@ import (
 	"github.com/keycustodian/keycustodian/internal/keys/publickey"
 )
 
+// InitialApprovals returns how many of a new cluster's operators must approve a ceremony, if its creator has requested
+// the given number. Zero selects the default: two, unless there is only one operator.
+func InitialApprovals(operators, requested int) int {
+	if requested > 0 {
+		return requested
+	}
+	if operators > 1 {
+		return 2
+	}
+	return 1
+}
+
 // NormaliseOperators returns a copy of a user-supplied list of operators in the form that the state
 // machine requires. Each public key is converted to its standard encoding (see [publickey.NormaliseSPKI]),
 // and the list is sorted by the keys' fingerprints. Invalid keys are left for the state machine to

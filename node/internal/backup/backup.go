@@ -52,7 +52,9 @@ type Report struct {
 type Manager struct {
 	node     *local.Node
 	schedule Schedule
-	machine  string // a hash of the machine ID, or empty
+	// hasDefaultDir means that nobody has configured the schedule: see [Manager.UseDefaultSchedule].
+	hasDefaultDir bool
+	machine       string // a hash of the machine ID, or empty
 	// dirLock protects the backup directory and the next two fields.
 	dirLock wait.Lock
 	last    lastFile // the scheduled backup that this node most recently wrote or verified
@@ -91,8 +93,21 @@ func New(n *local.Node, schedule Schedule, machineID string) *Manager {
 		offsite:  exchange.New[offsiteRecords, sentRecord](n, offsite)}
 }
 
+// UseDefaultSchedule gives a node without a configured schedule one that applies while the cluster has several
+// operators. Otherwise a key that one of them destroys might be in no backup. Call it before [Manager.Start].
+func (b *Manager) UseDefaultSchedule(schedule Schedule) {
+	b.schedule, b.hasDefaultDir = schedule, true
+}
+
 // Dir returns the directory to which this node writes backups, or "" if it writes none.
-func (b *Manager) Dir() string { return b.schedule.Dir }
+func (b *Manager) Dir() string {
+	if b.hasDefaultDir {
+		if cluster, ok := b.node.View().Cluster(); !ok || len(cluster.Operators.Operators) < 2 {
+			return ""
+		}
+	}
+	return b.schedule.Dir
+}
 
 // Start loads the stored records and registers the RPC handlers. It then polls the other members and
 // runs the schedule in the background, until the node stops.

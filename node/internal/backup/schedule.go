@@ -46,6 +46,10 @@ func (b *Manager) runSchedule(ctx context.Context) {
 	if !b.node.ConfirmedSinceStart() {
 		return
 	}
+	if b.Dir() == "" { // the default schedule does not apply, or no longer does
+		b.setLastError(b.node.ID(), "")
+		return
+	}
 	// A fenced node has been declared lost by a recovery. Its new files would displace older ones, and could
 	// be mistaken for backups of the recovered cluster.
 	if b.node.FencedErr() != nil {

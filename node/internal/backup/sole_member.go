@@ -29,7 +29,7 @@ func (b *Manager) WriteFinalBackup(ctx context.Context) {
 	self, isMember := view.Member(n.ID())
 	isSoleMember := isMember && view.Count(fsm.TableMembers) == 1
 	isStateTrusted := n.ConfirmedSinceStart() && n.FencedErr() == nil && n.Err() == nil
-	if b.schedule.Dir == "" || !isSoleMember || !isStateTrusted {
+	if b.Dir() == "" || !isSoleMember || !isStateTrusted {
 		return
 	}
 

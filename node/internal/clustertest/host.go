@@ -9,7 +9,7 @@ import (
 )
 
 var hostTaskPattern = regexp.MustCompile(
-	`host's administrator to (add|make|remove|transfer) the (?:server|leadership from \S+ to) ([\w-]+)`)
+	`host's administrator to (add|remove|transfer) the (?:server|leadership from \S+ to) ([\w-]+)`)
 
 // ServerOf returns a member's server in the Raft group of its host.
 func ServerOf(m *nodetest.Member) raft.Server {
@@ -17,7 +17,7 @@ func ServerOf(m *nodetest.Member) raft.Server {
 }
 
 // AdministerHost does what a plan's progress asks of the host's administrator. It returns that, as in "add b", or ""
-// if nothing is asked. It adds a server without a vote, and tries only once.
+// if nothing is asked. It adds a server as a voter, and tries only once.
 func AdministerHost(members []*nodetest.Member, progress string) string {
 	task := hostTaskPattern.FindStringSubmatch(progress)
 	if task == nil {
@@ -35,8 +35,6 @@ func AdministerHost(members []*nodetest.Member, progress string) string {
 		}
 		switch task[1] {
 		case "add":
-			m.Embedder.AddNonvoter(server.ID, server.Address, 0, 0).Error()
-		case "make":
 			m.Embedder.AddVoter(server.ID, server.Address, 0, 0).Error()
 		case "remove":
 			m.Embedder.RemoveServer(server.ID, 0, 0).Error()

@@ -50,7 +50,6 @@ func clusterEndpoints() map[string]endpoint {
 		api.ClusterUpgrade:       withBody(upgradeCluster),
 		api.MemberList:           withoutBody(showMembers),
 		api.MemberRemove:         withBody(removeMember),
-		api.MemberLeave:          withBody(leaveCluster),
 		api.TokenList:            withoutBody(listTokens),
 		api.TokenCreate:          withBody(createToken),
 		api.TokenRemove:          withBody(removeToken),
@@ -87,7 +86,11 @@ func showStatus(ctx context.Context, r *request) (api.Status, error) {
 	return status, nil
 }
 
+// initCluster creates a cluster without a plan. Only a plan, which the operators have signed, can leave dual control
+// off in a cluster that requires several approvals.
 func initCluster(ctx context.Context, r *request, q *api.InitRequest) (api.InitResponse, error) {
+	q.Approvals = approval.InitialApprovals(len(q.Operators), q.Approvals)
+	q.DualControl = q.DualControl || q.Approvals > 1
 	return r.createCluster(ctx, q, fsm.Init{})
 }
 
@@ -119,7 +122,7 @@ func (r *request) matchesExistingCluster(q *api.InitRequest, operators []fsm.Ope
 		return false
 	}
 	sameSettings := cluster.Name == q.Name && cluster.Policy.DualControl == q.DualControl &&
-		cluster.Operators.Approvals == max(q.Approvals, 1)
+		cluster.Operators.Approvals == q.Approvals
 	if !sameSettings || len(cluster.Operators.Operators) != len(operators) {
 		return false
 	}
@@ -147,13 +150,13 @@ func joinCluster(ctx context.Context, r *request, q *api.JoinRequest) (api.JoinR
 	if errors.As(err, &mismatch) {
 		return api.JoinResponse{}, &api.Error{Code: api.CodeExpired,
 			Message: "the join token is stale: " + err.Error(),
-			Hint: "create a new token with nodectl cluster token: " +
+			Hint: "repeat the command that adds this node: " +
 				"the node at this token's address has rotated its key, or is a different node"}
 	}
 	if ctx.Err() == nil && isDialError(err) {
 		return api.JoinResponse{}, &api.Error{Code: api.CodeInternal, Message: err.Error(),
-			Hint: "this node cannot reach the member named in the join token: check that member and the firewalls. " +
-				"To join through another member, create a new token with nodectl cluster token --via NODE"}
+			Hint: "this node cannot reach the member named in the join token: check that member and the firewalls, " +
+				"and repeat the command that adds this node"}
 	}
 	if errors.Is(err, replog.ErrRemoved) { // the error explains how the node can join again
 		return api.JoinResponse{}, &api.Error{Code: api.CodeWrongState, Message: err.Error()}
@@ -253,22 +256,6 @@ func rotateNodeKey(ctx context.Context, r *request, q *api.RotateNodeKeyRequest)
 	return api.RotateNodeKeyResponse{Fingerprint: f.String()}, nil
 }
 
-func leaveCluster(ctx context.Context, r *request, q *api.MemberLeaveRequest) (api.Ack, error) {
-	if q.Node != r.node.ID().String() {
-		return api.Ack{}, local.Malformed(
-			"this is node %s, not %.64s: nothing was changed; send the request to the node that is leaving",
-			r.node.ID(), q.Node)
-	}
-	if err := r.refreshView(ctx); err != nil {
-		return api.Ack{}, err
-	}
-	removal := &fsm.MemberRemove{Node: r.node.ID(), Reason: "left at the request of " + r.caller.Name}
-	if err := r.propose(ctx, removal); err != nil {
-		return api.Ack{}, err
-	}
-	return api.Ack{Index: r.view.Index()}, nil
-}
-
 func listTokens(ctx context.Context, r *request) (api.Tokens, error) {
 	if err := r.refreshView(ctx); err != nil {
 		return api.Tokens{}, err
@@ -319,7 +306,7 @@ func createToken(ctx context.Context, r *request, q *api.TokenCreateRequest) (ap
 	}
 	if !ok {
 		return api.Token{}, &fsm.Error{Code: fsm.NotFound,
-			Message: "the join token has already been used or removed: create another with nodectl cluster token"}
+			Message: "the join token has already been used or removed: create another"}
 	}
 	// A retry has skipped the proposal, but must still wait for the delivery of the audit record.
 	return tokenToWire(r.view, token), r.node.AwaitAudit(ctx)

@@ -49,7 +49,8 @@ func errorMappings() []errorMapping {
 		{local.ErrFenced, api.CodeUnavailable, "use the nodes of the recovered cluster; " + hints.SecondCluster},
 		{local.ErrStarting, api.CodeSealed, "try again in a moment"},
 		{local.ErrSealed, api.CodeSealed, hints.Default(api.CodeSealed)},
-		{local.ErrNoCluster, api.CodeWrongState, "run nodectl cluster init or cluster join over the node's socket"},
+		{local.ErrNoCluster, api.CodeWrongState, "to create a cluster, see nodectl cluster setup --help; " +
+			"to add this node to one, " + hints.AddNode},
 		{local.ErrHasCluster, api.CodeExists, hintEmptyFolder},
 		{replog.ErrInitialised, api.CodeExists, hintEmptyFolder},
 		{local.ErrStale, api.CodeStale, "bring the other nodes back, then try again"},
@@ -225,7 +226,7 @@ func (s *Server) applyErrorMapping(apiErr *api.Error, err error) {
 	}
 	// The host's log may already record a cluster that this node has not joined. Do not suggest creating another.
 	if _, exists := s.node.HostCluster(); exists && apiErr.NoCluster {
-		apiErr.Hint = "if the cluster still has working nodes, run nodectl cluster join over this node's socket"
+		apiErr.Hint = "if the cluster still has working nodes, add this one: " + hints.AddNode
 	}
 	var hostLeaderErr *hostlog.HostLeaderError // the instance that leads the host's log has no working node
 	isStale := apiErr.Code == api.CodeStale

@@ -139,6 +139,7 @@ func checkPrepared(ctx context.Context, r *request, q *api.SetupCheckRequest) (a
 		state.Operators, state.Approvals, state.Cluster = set.Operators, set.Approvals, r.node.ClusterID().String()
 		r.server.addCapabilities(&state)
 		state.SOState, state.APIAddress = r.server.device.SOPINState(ctx), r.node.APIAddress()
+		state.HostLog = r.server.describeHost()
 		return state, nil
 	}
 	if len(q.Peers) > maxSetupPeers {

@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/hostlog"
@@ -84,8 +85,8 @@ func (s *Server) hostWarnings(w *warnings, view *fsm.View, h *api.HostLog) {
 		w.addf(api.TopicHost,
 			"these servers of the host program have not joined this cluster: %s. "+
 				"If one becomes the Raft leader, nothing can be changed. "+
-				"For each, run nodectl cluster token, then nodectl cluster join with that token on the server",
-			strings.Join(h.WithoutCustodian, ", "))
+				"For each, %s",
+			strings.Join(h.WithoutCustodian, ", "), hints.AddNode)
 	}
 }
 
@@ -111,8 +112,7 @@ func (s *Server) restoredWarning(w *warnings, view *fsm.View) {
 func hostLeaderHint(leaderErr *hostlog.HostLeaderError) string {
 	const lead = "use the host program to transfer Raft leadership to another member"
 	if leaderErr.Cause == nil { // the leader has no custodian
-		return fmt.Sprintf("%s; then run nodectl cluster token, "+
-			"and nodectl cluster join with that token on %.63s", lead, leaderErr.Leader)
+		return fmt.Sprintf("%s; then add %.63s: %s", lead, leaderErr.Leader, hints.AddNode)
 	}
 	return fmt.Sprintf("%s, or start the node on %.63s. If that node is sealed, run nodectl seal enter there",
 		lead, leaderErr.Leader)

@@ -39,7 +39,7 @@ func (s *Server) memberWarnings(w *warnings, view *fsm.View, status api.Status) 
 		// The former DKEK is the one that a rekey replaced. A device has it until the rekey provisions that
 		// device again, so it does not count as a wrong DKEK.
 		hasFormerDKEK := m.Device != nil && view.IsFormer(m.Device.KCV)
-		// The check value (KCV) is irrelevant until the cluster has a DKEK: "dkek create" provisions the devices.
+		// The check value (KCV) is irrelevant until the cluster has a DKEK: creating one provisions the devices.
 		wrongDKEK := m.Device != nil && hasDKEK && m.Device.KCV != proven.KCV && !hasFormerDKEK
 		cannotWrap := m.Device != nil && len(m.Device.BlobKinds) == 0 // it supports no format of wrapped keys
 		if cannotWrap || wrongDKEK {

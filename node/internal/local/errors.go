@@ -30,7 +30,7 @@ var (
 	ErrStale = errors.New("node: this node has had no contact with a quorum for longer than the policy allows")
 
 	// ErrNoDKEK indicates that the cluster has no proven DKEK yet.
-	ErrNoDKEK = errors.New("node: the cluster has no DKEK yet: run dkek create, or dkek import for existing keys")
+	ErrNoDKEK = errors.New("node: the cluster has no DKEK yet: its set-up is unfinished")
 
 	// ErrNotHere indicates that an operation could be performed neither in this node's device nor by
 	// forwarding it. It may still succeed if the caller sends it to another node.

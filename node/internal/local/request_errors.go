@@ -89,7 +89,7 @@ func NoResponseError(view *fsm.View, id dkek.NodeID, hasSideEffects bool, err er
 		// The address is served with a different node key. A member that has lost its data directory
 		// generates a new key when it starts, and must then rejoin the cluster.
 		apiErr.Hint = "a node with a different node key responds at this member's address; " +
-			hints.RejoinEmptiedNode(name, "nodectl --addr unix:SOCKET ") +
+			hints.RejoinEmptiedNode(name) +
 			"; for other causes see nodectl cluster diagnose"
 	}
 	if replacement := ReplacementName(view, id); replacement != "" {

@@ -205,7 +205,7 @@ var (
 	// ErrRemoved means that this node is no longer a member of the cluster.
 	ErrRemoved = errors.New("this node was removed from the cluster and cannot rejoin with its current ID. " +
 		"To join as a new node, stop it, move its data directory away, and start it with an empty data directory. " +
-		"Then run nodectl cluster token on another node, and nodectl cluster join on this one")
+		"Then add it with nodectl cluster change --add")
 
 	// ErrClosed means that the node has been closed.
 	ErrClosed = errors.New("the node has been shut down")

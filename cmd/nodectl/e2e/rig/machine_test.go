@@ -75,18 +75,15 @@ func (r *rig) burntDown(n *proctest.Node) func() {
 		r.machines.start(n)
 		n.Name = name
 		r.awaitSocket(n)
-		r.NewToken("--via", r.other(n).Name)
-		token, err := os.Open(r.Path("token"))
+		file, err := os.Open(r.Path("cluster.json"))
 		if err != nil {
 			r.T.Fatal(err)
 		}
-		defer token.Close()
-		r.machines.sh(n, "cat >/beside/token && chown --reference=/beside /beside/token", token)
-		r.machines.at(n, "nodectl", "--addr", "unix:/beside/socket", "cluster", "join", "--token-file", "/beside/token")
-		r.Nodectl(nil, "cluster", "refresh")
-		r.Nodectl(nil, "cluster", "accept", "--yes")
-		r.Nodectl(nil, "--timeout", proctest.SettleTime.String(), "device", "replace", "--node", n.Name, "--replaces", lost, "--reason", "burnt down", "--wait")
-		r.Nodectl(nil, "cluster", "remove", lost, "--yes")
+		defer file.Close()
+		r.machines.sh(n, "cat >/beside/cluster.json && chown --reference=/beside /beside/cluster.json", file)
+		code := r.machines.at(n, "sh", "-c", "nodectl --addr unix:/beside/socket node prepare --cluster /beside/cluster.json 2>/beside/prepare.log")
+		r.Nodectl(nil, "--timeout", proctest.SettleTime.String(), "node", "replace", lost, "--with", strings.TrimSpace(code),
+			"--reason", "burnt down", "--dir", r.T.TempDir(), "--yes", "--retries", "1")
 		r.Eventually("the cluster file lacks it", func(context.Context) error { // the node that refresh asks may not know of the removal yet
 			r.Nodectl(nil, "cluster", "refresh")
 			if file, err := client.ReadClusterFile(r.Path("cluster.json")); err != nil || len(file.Fingerprints()) != len(r.Nodes) {
@@ -157,7 +154,8 @@ cd /tmp
 nodectl person new mallory --no-passphrase
 nodectl run --dir /data --name mallory --listen 127.0.0.1:7400 --socket /tmp/socket --seal-source file:/beside/seal --device soft:/tmp/device &
 until nodectl --addr unix:/tmp/socket cluster status >/dev/null 2>&1; do sleep 0.2; done
-nodectl --addr unix:/tmp/socket cluster init --operator mallory.person --out cluster.json
+code=$(nodectl --addr unix:/tmp/socket node prepare --operator mallory.person)
+nodectl --cluster cluster.json --key mallory.pem cluster setup "$code" mallory.person --no-escrow --yes
 kill $!
 wait $!
 chown -R --reference=/beside /data`, nil)

@@ -20,9 +20,6 @@ func (r *rig) holdsNoSecret() {
 	r.T.Helper()
 	s := proctest.NewSecretSearch(r.T)
 	s.AddSigner("alice.pem", r.Key)
-	for _, text := range r.Tokens {
-		s.AddToken("token", text)
-	}
 	for _, n := range r.Nodes {
 		home := r.machines.sh(n, "cd /beside && tar -c seal $(ls -d pins 2>/dev/null)", nil)
 		files := strings.Fields(string(r.machines.sh(n, "cd /beside && find seal pins -type f 2>/dev/null || :", nil)))

@@ -132,8 +132,7 @@ func confirmApproval(ctx context.Context, s *cli.Session, r *operator.Review) er
 	if s.App.Yes || !s.App.IsInteractive() {
 		return trust.UnacceptedError(members)
 	}
-	s.App.Infof("compare each new member's key with the fingerprint that nodectl node setup or cluster join " +
-		"printed on its machine")
+	s.App.Infof("compare each new member's key with the fingerprint that nodectl node setup printed on its machine")
 	if err := s.App.Confirm(ctx, "accept "+describe.MemberNames(members)+" as members, and "+prompt); err != nil {
 		return err
 	}

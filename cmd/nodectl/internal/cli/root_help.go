@@ -24,8 +24,8 @@ NAME is the key's comment or fingerprint.
 
 NODE is the name or ID of a node. You can shorten either to a unique prefix, which
 for an ID must have at least 4 characters. Commands that cannot be undone (cluster
-remove, cluster leave, key destroy-except) require the full name, or at least 4
-characters of the ID.
+remove, key destroy-except) require the full name, or at least 4 characters of
+the ID.
 
 A flag that restricts or verifies something, such as --usage or --kcv, rejects an empty
 value, so that an unset shell variable cannot disable it. An empty prefix is valid, and

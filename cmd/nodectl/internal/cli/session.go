@@ -91,7 +91,7 @@ func (a *App) connect(ctx context.Context, s *Session) (*Session, error) {
 		// The default file is unreadable if HOME belongs to another user. Continue without it.
 	case errors.Is(err, fs.ErrNotExist):
 		return nil, WithHint("specify the cluster file with NODECTL_CLUSTER or --cluster; "+
-			"cluster setup or cluster init writes it, and any operator can send you a copy", err)
+			"cluster setup writes it, and any operator can send you a copy", err)
 	default:
 		return nil, a.WithClusterFileHint(err)
 	}

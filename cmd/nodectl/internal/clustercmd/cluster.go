@@ -1,9 +1,9 @@
 // Package clustercmd implements "nodectl cluster", whose subcommands create a cluster, manage its members and
 // report its status.
 //
-// Start with [Command], which lists the subcommands, including those that other packages implement. The init, join,
-// reconnect and rotate-key subcommands act on a single node through its Unix socket. Most others find the nodes in
-// the cluster file, which is the caller's list of the members' addresses and key fingerprints.
+// Start with [Command], which lists the subcommands, including those that other packages implement. The reconnect and
+// rotate-key subcommands act on a single node through its Unix socket. Most others find the nodes in the cluster file,
+// which is the caller's list of the members' addresses and key fingerprints.
 package clustercmd
 
 import (
@@ -23,18 +23,15 @@ func Command(a *cli.App) *cobra.Command {
 	return cli.GroupCommand("cluster", "set up, diagnose, change, back up and restore the cluster",
 		clusterSetup(a),
 		replacecmd.ChangeCommand(a),
-		clusterInit(a),
-		clusterToken(a),
-		clusterJoin(a),
 		clusterMembers(a),
 		clusterRemove(a),
-		clusterLeave(a),
 		clusterRotateKey(a),
 		clusterReconnect(a),
 		clusterStatus(a),
 		diagnose.Command(a),
 		clusterRefresh(a),
 		clusterAccept(a),
+		clusterToken(a),
 		backupcmd.BackupCommand(a),
 		backupcmd.RestoreCommand(a),
 		backupcmd.RecoverCommand(a),

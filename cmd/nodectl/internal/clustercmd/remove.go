@@ -2,10 +2,7 @@ package clustercmd
 
 import (
 	"context"
-	"errors"
 	"fmt"
-	"slices"
-	"strings"
 
 	"github.com/spf13/cobra"
 
@@ -14,7 +11,6 @@ import (
 	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/node/api"
-	"github.com/keycustodian/keycustodian/node/client"
 )
 
 func clusterRemove(a *cli.App) *cobra.Command {
@@ -79,78 +75,6 @@ removes node-1 twice cannot remove node-10.`,
 	return a.WithDualControl(c)
 }
 
-func clusterLeave(a *cli.App) *cobra.Command {
-	var node string
-	c := &cobra.Command{
-		Use: "leave --node NODE", Short: "ask a running member to leave permanently", Args: cobra.NoArgs,
-		Long: `Asks a running member to leave the cluster permanently, with its DKEK share. Like
-cluster remove, it fails if the other reachable members would not have a quorum or
-enough shares. NODE must be the full name, or at least 4 characters of the ID.`,
-		Example: "  nodectl cluster leave --node node-4",
-		RunE: func(c *cobra.Command, _ []string) error {
-			ctx, cancel := a.Context(c)
-			defer cancel()
-			s, err := a.Connect(ctx)
-			if err != nil {
-				return err
-			}
-			m, err := s.TrustStore().ResolveMemberExact(ctx, node)
-			remainingAddresses := otherAddresses(s.Members(), m)
-			if err != nil {
-				s.RefreshAndClose(ctx)
-				return err
-			}
-			printRemovalWarnings(ctx, s, m)
-			s.RefreshAndClose(ctx) // requestLeave opens its own connections
-
-			what := fmt.Sprintf("member %s (%s) will leave permanently, with its DKEK share", m.Name, m.ID)
-			if err := a.Confirm(ctx, what); err != nil {
-				return err
-			}
-			return requestLeave(ctx, a, m, remainingAddresses)
-		},
-	}
-	c.Flags().StringVar(&node, "node", "", "`NODE` that should leave the cluster")
-	c.MarkFlagRequired("node")
-	c.Flags().BoolVar(&a.Yes, "yes", false, "do not prompt for confirmation")
-	return c
-}
-
-// requestLeave sends the leave request to the member itself, and then refreshes the cluster file from the other
-// members, whose addresses are the comma-separated remainingAddresses.
-//
-// The other members may disconnect the leaving node before that node learns that its removal was committed. The
-// outcome of the request is then unknown, and the refreshed member list determines whether the command succeeds.
-func requestLeave(ctx context.Context, a *cli.App, leaving api.Endpoint, remainingAddresses string) error {
-	target := *a // a copy in which --addr is overridden
-	target.Addr = leaving.Address
-	var ack api.Ack
-	var unknownErr *client.OutcomeUnknownError
-	leaveErr := target.Call(ctx, api.MemberLeave, api.MemberLeaveRequest{Node: leaving.ID}, &ack)
-	if leaveErr != nil && !errors.As(leaveErr, &unknownErr) {
-		return leaveErr
-	}
-
-	target.Addr = remainingAddresses
-	s, err := target.Connect(ctx)
-	if err != nil {
-		return errors.Join(leaveErr, err)
-	}
-	defer s.Close()
-	refreshAfterRemoval(ctx, s, leaving)
-	if leaveErr != nil && slices.Contains(s.Members(), leaving) {
-		return leaveErr
-	}
-
-	for _, text := range describe.RemovedMemberDevices(ctx, s.Client, leaving) {
-		a.Infof("%s", text)
-	}
-	for _, text := range describe.RestrictedKeyWarnings(ctx, s.Client, leaving.Name, leaving.Fingerprint) {
-		a.Infof("warning: %s", text)
-	}
-	return a.ReportSuccess(ack, "%s has left", leaving.Name)
-}
-
 // printRemovalWarnings prints a warning for each of the cluster's protections (safeguards that the status assesses)
 // that removing m would weaken. The removal is only simulated, on a [safety.Projection].
 func printRemovalWarnings(ctx context.Context, s *cli.Session, m api.Endpoint) {
@@ -172,15 +96,4 @@ func refreshAfterRemoval(ctx context.Context, s *cli.Session, removed api.Endpoi
 			s.App.Infof("removed from the cluster file: %s", describe.Member(m))
 		}
 	}
-}
-
-// otherAddresses returns the comma-separated addresses of all members except excluded.
-func otherAddresses(members []api.Endpoint, excluded api.Endpoint) string {
-	var addresses []string
-	for _, m := range members {
-		if m.ID != excluded.ID {
-			addresses = append(addresses, m.Address)
-		}
-	}
-	return strings.Join(addresses, ",")
 }

@@ -8,41 +8,40 @@ import (
 	"errors"
 	"fmt"
 	"os"
-	"slices"
 	"strings"
 	"time"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/operatorcmd"
+	"github.com/keycustodian/keycustodian/internal/cluster/nodecode"
+	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
-// maxDealAttempts limits the attempts to create the DKEK. An attempt fails if a node is killed
-// during it, and the next one starts from the beginning.
-const maxDealAttempts = 3
+// maxSetupAttempts limits the attempts to set up the cluster. An attempt fails if a node is killed during it, and the
+// next one resumes the plan.
+const maxSetupAttempts = 3
 
-// anyNode leaves the choice of a node to the callee, and noInput is an empty standard input.
-const anyNode, noInput = "", ""
+// anyNode leaves the choice of a node to the callee.
+const anyNode = ""
 
 // nodectl runs a nodectl command in this process as the cluster's operator, against any node.
 // It returns the command's standard output.
 func (d *devCluster) nodectl(args ...string) (string, error) {
-	return d.nodectlAt(anyNode, noInput, args...)
+	return d.nodectlContext(context.Background(), anyNode, args...)
 }
 
-// nodectlAt is like nodectl, but connects to addr and supplies the command's standard input.
-func (d *devCluster) nodectlAt(addr, stdin string, args ...string) (string, error) {
-	return d.nodectlContext(context.Background(), addr, stdin, args...)
-}
-
-// nodectlContext is like nodectlAt, but ctx can interrupt the command.
-func (d *devCluster) nodectlContext(ctx context.Context, addr, stdin string, args ...string) (string, error) {
+// nodectlContext is like nodectl, but connects to addr, and ctx can interrupt the command.
+func (d *devCluster) nodectlContext(ctx context.Context, addr string, args ...string) (string, error) {
 	var out, stderr bytes.Buffer
 	env := map[string]string{"NODECTL_CLUSTER": d.clusterFile, "NODECTL_KEY": d.operatorKey, "NODECTL_ADDR": addr}
-	code := d.app.RunNested(ctx, args, cli.Streams{In: strings.NewReader(stdin), Out: &out, Err: &stderr},
+	code := d.app.RunNested(ctx, args, cli.Streams{In: strings.NewReader(""), Out: &out, Err: &stderr},
 		func(name string) string { return env[name] })
 	if code != api.ExitDone {
-		command := strings.Join(args[:min(2, len(args))], " ") // such as "cluster init"
+		command := strings.Join(args[:min(2, len(args))], " ") // such as "node prepare"
 		message, hint := parseFailure(stderr.String())
 		return "", cli.WithHint(hint, fmt.Errorf("%s: %s", command, message))
 	}
@@ -63,67 +62,104 @@ func parseFailure(stderr string) (message, hint string) {
 	return lines[max(0, len(lines)-2)], lines[len(lines)-1]
 }
 
-// bootstrap initialises the cluster, joins the nodes and creates the DKEK. It skips the steps that
-// are already complete, so that an interrupted run can be resumed.
+// bootstrap sets up the cluster unless it already has a DKEK, and waits until it has a quorum.
 func (d *devCluster) bootstrap(ctx context.Context) error {
-	first := d.nodes[0]
-	if _, err := os.Stat(d.clusterFile); errors.Is(err, os.ErrNotExist) {
-		if _, err := d.nodectlAt("unix:"+first.socket, noInput,
-			"cluster", "init", "--operator", d.operatorKey+".pub", "--name", "dev"); err != nil {
+	if _, err := os.Stat(d.clusterFile); !errors.Is(err, os.ErrNotExist) {
+		if status, err := d.awaitQuorum(ctx); err != nil || status.DKEK.KCV != "" {
 			return err
 		}
 	}
-	for _, n := range d.nodes {
-		if err := d.join(ctx, n); err != nil {
-			return err
-		}
-	}
+	d.app.Infof("setting up the cluster, and generating the DKEK (device key encryption key)")
+	began := time.Now()
 	for attempt := 1; ; attempt++ {
-		err := d.createDKEK(ctx)
-		if err == nil || attempt == maxDealAttempts || ctx.Err() != nil {
-			return err
+		err := d.runSetupPlan(ctx)
+		if err == nil {
+			break
 		}
-		d.app.Infof("failed to generate the DKEK, retrying: %v", err)
+		if attempt == maxSetupAttempts || ctx.Err() != nil {
+			return cmp.Or(ctx.Err(), err)
+		}
+		d.app.Infof("failed to set up the cluster, retrying: %v", err)
 	}
+	d.app.Infof("set up the cluster in %s", words.Duration(time.Since(began).Round(10*time.Millisecond)))
+	return nil
 }
 
-// join adds a node to the cluster if necessary, and waits until it is a voter and the cluster has a quorum.
-func (d *devCluster) join(ctx context.Context, n *devNode) error {
-	member, err := d.inCluster(n)
+// awaitQuorum waits until the cluster has a quorum, and returns its status.
+func (d *devCluster) awaitQuorum(ctx context.Context) (status api.Status, err error) {
+	for _, n := range d.nodes { // so that the error names any node that has exited
+		err = n.waitUntil(ctx, "reach a quorum", func() (bool, error) {
+			var statusErr error
+			status, statusErr = d.status()
+			return statusErr == nil && status.Quorum, nil
+		})
+		if err != nil {
+			break
+		}
+	}
+	return status, err
+}
+
+// runSetupPlan prepares the nodes, and runs or resumes the plan of nodectl cluster setup. The cluster gets no escrow,
+// and its only operator needs no dual control.
+func (d *devCluster) runSetupPlan(ctx context.Context) (err error) {
+	publicKey := d.operatorKey + ".pub"
+	setup := operator.Setup{Name: "dev", NoEscrow: true, NoDualControl: true, Reason: "a development cluster"}
+	if setup.People, err = operatorcmd.ReadOperators(ctx, d.app, []string{publicKey}); err != nil {
+		return err
+	}
+	for _, n := range d.nodes {
+		code, err := d.nodectlContext(ctx, "unix:"+n.socket, "node", "prepare", "--operator", publicKey)
+		if err != nil {
+			return err
+		}
+		setup.Nodes = append(setup.Nodes, strings.TrimSpace(code))
+	}
+
+	op, err := d.dialOperator(setup.Nodes[0])
 	if err != nil {
 		return err
 	}
-	if !member {
-		token, err := d.nodectl("cluster", "token", "--name", n.name)
-		if err != nil {
-			return err
-		}
-		if _, err := d.nodectlAt("unix:"+n.socket, token, "cluster", "join", "--token-file", "-"); err != nil {
-			return err
-		}
-		d.app.Infof("%s joined", n.name)
+	defer op.Close()
+	plan, err := op.PlanSetup(ctx, setup)
+	if err != nil {
+		return err
 	}
-	return n.waitUntil(ctx, "become a voter", func() (bool, error) {
-		status, err := d.status()
-		if err != nil {
-			return false, nil // no leader yet
-		}
-		isThisVoter := func(m api.Member) bool { return m.Name == n.name && m.Suffrage == "voter" }
-		return status.Quorum && slices.ContainsFunc(status.Members, isThisVoter), nil
-	})
+	if err := op.ApprovePlan(ctx, plan); err != nil {
+		return err
+	}
+	return op.FollowPlan(ctx, plan, operator.PlanOptions{Folder: d.dir})
 }
 
-// inCluster reports whether the node belongs to a cluster, according to the node itself.
-func (d *devCluster) inCluster(n *devNode) (bool, error) {
-	out, err := d.nodectlAt("unix:"+n.socket, noInput, "cluster", "status", "-o", "json")
+// dialOperator connects as the cluster's operator, who confirms every question. Until the plan has written the cluster
+// file, it connects to the node that firstCode identifies.
+func (d *devCluster) dialOperator(firstCode string) (*operator.Operator, error) {
+	content, err := os.ReadFile(d.operatorKey)
 	if err != nil {
-		return false, err
+		return nil, err
 	}
-	var status api.Status
-	if err := json.Unmarshal([]byte(out), &status); err != nil {
-		return false, err
+	defer secret.Wipe(content)
+	config := operator.Config{
+		Path: d.clusterFile, Confirm: func(context.Context, operator.Question) error { return nil },
 	}
-	return status.Cluster.ID != "", nil
+	if config.Signer, err = client.ParseKey(content); err != nil {
+		return nil, err
+	}
+	if _, err := os.Stat(d.clusterFile); !errors.Is(err, os.ErrNotExist) {
+		return operator.Dial(config)
+	}
+
+	code, err := nodecode.Parse(firstCode)
+	if err != nil {
+		return nil, err
+	}
+	config.Client, err = client.New(client.Config{
+		Addresses: []string{code.Address}, Members: []string{code.Fingerprint.String()}, Key: config.Signer,
+	})
+	if err != nil {
+		return nil, err
+	}
+	return operator.New(config), nil
 }
 
 func (d *devCluster) status() (status api.Status, err error) {
@@ -133,31 +169,4 @@ func (d *devCluster) status() (status api.Status, err error) {
 	}
 	err = json.Unmarshal([]byte(out), &status)
 	return status, err
-}
-
-// createDKEK creates the DKEK unless it is already proven, and waits for the proof. If an interrupted
-// run has left the ceremony open, "dkek create" attaches to it.
-func (d *devCluster) createDKEK(ctx context.Context) error {
-	status, err := d.status()
-	if err != nil {
-		return err
-	}
-	if status.DKEK.State == "proven" {
-		return nil
-	}
-	if _, err := d.nodectl("cluster", "refresh"); err != nil { // cluster accept reads only the cluster file
-		return err
-	}
-	// Until there is a DKEK, the members are those that bootstrap has added, so the operator can accept their keys.
-	if _, err := d.nodectl("cluster", "accept", "--yes"); err != nil {
-		return err
-	}
-	d.app.Infof("generating the DKEK (device key encryption key)")
-	began := time.Now()
-	const reason = "first deal of a development cluster"
-	if _, err := d.nodectlContext(ctx, anyNode, noInput, "dkek", "create", "--reason", reason); err != nil {
-		return cmp.Or(ctx.Err(), err)
-	}
-	d.app.Infof("generated and verified the DKEK in %s", words.Duration(time.Since(began).Round(10*time.Millisecond)))
-	return nil
 }

@@ -55,7 +55,7 @@ func (e *examination) findDevices() {
 	rebuilding := slices.Contains(e.bestStatus.Topics, api.TopicRebuild)
 	if e.bestStatus.DKEK.State == "none" && len(e.bestStatus.Members) > 0 && !rebuilding {
 		e.report(localdevice.VerdictBroken, noNode, "DKEK",
-			"the cluster has no DKEK yet, so it cannot create keys; "+hints.OrImportDKEK, "nodectl dkek create")
+			"the cluster has no DKEK yet, so it cannot create keys", hints.FinishSetup)
 	}
 
 	for i := range e.members {
@@ -129,7 +129,7 @@ func (e *examination) deviceProblem(name string, d api.DeviceDetails) (what, fix
 				"if the device is dead, prepare a blank one (docs/repair/repair-device.md), then run " + replace
 	case d.State == "locked":
 		return device + " is locked" + why, "on that node: " + atSocket + "device enter pin"
-	case e.bestStatus.DKEK.KCV == "": // there is no DKEK yet, which nodectl dkek create fixes
+	case e.bestStatus.DKEK.KCV == "": // there is no DKEK yet, which another finding reports
 		return "", ""
 	case d.State == "blank":
 		return device + " (blank) does not hold the DKEK", e.unlessProvisioning(replace)

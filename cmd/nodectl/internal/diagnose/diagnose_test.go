@@ -458,11 +458,10 @@ func TestDiagnoseNamesAnEmptiedDataFolder(t *testing.T) {
 		}
 		causes, got := diagnose("ours", heard), 0
 		for _, c := range causes {
-			if strings.Contains(c.Fix, "data directory was emptied") && strings.Contains(c.Fix, "nodectl cluster remove c;") &&
-				strings.Contains(c.Fix, "cluster join") {
+			if strings.Contains(c.Fix, "data directory was emptied") && strings.Contains(c.Fix, "nodectl node replace c ") {
 				got++
 			}
-			if strings.Contains(c.Fix, "cluster init") {
+			if strings.Contains(c.Fix, "cluster setup") {
 				t.Errorf("a second cluster is advised: %+v", c)
 			}
 		}

@@ -54,7 +54,7 @@ func (e *examination) findHostLog() {
 		return
 	}
 	const leaderAdvice = "use the host program to transfer leadership to another server"
-	joinAdvice := "run nodectl cluster token, and use the token on that server: " + atSocket + "cluster join"
+	const joinAdvice = "add its node: " + hints.AddNode
 	leader, withoutCustodian := e.bestStatus.HostLog.Leader, e.bestStatus.HostLog.WithoutCustodian
 	// A leader that has no custodian at all is reported by the loop below, with different advice.
 	if e.leaderHasNoCustodian() && !slices.Contains(withoutCustodian, leader) {

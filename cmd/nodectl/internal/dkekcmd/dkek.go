@@ -24,35 +24,8 @@ import (
 // Command returns the "nodectl dkek" command.
 func Command(a *cli.App) *cobra.Command {
 	return cli.GroupCommand("dkek", "the DKEK (device key encryption key), which wraps every key, and its shares",
-		dkekCreate(a), dkekEnter(a), dkekStatus(a), dkekReshare(a), dkekRekey(a), dkekDrill(a), dkekExport(a),
+		dkekEnter(a), dkekStatus(a), dkekReshare(a), dkekRekey(a), dkekDrill(a), dkekExport(a),
 		dkekEscrow(a), dkekCheck(a))
-}
-
-func dkekCreate(a *cli.App) *cobra.Command {
-	var request api.CreateDKEKRequest
-	var ceremonyFlags ceremonycmd.CeremonyFlags
-	c := &cobra.Command{
-		Use: "create", Short: "generate and split the DKEK, and provision every device",
-		Long: `Opens the ceremony that generates the DKEK, splits it among all members and loads it
-into every member's device. The command signs your approval, and waits for the ceremony
-to complete. Each contributing node generates only a part of the DKEK, and the DKEK is
-never printed. A software device holds it in the memory of its host. Run this command
-once for each cluster.
-
-nodectl cluster setup includes this step.`,
-		Example: `  nodectl dkek create --reason "initial setup"
-  nodectl dkek create --threshold 3`,
-		Args: cobra.NoArgs,
-		RunE: func(c *cobra.Command, _ []string) error {
-			request.CeremonyTerms = ceremonyFlags.Terms()
-			return ceremonycmd.RunCeremony(a, c, ceremonyFlags, (*operator.Operator).CreateDKEK, request)
-		},
-	}
-	c.Flags().IntVar(&request.Threshold, "threshold", 0,
-		"`NUMBER` of holders required to reconstruct the DKEK; 0 means a majority")
-	ceremonyFlags.Register(c)
-	cli.AddNotLostFlag(c, &ceremonyFlags.NotLost)
-	return c
 }
 
 // dkekReshare returns the command "nodectl dkek reshare", which retires the former DKEK.

@@ -342,7 +342,7 @@ var troubleTexts = map[string][]string{
 			"unix:/run/keycustodian/socket device info), or stop it first (systemctl stop keycustodian)",
 		"test: TestFromTheBox"},
 	"The device is blank": {"device is not initialised",
-		"run nodectl device init --device URI; for a member's device, use nodectl dkek create, dkek import or device replace instead"},
+		"run nodectl device init --device URI; for a member's device, use nodectl cluster setup or device replace instead"},
 	"The device is full": {"device is full",
 		"list the device's keys with nodectl device objects --device URI, and delete other programs' unneeded keys with those " +
 			"programs; a node frees space among its own keys automatically"},
@@ -392,7 +392,7 @@ var troubleTexts = map[string][]string{
 	"The DKEK is missing": {"the device has no DKEK, so it cannot wrap keys",
 		"pass --scratch to load a throw-away DKEK"},
 	"The DKEK is incomplete": {"DKEK is incomplete: shares are missing",
-		"load the DKEK with nodectl dkek create, dkek import or device replace, never by hand; for a test device, " +
+		"load the DKEK with nodectl cluster setup or device replace, never by hand; for a test device, " +
 			"use nodectl device enroll --scratch"},
 	"Too many shares were entered": {"DKEK is already complete: the device accepts no more shares",
 		"the device already has a complete DKEK; to load a different one, reinitialise the device, " +

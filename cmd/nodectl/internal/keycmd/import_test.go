@@ -18,7 +18,7 @@ func TestAnImportWithoutADKEKSaysToImportOne(t *testing.T) {
 	a.ReportError(withImportHint(api.KeyImportRequest{},
 		&api.Error{Code: api.CodeNoDKEK, Cause: api.CauseDKEKNotCreated,
 			Message: node.ErrNoDKEK.Error(), Hint: hints.Default(api.CodeNoDKEK)}))
-	if text := said.String(); !strings.Contains(text, "nodectl cluster setup --at") || strings.Contains(text, "dkek create") {
+	if text := said.String(); !strings.Contains(text, "nodectl cluster setup --at") || strings.Contains(text, hints.FinishSetup) {
 		t.Error(text)
 	}
 }

@@ -218,11 +218,11 @@ func (s DeviceSummary) checkDKEK() Finding {
 	switch hsm.State(s.State) {
 	case hsm.Blank:
 		f.Verdict, f.What, f.Fix = VerdictWarning, "the device is blank",
-			"nodectl device init --device URI, then load a DKEK. In a new cluster, use nodectl dkek create "+
-				"or dkek import. In an existing one, use nodectl device replace"
+			"nodectl device init --device URI, then load a DKEK. In a new cluster, use nodectl cluster setup. "+
+				"In an existing one, use nodectl device replace"
 	case hsm.SharesMissing:
 		f.Verdict, f.Fix = VerdictWarning,
-			"nodectl dkek create or dkek import, for a new cluster. "+
+			"nodectl cluster setup, for a new cluster. "+
 				"If the cluster has a DKEK, run nodectl device replace --node NODE --reason TEXT"
 	case hsm.NoBackup: // initialised without a DKEK, so no key can be wrapped
 		f.Verdict, f.Fix = VerdictBroken, "nodectl device init --device URI, which deletes its keys"

@@ -69,7 +69,7 @@ types. If the command is killed, the next run removes its test keys.
 
 The device must have a DKEK (device key encryption key). A member's device already has
 one, but you must stop its node first. For a blank or newly initialised device, pass
---scratch to load a throw-away DKEK. It remains until nodectl dkek create or device
+--scratch to load a throw-away DKEK. It remains until nodectl device init or device
 replace reinitialises the device. Do not create keys under it: they cannot be restored.
 
 After loading a throw-away DKEK into an empty card, the command also tests whether the
@@ -402,7 +402,7 @@ func (e *enrollCmd) ensureDKEK(ctx context.Context, token hsm.Token) error {
 		return nil
 	}
 	e.App.Infof("the device now has a throw-away DKEK: do not create keys on it " +
-		"until nodectl dkek create, dkek import or device replace has reinitialised it")
+		"until nodectl device init or device replace has reinitialised it")
 	return nil
 }
 

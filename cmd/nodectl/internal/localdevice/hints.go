@@ -49,8 +49,8 @@ var deviceHints = []struct {
 	{hsm.ErrBadPINFormat, "use a PIN in the format that the device requires; nothing was sent to the device"},
 	{hsm.ErrFewTries, "log in with the correct PIN first, which resets the retry counter"},
 	{hsm.ErrNotInitialised, "run nodectl device init --device URI; " +
-		"for a member's device, use nodectl dkek create, dkek import or device replace instead"},
-	{hsm.ErrSharesMissing, "load the DKEK with nodectl dkek create, dkek import or device replace, never by hand; " +
+		"for a member's device, use nodectl cluster setup or device replace instead"},
+	{hsm.ErrSharesMissing, "load the DKEK with nodectl cluster setup or device replace, never by hand; " +
 		"for a test device, use nodectl device enroll --scratch"},
 	{hsm.ErrTooManyShares, "the device already has a complete DKEK; " +
 		"to load a different one, reinitialise the device, which deletes its keys"},

@@ -55,7 +55,7 @@ incomplete without that PIN, and is repeated after the wipe. A token with
 initialised=yes in its URI retains its PIN and the keys of other programs:
 --pin-source is its current PIN, and no SO-PIN is needed.
 
-To add the device to a cluster, use nodectl dkek create or device replace. They
+To add the device to a cluster, use nodectl cluster setup or device replace. They
 initialise it again, with the PINs that its node uses.`,
 		Example: `  nodectl device init --device smartcard-hsm:serial=DENK0100000 --label node-1
   nodectl device init --device smartcard-hsm:serial=DENK0100000 --pin-source file:/run/pin --so-pin-source file:/run/so-pin --yes DENK0100000`,

@@ -116,7 +116,8 @@ func (c *Config) Settings() []Setting {
 		{"health-listen", "", "`ADDRESS` for liveness and readiness probes over plain HTTP, " +
 			"served even while the node is sealed", &c.HealthListen, Preferred},
 		{"backup-dir", "",
-			"write backups of the cluster to `DIR`, preferably on another disk; by default the node writes none",
+			"write backups of the cluster to `DIR`, preferably on another disk; by default to the data directory, " +
+				"and only if there are several operators",
 			&c.Backups.Dir, PerNode},
 		{"backup-every", "", "`DURATION` between backups; by default 1d", &c.Backups.Every, Preferred},
 		{"backup-keep", "", "`NUMBER` of this node's backups to retain; by default 30", &c.Backups.Keep, Preferred},

@@ -198,9 +198,7 @@ func (o *loner) tryCeremonies() {
 func (o *loner) tryDevicesAndMembers() {
 	second, third, blank := o.Members[1], o.Members[2], o.Members[3]
 	o.try(api.DeviceReplace, api.ReplaceRequest{Node: blank.Name})
-	o.at = blank
-	o.try(api.MemberLeave, api.MemberLeaveRequest{Node: blank.ID().String()})
-	o.at = o.Members[0]
+	o.try(api.MemberRemove, api.MemberRemoveRequest{Node: blank.Name})
 
 	for slot := hsm.Slot(100000); slot < 100002; slot++ {
 		_, err := second.Device.Generate(o.t.Context(), slot, hsm.Ed25519, hsm.Attributes{Label: "stranger"})

@@ -39,7 +39,7 @@ var operatorOutcomes = []struct {
 		"key.undelete",
 		"key.disable", "key.disable-marked", "key.enable", "key.enable-marked",
 		"client.remove", "client.set", "client.limit", "token.remove",
-		"member.remove", "member.leave",
+		"member.remove",
 		"device.retire", "key.destroy-except", "operator.accept",
 		"cluster.upgrade", "cluster.reset-time",
 		"plan.post", "plan.list", "plan.show",

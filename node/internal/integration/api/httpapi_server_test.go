@@ -107,8 +107,7 @@ func TestBadRequestsAreRefused(t *testing.T) {
 			"expiry too short":  token(fmt.Sprintf(`{"fingerprint":%q,"expires_seconds":1}`, strings.Repeat("ab", 32))),
 			"a KCV of nothing": b.Post(m, "/v1/dkek/import",
 				api.ImportDKEKRequest{KCV: strings.Repeat("00", 8), At: []api.ImportPart{{Node: m.Name, Files: 1}}}),
-			"no KCV":              b.Post(m, "/v1/dkek/import", api.ImportDKEKRequest{At: []api.ImportPart{{Node: m.Name, Files: 1}}}),
-			"another node's exit": b.Post(m, "/v1/members/leave", api.MemberLeaveRequest{Node: strings.Repeat("00", 16)}),
+			"no KCV": b.Post(m, "/v1/dkek/import", api.ImportDKEKRequest{At: []api.ImportPart{{Node: m.Name, Files: 1}}}),
 		} {
 			if said := r.APIError(); said.Code != api.CodeBadRequest {
 				t.Errorf("%s: %d %s", what, r.Status, r.Body)

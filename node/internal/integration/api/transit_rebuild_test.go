@@ -12,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -33,7 +34,7 @@ func runRebuild(t *testing.T, test func(t *testing.T, f *transitFixture)) {
 		f.Fixture, f.at, f.http = &clustertest.Fixture{Cluster: c, T: t}, c.Members[1], c.TransitClient(source)
 		status, warning := clustertest.StatusOn(c, f.at, api.TopicRebuild)
 		_, err := c.Client().DKEKReshare(t.Context(), api.ReshareRequest{})
-		if said := fmt.Sprintf("%v %#v", status, err); strings.Contains(said, "dkek create") || warning == "" ||
+		if said := fmt.Sprintf("%v %#v", status, err); strings.Contains(said, hints.FinishSetup) || warning == "" ||
 			!slices.Equal(status.RebuiltFrom, []string{dkek.ClusterID{1}.String(), dkek.ClusterID{2}.String()}) {
 			t.Fatal(said)
 		}

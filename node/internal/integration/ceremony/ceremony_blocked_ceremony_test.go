@@ -66,7 +66,7 @@ func TestACeremonySaysWhatItWaitsFor(t *testing.T) {
 		if !warned || len(status.Ceremonies) != 1 || len(status.Ceremonies[0].Waiting) != 1 {
 			t.Errorf("the status warns of %q", status.Warnings)
 		}
-		if missing := status.Node.Missing; strings.Contains(missing, "run dkek create") ||
+		if missing := status.Node.Missing; strings.Contains(missing, "set-up is unfinished") ||
 			!strings.Contains(missing, "nodectl ceremony show "+opened.ID.String()) {
 			t.Errorf("a node says that it lacks %q", missing)
 		}

@@ -181,7 +181,6 @@ func TestNobodyLeavesWhomTheOthersNeed(t *testing.T) {
 		b := clustertest.NewBrowser(t, c, c.Operators[0].Key)
 		refused := b.Post(leader, "/v1/members/remove", api.MemberRemoveRequest{Node: leaves.ID().String()})
 		clustertest.WantCode(t, refused, api.CodeWrongState)
-		clustertest.WantCode(t, b.Post(leaves, "/v1/members/leave", api.MemberLeaveRequest{Node: leaves.ID().String()}), api.CodeWrongState)
 		for _, id := range ids {
 			clustertest.Decode[api.Ack](t, b.Post(leader, "/v1/members/remove", api.MemberRemoveRequest{Node: id.String()}))
 		}

@@ -1,10 +1,12 @@
 package draft
 
 import (
+	"context"
 	"fmt"
 	"slices"
 
 	"github.com/keycustodian/keycustodian/internal/cluster/nodecode"
+	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -22,7 +24,7 @@ func (dr *Drafter) hostLogProblems(
 	}
 	for name, state := range states {
 		switch hostLog := state.HostLog; {
-		case state.Member: // members do not report their log
+		case state.Member: // a member of 0.8.0 does not report its log
 		case hostLog == nil && usesHostLog:
 			all = append(all, "node "+name+": other nodes use a host program's Raft log, "+
 				"but this node does not: run it in the same host program")
@@ -39,6 +41,24 @@ func (dr *Drafter) hostLogProblems(
 	}
 	slices.Sort(all)
 	return slices.Compact(all) // nodes that share a host log yield the same problems
+}
+
+// withVoterFirst returns codes, beginning with a node that can create the cluster. On a host log, that node must become
+// the leader, which a non-voter cannot. The order is unchanged if the first node does not respond, which a later check
+// reports.
+func (dr *Drafter) withVoterFirst(ctx context.Context, codes []nodecode.Code) []nodecode.Code {
+	if len(codes) == 1 {
+		return codes
+	}
+	state, err := dr.QuerySetupState(ctx, joiningMember(codes[0]).Endpoint, nil)
+	if err != nil {
+		return codes
+	}
+	i := slices.IndexFunc(codes, func(c nodecode.Code) bool { return !safety.IsHostNonvoter(state.HostLog, c.Name) })
+	if i <= 0 {
+		return codes
+	}
+	return slices.Concat(codes[i:i+1], codes[:i], codes[i+1:])
 }
 
 // missingServerProblems returns a problem for each server of the host program that is missing from codes. Such a

@@ -63,6 +63,7 @@ func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.ReviewedPlan
 	if err != nil {
 		return nil, err
 	}
+	codes = dr.withVoterFirst(ctx, codes)
 	firstNode := joiningMember(codes[0]).Endpoint
 	rebuild, err := dr.beginRebuild(ctx, s, firstNode) // nil unless s.From is set
 	if err != nil {

@@ -32,9 +32,7 @@ func hostTask(h *api.HostLog, p *plan.Plan, m plandoc.Member) string {
 	case m.Leaves && server.Name != "" && !reused:
 		return "remove the server " + m.Name + " from the host's Raft group"
 	case m.Joins && server.Name == "":
-		return "add the server " + m.Name + " to the host's Raft group, as a voter"
-	case m.Joins && !server.Voter:
-		return "make the server " + m.Name + " a voter in the host's Raft group"
+		return "add the server " + m.Name + " to the host's Raft group"
 	}
 	return ""
 }

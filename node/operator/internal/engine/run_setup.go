@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/caller/trust"
 	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/operator/internal/localfile"
@@ -171,8 +172,9 @@ func (s *joinRunner) done(ctx context.Context, v *memberView, step *plan.Step) (
 		return false, nil
 	}
 	status, err := v.status(ctx)
+	staysNonvoter := safety.IsHostNonvoter(status.HostLog, want.Name) // a host program decides who votes
 	return slices.ContainsFunc(status.Members, func(m api.Member) bool {
-		return m.ID == want.ID && m.Fingerprint == want.Fingerprint && m.Suffrage == "voter"
+		return m.ID == want.ID && m.Fingerprint == want.Fingerprint && (m.Suffrage == "voter" || staysNonvoter)
 	}), err
 }
 
@@ -192,7 +194,7 @@ func (s *joinRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.
 	defer node.Close()
 
 	// An earlier attempt may already have delivered a token.
-	catchingUpErr := plan.WaitingError("waiting for node " + m.Name + " to catch up and become a voter")
+	catchingUpErr := plan.WaitingError("waiting for node " + m.Name + " to catch up")
 	switch state, err := node.SetupCheck(ctx, api.SetupCheckRequest{}); {
 	case state.Member && state.Cluster != r.Trust.File.Cluster.ID:
 		return none, fmt.Errorf("node %s already belongs to another cluster: "+
@@ -213,7 +215,7 @@ func (s *joinRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.
 	if _, err = node.SetupEnter(ctx, request); !retry.IsTransient(err) {
 		s.token = "" // the token was consumed or rejected
 	}
-	return none, cmp.Or(err, error(catchingUpErr)) // even after a success, wait until the node is a voter
+	return none, cmp.Or(err, error(catchingUpErr)) // even after a success, wait until the step is done
 }
 
 // sponsorFor chooses the member through which a node joins. It returns the ID of another member that responds and

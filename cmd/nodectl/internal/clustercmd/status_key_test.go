@@ -25,26 +25,16 @@ func TestANodeShowsItsOwnKeyForComparison(t *testing.T) {
 	}
 	defer listener.Close()
 	go http.Serve(listener, http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if r.Method == http.MethodPost {
-			json.NewEncoder(w).Encode(api.JoinResponse{Cluster: listed, Node: "id"})
-			return
-		}
 		json.NewEncoder(w).Encode(api.Status{Cluster: listed, Node: api.NodeStatus{ID: "id", Name: "b", Fingerprint: own}})
 	}))
-	token, err := (&api.JoinToken{Address: "127.0.0.1:1"}).Text()
-	if err != nil {
-		t.Fatal(err)
-	}
 	env := map[string]string{"NODECTL_ADDR": "unix:" + socket, "HOME": t.TempDir()}
-	for _, args := range [][]string{{"cluster", "join", token}, {"cluster", "status", "-o", "wide"}} {
-		var out, said strings.Builder
-		a := &cli.App{
-			Streams: cli.Streams{Out: &out, Err: &said}, Getenv: func(name string) string { return env[name] },
-			Commands: func(a *cli.App, root *cobra.Command) { root.AddCommand(Command(a)) },
-		}
-		code := a.Run(t.Context(), args)
-		if code != 0 || !strings.Contains(out.String()+said.String(), own) {
-			t.Errorf("cluster %s: exit code %d: %s%s", args[1], code, &out, &said)
-		}
+	var out, said strings.Builder
+	a := &cli.App{
+		Streams: cli.Streams{Out: &out, Err: &said}, Getenv: func(name string) string { return env[name] },
+		Commands: func(a *cli.App, root *cobra.Command) { root.AddCommand(Command(a)) },
+	}
+	code := a.Run(t.Context(), []string{"cluster", "status", "-o", "wide"})
+	if code != 0 || !strings.Contains(out.String()+said.String(), own) {
+		t.Errorf("exit code %d: %s%s", code, &out, &said)
 	}
 }
