@@ -63,7 +63,8 @@ removes node-1 twice cannot remove node-10.`,
 				}
 				refreshAfterRemoval(ctx, s, m)
 				return a.ReportSuccess(ack, "removed %s; if nodectl dkek status still lists it as a holder, "+
-					"run nodectl dkek reshare to invalidate its share (this does not erase the DKEK from its device). "+
+					"run nodectl cluster change --reshare to invalidate its share "+
+					"(this does not erase the DKEK from its device). "+
 					"The other operators must run nodectl cluster refresh before they can approve anything",
 					m.Name)
 			})
