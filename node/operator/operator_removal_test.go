@@ -246,6 +246,35 @@ func TestARemovalLocksARuleOnlyAfterATheft(t *testing.T) {
 	})
 }
 
+func TestAStolenKeyIsRemovedAtCommandVersion14(t *testing.T) {
+	withRekeyAt14(t, func(t *testing.T, r *replacing) {
+		ctx := t.Context()
+		approve := func(c api.Ceremony, err error) {
+			t.Helper()
+			must(t, err)
+			review, err := r.as(1).Review(ctx, c.ID)
+			must(t, err)
+			_, err = r.as(1).Approve(ctx, review)
+			must(t, err)
+		}
+		carol := nodetest.NewOperator("carol").Public()
+		approve(r.as(0).Govern(ctx, api.GovernRequest{Add: []api.OperatorKey{{Name: "carol", Public: carol.Public}}}))
+		approve(r.as(0).SetKeyRule(ctx, api.KeyRuleRequest{Key: "k", Approvals: 1, Approvers: []string{"carol"}}))
+
+		_, err := r.as(0).Govern(ctx, api.GovernRequest{Remove: []string{"carol"}})
+		wantText(t, err, "too few approvers")
+		approve(r.as(0).Govern(ctx, api.GovernRequest{Remove: []string{"carol"}, Stolen: true}))
+		set, err := r.as(1).Client().OperatorList(ctx)
+		must(t, err)
+		if len(set.Operators) != 2 {
+			t.Errorf("%d operators remain, want 2", len(set.Operators))
+		}
+
+		_, err = r.as(0).PlanClusterChange(ctx, operator.ClusterChange{Rekey: true, Escrow: r.change.Escrow, EscrowThreshold: 1})
+		wantText(t, err, "requires command version 15")
+	})
+}
+
 func TestAThiefCannotStopTheirRemoval(t *testing.T) {
 	inLeaverLab(t, func(t *testing.T, l *leaverLab) {
 		l.requireApprovers(theAuthor, theApprover, theLeaver)
