@@ -385,8 +385,8 @@ func TestDiagnoseEmbeddedNodesWithoutACluster(t *testing.T) {
 	for _, cause := range diagnose("ours", heard) {
 		fixes += cause.Fix + "\n"
 	}
-	if strings.Contains(fixes, "/run/keycustodian") || !strings.Contains(fixes, "unix:SOCKET") {
-		t.Errorf("the advice names the wrong socket:\n%s", fixes)
+	if strings.Contains(fixes, "/run/keycustodian") || !strings.Contains(fixes, "node prepare") {
+		t.Errorf("the advice does not suit an embedded node:\n%s", fixes)
 	}
 }
 
