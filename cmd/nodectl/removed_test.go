@@ -1,7 +1,6 @@
 package main
 
 import (
-	"slices"
 	"strings"
 	"testing"
 
@@ -21,15 +20,8 @@ func TestReplacementsOfRemovedCommandsExist(t *testing.T) {
 	}
 }
 
-var notYetRemoved = []string{
-	"dkek rekey", "dkek reshare",
-}
-
 func TestRemovedCommandsNameTheirReplacements(t *testing.T) {
 	for name, replacements := range cli.RemovedCommands {
-		if slices.Contains(notYetRemoved, name) {
-			continue
-		}
 		lines := []string{
 			name, name + " --name old --yes", "--key alice.pem -o json " + name,
 			strings.Replace(name, " ", " --cluster=cluster.json -owide ", 1),

@@ -15,8 +15,8 @@ import (
 )
 
 // CheckEscrowBeforeRetirement returns an error if the caller is in the escrow of the new DKEK, but cannot decrypt their
-// file, which is searched for in dir. dirFlag is the flag that sets dir. loadKeys is nil if there is no escrow key.
-func (a *App) CheckEscrowBeforeRetirement(ctx context.Context, remote *client.Client, dir, dirFlag string,
+// file, which is searched for in dir. loadKeys is nil if there is no escrow key.
+func (a *App) CheckEscrowBeforeRetirement(ctx context.Context, remote *client.Client, dir string,
 	loadKeys func(context.Context) ([]*age.X25519Identity, error)) error {
 	d, err := remote.DKEKStatus(ctx)
 	if err != nil || d.Escrow == nil || !safety.MayDelayRetirement(d) {
@@ -43,7 +43,7 @@ func (a *App) CheckEscrowBeforeRetirement(ctx context.Context, remote *client.Cl
 		return nil
 	}
 	if err := escrowfile.CheckBeforeRetirement(ctx, dir, d, loadKeys); err != nil {
-		return WithHint("pass "+dirFlag+" DIR --identity KEYFILE, where DIR has your new escrow file. If the file or "+
+		return WithHint("pass --dir DIR --identity KEYFILE, where DIR has your new escrow file. If the file or "+
 			"its key is lost, make another escrow (docs/tasks/escrow.md). "+safety.StolenDKEKAdvice(d.KCV), err)
 	}
 	return nil

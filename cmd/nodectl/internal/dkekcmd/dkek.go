@@ -24,41 +24,7 @@ import (
 // Command returns the "nodectl dkek" command.
 func Command(a *cli.App) *cobra.Command {
 	return cli.GroupCommand("dkek", "the DKEK (device key encryption key), which wraps every key, and its shares",
-		dkekEnter(a), dkekStatus(a), dkekReshare(a), dkekRekey(a), dkekDrill(a), dkekExport(a),
-		dkekEscrow(a), dkekCheck(a))
-}
-
-// dkekReshare returns the command "nodectl dkek reshare", which retires the former DKEK.
-func dkekReshare(a *cli.App) *cobra.Command {
-	var request api.ReshareRequest
-	var retire retireFlags
-	var ceremonyFlags ceremonycmd.CeremonyFlags
-	c := &cobra.Command{
-		Use: "reshare --retire", Short: "erase the shares of the former DKEK", Args: cobra.NoArgs,
-		Long: `With --retire, the reshare is the last step of a rekey, and also erases the shares of
-the former DKEK. Backups from before the keys were rewrapped can then no longer be
-restored, including those of a program that embeds the nodes. The command first
-compares the backup from before the rekey with a new one, and fails if a key is
-missing. It also decrypts your new escrow file, which is in the current directory
-unless you pass --escrow. See docs/tasks/rekey.md.`,
-		Example: `  nodectl dkek reshare --retire --before before.backup --backup after.backup`,
-		RunE: func(c *cobra.Command, _ []string) error {
-			if err := retire.validate(); err != nil {
-				return err
-			}
-			request.CeremonyTerms = ceremonyFlags.Terms()
-			return retire.run(a, c, ceremonyFlags, request)
-		},
-	}
-	c.Flags().StringArrayVar(&request.Holders, "holder", nil,
-		"`NODE` that receives a share; repeatable; default: all members")
-	c.Flags().IntVar(&request.Threshold, "threshold", 0,
-		"`NUMBER` of holders required to reconstruct the DKEK; "+
-			"0 means a majority, or the current number if it was raised")
-	retire.register(a, c)
-	ceremonyFlags.Register(c)
-	cli.AddNotLostFlag(c, &ceremonyFlags.NotLost)
-	return c
+		dkekEnter(a), dkekStatus(a), dkekDrill(a), dkekExport(a), dkekEscrow(a), dkekCheck(a))
 }
 
 func dkekDrill(a *cli.App) *cobra.Command {

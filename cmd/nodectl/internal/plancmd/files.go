@@ -195,5 +195,5 @@ func (f *Flags) checkBeforeRetirement(ctx context.Context, a *cli.App, op *opera
 	if !slices.ContainsFunc(p.Steps, func(s operator.PlanStep) bool { return s.Kind == "retire" }) {
 		return nil
 	}
-	return a.CheckEscrowBeforeRetirement(ctx, op.Client(), f.Options.Folder, "--dir", f.EscrowKeyLoader(a))
+	return a.CheckEscrowBeforeRetirement(ctx, op.Client(), f.Options.Folder, f.EscrowKeyLoader(a))
 }
