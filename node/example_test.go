@@ -60,7 +60,7 @@ func Example() {
 // nodectl person new writes them.
 func ExampleNode_Init() {
 	var n *node.Node // opened
-	content, err := os.ReadFile("alice.pem.pub")
+	content, err := os.ReadFile("alice.person")
 	if err != nil {
 		log.Fatal(err)
 	}
