@@ -30,10 +30,13 @@ const SealPurpose = "share"
 //
 // The checksum distinguishes a damaged file from a wrong seal secret. It covers only public data and
 // ciphertext, so it reveals nothing about the share.
+//
+// A file of remainderFileVersion contains a [Remainder] instead, and has the DKEK's check value after the sharing.
 const (
-	shareFileMagic   = "KCSHARE\n"
-	shareFileVersion = 1
-	checksumSize     = sha256.Size
+	shareFileMagic       = "KCSHARE\n"
+	shareFileVersion     = 1
+	remainderFileVersion = 2
+	checksumSize         = sha256.Size
 
 	shareFileVersionOffset     = len(shareFileMagic)
 	shareFileSizeOffset        = shareFileVersionOffset + 2
@@ -48,6 +51,8 @@ const (
 type ShareFile struct {
 	Holder  NodeID
 	Sharing *Sharing
+	// WithheldKCV is the check value of the DKEK if the file contains a [Remainder], and otherwise zero.
+	WithheldKCV KCV
 
 	additionalData []byte // the bytes of the file that precede the sealed share
 	sealed         []byte // the encrypted share
@@ -59,20 +64,33 @@ func (s *Share) SealAtRest(box *secret.Box, sharing *Sharing) ([]byte, error) {
 	if err := s.Verify(sharing); err != nil {
 		return nil, err
 	}
+	return encodeShareFile(box, s.holder, sharing, KCV{}, s.data)
+}
+
+// IsRemainder reports whether the file contains a [Remainder] instead of a share.
+func (f *ShareFile) IsRemainder() bool { return f.WithheldKCV != KCV{} }
+
+// encodeShareFile returns a share file that contains data. withheld becomes [ShareFile.WithheldKCV].
+func encodeShareFile(box *secret.Box, holder NodeID, sharing *Sharing, withheld KCV, data *Secret) ([]byte, error) {
 	encodedSharing, err := sharing.Encode()
 	if err != nil {
 		return nil, err
 	}
+	version, kcv := uint16(shareFileVersion), []byte(nil)
+	if withheld != (KCV{}) {
+		version, kcv = remainderFileVersion, withheld[:]
+	}
 
-	fileSize := shareFileHeaderSize + len(encodedSharing) + encryptedShareSize(sharing) + checksumSize
+	fileSize := shareFileHeaderSize + len(encodedSharing) + len(kcv) + encryptedShareSize(sharing) + checksumSize
 	out := make([]byte, 0, fileSize)
 	out = append(out, shareFileMagic...)
-	out = binary.BigEndian.AppendUint16(out, shareFileVersion)
+	out = binary.BigEndian.AppendUint16(out, version)
 	out = binary.BigEndian.AppendUint32(out, uint32(fileSize))
-	out = append(out, s.holder[:]...)
+	out = append(out, holder[:]...)
 	out = binary.BigEndian.AppendUint32(out, uint32(len(encodedSharing)))
 	out = append(out, encodedSharing...)
-	s.data.With(func(plaintext []byte) {
+	out = append(out, kcv...)
+	data.With(func(plaintext []byte) {
 		additionalData := out
 		sealed := box.Seal(plaintext, additionalData)
 		out = append(out, sealed...)
@@ -82,7 +100,7 @@ func (s *Share) SealAtRest(box *secret.Box, sharing *Sharing) ([]byte, error) {
 
 	if len(out) != fileSize {
 		// Another goroutine wiped the share after Verify, so an empty plaintext was sealed.
-		return nil, &ShareError{Op: "seal share", Holder: s.holder, Reason: Wiped}
+		return nil, &ShareError{Op: "seal share", Holder: holder, Reason: Wiped}
 	}
 	return out, nil
 }
@@ -123,11 +141,12 @@ func ParseShareFile(content []byte) (*ShareFile, error) {
 	}
 
 	// The file is intact. Validate its header.
-	switch version := binary.BigEndian.Uint16(content[shareFileVersionOffset:]); {
+	version := binary.BigEndian.Uint16(content[shareFileVersionOffset:])
+	switch {
 	case !hasMagic:
 		return fail(BadFormat, "not a share file")
-	case version != shareFileVersion:
-		return fail(BadFormat, fmt.Sprintf("version %d, this program reads %d", version, shareFileVersion))
+	case version != shareFileVersion && version != remainderFileVersion:
+		return fail(BadFormat, fmt.Sprintf("version %d, this program reads up to %d", version, remainderFileVersion))
 	case declaredSize != uint32(len(content)):
 		return fail(BadFormat, "its length differs from the one written in it")
 	}
@@ -144,6 +163,13 @@ func ParseShareFile(content []byte) (*ShareFile, error) {
 	sharing, err := ParseSharing(body[shareFileHeaderSize:sharingEnd])
 	if err != nil {
 		return nil, err
+	}
+	if version == remainderFileVersion {
+		kcvEnd := sharingEnd + copy(file.WithheldKCV[:], file.sealed)
+		file.additionalData, file.sealed = body[:kcvEnd], body[kcvEnd:]
+		if !file.IsRemainder() || sharing.Plan.Threshold != 1 {
+			return fail(BadFormat, "a remainder requires a check value and a threshold of 1")
+		}
 	}
 	if len(file.sealed) != encryptedShareSize(sharing) {
 		return fail(BadLength, "")
@@ -186,7 +212,25 @@ func (f *ShareFile) CheckMatches(sharing *Sharing, holder NodeID) error {
 // A decryption failure is reported as [WrongSealSecret], because the checksum has ruled out accidental
 // damage. A file that was tampered with and given a new checksum produces the same error.
 func (f *ShareFile) Open(box *secret.Box) (*Share, error) {
-	const op = "open share file"
+	data, err := f.decrypt(box)
+	if err != nil {
+		return nil, err
+	}
+	return newVerifiedShare("open share file", f.Sharing, f.Holder, data)
+}
+
+// Reseal returns the content of the file, decrypted with oldBox and encrypted with newBox.
+func (f *ShareFile) Reseal(oldBox, newBox *secret.Box) ([]byte, error) {
+	data, err := f.decrypt(oldBox)
+	if err != nil {
+		return nil, err
+	}
+	defer data.Wipe()
+	return encodeShareFile(newBox, f.Holder, f.Sharing, f.WithheldKCV, data)
+}
+
+// decrypt returns the sealed part of the file, which the caller must wipe.
+func (f *ShareFile) decrypt(box *secret.Box) (*Secret, error) {
 	// secret.Take moves the plaintext into locked memory. In builds that support it, secret.Do wipes the
 	// temporary copies that the decryption leaves behind.
 	var data *Secret
@@ -198,9 +242,9 @@ func (f *ShareFile) Open(box *secret.Box) (*Share, error) {
 		data = secret.Take(plaintext)
 	})
 	if data == nil {
-		return nil, &ShareError{Op: op, Holder: f.Holder, Reason: WrongSealSecret}
+		return nil, &ShareError{Op: "open share file", Holder: f.Holder, Reason: WrongSealSecret}
 	}
-	return newVerifiedShare(op, f.Sharing, f.Holder, data)
+	return data, nil
 }
 
 // OpenAtRest parses a share file, checks that it contains holder's share of sharing, and decrypts the
