@@ -32,7 +32,7 @@ func softHSMFixture(t *testing.T) hsmtest.Fixture {
 	return fixture(t, pkcs11.Options{Token: "a token"})
 }
 
-// otherToken is the variable that describes a token to test, and to erase: see TESTING.md.
+// otherToken is the variable that describes a token to test, and to erase: see ../RECIPES.md.
 const otherToken = "KEYCUSTODIAN_ERASE_TOKEN"
 
 // SoftHSM2 behind a helper passes the conformance suite, or else the token that otherToken describes.

@@ -1,6 +1,20 @@
 // Command performance generates docs/design/performance.md, its chart, and the figures that other pages quote, from
 // the benchmark results of "make performance". Run it in the root of the repository. With -record, it first stores the
 // benchmark output that it reads from stdin. Without flags, it regenerates the pages from the stored results.
+//
+// To measure, you need an idle machine, a checkout without uncommitted changes, and OpenBao. The second command
+// measures the large cluster, without automatic backups, repairs and OpenBao:
+//
+//	KEYCUSTODIAN_OPENBAO=/path/to/bao make performance
+//	make performance KEYS=1000000
+//
+// Then check the pages, and commit them together with the directory results. If a benchmark failed, its figures read
+// "not measured", and the other results are still recorded. A bao that was built from source does not know its version,
+// so add OPENBAO_VERSION=2.6.2. NOTE=TEXT adds a sentence about your run to the description of the method.
+//
+// To change the text of the pages, edit the templates, and run "make generate". The pages list every result that is
+// slower than OpenBao's, with the cause recorded in comparisons.go. To run only some benchmarks, profile them or
+// compare two builds, see the comment at the target performance in the Makefile.
 package main
 
 import (
