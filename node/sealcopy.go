@@ -9,6 +9,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/operr"
@@ -102,7 +103,7 @@ func (n *Node) sealWeaknesses() string {
 		parts = append(parts, "no copy of it was ever checked"+hint)
 	}
 	if n.config.SealWeakness != "" {
-		parts = append(parts, n.config.SealWeakness)
+		parts = append(parts, safety.WithSoleShare(n.config.SealWeakness, n.shares.SoleShare(n.local.View())))
 	}
 	joined := strings.Join(parts, local.SealWeaknessSeparator)
 	// The replicated state rejects a longer text. ToValidUTF8 drops a character that the truncation has split.

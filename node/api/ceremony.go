@@ -87,6 +87,8 @@ type Ceremony struct {
 	Progress *Progress `json:"progress,omitempty"`
 	// Waiting are the nodes that cannot do their part now, and why.
 	Waiting []CeremonyWait `json:"waiting,omitempty"`
+	// NeedsDKEK is true if a node may be waiting for operators to supply the DKEK. See DKEKNeeds.
+	NeedsDKEK bool `json:"needs_dkek,omitempty"`
 	// Warnings describe the risks and possible losses while the ceremony is waiting for approvals. Show them to each
 	// approver. They are not signed.
 	Warnings []string `json:"warnings,omitempty"`

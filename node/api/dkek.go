@@ -27,6 +27,8 @@ type DKEK struct {
 	Threshold int `json:"threshold"`
 	// Holders are the holders of the proven sharing.
 	Holders []ShareHolder `json:"holders"`
+	// SoleShare is "withheld" or "stored" if the responding node has hardware, and its share alone is the DKEK.
+	SoleShare SoleShare `json:"sole_share,omitempty"`
 	// ReshareDue, if set, explains why a reshare is due.
 	ReshareDue string `json:"reshare_due,omitempty"`
 	// Escrow is the newest known escrow of this DKEK, if any.

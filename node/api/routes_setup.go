@@ -7,6 +7,8 @@ const (
 	SetupEnter    = "setup.enter"
 	EscrowCollect = "dkek.escrow-collect"
 	EscrowSend    = "dkek.escrow-send"
+	DKEKNeedsShow = "dkek.needs"
+	DKEKSupply    = "dkek.supply"
 )
 
 // setupRoutes returns the routes that let operators perform steps remotely which otherwise require a node's Unix
@@ -35,5 +37,13 @@ func setupRoutes() []Route {
 			Request: EscrowSendRequest{}, Response: Ack{}, Doing: "sending the share",
 			Doc: "Delivers one encrypted share to a node that is waiting for it during the approved DKEK import " +
 				"of a rebuild, or during an approved reshare from files."},
+		{Name: DKEKNeedsShow, Method: get, Path: "/v1/dkek/supply", Who: operatorRoles(),
+			Response: DKEKNeeds{}, Doing: "checking whether the node needs the DKEK",
+			Doc: "Lists the DKEKs that this node needs from the escrow. " +
+				"A node with hardware does not store the DKEK if the threshold is 1."},
+		{Name: DKEKSupply, Method: post, Path: "/v1/dkek/supply", Who: operatorRoles(), Changes: true,
+			Request: DKEKSupplyRequest{}, Response: Ack{}, Doing: "supplying the DKEK",
+			Doc: "Delivers one encrypted share of an escrow to a node that needs its DKEK. " +
+				"The node holds the DKEK in memory until the ceremony ends."},
 	}
 }

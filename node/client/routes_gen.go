@@ -883,3 +883,19 @@ func (c *Client) EscrowCollect(ctx context.Context, request api.EscrowCollectReq
 func (c *Client) EscrowSend(ctx context.Context, request api.EscrowSendRequest) (api.Ack, error) {
 	return do[api.Ack](ctx, c, api.EscrowSend, request)
 }
+
+// DKEKNeedsShow calls GET /v1/dkek/supply. Lists the DKEKs that this node needs from the escrow. A node with hardware
+// does not store the DKEK if the threshold is 1.
+//
+// Allowed for: operator.
+func (c *Client) DKEKNeedsShow(ctx context.Context) (api.DKEKNeeds, error) {
+	return do[api.DKEKNeeds](ctx, c, api.DKEKNeedsShow, nil)
+}
+
+// DKEKSupply calls POST /v1/dkek/supply. Delivers one encrypted share of an escrow to a node that needs its DKEK. The
+// node holds the DKEK in memory until the ceremony ends.
+//
+// Allowed for: operator.
+func (c *Client) DKEKSupply(ctx context.Context, request api.DKEKSupplyRequest) (api.Ack, error) {
+	return do[api.Ack](ctx, c, api.DKEKSupply, request)
+}

@@ -53,6 +53,8 @@ import (
 	"crypto"
 	"time"
 
+	"filippo.io/age"
+
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/operator/internal/draft"
 	"github.com/keycustodian/keycustodian/node/operator/internal/engine"
@@ -82,6 +84,11 @@ type Config struct {
 	// ClockSkew is how far the cluster's clocks may differ from this machine's. A node can keep a ceremony open for
 	// that much longer than requested. Zero means [DefaultClockSkew], and a negative value allows no difference.
 	ClockSkew time.Duration
+	// EscrowDir is the directory of the caller's escrow files, and EscrowKeys returns the keys that decrypt them. They
+	// are used only if the threshold is 1 and the node has hardware, because such a node does not store the DKEK. The
+	// methods that wait for a ceremony then supply it.
+	EscrowDir  string
+	EscrowKeys func(context.Context) ([]*age.X25519Identity, error)
 	// Notify, if set, receives events, on the goroutine of the method that causes them.
 	Notify func(Event)
 	// Brief omits the events that report opening and signing a ceremony if other approvals are still needed. One event
@@ -114,6 +121,10 @@ func New(config Config) *Operator {
 	}
 	skew := max(cmp.Or(config.ClockSkew, DefaultClockSkew), 0)
 	s := session.New(config.Client, config.Cluster, config.Path, skew, user)
+	s.Escrow.Keys = config.EscrowKeys
+	if config.EscrowDir != "" {
+		s.Escrow.Dirs = []string{config.EscrowDir}
+	}
 	op := &Operator{session: s, verbs: verbs.NewInteractive(s), engine: engine.New(s)}
 	op.drafter = &draft.Drafter{Engine: op.engine, Verbs: op.verbs}
 	return op

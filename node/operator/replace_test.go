@@ -95,7 +95,7 @@ func (r *replacing) prepareMachine(m *nodetest.Member, name string) *nodetest.Me
 	}
 	m.Name, m.Config.Name = name, name
 	m.Start()
-	q := api.SetupPrepareRequest{Operators: file.Operators.Operators, Approvals: 2, Cluster: file.Cluster.ID}
+	q := api.SetupPrepareRequest{Operators: file.Operators.Operators, Approvals: file.Operators.Approvals, Cluster: file.Cluster.ID}
 	_, err := r.Socket(m).SetupPrepare(r.t.Context(), q)
 	must(r.t, err)
 	info, err := r.Socket(m).DeviceInfo(r.t.Context(), api.DeviceQuery{})

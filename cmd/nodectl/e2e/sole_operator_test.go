@@ -45,7 +45,11 @@ func TestOnePersonWithOneCard(t *testing.T) {
 	a.run("export NODECTL_CLUSTER=cluster.json NODECTL_KEY=sam.pem")
 	a.run(edit.Replace(repairPage.next("--blank")))
 	a.repeat(status, `last\s+used\s+by\s+a`)
-	a.run(renamed(repairPage.next("device replace"), "b", "a"))
+	replace := renamed(repairPage.next("device replace"), "b", "a")
+	if output, err := a.start(replace).result(); err == nil || !strings.Contains(output, "needs the DKEK") {
+		t.Fatalf("the machine alone restores the keys: %v\n%s", err, output)
+	}
+	a.run(strings.Replace(replace, "--node a", "--node a --escrow "+safe.home+" --identity "+safe.path("sam.key"), 1))
 	a.repeat(sign, "Verified OK")
 	a.run(renamed(repairPage.find("device retire"), "b", "a"))
 
@@ -64,6 +68,38 @@ func TestOnePersonWithOneCard(t *testing.T) {
 	wantNoLastingWarning(t, b.run(status))
 	guide.skipOutput("deploy-person", "deploy-node", "deploy-review", "deploy-escrow")
 	guide.end()
+}
+
+// A node that began with a software device stores the DKEK, like a node of release 0.8.0 with a card.
+func TestASoleNodeErasesItsDKEKInTheUpgrade(t *testing.T) {
+	testtier.Root(t)
+	testtier.Programs(t, "pcscd")
+	t.Parallel()
+	s := newSite(t)
+	guide, repairPage := readPage(t, "getting-started/deploy.md"), readPage(t, "repair/repair-device.md")
+	guide.blocks = slices.DeleteFunc(guide.blocks, func(b *block) bool { return !isForSoleOperator(b) })
+	withoutCard := regexp.MustCompile(`nodectl device enroll.*|--so-pin-source \S+ --scratch memory`)
+	a := s.at("a")
+	plug := a.cardReaders(1)
+	a.run(strings.Replace(withoutCard.ReplaceAllString(guide.next("person new"), ""), "new sam", "new sam --no-passphrase", 1))
+	a.run(guide.next("cluster setup"))
+	a.run("export NODECTL_CLUSTER=cluster.json NODECTL_KEY=sam.pem")
+	plug()
+	a.run(strings.Replace(repairPage.next("--blank"), "device enroll", "device enroll --types ecdsa-p256", 1))
+	a.repeat("nodectl cluster status", `last\s+used\s+by\s+a`)
+	a.run(renamed(repairPage.next("device replace"), "b", "a"))
+
+	const upgrade, share = "nodectl cluster upgrade --seal-copy /media/usb", "nodectl dkek status -o json"
+	a.repeat("nodectl cluster status", `reveal\s+the\s+DKEK`)
+	a.repeat("nodectl cluster upgrade", `still\s+has\s+the\s+DKEK`)
+	if output, err := a.start("mkdir empty; " + upgrade + " --escrow empty").result(); err == nil {
+		t.Fatalf("the upgrade succeeds without the escrow file:\n%s", output)
+	}
+	a.repeat(share, `"sole_share": *"stored"`)
+	a.run(upgrade)
+	a.run("systemctl restart keycustodian")
+	a.repeat(share, `"sole_share": *"withheld"`)
+	a.repeat("nodectl key sign release --in sam.person --out sig && echo signed", "signed")
 }
 
 // wantNoLastingWarning fails if output has a warning, except about where this test stores its secrets and keys.

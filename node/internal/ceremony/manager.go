@@ -67,6 +67,7 @@ type Manager struct {
 	recipientKeys  map[fsm.CeremonyID]*preparedRecipient
 	dealtSubShares map[fsm.CeremonyID]*dkek.SubShares
 	runners        map[fsm.CeremonyID]*runner
+	supply         *supply // nil unless operators are supplying a DKEK
 }
 
 // A preparedRecipient holds the key with which this node decrypts the shares or keys that it
@@ -186,6 +187,7 @@ func (m *Manager) wipeSecretsLocked(id fsm.CeremonyID) {
 func (m *Manager) wipeAllSecrets() {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+	m.wipeSupplyLocked()
 	for id := range m.recipientKeys {
 		m.wipeSecretsLocked(id)
 	}

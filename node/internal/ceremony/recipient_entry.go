@@ -299,12 +299,7 @@ func (m *Manager) handleShareState(
 
 // canUnsealShare reports whether this node can read and decrypt its share of the requested sharing.
 func (m *Manager) canUnsealShare(req shareStateRequest) bool {
-	ownShare, _, err := m.shares.Unseal(share.Name{Epoch: req.Epoch, Attempt: req.Attempt}, req.SharingHash)
-	if err != nil {
-		return false
-	}
-	ownShare.Wipe()
-	return true
+	return m.shares.IsReadable(share.Name{Epoch: req.Epoch, Attempt: req.Attempt}, req.SharingHash)
 }
 
 // IsShareReadable queries whether a holder, which may be this node, can read its share of a sharing.

@@ -175,7 +175,7 @@ func (r *runner) step(ctx context.Context) (done bool, err error) {
 	// The kind selects the work, so take it from the request, which the operators sign. row.Kind is an
 	// unsigned copy. A kind has no stepFunc if it leaves the runners no work to do.
 	if doStep := kindSpecs[req.Kind].step; doStep != nil {
-		err = doStep(r, ctx, view, row, req)
+		err = r.stepOnceSupplied(ctx, view, row, req, doStep)
 	}
 	var abortErr *approval.AbortError
 	switch {

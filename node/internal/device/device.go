@@ -180,6 +180,15 @@ func (d *Device) Health() *Health { return d.health.Load() }
 // of unknown kind counts as hardware. The result is false before the first probe.
 func (d *Device) IsHardware() bool { return d.hardware.Load() }
 
+// IsOrWasHardware is like [Device.IsHardware], but before the first probe it uses the last reported device.
+func (d *Device) IsOrWasHardware() bool {
+	if d.health.Load() != nil {
+		return d.IsHardware()
+	}
+	self, ok := d.node.View().Member(d.node.ID())
+	return ok && self.Device != nil && !devicekind.Named(self.Device.Kind).Software
+}
+
 // Start starts probing the device in the background. The node must be a member of a cluster,
 // because the replicated state determines what the device should hold.
 func (d *Device) Start(m *local.Membership) {

@@ -200,6 +200,7 @@ func (s *Server) ceremonyToWire(view *fsm.View, c *fsm.Ceremony, times *logTimes
 
 	if c.Outcome == fsm.OutcomeOpen && c.Approved != 0 {
 		wire.Progress, wire.Waiting = ceremony.Progress(view, c, req), s.blockedMembers(view, c)
+		s.addDKEKNeed(&wire, view, req)
 	}
 	// A provision can have a successor: a reshare that is approved with it and follows it.
 	if c.Kind == fsm.CeremonyProvision {

@@ -32,6 +32,8 @@ func setupEndpoints() map[string]endpoint {
 		api.SetupEnter:    withBody(enterByPlan),
 		api.EscrowCollect: withBody(collectEscrowFile),
 		api.EscrowSend:    withBody(receiveEscrowShare),
+		api.DKEKNeedsShow: withoutBody(showDKEKNeeds),
+		api.DKEKSupply:    withBody(receiveSuppliedShare),
 	}
 }
 

@@ -31,6 +31,7 @@ func configurationWarnings(w *warnings, view *fsm.View, cluster *fsm.Cluster, st
 			}
 		}
 	}
+	storedDKEKWarning(w, status)
 	memberCount := view.Count(fsm.TableMembers)
 	if !worksAlone || memberCount > 1 {
 		w.addIf(api.TopicWeakness, memberCount < minProductionMembers,

@@ -41,6 +41,9 @@ func (s *Server) dkekStatus(view *fsm.View, times *logTimes) api.DKEK {
 	status.State, status.Proven = "proven", true
 	status.Epoch, status.Threshold = proven.Plan.Epoch, proven.Plan.Threshold
 	status.KCV, status.Origin = proven.KCV.String(), string(proven.Plan.Origin)
+	if s.node.SealedErr() == nil {
+		status.SoleShare = s.ceremonies.Shares().SoleShare(view)
+	}
 	status.Escrow = s.parts.Escrows.Newest(view)
 	status.Rekey = rekeyStatus(view, facts, proven)
 	wrappingKCVs := facts.WrappingKCVs()

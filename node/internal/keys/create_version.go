@@ -61,6 +61,12 @@ func (k *Keys) createVersion(ctx context.Context, plan *versionPlan) (*fsm.Versi
 	if err := k.node.DiskErr(); err != nil {
 		return nil, replog.WrapNotAppended(err)
 	}
+	// The people who rebuild a cluster have files of its DKEK, and the new escrow follows the import of the keys.
+	if view := k.node.View(); !view.Rebuilding() {
+		if err := k.checkDKEKIsDurable(view); err != nil {
+			return nil, err
+		}
+	}
 	if plan.source == nil { // a cluster that is being rebuilt imports keys, but generates none
 		if err := k.node.DecideWithRecheck(ctx, k.node.View(), local.CheckNotRebuilding); err != nil {
 			return nil, err

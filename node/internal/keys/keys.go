@@ -38,6 +38,8 @@ type Keys struct {
 	pinnedOperators *approval.PinnedOperators
 	rules           *approval.PinnedRules
 
+	checkDKEKIsDurable func(*fsm.View) error
+
 	openCeremony CeremonyOpener   // opens a ceremony in order to collect approvals
 	OperationLog operationLog     // counts key operations, and writes the counts to the node's logger
 	LastUses     *lastuse.Tracker // records when keys were last used
@@ -61,6 +63,9 @@ type Config struct {
 	Rules           *approval.PinnedRules
 	OpenCeremony    CeremonyOpener
 
+	// CheckDKEKIsDurable returns an error if a restart could lose the DKEK, and with it every key that is added now.
+	CheckDKEKIsDurable func(*fsm.View) error
+
 	// HostLogKeys names the keys that the host program has declared necessary for its own Raft log.
 	HostLogKeys []string
 
@@ -72,17 +77,18 @@ type Config struct {
 // New returns the Keys of a node. Call [Keys.Start] once the node is a member of a cluster.
 func New(node *local.Node, config Config) *Keys {
 	return &Keys{
-		node:            node,
-		device:          config.Device,
-		pinnedOperators: config.PinnedOperators,
-		rules:           config.Rules,
-		openCeremony:    config.OpenCeremony,
-		HostLogKeys:     HostLogKeys{configured: config.HostLogKeys},
-		peerLoads:       balance.NewPeerLoads(),
-		OperationLog:    operationLog{node: node, errorCode: config.ErrorCode},
-		Limits:          limit.Open(node),
-		slotPairLock:    wait.NewLock(),
-		LastUses:        lastuse.Open(node),
+		node:               node,
+		device:             config.Device,
+		pinnedOperators:    config.PinnedOperators,
+		rules:              config.Rules,
+		openCeremony:       config.OpenCeremony,
+		checkDKEKIsDurable: config.CheckDKEKIsDurable,
+		HostLogKeys:        HostLogKeys{configured: config.HostLogKeys},
+		peerLoads:          balance.NewPeerLoads(),
+		OperationLog:       operationLog{node: node, errorCode: config.ErrorCode},
+		Limits:             limit.Open(node),
+		slotPairLock:       wait.NewLock(),
+		LastUses:           lastuse.Open(node),
 	}
 }
 

@@ -14,6 +14,8 @@
 // The package maintains these invariants:
 //
 //   - A share is written to disk only in encrypted form, sealed under the node's seal secret.
+//   - A node with hardware does not begin to store a share that is enough by itself. Operators supply the
+//     DKEK from its escrow when a ceremony needs it: see [Store.Supply].
 //   - The node has at most one share for each epoch.
 //   - A share is never replaced once the node has signed a report on its sharing or verified the
 //     sharing's proof. Such a share is erased only after the node has verified and persisted the

@@ -36,15 +36,12 @@ func (s *Store) filesDifferFromHeld() (bool, error) {
 		return false, err
 	}
 	for _, name := range names {
-		share, sharing, err := s.unsealLocked(name)
-		if err == nil {
-			share.Wipe()
-		}
+		now := s.inspectLocked(name)
 		held, found := s.held[name]
-		if !found || (err == nil) != (held.Err == nil) {
+		if !found || (now.Err == nil) != (held.Err == nil) {
 			return true, nil
 		}
-		if err == nil && sharing.Hash() != held.Sharing.Hash() {
+		if now.Err == nil && now.Sharing.Hash() != held.Sharing.Hash() {
 			return true, nil
 		}
 	}

@@ -26,7 +26,8 @@ For a key operation or a client, routine details appear only with -o wide.
 A line marked ! grants unusual privileges, or could not be interpreted. For a key
 operation, pass your own copy of the input with --file: the file to be signed, the
 ciphertext, or the peer's public key. If your copy differs, nothing is approved. For a
-certificate, CRL or CSR, only the signed part must match.
+certificate, CRL or CSR, only the signed part must match. If a sole node with hardware
+needs the DKEK for the ceremony, the command supplies it from your escrow file in --dir.
 
 You review a plan once. Leave the command running while it checks and signs each step.
 If it is interrupted, run it again. To sign a step for a second time, you must confirm
@@ -117,6 +118,8 @@ func (o *options) run(a *cli.App, c *cobra.Command, name string) error {
 		case namesCeremony && o.plan.Options.SendShare:
 			return errSendNotApplicable
 		case namesCeremony:
+			identity, _ := c.Flags().GetString("identity")
+			a.SetEscrowSource(o.plan.Options.Folder, identity)
 			return ceremonycmd.Approve(ctx, s, name, o.inputPath)
 		case o.inputPath != "":
 			return errFileNotApplicable

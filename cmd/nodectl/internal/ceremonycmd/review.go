@@ -57,10 +57,16 @@ func reviewAndApprove(ctx context.Context, s *cli.Session, id, file string) (aft
 	if err := confirmApproval(ctx, s, review); err != nil {
 		return after, err
 	}
+	if review.Ceremony.NeedsDKEK { // it has its approvals, and lacks only a share of the escrow
+		return review.Ceremony, op.SupplyDKEK(ctx, review.Ceremony)
+	}
 	if after, err = op.Approve(ctx, review); err != nil {
 		return after, WithRuleHint(review.Ceremony, err)
 	}
 	a.Infof("approved: %d of %d", len(after.Approvals), after.Needed)
+	if err := op.SupplyDKEK(ctx, after); err != nil {
+		a.Infof("note: you have supplied no escrow share: %v", err)
+	}
 	return after, nil
 }
 

@@ -70,6 +70,8 @@ type App struct {
 	timeout          time.Duration   // --timeout; 0 means no limit
 	Yes              bool            // --yes: skip confirmation prompts
 	StepRetries      uint            // --retries: how many more retried plan steps may be signed without a prompt
+	escrowDir        string          // --escrow, of [App.RegisterEscrowFlags]
+	escrowKeyFile    string          // --identity, likewise
 	NoPrompt         bool            // disables passphrase prompts and ssh-agent; set during shell completion
 	RequestID        string          // --request-id
 	hasRequestIDFlag bool            // the running command accepts --request-id

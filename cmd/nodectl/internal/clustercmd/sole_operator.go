@@ -15,6 +15,8 @@ import (
 func soleOperatorTolerance(st api.Status) (survives, risks []string) {
 	if st.CanLose.Nodes > 0 {
 		survives = append(survives, fmt.Sprintf("the loss of %d of %d nodes", st.CanLose.Nodes, len(st.Members)))
+	} else if st.DKEK.SoleShare == api.SoleShareWithheld {
+		survives = append(survives, "a dead device, which you can replace with your escrow file")
 	} else if st.Restore.Possible {
 		survives = append(survives, "a dead device, which you can replace without the escrow")
 	}

@@ -12,6 +12,7 @@ import (
 )
 
 func clusterUpgrade(a *cli.App) *cobra.Command {
+	var eraser shareEraser
 	c := &cobra.Command{
 		Use: "upgrade", Short: "enable the features of the build that all nodes now run", Args: cobra.NoArgs,
 		Long: `Enables the features that need a new data format, by raising the cluster's command
@@ -20,7 +21,11 @@ Run it after upgrading all nodes; nodectl cluster status shows when it is possib
 
 This cannot be undone. Nodes of older releases can no longer be members, and an
 older nodectl can no longer create or read backups. First upgrade nodectl on the
-machines of operators, approvers and backup jobs. See docs/tasks/upgrade.md.`,
+machines of operators, approvers and backup jobs. See docs/tasks/upgrade.md.
+
+A sole node with hardware also erases the DKEK from its disk, once your escrow file
+has been verified, and changes its seal secret. For that, run the command as root on
+the node, with --seal-copy. You can repeat it.`,
 		Example: "  nodectl cluster upgrade",
 		RunE: func(c *cobra.Command, _ []string) error {
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
@@ -36,6 +41,11 @@ machines of operators, approvers and backup jobs. See docs/tasks/upgrade.md.`,
 				result := api.Upgrade{CommandVersion: newest}
 				// A stale status could hide an available upgrade, so only a current one can rule it out.
 				if newest == status.CommandVersion && status.Quorum && status.StateAgeSeconds == 0 {
+					if err := eraser.run(ctx, s, status); err != nil {
+						return err
+					} else if status.DKEK.SoleShare == api.SoleShareStored {
+						return a.ReportSuccess(result, "the cluster is at command version %d", newest)
+					}
 					return a.ReportSuccess(result,
 						"nothing to do: the cluster is at command version %d, and no member supports a newer one",
 						newest)
@@ -53,11 +63,15 @@ machines of operators, approvers and backup jobs. See docs/tasks/upgrade.md.`,
 				if result.CommandVersion < newest {
 					return incompleteUpgradeError(status, result.CommandVersion, newest)
 				}
+				if err := eraser.run(ctx, s, status); err != nil {
+					return err
+				}
 				return a.ReportSuccess(result, "the cluster is at command version %d", result.CommandVersion)
 			})
 		},
 	}
 	c.Flags().BoolVar(&a.Yes, "yes", false, "do not prompt for confirmation")
+	eraser.register(a, c)
 	return c
 }
 

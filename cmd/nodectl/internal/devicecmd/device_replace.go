@@ -50,5 +50,6 @@ waits for both ceremonies.`,
 	f.Register(c)
 	cli.AddNotLostFlag(c, &f.NotLost)
 	c.MarkFlagRequired("node")
+	a.RegisterEscrowFlags(c)
 	return c
 }

@@ -126,6 +126,7 @@ key show marks it as "imported", because copies of it may exist and be used else
 	c.Flags().Uint32Var(&request.Version, "version", 1, "version `NUMBER` to assign to the first file")
 	private.register(c, a)
 	settings.register(c)
+	a.RegisterEscrowFlags(c)
 	return a.WithApprovalProgress(c)
 }
 

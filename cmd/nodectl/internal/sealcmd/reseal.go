@@ -38,8 +38,15 @@ node. An embedded node obtains its secret in a way that the command cannot know.
 			if err != nil {
 				return err
 			}
-			err = reseal(ctx, a, node, present, next)
-			return hints.WrapIfCode(api.CodeNotAllowed, presentHint, err)
+			if present.Value, err = present.Read(ctx); err != nil {
+				return err
+			}
+			defer present.Value.Wipe()
+			result, err := reseal(ctx, a, node, present, next)
+			if err != nil {
+				return hints.WrapIfCode(api.CodeNotAllowed, presentHint, err)
+			}
+			return a.ReportSuccess(api.Ack{}, "%s", result)
 		},
 	}
 	c.Flags().StringVar(&present.Source, "present", "prompt", "the current seal secret, "+cli.SourceHelp)
@@ -51,49 +58,45 @@ node. An embedded node obtains its secret in a way that the command cannot know.
 
 const presentHint = "pass the node's current seal secret with --present"
 
-// reseal changes the node's seal secret. Whichever step a restart interrupts, the machine stores a secret with which
-// the node starts:
+// reseal changes the node's seal secret from present.Value, and describes the result. Whichever step a restart
+// interrupts, the machine stores a secret with which the node starts:
 //
 //  1. The copy of the new secret is written.
 //  2. The node prepares the change, and from then on starts with either secret.
 //  3. The machine's stored secret is replaced.
 //  4. The node re-encrypts its files, and from then on starts only with the new secret.
-func reseal(ctx context.Context, a *cli.App, node settings.LocalNode, present, next cli.SecretInput) (err error) {
-	if present.Value, err = present.Read(ctx); err != nil {
-		return err
-	}
-	defer present.Value.Wipe()
+func reseal(
+	ctx context.Context, a *cli.App, node settings.LocalNode, present, next cli.SecretInput,
+) (result string, err error) {
 	stored := secretstore.LocateSeal(&node.Config, node.Path)
 	copyPath, hasCopy := strings.CutPrefix(next.Source, "file:")
 	if hasCopy && node.Path != "" && cli.IsMissingOrEmpty(copyPath) {
 		if err := generateCopy(a, copyPath, node, stored); err != nil {
-			return err
+			return "", err
 		}
 	}
 	if next.Value, err = next.Read(ctx); err != nil {
-		return err
+		return "", err
 	}
 	defer next.Value.Wipe()
 
 	if stored.Path != "" {
 		if err := prepareAndStore(ctx, a, stored, present, next); err != nil {
-			return err
+			return "", err
 		}
 	}
-	var ack api.Ack
-	if err := a.SendSecrets(ctx, api.DeviceReseal, &ack, present, next); err != nil {
-		return err
+	if err := a.SendSecrets(ctx, api.DeviceReseal, &api.Ack{}, present, next); err != nil {
+		return "", err
 	}
 	if stored.Path == "" {
-		return a.ReportSuccess(ack, "changed the seal secret: the node requires the new one at its next start")
+		return "changed the seal secret: the node requires the new one at its next start", nil
 	}
 	if hasCopy {
 		if err := a.SendSecrets(ctx, api.SecretSeal, &api.Health{}, next); err != nil { // records that a copy exists
-			return err
+			return "", err
 		}
 	}
-	return a.ReportSuccess(ack, "changed the seal secret and stored it in %s: the old one no longer unseals this node",
-		stored.Path)
+	return "changed the seal secret and stored it in " + stored.Path + ": the old one no longer unseals this node", nil
 }
 
 // generateCopy writes a new seal secret for the node to path.

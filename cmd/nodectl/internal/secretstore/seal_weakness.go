@@ -12,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
+	"github.com/keycustodian/keycustodian/node/api"
 )
 
 // sealInspector determines how securely a node's seal secret, which encrypts its share and node key, is stored on this
@@ -42,10 +43,8 @@ func newSealInspector() sealInspector {
 // it detects none. If the secret is on the same disk as the data, a thief who steals that disk has both. If the
 // secret is bound to PCRs that an update changes, it cannot be decrypted after the update.
 func (s sealInspector) sealWeakness(cfg *settings.Config) string {
-	exposed := "this node's share"
-	if devicekind.EscapedPath(cfg.Device) != "" { // a software device stores the DKEK on disk too
-		exposed = "the DKEK, and this node's share"
-	}
+	isFile := devicekind.EscapedPath(cfg.Device) != ""
+	exposed := safety.DiskReveals(isFile, api.SoleShareNone) // the node corrects this if it has a sole share
 
 	if path, ok := strings.CutPrefix(cfg.SealSource, "file:"); ok {
 		return s.fileWeakness(cfg.Dir, path, exposed)

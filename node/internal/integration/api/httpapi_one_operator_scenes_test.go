@@ -178,6 +178,8 @@ func (o *loner) tryCeremonies() {
 	file := api.EscrowFileRequest{Ceremony: dealing, Person: "alice"}
 	o.try(api.EscrowCollect, api.EscrowCollectRequest{EscrowFileRequest: file})
 	o.try(api.EscrowSend, api.EscrowSendRequest{})
+	o.try(api.DKEKNeedsShow, nil)
+	o.try(api.DKEKSupply, api.DKEKSupplyRequest{})
 	o.try(api.SetupCheck, api.SetupCheckRequest{})
 	o.try(api.SetupEnter, api.SetupEnterRequest{})
 	o.try(api.ClusterInherit, api.InheritRequest{})

@@ -51,7 +51,7 @@ var operatorOutcomes = []struct {
 		"operator.list", "operator.chain", "operator.made", "client.list", "client.removed", "token.list",
 		"audit.list", "key.list", "key.show", "key.last-uses", "key.public", "key.certificate", "key.attestation",
 		"key.rules", "ceremony.list", "ceremony.show", "ceremony.attached",
-		"dkek.rekey-check",
+		"dkek.rekey-check", "dkek.needs",
 	}},
 	{[2]string{"asks", "asks"}, []string{
 		"operator.govern",
@@ -63,7 +63,7 @@ var operatorOutcomes = []struct {
 	{[2]string{"no", "no"}, []string{
 		"key.fetch", "cluster.go-on",
 		"cluster.inherit",
-		"setup.enter", "dkek.escrow-collect", "dkek.escrow-send",
+		"setup.enter", "dkek.escrow-collect", "dkek.escrow-send", "dkek.supply",
 		"setup.prepare", "cluster.init", "cluster.join", "cluster.rotate-key", "cluster.reconnect", "secret.seal",
 		"secret.pin", "secret.so-pin", "secret.shares", "secret.share-key", "device.reseal", "device.reseal-prepare", "device.pin-change",
 		"device.pin-unblock", "dkek.written", "dkek.escrow-file", "node.profile",

@@ -205,6 +205,10 @@ func (dr *Drafter) draftSetup(
 		}
 	}
 
+	if s.NoEscrow && engine.HasSoleHardwareNode(d.Members) {
+		return d, session.Invalidf("a sole node with hardware requires an escrow, because it does not store the DKEK")
+	}
+
 	d.CardWarnings = map[string][]string{}
 	// An adoption is a step that registers, as keys of the cluster, the keys that a node's card already contains.
 	adoptions, err := dr.draftAdoptions(ctx, &s, codes, d.CardWarnings)

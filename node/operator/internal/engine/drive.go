@@ -287,6 +287,11 @@ func (r *Run) awaitCeremony(ctx context.Context, started startedStep) (c api.Cer
 		if wire.HasEnded(c) || (started.isPermit && c.State == api.CeremonyApproved) {
 			return true, nil
 		}
+		if safety.UsesDKEK(started.Ceremony) {
+			if err := r.verbsFor(started.Step).SupplyIfNeeded(ctx, c); err != nil {
+				return false, err
+			}
+		}
 		text := fmt.Sprintf("%s: %s", started.Step, verbs.ProgressText(c))
 		if c.State == api.CeremonyOpen {
 			text += fmt.Sprintf("; approvers %s; %s",

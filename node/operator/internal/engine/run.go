@@ -91,6 +91,11 @@ func (e *Engine) FollowPlan(ctx context.Context, p *ReviewedPlan, options Option
 	if err := r.checkOwnRecipient(ctx); err != nil {
 		return err
 	}
+	if err := r.checkCanVerifyEscrow(); err != nil {
+		return err
+	}
+	restoreEscrow := r.useEscrowOptions()
+	defer restoreEscrow()
 	unmute := e.Mute(func(kind session.EventKind, cause api.Cause) bool {
 		// Suppress two kinds of event. EventBusy clears the progress line when a busy period ends, but the plan
 		// maintains that line itself. A reminder that an escrow is due is unnecessary if the plan includes that escrow.

@@ -186,6 +186,9 @@ func (r *Run) advance(ctx context.Context, end int) (err error) {
 
 // participate does the caller's local work for a step: that of a [participatoryRunner], or prompting for share files.
 func (r *Run) participate(ctx context.Context, step *plan.Step) error {
+	if err := r.supplyAsApprover(ctx, step); err != nil {
+		return err
+	}
 	if s, ok := r.plan.runners[step.Index].(participatoryRunner); ok && r.isOperator {
 		return s.participate(ctx, r, step)
 	}

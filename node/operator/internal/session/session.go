@@ -16,6 +16,8 @@ import (
 	"strings"
 	"time"
 
+	"filippo.io/age"
+
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
@@ -31,8 +33,17 @@ type Session struct {
 	Trust     *trust.Store
 	ClockSkew time.Duration // how far the cluster's clocks may differ from the local clock
 
+	Escrow     EscrowSource
+	SuppliedTo map[string][]byte // the node's key to which each escrow file's share was last sent, by path
+
 	user  User
 	muted func(EventKind, api.Cause) bool // set by Mute; nil if nothing is muted
+}
+
+// EscrowSource locates the user's escrow files and keys, for a node that does not store the DKEK.
+type EscrowSource struct {
+	Dirs []string
+	Keys func(context.Context) ([]*age.X25519Identity, error) // nil if the user has no escrow key
 }
 
 // User holds the user's signing key and the callbacks for events and prompts. Any field may be nil.
@@ -46,7 +57,7 @@ type User struct {
 
 // New returns a session that trusts the values pinned in file, and saves updates to path. It sends no request.
 func New(c *client.Client, file *client.ClusterFile, path string, skew time.Duration, user User) *Session {
-	s := &Session{Client: c, ClockSkew: skew, user: user}
+	s := &Session{Client: c, ClockSkew: skew, SuppliedTo: map[string][]byte{}, user: user}
 	s.Trust = &trust.Store{Client: c, File: file, Path: path, Infof: s.Infof, Notef: s.Notef, Busy: s.StartProgress}
 
 	// The trust store updates an operator's cluster file. A file that pins no operators may be updated by the

@@ -46,7 +46,13 @@ func (v *Verbs) Wait(ctx context.Context, c api.Ceremony) (api.Ceremony, error) 
 func (v *Verbs) WaitFor(ctx context.Context, c api.Ceremony, state string) (api.Ceremony, error) {
 	defer v.ShowIdle()
 	lastResponse := time.Now()
-	for !wire.HasEnded(c) && c.State != state {
+	for {
+		if err := v.SupplyIfNeeded(ctx, c); err != nil && !retry.IsTransient(err) {
+			return c, err
+		}
+		if wire.HasEnded(c) || c.State == state {
+			break
+		}
 		v.ShowProgress(ProgressText(c))
 		query := api.CeremonyQuery{ID: c.ID, After: c.Revision, WaitSeconds: longPollSeconds}
 		next, err := v.Client.CeremonyShow(v.WithPollTrace(ctx), query)

@@ -1,0 +1,271 @@
+package operator_test
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"filippo.io/age"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/soft"
+	"github.com/keycustodian/keycustodian/internal/caller/escrowfile"
+	"github.com/keycustodian/keycustodian/internal/dev/testage"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
+	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/internal/share"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/operator"
+)
+
+// soleCard is a cluster of one node with an emulated card, whose operator has an escrow key.
+type soleCard struct {
+	*replacing
+	owner api.EscrowPerson
+}
+
+// newSoleCard gives the operator of c an escrow key.
+func newSoleCard(t *testing.T, c *nodetest.Cluster) *soleCard {
+	key, err := testage.GenerateIdentity()
+	must(t, err)
+	s := &soleCard{withOneApprover(t, c), api.EscrowPerson{Name: c.Operators[0].Name, Recipient: key.Recipient().String()}}
+	s.configs[0].EscrowDir = s.folder(0)
+	s.configs[0].EscrowKeys = func(context.Context) ([]*age.X25519Identity, error) {
+		return []*age.X25519Identity{key}, nil
+	}
+	return s
+}
+
+func startSoleCard(t *testing.T) *soleCard {
+	return startSoleNode(t, nodetest.Options{
+		Plug:      func(i int) nodetest.Opener { return map[int]nodetest.Opener{0: newCurveCard(t)}[i] },
+		Configure: func(m *nodetest.Member) { m.Config.ScratchInMemory = m.Name == "node-0" },
+	})
+}
+
+func startSoleNode(t *testing.T, options nodetest.Options) *soleCard {
+	options.Dir = t.TempDir() // a node in memory has no disk from which to withhold the DKEK
+	c := nodetest.StartWith(t, 1, options)
+	virtualtime.Sleep(5 * time.Second)
+	return newSoleCard(t, c)
+}
+
+// runWithKey carries out q with the owner's escrow key, and stops once stopAfter steps are done.
+func (s *soleCard) runWithKey(q clusterChange, stopAfter int) error {
+	ctx, stop := context.WithTimeout(s.t.Context(), 5*time.Minute)
+	defer stop()
+	s.change = &q
+	op := s.as(0)
+	p, err := s.plan()
+	if err == nil {
+		err = op.ApprovePlan(ctx, p)
+	}
+	if err != nil {
+		return err
+	}
+	return op.FollowPlan(ctx, p, operator.PlanOptions{
+		Folder: s.folder(0), EscrowKeys: s.configs[0].EscrowKeys,
+		Progress: func(done int, _ string) {
+			if done == stopAfter {
+				stop()
+			}
+		},
+	})
+}
+
+const toTheEnd = -1
+
+func (s *soleCard) makeEscrow() {
+	ctx, op := s.t.Context(), s.as(0)
+	c, err := op.Escrow(ctx, api.EscrowRequest{Threshold: 1, People: []api.EscrowPerson{s.owner}})
+	must(s.t, err)
+	_, err = op.WaitFor(ctx, c, api.CeremonyApproved)
+	must(s.t, err)
+	virtualtime.Sleep(3 * time.Second)
+	_, _, err = operator.New(operator.Config{Client: s.Socket(s.old)}).WriteEscrowFiles(ctx, s.folder(0))
+	must(s.t, err)
+	_, err = op.Wait(ctx, c)
+	must(s.t, err)
+}
+
+// wantNoDKEKAtNode checks that the node's files with its seal secret yield no share, and that none is in memory.
+func (s *soleCard) wantNoDKEKAtNode() {
+	s.t.Helper()
+	virtualtime.Sleep(5 * time.Second)
+	box, err := secret.NewBox(s.old.Seal, dkek.SealPurpose)
+	must(s.t, err)
+	names, _ := filepath.Glob(filepath.Join(s.old.Config.Dir, "shares", "*"))
+	for _, name := range names {
+		content, err := os.ReadFile(name)
+		must(s.t, err)
+		file, err := dkek.ParseShareFile(content)
+		must(s.t, err)
+		remainder, err := file.OpenRemainder(box)
+		must(s.t, err)
+		if _, err := file.Open(box); err == nil || remainder.HasFallback() {
+			s.t.Errorf("%s yields the DKEK", name)
+		}
+		_, _, err = clustertest.SharesOf(s.old.Node).Unseal(share.NameOf(&file.Sharing.Plan), file.Sharing.Hash())
+		if !errors.Is(err, share.ErrWithheld) {
+			s.t.Errorf("the DKEK of %s is in memory: %v", name, err)
+		}
+	}
+	if len(names) == 0 {
+		s.t.Error("the node has no share file")
+	}
+}
+
+func (s *soleCard) replaceDevice(op *operator.Operator) error {
+	ctx, cancel := context.WithTimeout(s.t.Context(), time.Minute)
+	defer cancel()
+	c, err := op.ReplaceDevice(ctx, api.ReplaceRequest{Node: s.old.Name, CeremonyTerms: api.CeremonyTerms{Reason: "dead"}})
+	if err == nil {
+		_, err = op.Wait(ctx, c)
+	}
+	return err
+}
+
+func (s *soleCard) restart() {
+	s.old.Restart()
+	virtualtime.Sleep(15 * time.Second)
+}
+
+func TestASoleCardIsReplacedOnlyWithTheEscrow(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		s := startSoleCard(t)
+		_, err := s.as(0).Client().KeyCreate(t.Context(), api.KeyCreateRequest{Name: "k", Type: "ecdsa-p256"})
+		wantText(t, err, "until the DKEK has an escrow")
+		s.makeEscrow()
+		s.wantNoDKEKAtNode()
+		s.restart()
+		clustertest.MakeKey(t, s.old, "k")
+		if status, err := s.as(0).Client().DKEKStatus(t.Context()); err != nil || status.SoleShare != api.SoleShareWithheld {
+			t.Errorf("%+v, %v", status, err)
+		}
+
+		s.old.Close()
+		s.old.Plug(newCurveCard(t))
+		s.old.Start()
+		virtualtime.Sleep(15 * time.Second)
+		thief := s.configs[0]
+		thief.EscrowDir = t.TempDir()
+		wantText(t, s.replaceDevice(operator.New(thief)), "needs the DKEK from your escrow file")
+		virtualtime.Sleep(time.Minute)
+		if status, err := s.old.Device.DKEK(t.Context()); !errors.Is(err, hsm.ErrNotInitialised) {
+			t.Fatalf("the new card is not blank: %+v, %v", status, err)
+		}
+		must(t, s.replaceDevice(s.as(0)))
+		clustertest.CheckSignAt(t, s.old, "k")
+		s.wantNoDKEKAtNode()
+	})
+}
+
+func TestARekeyOfASoleCardSurvivesRestarts(t *testing.T) {
+	for stopAfter := 1; stopAfter <= 3; stopAfter++ {
+		t.Run(fmt.Sprint(stopAfter), func(t *testing.T) {
+			inBubble(t, func(t *testing.T) {
+				s := startSoleCard(t)
+				s.makeEscrow()
+				clustertest.MakeKey(t, s.old, "k")
+				former := clustertest.DeviceKCV(t, s.old)
+				rekey := clusterChange{Rekey: true, AcceptOutage: true, Escrow: []api.EscrowPerson{s.owner}}
+				if err := s.runWithKey(rekey, stopAfter); !errors.Is(err, context.Canceled) {
+					t.Fatal(err)
+				}
+				s.restart()
+				must(t, s.runWithKey(rekey, toTheEnd))
+				s.wantNoDKEKAtNode()
+				must(t, s.runWithKey(clusterChange{Retire: true}, toTheEnd))
+				s.wantNoDKEKAtNode()
+				if clustertest.CheckSignAt(t, s.old, "k"); clustertest.DeviceKCV(t, s.old) == former {
+					t.Error("the card still has the former DKEK")
+				}
+			})
+		})
+	}
+}
+
+func TestASoleCardGainsNodes(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		s := startSoleCard(t)
+		s.makeEscrow()
+		clustertest.MakeKey(t, s.old, "k")
+		s.restart()
+		must(t, s.runWithKey(clusterChange{Add: s.codes("b", "c")}, toTheEnd))
+		s.wantShares(2, 3)
+		s.old.Crash()
+		virtualtime.Sleep(15 * time.Second)
+		clustertest.CheckSignAt(t, s.Members[2], "k")
+	})
+}
+
+func TestAStoredDKEKIsErasedOnlyAfterItsEscrowIsVerified(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		// The device is at first a software device, and later reports that it is a card.
+		device, isCard := soft.NewMemory(soft.Options{}), false
+		s := startSoleNode(t, nodetest.Options{Plug: func(int) nodetest.Opener {
+			return func(context.Context) (hsm.Device, error) {
+				if isCard {
+					return staysOpen{clustertest.AsHardware{Device: device}}, nil
+				}
+				return staysOpen{device}, nil
+			}
+		}})
+		ctx := t.Context()
+		s.makeEscrow()
+		clustertest.MakeKey(t, s.old, "k")
+		isCard = true
+		s.restart()
+		resealAndWant := func(want api.SoleShare) {
+			t.Helper()
+			virtualtime.Sleep(15 * time.Second)
+			next := secret.Random(secret.KeySize)
+			must(t, s.old.Reseal(ctx, s.old.Seal, next))
+			s.old.Seal, s.old.Config.Seal = next, secret.StaticSource(next)
+			status, err := s.as(0).Client().ClusterStatus(ctx)
+			must(t, err)
+			warns := slices.ContainsFunc(status.Warnings, func(w string) bool { return strings.Contains(w, "--seal-copy") })
+			if status.DKEK.SoleShare != want || warns != (want == api.SoleShareStored) {
+				t.Fatalf("the share is %q, want %q; warnings %q", status.DKEK.SoleShare, want, status.Warnings)
+			}
+		}
+		resealAndWant(api.SoleShareStored)
+		withoutFile := s.configs[0]
+		withoutFile.EscrowDir = t.TempDir()
+		wantText(t, operator.New(withoutFile).VerifyEscrowOfStoredDKEK(ctx), "no file with the check value")
+		resealAndWant(api.SoleShareStored)
+
+		must(t, s.as(0).VerifyEscrowOfStoredDKEK(ctx))
+		resealAndWant(api.SoleShareWithheld)
+		resealAndWant(api.SoleShareWithheld)
+		s.restart()
+		s.wantNoDKEKAtNode()
+		before, _ := escrowfile.List(s.folder(0))
+		s.makeEscrow() // needs the DKEK
+		if after, _ := escrowfile.List(s.folder(0)); len(after) != len(before)+1 {
+			t.Errorf("%d escrow files, then %d", len(before), len(after))
+		}
+	})
+}
+
+// staysOpen is a device that retains its keys when its node stops.
+type staysOpen struct{ hsm.Device }
+
+func (staysOpen) Close() error { return nil }
+
+func inBubble(t *testing.T, test func(*testing.T)) {
+	testtier.Long(t)
+	t.Parallel()
+	synctest.Test(t, test)
+}
