@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/dev/testage"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/operator"
 )
@@ -223,14 +224,14 @@ func TestNothingAttachesWithoutAMajority(t *testing.T) {
 
 // An export stays open after a rekey has replaced the wrapped key that it names.
 func TestAnExportFromBeforeARekeyIsNotRepeated(t *testing.T) {
-	withRekey(t, func(t *testing.T, r *rekeying) {
+	withChange(t, func(t *testing.T, r *replacing) {
 		export := asking((*operator.Operator).ExportKey, api.KeyExportRequest{Key: "k@1"})
-		before, err := export(r.first())
+		before, err := export(r.as(0))
 		must(t, err)
-		r.upTo(api.RekeyRetire)
-		after, err := export(r.first())
+		clustertest.RekeyUpTo(r.Cluster, api.RekeyRetire)
+		after, err := export(r.as(0))
 		must(t, err)
-		if again, err := export(r.first()); err != nil || after.ID == before.ID || again.ID != after.ID {
+		if again, err := export(r.as(0)); err != nil || after.ID == before.ID || again.ID != after.ID {
 			t.Errorf("%s, after the rekey %s, then %s: %v", before.ID, after.ID, again.ID, err)
 		}
 	})

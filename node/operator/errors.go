@@ -27,14 +27,14 @@ var (
 // Hint returns advice on how to resolve an error from this package, or "" if there is none.
 func Hint(err error) string { return session.Hint(err) }
 
-// Blocked is the error of a [Procedure] or [Plan] that has failed a safety check, called a guard. Find it with
+// Blocked is the error of a [Plan] that has failed a safety check, called a guard. Find it with
 // errors.As, as a *Blocked. [Hint] returns the remedy. Its fields are:
 //
 //	Guard Guard // the check that failed
 //	Err   error // the cause, which Unwrap returns
 type Blocked = session.Blocked
 
-// Guard is a string that names a check which can stop a procedure. Later releases may add guards.
+// Guard is a string that names a check which can stop a plan. Later releases may add guards.
 type Guard = session.Guard
 
 const (

@@ -44,14 +44,8 @@ const (
 	TopicRemoveStolen Topic = session.TopicRemoveStolen
 	// TopicDKEKHost asks whether a host that a node has chosen may see the DKEK.
 	TopicDKEKHost Topic = session.TopicDKEKHost
-	// TopicRekey asks whether to replace the DKEK, and whether the hosts that the text names may see every key.
-	TopicRekey Topic = session.TopicRekey
-	// TopicFewerHolders asks whether to generate a DKEK of which some pinned members get no share.
-	TopicFewerHolders Topic = session.TopicFewerHolders
 	// TopicDestroyedKeys asks whether a plan may retire a DKEK whose backup has key versions that were destroyed since.
 	TopicDestroyedKeys Topic = session.TopicDestroyedKeys
-	// TopicRetire asks whether to erase the shares of the former DKEK.
-	TopicRetire Topic = session.TopicRetire
 	// TopicRepeatStep asks whether to sign a second ceremony for the same step of a [Plan].
 	TopicRepeatStep Topic = session.TopicRepeatStep
 )

@@ -44,7 +44,7 @@ func TestReplacingTheLastSuitableDeviceWarnsBothOperators(t *testing.T) {
 
 		c, err = r.as(0).ReplaceDevice(t.Context(), api.ReplaceRequest{Node: r.Members[1].Name})
 		must(t, err)
-		(&rekeying{Cluster: r.Cluster, t: t}).finish(operator.State{Ceremonies: []api.Ceremony{c}})
+		r.approveAndWait(c)
 		clustertest.CheckSignAt(t, r.Members[1], "k")
 		wantMatch(t, removedDeviceWarnings(t, r.as(0)), "wipe or destroy")
 	})

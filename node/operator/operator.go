@@ -6,8 +6,7 @@
 // signs the caller's approval. The other operators call [Operator.Review], and then [Operator.Approve] or
 // [Operator.Deny]. [Operator.Wait] waits for a ceremony to end.
 //
-// Some tasks require several ceremonies. [Operator.Run] executes a [Procedure], whose ceremonies are approved one by
-// one. A [Plan] instead lets each approver review the whole task once.
+// Some tasks require several ceremonies. A [Plan] lets each approver review such a task once.
 //
 // The package trusts no single node. The caller's cluster file pins the members and the operators, which means that it
 // stores their keys locally, where a node cannot replace them. Before a ceremony is approved, the exact bytes to be

@@ -114,7 +114,7 @@ func TestARemovalAfterTheReshareNeedsNoApproverToReturn(t *testing.T) {
 		r.change = &clusterChange{Remove: []string{r.old.Name}}
 		p := r.wantPlan("reshare remove backup")
 		r.beginAlone(p)
-		(&rekeying{Cluster: r.Cluster, t: t}).finish(operator.State{Ceremonies: r.status().Ceremonies})
+		r.approveAndWait(r.status().Ceremonies...)
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
 		must(t, r.follow(ctx, 0, r.plan))

@@ -206,6 +206,23 @@ func (r *replacing) finish(steps string) *operator.Plan {
 	return p
 }
 
+// approveAndWait lets the second operator approve single ceremonies, and waits for their end.
+func (r *replacing) approveAndWait(ceremonies ...api.Ceremony) {
+	r.t.Helper()
+	ctx, second := r.t.Context(), operator.New(r.OperatorConfig(1))
+	for _, c := range ceremonies {
+		review, err := second.Review(ctx, c.ID)
+		must(r.t, err)
+		c, err = second.Approve(ctx, review)
+		if must(r.t, err); c.State == api.CeremonyOpen {
+			r.t.Fatalf("the first operator has not signed the %s", c.Kind)
+		}
+		_, err = second.Wait(ctx, c)
+		must(r.t, err)
+	}
+	virtualtime.Sleep(5 * time.Second)
+}
+
 func (r *replacing) status() api.Status {
 	return clustertest.StatusOnSocket(r.t.Context(), r.Members[1].Node)
 }
@@ -321,9 +338,7 @@ func TestANewPlanDoesWhatIsLeftOfATheft(t *testing.T) {
 
 func TestAnEarlierRekeyDoesNotCountForATheft(t *testing.T) {
 	withReplacement(t, func(t *testing.T, r *replacing) {
-		earlier := &rekeying{Cluster: r.Cluster, t: t}
-		earlier.rekey = operator.Rekey{Before: filepath.Join(t.TempDir(), "before"), Resume: true}
-		earlier.upTo(api.RekeyRefill) // the node was the writer, and its device has only the former DKEK
+		clustertest.RekeyUpTo(r.Cluster, api.RekeyRefill) // the node was the writer, and has only the former DKEK
 		r.lose(r.old)
 		r.request.Stolen = true
 		_, err := r.plan()
@@ -412,7 +427,7 @@ func TestAReplacementWaitsForDrills(t *testing.T) {
 		toSoftware() // which can prove shares
 		c, err := r.as(0).Drill(t.Context(), api.DrillRequest{Node: r.Members[2].Name})
 		must(t, err)
-		(&rekeying{Cluster: r.Cluster, t: t}).finish(operator.State{Ceremonies: []api.Ceremony{c}})
+		r.approveAndWait(c)
 		must(t, r.run(p))
 	})
 }

@@ -228,7 +228,7 @@ func (r *changer) checkRekey(ctx context.Context) (api.RekeyCheck, error) {
 func (dr *Drafter) CheckRekey(ctx context.Context, q ClusterChange) (api.RekeyCheck, error) {
 	return dr.Verbs.CheckRekey(ctx, verbs.Rekey{
 		Hosts: q.Hosts, AcceptOutage: q.AcceptOutage, Terms: api.CeremonyTerms{NotLost: q.NotLost},
-		WithoutEscrow: len(q.Escrow) > 0, // a missing escrow is no obstacle if the plan itself creates one
+		EscrowFollows: len(q.Escrow) > 0,
 	})
 }
 

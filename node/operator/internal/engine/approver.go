@@ -59,11 +59,8 @@ func (a stepApprover) RefreshPins(ctx context.Context) error {
 // WarnIfUnseen does nothing, because the plan's review already includes these warnings.
 func (stepApprover) WarnIfUnseen(func() []string) {}
 
-// Confirm prompts the user, unless the step's review has covered the topic.
+// Confirm prompts the user.
 func (a stepApprover) Confirm(ctx context.Context, topic session.Topic, text string) error {
-	if slices.Contains(a.step.AnsweredPrompts, topic) {
-		return nil
-	}
 	return a.run.AskToConfirm(ctx, topic, text)
 }
 

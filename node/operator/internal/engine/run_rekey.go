@@ -50,7 +50,10 @@ func (r *Run) newestBackup(s plan.RekeyTerms) string {
 
 // rekeyFor returns the options of the rekey to which a step belongs, and the cluster's status.
 func (r *Run) rekeyFor(ctx context.Context, step *plan.Step, s plan.RekeyTerms) (verbs.Rekey, api.Status, error) {
-	rekey := verbs.Rekey{Before: filepath.Join(r.options.Folder, s.BackupName()), Terms: r.termsFor(step)}
+	rekey := verbs.Rekey{
+		Before: filepath.Join(r.options.Folder, s.BackupName()), Terms: r.termsFor(step),
+		EscrowFollows: step.Plan.EscrowsNewDKEK(),
+	}
 	if deal, ok := step.Terms.(*plan.Deal); ok {
 		rekey.AcceptOutage = deal.AcceptOutage
 	}
@@ -90,7 +93,7 @@ func (s *dealRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.
 					"it must verify the new escrow file before any device is erased"))
 		}
 	}
-	return r.verbsFor(step).DealDKEK(ctx, rekey, st, step.Plan.EscrowsNewDKEK())
+	return r.verbsFor(step).DealDKEK(ctx, rekey, st)
 }
 
 // checkRefills returns an error if the later refill steps could not provision the devices with the new DKEK. It runs
@@ -212,7 +215,7 @@ func (s *retireRunner) done(ctx context.Context, v *memberView, step *plan.Step)
 
 func (s *retireRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.Ceremony, _ error) {
 	retire := verbs.Retire{
-		After: r.backupPath(step), WithoutComparison: s.NoCompare, Again: true,
+		After: r.backupPath(step), WithoutComparison: s.NoCompare,
 		Holders: s.Holders, Threshold: s.Threshold, Terms: r.termsFor(step),
 	}
 	if !s.NoCompare {

@@ -148,7 +148,7 @@ func (g *Gate) checkCanProvision(ctx context.Context, terms *plan.Provision, not
 		// During a rekey, NotRefilled names the members whose devices still have the former DKEK.
 		if rekey := status.DKEK.Rekey; rekey != nil && slices.Contains(rekey.NotRefilled, device.Name) {
 			// NewBlocked labels the error with the safeguard that refused, and adds a hint for the approver.
-			return session.NewBlocked(session.GuardOrder, "run nodectl dkek rekey to reprovision the device",
+			return session.NewBlocked(session.GuardOrder, "run nodectl cluster change --rekey to reprovision it",
 				fmt.Errorf("the device of %s still has the former DKEK, because a rekey is unfinished", device.Name))
 		}
 		return verify.NoLostDeviceGetsDKEK(status, notLost, func(id string) bool { return id == terms.Node })
@@ -169,7 +169,7 @@ func checkCanReprovision(terms *plan.Refill, status api.Status, notLost []string
 	// The planned rekey must have finished rewrapping the keys. terms.Former identifies that rekey by the
 	// check value of the DKEK that it replaces.
 	if !wire.IsRekeyStepDone(status, terms.Former, api.RekeyRewrap) {
-		return session.NewBlocked(session.GuardOrder, "run nodectl dkek rekey to rewrap the keys",
+		return session.NewBlocked(session.GuardOrder, "run nodectl cluster change --rekey to rewrap the keys",
 			errors.New("the keys must be rewrapped under the new DKEK before a device is reprovisioned"))
 	}
 	memberName := wire.MemberDevice(status, terms.Node).Name
@@ -181,7 +181,7 @@ func checkCanReprovision(terms *plan.Refill, status api.Status, notLost []string
 
 	// Software devices go first, and then the hardware devices, one at a time. Unless it returns an error
 	// or a reason to wait, NextToReprovision returns all remaining software devices or one hardware device.
-	allowed, waitReason, err := verify.NextToReprovision(status, false /* withoutEscrow */)
+	allowed, waitReason, err := verify.NextToReprovision(status)
 	switch {
 	case err != nil:
 		return err
@@ -194,7 +194,7 @@ func checkCanReprovision(terms *plan.Refill, status api.Status, notLost []string
 	}
 	if !slices.ContainsFunc(allowed, func(d safety.Device) bool { return d.Name == memberName }) {
 		return session.NewBlocked(session.GuardDevices,
-			"run nodectl dkek rekey --check to see why, fix the problem, then run this command again",
+			"run nodectl cluster change --rekey --dry-run to see why, fix the problem, then run this command again",
 			fmt.Errorf("the device of %s cannot be reprovisioned now", memberName))
 	}
 	return nil

@@ -11,7 +11,6 @@ import (
 	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/review"
-	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 	"github.com/keycustodian/keycustodian/node/operator/internal/verify"
 )
 
@@ -20,8 +19,7 @@ import (
 //
 // Each type holds the terms (parameters) that the plan's author wrote. Its Describe method validates them and derives
 // the step's [Facts]: the texts that approvers review, and the properties that control the step's ceremony.
-// Facts.RequestFields names the optional fields that the ceremony request may set. Facts.AnsweredPrompts lists the
-// confirmation prompts that are skipped because the review of the plan covers them.
+// Facts.RequestFields names the optional fields that the ceremony request may set.
 
 // RekeyTerms identify a rekey by the key check value (KCV) of the former DKEK, which it replaces.
 type RekeyTerms struct {
@@ -65,7 +63,6 @@ func (s *Deal) Describe(step *Step) (Facts, error) {
 		facts.Details = append(facts.Details, "the rekey starts even if it will make keys temporarily unavailable")
 		facts.RequestFields = append(facts.RequestFields, "AcceptOutage")
 	}
-	facts.AnsweredPrompts = []session.Topic{session.TopicRekey, session.TopicFewerHolders}
 	kcvErr := verify.Equal("DKEK", s.Former, step.Plan.Doc.KCV) // the step must replace the cluster's DKEK
 	return facts, cmp.Or(holdersErr, s.validate(), kcvErr)
 }
@@ -160,6 +157,5 @@ func (s *Retire) Describe(step *Step) (Facts, error) {
 	facts.Irreversible = "backups from before the DKEK was replaced can no longer be restored into this cluster, " +
 		"including those of a program that embeds the nodes; key versions destroyed since then are lost"
 	facts.RequestFields = append(facts.RequestFields, "Retire")
-	facts.AnsweredPrompts = []session.Topic{session.TopicRetire}
 	return facts, cmp.Or(holdersErr, s.validate())
 }

@@ -12,7 +12,6 @@ import (
 	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
 	"github.com/keycustodian/keycustodian/internal/text/marker"
 	"github.com/keycustodian/keycustodian/node/api"
-	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 )
 
 // stepKinds maps each kind of step to a nil pointer of the type into which its JSON terms are decoded.
@@ -94,12 +93,11 @@ type Facts struct {
 	Warnings     []string
 	Headline     string // what an approver must know before reading the plan
 
-	Ceremony        fsm.CeremonyKind // 0 if the step never needs approvals
-	RequestFields   []string         // the optional fields of fsm.CeremonyRequest that the step's ceremony may set
-	Approvers       []string         // fingerprints of the approver clients who may have to sign
-	AnsweredPrompts []session.Topic  // the confirmation prompts that the review of the plan has already answered
-	createsSharing  bool             // whether the step creates a new sharing
-	NewDKEK         bool             // whether that sharing is of a new DKEK
+	Ceremony       fsm.CeremonyKind // 0 if the step never needs approvals
+	RequestFields  []string         // the optional fields of fsm.CeremonyRequest that the step's ceremony may set
+	Approvers      []string         // fingerprints of the approver clients who may have to sign
+	createsSharing bool             // whether the step creates a new sharing
+	NewDKEK        bool             // whether that sharing is of a new DKEK
 
 	// Group, if set, lets adjacent steps with the same group run concurrently and in any order.
 	Group    string

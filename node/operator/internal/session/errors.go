@@ -39,8 +39,7 @@ func (e invalidError) Unwrap() []error { return []error{e.error, ErrInvalid} }
 // Invalidf returns an error that matches [ErrInvalid].
 func Invalidf(format string, args ...any) error { return invalidError{fmt.Errorf(format, args...)} }
 
-// Blocked is the error returned when a safety check stops a procedure, which is a task of several steps such as a
-// rekey. [Hint] returns the remedy.
+// Blocked is the error returned when a safety check stops a plan. [Hint] returns the remedy.
 type Blocked struct {
 	Guard Guard
 	Err   error
@@ -49,7 +48,7 @@ type Blocked struct {
 func (b *Blocked) Error() string { return b.Err.Error() }
 func (b *Blocked) Unwrap() error { return b.Err }
 
-// Guard names a check that can stop a procedure. Later releases may add guards.
+// Guard names a check that can stop a plan. Later releases may add guards.
 type Guard string
 
 // Package operator re-exports these guards.

@@ -34,10 +34,7 @@ const (
 	TopicRetireDevice  Topic = "retire-device"
 	TopicRemoveStolen  Topic = "remove-stolen"
 	TopicDKEKHost      Topic = "dkek-host"
-	TopicRekey         Topic = "rekey"
-	TopicFewerHolders  Topic = "fewer-holders"
 	TopicDestroyedKeys Topic = "destroyed-keys"
-	TopicRetire        Topic = "retire"
 	TopicRepeatStep    Topic = "repeat-step"
 )
 

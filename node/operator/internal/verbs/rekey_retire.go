@@ -6,7 +6,6 @@ import (
 	"crypto/sha256"
 	"errors"
 	"fmt"
-	"io/fs"
 	"slices"
 
 	"github.com/keycustodian/keycustodian/dkek"
@@ -16,57 +15,34 @@ import (
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
-	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/operator/internal/localfile"
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
-// Retire is the [Procedure] that completes a rekey with a reshare that erases the shares of the former DKEK. Backups
-// under that DKEK can then no longer be restored, so it first compares two backups to check that the rekey lost no key.
+// Retire holds the options of the reshare that completes a rekey by erasing the shares of the former DKEK.
 type Retire struct {
 	Before            string   // the path of a backup from before the rekey
 	After             string   // the path of a backup from after the rekey, which is written if it does not exist
 	WithoutComparison bool     // set instead of Before, for example if that backup is lost
-	Again             bool     // repeat a completed retirement, for a holder that missed it
 	Holders           []string // the holders of the new shares
 	Threshold         int
 	Terms             api.CeremonyTerms
 }
 
-// retirer is the execution of a [Retire].
+// retirer checks a [Retire].
 type retirer struct {
 	Retire
 	*Verbs
-	confirmDestroyed bool // prompt about destroyed key versions instead of only listing them
 }
 
-func (p Retire) start(v *Verbs) execution { return retirer{Retire: p, Verbs: v} }
-
-// RetireDKEK is like [Verbs.Step], for a retirement that the person reviewed in advance. It also prompts about key
-// versions that were destroyed since the backup p.Before, because the review could not list them.
-func (v *Verbs) RetireDKEK(ctx context.Context, p Retire) (api.Ceremony, error) {
-	state, err := retirer{Retire: p, Verbs: v, confirmDestroyed: true}.step(ctx)
-	if err != nil || state.Done {
-		return api.Ceremony{}, err
-	}
-	return state.Ceremonies[0], nil
-}
-
-// step checks the backups, prompts for confirmation, and opens the reshare that retires the former DKEK.
-func (r retirer) step(ctx context.Context) (none State, err error) {
-	// Exactly one of Before and WithoutComparison must be set.
-	if r.After == "" || (r.Before == "") != r.WithoutComparison {
-		return none, session.Invalidf("Retire requires After, and exactly one of Before and WithoutComparison")
-	}
-	if len(r.Holders) > 0 { // reject an unknown holder before any file is written
-		if err := r.Trust.Refresh(ctx); err != nil {
-			return none, err
-		}
-		if _, _, err := r.FindMembers(r.Holders); err != nil {
-			return none, err
-		}
-	}
+// RetireDKEK opens the reshare that retires the former DKEK. Backups under that DKEK can then no longer be restored, so
+// it first compares two backups to check that the rekey lost no key. It prompts about key versions that were destroyed
+// since the backup p.Before, because the plan's review could not list them.
+//
+// If the former DKEK is already retired, it repeats the reshare, for a holder that missed the retirement.
+func (v *Verbs) RetireDKEK(ctx context.Context, p Retire) (none api.Ceremony, err error) {
+	r := retirer{p, v}
 	var status api.DKEK
 	response, err := r.Client.Do(r.WithTrace(ctx), api.DKEKStatus, nil, &status)
 	switch rekey := status.Rekey; {
@@ -77,21 +53,14 @@ func (r retirer) step(ctx context.Context) (none State, err error) {
 		// have missed a recent rekey.
 		return none, retry.StaleReadError()
 	case rekey == nil:
-		return none, session.NewBlocked(session.GuardOrder, "to replace the DKEK, run nodectl dkek rekey",
+		return none, session.NewBlocked(session.GuardOrder, "to replace the DKEK, run nodectl cluster change --rekey",
 			errors.New("there is no former DKEK to retire"))
-	case rekey.Step == api.RekeyDone && !r.Again:
-		return State{Done: true, Step: api.RekeyDone}, nil
 	case rekey.Step != api.RekeyRetire && rekey.Step != api.RekeyDone:
-		return none, session.NewBlocked(session.GuardOrder, "run nodectl dkek rekey to resume the rekey",
+		return none, session.NewBlocked(session.GuardOrder, "run nodectl cluster change --rekey to finish the rekey",
 			fmt.Errorf("the former DKEK is still needed: the rekey is at step %d, %s", rekey.Number, rekey.Step))
-	case len(rekey.Ceremonies) > 0 && r.confirmDestroyed:
+	case len(rekey.Ceremonies) > 0:
 		if err := r.checkOwnCeremony(ctx, rekey.Ceremonies[0]); err != nil {
 			return none, err
-		}
-	case len(rekey.Ceremonies) > 0 && !r.Again: // already open: continue only to add the caller's approval
-		c, err := r.Client.CeremonyShow(r.WithTrace(ctx), api.CeremonyQuery{ID: rekey.Ceremonies[0]})
-		if err != nil || !r.needsOwnApproval(ctx, c) {
-			return State{Step: api.RekeyRetire, Ceremonies: []api.Ceremony{c}}, err
 		}
 	}
 	cluster, err := r.RekeyStatus(ctx)
@@ -104,16 +73,9 @@ func (r retirer) step(ctx context.Context) (none State, err error) {
 	if err := r.compareBackups(ctx, status); err != nil {
 		return none, err
 	}
-	prompt := fmt.Sprintf("the shares of the former DKEK %s will be erased: backups taken before the keys were "+
-		"rewrapped can then no longer be restored, including those of a program that embeds the nodes",
-		status.Rekey.FormerKCV)
-	if err := r.Approver.Confirm(ctx, session.TopicRetire, prompt); err != nil {
-		return none, err
-	}
-	c, err := r.reshare(ctx, api.ReshareRequest{
+	return r.reshare(ctx, api.ReshareRequest{
 		Retire: status.Rekey.FormerKCV, Holders: r.Holders, Threshold: r.Threshold, CeremonyTerms: r.Terms,
 	})
-	return State{Step: api.RekeyRetire, Ceremonies: []api.Ceremony{c}}, err
 }
 
 // checkOwnCeremony returns an error unless the open retirement with this ID is an earlier attempt at the same step. The
@@ -127,48 +89,24 @@ func (r retirer) checkOwnCeremony(ctx context.Context, id string) error {
 		errors.New("another ceremony that retires the former DKEK is open"))
 }
 
-func (r retirer) wait(ctx context.Context, state *State) (err error) {
-	if state.Ceremonies[0], err = r.Wait(ctx, state.Ceremonies[0]); err == nil {
-		state.Done, state.Step = true, api.RekeyDone
-	}
-	return err
-}
-
 // compareBackups returns an error unless the backup r.After requires only the new DKEK, and has every key version of
-// r.Before that was not destroyed since. It writes r.After if that file does not exist. If either path is a directory,
-// it uses the newest suitable backup there.
-func (r retirer) compareBackups(ctx context.Context, status api.DKEK) (err error) {
-	cluster := cmp.Or(r.Trust.File, &client.ClusterFile{}).Cluster.ID
+// r.Before that was not destroyed since. It writes r.After if that file does not exist.
+func (r retirer) compareBackups(ctx context.Context, status api.DKEK) error {
 	var oldVersions backupVersions // stays empty without a comparison, so nothing is missing
 	if !r.WithoutComparison {
-		predatesRekey := func(f backupfile.File) bool {
-			return status.Rekey.ReplacedAt != nil && f.Time <= status.Rekey.ReplacedAt.UnixMilli()
-		}
-		query := backupfile.Query{Cluster: cluster, Match: predatesRekey}
-		if r.Before, err = backupfile.SelectNewest(ctx, r, r.Before, query); err != nil {
-			return err
-		}
 		before, err := oldVersions.read(ctx, r.Verbs, r.Before)
-		if errors.Is(err, fs.ErrNotExist) {
-			return session.NewBlocked(session.GuardBackup,
-				"specify a backup from before the rekey, or pass --no-compare if you have none", err)
-		}
 		if err != nil {
 			return err
 		}
 		if kcv := backupfile.RequiredKCV(before); kcv != status.Rekey.FormerKCV {
 			return session.NewBlocked(session.GuardBackup,
-				"set --before to the file that nodectl dkek rekey --before wrote, "+
-					"or another backup from before the rekey",
+				"replace that file with a backup from before the rekey, or pass --no-compare if you have none",
 				fmt.Errorf("backup %s was taken under DKEK %s, not under the former DKEK %s",
 					r.Before, cmp.Or(kcv, "none"), status.Rekey.FormerKCV))
 		}
 	}
 
 	// Find or write the new backup, and check that no key in it depends on the former DKEK.
-	if r.After, err = backupfile.SelectNewest(ctx, r, r.After, backupfile.Query{Cluster: cluster}); err != nil {
-		return err
-	}
 	if localfile.IsAbsent(r.After) {
 		if _, err := localfile.WriteBackup(ctx, r.Session, r.After); err != nil {
 			return err
@@ -188,7 +126,7 @@ func (r retirer) compareBackups(ctx context.Context, status api.DKEK) (err error
 	counts := after.State.RekeyCounts()
 	hasFormerWrappedKeys := counts.NotRewrapped+counts.FormerBlobs > 0
 	if backupfile.RequiredKCV(after) != status.KCV || after.State.RewrapDue() || hasFormerWrappedKeys {
-		return session.NewBlocked(session.GuardBackup, "pass a new file name to --backup",
+		return session.NewBlocked(session.GuardBackup, "move that file away, and run this command again",
 			fmt.Errorf("backup %s is too old: it was taken before the rekey deleted the old wrapped keys", r.After))
 	}
 	return r.compareVersions(ctx, oldVersions, newVersions)
@@ -211,9 +149,8 @@ func (r retirer) compareVersions(ctx context.Context, oldVersions, newVersions b
 			words.Count(len(destroyed), "key version in "+r.Before+" has since been destroyed",
 				"key versions in "+r.Before+" have since been destroyed"),
 			wire.JoinTruncated(destroyed))
-		if !r.confirmDestroyed {
-			r.Infof("%s", text)
-		} else if err := r.Approver.Confirm(ctx, session.TopicDestroyedKeys, text); err != nil {
+		r.Warnf("%s", text) // a caller who confirms in advance does not see the prompt
+		if err := r.Approver.Confirm(ctx, session.TopicDestroyedKeys, text); err != nil {
 			return err
 		}
 	}

@@ -74,7 +74,7 @@ func (v *Verbs) ImportDKEK(ctx context.Context, params api.ImportDKEKRequest) (a
 func (v *Verbs) Reshare(ctx context.Context, params api.ReshareRequest) (api.Ceremony, error) {
 	if params.Retire != "" {
 		return api.Ceremony{}, session.Invalidf(
-			"Reshare cannot retire a DKEK; use the procedure Retire, which compares the backups first")
+			"Reshare cannot retire a DKEK; use a ClusterChange with Retire, which compares the backups first")
 	}
 	return v.reshare(ctx, params)
 }

@@ -80,15 +80,11 @@ func IsRekeyAwaitingEscrow(rekey *api.Rekey) bool {
 //
 // If a hardware device is next but another is still loading its keys, NextToReprovision returns no
 // devices, and waitReason describes the progress. It returns an error if the operator has to act
-// first. If withoutEscrow is true, a missing escrow of the new DKEK is not such an error.
-func NextToReprovision(status api.Status, withoutEscrow bool) (next []safety.Device, waitReason string, err error) {
-	if IsRekeyAwaitingEscrow(status.DKEK.Rekey) && !withoutEscrow {
+// first.
+func NextToReprovision(status api.Status) (next []safety.Device, waitReason string, err error) {
+	if IsRekeyAwaitingEscrow(status.DKEK.Rekey) {
 		return nil, "", session.NewBlocked(session.GuardEscrow,
-			"if an unfinished nodectl node replace includes the escrow, run that command again. Otherwise run "+
-				"nodectl dkek escrow --threshold N FILE.person... or nodectl dkek export, "+
-				"write the files as that command describes, and run nodectl cluster backup --out FILE. "+
-				"Keep the old files until you have that backup. Then repeat nodectl dkek rekey with the same flags, "+
-				"including any --accept-outage. To skip the escrow, add --without-escrow",
+			"run nodectl cluster change --rekey FILE.person..., with the people who are to receive an escrow file",
 			errors.New("the new DKEK has no escrow or share files, and the old files cannot decrypt backups taken "+
 				"after the last device is reprovisioned. Keys cannot be created or rotated until the rekey resumes"))
 	}
@@ -210,7 +206,7 @@ func NoKeyLost(projection *safety.Projection, memberName string) error {
 
 	err := fmt.Errorf("%s has the last working device for %s", memberName, projection.DescribeLostKeys())
 	if projection.AwaitsRewrap() { // some keys are still wrapped only under the former DKEK
-		return session.NewBlocked(session.GuardDevices, "run nodectl dkek rekey, and then this command again",
+		return session.NewBlocked(session.GuardDevices, "run nodectl cluster change --rekey, and then this command again",
 			fmt.Errorf("%w, and a device with the new DKEK cannot load keys yet: rewrap the keys first", err))
 	}
 	return session.NewBlocked(session.GuardDevices,

@@ -17,14 +17,13 @@ func TestWhichCardIsErasedNext(t *testing.T) {
 	}
 	old := card(hsm.Ready, former, api.Restored{})
 	for name, row := range map[string]struct {
-		other                    api.Device
-		escrowDue, withoutEscrow bool
-		due                      int
-		guard                    session.Guard
+		other     api.Device
+		escrowDue bool
+		due       int
+		guard     session.Guard
 	}{
 		"one at a time":  {other: old, due: 1},
 		"no new escrow":  {other: old, escrowDue: true, guard: session.GuardEscrow},
-		"escrow waived":  {other: old, escrowDue: true, withoutEscrow: true, due: 1},
 		"one is blank":   {other: card(hsm.Blank, "", api.Restored{}), guard: session.GuardDevices},
 		"one has failed": {other: card(hsm.Ready, present, api.Restored{Total: 2, Failed: 1}), guard: session.GuardDevices},
 		"one is loading": {other: card(hsm.Ready, present, api.Restored{Total: 2, Done: 1})},
@@ -32,7 +31,7 @@ func TestWhichCardIsErasedNext(t *testing.T) {
 	} {
 		now := &api.Rekey{Step: api.RekeyRefill, FormerKCV: former, FormerThreshold: 2, EscrowDue: row.escrowDue}
 		st := api.Status{DKEK: api.DKEK{KCV: present, Rekey: now}, Devices: []api.Device{old, row.other}}
-		due, _, err := NextToReprovision(st, row.withoutEscrow)
+		due, _, err := NextToReprovision(st)
 		stopped := &session.Blocked{}
 		if errors.As(err, &stopped); len(due) != row.due || stopped.Guard != row.guard {
 			t.Errorf("%s: %d are due: %v", name, len(due), err)
