@@ -129,8 +129,9 @@ func TestRekeyOfMixedDevices(t *testing.T) {
 	d.Must("key", "encrypt", "aes", "--in", message, "--out", d.Path("ciphertext"))
 	public := d.Must("key", "public", "ec")
 
-	if out, code := d.Nodectl("cluster", "change", "--rekey", "--dry-run"); code != 1 || !strings.Contains(out, "--checker NODE to nodectl cluster change --rekey") {
-		t.Errorf("with one software device: exit %d: %s", code, out)
+	refusal, code := d.Nodectl("cluster", "change", "--rekey", "--dry-run")
+	if code != 1 || !strings.Contains(refusal, "--checker NODE to nodectl cluster change --rekey") {
+		t.Errorf("with one software device: exit %d: %s", code, refusal)
 	}
 	d.Must("cluster", "change", "--rekey", "--dir", d.Path(""), "--writer", "node-1", "--checker", "node-2", "--yes")
 	d.Must("cluster", "change", "--retire", "--dir", d.Path(""), "--yes")
