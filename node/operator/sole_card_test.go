@@ -22,6 +22,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/internal/share"
@@ -196,7 +197,40 @@ func TestARekeyOfASoleCardSurvivesRestarts(t *testing.T) {
 	}
 }
 
-func TestASoleCardGainsNodes(t *testing.T) {
+// Between the deal and the first use of the new escrow, only the former DKEK leads to the new one.
+func TestTheFormerDKEKReplacesALostEscrowOfARekey(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		s := startSoleCard(t)
+		s.makeEscrow()
+		clustertest.MakeKey(t, s.old, "k")
+		former := clustertest.DeviceKCV(t, s.old).String()
+		rekey := clusterChange{Rekey: true, AcceptOutage: true, Escrow: []api.EscrowPerson{s.owner}}
+		if err := s.runWithKey(rekey, 1); !errors.Is(err, context.Canceled) {
+			t.Fatal(err)
+		}
+		opened, err := s.old.OpenReshare(t.Context(), node.CeremonyOptions{})
+		must(t, err)
+		virtualtime.Sleep(5 * time.Second)
+		if row, _ := s.old.View().Ceremony(opened.ID); !strings.Contains(row.Detail, "needs an escrow") {
+			t.Fatalf("the reshare is %q: %s", row.Outcome, row.Detail)
+		}
+
+		s.makeEscrow()
+		files, _ := escrowfile.List(s.folder(0))
+		for _, f := range files {
+			if f.KCV() != former {
+				must(t, os.Remove(f.Path))
+			}
+		}
+		s.restart()
+		s.makeEscrow()
+		must(t, s.runWithKey(clusterChange{Rekey: true, AcceptOutage: true}, toTheEnd))
+		s.wantNoDKEKAtNode()
+		clustertest.CheckSignAt(t, s.old, "k")
+	})
+}
+
+func TestASoleCardGainsAndLosesNodes(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		s := startSoleCard(t)
 		s.makeEscrow()
@@ -204,9 +238,20 @@ func TestASoleCardGainsNodes(t *testing.T) {
 		s.restart()
 		must(t, s.runWithKey(clusterChange{Add: s.codes("b", "c")}, toTheEnd))
 		s.wantShares(2, 3)
-		s.old.Crash()
-		virtualtime.Sleep(15 * time.Second)
 		clustertest.CheckSignAt(t, s.Members[2], "k")
+
+		// The shares are given up only once the escrow has been shown to work.
+		files, _ := escrowfile.List(s.folder(0))
+		away := filepath.Join(t.TempDir(), "away")
+		must(t, os.Rename(files[0].Path, away))
+		shrink := clusterChange{Remove: []string{"b", "c"}, Threshold: 1}
+		wantText(t, s.runWithKey(shrink, toTheEnd), "needs the DKEK from your escrow file")
+		if current, _ := s.old.View().ProvenSharing(); current.Plan.Threshold != 2 {
+			t.Fatalf("the threshold is %d", current.Plan.Threshold)
+		}
+		must(t, os.Rename(away, files[0].Path))
+		must(t, s.runWithKey(shrink, toTheEnd))
+		s.wantNoDKEKAtNode()
 	})
 }
 

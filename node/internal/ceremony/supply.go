@@ -58,14 +58,25 @@ func (m *Manager) DKEKNeeds(ctx context.Context) (api.DKEKNeeds, error) {
 
 func (m *Manager) listNeeds(view *fsm.View) api.DKEKNeeds {
 	needs := api.DKEKNeeds{SoleHolders: map[string][]string{}}
-	for _, row := range share.SharingsInUse(view) {
-		for _, holder := range row.Plan.Holders {
-			if kcv := row.KCV.String(); row.Plan.Threshold == 1 {
-				needs.SoleHolders[kcv] = append(needs.SoleHolders[kcv], holder.Node.String())
+	addSoleHolders := func(kcv dkek.KCV, plan *dkek.Plan) {
+		for _, holder := range plan.Holders {
+			if plan.Threshold == 1 {
+				needs.SoleHolders[kcv.String()] = append(needs.SoleHolders[kcv.String()], holder.Node.String())
 			}
 		}
 	}
+	for _, row := range share.SharingsInUse(view) {
+		addSoleHolders(row.KCV, &row.Plan)
+	}
+	for row := range view.Sharings() {
+		if row.Status == fsm.SharingStaged { // it waits for a drill
+			addSoleHolders(row.Plan.KCV, &row.Plan)
+		}
+	}
 	for _, req := range share.ApprovedRequests(view, m.node.Now().UnixMilli()) {
+		if req.Kind == fsm.CeremonyReshare { // the operators have approved that its holders get the DKEK
+			addSoleHolders(req.Source.KCV, req.Plan)
+		}
 		for _, kcv := range m.shares.MissingDKEKs(view, req) {
 			needs.Missing = append(needs.Missing, kcv.String())
 		}

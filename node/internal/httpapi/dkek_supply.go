@@ -42,11 +42,17 @@ func (s *Server) addDKEKNeed(wire *api.Ceremony, view *fsm.View, req *fsm.Ceremo
 		m, ok := view.Member(h.Node)
 		return ok && m.ID != s.node.ID() && m.Device != nil && !devicekind.Named(m.Device.Kind).Software
 	}
-	mayBeWithheld := func(row *fsm.SharingRow) bool {
-		return row.Plan.Threshold == 1 && slices.ContainsFunc(row.Plan.Holders, isOtherHardwareNode)
+	mayBeWithheld := func(plan *dkek.Plan) bool {
+		return plan != nil && plan.Threshold == 1 && slices.ContainsFunc(plan.Holders, isOtherHardwareNode)
+	}
+	plans := []*dkek.Plan{req.Plan}
+	for row := range view.Sharings() {
+		if row.Hash == req.Source.Hash || (req.Rewrap != nil && row.Hash == req.Rewrap.Former.Hash) {
+			plans = append(plans, &row.Plan)
+		}
 	}
 	wire.NeedsDKEK = view.CommandVersion() >= share.WithholdSince && safety.UsesDKEK(req.Kind) &&
-		slices.ContainsFunc(share.SharingsInUse(view), mayBeWithheld)
+		slices.ContainsFunc(plans, mayBeWithheld)
 }
 
 // storedDKEKWarning warns if this node has hardware, but its disk still has the DKEK.

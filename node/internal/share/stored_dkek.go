@@ -11,7 +11,7 @@ import (
 // A node with hardware can still store a sole share, which is the DKEK itself, if an earlier release wrote the share or
 // if the node had a software device at the time. This file erases such a share, in two steps. Operators first supply
 // each DKEK from its escrow, which shows that the escrow works. The next change of the seal secret then replaces the
-// shares by their remainders. The new secret has never sealed the DKEK, so free disk blocks cannot reveal it.
+// shares by their remainders. The new secret has thus never sealed the DKEK.
 
 func (h HeldShare) isStoredSoleShare() bool { return h.SoleKCV != (dkek.KCV{}) && !h.Withheld }
 

@@ -37,23 +37,27 @@ func (s *Store) mustWithholdLocked(plan *dkek.Plan) bool {
 	return s.Node.View().CommandVersion() >= WithholdSince && s.DiskMustLackDKEK()
 }
 
-// CheckCanWithhold returns an [approval.AbortError] if req would replace ordinary shares by a withheld one, whose DKEK
-// could then not be supplied after a restart.
+// beginsWithholdingLocked reports whether req replaces ordinary shares by one that this node must withhold. The escrow
+// then becomes the only copy of the DKEK, so operators must first supply the DKEK to show that the escrow works.
+func (s *Store) beginsWithholdingLocked(req *fsm.CeremonyRequest) bool {
+	isFromShares := req.Kind == fsm.CeremonyReshare && len(req.Files) == 0
+	return isFromShares && s.mustWithholdLocked(req.Plan) && !s.held[nameOfRef(req.Source)].Withheld
+}
+
+func nameOfRef(ref fsm.SharingRef) Name { return Name{ref.Epoch, ref.Attempt} }
+
+// CheckCanWithhold returns an [approval.AbortError] if the reshare req would erase the last means of recovering a DKEK
+// that has no escrow: either ordinary shares, or a fallback.
 func (s *Store) CheckCanWithhold(view *fsm.View, req *fsm.CeremonyRequest) error {
 	if req.Kind != fsm.CeremonyReshare || len(req.Files) > 0 {
 		return nil
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if !s.mustWithholdLocked(req.Plan) || s.held[Name{req.Source.Epoch, req.Source.Attempt}].Withheld {
-		return nil
-	}
-	reason := "with a threshold of 1, " + s.Node.Name() + " stores no share, so "
-	if !s.HasEscrow(view) {
-		return &approval.AbortError{Detail: reason + "the DKEK needs an escrow: first run nodectl dkek escrow"}
-	}
-	if req.Plan.IsRekey() {
-		return &approval.AbortError{Detail: reason + "lower the threshold first, and replace the DKEK afterwards"}
+	erasesFallback := s.held[nameOfRef(req.Source)].hasFallback && s.mustWithholdLocked(req.Plan)
+	if (erasesFallback || s.beginsWithholdingLocked(req)) && !s.HasEscrow(view) {
+		return &approval.AbortError{Detail: "with a threshold of 1, " + s.Node.Name() +
+			" stores no share, so the DKEK needs an escrow: first run nodectl dkek escrow"}
 	}
 	return nil
 }
@@ -127,17 +131,27 @@ func (s *Store) MissingDKEKs(view *fsm.View, req *fsm.CeremonyRequest) (missing 
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
+	if s.beginsWithholdingLocked(req) && s.dkeks[req.Source.KCV] == nil {
+		return []dkek.KCV{req.Source.KCV}
+	}
 	for _, ref := range sharingsUsedBy(req) {
-		held := s.held[Name{ref.Epoch, ref.Attempt}]
+		held := s.held[nameOfRef(ref)]
 		switch {
 		case !held.Withheld || s.dkeks[held.SoleKCV] != nil:
-		case held.hasFallback && !s.isEscrowed(view, held.SoleKCV):
+		case held.hasFallback && s.mayUseFallback(view, held.SoleKCV):
 			missing = append(missing, held.Sharing.Plan.Former.KCV)
 		default:
 			missing = append(missing, held.SoleKCV)
 		}
 	}
 	return slices.Compact(missing)
+}
+
+// mayUseFallback reports whether the former DKEK may yield the new DKEK kcv: until that has an escrow, or for making
+// another escrow in place of one that does not work. Every other ceremony thus requires a working escrow of its own.
+func (s *Store) mayUseFallback(view *fsm.View, kcv dkek.KCV) bool {
+	isEscrow := func(req *fsm.CeremonyRequest) bool { return req.Kind == fsm.CeremonyEscrow }
+	return !s.isEscrowed(view, kcv) || slices.ContainsFunc(ApprovedRequests(view, s.Node.Now().UnixMilli()), isEscrow)
 }
 
 // isEscrowed reports whether operators can be expected to supply a DKEK.
@@ -158,24 +172,21 @@ func (s *Store) CheckDKEKIsDurable(view *fsm.View) error {
 
 // Supply accepts a DKEK that was assembled from escrow files. The caller must wipe key.
 //
-// If this node withholds that DKEK, it holds it for as long as approved ceremonies need it. If it still stores the
-// DKEK, it records that the escrow works, so that [Store.Reseal] can erase the DKEK from the disk.
+// The node holds the DKEK for as long as approved ceremonies need it. If it still stores the DKEK on its disk, it
+// records that the escrow works, so that [Store.Reseal] can erase the DKEK.
 func (s *Store) Supply(key *dkek.Secret) error {
-	defer s.RequestCheck() // maintenance wipes the DKEK if the ceremony has ended in the meantime
+	defer s.RequestCheck() // maintenance wipes the DKEK unless a ceremony needs it
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	kcv := dkek.KCVOf(key)
+	s.holdLocked(key)
 	for name, held := range s.held {
-		var err error
-		switch {
-		case held.isStoredSoleShare() && held.SoleKCV == kcv:
-			s.verifiedEscrows[kcv] = true
-		case held.hasFallback:
-			err = s.supplyToFallbackLocked(name, key)
-		case held.Withheld && held.SoleKCV == kcv:
-			s.holdLocked(key)
+		if held.isStoredSoleShare() && held.SoleKCV == dkek.KCVOf(key) {
+			s.verifiedEscrows[held.SoleKCV] = true
 		}
-		if err != nil {
+		if !held.hasFallback {
+			continue
+		}
+		if err := s.supplyToFallbackLocked(name, key); err != nil {
 			return err
 		}
 	}
@@ -196,11 +207,10 @@ func (s *Store) supplyToFallbackLocked(name Name, key *dkek.Secret) error {
 
 	switch dkek.KCVOf(key) {
 	case file.WithheldKCV: // the new escrow works, so the former DKEK must stop yielding the new one
-		s.holdLocked(key)
 		remainder.DropFallback()
 		return s.writeRemainderLocked(name, remainder)
 	case file.Sharing.Plan.Former.KCV:
-		if s.isEscrowed(s.Node.View(), file.WithheldKCV) {
+		if !s.mayUseFallback(s.Node.View(), file.WithheldKCV) {
 			return nil
 		}
 		current, err := remainder.OpenFallback(key)

@@ -30,7 +30,7 @@ func RenewStoredSeal(ctx context.Context, a *cli.App, configPath, name, copyDir 
 		return err
 	}
 	defer present.Value.Wipe()
-	copyPath := filepath.Join(copyDir, name+"-"+time.Now().Format(time.DateOnly)+".seal")
+	copyPath := filepath.Join(copyDir, name+"-"+time.Now().Format("20060102-150405")+".seal")
 	next := cli.SecretInput{Name: "new seal secret", IsSealSecret: true, Source: "file:" + copyPath}
 	result, err := reseal(ctx, &local, node, present, next)
 	if err == nil {

@@ -26,6 +26,11 @@ func (r *Run) useEscrowOptions() (restore func()) {
 	previous := r.Escrow
 	dirs := slices.DeleteFunc([]string{r.options.Folder, r.EscrowDir}, func(dir string) bool { return dir == "" })
 	r.Escrow = session.EscrowSource{Dirs: slices.Compact(append(dirs, previous.Dirs...)), Keys: previous.Keys}
+	if create := plan.FindTerms[*plan.Create](r.plan.Steps); create != nil && create.From != nil {
+		r.Escrow.ImportedKCV = create.From.KCV
+	} else if r.plan.Backup != nil { // the plan finishes a rebuild
+		r.Escrow.ImportedKCV = r.plan.Doc.KCV
+	}
 	if r.options.EscrowKeys != nil {
 		r.Escrow.Keys = r.options.EscrowKeys
 	}
@@ -55,7 +60,9 @@ func (r *Run) checkCanVerifyEscrow() error {
 // The author does so in [Run.awaitCeremony].
 func (r *Run) supplyAsApprover(ctx context.Context, step *plan.Step) error {
 	existing := slices.DeleteFunc(slices.Clone(r.plan.Doc.Members), func(m plandoc.Member) bool { return m.Joins })
-	if r.isAuthor() || !safety.UsesDKEK(step.Ceremony) || !HasSoleHardwareNode(existing) {
+	reshare, isReshare := step.Terms.(*plan.Reshare)
+	mayBeNeeded := HasSoleHardwareNode(existing) || (isReshare && reshare.Threshold == 1)
+	if r.isAuthor() || !safety.UsesDKEK(step.Ceremony) || !mayBeNeeded {
 		return nil
 	}
 	signed, err := r.readSignedStep(step)

@@ -111,7 +111,9 @@ func findOwnEscrowFiles(ctx context.Context, s *session.Session, kcv string) ([]
 		found, _ := escrowfile.List(dir)
 		files = append(files, found...)
 	}
-	files = slices.DeleteFunc(files, func(f escrowfile.File) bool { return f.KCV() != kcv || !isOfCluster(f) })
+	files = slices.DeleteFunc(files, func(f escrowfile.File) bool {
+		return f.KCV() != kcv || (!isOfCluster(f) && kcv != s.Escrow.ImportedKCV)
+	})
 	if len(files) == 0 {
 		return nil, fmt.Errorf("%w, but no file with the check value %.16q is in %q", ErrNoEscrowFile, kcv, s.Escrow.Dirs)
 	}

@@ -44,6 +44,8 @@ type Session struct {
 type EscrowSource struct {
 	Dirs []string
 	Keys func(context.Context) ([]*age.X25519Identity, error) // nil if the user has no escrow key
+	// ImportedKCV identifies a DKEK that the reviewed plan imports. Only its files may come from another cluster.
+	ImportedKCV string
 }
 
 // User holds the user's signing key and the callbacks for events and prompts. Any field may be nil.

@@ -27,13 +27,12 @@ func (v *Verbs) SupplyIfNeeded(ctx context.Context, c api.Ceremony) error {
 		return err
 	}
 
-	status, statusErr := v.Client.DKEKStatus(ctx)
-	switch {
+	cluster, statusErr := v.Client.ClusterStatus(ctx)
+	switch status := cluster.DKEK; {
 	case statusErr != nil:
 		return statusErr
-	case status.Escrow == nil && status.Rekey == nil:
-		return hints.Wrap("if you have files of this DKEK, enter them with nodectl cluster change --reshare; "+
-			"a new cluster has no keys yet, so you can also wipe the node and set it up again",
+	case status.Escrow == nil && status.Rekey == nil && cluster.Keys.Versions == 0:
+		return hints.Wrap("the cluster has no keys yet: wipe the node, and set it up again",
 			errors.New("the node has restarted before the DKEK had an escrow, and does not store the DKEK"))
 	case status.Escrow != nil && len(status.Escrow.People) > 1:
 		return nil // the progress shows the command for the other people
