@@ -288,6 +288,7 @@ simulate: ## Simulate random faults in the product, and then in its log, each fo
 	go test -vet=off -count=1 -timeout 0 -run '^TestSimulation$$' -v ./node/internal/simulation -for $(TIME)
 	$(ALL) go test -vet=off -count=1 -timeout 0 -run '^TestRandomFaults$$' ./node/internal/replog -for $(TIME)
 
+# It requires an installed Go toolchain, because go cannot apply an overlay to a toolchain in the module cache.
 simulate-seeded: TIME ?= 10m
 simulate-seeded: ## Run the simulation with reproducible goroutine scheduling for TIME (default 10m).
 	go run ./internal/dev/seeded -count=1 -timeout 0 -run '^TestSimulation$$' -v ./node/internal/simulation -for $(TIME)

@@ -45,6 +45,8 @@ type change struct {
 
 // traced records a cluster's nodes from now on; no node may join after that. It does
 // nothing if the nodes use the logs of hosts, or under the race detector.
+//
+// With "defer traced(t, c).follow()", a test fails if the cluster takes a step that the model does not allow.
 func traced(t *testing.T, c *nodetest.Cluster) *trace {
 	t.Helper()
 	if clustertest.Hosted() || clustertest.UnderRace {
