@@ -31,6 +31,7 @@ type OperatorRemoval struct {
 	Escrow          []api.EscrowPerson
 	EscrowThreshold int
 	AcceptOutage    bool
+	NotLost         []string
 
 	Reason string
 	// Expires is how long the plan is valid. Zero means one day.

@@ -23,6 +23,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/operator"
 )
@@ -340,6 +341,27 @@ func TestABlockedRekeyDoesNotDelayARemoval(t *testing.T) {
 		l.change(operator.ClusterChange{Retire: true})
 		l.carryOut(l.sign(l.wantPlan("deal")))
 		wantText(t, l.rehearse(theLeaver), "DKEK")
+	})
+}
+
+func TestARemovalCanDeclareADeviceNotLost(t *testing.T) {
+	inLeaverLab(t, func(t *testing.T, l *leaverLab) {
+		row, _ := l.Leader().View().Member(l.Leader().ID())
+		loss := api.RetireRequest{Serial: row.Device.Serial, KCV: row.Device.KCV.String(), Lost: true, Reason: "mistake"}
+		clustertest.Call(l.Cluster, l.Leader(), api.DeviceRetire, loss, nil)
+		virtualtime.Sleep(time.Second)
+		l.requireApprovers(theAuthor, theApprover, theLeaver)
+
+		q := &l.request
+		q.Rules, q.Clients, q.NotLost = true, []string{"client-1"}, []string{loss.Serial}
+		l.wantRefusal("--not-lost requires --rekey")
+		q.Rekey, q.Escrow, q.NotLost = true, l.escrowFor(theAuthor, theApprover), nil
+		l.wantPlan("client rule operators $")
+		q.NotLost = []string{loss.Serial}
+		p := l.wantPlan("client rule operators deal")
+		wantWarningLine(t, p, "lets device "+loss.Serial+" get the DKEK")
+		l.carryOut(l.sign(p))
+		must(t, l.rehearse(theApprover))
 	})
 }
 

@@ -24,7 +24,8 @@ type OperatorRemoval struct {
 
 // sharedFlags are the flags that an OperatorRemoval takes over from the other commands that run a plan.
 var sharedFlags = []string{
-	"dry-run", "plan-out", "retries", "dir", "identity", "writer", "checker", "escrow-threshold", "accept-outage",
+	"dry-run", "plan-out", "retries", "dir", "identity",
+	"writer", "checker", "person", "escrow-threshold", "accept-outage", "not-lost",
 }
 
 // Register adds the flags of the plan, except for those that c already has for its ceremony, such as --reason.
@@ -40,6 +41,7 @@ func (o *OperatorRemoval) Register(a *cli.App, c *cobra.Command) {
 	o.plan.Register(a, &all)
 	o.plan.RegisterFileFlags(&all)
 	o.rekey.register(&all)
+	cli.AddNotLostFlag(&all, &o.NotLost)
 	f.AddFlag(all.Flags().Lookup("yes"))
 	for _, name := range sharedFlags {
 		f.AddFlag(all.Flags().Lookup(name))

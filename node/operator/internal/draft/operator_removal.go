@@ -34,6 +34,7 @@ type OperatorRemoval struct {
 	Escrow          []api.EscrowPerson
 	EscrowThreshold int
 	AcceptOutage    bool
+	NotLost         []string
 
 	Reason  string
 	Expires time.Duration
@@ -59,7 +60,7 @@ func (q OperatorRemoval) intention() string {
 func (q OperatorRemoval) rekeyRequest() ClusterChange {
 	return ClusterChange{
 		Rekey: true, Hosts: q.Hosts, Escrow: q.Escrow, EscrowThreshold: q.EscrowThreshold, AcceptOutage: q.AcceptOutage,
-		Reason: q.Reason, Expires: q.Expires,
+		Reason: q.Reason, NotLost: q.NotLost, Expires: q.Expires,
 	}
 }
 
@@ -71,6 +72,8 @@ func (q OperatorRemoval) validate() error {
 	case hasRekeyOptions && !q.Rekey:
 		return session.Invalidf(
 			"--writer, --checker, --accept-outage and the options for a new escrow require --rekey")
+	case len(q.NotLost) > 0 && !q.Rekey:
+		return session.Invalidf("--not-lost requires --rekey")
 	}
 	return nil
 }
@@ -103,7 +106,8 @@ func (dr *Drafter) PlanOperatorRemoval(ctx context.Context, q OperatorRemoval) (
 	if err != nil {
 		return nil, err
 	}
-	result := dr.newChanger(ClusterChange{Reason: q.Reason, Expires: q.Expires}, q.intention(), st, previous)
+	terms := ClusterChange{Reason: q.Reason, NotLost: q.NotLost, Expires: q.Expires}
+	result := dr.newChanger(terms, q.intention(), st, previous)
 	if previous != nil && previous.State != api.PlanDone && previous.Refusal == nil {
 		return result.preferWaitingPlan(ctx, previous)
 	}
