@@ -61,8 +61,10 @@ func TestPlansCannotBeToldNotToWait(t *testing.T) {
 		if c.Flags().Lookup("plan-out") == nil {
 			return
 		}
-		for flag, wantRefusal := range map[string]bool{"--wait": false, "--wait=false": true} {
-			if err := c.ParseFlags([]string{flag}); err != nil {
+		for _, flag := range []string{"--wait", "--wait=false"} {
+			wantRefusal := flag == "--wait=false"
+			// Without a flag that requires a plan, operator remove opens a single ceremony.
+			if err := c.ParseFlags([]string{"--plan-out=plan", flag}); err != nil {
 				t.Fatalf("%s: %v", c.CommandPath(), err)
 			}
 			if err := c.PreRunE(c, nil); errors.As(err, new(*cli.UsageError)) != wantRefusal {

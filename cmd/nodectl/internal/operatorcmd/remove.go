@@ -43,7 +43,7 @@ func operatorRemove(a *cli.App) *cobra.Command {
   nodectl operator remove carol --stolen --reason "laptop stolen"`,
 		Args: cobra.MinimumNArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
-			if o.successorPath != "" || o.IsRequested(c) {
+			if o.needsPlan(c) {
 				return o.runPlan(a, c, args)
 			}
 			request := api.GovernRequest{
@@ -60,14 +60,24 @@ func operatorRemove(a *cli.App) *cobra.Command {
 	f.IntVar(&o.Approvals, "approvals", 0, "new `NUMBER` of approvals that a ceremony needs; 0 means no change")
 	o.ceremony.Register(c)
 	o.Register(a, c)
+	checkWaitFlags := c.PreRunE
+	c.PreRunE = func(c *cobra.Command, args []string) error {
+		if o.needsPlan(c) && cli.HasNoWait(c) {
+			return cli.UsageErrorf("--no-wait cannot be used with a plan, which advances only while this command runs")
+		}
+		return checkWaitFlags(c, args)
+	}
 	return c
+}
+
+// needsPlan reports whether the command line of c requests more than a single ceremony can do.
+func (o *removeOptions) needsPlan(c *cobra.Command) bool {
+	return o.successorPath != "" || o.IsRequested(c)
 }
 
 func (o *removeOptions) runPlan(a *cli.App, c *cobra.Command, args []string) error {
 	if err := o.ceremony.Validate(); err != nil {
 		return err
-	} else if o.ceremony.NoWait {
-		return cli.UsageErrorf("--no-wait cannot be used with a plan, which advances only while this command runs")
 	}
 	o.Reason = o.ceremony.Reason
 	if c.Flags().Changed("approve-within") { // by default, a plan is valid for longer than a ceremony
