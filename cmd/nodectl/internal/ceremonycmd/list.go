@@ -39,7 +39,8 @@ while its author's command is running, and as stopped otherwise. The reason come
 the requester and is not verified. To see what a request really does, run
 nodectl ceremony show.
 
-Plans are listed only if your cluster file lists the operators, and not over a Unix socket.`,
+Plans are listed only if your cluster file lists the operators, and not over a Unix socket.
+If they cannot be listed, the JSON output has no field "plans".`,
 		Example: "  nodectl ceremony list\n  nodectl ceremony list --all",
 		RunE: func(c *cobra.Command, _ []string) error {
 			if all && mine {
@@ -56,7 +57,8 @@ Plans are listed only if your cluster file lists the operators, and not over a U
 // listResult is the JSON that [List] prints.
 type listResult struct {
 	api.Ceremonies
-	Plans []plancmd.Review `json:"plans"`
+	// Plans is omitted if the plans were not listed, so that an empty list always means that there are none.
+	Plans []plancmd.Review `json:"plans,omitzero"`
 }
 
 // List prints the plans and ceremonies that query.Open and query.Mine select.
@@ -78,7 +80,10 @@ func List(a *cli.App, c *cobra.Command, query api.CeremonyListQuery) error {
 			a.Infof("warning: plans are not listed: %s", api.Plain(err.Error()))
 		}
 
-		result, rows := listResult{Ceremonies: list, Plans: []plancmd.Review{}}, []api.Ceremony{}
+		result, rows := listResult{Ceremonies: list}, []api.Ceremony{}
+		if err == nil && canReviewPlans(s) {
+			result.Plans = []plancmd.Review{}
+		}
 		for _, p := range plans {
 			result.Plans, rows = append(result.Plans, plancmd.NewReview(p)), append(rows, planAsCeremony(p))
 		}

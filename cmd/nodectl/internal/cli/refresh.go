@@ -8,6 +8,7 @@ import (
 	"os"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/caller/retry"
 	"github.com/keycustodian/keycustodian/internal/caller/trust"
 	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -80,14 +81,18 @@ func (s *Session) closeUnlessInterrupted(ctx context.Context) bool {
 }
 
 // UpdatePinnedOperators applies the signed changes of operators, and any recovery that has undone one, to the list that
-// the cluster file pins. A failure only causes a warning.
-func (s *Session) UpdatePinnedOperators(ctx context.Context) {
+// the cluster file pins. It returns an error if a change cannot be verified or saved. If the nodes are temporarily
+// unable to respond, it only prints a warning.
+func (s *Session) UpdatePinnedOperators(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, refreshTimeout)
 	defer cancel()
-	if _, err := s.TrustStore().FollowRecovery(ctx); err != nil {
+	_, err := s.TrustStore().FollowRecovery(ctx)
+	if retry.IsTransient(err) || errors.Is(err, context.DeadlineExceeded) {
 		s.App.Infof("warning: the list of operators in the cluster file may be out of date: %s; "+
 			"an operator can update it with nodectl cluster refresh", api.Plain(err.Error()))
+		return nil
 	}
+	return err
 }
 
 // RefreshLoop keeps the member list and the cluster file up to date until ctx is done. It refreshes them immediately,

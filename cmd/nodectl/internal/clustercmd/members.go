@@ -92,7 +92,9 @@ the specified addresses.`,
 			// A member is unaccepted until the operator has verified its key and run nodectl cluster accept.
 			s.TrustStore().ReportUnaccepted(s.TrustStore().UnacceptedMembers())
 			if s.File.Operators != nil && mayFetchOperators(ctx, s) {
-				s.UpdatePinnedOperators(ctx)
+				if err := s.UpdatePinnedOperators(ctx); err != nil {
+					return err
+				}
 			}
 			return a.PrintResult(s.File.Cluster, func(w io.Writer) {
 				for _, m := range s.File.Cluster.Members {

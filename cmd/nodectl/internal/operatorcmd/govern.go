@@ -69,7 +69,10 @@ func runGovernCeremony(
 		}
 		if ceremony.State == api.CeremonyDone {
 			// Pin the new operator set now, because "nodectl node setup" and a rebuild rely on the pinned set.
-			s.UpdatePinnedOperators(ctx)
+			if err := s.UpdatePinnedOperators(ctx); err != nil {
+				a.Infof("warning: the list of operators in the cluster file may be out of date: %s; "+
+					"an operator can update it with nodectl cluster refresh", api.Plain(err.Error()))
+			}
 		}
 		return ceremonycmd.PrintOpenResult(a, ceremony, nil)
 	})
