@@ -63,6 +63,10 @@ func ChangeCommand(a *cli.App) *cobra.Command {
   nodectl cluster change --rekey alice.person bob.person dave.person
   nodectl cluster change --retire`,
 		RunE: func(c *cobra.Command, args []string) error {
+			if o.Rekey && o.Retire && c.Flags().Changed("plan-out") {
+				return cli.UsageErrorf("--plan-out cannot be used with both --rekey and --retire, " +
+					"which are separate plans: run one command for each")
+			}
 			if err := o.parseArgs(c.Context(), a, args); err != nil {
 				return err
 			}
@@ -134,8 +138,15 @@ func (o *changeOptions) run(ctx context.Context, s *cli.Session) error {
 		if p, err = op.PlanClusterChange(ctx, change); err != nil {
 			return err
 		}
-		if err := o.plan.Follow(ctx, s.App, op, p); err != nil || o.plan.DryRun {
+		if err := o.plan.Follow(ctx, s.App, op, p); err != nil {
 			return err
+		}
+		if o.plan.DryRun {
+			if o.Rekey && o.Retire {
+				s.App.Infof("note: --retire follows as a second plan, which is not shown: " +
+					"it erases the shares of the former DKEK, and cannot be undone")
+			}
+			return nil
 		}
 	}
 
