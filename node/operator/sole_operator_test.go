@@ -65,7 +65,7 @@ func (s *soleSite) wantOldEscrowWarning(want bool) {
 	s.T.Helper()
 	warnings := s.status().Warnings
 	isAboutEscrow := func(text string) bool {
-		return strings.HasPrefix(text, "alice alone can still recover") && strings.Contains(text, "spare card")
+		return strings.HasPrefix(text, "alice alone can still recover") && strings.Contains(text, "replace the DKEK")
 	}
 	if slices.ContainsFunc(warnings, isAboutEscrow) != want {
 		s.T.Errorf("want a warning about the old escrow: %v, got %q", want, warnings)

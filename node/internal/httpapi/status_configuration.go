@@ -53,8 +53,8 @@ func soleEscrowWarning(w *warnings, status *api.Status) {
 	i := slices.IndexFunc(status.DKEK.Files, func(files api.DKEKFiles) bool { return len(files.People) == 1 })
 	if i >= 0 && status.Operators > 1 {
 		w.addf(api.TopicWeakness, "%s alone can still recover every key, with an escrow from when there was one "+
-			"operator: replace the DKEK, and give the new escrow to several people (docs/tasks/rekey.md). "+
-			"With cards, a rekey needs a spare card", status.DKEK.Files[i].People[0])
+			"operator: replace the DKEK, and give the new escrow to several people (docs/tasks/rekey.md)",
+			status.DKEK.Files[i].People[0])
 	}
 }
 

@@ -21,10 +21,10 @@ func clusterAccept(a *cli.App) *cobra.Command {
 		Long: `Records that you have verified a new member's key. Members are added to your cluster
 file automatically, and ceremony reviews mark them as new until you accept them.
 
-First compare the member's key with the fingerprint that nodectl node setup or cluster
-join printed on its machine. A compromised node could list the right name and ID with
-another key, to obtain a share of the DKEK. To see the key again, run nodectl cluster
-status -o wide over the new member's socket, and look for "own key".
+First compare the member's key with the fingerprint that nodectl node setup printed on
+its machine. A compromised node could list the right name and ID with another key, to
+obtain a share of the DKEK. To see the key again, run nodectl cluster status -o wide
+over the new member's socket, and look for "own key".
 
 Without NODE, all new members are accepted. The command does not contact the cluster.
 It writes a file next to the cluster file.`,
