@@ -407,6 +407,28 @@ func TestSetupSignsNoOtherTerms(t *testing.T) {
 	}
 }
 
+func TestSetupPinsNoClusterWithOtherOperators(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		s := newSite(t, nodetest.Options{})
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		defer cancel()
+		alice := s.connect(s.people[0])
+		defer alice.Close()
+		p, err := alice.PlanSetup(ctx, s.setup)
+		must(t, err)
+		must(t, alice.ApprovePlan(ctx, p))
+
+		// The node also registers carol, who is not an operator in the plan.
+		_, err = s.Socket(s.nodes[0]).ClusterInit(ctx, api.InitRequest{Operators: s.setup.People, Approvals: 2})
+		must(t, err)
+		wantText(t, alice.FollowPlan(ctx, p, operator.PlanOptions{}), "a cluster with different operators")
+		if _, err := os.Stat(filepath.Join(s.people[0].folder, "cluster.json")); !os.IsNotExist(err) {
+			t.Errorf("a cluster file was written, or: %v", err)
+		}
+	})
+}
+
 func TestSetupBelievesNoReportThatItIsDone(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
