@@ -21,7 +21,7 @@ func readShareFiles(ctx context.Context, files []string) ([][]byte, error) {
 	var contents [][]byte
 	for _, name := range files {
 		if userfile.IsDir(name) {
-			return nil, cli.UsageErrorf("%s is a directory: to select an escrow file from it, add --identity and --with",
+			return nil, cli.UsageErrorf("%s: is a directory; to select an escrow file from it, add --identity and --with",
 				name)
 		}
 		content, err := cli.ReadFile(ctx, name, keyblob.ShareFile, hint)
