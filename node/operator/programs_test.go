@@ -66,10 +66,10 @@ func TestRefusalsSayWhatIsWrong(t *testing.T) {
 		if hint := operator.Hint(err); !strings.Contains(hint, "cluster remove") {
 			t.Errorf("replacing a member without a share: %v; hint: %s", err, hint)
 		}
-		for _, threshold := range []int{1, 3} {
-			_, err := op.Escrow(ctx, api.EscrowRequest{Threshold: threshold, People: make([]api.EscrowPerson, 2)})
+		for _, threshold := range []int{1, 4} {
+			_, err := op.Escrow(ctx, api.EscrowRequest{Threshold: threshold, People: make([]api.EscrowPerson, 3)})
 			if !errors.Is(err, operator.ErrInvalid) || !strings.Contains(err.Error(), "threshold") {
-				t.Errorf("an escrow for %d of 2: %v", threshold, err)
+				t.Errorf("an escrow for %d of 3: %v", threshold, err)
 			}
 		}
 	})

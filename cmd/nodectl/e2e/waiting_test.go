@@ -47,7 +47,10 @@ func TestYesApprovesNoUnacceptedMember(t *testing.T) {
 	p.Nodes = append(p.Nodes, joined)
 	p.Nodectl(nil, "cluster", "refresh")
 
-	for _, args := range [][]string{{"cluster", "change", "--holder", "node-1", "--holder", "node-2", "--yes"}, {"cluster", "change", "--add", "node-2", "--yes"}} {
+	for _, args := range [][]string{
+		{"cluster", "change", "--holder", "node-1", "--holder", "node-2", "--yes"},
+		{"cluster", "change", "--add", "node-2", "--yes"},
+	} {
 		p.Eventually("the refusal of "+args[2], func(context.Context) error { // the new node may not respond yet
 			code, _, said := p.Try(nil, args...)
 			if code == 0 {

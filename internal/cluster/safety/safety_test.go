@@ -58,7 +58,7 @@ func says(text, part string) bool {
 }
 
 func TestWay(t *testing.T) {
-	const reshare, rebuild, giveUp = "reshare --at", "setup --from", "new keys"
+	const reshare, rebuild, giveUp = "cluster change --escrow FILE or --at", "setup --from", "new keys"
 	for _, row := range []struct {
 		step, present, former string
 		way                   api.RecoveryWay

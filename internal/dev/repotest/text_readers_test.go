@@ -32,6 +32,7 @@ var (
 		"cmd/nodectl/internal/secretstore/credential.go":     "systemd's units",
 		"cmd/nodectl/internal/secretstore/seal_weakness.go":  "systemd's units and /sys",
 		"cmd/nodectl/internal/demo/attacks.go":               "a file of the demo",
+		"cmd/nodectl/internal/demo/dev_bootstrap.go":         "the operator key that nodectl dev has written",
 		"cmd/nodectl/internal/demo/dev_node.go":              "files of nodectl dev",
 		"cmd/nodectl/internal/demo/dev_transit.go":           "its own token",
 		"cmd/nodectl/internal/localdevice/doctor_machine.go": "/sys and udev's rules",

@@ -39,7 +39,10 @@ func TestIntentionsAreAsReleased(t *testing.T) {
 
 // A new field must become part of the intention, or be listed here as one that a repeated command may change.
 func TestEveryFieldOfARequestAffectsItsIntention(t *testing.T) {
-	exempt := []string{"Reason", "NotLost", "Expires", "AcceptLoss", "EscrowPath"}
+	exempt := []string{
+		"Reason", "NotLost", "Expires", "EscrowPath",
+		"AcceptLoss", "AcceptOutage", "NoCompare", // canResume compares these with the previous plan's steps
+	}
 	change, replacement := fullRequests()
 	change.Holders = []string{"a"}
 	for _, request := range []interface{ intention() string }{change, replacement} {
