@@ -2,6 +2,8 @@ package operator_test
 
 import (
 	"context"
+	"errors"
+	"fmt"
 	"strings"
 	"testing"
 	"time"
@@ -9,6 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
@@ -50,6 +53,23 @@ func TestReplacingTheLastSuitableDeviceWarnsBothOperators(t *testing.T) {
 	})
 }
 
+func TestReplacingADeviceNamesTheKeysThatNeedTheOldOne(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		r := withOneApprover(t, nodetest.Start(t, 1))
+		clustertest.MakeKey(t, r.old, "k")
+		r.old.Close()
+		r.old.NewDevice()
+		r.old.Config.Device.Device = onlyAES{r.old.Device}
+		r.old.Start()
+		virtualtime.Sleep(15 * time.Second)
+
+		events := r.recordEvents()
+		_, err := r.as(0).ReplaceDevice(t.Context(), api.ReplaceRequest{Node: r.old.Name})
+		must(t, err)
+		wantMatch(t, events(), "no other node's device can hold k@1: keep the old device")
+	})
+}
+
 func TestTheLastDeviceIsRemovedOnlyIfThatIsAccepted(t *testing.T) {
 	withReplacement(t, func(t *testing.T, r *replacing) {
 		r.leaveOneDevice()
@@ -70,6 +90,27 @@ func TestTheLastDeviceIsRemovedOnlyIfThatIsAccepted(t *testing.T) {
 		if strings.Contains(events(), "wipe or destroy") {
 			t.Errorf("the advice would destroy the last device of a key:\n%s", events())
 		}
+	})
+}
+
+func TestThePermitOfARemovalNamesTheLossOfTheLastDevice(t *testing.T) {
+	withReplacement(t, func(t *testing.T, r *replacing) {
+		ctx := t.Context()
+		policy, err := r.as(0).Client().PolicyShow(ctx)
+		must(t, err)
+		policy.DualControl = new(true)
+		c, err := r.as(0).Govern(ctx, api.GovernRequest{Policy: &policy})
+		must(t, err)
+		r.approveAndWait(c)
+
+		_, err = r.as(0).Client().MemberRemove(ctx, api.MemberRemoveRequest{Node: r.old.Name, AcceptLoss: true})
+		refusal, ok := errors.AsType[*api.Error](err)
+		if !ok || refusal.Pending == nil {
+			t.Fatalf("MemberRemove = %v, want a request for approvals", err)
+		}
+		review, err := r.as(1).Review(ctx, refusal.Pending.Ceremony)
+		must(t, err)
+		wantMatch(t, fmt.Sprint(review.Lines), "even if the member has a key's last working device")
 	})
 }
 

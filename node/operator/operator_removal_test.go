@@ -365,6 +365,61 @@ func TestARemovalCanDeclareADeviceNotLost(t *testing.T) {
 	})
 }
 
+func TestARemovalDoesNotTakeOverARekeyForTheLeaver(t *testing.T) {
+	inLeaverLab(t, func(t *testing.T, l *leaverLab) {
+		clustertest.RekeyUpTo(l.Cluster, api.RekeyRefill)
+		people := l.escrowFor(theAuthor, theApprover, theLeaver)
+		c, err := l.as(theAuthor).Escrow(l.ctx, api.EscrowRequest{People: people, Threshold: 2, AllowCollection: true})
+		must(t, err)
+		l.approveWithoutPlan(c)
+		virtualtime.Sleep(10 * time.Second)
+
+		l.request.Rekey = true
+		l.carryOut(l.sign(l.wantPlan("operators $")))
+		l.wantRefusal("a previous rekey is unfinished")
+	})
+}
+
+func TestAStolenEscrowKeyGetsNoNewShare(t *testing.T) {
+	inLeaverLab(t, func(t *testing.T, l *leaverLab) {
+		l.rekeyAndEscrow()
+		l.change(operator.ClusterChange{Retire: true})
+		q := &l.request
+		q.Stolen, q.Rekey, q.Successor = true, true, l.successor()
+		q.Successor.Name = l.name(theLeaver) // the same person, with a new key
+		q.Escrow = l.escrowFor(theAuthor, theApprover, theLeaver)
+		l.wantRefusal("may have been stolen too")
+
+		delete(l.escrowKeys, l.name(theLeaver))
+		q.Escrow = l.escrowFor(theAuthor, theApprover, theLeaver)
+		p := l.wantPlan("operators deal")
+		wantWarningLine(t, p, "nobody else has the escrow key")
+		l.carryOut(l.sign(p))
+		if again := l.wantPlan(""); again.ID != p.ID {
+			t.Errorf("the same request plans %v", again.Steps)
+		}
+	})
+}
+
+func TestALeaverWhoDeniesTheSuccessorIsRemovedWithoutTheRules(t *testing.T) {
+	inLeaverLab(t, func(t *testing.T, l *leaverLab) {
+		l.requireApprovers(theAuthor, theApprover, theLeaver)
+		l.request.Successor, l.request.Rules = l.successor(), true
+		author := l.follow(theAuthor, l.sign(l.wantPlan("operators rule operators $")))
+		virtualtime.Sleep(5 * time.Second)
+		leaver := l.as(theLeaver)
+		review, err := leaver.Review(l.ctx, l.ceremonies()[0].ID)
+		must(t, err)
+		_, err = leaver.Deny(l.ctx, review, "no")
+		must(t, err)
+		wantMatch(t, operator.Hint(<-author), "without --rules, or with --stolen")
+
+		l.request.Rules = false
+		l.carryOut(l.sign(l.wantPlan("operators $")))
+		l.wantLockedOut("the leaver", l.configs[theLeaver].Client)
+	})
+}
+
 func TestMistakenRemovalsAreRefused(t *testing.T) {
 	inLeaverLab(t, func(t *testing.T, l *leaverLab) {
 		leaver := l.request.Operators

@@ -2,7 +2,9 @@ package operator_test
 
 import (
 	"context"
+	"fmt"
 	"slices"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
@@ -10,6 +12,7 @@ import (
 
 	"filippo.io/age"
 
+	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/dev/testage"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
@@ -129,5 +132,64 @@ func TestARekeyStopsIfTheFirstCardRejectsAKey(t *testing.T) {
 		if left := clustertest.RekeyStatus(r.Cluster).NotRefilled; len(left) != 2 {
 			t.Errorf("only %q still have the former DKEK", left)
 		}
+	})
+}
+
+func TestARekeyWaitsIfTheFirstCardStopsResponding(t *testing.T) {
+	withCardsWithoutSpare(t, 3, func(t *testing.T, r *cardsWithoutSpare) {
+		ctx, cancel := context.WithTimeout(t.Context(), 3*time.Minute)
+		defer cancel()
+		p := r.wantPlan(rekeySteps)
+		must(t, r.as(0).ApprovePlan(ctx, p))
+		lost, progress := false, ""
+		err := r.as(0).FollowPlan(ctx, p, operator.PlanOptions{
+			Folder: r.folder(0),
+			EscrowKeys: func(context.Context) ([]*age.X25519Identity, error) {
+				return []*age.X25519Identity{r.escrowKey}, nil
+			},
+			Progress: func(done int, detail string) {
+				const firstRefill = 5
+				if progress += detail + "\n"; done == firstRefill && !lost {
+					lost = true
+					r.lose(r.old)
+				}
+			},
+		})
+		if err == nil || !strings.Contains(progress, "nodectl cluster remove node-0") {
+			t.Errorf("the plan ends with %v, after:\n%s", err, progress)
+		}
+		r.old.Start()
+		virtualtime.Sleep(15 * time.Second)
+		if left := clustertest.RekeyStatus(r.Cluster).NotRefilled; len(left) != 2 {
+			t.Errorf("only %q still have the former DKEK", left)
+		}
+		must(t, r.rekey())
+	})
+}
+
+func TestTheReviewWarnsIfTheAuthorCannotVerifyTheEscrow(t *testing.T) {
+	withCardsWithoutSpare(t, 3, func(t *testing.T, r *cardsWithoutSpare) {
+		const warning = "no new escrow file has to be decrypted"
+		if text := reviewText(r.wantPlan(rekeySteps)); strings.Contains(text, warning) {
+			t.Errorf("the author is in the escrow, but the review warns:\n%s", text)
+		}
+		r.change = r.rekeyFor("carol", "dave")
+		wantWarningLine(t, r.wantPlan(rekeySteps), warning)
+	})
+}
+
+// Release 0.8.0 accepts scratch: memory, but would erase its card without testing the keys.
+func TestARekeyWithoutASpareRequiresCommandVersion15(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		f := clustertest.Start(t, 2, nodetest.Options{
+			Plug: func(int) nodetest.Opener { return newCurveCard(t) },
+			Configure: func(m *nodetest.Member) {
+				m.Config.ScratchInMemory = true
+				m.Config.Memory.ReadUpTo(fsm.PlainReasonSince - 1)
+			},
+		})
+		check, err := withOneApprover(t, f.Cluster).as(0).CheckRekey(t.Context(), clusterChange{Rekey: true})
+		must(t, err)
+		wantMatch(t, fmt.Sprint(check.Obstacles), "nodectl cluster upgrade, or configure a spare")
 	})
 }

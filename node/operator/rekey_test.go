@@ -328,3 +328,15 @@ func TestAStaleStateEndsNoRekey(t *testing.T) {
 		}
 	})
 }
+
+func TestARequestThatOnlyFinishedARekeyBeginsTheNextOne(t *testing.T) {
+	withChange(t, func(t *testing.T, r *replacing) {
+		r.change = r.rekeyFor("carol", "dave")
+		r.cancelAfter(r.wantPlan(rekeySteps), 3)
+		r.change = &clusterChange{Rekey: true}
+		r.finish("refill refill refill drop backup")
+		r.change = &clusterChange{Retire: true}
+		r.finish("retire backup")
+		r.wantRefusal(&clusterChange{Rekey: true}, "needs an escrow") // as every new rekey does
+	})
+}

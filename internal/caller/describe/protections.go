@@ -2,7 +2,9 @@ package describe
 
 import (
 	"context"
+	"fmt"
 	"slices"
+	"strings"
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
@@ -31,7 +33,38 @@ func LoweredProtections(
 			warnings = append(warnings, "afterwards "+api.OneLine(effect.Text))
 		}
 	}
-	return warnings
+	return append(warnings, keepOldDeviceWarnings(ctx, c, after.UnusableClasses())...)
+}
+
+// keepOldDeviceWarnings returns a warning that names the key versions of the given classes which no member's device can
+// hold, if there are any.
+func keepOldDeviceWarnings(ctx context.Context, c *client.Client, classes []api.KeyClass) []string {
+	if len(classes) == 0 {
+		return nil
+	}
+	const maxNamed = 10
+	var versions []string
+	for key, err := range c.Keys(ctx, api.KeyListQuery{Limit: api.MaxPage}) {
+		if err != nil {
+			return nil // the caller's warning still counts the versions
+		}
+		for _, v := range key.Versions {
+			inClass := func(class api.KeyClass) bool { return class.Type == key.Type && class.BlobKind == v.BlobKind }
+			isUsable := v.State == api.VersionEnabled || v.State == api.VersionDisabled
+			if isUsable && len(v.Homes) == 0 && slices.ContainsFunc(classes, inClass) {
+				versions = append(versions, fmt.Sprintf("%s@%d", key.Name, v.Number))
+			}
+		}
+		if len(versions) > maxNamed {
+			versions = append(versions[:maxNamed], "and more")
+			break
+		}
+	}
+	if len(versions) == 0 {
+		return nil
+	}
+	return []string{"no other node's device can hold " + api.OneLine(strings.Join(versions, ", ")) +
+		": keep the old device until you have moved their data to new versions (nodectl key rotate NAME)"}
 }
 
 // retainedShareWarnings returns a warning for each operator in set who is not in next but has an escrow share.

@@ -189,7 +189,8 @@ type Refills struct {
 	Software, Hardware []Device
 	// Unavailable describes the other devices that have the former DKEK, with a remedy for each.
 	Unavailable []string
-	// Failures and Loading list the reasons not to erase another device yet. Those in Loading resolve by themselves.
+	// Failures and Loading list the reasons not to erase another device yet. A rekey stops for Failures. It waits for
+	// those in Loading, which may resolve by themselves.
 	Failures, Loading []string
 }
 
@@ -248,14 +249,19 @@ func (r Refills) DescribeFailing() (texts []string) {
 func (f Facts) describeUnfinishedRefills() (failures, loading []string) {
 	for _, d := range f.Devices {
 		switch {
-		case !d.Responsive || !d.isHardware():
-			// The device's state is unknown, or its refill erases nothing.
-		case d.State == string(hsm.Blank) || d.State == string(hsm.SharesMissing):
+		case !d.isHardware():
+			// The device's refill erases nothing.
+		case d.Responsive && (d.State == string(hsm.Blank) || d.State == string(hsm.SharesMissing)):
 			failures = append(failures,
 				fmt.Sprintf("the device of %s has no DKEK: provision it first "+
 					`(nodectl device replace --node %[1]s --reason "rekey")`, d.Name))
-		case !d.isWorking() || d.KCV != f.Current.KCV:
-			// The remaining cases concern only working devices that have received the new DKEK.
+		case d.KCV != f.Current.KCV:
+			// The remaining cases concern only devices that have received the new DKEK.
+		case !d.isWorking():
+			loading = append(loading, fmt.Sprintf(
+				"no further device is erased while one with the new DKEK does not work (%s): "+
+					"bring it back, replace the device (nodectl device replace --node %s), "+
+					"or remove the member (nodectl cluster remove %[2]s)", d.describeProblem(), d.Name))
 		case d.Loaded.Failed > 0:
 			failures = append(failures, fmt.Sprintf(
 				"the device of %s has the new DKEK but could not load %s: run nodectl device info --node %[1]s",

@@ -34,6 +34,17 @@ func (p *Projection) DescribeLostKeys() string {
 	return describeClasses(lost)
 }
 
+// UnusableClasses returns the classes of key versions that would have no working device, and that a provisioned device
+// is known not to support. Unlike [Projection.LostClasses], it includes those whose device was already exchanged.
+func (p *Projection) UnusableClasses() []api.KeyClass {
+	return slices.DeleteFunc(unservedClasses(p.after.KeyClasses), func(class api.KeyClass) bool {
+		return !slices.ContainsFunc(p.provisioned, func(id string) bool {
+			d := deviceOf(&p.after, id)
+			return len(d.Types) > 0 && !canHold(d, class)
+		})
+	})
+}
+
 // project returns a projection that starts from the devices and keys of f.
 func (f Facts) project() *Projection {
 	st := api.Status{KeyClasses: f.KeyClasses(), Quarantine: f.Quarantined()}

@@ -33,7 +33,7 @@ import (
 // therefore looks for obstacles in advance. It queries the members about their shares and devices. For
 // each kind of hardware device, it also has one member run a trial, which rehearses a rewrap in that
 // member's scratch device. No trial is needed if all members with that kind have "scratch: memory", because each
-// then tests the rewrapped keys before its device is erased.
+// then tests the rewrapped keys before its device is erased. See [memoryTestSince].
 //
 // Many checks use [safety.Facts], a summary of the shares, devices and keys that m.survey builds from the
 // replicated state and the members' status reports. Its methods return messages for operators.
@@ -66,6 +66,10 @@ type rekeyCheckResponse struct {
 
 // splitMembersSince is the command version that a member must support to decode rekeyCheckResponse.SplitMembers.
 const splitMembersSince = 15
+
+// memoryTestSince is the command version from which every member with "scratch: memory" tests the rewrapped keys before
+// its device is erased. Release 0.8.0 reports the same ScratchKind, but has no such test.
+const memoryTestSince = 15
 
 // RekeyCheck is the result of [Manager.CheckRekey]. Its strings are messages for operators. It is
 // converted to the public type node.RekeyCheck, so the two must have the same fields.
@@ -263,6 +267,10 @@ func (m *Manager) findRekeyObstacles(
 				obstacles = append(obstacles, fmt.Sprintf("no member has a scratch device of the kind %s "+
 					"in which to test rewrapping keys: plug in the spare, or set scratch: memory on %s and restart",
 					kind, strings.Join(names, ", ")))
+			} else if view.CommandVersion() < memoryTestSince {
+				obstacles = append(obstacles, fmt.Sprintf("no member has a scratch device of the kind %s, and a rekey "+
+					"with scratch: memory requires command version %d: run nodectl cluster upgrade, "+
+					"or configure a spare with the scratch setting", kind, memoryTestSince))
 			}
 			continue
 		}

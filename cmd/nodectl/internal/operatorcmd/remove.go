@@ -22,8 +22,9 @@ before the removal. A removal that would leave a rule with too few approvers is 
 unless you pass --stolen. The rekey comes last, and is left out if something blocks it.
 
 Without those flags, the removal is a single ceremony, with which you can also remove
-yourself. In both cases, an operator cannot block their own removal alone, unless every
-operator must approve.`
+yourself. An operator cannot block the ceremony that removes them, unless every operator
+must approve. But with --with and --rules, they can deny the earlier one that adds the
+successor. In that case, omit --rules or pass --stolen.`
 
 type removeOptions struct {
 	replacecmd.OperatorRemoval

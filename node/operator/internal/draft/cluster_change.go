@@ -348,7 +348,10 @@ func (r *changer) chooseRekey() error {
 	ownRekey := previous != nil && (previous.Doc.KCV == rekey.FormerKCV || previous.Doc.KCV == d.KCV)
 	dropDone, suffices := wire.IsRekeyStepDone(r.status, rekey.FormerKCV, api.RekeyDrop), r.currentDKEKSuffices()
 	when := words.Time(*rekey.ReplacedAt)
-	onlyFinished := ownRekey && plan.FindTerms[*plan.Deal](previous.Steps) == nil && !r.removesMember()
+	// A plan that only finished the rekey has advised repeating the request once the former DKEK is retired.
+	awaitsRetirement := rekey.Step != api.RekeyDone
+	onlyFinished := ownRekey && plan.FindTerms[*plan.Deal](previous.Steps) == nil && !r.removesMember() &&
+		awaitsRetirement
 	alreadyDone := (suffices || onlyFinished) && dropDone && ownRekey && r.previousDone()
 	interrupted := !dropDone || (ownRekey && !r.previousDone())
 	switch {
@@ -378,10 +381,10 @@ func (r *changer) chooseRekey() error {
 }
 
 // onlyFinishesRekey reports whether the request asks for nothing that an unfinished rekey could fail to deliver: it
-// removes no member, and names no people other than for the first escrow of the new DKEK. Such a request must be able
-// to finish any rekey, because no other can begin until then.
+// removes no member or operator, and names no people other than for the first escrow of the new DKEK. Such a request
+// must be able to finish any rekey, because no other can begin until then.
 func (r *changer) onlyFinishesRekey() bool {
-	return !r.removesMember() && (len(r.Escrow) == 0 || r.status.DKEK.Rekey.EscrowDue)
+	return !r.removesMember() && !r.removesOperator && (len(r.Escrow) == 0 || r.status.DKEK.Rekey.EscrowDue)
 }
 
 // currentDKEKSuffices reports whether everyone who is known to have the current DKEK would also receive a new one. This

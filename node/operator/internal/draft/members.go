@@ -37,6 +37,9 @@ type changer struct {
 	newDKEKDealt bool             // the current DKEK is already the result of the requested rekey
 	forceReshare bool             // reshare even if the holders and the threshold are unchanged
 
+	// removesOperator is true if the rekey is part of an operator's removal, and so must withdraw that person's access.
+	removesOperator bool
+
 	// openRekeyErr is set if another rekey waits for its first approvals. The draft can then only join that plan.
 	openRekeyErr error
 }

@@ -265,6 +265,10 @@ func (r *remover) appendRekey(ctx context.Context, d *engine.Draft) error {
 		if isLeaver && !r.isSuccessorName(p.Name) {
 			return session.Invalidf("%s leaves, and must not receive a share of the new DKEK: omit that person", p.Name)
 		}
+		if r.isStolenEscrowKey(p.Recipient) {
+			return session.Invalidf("the escrow key for %s may have been stolen too, and must not receive a share of "+
+				"the new DKEK: pass a .person file with new keys from nodectl person new", p.Name)
+		}
 	}
 	// The changer takes the most recent rekey for the work of its previous plan, which requires that plan to have one.
 	previous := r.previous
@@ -272,6 +276,7 @@ func (r *remover) appendRekey(ctx context.Context, d *engine.Draft) error {
 		previous = nil
 	}
 	rekey := r.newChanger(r.rekeyRequest(), d.Intention, r.status, previous)
+	rekey.removesOperator = true
 	err := rekey.draftChange(ctx)
 	switch obstacle := cmp.Or(err, rekey.openRekeyErr); {
 	case obstacle == nil:
@@ -282,4 +287,22 @@ func (r *remover) appendRekey(ctx context.Context, d *engine.Draft) error {
 		r.Warnf("this plan does not replace the DKEK: %v", obstacle)
 	}
 	return nil
+}
+
+// isStolenEscrowKey reports whether the request follows a theft, and an escrow lists recipient as a leaver's key.
+func (r *remover) isStolenEscrowKey(recipient string) bool {
+	if !r.Stolen {
+		return false
+	}
+	for _, files := range r.status.DKEK.Files {
+		for name, recorded := range files.Recipients {
+			leaves := func(o fsm.Operator) bool { return o.Name == name && r.isLeaver(o) }
+			// An escrow from after the removal has the key of a successor, who may have the same name.
+			hasLeft := slices.Contains(r.Operators, name) && slices.Contains(files.FormerOperators, name)
+			if recorded == recipient && (hasLeft || slices.ContainsFunc(r.current.Operators, leaves)) {
+				return true
+			}
+		}
+	}
+	return false
 }

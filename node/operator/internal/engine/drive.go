@@ -255,6 +255,10 @@ func (r *Run) completeStep(ctx context.Context, started startedStep) error {
 	if readsDKEKFromFiles := plan.StepSource(started.Step) != nil; readsDKEKFromFiles && c.State == api.CeremonyFailed {
 		return hints.Wrap("run the same command again, and use the files and --with names that it prints", err)
 	}
+	if c.Outcome == string(fsm.OutcomeDenied) && addsSuccessorFirst(started.Step) {
+		return hints.Wrap("if the leaving operator denied it, run the command without --rules, or with --stolen, "+
+			"so that one ceremony removes them and adds the successor", err)
+	}
 	return err
 }
 

@@ -39,6 +39,13 @@ func (c *operatorRunner) do(ctx context.Context, r *Run, step *plan.Step) (api.C
 	return r.verbsFor(step).Govern(ctx, q)
 }
 
+// addsSuccessorFirst reports whether step adds an operator, and leaves the removal to a later step. The nodes override
+// a leaver's denial only in a ceremony that removes somebody, so the leaver can stop the plan at this step.
+func addsSuccessorFirst(step *plan.Step) bool {
+	c, ok := step.Terms.(*plan.OperatorChange)
+	return ok && len(c.Remove) == 0 && step.Plan.RemovedOperators() != nil
+}
+
 // explainOwnRemoval explains err if it shows that the plan has removed the caller, who followed it to approve its
 // earlier steps. It returns other errors unchanged.
 func (r *Run) explainOwnRemoval(err error) error {

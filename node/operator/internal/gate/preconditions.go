@@ -157,7 +157,7 @@ func (g *Gate) checkCanProvision(ctx context.Context, terms *plan.Provision, not
 
 // checkCanReprovision checks that a rekey may now load the new DKEK into the device of terms.Node,
 // which erases the device if it is hardware. The error is a [plan.WaitingError] if a hardware device is
-// next, but another device is still loading its keys.
+// next, but another that has the new DKEK is still loading its keys or does not work.
 func checkCanReprovision(terms *plan.Refill, status api.Status, notLost []string) error {
 	if err := verify.SharesNotLost(status); err != nil {
 		return err

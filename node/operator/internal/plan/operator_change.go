@@ -120,3 +120,15 @@ func (p *Plan) RemovedOperators() (fingerprints []string) {
 	}
 	return fingerprints
 }
+
+// RemovedOperatorNames returns the names of the operators whom the plan removes.
+func (p *Plan) RemovedOperatorNames() (names []string) {
+	for _, step := range p.Steps {
+		if c, ok := step.Terms.(*OperatorChange); ok {
+			for _, fingerprint := range c.Remove {
+				names = append(names, step.operatorName(fingerprint))
+			}
+		}
+	}
+	return names
+}

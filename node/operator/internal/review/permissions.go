@@ -131,6 +131,8 @@ func (x *explainer) explainPermit(ctx context.Context) {
 		x.addRow("member", x.session.NodeName(permit.Remove.Node))
 		x.addRow("what is lost", "the member's share: it may then be impossible to reconstruct the DKEK, "+
 			"or to provision any device again")
+		x.addRow("what it allows", "the removal even if the member has a key's last working device, "+
+			"or the last copy of a quarantined key")
 	case permit.Import != nil: // the import of a version into an existing key
 		x.addRow("key", permit.Import.Name)
 		x.addRow(fmt.Sprintf("version %d", permit.Import.Version), "identified as "+permit.Import.Source.String())

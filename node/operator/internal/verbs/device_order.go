@@ -56,12 +56,24 @@ func (v *Verbs) WipeDevice(
 	if err := v.Approver.Confirm(ctx, session.TopicWipeDevice, prompt); err != nil {
 		return d, ack, err
 	}
+	acceptLoss = acceptLoss && v.guardsLastDevice(ctx, d.Node)
 	wipe := fsm.DeviceStatement{Act: fsm.ActWipe}
 	ack, err = v.sendOrder(ctx, d, wipe, func(ctx context.Context, order api.OperatorWord) (api.Ack, error) {
 		request := api.WipeRequest{Node: d.Node, Serial: d.Serial, AcceptLoss: acceptLoss, OperatorWord: order}
 		return SendGuarded(ctx, v, v.Client.DeviceWipe, request)
 	})
 	return d, ack, err
+}
+
+// wipeGuardSince is the command version that a member supports if it refuses to wipe a key's last device.
+const wipeGuardSince = 15
+
+// guardsLastDevice reports whether a member may refuse a wipe without WipeRequest.AcceptLoss. Release 0.8.0 does not,
+// and rejects that field. Waiting for a refusal would not do, because it consumes the order and its approvals.
+func (v *Verbs) guardsLastDevice(ctx context.Context, nodeID string) bool {
+	status, _ := v.Client.ClusterStatus(v.WithPollTrace(ctx)) // after an error, the field is sent as requested
+	isOlder := func(m api.Member) bool { return m.ID == nodeID && m.ReadsTo < wipeGuardSince }
+	return !slices.ContainsFunc(status.Members, isOlder)
 }
 
 // AdoptObject turns a quarantined object in a member's device into a key of the cluster. name is NAME or NAME@VERSION.

@@ -50,3 +50,39 @@ func TestOrderRejectsALongNodeID(t *testing.T) {
 		t.Errorf("got %v, want an error about the node ID", err)
 	}
 }
+
+func TestAWipeSendsAcceptLossOnlyToAMemberThatKnowsIt(t *testing.T) {
+	for readsTo, want := range map[uint64]bool{14: false, 15: true} {
+		requests := make(chan api.WipeRequest, 1)
+		server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			w.Header().Set("Content-Type", "application/json")
+			switch r.URL.Path {
+			case "/v1/device/wipe":
+				var request api.WipeRequest
+				json.NewDecoder(r.Body).Decode(&request)
+				requests <- request
+				json.NewEncoder(w).Encode(api.Ack{})
+			case "/v1/device":
+				var d api.DeviceDetails
+				d.Node = "a"
+				json.NewEncoder(w).Encode(d)
+			default:
+				json.NewEncoder(w).Encode(api.Status{Members: []api.Member{{ID: "a", ReadsTo: readsTo}}})
+			}
+		}))
+		t.Cleanup(server.Close)
+		dial := func(context.Context) (net.Conn, error) { return net.Dial("tcp", server.Listener.Addr().String()) }
+		c, err := client.New(client.Config{Addresses: []string{"unix:test"}, DialSocket: dial})
+		if err != nil {
+			t.Fatal(err)
+		}
+		user := session.User{Confirm: func(context.Context, session.Topic, string) error { return nil }}
+		v := NewInteractive(session.New(c, nil, "", time.Hour, user))
+		if _, _, err := v.WipeDevice(t.Context(), "a", true /* acceptLoss */); err != nil {
+			t.Fatal(err)
+		}
+		if got := (<-requests).AcceptLoss; got != want {
+			t.Errorf("at command version %d, AcceptLoss = %v, want %v", readsTo, got, want)
+		}
+	}
+}

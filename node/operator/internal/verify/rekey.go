@@ -110,8 +110,8 @@ func NextToReprovision(status api.Status) (next []safety.Device, waitReason stri
 // not respond. status must show a rekey.
 //
 // If Hardware is not empty, the result also describes the hardware devices that were erased earlier
-// and do not have all their keys back: Loading those that are making progress, and Failures those that
-// need the operator. See [KeyLoadingProgress].
+// and do not have all their keys back: Loading those that are making progress or may come back, and
+// Failures those that need the operator. See [KeyLoadingProgress].
 func ClassifyForReprovision(status api.Status) safety.Refills {
 	parseKCV := func(text string) (kcv dkek.KCV) {
 		decoded, _ := hex.DecodeString(text) // text is empty for a device without a DKEK
@@ -142,11 +142,12 @@ func ClassifyForReprovision(status api.Status) safety.Refills {
 //
 //   - "" and nil: there is nothing to wait for. This is also the result whenever no working hardware
 //     device is left to erase.
-//   - A description of the devices that are still loading their keys: the caller should wait.
+//   - A description of the devices that are still loading their keys, or have the new DKEK but do not
+//     work or respond: the caller should wait.
 //   - An error: the operator has to act, because a hardware device has no DKEK, or has the new one
 //     and has failed to load a key.
 //
-// The devices of members that do not respond are ignored. status must show a rekey.
+// status must show a rekey.
 func KeyLoadingProgress(status api.Status) (string, error) {
 	devices := ClassifyForReprovision(status)
 	if devices.Failures != nil {

@@ -26,6 +26,7 @@ func TestWhichCardIsErasedNext(t *testing.T) {
 		"no new escrow":  {other: old, escrowDue: true, guard: session.GuardEscrow},
 		"one is blank":   {other: card(hsm.Blank, "", api.Restored{}), guard: session.GuardDevices},
 		"one has failed": {other: card(hsm.Ready, present, api.Restored{Total: 2, Failed: 1}), guard: session.GuardDevices},
+		"one is gone":    {other: card("gone", present, api.Restored{Total: 2, Done: 2})},
 		"one is loading": {other: card(hsm.Ready, present, api.Restored{Total: 2, Done: 1})},
 		"one has loaded": {other: card(hsm.Ready, present, api.Restored{Total: 2, Done: 2}), due: 1},
 	} {
