@@ -89,14 +89,15 @@ func TestASoleNodeErasesItsDKEKInTheUpgrade(t *testing.T) {
 	a.repeat("nodectl cluster status", `last\s+used\s+by\s+a`)
 	a.run(renamed(repairPage.next("device replace"), "b", "a"))
 
-	const upgrade, share = "nodectl cluster upgrade --seal-copy /media/usb", "nodectl dkek status -o json"
+	const share = "nodectl dkek status -o json"
+	upgrade := strings.TrimSpace(readPage(t, "tasks/upgrade.md").find("--seal-copy")) + " --config /etc/keycustodian/config.yaml"
 	a.repeat("nodectl cluster status", `reveal\s+the\s+DKEK`)
 	a.repeat("nodectl cluster upgrade", `still\s+has\s+the\s+DKEK`)
-	if output, err := a.start("mkdir empty; " + upgrade + " --escrow empty").result(); err == nil {
+	if output, err := a.start("mkdir empty; " + strings.Replace(upgrade, "DIR", "empty", 1)).result(); err == nil {
 		t.Fatalf("the upgrade succeeds without the escrow file:\n%s", output)
 	}
 	a.repeat(share, `"sole_share": *"stored"`)
-	a.run(upgrade)
+	a.run(strings.Replace(upgrade, "DIR", ".", 1))
 	a.run("systemctl restart keycustodian")
 	a.repeat(share, `"sole_share": *"withheld"`)
 	a.repeat("nodectl key sign release --in sam.person --out sig && echo signed", "signed")

@@ -35,5 +35,6 @@ func TestReleasedNodesFollowTheUpgradePage(t *testing.T) {
 	alice.run(guide.next("cluster upgrade"))
 	alice.repeat(`nodectl cluster status -o json > status.json; grep -q '"upgrade_to"' status.json || echo enabled`, `(?m)^enabled$`)
 	alice.repeat("nodectl cluster status", healthy)
+	guide.next("--seal-copy") // needs a card, so TestASoleNodeErasesItsDKEKInTheUpgrade runs it
 	guide.end()
 }
