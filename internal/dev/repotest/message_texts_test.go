@@ -39,7 +39,6 @@ var readsMessages = map[string]string{
 	"cmd/nodectl/internal/daemon/hints.go WithStartHint":          displayOnly,
 	"cmd/nodectl/internal/localdevice/local.go WithHint":          displayOnly,
 	"hsm/enrol/report_text.go redactError":                        displayOnly,
-	"node/operator/internal/verbs/rekey.go poll":                  displayOnly,
 	"node/agent/pkcs11/origin.go":                                 displayOnly,
 	"node/internal/ceremony/rekey_check.go checkRekeyReprovision": displayOnly,
 	"node/internal/httpapi/peer_handlers.go handleForwarded":      displayOnly,
