@@ -166,6 +166,10 @@ func TestASoleCardIsReplacedOnlyWithTheEscrow(t *testing.T) {
 		if status, err := s.old.Device.DKEK(t.Context()); !errors.Is(err, hsm.ErrNotInitialised) {
 			t.Fatalf("the new card is not blank: %+v, %v", status, err)
 		}
+		s.restart()
+		for row := range s.old.View().OpenCeremonies() {
+			t.Fatalf("the %s still waits, although the restart has lost its key", row.Kind)
+		}
 		must(t, s.replaceDevice(s.as(0)))
 		clustertest.CheckSignAt(t, s.old, "k")
 		s.wantNoDKEKAtNode()

@@ -9,7 +9,7 @@ import (
 // SupplyDKEK sends the caller's share of the escrow, from [Config].EscrowDir, if c is an approved ceremony that waits
 // for a DKEK which its node does not store. [Operator.Wait] and [Operator.FollowPlan] do this themselves.
 func (op *Operator) SupplyDKEK(ctx context.Context, c api.Ceremony) error {
-	return op.verbs.SupplyIfNeeded(ctx, c)
+	return op.verbs.SupplyIfNeeded(ctx, &c)
 }
 
 // VerifyEscrowOfStoredDKEK prepares the erasure of the DKEK from the disk of a node that has hardware, and whose share

@@ -183,7 +183,9 @@ func (r *runner) stepOnceSupplied(
 	if err := r.manager.shares.CheckCanWithhold(view, req); err != nil {
 		return err
 	}
-	if row.Approved != 0 && len(r.manager.shares.MissingDKEKs(view, req)) > 0 {
+	// A recipient without its key has either done its part or restarted. It then ends the ceremony without the DKEK.
+	isKeyGone := slices.Contains(row.Recipients, r.node.ID()) && r.manager.recipientKeyFor(r.id) == nil
+	if row.Approved != 0 && !isKeyGone && len(r.manager.shares.MissingDKEKs(view, req)) > 0 {
 		r.setActivity("waiting for the DKEK to be supplied from the escrow")
 		return nil
 	}

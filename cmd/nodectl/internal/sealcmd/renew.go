@@ -21,9 +21,9 @@ func RenewStoredSeal(ctx context.Context, a *cli.App, configPath, name, copyDir 
 	}
 	stored := secretstore.LocateSeal(&node.Config, node.Path)
 	if node.Name != name || stored.Path == "" {
-		return cli.WithHint("the escrow is verified: now run nodectl device reseal on that node, "+
-			"which erases the DKEK unless the node has restarted since",
-			fmt.Errorf("cannot change the seal secret of %s, because this machine does not store it", name))
+		return cli.WithHint("on that node, pass its configuration with --config FILE; if you enter its seal secret "+
+			"at each start, run nodectl device reseal there before it restarts",
+			fmt.Errorf("cannot change the seal secret of %s, because it was not found on this machine", name))
 	}
 	present := cli.SecretInput{Name: "current seal secret", IsSealSecret: true}
 	if present.Value, err = stored.ReadSeal(ctx); err != nil {

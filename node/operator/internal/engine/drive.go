@@ -292,7 +292,7 @@ func (r *Run) awaitCeremony(ctx context.Context, started startedStep) (c api.Cer
 			return true, nil
 		}
 		if safety.UsesDKEK(started.Ceremony) {
-			if err := r.verbsFor(started.Step).SupplyIfNeeded(ctx, c); err != nil {
+			if err := r.verbsFor(started.Step).SupplyIfNeeded(ctx, &c); err != nil {
 				return false, err
 			}
 		}

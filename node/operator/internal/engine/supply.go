@@ -75,5 +75,5 @@ func (r *Run) supplyAsApprover(ctx context.Context, step *plan.Step) error {
 	} else if err != nil {
 		return err
 	}
-	return r.verbsFor(step).SupplyIfNeeded(ctx, c)
+	return r.verbsFor(step).SupplyIfNeeded(ctx, &c)
 }

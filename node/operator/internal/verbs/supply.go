@@ -15,14 +15,18 @@ import (
 
 // SupplyIfNeeded sends the caller's escrow share if the approved ceremony c is waiting for a DKEK that its node does
 // not store. A missing file is an error only if nobody else has a share. The caller must have opened or chosen c.
-func (v *Verbs) SupplyIfNeeded(ctx context.Context, c api.Ceremony) error {
+// If no further share is needed, it clears c.Waiting, which is then stale.
+func (v *Verbs) SupplyIfNeeded(ctx context.Context, c *api.Ceremony) error {
 	if !c.NeedsDKEK || c.State != api.CeremonyApproved || v.Trust.File == nil {
 		return nil
 	}
 	if req, err := fsm.ParseCeremonyRequest(c.Open); err != nil || !safety.UsesDKEK(req.Kind) {
 		return err
 	}
-	_, err := localfile.SupplyDKEKs(ctx, v.Session, func(needs api.DKEKNeeds) []string { return needs.Missing })
+	left, err := localfile.SupplyDKEKs(ctx, v.Session, func(needs api.DKEKNeeds) []string { return needs.Missing })
+	if err == nil && len(left) == 0 {
+		c.Waiting = nil
+	}
 	if !errors.Is(err, localfile.ErrNoEscrowFile) {
 		return err
 	}

@@ -47,7 +47,7 @@ func (v *Verbs) WaitFor(ctx context.Context, c api.Ceremony, state string) (api.
 	defer v.ShowIdle()
 	lastResponse := time.Now()
 	for {
-		if err := v.SupplyIfNeeded(ctx, c); err != nil && !retry.IsTransient(err) {
+		if err := v.SupplyIfNeeded(ctx, &c); err != nil && !retry.IsTransient(err) {
 			return c, err
 		}
 		if wire.HasEnded(c) || c.State == state {
