@@ -1,6 +1,7 @@
 package main
 
 import (
+	"slices"
 	"strings"
 	"testing"
 
@@ -11,9 +12,10 @@ func TestReplacementsOfRemovedCommandsExist(t *testing.T) {
 	root := (&cli.App{Getenv: func(string) string { return "" }, Commands: program{start: openIdle}.commands}).RootCommand()
 	for name, replacements := range cli.RemovedCommands {
 		for _, replacement := range replacements {
-			path, flag, hasFlag := strings.Cut(replacement, " --")
-			c, unknown, err := root.Find(strings.Fields(path))
-			if err != nil || len(unknown) > 0 || (hasFlag && c.Flags().Lookup(flag) == nil) {
+			parts := strings.Split(replacement, " --")
+			c, unknown, err := root.Find(strings.Fields(parts[0]))
+			isUnknown := func(flag string) bool { return c.Flags().Lookup(flag) == nil }
+			if err != nil || len(unknown) > 0 || slices.ContainsFunc(parts[1:], isUnknown) {
 				t.Errorf("%s is replaced by %s, which does not exist", name, replacement)
 			}
 		}

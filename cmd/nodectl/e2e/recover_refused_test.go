@@ -220,8 +220,10 @@ func TestRefusedRecoveriesAndRestoresChangeNothing(t *testing.T) {
 	for _, n := range p.Nodes {
 		n.Stop()
 	}
-	if err := os.Remove(filepath.Join(first.Dir, "data", "later")); err != nil { // the signed change
-		t.Fatal(err)
+	for _, name := range []string{"later", "backups"} { // both have the signed change
+		if err := os.RemoveAll(filepath.Join(first.Dir, "data", name)); err != nil {
+			t.Fatal(err)
+		}
 	}
 	checkNoPlan(p, first, "the backup has operator set 1, but the current set is 2", with(restore, file, "--accept-loss")...)
 	checkRefused(p, first, "the backup has operator set 1, but the current set is 2", with(restore, with([]string{file}, carry...)...)...)

@@ -94,6 +94,9 @@ func List(a *cli.App, c *cobra.Command, query api.CeremonyListQuery) error {
 				rows = append(rows, ceremony)
 			}
 		}
+		if query.Mine && len(rows) > 0 && a.Output != "json" {
+			defer a.Infof("to review one, run nodectl approve ID; for a signature, add --file FILE")
+		}
 		return a.PrintResult(result, func(w io.Writer) { writeList(w, rows) })
 	})
 }

@@ -17,7 +17,7 @@ var RemovedCommands = map[string][]string{
 	"device enter seal": {"seal enter"},
 	"dkek create":       {"cluster setup"},
 	"dkek import":       {"cluster setup --escrow", "cluster setup --at", "dkek enter"},
-	"dkek rekey":        {"cluster change --rekey"},
+	"dkek rekey":        {"cluster change --rekey", "cluster change --rekey --dry-run"},
 	"dkek reshare":      {"cluster change --reshare", "cluster change --retire", "dkek enter"},
 	"operator new":      {"person new"},
 	"operator pin":      {"cluster refresh"},

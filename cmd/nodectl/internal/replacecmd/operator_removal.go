@@ -81,7 +81,7 @@ func (o *OperatorRemoval) Run(ctx context.Context, s *cli.Session, op *operator.
 	}
 	rekeys := slices.ContainsFunc(p.Steps, func(step operator.PlanStep) bool { return step.Kind == "drop" })
 	if o.Rekey && !rekeys && len(p.Steps) > 0 {
-		return cli.WithHint("run the same command again, which reports the obstacle or continues with the rekey",
+		return cli.WithHint("resolve the obstacle that the warning above names, and run the same command again",
 			errors.New("the operator is removed, but the DKEK is not replaced yet"))
 	}
 

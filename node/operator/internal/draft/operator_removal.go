@@ -285,6 +285,9 @@ func (r *remover) appendRekey(ctx context.Context, d *engine.Draft) error {
 		return obstacle
 	default:
 		r.Warnf("this plan does not replace the DKEK: %v", obstacle)
+		if hint := session.Hint(obstacle); hint != "" {
+			r.Notef("before the DKEK can be replaced: %s", hint)
+		}
 	}
 	return nil
 }
