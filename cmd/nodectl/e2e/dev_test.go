@@ -375,7 +375,8 @@ func TestRunStartsSealed(t *testing.T) {
 	}
 	serve("file:" + wrong)
 	d.Eventually("it says that it is sealed", says("sealed"))
-	if out, code := d.Nodectl("--addr", "unix:"+socket, "node", "prepare", "--cluster", d.Path("cluster.json")); code != 3 {
+	d.Nodectl("person", "new", "sam", "--dir", dir, "--no-passphrase")
+	if out, code := d.Nodectl("--addr", "unix:"+socket, "node", "prepare", "--operator", d.Path("sam.person")); code != 3 {
 		t.Errorf("preparing a sealed node: exit %d: %s", code, out)
 	}
 	if out, code := d.Nodectl("--addr", "unix:"+socket, "seal", "enter", "--source", "file:"+wrong); code != 3 {

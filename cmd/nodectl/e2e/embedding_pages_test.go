@@ -192,7 +192,7 @@ func TestHostRepairsRunAsPrinted(t *testing.T) {
 	d.run("cp " + alice.path("alice.sig") + " " + bob.path("bob.sig") + " .")
 	wantOutput(d.exec(guide.next("--signature")), "nodectl client remove app")
 	wantOutput(alice.run("nodectl client remove app"), "removed app")
-	alice.repeat("nodectl cluster status", `(?s)on 3 of 3 nodes\.\n.*create a backup now`)
+	alice.repeat("nodectl cluster status", `(?s)on 3 of 3 nodes\.\n.*newest backup +\S+ by [abc]\n`) // the nodes make their own
 
 	d.exec(backUp)
 	send("database.bak")

@@ -184,7 +184,12 @@ func listenTCP(a *cli.App, s *agentSockets, o agentOptions) error {
 // resolveSocketDir returns the directory for the sockets. dir is the value of --dir. Shells that su, sudo or a
 // container started have no $XDG_RUNTIME_DIR, so it falls back to the user's cache directory, as GLib does.
 func resolveSocketDir(a *cli.App, dir string) (string, error) {
-	return resolveDir(a, dir, "RUNTIME_DIRECTORY", "XDG_RUNTIME_DIR", ".cache", "--dir")
+	homeSubdir := ".cache"
+	// A service that systemd has started without its sockets must fail, because no program would find it in its home.
+	if a.Getenv("SYSTEMD_EXEC_PID") == strconv.Itoa(os.Getpid()) {
+		homeSubdir = ""
+	}
+	return resolveDir(a, dir, "RUNTIME_DIRECTORY", "XDG_RUNTIME_DIR", homeSubdir, "--dir")
 }
 
 // ensureStateDir returns the directory for persistent state, and creates it if necessary. dir is the value of --state.
@@ -201,7 +206,7 @@ func resolveStateDir(a *cli.App, dir string) (string, error) {
 }
 
 // resolveDir returns the first of these that is set: flagValue, the first directory in $systemdVar,
-// $xdgVar/keycustodian, and $HOME/homeSubdir/keycustodian.
+// $xdgVar/keycustodian, and $HOME/homeSubdir/keycustodian. An empty homeSubdir disables the last of these.
 // If none is set, the error instructs the user to specify flag.
 func resolveDir(a *cli.App, flagValue, systemdVar, xdgVar, homeSubdir, flag string) (string, error) {
 	if flagValue != "" {
@@ -214,7 +219,7 @@ func resolveDir(a *cli.App, flagValue, systemdVar, xdgVar, homeSubdir, flag stri
 	if dir := a.Getenv(xdgVar); dir != "" {
 		return filepath.Join(dir, "keycustodian"), nil
 	}
-	if home := a.Getenv("HOME"); home != "" {
+	if home := a.Getenv("HOME"); home != "" && homeSubdir != "" {
 		return filepath.Join(home, homeSubdir, "keycustodian"), nil
 	}
 	return "", cli.UsageErrorf("there is no default directory because $%s is not set: specify one with %s",

@@ -4,6 +4,7 @@ import (
 	"io"
 	"os"
 	"path/filepath"
+	"strconv"
 	"testing"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
@@ -24,5 +25,12 @@ func TestSocketsNeedNoRuntimeDirectory(t *testing.T) {
 	dir := filepath.Join(home, ".cache", "keycustodian")
 	if info, err := os.Stat(dir); err != nil || info.Mode().Perm() != 0o700 || filepath.Dir(sockets.list[0].path) != dir {
 		t.Errorf("the sockets are not in the private directory %s: %v", dir, err)
+	}
+}
+
+func TestAServiceWithoutSocketsDoesNotUseItsHome(t *testing.T) {
+	env := map[string]string{"HOME": t.TempDir(), "SYSTEMD_EXEC_PID": strconv.Itoa(os.Getpid())}
+	if dir, err := resolveSocketDir(&cli.App{Getenv: func(name string) string { return env[name] }}, ""); err == nil {
+		t.Errorf("the sockets are in %s", dir)
 	}
 }
