@@ -91,6 +91,15 @@ func (m *Manager) listNeeds(view *fsm.View) api.DKEKNeeds {
 // SupplyShare accepts one person's share of an escrow. Once enough shares of that escrow have arrived, it passes the
 // DKEK to the share store. The error has the code [fsm.WrongState] if the caller must query [Manager.DKEKNeeds] again.
 func (m *Manager) SupplyShare(ctx context.Context, q *api.DKEKSupplyRequest) error {
+	view, err := m.node.LatestView(ctx)
+	if err != nil {
+		return err
+	}
+	needs := m.listNeeds(view)
+	needed := append(needs.Missing, needs.Stored...)
+	if len(needed) == 0 {
+		return &fsm.Error{Code: fsm.WrongState, Message: "this node needs no DKEK"}
+	}
 	sharing, err := dkek.ParseSharing(q.Sharing)
 	if err != nil {
 		return local.Malformed("sharing: %v", err)
@@ -99,12 +108,8 @@ func (m *Manager) SupplyShare(ctx context.Context, q *api.DKEKSupplyRequest) err
 	if err != nil {
 		return local.Malformed("sealed: %v", err)
 	}
-	view, err := m.node.LatestView(ctx)
-	if err != nil {
-		return err
-	}
-	if needs := m.listNeeds(view); !slices.Contains(append(needs.Missing, needs.Stored...), sharing.Plan.KCV.String()) {
-		return &fsm.Error{Code: fsm.WrongState, Message: "this node needs no DKEK " + sharing.Plan.KCV.String()}
+	if !slices.Contains(needed, sharing.Plan.KCV.String()) {
+		return &fsm.Error{Code: fsm.WrongState, Message: "this node does not need " + sharing.Plan.KCV.String()}
 	}
 
 	key, err := m.collectSuppliedShare(sharing, sealed)

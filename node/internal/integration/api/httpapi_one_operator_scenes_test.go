@@ -179,7 +179,9 @@ func (o *loner) tryCeremonies() {
 	o.try(api.EscrowCollect, api.EscrowCollectRequest{EscrowFileRequest: file})
 	o.try(api.EscrowSend, api.EscrowSendRequest{})
 	o.try(api.DKEKNeedsShow, nil)
-	o.try(api.DKEKSupply, api.DKEKSupplyRequest{})
+	if o.try(api.DKEKSupply, api.DKEKSupplyRequest{}).APIError().Code == api.CodeWrongState { // no ceremony needs it
+		o.found[api.DKEKSupply] = "no"
+	}
 	o.try(api.SetupCheck, api.SetupCheckRequest{})
 	o.try(api.SetupEnter, api.SetupEnterRequest{})
 	o.try(api.ClusterInherit, api.InheritRequest{})
