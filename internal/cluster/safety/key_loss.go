@@ -92,14 +92,15 @@ func (f Facts) DescribeLastDevice(id dkek.NodeID) string {
 const LastDeviceRemedy = "first add, repair or bring back another device that can hold those keys"
 
 // DescribeRefillLoss returns the reason, with a remedy, for refusing to refill a member's card or token because it is
-// the last device for keys that a device with the new DKEK fails to load. It returns "" if there are no such keys.
+// the last device for keys that a reloaded card or token fails to load. It returns "" if there are no such keys.
 func (f Facts) DescribeRefillLoss(id dkek.NodeID) string {
 	if f.DescribeRefillOutage(id) == "" {
 		return ""
 	}
 	f.Keys = slices.DeleteFunc(slices.Clone(f.Keys), func(k KeyGroup) bool {
 		return !slices.ContainsFunc(f.Devices, func(d Device) bool {
-			return d.KCV == f.Current.KCV && d.canLoad(k) && d.Loaded.Failed > 0
+			isReloaded := d.isHardware() && d.KCV == f.Current.KCV
+			return isReloaded && d.canLoad(k) && d.Loaded.Failed > 0
 		})
 	})
 	refusal := f.DescribeLastDevice(id)
