@@ -70,7 +70,7 @@ func TestASoftwareClusterMovesToTokens(t *testing.T) {
 	m.Nodes[1].Destroy()
 	m.Nodes[2].Destroy()
 	c := m.addWithToken("c")
-	again := strings.Fields("cluster setup alice.person --no-escrow --from converted.backup --escrow alice.escrow --yes " + m.prepare(c))
+	again := strings.Fields("cluster setup alice.person --from converted.backup --escrow alice.escrow --yes " + m.prepare(c))
 	m.says(m.MustFail(1, again...), "no new device can import ed25519@1")
 	m.says(m.SetUpWithFiles(c, bothEscrowFiles, append(again, "--accept-loss")), "left out: no new device can import ed25519@1")
 	if check(c); slices.Contains(strings.Fields(m.run("key list")), "ed25519") {

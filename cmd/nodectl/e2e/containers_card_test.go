@@ -59,7 +59,8 @@ func TestAContainerUsesACard(t *testing.T) {
 	setUp, _, _ := strings.Cut(cardPage.next("--so-pin-source fd:0"), "for n in b c")
 	h.paste(setUp)
 	cardPage.end()
-	h.paste(nodectl + page.find("cluster setup"))
+	// The page forms a cluster of three nodes. A sole node with a card requires an escrow.
+	h.paste(nodectl + strings.Replace(page.find("cluster setup"), " --no-escrow", "", 1))
 	h.poll("docker compose exec -T a nodectl device list", `smartcard-hsm.*\bready\b`)
 
 	h.paste(createInContainer + ` | jq -r '.data.keys["1"].public_key' > first.pub`)
