@@ -10,6 +10,7 @@ package demo
 
 import (
 	"context"
+	"crypto"
 	"errors"
 	"fmt"
 	"os"
@@ -22,7 +23,6 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/retry"
 	"github.com/keycustodian/keycustodian/internal/system/fipsmode"
-	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
@@ -88,10 +88,11 @@ type Demo struct {
 	nodes   []*demoNode
 	keys    []demoKey
 
-	alice        fsm.Operator       // the cluster's only operator
+	alice        fsm.Operator // the cluster's only operator
+	aliceKey     crypto.Signer
+	codes        []string           // the node codes of the first three nodes
 	operator     *operator.Operator // acts as Alice
 	firstSharing *fsm.SharingRow    // the sharing of the first three nodes
-	provision    api.Ceremony       // the ceremony that provisions the replacement node's device
 }
 
 // run runs the chapters in order, and stops at the first one that fails.
@@ -100,14 +101,14 @@ func (d *Demo) run(ctx context.Context) error {
 		title string
 		run   func(context.Context) error
 	}{
-		{"three nodes form a cluster", d.formCluster},
-		{"the DKEK, which encrypts all other keys, is generated", d.createDKEK},
+		{"three nodes start", d.prepareNodes},
+		{"they form a cluster, and generate the DKEK, which encrypts all other keys", d.setUpCluster},
 		{"keys are created", d.createKeys},
 		{"keys are used", d.useKeys},
 		{"a node is destroyed, with its device", d.destroyNode},
 		{"a new node takes its place", d.replaceNode},
 		{"every key is restored", d.checkRestoredKeys},
-		{"new shares are distributed", d.reshare},
+		{"new shares are distributed", d.checkNewShares},
 		{"one share is not enough", d.combineTooFewShares},
 		{"a tampered share", d.tamperWithShare},
 		{"a stolen data directory", d.stealDataDir},
@@ -134,20 +135,6 @@ func (d *Demo) printOK(format string, args ...any) {
 // printNote prints a line of explanation.
 func (d *Demo) printNote(format string, args ...any) {
 	fmt.Fprintf(d.App.Out, "      "+format+"\n", args...)
-}
-
-// progressPrinter returns an event handler that shows what the operator is waiting for and ignores other events.
-func (d *Demo) progressPrinter() func(operator.Event) {
-	line := d.App.ProgressLine()
-	return func(e operator.Event) {
-		switch e.Kind {
-		case operator.EventProgress:
-			line.Show("      " + e.Text)
-		case operator.EventIdle:
-			line.End()
-			line = d.App.ProgressLine()
-		}
-	}
 }
 
 // waitUntil polls done until it returns true or an error, or ctx is done. It shows describe's text as progress.

@@ -139,17 +139,21 @@ func (d *devCluster) dialOperator(firstCode string) (*operator.Operator, error) 
 		return nil, err
 	}
 	defer secret.Wipe(content)
-	config := operator.Config{
-		Path: d.clusterFile, Confirm: func(context.Context, operator.Question) error { return nil },
-	}
+	config := operator.Config{Path: d.clusterFile, Confirm: confirmAll}
 	if config.Signer, err = client.ParseKey(content); err != nil {
 		return nil, err
 	}
 	if _, err := os.Stat(d.clusterFile); !errors.Is(err, os.ErrNotExist) {
 		return operator.Dial(config)
 	}
+	return dialPreparedNode(config, firstCode)
+}
 
-	code, err := nodecode.Parse(firstCode)
+func confirmAll(context.Context, operator.Question) error { return nil }
+
+// dialPreparedNode returns an Operator that is connected to the node with this code, which is in no cluster yet.
+func dialPreparedNode(config operator.Config, nodeCode string) (*operator.Operator, error) {
+	code, err := nodecode.Parse(nodeCode)
 	if err != nil {
 		return nil, err
 	}

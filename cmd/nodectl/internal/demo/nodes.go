@@ -14,6 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/drivers"
+	"github.com/keycustodian/keycustodian/internal/cluster/nodecode"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -26,6 +27,7 @@ import (
 type demoNode struct {
 	*node.Node
 	name, dir, sealPath string
+	socket              string // the path of its Unix socket, if it has one
 }
 
 // newOperatorKey generates a private key and returns it with the operator that it identifies.
@@ -38,25 +40,54 @@ func newOperatorKey(name string) (ed25519.PrivateKey, fsm.Operator, error) {
 	return key, fsm.Operator{Name: name, Public: spki}, err
 }
 
-// initCluster creates a cluster with n as its only member and Alice as its operator, and connects as Alice.
-func (d *Demo) initCluster(ctx context.Context, n *demoNode) error {
-	key, alice, err := newOperatorKey("alice")
+// prepareNode starts a node, allows Alice to add it to her cluster, and returns the code that identifies it.
+func (d *Demo) prepareNode(ctx context.Context, name string) (code string, _ error) {
+	n, err := d.startNode(ctx, name)
 	if err != nil {
+		return "", err
+	}
+	socket, err := client.New(client.Config{Addresses: []string{"unix:" + n.socket}})
+	if err != nil {
+		return "", err
+	}
+	defer socket.Close()
+	request := api.SetupPrepareRequest{Operators: d.operatorKeys(), Approvals: 1}
+	if d.firstSharing != nil {
+		request.Cluster = d.firstSharing.Plan.Cluster.String()
+	}
+	if _, err := socket.SetupPrepare(ctx, request); err != nil {
+		return "", err
+	}
+	device, err := socket.DeviceInfo(ctx, api.DeviceQuery{})
+	return nodecode.Code{
+		Name: name, ID: n.ID(), Fingerprint: n.Fingerprint(), Address: n.Addr(),
+		DeviceKind: device.Kind, DeviceSerial: device.Serial,
+	}.String(), err
+}
+
+func (d *Demo) operatorKeys() []api.OperatorKey {
+	return []api.OperatorKey{{Name: d.alice.Name, Public: d.alice.Public}}
+}
+
+// runPlan approves a plan as Alice, and follows it to its end.
+func (d *Demo) runPlan(ctx context.Context, plan *operator.Plan) error {
+	if err := d.operator.ApprovePlan(ctx, plan); err != nil {
 		return err
 	}
-	if _, err := n.Init(ctx, node.InitOptions{Name: "demo", Operators: []fsm.Operator{alice}}); err != nil {
-		return err
+	line := d.App.ProgressLine()
+	defer line.End()
+	showStep := func(done int, _ string) {
+		if done < len(plan.Steps) {
+			line.Show("      " + plan.Steps[done].Text)
+		}
 	}
-	members, operators := n.Pins()
-	file := &client.ClusterFile{Format: client.ClusterFormat, Cluster: members, Operators: &operators}
-	d.alice = alice
-	d.operator, err = operator.Dial(operator.Config{Cluster: file, Signer: key, Notify: d.progressPrinter()})
-	return err
+	return d.operator.FollowPlan(ctx, plan, operator.PlanOptions{Folder: d.dir, Progress: showStep})
 }
 
 // startNode creates a seal secret and a device for a new node, opens the node, and appends it to d.nodes.
 func (d *Demo) startNode(ctx context.Context, name string) (*demoNode, error) {
 	n := &demoNode{name: name, dir: filepath.Join(d.dir, name), sealPath: filepath.Join(d.dir, "seal", name)}
+	n.socket = n.dir + ".socket"
 	if err := os.MkdirAll(filepath.Dir(n.sealPath), 0o700); err != nil {
 		return nil, err
 	}
@@ -88,7 +119,7 @@ func (d *Demo) openNode(ctx context.Context, n *demoNode, sealSource string, uri
 	if err != nil {
 		return nil, errors.Join(err, device.Close())
 	}
-	config := node.Config{Dir: n.dir, Name: n.name, Listen: addr, Device: device, Seal: source}
+	config := node.Config{Dir: n.dir, Name: n.name, Listen: addr, Socket: n.socket, Device: device, Seal: source}
 	if uris.scratch != "" {
 		config.OpenScratch = func(ctx context.Context) (hsm.Token, error) {
 			return drivers.OpenScratch(ctx, uris.scratch)
@@ -159,39 +190,9 @@ func callWithRetry[Request, Result any](
 	return result, err
 }
 
-// join adds a node to the cluster and waits until it is a voter. Alice then records its node key as verified.
-func (d *Demo) join(ctx context.Context, n *demoNode) error {
-	var text string
-	err := d.RetryOnNoLeader(ctx, func() (err error) {
-		text, _, err = d.operator.CreateJoinToken(ctx, api.TokenCreateRequest{Name: n.name}, anyNode)
-		return err
-	})
-	if err != nil {
-		return err
-	}
-	token, err := api.ParseJoinToken(text)
-	if err != nil {
-		return err
-	}
-	if err := n.Join(ctx, token); err != nil {
-		return err
-	}
-	err = d.waitUntil(ctx, func() string { return "node " + n.name + " is becoming a voter" }, func() (bool, error) {
-		m, ok := n.View().Member(n.ID())
-		return ok && m.Voter, nil
-	})
-	if err != nil {
-		return err
-	}
-	return d.RetryOnNoLeader(ctx, func() error { return d.operator.AcceptMembers(ctx, n.Fingerprint().String()) })
-}
-
-// waitForSharing waits for a ceremony to complete, and returns the proven sharing that includes the newest node.
-// It waits until every node has such a sharing, because later steps of the demo read each node's local state.
-func (d *Demo) waitForSharing(ctx context.Context, c api.Ceremony) (sharing *fsm.SharingRow, err error) {
-	if _, err := d.operator.Wait(ctx, c); err != nil {
-		return nil, err
-	}
+// waitForSharing returns the proven sharing that includes the newest node. It waits until every node has such a
+// sharing, because later steps of the demo read each node's local state.
+func (d *Demo) waitForSharing(ctx context.Context) (sharing *fsm.SharingRow, err error) {
 	err = d.waitUntil(ctx, func() string { return "waiting for all nodes" }, func() (ok bool, _ error) {
 		for _, n := range d.nodes {
 			sharing, ok = n.View().ProvenSharing()

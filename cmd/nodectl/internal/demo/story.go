@@ -11,11 +11,13 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"path/filepath"
 
 	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node"
-	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 // This file contains the first chapters (steps) of the demo, in the order in which Demo.run calls them. The nodes
@@ -32,37 +34,40 @@ type demoKey struct {
 
 var demoMessage = []byte("what was said before the fire is true after it")
 
-// formCluster starts the nodes a, b and c, and joins them into a cluster.
-func (d *Demo) formCluster(ctx context.Context) error {
+// prepareNodes starts the nodes a, b and c.
+func (d *Demo) prepareNodes(ctx context.Context) (err error) {
+	if d.aliceKey, d.alice, err = newOperatorKey("alice"); err != nil {
+		return err
+	}
 	for _, name := range []string{"a", "b", "c"} {
-		n, err := d.startNode(ctx, name)
+		code, err := d.prepareNode(ctx, name)
 		if err != nil {
 			return err
 		}
-		if name == "a" {
-			if err := d.initCluster(ctx, n); err != nil {
-				return err
-			}
-			d.printOK("node a creates cluster %.8s; Alice is its operator, and no node has her key", n.Cluster())
-			continue
-		}
-		if err := d.join(ctx, n); err != nil {
-			return err
-		}
-		d.printOK("node %s proves that it has Alice's join token without sending it, and becomes a voter", name)
+		d.codes = append(d.codes, code)
+		d.printOK("node %s waits for a plan that its operator Alice has signed; no node has her key", name)
 	}
 	return nil
 }
 
-// createDKEK has the nodes generate the DKEK (device key encryption key) jointly, and records its first sharing.
-func (d *Demo) createDKEK(ctx context.Context) error {
-	request := api.CreateDKEKRequest{CeremonyTerms: api.CeremonyTerms{Reason: "first deal"}}
-	opened, err := callWithRetry(ctx, d, d.operator.CreateDKEK, request)
+// setUpCluster runs the plan in which the nodes form a cluster, and jointly generate the DKEK (device key encryption
+// key).
+func (d *Demo) setUpCluster(ctx context.Context) (err error) {
+	config := operator.Config{Signer: d.aliceKey, Path: filepath.Join(d.dir, "cluster.json"), Confirm: confirmAll}
+	if d.operator, err = dialPreparedNode(config, d.codes[0]); err != nil {
+		return err
+	}
+	plan, err := callWithRetry(ctx, d, d.operator.PlanSetup, operator.Setup{
+		Name: "demo", Nodes: d.codes, People: d.operatorKeys(), NoEscrow: true, NoDualControl: true,
+	})
 	if err != nil {
 		return err
 	}
 	d.printNote("each node generates a secret and distributes shares of it; the DKEK is the XOR of the secrets")
-	if d.firstSharing, err = d.waitForSharing(ctx, opened); err != nil {
+	if err := d.runPlan(ctx, plan); err != nil {
+		return err
+	}
+	if d.firstSharing, err = d.waitForSharing(ctx); err != nil {
 		return err
 	}
 	if d.firstSharing.Plan.Origin != dkek.Dealt {
@@ -189,29 +194,27 @@ func (d *Demo) destroyNode(ctx context.Context) error {
 	return nil
 }
 
-// replaceNode adds node d in place of c, and provisions its device from the shares of a and b.
+// replaceNode runs the plan that adds node d in place of c, and provisions its device from the shares of a and b.
 func (d *Demo) replaceNode(ctx context.Context) error {
-	n, err := d.startNode(ctx, "d")
+	code, err := d.prepareNode(ctx, "d")
 	if err != nil {
 		return err
 	}
-	if err := d.join(ctx, n); err != nil {
-		return err
-	}
-	d.printOK("node d joins; its device is blank and it has no share")
+	d.printOK("node d starts; its device is blank and it has no share")
 	before := d.countReleases()
-	request := api.ReplaceRequest{Node: "d", Replaces: "c", CeremonyTerms: api.CeremonyTerms{Reason: "c was destroyed"}}
-	if d.provision, err = callWithRetry(ctx, d, d.operator.ReplaceDevice, request); err != nil {
+	request := operator.Replacement{Node: "c", With: code, Reason: "c was destroyed"}
+	plan, err := callWithRetry(ctx, d, d.operator.PlanReplacement, request)
+	if err != nil {
 		return err
 	}
-	if _, err := d.operator.WaitFor(ctx, d.provision, api.CeremonyDone); err != nil {
+	if err := d.runPlan(ctx, plan); err != nil {
 		return err
 	}
 	if d.countReleases() <= before {
 		return errors.New("no node recorded the release of its share")
 	}
 	d.printOK("Alice approves; nodes a and b each verify her signature, record the release, and send their share")
-	device, err := n.Device(ctx)
+	device, err := d.newestNode().Device(ctx)
 	if err != nil {
 		return err
 	}
@@ -254,10 +257,10 @@ func (d *Demo) checkRestoredKeys(ctx context.Context) error {
 	return nil
 }
 
-// reshare waits for the reshare that follows the replacement, checks that the DKEK is unchanged, and removes c.
-func (d *Demo) reshare(ctx context.Context) error {
-	d.printNote("Alice's approval also covers new shares for nodes a, b and d, but not c")
-	sharing, err := d.waitForSharing(ctx, d.provision)
+// checkNewShares checks that the replacement has left the DKEK unchanged, and has removed c.
+func (d *Demo) checkNewShares(ctx context.Context) error {
+	d.printNote("Alice's plan also covers new shares for nodes a, b and d, but not c")
+	sharing, err := d.waitForSharing(ctx)
 	if err != nil {
 		return err
 	}
@@ -266,9 +269,8 @@ func (d *Demo) reshare(ctx context.Context) error {
 	}
 	d.printOK("share set %d is verified in scratch devices; the DKEK is unchanged, and node c's share is useless",
 		sharing.Plan.Epoch)
-	request := api.MemberRemoveRequest{Node: "c"}
-	if _, err := callWithRetry(ctx, d, d.operator.RemoveMember, request); err != nil {
-		return err
+	if members := d.nodes[0].View().Count(fsm.TableMembers); members != len(d.nodes) {
+		return fmt.Errorf("the cluster has %d members", members)
 	}
 	d.printOK("node c is removed, and its ID can never be reused")
 	return nil
