@@ -7,12 +7,15 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"filippo.io/age"
 
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/dev/testage"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
@@ -338,5 +341,86 @@ func TestARequestThatOnlyFinishedARekeyBeginsTheNextOne(t *testing.T) {
 		r.change = &clusterChange{Retire: true}
 		r.finish("retire backup")
 		r.wantRefusal(&clusterChange{Rekey: true}, "needs an escrow") // as every new rekey does
+	})
+}
+
+func TestARekeyContinuesAfterADeviceIsLeftBlank(t *testing.T) {
+	withChange(t, func(t *testing.T, r *replacing) {
+		r.change = r.rekeyFor("carol", "dave")
+		r.cancelAfter(r.wantPlan(rekeySteps), 4)
+		blank := clustertest.BlankDevice(r.Cluster, r.Members[2])
+		virtualtime.Sleep(15 * time.Second)
+		opened, err := r.Leader().OpenProvision(t.Context(), node.CeremonyOptions{Node: blank.ID()})
+		must(t, err)
+		r.Approve(opened.ID, 2)
+		r.Done(opened.ID)
+		virtualtime.Sleep(15 * time.Second)
+		r.finish("refill refill drop backup")
+		r.wantRekeyAt(api.RekeyRetire)
+		r.wantShares(2, 3)
+	})
+}
+
+func TestARekeyContinuesAfterADamagedVersionIsDestroyed(t *testing.T) {
+	testtier.Long(t)
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		f := clustertest.Start(t, 3, nodetest.Options{})
+		r := withOneApprover(t, f.Cluster)
+		clustertest.MakeKey(t, r.old, "k")
+		damaged := clustertest.FirstVersion(r.old, "k").Material
+		damaged.Blob = slices.Clone(damaged.Blob)
+		damaged.Blob[len(damaged.Blob)-1]++
+		_, err := clustertest.LocalOf(r.old.Node).ProposeAsSelf(t.Context(),
+			&fsm.KeyCreate{Name: "damaged", Type: hsm.ECDSAP256, Usage: fsm.Sign, Material: damaged})
+		must(t, err)
+
+		wantText(t, r.runAlone(clusterChange{Rekey: true}), "damaged@1")
+		f.Destroy(r.old, "damaged")
+		must(t, r.runAlone(clusterChange{Rekey: true}))
+		r.wantRekeyAt(api.RekeyRetire)
+		clustertest.CheckSignAt(t, r.old, "k")
+	})
+}
+
+func TestARekeyContinuesAfterItsSharesAreVerifiedInADrill(t *testing.T) {
+	testtier.Long(t)
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		var spareIsAway atomic.Bool
+		f := clustertest.Start(t, 3, nodetest.Options{
+			Plug: func(i int) nodetest.Opener { return map[int]nodetest.Opener{1: newCurveCard(t), 2: newCurveCard(t)}[i] },
+			Configure: func(m *nodetest.Member) {
+				configureScratchCard(t, m, "node-2")
+				if open := m.Config.OpenScratch; open != nil {
+					m.Config.OpenScratch = func(ctx context.Context) (hsm.Token, error) {
+						if spareIsAway.Load() {
+							return hsm.Token{}, hsm.ErrGone
+						}
+						return open(ctx)
+					}
+				}
+				configureScratchCard(t, m, "node-1")
+			},
+		})
+		r, card := withOneApprover(t, f.Cluster), f.Members[2]
+		clustertest.MakeKey(t, r.old, "k")
+		spareIsAway.Store(true)
+		opened, err := r.Leader().OpenRekey(t.Context(), node.CeremonyOptions{})
+		must(t, err)
+		r.Approve(opened.ID, 1)
+		if row := clustertest.AwaitEnd(r.Cluster, opened.ID); row.Outcome != fsm.OutcomeUnproven {
+			t.Fatalf("the deal has ended as %s: %s", row.Outcome, row.Detail)
+		}
+
+		spareIsAway.Store(false)
+		drill, err := r.as(0).Drill(t.Context(), api.DrillRequest{Node: card.Name})
+		must(t, err)
+		_, err = r.as(0).Wait(t.Context(), drill)
+		must(t, err)
+		r.wantRekeyAt(api.RekeyRewrap)
+		must(t, r.runAlone(clusterChange{Rekey: true, Hosts: api.RekeyHosts{Writer: "node-0", Checker: "node-1"}}))
+		r.wantRekeyAt(api.RekeyRetire)
+		clustertest.CheckSignAt(t, card, "k")
 	})
 }
