@@ -420,6 +420,7 @@ func TestSetupPinsNoClusterWithOtherOperators(t *testing.T) {
 		must(t, alice.ApprovePlan(ctx, p))
 
 		// The node also registers carol, who is not an operator in the plan.
+		s.lead(s.nodes[0])
 		_, err = s.Socket(s.nodes[0]).ClusterInit(ctx, api.InitRequest{Operators: s.setup.People, Approvals: 2})
 		must(t, err)
 		wantText(t, alice.FollowPlan(ctx, p, operator.PlanOptions{}), "a cluster with different operators")
