@@ -233,7 +233,12 @@ func (w *world) newestBackup(status api.Status) *backup {
 	// backups.md: "A backup counts as soon as it is sent if the caller does not confirm backups". The
 	// status shows it as `sent but not confirmed`.
 	// And nodes "do not know whether a file still exists".
-	statusHolds.require(status.Backup.Unconfirmed || w.scheduled,
+	// With several operators, a node that has a data directory writes backups into it even without a schedule.
+	wroteItself := func(m *member) bool {
+		paths, _ := filepath.Glob(filepath.Join(m.Config.Dir, "backups", "*.backup"))
+		return m.Config.Dir != "" && m.Name == status.Backup.By && len(paths) > 0
+	}
+	statusHolds.require(status.Backup.Unconfirmed || w.scheduled || slices.ContainsFunc(w.members, wroteItself),
 		"status names a backup that nobody has: %+v", status.Backup)
 	return nil
 }
