@@ -13,7 +13,7 @@ const (
 	SoleShareStored SoleShare = "stored"
 )
 
-// DKEKNeeds lists the DKEKs that a node asks operators to supply from their escrow files. Each is identified by its key
+// DKEKNeeds lists the DKEKs that operators must supply to a node from their escrow files. Each is identified by its key
 // check value.
 type DKEKNeeds struct {
 	// Missing are the DKEKs that approved ceremonies are waiting for.

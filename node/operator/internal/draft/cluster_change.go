@@ -380,7 +380,7 @@ func (r *changer) chooseRekey() error {
 	return nil
 }
 
-// onlyFinishesRekey reports whether the request asks for nothing that an unfinished rekey could fail to deliver: it
+// onlyFinishesRekey reports whether the request requires nothing that an unfinished rekey could fail to deliver: it
 // removes no member or operator, and names no people other than for the first escrow of the new DKEK. Such a request
 // must be able to finish any rekey, because no other can begin until then.
 func (r *changer) onlyFinishesRekey() bool {

@@ -12,7 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 )
 
-// draftRules returns the steps that rewrite the rules which name a leaver or a removed client, if the request asks for
+// draftRules returns the steps that rewrite the rules which name a leaver or a removed client, if the request requires
 // that. Except after a theft, it returns an error if a rule would be left with too few approvers. The nodes would
 // refuse such a removal too, but only after the plan's earlier steps.
 func (r *remover) draftRules(ctx context.Context) (steps []plan.Terms, _ error) {

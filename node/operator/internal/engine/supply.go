@@ -21,7 +21,7 @@ func HasSoleHardwareNode(members []plandoc.Member) bool {
 	return len(members) == 1 && !devicekind.Named(members[0].DeviceKind).Software
 }
 
-// useEscrowOptions makes the session find escrow files and keys where the plan's options say.
+// useEscrowOptions makes the session use the escrow files and keys that the plan's options specify.
 func (r *Run) useEscrowOptions() (restore func()) {
 	previous := r.Escrow
 	dirs := slices.DeleteFunc([]string{r.options.Folder, r.EscrowDir}, func(dir string) bool { return dir == "" })

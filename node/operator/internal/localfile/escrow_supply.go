@@ -19,7 +19,7 @@ import (
 // With a threshold of 1, a node with hardware does not store the DKEK. This file supplies the DKEK to such a node from
 // the caller's escrow files.
 //
-// A malicious node could ask for the DKEK in order to steal it. A share is therefore sent only if its file belongs to
+// A malicious node could request the DKEK in order to steal it. A share is therefore sent only if its file belongs to
 // the pinned cluster, and a majority of the pinned members confirms that the node's share alone is that DKEK.
 
 // needsTimeout limits the query of one member, so that a dead member does not hold up the others.
