@@ -115,7 +115,7 @@ func (a *App) WithApprovalProgress(c *cobra.Command) *cobra.Command {
 		id := apiErr.Pending.Ceremony
 		a.Infof("%s", api.Plain(err.Error()))
 		a.Infof("approvers run nodectl approve %s; then repeat this command to complete it", id)
-		a.ReportUnapproved(id)
+		a.reportUnapproved(id)
 		return a.PrintID(map[string]any{"id": id, "state": api.CeremonyOpen, "pending": apiErr.Pending}, id)
 	}
 	return c
@@ -139,13 +139,13 @@ func inputFile(c *cobra.Command) string {
 // PrintCeremony prints the ID of a command's ceremony, and reports if that ceremony is still missing approvals.
 func (a *App) PrintCeremony(c api.Ceremony) error {
 	if c.State == api.CeremonyOpen {
-		a.ReportUnapproved(c.ID)
+		a.reportUnapproved(c.ID)
 	}
 	return a.PrintID(c, c.ID)
 }
 
-// ReportUnapproved reports that a command did not wait for the approvals that the ceremony id is missing.
-func (a *App) ReportUnapproved(id string) {
+// reportUnapproved reports that a command did not wait for the approvals that the ceremony id is missing.
+func (a *App) reportUnapproved(id string) {
 	a.Infof("nothing has changed yet as a result of this request, because approvals are missing; "+
 		"to see their state, run nodectl ceremony show %.8s", id)
 }

@@ -20,12 +20,16 @@ func (a *App) RegisterEscrowFlags(c *cobra.Command) {
 // SetEscrowSource is like [App.RegisterEscrowFlags], for a command that has its own flags for the two paths.
 func (a *App) SetEscrowSource(dir, keyFile string) { a.escrowDir, a.escrowKeyFile = dir, keyFile }
 
-// escrowKeyLoader returns a function that reads the caller's escrow keys on first use, or nil if there is no such file.
-func (a *App) escrowKeyLoader() func(context.Context) ([]*age.X25519Identity, error) {
-	path := a.escrowKeyFile
-	if path == "" {
-		path = a.EscrowKeyPath()
+// ownEscrowKeyLoader returns the [App.EscrowKeyLoader] for --identity, or else for the caller's default key file.
+func (a *App) ownEscrowKeyLoader() func(context.Context) ([]*age.X25519Identity, error) {
+	if a.escrowKeyFile != "" {
+		return a.EscrowKeyLoader(a.escrowKeyFile)
 	}
+	return a.EscrowKeyLoader(a.EscrowKeyPath())
+}
+
+// EscrowKeyLoader returns a function that reads the escrow keys in path on first use, or nil if path is empty.
+func (a *App) EscrowKeyLoader(path string) func(context.Context) ([]*age.X25519Identity, error) {
 	if path == "" {
 		return nil
 	}

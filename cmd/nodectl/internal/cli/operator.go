@@ -36,7 +36,7 @@ func (s *Session) OperatorConfig() operator.Config {
 	return operator.Config{
 		Client: s.Client, LoadSigner: s.OperatorKey, Cluster: s.File, Path: s.App.ClusterPath(),
 		Notify: notify, Confirm: confirm, Brief: true,
-		EscrowDir: s.App.escrowDirOrDefault(), EscrowKeys: s.App.escrowKeyLoader(),
+		EscrowDir: s.App.escrowDirOrDefault(), EscrowKeys: s.App.ownEscrowKeyLoader(),
 	}
 }
 

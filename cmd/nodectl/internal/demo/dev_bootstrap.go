@@ -25,13 +25,10 @@ import (
 // next one resumes the plan.
 const maxSetupAttempts = 3
 
-// anyNode leaves the choice of a node to the callee.
-const anyNode = ""
-
 // nodectl runs a nodectl command in this process as the cluster's operator, against any node.
 // It returns the command's standard output.
 func (d *devCluster) nodectl(args ...string) (string, error) {
-	return d.nodectlContext(context.Background(), anyNode, args...)
+	return d.nodectlContext(context.Background(), "" /* any node */, args...)
 }
 
 // nodectlContext is like nodectl, but connects to addr, and ctx can interrupt the command.

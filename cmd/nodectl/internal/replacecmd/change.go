@@ -122,6 +122,15 @@ type changeResult struct {
 	Next []string `json:"next,omitempty"`
 }
 
+func (r changeResult) writeNextSteps(w io.Writer) {
+	if r.Sharing != "" {
+		cli.Row(w, "sharing ID", r.Sharing+": nodectl dkek check must show this for every new escrow file")
+	}
+	for _, text := range r.Next {
+		cli.Row(w, "next", text)
+	}
+}
+
 // run drafts the plan, follows it to completion, and prints the remaining manual steps. A dry run only prints the
 // plan.
 func (o *changeOptions) run(ctx context.Context, s *cli.Session) error {
@@ -168,13 +177,7 @@ func (o *changeOptions) run(ctx context.Context, s *cli.Session) error {
 
 	return s.App.PrintResult(result, func(w io.Writer) {
 		cli.Row(w, "KCV", result.KCV)
-		if result.Sharing != "" {
-			cli.Row(w, "sharing ID",
-				result.Sharing+": nodectl dkek check must show this for every new escrow file")
-		}
-		for _, text := range result.Next {
-			cli.Row(w, "next", text)
-		}
+		result.writeNextSteps(w)
 	})
 }
 

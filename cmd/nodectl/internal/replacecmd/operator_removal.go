@@ -3,7 +3,6 @@ package replacecmd
 import (
 	"context"
 	"errors"
-	"io"
 	"slices"
 	"strings"
 
@@ -99,12 +98,5 @@ func (o *OperatorRemoval) Run(ctx context.Context, s *cli.Session, op *operator.
 	if rekeys && dkek.Rekey != nil && dkek.Rekey.Step == api.RekeyRetire {
 		result.Next = append(result.Next, retirementSteps("nodectl cluster change --retire")...)
 	}
-	return s.App.PrintResult(result, func(w io.Writer) {
-		if result.Sharing != "" {
-			cli.Row(w, "sharing ID", result.Sharing+": nodectl dkek check must show this for every new escrow file")
-		}
-		for _, text := range result.Next {
-			cli.Row(w, "next", text)
-		}
-	})
+	return s.App.PrintResult(result, result.writeNextSteps)
 }
