@@ -348,7 +348,8 @@ func (r *changer) chooseRekey() error {
 	ownRekey := previous != nil && (previous.Doc.KCV == rekey.FormerKCV || previous.Doc.KCV == d.KCV)
 	dropDone, suffices := wire.IsRekeyStepDone(r.status, rekey.FormerKCV, api.RekeyDrop), r.currentDKEKSuffices()
 	when := words.Time(*rekey.ReplacedAt)
-	// A plan that only finished the rekey has advised repeating the request once the former DKEK is retired.
+	// If the previous plan only finished an interrupted rekey, it advised repeating the request after the retirement.
+	// Such a plan therefore satisfies the request only until the former DKEK is retired.
 	awaitsRetirement := rekey.Step != api.RekeyDone
 	onlyFinished := ownRekey && plan.FindTerms[*plan.Deal](previous.Steps) == nil && !r.removesMember() &&
 		awaitsRetirement

@@ -53,7 +53,7 @@ func (s *DKEKSource) resolve(members []plandoc.Member, operators []api.OperatorK
 		return nil, session.Invalidf("specify the key check value of the share files with --kcv")
 	}
 
-	members = slices.DeleteFunc(slices.Clone(members), func(m plandoc.Member) bool { return m.Leaves })
+	members = plan.WithoutLeavers(members)
 	for _, part := range s.At {
 		m := wire.FindFirst(members, func(m plandoc.Member) bool { return m.Name == part.Node || m.ID == part.Node })
 		if m.ID == "" {

@@ -12,7 +12,6 @@ import (
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
-	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 	"github.com/keycustodian/keycustodian/node/operator/internal/verbs"
 )
 
@@ -58,11 +57,6 @@ func (a stepApprover) RefreshPins(ctx context.Context) error {
 
 // WarnIfUnseen does nothing, because the plan's review already includes these warnings.
 func (stepApprover) WarnIfUnseen(func() []string) {}
-
-// Confirm prompts the user.
-func (a stepApprover) Confirm(ctx context.Context, topic session.Topic, text string) error {
-	return a.run.AskToConfirm(ctx, topic, text)
-}
 
 // MayReuseCeremony reports whether an open ceremony with the given reason may be an earlier attempt at this step.
 func (a stepApprover) MayReuseCeremony(reason string) bool {

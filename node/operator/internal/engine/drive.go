@@ -28,6 +28,9 @@ import (
 // Under dual control, some ordinary requests need the approval of several operators. A node responds to such a request
 // by opening a permit: a ceremony that only authorises the request, which must be sent again after the approval.
 
+// stallTimeout is how long a plan waits for the nodes' background work while it shows no progress.
+const stallTimeout = 2 * time.Minute
+
 // maxOpenSteps limits how many ceremonies a plan has open at a time, which leaves capacity for unrelated ceremonies.
 const maxOpenSteps = fsm.MaxOpenCeremonies / 2
 
@@ -57,7 +60,7 @@ func (r *Run) drive(ctx context.Context) error {
 			r.recordPartialGroup(ctx, end)
 			return withResumeHint(fmt.Errorf("%s: %w", step, err))
 		}
-		confirmed, err := r.Poll(ctx, verbs.StallTimeout, func() (bool, error) {
+		confirmed, err := r.Poll(ctx, stallTimeout, func() (bool, error) {
 			err := r.advance(ctx, end)
 			if r.nextStep < end {
 				r.reportProgress("waiting for the members to confirm " + steps[r.nextStep].String())
@@ -69,7 +72,7 @@ func (r *Run) drive(ctx context.Context) error {
 		} else if !confirmed {
 			return withResumeHint(fmt.Errorf(
 				"%s was carried out, but a majority of the members did not confirm its result within %s",
-				steps[r.nextStep], words.Duration(verbs.StallTimeout)))
+				steps[r.nextStep], words.Duration(stallTimeout)))
 		}
 	}
 	return nil
@@ -165,7 +168,7 @@ func (r *Run) resumeStep(ctx context.Context, step *plan.Step) (none startedStep
 
 	// The caller found that the step is not done. Its result can still appear if the ceremony is running, has only just
 	// ended, or has dealt shares that are not proven yet (see awaitProof). In any other case the result was lost.
-	resultExpected := c.EndedAt == nil || time.Since(*c.EndedAt) < verbs.StallTimeout ||
+	resultExpected := c.EndedAt == nil || time.Since(*c.EndedAt) < stallTimeout ||
 		c.Outcome == string(fsm.OutcomeUnproven)
 	unsigned := c.State == api.CeremonyOpen && !r.hasSigned(c)
 	if c.State == api.CeremonyFailed || unsigned || !resultExpected {

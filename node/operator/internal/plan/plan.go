@@ -110,6 +110,11 @@ func MemberEndpoints(members []plandoc.Member) (all []api.Endpoint) {
 	return all
 }
 
+// WithoutLeavers returns a copy of members without those that the plan removes.
+func WithoutLeavers(members []plandoc.Member) []plandoc.Member {
+	return slices.DeleteFunc(slices.Clone(members), func(m plandoc.Member) bool { return m.Leaves })
+}
+
 // Member returns the member of the plan that has this ID.
 func (p *Plan) Member(id string) (plandoc.Member, error) {
 	for _, m := range p.Doc.Members {

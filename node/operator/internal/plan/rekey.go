@@ -40,10 +40,7 @@ func (p *Plan) EscrowsNewDKEK() bool {
 }
 
 // HasSoleMember reports whether the cluster has only one member after the plan.
-func (p *Plan) HasSoleMember() bool {
-	leaves := func(m plandoc.Member) bool { return m.Leaves }
-	return len(slices.DeleteFunc(slices.Clone(p.Doc.Members), leaves)) == 1
-}
+func (p *Plan) HasSoleMember() bool { return len(WithoutLeavers(p.Doc.Members)) == 1 }
 
 // Deal is the step that generates a new DKEK and deals its shares.
 type Deal struct {

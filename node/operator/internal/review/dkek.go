@@ -53,7 +53,7 @@ func (x *explainer) explainReshare(context.Context) {
 	case req.Plan.IsRekey():
 		x.addRow("what follows", "no key can be created until the keys are rewrapped and devices have the new DKEK; "+
 			"existing keys remain usable")
-		if warning := FewerHoldersWarning(x.session, req); warning != "" {
+		if warning := fewerHoldersWarning(x.session, req); warning != "" {
 			x.warn(warning)
 		}
 	case req.Retire != dkek.KCV{}:
@@ -137,8 +137,8 @@ func (x *explainer) explainDrill(context.Context) {
 	x.addRow("keys to test", strconv.Itoa(x.request.Sample))
 }
 
-// FewerHoldersWarning returns a warning if a pinned member would receive no share of the new DKEK, and "" otherwise.
-func FewerHoldersWarning(s *session.Session, req *fsm.CeremonyRequest) string {
+// fewerHoldersWarning returns a warning if a pinned member would receive no share of the new DKEK, and "" otherwise.
+func fewerHoldersWarning(s *session.Session, req *fsm.CeremonyRequest) string {
 	var holders []api.Endpoint
 	for _, h := range req.Plan.Holders {
 		holders = append(holders, s.HolderEndpoint(h))

@@ -210,7 +210,7 @@ func (v *Verbs) RetireDevice(ctx context.Context, params api.RetireRequest) (api
 	if err != nil {
 		return d, api.Ack{}, err
 	}
-	if err := v.Approver.Confirm(ctx, session.TopicRetireDevice, describe.DeviceRetirement(d, params)); err != nil {
+	if err := v.AskToConfirm(ctx, session.TopicRetireDevice, describe.DeviceRetirement(d, params)); err != nil {
 		return d, api.Ack{}, err
 	}
 	params.Serial, params.Index = d.Serial, d.Index

@@ -53,7 +53,7 @@ func (v *Verbs) WipeDevice(
 			describe.QuarantinedObjects(d) + " (see nodectl device quarantine --node " + d.Name + ")"
 	}
 	v.warnOfLoweredProtections(ctx, (*safety.Projection).Wipe, d.Node)
-	if err := v.Approver.Confirm(ctx, session.TopicWipeDevice, prompt); err != nil {
+	if err := v.AskToConfirm(ctx, session.TopicWipeDevice, prompt); err != nil {
 		return d, ack, err
 	}
 	acceptLoss = acceptLoss && v.guardsLastDevice(ctx, d.Node)

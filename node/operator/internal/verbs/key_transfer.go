@@ -144,7 +144,7 @@ func (v *Verbs) OpenKeyImport(ctx context.Context, params api.PrivateImportReque
 			// The recipient is the node that wraps the imported keys. request.Source identifies the DKEK shares
 			// that it will receive, and is zero if it can wrap the keys without any.
 			if getsDKEK := request.Source != (fsm.SharingRef{}); getsDKEK && params.Node == "" {
-				return v.Approver.Confirm(ctx, session.TopicDKEKHost,
+				return v.AskToConfirm(ctx, session.TopicDKEKHost,
 					"the importing node's host will see the DKEK (pass --node to choose another node)")
 			}
 			return nil

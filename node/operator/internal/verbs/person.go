@@ -33,10 +33,6 @@ func (p interactiveApprover) WarnIfUnseen(find func() []string) {
 	}
 }
 
-func (p interactiveApprover) Confirm(ctx context.Context, topic session.Topic, text string) error {
-	return p.AskToConfirm(ctx, topic, text)
-}
-
 // MayReuseCeremony reports whether an open ceremony with the given reason may be an earlier attempt at the person's
 // request. It always returns true, so every open ceremony of the same kind is compared with the request in full. If one
 // of them differs and blocks the request, the error can then describe the difference.

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"slices"
-	"time"
 
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
@@ -88,9 +87,6 @@ func (r *rekeyer) findObstacles(ctx context.Context, rekey *api.Rekey) (api.Reke
 	}
 	return found, err
 }
-
-// StallTimeout is how long a plan waits for the nodes' background work while it shows no progress.
-const StallTimeout = 2 * time.Minute
 
 // RekeyStatus returns the cluster's status, in which DKEK.Rekey is never nil.
 func (v *Verbs) RekeyStatus(ctx context.Context) (api.Status, error) {

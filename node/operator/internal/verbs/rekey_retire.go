@@ -150,7 +150,7 @@ func (r retirer) compareVersions(ctx context.Context, oldVersions, newVersions b
 				"key versions in "+r.Before+" have since been destroyed"),
 			wire.JoinTruncated(destroyed))
 		r.Warnf("%s", text) // a caller who confirms in advance does not see the prompt
-		if err := r.Approver.Confirm(ctx, session.TopicDestroyedKeys, text); err != nil {
+		if err := r.AskToConfirm(ctx, session.TopicDestroyedKeys, text); err != nil {
 			return err
 		}
 	}

@@ -21,26 +21,19 @@ import (
 // A node composes each ceremony request, and may be malicious. A step therefore passes Verbs.open an intent, which
 // specifies how to request the ceremony (send) and how to verify it before the caller signs (check).
 
-// preflight checks whether the rekey can proceed, and returns an error if it finds an obstacle. The result also
-// contains the warnings, and the hosts that would rewrap the keys.
+// preflight returns the result of the nodes' rekey check, and an error if that has an obstacle.
 func (r *rekeyer) preflight(ctx context.Context, status api.Status) (api.RekeyCheck, error) {
 	found, err := r.findObstacles(ctx, status.DKEK.Rekey)
-	if err == nil && len(found.Obstacles) > 0 {
-		// The command that a node suggests omits the caller's other options, so the hint replaces it.
-		text := strings.ReplaceAll(strings.Join(found.Obstacles, "; "), ": "+safety.AcceptOutageCommand, "")
-		err = session.NewBlocked(session.GuardObstacle, r.obstacleHint(found),
-			errors.New("the rekey is blocked: "+text))
+	if err != nil || len(found.Obstacles) == 0 {
+		return found, err
 	}
-	return found, err
-}
-
-// obstacleHint explains how to proceed after a failed preflight check.
-func (r *rekeyer) obstacleHint(found api.RekeyCheck) string {
-	const hint = "resolve the problems above, then run this command again"
-	if len(found.Outages) == 0 {
-		return hint
+	hint := "resolve the problems above, then run this command again"
+	if len(found.Outages) > 0 {
+		hint += "; to accept the outage, add --accept-outage"
 	}
-	return hint + "; to accept the outage, add --accept-outage"
+	// The command that a node suggests omits the caller's other options, so the hint replaces it.
+	text := strings.ReplaceAll(strings.Join(found.Obstacles, "; "), ": "+safety.AcceptOutageCommand, "")
+	return found, session.NewBlocked(session.GuardObstacle, hint, errors.New("the rekey is blocked: "+text))
 }
 
 // DealDKEK writes the backup, and opens the reshare that generates a new DKEK for the current holders. Unless

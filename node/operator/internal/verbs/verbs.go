@@ -33,8 +33,6 @@ type Approver interface {
 	RefreshPins(ctx context.Context) error
 	// WarnIfUnseen shows the warnings that find returns, unless the person has already seen them.
 	WarnIfUnseen(find func() []string)
-	// Confirm presents a confirmation prompt. It returns nil if the approver agrees.
-	Confirm(ctx context.Context, topic session.Topic, text string) error
 
 	// MayReuseCeremony reports whether an open ceremony with this reason may be an earlier attempt at the same request.
 	MayReuseCeremony(reason string) bool
