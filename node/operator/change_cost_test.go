@@ -5,10 +5,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
-	"testing/synctest"
 	"time"
 
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -17,9 +15,7 @@ import (
 )
 
 func TestManyChangesGoToTheLeaderAndListTheirKeys(t *testing.T) {
-	testtier.Long(t)
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
 		ctx, c := t.Context(), nodetest.StartWith(t, 3, nodetest.Options{Operators: 2, Approvals: 2})
 		alice := operator.New(c.OperatorConfig(0))
 		followChanges(t, []operator.Change{dualControl(t, alice)}, alice, c.OperatorConfig(1))

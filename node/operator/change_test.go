@@ -11,7 +11,6 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -163,9 +162,7 @@ func newClientChange(person *nodetest.Operator, role api.Who, after *operator.Ri
 }
 
 func TestChangesSurviveInterruptionsAndPermitOnlyTheirTerms(t *testing.T) {
-	testtier.Long(t)
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
 		ctx, c := t.Context(), nodetest.StartWith(t, 3, nodetest.Options{Operators: 2, Approvals: 2})
 		alice, bob := operator.New(c.OperatorConfig(0)), c.OperatorConfig(1)
 		remote, carol := alice.Client(), nodetest.NewOperator("carol")

@@ -3,10 +3,8 @@ package operator_test
 import (
 	"strings"
 	"testing"
-	"testing/synctest"
 
 	"github.com/keycustodian/keycustodian/hsm"
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -23,9 +21,7 @@ func startWithOneCurveCard(t *testing.T) *clustertest.Fixture {
 }
 
 func TestAdviceForACurveDependsOnTheWrappingFormat(t *testing.T) {
-	testtier.Long(t)
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
 		software := clustertest.DeviceOf(startWithOneCurveCard(t).Members[0].Node)
 		for blobKind, want := range map[string]string{
 			"":                   "create the key on a node whose device supports it: node-2",
@@ -38,9 +34,7 @@ func TestAdviceForACurveDependsOnTheWrappingFormat(t *testing.T) {
 }
 
 func TestAnOutageRefusesOnlyAPlanThatBeginsWithTheRekey(t *testing.T) {
-	testtier.Long(t)
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
 		ctx, f := t.Context(), startWithOneCurveCard(t)
 		_, err := f.Members[2].CreateKey(ctx, node.KeySpec{Name: "k", Type: hsm.ECDSABrainpoolP256r1})
 		must(t, err)

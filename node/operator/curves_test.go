@@ -13,7 +13,6 @@ import (
 	"os"
 	"strings"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/keycustodian/keycustodian/hsm"
@@ -21,7 +20,6 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/cvc"
 	"github.com/keycustodian/keycustodian/hsm/keyfile"
 	"github.com/keycustodian/keycustodian/hsm/smartcard"
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 	"github.com/keycustodian/keycustodian/node"
@@ -81,9 +79,7 @@ func wantCurveSignatures(t *testing.T, m *nodetest.Member, keys map[string]crypt
 
 // One card is the only eligible device. Requests go to a node with a software device first.
 func TestLifecycleOfKeysOnGenericCurves(t *testing.T) {
-	testtier.Long(t)
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
 		ctx := t.Context()
 		f := clustertest.Start(t, 3, nodetest.Options{
 			Policy:    node.Policy{Copies: 1, Legacy: []hsm.KeyType{hsm.ECDSAP192}},
@@ -177,9 +173,7 @@ func TestLifecycleOfKeysOnGenericCurves(t *testing.T) {
 
 // Software devices alone must carry the keys through a rekey, the retirement of the former DKEK, a drill and a restore.
 func TestKeysOnGenericCurvesOutliveTheirOnlyDevice(t *testing.T) {
-	testtier.Long(t)
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
 		cards := map[int]nodetest.Opener{2: newCurveCard(t), 3: newCurveCard(t)}
 		f := clustertest.Start(t, 3, nodetest.Options{
 			Policy: node.Policy{Copies: 1, Legacy: []hsm.KeyType{hsm.ECDSAP192}},
@@ -215,9 +209,7 @@ func TestKeysOnGenericCurvesOutliveTheirOnlyDevice(t *testing.T) {
 }
 
 func TestKeysOnGenericCurvesAreAdoptedAndRebuilt(t *testing.T) {
-	testtier.Long(t)
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
 		ctx, pin, shares := t.Context(), clustertest.SecretOf(nodetest.PIN), clustertest.NewExistingCards(t, 2).Shares
 		cards := map[int]nodetest.Opener{1: newCurveCard(t), 9: newCurveCard(t)}
 		d, err := cards[1](ctx)

@@ -13,7 +13,6 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/dev/testage"
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/operator"
@@ -85,9 +84,7 @@ func (s shownFields) check(t *testing.T, excused map[string]string) {
 }
 
 func TestTheReviewOfACeremonyShowsEverySignedField(t *testing.T) {
-	testtier.Long(t)
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
 		op, shown := operator.New(nodetest.Start(t, 1).OperatorConfig(0)), shownFields{}
 		try := func(kind fsm.CeremonyKind, adjust func(*fsm.CeremonyRequest)) {
 			var signed struct {
@@ -234,9 +231,7 @@ func TestTheReviewOfAPlanShowsEverySignedField(t *testing.T) {
 }
 
 func TestAnApproverVerifiesFormerValues(t *testing.T) {
-	testtier.Long(t)
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
 		ctx, c := t.Context(), nodetest.StartWith(t, 2, nodetest.Options{Operators: 2, Approvals: 2})
 		alice, bob := operator.New(c.OperatorConfig(0)), operator.New(c.OperatorConfig(1))
 		ruleOf := func(name string, key *nodetest.Operator, excludes bool) api.KeyRule {

@@ -10,7 +10,6 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/internal/dev/testage"
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -36,9 +35,7 @@ func TestNobodyFollowsAPlanThatGivesTheirShareToAnotherKey(t *testing.T) {
 }
 
 func TestACancelledPlanStoresNoEscrowFile(t *testing.T) {
-	testtier.Long(t)
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
 		s := newSite(t, nodetest.Options{})
 		author := s.people[0]
 		cancel := sync.OnceFunc(func() {
@@ -65,9 +62,7 @@ func TestACancelledPlanStoresNoEscrowFile(t *testing.T) {
 
 // Carol approves the plan, but Alice and Bob sign its escrow before she can. No node will then send her a file.
 func TestAnApproverWhoMissedTheEscrowIsToldWhoHasTheirFile(t *testing.T) {
-	testtier.Long(t)
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
 		s := newSite(t, nodetest.Options{})
 		for _, m := range s.nodes {
 			_, err := s.Socket(m).SetupPrepare(t.Context(), api.SetupPrepareRequest{Operators: s.setup.People, Approvals: 2})

@@ -52,9 +52,7 @@ func (s *site) lead(next *nodetest.Member) {
 }
 
 func TestAHostedSetupSurvivesInterruptionsAndNewLeaders(t *testing.T) {
-	testtier.Long(t)
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
 		s := newSite(t, nodetest.Options{Hosted: true})
 		s.both(func(ctx context.Context, f *founder) error {
 			for seen, moved, reached := map[string]bool{}, -1, 0; ; {
@@ -79,9 +77,7 @@ func TestAHostedSetupSurvivesInterruptionsAndNewLeaders(t *testing.T) {
 }
 
 func TestAHostedSetupAsksForTheLeadership(t *testing.T) {
-	testtier.Long(t)
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
 		s := newSite(t, nodetest.Options{Hosted: true, Configure: func(m *nodetest.Member) {
 			m.Embedder.Meddle = func(log node.HostLog) node.HostLog { return struct{ node.HostLog }{log} } // no transfer
 		}})

@@ -205,9 +205,7 @@ func wantText(t testing.TB, err error, text string) {
 }
 
 func TestSetupGoesOnAfterEveryInterruption(t *testing.T) {
-	testtier.Long(t)
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
 		s := newSite(t, nodetest.Options{})
 		s.both(s.runWithInterruptions)
 		must(t, s.run(t.Context(), s.people[0], s.setup, nil)) // changes nothing, and needs nobody else
@@ -216,9 +214,7 @@ func TestSetupGoesOnAfterEveryInterruption(t *testing.T) {
 }
 
 func TestSetupIsFinishedByANewPlanAfterItsDeadline(t *testing.T) {
-	testtier.Long(t)
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
 		s := newSite(t, nodetest.Options{})
 		s.setup.Lifetime = 2 * time.Minute
 		for _, steps := range []int{2, 3} { // the second plan lacks the first step, and so ends with the DKEK
@@ -256,9 +252,7 @@ func (s *site) runAndLoseKey(ctx context.Context, f founder) error {
 }
 
 func TestSetupChecksTheOwnEscrowFile(t *testing.T) {
-	testtier.Long(t)
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
 		s := newSite(t, nodetest.Options{})
 		s.both(func(ctx context.Context, f *founder) error {
 			if f.Name == "alice" {

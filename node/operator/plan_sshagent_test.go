@@ -5,13 +5,11 @@ import (
 	"net"
 	"sync/atomic"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"golang.org/x/crypto/ssh"
 	"golang.org/x/crypto/ssh/agent"
 
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
@@ -35,9 +33,7 @@ func (a *slowAgent) dial(context.Context) (net.Conn, error) {
 }
 
 func TestSetupWithKeysInSSHAgent(t *testing.T) {
-	testtier.Long(t)
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
 		s := newSite(t, nodetest.Options{})
 		s.both(func(ctx context.Context, f *founder) error {
 			a := &slowAgent{Agent: agent.NewKeyring()}

@@ -6,10 +6,8 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
-	"testing/synctest"
 
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -18,9 +16,7 @@ import (
 
 // withRekeyAt14 runs a test that plans a rekey with an escrow, in a cluster at command version 14.
 func withRekeyAt14(t *testing.T, test func(*testing.T, *replacing)) {
-	testtier.Long(t)
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
 		at14 := func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(fsm.PlainReasonSince - 1) }
 		c := nodetest.StartWith(t, 3, nodetest.Options{Operators: 2, Approvals: 2, Configure: at14})
 		r := &replacing{Cluster: c, t: t, old: c.Members[0]}

@@ -9,7 +9,6 @@ import (
 	"slices"
 	"strings"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/keycustodian/keycustodian/dkek/escrow"
@@ -178,9 +177,7 @@ func TestNoShareIsSentForAnImportThatDiffersFromThePlan(t *testing.T) {
 }
 
 func TestARebuildKeepsOnlyConfirmedPeople(t *testing.T) {
-	testtier.Long(t)
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
 		s := &lostSite{site: newSite(t, nodetest.Options{})}
 		people, holders := s.setup.People, s.setup.Escrow
 		s.setup.Escrow = holders[:2]

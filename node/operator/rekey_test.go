@@ -12,12 +12,9 @@ import (
 	"testing/synctest"
 	"time"
 
-	"filippo.io/age"
-
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/dev/testage"
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -32,7 +29,33 @@ func withOneApprover(t *testing.T, c *nodetest.Cluster) *replacing {
 	config.Path = filepath.Join(t.TempDir(), "cluster.json")
 	config.Confirm = func(context.Context, operator.Question) error { return nil }
 	must(t, config.Cluster.Write(config.Path))
-	return &replacing{Cluster: c, t: t, old: c.Members[0], configs: [2]operator.Config{config}}
+	key, err := testage.GenerateIdentity()
+	must(t, err)
+	return &replacing{
+		Cluster: c, t: t, old: c.Members[0], configs: [2]operator.Config{config},
+		owner:     api.EscrowPerson{Name: c.Operators[0].Name, Recipient: key.Recipient().String()},
+		ownerKeys: (&founder{identity: key}).keys,
+	}
+}
+
+// carryOutChange plans q, approves the plan and follows it, for at most five minutes.
+func carryOutChange(ctx context.Context, op *operator.Operator, q clusterChange, options operator.PlanOptions) error {
+	ctx, cancel := context.WithTimeout(ctx, 5*time.Minute)
+	defer cancel()
+	p, err := op.PlanClusterChange(ctx, q)
+	if err == nil {
+		err = op.ApprovePlan(ctx, p)
+	}
+	if err != nil {
+		return err
+	}
+	return op.FollowPlan(ctx, p, options)
+}
+
+// followWithKey carries out r.change as the first operator, with their escrow key. progress may be nil.
+func (r *replacing) followWithKey(ctx context.Context, progress func(done int, detail string)) error {
+	options := operator.PlanOptions{Folder: r.folder(0), EscrowKeys: r.ownerKeys, Progress: progress}
+	return carryOutChange(ctx, r.as(0), *r.change, options)
 }
 
 // runAlone carries out q as the first operator.
@@ -55,9 +78,7 @@ func (r *replacing) wantRekeyAt(step string) {
 }
 
 func TestASoleCardIsErasedOnlyAfterItsEscrowIsVerified(t *testing.T) {
-	testtier.Long(t)
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
 		f := clustertest.Start(t, 1, nodetest.Options{
 			Plug:      func(int) nodetest.Opener { return newCurveCard(t) },
 			Configure: func(m *nodetest.Member) { configureScratchCard(t, m, "node-0") },
@@ -65,10 +86,7 @@ func TestASoleCardIsErasedOnlyAfterItsEscrowIsVerified(t *testing.T) {
 		ctx, r := t.Context(), withOneApprover(t, f.Cluster)
 		clustertest.MakeKey(t, r.old, "k")
 		former := clustertest.DeviceKCV(t, r.old)
-		key, err := testage.GenerateIdentity()
-		must(t, err)
-		owner := api.EscrowPerson{Name: r.Operators[0].Name, Recipient: key.Recipient().String()}
-		r.change = &clusterChange{Rekey: true, Escrow: []api.EscrowPerson{owner}}
+		r.change = &clusterChange{Rekey: true, Escrow: []api.EscrowPerson{r.owner}}
 		r.wantRefusal(r.change, "--accept-outage")
 
 		r.change.AcceptOutage = true
@@ -77,21 +95,11 @@ func TestASoleCardIsErasedOnlyAfterItsEscrowIsVerified(t *testing.T) {
 		r.wantStopped(r.runAlone(*r.change), operator.GuardEscrow) // without the escrow key
 		r.wantRekeyAt(api.RekeyDone)
 
-		followWithKey := func(progress func(done int, detail string)) error {
-			p, err := r.plan()
-			must(t, err)
-			return r.as(0).FollowPlan(ctx, p, operator.PlanOptions{
-				Folder: r.folder(0), Progress: progress,
-				EscrowKeys: func(context.Context) ([]*age.X25519Identity, error) {
-					return []*age.X25519Identity{key}, nil
-				},
-			})
-		}
 		var path string
 		away := filepath.Join(t.TempDir(), "away")
-		r.wantStopped(followWithKey(func(done int, _ string) {
+		r.wantStopped(r.followWithKey(ctx, func(done int, _ string) {
 			if done == 3 && path == "" {
-				path = escrowPath(r.folder(0), owner.Name)
+				path = escrowPath(r.folder(0), r.owner.Name)
 				must(t, os.Rename(path, away))
 			}
 		}), operator.GuardEscrow)
@@ -99,7 +107,7 @@ func TestASoleCardIsErasedOnlyAfterItsEscrowIsVerified(t *testing.T) {
 			t.Fatalf("the card has the DKEK %v, although the escrow file is missing", now)
 		}
 		must(t, os.Rename(away, path))
-		must(t, followWithKey(nil))
+		must(t, r.followWithKey(ctx, nil))
 		must(t, r.runAlone(clusterChange{Retire: true}))
 		r.wantRekeyAt(api.RekeyDone)
 		clustertest.CheckSignAt(t, r.old, "k")
@@ -194,9 +202,7 @@ func TestARekeyResumesAfterADenialAndAnExpiry(t *testing.T) {
 }
 
 func TestAPlanRewrapsAgainAfterARestore(t *testing.T) {
-	testtier.Long(t)
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
 		c, _ := clustertest.StartBackedUp(t)
 		clustertest.RekeyUpTo(c, api.RekeyRewrap)
 		backup := clustertest.Backup(t, c)
@@ -232,9 +238,7 @@ func TestTheGuardsOfARekey(t *testing.T) {
 }
 
 func TestAnObstacleStopsARekeyBeforeItsDeal(t *testing.T) {
-	testtier.Long(t)
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
 		f := clustertest.Start(t, 1, nodetest.Options{Plug: func(int) nodetest.Opener { return newCurveCard(t) }})
 		r, q := withOneApprover(t, f.Cluster), clusterChange{Rekey: true, AcceptOutage: true}
 		check, err := r.as(0).CheckRekey(t.Context(), q)
@@ -282,9 +286,7 @@ func TestTheGuardsOfARetire(t *testing.T) {
 }
 
 func TestARetireFindsAKeyThatARestoreHasLost(t *testing.T) {
-	testtier.Long(t)
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
 		c, older := clustertest.StartBackedUp(t)
 		clustertest.MakeKey(t, c.Leader(), "lost")
 		before := filepath.Join(t.TempDir(), "before")
@@ -362,9 +364,7 @@ func TestARekeyContinuesAfterADeviceIsLeftBlank(t *testing.T) {
 }
 
 func TestARekeyContinuesAfterADamagedVersionIsDestroyed(t *testing.T) {
-	testtier.Long(t)
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
 		f := clustertest.Start(t, 3, nodetest.Options{})
 		r := withOneApprover(t, f.Cluster)
 		clustertest.MakeKey(t, r.old, "k")
@@ -384,9 +384,7 @@ func TestARekeyContinuesAfterADamagedVersionIsDestroyed(t *testing.T) {
 }
 
 func TestARekeyContinuesAfterItsSharesAreVerifiedInADrill(t *testing.T) {
-	testtier.Long(t)
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
 		var spareIsAway atomic.Bool
 		f := clustertest.Start(t, 3, nodetest.Options{
 			Plug: func(i int) nodetest.Opener { return map[int]nodetest.Opener{1: newCurveCard(t), 2: newCurveCard(t)}[i] },

@@ -7,10 +7,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
-	"testing/synctest"
 	"time"
 
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -124,9 +122,7 @@ func TestARemovalAfterTheReshareNeedsNoApproverToReturn(t *testing.T) {
 
 // The members report their own versions, so no such report may waive an approval.
 func TestARemovalWaitsForApprovalsAtALowCommandVersion(t *testing.T) {
-	testtier.Long(t)
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
 		c := nodetest.StartWith(t, 3, nodetest.Options{
 			Operators: 2, Approvals: 2, Configure: func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(10) },
 		})

@@ -8,13 +8,13 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
-	"testing/synctest"
 	"time"
+
+	"filippo.io/age"
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/nodecode"
 	"github.com/keycustodian/keycustodian/internal/dev/testage"
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -31,6 +31,9 @@ type replacing struct {
 	request operator.Replacement
 	change  *operator.ClusterChange // if set, it takes the place of request
 	configs [2]operator.Config
+	// owner is the first operator's entry in an escrow, and ownerKeys loads its key. withOneApprover sets both.
+	owner     api.EscrowPerson
+	ownerKeys func(context.Context) ([]*age.X25519Identity, error)
 	// interrupts says whether an operator's program is stopped at this point.
 	interrupts func(who, done int, detail string) bool
 	hostTasks  []string // what the plans have asked of the host's administrator
@@ -43,9 +46,7 @@ func withReplacement(t *testing.T, test func(*testing.T, *replacing)) {
 }
 
 func withReplacementOn(t *testing.T, hosted bool, test func(*testing.T, *replacing)) {
-	testtier.Long(t)
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
 		r := &replacing{Cluster: nodetest.StartWith(t, 3, nodetest.Options{Operators: 2, Approvals: 2, Hosted: hosted}), t: t}
 		handing, stop := context.WithCancel(t.Context())
 		r.stopHandingOn = stop

@@ -48,9 +48,7 @@ func (s *site) addSinks(nodes ...*nodetest.Member) {
 }
 
 func TestSetupOffersRequiredAuditing(t *testing.T) {
-	testtier.Long(t)
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
 		s, offers := newSite(t, nodetest.Options{}), 0
 		s.setup.OfferAudit = func(context.Context) (bool, error) { offers++; return true, nil }
 		draft := func(requireAudit *bool) (*operator.Plan, error) {

@@ -12,13 +12,10 @@ import (
 	"testing/synctest"
 	"time"
 
-	"filippo.io/age"
-
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/soft"
 	"github.com/keycustodian/keycustodian/internal/caller/escrowfile"
-	"github.com/keycustodian/keycustodian/internal/dev/testage"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/internal/secret"
@@ -31,22 +28,7 @@ import (
 )
 
 // soleCard is a cluster of one node with an emulated card, whose operator has an escrow key.
-type soleCard struct {
-	*replacing
-	owner api.EscrowPerson
-}
-
-// newSoleCard gives the operator of c an escrow key.
-func newSoleCard(t *testing.T, c *nodetest.Cluster) *soleCard {
-	key, err := testage.GenerateIdentity()
-	must(t, err)
-	s := &soleCard{withOneApprover(t, c), api.EscrowPerson{Name: c.Operators[0].Name, Recipient: key.Recipient().String()}}
-	s.configs[0].EscrowDir = s.folder(0)
-	s.configs[0].EscrowKeys = func(context.Context) ([]*age.X25519Identity, error) {
-		return []*age.X25519Identity{key}, nil
-	}
-	return s
-}
+type soleCard struct{ *replacing }
 
 func startSoleCard(t *testing.T) *soleCard {
 	return startSoleNode(t, nodetest.Options{
@@ -59,29 +41,20 @@ func startSoleNode(t *testing.T, options nodetest.Options) *soleCard {
 	options.Dir = t.TempDir() // a node in memory has no disk from which to withhold the DKEK
 	c := nodetest.StartWith(t, 1, options)
 	virtualtime.Sleep(5 * time.Second)
-	return newSoleCard(t, c)
+	s := &soleCard{withOneApprover(t, c)}
+	s.configs[0].EscrowDir, s.configs[0].EscrowKeys = s.folder(0), s.ownerKeys
+	return s
 }
 
 // runWithKey carries out q with the owner's escrow key, and stops once stopAfter steps are done.
 func (s *soleCard) runWithKey(q clusterChange, stopAfter int) error {
-	ctx, stop := context.WithTimeout(s.t.Context(), 5*time.Minute)
+	ctx, stop := context.WithCancel(s.t.Context())
 	defer stop()
 	s.change = &q
-	op := s.as(0)
-	p, err := s.plan()
-	if err == nil {
-		err = op.ApprovePlan(ctx, p)
-	}
-	if err != nil {
-		return err
-	}
-	return op.FollowPlan(ctx, p, operator.PlanOptions{
-		Folder: s.folder(0), EscrowKeys: s.configs[0].EscrowKeys,
-		Progress: func(done int, _ string) {
-			if done == stopAfter {
-				stop()
-			}
-		},
+	return s.followWithKey(ctx, func(done int, _ string) {
+		if done == stopAfter {
+			stop()
+		}
 	})
 }
 
@@ -313,6 +286,7 @@ type staysOpen struct{ hsm.Device }
 
 func (staysOpen) Close() error { return nil }
 
+// inBubble runs a long test in parallel with others, in virtual time.
 func inBubble(t *testing.T, test func(*testing.T)) {
 	testtier.Long(t)
 	t.Parallel()

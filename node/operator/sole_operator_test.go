@@ -72,31 +72,25 @@ func (s *soleSite) wantOldEscrowWarning(want bool) {
 	}
 }
 
+// change carries out q as alice.
+func (s *soleSite) change(q clusterChange) error {
+	alice := s.people[0]
+	return carryOutChange(s.T.Context(), s.as(0), q, operator.PlanOptions{Folder: alice.folder, EscrowKeys: alice.keys})
+}
+
 func (s *soleSite) rekey(people []api.EscrowPerson) error {
-	op, ctx, alice := s.as(0), s.T.Context(), s.people[0]
-	p, err := op.PlanClusterChange(ctx, operator.ClusterChange{Rekey: true, Escrow: people})
-	if err == nil {
-		err = op.ApprovePlan(ctx, p)
-	}
-	if err != nil {
-		return err
-	}
-	return op.FollowPlan(ctx, p, operator.PlanOptions{Folder: alice.folder, EscrowKeys: alice.keys})
+	return s.change(clusterChange{Rekey: true, Escrow: people})
 }
 
 func TestPlansGrowOneNodeToThreeAndBack(t *testing.T) {
 	testtier.Long(t)
 	inSoleSite(t, func(t *testing.T, s *soleSite) {
-		ctx, alice, others := t.Context(), s.people[0], s.setup.Nodes[1:]
+		others := s.setup.Nodes[1:]
 		s.setup.Nodes = s.setup.Nodes[:1]
 		s.setUp()
 		change := func(q operator.ClusterChange, wantMembers, wantThreshold int) {
 			t.Helper()
-			op := s.as(0)
-			p, err := op.PlanClusterChange(ctx, q)
-			must(t, err)
-			must(t, op.ApprovePlan(ctx, p))
-			must(t, op.FollowPlan(ctx, p, operator.PlanOptions{Folder: alice.folder, EscrowKeys: alice.keys}))
+			must(t, s.change(q))
 			if st := s.status(); len(st.Members) != wantMembers || st.DKEK.Threshold != wantThreshold {
 				t.Fatalf("%d members, threshold %d", len(st.Members), st.DKEK.Threshold)
 			}
