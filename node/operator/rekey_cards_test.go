@@ -167,17 +167,6 @@ func TestARekeyWaitsIfTheFirstCardStopsResponding(t *testing.T) {
 	})
 }
 
-func TestTheReviewWarnsIfTheAuthorCannotVerifyTheEscrow(t *testing.T) {
-	withCardsWithoutSpare(t, 3, func(t *testing.T, r *cardsWithoutSpare) {
-		const warning = "no new escrow file has to be decrypted"
-		if text := reviewText(r.wantPlan(rekeySteps)); strings.Contains(text, warning) {
-			t.Errorf("the author is in the escrow, but the review warns:\n%s", text)
-		}
-		r.change = r.rekeyFor("carol", "dave")
-		wantWarningLine(t, r.wantPlan(rekeySteps), warning)
-	})
-}
-
 // Release 0.8.0 accepts scratch: memory, but would erase its card without testing the keys.
 func TestARekeyWithoutASpareRequiresCommandVersion15(t *testing.T) {
 	inBubble(t, func(t *testing.T) {

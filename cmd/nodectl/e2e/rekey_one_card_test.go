@@ -27,6 +27,9 @@ nodectl key create release --type ecdsa-p256
 nodectl key public release > release.pub`)
 
 	a.run(guide.next("so-pin"))
+	a.run("mkdir away && mv sam-*.escrow away")
+	a.repeat("nodectl cluster change --rekey sam.person --accept-outage --dry-run", `no\s+file\s+with\s+the\s+check`)
+	a.run("mv away/*.escrow . && rmdir away")
 	a.run(guide.next("--accept-outage"))
 	guide.end()
 	a.run("nodectl cluster change --retire")

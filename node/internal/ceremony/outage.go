@@ -3,11 +3,13 @@ package ceremony
 import (
 	"context"
 	"errors"
+	"slices"
 	"strings"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
+	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 )
 
@@ -22,7 +24,7 @@ import (
 // needs the log, and the host program may need one of the unavailable keys to run the log.
 
 // checkProvisionOutage returns an error if provisioning the target node's device would cause an
-// outage that req does not accept. It is called when the provision is opened.
+// outage that req does not accept, or erase it too early. It is called when the provision is opened.
 func (m *Manager) checkProvisionOutage(
 	ctx context.Context, view *fsm.View, target dkek.NodeID, req *fsm.CeremonyRequest,
 ) error {
@@ -33,6 +35,9 @@ func (m *Manager) checkProvisionOutage(
 	}
 	m.node.RefreshReports(ctx, view) // poll the members for their status
 	facts := m.survey.Facts(view)    // a summary of the members' devices and the keys that they serve
+	if err := checkEscrowNotDue(facts, target); err != nil {
+		return err
+	}
 	if err := checkRefillLoss(facts, target); err != nil {
 		return err
 	}
@@ -57,6 +62,9 @@ func (r *runner) checkOutageBeforeErase(ctx context.Context, req *fsm.CeremonyRe
 	}
 	r.node.PollMembers(ctx, view) // a cached report may predate the erasure of the previous device
 	facts := r.manager.survey.Facts(view)
+	if err := checkEscrowNotDue(facts, r.node.ID()); err != nil {
+		return err
+	}
 	if err := checkEarlierRefills(facts, req); err != nil {
 		return err
 	}
@@ -83,6 +91,20 @@ func (r *runner) ownDeviceHasFormerDKEK(ctx context.Context, formerKCV dkek.KCV)
 		return true
 	}
 	return r.manager.device.HasDKEK(ctx, formerKCV)
+}
+
+// checkEscrowNotDue returns an error if the target has a card or token with the former DKEK, while people have files
+// of that DKEK but none of the new one. A blank device can be provisioned, because that erases nothing.
+func checkEscrowNotDue(facts safety.Facts, target dkek.NodeID) error {
+	i := slices.IndexFunc(facts.Devices, func(d safety.Device) bool {
+		return d.Node == target && d.KCV == facts.Former.KCV && !devicekind.Named(d.Kind).Software
+	})
+	if i < 0 || !facts.EscrowDue() {
+		return nil
+	}
+	return &fsm.Error{Code: fsm.WrongState, Message: "the device of " + facts.Devices[i].Name +
+		" cannot be erased until the new DKEK has an escrow, because people have files of the former DKEK only: " +
+		"run nodectl dkek escrow, or pass each person's .person file to nodectl cluster change --rekey"}
 }
 
 // checkEarlierRefills makes a plan's provision wait until the devices that were erased earlier have their keys back.

@@ -18,6 +18,7 @@ import (
 type clusterChange struct {
 	operator.ClusterChange
 	people          escrowPeople
+	author          string
 	leaving, spares []*member
 	joined          []*member       // the spares that have been members
 	before          *fsm.View       // when the command was given last
@@ -61,6 +62,7 @@ func (w *world) changeCluster() {
 		c.former = d.KCV
 	}
 	given := &command{intention: c, author: pick(w, w.cluster.Operators), folder: c.people.folder, keys: c.people.keys}
+	c.author = given.author.Name
 	if w.give(given) && c.Rekey && c.former != "" {
 		c.ClusterChange, c.leaving, c.spares = operator.ClusterChange{Retire: true, Expires: c.Expires}, nil, nil
 		w.give(given)
@@ -132,6 +134,7 @@ func (c *clusterChange) refuses(w *world, err error) bool {
 		"previous rekey is unfinished|is not retired yet":          c.Rekey && (rekeying || awaitsProof(c.before) || w.hasLostJournal()),
 		"the rekey is unfinished|the backup .* does not exist":     c.Retire && (w.restored || otherRekey || awaitsProof(c.before)),
 		"needs an escrow":                                          c.Rekey && c.Escrow == nil && len(w.dkekCopies) > 0,
+		"is not in the new escrow":                                 c.Rekey && w.cards && (c.people.keys[c.author] == nil || rekeying),
 		"two different remaining members":                          n < 2 || w.cards && len(those(w.memberNames(), isHost)) < 2,
 		"is recorded as lost":                                      c.Rekey && slices.ContainsFunc(w.withLostDevices(), c.stays),
 		"last copy of quarantined keys":                            w.mayHaveQuarantine() && c.leaving != nil && !c.AcceptLoss,

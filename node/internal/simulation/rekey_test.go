@@ -102,6 +102,7 @@ func (w *world) goOnWithRekey(r api.Rekey) {
 		}
 		w.denyLeftovers()
 		if r.Step == api.RekeyRefill {
+			w.makeDueEscrow(now)
 			w.freeCards()
 			return w.refillAny(now.NotRefilled)
 		}
@@ -111,6 +112,14 @@ func (w *world) goOnWithRekey(r api.Rekey) {
 		}
 		return "the rewrap is due: " + w.carryOut(api.DKEKRekey, request)
 	})
+}
+
+// makeDueEscrow creates the escrow of the new DKEK, if the nodes would erase no card without it.
+func (w *world) makeDueEscrow(r api.Rekey) {
+	if w.cards && r.EscrowDue {
+		w.denyLeftovers()
+		w.makeEscrow()
+	}
 }
 
 // refillAny refills the first of these members for which that succeeds. It returns what has happened.
@@ -133,9 +142,11 @@ func (w *world) refillAfterRestore(m *member) {
 	if _, r := w.rekey(); w.restored && r.Step == api.RekeyRewrap {
 		w.goOnWithRekey(r)
 		allEnds.eventually(func() string {
-			if _, now := w.rekey(); !slices.Contains(now.NotRefilled, m.Name) {
+			_, now := w.rekey()
+			if !slices.Contains(now.NotRefilled, m.Name) {
 				return ""
 			}
+			w.makeDueEscrow(now)
 			w.freeCards()
 			request := api.ReplaceRequest{Node: m.Name}
 			request.AcceptOutage, request.NotLost = w.hasOneCard(), w.notLost()

@@ -109,6 +109,8 @@ func (w *world) requireDue(refusal *api.Error, view *fsm.View, asked time.Time) 
 		// is not retired".
 		{"does not respond or cannot read its DKEK share", w.outage || !complete},
 		{"no other device could serve", w.cards && (w.outage || pulled || moving || w.hasOneCard() || w.restored)},
+		// rekey.md: "a node erases no card or token until the new DKEK has an escrow".
+		{"until the new DKEK has an escrow", w.cards && (rekeying || moving) && len(w.dkekCopies) > 0},
 		{"aside|quarantine", w.cards && w.restored},
 		{"is recorded as lost", len(w.withLostDevices()) > 0},
 		{"is not retired yet|has not yet erased its share|keeps its DKEK until the keys are rewrapped", moving},

@@ -190,6 +190,15 @@ func (f *Flags) warnOfExposedEscrowKeys(a *cli.App, p *operator.Plan) {
 	}
 }
 
+// checkEscrowFiles checks that the caller has the escrow files that p needs. A dry run does this too.
+func (f *Flags) checkEscrowFiles(ctx context.Context, a *cli.App, op *operator.Operator, p *operator.Plan) error {
+	if err := f.checkBeforeRetirement(ctx, a, op, p); err != nil {
+		return err
+	}
+	f.EscrowKeyLoader(a) // sets f.Options.EscrowKeys
+	return op.CheckCanSupplyDKEK(ctx, p, f.Options)
+}
+
 // checkBeforeRetirement verifies the caller's new escrow file, if p erases the shares of the former DKEK.
 func (f *Flags) checkBeforeRetirement(ctx context.Context, a *cli.App, op *operator.Operator, p *operator.Plan) error {
 	if !slices.ContainsFunc(p.Steps, func(s operator.PlanStep) bool { return s.Kind == "retire" }) {

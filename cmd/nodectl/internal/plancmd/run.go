@@ -88,7 +88,7 @@ func (f *Flags) Follow(ctx context.Context, a *cli.App, op *operator.Operator, p
 	case f.DryRun && f.planOutPath != "":
 		return cli.UsageErrorf("--plan-out cannot be used with --dry-run, which does not sign the plan")
 	case f.DryRun:
-		if err := f.checkBeforeRetirement(ctx, a, op, p); err != nil {
+		if err := f.checkEscrowFiles(ctx, a, op, p); err != nil {
 			return err
 		}
 		err := a.PrintResult(NewReview(p), func(w io.Writer) { writeReview(w, p) })
@@ -105,7 +105,7 @@ func (f *Flags) Follow(ctx context.Context, a *cli.App, op *operator.Operator, p
 	if err := f.prepareFiles(a, p); err != nil {
 		return err
 	}
-	if err := f.checkBeforeRetirement(ctx, a, op, p); err != nil {
+	if err := f.checkEscrowFiles(ctx, a, op, p); err != nil {
 		return err
 	}
 	if err := reviewAndApprove(ctx, a, op, p, shareNotice); err != nil {

@@ -40,8 +40,9 @@ type changer struct {
 	// removesOperator is true if the rekey is part of an operator's removal, and so must withdraw that person's access.
 	removesOperator bool
 
-	// openRekeyErr is set if another rekey waits for its first approvals. The draft can then only join that plan.
-	openRekeyErr error
+	// joinOnlyErr is set if the caller cannot run the rekey, because another one waits for its first approvals, or
+	// because the caller is not in the new escrow. The draft can then only join another operator's plan.
+	joinOnlyErr error
 }
 
 func (dr *Drafter) newChanger(

@@ -278,7 +278,7 @@ func (r *remover) appendRekey(ctx context.Context, d *engine.Draft) error {
 	rekey := r.newChanger(r.rekeyRequest(), d.Intention, r.status, previous)
 	rekey.removesOperator = true
 	err := rekey.draftChange(ctx)
-	switch obstacle := cmp.Or(err, rekey.openRekeyErr); {
+	switch obstacle := cmp.Or(err, rekey.joinOnlyErr); {
 	case obstacle == nil:
 		d.Members, d.Steps = rekey.Members, append(d.Steps, rekey.Steps...)
 	case d.Steps == nil || ctx.Err() != nil || errors.Is(obstacle, session.ErrInvalid):

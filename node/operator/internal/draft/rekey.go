@@ -39,7 +39,7 @@ func (r *changer) draftRekey(ctx context.Context, shares plan.ShareTerms) error 
 	case progress.Step == api.RekeyDeal && len(progress.Ceremonies) > 0:
 		// Another operator may have started the same rekey. Finish the draft, so that preferWaitingPlan can compare
 		// the two plans. It returns this error if they differ.
-		r.openRekeyErr = session.NewBlocked(session.GuardOrder,
+		r.joinOnlyErr = session.NewBlocked(session.GuardOrder,
 			"run nodectl ceremony deny "+progress.Ceremonies[0]+" to cancel it, then run the same command again",
 			errors.New("another rekey has been requested, and its first ceremony is still open"))
 		r.Steps = append(r.Steps, deal)
@@ -102,6 +102,10 @@ func (r *changer) draftRekey(ctx context.Context, shares plan.ShareTerms) error 
 			}
 		}
 	}
+	// A theft exempts the rekey as long as another device remains. See requiresVerifiedEscrow in package engine.
+	if isExempt := r.stolen && !hasSoleMember; erasesDevice && !isExempt {
+		r.joinOnlyErr = cmp.Or(r.joinOnlyErr, r.checkCallerInEscrow(ctx))
+	}
 	// This is the first backup that can be used with the new escrow files. No device is erased without it.
 	if escrow != nil || hasSoleMember || erasesDevice {
 		r.Steps = slices.Insert(r.Steps, backupIndex, plan.Terms(&plan.Backup{}))
@@ -109,6 +113,28 @@ func (r *changer) draftRekey(ctx context.Context, shares plan.ShareTerms) error 
 	r.Steps = append(r.Steps, &plan.Drop{RekeyTerms: rekey})
 	r.warnOfObstacles(shares, check)
 	return nil
+}
+
+// checkCallerInEscrow returns an error if the new DKEK has or will have an escrow that does not include the caller.
+func (r *changer) checkCallerInEscrow(ctx context.Context) error {
+	var people []string
+	if existing := r.status.DKEK.Escrow; existing != nil && r.newDKEKDealt {
+		people = existing.People
+	} else {
+		for _, person := range r.Escrow {
+			people = append(people, person.Name)
+		}
+	}
+	if len(people) == 0 {
+		return nil
+	}
+	_, own, err := r.Signer(ctx)
+	if err != nil {
+		return err
+	}
+	isCaller := func(o api.OperatorKey) bool { return fsm.FingerprintOf(o.Public).String() == own }
+	caller := wire.FindFirst(r.Trust.File.Operators.Operators, isCaller)
+	return verify.AuthorInEscrow(cmp.Or(caller.Name, own), people)
 }
 
 // soleMember returns the member that stays in the cluster, and false if there are several.
@@ -236,7 +262,7 @@ func (dr *Drafter) CheckRekey(ctx context.Context, q ClusterChange) (api.RekeyCh
 // step. The plan would stop immediately. If the request accepts outages, check has none.
 // A plan with steps before the deal, or one that follows a theft, only gets a warning: see warnOfObstacles.
 func (r *changer) checkOutages(check api.RekeyCheck) error {
-	beginsRekey := !r.newDKEKDealt && r.openRekeyErr == nil
+	beginsRekey := !r.newDKEKDealt && r.joinOnlyErr == nil
 	if len(check.Outages) == 0 || r.stolen || !beginsRekey {
 		return nil
 	}

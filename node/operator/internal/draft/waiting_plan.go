@@ -20,7 +20,7 @@ import (
 // other to approve a different plan.
 //
 // If there is no such plan, it returns own, with a hook that repeats the search just before the caller signs. If own
-// would start a rekey while another one awaits approval, it returns r.openRekeyErr instead.
+// has a rekey that the caller cannot run, it returns r.joinOnlyErr instead.
 func (r *changer) preferWaitingPlan(ctx context.Context, own *engine.ReviewedPlan) (*engine.ReviewedPlan, error) {
 	if len(own.Steps) == 0 || !own.Mine { // there is nothing to do, or own is already another operator's plan
 		return own, nil
@@ -33,8 +33,8 @@ func (r *changer) preferWaitingPlan(ctx context.Context, own *engine.ReviewedPla
 		r.AddForecast(ctx, waiting) // adds the plan's expected effects to the review that the caller reads
 		return waiting, nil
 	}
-	if r.openRekeyErr != nil {
-		return nil, r.openRekeyErr
+	if r.joinOnlyErr != nil {
+		return nil, r.joinOnlyErr
 	}
 	// Another operator can also start while the caller reads the review.
 	own.BeforeApproval = func(ctx context.Context) error {

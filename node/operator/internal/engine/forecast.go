@@ -43,7 +43,6 @@ func (e *Engine) AddForecast(ctx context.Context, p *ReviewedPlan) {
 
 	// Add the tasks for the administrator of a host program, and the warnings about each planned escrow.
 	p.forecast = append(p.forecast, forecastHost(p.Plan, st)...)
-	p.forecast = append(p.forecast, forecastUnverifiedEscrow(p, st.DKEK)...)
 	afterRemovals := api.DKEK{FormerOperators: slices.Concat(st.DKEK.FormerOperators, p.RemovedOperatorNames())}
 	for _, step := range p.Steps {
 		if s, ok := step.Terms.(*plan.Escrow); ok {
@@ -137,25 +136,6 @@ func (e *Engine) forecastMemoryChecks(ctx context.Context, p *ReviewedPlan) []re
 	}
 	text := action + " in the memory of " + strings.Join(names, ", ") + " (scratch: memory)"
 	return []review.Line{{Label: "no spare", Text: text, Unverified: true}}
-}
-
-// forecastUnverifiedEscrow warns if p erases a card or token although its author is not in the escrow of the new DKEK.
-// Only the author's file is decrypted before the erasure.
-func forecastUnverifiedEscrow(p *ReviewedPlan, d api.DKEK) []review.Line {
-	var people []string
-	if escrow := plan.FindTerms[*plan.Escrow](p.Steps); escrow != nil {
-		for _, person := range escrow.People {
-			people = append(people, person.Name)
-		}
-	} else if d.Escrow != nil { // an earlier plan has made the escrow
-		people = d.Escrow.People
-	}
-	if len(people) == 0 || slices.Contains(people, p.Author) || !requiresVerifiedEscrow(p.Plan) {
-		return nil
-	}
-	text := fmt.Sprintf("no new escrow file has to be decrypted before the devices are erased, because %s is not in "+
-		"the escrow: have an operator who is in it run the command instead", p.Author)
-	return []review.Line{{Label: "WARNING", Text: text, Warning: true, Unverified: true}}
 }
 
 // forecastSOPINs warns of steps that may not have the SO-PIN (security officer's PIN) that they need to initialise a

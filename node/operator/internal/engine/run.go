@@ -94,7 +94,10 @@ func (e *Engine) FollowPlan(ctx context.Context, p *ReviewedPlan, options Option
 	if err := r.checkCanVerifyEscrow(); err != nil {
 		return err
 	}
-	restoreEscrow := r.useEscrowOptions()
+	if err := e.CheckCanSupplyDKEK(ctx, p, options); err != nil {
+		return err
+	}
+	restoreEscrow := e.useEscrowOptions(p, options)
 	defer restoreEscrow()
 	unmute := e.Mute(func(kind session.EventKind, cause api.Cause) bool {
 		// Suppress two kinds of event. EventBusy clears the progress line when a busy period ends, but the plan

@@ -172,11 +172,15 @@ func requiresVerifiedEscrow(p *plan.Plan) bool {
 	})
 }
 
-// verifyAuthorsEscrowFile returns an error if the author is in the escrow of the new DKEK, but cannot decrypt their
-// file. The escrow step does not ensure that: it accepts a missing escrow key, and may belong to an earlier plan.
+// verifyAuthorsEscrowFile returns an error if the new DKEK has an escrow, and the author cannot decrypt their own file
+// of it. The escrow step does not ensure that: it accepts a missing escrow key, and may belong to an earlier plan.
 func (r *Run) verifyAuthorsEscrowFile(ctx context.Context) error {
 	d, err := r.Client.DKEKStatus(ctx)
-	if err != nil || d.Escrow == nil || !slices.Contains(d.Escrow.People, r.plan.Author) {
+	if err != nil || d.Escrow == nil {
+		return err
+	}
+	// The draft has checked this, but another escrow may have been created since.
+	if err := verify.AuthorInEscrow(r.plan.Author, d.Escrow.People); err != nil {
 		return err
 	}
 	if err := escrowfile.VerifyOwnFile(ctx, cmp.Or(r.options.Folder, "."), d, r.options.EscrowKeys); err != nil {

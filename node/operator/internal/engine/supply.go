@@ -10,6 +10,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/localfile"
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 )
@@ -22,19 +23,58 @@ func HasSoleHardwareNode(members []plandoc.Member) bool {
 }
 
 // useEscrowOptions makes the session use the escrow files and keys that the plan's options specify.
-func (r *Run) useEscrowOptions() (restore func()) {
-	previous := r.Escrow
-	dirs := slices.DeleteFunc([]string{r.options.Folder, r.EscrowDir}, func(dir string) bool { return dir == "" })
-	r.Escrow = session.EscrowSource{Dirs: slices.Compact(append(dirs, previous.Dirs...)), Keys: previous.Keys}
-	if create := plan.FindTerms[*plan.Create](r.plan.Steps); create != nil && create.From != nil {
-		r.Escrow.ImportedKCV = create.From.KCV
-	} else if r.plan.Backup != nil { // the plan finishes a rebuild
-		r.Escrow.ImportedKCV = r.plan.Doc.KCV
+func (e *Engine) useEscrowOptions(p *ReviewedPlan, options Options) (restore func()) {
+	previous := e.Escrow
+	dirs := slices.DeleteFunc([]string{options.Folder, e.EscrowDir}, func(dir string) bool { return dir == "" })
+	e.Escrow = session.EscrowSource{Dirs: slices.Compact(append(dirs, previous.Dirs...)), Keys: previous.Keys}
+	if create := plan.FindTerms[*plan.Create](p.Steps); create != nil && create.From != nil {
+		e.Escrow.ImportedKCV = create.From.KCV
+	} else if p.Backup != nil { // the plan finishes a rebuild
+		e.Escrow.ImportedKCV = p.Doc.KCV
 	}
-	if r.options.EscrowKeys != nil {
-		r.Escrow.Keys = r.options.EscrowKeys
+	if options.EscrowKeys != nil {
+		e.Escrow.Keys = options.EscrowKeys
 	}
-	return func() { r.Escrow = previous }
+	return func() { e.Escrow = previous }
+}
+
+// CheckCanSupplyDKEK returns an error if the remaining steps of the caller's own plan need a DKEK that the node does
+// not store, the caller is the only person in its escrow, and their file or key is missing. The first such step would
+// otherwise leave an approved ceremony behind.
+func (e *Engine) CheckCanSupplyDKEK(ctx context.Context, p *ReviewedPlan, options Options) error {
+	isSetup := plan.FindTerms[*plan.Create](p.Steps) != nil
+	if !p.Mine || p.Refusal != nil || isSetup || !beginsWithSoleHardwareNode(p.Plan) {
+		return nil
+	}
+	needsSupply := func(step *plan.Step) bool {
+		return step.Index >= p.Done && safety.UsesDKEK(step.Ceremony) && plan.StepSource(step) == nil
+	}
+	if !slices.ContainsFunc(p.Steps, needsSupply) {
+		return nil
+	}
+	d, err := e.Client.DKEKStatus(e.WithTrace(ctx))
+	if err != nil {
+		return err
+	}
+	isOnlyPerson := d.Escrow != nil && slices.Equal(d.Escrow.People, []string{p.Author})
+	if d.SoleShare != api.SoleShareWithheld || !isOnlyPerson {
+		return nil
+	}
+
+	restoreEscrow := e.useEscrowOptions(p, options)
+	defer restoreEscrow()
+	err = localfile.CheckCanSupply(ctx, e.Session, d.KCV)
+	if errors.Is(err, localfile.ErrNoEscrowFile) {
+		return session.NewBlocked(session.GuardEscrow,
+			"run the same command again with --dir DIR --identity KEYFILE, where DIR has your escrow file", err)
+	}
+	return err
+}
+
+// beginsWithSoleHardwareNode is like [HasSoleHardwareNode], for the members that the cluster has before p.
+func beginsWithSoleHardwareNode(p *plan.Plan) bool {
+	joins := func(m plandoc.Member) bool { return m.Joins }
+	return HasSoleHardwareNode(slices.DeleteFunc(slices.Clone(p.Doc.Members), joins))
 }
 
 // checkCanVerifyEscrow refuses to set up a sole node with hardware unless the author can verify their own escrow
@@ -59,9 +99,8 @@ func (r *Run) checkCanVerifyEscrow() error {
 // supplyAsApprover contributes the share of a caller who is not the author to the ceremony that they signed for step.
 // The author does so in [Run.awaitCeremony].
 func (r *Run) supplyAsApprover(ctx context.Context, step *plan.Step) error {
-	existing := slices.DeleteFunc(slices.Clone(r.plan.Doc.Members), func(m plandoc.Member) bool { return m.Joins })
 	reshare, isReshare := step.Terms.(*plan.Reshare)
-	mayBeNeeded := HasSoleHardwareNode(existing) || (isReshare && reshare.Threshold == 1)
+	mayBeNeeded := beginsWithSoleHardwareNode(r.plan.Plan) || (isReshare && reshare.Threshold == 1)
 	if r.isAuthor() || !safety.UsesDKEK(step.Ceremony) || !mayBeNeeded {
 		return nil
 	}

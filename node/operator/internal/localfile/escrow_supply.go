@@ -102,6 +102,12 @@ func supplyDKEK(
 	}
 }
 
+// CheckCanSupply returns an error unless the caller has an escrow file of the DKEK kcv, and a key for it.
+func CheckCanSupply(ctx context.Context, s *session.Session, kcv string) error {
+	_, err := findOwnEscrowFiles(ctx, s, kcv)
+	return err
+}
+
 // findOwnEscrowFiles returns the caller's files of this cluster's DKEK kcv. It loads the escrow key, which may prompt
 // for a passphrase, only if there is such a file.
 func findOwnEscrowFiles(ctx context.Context, s *session.Session, kcv string) ([]escrowfile.File, error) {

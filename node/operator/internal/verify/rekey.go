@@ -215,3 +215,16 @@ func NoKeyLost(projection *safety.Projection, memberName string) error {
 			"that has them. If you pass --accept-loss, the keys will be unusable until such a device is added",
 		err)
 }
+
+// AuthorInEscrow returns an error unless author is one of people, who hold the escrow of the new DKEK. A rekey erases a
+// card or token only after its author has decrypted their own file of that escrow.
+func AuthorInEscrow(author string, people []string) error {
+	if slices.Contains(people, author) {
+		return nil
+	}
+	return session.NewBlocked(session.GuardEscrow,
+		"an operator who is in the escrow must run this command. To be in it yourself, add your own .person file, "+
+			"or run nodectl dkek escrow if the new DKEK already has an escrow",
+		fmt.Errorf("a new escrow file must be decrypted before any card or token is erased, "+
+			"but %s is not in the new escrow (%s)", author, api.OneLine(strings.Join(people, ", "))))
+}
