@@ -5,8 +5,10 @@ import (
 	"cmp"
 	"slices"
 	"strings"
+	"testing"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -200,5 +202,27 @@ func (w *world) restorable() func(*backup) bool {
 			needs, _ = view.FormerSharing()
 		}
 		return needs.KCV.String() == d.KCV || needs.KCV.String() == r.FormerKCV && r.FormerThreshold > 0 && len(r.FormerHolders) >= r.FormerThreshold
+	}
+}
+
+// Few seeds refill cards by their route after an escrow.
+func TestCardsAreRefilledOnceTheNewDKEKHasAnEscrow(t *testing.T) {
+	testtier.Long(t)
+	escrows := 0
+	withEscrow := func(w *world) {
+		w.makeEscrow()
+		for range 3 { // the deal, the rewrap, and a refill that is refused
+			w.rekeyStep()
+			w.settle()
+		}
+	}
+	refill := func(w *world) {
+		w.refillAll()
+		escrows = len(w.dkekCopies)
+	}
+	steps := []step{{action: action{do: withEscrow}}, {action: action{do: refill}}}
+	s := script{seed: 1, setup: setup{version: fsm.CommandVersion, cards: true}, steps: steps}
+	if o := s.run(t); o.failure != nil || escrows != 2 {
+		t.Errorf("%d escrows:\n%s", escrows, o.transcript())
 	}
 }

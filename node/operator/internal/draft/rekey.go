@@ -104,7 +104,8 @@ func (r *changer) draftRekey(ctx context.Context, shares plan.ShareTerms) error 
 	}
 	// A theft exempts the rekey as long as another device remains. See requiresVerifiedEscrow in package engine.
 	if isExempt := r.stolen && !hasSoleMember; erasesDevice && !isExempt {
-		r.joinOnlyErr = cmp.Or(r.joinOnlyErr, r.checkCallerInEscrow(ctx))
+		escrowErr := r.checkCallerInEscrow(ctx)
+		r.joinOnlyErr = cmp.Or(r.joinOnlyErr, escrowErr)
 	}
 	// This is the first backup that can be used with the new escrow files. No device is erased without it.
 	if escrow != nil || hasSoleMember || erasesDevice {
