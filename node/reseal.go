@@ -271,11 +271,20 @@ func (n *Node) reseal(ctx context.Context, r *local.Resealer) error {
 func (n *Node) removeResealFiles() error {
 	files := n.local.Files()
 	if _, err := files.Read(preparedResealFile); !errors.Is(err, fs.ErrNotExist) {
-		if err := files.Remove(preparedResealFile); err != nil {
+		if err := n.eraseResealFile(preparedResealFile); err != nil {
 			return err
 		}
 	}
-	return files.Remove(resealFile)
+	return n.eraseResealFile(resealFile)
+}
+
+// eraseResealFile also overwrites the file. Otherwise the new secret and the disk's free blocks would yield the former
+// secret, and with it every share that those blocks retain.
+func (n *Node) eraseResealFile(name string) error {
+	if n.config.Memory != nil {
+		return n.local.Files().Remove(name)
+	}
+	return datadir.Dir(n.config.Dir).Erase(n.local.Files(), name)
 }
 
 func (n *Node) resealDevice(ctx context.Context, r *local.Resealer) error {
