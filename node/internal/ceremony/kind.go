@@ -30,7 +30,8 @@ type kindSpec struct {
 	// progress summarises how far an approved ceremony has got, according to the replicated state.
 	progress func(*fsm.View, *fsm.Ceremony, *fsm.CeremonyRequest) *api.Progress
 
-	// openCommand is the nodectl subcommand that opens the ceremony, for use in hints.
+	// openCommand is the nodectl subcommand that opens the ceremony, for the detail of an abort. That text is
+	// replicated, so it has the names of release 0.8.0, for which nodectl prints the replacements.
 	// [openCommandFor] replaces the word NODE with the recipient's name.
 	openCommand string
 

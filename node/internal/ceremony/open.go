@@ -10,24 +10,16 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/node/api"
-	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/survey"
 )
 
-// This file opens ceremonies. [Manager.Open] does the work that all kinds have in common. Its caller
+// This file has the mechanism that opens a ceremony of any kind. The caller of [Manager.Open]
 // supplies a function named fill, which fills in the fields of the ceremony request that are specific to
 // its kind. An open ceremony then waits for approvals, and is carried out by a [runner] on each node.
 //
-// A create is the ceremony that gives the cluster its first DKEK. The current sharing is the one that
-// [fsm.View.ProvenSharing] returns. A rekey replaces the DKEK, which is then called the former DKEK. A
-// later ceremony, the rewrap, wraps the existing keys under the new DKEK.
-//
-// A recipient is a node that receives secrets in a ceremony. A successor is a reshare that a provision
-// announces, and that the provision's approvals also cover. One round of approvals can thus both provision a
-// replacement node and make it a holder.
+// A recipient is a node that receives secrets in a ceremony.
 
 // Options holds the settings of a ceremony to be opened. Every field is optional, except for
 // Threshold in an escrow.
@@ -52,9 +44,9 @@ type Options struct {
 
 	// Node is the recipient in a provision, drill or key import. Zero means this node.
 	Node dkek.NodeID
-	// Successor, in a provision, announces a successor with the given Holders and Threshold. It implies
-	// NewDKEK: the successor replaces the sharing that the provision uses, which must therefore be the
-	// current one.
+	// Successor, in a provision, announces a reshare with the given Holders and Threshold, which the
+	// provision's approvals also cover. It implies NewDKEK: the successor replaces the sharing that the
+	// provision uses, which must therefore be the current one.
 	Successor bool
 	// Replaces, in a provision, is the holder that the successor drops. It implies Successor.
 	Replaces dkek.NodeID
@@ -79,238 +71,6 @@ type Options struct {
 	// NotLost and Step are copied into the request too, and require command version [fsm.PlainReasonSince].
 	NotLost []string
 	Step    fsm.StepRef
-}
-
-// defaultDrillSampleSize is the size of a drill's sample of key versions if [Options.Sample] is 0.
-const defaultDrillSampleSize = 10
-
-// OpenCreate opens the ceremony that generates the cluster's first DKEK, deals its shares, and
-// loads it into every holder's device.
-func (m *Manager) OpenCreate(ctx context.Context, options Options) (*Info, error) {
-	fill := func(ctx context.Context, view *fsm.View, req *fsm.CeremonyRequest) error {
-		if _, hasDKEK := view.ProvenSharing(); hasDKEK {
-			return &fsm.Error{
-				Code:    fsm.WrongState,
-				Message: "the cluster already has a DKEK: to replace it, run nodectl cluster change --rekey",
-			}
-		}
-		var err error
-		req.Plan, err = planGeneratedDKEK(view, options)
-		return err
-	}
-	return m.Open(ctx, fsm.CeremonyCreate, options, fill)
-}
-
-// OpenReshare opens a ceremony that replaces all shares with new shares of the same DKEK.
-func (m *Manager) OpenReshare(ctx context.Context, options Options) (*Info, error) {
-	return m.OpenReshareWithParent(ctx, options, nil /* parent */)
-}
-
-// OpenReshareWithParent is like [Manager.OpenReshare]. If parent is not nil, it refers to the
-// provision that announced this reshare. The reshare then inherits that provision's approvals and
-// expiry.
-func (m *Manager) OpenReshareWithParent(ctx context.Context, options Options, parent *fsm.Cite) (*Info, error) {
-	fill := func(ctx context.Context, view *fsm.View, req *fsm.CeremonyRequest) error {
-		if err := m.planReshare(ctx, view, req, options); err != nil {
-			return err
-		}
-		req.Cites = parent // a request "cites" the ceremony whose approvals it inherits
-		if parent != nil {
-			if provision, ok := view.Ceremony(parent.Ceremony); ok {
-				req.Expires = provision.Expires
-			}
-		}
-		return nil
-	}
-	return m.Open(ctx, fsm.CeremonyReshare, options, fill)
-}
-
-// planReshare sets req.Plan and req.Source for a reshare that is dealt by holders of the current
-// sharing.
-func (m *Manager) planReshare(
-	ctx context.Context, view *fsm.View, req *fsm.CeremonyRequest, options Options,
-) (err error) {
-	source, ok := view.ProvenSharing()
-	if !ok {
-		return local.NoDKEKError(view)
-	}
-	if req.Plan, err = planNextSharing(view, source, source.Plan.Origin, options); err != nil {
-		return err
-	}
-	req.Source = source.Ref()
-	available := m.queryAvailableHolders(ctx, source)
-	req.Plan.Dealers, err = selectDealers(view, req, source, available)
-	return err
-}
-
-// OpenProvision opens a ceremony that loads the DKEK into the device of options.Node. It returns an
-// error if too few holders can supply their shares.
-func (m *Manager) OpenProvision(ctx context.Context, options Options) (*Info, error) {
-	fill := func(ctx context.Context, view *fsm.View, req *fsm.CeremonyRequest) error {
-		return m.planProvision(ctx, view, req, options)
-	}
-	return m.Open(ctx, fsm.CeremonyProvision, options, fill)
-}
-
-// planProvision checks that a provision is possible, and sets req.Source and req.Successor.
-func (m *Manager) planProvision(ctx context.Context, view *fsm.View, req *fsm.CeremonyRequest, options Options) error {
-	source, ok := view.ProvenSharing()
-	if !ok {
-		return local.NoDKEKError(view)
-	}
-	hasSuccessor := options.Successor || options.Replaces != (dkek.NodeID{})
-
-	// During a rekey, the keys can be restored only under the former DKEK until they have been
-	// rewrapped. So the device gets that DKEK, unless the options call for the new one.
-	wantsNewDKEK := options.NewDKEK || hasSuccessor
-	if former, rekeying := view.FormerSharing(); rekeying && !wantsNewDKEK && view.NeedsFormer() {
-		source = former
-		if err := m.checkSharesAvailable(ctx, former); err != nil {
-			return &fsm.Error{
-				Code: fsm.WrongState,
-				Message: "the keys still require the former DKEK, but too few of its share holders respond: " +
-					"bring them back. If you cannot, provision the new DKEK instead. " +
-					"The device then cannot load the keys until they are rewrapped. To accept that, " +
-					"run nodectl device replace --new-dkek --node NODE --reason TEXT",
-			}
-		}
-	}
-
-	if err := m.checkSharesAvailable(ctx, source); err != nil {
-		return err
-	}
-	if err := m.checkProvisionOutage(ctx, view, cmp.Or(options.Node, m.node.ID()), req); err != nil {
-		return err
-	}
-	req.Source = source.Ref()
-	if !hasSuccessor {
-		return nil
-	}
-
-	holders, threshold, err := resolveHoldersAndThreshold(view, options)
-	if err != nil {
-		return err
-	}
-	req.Successor = &fsm.Successor{Holders: holders, Threshold: threshold, Replaced: options.Replaces}
-	return nil
-}
-
-// OpenDrill opens a ceremony that tests a sharing and a sample of the keys in the scratch device of
-// options.Node.
-func (m *Manager) OpenDrill(ctx context.Context, options Options) (*Info, error) {
-	if options.Sample < 0 || options.Sample > fsm.MaxDrillSample {
-		return nil, local.BadRequest("sample must be between 1 and %d, or 0 for the default of %d",
-			fsm.MaxDrillSample, defaultDrillSampleSize)
-	}
-
-	fill := func(ctx context.Context, view *fsm.View, req *fsm.CeremonyRequest) error {
-		if err := m.checkNoUnapprovedDrill(view, options.Node); err != nil {
-			return err
-		}
-		req.Source = options.Sharing
-		if req.Source == (fsm.SharingRef{}) {
-			current, ok := view.ProvenSharing()
-			if !ok {
-				return local.NoDKEKError(view)
-			}
-			req.Source = current.Ref()
-		}
-		if err := m.checkDrillCanSucceed(ctx, view, req.Source); err != nil {
-			return err
-		}
-		req.Sample = cmp.Or(options.Sample, defaultDrillSampleSize)
-		return nil
-	}
-	return m.Open(ctx, fsm.CeremonyDrill, options, fill)
-}
-
-// checkDrillCanSucceed returns an error if a drill of the given sharing is not worth opening. It
-// leaves the rejection of an unknown sharing to the replicated state.
-func (m *Manager) checkDrillCanSucceed(ctx context.Context, view *fsm.View, source fsm.SharingRef) error {
-	sharing, ok := view.Sharing(source.Epoch, source.Attempt)
-	// A drill of a staged sharing tests every holder's share, so all holders must be available. Its
-	// purpose is to prove the sharing rather than the keys, so it does not have to wait for a rewrap.
-	if ok && sharing.Status == fsm.SharingStaged {
-		return m.checkAllHoldersAvailable(ctx, view, sharing)
-	}
-	if view.NeedsFormer() { // keys still depend on the former DKEK
-		return &fsm.Error{
-			Code: fsm.WrongState,
-			Message: "cannot run a drill until the keys are rewrapped under the new DKEK: " +
-				"run nodectl cluster change --rekey",
-		}
-	}
-
-	// A drill can wait for holders that are merely unreachable, so it is refused only if shares are lost.
-	// survey.StoredFacts evaluates the replicated state as if every member were reachable.
-	// DescribeShareLoss returns a message if too few shares are left even then. Only in that case are the
-	// holders queried, to confirm the shortage.
-	if ok && survey.StoredFacts(view).DescribeShareLoss() != "" {
-		if err := m.checkSharesAvailable(ctx, sharing); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-// OpenOperatorChange opens a ceremony that replaces the operators, the number of required approvals
-// and the policy with those in proposal. The existing operators approve it.
-func (m *Manager) OpenOperatorChange(ctx context.Context, proposal fsm.Proposal, options Options) (*Info, error) {
-	fill := func(ctx context.Context, view *fsm.View, req *fsm.CeremonyRequest) error {
-		// Once auditing is required, a member without a required audit sink refuses audited
-		// operations.
-		if proposal.Policy.RequireAudit && !view.RequiresAudit() {
-			if err := m.survey.Peers.CheckRequiredSinks(ctx, view); err != nil {
-				return err
-			}
-		}
-		if err := checkRulesStayBacked(view, proposal.Approvals); err != nil {
-			return err
-		}
-		if err := checkRulesKeepApprovers(view, proposal.Operators); err != nil && !options.Stolen {
-			return err
-		}
-		proposal.Operators = approval.NormaliseOperators(proposal.Operators)
-		req.Proposal = &proposal
-		return nil
-	}
-	return m.Open(ctx, fsm.CeremonyOperatorChange, options, fill)
-}
-
-// checkRulesStayBacked refuses to lower the operators' approvals below those of a key's rule, which that many operators
-// could then bypass by exporting the DKEK. It ignores a rule that has lost too many approvers to be changed.
-func checkRulesStayBacked(view *fsm.View, approvals int) error {
-	cluster, _ := view.Cluster()
-	set := cluster.Operators
-	if approvals < 1 || approvals >= set.Approvals {
-		return nil
-	}
-	for record := range view.NewestRules() {
-		if rule := record.Rule; rule.Approvals > approvals && rule.Spare(view.Approvers(rule, set), set) >= 0 {
-			return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
-				"the policy cannot require fewer approvals than the %d of key %s, whose rule could then be bypassed: "+
-					"first run nodectl key rule set %[2]s --approvals %d", rule.Approvals, record.Name, approvals)}
-		}
-	}
-	return nil
-}
-
-// checkRulesKeepApprovers refuses operators under which a key's rule would have too few approvers, because nobody
-// could then use the key or change its rule. It ignores a rule that already has too few.
-func checkRulesKeepApprovers(view *fsm.View, operators []fsm.Operator) error {
-	cluster, _ := view.Cluster()
-	next := fsm.OperatorSet{Operators: operators}
-	for record := range view.NewestRules() {
-		rule := record.Rule
-		worksUnder := func(set fsm.OperatorSet) bool { return rule.Spare(view.Approvers(rule, set), set) >= 0 }
-		if worksUnder(cluster.Operators) && !worksUnder(next) {
-			return &api.Error{Code: api.CodeWrongState, Cause: api.CauseTooFewApprovers, Message: fmt.Sprintf(
-				"key %s requires approval by %s, and would be left with too few approvers: change its rule first, "+
-					"or run nodectl operator remove with --rules and --with. If the operator's key is stolen or lost, "+
-					"run nodectl operator remove with --stolen", record.Name, rule)}
-		}
-	}
-	return nil
 }
 
 // Open opens a ceremony of the given kind. It builds a request from the latest replicated state, and
