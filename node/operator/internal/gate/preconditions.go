@@ -11,7 +11,6 @@ import (
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
-	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
@@ -179,20 +178,13 @@ func checkCanReprovision(terms *plan.Refill, status api.Status, notLost []string
 		return nil
 	}
 
-	// Software devices go first, and then the hardware devices, one at a time. Unless it returns an error
-	// or a reason to wait, NextToReprovision returns all remaining software devices or one hardware device.
 	allowed, waitReason, err := verify.NextToReprovision(status)
 	switch {
 	case err != nil:
 		return err
 	case waitReason != "":
 		return plan.WaitingError(waitReason)
-	case !devicekind.Named(allowed[0].Kind).Software:
-		// NextToReprovision has picked one hardware device, but the plan may use another order.
-		// Allow any available hardware device that still has the former DKEK.
-		allowed = verify.ClassifyForReprovision(status).Hardware
-	}
-	if !slices.ContainsFunc(allowed, func(d safety.Device) bool { return d.Name == memberName }) {
+	case !slices.ContainsFunc(allowed, func(d safety.Device) bool { return d.Name == memberName }):
 		return session.NewBlocked(session.GuardDevices,
 			"run nodectl cluster change --rekey --dry-run to see why, fix the problem, then run this command again",
 			fmt.Errorf("the device of %s cannot be reprovisioned now", memberName))

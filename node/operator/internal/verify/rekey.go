@@ -73,14 +73,13 @@ func IsRekeyAwaitingEscrow(rekey *api.Rekey) bool {
 	return rekey.Step == api.RekeyRefill && rekey.EscrowDue
 }
 
-// NextToReprovision returns the devices that a rekey should reprovision now. It chooses among the
-// working devices that still have the former DKEK. The software devices come first, all at once, and
-// then the hardware devices, one per call. status must show a rekey in which some device still has
-// the former DKEK.
+// NextToReprovision returns the devices of which a rekey may reprovision one now. It chooses among the
+// working devices that still have the former DKEK: the software devices if any are left, and otherwise the
+// hardware devices. status must show a rekey in which some device still has the former DKEK.
 //
-// If a hardware device is next but another is still loading its keys, NextToReprovision returns no
-// devices, and waitReason describes the progress. It returns an error if the operator has to act
-// first.
+// No hardware device may be erased while one with the new DKEK is still loading its keys, or does not work.
+// NextToReprovision then returns no devices, and waitReason describes the progress. It returns an error if the
+// operator has to act first, for example because a hardware device is blank or has failed to load a key.
 func NextToReprovision(status api.Status) (next []safety.Device, waitReason string, err error) {
 	if IsRekeyAwaitingEscrow(status.DKEK.Rekey) {
 		return nil, "", session.NewBlocked(session.GuardEscrow,
@@ -97,12 +96,15 @@ func NextToReprovision(status api.Status) (next []safety.Device, waitReason stri
 		return nil, "", session.NewBlocked(session.GuardDevices,
 			"resolve the problems above, then run this command again",
 			errors.New(strings.Join(remaining.Unavailable, "; ")))
+	case remaining.Failures != nil:
+		return nil, "", session.NewBlocked(session.GuardDevices,
+			"resolve the problems above, then run this command again; "+
+				"to reprovision another device anyway, run nodectl device replace --node NODE --reason TEXT",
+			errors.New("the rekey stopped before erasing the next device: "+strings.Join(remaining.Failures, "; ")))
+	case remaining.Loading != nil:
+		return nil, strings.Join(remaining.Loading, "; "), nil
 	}
-	waitReason, err = KeyLoadingProgress(status)
-	if err != nil || waitReason != "" {
-		return nil, waitReason, err
-	}
-	return remaining.Hardware[:1], "", nil
+	return remaining.Hardware, "", nil
 }
 
 // ClassifyForReprovision divides the devices that still have the former DKEK into the result's
@@ -111,7 +113,7 @@ func NextToReprovision(status api.Status) (next []safety.Device, waitReason stri
 //
 // If Hardware is not empty, the result also describes the hardware devices that were erased earlier
 // and do not have all their keys back: Loading those that are making progress or may come back, and
-// Failures those that need the operator. See [KeyLoadingProgress].
+// Failures those that need the operator.
 func ClassifyForReprovision(status api.Status) safety.Refills {
 	parseKCV := func(text string) (kcv dkek.KCV) {
 		decoded, _ := hex.DecodeString(text) // text is empty for a device without a DKEK
@@ -135,27 +137,6 @@ func ClassifyForReprovision(status api.Status) safety.Refills {
 		})
 	}
 	return facts.PendingRefills()
-}
-
-// KeyLoadingProgress determines whether a rekey may erase the next hardware device. It may once the
-// hardware devices that were erased earlier have their keys back. There are three outcomes:
-//
-//   - "" and nil: there is nothing to wait for. This is also the result whenever no working hardware
-//     device is left to erase.
-//   - A description of the devices that are still loading their keys, or have the new DKEK but do not
-//     work or respond: the caller should wait.
-//   - An error: the operator has to act, because a hardware device has no DKEK, or has the new one
-//     and has failed to load a key.
-//
-// status must show a rekey.
-func KeyLoadingProgress(status api.Status) (string, error) {
-	devices := ClassifyForReprovision(status)
-	if devices.Failures != nil {
-		return "", session.NewBlocked(session.GuardDevices, "resolve the problems above, then run this command again; "+
-			"to reprovision another device anyway, run nodectl device replace --node NODE --reason TEXT",
-			errors.New("the rekey stopped before erasing the next device: "+strings.Join(devices.Failures, "; ")))
-	}
-	return strings.Join(devices.Loading, "; "), nil
 }
 
 // EscrowDueMatcher returns a function that reports whether a warning in check, a node's assessment

@@ -22,7 +22,7 @@ func TestWhichCardIsErasedNext(t *testing.T) {
 		due       int
 		guard     session.Guard
 	}{
-		"one at a time":  {other: old, due: 1},
+		"either is next": {other: old, due: 2},
 		"no new escrow":  {other: old, escrowDue: true, guard: session.GuardEscrow},
 		"one is blank":   {other: card(hsm.Blank, "", api.Restored{}), guard: session.GuardDevices},
 		"one has failed": {other: card(hsm.Ready, present, api.Restored{Total: 2, Failed: 1}), guard: session.GuardDevices},
