@@ -7,15 +7,10 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
-	"testing/synctest"
 	"time"
-
-	"filippo.io/age"
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
-	"github.com/keycustodian/keycustodian/internal/dev/testage"
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -40,14 +35,11 @@ func (c pickyCard) Unwrap(ctx context.Context, slot hsm.Slot, blob []byte, a hsm
 // cardsWithoutSpare is a cluster of emulated cards with scratch: memory. Its change is a rekey with an escrow.
 type cardsWithoutSpare struct {
 	*replacing
-	escrowKey  *age.X25519Identity
 	rejectsAES atomic.Bool
 }
 
 func withCardsWithoutSpare(t *testing.T, n int, test func(*testing.T, *cardsWithoutSpare)) {
-	testtier.Long(t)
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
 		r := new(cardsWithoutSpare)
 		f := clustertest.Start(t, n, nodetest.Options{
 			Plug: func(int) nodetest.Opener {
@@ -64,28 +56,13 @@ func withCardsWithoutSpare(t *testing.T, n int, test func(*testing.T, *cardsWith
 		_, err := r.old.CreateKey(t.Context(), node.KeySpec{Name: "aes", Type: hsm.AES256})
 		must(t, err)
 		clustertest.AwaitCopies(t, r.Cluster, r.old, n, "k", "aes")
-		r.escrowKey, err = testage.GenerateIdentity()
-		must(t, err)
-		owner := api.EscrowPerson{Name: r.Operators[0].Name, Recipient: r.escrowKey.Recipient().String()}
-		r.change = &clusterChange{Rekey: true, Escrow: []api.EscrowPerson{owner}}
+		r.change = &clusterChange{Rekey: true, Escrow: []api.EscrowPerson{r.owner}}
 		test(t, r)
 	})
 }
 
 // rekey runs r.change with the author's escrow key.
-func (r *cardsWithoutSpare) rekey() error {
-	ctx, cancel := context.WithTimeout(r.t.Context(), 5*time.Minute)
-	defer cancel()
-	p, err := r.plan()
-	must(r.t, err)
-	must(r.t, r.as(0).ApprovePlan(ctx, p))
-	return r.as(0).FollowPlan(ctx, p, operator.PlanOptions{
-		Folder: r.folder(0),
-		EscrowKeys: func(context.Context) ([]*age.X25519Identity, error) {
-			return []*age.X25519Identity{r.escrowKey}, nil
-		},
-	})
-}
+func (r *cardsWithoutSpare) rekey() error { return r.followWithKey(r.t.Context(), nil) }
 
 // rekeyAndRetire checks that the keys work at every member after both plans.
 func (r *cardsWithoutSpare) rekeyAndRetire() {
@@ -139,21 +116,14 @@ func TestARekeyWaitsIfTheFirstCardStopsResponding(t *testing.T) {
 	withCardsWithoutSpare(t, 3, func(t *testing.T, r *cardsWithoutSpare) {
 		ctx, cancel := context.WithTimeout(t.Context(), 3*time.Minute)
 		defer cancel()
-		p := r.wantPlan(rekeySteps)
-		must(t, r.as(0).ApprovePlan(ctx, p))
+		r.wantPlan(rekeySteps)
 		lost, progress := false, ""
-		err := r.as(0).FollowPlan(ctx, p, operator.PlanOptions{
-			Folder: r.folder(0),
-			EscrowKeys: func(context.Context) ([]*age.X25519Identity, error) {
-				return []*age.X25519Identity{r.escrowKey}, nil
-			},
-			Progress: func(done int, detail string) {
-				const firstRefill = 5
-				if progress += detail + "\n"; done == firstRefill && !lost {
-					lost = true
-					r.lose(r.old)
-				}
-			},
+		err := r.followWithKey(ctx, func(done int, detail string) {
+			const firstRefill = 5
+			if progress += detail + "\n"; done == firstRefill && !lost {
+				lost = true
+				r.lose(r.old)
+			}
 		})
 		if err == nil || !strings.Contains(progress, "nodectl cluster remove node-0") {
 			t.Errorf("the plan ends with %v, after:\n%s", err, progress)

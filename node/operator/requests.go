@@ -25,7 +25,7 @@ func (op *Operator) ImportDKEK(ctx context.Context, q api.ImportDKEKRequest) (ap
 }
 
 // Reshare opens the ceremony that deals new shares of the same DKEK, and approves it.
-// To retire the former DKEK, run a [Retire].
+// To retire the former DKEK, plan a [ClusterChange] with Retire.
 func (op *Operator) Reshare(ctx context.Context, q api.ReshareRequest) (api.Ceremony, error) {
 	return op.verbs.Reshare(ctx, q)
 }

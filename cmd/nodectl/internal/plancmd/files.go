@@ -124,14 +124,8 @@ func (f *Flags) EscrowKeyLoader(a *cli.App) func(context.Context) ([]*age.X25519
 	if f.escrowKeyPath == "" {
 		f.escrowKeyPath = a.EscrowKeyPath()
 	}
-	if f.escrowKeyPath != "" && f.Options.EscrowKeys == nil {
-		var keys []*age.X25519Identity
-		f.Options.EscrowKeys = func(ctx context.Context) (_ []*age.X25519Identity, err error) {
-			if keys == nil {
-				keys, err = a.ReadIdentities(ctx, f.escrowKeyPath)
-			}
-			return keys, err
-		}
+	if f.Options.EscrowKeys == nil {
+		f.Options.EscrowKeys = a.EscrowKeyLoader(f.escrowKeyPath)
 	}
 	return f.Options.EscrowKeys
 }

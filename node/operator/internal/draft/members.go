@@ -180,9 +180,8 @@ func (r *changer) newShareTerms(ctx context.Context) (s plan.ShareTerms, _ fsm.P
 		}
 	}
 	if len(r.Holders) > 0 && len(s.Holders) != len(r.Holders) {
-		staying := slices.DeleteFunc(slices.Clone(r.Members), func(m plandoc.Member) bool { return m.Leaves })
 		return s, fsm.Policy{}, session.Invalidf("each --holder must be a different one of the members %s",
-			describe.MemberNames(plan.MemberEndpoints(staying)))
+			describe.MemberNames(plan.MemberEndpoints(plan.WithoutLeavers(r.Members))))
 	}
 	shown, err := r.Client.PolicyShow(r.WithTrace(ctx))
 	policy := fsm.Policy{Threshold: shown.Threshold}

@@ -173,8 +173,13 @@ func stepUnlessEmpty(c plan.OperatorChange) []plan.Terms {
 // removesBeforeRules reports whether the leavers must go before the rules change. A thief could otherwise deny those
 // changes, and two operators cannot have the same name.
 func (r *remover) removesBeforeRules() bool {
-	needsName := func(o fsm.Operator) bool { return r.isLeaver(o) && r.isSuccessorName(o.Name) }
-	return r.Stolen || slices.ContainsFunc(r.current.Operators, needsName)
+	return r.Stolen || (r.Successor != nil && r.hasLeaverNamed(r.Successor.Name))
+}
+
+// hasLeaverNamed reports whether the request removes a current operator who has this name.
+func (r *remover) hasLeaverNamed(name string) bool {
+	matches := func(o fsm.Operator) bool { return o.Name == name && r.isLeaver(o) }
+	return slices.ContainsFunc(r.current.Operators, matches)
 }
 
 func (r *remover) isSuccessorName(name string) bool {
@@ -256,12 +261,11 @@ func (r *remover) resolveClients(ctx context.Context) error {
 	return nil
 }
 
-// appendRekey appends the steps that replace the DKEK to d. An obstacle to the rekey must not delay the other steps, so
-// if there are any, it only causes a warning and the rekey is left out.
+// appendRekey appends the steps that replace the DKEK to d. An obstacle to the rekey must not delay the removal, so
+// if d has other steps, an obstacle only causes a warning and the rekey is left out.
 func (r *remover) appendRekey(ctx context.Context, d *engine.Draft) error {
 	for _, p := range r.Escrow {
-		isNamesake := func(o fsm.Operator) bool { return o.Name == p.Name && r.isLeaver(o) }
-		isLeaver := slices.Contains(r.Operators, p.Name) || slices.ContainsFunc(r.current.Operators, isNamesake)
+		isLeaver := slices.Contains(r.Operators, p.Name) || r.hasLeaverNamed(p.Name)
 		if isLeaver && !r.isSuccessorName(p.Name) {
 			return session.Invalidf("%s leaves, and must not receive a share of the new DKEK: omit that person", p.Name)
 		}
@@ -270,7 +274,7 @@ func (r *remover) appendRekey(ctx context.Context, d *engine.Draft) error {
 				"the new DKEK: pass a .person file with new keys from nodectl person new", p.Name)
 		}
 	}
-	// The changer takes the most recent rekey for the work of its previous plan, which requires that plan to have one.
+	// A changer assumes that its previous plan performed the most recent rekey, so a plan without one is not passed.
 	previous := r.previous
 	if previous != nil && plan.FindTerms[*plan.Drop](previous.Steps) == nil {
 		previous = nil
@@ -299,10 +303,9 @@ func (r *remover) isStolenEscrowKey(recipient string) bool {
 	}
 	for _, files := range r.status.DKEK.Files {
 		for name, recorded := range files.Recipients {
-			leaves := func(o fsm.Operator) bool { return o.Name == name && r.isLeaver(o) }
 			// An escrow from after the removal has the key of a successor, who may have the same name.
 			hasLeft := slices.Contains(r.Operators, name) && slices.Contains(files.FormerOperators, name)
-			if recorded == recipient && (hasLeft || slices.ContainsFunc(r.current.Operators, leaves)) {
+			if recorded == recipient && (hasLeft || r.hasLeaverNamed(name)) {
 				return true
 			}
 		}

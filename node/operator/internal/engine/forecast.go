@@ -47,8 +47,7 @@ func (e *Engine) AddForecast(ctx context.Context, p *ReviewedPlan) {
 	for _, step := range p.Steps {
 		if s, ok := step.Terms.(*plan.Escrow); ok {
 			for _, text := range review.RemovedOperatorWarnings(afterRemovals, s.People) {
-				warning := review.Line{Label: "WARNING", Text: text, Warning: true, Unverified: true}
-				p.forecast = append(p.forecast, warning)
+				p.forecast = append(p.forecast, unverifiedWarning(text))
 			}
 		}
 	}
@@ -148,7 +147,7 @@ func (e *Engine) forecastSOPINs(ctx context.Context, p *ReviewedPlan, st api.Sta
 		}
 		warn := func(format string, args ...any) {
 			text := fmt.Sprintf(format, args...) + ": run nodectl device enter so-pin on that node"
-			lines = append(lines, review.Line{Label: "WARNING", Text: text, Warning: true, Unverified: true})
+			lines = append(lines, unverifiedWarning(text))
 		}
 		state := e.setupStateOrZero(ctx, m).SOState
 		known := state == api.SOPINEntered || state == api.SOPINMissing
@@ -200,4 +199,9 @@ func (p *ReviewedPlan) beginsWithLostDKEK(st api.Status) bool {
 		slices.ContainsFunc(st.DKEK.FormerDevices, func(d api.FormerDevice) bool {
 			return d.KCV == p.Doc.KCV && (d.Lost != "" || stolen(d.Node))
 		})
+}
+
+// unverifiedWarning returns a line of a review for a warning that relies on a node's report.
+func unverifiedWarning(text string) review.Line {
+	return review.Line{Label: "WARNING", Text: text, Warning: true, Unverified: true}
 }

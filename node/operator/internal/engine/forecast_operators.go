@@ -42,7 +42,7 @@ func (e *Engine) forecastOperatorRemoval(ctx context.Context, p *ReviewedPlan) (
 		describe.PlannedOperatorChangeWarnings(ctx, e.Client, before, after.Operators, rules, replacesDKEK)...)
 
 	for _, text := range warnings {
-		lines = append(lines, review.Line{Label: "WARNING", Text: api.OneLine(text), Warning: true, Unverified: true})
+		lines = append(lines, unverifiedWarning(api.OneLine(text)))
 	}
 	for _, row := range describe.OperatorRemovalEffects(ctx, e.Client, removed, removedClients...) {
 		lines = append(lines, review.Line{Label: row[0], Text: api.OneLine(row[1]), Unverified: true})

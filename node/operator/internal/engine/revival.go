@@ -64,7 +64,7 @@ func (e *Engine) forecastRevivals(ctx context.Context, p *ReviewedPlan) (lines [
 		addsClient := ok && c.Before == nil
 		if addsClient && !c.Revives && removed()[c.Fingerprint] {
 			text := review.ReaddedClientWarning(c.Name, c.Auth)
-			lines = append(lines, review.Line{Label: "WARNING", Text: text, Warning: true, Unverified: true})
+			lines = append(lines, unverifiedWarning(text))
 		}
 	}
 	return lines
