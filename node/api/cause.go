@@ -25,6 +25,9 @@ const (
 	// CauseFenced means that a recovery declared the node lost, and that it refuses key operations and changes.
 	// It accompanies the node's state, the errors for the refused requests, and the node's warning.
 	CauseFenced Cause = "fenced"
+	// CauseHeld means that the node was started without Raft, and waits for a restore. It accompanies the node's state
+	// and the errors for the refused requests.
+	CauseHeld Cause = "held"
 )
 
 // CauseSinkMissing is the cause of an error, of a node's state and of a warning when the policy requires auditing and

@@ -47,6 +47,23 @@ func (c *Client) ClusterBackup(ctx context.Context, read func(io.Reader) error) 
 	return err
 }
 
+// RestoreLog streams a backup of the state that results from one node's whole log. Select the node with [WithMember].
+// It fails with [api.CodeNotFound] if the node has no state. Otherwise it behaves like [Client.ClusterBackup].
+//
+// Allowed for: operator.
+func (c *Client) RestoreLog(ctx context.Context, read func(io.Reader) error) error {
+	_, err := c.Do(ctx, api.RestoreLog, nil, read)
+	return err
+}
+
+// RestoreBackup is like [Client.RestoreLog], for the newest backup that the node has written.
+//
+// Allowed for: operator.
+func (c *Client) RestoreBackup(ctx context.Context, read func(io.Reader) error) error {
+	_, err := c.Do(ctx, api.RestoreBackup, nil, read)
+	return err
+}
+
 type willConfirmKey struct{}
 
 // WithBackupConfirmation returns a context for [Client.ClusterBackup] with which the backup is recorded as taken only

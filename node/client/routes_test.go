@@ -89,7 +89,7 @@ func checkMethod(t *testing.T, name string, route api.Route) {
 		pass(3)
 		query, want = "bytes=3", []byte("raw")
 		answer, _ = json.Marshal(api.RandomResponse{Random: []byte("raw")})
-	case route.Name == api.ClusterBackup:
+	case route.Name == api.ClusterBackup, route.Name == api.RestoreLog, route.Name == api.RestoreBackup:
 		pass(func(r io.Reader) (err error) { got, err = io.ReadAll(r); return err })
 	case route.Request != nil:
 		pass(filled(route.Request))
