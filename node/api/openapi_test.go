@@ -166,7 +166,7 @@ func (g *generator) define(t reflect.Type) {
 	g.schemas[t.Name()] = s // before its fields: types may contain themselves
 	properties, required := object{}, []string{}
 	for _, f := range reflect.VisibleFields(t) {
-		if f.Anonymous {
+		if f.Anonymous || f.Tag.Get("json") == "-" {
 			continue
 		}
 		name, options, _ := strings.Cut(f.Tag.Get("json"), ",")

@@ -16,7 +16,7 @@ func Routes() []Route {
 	var all []Route
 	for _, part := range [][]Route{
 		healthRoutes(), clusterRoutes(), peopleRoutes(), deviceRoutes(), ceremonyRoutes(),
-		keyRoutes(), ruleRoutes(), keyOperationRoutes(), planRoutes(), setupRoutes(),
+		keyRoutes(), ruleRoutes(), keyOperationRoutes(), planRoutes(), setupRoutes(), restoreSwitchRoutes(),
 	} {
 		all = append(all, part...)
 	}

@@ -38,7 +38,7 @@ import (
 // attempt carries the same request ID, by which the cluster recognises a change that it has already applied.
 func (c *Client) tryAddress(ctx context.Context, address string, call *call, read func(io.Reader) error,
 	hooks requestHooks) (Answer, []byte, error) {
-	if read == nil {
+	if read == nil && call.upload == nil { // a stream has no time limit
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, c.attemptTimeout(call))
 		defer cancel()
@@ -108,6 +108,10 @@ func (c *Client) tryOnce(ctx context.Context, address string, call *call, read f
 	}
 	if call.route.Request != nil {
 		req.Header.Set("Content-Type", api.TypeJSON)
+	}
+	if call.upload != nil {
+		stop := call.streamUpload(req)
+		defer stop()
 	}
 	return c.send(req, call, read, hooks)
 }

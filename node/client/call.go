@@ -10,6 +10,7 @@ import (
 	jsonv2 "encoding/json/v2"
 	"errors"
 	"fmt"
+	"io"
 	"reflect"
 	"slices"
 	"strings"
@@ -326,6 +327,8 @@ type call struct {
 	body       []byte
 	id         string // the request ID in hexadecimal; empty for a read-only request
 	latencyKey string // the route and, for a key operation, the key; groups calls of similar latency
+	// upload, if not nil, is streamed after body.
+	upload io.WriterTo
 	// approval may be nil for a call that needs no approvals.
 	approval *Approval
 	// outcomeUnknown is set if an attempt may have reached a node, and no response reported its result.
@@ -394,6 +397,9 @@ func newCall(ctx context.Context, route api.Route, request any) (*call, error) {
 		c.query = api.EncodeQuery(request).Encode()
 	}
 
+	if stage, ok := request.(api.RestoreStageRequest); ok {
+		c.upload = stage.State
+	}
 	if route.Changes {
 		id, given := ctx.Value(requestIDKey{}).([16]byte)
 		if !given || id == ([16]byte{}) {

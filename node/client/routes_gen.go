@@ -899,3 +899,20 @@ func (c *Client) DKEKNeedsShow(ctx context.Context) (api.DKEKNeeds, error) {
 func (c *Client) DKEKSupply(ctx context.Context, request api.DKEKSupplyRequest) (api.Ack, error) {
 	return do[api.Ack](ctx, c, api.DKEKSupply, request)
 }
+
+// RestoreStage calls POST /v1/restore/stage. Verifies the state of a restore that enough operators have signed, and
+// holds it in memory. To send the state, append its snapshot to the JSON object, with the type
+// application/vnd.keycustodian.restore.
+//
+// Allowed for: operator.
+func (c *Client) RestoreStage(ctx context.Context, request api.RestoreStageRequest) (api.RestoreProgress, error) {
+	return do[api.RestoreProgress](ctx, c, api.RestoreStage, request)
+}
+
+// RestoreSwitch calls POST /v1/restore/switch. Replaces the node's log with the staged state, and reopens the node. The
+// node must have no leader, and its log must end where the statement specifies.
+//
+// Allowed for: operator.
+func (c *Client) RestoreSwitch(ctx context.Context, request api.SignedRestore) (api.RestoreProgress, error) {
+	return do[api.RestoreProgress](ctx, c, api.RestoreSwitch, request)
+}
