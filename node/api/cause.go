@@ -25,8 +25,7 @@ const (
 	// CauseFenced means that a recovery declared the node lost, and that it refuses key operations and changes.
 	// It accompanies the node's state, the errors for the refused requests, and the node's warning.
 	CauseFenced Cause = "fenced"
-	// CauseHeld means that the node was started without Raft, and waits for a restore. It accompanies the node's state
-	// and the errors for the refused requests.
+	// CauseHeld means that the node was started without Raft, and waits for a restore.
 	CauseHeld Cause = "held"
 )
 

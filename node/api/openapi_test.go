@@ -121,7 +121,7 @@ func (g *generator) answer(r api.Route) object {
 		answer["content"] = object{api.TypeJSON: object{"schema": g.schema(reflect.TypeOf(r.Response))}}
 	case r.Name == api.OpenAPI:
 		answer["content"] = object{api.TypeJSON: object{}}
-	case r.Name == api.ClusterBackup:
+	case r.Name == api.ClusterBackup, r.Name == api.RestoreLog, r.Name == api.RestoreBackup:
 		answer["content"] = object{api.TypeBackup: object{}}
 	default:
 		answer["content"] = object{api.TypeText: object{}}

@@ -17,6 +17,7 @@ func Routes() []Route {
 	for _, part := range [][]Route{
 		healthRoutes(), clusterRoutes(), peopleRoutes(), deviceRoutes(), ceremonyRoutes(),
 		keyRoutes(), ruleRoutes(), keyOperationRoutes(), planRoutes(), setupRoutes(), restoreSwitchRoutes(),
+		restoreEvidenceRoutes(),
 	} {
 		all = append(all, part...)
 	}

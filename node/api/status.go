@@ -206,7 +206,7 @@ type NodeStatus struct {
 	State string `json:"state"`
 	// Missing describes what a sealed or unready node is waiting for.
 	Missing string `json:"missing,omitempty"`
-	// Cause is the machine-readable form of Missing: "starting", "fenced", "sink_missing", or empty.
+	// Cause is the machine-readable form of Missing: "starting", "fenced", "held", "sink_missing", or empty.
 	Cause Cause `json:"cause,omitempty"`
 	// Version is the program's version.
 	Version string `json:"version"`

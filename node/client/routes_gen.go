@@ -916,3 +916,11 @@ func (c *Client) RestoreStage(ctx context.Context, request api.RestoreStageReque
 func (c *Client) RestoreSwitch(ctx context.Context, request api.SignedRestore) (api.RestoreProgress, error) {
 	return do[api.RestoreProgress](ctx, c, api.RestoreSwitch, request)
 }
+
+// RestoreEvidence calls GET /v1/restore/evidence. Reports what this node has stored about its cluster, for a restore.
+// Requires no quorum.
+//
+// Allowed for: operator.
+func (c *Client) RestoreEvidence(ctx context.Context) (api.Evidence, error) {
+	return do[api.Evidence](ctx, c, api.RestoreEvidence, nil)
+}
