@@ -18,7 +18,7 @@ const (
 	MaxPlansPerCaller = 8
 	// MaxPlanApprovers is the maximum number of approver clients that one report can list.
 	MaxPlanApprovers = 64
-	// MaxPlanReport is the maximum size in bytes of a report's detail, and also of its signature.
+	// MaxPlanReport is the maximum size in bytes of a report's detail, and also of each signature.
 	MaxPlanReport = 2048
 	// PlanRetention is how long a node retains a report after it was last posted.
 	PlanRetention = 7 * 24 * time.Hour
@@ -52,6 +52,9 @@ type PlanProgress struct {
 	// Signature is the caller's signed approval of the plan, or the signed cancellation if State is
 	// "cancelled". Nodes do not verify it.
 	Signature []byte `json:"signature,omitempty"`
+	// RestoreSignature is the caller's signature of the restore with which the plan begins, if any. It is not verified
+	// until the plan's author presents it to restore.stage.
+	RestoreSignature []byte `json:"restore_signature,omitempty"`
 }
 
 // PlanPostRequest posts the caller's report on a plan to one node's plan board. It replaces the caller's

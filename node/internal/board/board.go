@@ -108,7 +108,7 @@ func validatePost(req api.PlanPostRequest) error {
 	case !slices.Contains(states, req.State) || req.Done < 0:
 		return apiError(api.CodeBadRequest,
 			"malformed request: the state must be one of %q; the field done must not be negative", states)
-	case max(len(req.Detail), len(req.Signature)) > api.MaxPlanReport:
+	case max(len(req.Detail), len(req.Signature), len(req.RestoreSignature)) > api.MaxPlanReport:
 		return apiError(api.CodeBadRequest,
 			"malformed request: detail and signature must be at most %d bytes each", api.MaxPlanReport)
 	case len(req.Approvers) > api.MaxPlanApprovers || slices.ContainsFunc(req.Approvers, malformedFingerprint):

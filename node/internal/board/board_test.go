@@ -127,6 +127,7 @@ func TestWrongPostsAreRefused(t *testing.T) {
 		"another document": {func(q *post) { q.Document = []byte("other") }, api.CodeBadRequest},
 		"no document":      {func(q *post) { q.Document = nil }, api.CodeNotFound},
 		"large document":   {func(q *post) { q.Document = make([]byte, api.MaxPlan+1) }, api.CodeTooLarge},
+		"long restore":     {func(q *post) { q.RestoreSignature = []byte(long) }, api.CodeBadRequest},
 		"unknown state":    {func(q *post) { q.State = "fine" }, api.CodeBadRequest},
 		"negative count":   {func(q *post) { q.Done = -1 }, api.CodeBadRequest},
 		"long detail":      {func(q *post) { q.Detail = long }, api.CodeBadRequest},
