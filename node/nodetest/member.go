@@ -27,7 +27,7 @@ const (
 )
 
 // Member is one node under test. Its data and its device survive Close and Crash, so it can be
-// started again.
+// started again. If a restore stops its node, the member replaces Node in the background: see [node.Node.Reopen].
 type Member struct {
 	*node.Node // nil while it is not running
 	Name       string
@@ -45,6 +45,8 @@ type Member struct {
 	BeforeLog func(*node.Node)
 	cluster   *Cluster
 	opener    Opener // nil: a software device
+
+	stopReopening func() // nil until the first Start
 }
 
 // Opener opens a member's device each time the member starts. The device must retain its keys when
@@ -157,6 +159,7 @@ func (m *Member) Start() {
 		m.cluster.T.Fatalf("%s: %v", m.Name, err)
 	}
 	m.Node = opened
+	m.stopReopening = m.startReopening()
 	if m.Embedder != nil && m.BeforeLog != nil {
 		m.BeforeLog(opened)
 		m.startHost()
@@ -214,6 +217,9 @@ func (c *Cluster) addHostToGroup(m *Member,
 
 // Close shuts down a running member gracefully and sets m.Node to nil. Errors are only logged.
 func (m *Member) Close() {
+	if m.stopReopening != nil {
+		m.stopReopening()
+	}
 	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 	defer cancel()
 	if err := m.Node.Close(ctx); err != nil {

@@ -35,8 +35,8 @@ func (n *Node) MarkSealed(err error) error {
 // yet.
 func (n *Node) MarkUnsealed() { n.sealedErr.Store(nil) }
 
-// SetSealSecret sets the node's seal secret. The node takes ownership of it. No method returns the
-// secret: components obtain a cipher from [Node.DeriveBox] instead.
+// SetSealSecret sets the node's seal secret. The node takes ownership of it. Components do not read
+// the secret, but obtain a cipher from [Node.DeriveBox] instead.
 func (n *Node) SetSealSecret(sealSecret *secret.Bytes) { n.sealSecret.Store(sealSecret) }
 
 // HasSealSecret reports whether [Node.SetSealSecret] has been called.

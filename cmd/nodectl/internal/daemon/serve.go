@@ -68,14 +68,7 @@ func Serve(ctx context.Context, a *cli.App, cfg *settings.Config, start Opener) 
 	n, err := start(startCtx, cfg, logger)
 	stopProgress()
 	if err != nil {
-		if node.Final(err) { // a restart cannot help, for example because the node was removed from its cluster
-			err = &cli.PermanentError{Cause: err}
-		}
-		if _, hasHint := errors.AsType[*hints.Error](err); hasHint {
-			return err
-		}
-		return cli.WithHint(
-			"correct the configuration or the files that it refers to, test with nodectl run --check, and restart", err)
+		return startError(err)
 	}
 
 	removePID, err := writePID(cfg.PIDFile)
@@ -84,7 +77,7 @@ func Serve(ctx context.Context, a *cli.App, cfg *settings.Config, start Opener) 
 		return errors.Join(fmt.Errorf("pid-file: %w", err), closeErr)
 	}
 	defer removePID()
-	health.node.Store(&n)
+	health.node.Store(new(n))
 	logger.Info("running", "name", cfg.Name, "listen", cfg.Listen, "socket", cfg.Socket)
 	if sealedErr := n.Sealed(); sealedErr != nil {
 		// Report readiness now, or systemd's start timeout could expire before an operator enters the secret.
@@ -95,14 +88,25 @@ func Serve(ctx context.Context, a *cli.App, cfg *settings.Config, start Opener) 
 		notify("READY=1\nSTATUS=")
 	}
 
-	select {
-	case <-ctx.Done():
-		logger.Info("stopping")
-	case <-n.Done():
-	}
+	n, err = runUntilStopped(ctx, n, &health, logger)
 	notify("STOPPING=1")
 	health.node.Store(nil)
+	if err != nil {
+		return startError(err)
+	}
 	return shutDown(ctx, n)
+}
+
+// startError adds a hint to the error with which a node failed to open, and marks the error if it is permanent.
+func startError(err error) error {
+	if node.Final(err) { // a restart cannot help, for example because the node was removed from its cluster
+		err = &cli.PermanentError{Cause: err}
+	}
+	if _, hasHint := errors.AsType[*hints.Error](err); hasHint {
+		return err
+	}
+	return cli.WithHint(
+		"correct the configuration or the files that it refers to, test with nodectl run --check, and restart", err)
 }
 
 // shutDown closes the node, even if ctx is cancelled. It returns an error if the node had stopped by itself or could

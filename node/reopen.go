@@ -1,0 +1,48 @@
+package node
+
+import (
+	"context"
+	"errors"
+
+	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+)
+
+// ErrReopen is the result of [Node.Err] after a restore has stopped the node's Raft log in order to replace it. Call
+// [Node.Reopen], or close the node and open it again.
+var ErrReopen = local.ErrReopen
+
+// Reopen closes a node that has stopped with [ErrReopen], and returns a new one with the same configuration. The new
+// node takes over the open device, the seal secret and the PINs that were entered, so nobody has to supply them again.
+//
+// If the node has not stopped with ErrReopen or is already closed, Reopen fails and changes nothing. After any other
+// error, the node and its device are closed.
+func (n *Node) Reopen(ctx context.Context) (*Node, error) {
+	seal, err := n.beginReopen()
+	if err != nil {
+		return nil, err
+	}
+	defer seal.Wipe()
+
+	err = n.Close(ctx)
+	pins := n.device.TakeEnteredPINs() // only now, or a last login could fall back to an outdated PIN
+	defer pins.Wipe()
+	if err != nil {
+		closeErr := closeToken(n.config.Device)
+		return nil, errors.Join(err, closeErr)
+	}
+	config := n.config
+	config.OpenDevice = nil // config.Device is still open, and a source such as a file descriptor can be read only once
+	return openValidated(ctx, config, secret.StaticSource(seal), pins)
+}
+
+// beginReopen makes [Node.Close] leave the device open, and returns a copy of the seal secret.
+func (n *Node) beginReopen() (*secret.Bytes, error) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	if !errors.Is(n.Err(), ErrReopen) || n.local.Context().Err() != nil {
+		return nil, errors.New("node: Reopen requires a node that has stopped with ErrReopen and is not closed")
+	}
+	n.isReopening = true
+	return n.local.CloneSealSecretForReopen(), nil
+}
