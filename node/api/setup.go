@@ -31,6 +31,8 @@ type SetupState struct {
 	SetupPrepareRequest
 	// Member is true if the node is in a cluster.
 	Member bool `json:"member"`
+	// Public is the DER SubjectPublicKeyInfo of the node's key. It is omitted if the node is in a cluster.
+	Public []byte `json:"public,omitempty"`
 	// Time is the current time on the node's clock.
 	Time time.Time `json:"time"`
 	// DeviceSerial is the serial number of the node's device.
