@@ -227,7 +227,7 @@ func (n *Node) checkCanEnterCluster() error {
 	if err := n.Err(); err != nil { // for example, the node was removed
 		return err
 	}
-	if n.local.IsMember() {
+	if n.local.IsMember() || n.local.HeldErr() != nil {
 		return local.ErrHasCluster
 	}
 	return nil

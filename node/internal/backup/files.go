@@ -21,7 +21,7 @@ const fileTimeLayout = "20060102T150405Z"
 func (b *Manager) path(name string) string { return filepath.Join(b.schedule.Dir, name) }
 
 func (b *Manager) fileNamePrefix(member string) string {
-	return fmt.Sprintf("%s-%.8s-", member, b.node.ClusterID().String())
+	return fmt.Sprintf("%s-%.8s-", member, b.node.Identity().Cluster.String())
 }
 
 func (b *Manager) fileName(member string, created time.Time) string {
@@ -37,7 +37,7 @@ func (b *Manager) readOwnHeader(name string) (header fsm.BackupStatement, own bo
 	}
 	defer in.Close()
 	header, err = fsm.PeekBackup(in)
-	own = err == nil && header.Node == b.node.ID() && header.Cluster == b.node.ClusterID()
+	own = err == nil && header.Node == b.node.ID() && header.Cluster == b.node.Identity().Cluster
 	return header, own
 }
 

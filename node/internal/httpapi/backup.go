@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"net/http"
 	"strings"
 	"time"
@@ -38,11 +39,19 @@ func serveBackup(ctx context.Context, w http.ResponseWriter, r *request) error {
 	}
 	defer endFetch()
 
-	r.server.setNodeHeaders(w, 0 /* age of the state */)
+	willConfirm := r.http.Header.Get(api.HeaderWillConfirm) != ""
+	return r.streamBackup(w, 0 /* age of the state */, func(out io.Writer) error {
+		return r.server.parts.Backups.Send(out, view, willConfirm)
+	})
+}
+
+// streamBackup responds with the backup that write produces. If write fails after its first output, streamBackup
+// aborts the response with a panic.
+func (r *request) streamBackup(w http.ResponseWriter, stateAge float64, write func(io.Writer) error) error {
+	r.server.setNodeHeaders(w, stateAge)
 	w.Header().Set("Content-Type", api.TypeBackup)
 	out := &deadlineWriter{w: w, control: http.NewResponseController(w), headOnly: r.http.Method == http.MethodHead}
-	willConfirm := r.http.Header.Get(api.HeaderWillConfirm) != ""
-	err = r.server.parts.Backups.Send(out, view, willConfirm)
+	err := write(out)
 	switch {
 	case err == nil:
 		return nil

@@ -59,18 +59,9 @@ func identifySocketCaller(*http.Request, *fsm.View) Caller {
 
 // authorise returns an error unless the caller may use the request's route. It may update r.caller and
 // r.view.
-//
-// While the node is sealed (waiting for its seal secret), it serves only health, status, profiles, the
-// OpenAPI description and the entry of that secret.
 func (r *request) authorise(ctx context.Context) error {
-	if r.node.SealedErr() != nil {
-		switch r.route.Name {
-		case api.HealthAlive, api.HealthReady, api.HealthState, api.OpenAPI, api.ClusterStatus, api.SecretSeal,
-			api.NodeProfile:
-			// These routes work while the node is sealed.
-		default:
-			return r.node.SealedErr()
-		}
+	if err := r.checkRouteIsServed(); err != nil {
+		return err
 	}
 
 	refusal := r.checkAccess()
@@ -81,6 +72,20 @@ func (r *request) authorise(ctx context.Context) error {
 	return r.recheckRefusal(ctx, refusal)
 }
 
+// checkRouteIsServed returns an error if the node serves the route to no caller. While the node is sealed (waiting for
+// its seal secret), it serves only health, status, profiles, the OpenAPI description and the entry of that secret.
+func (r *request) checkRouteIsServed() error {
+	switch r.route.Name {
+	case api.HealthAlive, api.HealthReady, api.HealthState, api.OpenAPI, api.ClusterStatus, api.SecretSeal,
+		api.NodeProfile:
+		return nil
+	}
+	if err := r.node.SealedErr(); err != nil || isServedWhileHeld(r.route) {
+		return err
+	}
+	return r.node.HeldErr()
+}
+
 // recheckRefusal makes the final decision on a key that was refused according to the local state, which may be
 // missing or stale. It returns nil if the caller may use the route after all, and may update r.caller and r.view.
 func (r *request) recheckRefusal(ctx context.Context, refusal error) error {
@@ -88,11 +93,15 @@ func (r *request) recheckRefusal(ctx context.Context, refusal error) error {
 	if admitted := r.admitSetupOperator(); admitted {
 		return nil
 	}
-	if !r.node.IsMember() {
+	isHeld := r.node.SealedErr() == nil && r.node.HeldErr() != nil
+	if !r.node.IsMember() && !isHeld {
 		return r.node.NotJoinedError()
 	}
 	if admitted := r.admitPinnedOperator(); admitted {
 		return nil
+	}
+	if isHeld {
+		return refusal // no other state will arrive
 	}
 
 	// The key may have just been added at another node. Only a quorum can rule that out.
@@ -113,6 +122,8 @@ func (r *request) recheckRefusal(ctx context.Context, refusal error) error {
 // checkAccess returns an error if the caller's role may not use the route. An expired client may use
 // only the routes that are open to anyone, and for those checkAccess demotes r.caller to [api.Anyone].
 func (r *request) checkAccess() error {
+	r.identifyByPins()
+
 	// Ends is the client's expiry time, or 0 if it never expires.
 	if c := r.caller.client; c != nil && c.Ends != 0 {
 		now := r.node.ExpiryTime(r.view)

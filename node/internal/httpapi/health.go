@@ -30,6 +30,8 @@ func (s *Server) Health() api.Health {
 		}
 	case errors.Is(err, local.ErrFenced):
 		h.State, h.Missing, h.Cause = api.StateUnready, api.Plain(err.Error()), api.CauseFenced
+	case errors.Is(err, local.ErrHeld):
+		h.State, h.Missing, h.Cause = api.StateUnready, api.Plain(err.Error()), api.CauseHeld
 	default:
 		h.State, h.Missing = api.StateUnready, api.Plain(err.Error())
 		if errors.Is(err, local.ErrSinkMissing) {

@@ -39,6 +39,9 @@ func (r *request) prunedBoard() *board.Board {
 		var fingerprint dkek.Fingerprint
 		local.DecodeID(fingerprint[:], poster.Fingerprint)
 		view := r.node.View()
+		if _, isPinned := r.server.findPinnedOperator(view, fingerprint); isPinned {
+			return poster.Role == api.Operator
+		}
 		_, hasState := view.Cluster() // without a state, the node cannot determine who was removed
 		return !hasState || callerWithKey(view, fingerprint).Role == poster.Role
 	}

@@ -74,6 +74,7 @@ type Server struct {
 	keys       *keys.Keys
 	ceremonies *ceremony.Manager
 	audit      *audit.FileStore
+	survivor   *recovery.Survivor
 	orders     *orders.Executor // executes the operators' signed device commands, such as a wipe
 
 	routes       map[string]endpoint // keyed by "METHOD /path"
@@ -309,8 +310,9 @@ func (s *Server) stateAge(fresh bool) float64 {
 // node reports itself as unsealed.
 func (s *Server) SetUnsealedComponents(
 	pins *approval.PinnedOperators, device *device.Device, keys *keys.Keys,
-	ceremonies *ceremony.Manager, audit *audit.FileStore,
+	ceremonies *ceremony.Manager, audit *audit.FileStore, survivor *recovery.Survivor,
 ) {
 	s.pins, s.device, s.keys, s.ceremonies, s.audit = pins, device, keys, ceremonies, audit
+	s.survivor = survivor
 	s.orders = &orders.Executor{Node: s.node, Pins: pins, Device: device, Keys: keys, Ceremonies: ceremonies}
 }

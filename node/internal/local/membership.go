@@ -95,10 +95,13 @@ func (n *Node) RecordDeviceHasDKEK() { n.deviceHasDKEK = true }
 
 // NotJoinedError returns the error for a request that arrives before [Node.EnterCluster].
 //
-// If the identity that was read at startup names a cluster, the node is merely still starting, and the
-// error wraps [replog.ErrNoLeader], so that the request is retried. Otherwise, and also before the
-// identity has been read, it matches [ErrNoCluster].
+// For a held node it is [ErrHeld]. If the identity that was read at startup names a cluster, any other node is
+// merely still starting, and the error wraps [replog.ErrNoLeader], so that the request is retried. Otherwise, and
+// also before the identity has been read, it matches [ErrNoCluster].
 func (n *Node) NotJoinedError() error {
+	if err := n.HeldErr(); err != nil {
+		return err
+	}
 	if n.clusterAtStart.Load() != nil {
 		return fmt.Errorf("%w: the node is still starting, and has not connected to its cluster", replog.ErrNoLeader)
 	}

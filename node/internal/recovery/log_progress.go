@@ -9,6 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/text/words"
+	"github.com/keycustodian/keycustodian/node/internal/members"
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 )
 
@@ -54,16 +55,19 @@ func (s *StoppedNode) ReadLogProgress() (logProgress, error) {
 	progress.incarnation = max(progress.incarnation, ownLog.incarnation)
 	progress.term = ownLog.term
 	progress.raiseIndex(ownLog.Index, "this node's log ends at")
-
-	// The member list and the other members' indexes are stored outside the log too. The list has the log
-	// index of the state from which it was written.
-	if memberList := s.Members.Directory.StartupList.Load(); memberList != nil {
-		progress.raiseIndex(memberList.Index, "this node's member list was saved at")
-	}
-	for id, index := range s.Members.PeerIndexes.All() {
-		progress.raiseIndex(index, "member "+id+" is known to have had")
-	}
+	progress.raiseToMemberRecords(s.Members)
 	return progress, nil
+}
+
+// raiseToMemberRecords raises p.Index to that of the stored member list, and to the indexes of the other members.
+// Both are stored outside the log. The list has the log index of the state from which it was written.
+func (p *logProgress) raiseToMemberRecords(manager *members.Manager) {
+	if memberList := manager.Directory.StartupList.Load(); memberList != nil {
+		p.raiseIndex(memberList.Index, "this node's member list was saved at")
+	}
+	for id, index := range manager.PeerIndexes.All() {
+		p.raiseIndex(index, "member "+id+" is known to have had")
+	}
 }
 
 // forgedThreshold is the lowest Raft term or log index that is regarded as forged. No log grows that far

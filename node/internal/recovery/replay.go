@@ -8,6 +8,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 	"github.com/keycustodian/keycustodian/node/internal/state"
 )
@@ -34,12 +35,16 @@ var errLogGone = errors.New(
 
 // offlineLog returns a handle for this node's Raft stores. It does not open them.
 func (s *StoppedNode) offlineLog() *replog.OfflineLog {
-	n := s.Node
+	return newOfflineLog(s.Node, s.LogDir, s.MemoryStores)
+}
+
+// newOfflineLog returns a handle for the Raft stores of n, which are in dir or, if that is empty, in memory.
+func newOfflineLog(n *local.Node, dir string, memory *replog.MemoryStores) *replog.OfflineLog {
 	return &replog.OfflineLog{
 		ID:        n.ID().String(),
 		ClusterID: n.Identity().Cluster.String(),
-		Dir:       s.LogDir,
-		Memory:    s.MemoryStores,
+		Dir:       dir,
+		Memory:    memory,
 		Logger:    n.Logger(),
 	}
 }

@@ -102,23 +102,8 @@ func (l *OfflineLog) Replay(
 	if end, err = restoreNewestSnapshot(stores.snapshots, machine, onConfiguration); err != nil {
 		return end, currentTerm, err
 	}
-
-	for index := end.Index + 1; index <= lastIndex; index++ {
-		var entry raft.Log
-		if err := stores.log.GetLog(index, &entry); err != nil {
-			return end, currentTerm, fmt.Errorf("node: replay: entry %d: %w", index, err)
-		}
-		switch entry.Type {
-		case raft.LogCommand:
-			if _, err := machine.Apply(index, entry.Data); err != nil {
-				return end, currentTerm, fmt.Errorf("node: replay: entry %d: %w", index, err)
-			}
-		case raft.LogConfiguration:
-			onConfiguration(raft.DecodeConfiguration(entry.Data))
-		}
-		end = LogEnd{Term: entry.Term, Index: index}
-	}
-	return end, currentTerm, nil
+	end, err = replayEntries(stores.log, end, lastIndex, machine, onConfiguration)
+	return end, currentTerm, err
 }
 
 // validateStores performs the checks that [OfflineLog.Replay] describes, and returns the last valid index

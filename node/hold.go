@@ -1,0 +1,88 @@
+package node
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/node/internal/approval"
+	"github.com/keycustodian/keycustodian/node/internal/datadir"
+	"github.com/keycustodian/keycustodian/node/internal/local"
+	"github.com/keycustodian/keycustodian/node/internal/replog"
+	"github.com/keycustodian/keycustodian/node/internal/state"
+)
+
+// ErrHeld is the error with which a node refuses requests after [Hold].
+var ErrHeld = local.ErrHeld
+
+var errHoldOnHostLog = errors.New("node: a node on a host program's log cannot be held")
+
+// Hold marks the data directory of a stopped member, so that the node starts without Raft. A held node is unready,
+// and serves no key. Its operators can only query its status, exchange plans, and restore the cluster. Use Hold if the
+// log is missing or damaged, if one of its entries stops every node, or to return a working cluster to an older state.
+//
+// The hold lasts until a restore has replaced the node's log, or until [ReleaseHold] is called. Neither function
+// requires the seal secret or the device. Both are idempotent, and fail with [ErrInUse] while the node is running.
+func Hold(config Config) error {
+	if config.Replica != nil {
+		return errHoldOnHostLog
+	}
+	return changeHold(config, func(files datadir.Files) error {
+		if _, err := files.Read(approval.OperatorsFile); err != nil {
+			return fmt.Errorf("node: only a member of a cluster can be held, and this node has pinned no operators: %w", err)
+		}
+		return files.Write(local.HeldFile, nil)
+	})
+}
+
+// ReleaseHold undoes [Hold], so that the node next starts with its log.
+func ReleaseHold(config Config) error {
+	return changeHold(config, func(files datadir.Files) error { return files.Remove(local.HeldFile) })
+}
+
+// changeHold calls change while the data directory is locked.
+func changeHold(config Config, change func(datadir.Files) error) error {
+	if config.Memory == nil { // openFiles would create a mistyped directory
+		if _, err := os.Stat(filepath.Join(config.Dir, local.IdentityFile)); err != nil {
+			return fmt.Errorf("node: %q is not the data directory of a node: %w", config.Dir, err)
+		}
+	}
+	files, _, unlockDir, err := openFiles(config)
+	if err != nil {
+		return err
+	}
+	defer unlockDir()
+	if err := change(files); err != nil || config.Memory != nil {
+		return err
+	}
+	return datadir.RestoreOwner(config.Dir) // the node's user could not read a file that root has created
+}
+
+// startIfHeld checks whether this member of cluster id is held, and if so starts it in place of [Node.enterCluster].
+// It must be called before the node reports itself as unsealed, so that no request finds the hold missing.
+//
+// A held node never gets a membership. Its state is therefore empty, and no component that uses keys, releases shares
+// or changes the device is started.
+func (n *Node) startIfHeld(id dkek.ClusterID) error {
+	if err := n.local.LoadHold(); err != nil || n.local.HeldErr() == nil {
+		return err
+	}
+	if n.config.Replica != nil {
+		return fmt.Errorf("%w: delete the file %q in its data directory", errHoldOnHostLog, local.HeldFile)
+	}
+	for _, load := range []func() error{
+		n.pins.CheckInitialised, n.local.CheckNotRemoved, n.local.LoadFence, n.members.Directory.Load,
+	} {
+		if err := load(); err != nil {
+			return err
+		}
+	}
+	if err := replog.RecoverInterruptedReplace(n.logDir()); err != nil {
+		return fmt.Errorf("node: open log: %w", err)
+	}
+	n.sinks.Start(&local.Membership{ID: id, State: state.New(id)}) // for the records of downloaded states
+	n.local.Logger().Warn("the node is waiting for a restore", "reason", ErrHeld)
+	return nil
+}
