@@ -63,6 +63,15 @@ type Cluster struct {
 
 	// TimeReset is the log time that the last [TimeReset] set, or 0. It requires command version 15.
 	TimeReset int64 `cbor:"17,keyasint,omitempty"`
+
+	// VersionFloor is the highest version number that a lost history may have assigned. Each restore raises it, and
+	// rotations continue above it (see [View.NextVersion]). It requires command version 15.
+	VersionFloor uint64 `cbor:"18,keyasint,omitempty"`
+
+	// Settled lists, in ascending order, the heads of the states that restores have started from, merged or dismissed.
+	// A later restore takes nothing from these states, and so does not repeat a restriction that was lifted on purpose.
+	// Only the newest heads are retained. It requires command version 15.
+	Settled []Head `cbor:"19,keyasint,omitempty"`
 }
 
 func (*Cluster) table() Table       { return TableCluster }
@@ -280,12 +289,17 @@ func (b *VersionRaise) apply(t *txn) (Value, *Error) {
 		}
 	}
 
-	t.updateCluster(func(c *Cluster) { c.Version = b.Version })
+	t.raiseCommandVersion(b.Version)
+	return Value{}, nil
+}
+
+// raiseCommandVersion sets a higher command version, and migrates the state from that of t.before.
+func (t *txn) raiseCommandVersion(version uint64) {
+	t.updateCluster(func(c *Cluster) { c.Version = version })
 	t.audit("version raise", t.cluster().Name, "" /* detail */, t.clusterAttrs())
 
 	// Migrate the existing state to the rules of the new version. Each of these steps checks for
 	// itself whether it applies.
 	t.backfillRemovedClients() // fills the table of removed clients from the audit records
 	t.voidOrphanedCeremonies() // cancels the ceremonies and staged sharings that need a removed member
-	return Value{}, nil
 }

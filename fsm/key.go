@@ -244,7 +244,11 @@ func (m *Material) validate(t *txn, keyType hsm.KeyType) *Error {
 	if err := t.checkReportedDevice(m.Maker, m.Serial); err != nil {
 		return err
 	}
+	return m.validateIdentity(keyType)
+}
 
+// validateIdentity checks that m has the public key or the check value that identifies a key of the given type.
+func (m *Material) validateIdentity(keyType hsm.KeyType) *Error {
 	if keyType.Symmetric() {
 		if len(m.Check) != keyCheckMACSize || len(m.Public) != 0 {
 			return refuse(BadRequest, "invalid key: a symmetric key must have a 16-byte check value and no public key")

@@ -201,7 +201,7 @@ func (b *KeyRotate) apply(t *txn) (Value, *Error) {
 			return Value{}, err
 		}
 	}
-	if err := t.checkVersionLimits(key, key.Next()); err != nil {
+	if err := t.checkVersionLimits(key, t.NextVersion(key)); err != nil {
 		return Value{}, err
 	}
 	if err := b.Material.validate(t, key.Type); err != nil {
@@ -212,7 +212,7 @@ func (b *KeyRotate) apply(t *txn) (Value, *Error) {
 	}
 
 	updated := *key
-	updated.Newest = key.Next()
+	updated.Newest = t.NextVersion(key)
 	t.putRow(&updated)
 	t.addNewestVersion(&updated, b.Material)
 	t.audit("key rotate", versionName(b.Name, updated.Newest), "",

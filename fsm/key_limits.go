@@ -55,4 +55,4 @@ func (v *View) checkVersionNumberLimit(n uint64) *Error {
 
 // MayRotate reports whether the limits allow a rotation to add a version to key. It checks neither
 // permissions nor whether the key is deleted.
-func (v *View) MayRotate(key *Key) bool { return v.checkVersionLimits(key, key.Next()) == nil }
+func (v *View) MayRotate(key *Key) bool { return v.checkVersionLimits(key, v.NextVersion(key)) == nil }

@@ -100,6 +100,22 @@ func (m *stateMeta) digestInput() []byte {
 	return input
 }
 
+// ContentHash returns a hash of the state and its log index. Unlike [View.Digest], it resists an attacker who
+// constructs collisions, and takes time linear in the number of rows. v must not be a partial view.
+func (v *View) ContentHash() dkek.Hash {
+	hash := sha256.New()
+	hash.Write(binary.BigEndian.AppendUint64([]byte("keycustodian v1 content\x00"), v.meta.Index))
+	hash.Write(v.meta.digestInput())
+	var scratch bytes.Buffer
+	for table := TableCluster; table <= lastTable; table++ {
+		for _, stored := range v.tables.scanFrom(table, byPrimaryKey, fromFirstRow) {
+			rowHash := stored.hash(table, &scratch)
+			hash.Write(rowHash[:])
+		}
+	}
+	return dkek.Hash(hash.Sum(nil))
+}
+
 // digestHistorySize is the number of recent digests that a machine retains.
 const digestHistorySize = 4096
 

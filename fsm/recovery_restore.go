@@ -176,12 +176,18 @@ func (b *Recover) sharingsToRestore(t *txn, s *RecoverStatement) ([]*SharingRow,
 			"the operators approved the restore with a different set of DKEK shares: "+
 				"create a new plan and have it approved")
 	}
-	laterRow := t.sharingRowFor(later, cmp.Or(later.Plan.KCV, s.Restore.KCV))
+	return t.laterSharingRows(later, former, s.Restore)
+}
+
+// laterSharingRows checks that the state can continue with the sharings that [ParseSharings] has returned, and returns
+// the rows that must become current, in that order. It uses the fields Epoch and KCV of terms.
+func (t *txn) laterSharingRows(later, former *dkek.Sharing, terms *RestoreTerms) ([]*SharingRow, *Error) {
+	laterRow := t.sharingRowFor(later, cmp.Or(later.Plan.KCV, terms.KCV))
 	if err := t.checkSharingCoversKeys(&laterRow.Plan, laterRow.KCV); err != nil {
 		return nil, err
 	}
 	atBackup, _ := t.ProvenSharing() // it exists, or checkSharingCoversKeys would have failed
-	if later.Plan.Epoch <= atBackup.Plan.Epoch || later.Plan.Epoch > s.Restore.Epoch {
+	if later.Plan.Epoch <= atBackup.Plan.Epoch || later.Plan.Epoch > terms.Epoch {
 		return nil, refuse(Conflict,
 			"DKEK share set %d.%d must be newer than the backup's (%d.%d), and no newer than the restore plan "+
 				"allows: create a new plan",

@@ -24,7 +24,7 @@ import (
 // ceremony request cannot be presented as an approval.
 type Domain string
 
-// The domains, each with what is signed and by whom. The signatures of the last five are not stored
+// The domains, each with what is signed and by whom. The signatures of the last six are not stored
 // in the log.
 const (
 	DomainRecipient Domain = "recipient" // a [RecipientStatement], by the node that is to receive shares
@@ -40,6 +40,7 @@ const (
 	DomainFile      Domain = "file"      // a [FileStatement], by the node that wrote the file
 	DomainRecover   Domain = "recover"   // a [RecoverStatement], by an operator or a key's approver
 	DomainDevice    Domain = "device"    // a [DeviceStatement], by an operator
+	DomainRestore   Domain = "restore"   // a [RestoreStatement], by an operator
 	DomainBackup    Domain = "backup"    // a [BackupStatement], by the node that wrote the backup
 	DomainRelease   Domain = "release"   // the ciphertext in which shares are released, by their holder
 	DomainAddress   Domain = "address"   // a member's address, by that member

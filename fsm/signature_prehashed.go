@@ -43,7 +43,7 @@ func SignPrehashed(signer crypto.Signer, domain Domain, message []byte) ([]byte,
 // as opposed to nodes.
 func (d Domain) isSignedByPeople() bool {
 	switch d {
-	case DomainApproval, DomainDeny, DomainRecover, DomainDevice:
+	case DomainApproval, DomainDeny, DomainRecover, DomainRestore, DomainDevice:
 		return true
 	}
 	return false
