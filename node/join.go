@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/hostlog"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/members"
+	"github.com/keycustodian/keycustodian/node/internal/recovery"
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 	"github.com/keycustodian/keycustodian/transport"
 )
@@ -123,6 +124,10 @@ func tokenFingerprint(token *api.JoinToken) dkek.Fingerprint {
 
 // handleJoin serves the join protocol. It runs on every member, not only on the leader.
 func (n *Node) handleJoin(ctx context.Context, request transport.JoinRequest) ([]byte, error) {
+	if recovery.IsRestoreNotice(request) {
+		err := n.fencer.HandleRestoreNotice(ctx, n.pins.NewestIn(n.local.View()), request)
+		return nil, local.ToWireError(err)
+	}
 	response, err := n.admitMember(ctx, request)
 	if err != nil {
 		return nil, local.ToWireError(err)

@@ -61,8 +61,9 @@ func (n *Node) openLog(ctx context.Context, m *local.Membership) (replog.Log, er
 		}
 	}
 	config := replog.RaftConfig{
-		ID: n.local.ID().String(), ClusterID: m.ID.String(), Dir: n.logDir(), Machine: m.State,
-		Peers: peers, FetchLogEnd: peers.LogEnd, Logger: n.local.Logger(),
+		ID: n.local.ID().String(), ClusterID: m.ID.String(), Dir: n.logDir(),
+		Machine: n.installer.PreserveHistory(m.State),
+		Peers:   peers, FetchLogEnd: peers.LogEnd, Logger: n.local.Logger(),
 		Transport: raftTransport, ExitDetector: streams,
 		Stamp: func(command []byte, now time.Time) ([]byte, error) { return n.stampAndValidate(m, command) },
 

@@ -5,7 +5,9 @@ import (
 	"errors"
 
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/local"
+	"github.com/keycustodian/keycustodian/node/internal/recovery"
 )
 
 // ErrReopen is the result of [Node.Err] after a restore has stopped the node's Raft log in order to replace it. Call
@@ -45,4 +47,23 @@ func (n *Node) beginReopen() (*secret.Bytes, error) {
 	}
 	n.isReopening = true
 	return n.local.CloneSealSecretForReopen(), nil
+}
+
+// Installer implements [httpapi.Lifecycle].
+func (n apiBackend) Installer() *recovery.Installer { return n.installer }
+
+// SwitchToRestore implements [httpapi.Lifecycle].
+func (n apiBackend) SwitchToRestore(ctx context.Context, request recovery.RestoreRequest) (api.RestoreProgress, error) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return n.installer.Switch(ctx, request)
+}
+
+// newSurvivor returns access to what the node has stored. Its rules and shares are not set.
+func (n *Node) newSurvivor() *recovery.Survivor {
+	survivor := &recovery.Survivor{Node: n.local, Members: n.members, LogDir: n.logDir()}
+	if n.config.Memory != nil {
+		survivor.MemoryStores = &n.config.Memory.log
+	}
+	return survivor
 }

@@ -14,7 +14,7 @@ func Endpoints() map[string]endpoint {
 	for _, part := range []map[string]endpoint{
 		healthEndpoints(), clusterEndpoints(), accessEndpoints(), deviceEndpoints(), ceremonyEndpoints(),
 		keyEndpoints(), operationEndpoints(), ruleEndpoints(),
-		planEndpoints(), setupEndpoints(), restoreEvidenceEndpoints(),
+		planEndpoints(), setupEndpoints(), restoreEvidenceEndpoints(), restoreSwitchEndpoints(),
 	} {
 		maps.Copy(all, part)
 	}

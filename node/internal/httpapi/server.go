@@ -112,6 +112,10 @@ type Lifecycle interface {
 	InitCluster(ctx context.Context, first fsm.Init) error
 	Join(ctx context.Context, token *api.JoinToken) error
 	Unseal(ctx context.Context, seal *hsm.Secret) error
+	// Installer returns the component that installs a restored state. The node must be unsealed.
+	Installer() *recovery.Installer
+	// SwitchToRestore calls [recovery.Installer.Switch], while the node can neither enter a cluster nor close.
+	SwitchToRestore(ctx context.Context, request recovery.RestoreRequest) (api.RestoreProgress, error)
 	// Reseal replaces the seal secret present with next, and re-encrypts the node's files.
 	Reseal(ctx context.Context, present, next *hsm.Secret) error
 	// PrepareReseal lets the node start with either secret until Reseal is called.

@@ -116,7 +116,9 @@ func (s *Server) preparation() *preparation {
 // node's preparation. If so, it sets the role and name in r.caller.
 func (r *request) admitSetupOperator() bool {
 	p := r.server.preparation()
-	routes := []string{api.SetupCheck, api.SetupEnter, api.PlanList, api.PlanShow, api.PlanPost}
+	routes := []string{
+		api.SetupCheck, api.SetupEnter, api.PlanList, api.PlanShow, api.PlanPost, api.RestoreStage, api.RestoreSwitch,
+	}
 	if p == nil || !slices.Contains(routes, r.route.Name) {
 		return false
 	}

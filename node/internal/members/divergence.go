@@ -114,7 +114,7 @@ func (m *Manager) stopIfDiverged(ctx context.Context, machine *state.State) {
 // It then stops the node with an error that wraps cause and names the repair.
 func (m *Manager) StopDiverged(view *fsm.View, cause error) {
 	backupNote := "its wrapped keys were saved to " + divergedBackupFile + " in its data directory"
-	if err := m.saveDivergedState(view); err != nil {
+	if err := m.SaveDivergedState(view); err != nil {
 		backupNote = fmt.Sprintf("keep its data directory, because %s could not be written (%v)",
 			divergedBackupFile, err)
 	}
@@ -127,9 +127,9 @@ func (m *Manager) StopDiverged(view *fsm.View, cause error) {
 		cause, backupNote))
 }
 
-// saveDivergedState writes a backup of view to [divergedBackupFile]. The diverged state may contain a
+// SaveDivergedState writes a backup of view to [divergedBackupFile]. The diverged state may contain a
 // key that no other node has, and an operator cannot request a backup once the node has stopped.
-func (m *Manager) saveDivergedState(view *fsm.View) error {
+func (m *Manager) SaveDivergedState(view *fsm.View) error {
 	var backup bytes.Buffer
 	if err := view.WriteBackup(&backup, m.node.ID(), m.node.CurrentKey().Signer, m.node.Now().UnixMilli()); err != nil {
 		return err

@@ -104,6 +104,12 @@ func (p *peerIndexes) deleteFunc(del func(dkek.NodeID) bool) {
 	}
 }
 
+// ResetPeerIndexes deletes the indexes of all members, which refer to a log that a restore has replaced.
+func (m *Manager) ResetPeerIndexes() error {
+	m.PeerIndexes.deleteFunc(func(dkek.NodeID) bool { return true })
+	return m.PeerIndexes.SavePending()
+}
+
 // SavePending writes the indexes to disk if they have changed since they were last saved.
 func (p *peerIndexes) SavePending() error {
 	// Raft calls Advance for its messages, so the lock must not be held during the write.

@@ -57,6 +57,7 @@ type RunningLostMember struct {
 //     and changes. See [Fencer.handleNotice].
 type Fencer struct {
 	node            *local.Node
+	network         transport.Network                   // for the notices of restores, which do not use the peer protocol
 	pinnedOperators *approval.PinnedOperators           // set by Start
 	runningLost     atomic.Pointer[[]RunningLostMember] // result of the last round of deliveries
 
@@ -75,8 +76,8 @@ type deliveryKey struct {
 }
 
 // NewFencer returns a Fencer that is idle until [Fencer.Start] is called.
-func NewFencer(n *local.Node) *Fencer {
-	f := &Fencer{node: n, received: map[deliveryKey]bool{}}
+func NewFencer(n *local.Node, network transport.Network) *Fencer {
+	f := &Fencer{node: n, network: network, received: map[deliveryKey]bool{}}
 	f.runningLost.Store(new([]RunningLostMember))
 	return f
 }
@@ -95,6 +96,7 @@ func (f *Fencer) Start(membership *local.Membership, operators *approval.PinnedO
 
 	f.node.StartChangeLoop(membership.State.Watch(fsm.TableRemoved), noticeInterval, func(ctx context.Context) {
 		running := f.deliverAll(ctx)
+		running = append(running, f.deliverRestores(ctx)...)
 		f.runningLost.Store(&running)
 		for _, m := range running {
 			if err := f.node.RecordSplitMember(m.ID); err != nil {

@@ -14,6 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/members"
+	"github.com/keycustodian/keycustodian/node/internal/replog"
 	"github.com/keycustodian/keycustodian/transport"
 )
 
@@ -110,26 +111,37 @@ func CheckFirstStart(ctx context.Context, n *local.Node, lastIndex uint64) error
 		return n.Files().Remove(recoveredFile)
 	}
 
-	splitErrs := make([]error, len(record.PreviousMembers))
-	restoreInEffect := make([]bool, len(record.PreviousMembers))
+	if splitErr := record.checkOldClusterStopped(ctx, n, queryLogEnd); splitErr != nil {
+		return hints.Wrap(`keep this node stopped, and see "If the lost nodes return" in docs/repair/repair-quorum.md`,
+			fmt.Errorf("node: start refused: %w: %w", ErrSplitBrain, splitErr))
+	}
+	return ctx.Err() // if ctx is done, the absence of responses proves nothing
+}
+
+// A logEndQuery returns where the log of another node ends.
+type logEndQuery func(context.Context, *local.Node, transport.Peer) (replog.LogEnd, error)
+
+// checkOldClusterStopped performs the probes of [CheckFirstStart]. The result is meaningless if ctx is done.
+func (r recoveryRecord) checkOldClusterStopped(ctx context.Context, n *local.Node, query logEndQuery) error {
+	splitErrs := make([]error, len(r.PreviousMembers))
+	restoreInEffect := make([]bool, len(r.PreviousMembers))
 	var wg sync.WaitGroup
-	for i, m := range record.PreviousMembers {
+	for i, m := range r.PreviousMembers {
 		switch {
 		case m.Node == n.ID():
 			continue
-		case slices.Contains(record.Lost, m.Node):
+		case slices.Contains(r.Lost, m.Node):
 			wg.Go(func() { splitErrs[i] = probeLostMember(ctx, n, m) })
 		default:
-			wg.Go(func() { restoreInEffect[i], splitErrs[i] = record.probeSurvivor(ctx, n, m) })
+			wg.Go(func() { restoreInEffect[i], splitErrs[i] = r.probeSurvivor(ctx, n, m, query) })
 		}
 	}
 	wg.Wait()
 
-	if firstErr := cmp.Or(splitErrs...); firstErr != nil && !slices.Contains(restoreInEffect, true) {
-		return hints.Wrap(`keep this node stopped, and see "If the lost nodes return" in docs/repair/repair-quorum.md`,
-			fmt.Errorf("node: start refused: %w: %w", ErrSplitBrain, firstErr))
+	if slices.Contains(restoreInEffect, true) {
+		return nil
 	}
-	return ctx.Err() // if ctx is done, the absence of responses proves nothing
+	return cmp.Or(splitErrs...)
 }
 
 // probeLostMember returns an error if the lost member m is running at its last known address. The transport
@@ -153,10 +165,10 @@ func probeLostMember(ctx context.Context, n *local.Node, m members.MemberIdentit
 // that log has advanced beyond the restore that r records. splitErr is non-nil if the log shows that the old
 // cluster may have continued. A member that cannot be reached yields false, nil.
 func (r recoveryRecord) probeSurvivor(
-	ctx context.Context, n *local.Node, m members.MemberIdentity,
+	ctx context.Context, n *local.Node, m members.MemberIdentity, query logEndQuery,
 ) (restoreInEffect bool, splitErr error) {
 	peer := transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: local.NormaliseAddress(m.Addr)}
-	end, err := queryLogEnd(ctx, n, peer)
+	end, err := query(ctx, n, peer)
 	switch {
 	case err != nil || end.Index < r.Index:
 		return false, nil
