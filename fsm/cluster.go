@@ -72,6 +72,10 @@ type Cluster struct {
 	// A later restore takes nothing from these states, and so does not repeat a restriction that was lifted on purpose.
 	// Only the newest heads are retained. It requires command version 15.
 	Settled []Head `cbor:"19,keyasint,omitempty"`
+
+	// RekeyDue reports that a restore has returned to a DKEK that had been replaced, perhaps because it was stolen. No
+	// key can be created or rotated until the next rekey. It requires command version 15.
+	RekeyDue bool `cbor:"20,keyasint,omitempty"`
 }
 
 func (*Cluster) table() Table       { return TableCluster }

@@ -53,6 +53,9 @@ func (b *KeyCreate) apply(t *txn) (Value, *Error) {
 	if err := t.checkNotRebuilding(); err != nil {
 		return Value{}, err
 	}
+	if err := t.checkNoRekeyDue(); err != nil {
+		return Value{}, err
+	}
 	if err := t.authoriseCaller(Create, b.Name); err != nil {
 		return Value{}, err
 	}
@@ -189,6 +192,9 @@ func (b *KeyRotate) apply(t *txn) (Value, *Error) {
 	}
 
 	if err := t.checkNotRebuilding(); err != nil {
+		return Value{}, err
+	}
+	if err := t.checkNoRekeyDue(); err != nil {
 		return Value{}, err
 	}
 	if !t.TakesVersions(key) { // a deleted key accepts no new versions

@@ -315,6 +315,7 @@ func (t *txn) recordDKEKChange(previous, next *SharingRow) {
 		hasLiveVersions := t.rowCount(TableVersions) > t.rowCount(TableTombstones)
 		t.updateCluster(func(c *Cluster) {
 			c.RewrapDue = hasLiveVersions
+			c.RekeyDue = false
 			c.Replaced = t.now // the time of the latest rekey
 		})
 		t.audit("dkek replace", next.KCV.String(), "",

@@ -1,0 +1,212 @@
+package fsm
+
+import (
+	"bytes"
+	"cmp"
+	"slices"
+)
+
+// This file merges the records of who has access to the cluster or to its DKEK: clients, members, devices, and the
+// files of escrows and exports.
+
+// mergeClients removes or narrows the base's clients according to the evidence. It adds no client.
+func (m *merger) mergeClients() {
+	for _, state := range m.evidence {
+		removals := state.RemovedClients()
+		recorded := make(map[string]bool, len(removals))
+		for _, removal := range removals {
+			recorded[removal.primaryKey()] = true
+		}
+		// Records of removals can be evicted. A successor of the base once had all its clients, so there a client's
+		// absence is enough. In a diverged state, it may mean that the client was added only to the base.
+		isSuccessor := state.Contains(m.before)
+
+		for client := range m.Clients() {
+			if later, ok := state.Client(client.Fingerprint); ok {
+				m.narrowClient(client, later, state)
+			} else if isSuccessor || recorded[client.primaryKey()] {
+				m.removeMergedClient(client, "it was removed in another state", state)
+			}
+		}
+		for client := range state.Clients() {
+			if _, ok := m.before.Client(client.Fingerprint); !ok {
+				m.report(MergeEffect{Kind: MergeClientOmitted, Name: client.Name}, state)
+			}
+		}
+		m.mergeClientRemovals(removals)
+	}
+}
+
+// mergeClientRemovals records the removals of clients that the result does not have, so that their credentials are
+// recognised if somebody adds them again.
+func (m *merger) mergeClientRemovals(removals []*RemovedClient) {
+	for _, removal := range removals {
+		_, isClient := m.Client(removal.Fingerprint)
+		_, isRecorded := getRow[*RemovedClient](&m.View, TableRemovedClients, removal.primaryKey())
+		if !isClient && !isRecorded {
+			record := *removal
+			record.Index = min(removal.Index, m.logIndex)
+			m.recordRemovedClient(&record)
+		}
+	}
+}
+
+func (m *merger) removeMergedClient(client *Client, reason string, source *View) {
+	if m.reportRestriction(MergeEffect{Kind: MergeClientRemoved, Name: client.Name, Detail: reason}, source) {
+		m.removeClient(client, reason)
+	}
+}
+
+// narrowClient reduces the access of client to what later, its row in source, also allows.
+func (m *merger) narrowClient(client, later *Client, source *View) {
+	narrowed, err := client.intersectedWith(&m.View, later)
+	if err != nil {
+		m.removeMergedClient(client, err.Message, source)
+		return
+	}
+	if narrowed == client {
+		return
+	}
+	detail := describeAttrChanges(client.auditAttrs(), narrowed.auditAttrs())
+	if m.reportRestriction(MergeEffect{Kind: MergeClientNarrowed, Name: client.Name, Detail: detail}, source) {
+		m.putRow(narrowed)
+		previousAttrs := append(client.permissionAttrs(), client.Login.auditAttrs()...).withFormerPrefix()
+		m.audit("client set", client.Name, "it was changed in another state", narrowed.auditAttrs(), previousAttrs)
+	}
+}
+
+// intersectedWith is like [Client.narrowedTo], but never gives c new access. It retains only the issuer keys that both
+// rows have, and returns an error if there are none, or if no list of limits is as strict as those of both rows.
+func (c *Client) intersectedWith(v *View, other *Client) (*Client, *Error) {
+	later := *other
+	if c.Login != nil && later.Login != nil && !c.Login.hasSameIssuerKeys(later.Login) {
+		commonKeys := slices.DeleteFunc(slices.Clone(c.Login.Keys), func(key []byte) bool {
+			return !slices.ContainsFunc(other.Login.Keys, func(k []byte) bool { return bytes.Equal(k, key) })
+		})
+		if len(commonKeys) == 0 {
+			return nil, refuse(Conflict, "its issuer keys were replaced in another state")
+		}
+		later.Login = later.Login.With(&LoginChange{Keys: commonKeys})
+	}
+	narrowed, err := c.narrowedTo(v, &later)
+	if err != nil {
+		return nil, err
+	}
+	if !limitsAtLeastAsStrict(narrowed.Limits, c.Limits) || !limitsAtLeastAsStrict(narrowed.Limits, later.Limits) {
+		return nil, refuse(Conflict, "its limits cannot be combined with those in another state")
+	}
+	return narrowed, nil
+}
+
+// mergeRemovedMembers removes the members that state has removed, and records its other removals.
+func (m *merger) mergeRemovedMembers(state *View) {
+	for removed := range state.RemovedMembers() {
+		if _, isRecorded := m.Removed(removed.ID); isRecorded {
+			continue
+		}
+		effect := MergeEffect{Kind: MergeMemberRemoved, Name: removed.Name, Detail: removed.Reason}
+		member, isMember := m.Member(removed.ID)
+		if isMember {
+			effect.Name = member.Name // the review must not show a name that the evidence has invented
+		}
+		if !m.reportRestriction(effect, state) {
+			continue
+		}
+		if isMember {
+			m.removeMember(member, removed.Reason)
+			m.audit("member remove", member.Name, removed.Reason, member.auditAttrs().with("reason", removed.Reason))
+			continue
+		}
+		record := *removed
+		record.Index = min(removed.Index, m.logIndex)
+		m.putRow(&record)
+		m.trimTable(TableRemoved, bySecondaryKey, MaxRemovedMembers, nil /* canRemove */)
+	}
+}
+
+// mergeDevices lists the devices that may have a DKEK according to state, unless the result already tracks them.
+func (m *merger) mergeDevices(state *View) *Error {
+	var devices []FormerDevice
+	for former := range state.FormerDevices() {
+		device := *former
+		device.KCV = former.Exposure(state).KCV
+		devices = append(devices, device)
+	}
+	for member := range state.Members() {
+		if d := member.Device; d != nil && state.isClusterDKEK(d.KCV) {
+			devices = append(devices, FormerDevice{
+				Serial: d.Serial, Kind: d.Kind, Node: member.ID, Name: member.Name, KCV: d.KCV,
+				Index: state.Index(), Time: state.Time(), OnlyCopies: d.OnlyCopies,
+			})
+		}
+	}
+
+	for _, device := range devices {
+		if m.tracksDevice(&device) {
+			continue
+		}
+		// A low index would claim that the device left before a rekey of the base.
+		device.Index = max(device.Index, m.logIndex)
+		if err := m.mergeFormerDevice(device); err != nil {
+			return err
+		}
+		effect := MergeEffect{Kind: MergeDeviceListed, Name: device.Serial, Detail: cmp.Or(device.Lost, device.Name)}
+		if device.Lost != "" {
+			effect.Kind = MergeDeviceLost
+		}
+		m.report(effect, state)
+	}
+	return nil
+}
+
+// tracksDevice reports whether v already shows the risk that d describes.
+func (v *View) tracksDevice(d *FormerDevice) bool {
+	if listed, ok := v.formerDevice(d.Serial); ok {
+		addsLoss := d.Lost != "" && listed.Lost == ""
+		addsDevices := d.Serial == overflowSerial && d.Open > listed.Open
+		return !addsLoss && !addsDevices && v.dkekRank(d.KCV) <= v.dkekRank(listed.KCV)
+	}
+	for member := range v.Members() {
+		if member.Device != nil && member.Device.Serial == d.Serial && v.isClusterDKEK(member.Device.KCV) {
+			return d.Lost == ""
+		}
+	}
+	return false
+}
+
+// mergeDKEKFiles copies the ceremonies of state that may have written shares of a DKEK to files, unless the result
+// already shows as much of their progress.
+func (m *merger) mergeDKEKFiles(state *View) {
+	for ceremony := range state.CeremoniesExceptKeyUses() {
+		existing, exists := m.Ceremony(ceremony.ID)
+		if !ceremony.mayHaveWrittenFiles() || (exists && !ceremony.hasMoreFilesThan(existing)) {
+			continue
+		}
+		copied := *ceremony
+		if exists {
+			copied.Opened = existing.Opened
+		} else {
+			copied.Opened = m.unusedCeremonyIndex(ceremony.Opened)
+		}
+		m.putRow(&copied)
+		m.report(MergeEffect{Kind: MergeFilesRecorded, Name: ceremony.ID.String(), Detail: string(ceremony.Kind)}, state)
+	}
+}
+
+// hasMoreFilesThan reports whether c is further advanced than other, a row of the same escrow or export.
+func (c *Ceremony) hasMoreFilesThan(other *Ceremony) bool {
+	if other.Outcome == OutcomeSuccess {
+		return false
+	}
+	return c.Outcome == OutcomeSuccess || !other.mayHaveWrittenFiles() || len(c.Files) > len(other.Files)
+}
+
+// unusedCeremonyIndex returns a value for [Ceremony.Opened], which is a secondary key and must be unique. It is the
+// highest free index that exceeds neither wanted nor the base's log index, which no future ceremony can get.
+func (m *merger) unusedCeremonyIndex(wanted uint64) uint64 {
+	for index := min(wanted, m.logIndex); ; index-- {
+		if _, taken := m.tables.find(TableCeremonies, bySecondaryKey, uint64Key(index)); !taken {
+			return index
+		}
+	}
+}
