@@ -140,7 +140,8 @@ func (m *merger) merge() *Error {
 	return nil
 }
 
-// mergeClusterRow prevents the reuse of the numbers that state has used, and retains its warning about the current shares.
+// mergeClusterRow prevents the reuse of the numbers that state has used, and retains its warning about the current
+// shares.
 func (m *merger) mergeClusterRow(state *View) {
 	other, own := state.clusterRow, m.cluster()
 	if other.Epoch > own.Epoch {

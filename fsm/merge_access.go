@@ -189,7 +189,7 @@ func (m *merger) mergeDKEKFiles(state *View) {
 			copied.Opened = m.unusedCeremonyIndex(ceremony.Opened)
 		}
 		m.putRow(&copied)
-		m.report(MergeEffect{Kind: MergeFilesRecorded, Name: ceremony.ID.String(), Detail: string(ceremony.Kind)}, state)
+		m.report(MergeEffect{Kind: MergeFilesRecorded, Name: copied.ID.String(), Detail: string(copied.Kind)}, state)
 	}
 }
 

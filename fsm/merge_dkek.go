@@ -63,8 +63,8 @@ func (v *Version) undoRewrap() {
 	}
 }
 
-// dropOtherDKEKs makes the versions independent of every DKEK but the escrow's. It removes those that have no blob under
-// it, so that they block neither a rekey nor their own import from a backup. Devices quarantine such versions.
+// dropOtherDKEKs makes the versions independent of every DKEK but the escrow's. It removes those that have no blob
+// under it, so that they block neither a rekey nor their own import from a backup. Devices quarantine such versions.
 func (m *merger) dropOtherDKEKs() {
 	escrow := m.options.EscrowDKEK
 	if escrow == (dkek.KCV{}) {

@@ -39,8 +39,8 @@ func (m *merger) applyKeyRestrictions(key *Key, state *View) {
 	}
 }
 
-// reserveNumbers makes rotations skip the version numbers that key has used in state. That is necessary even if the name
-// denotes another key in the result, or if the versions are lost or excluded.
+// reserveNumbers makes rotations skip the version numbers that key has used in state. That is necessary even if the
+// name denotes another key in the result, or if the versions are lost or excluded.
 func (m *merger) reserveNumbers(key *Key, state *View) {
 	named, ok := m.Key(key.Name)
 	if !ok || named.Next() >= key.Next() {
@@ -84,8 +84,8 @@ func (m *merger) disableVersion(key *Key, version *Version, reason string, sourc
 	}
 }
 
-// reportIfLost reports a live version of key in state whose blob the result does not have. found is the result's version
-// with the same material, or nil.
+// reportIfLost reports a live version of key in state whose blob the result does not have. found is the result's
+// version with the same material, or nil.
 func (m *merger) reportIfLost(key *Key, version, found *Version, state *View) {
 	if !version.State.Live() || (found != nil && found.State.Live()) {
 		return
@@ -119,8 +119,8 @@ func (m *merger) restrictDuplicate(key *Key, version, duplicate *Version, state 
 	m.restrictVersion(own, duplicate, version, state)
 }
 
-// restrictVersion merges version, a row of state, into existing, a version of key. If their states differ, the result is
-// disabled: it can then neither be used nor destroyed on the word of one state.
+// restrictVersion merges version, a row of state, into existing, a version of key. If their states differ, the result
+// is disabled: it can then neither be used nor destroyed on the word of one state.
 func (m *merger) restrictVersion(key *Key, existing, version *Version, state *View) {
 	if !existing.State.Live() {
 		return
@@ -133,7 +133,7 @@ func (m *merger) restrictVersion(key *Key, existing, version *Version, state *Vi
 		if m.reportRestriction(effect, state) {
 			updated.disable()
 		}
-	case existing.State == Pending && version.State != Pending:
+	case existing.State == Pending && version.State != Pending, existing.State == Disabled && version.State.Deleted():
 		effect.Kind = MergeVersionRevived
 		m.report(effect, state)
 		updated.disable()
@@ -153,6 +153,10 @@ func (m *merger) restrictVersion(key *Key, existing, version *Version, state *Vi
 	if count := state.EncryptionCount(version.Ref()); count.Count > m.EncryptionCount(existing.Ref()).Count {
 		count.Key, count.N = existing.Key, existing.N
 		m.putRow(&count)
+		if count.Count >= WarnAtEncryptions {
+			effect.Kind, effect.Detail = MergeVersionHeavilyUsed, formatInt(count.Count)+" encryptions"
+			m.report(effect, state)
+		}
 	}
 }
 

@@ -277,14 +277,15 @@ func (v *Version) materialIdentifiers() (hashes []dkek.Hash) {
 	return hashes
 }
 
-// hasSameMaterial reports whether v and other are recognisably the same key. A generated symmetric key that was imported
-// again is recognised only by its blob.
+// hasSameMaterial reports whether v and other are recognisably the same key. A generated symmetric key that was
+// imported again is recognised only by its blob.
 func (v *Version) hasSameMaterial(other *Version) bool {
 	if len(v.Material.Public) > 0 {
 		return bytes.Equal(v.Material.Public, other.Material.Public)
 	}
 	identifiers := other.materialIdentifiers()
-	return slices.ContainsFunc(v.materialIdentifiers(), func(h dkek.Hash) bool { return slices.Contains(identifiers, h) })
+	isShared := func(identifier dkek.Hash) bool { return slices.Contains(identifiers, identifier) }
+	return slices.ContainsFunc(v.materialIdentifiers(), isShared)
 }
 
 // findDuplicate returns a version of the result that has the material of version under a name or number at which state

@@ -104,15 +104,16 @@ const (
 	MergeKeyDisabled   MergeEffectKind = "key disabled"   // its rules fork, or no caller would remain
 
 	// A key's name, with a version.
-	MergeVersionAdded      MergeEffectKind = "version added"
-	MergeVersionRevived    MergeEffectKind = "version revived"   // deleted or destroyed in the base, now disabled
-	MergeVersionDisabled   MergeEffectKind = "version disabled"  // it would otherwise be enabled
-	MergeVersionDestroyed  MergeEffectKind = "version destroyed" // only the record of its destruction was added
-	MergeVersionWeak       MergeEffectKind = "version weak"
-	MergeVersionExcluded   MergeEffectKind = "version excluded"   // see [MergeOptions.ExcludeKeys]
-	MergeVersionDuplicate  MergeEffectKind = "version duplicate"  // its material exists under the name in Detail
-	MergeVersionConflicts  MergeEffectKind = "version conflicts"  // a loss: its name or number is taken
-	MergeVersionUnreadable MergeEffectKind = "version unreadable" // a loss: its DKEK is unavailable
+	MergeVersionAdded       MergeEffectKind = "version added"
+	MergeVersionRevived     MergeEffectKind = "version revived"   // deleted in one state, and now disabled
+	MergeVersionDisabled    MergeEffectKind = "version disabled"  // it would otherwise be enabled
+	MergeVersionDestroyed   MergeEffectKind = "version destroyed" // only the record of its destruction was added
+	MergeVersionWeak        MergeEffectKind = "version weak"
+	MergeVersionHeavilyUsed MergeEffectKind = "version heavily used" // see [WarnAtEncryptions]
+	MergeVersionExcluded    MergeEffectKind = "version excluded"     // see [MergeOptions.ExcludeKeys]
+	MergeVersionDuplicate   MergeEffectKind = "version duplicate"    // its material exists under the name in Detail
+	MergeVersionConflicts   MergeEffectKind = "version conflicts"    // a loss: its name or number is taken
+	MergeVersionUnreadable  MergeEffectKind = "version unreadable"   // a loss: its DKEK is unavailable
 
 	// A DKEK's check value.
 	MergeRekeyDue MergeEffectKind = "rekey due" // the cluster continues with a DKEK that had been replaced

@@ -104,7 +104,7 @@ func TestMergeErasesNothing(t *testing.T) {
 	other.addKey("new")
 	other.self(l.nodes[0], &fsm.KeyDelete{Name: "new"})
 	aborted := other.addKey("aborted")
-	l.self(l.nodes[0], &fsm.Abort{Request: fsm.RequestID(aborted.ID), Node: l.nodes[0].id})
+	l.self(l.nodes[0], &fsm.Abort{Request: fsm.RequestID(aborted.ID), Node: l.nodes[0].id, Incarnation: 1})
 
 	merged, _ := mustMerge(t, l.machine.State(), fsm.MergeOptions{ReinstateAll: true}, other.machine.State())
 	wantVersionStates(t, merged, "aborted@1 enabled, gone@1 destroyed except, new@1 disabled, old@1 disabled, pending@1 disabled")
