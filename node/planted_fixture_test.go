@@ -340,7 +340,8 @@ func (l *life) isAskedEverything() {
 	for _, route := range api.Routes() {
 		for _, m := range l.Members {
 			r := l.heard(route.Name, l.browser.Send(m, route.Method, route.Path+query[route.Name], clustertest.NewRequestID(), []byte(`{"surprise":1}`)))
-			if route.Method == "GET" && r.Status != 200 {
+			hasNoBackup := route.Name == api.RestoreBackup && r.Status == 404
+			if route.Method == "GET" && r.Status != 200 && !hasNoBackup {
 				l.t.Errorf("%s: %d %s", route.Name, r.Status, r.Body)
 			}
 		}

@@ -61,6 +61,9 @@ type Manager struct {
 	pruner  missing.Pruner
 
 	published atomic.Pointer[lastFile] // a copy of last for other goroutines; nil before the schedule's first pass
+	// protectiveIndex is the index of a protective command whose backup must not wait for the usual delay. Only
+	// [Manager.backUpProtectiveCommands] advances it, which bounds the rate of such backups.
+	protectiveIndex atomic.Uint64
 
 	// An exchange.Record[V, R] persists a value of type V, and serves it to other members as an R.
 	newest   *exchange.Record[*Record, Report]            // the newest backup, or nil if none is known
@@ -128,6 +131,7 @@ func (b *Manager) Start(m *local.Membership) {
 		n.StartChangeLoop(m.State.Watch(fsm.TableMembers, fsm.TableCluster, fsm.TableRules),
 			min(exchange.Interval, b.schedule.Every), b.runSchedule)
 		n.Go(b.checkDirAfterStart)
+		n.Go(func(ctx context.Context) { b.backUpProtectiveCommands(ctx, m.State) })
 	}
 }
 

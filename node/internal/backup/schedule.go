@@ -128,7 +128,10 @@ func (b *Manager) isDue(view *fsm.View, files []backuppolicy.File, now time.Time
 		return f.Incarnation == last.Incarnation && f.Index > last.Index && f.Index <= view.Index()
 	}
 	isUrgent = isUrgent || slices.ContainsFunc(files, followsLast)
-	return isUrgent || (now.Sub(last.Time) >= b.last.delay && b.last.digest != view.BackupDigest())
+	protective := b.protectiveIndex.Load()
+	predatesProtective := last.Index < protective && protective <= view.Index()
+	mayWrite := predatesProtective || now.Sub(last.Time) >= b.last.delay
+	return isUrgent || (mayWrite && b.last.digest != view.BackupDigest())
 }
 
 // verifyAndRecordFile verifies a backup file and returns its record, or nil if the file is unreadable or invalid.

@@ -33,9 +33,10 @@ type State struct {
 	// Countdowns measures the waiting periods of the pending deletions.
 	Countdowns Countdowns
 
-	standIn        atomic.Pointer[fsm.View]        // the stand-in view, or nil
-	standInEverSet atomic.Bool                     // whether SetStandInView has ever been called
-	restoredCounts atomic.Pointer[fsm.RekeyCounts] // see RestoredRekeyCounts
+	standIn         atomic.Pointer[fsm.View]        // the stand-in view, or nil
+	standInEverSet  atomic.Bool                     // whether SetStandInView has ever been called
+	protectiveIndex atomic.Uint64                   // see ProtectiveIndex
+	restoredCounts  atomic.Pointer[fsm.RekeyCounts] // see RestoredRekeyCounts
 
 	mu                 sync.Mutex // guards the following fields
 	watchers           []watcher
@@ -91,6 +92,22 @@ func (s *State) Watch(tables ...fsm.Table) <-chan struct{} {
 	defer s.mu.Unlock()
 	s.watchers = append(s.watchers, w)
 	return w.wake
+}
+
+// protectiveEvent stands for the application of a protective command in a bit set of tables.
+const protectiveEvent fsm.Table = 63
+
+// WatchProtective is like [State.Watch], and signals that [State.ProtectiveIndex] may have changed.
+func (s *State) WatchProtective() <-chan struct{} { return s.Watch(protectiveEvent) }
+
+// ProtectiveIndex returns the log index of the last command that [State.Apply] has accepted and for which
+// [fsm.IsProtective] is true, or 0 if there is none.
+func (s *State) ProtectiveIndex() uint64 { return s.protectiveIndex.Load() }
+
+// isProtective reports whether an encoded command is protective in the state that precedes it.
+func isProtective(before *fsm.View, command []byte) bool {
+	decoded, err := fsm.Decode(command)
+	return err == nil && fsm.IsProtective(before, decoded)
 }
 
 // wakeWatchers signals the watchers of the tables in the given bit set. It does not wait for them.
@@ -157,7 +174,7 @@ func (s *State) markAllChanged() {
 
 // Apply implements [replog.Machine]. It applies a command and wakes the watchers of the tables that changed.
 func (s *State) Apply(index uint64, command []byte) (any, error) {
-	versionsBefore := s.Machine.State().Count(fsm.TableVersions)
+	before := s.Machine.State()
 	result := s.Machine.Apply(index, command)
 	if result.Fatal != nil {
 		return nil, result.Fatal
@@ -166,11 +183,14 @@ func (s *State) Apply(index uint64, command []byte) (any, error) {
 	for _, change := range result.Changes {
 		tables |= 1 << change.Table
 	}
-	created := s.Machine.State().Count(fsm.TableVersions) > versionsBefore
+	created := s.Machine.State().Count(fsm.TableVersions) > before.Count(fsm.TableVersions)
 	s.Countdowns.observe(s.Machine.State(), result.Changes)
 	s.recordChangedVersions(result.Changes, created)
 	if created {
 		tables &^= 1<<fsm.TableVersions | 1<<fsm.TableCoverage // Watch explains this exception
+	} else if tables != 0 && isProtective(before, command) {
+		s.protectiveIndex.Store(index)
+		tables |= 1 << protectiveEvent
 	}
 	if tables != 0 {
 		s.wakeWatchers(tables)

@@ -32,6 +32,10 @@ var scenes = []func(*loner){
 		o.tryDevicesAndMembers()
 	},
 	func(o *loner) {
+		o.start(nodetest.Options{Blank: true, Dir: o.t.TempDir()}, func() {}) // with a directory, nodes write backups
+		o.try(api.RestoreBackup, nil)
+	},
+	func(o *loner) {
 		o.start(nodetest.Options{Blank: true, Hosted: true}, func() {})
 		o.try(api.DKEKCreate, api.CreateDKEKRequest{})
 		o.try(api.DKEKImport, api.ImportDKEKRequest{

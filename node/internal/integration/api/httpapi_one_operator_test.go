@@ -45,6 +45,7 @@ var operatorOutcomes = []struct {
 		"plan.post", "plan.list", "plan.show",
 		"ceremony.approve", "ceremony.deny",
 		"cluster.backup", "cluster.backup-confirm", "cluster.backup-check", "cluster.plan",
+		"restore.evidence", "restore.log", "restore.backup",
 		"health.alive", "health.ready", "health.state", "openapi", "metrics", "whoami", "cluster.show",
 		"cluster.successions", "cluster.status", "cluster.inheritance", "setup.check", "member.list", "device.list",
 		"device.info", "dkek.status", "policy.show",

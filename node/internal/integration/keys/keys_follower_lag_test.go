@@ -195,10 +195,11 @@ func TestANodeWithoutAStateSaysToTryAgain(t *testing.T) {
 				continue
 			}
 			switch err := do(ctx, operator, route.Name, nil); route.Name {
-			case api.ClusterStatus, api.DeviceInfo, api.OperatorList, api.Metrics:
+			case api.ClusterStatus, api.DeviceInfo, api.OperatorList, api.Metrics, api.PlanList:
 				if err != nil {
 					t.Errorf("%s: %v", route.Name, err)
 				}
+			case api.PlanShow, api.RestoreEvidence, api.RestoreLog, api.RestoreBackup: // see TestOnlyPinnedOperatorsGetEvidence
 			default:
 				f.wantCode(route.Name, err, api.CodeNoQuorum)
 			}

@@ -108,6 +108,36 @@ func TestBackupsAfterChangesArePaced(t *testing.T) {
 	})
 }
 
+func TestABackupFollowsAProtectiveCommandAtOnce(t *testing.T) {
+	withFixture(t, 2, nodetest.Options{}, func(f *fixture) {
+		m := f.Follower()
+		for i := range 30 {
+			clustertest.MakeKey(f.t, m, fmt.Sprint("k", i))
+		}
+		f.schedule(m, 0)
+		before := len(f.files(""))
+		change := func(route string, key int) (isBackedUp bool) {
+			clustertest.Call(f.Cluster, m, route, api.KeyRequest{Key: fmt.Sprint("k", key)}, nil)
+			time.Sleep(250 * time.Millisecond)
+			return f.newest(m).BackupDigest() == m.View().BackupDigest()
+		}
+		if !change(api.KeyDisable, 0) {
+			f.t.Error("no backup has the disabled key")
+		}
+		for i := 1; i < 30; i++ {
+			change(api.KeyDisable, i)
+			f.propose(&fsm.MemberReport{Node: f.Leader().ID(), ReadsTo: fsm.CommandVersion}) // wakes the scheduler
+		}
+		time.Sleep(7 * time.Second)
+		if written := len(f.files("")) - before; written > 5 || f.newest(m).BackupDigest() != m.View().BackupDigest() {
+			f.t.Errorf("%d backups, want one every three seconds, and the last with all changes", written)
+		}
+		if change(api.KeyEnable, 0) {
+			f.t.Error("an ordinary change did not wait")
+		}
+	})
+}
+
 func (f *fixture) signWithApproval(key string) {
 	f.t.Helper()
 	request := api.SignRequest{Key: key, Inputs: [][]byte{clustertest.Digest[:]}, Hash: api.SHA256}
