@@ -30,7 +30,7 @@ import (
 
 // notFlipped lists the kinds of file in DESIGN.md that TestBitFlipsInEveryKindOfFile omits, with the reason.
 var notFlipped = map[string]string{
-	"lock": "empty", "fenced": "empty", "split": "empty",
+	"lock": "empty", "fenced": "empty", "held": "empty", "split": "empty",
 	"diverged.backup": "never read", "raft-before-N": "never read", "audit-before-N": "never read", "orphans": "never read",
 	"state": "a snapshot, on a host's log only", "put-back": "like mark, on a host's log only",
 	"inventory": "read only before the node enters a cluster",

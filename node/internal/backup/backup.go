@@ -131,7 +131,7 @@ func (b *Manager) Start(m *local.Membership) {
 		n.StartChangeLoop(m.State.Watch(fsm.TableMembers, fsm.TableCluster, fsm.TableRules),
 			min(exchange.Interval, b.schedule.Every), b.runSchedule)
 		n.Go(b.checkDirAfterStart)
-		n.Go(func(ctx context.Context) { b.backUpProtectiveCommands(ctx, m.State) })
+		n.Go(func(ctx context.Context) { b.backUpProtectiveCommands(ctx, m) })
 	}
 }
 

@@ -138,7 +138,9 @@ func (s *Survivor) replayHeldLog() *ReplayedLog {
 
 // describeReplay returns the result of replaying a log up to end.
 func (s *Survivor) describeReplay(machine *tolerantMachine, end replog.LogEnd, currentTerm uint64) *ReplayedLog {
-	r := &ReplayedLog{Term: end.Term, Index: end.Index, CurrentTerm: currentTerm, State: fsm.New().State(), node: s.Node}
+	r := &ReplayedLog{
+		Term: end.Term, Index: end.Index, CurrentTerm: currentTerm, State: fsm.New().State(), node: s.Node,
+	}
 	view := machine.Machine.State()
 	var err error
 	if r.signer, err = listedKey(s.Node.Identity(), view); err == nil {
