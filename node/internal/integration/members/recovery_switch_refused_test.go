@@ -10,8 +10,10 @@ import (
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/recovery"
 	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/transport"
 )
 
 func TestANodeStagesOnlyWhatItsOperatorsSignedForIt(t *testing.T) {
@@ -187,5 +189,46 @@ func TestAHostedNodeRefusesARestoredState(t *testing.T) {
 		r := &testRestore{f: f, author: f.Operators[0]}
 		_, err := r.send(f.a, api.RestoreStage, api.RestoreStageRequest{State: f.a.View().Snapshot()})
 		r.wantRefused(f.a, err, api.CodeUnsupported)
+	})
+}
+
+// Each restore has one node, so that its notice is a majority.
+func TestANoticeFencesOnlyWhomItsSignedRestoreGivesUp(t *testing.T) {
+	t.Parallel()
+	runSwitchTest(t, nodetest.Options{}, func(f *switchFixture) {
+		f.loseMajority()
+		sender := f.newBlank()
+		earlier := f.planRestore(f.a.View(), sender)
+		f.planRestore(f.a.View(), f.a).carryOut()
+		notify := func(r *testRestore, from *nodetest.Member) bool {
+			signed := recovery.SignedRestore{Statement: r.signed().Statement}
+			for i, approval := range r.signed().Approvals {
+				signed.Approvals = append(signed.Approvals, fsm.Approval{Operator: r.signers[i].Public().Fingerprint(), Signature: approval.Signature})
+			}
+			body, err := local.WireEncoder.Marshal(signed)
+			clustertest.Must(f.t, err)
+			_, err = transport.Join(f.t.Context(), transport.JoinAttempt{
+				Network: from.Config.Network, Identity: clustertest.LocalOf(from.Node).CurrentKey().TLS, Body: body,
+				Seed:        transport.Peer{Fingerprint: transport.Fingerprint(f.a.Fingerprint()), Addr: f.a.Addr()},
+				TokenSecret: []byte("keycustodian v1 restore notice\x00\x00"),
+			})
+			return err == nil || clustertest.LocalOf(f.a.Node).FencedErr() != nil
+		}
+
+		valid := f.planRestore(f.a.View(), sender)
+		unsigned, forOthers := *valid, *valid
+		unsigned.signers = valid.signers[:1]
+		forOthers.statement.Lost = nil
+		for name, r := range map[string]*testRestore{"earlier": earlier, "unsigned": &unsigned, "for others": &forOthers} {
+			if notify(r, sender) {
+				f.t.Fatalf("%s: the node is fenced", name)
+			}
+		}
+		if notify(valid, f.newBlank()) {
+			f.t.Fatal("a stranger has fenced the node")
+		}
+		if !notify(valid, sender) {
+			f.t.Error("the valid notice was refused")
+		}
 	})
 }
