@@ -34,6 +34,21 @@ var scenes = []func(*loner){
 	func(o *loner) {
 		o.start(nodetest.Options{Blank: true, Dir: o.t.TempDir()}, func() {}) // with a directory, nodes write backups
 		o.try(api.RestoreBackup, nil)
+
+		now, by := time.Now().UnixMilli(), o.Operators[0]
+		first := fsm.FirstPosition(now)
+		statement, err := fsm.EncodeRestoreStatement(&fsm.RestoreStatement{
+			Cluster: o.at.Cluster(), Incarnation: first.Incarnation, Index: first.Index, Term: first.Term,
+			Time: now, Expires: now + time.Hour.Milliseconds(),
+			Nodes: []fsm.RestoreNode{{ID: o.at.ID(), Public: clustertest.LocalOf(o.at.Node).CurrentKey().SPKI}},
+		})
+		clustertest.Must(o.t, err)
+		signature, err := fsm.SignMessage(by.Key, fsm.DomainRestore, statement)
+		clustertest.Must(o.t, err)
+		approval := api.Approval{Operator: by.Public().Fingerprint().String(), Signature: signature}
+		for _, route := range []string{api.RestoreStage, api.RestoreSwitch} {
+			o.try(route, api.SignedRestore{Statement: statement, Approvals: []api.Approval{approval}})
+		}
 	},
 	func(o *loner) {
 		o.start(nodetest.Options{Blank: true, Hosted: true}, func() {})

@@ -63,7 +63,7 @@ var operatorOutcomes = []struct {
 	}},
 	{[2]string{"no", "no"}, []string{
 		"key.fetch", "cluster.go-on",
-		"cluster.inherit",
+		"cluster.inherit", "restore.stage", "restore.switch",
 		"setup.enter", "dkek.escrow-collect", "dkek.escrow-send", "dkek.supply",
 		"setup.prepare", "cluster.init", "cluster.join", "cluster.rotate-key", "cluster.reconnect", "secret.seal",
 		"secret.pin", "secret.so-pin", "secret.shares", "secret.share-key", "device.reseal", "device.reseal-prepare", "device.pin-change",
