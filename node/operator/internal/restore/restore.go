@@ -8,11 +8,13 @@
 package restore
 
 import (
+	"slices"
 	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/review"
 )
 
 // Options are an operator's inputs to a restore. All fields are optional.
@@ -23,6 +25,10 @@ type Options struct {
 	Base       string   // the backup file or the responding member whose state is the base, instead of the newest
 	Reinstate  []string // subjects that are exempt from the restrictions of the other evidence, or "all"
 	AcceptLoss bool     // proceed although acknowledged changes or key versions are known to be lost
+
+	// EscrowDKEK, if not zero, identifies the DKEK in the escrow file. It becomes the only DKEK on which keys depend,
+	// and the members' later sharings are ignored.
+	EscrowDKEK dkek.KCV
 }
 
 // A Position is a place in a cluster's history. A restore can lower the index, but raises the incarnation.
@@ -37,11 +43,17 @@ type Head struct {
 	Position
 	Time   time.Time `json:"time"`   // log time of the state
 	Digest string    `json:"digest"` // digest of the state, in hexadecimal
+
+	// AuditSeq and AuditHash identify the latest audit record.
+	AuditSeq  uint64 `json:"audit_seq"`
+	AuditHash string `json:"audit_hash"`
 }
 
-// A Survivor is a pinned member that has responded, and is not stolen.
+// A Survivor is a pinned member that has responded, and is neither stolen nor removed.
 type Survivor struct {
 	api.Endpoint
+	Report api.Evidence // not signed; its Public field matches the pinned fingerprint
+	Joins  bool         // it became a member after the base, so the terms must list it as joining
 }
 
 // A Result is the merged state, with the evidence from which it was computed.
@@ -50,14 +62,63 @@ type Result struct {
 	Lost      []api.Endpoint // all other members of the cluster file and of Merged, sorted by ID
 
 	Merged *fsm.View // the base, merged with the evidence that it does not contain
-	Heads  []Head    // the base first, and then the evidence that it does not contain
+	Report *fsm.MergeReport
+	Heads  []Head // the base first, and then the evidence that it does not contain
 
-	// Highest has the highest incarnation and the highest index that any evidence or survivor has recorded. The new
-	// incarnation must begin beyond both.
-	Highest Position
+	// Known lists the positions of the evidence, the members and the cluster file, for [fsm.FirstPosition].
+	Known []fsm.LogPosition
 
 	// Sharing is the sharing with which the cluster continues, and KCV is the check value of its DKEK. Sharing is nil
 	// if the cluster has no DKEK.
 	Sharing *dkek.Plan
 	KCV     dkek.KCV
+
+	laterSharings []byte     // see [fsm.IncarnationTerms.Sharings]
+	highestEpoch  uint64     // of any sharing in the evidence
+	settled       []fsm.Head // of the merged states other than the base
+	seen          []Head     // of all evidence that counts
+	lines         []review.Line
+}
+
+// State returns the validated state with which the cluster restarts. It takes the time, the position, the joining and
+// lost nodes and the reason from terms, and sets the other fields from the evidence. The caller must check that the
+// terms agree with r.Survivors, r.Lost and r.Known.
+func (r *Result) State(terms fsm.IncarnationTerms) (*fsm.View, error) {
+	terms.Epoch, terms.Sharings, terms.KCV, terms.Settled = r.highestEpoch, r.laterSharings, dkek.KCV{}, r.settled
+	if len(r.laterSharings) > 0 && r.Sharing.IsRekey() { // any other dealing plan contains the check value
+		terms.KCV = r.KCV
+	}
+	state, err := r.Merged.StartIncarnation(terms)
+	if err != nil {
+		return nil, err
+	}
+	if err := state.Validate(); err != nil {
+		return nil, err
+	}
+	return state, nil
+}
+
+// ExplainDifference returns the error for a plan whose author has computed another state. author is the field Heads of
+// the author's result. The error has a hint, and wraps a [*DifferenceError].
+func (r *Result) ExplainDifference(author []Head) error {
+	includes := func(heads []Head, h Head) bool {
+		return slices.ContainsFunc(heads, func(other Head) bool { return other.Digest == h.Digest })
+	}
+	difference := &DifferenceError{}
+	for _, h := range author {
+		isAncestor := hasAuditHead(r.Merged, h) && h.Index < r.Heads[0].Index
+		if !includes(r.seen, h) && !isAncestor {
+			difference.AuthorOnly = append(difference.AuthorOnly, h)
+		}
+	}
+	for _, h := range r.Heads {
+		// Without the author's state, only its position suggests that it contains this one.
+		isSuperseded := slices.ContainsFunc(difference.AuthorOnly, func(other Head) bool {
+			return laterOf(h.Position, other.Position) != h.Position
+		})
+		if !includes(author, h) && !isSuperseded {
+			difference.CallerOnly = append(difference.CallerOnly, h)
+		}
+	}
+	return withHint(difference)
 }

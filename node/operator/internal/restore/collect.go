@@ -1,0 +1,195 @@
+package restore
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/trust"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/review"
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+)
+
+// A collector holds the working state of one call of [Collect].
+type collector struct {
+	session *session.Session
+	options Options
+
+	pinned          []api.Endpoint // the members of the cluster file
+	accepted        keySet         // those of them that the operator has verified; a node may have invented the others
+	pinnedOperators fsm.OperatorSet
+	stolen          map[string]bool // by node ID
+
+	responses  []*response // in the order of pinned
+	sources    []*source   // see [collector.readSources]
+	unreadable []*source
+	namedBase  *source // nil unless Options.Base is set
+	signed     signedRecords
+
+	files       map[string]*source // the user's files, by their real paths
+	visitedDirs map[string]bool
+
+	lines map[string][]review.Line // the review, by label
+}
+
+// Collect gathers the evidence of the pinned members and of the backups that options name, decides which of it counts,
+// and merges that. It changes nothing. The members' states are stored in a temporary directory until it returns.
+//
+// If the user must decide something, the error has a hint, and wraps [ErrNoState], [*MemberError], [*UnusableError],
+// [*MutualRemovalError], [*DivergedError], [*LossError], [*OperatorsError] or [*SharingError].
+func Collect(ctx context.Context, s *session.Session, options Options) (*Result, error) {
+	c, err := newCollector(s, options)
+	if err != nil {
+		return nil, err
+	}
+	dir, err := os.MkdirTemp("", "keycustodian-restore-")
+	if err != nil {
+		return nil, err
+	}
+	defer os.RemoveAll(dir)
+	if err := c.gatherEvidence(ctx, dir); err != nil {
+		return nil, withHint(err)
+	}
+	result, err := c.mergeEvidence(ctx)
+	return result, withHint(err)
+}
+
+func newCollector(s *session.Session, options Options) (*collector, error) {
+	file := s.Trust.File
+	if file == nil || file.Operators == nil {
+		return nil, hints.Wrap("specify an operator's cluster file with NODECTL_CLUSTER or --cluster",
+			session.Invalidf("a restore requires a cluster file that lists the operators"))
+	}
+	operators, err := trust.OperatorSetFromWire(file.Cluster.ID, *file.Operators)
+	if err != nil {
+		return nil, fmt.Errorf("cluster file: %w", err)
+	}
+	c := &collector{
+		session: s, options: options, pinned: s.Trust.Members(), pinnedOperators: operators,
+		accepted: keySet{}, stolen: map[string]bool{}, files: map[string]*source{}, visitedDirs: map[string]bool{},
+		signed: signedRecords{operatorSets: map[string]fsm.OperatorSetRecord{}, rules: map[string]fsm.RuleRecord{}},
+		lines:  map[string][]review.Line{},
+	}
+	unaccepted := s.Trust.UnacceptedMembers()
+	for _, m := range c.pinned {
+		if !slices.Contains(unaccepted, m) {
+			c.accepted[keyOf(m)] = true
+		}
+	}
+	return c, nil
+}
+
+// gatherEvidence finds and verifies all sources, and marks those that count. It stores the members' states in dir.
+func (c *collector) gatherEvidence(ctx context.Context, dir string) error {
+	unpinnedStolen := c.resolveStolen(c.options.Stolen, c.pinned)
+	if err := c.addUserPaths(); err != nil {
+		return err
+	}
+	if err := c.queryMembers(ctx, dir); err != nil {
+		return err
+	}
+	if err := c.resolveBase(); err != nil {
+		return err
+	}
+	if err := c.readSources(ctx); err != nil {
+		return err
+	}
+	if err := c.resolveStolenSigners(unpinnedStolen); err != nil {
+		return err
+	}
+	return c.markCountingSources()
+}
+
+// mergeEvidence computes the result from the sources that count.
+func (c *collector) mergeEvidence(ctx context.Context) (*Result, error) {
+	states, err := c.selectStates(ctx)
+	if err != nil {
+		return nil, err
+	}
+	base := states[0]
+	if cluster, _ := base.view.Cluster(); cluster.Hosted {
+		return nil, hints.Wrap("see docs/repair/repair-host.md", session.Invalidf(
+			"this restore requires a cluster with its own Raft log, but the cluster uses its host program's log"))
+	}
+	var later *provenSharing
+	if c.options.EscrowDKEK == (dkek.KCV{}) {
+		if later, err = c.selectSharing(base.view); err != nil {
+			return nil, err
+		}
+	}
+	merged, report, err := fsm.Merge(base.view, viewsOf(states[1:]), c.mergeOptions(base.view, later))
+	if err != nil {
+		return nil, err
+	}
+	if err := checkOperators(merged, c.pinnedOperators); err != nil {
+		return nil, err
+	}
+	if err := checkReinstated(c.options.Reinstate, report); err != nil {
+		return nil, err
+	}
+	losses := append(c.findLostEntries(), describeLostVersions(states, report)...)
+	if len(losses) > 0 && !c.options.AcceptLoss {
+		return nil, &LossError{Losses: losses}
+	}
+	for _, loss := range losses {
+		c.warn(labelLost, "%s", loss)
+	}
+
+	result := &Result{Merged: merged, Report: report, Known: c.knownPositions()}
+	for _, s := range states {
+		result.Heads = append(result.Heads, s.head)
+	}
+	for _, s := range states[1:] {
+		result.settled = append(result.settled, s.view.Head())
+	}
+	for _, s := range c.countingSources() {
+		result.seen = append(result.seen, s.head)
+	}
+	if err := c.classifyMembers(result); err != nil {
+		return nil, err
+	}
+	if err := c.recordSharing(result, later); err != nil {
+		return nil, err
+	}
+	c.reportMerge(states, report)
+	if err := c.reportUnconfirmed(ctx, base.source, merged); err != nil {
+		return nil, err
+	}
+	result.lines = c.orderedLines()
+	return result, nil
+}
+
+// mergeOptions returns the options for a merge into base. later is nil unless it replaces the sharing of base.
+func (c *collector) mergeOptions(base *fsm.View, later *provenSharing) fsm.MergeOptions {
+	options := fsm.MergeOptions{
+		Reinstate:    c.options.Reinstate,
+		ReinstateAll: slices.Contains(c.options.Reinstate, reinstateAll),
+		EscrowDKEK:   c.options.EscrowDKEK,
+		// The operators are going back to before a theft, so the thief may have chosen or seen the later versions.
+		DisableNewVersions: c.namedBase != nil && len(c.stolen) > 0,
+	}
+	if later != nil {
+		options.DKEKs = later.dkeks()
+	}
+	c.signed.addToOptions(&options, base)
+	return options
+}
+
+const reinstateAll = "all"
+
+// checkReinstated returns an error if one of names has exempted nothing, since it is then probably misspelt.
+func checkReinstated(names []string, report *fsm.MergeReport) error {
+	for _, name := range names {
+		isExempted := func(e fsm.MergeEffect) bool { return e.Reinstated && (e.Name == name || e.Subject() == name) }
+		if name != reinstateAll && !slices.ContainsFunc(report.Effects, isExempted) {
+			return hints.Wrap("run the command without --reinstate to see what can be reinstated",
+				session.Invalidf("cannot reinstate %.128q: the restore does not restrict it", name))
+		}
+	}
+	return nil
+}

@@ -1,0 +1,193 @@
+package restore
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/text/words"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/review"
+)
+
+// The labels of the review's lines. labelOrder is the order in which the lines are shown.
+const (
+	labelGivenUp     = "given up"
+	labelBase        = "base"
+	labelMerged      = "merged"
+	labelLost        = "lost"
+	labelShares      = "DKEK shares"
+	labelIgnored     = "ignored"
+	labelEvidence    = "evidence"
+	labelUnconfirmed = "unconfirmed"
+)
+
+var labelOrder = []string{
+	labelGivenUp, labelBase, labelMerged, labelLost, labelShares, labelIgnored, labelEvidence, labelUnconfirmed,
+}
+
+// Review returns the lines that an operator must read before approving the restore. They begin with the members that
+// are given up, and end with what only the signer of the base vouches for.
+func (r *Result) Review() []review.Line { return slices.Clone(r.lines) }
+
+func (c *collector) note(label, format string, args ...any) {
+	c.addLines(label, review.Line{Text: fmt.Sprintf(format, args...)})
+}
+
+func (c *collector) warn(label, format string, args ...any) {
+	c.addLines(label, review.Line{Text: fmt.Sprintf(format, args...), Warning: true})
+}
+
+func (c *collector) addLines(label string, lines ...review.Line) {
+	for _, line := range lines {
+		line.Text = api.OneLine(line.Text) // it may quote a forged state
+		if !line.Detail {
+			line.Label = label
+		}
+		c.lines[label] = append(c.lines[label], line)
+	}
+}
+
+func (c *collector) orderedLines() (lines []review.Line) {
+	for _, label := range labelOrder {
+		lines = append(lines, c.lines[label]...)
+	}
+	return lines
+}
+
+// reportMerge describes the states and the effects of merging them. The base is the first state.
+func (c *collector) reportMerge(states []state, report *fsm.MergeReport) {
+	c.note(labelBase, "%v", states[0].source)
+	for _, s := range c.sources {
+		if s.isTrusted {
+			c.warn(labelEvidence, "%v counts because you trust it", s)
+		}
+	}
+	for _, s := range states[1:] {
+		c.warn(labelMerged, "%v, which the base does not contain", s.source)
+	}
+
+	effects := &lists{}
+	for _, e := range report.Effects {
+		kind, subject := listKind{heading: string(e.Kind)}, e.Subject()
+		switch {
+		case e.Kind.IsLoss():
+			continue // see describeLostVersions
+		case e.Reinstated:
+			kind = listKind{heading: "reinstated in spite of " + string(e.Kind), grantsAccess: true}
+		case e.Reinstatable:
+			kind.heading += ", unless you add --reinstate NAME"
+		}
+		switch e.Kind {
+		case fsm.MergeOperatorsChanged, fsm.MergeOperatorsForked, fsm.MergeRuleChanged:
+			kind.grantsAccess = true
+		case fsm.MergeClientNarrowed: // it can also get other issuer keys or limits
+			kind.grantsAccess = true
+		}
+		if e.Detail != "" {
+			subject += " (" + e.Detail + ")"
+		}
+		effects.add(kind, subject)
+	}
+	if len(states) == 1 && len(effects.kinds) > 0 {
+		c.note(labelMerged, "changes that are later than the base")
+	}
+	c.addLines(labelMerged, effects.lines()...)
+}
+
+// describeLostVersions returns a text for each kind of loss and each state that has the lost versions.
+func describeLostVersions(states []state, report *fsm.MergeReport) (losses []string) {
+	lost := &lists{}
+	for _, e := range report.Losses() {
+		i := max(0, slices.IndexFunc(states, func(s state) bool { return s.view.Digest() == e.Source }))
+		lost.add(listKind{heading: fmt.Sprintf("%s, so keep %s", e.Kind, states[i].name)}, e.Subject())
+	}
+	for _, line := range lost.lines() {
+		losses = append(losses, line.Text)
+	}
+	return losses
+}
+
+// reportUnconfirmed lists what only the signer of base vouches for. Choosing the newest state favours a member that
+// forges one, and only the operators can tell a forged change from a genuine one.
+func (c *collector) reportUnconfirmed(ctx context.Context, base *source, merged *fsm.View) error {
+	witness := c.findWitness(base)
+	if witness == nil {
+		c.warn(labelUnconfirmed, "no second member of your cluster file vouches for the base, so check that it has:")
+		c.addLines(labelUnconfirmed, listAccess(merged).lines()...)
+		return nil
+	}
+	if witness.backupDigest == base.backupDigest {
+		c.addLines(labelBase, review.Line{Text: witness.signer.Name + " has signed the same content", Detail: true})
+		return nil
+	}
+	view, err := c.load(ctx, witness)
+	if err != nil {
+		return err
+	}
+	differences := compareStates(view, merged).lines()
+	c.note(labelUnconfirmed, "no second member vouches for what differs from %v", witness)
+	c.addLines(labelUnconfirmed, differences...)
+	return nil
+}
+
+// A listKind describes a list of subjects in the review.
+type listKind struct {
+	heading      string
+	isWarning    bool
+	grantsAccess bool // the subjects may have more access: the list is a warning, and is never shortened
+	oneLineEach  bool
+}
+
+// lists groups subjects by their kind.
+type lists struct {
+	kinds    []listKind // in the order of their first use
+	subjects map[listKind][]string
+}
+
+func (l *lists) add(kind listKind, subject string) {
+	if l.subjects == nil {
+		l.subjects = map[listKind][]string{}
+	}
+	if l.subjects[kind] == nil {
+		l.kinds = append(l.kinds, kind)
+	}
+	l.subjects[kind] = append(l.subjects[kind], subject)
+}
+
+// lines returns the lists as details of a preceding line, with the warnings first.
+func (l *lists) lines() []review.Line {
+	var warnings, others []review.Line
+	for _, kind := range l.kinds {
+		texts := l.subjects[kind]
+		if !kind.oneLineEach && kind.grantsAccess {
+			texts = []string{strings.Join(texts, ", ")}
+		} else if !kind.oneLineEach {
+			texts = []string{shortList(texts)}
+		}
+		for _, text := range texts {
+			line := review.Line{Text: api.OneLine(kind.heading + ": " + text), Detail: true}
+			if line.Warning = kind.isWarning || kind.grantsAccess; line.Warning {
+				warnings = append(warnings, line)
+			} else {
+				others = append(others, line)
+			}
+		}
+	}
+	return append(warnings, others...)
+}
+
+// shortList joins the first few subjects, and counts the others.
+func shortList(subjects []string) string {
+	const limit = 10
+	if len(subjects) <= limit {
+		return strings.Join(subjects, ", ")
+	}
+	return fmt.Sprintf("%s and %d more", strings.Join(subjects[:limit], ", "), len(subjects)-limit)
+}
+
+func countAndList(subjects []string, singular string, plural ...string) string {
+	return words.Count(len(subjects), singular, plural...) + ": " + shortList(subjects)
+}
