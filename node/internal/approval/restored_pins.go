@@ -5,7 +5,7 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/node/internal/datadir"
+	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
 // A restored state normally extends what a node has pinned, and the node then pins the rest as usual. The functions in
@@ -32,6 +32,6 @@ func (r *PinnedRules) KeysMissingRules(view *fsm.View) []string {
 }
 
 // DropPinnedRule deletes what is pinned for the named key. It must be called before [LoadPinnedRules].
-func DropPinnedRule(files datadir.Files, keyName string) error {
-	return files.Remove(ruleFileName(keyName))
+func DropPinnedRule(n *local.Node, keyName string) error {
+	return n.Files().Remove(ruleFileName(keyName))
 }

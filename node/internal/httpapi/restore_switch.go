@@ -93,8 +93,9 @@ func (r *request) restoreRequest(q *api.SignedRestore) (request recovery.Restore
 	}
 	request.Statement, request.Approvals = q.Statement, approvalsFromWire(q.Approvals)
 	for _, change := range q.Chain {
-		request.Chain = append(request.Chain,
-			fsm.OperatorSetRecord{Number: change.Number, Open: change.Open, Approvals: approvalsFromWire(change.Approvals)})
+		request.Chain = append(request.Chain, fsm.OperatorSetRecord{
+			Number: change.Number, Open: change.Open, Approvals: approvalsFromWire(change.Approvals),
+		})
 	}
 	if p := r.server.preparation(); p != nil {
 		request.SetupOperators = p.operatorSet

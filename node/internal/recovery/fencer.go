@@ -57,7 +57,7 @@ type RunningLostMember struct {
 //     and changes. See [Fencer.handleNotice].
 type Fencer struct {
 	node            *local.Node
-	network         transport.Network                   // for the notices of restores, which do not use the peer protocol
+	network         transport.Network                   // carries the notices of restores
 	pinnedOperators *approval.PinnedOperators           // set by Start
 	runningLost     atomic.Pointer[[]RunningLostMember] // result of the last round of deliveries
 

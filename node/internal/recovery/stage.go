@@ -194,9 +194,9 @@ func hasListedKey(n *local.Node, statement *fsm.RestoreStatement) bool {
 	return isListed && (fingerprint == identity.Key.Fingerprint || isNextKey)
 }
 
-// checkIncarnationIsUnused returns an error if the node has reached the statement's incarnation, or has accepted another
-// statement for it. Two such statements may start at the same term and index, so Raft would mistake their different
-// states for the same one.
+// checkIncarnationIsUnused returns an error if the node has reached the statement's incarnation, or has accepted
+// another statement for it. Two such statements may start at the same term and index, so Raft would mistake their
+// different states for the same one.
 func (in *Installer) checkIncarnationIsUnused(
 	statement *fsm.RestoreStatement, encoded []byte, accepted acceptedRestores,
 ) error {
@@ -225,7 +225,8 @@ func (in *Installer) checkStateAgainstPins(
 ) (*acceptedRestore, error) {
 	// The request may omit the change that removed its signers, but the state has it.
 	cluster, _ := view.Cluster()
-	signed := SignedRestore{Statement: request.Statement, Approvals: filterApprovals(cluster.Operators, request.Approvals)}
+	approvals := filterApprovals(cluster.Operators, request.Approvals)
+	signed := SignedRestore{Statement: request.Statement, Approvals: approvals}
 	if _, err := signed.verify(cluster.Operators); err != nil {
 		return nil, err
 	}
@@ -284,7 +285,8 @@ func (in *Installer) firstStartRecord(statement *fsm.RestoreStatement, view *fsm
 	known = append(known, in.Survivor.Members.Directory.OtherMembersAtStart()...)
 	for _, id := range statement.Lost {
 		if removed, ok := view.Removed(id); ok {
-			known = append(known, members.MemberIdentity{Node: id, Fingerprint: removed.Fingerprint, Addr: removed.Addr})
+			lost := members.MemberIdentity{Node: id, Fingerprint: removed.Fingerprint, Addr: removed.Addr}
+			known = append(known, lost)
 		}
 	}
 	for _, m := range known {

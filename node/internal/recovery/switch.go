@@ -16,8 +16,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/state"
 )
 
-// The replacement of the log is the commit point of a switch. Before it, the node only records phaseSwitching. The files
-// that must agree with the log are updated by the next start, because the components of the running node would
+// The replacement of the log is the commit point of a switch. Before it, the node only records phaseSwitching. The
+// files that must agree with the log are updated by the next start, because the components of the running node would
 // overwrite them. A crash therefore needs no other handling than the usual reopening.
 
 // Switch replaces the node's log with the staged state, and stops the node with [local.ErrReopen]. On disk, the old
@@ -185,8 +185,8 @@ func FinishSwitch(s *Survivor) error {
 	return accepted.saveWith(n, restore)
 }
 
-// loadRestoredState returns the state with which statement starts the log, without most keys. It returns nil if the node
-// still has its old log.
+// loadRestoredState returns the state with which statement starts the log, without most keys. It returns nil if the
+// node still has its old log.
 func loadRestoredState(s *Survivor, statement *fsm.RestoreStatement) (*fsm.View, error) {
 	log := s.offlineLog()
 	if err := replog.RecoverInterruptedReplace(log.Dir); err != nil {
@@ -222,7 +222,7 @@ func updateFilesForRestore(s *Survivor, restore *acceptedRestore, view *fsm.View
 		return err
 	}
 	for _, name := range restore.DroppedRules {
-		if err := approval.DropPinnedRule(n.Files(), name); err != nil {
+		if err := approval.DropPinnedRule(n, name); err != nil {
 			return err
 		}
 	}
