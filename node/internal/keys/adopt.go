@@ -367,7 +367,7 @@ func (k *Keys) findAdoptedLostVersion(
 		return nil, &fsm.Error{
 			Code: fsm.Exists,
 			Message: fmt.Sprintf("%s@%d is now a different key: adopt this one as a free version, such as %[1]s@%[3]d",
-				key.Name, version.N, key.Next()),
+				key.Name, version.N, view.NextVersion(key)),
 		}
 	case !version.State.Live():
 		return nil, duplicateKeyError(view, version)

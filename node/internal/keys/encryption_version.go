@@ -59,13 +59,13 @@ func (k *Keys) chooseEncryptionVersion(view *fsm.View, key *fsm.Key, requested u
 // newestRetainedVersion returns the number of the newest version of key that is enabled in view and
 // retained in logView, or 0 if there is none.
 func newestRetainedVersion(view, logView *fsm.View, key *fsm.Key) uint64 {
-	for number := key.Newest; number > 0; number-- {
-		version, ok := view.Version(key.ID, number)
-		if ok && version.State == fsm.Enabled && isVersionRetained(logView, key.ID, number) {
-			return number
+	var newest uint64
+	for version := range view.Versions(key.ID) {
+		if version.State == fsm.Enabled && isVersionRetained(logView, key.ID, version.N) {
+			newest = version.N
 		}
 	}
-	return 0
+	return newest
 }
 
 // isVersionRetained reports whether view has the given key version, and has neither deleted it nor

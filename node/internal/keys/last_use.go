@@ -35,8 +35,8 @@ func (e *notEnabledError) Unwrap() []error {
 	hint := fmt.Sprintf("if the key is still needed, an operator must run nodectl key undelete %s@%d before it is destroyed",
 		e.keyName, e.version.N)
 	if e.defaultedToNewest && e.version.N > 1 {
-		hint += fmt.Sprintf("; or, if an older version is enabled, specify it, as in %s@%d, "+
-			"or create a new version with nodectl key rotate %[1]s", e.keyName, e.version.N-1)
+		hint += fmt.Sprintf("; or, if an older version is enabled, specify it, as in %s@VERSION, "+
+			"or create a new version with nodectl key rotate %[1]s", e.keyName)
 	}
 	return []error{e.refusal, &api.Error{Code: api.CodeWrongState, Message: e.refusal.Message, Hint: hint}}
 }

@@ -237,8 +237,8 @@ func (k *Keys) reserveLostNumbers(
 	for _, lost := range k.queryLostVersions(ctx, view, key.Name) {
 		highest = max(highest, lost.Number)
 	}
-	if highest < key.Next() {
-		return key.Next(), ctx.Err() // if ctx is done, the queries may have missed a lost version
+	if next := view.NextVersion(key); highest < next {
+		return next, ctx.Err() // if ctx is done, the queries may have missed a lost version
 	}
 
 	ctx, cancel := local.WithProposeTimeout(ctx)

@@ -93,7 +93,7 @@ func (k *Keys) rotateDueKeys(ctx context.Context, failedAt map[fsm.KeyID]time.Ti
 
 		task := device.WriteTask{
 			Action:  "rotate " + key.Name,
-			Version: fsm.VersionRef{Key: key.ID, N: uint64(key.Newest) + 1},
+			Version: fsm.VersionRef{Key: key.ID, N: view.NextVersion(key)},
 		}
 		err := k.device.LimitWrites(ctx, task, func() error {
 			_, err := k.rotate(ctx, k.node.SelfCaller(), key.Name, local.NewRequestID(), true /* scheduled */)

@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"time"
 
@@ -89,7 +90,9 @@ func (f *rolloverFlags) run(ctx context.Context, s *cli.Session, ref string, sub
 	// That key may also have a stored root.
 	var newKey *signer
 	var newRoot *x509.Certificate
-	if newest := oldKey.key.Newest; f.to == "" && newest > oldKey.version.Number+1 {
+	newest := oldKey.key.Newest
+	isBetween := func(v api.KeyVersion) bool { return oldKey.version.Number < v.Number && v.Number < newest }
+	if f.to == "" && slices.ContainsFunc(oldKey.key.Versions, isBetween) {
 		return cli.UsageErrorf("%s has several later versions: specify the new one with --to", ref)
 	} else if f.to != "" || newest > oldKey.version.Number {
 		if newKey, newRoot, err = findRoot(ctx, s, cmp.Or(f.to, oldKey.key.Name)); err != nil {
