@@ -165,12 +165,14 @@ func (c *chain) findHead() (head int, lastRestore []int64) {
 	lastRestore = make([]int64, len(c.links))
 	for i, l := range c.links {
 		switch {
-		case l.restoredAt != 0:
-			lastRestore[i] = l.restoredAt
 		case c.parents[i] != noParent:
 			lastRestore[i] = lastRestore[c.parents[i]]
 		case c.links[head].seq < l.seq-1:
 			lastRestore[i] = lastRestore[head] // after a gap, assume that the record is on the head's branch
+		}
+		if l.restoredAt != 0 {
+			// A restore is later than those before it on its branch, even if their clocks were ahead.
+			lastRestore[i] = max(l.restoredAt, lastRestore[i]+1)
 		}
 		if lastRestore[i] >= lastRestore[head] {
 			head = i

@@ -265,3 +265,12 @@ func TestAFileThatWasNotReadIsNamed(t *testing.T) {
 		}
 	}
 }
+
+func TestARestoreFollowsOneWhoseClockWasAhead(t *testing.T) {
+	ahead := &fsm.AuditRecord{Seq: 1, Index: 1, Time: 3e12, Action: fsm.AuditActionRestore, Target: "lab"}
+	ahead.Hash = ahead.Digest()
+	all := changes([]Record{FromChange(dkek.ClusterID{1}, ahead)}, "", "key create", fsm.AuditActionRestore, "key create")
+	if r := verify(t, head(all[3]), text(all)); r.ProblemCount != 0 || r.Chains[0].Last != 4 {
+		t.Errorf("want a chain that ends at record 4: %+v", r)
+	}
+}
