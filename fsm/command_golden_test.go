@@ -137,7 +137,7 @@ func TestGoldenStatements(t *testing.T) {
 	golden := readGolden(t, "testdata/statements.golden")
 	domains := []fsm.Domain{fsm.DomainOpen, fsm.DomainRecipient, fsm.DomainJoin, fsm.DomainRotate,
 		fsm.DomainDealing, fsm.DomainAck, fsm.DomainReport, fsm.DomainClose,
-		fsm.DomainRecover, fsm.DomainDevice, fsm.DomainBackup, fsm.DomainFile}
+		fsm.DomainRecover, fsm.DomainDevice, fsm.DomainBackup, fsm.DomainFile, fsm.DomainRestore}
 	for i, statement := range statements {
 		name := reflect.TypeOf(statement).Name()
 		v := reflect.New(reflect.TypeOf(statement))

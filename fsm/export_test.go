@@ -112,3 +112,29 @@ func WithRow(v *View, r row) *View {
 	t.putRow(r)
 	return t.commit()
 }
+
+// Row is the type of the rows that WithRow accepts.
+type Row = row
+
+// WithoutRow returns a copy of a state in which one row is removed, without any check.
+func WithoutRow(v *View, r row) *View {
+	t := newTxn(v, v.Index(), Command{})
+	t.removeRow(r)
+	return t.commit()
+}
+
+// WithDigestOf returns a copy of v that has the digest of other, as if the sums of their rows collided.
+func WithDigestOf(v, other *View) *View {
+	colliding := *v
+	colliding.meta = other.meta
+	return &colliding
+}
+
+// WithAuditRecords returns a copy of a state that has n more audit records.
+func WithAuditRecords(v *View, n int) *View {
+	t := newTxn(v, v.Index(), Command{})
+	for range n {
+		t.appendAuditRecord("key labels", "k", "")
+	}
+	return t.commit()
+}

@@ -125,6 +125,11 @@ func (l *lab) apply(c fsm.Command) fsm.Result {
 		if err := fsm.CheckDerived(after); err != nil {
 			l.t.Fatalf("apply %T: %v", c.Body, err)
 		}
+		if result.Err == nil && after.CommandVersion() <= fsm.CommandVersion {
+			if err := after.Validate(); err != nil {
+				l.t.Fatalf("apply %T: %v", c.Body, err)
+			}
+		}
 		if before.Count(fsm.TableKeys) > 0 && before.Count(fsm.TableRequests) < 80 {
 			replayPartly(l.t, before, after, encoded)
 		}

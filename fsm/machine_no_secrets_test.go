@@ -16,7 +16,8 @@ var rows = []any{fsm.Cluster{}, fsm.Member{}, fsm.Removed{}, fsm.MemberChange{},
 	fsm.Attestation{}, fsm.EncryptionCount{}, fsm.InheritedRecord{}, fsm.Result{}, fsm.SnapshotHeader{}}
 
 var statements = []any{fsm.CeremonyRequest{}, fsm.RecipientStatement{}, fsm.JoinStatement{}, fsm.RotateStatement{}, fsm.DealingStatement{}, fsm.AckStatement{},
-	fsm.ReportStatement{}, fsm.CloseStatement{}, fsm.RecoverStatement{}, fsm.DeviceStatement{}, fsm.BackupStatement{}, fsm.FileStatement{}}
+	fsm.ReportStatement{}, fsm.CloseStatement{}, fsm.RecoverStatement{}, fsm.DeviceStatement{}, fsm.BackupStatement{}, fsm.FileStatement{},
+	fsm.RestoreStatement{}}
 
 // No command, row, statement or answer can hold a secret: none has a secret's type,
 // or a field that is named like a secret.

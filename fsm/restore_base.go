@@ -44,7 +44,7 @@ func (v *View) Contains(other *View) bool {
 	if cluster == nil || otherCluster == nil || cluster.ID != otherCluster.ID {
 		return false
 	}
-	if slices.Contains(cluster.Settled, other.Head()) {
+	if other.Incarnation() < v.Incarnation() && slices.Contains(cluster.Settled, other.Head()) {
 		return true
 	}
 	// A forger can copy an audit chain, so the versions are compared even if the chain matches.
@@ -129,6 +129,8 @@ func ChooseBase(states []*View) (int, error) {
 // recordSettledHeads adds heads to [Cluster.Settled], and evicts the oldest beyond the limit.
 func (t *txn) recordSettledHeads(heads []Head) {
 	settled := slices.Concat(t.cluster().Settled, heads)
+	// A head that does not precede this incarnation is forged, and must not displace the others.
+	settled = slices.DeleteFunc(settled, func(h Head) bool { return h.Incarnation >= t.Incarnation() })
 	slices.SortFunc(settled, compareHeads)
 	settled = slices.Compact(settled)
 	t.updateCluster(func(c *Cluster) { c.Settled = settled[max(0, len(settled)-maxSettledHeads):] })
