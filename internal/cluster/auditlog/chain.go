@@ -53,7 +53,7 @@ func newLink(record *ParsedRecord, pos position) (link, bool) {
 		case dottedAction(fsm.AuditActionRestore), dottedAction(fsm.AuditActionRecover):
 			when, _ := record.unixMilli() // the caller has already reported a malformed record
 			l.restoredAt = max(when, 1)   // 0 would mean that this is not a restore
-		case "member.rotate-key", "ceremony.follow", "client.remove":
+		case "member.rotate-key", "ceremony.follow", "client.remove", "cluster.merge":
 			l.replayable = true
 		}
 	}

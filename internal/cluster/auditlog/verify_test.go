@@ -90,6 +90,7 @@ func TestProblemsAreNamed(t *testing.T) {
 	c := changes(nil, "", creates(9)...)
 	forged := changes(c[:4], "forged", creates(5)...)
 	restored := changes(c[:4], "", "ceremony follow", "ceremony close", fsm.AuditActionRestore, "key create")
+	merged := changes(c[:4], "", "ceremony close", "cluster merge", fsm.AuditActionRestore)
 	first := run(nil, 3, true)
 	second := run(first, 2, false)
 	third := run(second, 1, false)
@@ -117,6 +118,7 @@ func TestProblemsAreNamed(t *testing.T) {
 		"later beginning":     {file: text(c[2:]), note: "the files begin with record 3"},
 		"beginning wanted":    {file: text(c[2:]), wanted: Expectations{FromStart: true}, problem: "records 1 to 2 are missing before a:1"},
 		"restore":             {file: text(c, restored), note: "undid 5 records, starting with record 5 at a:5"},
+		"merge and restore":   {file: text(c, merged), note: "undid 5 records, starting with record 5 at a:5"},
 		"restore comes late":  {file: text(c, changes(c[:4], "forged", "key create", fsm.AuditActionRestore)), problem: "records have the number 5"},
 		"crash":               {file: text(first, second, third), note: "nothing proves that record 3 was the last"},
 		"end of a run":        {file: text(first[:3], second), problem: "the last records are missing"},
