@@ -237,6 +237,28 @@ func TestALaterSharingStaysCurrent(t *testing.T) {
 	})
 }
 
+func TestARekeyAfterTheBaseResumes(t *testing.T) {
+	run(t, func(t *testing.T, f *fixture) {
+		base := f.save("old.backup", f.view(), f.a)
+		clustertest.Reshare(t, f.Cluster, node.CeremonyOptions{})
+		former, _ := f.view().ProvenSharing()
+		clustertest.RekeyStep(f.Cluster)
+		current, _ := f.view().ProvenSharing()
+		if current.KCV == former.KCV {
+			t.Fatal("the DKEK was not replaced")
+		}
+
+		result := f.mustCollect(restore.Options{Base: base})
+		wantReview(t, result, "!the DKEK was replaced after the base")
+		state := finalState(t, result)
+		restored, _ := state.ProvenSharing()
+		restoredFormer, hasFormer := state.FormerSharing()
+		if restored.Hash != current.Hash || !hasFormer || restoredFormer.Hash != former.Hash || !state.RewrapDue() {
+			t.Error("the restored state does not have the last shares of both DKEKs")
+		}
+	})
+}
+
 func TestOneMemberCannotProveItsOwnSharing(t *testing.T) {
 	run(t, func(t *testing.T, f *fixture) {
 		base := f.save("old.backup", f.view(), f.a)

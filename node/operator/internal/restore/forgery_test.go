@@ -6,6 +6,7 @@ import (
 	"path/filepath"
 	"testing"
 
+	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
 	"github.com/keycustodian/keycustodian/node"
@@ -101,9 +102,19 @@ func TestEveryForgedDifferenceIsInTheReview(t *testing.T) {
 		f.Approve(clustertest.OpenStricterRule(f.Cluster, "stopped", 1), 1)
 		clustertest.MakeKey(t, f.Leader(), "paused")
 		clustertest.Must(t, f.Leader().DisableKey(t.Context(), "paused"))
-		genuine := f.view()
+		clustertest.MakeKeys(t, f.Leader(), "z", 12)
+		var disableMany, enableMany []fsm.Body
+		for key := range f.view().Keys("z", "" /* after */) {
+			disableMany = append(disableMany, &fsm.KeyState{Name: key.Name, Disable: true})
+			enableMany = append(enableMany, &fsm.KeyState{Name: key.Name})
+		}
+		genuine := f.fork(f.view(), f.a, disableMany...)
 		f.save("genuine.backup", genuine, f.a)
 		f.CrashAll()
+
+		// A list of widened access is never shortened.
+		f.save("forged.backup", f.fork(genuine, f.c, enableMany...), f.c)
+		wantReview(t, f.mustCollect(restore.Options{}), enableMany[len(enableMany)-1].(*fsm.KeyState).Name+"@1")
 
 		var manyClients []fsm.Body
 		for i := range 60 {
@@ -130,7 +141,7 @@ func TestEveryForgedDifferenceIsInTheReview(t *testing.T) {
 		// Nor may the forger confirm a state that a member of its invention signs.
 		withInvented, invented := f.replaceMembers(genuine, "d")
 		forged := f.fork(withInvented, f.c, addClient("thief"))
-		f.save("forged.backup", forged, invented)
+		f.save("forged.backup", f.fork(forged, f.c, addClient("harmless")), invented)
 		f.save("copy.backup", forged, f.c)
 		wantReview(t, f.mustCollect(restore.Options{}), "!a new client: thief,", "given up: !d at")
 
@@ -142,7 +153,7 @@ func TestEveryForgedDifferenceIsInTheReview(t *testing.T) {
 		clustertest.Must(t, os.Remove(filepath.Join(f.dir, "copy.backup")))
 		f.save("forged.backup", forged, f.c)
 		result := f.mustCollect(restore.Options{})
-		wantReview(t, result, "!missing versions: paused@1, stopped@1")
+		wantReview(t, result, "!missing versions: paused@1, stopped@1", "and 4 more")
 		if result.Merged.Rule("stopped") == nil {
 			t.Error("the forger has removed a rule")
 		}
@@ -151,6 +162,42 @@ func TestEveryForgedDifferenceIsInTheReview(t *testing.T) {
 		wantReview(t, f.mustCollect(restore.Options{From: []string{filepath.Join(f.dir, "genuine.backup")}}),
 			"unconfirmed: !no second member", "!client: app,", "!keys without an approval rule: db, paused",
 			"!keys that require 1 approval of operator-0")
+	})
+}
+
+func TestAForgerCannotHideARevocation(t *testing.T) {
+	run(t, func(t *testing.T, f *fixture) {
+		early := f.view()
+		f.save("early.backup", early, f.b)
+		f.CrashAll()
+
+		// The forged state continues the genuine one, but gives the client the access that it has in the early one.
+		genuine := f.fork(early, f.a, &fsm.ClientSet{Fingerprint: f.app.Fingerprint, Ends: early.Time() + 3_600_000})
+		f.save("genuine.backup", genuine, f.a)
+		forged := f.fork(genuine, f.c, &fsm.ClientSet{Fingerprint: f.app.Fingerprint, Forever: true})
+		f.save("forged.backup", forged, f.c)
+		wantReview(t, f.mustCollect(restore.Options{}), "!a changed client: app,")
+
+		// The forger also removes the only member that knows better.
+		f.save("forged.backup", f.fork(forged, f.c, &fsm.MemberRemove{Node: f.a.id}), f.c)
+		wantReview(t, f.mustCollect(restore.Options{}), "; previously app, user", "on db, until ")
+	})
+}
+
+func TestAForgerCannotHideMissingKeys(t *testing.T) {
+	run(t, func(t *testing.T, f *fixture) {
+		early := f.view()
+		clustertest.MakeKey(t, f.Leader(), "later")
+		genuine := f.view()
+		f.save("genuine.backup", genuine, f.a)
+		f.CrashAll()
+		forged, err := early.StartIncarnation(fsm.IncarnationTerms{
+			Time: genuine.Time(), Incarnation: 2, Index: genuine.Index(),
+			Lost: []dkek.NodeID{f.a.id, f.b.id}, Settled: []fsm.Head{genuine.Head()},
+		})
+		clustertest.Must(t, err)
+		f.save("forged.backup", forged, f.c)
+		wantReview(t, f.mustCollect(restore.Options{}), "!missing versions: later@1")
 	})
 }
 
@@ -173,7 +220,7 @@ func TestGoingBackDisablesLaterVersions(t *testing.T) {
 func TestTheOperatorsFollowFromTheClusterFile(t *testing.T) {
 	run(t, func(t *testing.T, f *fixture) {
 		old := f.view()
-		f.save("old.backup", old, f.a)
+		base := f.save("old.backup", old, f.a)
 		cluster, _ := old.Cluster()
 		proposal := fsm.Proposal{Approvals: 1, Operators: cluster.Operators.Operators, Policy: cluster.Policy}
 		proposal.Policy.Copies = 1
@@ -182,6 +229,15 @@ func TestTheOperatorsFollowFromTheClusterFile(t *testing.T) {
 		f.Approve(change.ID, 1)
 		changed := f.view()
 		f.config = f.OperatorConfig(0)
+
+		// One member's corrupted copy of the change does not block the restore.
+		corrupted := fsm.SignedChangesOf(changed)
+		corrupted.Governs[0].Approvals = nil
+		encoded, err := corrupted.Encode()
+		clustertest.Must(t, err)
+		clustertest.WriteFile(f.Members[2].Config.Memory, "later", encoded)
+		wantReview(t, f.mustCollect(restore.Options{Base: base}), "!operators changed: 2")
+
 		f.CrashAll()
 		wantError[*restore.OperatorsError](f, restore.Options{AcceptLoss: true})
 

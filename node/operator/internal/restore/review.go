@@ -114,22 +114,26 @@ func describeLostVersions(states []state, report *fsm.MergeReport) (losses []str
 // forges one, and only the operators can tell a forged change from a genuine one.
 func (c *collector) reportUnconfirmed(ctx context.Context, base *source, merged *fsm.View) error {
 	witness := c.findWitness(base)
-	if witness == nil {
+	others := slices.DeleteFunc(c.findBypassed(base, witness), func(s *source) bool {
+		return s.backupDigest == base.backupDigest
+	})
+	switch {
+	case witness == nil:
 		c.warn(labelUnconfirmed, "no second member of your cluster file vouches for the base, so check that it has:")
 		c.addLines(labelUnconfirmed, listAccess(merged).lines()...)
-		return nil
-	}
-	if witness.backupDigest == base.backupDigest {
+	case witness.backupDigest == base.backupDigest:
 		c.addLines(labelBase, review.Line{Text: witness.signer.Name + " has signed the same content", Detail: true})
-		return nil
+	default:
+		others = append(others, witness)
 	}
-	view, err := c.load(ctx, witness)
-	if err != nil {
-		return err
+	for _, s := range others {
+		view, err := c.load(ctx, s)
+		if err != nil {
+			return err
+		}
+		c.note(labelUnconfirmed, "no second member vouches for what differs from %v", s)
+		c.addLines(labelUnconfirmed, compareStates(view, merged).lines()...)
 	}
-	differences := compareStates(view, merged).lines()
-	c.note(labelUnconfirmed, "no second member vouches for what differs from %v", witness)
-	c.addLines(labelUnconfirmed, differences...)
 	return nil
 }
 

@@ -4,13 +4,13 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 
 	"github.com/fxamacker/cbor/v2"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/shareproof"
-	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
 // A restore takes the state back in time, but not the shares. If there was a reshare or a rekey after the base, the
@@ -22,7 +22,7 @@ type provenSharing struct {
 	kcv    dkek.KCV
 	former *dkek.Sharing // the last sharing of the base's DKEK, if a rekey replaced it and the base does not have it
 
-	// vouchers has the IDs of the members that have presented the proof, and of the accepted holders that signed it.
+	// vouchers has the IDs of the accepted members that have presented the proof, or have signed it as holders.
 	vouchers map[string]bool
 }
 
@@ -53,8 +53,8 @@ func (c *collector) selectSharing(base *fsm.View) (*provenSharing, error) {
 	}
 	// A proof does not include the operators' approval, so one member can prove a sharing that it dealt to itself.
 	if len(newest.vouchers) < min(2, len(c.responses)) {
-		return nil, &SharingError{fmt.Errorf("only %s knows of the DKEK shares of epoch %d",
-			c.holderNames(&newest.Plan), newest.Plan.Epoch)}
+		return nil, &SharingError{fmt.Errorf("no second member confirms the DKEK shares of epoch %d, held by %s",
+			newest.Plan.Epoch, c.holderNames(&newest.Plan))}
 	}
 	if err := base.GoesOnWith(&newest.Plan, newest.kcv); err != nil {
 		return nil, &SharingError{err}
@@ -91,7 +91,9 @@ func (c *collector) verifyProofs(base *fsm.View) (proven []*provenSharing) {
 			if i < 0 {
 				i, proven = len(proven), append(proven, p)
 			}
-			proven[i].vouchers[r.ID] = true
+			if c.accepted[keyOf(r.Endpoint)] {
+				proven[i].vouchers[r.ID] = true
+			}
 		}
 	}
 	return proven
@@ -141,7 +143,12 @@ func (c *collector) findSharing(hash dkek.Hash) *dkek.Sharing {
 }
 
 func (c *collector) holderNames(plan *dkek.Plan) string {
-	return wire.JoinFunc(plan.Holders, func(h dkek.Holder) string { return c.session.NodeName(h.Node) })
+	var names []string
+	for _, holder := range plan.Holders {
+		names = append(names, c.session.NodeName(holder.Node))
+	}
+	slices.Sort(names)
+	return strings.Join(names, ", ")
 }
 
 // dkeks returns the check values of the DKEKs whose shares a cluster has if it continues with p.

@@ -129,42 +129,50 @@ func findRemover(sources []*source, signer nodeKey) *source {
 	return nil
 }
 
-// findWitness returns the state against which the base is checked for forgery, or nil if there is none. It is signed
-// by an accepted member that cannot have made the base, neither itself nor through a member that it has invented. A
-// state that matches the base is preferred, and otherwise the newest.
-func (c *collector) findWitness(base *source) (witness *source) {
-	isIndependent := map[string]bool{} // by node ID
+// findWitness returns the newest state that can expose a forged base, or nil if there is none. It counts, and is signed
+// by an accepted member that cannot have made the base, neither itself nor through a member that it has invented.
+//
+// An older state that matches the base confirms nothing, because a forger may have returned to it.
+func (c *collector) findWitness(base *source) *source {
+	isIndependent := keySet{}
 	for member := range c.accepted {
-		barred := union(c.stolenKeys(), c.signingKeys(func(id string) bool { return id == member.id }))
-		isIndependent[member.id] = member.id != base.signer.ID && slices.Contains(c.vouchedFor(c.accepted, barred), base)
+		vouchedWithout := c.vouchedFor(c.accepted, union(c.stolenKeys(), keySet{member: true}))
+		isOther := member != keyOf(base.signer) && !c.stolen[member.id]
+		isIndependent[member] = isOther && slices.Contains(vouchedWithout, base)
 	}
 	for _, s := range c.countingSources() {
-		if !c.accepted[keyOf(s.signer)] || !isIndependent[s.signer.ID] || c.stolen[s.signer.ID] {
-			continue
-		}
-		if s.backupDigest == base.backupDigest {
+		if isIndependent[keyOf(s.signer)] {
 			return s
 		}
-		if witness == nil {
-			witness = s
+	}
+	return nil
+}
+
+// findBypassed returns the newest state of each other signer that is later than witness, which may be nil. These states
+// cannot confirm the base, but can contradict it: a forger might otherwise silence an honest member by removing it.
+func (c *collector) findBypassed(base, witness *source) (bypassed []*source) {
+	seen := union(c.stolenKeys(), keySet{keyOf(base.signer): true})
+	for _, s := range c.sources {
+		signer := keyOf(s.signer)
+		if witness != nil && compareSources(s, witness) <= 0 {
+			break
+		}
+		if !seen[signer] && (s.counts || c.accepted[signer]) {
+			seen[signer], bypassed = true, append(bypassed, s)
 		}
 	}
-	return witness
+	return bypassed
 }
 
 func (c *collector) countingSources() []*source {
 	return slices.DeleteFunc(slices.Clone(c.sources), func(s *source) bool { return !s.counts })
 }
 
+// stolenKeys returns the keys with which the stolen members have signed sources.
 func (c *collector) stolenKeys() keySet {
-	return c.signingKeys(func(id string) bool { return c.stolen[id] })
-}
-
-// signingKeys returns the keys with which the selected nodes have signed sources.
-func (c *collector) signingKeys(selects func(id string) bool) keySet {
 	keys := keySet{}
 	for _, s := range c.sources {
-		if selects(s.signer.ID) {
+		if c.stolen[s.signer.ID] {
 			keys[keyOf(s.signer)] = true
 		}
 	}

@@ -51,12 +51,17 @@ type source struct {
 	members      []nodeKey
 	removed      map[string]bool // the IDs of removed members, and the fingerprints of replaced node keys
 
-	isTrusted bool // named in Options.Trust
-	counts    bool // see [collector.markCountingSources]
+	hasPinnedSigner bool // the cluster file has the signer's key
+	isTrusted       bool // named in Options.Trust
+	counts          bool // see [collector.markCountingSources]
 }
 
 func (s *source) String() string {
-	return fmt.Sprintf("%s (%s, entry %d, signed by %s)", s.name, words.Time(s.head.Time), s.head.Index, s.signer.Name)
+	signer := s.signer.Name
+	if !s.hasPinnedSigner {
+		signer = fmt.Sprintf("%.64q with a key that is not in your cluster file", signer)
+	}
+	return fmt.Sprintf("%s (%s, entry %d, signed by %s)", s.name, words.Time(s.head.Time), s.head.Index, signer)
 }
 
 func (s *source) hasRemoved(signer nodeKey) bool {
@@ -168,8 +173,9 @@ func (c *collector) readSources(ctx context.Context) error {
 			c.unreadable = append(c.unreadable, s)
 		case summary.Cluster == c.pinnedOperators.Cluster:
 			s.summarise(summary)
-			if i := slices.IndexFunc(c.pinned, func(m api.Endpoint) bool { return m.ID == s.signer.ID }); i >= 0 {
-				s.signer.Name = c.pinned[i].Name // a forger could call itself by another member's name
+			// A forger could call itself by another member's name.
+			if i := slices.IndexFunc(c.pinned, func(m api.Endpoint) bool { return keyOf(m) == keyOf(s.signer) }); i >= 0 {
+				s.signer.Name, s.hasPinnedSigner = c.pinned[i].Name, true
 			}
 			c.signed.addState(summary.State)
 			intact = append(intact, s)
