@@ -109,6 +109,7 @@
 //   - audit: the hash chain of audit records
 //   - backup: backup files
 //   - recovery: recovering, restoring and rebuilding a cluster
+//   - merge: combining several states of a cluster for a restore
 //   - inheritance: the records that a rebuilt cluster takes over from the previous one
 //   - history: removed operators and members, and past escrows and exports
 //
