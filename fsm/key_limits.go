@@ -53,6 +53,8 @@ func (v *View) checkVersionNumberLimit(n uint64) *Error {
 	return refuse(TooMany, "a version number cannot exceed %d: create a key with another name", MaxKeyVersionNumber)
 }
 
-// MayRotate reports whether the limits allow a rotation to add a version to key. It checks neither
-// permissions nor whether the key is deleted.
-func (v *View) MayRotate(key *Key) bool { return v.checkVersionLimits(key, v.NextVersion(key)) == nil }
+// MayRotate reports whether the limits and [Cluster.RekeyDue] allow a rotation to add a version to key. It checks
+// neither permissions nor whether the key is deleted.
+func (v *View) MayRotate(key *Key) bool {
+	return v.checkNoRekeyDue() == nil && v.checkVersionLimits(key, v.NextVersion(key)) == nil
+}

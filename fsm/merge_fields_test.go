@@ -106,6 +106,39 @@ func CheckMergeRules(base, merged *View) error {
 	return nil
 }
 
+// changedByIncarnation lists the fields that StartIncarnation may change if all members remain.
+var changedByIncarnation = map[Table]string{
+	TableCluster:     "Incarnation Version Epoch Attempt VersionFloor Settled",
+	TableCeremonies:  "Outcome Detail Closed ClosedAt",
+	TableKeys:        "Reserved",
+	TableVersions:    "Mark DeleteAfter DeleteWait",
+	TableSchedules:   "Due",
+	TableEncryptions: "HeldUntil",
+}
+
+// CheckIncarnationRules checks that restored has every row of state but the join tokens and aborted requests, and that
+// only the fields in changedByIncarnation differ.
+func CheckIncarnationRules(state, restored *View) error {
+	for table := TableCluster; table <= lastTable; table++ {
+		if table == TableTokens || table == TableAborts {
+			continue
+		}
+		for old := range scanRows[row](state, table, byPrimaryKey, fromFirstRow) {
+			current, ok := getRow[row](restored, table, old.primaryKey())
+			if !ok {
+				return fmt.Errorf("%+v was removed", old)
+			}
+			for field, value := range reflect.ValueOf(old).Elem().Fields() {
+				mayChange := slices.Contains(strings.Fields(changedByIncarnation[table]), field.Name)
+				if !mayChange && !reflect.DeepEqual(value.Interface(), reflect.ValueOf(current).Elem().FieldByName(field.Name).Interface()) {
+					return fmt.Errorf("%s of %+v has changed", field.Name, old)
+				}
+			}
+		}
+	}
+	return nil
+}
+
 // MachineAt returns a new machine with the given state.
 func MachineAt(v *View) *Machine {
 	m := New()

@@ -2,6 +2,7 @@ package fsm
 
 import (
 	"bytes"
+	"cmp"
 	"crypto/sha256"
 	"iter"
 	"maps"
@@ -214,6 +215,7 @@ func (m *merger) supplyBlob(key *Key, existing, version *Version, state *View) {
 		return
 	}
 	supplied.disable()
+	supplied.Weak = cmp.Or(existing.Weak, supplied.Weak)
 	m.removeRow(&Tombstone{Key: key.ID, N: existing.N})
 	m.storeCopiedVersion(key, supplied, state)
 	m.report(MergeEffect{Kind: MergeVersionRevived, Name: key.Name, Version: version.N}, state)

@@ -11,6 +11,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 // branch returns a lab that continues from the state of l on its own, with its own request IDs unless id is 0.
@@ -168,11 +169,11 @@ func mustMerge(t testing.TB, base *fsm.View, options fsm.MergeOptions, evidence 
 	return merged, report
 }
 
-func TestPropertiesOfMerge(t *testing.T) {
-	t.Parallel()
+// checkPropertiesOfMerge merges the states of that many forked histories, and returns the kinds of effects that occurred.
+func checkPropertiesOfMerge(t *testing.T, histories uint64) map[fsm.MergeEffectKind]bool {
 	origins := []*lab{ready(t, 3), readyAt(t, 12, 3)}
 	seen := map[fsm.MergeEffectKind]bool{}
-	for seed := range uint64(60) {
+	for seed := range histories {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			r, l := rand.New(rand.NewPCG(seed, 0)), origins[seed%4/3].branch(0)
 			l.t = t
@@ -194,6 +195,7 @@ func TestPropertiesOfMerge(t *testing.T) {
 			if err := fsm.CheckMergeRules(base, merged); err != nil {
 				t.Error(err)
 			}
+			checkMergeIsSettled(t, merged, evidence)
 
 			// Reinstating everything must return the base's access, and must lose nothing.
 			reinstated, report := mustMerge(t, base, fsm.MergeOptions{ReinstateAll: true}, evidence...)
@@ -203,13 +205,21 @@ func TestPropertiesOfMerge(t *testing.T) {
 			}
 		})
 	}
+	return seen
+}
+
+func TestPropertiesOfMergeBriefly(t *testing.T) { checkPropertiesOfMerge(t, 4) }
+
+func TestPropertiesOfMerge(t *testing.T) {
+	testtier.Long(t)
+	seen := checkPropertiesOfMerge(t, 60)
 	for _, kind := range []fsm.MergeEffectKind{
 		fsm.MergeOperatorsChanged, fsm.MergeOperatorsForked, fsm.MergeMemberRemoved, fsm.MergeDeviceLost,
 		fsm.MergeClientRemoved, fsm.MergeClientNarrowed, fsm.MergeRuleChanged, fsm.MergeKeyRestricted, fsm.MergeKeyDisabled,
 		fsm.MergeVersionAdded, fsm.MergeVersionRevived, fsm.MergeVersionDisabled, fsm.MergeVersionDestroyed,
 		fsm.MergeVersionWeak, fsm.MergeVersionConflicts,
 	} {
-		if len(seen) > 0 && !seen[kind] {
+		if !seen[kind] {
 			t.Errorf("no history caused the effect %q", kind)
 		}
 	}
@@ -341,6 +351,24 @@ func checkMergeIsStable(t *testing.T, base *fsm.View, evidence []*fsm.View, opti
 	}
 	if alone, report, err := fsm.Merge(base, []*fsm.View{base}, options); err != nil || alone != base || len(report.Effects) > 0 {
 		t.Errorf("a single source is changed: %v, %+v", err, report)
+	}
+}
+
+// checkMergeIsSettled checks that a valid incarnation starts from merged, to which the evidence then adds nothing.
+func checkMergeIsSettled(t *testing.T, merged *fsm.View, evidence []*fsm.View) {
+	terms := fsm.IncarnationTerms{Time: start + hour, Incarnation: 2, Index: 1 << 20}
+	for _, state := range evidence {
+		terms.Settled = append(terms.Settled, state.Head())
+	}
+	restored, err := merged.StartIncarnation(terms)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := fsm.CheckIncarnationRules(merged, restored); err != nil {
+		t.Error(err)
+	}
+	if again, report := mustMerge(t, restored, fsm.MergeOptions{}, evidence...); again != restored || len(report.Effects) > 0 {
+		t.Errorf("a second restore has the effects %+v", report.Effects)
 	}
 }
 

@@ -96,6 +96,7 @@ func TestMergeErasesNothing(t *testing.T) {
 	l := ready(t, 1)
 	old, pending := l.addKey("old"), l.addKey("pending")
 	other := l.branch(1)
+	l.self(l.nodes[0], weak(l.nodes[0], "flaw", fsm.VersionRef{Key: old.ID, N: 1}))
 	l.destroy(old, 1)
 	l.self(l.nodes[0], &fsm.KeyDelete{Name: "pending"})
 	other.destroy(pending, 1)
@@ -110,6 +111,9 @@ func TestMergeErasesNothing(t *testing.T) {
 	wantVersionStates(t, merged, "aborted@1 enabled, gone@1 destroyed except, new@1 disabled, old@1 disabled, pending@1 disabled")
 	if _, ok := merged.VersionByRequest(fsm.RequestID(gone.ID)); ok || merged.Count(fsm.TableAborts) > 0 {
 		t.Error("a device would erase an object that it has in quarantine")
+	}
+	if revived, _ := merged.Version(old.ID, 1); revived.Weak == "" {
+		t.Error("the revived version has lost its weakness")
 	}
 }
 
@@ -296,6 +300,9 @@ func TestMergeDuringARekey(t *testing.T) {
 	l.machine = fsm.MachineAt(restored)
 	l.refused(fsm.WrongState, a, a, l.createWith("next", "next"))
 	l.refused(fsm.WrongState, a, a, &fsm.KeyRotate{Name: "early", Material: l.materialOf("early", "next")})
+	if early, _ := restored.Key("early"); restored.MayRotate(early) {
+		t.Error("nodes would attempt scheduled rotations")
+	}
 	l.reshareWith(fresh)
 	l.addKey("next")
 }
