@@ -119,12 +119,13 @@ func (m *merger) removeUnreadableVersion(version *Version) {
 	}
 }
 
-// requireRekeyIfReplaced sets [Cluster.RekeyDue] if the restored cluster continues with a DKEK that one of the states
-// has replaced, perhaps because it was stolen.
+// requireRekeyIfReplaced sets [Cluster.RekeyDue] if the restored cluster continues with a DKEK that the evidence shows
+// to have been replaced, perhaps because it was stolen.
 func (m *merger) requireRekeyIfReplaced() {
 	current := m.cluster().Proven.KCV
 	for _, state := range append([]*View{m.before}, m.evidence...) {
-		if m.cluster().RekeyDue || !m.abandonsRekey(state, current) {
+		wasReplaced := m.options.EscrowWasReplaced || m.abandonsRekey(state, current)
+		if m.cluster().RekeyDue || !wasReplaced {
 			continue
 		}
 		m.updateCluster(func(c *Cluster) { c.RekeyDue = true })

@@ -33,6 +33,9 @@ type MergeOptions struct {
 	// EscrowDKEK, if not zero, overrides DKEKs and becomes the only DKEK on which keys depend. It must be the base's
 	// current or former DKEK. A version without a blob under it is lost, even if it is in the base.
 	EscrowDKEK dkek.KCV
+
+	// EscrowWasReplaced reports that a rekey has replaced EscrowDKEK, which none of the states may show.
+	EscrowWasReplaced bool
 }
 
 // A MergeReport lists how the result of a [Merge] differs from the base, and what could not be merged.

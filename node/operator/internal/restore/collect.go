@@ -38,7 +38,8 @@ type collector struct {
 }
 
 // Collect gathers the evidence of the pinned members and of the backups that options name, decides which of it counts,
-// and merges that. It changes nothing. The members' states are stored in a temporary directory until it returns.
+// and merges that. It changes no node. The members' states are stored in a temporary directory until it returns.
+// One that has a key version whose loss is accepted is also saved next to the cluster file.
 //
 // If the user must decide something, the error has a hint, and wraps [ErrNoState], [*MemberError], [*UnusableError],
 // [*MutualRemovalError], [*DivergedError], [*LossError], [*OperatorsError] or [*SharingError].
@@ -132,12 +133,8 @@ func (c *collector) mergeEvidence(ctx context.Context) (*Result, error) {
 	if err := checkReinstated(c.options.Reinstate, report); err != nil {
 		return nil, err
 	}
-	losses := append(c.findLostEntries(), describeLostVersions(states, report)...)
-	if len(losses) > 0 && !c.options.AcceptLoss {
-		return nil, &LossError{Losses: losses}
-	}
-	for _, loss := range losses {
-		c.warn(labelLost, "%s", loss)
+	if err := c.acceptLosses(ctx, states, report); err != nil {
+		return nil, err
 	}
 
 	result := &Result{Merged: merged, Report: report, Known: c.knownPositions()}
@@ -157,6 +154,7 @@ func (c *collector) mergeEvidence(ctx context.Context) (*Result, error) {
 		return nil, err
 	}
 	c.reportMerge(states, report)
+	c.reportOperators(merged)
 	if err := c.reportUnconfirmed(ctx, base.source, merged); err != nil {
 		return nil, err
 	}
@@ -175,6 +173,10 @@ func (c *collector) mergeOptions(base *fsm.View, later *provenSharing) fsm.Merge
 	}
 	if later != nil {
 		options.DKEKs = later.dkeks()
+	}
+	if escrow := c.options.EscrowDKEK; escrow != (dkek.KCV{}) {
+		isOfOtherDKEK := func(p *provenSharing) bool { return p.kcv != escrow }
+		options.EscrowWasReplaced = slices.ContainsFunc(c.verifyProofs(base), isOfOtherDKEK)
 	}
 	c.signed.addToOptions(&options, base)
 	return options

@@ -224,11 +224,16 @@ func describeRule(rule fsm.KeyRule) string {
 	if rule.Approvals == 0 {
 		return "no rule"
 	}
-	describeApprover := func(o fsm.Operator) string { return o.Name + " " + words.ShortID(o.Fingerprint().String()) }
-	text := words.Count(rule.Approvals, "approval") + " of " +
-		wire.JoinFunc(slices.Concat(rule.Approvers, rule.Clients), describeApprover)
+	approvers := slices.Concat(rule.Approvers, rule.Clients)
+	text := words.Count(rule.Approvals, "approval") + " of " + describeOperators(approvers)
 	if rule.ExcludesAsker {
 		text += ", without the requester"
 	}
 	return text
+}
+
+func describeOperators(operators []fsm.Operator) string {
+	return wire.JoinFunc(operators, func(o fsm.Operator) string {
+		return o.Name + " " + words.ShortID(o.Fingerprint().String())
+	})
 }

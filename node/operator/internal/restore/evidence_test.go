@@ -199,11 +199,7 @@ func TestALossMustBeAccepted(t *testing.T) {
 		f.save("old.backup", f.view(), f.a)
 		clustertest.MakeKey(t, f.Leader(), "later")
 		f.view()
-		f.CrashAll()
-		survivor := f.Members[0]
-		clustertest.LoseLog(survivor.Config.Memory)
-		clustertest.Must(t, node.Hold(survivor.Config))
-		survivor.Start()
+		f.holdWithoutLog(f.Members[0])
 
 		wantError[*restore.LossError](f, restore.Options{})
 		wantReview(t, f.mustCollect(restore.Options{AcceptLoss: true}), "lost: !"+f.a.name+" knows of ")
@@ -211,6 +207,40 @@ func TestALossMustBeAccepted(t *testing.T) {
 		f.CrashAll()
 		f.config.Cluster.Cluster.Incarnation++
 		wantError[*restore.LossError](f, restore.Options{})
+	})
+}
+
+func TestAConflictingVersionIsALoss(t *testing.T) {
+	run(t, func(t *testing.T, f *fixture) {
+		early := f.view()
+		clustertest.MakeKey(t, f.Leader(), "donor")
+		material := clustertest.FirstVersion(f.Leader(), "donor").Material
+		maker := f.a
+		for _, m := range []signer{f.b, f.c} {
+			if m.id == material.Maker {
+				maker = m
+			}
+		}
+		other := f.save("other.backup", f.fork(early, maker, &fsm.KeyRotate{Name: "db", Material: material}), maker)
+		_, err := f.Leader().RotateKey(t.Context(), "db", clustertest.RequestID(1))
+		clustertest.Must(t, err)
+		f.view()
+
+		wantError[*restore.LossError](f, restore.Options{Base: other})
+		f.path = filepath.Join(t.TempDir(), "cluster.json")
+		result := f.mustCollect(restore.Options{Base: other, AcceptLoss: true})
+		wantReview(t, result, "lost: !version conflicts in the log of ", ": db@2", "!keep "+f.path)
+
+		// Only the members' logs have the version, and the restore will replace them.
+		saved, _ := filepath.Glob(f.path + ".unmerged-*")
+		if len(saved) != 1 {
+			t.Fatalf("the saved states are %v", saved)
+		}
+		content, err := os.ReadFile(saved[0])
+		clustertest.Must(t, err)
+		if clustertest.ReadBackup(t, content).Machine.Digest() != f.Leader().View().Digest() {
+			t.Error("the saved file does not have the members' state")
+		}
 	})
 }
 
@@ -255,6 +285,13 @@ func TestARekeyAfterTheBaseResumes(t *testing.T) {
 		restoredFormer, hasFormer := state.FormerSharing()
 		if restored.Hash != current.Hash || !hasFormer || restoredFormer.Hash != former.Hash || !state.RewrapDue() {
 			t.Error("the restored state does not have the last shares of both DKEKs")
+		}
+
+		// Only a proof now shows that the escrow's DKEK was replaced.
+		f.holdWithoutLog(f.Members[0])
+		state = finalState(t, f.mustCollect(restore.Options{AcceptLoss: true, EscrowDKEK: former.KCV}))
+		if cluster, _ := state.Cluster(); cluster.Proven.KCV != former.KCV || !cluster.RekeyDue {
+			t.Error("the cluster must continue with the escrow's DKEK, and require a rekey")
 		}
 	})
 }

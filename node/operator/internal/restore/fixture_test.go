@@ -72,6 +72,15 @@ func (f *fixture) propose(body fsm.Body) {
 	clustertest.Must(f.t, f.Leader().ProposeAs(f.t.Context(), f.Operators[0].Public().Fingerprint(), body))
 }
 
+// holdWithoutLog stops the cluster, and restarts only m, which has lost its log.
+func (f *fixture) holdWithoutLog(m *nodetest.Member) {
+	f.t.Helper()
+	f.CrashAll()
+	clustertest.LoseLog(m.Config.Memory)
+	clustertest.Must(f.t, node.Hold(m.Config))
+	m.Start()
+}
+
 func encodeBackup(t *testing.T, view *fsm.View, by signer) []byte {
 	t.Helper()
 	var content bytes.Buffer

@@ -228,6 +228,7 @@ func TestTheOperatorsFollowFromTheClusterFile(t *testing.T) {
 		clustertest.Must(t, err)
 		f.Approve(change.ID, 1)
 		changed := f.view()
+		wantReview(t, f.mustCollect(restore.Options{}), "operators: !signed changes after your cluster file")
 		f.config = f.OperatorConfig(0)
 
 		// One member's corrupted copy of the change does not block the restore.

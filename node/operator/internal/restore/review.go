@@ -18,6 +18,7 @@ const (
 	labelBase        = "base"
 	labelMerged      = "merged"
 	labelLost        = "lost"
+	labelOperators   = "operators"
 	labelShares      = "DKEK shares"
 	labelIgnored     = "ignored"
 	labelEvidence    = "evidence"
@@ -25,7 +26,8 @@ const (
 )
 
 var labelOrder = []string{
-	labelGivenUp, labelBase, labelMerged, labelLost, labelShares, labelIgnored, labelEvidence, labelUnconfirmed,
+	labelGivenUp, labelBase, labelMerged, labelLost, labelOperators, labelShares, labelIgnored, labelEvidence,
+	labelUnconfirmed,
 }
 
 // Review returns the lines that an operator must read before approving the restore. They begin with the members that
@@ -74,7 +76,7 @@ func (c *collector) reportMerge(states []state, report *fsm.MergeReport) {
 		kind, subject := listKind{heading: string(e.Kind)}, e.Subject()
 		switch {
 		case e.Kind.IsLoss():
-			continue // see describeLostVersions
+			continue // see [collector.acceptLosses]
 		case e.Reinstated:
 			kind = listKind{heading: "reinstated in spite of " + string(e.Kind), grantsAccess: true}
 		case e.Reinstatable:
@@ -97,17 +99,13 @@ func (c *collector) reportMerge(states []state, report *fsm.MergeReport) {
 	c.addLines(labelMerged, effects.lines()...)
 }
 
-// describeLostVersions returns a text for each kind of loss and each state that has the lost versions.
-func describeLostVersions(states []state, report *fsm.MergeReport) (losses []string) {
-	lost := &lists{}
-	for _, e := range report.Losses() {
-		i := max(0, slices.IndexFunc(states, func(s state) bool { return s.view.Digest() == e.Source }))
-		lost.add(listKind{heading: fmt.Sprintf("%s, so keep %s", e.Kind, states[i].name)}, e.Subject())
+// reportOperators names the restored operators if they are not those of the cluster file.
+func (c *collector) reportOperators(merged *fsm.View) {
+	cluster, _ := merged.Cluster()
+	if set := cluster.Operators; set.Number != c.pinnedOperators.Number {
+		c.warn(labelOperators, "signed changes after your cluster file lead to %s of %s",
+			words.Count(set.Approvals, "approval"), describeOperators(set.Operators))
 	}
-	for _, line := range lost.lines() {
-		losses = append(losses, line.Text)
-	}
-	return losses
 }
 
 // reportUnconfirmed lists what only the signer of base vouches for. Choosing the newest state favours a member that

@@ -12,7 +12,6 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
-	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 )
@@ -105,44 +104,6 @@ func download(
 		return cmp.Or(copyErr, closeErr)
 	})
 	return path, err
-}
-
-// findLostEntries describes each sign that the cluster had advanced beyond all evidence that counts.
-func (c *collector) findLostEntries() (losses []string) {
-	var reached Position
-	for _, s := range c.countingSources() {
-		reached = laterOf(reached, s.head.Position)
-	}
-	for _, r := range c.responses {
-		if r.log != nil && r.log.counts {
-			reached = laterOf(reached, Position{r.log.head.Incarnation, r.Report.Log.ReplayedTo})
-		}
-	}
-
-	if incarnation := c.session.Trust.Incarnation(); incarnation > reached.Incarnation {
-		losses = append(losses, fmt.Sprintf("the cluster file is from incarnation %d, but the evidence ends in %d",
-			incarnation, reached.Incarnation))
-	}
-	for _, r := range c.responses {
-		// Without the node's record of its incarnation, assume that its indexes are of the latest one.
-		recorded := Position{
-			Incarnation: cmp.Or(r.Report.Recorded.Incarnation, reached.Incarnation),
-			Index:       max(r.Report.Recorded.Index, r.Report.Log.Index),
-		}
-		switch {
-		case recorded.Incarnation > reached.Incarnation:
-			losses = append(losses, fmt.Sprintf("%s has reached incarnation %d, but the evidence ends in %d",
-				r.Name, recorded.Incarnation, reached.Incarnation))
-		case laterOf(reached, recorded) != reached:
-			losses = append(losses, fmt.Sprintf("%s knows of %s after the newest evidence",
-				r.Name, words.Count(recorded.Index-reached.Index, "log entry", "log entries")))
-		}
-		if r.Report.BackupError != "" {
-			losses = append(losses, fmt.Sprintf("%s cannot read a backup that may be newer: %.300s",
-				r.Name, r.Report.BackupError))
-		}
-	}
-	return losses
 }
 
 func laterOf(a, b Position) Position {
