@@ -50,7 +50,9 @@ func (c *collector) resolveBase() (err error) {
 // It loads one state at a time, and only the newest of each signer's history. The signer's earlier states are
 // recognised by their audit heads. That shortcut does not apply across signers: a forger can copy an audit chain, and
 // would then hide the honest members' keys.
-func (c *collector) loadUncontained(ctx context.Context, sources []*source, retained *[]state, found func(state)) error {
+func (c *collector) loadUncontained(
+	ctx context.Context, sources []*source, retained *[]state, found func(state),
+) error {
 	for sources = slices.Clone(sources); len(sources) > 0; {
 		next := sources[0]
 		view, err := c.load(ctx, next)

@@ -174,7 +174,8 @@ func (c *collector) readSources(ctx context.Context) error {
 		case summary.Cluster == c.pinnedOperators.Cluster:
 			s.summarise(summary)
 			// A forger could call itself by another member's name.
-			if i := slices.IndexFunc(c.pinned, func(m api.Endpoint) bool { return keyOf(m) == keyOf(s.signer) }); i >= 0 {
+			isSigner := func(m api.Endpoint) bool { return keyOf(m) == keyOf(s.signer) }
+			if i := slices.IndexFunc(c.pinned, isSigner); i >= 0 {
 				s.signer.Name, s.hasPinnedSigner = c.pinned[i].Name, true
 			}
 			c.signed.addState(summary.State)
