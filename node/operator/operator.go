@@ -40,10 +40,11 @@
 //
 // # Plans
 //
-// [Operator.PlanSetup], [Operator.PlanReplacement], [Operator.PlanClusterChange] and [Operator.PlanChanges] create
-// plans. The author and each approver call [Operator.ApprovePlan] and then [Operator.FollowPlan], and repeat both after
-// an interruption. The approval is stored next to the cluster file, so a restarted program needs no second review. To
-// set up a cluster, every operator calls PlanSetup, on an Operator from [New] whose client connects to one node.
+// [Operator.PlanSetup], [Operator.PlanReplacement], [Operator.PlanClusterChange], [Operator.PlanChanges] and
+// [Operator.PlanRestore] create plans. The author and each approver call [Operator.ApprovePlan] and then
+// [Operator.FollowPlan], and repeat both after an interruption. The approval is stored next to the cluster file, so a
+// restarted program needs no second review. To set up a cluster, every operator calls PlanSetup, on an Operator from
+// [New] whose client connects to one node.
 package operator
 
 import (

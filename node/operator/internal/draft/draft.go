@@ -15,6 +15,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 	"time"
@@ -59,24 +60,41 @@ func sortedPeople(people []api.EscrowPerson) []api.EscrowPerson {
 // that would prevent them from becoming working members. It has no side effects.
 // With requireAudit, or if the cluster's policy requires auditing, each node must also have a required audit sink.
 func (dr *Drafter) checkPrepared(ctx context.Context, requireAudit bool, codes ...nodecode.Code) error {
-	var peers, problems []string
-	clockOffsets := map[string]time.Duration{} // how far each node is ahead of the local clock, by name
-	states, usesHostLog := map[string]api.SetupState{}, false
-
+	target := targetCluster{requireAudit: requireAudit}
 	// If the cluster already exists, the new nodes are also checked against one of its members.
 	if dr.Trust.File.Cluster.ID != "" {
 		status, err := dr.Client.ClusterStatus(ctx)
 		if err != nil {
 			return err
 		}
-		peers = strings.Fields(status.Node.Address) // one address, or none if it is empty
-		clockOffsets[status.Node.Name] = time.Until(status.Node.Time)
-		usesHostLog = status.HostLog != nil // the cluster uses the replicated log of a host program
-		requireAudit = requireAudit || status.RequireAudit
+		target = targetCluster{
+			peers:        strings.Fields(status.Node.Address), // one address, or none if it is empty
+			clockOffsets: map[string]time.Duration{status.Node.Name: time.Until(status.Node.Time)},
+			usesHostLog:  status.HostLog != nil,
+			requireAudit: requireAudit || status.RequireAudit,
+		}
 	}
+	_, err := dr.checkCanJoin(ctx, target, codes)
+	return err
+}
 
+// A targetCluster describes the cluster that prepared nodes are to join.
+type targetCluster struct {
+	peers        []string                 // the addresses of members that the nodes must be able to reach
+	clockOffsets map[string]time.Duration // how far members are ahead of the local clock, by name
+	usesHostLog  bool                     // the cluster uses the replicated log of a host program
+	requireAudit bool
+}
+
+// checkCanJoin implements [Drafter.checkPrepared]. It also returns what each node has reported, by name.
+func (dr *Drafter) checkCanJoin(
+	ctx context.Context, target targetCluster, codes []nodecode.Code,
+) (map[string]api.SetupState, error) {
+	var problems []string
+	states, clockOffsets, requireAudit := map[string]api.SetupState{}, map[string]time.Duration{}, target.requireAudit
+	maps.Copy(clockOffsets, target.clockOffsets)
 	for _, code := range codes {
-		others := slices.Clone(peers) // the addresses that this node must be able to reach
+		others := slices.Clone(target.peers) // the addresses that this node must be able to reach
 		for _, other := range codes {
 			if other != code {
 				others = append(others, other.Address)
@@ -96,12 +114,13 @@ func (dr *Drafter) checkPrepared(ctx context.Context, requireAudit bool, codes .
 		}
 	}
 
-	problems = slices.Concat(problems, dr.clockProblems(clockOffsets), dr.hostLogProblems(usesHostLog, codes, states))
+	problems = slices.Concat(problems,
+		dr.clockProblems(clockOffsets), dr.hostLogProblems(target.usesHostLog, codes, states))
 	if len(problems) > 0 {
-		return cmp.Or(ctx.Err(), hints.Wrap("the plan has not started: fix the problem, and run the same command again",
-			errors.New(strings.Join(problems, "; "))))
+		const hint = "the plan has not started: fix the problem, and run the same command again"
+		return nil, cmp.Or(ctx.Err(), hints.Wrap(hint, errors.New(strings.Join(problems, "; "))))
 	}
-	return nil
+	return states, nil
 }
 
 // nodeProblems compares the state that a prepared node reports with the caller's cluster file and the node's code, and

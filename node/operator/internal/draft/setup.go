@@ -165,13 +165,18 @@ func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.ReviewedPlan
 }
 
 // parseNodeCodes validates the nodes and the escrow options in s, and returns the node codes sorted by name.
-func (s Setup) parseNodeCodes() (codes []nodecode.Code, _ error) {
+func (s Setup) parseNodeCodes() ([]nodecode.Code, error) {
 	if len(s.Nodes) == 0 || len(s.Nodes) > fsm.MaxVoters {
 		return nil, session.Invalidf("setting up a cluster requires 1 to %d nodes", fsm.MaxVoters)
 	} else if s.NoEscrow != (len(s.Escrow) == 0) && !s.inheritsPeople() {
 		return nil, session.Invalidf("exactly one of Escrow and NoEscrow must be set")
 	}
-	for i, text := range s.Nodes {
+	return parseDistinctCodes(s.Nodes)
+}
+
+// parseDistinctCodes parses the codes of different nodes, and returns them sorted by name.
+func parseDistinctCodes(texts []string) (codes []nodecode.Code, _ error) {
+	for i, text := range texts {
 		c, err := nodecode.Parse(text)
 		if err != nil {
 			return nil, session.Invalidf("node %d: %w", i+1, err)

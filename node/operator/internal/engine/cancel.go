@@ -37,6 +37,9 @@ func (e *Engine) CancelPlan(ctx context.Context, p *ReviewedPlan, reason string)
 	if err != nil {
 		return err
 	}
+	if err := e.journals.Journal(own, p.ID).RemoveState(); err != nil {
+		e.Warnf("%v", err)
+	}
 	if slices.Contains(p.RemovedOperators(), own) {
 		e.Warnf("the plan removes you, so the other approvers ignore your cancellation")
 	}
@@ -45,7 +48,7 @@ func (e *Engine) CancelPlan(ctx context.Context, p *ReviewedPlan, reason string)
 	if received := p.post(ctx, e.Client, e.remainingMembers(p), decision); received == nil {
 		e.Warnf("no node has accepted the cancellation: notify the other approvers yourself")
 	}
-	if e.Trust.File.Cluster.ID == "" {
+	if e.Trust.File.Cluster.ID == "" || e.isRestoring() {
 		return nil // there is no cluster yet, and so no ceremony
 	}
 	list, err := e.Client.CeremonyList(e.WithTrace(ctx), api.CeremonyListQuery{Open: true, Limit: api.MaxPage})
@@ -166,7 +169,7 @@ func (r *Run) detectInfeasible(ctx context.Context) {
 func (e *Engine) refuseInfeasible(ctx context.Context, plans ...*ReviewedPlan) {
 	for _, p := range plans {
 		// A plan without a cluster ID creates the cluster, so there may be no members to query yet.
-		if p.Refusal == nil && p.State != api.PlanDone && p.Doc.Cluster != "" {
+		if p.Refusal == nil && p.State != api.PlanDone && p.Doc.Cluster != "" && !e.isRestoring() {
 			// This temporary run executes nothing. It only holds the cache of the members' responses.
 			r := &Run{Engine: e, plan: p, nextStep: max(p.Done, 0), failedQueries: map[string]int{}}
 			r.invalidateViews()

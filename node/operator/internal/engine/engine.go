@@ -30,6 +30,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/internal/text/marker"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/gate"
 	"github.com/keycustodian/keycustodian/node/operator/internal/journal"
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
 	"github.com/keycustodian/keycustodian/node/operator/internal/review"
@@ -43,6 +44,7 @@ type Engine struct {
 	EscrowDir         string // the directory of the escrow file from which the caller has drafted a plan
 	EscrowContent     []byte // the content of that file
 	journals          journal.Store
+	restoreNodes      []api.Endpoint // see BeginRestore; nil otherwise
 }
 
 // New returns an engine that uses the journals that belong to the session's cluster file.
@@ -66,6 +68,7 @@ type ReviewedPlan struct {
 	Refusal     error            // why the plan cannot be approved or continued; nil if it can
 
 	Backup        *LocalBackup       // the backup for a rebuild; nil if the caller has not supplied it
+	Restore       *LocalRestore      // nil unless the caller has computed the restore with which the plan begins
 	After         *safety.Projection // the predicted state of the cluster after the plan; nil if unknown
 	forecast      []review.Line      // the review lines that AddForecast computes
 	drafted       bool               // NewPlan created this plan, so its author may not have signed it yet
@@ -105,6 +108,7 @@ type Draft struct {
 	Steps     []plan.Terms
 	Previous  *ReviewedPlan // the caller's last plan with the same intention, or nil
 	Backup    *LocalBackup
+	Restore   *LocalRestore // set if the first step is a restore, in which case Members must be complete
 
 	// CardWarnings are added to the review of each step that adopts the existing keys on a node's card, by node ID.
 	// They are not signed: every operator derives them from the node's inventory.
@@ -128,18 +132,11 @@ func (e *Engine) NewPlan(ctx context.Context, draft Draft) (*ReviewedPlan, error
 	if marker.NotLostSerials(doc.Reason) != nil { // the approvers could not tell it from the marker of a stored plan
 		return nil, session.Invalidf("a reason cannot declare that a device is not lost: use --not-lost SERIAL")
 	}
-	if doc.Cluster != "" {
-		if err := e.CheckNotLostSupported(ctx, doc.NotLost); err != nil {
-			return nil, err
-		}
-		sharing, err := e.Client.DKEKStatus(e.WithTrace(ctx))
-		if err != nil {
-			return nil, err
-		}
-		doc.Epoch, doc.KCV = sharing.Epoch, sharing.KCV
-	}
-	for _, m := range clusterfile.SubtractMembers(e.Trust.Members(), plan.MemberEndpoints(draft.Members)) {
-		doc.Members = append(doc.Members, plandoc.Member{Endpoint: m})
+	if draft.Restore != nil {
+		doc.Incarnation = draft.Restore.Statement.Incarnation
+		doc.Epoch, doc.KCV = gate.RestoredSharing(draft.Restore.State)
+	} else if err := e.addCurrentCluster(ctx, &doc); err != nil {
+		return nil, err
 	}
 	doc.Steps = make([]plandoc.Step, len(draft.Steps))
 	for i, s := range draft.Steps {
@@ -155,7 +152,7 @@ func (e *Engine) NewPlan(ctx context.Context, draft Draft) (*ReviewedPlan, error
 	if err != nil {
 		return nil, err
 	}
-	p.drafted, p.previous, p.Backup = true, draft.Previous, draft.Backup
+	p.drafted, p.previous, p.Backup, p.Restore = true, draft.Previous, draft.Backup, draft.Restore
 	if err := e.reviewPlan(p, own, nil); err != nil {
 		return p, err
 	}
@@ -163,12 +160,30 @@ func (e *Engine) NewPlan(ctx context.Context, draft Draft) (*ReviewedPlan, error
 	return p, nil
 }
 
+// addCurrentCluster adds the current sharing, and the pinned members that are missing, to a new plan's document.
+func (e *Engine) addCurrentCluster(ctx context.Context, doc *plandoc.Document) error {
+	if doc.Cluster != "" {
+		if err := e.CheckNotLostSupported(ctx, doc.NotLost); err != nil {
+			return err
+		}
+		sharing, err := e.Client.DKEKStatus(e.WithTrace(ctx))
+		if err != nil {
+			return err
+		}
+		doc.Epoch, doc.KCV = sharing.Epoch, sharing.KCV
+	}
+	for _, m := range clusterfile.SubtractMembers(e.Trust.Members(), plan.MemberEndpoints(doc.Members)) {
+		doc.Members = append(doc.Members, plandoc.Member{Endpoint: m})
+	}
+	return nil
+}
+
 // RefreshPinsAndIdentify updates the pins and returns the caller's fingerprint. It tolerates a pinned member that has
 // left the cluster, because the plan may have removed that member.
 func (e *Engine) RefreshPinsAndIdentify(ctx context.Context) (own string, err error) {
 	file := e.Trust.File
 	awaitsSetup := file != nil && file.Operators != nil && file.Cluster.ID == "" // the cluster does not exist yet
-	if !awaitsSetup {
+	if !awaitsSetup && !e.isRestoring() {
 		if _, err := e.PinnedOperators(ctx); err != nil {
 			return "", err
 		}

@@ -97,7 +97,7 @@ func (e *Engine) plansWithPrefix(ctx context.Context, prefix string) ([]*Reviewe
 	}
 
 	// List each member's plans, and download the documents that are missing from the journal.
-	perMember := queryMembers(ctx, e.Trust.Members(), func(ctx context.Context) (found []api.PostedPlan, _ error) {
+	perMember := queryMembers(ctx, e.reachableNodes(), func(ctx context.Context) (found []api.PostedPlan, _ error) {
 		list, err := e.Client.PlanList(ctx)
 		for _, posted := range list.Plans {
 			posted.Document = byID[posted.ID].Document

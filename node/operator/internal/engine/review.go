@@ -127,6 +127,9 @@ func (e *Engine) explainPlan(p *ReviewedPlan) []review.Line {
 	if p.Backup != nil && plan.FindTerms[*plan.Import](p.Steps) != nil {
 		effects = append(review.WarningLines(p.Backup.Warnings), effects...)
 	}
+	if p.Restore != nil {
+		effects = slices.Concat(p.Restore.Lines, effects)
+	}
 	return review.ExplainPlan(e.Session, review.PlanSummary{
 		ID: p.ID, Doc: p.Doc, Author: p.Author, Approved: p.Approved, Steps: p.StepReviews, Effects: effects,
 		Unapproved: p.DescribeUnapproved(),
@@ -170,9 +173,14 @@ func (e *Engine) ApprovePlan(ctx context.Context, p *ReviewedPlan) error {
 			return err
 		}
 	}
+	restoreSignature, err := e.signRestore(ctx, p, own)
+	if err != nil {
+		return err
+	}
 	e.cancelPreviousIfInfeasible(ctx, p)
 	// An approval has no state of its own. The caller's program is not following the plan yet, so it reports "stopped".
-	return e.recordDecision(ctx, p, journal.RecordApproval, api.PlanProgress{State: api.PlanStopped})
+	approval := api.PlanProgress{State: api.PlanStopped, RestoreSignature: restoreSignature}
+	return e.recordDecision(ctx, p, journal.RecordApproval, approval)
 }
 
 // recordDecision signs the caller's approval or cancellation, and writes it to the journal with the plan. record names

@@ -182,8 +182,11 @@ func (e *Engine) StartPlan(ctx context.Context, p *ReviewedPlan, options Options
 	}
 	r.shared.reports = p.ToPostedPlan().Reports
 	r.shared.progress.Signature = reportOf(p.Reports, own).Signature
+	if err := r.prepareRestore(); err != nil {
+		return nil, err
+	}
 	for _, m := range p.Doc.Members {
-		if m.Leaves {
+		if m.Leaves && !e.isRestoring() {
 			e.Trust.Unpin(ctx, m.Endpoint) // the pin stays for as long as the nodes list the member
 		}
 	}
@@ -314,8 +317,8 @@ func (r *Run) approveSteps(ctx context.Context) error {
 // approveOpen signs the plan's open ceremonies that are missing the caller's approval. It skips the IDs in handled,
 // adds those of the ceremonies that need no further attention, and reports whether it has added any.
 func (r *Run) approveOpen(ctx context.Context, handled map[string]bool) (found bool, _ error) {
-	if r.Trust.File.Cluster.ID == "" {
-		return false, nil // the plan has not created the cluster yet
+	if r.Trust.File.Cluster.ID == "" || r.isRestoring() {
+		return false, nil // the plan has not created or restored the cluster yet
 	}
 	list, err := r.Client.CeremonyList(ctx, api.CeremonyListQuery{Mine: true, Limit: api.MaxPage})
 	if err != nil {

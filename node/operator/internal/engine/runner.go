@@ -37,6 +37,8 @@ func newRunner(terms plan.Terms) runner {
 	switch s := terms.(type) {
 	case *plan.Init:
 		return &initRunner{s}
+	case *plan.Restore:
+		return &switchRunner{}
 	case *plan.Join:
 		return &joinRunner{Join: s}
 	case *plan.Create:

@@ -70,8 +70,11 @@ func (r *Run) viewOf(member string) *memberView {
 }
 
 // remainingMembers returns the pinned members that the plan lists with the same key and does not remove. If there are
-// none, it returns all pinned members.
+// none, it returns all pinned members. The nodes of a restore that is under way need not be pinned.
 func (e *Engine) remainingMembers(p *ReviewedPlan) []api.Endpoint {
+	if e.isRestoring() && p.RestoreTerms() != nil {
+		return e.nodesOfRestore(p)
+	}
 	staying := slices.DeleteFunc(slices.Clone(e.Trust.Members()), func(pinned api.Endpoint) bool {
 		m, err := p.Member(pinned.ID)
 		return err != nil || m.Leaves || m.Fingerprint != pinned.Fingerprint
@@ -137,7 +140,7 @@ func (r *Run) hasState(ctx context.Context, step *plan.Step, want stepState) (bo
 	if assumed, ok := r.assumedState(step); ok {
 		return assumed == want, nil
 	}
-	if step.Evidence != plan.ByMajority { // the step creates the cluster, or only the author can verify it
+	if step.Evidence != plan.ByMajority { // the step creates or restores the cluster, or only the author can verify it
 		return confirms(ctx, r.viewOf(anyMember))
 	}
 	return r.majorityOfViews(ctx, confirms)

@@ -232,7 +232,7 @@ func CheckPlan(s *session.Session, p *plan.Plan, infeasibleErr error) (err error
 	switch {
 	case doc.Cluster != "" && doc.Cluster != file.Cluster.ID: // a plan that creates the cluster has no ID
 		err = fmt.Errorf("the plan is for cluster %.32q, not for the cluster in your cluster file", doc.Cluster)
-	case doc.Incarnation != s.Trust.Incarnation():
+	case doc.Incarnation != s.Trust.Incarnation() && !AwaitsRestore(s, p):
 		err = errors.New("the cluster was restored or recovered after the plan was created")
 	case !slices.ContainsFunc(p.OperatorSets, func(set fsm.OperatorSet) bool { return set.Ref() == pinnedSet }):
 		// p.OperatorSets has the initial operator set, and each set that a step of the plan installs.
@@ -244,6 +244,7 @@ func CheckPlan(s *session.Session, p *plan.Plan, infeasibleErr error) (err error
 			"check this clock and the author's", words.Time(doc.Created))
 	case infeasibleErr != nil:
 		err = infeasibleErr
+	case AwaitsRestore(s, p): // the restore replaces the members, which SignRestore compares with the evidence
 	case len(notInPlan) > 0:
 		return hints.Wrap(
 			"if that member was removed, run nodectl cluster refresh; otherwise ask the author for a new plan",

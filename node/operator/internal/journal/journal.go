@@ -96,6 +96,7 @@ const (
 	RecordDone     = "done"      // the number of consecutive completed steps, counted from the first
 	RecordCluster  = "cluster"   // the ID of the cluster that the plan has created
 	RecordKCV      = "kcv"       // the check value of the DKEK that the plan has generated
+	RecordRestore  = "restore"   // api.SignedRestore, which the author of a restore sends to the nodes
 )
 
 // SignedStep is the last ceremony that the person has agreed to sign for a step.

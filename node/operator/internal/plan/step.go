@@ -22,6 +22,8 @@ var stepKinds = map[string]Terms{
 	"create":         (*Create)(nil),
 	"escrow":         (*Escrow)(nil),
 
+	"restore": (*Restore)(nil),
+
 	// Rebuild.
 	"import": (*Import)(nil),
 	"resume": (*Resume)(nil),

@@ -1,0 +1,294 @@
+package draft
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"reflect"
+	"slices"
+	"time"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/cluster/nodecode"
+	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
+	"github.com/keycustodian/keycustodian/internal/text/words"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/internal/engine"
+	"github.com/keycustodian/keycustodian/node/operator/internal/gate"
+	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
+	"github.com/keycustodian/keycustodian/node/operator/internal/restore"
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+)
+
+// This file selects the plan for a restore: one that has begun, another that matches the caller's evidence, or a new
+// one. restore_steps.go drafts the steps.
+
+// A Restore is the request for [Drafter.PlanRestore]. The fields are documented in package operator.
+type Restore struct {
+	Options     restore.Options
+	Nodes, Lost []string
+	ReviewLost  bool
+	DKEK        *DKEKSource
+	Threshold   int
+	Reason      string
+	NotLost     []string
+	Expires     time.Duration
+}
+
+// A restorer holds the working state of one call of [Drafter.PlanRestore].
+type restorer struct {
+	*Drafter
+	Restore
+	codes []nodecode.Code
+
+	// These fields are set by collectEvidence.
+	evidence *restore.Result
+	members  []plandoc.Member // the survivors, the new nodes, and the lost members
+	devices  []api.Device     // of the remaining members, as far as they are known
+	nodes    []fsm.RestoreNode
+	joining  []fsm.NewMember
+}
+
+// PlanRestore returns the plan that restores the cluster as q specifies. Unless the plan is done, the engine
+// remains connected to the nodes of the restore; see [engine.Engine.BeginRestore].
+func (dr *Drafter) PlanRestore(ctx context.Context, q Restore) (*engine.ReviewedPlan, error) {
+	if file := dr.Trust.File; file == nil || file.Operators == nil || file.Cluster.ID == "" {
+		return nil, session.Invalidf("a restore requires an operator's cluster file: " +
+			"specify it with --cluster or NODECTL_CLUSTER")
+	}
+	q.Expires = cmp.Or(q.Expires, fsm.MaxCeremonyTTL)
+	if q.Expires < time.Minute || q.Expires > fsm.MaxCeremonyTTL {
+		return nil, session.Invalidf("a restore must be valid for 1m to %s", words.Duration(fsm.MaxCeremonyTTL))
+	}
+	codes, err := parseDistinctCodes(q.Nodes)
+	if err != nil {
+		return nil, err
+	}
+	r := &restorer{Drafter: dr, Restore: q, codes: codes}
+	if err := r.locateEscrow(ctx); err != nil {
+		return nil, err
+	}
+
+	nodes := slices.Clone(dr.Trust.Members())
+	for _, code := range codes {
+		if m := joiningMember(code).Endpoint; !clusterfile.ContainsMember(nodes, m) {
+			nodes = append(nodes, m)
+		}
+	}
+	if err := dr.BeginRestore(nodes); err != nil {
+		return nil, err
+	}
+	p, err := r.selectPlan(ctx)
+	if err == nil && p.RestoreTerms() != nil && p.State != api.PlanDone {
+		return p, nil
+	}
+	endErr := dr.EndRestore()
+	return p, cmp.Or(err, endErr)
+}
+
+// locateEscrow records where the caller's escrow file is, so that their share can be sent during any plan.
+func (r *restorer) locateEscrow(ctx context.Context) (err error) {
+	if r.DKEK != nil && r.DKEK.Escrow == nil {
+		r.EscrowDir = r.DKEK.EscrowPath
+		return nil
+	}
+	r.DKEK, err = r.pickEscrow(ctx, r.DKEK, isOpenRestore)
+	return err
+}
+
+func isOpenRestore(p *engine.ReviewedPlan) bool { return p.RestoreTerms() != nil && p.Refusal == nil }
+
+func (r *restorer) selectPlan(ctx context.Context) (*engine.ReviewedPlan, error) {
+	if begun, err := r.findBegunPlan(ctx); begun != nil || err != nil {
+		return begun, err
+	}
+	if err := r.collectEvidence(ctx); err != nil {
+		// The nodes may have begun to switch while their evidence was being collected.
+		if begun, _ := r.findBegunPlan(ctx); begun != nil {
+			return begun, nil
+		}
+		return nil, err
+	}
+	plans, err := r.ListPlans(ctx)
+	if err != nil {
+		return nil, err
+	}
+	plans = slices.DeleteFunc(plans, func(p *engine.ReviewedPlan) bool {
+		return p.Refusal != nil || !gate.AwaitsRestore(r.Session, p.Plan)
+	})
+	p, err := r.findMatchingPlan(ctx, plans)
+	if p == nil && err == nil {
+		p, err = r.newPlan(ctx)
+	}
+	if err != nil {
+		return nil, err
+	}
+	// The other approvers of a plan that the caller abandons must not continue to wait for it.
+	if i := slices.IndexFunc(plans, func(o *engine.ReviewedPlan) bool { return o.Approved && o.ID != p.ID }); i >= 0 {
+		p.Supersede(plans[i])
+	}
+	return p, nil
+}
+
+// findBegunPlan returns the plan for the request if one of its nodes may have switched, and otherwise nil. Such a plan
+// cannot be compared with the evidence, which a switch replaces. The caller must therefore have approved it earlier,
+// or enough other operators must have signed its restore.
+func (r *restorer) findBegunPlan(ctx context.Context) (*engine.ReviewedPlan, error) {
+	plans, err := r.ListPlans(ctx)
+	for _, p := range plans {
+		isCurrent := p.Doc.Cluster == r.Trust.File.Cluster.ID && p.Doc.Incarnation >= r.Trust.Incarnation()
+		if p.RestoreTerms() == nil || !isCurrent || !r.hasRequestedNodes(p) {
+			continue
+		}
+		if !p.Approved && !p.IsRestoreSigned() {
+			continue
+		}
+		status := r.QueryRestore(ctx, p)
+		switch {
+		case p.State == api.PlanDone || p.Refusal != nil:
+			if status.Quorum { // otherwise the cluster has failed again, or was never restored
+				return r.finishEndedPlan(ctx, p, status)
+			}
+		case status.Switched > 0, p.Approved && status.Silent > 0: // a node is silent while it reopens
+			return p, r.SyncPlan(ctx, p)
+		}
+	}
+	return nil, err
+}
+
+// hasRequestedNodes reports whether p lets the requested nodes join, and retains no member that the request gives up.
+func (r *restorer) hasRequestedNodes(p *engine.ReviewedPlan) bool {
+	remaining := plan.MemberEndpoints(p.RemainingMembers())
+	for _, code := range r.codes {
+		if !clusterfile.ContainsMember(remaining, joiningMember(code).Endpoint) {
+			return false
+		}
+	}
+	for _, m := range p.RemainingMembers() {
+		isRequested := func(code nodecode.Code) bool { return code.ID.String() == m.ID }
+		if slices.ContainsFunc(r.codes, isRequested) {
+			continue // it may have the name of a lost member
+		}
+		if !clusterfile.ContainsMember(r.Trust.Members(), m.Endpoint) || r.isGivenUp(m.Endpoint) {
+			return false
+		}
+	}
+	return true
+}
+
+// isGivenUp reports whether the request names m as lost or stolen.
+func (r *restorer) isGivenUp(m api.Endpoint) bool {
+	names := slices.Concat(r.Lost, r.Options.Stolen)
+	return slices.Contains(names, m.Name) || slices.Contains(names, m.ID)
+}
+
+// finishEndedPlan handles a plan whose restore has taken effect, and that is done, expired or cancelled. It returns
+// p if that is done, and otherwise an ordinary plan for the remaining steps.
+func (r *restorer) finishEndedPlan(
+	ctx context.Context, p *engine.ReviewedPlan, status engine.RestoreStatus,
+) (*engine.ReviewedPlan, error) {
+	if err := r.PinRestore(p, status); err != nil {
+		return nil, err
+	}
+	if p.State == api.PlanDone {
+		return p, r.SyncPlan(ctx, p)
+	}
+	if err := r.EndRestore(); err != nil {
+		return nil, err
+	}
+	change := ClusterChange{Reason: r.Reason, NotLost: r.NotLost, Expires: r.Expires}
+	for _, step := range p.Steps {
+		switch s := step.Terms.(type) {
+		case *plan.Provision:
+			m, _ := p.Member(s.Node)
+			change.Add = append(change.Add, m.Name)
+		case *plan.Reshare:
+			change.Holders, change.Threshold = s.Holders, s.Threshold
+			if s.From != nil {
+				change.DKEK = r.DKEK
+			}
+		}
+	}
+	if len(change.Add)+len(change.Holders) == 0 {
+		steps := []plan.Terms{&plan.Backup{}}
+		return r.NewPlan(ctx, engine.Draft{Intention: restoreIntention, Reason: r.Reason, Steps: steps})
+	}
+	return r.PlanClusterChange(ctx, change)
+}
+
+// findMatchingPlan returns the oldest of plans that the caller's own evidence and request result in, or nil. If there
+// is none, and another operator is running a different restore, it returns an error that describes the difference.
+func (r *restorer) findMatchingPlan(ctx context.Context, plans []*engine.ReviewedPlan) (*engine.ReviewedPlan, error) {
+	var conflictErr error
+	for _, p := range slices.Backward(plans) {
+		own, err := r.compareWithPlan(ctx, p)
+		if err == nil {
+			r.SetRestore(p, own)
+			r.AddForecast(ctx, p)
+			return p, nil
+		}
+		if p.State == api.PlanRunning && !p.Mine {
+			conflictErr = fmt.Errorf("cannot join plan %.16s of %s: %w", p.ID, p.Author, err)
+		}
+	}
+	return nil, cmp.Or(ctx.Err(), conflictErr)
+}
+
+// compareWithPlan drafts the restore with the terms that the author of p was free to choose, and returns an error
+// unless the result is p.
+func (r *restorer) compareWithPlan(ctx context.Context, p *engine.ReviewedPlan) (*engine.LocalRestore, error) {
+	const hint = "compare the node codes, files and options with the author, who can also cancel the plan"
+	isSameMember := func(planned, own plandoc.Member) bool {
+		if !own.Joins {
+			own.Address = planned.Address // the operators may reach a pinned member at different addresses
+		}
+		return planned == own
+	}
+	if !slices.EqualFunc(p.Doc.Members, r.members, isSameMember) {
+		return nil, hints.Wrap(hint, errors.New("it has other nodes or devices than your request"))
+	}
+
+	statement, err := fsm.ParseRestoreStatement(p.RestoreTerms().Statement)
+	if err != nil {
+		return nil, err
+	}
+	choice := authorChoice{time: statement.Time, expires: statement.Expires, reason: statement.Reason}
+	if reshare := plan.FindTerms[*plan.Reshare](p.Steps); reshare != nil {
+		choice.source = reshare.From
+	}
+	own, err := r.draftRestore(ctx, choice)
+	if err != nil {
+		return nil, err
+	}
+	if own.Restore.Statement.State != statement.State {
+		return nil, r.evidence.ExplainDifference(p.RestoreTerms().Heads)
+	}
+	if err := gate.CheckRestore(p.Plan, own.Restore.Statement, own.Restore.State); err != nil {
+		return nil, hints.Wrap(hint, err)
+	}
+	isSameStep := func(planned *plan.Step, terms plan.Terms) bool { return reflect.DeepEqual(planned.Terms, terms) }
+	if !slices.EqualFunc(p.Steps[1:], own.Steps[1:], isSameStep) || !slices.Equal(p.Doc.NotLost, own.NotLost) {
+		return nil, hints.Wrap(hint, errors.New("its steps after the restore differ from yours"))
+	}
+	return own.Restore, nil
+}
+
+// newPlan returns a plan with the caller as its author.
+func (r *restorer) newPlan(ctx context.Context) (*engine.ReviewedPlan, error) {
+	now := time.Now()
+	choice := authorChoice{time: now.UnixMilli(), expires: now.Add(r.Expires).UnixMilli(), reason: r.Reason}
+	draft, err := r.draftRestore(ctx, choice)
+	if err != nil {
+		return nil, err
+	}
+	p, err := r.NewPlan(ctx, draft)
+	if err != nil {
+		return nil, err
+	}
+	// Another operator can start while the caller reads the review.
+	p.BeforeApproval = func(ctx context.Context) error { return r.CheckNoOlderRestore(ctx, p) }
+	return p, nil
+}

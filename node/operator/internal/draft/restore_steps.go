@@ -1,0 +1,384 @@
+package draft
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/internal/caller/escrowfile"
+	"github.com/keycustodian/keycustodian/internal/caller/trust"
+	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
+	"github.com/keycustodian/keycustodian/internal/cluster/safety"
+	"github.com/keycustodian/keycustodian/internal/text/words"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/operator/internal/engine"
+	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
+	"github.com/keycustodian/keycustodian/node/operator/internal/restore"
+	"github.com/keycustodian/keycustodian/node/operator/internal/review"
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+	"github.com/keycustodian/keycustodian/node/operator/internal/verify"
+	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
+)
+
+// This file drafts a restore from the caller's evidence: its state, its statement, and the steps that follow it.
+
+const restoreIntention = "cluster restore"
+
+// An authorChoice holds the terms of a restore that do not follow from the evidence and the request.
+type authorChoice struct {
+	time, expires int64 // in Unix milliseconds
+	reason        string
+	source        *plan.Source // the files that supply the DKEK; nil if they are not chosen yet
+}
+
+// collectEvidence collects the evidence, pins its signed changes of the operators, and determines the nodes.
+func (r *restorer) collectEvidence(ctx context.Context) (err error) {
+	if r.evidence, err = restore.Collect(ctx, r.Session, r.Options); err != nil {
+		return err
+	}
+	for _, s := range r.evidence.Survivors {
+		if s.Report.HasLeader {
+			return session.NewBlocked(session.GuardObstacle,
+				"replace lost nodes with nodectl cluster change; to go back to an older state, hold the nodes first",
+				fmt.Errorf("%s has a leader, so the cluster is working", s.Name))
+		}
+	}
+	if err := r.Trust.FollowOperatorChanges(ctx, operatorChain(r.evidence.Merged)); err != nil {
+		return err
+	}
+	target, err := r.addSurvivors(ctx)
+	if err != nil {
+		return err
+	}
+	if err := r.addNewNodes(ctx, target); err != nil {
+		return err
+	}
+	if len(r.members) == 0 {
+		return session.Invalidf("no member responds: run nodectl node setup on new machines, and pass their codes")
+	}
+	return r.addLostMembers()
+}
+
+// operatorChain returns the signed changes of the operators in state.
+func operatorChain(state *fsm.View) (chain []api.GovernRecord) {
+	for record := range state.OperatorChanges(2) { // the first set is not a change
+		link := api.GovernRecord{Number: record.Number, Open: record.Open}
+		for _, a := range record.Approvals {
+			link.Approvals = append(link.Approvals, api.Approval{Operator: a.Operator.String(), Signature: a.Signature})
+		}
+		chain = append(chain, link)
+	}
+	return chain
+}
+
+// addSurvivors adds the members that stay, and returns what the new nodes must be checked against.
+func (r *restorer) addSurvivors(ctx context.Context) (targetCluster, error) {
+	cluster, _ := r.evidence.Merged.Cluster()
+	target := targetCluster{requireAudit: cluster.Policy.RequireAudit, clockOffsets: map[string]time.Duration{}}
+	for _, s := range r.evidence.Survivors {
+		st, err := r.Client.ClusterStatus(client.WithMember(ctx, s.Endpoint))
+		if err != nil {
+			return target, fmt.Errorf("member %s: %w", s.Name, err)
+		}
+		target.peers, target.clockOffsets[s.Name] = append(target.peers, st.Node.Address), time.Until(st.Node.Time)
+
+		device := cmp.Or(s.Report.Device, &api.DeviceDetails{}).Device
+		device.Node, device.Name = s.ID, s.Name
+		r.devices = append(r.devices, device)
+		r.members = append(r.members,
+			plandoc.Member{Endpoint: s.Endpoint, Joins: s.Joins, DeviceKind: device.Kind, DeviceSerial: device.Serial})
+		id, err := parseNodeID(s.ID)
+		if err != nil {
+			return target, err
+		}
+		log := s.Report.Log
+		r.nodes = append(r.nodes,
+			fsm.RestoreNode{ID: id, Public: s.Report.Public, Joins: s.Joins, LogIndex: log.Index, LogTerm: log.Term})
+		if s.Joins {
+			r.joining = append(r.joining,
+				fsm.NewMember{ID: id, Name: s.Name, Public: s.Report.Public, Addr: st.Node.Address})
+		}
+	}
+	return target, nil
+}
+
+func parseNodeID(text string) (dkek.NodeID, error) {
+	id, err := trust.ParseClusterID(text) // the two have the same format
+	if err != nil {
+		return dkek.NodeID{}, fmt.Errorf("invalid node ID %.40q", text)
+	}
+	return dkek.NodeID(id), nil
+}
+
+// addNewNodes checks the prepared nodes, and adds them.
+func (r *restorer) addNewNodes(ctx context.Context, target targetCluster) error {
+	states, err := r.checkCanJoin(ctx, target, r.codes)
+	if err != nil {
+		return err
+	}
+	for _, code := range r.codes {
+		state := states[code.Name]
+		if state.Member || fsm.FingerprintOf(state.Public) != code.Fingerprint {
+			return session.Invalidf("node %s is already a member, or runs an older release: "+
+				"pass only the codes of blank nodes", code.Name)
+		}
+		r.members = append(r.members, joiningMember(code))
+		r.devices = append(r.devices, api.Device{
+			Node: code.ID.String(), Name: code.Name, State: string(hsm.Blank),
+			Types: state.Types, BlobKinds: state.BlobKinds,
+		})
+		r.nodes = append(r.nodes, fsm.RestoreNode{ID: code.ID, Public: state.Public, Joins: true})
+		r.joining = append(r.joining,
+			fsm.NewMember{ID: code.ID, Name: code.Name, Public: state.Public, Addr: code.Address})
+	}
+	return nil
+}
+
+// addLostMembers adds the members that are given up, and compares them with those that the request names.
+func (r *restorer) addLostMembers() error {
+	for _, name := range r.Lost {
+		if !slices.ContainsFunc(r.evidence.Lost, func(m api.Endpoint) bool { return m.Name == name || m.ID == name }) {
+			return session.Invalidf("cannot give up %.80q: it responds, or is not a member", name)
+		}
+	}
+	var unnamed []api.Endpoint
+	for _, m := range r.evidence.Lost {
+		id, err := parseNodeID(m.ID)
+		if err != nil {
+			return err
+		}
+		if _, isRemoved := r.evidence.Merged.Removed(id); isRemoved {
+			continue // only an outdated cluster file lists it, so the other operators' drafts would differ
+		}
+		r.members = append(r.members, plandoc.Member{Endpoint: m, Leaves: true})
+		if !r.isGivenUp(m) {
+			unnamed = append(unnamed, m)
+		}
+	}
+	if len(unnamed) > 0 && !r.ReviewLost {
+		return session.NewBlocked(session.GuardObstacle, "start those members, or name each with --lost",
+			errors.New("the restore would give up members that do not respond: "+describe.MemberNames(unnamed)))
+	}
+	return nil
+}
+
+// draftRestore returns the whole plan for the author's choice. r.collectEvidence must have succeeded.
+func (r *restorer) draftRestore(ctx context.Context, choice authorChoice) (d engine.Draft, err error) {
+	d = engine.Draft{
+		Intention: restoreIntention, Reason: choice.reason, NotLost: r.NotLost, Lifetime: r.Expires, Members: r.members,
+	}
+	evidence := r.evidence
+	if d.Restore, err = r.computeRestore(evidence, choice); err != nil {
+		return d, err
+	}
+	reshare, err := r.draftReshare(ctx, d.Restore.State, choice.source)
+	if err != nil {
+		return d, err
+	}
+	if reshare != nil && reshare.From != nil {
+		// After an unfinished rekey, keys depend on two DKEKs. The files supply one, which must become the only one.
+		if kcv, _ := dkek.ParseKCV(reshare.From.KCV); kcv != evidence.KCV || d.Restore.State.NeedsFormer() {
+			options := r.Options
+			options.EscrowDKEK = kcv
+			if evidence, err = restore.Collect(ctx, r.Session, options); err != nil {
+				return d, err
+			}
+			if d.Restore, err = r.computeRestore(evidence, choice); err != nil {
+				return d, err
+			}
+		}
+	}
+	if err := r.checkDevices(d.Restore); err != nil {
+		return d, err
+	}
+
+	statement, err := fsm.EncodeRestoreStatement(d.Restore.Statement)
+	if err != nil {
+		return d, err
+	}
+	d.Steps = []plan.Terms{&plan.Restore{Statement: statement, Heads: evidence.Heads}}
+	// The order is that of a change of members: only files can supply the DKEK before any device is provisioned.
+	if reshare != nil && reshare.From != nil {
+		d.Steps = append(d.Steps, reshare)
+	}
+	for _, device := range r.devices {
+		if evidence.Sharing != nil && device.State == string(hsm.Blank) {
+			d.Steps = append(d.Steps, &plan.Provision{Node: device.Node})
+		}
+	}
+	if reshare != nil && reshare.From == nil {
+		d.Steps = append(d.Steps, reshare)
+	}
+	d.Steps = append(d.Steps, &plan.Backup{})
+	return d, nil
+}
+
+// computeRestore returns the state and the statement that result from evidence and choice.
+func (r *restorer) computeRestore(evidence *restore.Result, choice authorChoice) (*engine.LocalRestore, error) {
+	var lost []dkek.NodeID
+	for _, m := range r.members {
+		if id, _ := parseNodeID(m.ID); m.Leaves { // addLostMembers has validated the ID
+			lost = append(lost, id)
+		}
+	}
+	first := fsm.FirstPosition(choice.time, evidence.Known...)
+	state, err := evidence.State(fsm.IncarnationTerms{
+		Time: choice.time, Incarnation: first.Incarnation, Index: first.Index,
+		Joining: r.joining, Lost: lost, Reason: choice.reason,
+	})
+	if err != nil {
+		return nil, err
+	}
+	cluster, _ := state.Cluster()
+	statement := &fsm.RestoreStatement{
+		Cluster: cluster.ID, Incarnation: first.Incarnation, Index: first.Index, Term: first.Term,
+		State: state.ContentHash(), Time: choice.time, Expires: choice.expires,
+		Nodes: r.nodes, Lost: lost, Reason: choice.reason,
+	}
+	return &engine.LocalRestore{
+		State: state, Statement: statement, Chain: operatorChain(state), Lines: evidence.Review(),
+	}, nil
+}
+
+// draftReshare returns the step that gives a share to each new node and to each holder that stays. It returns nil if
+// exactly those already have their shares. planned is as [authorChoice].source.
+func (r *restorer) draftReshare(ctx context.Context, state *fsm.View, planned *plan.Source) (*plan.Reshare, error) {
+	sharing, hasDKEK := state.ProvenSharing()
+	if !hasDKEK {
+		return nil, nil
+	}
+	remaining := slices.DeleteFunc(slices.Clone(r.members), func(m plandoc.Member) bool { return m.Leaves })
+	holders := slices.DeleteFunc(slices.Clone(remaining), func(m plandoc.Member) bool {
+		isMember := func(h dkek.Holder) bool { return h.Node.String() == m.ID }
+		return !m.Joins && !slices.ContainsFunc(sharing.Plan.Holders, isMember)
+	})
+	if len(holders) == 0 {
+		holders = remaining
+	}
+	reshare := &plan.Reshare{}
+	for _, m := range holders {
+		reshare.Holders = append(reshare.Holders, m.ID)
+	}
+
+	cluster, _ := state.Cluster()
+	change := changer{ClusterChange: ClusterChange{Threshold: r.Threshold}}
+	change.status.DKEK.Threshold = sharing.Plan.Threshold
+	change.status.DKEK.Holders = make([]api.ShareHolder, len(sharing.Plan.Holders)) // only their number matters
+	var err error
+	if reshare.Threshold, err = change.chooseThreshold(reshare.ShareTerms, cluster.Policy); err != nil {
+		return nil, err
+	}
+
+	available := r.countShares(&sharing.Plan)
+	former, _ := state.FormerSharing()
+	isFormerLost := state.NeedsFormer() && r.countShares(&former.Plan) < former.Plan.Threshold
+	if available < sharing.Plan.Threshold || isFormerLost {
+		reshare.From, err = r.chooseSource(ctx, state, holders, planned)
+		return reshare, err
+	}
+	isComplete := available == len(sharing.Plan.Holders) && available == len(holders)
+	if isComplete && reshare.Threshold == sharing.Plan.Threshold && cluster.ReshareDue == "" {
+		return nil, nil
+	}
+	return reshare, nil
+}
+
+// countShares returns how many survivors report a usable share of sharing. The share of a sole node with hardware
+// counts, because the steps that need it supply the DKEK from the escrow files.
+func (r *restorer) countShares(sharing *dkek.Plan) (count int) {
+	isUsable := func(s api.EvidenceSharing) bool {
+		return s.Epoch == sharing.Epoch && s.Attempt == sharing.Attempt && (s.Readable || s.Withheld)
+	}
+	for _, s := range r.evidence.Survivors {
+		if slices.ContainsFunc(s.Report.Sharings, isUsable) {
+			count++
+		}
+	}
+	return count
+}
+
+// chooseSource returns the files that supply the DKEK. An approver accepts the author's choice, which the review shows,
+// unless their own request specifies the people or the nodes.
+func (r *restorer) chooseSource(
+	ctx context.Context, state *fsm.View, holders []plandoc.Member, planned *plan.Source,
+) (*plan.Source, error) {
+	if planned != nil && (r.DKEK == nil || len(r.DKEK.With)+len(r.DKEK.At) == 0) {
+		return planned, nil
+	}
+	if r.DKEK == nil {
+		return nil, session.NewBlocked(session.GuardEscrow, "specify your escrow file, or start more members",
+			errors.New("the members that respond have too few DKEK shares"))
+	}
+	// Prefer the DKEK that unwraps all keys. Until they are rewrapped, that is the former one.
+	current, _ := state.ProvenSharing()
+	kcvs := []string{current.KCV.String()}
+	if former, ok := state.FormerSharing(); ok {
+		kcvs = append(kcvs, former.KCV.String())
+		if state.RekeyCounts().NotRewrapped > 0 {
+			slices.Reverse(kcvs)
+		}
+	}
+	files, err := r.pickEscrow(ctx, r.DKEK, isOpenRestore,
+		escrowfile.PreferDKEK(kcvs[0]), escrowfile.PreferDKEK(kcvs[len(kcvs)-1]))
+	if err != nil {
+		return nil, err
+	}
+	source, err := files.resolve(holders, r.Trust.File.Operators.Operators, kcvs[0])
+	if err == nil && !slices.Contains(kcvs, source.KCV) {
+		err = session.NewBlocked(session.GuardEscrow,
+			"specify another escrow file, or a backup from the time of this one",
+			fmt.Errorf("the files are for the DKEK %s, but the keys need %s", source.KCV, strings.Join(kcvs, " or ")))
+	}
+	return source, err
+}
+
+// checkDevices returns an error if a device that is recorded as lost would be provisioned, or if no device can hold
+// some key version. If the request accepts that loss, it adds a warning to the review instead.
+func (r *restorer) checkDevices(own *engine.LocalRestore) error {
+	lost := safety.LostDevicesFromView(own.State)
+	for i, device := range r.devices { // in the order of r.members
+		if device.State != string(hsm.Blank) {
+			continue
+		}
+		if err := verify.DeviceNotLost(lost, device.Name, r.members[i].DeviceSerial, r.NotLost); err != nil {
+			return err
+		}
+	}
+
+	counts := map[keyClass]int{}
+	for key := range own.State.Keys("" /* prefix */, "" /* after */) {
+		for version := range own.State.Versions(key.ID) {
+			if version.State.Live() {
+				counts[keyClass{key.Type, version.Material.BlobKind}]++
+			}
+		}
+	}
+	var homeless []string
+	for class, count := range counts {
+		if _, homes := wire.ChooseImportDevice(r.devices, string(class.keyType), class.blobKind); homes == nil {
+			versions := words.Count(count, "key version")
+			homeless = append(homeless, fmt.Sprintf("%s of type %s (%s)", versions, class.keyType, class.blobKind))
+		}
+	}
+	if homeless == nil {
+		return nil
+	}
+	slices.Sort(homeless)
+	text := "no remaining device can hold " + strings.Join(homeless, ", ")
+	if !r.Options.AcceptLoss {
+		return session.NewBlocked(session.GuardDevices, "use a node whose device can hold those keys "+
+			"(docs/reference/devices.md); with --accept-loss, they are unusable until such a device is added",
+			errors.New(text))
+	}
+	own.Lines = append(own.Lines, review.WarningLines([]string{text})...)
+	return nil
+}

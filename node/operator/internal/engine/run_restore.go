@@ -1,0 +1,115 @@
+package engine
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/operator/internal/journal"
+	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
+)
+
+// switchRunner carries out a [plan.Restore]: it stages the restored state at every node, and then switches each to it.
+type switchRunner struct{}
+
+// done reports whether all nodes have switched, and have a quorum. A majority would not do, because the author of an
+// interrupted run would then leave out the other nodes. It also updates the caller's cluster file.
+func (*switchRunner) done(ctx context.Context, v *memberView, _ *plan.Step) (bool, error) {
+	if !v.isRestoring() {
+		return true, nil
+	}
+	status := v.QueryRestore(ctx, v.plan)
+	if err := v.PinRestore(v.plan, status); err != nil {
+		return false, err
+	}
+	if status.Switched < status.Nodes || !status.Quorum {
+		return false, nil
+	}
+	if err := v.journal.RemoveState(); err != nil {
+		return false, err
+	}
+	return true, v.EndRestore()
+}
+
+func (*switchRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.Ceremony, _ error) {
+	signed, err := r.collectRestoreApprovals(ctx, step)
+	if err != nil {
+		return none, err
+	}
+	// A switch cannot be undone, so none happens while any node might still refuse the state.
+	unswitched, err := r.stageEverywhere(ctx, signed)
+	if err != nil {
+		return none, err
+	}
+	// The survivors come first, because only they can still refuse: one may have found a leader, or new entries.
+	for _, m := range unswitched {
+		r.reportProgress(fmt.Sprintf("%s: switching %s", step, m.Name))
+		if err := r.CheckPlanStillValid(ctx); err != nil {
+			return none, err
+		}
+		if _, err := r.Client.RestoreSwitch(client.WithMember(ctx, m), signed); err != nil {
+			return none, fmt.Errorf("node %s: %w", m.Name, err)
+		}
+	}
+	return none, plan.WaitingError("waiting for the nodes to reopen and elect a leader")
+}
+
+// collectRestoreApprovals returns the restore with enough signatures, or a [plan.WaitingError]. It stores them in the
+// journal, because a node loses the operators' reports when it switches.
+func (r *Run) collectRestoreApprovals(ctx context.Context, step *plan.Step) (api.SignedRestore, error) {
+	signed, err := journal.Read[api.SignedRestore](r.journal, journal.RecordRestore)
+	if err != nil || signed.Approvals != nil {
+		return signed, err
+	}
+	signed.Approvals = r.plan.restoreApprovals(r.reports())
+	have, needed := len(signed.Approvals), step.Operators.Approvals
+	if have >= needed {
+		return signed, journal.Write(r.journal, journal.RecordRestore, signed)
+	}
+	if err := r.CheckNoOlderRestore(ctx, r.plan); err != nil {
+		return signed, err
+	}
+	missing := slices.DeleteFunc(slices.Clone(step.Operators.Operators), func(o fsm.Operator) bool {
+		isOwn := func(a api.Approval) bool { return a.Operator == o.Fingerprint().String() }
+		return slices.ContainsFunc(signed.Approvals, isOwn)
+	})
+	return signed, plan.WaitingError(fmt.Sprintf("%d of %d approvals; other operators run the same command; %s",
+		have, needed, r.notApprovedMessage(missing)))
+}
+
+// stageEverywhere sends the state to each node that does not have it, and returns the nodes that have yet to switch.
+func (r *Run) stageEverywhere(ctx context.Context, signed api.SignedRestore) (unswitched []api.Endpoint, _ error) {
+	nodes := r.nodesOfRestore(r.plan)
+	progress, errs := make([]api.RestoreProgress, len(nodes)), make([]error, len(nodes))
+	var staging sync.WaitGroup
+	for i, m := range nodes {
+		staging.Go(func() { progress[i], errs[i] = r.stageAt(client.WithMember(ctx, m), signed) })
+	}
+	staging.Wait()
+	for i, m := range nodes {
+		if apiErr, ok := errors.AsType[*api.Error](errs[i]); ok && apiErr.NoCluster {
+			return nil, explainSetupErr(m, errs[i])
+		} else if errs[i] != nil {
+			return nil, fmt.Errorf("node %s: %w", m.Name, errs[i])
+		} else if !progress[i].Switched {
+			unswitched = append(unswitched, m)
+		}
+	}
+	return unswitched, nil
+}
+
+// stageAt sends the state to the node that ctx selects, unless the node has staged it or has switched to it.
+func (r *Run) stageAt(ctx context.Context, signed api.SignedRestore) (api.RestoreProgress, error) {
+	request := api.RestoreStageRequest{SignedRestore: signed}
+	progress, err := r.Client.RestoreStage(ctx, request)
+	if err != nil || progress.Staged || progress.Switched {
+		return progress, err
+	}
+	request.State = r.journal.State()
+	return r.Client.RestoreStage(ctx, request)
+}

@@ -1,0 +1,72 @@
+package operator
+
+import (
+	"context"
+	"time"
+
+	"github.com/keycustodian/keycustodian/node/operator/internal/draft"
+	"github.com/keycustodian/keycustodian/node/operator/internal/restore"
+)
+
+// Restore specifies the nodes and the evidence for [Operator.PlanRestore]. The members that respond stay in the
+// cluster, and their logs and backups are evidence too.
+type Restore struct {
+	// Nodes are the node codes of prepared machines, which join the cluster.
+	Nodes []string
+	// Lost names the members that do not respond. They are given up, and can never return. Every such member must be
+	// named, unless ReviewLost is set.
+	Lost []string
+	// ReviewLost declares that a person reads the plan's review, which names the members that are given up.
+	ReviewLost bool
+
+	// From lists backup files, and directories that contain them.
+	From []string
+	// Trust lists backup files that count as evidence although no trusted member has signed them.
+	Trust []string
+	// Stolen names members that are given up even if they respond. Nothing that they have signed counts.
+	Stolen []string
+	// Base is the backup file or the member whose state is the starting point. The default is the newest state.
+	// Whatever the other evidence has taken away stays taken away, except for the subjects in Reinstate.
+	Base string
+	// Reinstate names clients, keys and key versions as the review shows them, or is "all".
+	Reinstate []string
+	// AcceptLoss proceeds although acknowledged changes or key versions are known to be lost, or no device can hold
+	// some of the keys.
+	AcceptLoss bool
+
+	// DKEK specifies the files that replace the shares if the survivors have too few. Only the plan's author needs it.
+	DKEK *DKEKSource
+	// Threshold is the number of nodes required to reconstruct the DKEK, as in [ClusterChange].
+	Threshold int
+
+	Reason string
+	// NotLost lists the serial numbers of devices that may receive the DKEK although they are recorded as lost.
+	NotLost []string
+	// Expires is how long the plan is valid. Zero means one day, which is also the limit.
+	Expires time.Duration
+}
+
+// PlanRestore plans the restore of a cluster that has no leader, from the newest state that any survivor or backup has.
+// The result is the same cluster in a new incarnation. The plan then replaces the shares if necessary, provisions the
+// blank devices, and writes a backup. A cluster on a host program's log cannot be restored in this way.
+//
+// Each approving operator calls PlanRestore with an equivalent Restore, and computes the state from their own evidence.
+// The first caller becomes the plan's author. The others receive that plan if their state is the same, and otherwise an
+// error that describes the difference. PlanRestore changes nothing on the nodes, and survivors serve keys until they
+// switch to the new state. [Operator.FollowPlan] updates the caller's cluster file.
+//
+// After an interruption, repeat the call to resume the plan. If the nodes have switched and the plan has then expired
+// or been cancelled, the result is a plan for the remaining steps.
+//
+// The Operator replaces [Config].Client with its own, so call [Operator.Close] when you are done. Until FollowPlan has
+// completed the first step, use the Operator only for the returned plan.
+func (op *Operator) PlanRestore(ctx context.Context, q Restore) (*Plan, error) {
+	return publicPlan(op.drafter.PlanRestore(ctx, draft.Restore{
+		Options: restore.Options{
+			From: q.From, Trust: q.Trust, Stolen: q.Stolen, Base: q.Base, Reinstate: q.Reinstate,
+			AcceptLoss: q.AcceptLoss,
+		},
+		Nodes: q.Nodes, Lost: q.Lost, ReviewLost: q.ReviewLost, DKEK: (*draft.DKEKSource)(q.DKEK),
+		Threshold: q.Threshold, Reason: q.Reason, NotLost: q.NotLost, Expires: q.Expires,
+	}))
+}

@@ -1,0 +1,240 @@
+package operator_test
+
+import (
+	"context"
+	"errors"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/keycustodian/keycustodian/internal/cluster/nodecode"
+	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/operator"
+)
+
+func TestRestoreAfterTwoOfThreeMachinesAreLost(t *testing.T) {
+	withRestore(t, func(t *testing.T, s *restoring) {
+		s.replace(2)
+		lost := s.request.Lost
+		s.request.Lost = lost[:1]
+		_, err := s.as(0).PlanRestore(t.Context(), s.requestOf(s.people[0]))
+		wantText(t, err, lost[1])
+		s.request.Lost = append(lost, s.nodes[0].Name)
+		_, err = s.as(0).PlanRestore(t.Context(), s.requestOf(s.people[0]))
+		wantText(t, err, "responds")
+		s.request.Lost, s.request.ReviewLost = nil, true
+		if p := s.wantSteps("restore reshare provision provision backup"); !strings.Contains(p.Headline, lost[1]) {
+			t.Errorf("the review begins with %q", p.Headline)
+		}
+
+		served := false
+		s.inTurn(func(ctx context.Context, f *founder) error {
+			return s.restore(ctx, f, func(_ int, detail string) {
+				if f == s.people[0] && strings.HasSuffix(detail, "switching "+s.nodes[0].Name) {
+					_, err := s.signAs(s.app)
+					served = err == nil
+				}
+			})
+		})
+		if !served {
+			t.Error("the survivor did not serve until its switch")
+		}
+		s.checkRestored()
+		if p := s.wantSteps("restore reshare provision provision backup"); p.State != api.PlanDone {
+			t.Errorf("a repeated call returns a plan that is %s", p.State)
+		}
+	})
+}
+
+func TestRestoreWithoutAUsableLog(t *testing.T) {
+	withRestore(t, func(t *testing.T, s *restoring) {
+		s.giveBackup("new.backup", 0, 1)
+		virtualtime.Sleep(5 * time.Second)
+		s.holdAll(func(m *nodetest.Member) { clustertest.LoseLog(m.Config.Memory) })
+		// The record of the backup itself is later than the backup.
+		s.request.AcceptLoss = true
+		s.wantSteps("restore backup")
+		s.inTurn(s.restoreOnce)
+		s.checkRestored()
+
+		// The same request plans a second restore, this time from the logs, and also provisions a survivor's new device.
+		s.cluster, s.request.AcceptLoss = s.fileOf(0).Cluster, false
+		virtualtime.Sleep(5 * time.Second)
+		s.holdAll(func(m *nodetest.Member) {
+			if m == s.nodes[1] {
+				m.NewDevice()
+			}
+		})
+		s.wantSteps("restore provision backup")
+		s.inTurn(s.restoreOnce)
+		s.checkRestored()
+	})
+}
+
+func TestRestoreAfterAllMachinesAreLost(t *testing.T) {
+	withRestore(t, func(t *testing.T, s *restoring) {
+		s.giveBackup("new.backup", 0, 1)
+		_, err := s.as(0).Client().KeyRotate(t.Context(), api.KeyRequest{Key: "app/data"})
+		must(t, err)
+		// The second time shows that the escrow files remain valid, and that the plan's own backup can be restored.
+		for range 2 {
+			s.request.Lost = nil
+			s.replace(3)
+			s.wantSteps("restore reshare provision provision provision backup")
+			s.inTurn(s.restoreOnce)
+			s.checkRestored()
+			s.cluster = s.fileOf(0).Cluster
+			s.giveBackup("new.backup", 0, 1)
+		}
+	})
+}
+
+func TestAnApproverWithANewerBackupDoesNotJoinARestore(t *testing.T) {
+	withRestore(t, func(t *testing.T, s *restoring) {
+		s.giveBackup("new.backup", 1)
+		s.replace(3)
+		waiting := make(chan error, 1)
+		go func() { waiting <- s.restoreOnce(t.Context(), s.people[0]) }()
+		virtualtime.Sleep(30 * time.Second)
+		wantText(t, s.restoreOnce(t.Context(), s.people[1]), "you have evidence that the author lacks")
+
+		stop := s.as(0)
+		p, err := stop.PlanRestore(t.Context(), s.requestOf(s.people[0]))
+		must(t, err)
+		must(t, stop.CancelPlan(t.Context(), p, "Bob has a newer backup"))
+		if err := <-waiting; !errors.Is(err, operator.ErrPlanCancelled) {
+			t.Fatal(err)
+		}
+
+		content, err := os.ReadFile(filepath.Join(s.people[1].folder, "new.backup"))
+		must(t, err)
+		must(t, os.WriteFile(filepath.Join(s.people[0].folder, "from-bob.backup"), content, 0o600))
+		s.inTurn(s.restoreOnce)
+		s.checkRestored()
+	})
+}
+
+func TestRestoreIsRefusedWhileTheClusterHasALeader(t *testing.T) {
+	withRestore(t, func(t *testing.T, s *restoring) {
+		_, err := s.as(0).PlanRestore(t.Context(), s.requestOf(s.people[0]))
+		wantText(t, err, "has a leader")
+	})
+}
+
+func (s *restoring) changePolicy(approvals int) {
+	before, err := s.as(0).Client().PolicyShow(s.T.Context())
+	must(s.T, err)
+	after := before
+	after.DeleteAfterSeconds = 99
+	s.apply([]operator.Change{&operator.PolicyChange{Before: before, After: after, ApprovalsBefore: 2, ApprovalsAfter: approvals}})
+}
+
+func TestRestoreAdvancesAnOutdatedClusterFile(t *testing.T) {
+	withRestore(t, func(t *testing.T, s *restoring) {
+		outdated := s.fileOf(1)
+		s.changePolicy(2)
+		s.giveBackup("new.backup", 0, 1)
+		must(t, outdated.Write(filepath.Join(s.people[1].folder, "cluster.json")))
+		s.replace(3)
+		s.inTurn(s.restoreOnce)
+		s.checkRestored()
+	})
+}
+
+// Alice's approval suffices for the restore, but the reshare needs Bob's escrow share too.
+func TestAnOperatorWhoComesAfterTheSwitchFollowsTheRestore(t *testing.T) {
+	withRestore(t, func(t *testing.T, s *restoring) {
+		s.changePolicy(1)
+		s.giveBackup("new.backup", 0)
+		s.operators = s.setup.People[:2]
+		s.replace(3)
+		s.inTurn(s.restoreOnce)
+		s.checkRestored()
+	})
+}
+
+// The keys are still wrapped under the former DKEK, and only that one has an escrow.
+func TestRestoreFromABackupOfAnUnfinishedRekey(t *testing.T) {
+	withRestore(t, func(t *testing.T, s *restoring) {
+		s.inTurn(func(ctx context.Context, f *founder) error {
+			ctx, stop := context.WithCancel(ctx)
+			defer stop()
+			op := s.as(slices.Index(s.people, f))
+			p, err := op.PlanClusterChange(ctx, operator.ClusterChange{Rekey: true, Escrow: s.setup.Escrow})
+			if err != nil {
+				return err
+			}
+			deal := slices.IndexFunc(p.Steps, func(step operator.PlanStep) bool { return step.Kind == "deal" })
+			err = errors.Join(op.ApprovePlan(ctx, p), op.FollowPlan(ctx, p, operator.PlanOptions{
+				Folder: f.folder, EscrowKeys: f.keys,
+				Progress: func(done int, _ string) {
+					if done > deal {
+						stop()
+					}
+				},
+			}))
+			if errors.Is(err, context.Canceled) {
+				return nil
+			}
+			return err
+		})
+		if !s.nodes[0].View().NeedsFormer() {
+			t.Fatal("no key needs the former DKEK")
+		}
+		s.giveBackup("new.backup", 0, 1)
+		s.replace(3)
+		s.inTurn(s.restoreOnce)
+		s.checkRestoredKeys()
+		_, err := s.as(0).Client().KeyRotate(t.Context(), api.KeyRequest{Key: "app/data"})
+		wantText(t, err, "rekey")
+	})
+}
+
+// replaceInPlace destroys a node, and prepares a new one with its name and address.
+func (s *restoring) replaceInPlace(i int) {
+	old, m := s.nodes[i], s.NewMember()
+	s.CrashAll(old)
+	m.Name, m.Host = old.Name, old.Host
+	m.Config.Name, m.Config.Listen, m.Config.Network = old.Name, old.Config.Listen, old.Config.Network
+	m.Start()
+	s.prepare(m, 2)
+	device, err := s.Socket(m).DeviceInfo(s.T.Context(), api.DeviceQuery{})
+	must(s.T, err)
+	code := nodecode.Code{
+		Name: m.Name, ID: m.ID(), Fingerprint: m.Fingerprint(), Address: m.Config.Listen,
+		DeviceKind: device.Kind, DeviceSerial: device.Serial,
+	}
+	s.nodes[i], s.request.Nodes = m, append(s.request.Nodes, code.String())
+}
+
+func TestRestoreOntoTheNamesAndAddressesOfTheLostMachines(t *testing.T) {
+	withRestore(t, func(t *testing.T, s *restoring) {
+		for i := range 2 {
+			s.replaceInPlace(i)
+			s.request.Lost = append(s.request.Lost, s.nodes[i].Name)
+		}
+		virtualtime.Sleep(15 * time.Second)
+		s.inTurn(s.restoreOnce)
+		s.checkRestored()
+	})
+}
+
+// The base still has the client "gone", whose removal only the honest nodes' later states show.
+func TestRestoreGoesBackToABaseWithoutAStolenMember(t *testing.T) {
+	withRestore(t, func(t *testing.T, s *restoring) {
+		base := filepath.Join(s.people[0].folder, "old.backup")
+		s.request.Base, s.request.Trust = base, []string{base} // the stolen member may have signed it
+		s.request.Stolen = []string{s.nodes[2].Name}
+		s.holdAll(func(*nodetest.Member) {})
+		s.replaceInPlace(2)
+		s.wantSteps("restore provision reshare backup")
+		s.inTurn(s.restoreOnce)
+		s.checkRestored()
+	})
+}
