@@ -5,9 +5,11 @@ import (
 	"encoding/json"
 	"reflect"
 	"testing"
+	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
+	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
 )
@@ -106,5 +108,21 @@ func TestARestoreWithAnyTermAlteredIsNotSigned(t *testing.T) {
 		if !a.isSignedByBob(id) {
 			t.Error("the unaltered restore is not signed")
 		}
+	})
+}
+
+// An operator who comes late relies on the signatures of the others, but only while the restore is valid.
+func TestTheSignaturesOfAnExpiredRestoreDoNotCount(t *testing.T) {
+	withRestore(t, func(t *testing.T, s *restoring) {
+		s.changePolicy(1)
+		s.operators, s.request.Expires = s.setup.People[:2], time.Minute
+		s.replace(2)
+		a := s.planToAlter()
+		a.doc.Deadline = a.doc.Deadline.Add(time.Hour)
+		id, bob := a.post(), s.as(1)
+		virtualtime.Sleep(2 * time.Minute)
+		p, err := bob.ReviewPlan(t.Context(), id)
+		must(t, err)
+		wantText(t, bob.ApprovePlan(t.Context(), p), "must compute from their own evidence")
 	})
 }

@@ -95,7 +95,9 @@ func TestNoNodeSwitchesUntilAllHaveStaged(t *testing.T) {
 		alice := s.planAndApprove(0)
 		s.planAndApprove(1)
 		s.nodes[2].Restart() // and so is no longer prepared
-		wantText(t, alice.FollowPlan(t.Context(), alice.plan, operator.PlanOptions{}), "nodectl node setup")
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		defer cancel()
+		wantText(t, alice.FollowPlan(ctx, alice.plan, operator.PlanOptions{}), "nodectl node setup")
 		virtualtime.Sleep(15 * time.Second)
 		if got := s.nodes[0].View().Incarnation(); got != s.cluster.Incarnation {
 			t.Fatalf("the survivor is in incarnation %d", got)

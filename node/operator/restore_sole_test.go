@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/soft"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -116,5 +117,24 @@ func TestRestoreIsRefusedIfNoDeviceCanHoldAKey(t *testing.T) {
 		_, err = s.restoreAlone(q)
 		must(t, err)
 		s.wantSignature(public)
+	})
+}
+
+func TestRestoreIsRefusedIfTheOnlyDeviceHasAnotherDKEK(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		foreign := soft.NewMemory(soft.Options{})
+		plug := func(context.Context) (hsm.Device, error) { return staysOpen{foreign}, nil }
+		nodetest.StartWith(t, 1, nodetest.Options{Plug: func(int) nodetest.Opener { return plug }}).CrashAll()
+
+		s := startSoleNode(t, nodetest.Options{})
+		s.makeKeyAndBackup()
+		s.old.Close()
+		s.old.Plug(plug)
+		must(t, node.Hold(s.old.Config))
+		s.old.Start()
+		_, err := s.restoreAlone(operator.Restore{})
+		if blocked, ok := errors.AsType[*operator.Blocked](err); !ok || blocked.Guard != operator.GuardDevices {
+			t.Fatal(err)
+		}
 	})
 }

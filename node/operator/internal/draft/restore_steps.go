@@ -362,9 +362,15 @@ func (r *restorer) checkDevices(own *engine.LocalRestore) error {
 			}
 		}
 	}
+	// The plan erases no device, so one that has a DKEK which the cluster no longer uses can load no key.
+	current, _ := own.State.ProvenSharing() // nil only if there are no keys
+	eligible := slices.DeleteFunc(slices.Clone(r.devices), func(d api.Device) bool {
+		kcv, err := dkek.ParseKCV(d.KCV)
+		return current != nil && err == nil && kcv != current.KCV && !own.State.IsFormer(kcv)
+	})
 	var homeless []string
 	for class, count := range counts {
-		if _, homes := wire.ChooseImportDevice(r.devices, string(class.keyType), class.blobKind); homes == nil {
+		if _, homes := wire.ChooseImportDevice(eligible, string(class.keyType), class.blobKind); homes == nil {
 			versions := words.Count(count, "key version")
 			homeless = append(homeless, fmt.Sprintf("%s of type %s (%s)", versions, class.keyType, class.blobKind))
 		}

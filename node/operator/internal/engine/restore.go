@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/trust"
@@ -112,9 +113,14 @@ func (e *Engine) signRestore(ctx context.Context, p *ReviewedPlan, own string) (
 	return signature, journal.Write(j, journal.RecordRestore, request)
 }
 
-// IsRestoreSigned reports whether p has a restore that enough of the pinned operators have signed.
+// IsRestoreSigned reports whether p has an unexpired restore that enough of the pinned operators have signed.
 func (p *ReviewedPlan) IsRestoreSigned() bool {
 	if p.RestoreTerms() == nil || p.Refusal != nil { // without a refusal, the plan's operators are the pinned ones
+		return false
+	}
+	// An abandoned restore must not be revived in a plan with a later deadline.
+	if statement, err := fsm.ParseRestoreStatement(p.RestoreTerms().Statement); err != nil ||
+		statement.CheckTime(time.Now()) != nil {
 		return false
 	}
 	return len(p.restoreApprovals(p.Reports)) >= p.Doc.Operators.Approvals

@@ -46,6 +46,9 @@ func (e *Engine) CheckCanSupplyDKEK(ctx context.Context, p *ReviewedPlan, option
 	if !p.Mine || p.Refusal != nil || isSetup || !beginsWithSoleHardwareNode(p.Plan) {
 		return nil
 	}
+	if e.isRestoring() {
+		return nil // the node has no status of the DKEK until it has switched
+	}
 	needsSupply := func(step *plan.Step) bool {
 		return step.Index >= p.Done && safety.UsesDKEK(step.Ceremony) && plan.StepSource(step) == nil
 	}
