@@ -136,6 +136,7 @@ func (m *merger) merge() *Error {
 	for _, fork := range forkedRules {
 		m.disableKey(fork.name, "its approval rules have diverged", fork.source)
 	}
+	m.cancelDeletionsBeforeRules()
 	m.requireRekeyIfReplaced()
 	return nil
 }

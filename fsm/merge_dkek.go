@@ -152,7 +152,7 @@ func (m *merger) abandonsRekey(state *View, kcv dkek.KCV) bool {
 func (v *View) checkNoRekeyDue() *Error {
 	if v.clusterRow.RekeyDue {
 		return refuse(WrongState, "cannot generate keys: the cluster was restored with a DKEK that had been replaced; "+
-			"replace it again with nodectl dkek rekey")
+			"replace it again with nodectl cluster change --rekey")
 	}
 	return nil
 }

@@ -163,6 +163,29 @@ func (m *merger) mergeRules() (forks []chainLink, _ *Error) {
 	return forks, nil
 }
 
+// cancelDeletionsBeforeRules disables the pending versions of each key that the merge has given a rule. The rule may
+// come from a node's pins, which do not show whether the deletion was cancelled, and its approvers never agreed to it.
+func (m *merger) cancelDeletionsBeforeRules() {
+	for rowKey := range changedRowKeys(m.before, &m.View, TableRules) {
+		record, _ := getRow[*RuleRecord](&m.View, TableRules, string(rowKey))
+		key, ok := m.Key(record.Name)
+		if !ok || !m.Rule(record.Name).RequiresApproval() {
+			continue
+		}
+		for version := range m.Versions(key.ID) {
+			if version.State == Pending {
+				updated := *version
+				updated.disable()
+				m.putRow(&updated)
+				m.report(MergeEffect{
+					Kind: MergeVersionRevived, Name: key.Name, Version: version.N,
+					Detail: "its deletion is older than the key's approval rule",
+				}, nil)
+			}
+		}
+	}
+}
+
 // mergeRotations applies the signed rotations of node keys. A member may have rotated several times, and the
 // rotations are in no useful order, so it repeats until none applies.
 func (m *merger) mergeRotations() {

@@ -186,6 +186,19 @@ func TestMergeIntersectsIssuerKeys(t *testing.T) {
 	}
 }
 
+func TestARuleFromThePinsCancelsAnOlderDeletion(t *testing.T) {
+	l := ready(t, 3)
+	l.addKey("db")
+	l.self(l.nodes[0], &fsm.KeyDelete{Name: "db"})
+	base := l.machine.State()
+	l.self(l.nodes[0], &fsm.KeyUndelete{Name: "db"})
+	l.signedBy(l.ruleChange("db", 1, l.alice), l.alice)
+
+	merged, report := mustMerge(t, base, fsm.MergeOptions{Rules: []fsm.RuleRecord{*l.machine.State().Rule("db")}})
+	wantEffects(t, report, "rule changed db", "version revived db@1")
+	wantVersionStates(t, merged, "db@1 disabled")
+}
+
 func TestMergeVerifiesSignedRecordsWithoutAState(t *testing.T) {
 	l := ready(t, 3)
 	l.addKey("db")

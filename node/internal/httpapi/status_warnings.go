@@ -77,7 +77,8 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 	w.addIf(api.TopicRebuild, view.Rebuilding(),
 		"the rebuild is unfinished, so no key can be used: %s", hints.FinishRebuild)
 	w.addIf(api.TopicRekey, cluster.RekeyDue,
-		"no key can be created or rotated, because a restore returned to a replaced DKEK: run nodectl dkek rekey")
+		"no key can be created or rotated, because a restore returned to a replaced DKEK: "+
+			"run nodectl cluster change --rekey")
 	facts := s.parts.Survey.Facts(view) // what the members last reported about their shares and devices
 	redundancyWarnings(&w, view, status, facts)
 	s.restartWarnings(&w, view)
