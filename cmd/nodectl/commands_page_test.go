@@ -22,7 +22,7 @@ var sharedFlags = []struct{ title, first, second string }{
 	{"Flags of a plan", "apply", "cluster change"},
 	{"Flags of a local device", "device info", "device objects"},
 	{"Flags of a new key", "key create", "key import-ca"},
-	{"Flags of a node", "run", "cluster restore"},
+	{"Flags of a node", "run", "node setup"},
 }
 
 // A flagRow is a flag as the page shows it. Flags that have the same name but differ in meaning are unequal.

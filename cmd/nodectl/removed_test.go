@@ -44,6 +44,18 @@ func TestRemovedCommandsNameTheirReplacements(t *testing.T) {
 	}
 }
 
+func TestTheRestoreOnAStoppedNodeNamesItsReplacement(t *testing.T) {
+	for line, want := range map[string]string{
+		"old.backup --config config.yaml --plan plan.json": "was removed: use nodectl cluster restore --from FILE",
+		"old.backup --plan plan.json --signature a.sig":    "was removed: use nodectl cluster restore --from FILE",
+		"old.backup": "pass backups with --from",
+	} {
+		if code, output := runWithoutCluster(t, "cluster restore "+line); code != 2 || !strings.Contains(output, want) {
+			t.Errorf("nodectl cluster restore %s: exit code %d\n%s", line, code, output)
+		}
+	}
+}
+
 func TestOtherCommandsAreNotReportedAsRemoved(t *testing.T) {
 	for _, line := range []string{
 		"", "cluster", "cluster token --help", "cluster token list", "cluster token lsit", "approve plan",

@@ -15,7 +15,7 @@ import (
 // whoever adds one has to decide whether it can need approvals.
 var withoutWait = []string{
 	// Their approvals are files that are signed offline.
-	"cluster recover", "cluster restore", "cluster resume",
+	"cluster resume",
 	// It gives approvals.
 	"approve",
 	// They need none.
@@ -31,7 +31,8 @@ var withoutWait = []string{
 	"dkek check", "dkek status", "export", "help", "key attest", "key certificate remove", "key certificate set",
 	"key certificate show", "key destroy-except", "key disable", "key encrypt",
 	"key labels", "key list", "key public", "key rule list", "key rule show",
-	"key show", "key undelete", "key verify", "manual", "node commands", "node prepare", "node profile", "node setup",
+	"key show", "key undelete", "key verify", "manual", "node commands", "node hold",
+	"node prepare", "node profile", "node setup",
 	"operator accept", "operator list", "operator made", "person new", "random",
 	"run", "seal check", "seal copy", "seal enter", "seal new", "version",
 }

@@ -1,8 +1,4 @@
-// Package backupcmd implements the "nodectl cluster" subcommands backup, restore, recover and resume.
-//
-// Restore, recover and resume start a new incarnation (generation) of the cluster, and share one workflow. The first
-// run writes a recovery plan to a file, the operators sign that file offline, and a second run with --signature
-// executes the plan. [RecoverCommand] is the simplest example.
+// Package backupcmd implements the "nodectl cluster" subcommands backup, restore and resume.
 package backupcmd
 
 import (
@@ -38,14 +34,12 @@ about the DKEK shares and the newest audit records. For every key, it contains t
 name, the public key and the wrapped (encrypted) key. It contains no DKEK, share, PIN
 or seal secret. Destroying a key later does not remove it from the backup.
 
-To restore the backup (nodectl cluster restore), you need a threshold of members with
-their data directories, shares and seal secrets, and the required number of operators.
-Without those, you need escrow files or share files to rebuild the cluster on new
-machines (nodectl cluster setup --from).
+To restore the backup (nodectl cluster restore), you need the required number of
+operators, and either enough members with their shares, or escrow files or share files.
 
-Create a backup after each change: a rebuild loses every change since its backup, and a
-node cannot restore a backup from before it joined. For automatic backups, set
-backup-dir in a node's configuration (see nodectl run).`,
+Create a backup after each change: if all machines are lost, so is every change since
+the newest backup. For automatic backups, set backup-dir in a node's configuration (see
+nodectl run).`,
 		Example: `  nodectl cluster backup --out custodians.backup
   nodectl --addr unix:/run/keycustodian/socket cluster backup --out custodians.backup`,
 		Args: cobra.NoArgs,
@@ -94,9 +88,6 @@ and was not checked.
 A backup from before the last change of operators or policy can only be partly
 verified; nodectl cluster restore checks the rest. If its signer is not in the
 cluster file either, the command shows the backup and then fails.
-
-Before you sign a plan to restore the backup, compare the hash shown here with the
-hash in the plan.
 
 With --escrow, the command rehearses a rebuild without a cluster. It verifies your share
 and lists what a rebuild would restore. It fails unless the share belongs to the DKEK

@@ -1,141 +1,205 @@
 package backupcmd
 
 import (
-	"path/filepath"
+	"context"
+	"errors"
+	"io"
+	"slices"
 
 	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/operatorcmd"
-	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/caller/backupfile"
-	"github.com/keycustodian/keycustodian/internal/caller/userfile"
-	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/plancmd"
+	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/internal/caller/escrowfile"
+	"github.com/keycustodian/keycustodian/internal/cluster/nodecode"
+	"github.com/keycustodian/keycustodian/internal/text/words"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
+const restoreHelp = `Restores a cluster that has permanently lost its quorum, its logs or all its machines.
+It remains the same cluster, with the newest state that any member or backup has. If
+other evidence shows that access was revoked or a key was added, that change is retained.
+
+Each approving operator runs the same command on their own machine, and reviews the plan
+once. Start after the first operator has approved it. If the command is interrupted, run
+it again. It updates your cluster file, and the first operator receives a new backup.
+
+Members that respond stay, and serve keys until they switch to the restored state. For
+each new machine, pass the code that nodectl node setup printed there. Members that do
+not respond are given up permanently. A sealed or disconnected member may have changes
+that no other has, so try to start it first. With --yes, name each of them with --lost.
+
+If the members have too few DKEK shares, the command uses your escrow file in --dir, and
+sends your share to a node, encrypted. The review shows this.
+
+To return a working cluster to an older state, run nodectl node hold on its nodes, and
+pass --base. See docs/repair/restore.md.`
+
+type restoreOptions struct {
+	operator.Restore
+	plan      plancmd.Flags
+	source    plancmd.SourceFlags
+	sendShare bool // --send-share, which applies only if the plan turns out to need escrow files
+}
+
 // RestoreCommand returns the "nodectl cluster restore" command.
-//
-// Without --signature, the command writes a recovery plan for the operators to sign offline. With their signatures,
-// it executes that plan on the stopped node.
 func RestoreCommand(a *cli.App) *cobra.Command {
-	var flags recoveryFlags
-	var reinstatedMembers, reinstatedClients []string
-	var highestKnownIndex uint64
+	var o restoreOptions
+	o.plan.ApproverHint = "the other approvers must now run the same command, with their own keys"
 	c := &cobra.Command{
-		Use:   "restore BACKUP --plan FILE",
-		Short: "restore the cluster from a backup when all logs are lost or unusable",
-		Long: `Restores a cluster from a backup when no member can start from its own log, because
-all logs are lost, damaged, or contain an entry that stops every node.
-
-You need the members' data directories (except the logs) and seal secrets. A threshold
-of members must also still have their shares. Otherwise, devices can only be provisioned
-again from files (docs/repair/repair-shares.md). Stop all members, then:
-
-1. On each member, write a recovery plan with --plan FILE. This fails if the backup is
-   damaged, belongs to another cluster or does not list this node as a member, or if
-   any member responds. If this node knows of log entries that are not in the backup,
-   you must pass --accept-loss to discard them. The plan shows how many there are.
-2. Choose the plan that discards the most entries. Have the required number of
-   operators sign it on their own machines (nodectl approve PLAN --out SIGNATURE). They
-   must compare the hash that it shows with the one from nodectl cluster backup inspect.
-3. On every remaining member, run the command with the same backup, the plan and one
-   --signature per operator. Then start the members. The cluster is unavailable until
-   a quorum is running.
-
-In step 3, a member that knows of more log entries rejects the plan and prints a value
-for --known. Write a new plan with that value, on a node that has already executed the
-old plan if there is one.
-
-If BACKUP is a directory, step 1 uses the newest backup there, and step 3 uses the
-backup that the plan specifies.
-
-The current operators, policy and node keys are preserved. Clients that this node knows
-were removed stay removed, and other clients do not regain revoked permissions or
-replaced issuer keys, unless you pass their names to --client-back in step 1.
-
-Deletions that are pending in the backup get a new waiting period of at least a day.
-The plan lists those keys. To keep one, run nodectl key undelete.
-
-Keys created after the backup disappear from the cluster, and devices quarantine their
-copies (nodectl device quarantine). Keys deleted since the backup return, and all keys
-revert to their settings in the backup. The plan names the changes that the other
-backups and this node's records show, and the output ends with the commands that repeat
-them. Join tokens and open ceremonies are cancelled. If there was a reshare after the
-backup, the newer shares stay active. The old log is kept in the data directory as
-raft-before-INCARNATION.`,
-		Example: `  nodectl cluster restore custodians.backup --config /etc/keycustodian/config.yaml ` +
-			`--accept-loss --reason "all logs lost" --plan plan.json
-  nodectl approve plan.json --out alice.sig
-  nodectl cluster restore custodians.backup --config /etc/keycustodian/config.yaml ` +
-			`--plan plan.json --signature alice.sig`,
-		Args: cobra.ExactArgs(1),
+		Use:   "restore [CODE...] [--from BACKUPS]",
+		Short: "restore the cluster after it has lost its quorum, its logs or all its machines",
+		Long:  restoreHelp, Args: cobra.ArbitraryArgs,
+		Example: `  nodectl cluster restore
+  nodectl cluster restore CODE-D CODE-E --from backups
+  nodectl cluster restore --from backups --base backups/monday.backup --stolen node-c`,
 		RunE: func(c *cobra.Command, args []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			var query backupfile.Query
-			if len(flags.signatureFiles) > 0 && userfile.IsDir(args[0]) {
-				// Select the backup that the operators approved, even if the directory has a newer one.
-				_, signed, err := operatorcmd.ReadPlan(ctx, a, flags.planPath)
-				if err != nil {
-					return err
-				}
-				query.IsExact = true
-				query.Match = func(f backupfile.File) bool {
-					return signed.Restore != nil && f.Hash == signed.Restore.Backup
-				}
-			}
-			path, err := backupfile.SelectNewest(ctx, a, args[0], query)
-			if err != nil {
+			if err := o.parseArgs(ctx, a, args); err != nil {
 				return err
 			}
-			// ReadBackupPartial leaves most keys on disk, so the file must remain open during the restore.
-			b, closeFile, err := backupfile.Open(ctx, a.StartProgress, path, fsm.ReadBackupPartial)
-			if err != nil {
-				return err
-			}
-			defer closeFile()
-
-			if len(flags.signatureFiles) == 0 {
-				options := node.RestoreOptions{
-					Lost: flags.lost, Reason: flags.reason, AcceptLoss: flags.acceptLoss, Known: highestKnownIndex,
-					Back: reinstatedMembers, ClientsBack: reinstatedClients, BackupDir: filepath.Dir(path),
-				}
-				return createPlan(ctx, a, c, &flags, func(s *node.Stopped) (*node.RecoveryPlan, error) {
-					return s.PlanRestore(ctx, b, options)
-				})
-			}
-
-			// These flags determine the contents of a plan, which cannot change once it is signed.
-			reinstates := len(reinstatedMembers) > 0 || len(reinstatedClients) > 0
-			declaresLoss := len(flags.lost) > 0 || flags.acceptLoss || highestKnownIndex > 0
-			if reinstates || declaresLoss || flags.reason != "" {
-				return cli.UsageErrorf("--signature cannot be combined with --lost, --accept-loss, --known, --back, " +
-					"--client-back or --reason: the signed plan already specifies them")
-			}
-			return executePlan(ctx, a, c, &flags, planExecutor{
-				promptFormat: "this node will replace its log with the backup " +
-					"and begin a new generation of the cluster (incarnation %d)",
-				nextSteps: "do the same on every remaining member, start them all, " +
-					"then run nodectl cluster refresh and nodectl cluster status",
-				hintSuffix: "; if a quorum of members has already executed the plan, keep this node stopped " +
-					"until the command succeeds. Otherwise they will overwrite its log",
-				execute: func(s *node.Stopped, plan *node.RecoveryPlan, approvals []fsm.Approval) error {
-					// The plan may come from another member, so print what only this node knows.
-					for _, note := range s.NotesOn(plan, b) {
-						a.Infof("%s", note)
-					}
-					return s.Restore(ctx, plan, approvals, b)
-				},
-			})
+			return o.run(ctx, a)
 		},
 	}
-	flags.register(c)
-	c.Flags().StringSliceVar(&reinstatedMembers, "back", nil,
-		"reinstate a `MEMBER` that was removed after the backup; repeatable")
-	c.Flags().StringSliceVar(&reinstatedClients, "client-back", nil,
-		"restore the permissions of client `NAME`, which was removed or restricted after the backup; repeatable")
-	c.Flags().Uint64Var(&highestKnownIndex, "known", 0,
-		"newest log `ENTRY` that another member knows of, as printed when that member rejected the plan")
-	c.Flags().BoolVar(&a.Yes, "yes", false, "do not prompt for confirmation")
+	f := c.Flags()
+	f.StringArrayVar(&o.From, "from", nil, "also use these `BACKUPS`: a file or a directory; repeatable")
+	f.StringSliceVar(&o.Lost, "lost", nil, "full name or ID of a permanently lost `MEMBER`; repeatable")
+	f.StringArrayVar(&o.Trust, "trust", nil,
+		"use the backup in `FILE`, although no trusted member has signed it; repeatable")
+	f.StringSliceVar(&o.Stolen, "stolen", nil,
+		"give up this `MEMBER` even if it responds, and ignore everything that it has signed; repeatable")
+	f.StringVar(&o.Base, "base", "", "start from the state of this `FILE|MEMBER`; by default from the newest")
+	f.StringArrayVar(&o.Reinstate, "reinstate", nil,
+		"undo the later restrictions of a client, key or version: its `NAME` in the review, or all; repeatable")
+	cli.RejectEmpty(c, "from", "lost", "trust", "stolen", "base", "reinstate")
+	f.BoolVar(&o.AcceptLoss, "accept-loss", false,
+		"continue although changes or keys are known to be lost; otherwise the command fails and lists them")
+	f.IntVar(&o.Threshold, "threshold", 0,
+		"require `N` nodes to reconstruct the DKEK; by default a majority, unless the threshold was raised")
+	f.BoolVar(&o.sendShare, "send-share", true,
+		"send your escrow share if the plan needs it; with --send-share=false, you enter the file at a node")
+	o.source.Register(c)
+	o.plan.Register(a, c)
+	f.MarkHidden("plan-out") // the file is for nodectl approve, which cannot approve a restore
+	cli.AddNotLostFlag(c, &o.NotLost)
+	o.plan.RegisterFileFlags(c)
+	c.SetFlagErrorFunc(explainRemovedFlag)
 	return c
+}
+
+// explainRemovedFlag names the replacement if err is due to a flag of the restore that ran on a stopped node.
+func explainRemovedFlag(c *cobra.Command, err error) error {
+	usageErr := c.Root().FlagErrorFunc()(c, err)
+	removed := []string{"config", "plan", "signature", "known", "back", "client-back"}
+	unknown, ok := errors.AsType[*pflag.NotExistError](err)
+	if !ok || !slices.Contains(removed, unknown.GetSpecifiedName()) {
+		return usageErr
+	}
+	return cli.WithHint("start the nodes, and run it on each approving operator's machine: "+
+		"see nodectl cluster restore --help",
+		cli.UsageErrorf("nodectl cluster restore FILE --%s was removed: use nodectl cluster restore --from FILE",
+			unknown.GetSpecifiedName()))
+}
+
+// parseArgs validates the node codes, reads the files that the flags name, and completes o.Restore.
+func (o *restoreOptions) parseArgs(ctx context.Context, a *cli.App, codes []string) (err error) {
+	for i, code := range codes {
+		if !nodecode.HasPrefix(code) {
+			return cli.WithHint("pass backups with --from, and lost members with --lost",
+				cli.UsageErrorf("argument %d must be a code from nodectl node setup", i+1))
+		}
+		if _, err := nodecode.Parse(code); err != nil {
+			return cli.WithHint(nodecode.LineWrapHint, cli.UsageErrorf("node %d: %v", i+1, err))
+		}
+	}
+	o.Nodes, o.Reason, o.Expires = codes, o.plan.Reason, o.plan.Expires
+	o.ReviewLost = !a.Yes || o.plan.DryRun
+	if o.DKEK, err = o.source.Read(ctx, a, &o.plan); err != nil {
+		return err
+	}
+	o.useDefaultEscrow()
+	return nil
+}
+
+// useDefaultEscrow selects the escrow files in --dir, if there are any and the flags specify no other files.
+func (o *restoreOptions) useDefaultEscrow() {
+	var source operator.DKEKSource
+	if o.DKEK != nil {
+		source = *o.DKEK
+	}
+	usesShareFiles := len(source.At) > 0 && len(source.With) == 0
+	if source.EscrowPath != "" || usesShareFiles {
+		return
+	}
+	if files, unreadable := escrowfile.List(o.plan.Options.Folder); len(files)+len(unreadable) > 0 {
+		source.EscrowPath = o.plan.Options.Folder
+		o.DKEK = &source
+	}
+}
+
+// run obtains the plan, follows it to completion and prints the result. A dry run only shows the plan.
+func (o *restoreOptions) run(ctx context.Context, a *cli.App) error {
+	s, err := a.Connect(ctx)
+	if err != nil {
+		return err
+	}
+	op := s.Operator()
+	defer op.Close() // it replaces the session's client
+	p, err := op.PlanRestore(ctx, o.Restore)
+	if err != nil {
+		return err
+	}
+	// Nobody should have to fetch an escrow key, or type its passphrase, for a plan that does not need it.
+	if o.sendShare && len(p.EscrowPeople()) > 0 {
+		o.plan.Options.SendShare = o.plan.EscrowKeyLoader(a) != nil
+		if !o.plan.Options.SendShare {
+			a.Infof("warning: your escrow key was not found, so your share will not be sent: " +
+				"if the plan needs it, pass --identity KEYFILE")
+		}
+	}
+	if err := o.plan.Follow(ctx, a, op, p); err != nil || o.plan.DryRun {
+		return err
+	}
+	status, err := op.Client().ClusterStatus(ctx)
+	if err != nil {
+		return cli.WithHint("the restore is done: check the cluster with nodectl cluster status", err)
+	}
+	return printRestoreResult(a, p, status)
+}
+
+// restoreResult is the output of "nodectl cluster restore".
+type restoreResult struct {
+	plancmd.Review
+	Cluster     api.Cluster `json:"cluster"`
+	ClusterFile string      `json:"cluster_file"`
+	Warnings    []string    `json:"warnings"`
+	Next        []string    `json:"next"`
+}
+
+func printRestoreResult(a *cli.App, p *operator.Plan, status api.Status) error {
+	r := restoreResult{
+		Review: plancmd.NewReview(p), Cluster: status.Cluster, ClusterFile: a.ClusterPath(),
+		Warnings: append([]string{}, status.Warnings...),
+		Next: []string{"if the members have changed, send your cluster file to the other operators and approvers, " +
+			"to clients with a key file, and to any backup fetcher"},
+	}
+	return a.PrintResult(r, func(w io.Writer) {
+		cli.Row(w, "cluster", r.Cluster.ID+" "+r.Cluster.Name)
+		cli.Row(w, "members", describe.MemberNames(r.Cluster.Members))
+		cli.Row(w, "cluster file", r.ClusterFile)
+		for i, text := range r.Warnings {
+			if i < len(status.Topics) {
+				text = describe.Warning(status.Topics[i], text)
+			}
+			cli.Row(w, "warning", text)
+		}
+		cli.Row(w, "done", "the cluster is restored, with "+words.Count(status.Keys.Keys, "key"))
+		for _, text := range r.Next {
+			cli.Row(w, "next", text)
+		}
+	})
 }

@@ -10,13 +10,24 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/operatorcmd"
+	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
+type resumeFlags struct {
+	planPath, reason string
+	signatureFiles   []string
+}
+
 // ResumeCommand returns the "nodectl cluster resume" command.
+//
+// The user runs it twice. Without --signature, it writes a recovery plan for the operators to sign offline. With their
+// signatures, it executes that plan.
 func ResumeCommand(a *cli.App) *cobra.Command {
-	var flags recoveryFlags
+	var flags resumeFlags
 	c := &cobra.Command{
 		Use: "resume --plan FILE", Aliases: []string{"go-on"},
 		Short: "resume embedded nodes after their host program was restored",
@@ -69,7 +80,7 @@ For standalone nodes (nodectl run), use nodectl cluster restore instead.`,
 }
 
 // createResumePlan requests a recovery plan from a running embedded node and writes it to a new file.
-func createResumePlan(ctx context.Context, a *cli.App, flags *recoveryFlags) error {
+func createResumePlan(ctx context.Context, a *cli.App, flags *resumeFlags) error {
 	if _, err := os.Lstat(flags.planPath); !errors.Is(err, fs.ErrNotExist) {
 		return cli.WithHint("choose another file for --plan, or add --signature to execute the existing plan",
 			fmt.Errorf("%s already exists", flags.planPath))
@@ -82,7 +93,7 @@ func createResumePlan(ctx context.Context, a *cli.App, flags *recoveryFlags) err
 }
 
 // executeResumePlan prompts for confirmation, and then sends the plan and its signatures to the node.
-func executeResumePlan(ctx context.Context, a *cli.App, flags *recoveryFlags) error {
+func executeResumePlan(ctx context.Context, a *cli.App, flags *resumeFlags) error {
 	plan, statement, approvals, err := readSignedPlan(ctx, a, flags)
 	if err != nil {
 		return err
@@ -108,4 +119,38 @@ func executeResumePlan(ctx context.Context, a *cli.App, flags *recoveryFlags) er
 	defer a.PrintCommands(plan.Commands)
 	return a.ReportSuccess(plan, "the cluster has resumed (incarnation %d): run nodectl cluster status, "+
 		"and check for quarantined objects with nodectl device quarantine", statement.Incarnation)
+}
+
+// writePlanFile writes an encoded recovery plan to a new file, and prints the plan's notes and the next steps.
+func writePlanFile(a *cli.App, path string, content []byte) error {
+	plan, _, err := node.ParseRecoveryPlan(content)
+	if err != nil {
+		return err
+	}
+	if err := cli.WriteNew(path, content, 0o644); err != nil {
+		return err
+	}
+	for _, note := range plan.Notes {
+		a.Infof("%s", note)
+	}
+	defer a.PrintCommands(plan.Commands)
+	return a.ReportSuccess(plan, "wrote %s; nothing has changed yet. next: "+
+		"have the required number of operators run nodectl approve PLAN --out SIGNATURE, "+
+		"then repeat this command with --plan and --signature", path)
+}
+
+// readSignedPlan reads the plan file and the signature files. It returns the plan, the part of it that the operators
+// sign (the statement), and their signatures. It prints the plan's notes even if a signature file cannot be read.
+func readSignedPlan(
+	ctx context.Context, a *cli.App, flags *resumeFlags,
+) (*node.RecoveryPlan, *fsm.RecoverStatement, []fsm.Approval, error) {
+	plan, statement, err := operatorcmd.ReadPlan(ctx, a, flags.planPath)
+	if err != nil {
+		return nil, nil, nil, err
+	}
+	approvals, err := operatorcmd.ReadSignatures(ctx, a, flags.signatureFiles)
+	for _, note := range plan.Notes {
+		a.Infof("%s", note)
+	}
+	return plan, statement, approvals, err
 }

@@ -13,6 +13,7 @@ var RemovedCommands = map[string][]string{
 	"cluster init":      {"cluster setup"},
 	"cluster join":      {"cluster change --add"},
 	"cluster leave":     {"cluster change --remove"},
+	"cluster recover":   {"cluster restore"},
 	"cluster token":     {"cluster change --add"},
 	"device enter seal": {"seal enter"},
 	"dkek create":       {"cluster setup"},

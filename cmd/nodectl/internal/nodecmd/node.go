@@ -1,5 +1,5 @@
-// Package nodecmd implements nodectl node, whose subcommands prepare a machine to join a cluster and profile a running
-// node. Package replacecmd implements node replace.
+// Package nodecmd implements nodectl node, whose subcommands prepare a machine to join a cluster, hold a node for a
+// restore, and profile a running node. Package replacecmd implements node replace.
 //
 // Most of the code belongs to node setup; start with setup.run. That command checks the machine, writes the
 // configuration and the seal secret (which encrypts the node's secrets on disk), starts the node and prints its node
@@ -20,6 +20,6 @@ import (
 
 // Command returns the nodectl node command.
 func Command(a *cli.App) *cobra.Command {
-	return cli.GroupCommand("node", "set up, replace or profile a machine of the cluster",
-		nodeSetup(a), nodePrepare(a), nodeCommands(a), replacecmd.Command(a), nodeProfile(a))
+	return cli.GroupCommand("node", "set up, replace, hold or profile a machine of the cluster",
+		nodeSetup(a), nodePrepare(a), nodeCommands(a), replacecmd.Command(a), nodeHold(a), nodeProfile(a))
 }

@@ -25,6 +25,9 @@ import (
 // IsID reports whether an argument looks like a hexadecimal ID or ID prefix, rather than a file name.
 var IsID = regexp.MustCompile(`^[0-9a-fA-F]{1,64}$`).MatchString
 
+// IsRestore reports whether p begins with a restore.
+func IsRestore(p *operator.Plan) bool { return len(p.Steps) > 0 && p.Steps[0].Kind == "restore" }
+
 // loadPlan returns the plan that name identifies, which is an ID if it satisfies [IsID] and a path otherwise.
 func loadPlan(ctx context.Context, op *operator.Operator, name string) (*operator.Plan, error) {
 	if IsID(name) {
@@ -82,6 +85,10 @@ func (f *Flags) Approve(ctx context.Context, s *cli.Session, name string) error 
 	p, err := loadPlan(ctx, op, name)
 	if err != nil {
 		return err
+	}
+	if IsRestore(p) {
+		return cli.WithHint("run nodectl cluster restore with the same arguments as "+p.Author,
+			cli.UsageErrorf("plan %.16s is a restore, which each approver computes from their own evidence", p.ID))
 	}
 	if p.Mine {
 		return cli.WithHint("to resume the plan, repeat the command that created it",

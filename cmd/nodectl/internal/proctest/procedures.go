@@ -1,6 +1,7 @@
 package proctest
 
 import (
+	"bytes"
 	"context"
 	"crypto"
 	"crypto/rand"
@@ -73,6 +74,31 @@ func (p *Cluster) CreateKey(name string) crypto.PublicKey {
 		p.T.Fatal(err)
 	}
 	return key.Public()
+}
+
+// Restore runs cluster restore --yes as alice, who must be able to approve it alone, and returns its messages. It uses
+// the escrow files in her directory, and writes the new backup there.
+func (p *Cluster) Restore(args ...string) string {
+	p.T.Helper()
+	code, out, messages := p.Try(nil, p.RestoreArgs(append([]string{"--yes"}, args...)...)...)
+	if code != 0 {
+		p.T.Fatalf("nodectl cluster restore %s: exit %d\n%s%s", strings.Join(args, " "), code, out, messages)
+	}
+	return messages
+}
+
+// RestoreArgs returns the command line of [Cluster.Restore], without --yes.
+func (p *Cluster) RestoreArgs(args ...string) []string {
+	return append([]string{"--timeout", SettleTime.String(), "cluster", "restore", "--dir", p.Dir}, args...)
+}
+
+// Hold runs node hold for a stopped node.
+func (n *Node) Hold() {
+	n.T.Helper()
+	var output bytes.Buffer
+	if code := runNodectl(n.T, []string{"node", "hold", "--config", n.Config()}, &output, &output, nil); code != 0 {
+		n.T.Fatalf("nodectl node hold: exit %d\n%s", code, &output)
+	}
 }
 
 // PlanRestore makes a plan at every node, since the nodes know different entries. It signs the
