@@ -10,7 +10,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/backuppolicy"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
@@ -18,51 +17,34 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
-// recoverWithoutKey creates a key that one member misses, and recovers the cluster from that member. It returns the
-// name of the file in which f has stored the key.
-func (s *site) recoverWithoutKey(f *fetcher, name string) (file string) {
-	ctx, survivor := s.t.Context(), s.Follower()
+// restoreWithoutKey creates a key that one member misses, and restores the cluster from that member alone. It returns
+// the name of the file in which f has stored the key.
+func (s *site) restoreWithoutKey(f *fetcher, name string) (file string) {
+	alice, survivor := s.OperatorConfig(0), s.Follower()
 	survivor.Crash()
-	_, err := s.Leader().CreateKey(ctx, node.KeySpec{Name: name, Type: hsm.ECDSAP256})
+	_, err := s.Leader().CreateKey(s.t.Context(), node.KeySpec{Name: name, Type: hsm.ECDSAP256})
 	s.must(err)
 	s.poll(f)
-	options := node.RecoverOptions{Reason: "destroyed"}
-	for _, m := range s.Members {
-		if m != survivor {
-			m.Crash()
-			options.Lost = append(options.Lost, m.Name)
-		}
-	}
-
-	s.Network.Resume(survivor.Host)
-	stopped, err := node.OpenStopped(ctx, survivor.Config)
-	s.must(err)
-	plan, err := stopped.PlanRecovery(ctx, options)
-	s.must(err)
-	signature, err := fsm.SignMessage(s.Operators[0].Key, fsm.DomainRecover, plan.Statement)
-	s.must(err)
-	s.must(stopped.Recover(ctx, plan, []fsm.Approval{{Operator: s.Operators[0].Public().Fingerprint(), Signature: signature}}))
-	s.must(stopped.Close())
-	survivor.Start()
-	s.Members = append(s.Members[:0], survivor)
-	s.must(s.OperatorConfig(0).Cluster.Write(s.clusterPath))
+	s.restore(alice, operator.Restore{Lost: s.loseAllExcept(survivor), AcceptLoss: true})
+	s.must(alice.Cluster.Write(s.clusterPath))
 	return f.dir.newest.file.Name
 }
 
-func TestTheOnlyFileWithAKeySurvivesARecovery(t *testing.T) {
+func TestTheOnlyFileWithAKeySurvivesARestore(t *testing.T) {
 	inSiteWith(t, 3, nodetest.Options{}, func(t *testing.T, s *site) {
 		f := s.newFetcher()
 		var log strings.Builder
 		f.dir.retention.Interval, f.dir.log = time.Second, slog.New(slog.NewTextHandler(&log, nil))
 		s.poll(f)
-		file := s.recoverWithoutKey(f, "payroll")
+		file := s.restoreWithoutKey(f, "payroll")
 		for range 3 {
 			s.poll(f)
 		}
-		if f.dir.newest.statement.Incarnation != 2 || !slices.Contains(s.files("*"), filepath.Join(s.dir, file)) {
-			t.Errorf("want %s and a backup of the recovered cluster, got %v", file, s.files("*"))
+		if f.dir.newest.statement.Incarnation == 1 || !slices.Contains(s.files("*"), filepath.Join(s.dir, file)) {
+			t.Errorf("want %s and a backup of the restored cluster, got %v", file, s.files("*"))
 		}
 		path := filepath.Join(s.dir, file)
 		if strings.Count(log.String(), "payroll@1") != 1 || !strings.Contains(log.String(), "nodectl key import-backup "+path) {
