@@ -392,10 +392,10 @@ func TestAReplacementWithoutAMajorityNamesTheRecovery(t *testing.T) {
 		want("the full name")
 		r.request.Node = r.old.Name
 		r.lose(r.old, r.Members[2])
-		want("repair-quorum.md")
+		want("if they are lost, run nodectl cluster restore")
 		r.lose(r.Members[1])
 		r.old.Start() // its answer does not count
-		want("repair-everything.md")
+		want("logs or machines are lost, run nodectl cluster restore")
 	})
 }
 

@@ -20,7 +20,7 @@ const UnlistedDevices = "unlisted"
 
 // SecondCluster is the advice while members that a recovery declared lost still run. They may form a second cluster,
 // with keys that the recovered cluster does not have.
-const SecondCluster = `do not wipe any device, and see "If the lost nodes return" in docs/repair/repair-quorum.md`
+const SecondCluster = `do not wipe any device, and see "If the lost nodes return" in docs/repair/restore.md`
 
 // RescueFirst replaces the advice to wipe a device that may belong to such a second cluster.
 const RescueFirst = "first rescue the keys that exist in only one of the two clusters; until then, " + SecondCluster

@@ -114,7 +114,7 @@ func (s *Server) backupWarnings(w *warnings, view *fsm.View, newest *api.Backup)
 	if newest != nil && len(newest.Lacks) > 0 {
 		w.addf(api.TopicBackup,
 			"create a backup now (nodectl cluster backup): "+
-				"the newest one (%s) cannot be restored at members that joined later: %s",
+				"the newest one (%s) is from before these members joined: %s",
 			newest.At.Format(time.RFC3339), strings.Join(newest.Lacks, ", "))
 	}
 	if newest != nil && len(newest.Before) > 0 { // Before lists changes since the backup, such as "a rule was changed"

@@ -37,7 +37,7 @@ func (n *Node) FencedErr() error {
 func (n *Node) Fence() error {
 	wasFenced := n.fenced.Swap(true)
 	if !wasFenced {
-		n.Logger().Error("key operations and changes are refused from now on; see docs/repair/repair-quorum.md#if-the-lost-nodes-return",
+		n.Logger().Error("key operations and changes are refused from now on; see docs/repair/restore.md#if-the-lost-nodes-return",
 			"reason", ErrFenced)
 	}
 	if _, err := n.Files().Read(FencedFile); err == nil {
@@ -57,6 +57,6 @@ func (n *Node) LoadFence() error {
 		return fmt.Errorf("node: read the file %q: %w", FencedFile, err)
 	}
 	n.fenced.Store(true)
-	n.Logger().Error("key operations and changes are refused; see docs/repair/repair-quorum.md#if-the-lost-nodes-return", "reason", ErrFenced)
+	n.Logger().Error("key operations and changes are refused; see docs/repair/restore.md#if-the-lost-nodes-return", "reason", ErrFenced)
 	return nil
 }

@@ -267,8 +267,8 @@ func (m *Manager) pollForRollback(ctx context.Context, member MemberIdentity, la
 			// A removed node must not start, unless it is fenced (see CheckRollback).
 			startErr := fmt.Errorf(
 				"node: start refused: %w (removal reported by the member at %s). "+
-					"If that member was recovered and this node has run since then, do not wipe anything, "+
-					"and see docs/repair/repair-quorum.md#if-the-lost-nodes-return", replog.ErrRemoved, member.Addr)
+					"If that member was restored and this node has run since then, do not wipe anything, "+
+					"and see docs/repair/restore.md#if-the-lost-nodes-return", replog.ErrRemoved, member.Addr)
 			send(rollbackPollResult{member: member.Node, startErr: startErr})
 			return
 		case errors.Is(err, syscall.ECONNREFUSED) && time.Since(start) >= connRefusedGracePeriod:

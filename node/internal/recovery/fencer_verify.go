@@ -80,7 +80,7 @@ func (f *Fencer) fenceIfConfirmed(
 	}
 
 	f.node.Logger().Error("recovery: the operators declared this node lost and recovered the cluster without it, "+
-		"so this node will refuse all work; see docs/repair/repair-quorum.md#if-the-lost-nodes-return",
+		"so this node will refuse all work; see docs/repair/restore.md#if-the-lost-nodes-return",
 		"recovered by", statement.Node, "planned", formatUnixMilli(statement.Time), "reason", statement.Reason)
 	return f.node.Fence()
 }

@@ -112,7 +112,7 @@ func CheckFirstStart(ctx context.Context, n *local.Node, lastIndex uint64) error
 	}
 
 	if splitErr := record.checkOldClusterStopped(ctx, n, queryLogEnd); splitErr != nil {
-		return hints.Wrap(`keep this node stopped, and see "If the lost nodes return" in docs/repair/repair-quorum.md`,
+		return hints.Wrap(`keep this node stopped, and see "If the lost nodes return" in docs/repair/restore.md`,
 			fmt.Errorf("node: start refused: %w: %w", ErrSplitBrain, splitErr))
 	}
 	return ctx.Err() // if ctx is done, the absence of responses proves nothing

@@ -237,9 +237,9 @@ const electionTimeout = 10 * time.Second
 // If there is none, the error's cause and remedy are derived from the last response.
 func (v *Verbs) StatusFromOtherMember(ctx context.Context, excluded api.Endpoint) (api.Status, api.Endpoint, error) {
 	const noMajority = "the cluster has no quorum"
+	const restore = "run nodectl cluster restore (docs/repair/restore.md)"
 	remedy := "no other member responds: bring the others back online. " +
-		"If their logs are lost, restore a backup (docs/repair/repair-logs.md). " +
-		"If their machines are lost, rebuild the cluster (docs/repair/repair-everything.md)"
+		"If their logs or machines are lost, " + restore
 	cause := noMajority
 	for began := time.Now(); ; {
 		anyResponded := false
@@ -260,8 +260,7 @@ func (v *Verbs) StatusFromOtherMember(ctx context.Context, excluded api.Endpoint
 					"then run the same command again"
 			case err == nil:
 				anyResponded, cause = true, noMajority
-				remedy = "bring the other members back online; if they are lost, recover the quorum at " + m.Name +
-					" with nodectl cluster recover (docs/repair/repair-quorum.md)"
+				remedy = "bring the other members back online; if they are lost, " + restore
 			case ctx.Err() != nil || (errors.As(err, new(*api.Error)) && !retry.IsTransient(err)):
 				return status, m, err // cancelled, or refused permanently
 			}
