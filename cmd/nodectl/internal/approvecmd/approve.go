@@ -33,11 +33,11 @@ You review a plan once. Leave the command running while it checks and signs each
 If it is interrupted, run it again. To sign a step for a second time, you must confirm
 again or pass --retries; --yes is not enough.
 
-You sign the plan of nodectl cluster recover, restore or resume with --out, which needs
-no network. Make sure that no member that it declares lost ever runs again, and compare
-a backup's hash with nodectl cluster backup inspect. The command warns if the plan undoes
-a change that your cluster file shows, or an escrow file next to it or in the current
-directory. Copy the signature file to the node.`
+To approve a restore, run the same nodectl cluster restore as its author instead.
+
+You sign the plan of nodectl cluster resume with --out, which needs no network. The
+command warns if the plan undoes a change that your cluster file shows, or an escrow file
+next to it or in the current directory. Copy the signature file to the node.`
 
 // A flag that does not apply to the argument is an error, because the user relies on the check or file it requests.
 var (

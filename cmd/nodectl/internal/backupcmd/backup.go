@@ -169,13 +169,13 @@ type backupOutput struct {
 	FormerKCV   string   `json:"former_kcv,omitempty"`
 	NeedsFormer bool     `json:"needs_former,omitempty"`
 	Digest      string   `json:"digest"`   // the digest of the replicated state
-	Hash        string   `json:"hash"`     // the hash of the file's snapshot, which a restore plan also shows
+	Hash        string   `json:"hash"`     // the hash of the file's snapshot
 	Verified    bool     `json:"verified"` // false if the cluster file's members or operators do not confirm the backup
 	Checked     []string `json:"checked"`
 	Unchecked   []string `json:"unchecked,omitempty"`
 	Restore     string   `json:"restore"` // what a restore requires
 
-	Rebuild   string         `json:"rebuild,omitempty"`   // what a rebuild requires
+	Rebuild   string         `json:"rebuild,omitempty"`   // the files that replace lost shares
 	Rehearsal []plancmd.Line `json:"rehearsal,omitempty"` // the result of inspect --escrow
 }
 
@@ -240,7 +240,7 @@ func showBackup(a *cli.App, b *fsm.BackupSummary, checks backupfile.OriginChecks
 		}
 		cli.Row(w, "to restore it", shown.Restore)
 		if shown.Rebuild != "" {
-			cli.Row(w, "to rebuild", shown.Rebuild)
+			cli.Row(w, "without holders", shown.Rebuild)
 		}
 		for _, line := range rehearsal {
 			cli.Row(w, line.Label, line.Text)

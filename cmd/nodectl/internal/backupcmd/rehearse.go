@@ -85,5 +85,5 @@ func rebuildRequirements(view *fsm.View, shown backupOutput) string {
 		slices.Sort(names)
 		files = "the escrow files of " + safety.DescribeHolders(request.Escrow.Plan.Threshold, names)
 	}
-	return "if all machines are lost: " + files + ", for nodectl cluster setup --from"
+	return "if all machines are lost: " + files
 }

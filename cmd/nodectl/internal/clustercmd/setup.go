@@ -54,10 +54,13 @@ If every node has a required audit sink, the first operator is prompted on a ter
 make auditing part of the policy. --require-audit does so without a prompt.
 
 --escrow or --at imports an existing DKEK, and the plan shows when and where to enter the
-share files. --from also restores the keys, rules, clients and policy from a backup. Your
-old cluster file is used to verify the backup, and is kept under another name. If you omit
-the person files, the operators and escrow holders stay the same.
-See docs/repair/repair-everything.md.`,
+share files.
+
+--from rebuilds a cluster under a new ID, with the keys, rules, clients and policy of a
+backup. Use it if too many operator keys are lost, for a rehearsal, or to move to tokens.
+After a loss of machines, use nodectl cluster restore instead. Your old cluster file is
+used to verify the backup, and is kept under another name. If you omit the person files,
+the operators and escrow holders stay the same. See docs/repair/repair-everything.md.`,
 		Example: `  nodectl --key alice.pem cluster setup CODE-A CODE-B CODE-C alice.person bob.person carol.person
   nodectl cluster setup CODE-A CODE-B CODE-C --from backups --escrow . --send-share`,
 		Args: cobra.MinimumNArgs(1),

@@ -144,7 +144,7 @@ func (r *setupResult) addLossTolerance(status api.Status) {
 		}
 	}
 
-	add(status.CanLose.Nodes, len(status.Members), "node", "the cluster needs a recovery")
+	add(status.CanLose.Nodes, len(status.Members), "node", "the cluster needs a restore")
 	consequence := "no ceremony can be approved"
 	// CanLose.Operators covers both ceremonies and the keys' approval rules. If there are more operators than a
 	// ceremony requires, a value of zero must be due to a rule.

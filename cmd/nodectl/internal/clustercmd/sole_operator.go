@@ -25,8 +25,8 @@ func soleOperatorTolerance(st api.Status) (survives, risks []string) {
 		machines = "the machine"
 		risks = append(risks, "no key works while the machine or its device is down")
 	}
-	survives = append(survives, "the loss of "+machines+" or of your operator key, by a rebuild")
-	risks = append(risks, "a rebuild needs your escrow file, your escrow key and a backup, "+
+	survives = append(survives, "the loss of "+machines+" or of your operator key, by a repair")
+	risks = append(risks, "a repair needs your escrow file, your escrow key and a backup, "+
 		"and loses every change since that backup")
 	if slices.ContainsFunc(st.Devices, func(d api.Device) bool { return causes.IsInherentWeakness(d.Weakness) }) {
 		risks = append(risks, "anyone with a card and its PIN can extract every key")

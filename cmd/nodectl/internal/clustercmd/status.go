@@ -71,7 +71,7 @@ expires first. It does not wait for devices.`,
 			}
 
 			var onlyCopies []string
-			if a.Output != "json" && st.Cluster.Incarnation > 1 { // the cluster has been recovered or restored
+			if a.Output != "json" && st.Cluster.Incarnation > 1 { // the cluster has been restored
 				onlyCopies = onlyCopyWarnings(ctx, s, st)
 			}
 
@@ -260,8 +260,8 @@ func printRestore(w io.Writer, st api.Status) {
 func printBackups(w io.Writer, st api.Status) {
 	if st.Backup != nil {
 		row := words.Time(st.Backup.At) + " by " + st.Backup.By
-		// A backup is outdated once a member has joined, because that member cannot restore it, or after a change
-		// that requires a new backup, such as the creation of the DKEK.
+		// A backup is outdated once a member has joined, or after a change that requires a new backup,
+		// such as the creation of the DKEK.
 		if laterMembers, laterChanges := st.Backup.Lacks, st.Backup.Before; len(laterMembers)+len(laterChanges) > 0 {
 			row += ", OUTDATED"
 		}

@@ -1,6 +1,7 @@
 package diagnose
 
 import (
+	"slices"
 	"strings"
 	"syscall"
 	"testing"
@@ -40,33 +41,32 @@ func TestFindAvailability(t *testing.T) {
 	}
 }
 
-func TestDiagnoseNamesTheRebuild(t *testing.T) {
+func TestDiagnoseNamesTheRestoreOntoNewMachines(t *testing.T) {
 	probes := ward3()
 	for i, p := range probes {
 		p.silent()
-		if fix := diagnose("ours", probes)[0].Fix; strings.Contains(fix, "repair-everything.md") != (i == 2) {
+		if fix := diagnose("ours", probes)[0].Fix; strings.Contains(fix, "#if-all-machines-are-lost") != (i == 2) {
 			t.Errorf("with %d nodes down: %s", i+1, fix)
 		}
 	}
 }
 
 // A destroyed machine does not refuse connections, so it looks the same as one behind a network partition.
-func TestDiagnoseNamesTheRoutesIfTwoMachinesAreUnreachable(t *testing.T) {
+func TestDiagnoseNamesTheRestoreIfTwoMachinesAreUnreachable(t *testing.T) {
 	probes := ward3()
 	probes[1].fails(syscall.EHOSTUNREACH)
 	probes[2].fails(syscall.EHOSTUNREACH)
 	probes[0].misses(1, 2)
-	probes[0].status.Quorum, probes[0].status.Node.LastBackupCurrent = false, true
+	probes[0].status.Quorum = false
 	fix := diagnose("ours", probes)[0].Fix
-	for _, want := range []string{"nothing to recover", "lost for good", quorumRepairPage, "short route"} {
+	for _, want := range []string{"nothing to restore", "lost for good", restoreAdvice} {
 		if !strings.Contains(fix, want) {
 			t.Errorf("the fix does not mention %q: %s", want, fix)
 		}
 	}
 }
 
-// A restarted survivor writes no last backup, so a rebuild could lose keys that its log still has.
-func TestDiagnoseAdvisesARecoveryIfTheSurvivorWasRestarted(t *testing.T) {
+func TestDiagnoseAdvisesARestoreIfTheSurvivorWasRestarted(t *testing.T) {
 	for _, hasSnapshot := range []bool{true, false} {
 		probes := ward3()
 		probes[1].silent()
@@ -77,34 +77,26 @@ func TestDiagnoseAdvisesARecoveryIfTheSurvivorWasRestarted(t *testing.T) {
 		if !hasSnapshot {
 			survivor.Members = nil
 		}
-		fix := diagnose("ours", probes)[0].Fix
-		advisesRecovery := strings.Contains(fix, quorumRepairPage) && strings.Contains(fix, "writes no last backup")
-		if !advisesRecovery || strings.Contains(fix, "short route") {
-			t.Errorf("with a snapshot = %v, the fix does not advise a recovery: %s", hasSnapshot, fix)
+		if fix := diagnose("ours", probes)[0].Fix; !strings.Contains(fix, restoreAdvice) {
+			t.Errorf("with a snapshot = %v, the fix does not advise a restore: %s", hasSnapshot, fix)
 		}
 	}
 }
 
-func TestDiagnoseAdvisesARebuildOnlyIfABackupHasEveryChange(t *testing.T) {
-	for name, c := range map[string]struct {
-		hasOwn  bool
-		offsite *api.Offsite
-		want    bool
-	}{
-		"no backup":                  {false, nil, false},
-		"the survivor's":             {true, nil, true},
-		"a current off-site one":     {false, &api.Offsite{StoredBy: "vault"}, true},
-		"one without the revocation": {false, &api.Offsite{StoredBy: "vault", Changes: 1, Since: time.Unix(1, 0)}, false},
-	} {
+func TestDiagnoseAdvisesARestoreOfHeldNodesOnlyWithoutAQuorum(t *testing.T) {
+	for count := 1; count <= 3; count++ {
 		probes := ward3()
-		probes[1].silent()
-		probes[2].silent()
-		probes[0].misses(1, 2)
-		survivor := probes[0].status
-		survivor.Quorum, survivor.Node.LastBackupCurrent, survivor.Offsite = false, c.hasOwn, c.offsite
-		fix := diagnose("ours", probes)[0].Fix
-		if strings.Contains(fix, "short route") != c.want || strings.Contains(fix, "no backup with every change") == c.want {
-			t.Errorf("%s: %s", name, fix)
+		probes[2].status.Quorum = count == 1
+		for _, p := range probes[:count] {
+			p.status = &api.Status{Node: api.NodeStatus{Name: p.Name, State: api.StateUnready, Cause: api.CauseHeld}}
+		}
+		causes := diagnose("ours", probes)
+		held := slices.DeleteFunc(slices.Clone(causes), func(c Cause) bool { return c.Check != "held" })
+		if len(held) != count || (count == 3 && len(causes) != count) {
+			t.Fatalf("with %d held nodes: %+v", count, causes)
+		}
+		if fix := held[0].Fix; strings.Contains(fix, restoreAdvice) != (count > 1) {
+			t.Errorf("with %d held nodes: %s", count, fix)
 		}
 	}
 }

@@ -167,8 +167,8 @@ func diagnose(cluster string, probes []*NodeProbe) []Cause {
 	e := &examination{}
 	e.classifyProbes(cluster, probes)
 
-	// After a recovery, the members that were declared lost may still run as a second cluster. They are fenced (refuse
-	// all work) once they learn of the recovery, and until then may have a quorum of their own: a split brain. Stop in
+	// After a restore, the members that were declared lost may still run as a second cluster. They are fenced (refuse
+	// all work) once they learn of the restore, and until then may have a quorum of their own: a split brain. Stop in
 	// either case, because advice that suits one of the clusters could destroy the other's keys.
 	fenced := e.findSecondCluster()
 	splitBrain := e.findSplitBrain()
@@ -178,7 +178,7 @@ func diagnose(cluster string, probes []*NodeProbe) []Cause {
 
 	// The order matters: some checks omit what an earlier check has already explained.
 	for _, check := range []func(){
-		e.findMoved, e.findMissingStatus, e.findRestored, e.findHostLog, e.findHighLatency, e.findQuorum,
+		e.findMoved, e.findMissingStatus, e.findRestored, e.findHostLog, e.findHighLatency, e.findQuorum, e.findHeld,
 		e.findLostShares, e.findPendingRemovals, e.findUnresponsive, e.findNonMembers, e.findPartitions, e.findSealed,
 		e.findDisks, e.findDevices, e.findUnready, e.findIsolated, e.findLagging, e.findDiverged, e.findShareShortage,
 		e.findRestartProblems, e.findVersions, e.findCeremonies, e.findProtections, e.findNodeWarnings,
@@ -331,12 +331,13 @@ func (p *memberInfo) hasStatus() bool {
 
 // participates reports whether the member can take part in Raft. The evidence depends on the member's response:
 //
-//   - Health only: the member is not sealed (waiting for its seal secret), or another member reaches it.
+//   - Health only: the member is not held, and either is not sealed or is reached by another member.
 //   - A status: the status includes the member's node ID.
 //   - None: another member reaches it.
 func (p *memberInfo) participates() bool {
 	if p.probe != nil && p.probe.health != nil {
-		return p.probe.health.State != api.StateSealed || len(p.reachedBy) > 0
+		isRunning := p.probe.health.State != api.StateSealed || len(p.reachedBy) > 0
+		return isRunning && p.probe.health.Cause != api.CauseHeld
 	}
 	return p.hasStatus() || (p.probe == nil && len(p.reachedBy) > 0)
 }

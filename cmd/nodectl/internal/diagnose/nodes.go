@@ -22,7 +22,8 @@ import (
 // e.report records a finding. Its arguments are the verdict, the node, the check's name, the problem and the advice.
 
 const (
-	quorumRepairPage = "docs/repair/repair-quorum.md"
+	restorePage   = "docs/repair/restore.md"
+	restoreAdvice = "have the operators run nodectl cluster restore: " + restorePage
 	// atSocket is the prefix of commands that must be run on a node's own machine.
 	atSocket = "nodectl --addr unix:/run/keycustodian/socket "
 )
@@ -47,8 +48,8 @@ func (e *examination) findMissingStatus() {
 			fmt.Sprintf("no node returned its status; %d queried", len(e.probes)),
 			"follow the advice for each node below, or run, "+onItsMachine+
 				". If members have been replaced, get a current cluster file from another operator. "+
-				"Only if all the machines are lost for good, "+
-				"rebuild the cluster from a backup and the escrow files: docs/repair/repair-everything.md")
+				"Only if all the machines are lost for good, "+restoreAdvice+"#if-all-machines-are-lost")
+	case e.bestStatus.Node.Cause == api.CauseHeld: // findHeld reports it
 	case len(e.bestStatus.Members) == 0 && e.bestStatus.Node.State != api.StateSealed:
 		e.report(localdevice.VerdictBroken, e.bestStatus.Node.Name, "cluster",
 			"the node has not received the cluster's state yet: "+e.bestStatus.Node.Missing,
@@ -94,7 +95,7 @@ func (e *examination) findQuorum() {
 					"%d of %d voters are active, and %s, which cannot be reached from here, may have one",
 				active, voters, strings.Join(unknown, ", ")),
 			"first run this command on a machine that reaches them: "+
-				"if they have a quorum, there is nothing to recover. "+e.quorumRepairAdvice())
+				"if they have a quorum, there is nothing to restore. "+e.quorumRepairAdvice())
 	case active < need:
 		e.report(localdevice.VerdictBroken, noNode, "quorum",
 			fmt.Sprintf("no quorum: %d of %d voters are active, and %d are needed. Bring back at least %d of: %s",
@@ -108,28 +109,28 @@ func (e *examination) findQuorum() {
 	}
 }
 
-// quorumRepairAdvice returns advice on when to follow [quorumRepairPage], and which of its procedures applies.
+// findHeld reports the nodes that run without Raft, because root has held them or their log is unusable.
+func (e *examination) findHeld() {
+	for _, probe := range e.probes {
+		if probe.status == nil || probe.status.Node.Cause != api.CauseHeld || !isFirstProbe(e.probes, probe) {
+			continue
+		}
+		repair := "Otherwise, unless the other nodes can form a quorum, " + restoreAdvice
+		if e.bestStatus.Quorum {
+			repair = "Otherwise replace it with nodectl node replace, because the other nodes have a quorum"
+		}
+		e.report(localdevice.VerdictBroken, probe.Name, "held", probe.status.Node.Missing,
+			"if the node was held by mistake, stop it, run nodectl node hold --release there, and start it. "+repair)
+	}
+}
+
+// quorumRepairAdvice returns the advice for a cluster whose missing voters do not return.
 func (e *examination) quorumRepairAdvice() string {
 	const ifLost = "Only if you have confirmed at the machines that they are lost for good, "
-	const when = ifLost + "follow " + quorumRepairPage + ". "
 	if e.bestStatus.HostLog != nil {
-		return when + "These nodes use their host program's log, so it is that program's quorum that you must repair"
+		return ifLost + "repair the quorum of the host program, whose log these nodes use"
 	}
-	if e.bestStatus.StateAgeSeconds < 0 {
-		return when + "The survivor has had no quorum since it started, so it writes no last backup. Use nodectl " +
-			"cluster recover instead of a rebuild, because its log may have keys and revocations that no backup has"
-	}
-	offsite := e.bestStatus.Offsite
-	isOffsiteCurrent := offsite != nil && offsite.StoredBy != "" && offsite.Since.IsZero()
-	if !e.bestStatus.Node.LastBackupCurrent && !isOffsiteCurrent {
-		return when + "The survivor " + e.bestStatus.Node.Name + " reports no backup with every change. It writes " +
-			"one within minutes if its backup-dir works, so do not restart it, and repeat this command. If that " +
-			"does not help, use nodectl cluster recover, because a rebuild could lose keys and revocations"
-	}
-	return ifLost + "take the short route, a rebuild from the backups of " + e.bestStatus.Node.Name + " and the " +
-		"off-site ones, which have every change that it knows: docs/repair/repair-quorum.md#choose-a-route. If the lost nodes " +
-		"may still run (a rebuild fences nobody), the nodes are embedded, keys must not count as imported, " +
-		"or you have no blank device for every node, use nodectl cluster recover instead: " + quorumRepairPage
+	return ifLost + restoreAdvice
 }
 
 // findHighLatency relays the nodes' warnings that round trips to other members are too slow for their timeouts.

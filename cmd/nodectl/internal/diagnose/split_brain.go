@@ -7,7 +7,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// findSplitBrain looks for nodes that missed another node's recovery or restore, and so have a lower incarnation
+// findSplitBrain looks for nodes that missed another node's restore, and so have a lower incarnation
 // number. It returns true if they have a quorum of their own. Embedded nodes that use their host program's Raft log
 // are ignored, because there a lower incarnation only means that the node lags.
 func (e *examination) findSplitBrain() bool {
@@ -26,8 +26,8 @@ func (e *examination) findSplitBrain() bool {
 	for _, st := range known {
 		// A node that follows the same leader is merely waiting for the snapshot.
 		sameLeader := st.Leader != "" && st.Leader == newest.Leader
-		missedRecovery := st.Cluster.Incarnation < newest.Cluster.Incarnation && !sameLeader
-		if missedRecovery && (outdated == nil || st.Quorum) {
+		missedRestore := st.Cluster.Incarnation < newest.Cluster.Incarnation && !sameLeader
+		if missedRestore && (outdated == nil || st.Quorum) {
 			outdated = st
 		}
 	}
@@ -35,16 +35,15 @@ func (e *examination) findSplitBrain() bool {
 		return false
 	}
 
-	what := fmt.Sprintf("%s has been recovered or restored, but %s still has the previous state",
+	what := fmt.Sprintf("%s has been restored, but %s still has the previous state",
 		newest.Node.Name, outdated.Node.Name)
 	if outdated.Quorum {
 		e.report(localdevice.VerdictBroken, noNode, "cluster",
 			what+" with a quorum: there are two clusters, and each may lack the other's keys and revocations",
-			`wipe no device, and see "If the lost nodes return" in docs/repair/repair-quorum.md`)
+			`wipe no device, and see "If the lost nodes return" in `+restorePage)
 	} else if !e.bestStatus.Quorum {
 		e.report(localdevice.VerdictBroken, noNode, "cluster", what,
-			"a restore must be carried out on a majority of the voters, or abandoned: "+
-				"see docs/repair/repair-logs.md")
+			"to finish the restore, the operators must repeat nodectl cluster restore: "+restorePage)
 	}
 	return outdated.Quorum
 }

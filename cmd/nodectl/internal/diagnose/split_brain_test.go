@@ -8,7 +8,7 @@ import (
 func TestNodesOfTwoIncarnations(t *testing.T) {
 	for want, quorum := range map[string]struct{ newer, former bool }{
 		"there are two clusters": {true, true},
-		"must be carried out":    {false, false},
+		"to finish the restore":  {false, false},
 		"":                       {true, false}, // the others are about to get the new state
 	} {
 		heard := ward3()
@@ -18,7 +18,7 @@ func TestNodesOfTwoIncarnations(t *testing.T) {
 		heard[1].status.Cluster.Incarnation, heard[1].status.Quorum = 2, quorum.newer
 		causes := diagnose("ours", heard)
 		first := causes[0].What + causes[0].Fix
-		if !strings.Contains(first, want) || strings.HasPrefix(first, "b has been recovered") != (want != "") || quorum.former && len(causes) > 1 {
+		if !strings.Contains(first, want) || strings.HasPrefix(first, "b has been restored") != (want != "") || quorum.former && len(causes) > 1 {
 			t.Errorf("%+v: %+v", quorum, causes)
 		}
 	}

@@ -27,14 +27,14 @@ import (
 func nodeCommands(a *cli.App) *cobra.Command {
 	var from, sshUser string
 	c := &cobra.Command{
-		Use: "commands --from FILE HOST[:PORT]...", Short: "print the node setup commands for a rebuild",
+		Use: "commands --from FILE HOST[:PORT]...", Short: "print the node setup commands for a restore onto new machines",
 		Long: `Prints one node setup command for each new machine, and changes nothing. The machines
 replace the backup's nodes in order of name. Each command includes the operators,
 verified against your cluster file, and the old node's schedules, ports and types of
 audit sink. Only one node vouches for those settings, so review them.
 
 If a node had a SmartCard-HSM, its command first prepares a blank card with device enroll
---blank, which writes the card's new SO-PIN to the USB stick at /media/usb. A rebuild
+--blank, which writes the card's new SO-PIN to the USB stick at /media/usb. A restore
 needs no scratch device, so prepare any spare afterwards, and then set drill-every.
 
 A backup contains no paths, device URIs or addresses of other services, so the commands
@@ -96,7 +96,7 @@ func printSetupCommands(ctx context.Context, a *cli.App, path, sshUser string, a
 	byName := func(a, b *fsm.Member) int { return cmp.Compare(a.Name, b.Name) }
 	members := slices.SortedFunc(backup.State.Members(), byName)
 	if len(addresses) > len(members) {
-		return cli.UsageErrorf("too many addresses: the backup has only %s; add more machines after the rebuild",
+		return cli.UsageErrorf("too many addresses: the backup has only %s; add more machines afterwards",
 			words.Count(len(members), "node"))
 	}
 	var commands []string
@@ -129,7 +129,7 @@ func printSetupCommands(ctx context.Context, a *cli.App, path, sshUser string, a
 			api.OneLine(strings.Join(mayUseSealFile, ", ")))
 	}
 	if err := backupfile.CheckEscrowHolders(backup, backupfile.EscrowHolders(backup), operators); err != nil {
-		a.Infof("warning: the rebuild will require .person files, because %s: %s",
+		a.Infof("warning: a rebuild, unlike a restore, will require .person files, because %s: %s",
 			api.OneLine(err.Error()), backupfile.PersonFilesHint(backup, operators))
 	}
 	return a.PrintResult(map[string][]string{"commands": commands}, func(io.Writer) {

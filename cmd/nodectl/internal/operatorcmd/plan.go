@@ -9,17 +9,17 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 )
 
-// ReadPlan reads a recovery plan, which authorises a recovery or a restore. It returns the plan and the statement in it
-// that operators sign.
+// ReadPlan reads a recovery plan, which lets embedded nodes resume or use their host program's log key. It returns the
+// plan and the statement in it that operators sign.
 func ReadPlan(ctx context.Context, a *cli.App, path string) (*node.RecoveryPlan, *fsm.RecoverStatement, error) {
 	content, err := a.ReadText(ctx, path, maxPlanSize,
-		"pass a plan file written by nodectl cluster recover or restore")
+		"pass a plan file written by nodectl cluster resume")
 	if err != nil {
 		return nil, nil, err
 	}
 	plan, statement, err := node.ParseRecoveryPlan(content)
 	if err != nil {
-		return nil, nil, cli.WithHint("create a new plan with nodectl cluster recover or restore; "+
+		return nil, nil, cli.WithHint("create a new plan with nodectl cluster resume; "+
 			"to approve a file written by --plan-out, run nodectl approve FILE without --out",
 			fmt.Errorf("%s: %w", path, err))
 	}

@@ -29,7 +29,7 @@ func warnOfMissingChanges(
 	}
 	view, err := statement.VerifyCluster(proof)
 	if err != nil {
-		return nil, cli.WithHint("create a new plan with nodectl cluster recover, restore or resume; "+
+		return nil, cli.WithHint("create a new plan with nodectl cluster resume; "+
 			"if that plan is refused too, do not trust the node that created it",
 			fmt.Errorf("the plan was not signed, because it does not prove its operators and DKEK: %w", err))
 	}

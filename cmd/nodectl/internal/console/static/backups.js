@@ -16,7 +16,7 @@ const protectionBadge = (protection) =>
 function backupRows(backup, protection) {
   if (!backup) return [badge("warn", "none recorded"), definitionRow("to create", command("cluster backup --out FILE"))];
   // "before" lists the changes that the backup predates, and "lacks" names the members that joined after it.
-  const outdated = [...(backup.before ?? []), ...(backup.lacks ?? []).map((n) => `${n} joined and cannot restore it`)];
+  const outdated = [...(backup.before ?? []), ...(backup.lacks ?? []).map((n) => `${n} joined`)];
   return [
     outdated.length ? badge("warn", "outdated") : protectionBadge(protection),
     definitionRow("created", formatTime(backup.at)), definitionRow("by node", backup.by),
