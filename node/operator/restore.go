@@ -30,8 +30,8 @@ type Restore struct {
 	Base string
 	// Reinstate names clients, keys and key versions as the review shows them, or is "all".
 	Reinstate []string
-	// AcceptLoss proceeds although acknowledged changes or key versions are known to be lost, or no device can hold
-	// some of the keys.
+	// AcceptLoss proceeds although acknowledged changes or key versions are known to be lost, no device can hold
+	// some of the keys, or the survivors have too few shares and DKEK is nil.
 	AcceptLoss bool
 
 	// DKEK specifies the files that replace the shares if the survivors have too few. Only the plan's author needs it.

@@ -31,7 +31,10 @@ import (
 
 // This file drafts a restore from the caller's evidence: its state, its statement, and the steps that follow it.
 
-const restoreIntention = "cluster restore"
+const (
+	restoreIntention = "cluster restore"
+	tooFewShares     = "the members that respond have too few DKEK shares"
+)
 
 // An authorChoice holds the terms of a restore that do not follow from the evidence and the request.
 type authorChoice struct {
@@ -180,9 +183,20 @@ func (r *restorer) draftRestore(ctx context.Context, choice authorChoice) (d eng
 	if d.Restore, err = r.computeRestore(evidence, choice); err != nil {
 		return d, err
 	}
-	reshare, err := r.draftReshare(ctx, d.Restore.State, choice.source)
-	if err != nil {
-		return d, err
+	var reshare *plan.Reshare
+	canProvision := r.hasEnoughShares(d.Restore.State) || r.DKEK != nil || choice.source != nil
+	switch {
+	case canProvision:
+		if reshare, err = r.draftReshare(ctx, d.Restore.State, choice.source); err != nil {
+			return d, err
+		}
+	case r.Options.AcceptLoss:
+		const warning = tooFewShares + ", so no device can be provisioned: " +
+			"do not wipe the devices, and afterwards follow the advice of nodectl cluster status"
+		d.Restore.Lines = append(d.Restore.Lines, review.WarningLines([]string{warning})...)
+	default:
+		return d, session.NewBlocked(session.GuardEscrow, "specify your escrow file, or start more members; "+
+			"with --accept-loss, the keys work only in the devices that have them", errors.New(tooFewShares))
 	}
 	if reshare != nil && reshare.From != nil {
 		// After an unfinished rekey, keys depend on two DKEKs. The files supply one, which must become the only one.
@@ -211,7 +225,7 @@ func (r *restorer) draftRestore(ctx context.Context, choice authorChoice) (d eng
 		d.Steps = append(d.Steps, reshare)
 	}
 	for _, device := range r.devices {
-		if evidence.Sharing != nil && device.State == string(hsm.Blank) {
+		if evidence.Sharing != nil && canProvision && device.State == string(hsm.Blank) {
 			d.Steps = append(d.Steps, &plan.Provision{Node: device.Node})
 		}
 	}
@@ -279,9 +293,7 @@ func (r *restorer) draftReshare(ctx context.Context, state *fsm.View, planned *p
 	}
 
 	available := r.countShares(&sharing.Plan)
-	former, _ := state.FormerSharing()
-	isFormerLost := state.NeedsFormer() && r.countShares(&former.Plan) < former.Plan.Threshold
-	if available < sharing.Plan.Threshold || isFormerLost {
+	if !r.hasEnoughShares(state) {
 		reshare.From, err = r.chooseSource(ctx, state, holders, planned)
 		return reshare, err
 	}
@@ -290,6 +302,14 @@ func (r *restorer) draftReshare(ctx context.Context, state *fsm.View, planned *p
 		return nil, nil
 	}
 	return reshare, nil
+}
+
+// hasEnoughShares reports whether the survivors can reconstruct every DKEK on which the keys in state depend.
+func (r *restorer) hasEnoughShares(state *fsm.View) bool {
+	current, hasDKEK := state.ProvenSharing()
+	former, _ := state.FormerSharing()
+	isFormerLost := state.NeedsFormer() && r.countShares(&former.Plan) < former.Plan.Threshold
+	return !hasDKEK || (r.countShares(&current.Plan) >= current.Plan.Threshold && !isFormerLost)
 }
 
 // countShares returns how many survivors report a usable share of sharing. The share of a sole node with hardware
@@ -313,10 +333,6 @@ func (r *restorer) chooseSource(
 ) (*plan.Source, error) {
 	if planned != nil && (r.DKEK == nil || len(r.DKEK.With)+len(r.DKEK.At) == 0) {
 		return planned, nil
-	}
-	if r.DKEK == nil {
-		return nil, session.NewBlocked(session.GuardEscrow, "specify your escrow file, or start more members",
-			errors.New("the members that respond have too few DKEK shares"))
 	}
 	// Prefer the DKEK that unwraps all keys. Until they are rewrapped, that is the former one.
 	current, _ := state.ProvenSharing()
