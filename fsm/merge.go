@@ -124,6 +124,9 @@ func (m *merger) merge() *Error {
 		return err
 	}
 	m.mergeClients()
+	if err := m.mergeNodeRecords(); err != nil {
+		return err
+	}
 
 	// Rules come before keys, because a new key's name must not conflict with that of a rule.
 	forkedRules, err := m.mergeRules()

@@ -4,6 +4,8 @@ import (
 	"bytes"
 	"cmp"
 	"slices"
+
+	"github.com/keycustodian/keycustodian/dkek"
 )
 
 // This file merges the records of who has access to the cluster or to its DKEK: clients, members, devices, and the
@@ -35,6 +37,35 @@ func (m *merger) mergeClients() {
 		}
 		m.mergeClientRemovals(removals)
 	}
+}
+
+// mergeNodeRecords applies the clients and devices in the options. It sorts them, since their order affects the result.
+func (m *merger) mergeNodeRecords() *Error {
+	compareFingerprints := func(a, b dkek.Fingerprint) int { return bytes.Compare(a[:], b[:]) }
+	for _, fingerprint := range slices.SortedFunc(slices.Values(m.options.RemovedClients), compareFingerprints) {
+		if client, ok := m.Client(fingerprint); ok {
+			m.removeMergedClient(client, "a node has recorded its removal", nil)
+		} else {
+			m.mergeClientRemovals([]*RemovedClient{{Fingerprint: fingerprint, Index: m.logIndex}})
+		}
+	}
+	for _, row := range slices.SortedFunc(slices.Values(m.options.ClientRows), bytes.Compare) {
+		var later Client
+		if err := unmarshalCanonical(row, &later); err != nil {
+			continue
+		}
+		if client, ok := m.Client(later.Fingerprint); ok {
+			m.narrowClient(client, &later, nil)
+		}
+	}
+	isInvalid := func(d FormerDevice) bool { return d.validate() != nil }
+	devices := slices.DeleteFunc(slices.Clone(m.options.Devices), isInvalid)
+	slices.SortFunc(devices, func(a, b FormerDevice) int {
+		encodedA, _ := marshalCanonical(a) // encoding this type cannot fail
+		encodedB, _ := marshalCanonical(b)
+		return cmp.Or(cmp.Compare(b.Index, a.Index), bytes.Compare(encodedA, encodedB)) // the latest record first
+	})
+	return m.listDevices(devices, nil)
 }
 
 // mergeClientRemovals records the removals of clients that the result does not have, so that their credentials are
@@ -140,7 +171,11 @@ func (m *merger) mergeDevices(state *View) *Error {
 			})
 		}
 	}
+	return m.listDevices(devices, state)
+}
 
+// listDevices adds those of devices that the result does not track yet. source is the state that has them, or nil.
+func (m *merger) listDevices(devices []FormerDevice, source *View) *Error {
 	for _, device := range devices {
 		if m.tracksDevice(&device) {
 			continue
@@ -154,7 +189,7 @@ func (m *merger) mergeDevices(state *View) *Error {
 		if device.Lost != "" {
 			effect.Kind = MergeDeviceLost
 		}
-		m.report(effect, state)
+		m.report(effect, source)
 	}
 	return nil
 }

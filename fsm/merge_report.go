@@ -26,6 +26,12 @@ type MergeOptions struct {
 	Changes SignedChanges
 	Rules   []RuleRecord
 
+	// RemovedClients, ClientRows and Devices are from the nodes' unsigned records of later states. They can only take
+	// access away. Each row is encoded by [Client.Encode]. Invalid rows and devices are ignored.
+	RemovedClients []dkek.Fingerprint
+	ClientRows     [][]byte
+	Devices        []FormerDevice
+
 	// DKEKs identifies the DKEKs whose shares the restored cluster will have. It is needed if the restore continues
 	// with a later sharing. The default is the base's current DKEK, and its former one unless that is retired.
 	DKEKs []dkek.KCV

@@ -36,6 +36,10 @@ type Evidence struct {
 	Later []byte `json:"later,omitempty"`
 	// LaterError is set if the node's record of those changes cannot be read.
 	LaterError string `json:"later_error,omitempty"`
+	// KnownClients is the content of the node's file known-clients. It is absent if the file cannot be read.
+	KnownClients []byte `json:"known_clients,omitempty"`
+	// KnownDevices is the content of the node's file known-devices. It is absent if the file cannot be read.
+	KnownDevices []byte `json:"known_devices,omitempty"`
 
 	// Sharings lists the sharings of which the node has a share, a proof or a report, by epoch and attempt.
 	Sharings []EvidenceSharing `json:"sharings,omitempty"`

@@ -66,6 +66,9 @@ func (s *Survivor) Evidence() (api.Evidence, error) {
 	} else if evidence.Later, err = later.Encode(); err != nil {
 		return api.Evidence{}, err
 	}
+	// The operators' programs report a record that is missing or damaged.
+	evidence.KnownClients, _ = n.Files().Read(knownClientsFile)
+	evidence.KnownDevices, _ = n.Files().Read(knownDevicesFile)
 	if evidence.Rules, err = s.Rules.EncodeMissingChains(log.State); err != nil {
 		return api.Evidence{}, err
 	}

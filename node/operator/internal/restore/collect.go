@@ -179,6 +179,10 @@ func (c *collector) mergeOptions(base *fsm.View, later *provenSharing) fsm.Merge
 		options.EscrowWasReplaced = slices.ContainsFunc(c.verifyProofs(base), isOfOtherDKEK)
 	}
 	c.signed.addToOptions(&options, base)
+	for _, r := range c.responses {
+		c.addKnownClients(&options, base, r)
+		c.addKnownDevices(&options, base, r)
+	}
 	return options
 }
 
