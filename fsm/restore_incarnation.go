@@ -69,7 +69,9 @@ func (v *View) StartIncarnation(terms IncarnationTerms) (*View, error) {
 		}
 	}
 
-	wait := t.cluster().Policy.DeleteTime().Milliseconds()
+	// The restore may be carried out up to MaxCeremonyTTL after terms.Time. Whatever the policy specifies, the
+	// operators must then still have time to repeat a cancellation that the restore discards.
+	wait := max(t.cluster().Policy.DeleteTime(), 2*MaxCeremonyTTL).Milliseconds()
 	t.beginIncarnation(&RecoverStatement{Incarnation: terms.Incarnation, Reason: terms.Reason, Wait: wait}, lost)
 	t.applyRestoreTerms(sharingTerms, sharings)
 	if err := t.admitRestoredMembers(terms.Joining); err != nil {

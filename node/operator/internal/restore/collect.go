@@ -154,6 +154,7 @@ func (c *collector) mergeEvidence(ctx context.Context) (*Result, error) {
 		return nil, err
 	}
 	c.reportMerge(states, report)
+	c.reportPendingDeletions(merged)
 	c.reportOperators(merged)
 	if err := c.reportUnconfirmed(ctx, base.source, merged); err != nil {
 		return nil, err

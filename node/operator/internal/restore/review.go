@@ -18,6 +18,7 @@ const (
 	labelBase        = "base"
 	labelMerged      = "merged"
 	labelLost        = "lost"
+	labelDeletions   = "deletions"
 	labelOperators   = "operators"
 	labelShares      = "DKEK shares"
 	labelIgnored     = "ignored"
@@ -26,8 +27,8 @@ const (
 )
 
 var labelOrder = []string{
-	labelGivenUp, labelBase, labelMerged, labelLost, labelOperators, labelShares, labelIgnored, labelEvidence,
-	labelUnconfirmed,
+	labelGivenUp, labelBase, labelMerged, labelLost, labelDeletions, labelOperators, labelShares, labelIgnored,
+	labelEvidence, labelUnconfirmed,
 }
 
 // Review returns the lines that an operator must read before approving the restore. They begin with the members that
@@ -97,6 +98,20 @@ func (c *collector) reportMerge(states []state, report *fsm.MergeReport) {
 		c.note(labelMerged, "changes that are later than the base")
 	}
 	c.addLines(labelMerged, effects.lines()...)
+}
+
+// reportPendingDeletions names the versions that will be destroyed, because a lost entry may have cancelled that.
+func (c *collector) reportPendingDeletions(merged *fsm.View) {
+	var names []string
+	for version := range merged.PendingVersions() {
+		if key, ok := merged.KeyByID(version.Key); ok {
+			names = append(names, fmt.Sprintf("%s@%d", key.Name, version.N))
+		}
+	}
+	if len(names) > 0 {
+		c.warn(labelDeletions, "unless you run nodectl key undelete, a new waiting period ends in the destruction of %s",
+			countAndList(names, "key version"))
+	}
 }
 
 // reportOperators names the restored operators if they are not those of the cluster file.
