@@ -25,6 +25,7 @@ import (
 	"log/slog"
 	"os"
 	"slices"
+	"sync"
 	"testing"
 	"time"
 
@@ -81,6 +82,8 @@ type Cluster struct {
 	clients   int // the number of clients that Client made
 
 	roots *x509.CertPool // has the certificates of the Transit ports
+
+	reopened sync.Map // maps a *Member to the *node.Node that Refresh has yet to assign to it
 }
 
 // Operator is the name and private signing key of a test operator.
@@ -224,7 +227,7 @@ func (c *Cluster) Follower() *Member {
 
 // Eventually polls until condition returns true. On timeout it fails the test with a message that
 // includes what. The timeout is one minute in a synctest bubble, and five minutes outside one,
-// where the machine may be busy.
+// where the machine may be busy. It calls [Cluster.Refresh] before each poll.
 func (c *Cluster) Eventually(what string, condition func() bool) {
 	c.T.Helper()
 	limit := time.Minute
@@ -232,7 +235,7 @@ func (c *Cluster) Eventually(what string, condition func() bool) {
 		limit *= 5
 	}
 	deadline := time.Now().Add(limit)
-	for !condition() {
+	for c.Refresh(); !condition(); c.Refresh() {
 		if time.Now().After(deadline) {
 			c.T.Fatalf("not within %v: %s", limit, what)
 		}

@@ -27,7 +27,7 @@ const (
 )
 
 // Member is one node under test. Its data and its device survive Close and Crash, so it can be
-// started again. If a restore stops its node, the member replaces Node in the background: see [node.Node.Reopen].
+// started again. If a restore stops its node, the node is reopened in the background: see [Cluster.Refresh].
 type Member struct {
 	*node.Node // nil while it is not running
 	Name       string

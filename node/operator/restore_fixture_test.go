@@ -152,6 +152,7 @@ func (s *restoring) inTurn(work func(context.Context, *founder) error) {
 		}
 		return work(ctx, f)
 	})
+	s.Refresh()
 	if s.T.Failed() {
 		s.T.FailNow()
 	}

@@ -175,6 +175,7 @@ func (r *testRestore) stage(m *nodetest.Member) error {
 func (r *testRestore) switchAt(m *nodetest.Member) error {
 	_, err := r.send(m, api.RestoreSwitch, r.signed())
 	virtualtime.Sleep(10 * time.Second)
+	r.f.Refresh()
 	return err
 }
 
