@@ -4,6 +4,7 @@ import (
 	"archive/tar"
 	"bytes"
 	"compress/gzip"
+	"errors"
 	"fmt"
 	"io"
 	"io/fs"
@@ -313,8 +314,9 @@ func TestADamagedIDInOldSnapshotMetadataRefusesTheStart(t *testing.T) {
 		m.Start()
 		m.Close()
 		flipInPlace(t, paths[0], id)
-		if err := openWithDevice(t, f, m); err == nil || !strings.Contains(err.Error(), "the state has no member") {
-			t.Errorf("the start returns %v", err)
+		m.Start()
+		if err := m.Ready(); !errors.Is(err, node.ErrHeld) || !strings.Contains(err.Error(), "the state has no member") {
+			t.Errorf("the node reports %v", err)
 		}
 	})
 }

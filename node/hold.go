@@ -1,12 +1,14 @@
 package node
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"os"
 	"path/filepath"
 
 	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/datadir"
 	"github.com/keycustodian/keycustodian/node/internal/local"
@@ -14,14 +16,15 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/state"
 )
 
-// ErrHeld is the error with which a node refuses requests after [Hold].
+// ErrHeld is the error with which a node refuses requests after [Hold]. A node whose own Raft log is missing or unusable
+// also starts held, and its error then wraps the reason, such as a [DamagedLogError].
 var ErrHeld = local.ErrHeld
 
 var errHoldOnHostLog = errors.New("node: a node on a host program's log cannot be held")
 
 // Hold marks the data directory of a stopped member, so that the node starts without Raft. A held node is unready,
-// and serves no key. Its operators can only query its status, exchange plans, and restore the cluster. Use Hold if the
-// log is missing or damaged, if one of its entries stops every node, or to return a working cluster to an older state.
+// and serves no key. Its operators can only query its status, exchange plans, and restore the cluster. Use Hold if an
+// entry of the log stops every node, or to return a working cluster to an older state.
 //
 // The hold lasts until a restore has replaced the node's log, or until [ReleaseHold] is called. Neither function
 // requires the seal secret or the device. Both are idempotent, and fail with [ErrInUse] while the node is running.
@@ -82,7 +85,26 @@ func (n *Node) startIfHeld(id dkek.ClusterID) error {
 	if err := replog.RecoverInterruptedReplace(n.logDir()); err != nil {
 		return fmt.Errorf("node: open log: %w", err)
 	}
-	n.sinks.Start(&local.Membership{ID: id, State: state.New(id)}) // for the records of downloaded states
+	n.startSinksWithoutState(id)
 	n.local.Logger().Warn("the node is waiting for a restore", "reason", ErrHeld)
 	return nil
+}
+
+// enterClusterOrHold is like [Node.enterCluster], but holds the node if its own log is unusable. If the node exited,
+// a cluster in which no log is usable could not be restored without root on every machine.
+func (n *Node) enterClusterOrHold(ctx context.Context, id dkek.ClusterID) error {
+	err := n.enterCluster(ctx, id)
+	isBuildTooOld := errors.Is(err, fsm.ErrUnknownKind) // the log is intact, so the node must not be replaced
+	if n.config.Replica != nil || isBuildTooOld || !replog.IsUnusable(err) {
+		return err
+	}
+	n.startSinksWithoutState(id) // first, because a held node sends its backup to operators
+	n.local.HoldForUnusableLog(err)
+	n.local.Logger().Error("the Raft log is unusable", "reason", n.local.HeldErr())
+	return nil
+}
+
+// startSinksWithoutState starts the audit sinks of a held node, which record the downloads of its states.
+func (n *Node) startSinksWithoutState(id dkek.ClusterID) {
+	n.sinks.Start(&local.Membership{ID: id, State: state.New(id)})
 }

@@ -181,10 +181,7 @@ func TestTheWayBackFromAnotherClustersSnapshot(t *testing.T) {
 
 // These errors can occur on all nodes at once, where deleting the data folders would destroy every share.
 func TestAdviceToRejoinPreservesTheShare(t *testing.T) {
-	for _, err := range []error{
-		&node.ForeignLogError{}, &node.BehindMarkError{}, &node.DamagedLogError{}, &node.RolledBackError{},
-		&node.RunningTwiceError{},
-	} {
+	for _, err := range []error{&node.RolledBackError{}, &node.RunningTwiceError{}} {
 		if text := err.Error(); !strings.Contains(text, "enough DKEK shares") || !strings.Contains(text, "keep the old") {
 			t.Errorf("%T: %s", err, text)
 		}

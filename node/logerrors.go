@@ -52,8 +52,8 @@ type (
 	//
 	//	Cause error // the reason, which Unwrap returns
 	RefusedError = replog.RefusedError
-	// BehindMarkError prevents a node from starting because it has applied entries that are no longer in its
-	// log or snapshots. Its fields are:
+	// BehindMarkError prevents a node from using its log, because it has applied entries that are no longer in the
+	// log or its snapshots. [Node.Ready] returns it with [ErrHeld]. Its fields are:
 	//
 	//	Mark        uint64 // the index up to which the node has applied entries
 	//	Incarnation uint64 // the incarnation of the cluster in which it applied them

@@ -90,10 +90,16 @@ func (n *Node) openLog(ctx context.Context, m *local.Membership) (replog.Log, er
 // checkRaftMayStart queries the other members before this node votes or acknowledges an entry. lastIndex is the end
 // of this node's log. It returns an error if:
 //
+//   - the log is empty, although the node has been in a cluster with other members;
 //   - another process is running with this node's key;
 //   - this is the first start after a recovery or restore, and the old cluster may still be running; or
 //   - the data directory was rolled back.
 func (n *Node) checkRaftMayStart(ctx context.Context, lastIndex uint64) error {
+	// If the mark was lost with the log, only the member list shows the loss. The node would vote for any candidate,
+	// even for one that is missing an entry which this node has acknowledged.
+	if saved := n.members.Directory.StartupList.Load(); lastIndex == 0 && saved != nil && len(saved.Members) > 1 {
+		return fmt.Errorf("node: %w", replog.ErrLogMissing)
+	}
 	if err := n.members.CheckNoDuplicateProcess(ctx); err != nil {
 		return err
 	}

@@ -50,12 +50,11 @@ func TestAForeignLogIsRefused(t *testing.T) {
 			if err := put(); err != nil {
 				t.Fatal(err)
 			}
-			n, err := node.Open(t.Context(), m.Config)
+			m.Start()
+			err := m.Ready()
+			m.Close()
 			var foreign *node.ForeignLogError
-			if !errors.As(err, &foreign) {
-				if err == nil {
-					n.Close(t.Context())
-				}
+			if !errors.As(err, &foreign) || !errors.Is(err, node.ErrHeld) {
 				t.Errorf("started with a log %s: %v", name, err)
 			} else if !strings.Contains(err.Error(), cluster) || !strings.Contains(err.Error(), "put this node's own files back") {
 				t.Errorf("%v", err)

@@ -56,7 +56,11 @@ func TestRestoreWithoutAUsableLog(t *testing.T) {
 	withRestore(t, func(t *testing.T, s *restoring) {
 		s.giveBackup("new.backup", 0, 1)
 		virtualtime.Sleep(5 * time.Second)
-		s.holdAll(func(m *nodetest.Member) { clustertest.LoseLog(m.Config.Memory) })
+		s.CrashAll(s.nodes...)
+		for _, m := range s.nodes {
+			clustertest.LoseLog(m.Config.Memory)
+			m.Start()
+		}
 		// The record of the backup itself is later than the backup.
 		s.request.AcceptLoss = true
 		s.wantSteps("restore backup")

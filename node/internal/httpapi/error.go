@@ -47,7 +47,7 @@ func errorMappings() []errorMapping {
 		{local.ErrSinkMissing, api.CodeUnavailable, hints.AddSink},
 		{local.ErrAuditSink, api.CodeUnavailable, "repair that node's audit sink; the node then resumes by itself"},
 		{local.ErrFenced, api.CodeUnavailable, "use the nodes of the recovered cluster; " + hints.SecondCluster},
-		{local.ErrHeld, api.CodeUnavailable, "use another node, or complete the restore"},
+		{local.ErrHeld, api.CodeUnavailable, "use another node, or run nodectl cluster restore if none has a quorum"},
 		{local.ErrStarting, api.CodeSealed, "try again in a moment"},
 		{local.ErrSealed, api.CodeSealed, hints.Default(api.CodeSealed)},
 		{local.ErrNoCluster, api.CodeWrongState, "to create a cluster, see nodectl cluster setup --help; " +

@@ -13,13 +13,28 @@ const HeldFile = "held"
 // ErrHeld is the error with which a held node refuses everything that requires the replicated state.
 var ErrHeld = errors.New("node: this node is held: it runs without Raft, and serves no key until it is restored")
 
-// HeldErr returns [ErrHeld] if [Node.LoadHold] has found [HeldFile], and nil otherwise.
+// HeldErr returns an error that matches [ErrHeld] if the node runs without Raft, and nil otherwise.
 func (n *Node) HeldErr() error {
-	if n.held.Load() {
-		return ErrHeld
+	if err := n.held.Load(); err != nil {
+		return *err
 	}
 	return nil
 }
+
+// IsHeldByAdministrator reports whether [Node.LoadHold] has found [HeldFile].
+func (n *Node) IsHeldByAdministrator() bool { return n.HeldErr() == ErrHeld }
+
+// HoldForUnusableLog marks the node as held until it closes, because opening its log has failed with cause.
+func (n *Node) HoldForUnusableLog(cause error) {
+	// The verb %.0w wraps ErrHeld without printing its message.
+	n.held.Store(new(fmt.Errorf("%w. This node therefore runs without Raft, and serves no key. "+
+		"If the other nodes have a quorum, replace this node with nodectl node replace; "+
+		"otherwise run nodectl cluster restore. Keep its data directory, which may hold a share of the DKEK%.0w",
+		cause, ErrHeld)))
+}
+
+// Unfence lets this node use keys again. The caller must have removed [FencedFile].
+func (n *Node) Unfence() { n.fenced.Store(false) }
 
 // LoadHold marks the node as held if [HeldFile] exists. [Node.EnterCluster] must not be called on a held node.
 func (n *Node) LoadHold() error {
@@ -30,6 +45,6 @@ func (n *Node) LoadHold() error {
 	if err != nil {
 		return fmt.Errorf("node: read the file %q: %w", HeldFile, err)
 	}
-	n.held.Store(true)
+	n.held.Store(new(ErrHeld))
 	return nil
 }

@@ -95,7 +95,7 @@ func (n *Node) RecordDeviceHasDKEK() { n.deviceHasDKEK = true }
 
 // NotJoinedError returns the error for a request that arrives before [Node.EnterCluster].
 //
-// For a held node it is [ErrHeld]. If the identity that was read at startup names a cluster, any other node is
+// For a held node it matches [ErrHeld]. If the identity that was read at startup names a cluster, any other node is
 // merely still starting, and the error wraps [replog.ErrNoLeader], so that the request is retried. Otherwise, and
 // also before the identity has been read, it matches [ErrNoCluster].
 func (n *Node) NotJoinedError() error {

@@ -88,7 +88,7 @@ type Node struct {
 	loops      sync.WaitGroup               // goroutines started by the Go method
 	stopErr    atomic.Pointer[error]        // set by the first call of StopWithError
 	fenced     atomic.Bool                  // a recovery has declared the node lost; see FencedErr
-	held       atomic.Bool                  // the node runs without Raft; see HeldErr
+	held       atomic.Pointer[error]        // why the node runs without Raft; see HeldErr
 	stopped    chan struct{}                // closed by the first call of StopWithError
 	sealedErr  atomic.Pointer[error]        // why the node is sealed; nil if it is unsealed
 	sealSecret atomic.Pointer[secret.Bytes] // nil until SetSealSecret; replaced by FinishReseal

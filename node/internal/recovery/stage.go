@@ -1,6 +1,7 @@
 package recovery
 
 import (
+	"context"
 	"fmt"
 	"io"
 	"slices"
@@ -33,9 +34,9 @@ type Installer struct {
 
 // A stagedState is a verified state that is waiting for the switch.
 type stagedState struct {
-	view        *fsm.View
-	statement   string      // encoded
-	expiryTimer *time.Timer // releases the memory if the restore is abandoned
+	view      *fsm.View
+	statement string             // encoded
+	release   context.CancelFunc // stops waiting for the expiry
 }
 
 // A RestoreRequest is a request to stage a restore or to switch to it.
@@ -98,9 +99,10 @@ func (in *Installer) Stage(request RestoreRequest, snapshot io.Reader) (api.Rest
 // setStagedLocked holds view in memory, in place of any other state, until the restore expires or the node closes.
 func (in *Installer) setStagedLocked(view *fsm.View, restore *acceptedRestore) {
 	in.dropStagedLocked()
-	staged := &stagedState{view: view, statement: string(restore.Signed.Statement)}
-	timeLeft := time.UnixMilli(restore.statement.Expires).Sub(in.Survivor.Node.Now())
-	staged.expiryTimer = time.AfterFunc(timeLeft, func() {
+	n := in.Survivor.Node
+	valid, release := context.WithTimeout(n.Context(), time.UnixMilli(restore.statement.Expires).Sub(n.Now()))
+	staged := &stagedState{view: view, statement: string(restore.Signed.Statement), release: release}
+	context.AfterFunc(valid, func() {
 		in.mu.Lock()
 		defer in.mu.Unlock()
 		if in.staged == staged {
@@ -112,7 +114,7 @@ func (in *Installer) setStagedLocked(view *fsm.View, restore *acceptedRestore) {
 
 func (in *Installer) dropStagedLocked() {
 	if in.staged != nil {
-		in.staged.expiryTimer.Stop()
+		in.staged.release()
 		in.staged = nil
 	}
 }
@@ -218,8 +220,8 @@ func (in *Installer) checkIncarnationIsUnused(
 }
 
 // checkStateAgainstPins checks that view, which has passed [fsm.RestoreStatement.CheckState], extends the operators and
-// the rules that this node trusts. A held node accepts other ones, because its administrator has consented to a return
-// to an older state. The result is the record of the staged restore.
+// the rules that this node trusts. A node that its administrator has held accepts other ones, because that is consent to
+// a return to an older state. The result is the record of the staged restore.
 func (in *Installer) checkStateAgainstPins(
 	request RestoreRequest, statement *fsm.RestoreStatement, view *fsm.View,
 ) (*acceptedRestore, error) {
@@ -236,7 +238,7 @@ func (in *Installer) checkStateAgainstPins(
 	n := in.Survivor.Node
 	missingRules := in.Survivor.Rules.KeysMissingRules(view)
 	switch {
-	case n.HeldErr() != nil:
+	case n.IsHeldByAdministrator():
 	case isBlank(n) && !hasOperators(view, request.SetupOperators):
 		return nil, restoreRefusal(fsm.NotAllowed, "the restored cluster has never had the operators that were passed to "+
 			"nodectl node setup: run that command again with the current cluster file")

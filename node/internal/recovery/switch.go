@@ -2,7 +2,6 @@ package recovery
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"io"
 
@@ -202,7 +201,7 @@ func loadRestoredState(s *Survivor, statement *fsm.RestoreStatement) (*fsm.View,
 		return err
 	})
 	// The old log of a held node may be unreadable, and the node must still start for the next attempt.
-	if _, heldErr := s.Node.Files().Read(local.HeldFile); heldErr == nil || errors.Is(err, replog.ErrLogMissing) {
+	if _, heldErr := s.Node.Files().Read(local.HeldFile); heldErr == nil || replog.IsUnusable(err) {
 		err = nil
 	}
 	if err != nil || header.Incarnation != statement.Incarnation || header.Index != statement.Index {
@@ -248,39 +247,4 @@ func updateFilesForRestore(s *Survivor, restore *acceptedRestore, view *fsm.View
 		identity.Cluster = statement.Cluster
 		return wasBlank
 	})
-}
-
-// PreserveHistory returns st as the state machine for the node's log. A node that has staged a restore may not switch
-// to it, for example because its log has grown. If the other nodes form a majority, their leader overwrites that log
-// with a snapshot. The machine then saves a backup of the old state, unless the snapshot contains it.
-func (in *Installer) PreserveHistory(st *state.State) replog.Machine {
-	return historyPreserver{State: st, installer: in}
-}
-
-type historyPreserver struct {
-	*state.State
-	installer *Installer
-}
-
-// Restore implements [replog.Machine].
-func (p historyPreserver) Restore(snapshot io.Reader) error {
-	before := p.Machine.State()
-	if err := p.State.Restore(snapshot); err != nil {
-		return err
-	}
-	after := p.Machine.State()
-	changesIncarnation := before.Incarnation() != 0 && before.Incarnation() != after.Incarnation()
-	if !changesIncarnation || len(p.installer.readRestores()) == 0 || after.Contains(before) {
-		return nil
-	}
-	n := p.installer.Survivor.Node
-	if err := p.installer.Survivor.Members.SaveDivergedState(before); err != nil {
-		// Stopping would not help, because Raft has already stored the snapshot.
-		n.Logger().Error("restore: this node had changes that the restored cluster does not, and cannot save them",
-			"reason", err)
-		return nil
-	}
-	n.Logger().Warn("restore: this node had changes that the restored cluster does not; " +
-		"its old state was saved to diverged.backup in its data directory")
-	return nil
 }

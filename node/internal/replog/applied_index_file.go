@@ -150,7 +150,7 @@ func (f *AppliedIndexFile) checkLogNotBehind(lastIndex uint64) error {
 	return nil
 }
 
-// A BehindMarkError prevents a node from starting because, according to its [AppliedIndexFile], it
+// A BehindMarkError prevents a node from using its log because, according to its [AppliedIndexFile], it
 // has applied entries that are no longer in its log or snapshot.
 type BehindMarkError struct {
 	Mark        uint64 // the applied index recorded in the file
@@ -159,12 +159,9 @@ type BehindMarkError struct {
 }
 
 func (e *BehindMarkError) Error() string {
-	return fmt.Sprintf("node: start refused: this node has applied entry %d (incarnation %d), "+
-		"but its Raft log and snapshots end at entry %d, so they were lost or replaced by older copies. "+
-		"The node cannot rejoin with its current ID: "+hints.Rejoin+". "+
-		"If the other nodes have no quorum, run nodectl cluster recover on one of them. "+
-		"If this is the only node, or no node has a complete log, restore a backup with nodectl cluster restore, "+
-		"and adopt the newer keys: see docs/repair/repair-logs.md", e.Mark, e.Incarnation, e.Last)
+	return fmt.Sprintf("node: this node has applied entry %d (incarnation %d), "+
+		"but its Raft log and snapshots end at entry %d, so they were lost or replaced by older copies",
+		e.Mark, e.Incarnation, e.Last)
 }
 
 // OpenAppliedIndexFile opens the file at path, and returns a [BehindMarkError] if it records an

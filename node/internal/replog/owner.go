@@ -5,8 +5,6 @@ import (
 	"path/filepath"
 
 	"github.com/hashicorp/raft"
-
-	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 )
 
 // This file prevents a node from starting with Raft stores that were copied from another node or
@@ -26,8 +24,8 @@ type ForeignLogError struct {
 }
 
 func (e *ForeignLogError) Error() string {
-	return fmt.Sprintf("node: start refused: %s belongs to %s, but this is %s, "+
-		"so it came from another data directory; put this node's own files back, or "+hints.Rejoin,
+	return fmt.Sprintf("node: %s belongs to %s, but this is %s, "+
+		"so it came from another data directory; put this node's own files back if you have them",
 		e.Path, e.Owner, e.Self)
 }
 

@@ -13,7 +13,6 @@ import (
 	"go.etcd.io/bbolt"
 	bbolterrors "go.etcd.io/bbolt/errors"
 
-	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 	"github.com/keycustodian/keycustodian/node/internal/datadir"
 )
@@ -252,15 +251,26 @@ var ErrMmapUnsupported = errors.New(
 	"the file system of the data directory does not support mmap, which the Raft log requires")
 
 // A DamagedLogError reports that part of the log or of a snapshot cannot be read, or differs from
-// what was written. It prevents a node from starting, or stops a log that is already running.
+// what was written. It prevents a log from opening, or stops a log that is already running.
 type DamagedLogError struct {
 	Path  string // the damaged file or directory
 	Cause error
 }
 
 func (e *DamagedLogError) Error() string {
-	return fmt.Sprintf("node: %s is damaged: %v; "+hints.Rejoin+"; "+
-		"if no member has an intact log, restore from a backup (nodectl cluster restore)", e.Path, e.Cause)
+	return fmt.Sprintf("node: %s is damaged: %v", e.Path, e.Cause)
 }
 
 func (e *DamagedLogError) Unwrap() error { return e.Cause }
+
+// IsUnusable reports whether err shows that the stores are missing, damaged, older than the applied index, or another
+// node's. It is false for a system error that may be temporary, such as that of a failing disk.
+func IsUnusable(err error) bool {
+	if errno, ok := errors.AsType[syscall.Errno](err); ok && errno != syscall.ENOENT {
+		return false
+	}
+	_, isDamaged := errors.AsType[*DamagedLogError](err)
+	_, isBehind := errors.AsType[*BehindMarkError](err)
+	_, isForeign := errors.AsType[*ForeignLogError](err)
+	return isDamaged || isBehind || isForeign || errors.Is(err, ErrLogMissing)
+}

@@ -237,8 +237,6 @@ func TestALogThatWasPutBackIsRefused(t *testing.T) {
 	behind := (*BehindMarkError)(nil)
 	if err := reopen(t, dir); !errors.As(err, &behind) || behind.Mark != applied.Index || behind.Last >= applied.Index {
 		t.Errorf("an old log was taken: %v", err)
-	} else if !strings.Contains(err.Error(), "If this is the only node") {
-		t.Errorf("the error names no repair for a single node: %v", err)
 	}
 	if err := os.Remove(filepath.Join(dir, "mark")); err != nil {
 		t.Fatal(err)

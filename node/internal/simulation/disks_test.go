@@ -18,6 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/soft"
+	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
@@ -266,10 +267,10 @@ func (w *world) tryStart(m *member) {
 	m.Start()
 }
 
-// exitStopped ends the processes of the nodes that have stopped by themselves.
+// exitStopped ends the processes of the nodes that have stopped by themselves, or that have no usable log.
 func (w *world) exitStopped() {
-	for _, m := range those(w.running(), func(m *member) bool { return m.Err() != nil }) {
-		w.say("  %v stops: %.200v", m, m.Err())
+	for _, m := range those(w.running(), func(m *member) bool { return m.Err() != nil || errors.Is(m.Ready(), node.ErrHeld) }) {
+		w.say("  %v stops: %.200v", m, m.Ready())
 		m.Crash()
 	}
 }

@@ -337,6 +337,7 @@ func (f *chaos) damaged(n *proctest.Node, what string, cause func(), d logDamage
 				f.T.Errorf("%s refuses a log that is %s", n.Name, d.name)
 			}
 			f.done["refused to start"]++
+			n.Kill()
 			f.write(path, whole)
 			n.Start()
 		}
@@ -344,19 +345,19 @@ func (f *chaos) damaged(n *proctest.Node, what string, cause func(), d logDamage
 	}
 }
 
-// refuses reports whether a started node ends. If it does, it must name what is damaged.
+// refuses reports whether a started node ends, or runs without its log. If so, it must name what is damaged.
 func (f *chaos) refuses(n *proctest.Node, said int, path string) bool {
 	f.T.Helper()
 	refused := false
 	f.until(n.Name+" starts or refuses to", func() bool {
-		refused = !proctest.IsOpen(n.Exited)
+		refused = !proctest.IsOpen(n.Exited) || bytes.Contains(n.FullLog()[said:], []byte("the Raft log is unusable"))
 		return refused || f.ready(n)
 	})
 	// Stale pages can form an intact older log. The node's mark shows that, or another member if the mark lags.
 	reasons := []string{path + " is damaged", "its Raft log and snapshots end", "was rolled back: its Raft log ends at"}
 	words := string(n.FullLog()[said:])
 	if refused && !slices.ContainsFunc(reasons, func(reason string) bool { return strings.Contains(words, reason) }) {
-		f.T.Errorf("%s ended with %v, and does not say that %s is damaged:\n%s", n.Name, n.State, path, words)
+		f.T.Errorf("%s does not say that %s is damaged:\n%s", n.Name, path, words)
 	}
 	return refused
 }

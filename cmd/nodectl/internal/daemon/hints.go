@@ -24,7 +24,6 @@ func WithStartHint(cfg *settings.Config, err error) error {
 	err = fmt.Errorf("node %s: %w", cfg.Name, err)
 
 	hinted, hasHint := errors.AsType[*hints.Error](err)
-	_, isLogDamaged := errors.AsType[*node.DamagedLogError](err)
 	_, isSocketError := errors.AsType[*node.SocketError](err)
 	switch osHint := localdevice.OSErrorHint(err); {
 	case hasHint:
@@ -36,7 +35,7 @@ func WithStartHint(cfg *settings.Config, err error) error {
 			failedListenSetting(cfg, err)+" setting", err)
 	case osHint != "":
 		return cli.WithHint(osHint, err)
-	case errors.Is(err, fs.ErrNotExist) && !isLogDamaged: // a Raft log with a missing file needs the repair hint below
+	case errors.Is(err, fs.ErrNotExist):
 		return cli.WithHint("create or mount the missing directory, or configure a different one", err)
 	case isSocketError:
 		return cli.WithHint(

@@ -129,9 +129,9 @@ func TestTheMachinesTroubleCostsNoNode(t *testing.T) {
 		}
 		*setting = ""
 	}
-	lost := daemon.WithStartHint(cfg, &node.DamagedLogError{Path: "/data/raft/log.db", Cause: open(syscall.ENOENT)})
-	if said := new(cli.App).HintFor(lost); !strings.Contains(said, "cluster remove late") || !strings.Contains(said, "an empty data directory") {
-		t.Errorf("a lost log: %q", said)
+	copied := daemon.WithStartHint(cfg, &node.RolledBackError{})
+	if said := new(cli.App).HintFor(copied); !strings.Contains(said, "cluster remove late") || !strings.Contains(said, "an empty data directory") {
+		t.Errorf("an old copy: %q", said)
 	}
 }
 

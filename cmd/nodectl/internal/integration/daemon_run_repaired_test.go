@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+	"github.com/keycustodian/keycustodian/node/api"
 )
 
 // A node ends with the exit code of each row of docs/repair/repair-start.md. When the file is as it was, the check passes,
@@ -43,26 +44,26 @@ func TestANodeThatDidNotStartIsRepaired(t *testing.T) {
 	}
 	page, err := os.ReadFile("../../../../docs/repair/repair-start.md")
 	must(err)
-	for _, row := range []struct {
-		file, cause string
-		checked     bool // run --check finds it
-	}{
-		{config, "the configuration is wrong", true},
-		{filepath.Join(m.data, "identity"), "a file other than the log is damaged", true},
-		{filepath.Join(m.data, "raft/log.db"), "its log is damaged", false},
+	damage := func(path string) (former []byte) {
+		m.stop()
+		former, err := os.ReadFile(path)
+		must(err)
+		must(os.WriteFile(path, bytes.Repeat([]byte("{"), len(former)), 0o600))
+		return former
+	}
+	for _, row := range []struct{ file, cause string }{
+		{config, "the configuration is wrong"},
+		{filepath.Join(m.data, "identity"), "a file other than the log is damaged"},
 	} {
 		found := regexp.MustCompile(`(?m)^\| (\d) \|[^|]*` + row.cause).FindSubmatch(page)
 		if found == nil {
 			t.Fatalf("the page has no row with %q", row.cause)
 		}
-		m.stop()
-		former, err := os.ReadFile(row.file)
-		must(err)
-		must(os.WriteFile(row.file, bytes.Repeat([]byte("{"), len(former)), 0o600))
+		former := damage(row.file)
 		if code, said := starts(); strconv.Itoa(code) != string(found[1]) {
 			t.Errorf("%s: exit code %d, and the page says %s:\n%s", row.cause, code, found[1], said)
 		}
-		if code, said := starts("--check"); (code != 0) != row.checked {
+		if code, said := starts("--check"); code == 0 {
 			t.Errorf("%s: the check ends with %d:\n%s", row.cause, code, said)
 		}
 		must(os.WriteFile(row.file, former, 0o600))
@@ -72,5 +73,17 @@ func TestANodeThatDidNotStartIsRepaired(t *testing.T) {
 		if now := m.start("--config", config); now.Fingerprint != is {
 			t.Errorf("%s: another node has started", row.cause)
 		}
+	}
+
+	// A node with a damaged log runs, and reports the damage.
+	log := filepath.Join(m.data, "raft/log.db")
+	former := damage(log)
+	if held := m.start("--config", config); held.Cause != api.CauseHeld || !strings.Contains(held.Missing, log+" is damaged") {
+		t.Errorf("with a damaged log, the status is %+v", held)
+	}
+	m.stop()
+	must(os.WriteFile(log, former, 0o600))
+	if now := m.start("--config", config); now.Fingerprint != is || now.Cause == api.CauseHeld {
+		t.Errorf("with the log back, the status is %+v", now)
 	}
 }

@@ -213,6 +213,7 @@ func TestAHeldNodeServesOnlyARestore(t *testing.T) {
 }
 
 func TestAHeldNodeNeedsNoLog(t *testing.T) {
+	clustertest.NeedsOwnRaft(t)
 	for name, lose := range map[string]func(dir string) error{
 		"missing": os.RemoveAll,
 		"damaged": func(dir string) error { return os.WriteFile(filepath.Join(dir, "log.db"), []byte("damaged"), 0o600) },
@@ -228,12 +229,6 @@ func TestAHeldNodeNeedsNoLog(t *testing.T) {
 				before := evidenceOf(t, operator, m)
 				m.Close()
 				clustertest.Must(t, lose(filepath.Join(m.Config.Dir, "raft")))
-				if n, err := node.Open(t.Context(), m.Config); err == nil {
-					n.Close(t.Context())
-					t.Fatal("the node starts although it is not held")
-				}
-
-				clustertest.Must(t, node.Hold(m.Config))
 				m.Start()
 				e := evidenceOf(t, operator, m)
 				if !e.Held || e.Log.HasState || e.Log.Error == "" || e.Recorded.Index != before.Log.Index {

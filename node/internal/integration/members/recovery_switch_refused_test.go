@@ -147,6 +147,12 @@ func TestOnlyAHeldNodeDropsAPin(t *testing.T) {
 				r := f.planRestore(older, f.a)
 				r.wantRefused(f.a, r.stage(f.a), api.CodeNotAllowed)
 
+				f.a.Close()
+				clustertest.LoseLog(f.a.Config.Memory) // the loss of a log is not the administrator's consent
+				f.a.Start()
+				r = f.planRestore(older, f.a)
+				r.wantRefused(f.a, r.stage(f.a), api.CodeNotAllowed)
+
 				f.hold(f.a)
 				r.carryOut()
 				clustertest.CheckSignAt(f.t, f.a, "k-0")
