@@ -24,12 +24,8 @@ import (
 // compared.
 const maxClockSkew = 10 * time.Minute
 
-const (
-	skipWarning = "warning: skipping a file that may be a newer backup: %v; " +
-		"do not restore or rebuild until you know that it is not newer"
-	moveHint = "this file may be the newest backup: unpack it if it is compressed or encrypted; " +
-		"then specify the backup to use, or move this file out of the directory"
-)
+const moveHint = "this file may be the newest backup: unpack it if it is compressed or encrypted; " +
+	"then specify the backup to use, or move this file out of the directory"
 
 // A Reporter shows messages and progress to the user.
 type Reporter interface {
@@ -52,6 +48,14 @@ func (f File) String() string {
 func (f File) hasStateOf(other File) bool {
 	samePosition := ComparePositions(f.BackupStatement, other.BackupStatement) == 0
 	return f.Cluster == other.Cluster && samePosition && f.Hash == other.Hash
+}
+
+// mayPrecede reports whether other is a later backup of the same cluster, or may be one of its successor.
+func (f File) mayPrecede(other File) bool {
+	if f.Cluster == other.Cluster {
+		return ComparePositions(f.BackupStatement, other.BackupStatement) < 0
+	}
+	return f.Time < other.Time
 }
 
 // ComparePositions orders two backups of one cluster by their position in its log, which depends on no clock.
@@ -96,13 +100,13 @@ type Query struct {
 // A rebuild creates a cluster with a new ID, the successor, whose backups supersede those of the original cluster.
 //
 // SelectNewest fails rather than return an older backup if the newest is damaged, or if a file that may be a backup has
-// no readable header. It warns of a hidden backup that may be newer. It also fails if the choice is ambiguous: several
-// clusters remain, or two copies of one cluster have diverged.
+// no readable header, or if a backup that may be newer is hidden or in a subdirectory. It also fails if the choice is
+// ambiguous: several clusters remain, or two copies of one cluster have diverged.
 func SelectNewest(ctx context.Context, out Reporter, path string, q Query) (string, error) {
 	if !userfile.IsDir(path) {
 		return path, nil
 	}
-	files, hidden, err := listMatching(path, q)
+	files, outside, err := listMatching(path, q)
 	if err != nil {
 		return "", hints.Wrap(moveHint, err)
 	}
@@ -153,6 +157,11 @@ func SelectNewest(ctx context.Context, out Reporter, path string, q Query) (stri
 				"%s contains backups of several clusters, or of diverged copies of one cluster: %v", path, choices))
 	}
 
+	if i := slices.IndexFunc(outside, chosen.mayPrecede); i >= 0 {
+		return "", hints.Wrap("specify the backup to use, or move that file next to the others",
+			fmt.Errorf("%v is hidden or in a subdirectory, and may be newer than %v", outside[i], chosen))
+	}
+
 	// Unless the caller specified the chosen cluster, it was chosen only as the successor of the other candidates.
 	// If that rebuild was a rehearsal, the user needs the original cluster's backup instead.
 	for f := range candidates {
@@ -162,26 +171,25 @@ func SelectNewest(ctx context.Context, out Reporter, path string, q Query) (stri
 					"specify this file", f)
 		}
 	}
-	for _, s := range hidden {
-		if s.Value.Cluster != chosen.Cluster || ComparePositions(s.Value.BackupStatement, chosen.BackupStatement) > 0 {
-			out.Infof(skipWarning, s.Err)
-		}
-	}
 	out.Infof("using the backup %v", chosen)
-	for _, warning := range SubdirectoryWarnings(path, chosen.Time) {
-		out.Infof("warning: %s", warning)
-	}
 	return chosen.Path, nil
 }
 
-// listMatching returns the backups in dir that match q, in the order of listBackups. It returns the hidden backups
-// separately. It fails if a file that may be a backup cannot be read, and names every such file.
-func listMatching(dir string, q Query) (files []File, hidden []filescan.Skipped[File], err error) {
+// listMatching returns the backups in dir that match q, in the order of listBackups. outside lists the backups that
+// must not be chosen but may be newer: hidden ones, and those one level below dir, where a repeated cp -r puts them.
+// It fails if a file in dir that may be a backup cannot be read, and names every such file.
+func listMatching(dir string, q Query) (files, outside []File, err error) {
+	entries, _ := os.ReadDir(dir) // listBackups reports the error
+	for _, entry := range entries {
+		below, _ := listBackups(filepath.Join(dir, entry.Name())) // none, unless the entry is a directory
+		outside = append(outside, newestPerCluster(below)...)
+	}
 	files, skipped := listBackups(dir)
 	for _, s := range skipped {
 		switch {
+		case s.Class == filescan.Hidden && filepath.Ext(s.Path) == ".new": // a node or a fetcher is still writing it
 		case s.Class == filescan.Hidden:
-			hidden = append(hidden, s)
+			outside = append(outside, s.Value)
 		case err == nil:
 			err = s.Err
 		default:
@@ -189,13 +197,13 @@ func listMatching(dir string, q Query) (files []File, hidden []filescan.Skipped[
 		}
 	}
 	if q.Match == nil || (!q.MustMatch && !slices.ContainsFunc(files, q.Match)) {
-		return files, hidden, err
+		return files, outside, err
 	}
 	files = slices.DeleteFunc(files, func(f File) bool { return !q.Match(f) })
 	if q.IsExact {
 		return files, nil, nil
 	}
-	return files, hidden, err
+	return files, outside, err
 }
 
 // verifyAnyCopy returns the first intact backup among the files that have the same state as newest, such as the
@@ -225,22 +233,6 @@ func (q Query) mayPrefer(f, chosen File, b *fsm.BackupSummary) bool {
 		return true // a later backup may come from a cluster that was rebuilt from the chosen one
 	}
 	return chosen.Cluster.String() != q.Cluster && !IsRebuiltFrom(b, f.Cluster)
-}
-
-// SubdirectoryWarnings returns warnings about backups one level below dir that were created after the given time in
-// Unix milliseconds. Repeating cp -r or scp -r puts the newer copy there. It returns nil if dir is not a directory.
-func SubdirectoryWarnings(dir string, after int64) (warnings []string) {
-	entries, _ := os.ReadDir(dir)
-	for _, entry := range entries {
-		files, _ := listBackups(filepath.Join(dir, entry.Name())) // none, unless the entry is a directory
-		for _, f := range newestPerCluster(files) {
-			if f.Time > after {
-				warnings = append(warnings,
-					fmt.Sprintf("ignoring a newer backup in a subdirectory: %v; to use it, specify that file", f))
-			}
-		}
-	}
-	return warnings
 }
 
 // currentClusters returns the candidates that may be the newest backup. candidates has one file per cluster.

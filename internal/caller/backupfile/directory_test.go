@@ -150,7 +150,9 @@ func TestOnlyAFileThatMayBeNewerIsMentioned(t *testing.T) {
 		{older, "new.backup.part", newer[:100], own, refusal},
 		{older, "download", newer[:100], own, refusal},
 		{older, "backups.tar.xz", "\xfd7zXZ\x00" + gzipped(newer), own, refusal},
-		{older, ".new.backup", newer, own, warning},
+		{older, ".new.backup", newer, own, refusal},
+		{older, "backups/new.backup", newer, own, refusal},
+		{newer, "archive/old.backup", older, own, ignored},
 		{newer, "copy.backup", newer[:999], own, warning},
 		{newer, "foreign.backup", earlierForeign[:999], own, warning},
 		{newer, "ambiguous.backup", earlierForeign[:999], backupfile.Query{}, refusal},
@@ -160,6 +162,7 @@ func TestOnlyAFileThatMayBeNewerIsMentioned(t *testing.T) {
 		t.Run(row.name, func(t *testing.T) {
 			t.Chdir(t.TempDir())
 			must(t, os.WriteFile("intact", []byte(row.intact), 0o600))
+			must(t, os.MkdirAll(filepath.Dir(row.name), 0o700))
 			must(t, os.WriteFile(row.name, []byte(row.content), 0o600))
 			var out transcript
 			path, err := backupfile.SelectNewest(t.Context(), &out, ".", row.query)
@@ -171,29 +174,10 @@ func TestOnlyAFileThatMayBeNewerIsMentioned(t *testing.T) {
 			} else if strings.Contains(out.String(), row.name) {
 				got = warning
 			}
-			mayBeNewer := strings.Contains(out.String(), "may be a newer backup")
-			if mayBeNewer && !strings.Contains(out.String(), "do not restore or rebuild") {
-				t.Errorf("the warning has no next step: %s", &out)
-			}
 			if got != row.want {
 				t.Errorf("got %s, want %s: %v\n%s", got, row.want, err, &out)
 			}
 		})
-	}
-}
-
-func TestPickWarnsOfANewerBackupInASubdirectory(t *testing.T) {
-	older, newer, _, _ := sampleBackups(t)
-	t.Chdir(t.TempDir())
-	for name, content := range map[string]string{"a": older, "archive/a": older, "backups/b": newer} {
-		must(t, os.MkdirAll(filepath.Dir(name), 0o700))
-		must(t, os.WriteFile(name, []byte(content), 0o600))
-	}
-	var out transcript
-	got, err := backupfile.SelectNewest(t.Context(), &out, ".", backupfile.Query{})
-	must(t, err)
-	if got != "a" || !strings.Contains(out.String(), "ignoring a newer backup in a subdirectory: backups/b") || strings.Contains(out.String(), "archive") {
-		t.Errorf("got %q and\n%s", got, &out)
 	}
 }
 

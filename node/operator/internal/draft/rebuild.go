@@ -130,7 +130,6 @@ func (dr *Drafter) beginRebuild(ctx context.Context, s Setup, first api.Endpoint
 
 	r.formerFile = formerFile
 	r.warnOfOrigin(checks, formerFile)
-	r.local.Warnings = append(r.local.Warnings, backupfile.SubdirectoryWarnings(s.From.Backup, r.backup.Time)...)
 	if formerFile != nil && formerFile == dr.Trust.File {
 		if dr.AnyMemberResponds(ctx) {
 			r.warn("a node of the former cluster is still running, and this plan does not stop it; " +
