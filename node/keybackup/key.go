@@ -126,6 +126,7 @@ func (im *importer) importVersions(ctx context.Context, key *fsm.Key, selected [
 	gaps := uint64(len(selected)) != key.Next()-1 ||
 		slices.ContainsFunc(selected, func(v *fsm.Version) bool { return im.blobOf(v) == nil })
 	outOfSequence := gaps || im.mayHaveReservedNumbers(*target)
+	staysDisabled := wasDisabledSince(selected, *target)
 	for v := range im.part.Versions(key.ID) {
 		switch {
 		case !v.State.Live():
@@ -137,6 +138,12 @@ func (im *importer) importVersions(ctx context.Context, key *fsm.Key, selected [
 				"the backup was taken during a rekey, and has no copy of this version under this cluster's DKEK: "+
 					"import it from another backup")
 		default:
+			if _, isPresent := findVersion(*target, v); staysDisabled && !isPresent && v.State == fsm.Enabled {
+				im.addNote(key.Name, v.N, "the key is disabled or deleted in this cluster, so this version is imported "+
+					"as disabled: to use it, run nodectl key enable")
+				v = new(*v)
+				v.State = fsm.Disabled
+			}
 			if err := im.importVersion(ctx, key, v, outOfSequence, target); err != nil {
 				im.recordFailure(key.Name, v.N, err)
 				if im.aborted {
@@ -147,6 +154,16 @@ func (im *importer) importVersions(ctx context.Context, key *fsm.Key, selected [
 		}
 	}
 	return complete
+}
+
+// wasDisabledSince reports whether target has no enabled version, although one that it has is enabled in the backup.
+// Whoever disabled or deleted the key would have included its missing versions.
+func wasDisabledSince(versions []*fsm.Version, target api.Key) bool {
+	isEnabled := func(stored api.KeyVersion) bool { return stored.State == api.VersionEnabled }
+	return !slices.ContainsFunc(target.Versions, isEnabled) && slices.ContainsFunc(versions, func(v *fsm.Version) bool {
+		_, isPresent := findVersion(target, v)
+		return isPresent && v.State == fsm.Enabled
+	})
 }
 
 // importSettings copies the certificates and the rotation schedule that are missing from target. If apply is false, it

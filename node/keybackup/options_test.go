@@ -90,6 +90,24 @@ func TestSkippedVersionsKeepTheirNumbersReserved(t *testing.T) {
 	})
 }
 
+func TestAnImportDoesNotReviveADisabledKey(t *testing.T) {
+	withRebuild(t, node.Policy{}, func(t *testing.T, r rebuild) {
+		_, err := r.run(r.call, keybackup.Options{Skip: func(_ *fsm.Key, v *fsm.Version) bool { return v.N == 2 }})
+		clustertest.Must(t, err)
+		clustertest.Must(t, r.Leader().DisableKey(t.Context(), "a"))
+
+		_, err = r.run(r.call, keybackup.Options{})
+		clustertest.Must(t, err)
+		view := r.Leader().View()
+		for name, want := range map[string]fsm.VersionState{"a": fsm.Disabled, "b": fsm.Enabled} {
+			key, _ := view.Key(name)
+			if version, _ := view.Version(key.ID, 2); version.State != want {
+				t.Errorf("%s@2 is %v, want %v", name, version.State, want)
+			}
+		}
+	})
+}
+
 func TestAResumedImportSetsWhatIsMissing(t *testing.T) {
 	withRebuild(t, node.Policy{}, func(t *testing.T, r rebuild) {
 		interrupted := func(ctx context.Context, route string, request, response any) error {

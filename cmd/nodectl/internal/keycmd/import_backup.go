@@ -38,8 +38,9 @@ This command imports only keys. If every machine is lost, use nodectl cluster se
 Each key is unwrapped, verified and committed, as with nodectl key import. It retains
 its name, type, usage, labels, clients, number of copies and version numbers. If it
 requires more copies than there are devices, that number is reduced. Versions that were
-disabled or pending deletion are imported as disabled. Versions remain marked as weak or
-older than the DKEK, and lost devices remain listed in nodectl cluster status.
+disabled or pending deletion are imported as disabled, as are those of a key that has
+since been disabled. Versions remain marked as weak or older than the DKEK, and lost
+devices remain listed in nodectl cluster status.
 
 The command lists everything that it skips, such as destroyed versions. If a key is
 rejected, the others are still imported, and the command fails at the end. If the
