@@ -89,7 +89,7 @@ const returnCondition = "%s may be missing on purpose, or need a rule or clients
 
 // addAdoptableVersions reports versions that the devices have. A device does not store whether a version is
 // enabled, so the commands restore that too. Nor does it store a key's clients. A restricted key that is missing
-// entirely therefore gets no command: it would be open to other clients until its restriction is approved.
+// entirely therefore gets no command: it must stay disabled until its restriction is approved.
 func (c *comparison) addAdoptableVersions(src source, k *keyComparison, versions []missingVersion) {
 	var commands, doubtful, restricted []string
 	for _, v := range versions[:min(len(versions), maxPerKind)] {
@@ -106,6 +106,8 @@ func (c *comparison) addAdoptableVersions(src source, k *keyComparison, versions
 		commands = append(commands, command("device quarantine adopt", []string{name}))
 		if v.state != fsm.Enabled {
 			commands = append(commands, command("key disable", []string{name}))
+		} else if own == nil || len(own.enabled) == 0 { // it is adopted as disabled
+			commands = append(commands, command("key enable", []string{name}))
 		}
 	}
 	text := describeMissing(src.name, versions) + ": adopt them from the devices' quarantine"
@@ -113,9 +115,9 @@ func (c *comparison) addAdoptableVersions(src source, k *keyComparison, versions
 		text += suggest(fmt.Sprintf(returnCondition, joinFirst(doubtful)), "nodectl device quarantine adopt VERSION")
 	}
 	if restricted != nil {
-		text += suggest(joinFirst(restricted)+" would be open to other clients until restricted again: "+
+		text += suggest(joinFirst(restricted)+" must be restricted again before it is enabled: "+
 			"for each that should return, with the approvers at hand", "nodectl device quarantine adopt VERSION",
-			"nodectl key disable VERSION", "nodectl key set NAME --client CLIENT", "nodectl key enable VERSION")
+			"nodectl key set NAME --client CLIENT", "nodectl key enable VERSION")
 	}
 	c.add("adoptable in "+src.name, Difference{Kind: KeyVersions, Source: src.name, Text: text, Commands: commands})
 }

@@ -278,7 +278,7 @@ func TestARestrictedKeyIsNotAdoptedUnasked(t *testing.T) {
 
 		report := missing.Find(t.Context(), state, missing.Evidence{Backups: []string{s.backUp("newer.backup")}})
 		wantCommands(t, report)
-		wantText(t, report, "pay@1 (clients: owner) would be open to other clients")
+		wantText(t, report, "pay@1 (clients: owner) must be restricted again")
 	})
 }
 

@@ -52,7 +52,8 @@ func (k *Keys) DeleteQuarantined(ctx context.Context, caller local.Caller, slot 
 // is subject to the checks of an import, and the version is recorded as imported.
 //
 // ref specifies the target as NAME or NAME@VERSION. It may be empty for a lost version whose key name
-// this node can determine. The version then returns to that key under its original number.
+// this node can determine. The version then returns to that key under its original number. An
+// object that a node created is adopted as disabled, unless the target already has an enabled version.
 //
 // Adopt can return a key together with an error. The object has then been adopted, but its audit
 // record or its certificate may not be stored yet, and the call should be repeated.
@@ -271,6 +272,10 @@ func (k *Keys) adoptionSpec(view *fsm.View, object hsm.Object, ref string) (spec
 	}
 	spec.KeepNumber = spec.Version != 0 // allow any unused number, not just the next one
 
+	// A device does not store whether its key was disabled or restricted. If the state does not show that the key is in
+	// use either, an operator must decide who may use the version, and then enable it.
+	spec.Disabled = device.HasTag(object) && !hasEnabledVersion(view, spec.Name)
+
 	// P-192 is a legacy type: one that is refused unless both the request and the cluster's policy allow
 	// it. Adopt has no parameter for that, so the policy alone decides.
 	if _, exists := view.Key(spec.Name); !exists && spec.Type == hsm.ECDSAP192 {
@@ -279,6 +284,20 @@ func (k *Keys) adoptionSpec(view *fsm.View, object hsm.Object, ref string) (spec
 
 	err = k.widenAdoptedUsage(view, &spec, public)
 	return spec, err
+}
+
+// hasEnabledVersion reports whether the named key exists and has an enabled version.
+func hasEnabledVersion(view *fsm.View, name string) bool {
+	key, ok := view.Key(name)
+	if !ok {
+		return false
+	}
+	for version := range view.Versions(key.ID) {
+		if version.State == fsm.Enabled {
+			return true
+		}
+	}
+	return false
 }
 
 // checkLabelAllowsName checks that a lost version may be adopted under newName. If its label matches

@@ -104,7 +104,7 @@ var changes = []change{{
 	holdsIn: func(_ *fixture, v *fsm.View) bool { return versionOf(v, "new", 1).State.Live() },
 	commands: []string{
 		"nodectl key import-backup BACKUP new", "nodectl key import-backup BACKUP new to-rotate",
-		"nodectl device quarantine adopt new@1",
+		"nodectl device quarantine adopt new@1", "nodectl key enable new@1",
 	},
 	warning: "missing (new@1",
 }, {

@@ -292,6 +292,8 @@ func (h *history) paste(command string) error {
 		return h.send(api.OperatorGovern, h.removalOf(func(name string) bool { return name == subject }))
 	case "key disable":
 		return h.send(api.KeyDisable, api.KeyRequest{Key: subject})
+	case "key enable":
+		return h.callWithApprovals(h.ctx(), api.KeyEnable, api.KeyRequest{Key: subject}, new(api.Key))
 	case "key set":
 		return h.send(api.KeySet, api.KeySetRequest{Key: subject, Clients: h.fingerprintsOf(flags["--client"])})
 	case "key rule":
@@ -390,7 +392,8 @@ func (h *history) check(commands []string, b, last *backup) {
 	}
 	for _, command := range commands {
 		h.say("  %s", command)
-		addsVersion := strings.Contains(command, " adopt ") || strings.Contains(command, " import-backup ")
+		addsVersion := strings.Contains(command, " adopt ") || strings.Contains(command, " import-backup ") ||
+			strings.Contains(command, " enable ")
 		adviceIsSafe.require(b.content.Index < last.content.Index || addsVersion, "no evidence is later than %v", b)
 		err := h.paste(command)
 		adviceIsSafe.require(err == nil, "the command fails: %v", err)

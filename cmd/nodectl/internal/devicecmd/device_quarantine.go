@@ -87,8 +87,10 @@ that keycustodian created is always deleted after adoption.
 An object from before a restore or recovery needs no --name. It becomes the key version
 in its label again, and the key's approval rule applies. A key with a rule cannot be
 adopted under another name. If the whole key was lost, it gets every usage of its type,
-and no labels or clients. Adopting the same version on another node deletes that node's
-object. The certificate is not restored: add it with nodectl key certificate set.
+and no labels or clients. The version is disabled unless the key has an enabled one:
+restrict the key with nodectl key set if necessary, and then run nodectl key enable.
+Adopting the same version on another node deletes that node's object. The certificate
+is not restored: add it with nodectl key certificate set.
 
 For such an object, you can pass NAME@VERSION instead of SLOT and --node. The command then
 adopts that version on every node that has a copy.`, " --name found"),

@@ -122,6 +122,12 @@ func TestAKeyThatTheLogHasLostIsQuarantined(t *testing.T) {
 		}
 		_, err := m.AdoptAside(t.Context(), m.Self(), quarantined[0].Slot, "last@1")
 		clustertest.Must(t, err)
+		// The lost entries may also have disabled or restricted the key.
+		key, _ := m.View().Key("last")
+		if version, _ := m.View().Version(key.ID, 1); version.State != fsm.Disabled {
+			t.Fatalf("the adopted version is %v, want disabled", version.State)
+		}
+		clustertest.Must(t, m.EnableKey(t.Context(), "last"))
 		wantPublicKey(t, m, "last", acknowledged)
 		f.CheckSign(m, "last")
 	})
