@@ -3,13 +3,9 @@ package e2e
 import (
 	"context"
 	"crypto"
-	"errors"
 	"fmt"
-	"os"
 	"path/filepath"
-	"regexp"
 	"slices"
-	"strconv"
 	"strings"
 	"testing"
 
@@ -18,9 +14,29 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// Two of three machines are destroyed. The test recovers the cluster with nodectl, and checks
-// what is refused on the way.
-func TestRecoverByCommandLine(t *testing.T) {
+// wantRestoreRefusal checks that cluster restore fails with this exit code, and prints want.
+func wantRestoreRefusal(p *proctest.Cluster, code int, want string, args ...string) {
+	p.T.Helper()
+	got, _, messages := p.Try(nil, p.RestoreArgs(args...)...)
+	if got != code || !strings.Contains(messages, want) {
+		p.T.Errorf("nodectl cluster restore %s: exit %d, want %d and %q\n%s", strings.Join(args, " "), got, code, want, messages)
+	}
+}
+
+// awaitLostLeader waits until n has started, and has noticed that the cluster has no leader.
+func awaitLostLeader(p *proctest.Cluster, n *proctest.Node) {
+	p.T.Helper()
+	p.Eventually(n.Name+" has no leader", func(ctx context.Context) error {
+		report, err := p.Client(n).RestoreEvidence(ctx)
+		if err == nil && report.HasLeader {
+			err = fmt.Errorf("%+v", report.Log)
+		}
+		return err
+	})
+}
+
+// Two of three machines are destroyed. The survivor continues alone.
+func TestRestoreFromOneSurvivor(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
 	p := proctest.StartCluster(t, 3)
@@ -40,43 +56,26 @@ func TestRecoverByCommandLine(t *testing.T) {
 		}
 		return err
 	})
-	plan, signature := p.Path("plan.json"), p.Path("alice.sig")
-	recovery := []string{"cluster", "recover", "--config", last.Config(), "--plan", plan}
-	lost := append(recovery, "--lost", "node-1", "--lost", "node-2", "--reason", "burnt")
-	if said := p.MustFail(1, lost...); !strings.Contains(said, "stop the node first") {
-		t.Errorf("while it runs: %s", said)
-	}
-	last.Stop()
-	if said := p.MustFail(1, lost...); !strings.Contains(said, "node-1 responds at") {
-		t.Errorf("while a lost one answers: %s", said)
-	}
+	lost := []string{"--lost", "node-1,node-2", "--reason", "burnt", "--yes"}
+	wantRestoreRefusal(p, 1, "has a leader", lost...)
 	for _, n := range p.Nodes[:2] {
 		n.Destroy()
 	}
-	// A node that stops before the others can hear of an entry that it no longer stores.
-	lost = append(lost, "--accept-loss")
-	p.Nodectl(nil, lost...)
-	p.MustFail(1, lost...) // the plan exists already
-	if said := p.MustFail(2, "approve", plan, "--out", signature); !strings.Contains(said, "node-1, node-2 will be permanently removed") {
-		t.Errorf("what is signed: %s", said)
-	}
-	p.Nodectl(nil, "approve", plan, "--out", signature, "--yes")
-	p.Nodectl(nil, "person", "new", "mallory", "--dir", p.Dir, "--no-passphrase")
-	p.Nodectl(nil, "--key", p.Path("mallory.pem"), "approve", plan, "--out", p.Path("mallory.sig"), "--yes")
-	carry := func(signature string, more ...string) []string {
-		return append(append(append([]string{}, recovery...), "--signature", signature), more...)
-	}
-	if said := p.MustFail(1, carry(p.Path("mallory.sig"), "--yes")...); !strings.Contains(said, "who is not an operator") {
-		t.Errorf("by a stranger's signature: %s", said)
-	}
-	if said := p.MustFail(2, carry(signature)...); !strings.Contains(said, "removed permanently") {
-		t.Errorf("unasked: %s", said)
-	}
-	p.Nodectl(nil, carry(signature, "--yes")...)
-	last.Start()
-	last.AwaitHealth(func(h api.Health) bool { return h.Ready && h.Quorum })
 	p.Nodes = []*proctest.Node{last}
-	p.Nodectl(nil, "cluster", "refresh")
+	awaitLostLeader(p, last)
+
+	wantRestoreRefusal(p, 1, "name each with --lost", "--yes")
+	wantRestoreRefusal(p, 2, `cannot give up "node-3"`, "--lost", "node-1,node-2,node-3", "--yes")
+	wantRestoreRefusal(p, 1, "too few DKEK shares", lost...)    // this cluster has no escrow
+	wantRestoreRefusal(p, 2, "these members are given up", "--accept-loss") // the review, without --yes
+	p.Nodectl(nil, "person", "new", "mallory", "--dir", p.Dir, "--no-passphrase")
+	wantRestoreRefusal(p, 3, "belongs to no client or operator", append(lost, "--key", p.Path("mallory.pem"))...)
+	for name, public := range publics { // the survivor serves until it switches
+		p.AwaitSignature(last, name, public)
+	}
+
+	p.Restore(append(lost, "--accept-loss")...)
+	last.AwaitHealth(func(h api.Health) bool { return h.Ready && h.Quorum })
 	for name, public := range publics {
 		p.AwaitSignature(last, name, public)
 	}
@@ -84,56 +83,15 @@ func TestRecoverByCommandLine(t *testing.T) {
 	if status := p.Nodectl(nil, "cluster", "status"); !strings.Contains(status, "can no longer reconstruct the DKEK") {
 		t.Errorf("status says\n%s", status)
 	}
-	if _, err := os.Stat(filepath.Join(last.Dir, "data", "raft-before-2")); err != nil {
-		t.Errorf("the former log: %v", err)
+	if oldLogs, _ := filepath.Glob(last.File("raft-before-*")); len(oldLogs) != 1 {
+		t.Errorf("the old logs are %q", oldLogs)
 	}
 	last.Stop()
 }
 
-// logEnd is the end of a node's log. The term is the node's own, which may be later than that
-// of the last entry.
-type logEnd struct{ term, index int }
-
-// lastEntry returns the end of a node's log from its metrics.
-func lastEntry(n *proctest.Node) (end logEnd) {
-	n.T.Helper()
-	proctest.Eventually(n.T, n.Name+" says where its log ends", func(ctx context.Context) error {
-		metrics, err := n.Metrics(ctx)
-		term, index := proctest.RaftTerm.FindStringSubmatch(metrics), raftLastIndex.FindStringSubmatch(metrics)
-		if err != nil || term == nil || index == nil || index[1] == "0" {
-			return errors.Join(err, errors.New("it does not"))
-		}
-		_, err = fmt.Sscanf(term[1]+" "+index[1], "%d %d", &end.term, &end.index)
-		return err
-	})
-	return end
-}
-
-// isIn checks that the output of a recovery shows this end of the log after begin, and returns
-// what it shows.
-func (e logEnd) isIn(t *testing.T, said, begin string) string {
-	t.Helper()
-	found := regexp.MustCompile(regexp.QuoteMeta(begin) + `(term (\d+), index (\d+))`).FindStringSubmatch(said)
-	if found == nil {
-		t.Fatalf("no %q in\n%s", begin, said)
-	}
-	if shown := (logEnd{atoi(found[2]), atoi(found[3])}); shown.index != e.index || shown.term == 0 || shown.term > e.term {
-		t.Errorf("%s%s, and the log ends at %+v", begin, found[1], e)
-	}
-	return found[1]
-}
-
-func atoi(text string) int {
-	number, _ := strconv.Atoi(text)
-	return number
-}
-
-var raftLastIndex = regexp.MustCompile(`(?m)^keycustodian_raft_last_index (\S+)$`)
-
-// Three of five machines are destroyed. Of the two that are left, one was away when the last
-// keys were made, so the other one recovers. A third machine then joins them. All keys that
-// were ever acknowledged still work.
-func TestRecoverWhereThreeOfFiveAreLost(t *testing.T) {
+// Three of five machines are destroyed. One of the two survivors was away when the last keys were created, so the other
+// has the base. A new machine joins in the same restore. All keys that were ever acknowledged still work.
+func TestRestoreWhereThreeOfFiveAreLost(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
 	p := proctest.StartCluster(t, 5)
@@ -151,47 +109,28 @@ func TestRecoverWhereThreeOfFiveAreLost(t *testing.T) {
 		n.Destroy()
 	}
 	p.Nodes = []*proctest.Node{ahead, lags}
-	ends := map[*proctest.Node]logEnd{ahead: lastEntry(ahead)}
-
-	recovery := []string{"cluster", "recover", "--lost", "node-1", "--lost", "node-2", "--lost", "node-3"}
-	said := checkNoPlan(p, lags, "run the recovery on that member", recovery...)
-	ahead.Stop()
-	checkNoPlan(p, lags, "node-5 does not respond at", recovery...)
-	checkNoPlan(p, ahead, "node-4 does not respond at", recovery...)
-	lags.Start()
-	lags.AwaitUnsealed()
-	ends[lags] = lastEntry(lags)
-	if ends[lags].index >= ends[ahead].index {
-		t.Fatalf("the logs end at %+v and %+v", ends[lags], ends[ahead])
-	}
-	shown := map[*proctest.Node]string{
-		ahead: ends[ahead].isIn(t, said, "node-5 has a newer Raft log ("), lags: ends[lags].isIn(t, said, "than this node ("),
-	}
-	carry := signedPlan(p, ahead, "carry", recovery...)
-	code, _, said := p.Try(nil, "approve", p.Path("carry.json"), "--out", p.Path("unsigned"))
-	for _, n := range p.Nodes {
-		if want := fmt.Sprintf("%s remains a member; its log ends at %s\n", n.Name, shown[n]); code != api.ExitUsage || !strings.Contains(said, want) {
-			t.Errorf("want %q before a signature:\n%s", want, said)
-		}
-	}
-	p.Nodectl(nil, slices.Concat([]string{"cluster", "recover", "--config", ahead.Config()}, carry)...)
-	ahead.Start()
-	p.AwaitReady()
-	p.Nodectl(nil, "cluster", "refresh")
-	status, _, err := p.Client(lags).Status(t.Context())
-	if err != nil || status.Cluster.Incarnation != 2 || len(status.Members) != 2 {
-		t.Errorf("incarnation %d with %d members: %v", status.Cluster.Incarnation, len(status.Members), err)
-	}
-
+	awaitLostLeader(p, ahead)
 	fresh := p.Add("node-6")
 	fresh.AwaitUnsealed()
-	p.Join(fresh)
+	args := []string{p.Prepare(fresh, p.Path("alice.person")), "--lost", "node-1,node-2,node-3"}
+
+	wantRestoreRefusal(p, 1, "do not respond: node-4", append(args, "--yes")...)
+	ahead.Stop()
+	lags.Start()
+	awaitLostLeader(p, lags)
+	wantRestoreRefusal(p, 1, "do not respond: node-5", append(args, "--yes")...)
+	ahead.Start()
+	awaitLostLeader(p, ahead)
+	p.Restore(args...)
 	p.Nodes = append(p.Nodes, fresh)
-	p.AwaitVoters()
-	p.Nodectl(nil, "--timeout", proctest.SettleTime.String(), "device", "replace", "--node", fresh.Name, "--reason", "in the place of node-3", "--wait")
+	p.AwaitReady()
+	status, _, err := p.Client(lags).Status(t.Context())
+	if err != nil || status.Cluster.Incarnation < 2 || len(status.Members) != 3 || len(status.DKEK.Holders) != 3 {
+		t.Errorf("%+v with %d holders: %v", status.Cluster, len(status.DKEK.Holders), err)
+	}
+
 	publics["after"] = p.CreateKey("after")
 	p.AwaitAgreement()
-	p.Route(nil, "--timeout", proctest.SettleTime.String(), "reshare", "--reason", "three again")
 	p.Nodectl(nil, "--timeout", proctest.SettleTime.String(), "dkek", "drill", "--node", fresh.Name, "--sample", "100")
 	for _, n := range p.Nodes { // each uses its own device, while the others are paused
 		others := slices.DeleteFunc(slices.Clone(p.Nodes), func(other *proctest.Node) bool { return other == n })
