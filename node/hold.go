@@ -98,6 +98,9 @@ func (n *Node) enterClusterOrHold(ctx context.Context, id dkek.ClusterID) error 
 	if n.config.Replica != nil || isBuildTooOld || !replog.IsUnusable(err) {
 		return err
 	}
+	if err := n.members.WatchRemoval(ctx); err != nil {
+		return err
+	}
 	n.startSinksWithoutState(id) // first, because a held node sends its backup to operators
 	n.local.HoldForUnusableLog(err)
 	n.local.Logger().Error("the Raft log is unusable", "reason", n.local.HeldErr())

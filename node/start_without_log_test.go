@@ -66,6 +66,13 @@ func TestANodeWithoutAUsableLogStaysUpAndDoesNotVote(t *testing.T) {
 				f.Create(f.Leader(), "later", hsm.Ed25519)
 				virtualtime.Sleep(15 * time.Second)
 				clustertest.Call(f.Cluster, f.Leader(), api.MemberRemove, api.MemberRemoveRequest{Node: m.Name}, new(api.Ack))
+
+				// The node would otherwise trust its old operators for ever.
+				f.Eventually("the removed node stops", func() bool { return errors.Is(m.Err(), node.ErrRemoved) })
+				m.Close()
+				if err := openWithDevice(t, f, m); !errors.Is(err, node.ErrRemoved) || !node.Final(err) {
+					t.Errorf("the next start returns %v", err)
+				}
 			})
 		})
 	}

@@ -46,6 +46,9 @@ func (n *Node) Fence() error {
 	return n.Files().Write(FencedFile, nil)
 }
 
+// Unfence lets this node use keys again. The caller must have removed [FencedFile].
+func (n *Node) Unfence() { n.fenced.Store(false) }
+
 // LoadFence fences the node if [FencedFile] exists, so that a restart does not lift the fence. It
 // must be called before [Node.EnterCluster].
 func (n *Node) LoadFence() error {

@@ -33,9 +33,6 @@ func (n *Node) HoldForUnusableLog(cause error) {
 		cause, ErrHeld)))
 }
 
-// Unfence lets this node use keys again. The caller must have removed [FencedFile].
-func (n *Node) Unfence() { n.fenced.Store(false) }
-
 // LoadHold marks the node as held if [HeldFile] exists. [Node.EnterCluster] must not be called on a held node.
 func (n *Node) LoadHold() error {
 	_, err := n.Files().Read(HeldFile)

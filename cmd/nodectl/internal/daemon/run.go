@@ -39,8 +39,8 @@ changes nothing, and works while the node is running. It does not open the Raft 
 or the device (use nodectl device doctor), or contact members or audit sinks.
 
 The exit status is 4 if a restart would fail in the same way: the node was removed
-from its cluster, or its data directory is damaged, belongs to another node, or was
-rolled back to an older state.`,
+from its cluster, or its data directory was rolled back to an older state. A node
+whose Raft log is missing or unusable runs, but is unready: see its status.`,
 		Example: `  nodectl run --config /etc/keycustodian/config.yaml
   nodectl run --dir /var/lib/keycustodian --listen 10.0.0.1:7400 --seal-source credential:seal
   nodectl run --config config.yaml --check`,
