@@ -17,7 +17,7 @@ func TestCrashInRemoval(t *testing.T) {
 
 func removalRows() []crashRow { return []crashRow{{"45", crashInRemovalOfTheOtherVoter}} }
 
-func crashInRemovalOfTheOtherVoter(t *testing.T, c *crashes) {
+func crashInRemovalOfTheOtherVoter(_ *testing.T, c *crashes) {
 	stays, leaves := c.Nodes[0], c.Add("second")
 	c.Nodes = append(c.Nodes[:1], leaves)
 	leaves.AwaitUnsealed()
@@ -29,10 +29,7 @@ func crashInRemovalOfTheOtherVoter(t *testing.T, c *crashes) {
 	leader.AwaitDeath()
 	stays.Kill()
 	leaves.Destroy()
-	c.Nodes, c.plan = c.Nodes[:1], c.Path("plan.json")
-	c.Nodectl(nil, "cluster", "recover", "--config", stays.Config(), "--plan", c.plan, "--lost", leaves.Name, "--reason", "removal")
-	c.Nodectl(nil, "approve", c.plan, "--out", c.Path("alice.sig"), "--yes")
-	c.recover(stays)
-	stays.AwaitExit(t, 0)
-	stays.Restart()
+	c.Nodes = c.Nodes[:1]
+	c.StartSurvivors(stays)
+	c.Restore("--lost", leaves.Name)
 }

@@ -7,7 +7,6 @@ import (
 	"errors"
 	"fmt"
 	"os"
-	"path/filepath"
 	"strings"
 	"syscall"
 	"testing"
@@ -17,7 +16,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// Nodes die while their secrets change. At the end a node dies while it recovers without the
+// Nodes die while their secrets change. At the end a node dies while it is restored without the
 // others.
 func TestCrashWithSecrets(t *testing.T) {
 	t.Parallel()
@@ -51,8 +50,7 @@ func secretRows() []crashRow {
 		{"29 proposed", rotation("appended MemberRotateKey", 1)},
 		{"30", rotation("rotation committed", 1)},
 		{"31", rotation("after write identity", 2)}, // the first write is of the next key, in addition to the present one
-		{"32", crashWithStoresBuilt},
-		{"33", crashWithStoresMoved},
+		{"33 with Raft running", crashOfTheSoleSurvivor},
 	}
 }
 
@@ -238,53 +236,17 @@ func (c *crashes) fingerprintNow(ctx context.Context, n *proctest.Node) (string,
 	return "", errors.Join(err, fmt.Errorf("%s is no member", n.Name))
 }
 
-// recover starts a process that carries out the signed plan on a node's folder.
-func (c *crashes) recover(n *proctest.Node) {
-	c.T.Helper()
-	n.Run("cluster", "recover", "--config", n.Config(), "--plan", c.plan, "--signature", c.Path("alice.sig"), "--yes")
-}
-
-// From here on, two of three nodes are lost.
-func crashWithStoresBuilt(t *testing.T, c *crashes) {
-	last := c.Nodes[2]
+// Two of three nodes are lost, and the survivor dies during the restore. It is not held, so it must stop Raft first.
+func crashOfTheSoleSurvivor(_ *testing.T, c *crashes) {
+	r, last := c.newRestoring("--lost", "node-1,node-2", "--accept-loss"), c.Nodes[2]
 	for _, n := range c.others(last) {
 		n.Destroy()
 	}
-	last.Stop()
 	c.Nodes = []*proctest.Node{last}
-	c.plan = c.Path("plan.json")
-	c.Nodectl(nil, "cluster", "recover", "--config", last.Config(), "--plan", c.plan, "--lost", "node-1", "--lost", "node-2", "--reason", "burnt")
-	c.Nodectl(nil, "approve", c.plan, "--out", c.Path("alice.sig"), "--yes")
-	last.DieAt("stores built")
-	c.recover(last)
-	last.AwaitDeath()
-	if !last.HasFile("raft/log.db") || !last.HasFile("raft.new/log.db") || last.HasFile("raft-before-2") {
-		t.Error("it died too early or too late")
+	last.AwaitHealth(func(h api.Health) bool { return !h.Quorum })
+	for _, point := range []string{"after write restores", "restore checked", "restore recorded", "stores built"} {
+		r.crashWithOldLog(point, last)
 	}
-}
-
-// The test begins with the folder that row 32 has left, from which the command starts again.
-func crashWithStoresMoved(t *testing.T, c *crashes) {
-	last := c.Nodes[0]
-	last.DieAt("stores moved")
-	c.recover(last)
-	last.AwaitDeath()
-	if last.HasFile("raft") || !last.HasFile("raft-before-2/log.db") {
-		t.Error("it died too early or too late")
-	}
-	last.WithRollback(func() {
-		c.recover(last)
-		if <-last.Exited; !last.State.Success() || !last.HasFile("raft/log.db") {
-			t.Errorf("the same command again: %v", last.State)
-		}
-	})
-	last.Restart()
-	if stores, _ := filepath.Glob(last.File("raft*")); len(stores) != 2 {
-		t.Errorf("stores: %v", stores)
-	}
-	c.Nodectl(nil, "cluster", "refresh")
-	if status := c.status(last); status.Cluster.Incarnation != 2 {
-		t.Errorf("incarnation %d", status.Cluster.Incarnation)
-	}
-	c.create(last, "after", 99)
+	r.crashWithNewLog(last, "stores moved", "after write recovered")
+	r.finish()
 }

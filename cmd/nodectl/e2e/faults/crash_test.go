@@ -22,8 +22,8 @@ type crashRow struct {
 // crashes is a cluster that runs through the rows one after the other.
 type crashes struct {
 	*proctest.Cluster
-	acked map[string]crypto.PublicKey // keys by name
-	plan  string                      // the file that operators signed
+	acked  map[string]crypto.PublicKey // keys by name
+	spares []*proctest.Node            // blank nodes that run, for rows that replace a member
 }
 
 // A new row of the table also needs a test with processes.
