@@ -18,7 +18,6 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/missing"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
-	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/keybackup"
@@ -26,7 +25,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
-// A history alternates between changes and repairs, and pastes the commands that each repair prints. It retains every
+// A history alternates between changes and rebuilds, and pastes the commands that each one prints. It retains every
 // backup, as the fetcher does after a repair. It reads the cluster's state, and does not maintain the world's model.
 type history struct {
 	*world
@@ -75,25 +74,8 @@ func (h *history) run() {
 			h.change(10)
 		}
 		last := h.retainBackup()
-		if h.oneIn(2) {
-			h.check(h.restoreFrom(b), b, last)
-		} else {
-			h.check(h.rebuildFrom(b), b, last)
-		}
+		h.check(h.rebuildFrom(b), b, last)
 	}
-
-	h.change(6)
-	b, survivor := h.retainBackup(), h.members[2]
-	survivor.Crash()
-	time.Sleep(restDelay)
-	h.change(10)
-	last := h.retainBackup()
-	h.say("%v, which was down since %v, recovers the cluster", survivor, b)
-	h.cluster.CrashAll()
-	survivor.Config.Backups.Dir = h.dir
-	plan := clustertest.RecoverAt(h.t, h.cluster, survivor.Member, h.members[0].Name, h.members[1].Name)
-	h.forget(h.members[0], h.members[1])
-	h.check(plan.Commands, b, last)
 }
 
 // restDelay is long enough for the nodes to finish what they do by themselves after a change or a start.
@@ -110,17 +92,6 @@ func (h *history) retainBackup() *backup {
 	b := h.keepBackup(clustertest.Backup(h.t, h.cluster))
 	must(os.WriteFile(h.path(b), b.file, 0o600))
 	return b
-}
-
-func (h *history) restoreFrom(b *backup) (commands []string) {
-	h.say("%v is restored", b)
-	if h.oneIn(2) {
-		clustertest.LoseLogs(h.cluster)
-	} else {
-		h.cluster.CrashAll()
-	}
-	options := node.RestoreOptions{AcceptLoss: true, BackupDir: h.dir}
-	return clustertest.RestoreAll(h.t, h.cluster, h.cluster.Members, b.file, options).Commands
 }
 
 func (h *history) rebuildFrom(b *backup) (commands []string) {
@@ -292,8 +263,6 @@ func (h *history) paste(command string) error {
 		return h.send(api.OperatorGovern, h.removalOf(func(name string) bool { return name == subject }))
 	case "key disable":
 		return h.send(api.KeyDisable, api.KeyRequest{Key: subject})
-	case "key enable":
-		return h.callWithApprovals(h.ctx(), api.KeyEnable, api.KeyRequest{Key: subject}, new(api.Key))
 	case "key set":
 		return h.send(api.KeySet, api.KeySetRequest{Key: subject, Clients: h.fingerprintsOf(flags["--client"])})
 	case "key rule":
@@ -306,8 +275,6 @@ func (h *history) paste(command string) error {
 			_, err = file.Import(h.ctx(), h.callWithApprovals)
 		}
 		return err
-	case "device quarantine":
-		return h.adoptVersion(subject)
 	}
 	return fmt.Errorf("%q is not known to protect", kind)
 }
@@ -327,32 +294,6 @@ func (h *history) callWithApprovals(_ context.Context, route string, request, re
 		return refusal
 	}
 	return nil
-}
-
-// findQuarantined returns a member whose device has quarantined version, and the slot. The member is nil if none has.
-func (h *history) findQuarantined(version string) (*member, hsm.Slot) {
-	for _, m := range h.running() {
-		device, _ := m.Node.Device(h.ctx())
-		for _, object := range device.Objects.Aside {
-			if object.Label == version {
-				return m, object.Slot
-			}
-		}
-	}
-	return nil, 0
-}
-
-func (h *history) adoptVersion(version string) error {
-	m, slot := h.findQuarantined(version)
-	if m == nil {
-		return fmt.Errorf("no device has quarantined %s", version)
-	}
-	operator, err := m.CallerOf(h.cluster.Operators[0].Public().Fingerprint())
-	must(err)
-	name, _, _ := strings.Cut(version, "@")
-	_, err = m.AdoptAside(h.ctx(), operator, slot, name)
-	time.Sleep(time.Second)
-	return err
 }
 
 // removalOf returns the request that removes the operators with matching names. The API requires fingerprints.
@@ -392,8 +333,7 @@ func (h *history) check(commands []string, b, last *backup) {
 	}
 	for _, command := range commands {
 		h.say("  %s", command)
-		addsVersion := strings.Contains(command, " adopt ") || strings.Contains(command, " import-backup ") ||
-			strings.Contains(command, " enable ")
+		addsVersion := strings.Contains(command, " import-backup ")
 		adviceIsSafe.require(b.content.Index < last.content.Index || addsVersion, "no evidence is later than %v", b)
 		err := h.paste(command)
 		adviceIsSafe.require(err == nil, "the command fails: %v", err)
@@ -425,10 +365,6 @@ func (h *history) check(commands []string, b, last *backup) {
 		adviceIsSafe.require(!slices.Contains(keyNamesIn(after), name), "%s was left out, and has returned", name)
 	}
 	state := missing.StateOf("the cluster", after)
-	state.IsQuarantined = func(version string) bool { // as in nodectl key import-backup
-		m, _ := h.findQuarantined(version)
-		return m != nil
-	}
 	again := missing.Find(h.ctx(), state, missing.Evidence{BackupDirs: []string{h.dir}})
 	adviceIsSafe.require(again.Commands() == nil, "the comparison still prints %q", again.Commands())
 }

@@ -55,6 +55,9 @@ func parseBackup(file []byte) *fsm.Backup {
 	return b
 }
 
+// isOwn reports whether a backup is of the present cluster.
+func (w *world) isOwn(b *backup) bool { return b.cluster == w.cluster }
+
 // wrappings returns the check values of the DKEKs that open each live version of a state, the older one first.
 // It reads them from the blobs, and not from what the state says about those.
 func wrappings(state *fsm.View) map[ref][]string {

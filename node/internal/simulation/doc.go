@@ -29,6 +29,11 @@
 // that is rebuilt from these files alone, usually with a plan (rebuild_plan_test.go) and otherwise with individual
 // commands. Few seeds get that far, so the -rebuilds flag adds such a loss to every run.
 //
+// A restore (restore_test.go) follows the loss of a majority, of the logs or of all machines, or a hold. Its evidence is
+// the survivors' logs and some of people's backups, which may be from a history that an earlier restore has lost. Its
+// result is compared with each state of the evidence (restore_result_test.go). TestRestores runs each of these cases with
+// few other steps, and -rounds gives it more seeds. A cluster on a host's log returns to a snapshot of the host instead.
+//
 // About half of the approvals, world.open calls and rekey steps go through package operator, using each person's own
 // cluster file. The simulated operator process is killed at a random event or write, and another process resumes the
 // work. A killed process sends no more requests, but completes a file write that is in progress.
@@ -55,8 +60,8 @@
 // last write (disks_test.go). Those runs check that a copy of each key remains, but do not repair the cluster.
 // TestSingleFaults runs each of these faults with few other steps, and -rounds gives it more seeds.
 //
-// TestPrintedCommandsObeyTheRules has its own histories of grants, removals and repairs, and runs the commands that
-// each repair prints (advice_test.go).
+// TestPrintedCommandsObeyTheRules has its own histories of grants, removals and rebuilds, and runs the commands that
+// each rebuild prints (advice_test.go).
 //
 // To confirm that the simulation detects bugs, make mutants reintroduces known ones. See TestKnownFaultsAreFound.
 //

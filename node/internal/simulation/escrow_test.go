@@ -44,6 +44,15 @@ type enterFiles func(*operator.Operator, fsm.CeremonyKind) (api.Ceremony, error)
 
 func (c *dkekCopy) String() string { return fmt.Sprintf("copy %d of a DKEK", c.number) }
 
+// source returns the argument of a plan in which the files are entered at one node.
+func (c *dkekCopy) source(at *member) *operator.DKEKSource {
+	source := &operator.DKEKSource{Escrow: c.escrow, At: []api.ImportPart{{Node: at.Name, Files: c.files}}}
+	if c.escrow == nil {
+		source.KCV = c.kcv
+	}
+	return source
+}
+
 // keepCopy keeps the files of a ceremony that has succeeded.
 func (w *world) keepCopy(c api.Ceremony, files int, enter enterFiles) *dkekCopy {
 	terms, err := fsm.ParseCeremonyRequest(c.Open)

@@ -131,10 +131,6 @@ func (w *world) restart(m *member) {
 	if m.runs() {
 		m.Crash()
 	}
-	if m.owed != nil {
-		m.owed()
-		m.owed = nil
-	}
 	m.Start()
 }
 

@@ -49,6 +49,7 @@ type kept struct {
 	clusterFiles     []*clusterFile
 	thefts           []*theft
 	formerGoverns    uint64 // of all lost clusters, so that no new operator gets the name of an earlier one
+	restores         int    // completed in all clusters
 }
 
 // newestState returns the state of the running member that has come furthest, or nil.

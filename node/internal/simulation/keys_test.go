@@ -175,6 +175,7 @@ func (w *world) rotate(c caller, name string) {
 		need(!staysDisabled && w.unlessDevices(w.settings[name]) != nil && w.lowerCopies(name, refusal))
 		w.askPermitted(c, name, api.KeyRotate, api.KeyRequest{Key: name}, &key)
 	}
+	w.requireUnusedNumber(name, key.Newest)
 	keysStop.require(!staysDisabled || w.settings[name].scheduled, "%s was disabled, and %v has rotated it", name, c)
 	keysStop.require(w.lives(name) || w.settings[name].scheduled, "%s was deleted, and has a new version", name)
 	w.made(c, key)

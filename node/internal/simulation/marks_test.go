@@ -28,7 +28,7 @@ func (w *world) enableMarked() {
 	v.state, v.mark = api.VersionEnabled, ""
 }
 
-// clearMarks follows a restore or a recovery.
+// clearMarks follows a restore.
 func (m model) clearMarks() {
 	for _, v := range m.versions {
 		v.mark = ""

@@ -27,8 +27,14 @@ const (
 	resumable     property = "what a killed process of an operator has begun can be resumed"
 	plansEnd      property = "a plan ends with its result or stops for a cause, and a cancelled plan does not go on"
 	claimsHold    property = "the status claims no protection that a trial refutes"
-	adviceIsSafe  property = "the commands that a repair prints only protect, run, and rest on later evidence"
+	adviceIsSafe  property = "the commands that a rebuild prints only protect, run, and rest on later evidence"
 	refusalsDue   property = "the cause that a refusal names is there"
+
+	accessNarrows property = "after a restore, no caller can do what the base or uncontained evidence forbids"
+	materialStays property = "a restore retains each version that is live in its evidence, unless the loss is accepted"
+	numbersStay   property = "in all histories of a key, one version number denotes one key material"
+	lostAreFenced property = "a lost node that returns after a restore is fenced"
+	switchIsDue   property = "no node switches without enough signatures, with a leader, or with a log that has grown"
 
 	lastCopyStays property = "no acknowledged key is erased from its last copy"
 	neverOlder    property = "a node never serves a state older than one that it has served"

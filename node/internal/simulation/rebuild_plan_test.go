@@ -98,7 +98,7 @@ func (w *world) startMachines(operators []*person) (codes []string) {
 func (w *world) newRebuilding(from *dkekCopy, b *backup, revoked []string) *rebuilding {
 	r := &rebuilding{backup: b, files: from, at: pick(w, w.members), people: w.newEscrowPeople(), began: w.now()}
 	r.wrongShares, r.pauses = w.oneIn(6), w.oneIn(2)
-	r.Escrow, r.DKEK = r.people.request.People, r.source(from)
+	r.Escrow, r.DKEK = r.people.request.People, from.source(r.at)
 	r.From = &operator.Rebuild{Backup: filepath.Join(w.t.TempDir(), "last.backup"), WithoutClients: revoked}
 	must(os.WriteFile(r.From.Backup, b.file, 0o600))
 	_, closed := b.openedBy(from.kcv)
@@ -111,14 +111,6 @@ func (w *world) newRebuilding(from *dkekCopy, b *backup, revoked []string) *rebu
 	}
 	w.say("  it leaves out %v and %v, and cannot import %v", revoked, r.From.WithoutKeys, r.lost)
 	return r
-}
-
-func (r *rebuilding) source(files *dkekCopy) *operator.DKEKSource {
-	source := &operator.DKEKSource{Escrow: files.escrow, At: []api.ImportPart{{Node: r.at.Name, Files: files.files}}}
-	if files.escrow == nil {
-		source.KCV = files.kcv
-	}
-	return source
 }
 
 // takeFormerFiles leaves the founders their cluster files and journals, if those can confirm the backup.
@@ -200,7 +192,7 @@ func (r *rebuilding) tryRefusals(s *session) {
 	for _, wrong := range r.wrongFiles(s.world) {
 		s.say("  the command is given with %v", wrong)
 		setup := r.Setup
-		setup.DKEK = r.source(wrong)
+		setup.DKEK = wrong.source(r.at)
 		refused(setup, wrong.kcv)
 	}
 }

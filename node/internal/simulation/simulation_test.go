@@ -127,6 +127,8 @@ type outcome struct {
 	failure *failure // nil if all properties held
 	taken   []step   // the steps that did anything, up to the failure
 	story   []string // what they did, in words
+
+	restores int // how many restores of the nodes' own logs were completed
 }
 
 // longestRun is real time. A run that waits for ever while timers fire is no deadlock to synctest.
@@ -143,7 +145,7 @@ func (s script) run(t *testing.T) (o outcome) {
 		w := newWorld(t, s.setup)
 		defer func() {
 			w.end()
-			o.story = w.story
+			o.story, o.restores = w.story, w.restores
 			if cause := recover(); cause != nil {
 				var isFailure bool
 				if o.failure, isFailure = cause.(*failure); !isFailure {
@@ -222,7 +224,7 @@ func TestMoreSeeds(t *testing.T) {
 }
 
 func simulate(t *testing.T, seeds iter.Seq[uint64]) {
-	runs, steps, taken := 0, 0, map[string]int{}
+	runs, restores, steps, taken := 0, 0, 0, map[string]int{}
 	for seed := range seeds {
 		if *onlyPlans && !drawsPlans(seed) || *onlyPort && !drawsTransit(seed) || *onlyMixed && !drawsMixed(seed) {
 			continue
@@ -233,7 +235,7 @@ func simulate(t *testing.T, seeds iter.Seq[uint64]) {
 		}
 		t.Logf("seed %d", seed) // a node that panics ends the process
 		o := s.run(t)
-		runs, steps = runs+1, steps+len(o.taken)
+		runs, restores, steps = runs+1, restores+o.restores, steps+len(o.taken)
 		for _, step := range o.taken {
 			taken[step.name]++
 		}
@@ -257,5 +259,5 @@ func simulate(t *testing.T, seeds iter.Seq[uint64]) {
 		clockJumpActions(), servedActions(), diskActions()) {
 		counts = append(counts, fmt.Sprintf("%s: %d", a.name, taken[a.name]))
 	}
-	t.Logf("%d runs, %d steps (%s)", runs, steps, strings.Join(counts, ", "))
+	t.Logf("%d runs, %d restores, %d steps (%s)", runs, restores, steps, strings.Join(counts, ", "))
 }

@@ -41,7 +41,7 @@ func (l *slowLog) SetUint64(key []byte, value uint64) error {
 	return l.InmemStore.SetUint64(key, value)
 }
 
-// installSlowLog lets delaySyncs affect a stopped member, until a restore or a recovery replaces its stores.
+// installSlowLog lets delaySyncs affect a stopped member, until a restore replaces its stores.
 func (m *member) installSlowLog() {
 	if m.Config.Memory == nil {
 		return

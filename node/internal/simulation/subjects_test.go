@@ -3,6 +3,7 @@ package simulation_test
 import (
 	"strings"
 
+	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/text/subject"
 )
 
@@ -10,11 +11,17 @@ import (
 // and those of a ceremony all say the same about it as its opening did.
 func (w *world) checkSubjects() {
 	for _, m := range w.running() {
-		opened, hasFacts := map[string]string{}, false
+		opened, hasFacts, inRestore := map[string]string{}, false, false
 		for r := range m.View().Audit(0) {
 			if hasFacts = hasFacts || subject.Text(r.Detail) != r.Detail; !hasFacts {
 				continue
 			}
+			// The records of a restore cannot name its approvers, who sign a hash that covers them.
+			if r.Actor == (fsm.Actor{}) {
+				inRestore = r.Action != fsm.AuditActionRestore
+				continue
+			}
+			explained.require(!inRestore, "%v: record %d has no actor, and is not part of a restore", m, r.Seq-1)
 			explained.require(subject.Value(r.Detail, subject.ActorName) != "", "%v: record %d does not name its actor: %+v", m, r.Seq, r)
 			if !strings.HasPrefix(r.Action, "ceremony ") || subject.Value(r.Detail, "more") != "" {
 				continue

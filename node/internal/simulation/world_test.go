@@ -72,10 +72,9 @@ type member struct {
 	*nodetest.Member
 	folder string // has the sink's folder and the backups
 	sink   sink
-	blank  bool   // its device died, and the new one is not filled yet
-	old    bool   // it runs the first build of the setup, which is not the newest one
-	owed   func() // the part of a restore that is to be done before its next start
-	pulled bool   // its device is out of its reader
+	blank  bool // its device died, and the new one is not filled yet
+	old    bool // it runs the first build of the setup, which is not the newest one
+	pulled bool // its device is out of its reader
 
 	clockError atomic.Int64 // how far its clock is ahead of world.now
 
@@ -123,6 +122,8 @@ type world struct {
 	escrowOf string // the check value of its DKEK
 	// aside are versions that a restore took out, and that a device of a member still has.
 	aside map[ref]*version
+	// usedNumbers are the version numbers that keys had before a restore, and that no rotation may assign again.
+	usedNumbers map[fsm.VersionRef]bool
 	// removedClients are the names of the clients that were ever removed. A restore does not reset the list.
 	removedClients []string
 
@@ -164,7 +165,7 @@ func newWorld(t *testing.T, s setup) *world {
 			settings: map[string]keySettings{}, grants: map[*person]grant{},
 		},
 		rules: map[string]*rule{}, approved: map[permit]int{}, aside: map[ref]*version{},
-		policy: apiform.Policy(fsm.Policy{}),
+		usedNumbers: map[fsm.VersionRef]bool{}, policy: apiform.Policy(fsm.Policy{}),
 	}
 }
 

@@ -4,44 +4,9 @@ import (
 	"fmt"
 	"slices"
 	"strings"
-	"time"
 
-	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 )
-
-// loseMajority loses all machines but one for good, at whatever step a rekey is, and follows repair-quorum.md.
-func (w *world) loseMajority() {
-	need(!w.hosted && len(w.members) > 1) // a host recovers its own log
-	order := shuffled(w, w.members)
-	survivor, lost := order[0], order[1:]
-	inCeremony, pause := w.oneIn(2), pick(w, []time.Duration{0, 10 * time.Millisecond, 200 * time.Millisecond})
-	w.settle()
-	if inCeremony { // settle has waited for the end of those that earlier steps began
-		w.rekeyStep()
-		time.Sleep(pause)
-	}
-	w.stopWaiting()
-	w.fault("%v are lost for good, and %v recovers the cluster", lost, survivor)
-	w.maySteal(lost[0])
-	w.cluster.CrashAll()
-	options := node.RecoverOptions{AcceptLoss: true}
-	for _, m := range lost {
-		options.Lost = append(options.Lost, m.Name)
-	}
-	err := w.stopped(survivor, func(s *node.Stopped) error {
-		plan, err := s.PlanRecovery(w.ctx(), options)
-		if err != nil {
-			return err
-		}
-		return s.Recover(w.ctx(), plan, w.signPlan(plan))
-	})
-	allEnds.require(err == nil, "%v", err)
-	w.forget(lost...)
-	w.clearMarks()
-	survivor.Start()
-	w.afterLostMembers()
-}
 
 // afterLostMembers reads in the status whether too many shares went with the members. If so, people may put the
 // repair off, unless a rekey cannot go on without it.
