@@ -18,6 +18,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/soft"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
@@ -26,6 +28,7 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -61,6 +64,7 @@ func TestBitFlipsInEveryKindOfFile(t *testing.T) {
 		f.Create(m, "later", hsm.Ed25519)
 		clustertest.Must(t, m.PrepareReseal(t.Context(), m.Seal, secret.Random(secret.KeySize)))
 		virtualtime.Sleep(15 * time.Second) // for running-time
+		cluster := m.Cluster()
 		f.CrashAll()
 		intact := readTree(t, root)
 
@@ -73,6 +77,7 @@ func TestBitFlipsInEveryKindOfFile(t *testing.T) {
 		}
 		documented, samples := documentedKindsOfFile(t), releasedFiles(t)
 		samples["scratch"] = []byte("KCS5C2AFFD53E")
+		samples["restores"] = stagedRestoreRecord(t, cluster, f.Operators[0].Public().Public)
 		for _, name := range slices.Sorted(maps.Keys(samples)) {
 			if kind := kindOfFile(name); !covered[kind] && slices.Contains(documented, kind) {
 				files[m.Config.Dir+"/"+name], covered[kind] = samples[name], true
@@ -107,6 +112,20 @@ func TestBitFlipsInEveryKindOfFile(t *testing.T) {
 			}
 		}
 	})
+}
+
+// stagedRestoreRecord returns the file "restores" of a node that has staged a restore, which was then abandoned.
+func stagedRestoreRecord(t *testing.T, cluster dkek.ClusterID, nodeKey []byte) []byte {
+	now := time.Now().UnixMilli()
+	first := fsm.FirstPosition(now)
+	statement, err := fsm.EncodeRestoreStatement(&fsm.RestoreStatement{
+		Cluster: cluster, Incarnation: first.Incarnation, Index: first.Index, Term: first.Term,
+		Time: now, Expires: now + 1, Nodes: []fsm.RestoreNode{{Public: nodeKey}},
+	})
+	clustertest.Must(t, err)
+	record, err := local.WireEncoder.Marshal([]map[int]any{{1: map[int]any{1: statement}, 2: 1}})
+	clustertest.Must(t, err)
+	return record
 }
 
 // startAfterFlip starts all members, of which m has a damaged file. It describes an unacceptable outcome.
