@@ -25,8 +25,8 @@ import (
 // IsID reports whether an argument looks like a hexadecimal ID or ID prefix, rather than a file name.
 var IsID = regexp.MustCompile(`^[0-9a-fA-F]{1,64}$`).MatchString
 
-// IsRestore reports whether p begins with a restore.
-func IsRestore(p *operator.Plan) bool { return len(p.Steps) > 0 && p.Steps[0].Kind == "restore" }
+// isRestore reports whether p begins with a restore.
+func isRestore(p *operator.Plan) bool { return len(p.Steps) > 0 && p.Steps[0].Kind == "restore" }
 
 // loadPlan returns the plan that name identifies, which is an ID if it satisfies [IsID] and a path otherwise.
 func loadPlan(ctx context.Context, op *operator.Operator, name string) (*operator.Plan, error) {
@@ -86,7 +86,7 @@ func (f *Flags) Approve(ctx context.Context, s *cli.Session, name string) error 
 	if err != nil {
 		return err
 	}
-	if IsRestore(p) {
+	if isRestore(p) {
 		return cli.WithHint("run nodectl cluster restore with the same arguments as "+p.Author,
 			cli.UsageErrorf("plan %.16s is a restore, which each approver computes from their own evidence", p.ID))
 	}

@@ -135,7 +135,7 @@ func (f *Flags) Follow(ctx context.Context, a *cli.App, op *operator.Operator, p
 // reminder to leave this command running.
 func (f *Flags) printInstructions(a *cli.App, p *operator.Plan) {
 	needsApprovals := func(s operator.PlanStep) bool { return s.Ceremony != "" || s.Kind == "remove" }
-	needsOtherApprovers := p.Needed > 1 && (IsRestore(p) || slices.ContainsFunc(p.Steps, needsApprovals))
+	needsOtherApprovers := p.Needed > 1 && (isRestore(p) || slices.ContainsFunc(p.Steps, needsApprovals))
 	if p.Mine && needsOtherApprovers {
 		command := "nodectl approve " + p.ID
 		if f.Options.SendShare {
@@ -210,7 +210,7 @@ func explainInterruption(ctx context.Context, p *operator.Plan, err error) error
 	hint := fmt.Sprintf("run the same command again to resume, or cancel with nodectl ceremony deny %.16s", p.ID)
 	if p.Done == 0 && p.Steps[0].Kind == plandoc.KindInit { // a cluster setup that has not created the cluster yet
 		hint = "run the same command again to resume; " + AbandonSetupHint
-	} else if IsRestore(p) { // there may be no member to receive a cancellation
+	} else if isRestore(p) { // there may be no member to receive a cancellation
 		hint = "run the same command again to resume"
 	}
 	return cli.WithHint(hint, fmt.Errorf("%s after at least %s of plan %.16s", why, stepsDone(p), p.ID))

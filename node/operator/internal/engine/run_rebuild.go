@@ -61,7 +61,7 @@ func (p *ReviewedPlan) checkOwnBackup() error {
 
 // howToApprove returns the instruction for the plan's other approvers, for use in a progress message.
 func (r *Run) howToApprove() string {
-	if r.plan.Backup != nil {
+	if r.plan.Backup != nil || r.plan.RestoreTerms() != nil {
 		return "run the same command"
 	} else if r.options.SendShare {
 		return fmt.Sprintf("run nodectl approve %.16s --send-share", r.plan.ID)
