@@ -69,7 +69,7 @@ func TestRestoreFromOneSurvivor(t *testing.T) {
 	wantRestoreRefusal(p, 1, "too few DKEK shares", lost...)    // this cluster has no escrow
 	wantRestoreRefusal(p, 2, "these members are given up", "--accept-loss") // the review, without --yes
 	p.Nodectl(nil, "person", "new", "mallory", "--dir", p.Dir, "--no-passphrase")
-	wantRestoreRefusal(p, 3, "belongs to no client or operator", append(lost, "--key", p.Path("mallory.pem"))...)
+	wantRestoreRefusal(p, 3, "cannot collect the evidence of node-3", append(lost, "--key", p.Path("mallory.pem"))...)
 	for name, public := range publics { // the survivor serves until it switches
 		p.AwaitSignature(last, name, public)
 	}

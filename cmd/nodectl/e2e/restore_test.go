@@ -45,8 +45,11 @@ func TestRestoreByCommandLine(t *testing.T) {
 		n.Start()
 		n.AwaitHealth(func(h api.Health) bool { return strings.Contains(h.Missing, "nodectl cluster restore") })
 	}
-	if _, out, _ := p.Try(nil, "cluster", "diagnose"); !strings.Contains(out, "docs/repair/restore.md") {
-		t.Errorf("the diagnosis:\n%s", out)
+	for _, command := range []string{"diagnose", "status"} {
+		_, out, _ := p.Try(nil, "cluster", command)
+		if !strings.Contains(out, "nodectl cluster restore") || strings.Contains(out, "cluster reconnect") {
+			t.Errorf("cluster %s:\n%s", command, out)
+		}
 	}
 	wantRestoreRefusal(p, 1, "--from", "--yes")
 	wantRestoreRefusal(p, 1, "--accept-loss", "--from", file, "--yes")

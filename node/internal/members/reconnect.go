@@ -10,10 +10,10 @@ import (
 
 // UnreachableMembers returns the IDs of the members with which the last address exchange failed, and
 // all candidate addresses of those members. The two slices are not parallel. Both are nil while the
-// node has a quorum.
+// node has a quorum, or is held and so cannot regain one by reconnecting.
 func (m *Manager) UnreachableMembers() (ids, addrs []string) {
 	x := m.AddressExchange.Load()
-	if x == nil || m.node.HasQuorum() {
+	if x == nil || m.node.HasQuorum() || m.node.HeldErr() != nil {
 		return nil, nil
 	}
 	for _, member := range m.Directory.knownMembers() {

@@ -84,7 +84,7 @@ func RestoreCommand(a *cli.App) *cobra.Command {
 		"send your escrow share if the plan needs it; with --send-share=false, you enter the file at a node")
 	o.source.Register(c)
 	o.plan.Register(a, c)
-	f.MarkHidden("plan-out") // the file is for nodectl approve, which cannot approve a restore
+	f.Lookup("plan-out").Usage = "also write the signed plan to `FILE`, for nodectl ceremony show"
 	cli.AddNotLostFlag(c, &o.NotLost)
 	o.plan.RegisterFileFlags(c)
 	c.SetFlagErrorFunc(explainRemovedFlag)

@@ -88,7 +88,8 @@ func TestDiagnoseAdvisesARestoreOfHeldNodesOnlyWithoutAQuorum(t *testing.T) {
 		probes := ward3()
 		probes[2].status.Quorum = count == 1
 		for _, p := range probes[:count] {
-			p.status = &api.Status{Node: api.NodeStatus{Name: p.Name, State: api.StateUnready, Cause: api.CauseHeld}}
+			node := api.NodeStatus{ID: p.ID, Name: p.Name, State: api.StateUnready, Cause: api.CauseHeld}
+			p.status = &api.Status{Cluster: api.Cluster{ID: "ours"}, Node: node}
 		}
 		causes := diagnose("ours", probes)
 		held := slices.DeleteFunc(slices.Clone(causes), func(c Cause) bool { return c.Check != "held" })

@@ -332,14 +332,17 @@ func (p *memberInfo) hasStatus() bool {
 // participates reports whether the member can take part in Raft. The evidence depends on the member's response:
 //
 //   - Health only: the member is not held, and either is not sealed or is reached by another member.
-//   - A status: the status includes the member's node ID.
+//   - A status: the status includes the member's node ID, and the member is not held.
 //   - None: another member reaches it.
 func (p *memberInfo) participates() bool {
 	if p.probe != nil && p.probe.health != nil {
 		isRunning := p.probe.health.State != api.StateSealed || len(p.reachedBy) > 0
 		return isRunning && p.probe.health.Cause != api.CauseHeld
 	}
-	return p.hasStatus() || (p.probe == nil && len(p.reachedBy) > 0)
+	if p.hasStatus() {
+		return p.probe.status.Node.Cause != api.CauseHeld
+	}
+	return p.probe == nil && len(p.reachedBy) > 0
 }
 
 // isDown reports whether the member is known to be stopped or hung. Being unreachable is not enough: such a member

@@ -46,7 +46,11 @@ func (e *examination) isolatedNodes() []*NodeProbe {
 	})
 }
 
-// areDisconnected reports whether either node lists the other as unresponsive.
+// areDisconnected reports whether either node lists the other as unresponsive. A held node may not respond to the other
+// members even at its correct address.
 func areDisconnected(x, y *api.Status) bool {
+	if x.Node.Cause == api.CauseHeld || y.Node.Cause == api.CauseHeld {
+		return false
+	}
 	return slices.Contains(x.Node.Silent, y.Node.ID) || slices.Contains(y.Node.Silent, x.Node.ID)
 }
