@@ -51,11 +51,11 @@ func TestReleasedClusterGoesOn(t *testing.T) {
 			e.worksIn(t, p)
 		})
 		t.Run("people's shares bring the DKEK in", func(t *testing.T) { e.fromEscrow(t, p) })
-		t.Run("the backup is restored where no log is left", func(t *testing.T) { e.restored(t, p) })
 		t.Run("cluster upgrade enables the newest version", func(t *testing.T) {
 			enableNewestVersion(p)
 			e.worksIn(t, p)
 		})
+		t.Run("the backup is restored where no log is left", func(t *testing.T) { e.restored(t, p) })
 		t.Run("the DKEK is replaced", func(t *testing.T) {
 			rekeyAndRetire(p)
 			p.ReplaceDevice(p.Nodes[2])
@@ -413,27 +413,17 @@ func (e *existingKeys) restored(t *testing.T, p *proctest.Cluster) {
 	e.worksIn(t, p)
 }
 
-// restoreAll deletes the logs of all nodes, and restores them from a backup.
+// restoreAll deletes the logs of all nodes, and restores the cluster with a backup as the base. The nodes' own backups
+// may be newer, and are then merged into it.
 func restoreAll(p *proctest.Cluster, backup string) {
-	before, _, err := p.Client().Status(p.T.Context())
-	if err != nil {
-		p.T.Fatal(err)
-	}
 	for _, n := range p.Nodes {
 		n.Stop()
 		n.LoseLog()
 	}
-	signature := p.Path("restore.sig")
-	plan := p.PlanRestore(backup, signature)
-	for _, n := range p.Nodes {
-		p.Nodectl(nil, "cluster", "restore", backup, "--config", n.Config(), "--plan", plan, "--signature", signature, "--yes")
-	}
-	for _, n := range p.Nodes {
-		n.Start()
-	}
+	p.StartSurvivors(p.Nodes...)
+	p.Restore("--base", backup, "--accept-loss")
 	p.AwaitReady()
-	p.Nodectl(nil, "cluster", "refresh")
-	awaitVersion(p, max(int(before.CommandVersion), fsm.MinLiveVersion))
+	awaitVersion(p, fsm.CommandVersion)
 }
 
 // moved makes a new cluster with the old DKEK from its share files, and imports the keys of the

@@ -21,8 +21,8 @@ import (
 const upgradeClients, upgradePause = 2, 10 * time.Millisecond
 
 // A cluster of the previous release is upgraded node by node while clients create and use keys, and one node goes back
-// in between. At each stage, the nodectl of both releases works. A backup by the old nodectl is then restored, and the
-// new command version is enabled. No key is lost.
+// in between. At each stage, the nodectl of both releases works. The new command version is then enabled, and a backup
+// by the old nodectl is restored. No key is lost.
 func TestReleasedClusterIsUpgraded(t *testing.T) {
 	testtier.Long(t)
 	testtier.Programs(t, "git", "tar")
@@ -65,8 +65,9 @@ func TestReleasedClusterIsUpgraded(t *testing.T) {
 	t.Log(l)
 
 	p.AwaitAgreement() // a restore quarantines for good what an interrupted creation has left in a device
-	restoreAll(p, oldCtl.backUp(first))
+	backup := oldCtl.backUp(first)
 	enableNewestVersion(p)
+	restoreAll(p, backup)
 	l.CheckStates(p)
 	l.EnableAll(p)
 	keys := p.AwaitAgreement()
