@@ -31,13 +31,17 @@ func (b *DeviceLost) apply(t *txn) (Value, *Error) {
 	if b.Reason == "" {
 		return Value{}, refuse(BadRequest, "a reason is required: describe what happened to the device")
 	}
+	return Value{}, b.record(t)
+}
+
+func (b *DeviceLost) record(t *txn) *Error {
 	device := FormerDevice{Serial: b.Serial, KCV: b.KCV, Index: t.logIndex, Time: t.now, Lost: b.Reason}
 	if err := t.mergeFormerDevice(device); err != nil {
-		return Value{}, err
+		return err
 	}
 	t.audit("device lost", cmp.Or(b.Serial, "unlisted devices"), b.Reason,
 		newAttrs("serial", b.Serial).with("kcv", b.KCV.String()).with("reason", b.Reason))
-	return Value{}, nil
+	return nil
 }
 
 // restoreOverflowCountSince is the first command version in which a restore preserves the number of

@@ -25,6 +25,9 @@ type IncarnationTerms struct {
 	// Lost lists the nodes that are given up. Those that are not members of the state are ignored.
 	Lost []dkek.NodeID
 
+	// Stolen lists those of Lost that a thief controls. Their devices are recorded as lost.
+	Stolen []dkek.NodeID
+
 	// Epoch is the highest epoch that a sharing is known to have had. Future sharings get higher ones.
 	Epoch uint64
 
@@ -77,6 +80,11 @@ func (v *View) StartIncarnation(terms IncarnationTerms) (*View, error) {
 	if err := t.admitRestoredMembers(terms.Joining); err != nil {
 		return nil, err
 	}
+	for _, id := range slices.SortedFunc(slices.Values(terms.Stolen), compareNodeIDs) {
+		if err := t.recordStolenDevices(id); err != nil {
+			return nil, err
+		}
+	}
 	t.skipLostVersionNumbers()
 	t.recordSettledHeads(append([]Head{v.Head()}, terms.Settled...))
 
@@ -119,6 +127,27 @@ func (t *txn) parseLaterSharings(encoded []byte, terms *RestoreTerms) ([]*Sharin
 		return nil, refuse(BadRequest, "the description of the later DKEK shares is malformed")
 	}
 	return t.laterSharingRows(later, former, terms)
+}
+
+// recordStolenDevices records the former devices of a removed node as lost. If the state lists none, for example
+// because the node joined later, it records the loss of an unlisted device with the current DKEK.
+func (t *txn) recordStolenDevices(node dkek.NodeID) *Error {
+	const reason = "machine stolen"
+	var losses []DeviceLost
+	for device := range t.FormerDevices() {
+		if device.Node == node {
+			losses = append(losses, DeviceLost{Serial: device.Serial, KCV: device.KCV, Reason: reason})
+		}
+	}
+	if sharing, hasDKEK := t.ProvenSharing(); hasDKEK && losses == nil {
+		losses = append(losses, DeviceLost{KCV: sharing.KCV, Reason: reason})
+	}
+	for _, loss := range losses {
+		if err := loss.record(t); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // admitRestoredMembers adds the joining nodes, and updates the members that remain.

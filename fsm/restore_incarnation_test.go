@@ -163,3 +163,21 @@ func TestIncarnationRefusesInvalidTerms(t *testing.T) {
 		t.Errorf("on a host's log: %v", err)
 	}
 }
+
+func TestIncarnationRecordsTheDevicesOfStolenNodesAsLost(t *testing.T) {
+	l := ready(t, 3)
+	l.filled(l.nodes[0], "stolen")
+	l.filled(l.nodes[1], "burnt")
+	terms := l.incarnationTerms()
+	terms.Stolen = []dkek.NodeID{l.nodes[0].id, {9}} // the second node joined after the state
+	terms.Lost = append([]dkek.NodeID{l.nodes[1].id}, terms.Stolen...)
+	var lost []string
+	for device := range l.startIncarnation(terms).FormerDevices() {
+		if device.Lost != "" {
+			lost = append(lost, device.Serial)
+		}
+	}
+	if !slices.Equal(lost, []string{"", "stolen"}) {
+		t.Errorf("the lost devices are %q", lost)
+	}
+}

@@ -32,6 +32,9 @@ type RestoreStatement struct {
 	Nodes  []RestoreNode `cbor:"8,keyasint"`           // all members of the restored cluster
 	Lost   []dkek.NodeID `cbor:"9,keyasint,omitempty"` // the nodes that are given up
 	Reason string        `cbor:"10,keyasint,omitempty"`
+
+	// Stolen lists those of Lost that a thief controls. The restore does not require them to have stopped.
+	Stolen []dkek.NodeID `cbor:"11,keyasint,omitempty"`
 }
 
 // A RestoreNode is a member of a restored cluster.
@@ -109,6 +112,9 @@ func (s *RestoreStatement) validate() *Error {
 	slices.SortFunc(ids, compareNodeIDs)
 	if len(slices.Compact(ids)) != len(s.Nodes)+len(s.Lost) {
 		return refuse(BadRequest, "the remaining and the lost nodes of a restore must all be distinct")
+	}
+	if slices.ContainsFunc(s.Stolen, func(id dkek.NodeID) bool { return !slices.Contains(s.Lost, id) }) {
+		return refuse(BadRequest, "the stolen nodes of a restore must be among its lost ones")
 	}
 	return validateText("reason", s.Reason, MaxReasonLen)
 }

@@ -78,6 +78,7 @@ func TestRestoreStatementBindsItsStateAndTime(t *testing.T) {
 		"an unlisted member":  func(s *fsm.RestoreStatement) { s.Nodes = s.Nodes[:1] },
 		"a node twice":        func(s *fsm.RestoreStatement) { s.Nodes = []fsm.RestoreNode{s.Nodes[0], s.Nodes[0]} },
 		"a lost member":       func(s *fsm.RestoreStatement) { s.Lost = []dkek.NodeID{s.Nodes[0].ID} },
+		"a stolen member":     func(s *fsm.RestoreStatement) { s.Stolen = []dkek.NodeID{s.Nodes[0].ID} },
 		"a late expiry":       func(s *fsm.RestoreStatement) { s.Expires += fsm.MaxCeremonyTTL.Milliseconds() },
 		"a huge term":         func(s *fsm.RestoreStatement) { s.Term = 1 << 62 },
 		"another node key": func(s *fsm.RestoreStatement) {

@@ -23,7 +23,8 @@ type Restore struct {
 	From []string
 	// Trust lists backup files that count as evidence although no trusted member has signed them.
 	Trust []string
-	// Stolen names members that are given up even if they respond. Nothing that they have signed counts.
+	// Stolen names members that are given up even if they respond. Nothing that they have signed counts, and their
+	// devices are recorded as lost.
 	Stolen []string
 	// Base is the backup file or the member whose state is the starting point. The default is the newest state.
 	// Whatever the other evidence has taken away stays taken away, except for the subjects in Reinstate.
@@ -56,7 +57,8 @@ type Restore struct {
 // switch to the new state. [Operator.FollowPlan] updates the caller's cluster file.
 //
 // After an interruption, repeat the call to resume the plan. If the nodes have switched and the plan has then expired
-// or been cancelled, the result is a plan for the remaining steps.
+// or been cancelled, the result is a plan for the remaining steps. If only some have switched, it is a new restore.
+// FollowPlan ends with a warning that names the key versions which only a survivor's device has.
 //
 // The Operator replaces [Config].Client with its own, so call [Operator.Close] when you are done. Until FollowPlan has
 // completed the first step, use the Operator only for the returned plan.

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"os"
 	"path/filepath"
-	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -166,31 +165,7 @@ func TestAnOperatorWhoComesAfterTheSwitchFollowsTheRestore(t *testing.T) {
 // The keys are still wrapped under the former DKEK, and only that one has an escrow.
 func TestRestoreFromABackupOfAnUnfinishedRekey(t *testing.T) {
 	withRestore(t, func(t *testing.T, s *restoring) {
-		s.inTurn(func(ctx context.Context, f *founder) error {
-			ctx, stop := context.WithCancel(ctx)
-			defer stop()
-			op := s.as(slices.Index(s.people, f))
-			p, err := op.PlanClusterChange(ctx, operator.ClusterChange{Rekey: true, Escrow: s.setup.Escrow})
-			if err != nil {
-				return err
-			}
-			deal := slices.IndexFunc(p.Steps, func(step operator.PlanStep) bool { return step.Kind == "deal" })
-			err = errors.Join(op.ApprovePlan(ctx, p), op.FollowPlan(ctx, p, operator.PlanOptions{
-				Folder: f.folder, EscrowKeys: f.keys,
-				Progress: func(done int, _ string) {
-					if done > deal {
-						stop()
-					}
-				},
-			}))
-			if errors.Is(err, context.Canceled) {
-				return nil
-			}
-			return err
-		})
-		if !s.nodes[0].View().NeedsFormer() {
-			t.Fatal("no key needs the former DKEK")
-		}
+		s.beginRekey()
 		s.giveBackup("new.backup", 0, 1)
 		s.replace(3)
 		s.inTurn(s.restoreOnce)

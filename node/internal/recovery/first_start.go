@@ -43,6 +43,9 @@ type recoveryRecord struct {
 
 	// RestoreTerm is the Raft term at which the new log begins after a restore. It is 0 after a recovery.
 	RestoreTerm uint64 `cbor:"4,keyasint,omitempty"`
+
+	// Stolen lists those of Lost that are not probed, because a thief could otherwise prevent the restore.
+	Stolen []dkek.NodeID `cbor:"5,keyasint,omitempty"`
 }
 
 // readRecoveryRecord reads recoveredFile. If the file does not exist, the error wraps [fs.ErrNotExist].
@@ -128,7 +131,7 @@ func (r recoveryRecord) checkOldClusterStopped(ctx context.Context, n *local.Nod
 	var wg sync.WaitGroup
 	for i, m := range r.PreviousMembers {
 		switch {
-		case m.Node == n.ID():
+		case m.Node == n.ID(), slices.Contains(r.Stolen, m.Node):
 			continue
 		case slices.Contains(r.Lost, m.Node):
 			wg.Go(func() { splitErrs[i] = probeLostMember(ctx, n, m) })

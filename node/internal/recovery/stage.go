@@ -220,8 +220,8 @@ func (in *Installer) checkIncarnationIsUnused(
 }
 
 // checkStateAgainstPins checks that view, which has passed [fsm.RestoreStatement.CheckState], extends the operators and
-// the rules that this node trusts. A node that its administrator has held accepts other ones, because that is consent to
-// a return to an older state. The result is the record of the staged restore.
+// the rules that this node trusts. A node that its administrator has held accepts other ones, because that is consent
+// to a return to an older state. The result is the record of the staged restore.
 func (in *Installer) checkStateAgainstPins(
 	request RestoreRequest, statement *fsm.RestoreStatement, view *fsm.View,
 ) (*acceptedRestore, error) {
@@ -282,6 +282,7 @@ func hasOperators(view *fsm.View, set fsm.OperatorSet) bool {
 func (in *Installer) firstStartRecord(statement *fsm.RestoreStatement, view *fsm.View) recoveryRecord {
 	record := recoveryRecord{
 		Index: statement.Index, RestoreTerm: statement.Term, PreviousMembers: members.MemberListOf(view).Members,
+		Stolen: statement.Stolen,
 	}
 	known := members.MemberListOf(in.Survivor.Node.View()).Members
 	known = append(known, in.Survivor.Members.Directory.OtherMembersAtStart()...)

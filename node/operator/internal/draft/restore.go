@@ -72,13 +72,11 @@ func (dr *Drafter) PlanRestore(ctx context.Context, q Restore) (*engine.Reviewed
 		return nil, err
 	}
 
-	nodes := slices.Clone(dr.Trust.Members())
 	for _, code := range codes {
-		if m := joiningMember(code).Endpoint; !clusterfile.ContainsMember(nodes, m) {
-			nodes = append(nodes, m)
-		}
+		r.Options.Nodes = append(r.Options.Nodes, joiningMember(code).Endpoint)
 	}
-	if err := dr.BeginRestore(nodes); err != nil {
+	pinned := dr.Trust.Members()
+	if err := dr.BeginRestore(slices.Concat(pinned, clusterfile.SubtractMembers(r.Options.Nodes, pinned))); err != nil {
 		return nil, err
 	}
 	p, err := r.selectPlan(ctx)
@@ -117,7 +115,9 @@ func (r *restorer) selectPlan(ctx context.Context) (*engine.ReviewedPlan, error)
 		return nil, err
 	}
 	plans = slices.DeleteFunc(plans, func(p *engine.ReviewedPlan) bool {
-		return p.Refusal != nil || !gate.AwaitsRestore(r.Session, p.Plan)
+		// The author may be waiting for the caller, although they differ about the current operators.
+		isWaiting := p.State == api.PlanRunning && !p.Mine
+		return (p.Refusal != nil && !isWaiting) || !gate.AwaitsRestore(r.Session, p.Plan)
 	})
 	p, err := r.findMatchingPlan(ctx, plans)
 	if p == nil && err == nil {
@@ -150,33 +150,38 @@ func (r *restorer) findBegunPlan(ctx context.Context) (*engine.ReviewedPlan, err
 		switch {
 		case p.State == api.PlanDone || p.Refusal != nil:
 			if status.Quorum { // otherwise the cluster has failed again, or was never restored
+				r.warnOfLaterBackups(p)
 				return r.finishEndedPlan(ctx, p, status)
 			}
 		case status.Switched > 0, p.Approved && status.Silent > 0: // a node is silent while it reopens
+			r.warnOfLaterBackups(p)
 			return p, r.SyncPlan(ctx, p)
 		}
 	}
 	return nil, err
 }
 
+// warnOfLaterBackups names the caller's backups that are too new for p, which has begun and can no longer include them.
+func (r *restorer) warnOfLaterBackups(p *engine.ReviewedPlan) {
+	paths, err := restore.FindLaterBackups(r.Session, r.Options, p.Doc, p.RestoreTerms().Heads)
+	if err != nil {
+		r.Warnf("cannot compare your backups with the restore that has begun: %v", err)
+	}
+	for _, path := range paths {
+		r.Warnf("the restore has begun without %s, which is newer, so its keys and revocations are missing; to merge "+
+			"them afterwards, hold the nodes with nodectl node hold, and restore again with that file", path)
+	}
+}
+
 // hasRequestedNodes reports whether p lets the requested nodes join, and retains no member that the request gives up.
 func (r *restorer) hasRequestedNodes(p *engine.ReviewedPlan) bool {
 	remaining := plan.MemberEndpoints(p.RemainingMembers())
-	for _, code := range r.codes {
-		if !clusterfile.ContainsMember(remaining, joiningMember(code).Endpoint) {
+	for _, m := range clusterfile.SubtractMembers(remaining, r.Options.Nodes) { // those may have lost members' names
+		if !clusterfile.ContainsMember(r.Trust.Members(), m) || r.isGivenUp(m) {
 			return false
 		}
 	}
-	for _, m := range p.RemainingMembers() {
-		isRequested := func(code nodecode.Code) bool { return code.ID.String() == m.ID }
-		if slices.ContainsFunc(r.codes, isRequested) {
-			continue // it may have the name of a lost member
-		}
-		if !clusterfile.ContainsMember(r.Trust.Members(), m.Endpoint) || r.isGivenUp(m.Endpoint) {
-			return false
-		}
-	}
-	return true
+	return len(clusterfile.SubtractMembers(r.Options.Nodes, remaining)) == 0
 }
 
 // isGivenUp reports whether the request names m as lost or stolen.
@@ -196,9 +201,16 @@ func (r *restorer) finishEndedPlan(
 	if p.State == api.PlanDone {
 		return p, r.SyncPlan(ctx, p)
 	}
+	// No ordinary step can admit a node that the cluster already lists, or replace the log of a held one.
+	if status.Switched+status.Silent < status.Nodes {
+		return nil, session.NewBlocked(session.GuardObstacle,
+			"hold the nodes that have switched with nodectl node hold, and restore again with the same node codes",
+			fmt.Errorf("the restore has ended after only %d of its %d nodes had switched", status.Switched, status.Nodes))
+	}
 	if err := r.EndRestore(); err != nil {
 		return nil, err
 	}
+	r.ReportQuarantinedVersions(ctx)
 	change := ClusterChange{Reason: r.Reason, NotLost: r.NotLost, Expires: r.Expires}
 	for _, step := range p.Steps {
 		switch s := step.Terms.(type) {

@@ -15,6 +15,8 @@ import (
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/caller/escrowfile"
 	"github.com/keycustodian/keycustodian/internal/caller/trust"
+	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
+	"github.com/keycustodian/keycustodian/internal/cluster/nodecode"
 	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
 	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/internal/text/words"
@@ -55,6 +57,9 @@ func (r *restorer) collectEvidence(ctx context.Context) (err error) {
 				fmt.Errorf("%s has a leader, so the cluster is working", s.Name))
 		}
 	}
+	if err := r.checkSurvivorsAccepted(); err != nil {
+		return err
+	}
 	if err := r.Trust.FollowOperatorChanges(ctx, operatorChain(r.evidence.Merged)); err != nil {
 		return err
 	}
@@ -69,6 +74,21 @@ func (r *restorer) collectEvidence(ctx context.Context) (err error) {
 		return session.Invalidf("no member responds: run nodectl node setup on new machines, and pass their codes")
 	}
 	return r.addLostMembers()
+}
+
+// checkSurvivorsAccepted returns an error unless the caller has verified the key of each survivor. A node may have
+// invented a member of the cluster file, and the plan would send the DKEK there although nobody has requested that.
+func (r *restorer) checkSurvivorsAccepted() error {
+	unaccepted := clusterfile.SubtractMembers(r.Trust.UnacceptedMembers(), r.Options.Nodes)
+	unaccepted = slices.DeleteFunc(unaccepted, func(m api.Endpoint) bool { return !r.isSurvivor(m.ID) })
+	if len(unaccepted) > 0 {
+		return trust.UnacceptedError(unaccepted)
+	}
+	return nil
+}
+
+func (r *restorer) isSurvivor(id string) bool {
+	return slices.ContainsFunc(r.evidence.Survivors, func(s restore.Survivor) bool { return s.ID == id })
 }
 
 // operatorChain returns the signed changes of the operators in state.
@@ -124,11 +144,13 @@ func parseNodeID(text string) (dkek.NodeID, error) {
 
 // addNewNodes checks the prepared nodes, and adds them.
 func (r *restorer) addNewNodes(ctx context.Context, target targetCluster) error {
-	states, err := r.checkCanJoin(ctx, target, r.codes)
+	// An unfinished restore may have switched some of the nodes, and have listed the others as members.
+	codes := slices.DeleteFunc(slices.Clone(r.codes), func(c nodecode.Code) bool { return r.isSurvivor(c.ID.String()) })
+	states, err := r.checkCanJoin(ctx, target, codes)
 	if err != nil {
 		return err
 	}
-	for _, code := range r.codes {
+	for _, code := range codes {
 		state := states[code.Name]
 		if state.Member || fsm.FingerprintOf(state.Public) != code.Fingerprint {
 			return session.Invalidf("node %s is already a member, or runs an older release: "+
@@ -140,32 +162,38 @@ func (r *restorer) addNewNodes(ctx context.Context, target targetCluster) error 
 			Types: state.Types, BlobKinds: state.BlobKinds,
 		})
 		r.nodes = append(r.nodes, fsm.RestoreNode{ID: code.ID, Public: state.Public, Joins: true})
-		r.joining = append(r.joining,
-			fsm.NewMember{ID: code.ID, Name: code.Name, Public: state.Public, Addr: code.Address})
+		if _, isListed := r.evidence.Merged.Member(code.ID); !isListed {
+			r.joining = append(r.joining,
+				fsm.NewMember{ID: code.ID, Name: code.Name, Public: state.Public, Addr: code.Address})
+		}
 	}
 	return nil
 }
 
 // addLostMembers adds the members that are given up, and compares them with those that the request names.
 func (r *restorer) addLostMembers() error {
+	gone := plan.MemberEndpoints(r.evidence.Lost)
+	for m := range r.evidence.Merged.RemovedMembers() {
+		gone = append(gone, api.Endpoint{ID: m.ID.String(), Name: m.Name})
+	}
 	for _, name := range r.Lost {
-		if !slices.ContainsFunc(r.evidence.Lost, func(m api.Endpoint) bool { return m.Name == name || m.ID == name }) {
+		if !slices.ContainsFunc(gone, func(m api.Endpoint) bool { return m.Name == name || m.ID == name }) {
 			return session.Invalidf("cannot give up %.80q: it responds, or is not a member", name)
 		}
 	}
 	var unnamed []api.Endpoint
-	for _, m := range r.evidence.Lost {
-		id, err := parseNodeID(m.ID)
-		if err != nil {
+	for i, m := range r.evidence.Lost {
+		if _, err := parseNodeID(m.ID); err != nil {
 			return err
 		}
-		if _, isRemoved := r.evidence.Merged.Removed(id); isRemoved {
-			continue // only an outdated cluster file lists it, so the other operators' drafts would differ
+		if !m.Stolen && !r.isGivenUp(m.Endpoint) {
+			unnamed = append(unnamed, m.Endpoint)
 		}
-		r.members = append(r.members, plandoc.Member{Endpoint: m, Leaves: true})
-		if !r.isGivenUp(m) {
-			unnamed = append(unnamed, m)
+		// The base may list a member, and the cluster file its successor. A plan must distinguish their names.
+		if slices.ContainsFunc(r.evidence.Lost[:i], func(other plandoc.Member) bool { return other.Name == m.Name }) {
+			m.Name = fmt.Sprintf("%.50s-%.8s", m.Name, m.ID)
 		}
+		r.members = append(r.members, m)
 	}
 	if len(unnamed) > 0 && !r.ReviewLost {
 		return session.NewBlocked(session.GuardObstacle, "start those members, or name each with --lost",
@@ -206,6 +234,10 @@ func (r *restorer) draftRestore(ctx context.Context, choice authorChoice) (d eng
 			if evidence, err = restore.Collect(ctx, r.Session, options); err != nil {
 				return d, err
 			}
+			// The nodes are those of the first collection, so one that is now silent would switch to an older state.
+			if !slices.Equal(evidence.Heads, r.evidence.Heads) {
+				return d, errors.New("the evidence has changed while the restore was being planned: try again")
+			}
 			if d.Restore, err = r.computeRestore(evidence, choice); err != nil {
 				return d, err
 			}
@@ -238,16 +270,18 @@ func (r *restorer) draftRestore(ctx context.Context, choice authorChoice) (d eng
 
 // computeRestore returns the state and the statement that result from evidence and choice.
 func (r *restorer) computeRestore(evidence *restore.Result, choice authorChoice) (*engine.LocalRestore, error) {
-	var lost []dkek.NodeID
-	for _, m := range r.members {
-		if id, _ := parseNodeID(m.ID); m.Leaves { // addLostMembers has validated the ID
-			lost = append(lost, id)
+	var lost, stolen []dkek.NodeID
+	for _, m := range r.evidence.Lost {
+		id, _ := parseNodeID(m.ID) // addLostMembers has validated the ID
+		lost = append(lost, id)
+		if m.Stolen {
+			stolen = append(stolen, id)
 		}
 	}
 	first := fsm.FirstPosition(choice.time, evidence.Known...)
 	state, err := evidence.State(fsm.IncarnationTerms{
 		Time: choice.time, Incarnation: first.Incarnation, Index: first.Index,
-		Joining: r.joining, Lost: lost, Reason: choice.reason,
+		Joining: r.joining, Lost: lost, Stolen: stolen, Reason: choice.reason,
 	})
 	if err != nil {
 		return nil, err
@@ -256,7 +290,7 @@ func (r *restorer) computeRestore(evidence *restore.Result, choice authorChoice)
 	statement := &fsm.RestoreStatement{
 		Cluster: cluster.ID, Incarnation: first.Incarnation, Index: first.Index, Term: first.Term,
 		State: state.ContentHash(), Time: choice.time, Expires: choice.expires,
-		Nodes: r.nodes, Lost: lost, Reason: choice.reason,
+		Nodes: r.nodes, Lost: lost, Stolen: stolen, Reason: choice.reason,
 	}
 	return &engine.LocalRestore{
 		State: state, Statement: statement, Chain: operatorChain(state), Lines: evidence.Review(),
@@ -273,7 +307,8 @@ func (r *restorer) draftReshare(ctx context.Context, state *fsm.View, planned *p
 	remaining := slices.DeleteFunc(slices.Clone(r.members), func(m plandoc.Member) bool { return m.Leaves })
 	holders := slices.DeleteFunc(slices.Clone(remaining), func(m plandoc.Member) bool {
 		isMember := func(h dkek.Holder) bool { return h.Node.String() == m.ID }
-		return !m.Joins && !slices.ContainsFunc(sharing.Plan.Holders, isMember)
+		isNew := m.Joins || clusterfile.ContainsMember(r.Options.Nodes, m.Endpoint)
+		return !isNew && !slices.ContainsFunc(sharing.Plan.Holders, isMember)
 	})
 	if len(holders) == 0 {
 		holders = remaining

@@ -138,6 +138,9 @@ func (e *Engine) FollowPlan(ctx context.Context, p *ReviewedPlan, options Option
 	if err == nil && r.isOperator && slices.ContainsFunc(p.Steps, changesPolicy) {
 		e.PinOperatorChange(ctx)
 	}
+	if err == nil && p.RestoreTerms() != nil {
+		e.ReportQuarantinedVersions(ctx)
+	}
 	return r.finish(context.WithoutCancel(ctx), err)
 }
 

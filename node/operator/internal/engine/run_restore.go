@@ -5,9 +5,12 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"sync"
+	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/retry"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/operator/internal/journal"
@@ -112,4 +115,47 @@ func (r *Run) stageAt(ctx context.Context, signed api.SignedRestore) (api.Restor
 	}
 	request.State = r.journal.State()
 	return r.Client.RestoreStage(ctx, request)
+}
+
+// classifyTimeout limits the wait for a restored node to compare the objects in its device with the state.
+const classifyTimeout = 10 * time.Second
+
+// ReportQuarantinedVersions warns of the key versions that are in a member's device, but not in the restored state. A
+// restore does not adopt them, because no evidence shows what restrictions they had.
+func (e *Engine) ReportQuarantinedVersions(ctx context.Context) {
+	for _, m := range e.Trust.Members() {
+		device, err := e.awaitClassifiedDevice(ctx, m)
+		if err != nil {
+			e.Warnf("cannot check the device of %s for keys that the restored cluster does not have: %v; "+
+				"run nodectl device quarantine --node %[1]s", m.Name, err)
+		}
+		var labels []string
+		for _, object := range device.Aside {
+			if object.Incarnation > 0 { // otherwise another program has created it
+				labels = append(labels, api.OneLine(object.Label))
+			}
+		}
+		if device.MoreAside > 0 {
+			labels = append(labels, fmt.Sprintf("up to %d more", device.MoreAside))
+		}
+		if labels != nil {
+			e.Warnf("the device of %s has key versions that the restored cluster does not: %s; "+
+				"to adopt them, run nodectl device quarantine --node %[1]s", m.Name, strings.Join(labels, ", "))
+		}
+	}
+}
+
+// awaitClassifiedDevice returns the description of m's device, once m has compared its objects with the state.
+func (e *Engine) awaitClassifiedDevice(ctx context.Context, m api.Endpoint) (api.DeviceDetails, error) {
+	ctx, cancel := context.WithTimeout(client.WithMember(ctx, m), classifyTimeout)
+	defer cancel()
+	for {
+		device, err := e.Client.DeviceInfo(ctx, api.DeviceQuery{Node: m.ID})
+		if err != nil || device.UnknownObjects == 0 {
+			return device, err
+		}
+		if err := retry.Sleep(ctx, PostInterval); err != nil {
+			return device, err
+		}
+	}
 }

@@ -62,6 +62,10 @@ func (s *Restore) Describe(step *Step) (Facts, error) {
 	if err != nil {
 		return facts, err
 	}
+	if len(statement.Stolen) > 0 {
+		facts.Warnings = append(facts.Warnings, "the stolen members' devices are recorded as lost; "+
+			"afterwards, replace the DKEK and the keys as docs/repair/stolen.md describes")
+	}
 	facts.Details = append(facts.Details, fmt.Sprintf("incarnation %d starts at %s, with the state %s",
 		statement.Incarnation, words.Time(time.UnixMilli(statement.Time)), statement.State))
 	return facts, step.Plan.checkStatement(statement)

@@ -65,7 +65,7 @@ func (c *collector) loadUncontained(
 
 		signers := keySet{}
 		for _, s := range sources {
-			if s.head.Digest == next.head.Digest {
+			if s.statement.Hash == next.statement.Hash { // unlike the digest, this hash resists collisions
 				signers[keyOf(s.signer)] = true
 			}
 		}

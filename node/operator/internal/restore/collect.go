@@ -9,7 +9,9 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/trust"
+	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/review"
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
@@ -25,7 +27,7 @@ type collector struct {
 	pinnedOperators fsm.OperatorSet
 	stolen          map[string]bool // by node ID
 
-	responses  []*response // in the order of pinned
+	responses  []*response // in the order of [collector.knownNodes]
 	sources    []*source   // see [collector.readSources]
 	unreadable []*source
 	namedBase  *source // nil unless Options.Base is set
@@ -60,6 +62,33 @@ func Collect(ctx context.Context, s *session.Session, options Options) (*Result,
 	return result, withHint(err)
 }
 
+// FindLaterBackups returns the paths of the backups in options that an earlier restore has not used, and that are later
+// than all its evidence. doc is the plan of that restore, and heads is its evidence. The files are not verified.
+func FindLaterBackups(s *session.Session, options Options, doc *plandoc.Document, heads []Head) ([]string, error) {
+	c, err := newCollector(s, options)
+	if err != nil {
+		return nil, err
+	}
+	if err := c.addUserPaths(); err != nil {
+		return nil, err
+	}
+	var reached Position
+	for _, head := range heads {
+		reached = laterOf(reached, head.Position)
+	}
+	var paths []string
+	for _, file := range c.sources {
+		header := peekStatement(file.path)
+		isStolenSigner := func(m plandoc.Member) bool { return m.Stolen && m.ID == header.Node.String() }
+		isLater := laterOf(reached, Position{header.Incarnation, header.Index}) != reached
+		precedesRestore := header.Cluster == c.pinnedOperators.Cluster && header.Incarnation < doc.Incarnation
+		if isLater && precedesRestore && !slices.ContainsFunc(doc.Members, isStolenSigner) {
+			paths = append(paths, file.path)
+		}
+	}
+	return paths, nil
+}
+
 func newCollector(s *session.Session, options Options) (*collector, error) {
 	file := s.Trust.File
 	if file == nil || file.Operators == nil {
@@ -87,7 +116,8 @@ func newCollector(s *session.Session, options Options) (*collector, error) {
 
 // gatherEvidence finds and verifies all sources, and marks those that count. It stores the members' states in dir.
 func (c *collector) gatherEvidence(ctx context.Context, dir string) error {
-	unpinnedStolen := c.resolveStolen(c.options.Stolen, c.pinned)
+	// A new node may have the name of the stolen member that it replaces.
+	unpinnedStolen := c.resolveStolen(c.options.Stolen, clusterfile.SubtractMembers(c.pinned, c.options.Nodes))
 	if err := c.addUserPaths(); err != nil {
 		return err
 	}
@@ -101,6 +131,9 @@ func (c *collector) gatherEvidence(ctx context.Context, dir string) error {
 		return err
 	}
 	if err := c.resolveStolenSigners(unpinnedStolen); err != nil {
+		return err
+	}
+	if err := c.acceptSwitchedNodes(ctx); err != nil {
 		return err
 	}
 	return c.markCountingSources()
@@ -133,7 +166,7 @@ func (c *collector) mergeEvidence(ctx context.Context) (*Result, error) {
 	if err := checkReinstated(c.options.Reinstate, report); err != nil {
 		return nil, err
 	}
-	if err := c.acceptLosses(ctx, states, report); err != nil {
+	if err := c.acceptLosses(ctx, states, merged, report); err != nil {
 		return nil, err
 	}
 
@@ -147,7 +180,7 @@ func (c *collector) mergeEvidence(ctx context.Context) (*Result, error) {
 	for _, s := range c.countingSources() {
 		result.seen = append(result.seen, s.head)
 	}
-	if err := c.classifyMembers(result); err != nil {
+	if err := c.classifyMembers(result, states); err != nil {
 		return nil, err
 	}
 	if err := c.recordSharing(result, later); err != nil {
@@ -156,7 +189,10 @@ func (c *collector) mergeEvidence(ctx context.Context) (*Result, error) {
 	c.reportMerge(states, report)
 	c.reportPendingDeletions(merged)
 	c.reportOperators(merged)
-	if err := c.reportUnconfirmed(ctx, base.source, merged); err != nil {
+	if err := c.reportUnconfirmed(ctx, base, merged); err != nil {
+		return nil, err
+	}
+	if err := c.reportOmittedVersions(ctx, base.source, merged); err != nil {
 		return nil, err
 	}
 	result.lines = c.orderedLines()

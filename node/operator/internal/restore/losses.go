@@ -18,8 +18,8 @@ import (
 
 // acceptLosses adds the losses to the review, and ensures that a file remains with the blob of each version that was
 // not merged. It returns a [LossError] instead if there are losses that the user has not accepted.
-func (c *collector) acceptLosses(ctx context.Context, states []state, report *fsm.MergeReport) error {
-	losses, versions := c.findLostEntries(), &lists{}
+func (c *collector) acceptLosses(ctx context.Context, states []state, merged *fsm.View, report *fsm.MergeReport) error {
+	losses, versions := c.findLostEntries(merged), &lists{}
 	var holders []*source // the states that have the lost versions
 	for _, e := range report.Losses() {
 		holder := states[max(0, slices.IndexFunc(states, func(s state) bool { return s.view.Digest() == e.Source }))]
@@ -82,7 +82,8 @@ func (c *collector) preserveSource(ctx context.Context, s *source) (string, erro
 }
 
 // findLostEntries describes each sign that the cluster had advanced beyond all evidence that counts.
-func (c *collector) findLostEntries() (losses []string) {
+func (c *collector) findLostEntries(merged *fsm.View) (losses []string) {
+	cluster, _ := merged.Cluster()
 	var reached Position
 	for _, s := range c.countingSources() {
 		reached = laterOf(reached, s.head.Position)
@@ -110,6 +111,13 @@ func (c *collector) findLostEntries() (losses []string) {
 		case laterOf(reached, recorded) != reached:
 			losses = append(losses, fmt.Sprintf("%s knows of %s after the newest evidence",
 				r.Name, words.Count(recorded.Index-reached.Index, "log entry", "log entries")))
+		}
+		if r.Report.Fenced && recorded.Incarnation == reached.Incarnation {
+			losses = append(losses, r.Name+" was given up by a restore whose cluster the evidence does not include")
+		}
+		if pinned := r.Report.Operators.Number; pinned > cluster.Operators.Number {
+			losses = append(losses, fmt.Sprintf("%s has pinned operator set %d, but the signed changes end at set %d, "+
+				"so removed operators may return", r.Name, pinned, cluster.Operators.Number))
 		}
 		if r.Report.BackupError != "" {
 			losses = append(losses, fmt.Sprintf("%s cannot read a backup that may be newer: %.300s",

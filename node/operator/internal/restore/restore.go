@@ -13,6 +13,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/review"
 )
@@ -25,6 +26,10 @@ type Options struct {
 	Base       string   // the backup file or the responding member whose state is the base, instead of the newest
 	Reinstate  []string // subjects that are exempt from the restrictions of the other evidence, or "all"
 	AcceptLoss bool     // proceed although acknowledged changes or key versions are known to be lost
+
+	// Nodes are the machines whose codes the operator has passed. They are normally blank. After an unfinished restore,
+	// some are members that the cluster file does not list yet.
+	Nodes []api.Endpoint
 
 	// EscrowDKEK, if not zero, identifies the DKEK in the escrow file. It becomes the only DKEK on which keys depend,
 	// and the members' later sharings are ignored.
@@ -49,7 +54,7 @@ type Head struct {
 	AuditHash string `json:"audit_hash"`
 }
 
-// A Survivor is a pinned member that has responded, and is neither stolen nor removed.
+// A Survivor is a pinned member or one of [Options.Nodes] that has responded, and is neither stolen nor removed.
 type Survivor struct {
 	api.Endpoint
 	Report api.Evidence // not signed; its Public field matches the pinned fingerprint
@@ -58,8 +63,8 @@ type Survivor struct {
 
 // A Result is the merged state, with the evidence from which it was computed.
 type Result struct {
-	Survivors []Survivor     // sorted by ID
-	Lost      []api.Endpoint // all other members of the cluster file and of Merged, sorted by ID
+	Survivors []Survivor       // sorted by ID
+	Lost      []plandoc.Member // the members that are given up, sorted by ID
 
 	Merged *fsm.View // the base, merged with the evidence that it does not contain
 	Report *fsm.MergeReport

@@ -125,27 +125,50 @@ func (c *collector) reportOperators(merged *fsm.View) {
 
 // reportUnconfirmed lists what only the signer of base vouches for. Choosing the newest state favours a member that
 // forges one, and only the operators can tell a forged change from a genuine one.
-func (c *collector) reportUnconfirmed(ctx context.Context, base *source, merged *fsm.View) error {
-	witness := c.findWitness(base)
-	others := slices.DeleteFunc(c.findBypassed(base, witness), func(s *source) bool {
-		return s.backupDigest == base.backupDigest
-	})
-	switch {
-	case witness == nil:
+func (c *collector) reportUnconfirmed(ctx context.Context, base state, merged *fsm.View) error {
+	witness := c.findWitness(base.source)
+	others := c.findBypassed(base.source, witness)
+	if witness == nil {
 		c.warn(labelUnconfirmed, "no second member of your cluster file vouches for the base, so check that it has:")
 		c.addLines(labelUnconfirmed, listAccess(merged).lines()...)
-	case witness.backupDigest == base.backupDigest:
-		c.addLines(labelBase, review.Line{Text: witness.signer.Name + " has signed the same content", Detail: true})
-	default:
+	} else {
 		others = append(others, witness)
 	}
 	for _, s := range others {
-		view, err := c.load(ctx, s)
-		if err != nil {
-			return err
+		if s.statement.Hash != base.statement.Hash {
+			view, err := c.load(ctx, s)
+			if err != nil {
+				return err
+			}
+			// Equal digests are not enough, because a forger can construct a collision.
+			if view.BackupDigest() != base.view.BackupDigest() || compareStates(view, base.view).kinds != nil {
+				c.note(labelUnconfirmed, "no second member vouches for what differs from %v", s)
+				c.addLines(labelUnconfirmed, compareStates(view, merged).lines()...)
+				continue
+			}
 		}
-		c.note(labelUnconfirmed, "no second member vouches for what differs from %v", s)
-		c.addLines(labelUnconfirmed, compareStates(view, merged).lines()...)
+		if s == witness {
+			c.addLines(labelBase, review.Line{Text: s.signer.Name + " has signed the same content", Detail: true})
+		}
+	}
+	return nil
+}
+
+// reportOmittedVersions lists the versions that merged is missing, but that are in the user's newest other file from
+// the signer of base. The member may have been honest when it wrote that file, and may be the only signer.
+func (c *collector) reportOmittedVersions(ctx context.Context, base *source, merged *fsm.View) error {
+	i := slices.IndexFunc(c.sources, func(s *source) bool {
+		return s.sender == "" && keyOf(s.signer) == keyOf(base.signer) && s.statement.Hash != base.statement.Hash
+	})
+	if i < 0 {
+		return nil
+	}
+	view, err := c.load(ctx, c.sources[i])
+	if err != nil {
+		return err
+	}
+	if missing := compareStates(view, merged).subjects[missingVersions]; missing != nil {
+		c.warn(labelUnconfirmed, "%s: %s, which %v has", missingVersions.heading, shortList(missing), c.sources[i])
 	}
 	return nil
 }

@@ -22,7 +22,7 @@ type provenSharing struct {
 	kcv    dkek.KCV
 	former *dkek.Sharing // the last sharing of the base's DKEK, if a rekey replaced it and the base does not have it
 
-	// vouchers has the IDs of the accepted members that have presented the proof, or have signed it as holders.
+	// vouchers has the IDs of the trusted members that have presented the proof, or have signed it as holders.
 	vouchers map[string]bool
 }
 
@@ -91,7 +91,7 @@ func (c *collector) verifyProofs(base *fsm.View) (proven []*provenSharing) {
 			if i < 0 {
 				i, proven = len(proven), append(proven, p)
 			}
-			if c.accepted[keyOf(r.Endpoint)] {
+			if c.mayVouch(keyOf(r.Endpoint)) {
 				proven[i].vouchers[r.ID] = true
 			}
 		}
@@ -114,20 +114,23 @@ func (c *collector) verifyProof(base *fsm.View, encoded []byte) (*provenSharing,
 		signer := dkek.Holder{Node: key.Node, Fingerprint: fsm.FingerprintOf(key.SPKI)}
 		member, isMember := base.Member(key.Node)
 		isInBase := isMember && member.Fingerprint == signer.Fingerprint
-		if !isInBase && !c.isAccepted(signer) && !slices.Contains(sharing.Plan.Holders, signer) {
+		if !isInBase && !c.accepted[keyOfHolder(signer)] && !slices.Contains(sharing.Plan.Holders, signer) {
 			return nil, fmt.Errorf("it is signed with an unknown key of node %v", key.Node)
 		}
 	}
 	for _, holder := range sharing.Plan.Holders {
-		if c.isAccepted(holder) && !c.stolen[holder.Node.String()] {
+		if c.mayVouch(keyOfHolder(holder)) {
 			p.vouchers[holder.Node.String()] = true
 		}
 	}
 	return p, nil
 }
 
-func (c *collector) isAccepted(h dkek.Holder) bool {
-	return c.accepted[nodeKey{h.Node.String(), h.Fingerprint.String()}]
+func keyOfHolder(h dkek.Holder) nodeKey { return nodeKey{h.Node.String(), h.Fingerprint.String()} }
+
+// mayVouch reports whether member is accepted, and neither stolen nor removed. An outdated cluster file can list both.
+func (c *collector) mayVouch(member nodeKey) bool {
+	return c.accepted[member] && !c.stolen[member.id] && findRemover(c.countingSources(), member) == nil
 }
 
 // findSharing returns the sharing with the given hash, if a responding member has it.

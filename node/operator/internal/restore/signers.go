@@ -1,9 +1,11 @@
 package restore
 
 import (
+	"context"
 	"maps"
 	"slices"
 
+	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/trust"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
@@ -34,10 +36,39 @@ func (c *collector) resolveStolenSigners(names []string) error {
 			signers[s.signer.ID] = s.signer
 		}
 	}
+	for _, m := range c.options.Nodes {
+		delete(signers, m.ID)
+	}
 	if unknown := c.resolveStolen(names, slices.Collect(maps.Values(signers))); len(unknown) > 0 {
 		return session.Invalidf("the stolen member %.80q must be exactly one member or signer of a backup", unknown[0])
 	}
 	return nil
+}
+
+// acceptSwitchedNodes accepts each of [Options.Nodes] that has switched to a restore which never took effect. No other
+// state may list it yet. A node that has got further may belong to a rehearsal, which must not outrank the original.
+func (c *collector) acceptSwitchedNodes(ctx context.Context) error {
+	for _, r := range c.responses {
+		if !c.isRequested(r.Endpoint) || !slices.Contains(c.sources, r.log) { // an unreadable log is not a source
+			continue
+		}
+		view, err := c.load(ctx, r.log)
+		if err != nil {
+			return err
+		}
+		if endsWithRestore(view) {
+			c.accepted[keyOf(r.Endpoint)] = true
+		}
+	}
+	return nil
+}
+
+// endsWithRestore reports whether view is the state with which a restore has started a log.
+func endsWithRestore(view *fsm.View) bool {
+	for record := range view.Audit(view.Head().Seq) {
+		return record.Action == fsm.AuditActionRestore && record.Index == view.Index()
+	}
+	return false
 }
 
 // markCountingSources decides which sources count. A state counts if its signer is an accepted member of the cluster

@@ -13,7 +13,6 @@ import (
 	"slices"
 	"time"
 
-	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/backupfile"
 	"github.com/keycustodian/keycustodian/internal/caller/userfile"
@@ -44,12 +43,11 @@ type source struct {
 	readErr   error
 
 	// These fields are set unless readErr is.
-	head         Head
-	backupDigest dkek.Hash
-	epoch        uint64 // the highest epoch of a sharing
-	signer       api.Endpoint
-	members      []nodeKey
-	removed      map[string]bool // the IDs of removed members, and the fingerprints of replaced node keys
+	head    Head
+	epoch   uint64 // the highest epoch of a sharing
+	signer  api.Endpoint
+	members []nodeKey
+	removed map[string]bool // the IDs of removed members, and the fingerprints of replaced node keys
 
 	hasPinnedSigner bool // the cluster file has the signer's key
 	isTrusted       bool // named in Options.Trust
@@ -77,6 +75,8 @@ func compareSources(a, b *source) int {
 
 // addUserPaths adds the files and directories that the options name.
 func (c *collector) addUserPaths() error {
+	// The records in the cluster file's journals can look like compressed backups.
+	c.visitedDirs[realPath(c.session.Trust.Path+".plans")] = true
 	for _, path := range c.options.From {
 		if userfile.IsDir(path) {
 			c.addDirectory(path)
@@ -214,7 +214,7 @@ func (s *source) summarise(b *fsm.BackupSummary) {
 	view := b.State
 	cluster, _ := view.Cluster() // a verified backup has a cluster, and lists its signer
 	signer, _ := view.Member(b.Node)
-	s.statement, s.head, s.backupDigest, s.epoch = b.BackupStatement, headOf(view), view.BackupDigest(), cluster.Epoch
+	s.statement, s.head, s.epoch = b.BackupStatement, headOf(view), cluster.Epoch
 
 	// The signature was verified with the row's public key. A forger could put any fingerprint beside it.
 	s.signer = endpointOf(signer)

@@ -11,21 +11,32 @@ import (
 	"sync"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// A response is the evidence of one pinned member.
+// A response is the evidence of one member.
 type response struct {
 	Survivor
 	log, backup *source // nil if the member has none
 }
 
-// queryMembers collects the evidence of the pinned members that are not stolen, and stores their states in dir.
+// knownNodes returns the pinned members, followed by the other nodes in [Options.Nodes].
+func (c *collector) knownNodes() []api.Endpoint {
+	return slices.Concat(c.pinned, clusterfile.SubtractMembers(c.options.Nodes, c.pinned))
+}
+
+func (c *collector) isRequested(m api.Endpoint) bool {
+	return clusterfile.ContainsMember(c.options.Nodes, m)
+}
+
+// queryMembers collects the evidence of the known nodes that are not stolen, and stores their states in dir.
 func (c *collector) queryMembers(ctx context.Context, dir string) error {
 	defer c.session.StartProgress("collecting the members' evidence")()
-	members := slices.DeleteFunc(slices.Clone(c.pinned), func(m api.Endpoint) bool { return c.stolen[m.ID] })
+	members := slices.DeleteFunc(c.knownNodes(), func(m api.Endpoint) bool { return c.stolen[m.ID] })
 	responses, errs := make([]*response, len(members)), make([]error, len(members))
 	var wg sync.WaitGroup
 	for i, m := range members {
@@ -37,6 +48,9 @@ func (c *collector) queryMembers(ctx context.Context, dir string) error {
 	}
 
 	for i, r := range responses {
+		if errs[i] != nil && c.isRequested(members[i]) {
+			continue // it is not given up, and the caller checks that it is blank
+		}
 		if errors.Is(errs[i], errSilent) {
 			continue
 		}
@@ -76,22 +90,28 @@ func (c *collector) queryMember(ctx context.Context, m api.Endpoint, dir string)
 	r := &response{Endpoint: m, Report: report}
 	if report.Log.HasState {
 		r.log = &source{name: "the log of " + m.Name, sender: m.Name}
-		if r.log.path, err = download(ctx, dir, remote.RestoreLog); err != nil {
+		if r.log.path, err = download(ctx, dir, maxDownloadBytes, remote.RestoreLog); err != nil {
 			return nil, err
 		}
 	}
 	if report.BackupFile != "" {
 		r.backup = &source{name: fmt.Sprintf("the backup %.200q of %s", report.BackupFile, m.Name), sender: m.Name}
-		if r.backup.path, err = download(ctx, dir, remote.RestoreBackup); err != nil {
+		if r.backup.path, err = download(ctx, dir, maxDownloadBytes, remote.RestoreBackup); err != nil {
 			return nil, err
 		}
 	}
 	return r, nil
 }
 
-// download writes the backup that fetch streams to a new file in dir, and returns its path.
+// maxDownloadBytes limits how much of the operator's disk a member can fill with one state. A million keys need less.
+const maxDownloadBytes = 8 << 30
+
+var errTooLarge = errors.New("its state is too large to be genuine")
+
+// download writes the backup that fetch streams to a new file in dir, and returns its path. It fails with errTooLarge
+// after limit bytes.
 func download(
-	ctx context.Context, dir string, fetch func(context.Context, func(io.Reader) error) error,
+	ctx context.Context, dir string, limit int64, fetch func(context.Context, func(io.Reader) error) error,
 ) (path string, err error) {
 	err = fetch(ctx, func(content io.Reader) error {
 		file, err := os.CreateTemp(dir, "*.backup")
@@ -99,8 +119,11 @@ func download(
 			return err
 		}
 		path = file.Name()
-		_, copyErr := io.Copy(file, content)
+		size, copyErr := io.Copy(file, io.LimitReader(content, limit+1))
 		closeErr := file.Close()
+		if size > limit {
+			return errTooLarge
+		}
 		return cmp.Or(copyErr, closeErr)
 	})
 	return path, err
@@ -127,20 +150,35 @@ func (c *collector) knownPositions() []fsm.LogPosition {
 	return known
 }
 
+// unfencedMembers returns the members that were given up by a restore which never took effect. Only the nodes of a
+// restore that names them again will fence them.
+func unfencedMembers(states []state) (members []api.Endpoint) {
+	for _, s := range states {
+		for m := range s.view.RemovedMembers() {
+			if m.Index == s.view.Index() && endsWithRestore(s.view) {
+				members = append(members,
+					api.Endpoint{ID: m.ID.String(), Name: m.Name, Address: m.Addr, Fingerprint: m.Fingerprint.String()})
+			}
+		}
+	}
+	return members
+}
+
 // classifyMembers sets result.Survivors and result.Lost, and reports the members that are given up.
-func (c *collector) classifyMembers(result *Result) error {
+func (c *collector) classifyMembers(result *Result, states []state) error {
 	listed, removed := map[string]api.Endpoint{}, map[string]bool{}
-	members := slices.Clone(c.pinned)
+	known, unfenced := c.knownNodes(), unfencedMembers(states)
+	members := slices.Concat(known, unfenced)
 	for m := range result.Merged.Members() {
 		listed[m.ID.String()] = endpointOf(m)
-		if !slices.ContainsFunc(c.pinned, func(pinned api.Endpoint) bool { return pinned.ID == m.ID.String() }) {
-			members = append(members, endpointOf(m))
-		}
+		members = append(members, endpointOf(m))
 	}
 	for m := range result.Merged.RemovedMembers() {
 		removed[m.ID.String()] = true
 	}
-	slices.SortFunc(members, func(a, b api.Endpoint) int { return cmp.Compare(a.ID, b.ID) })
+	// Of several entries for one member, that of the cluster file remains.
+	slices.SortStableFunc(members, func(a, b api.Endpoint) int { return cmp.Compare(a.ID, b.ID) })
+	members = slices.CompactFunc(members, func(a, b api.Endpoint) bool { return a.ID == b.ID })
 
 	for _, m := range members {
 		i := slices.IndexFunc(c.responses, func(r *response) bool { return r.ID == m.ID })
@@ -149,8 +187,10 @@ func (c *collector) classifyMembers(result *Result) error {
 		switch {
 		case c.stolen[m.ID]:
 			reason = "it is stolen"
-		case !slices.Contains(c.pinned, m):
+		case !slices.Contains(known, m):
 			reason = "it is not in your cluster file, and was not contacted"
+		case i < 0 && c.isRequested(m):
+			continue // a blank node, which an unfinished restore may have listed
 		case i < 0:
 			reason = "it does not respond"
 		case !isListed && removed[m.ID]:
@@ -166,8 +206,11 @@ func (c *collector) classifyMembers(result *Result) error {
 			c.reportUnreadableFiles(survivor)
 			continue
 		}
-		result.Lost = append(result.Lost, m)
 		c.warn(labelGivenUp, "%s at %s: %s", m.Name, m.Address, reason)
+		// If only an outdated cluster file lists the member, naming it would make the operators' plans differ.
+		if !removed[m.ID] || clusterfile.ContainsID(unfenced, m.ID) {
+			result.Lost = append(result.Lost, plandoc.Member{Endpoint: m, Leaves: true, Stolen: c.stolen[m.ID]})
+		}
 	}
 	return nil
 }
