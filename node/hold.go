@@ -16,8 +16,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/state"
 )
 
-// ErrHeld is the error with which a node refuses requests after [Hold]. A node whose own Raft log is missing or unusable
-// also starts held, and its error then wraps the reason, such as a [DamagedLogError].
+// ErrHeld is the error with which a node refuses requests after [Hold]. A node whose own Raft log is missing or
+// unusable also starts held, and its error then wraps the reason, such as a [DamagedLogError].
 var ErrHeld = local.ErrHeld
 
 var errHoldOnHostLog = errors.New("node: a node on a host program's log cannot be held")
