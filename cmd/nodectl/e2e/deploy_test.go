@@ -121,7 +121,7 @@ var transitParts = regexp.MustCompile(`cat fullchain.pem privkey.pem \| | \\\n *
 
 // isForSoleOperator reports whether a block is in the part of the page that TestOnePersonWithOneCard runs.
 func isForSoleOperator(b *block) bool {
-	return b.heading == "If you work alone" || b.heading == "If the machine is lost"
+	return b.heading == "If you work alone"
 }
 
 // readGuide reads the part of the page for a team. Its node setup opens the Transit port only if the site has one.

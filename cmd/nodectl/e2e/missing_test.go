@@ -27,52 +27,49 @@ func finalCommands(output string) (commands []string) {
 	return commands
 }
 
-// restoreAlone restores a backup on a cluster of one node that has lost its log, and returns the command's messages.
-func restoreAlone(p *proctest.Cluster, file string) string {
+// restoreAlone restores a cluster of one node that has lost its log.
+func restoreAlone(p *proctest.Cluster, args ...string) {
 	p.T.Helper()
 	n := p.Nodes[0]
 	n.Kill()
 	n.LoseLog()
-	plan := p.PlanRestore(file, p.Path("alice.sig"))
-	code, _, stderr := p.Try(nil, "cluster", "restore", file, "--config", n.Config(), "--plan", plan,
-		"--signature", p.Path("alice.sig"), "--yes")
-	if code != 0 {
-		p.T.Fatalf("the restore failed: %s", stderr)
-	}
 	n.Start()
+	n.AwaitHealth(func(h api.Health) bool { return h.Cause == api.CauseHeld })
+	p.Restore(append(args, "--accept-loss")...)
 	p.AwaitReady()
-	p.Nodectl(nil, "cluster", "refresh")
-	return stderr
 }
 
-// The commands with which a restore ends can be pasted, and leave nothing missing but a restricted key.
-func TestTheCommandsAfterARestoreRepeatEverything(t *testing.T) {
-	testtier.Long(t)
-	t.Parallel()
-	p := proctest.StartCluster(t, 1)
-	run := func(commands ...string) {
-		t.Helper()
-		for _, command := range commands {
-			args := strings.Fields(strings.ReplaceAll(command, "DIR", p.Dir))
-			if slices.Contains([]string{"key delete", "key set", "device retire"}, args[0]+" "+args[1]) {
-				args = append(args, "--yes")
-			}
-			p.Nodectl(nil, args...)
+// changedCluster is a cluster of one node with two backups, between which keys were added and access was taken away.
+type changedCluster struct{ *proctest.Cluster }
+
+// run runs command lines, in which DIR stands for the cluster's directory, and returns the last one's output.
+func (p changedCluster) run(commands ...string) (output string) {
+	p.T.Helper()
+	for _, command := range commands {
+		args := strings.Fields(strings.ReplaceAll(command, "DIR", p.Dir))
+		if slices.Contains([]string{"key delete", "key set", "device retire"}, args[0]+" "+args[1]) {
+			args = append(args, "--yes")
 		}
+		output = p.Nodectl(nil, args...)
 	}
+	return output
+}
+
+// startChangedCluster writes older.backup and newer.backup. The node is stopped, and has no record of the changes.
+func startChangedCluster(t *testing.T) changedCluster {
+	p := changedCluster{proctest.StartCluster(t, 1)}
 	for _, name := range []string{"app", "ci", "stolen"} {
-		run("client new --out DIR/"+name+".pem",
+		p.run("client new --out DIR/"+name+".pem",
 			"client add --name "+name+" --public DIR/"+name+".pem.pub --prefix db/ --verbs encrypt,decrypt")
 	}
 	for _, name := range []string{"deleted", "disabled", "restricted", "rotated", "ruled"} {
-		run("key create db/" + name + " --type aes-256")
+		p.run("key create db/" + name + " --type aes-256")
 	}
 	status, err := p.Client().DKEKStatus(t.Context())
 	if err != nil {
 		t.Fatal(err)
 	}
-	recordLoss := "device retire GONE --lost --kcv " + status.KCV + " --reason burglary"
-	run("cluster backup --out DIR/older.backup",
+	p.run("cluster backup --out DIR/older.backup",
 		"client remove stolen",
 		"client set ci --remove-verbs decrypt --prefix db/ci/ --valid-for 30d",
 		"client limit ci --prefix db/ci/ --rate 5/m --hours 08:00-18:30 --days mon-fri --zone UTC",
@@ -80,48 +77,63 @@ func TestTheCommandsAfterARestoreRepeatEverything(t *testing.T) {
 		"key rotate db/rotated", "key encrypt db/rotated --in DIR/app.pem.pub --out DIR/ciphertext",
 		"key disable db/disabled", "key delete db/deleted",
 		"key set db/restricted --client app", "key rule set db/ruled --approvals 1",
-		recordLoss, "cluster backup --out DIR/newer.backup")
-	// Without the node's own records, the newer backup is the only evidence.
+		"device retire GONE --lost --kcv "+status.KCV+" --reason burglary",
+		"export --out DIR/newer.yaml", "cluster backup --out DIR/newer.backup")
 	p.Nodes[0].Kill()
-	for _, name := range []string{"known-clients", "known-devices", "rules"} {
+	for _, name := range []string{"known-clients", "known-devices", "rules", "backups"} {
 		if err := os.RemoveAll(p.Nodes[0].File(name)); err != nil {
 			t.Fatal(err)
 		}
 	}
+	return p
+}
 
-	commands := finalCommands(restoreAlone(p, p.Path("older.backup")))
-	all := strings.Join(commands, "\n")
-	for _, want := range []string{
-		"client remove stolen", "client set ci --remove-verbs decrypt --prefix db/ci/ --valid-for 719h",
-		"client limit ci --prefix db/ci/ --rate 5/60s --hours 08:00-18:30 --days mon,tue,wed,thu,fri --zone UTC",
-		recordLoss, "key disable db/disabled@1", "key disable db/deleted@1", "key set db/restricted --client app",
-		"key rule set db/ruled --approvals 1 --approvers alice",
-		"adopt db/rotated@2",
-	} {
-		if !strings.Contains(all, want) {
-			t.Errorf("the output does not end with %q:\n%s", want, all)
+// Even if the base is the older backup, a restore leaves no change of the newer one to be repeated.
+func TestARestoreKeepsTheChangesOfANewerBackup(t *testing.T) {
+	testtier.Long(t)
+	t.Parallel()
+	p := startChangedCluster(t)
+	restoreAlone(p.Cluster, "--base", p.Path("older.backup"), "--from", p.Path("newer.backup"))
+	p.run("key decrypt db/rotated@2 --in DIR/ciphertext", "apply DIR/newer.yaml --diff --prune")
+	for _, name := range []string{"db/new", "db/disabled", "db/deleted"} {
+		if shown := p.run("key show " + name); !strings.Contains(shown, "version 1  disabled") {
+			t.Errorf("%s is not disabled:\n%s", name, shown)
 		}
 	}
+	if status := p.run("cluster status"); !strings.Contains(status, "GONE") {
+		t.Errorf("the lost device is not listed:\n%s", status)
+	}
+}
+
+// The newer backup turns up only after the restore. An import names every change that the restore has lost.
+func TestAnImportNamesWhatARestoreHasLost(t *testing.T) {
+	testtier.Long(t)
+	t.Parallel()
+	p := startChangedCluster(t)
+	restoreAlone(p.Cluster, "--from", p.Path("older.backup"))
 
 	// The directory's newest backup hides the one with the missing key.
-	run("cluster backup --out DIR/restored.backup")
-	for _, names := range [][]string{nil, {"db/new"}} {
+	p.run("cluster backup --out DIR/restored.backup")
+	var messages string
+	for _, names := range [][]string{{"db/new"}, nil} {
 		p.Eventually("an import from the directory names the missing key", func(context.Context) error {
-			_, _, stderr := p.Try(nil, append([]string{"key", "import-backup", p.Dir}, names...)...)
-			if !strings.Contains(stderr, p.Path("newer.backup")) || !strings.Contains(stderr, "db/new@1 (clients: app)") {
-				return errors.New(stderr)
+			_, _, messages = p.Try(nil, append([]string{"key", "import-backup", p.Dir}, names...)...)
+			if !strings.Contains(messages, p.Path("newer.backup")) || !strings.Contains(messages, "db/new@1 (clients: app)") {
+				return errors.New(messages)
 			}
 			return nil
 		})
 	}
-
-	run(commands...)
-	// The restricted key has no command, but a warning that describes these steps.
-	run("device quarantine adopt db/new@1", "key disable db/new@1", "key set db/new --client app")
-	run("key decrypt db/rotated@2 --in DIR/ciphertext")
-	if code, _, stderr := p.Try(nil, "key", "import-backup", p.Dir); code != 0 || finalCommands(stderr) != nil {
-		t.Errorf("changes are still missing after the commands (exit %d):\n%s", code, stderr)
+	for _, subject := range []string{"stolen", "ci", "GONE", "db/disabled@1", "db/deleted@1", "db/restricted", "db/ruled"} {
+		if !regexp.MustCompile(`\b` + subject + `\b`).MatchString(messages) {
+			t.Errorf("the import does not name %s:\n%s", subject, messages)
+		}
 	}
+	p.run(finalCommands(messages)...)
+	p.run("key decrypt db/rotated@2 --in DIR/ciphertext")
+
+	// The restricted key has no command, but a warning that describes these steps.
+	p.run("device quarantine adopt db/new@1", "key set db/new --client app")
 	// An import cannot prove that an adopted AES key is the backup's, so it neither confirms nor denies that.
 	code, stdout, stderr := p.Try(nil, "key", "import-backup", p.Path("newer.backup"), "db/new")
 	if code != 1 || !strings.Contains(stdout+stderr, "was adopted from a device") {
@@ -211,7 +223,7 @@ func TestARebuildKeepsItsHoldersAndOmissions(t *testing.T) {
 		"--identity accountant.key --with alice,accountant")
 	p.SetUpWithFiles(p.Nodes[0], enter, strings.Fields(rebuild+" --at a=2"+files))
 	run("cluster backup --out rebuilt.backup")
-	restoreAlone(p, p.Path("rebuilt.backup"))
+	restoreAlone(p, "--from", p.Path("rebuilt.backup"))
 
 	if code, stderr := try("key import-backup offsite"); code == 0 {
 		t.Errorf("the previous cluster's backup was imported:\n%s", stderr)

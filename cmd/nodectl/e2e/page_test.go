@@ -148,6 +148,7 @@ func (p *place) substitutions() *strings.Replacer {
 		"nodectl node setup", fmt.Sprintf(`nodectl node setup --config %[1]s/etc/config.yaml --dir %[1]s/data \
 			--socket %[1]s/run/socket --backup-dir %[1]s/backups --seal-source credential:seal \
 			--start-command 'printf "systemctl start keycustodian? "; read -r done < /dev/tty'`, p.home),
+		"nodectl node hold", "nodectl node hold --config "+p.path("etc/config.yaml"),
 		"nodectl device reseal", "nodectl device reseal --config "+p.path("etc/config.yaml"),
 		"nodectl device pin change", "nodectl device pin change --config "+p.path("etc/config.yaml"),
 		// paths

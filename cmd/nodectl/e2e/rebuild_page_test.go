@@ -19,15 +19,12 @@ func (d *deployment) rebuildOn(machines ...string) *rebuild {
 	return &rebuild{repair: &repair{d, readPage(d.t, "repair/repair-everything.md")}, machines: machines}
 }
 
-// everything loses all machines. The export, which has clients, rules and the policy, is the same afterwards.
-func (r *repair) everything() {
+// rebuildAllMachines rebuilds the cluster on other machines, after a rehearsal. Damaged files are refused.
+func (r *repair) rebuildAllMachines() {
 	alice := r.at("alice")
-	r.approved("nodectl key rule set root-ca --approvals 2 --wait")
-	r.each("rm custodians.backup", "alice", "bob")
-	alice.run(`nodectl key create root-ca --type ecdsa-p256; nodectl export --out before.yaml
-nodectl cluster backup --out custodians.backup`)
-	const listKeyURIs = "nodectl agent -- " + listToken + " --only-urls" // they contain the token's serial number
-	r.at("app").run(listKeyURIs + " > key-uris; grep -q 'serial=.*tables' key-uris")
+	checkUnchanged := r.recordConfiguration()
+	r.each("rm -f custodians.backup", "alice", "bob")
+	alice.run("nodectl cluster backup --out custodians.backup")
 	b := &rebuild{repair: r, machines: []string{"a", "b", "c"}}
 	for _, name := range b.machines {
 		r.at(name).destroy()
@@ -46,15 +43,20 @@ nodectl cluster backup --out custodians.backup`)
 	}
 	b.setUpWithSentShares()
 	b.checkAndRetire()
-	b.skipOtherTestsParts()
-	r.at("app").run(listKeyURIs + " | diff key-uris -")
-	alice.run("nodectl apply before.yaml --diff --prune")
-	r.says(alice.run("nodectl key rule show root-ca"), "2 of alice, bob")
+	checkUnchanged()
 }
 
-// skipOtherTestsParts accepts the command with person files, which TestDeployedClusterSurvivesTwoMachines runs.
-func (r *rebuild) skipOtherTestsParts() {
-	r.page.find("CODE-C alice.person")
+// recordConfiguration returns a function that checks that the clients, rules, policy and key URIs are still the same.
+func (r *repair) recordConfiguration() (checkUnchanged func()) {
+	alice, app := r.at("alice"), r.at("app")
+	alice.run("rm -f before.yaml; nodectl export --out before.yaml")
+	const listKeyURIs = "nodectl agent -- " + listToken + " --only-urls" // they contain the token's serial number
+	app.run(listKeyURIs + " > key-uris; grep -q 'serial=.*tables' key-uris")
+	return func() {
+		app.run(listKeyURIs + " | diff key-uris -")
+		alice.run("nodectl apply before.yaml --diff --prune")
+		r.says(alice.run("nodectl key rule show root-ca"), "2 of alice, bob")
+	}
 }
 
 // setUpMachines prepares the machines with person files, and with more flags by machine.

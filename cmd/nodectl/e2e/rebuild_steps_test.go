@@ -41,30 +41,23 @@ nodectl node commands --from custodians.backup 127.0.0.1 127.0.0.1 127.0.0.1`, "
 	r.must(web.call(t.Context(), http.MethodPost, "transit/encrypt/1", map[string]string{"plaintext": "b2xk"}, &encrypted))
 }
 
-// runPrintedCommands is steps 1 to 3, with Alice's custodians.backup. Shell code stands in for scp and ssh.
+// runPrintedCommands is step 1, with Alice's custodians.backup.
 func (r *rebuild) runPrintedCommands() {
 	r.t.Helper()
-	r.copyBackups("custodians.backup")
-	r.prepareMachines()
+	restore := readPage(r.t, "repair/restore.md")
+	r.copyBackups(restore)
+	r.prepareMachines(restore)
 }
 
-// copyBackups is step 1, with this file of Alice's as the only off-site backup.
-func (r *rebuild) copyBackups(file string) {
-	r.t.Helper()
-	scp := fmt.Sprintf("scp() { mkdir $3/backups; cp %s $3/backups; }\n", r.at("alice").path(file)) + r.page.next("scp")
-	r.at("alice").run(scp)
-	r.at("bob").run(scp)
-}
-
-// prepareMachines generates and runs the script, and returns the output of node commands.
-func (r *rebuild) prepareMachines() (generated string) {
+// prepareMachines generates and runs the script of the page restore. Shell code stands in for ssh.
+func (r *rebuild) prepareMachines(restore *page) {
 	r.t.Helper()
 	alice := r.at("alice")
-	command := r.page.next("node commands")
+	command := restore.find("node commands")
 	for i, name := range r.machines {
 		command = renamed(command, fmt.Sprint("10.0.0.", 4+i), r.at(name).node.Addr)
 	}
-	generated = alice.run(command)
+	alice.run(command)
 	// Each call of this ssh stores its command and input at the next machine.
 	ssh := "#!/bin/sh\nshift 2\n"
 	for _, name := range r.machines {
@@ -72,7 +65,7 @@ func (r *rebuild) prepareMachines() (generated string) {
 			r.at(name).home)
 	}
 	r.must(os.WriteFile(alice.path("ssh.txt"), []byte(ssh), 0o600))
-	prepare := strings.TrimSpace(r.page.next("prepare.sh"))
+	prepare := strings.TrimSpace(restore.find("sh -e"))
 	alice.run(`install -D ssh.txt stand-ins/ssh && PATH="$PWD/stand-ins:$PATH" ` + prepare + " < /dev/null")
 	for _, name := range r.machines {
 		machine := r.at(name)
@@ -80,10 +73,9 @@ func (r *rebuild) prepareMachines() (generated string) {
 		r.must(err)
 		machine.run(strings.NewReplacer(r.edits...).Replace(string(remote)) + " < stdin")
 	}
-	return generated
 }
 
-// setUpWithSentShares is steps 4 to 6.
+// setUpWithSentShares is steps 2 and 3.
 func (r *rebuild) setUpWithSentShares() {
 	r.t.Helper()
 	alice, carol := r.at("alice"), r.at("carol")
@@ -109,9 +101,9 @@ func (r *rebuild) setUpWithSentShares() {
 	r.says(r.his.output, regexp.MustCompile(`sharing ID\s+(\w+)`).FindStringSubmatch(checked)[1])
 }
 
-// checkAndRetire is step 7.
+// checkAndRetire disposes of the old devices.
 func (r *rebuild) checkAndRetire() {
 	r.t.Helper()
 	r.at("alice").repeat("nodectl cluster status", `Keys work on 3 of 3`)
-	r.at("alice").run(r.page.next("device retire"))
+	r.at("alice").run(renamed(readPage(r.t, "repair/restore.md").find("retire b c"), "b c", "a b c"))
 }

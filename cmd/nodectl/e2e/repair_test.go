@@ -22,23 +22,34 @@ import (
 func TestRepairPages(t *testing.T) {
 	t.Parallel()
 	r := &repair{deployment: deploy(t)}
+	restore := readPage(t, "repair/restore.md")
 	for _, procedure := range []struct {
-		page   string
+		page   *page
 		follow func()
 	}{
-		{"repair/repair-device.md", r.device},
-		{"repair/repair-logs.md", r.logs},
-		{"repair/repair-node.md", r.diverged},
-		{"repair/repair-quorum.md", r.quorum},
-		{"repair/repair-everything.md", r.everything},
+		{readPage(t, "repair/repair-device.md"), r.device},
+		{restore, r.restoreWithoutLogs},
+		{restore, r.restoreAllMachines},
+		{readPage(t, "repair/repair-node.md"), r.diverged},
+		{readPage(t, "repair/repair-everything.md"), r.rebuildAllMachines},
+		{restore, r.restoreTwoMachines},
 	} {
-		r.page = readPage(t, procedure.page)
+		r.page = procedure.page
 		procedure.follow()
-		r.page.end()
+		if r.page != restore {
+			r.page.end()
+		}
 		r.allRetired()
 		r.appSigns()
-		r.at("alice").run("rm -f ../*/*.token ../*/*.sig ../*/plan*.json")
 	}
+	for _, text := range []string{
+		"device enroll", "restore CODE-B", "sam.pem device retire", // TestOnePersonWithOneCard
+		"node hold", "--base", // TestGoingBackPage
+		"second.backup", // TestSecondClusterPage
+	} {
+		restore.find(text)
+	}
+	restore.end()
 }
 
 // repair is a deployment whose operators follow a page.
@@ -69,48 +80,20 @@ func (r *repair) device() {
 	r.follow("device retire")
 }
 
-func (r *repair) quorum() {
-	alice, survivor := r.at("alice"), r.at("a")
-	r.at("b").destroy()
-	r.at("c").destroy()
-	survivor.node.AwaitHealth(func(h api.Health) bool { return !h.Quorum })
-	r.diagnose()
-
-	r.narrow = true
-	defer func() { r.narrow = false }()
-	r.recoverAtA()
-	r.awaitMember("a")
-	survivor.node.AwaitHealth(func(h api.Health) bool { return h.Ready })
-	r.appSigns()
-
-	const setUp = "nodectl node setup --name b --listen 10.0.0.2:7400 --cluster cluster.json --seal-copy /media/usb"
-	for _, name := range []string{"b", "c"} {
-		machine := r.at(name)
-		alice.carry(machine, "cluster.json")
-		r.says(machine.run(renamed(renamed(setUp, "b", name), "10.0.0.2:7400", machine.node.Addr)), "cluster change --add")
+// diverged follows docs/repair/repair-node.md#if-a-node-has-diverged. No node diverges here. The file that it would
+// write is replaced by a backup that restoreAllMachines has left out, which likewise has a key that the cluster is
+// missing. TestADivergedNodeIsReplacedWithoutLosingItsKeys has a node that really diverges.
+func (r *repair) diverged() {
+	alice, b := r.at("alice"), r.at("b")
+	for _, text := range []string{"node setup", "node replace", "approve ID", "device retire"} {
+		r.page.next(text) // TestTheFirstTokenWorksAtAReplacedNode runs it
 	}
-	r.changeWithSentShares(r.page.next("cluster change"), r.page.next("approve ID"))
-	alice.carry(r.at("app"), "cluster.json")
-	alice.repeat("nodectl cluster status", threeNodesReady)
-	alice.run(r.page.next("device retire"))
-
-	r.page.next("scp") // TestAKeyFromJustBeforeTheLossSurvivesARebuild runs this block and the next
-	r.page.next("disable --now")
-	r.page.next("second.backup") // TestSecondClusterPage runs it
-}
-
-// recoverAtA follows steps 2 to 4 of docs/repair/repair-quorum.md. The survivor's own backups stand in for the off-site
-// ones.
-func (r *repair) recoverAtA() {
-	r.t.Helper()
-	survivor := r.at("a")
-	plan := strings.Replace(r.page.next("--lost"), "/root/backups", survivor.path("offsite"), 1)
-	planned := survivor.run("cp -r /var/backups/keycustodian offsite\n" + plan)
-	r.says(planned, "a remains a member", "b is lost", "c is lost", "only 1 of the holders of DKEK shares")
-	sign := r.page.next("approve plan.json")
-	r.says(r.begin("alice", sign).wait(), "b, c will be permanently removed")
-	r.begin("bob", renamed(sign, "alice", "bob")).wait()
-	r.says(r.begin("a", r.page.next("--signature")).wait(), "executed the recovery plan")
+	b.run("systemctl stop keycustodian")
+	alice.repeat("nodectl cluster status", `Keys work on 2 of 3`)
+	r.says(alice.run("cd later\n"+r.page.next("key import-backup")+"cd ..; rm -r later"), "imported 1 version")
+	r.says(alice.run("nodectl key list"), "db/later", "db/tables")
+	b.run("systemctl start keycustodian")
+	r.awaitMember("b")
 }
 
 // threeNodesReady matches the status once each of three devices has reported that it holds both key versions.
@@ -230,8 +213,7 @@ var symptoms = map[string][]string{
 	"repair/repair-device.md": {"is gone", "does not hold the DKEK"},
 	"repair/repair-node.md":   {"the node is down", "unreachable members"},
 	"repair/repair-shares.md": {"can no longer reconstruct the DKEK"},
-	"repair/repair-quorum.md": {"no quorum", "voters are active"},
-	"repair/repair-logs.md":   {"nodectl cluster restore"},
+	"repair/restore.md":       {"docs/repair/restore.md", "nodectl cluster restore"},
 }
 
 // leadsHere checks that the output has one of the present page's symptoms.

@@ -1,92 +1,166 @@
 package e2e
 
 import (
-	"os"
+	"fmt"
 	"regexp"
 	"strings"
+	"testing"
 
-	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// lostEntries matches the number of log entries that a restore discards, which depends on the elections.
-const lostEntries = `\d+ (?:log )?entr(?:y|ies)`
+// This file follows docs/repair/restore.md, which must be the repair's page.
 
-// logs deletes every node's log, and follows docs/repair/repair-logs.md. The restore discards the key db/later. The
-// devices are rolled back too, because diverged cannot import a key that they have in quarantine.
-func (r *repair) logs() {
+// varyingInReview matches the parts of a restore's review that depend on the nodes' IDs, the operators' keys, the
+// elections, and the time at which the survivor writes a backup.
+const varyingInReview = `[bc] at \S+|approvals of .*? root-ca|entry \d+|the (?:log|backup \S+) of a`
+
+// awaitsApprover matches what Alice's restore prints once she has approved its plan.
+var awaitsApprover = regexp.MustCompile(`same\s+command`)
+
+// asCarol begins a command of the operator who takes no part in the restores.
+const asCarol = "nodectl --cluster cluster.json --key carol.pem "
+
+// copyBackups is step 1 of the page restore, with Alice's custodians.backup as the only off-site backup.
+func (r *repair) copyBackups(restore *page) {
+	r.t.Helper()
+	scp := fmt.Sprintf("scp() { rm -rf $3/backups; mkdir $3/backups; cp %s $3/backups; }\n",
+		r.at("alice").path("custodians.backup"))
+	for _, name := range []string{"alice", "bob"} {
+		r.at(name).run(scp + restore.find("scp"))
+	}
+}
+
+// restore runs command as Alice and then as Bob, and returns Alice's output.
+func (r *repair) restore(command string) string {
+	r.t.Helper()
 	r.narrow = true
 	defer func() { r.narrow = false }()
-	alice, bob, a := r.at("alice"), r.at("bob"), r.at("a")
+	hers := r.at("alice").start(command).await(awaitsApprover)
+	his := r.at("bob").start(command)
+	hers.until(func() bool { return his.err != nil })
+	for _, j := range []*job{his, hers} {
+		if output := j.wait(); strings.Count(output, "type yes to continue") != 1 {
+			r.t.Errorf("%s must answer exactly one review:\n%s", j.place.name, output)
+		}
+		r.says(j.output, "the cluster is restored")
+		if strings.Contains(j.output, "cannot predict") {
+			r.t.Errorf("the review reports the expected lack of a quorum as a failure:\n%s", j.output)
+		}
+	}
+	return hers.output
+}
+
+// restoreWithoutLogs deletes every node's log. Nobody has an escrow file at hand, and Carol takes no part.
+func (r *repair) restoreWithoutLogs() {
+	alice, carol := r.at("alice"), r.at("carol")
 	nodes := []string{"a", "b", "c"}
-	r.each("cp /var/lib/keycustodian/device device.before", nodes...)
-	alice.run("nodectl cluster backup --out custodians.backup; nodectl key create db/later --type ecdsa-p256")
-	for _, name := range append(nodes, "bob") {
-		alice.carry(r.at(name), "custodians.backup")
-	}
-	alice.run("mkdir later; nodectl cluster backup --out later/diverged.backup") // for diverged
-	r.each(r.page.next("systemctl stop"), nodes...)
-	r.each("rm -r /var/lib/keycustodian/raft; mv device.before /var/lib/keycustodian/device", nodes...)
-	a.node.Start()
-	r.must(r.leadsHere(a.node.AwaitExit(r.t, api.ExitFinal)))
+	alice.carry(carol, "cluster.json")
+	alice.run("nodectl cluster backup --out custodians.backup; nodectl key labels db/tables lost=yes")
+	r.each("systemctl stop keycustodian", nodes...)
+	r.each("rm -rf /var/lib/keycustodian/raft /var/backups/keycustodian/*; systemctl start keycustodian", nodes...)
+	r.diagnose()
 
-	r.says(r.each(r.page.next("backup inspect"), "alice", "bob"), "hash", "verified")
-	r.page.shows("restore-plan", r.chooseRestorePlan(r.page.next("--accept-loss"), nodes), lostEntries)
+	r.each("mv alice.escrow ..", "alice", "bob")
+	r.copyBackups(r.page)
+	command := r.page.find("--accept-loss")
+	r.refused("alice", strings.Replace(command, " --accept-loss", "", 1), "--accept-loss")
+	r.says(r.restore(command), "lost ", "after the newest evidence")
+	r.each("mv ../alice.escrow .", "alice", "bob")
 
-	sign := r.page.next("approve plan.json")
-	alice.carry(bob, "plan.json")
-	r.says(alice.run(sign), "from the backup with the hash")
-	bob.run(renamed(sign, "alice", "bob"))
-	for _, name := range nodes {
-		alice.carry(r.at(name), "plan.json", "alice.sig")
-		bob.carry(r.at(name), "bob.sig")
-	}
-	r.says(r.each(r.page.next("--signature"), nodes...), "executed the recovery plan")
-
-	r.each(r.page.next("systemctl start"), nodes...)
-	for _, name := range nodes {
-		r.awaitMember(name)
-	}
-	r.each(r.page.next("cluster refresh"), "alice", "bob")
+	carol.run(asCarol + "cluster refresh")
+	carol.repeat(asCarol+"cluster status", `Keys work on 3 of 3`)
+	carol.run("rm cluster.json*")
 	drill := alice.start("nodectl dkek drill --wait").await(regexp.MustCompile(`nodectl approve \w+\n`))
-	bob.run("nodectl approve ID")
+	r.at("bob").run("nodectl approve ID")
 	r.says(drill.wait(), "drill: success")
 }
 
-// chooseRestorePlan runs command on each node, and writes the plan that loses the most entries to Alice's plan.json. It
-// returns the output on that plan's node, with the file name that the page has for node a.
-func (r *repair) chooseRestorePlan(command string, nodes []string) (chosenOutput string) {
-	r.t.Helper()
-	var most uint64
-	for _, name := range nodes {
-		file := "plan-" + name + ".json"
-		output := r.at(name).run(renamed(command, "a", name))
-		plan, err := os.ReadFile(r.at(name).path(file))
-		r.must(err)
-		_, statement, err := node.ParseRecoveryPlan(plan)
-		r.must(err)
-		if statement.Restore.Loses >= most {
-			most, chosenOutput = statement.Restore.Loses, strings.ReplaceAll(output, file, "plan-a.json")
-			r.must(os.WriteFile(r.at("alice").path("plan.json"), plan, 0o600))
-		}
+// restoreAllMachines loses all machines, and with them the key db/later, which only later/diverged.backup has.
+func (r *repair) restoreAllMachines() {
+	alice := r.at("alice")
+	r.approved("nodectl key rule set root-ca --approvals 2 --wait")
+	alice.run("nodectl key create root-ca --type ecdsa-p256")
+	checkUnchanged := r.recordConfiguration()
+	alice.run(`rm custodians.backup; nodectl cluster backup --out custodians.backup
+nodectl key create db/later --type ecdsa-p256; mkdir later; nodectl cluster backup --out later/diverged.backup`)
+	b := &rebuild{repair: r, machines: []string{"a", "b", "c"}}
+	for _, name := range b.machines {
+		r.at(name).destroy()
 	}
-	return chosenOutput
+	r.diagnose()
+
+	r.copyBackups(r.page)
+	b.prepareMachines(r.page)
+	r.restore(renamed(r.page.find("CODE-D CODE-E"), "CODE-D CODE-E", "CODE-A CODE-B CODE-C"))
+	alice.carry(r.at("app"), "cluster.json")
+	b.checkAndRetire()
+	checkUnchanged()
 }
 
-// diverged follows docs/repair/repair-node.md#if-a-node-has-diverged. No node diverges here. The file that it would
-// write is replaced by a backup from before the restore, which likewise has a key that the cluster is missing.
-// TestADivergedNodeIsReplacedWithoutLosingItsKeys has a node that really diverges.
-func (r *repair) diverged() {
-	r.narrow = true
-	defer func() { r.narrow = false }()
-	alice, b := r.at("alice"), r.at("b")
-	for _, text := range []string{"node setup", "node replace", "approve ID", "device retire"} {
-		r.page.next(text) // TestTheFirstTokenWorksAtAReplacedNode runs it
+// restoreTwoMachines loses b and c. Only the survivor has the last key and the last revocation.
+func (r *repair) restoreTwoMachines() {
+	alice, carol, app, survivor := r.at("alice"), r.at("carol"), r.at("app"), r.at("a")
+	carol.run("rm -f cluster.json*")
+	alice.carry(carol, "cluster.json")
+	carol.run(asCarol + "cluster refresh")
+	alice.run(`rm custodians.backup; nodectl cluster backup --out custodians.backup
+nodectl key disable db/later; nodectl key create db/last --type ecdsa-p256`)
+	alice.run("nodectl --addr " + survivor.node.Addr + " key public db/last > last.pub") // the survivor has applied it
+	r.at("b").destroy()
+	r.at("c").destroy()
+	survivor.node.AwaitHealth(func(h api.Health) bool { return !h.Quorum })
+	r.diagnose()
+
+	r.page.shows("restore-review", r.restoreOntoNewMachines(), varyingInReview)
+	alice.carry(app, "cluster.json", "last.pub")
+	alice.carry(carol, "cluster.json")
+	carol.run(asCarol + "cluster accept")
+	carol.repeat(asCarol+"cluster status", `Keys work on 3 of 3`)
+	alice.run(r.page.find("retire b c"))
+	r.says(alice.run("nodectl key show db/later"), "disabled")
+	app.run(`nodectl key sign db/last --in tables.txt --out last.sig
+openssl dgst -sha256 -verify last.pub -signature last.sig tables.txt`)
+}
+
+// restoreOntoNewMachines is steps 1 to 3, with Alice's custodians.backup. It returns the output of her restore.
+func (r *repair) restoreOntoNewMachines() string {
+	r.t.Helper()
+	r.copyBackups(r.page)
+	withoutTransit := strings.NewReplacer("cat fullchain.pem privkey.pem | ", "", " --api-cert-stdin", "")
+	setUp := withoutTransit.Replace(readPage(r.t, "repair/repair-node.md").next("node setup"))
+	for _, name := range []string{"d", "e"} {
+		r.at("alice").carry(r.at(name), "cluster.json")
+		r.at("a").carry(r.at(name), "/etc/keycustodian/config.yaml")
+		r.at(name).run(renamed(setUp, "d", name))
 	}
-	b.run("systemctl stop keycustodian")
-	alice.repeat("nodectl cluster status", `Keys work on 2 of 3`)
-	r.says(alice.run("cd later\n"+r.page.next("key import-backup")+"cd ..; rm -r later"), "imported 1 version")
-	r.says(alice.run("nodectl key list"), "db/later", "db/tables")
-	b.run("systemctl start keycustodian")
-	r.awaitMember("b")
+	r.appSigns() // at the survivor
+	return r.restore(r.page.find("CODE-D CODE-E"))
+}
+
+// After Monday's backup, an attacker on c removes the application's client and creates a key.
+func TestGoingBackPage(t *testing.T) {
+	testtier.Long(t)
+	t.Parallel()
+	r := &repair{deployment: deploy(t), page: readPage(t, "repair/restore.md")}
+	alice := r.at("alice")
+	alice.run("nodectl --addr " + r.at("a").node.Addr + " cluster backup --out monday.backup")
+	alice.carry(r.at("bob"), "monday.backup")
+	alice.run("nodectl client remove app; nodectl key create db/known --type ecdsa-p256")
+	r.at("c").run("systemctl stop keycustodian") // in place of the firewall
+	r.awaitMember("a")
+
+	hold, restore := r.page.find("node hold"), strings.TrimSpace(r.page.find("--base"))
+	r.each(hold, "a", "b")
+	r.each(renamed(hold, "hold", "hold --release"), "a", "b")
+	r.awaitMember("a")
+	r.refused("alice", restore, "has a leader")
+
+	r.each(hold, "a", "b")
+	r.says(alice.run(restore+" --dry-run"), "--reinstate NAME: app", "db/known@1")
+	r.restore(restore + " --reinstate app")
+	alice.carry(r.at("app"), "cluster.json")
+	r.appSigns()
+	r.says(alice.run("nodectl key show db/known"), "disabled")
 }

@@ -7,28 +7,26 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// Nodes b and c continue as a second cluster after a recovery on a, and the application creates a key there. Alice
-// rescues that key by docs/repair/repair-quorum.md#if-the-lost-nodes-return.
+// Nodes b and c continue as a second cluster after a restore without them, and the application creates a key there.
+// Alice rescues that key by docs/repair/restore.md#if-the-lost-nodes-return.
 func TestSecondClusterPage(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
-	r := &repair{deployment: deploy(t), page: readPage(t, "repair/repair-quorum.md")}
-	alice, app, survivor := r.at("alice"), r.at("app"), r.at("a")
+	r := &repair{deployment: deploy(t), page: readPage(t, "repair/restore.md")}
+	alice, app := r.at("alice"), r.at("app")
+	alice.run("cp cluster.json second.json; nodectl cluster backup --out custodians.backup")
 	r.each("systemctl stop keycustodian", "b", "c")
-	survivor.node.AwaitHealth(func(h api.Health) bool { return !h.Quorum })
-	r.recoverAtA()
-	r.awaitMember("a")
-	survivor.node.AwaitHealth(func(h api.Health) bool { return h.Ready })
-	alice.run("cp cluster.json second.json; nodectl cluster refresh")
-	alice.run("nodectl key create db/first --type ecdsa-p256") // until its log has advanced, a would not start beside b
+	r.at("a").node.AwaitHealth(func(h api.Health) bool { return !h.Quorum })
+	r.restoreOntoNewMachines()
 
-	survivor.run("systemctl stop keycustodian") // b and c refuse to start if they can reach it
+	restored := []string{"a", "d", "e"}
+	r.each("systemctl stop keycustodian", restored...) // b and c refuse to start if they can reach a
 	r.each("systemctl start keycustodian", "b", "c")
 	r.awaitMember("b")
 	r.awaitMember("c")
 	alice.repeat("nodectl --cluster second.json cluster status", `Keys work on 2 of 3`)
 	app.run("nodectl key create db/second --type ecdsa-p256; nodectl key public db/second > second.pub")
-	survivor.run("systemctl start keycustodian")
+	r.each("systemctl start keycustodian", restored...)
 	r.awaitMember("a")
 
 	const bothAreFenced = `(?s)(It\s+reports\s+that\s+it\s+is\s+fenced.*){2}`

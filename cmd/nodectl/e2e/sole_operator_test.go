@@ -11,8 +11,8 @@ import (
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
-// The section "If you work alone" of docs/getting-started/deploy.md, and the replacement of the card in between. The
-// commands differ from those of the pages in that they enrol only one key type.
+// The sections "If you work alone" of docs/getting-started/deploy.md and docs/repair/restore.md, and the replacement of
+// the card in between. The commands differ from those of the pages in that they enrol only one key type.
 func TestOnePersonWithOneCard(t *testing.T) {
 	testtier.Root(t)
 	testtier.Programs(t, "pcscd", "openssl")
@@ -58,13 +58,14 @@ func TestOnePersonWithOneCard(t *testing.T) {
 	b := s.at("b")
 	b.cardReaders(1)()
 	safe.carry(b, "sam.*", "sam-*.escrow", "cluster.json", "first.backup", "release.pub")
-	b.run(edit.Replace(guide.next("device enroll")))
-	rebuilt := b.run(guide.next("--from"))
-	if _, end, _ := strings.Cut(rebuilt, "\ndone "); !strings.Contains(end, "the cluster is rebuilt") || strings.Count(end, "\n") > 20 {
-		t.Errorf("the last screen does not show that the rebuild is done:\n%s", rebuilt)
+	restore := readPage(t, "repair/restore.md")
+	b.run(edit.Replace(restore.find("device enroll")))
+	restored := b.run(restore.find("restore CODE-B"))
+	if _, end, _ := strings.Cut(restored, "\ndone "); !strings.Contains(end, "the cluster is restored") || strings.Count(end, "\n") > 20 {
+		t.Errorf("the last screen does not show that the restore is done:\n%s", restored)
 	}
 	b.run(sign)
-	b.run(guide.next("device retire"))
+	b.run(restore.find("sam.pem device retire"))
 	wantNoLastingWarning(t, b.run(status))
 	guide.skipOutput("deploy-person", "deploy-node", "deploy-review", "deploy-escrow")
 	guide.end()

@@ -33,6 +33,7 @@ func TestRemediesNameTheirTests(t *testing.T) {
 		if strings.HasPrefix(text, "<!--") { // generated
 			continue
 		}
+		isRepairPage := strings.HasPrefix(page, "docs/repair/repair") || page == "docs/repair/restore.md"
 		for _, section := range headingStart.Split(fencedCode.ReplaceAllString(text, ""), -1) {
 			heading, _, _ := strings.Cut(section, "\n")
 			found := remedyMark.FindAllStringSubmatch(section, -1)
@@ -40,7 +41,7 @@ func TestRemediesNameTheirTests(t *testing.T) {
 			if len(found) != strings.Count(section, "<!-- test")+strings.Count(section, "<!-- untested") {
 				t.Errorf("%s, %q: a comment does not match %s", page, heading, remedyMark)
 			}
-			if found == nil && (troubleshooting.MatchString(section) || strings.HasPrefix(page, "docs/repair/repair") && procedure.MatchString(section)) {
+			if found == nil && (troubleshooting.MatchString(section) || (isRepairPage && procedure.MatchString(section))) {
 				t.Errorf("%s, %q: end each remedy with <!-- test: TestName -->, or with <!-- untested: why -->", page, heading)
 			}
 			for _, mark := range found {

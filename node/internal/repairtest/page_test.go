@@ -2,7 +2,6 @@ package repairtest
 
 import (
 	"maps"
-	"os"
 	"slices"
 	"strings"
 	"testing"
@@ -12,8 +11,6 @@ import (
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 )
-
-const pagePath = "../../../docs/repair/repair.md"
 
 // recordOutcomes states whether a cluster has each kind of record after each procedure. A rehearsal changes nothing, so
 // its column states whether its report lists the record. An import is into a cluster that shares only the DKEK.
@@ -46,7 +43,37 @@ const recordOutcomes = `
 | inherited | a record from an earlier rebuild | kept | kept | kept | kept | ignored | dropped |
 | encryptions | the count of a version's encryptions | kept | kept | kept | dropped | ignored | dropped |`
 
-// otherChangeOutcomes continues the page's table of later changes, with the procedures that are not repairs.
+// changeOutcomes states what each repair does with a change that is only in a newer backup:
+//
+//   - holds: the change stays in effect.
+//   - named: the output ends with a command that repeats the change.
+//   - warned: the output only describes the change.
+//   - refused: the repair requires a later backup.
+//   - lost: the change is undone without a warning.
+const changeOutcomes = `
+| later change | recover | restore | resume | rebuild |
+|---|---|---|---|---|
+| the policy is made stricter | holds | holds | refused | warned |
+| an operator is removed | holds | holds | refused | named |
+| a member is removed | holds | holds | holds | holds |
+| a node key is rotated | holds | holds | warned | holds |
+| a join token is revoked | named | holds | holds | holds |
+| an open ceremony is denied | holds | holds | holds | holds |
+| a client is removed | named | holds | named | named |
+| a client is restricted | named | holds | named | named |
+| a device is recorded as lost | named | holds | named | named |
+| a key is created | named | named | named | named |
+| a key is rotated | warned | named | named | named |
+| a key is restricted to clients | named | named | named | named |
+| a key gets an approval rule | named | holds | holds | named |
+| a key is disabled | named | named | named | named |
+| a key is destroyed | named | named | named | named |
+| a deletion is cancelled | warned | warned | warned | holds |
+| a certificate is removed | lost | lost | lost | lost |
+| a rotation is scheduled | lost | lost | lost | lost |
+| the DKEK is replaced | warned | holds | holds | warned |`
+
+// otherChangeOutcomes continues changeOutcomes, with the procedures that are not repairs.
 const otherChangeOutcomes = `
 | later change | rehearsal | import |
 |---|---|---|
@@ -70,7 +97,7 @@ const otherChangeOutcomes = `
 | a rotation is scheduled | ignored | lost |
 | the DKEK is replaced | warned | warned |`
 
-// The words in the cells. The page defines those for later changes.
+// The words in the cells.
 const (
 	kept, dropped, listed  = "kept", "dropped", "listed"
 	holds, named, warned   = "holds", "named", "warned"
@@ -80,15 +107,13 @@ const (
 // A pageTable has the cells of a table, by the row's first cell and then by the column's heading.
 type pageTable map[string]map[string]string
 
-// readTable joins the tables, in the page and above, whose first column has the given heading.
+// readTable joins the tables above whose first column has the given heading.
 func readTable(t *testing.T, heading string) pageTable {
-	page, err := os.ReadFile(pagePath)
-	clustertest.Must(t, err)
 	split := func(line string) []string {
-		return strings.Split(strings.NewReplacer("`", "", "*", "").Replace(strings.Trim(line, "| ")), " | ")
+		return strings.Split(strings.Trim(line, "| "), " | ")
 	}
 	table := pageTable{}
-	for _, paragraph := range append(strings.Split(string(page), "\n\n"), recordOutcomes, otherChangeOutcomes) {
+	for _, paragraph := range []string{recordOutcomes, changeOutcomes, otherChangeOutcomes} {
 		lines := strings.Split(strings.TrimSpace(paragraph), "\n")
 		columns := split(lines[0])
 		if columns[0] != heading {
@@ -97,7 +122,7 @@ func readTable(t *testing.T, heading string) pageTable {
 		for _, line := range lines[2:] {
 			cells := split(line)
 			if len(cells) != len(columns) || table[cells[0]][columns[1]] != "" {
-				t.Fatalf("%s: malformed or repeated row: %s", pagePath, line)
+				t.Fatalf("malformed or repeated row: %s", line)
 			}
 			if table[cells[0]] == nil {
 				table[cells[0]] = map[string]string{}
@@ -137,7 +162,7 @@ func TestEveryKindOfRecordHasItsRow(t *testing.T) {
 	for heading, want := range map[string][]string{"kind": kindNames, "later change": changeNames} {
 		slices.Sort(want)
 		if got := slices.Sorted(maps.Keys(readTable(t, heading))); !slices.Equal(got, want) {
-			t.Errorf("%s: the table of each %s has the rows\n%q, want\n%q", pagePath, heading, got, want)
+			t.Errorf("the table of each %s has the rows\n%q, want\n%q", heading, got, want)
 		}
 	}
 }

@@ -29,11 +29,11 @@ func keyImportBackup(a *cli.App) *cobra.Command {
 		Long: `Imports all keys in a backup, or only the named ones, into a new cluster that has
 imported the same DKEK (nodectl cluster setup). It requires an operator's key. If BACKUP
 is a directory, the newest backup in it is used, and backups of another cluster are
-preferred to this cluster's own. After a recovery or restore, the cluster's own
+preferred to this cluster's own. After a restore, the cluster's own
 backups are preferred, unless you name the keys.
 
-This command imports only keys. If every machine is lost, use nodectl cluster setup
---from instead, which also restores approval rules and clients.
+This command imports only keys. If every machine is lost, use nodectl cluster restore
+instead, which also restores approval rules and clients.
 
 Each key is unwrapped, verified and committed, as with nodectl key import. It retains
 its name, type, usage, labels, clients, number of copies and version numbers. If it
