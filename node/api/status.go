@@ -88,7 +88,7 @@ type Backup struct {
 	By string `json:"by"`
 	// Index is the index of the last log entry in the backup.
 	Index uint64 `json:"index"`
-	// Lacks are the names of the members that joined after the backup. They cannot restore it.
+	// Lacks are the names of the members that joined after the backup.
 	Lacks []string `json:"lacks,omitempty"`
 	// Before describes the later changes that make a new backup necessary, such as "the DKEK was made" or "a
 	// rule was changed".

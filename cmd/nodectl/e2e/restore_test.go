@@ -114,7 +114,7 @@ func TestTwoOperatorsRestoreWithTheirEscrowFiles(t *testing.T) {
 	p.Nodes = []*proctest.Node{survivor, p.Add("node-4"), p.Add("node-5")}
 	awaitLostLeader(p.Cluster, survivor)
 	restore := slices.Clip(append([]string{"cluster", "restore", "--lost", "node-2,node-3", "--yes"}, prepare(p.Nodes[1:])...))
-	p.start(append(restore, "--dir", t.TempDir())...)(1, "too few DKEK shares")
+	p.start(append(restore, "--dir", t.TempDir())...)(1, "with --escrow")
 
 	var review struct{ Steps []struct{ Kind string } }
 	dryRun := p.Nodectl(nil, append(restore, "--dir", p.Dir, "--dry-run", "-o", "json")...)

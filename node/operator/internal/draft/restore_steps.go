@@ -53,7 +53,8 @@ func (r *restorer) collectEvidence(ctx context.Context) (err error) {
 	for _, s := range r.evidence.Survivors {
 		if s.Report.HasLeader {
 			return session.NewBlocked(session.GuardObstacle,
-				"replace lost nodes with nodectl cluster change; to go back to an older state, hold the nodes first",
+				"replace lost nodes with nodectl cluster change; "+
+					"to go back to an older state, first run nodectl node hold on each node",
 				fmt.Errorf("%s has a leader, so the cluster is working", s.Name))
 		}
 	}
@@ -223,8 +224,9 @@ func (r *restorer) draftRestore(ctx context.Context, choice authorChoice) (d eng
 			"do not wipe the devices, and afterwards follow the advice of nodectl cluster status"
 		d.Restore.Lines = append(d.Restore.Lines, review.WarningLines([]string{warning})...)
 	default:
-		return d, session.NewBlocked(session.GuardEscrow, "specify your escrow file, or start more members; "+
-			"with --accept-loss, the keys work only in the devices that have them", errors.New(tooFewShares))
+		return d, session.NewBlocked(session.GuardEscrow,
+			"specify your escrow file with --escrow, or start more members; "+
+				"with --accept-loss, the keys work only in the devices that have them", errors.New(tooFewShares))
 	}
 	if reshare != nil && reshare.From != nil {
 		// After an unfinished rekey, keys depend on two DKEKs. The files supply one, which must become the only one.
@@ -386,7 +388,7 @@ func (r *restorer) chooseSource(
 	source, err := files.resolve(holders, r.Trust.File.Operators.Operators, kcvs[0])
 	if err == nil && !slices.Contains(kcvs, source.KCV) {
 		err = session.NewBlocked(session.GuardEscrow,
-			"specify another escrow file, or a backup from the time of this one",
+			"specify another escrow file with --escrow, or a backup from the time of this one with --from",
 			fmt.Errorf("the files are for the DKEK %s, but the keys need %s", source.KCV, strings.Join(kcvs, " or ")))
 	}
 	return source, err
