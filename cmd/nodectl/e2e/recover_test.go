@@ -66,7 +66,7 @@ func TestRestoreFromOneSurvivor(t *testing.T) {
 
 	wantRestoreRefusal(p, 1, "name each with --lost", "--yes")
 	wantRestoreRefusal(p, 2, `cannot give up "node-3"`, "--lost", "node-1,node-2,node-3", "--yes")
-	wantRestoreRefusal(p, 1, "too few DKEK shares", lost...)    // this cluster has no escrow
+	wantRestoreRefusal(p, 1, "too few DKEK shares", lost...)                // this cluster has no escrow
 	wantRestoreRefusal(p, 2, "these members are given up", "--accept-loss") // the review, without --yes
 	p.Nodectl(nil, "person", "new", "mallory", "--dir", p.Dir, "--no-passphrase")
 	wantRestoreRefusal(p, 3, "cannot collect the evidence of node-3", append(lost, "--key", p.Path("mallory.pem"))...)

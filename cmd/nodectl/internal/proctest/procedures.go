@@ -8,11 +8,9 @@ import (
 	"crypto/sha256"
 	"errors"
 	"fmt"
-	"os"
 	"strings"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/demo"
-	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -99,31 +97,6 @@ func (n *Node) Hold() {
 	if code := runNodectl(n.T, []string{"node", "hold", "--config", n.Config()}, &output, &output, nil); code != 0 {
 		n.T.Fatalf("nodectl node hold: exit %d\n%s", code, &output)
 	}
-}
-
-// PlanRestore makes a plan at every node, since the nodes know different entries. It signs the
-// plan that gives up most, and all nodes carry out that one.
-func (p *Cluster) PlanRestore(file, signature string) (plan string) {
-	p.T.Helper()
-	most := uint64(0)
-	for _, n := range p.Nodes {
-		path := p.Path(n.Name + ".json")
-		p.Nodectl(nil, "cluster", "restore", file, "--config", n.Config(),
-			"--accept-loss", "--reason", "all logs lost", "--plan", path)
-		content, err := os.ReadFile(path)
-		if err != nil {
-			p.T.Fatal(err)
-		}
-		_, statement, err := node.ParseRecoveryPlan(content)
-		if err != nil {
-			p.T.Fatal(err)
-		}
-		if plan == "" || statement.Restore.Loses > most {
-			plan, most = path, statement.Restore.Loses
-		}
-	}
-	p.Nodectl(nil, "approve", plan, "--out", signature, "--yes")
-	return plan
 }
 
 // ReplaceDevice deletes a node's device, and fills a blank one.
