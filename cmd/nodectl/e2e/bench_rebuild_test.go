@@ -39,16 +39,23 @@ type backedUpCluster struct {
 	changed time.Time          // when the only key that is missing from that backup was acknowledged
 }
 
-// startBackedUpCluster fills a cluster with equal numbers of AES and ECDSA keys, and enables backups. It creates one
-// more key immediately after the first backup, which is when a change has to wait longest.
-func startBackedUpCluster(b *testing.B, keys int) *backedUpCluster {
-	p := &backedUpCluster{benchCluster: startBenchNodes(b)}
+// startEscrowedCluster sets up a cluster with an escrow for alice and bob, and fills it with equal numbers of AES and
+// ECDSA keys.
+func startEscrowedCluster(b *testing.B, keys int) *benchCluster {
+	p := startBenchNodes(b)
 	p.Nodectl(nil, "person", "new", "bob", "--dir", p.Dir, "--no-passphrase")
 	p.Nodectl(nil, "person", "new", "alice", "--dir", p.Dir, "--no-passphrase")
-	p.Nodectl(nil, p.setupCommand(p.benchCluster)...)
+	p.Nodectl(nil, p.setupCommand(p)...)
 	proctest.ShortenEscrowNames(b, p.Dir)
 	p.withAES = true
 	p.fill(b, keys)
+	return p
+}
+
+// startBackedUpCluster is like startEscrowedCluster, and also enables backups. It creates one more key immediately
+// after the first backup, which is when a change has to wait longest.
+func startBackedUpCluster(b *testing.B, keys int) *backedUpCluster {
+	p := &backedUpCluster{benchCluster: startEscrowedCluster(b, keys)}
 	for _, n := range slices.Backward(p.Nodes) { // the timed node is last, since it may write a backup at once
 		n.Stop()
 		n.Reconfigure("log-level:", "backup-dir: "+n.Dir+"/backups\nlog-level:")

@@ -7,7 +7,6 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
-	"strconv"
 	"strings"
 	"testing"
 	"time"
@@ -232,30 +231,89 @@ func (p *benchCluster) join(b *testing.B) {
 	p.Nodectl(nil, "cluster", "remove", n.Name, "--yes")
 }
 
-// restore restores a backup at all nodes, and reports the figures of the last.
+// restore deletes the logs of all nodes, restores the cluster from a backup, and reports the figures of that command.
 func (p *benchCluster) restore(b *testing.B) {
-	keys, backup, plan, signature := p.keys(b), p.Path("restored"), p.Path("plan.json"), p.Path("alice.sig")
+	keys, backup := p.keys(b), p.Path("restored")
 	p.Nodectl(nil, "cluster", "backup", "--out", backup)
 	for _, n := range p.Nodes {
 		n.Stop()
+		n.LoseLog()
 	}
-	at := func(n *proctest.Node, more ...string) []string {
-		return append([]string{"cluster", "restore", backup, "--config", n.Config(), "--plan", plan}, more...)
-	}
-	p.measureCommand(b, at(p.Nodes[0], "--accept-loss", "--known", strconv.Itoa(100*keys), "--reason", "logs lost")...)
-	p.Nodectl(nil, "approve", plan, "--out", signature, "--yes")
-	for _, n := range p.Nodes {
-		p.measureCommand(b, at(n, "--signature", signature, "--yes")...)
-	}
-	for _, n := range p.Nodes {
-		n.Start()
-	}
+	p.StartSurvivors(p.Nodes...)
+	p.measureCommand(b, "cluster", "restore", "--from", backup, "--accept-loss", "--dir", p.Dir, "--yes")
 	for _, n := range p.Nodes {
 		p.awaitSignature(b, n)
 	}
 	if got := p.keys(b); got != keys {
 		b.Errorf("%d of %d keys", got, keys)
 	}
+}
+
+// BenchmarkRestore compares a restore with a rebuild. By turns, each brings the same backup onto three new nodes. It
+// reports the seconds until every device has proven all keys. The seconds of the command alone are SIDE-command-s.
+func BenchmarkRestore(b *testing.B) {
+	if *benchProgram == "" {
+		b.Skip("needs -program: use make performance ROWS=Restore")
+	}
+	lost := startEscrowedCluster(b, scaled(*benchKeys))
+	keys, backup := lost.keys(b), lost.Path("last.backup")
+	lost.Nodectl(nil, "cluster", "backup", "--out", backup)
+	clusterFile, err := os.ReadFile(lost.Path("cluster.json"))
+	must(b, err)
+	for _, n := range lost.Nodes {
+		n.Destroy()
+	}
+
+	row(b, "new-machines", func(b *testing.B) {
+		commandSeconds := map[string][]float64{}
+		byTurns(b, 2, map[string]string{"rebuild": "rebuild", "restore": "restore"}, func(side string) float64 {
+			next := startBenchNodes(b)
+			next.Key = lost.Key
+			must(b, os.WriteFile(next.Path("cluster.json"), clusterFile, 0o600))
+			args := next.setupCommand(lost)
+			if side == "restore" {
+				args = next.restoreCommand(lost)
+			}
+			args = append(args, "--escrow", lost.Path("alice.escrow"), "--from", backup)
+			command, proven := next.timeWithEscrow(b, lost, args)
+			if got := next.keys(b); got != keys {
+				b.Errorf("%s: %d of %d keys", side, got, keys)
+			}
+			for _, n := range next.Nodes {
+				n.Destroy()
+			}
+			commandSeconds[side] = append(commandSeconds[side], command.Seconds())
+			return proven.Seconds()
+		}, "rebuild")
+		b.ReportMetric(float64(keys), "keys")
+		for side, seconds := range commandSeconds {
+			b.ReportMetric(median(seconds), side+"-command-s")
+		}
+	})
+}
+
+// restoreCommand prepares the nodes, and returns the command with which they replace all nodes of lost.
+func (p *benchCluster) restoreCommand(lost *benchCluster) []string {
+	args := []string{"--key", lost.Path("alice.pem"), "cluster", "restore", "--dir", p.Dir, "--yes", "--send-share=false"}
+	for i, n := range p.Nodes {
+		args = append(args, p.Prepare(n, lost.Path("alice.person")), "--lost", lost.Nodes[i].Name)
+	}
+	return args
+}
+
+// timeWithEscrow runs nodectl, and enters the escrow files of people when the nodes need them. It returns how long the
+// command took, and how long it took until every device had proven all keys.
+func (p *benchCluster) timeWithEscrow(b *testing.B, people *benchCluster, args []string) (command, proven time.Duration) {
+	for i, person := range []string{"alice", "bob"} {
+		go p.enterEscrow(b, p.Nodes[i], people.Path(person))
+	}
+	began := time.Now()
+	if output, err := p.command(b, args...).CombinedOutput(); err != nil {
+		b.Fatalf("nodectl %v: %v\n%s", args, err, output)
+	}
+	command = time.Since(began)
+	p.awaitProven(b)
+	return command, time.Since(began)
 }
 
 // rekey replaces the DKEK of a tenth of the large cluster's keys, and reports the seconds of both commands.
