@@ -83,3 +83,19 @@ func TestTheJournalsAreNotSearchedForBackups(t *testing.T) {
 		wantBase(t, f.mustCollect(restore.Options{}), view)
 	})
 }
+
+// The member had joined after the backup of an earlier restore, whose state therefore has no record of its removal.
+func TestAnOutdatedClusterFileDoesNotReadmitAMemberThatWasGivenUp(t *testing.T) {
+	run(t, func(t *testing.T, f *fixture) {
+		restored, _ := f.replaceMembers(f.view(), "d")
+		f.save("restored.backup", restored, f.a)
+		late := f.Add()
+		f.view()
+		f.config = f.OperatorConfig(0)
+		f.holdWithoutLog(late)
+		result := f.mustCollect(restore.Options{AcceptLoss: true})
+		if len(result.Survivors) != 0 {
+			t.Errorf("%s would get the DKEK:\n%s", late.Name, reviewText(result))
+		}
+	})
+}

@@ -152,10 +152,14 @@ func (c *collector) knownPositions() []fsm.LogPosition {
 
 // unfencedMembers returns the members that were given up by a restore which never took effect. Only the nodes of a
 // restore that names them again will fence them.
-func unfencedMembers(states []state) (members []api.Endpoint) {
+func (c *collector) unfencedMembers(states []state) (members []api.Endpoint) {
 	for _, s := range states {
+		// A leader would have appended an entry, which does not change the state.
+		hadNoLeader := slices.ContainsFunc(c.responses, func(r *response) bool {
+			return r.log != nil && r.log.head == s.head && r.Report.Log.Index == s.head.Index
+		})
 		for m := range s.view.RemovedMembers() {
-			if m.Index == s.view.Index() && endsWithRestore(s.view) {
+			if hadNoLeader && m.Index == s.view.Index() && endsWithRestore(s.view) {
 				members = append(members,
 					api.Endpoint{ID: m.ID.String(), Name: m.Name, Address: m.Addr, Fingerprint: m.Fingerprint.String()})
 			}
@@ -167,7 +171,7 @@ func unfencedMembers(states []state) (members []api.Endpoint) {
 // classifyMembers sets result.Survivors and result.Lost, and reports the members that are given up.
 func (c *collector) classifyMembers(result *Result, states []state) error {
 	listed, removed := map[string]api.Endpoint{}, map[string]bool{}
-	known, unfenced := c.knownNodes(), unfencedMembers(states)
+	known, unfenced := c.knownNodes(), c.unfencedMembers(states)
 	members := slices.Concat(known, unfenced)
 	for m := range result.Merged.Members() {
 		listed[m.ID.String()] = endpointOf(m)
@@ -193,7 +197,8 @@ func (c *collector) classifyMembers(result *Result, states []state) error {
 			continue // a blank node, which an unfinished restore may have listed
 		case i < 0:
 			reason = "it does not respond"
-		case !isListed && removed[m.ID]:
+		case !isListed && (removed[m.ID] || c.wasOmittedByRestore(m, states)):
+			removed[m.ID] = true
 			reason = "it responds, but the evidence shows that it was removed"
 		case isListed && row.Fingerprint != m.Fingerprint:
 			return hints.Wrap("specify a backup from after its key was rotated, or stop that member",
@@ -213,6 +218,15 @@ func (c *collector) classifyMembers(result *Result, states []state) error {
 		}
 	}
 	return nil
+}
+
+// wasOmittedByRestore reports whether the pinned member m is missing from an incarnation that is later than the cluster
+// file. A restore records no removal of a member that had joined after its base.
+func (c *collector) wasOmittedByRestore(m api.Endpoint, states []state) bool {
+	return !c.isRequested(m) && slices.ContainsFunc(states, func(s state) bool {
+		isListed := slices.ContainsFunc(s.members, func(key nodeKey) bool { return key.id == m.ID })
+		return s.head.Incarnation > c.session.Trust.Incarnation() && !isListed
+	})
 }
 
 func (c *collector) reportUnreadableFiles(s Survivor) {
