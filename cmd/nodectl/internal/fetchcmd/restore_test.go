@@ -52,7 +52,7 @@ func TestFetchWaitsUntilARestoreHasTheStoredOperators(t *testing.T) {
 		survivor.Close()
 		s.must(node.Hold(survivor.Config))
 		survivor.Start()
-		s.restore(alice, operator.Restore{Base: survivor.Name, Trust: s.files("*.backup")})
+		s.restore(alice, operator.Restore{Base: survivor.Name, Trust: s.files("*.backup"), ReviewLost: true})
 		s.poll(f)
 		s.wantNewestBackup(f, alice.Cluster.Cluster.Incarnation)
 	})
