@@ -212,6 +212,9 @@ func privateCopy(t *testing.T, path string) string {
 }
 
 func (r release) plans(t *testing.T, dir string) {
+	if !r.hasSample("files/recover.json") {
+		return
+	}
 	file := clusterFile(t, dir)
 	operators := fsm.OperatorSet{Number: file.Operators.Number, Approvals: file.Operators.Approvals}
 	id, err := hex.DecodeString(file.Cluster.ID)

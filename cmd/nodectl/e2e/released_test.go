@@ -46,6 +46,13 @@ func (r release) since(name string) bool {
 	})
 }
 
+// until reports whether r is the directory of the named release, or of an earlier one.
+func (r release) until(name string) bool {
+	return slices.ContainsFunc(releasetest.All(), func(other releasetest.Release) bool {
+		return other.Commit == filepath.Base(r.folder) && (other.Name == name || !other.Since(name))
+	})
+}
+
 // hasSample reports whether the release must have a sample. It does not check the directory, so that a lost sample
 // fails its test.
 func (r release) hasSample(name string) bool {
@@ -61,7 +68,9 @@ func (r release) hasSample(name string) bool {
 	case "applying.tar.gz", "fenced.tar.gz", "files/unsigned.backup":
 		return r.since("0.6.0")
 	case "undone.tar.gz":
-		return r.since("0.7.0")
+		return r.since("0.7.0") && r.until("0.8.0")
+	case "files/recover.json":
+		return r.until("0.8.0")
 	case "solo.tar.gz":
 		return r.since("0.8.0")
 	}

@@ -10,6 +10,7 @@ END
 approved apply first.yaml
 rm approved.plan first.yaml
 cp D/cluster.json offsite.json
+mkdir -p offsite/backups
 for key in first second; do
 	nodectl key create "fetched/$key" --type ecdsa-p256
 	nodectl --cluster offsite.json --key offsite.pem cluster backup fetch --dir offsite/backups --once

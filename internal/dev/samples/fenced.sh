@@ -1,5 +1,5 @@
-# Continues setup.sh. It uses the features of command version 13, and then recovers the cluster at node-1 alone. The two
-# nodes that the recovery declares lost return, and are fenced.
+# Continues setup.sh. It uses the features of command version 13, and then restores the cluster at node-1 alone. The two
+# nodes that the restore declares lost return, and are fenced.
 start() {
 	for number in "$@"; do
 		nodectl run --config "D/node-$number/config.yaml" > "D/node-$number/log" 2>&1 &
@@ -25,22 +25,24 @@ approved apply applied.yaml
 rm approved.plan
 nodectl client remove removed
 cp D/cluster.json offsite.json
+mkdir -p offsite/backups
 nodectl --cluster offsite.json --key offsite.pem cluster backup fetch --dir offsite/backups --once
 nodectl --addr "unix:$PWD/D/node-1/socket" cluster status
 await test -e D/node-1/data/backup-offsite
 
-stop D/*/pid
-recover=(cluster recover --config D/node-1/config.yaml --plan recover.json)
-nodectl "${recover[@]}" --lost node-2,node-3 --accept-loss --reason sample
-nodectl approve recover.json --out alice.sig --yes
-bob approve recover.json --out bob.sig --yes
-nodectl "${recover[@]}" --signature alice.sig --signature bob.sig --yes
-rm -r D/node-1/data/raft-before-*
+stop D/node-[23]/pid
+restore=(cluster restore --lost node-2,node-3 --accept-loss --reason sample --dir restored --yes)
+mkdir restored
+await nodectl "${restore[@]}" --dry-run
+nodectl --timeout 3m "${restore[@]}" 2> restore.log &
+await grep -q '1 of 2 approvals' restore.log
+bob "${restore[@]}"
+wait $!
+rm -r restore.log restored D/node-1/data/raft-before-*
 
-# A recovered node refuses its first start while the lost nodes run, and they refuse to start while it runs.
-start 1
+# The lost nodes refuse to start while the restored node runs.
 stop D/node-1/pid
-start 2 3
+NODECTL_CLUSTER=offsite.json start 2 3 # the restore has removed them from the other cluster files
 start 1
 for number in 2 3; do await test -e "D/node-$number/data/fenced"; done
 finish

@@ -68,7 +68,6 @@ func write(folder string) (err error) {
 		{"attested.tar.gz", (*generator).attested},
 		{"fenced.tar.gz", (*generator).fenced},
 		{"applying.tar.gz", (*generator).applying},
-		{"undone.tar.gz", (*generator).undone},
 		{"files/unsigned.backup", (*generator).unsignedBackup},
 		{"files/known-removals", (*generator).knownRemovals},
 		{"solo.tar.gz", (*generator).solo},

@@ -209,25 +209,28 @@ func (c *devCluster) envelopes() {
 	c.writeJSON("files/envelope.json", all)
 }
 
-// restore restores a backup on each node, and keeps the plan and its signature. It
-// also keeps those of a recovery, which is not carried out.
+// restore deletes the logs of the stopped nodes, and restores the cluster from a backup. It leaves the nodes stopped.
 func (c *devCluster) restore(backup string) {
-	config := func(number int) string { return c.at(fmt.Sprintf("D/node-%d/config.yaml", number)) }
-	c.nodectl("cluster", "recover", "--config", config(1), "--lost", "node-2,node-3",
-		"--accept-loss", "--reason", "sample", "--plan", c.at("recover.json"))
 	for number := 1; number <= 3; number++ {
-		check(os.RemoveAll(c.at(fmt.Sprintf("D/node-%d/data/raft", number))))
+		dir := c.at(fmt.Sprintf("D/node-%d", number))
+		check(os.RemoveAll(dir + "/data/raft"))
+		node := exec.Command(c.program, "run", "--config", dir+"/config.yaml")
+		check(node.Start())
+		defer func() {
+			check(node.Process.Signal(os.Interrupt))
+			check(node.Wait())
+		}()
 	}
-	c.nodectl("cluster", "restore", backup, "--config", config(1), "--accept-loss", "--reason", "sample",
-		"--plan", c.at("restore.json"))
-	for _, name := range []string{"recover", "restore"} {
-		c.nodectl("approve", c.at(name+".json"), "--out", c.at(name+".sig"), "--yes")
-		c.saveFile(c, name+".json")
-		c.saveFile(c, name+".sig")
-	}
-	for number := 1; number <= 3; number++ {
-		c.nodectl("cluster", "restore", backup, "--config", config(number), "--plan", c.at("restore.json"),
-			"--signature", c.at("restore.sig"), "--yes")
+	// Without --lost, the command fails until every node has started.
+	args := c.asOperator([]string{"cluster", "restore", "--from", backup, "--dir", c.work, "--accept-loss", "--yes"})
+	for end := time.Now().Add(startTimeout); ; time.Sleep(time.Second) {
+		output, err := exec.Command(c.program, args...).CombinedOutput()
+		if err == nil {
+			return
+		}
+		if time.Now().After(end) {
+			panic(fmt.Errorf("no restore after %v: %s%w", startTimeout, output, err))
+		}
 	}
 }
 

@@ -26,8 +26,6 @@ var (
 	fencedScript string
 	//go:embed applying.sh
 	applyingScript string
-	//go:embed undone.sh
-	undoneScript string
 	//go:embed solo.sh
 	soloScript string
 )
@@ -39,30 +37,24 @@ func (m *generator) planned() { m.recordCluster("planned", setupScript+plannedSc
 // plan, a cluster change, is interrupted.
 func (m *generator) rebuilt() { m.recordCluster("rebuilt", setupScript+rebuiltScript) }
 
-// fenced creates a cluster with required auditing, an off-site backup and a paper escrow. It was recovered at one node,
+// fenced creates a cluster with required auditing, an off-site backup and a paper escrow. It was restored at one node,
 // which has fenced the other two.
 func (m *generator) fenced() { m.recordCluster("fenced", setupScript+fencedScript) }
 
 // applying creates a cluster with a fetcher's directory. Its last plan, an apply, is interrupted.
 func (m *generator) applying() { m.recordCluster("applying", setupScript+applyingScript) }
 
-// undone creates a cluster with two fetchers, in which a recovery has undone a change of the operators. It also saves
-// the file in which a KMS plugin has recorded the version of one key.
-func (m *generator) undone() {
-	m.recordCluster("undone", setupScript+undoneScript)
-	states, err := filepath.Glob(filepath.Join(m.work, "undone/agent/kms.json.*"))
+// solo creates a cluster of one node and one person, with the formats of command version 14. It also saves the node's
+// file running-time, and the file in which a KMS plugin has recorded the version of one key.
+func (m *generator) solo() {
+	m.recordCluster("solo", soloScript)
+	m.writeFile("files/running-time", awaitFile(filepath.Join(m.work, "solo/D/node-1/data/running-time")))
+	states, err := filepath.Glob(filepath.Join(m.work, "solo/agent/kms.json.*"))
 	check(err)
 	if len(states) != 1 {
 		panic(fmt.Errorf("the KMS plugin wrote the state files %q, want one", states))
 	}
 	m.writeFile("files/"+filepath.Base(states[0]), awaitFile(states[0]))
-}
-
-// solo creates a cluster of one node and one person, with the formats of command version 14. It also saves the node's
-// file running-time.
-func (m *generator) solo() {
-	m.recordCluster("solo", soloScript)
-	m.writeFile("files/running-time", awaitFile(filepath.Join(m.work, "solo/D/node-1/data/running-time")))
 }
 
 // recordCluster runs a script that sets up a cluster, and writes its directory to NAME.tar.gz.
