@@ -3,11 +3,13 @@ package node
 import (
 	"context"
 	"errors"
+	"time"
 
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/recovery"
+	"github.com/keycustodian/keycustodian/node/internal/wait"
 )
 
 // ErrReopen is the result of [Node.Err] after a restore has stopped the node's Raft log in order to replace it. Call
@@ -54,7 +56,13 @@ func (n apiBackend) Installer() *recovery.Installer { return n.installer }
 
 // SwitchToRestore implements [httpapi.Lifecycle].
 func (n apiBackend) SwitchToRestore(ctx context.Context, request recovery.RestoreRequest) (api.RestoreProgress, error) {
-	n.mu.Lock()
+	// A node serves requests while it starts, which can take longer than a request may wait.
+	const pollInterval = 50 * time.Millisecond
+	for !n.mu.TryLock() {
+		if !wait.Sleep(ctx, pollInterval) {
+			return api.RestoreProgress{}, ctx.Err()
+		}
+	}
 	defer n.mu.Unlock()
 	return n.installer.Switch(ctx, request)
 }

@@ -119,9 +119,19 @@ func (r *restoring) completeRequest(s *session) bool {
 
 // mayBeImpossible reports whether the model has a reason why no options make the restore possible.
 func (r *restoring) mayBeImpossible(w *world) bool {
-	// Only survivors can supply later changes of the operators, and a rekey ends with the erasure of the old shares.
 	b := r.base.backup
-	return b != nil && ((b.governs != w.governs && len(r.survivors) == 0) || !r.isRestorable(b))
+	if b == nil {
+		return false
+	}
+	if len(r.survivors) == 0 && b.governs != w.governs {
+		return true // only a survivor could supply the later changes of the operators
+	}
+	was, _ := b.state().ProvenSharing()
+	last, _ := r.before.state.ProvenSharing()
+	if was.Hash != last.Hash && len(w.goodHolders(r.before.state, last.Plan)) < 2 && len(r.survivors) > 1 {
+		return true // two members must confirm shares that are later than the base
+	}
+	return !r.isRestorable(b) // a rekey ends with the erasure of the former shares
 }
 
 // tryEarlySwitches lets the author run without approvals. It then lets the lost majority return for a while, after

@@ -1,6 +1,7 @@
 package simulation_test
 
 import (
+	"context"
 	"fmt"
 	"maps"
 	"math/rand/v2"
@@ -124,8 +125,19 @@ func (w *world) prepareRestore() {
 	}
 	w.upgradeNodes()
 	w.addScratchDevices()
+	w.settle()
+	var fingerprints []string
+	for _, m := range w.members {
+		fingerprints = append(fingerprints, m.Fingerprint().String())
+	}
 	for _, p := range w.cluster.Operators {
-		w.execute(process{caller: w.somewhere(p)}, refreshMembers)
+		err := w.execute(process{caller: w.somewhere(p)}, func(ctx context.Context, op *operator.Operator) error {
+			if err := refreshMembers(ctx, op); err != nil {
+				return err
+			}
+			return op.AcceptMembers(ctx, fingerprints...)
+		})
+		rights.require(err == nil, "%s cannot accept the members: %v", p.Name, err)
 	}
 	w.settle()
 }
@@ -209,7 +221,7 @@ func (r *restoring) strike(w *world) {
 		if r.disaster == logsLost || (r.disaster == nodesHeld && i > 0 && w.oneIn(3)) {
 			r.loseLog(w, m)
 		}
-		if r.disaster != majorityLost {
+		if r.disaster == nodesHeld || (r.disaster == logsLost && w.oneIn(3)) { // a node without a log holds itself
 			must(node.Hold(m.Config))
 			r.undo = append(r.undo, func() { must(node.ReleaseHold(m.Config)) })
 		}
