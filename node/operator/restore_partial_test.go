@@ -88,3 +88,35 @@ func (s *restoring) holdSwitched() {
 		m.Start()
 	}
 }
+
+// Bob stops his program before the first restore ends, so his journal shows it as unfinished.
+func TestAnApproverWhoMissedTheEndOfARestoreCanPlanTheNext(t *testing.T) {
+	withRestore(t, func(t *testing.T, s *restoring) {
+		s.holdAll(func(*nodetest.Member) {})
+		alice, bob := s.planAndApprove(0), s.planAndApprove(1)
+		must(t, alice.FollowPlan(t.Context(), alice.plan, operator.PlanOptions{Folder: s.people[0].folder}))
+		_, err := s.as(1).RefreshMembers(t.Context())
+		must(t, err)
+
+		s.CrashAll(s.nodes...)
+		s.nodes[0].Start() // without Alice's report of the end
+		virtualtime.Sleep(15 * time.Second)
+		s.request.ReviewLost, s.request.Threshold = true, 1
+		p, err := s.as(1).PlanRestore(t.Context(), s.requestOf(s.people[1]))
+		if must(t, err); p.ID == bob.plan.ID {
+			t.Fatal("the earlier restore is resumed")
+		}
+	})
+}
+
+func TestARestoreIsCancelledByItsFileWithoutAQuorum(t *testing.T) {
+	withRestore(t, func(t *testing.T, s *restoring) {
+		s.replace(2)
+		file, err := s.planAndApprove(0).plan.Encode()
+		must(t, err)
+		bob := s.as(1)
+		p, err := bob.ReadPlan(t.Context(), file)
+		must(t, err)
+		must(t, bob.CancelPlan(t.Context(), p, "a mistake"))
+	})
+}

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/retry"
 	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/cluster/nodecode"
@@ -154,11 +155,32 @@ func (r *restorer) findBegunPlan(ctx context.Context) (*engine.ReviewedPlan, err
 				return r.finishEndedPlan(ctx, p, status)
 			}
 		case status.Switched > 0, p.Approved && status.Silent > 0: // a node is silent while it reopens
+			if r.hasFailedAgain(ctx, p, status) {
+				continue // the caller has only missed the end of the plan
+			}
 			r.warnOfLaterBackups(p)
 			return p, r.SyncPlan(ctx, p)
 		}
 	}
 	return nil, err
+}
+
+// hasFailedAgain reports whether the cluster that p has restored needs another restore: a majority has switched,
+// but there is no quorum after the time that the nodes need to reopen and elect a leader.
+func (r *restorer) hasFailedAgain(ctx context.Context, p *engine.ReviewedPlan, status engine.RestoreStatus) bool {
+	const electionTimeout = 30 * time.Second
+	if gate.AwaitsRestore(r.Session, p.Plan) {
+		return false
+	}
+	deadline := time.Now().Add(electionTimeout)
+	for !status.Quorum && ctx.Err() == nil {
+		if time.Now().After(deadline) {
+			return true
+		}
+		retry.Sleep(ctx, time.Second)
+		status = r.QueryRestore(ctx, p)
+	}
+	return false
 }
 
 // warnOfLaterBackups names the caller's backups that are too new for p, which has begun and can no longer include them.

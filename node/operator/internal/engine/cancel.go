@@ -52,6 +52,9 @@ func (e *Engine) CancelPlan(ctx context.Context, p *ReviewedPlan, reason string)
 		return nil // there is no cluster yet, and so no ceremony
 	}
 	list, err := e.Client.CeremonyList(e.WithTrace(ctx), api.CeremonyListQuery{Open: true, Limit: api.MaxPage})
+	if err != nil && gate.AwaitsRestore(e.Session, p.Plan) {
+		return nil // the cluster has no quorum before its restore, and the plan has opened no ceremony
+	}
 	for _, c := range list.Ceremonies {
 		if step := p.StepForListed(c); step != nil {
 			denyErr := e.denyStep(ctx, step, c.ID, decision.Detail)
