@@ -163,16 +163,12 @@ func (r *restoring) tryEarlySwitches(s *session) {
 	}
 	runBriefly(s.approvers[0], r.follow)
 	s.say("  the lost members return for a while")
-	index := r.survivors[0].View().Index()
 	for _, m := range r.lost {
 		m.Start()
 	}
-	allEnds.eventually(func() string {
+	allEnds.eventually(func() string { // until there is a leader, which appends an entry
 		if err := s.once(caller{s.author, r.survivors[0]}, [16]byte{}, api.ClusterBackup, nil, new([]byte)); err != nil {
 			return err.Error()
-		}
-		if r.survivors[0].View().Index() == index {
-			return "the log has not grown"
 		}
 		return ""
 	})

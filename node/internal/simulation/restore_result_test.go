@@ -112,7 +112,7 @@ func (r *restoring) observe(w *world, _ bool) {
 		w.mergeVersions(restored, e)
 	}
 	w.dropLostVersions(restored)
-	if !r.presentSurvives {
+	if len(r.survivors) == 0 { // a survivor stores these records outside its log
 		w.dropLostRecords(all)
 	}
 	if len(r.spares) > 0 { // applications do not follow a restore to new nodes
