@@ -84,16 +84,22 @@ func newMerger(base *View, evidence []*View, options MergeOptions) (*merger, *Er
 	// Accessors such as Rule skip a table whose count is zero, so the counts must include the merged rows.
 	m.meta = &m.nextMeta
 
-	// The order must depend only on what the digest covers, which excludes the log index.
-	slices.SortFunc(m.evidence, func(a, b *View) int {
-		digestA, digestB := a.Digest(), b.Digest()
-		return cmp.Or(
-			cmp.Compare(b.Incarnation(), a.Incarnation()),
-			cmp.Compare(b.Time(), a.Time()),
-			bytes.Compare(digestA[:], digestB[:]))
-	})
-	m.evidence = slices.CompactFunc(m.evidence, func(a, b *View) bool { return a.Digest() == b.Digest() })
+	slices.SortFunc(m.evidence, compareEvidence)
+	m.evidence = slices.CompactFunc(m.evidence, func(a, b *View) bool { return compareEvidence(a, b) == 0 })
 	return m, nil
+}
+
+// compareEvidence orders states newest first. The order of states with different digests does not depend on their log
+// indexes, which the digest excludes.
+func compareEvidence(a, b *View) int {
+	digestA, digestB := a.Digest(), b.Digest()
+	if digestA == digestB { // a forger can construct a collision, and must not displace an honest state with it
+		digestA, digestB = a.ContentHash(), b.ContentHash()
+	}
+	return cmp.Or(
+		cmp.Compare(b.Incarnation(), a.Incarnation()),
+		cmp.Compare(b.Time(), a.Time()),
+		bytes.Compare(digestA[:], digestB[:]))
 }
 
 func nameSet(names []string) map[string]bool {
@@ -170,7 +176,9 @@ func (m *merger) report(effect MergeEffect, source *View) {
 // reportRestriction adds an effect that can be reinstated, and reports whether the caller must carry it out.
 func (m *merger) reportRestriction(effect MergeEffect, source *View) (applies bool) {
 	effect.Reinstatable = true
-	effect.Reinstated = m.options.ReinstateAll || m.reinstated[effect.Name] || m.reinstated[effect.Subject()]
+	// A member may have been removed because it was stolen, and would get a share of the DKEK again.
+	isCoveredByAll := m.options.ReinstateAll && effect.Kind != MergeMemberRemoved
+	effect.Reinstated = isCoveredByAll || m.reinstated[effect.Name] || m.reinstated[effect.Subject()]
 	m.report(effect, source)
 	return !effect.Reinstated
 }

@@ -35,12 +35,9 @@ func (m *merger) mergeKeys() *Error {
 }
 
 // changedRowKeys yields the primary keys of the rows of state that base does not have in the same form. The keys must
-// not be retained.
+// not be retained. It compares the rows even if the sums of the tables are equal, which a forger can arrange.
 func changedRowKeys(base, state *View, table Table) iter.Seq[[]byte] {
 	return func(yield func([]byte) bool) {
-		if base.meta.Sums[table] == state.meta.Sums[table] {
-			return
-		}
 		var scratch bytes.Buffer
 		for rowKey, stored := range state.tables.scanFrom(table, byPrimaryKey, fromFirstRow) {
 			own, exists := base.tables.find(table, byPrimaryKey, string(rowKey))

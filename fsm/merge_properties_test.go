@@ -374,8 +374,8 @@ func checkMergeIsSettled(t *testing.T, merged *fsm.View, evidence []*fsm.View) {
 
 func checkReinstated(t *testing.T, merged, base *fsm.View, report *fsm.MergeReport) {
 	for _, effect := range report.Effects {
-		if effect.Reinstatable != effect.Reinstated {
-			t.Errorf("%+v is not reinstated", effect)
+		if want := effect.Reinstatable && effect.Kind != fsm.MergeMemberRemoved; effect.Reinstated != want {
+			t.Errorf("%+v: want Reinstated to be %t", effect, want)
 		}
 	}
 	for client := range base.Clients() {
@@ -390,8 +390,5 @@ func checkReinstated(t *testing.T, merged, base *fsm.View, report *fsm.MergeRepo
 		if !isSameKeyVersion(kept, version) || (kept.State == fsm.Enabled) != (version.State == fsm.Enabled) || !key.Policy.Equal(old.Policy) {
 			t.Errorf("%s@%d is not as in the base", key.Name, version.N)
 		}
-	}
-	if merged.Count(fsm.TableMembers) != base.Count(fsm.TableMembers) {
-		t.Error("a member is not reinstated")
 	}
 }

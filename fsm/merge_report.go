@@ -11,7 +11,7 @@ import (
 // the lists does not matter.
 type MergeOptions struct {
 	// Reinstate names the clients, members, keys and versions ("db@2") that are exempt from the restrictions of the
-	// evidence. ReinstateAll exempts all of them. See [MergeEffect.Reinstatable].
+	// evidence. ReinstateAll exempts all of them except the members. See [MergeEffect.Reinstatable].
 	Reinstate    []string
 	ReinstateAll bool
 

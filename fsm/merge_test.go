@@ -92,6 +92,39 @@ func TestMergeAfterATheft(t *testing.T) {
 	}
 }
 
+func TestReinstatingAllOmitsMembers(t *testing.T) {
+	l := ready(t, 3)
+	base := l.machine.State()
+	l.must(l.alice, l.nodes[0], &fsm.MemberRemove{Node: l.nodes[2].id})
+	merged, report := mustMerge(t, base, fsm.MergeOptions{ReinstateAll: true}, l.machine.State())
+	wantEffects(t, report, "member removed node-c")
+	if _, ok := merged.Member(l.nodes[2].id); ok {
+		t.Error("the removed member has returned")
+	}
+}
+
+func TestACollidingDigestHidesNoEvidence(t *testing.T) {
+	l := ready(t, 1)
+	key := l.addKey("db")
+	base := l.machine.State()
+	l.self(l.nodes[0], &fsm.KeyState{Name: "db", Disable: true})
+	honest := l.machine.State()
+	enabled, _ := base.Version(key.ID, 1)
+	forged := fsm.WithDigestOf(fsm.WithRow(honest, enabled), honest)
+	for _, evidence := range [][]*fsm.View{{forged, honest}, {honest, forged}} {
+		merged, _ := mustMerge(t, base, fsm.MergeOptions{}, evidence...)
+		wantVersionStates(t, merged, "db@1 disabled")
+	}
+
+	// The forged state is the base, and its versions have the same sum as the honest ones.
+	l.self(l.nodes[0], &fsm.KeyLabels{Name: "db"})
+	merged, _, err := fsm.Merge(forged, []*fsm.View{l.machine.State()}, fsm.MergeOptions{})
+	if err != nil {
+		t.Fatal(err)
+	}
+	wantVersionStates(t, merged, "db@1 disabled")
+}
+
 func TestMergeErasesNothing(t *testing.T) {
 	l := ready(t, 1)
 	old, pending := l.addKey("old"), l.addKey("pending")

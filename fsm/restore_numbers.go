@@ -40,14 +40,18 @@ type LogPosition struct {
 func FirstPosition(unixMilli int64, known ...LogPosition) LogPosition {
 	now := uint64(max(unixMilli, 0))
 	first := LogPosition{Incarnation: now / 1000, Index: skippedLogIndexes, Term: now}
+
+	// The limits grow with the clock. A forged number just below a fixed limit would leave none for the next restore.
+	minutes := min(now, latestRestoreTime)/60_000 + 1
+	incarnationLimit, logLimit := latestRestoreTime/1000+minutes, minutes<<32
 	for _, p := range known {
-		if p.Incarnation < MaxIncarnation {
+		if p.Incarnation < incarnationLimit {
 			first.Incarnation = max(first.Incarnation, p.Incarnation+1)
 		}
-		if p.Index < maxLogNumber-skippedLogIndexes {
+		if p.Index < logLimit {
 			first.Index = max(first.Index, p.Index+skippedLogIndexes)
 		}
-		if p.Term < maxLogNumber-1 {
+		if p.Term < logLimit {
 			first.Term = max(first.Term, p.Term+1)
 		}
 	}

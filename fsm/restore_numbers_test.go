@@ -97,3 +97,18 @@ func TestFirstPositionExceedsTheKnownOnes(t *testing.T) {
 		t.Errorf("after a clock was ahead: got %+v, want %+v", got, want)
 	}
 }
+
+func TestAForgedPositionLeavesNumbersForLaterRestores(t *testing.T) {
+	now := inYear(2027)
+	for shift := range 63 {
+		distance := uint64(1) << shift
+		forged := fsm.LogPosition{
+			Incarnation: fsm.MaxIncarnation - distance, Index: 1<<62 - 1<<16 - distance, Term: 1<<62 - 1 - distance,
+		}
+		first := fsm.FirstPosition(now, forged)
+		next := fsm.FirstPosition(now+60_000, first)
+		if next.Incarnation <= first.Incarnation || next.Index <= first.Index || next.Term <= first.Term {
+			t.Errorf("%+v cannot follow %+v", next, first)
+		}
+	}
+}

@@ -35,6 +35,10 @@ type RestoreStatement struct {
 
 	// Stolen lists those of Lost that a thief controls. The restore does not require them to have stopped.
 	Stolen []dkek.NodeID `cbor:"11,keyasint,omitempty"`
+
+	// SizeMiB is the size of the state's snapshot in MiB, rounded down. It limits the upload, which a node must hold in
+	// memory before it can compare it with State.
+	SizeMiB uint32 `cbor:"12,keyasint,omitempty"`
 }
 
 // A RestoreNode is a member of a restored cluster.
