@@ -75,9 +75,8 @@ func (n *Node) startIfHeld(id dkek.ClusterID) error {
 	if n.config.Replica != nil {
 		return fmt.Errorf("%w: delete the file %q in its data directory", errHoldOnHostLog, local.HeldFile)
 	}
-	for _, load := range []func() error{
-		n.pins.CheckInitialised, n.local.CheckNotRemoved, n.local.LoadFence, n.members.Directory.Load,
-	} {
+	// Even a removed node may be held, so that the operators can undo its removal by a lying leader.
+	for _, load := range []func() error{n.pins.CheckInitialised, n.local.LoadFence, n.members.Directory.Load} {
 		if err := load(); err != nil {
 			return err
 		}

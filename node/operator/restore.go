@@ -21,7 +21,8 @@ type Restore struct {
 
 	// From lists backup files, and directories that contain them.
 	From []string
-	// Trust lists backup files that count as evidence although no trusted member has signed them.
+	// Trust lists backup files that count as evidence although no trusted member has signed them, and responding
+	// members whose states count although another state shows their removal.
 	Trust []string
 	// Stolen names members that are given up even if they respond. Nothing that they have signed counts, and their
 	// devices are recorded as lost.

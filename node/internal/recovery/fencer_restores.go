@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 
@@ -66,7 +67,7 @@ func (f *Fencer) deliverRestores(ctx context.Context) (running []RunningLostMemb
 		}
 	}
 	wg.Wait()
-	slices.SortFunc(running, func(a, b RunningLostMember) int { return slices.Compare(a.ID[:], b.ID[:]) })
+	slices.SortFunc(running, func(a, b RunningLostMember) int { return strings.Compare(a.Name, b.Name) })
 	return running
 }
 

@@ -286,6 +286,10 @@ func (in *Installer) firstStartRecord(statement *fsm.RestoreStatement, view *fsm
 	}
 	known := members.MemberListOf(in.Survivor.Node.View()).Members
 	known = append(known, in.Survivor.Members.Directory.OtherMembersAtStart()...)
+	// The members that an earlier restore gave up may still continue the old cluster, unless that restore took effect.
+	if earlier, _ := readRecoveryRecord(in.Survivor.Node); in.Survivor.recordedPosition().Index <= earlier.Index {
+		known = append(known, earlier.PreviousMembers...)
+	}
 	for _, id := range statement.Lost {
 		if removed, ok := view.Removed(id); ok {
 			lost := members.MemberIdentity{Node: id, Fingerprint: removed.Fingerprint, Addr: removed.Addr}

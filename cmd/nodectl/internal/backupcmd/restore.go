@@ -69,7 +69,7 @@ func RestoreCommand(a *cli.App) *cobra.Command {
 	f.StringArrayVar(&o.From, "from", nil, "also use these `BACKUPS`: a file or a directory; repeatable")
 	f.StringSliceVar(&o.Lost, "lost", nil, "full name or ID of a permanently lost `MEMBER`; repeatable")
 	f.StringArrayVar(&o.Trust, "trust", nil,
-		"use the backup in `FILE`, although no trusted member has signed it; repeatable")
+		"use the state of this `FILE|MEMBER`, although no trusted member has signed it; repeatable")
 	f.StringSliceVar(&o.Stolen, "stolen", nil,
 		"give up this `MEMBER` even if it responds, and ignore everything that it has signed; repeatable")
 	f.StringVar(&o.Base, "base", "", "start from the state of this `FILE|MEMBER`; by default from the newest")

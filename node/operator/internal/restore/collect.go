@@ -124,6 +124,7 @@ func (c *collector) gatherEvidence(ctx context.Context, dir string) error {
 	if err := c.queryMembers(ctx, dir); err != nil {
 		return err
 	}
+	c.trustMembers()
 	if err := c.resolveBase(); err != nil {
 		return err
 	}

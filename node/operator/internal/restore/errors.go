@@ -70,7 +70,8 @@ func (e *UnusableError) Error() string {
 func (e *UnusableError) hint() string {
 	for _, file := range e.Files {
 		if file.Member != "" {
-			return "move an unusable file out of the backup directory of " + file.Member + ", or stop that member"
+			return fmt.Sprintf("if %s is still a rightful member, add --trust %[1]s; "+
+				"otherwise move an unusable file out of its backup directory, or stop it", file.Member)
 		}
 	}
 	return "unpack a file that is compressed or encrypted; accept an intact one whose origin you have verified " +

@@ -21,7 +21,7 @@ import (
 // Options are an operator's inputs to a restore. All fields are optional.
 type Options struct {
 	From       []string // backup files, and directories that are searched with their subdirectories
-	Trust      []string // backup files that count although no trusted member has signed them
+	Trust      []string // backup files and responding members whose states count, whoever has signed them
 	Stolen     []string // members that are given up, and whose signatures do not count
 	Base       string   // the backup file or the responding member whose state is the base, instead of the newest
 	Reinstate  []string // subjects that are exempt from the restrictions of the other evidence, or "all"

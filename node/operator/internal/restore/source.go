@@ -85,6 +85,9 @@ func (c *collector) addUserPaths() error {
 		}
 	}
 	for _, path := range c.options.Trust {
+		if c.namesMember(path) {
+			continue // see [collector.trustMembers]
+		}
 		s, err := c.addFile(path)
 		if err != nil {
 			return err
@@ -92,6 +95,27 @@ func (c *collector) addUserPaths() error {
 		s.isTrusted = true
 	}
 	return nil
+}
+
+// namesMember reports whether name is that of a pinned member, or its ID. A file takes precedence.
+func (c *collector) namesMember(name string) bool {
+	_, err := os.Lstat(name)
+	isNamed := func(m api.Endpoint) bool { return m.Name == name || m.ID == name }
+	return err != nil && slices.ContainsFunc(c.pinned, isNamed)
+}
+
+// trustMembers trusts the states of the responding members that [Options.Trust] names. A leader that is cut off can
+// have a removal in its log that was never committed, while that member continues and acknowledges keys.
+func (c *collector) trustMembers() {
+	for _, name := range c.options.Trust {
+		for _, r := range c.responses {
+			for _, s := range []*source{r.log, r.backup} {
+				if s != nil && c.namesMember(name) && (r.Name == name || r.ID == name) {
+					s.isTrusted = true
+				}
+			}
+		}
+	}
 }
 
 // addFile returns the source for a file that the user has named, and adds it unless it is known.
