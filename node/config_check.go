@@ -3,8 +3,10 @@ package node
 import (
 	"context"
 	"errors"
+	"fmt"
 	"io/fs"
 
+	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/datadir"
@@ -59,8 +61,8 @@ func (n *Node) checkNewDataDir(ctx context.Context) error {
 
 // checkExistingDataDir loads the files of a node that has run before, only to find out whether they can be loaded.
 func (n *Node) checkExistingDataDir(ctx context.Context) error {
-	defer n.local.WipeSealSecret() // loadForRecovery loads the secret
-	operators, err := n.loadForRecovery(ctx)
+	defer n.local.WipeSealSecret() // loadOwnFiles loads the secret
+	operators, err := n.loadOwnFiles(ctx)
 	if errors.Is(err, local.ErrNoCluster) || errors.Is(err, errResealInterrupted) {
 		return nil // Open accepts a node that is in no cluster yet, or whose change of seal secret was interrupted
 	}
@@ -76,4 +78,46 @@ func (n *Node) checkExistingDataDir(ctx context.Context) error {
 	}
 	_, err = approval.LoadPinnedRules(operators)
 	return err
+}
+
+var errResealInterrupted = errors.New("node: a reseal was interrupted")
+
+// loadOwnFiles loads the seal secret, the node's identity, the member list and the pinned operators,
+// which it returns.
+func (n *Node) loadOwnFiles(ctx context.Context) (*approval.PinnedOperators, error) {
+	seal, err := secret.ReadKey(ctx, n.config.Seal, "seal secret")
+	if err != nil {
+		return nil, fmt.Errorf("%w: %w", local.ErrSealed, err)
+	}
+	n.local.SetSealSecret(seal)
+	// A former secret exists only while a reseal (a change of the seal secret) is unfinished. The files may then
+	// be encrypted under either secret.
+	former, err := readFormerSealAtStartup(n.local.Files(), seal)
+	if err != nil {
+		return nil, err
+	}
+	if former != nil {
+		former.Wipe()
+		return nil, errResealInterrupted
+	}
+	box, err := n.local.DeriveBox(local.NodeKeyPurpose)
+	if err != nil {
+		return nil, err
+	}
+	identity, err := local.ReadIdentity(n.local.Files(), box)
+	if err != nil {
+		return nil, err
+	}
+	if identity.Cluster == (dkek.ClusterID{}) {
+		return nil, local.ErrNoCluster
+	}
+	n.local.InitIdentity(identity)
+	pins, err := approval.LoadPinnedOperators(n.local, approval.Hooks{})
+	if err != nil {
+		return nil, err
+	}
+	if err := pins.CheckInitialised(); err != nil {
+		return nil, err
+	}
+	return pins, n.members.Directory.Load()
 }

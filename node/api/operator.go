@@ -31,18 +31,6 @@ type GovernChain struct {
 	Digest string `json:"digest,omitempty"`
 	// Incarnation is the incarnation of the node's state.
 	Incarnation uint64 `json:"incarnation,omitempty"`
-	// Recoveries lists the last recoveries and restores that this node has carried out, oldest first.
-	Recoveries []Recovery `json:"recoveries,omitempty"`
-}
-
-// Recovery is a signed recovery or restore. It may have returned the cluster to an older operator set.
-type Recovery struct {
-	// Statement is the recovery plan's statement: the exact bytes that the operators signed.
-	Statement []byte `json:"statement"`
-	// Approvals are the signatures of those operators.
-	Approvals []Approval `json:"approvals"`
-	// Proof shows the operator set of the state that the statement names. See fsm.RecoverStatement.VerifyCluster.
-	Proof []byte `json:"proof"`
 }
 
 // GovernRecord is one change of the operator set, with its proof.

@@ -7,7 +7,6 @@ import (
 	"testing/synctest"
 
 	"github.com/keycustodian/keycustodian/hsm"
-	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/keybackup"
@@ -41,7 +40,7 @@ func TestAnImportAdmitsNoOtherClientToAVersion(t *testing.T) {
 		clustertest.Call(f.Cluster, f.Leader(), api.KeyRotate, api.KeyRequest{Key: "payroll"}, nil)
 		newer := clustertest.Backup(t, f.Cluster)
 		clustertest.LoseLogs(f.Cluster)
-		clustertest.RestoreAll(t, f.Cluster, f.Members, empty, node.RestoreOptions{AcceptLoss: true})
+		clustertest.RestoreAll(t, f.Cluster, f.Members, empty, operator.Restore{AcceptLoss: true})
 		clustertest.ReplaceDevice(t, f.Cluster, f.Members[0]) // the old device has the key in quarantine
 		if _, err := importFrom(older); err != nil {
 			t.Fatal(err)

@@ -161,7 +161,7 @@ func TestLifecycleOfKeysOnGenericCurves(t *testing.T) {
 		virtualtime.Sleep(10 * time.Second)
 		backup := clustertest.Backup(t, f.Cluster)
 		clustertest.LoseLogs(f.Cluster)
-		clustertest.RestoreAll(t, f.Cluster, f.Members, backup, node.RestoreOptions{})
+		clustertest.RestoreAll(t, f.Cluster, f.Members, backup, operator.Restore{AcceptLoss: true})
 		clustertest.AwaitDevices(f.Cluster)
 		virtualtime.Sleep(10 * time.Second)
 		wantCurveSignatures(t, software, keys)
@@ -199,7 +199,7 @@ func TestKeysOnGenericCurvesOutliveTheirOnlyDevice(t *testing.T) {
 		f.Done(drill)
 		backup := clustertest.Backup(t, f.Cluster)
 		clustertest.LoseLogs(f.Cluster)
-		clustertest.RestoreAll(t, f.Cluster, f.Members, backup, node.RestoreOptions{})
+		clustertest.RestoreAll(t, f.Cluster, f.Members, backup, operator.Restore{AcceptLoss: true})
 		clustertest.AwaitDevices(f.Cluster)
 
 		f.Provision(f.Add()) // with a new card

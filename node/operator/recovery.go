@@ -13,8 +13,6 @@ import (
 
 // RecoveryReview describes a node's recovery plan, which authorises the node to do one of the following:
 //
-//   - recover from a lost quorum
-//   - restore a backup
 //   - resume after its host program was restored
 //   - use a log key, the key of the cluster with which a host program protects its Raft log
 //
@@ -51,7 +49,7 @@ func (op *Operator) ReviewRecovery(statement []byte, backup *fsm.Backup) (*Recov
 }
 
 // ApproveRecovery signs the bytes that were reviewed, and sends no request. Once enough operators have approved, pass
-// their approvals to a method such as node.Stopped.Recover, node.Stopped.Restore or node.Node.BeginIncarnation.
+// their approvals to node.Node.BeginIncarnation or node.Node.PermitLogKey.
 func (op *Operator) ApproveRecovery(ctx context.Context, r *RecoveryReview) (fsm.Approval, error) {
 	// Check the cluster ID again, because r may come from an Operator of another cluster.
 	if _, err := op.ReviewRecovery(r.reviewed, nil /* backup */); err != nil {

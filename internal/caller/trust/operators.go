@@ -16,13 +16,16 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
+// RecoveryHint tells an operator what to do if the pinned operators differ from those of a restored cluster.
+const RecoveryHint = "if the cluster was restored, get a copy of the cluster file from an operator who approved that"
+
 // RefreshOperators fetches the changes to the operator set since the pinned set, verifies them, and pins and
 // returns the resulting set. It relies on the operators' signatures, and does not trust the node.
 //
 // An operator set lists the operators and the number of approvals that they require. Sets are numbered consecutively,
 // and each change must be signed by enough operators of the preceding set.
 //
-// If a recovery has undone the pinned set, RefreshOperators warns or fails. See [Store.FollowRecovery].
+// If a restore has undone the pinned set, RefreshOperators warns or fails.
 func (s *Store) RefreshOperators(ctx context.Context) (fsm.OperatorSet, error) {
 	pinned, err := s.pinnedOperators()
 	if err != nil {
@@ -64,12 +67,9 @@ func (s *Store) followChain(
 		s.Infof("warning: the node does not have operator set %d of your cluster file: %s", next.Number, RecoveryHint)
 	}
 	if next.Number != pinned.Number {
-		// The file must reach the incarnation in which its set was signed. Otherwise the recovery that began that
-		// incarnation could be replayed to undo the set.
-		incarnation := signedIncarnation(chain)
-		s.File.Cluster, s.File.Operators = inIncarnation(s.File.Cluster, incarnation), new(OperatorSetToWire(next))
+		s.File.Operators = new(OperatorSetToWire(next))
 		if !IsDryRun(ctx) {
-			if err := s.saveOperators(incarnation); err != nil {
+			if err := s.saveOperators(); err != nil {
 				return next, err
 			}
 		}
@@ -79,9 +79,9 @@ func (s *Store) followChain(
 	return next, nil
 }
 
-// saveOperators writes the pinned set, which was signed in incarnation, to the cluster file. If another program has
-// updated the file meanwhile, it preserves that program's members, and its operator set if that is newer.
-func (s *Store) saveOperators(incarnation uint64) error {
+// saveOperators writes the pinned set to the cluster file. If another program has updated the file meanwhile, it
+// preserves that program's members, and its operator set if that is newer.
+func (s *Store) saveOperators() error {
 	if s.Path == "" {
 		return nil
 	}
@@ -90,9 +90,7 @@ func (s *Store) saveOperators(incarnation uint64) error {
 	if stored.Operators != nil && stored.Operators.Number > s.File.Operators.Number {
 		return nil
 	}
-	return s.persist(func() error {
-		return s.writeFile(stored, inIncarnation(stored.Cluster, incarnation), s.File.Operators)
-	})
+	return s.persist(func() error { return s.writeFile(stored, stored.Cluster, s.File.Operators) })
 }
 
 // describeSetChange summarises how two operator sets differ. A policy change also creates a new set, with
@@ -196,4 +194,10 @@ func ParseClusterID(text string) (dkek.ClusterID, error) {
 	}
 	copy(id[:], raw)
 	return id, nil
+}
+
+// hasOtherOperators reports whether chain is from a restored cluster whose operators do not follow from pinned.
+func hasOtherOperators(chain api.GovernChain, pinned fsm.OperatorSet) bool {
+	next, err := verifyChain(pinned, chain)
+	return chain.Incarnation > 1 && (err != nil || next.Digest().String() != chain.Digest)
 }

@@ -89,7 +89,7 @@ func TestPinningOperatorsKeepsWhatAnotherProgramSaved(t *testing.T) {
 	}
 	for saved, want := range map[uint64]uint64{1: 2, 3: 3} {
 		s := &Store{File: fileWith(1, 2), Path: filepath.Join(t.TempDir(), "cluster.json")}
-		if err := errors.Join(fileWith(2, saved).Write(s.Path), s.saveOperators(1)); err != nil {
+		if err := errors.Join(fileWith(2, saved).Write(s.Path), s.saveOperators()); err != nil {
 			t.Fatal(err)
 		}
 		if got := s.storedFile(); len(got.Cluster.Members) != 2 || got.Operators.Number != want {

@@ -56,3 +56,12 @@ func (s *Store) PinRestored(incarnation uint64, members, lost []api.Endpoint) er
 	s.File.Cluster = cluster
 	return nil
 }
+
+// inIncarnation returns cluster if it has reached incarnation. Otherwise it returns the same members under the lowest
+// version of that incarnation, which the next refresh replaces.
+func inIncarnation(cluster api.Cluster, incarnation uint64) api.Cluster {
+	if incarnation > max(cluster.Incarnation, 1) {
+		cluster.Incarnation, cluster.Changes = incarnation, 0
+	}
+	return cluster
+}

@@ -5,8 +5,7 @@
 // Start with [Store]. Members and operators are pinned by storing their keys in the caller's cluster file.
 // A node may be malicious, so these rules apply to an operator's cluster file:
 //
-//   - The operator set advances only through changes that the preceding set has signed. It returns to an older set
-//     only through a recovery that the pinned operators have signed ([Store.FollowRecovery]).
+//   - The operator set advances only through changes that the preceding set has signed.
 //   - A member that disappears from a node's list causes [ErrMemberGone], until the operator acknowledges the
 //     removal or unless the operator removed the member.
 //   - A new member is added to the file, but is unaccepted until the operator has verified its key.

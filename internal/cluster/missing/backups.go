@@ -223,36 +223,3 @@ func scanBackup(
 	snapshot := io.LimitReader(file, int64(min(statement.Size, 1<<62))) // a forged size must not overflow
 	return fsm.ScanBackupOrUnsigned(io.MultiReader(&header, snapshot), onKey, onVersion)
 }
-
-// LaterOperatorChanges returns the changes of the operators and the policy that follow those in view, oldest first,
-// according to the later backups in dirs. Each change is signed by the operators of the preceding set, beginning with
-// the set in view, so it can be applied although the backups themselves may be forged.
-//
-// A backup of an earlier incarnation is not used. The operators who began the later incarnation have accepted that
-// its changes were discarded, and may have relied on that.
-func LaterOperatorChanges(ctx context.Context, view *fsm.View, dirs []string) (longest []fsm.OperatorSetRecord) {
-	c := newComparison(StateOf("", view))
-	verified := map[series]uint64{} // the highest log index that has been verified
-	for _, file := range sortNewestFirst(c.listBackups(Evidence{BackupDirs: dirs})) {
-		own := series{file.Cluster, file.Incarnation, file.Node}
-		if file.skipErr != nil || !file.follows(c.state.View) || file.Index <= verified[own] {
-			continue
-		}
-		b, err := scanBackup(ctx, file.path, func(*fsm.Key) {}, func(*fsm.Version) {})
-		if err != nil {
-			continue // Find reports the file
-		}
-		verified[own] = file.Index
-		if !b.HasSet(c.cluster.Operators) {
-			continue
-		}
-		var changes []fsm.OperatorSetRecord
-		for record := range b.State.OperatorChanges(c.cluster.Operators.Number + 1) {
-			changes = append(changes, *record)
-		}
-		if len(changes) > len(longest) {
-			longest = changes
-		}
-	}
-	return longest
-}

@@ -5,8 +5,7 @@
 // [Find], instead of comparing log positions or times. For the same reason, a [Pruner] selects the backups to delete.
 //
 // One member can forge a backup, and the other evidence is not signed either. Find therefore changes nothing. It
-// describes each difference, with the commands by which the operators can repeat the change. Only the changes that
-// the operators signed may be applied without them, and [LaterOperatorChanges] returns those.
+// describes each difference, with the commands by which the operators can repeat the change.
 //
 // People paste the commands unchecked, so each one must only protect, must run, and must rest on later evidence. Any
 // other change is only described:

@@ -22,6 +22,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 // A site is a cluster of one node with the key k, and a directory for its backups.
@@ -38,7 +39,7 @@ func inSite(t *testing.T, test func(*testing.T, *site)) {
 }
 
 func newSite(t *testing.T, dir string) *site {
-	s := &site{Cluster: nodetest.Start(t, 1), t: t, dir: dir}
+	s := &site{Cluster: nodetest.StartWith(t, 1, nodetest.Options{Dir: t.TempDir()}), t: t, dir: dir}
 	s.client = s.OperatorConfig(0).Client
 	s.create("k")
 	return s
@@ -83,22 +84,19 @@ func (s *site) find(path string) missing.Report {
 	return missing.Find(s.t.Context(), s.stateOf(path), missing.Evidence{BackupDirs: []string{s.dir}})
 }
 
-// restore begins a new incarnation from the backup at path.
+// restore loses the log, and begins a new incarnation from the backup at path.
 func (s *site) restore(path string) {
-	ctx, m := s.t.Context(), s.Members[0]
+	ctx, m, op := s.t.Context(), s.Members[0], operator.New(s.OperatorConfig(0))
+	defer op.Close()
 	m.Close()
-	stopped, err := node.OpenStopped(ctx, m.Config)
-	s.must(nil, err)
-	backup, err := fsm.ReadBackup(bytes.NewReader(s.read(path)))
-	s.must(nil, err)
-	plan, err := stopped.PlanRestore(ctx, backup, node.RestoreOptions{AcceptLoss: true})
-	s.must(nil, err)
-	signature, err := fsm.SignMessage(s.Operators[0].Key, fsm.DomainRecover, plan.Statement)
-	s.must(nil, err)
-	approval := fsm.Approval{Operator: s.Operators[0].Public().Fingerprint(), Signature: signature}
-	s.must(nil, stopped.Restore(ctx, plan, []fsm.Approval{approval}, backup))
-	s.must(nil, stopped.Close())
+	s.must(nil, os.RemoveAll(filepath.Join(m.Config.Dir, "raft")))
+	s.must(nil, os.RemoveAll(filepath.Join(m.Config.Dir, "backups")))
+	s.must(nil, node.Hold(m.Config))
 	m.Start()
+	plan, err := op.PlanRestore(ctx, operator.Restore{From: []string{path}, AcceptLoss: true})
+	s.must(nil, err)
+	s.must(nil, op.ApprovePlan(ctx, plan))
+	s.must(nil, op.FollowPlan(ctx, plan, operator.PlanOptions{Folder: s.t.TempDir()}))
 	s.Leader()
 }
 

@@ -23,7 +23,6 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/keys"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/members"
-	"github.com/keycustodian/keycustodian/node/internal/recovery"
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 	"github.com/keycustodian/keycustodian/node/internal/share"
 )
@@ -71,9 +70,6 @@ func FilesOf(m *node.Memory) *datadir.Memory { return field[datadir.Memory](m) }
 
 // LogOf returns the log and the snapshots of a data folder in memory.
 func LogOf(m *node.Memory) *replog.MemoryStores { return field[replog.MemoryStores](m) }
-
-// StoppedOf returns the part of a stopped node that recovers and restores it.
-func StoppedOf(s *node.Stopped) *recovery.StoppedNode { return field[recovery.StoppedNode](s) }
 
 // field returns the address of the only field of type T in the struct to which owner points.
 // It uses reflection, so that package node needs no exported name and no hook for tests.

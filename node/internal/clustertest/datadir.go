@@ -51,12 +51,6 @@ func OnChange(m *node.Memory, f func(name string) error) {
 // LoseLog removes the log and snapshots of an unused folder.
 func LoseLog(m *node.Memory) { *LogOf(m) = replog.MemoryStores{} }
 
-// KnownIndex returns the highest log entry that a stopped node knows about.
-func KnownIndex(s *node.Stopped) (uint64, error) {
-	progress, err := StoppedOf(s).ReadLogProgress()
-	return progress.Index, err
-}
-
 // AppliedIndexOnDisk returns the index in the mark of a data folder on disk.
 func AppliedIndexOnDisk(t *testing.T, dir string) uint64 {
 	t.Helper()

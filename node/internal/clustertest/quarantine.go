@@ -8,6 +8,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 // QuarantineAt leaves a new key only in the quarantine of some members, which must be a majority. It creates the key
@@ -25,7 +26,6 @@ func QuarantineAt(t *testing.T, c *nodetest.Cluster, key node.KeySpec, holders .
 	Must(t, err)
 	AwaitCopies(t, c, c.Leader(), len(holders), key.Name)
 	LoseLogs(c)
-	RestoreAll(t, c, c.Members, backup, node.RestoreOptions{AcceptLoss: true})
-	AwaitIncarnation(t, c, 2, len(c.Members))
+	RestoreAll(t, c, c.Members, backup, operator.Restore{AcceptLoss: true})
 	virtualtime.Sleep(15 * time.Second)
 }

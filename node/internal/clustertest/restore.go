@@ -1,274 +1,215 @@
 package clustertest
 
 import (
-	"bytes"
-	"crypto"
-	"crypto/sha256"
+	"cmp"
+	"context"
 	"errors"
 	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"sync"
 	"testing"
 	"time"
 
-	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/trust"
+	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
-// RestoreHost restores the host from a backup that was made before since. It returns when all members
-// have noticed that.
-func (f *Fixture) RestoreHost(since func()) {
-	f.T.Helper()
-	snapshot := f.Leader().Embedder.Raft.Snapshot()
-	if err := snapshot.Error(); err != nil {
-		f.T.Fatal(err)
-	}
-	since()
-	time.Sleep(time.Minute)
-	meta, backup, err := snapshot.Open()
-	if err != nil {
-		f.T.Fatal(err)
-	}
-	if err := f.Leader().Embedder.Raft.Restore(meta, backup, time.Minute); err != nil {
-		f.T.Fatal(err)
-	}
-	time.Sleep(time.Minute)
+// TheBackup stands for the path of the backup in the fields Base and Trust of a request for [PlanRestore].
+const TheBackup = "the backup"
+
+// restoreHost is the host from which the operators of a [Restore] connect.
+const restoreHost = "127.0.2.200"
+
+// A Restore is a restore that the first operator has planned.
+type Restore struct {
+	Plan *operator.Plan
+
+	t       *testing.T
+	c       *nodetest.Cluster
+	nodes   []*nodetest.Member
+	file    client.ClusterFile // as each operator has it before the restore
+	request operator.Restore
+	author  *operator.Operator
 }
 
-// NewIncarnation begins a new incarnation.
-func (f *Fixture) NewIncarnation(t *testing.T) {
-	t.Helper()
-	plan, err := f.Leader().PlanNewIncarnation(t.Context(), "the host was restored")
-	if err != nil {
-		t.Fatal(err)
-	}
-	checkProof(t, plan)
-	if err := f.Leader().BeginIncarnation(t.Context(), plan, SignedBy(t, plan, f.Operators...)); err != nil {
-		t.Fatal(err)
-	}
-}
-
-// checkProof checks that a plan proves the operators of its state.
-func checkProof(t *testing.T, plan *node.RecoveryPlan) {
-	t.Helper()
-	var statement fsm.RecoverStatement
-	Must(t, fsm.Signed{Statement: plan.Statement}.DecodeUnverified(&statement))
-	if _, err := statement.VerifyCluster(plan.Proof); err != nil {
-		t.Error(err)
-	}
-}
-
-// OpenStopped opens a member that does not run.
-func OpenStopped(t *testing.T, c *nodetest.Cluster, m *nodetest.Member) *node.Stopped {
-	t.Helper()
-	c.Network.Resume(m.Host)
-	s, err := node.OpenStopped(t.Context(), m.Config)
-	if err != nil {
-		t.Fatalf("%s: %v", m.Name, err)
-	}
-	return s
-}
-
-// SignedBy returns the signatures of operators over a plan.
-func SignedBy(t *testing.T, plan *node.RecoveryPlan, operators ...*nodetest.Operator) []fsm.Approval {
-	t.Helper()
-	var approvals []fsm.Approval
-	for _, o := range operators {
-		signature, err := fsm.SignMessage(o.Key, fsm.DomainRecover, plan.Statement)
-		if err != nil {
-			t.Fatal(err)
-		}
-		approvals = append(approvals, fsm.Approval{Operator: o.Public().Fingerprint(), Signature: signature})
-	}
-	return approvals
-}
-
-// RecoverAt carries out a recovery at a member, with the signatures of all operators, and
-// starts the member.
-func RecoverAt(t *testing.T, c *nodetest.Cluster, m *nodetest.Member, lost ...string) *node.RecoveryPlan {
-	t.Helper()
-	s := OpenStopped(t, c, m)
-	plan, err := s.PlanRecovery(t.Context(), node.RecoverOptions{Lost: lost, Reason: "burnt"})
-	if err == nil {
-		checkProof(t, plan)
-		err = s.Recover(t.Context(), plan, SignedBy(t, plan, c.Operators...))
-	}
-	if err := errors.Join(err, s.Close()); err != nil {
-		t.Fatal(err)
-	}
-	m.Start()
-	return plan
-}
-
-// CheckSignAt signs with a key at a member, and verifies the signature there.
-func CheckSignAt(t *testing.T, m *nodetest.Member, name string) {
-	t.Helper()
-	// A node that started long before the others does not make a request wait for the first election.
-	for began := time.Now(); !LocalOf(m.Node).ConfirmedSinceStart() && time.Since(began) < 5*time.Second; {
-		time.Sleep(50 * time.Millisecond)
-	}
-	key, err := m.Key(t.Context(), name)
-	if err != nil {
-		t.Fatalf("%s: %s: %v", m.Name, name, err)
-	}
-	digest := sha256.Sum256([]byte(name))
-	signature, err := key.SignContext(t.Context(), digest[:], crypto.SHA256)
-	if err == nil {
-		err = key.Verify(t.Context(), digest[:], signature, crypto.SHA256)
-	}
-	if err != nil {
-		t.Fatalf("%s: %s: %v", m.Name, name, err)
-	}
-}
-
-// AwaitCopies waits until the devices of this number of members have the keys.
-func AwaitCopies(t *testing.T, c *nodetest.Cluster, at *nodetest.Member, count int, names ...string) {
-	t.Helper()
-	for _, name := range names {
-		c.Eventually(fmt.Sprintf("%d devices have %s", count, name), func() bool {
-			key, ok := at.View().Key(name)
-			return ok && len(at.View().Coverage(key.ID, 1)) >= count
-		})
-	}
-}
-
-// StartBackedUp starts three members that all hold the key k-0, and returns a backup of them.
-func StartBackedUp(t *testing.T) (*nodetest.Cluster, []byte) {
-	t.Helper()
-	c := nodetest.Start(t, 3)
-	MakeKeys(t, c.Leader(), "k", 1)
-	AwaitCopies(t, c, c.Leader(), 3, "k-0")
-	return c, Backup(t, c)
-}
-
-// Backup returns a backup file of a cluster, as an operator fetches it.
-func Backup(t *testing.T, c *nodetest.Cluster) []byte {
-	t.Helper()
-	taken := NewBrowser(t, c, c.Operators[0].Key).Get(c.Leader(), "/v1/cluster/backup")
-	if taken.Status != 200 {
-		t.Fatalf("%d: %.300s", taken.Status, taken.Body)
-	}
-	return taken.Body
-}
-
-// ReadBackup reads a backup file, which must be valid.
-func ReadBackup(t *testing.T, file []byte) *fsm.Backup {
-	t.Helper()
-	b, err := fsm.ReadBackup(bytes.NewReader(file))
-	if err != nil {
-		t.Fatal(err)
-	}
-	return b
-}
-
-// LoseLogs ends all members and removes their logs. Identities, pins, shares and devices are left.
-func LoseLogs(c *nodetest.Cluster) {
-	c.CrashAll()
-	for _, m := range c.Members {
-		LoseLog(m.Config.Memory)
-	}
-}
-
-// PlanRestore plans a restore at a member that does not run.
+// PlanRestore plans a restore onto nodes, which gives up all other members. It first holds and starts those of nodes
+// that are stopped. backup may be nil.
 func PlanRestore(
-	t *testing.T, c *nodetest.Cluster, at *nodetest.Member, file []byte, options node.RestoreOptions,
-) (*node.RecoveryPlan, error) {
+	t *testing.T, c *nodetest.Cluster, nodes []*nodetest.Member, backup []byte, request operator.Restore,
+) (r *Restore, err error) {
 	t.Helper()
-	s := OpenStopped(t, c, at)
-	defer s.Close()
-	plan, err := s.PlanRestore(t.Context(), openBackup(t, file), options)
+	NeedsOwnRaft(t)
+	r = &Restore{t: t, c: c, nodes: nodes, request: request}
+	for _, m := range nodes {
+		if m.Node == nil {
+			Must(t, node.Hold(m.Config))
+			m.Start()
+		}
+		r.pin(m)
+	}
+	for _, m := range c.Members {
+		if slices.Contains(nodes, m) {
+			c.Network.Heal(restoreHost, m.Host)
+		} else if m.Node != nil {
+			c.Network.Partition(restoreHost, m.Host)
+		}
+	}
+	if backup != nil {
+		r.addBackup(backup)
+	}
+	if r.request.ReviewLost = true; len(nodes) == 1 {
+		r.request.Threshold = 1
+	}
+	r.author = r.connect(c.Operators[0])
+	r.Plan, err = r.author.PlanRestore(t.Context(), r.request)
+	return r, err
+}
+
+// pin adds m to the cluster file, with its operators if they are the newest.
+func (r *Restore) pin(m *nodetest.Member) {
+	set := Pinned(m.Node)
+	r.file.Format = client.ClusterFormat
+	r.file.Cluster.ID, r.file.Cluster.Name, r.file.Cluster.Incarnation = set.Cluster.String(), "test", 1
+	r.file.Cluster.Members = append(r.file.Cluster.Members,
+		api.Endpoint{ID: m.ID().String(), Name: m.Name, Address: m.Addr(), Fingerprint: m.Fingerprint().String()})
+	if r.file.Operators == nil || set.Number > r.file.Operators.Number {
+		r.file.Operators = new(trust.OperatorSetToWire(set))
+	}
+}
+
+// addBackup adds a backup to the request, and its signer to the cluster file.
+func (r *Restore) addBackup(backup []byte) {
+	path := filepath.Join(r.t.TempDir(), "test.backup")
+	Must(r.t, os.WriteFile(path, backup, 0o600))
+	r.request.From = append(r.request.From, path)
+	if r.request.Base == TheBackup {
+		r.request.Base = path
+	}
+	if slices.Contains(r.request.Trust, TheBackup) {
+		r.request.Trust = []string{path}
+	}
+
+	b := ReadBackup(r.t, backup)
+	m, _ := b.Machine.State().Member(b.Node)
+	isPinned := slices.ContainsFunc(r.file.Cluster.Members, func(e api.Endpoint) bool { return e.ID == m.ID.String() })
+	if !isPinned && b.Cluster.String() == r.file.Cluster.ID {
+		r.file.Cluster.Members = append(r.file.Cluster.Members,
+			api.Endpoint{ID: m.ID.String(), Name: m.Name, Address: m.Addr, Fingerprint: m.Fingerprint.String()})
+	}
+}
+
+// connect returns an Operator with its own copy of the cluster file.
+func (r *Restore) connect(who *nodetest.Operator) *operator.Operator {
+	path := filepath.Join(r.t.TempDir(), "cluster.json")
+	Must(r.t, r.file.Write(path))
+	file, err := client.ReadClusterFile(path)
+	Must(r.t, err)
+	config := file.Config(who.Key)
+	config.Dial = r.c.Network.Host(restoreHost).Dial
+	remote, err := client.New(config)
+	Must(r.t, err)
+	op := operator.New(operator.Config{Client: remote, Signer: who.Key, Cluster: file, Path: path})
+	r.t.Cleanup(op.Close)
+	return op
+}
+
+// Review returns what the operators read before they approve, one line at a time.
+func (r *Restore) Review() (lines []string) {
+	for _, line := range r.Plan.Lines {
+		lines = append(lines, line.Text)
+	}
+	for _, step := range r.Plan.Steps {
+		lines = slices.Concat(lines, []string{step.Text}, step.Warnings)
+	}
+	return lines
+}
+
+// Switch carries out only the plan's first step, so that a test can examine the shares and the devices as the restored
+// state has them.
+func (r *Restore) Switch() error { return r.follow(1) }
+
+// Finish carries out the whole plan.
+func (r *Restore) Finish() error { return r.follow(len(r.Plan.Steps)) }
+
+// follow lets enough operators approve and follow the plan, until the given number of steps is done.
+func (r *Restore) follow(steps int) error {
+	ctx, stop := context.WithTimeout(r.t.Context(), 10*time.Minute)
+	defer stop()
+	var others []*operator.Operator
+	for _, who := range r.c.Operators[1:r.Plan.Needed] {
+		others = append(others, r.connect(who))
+	}
+	var approvers sync.WaitGroup
+	errs := make([]error, len(others))
+	startApprovers := sync.OnceFunc(func() {
+		for i, op := range others {
+			approvers.Go(func() { errs[i] = r.approve(ctx, op) })
+		}
+	})
+
+	lastDetail := ""
+	progress := func(done int, detail string) {
+		startApprovers() // the plan has been posted
+		if lastDetail = cmp.Or(detail, lastDetail); done >= steps && steps < len(r.Plan.Steps) {
+			stop()
+		}
+	}
+	err := r.author.ApprovePlan(ctx, r.Plan)
 	if err == nil {
-		checkProof(t, plan)
+		err = r.author.FollowPlan(ctx, r.Plan, operator.PlanOptions{Folder: r.t.TempDir(), Progress: progress})
 	}
-	return plan, err
-}
-
-// Restore carries out a plan at a member that does not run.
-func Restore(
-	t *testing.T, c *nodetest.Cluster, at *nodetest.Member, file []byte,
-	plan *node.RecoveryPlan, approvals []fsm.Approval,
-) error {
-	t.Helper()
-	s := OpenStopped(t, c, at)
-	return errors.Join(s.Restore(t.Context(), plan, approvals, openBackup(t, file)), s.Close())
-}
-
-// MaxKnownIndex returns the highest log entry that any of the members knows.
-func MaxKnownIndex(t *testing.T, c *nodetest.Cluster, members []*nodetest.Member) (known uint64) {
-	t.Helper()
-	for _, m := range members {
-		s := OpenStopped(t, c, m)
-		index, err := KnownIndex(s)
-		if err := errors.Join(err, s.Close()); err != nil {
-			t.Fatal(err)
-		}
-		known = max(known, index)
+	stop()
+	approvers.Wait()
+	if r.Plan.Done < steps {
+		return fmt.Errorf("stopped at %q: %w", lastDetail, errors.Join(err, errors.Join(errs...)))
 	}
-	return known
+	virtualtime.Sleep(time.Second)
+	for _, m := range r.nodes {
+		r.c.Eventually(m.Name+" has reopened", func() bool { return m.Err() == nil && LocalOf(m.Node).HasQuorum() })
+	}
+	return nil
 }
 
-// RestoreAll makes a plan at the first of the members, lets all operators sign it,
-// carries it out at each member and starts them.
+func (r *Restore) approve(ctx context.Context, op *operator.Operator) error {
+	plan, err := op.PlanRestore(ctx, r.request)
+	if err != nil {
+		return err
+	}
+	if err := op.ApprovePlan(ctx, plan); err != nil {
+		return err
+	}
+	return op.FollowPlan(ctx, plan, operator.PlanOptions{})
+}
+
+// RestoreAll calls [PlanRestore] and [Restore.Switch], which must succeed, and returns the review.
 func RestoreAll(
-	t *testing.T, c *nodetest.Cluster, members []*nodetest.Member, file []byte, options node.RestoreOptions,
-) *node.RecoveryPlan {
+	t *testing.T, c *nodetest.Cluster, nodes []*nodetest.Member, backup []byte, request operator.Restore,
+) (review []string) {
 	t.Helper()
-	options.Known = MaxKnownIndex(t, c, members)
-	plan, err := PlanRestore(t, c, members[0], file, options)
-	if err != nil {
-		t.Fatal(err)
-	}
-	approvals := SignedBy(t, plan, c.Operators...)
-	for _, m := range members {
-		if err := Restore(t, c, m, file, plan, approvals); err != nil {
-			t.Fatalf("%s: %v", m.Name, err)
+	r, err := PlanRestore(t, c, nodes, backup, request)
+	Must(t, err)
+	review = r.Review()
+	Must(t, r.Switch())
+	return review
+}
+
+// RestoreSurvivors restores the cluster from the logs of survivors, even if they have too few shares. It starts those
+// that are stopped without holding them.
+func RestoreSurvivors(t *testing.T, c *nodetest.Cluster, survivors ...*nodetest.Member) (review []string) {
+	t.Helper()
+	NeedsOwnRaft(t)
+	for _, m := range survivors {
+		if m.Node == nil {
+			m.Start()
 		}
 	}
-	for _, m := range members {
-		m.Start()
-	}
-	return plan
-}
-
-// ReplaceDevice lets a member's device die, and fills a blank one with t shares.
-func ReplaceDevice(t *testing.T, c *nodetest.Cluster, m *nodetest.Member, keys ...string) {
-	t.Helper()
-	BlankDevice(c, m)
-	c.Eventually("the blank device is known", func() bool {
-		row, ok := c.Leader().View().Member(m.ID())
-		return ok && row.Device != nil && row.Device.KCV == [8]byte{}
-	})
-	id := OpenProvision(t, c.Leader(), node.CeremonyOptions{Node: m.ID(), Reason: "the card broke"})
-	c.Approve(id, len(c.Operators))
-	c.Done(id)
-	for _, key := range keys {
-		CheckSignAt(t, m, key)
-	}
-}
-
-// AwaitIncarnation waits until every member is in this incarnation and has this
-// number of members.
-func AwaitIncarnation(t *testing.T, c *nodetest.Cluster, incarnation uint64, members int) {
-	t.Helper()
-	c.Eventually("all are in it", func() bool {
-		for _, m := range c.Members {
-			if m.Node == nil {
-				continue
-			}
-			row, ok := m.View().Cluster()
-			if !ok || row.Incarnation != incarnation || m.View().Count(fsm.TableMembers) != members {
-				return false
-			}
-		}
-		return true
-	})
-}
-
-// openBackup reads a backup as nodectl does for a restore.
-func openBackup(t *testing.T, file []byte) *fsm.Backup {
-	t.Helper()
-	b, err := fsm.ReadBackupPartial(bytes.NewReader(file))
-	if err != nil {
-		t.Fatal(err)
-	}
-	return b
+	virtualtime.Sleep(15 * time.Second) // until they have no leader
+	return RestoreAll(t, c, survivors, nil /* backup */, operator.Restore{AcceptLoss: true})
 }

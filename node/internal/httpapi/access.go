@@ -84,11 +84,6 @@ func showOperatorChain(ctx context.Context, r *request, q *api.ChainQuery) (api.
 	if cluster, ok := r.view.Cluster(); ok {
 		chain.Digest, chain.Incarnation = cluster.Operators.Digest().String(), cluster.Incarnation
 	}
-	for _, signed := range r.server.parts.Fencer.SignedRecoveries() {
-		chain.Recoveries = append(chain.Recoveries, api.Recovery{
-			Statement: signed.Statement, Approvals: approvalsToWire(signed.Approvals), Proof: signed.Proof,
-		})
-	}
 	if q.After == math.MaxUint64 {
 		return chain, nil // q.After+1 would overflow
 	}

@@ -70,11 +70,6 @@ type directory struct {
 	savedList       atomic.Pointer[MemberList] // the current content of MemberListFile, or nil
 	unknownPeerSeen chan struct{}              // triggers member discovery
 	AddressBook     *addressBook               // the addresses at which members may be found
-
-	// RemovedVoters lists members that the state has removed, but that are still voters in Raft's
-	// configuration. A recovery, which runs on a stopped node, has to query them, so IsMember accepts
-	// them. The field is nil on a running node.
-	RemovedVoters atomic.Pointer[[]*fsm.Member]
 }
 
 // NewDirectory returns a directory for node, with the address book loaded from the data directory.
@@ -105,12 +100,7 @@ func (d *directory) IsMember(f transport.Fingerprint) bool {
 			return true
 		}
 	}
-	removedVoters := d.RemovedVoters.Load()
 	if d.isInReportedOrStartupList(f) {
-		return true
-	}
-	hasKey := func(m *fsm.Member) bool { return m.Fingerprint == dkek.Fingerprint(f) }
-	if removedVoters != nil && slices.ContainsFunc(*removedVoters, hasKey) {
 		return true
 	}
 

@@ -9,7 +9,6 @@ import (
 	"sync"
 	"time"
 
-	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/local"
@@ -17,7 +16,7 @@ import (
 
 // Restoring a backup as it is would undo every later change, including the removal of an operator or the
 // replacement of a stolen node key. The log that contained those changes is usually gone by then. A running
-// node therefore records them in files outside its log, and a restore reapplies them to the backup.
+// node therefore records them in files outside its log, which are evidence for a restore or a resume.
 //
 // An operator set is one version of the list of operators and the policy. The sets are numbered, and each
 // change is signed by the operators of the preceding set. Package fsm calls these changes "governs".
@@ -94,7 +93,7 @@ func (r *ChangeRecorder) Start(membership *local.Membership, operators *approval
 // It must be called before a new operator set is pinned, so the node also installs it as a hook of
 // [approval.PinnedOperators]. A restore has to bring the backup up to the pinned set, by reapplying the
 // recorded changes. If the node pinned a set first and then lost its log, the last change would be missing,
-// and the node could not plan the restore of an earlier backup.
+// and an earlier backup could not be restored.
 func (r *ChangeRecorder) RecordSignedChanges(view *fsm.View, lastVerifiedSet uint64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -160,44 +159,4 @@ func appendSignedChanges(n *local.Node, view *fsm.View, lastVerifiedSet uint64) 
 		return err
 	}
 	return n.Files().Write(SignedChangesFile, content)
-}
-
-// recordedSignedChanges returns the signed changes that this node has recorded. If [SignedChangesFile] is
-// unreadable, it logs a warning and returns no changes.
-func (s *StoppedNode) recordedSignedChanges() *fsm.SignedChanges {
-	recorded, err := readSignedChanges(s.Node)
-	if err != nil {
-		s.Node.Logger().Warn("cannot read the history of operator, policy and node key changes since the backup; "+
-			"continuing without it: if there were such changes, create the plan on another member",
-			"reason", err)
-		return &fsm.SignedChanges{}
-	}
-	return recorded
-}
-
-// applySignedChanges verifies planned, the signed changes in a restore plan, and returns a copy of backup
-// with those changes applied. planner is the node that made the plan.
-//
-// It fails if the plan omits a change that this node has recorded, because the restore would then reinstate
-// old operators, an old policy or an old node key.
-func (s *StoppedNode) applySignedChanges(
-	backup *fsm.Backup, planned *fsm.SignedChanges, planner dkek.NodeID,
-) (*fsm.Backup, error) {
-	recorded := s.recordedSignedChanges()
-	updated, _, err := backup.WithSignedChanges(planned, planner)
-	if err != nil {
-		return nil, err
-	}
-	// The second result holds the changes that took effect. A recorded change that still has an effect on
-	// updated is one that the plan omits.
-	_, omitted, err := updated.WithSignedChanges(recorded, planner)
-	if err != nil {
-		return nil, err
-	}
-	if len(omitted.Governs)+len(omitted.Rotations) > 0 {
-		return nil, errors.New(
-			"the plan omits changes to the operators, the policy or a node key that this node has recorded: " +
-				"create the plan on this node")
-	}
-	return updated, nil
 }

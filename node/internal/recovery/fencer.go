@@ -29,9 +29,9 @@ const (
 	noticeInterval = 10 * time.Second
 )
 
-// A notice is the evidence that the operators approved a recovery or restore. Its statement is the signed
-// part of the recovery plan. The statement names the lost members, the node that made the plan, and the log
-// index at which the recovered cluster's log begins.
+// A notice is the evidence that the operators approved a recovery or restore by release 0.8.0 or older. Later restores
+// have a [SignedRestore] instead. The statement names the lost members, the node that made the plan, and the log index
+// at which the recovered cluster's log begins.
 type notice struct {
 	Statement []byte         `cbor:"1,keyasint"` // the encoded [fsm.RecoverStatement]
 	Approvals []fsm.Approval `cbor:"2,keyasint"` // the operators' signatures of Statement
@@ -146,7 +146,7 @@ func (f *Fencer) deliverAll(ctx context.Context) []RunningLostMember {
 // that carried out the plan has the notice. The others received the new state as a snapshot, which does not
 // contain the signatures.
 func (f *Fencer) deliver(ctx context.Context, view *fsm.View, msg notice) []RunningLostMember {
-	// The signatures were verified before the notice was stored.
+	// The signatures were verified before the notice was stored. The file can also have entries that are not notices.
 	var statement fsm.RecoverStatement
 	if err := (fsm.Signed{Statement: msg.Statement}).DecodeUnverified(&statement); err != nil {
 		return nil
@@ -208,21 +208,6 @@ func survivors(view *fsm.View, statement *fsm.RecoverStatement) []*fsm.Member {
 		survives := isSurvivingVoter || m.ID == statement.Node
 		return !survives
 	})
-}
-
-// prepareFencing stores the notice of the recovery or restore that this node is carrying out, for the
-// [Fencer] to deliver after the next start. If this node was itself fenced, prepareFencing lifts the
-// fence, because the operators have now approved that the node continues.
-//
-// approved is the state to which the statement applies. See [Fencer.SignedRecoveries].
-func (s *StoppedNode) prepareFencing(msg notice, approved *fsm.View) error {
-	if err := storeNotice(s.Node, notice{Statement: approved.ProveCluster()}); err != nil {
-		return err
-	}
-	if err := storeNotice(s.Node, msg); err != nil {
-		return err
-	}
-	return s.Node.Files().Remove(local.FencedFile)
 }
 
 // storeNotice adds a verified notice to noticesFile, unless its statement is already there. It

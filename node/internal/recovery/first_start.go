@@ -8,6 +8,7 @@ import (
 	"io/fs"
 	"slices"
 	"sync"
+	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
@@ -18,14 +19,16 @@ import (
 	"github.com/keycustodian/keycustodian/transport"
 )
 
-// A recovery or restore checks that the old cluster has stopped, but days may pass before the node is
-// started with its new log. If the lost members have come back in the meantime, that start would create
-// a second cluster. The node therefore records whom it has to query, and repeats the check at each start
-// until its new log has advanced.
+// A switch checks that the old cluster has stopped, but days may pass before the node is started with its new log, for
+// example after a crash. If the lost members have come back in the meantime, that start would create a second cluster.
+// The node therefore records whom it has to query, and repeats the check at each start until its new log has advanced.
 //
-// The two procedures differ in who has the new log. A recovery replaces the log of one survivor, and the
-// others receive it through Raft after that node has started. A restore replaces the log of each remaining
-// member separately, so the others may already be running with the new log.
+// A restore replaces the log of each remaining member separately, so the others may already be running with the new
+// log. The record may also be from a recovery by release 0.8.0 or older. That replaced the log of only one survivor,
+// from which the others receive it through Raft.
+
+// peerQueryTimeout limits the wait for another member's response to a query.
+const peerQueryTimeout = 5 * time.Second
 
 // recoveredFile is the name of the file that holds a [recoveryRecord].
 const recoveredFile = "recovered"
@@ -56,37 +59,6 @@ func readRecoveryRecord(n *local.Node) (record recoveryRecord, err error) {
 	}
 	err = local.WireDecoder.Unmarshal(content, &record)
 	return record, err
-}
-
-// writeRecoveryRecord writes recoveredFile for the recovery or restore that statement describes.
-// previousMembers are the members of the old cluster, and newView is the state of the new one.
-func (s *StoppedNode) writeRecoveryRecord(
-	previousMembers []members.MemberIdentity, newView *fsm.View, statement *fsm.RecoverStatement,
-) error {
-	record := recoveryRecord{Index: statement.Index, PreviousMembers: previousMembers}
-
-	// An earlier plan may have been carried out here without ever taking effect: the node applied no entry
-	// after the index at which that plan's log began. The members that the earlier plan removed are missing
-	// from previousMembers, but could still continue the old cluster, so they are carried over from its
-	// record. Read errors are ignored, because a damaged file must not prevent the new plan.
-	applied, _ := s.readAppliedIndex()
-	earlierRecord, _ := readRecoveryRecord(s.Node)
-	neverTookEffect := applied.Index <= earlierRecord.Index
-	for _, m := range earlierRecord.PreviousMembers {
-		if neverTookEffect && !slices.Contains(record.PreviousMembers, m) {
-			record.PreviousMembers = append(record.PreviousMembers, m)
-		}
-	}
-
-	for _, m := range record.PreviousMembers {
-		if _, isMember := newView.Member(m.Node); !isMember {
-			record.Lost = append(record.Lost, m.Node)
-		}
-	}
-	if statement.Restore != nil {
-		record.RestoreTerm = statement.Term
-	}
-	return writeCBORFile(s.Node, recoveredFile, record)
 }
 
 // CheckFirstStart checks that starting the node will not create a second cluster. It must be called
@@ -181,4 +153,32 @@ func (r recoveryRecord) probeSurvivor(
 	}
 	// After a recovery only this node has the new log, so m must have reached r.Index in the old one.
 	return false, fmt.Errorf("the member at %s has newer Raft log entries from the old cluster", peer.Addr)
+}
+
+// queryLogEnd returns the term and index of the last entry in peer's log.
+func queryLogEnd(ctx context.Context, n *local.Node, peer transport.Peer) (replog.LogEnd, error) {
+	ctx, cancel := context.WithTimeout(ctx, n.ScaleTimeout(peerQueryTimeout))
+	defer cancel()
+	var end replog.LogEnd
+	err := n.CallPeer(ctx, peer, members.MethodLogEnd, local.Empty{}, &end)
+	return end, err
+}
+
+// queryLogEndOfNonMember is like [queryLogEnd] for a peer that the transport does not accept as a member.
+// It uses a connection that carries only this query, so the peer gains no access to this node.
+func queryLogEndOfNonMember(ctx context.Context, n *local.Node, peer transport.Peer) (replog.LogEnd, error) {
+	ctx, cancel := context.WithTimeout(ctx, n.ScaleTimeout(peerQueryTimeout))
+	defer cancel()
+	peer.Addr = local.NormaliseAddress(peer.Addr)
+	var end replog.LogEnd
+	err := local.CallWith(ctx, n.Server().Peers().CallRemoved, peer, members.MethodLogEnd, local.Empty{}, &end)
+	return end, err
+}
+
+// isFromRunningPeer reports whether err, the result of a call, shows that the peer is running: it
+// either responded with an error, or proved its key and then did not admit this node.
+func isFromRunningPeer(err error) bool {
+	var peerErr *local.PeerError
+	var fsmErr *fsm.Error
+	return errors.As(err, &peerErr) || errors.As(err, &fsmErr) || errors.Is(err, transport.ErrNotAdmitted)
 }

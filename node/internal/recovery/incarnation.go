@@ -19,8 +19,7 @@ import (
 //
 // Such nodes keep their replicated state in the host program's log, so that restore takes the state back
 // in time. The nodes notice this, and refuse all changes until the operators have approved a new
-// incarnation. Unlike a recovery, this is done while the nodes are running, and the [fsm.Recover] command
-// is committed through the log like any other.
+// incarnation. The [fsm.Recover] command that begins it is committed through the log like any other.
 //
 // Two states are involved. The restored state is the one that the log now has. The previous state is the
 // one from before the restore. If the node still has the previous state, [local.Node.View] continues to
@@ -53,7 +52,7 @@ func PlanNewIncarnation(
 		return nil, operr.Wrap(&fsm.Error{Code: fsm.WrongState, Message: message}, op)
 	}
 	// Select the sharing that will be current: that of the restored state, or a later one proven to this node.
-	selection, err := selectSharing(n, restored, nil /* no sharing from a plan */)
+	selection, err := selectSharing(n, restored)
 	if err != nil {
 		return nil, operr.Wrap(err, op)
 	}
@@ -92,26 +91,19 @@ func PlanNewIncarnation(
 	notes = append(notes, tokenAndLoginNotes(restored, statement.Time)...)
 
 	// If the selected sharing is later than the backup's, record it in statement.Restore and in the plan.
-	const afterBackupPhrase = "after the backup"
-	encodedSharing, sharingNotes, err := selection.addToTerms(
-		statement.Restore, restored, statement.Lost, afterBackupPhrase)
+	encodedSharing, sharingNotes, err := selection.addToTerms(statement.Restore, restored, statement.Lost)
 	if err != nil {
 		return nil, operr.Wrap(err, op)
 	}
 	notes = append(notes, sharingNotes...)
 	notes = append(notes, selection.uncertainSharingNotes(restored, n.ID())...)
 
-	plan, err := newPlanFor(restored, statement, notes)
+	plan, err := newPlan(statement, notes)
 	if err != nil {
 		return nil, err
 	}
-	plan.Sharing = encodedSharing
-	adopted := adoption{name: "the restored state", view: restored, statement: statement, selection: selection,
-		previous: ifLater(n.View(), restored)}
-	if backupDir != "" {
-		adopted.backupDirs = []string{backupDir}
-	}
-	plan.addFindings(ctx, adopted, n, operators)
+	plan.Proof, plan.Sharing = restored.ProveCluster(), encodedSharing
+	plan.addFindings(ctx, n, operators, backupDir, restored, statement, selection)
 	return plan, nil
 }
 

@@ -16,9 +16,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/survey"
 )
 
-// A restore takes the replicated state back in time, but not the shares on the nodes' disks. If there was
-// a reshare or a rekey after the backup, the holders may have erased the shares to which the backup
-// refers. The restored cluster must then continue with the later sharing.
+// Restoring a host program takes the replicated state back in time, but not the shares on the nodes' disks. If there
+// was a reshare or a rekey after the host program's backup, the holders may have erased the shares to which the backup
+// refers. The resumed cluster must then continue with the later sharing.
 //
 // This file determines that sharing. Its evidence is what the node has stored outside the log:
 //
@@ -30,15 +30,8 @@ import (
 //
 // A rekey replaces the DKEK, after which the keys are rewrapped: encrypted under the new DKEK. The rewrap
 // needs the shares of the replaced DKEK, which is called the former DKEK.
-//
-// Two kinds of plan appear here. A dealing plan ([dkek.Plan]) describes a sharing. A restore plan ([Plan]) is
-// created on one node and checked by the others, and contains the statement that the operators sign.
-//
-// Embedded nodes can store their state in the log of their host program. If that program is restored from a
-// backup of its own, the state goes back in time as well, so [PlanNewIncarnation] uses this file too. "The
-// backup" then means the state in the restored log.
 
-// A sharingSelection identifies the sharing that will be current after a restore, and describes this
+// A sharingSelection identifies the sharing that will be current after a resume, and describes this
 // node's own shares.
 type sharingSelection struct {
 	// highestEpoch is the highest epoch for which this node has a share, a report or a proof.
@@ -56,24 +49,16 @@ type sharingSelection struct {
 	// and then by a rekey. The rewrap then needs this sharing, which the backup does not have.
 	former *dkek.Sharing
 
-	// ownShareErr is set if this node is a holder of the selected sharing, but its share is missing or
-	// cannot be read.
-	ownShareErr error
-
 	held     map[share.Name]share.HeldShare // the shares on this node's disk
 	reported map[share.Name]bool            // the sharings on which this node may have signed a report
 }
 
 // selectSharing selects the sharing that will be current after the cluster is restored to view, the state
-// in the backup. That is the sharing with the highest epoch among the following:
-//
-//   - the current sharing in view;
-//   - the newest sharing of which this node has a proof;
-//   - planned, the sharing that a restore plan specifies, unless it is nil.
+// in the backup. That is the current sharing in view, unless this node has a proof of a later one.
 //
 // It returns an error if that sharing would not give access to the keys in view, or if this node's
 // shares or proofs contradict it.
-func selectSharing(n *local.Node, view *fsm.View, planned *plannedSharing) (*sharingSelection, error) {
+func selectSharing(n *local.Node, view *fsm.View) (*sharingSelection, error) {
 	store, selection, err := loadLocalShares(n)
 	if err != nil {
 		return nil, err
@@ -81,9 +66,6 @@ func selectSharing(n *local.Node, view *fsm.View, planned *plannedSharing) (*sha
 	newest, err := store.NewestProven()
 	if err != nil {
 		return nil, err
-	}
-	if planned != nil && (newest == nil || newest.Sharing.Plan.Epoch < planned.Sharing.Plan.Epoch) {
-		newest = &planned.ProvenSharing
 	}
 
 	atBackup, hasDKEK := view.ProvenSharing() // the sharing that was current when the backup was made
@@ -109,7 +91,7 @@ func selectSharing(n *local.Node, view *fsm.View, planned *plannedSharing) (*sha
 		}
 		selection.currentPlan = &newest.Sharing.Plan
 		selection.newer, selection.newerKCV = newest.Sharing, newest.KCV
-		if err := selection.loadFormerSharing(store, atBackup, planned); err != nil {
+		if err := selection.loadFormerSharing(store, atBackup); err != nil {
 			return nil, err
 		}
 		hash = newest.Sharing.Hash()
@@ -144,14 +126,12 @@ func isAfterRekey(later, earlier *dkek.Plan) bool {
 }
 
 // loadFormerSharing sets s.former, if the restore needs it. s.newer must be set. atBackup is the
-// backup's current sharing, and planned may be nil.
+// backup's current sharing.
 //
 // If the DKEK was replaced after the backup, the backup's keys must be rewrapped. That requires the last
 // sharing of the backup's DKEK, which is normally atBackup. But if there was a reshare between the backup
-// and the rekey, it is a later sharing, and has to come from this node's files or from planned.
-func (s *sharingSelection) loadFormerSharing(
-	store *share.Store, atBackup *fsm.SharingRow, planned *plannedSharing,
-) error {
+// and the rekey, it is a later sharing, and has to come from this node's files.
+func (s *sharingSelection) loadFormerSharing(store *share.Store, atBackup *fsm.SharingRow) error {
 	// ref identifies the last sharing of the DKEK that the latest rekey replaced. It is nil if there was no
 	// rekey, in which case the two KCVs below are equal.
 	ref := s.newer.Plan.Former
@@ -159,9 +139,6 @@ func (s *sharingSelection) loadFormerSharing(
 		return nil // the DKEK was not replaced, or the backup already has its last sharing
 	}
 	s.former = store.FindSharing(share.Name{Epoch: ref.Epoch, Attempt: ref.Attempt}, ref.Hash)
-	if s.former == nil && planned != nil {
-		s.former = planned.former
-	}
 	if s.former == nil {
 		return fmt.Errorf("the DKEK was replaced after the backup was made, "+
 			"and this node has no record of the former DKEK's last set of shares (epoch %d): "+
@@ -174,16 +151,15 @@ func (s *sharingSelection) loadFormerSharing(
 // that sharing is later than the one in view. It returns the value for [Plan.Sharing], and notes on any
 // reshare or rekey that affects the restore.
 //
-// lost lists the members that the restore removes. afterBackup is the phrase with which the notes refer
-// to the time after the backup.
+// lost lists the members that the restore removes.
 func (s *sharingSelection) addToTerms(
-	terms *fsm.RestoreTerms, view *fsm.View, lost []dkek.NodeID, afterBackup string,
+	terms *fsm.RestoreTerms, view *fsm.View, lost []dkek.NodeID,
 ) (encodedSharing []byte, notes []string, err error) {
 	// The backup may have been made in the middle of a rekey, before its keys were rewrapped.
 	if former, ok := view.FormerSharing(); ok && view.RewrapDue() {
 		notes = append(notes, "the backup was made during a rekey, so the keys must be rewrapped again "+
 			"(nodectl cluster change --rekey). Until then, devices that have the new DKEK serve only the keys that they hold")
-		notes = append(notes, formerHoldersWarning(view, &former.Plan, lost, laterBackupAdvice)...)
+		notes = append(notes, formerHoldersWarning(view, &former.Plan, lost)...)
 	}
 	if s.newer == nil {
 		return nil, notes, nil
@@ -196,36 +172,35 @@ func (s *sharingSelection) addToTerms(
 		terms.KCV = s.newerKCV
 	}
 	notes = append(notes, fmt.Sprintf(
-		"new DKEK shares were distributed %s: those of epoch %d, which this node has verified, remain current",
-		afterBackup, s.newer.Plan.Epoch))
+		"new DKEK shares were distributed after the backup: "+
+			"those of epoch %d, which this node has verified, remain current",
+		s.newer.Plan.Epoch))
 
 	if atBackup, _ := view.ProvenSharing(); atBackup.KCV != s.newerKCV {
-		notes = append(notes, fmt.Sprintf("the DKEK was replaced %s: "+
+		notes = append(notes, fmt.Sprintf("the DKEK was replaced after the backup: "+
 			"the new DKEK (key check value %v) remains current, and the keys must be rewrapped again "+
 			"(nodectl cluster change --rekey). Until then, devices that have the new DKEK serve only the keys that they hold",
-			afterBackup, s.newerKCV))
+			s.newerKCV))
 		formerPlan := &atBackup.Plan
 		if s.former != nil {
 			formerPlan = &s.former.Plan
 		}
-		notes = append(notes, formerHoldersWarning(view, formerPlan, lost, laterBackupAdvice)...)
+		notes = append(notes, formerHoldersWarning(view, formerPlan, lost)...)
 	}
 	encodedSharing, err = fsm.EncodeSharings(s.newer, s.former)
 	return encodedSharing, notes, err
 }
 
-// laterBackupAdvice is the advice that [formerHoldersWarning] gives in a restore.
-const laterBackupAdvice = "Use a backup made after the keys were rewrapped"
-
 // formerHoldersWarning returns a warning if, without the lost members, too few shares of the former DKEK
 // remain to rewrap the keys. Otherwise it returns nil. formerPlan is the dealing plan of that DKEK's last
-// sharing, and advice tells the operators what to do.
-func formerHoldersWarning(view *fsm.View, formerPlan *dkek.Plan, lost []dkek.NodeID, advice string) []string {
+// sharing.
+func formerHoldersWarning(view *fsm.View, formerPlan *dkek.Plan, lost []dkek.NodeID) []string {
 	remaining := survey.ShareFacts(view, formerPlan).Without(lost...)
 	goodShares := len(remaining.Holders(safety.ShareAvailable))
 	if goodShares >= formerPlan.Threshold {
 		return nil
 	}
+	advice := "Use a backup made after the keys were rewrapped"
 	for _, holder := range remaining.Shares {
 		if holder.State == safety.ShareDamaged {
 			advice += ". The share of " + holder.Name +
@@ -271,7 +246,7 @@ func loadLocalShares(n *local.Node) (*share.Store, *sharingSelection, error) {
 // node's ID. It does nothing if the node is not a holder of that sharing.
 //
 // If the share is unreadable, or the node has no shares at all, the cluster merely has one holder fewer.
-// checkOwnShare then records the reason in s.ownShareErr, and returns nil.
+// checkOwnShare then returns nil.
 //
 // If the node has a share of a different sharing instead, checkOwnShare returns an error. The node has
 // presumably replaced its share in a reshare. The other holders may have done the same, in which case the
@@ -283,17 +258,13 @@ func (s *sharingSelection) checkOwnShare(self dkek.NodeID, hash dkek.Hash) error
 	name := share.NameOf(s.currentPlan)
 	held, exists := s.held[name]
 	switch {
-	case exists && held.Err != nil:
-		s.ownShareErr = held.Err
-	case exists && held.Sharing.Hash() != hash:
+	case exists && held.Err == nil && held.Sharing.Hash() != hash:
 		return fmt.Errorf("this node's DKEK share %s belongs to a different set of shares than the backup's: "+
 			"use another backup", name)
 	case !exists && len(s.held) > 0:
 		return fmt.Errorf("none of this node's DKEK shares belongs to the required set %s: "+
 			"new shares were distributed after the backup, and this node has no valid proof of them: "+
 			"create the plan on another node that holds a share", name)
-	case !exists:
-		s.ownShareErr = fmt.Errorf("share %s was not found on this node", name)
 	}
 	return nil
 }
@@ -344,20 +315,37 @@ func isDroppedSharing(view *fsm.View, name share.Name, sharing *dkek.Sharing) bo
 	return sharing == nil || sharing.Hash() == row.Hash
 }
 
-// checkTerms checks that the node which made a restore plan knew as much about the sharings as this node
-// does. terms is the part of that plan's statement that describes the restore. It returns an error if this
-// node knows of a higher epoch, or has selected a later sharing that terms do not specify. The plan must
-// then be made on this node.
-func (s *sharingSelection) checkTerms(terms *fsm.RestoreTerms) error {
-	switch {
-	case s.highestEpoch > terms.Epoch:
-		return fmt.Errorf("this node has seen newer DKEK shares (epoch %d) than the plan records (epoch %d): "+
-			"create the plan on this node",
-			s.highestEpoch, terms.Epoch)
-	case s.newer != nil && (terms.Sharing == nil || *terms.Sharing != s.newer.Hash()):
-		return fmt.Errorf("the DKEK shares of epoch %d became current after the backup was made, "+
-			"but the plan uses a different set of shares: create the plan on this node",
-			s.newer.Plan.Epoch)
+// remainingHoldersNote returns a note that names the holders of a sharing who remain without the lost
+// members, and states whether they are enough to provision a device. A holder that is no longer a member,
+// or has reported its share as lost, is not counted. dealingPlan describes the sharing, and is nil if there
+// is no DKEK.
+func remainingHoldersNote(view *fsm.View, dealingPlan *dkek.Plan, lost []dkek.NodeID) string {
+	if dealingPlan == nil {
+		return "there is no DKEK yet"
 	}
-	return nil
+
+	// facts summarises which shares and keys the cluster has, according to view. That is the
+	// backup's state, and dealingPlan may be from a later reshare or rekey. The shares of the current DKEK and
+	// the check value of the former DKEK are therefore taken from dealingPlan. RecoveryAdvice uses the facts to
+	// suggest what to do if too few holders remain.
+	facts := survey.StoredFacts(view)
+	facts.Current = survey.ShareFacts(view, dealingPlan)
+	if dealingPlan.Former != nil {
+		facts.Former.KCV = dealingPlan.Former.KCV
+	}
+	facts = facts.Without(lost...)
+
+	holders := facts.Current.Holders(safety.ShareAvailable)
+	if !facts.Current.Usable() { // fewer holders than the threshold
+		advice := "do not wipe the devices; next, create shares with nodectl cluster change --escrow FILE or " +
+			"--at NODE=COUNT. Without such files, migrate to a new cluster"
+		if dealingPlan.Former != nil { // after a rekey, the remedy depends on which DKEK the files and keys have
+			advice = "devices can no longer be provisioned; " + facts.RecoveryAdvice()
+		}
+		return fmt.Sprintf("only %d of the holders of DKEK shares (epoch %d) are left (%s), but %d are needed: %s",
+			len(holders), dealingPlan.Epoch, strings.Join(holders, ", "), dealingPlan.Threshold, advice)
+	}
+	return fmt.Sprintf("%d holders of DKEK shares (epoch %d) are left (%s), and %d are needed: "+
+		"devices can still be provisioned; run nodectl cluster change --reshare soon",
+		len(holders), dealingPlan.Epoch, strings.Join(holders, ", "), dealingPlan.Threshold)
 }

@@ -76,6 +76,10 @@ func (s *Survivor) Evidence() (api.Evidence, error) {
 	return evidence, err
 }
 
+// forgedThreshold is the lowest log index that is regarded as forged. No log grows that far in normal operation, but a
+// malicious leader can make its followers store such a value.
+const forgedThreshold = 1 << 62
+
 // recordedPosition returns the furthest position in the files outside the log, ignoring forged values.
 func (s *Survivor) recordedPosition() (recorded api.EvidencePosition) {
 	applied, err := s.offlineLog().ReadAppliedIndex()
@@ -88,15 +92,30 @@ func (s *Survivor) recordedPosition() (recorded api.EvidencePosition) {
 	if applied.Incarnation < fsm.MaxIncarnation {
 		recorded.Incarnation = applied.Incarnation
 	}
-	var progress logProgress
-	progress.raiseIndex(applied.Index, "this node has applied")
-	progress.raiseToMemberRecords(s.Members)
-	recorded.Index, recorded.Source = progress.Index, progress.indexSource
+	raiseIndex := func(index uint64, source string) {
+		if index > recorded.Index && index < forgedThreshold {
+			recorded.Index, recorded.Source = index, source
+		}
+	}
+	raiseIndex(applied.Index, "this node has applied")
+	if memberList := s.Members.Directory.StartupList.Load(); memberList != nil {
+		raiseIndex(memberList.Index, "this node's member list was saved at")
+	}
+	for id, index := range s.Members.PeerIndexes.All() {
+		raiseIndex(index, "member "+id+" is known to have had")
+	}
 	return recorded
 }
 
+// offlineLog returns a handle for the node's Raft stores. It does not open them.
 func (s *Survivor) offlineLog() *replog.OfflineLog {
-	return newOfflineLog(s.Node, s.LogDir, s.MemoryStores)
+	return &replog.OfflineLog{
+		ID:        s.Node.ID().String(),
+		ClusterID: s.Node.Identity().Cluster.String(),
+		Dir:       s.LogDir,
+		Memory:    s.MemoryStores,
+		Logger:    s.Node.Logger(),
+	}
 }
 
 // ReplayLog applies the node's whole log to a copy of its state. It fails if the node has no Raft log of its own, or is

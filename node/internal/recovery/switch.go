@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"io"
 
+	"github.com/hashicorp/raft"
+
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
@@ -247,4 +249,21 @@ func updateFilesForRestore(s *Survivor, restore *acceptedRestore, view *fsm.View
 		identity.Cluster = statement.Cluster
 		return wasBlank
 	})
+}
+
+// raftConfiguration returns a Raft configuration that consists of the members in view.
+func raftConfiguration(view *fsm.View) raft.Configuration {
+	var configuration raft.Configuration
+	for m := range view.Members() {
+		suffrage := raft.Nonvoter
+		if m.Voter {
+			suffrage = raft.Voter
+		}
+		configuration.Servers = append(configuration.Servers, raft.Server{
+			ID:       raft.ServerID(m.ID.String()),
+			Address:  raft.ServerAddress(m.Addr),
+			Suffrage: suffrage,
+		})
+	}
+	return configuration
 }

@@ -12,7 +12,7 @@ import (
 
 // A change is made after the backup, so only the evidence has it.
 type change struct {
-	name    string // the first cell of its row in the page
+	name    string // the first cell of its row in the table
 	make    func(*fixture)
 	holdsIn func(*fixture, *fsm.View) bool
 
@@ -143,6 +143,7 @@ var changes = []change{{
 	make:     func(f *fixture) { f.destroyKey("to-delete") },
 	holdsIn:  func(_ *fixture, v *fsm.View) bool { return !versionOf(v, "to-delete", 1).State.Live() },
 	commands: []string{"nodectl key disable to-delete@1"},
+	warning:  "version revived",
 }, {
 	name: "a deletion is cancelled",
 	make: func(f *fixture) { f.check(f.Leader().UndeleteKey(f.t.Context(), "to-undelete")) },

@@ -61,7 +61,7 @@ func newFixture(t *testing.T, p procedure, later []change) *fixture {
 	f.backup = f.writeBackup(f.Leader(), "earlier.backup")
 	f.earlier = clustertest.ReadBackup(t, must(os.ReadFile(f.backup))).Machine.State()
 	if p.isHosted {
-		f.backUpHost()
+		f.restoreHost = f.BackUpHost()
 	}
 	for _, kind := range allKinds() {
 		if f.earlier.Count(kind) == 0 || !probes[kind].isIn(f, f.earlier) {
@@ -133,14 +133,6 @@ func (f *fixture) writeBackup(m *nodetest.Member, name string) (path string) {
 	path = filepath.Join(f.backupDir, name)
 	f.check(os.WriteFile(path, content, 0o600))
 	return path
-}
-
-func (f *fixture) backUpHost() {
-	snapshot := f.Leader().Embedder.Raft.Snapshot()
-	f.check(snapshot.Error())
-	meta, content, err := snapshot.Open()
-	f.check(err)
-	f.restoreHost = func() { f.check(f.Leader().Embedder.Raft.Restore(meta, content, time.Minute)) }
 }
 
 // writeEscrow deals the DKEK to two people, and retains the file of the first.

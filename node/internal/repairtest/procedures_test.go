@@ -25,15 +25,15 @@ import (
 
 // A procedure adopts the fixture's earlier state.
 type procedure struct {
-	name           string // the heading of its column in the page
+	name           string // the heading of its column in the tables
 	isHosted       bool   // the nodes use a host program's log
 	survivorIsDown bool   // the survivor misses the later changes
 	run            func(*fixture) (result, error)
 }
 
 var procedures = []procedure{
-	{name: "recover", survivorIsDown: true, run: (*fixture).recover},
-	{name: "restore", run: (*fixture).restore},
+	{name: "restore", survivorIsDown: true, run: (*fixture).restore},
+	{name: "going back", run: (*fixture).goBack},
 	{name: "resume", isHosted: true, run: (*fixture).resume},
 	{name: "rebuild", run: (*fixture).rebuild},
 	{name: "rehearsal", run: (*fixture).rehearse},
@@ -55,17 +55,25 @@ func (f *fixture) resultOfPlan(plan *node.RecoveryPlan) result {
 	return result{f.Leader().View(), slices.Concat(plan.Notes, plan.Commands)}
 }
 
-func (f *fixture) recover() (result, error) {
-	f.CrashAll()
-	plan := clustertest.RecoverAt(f.t, f.Cluster, f.survivor, "node-0", "node-1", "node-2", "node-4")
-	return f.resultOfPlan(plan), nil
+func (f *fixture) resultOfRestore(nodes []*nodetest.Member, request operator.Restore) result {
+	review := clustertest.RestoreAll(f.t, f.Cluster, nodes, must(os.ReadFile(f.backup)), request)
+	virtualtime.Sleep(settleDelay)
+	return result{f.Leader().View(), review}
 }
 
+// restore continues with a survivor that has missed the later changes, but has the backups.
 func (f *fixture) restore() (result, error) {
+	f.CrashAll()
+	return f.resultOfRestore([]*nodetest.Member{f.survivor}, operator.Restore{From: []string{f.backupDir}, AcceptLoss: true}), nil
+}
+
+// goBack restores the earlier state on purpose, after all logs are lost.
+func (f *fixture) goBack() (result, error) {
 	clustertest.LoseLogs(f.Cluster)
-	members := []*nodetest.Member{f.survivor, f.Members[0], f.Members[1], f.Members[2]}
-	options := node.RestoreOptions{AcceptLoss: true, Lost: []string{f.stolen.Name}}
-	return f.resultOfPlan(clustertest.RestoreAll(f.t, f.Cluster, members, must(os.ReadFile(f.backup)), options)), nil
+	request := operator.Restore{
+		From: []string{f.backupDir}, Base: clustertest.TheBackup, Trust: []string{clustertest.TheBackup}, AcceptLoss: true,
+	}
+	return f.resultOfRestore(f.Members[:4], request), nil
 }
 
 func (f *fixture) resume() (result, error) {

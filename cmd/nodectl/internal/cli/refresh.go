@@ -80,13 +80,13 @@ func (s *Session) closeUnlessInterrupted(ctx context.Context) bool {
 	}
 }
 
-// UpdatePinnedOperators applies the signed changes of operators, and any recovery that has undone one, to the list that
-// the cluster file pins. It returns an error if a change cannot be verified or saved. If the nodes are temporarily
-// unable to respond, it only prints a warning.
+// UpdatePinnedOperators applies the signed changes of operators to the list that the cluster file pins. It returns an
+// error if a change cannot be verified or saved. If the nodes are temporarily unable to respond, it only prints a
+// warning.
 func (s *Session) UpdatePinnedOperators(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, refreshTimeout)
 	defer cancel()
-	_, err := s.TrustStore().FollowRecovery(ctx)
+	_, err := s.TrustStore().RefreshOperators(ctx)
 	if retry.IsTransient(err) || errors.Is(err, context.DeadlineExceeded) {
 		s.App.Infof("warning: the list of operators in the cluster file may be out of date: %s; "+
 			"an operator can update it with nodectl cluster refresh", api.Plain(err.Error()))

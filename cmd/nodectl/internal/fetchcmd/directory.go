@@ -17,7 +17,6 @@ import (
 	"github.com/keycustodian/keycustodian/internal/caller/backupfile"
 	"github.com/keycustodian/keycustodian/internal/caller/trust"
 	"github.com/keycustodian/keycustodian/internal/cluster/backuppolicy"
-	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
 	"github.com/keycustodian/keycustodian/internal/cluster/missing"
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -46,8 +45,6 @@ type directory struct {
 	path      string
 	retention backuppolicy.Retention
 	log       *slog.Logger
-
-	recoveries []api.Recovery // unverified; as last reported by the members
 
 	// The results of the last scan.
 	verifyCache    map[fileVersion]*storedBackup // nil for a file that failed verification
@@ -205,13 +202,6 @@ func verifyFile(
 	return b, checks, err
 }
 
-// continuesNewest reports whether b's operators follow from those of d.newest, through signed changes or through a
-// signed recovery that has undone the operators of d.newest.
-func (d *directory) continuesNewest(b *fsm.BackupSummary) bool {
-	recovered, incarnation := trust.RecoveredOperators(d.newest.operators, d.newest.statement.Incarnation, d.recoveries)
-	return b.HasSet(d.newest.operators) || (b.Incarnation >= incarnation && b.HasSet(recovered))
-}
-
 // staleNodeAdvice ends the error for a download that would roll back the state or the operators.
 const staleNodeAdvice = "; if this persists, ask an operator to check the nodes with nodectl cluster status"
 
@@ -250,7 +240,7 @@ func (d *directory) verifyAndStore(
 		// The backup predates a change of operators (checks.Older), or a recovery or restore.
 		return nil, errors.New("the backup is out of date: it predates a change of operators, recovery or restore " +
 			"that the cluster file records" + staleNodeAdvice)
-	case d.newest != nil && !d.continuesNewest(b):
+	case d.newest != nil && !b.HasSet(d.newest.operators):
 		return nil, fmt.Errorf("the backup may be out of date or forged: its operator history does not include "+
 			"the operators of the stored backup %s%s", d.newest.file.Name, staleNodeAdvice)
 	}
@@ -276,12 +266,6 @@ func (d *directory) verifyAndStore(
 		return nil, err
 	}
 	d.log.Info("backup stored", "file", path, "index", b.Index, "keys", b.State.Count(fsm.TableKeys))
-	if d.newest != nil && !b.HasSet(d.newest.operators) { // a recovery has undone the operators in the old file
-		previous := api.Cluster{ID: trusted.Cluster.ID, Incarnation: d.newest.statement.Incarnation}
-		if _, err := clusterfile.Retain(prefix+"cluster.json", previous); err != nil {
-			d.log.Warn("cannot retain the cluster file from before the recovery", "error", err)
-		}
-	}
 	trusted.Operators = new(trust.OperatorSetToWire(latestOperators(b)))
 	return b, trusted.Write(prefix + "cluster.json")
 }

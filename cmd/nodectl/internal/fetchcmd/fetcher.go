@@ -141,9 +141,6 @@ func (f *fetcher) poll(ctx context.Context) (delay time.Duration, _ error) {
 	}
 
 	b, err := f.download(ctx)
-	if err != nil && f.followRecoveries(ctx) {
-		b, err = f.download(ctx)
-	}
 	if err != nil {
 		return 0, err
 	}

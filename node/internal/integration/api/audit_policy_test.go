@@ -236,12 +236,12 @@ func TestRequiredAuditingSurvivesARecoveryAndARestore(t *testing.T) {
 		virtualtime.Sleep(10 * time.Second)
 		f.CrashAll()
 		m.Config.AuditSinks, other.Config.AuditSinks = nil, nil
-		clustertest.RestoreAll(t, f.Cluster, f.Members, backup, node.RestoreOptions{Reason: "test", AcceptLoss: true})
+		clustertest.RestoreAll(t, f.Cluster, f.Members, backup, operator.Restore{Base: clustertest.TheBackup})
 		wantRefusal("restore")
 
 		f.CrashAll()
-		clustertest.RecoverAt(t, f.Cluster, m, other.Name)
-		wantRefusal("recovery")
+		clustertest.RestoreAll(t, f.Cluster, f.Members[:1], nil, operator.Restore{AcceptLoss: true})
+		wantRefusal("restore of a survivor")
 		clustertest.Must(t, proposeAudit(f, false))
 	})
 }

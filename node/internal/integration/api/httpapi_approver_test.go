@@ -11,10 +11,10 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
-	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 // approving is a cluster in which key ours needs the approver dana, and key theirs its operator.
@@ -175,7 +175,7 @@ func TestARestoreThatLacksAnApprover(t *testing.T) {
 		c.approve(c.alice, change)
 		c.must(c.alice, api.KeyRuleList, api.KeyRuleQuery{Key: "ours"}, nil) // pins it
 		clustertest.LoseLogs(c.Cluster)
-		clustertest.RestoreAll(t, c.Cluster, c.Members, backup, node.RestoreOptions{})
+		clustertest.RestoreAll(t, c.Cluster, c.Members, backup, operator.Restore{AcceptLoss: true})
 		c.Eventually("status names the key", func() bool {
 			status, warnings := clustertest.StatusOn(c.Cluster, c.Members[0], api.TopicRule)
 			return strings.Contains(warnings, "key ours cannot be used: it needs the approval of 1 of erin") && *status.CanLose.Approvers == 0

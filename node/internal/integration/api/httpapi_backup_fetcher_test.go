@@ -11,10 +11,10 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
-	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 func verifyDownload(r io.Reader) error {
@@ -70,7 +70,7 @@ func TestAFetcherSurvivesARestore(t *testing.T) {
 		key := f.AddFetcher()
 		backup := clustertest.Backup(t, f.Cluster)
 		clustertest.LoseLogs(f.Cluster)
-		clustertest.RestoreAll(t, f.Cluster, f.Members, backup, node.RestoreOptions{})
+		clustertest.RestoreAll(t, f.Cluster, f.Members, backup, operator.Restore{AcceptLoss: true})
 		fetcher := clustertest.Dial(f.Cluster, key, f.Members[0])
 		f.Eventually("the fetcher gets a backup", func() bool { return fetcher.ClusterBackup(t.Context(), verifyDownload) == nil })
 	})

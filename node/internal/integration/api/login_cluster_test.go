@@ -24,6 +24,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 func TestASessionWorksAtEveryMemberUntilItsClientOrSignerEnds(t *testing.T) {
@@ -94,8 +95,7 @@ func TestARestoreEndsSessions(t *testing.T) {
 		f.commit(f.role("app", ""))
 		session, backup := f.session(m, "app"), clustertest.Backup(t, f.Cluster)
 		clustertest.LoseLogs(f.Cluster)
-		clustertest.RestoreAll(t, f.Cluster, f.Members, backup, node.RestoreOptions{})
-		clustertest.AwaitIncarnation(t, f.Cluster, 2, 1)
+		clustertest.RestoreAll(t, f.Cluster, f.Members, backup, operator.Restore{AcceptLoss: true})
 		f.lookUp(m, session).want(403, "restored")
 		f.lookUp(m, f.session(m, "app")).want(200, "app")
 	})

@@ -19,6 +19,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/operator"
 	"github.com/keycustodian/keycustodian/transport"
 )
 
@@ -248,6 +249,7 @@ func TestARestoreSetsTheLogsTimeBack(t *testing.T) {
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
 	synctest.Test(t, func(t *testing.T) {
+		time.Sleep(time.Until(time.Date(2027, 1, 1, 0, 0, 0, 0, time.UTC))) // a restore distrusts a clock before 2026
 		var wrong atomic.Bool
 		c := nodetest.StartWith(t, 3, nodetest.Options{Now: func(int) time.Time {
 			if wrong.Load() {
@@ -262,7 +264,7 @@ func TestARestoreSetsTheLogsTimeBack(t *testing.T) {
 			file := clustertest.Backup(t, c)
 			c.CrashAll()
 			wrong.Store(false)
-			clustertest.RestoreAll(t, c, c.Members, file, node.RestoreOptions{AcceptLoss: true})
+			clustertest.RestoreAll(t, c, c.Members, file, operator.Restore{AcceptLoss: true})
 			virtualtime.Sleep(time.Minute)
 			if said := clockWarnings(t, c.Follower()); said != "" {
 				t.Errorf("after the restore: %s", said)

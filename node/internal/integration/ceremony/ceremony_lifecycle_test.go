@@ -294,7 +294,7 @@ func TestADrillIsRefusedIfTheSharesAreLost(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)
 		c.CrashAll()
-		clustertest.RecoverAt(t, c, c.Members[0], "node-1", "node-2")
+		clustertest.RestoreSurvivors(t, c, c.Members[0])
 		_, err := c.Leader().OpenDrill(t.Context(), node.CeremonyOptions{})
 		if !errors.Is(err, fsm.WrongState) || !strings.Contains(err.Error(), "cluster change --escrow") {
 			t.Errorf("a drill with one share of two: %v", err)

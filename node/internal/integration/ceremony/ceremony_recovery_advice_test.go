@@ -18,6 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/keybackup"
 	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 func wantText(t *testing.T, text string, parts ...string) {
@@ -87,8 +88,7 @@ func TestTheAdviceBringsTheKeysBack(t *testing.T) {
 				}
 				virtualtime.Sleep(5 * time.Second)
 				r.CrashAll()
-				plan := clustertest.RecoverAt(t, r.Cluster, m, "node-1", "node-2")
-				wantText(t, fmt.Sprint(plan.Notes), "setup --from")
+				wantText(t, fmt.Sprint(clustertest.RestoreSurvivors(t, r.Cluster, m)), "follow the advice of nodectl cluster status")
 				r.Members = r.Members[:1]
 				r.keysWork()
 
@@ -129,8 +129,8 @@ func TestABackupBetweenTwoRestoresNeedsTheFormerDKEK(t *testing.T) {
 		r, kept := startRekeying(t, 1, nodetest.Options{}), keptFiles{}
 		r.export(kept)
 		restore := func(file []byte) {
-			r.Members[0].Close()
-			clustertest.RestoreAll(t, r.Cluster, r.Members, file, node.RestoreOptions{AcceptLoss: true})
+			clustertest.LoseLogs(r.Cluster)
+			clustertest.RestoreAll(t, r.Cluster, r.Members, file, operator.Restore{AcceptLoss: true})
 		}
 		before := clustertest.Backup(t, r.Cluster)
 		clustertest.RekeyUpTo(r.Cluster, api.RekeyRefill)

@@ -7,10 +7,10 @@ import (
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
-	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 // loseDevice replaces a device, and records the old one as lost.
@@ -60,7 +60,7 @@ func TestALostDeviceOpensAKeyThatIsAdoptedLater(t *testing.T) {
 		m, file := r.Members[0], clustertest.Backup(t, r.Cluster)
 		r.Create(m, "aside", hsm.ECDSAP256)
 		clustertest.LoseLogs(r.Cluster)
-		clustertest.RestoreAll(t, r.Cluster, r.Members, file, node.RestoreOptions{AcceptLoss: true})
+		clustertest.RestoreAll(t, r.Cluster, r.Members, file, operator.Restore{AcceptLoss: true})
 		r.keysWork()
 		r.loseDevice()
 		r.Destroy(m, "ec")

@@ -17,6 +17,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/keybackup"
 	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 // A backup of each step is restored at each later step. The rekey is never undone, and goes on from there.
@@ -51,15 +52,14 @@ func TestRestoreDuringARekey(t *testing.T) {
 				virtualtime.Sleep(5 * time.Second)
 				second, _ := r.Leader().View().ProvenSharing()
 				clustertest.LoseLogs(r.Cluster)
-				options := node.RestoreOptions{AcceptLoss: true}
+				options := operator.Restore{AcceptLoss: true}
 				if restored == retired && made < rewrapped {
-					if _, err := clustertest.PlanRestore(t, r.Cluster, r.Members[0], file, options); err == nil || !strings.Contains(err.Error(), "retired") {
+					if _, err := clustertest.PlanRestore(t, r.Cluster, r.Members, file, options); err == nil || !strings.Contains(err.Error(), "retired") {
 						t.Errorf("a backup of the retired DKEK: %v", err)
 					}
 					return
 				}
 				clustertest.RestoreAll(t, r.Cluster, r.Members, file, options)
-				clustertest.AwaitIncarnation(t, r.Cluster, 2, 3)
 				r.keysWork()
 				virtualtime.Sleep(5 * time.Second)
 				if now, _ := r.Leader().View().ProvenSharing(); now.KCV != second.KCV || r.Leader().View().RewrapDue() != (made < rewrapped) {
@@ -86,7 +86,7 @@ func TestAdoptionDuringARekey(t *testing.T) {
 		clustertest.RekeyStep(r.Cluster)
 		r.Create(r.Members[0], "later", hsm.ECDSAP256)
 		clustertest.LoseLogs(r.Cluster)
-		clustertest.RestoreAll(t, r.Cluster, r.Members, file, node.RestoreOptions{AcceptLoss: true})
+		clustertest.RestoreAll(t, r.Cluster, r.Members, file, operator.Restore{AcceptLoss: true})
 		r.keysWork()
 		clustertest.RekeyUpTo(r.Cluster, api.RekeyRefill)
 		for name, m := range map[string]*nodetest.Member{"later": r.Members[0], "earlier": r.Members[2]} {
@@ -97,6 +97,7 @@ func TestAdoptionDuringARekey(t *testing.T) {
 				if object.Label == name+"@1" {
 					_, err = m.AdoptAside(t.Context(), operator, object.Slot, name)
 					clustertest.Must(t, err)
+					clustertest.Must(t, m.EnableKey(t.Context(), name))
 				}
 			}
 		}
@@ -110,8 +111,8 @@ func TestAdoptionDuringARekey(t *testing.T) {
 	})
 }
 
-// A recovery keeps both shares and every key. If too few former shares are left for the rewrap, status says so.
-func TestRecoveryDuringARekey(t *testing.T) {
+// The restore of a survivor keeps both shares and every key. If too few former shares are left for the rewrap, status says so.
+func TestASurvivorIsRestoredDuringARekey(t *testing.T) {
 	testtier.Long(t)
 	clustertest.NeedsOwnRaft(t)
 	t.Parallel()
@@ -121,10 +122,7 @@ func TestRecoveryDuringARekey(t *testing.T) {
 		virtualtime.Sleep(time.Minute)
 		r.CrashAll()
 		m := r.Members[0]
-		plan := clustertest.RecoverAt(t, r.Cluster, m, "node-1", "node-2")
-		if notes := strings.Join(plan.Notes, "\n"); !strings.Contains(notes, "WARNING: 1 remaining member has a share of the former DKEK") {
-			t.Errorf("the plan says: %s", notes)
-		}
+		wantText(t, fmt.Sprint(clustertest.RestoreSurvivors(t, r.Cluster, m)), "too few DKEK shares")
 		r.Members = r.Members[:1]
 		r.keysWork()
 		if _, said := clustertest.StatusOn(r.Cluster, m, api.TopicLost); !strings.Contains(said, "the keys cannot be rewrapped") {
@@ -145,7 +143,7 @@ func TestNoKeyIsEvictedThatWouldNotComeBack(t *testing.T) {
 		file, m := clustertest.Backup(t, r.Cluster), r.Members[0]
 		clustertest.RekeyUpTo(r.Cluster, api.RekeyRetire)
 		clustertest.LoseLogs(r.Cluster)
-		clustertest.RestoreAll(t, r.Cluster, r.Members, file, node.RestoreOptions{AcceptLoss: true})
+		clustertest.RestoreAll(t, r.Cluster, r.Members, file, operator.Restore{AcceptLoss: true})
 		r.keysWork()
 		for i := range 6 {
 			virtualtime.Sleep(time.Second)
@@ -212,15 +210,14 @@ func TestAFormerShareIsLost(t *testing.T) {
 			t.Errorf("a blank device: %v", err)
 		}
 		r.CrashAll()
-		plan, err := clustertest.PlanRestore(t, r.Cluster, m, file, node.RestoreOptions{AcceptLoss: true, Lost: []string{"node-1", "node-2"}})
-		if err != nil || !strings.Contains(strings.Join(plan.Notes, "\n"), "WARNING: 1 remaining member has a share of the former DKEK") {
-			t.Errorf("%v, %v", plan, err)
-		}
+		survivors := []*nodetest.Member{m, r.Members[2]} // they have enough shares only of the new DKEK
+		_, err := clustertest.PlanRestore(t, r.Cluster, survivors, file, operator.Restore{})
+		wantText(t, fmt.Sprint(err), "too few DKEK shares")
 	})
 }
 
-// Only the operators can know that a share was repaired after a backup, so the plan says which share it does not count.
-func TestARestoreNamesAFormerShareThatWasDamaged(t *testing.T) {
+// The backup records a share as damaged, which was repaired afterwards.
+func TestARestoreCountsAFormerShareThatWasRepaired(t *testing.T) {
 	testtier.Long(t)
 	clustertest.NeedsOwnRaft(t)
 	t.Parallel()
@@ -237,12 +234,15 @@ func TestARestoreNamesAFormerShareThatWasDamaged(t *testing.T) {
 		file := clustertest.Backup(t, r.Cluster)
 		startWith(intact)
 		clustertest.RekeyUpTo(r.Cluster, api.RekeyRewrap)
-		r.CrashAll()
-		options := node.RestoreOptions{AcceptLoss: true, Lost: []string{"node-1"}}
-		plan, err := clustertest.PlanRestore(t, r.Cluster, r.Members[0], file, options)
-		clustertest.Must(t, err)
-		if notes := strings.Join(plan.Notes, "\n"); !strings.Contains(notes, "The share of node-2 is recorded as damaged") {
-			t.Errorf("the plan says: %s", notes)
+		clustertest.LoseLogs(r.Cluster)
+		r.Members = []*nodetest.Member{r.Members[0], holder}
+		review := clustertest.RestoreAll(t, r.Cluster, r.Members, file, operator.Restore{AcceptLoss: true})
+		if strings.Contains(fmt.Sprint(review), "too few DKEK shares") {
+			t.Errorf("the review is %q", review)
+		}
+		virtualtime.Sleep(time.Minute)
+		if holders := clustertest.RekeyStatus(r.Cluster).FormerHolders; len(holders) != 2 {
+			t.Errorf("the holders of the former DKEK are %q", holders)
 		}
 	})
 }

@@ -18,6 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/keybackup"
 	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 // retireAll records what became of all former devices that wait for that.
@@ -55,7 +56,7 @@ func TestARestoreCallsNoStolenDKEKFormer(t *testing.T) {
 			stolen := clustertest.DeviceKCV(t, r.Members[2])
 			clustertest.LoseLogs(r.Cluster)
 			r.Members = r.Members[:2]
-			clustertest.RestoreAll(t, r.Cluster, r.Members, file, node.RestoreOptions{AcceptLoss: true, Lost: []string{"node-2"}})
+			clustertest.RestoreAll(t, r.Cluster, r.Members, file, operator.Restore{AcceptLoss: true})
 			r.retireAll(true)
 			clustertest.Reshare(t, r.Cluster, node.CeremonyOptions{})
 			clustertest.RekeyUpTo(r.Cluster, api.RekeyDone)
@@ -164,22 +165,12 @@ func TestARestoreForgetsNoLostDevice(t *testing.T) {
 			r.retireAll(lost)
 		}
 		clustertest.LoseLogs(r.Cluster)
-		options := node.RestoreOptions{AcceptLoss: true}
+		options := operator.Restore{AcceptLoss: true}
 
 		clustertest.WriteFile(r.Members[1].Config.Memory, "known-devices", []byte("damaged"))
-		ignorant, err := clustertest.PlanRestore(t, r.Cluster, r.Members[1], file, options)
+		ignorant, err := clustertest.PlanRestore(t, r.Cluster, r.Members[1:2], file, options)
 		clustertest.Must(t, err)
-		informed, err := clustertest.PlanRestore(t, r.Cluster, r.Members[0], file, options)
-		clustertest.Must(t, err)
-		stopped := clustertest.OpenStopped(t, r.Cluster, r.Members[2])
-		notes := fmt.Sprint(ignorant.Notes, stopped.NotesOn(ignorant, clustertest.ReadBackup(t, file)))
-		if !strings.Contains(notes, "cannot tell which devices") || !strings.Contains(notes, "is not recorded as lost") {
-			t.Errorf("a plan that lacks the device: %s", notes)
-		}
-		if notes := stopped.NotesOn(informed, clustertest.ReadBackup(t, file)); len(notes) > 0 {
-			t.Errorf("a plan that has the device: %s", notes)
-		}
-		clustertest.Must(t, stopped.Close())
+		wantText(t, fmt.Sprint(ignorant.Review()), "node-1 cannot tell which devices")
 
 		for range 2 {
 			clustertest.RestoreAll(t, r.Cluster, r.Members, file, options)
@@ -341,7 +332,7 @@ func TestStatusAfterARestoreFromBeforeATheft(t *testing.T) {
 		clustertest.Reshare(t, r.Cluster, node.CeremonyOptions{})
 		clustertest.RekeyUpTo(r.Cluster, api.RekeyRetire)
 		clustertest.LoseLogs(r.Cluster)
-		options := node.RestoreOptions{AcceptLoss: true, Lost: []string{"node-2"}}
+		options := operator.Restore{AcceptLoss: true}
 		clustertest.RestoreAll(t, r.Cluster, r.Members, file, options)
 		virtualtime.Sleep(time.Minute)
 		r.keysWork()

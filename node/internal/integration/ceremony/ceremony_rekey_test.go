@@ -24,6 +24,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 func TestRekeyUnderLoad(t *testing.T) {
@@ -294,7 +295,7 @@ func TestARekeyTriesTheNewBlobs(t *testing.T) {
 			scratch.NewMemoryDevice = works
 		}
 		clustertest.LoseLogs(r.Cluster)
-		clustertest.RestoreAll(t, r.Cluster, r.Members, before, node.RestoreOptions{AcceptLoss: true})
+		clustertest.RestoreAll(t, r.Cluster, r.Members, before, operator.Restore{AcceptLoss: true})
 		r.keysWork()
 		r.finish()
 	})

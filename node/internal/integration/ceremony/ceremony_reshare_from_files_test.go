@@ -3,6 +3,7 @@ package ceremony_test
 import (
 	"context"
 	"errors"
+	"fmt"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -18,6 +19,7 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 // exported returns the shares in the t files of an export. It leaves nothing due.
@@ -356,7 +358,7 @@ func TestReshareFromFilesAfterARecovery(t *testing.T) {
 		last := c.Members[2]
 		clustertest.AwaitKeyCount(c, last, 1)
 		c.CrashAll()
-		clustertest.RecoverAt(t, c, last, "node-0", "node-1")
+		clustertest.RestoreSurvivors(t, c, last)
 		first, second := c.Add(), c.Add()
 		if row := typedAtTwo(t, c, shares, last, second); row.KCV != before.KCV || row.Plan.Threshold != 2 || len(row.Plan.Holders) != 3 {
 			t.Errorf("in force: %+v, KCV %v", row.Plan, row.KCV)
@@ -410,11 +412,7 @@ func TestRestoreWithoutAShareAndReshareFromFiles(t *testing.T) {
 			}
 			m.NewDevice()
 		}
-		plan := clustertest.RestoreAll(t, c, c.Members, file, node.RestoreOptions{Reason: "all logs lost", AcceptLoss: true})
-		if notes := strings.Join(plan.Notes, "\n"); !strings.Contains(notes, "was not found on this node") {
-			t.Errorf("the plan says\n%s", notes)
-		}
-		clustertest.AwaitIncarnation(t, c, 2, 3)
+		wantText(t, fmt.Sprint(clustertest.RestoreAll(t, c, c.Members, file, operator.Restore{AcceptLoss: true})), "too few DKEK shares")
 		if row := typedAtTwo(t, c, shares, c.Members[0], c.Members[1]); row.KCV != before.KCV || row.Plan.Origin != dkek.Imported {
 			t.Errorf("in force: %+v, KCV %v", row.Plan, row.KCV)
 		}

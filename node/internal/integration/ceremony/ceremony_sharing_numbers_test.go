@@ -17,6 +17,7 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 // reshareThatEnds opens a reshare in which all members except one stop at a point. An
@@ -91,7 +92,7 @@ func TestADamagedRecordOfReportsIsSaid(t *testing.T) {
 	})
 }
 
-// After a restore, members that did not know about a sharing give its number to another one.
+// After a restore that had no evidence of a sharing, the members give its number to another one.
 // A node that has reported on the first sharing keeps its share of it, and says what to do.
 func TestANumberThatIsGivenAgainAfterARestore(t *testing.T) {
 	testtier.Long(t)
@@ -116,13 +117,19 @@ func TestANumberThatIsGivenAgainAfterARestore(t *testing.T) {
 			}
 		}
 		virtualtime.Sleep(5 * time.Second)
-		c.CrashAll()
-		for _, m := range rest {
-			clustertest.LoseLog(m.Config.Memory)
+		clustertest.LoseLogs(c)
+		hidden := map[string][]byte{}
+		for _, name := range []string{"shares/2-1", "shares/3-1", "reported"} {
+			hidden[name] = clustertest.ReadFile(away.Config.Memory, name)
+			clustertest.RemoveFile(away.Config.Memory, name)
 		}
-		clustertest.RestoreAll(t, c, rest, file, node.RestoreOptions{AcceptLoss: true})
+		clustertest.RestoreAll(t, c, c.Members, file, operator.Restore{AcceptLoss: true})
+		away.Close()
+		for name, content := range hidden {
+			clustertest.WriteFile(away.Config.Memory, name, content)
+		}
 		away.Start()
-		clustertest.AwaitIncarnation(t, c, 2, 3)
+		virtualtime.Sleep(15 * time.Second)
 		clustertest.AwaitDevices(c)
 
 		former := clustertest.ReadFile(away.Config.Memory, "shares/3-1")

@@ -21,6 +21,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/escrows"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 var people = []string{"alice", "bob", "carol"}
@@ -149,8 +150,7 @@ func TestEscrowOutlastsARestore(t *testing.T) {
 		id := createEscrow(c)
 		shows(c, id)
 		clustertest.LoseLogs(c)
-		clustertest.RestoreAll(t, c, c.Members, backup, node.RestoreOptions{AcceptLoss: true})
-		clustertest.AwaitIncarnation(t, c, 2, 3)
+		clustertest.RestoreAll(t, c, c.Members, backup, operator.Restore{AcceptLoss: true})
 		if _, ok := c.Leader().View().Ceremony(id); ok {
 			t.Fatal("the backup has the escrow")
 		}
@@ -159,7 +159,7 @@ func TestEscrowOutlastsARestore(t *testing.T) {
 
 		proven, _ := c.Leader().View().ProvenSharing()
 		for _, lie := range []escrows.Record{
-			{Incarnation: 2, Index: 1, KCV: proven.KCV},
+			{Incarnation: c.Leader().View().Incarnation(), Index: 1, KCV: proven.KCV},
 			{Incarnation: 1, Index: 1 << 40, KCV: dkek.KCV{1}},
 			{Incarnation: 1, Index: 1 << 40, KCV: proven.KCV, Time: time.Now().Add(time.Hour).UnixMilli()},
 		} {

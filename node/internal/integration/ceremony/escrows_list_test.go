@@ -11,6 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/internal/escrows"
 	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 func TestAnEarlierEscrowIsListedUntilARekey(t *testing.T) {
@@ -25,8 +26,7 @@ func TestAnEarlierEscrowIsListedUntilARekey(t *testing.T) {
 		clustertest.WantProtection(c, c.Leader(), api.ProtectionDKEKAccess, api.ProtectionBad, 4)
 
 		clustertest.LoseLogs(c)
-		clustertest.RestoreAll(t, c, c.Members, backup, node.RestoreOptions{AcceptLoss: true})
-		clustertest.AwaitIncarnation(t, c, 2, 3)
+		clustertest.RestoreAll(t, c, c.Members, backup, operator.Restore{AcceptLoss: true})
 		clustertest.WantProtection(c, c.Add(), api.ProtectionDKEKAccess, api.ProtectionBad, 4)
 	})
 	synctest.Test(t, func(t *testing.T) {
@@ -90,8 +90,7 @@ func TestANewAgeKeyRevokesNoShare(t *testing.T) {
 		clustertest.WantProtection(c, c.Leader(), api.ProtectionDKEKAccess, api.ProtectionBad, 3)
 
 		clustertest.LoseLogs(c)
-		clustertest.RestoreAll(t, c, c.Members, backup, node.RestoreOptions{AcceptLoss: true})
-		clustertest.AwaitIncarnation(t, c, 2, 3)
+		clustertest.RestoreAll(t, c, c.Members, backup, operator.Restore{AcceptLoss: true})
 		clustertest.WantProtection(c, c.Add(), api.ProtectionDKEKAccess, api.ProtectionBad, 3)
 	})
 }

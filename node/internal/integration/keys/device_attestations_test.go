@@ -22,6 +22,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/keybackup"
 	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 func attestationOf(c *nodetest.Cluster, ref string) (a api.Attestation) {
@@ -109,10 +110,10 @@ func TestAttestationsOutliveTheirCard(t *testing.T) {
 		f.Provision(m)
 		backup := clustertest.Backup(t, c)
 		clustertest.LoseLogs(c)
-		clustertest.RestoreAll(t, c, c.Members, backup, node.RestoreOptions{AcceptLoss: true})
+		clustertest.RestoreAll(t, c, c.Members, backup, operator.Restore{AcceptLoss: true})
 		wantAttested(c, "k@1", "k@2")
 		c.CrashAll()
-		clustertest.RecoverAt(t, c, f.Members[0], f.Members[1].Name, m.Name)
+		clustertest.RestoreSurvivors(t, c, f.Members[0])
 		wantAttested(c, "k@1", "k@2")
 	})
 }
@@ -128,7 +129,7 @@ func TestAnAdoptedKeyGetsItsAttestationBack(t *testing.T) {
 		clustertest.AwaitCopies(t, f.Cluster, other, 2, "k")
 		slot := f.Objects(other)[0].Slot
 		clustertest.LoseLogs(f.Cluster)
-		clustertest.RestoreAll(t, f.Cluster, f.Members, backup, node.RestoreOptions{AcceptLoss: true})
+		clustertest.RestoreAll(t, f.Cluster, f.Members, backup, operator.Restore{AcceptLoss: true})
 		virtualtime.Sleep(time.Minute)
 		_, err := other.AdoptAside(t.Context(), other.Self(), slot, "k")
 		clustertest.Must(t, err)

@@ -16,10 +16,11 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 // A destroyed key stays destroyed, in whatever way its copies come back to a device or to a node:
-// after a restart, after a recovery, and after a restore from a backup that has it as destroyed.
+// after a restart, after the restore of a survivor, and after a restore from a backup that has it as destroyed.
 func TestADestroyedKeyStaysDestroyed(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
@@ -30,14 +31,14 @@ func TestADestroyedKeyStaysDestroyed(t *testing.T) {
 				m.Start()
 			}
 		},
-		"recovery": func(t *testing.T, c *nodetest.Cluster, _ []byte) {
-			clustertest.RecoverAt(t, c, c.Members[0], "node-1", "node-2")
+		"survivor": func(t *testing.T, c *nodetest.Cluster, _ []byte) {
+			clustertest.RestoreSurvivors(t, c, c.Members[0])
 		},
 		"restore": func(t *testing.T, c *nodetest.Cluster, file []byte) {
 			for _, m := range c.Members {
 				clustertest.LoseLog(m.Config.Memory)
 			}
-			clustertest.RestoreAll(t, c, c.Members, file, node.RestoreOptions{AcceptLoss: true})
+			clustertest.RestoreAll(t, c, c.Members, file, operator.Restore{AcceptLoss: true})
 		},
 	} {
 		for _, keyType := range []hsm.KeyType{hsm.ECDSAP256, hsm.AES256} {

@@ -18,6 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 // smallDevice has too few slots to spare one for a quarantined orphan.
@@ -96,7 +97,7 @@ func TestAVersionThatTheLogHasLostStaysUnderItsRule(t *testing.T) {
 		}
 		backup := clustertest.Backup(t, f.Cluster)
 		m.Close()
-		clustertest.RestoreAll(t, f.Cluster, f.Members, backup, node.RestoreOptions{AcceptLoss: true})
+		clustertest.RestoreAll(t, f.Cluster, f.Members, backup, operator.Restore{AcceptLoss: true})
 		virtualtime.Sleep(time.Minute)
 		_, err := m.AdoptAside(t.Context(), m.Self(), slot, "root@2")
 		clustertest.Must(t, err)

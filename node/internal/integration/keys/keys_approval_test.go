@@ -301,25 +301,22 @@ func TestARuleGuardsEveryAction(t *testing.T) {
 
 // A restore of a backup from before a rule does not take the rule away.
 func TestARuleOutlastsARestore(t *testing.T) {
-	t.Parallel()
-	clustertest.NeedsOwnRaft(t)
-	synctest.Test(t, func(t *testing.T) {
-		c, file := clustertest.StartBackedUp(t)
-		r := ruled{c, t}
-		opened, err := c.Leader().OpenKeyRule(t.Context(), "k-0", 1, nil, node.CeremonyOptions{})
+	eachRollback(t, func(t *testing.T, r ruled, backUp func() func()) {
+		r.create("k-0", hsm.ECDSAP256)
+		rollBack := backUp()
+		opened, err := r.Leader().OpenKeyRule(t.Context(), "k-0", 1, nil, node.CeremonyOptions{})
 		if err != nil {
 			t.Fatal(err)
 		}
 		r.approve(opened.ID, 0)
-		shown := string(clustertest.NewBrowser(t, c, c.Operators[0].Key).Get(c.Leader(), "/v1/key/rules?key=k-0").Body)
+		shown := string(clustertest.NewBrowser(t, r.Cluster, r.Operators[0].Key).Get(r.Leader(), "/v1/key/rules?key=k-0").Body)
 		if !strings.Contains(shown, `"pinned":["node-0","node-1","node-2"]`) {
 			t.Fatal(shown)
 		}
-		clustertest.LoseLogs(c)
-		clustertest.RestoreAll(t, c, c.Members, file, node.RestoreOptions{AcceptLoss: true})
-		c.Eventually("the rule is in the log again", func() bool { return c.Leader().View().Rule("k-0").RequiresApproval() })
-		m := c.Leader()
+		rollBack()
+		r.Eventually("the rule is in the log again", func() bool { return r.Leader().View().Rule("k-0").RequiresApproval() })
+		m := r.Leader()
 		r.approve(r.pending(signText(t.Context(), m, "k-0", "a")), 0)
-		c.Eventually("the key signs", func() bool { return signText(t.Context(), m, "k-0", "a") == nil })
+		r.Eventually("the key signs", func() bool { return signText(t.Context(), m, "k-0", "a") == nil })
 	})
 }

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"os"
 	"path/filepath"
 	"slices"
@@ -24,6 +23,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/keybackup"
 	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 // history is a cluster of three that is restored from its backups.
@@ -62,6 +62,17 @@ func (h history) rotate(name string) {
 		_, err := h.Leader().RotateKey(h.t.Context(), name, fsm.RequestID{})
 		return err
 	})
+}
+
+// rotateAbove rotates a key, and returns the new version's number, which must be above used.
+func (h history) rotateAbove(name string, used uint64) uint64 {
+	h.t.Helper()
+	h.rotate(name)
+	key, _ := h.Leader().View().Key(name)
+	if key.Newest <= used {
+		h.t.Errorf("the rotation of %s has taken the number %d", name, key.Newest)
+	}
+	return key.Newest
 }
 
 func (h history) setRule(name string) {
@@ -103,41 +114,18 @@ func (h history) numbers(name string, want ...uint64) {
 	}
 }
 
-func (h history) backup() *fsm.Backup {
-	h.t.Helper()
-	var b *fsm.Backup
-	h.must(h.operator().Do(h.t.Context(), api.ClusterBackup, nil, func(file io.Reader) (err error) {
-		b, err = fsm.ReadBackup(file)
-		return err
-	}))
-	return b
-}
+func (h history) backup() []byte { return clustertest.Backup(h.t, h.Cluster) }
 
-// restore loses all logs, and restores a backup.
-func (h history) restore(b *fsm.Backup) {
+// restore loses all logs and the nodes' own backups, and restores a backup.
+func (h history) restore(backup []byte) {
 	h.t.Helper()
-	clustertest.NeedsOwnRaft(h.t)
-	ctx := h.t.Context()
 	time.Sleep(10 * time.Second)
 	h.CrashAll()
-	var plan *node.RecoveryPlan
 	for _, m := range h.Members {
 		h.must(nil, os.RemoveAll(filepath.Join(m.Config.Dir, "raft")))
-		h.Network.Resume(m.Host)
-		s, err := node.OpenStopped(ctx, m.Config)
-		h.must(nil, err)
-		if plan == nil {
-			plan, err = s.PlanRestore(ctx, b, node.RestoreOptions{AcceptLoss: true, Known: 10000})
-			h.must(nil, err)
-		}
-		signature, err := fsm.SignMessage(h.Operators[0].Key, fsm.DomainRecover, plan.Statement)
-		h.must(nil, err)
-		h.must(nil, errors.Join(s.Restore(ctx, plan, []fsm.Approval{{Operator: h.Operators[0].Public().Fingerprint(), Signature: signature}}, b), s.Close()))
+		h.must(nil, os.RemoveAll(filepath.Join(m.Config.Dir, "backups")))
 	}
-	for _, m := range h.Members {
-		m.Start()
-	}
-	h.Leader()
+	clustertest.RestoreAll(h.t, h.Cluster, h.Members, backup, operator.Restore{AcceptLoss: true})
 }
 
 func (h history) aside(m *nodetest.Member) []node.AsideObject {
@@ -198,13 +186,15 @@ func TestAdoptionReturnsVersionsToTheirKeys(t *testing.T) {
 			h.must(nil, h.adopt(other, step[0], step[1]))
 		}
 		for ref, ciphertext := range sealed {
+			if !strings.HasPrefix(ref, "old@") { // a wholly lost key returns disabled
+				h.must(nil, a.EnableKey(t.Context(), ref))
+			}
 			h.opens(ref, ciphertext)
 		}
 		if left := h.aside(other); len(left) > 0 {
 			t.Errorf("copies of adopted versions stay: %v", left)
 		}
-		h.rotate("new")
-		h.numbers("new", 1, 2, 3, 4)
+		h.numbers("new", 1, 2, 3, h.rotateAbove("new", 3))
 	})
 }
 
@@ -268,13 +258,14 @@ func TestAnAdoptionAsksTheOthersForARule(t *testing.T) {
 	t.Parallel()
 	for label, name := range map[string]string{"whole": "root", "cut off": strings.Repeat("long/", 20) + "root"} {
 		t.Run(label, func(t *testing.T) {
-			withHistory(t, func(t *testing.T, h history) {
-				b := h.backup()
+			eachRollback(t, func(t *testing.T, r ruled, backUp func() func()) {
+				h := history(r)
+				rollBack := backUp()
 				h.create(name, hsm.ECDSAP256)
 				away := h.Follower()
 				away.Crash()
 				h.setRule(name)
-				h.restore(b)
+				rollBack()
 				h.Eventually("the adoption is refused for the rule", func() bool {
 					d, err := away.Node.Device(t.Context())
 					if err != nil || len(d.Objects.Aside) == 0 {
@@ -292,15 +283,15 @@ func TestAnAdoptionAsksTheOthersForARule(t *testing.T) {
 
 func TestLostNamesAndNumbersAreNotGivenAgain(t *testing.T) {
 	testtier.Long(t)
-	withHistory(t, func(t *testing.T, h history) {
+	eachRollback(t, func(t *testing.T, r ruled, backUp func() func()) {
+		h := history(r)
 		h.create("k", hsm.AES256)
-		b := h.backup()
+		rollBack := backUp()
 		h.rotate("k")
 		sealed := h.seal("k")
 		h.create("later", hsm.Ed25519)
-		h.restore(b)
-		h.rotate("k")
-		h.numbers("k", 1, 3)
+		rollBack()
+		h.numbers("k", 1, h.rotateAbove("k", 2))
 		if _, err := h.Leader().CreateKey(t.Context(), node.KeySpec{Name: "later", Type: hsm.Ed25519}); !errors.Is(err, fsm.WrongState) {
 			t.Errorf("a lost name: %v", err)
 		}
@@ -311,14 +302,17 @@ func TestLostNamesAndNumbersAreNotGivenAgain(t *testing.T) {
 	})
 }
 
+// Unlike a restore, a resume can give a lost number to another version.
 func TestALostVersionWhoseNumberIsTaken(t *testing.T) {
 	testtier.Long(t)
-	withHistory(t, func(t *testing.T, h history) {
+	t.Parallel()
+	withResume(t, func(t *testing.T, r ruled, backUp func() func()) {
+		h := history(r)
 		h.create("k", hsm.AES256)
-		b := h.backup()
+		rollBack := backUp()
 		h.rotate("k")
 		sealed := h.seal("k")
-		h.restore(b)
+		rollBack()
 		away := h.Follower()
 		for _, m := range h.Members {
 			if m != away {
@@ -396,7 +390,7 @@ func TestAnImportedBackupKeepsNumbers(t *testing.T) {
 			h.must(nil, h.Leader().DeleteKey(ctx, ref, after))
 		}
 		virtualtime.Sleep(2 * time.Minute)
-		full := h.backup()
+		full := clustertest.ReadBackup(t, h.backup())
 		h.restore(empty) // a cluster with the same DKEK, and without the keys
 		h.deleteAside()
 
@@ -425,8 +419,7 @@ func TestAnImportedBackupKeepsNumbers(t *testing.T) {
 		if report, err := keybackup.Import(ctx, operator, full, keybackup.Options{}); err != nil || report.Imported != 1 || report.Here != 2 {
 			t.Errorf("with a rule: %+v, %v", report, err)
 		}
-		h.rotate("k")
-		h.numbers("k", 2, 3, 5)
+		h.numbers("k", 2, 3, h.rotateAbove("k", 4))
 	})
 }
 
@@ -438,7 +431,7 @@ func TestABackupIsImportedWithoutRules(t *testing.T) {
 		h.create("ruled", hsm.AES256)
 		sealed := h.seal("ruled")
 		h.setRule("ruled")
-		full := h.backup()
+		full := clustertest.ReadBackup(t, h.backup())
 		h.CrashAll()
 		for _, m := range h.Members { // a new cluster has no pins of rules
 			h.must(nil, os.RemoveAll(filepath.Join(m.Config.Dir, "rules")))
@@ -479,6 +472,7 @@ func TestDestroyingARepeatedKeySparesTheQuarantinedOne(t *testing.T) {
 			}
 		}
 		h.must(nil, h.adopt(h.Members[0], "k@1", "rescued"))
+		h.must(nil, h.Leader().EnableKey(t.Context(), "rescued"))
 		h.opens("rescued", ciphertext)
 	})
 }

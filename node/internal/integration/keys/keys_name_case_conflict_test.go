@@ -9,10 +9,10 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
-	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 // A rule of a later time can come back beside a key of another spelling. Here that key is from an earlier restore.
@@ -25,7 +25,7 @@ func TestAPinnedRuleStopsAKeyOfAnotherSpelling(t *testing.T) {
 		restore := func(file []byte) {
 			virtualtime.Sleep(5 * time.Second)
 			clustertest.LoseLogs(r.Cluster)
-			clustertest.RestoreAll(t, r.Cluster, r.Members, file, node.RestoreOptions{AcceptLoss: true})
+			clustertest.RestoreAll(t, r.Cluster, r.Members, file, operator.Restore{AcceptLoss: true})
 			virtualtime.Sleep(30 * time.Second)
 		}
 		without := clustertest.Backup(t, r.Cluster)

@@ -17,6 +17,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 // setPolicy changes key k with one operator's approval.
@@ -113,7 +114,7 @@ func TestARestoreTakesBackAPolicyButNotItsApprovers(t *testing.T) {
 		r.setRule("k")
 		virtualtime.Sleep(5 * time.Second)
 		clustertest.LoseLogs(r.Cluster)
-		clustertest.RestoreAll(t, r.Cluster, r.Members, file, node.RestoreOptions{AcceptLoss: true})
+		clustertest.RestoreAll(t, r.Cluster, r.Members, file, operator.Restore{AcceptLoss: true})
 		opened, err := r.Leader().OpenKeyPolicy(t.Context(), "k", edit, node.CeremonyOptions{})
 		clustertest.Must(t, err)
 		r.Approve(opened.ID, 1)

@@ -93,7 +93,7 @@ func TestASecondImportOfABackupKeepsWhatWasEnded(t *testing.T) {
 		for _, name := range []string{"deleted", "ended", "later"} {
 			h.must(h.Leader().CreateKey(ctx, node.KeySpec{Name: name, Type: hsm.AES256, RotateEvery: time.Hour}))
 		}
-		full := h.backup()
+		full := clustertest.ReadBackup(t, h.backup())
 		h.restore(empty)
 		h.deleteAside()
 		operator := keybackup.Through(h.operator())

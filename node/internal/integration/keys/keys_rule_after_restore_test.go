@@ -17,13 +17,14 @@ import (
 	remote "github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 // wantNewWait checks that the plan names a key, and that its deletion can still be taken back.
-func wantNewWait(t *testing.T, m *nodetest.Member, plan *node.RecoveryPlan, name string) {
+func wantNewWait(t *testing.T, m *nodetest.Member, notes []string, name string) {
 	t.Helper()
-	if !strings.Contains(strings.Join(plan.Notes, "\n"), name+"@1") {
-		t.Errorf("the plan does not name %s: %q", name, plan.Notes)
+	if !strings.Contains(strings.Join(notes, "\n"), name+"@1") {
+		t.Errorf("the plan does not name %s: %q", name, notes)
 	}
 	if v := clustertest.FirstVersion(m, name); v.State != fsm.Pending || time.Until(time.UnixMilli(v.DeleteAfter)) < fsm.DefaultDeleteWait-time.Hour {
 		t.Fatalf("%s is %s, until %v", name, v.State, time.UnixMilli(v.DeleteAfter))
@@ -46,18 +47,9 @@ func TestWaitsBeginAgainAtARestore(t *testing.T) {
 			t.Fatal(err)
 		}
 		clustertest.LoseLogs(c)
-		old, err := clustertest.PlanRestore(t, c, c.Members[0], file, node.RestoreOptions{AcceptLoss: true})
-		if err != nil {
-			t.Fatal(err)
-		}
-		virtualtime.Sleep(fsm.DefaultDeleteWait)
-		if err := clustertest.Restore(t, c, c.Members[0], file, old, clustertest.SignedBy(t, old, c.Operators...)); err == nil ||
-			!strings.Contains(err.Error(), "create a new plan") {
-			t.Fatalf("a plan whose waits are over: %v", err)
-		}
-		plan := clustertest.RestoreAll(t, c, c.Members[:2], file, node.RestoreOptions{AcceptLoss: true})
+		review := clustertest.RestoreAll(t, c, c.Members[:2], file, operator.Restore{AcceptLoss: true})
 		virtualtime.Sleep(45 * time.Second)
-		wantNewWait(t, c.Leader(), plan, "k-0")
+		wantNewWait(t, c.Leader(), review, "k-0")
 		clustertest.CheckSignAt(t, c.Leader(), "k-0")
 	})
 }
@@ -85,24 +77,21 @@ func TestWaitsBeginAgainAfterAPutBack(t *testing.T) {
 			t.Fatal(err)
 		}
 		virtualtime.Sleep(45 * time.Second)
-		wantNewWait(t, f.Leader(), plan, "tables")
+		wantNewWait(t, f.Leader(), plan.Notes, "tables")
 	})
 }
 
 // The backup is from before the rules. It has one key as pending, which was taken back since.
 func TestAPinnedRuleHoldsForDeletionsAfterARestore(t *testing.T) {
 	testtier.Long(t)
-	t.Parallel()
-	clustertest.NeedsOwnRaft(t)
-	synctest.Test(t, func(t *testing.T) {
-		r := ruled{nodetest.StartWith(t, 3, nodetest.Options{Operators: 4}), t}
+	eachRollback(t, func(t *testing.T, r ruled, backUp func() func()) {
 		r.create("root", hsm.ECDSAP256)
 		r.create("kept", hsm.ECDSAP256)
 		client := r.Client()
 		if err := r.Leader().DeleteKey(t.Context(), "kept", time.Hour); err != nil {
 			t.Fatal(err)
 		}
-		file := clustertest.Backup(t, r.Cluster)
+		rollBack := backUp()
 		if err := r.Leader().UndeleteKey(t.Context(), "kept"); err != nil {
 			t.Fatal(err)
 		}
@@ -117,17 +106,17 @@ func TestAPinnedRuleHoldsForDeletionsAfterARestore(t *testing.T) {
 			ended <- err
 		}()
 		virtualtime.Sleep(5 * time.Second)
-		clustertest.LoseLogs(r.Cluster)
-		clustertest.RestoreAll(t, r.Cluster, r.Members, file, node.RestoreOptions{AcceptLoss: true})
+		rollBack()
 		r.pending(r.Leader().DeleteKey(t.Context(), "root", time.Millisecond))
 		virtualtime.Sleep(30 * time.Second)
 		for _, name := range []string{"root", "kept"} {
-			if state := clustertest.FirstVersion(r.Leader(), name).State; state != fsm.Enabled {
+			if state := clustertest.FirstVersion(r.Leader(), name).State; state != fsm.Enabled && (name == "root" || state != fsm.Disabled) {
 				t.Errorf("%s is %s without approvals", name, state)
 			}
 		}
 		cancel()
-		if err := <-ended; !errors.Is(err, context.Canceled) {
+		// A node refuses all requests until its host has been resumed.
+		if err := <-ended; !errors.Is(err, context.Canceled) && r.Leader().Embedder == nil {
 			t.Errorf("the caller did not go on waiting: %v", err)
 		}
 	})
@@ -135,24 +124,14 @@ func TestAPinnedRuleHoldsForDeletionsAfterARestore(t *testing.T) {
 
 // The member that is asked was away when the rule was set.
 func TestAMemberWithoutThePinAsksTheOthers(t *testing.T) {
-	t.Parallel()
-	clustertest.NeedsOwnRaft(t)
-	synctest.Test(t, func(t *testing.T) {
-		r := ruled{nodetest.StartWith(t, 3, nodetest.Options{Operators: 4}), t}
+	eachRollback(t, func(t *testing.T, r ruled, backUp func() func()) {
 		r.create("root", hsm.ECDSAP256)
-		file := clustertest.Backup(t, r.Cluster)
+		rollBack := backUp()
 		away := r.Follower()
 		away.Crash()
 		r.setRule("root")
 		virtualtime.Sleep(5 * time.Second)
-		clustertest.LoseLog(away.Config.Memory)
-		for _, m := range r.Members {
-			if m != away {
-				m.Crash()
-				clustertest.LoseLog(m.Config.Memory)
-			}
-		}
-		clustertest.RestoreAll(t, r.Cluster, r.Members, file, node.RestoreOptions{AcceptLoss: true})
+		rollBack()
 		r.Eventually("the deletion waits for approvals", func() bool {
 			err := away.DeleteKey(t.Context(), "root", time.Millisecond)
 			if err == nil {
@@ -239,43 +218,73 @@ func TestARemovedRuleIsPutBackBeforeACeremonyOpens(t *testing.T) {
 	})
 }
 
-// The backup is of a command version without rules. The cluster cannot go on to a later one while a member is away.
-func TestARuleReturnsWhenEveryMemberHasRunOrIsRemoved(t *testing.T) {
+// The backup is of a command version without rules. The rule applies although a member is away.
+func TestARuleReturnsWithABackupOfAnOlderCommandVersion(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
-	for _, removed := range []bool{false, true} {
-		synctest.Test(t, func(t *testing.T) {
-			older := func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(5) }
-			r := ruled{nodetest.StartWith(t, 3, nodetest.Options{Operators: 3, Configure: older}), t}
-			r.create("root", hsm.ECDSAP256)
-			file := clustertest.Backup(t, r.Cluster)
-			r.CrashAll()
-			for _, m := range r.Members {
-				m.Config.Memory.ReadUpTo(0)
-				m.Start()
-			}
-			r.Leader()
-			virtualtime.Sleep(30 * time.Second)
-			r.setRule("root")
-			virtualtime.Sleep(5 * time.Second)
+	synctest.Test(t, func(t *testing.T) {
+		older := func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(5) }
+		r := ruled{nodetest.StartWith(t, 3, nodetest.Options{Operators: 3, Configure: older}), t}
+		r.create("root", hsm.ECDSAP256)
+		file := clustertest.Backup(t, r.Cluster)
+		r.CrashAll()
+		for _, m := range r.Members {
+			m.Config.Memory.ReadUpTo(0)
+			m.Start()
+		}
+		r.Leader()
+		virtualtime.Sleep(30 * time.Second)
+		r.setRule("root")
+		virtualtime.Sleep(5 * time.Second)
 
-			clustertest.LoseLogs(r.Cluster)
-			clustertest.RestoreAll(t, r.Cluster, r.Members, file, node.RestoreOptions{AcceptLoss: true})
-			away := r.Members[2]
-			away.Crash()
-			virtualtime.Sleep(30 * time.Second)
-			if err := signText(t.Context(), r.Leader(), "root", "a"); !errors.Is(err, &api.Error{Code: api.CodeNoQuorum}) {
-				t.Fatalf("while a member is away: %v", err)
-			}
-			if removed {
-				clustertest.Call(r.Cluster, r.Leader(), api.MemberRemove, api.MemberRemoveRequest{Node: away.Name}, nil)
-			} else {
-				away.Start()
-			}
-			r.Eventually("the key can be approved", func() bool {
-				return errors.Is(signText(t.Context(), r.Leader(), "root", "a"), &api.Error{Code: api.CodeUnapproved})
+		clustertest.LoseLogs(r.Cluster)
+		clustertest.RestoreAll(t, r.Cluster, r.Members, file, operator.Restore{AcceptLoss: true})
+		r.Members[2].Crash()
+		virtualtime.Sleep(30 * time.Second)
+		r.pending(signText(t.Context(), r.Leader(), "root", "a"))
+	})
+}
+
+// A rollbackTest calls backUp to get a function that takes the cluster back to the current state, and starts any
+// stopped member.
+type rollbackTest func(t *testing.T, r ruled, backUp func() (rollBack func()))
+
+// eachRollback runs test once with a restore, which puts the pinned rules into its state, and once with a resume, after
+// which the nodes must reinstate them.
+func eachRollback(t *testing.T, test rollbackTest) {
+	t.Parallel()
+	t.Run("restore", func(t *testing.T) {
+		clustertest.NeedsOwnRaft(t)
+		synctest.Test(t, func(t *testing.T) {
+			c := nodetest.StartWith(t, 3, nodetest.Options{Operators: 4})
+			test(t, ruled{c, t}, func() func() {
+				file := clustertest.Backup(t, c)
+				return func() {
+					clustertest.LoseLogs(c)
+					clustertest.RestoreAll(t, c, c.Members, file, operator.Restore{AcceptLoss: true})
+				}
 			})
 		})
-	}
+	})
+	t.Run("resume", func(t *testing.T) { withResume(t, test) })
+}
+
+func withResume(t *testing.T, test rollbackTest) {
+	synctest.Test(t, func(t *testing.T) {
+		f := clustertest.Start(t, 3, nodetest.Options{Operators: 4, Hosted: true})
+		test(t, ruled{f.Cluster, t}, func() func() {
+			restoreHost := f.BackUpHost()
+			return func() {
+				restoreHost()
+				for _, m := range f.Members {
+					if m.Node == nil {
+						m.Start()
+					}
+				}
+				virtualtime.Sleep(15 * time.Second)
+				f.NewIncarnation(t)
+			}
+		})
+	})
 }

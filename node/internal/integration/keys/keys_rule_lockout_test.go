@@ -7,6 +7,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 // After a theft, the operators remove two of a rule's three approvers, which locks its key. It works again when one of
@@ -45,8 +46,8 @@ func TestARemovedApproverIsAddedAgain(t *testing.T) {
 	})
 }
 
-// A key whose rule nobody can meet works again after a restore from before the rule, if the nodes' files of the rule
-// are deleted.
+// A key whose rule nobody can meet works again after a restore from before the rule, if the nodes' logs and files of
+// the rule are deleted.
 func TestARestoreWithoutThePinsEndsARule(t *testing.T) {
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
@@ -57,14 +58,13 @@ func TestARestoreWithoutThePinsEndsARule(t *testing.T) {
 		clustertest.Must(t, err)
 		r.approve(opened.ID, 0)
 		r.pending(signText(t.Context(), c.Leader(), "k-0", "a"))
-		c.CrashAll()
+		clustertest.LoseLogs(c)
 		for _, m := range c.Members {
 			for _, name := range clustertest.FileNames(m.Config.Memory, "rules/") {
 				clustertest.RemoveFile(m.Config.Memory, name)
 			}
 		}
-		clustertest.RestoreAll(t, c, c.Members, file, node.RestoreOptions{AcceptLoss: true})
-		clustertest.AwaitIncarnation(t, c, 2, 3)
+		clustertest.RestoreAll(t, c, c.Members, file, operator.Restore{AcceptLoss: true})
 		for _, m := range c.Members {
 			clustertest.CheckSignAt(t, m, "k-0")
 		}

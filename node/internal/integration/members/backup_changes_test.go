@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 func (f *fixture) propose(body fsm.Body) {
@@ -168,7 +169,7 @@ func TestANodeRetainsItsLastBackupBeforeARestore(t *testing.T) {
 		time.Sleep(look)
 		clustertest.LoseLogs(f.Cluster)
 		names := f.files(m.Name)
-		clustertest.RestoreAll(f.t, f.Cluster, f.Members, older, node.RestoreOptions{AcceptLoss: true})
+		clustertest.RestoreAll(f.t, f.Cluster, f.Members, older, operator.Restore{AcceptLoss: true})
 		time.Sleep(5 * look)
 		if now := f.files(m.Name); len(now) != 2 || now[0] != names[len(names)-1] {
 			f.t.Errorf("the files are %v, want the last of %v and the newest", now, names)

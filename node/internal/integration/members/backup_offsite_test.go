@@ -11,12 +11,12 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/system/machine"
-	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/internal/backup"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 // fetch fetches a backup as a remote operator, and confirms it.
@@ -130,13 +130,13 @@ func TestOffsiteLossAfterARestore(t *testing.T) {
 		clustertest.MakeKey(f.t, m, "given-up")
 		newer := f.fetch(m)
 		clustertest.LoseLogs(f.Cluster)
-		clustertest.RestoreAll(f.t, f.Cluster, f.Members, older, node.RestoreOptions{AcceptLoss: true})
+		clustertest.RestoreAll(f.t, f.Cluster, f.Members, older, operator.Restore{AcceptLoss: true})
 		time.Sleep(look)
 		clustertest.MakeKey(f.t, m, "later")
 		f.wantLoss(m, 1, 1)
 		backups := backup.New(clustertest.LocalOf(m.Node), backup.Schedule{}, m.Host)
 		// The restore of a host's log lowers the index, and can lower the incarnation.
-		for _, incarnation := range []uint64{1, 3} {
+		for _, incarnation := range []uint64{1, m.View().Incarnation() + 1} {
 			clustertest.Must(f.t, backup.SetOffsitePositionForTest(backups, incarnation, m.View().Index()+100))
 			if loss := backups.OffsiteStatus(m.View(), 1); loss.Since.IsZero() || !loss.AtLeast {
 				f.t.Errorf("with a higher index of incarnation %d: %+v", incarnation, loss)

@@ -81,24 +81,28 @@ func TestAnUpgradeAsksTheMembersAgain(t *testing.T) {
 	})
 }
 
-func TestARestoreReturnsToTheEnabledVersion(t *testing.T) {
+func TestAResumeReturnsToTheEnabledVersion(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
-	clustertest.NeedsOwnRaft(t)
 	for _, want := range []uint64{fsm.MinLiveVersion, fsm.CommandVersion} {
 		synctest.Test(t, func(t *testing.T) {
-			c := startAt(t, 6)
+			older := func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(fsm.MinLiveVersion) }
+			c := nodetest.StartWith(t, 3, nodetest.Options{Blank: true, Hosted: true, Configure: older})
 			installThisBuild(c.Members...)
-			file := clustertest.Backup(t, c)
+			restore := backUpHost(t, c)
+			c.Token() // a change that the resume discards
 			if want > fsm.MinLiveVersion {
 				clustertest.Call(c, c.Leader(), api.ClusterUpgrade, api.UpgradeRequest{}, nil)
 			}
 			virtualtime.Sleep(time.Second)
-			clustertest.LoseLogs(c)
-			clustertest.RestoreAll(t, c, c.Members, file, node.RestoreOptions{AcceptLoss: true})
+			for _, m := range c.Members {
+				m.Restart() // only the file remembers the version
+			}
+			virtualtime.Sleep(30 * time.Second)
+			resume(t, c, restore)
 			virtualtime.Sleep(30 * time.Second)
 			if got := commandVersion(c.Leader()); got != want {
-				t.Errorf("after the restore the version is %d, want %d", got, want)
+				t.Errorf("after the resume the version is %d, want %d", got, want)
 			}
 		})
 	}

@@ -3,16 +3,14 @@ package members_test
 import (
 	"encoding/json"
 	"fmt"
-	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+	"github.com/keycustodian/keycustodian/internal/cluster/knownclients"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
-	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -76,7 +74,6 @@ func TestARestoreKeepsNarrowedClients(t *testing.T) {
 			{change{Client: "end", ValidForSeconds: 3600}, "ends=false", "ends=true"},
 			{change{Client: "session", Login: &api.LoginChange{SessionSeconds: new(int64(60))}},
 				"session=0", "session=60"},
-			{change{Client: "keys", Login: &api.LoginChange{JWKSURL: "https://new.invalid"}}, "//old", "//new"},
 			{change{Client: "exempt", Verbs: []api.Verb{api.VerbSign}}, same, same},
 			{change{
 				Client: "wider", Prefixes: []string{""}, AddVerbs: []api.Verb{api.VerbDecrypt},
@@ -84,22 +81,23 @@ func TestARestoreKeepsNarrowedClients(t *testing.T) {
 				Login:  &api.LoginChange{SessionSeconds: new(int64(9000))},
 			}, same, same},
 		}
-		addLogins(c, "moved")
+		addLogins(c, "moved", "keys")
 		for _, row := range rows {
 			addLogins(c, row.change.Client)
 		}
 		file, before := clustertest.Backup(t, c), termsOf(c, "moved")
 		setClient(c, api.ClientSetRequest{Client: "moved", Prefixes: []string{"c/"}})
+		replaceIssuerKeys(c, "keys")
 		for _, row := range rows {
 			setClient(c, row.change)
 		}
 
 		wantRestoredClients(t, c, empty, "") // the wrong backup forgets no change
-		const names = "end exempt keys limit limits prefixes session verbs wider"
+		const names = "end exempt limit limits prefixes session verbs wider"
 		notes := wantRestoredClients(t, c, file, names, "exempt")
-		wantNote(t, notes, "now jwks_url=https://new.invalid, and no longer jwks_url=https://old.invalid")
-		wantNote(t, notes, "client moved was changed after the backup")
-		wantNote(t, notes, "WARNING: client exempt has its previous permissions")
+		wantNote(t, notes, "keys (its issuer keys were replaced")
+		wantNote(t, notes, "moved (it has lost all permissions")
+		wantNote(t, notes, "reinstated in spite of client narrowed: exempt")
 		for range 2 { // a second restore gives the same result
 			for _, row := range rows {
 				want := strings.Replace(before, row.old, row.want, 1)
@@ -145,98 +143,63 @@ func TestARestoreReadsTheKnownClientsOfRelease050(t *testing.T) {
 		content, _ := json.Marshal(fields)
 		clustertest.WriteFile(m.Config.Memory, "known-clients", content)
 
-		plan := clustertest.RestoreAll(t, c, c.Members, file, node.RestoreOptions{AcceptLoss: true})
-		wantNote(t, plan.Notes, "WARNING: login changed was changed after the backup")
-		if strings.Count(strings.Join(plan.Notes, ""), "WARNING: login") != 1 || termsOf(c, "removed") != "absent" {
-			t.Errorf("want one such warning, and no removed client: %q", plan.Notes)
+		review := wantRestoredClients(t, c, file, "changed kept")
+		wantNote(t, review, "login changed was changed after the backup")
+		if strings.Count(strings.Join(review, ""), "was changed after the backup") != 1 {
+			t.Errorf("want one such warning: %q", review)
 		}
 	})
 }
 
-func TestMembersCompareAPlanWithTheNarrowingsThatTheyKnow(t *testing.T) {
+func TestARestoreUsesANarrowingThatAMemberHasMissed(t *testing.T) {
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)
-		behind, knowing := c.Members[0], c.Members[1]
-		addLogins(c, "ci")
+		addLogins(c, "ci", "kept")
 		file := clustertest.Backup(t, c)
-		behind.Crash()
-		replaceIssuerKeys(c, "ci")
 		virtualtime.Sleep(time.Second)
-		clustertest.LoseLogs(c)
-		options := node.RestoreOptions{AcceptLoss: true, Known: clustertest.MaxKnownIndex(t, c, c.Members)}
-
-		plan, err := clustertest.PlanRestore(t, c, behind, file, options)
-		clustertest.Must(t, err)
-		s := clustertest.OpenStopped(t, c, knowing)
-		wantNote(t, s.NotesOn(plan, clustertest.ReadBackup(t, file)), "WARNING: client ci has its previous permissions or issuer keys")
-		clustertest.Must(t, s.Close())
-
-		plan, err = clustertest.PlanRestore(t, c, knowing, file, options)
-		clustertest.Must(t, err)
-		approvals, changed := clustertest.SignedBy(t, plan, c.Operators...), *plan
-		changed.NarrowedClients = nil
-		if clustertest.Restore(t, c, behind, file, &changed, approvals) == nil {
-			t.Error("a narrowing was taken out of the signed plan")
-		}
-		if clustertest.Restore(t, c, behind, file, plan, approvals) == nil {
-			t.Error("a member has accepted issuer keys that it has not recorded")
-		}
-		known := clustertest.ReadFile(knowing.Config.Memory, "known-clients")
-		clustertest.WriteFile(behind.Config.Memory, "known-clients", known)
-		clustertest.Must(t, clustertest.Restore(t, c, behind, file, plan, approvals))
+		c.Members[0].Crash()
+		replaceIssuerKeys(c, "ci")
+		wantRestoredClients(t, c, file, "kept")
 	})
 }
 
-// Signers cannot verify the rows of a plan, so one node's file must not be able to grant anything.
-func TestMembersAcceptOnlyRestrictionsThatTheyHaveNotRecorded(t *testing.T) {
-	testtier.Long(t)
+// Nobody can verify the rows in a node's file, so they must not be able to grant anything.
+func TestANodesRecordOfClientsOnlyRestricts(t *testing.T) {
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
-	for name, row := range map[string]struct {
-		edit    func(*fsm.Client)
-		refused bool
-	}{
-		"issuer keys": {func(c *fsm.Client) {
-			c.Login = c.Login.With(&fsm.LoginChange{JWKSURL: "https://other.invalid"})
-		}, true},
-		"limit": {func(c *fsm.Client) { c.Limits = []fsm.UseLimit{{Keys: "a/*", Count: 1000, Seconds: 1}} }, true},
-		"session": {func(c *fsm.Client) {
-			c.Login = c.Login.With(&fsm.LoginChange{SessionSeconds: new(int64(60))})
-		}, false},
-	} {
-		synctest.Test(t, func(t *testing.T) {
-			c := nodetest.Start(t, 3)
-			planner, other := c.Members[0], c.Members[1]
-			addLogins(c, "ci")
-			file := clustertest.Backup(t, c)
-			client := *slices.Collect(c.Leader().View().Clients())[0]
-			addTokens(c, "later")
-			virtualtime.Sleep(time.Second)
-			clustertest.LoseLogs(c)
+	synctest.Test(t, func(t *testing.T) {
+		c := nodetest.Start(t, 1)
+		edits := map[string]func(*fsm.Client){
+			"keys":    func(c *fsm.Client) { c.Login = c.Login.With(&fsm.LoginChange{JWKSURL: "https://other.invalid"}) },
+			"limit":   func(c *fsm.Client) { c.Limits = []fsm.UseLimit{{Keys: "a/*", Count: 1000, Seconds: 60}} },
+			"session": func(c *fsm.Client) { c.Login = c.Login.With(&fsm.LoginChange{SessionSeconds: new(int64(60))}) },
+		}
+		addLogins(c, "keys", "limit", "session")
+		memory, file, before := c.Members[0].Config.Memory, clustertest.Backup(t, c), termsOf(c, "limit")
+		rows := map[string]knownclients.Row{}
+		for client := range c.Leader().View().Clients() {
+			edited := *client
+			edits[client.Name](&edited)
+			rows[client.Fingerprint.String()] = knownclients.Row{Row: edited.Encode()}
+		}
+		addTokens(c, "later")
+		virtualtime.Sleep(time.Second)
+		clustertest.LoseLogs(c)
+		var known knownclients.Record
+		clustertest.Must(t, json.Unmarshal(clustertest.ReadFile(memory, "known-clients"), &known))
+		known.Rows = rows
+		clustertest.WriteFile(memory, "known-clients", must(json.Marshal(known)))
 
-			row.edit(&client)
-			var known map[string]any
-			clustertest.Must(t, json.Unmarshal(clustertest.ReadFile(planner.Config.Memory, "known-clients"), &known))
-			known["rows"] = map[string]any{client.Fingerprint.String(): map[string]any{"row": client.Encode()}}
-			content, _ := json.Marshal(known)
-			clustertest.WriteFile(planner.Config.Memory, "known-clients", content)
-
-			options := node.RestoreOptions{AcceptLoss: true, Known: clustertest.MaxKnownIndex(t, c, c.Members)}
-			plan, err := clustertest.PlanRestore(t, c, planner, file, options)
-			if err != nil || len(plan.NarrowedClients) != 1 {
-				t.Fatalf("%s: the plan does not have the row: %v", name, err)
-			}
-			err = clustertest.Restore(t, c, other, file, plan, clustertest.SignedBy(t, plan, c.Operators...))
-			if (err != nil) != row.refused || (err != nil && !strings.Contains(err.Error(), "has not recorded")) {
-				t.Errorf("%s: got %v, want a refusal: %t", name, err, row.refused)
-			}
-		})
-	}
+		wantRestoredClients(t, c, file, "limit session")
+		if limit, session := termsOf(c, "limit"), termsOf(c, "session"); limit != before || !strings.Contains(session, "session=60") {
+			t.Errorf("the logins have %s and %s", limit, session)
+		}
+	})
 }
 
-func TestARestoreRemovesAClientWhoseChangeTheBackupCannotExpress(t *testing.T) {
+func TestARestoreOfAnOlderCommandVersionKeepsIssuerKeysRevoked(t *testing.T) {
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
 	synctest.Test(t, func(t *testing.T) {
@@ -250,7 +213,7 @@ func TestARestoreRemovesAClientWhoseChangeTheBackupCannotExpress(t *testing.T) {
 		virtualtime.Sleep(time.Minute)
 		clustertest.Call(c, c.Leader(), api.ClusterUpgrade, api.UpgradeRequest{}, nil)
 		replaceIssuerKeys(c, "changed")
-		wantNote(t, wantRestoredClients(t, c, file, "kept"), "the backup's format does not support")
+		wantNote(t, wantRestoredClients(t, c, file, "kept"), "its issuer keys were replaced")
 	})
 }
 

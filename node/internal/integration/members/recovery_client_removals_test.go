@@ -1,8 +1,6 @@
 package members_test
 
 import (
-	"bytes"
-	"errors"
 	"slices"
 	"strings"
 	"testing"
@@ -10,12 +8,11 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
-	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 func addTokens(c *nodetest.Cluster, names ...string) {
@@ -41,12 +38,12 @@ func wantNote(t *testing.T, notes []string, want string) {
 	}
 }
 
-// wantRestoredClients restores a backup, compares the clients' names, and returns the plan's notes.
+// wantRestoredClients restores a backup, compares the clients' names, and returns the review.
 func wantRestoredClients(t *testing.T, c *nodetest.Cluster, file []byte, want string, back ...string) []string {
 	t.Helper()
 	virtualtime.Sleep(time.Second)
 	clustertest.LoseLogs(c)
-	plan := clustertest.RestoreAll(t, c, c.Members, file, node.RestoreOptions{AcceptLoss: true, ClientsBack: back})
+	review := clustertest.RestoreAll(t, c, c.Members, file, operator.Restore{AcceptLoss: true, Reinstate: back})
 	var names []string
 	for client := range c.Leader().View().Clients() {
 		names = append(names, client.Name)
@@ -54,7 +51,7 @@ func wantRestoredClients(t *testing.T, c *nodetest.Cluster, file []byte, want st
 	if slices.Sort(names); strings.Join(names, " ") != want {
 		t.Errorf("the clients are %q, want %q", names, want)
 	}
-	return plan.Notes
+	return review
 }
 
 func TestARestoreKeepsClientsRemoved(t *testing.T) {
@@ -70,8 +67,8 @@ func TestARestoreKeepsClientsRemoved(t *testing.T) {
 
 		wantRestoredClients(t, c, empty, "") // the wrong backup neither removes a client nor forgets a removal
 		notes := wantRestoredClients(t, c, file, "again exempt kept", "exempt")
-		wantNote(t, notes, "client stolen was removed after the backup, and stays removed")
-		wantNote(t, notes, "WARNING: client exempt has access, but was removed")
+		wantNote(t, notes, "client removed, unless you add --reinstate NAME: stolen")
+		wantNote(t, notes, "reinstated in spite of client removed: exempt")
 		removeClients(c, "kept")
 		wantRestoredClients(t, c, file, "again exempt")
 	})
@@ -94,7 +91,7 @@ func TestARestoreKeepsARemovalFromBeforeTheUpgrade(t *testing.T) {
 	})
 }
 
-func TestMembersCompareAPlanWithTheRemovalsThatTheyKnow(t *testing.T) {
+func TestOneMembersRecordOfARemovalSuffices(t *testing.T) {
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
 	synctest.Test(t, func(t *testing.T) {
@@ -102,90 +99,18 @@ func TestMembersCompareAPlanWithTheRemovalsThatTheyKnow(t *testing.T) {
 		behind, damaged, knowing := c.Members[0], c.Members[1], c.Members[2]
 		virtualtime.Sleep(time.Second) // until every member has written its record of the clients
 		behind.Crash()
-		addTokens(c, "stolen")
+		addTokens(c, "kept", "stolen")
 		file := clustertest.Backup(t, c)
 		removeClients(c, "stolen")
 		clustertest.LoseLogs(c)
 		clustertest.WriteFile(damaged.Config.Memory, "known-clients", []byte("damaged"))
-		options := node.RestoreOptions{AcceptLoss: true, Known: clustertest.MaxKnownIndex(t, c, c.Members)}
-		planAt := func(m *nodetest.Member) *node.RecoveryPlan {
-			plan, err := clustertest.PlanRestore(t, c, m, file, options)
-			clustertest.Must(t, err)
-			return plan
-		}
-		wantNote(t, planAt(damaged).Notes, "cannot tell which clients were removed")
+		restoreRefused(t, c, c.Members, file, "cannot reinstate", operator.Restore{Reinstate: []string{"misspelt"}})
+		wantNote(t, wantRestoredClients(t, c, file, "kept"), damaged.Name+" cannot tell which clients were removed")
 
-		b, err := fsm.ReadBackup(bytes.NewReader(file))
-		clustertest.Must(t, err)
-		plan := planAt(behind)
-		if len(plan.RemovedClients) != 0 {
-			t.Error("a member that is behind the backup treats a new client as removed")
-		}
-		s := clustertest.OpenStopped(t, c, knowing)
-		wantNote(t, s.NotesOn(plan, b), "nodectl client remove stolen")
-		clustertest.Must(t, s.Close())
-
-		plan = planAt(knowing)
-		approvals, changed := clustertest.SignedBy(t, plan, c.Operators...), *plan
-		if changed.RemovedClients = nil; clustertest.Restore(t, c, behind, file, &changed, approvals) == nil {
-			t.Error("a removal was taken out of the signed plan")
-		}
-		clustertest.Must(t, clustertest.Restore(t, c, behind, file, plan, approvals))
-		if again := planAt(behind); len(again.RemovedClients) != 1 {
-			t.Error("a member has not learned the removal from the plan")
-		}
-
-		options.ClientsBack = []string{"misspelt"}
-		if _, err := clustertest.PlanRestore(t, c, knowing, file, options); err == nil {
-			t.Error("a client that the backup lacks was exempted")
-		}
+		// The others have learnt of the removal from the restored state.
+		virtualtime.Sleep(time.Second)
+		clustertest.LoseLogs(c)
+		clustertest.RemoveFile(knowing.Config.Memory, "known-clients")
+		wantRestoredClients(t, c, file, "kept")
 	})
-}
-
-// A member knows of a removal only from the plan, and its restore is interrupted once the log is replaced.
-func TestAnInterruptedRestoreRecordsTheRemovedClients(t *testing.T) {
-	testtier.Long(t)
-	t.Parallel()
-	clustertest.NeedsOwnRaft(t)
-	for _, finishedBy := range []string{"repeating", "starting"} {
-		test := func(t *testing.T) {
-			c := nodetest.Start(t, 3)
-			behind, knowing := c.Members[0], c.Members[2]
-			behind.Crash()
-			addTokens(c, "stolen")
-			file := clustertest.Backup(t, c)
-			removeClients(c, "stolen")
-			clustertest.LoseLogs(c)
-			options := node.RestoreOptions{AcceptLoss: true, Known: clustertest.MaxKnownIndex(t, c, c.Members)}
-			plan := must(clustertest.PlanRestore(t, c, knowing, file, options))
-			approvals := clustertest.SignedBy(t, plan, c.Operators...)
-
-			errCrash := errors.New("crash")
-			clustertest.OnChange(behind.Config.Memory, func(name string) error {
-				if name == "members" { // written right after the log is replaced
-					return errCrash
-				}
-				return nil
-			})
-			if err := clustertest.Restore(t, c, behind, file, plan, approvals); !errors.Is(err, errCrash) {
-				t.Fatalf("the restore was not interrupted: %v", err)
-			}
-			clustertest.OnChange(behind.Config.Memory, nil)
-
-			if finishedBy == "repeating" {
-				clustertest.Must(t, clustertest.Restore(t, c, behind, file, plan, approvals))
-			} else {
-				clustertest.Must(t, clustertest.Restore(t, c, knowing, file, plan, approvals))
-				knowing.Start()
-				behind.Start()
-				c.Leader()
-				virtualtime.Sleep(time.Second)
-				c.CrashAll(knowing, behind)
-			}
-			if later := must(clustertest.PlanRestore(t, c, behind, file, options)); len(later.RemovedClients) != 1 {
-				t.Error("a later plan brings the removed client back")
-			}
-		}
-		t.Run(finishedBy, func(t *testing.T) { synctest.Test(t, test) })
-	}
 }

@@ -26,9 +26,8 @@ func TestTheKeysOfAFencedMemberAreRescuedWithoutAMajority(t *testing.T) {
 		}
 
 		c.Network.Partition(fenced.Host, recovered.Host)
-		fenced.Crash()
-		clustertest.RecoverAt(t, c, fenced, recovered.Name, gone.Name)
-		heal(c) // neither recovery may fence the other's survivor
+		clustertest.RestoreSurvivors(t, c, fenced)
+		heal(c) // neither restore may fence the other's survivor
 		wantFenced(t, false, recovered, fenced)
 		reply := clustertest.NewBrowser(t, c, c.Operators[0].Key).Get(fenced, "/v1/cluster/backup")
 		if reply.Status != 200 {

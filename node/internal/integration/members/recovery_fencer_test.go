@@ -10,7 +10,6 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
-	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
@@ -22,6 +21,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/recovery"
 	"github.com/keycustodian/keycustodian/node/keybackup"
 	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/operator"
 	"github.com/keycustodian/keycustodian/transport"
 )
 
@@ -38,24 +38,22 @@ func runWithKey(t *testing.T, size int, test func(t *testing.T, c *nodetest.Clus
 	})
 }
 
-// isolateSurvivors cuts the first count members off from the others, and stops the first member.
-func isolateSurvivors(c *nodetest.Cluster, count int) (lost []string) {
+// isolateSurvivors cuts the first count members off from the others.
+func isolateSurvivors(c *nodetest.Cluster, count int) {
 	for _, m := range c.Members[count:] {
-		lost = append(lost, m.Name)
 		for _, survivor := range c.Members[:count] {
 			c.Network.Partition(survivor.Host, m.Host)
 			c.Network.Drop(survivor.Host, m.Host)
 		}
 	}
 	virtualtime.Sleep(15 * time.Second)
-	c.Members[0].Crash()
-	return lost
 }
 
-// split recovers the cluster at its first count members, while the others run as a second cluster.
+// split restores the cluster at its first count members, while the others run as a second cluster.
 func split(t *testing.T, c *nodetest.Cluster, count int) {
 	t.Helper()
-	clustertest.RecoverAt(t, c, c.Members[0], isolateSurvivors(c, count)...)
+	isolateSurvivors(c, count)
+	clustertest.RestoreSurvivors(t, c, c.Members[:count]...)
 	virtualtime.Sleep(30 * time.Second)
 }
 
@@ -100,12 +98,6 @@ func refuseMethod(t *testing.T, m *nodetest.Member, method string) {
 	clustertest.Must(t, clustertest.LocalOf(m.Node).Server().Peers().Handle(method, unknown))
 }
 
-// sendNotice sends a statement as a malicious member would, without having carried it out.
-func sendNotice(t *testing.T, from, to *nodetest.Member, statement []byte, approvals []fsm.Approval) error {
-	q := map[int]any{1: statement, 2: approvals}
-	return clustertest.LocalOf(from.Node).CallMember(t.Context(), to.ID(), recovery.MethodNotice, q, &local.Empty{})
-}
-
 func TestLostMembersAreFencedAndTheirKeysRescued(t *testing.T) {
 	testtier.Long(t)
 	runWithKey(t, 3, func(t *testing.T, c *nodetest.Cluster) {
@@ -118,7 +110,7 @@ func TestLostMembersAreFencedAndTheirKeysRescued(t *testing.T) {
 		}
 		heal(c)
 
-		operator := clustertest.NewBrowser(t, c, c.Operators[0].Key)
+		browser := clustertest.NewBrowser(t, c, c.Operators[0].Key)
 		wantRefusals := func(m *nodetest.Member) {
 			t.Helper()
 			_, useErr := m.Random(t.Context(), 8)
@@ -158,7 +150,7 @@ func TestLostMembersAreFencedAndTheirKeysRescued(t *testing.T) {
 		virtualtime.Sleep(30 * time.Second)
 		wantRefusals(lost[0])
 
-		reply := operator.Get(lost[1], "/v1/cluster/backup")
+		reply := browser.Get(lost[1], "/v1/cluster/backup")
 		if reply.Status != 200 {
 			t.Fatalf("backup: %d %s", reply.Status, reply.Body)
 		}
@@ -206,9 +198,9 @@ func TestNeitherClusterAdvisesWipingWhileBothRun(t *testing.T) {
 
 		heal(c)
 		wantAdvice(recovered, 0, 2)
-		operator := clustertest.Dial(c, c.Operators[0], recovered)
-		defer operator.Close()
-		texts := describe.FormerDevices(t.Context(), operator, api.Endpoint{ID: lost[0].ID().String()})
+		remote := clustertest.Dial(c, c.Operators[0], recovered)
+		defer remote.Close()
+		texts := describe.FormerDevices(t.Context(), remote, api.Endpoint{ID: lost[0].ID().String()})
 		if len(texts) != 1 || !strings.Contains(texts[0], "rescue") || strings.Contains(texts[0], "wipe or destroy") {
 			t.Errorf("the advice after a replacement: %q", texts)
 		}
@@ -228,7 +220,7 @@ func TestAFencedMemberErasesAndServesNothingForTheOthers(t *testing.T) {
 			refuseMethod(t, m, recovery.MethodNotice)
 			holders = append(holders, m.ID())
 		}
-		split(t, c, 1)
+		splitAsRelease080(t, c, 1)
 		heal(c)
 		wantFenced(t, true, fenced)
 		wantWarning(t, c, c.Members[0], "node-1 was declared lost", api.CauseNotFenced)
@@ -263,107 +255,24 @@ func TestAFencedMemberErasesAndServesNothingForTheOthers(t *testing.T) {
 	})
 }
 
-func TestFencingNeedsAMajorityOfTheSurvivors(t *testing.T) {
-	testtier.Long(t)
-	runWithKey(t, 4, func(t *testing.T, c *nodetest.Cluster) {
-		lost := c.Members[2:]
-		split(t, c, 2)
-		for _, m := range lost {
-			c.Network.Heal(c.Members[0].Host, m.Host)
-		}
-		virtualtime.Sleep(30 * time.Second)
-		wantFenced(t, false, lost...)
-		wantWarning(t, c, c.Members[0], "only 1 of 2 survivors", api.CauseNotFenced)
-		heal(c)
-		wantFenced(t, true, lost...)
-	})
-}
-
 func TestARestoreFencesItsLostMember(t *testing.T) {
 	testtier.Long(t)
 	runWithKey(t, 3, func(t *testing.T, c *nodetest.Cluster) {
 		file, restored, lost := clustertest.Backup(t, c), c.Members[:2], c.Members[2]
 		isolateSurvivors(c, 2)
-		restored[1].Crash()
-		clustertest.RestoreAll(t, c, restored, file, node.RestoreOptions{Lost: []string{lost.Name}, AcceptLoss: true})
+		c.CrashAll(restored...)
+		clustertest.RestoreAll(t, c, restored, file, operator.Restore{})
 		clustertest.CheckSignAt(t, lost, "k-0") // under its stale state
 		heal(c)
 		wantFenced(t, true, lost)
 
 		// The operators can take the member back with another restore.
 		c.CrashAll()
-		clustertest.RestoreAll(t, c, c.Members, file, node.RestoreOptions{Back: []string{lost.Name}, AcceptLoss: true})
+		clustertest.RestoreAll(t, c, c.Members, file, operator.Restore{
+			Base: clustertest.TheBackup, Trust: []string{clustertest.TheBackup}, Reinstate: []string{lost.Name},
+		})
 		virtualtime.Sleep(30 * time.Second)
 		clustertest.CheckSignAt(t, lost, "k-0")
-	})
-}
-
-func TestAnAbandonedPlanFencesNobody(t *testing.T) {
-	runWithKey(t, 3, func(t *testing.T, c *nodetest.Cluster) {
-		malicious, victim := c.Members[0], c.Members[1]
-		lost := isolateSurvivors(c, 1)
-		stopped := clustertest.OpenStopped(t, c, malicious)
-		plan, err := stopped.PlanRecovery(t.Context(), node.RecoverOptions{Lost: lost})
-		clustertest.Must(t, errors.Join(err, stopped.Close()))
-		approvals := clustertest.SignedBy(t, plan, c.Operators...)
-		malicious.Start()
-		heal(c)
-		wantRefusal := func(want string, statement []byte, approvals []fsm.Approval) {
-			t.Helper()
-			err := sendNotice(t, malicious, victim, statement, approvals)
-			if err == nil || !strings.Contains(err.Error(), want) {
-				t.Errorf("want a refusal with %q, got %v", want, err)
-			}
-			wantFenced(t, false, victim)
-		}
-		wantRefusal("was still active", plan.Statement, approvals)
-
-		// Each of these statements is from the future, so that only the named check refuses it.
-		_, statement, err := node.ParseRecoveryPlan(must(plan.Encode()))
-		clustertest.Must(t, err)
-		statement.Time += time.Hour.Milliseconds()
-		for want, change := range map[string]func(*fsm.RecoverStatement){
-			"does not declare":       func(s *fsm.RecoverStatement) { s.Lost = []dkek.NodeID{c.Members[2].ID()} },
-			"already in incarnation": func(s *fsm.RecoverStatement) { s.Incarnation = 1 },
-			"is not a member":        func(s *fsm.RecoverStatement) { s.Node = dkek.NodeID{1} },
-			"cluster resume":         func(s *fsm.RecoverStatement) { s.Index = 0 },
-			"another cluster":        func(s *fsm.RecoverStatement) { s.Cluster = dkek.ClusterID{1} },
-			"only 1 of 2":            func(s *fsm.RecoverStatement) { s.Lost = []dkek.NodeID{victim.ID()} },
-		} {
-			changed := *statement
-			change(&changed)
-			plan.Statement = must(fsm.EncodeRecoverStatement(&changed))
-			wantRefusal(want, plan.Statement, clustertest.SignedBy(t, plan, c.Operators...))
-		}
-		plan.Statement = must(fsm.EncodeRecoverStatement(statement))
-		stranger := nodetest.NewOperator("stranger")
-		approvals = clustertest.SignedBy(t, plan, c.Operators[0], c.Operators[0], stranger)
-		wantRefusal("need 2", plan.Statement, approvals)
-		clustertest.MakeKeys(t, victim, "after", 1)
-
-		// An additional signature of an operator whom the member does not know does no harm.
-		approvals = clustertest.SignedBy(t, plan, stranger, c.Operators[0], c.Operators[1])
-		clustertest.Must(t, sendNotice(t, malicious, victim, plan.Statement, approvals))
-		wantFenced(t, true, victim)
-	})
-}
-
-// The notice arrives before the periodic query has found the recovering node again. A recovered copy of that node's
-// data directory has the same effect on a member that has just started.
-func TestAMemberQueriesTheRecoveringNodeBeforeItIsFenced(t *testing.T) {
-	runWithKey(t, 3, func(t *testing.T, c *nodetest.Cluster) {
-		returned, victim := c.Members[0], c.Members[1]
-		lost := isolateSurvivors(c, 1)
-		stopped := clustertest.OpenStopped(t, c, returned)
-		plan, err := stopped.PlanRecovery(t.Context(), node.RecoverOptions{Lost: lost})
-		clustertest.Must(t, errors.Join(err, stopped.Close()))
-		returned.Start()
-		c.Network.HealAll()
-		virtualtime.Sleep(1500 * time.Millisecond)
-		err = sendNotice(t, returned, victim, plan.Statement, clustertest.SignedBy(t, plan, c.Operators...))
-		if err == nil || !strings.Contains(err.Error(), "was still active") {
-			t.Errorf("want a refusal, got %v", err)
-		}
 	})
 }
 

@@ -23,6 +23,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 func createKey(t *testing.T, c *nodetest.Cluster, name string) {
@@ -92,14 +93,11 @@ func TestABackupFitsRightAfterTheOperatorsChanged(t *testing.T) {
 		c.CrashAll()
 		for _, m := range c.Members {
 			clustertest.Must(t, os.RemoveAll(filepath.Join(m.Config.Dir, "raft")))
-			stopped, err := node.OpenStopped(t.Context(), m.Config)
-			clustertest.Must(t, err)
-			backup, err := fsm.ReadBackup(bytes.NewReader(file))
-			clustertest.Must(t, err)
-			if _, err := stopped.PlanRestore(t.Context(), backup, node.RestoreOptions{AcceptLoss: true}); err != nil {
+			clustertest.Must(t, os.RemoveAll(filepath.Join(m.Config.Dir, "backups")))
+			if _, err := clustertest.PlanRestore(t, c, []*nodetest.Member{m}, file, operator.Restore{AcceptLoss: true}); err != nil {
 				t.Errorf("%s: %v", m.Name, err)
 			}
-			clustertest.Must(t, stopped.Close())
+			m.Close()
 		}
 	})
 }

@@ -1,9 +1,6 @@
 package members_test
 
 import (
-	"context"
-	"fmt"
-	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -13,48 +10,28 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
-// A plan that is past half of its deletion wait is carried out only to join a member that runs with it.
-// A query that ends because the context has expired does not show such a member.
-func TestAStaleRestorePlanNeedsARunningMember(t *testing.T) {
+// However short the policy's waiting period is, and however late the plan is carried out, a day remains.
+func TestARestoreLeavesTimeToCancelADeletion(t *testing.T) {
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
 	synctest.Test(t, func(t *testing.T) {
-		c := nodetest.Start(t, 3)
-		early, late := c.Members[0], c.Members[1]
+		c := nodetest.StartWith(t, 1, nodetest.Options{Policy: node.Policy{DeleteWait: time.Minute.Milliseconds()}})
 		createKey(t, c, "k")
-		clustertest.Must(t, c.Leader().DeleteKey(t.Context(), "k", time.Hour))
+		clustertest.Must(t, c.Leader().DeleteKey(t.Context(), "k", time.Minute))
 		file := clustertest.Backup(t, c)
+		clustertest.Must(t, c.Leader().UndeleteKey(t.Context(), "k"))
 		clustertest.LoseLogs(c)
-		options := node.RestoreOptions{AcceptLoss: true, Known: clustertest.MaxKnownIndex(t, c, c.Members)}
-		plan := must(clustertest.PlanRestore(t, c, early, file, options))
-		approvals := clustertest.SignedBy(t, plan, c.Operators...)
-		clustertest.Must(t, clustertest.Restore(t, c, early, file, plan, approvals))
-		virtualtime.Sleep(fsm.DefaultDeleteWait)
+		r := must(clustertest.PlanRestore(t, c, c.Members, file, operator.Restore{AcceptLoss: true}))
+		wantNote(t, r.Review(), "k@1")
+		virtualtime.Sleep(time.Hour)
+		clustertest.Must(t, r.Switch())
 
-		// The partition makes each round of queries last until its timeout.
-		c.Network.Partition(late.Host, early.Host)
-		start := time.Now()
-		must(clustertest.PlanRestore(t, c, late, file, options))
-		round := time.Since(start)
-		for _, timeout := range []time.Duration{round / 2, round * 3 / 2} {
-			s := clustertest.OpenStopped(t, c, late)
-			ctx, cancel := context.WithTimeout(t.Context(), timeout)
-			err := s.Restore(ctx, plan, approvals, clustertest.ReadBackup(t, file))
-			cancel()
-			clustertest.Must(t, s.Close())
-			if err == nil {
-				t.Fatalf("with a timeout of %v, the stale plan was carried out", timeout)
-			}
+		version := clustertest.FirstVersion(c.Leader(), "k")
+		if due := time.UnixMilli(version.DeleteAfter); version.State != fsm.Pending || due.Sub(r.Plan.Deadline) < 23*time.Hour {
+			t.Errorf("the version is %s, and its deletion is due at %v", version.State, due)
 		}
-		c.Network.HealAll()
-		err := clustertest.Restore(t, c, late, file, plan, approvals)
-		if !strings.Contains(fmt.Sprint(err), "too little time") {
-			t.Fatalf("while no member runs: %v", err)
-		}
-
-		early.Start()
-		clustertest.Must(t, clustertest.Restore(t, c, late, file, plan, approvals))
 	})
 }

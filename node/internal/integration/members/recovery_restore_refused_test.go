@@ -1,15 +1,9 @@
 package members_test
 
 import (
-	"bytes"
-	"crypto/sha256"
 	"errors"
-	"io/fs"
-	"maps"
 	"math"
-	"os"
 	"path/filepath"
-	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -27,14 +21,15 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/members"
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
-// restoreRefused checks that a plan is refused for this reason.
-func restoreRefused(t *testing.T, c *nodetest.Cluster, at *nodetest.Member, file []byte, why string, options node.RestoreOptions) {
+// restoreRefused checks that a restore is refused for this reason, even with AcceptLoss.
+func restoreRefused(t *testing.T, c *nodetest.Cluster, nodes []*nodetest.Member, file []byte, why string, request operator.Restore) {
 	t.Helper()
-	options.AcceptLoss = true
-	if _, err := clustertest.PlanRestore(t, c, at, file, options); err == nil || !strings.Contains(err.Error(), why) {
-		t.Errorf("at %s: %v, want %q", at.Name, err, why)
+	request.AcceptLoss = true
+	if _, err := clustertest.PlanRestore(t, c, nodes, file, request); err == nil || !strings.Contains(err.Error()+" "+operator.Hint(err), why) {
+		t.Errorf("got %v, want %q", err, why)
 	}
 }
 
@@ -44,8 +39,7 @@ func settled(c *nodetest.Cluster) {
 	clustertest.LoseLogs(c)
 }
 
-// A node refuses the backup of another cluster, and one that is older than what the node
-// knows about operators, members and keys.
+// A restore refuses the backup of another cluster, and one that would make a replaced node key valid again.
 func TestRestoreRefusesABackupThatDoesNotFit(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -66,24 +60,21 @@ func TestRestoreRefusesABackupThatDoesNotFit(t *testing.T) {
 			}
 			return true
 		})
-		id := rotated.ID().String()
+		id := rotated.ID()
 		settled(c)
 		for _, m := range c.Members { // so that no node knows how the new key followed from the former one
 			clustertest.RemoveFile(m.Config.Memory, "later")
 		}
-		restoreRefused(t, c, c.Members[0], stranger, "the backup belongs to cluster", node.RestoreOptions{})
-		restoreRefused(t, c, late, without, "not a member in the backup", node.RestoreOptions{})
-		restoreRefused(t, c, rotated, without, "this node's key was rotated", node.RestoreOptions{})
-		restoreRefused(t, c, c.Members[0], without, "its old key would be valid again", node.RestoreOptions{})
-		restoreRefused(t, c, c.Members[0], without, "no member is called", node.RestoreOptions{Lost: []string{"node-9"}})
-		restoreRefused(t, c, c.Members[0], without, "specified twice", node.RestoreOptions{Lost: []string{id, id}})
-		restoreRefused(t, c, c.Members[0], without, "--lost cannot include this node", node.RestoreOptions{Lost: []string{"node-0"}})
-		plan, err := clustertest.PlanRestore(t, c, c.Members[0], without, node.RestoreOptions{AcceptLoss: true, Lost: []string{id}})
-		if err != nil {
-			t.Fatalf("with the rotated one lost: %v", err)
-		}
-		if notes := strings.Join(plan.Notes, "\n"); !strings.Contains(notes, "at 127.0.0.4:7400 joined after the backup was made") {
-			t.Errorf("the plan says\n%s", notes)
+		trusted := operator.Restore{Trust: []string{clustertest.TheBackup}}
+		restoreRefused(t, c, c.Members, stranger, "no state to restore", operator.Restore{})
+		restoreRefused(t, c, c.Members, stranger, "belongs to cluster", trusted)
+		restoreRefused(t, c, c.Members, without, "after its key was rotated", trusted)
+
+		rotated.Crash()
+		trusted.AcceptLoss = true
+		clustertest.RestoreAll(t, c, clustertest.Others(c, rotated), without, trusted)
+		if _, isMember := late.View().Member(id); isMember || late.View().Count(fsm.TableMembers) != 3 {
+			t.Error("the old key is valid again, or the member that joined after the backup is missing")
 		}
 	})
 }
@@ -107,31 +98,8 @@ func TestRestoreRefusesFormerOperators(t *testing.T) {
 		}
 		settled(c)
 		clustertest.RemoveFile(c.Members[0].Config.Memory, "later")
-		restoreRefused(t, c, c.Members[0], before, "the backup has operator set 1, but the current set is 2", node.RestoreOptions{})
-		plan, err := clustertest.PlanRestore(t, c, c.Members[1], before,
-			node.RestoreOptions{AcceptLoss: true, Known: clustertest.MaxKnownIndex(t, c, c.Members)})
-		if err != nil {
-			t.Fatal(err)
-		}
-		if err := clustertest.Restore(t, c, c.Members[1], before, plan, clustertest.SignedBy(t, plan, c.Operators[1])); err == nil {
-			t.Error("a former operator's signature was enough")
-		}
-		without := *plan
-		without.Later = nil
-		if err := clustertest.Restore(t, c, c.Members[1], before, &without, clustertest.SignedBy(t, plan, c.Operators...)); err == nil ||
-			!strings.Contains(err.Error(), "the plan omits changes") {
-			t.Errorf("with the former operators: %v", err)
-		}
-		c.Operators = c.Operators[:1]
-		for _, m := range c.Members {
-			if err := clustertest.Restore(t, c, m, before, plan, clustertest.SignedBy(t, plan, c.Operators...)); err != nil {
-				t.Fatalf("%s: %v", m.Name, err)
-			}
-		}
-		for _, m := range c.Members {
-			m.Start()
-		}
-		clustertest.AwaitIncarnation(t, c, 2, 3)
+		restoreRefused(t, c, c.Members[:1], before, "the signed changes in the evidence end at set 1", operator.Restore{})
+		clustertest.RestoreAll(t, c, c.Members, before, operator.Restore{AcceptLoss: true})
 		if row, _ := c.Leader().View().Cluster(); row.Operators.Number != 2 || len(row.Operators.Operators) != 1 {
 			t.Errorf("the operators are %+v", row.Operators)
 		}
@@ -159,12 +127,11 @@ func TestRestoreKeepsThePresentRulesAndNodeKeys(t *testing.T) {
 			}
 		}
 		settled(c)
-		plan := clustertest.RestoreAll(t, c, c.Members, file, node.RestoreOptions{AcceptLoss: true})
-		if notes := strings.Join(plan.Notes, "\n"); !strings.Contains(notes, "the current ones will be kept (set 2: ") ||
-			!strings.Contains(notes, "rotated 6 times") {
-			t.Errorf("the plan says\n%s", notes)
-		}
-		clustertest.AwaitIncarnation(t, c, 2, 3)
+		// The cluster file no longer has the key that signed the backup.
+		request := operator.Restore{AcceptLoss: true, Trust: []string{clustertest.TheBackup}}
+		review := clustertest.RestoreAll(t, c, c.Members, file, request)
+		wantNote(t, review, "operators changed: 2")
+		wantNote(t, review, "member key rotated: node-0, node-1, node-2")
 		if row, _ := c.Leader().View().Cluster(); row.Operators.Number != 2 || row.Policy.Copies != 2 {
 			t.Errorf("the cluster is %+v", row)
 		}
@@ -174,7 +141,7 @@ func TestRestoreKeepsThePresentRulesAndNodeKeys(t *testing.T) {
 
 		// The same backup again: the changes are known after the restore too.
 		settled(c)
-		clustertest.RestoreAll(t, c, c.Members, file, node.RestoreOptions{AcceptLoss: true})
+		clustertest.RestoreAll(t, c, c.Members, file, request)
 		clustertest.CheckSignAt(t, c.Leader(), "k-0")
 		runs(t, c.Members...)
 	})
@@ -198,8 +165,7 @@ func TestRestoreBringsOperatorsToANodeThatLagged(t *testing.T) {
 		file := clustertest.Backup(t, c)
 		settled(c)
 		c.Operators = c.Operators[:1]
-		clustertest.RestoreAll(t, c, c.Members, file, node.RestoreOptions{AcceptLoss: true})
-		clustertest.AwaitIncarnation(t, c, 2, 3)
+		clustertest.RestoreAll(t, c, c.Members, file, operator.Restore{AcceptLoss: true})
 		c.Eventually("the set of the backup is pinned", func() bool { return clustertest.Pinned(lags.Node).Number == 2 })
 		clustertest.ReplaceDevice(t, c, lags)
 	})
@@ -218,19 +184,13 @@ func TestRestoreBringsARemovedMemberBackWhenAsked(t *testing.T) {
 			t.Fatal(err)
 		}
 		<-gone.Done()
-		settled(c)
-		restoreRefused(t, c, first, file, "node-2 was removed after the backup was made", node.RestoreOptions{})
-		restoreRefused(t, c, gone, file, "--back "+id.String(), node.RestoreOptions{})
-		without, err := clustertest.PlanRestore(t, c, first, file, node.RestoreOptions{AcceptLoss: true, Lost: []string{"node-2"}})
-		if err != nil {
-			t.Fatal(err)
-		}
-		if err := clustertest.Restore(t, c, gone, file, without, clustertest.SignedBy(t, without, c.Operators...)); err == nil ||
-			!strings.Contains(err.Error(), "declares this node lost") {
-			t.Errorf("at the one that is lost: %v", err)
-		}
-		clustertest.RestoreAll(t, c, c.Members, file, node.RestoreOptions{AcceptLoss: true, Back: []string{"node-2"}})
-		clustertest.AwaitIncarnation(t, c, 2, 3)
+		virtualtime.Sleep(5 * time.Second)
+		c.CrashAll()
+		request := operator.Restore{Base: clustertest.TheBackup, Trust: []string{clustertest.TheBackup}}
+		without := must(clustertest.PlanRestore(t, c, c.Members, file, request))
+		wantNote(t, without.Review(), "it responds, but the evidence shows that it was removed")
+		request.Reinstate = []string{gone.Name}
+		clustertest.RestoreAll(t, c, c.Members, file, request)
 		clustertest.CheckSignAt(t, gone, "k-0")
 		gone.Restart()
 		clustertest.CheckSignAt(t, gone, "k-0")
@@ -247,8 +207,7 @@ func TestRestoreWithoutLostMembers(t *testing.T) {
 		all := c.Members
 		settled(c)
 		c.Members = all[:2]
-		clustertest.RestoreAll(t, c, all[:2], file, node.RestoreOptions{AcceptLoss: true, Lost: []string{"node-2"}})
-		clustertest.AwaitIncarnation(t, c, 2, 2)
+		clustertest.RestoreAll(t, c, all[:2], file, operator.Restore{AcceptLoss: true})
 		clustertest.CheckSignAt(t, all[1], "k-0")
 		clustertest.ReplaceDevice(t, c, all[1], "k-0") // t is 2, and two holders are left
 		runs(t, all[:2]...)
@@ -277,12 +236,7 @@ func TestRestoreGoesOnWithTheSharesThatThereAre(t *testing.T) {
 			return true
 		})
 		settled(c)
-		plan := clustertest.RestoreAll(t, c, c.Members, file, node.RestoreOptions{AcceptLoss: true})
-		if notes := strings.Join(plan.Notes, "\n"); !strings.Contains(notes, "epoch 2, which this node has verified, remain current") ||
-			!strings.Contains(notes, "3 holders of DKEK shares (epoch 2) are left") {
-			t.Errorf("the plan says\n%s", notes)
-		}
-		clustertest.AwaitIncarnation(t, c, 2, 3)
+		wantNote(t, clustertest.RestoreAll(t, c, c.Members, file, operator.Restore{AcceptLoss: true}), "those of epoch 2 stay current")
 		clustertest.AwaitProven(t, c, 2)
 		clustertest.ReplaceDevice(t, c, c.Follower(), "k-0", "k-1")
 		id = clustertest.OpenReshare(t, c.Leader(), node.CeremonyOptions{})
@@ -297,8 +251,7 @@ func TestRestoreGoesOnWithTheSharesThatThereAre(t *testing.T) {
 	})
 }
 
-// A plan is refused if it needs shares that were erased at this node. A backup from
-// before there was a DKEK is refused too.
+// A backup from before there was a DKEK is refused. Of later shares, not every holder needs a proof.
 func TestRestoreRefusesSharesThatAreGone(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -321,24 +274,17 @@ func TestRestoreRefusesSharesThatAreGone(t *testing.T) {
 			return true
 		})
 		settled(c)
-		restoreRefused(t, c, c.Members[0], blank, "the backup was made before the DKEK was created", node.RestoreOptions{})
 		clustertest.RemoveFile(away.Config.Memory, "proofs/2-1")
 		clustertest.RemoveFile(away.Config.Memory, "proofs/1-1")
-		restoreRefused(t, c, away, file, "no valid proof of them: create the plan on another node", node.RestoreOptions{})
-		plan, err := clustertest.PlanRestore(t, c, c.Members[0], file, node.RestoreOptions{AcceptLoss: true, Known: clustertest.MaxKnownIndex(t, c, c.Members)})
-		if err != nil {
-			t.Fatal(err)
-		}
-		for _, m := range c.Members { // the proof of one holder is enough
-			if err := clustertest.Restore(t, c, m, file, plan, clustertest.SignedBy(t, plan, c.Operators...)); err != nil {
-				t.Errorf("%s: %v", m.Name, err)
-			}
-		}
+		restoreRefused(t, c, c.Members, blank, "before the DKEK was created", operator.Restore{})
+		clustertest.RestoreAll(t, c, c.Members, file, operator.Restore{AcceptLoss: true})
+		clustertest.AwaitProven(t, c, 2)
+		clustertest.ReplaceDevice(t, c, away)
 	})
 }
 
-// A plan is refused by a node that knows more about the shares than the node that made the plan.
-func TestRestoreRefusesAPlanThatKnowsLessOfTheShares(t *testing.T) {
+// A node that has only the backup's shares does not bring them back.
+func TestRestoreUsesTheSharesThatOneMemberHasMissed(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.Start(t, 3)
@@ -353,90 +299,15 @@ func TestRestoreRefusesAPlanThatKnowsLessOfTheShares(t *testing.T) {
 		clustertest.AwaitProven(t, c, 2)
 		c.Eventually("the old shares are erased", func() bool { return len(late.Shares()) == 1 && len(knows.Shares()) == 1 })
 		settled(c)
-		options := node.RestoreOptions{AcceptLoss: true, Known: clustertest.MaxKnownIndex(t, c, c.Members)}
-		for _, s := range []struct{ forget, why string }{
-			{"proofs/2-1", "became current after the backup was made"}, // the shares were dealt, but not seen proven
-			{"shares/2-1", "shares (epoch 2) than the plan records (epoch 1)"},
-		} {
-			clustertest.RemoveFile(late.Config.Memory, s.forget)
-			clustertest.WriteFile(late.Config.Memory, "shares/1-1", former)
-			clustertest.RemoveFile(late.Config.Memory, "reported")
-			plan, err := clustertest.PlanRestore(t, c, late, file, options)
-			if err != nil {
-				t.Fatal(err)
-			}
-			if err := clustertest.Restore(t, c, knows, file, plan, clustertest.SignedBy(t, plan, c.Operators...)); err == nil ||
-				!strings.Contains(err.Error(), s.why) {
-				t.Errorf("without %s: %v", s.forget, err)
-			}
+		for _, name := range []string{"proofs/2-1", "shares/2-1", "reported"} {
+			clustertest.RemoveFile(late.Config.Memory, name)
 		}
+		clustertest.WriteFile(late.Config.Memory, "shares/1-1", former)
+		r := must(clustertest.PlanRestore(t, c, c.Members, file, operator.Restore{AcceptLoss: true}))
+		wantNote(t, r.Review(), "those of epoch 2 stay current")
+		clustertest.Must(t, r.Finish()) // gives the node a share again
+		clustertest.ReplaceDevice(t, c, knows, "k-0")
 	})
-}
-
-// A member that was not restored may still have its old log. It does not bring back the
-// former state, but follows the others.
-func TestRestoreWinsOverALogThatIsLeft(t *testing.T) {
-	testtier.Long(t)
-	t.Parallel()
-	clustertest.SkipUnderRace(t)
-	clustertest.NeedsOwnRaft(t)
-	for _, further := range []bool{false, true} {
-		synctest.Test(t, func(t *testing.T) {
-			c := nodetest.Start(t, 3)
-			clustertest.MakeKeys(t, c.Leader(), "k", 1)
-			clustertest.AwaitCopies(t, c, c.Leader(), 3, "k-0")
-			left := c.Leader()
-			others := slices.DeleteFunc(slices.Clone(c.Members), func(m *nodetest.Member) bool { return m == left })
-			file := clustertest.Backup(t, c)
-			if further { // with entries that the others do not know
-				virtualtime.Sleep(5 * time.Second)
-				others[0].Crash()
-			}
-			clustertest.MakeKeys(t, c.Leader(), "after", 5)
-			virtualtime.Sleep(5 * time.Second)
-			left.Crash()
-			for _, m := range others {
-				if m.Node != nil {
-					m.Crash()
-				}
-				clustertest.LoseLog(m.Config.Memory)
-			}
-			if further { // otherwise they would remember what it had
-				clustertest.RemoveFile(others[1].Config.Memory, "peers")
-				clustertest.RemoveFile(others[1].Config.Memory, "members")
-			}
-			left.Start()
-			if _, err := clustertest.PlanRestore(t, c, others[0], file, node.RestoreOptions{AcceptLoss: true}); err == nil {
-				t.Error("planned while a member answers")
-			}
-			left.Crash()
-			plan, err := clustertest.PlanRestore(t, c, others[0], file, node.RestoreOptions{AcceptLoss: true, Known: clustertest.MaxKnownIndex(t, c, others)})
-			if err != nil {
-				t.Fatal(err)
-			}
-			for _, m := range others {
-				if err := clustertest.Restore(t, c, m, file, plan, clustertest.SignedBy(t, plan, c.Operators...)); err != nil {
-					t.Fatal(err)
-				}
-			}
-			left.Start()
-			virtualtime.Sleep(5 * time.Second)
-			for _, m := range others {
-				m.Start()
-			}
-			clustertest.AwaitIncarnation(t, c, 2, 3)
-			clustertest.MakeKeys(t, others[0], "again", 1)
-			clustertest.CheckSignAt(t, others[1], "k-0")
-			for _, m := range others {
-				if _, err := m.Key(t.Context(), "after-0"); !errors.Is(err, fsm.NotFound) {
-					t.Errorf("the former state is back: %v", err)
-				}
-			}
-			virtualtime.Sleep(time.Minute)
-			runs(t, c.Members...)
-			clustertest.CheckSignAt(t, left, "again-0")
-		})
-	}
 }
 
 // A dishonest leader may have made the nodes store numbers from which no log can
@@ -447,31 +318,13 @@ func TestRestoreOverForgedNumbers(t *testing.T) {
 	clustertest.NeedsOwnRaft(t)
 	synctest.Test(t, func(t *testing.T) {
 		d := startOnDisk(t)
-		plan := func() *fsm.RecoverStatement {
-			t.Helper()
-			plan, err := clustertest.PlanRestore(t, d.Cluster, d.m, d.file, node.RestoreOptions{AcceptLoss: true})
-			if err != nil {
-				t.Fatal(err)
-			}
-			content, err := plan.Encode()
-			if err != nil {
-				t.Fatal(err)
-			}
-			_, statement, err := node.ParseRecoveryPlan(content)
-			if err != nil {
-				t.Fatal(err)
-			}
-			return statement
-		}
-		honest := plan()
 		for _, m := range d.Members {
 			forgeNumbers(t, m.Config.Dir)
 		}
-		if forged := plan(); forged.Incarnation != honest.Incarnation || forged.Index > honest.Index || forged.Term > honest.Term+1<<32 {
-			t.Errorf("it continues from %+v", forged)
+		clustertest.RestoreAll(t, d.Cluster, d.Members, d.file, operator.Restore{AcceptLoss: true})
+		if view := d.m.View(); view.Incarnation() > uint64(time.Now().Unix()) || view.Index() > 1<<32 {
+			t.Errorf("it continues from incarnation %d, entry %d", view.Incarnation(), view.Index())
 		}
-		clustertest.RestoreAll(t, d.Cluster, d.Members, d.file, node.RestoreOptions{AcceptLoss: true})
-		clustertest.AwaitIncarnation(t, d.Cluster, 2, 3)
 		clustertest.CheckSignAt(t, d.Leader(), "k-0")
 		for _, m := range d.Members {
 			m.Restart()
@@ -479,55 +332,6 @@ func TestRestoreOverForgedNumbers(t *testing.T) {
 		clustertest.CheckSignAt(t, d.Leader(), "k-0")
 		runs(t, d.Members...)
 	})
-}
-
-// If the backup's own state refuses a restore at the very end, no file has changed.
-func TestARestoreThatTheStateRefusesChangesNothing(t *testing.T) {
-	testtier.Long(t)
-	t.Parallel()
-	clustertest.NeedsOwnRaft(t)
-	c := nodetest.StartWith(t, 3, nodetest.Options{Dir: t.TempDir()})
-	file := clustertest.Backup(t, c)
-	m := c.Members[0]
-	c.Eventually("it has noted how far others are", func() bool {
-		_, err := os.Stat(filepath.Join(m.Config.Dir, "peers"))
-		return err == nil
-	})
-	for _, other := range c.Members {
-		other.Close()
-	}
-	restoreRefused(t, c, m, file, "reason must be valid UTF-8 without control", node.RestoreOptions{Reason: "two\nlines"})
-	plan, err := clustertest.PlanRestore(t, c, m, file, node.RestoreOptions{AcceptLoss: true, Reason: "two lines"})
-	if err != nil {
-		t.Fatal(err)
-	}
-	plan.Statement = bytes.Replace(plan.Statement, []byte("two lines"), []byte("two\nlines"), 1)
-	before := folderContent(t, m.Config.Dir)
-	if err := clustertest.Restore(t, c, m, file, plan, clustertest.SignedBy(t, plan, c.Operators[0])); err == nil ||
-		!strings.Contains(err.Error(), "control characters") {
-		t.Errorf("%v", err)
-	}
-	if after := folderContent(t, m.Config.Dir); !maps.Equal(before, after) {
-		t.Errorf("before: %v\nafter: %v", before, after)
-	}
-}
-
-// folderContent returns hashes of all files in a folder, by path.
-func folderContent(t *testing.T, dir string) map[string][32]byte {
-	t.Helper()
-	content := map[string][32]byte{}
-	err := filepath.WalkDir(dir, func(path string, entry fs.DirEntry, err error) error {
-		if err != nil || !entry.Type().IsRegular() {
-			return err
-		}
-		data, err := os.ReadFile(path)
-		content[path] = sha256.Sum256(data)
-		return err
-	})
-	if err != nil {
-		t.Fatal(err)
-	}
-	return content
 }
 
 // mustRead returns the content of a file in a folder.

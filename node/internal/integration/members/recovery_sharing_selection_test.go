@@ -3,6 +3,7 @@ package members_test
 import (
 	"context"
 	"errors"
+	"fmt"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -14,18 +15,12 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
-func notesOn(t *testing.T, c *nodetest.Cluster, at *nodetest.Member, file []byte, plan *node.RecoveryPlan) string {
-	t.Helper()
-	s := clustertest.OpenStopped(t, c, at)
-	defer s.Close()
-	return strings.Join(s.NotesOn(plan, clustertest.ReadBackup(t, file)), "\n")
-}
-
 // Some members have reported on later shares, and ended before they saw them proven. Before
-// they continue with the backup's shares, they say so and name the member that may know
-// more. If that member comes back later, the shares that came into force are used after all.
+// they continue with the backup's shares, the review warns of that. With the member that has the
+// proof, the shares that came into force are used.
 func TestARestoreSaysThatLaterSharesMayBeInForce(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
@@ -50,38 +45,15 @@ func TestARestoreSaysThatLaterSharesMayBeInForce(t *testing.T) {
 		c.Eventually("one has erased its old share", func() bool { return clustertest.ReadFile(knows.Config.Memory, "shares/1-1") == nil })
 		settled(c)
 
-		plan, err := clustertest.PlanRestore(t, c, c.Members[0], file, node.RestoreOptions{AcceptLoss: true, Known: clustertest.MaxKnownIndex(t, c, c.Members)})
-		if err != nil {
-			t.Fatal(err)
-		}
-		const says = " has tested newer DKEK shares (epoch 2), but cannot tell whether they became current"
-		if notes := strings.Join(plan.Notes, "\n"); !strings.Contains(notes, "node-0"+says) ||
-			!strings.Contains(notes, "Create a plan on the other holders of epoch 2 (node-1, node-2) too") {
-			t.Errorf("the plan says\n%s", notes)
-		}
-		if notes := notesOn(t, c, c.Members[0], file, plan); notes != "" {
-			t.Errorf("the member that made the plan repeats it: %s", notes)
-		}
-		if notes := notesOn(t, c, c.Members[1], file, plan); !strings.Contains(notes, "node-1"+says) {
-			t.Errorf("a member that follows says %q", notes)
-		}
-		if err := clustertest.Restore(t, c, knows, file, plan, clustertest.SignedBy(t, plan, c.Operators...)); err == nil ||
-			!strings.Contains(err.Error(), "epoch 2 became current") {
-			t.Errorf("the member that has seen the proof follows: %v", err)
-		}
+		const warning = " has tested newer shares (epoch 2)"
+		without := must(clustertest.PlanRestore(t, c, c.Members[:2], file, operator.Restore{AcceptLoss: true}))
+		wantNote(t, without.Review(), "node-0"+warning)
+		wantNote(t, without.Review(), "node-1"+warning)
 
-		clustertest.RestoreAll(t, c, c.Members[:2], file, node.RestoreOptions{AcceptLoss: true})
-		c.Leader()
-		clustertest.CheckSignAt(t, c.Members[0], "k-0")
-		later := clustertest.Backup(t, c)
-		settled(c)
-		back := []*nodetest.Member{knows, c.Members[0], c.Members[1]}
-		plan = clustertest.RestoreAll(t, c, back, later, node.RestoreOptions{AcceptLoss: true})
-		if notes := strings.Join(plan.Notes, "\n"); !strings.Contains(notes, "epoch 2, which this node has verified, remain current") ||
-			strings.Contains(notes, says) {
-			t.Errorf("the later plan says\n%s", notes)
+		review := clustertest.RestoreAll(t, c, c.Members, file, operator.Restore{AcceptLoss: true})
+		if wantNote(t, review, "those of epoch 2 stay current"); strings.Contains(fmt.Sprint(review), warning) {
+			t.Errorf("the review is %q", review)
 		}
-		clustertest.AwaitIncarnation(t, c, 3, 3)
 		clustertest.ReplaceDevice(t, c, c.Follower(), "k-0")
 		if row := clustertest.Reshare(t, c, node.CeremonyOptions{}); row.Outcome != fsm.OutcomeSuccess {
 			t.Fatalf("a reshare then: %s: %s", row.Outcome, row.Detail)
@@ -114,12 +86,9 @@ func TestARestoreKnowsWhichSharesNeverCameIntoForce(t *testing.T) {
 		})
 		virtualtime.Sleep(time.Second)
 		settled(c)
+		review := fmt.Sprint(must(clustertest.PlanRestore(t, c, c.Members, file, operator.Restore{AcceptLoss: true})).Review())
 		for _, m := range c.Members {
-			plan, err := clustertest.PlanRestore(t, c, m, file, node.RestoreOptions{AcceptLoss: true})
-			if err != nil {
-				t.Fatal(err)
-			}
-			if warns := strings.Contains(strings.Join(plan.Notes, "\n"), "cannot tell whether they became current"); warns != (m != slow) {
+			if warns := strings.Contains(review, m.Name+" has tested newer shares"); warns != (m != slow) {
 				t.Errorf("%s warns: %v", m.Name, warns)
 			}
 		}

@@ -1,26 +1,22 @@
 package members_test
 
 import (
-	"fmt"
 	"slices"
-	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
 
-	"github.com/hashicorp/raft"
-
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
-	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 // The state has removed a member whose vote Raft still needs.
-func TestALeaderThatFailsDuringARemovalIsRecovered(t *testing.T) {
+func TestALeaderThatFailsDuringARemovalIsRestored(t *testing.T) {
 	clustertest.NeedsOwnRaft(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -41,15 +37,14 @@ func TestALeaderThatFailsDuringARemovalIsRecovered(t *testing.T) {
 		if clustertest.StatusOnSocket(t.Context(), stays.Node).Quorum {
 			t.Fatal("the manual names a limit that no longer holds")
 		}
-		stays.Crash()
-		clustertest.RecoverAt(t, c, stays, leaves.Name)
+		clustertest.RestoreSurvivors(t, c, stays)
 		clustertest.AwaitCopies(t, c, stays, 1, "k")
 		clustertest.CheckSignAt(t, stays, "k")
 	})
 }
 
 // A leader that is cut off has a removal in its log that never takes effect. The others make a key meanwhile.
-func TestRecoverAsksAMemberWhoseRemovalIsNotCommitted(t *testing.T) {
+func TestARestoreKeepsTheKeysOfAMemberWhoseRemovalIsNotCommitted(t *testing.T) {
 	clustertest.NeedsOwnRaft(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -60,37 +55,24 @@ func TestRecoverAsksAMemberWhoseRemovalIsNotCommitted(t *testing.T) {
 		for _, m := range others {
 			c.Network.Partition(cutOff.Host, m.Host)
 		}
-		clustertest.MembersOf(cutOff.Node).PeerIndexes.Advance(raft.ServerID(stays.ID().String()), 1000)
 		proposeRemoval(t, c, cutOff, stays)
 		cutOff.Close()
 		c.Network.HealAll()
 		c.Leader()
 		clustertest.MakeKey(t, stays, "k")
-		lost.Crash()
-		s := clustertest.OpenStopped(t, c, cutOff)
-		defer s.Close()
-		wantRefusal := func(text string, lost ...string) {
-			t.Helper()
-			if _, err := s.PlanRecovery(t.Context(), node.RecoverOptions{Lost: lost}); !strings.Contains(fmt.Sprint(err), text) {
-				t.Errorf("want %q, got %v", text, err)
-			}
-		}
-		wantRefusal(stays.Name+" has a newer Raft log", lost.Name)
-		wantRefusal(stays.Name+" responds at", lost.Name, stays.Name)
-		id := strings.ToUpper(stays.ID().String())
-		stays.Crash()
-		wantRefusal(stays.Name+" does not respond", lost.Name)
-		wantRefusal(stays.Name+" had log entry 1000", lost.Name, id)
-		plan, err := s.PlanRecovery(t.Context(), node.RecoverOptions{Lost: []string{lost.Name, stays.Name}, AcceptLoss: true})
-		clustertest.Must(t, err)
-		if notes := strings.Join(plan.Notes, "\n"); !strings.Contains(notes, stays.Name+" is lost") {
-			t.Errorf("the plan does not tell its signers of the member:\n%s", notes)
-		}
+		c.CrashAll(stays, lost)
+
+		// The uncommitted removal must not silence the member, whose log has an acknowledged key.
+		both := []*nodetest.Member{cutOff, stays}
+		restoreRefused(t, c, both, nil, "--trust "+stays.Name, operator.Restore{})
+		names := []string{stays.Name}
+		clustertest.RestoreAll(t, c, both, nil, operator.Restore{Base: stays.Name, Trust: names, Reinstate: names})
+		clustertest.CheckSignAt(t, cutOff, "k")
 	})
 }
 
 // The member that is being removed still runs, and has nothing that the survivor lacks.
-func TestARecoveryPlanSaysThatARemovalIsCompleted(t *testing.T) {
+func TestARestoreCompletesARemoval(t *testing.T) {
 	clustertest.NeedsOwnRaft(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -103,13 +85,9 @@ func TestARecoveryPlanSaysThatARemovalIsCompleted(t *testing.T) {
 		proposeRemoval(t, c, leader, leaves)
 		leader.Crash()
 		c.Network.HealAll()
-		s := clustertest.OpenStopped(t, c, leader)
-		defer s.Close()
-		plan, err := s.PlanRecovery(t.Context(), node.RecoverOptions{Lost: []string{others[1].Name, others[2].Name}})
-		clustertest.Must(t, err)
-		if notes := strings.Join(plan.Notes, "\n"); !strings.Contains(notes, leaves.Name+" will be removed, as was requested") {
-			t.Error(notes)
-		}
+		virtualtime.Sleep(15 * time.Second)
+		r := must(clustertest.PlanRestore(t, c, []*nodetest.Member{leader, leaves}, nil, operator.Restore{AcceptLoss: true}))
+		wantNote(t, r.Review(), leaves.Name+" at "+leaves.Addr()+": it responds, but the evidence shows that it was removed")
 	})
 }
 

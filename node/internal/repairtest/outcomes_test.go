@@ -15,13 +15,13 @@ import (
 // recordOutcomes states whether a cluster has each kind of record after each procedure. A rehearsal changes nothing, so
 // its column states whether its report lists the record. An import is into a cluster that shares only the DKEK.
 const recordOutcomes = `
-| kind | record | recover | restore | resume | rebuild | rehearsal | import |
+| kind | record | restore | going back | resume | rebuild | rehearsal | import |
 |---|---|---|---|---|---|---|---|
 | cluster | the policy | kept | kept | kept | kept | listed | dropped |
 | members | a member that is not declared lost | kept | kept | kept | dropped | ignored | dropped |
 | removed | a removed member's node key | kept | kept | kept | kept | ignored | dropped |
 | changes | the history of the members | kept | kept | kept | dropped | ignored | dropped |
-| tokens | a join token | kept | dropped | dropped | dropped | ignored | dropped |
+| tokens | a join token | dropped | dropped | dropped | dropped | ignored | dropped |
 | clients | a client | kept | kept | kept | kept | listed | dropped |
 | governs | a removed operator's key | kept | kept | kept | kept | ignored | dropped |
 | sharings | a sharing of the DKEK | kept | kept | kept | dropped | ignored | dropped |
@@ -43,7 +43,7 @@ const recordOutcomes = `
 | inherited | a record from an earlier rebuild | kept | kept | kept | kept | ignored | dropped |
 | encryptions | the count of a version's encryptions | kept | kept | kept | dropped | ignored | dropped |`
 
-// changeOutcomes states what each repair does with a change that is only in a newer backup:
+// changeOutcomes states what each procedure does with a change that is only in a newer backup:
 //
 //   - holds: the change stays in effect.
 //   - named: the output ends with a command that repeats the change.
@@ -51,51 +51,27 @@ const recordOutcomes = `
 //   - refused: the repair requires a later backup.
 //   - lost: the change is undone without a warning.
 const changeOutcomes = `
-| later change | recover | restore | resume | rebuild |
-|---|---|---|---|---|
-| the policy is made stricter | holds | holds | refused | warned |
-| an operator is removed | holds | holds | refused | named |
-| a member is removed | holds | holds | holds | holds |
-| a node key is rotated | holds | holds | warned | holds |
-| a join token is revoked | named | holds | holds | holds |
-| an open ceremony is denied | holds | holds | holds | holds |
-| a client is removed | named | holds | named | named |
-| a client is restricted | named | holds | named | named |
-| a device is recorded as lost | named | holds | named | named |
-| a key is created | named | named | named | named |
-| a key is rotated | warned | named | named | named |
-| a key is restricted to clients | named | named | named | named |
-| a key gets an approval rule | named | holds | holds | named |
-| a key is disabled | named | named | named | named |
-| a key is destroyed | named | named | named | named |
-| a deletion is cancelled | warned | warned | warned | holds |
-| a certificate is removed | lost | lost | lost | lost |
-| a rotation is scheduled | lost | lost | lost | lost |
-| the DKEK is replaced | warned | holds | holds | warned |`
-
-// otherChangeOutcomes continues changeOutcomes, with the procedures that are not repairs.
-const otherChangeOutcomes = `
-| later change | rehearsal | import |
-|---|---|---|
-| the policy is made stricter | warned | lost |
-| an operator is removed | named | holds |
-| a member is removed | ignored | holds |
-| a node key is rotated | ignored | holds |
-| a join token is revoked | ignored | holds |
-| an open ceremony is denied | ignored | holds |
-| a client is removed | named | holds |
-| a client is restricted | named | holds |
-| a device is recorded as lost | named | warned |
-| a key is created | named | warned |
-| a key is rotated | named | warned |
-| a key is restricted to clients | named | warned |
-| a key gets an approval rule | named | warned |
-| a key is disabled | named | warned |
-| a key is destroyed | named | warned |
-| a deletion is cancelled | ignored | holds |
-| a certificate is removed | ignored | lost |
-| a rotation is scheduled | ignored | lost |
-| the DKEK is replaced | warned | warned |`
+| later change | restore | going back | resume | rebuild | rehearsal | import |
+|---|---|---|---|---|---|---|
+| the policy is made stricter | holds | holds | refused | warned | warned | lost |
+| an operator is removed | holds | holds | refused | named | named | holds |
+| a member is removed | holds | holds | holds | holds | ignored | holds |
+| a node key is rotated | holds | holds | warned | holds | ignored | holds |
+| a join token is revoked | holds | holds | holds | holds | ignored | holds |
+| an open ceremony is denied | holds | holds | holds | holds | ignored | holds |
+| a client is removed | holds | holds | named | named | named | holds |
+| a client is restricted | holds | holds | named | named | named | holds |
+| a device is recorded as lost | holds | holds | named | named | named | warned |
+| a key is created | holds | holds | named | named | named | warned |
+| a key is rotated | holds | holds | named | named | named | warned |
+| a key is restricted to clients | holds | holds | named | named | named | warned |
+| a key gets an approval rule | holds | holds | holds | named | named | warned |
+| a key is disabled | holds | holds | named | named | named | warned |
+| a key is destroyed | holds | warned | named | named | named | warned |
+| a deletion is cancelled | holds | holds | warned | holds | ignored | holds |
+| a certificate is removed | holds | lost | lost | lost | ignored | lost |
+| a rotation is scheduled | holds | lost | lost | lost | ignored | lost |
+| the DKEK is replaced | holds | holds | holds | warned | warned | warned |`
 
 // The words in the cells.
 const (
@@ -104,37 +80,21 @@ const (
 	refused, lost, ignored = "refused", "lost", "ignored"
 )
 
-// A pageTable has the cells of a table, by the row's first cell and then by the column's heading.
-type pageTable map[string]map[string]string
+// A outcomeTable has the cells of a table, by the row's first cell and then by the column's heading.
+type outcomeTable map[string]map[string]string
 
-// readTable joins the tables above whose first column has the given heading.
-func readTable(t *testing.T, heading string) pageTable {
-	split := func(line string) []string {
-		return strings.Split(strings.Trim(line, "| "), " | ")
-	}
-	table := pageTable{}
-	for _, paragraph := range []string{recordOutcomes, changeOutcomes, otherChangeOutcomes} {
-		lines := strings.Split(strings.TrimSpace(paragraph), "\n")
-		columns := split(lines[0])
-		if columns[0] != heading {
-			continue
+func parseTable(t *testing.T, text string) outcomeTable {
+	split := func(line string) []string { return strings.Split(strings.Trim(line, "| "), " | ") }
+	lines := strings.Split(strings.TrimSpace(text), "\n")
+	columns, table := split(lines[0]), outcomeTable{}
+	for _, line := range lines[2:] {
+		cells := split(line)
+		if len(cells) != len(columns) || table[cells[0]] != nil {
+			t.Fatalf("malformed or repeated row: %s", line)
 		}
-		for _, line := range lines[2:] {
-			cells := split(line)
-			if len(cells) != len(columns) || table[cells[0]][columns[1]] != "" {
-				t.Fatalf("malformed or repeated row: %s", line)
-			}
-			if table[cells[0]] == nil {
-				table[cells[0]] = map[string]string{}
-			}
-			for i, column := range columns {
-				table[cells[0]][column] = cells[i]
-			}
-		}
-	}
-	for row, cells := range table {
-		if len(cells) <= len(procedures) {
-			t.Fatalf("the row %q does not have an outcome for every procedure", row)
+		table[cells[0]] = map[string]string{}
+		for i, column := range columns {
+			table[cells[0]][column] = cells[i]
 		}
 	}
 	return table
@@ -159,18 +119,18 @@ func TestEveryKindOfRecordHasItsRow(t *testing.T) {
 	for _, c := range changes {
 		changeNames = append(changeNames, c.name)
 	}
-	for heading, want := range map[string][]string{"kind": kindNames, "later change": changeNames} {
+	for text, want := range map[string][]string{recordOutcomes: kindNames, changeOutcomes: changeNames} {
 		slices.Sort(want)
-		if got := slices.Sorted(maps.Keys(readTable(t, heading))); !slices.Equal(got, want) {
-			t.Errorf("the table of each %s has the rows\n%q, want\n%q", heading, got, want)
+		if got := slices.Sorted(maps.Keys(parseTable(t, text))); !slices.Equal(got, want) {
+			t.Errorf("the table has the rows\n%q, want\n%q", got, want)
 		}
 	}
 }
 
-func TestProceduresDoWhatThePageStates(t *testing.T) {
+func TestProceduresDoWhatTheTablesState(t *testing.T) {
 	testtier.Long(t)
 	clustertest.NeedsOwnRaft(t)
-	recordTable, changeTable := readTable(t, "kind"), readTable(t, "later change")
+	recordTable, changeTable := parseTable(t, recordOutcomes), parseTable(t, changeOutcomes)
 	for _, p := range procedures {
 		// A refusal would hide every other outcome, so each change that causes one is tried in a cluster of its own.
 		var accepted []change
@@ -192,7 +152,7 @@ func TestProceduresDoWhatThePageStates(t *testing.T) {
 			r, err := p.run(f)
 			clustertest.Must(t, err)
 			t.Logf("output:\n%s", strings.Join(r.output, "\n"))
-			checkCell := func(table pageTable, row, got string) {
+			checkCell := func(table outcomeTable, row, got string) {
 				if want := table[row][p.name]; got != want {
 					t.Errorf("%s: got %q, but the table has %q", row, got, want)
 				}
