@@ -64,9 +64,9 @@ func (r *repair) restoreWithoutLogs() {
 
 	r.each("mv alice.escrow ..", "alice", "bob")
 	r.copyBackups(r.page)
-	command := r.page.find("--accept-loss")
-	r.refused("alice", strings.Replace(command, " --accept-loss", "", 1), "--accept-loss")
-	r.says(r.restore(command), "lost ", "after the newest evidence")
+	command := strings.TrimSpace(r.page.find("restore --from backups"))
+	r.refused("alice", command, "--accept-loss")
+	r.says(r.restore(command+" --accept-loss"), "lost ", "after the newest evidence")
 	r.each("mv ../alice.escrow .", "alice", "bob")
 
 	carol.run(asCarol + "cluster refresh")
@@ -163,4 +163,10 @@ func TestGoingBackPage(t *testing.T) {
 	alice.carry(r.at("app"), "cluster.json")
 	r.appSigns()
 	r.says(alice.run("nodectl key show db/known"), "disabled")
+
+	// A repeated command succeeds only if the finished restore has done what it requests.
+	r.says(alice.run(restore+" --reinstate app --yes"), "already done")
+	r.refused("alice", restore+" --reinstate db/known --yes", "already been restored without --reinstate db/known")
+	alice.run("nodectl cluster backup --out tuesday.backup")
+	r.refused("alice", "nodectl cluster restore --base tuesday.backup --yes", "did not start from tuesday.backup")
 }

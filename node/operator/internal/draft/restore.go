@@ -220,6 +220,9 @@ func (r *restorer) finishEndedPlan(
 	if err := r.PinRestore(p, status); err != nil {
 		return nil, err
 	}
+	if err := r.checkRepeatsRequest(p.RestoreTerms()); err != nil {
+		return nil, err
+	}
 	if p.State == api.PlanDone {
 		return p, r.SyncPlan(ctx, p)
 	}
@@ -253,6 +256,24 @@ func (r *restorer) finishEndedPlan(
 	return r.PlanClusterChange(ctx, change)
 }
 
+// checkRepeatsRequest returns an error if the request needs another state than the one that a restore has installed.
+// Reporting that restore as done would suggest that the request had taken effect.
+func (r *restorer) checkRepeatsRequest(done *plan.Restore) error {
+	for _, name := range r.Options.Reinstate {
+		if !slices.Contains(done.Reinstate, name) && !slices.Contains(done.Reinstate, "all") {
+			return session.NewBlocked(session.GuardOrder,
+				"grant the access again with nodectl key enable, key set, client add or client set",
+				fmt.Errorf("the cluster has already been restored without --reinstate %s", name))
+		}
+	}
+	if restore.IsOtherBackup(r.Options.Base, done.Heads) {
+		return session.NewBlocked(session.GuardOrder,
+			"to go back to that backup, hold the nodes with nodectl node hold, and repeat the command",
+			fmt.Errorf("the cluster has a leader, and its last restore did not start from %s", r.Options.Base))
+	}
+	return nil
+}
+
 // findMatchingPlan returns the oldest of plans that the caller's own evidence and request result in, or nil. If there
 // is none, and another operator is running a different restore, it returns an error that describes the difference.
 func (r *restorer) findMatchingPlan(ctx context.Context, plans []*engine.ReviewedPlan) (*engine.ReviewedPlan, error) {
@@ -282,7 +303,12 @@ func (r *restorer) compareWithPlan(ctx context.Context, p *engine.ReviewedPlan) 
 		return planned == own
 	}
 	if !slices.EqualFunc(p.Doc.Members, r.members, isSameMember) {
-		return nil, hints.Wrap(hint, errors.New("it has other nodes or devices than your request"))
+		// Each state has its own list of members, so other evidence is the more likely cause.
+		err := r.evidence.ExplainDifference(p.RestoreTerms().Heads)
+		if d, ok := errors.AsType[*restore.DifferenceError](err); ok && len(d.AuthorOnly)+len(d.CallerOnly) > 0 {
+			return nil, err
+		}
+		return nil, hints.Wrap(hint, errors.New("it has other new, lost or stolen nodes or devices than your request"))
 	}
 
 	statement, err := fsm.ParseRestoreStatement(p.RestoreTerms().Statement)

@@ -253,7 +253,7 @@ func (r *restorer) draftRestore(ctx context.Context, choice authorChoice) (d eng
 	if err != nil {
 		return d, err
 	}
-	d.Steps = []plan.Terms{&plan.Restore{Statement: statement, Heads: evidence.Heads}}
+	d.Steps = []plan.Terms{&plan.Restore{Statement: statement, Heads: evidence.Heads, Reinstate: r.Options.Reinstate}}
 	// The order is that of a change of members: only files can supply the DKEK before any device is provisioned.
 	if reshare != nil && reshare.From != nil {
 		d.Steps = append(d.Steps, reshare)

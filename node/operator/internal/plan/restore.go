@@ -24,6 +24,8 @@ type Restore struct {
 	Statement []byte `json:"statement"`
 	// Heads identifies the author's evidence. It only serves to explain why an approver has computed another state.
 	Heads []restore.Head `json:"heads"`
+	// Reinstate is the author's option of that name. It only serves to distinguish a repeated request from a new one.
+	Reinstate []string `json:"reinstate,omitempty"`
 }
 
 // RestoreTerms returns the terms of the first step if it is a restore, and otherwise nil.

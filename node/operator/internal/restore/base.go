@@ -44,6 +44,15 @@ func (c *collector) resolveBase() (err error) {
 	return session.Invalidf("the base %q must be a backup file, or a member that responds with a state", name)
 }
 
+// IsOtherBackup reports whether path is a backup from another position than the base of a [Result] with these heads.
+func IsOtherBackup(path string, heads []Head) bool {
+	header := peekStatement(path)
+	if header == (fsm.BackupStatement{}) || len(heads) == 0 {
+		return false
+	}
+	return heads[0].Position != Position{header.Incarnation, header.Index}
+}
+
 // loadUncontained calls found for each of sources that no state in *retained contains. found may add to *retained.
 // sources must be sorted newest first.
 //

@@ -142,8 +142,10 @@ func (c *collector) reportUnconfirmed(ctx context.Context, base state, merged *f
 			}
 			// Equal digests are not enough, because a forger can construct a collision.
 			if view.BackupDigest() != base.view.BackupDigest() || compareStates(view, base.view).kinds != nil {
-				c.note(labelUnconfirmed, "no second member vouches for what differs from %v", s)
-				c.addLines(labelUnconfirmed, compareStates(view, merged).lines()...)
+				if lines := compareStates(view, merged).lines(); len(lines) > 0 {
+					c.note(labelUnconfirmed, "no second member vouches for what differs from %v", s)
+					c.addLines(labelUnconfirmed, lines...)
+				}
 				continue
 			}
 		}
