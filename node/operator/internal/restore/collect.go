@@ -2,6 +2,7 @@ package restore
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"os"
 	"slices"
@@ -59,6 +60,10 @@ func Collect(ctx context.Context, s *session.Session, options Options) (*Result,
 		return nil, withHint(err)
 	}
 	result, err := c.mergeEvidence(ctx)
+	if options.EscrowDKEK != (dkek.KCV{}) && errors.As(err, new(*LossError)) {
+		return nil, hints.Wrap(fmt.Sprintf("the files of the DKEK %v do not unwrap these versions: specify those of "+
+			"the rekey's other DKEK, or start more members; otherwise add --accept-loss", options.EscrowDKEK), err)
+	}
 	return result, withHint(err)
 }
 

@@ -211,6 +211,9 @@ func (c *collector) classifyMembers(result *Result, states []state) error {
 			c.reportUnreadableFiles(survivor)
 			continue
 		}
+		if !isListed && !removed[m.ID] && len(c.responses) == 0 { // the new nodes will not know its key or its address
+			reason += "; it joined after the base and cannot be fenced, so make sure that it never starts again"
+		}
 		c.warn(labelGivenUp, "%s at %s: %s", m.Name, m.Address, reason)
 		// If only an outdated cluster file lists the member, naming it would make the operators' plans differ.
 		if !removed[m.ID] || clusterfile.ContainsID(unfenced, m.ID) {
