@@ -29,10 +29,10 @@
 // that is rebuilt from these files alone, usually with a plan (rebuild_plan_test.go) and otherwise with individual
 // commands. Few seeds get that far, so the -rebuilds flag adds such a loss to every run.
 //
-// A restore (restore_test.go) follows the loss of a majority, of the logs or of all machines, or a hold. Its evidence is
-// the survivors' logs and some of people's backups, which may be from a history that an earlier restore has lost. Its
-// result is compared with each state of the evidence (restore_result_test.go). TestRestores runs each of these cases with
-// few other steps, and -rounds gives it more seeds. A cluster on a host's log returns to a snapshot of the host instead.
+// A restore (restore_test.go) follows a hold, or the loss of a majority, of the logs or of all machines. Its evidence
+// is the survivors' logs and some of people's backups, which may be from a history that an earlier restore has lost.
+// Its result is compared with each state of the evidence (restore_result_test.go). TestRestores runs each case with
+// few other steps, and -rounds gives it more seeds. A cluster on a host's log returns to a snapshot of the host.
 //
 // About half of the approvals, world.open calls and rekey steps go through package operator, using each person's own
 // cluster file. The simulated operator process is killed at a random event or write, and another process resumes the

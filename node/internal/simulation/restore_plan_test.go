@@ -3,6 +3,7 @@ package simulation_test
 import (
 	"context"
 	"errors"
+	"fmt"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -33,6 +34,10 @@ func (r *restoring) plan(ctx context.Context, op *operator.Operator) (*operator.
 func (r *restoring) follow(ctx context.Context, op *operator.Operator) error {
 	retry.Sleep(ctx, time.Second)
 	p, err := r.plan(ctx, op)
+	if err == nil && p.Mine { // a node loses the posted plans when it switches, until the author posts them again
+		retry.Sleep(ctx, 10*time.Second)
+		p, err = r.plan(ctx, op)
+	}
 	switch {
 	case err != nil || p.State == api.PlanDone:
 		return err
@@ -84,6 +89,7 @@ func (r *restoring) completeRequest(s *session) bool {
 		}
 		if err == nil {
 			s.say("  the restore starts from %v (reinstated: %v), with %v", r.base, r.Reinstate, r.files)
+			r.review = fmt.Sprint(p.Lines)
 			return true
 		}
 		hint := operator.Hint(err)
@@ -91,7 +97,7 @@ func (r *restoring) completeRequest(s *session) bool {
 		blocked, _ := errors.AsType[*operator.Blocked](err)
 		lacksDKEK := blocked != nil && blocked.Guard == operator.GuardEscrow
 		switch {
-		case lacksDKEK && r.files != nil:
+		case lacksDKEK && r.files != nil, strings.Contains(hint, "other DKEK") && len(untried) > 0:
 			tryNextFiles()
 		case strings.Contains(hint, "--threshold") && r.Threshold == 0:
 			r.Threshold = len(s.members)/2 + 1

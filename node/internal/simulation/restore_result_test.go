@@ -120,6 +120,7 @@ func (r *restoring) observe(w *world, _ bool) {
 		w.handOutClusterFile()
 	}
 	w.recovered = true // until afterLostMembers has read the status
+	r.replaceAbandonedDevices(w, restored)
 	w.acceptDisabledVersions(restored, all)
 	if len(merged) > 0 {
 		w.acceptKeyClients(restored, all)
@@ -331,6 +332,19 @@ func (w *world) checkDeletionsUnderLaterRules(rules map[string]*rule, at time.Ti
 	}
 }
 
+// replaceAbandonedDevices follows a return to the former DKEK. The status advises to wipe the devices with the new one.
+func (r *restoring) replaceAbandonedDevices(w *world, restored *fsm.View) {
+	proven, _ := restored.ProvenSharing()
+	for _, m := range r.survivors {
+		device, _ := m.Node.Device(w.ctx())
+		if r.files != nil && device.KCV != proven.KCV && !restored.IsFormer(device.KCV) {
+			w.fault("  the device of %v has an abandoned DKEK, and is replaced", m)
+			w.loseDevice(m)
+		}
+	}
+	w.repair()
+}
+
 // rekeyIfDue replaces the DKEK again if the cluster has returned to a former one, and so generates no keys.
 func (r *restoring) rekeyIfDue(w *world) {
 	if cluster, _ := w.newestView().Cluster(); !cluster.RekeyDue {
@@ -354,13 +368,31 @@ func (r *restoring) checkFencing(w *world) {
 	for _, m := range r.lost {
 		w.tryStart(m)
 	}
-	defer w.crashAll(r.lost)
+	defer w.crashAll(r.lost) // also after a failure
 	lostAreFenced.eventually(func() string {
 		for _, m := range those(r.lost, (*member).runs) {
+			if _, isKnown := r.base.state.Member(m.ID()); !isKnown && strings.Contains(r.review, "cannot be fenced") {
+				continue
+			}
 			if m.Err() == nil && clustertest.LocalOf(m.Node).FencedErr() == nil {
 				return fmt.Sprintf("%v is running", m)
 			}
 		}
 		return ""
 	})
+	w.crashAll(r.lost)
+	r.retireFenced(w)
+}
+
+// retireFenced follows restore.md: a rekey "is refused until you retire the devices" of the fenced nodes.
+func (r *restoring) retireFenced(w *world) {
+	w.reportThefts()
+	d, _ := w.rekey()
+	for _, entry := range d.FormerDevices {
+		isLost := func(m *member) bool { return m.Name == entry.Name }
+		if entry.Open > 0 && entry.Lost == "" && slices.ContainsFunc(r.lost, isLost) {
+			w.say("  the device of %s is wiped", entry.Name)
+			w.ask(w.operator(), api.DeviceRetire, api.RetireRequest{Serial: entry.Serial, Index: entry.Index, Reason: "wiped"}, nil)
+		}
+	}
 }

@@ -33,7 +33,7 @@ func restoreActions() []action {
 }
 
 func (w *world) loseMajority() {
-	need(!w.hosted && len(w.members) > 1) // a host recovers its own log
+	need(!w.hosted) // a host recovers its own log
 	w.restore(majorityLost)
 }
 
@@ -63,10 +63,13 @@ type restoring struct {
 	files *dkekCopy // of the DKEK; nil if people use none
 	at    *member   // where the files are entered
 	crash plannedCrash
+
+	review string // of the plan
 }
 
 // restore follows a disaster in a cluster with its own log. If the restore is rightly refused, the disaster is undone.
 func (w *world) restore(d disaster) {
+	need(d != majorityLost || len(w.members) > 1)
 	backups := w.restorableBackups(d)
 	need(len(backups) > 0 || d == majorityLost || d == nodesHeld)
 	w.prepareRestore()
@@ -113,7 +116,8 @@ func (w *world) restorableBackups(d disaster) []*backup {
 	})
 }
 
-// prepareRestore settles the cluster. A restore requires the newest release, and takes its time from the operator's clock.
+// prepareRestore settles the cluster. A restore requires the newest release and accepted members, and takes its time
+// from the operator's clock.
 func (w *world) prepareRestore() {
 	w.stopWaiting()
 	w.settle()
@@ -124,7 +128,10 @@ func (w *world) prepareRestore() {
 		w.ahead.Store(0)
 	}
 	w.upgradeNodes()
-	w.addScratchDevices()
+	for _, m := range those(w.members, func(m *member) bool { return w.mixed && !(m.has.scratch && m.has.fullScratch) }) {
+		m.has.fullScratch = true // a reshare from files requires that each holder tests its share with a key
+		w.addScratchDevice(m)
+	}
 	w.settle()
 	var fingerprints []string
 	for _, m := range w.members {
@@ -235,8 +242,8 @@ func (r *restoring) strike(w *world) {
 	}
 	for range spares {
 		m := w.newSpare()
-		if w.mixed { // a reshare waits until each holder has tested its share
-			m.has.scratch = true
+		if w.mixed {
+			m.has.scratch, m.has.fullScratch = true, true
 			m.equip(m.has)
 		}
 		r.spares, r.Nodes = append(r.spares, m), append(r.Nodes, w.startSpare(m, r.before.state))
