@@ -9,7 +9,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/nodecode"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -48,6 +50,21 @@ func TestRestoreAfterTwoOfThreeMachinesAreLost(t *testing.T) {
 		if p := s.wantSteps("restore reshare provision provision backup"); p.State != api.PlanDone {
 			t.Errorf("a repeated call returns a plan that is %s", p.State)
 		}
+	})
+}
+
+func TestRestoreOfALargeState(t *testing.T) {
+	testtier.Long(t)
+	withRestore(t, func(t *testing.T, s *restoring) {
+		m := s.nodes[0]
+		self := clustertest.LocalOf(m.Node).CurrentKey().Fingerprint
+		for range 5000 { // the audit records exceed the unit of the signed size
+			must(t, m.ProposeAs(t.Context(), self, &fsm.KeyLabels{Name: "app/sign"}))
+		}
+		virtualtime.Sleep(5 * time.Second)
+		s.replace(2)
+		s.inTurn(s.restoreOnce)
+		s.checkRestored()
 	})
 }
 

@@ -40,6 +40,13 @@ func stageRestore(_ context.Context, w http.ResponseWriter, r *request) (any, er
 	if err != nil {
 		return nil, err
 	}
+	if snapshot != nil {
+		statement, err := fsm.ParseRestoreStatement(q.Statement) // Stage verifies it before it reads the state
+		if err != nil {
+			return nil, err
+		}
+		snapshot = http.MaxBytesReader(w, io.NopCloser(snapshot), (int64(statement.SizeMiB)+1)<<20)
+	}
 	return r.server.lifecycle.Installer().Stage(request, snapshot)
 }
 

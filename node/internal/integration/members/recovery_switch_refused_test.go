@@ -1,12 +1,15 @@
 package members_test
 
 import (
+	"bytes"
+	"crypto/rand"
 	"io"
 	"slices"
 	"testing"
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -52,6 +55,39 @@ func TestANodeStagesOnlyWhatItsOperatorsSignedForIt(t *testing.T) {
 		if _, err := clustertest.LifecycleOf(f.a.Node).Installer().Stage(unsigned, unreadBody{f.t}); err == nil {
 			f.t.Error("an unsigned state was staged")
 		}
+	})
+}
+
+func TestAnUploadIsLimitedToTheSignedSize(t *testing.T) {
+	testtier.Long(t)
+	t.Parallel()
+	runSwitchTest(t, nodetest.Options{}, func(f *switchFixture) {
+		clustertest.MakeKey(f.t, f.a, "large")
+		f.loseMajority()
+		var snapshot bytes.Buffer
+		_, err := f.a.View().Snapshot().WriteTo(&snapshot)
+		clustertest.Must(f.t, err)
+		machine := fsm.New()
+		clustertest.Must(f.t, machine.Restore(&snapshot))
+		for range 5000 { // each command leaves an audit record
+			header := fsm.Header{Time: f.a.View().Time(), Actor: fsm.Actor{Who: f.Operators[0].Public().Fingerprint(), Node: f.a.ID()}}
+			rand.Read(header.Request[:])
+			command, err := fsm.Encode(fsm.Command{Header: header, Body: &fsm.KeyLabels{Name: "large"}})
+			clustertest.Must(f.t, err)
+			machine.Apply(machine.AppliedIndex()+1, command)
+		}
+
+		r := f.planRestore(machine.State(), f.a)
+		size, err := r.state.Snapshot().WriteTo(io.Discard)
+		if err != nil || size < 1<<20 {
+			f.t.Fatalf("the state has %d bytes: %v", size, err)
+		}
+		r.statement.SizeMiB = uint32(size>>20) - 1
+		if r.stage(f.a) == nil {
+			f.t.Fatal("a state above the signed size was staged")
+		}
+		r.statement.SizeMiB++
+		r.carryOut()
 	})
 }
 

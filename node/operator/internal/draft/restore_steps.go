@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"slices"
 	"strings"
 	"time"
@@ -288,10 +289,14 @@ func (r *restorer) computeRestore(evidence *restore.Result, choice authorChoice)
 	if err != nil {
 		return nil, err
 	}
+	size, err := state.Snapshot().WriteTo(io.Discard)
+	if err != nil {
+		return nil, err
+	}
 	cluster, _ := state.Cluster()
 	statement := &fsm.RestoreStatement{
 		Cluster: cluster.ID, Incarnation: first.Incarnation, Index: first.Index, Term: first.Term,
-		State: state.ContentHash(), Time: choice.time, Expires: choice.expires,
+		State: state.ContentHash(), SizeMiB: uint32(size >> 20), Time: choice.time, Expires: choice.expires,
 		Nodes: r.nodes, Lost: lost, Stolen: stolen, Reason: choice.reason,
 	}
 	return &engine.LocalRestore{
