@@ -151,9 +151,9 @@ func TestContainedBackupsAreNotLoaded(t *testing.T) {
 		}
 		f.CrashAll()
 		wantBase(t, f.mustCollect(restore.Options{}), view)
-		// Besides verifying each file, it queries the members, and loads each signer's newest state, the witness, and the
-		// previous state of the base's signer.
-		if want := files + 1 + 3 + 2; f.reads != want {
+		// Besides verifying each file, it queries the members, and loads each signer's newest state, the witness twice,
+		// and the previous state of the base's signer.
+		if want := files + 1 + 3 + 3; f.reads != want {
 			t.Errorf("got %d slow tasks, want %d", f.reads, want)
 		}
 	})

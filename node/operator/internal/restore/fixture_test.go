@@ -108,6 +108,10 @@ func (f *fixture) fork(view *fsm.View, by signer, bodies ...fsm.Body) *fsm.View 
 	machine := clustertest.ReadBackup(f.t, encodeBackup(f.t, view, by)).Machine
 	for _, body := range bodies {
 		header := fsm.Header{Time: view.Time(), Actor: fsm.Actor{Who: f.Operators[0].Public().Fingerprint(), Node: by.id}}
+		if _, isByNode := body.(*fsm.Destroy); isByNode {
+			member, _ := view.Member(by.id)
+			header.Actor.Who = member.Fingerprint
+		}
 		rand.Read(header.Request[:])
 		command, err := fsm.Encode(fsm.Command{Header: header, Body: body})
 		clustertest.Must(f.t, err)

@@ -152,7 +152,7 @@ func TestEveryForgedDifferenceIsInTheReview(t *testing.T) {
 		clustertest.Must(t, err)
 		clustertest.Must(t, os.Remove(filepath.Join(f.dir, "copy.backup")))
 		f.save("forged.backup", forged, f.c)
-		result := f.mustCollect(restore.Options{})
+		result := f.mustCollect(restore.Options{AcceptLoss: true})
 		wantReview(t, result, "!missing versions: paused@1, stopped@1", "and 4 more")
 		if result.Merged.Rule("stopped") == nil {
 			t.Error("the forger has removed a rule")
@@ -197,7 +197,8 @@ func TestAForgerCannotHideMissingKeys(t *testing.T) {
 		})
 		clustertest.Must(t, err)
 		f.save("forged.backup", forged, f.c)
-		wantReview(t, f.mustCollect(restore.Options{}), "!missing versions: later@1")
+		wantError[*restore.LossError](f, restore.Options{})
+		wantReview(t, f.mustCollect(restore.Options{AcceptLoss: true}), "!missing versions: later@1")
 	})
 }
 

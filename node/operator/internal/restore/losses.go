@@ -28,6 +28,15 @@ func (c *collector) acceptLosses(ctx context.Context, states []state, merged *fs
 			holders = append(holders, holder.source)
 		}
 	}
+	err := c.findUnconfirmedLosses(ctx, states, func(holder *source, version string) {
+		versions.add(listKind{heading: "no second member confirms the loss of versions in " + holder.name}, version)
+		if !slices.Contains(holders, holder) {
+			holders = append(holders, holder)
+		}
+	})
+	if err != nil {
+		return err
+	}
 	for _, line := range versions.lines() {
 		losses = append(losses, line.Text)
 	}
