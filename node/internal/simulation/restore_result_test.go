@@ -129,6 +129,7 @@ func (r *restoring) observe(w *world, _ bool) {
 	if r.base.backup != nil {
 		w.checkDeletionsUnderLaterRules(r.base.backup.rules, r.base.at)
 	}
+	w.retireFenced() // the base may be from before their retirement
 	r.rekeyIfDue(w)
 }
 
@@ -381,16 +382,21 @@ func (r *restoring) checkFencing(w *world) {
 		return ""
 	})
 	w.crashAll(r.lost)
-	r.retireFenced(w)
+	for _, m := range r.lost {
+		w.fenced = append(w.fenced, m.Name)
+	}
+	w.retireFenced()
 }
 
 // retireFenced follows restore.md: a rekey "is refused until you retire the devices" of the fenced nodes.
-func (r *restoring) retireFenced(w *world) {
+func (w *world) retireFenced() {
+	if w.fenced == nil {
+		return
+	}
 	w.reportThefts()
 	d, _ := w.rekey()
 	for _, entry := range d.FormerDevices {
-		isLost := func(m *member) bool { return m.Name == entry.Name }
-		if entry.Open > 0 && entry.Lost == "" && slices.ContainsFunc(r.lost, isLost) {
+		if entry.Open > 0 && entry.Lost == "" && slices.Contains(w.fenced, entry.Name) {
 			w.say("  the device of %s is wiped", entry.Name)
 			w.ask(w.operator(), api.DeviceRetire, api.RetireRequest{Serial: entry.Serial, Index: entry.Index, Reason: "wiped"}, nil)
 		}

@@ -124,6 +124,8 @@ type world struct {
 	aside map[ref]*version
 	// usedNumbers are the version numbers that keys had before a restore, and that no rotation may assign again.
 	usedNumbers map[fsm.VersionRef]bool
+	// fenced are the names of the lost members that have returned after a restore.
+	fenced []string
 	// removedClients are the names of the clients that were ever removed. A restore does not reset the list.
 	removedClients []string
 
