@@ -137,6 +137,9 @@ func (r *restoring) mayBeImpossible(w *world) bool {
 	if was.Hash != last.Hash && len(w.goodHolders(r.before.state, last.Plan)) < 2 && len(r.survivors) > 1 {
 		return true // two members must confirm shares that are later than the base
 	}
+	if was.Hash != last.Hash && !r.before.state.Contains(b.state()) && len(r.survivors) > 0 {
+		return true // the survivors' shares need not follow from those of a lost history
+	}
 	return !r.isRestorable(b) // a rekey ends with the erasure of the former shares
 }
 
