@@ -126,6 +126,10 @@ func (r *restoring) observe(w *world, _ bool) {
 		w.acceptKeyClients(restored, all)
 	}
 	r.acceptClientRestrictions(w, restored, len(merged) > 0)
+}
+
+// followUp does what the result of a restore requires of people.
+func (r *restoring) followUp(w *world) {
 	if r.base.backup != nil {
 		w.checkDeletionsUnderLaterRules(r.base.backup.rules, r.base.at)
 	}

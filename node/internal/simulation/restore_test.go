@@ -98,7 +98,8 @@ func (w *world) restore(d disaster) {
 	w.founders = nil
 	w.restores++
 	r.observe(w, true)
-	w.keepBackupsIn(c.folder)
+	w.keepBackupsIn(c.folder) // before the model changes again, and before a status names the backup
+	r.followUp(w)
 	if len(r.lost) > 0 {
 		clear(w.aside)
 		held = nil // the lost devices may have had the only copies
