@@ -1,7 +1,6 @@
 package fsm_test
 
 import (
-	"bytes"
 	"slices"
 	"testing"
 
@@ -62,20 +61,15 @@ func TestRequiredAuditingImpliesItsCommandVersion(t *testing.T) {
 	check("a new cluster", l.machine)
 
 	l = readyAt(t, fsm.RequireAuditSince-1, 1)
-	old := l.backedUp(l.nodes[0])
+	old := l.machine.State()
 	l.self(l.nodes[0], &fsm.VersionRaise{Version: fsm.RequireAuditSince})
 	l.openApproved(l.auditChange(true, false))
 	check("a backup", l.parsed().Machine)
 
-	backup, err := fsm.ReadBackup(bytes.NewReader(old))
-	if err != nil {
-		t.Fatal(err)
+	merged, _ := mustMerge(t, old, fsm.MergeOptions{Changes: *fsm.SignedChangesOf(l.machine.State())})
+	if c, _ := merged.Cluster(); !c.Policy.RequireAudit || c.Version < fsm.RequireAuditSince {
+		t.Errorf("a restore of a state from before the upgrade: version %d, policy %+v", c.Version, c.Policy)
 	}
-	restored, _, err := backup.WithSignedChanges(fsm.SignedChangesOf(l.machine.State()), l.nodes[0].id)
-	if err != nil {
-		t.Fatal(err)
-	}
-	check("a restore of a backup from before the upgrade", restored.Machine)
 }
 
 // From command version 13, the removed clients are read from a table, which every upgrade has to fill.
@@ -84,18 +78,12 @@ func TestARestoreThatRaisesTheVersionRetainsRemovedClients(t *testing.T) {
 	a, stolen := l.nodes[0], addToken("stolen")
 	l.must(l.alice, a, stolen)
 	l.must(l.alice, a, &fsm.ClientRemove{Fingerprint: stolen.Fingerprint})
-	backup, err := fsm.ReadBackup(bytes.NewReader(l.backedUp(a)))
-	if err != nil {
-		t.Fatal(err)
-	}
+	old := l.machine.State()
 	l.self(a, &fsm.VersionRaise{Version: fsm.RequireAuditSince})
 	l.openApproved(l.auditChange(true, false))
 
-	restored, _, err := backup.WithSignedChanges(fsm.SignedChangesOf(l.machine.State()), a.id)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if removed := restored.Machine.State().RemovedClients(); len(removed) != 1 || removed[0].Name != "stolen" {
+	merged, _ := mustMerge(t, old, fsm.MergeOptions{Changes: *fsm.SignedChangesOf(l.machine.State())})
+	if removed := merged.RemovedClients(); len(removed) != 1 || removed[0].Name != "stolen" {
 		t.Errorf("the removed clients are %v", removed)
 	}
 }

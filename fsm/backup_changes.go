@@ -1,20 +1,17 @@
 package fsm
 
 import (
-	"bytes"
 	"fmt"
-	"slices"
 
 	"github.com/keycustodian/keycustodian/dkek"
 )
 
 // Restoring a backup as it is would undo the changes made since, and so could reinstate a removed
 // operator, a replaced node key or a removed client. Nodes therefore record such changes outside
-// their Raft logs, and reapply them to the backup before it is restored, with
-// [Backup.WithSignedChanges] and [Backup.WithoutClients]. Both return a modified copy of the backup.
+// their Raft logs, and a restore passes them to [Merge].
 
 // SignedChanges holds the changes that carry their own signatures, and can therefore be verified and
-// reapplied to an older backup by [Backup.WithSignedChanges].
+// reapplied to an older state; see [MergeOptions.Changes].
 type SignedChanges struct {
 	// Governs lists changes of the operators and the policy, oldest first. Only two fields of each record
 	// are used: Open, which is the encoded ceremony request, and Approvals.
@@ -51,41 +48,6 @@ func ParseSignedChanges(content []byte) (*SignedChanges, error) {
 
 // Encode returns the deterministic CBOR encoding of the changes.
 func (c *SignedChanges) Encode() ([]byte, error) { return marshalCanonical(c) }
-
-// WithSignedChanges returns a copy of the backup with changes applied, and the subset of changes
-// that took effect. The audit records of these changes are attributed to restoringNode.
-//
-// Changes that the backup already contains are skipped. A rotation is also skipped unless it is
-// valid and was signed with the member's current key. An operator change that was not approved by
-// the preceding operator set, or that conflicts with the backup, is an error.
-//
-// The operators who approve a restore sign the digest of the resulting state, so their approval
-// covers these changes too.
-func (b *Backup) WithSignedChanges(changes *SignedChanges, restoringNode dkek.NodeID) (*Backup, *SignedChanges, error) {
-	t := b.newTxnAs(restoringNode)
-	applied := &SignedChanges{}
-	updated := *b
-	updated.Sets = slices.Clip(b.Sets) // appending must not write to the array of b.Sets
-
-	for _, rotation := range changes.Rotations {
-		replayed := t.tryReplayRotation(rotation)
-		if replayed {
-			applied.Rotations = append(applied.Rotations, rotation)
-		}
-	}
-	for _, record := range changes.Governs {
-		set, err := t.replayOperatorChange(record.Open, record.Approvals)
-		if err != nil {
-			return nil, nil, fmt.Errorf("fsm: cannot update the backup to operator set %d: %w",
-				t.cluster().Operators.Number+1, err)
-		}
-		if set != nil {
-			updated.Sets = append(updated.Sets, *set)
-			applied.Governs = append(applied.Governs, record)
-		}
-	}
-	return updated.withCommitted(t), applied, nil
-}
 
 // tryReplayRotation applies a signed [RotateStatement] and reports whether it did. It changes nothing
 // unless the statement was signed with the current key of a member of this cluster, and the new key
@@ -130,50 +92,24 @@ func (t *txn) rotateMemberKey(m *Member, fingerprint dkek.Fingerprint, public []
 		updated.auditAttrs().with("former_fingerprint", m.Fingerprint.String()))
 }
 
-// replayOperatorChange applies an approved change of the operators or the policy to a backup's
-// state, and returns the new operator set. It returns nil, nil if the state already has the change.
-func (t *txn) replayOperatorChange(encodedReq []byte, approvals []Approval) (*OperatorSet, *Error) {
+// replayOperatorChange applies an approved change of the operators or the policy that follows the state's current set.
+func (t *txn) replayOperatorChange(encodedReq []byte, approvals []Approval) *Error {
 	req, err := parseCeremonyRequest(encodedReq)
 	if err != nil {
-		return nil, err
+		return err
 	}
-
-	// req.Govern identifies the operator set that approved the request, say set 4. If the backup is already
-	// at set 5 or later, there is nothing to apply, provided that this very request installed its set 5. If
-	// a different request did, the backup's history has diverged from the one being replayed.
-	if req.Govern.Number < t.cluster().Operators.Number {
-		for successor := range t.OperatorChanges(req.Govern.Number + 1) {
-			if !bytes.Equal(successor.Open, encodedReq) {
-				return nil, refuse(Conflict,
-					"the backup has different operators or a different policy for operator set %d: "+
-						"check that this is the right backup", successor.Number)
-			}
-			return nil, nil // only the immediate successor is compared
-		}
-	}
-
 	if req.Proposal != nil { // if it is nil, applyOperatorChange fails
 		if err := req.Proposal.Policy.validate(); err != nil {
-			return nil, err
+			return err
 		}
 	}
 	if err := t.applyOperatorChange(encodedReq, approvals); err != nil {
-		return nil, err
+		return err
 	}
-	if req.Proposal.hasRequireAuditField() && t.clusterVersion() < requireAuditSince {
-		// The change uses Policy.RequireAudit, but the backup's command version predates that setting. At
-		// that version, the restored cluster would refuse any proposal to turn the setting off again, so
-		// the version is raised.
-		t.updateCluster(func(c *Cluster) { c.Version = requireAuditSince })
-		// The new version also has a table of removed clients. Populate it from the audit records, as an
-		// ordinary upgrade does.
-		t.backfillRemovedClients()
-	}
-
-	set := t.cluster().Operators
 	t.audit("ceremony follow", req.Ceremony.String(),
-		fmt.Sprintf("operator set %d, which came after the backup", set.Number), t.ceremonyAttrs(encodedReq))
-	return &set, nil
+		fmt.Sprintf("operator set %d, which came after the backup", t.cluster().Operators.Number),
+		t.ceremonyAttrs(encodedReq))
+	return nil
 }
 
 // applyOperatorChange verifies that enough of the current operators have approved the encoded
@@ -213,42 +149,4 @@ func (t *txn) applyOperatorChange(encodedReq []byte, approvals []Approval) *Erro
 	t.removeOperatorKeyClients(proposal.Operators) // a key cannot be both a client's and an operator's
 	t.revokeOrphanedTokens()                       // the join tokens whose creators are no longer operators
 	return nil
-}
-
-// WithoutClients returns a copy of the backup without the given clients, which were removed after
-// the backup was made. The audit records of the removals are attributed to restoringNode.
-//
-// From command version 13 on, the state remembers removed clients (see [RemovedClient]). A given
-// client may be missing from the backup, for example because it was added later. The copy then records
-// its removal all the same.
-func (b *Backup) WithoutClients(removed []dkek.Fingerprint, restoringNode dkek.NodeID) *Backup {
-	t := b.newTxnAs(restoringNode)
-	for _, fingerprint := range removed {
-		if client, ok := t.Client(fingerprint); ok {
-			t.removeClient(client, "it was removed after the backup")
-			continue
-		}
-		if _, recorded := getRow[*RemovedClient](&t.View, TableRemovedClients, string(fingerprint[:])); !recorded {
-			t.recordRemovedClient(&RemovedClient{Fingerprint: fingerprint, Index: t.logIndex})
-		}
-	}
-	return b.withCommitted(t)
-}
-
-// newTxnAs starts a transaction on the backup's state, with node as the actor in its audit records.
-func (b *Backup) newTxnAs(node dkek.NodeID) *txn {
-	view := b.Machine.State()
-	actor := Actor{Node: node}
-	if m, ok := view.Member(node); ok {
-		actor.Who = m.Fingerprint
-	}
-	return newTxn(view, view.Index(), Command{Header: Header{Actor: actor}})
-}
-
-// withCommitted commits t, and returns a copy of the backup that has the resulting state.
-func (b *Backup) withCommitted(t *txn) *Backup {
-	updated := *b
-	updated.Machine = New()
-	updated.Machine.view.Store(t.commit())
-	return &updated
 }

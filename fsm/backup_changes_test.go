@@ -22,7 +22,7 @@ func (l *lab) parsed() *fsm.Backup {
 func TestABackupFollowsLaterChanges(t *testing.T) {
 	l := ready(t, 2)
 	a, b := l.nodes[0], l.nodes[1]
-	before := l.parsed()
+	before := l.machine.State()
 	o := l.open(fsm.CeremonyOperatorChange, a)
 	o.Proposal = &fsm.Proposal{Operators: operators(l.alice, l.bob), Approvals: 2, Policy: fsm.Policy{Copies: 2}}
 	l.openApproved(o)
@@ -36,33 +36,18 @@ func TestABackupFollowsLaterChanges(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	digest := before.Machine.Digest()
-	now, added, err := before.WithSignedChanges(later, a.id)
-	if err != nil {
-		t.Fatal(err)
+	digest, options := before.Digest(), fsm.MergeOptions{Changes: *later}
+	now, _ := mustMerge(t, before, options)
+	row, _ := now.Cluster()
+	member, _ := now.Member(b.id)
+	if row.Policy.Copies != 2 || row.Operators.Approvals != 2 || member.Fingerprint != l.nodes[1].fingerprint() {
+		t.Errorf("cluster %+v, member %+v", row, member)
 	}
-	row, _ := now.Machine.State().Cluster()
-	member, _ := now.Machine.State().Member(b.id)
-	if len(added.Governs) != 1 || len(added.Rotations) != 2 || row.Policy.Copies != 2 || row.Operators.Approvals != 2 ||
-		now.Sets[len(now.Sets)-1].Digest() != row.Operators.Digest() || member.Fingerprint != l.nodes[1].fingerprint() {
-		t.Errorf("added %d and %d, cluster %+v, member %+v", len(added.Governs), len(added.Rotations), row, member)
+	if before.Digest() != digest {
+		t.Error("the base itself was changed")
 	}
-	if before.Machine.Digest() != digest || len(before.Sets) != 1 {
-		t.Error("the backup itself was changed")
-	}
-	twin, _, err := before.WithSignedChanges(added, a.id)
-	if err != nil || twin.Machine.Digest() != now.Machine.Digest() {
-		t.Errorf("another node gets another state: %v", err)
-	}
-	if _, again, err := now.WithSignedChanges(later, a.id); err != nil || len(again.Governs)+len(again.Rotations) != 0 {
-		t.Errorf("what it has already is added again: %+v, %v", again, err)
-	}
-	var snapshot bytes.Buffer
-	if _, err := now.Machine.State().Snapshot().WriteTo(&snapshot); err != nil {
-		t.Fatal(err)
-	}
-	if err := fsm.New().Restore(&snapshot); err != nil {
-		t.Error(err)
+	if again, _ := mustMerge(t, now, options); again != now {
+		t.Error("what it has already is added again")
 	}
 }
 
@@ -71,12 +56,14 @@ func TestABackupFollowsNoForgedChange(t *testing.T) {
 	l := ready(t, 2)
 	a, b := l.nodes[0], l.nodes[1]
 	before := l.parsed()
+	base := before.Machine.State()
 	l.govern(2, l.alice, l.bob)
 	good := fsm.SignedChangesOf(l.machine.State())
 	follow := func(change func(*fsm.OperatorSetRecord)) error {
 		record := good.Governs[0]
 		change(&record)
-		_, _, err := before.WithSignedChanges(&fsm.SignedChanges{Governs: []fsm.OperatorSetRecord{record}}, a.id)
+		changes := fsm.SignedChanges{Governs: []fsm.OperatorSetRecord{record}}
+		_, _, err := fsm.Merge(base, nil, fsm.MergeOptions{Changes: changes})
 		return err
 	}
 	if err := follow(func(*fsm.OperatorSetRecord) {}); err != nil {
@@ -97,9 +84,11 @@ func TestABackupFollowsNoForgedChange(t *testing.T) {
 	}
 	// A later backup knows which set followed, and takes no other one in its place.
 	fork2 := fsm.OperatorSetRecord{Open: fork, Approvals: []fsm.Approval{l.approval(other, l.alice, fsm.DomainApproval)}}
-	if _, _, err := l.parsed().WithSignedChanges(&fsm.SignedChanges{Governs: []fsm.OperatorSetRecord{fork2}}, a.id); !errors.As(err, &refused) ||
-		refused.Code != fsm.Conflict {
-		t.Errorf("a fork of the chain: %v", err)
+	forked := fsm.MergeOptions{Changes: fsm.SignedChanges{Governs: []fsm.OperatorSetRecord{fork2}}}
+	merged, report := mustMerge(t, l.machine.State(), forked)
+	wantEffects(t, report, string(fsm.MergeOperatorsForked)+" 2")
+	if merged != l.machine.State() {
+		t.Error("a fork of the chain has changed the state")
 	}
 	next := newPerson("next")
 	for name, signed := range map[string]fsm.Signed{
@@ -110,9 +99,9 @@ func TestABackupFollowsNoForgedChange(t *testing.T) {
 		"to an operator's key": l.sign(b, fsm.DomainRotate,
 			&fsm.RotateStatement{Cluster: cluster, Node: b.id, Old: b.fingerprint(), Public: l.alice.public}),
 	} {
-		now, added, err := before.WithSignedChanges(&fsm.SignedChanges{Rotations: []fsm.Signed{signed}}, a.id)
-		if err != nil || len(added.Rotations) != 0 || now.Machine.Digest() != before.Machine.Digest() {
-			t.Errorf("a rotation %s: %+v, %v", name, added, err)
+		now, report := mustMerge(t, base, fsm.MergeOptions{Changes: fsm.SignedChanges{Rotations: []fsm.Signed{signed}}})
+		if now != base {
+			t.Errorf("a rotation %s: %+v", name, report)
 		}
 	}
 }

@@ -1,12 +1,15 @@
 package fsm
 
 import (
+	"crypto/sha256"
 	"fmt"
 	"io"
 	"iter"
 	"math"
 	"slices"
 	"strings"
+
+	"github.com/keycustodian/keycustodian/dkek"
 )
 
 // A backup file consists of a signed [BackupStatement] and a snapshot, which is the encoded state. The
@@ -19,84 +22,24 @@ import (
 // They select rows with a callback that returns true for the rows to skip. The callback sees the
 // rows table by table: first all keys, ordered by name, and later all versions, ordered by key ID.
 
-// ReadBackupPartial is like [ReadBackup], but leaves most keys in the file. It loads only the
-// versions that a restore may need to update, and the keys to which they belong. These versions are:
-//
-//   - those that are deleted or pending deletion (a restore can, for example, postpone a deletion);
-//   - those that have a [Version.Mark], because a restore clears it. A mark is a tag with which a
-//     client program recognises the versions that it has disabled.
-//
-// It also omits the [Coverage] rows, which record the devices that hold each version. There can be as many
-// of them as there are versions, and a restore does not update them.
-//
-// The returned state has the row counts and the digest of the complete state. If it is later written as
-// a new snapshot, that is complete too, because the omitted rows are then copied from file. So file must
-// remain open and unchanged.
-func ReadBackupPartial(file io.ReaderAt) (*Backup, error) {
-	// A key is needed if one of its versions is, but the keys come first in the file. Reading therefore
-	// takes two passes, which use the same callback:
-	//
-	//  1. neededKeys is still empty when the keys are read, so all of them are skipped. The callback then
-	//     sees the versions, and fills neededKeys.
-	//  2. neededKeys is complete, so the needed keys are loaded too. From now on, the callback reports
-	//     exactly which rows the result omits.
-	neededKeys := map[KeyID]bool{}
-	skip := func(r row) bool {
-		switch r := r.(type) {
-		case *Version:
-			// In every state other than these two, a version is deleted or pending deletion.
-			untouchedByRestore := r.Mark == "" && (r.State == Enabled || r.State == Disabled)
-			if !untouchedByRestore {
-				neededKeys[r.Key] = true
-			}
-			return untouchedByRestore
-		case *Key:
-			return !neededKeys[r.ID]
-		}
-		return r.table() == TableCoverage
-	}
-
-	// The first pass also verifies the file.
-	b, err := readBackup(readerFromStart(file), false /* allowUnsigned */, skip)
-	if err != nil {
-		return nil, fmt.Errorf("fsm: read backup: %w", err)
-	}
-
-	// backing reads the file again: now for the second pass, and later to copy the omitted rows.
-	backing := b.snapshotIn(file, skip /* isOmitted */)
-	if len(neededKeys) > 0 { // otherwise the first pass has already loaded all that is needed
-		view, err := backing.readAndCheckHash(skip)
-		if err != nil {
-			return nil, fmt.Errorf("fsm: read backup: %w", err)
-		}
-		// Replace the state from the first pass. An old backup may be labelled with a lower command
-		// version than its cluster had. undoBackupDowngrade restores the real version, as readBackup did for the
-		// first pass.
-		b.Machine.view.Store(view.undoBackupDowngrade())
-	}
-	b.Machine.State().unloadedRows = backing // State returns b.Machine.view, from whichever pass was last
-	return b, nil
-}
-
 // readerFromStart returns a new reader for the whole of file.
 func readerFromStart(file io.ReaderAt) io.Reader { return io.NewSectionReader(file, 0, math.MaxInt64) }
 
-// snapshotIn returns a handle for rereading the snapshot in a backup file. s must be the verified
-// statement of that file. isOmitted reports which rows were not loaded, and so must be copied when a
-// new snapshot is written. It may be nil if none will be written.
-func (s BackupStatement) snapshotIn(file io.ReaderAt, isOmitted func(row) bool) *backingSnapshot {
-	return &backingSnapshot{
-		hash:       s.Hash,
-		isOmitted:  isOmitted,
-		corruptErr: ErrBackup,
-		source: func(read func(io.Reader) error) error {
-			r := readerFromStart(file)
-			if _, err := readBackupHeader(r); err != nil {
-				return err
-			}
-			return read(r)
-		},
+// readPart rereads the snapshot in a backup file, and returns a view without the rows for which skip returns true (see
+// [readSnapshot]). s must be the verified statement of that file. Every error wraps [ErrBackup].
+func (s BackupStatement) readPart(file io.ReaderAt, skip func(row) bool) (*View, error) {
+	r, hash := readerFromStart(file), sha256.New()
+	if _, err := readBackupHeader(r); err != nil {
+		return nil, fmt.Errorf("%w: it cannot be read again: %w", ErrBackup, err)
 	}
+	view, err := readSnapshot(io.TeeReader(r, hash), skip)
+	if err != nil {
+		return nil, fmt.Errorf("%w: it cannot be read again: %w", ErrBackup, err)
+	}
+	if dkek.Hash(hash.Sum(nil)) != s.Hash {
+		return nil, fmt.Errorf("%w: it has changed since it was verified", ErrBackup)
+	}
+	return view, nil
 }
 
 // maxBackupParts is the maximum number of views that [BackupSummary.Parts] yields. Each view takes a
@@ -134,7 +77,7 @@ func (s *BackupSummary) Parts(file io.ReaderAt, versionsPerPart int, names ...st
 				lastName: lastName,
 				selected: map[KeyID]bool{},
 			}
-			view, err := s.snapshotIn(file, nil /* isOmitted */).readAndCheckHash(part.skip)
+			view, err := s.readPart(file, part.skip)
 			if !yield(view, err) {
 				return
 			}

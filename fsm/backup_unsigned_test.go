@@ -30,7 +30,6 @@ func TestAnUnsignedBackupNeverPassesAsSigned(t *testing.T) {
 		file[formatOffset] = format
 		for _, err := range []error{
 			second(fsm.ReadBackup(bytes.NewReader(file))),
-			second(fsm.ReadBackupPartial(bytes.NewReader(file))),
 			second(fsm.VerifyBackup(bytes.NewReader(file))),
 		} {
 			if !errors.Is(err, want) {

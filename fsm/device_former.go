@@ -15,7 +15,7 @@ const overflowSerial = ""
 
 // A FormerDevice is the row of a device that left the cluster while it contained a DKEK, because its
 // member was removed or reported a different device. Whoever has such a device may be able to unwrap
-// the cluster's keys (see [FormerDevice.Exposure]). [DeviceLost] and [Backup.WithDevices] add such
+// the cluster's keys (see [FormerDevice.Exposure]). [DeviceLost] and [Merge] add such
 // rows too.
 //
 // A former device starts as unresolved, which means that its fate is unknown. It is resolved when a

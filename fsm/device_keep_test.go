@@ -56,18 +56,14 @@ func TestAKeptDeviceStaysListed(t *testing.T) {
 // A restore adds the devices that a node knows to the backup's state, which may be from before the upgrade.
 func TestOnlyCopiesRequireVersion13(t *testing.T) {
 	known := fsm.FormerDevice{Serial: "card", KCV: labKCV, Open: 1, Kept: "in the safe", OnlyCopies: oldVPN}
-	for version, want := range map[uint64]fsm.FormerDevice{12: {}, 13: known} {
+	for _, version := range []uint64{12, 13} {
 		l, a := labAtVersion(t, version)
 		if err := l.apply(l.as(a, a, reportOfCard(a, oldVPN))).Err; (err == nil) != (version == 13) {
 			t.Errorf("report at version %d: %v", version, err)
 		}
-		backup := &fsm.Backup{Machine: l.machine}
-		restored, err := backup.WithDevices([]fsm.FormerDevice{known}, &fsm.RecoverStatement{Index: 99})
-		if err != nil {
-			t.Fatal(err)
-		}
-		got := slices.Collect(restored.Machine.State().FormerDevices())[0]
-		if got.Kept != want.Kept || got.OnlyCopies != want.OnlyCopies {
+		merged, _ := mustMerge(t, l.machine.State(), fsm.MergeOptions{Devices: []fsm.FormerDevice{known}})
+		got := slices.Collect(merged.FormerDevices())[0]
+		if got.Kept != known.Kept || got.OnlyCopies != known.OnlyCopies {
 			t.Errorf("restored at version %d: %+v", version, got)
 		}
 	}

@@ -13,7 +13,7 @@ import (
 // restoring a backup would forget those that were provisioned or stolen after the backup was made.
 // Each node therefore stores this record outside its log, and keeps it current with
 // [KnownDevices.UpdatedFrom]. Before a restore, [KnownDevices.MissingAfterRestore] finds the devices
-// that would be forgotten, and [Backup.WithDevices] adds them to the backup.
+// that would be forgotten, and [Merge] adds them to the state.
 type KnownDevices struct {
 	// Incarnation and Index identify the state from which the record was last updated.
 	Incarnation uint64 `cbor:"1,keyasint,omitempty"`
@@ -103,7 +103,7 @@ func (k *KnownDevices) MissingAfterRestore(v *View, lostMembers []dkek.NodeID) (
 
 		if listed && d.KCV != restored.KCV {
 			// k and v show different DKEKs, so the device may have been provisioned again since v. A
-			// zero Index makes [Backup.WithDevices] record it as leaving at the time of the restore.
+			// zero Index makes the caller record it as leaving at the time of the restore.
 			d.Index, d.Time = 0, 0
 		}
 		missing = append(missing, d)
@@ -126,23 +126,4 @@ func (v *View) memberDevicesTrackedAfterRestore(lostMembers []dkek.NodeID) map[s
 		}
 	}
 	return tracked
-}
-
-// WithDevices returns a copy of the backup in which the given devices are recorded as former devices.
-// statement describes the restore for which the copy is intended.
-//
-// A device whose Index is zero, or is beyond the log index of the restore, is recorded as leaving
-// with the restore.
-func (b *Backup) WithDevices(devices []FormerDevice, statement *RecoverStatement) (*Backup, error) {
-	view := b.Machine.State()
-	t := newTxn(view, view.Index(), Command{}) // edits the state directly, without a log entry
-	for _, d := range devices {
-		if d.Index == 0 || d.Index > statement.Index {
-			d.Index, d.Time = statement.Index, statement.Time
-		}
-		if err := t.mergeFormerDevice(d); err != nil {
-			return nil, fmt.Errorf("fsm: cannot add the known devices to the backup: %w", err)
-		}
-	}
-	return b.withCommitted(t), nil
 }

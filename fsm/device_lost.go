@@ -44,15 +44,6 @@ func (b *DeviceLost) record(t *txn) *Error {
 	return nil
 }
 
-// restoreOverflowCountSince is the first command version in which a restore preserves the number of
-// devices in the overflow row.
-//
-// A node's [KnownDevices] includes a copy of that row, which a restore merges into the backup. If the
-// backup has an earlier command version, the copy counts as one device at most, whatever number it
-// holds. That undercount has to stay: a recovery plan contains the digest of the restored state, so old
-// and new builds must compute the same state.
-const restoreOverflowCountSince = 13
-
 func (d *FormerDevice) validate() *Error {
 	for _, text := range []string{d.Serial, d.Kind, d.Name, d.Lost, d.Kept} {
 		if err := validateText("device", text, MaxShortTextLen); err != nil {
@@ -76,15 +67,10 @@ func (t *txn) mergeFormerDevice(d FormerDevice) *Error {
 	if err := d.validate(); err != nil {
 		return err
 	}
-	// A backup that is being restored can predate the fields that record why a device is kept without being
-	// wiped (Kept), and which objects exist only in that device (OnlyCopies).
-	if t.clusterVersion() < keptDevicesSince {
-		d.Kept, d.OnlyCopies = "", ""
-	}
 
 	// Open counts a row's unresolved devices: those that have not returned and are not known to be wiped or lost.
 	var copiedOverflowCount uint64
-	if d.Serial == overflowSerial && t.clusterVersion() >= restoreOverflowCountSince {
+	if d.Serial == overflowSerial {
 		copiedOverflowCount = d.Open
 	}
 

@@ -16,7 +16,7 @@ import (
 // node. Each command has a request ID, under which its result is recorded, so that a retry is not
 // applied twice. Nodes compare digests (hashes) of their states to detect that they have diverged.
 //
-// One goroutine at a time may call Apply, Restore or RestoreFor. The other methods may be called
+// One goroutine at a time may call Apply or Restore. The other methods may be called
 // concurrently with them.
 type Machine struct {
 	mu       sync.Mutex           // serialises writers, and guards fatalErr and digests

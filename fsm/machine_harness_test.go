@@ -130,9 +130,6 @@ func (l *lab) apply(c fsm.Command) fsm.Result {
 				l.t.Fatalf("apply %T: %v", c.Body, err)
 			}
 		}
-		if before.Count(fsm.TableKeys) > 0 && before.Count(fsm.TableRequests) < 80 {
-			replayPartly(l.t, before, after, encoded)
-		}
 	}
 	return result
 }

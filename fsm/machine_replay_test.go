@@ -20,10 +20,9 @@ func TestReplayLawHoldsForAnyCommands(t *testing.T) {
 		length := rapid.IntRange(1, 40).Draw(r, "length")
 		cut := rapid.IntRange(0, length-1).Draw(r, "cut")
 		var other *fsm.Machine
-		var atCut *fsm.View
 		for i := range length {
 			if i == cut {
-				other, atCut = fsm.New(), l.machine.State()
+				other = fsm.New()
 				if err := other.Restore(bytes.NewReader(written(t, l.machine))); err != nil {
 					r.Fatal(err)
 				}
@@ -56,11 +55,6 @@ func TestReplayLawHoldsForAnyCommands(t *testing.T) {
 			if other.Digest() != l.machine.Digest() {
 				r.Fatalf("states differ after %x", command)
 			}
-		}
-		var merged bytes.Buffer
-		part := replayPartly(t, atCut, l.machine.State(), l.log[len(l.log)-length+cut:]...)
-		if _, err := part.Snapshot().WriteTo(&merged); err != nil || !bytes.Equal(merged.Bytes(), written(t, other)) {
-			r.Fatalf("the snapshot of a recovery differs: %v", err)
 		}
 		if restored := written(t, other); !bytes.Equal(restored, written(t, l.machine)) {
 			r.Fatal("snapshots differ")

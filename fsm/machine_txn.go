@@ -71,7 +71,7 @@ func newTxn(v *View, index uint64, c Command) *txn {
 // neither the transaction nor the previous View in memory.
 func (t *txn) commit() *View {
 	meta := t.nextMeta
-	next := &View{tables: t.tables, meta: &meta, clusterRow: t.View.clusterRow, unloadedRows: t.unloadedRows}
+	next := &View{tables: t.tables, meta: &meta, clusterRow: t.View.clusterRow}
 	next.versionCounts = t.before.versionCounts.withChanges(t.changes, t.before, next)
 	return next
 }

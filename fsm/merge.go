@@ -66,8 +66,8 @@ type merger struct {
 
 func newMerger(base *View, evidence []*View, options MergeOptions) (*merger, *Error) {
 	for _, state := range append([]*View{base}, evidence...) {
-		if state.clusterRow == nil || state.unloadedRows != nil {
-			return nil, refuse(BadRequest, "cannot merge a state that is empty or only partly loaded")
+		if state.clusterRow == nil {
+			return nil, refuse(BadRequest, "cannot merge a state that is empty")
 		}
 		if state.clusterRow.ID != base.clusterRow.ID {
 			return nil, refuse(Conflict, "cannot merge a state of cluster %v into cluster %v",

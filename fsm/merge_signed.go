@@ -107,7 +107,7 @@ func (m *merger) mergeOperators() *Error {
 			m.report(effect, link.source)
 			continue
 		}
-		if _, err := m.replayOperatorChange(link.open, link.approvals); err != nil {
+		if err := m.replayOperatorChange(link.open, link.approvals); err != nil {
 			return refuse(err.Code, "cannot merge operator set %d: %s", link.number, err.Message)
 		}
 		effect.Kind = MergeOperatorsChanged

@@ -5,8 +5,6 @@ import (
 	"fmt"
 	"slices"
 	"strings"
-
-	"github.com/keycustodian/keycustodian/dkek"
 )
 
 // Restoring a backup would undo every restriction that operators have placed on a client since the
@@ -14,8 +12,8 @@ import (
 // may have been replaced because they were stolen.
 //
 // To prevent this, each node saves the latest row of every client in a local file. A row from that file
-// is called the later row here. By default, a restore from a backup file narrows each client: it reduces
-// the client's access to what both the backup and the later row allow.
+// is called the later row here. Narrowing reduces a client's access to what both the backup and the later row
+// allow. [Merge] narrows the clients of a restore, and [View.NarrowedClients] reports what other repairs undo.
 //
 // A client's access consists of its verbs, the prefixes of the key names that it may use, its expiry,
 // and its usage limits, which restrict how often and when it may use certain keys ([UseLimit]).
@@ -24,7 +22,7 @@ import (
 // Narrowing can therefore also give a client new access, which [NarrowedClient.Widens] reports.
 
 // Encode returns the deterministic CBOR encoding of the client's row, which is the form in which
-// [Backup.WithNarrowedClients] takes later rows.
+// [View.NarrowedClients] and [MergeOptions.ClientRows] take later rows.
 func (c *Client) Encode() []byte {
 	encoded, _ := marshalCanonical(c) // encoding this type cannot fail
 	return encoded
@@ -48,15 +46,8 @@ type NarrowedClient struct {
 	Widens bool
 }
 
-// NarrowedClients returns the changes that [Backup.WithNarrowedClients] would make to the clients in
-// v. It does not modify v.
-func (v *View) NarrowedClients(laterRows [][]byte) []NarrowedClient {
-	return newTxn(v, v.Index(), Command{}).narrowClients(laterRows) // the transaction is discarded
-}
-
-// WithNarrowedClients returns a copy of the backup in which each client is narrowed to its row in
-// laterRows, and a description of each change. A login also gets the issuer keys of its later row. The
-// audit records attribute the changes to restoringNode.
+// NarrowedClients returns the changes that would narrow each client in v to its row in laterRows. A login also gets
+// the issuer keys of its later row. It does not modify v.
 //
 // The rows must be encoded by [Client.Encode]. Rows that cannot be decoded, or whose client is not in
 // the backup, are skipped. A client is removed instead of narrowed if:
@@ -65,15 +56,8 @@ func (v *View) NarrowedClients(laterRows [][]byte) []NarrowedClient {
 //   - it has [RoleUser], and would have no permissions left;
 //   - the narrowed row is invalid; or
 //   - the backup's command version cannot represent the narrowed row.
-func (b *Backup) WithNarrowedClients(laterRows [][]byte, restoringNode dkek.NodeID) (*Backup, []NarrowedClient) {
-	t := b.newTxnAs(restoringNode) // a transaction on the backup's state
-	narrowed := t.narrowClients(laterRows)
-	return b.withCommitted(t), narrowed
-}
-
-// narrowClients narrows or removes clients as described for [Backup.WithNarrowedClients], and writes an
-// audit record for each change.
-func (t *txn) narrowClients(laterRows [][]byte) (narrowed []NarrowedClient) {
+func (v *View) NarrowedClients(laterRows [][]byte) (narrowed []NarrowedClient) {
+	t := newTxn(v, v.Index(), Command{}) // accumulates several rows for one client, and is discarded
 	for _, encoded := range laterRows {
 		var later Client
 		if err := unmarshalCanonical(encoded, &later); err != nil {
@@ -99,9 +83,6 @@ func (t *txn) narrowClients(laterRows [][]byte) (narrowed []NarrowedClient) {
 		}
 
 		t.putRow(updated)
-		previousAttrs := append(client.permissionAttrs(), client.Login.auditAttrs()...).withFormerPrefix()
-		t.audit("client set", client.Name, "it was changed after the backup", updated.auditAttrs(), previousAttrs)
-
 		changesIssuerKeys := !client.Login.hasSameIssuerKeys(updated.Login)
 		relaxesLimits := !limitsAtLeastAsStrict(updated.Limits, client.Limits)
 		narrowed = append(narrowed, NarrowedClient{

@@ -134,11 +134,6 @@ func (s *Snapshot) writeContents(w *bufio.Writer) error {
 	if err := writeChunk(w, &scratch, &header); err != nil {
 		return err
 	}
-	if s.view.unloadedRows != nil {
-		// The view was read from another snapshot, and some rows were left there to save memory (see
-		// readSnapshot). They must be copied from that snapshot, and merged with the rows in memory.
-		return s.view.unloadedRows.writeMergedRows(w, &scratch, s.view)
-	}
 	for table := Table(1); table <= lastTable; table++ {
 		if err := writeTable(w, &scratch, s.view, table); err != nil {
 			return err

@@ -65,9 +65,8 @@ func (c VersionClass) Holders() iter.Seq[dkek.NodeID] {
 }
 
 // Census returns an iterator over the classes of key versions and the number of versions in each,
-// in no particular order. It does not scan the versions. [ReadBackupPartial] and
-// [BackupSummary.Parts] load only some of the keys of a backup, and their views count only the
-// loaded versions.
+// in no particular order. It does not scan the versions. The views of [BackupSummary.Parts] and
+// [ReadSnapshotWithoutKeys] count only the versions that they have loaded.
 func (v *View) Census() iter.Seq2[VersionClass, int] { return maps.All(v.versionCounts.byClass) }
 
 // LiveKeys returns the number of keys that have at least one live version.

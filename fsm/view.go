@@ -27,10 +27,6 @@ type View struct {
 	// versionCounts holds statistics on the key versions. While a command is being applied to its working
 	// copy of the View (see [txn]), they still describe the state before that command.
 	versionCounts versionCounts
-	// unloadedRows is normally nil. To save memory, [ReadBackupPartial] and [Machine.RestoreFor] create
-	// a partial view, which omits the rows of most keys. unloadedRows is then the snapshot that has
-	// those rows, and from which they are copied when the view is written as a new snapshot.
-	unloadedRows *backingSnapshot
 }
 
 // emptyView returns the state before the first command.

@@ -18,8 +18,8 @@ import (
 //
 // v must not be a partial view. Validate performs a bounded number of lookups for each row.
 func (v *View) Validate() error {
-	if v.clusterRow == nil || v.unloadedRows != nil {
-		return refuse(WrongState, "the state has no cluster, or was not loaded completely")
+	if v.clusterRow == nil {
+		return refuse(WrongState, "the state has no cluster")
 	}
 	c := &stateChecker{View: v, unique: map[string]bool{}, issuerRefs: map[string]uint64{}}
 	for table := TableCluster; table <= lastTable; table++ {

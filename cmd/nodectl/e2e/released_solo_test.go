@@ -67,20 +67,9 @@ func TestReleasedRelabelledBackupOpensAsVersion10(t *testing.T) {
 	}
 	whole, err := fsm.ReadBackup(bytes.NewReader(content))
 	must(t, err)
-	partial, err := fsm.ReadBackupPartial(bytes.NewReader(content))
-	must(t, err)
 	state := whole.Machine.State()
-	if a, b := state.CommandVersion(), partial.Machine.State().CommandVersion(); a != 10 || b != 10 {
-		t.Errorf("the backup opens as version %d, and in part as version %d, want 10", a, b)
-	}
-
-	var fromWhole, fromPartial bytes.Buffer
-	_, err = whole.Machine.Snapshot().WriteTo(&fromWhole)
-	must(t, err)
-	_, err = partial.Machine.Snapshot().WriteTo(&fromPartial)
-	must(t, err)
-	if !bytes.Equal(fromWhole.Bytes(), fromPartial.Bytes()) {
-		t.Error("the two ways of reading the backup yield different states")
+	if version := state.CommandVersion(); version != 10 {
+		t.Errorf("the backup opens as version %d, want 10", version)
 	}
 	for _, want := range newExistingKeys(release{t, filepath.Join(releasedDir, "62f5b3d")}, "").keys {
 		if want.Versions[0].State == api.VersionPending {

@@ -6,6 +6,7 @@ import (
 	"compress/gzip"
 	"fmt"
 	"io"
+	"math"
 	"os"
 	"path/filepath"
 	"strings"
@@ -187,7 +188,9 @@ func TestOnlyLineEndsMayFollowABackup(t *testing.T) {
 	for suffix, want := range map[string]string{"\n": "<nil>", "\r\n": "<nil>", "\nx": "extra bytes", backup: "extra bytes"} {
 		must(t, os.WriteFile(path, []byte(backup+suffix), 0o600))
 		_, verifyErr := backupfile.Verify(t.Context(), busy, path, path)
-		_, closeFile, openErr := backupfile.Open(t.Context(), busy, path, fsm.ReadBackupPartial)
+		_, closeFile, openErr := backupfile.Open(t.Context(), busy, path, func(file io.ReaderAt) (*fsm.Backup, error) {
+			return fsm.ReadBackup(io.NewSectionReader(file, 0, math.MaxInt64))
+		})
 		if openErr == nil {
 			closeFile()
 		}

@@ -41,7 +41,19 @@ type State struct {
 type keyScanner func(onKey func(*fsm.Key), onVersion func(*fsm.Version)) error
 
 // StateOf returns the State for view, which must not be the summary of a backup.
-func StateOf(name string, view *fsm.View) State { return newState(name, view, view.ScanKeys) }
+func StateOf(name string, view *fsm.View) State { return newState(name, view, scannerOfView(view)) }
+
+func scannerOfView(view *fsm.View) keyScanner {
+	return func(onKey func(*fsm.Key), onVersion func(*fsm.Version)) error {
+		for key := range view.Keys("" /* prefix */, "" /* after */) {
+			onKey(key)
+		}
+		for version := range view.AllVersions(fsm.VersionRef{}) {
+			onVersion(version)
+		}
+		return nil
+	}
+}
 
 // StateOfBackup returns the State for the backup file at path, of which b is the verified summary.
 func StateOfBackup(path string, b *fsm.BackupSummary) State {
@@ -157,7 +169,7 @@ func (c *comparison) compareNodeRecords(records NodeRecords) {
 func (c *comparison) comparePreviousState(previous *fsm.View) {
 	keys, err := c.state.newKeyComparison()
 	if err == nil {
-		err = previous.ScanKeys(keys.addKey, keys.addVersion)
+		err = scannerOfView(previous)(keys.addKey, keys.addVersion)
 	}
 	if err != nil {
 		c.addUnreadable(nodeRecordsName, err)

@@ -209,11 +209,12 @@ func loadRestoredState(s *Survivor, statement *fsm.RestoreStatement) (*fsm.View,
 	if err != nil || header.Incarnation != statement.Incarnation || header.Index != statement.Index {
 		return nil, err
 	}
-	machine := fsm.New()
-	if err := machine.RestoreFor(fsm.Tail{}, withSnapshot); err != nil {
-		return nil, err
-	}
-	return machine.State(), nil
+	var view *fsm.View
+	err = withSnapshot(func(snapshot io.Reader) (err error) {
+		view, err = fsm.ReadSnapshotWithoutKeys(snapshot)
+		return err
+	})
+	return view, err
 }
 
 // updateFilesForRestore makes the files outside the log agree with view, the first state of the new log.
