@@ -40,6 +40,10 @@ type Evidence struct {
 	KnownClients []byte `json:"known_clients,omitempty"`
 	// KnownDevices is the content of the node's file known-devices. It is absent if the file cannot be read.
 	KnownDevices []byte `json:"known_devices,omitempty"`
+	// Members has the IDs in the node's saved member list. It is absent if the node has no such list.
+	Members []string `json:"members,omitempty"`
+	// MembersIndex is the log index at which the node saved that list.
+	MembersIndex uint64 `json:"members_index,omitempty"`
 
 	// Sharings lists the sharings of which the node has a share, a proof or a report, by epoch and attempt.
 	Sharings []EvidenceSharing `json:"sharings,omitempty"`

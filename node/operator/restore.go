@@ -30,7 +30,7 @@ type Restore struct {
 	// Base is the backup file or the member whose state is the starting point. The default is the newest state.
 	// Whatever the other evidence has taken away stays taken away, except for the subjects in Reinstate.
 	Base string
-	// Reinstate names clients, keys and key versions as the review shows them, or is "all".
+	// Reinstate names clients, members, keys and key versions as the review shows them, or is "all".
 	Reinstate []string
 	// AcceptLoss proceeds although acknowledged changes or key versions are known to be lost, no device can hold
 	// some of the keys, or the survivors have too few shares and DKEK is nil.

@@ -219,6 +219,9 @@ func (d *directory) SaveMemberList(list MemberList) error {
 	return nil
 }
 
+// SavedMemberList returns the content of [MemberListFile], or nil if there is none. The caller must not modify it.
+func (d *directory) SavedMemberList() *MemberList { return d.savedList.Load() }
+
 // savedFingerprint returns the fingerprint that [MemberListFile] has for a member, or zero if the
 // file does not list that member.
 func (d *directory) savedFingerprint(id dkek.NodeID) dkek.Fingerprint {

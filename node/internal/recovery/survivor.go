@@ -52,6 +52,7 @@ func (r *ReplayedLog) WriteBackup(w io.Writer) error {
 func (s *Survivor) Evidence() (api.Evidence, error) {
 	n := s.Node
 	recorded := s.recordedPosition() // before the replay, or a node with a leader could seem to have lost entries
+	memberList := s.Members.Directory.SavedMemberList()
 	log, err := s.ReplayLog()
 	if err != nil {
 		return api.Evidence{}, err
@@ -69,6 +70,12 @@ func (s *Survivor) Evidence() (api.Evidence, error) {
 	// The operators' programs report a record that is missing or damaged.
 	evidence.KnownClients, _ = n.Files().Read(knownClientsFile)
 	evidence.KnownDevices, _ = n.Files().Read(knownDevicesFile)
+	if memberList != nil {
+		evidence.MembersIndex = memberList.Index
+		for _, m := range memberList.Members {
+			evidence.Members = append(evidence.Members, m.Node.String())
+		}
+	}
 	if evidence.Rules, err = s.Rules.EncodeMissingChains(log.State); err != nil {
 		return api.Evidence{}, err
 	}

@@ -74,7 +74,7 @@ func RestoreCommand(a *cli.App) *cobra.Command {
 		"give up this `MEMBER` even if it responds, and ignore everything that it has signed; repeatable")
 	f.StringVar(&o.Base, "base", "", "start from the state of this `FILE|MEMBER`; by default from the newest")
 	f.StringArrayVar(&o.Reinstate, "reinstate", nil,
-		"undo the later restrictions of a client, key or version: its `NAME` in the review, or all; repeatable")
+		"undo the later restrictions of a client, member, key or version: its `NAME`, or all; repeatable")
 	cli.RejectEmpty(c, "from", "lost", "trust", "stolen", "base", "reinstate")
 	f.BoolVar(&o.AcceptLoss, "accept-loss", false,
 		"continue although changes or keys are known to be lost; otherwise the command fails and lists them")

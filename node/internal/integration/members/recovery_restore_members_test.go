@@ -61,3 +61,45 @@ func TestRestoreWithAnOutdatedMemberList(t *testing.T) {
 		}
 	})
 }
+
+// Once the logs are lost, only the members' saved lists show a removal. An outdated cluster file still has the member.
+func TestARestoreDoesNotReadmitAMemberWhoseRemovalWasLostWithTheLogs(t *testing.T) {
+	t.Parallel()
+	clustertest.NeedsOwnRaft(t)
+	for _, test := range []struct {
+		name                     string
+		isInBackup, isReinstated bool
+	}{
+		{name: "in the backup", isInBackup: true},
+		{name: "joined after the backup"},
+		{name: "reinstated", isInBackup: true, isReinstated: true},
+	} {
+		t.Run(test.name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				c := nodetest.Start(t, 3)
+				file, signer := clustertest.Backup(t, c), c.Leader()
+				gone := c.Add()
+				if test.isInBackup {
+					file = clustertest.Backup(t, c)
+				}
+				id, who := gone.ID(), c.Operators[0].Public().Fingerprint()
+				virtualtime.Sleep(5 * time.Second) // the members store their member lists
+				gone.Crash()                       // so that it does not know of its removal
+				clustertest.Must(t, signer.ProposeAs(t.Context(), who, &fsm.MemberRemove{Node: id}))
+				settled(c)
+
+				restoreRefused(t, c, c.Members, file, "--reinstate "+gone.Name, operator.Restore{Reinstate: []string{"all"}})
+				if test.isReinstated {
+					request := operator.Restore{AcceptLoss: true, Reinstate: []string{gone.Name}}
+					wantNote(t, clustertest.RestoreAll(t, c, c.Members, file, request), gone.Name+" is reinstated")
+				} else {
+					gone.Crash()
+					clustertest.RestoreAll(t, c, c.Members[:3], file, operator.Restore{AcceptLoss: true})
+				}
+				if _, isMember := signer.View().Member(id); isMember != test.isReinstated {
+					t.Errorf("%s is a member: %v", gone.Name, isMember)
+				}
+			})
+		})
+	}
+}

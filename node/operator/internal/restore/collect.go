@@ -169,7 +169,11 @@ func (c *collector) mergeEvidence(ctx context.Context) (*Result, error) {
 	if err := checkOperators(merged, c.pinnedOperators); err != nil {
 		return nil, err
 	}
-	if err := checkReinstated(c.options.Reinstate, report); err != nil {
+	reinstated, err := c.checkMemberLists()
+	if err != nil {
+		return nil, err
+	}
+	if err := checkReinstated(reinstated, report); err != nil {
 		return nil, err
 	}
 	if err := c.acceptLosses(ctx, states, merged, report); err != nil {
