@@ -84,6 +84,7 @@ func TestAnOldStateDeletesNothing(t *testing.T) {
 	if _, err := m.AdoptAside(t.Context(), m.Self(), aside.Slot, "found"); err != nil {
 		t.Fatal(err)
 	}
+	clustertest.Must(t, m.EnableKey(t.Context(), "found"))
 	f.CheckSign(m, "found")
 	if n := len(clustertest.ObjectSummary(m.Node).Quarantined); n != 2 {
 		t.Fatalf("%d are still aside", n)

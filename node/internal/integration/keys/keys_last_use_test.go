@@ -159,7 +159,7 @@ func TestADeletedNewestVersionPointsToTheOthers(t *testing.T) {
 		f.settle()
 		for ref, want := range map[string]bool{"k": true, "k@2": false} {
 			said, _ := errors.AsType[*api.Error](sign(t.Context(), f.operator, ref, "x"))
-			if said == nil || strings.Contains(said.Hint, "k@1, or create a new version with nodectl key rotate k") != want {
+			if said == nil || strings.Contains(said.Hint, "k@VERSION, or create a new version with nodectl key rotate k") != want {
 				t.Errorf("%s: %#v", ref, said)
 			}
 		}
