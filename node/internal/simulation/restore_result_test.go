@@ -113,8 +113,9 @@ func (r *restoring) observe(w *world, _ bool) {
 	}
 	w.dropLostVersions(restored)
 	if len(r.survivors) == 0 { // a survivor stores these records outside its log
-		w.dropLostRecords(all)
+		w.dropLostReports(all)
 	}
+	r.updateEscrows(w, all)
 	if len(r.spares) > 0 { // applications do not follow a restore to new nodes
 		w.clusterFiles = nil
 		w.handOutClusterFile()
@@ -240,23 +241,29 @@ func (w *world) dropLostVersions(restored *fsm.View) {
 	maps.DeleteFunc(w.labels, func(name, _ string) bool { return w.newest(name) == nil })
 }
 
-// dropLostRecords removes the reports of thefts and the escrows that no evidence has.
-func (w *world) dropLostRecords(all []evidence) {
+// dropLostReports removes the reports of thefts that no evidence has.
+func (w *world) dropLostReports(all []evidence) {
 	for _, t := range w.reportedThefts() {
 		t.reported = slices.ContainsFunc(all, func(e evidence) bool { return slices.Contains(e.backup.thefts, t) })
 	}
-	isRecorded := func(id string) bool {
-		return slices.ContainsFunc(all, func(e evidence) bool {
-			return slices.ContainsFunc(slices.Collect(e.state.Ceremonies()), func(c *fsm.Ceremony) bool {
-				return c.ID.String() == id && c.Outcome == fsm.OutcomeSuccess
+}
+
+// updateEscrows determines the escrows and exports of which the restored cluster knows. The evidence may have one that
+// an earlier restore has lost.
+func (r *restoring) updateEscrows(w *world, all []evidence) {
+	w.escrow, w.escrowOf = "", ""
+	for _, c := range w.dkekCopies {
+		isRecorded := slices.ContainsFunc(all, func(e evidence) bool {
+			return slices.ContainsFunc(slices.Collect(e.state.Ceremonies()), func(row *fsm.Ceremony) bool {
+				return row.ID.String() == c.ceremony && row.Outcome == fsm.OutcomeSuccess
 			})
 		})
-	}
-	w.escrow, w.escrowOf = "", ""
-	for _, c := range those(w.dkekCopies, func(c *dkekCopy) bool { return c.cluster == w.cluster }) {
-		if !isRecorded(c.ceremony) {
+		if isRecorded {
+			c.cluster = w.cluster
+		} else if len(r.survivors) == 0 { // a survivor stores the record outside its log
 			c.cluster = nil
-		} else if c.escrow != nil {
+		}
+		if c.cluster == w.cluster && c.escrow != nil {
 			w.escrow, w.escrowOf = c.ceremony, c.kcv
 		}
 	}
