@@ -236,6 +236,7 @@ func (l *planLab) stepsOfEveryCeremony() []plandoc.Step {
 	approvers, _ := json.Marshal(l.configs[theAuthor].Cluster.Operators.Operators)
 	a, _ := testage.GenerateIdentity()
 	b, _ := testage.GenerateIdentity()
+	l.author = &founder{identity: a} // the plan does not state the kinds of the devices that it erases
 	former, key := `"former":"`+now.KCV+`"`, `"name":"k","type":"ed25519"`
 	refill := func(i int) plandoc.Step { return rawStep("refill", `%s,"node":"%s"`, former, m[i].ID()) }
 	return []plandoc.Step{
@@ -247,7 +248,7 @@ func (l *planLab) stepsOfEveryCeremony() []plandoc.Step {
 		l.reshare(2),
 		rawStep("deal", "%s,%s", former, l.holders(2)),
 		rawStep("rewrap", `%s,"writer":"%s","checker":"%s"`, former, m[0].ID(), m[1].ID()),
-		rawStep("escrow", `"threshold":2,"people":[{"name":"a","recipient":"%s"},{"name":"b","recipient":"%s"}],
+		rawStep("escrow", `"threshold":2,"people":[{"name":"operator-0","recipient":"%s"},{"name":"b","recipient":"%s"}],
 			"writer":"%s"`, a.Recipient(), b.Recipient(), m[0].ID()),
 		refill(0), refill(1), refill(2),
 		rawStep("drop", "%s", former),

@@ -38,6 +38,8 @@ type planLab struct {
 	ctx     context.Context
 	folder  string
 	configs []operator.Config
+
+	author *founder // has the author's escrow key, if a plan needs one
 }
 
 func inPlanLab(t *testing.T, test func(*testing.T, *planLab)) {
@@ -129,7 +131,11 @@ func (l *planLab) approve(who int, file []byte) (*operator.Operator, *operator.P
 func (l *planLab) follow(who int, file []byte) <-chan error {
 	op, p := l.approve(who, file)
 	result := make(chan error, 1)
-	go func() { result <- op.FollowPlan(l.ctx, p, operator.PlanOptions{Folder: l.folder}) }()
+	options := operator.PlanOptions{Folder: l.folder}
+	if who == theAuthor && l.author != nil {
+		options.EscrowKeys = l.author.keys
+	}
+	go func() { result <- op.FollowPlan(l.ctx, p, options) }()
 	return result
 }
 
