@@ -93,9 +93,11 @@ func (s *Survivor) recordedPosition() (recorded api.EvidencePosition) {
 	if err != nil {
 		recorded.Error = api.Plain(err.Error())
 	}
+	s.mu.Lock() // the replay for a concurrent request may be creating the stores
 	if s.MemoryStores != nil && s.MemoryStores.Mark != nil {
 		applied = s.MemoryStores.Mark.Latest()
 	}
+	s.mu.Unlock()
 	if applied.Incarnation < fsm.MaxIncarnation {
 		recorded.Incarnation = applied.Incarnation
 	}

@@ -1,8 +1,6 @@
 package replog
 
 import (
-	"cmp"
-
 	"github.com/hashicorp/raft"
 
 	"github.com/keycustodian/keycustodian/node/api"
@@ -32,6 +30,8 @@ func (m *MemoryStores) Init() *MemoryStores {
 	if m.Log == nil {
 		m.Log, m.Snapshots = raft.NewInmemStore(), raft.NewInmemSnapshotStore()
 	}
-	m.Mark = cmp.Or(m.Mark, new(AppliedIndexFile))
+	if m.Mark == nil {
+		m.Mark = new(AppliedIndexFile)
+	}
 	return m
 }
