@@ -52,7 +52,7 @@ func changeHold(config Config, change func(datadir.Files) error) error {
 			return fmt.Errorf("node: %q is not the data directory of a node: %w", config.Dir, err)
 		}
 	}
-	files, _, unlockDir, err := openFiles(config)
+	files, _, unlockDir, err := openFiles(&config)
 	if err != nil {
 		return err
 	}
