@@ -164,7 +164,10 @@ func (l *liar) future() {
 	l.append(l.encodeAt(later, l.alice, honest, &token))
 	l.p.Eventually("what both operators approved has expired", func(context.Context) error {
 		given, refusals := l.shares(l.approved)
-		if given > 0 || strings.Count(fmt.Sprint(refusals), "(expired)") != len(shareMethods)*len(l.honest) {
+		// An honest leader closes an expired ceremony, and may do so before the first request.
+		text := fmt.Sprint(refusals)
+		expired := strings.Count(text, "(expired)") + strings.Count(text, "is closed: expired")
+		if given > 0 || expired != len(shareMethods)*len(l.honest) {
 			return fmt.Errorf("%d shares left: %w", given, refusals)
 		}
 		return nil
