@@ -23,7 +23,6 @@ func TestLifeOfACA(t *testing.T) {
 	dev := proctest.StartDev(t, realBinary(t), t.TempDir(), "--nodes", "1")
 	for _, origin := range caOrigins {
 		t.Run(origin.name, func(t *testing.T) {
-			t.Parallel()
 			path := "PATH=" + filepath.Dir(dev.Program) + ":" + os.Getenv("PATH")
 			l := &caLife{t: t, dir: t.TempDir(), revoked: map[string]bool{}}
 			l.env = append(dev.Env(), path, "HOME="+l.dir, "keys="+origin.name)

@@ -48,7 +48,7 @@ func TestDev(t *testing.T) {
 	d = proctest.StartDev(t, program, filepath.Join(t.TempDir(), "d"))
 	s := proctest.NewSecretSearch(t)
 	s.AddSeal(d.Path("seal/1"), "")
-	t.Run("openssl verifies what nodectl signed", func(t *testing.T) { parallelScripts(t, d, "testdata/dev") })
+	t.Run("openssl verifies what nodectl signed", func(t *testing.T) { testscript.Run(t, withCluster(t, d, "testdata/dev")) })
 	t.Run("a node joins late", func(t *testing.T) { scripts(t, d, "testdata/dev_alone") }) // when it leaves, all others must refresh
 	t.Run("a killed node is started again by its configuration", func(t *testing.T) { killed(t, d) })
 	t.Run("a deleted device comes back with its keys", func(t *testing.T) { replaced(t, d) })
@@ -75,16 +75,7 @@ func resealed(t *testing.T, d *proctest.Dev) {
 // scripts runs the scripts in dir one after the other. Parallel subtests of a parallel test would wait behind all other
 // tests of the package, while the idle cluster used processor time.
 func scripts(t *testing.T, d *proctest.Dev, dir string) {
-	params := withCluster(t, d)
-	params.Dir = dir
-	testscript.RunT(serialT{t}, params)
-}
-
-// parallelScripts runs the scripts in dir at the same time. It is for tests that do not call t.Parallel.
-func parallelScripts(t *testing.T, d *proctest.Dev, dir string) {
-	params := withCluster(t, d)
-	params.Dir = dir
-	testscript.Run(t, params)
+	testscript.RunT(serialT{t}, withCluster(t, d, dir))
 }
 
 // serialT is a [testscript.T] that ignores requests to run in parallel.
@@ -97,8 +88,8 @@ func (t serialT) Run(name string, f func(testscript.T)) {
 	t.T.Run(name, func(t *testing.T) { f(serialT{t}) })
 }
 
-// withCluster gives scripts a development cluster, and a program as their nodectl.
-func withCluster(t *testing.T, d *proctest.Dev) testscript.Params {
+// withCluster gives the scripts in dir a development cluster, and a program as their nodectl.
+func withCluster(t *testing.T, d *proctest.Dev, dir string) testscript.Params {
 	folder := t.TempDir()
 	if err := os.Symlink(d.Program, filepath.Join(folder, "nodectl")); err != nil {
 		t.Fatal(err)
@@ -111,6 +102,7 @@ func withCluster(t *testing.T, d *proctest.Dev) testscript.Params {
 		t.Fatal(err)
 	}
 	return testscript.Params{
+		Dir: dir,
 		Setup: func(env *testscript.Env) error {
 			env.Setenv("PATH", folder+string(os.PathListSeparator)+env.Getenv("PATH"))
 			for _, v := range d.Env() {
