@@ -157,7 +157,10 @@ func followAuditPage(d *deployment) {
 	for _, name := range nodes {
 		collect += "cp " + d.at(name).path("audit.jsonl") + " " + name + ".jsonl\n"
 	}
-	expectWords(d.t, alice.run(collect+guide.next("jq -r 'select")), `^\S+ client app db/tables@1 ok$`)
+	// If a node is slow, the client also sends its request to the next one, and both record it.
+	signatures := alice.run(collect + guide.next("jq -r 'select"))
+	expectWords(d.t, signatures, `^(\S+ client app db/tables\S* \S+ ?)+$`)
+	expectWords(d.t, signatures, `client app db/tables@1 ok`)
 	verified := alice.repeat(collect+guide.next("audit verify"), `ok: no gap`)
 	expectWords(d.t, verified, "ANCHORED HEAD changes .* ok: no gap and no changed record")
 	expectWords(d.t, alice.run(search), "bob removed operator carol, approved by alice, bob .* bob changed the policy")
