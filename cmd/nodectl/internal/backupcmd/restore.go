@@ -32,6 +32,9 @@ each new machine, pass the code that nodectl node setup printed there. Members t
 not respond are given up permanently. A sealed or disconnected member may have changes
 that no other has, so try to start it first. With --yes, name each of them with --lost.
 
+With --yes, the command fails if only one member's state undoes a restriction in another
+member's newest state, or schedules a deletion. To accept that state, name it with --trust.
+
 If the members have too few DKEK shares, the command uses your escrow file in --dir, and
 sends your share to a node, encrypted. The review shows this.
 
@@ -69,7 +72,7 @@ func RestoreCommand(a *cli.App) *cobra.Command {
 	f.StringArrayVar(&o.From, "from", nil, "also use these `BACKUPS`: a file or a directory; repeatable")
 	f.StringSliceVar(&o.Lost, "lost", nil, "full name or ID of a permanently lost `MEMBER`; repeatable")
 	f.StringArrayVar(&o.Trust, "trust", nil,
-		"use the state of this `FILE|MEMBER`, although no trusted member has signed it; repeatable")
+		"use the state of this `FILE|MEMBER`, although no trusted or second member has signed it; repeatable")
 	f.StringSliceVar(&o.Stolen, "stolen", nil,
 		"give up this `MEMBER` even if it responds, and ignore everything that it has signed; repeatable")
 	f.StringVar(&o.Base, "base", "", "start from the state of this `FILE|MEMBER`; by default from the newest")

@@ -45,7 +45,7 @@ type collector struct {
 // One that has a key version whose loss is accepted is also saved next to the cluster file.
 //
 // If the user must decide something, the error has a hint, and wraps [ErrNoState], [*MemberError], [*UnusableError],
-// [*MutualRemovalError], [*DivergedError], [*LossError], [*OperatorsError] or [*SharingError].
+// [*MutualRemovalError], [*DivergedError], [*LossError], [*UnconfirmedError], [*OperatorsError] or [*SharingError].
 func Collect(ctx context.Context, s *session.Session, options Options) (*Result, error) {
 	c, err := newCollector(s, options)
 	if err != nil {
@@ -174,6 +174,9 @@ func (c *collector) mergeEvidence(ctx context.Context) (*Result, error) {
 		return nil, err
 	}
 	if err := checkReinstated(reinstated, report); err != nil {
+		return nil, err
+	}
+	if err := c.checkUnconfirmedChanges(ctx, states, merged, report); err != nil {
 		return nil, err
 	}
 	if err := c.acceptLosses(ctx, states, merged, report); err != nil {

@@ -148,6 +148,24 @@ func (e *LossError) hint() string {
 	return "start the other members, or add newer backups with --from; if there are none, add --accept-loss"
 }
 
+// An UnconfirmedError indicates that only one member vouches for changes that require a review, and that
+// [Options.Reviewed] is not set.
+type UnconfirmedError struct {
+	Newer, Older string // describe the state that has the changes, and another member's state that does not
+	Changes      []string
+	Trust        string // the entry of [Options.Trust] that accepts the newer state
+}
+
+func (e *UnconfirmedError) Error() string {
+	return api.OneLine(fmt.Sprintf("no second member confirms these changes between %s and %s: %s",
+		e.Older, e.Newer, strings.Join(e.Changes, "; ")))
+}
+
+func (e *UnconfirmedError) hint() string {
+	return "review the restore without --yes, or add another member's newer backup with --from; " +
+		"if you know that the changes are genuine, add --trust " + e.Trust
+}
+
 // An OperatorsError indicates that the restored operators would not follow from those in the cluster file. Its fields
 // are the numbers of the two operator sets.
 type OperatorsError struct{ Pinned, Restored uint64 }

@@ -34,6 +34,8 @@ type fixture struct {
 	app     node.Caller
 	a, b, c signer // the members, also after they have stopped
 	reads   int    // how many slow tasks the last collection has started; reading a backup is one
+
+	isUnattended bool // nobody reads the review
 }
 
 // A signer is a node that can sign backups.
@@ -145,7 +147,7 @@ func (f *fixture) collect(options restore.Options) (*restore.Result, error) {
 	if options.From == nil {
 		options.From = []string{f.dir}
 	}
-	f.reads = 0
+	f.reads, options.Reviewed = 0, !f.isUnattended
 	user := session.User{Key: f.config.Signer, Notify: func(kind session.EventKind, _ string) {
 		if kind == session.EventBusy {
 			f.reads++

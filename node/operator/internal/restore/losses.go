@@ -28,10 +28,12 @@ func (c *collector) acceptLosses(ctx context.Context, states []state, merged *fs
 			holders = append(holders, holder.source)
 		}
 	}
-	err := c.findUnconfirmedLosses(ctx, states, func(holder *source, version string) {
-		versions.add(listKind{heading: "no second member confirms the loss of versions in " + holder.name}, version)
-		if !slices.Contains(holders, holder) {
-			holders = append(holders, holder)
+	err := c.findSuperseded(ctx, states, func(holder state) {
+		for _, version := range findLostVersions(holder.view, states) {
+			versions.add(listKind{heading: "no second member confirms the loss of versions in " + holder.name}, version)
+			if !slices.Contains(holders, holder.source) {
+				holders = append(holders, holder.source)
+			}
 		}
 	})
 	if err != nil {

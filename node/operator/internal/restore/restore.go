@@ -27,6 +27,9 @@ type Options struct {
 	Reinstate  []string // subjects that are exempt from the restrictions of the other evidence, or "all"
 	AcceptLoss bool     // proceed although acknowledged changes or key versions are known to be lost
 
+	// Reviewed declares that a person reads the review. Otherwise what only the review would reveal is an error.
+	Reviewed bool
+
 	// Nodes are the machines whose codes the operator has passed. They are normally blank. After an unfinished restore,
 	// some are members that the cluster file does not list yet.
 	Nodes []api.Endpoint

@@ -8,14 +8,12 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
-// findUnconfirmedLosses calls found for each version that is enabled or disabled in a signer's newest state, and that
-// is lost on the word of one other signer. states are the base and the states that were merged into it. A forged state
-// can claim to contain any other, so the merge has not seen such a version.
+// findSuperseded calls found for each signer's newest state that is superseded on the word of one other signer. states
+// are the base and the states that were merged into it. A forged state can claim to contain any other, so the merge has
+// not seen the keys and the restrictions of such a state.
 //
-// A genuine destruction looks the same until a second member has signed it, so only the operators can decide.
-func (c *collector) findUnconfirmedLosses(
-	ctx context.Context, states []state, found func(holder *source, version string),
-) error {
+// A genuine change looks the same until a second member has signed it, so only the operators can decide.
+func (c *collector) findSuperseded(ctx context.Context, states []state, found func(state)) error {
 	checked := map[*source]bool{}
 	for _, s := range states {
 		witness := c.findWitness(s.source)
@@ -44,9 +42,7 @@ func (c *collector) findUnconfirmedLosses(
 			}
 			if !checked[other] {
 				checked[other] = true
-				for _, version := range findLostVersions(view, states) {
-					found(other, version)
-				}
+				found(state{other, view})
 			}
 		}
 	}
