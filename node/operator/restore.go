@@ -14,7 +14,7 @@ type Restore struct {
 	// Nodes are the node codes of prepared machines, which join the cluster.
 	Nodes []string
 	// Lost names the members that do not respond. They are given up, and can never return. Every such member must be
-	// named, unless ReviewLost is set.
+	// named, unless ReviewLost is set. So must each key version, as NAME@N, whose loss AcceptLoss is to cover.
 	Lost []string
 	// ReviewLost declares that a person reads the plan's review, which names the members that are given up, and the
 	// changes that only one member vouches for. Without it, PlanRestore fails if such a change undoes a restriction in
@@ -69,7 +69,7 @@ func (op *Operator) PlanRestore(ctx context.Context, q Restore) (*Plan, error) {
 	return publicPlan(op.drafter.PlanRestore(ctx, draft.Restore{
 		Options: restore.Options{
 			From: q.From, Trust: q.Trust, Stolen: q.Stolen, Base: q.Base, Reinstate: q.Reinstate,
-			AcceptLoss: q.AcceptLoss, Reviewed: q.ReviewLost,
+			AcceptLoss: q.AcceptLoss, Lost: q.Lost, Reviewed: q.ReviewLost,
 		},
 		Nodes: q.Nodes, Lost: q.Lost, ReviewLost: q.ReviewLost, DKEK: (*draft.DKEKSource)(q.DKEK),
 		Threshold: q.Threshold, Reason: q.Reason, NotLost: q.NotLost, Expires: q.Expires,

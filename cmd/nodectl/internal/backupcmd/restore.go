@@ -34,6 +34,7 @@ that no other has, so try to start it first. With --yes, name each of them with 
 
 With --yes, the command fails if only one member's state undoes a restriction in another
 member's newest state, or schedules a deletion. To accept that state, name it with --trust.
+Likewise, --accept-loss then covers only the key versions that you name with --lost.
 
 If the members have too few DKEK shares, the command uses your escrow file in --dir, and
 sends your share to a node, encrypted. The review shows this.
@@ -70,7 +71,8 @@ func RestoreCommand(a *cli.App) *cobra.Command {
 	}
 	f := c.Flags()
 	f.StringArrayVar(&o.From, "from", nil, "also use these `BACKUPS`: a file or a directory; repeatable")
-	f.StringSliceVar(&o.Lost, "lost", nil, "full name or ID of a permanently lost `MEMBER`; repeatable")
+	f.StringSliceVar(&o.Lost, "lost", nil,
+		"give up this `MEMBER|KEY@N`: a member's full name or ID, or a key version; repeatable")
 	f.StringArrayVar(&o.Trust, "trust", nil,
 		"use the state of this `FILE|MEMBER`, although no trusted or second member has signed it; repeatable")
 	f.StringSliceVar(&o.Stolen, "stolen", nil,

@@ -179,6 +179,9 @@ func (r *restorer) addLostMembers() error {
 		gone = append(gone, api.Endpoint{ID: m.ID.String(), Name: m.Name})
 	}
 	for _, name := range r.Lost {
+		if strings.Contains(name, "@") {
+			continue // a key version: see [restore.Options]
+		}
 		if !slices.ContainsFunc(gone, func(m api.Endpoint) bool { return m.Name == name || m.ID == name }) {
 			return session.Invalidf("cannot give up %.80q: it responds, or is not a member", name)
 		}

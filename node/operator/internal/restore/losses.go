@@ -11,9 +11,12 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/trust"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 	"github.com/keycustodian/keycustodian/internal/text/words"
+	"github.com/keycustodian/keycustodian/node/operator/internal/review"
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
 // acceptLosses adds the losses to the review, and ensures that a file remains with the blob of each version that was
@@ -45,6 +48,9 @@ func (c *collector) acceptLosses(ctx context.Context, states []state, merged *fs
 	if len(losses) > 0 && !c.options.AcceptLoss {
 		return &LossError{Losses: losses}
 	}
+	if err := c.checkLostVersionsAreNamed(versions); err != nil {
+		return err
+	}
 
 	for _, loss := range losses {
 		c.warn(labelLost, "%s", loss)
@@ -57,6 +63,25 @@ func (c *collector) acceptLosses(ctx context.Context, states []state, merged *fs
 		c.warn(labelLost, "keep %s until you have imported those versions with nodectl key import-backup", path)
 	}
 	return nil
+}
+
+// checkLostVersionsAreNamed returns an error if nobody reads the review, and [Options.Lost] omits one of versions. The
+// loss of log entries is routine, so a script that accepts it has not decided to give up any key.
+func (c *collector) checkLostVersionsAreNamed(versions *lists) error {
+	unnamed := &lists{}
+	for _, kind := range versions.kinds {
+		for _, version := range versions.subjects[kind] {
+			if !slices.Contains(c.options.Lost, version) {
+				unnamed.add(kind, version)
+			}
+		}
+	}
+	if c.options.Reviewed || unnamed.kinds == nil {
+		return nil
+	}
+	return hints.Wrap("review the restore without --yes, or name each of those versions with --lost NAME@N",
+		fmt.Errorf("the restore would lose key versions: %s",
+			wire.JoinFunc(unnamed.lines(), func(line review.Line) string { return line.Text })))
 }
 
 // preserveSource returns the path of a file with the content of s that outlasts the restore. A member's state is

@@ -27,6 +27,9 @@ type Options struct {
 	Reinstate  []string // subjects that are exempt from the restrictions of the other evidence, or "all"
 	AcceptLoss bool     // proceed although acknowledged changes or key versions are known to be lost
 
+	// Lost names the key versions, as NAME@N, whose loss AcceptLoss covers without a review. Other names are ignored.
+	Lost []string
+
 	// Reviewed declares that a person reads the review. Otherwise what only the review would reveal is an error.
 	Reviewed bool
 

@@ -39,6 +39,13 @@ func TestOneSignerCannotDestroyAKey(t *testing.T) {
 		wantLostVersion(f, restore.Options{}, "db@1")
 		wantReview(t, f.mustCollect(restore.Options{AcceptLoss: true}), "lost: !keep "+path)
 
+		// A script passes --accept-loss for the log entries after its backup.
+		f.isUnattended = true
+		wantUnreviewed(f, restore.Options{AcceptLoss: true}, "db@1", "--lost")
+		wantUnreviewed(f, restore.Options{AcceptLoss: true, Lost: []string{"db@2"}}, "db@1", "--lost")
+		f.mustCollect(restore.Options{AcceptLoss: true, Lost: []string{"db@1"}})
+		f.isUnattended = false
+
 		kept, _ := f.mustCollect(restore.Options{Base: path}).Merged.Version(key.ID, 1)
 		if kept.State != fsm.Disabled {
 			t.Errorf("with the genuine base, the version is %v", kept.State)
