@@ -19,7 +19,7 @@ const (
 
 // Causes of the state of a node or a device.
 const (
-	CauseStarting      Cause = "starting"       // the node is sealed only because it has not read its identity yet
+	CauseStarting      Cause = "starting"       // the node is still starting; also the cause of an error
 	CauseDeviceInUse   Cause = "device_in_use"  // another program is using the device
 	CauseDeviceStorage Cause = "device_storage" // the device cannot read or write its storage
 	// CauseFenced means that a recovery declared the node lost, and that it refuses key operations and changes.

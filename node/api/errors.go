@@ -153,7 +153,8 @@ type Error struct {
 	// NoCluster is true if the node belongs to no cluster, for example because it is still joining. Try another node.
 	NoCluster bool `json:"no_cluster,omitempty"`
 	// Cause distinguishes some errors that share a code: "unknown_route", "unknown_parameter", "dkek_not_created",
-	// "rebuilding", "fenced", "sink_missing", "key_forbids", "key_unchanged", "last_copy" or "token_removed".
+	// "rebuilding", "starting", "fenced", "sink_missing", "key_forbids", "key_unchanged", "last_copy" or
+	// "token_removed".
 	Cause Cause `json:"cause,omitempty"`
 }
 

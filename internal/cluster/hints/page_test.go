@@ -66,7 +66,7 @@ var fields = map[string]string{
 	"retry_after_seconds": "with `limited`: how many seconds to wait before retrying",
 	"holder":              "the name of the node whose share was invalid",
 	"cause": "distinguishes some errors that share a code: `unknown_route`, `unknown_parameter`, `dkek_not_created`, `rebuilding`, " +
-		"`fenced`, `sink_missing`, `key_forbids` (for example, the key is restricted to other usages or clients), " +
+		"`starting`, `fenced`, `sink_missing`, `key_forbids` (for example, the key is restricted to other usages or clients), " +
 		"`key_unchanged`, `last_copy` or `token_removed`",
 	"no_cluster": "with `wrong_state`: the node has not joined a cluster yet, so try another node",
 	"pending":    "with `unapproved`: the ID of the `ceremony`, its `approvals` so far, how many are `needed`, and its `seconds_left`",

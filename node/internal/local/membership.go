@@ -6,6 +6,8 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/causes"
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/hostlog"
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 	"github.com/keycustodian/keycustodian/node/internal/state"
@@ -103,7 +105,8 @@ func (n *Node) NotJoinedError() error {
 		return err
 	}
 	if n.clusterAtStart.Load() != nil {
-		return fmt.Errorf("%w: the node is still starting, and has not connected to its cluster", replog.ErrNoLeader)
+		return causes.Wrap(api.CauseStarting,
+			fmt.Errorf("%w: the node is still starting, and has not connected to its cluster", replog.ErrNoLeader))
 	}
 	err := ErrNoCluster
 	if cluster, ok := n.HostCluster(); ok {

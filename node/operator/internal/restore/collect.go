@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os"
 	"slices"
+	"sync"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
@@ -38,6 +39,8 @@ type collector struct {
 	visitedDirs map[string]bool
 
 	lines map[string][]review.Line // the review, by label
+
+	progressMu sync.Mutex // serialises the progress events of concurrent queries
 }
 
 // Collect gathers the evidence of the pinned members and of the backups that options name, decides which of it counts,

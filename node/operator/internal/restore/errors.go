@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -45,6 +46,9 @@ func (e *MemberError) Unwrap() error { return e.Err }
 func (e *MemberError) hint() string {
 	if apiErr, ok := errors.AsType[*api.Error](e.Err); ok && apiErr.Code == api.CodeUnsupported {
 		return cmp.Or(apiErr.Hint, hints.Default(apiErr.Code))
+	}
+	if causes.FromError(e.Err) == api.CauseStarting {
+		return "check the log of " + e.Member.Name + ", and try again once it has started; to give it up, stop it"
 	}
 	return "check that " + e.Member.Name + " runs this release, and try again; to give it up, stop it"
 }

@@ -35,7 +35,8 @@ type fixture struct {
 	a, b, c signer // the members, also after they have stopped
 	reads   int    // how many slow tasks the last collection has started; reading a backup is one
 
-	isUnattended bool // nobody reads the review
+	isUnattended bool   // nobody reads the review
+	progress     string // the last progress event
 }
 
 // A signer is a node that can sign backups.
@@ -148,7 +149,10 @@ func (f *fixture) collect(options restore.Options) (*restore.Result, error) {
 		options.From = []string{f.dir}
 	}
 	f.reads, options.Reviewed = 0, !f.isUnattended
-	user := session.User{Key: f.config.Signer, Notify: func(kind session.EventKind, _ string) {
+	user := session.User{Key: f.config.Signer, Notify: func(kind session.EventKind, text string) {
+		if kind == session.EventProgress {
+			f.progress = text
+		}
 		if kind == session.EventBusy {
 			f.reads++
 		}

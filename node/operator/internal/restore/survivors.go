@@ -9,8 +9,11 @@ import (
 	"os"
 	"slices"
 	"sync"
+	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/retry"
+	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
@@ -40,9 +43,10 @@ func (c *collector) queryMembers(ctx context.Context, dir string) error {
 	responses, errs := make([]*response, len(members)), make([]error, len(members))
 	var wg sync.WaitGroup
 	for i, m := range members {
-		wg.Go(func() { responses[i], errs[i] = c.queryMember(client.WithMember(ctx, m), m, dir) })
+		wg.Go(func() { responses[i], errs[i] = c.queryStartedMember(client.WithMember(ctx, m), m, dir) })
 	}
 	wg.Wait()
+	c.session.ShowIdle()
 	if ctx.Err() != nil {
 		return ctx.Err()
 	}
@@ -69,6 +73,27 @@ func (c *collector) queryMembers(ctx context.Context, dir string) error {
 		}
 	}
 	return nil
+}
+
+// startTimeout limits the wait for a member that is starting. A start includes loading the state, and waiting for the
+// lost members to respond.
+const startTimeout = 2 * time.Minute
+
+// queryStartedMember is like [collector.queryMember], but waits for a member that is still starting.
+func (c *collector) queryStartedMember(ctx context.Context, m api.Endpoint, dir string) (*response, error) {
+	deadline := time.Now().Add(startTimeout)
+	for {
+		r, err := c.queryMember(ctx, m, dir)
+		if causes.FromError(err) != api.CauseStarting || time.Now().After(deadline) {
+			return r, err
+		}
+		c.progressMu.Lock()
+		c.session.ShowProgress("waiting for " + m.Name + " to start")
+		c.progressMu.Unlock()
+		if err := retry.Sleep(ctx, time.Second); err != nil {
+			return nil, err
+		}
+	}
 }
 
 var errSilent = errors.New("the member does not respond")
