@@ -159,6 +159,14 @@ func TestGoingBackPage(t *testing.T) {
 
 	r.each(hold, "a", "b")
 	r.says(alice.run(restore+" --dry-run"), "--reinstate NAME: app", "db/known@1")
+	cancelled := alice.start(restore).await(awaitsApprover)
+	id := regexp.MustCompile(`plan\s+([0-9a-f]{16})`).FindStringSubmatch(cancelled.output)
+	if id == nil {
+		t.Fatalf("the plan's ID is missing %v", cancelled)
+	}
+	r.at("bob").run("nodectl ceremony deny " + id[1])
+	output, _ := cancelled.result()
+	r.says(output, "cancelled")
 	r.restore(restore + " --reinstate app")
 	alice.carry(r.at("app"), "cluster.json")
 	r.appSigns()

@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/caller/retry"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
@@ -33,6 +34,11 @@ func IsCeremony(ctx context.Context, s *cli.Session, name string) (bool, error) 
 	case err == nil && len(name) == IDDigits:
 		return true, nil // a complete ceremony ID takes precedence over a prefix of a plan ID
 	case err != nil && !errors.As(err, new(*api.Error)): // no node has responded
+		if errors.As(err, new(*client.UnreachableError)) && canReviewPlans(s) {
+			if _, planErr := s.Operator().ReviewPlan(ctx, name); planErr == nil {
+				return false, nil // the restore of a cluster that has lost all its machines
+			}
+		}
 		return false, err
 	}
 

@@ -45,7 +45,11 @@ func (e *Engine) CancelPlan(ctx context.Context, p *ReviewedPlan, reason string)
 	}
 	// recordDecision has added the signed cancellation to p.Reports.
 	decision.Signature, decision.Done = reportOf(p.Reports, own).Signature, p.Done
-	if received := p.post(ctx, e.Client, e.remainingMembers(p), decision); received == nil {
+	isPosted, err := e.postCancellation(ctx, p, decision)
+	if err != nil {
+		return err
+	}
+	if !isPosted {
 		e.Warnf("no node has accepted the cancellation: notify the other approvers yourself")
 	}
 	if e.Trust.File.Cluster.ID == "" || e.isRestoring() {

@@ -70,7 +70,14 @@ func (e *Engine) ListPlans(ctx context.Context) ([]*ReviewedPlan, error) {
 
 // ReviewPlan fetches a plan by its ID or a unique prefix, builds its review, and checks it against the cluster file.
 func (e *Engine) ReviewPlan(ctx context.Context, id string) (*ReviewedPlan, error) {
-	switch plans, err := e.plansWithPrefix(ctx, strings.ToLower(id)); {
+	prefix := strings.ToLower(id)
+	plans, err := e.plansWithPrefix(ctx, prefix)
+	if err != nil {
+		if restores := e.findAwaitedRestores(ctx, prefix); len(restores) > 0 {
+			plans, err = restores, nil
+		}
+	}
+	switch {
 	case err != nil:
 		return nil, err
 	case len(plans) > 1:
@@ -91,6 +98,13 @@ func (e *Engine) plansWithPrefix(ctx context.Context, prefix string) ([]*Reviewe
 	if err != nil {
 		return nil, err
 	}
+	plans, err := e.fetchPlans(ctx, own, prefix)
+	e.refuseInfeasible(ctx, plans...)
+	return plans, cmp.Or(err, ctx.Err())
+}
+
+// fetchPlans implements [Engine.plansWithPrefix], without refreshing the pins or checking that the plans are feasible.
+func (e *Engine) fetchPlans(ctx context.Context, own, prefix string) ([]*ReviewedPlan, error) {
 	byID, err := e.journals.Plans(own, prefix)
 	if err != nil {
 		return nil, err
@@ -128,9 +142,7 @@ func (e *Engine) plansWithPrefix(ctx context.Context, prefix string) ([]*Reviewe
 			delete(byID, id)
 		}
 	}
-	plans, err := e.reviewAll(byID, own)
-	e.refuseInfeasible(ctx, plans...)
-	return plans, cmp.Or(err, ctx.Err())
+	return e.reviewAll(byID, own)
 }
 
 // reviewAll reviews plans for the caller, whose fingerprint is own, and returns them newest first. It skips invalid

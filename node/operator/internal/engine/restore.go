@@ -76,6 +76,42 @@ func (e *Engine) nodesOfRestore(p *ReviewedPlan) []api.Endpoint {
 	return append(survivors, joining...)
 }
 
+// identifyWithoutRefresh returns the caller's fingerprint, and whether the caller can review plans. It serves only for
+// a restore that has yet to take effect, whose members may be held or lost, and then cannot refresh the pins.
+func (e *Engine) identifyWithoutRefresh(ctx context.Context) (own string, ok bool) {
+	if file := e.Trust.File; file == nil || file.Operators == nil {
+		return "", false
+	}
+	_, own, err := e.Signer(ctx)
+	return own, err == nil
+}
+
+// findAwaitedRestores returns the plans whose IDs begin with prefix, and whose restore has yet to take effect. It
+// ignores errors, because it is called only after the failure of a refresh, which is the error to report.
+func (e *Engine) findAwaitedRestores(ctx context.Context, prefix string) []*ReviewedPlan {
+	own, ok := e.identifyWithoutRefresh(ctx)
+	if !ok {
+		return nil
+	}
+	plans, _ := e.fetchPlans(ctx, own, prefix)
+	return slices.DeleteFunc(plans, func(p *ReviewedPlan) bool { return !gate.AwaitsRestore(e.Session, p.Plan) })
+}
+
+// postCancellation posts the caller's cancellation of p, and reports whether a node has accepted it. The approvers of a
+// restore also exchange their reports through its new nodes, which the caller has not pinned.
+func (e *Engine) postCancellation(ctx context.Context, p *ReviewedPlan, decision api.PlanProgress) (bool, error) {
+	if !gate.AwaitsRestore(e.Session, p.Plan) {
+		return p.post(ctx, e.Client, e.remainingMembers(p), decision) != nil, nil
+	}
+	nodes := e.nodesOfRestore(p)
+	direct, err := e.Client.For(api.Cluster{ID: e.Trust.File.Cluster.ID, Members: nodes})
+	if err != nil {
+		return false, err
+	}
+	defer direct.Close()
+	return p.post(ctx, direct, nodes, decision) != nil, nil
+}
+
 // SetRestore adds the caller's own computation of its restore to p, and to its review.
 func (e *Engine) SetRestore(p *ReviewedPlan, own *LocalRestore) {
 	p.Restore = own

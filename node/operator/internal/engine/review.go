@@ -34,6 +34,11 @@ func (e *Engine) ReadPlan(ctx context.Context, content []byte) (*ReviewedPlan, e
 	}
 	own, err := e.RefreshPinsAndIdentify(ctx)
 	if err != nil {
+		if own, ok := e.identifyWithoutRefresh(ctx); ok {
+			if p, reviewErr := e.reviewPosted(posted, own); reviewErr == nil && gate.AwaitsRestore(e.Session, p.Plan) {
+				return p, nil
+			}
+		}
 		return nil, err
 	}
 	p, err := e.reviewPosted(posted, own)
