@@ -70,6 +70,8 @@ type storedBackup struct {
 	digest     dkek.Hash           // a hash of the state, from which a node can detect that the backup is outdated
 	operators  fsm.OperatorSet     // the operators at the time of the backup
 	rebuilding bool                // whether the backup was made during an unfinished rebuild
+
+	firstOperators fsm.OperatorSet // the set with which the backup's chain of operators begins
 }
 
 // signerOf returns the fingerprint of the node key that signed a verified backup.
@@ -186,6 +188,7 @@ func (d *directory) load(ctx context.Context, name string, at time.Time, trusted
 	return &storedBackup{
 		file: backuppolicy.File{Name: name, Time: at}, statement: b.BackupStatement, signer: signerOf(b),
 		digest: b.State.BackupDigest(), operators: latestOperators(b), rebuilding: b.State.Rebuilding(),
+		firstOperators: b.Sets[0],
 	}
 }
 
@@ -200,6 +203,14 @@ func verifyFile(
 	}
 	checks, err := backupfile.CheckOrigin(b, &trusted)
 	return b, checks, err
+}
+
+// isSupersededByRestore reports whether download is from a later incarnation than b, which the cluster file confirms.
+// Such a restore may have missed a change of the operators, but cannot have replaced the start of their chain. Refusing
+// its backups would leave every new key without an off-site copy.
+func (b *storedBackup) isSupersededByRestore(download *fsm.BackupSummary, trusted client.ClusterFile) bool {
+	current := trusted.Cluster.Incarnation
+	return b.statement.Incarnation < current && download.Incarnation == current && download.HasSet(b.firstOperators)
 }
 
 // staleNodeAdvice ends the error for a download that would roll back the state or the operators.
@@ -240,6 +251,10 @@ func (d *directory) verifyAndStore(
 		// The backup predates a change of operators (checks.Older), or a recovery or restore.
 		return nil, errors.New("the backup is out of date: it predates a change of operators, recovery or restore " +
 			"that the cluster file records" + staleNodeAdvice)
+	case d.newest != nil && !b.HasSet(d.newest.operators) && d.newest.isSupersededByRestore(b, trusted):
+		d.log.Warn("a restore has undone a change of the operators or the policy, so removed operators may be back: "+
+			"ask an operator to restore again with the stored backup, or to repeat the change",
+			"file", d.newest.file.Name)
 	case d.newest != nil && !b.HasSet(d.newest.operators):
 		return nil, fmt.Errorf("the backup may be out of date or forged: its operator history does not include "+
 			"the operators of the stored backup %s%s", d.newest.file.Name, staleNodeAdvice)

@@ -1,6 +1,7 @@
 package fetchcmd
 
 import (
+	"bytes"
 	"testing"
 	"time"
 
@@ -35,18 +36,31 @@ func TestFetchContinuesAfterARestoreAtANodeThatMissedAChangeOfOperators(t *testi
 	}
 }
 
-// A restore without the fetcher's backups undoes the change. The fetcher cannot tell that from a rollback by a member,
-// so it stores nothing until a second restore has brought the change back.
-func TestFetchWaitsUntilARestoreHasTheStoredOperators(t *testing.T) {
+// A restore without the fetcher's backups undoes the change. The fetcher continues, and retains the file with which a
+// second restore brings the change back.
+func TestFetchContinuesAfterARestoreThatUndoesAChangeOfOperators(t *testing.T) {
 	inSite(t, 3, func(t *testing.T, s *site) {
 		alice, survivor := s.OperatorConfig(0), s.missChangeOfOperators()
 		f := s.newFetcher()
 		s.poll(f)
+		before := f.trustedClusterFile()
 		s.restore(alice, operator.Restore{Lost: s.loseAllExcept(survivor)})
-		if _, err := f.poll(t.Context()); err == nil {
-			t.Error("a backup without the stored operators was accepted")
+		restored := s.backup()
+		if _, err := f.dir.verifyAndStore(t.Context(), bytes.NewReader(restored), before); err == nil {
+			t.Error("only the backup itself shows the restore, but it was accepted")
 		}
-		s.wantNewestBackup(f, 1)
+		first := &f.dir.newest.firstOperators
+		first.Approvals++
+		if _, err := f.dir.verifyAndStore(t.Context(), bytes.NewReader(restored), *alice.Cluster); err == nil {
+			t.Error("a backup with an unrelated history of operators was accepted")
+		}
+		first.Approvals--
+
+		s.must(alice.Cluster.Write(s.clusterPath))
+		s.poll(f)
+		if got := f.dir.newest.statement.Incarnation; got != alice.Cluster.Cluster.Incarnation {
+			t.Errorf("the newest backup has incarnation %d", got)
+		}
 
 		alice = s.OperatorConfig(0)
 		survivor.Close()
