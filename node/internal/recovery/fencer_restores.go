@@ -27,6 +27,39 @@ func IsRestoreNotice(request transport.JoinRequest) bool {
 	return err == nil && request.TokenFingerprint == fingerprint
 }
 
+// A restoreNotice is the body of a notice.
+type restoreNotice struct {
+	SignedRestore
+
+	// Rotations has the [fsm.RotateStatement] values that lead from the sender's key in the statement to its current
+	// key, oldest first.
+	Rotations []fsm.Signed `cbor:"4,keyasint,omitempty"`
+}
+
+// isSentBy reports whether peer is the key of node, either in the statement or after m.Rotations.
+func (m *restoreNotice) isSentBy(node fsm.RestoreNode, peer dkek.Fingerprint) bool {
+	public := node.Public
+	for _, signed := range m.Rotations {
+		rotation, err := fsm.VerifyRotation(public, signed)
+		if err != nil || fsm.FingerprintOf(public) == peer {
+			break
+		}
+		public = rotation.Public
+	}
+	return fsm.FingerprintOf(public) == peer
+}
+
+// rotationsSince returns the rotations of this node's key after the given log index.
+func (f *Fencer) rotationsSince(view *fsm.View, index uint64) (rotations []fsm.Signed) {
+	for change := range view.MemberChanges(0 /* from the oldest */) {
+		isOwnRotation := change.Action == fsm.MemberChangeRotate && change.Node == f.node.ID()
+		if isOwnRotation && change.Index > index && change.Signed != nil {
+			rotations = append(rotations, *change.Signed)
+		}
+	}
+	return rotations
+}
+
 // deliverRestores sends each restore that has taken effect to its lost members, and returns those that responded. It
 // sends nothing unless a quorum confirms that the restored cluster is running.
 func (f *Fencer) deliverRestores(ctx context.Context) (running []RunningLostMember) {
@@ -47,6 +80,7 @@ func (f *Fencer) deliverRestores(ctx context.Context) (running []RunningLostMemb
 		if restore.Phase != phaseSwitched && restore.statement.Incarnation != view.Incarnation() {
 			continue // the restore was staged, and then abandoned
 		}
+		msg := restoreNotice{restore.Signed, f.rotationsSince(view, restore.statement.Index)}
 		for _, m := range restore.FirstStart.PreviousMembers {
 			if _, isMember := view.Member(m.Node); isMember || !slices.Contains(restore.statement.Lost, m.Node) {
 				continue
@@ -57,7 +91,7 @@ func (f *Fencer) deliverRestores(ctx context.Context) (running []RunningLostMemb
 			}
 			wg.Go(func() {
 				peer := transport.Peer{Fingerprint: transport.Fingerprint(m.Fingerprint), Addr: lost.Addr}
-				lost.FenceErr = f.sendRestoreNotice(ctx, peer, restore.Signed)
+				lost.FenceErr = f.sendRestoreNotice(ctx, peer, msg)
 				if lost.FenceErr == nil || isFromRunningPeer(lost.FenceErr) {
 					mu.Lock()
 					defer mu.Unlock()
@@ -71,8 +105,8 @@ func (f *Fencer) deliverRestores(ctx context.Context) (running []RunningLostMemb
 	return running
 }
 
-func (f *Fencer) sendRestoreNotice(ctx context.Context, peer transport.Peer, signed SignedRestore) error {
-	body, err := local.WireEncoder.Marshal(signed)
+func (f *Fencer) sendRestoreNotice(ctx context.Context, peer transport.Peer, msg restoreNotice) error {
+	body, err := local.WireEncoder.Marshal(msg)
 	if err != nil {
 		return err
 	}
@@ -92,7 +126,7 @@ func (f *Fencer) HandleRestoreNotice(
 	if f.node.FencedErr() != nil {
 		return f.node.Fence() // an earlier call may have failed to persist the fence
 	}
-	var signed SignedRestore
+	var signed restoreNotice
 	if err := local.WireDecoder.Unmarshal(request.Body, &signed); err != nil {
 		return errors.New("the notice of a restore is malformed")
 	}
@@ -101,7 +135,7 @@ func (f *Fencer) HandleRestoreNotice(
 		return err
 	}
 	sender := slices.IndexFunc(statement.Nodes, func(node fsm.RestoreNode) bool {
-		return fsm.FingerprintOf(node.Public) == dkek.Fingerprint(request.Peer)
+		return signed.isSentBy(node, dkek.Fingerprint(request.Peer))
 	})
 	view := f.node.View()
 	switch {

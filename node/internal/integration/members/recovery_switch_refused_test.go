@@ -242,12 +242,12 @@ func TestANoticeFencesOnlyWhomItsSignedRestoreGivesUp(t *testing.T) {
 		sender := f.newBlank()
 		earlier := f.planRestore(f.a.View(), sender)
 		f.planRestore(f.a.View(), f.a).carryOut()
-		notify := func(r *testRestore, from *nodetest.Member) bool {
+		notify := func(r *testRestore, from *nodetest.Member, rotations ...fsm.Signed) bool {
 			signed := recovery.SignedRestore{Statement: r.signed().Statement}
 			for i, approval := range r.signed().Approvals {
 				signed.Approvals = append(signed.Approvals, fsm.Approval{Operator: r.signers[i].Public().Fingerprint(), Signature: approval.Signature})
 			}
-			body, err := local.WireEncoder.Marshal(signed)
+			body, err := local.WireEncoder.Marshal(map[int]any{1: signed.Statement, 2: signed.Approvals, 4: rotations})
 			clustertest.Must(f.t, err)
 			_, err = transport.Join(f.t.Context(), transport.JoinAttempt{
 				Network: from.Config.Network, Identity: clustertest.LocalOf(from.Node).CurrentKey().TLS, Body: body,
@@ -266,7 +266,13 @@ func TestANoticeFencesOnlyWhomItsSignedRestoreGivesUp(t *testing.T) {
 				f.t.Fatalf("%s: the node is fenced", name)
 			}
 		}
-		if notify(valid, f.newBlank()) {
+		stranger := f.newBlank()
+		rotation, err := local.WireEncoder.Marshal(fsm.RotateStatement{
+			Cluster: valid.statement.Cluster, Node: sender.ID(), Old: sender.Fingerprint(),
+			Public: clustertest.LocalOf(stranger.Node).CurrentKey().SPKI,
+		})
+		clustertest.Must(f.t, err)
+		if notify(valid, stranger) || notify(valid, stranger, fsm.Signed{Statement: rotation, Signature: make([]byte, 64)}) {
 			f.t.Fatal("a stranger has fenced the node")
 		}
 		if !notify(valid, sender) {

@@ -190,6 +190,12 @@ func TestARestoreFencesLostNodesWithUnknownKeys(t *testing.T) {
 		if isFenced(f.b) || isFenced(f.c) {
 			f.t.Fatal("one of three nodes has fenced a member")
 		}
+		// The restore lists a key that the node has since replaced twice.
+		for range 2 {
+			_, err := second.RotateNodeKey(f.t.Context())
+			clustertest.Must(f.t, err)
+			virtualtime.Sleep(time.Minute)
+		}
 		f.Network.Heal(second.Host, f.b.Host)
 		f.Eventually("the lost node that a majority reaches is fenced", func() bool { return isFenced(f.b) })
 		f.Network.HealAll()
