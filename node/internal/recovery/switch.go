@@ -64,10 +64,23 @@ func (in *Installer) Switch(ctx context.Context, request RestoreRequest) (api.Re
 	if err := in.replaceLog(ctx, restore, view); err != nil {
 		return progress, fmt.Errorf("node: restore: %w", err)
 	}
+	// The audit record cannot name the approvers, because they sign a hash that covers it.
+	n.Logger().Warn("restore: this node has switched to the restored state", "incarnation", statement.Incarnation,
+		"approved_by", describeApprovers(view, restore.Signed.Approvals))
 	in.switched = request.Statement
 	in.dropStagedLocked()
 	n.StopWithError(local.ErrReopen)
 	return api.RestoreProgress{Staged: true, Switched: true}, nil
+}
+
+// describeApprovers returns NAME:FINGERPRINT for each of approvals, which must be by operators in view.
+func describeApprovers(view *fsm.View, approvals []fsm.Approval) (approvers []string) {
+	cluster, _ := view.Cluster()
+	for _, approval := range approvals {
+		operator, _ := cluster.Operators.Find(approval.Operator)
+		approvers = append(approvers, operator.Name+":"+approval.Operator.String())
+	}
+	return approvers
 }
 
 // checkOldLog returns an error if the node has a leader, or if its log is not the one that the operators have seen.

@@ -1,9 +1,11 @@
 package members_test
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"os"
 	"path/filepath"
 	"slices"
@@ -24,7 +26,8 @@ import (
 
 func TestASurvivorAndBlankNodesSwitchToARestoredState(t *testing.T) {
 	t.Parallel()
-	runSwitchTest(t, nodetest.Options{}, func(f *switchFixture) {
+	var log clustertest.UsageLog
+	runSwitchTest(t, nodetest.Options{Logger: log.Logger(slog.LevelWarn)}, func(f *switchFixture) {
 		clustertest.MakeKey(f.t, f.a, "ruled")
 		f.addRule("ruled")
 		f.removeOperator(f.Operators[2])
@@ -46,6 +49,11 @@ func TestASurvivorAndBlankNodesSwitchToARestoredState(t *testing.T) {
 		r.carryOut()
 		if f.a.Node != reopened {
 			f.t.Error("a repeated switch has reopened the node")
+		}
+		approvers := fmt.Sprintf(`"approved_by":["%s:%v","%s:%v"]`, r.signers[0].Name, r.signers[0].Public().Fingerprint(),
+			r.signers[1].Name, r.signers[1].Public().Fingerprint())
+		if count := bytes.Count(log.Bytes(), []byte(approvers)); count != len(r.nodes) {
+			f.t.Errorf("%d nodes have logged %s", count, approvers)
 		}
 		if after := len(objects(f.a)); after != before {
 			f.t.Errorf("the device had %d objects, and has %d", before, after)
