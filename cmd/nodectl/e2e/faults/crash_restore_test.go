@@ -75,6 +75,16 @@ func crashInARestoreFromABackup(_ *testing.T, c *crashes) {
 	r.crashWithOldLog("stores built", c.Nodes[0])
 	r.crashWithNewLog(c.Nodes[0], "stores moved")
 	r.finish()
+
+	// This node has reopened in its process. A clock that is behind leaves no trace in the log.
+	reopened := c.Nodes[2]
+	if err := os.WriteFile(reopened.ClockFile(), []byte("-3600"), 0o600); err != nil {
+		c.T.Fatal(err)
+	}
+	defer os.Remove(reopened.ClockFile())
+	if offset := time.Until(c.status(reopened).Node.Time).Round(time.Hour); offset != -time.Hour {
+		c.T.Errorf("the reopened node's clock is off by %v, want -1h", offset)
+	}
 }
 
 // restoring is a restore that has not finished.
