@@ -84,6 +84,7 @@ func (s *Server) cachedStatus(view *fsm.View, fresh bool) api.Status {
 	// Restore reports whether the DKEK could be loaded into a blank device now. It does not concern backups.
 	status.Restore = s.provisionStatus(view, status.Quorum)
 	status.Backup = s.parts.Backups.Newest(view)
+	// Without this field, the diagnosis in the nodectl of 0.8.0 would report that a survivor has no current backup.
 	status.Node.LastBackupCurrent = !status.Quorum && s.parts.Backups.HasCurrentFile(view)
 	drills, drillDue := s.parts.Drills.Status(view)
 	status.Drills = &drills
