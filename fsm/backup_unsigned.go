@@ -87,10 +87,16 @@ func ScanBackupOrUnsigned(r io.Reader, onKey func(*Key), onVersion func(*Version
 // The check does not rule out forgery, even if the caller trusts one of b.Sets. An operator set contains no
 // hash of its predecessor, so a forger can invent the earlier sets and approve rules under those.
 func (b *Backup) verifyRules() error {
-	latest := map[string]*RuleRecord{} // the last verified rule, by key name
+	latest, err := b.Machine.State().InheritedRules(b.Cluster) // the last verified rule, by key name
+	if err != nil {
+		return fmt.Errorf("%w: %w", ErrBackup, err)
+	}
 	var scratch bytes.Buffer
 	// The scan yields the rules of each key from oldest to newest.
 	for record := range scanRows[*RuleRecord](b.Machine.State(), TableRules, byPrimaryKey, fromFirstRow) {
+		if record.IsInherited() {
+			continue
+		}
 		approved, ok := b.deriveApprovedRule(record, latest[record.Name])
 		if !ok || hashRow(approved, &scratch) != hashRow(record, &scratch) {
 			return fmt.Errorf("%w: approval rule %d of key %.128q was not approved",

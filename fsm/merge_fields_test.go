@@ -148,3 +148,13 @@ func MachineAt(v *View) *Machine {
 
 // LimitsAtLeastAsStrict is for the properties of Merge.
 var LimitsAtLeastAsStrict = limitsAtLeastAsStrict
+
+// DifferingTables returns the tables whose rows differ between a and b.
+func DifferingTables(a, b *View) (tables []Table) {
+	for table := TableCluster; table <= lastTable; table++ {
+		if a.meta.Sums[table] != b.meta.Sums[table] {
+			tables = append(tables, table)
+		}
+	}
+	return tables
+}

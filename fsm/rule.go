@@ -119,7 +119,7 @@ type RuleRecord struct {
 	Number uint64  `cbor:"2,keyasint"` // the position in the chain, starting at 1
 	Rule   KeyRule `cbor:"3,keyasint"`
 	// Open is the encoded [CeremonyRequest] that set the rule, and Approvals are the signatures over
-	// exactly those bytes.
+	// exactly those bytes. See [RuleRecord.IsInherited] for the exception.
 	Open      []byte     `cbor:"4,keyasint"`
 	Approvals []Approval `cbor:"5,keyasint"`
 }

@@ -34,6 +34,9 @@ func (v *View) Validate() error {
 	if err := cmp.Or(c.checkIssuerRefs(), c.checkAuditChain()); err != nil {
 		return fmt.Errorf("the state is corrupt or forged: %w", err)
 	}
+	if _, err := v.InheritedRules(v.clusterRow.ID); err != nil {
+		return fmt.Errorf("the state is corrupt or forged: %w", err)
+	}
 	return nil
 }
 
@@ -224,6 +227,9 @@ func (c *stateChecker) checkOperatorSet(r *OperatorSetRecord) *Error {
 
 // checkRule checks that this record was approved under the preceding rule of its key.
 func (c *stateChecker) checkRule(r *RuleRecord) *Error {
+	if r.IsInherited() {
+		return nil // Validate verifies these together
+	}
 	request, err := parseCeremonyRequest(r.Open)
 	if err != nil {
 		return err

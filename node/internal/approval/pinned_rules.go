@@ -84,6 +84,8 @@ type PinnedRules struct {
 	// pinMu is held while a rule is verified and written to disk. byName and ownerByHash change only
 	// while both pinMu and mu are held, so either mutex is enough for reading them.
 	pinMu sync.Mutex
+	// inherited caches the verified result of [fsm.View.InheritedRules], which reads all rules. pinMu guards it.
+	inherited map[string]*fsm.RuleRecord
 
 	mu          sync.RWMutex           // guards the following maps
 	byName      map[string]*pinnedRule // by key name
@@ -326,12 +328,7 @@ func (r *PinnedRules) extendLocked(pinned *pinnedRule, view *fsm.View, name stri
 	}
 
 	for record := range view.Rules(name, uint64(len(extended.Chain))+1) {
-		// record.Open is the signed ceremony request that set the rule.
-		operators, err := r.operatorSetFor(view, record.Open)
-		if err != nil {
-			return nil, err
-		}
-		verified, err := fsm.VerifyRuleChange(operators, extended.latest(), record.Open, record.Approvals)
+		verified, err := r.verifyRuleLocked(view, extended.latest(), record)
 		if err != nil {
 			return nil, err
 		}
@@ -355,6 +352,25 @@ func (r *PinnedRules) extendLocked(pinned *pinnedRule, view *fsm.View, name stri
 		}
 	}
 	return extended, nil
+}
+
+// verifyRuleLocked returns the verified form of record, which is in view and follows previous. The caller must hold
+// r.pinMu.
+func (r *PinnedRules) verifyRuleLocked(
+	view *fsm.View, previous, record *fsm.RuleRecord,
+) (_ *fsm.RuleRecord, err error) {
+	if record.IsInherited() {
+		if r.inherited[record.Name] == nil {
+			r.inherited, err = view.InheritedRules(r.node.ClusterID())
+		}
+		return r.inherited[record.Name], err
+	}
+	// record.Open is the signed ceremony request that set the rule.
+	operators, err := r.operatorSetFor(view, record.Open)
+	if err != nil {
+		return nil, err
+	}
+	return fsm.VerifyRuleChange(operators, previous, record.Open, record.Approvals)
 }
 
 // operatorSetFor returns the operator set under which an encoded ceremony request was approved.

@@ -111,39 +111,22 @@ func clientAddition(c *fsm.Client) *plan.ClientChange {
 	}
 }
 
-// adaptRule rewrites a rule for the people of the new cluster. set holds the new operators, and clients maps the
-// fingerprints of the restored approver clients to their names.
-//
-// An operator replaces the approver with the same key or, failing that, the same name. If too few approvers remain, all
-// operators become approvers. The number of approvals is never lowered, and ok is false if it cannot be reached.
+// adaptRule calls [fsm.KeyRule.Adapt], and warns if that changes the rule.
 func (r *rebuilder) adaptRule(
 	record *fsm.RuleRecord, set fsm.OperatorSet, clients map[dkek.Fingerprint]string,
 ) (rule fsm.KeyRule, ok bool) {
-	old := record.Rule
-	rule = fsm.KeyRule{Approvals: old.Approvals, ExcludesAsker: old.ExcludesAsker}
-	// A rule lists its approvers in two fields: clients in Clients, and operators in Approvers. Named returns both.
-	for _, a := range old.Clients {
-		a.Name = clients[a.Fingerprint()]
-		if a.Name != "" { // the client is restored
-			rule.Clients = append(rule.Clients, a)
-		}
+	rule, ok = record.Rule.Adapt(set, clients)
+	if ok {
+		r.warnIfRuleChanges(record, rule)
 	}
-	for _, o := range set.Operators {
-		if slices.ContainsFunc(old.Named(), func(a fsm.Operator) bool {
-			_, keyStays := set.Find(a.Fingerprint())
-			return a.Fingerprint() == o.Fingerprint() || (a.Name == o.Name && !keyStays)
-		}) {
-			rule.Approvers = append(rule.Approvers, o)
-		}
-	}
+	return rule, ok
+}
 
-	// Spare is the number of approvers beyond those that the rule needs. It is negative if there are too few.
-	if rule.Spare(rule.Named(), set) < 0 {
-		rule.Approvers = set.Operators
-	}
-	ok = rule.Spare(rule.Named(), set) >= 0
+// warnIfRuleChanges warns if rule, which replaces record in the new cluster, has other approvers.
+func (r *rebuilder) warnIfRuleChanges(record *fsm.RuleRecord, rule fsm.KeyRule) {
+	old := record.Rule
 	switch {
-	case !ok || wire.SameRule(rule, old): // no warning
+	case wire.SameRule(rule, old): // no warning
 	case rule.String() == old.String():
 		r.warn("key %s still requires approval by %s, but some of them have new keys: "+
 			"confirm those keys with their owners before you approve", record.Name, rule)
@@ -151,7 +134,6 @@ func (r *rebuilder) adaptRule(
 		r.warn("key %s required approval by %s, and will require %s; check the new approvers before you approve",
 			record.Name, old, rule)
 	}
-	return rule, ok
 }
 
 func ruleToWire(rule fsm.KeyRule) api.KeyRule {
