@@ -4,6 +4,7 @@ import (
 	"context"
 	"time"
 
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/draft"
 	"github.com/keycustodian/keycustodian/node/operator/internal/restore"
 )
@@ -48,6 +49,26 @@ type Restore struct {
 	NotLost []string
 	// Expires is how long the plan is valid. Zero means one day, which is also the limit.
 	Expires time.Duration
+
+	// NewCluster, if set, restores the backups as another cluster on Nodes, and leaves the original as it is.
+	NewCluster *NewCluster
+}
+
+// NewCluster describes the cluster that a [Restore] starts for a rehearsal, or because too many operator keys are lost.
+// It has a new ID, and the operators with whom its nodes were set up. No member of the original is contacted or fenced,
+// and neither cluster accepts the other's approvals or backups. Clients can use their credentials with both.
+//
+// As for [Operator.PlanSetup], the Operator's client connects to one of the nodes, and its [Config].Path names the new
+// cluster file, which must not exist before the first call. An approval rule gets the operator with the key or the name
+// of each approver. If too few remain, [Restore].AcceptLoss makes all operators its approvers.
+type NewCluster struct {
+	// Original is the path of an operator's cluster file of the original cluster, which determines the backups that
+	// count. If there is none, the first file in [Restore].Trust identifies the original.
+	Original string
+	// People must include the operators with whom the nodes were set up.
+	People []api.OperatorKey
+	// Escrow lists the people who receive new escrow files.
+	Escrow []api.EscrowPerson
 }
 
 // PlanRestore plans the restore of a cluster that has no leader, from the newest state that any survivor or backup has.
@@ -73,5 +94,6 @@ func (op *Operator) PlanRestore(ctx context.Context, q Restore) (*Plan, error) {
 		},
 		Nodes: q.Nodes, Lost: q.Lost, ReviewLost: q.ReviewLost, DKEK: (*draft.DKEKSource)(q.DKEK),
 		Threshold: q.Threshold, Reason: q.Reason, NotLost: q.NotLost, Expires: q.Expires,
+		NewCluster: (*draft.NewCluster)(q.NewCluster),
 	}))
 }

@@ -37,6 +37,7 @@ type Restore struct {
 	Reason      string
 	NotLost     []string
 	Expires     time.Duration
+	NewCluster  *NewCluster
 }
 
 // A restorer holds the working state of one call of [Drafter.PlanRestore].
@@ -56,7 +57,8 @@ type restorer struct {
 // PlanRestore returns the plan that restores the cluster as q specifies. Unless the plan is done, the engine
 // remains connected to the nodes of the restore; see [engine.Engine.BeginRestore].
 func (dr *Drafter) PlanRestore(ctx context.Context, q Restore) (*engine.ReviewedPlan, error) {
-	if file := dr.Trust.File; file == nil || file.Operators == nil || file.Cluster.ID == "" {
+	file := dr.Trust.File
+	if hasFile := file != nil && file.Operators != nil && file.Cluster.ID != ""; !hasFile && q.NewCluster == nil {
 		return nil, session.Invalidf("a restore requires an operator's cluster file: " +
 			"specify it with --cluster or NODECTL_CLUSTER")
 	}
@@ -69,6 +71,11 @@ func (dr *Drafter) PlanRestore(ctx context.Context, q Restore) (*engine.Reviewed
 		return nil, err
 	}
 	r := &restorer{Drafter: dr, Restore: q, codes: codes}
+	if q.NewCluster != nil {
+		if err := r.pinNewCluster(ctx); err != nil {
+			return nil, err
+		}
+	}
 	if err := r.locateEscrow(ctx); err != nil {
 		return nil, err
 	}
@@ -140,7 +147,7 @@ func (r *restorer) selectPlan(ctx context.Context) (*engine.ReviewedPlan, error)
 func (r *restorer) findBegunPlan(ctx context.Context) (*engine.ReviewedPlan, error) {
 	plans, err := r.ListPlans(ctx)
 	for _, p := range plans {
-		isCurrent := p.Doc.Cluster == r.Trust.File.Cluster.ID && p.Doc.Incarnation >= r.Trust.Incarnation()
+		isCurrent := gate.IsOfPinnedCluster(r.Session, p.Plan) && p.Doc.Incarnation >= r.Trust.Incarnation()
 		if p.RestoreTerms() == nil || !isCurrent || !r.hasRequestedNodes(p) {
 			continue
 		}
@@ -165,10 +172,12 @@ func (r *restorer) findBegunPlan(ctx context.Context) (*engine.ReviewedPlan, err
 	return nil, err
 }
 
+// electionTimeout is how long nodes that have switched may need to reopen and elect a leader.
+const electionTimeout = 30 * time.Second
+
 // hasFailedAgain reports whether the cluster that p has restored needs another restore: a majority has switched,
 // but there is no quorum after the time that the nodes need to reopen and elect a leader.
 func (r *restorer) hasFailedAgain(ctx context.Context, p *engine.ReviewedPlan, status engine.RestoreStatus) bool {
-	const electionTimeout = 30 * time.Second
 	if gate.AwaitsRestore(r.Session, p.Plan) {
 		return false
 	}
@@ -189,9 +198,13 @@ func (r *restorer) warnOfLaterBackups(p *engine.ReviewedPlan) {
 	if err != nil {
 		r.Warnf("cannot compare your backups with the restore that has begun: %v", err)
 	}
+	remedy := "hold the nodes with nodectl node hold, and restore again with that file"
+	if r.NewCluster != nil {
+		remedy = "run nodectl key import-backup with that file"
+	}
 	for _, path := range paths {
 		r.Warnf("the restore has begun without %s, which is newer, so its keys and revocations are missing; to merge "+
-			"them afterwards, hold the nodes with nodectl node hold, and restore again with that file", path)
+			"them afterwards, %s", path, remedy)
 	}
 }
 
@@ -217,7 +230,7 @@ func (r *restorer) isGivenUp(m api.Endpoint) bool {
 func (r *restorer) finishEndedPlan(
 	ctx context.Context, p *engine.ReviewedPlan, status engine.RestoreStatus,
 ) (*engine.ReviewedPlan, error) {
-	if err := r.PinRestore(p, status); err != nil {
+	if err := r.PinRestore(ctx, p, status); err != nil {
 		return nil, err
 	}
 	if err := r.checkRepeatsRequest(p.RestoreTerms()); err != nil {
@@ -242,6 +255,9 @@ func (r *restorer) finishEndedPlan(
 		case *plan.Provision:
 			m, _ := p.Member(s.Node)
 			change.Add = append(change.Add, m.Name)
+		case *plan.Escrow:
+			r.Warnf("the plan of the new cluster has ended early; if nodectl dkek status shows no escrow afterwards, " +
+				"create one with nodectl dkek escrow, and keep the old escrow files until then")
 		case *plan.Reshare:
 			change.Holders, change.Threshold = s.Holders, s.Threshold
 			if s.From != nil {

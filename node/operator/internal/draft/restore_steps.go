@@ -62,7 +62,7 @@ func (r *restorer) collectEvidence(ctx context.Context) (err error) {
 	if err := r.checkSurvivorsAccepted(); err != nil {
 		return err
 	}
-	if err := r.Trust.FollowOperatorChanges(ctx, operatorChain(r.evidence.Merged)); err != nil {
+	if err := r.followOperatorChanges(ctx); err != nil {
 		return err
 	}
 	target, err := r.addSurvivors(ctx)
@@ -223,6 +223,9 @@ func (r *restorer) draftRestore(ctx context.Context, choice authorChoice) (d eng
 		if reshare, err = r.draftReshare(ctx, d.Restore.State, choice.source); err != nil {
 			return d, err
 		}
+	case r.NewCluster != nil:
+		return d, session.NewBlocked(session.GuardEscrow, "specify your escrow file with --escrow",
+			errors.New("a new cluster requires the DKEK from escrow files or share files"))
 	case r.Options.AcceptLoss:
 		const warning = tooFewShares + ", so no device can be provisioned: " +
 			"do not wipe the devices, and afterwards follow the advice of nodectl cluster status"
@@ -269,6 +272,11 @@ func (r *restorer) draftRestore(ctx context.Context, choice authorChoice) (d eng
 	}
 	if reshare != nil && reshare.From == nil {
 		d.Steps = append(d.Steps, reshare)
+	}
+	if r.NewCluster != nil {
+		if err := r.addNewClusterSteps(&d, reshare.Threshold); err != nil {
+			return d, err
+		}
 	}
 	d.Steps = append(d.Steps, &plan.Backup{})
 	return d, nil
@@ -388,8 +396,11 @@ func (r *restorer) chooseSource(
 			slices.Reverse(kcvs)
 		}
 	}
+	// A rehearsal leaves newer files of the same DKEK, which the other people may have deleted.
+	restored, _ := r.evidence.Merged.Cluster()
+	isOfCluster := func(f escrowfile.File) bool { return f.Sharing.Plan.Cluster == restored.ID }
 	files, err := r.pickEscrow(ctx, r.DKEK, isOpenRestore,
-		escrowfile.PreferDKEK(kcvs[0]), escrowfile.PreferDKEK(kcvs[len(kcvs)-1]))
+		escrowfile.PreferDKEK(kcvs[0]), escrowfile.PreferDKEK(kcvs[len(kcvs)-1]), isOfCluster)
 	if err != nil {
 		return nil, err
 	}

@@ -251,16 +251,27 @@ func (dr *Drafter) draftSetup(
 // pinPrepared pins the first node and the operators with which it was prepared, all of whom must be in people. If the
 // node is already a member of a cluster, it pins that cluster too.
 func (dr *Drafter) pinPrepared(ctx context.Context, first nodecode.Code, people []api.OperatorKey) error {
+	state, err := dr.pinPreparedOperators(ctx, first, people)
+	if err != nil || !state.Member {
+		return err // nil if there is no cluster to pin yet
+	}
+	return dr.PinNewCluster(ctx)
+}
+
+// pinPreparedOperators is like [Drafter.pinPrepared], but pins no cluster, and returns what the node has reported.
+func (dr *Drafter) pinPreparedOperators(
+	ctx context.Context, first nodecode.Code, people []api.OperatorKey,
+) (api.SetupState, error) {
 	state, err := dr.QuerySetupState(ctx, joiningMember(first).Endpoint, nil)
 	if err != nil {
-		return err
+		return state, err
 	}
 	set := trust.OperatorSetToWire(
 		plan.OperatorsWithoutClusterID(api.OperatorSet{Approvals: state.Approvals, Operators: state.Operators}))
 	for _, o := range set.Operators {
 		same := func(p api.OperatorKey) bool { return p.Name == o.Name && bytes.Equal(p.Public, o.Public) }
 		if !slices.ContainsFunc(people, same) {
-			return hints.Wrap("get each operator's .person file from its owner, "+
+			return state, hints.Wrap("get each operator's .person file from its owner, "+
 				"or run nodectl node setup again without this operator",
 				fmt.Errorf("node %s was set up with operator %.63q (key %s), whose .person file you did not pass",
 					first.Name, o.Name, o.Fingerprint))
@@ -270,12 +281,7 @@ func (dr *Drafter) pinPrepared(ctx context.Context, first nodecode.Code, people 
 	dr.Trust.File = &client.ClusterFile{
 		Format: client.ClusterFormat, Cluster: api.Cluster{Members: members}, Operators: &set,
 	}
-	if err := dr.Reconnect(); err != nil {
-		return err
-	} else if !state.Member {
-		return nil // there is no cluster to pin yet
-	}
-	return dr.PinNewCluster(ctx)
+	return state, dr.Reconnect()
 }
 
 // firstOperator returns the first of people who is a pinned operator, or a placeholder for use in messages.

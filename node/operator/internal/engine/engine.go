@@ -133,7 +133,7 @@ func (e *Engine) NewPlan(ctx context.Context, draft Draft) (*ReviewedPlan, error
 		return nil, session.Invalidf("a reason cannot declare that a device is not lost: use --not-lost SERIAL")
 	}
 	if draft.Restore != nil {
-		doc.Incarnation = draft.Restore.Statement.Incarnation
+		doc.Cluster, doc.Incarnation = draft.Restore.Statement.Cluster.String(), draft.Restore.Statement.Incarnation
 		doc.Epoch, doc.KCV = gate.RestoredSharing(draft.Restore.State)
 	} else if err := e.addCurrentCluster(ctx, &doc); err != nil {
 		return nil, err

@@ -35,7 +35,7 @@ func (e *Engine) AddForecast(ctx context.Context, p *ReviewedPlan) {
 	p.forecast = append(p.forecast, e.forecastMemoryChecks(ctx, p)...)
 	p.forecast = append(p.forecast, e.forecastRevivals(ctx, p)...)
 	p.forecast = append(p.forecast, e.forecastOperatorRemoval(ctx, p)...)
-	if p.RestoreTerms() != nil && statusErr != nil {
+	if p.RestoresNewCluster() || (p.RestoreTerms() != nil && statusErr != nil) {
 		return // a cluster that is being restored has no quorum, so the failure is expected
 	}
 	if statusErr != nil {

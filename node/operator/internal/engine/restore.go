@@ -212,9 +212,12 @@ func (e *Engine) QueryRestore(ctx context.Context, p *ReviewedPlan) RestoreStatu
 // PinRestore moves the cluster file into the incarnation of p, provided that a majority of its nodes has switched. The
 // file gets the members of p, and not those that the nodes list. The caller must have approved p, or
 // [ReviewedPlan.IsRestoreSigned] must be true.
-func (e *Engine) PinRestore(p *ReviewedPlan, status RestoreStatus) error {
+func (e *Engine) PinRestore(ctx context.Context, p *ReviewedPlan, status RestoreStatus) error {
 	if status.Switched <= status.Nodes/2 {
 		return nil
+	}
+	if e.Trust.File.Cluster.ID == "" {
+		return e.pinRestoredCluster(ctx, p)
 	}
 	var lost []api.Endpoint
 	for _, m := range p.Doc.Members {

@@ -27,7 +27,7 @@ func (*switchRunner) done(ctx context.Context, v *memberView, _ *plan.Step) (boo
 		return true, nil
 	}
 	status := v.QueryRestore(ctx, v.plan)
-	if err := v.PinRestore(v.plan, status); err != nil {
+	if err := v.PinRestore(ctx, v.plan, status); err != nil {
 		return false, err
 	}
 	if status.Switched < status.Nodes || !status.Quorum {

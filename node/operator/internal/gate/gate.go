@@ -230,7 +230,7 @@ func CheckPlan(s *session.Session, p *plan.Plan, infeasibleErr error) (err error
 	notInFile := clusterfile.SubtractMembers(plan.MemberEndpoints(permanent), s.Trust.Members())
 
 	switch {
-	case doc.Cluster != "" && doc.Cluster != file.Cluster.ID: // a plan that creates the cluster has no ID
+	case doc.Cluster != "" && !IsOfPinnedCluster(s, p): // a plan that creates the cluster has no ID
 		err = fmt.Errorf("the plan is for cluster %.32q, not for the cluster in your cluster file", doc.Cluster)
 	case doc.Incarnation != s.Trust.Incarnation() && !AwaitsRestore(s, p):
 		err = errors.New("the cluster was restored or recovered after the plan was created")

@@ -61,3 +61,10 @@ func SignRestore(
 func AwaitsRestore(s *session.Session, p *plan.Plan) bool {
 	return p.RestoreTerms() != nil && s.Trust.Incarnation() < p.Doc.Incarnation
 }
+
+// IsOfPinnedCluster reports whether p has the ID in the approver's cluster file. Until a new cluster has been restored,
+// the file has none, and any plan that restores one qualifies: [CheckRestore] compares its ID with the evidence.
+func IsOfPinnedCluster(s *session.Session, p *plan.Plan) bool {
+	pinned := s.Trust.File.Cluster.ID
+	return p.Doc.Cluster == pinned || (pinned == "" && p.RestoresNewCluster())
+}

@@ -26,6 +26,8 @@ type Restore struct {
 	Heads []restore.Head `json:"heads"`
 	// Reinstate is the author's option of that name. It only serves to distinguish a repeated request from a new one.
 	Reinstate []string `json:"reinstate,omitempty"`
+	// NewCluster is the name of the cluster if the restore starts a new one, and is empty otherwise.
+	NewCluster string `json:"new_cluster,omitempty"`
 }
 
 // RestoreTerms returns the terms of the first step if it is a restore, and otherwise nil.
@@ -59,6 +61,11 @@ func (s *Restore) Describe(step *Step) (Facts, error) {
 	}
 	if step.Index > 0 {
 		return facts, errors.New("malformed plan: a restore must be the first step")
+	}
+	if s.NewCluster != "" {
+		if err := s.describeNewCluster(step, &facts); err != nil {
+			return facts, err
+		}
 	}
 	statement, err := fsm.ParseRestoreStatement(s.Statement)
 	if err != nil {

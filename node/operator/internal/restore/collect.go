@@ -98,6 +98,10 @@ func FindLaterBackups(s *session.Session, options Options, doc *plandoc.Document
 }
 
 func newCollector(s *session.Session, options Options) (*collector, error) {
+	journals := s.Trust.Path + ".plans"
+	if options.NewCluster != nil {
+		s = options.NewCluster.sessionOfOriginal(s)
+	}
 	file := s.Trust.File
 	if file == nil || file.Operators == nil {
 		return nil, hints.Wrap("specify an operator's cluster file with NODECTL_CLUSTER or --cluster",
@@ -113,6 +117,7 @@ func newCollector(s *session.Session, options Options) (*collector, error) {
 		signed: signedRecords{operatorSets: map[string]fsm.OperatorSetRecord{}, rules: map[string]fsm.RuleRecord{}},
 		lines:  map[string][]review.Line{},
 	}
+	c.visitedDirs[realPath(journals)] = true // see [collector.addUserPaths]
 	unaccepted := s.Trust.UnacceptedMembers()
 	for _, m := range c.pinned {
 		if !slices.Contains(unaccepted, m) {
@@ -169,7 +174,7 @@ func (c *collector) mergeEvidence(ctx context.Context) (*Result, error) {
 	if err != nil {
 		return nil, err
 	}
-	if err := checkOperators(merged, c.pinnedOperators); err != nil {
+	if err := c.checkOperators(merged); err != nil {
 		return nil, err
 	}
 	reinstated, err := c.checkMemberLists()
@@ -186,7 +191,7 @@ func (c *collector) mergeEvidence(ctx context.Context) (*Result, error) {
 		return nil, err
 	}
 
-	result := &Result{Merged: merged, Report: report, Known: c.knownPositions()}
+	result := &Result{Merged: merged, Report: report, Known: c.knownPositions(), start: merged.StartIncarnation}
 	for _, s := range states {
 		result.Heads = append(result.Heads, s.head)
 	}
@@ -212,6 +217,9 @@ func (c *collector) mergeEvidence(ctx context.Context) (*Result, error) {
 		return nil, err
 	}
 	result.lines = c.orderedLines()
+	if c.options.NewCluster != nil {
+		result.useForNewCluster(c.options.NewCluster)
+	}
 	return result, nil
 }
 

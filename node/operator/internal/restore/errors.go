@@ -185,7 +185,7 @@ func (e *OperatorsError) Error() string {
 func (e *OperatorsError) hint() string {
 	if e.Restored < e.Pinned {
 		return "start a member, or add a backup from after the last change of the operators or the policy with --from; " +
-			"if there is none, rebuild the cluster as docs/repair/repair-everything.md describes"
+			"if there is none, see docs/repair/restore.md#restore-as-a-new-cluster"
 	}
 	return "compare your cluster file with those of the other operators; if it is right, the base is forged: " +
 		"specify its signer with --stolen NAME"

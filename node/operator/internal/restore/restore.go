@@ -40,6 +40,8 @@ type Options struct {
 	// EscrowDKEK, if not zero, identifies the DKEK in the escrow file. It becomes the only DKEK on which keys depend,
 	// and the members' later sharings are ignored.
 	EscrowDKEK dkek.KCV
+
+	NewCluster *NewCluster
 }
 
 // A Position is a place in a cluster's history. A restore can lower the index, but raises the incarnation.
@@ -89,6 +91,8 @@ type Result struct {
 	settled       []fsm.Head // of the merged states other than the base
 	seen          []Head     // of all evidence that counts
 	lines         []review.Line
+
+	start func(fsm.IncarnationTerms) (*fsm.View, error) // turns Merged into the restored state
 }
 
 // State returns the validated state with which the cluster restarts. It takes the time, the position, the joining and
@@ -99,7 +103,7 @@ func (r *Result) State(terms fsm.IncarnationTerms) (*fsm.View, error) {
 	if len(r.laterSharings) > 0 && r.Sharing.IsRekey() { // any other dealing plan contains the check value
 		terms.KCV = r.KCV
 	}
-	state, err := r.Merged.StartIncarnation(terms)
+	state, err := r.start(terms)
 	if err != nil {
 		return nil, err
 	}

@@ -38,6 +38,9 @@ func (c *collector) isRequested(m api.Endpoint) bool {
 
 // queryMembers collects the evidence of the known nodes that are not stolen, and stores their states in dir.
 func (c *collector) queryMembers(ctx context.Context, dir string) error {
+	if c.options.NewCluster != nil {
+		return nil
+	}
 	defer c.session.StartProgress("collecting the members' evidence")()
 	members := slices.DeleteFunc(c.knownNodes(), func(m api.Endpoint) bool { return c.stolen[m.ID] })
 	responses, errs := make([]*response, len(members)), make([]error, len(members))

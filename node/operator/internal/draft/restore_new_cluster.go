@@ -1,0 +1,200 @@
+package draft
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/backupfile"
+	"github.com/keycustodian/keycustodian/internal/caller/retry"
+	"github.com/keycustodian/keycustodian/internal/caller/trust"
+	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/operator/internal/engine"
+	"github.com/keycustodian/keycustodian/node/operator/internal/localfile"
+	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
+	"github.com/keycustodian/keycustodian/node/operator/internal/restore"
+	"github.com/keycustodian/keycustodian/node/operator/internal/review"
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+)
+
+// This file has what a restore does differently if it starts a new cluster. The session then belongs to the new
+// cluster. As in a set-up, its cluster file has no ID, and is not written, until the nodes have switched.
+
+// A NewCluster is the part of a [Restore] that describes a new cluster. The fields are documented in package operator.
+type NewCluster struct {
+	Original string
+	People   []api.OperatorKey
+	Escrow   []api.EscrowPerson
+}
+
+// pinNewCluster pins the nodes and the operators with whom they were set up, unless the caller has done so in an
+// earlier run. It sets r.Options.NewCluster.
+func (r *restorer) pinNewCluster(ctx context.Context) error {
+	if len(r.codes) == 0 || len(r.NewCluster.People) == 0 || len(r.NewCluster.Escrow) == 0 {
+		return session.Invalidf("a new cluster requires the codes of its nodes, and everybody's .person file")
+	}
+	if len(r.Lost) > 0 {
+		return session.Invalidf("a new cluster gives up no member of the original, so omit --lost")
+	}
+	original, err := r.readOriginalPins(ctx)
+	if err != nil {
+		return err
+	}
+	var nodes []api.Endpoint
+	for _, code := range r.codes {
+		nodes = append(nodes, joiningMember(code).Endpoint)
+	}
+
+	if file := r.Trust.File; file != nil && file.Cluster.ID != "" {
+		hasOtherMembers := len(clusterfile.SubtractMembers(nodes, file.Cluster.Members)) > 0
+		if file.Operators == nil || hasOtherMembers || file.Cluster.ID == original.File.Cluster.ID {
+			return r.fileExistsError()
+		}
+	} else {
+		if r.Trust.Path != "" && !localfile.IsAbsent(r.Trust.Path) {
+			return r.fileExistsError()
+		}
+		if err := r.pinOperatorsOfAnyNode(ctx); err != nil {
+			return err
+		}
+		r.Trust.File.Cluster.Members = nodes
+	}
+	r.Options.NewCluster = &restore.NewCluster{
+		Original: original, Operators: plan.OperatorsWithoutClusterID(*r.Trust.File.Operators),
+	}
+	return nil
+}
+
+// pinOperatorsOfAnyNode pins the operators of the first node that reports them. If the restore was interrupted, a node
+// that has switched reports nothing until it has a quorum.
+func (r *restorer) pinOperatorsOfAnyNode(ctx context.Context) error {
+	for deadline := time.Now().Add(electionTimeout); ; {
+		for _, code := range r.codes {
+			state, err := r.pinPreparedOperators(ctx, code, r.NewCluster.People)
+			if retry.IsTransient(err) && time.Now().Before(deadline) {
+				continue
+			}
+			if err == nil && !state.Member && state.Cluster != "" {
+				return hints.Wrap("run nodectl node setup again, with --operator FILE.person in place of --cluster",
+					fmt.Errorf("node %s was set up for the existing cluster %.32q", code.Name, state.Cluster))
+			}
+			return err
+		}
+		if err := retry.Sleep(ctx, time.Second); err != nil {
+			return err
+		}
+	}
+}
+
+func (r *restorer) fileExistsError() error {
+	return hints.Wrap("pass the name of a new file to --new-cluster",
+		fmt.Errorf("the cluster file %s already exists, and will not be overwritten", r.Trust.Path))
+}
+
+// readOriginalPins returns the original's cluster file. If the caller has no file that lists the operators, the first
+// backup that they trust identifies the original instead.
+func (r *restorer) readOriginalPins(ctx context.Context) (*trust.Store, error) {
+	file, err := client.ReadClusterFile(r.NewCluster.Original)
+	switch {
+	case err == nil && file.Operators != nil:
+		return &trust.Store{File: file, Path: r.NewCluster.Original}, nil
+	case err != nil && !errors.Is(err, fs.ErrNotExist):
+		return nil, err
+	case len(r.Options.Trust) == 0:
+		return nil, hints.Wrap("specify it with --cluster or NODECTL_CLUSTER; if nobody has one, name a backup whose "+
+			"origin you have verified with --trust FILE",
+			session.Invalidf("an operator's cluster file of the original cluster is required to verify the backups"))
+	}
+	backup, err := backupfile.Verify(ctx, r.StartProgress, r.Options.Trust[0], r.Options.Trust[0])
+	if err != nil {
+		return nil, err
+	}
+	cluster, _ := backup.State.Cluster() // every verified backup has one
+	return &trust.Store{File: &client.ClusterFile{
+		Cluster: api.Cluster{ID: cluster.ID.String()}, Operators: new(trust.OperatorSetToWire(cluster.Operators)),
+	}}, nil
+}
+
+// followOperatorChanges pins the signed changes of the operators in the evidence. They do not apply to a new cluster,
+// whose file must not exist before its restore has begun.
+func (r *restorer) followOperatorChanges(ctx context.Context) error {
+	switch {
+	case r.NewCluster == nil:
+		return r.Trust.FollowOperatorChanges(ctx, operatorChain(r.evidence.Merged))
+	case r.Trust.File.Cluster.ID != "":
+		return r.fileExistsError()
+	}
+	return nil
+}
+
+// addNewClusterSteps adapts d, the draft of a restore without its final backup, to a new cluster. It adds the escrow,
+// and adds to the review how the cluster differs from the original. threshold is that of the nodes' shares.
+func (r *restorer) addNewClusterSteps(d *engine.Draft, threshold int) error {
+	merged, state := r.evidence.Merged, d.Restore.State
+	original, _ := merged.Cluster()
+	cluster, _ := state.Cluster()
+	comparer := &rebuilder{
+		backup: &fsm.BackupSummary{State: merged}, oldCluster: original, formerFile: r.Options.NewCluster.Original.File,
+	}
+	people := &Setup{People: r.NewCluster.People, Escrow: r.NewCluster.Escrow}
+	if err := comparer.checkRemovedKeys(people, cluster.Operators); err != nil {
+		return hints.Wrap("omit that person, or have them create new keys with nodectl person new; "+
+			"do the same in nodectl node setup", err)
+	}
+	comparer.warn("the original cluster %v is not stopped, and later revocations in one cluster do not reach the other",
+		original.ID)
+	if differences := operatorDifferences(original.Operators, cluster.Operators); differences != nil {
+		comparer.warn("the operators differ from the original's: %s", strings.Join(differences, "; "))
+	}
+	for c := range merged.Clients() {
+		if _, remains := state.Client(c.Fingerprint); !remains {
+			comparer.warn("left out: client %s, who is now an operator", c.Name)
+		}
+	}
+	for record := range state.NewestRules() {
+		old := merged.Rule(record.Name)
+		if hasAddedApprover(old.Rule, record.Rule) && !r.Options.AcceptLoss {
+			return session.NewBlocked(session.GuardObstacle,
+				"set up the nodes with operators of those names; with --accept-loss, all operators become approvers",
+				fmt.Errorf("key %s requires approval by %s, but too few of them remain", old.Name, old.Rule))
+		}
+		comparer.warnIfRuleChanges(old, record.Rule)
+	}
+	if cluster.Policy.Copies > len(r.codes) {
+		comparer.warn("no key can be created until you add nodes, or lower the policy's %d copies", cluster.Policy.Copies)
+	}
+
+	sharing, _ := state.ProvenSharing()                                      // StartNewCluster requires one
+	comparer.chooseThreshold("nodes", sharing.Plan, threshold, len(r.codes)) // warns if it is lower
+	var escrow dkek.Plan
+	for _, files := range merged.DKEKFiles() { // oldest first
+		if len(files.People) > 0 && !files.Unfinished {
+			escrow = dkek.Plan{Threshold: files.Threshold, Holders: make([]dkek.Holder, len(files.People))}
+		}
+	}
+	d.Steps = append(d.Steps, &plan.Escrow{
+		Threshold: comparer.chooseThreshold("people", escrow, 0 /* the default */, len(people.Escrow)),
+		People:    sortedPeople(people.Escrow), Writer: r.codes[0].ID.String(),
+	})
+	d.Steps[0].(*plan.Restore).NewCluster = cluster.Name
+	d.Restore.Lines = append(review.WarningLines(comparer.local.Warnings), d.Restore.Lines...)
+	return nil
+}
+
+// hasAddedApprover reports whether rule has an approver who has neither the key nor the name of one in old.
+func hasAddedApprover(old, rule fsm.KeyRule) bool {
+	return slices.ContainsFunc(rule.Named(), func(approver fsm.Operator) bool {
+		return !slices.ContainsFunc(old.Named(), func(o fsm.Operator) bool {
+			return o.Name == approver.Name || o.Fingerprint() == approver.Fingerprint()
+		})
+	})
+}
