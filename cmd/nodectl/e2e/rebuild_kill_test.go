@@ -89,7 +89,7 @@ keys:
 	return c.client(r.t, address, strings.TrimSpace(string(token)))
 }
 
-// loseKeyOfBob does what the page says about lost operator keys.
+// loseKeyOfBob writes a last backup, and gives Bob new keys.
 func (r *rebuild) loseKeyOfBob() {
 	r.at("a").run("nodectl --addr unix:/run/keycustodian/socket cluster backup --out custodians.backup")
 	r.at("a").carry(r.at("bob"), "custodians.backup")

@@ -33,6 +33,7 @@ func TestRepairPages(t *testing.T) {
 		{readPage(t, "repair/repair-node.md"), r.diverged},
 		{readPage(t, "repair/repair-everything.md"), r.rebuildAllMachines},
 		{restore, r.restoreTwoMachines},
+		{restore, r.restoreAsNewCluster},
 	} {
 		r.page = procedure.page
 		procedure.follow()

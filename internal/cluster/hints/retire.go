@@ -49,7 +49,7 @@ func RetireOrKeep(kind, serial, onlyCopies string) string {
 
 // BeforeWipingInherited must precede advice to wipe a device of the cluster that a rebuild has replaced.
 const BeforeWipingInherited = "a device from before the rebuild may hold keys that are newer than the backup, " +
-	"so first check that no key is missing"
+	"so first check that this cluster is not a rehearsal, and that no key is missing"
 
 // BeforeWiping returns the text that must precede any advice to wipe or destroy a device. onlyCopies describes the
 // objects in the device of which the cluster has no copy, as the device's node last reported them.

@@ -40,18 +40,27 @@ If the members have too few DKEK shares, the command uses your escrow file in --
 sends your share to a node, encrypted. The review shows this.
 
 To return a working cluster to an older state, run nodectl node hold on its nodes, and
-pass --base. See docs/repair/restore.md.`
+pass --base. See docs/repair/restore.md.
+
+For a rehearsal, or if too many operator keys are lost, --new-cluster restores the backups
+as another cluster, on blank nodes. Pass their codes and everybody's person file, as for
+nodectl cluster setup. The operators from nodectl node setup approve, and everybody gets a
+new escrow file. The original's nodes and your cluster file are not changed.`
 
 type restoreOptions struct {
 	operator.Restore
 	plan      plancmd.Flags
 	source    plancmd.SourceFlags
 	sendShare bool // --send-share, which applies only if the plan turns out to need escrow files
+
+	newClusterFile      string   // --new-cluster
+	args                []string // the node codes and the person files of a new cluster
+	connectToNewCluster NewClusterConnector
 }
 
 // RestoreCommand returns the "nodectl cluster restore" command.
-func RestoreCommand(a *cli.App) *cobra.Command {
-	var o restoreOptions
+func RestoreCommand(a *cli.App, connectToNewCluster NewClusterConnector) *cobra.Command {
+	o := restoreOptions{connectToNewCluster: connectToNewCluster}
 	o.plan.ApproverHint = "the other approvers must now run the same command, with their own keys"
 	c := &cobra.Command{
 		Use:   "restore [CODE...] [--from BACKUPS]",
@@ -59,7 +68,8 @@ func RestoreCommand(a *cli.App) *cobra.Command {
 		Long:  restoreHelp, Args: cobra.ArbitraryArgs,
 		Example: `  nodectl cluster restore
   nodectl cluster restore CODE-D CODE-E --from backups
-  nodectl cluster restore --from backups --base backups/monday.backup --stolen node-c`,
+  nodectl cluster restore --from backups --base backups/monday.backup --stolen node-c
+  nodectl cluster restore CODE-D alice.person bob.person --from backups --new-cluster new.json`,
 		RunE: func(c *cobra.Command, args []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
@@ -80,7 +90,9 @@ func RestoreCommand(a *cli.App) *cobra.Command {
 	f.StringVar(&o.Base, "base", "", "start from the state of this `FILE|MEMBER`; by default from the newest")
 	f.StringArrayVar(&o.Reinstate, "reinstate", nil,
 		"undo the later restrictions of a client, member, key or version: its `NAME`, or all; repeatable")
-	cli.RejectEmpty(c, "from", "lost", "trust", "stolen", "base", "reinstate")
+	f.StringVar(&o.newClusterFile, "new-cluster", "",
+		"start another cluster, with a new ID, and create its cluster `FILE`")
+	cli.RejectEmpty(c, "new-cluster", "from", "lost", "trust", "stolen", "base", "reinstate")
 	f.BoolVar(&o.AcceptLoss, "accept-loss", false,
 		"continue although changes or keys are known to be lost; otherwise the command fails and lists them")
 	f.IntVar(&o.Threshold, "threshold", 0,
@@ -112,6 +124,11 @@ func explainRemovedFlag(c *cobra.Command, err error) error {
 
 // parseArgs validates the node codes, reads the files that the flags name, and completes o.Restore.
 func (o *restoreOptions) parseArgs(ctx context.Context, a *cli.App, codes []string) (err error) {
+	if o.newClusterFile != "" {
+		if codes, err = o.parseNewClusterArgs(a, codes); err != nil {
+			return err
+		}
+	}
 	for i, code := range codes {
 		if !nodecode.HasPrefix(code) {
 			return cli.WithHint("pass backups with --from, and lost members with --lost",
@@ -148,7 +165,7 @@ func (o *restoreOptions) useDefaultEscrow() {
 
 // run obtains the plan, follows it to completion and prints the result. A dry run only shows the plan.
 func (o *restoreOptions) run(ctx context.Context, a *cli.App) error {
-	s, err := a.Connect(ctx)
+	s, err := o.connect(ctx, a)
 	if err != nil {
 		return err
 	}
@@ -173,7 +190,7 @@ func (o *restoreOptions) run(ctx context.Context, a *cli.App) error {
 	if err != nil {
 		return cli.WithHint("the restore is done: check the cluster with nodectl cluster status", err)
 	}
-	return printRestoreResult(a, p, status)
+	return printRestoreResult(a, p, status, o.NewCluster != nil)
 }
 
 // restoreResult is the output of "nodectl cluster restore".
@@ -185,12 +202,15 @@ type restoreResult struct {
 	Next        []string    `json:"next"`
 }
 
-func printRestoreResult(a *cli.App, p *operator.Plan, status api.Status) error {
+func printRestoreResult(a *cli.App, p *operator.Plan, status api.Status, isNewCluster bool) error {
 	r := restoreResult{
 		Review: plancmd.NewReview(p), Cluster: status.Cluster, ClusterFile: a.ClusterPath(),
 		Warnings: append([]string{}, status.Warnings...),
 		Next: []string{"if the members have changed, send your cluster file to the other operators and approvers, " +
 			"to clients with a key file, and to any backup fetcher"},
+	}
+	if isNewCluster {
+		r.Next = newClusterAdvice
 	}
 	return a.PrintResult(r, func(w io.Writer) {
 		cli.Row(w, "cluster", r.Cluster.ID+" "+r.Cluster.Name)

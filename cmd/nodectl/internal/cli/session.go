@@ -44,6 +44,9 @@ func (a *App) ClusterPath() string {
 	return a.FlagOrEnv(a.clusterFlag, "NODECTL_CLUSTER", a.configPath("cluster.json"))
 }
 
+// SetClusterPath makes the rest of the command use another cluster file.
+func (a *App) SetClusterPath(path string) { a.clusterFlag = path }
+
 func (a *App) keyPath() string { return a.FlagOrEnv(a.Key, "NODECTL_KEY", a.configPath("key.pem")) }
 
 // Session is a connection to a cluster, or to the Unix socket of one node.

@@ -33,7 +33,7 @@ func Command(a *cli.App) *cobra.Command {
 		clusterAccept(a),
 		clusterToken(a),
 		backupcmd.BackupCommand(a),
-		backupcmd.RestoreCommand(a),
+		backupcmd.RestoreCommand(a, connectToNewCluster),
 		backupcmd.ResumeCommand(a),
 		clusterUpgrade(a),
 		clusterResetTime(a),

@@ -57,8 +57,8 @@ make auditing part of the policy. --require-audit does so without a prompt.
 share files.
 
 --from rebuilds a cluster under a new ID, with the keys, rules, clients and policy of a
-backup. Use it if too many operator keys are lost, for a rehearsal, or to move to tokens.
-After a loss of machines, use nodectl cluster restore instead. Your old cluster file is
+backup. Use it to move to tokens, or for a host program's nodes. After a loss of machines
+or operator keys, and for a rehearsal, use nodectl cluster restore. Your old cluster file is
 used to verify the backup, and is kept under another name. If you omit the person files,
 the operators and escrow holders stay the same. See docs/repair/repair-everything.md.`,
 		Example: `  nodectl --key alice.pem cluster setup CODE-A CODE-B CODE-C alice.person bob.person carol.person

@@ -1,0 +1,48 @@
+package backupcmd
+
+import (
+	"context"
+	"slices"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/plancmd"
+	"github.com/keycustodian/keycustodian/internal/cluster/nodecode"
+	"github.com/keycustodian/keycustodian/node/operator"
+)
+
+// A NewClusterConnector adds the person files among args to q.NewCluster, checks the caller's escrow key, and connects
+// to the nodes whose codes are the other arguments.
+type NewClusterConnector func(
+	ctx context.Context, a *cli.App, args []string, q *operator.Restore, flags *plancmd.Flags,
+) (*cli.Session, error)
+
+// newClusterAdvice is what remains to be done after a restore with --new-cluster.
+var newClusterAdvice = []string{
+	"after a rehearsal, destroy the nodes' disks and devices, and delete the new escrow files, backup and cluster file",
+	"to use the new cluster, stop the original's nodes, and send the new cluster file to the other operators and " +
+		"approvers, to clients with a key file, and to any backup fetcher",
+}
+
+// parseNewClusterArgs validates the arguments of a restore with --new-cluster, and returns the node codes among them.
+// From then on, the command uses the new cluster file in place of the original's.
+func (o *restoreOptions) parseNewClusterArgs(a *cli.App, args []string) (codes []string, _ error) {
+	if nodecode.HasPrefix(o.newClusterFile) {
+		return nil, cli.UsageErrorf("--new-cluster requires the name of the cluster file to create")
+	}
+	codes = slices.DeleteFunc(slices.Clone(args), func(arg string) bool { return !nodecode.HasPrefix(arg) })
+	if len(codes) == 0 || len(codes) == len(args) {
+		return nil, cli.UsageErrorf(
+			"--new-cluster requires the codes from nodectl node setup and the .person files from nodectl person new")
+	}
+	o.NewCluster, o.args = &operator.NewCluster{Original: a.ClusterPath()}, args
+	a.SetClusterPath(o.newClusterFile)
+	return codes, nil
+}
+
+// connect opens a session with the cluster that the restore results in.
+func (o *restoreOptions) connect(ctx context.Context, a *cli.App) (*cli.Session, error) {
+	if o.NewCluster == nil {
+		return a.Connect(ctx)
+	}
+	return o.connectToNewCluster(ctx, a, o.args, &o.Restore, &o.plan)
+}
