@@ -8,15 +8,15 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/trust"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 	"github.com/keycustodian/keycustodian/internal/text/words"
-	"github.com/keycustodian/keycustodian/node/operator/internal/review"
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
-	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
 // acceptLosses adds the losses to the review, and ensures that a file remains with the blob of each version that was
@@ -68,20 +68,19 @@ func (c *collector) acceptLosses(ctx context.Context, states []state, merged *fs
 // checkLostVersionsAreNamed returns an error if nobody reads the review, and [Options.Lost] omits one of versions. The
 // loss of log entries is routine, so a script that accepts it has not decided to give up any key.
 func (c *collector) checkLostVersionsAreNamed(versions *lists) error {
-	unnamed := &lists{}
+	var unnamed []string // not a [lists], which would be shortened
 	for _, kind := range versions.kinds {
 		for _, version := range versions.subjects[kind] {
-			if !slices.Contains(c.options.Lost, version) {
-				unnamed.add(kind, version)
+			if !slices.Contains(c.options.Lost, version) && !slices.Contains(unnamed, version) {
+				unnamed = append(unnamed, version)
 			}
 		}
 	}
-	if c.options.Reviewed || unnamed.kinds == nil {
+	if c.options.Reviewed || unnamed == nil {
 		return nil
 	}
 	return hints.Wrap("review the restore without --yes, or name each of those versions with --lost NAME@N",
-		fmt.Errorf("the restore would lose key versions: %s",
-			wire.JoinFunc(unnamed.lines(), func(line review.Line) string { return line.Text })))
+		fmt.Errorf("the restore would lose key versions: %s", api.OneLine(strings.Join(unnamed, ", "))))
 }
 
 // preserveSource returns the path of a file with the content of s that outlasts the restore. A member's state is

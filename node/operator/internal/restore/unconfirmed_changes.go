@@ -38,6 +38,7 @@ func (c *collector) checkUnconfirmedChanges(
 		changes := &lists{}
 		changes.addRegainedAccess(older.view, merged, reinstated, hasOtherLog)
 		changes.addRiskyKeyChanges(older.view, merged, reinstated)
+		changes.addDroppedLostDevices(older.view, merged)
 		if changes.kinds == nil {
 			return
 		}
@@ -81,6 +82,19 @@ func (l *lists) addRegainedAccess(before, after *fsm.View, reinstated map[string
 	}
 	for _, client := range after.NarrowedClients(previousRows) {
 		add("clients with more access", client.Name)
+	}
+}
+
+// addDroppedLostDevices lists the devices that are recorded as lost only in before. No command removes such a record.
+func (l *lists) addDroppedLostDevices(before, after *fsm.View) {
+	isLost := map[string]bool{}
+	for device := range after.FormerDevices() {
+		isLost[device.Serial] = device.Lost != ""
+	}
+	for device := range before.FormerDevices() {
+		if device.Lost != "" && !isLost[device.Serial] {
+			l.add(listKind{heading: "devices that are no longer recorded as lost"}, cmp.Or(device.Serial, "unlisted"))
+		}
 	}
 }
 

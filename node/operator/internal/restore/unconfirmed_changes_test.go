@@ -74,3 +74,19 @@ func TestOneSignerAddsNoClientThatASurvivorDoesNotHave(t *testing.T) {
 		wantUnreviewed(f, restore.Options{}, "new clients: thief", "--trust")
 	})
 }
+
+func TestOneSignerDropsNoLostDeviceWithoutAReview(t *testing.T) {
+	run(t, func(t *testing.T, f *fixture) {
+		f.isUnattended = true
+		early := f.view()
+		f.CrashAll()
+		sharing, _ := early.ProvenSharing()
+		genuine := f.fork(early, f.a, &fsm.DeviceLost{Serial: "GONE", KCV: sharing.KCV, Reason: "stolen"})
+		f.save("genuine.backup", genuine, f.a)
+		f.save("forged.backup", f.settle(early, genuine), f.c)
+		wantUnreviewed(f, restore.Options{AcceptLoss: true}, "no longer recorded as lost: GONE", "--trust")
+
+		f.save("forged.backup", f.fork(genuine, f.c, addClient("new")), f.c)
+		f.mustCollect(restore.Options{})
+	})
+}

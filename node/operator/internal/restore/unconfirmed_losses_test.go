@@ -81,3 +81,18 @@ func TestAForgerCannotHideTheKeysOfADivergedMember(t *testing.T) {
 		wantLostVersion(f, restore.Options{}, "later@1")
 	})
 }
+
+func TestEachVersionThatMustBeNamedIsListed(t *testing.T) {
+	run(t, func(t *testing.T, f *fixture) {
+		f.isUnattended = true
+		early := f.view()
+		for _, name := range "abcdefghijk" {
+			clustertest.MakeKey(t, f.Leader(), "later/"+string(name))
+		}
+		genuine := f.view()
+		f.save("genuine.backup", genuine, f.a)
+		f.CrashAll()
+		f.save("forged.backup", f.settle(early, genuine), f.c)
+		wantUnreviewed(f, restore.Options{AcceptLoss: true}, "later/j@1, later/k@1", "--lost")
+	})
+}
