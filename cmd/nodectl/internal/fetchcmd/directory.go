@@ -70,8 +70,6 @@ type storedBackup struct {
 	digest     dkek.Hash           // a hash of the state, from which a node can detect that the backup is outdated
 	operators  fsm.OperatorSet     // the operators at the time of the backup
 	rebuilding bool                // whether the backup was made during an unfinished rebuild
-
-	firstOperators fsm.OperatorSet // the set with which the backup's chain of operators begins
 }
 
 // signerOf returns the fingerprint of the node key that signed a verified backup.
@@ -188,7 +186,6 @@ func (d *directory) load(ctx context.Context, name string, at time.Time, trusted
 	return &storedBackup{
 		file: backuppolicy.File{Name: name, Time: at}, statement: b.BackupStatement, signer: signerOf(b),
 		digest: b.State.BackupDigest(), operators: latestOperators(b), rebuilding: b.State.Rebuilding(),
-		firstOperators: b.Sets[0],
 	}
 }
 
@@ -206,11 +203,18 @@ func verifyFile(
 }
 
 // isSupersededByRestore reports whether download is from a later incarnation than b, which the cluster file confirms.
-// Such a restore may have missed a change of the operators, but cannot have replaced the start of their chain. Refusing
-// its backups would leave every new key without an off-site copy.
+// Such a restore may have missed a change of the operators. Refusing its backups would leave every new key without an
+// off-site copy.
+//
+// The download's chain of operators must end in the set of the cluster file. A member could otherwise use any restore
+// to store a shorter chain, or a fork that removed operators have signed, which would block the genuine backups.
 func (b *storedBackup) isSupersededByRestore(download *fsm.BackupSummary, trusted client.ClusterFile) bool {
 	current := trusted.Cluster.Incarnation
-	return b.statement.Incarnation < current && download.Incarnation == current && download.HasSet(b.firstOperators)
+	if b.statement.Incarnation >= current || download.Incarnation != current || trusted.Operators == nil {
+		return false
+	}
+	pinned, err := trust.OperatorSetFromWire(trusted.Cluster.ID, *trusted.Operators)
+	return err == nil && latestOperators(download).Ref() == pinned.Ref()
 }
 
 // staleNodeAdvice ends the error for a download that would roll back the state or the operators.
@@ -257,7 +261,8 @@ func (d *directory) verifyAndStore(
 			"file", d.newest.file.Name)
 	case d.newest != nil && !b.HasSet(d.newest.operators):
 		return nil, fmt.Errorf("the backup may be out of date or forged: its operator history does not include "+
-			"the operators of the stored backup %s%s", d.newest.file.Name, staleNodeAdvice)
+			"the operators of the stored backup %s; after a restore, get a current cluster file from an operator%s",
+			d.newest.file.Name, staleNodeAdvice)
 	}
 	for signer, stored := range d.newestBySigner {
 		if backupfile.ComparePositions(b.BackupStatement, stored.statement) >= 0 {

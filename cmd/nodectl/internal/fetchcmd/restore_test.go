@@ -7,6 +7,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/operator"
 )
@@ -49,12 +50,6 @@ func TestFetchContinuesAfterARestoreThatUndoesAChangeOfOperators(t *testing.T) {
 		if _, err := f.dir.verifyAndStore(t.Context(), bytes.NewReader(restored), before); err == nil {
 			t.Error("only the backup itself shows the restore, but it was accepted")
 		}
-		first := &f.dir.newest.firstOperators
-		first.Approvals++
-		if _, err := f.dir.verifyAndStore(t.Context(), bytes.NewReader(restored), *alice.Cluster); err == nil {
-			t.Error("a backup with an unrelated history of operators was accepted")
-		}
-		first.Approvals--
 
 		s.must(alice.Cluster.Write(s.clusterPath))
 		s.poll(f)
@@ -69,6 +64,34 @@ func TestFetchContinuesAfterARestoreThatUndoesAChangeOfOperators(t *testing.T) {
 		s.restore(alice, operator.Restore{Base: survivor.Name, Trust: s.files("*.backup"), ReviewLost: true})
 		s.poll(f)
 		s.wantNewestBackup(f, alice.Cluster.Cluster.Incarnation)
+	})
+}
+
+// After a restore, a member can send any branch of the operators' history. Only the cluster file can confirm one.
+func TestFetchAcceptsOnlyTheOperatorsOfItsClusterFileAfterARestore(t *testing.T) {
+	inSite(t, 3, func(t *testing.T, s *site) {
+		alice, survivor := s.OperatorConfig(0), s.missChangeOfOperators()
+		f := s.newFetcher()
+		s.poll(f)
+		s.restore(alice, operator.Restore{Lost: s.loseAllExcept(survivor)})
+		trusted := *alice.Cluster
+		unpinned := trusted
+		unpinned.Operators = nil
+		if _, err := f.dir.verifyAndStore(t.Context(), bytes.NewReader(s.backup()), unpinned); err == nil {
+			t.Error("a truncated history was accepted, although the cluster file lists no operators")
+		}
+
+		eve := nodetest.NewOperator("eve").Public()
+		request := api.GovernRequest{Add: []api.OperatorKey{{Name: eve.Name, Public: eve.Public}}}
+		_, err := operator.New(s.OperatorConfig(0)).Govern(t.Context(), request)
+		s.must(err)
+		virtualtime.Sleep(5 * time.Second)
+		forked := s.backup()
+		if _, err := f.dir.verifyAndStore(t.Context(), bytes.NewReader(forked), trusted); err == nil {
+			t.Error("a forked history was accepted")
+		}
+		_, err = f.dir.verifyAndStore(t.Context(), bytes.NewReader(forked), *s.OperatorConfig(0).Cluster)
+		s.must(err)
 	})
 }
 
