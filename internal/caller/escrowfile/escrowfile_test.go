@@ -63,6 +63,29 @@ func TestPickEscrow(t *testing.T) {
 	}
 }
 
+func TestARehearsalDoesNotOutdateAnEscrowFile(t *testing.T) {
+	for name, row := range map[string]struct {
+		cluster, kcv    byte
+		successor, want string
+	}{
+		"own cluster":          {cluster: 1, kcv: 2, want: "newer set"},
+		"known successor":      {cluster: 2, kcv: 2, successor: dkek.ClusterID{2}.String(), want: "newer set"},
+		"rehearsal":            {cluster: 2, kcv: 2},
+		"from an older backup": {cluster: 2, kcv: 1},
+	} {
+		dir := t.TempDir()
+		writeFile(t, dir+"/former", sample(t, 1, 1, 10))
+		f := must(Parse(dir+"/current", sample(t, 1, 2, 20)))
+		later := must(Parse("", sample(t, row.cluster, row.kcv, 30)))
+		later.Sharing.Plan.Attempt++
+		writeFile(t, dir+"/later", must(later.Encode()))
+		got := f.OutdatedWarning(t.Context(), func(string) func() { return func() {} }, row.successor)
+		if !strings.Contains(got, row.want) || (got == "") != (row.want == "") {
+			t.Errorf("%s: got the warning %q", name, got)
+		}
+	}
+}
+
 // zipped returns a zip archive with one file.
 func zipped(name string, content []byte) []byte {
 	var archive bytes.Buffer

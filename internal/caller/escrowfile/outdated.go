@@ -23,11 +23,16 @@ func (f File) OutdatedWarning(
 	files, _ := List(filepath.Dir(f.Path))
 	// The directory may contain files of other clusters. Only those connected to f's by rebuilds are related.
 	related := relatedClusters(append(files, f), f.clusterID(), successor)
+	// A rehearsal is another cluster with a DKEK that is no newer than f's. Its files are to be deleted.
+	mayBeRehearsal := func(cluster, kcv string) bool {
+		isKnown := func(o File) bool { return o.Time <= f.Time && o.KCV() == kcv }
+		return cluster != f.clusterID() && cluster != successor && (isKnown(f) || slices.ContainsFunc(files, isKnown))
+	}
 	newest := f
 	for _, other := range files {
 		// Among the files of one escrow, which have the same time, prefer that of f's person.
 		isNewer := other.Time > newest.Time || (other.Time == newest.Time && other.PersonName == f.PersonName)
-		if isNewer && related[other.clusterID()] {
+		if isNewer && related[other.clusterID()] && !mayBeRehearsal(other.clusterID(), other.KCV()) {
 			newest = other
 		}
 	}
@@ -42,7 +47,7 @@ func (f File) OutdatedWarning(
 			// During a rekey, a backup records the new DKEK, but requires the former one until the keys have been
 			// rewrapped. Such a backup supersedes the files of neither DKEK.
 			isSuperseded := hasDKEK && proven.KCV.String() != f.KCV() && backupfile.RequiredKCV(b) != f.KCV()
-			if isRelated && isSuperseded {
+			if isRelated && isSuperseded && !mayBeRehearsal(b.Cluster.String(), proven.KCV.String()) {
 				return fmt.Sprintf(newerDKEK, f.Path, path, proven.KCV)
 			}
 		}
