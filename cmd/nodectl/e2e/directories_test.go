@@ -62,7 +62,7 @@ func TestCommandsPickFilesFromADirectory(t *testing.T) {
 
 	former, _ := filepath.Glob("cluster.json.former-*")
 	expect(p.MustFail(1, "--cluster", former[0], "cluster", "backup", "inspect", "."), "several clusters", "last.backup")
-	expect(run("--cluster none cluster backup inspect ."), "using the backup plan-", "warning: skipping last.backup")
+	expect(p.MustFail(1, "--cluster", "none", "cluster", "backup", "inspect", "."), "several clusters", "last.backup")
 	expect(run(rehearse+"last.backup --escrow . --cluster "+former[0]), "using the escrow file alice.escrow",
 		"is a backup of the rebuilt cluster", "its cluster was rebuilt as")
 

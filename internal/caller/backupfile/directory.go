@@ -97,7 +97,8 @@ type Query struct {
 // is not a directory, it is returned unchanged. SelectNewest verifies only each cluster's newest backup, and the
 // caller must still call [CheckOrigin] on the result.
 //
-// A rebuild creates a cluster with a new ID, the successor, whose backups supersede those of the original cluster.
+// A rebuild creates a cluster with a new ID, the successor. It may be only a rehearsal, so its backups are preferred to
+// those of the original cluster only if q.Cluster is the successor's ID.
 //
 // SelectNewest fails rather than return an older backup if the newest is damaged, or if a file that may be a backup has
 // no readable header, or if a backup that may be newer is hidden or in a subdirectory. It also fails if the choice is
@@ -127,7 +128,7 @@ func SelectNewest(ctx context.Context, out Reporter, path string, q Query) (stri
 	}
 	choices := currentClusters(candidates, q.Cluster)
 	for _, f := range slices.SortedFunc(maps.Keys(failures), byClusterNewestFirst) {
-		if choices == nil || q.mayPrefer(f, choices[0], candidates[choices[0]]) {
+		if choices == nil || q.mayPrefer(f, choices[0]) {
 			return "", hints.Wrap(moveHint, failures[f])
 		}
 		out.Infof("warning: skipping an older backup of another cluster: %v", failures[f])
@@ -162,14 +163,10 @@ func SelectNewest(ctx context.Context, out Reporter, path string, q Query) (stri
 			fmt.Errorf("%v is hidden or in a subdirectory, and may be newer than %v", outside[i], chosen))
 	}
 
-	// Unless the caller specified the chosen cluster, it was chosen only as the successor of the other candidates.
-	// If that rebuild was a rehearsal, the user needs the original cluster's backup instead.
-	for f := range candidates {
-		if f != chosen && chosen.Cluster.String() != q.Cluster {
-			out.Infof(
-				"warning: skipping %v because its cluster was rebuilt; if the rebuild was only a drill, "+
-					"specify this file", f)
-		}
+	cluster, _ := candidates[chosen].State.Cluster() // every verified backup has one
+	if slices.ContainsFunc(cluster.RebuiltFrom, func(id dkek.ClusterID) bool { return id.String() == q.Cluster }) {
+		return "", hints.Wrap("specify the backup to use",
+			fmt.Errorf("%v belongs to a cluster that was rebuilt from yours, and may be from a rehearsal", chosen))
 	}
 	out.Infof("using the backup %v", chosen)
 	return chosen.Path, nil
@@ -227,34 +224,28 @@ func verifyAnyCopy(ctx context.Context, out Reporter, files []File, newest File)
 }
 
 // mayPrefer reports whether the unusable file f, the newest of its cluster, might be the backup that the caller wants
-// rather than chosen, which belongs to another cluster and has the content b.
-func (q Query) mayPrefer(f, chosen File, b *fsm.BackupSummary) bool {
-	if f.Time >= chosen.Time || f.Cluster.String() == q.Cluster {
-		return true // a later backup may come from a cluster that was rebuilt from the chosen one
-	}
-	return chosen.Cluster.String() != q.Cluster && !IsRebuiltFrom(b, f.Cluster)
+// rather than chosen, which belongs to another cluster.
+func (q Query) mayPrefer(f, chosen File) bool {
+	// A later backup may come from a cluster that was rebuilt from the chosen one.
+	return f.Time >= chosen.Time || chosen.Cluster.String() != q.Cluster
 }
 
 // currentClusters returns the candidates that may be the newest backup. candidates has one file per cluster.
 //
-// A candidate is omitted if it has a successor: a candidate that is at least as recent, and whose cluster was
-// rebuilt from its cluster.
-//
-// If a candidate has the cluster ID preferred, the result is instead that candidate and its successors. A successor
-// may be the real cluster or only a rehearsal of a rebuild, so the user must choose between them.
-func currentClusters(candidates map[File]*fsm.BackupSummary, preferred string) (current []File) {
+// If a candidate has the cluster ID preferred, the result is that candidate and its successors: the candidates that are
+// at least as recent, and whose clusters were rebuilt from its cluster. Otherwise it is all candidates. A successor may
+// be the real cluster or only a rehearsal, so the user must choose.
+func currentClusters(candidates map[File]*fsm.BackupSummary, preferred string) []File {
 	files := slices.SortedFunc(maps.Keys(candidates), func(a, b File) int { return cmp.Compare(a.Path, b.Path) })
 	for _, f := range files {
-		successors := slices.DeleteFunc(slices.Clone(files), func(other File) bool {
-			return other.Time < f.Time || !IsRebuiltFrom(candidates[other], f.Cluster)
-		})
 		if f.Cluster.String() == preferred {
+			successors := slices.DeleteFunc(files, func(other File) bool {
+				return other.Time < f.Time || !IsRebuiltFrom(candidates[other], f.Cluster)
+			})
 			return append(successors, f)
-		} else if len(successors) == 0 {
-			current = append(current, f)
 		}
 	}
-	return current
+	return files
 }
 
 // IsRebuiltFrom reports whether the cluster of b descends from ancestor through one or more rebuilds.

@@ -86,6 +86,12 @@ func (c *comparison) compareBackups(ctx context.Context, files []backupFile, rel
 		if src.view.Rebuilding() || (!isRelated && !c.isRebuiltAs(cluster)) {
 			continue // an unfinished rebuild has only what its own backup had
 		}
+		// The successor may be a rehearsal, whose changes were never meant for the state. A resume must still report
+		// them, because it cannot use that backup instead.
+		if !isRelated && !c.state.Restore {
+			c.addSuccessor(src)
+			continue
+		}
 		if !isSuperseded {
 			c.compareBackup(src, keys)
 		}
@@ -123,14 +129,20 @@ func (c *comparison) compareBackup(src source, keys *keyComparison) {
 		c.addOutdated("newer backup", src.name,
 			src.name+" is a newer backup; use that file unless you need the earlier state")
 	case c.isRebuiltAs(cluster):
-		c.addOutdated("rebuilt as "+cluster.ID.String(), src.name,
-			src.name+" is a backup of the rebuilt cluster; use that file unless the rebuild was only a drill")
+		c.addSuccessor(src)
 	}
 	c.compareState(src)
 	if !c.hasSameOrigin(cluster) {
 		c.addRulesOfImportedKeys(src, keys)
 	}
 	c.addKeyRestrictions(src, keys)
+}
+
+// addSuccessor reports that src is a backup of a cluster that was rebuilt from the state's.
+func (c *comparison) addSuccessor(src source) {
+	cluster, _ := src.view.Cluster()
+	c.addOutdated("rebuilt as "+cluster.ID.String(), src.name,
+		src.name+" is a backup of the rebuilt cluster; use that file unless the rebuild was only a drill")
 }
 
 func (c *comparison) addOutdated(subject, source, reason string) {

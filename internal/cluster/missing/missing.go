@@ -39,7 +39,7 @@ type Evidence struct {
 	Backups []string
 	// BackupDirs are directories. Find reads the backups in them that precede the state in its incarnation, and each
 	// member's last one in each incarnation. It ignores those of clusters that no rebuild connects with the state or
-	// with one of Backups.
+	// with one of Backups. A successor's backup only yields [Outdated], unless [State.Restore] is set.
 	BackupDirs []string
 	// OtherDirs are like BackupDirs, but are not meant for backups, so files in unknown formats are not reported.
 	OtherDirs []string

@@ -30,7 +30,8 @@ func keyImportBackup(a *cli.App) *cobra.Command {
 imported the same DKEK (nodectl cluster setup). It requires an operator's key. If BACKUP
 is a directory, the newest backup in it is used, and backups of another cluster are
 preferred to this cluster's own. After a restore, the cluster's own
-backups are preferred, unless you name the keys.
+backups are preferred, unless you name the keys. The backup of a cluster that was made
+from this one, as in a rehearsal, is used only if you name the file.
 
 This command imports only keys. If every machine is lost, use nodectl cluster restore
 instead, which also restores approval rules and clients.

@@ -29,9 +29,24 @@ func selectBackup(ctx context.Context, a *cli.App, path string, names []string) 
 		return "", err
 	}
 	wantsOwn := status.Cluster.Incarnation > 1 && len(names) == 0
-	match := func(f backupfile.File) bool { return (f.Cluster.String() == status.Cluster.ID) == wantsOwn }
-	return backupfile.SelectNewest(ctx, a, path,
-		backupfile.Query{Match: match, MustMatch: wantsOwn && len(status.RebuiltFrom) > 0, SkipUnfinished: true})
+	hasPredecessor := len(status.RebuiltFrom) > 0
+	if wantsOwn && hasPredecessor {
+		// A cluster that a restore has started has a high incarnation even if it was never repaired.
+		var last api.Audit
+		query := api.AuditQuery{Kind: "cluster.init,cluster.restore,cluster.recover", Newest: true, Limit: 1}
+		if err := a.Call(ctx, api.AuditList, query, &last); err != nil {
+			return "", err
+		}
+		wantsOwn = len(last.Records) == 0 || last.Records[0].Action != "cluster.init"
+	}
+	match := func(f backupfile.File) bool {
+		id := f.Cluster.String()
+		isSuperseded := slices.Index(status.RebuiltFrom, id) > 0 // the direct predecessor is listed first
+		return (id == status.Cluster.ID) == wantsOwn && !isSuperseded
+	}
+	return backupfile.SelectNewest(ctx, a, path, backupfile.Query{
+		Match: match, MustMatch: wantsOwn && hasPredecessor, Cluster: status.Cluster.ID, SkipUnfinished: true,
+	})
 }
 
 // reportMissing warns of what the cluster is still missing according to the backup at path and the others in its
