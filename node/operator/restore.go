@@ -56,11 +56,13 @@ type Restore struct {
 
 // NewCluster describes the cluster that a [Restore] starts for a rehearsal, or because too many operator keys are lost.
 // It has a new ID, and the operators with whom its nodes were set up. No member of the original is contacted or fenced,
-// and neither cluster accepts the other's approvals or backups. Clients can use their credentials with both.
+// and neither cluster accepts the other's approvals, or is restored from the other's backups. Clients can use their
+// credentials with both.
 //
 // As for [Operator.PlanSetup], the Operator's client connects to one of the nodes, and its [Config].Path names the new
 // cluster file, which must not exist before the first call. An approval rule gets the operator with the key or the name
-// of each approver. If too few remain, [Restore].AcceptLoss makes all operators its approvers.
+// of each approver. If too few remain, [Restore].AcceptLoss makes all operators its approvers. Unless
+// [Restore].ReviewLost is set, [Restore].Lost must also name the key.
 type NewCluster struct {
 	// Original is the path of an operator's cluster file of the original cluster, which determines the backups that
 	// count. If there is none, the first file in [Restore].Trust identifies the original.

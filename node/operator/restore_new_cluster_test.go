@@ -8,9 +8,13 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"testing"
 	"time"
 
+	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/caller/backupfile"
+	"github.com/keycustodian/keycustodian/internal/cluster/missing"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -211,11 +215,14 @@ func TestARehearsalDoesNotAffectTheOriginal(t *testing.T) {
 
 		// The rehearsal's backup and escrow files are the newest, but only Alice has them.
 		virtualtime.Sleep(time.Minute)
+		_, err = s.as(0).Client().KeyCreate(ctx, api.KeyCreateRequest{Name: "trial", Type: "ed25519"})
+		must(t, err)
 		s.giveBackup("rehearsal.backup", 0)
 		files, _ := filepath.Glob(filepath.Join(s.people[0].folder, "*.[be]*")) // backups and escrow files
 		for _, file := range files {
 			must(t, os.Rename(file, filepath.Join(original.people[0].folder, "rehearsal-"+filepath.Base(file))))
 		}
+		original.checkRehearsalIsNotPreferred()
 		s.CrashAll(s.nodes...)
 		original.replace(3)
 		p := original.wantSteps("restore reshare provision provision provision backup")
@@ -227,13 +234,41 @@ func TestARehearsalDoesNotAffectTheOriginal(t *testing.T) {
 	})
 }
 
+type silentReporter struct{}
+
+func (silentReporter) Infof(string, ...any)        {}
+func (silentReporter) StartProgress(string) func() { return func() {} }
+
+// checkRehearsalIsNotPreferred checks Alice's directory, in which a rehearsal's backup is newer than newer.backup.
+func (s *restoring) checkRehearsalIsNotPreferred() {
+	t, ctx, dir := s.T, s.T.Context(), s.people[0].folder
+	isOfOtherCluster := func(f backupfile.File) bool { return f.Cluster.String() != s.cluster.ID }
+	for name, q := range map[string]backupfile.Query{
+		"without a cluster file": {},
+		"with a cluster file":    {Cluster: s.cluster.ID},
+		"for an import":          {Cluster: s.cluster.ID, Match: isOfOtherCluster},
+	} {
+		if path, err := backupfile.SelectNewest(ctx, silentReporter{}, dir, q); err == nil {
+			t.Errorf("%s, %s is selected", name, path)
+		}
+	}
+
+	path := filepath.Join(dir, "newer.backup")
+	b, err := backupfile.Verify(ctx, silentReporter{}.StartProgress, path, path)
+	must(t, err)
+	report := missing.Find(ctx, missing.StateOfBackup(path, b), missing.Evidence{BackupDirs: []string{dir}})
+	if len(report) != 1 || report[0].Kind != missing.Outdated {
+		t.Errorf("the rehearsal counts as evidence: %q", report.Texts())
+	}
+}
+
 func TestANewClusterIsCheckedBeforeAnythingChanges(t *testing.T) {
 	withRestore(t, func(t *testing.T, original *restoring) {
 		original.protect()
 		old, s := original.people[0].folder, original.newCluster()
 		for want, adjust := range map[string]func(*operator.Restore){
 			"requires the DKEK":     func(q *operator.Restore) { q.DKEK, q.AcceptLoss = nil, true },
-			"omit --lost":           func(q *operator.Restore) { q.Lost = []string{original.nodes[0].Name} },
+			"gives up no member":    func(q *operator.Restore) { q.Lost = []string{original.nodes[0].Name} },
 			"you did not pass":      func(q *operator.Restore) { q.NewCluster.People = q.NewCluster.People[:1] },
 			"to verify the backups": func(q *operator.Restore) { q.NewCluster.Original += ".lost" },
 			"already belongs to":    func(q *operator.Restore) { q.Nodes = original.setup.Nodes },
@@ -246,6 +281,17 @@ func TestANewClusterIsCheckedBeforeAnythingChanges(t *testing.T) {
 			q.NewCluster.Original, q.Trust = old+".lost", []string{filepath.Join(old, "new.backup")}
 		}
 		s.wantReview("counts because you trust it", "client: app")
+
+		// The original's file is missing, and a repeated command would mistake the new one for it.
+		link := filepath.Join(t.TempDir(), "link")
+		must(t, os.Symlink(s.people[0].folder, link))
+		for _, dir := range []string{s.people[0].folder, link} {
+			s.adjust = func(q *operator.Restore) {
+				q.NewCluster.Original, q.Trust = dir+"/./cluster.json", []string{filepath.Join(old, "new.backup")}
+			}
+			_, err := s.plan()
+			wantText(t, err, "is the path of the original's cluster file")
+		}
 
 		s.adjust = nil
 		for _, nodes := range [][]string{s.setup.Nodes, original.setup.Nodes} {
@@ -262,7 +308,12 @@ func TestANewClusterIsCheckedBeforeAnythingChanges(t *testing.T) {
 		}
 		_, err := s.plan()
 		wantText(t, err, "too few of them remain")
-		s.adjust = func(q *operator.Restore) { q.AcceptLoss = true }
+		s.adjust = func(q *operator.Restore) { q.AcceptLoss, q.Lost = true, []string{"root@1"} }
+		_, err = s.plan()
+		wantText(t, err, "too few of them remain")
+		s.adjust = func(q *operator.Restore) { q.AcceptLoss, q.Lost = true, []string{"root", "root@1"} }
+		s.wantReview("will require 2 of alice, carol")
+		s.adjust = func(q *operator.Restore) { q.AcceptLoss, q.ReviewLost = true, true }
 		s.wantReview("will require 2 of alice, carol", "bob is left out", "1 of 2 must approve instead of 2 of 2")
 
 		// No backup has the last change of the policy.
@@ -281,6 +332,68 @@ func TestANewClusterIsCheckedBeforeAnythingChanges(t *testing.T) {
 		if files, _ := os.ReadDir(s.people[0].folder); len(files) > 0 {
 			t.Errorf("planning has written %v", files)
 		}
+	})
+}
+
+// Alice's approval suffices to switch the nodes, so only Bob's own checks protect his escrow share.
+func TestALateApproverChecksANewCluster(t *testing.T) {
+	withRestore(t, func(t *testing.T, original *restoring) {
+		original.giveBackup("new.backup", 0, 1)
+		s := original.newCluster()
+		s.operators = s.setup.People[:2]
+		for _, m := range s.nodes {
+			s.prepare(m, 1)
+		}
+		s.inTurn(func(ctx context.Context, f *founder) error {
+			if f == s.people[0] {
+				return s.restoreOnce(ctx, f)
+			}
+			_, err := original.as(1).Client().KeyCreate(ctx, api.KeyCreateRequest{Name: "payroll", Type: "ed25519"})
+			must(t, err)
+			original.giveBackup("newer.backup", 1)
+			_, err = s.as(1).PlanRestore(ctx, s.requestOf(f))
+			if !strings.Contains(fmt.Sprint(err), "you have evidence that the author lacks") {
+				t.Errorf("with a newer backup: %v", err)
+			}
+			must(t, os.Remove(filepath.Join(original.people[1].folder, "newer.backup")))
+
+			q := s.requestOf(f)
+			q.NewCluster.Escrow = q.NewCluster.Escrow[:2]
+			if _, err = s.as(1).PlanRestore(ctx, q); !strings.Contains(fmt.Sprint(err), "steps after the restore differ") {
+				t.Errorf("with other escrow holders: %v", err)
+			}
+
+			p, err := s.as(1).PlanRestore(ctx, s.requestOf(f))
+			if err != nil {
+				return err
+			}
+			if !strings.Contains(fmt.Sprint(p.Lines), "1 of 2 must approve instead of 2 of 2") {
+				t.Errorf("the review omits the comparison with the original: %v", p.Lines)
+			}
+			return s.restoreOnce(ctx, f)
+		})
+		s.cluster = s.fileOf(0).Cluster
+		s.cluster.Incarnation--
+		s.checkRestored()
+	})
+}
+
+func TestARemovedClientDoesNotBecomeAnOperatorOfANewCluster(t *testing.T) {
+	withRestore(t, func(t *testing.T, original *restoring) {
+		m, carol := original.nodes[0], original.setup.People[2]
+		alice, key := fsm.FingerprintOf(original.setup.People[0].Public), fsm.FingerprintOf(carol.Public)
+		original.apply([]operator.Change{&operator.ClientChange{
+			Name: carol.Name, Fingerprint: key.String(), Role: api.Approver, Public: carol.Public, After: &operator.Rights{},
+		}})
+		must(t, m.ProposeAs(t.Context(), alice, &fsm.ClientRemove{Fingerprint: key}))
+		original.giveBackup("new.backup", 0, 1)
+		s := original.newCluster()
+		s.operators = s.setup.People
+		for _, m := range s.nodes {
+			s.prepare(m, 1)
+		}
+		_, err := s.plan()
+		wantText(t, err, "client carol was removed, and carol has the same key")
 	})
 }
 
@@ -331,13 +444,11 @@ func TestAnExpiredPlanOfANewClusterIsFinishedByAnother(t *testing.T) {
 			return nil
 		})
 		virtualtime.Sleep(5 * time.Minute)
-		var events string
-		op := s.connect(s.people[0], func(e operator.Event) { events += e.Text })
-		defer op.Close()
-		_, err := op.PlanRestore(t.Context(), s.requestOf(s.people[0]))
-		must(t, err)
-		wantText(t, errors.New(events), "nodectl dkek escrow")
 		s.inTurn(s.restoreOnce)
+		s.checkResult(0, 1, 0)
+		if p, err := s.plan(); err != nil || p.State != api.PlanDone {
+			t.Errorf("a repeated call does not return the finished plan: %v", err)
+		}
 		if signature, err := s.signAs(s.app); err != nil || !bytes.Equal(signature, s.signature) {
 			t.Errorf("the key does not sign as before: %v", err)
 		}
@@ -345,6 +456,38 @@ func TestAnExpiredPlanOfANewClusterIsFinishedByAnother(t *testing.T) {
 }
 
 func TestANewClusterOnASoleMachineWithACard(t *testing.T) {
+	testNewClusterOnASoleCard(t, "restore reshare provision escrow backup", func(*soleCard, operator.Restore) {})
+}
+
+// The node does not store the DKEK, so the second plan needs the original's escrow file too.
+func TestACancelledPlanOfANewClusterOnASoleCardIsFinishedByAnother(t *testing.T) {
+	testNewClusterOnASoleCard(t, "provision escrow backup", func(s *soleCard, q operator.Restore) {
+		t, op := s.t, s.as(0)
+		defer op.Close()
+		ctx, interrupt := context.WithCancel(t.Context())
+		defer interrupt()
+		q.From, q.DKEK = []string{s.folder(0)}, &operator.DKEKSource{EscrowPath: s.folder(0)}
+		p, err := op.PlanRestore(ctx, q)
+		must(t, err)
+		must(t, op.ApprovePlan(ctx, p))
+		options := operator.PlanOptions{Folder: s.folder(0), EscrowKeys: s.configs[0].EscrowKeys, SendShare: true}
+		options.Progress = func(done int, _ string) {
+			if done == 2 {
+				interrupt()
+			}
+		}
+		wantText(t, op.FollowPlan(ctx, p, options), "canceled")
+		must(t, op.CancelPlan(t.Context(), p, "test"))
+		s.old.Close() // it has the DKEK in its memory
+		s.old.Start()
+		virtualtime.Sleep(15 * time.Second)
+		s.configs[0].Cluster, err = client.ReadClusterFile(s.configs[0].Path)
+		must(t, err)
+	})
+}
+
+// testNewClusterOnASoleCard calls begin once the node is prepared, and then expects a restore with wantSteps.
+func testNewClusterOnASoleCard(t *testing.T, wantSteps string, begin func(*soleCard, operator.Restore)) {
 	inBubble(t, func(t *testing.T) {
 		s := startSoleCard(t)
 		public := s.makeKeyAndBackup()
@@ -361,8 +504,9 @@ func TestANewClusterOnASoleMachineWithACard(t *testing.T) {
 		wantText(t, err, "was set up for the existing cluster")
 		_, err = s.Socket(s.old).SetupPrepare(t.Context(), prepare)
 		must(t, err)
+		begin(s, q)
 		steps, err := s.restoreAlone(q)
-		if must(t, err); steps != "restore reshare provision escrow backup" {
+		if must(t, err); steps != wantSteps {
 			t.Errorf("the steps were %q", steps)
 		}
 		s.configs[0].Cluster, err = client.ReadClusterFile(s.configs[0].Path)

@@ -99,6 +99,13 @@ func (q ClusterChange) intention() string {
 // can be resumed, or if it is done and nothing is left to change. Otherwise it is a new plan for the remaining work.
 // If another operator is already running an equivalent plan, that plan is preferred.
 func (dr *Drafter) PlanClusterChange(ctx context.Context, q ClusterChange) (*engine.ReviewedPlan, error) {
+	return dr.planClusterChange(ctx, q, nil /* firstEscrow */)
+}
+
+// planClusterChange is like [Drafter.PlanClusterChange], but adds firstEscrow, if any, unless there is an escrow.
+func (dr *Drafter) planClusterChange(
+	ctx context.Context, q ClusterChange, firstEscrow *plan.Escrow,
+) (*engine.ReviewedPlan, error) {
 	if err := q.validate(); err != nil {
 		return nil, err
 	} else if dr.Trust.File == nil {
@@ -121,6 +128,7 @@ func (dr *Drafter) PlanClusterChange(ctx context.Context, q ClusterChange) (*eng
 	// A changer embeds the request (r.Add, r.Rekey and so on) and the draft that it fills in (r.Members and r.Steps).
 	// r.Previous is the caller's last plan for the same request, or nil.
 	r := dr.newChanger(q, q.intention(), st, previous)
+	r.firstEscrow = firstEscrow
 	if err := r.resolveLeaving(ctx); err != nil {
 		return nil, err
 	} else if r.canResume() {

@@ -33,6 +33,7 @@ type changer struct {
 	leaving      []api.Endpoint   // the members to remove; Fingerprint is empty if one has left and its key is unknown
 	newHolders   []plandoc.Member // the nodes specified in Add
 	source       *plan.Source     // non-nil if the DKEK is imported from files
+	firstEscrow  *plan.Escrow     // non-nil if the plan must create this escrow unless the cluster has one
 	stolen       bool             // the leaving members were stolen
 	newDKEKDealt bool             // the current DKEK is already the result of the requested rekey
 	forceReshare bool             // reshare even if the holders and the threshold are unchanged
@@ -211,6 +212,7 @@ func (r *changer) draftSteps(ctx context.Context, shares plan.ShareTerms) (err e
 	needsReshare := r.source == nil && (r.forceReshare || !shares.MatchesSharing(r.status.DKEK))
 	r.addStepIf(needsReshare, &plan.Reshare{ShareTerms: shares})
 	r.draftRemovals(late)
+	r.addStepIf(r.firstEscrow != nil && r.status.DKEK.Escrow == nil, r.firstEscrow)
 	if r.Rekey {
 		err = r.draftRekey(ctx, shares)
 	}

@@ -1,6 +1,7 @@
 package draft
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 	"strings"
@@ -13,8 +14,9 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
 )
 
-// checkRemovedKeys returns an error if an operator or an escrow holder has a key of a removed operator. If
-// [Rebuild.Readmit] names that person, it adds a warning instead. set is the operator set of the new nodes.
+// checkRemovedKeys returns an error if an operator or an escrow holder has a key of a removed operator, or if an
+// operator has that of a removed client. If [Rebuild.Readmit] names that person, it adds a warning instead. set is the
+// operator set of the new nodes.
 //
 // A person has two keys: an operator key that signs approvals, and an escrow key (an age recipient) to which their
 // escrow file is encrypted. An operator may have been removed because these were stolen, so a rebuild from outdated
@@ -22,7 +24,7 @@ import (
 func (r *rebuilder) checkRemovedKeys(s *Setup, set fsm.OperatorSet) error {
 	var refused, problems []string
 	report := func(name, kind, owner string) {
-		text := fmt.Sprintf("operator %s was removed, and %s has the same %s", owner, name, kind)
+		text := fmt.Sprintf("%s was removed, and %s has the same %s", owner, name, kind)
 		if slices.Contains(r.Readmit, name) {
 			r.warn("%s: whoever holds that key is trusted again; approve only if you are sure that it was not stolen",
 				text)
@@ -42,11 +44,20 @@ func (r *rebuilder) checkRemovedKeys(s *Setup, set fsm.OperatorSet) error {
 	checkKey := func(name string, public []byte) {
 		old, wasOperator := all.Find(fsm.FingerprintOf(public))
 		if _, isOperator := last.Find(fsm.FingerprintOf(public)); wasOperator && !isOperator {
-			report(name, "operator key", old.Name)
+			report(name, "operator key", "operator "+old.Name)
 		}
 	}
 	for _, o := range set.Operators {
 		checkKey(o.Name, o.Public)
+	}
+	// A client that was removed in order to become an operator counts as that operator.
+	for _, client := range r.backup.State.RemovedClients() {
+		added, isAdded := set.Find(client.Fingerprint)
+		_, wasOperator := all.Find(client.Fingerprint)
+		_, isOperator := last.Find(client.Fingerprint)
+		if isAdded && !wasOperator && !isOperator {
+			report(added.Name, "key", "client "+cmp.Or(client.Name, client.Fingerprint.String()))
+		}
 	}
 	// An escrow holder need not be an operator of the new nodes, so check the operator keys of the other holders too.
 	for _, p := range s.People {
@@ -59,7 +70,7 @@ func (r *rebuilder) checkRemovedKeys(s *Setup, set fsm.OperatorSet) error {
 	owners := r.removedEscrowKeys(last)
 	for _, p := range s.Escrow {
 		if owner, ok := owners[p.Recipient]; ok {
-			report(p.Name, "escrow key", owner)
+			report(p.Name, "escrow key", "operator "+owner)
 		}
 	}
 
@@ -71,7 +82,7 @@ func (r *rebuilder) checkRemovedKeys(s *Setup, set fsm.OperatorSet) error {
 		"If you are sure that the key was not stolen, every operator can instead pass --readmit " +
 		words.ShellQuote(strings.Join(slices.Compact(refused), ","))
 	return hints.Wrap(hint,
-		fmt.Errorf("a removed operator's key would be trusted again: %s", api.OneLine(strings.Join(problems, "; "))))
+		fmt.Errorf("a removed key would be trusted again: %s", api.OneLine(strings.Join(problems, "; "))))
 }
 
 // removedEscrowKeys maps the age recipients of removed operators to their names. last is the lost cluster's newest

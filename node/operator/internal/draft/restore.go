@@ -46,6 +46,8 @@ type restorer struct {
 	Restore
 	codes []nodecode.Code
 
+	hasBegun bool // the nodes have switched, so they no longer report what their devices can hold
+
 	// These fields are set by collectEvidence.
 	evidence *restore.Result
 	members  []plandoc.Member // the survivors, the new nodes, and the lost members
@@ -143,7 +145,7 @@ func (r *restorer) selectPlan(ctx context.Context) (*engine.ReviewedPlan, error)
 
 // findBegunPlan returns the plan for the request if one of its nodes may have switched, and otherwise nil. Such a plan
 // cannot be compared with the evidence, which a switch replaces. The caller must therefore have approved it earlier,
-// or enough other operators must have signed its restore.
+// or enough other operators must have signed its restore. A new cluster is the exception: see checkBegunNewCluster.
 func (r *restorer) findBegunPlan(ctx context.Context) (*engine.ReviewedPlan, error) {
 	plans, err := r.ListPlans(ctx)
 	for _, p := range plans {
@@ -155,6 +157,11 @@ func (r *restorer) findBegunPlan(ctx context.Context) (*engine.ReviewedPlan, err
 			continue
 		}
 		status := r.QueryRestore(ctx, p)
+		if r.NewCluster != nil && !p.Approved && status.Switched > 0 {
+			if err := r.checkBegunNewCluster(ctx, p); err != nil {
+				return nil, fmt.Errorf("cannot join plan %.16s of %s, which has begun: %w", p.ID, p.Author, err)
+			}
+		}
 		switch {
 		case p.State == api.PlanDone || p.Refusal != nil:
 			if status.Quorum { // otherwise the cluster has failed again, or was never restored
@@ -200,10 +207,10 @@ func (r *restorer) warnOfLaterBackups(p *engine.ReviewedPlan) {
 	}
 	remedy := "hold the nodes with nodectl node hold, and restore again with that file"
 	if r.NewCluster != nil {
-		remedy = "run nodectl key import-backup with that file"
+		remedy = "run nodectl key import-backup with that file, and repeat the revocations that its output names"
 	}
 	for _, path := range paths {
-		r.Warnf("the restore has begun without %s, which is newer, so its keys and revocations are missing; to merge "+
+		r.Warnf("the restore has begun without %s, which is newer, so its keys and revocations are missing; to add "+
 			"them afterwards, %s", path, remedy)
 	}
 }
@@ -250,14 +257,15 @@ func (r *restorer) finishEndedPlan(
 	}
 	r.ReportQuarantinedVersions(ctx)
 	change := ClusterChange{Reason: r.Reason, NotLost: r.NotLost, Expires: r.Expires}
+	var escrow *plan.Escrow
 	for _, step := range p.Steps {
 		switch s := step.Terms.(type) {
 		case *plan.Provision:
 			m, _ := p.Member(s.Node)
 			change.Add = append(change.Add, m.Name)
 		case *plan.Escrow:
-			r.Warnf("the plan of the new cluster has ended early; if nodectl dkek status shows no escrow afterwards, " +
-				"create one with nodectl dkek escrow, and keep the old escrow files until then")
+			escrow = s
+			r.Escrow.ImportedKCV = p.Doc.KCV // until then, only the original's files can supply a sole node
 		case *plan.Reshare:
 			change.Holders, change.Threshold = s.Holders, s.Threshold
 			if s.From != nil {
@@ -269,7 +277,7 @@ func (r *restorer) finishEndedPlan(
 		steps := []plan.Terms{&plan.Backup{}}
 		return r.NewPlan(ctx, engine.Draft{Intention: restoreIntention, Reason: r.Reason, Steps: steps})
 	}
-	return r.PlanClusterChange(ctx, change)
+	return r.planClusterChange(ctx, change, escrow)
 }
 
 // checkRepeatsRequest returns an error if the request needs another state than the one that a restore has installed.

@@ -5,6 +5,8 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"time"
@@ -16,6 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/caller/trust"
 	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/operator/internal/engine"
@@ -42,8 +45,10 @@ func (r *restorer) pinNewCluster(ctx context.Context) error {
 	if len(r.codes) == 0 || len(r.NewCluster.People) == 0 || len(r.NewCluster.Escrow) == 0 {
 		return session.Invalidf("a new cluster requires the codes of its nodes, and everybody's .person file")
 	}
-	if len(r.Lost) > 0 {
-		return session.Invalidf("a new cluster gives up no member of the original, so omit --lost")
+	// A repeated call would mistake the new cluster's file for the original's. If the file exists, it is refused below.
+	if path := r.Trust.Path; path != "" && localfile.IsAbsent(path) && isSamePath(path, r.NewCluster.Original) {
+		return hints.Wrap("pass another name to --new-cluster, and rename the file when the restore is done",
+			session.Invalidf("%s is the path of the original's cluster file, so the new one cannot have it", path))
 	}
 	original, err := r.readOriginalPins(ctx)
 	if err != nil {
@@ -72,6 +77,13 @@ func (r *restorer) pinNewCluster(ctx context.Context) error {
 		Original: original, Operators: plan.OperatorsWithoutClusterID(*r.Trust.File.Operators),
 	}
 	return nil
+}
+
+// isSamePath reports whether two paths have the same name in the same directory. The files need not exist.
+func isSamePath(a, b string) bool {
+	dirA, _ := os.Stat(filepath.Dir(a))
+	dirB, _ := os.Stat(filepath.Dir(b))
+	return filepath.Clean(a) == filepath.Clean(b) || (filepath.Base(a) == filepath.Base(b) && os.SameFile(dirA, dirB))
 }
 
 // pinOperatorsOfAnyNode pins the operators of the first node that reports them. If the restore was interrupted, a node
@@ -136,6 +148,48 @@ func (r *restorer) followOperatorChanges(ctx context.Context) error {
 	return nil
 }
 
+// checkOnlyKeysAreLost returns an error if r.Lost names anything but key versions, and keys that have an approval rule.
+func (r *restorer) checkOnlyKeysAreLost() error {
+	for _, name := range r.Lost {
+		if !strings.Contains(name, "@") && r.evidence.Merged.Rule(name) == nil {
+			return session.Invalidf("cannot give up %.80q: it is neither a key version nor a key with an approval "+
+				"rule, and a new cluster gives up no member of the original", name)
+		}
+	}
+	return nil
+}
+
+// checkBegunNewCluster returns an error unless p, whose nodes have switched, results from the caller's backups and
+// request. It completes the review of p.
+//
+// The signatures of p prove nothing, because whoever set up the nodes has chosen the operators and the number of
+// approvals. Only the escrow holders can authorise a new cluster, so each must check it before they send their share.
+func (r *restorer) checkBegunNewCluster(ctx context.Context, p *engine.ReviewedPlan) error {
+	statement, err := fsm.ParseRestoreStatement(p.RestoreTerms().Statement)
+	if err != nil {
+		return err
+	}
+	late := &restorer{Drafter: r.Drafter, Restore: r.Restore, codes: r.codes, hasBegun: true}
+	if late.evidence, err = restore.Collect(ctx, r.Session, r.Options); err != nil {
+		return err
+	}
+	for _, code := range r.codes {
+		hasKey := func(n fsm.RestoreNode) bool { return fsm.FingerprintOf(n.Public) == code.Fingerprint }
+		i := slices.IndexFunc(statement.Nodes, hasKey)
+		if i < 0 {
+			return fmt.Errorf("it does not have the key of node %s", code.Name)
+		}
+		late.addBlankNode(code, api.SetupState{Public: statement.Nodes[i].Public})
+	}
+	own, err := late.compareWithPlan(ctx, p)
+	if err != nil {
+		return err
+	}
+	r.SetRestore(p, own)
+	r.AddForecast(ctx, p)
+	return nil
+}
+
 // addNewClusterSteps adapts d, the draft of a restore without its final backup, to a new cluster. It adds the escrow,
 // and adds to the review how the cluster differs from the original. threshold is that of the nodes' shares.
 func (r *restorer) addNewClusterSteps(d *engine.Draft, threshold int) error {
@@ -162,9 +216,12 @@ func (r *restorer) addNewClusterSteps(d *engine.Draft, threshold int) error {
 	}
 	for record := range state.NewestRules() {
 		old := merged.Rule(record.Name)
-		if hasAddedApprover(old.Rule, record.Rule) && !r.Options.AcceptLoss {
+		// A script that accepts the loss of later changes has not decided to replace any approvers.
+		isAccepted := r.Options.AcceptLoss && (r.Options.Reviewed || slices.Contains(r.Lost, record.Name))
+		if hasAddedApprover(old.Rule, record.Rule) && !isAccepted {
 			return session.NewBlocked(session.GuardObstacle,
-				"set up the nodes with operators of those names; with --accept-loss, all operators become approvers",
+				"set up the nodes with operators of those names; to make all operators its approvers instead, "+
+					"add --accept-loss, and with --yes also --lost "+words.ShellQuote(record.Name),
 				fmt.Errorf("key %s requires approval by %s, but too few of them remain", old.Name, old.Rule))
 		}
 		comparer.warnIfRuleChanges(old, record.Rule)

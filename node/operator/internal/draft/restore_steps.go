@@ -158,22 +158,30 @@ func (r *restorer) addNewNodes(ctx context.Context, target targetCluster) error 
 			return session.Invalidf("node %s is already a member, or runs an older release: "+
 				"pass only the codes of blank nodes", code.Name)
 		}
-		r.members = append(r.members, joiningMember(code))
-		r.devices = append(r.devices, api.Device{
-			Node: code.ID.String(), Name: code.Name, State: string(hsm.Blank),
-			Types: state.Types, BlobKinds: state.BlobKinds,
-		})
-		r.nodes = append(r.nodes, fsm.RestoreNode{ID: code.ID, Public: state.Public, Joins: true})
-		if _, isListed := r.evidence.Merged.Member(code.ID); !isListed {
-			r.joining = append(r.joining,
-				fsm.NewMember{ID: code.ID, Name: code.Name, Public: state.Public, Addr: code.Address})
-		}
+		r.addBlankNode(code, state)
 	}
 	return nil
 }
 
+// addBlankNode adds a node that joins with a blank device.
+func (r *restorer) addBlankNode(code nodecode.Code, state api.SetupState) {
+	r.members = append(r.members, joiningMember(code))
+	r.devices = append(r.devices, api.Device{
+		Node: code.ID.String(), Name: code.Name, State: string(hsm.Blank),
+		Types: state.Types, BlobKinds: state.BlobKinds,
+	})
+	r.nodes = append(r.nodes, fsm.RestoreNode{ID: code.ID, Public: state.Public, Joins: true})
+	if _, isListed := r.evidence.Merged.Member(code.ID); !isListed {
+		r.joining = append(r.joining,
+			fsm.NewMember{ID: code.ID, Name: code.Name, Public: state.Public, Addr: code.Address})
+	}
+}
+
 // addLostMembers adds the members that are given up, and compares them with those that the request names.
 func (r *restorer) addLostMembers() error {
+	if r.NewCluster != nil {
+		return r.checkOnlyKeysAreLost()
+	}
 	gone := plan.MemberEndpoints(r.evidence.Lost)
 	for m := range r.evidence.Merged.RemovedMembers() {
 		gone = append(gone, api.Endpoint{ID: m.ID.String(), Name: m.Name})
@@ -398,9 +406,8 @@ func (r *restorer) chooseSource(
 	}
 	// A rehearsal leaves newer files of the same DKEK, which the other people may have deleted.
 	restored, _ := r.evidence.Merged.Cluster()
-	isOfCluster := func(f escrowfile.File) bool { return f.Sharing.Plan.Cluster == restored.ID }
-	files, err := r.pickEscrow(ctx, r.DKEK, isOpenRestore,
-		escrowfile.PreferDKEK(kcvs[0]), escrowfile.PreferDKEK(kcvs[len(kcvs)-1]), isOfCluster)
+	files, err := r.pickEscrow(ctx, r.DKEK, isOpenRestore, escrowfile.PreferDKEK(kcvs[0]),
+		escrowfile.PreferDKEK(kcvs[len(kcvs)-1]), escrowfile.PreferCluster(restored.ID.String()))
 	if err != nil {
 		return nil, err
 	}
@@ -426,6 +433,9 @@ func (r *restorer) checkDevices(own *engine.LocalRestore) error {
 		}
 	}
 
+	if r.hasBegun {
+		return nil
+	}
 	counts := map[keyClass]int{}
 	for key := range own.State.Keys("" /* prefix */, "" /* after */) {
 		for version := range own.State.Versions(key.ID) {

@@ -126,12 +126,13 @@ func (p *ReviewedPlan) Supersede(old *ReviewedPlan) {
 
 // signRestore returns the caller's signature of the restore with which p begins. If the caller is the author, it first
 // stores what the nodes must be sent. The result is nil if there is no restore, or if the caller has not computed it
-// and enough other operators have signed it. own is the caller's fingerprint.
+// and enough other operators have signed it. That does not apply to a new cluster, whose operators have no authority
+// over the original's keys. own is the caller's fingerprint.
 func (e *Engine) signRestore(ctx context.Context, p *ReviewedPlan, own string) ([]byte, error) {
 	switch {
 	case p.RestoreTerms() == nil:
 		return nil, nil
-	case p.Restore == nil && p.IsRestoreSigned():
+	case p.Restore == nil && p.IsRestoreSigned() && !p.RestoresNewCluster():
 		return nil, nil
 	case p.Restore == nil:
 		return nil, hints.Wrap("run the same restore as the plan's author",

@@ -26,7 +26,7 @@ func HasSoleHardwareNode(members []plandoc.Member) bool {
 func (e *Engine) useEscrowOptions(p *ReviewedPlan, options Options) (restore func()) {
 	previous := e.Escrow
 	dirs := slices.DeleteFunc([]string{options.Folder, e.EscrowDir}, func(dir string) bool { return dir == "" })
-	e.Escrow = session.EscrowSource{Dirs: slices.Compact(append(dirs, previous.Dirs...)), Keys: previous.Keys}
+	e.Escrow.Dirs = slices.Compact(append(dirs, previous.Dirs...))
 	if create := plan.FindTerms[*plan.Create](p.Steps); create != nil && create.From != nil {
 		e.Escrow.ImportedKCV = create.From.KCV
 	} else if p.Backup != nil || p.RestoresNewCluster() { // the escrow files are those of the previous cluster

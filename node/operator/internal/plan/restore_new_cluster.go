@@ -31,7 +31,7 @@ func (s *Restore) describeNewCluster(step *Step, facts *Facts) error {
 	if slices.ContainsFunc(doc.Members, func(m plandoc.Member) bool { return m.Leaves || !m.Joins }) {
 		return errors.New("malformed plan: a new cluster must consist of blank nodes")
 	}
-	if err := fsm.ValidateName(s.NewCluster); err != nil {
+	if err := fsm.ValidateName(s.NewCluster); err != nil { // a nil *fsm.Error would not be a nil error
 		return err
 	}
 	return nil
