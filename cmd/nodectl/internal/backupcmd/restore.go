@@ -45,7 +45,9 @@ pass --base. See docs/repair/restore.md.
 For a rehearsal, or if too many operator keys are lost, --new-cluster restores the backups
 as another cluster, on blank nodes. Pass their codes and everybody's person file, as for
 nodectl cluster setup. The operators from nodectl node setup approve, and everybody gets a
-new escrow file. The original's nodes and your cluster file are not changed.`
+new escrow file. The original's nodes and your cluster file are not changed. If too few of
+a key's approvers remain, --accept-loss makes all operators its approvers. With --yes, you
+must also name that key with --lost.`
 
 type restoreOptions struct {
 	operator.Restore
@@ -190,7 +192,7 @@ func (o *restoreOptions) run(ctx context.Context, a *cli.App) error {
 	if err != nil {
 		return cli.WithHint("the restore is done: check the cluster with nodectl cluster status", err)
 	}
-	return printRestoreResult(a, p, status, o.NewCluster != nil)
+	return o.printResult(a, p, status)
 }
 
 // restoreResult is the output of "nodectl cluster restore".
@@ -202,15 +204,15 @@ type restoreResult struct {
 	Next        []string    `json:"next"`
 }
 
-func printRestoreResult(a *cli.App, p *operator.Plan, status api.Status, isNewCluster bool) error {
+func (o *restoreOptions) printResult(a *cli.App, p *operator.Plan, status api.Status) error {
 	r := restoreResult{
 		Review: plancmd.NewReview(p), Cluster: status.Cluster, ClusterFile: a.ClusterPath(),
 		Warnings: append([]string{}, status.Warnings...),
 		Next: []string{"if the members have changed, send your cluster file to the other operators and approvers, " +
 			"to clients with a key file, and to any backup fetcher"},
 	}
-	if isNewCluster {
-		r.Next = newClusterAdvice
+	if o.NewCluster != nil {
+		r.Next = newClusterAdvice(a, p, status.Cluster.ID, o.plan.Options.Folder)
 	}
 	return a.PrintResult(r, func(w io.Writer) {
 		cli.Row(w, "cluster", r.Cluster.ID+" "+r.Cluster.Name)

@@ -2,11 +2,18 @@ package backupcmd
 
 import (
 	"context"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
 	"slices"
+	"strings"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/plancmd"
+	"github.com/keycustodian/keycustodian/internal/caller/escrowfile"
 	"github.com/keycustodian/keycustodian/internal/cluster/nodecode"
+	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
@@ -16,11 +23,27 @@ type NewClusterConnector func(
 	ctx context.Context, a *cli.App, args []string, q *operator.Restore, flags *plancmd.Flags,
 ) (*cli.Session, error)
 
-// newClusterAdvice is what remains to be done after a restore with --new-cluster.
-var newClusterAdvice = []string{
-	"after a rehearsal, destroy the nodes' disks and devices, and delete the new escrow files, backup and cluster file",
-	"to use the new cluster, stop the original's nodes, and send the new cluster file to the other operators and " +
-		"approvers, to clients with a key file, and to any backup fetcher",
+// newClusterAdvice returns what remains to be done after p has restored a new cluster with the given ID. dir is --dir.
+// The advice names each file to delete, because the original's escrow files may be in dir too, with similar names.
+func newClusterAdvice(a *cli.App, p *operator.Plan, id, dir string) []string {
+	var paths []string
+	files, _ := escrowfile.List(dir)
+	for _, f := range files {
+		if escrowfile.PreferCluster(id)(f) {
+			paths = append(paths, words.ShellQuote(f.Path))
+		}
+	}
+	backups, _ := fs.Glob(os.DirFS(dir), fmt.Sprintf("plan-%.8s-*.backup", p.ID))
+	for _, name := range backups {
+		paths = append(paths, words.ShellQuote(filepath.Join(dir, name)))
+	}
+	paths = append(paths, words.ShellQuote(a.ClusterPath()), words.ShellQuote(a.ClusterPath()+".plans"))
+	return []string{
+		"after a rehearsal, destroy the new nodes' disks and devices, and pass no escrow file on; keep the old " +
+			"escrow files, which the original needs, and delete only these: " + strings.Join(paths, " "),
+		"to use the new cluster, stop the original's nodes, and send the new cluster file to the other operators and " +
+			"approvers, to clients with a key file, and to any backup fetcher",
+	}
 }
 
 // parseNewClusterArgs validates the arguments of a restore with --new-cluster, and returns the node codes among them.
