@@ -31,7 +31,7 @@ func TestSecondClusterPage(t *testing.T) {
 
 	const bothAreFenced = `(?s)(It\s+reports\s+that\s+it\s+is\s+fenced.*){2}`
 	alice.repeat("nodectl cluster status", bothAreFenced)
-	r.at("b").repeat(r.page.find("cluster backup"), `verified it`)
+	r.at("b").repeat(r.page.find("--out second.backup"), `verified it`)
 	r.each("systemctl stop keycustodian", "b", "c")
 	r.says(r.begin("alice", "nodectl key import-backup second.backup").wait(), "imported 1 version")
 
