@@ -121,10 +121,10 @@ test-rest: plain-rest
 
 plain: test plain-rest ## Run the fast and the slow tests that need no build tag.
 
-# The tests with real processes run first, and alone. They keep two cores busy, and their nodes poll and retry in real
-# time, so they need more processor time beside other packages.
+# The tests with real processes run first. They keep two cores busy, and need more processor time beside other clusters.
+# The tests of fsm and the model use the cores that the first, sequential ones leave idle.
 plain-rest: deps
-	$(ALL) $(TESTRUN) -rest -- $(GOTEST) ./cmd/nodectl/e2e
+	$(ALL) $(TESTRUN) -rest -- $(GOTEST) ./cmd/nodectl/e2e ./fsm ./internal/dev/model
 	$(ALL) $(TESTRUN) -rest -- $(GOTEST) $$(go list ./... | grep -v '/e2e$$')
 
 hardware: deps ## Test with emulated cards, SoftHSM2 and NSS. Requires root.
