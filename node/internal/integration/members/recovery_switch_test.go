@@ -50,10 +50,17 @@ func TestASurvivorAndBlankNodesSwitchToARestoredState(t *testing.T) {
 		if f.a.Node != reopened {
 			f.t.Error("a repeated switch has reopened the node")
 		}
-		approvers := fmt.Sprintf(`"approved_by":["%s:%v","%s:%v"]`, r.signers[0].Name, r.signers[0].Public().Fingerprint(),
-			r.signers[1].Name, r.signers[1].Public().Fingerprint())
-		if count := bytes.Count(log.Bytes(), []byte(approvers)); count != len(r.nodes) {
-			f.t.Errorf("%d nodes have logged %s", count, approvers)
+		for _, signer := range r.signers { // the log has them in the order of their random fingerprints
+			approver := fmt.Sprintf(`"%s:%v"`, signer.Name, signer.Public().Fingerprint())
+			count := 0
+			for line := range bytes.Lines(log.Bytes()) {
+				if bytes.Contains(line, []byte(`"approved_by":[`)) && bytes.Contains(line, []byte(approver)) {
+					count++
+				}
+			}
+			if count != len(r.nodes) {
+				f.t.Errorf("%d nodes have logged the approver %s", count, approver)
+			}
 		}
 		if after := len(objects(f.a)); after != before {
 			f.t.Errorf("the device had %d objects, and has %d", before, after)
