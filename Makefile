@@ -37,7 +37,7 @@ SHARED := $(filter-out -modfile=%,$(shell go env GOFLAGS)) -trimpath -gcflags=al
 # are optimised like a release.
 NO_INLINING := "-gcflags=github.com/keycustodian/...=-dwarf=false -l"
 TESTING := demo generate test plain-rest hardware faults check race race-all hosted hosted-all
-TESTING += chaos simulate simulate-seeded stalls mutants
+TESTING += chaos simulate simulate-seeded stalls mutants site
 $(TESTING): export GOFLAGS := $(SHARED) $(NO_INLINING) $(NEWEST)
 oldest modules etcdraft: export GOFLAGS := $(SHARED) $(NO_INLINING)
 rig: export GOFLAGS := $(SHARED) $(NEWEST)
