@@ -30,8 +30,8 @@ var (
 )
 
 const (
-	fewSeeds    = 2  // without flags, TestSimulation runs the seeds from 1 to this number
-	usualSeeds  = 16 // and TestMoreSeeds goes on to this one
+	fewSeeds    = 2 // without flags, TestSimulation runs the seeds from 1 to this number
+	usualSeeds  = 6 // and TestMoreSeeds goes on to this one
 	stepsPerRun = 60
 )
 
