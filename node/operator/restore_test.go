@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/internal/cluster/nodecode"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
@@ -93,6 +94,28 @@ func TestRestoreWithoutAUsableLog(t *testing.T) {
 		})
 		s.wantSteps("restore provision backup")
 		s.inTurn(s.restoreOnce)
+		s.checkRestored()
+	})
+}
+
+// The restored state describes a survivor's previous device, which had the DKEK, until the survivor reports its new one.
+func TestRestoreProvisionsASurvivorThatReportsItsBlankDeviceLate(t *testing.T) {
+	withRestore(t, func(t *testing.T, s *restoring) {
+		late := s.nodes[1]
+		s.holdAll(func(m *nodetest.Member) {
+			if m == late {
+				m.NewDevice()
+			}
+		})
+		slowDownAtSwitch := func(_ int, detail string) {
+			if strings.HasSuffix(detail, "switching "+late.Name) {
+				late.Device.Plan(hsmtest.Plan{Op: hsmtest.OpInfo, Flavour: hsmtest.Slow, Delay: 8 * time.Second})
+			}
+		}
+		s.inTurn(func(ctx context.Context, f *founder) error { return s.restore(ctx, f, slowDownAtSwitch) })
+		if late.Device.Calls(hsmtest.OpInitialise) == 0 {
+			t.Fatal("the restore has finished without provisioning the blank device")
+		}
 		s.checkRestored()
 	})
 }

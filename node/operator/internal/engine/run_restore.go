@@ -10,18 +10,21 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/caller/retry"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/operator/internal/journal"
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
+	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
 // switchRunner carries out a [plan.Restore]: it stages the restored state at every node, and then switches each to it.
 type switchRunner struct{}
 
-// done reports whether all nodes have switched, and have a quorum. A majority would not do, because the author of an
-// interrupted run would then leave out the other nodes. It also updates the caller's cluster file.
+// done reports whether all nodes have switched, have a quorum, and have reported their blank devices. A majority would
+// not do, because the author of an interrupted run would then leave out the other nodes. It also updates the caller's
+// cluster file.
 func (*switchRunner) done(ctx context.Context, v *memberView, _ *plan.Step) (bool, error) {
 	if !v.isRestoring() {
 		return true, nil
@@ -33,10 +36,33 @@ func (*switchRunner) done(ctx context.Context, v *memberView, _ *plan.Step) (boo
 	if status.Switched < status.Nodes || !status.Quorum {
 		return false, nil
 	}
+	for _, step := range v.plan.Steps {
+		if provision, ok := step.Terms.(*plan.Provision); ok {
+			if reported, err := v.isDeviceReported(ctx, provision.Node); !reported {
+				return false, err
+			}
+		}
+	}
 	if err := v.journal.RemoveState(); err != nil {
 		return false, err
 	}
 	return true, v.EndRestore()
+}
+
+// isDeviceReported reports false if the device of node is blank, but the members still list it as having a DKEK. The
+// restored state describes each device as it was in the base, until its node has reported to the new leader. The step
+// that provisions the device would meanwhile count as done.
+func (r *Run) isDeviceReported(ctx context.Context, node string) (bool, error) {
+	listedWithoutDKEK, err := r.majorityOfViews(ctx, func(ctx context.Context, v *memberView) (bool, error) {
+		st, err := v.status(ctx)
+		state := wire.MemberDevice(st, node).State
+		return state != string(hsm.Ready) && state != api.DeviceFormer, err
+	})
+	if listedWithoutDKEK || err != nil {
+		return listedWithoutDKEK, err
+	}
+	device, err := r.Client.DeviceInfo(ctx, api.DeviceQuery{Node: node})
+	return err == nil && device.State != string(hsm.Blank), err
 }
 
 func (*switchRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.Ceremony, _ error) {
