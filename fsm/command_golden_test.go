@@ -64,7 +64,7 @@ var laterFields = []string{
 	"KeyImport.Older", "KeyImport.Weak", "CeremonyRequest.KeyPolicy", "MemberRemove.AcceptLoss", "Ranges",
 	"ClientAdd.Limits", "ClientSet.Limits", "Auth", "Login", "Workload", "ClientAdd.Ends", "ClientSet.Ends", "ValidFor", "Forever",
 	"AcceptOutage", "AllowCollection", "NotLost", "CeremonyRequest.Step",
-	"KeyImport.Mark", "Imported.Created", "Destroy.Deadline",
+	"KeyImport.Mark", "Imported.Created", "Destroy.Deadline", "KeyUndelete.Disable",
 }
 
 // fill gives every field a different value: numbers count up, texts are the field's

@@ -169,8 +169,11 @@ func (b *KeyDelete) apply(t *txn) (Value, *Error) {
 	return Value{}, nil
 }
 
-// KeyUndelete is the command that cancels pending deletions. Each version returns to the state that
-// it had before, enabled or disabled.
+// UndeleteDisabledSince is the first command version that has [KeyUndelete.Disable].
+const UndeleteDisabledSince = 15
+
+// KeyUndelete is the command that cancels pending deletions. Unless Disable is set, each version
+// returns to the state that it had before, enabled or disabled.
 type KeyUndelete struct {
 	Name string `cbor:"1,keyasint"`
 
@@ -180,9 +183,17 @@ type KeyUndelete struct {
 
 	// Ranges selects several versions. Since command version 11.
 	Ranges VersionRanges `cbor:"3,keyasint,omitempty"`
+
+	// Disable leaves the versions disabled, whatever their previous state. Since command version 15.
+	Disable bool `cbor:"4,keyasint,omitempty"`
 }
 
-func (b *KeyUndelete) minVersion() uint64 { return b.Ranges.minVersion() }
+func (b *KeyUndelete) minVersion() uint64 {
+	if b.Disable {
+		return UndeleteDisabledSince
+	}
+	return b.Ranges.minVersion()
+}
 
 // Kind implements [Body].
 func (*KeyUndelete) Kind() Kind { return KindKeyUndelete }
@@ -202,6 +213,9 @@ func (b *KeyUndelete) apply(t *txn) (Value, *Error) {
 		version.Before = 0
 		version.DeleteAfter, version.DeleteWait = 0, 0
 		version.Deleted = nil
+		if b.Disable {
+			version.State, version.Mark = Disabled, "" // with a mark, a KeyMarkedState could enable the version
+		}
 		return true
 	})
 	if err != nil {

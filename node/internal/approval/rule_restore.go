@@ -152,7 +152,7 @@ func (r *PinnedRules) handleRuleMissing(ctx context.Context, _ *fsm.Member, requ
 
 // cancelPendingDeletions cancels the scheduled deletions of a key's versions, if a restore has removed
 // the key's rule and that rule requires approval. The restored state can contain deletions that the
-// rule's approvers never agreed to.
+// rule's approvers never agreed to. The versions return disabled, because one may have been deleted after a leak.
 func (r *PinnedRules) cancelPendingDeletions(ctx context.Context, rule *fsm.RuleRecord) error {
 	view := r.node.View()
 	key, ok := view.Key(rule.Name)
@@ -163,11 +163,23 @@ func (r *PinnedRules) cancelPendingDeletions(ctx context.Context, rule *fsm.Rule
 		if version.State != fsm.Pending { // Pending means scheduled for deletion
 			continue
 		}
-		_, err := r.node.ProposeAsSelf(ctx, &fsm.KeyUndelete{Name: key.Name, Version: version.N})
-		// WrongState is harmless: another member may have cancelled the deletion first.
-		if err != nil && !errors.Is(err, fsm.WrongState) {
+		if err := r.undeleteDisabled(ctx, key.Name, version.N); err != nil {
 			return err
 		}
 	}
 	return nil
+}
+
+// undeleteDisabled cancels the deletion of version n of the named key, and disables the version. Until the cluster is
+// upgraded, that requires two commands, between which the version has its previous state.
+func (r *PinnedRules) undeleteDisabled(ctx context.Context, name string, n uint64) error {
+	isAtomic := r.node.View().CommandVersion() >= fsm.UndeleteDisabledSince
+	_, err := r.node.ProposeAsSelf(ctx, &fsm.KeyUndelete{Name: name, Version: n, Disable: isAtomic})
+	if err == nil && !isAtomic {
+		_, err = r.node.ProposeAsSelf(ctx, &fsm.KeyState{Name: name, Version: n, Disable: true})
+	}
+	if errors.Is(err, fsm.WrongState) {
+		return nil // another member has cancelled the deletion first
+	}
+	return err
 }

@@ -109,8 +109,8 @@ func TestAPinnedRuleHoldsForDeletionsAfterARestore(t *testing.T) {
 		rollBack()
 		r.pending(r.Leader().DeleteKey(t.Context(), "root", time.Millisecond))
 		virtualtime.Sleep(30 * time.Second)
-		for _, name := range []string{"root", "kept"} {
-			if state := clustertest.FirstVersion(r.Leader(), name).State; state != fsm.Enabled && (name == "root" || state != fsm.Disabled) {
+		for name, want := range map[string]fsm.VersionState{"root": fsm.Enabled, "kept": fsm.Disabled} {
+			if state := clustertest.FirstVersion(r.Leader(), name).State; state != want {
 				t.Errorf("%s is %s without approvals", name, state)
 			}
 		}
@@ -118,6 +118,24 @@ func TestAPinnedRuleHoldsForDeletionsAfterARestore(t *testing.T) {
 		// A node refuses all requests until its host has been resumed.
 		if err := <-ended; !errors.Is(err, context.Canceled) && r.Leader().Embedder == nil {
 			t.Errorf("the caller did not go on waiting: %v", err)
+		}
+	})
+}
+
+// The version may have been deleted because it had leaked.
+func TestAReinstatedRuleEnablesNoDeletedVersionDuringAnUpgrade(t *testing.T) {
+	testtier.Long(t)
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		older := func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(fsm.UndeleteDisabledSince - 1) }
+		f := clustertest.Start(t, 3, nodetest.Options{Hosted: true, Operators: 3, Configure: older})
+		f.Create(f.Leader(), "leaked", hsm.ECDSAP256)
+		clustertest.Must(t, f.Leader().DeleteKey(t.Context(), "leaked", time.Hour))
+		f.RestoreHost(func() { ruled{f.Cluster, t}.setRule("leaked") })
+		f.NewIncarnation(t)
+		f.Eventually("the rule is reinstated", func() bool { return f.Leader().View().Rule("leaked") != nil })
+		if state := clustertest.FirstVersion(f.Leader(), "leaked").State; state != fsm.Disabled {
+			t.Errorf("the deleted version is %s", state)
 		}
 	})
 }
