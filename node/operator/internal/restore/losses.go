@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"io"
+	"maps"
 	"os"
 	"path/filepath"
 	"slices"
@@ -68,19 +69,21 @@ func (c *collector) acceptLosses(ctx context.Context, states []state, merged *fs
 // checkLostVersionsAreNamed returns an error if nobody reads the review, and [Options.Lost] omits one of versions. The
 // loss of log entries is routine, so a script that accepts it has not decided to give up any key.
 func (c *collector) checkLostVersionsAreNamed(versions *lists) error {
-	var unnamed []string // not a [lists], which would be shortened
-	for _, kind := range versions.kinds {
-		for _, version := range versions.subjects[kind] {
-			if !slices.Contains(c.options.Lost, version) && !slices.Contains(unnamed, version) {
-				unnamed = append(unnamed, version)
-			}
+	unnamed := map[string]bool{} // not a [lists], which would be shortened
+	for _, subjects := range versions.subjects {
+		for _, version := range subjects {
+			unnamed[version] = true
 		}
 	}
-	if c.options.Reviewed || unnamed == nil {
+	for _, version := range c.options.Lost {
+		delete(unnamed, version)
+	}
+	if c.options.Reviewed || len(unnamed) == 0 {
 		return nil
 	}
+	names := strings.Join(slices.Sorted(maps.Keys(unnamed)), ", ")
 	return hints.Wrap("review the restore without --yes, or name each of those versions with --lost NAME@N",
-		fmt.Errorf("the restore would lose key versions: %s", api.OneLine(strings.Join(unnamed, ", "))))
+		fmt.Errorf("the restore would lose key versions: %s", api.OneLine(names)))
 }
 
 // preserveSource returns the path of a file with the content of s that outlasts the restore. A member's state is
