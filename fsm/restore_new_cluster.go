@@ -112,7 +112,7 @@ func (t *txn) adaptClientsAndRules(operators OperatorSet, seed []byte) (rules []
 		rule, ok := record.Rule.Adapt(operators, approvers)
 		if !ok {
 			return nil, refuse(WrongState, "key %s requires approval by %s, but too few approvers remain: "+
-				"pass more operators to nodectl node setup", record.Name, record.Rule)
+				"set up the nodes with more operators", record.Name, record.Rule)
 		}
 		if err := rule.validate(operators); err != nil {
 			return nil, err
