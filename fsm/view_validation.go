@@ -193,6 +193,9 @@ func (c *stateChecker) checkClient(client *Client) *Error {
 	if client.FirstLogin != nil && client.Login == nil {
 		return refuse(BadRequest, "the client has lost its binding to a JWT issuer")
 	}
+	if client.FirstLogin != nil && client.FirstLogin.ChangeTo(client.Login) == nil {
+		return refuse(BadRequest, "the client's issuer, audience or claims are not those with which it was added")
+	}
 	if client.Login != nil {
 		if err := client.Login.validate(); err != nil {
 			return err

@@ -27,7 +27,9 @@ func TestForgedStatesAreInvalid(t *testing.T) {
 	l.self(l.nodes[0], l.certify("k", 1, "leaf", "root"))
 	l.signedBy(l.ruleChange("k", 1, l.alice), l.alice)
 	l.govern(2, l.alice, l.bob)
+	l.must(l.alice, l.nodes[0], addLogin("ci"))
 	v := l.machine.State()
+	login, _ := v.Client(addLogin("ci").Fingerprint)
 	row, _ := v.Cluster()
 	member, _ := v.Member(l.nodes[0].id)
 	client, _ := v.Client(app.fingerprint())
@@ -44,6 +46,10 @@ func TestForgedStatesAreInvalid(t *testing.T) {
 		"unapproved operators": forgedRow(weaker, set, func(r *fsm.OperatorSetRecord) {
 			r.Set.Approvals = 1
 			r.Digest = r.Set.Digest()
+		}),
+		"a login with other claims": forgedRow(v, login, func(c *fsm.Client) {
+			c.FirstLogin, c.Login = c.Login, new(*c.Login)
+			c.Login.Claims = map[string]string{"sub": "thief"}
 		}),
 		"unsigned operators":       forgedRow(v, set, func(r *fsm.OperatorSetRecord) { r.Approvals = nil }),
 		"an unapproved policy":     forgedRow(v, row, func(c *fsm.Cluster) { c.Policy.DeleteWait = 1 }),
