@@ -25,10 +25,16 @@ func (v *View) InheritedRules(cluster dkek.ClusterID) (map[string]*RuleRecord, e
 			rules, byName[record.Name] = append(rules, record), record
 		}
 	}
-	if len(rules) > 0 && deriveClusterID(rules[0].Open, rules) != cluster {
+	if len(rules) > 0 && !AreInheritedRules(cluster, rules) {
 		return nil, refuse(NotAllowed, "the approval rules without signatures are not those with which the cluster started")
 	}
 	return byName, nil
+}
+
+// AreInheritedRules reports whether the given cluster started with at least one rule, and with exactly these. They
+// must be sorted by key name.
+func AreInheritedRules(cluster dkek.ClusterID, rules []*RuleRecord) bool {
+	return len(rules) > 0 && deriveClusterID(rules[0].Open, rules) == cluster
 }
 
 // deriveClusterID returns the ID of a cluster that starts with the given rules, which are sorted by key name.

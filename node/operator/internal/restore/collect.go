@@ -164,6 +164,9 @@ func (c *collector) mergeEvidence(ctx context.Context) (*Result, error) {
 		return nil, hints.Wrap("see docs/repair/repair-host.md", session.Invalidf(
 			"this restore requires a cluster with its own Raft log, but the cluster uses its host program's log"))
 	}
+	if err := c.signed.checkInheritedRules(base); err != nil {
+		return nil, err
+	}
 	var later *provenSharing
 	if c.options.EscrowDKEK == (dkek.KCV{}) {
 		if later, err = c.selectSharing(base.view); err != nil {
@@ -213,7 +216,7 @@ func (c *collector) mergeEvidence(ctx context.Context) (*Result, error) {
 	if err := c.reportUnconfirmed(ctx, base, merged); err != nil {
 		return nil, err
 	}
-	if err := c.reportOmittedVersions(ctx, base.source, merged); err != nil {
+	if err := c.reportOmittedVersions(ctx, states, merged); err != nil {
 		return nil, err
 	}
 	result.lines = c.orderedLines()

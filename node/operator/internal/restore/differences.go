@@ -146,13 +146,17 @@ func (l *lists) compareRules(before, after *fsm.View) {
 	}
 }
 
+func (l *lists) comparePolicies(before, after fsm.Policy) {
+	if !reflect.DeepEqual(before, after) {
+		l.add(changedPolicy, describe.Policy(apiform.Policy(after)))
+	}
+}
+
 // compareRecords compares what belongs to neither a client nor a key.
 func (l *lists) compareRecords(before, after *fsm.View) {
 	previous, _ := before.Cluster()
 	cluster, _ := after.Cluster()
-	if !reflect.DeepEqual(previous.Policy, cluster.Policy) {
-		l.add(changedPolicy, describe.Policy(apiform.Policy(cluster.Policy)))
-	}
+	l.comparePolicies(previous.Policy, cluster.Policy)
 	for _, records := range []struct {
 		name string
 		of   func(*fsm.View) any

@@ -156,9 +156,11 @@ func (c *collector) reportUnconfirmed(ctx context.Context, base state, merged *f
 	return nil
 }
 
-// reportOmittedVersions lists the versions that merged is missing, but that are in the user's newest other file from
-// the signer of base. The member may have been honest when it wrote that file, and may be the only signer.
-func (c *collector) reportOmittedVersions(ctx context.Context, base *source, merged *fsm.View) error {
+// reportOmittedVersions lists the versions whose material merged is missing, but that are in the user's newest other
+// file from the signer of the base, the first of states. The member may have been honest when it wrote that file, and
+// may be the only signer.
+func (c *collector) reportOmittedVersions(ctx context.Context, states []state, merged *fsm.View) error {
+	base := states[0]
 	i := slices.IndexFunc(c.sources, func(s *source) bool {
 		return s.sender == "" && keyOf(s.signer) == keyOf(base.signer) && s.statement.Hash != base.statement.Hash
 	})
@@ -169,8 +171,17 @@ func (c *collector) reportOmittedVersions(ctx context.Context, base *source, mer
 	if err != nil {
 		return err
 	}
-	if missing := compareStates(view, merged).subjects[missingVersions]; missing != nil {
+	missing := compareStates(view, merged).subjects[missingVersions]
+	if missing != nil {
 		c.warn(labelUnconfirmed, "%s: %s, which %v has", missingVersions.heading, shortList(missing), c.sources[i])
+	}
+	isMissing := map[string]bool{}
+	for _, name := range missing {
+		isMissing[name] = true
+	}
+	gone := slices.DeleteFunc(findLostVersions(view, states), func(name string) bool { return isMissing[name] })
+	if len(gone) > 0 {
+		c.warn(labelUnconfirmed, "destroyed or replaced versions: %s, which %v has", shortList(gone), c.sources[i])
 	}
 	return nil
 }

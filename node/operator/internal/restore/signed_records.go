@@ -9,7 +9,9 @@ import (
 
 	"github.com/fxamacker/cbor/v2"
 
+	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -19,6 +21,9 @@ type signedRecords struct {
 	operatorSets map[string]fsm.OperatorSetRecord
 	rules        map[string]fsm.RuleRecord
 	rotations    []fsm.Signed
+
+	// hasInheritedRules is set if a source proves that the cluster started with approval rules.
+	hasInheritedRules bool
 }
 
 func addRecord[T any](records map[string]T, record T) {
@@ -36,9 +41,12 @@ func (r *signedRecords) addState(view *fsm.View) {
 			addRecord(r.rules, *record)
 		}
 	}
+	cluster, _ := view.Cluster()
+	inherited, _ := view.InheritedRules(cluster.ID) // forged rules prove nothing
+	r.hasInheritedRules = r.hasInheritedRules || len(inherited) > 0
 }
 
-func (r *signedRecords) addReport(report api.Evidence) error {
+func (r *signedRecords) addReport(cluster dkek.ClusterID, report api.Evidence) error {
 	if len(report.Later) > 0 {
 		later, err := fsm.ParseSignedChanges(report.Later)
 		if err != nil {
@@ -49,6 +57,7 @@ func (r *signedRecords) addReport(report api.Evidence) error {
 			addRecord(r.operatorSets, record)
 		}
 	}
+	var inherited []*fsm.RuleRecord
 	for _, encoded := range report.Rules {
 		var chain []fsm.RuleRecord
 		if err := cbor.Unmarshal(encoded, &chain); err != nil {
@@ -56,9 +65,24 @@ func (r *signedRecords) addReport(report api.Evidence) error {
 		}
 		for _, record := range chain {
 			addRecord(r.rules, record)
+			if record.IsInherited() {
+				inherited = append(inherited, &record)
+			}
 		}
 	}
+	r.hasInheritedRules = r.hasInheritedRules || fsm.AreInheritedRules(cluster, inherited)
 	return nil
+}
+
+// checkInheritedRules returns an error if base omits the rules with which the cluster started. No command removes them,
+// and a merge cannot add them, so their keys would otherwise return without a rule.
+func (r *signedRecords) checkInheritedRules(base state) error {
+	cluster, _ := base.view.Cluster()
+	if inherited, _ := base.view.InheritedRules(cluster.ID); len(inherited) > 0 || !r.hasInheritedRules {
+		return nil
+	}
+	return hints.Wrap("name its signer with --stolen, and add a backup from another member with --from",
+		fmt.Errorf("%v is forged: it omits the approval rules with which the cluster started", base.source))
 }
 
 // addToOptions passes to a merge the records that validly continue the chains of base. An invalid record would fail the

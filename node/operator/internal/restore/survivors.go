@@ -65,7 +65,7 @@ func (c *collector) queryMembers(ctx context.Context, dir string) error {
 			// The member is running and may have the newest state, so it must not be given up unnoticed.
 			return &MemberError{Member: members[i], Err: errs[i]}
 		}
-		if err := c.signed.addReport(r.Report); err != nil {
+		if err := c.signed.addReport(c.pinnedOperators.Cluster, r.Report); err != nil {
 			return &MemberError{Member: members[i], Err: err}
 		}
 		c.responses = append(c.responses, r)

@@ -39,6 +39,7 @@ func (c *collector) checkUnconfirmedChanges(
 		changes.addRegainedAccess(older.view, merged, reinstated, hasOtherLog)
 		changes.addRiskyKeyChanges(older.view, merged, reinstated)
 		changes.addDroppedLostDevices(older.view, merged)
+		changes.addUnsignedPolicy(older.view, merged)
 		if changes.kinds == nil {
 			return
 		}
@@ -95,6 +96,16 @@ func (l *lists) addDroppedLostDevices(before, after *fsm.View) {
 		if device.Lost != "" && !isLost[device.Serial] {
 			l.add(listKind{heading: "devices that are no longer recorded as lost"}, cmp.Or(device.Serial, "unlisted"))
 		}
+	}
+}
+
+// addUnsignedPolicy lists the policy of after if no signed change explains why it differs from that of before. A
+// cluster's first policy has no signatures.
+func (l *lists) addUnsignedPolicy(before, after *fsm.View) {
+	previous, _ := before.Cluster()
+	cluster, _ := after.Cluster()
+	if previous.Operators.Number == cluster.Operators.Number {
+		l.comparePolicies(previous.Policy, cluster.Policy)
 	}
 }
 

@@ -57,6 +57,10 @@ func TestOneSignerCannotDestroyAKey(t *testing.T) {
 
 		f.save("confirmed.backup", destroyed, f.b)
 		f.mustCollect(restore.Options{})
+
+		// A sole signer is compared with its own earlier file.
+		own := []string{f.save("earlier.backup", genuine, f.c), f.save("destroyed.backup", destroyed, f.c)}
+		wantReview(t, f.mustCollect(restore.Options{From: own}), "!destroyed or replaced versions: db@1")
 	})
 }
 
