@@ -286,6 +286,16 @@ func (d *directory) verifyAndStore(
 		return nil, err
 	}
 	d.log.Info("backup stored", "file", path, "index", b.Index, "keys", b.State.Count(fsm.TableKeys))
-	trusted.Operators = new(trust.OperatorSetToWire(latestOperators(b)))
-	return b, trusted.Write(prefix + "cluster.json")
+	return b, writeClusterFile(prefix+"cluster.json", trusted, latestOperators(b))
+}
+
+// writeClusterFile writes trusted to path with the given operators, unless the file already has a later set. A backup
+// with an earlier set may be forged, so a restore with this file must still find the signed changes that follow it.
+func writeClusterFile(path string, trusted client.ClusterFile, operators fsm.OperatorSet) error {
+	trusted.Operators = new(trust.OperatorSetToWire(operators))
+	stored, err := client.ReadClusterFile(path) // a missing or damaged file is replaced
+	if err == nil && stored.Operators != nil && stored.Operators.Number > operators.Number {
+		trusted.Operators = stored.Operators
+	}
+	return trusted.Write(path)
 }

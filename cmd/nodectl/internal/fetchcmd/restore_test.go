@@ -8,6 +8,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/operator"
 )
@@ -55,6 +56,11 @@ func TestFetchContinuesAfterARestoreThatUndoesAChangeOfOperators(t *testing.T) {
 		s.poll(f)
 		if got := f.dir.newest.statement.Incarnation; got != alice.Cluster.Cluster.Incarnation {
 			t.Errorf("the newest backup has incarnation %d", got)
+		}
+		// A member could have forged the shorter chain, and a restore with this file must not accept it.
+		stored, err := client.ReadClusterFile(s.files("*cluster.json")[0])
+		if s.must(err); stored.Operators.Number <= alice.Cluster.Operators.Number {
+			t.Errorf("the directory's cluster file has gone back to operator set %d", stored.Operators.Number)
 		}
 
 		alice = s.OperatorConfig(0)
