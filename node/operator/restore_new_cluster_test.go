@@ -378,6 +378,24 @@ func TestALateApproverChecksANewCluster(t *testing.T) {
 	})
 }
 
+// The statement of a new cluster lists no member of the original.
+func TestARepeatedNewClusterRefusesAnotherStolenMember(t *testing.T) {
+	withRestore(t, func(t *testing.T, original *restoring) {
+		s, stolen := original.newCluster(), []string{original.nodes[0].Name}
+		s.adjust = func(q *operator.Restore) {
+			// The stolen member may have signed the backup.
+			q.Stolen, q.Trust = stolen, []string{filepath.Join(q.From[0], "old.backup")}
+		}
+		s.inTurn(s.restoreOnce)
+		if p, err := s.plan(); err != nil || p.State != api.PlanDone {
+			t.Errorf("a repeated call does not return the finished plan: %v", err)
+		}
+		stolen = append(stolen, original.nodes[1].Name)
+		_, err := s.plan()
+		wantText(t, err, "without --stolen "+stolen[1])
+	})
+}
+
 func TestARemovedClientDoesNotBecomeAnOperatorOfANewCluster(t *testing.T) {
 	withRestore(t, func(t *testing.T, original *restoring) {
 		m, carol := original.nodes[0], original.setup.People[2]

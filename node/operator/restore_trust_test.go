@@ -50,6 +50,52 @@ func TestAStolenMemberThatKeepsRunningDoesNotPreventARestore(t *testing.T) {
 	})
 }
 
+func TestARepeatedRestoreRefusesOptionsThatItsPlanDoesNotHave(t *testing.T) {
+	withRestore(t, func(t *testing.T, s *restoring) {
+		s.giveBackup("new.backup", 0, 1)
+		lost, stolen := s.nodes[0], s.nodes[1]
+		stolenID := stolen.ID().String()
+		s.replace(2)
+		s.request.Stolen = []string{stolen.Name}
+		begun := s.planAndApprove(0).plan
+		base := filepath.Join(s.people[0].folder, "old.backup")
+		check := func(wantHint string) {
+			t.Helper()
+			for option, adjust := range map[string]func(*operator.Restore){
+				"--stolen " + lost.Name: func(q *operator.Restore) { q.Stolen = []string{stolen.Name, lost.Name} },
+				"--reinstate gone":      func(q *operator.Restore) { q.Reinstate = []string{"gone"} },
+				"--base " + base:        func(q *operator.Restore) { q.Base = base },
+			} {
+				q := s.requestOf(s.people[0])
+				adjust(&q)
+				_, err := s.as(0).PlanRestore(t.Context(), q)
+				wantText(t, err, option)
+				if hint := operator.Hint(err); !strings.Contains(hint, wantHint) {
+					t.Errorf("with %s, the hint is %q", option, hint)
+				}
+			}
+			for _, name := range []string{stolen.Name, stolenID} {
+				q := s.requestOf(s.people[0])
+				q.Stolen = []string{name}
+				if p, err := s.as(0).PlanRestore(t.Context(), q); err != nil || p.ID != begun.ID {
+					t.Errorf("with --stolen %s, the plan is not resumed: %v", name, err)
+				}
+			}
+		}
+
+		s.nodes[2].Crash() // a silent node may have switched
+		check("nodectl ceremony deny " + begun.ID[:16])
+		s.nodes[2].Start()
+		s.prepare(s.nodes[2], 2)
+		_, err := s.Socket(s.nodes[2]).DeviceInfo(t.Context(), api.DeviceQuery{}) // as nodectl node setup does
+		must(t, err)
+		s.inTurn(s.restoreUntil(func(done int, _ string) bool { return done > 0 }))
+		check("to finish the restore")
+		s.inTurn(s.restoreOnce)
+		check("nodectl")
+	})
+}
+
 func TestARestoreSendsNothingToAnUnacceptedMember(t *testing.T) {
 	withRestore(t, func(t *testing.T, s *restoring) {
 		s.holdAll(func(*nodetest.Member) {})

@@ -176,5 +176,5 @@ func TestGoingBackPage(t *testing.T) {
 	r.says(alice.run(restore+" --reinstate app --yes"), "already done")
 	r.refused("alice", restore+" --reinstate db/known --yes", "already been restored without --reinstate db/known")
 	alice.run("nodectl cluster backup --out tuesday.backup")
-	r.refused("alice", "nodectl cluster restore --base tuesday.backup --yes", "did not start from tuesday.backup")
+	r.refused("alice", "nodectl cluster restore --base tuesday.backup --yes", "without --base tuesday.backup")
 }

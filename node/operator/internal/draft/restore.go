@@ -11,6 +11,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/retry"
+	"github.com/keycustodian/keycustodian/internal/caller/trust"
 	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/cluster/nodecode"
@@ -172,6 +173,9 @@ func (r *restorer) findBegunPlan(ctx context.Context) (*engine.ReviewedPlan, err
 			if r.hasFailedAgain(ctx, p, status) {
 				continue // the caller has only missed the end of the plan
 			}
+			if err := r.checkRepeatsRequest(p, status); err != nil {
+				return nil, err
+			}
 			r.warnOfLaterBackups(p)
 			return p, r.SyncPlan(ctx, p)
 		}
@@ -240,7 +244,7 @@ func (r *restorer) finishEndedPlan(
 	if err := r.PinRestore(ctx, p, status); err != nil {
 		return nil, err
 	}
-	if err := r.checkRepeatsRequest(p.RestoreTerms()); err != nil {
+	if err := r.checkRepeatsRequest(p, status); err != nil {
 		return nil, err
 	}
 	if p.State == api.PlanDone {
@@ -280,22 +284,62 @@ func (r *restorer) finishEndedPlan(
 	return r.planClusterChange(ctx, change, escrow)
 }
 
-// checkRepeatsRequest returns an error if the request needs another state than the one that a restore has installed.
-// Reporting that restore as done would suggest that the request had taken effect.
-func (r *restorer) checkRepeatsRequest(done *plan.Restore) error {
-	for _, name := range r.Options.Reinstate {
-		if !slices.Contains(done.Reinstate, name) && !slices.Contains(done.Reinstate, "all") {
-			return session.NewBlocked(session.GuardOrder,
-				"grant the access again with nodectl key enable, key set, client add or client set",
-				fmt.Errorf("the cluster has already been restored without --reinstate %s", name))
+// checkRepeatsRequest returns an error if the request needs another state than the one that p installs. Resuming p, or
+// reporting it as done, would suggest that the request had taken effect.
+func (r *restorer) checkRepeatsRequest(p *engine.ReviewedPlan, status engine.RestoreStatus) error {
+	option, remedy := r.findMissingOption(p)
+	switch {
+	case option == "":
+		return nil
+	case status.Switched == 0:
+		return session.NewBlocked(session.GuardOrder,
+			fmt.Sprintf("cancel that plan with nodectl ceremony deny %.16s, and repeat the command", p.ID),
+			fmt.Errorf("you have approved a restore without %s, and a node that does not respond may have "+
+				"switched to it", option))
+	case p.State != api.PlanDone:
+		return session.NewBlocked(session.GuardOrder,
+			"to finish the restore, repeat the command without that option; afterwards, "+remedy,
+			fmt.Errorf("the restore has already begun without %s", option))
+	}
+	return session.NewBlocked(session.GuardOrder, remedy,
+		fmt.Errorf("the cluster has already been restored without %s", option))
+}
+
+// findMissingOption returns an option of the request that p does not reflect, and advice on how to get its effect once
+// p is done. Both are empty if there is no such option.
+func (r *restorer) findMissingOption(p *engine.ReviewedPlan) (option, remedy string) {
+	terms := p.RestoreTerms()
+	for _, name := range r.Options.Stolen {
+		if !r.isStolenIn(p, name) {
+			return "--stolen " + name, "record the theft with nodectl device retire " + words.ShellQuote(name) +
+				" --lost --reason TEXT, and follow docs/repair/stolen.md; whatever that member has signed stays " +
+				"in effect, unless you go back to an older state (docs/repair/restore.md)"
 		}
 	}
-	if restore.IsOtherBackup(r.Options.Base, done.Heads) {
-		return session.NewBlocked(session.GuardOrder,
-			"to go back to that backup, hold the nodes with nodectl node hold, and repeat the command",
-			fmt.Errorf("the cluster has a leader, and its last restore did not start from %s", r.Options.Base))
+	for _, name := range r.Options.Reinstate {
+		if !slices.Contains(terms.Reinstate, name) && !slices.Contains(terms.Reinstate, "all") {
+			return "--reinstate " + name,
+				"grant the access again with nodectl key enable, key set, client add or client set"
+		}
 	}
-	return nil
+	if restore.IsOtherBackup(r.Options.Base, terms.Heads) {
+		return "--base " + r.Options.Base,
+			"go back to that backup: hold the nodes with nodectl node hold, and restore again with that option"
+	}
+	return "", ""
+}
+
+// isStolenIn reports whether p treats the member that name identifies as stolen. The members of p do not suffice: they
+// omit a signer of a backup that was removed earlier, and all members of a new cluster's original.
+func (r *restorer) isStolenIn(p *engine.ReviewedPlan, name string) bool {
+	if slices.Contains(p.RestoreTerms().Stolen, name) {
+		return true
+	}
+	// A new node may have the name of the stolen member that it replaces.
+	old := clusterfile.SubtractMembers(plan.MemberEndpoints(p.Doc.Members), r.Options.Nodes)
+	named, err := trust.FindMember(old, name)
+	isStolen := func(m plandoc.Member) bool { return m.Stolen && m.ID == named.ID }
+	return err == nil && slices.ContainsFunc(p.Doc.Members, isStolen)
 }
 
 // findMatchingPlan returns the oldest of plans that the caller's own evidence and request result in, or nil. If there

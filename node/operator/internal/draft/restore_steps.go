@@ -268,7 +268,9 @@ func (r *restorer) draftRestore(ctx context.Context, choice authorChoice) (d eng
 	if err != nil {
 		return d, err
 	}
-	d.Steps = []plan.Terms{&plan.Restore{Statement: statement, Heads: evidence.Heads, Reinstate: r.Options.Reinstate}}
+	d.Steps = []plan.Terms{&plan.Restore{
+		Statement: statement, Heads: evidence.Heads, Reinstate: r.Options.Reinstate, Stolen: r.Options.Stolen,
+	}}
 	// The order is that of a change of members: only files can supply the DKEK before any device is provisioned.
 	if reshare != nil && reshare.From != nil {
 		d.Steps = append(d.Steps, reshare)

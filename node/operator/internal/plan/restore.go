@@ -24,8 +24,10 @@ type Restore struct {
 	Statement []byte `json:"statement"`
 	// Heads identifies the author's evidence. It only serves to explain why an approver has computed another state.
 	Heads []restore.Head `json:"heads"`
-	// Reinstate is the author's option of that name. It only serves to distinguish a repeated request from a new one.
+	// Reinstate and Stolen are the author's options of those names. They only serve to distinguish a repeated request
+	// from a new one.
 	Reinstate []string `json:"reinstate,omitempty"`
+	Stolen    []string `json:"stolen,omitempty"`
 	// NewCluster is the name of the cluster if the restore starts a new one, and is empty otherwise.
 	NewCluster string `json:"new_cluster,omitempty"`
 }
