@@ -120,6 +120,38 @@ func TestRestoreProvisionsASurvivorThatReportsItsBlankDeviceLate(t *testing.T) {
 	})
 }
 
+func TestACancelledRestoreIsNotFinishedWithoutASurvivorsBlankDevice(t *testing.T) {
+	withRestore(t, func(t *testing.T, s *restoring) {
+		late := s.nodes[1]
+		s.holdAll(func(m *nodetest.Member) {
+			if m == late {
+				m.NewDevice()
+			}
+		})
+		const hang = 10 * time.Minute
+		hangAtSwitch := func(_ int, detail string) {
+			if strings.HasSuffix(detail, "switching "+late.Name) {
+				late.Device.Plan(hsmtest.Plan{Op: hsmtest.OpInfo, Times: -1, Flavour: hsmtest.Slow, Delay: hang})
+			}
+		}
+		alice := s.planAndApprove(0)
+		s.planAndApprove(1)
+		ctx, stop := context.WithTimeout(t.Context(), time.Minute)
+		defer stop()
+		err := alice.FollowPlan(ctx, alice.plan, operator.PlanOptions{Progress: hangAtSwitch})
+		wantText(t, err, "device of "+late.Name)
+		must(t, alice.CancelPlan(t.Context(), alice.plan, "the device hangs"))
+		_, err = s.as(0).PlanRestore(t.Context(), s.requestOf(s.people[0]))
+		wantText(t, err, "device of "+late.Name)
+
+		late.Device.Heal()
+		virtualtime.Sleep(hang)
+		s.wantSteps("provision backup")
+		s.inTurn(s.restoreOnce)
+		s.checkRestored()
+	})
+}
+
 func TestRestoreAfterAllMachinesAreLost(t *testing.T) {
 	withRestore(t, func(t *testing.T, s *restoring) {
 		s.giveBackup("new.backup", 0, 1)

@@ -23,6 +23,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
 	"github.com/keycustodian/keycustodian/node/operator/internal/restore"
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
 // This file selects the plan for a restore: one that has begun, another that matches the caller's evidence, or a new
@@ -266,6 +267,9 @@ func (r *restorer) finishEndedPlan(
 		switch s := step.Terms.(type) {
 		case *plan.Provision:
 			m, _ := p.Member(s.Node)
+			if err := r.checkDeviceRow(ctx, m.Endpoint); err != nil {
+				return nil, err
+			}
 			change.Add = append(change.Add, m.Name)
 		case *plan.Escrow:
 			escrow = s
@@ -282,6 +286,27 @@ func (r *restorer) finishEndedPlan(
 		return r.NewPlan(ctx, engine.Draft{Intention: restoreIntention, Reason: r.Reason, Steps: steps})
 	}
 	return r.planClusterChange(ctx, change, escrow)
+}
+
+// checkDeviceRow returns an error if the cluster lists the device of m with a DKEK, but m does not confirm that the
+// device is usable. The restored state describes m's previous device until m reports its new one, and retains the check
+// value while the device is gone or locked. A plan that is drafted from that row would leave a blank device as it is.
+func (r *restorer) checkDeviceRow(ctx context.Context, m api.Endpoint) error {
+	st, _, err := r.Verbs.StatusFromOtherMember(ctx, api.Endpoint{}) // no member is excluded
+	if err != nil || wire.MemberDevice(st, m.ID).KCV == "" {
+		return err
+	}
+	hint := fmt.Sprintf("check the device with nodectl device info --node %s, repair it if necessary "+
+		"(docs/repair/repair-device.md), and run the same command again", m.Name)
+	live, err := r.Client.DeviceInfo(ctx, api.DeviceQuery{Node: m.ID})
+	if err != nil {
+		return hints.Wrap(hint, fmt.Errorf("cannot check the device of %s: %w", m.Name, err))
+	}
+	if !engine.IsDeviceUsable(live.Device) {
+		return session.NewBlocked(session.GuardObstacle, hint,
+			fmt.Errorf("the cluster lists the device of %s with a DKEK, but its state is %.32q", m.Name, live.State))
+	}
+	return nil
 }
 
 // checkRepeatsRequest returns an error if the request needs another state than the one that p installs. Resuming p, or

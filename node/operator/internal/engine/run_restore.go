@@ -20,12 +20,15 @@ import (
 )
 
 // switchRunner carries out a [plan.Restore]: it stages the restored state at every node, and then switches each to it.
-type switchRunner struct{}
+type switchRunner struct {
+	unreported string // the member for whose report of its device the last call of done was waiting, if any
+}
 
 // done reports whether all nodes have switched, have a quorum, and have reported their blank devices. A majority would
 // not do, because the author of an interrupted run would then leave out the other nodes. It also updates the caller's
 // cluster file.
-func (*switchRunner) done(ctx context.Context, v *memberView, _ *plan.Step) (bool, error) {
+func (s *switchRunner) done(ctx context.Context, v *memberView, _ *plan.Step) (bool, error) {
+	s.unreported = ""
 	if !v.isRestoring() {
 		return true, nil
 	}
@@ -37,10 +40,18 @@ func (*switchRunner) done(ctx context.Context, v *memberView, _ *plan.Step) (boo
 		return false, nil
 	}
 	for _, step := range v.plan.Steps {
-		if provision, ok := step.Terms.(*plan.Provision); ok {
-			if reported, err := v.isDeviceReported(ctx, provision.Node); !reported {
-				return false, err
-			}
+		provision, ok := step.Terms.(*plan.Provision)
+		if !ok {
+			continue
+		}
+		m, _ := v.plan.Member(provision.Node) // the review of the plan has checked the ID
+		reported, err := v.isDeviceReported(ctx, m.ID)
+		if err != nil {
+			return false, fmt.Errorf("cannot check the device of %s: %w", m.Name, err)
+		}
+		if !reported {
+			s.unreported = m.Name
+			return false, nil
 		}
 	}
 	if err := v.journal.RemoveState(); err != nil {
@@ -49,23 +60,27 @@ func (*switchRunner) done(ctx context.Context, v *memberView, _ *plan.Step) (boo
 	return true, v.EndRestore()
 }
 
-// isDeviceReported reports false if the device of node is blank, but the members still list it as having a DKEK. The
-// restored state describes each device as it was in the base, until its node has reported to the new leader. The step
-// that provisions the device would meanwhile count as done.
+// IsDeviceUsable reports whether the state of d is one in which it can serve the cluster's keys.
+func IsDeviceUsable(d api.Device) bool {
+	return d.State == string(hsm.Ready) || d.State == api.DeviceFormer
+}
+
+// isDeviceReported reports false if the members list the device of node as usable, but the node does not confirm that.
+// The restored state describes each device as it was in the base, until its node has reported to the new leader. The
+// step that provisions the device would meanwhile count as done.
 func (r *Run) isDeviceReported(ctx context.Context, node string) (bool, error) {
 	listedWithoutDKEK, err := r.majorityOfViews(ctx, func(ctx context.Context, v *memberView) (bool, error) {
 		st, err := v.status(ctx)
-		state := wire.MemberDevice(st, node).State
-		return state != string(hsm.Ready) && state != api.DeviceFormer, err
+		return !IsDeviceUsable(wire.MemberDevice(st, node)), err
 	})
 	if listedWithoutDKEK || err != nil {
 		return listedWithoutDKEK, err
 	}
 	device, err := r.Client.DeviceInfo(ctx, api.DeviceQuery{Node: node})
-	return err == nil && device.State != string(hsm.Blank), err
+	return err == nil && IsDeviceUsable(device.Device), err
 }
 
-func (*switchRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.Ceremony, _ error) {
+func (s *switchRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.Ceremony, _ error) {
 	signed, err := r.collectRestoreApprovals(ctx, step)
 	if err != nil {
 		return none, err
@@ -84,6 +99,10 @@ func (*switchRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.
 		if _, err := r.Client.RestoreSwitch(client.WithMember(ctx, m), signed); err != nil {
 			return none, fmt.Errorf("node %s: %w", m.Name, err)
 		}
+	}
+	if s.unreported != "" {
+		return none, plan.WaitingError(fmt.Sprintf(
+			"waiting for %s to report its device; check it with nodectl device info --node %[1]s", s.unreported))
 	}
 	return none, plan.WaitingError("waiting for the nodes to reopen and elect a leader")
 }
