@@ -6,11 +6,14 @@ import (
 	"crypto/ecdsa"
 	"crypto/sha256"
 	"errors"
+	"fmt"
 	"path/filepath"
+	"strings"
 	"testing"
 	"time"
 
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/hsm/soft"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
@@ -136,5 +139,47 @@ func TestRestoreIsRefusedIfTheOnlyDeviceHasAnotherDKEK(t *testing.T) {
 		if blocked, ok := errors.AsType[*operator.Blocked](err); !ok || blocked.Guard != operator.GuardDevices {
 			t.Fatal(err)
 		}
+	})
+}
+
+func TestTheReviewOfARestoreNamesAnUnusableDevice(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		s := startSoleNode(t, nodetest.Options{})
+		public := s.makeKeyAndBackup()
+		virtualtime.Sleep(5 * time.Second)
+		s.old.Close()
+		must(t, node.Hold(s.old.Config))
+		s.old.Start()
+		review := func() string {
+			op := s.as(0)
+			defer op.Close()
+			p, err := op.PlanRestore(t.Context(), operator.Restore{})
+			if err != nil {
+				return err.Error()
+			}
+			return fmt.Sprint(p.Lines)
+		}
+		const advice, outage = "nodectl device info --node ", "no device can serve 1 key version"
+		if text := review(); strings.Contains(text, advice) || strings.Contains(text, outage) {
+			t.Errorf("with a working device: %s", text)
+		}
+		for name, fault := range map[string]hsmtest.Plan{
+			"hangs":   {Op: hsmtest.OpInfo, Times: -1, Flavour: hsmtest.HangBefore},
+			"is gone": {Op: hsmtest.OpInfo, Times: -1, Err: hsm.ErrGone},
+		} {
+			s.old.Device.Heal()
+			s.old.Device.Plan(fault)
+			if text := review(); !strings.Contains(text, advice+s.old.Name) || !strings.Contains(text, outage) {
+				t.Errorf("with a device that %s: %s", name, text)
+			}
+		}
+
+		s.old.Device.Heal()
+		s.old.Device.Plan(hsmtest.Plan{Op: hsmtest.OpInfo, Times: -1, Err: hsm.ErrGone})
+		_, err := s.restoreAlone(operator.Restore{})
+		must(t, err)
+		s.old.Device.Heal()
+		virtualtime.Sleep(2 * time.Minute)
+		s.wantSignature(public)
 	})
 }

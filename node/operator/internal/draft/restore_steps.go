@@ -37,6 +37,7 @@ import (
 const (
 	restoreIntention = "cluster restore"
 	tooFewShares     = "the members that respond have too few DKEK shares"
+	foreignDKEK      = "foreign DKEK" // a value of [api.Device].State
 )
 
 // An authorChoice holds the terms of a restore that do not follow from the evidence and the request.
@@ -424,6 +425,9 @@ func (r *restorer) chooseSource(
 
 // checkDevices returns an error if a device that is recorded as lost would be provisioned, or if no device can hold
 // some key version. If the request accepts that loss, it adds a warning to the review instead.
+//
+// A survivor's unusable device only causes warnings. It may merely be unplugged or waiting for its PIN, and the
+// restored state retains the wrapped keys in any case.
 func (r *restorer) checkDevices(own *engine.LocalRestore) error {
 	lost := safety.LostDevicesFromView(own.State)
 	for i, device := range r.devices { // in the order of r.members
@@ -438,32 +442,40 @@ func (r *restorer) checkDevices(own *engine.LocalRestore) error {
 	if r.hasBegun {
 		return nil
 	}
-	counts := map[keyClass]int{}
-	for key := range own.State.Keys("" /* prefix */, "" /* after */) {
-		for version := range own.State.Versions(key.ID) {
-			if version.State.Live() {
-				counts[keyClass{key.Type, version.Material.BlobKind}]++
-			}
-		}
-	}
 	// The plan erases no device, so one that has a DKEK which the cluster no longer uses can load no key.
 	current, _ := own.State.ProvenSharing() // nil only if there are no keys
-	eligible := slices.DeleteFunc(slices.Clone(r.devices), func(d api.Device) bool {
+	hasOtherDKEK := func(d api.Device) bool {
 		kcv, err := dkek.ParseKCV(d.KCV)
 		return current != nil && err == nil && kcv != current.KCV && !own.State.IsFormer(kcv)
-	})
-	var homeless []string
-	for class, count := range counts {
-		if _, homes := wire.ChooseImportDevice(eligible, string(class.keyType), class.blobKind); homes == nil {
-			versions := words.Count(count, "key version")
-			homeless = append(homeless, fmt.Sprintf("%s of type %s (%s)", versions, class.keyType, class.blobKind))
-		}
 	}
-	if homeless == nil {
+	var usable []api.Device
+	var warnings []string
+	for _, d := range r.devices {
+		// A survivor compares its DKEK with that of its own state, which need not be the restored one.
+		if hasOtherDKEK(d) {
+			d.State = foreignDKEK
+		} else if engine.IsDeviceUsable(d) || d.State == string(hsm.Blank) || d.State == foreignDKEK {
+			usable = append(usable, d)
+			continue
+		}
+		warnings = append(warnings, fmt.Sprintf("the device of %s is unusable (%.32s), and the restore does not "+
+			"repair it: afterwards, check it with nodectl device info --node %[1]s, and follow "+
+			"docs/repair/repair-device.md", d.Name, cmp.Or(d.State, "it does not respond")))
+	}
+	own.Lines = append(own.Lines, review.WarningLines(warnings)...)
+
+	eligible := slices.DeleteFunc(slices.Clone(r.devices), hasOtherDKEK)
+	homeless := describeHomelessVersions(own.State, eligible)
+	// A device that does not respond may support any key.
+	isUnknown := func(d api.Device) bool { return d.State == "" }
+	if homeless == "" || slices.ContainsFunc(eligible, isUnknown) {
+		if unserved := describeHomelessVersions(own.State, usable); unserved != "" {
+			text := "until a device is repaired, no device can serve " + unserved
+			own.Lines = append(own.Lines, review.WarningLines([]string{text})...)
+		}
 		return nil
 	}
-	slices.Sort(homeless)
-	text := "no remaining device can hold " + strings.Join(homeless, ", ")
+	text := "no remaining device can hold " + homeless
 	if !r.Options.AcceptLoss {
 		return session.NewBlocked(session.GuardDevices, "use a node whose device can hold those keys "+
 			"(docs/reference/devices.md); with --accept-loss, they are unusable until such a device is added",
@@ -471,4 +483,25 @@ func (r *restorer) checkDevices(own *engine.LocalRestore) error {
 	}
 	own.Lines = append(own.Lines, review.WarningLines([]string{text})...)
 	return nil
+}
+
+// describeHomelessVersions lists the live key versions in state that none of devices supports, or returns "".
+func describeHomelessVersions(state *fsm.View, devices []api.Device) string {
+	counts := map[keyClass]int{}
+	for key := range state.Keys("" /* prefix */, "" /* after */) {
+		for version := range state.Versions(key.ID) {
+			if version.State.Live() {
+				counts[keyClass{key.Type, version.Material.BlobKind}]++
+			}
+		}
+	}
+	var homeless []string
+	for class, count := range counts {
+		if _, homes := wire.ChooseImportDevice(devices, string(class.keyType), class.blobKind); homes == nil {
+			versions := words.Count(count, "key version")
+			homeless = append(homeless, fmt.Sprintf("%s of type %s (%s)", versions, class.keyType, class.blobKind))
+		}
+	}
+	slices.Sort(homeless)
+	return strings.Join(homeless, ", ")
 }
