@@ -89,6 +89,22 @@ func TestAnExpiredRestoreIsFinishedByANewPlan(t *testing.T) {
 	})
 }
 
+func TestARestoreThatExpiresAtItsLastStepStillWritesItsBackup(t *testing.T) {
+	withRestore(t, func(t *testing.T, s *restoring) {
+		s.replace(2)
+		s.request.Expires = 5 * time.Minute
+		last := len(s.wantSteps("restore reshare provision provision backup").Steps) - 1
+		s.inTurn(s.restoreUntil(func(done int, _ string) bool { return done >= last }))
+		virtualtime.Sleep(s.request.Expires)
+		s.wantSteps("backup")
+		must(t, s.restoreOnce(t.Context(), s.people[0]))
+		s.checkRestored()
+		if p := s.wantSteps("backup"); p.State != api.PlanDone {
+			t.Errorf("a repeated call returns a plan that is %s", p.State)
+		}
+	})
+}
+
 func TestNoNodeSwitchesUntilAllHaveStaged(t *testing.T) {
 	withRestore(t, func(t *testing.T, s *restoring) {
 		s.replace(2)

@@ -99,12 +99,18 @@ func (q ClusterChange) intention() string {
 // can be resumed, or if it is done and nothing is left to change. Otherwise it is a new plan for the remaining work.
 // If another operator is already running an equivalent plan, that plan is preferred.
 func (dr *Drafter) PlanClusterChange(ctx context.Context, q ClusterChange) (*engine.ReviewedPlan, error) {
-	return dr.planClusterChange(ctx, q, nil /* firstEscrow */)
+	return dr.planClusterChange(ctx, q, pendingSteps{})
 }
 
-// planClusterChange is like [Drafter.PlanClusterChange], but adds firstEscrow, if any, unless there is an escrow.
+// pendingSteps are the steps that an ended restore has left undone, and that a [ClusterChange] cannot request.
+type pendingSteps struct {
+	firstEscrow *plan.Escrow // added unless the cluster has an escrow
+	backup      bool         // write a backup even if nothing else remains to be done
+}
+
+// planClusterChange is like [Drafter.PlanClusterChange], but adds the pending steps.
 func (dr *Drafter) planClusterChange(
-	ctx context.Context, q ClusterChange, firstEscrow *plan.Escrow,
+	ctx context.Context, q ClusterChange, pending pendingSteps,
 ) (*engine.ReviewedPlan, error) {
 	if err := q.validate(); err != nil {
 		return nil, err
@@ -125,10 +131,13 @@ func (dr *Drafter) planClusterChange(
 	if err != nil {
 		return nil, err
 	}
+	if pending.backup && previous != nil && previous.Doc.Incarnation < dr.Trust.Incarnation() {
+		previous = nil // it finished an earlier restore, so its backup is not of this one
+	}
 	// A changer embeds the request (r.Add, r.Rekey and so on) and the draft that it fills in (r.Members and r.Steps).
 	// r.Previous is the caller's last plan for the same request, or nil.
 	r := dr.newChanger(q, q.intention(), st, previous)
-	r.firstEscrow = firstEscrow
+	r.firstEscrow = pending.firstEscrow
 	if err := r.resolveLeaving(ctx); err != nil {
 		return nil, err
 	} else if r.canResume() {
@@ -138,7 +147,8 @@ func (dr *Drafter) planClusterChange(
 	} else if r.Steps == nil && r.previousDone() {
 		return previous, nil
 	}
-	r.addStepIf(r.Steps == nil && previous != nil, &plan.Backup{}) // the previous plan stopped before its backup
+	isBackupDue := previous != nil || pending.backup // an earlier plan stopped before its backup
+	r.addStepIf(r.Steps == nil && isBackupDue, &plan.Backup{})
 
 	p, err := r.NewPlan(ctx, r.Draft)
 	if err != nil {

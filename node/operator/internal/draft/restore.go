@@ -285,7 +285,7 @@ func (r *restorer) finishEndedPlan(
 		steps := []plan.Terms{&plan.Backup{}}
 		return r.NewPlan(ctx, engine.Draft{Intention: restoreIntention, Reason: r.Reason, Steps: steps})
 	}
-	return r.planClusterChange(ctx, change, escrow)
+	return r.planClusterChange(ctx, change, pendingSteps{firstEscrow: escrow, backup: true})
 }
 
 // checkDeviceRow returns an error if the cluster lists the device of m with a DKEK, but m does not confirm that the
