@@ -367,6 +367,7 @@ func TestALateApproverChecksANewCluster(t *testing.T) {
 			if err != nil {
 				return err
 			}
+			s.checkIsNotApprovedByID(f, p.ID)
 			if !strings.Contains(fmt.Sprint(p.Lines), "1 of 2 must approve instead of 2 of 2") {
 				t.Errorf("the review omits the comparison with the original: %v", p.Lines)
 			}
@@ -376,6 +377,18 @@ func TestALateApproverChecksANewCluster(t *testing.T) {
 		s.cluster.Incarnation--
 		s.checkRestored()
 	})
+}
+
+// checkIsNotApprovedByID checks that f cannot approve the plan with only its ID and a copy of Alice's new cluster file.
+func (s *restoringAnew) checkIsNotApprovedByID(f *founder, id string) {
+	t, elsewhere := s.T, *f
+	elsewhere.folder = t.TempDir()
+	must(t, s.fileOf(0).Write(filepath.Join(elsewhere.folder, "cluster.json")))
+	op := s.connect(&elsewhere)
+	defer op.Close()
+	p, err := op.ReviewPlan(t.Context(), id)
+	must(t, err)
+	wantText(t, op.ApprovePlan(t.Context(), p), "must compute from their own evidence")
 }
 
 // The statement of a new cluster lists no member of the original.
