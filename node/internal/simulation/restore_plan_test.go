@@ -87,6 +87,10 @@ func (r *restoring) completeRequest(s *session) bool {
 			}
 			continue
 		}
+		if err == nil && r.missesOperatorChange(s.world) {
+			s.say("  only the author's cluster file is as old as the backups")
+			return false
+		}
 		if err == nil {
 			s.say("  the restore starts from %v (reinstated: %v), with %v", r.base, r.Reinstate, r.files)
 			r.review = fmt.Sprint(p.Lines)
@@ -123,14 +127,19 @@ func (r *restoring) completeRequest(s *session) bool {
 	}
 }
 
+// missesOperatorChange reports whether the operators have changed after the backups, and no survivor can supply that.
+func (r *restoring) missesOperatorChange(w *world) bool {
+	return r.base.backup != nil && len(r.survivors) == 0 && r.base.backup.governs != w.governs
+}
+
 // mayBeImpossible reports whether the model has a reason why no options make the restore possible.
 func (r *restoring) mayBeImpossible(w *world) bool {
 	b := r.base.backup
 	if b == nil {
 		return false
 	}
-	if len(r.survivors) == 0 && b.governs != w.governs {
-		return true // only a survivor could supply the later changes of the operators
+	if r.missesOperatorChange(w) {
+		return true
 	}
 	was, _ := b.state().ProvenSharing()
 	last, _ := r.before.state.ProvenSharing()

@@ -319,6 +319,11 @@ func (r *restoring) acceptClientRestrictions(w *world, restored *fsm.View, hasMe
 		is, stays := restored.Client(was.Fingerprint)
 		last, existed := r.before.state.Client(was.Fingerprint)
 		accessNarrows.require(!stays || existed || !isRecorded, "the removed client %s is back", was.Name)
+		// The backup that a restore writes precedes the removal at the end of this loop, but its model does not.
+		if stays && w.clients[was.Name] == nil && slices.Contains(w.removedClients, was.Name) {
+			w.removeClient(w.operator(), was.Name)
+			continue
+		}
 		if reflect.DeepEqual(is, was) {
 			continue
 		}
@@ -332,15 +337,15 @@ func (r *restoring) acceptClientRestrictions(w *world, restored *fsm.View, hasMe
 }
 
 // checkDeletionsUnderLaterRules follows the restore of a backup, whose rules are nil if they are unknown. Nodes cancel
-// a deletion that the approvers of a later rule have not approved.
+// a deletion that the approvers of a later rule have not approved, and disable the version.
 func (w *world) checkDeletionsUnderLaterRules(rules map[string]*rule, at time.Time) {
 	for _, v := range those(w.inState(api.VersionPending), func(v *version) bool { return w.rules[v.name] != rules[v.name] }) {
 		w.settle()
-		if _, shown := w.show(w.operator(), v); shown.State == v.before {
-			v.state = v.before
+		if _, shown := w.show(w.operator(), v); shown.State == api.VersionDisabled {
+			v.state = api.VersionDisabled
 		}
-		approvals.require(v.state == v.before || w.rules[v.name] == nil || rules == nil || v.mayBeGone(at),
-			"%v is to be destroyed without the approvals of its rule", v)
+		approvals.require(v.state == api.VersionDisabled || w.rules[v.name] == nil || rules == nil || v.mayBeGone(at),
+			"%v is not disabled, although the approvers of its rule have not approved its deletion", v)
 	}
 }
 
@@ -368,7 +373,9 @@ func (r *restoring) rekeyIfDue(w *world) {
 		if cluster, _ := w.newestView().Cluster(); !cluster.RekeyDue {
 			return ""
 		}
-		return "a rekey is due: " + w.carryOut(api.DKEKRekey, api.RekeyRequest{Step: api.RekeyDeal})
+		request := api.RekeyRequest{Step: api.RekeyDeal}
+		request.AcceptOutage = w.hasOneCard()
+		return "a rekey is due: " + w.carryOut(api.DKEKRekey, request)
 	})
 }
 
