@@ -5,6 +5,9 @@ import "time"
 // DeviceFormer is the state of a device whose DKEK is being replaced. The device uses keys, but generates none.
 const DeviceFormer = "former DKEK"
 
+// DeviceForeign is the state of a device whose DKEK is not the cluster's.
+const DeviceForeign = "foreign DKEK"
+
 // Device is the cluster's record of a node's device.
 type Device struct {
 	// Node is the ID of the device's node.

@@ -22,10 +22,10 @@ import (
 
 // These are the device states that are reported in addition to the values of [hsm.State].
 const (
-	StateGone        = "gone"           // the device does not respond, or its DKEK status is unreadable
-	StateLocked      = "locked"         // the device is ready, but the node cannot log in
-	StateForeignDKEK = "foreign DKEK"   // the device holds a DKEK that is not this cluster's
-	StateFormerDKEK  = api.DeviceFormer // the device holds the DKEK that a rekey is replacing
+	StateGone        = "gone"            // the device does not respond, or its DKEK status is unreadable
+	StateLocked      = "locked"          // the device is ready, but the node cannot log in
+	StateForeignDKEK = api.DeviceForeign // the device holds a DKEK that is not this cluster's
+	StateFormerDKEK  = api.DeviceFormer  // the device holds the DKEK that a rekey is replacing
 )
 
 // deviceReportTimeout limits the read and the proposal in [Device.ReportIfChanged].
