@@ -80,6 +80,15 @@ func ScanBackupOrUnsigned(r io.Reader, onKey func(*Key), onVersion func(*Version
 	return scanBackup(r, true /* allowUnsigned */, onKey, onVersion)
 }
 
+// ReadBackupOrUnsigned is like [ReadBackup], but also accepts an unsigned backup. See [ScanBackupOrUnsigned].
+func ReadBackupOrUnsigned(r io.Reader) (*Backup, error) {
+	b, err := readBackup(r, true /* allowUnsigned */, nil /* skip */)
+	if err != nil {
+		return nil, fmt.Errorf("fsm: read backup: %w", err)
+	}
+	return b, nil
+}
+
 // verifyRules checks that each approval rule in the backup is exactly the rule that its approvers signed.
 // The rules of a key form a chain: each was approved under the key's previous rule and under one of
 // b.Sets, the history of operator sets.

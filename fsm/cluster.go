@@ -76,6 +76,11 @@ type Cluster struct {
 	// RekeyDue reports that a restore has returned to a DKEK that had been replaced, perhaps because it was stolen. No
 	// key can be created or rotated until the next rekey. It requires command version 15.
 	RekeyDue bool `cbor:"20,keyasint,omitempty"`
+
+	// IndexOffset is what the nodes of a hosted cluster add to an index of the host program's log before they apply the
+	// entry. A restore sets it, because that log may end before the indexes in the restored state. It requires command
+	// version 15.
+	IndexOffset uint64 `cbor:"21,keyasint,omitempty"`
 }
 
 func (*Cluster) table() Table       { return TableCluster }

@@ -18,7 +18,7 @@ type mergeRule struct {
 // mergeRules must list every field. Before you list a new one as kept, consider a restore from an older backup with a
 // newer state as evidence: if the field restricts access or protects key material, it must be merged.
 var mergeRules = map[reflect.Type]mergeRule{
-	reflect.TypeFor[Cluster](): {"base's", "ID Name Incarnation Hosted RebuiltFrom TimeReset Settled",
+	reflect.TypeFor[Cluster](): {"base's", "ID Name Incarnation Hosted RebuiltFrom TimeReset Settled IndexOffset",
 		"Version Policy Operators Epoch Attempt Proven ReshareDue Changes RewrapDue Replaced Origin VersionFloor RekeyDue"},
 	reflect.TypeFor[Member](): {"both", "ID Name Addr Voter ReadsTo Added Invited Device Share SealKept Emptied Settings",
 		"Public Fingerprint Former"},

@@ -41,6 +41,11 @@ type IncarnationTerms struct {
 
 	// Reason is an explanation for the audit record.
 	Reason string
+
+	// Hosted becomes [Cluster.Hosted]. Nonvoters lists the members that must not become voters, because their servers
+	// do not vote in the host program's log.
+	Hosted    bool
+	Nonvoters []dkek.NodeID
 }
 
 // StartIncarnation returns the state with which a restored cluster starts. v is the result of the merge, and must not
@@ -77,7 +82,13 @@ func (v *View) StartIncarnation(terms IncarnationTerms) (*View, error) {
 	wait := max(t.cluster().Policy.DeleteTime(), 2*MaxCeremonyTTL).Milliseconds()
 	t.beginIncarnation(&RecoverStatement{Incarnation: terms.Incarnation, Reason: terms.Reason, Wait: wait}, lost)
 	t.applyRestoreTerms(sharingTerms, sharings)
-	if err := t.admitRestoredMembers(terms.Joining); err != nil {
+	t.updateCluster(func(c *Cluster) {
+		c.Hosted, c.IndexOffset = terms.Hosted, 0
+		if terms.Hosted {
+			c.IndexOffset = terms.Index
+		}
+	})
+	if err := t.admitRestoredMembers(terms.Joining, terms.Nonvoters); err != nil {
 		return nil, err
 	}
 	for _, id := range slices.SortedFunc(slices.Values(terms.Stolen), compareNodeIDs) {
@@ -99,9 +110,6 @@ func (v *View) checkIncarnationTerms(terms *IncarnationTerms) *Error {
 	cluster, ok := v.Cluster()
 	if !ok {
 		return refuse(WrongState, "the state has no cluster to restore")
-	}
-	if cluster.Hosted {
-		return refuse(WrongState, "the cluster runs on the log of a host program, which a restore cannot replace")
 	}
 	if err := v.checkRestoreTime(terms.Time); err != nil {
 		return err
@@ -151,7 +159,7 @@ func (t *txn) recordStolenDevices(node dkek.NodeID) *Error {
 }
 
 // admitRestoredMembers adds the joining nodes, and updates the members that remain.
-func (t *txn) admitRestoredMembers(joining []NewMember) *Error {
+func (t *txn) admitRestoredMembers(joining []NewMember, nonvoters []dkek.NodeID) *Error {
 	byID := func(a, b NewMember) int { return compareNodeIDs(a.ID, b.ID) }
 	for _, node := range slices.SortedFunc(slices.Values(joining), byID) {
 		node.ReadsTo = t.clusterVersion()
@@ -175,7 +183,7 @@ func (t *txn) admitRestoredMembers(joining []NewMember) *Error {
 	for _, m := range slices.Collect(t.Members()) {
 		updated := *m
 		updated.ReadsTo = max(m.ReadsTo, t.clusterVersion())
-		if !m.Voter && voters < MaxVoters {
+		if !m.Voter && voters < MaxVoters && !slices.Contains(nonvoters, m.ID) {
 			updated.Voter = true
 			voters++
 		}

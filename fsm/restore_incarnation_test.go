@@ -156,11 +156,21 @@ func TestIncarnationRefusesInvalidTerms(t *testing.T) {
 			t.Errorf("%s: accepted", name)
 		}
 	}
-	row, _ := v.Cluster()
-	hosted := *row
-	hosted.Hosted = true
-	if _, err := fsm.WithRow(v, &hosted).StartIncarnation(l.incarnationTerms()); !errors.Is(err, fsm.WrongState) {
-		t.Errorf("on a host's log: %v", err)
+}
+
+func TestIncarnationTermsDetermineTheKindOfLog(t *testing.T) {
+	l := ready(t, 3)
+	v := l.machine.State()
+	for _, hosted := range []bool{true, false} {
+		terms := l.incarnationTerms()
+		terms.Hosted, terms.Incarnation, terms.Index = hosted, v.Incarnation()+1, v.Index()+100
+		var err error
+		if v, err = v.StartIncarnation(terms); err != nil {
+			t.Fatal(err)
+		}
+		if cluster, _ := v.Cluster(); cluster.Hosted != hosted || (cluster.IndexOffset == terms.Index) != hosted {
+			t.Errorf("hosted %v: got %v with the offset %d", hosted, cluster.Hosted, cluster.IndexOffset)
+		}
 	}
 }
 

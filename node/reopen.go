@@ -5,6 +5,7 @@ import (
 	"errors"
 	"time"
 
+	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/local"
@@ -64,12 +65,24 @@ func (n apiBackend) SwitchToRestore(ctx context.Context, request recovery.Restor
 		}
 	}
 	defer n.mu.Unlock()
-	return n.installer.Switch(ctx, request)
+	if n.config.Replica == nil {
+		return n.installer.Switch(ctx, request)
+	}
+	return n.installer.SwitchOnHostLog(ctx, request, func(ctx context.Context, cluster dkek.ClusterID) error {
+		if err := n.saveClusterID(cluster); err != nil {
+			return err
+		}
+		err := n.enterCluster(ctx, cluster)
+		if err != nil {
+			n.local.StopWithError(err) // only a start can enter the cluster now
+		}
+		return err
+	})
 }
 
 // newSurvivor returns access to what the node has stored. Its rules and shares are not set.
 func (n *Node) newSurvivor() *recovery.Survivor {
-	survivor := &recovery.Survivor{Node: n.local, Members: n.members, LogDir: n.logDir()}
+	survivor := &recovery.Survivor{Node: n.local, Members: n.members, LogDir: n.logDir(), HostReplica: n.hostReplica()}
 	if n.config.Memory != nil {
 		survivor.MemoryStores = &n.config.Memory.log
 	}

@@ -17,6 +17,9 @@ type Evidence struct {
 	// Fenced is true if an earlier restore has declared the node lost.
 	Fenced bool `json:"fenced,omitempty"`
 
+	// HostLog describes the host program's log. It is absent if the node has its own log. Otherwise restore.log
+	// returns the node's state from before any rollback, and Log.Index is the index of the state in the host's log.
+	HostLog *HostLog `json:"host_log,omitempty"`
 	// Log describes the node's Raft log.
 	Log EvidenceLog `json:"log"`
 	// Recorded is the furthest position that the node has recorded outside its log.

@@ -124,6 +124,14 @@ type HostLog struct {
 	Servers []HostServer `json:"servers,omitzero"`
 	// Cluster is the ID of the cluster that was created in the log, if any.
 	Cluster string `json:"cluster,omitempty"`
+	// Incarnation is the incarnation of that cluster in the log.
+	Incarnation uint64 `json:"incarnation,omitempty"`
+	// RolledBack is true if the node has detected that the log was restored from a backup. It then refuses changes
+	// until the cluster is restored.
+	RolledBack bool `json:"rolled_back,omitempty"`
+	// WrappingVersions lists the key versions, as NAME@N, that wrap the host program's data keys. It is reported only
+	// for a restore or a set-up, and only if the program uses the Go package raftfsm.
+	WrappingVersions []string `json:"wrapping_versions,omitempty"`
 }
 
 // HostServer is a server that replicates a host program's log.

@@ -35,9 +35,13 @@ type restoring struct {
 var restoreMessage = []byte("a message from before the restore")
 
 func withRestore(t *testing.T, test func(*testing.T, *restoring)) {
+	withRestoreOn(t, nodetest.Options{}, test)
+}
+
+func withRestoreOn(t *testing.T, options nodetest.Options, test func(*testing.T, *restoring)) {
 	inBubble(t, func(t *testing.T) {
 		s := &restoring{
-			lostSite: &lostSite{site: newSite(t, nodetest.Options{})},
+			lostSite: &lostSite{site: newSite(t, options)},
 			app:      nodetest.NewOperator("app"), gone: nodetest.NewOperator("gone"),
 		}
 		s.both(s.once)

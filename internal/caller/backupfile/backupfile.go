@@ -68,6 +68,13 @@ func Verify(ctx context.Context, progress ProgressFunc, name, path string) (*fsm
 	})
 }
 
+// VerifyAllowUnsigned is like [Verify], but also accepts an unsigned backup, which the user must then vouch for.
+func VerifyAllowUnsigned(ctx context.Context, progress ProgressFunc, path string) (*fsm.BackupSummary, error) {
+	return readBackup(ctx, progress, path, path, func(r io.Reader, _ int64) (*fsm.BackupSummary, error) {
+		return fsm.ScanBackupOrUnsigned(r, func(*fsm.Key) {}, func(*fsm.Version) {})
+	})
+}
+
 // Scan is like [Verify], but also passes each key and key version to the callbacks. See [fsm.ScanBackup].
 func Scan(
 	ctx context.Context, progress ProgressFunc, path string, key func(*fsm.Key), version func(*fsm.Version),

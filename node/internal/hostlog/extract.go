@@ -33,8 +33,9 @@ func ExtractBackup(w io.Writer, file io.ReaderAt, offset int64) (_ *fsm.BackupSu
 	}
 
 	// Verify the section's checksum and measure its two parts before writing anything.
-	var stateSize, missedSize byteCounter
-	err = copySection(&stateSize, &missedSize, io.NewSectionReader(file, offset, math.MaxInt64))
+	var stateSize byteCounter
+	var entries bytes.Buffer
+	err = copySection(&stateSize, &entries, io.NewSectionReader(file, offset, math.MaxInt64))
 	switch {
 	case errors.Is(err, ErrNoSection), errors.Is(err, errSectionAbsent):
 		return nil, fmt.Errorf("the file has no keycustodian section at offset %d: "+
@@ -46,12 +47,21 @@ func ExtractBackup(w io.Writer, file io.ReaderAt, offset int64) (_ *fsm.BackupSu
 	case stateSize == 0:
 		return nil, errors.New("the snapshot contains no keys, because its server had dropped log entries " +
 			"that it could not apply: use another server's snapshot")
-	case missedSize > 0:
+	case hasMissedCommands(entries.Bytes()):
 		return nil, errors.New("the snapshot has log entries that its server could not apply, so keys may be " +
 			"missing: use another server's snapshot. " +
 			"If there is none, load this one into an upgraded server and take a new snapshot there")
 	}
 	return fsm.WriteUnsignedBackup(w, func() io.Reader { return openState(file, offset) })
+}
+
+// hasMissedCommands reports whether a section's stream of entries has anything but an unfinished restore.
+func hasMissedCommands(stream []byte) bool {
+	entries, err := parseEntries(stream)
+	return err != nil || slices.ContainsFunc(entries, func(m missedEntry) bool {
+		header, _, isRestore := parseRestoreEntry(m.entry)
+		return !isRestore || header.Number+1 >= header.Count
+	})
 }
 
 // openState returns a reader of the state in the section at offset. The state follows the magic as a sequence of

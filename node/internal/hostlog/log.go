@@ -61,6 +61,7 @@ type Log struct {
 	appends       appendTracker  // tracks whether every appended entry has been applied
 	hostCalls     wait.Gate      // tracks the appends and barriers in progress, so that Close can wait for them
 	rollback      *rollbackDetector
+	previous      previousState
 
 	errMu  sync.Mutex
 	err    error
@@ -158,7 +159,7 @@ func (l *Log) SyncAppliedIndex(index uint64) error {
 // LastIndexAtOpen implements replog.Log.
 func (l *Log) LastIndexAtOpen() uint64 {
 	_, indexAtAttach := l.config.Replica.attached()
-	return indexAtAttach
+	return indexAtAttach + indexOffset(l.config.Replica.state.State())
 }
 
 // LastContact implements replog.Log. A host does not report its last contact with the leader, so the
@@ -187,7 +188,7 @@ func (l *Log) Stats() replog.Stats {
 		return stats
 	}
 	stats.Leader, _ = l.Leader()
-	stats.State, stats.LastIndex = "follower", host.LastIndex()
+	stats.State, stats.LastIndex = "follower", host.LastIndex()+indexOffset(l.config.Replica.state.Machine.State())
 	if l.HasLeaderRole() {
 		stats.State = "leader"
 	}

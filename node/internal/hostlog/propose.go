@@ -68,7 +68,7 @@ func (l *Log) AppendAsLeader(ctx context.Context, command []byte) (replog.Applie
 		}
 	}
 
-	index, result, err := l.appendToHost(ctx, stamped)
+	_, result, err := l.appendToHost(ctx, stamped)
 	notApplied, isNotApplied := result.(replog.NotAppliedResult) // committed, but this build cannot apply it
 	switch {
 	case errors.Is(err, replog.ErrNotAppended):
@@ -78,10 +78,11 @@ func (l *Log) AppendAsLeader(ctx context.Context, command []byte) (replog.Applie
 	case isNotApplied:
 		return replog.AppliedCommand{}, replog.WrapOutcomeUnknown(notApplied.Cause)
 	}
-	if _, ok := result.(fsm.Result); !ok {
+	applied, ok := result.(fsm.Result)
+	if !ok {
 		return replog.AppliedCommand{}, &ResultError{got: result}
 	}
-	return replog.AppliedCommand{Index: index, Result: result}, nil
+	return replog.AppliedCommand{Index: applied.Index, Result: result}, nil // a restore offsets the host's indexes
 }
 
 // stamp validates and timestamps a command with Config.Stamp. Validation can fail merely because the state

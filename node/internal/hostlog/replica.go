@@ -30,11 +30,14 @@ type Replica struct {
 	restores atomic.Uint64 // the number of snapshots restored
 	changed  wait.Signal   // signalled when an entry is processed or a snapshot is restored
 
+	viewBeforeRollback atomic.Pointer[fsm.View] // what readers saw at rolledBackFrom, or nil if that is zero
+
 	mu             sync.Mutex
 	hostLog        HostLog         // nil until Attach is called
 	logAttached    chan struct{}   // closed when hostLog is set
 	indexAtAttach  uint64          // the last index of hostLog when it was attached
 	unusableState  []byte          // the restored state, if it is unreadable or belongs to another cluster
+	staged         []missedEntry   // the entries of an unfinished restore, in order
 	missed         []missedEntry   // the committed entries that were not applied, in order
 	missedBytes    int             // the total size of the missed entries
 	applyErr       error           // the reason why entries are no longer applied, or nil
@@ -100,11 +103,11 @@ func (r *Replica) attached() (HostLog, uint64) {
 func (r *Replica) Apply(index uint64, entry []byte) any {
 	r.mu.Lock()
 	result, err := r.applyLocked(index, entry)
-	nodeLog := r.nodeLog
+	nodeLog, applied := r.nodeLog, r.state.Machine.AppliedIndex()
 	r.mu.Unlock()
 	if err == nil {
 		nodeLog.advanceAppliedFile() // passes the new position to the node's applied index file, if a node is open
-		r.applied.Store(index)
+		r.applied.Store(applied)
 	} else {
 		nodeLog.fail(err)
 		result = replog.NotAppliedResult{Cause: err}
@@ -117,9 +120,9 @@ func (r *Replica) Apply(index uint64, entry []byte) any {
 // r.applyErr. The caller must hold r.mu.
 func (r *Replica) applyLocked(index uint64, entry []byte) (any, error) {
 	if r.applyErr == nil {
-		result, fatal := r.state.Apply(index, entry)
+		result, fatal := r.applyEntryLocked(index, entry)
 		if fatal == nil {
-			return explainNonCommand(result, entry), nil
+			return result, nil
 		}
 		r.applyErr = fmt.Errorf("node: cannot apply entry %d of the host's log: %w", index, fatal)
 	}
@@ -137,7 +140,7 @@ func (r *Replica) applyLocked(index uint64, entry []byte) (any, error) {
 func (r *Replica) Snapshot() io.WriterTo {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	s := &section{missed: slices.Clip(r.missed)}
+	s := &section{missed: slices.Concat(r.staged, r.missed)}
 	switch {
 	case r.hasDroppedEntriesLocked():
 		s.state = encodedState(nil) // Restore recognises dropped entries by a state of zero bytes
@@ -184,11 +187,9 @@ func (r *Replica) Restore(from io.Reader) error {
 	}
 
 	// This build may be able to apply the entries that the section's writer could not.
-	r.missed, r.missedBytes = nil, 0
-	last := r.state.Machine.AppliedIndex()
+	r.staged, r.missed, r.missedBytes = nil, nil, 0
 	for _, m := range missed {
 		_, _ = r.applyLocked(m.index, m.entry) // a failure is recorded in r.applyErr
-		last = m.index
 	}
 
 	r.detectRollbackLocked(state.ViewPosition(appliedView), servedView)
@@ -196,7 +197,7 @@ func (r *Replica) Restore(from io.Reader) error {
 		r.nodeLog.fail(r.applyErr)
 	}
 	r.nodeLog.advanceAppliedFile()
-	r.applied.Store(last)
+	r.applied.Store(r.state.Machine.AppliedIndex())
 	r.restores.Add(1)
 	r.changed.Broadcast()
 	return nil
@@ -220,6 +221,7 @@ func (r *Replica) detectRollbackLocked(previous replog.Position, servedView *fsm
 		r.state.SetStandInView(servedView)
 		if r.rolledBackFrom.Before(previous) {
 			r.rolledBackFrom = previous
+			r.viewBeforeRollback.Store(servedView)
 		}
 	}
 }
@@ -246,8 +248,8 @@ func ForeignStateError(found, own dkek.ClusterID) error {
 	}
 	// The verb %.0w wraps e without printing its message.
 	return fmt.Errorf("node: %s belongs to %s, but this is %s: keep all data directories, which hold the DKEK shares; "+
-		"restore the host program from a backup of this node's cluster, restart it, and run nodectl cluster resume "+
-		"(docs/repair/repair-host.md)%.0w", e.Path, e.Owner, e.Self, e)
+		"restore the host program from a backup of this node's cluster, restart it, and run nodectl cluster restore "+
+		"(docs/repair/restore.md)%.0w", e.Path, e.Owner, e.Self, e)
 }
 
 // emptyState returns the encoding of a state to which no entry has been applied.
@@ -265,6 +267,7 @@ func (r *Replica) positions() (current, rolledBackFrom replog.Position) {
 	current = r.state.Position()
 	if current.Incarnation > r.rolledBackFrom.Incarnation {
 		r.rolledBackFrom = replog.Position{}
+		r.viewBeforeRollback.Store(nil)
 	}
 	return current, r.rolledBackFrom
 }

@@ -186,6 +186,7 @@ func (l *Log) checkNotRolledBack() error {
 	current, rolledBackFrom := l.config.Replica.positions()
 	err := l.rollback.check(current, highest, rolledBackFrom)
 	l.rollback.recordResult(err)
+	l.trackPreviousState(err)
 	return err
 }
 

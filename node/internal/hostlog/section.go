@@ -20,7 +20,7 @@ import (
 //   - sectionMagic;
 //   - a stream with the state, as package fsm encodes it;
 //   - a stream with the missed entries, which are committed but which the writer's build could not
-//     apply, each preceded by its index (8 bytes) and its length (4 bytes);
+//     apply or had only staged, each preceded by its index (8 bytes) and its length (4 bytes);
 //   - the SHA-256 of all the above.
 //
 // A stream is divided into pieces of at most pieceSize bytes, each preceded by its length (4 bytes),
@@ -107,21 +107,26 @@ func readSection(r io.Reader) (state []byte, missed []missedEntry, err error) {
 	if err := copySection(&stateStream, &entryStream, r); err != nil {
 		return nil, nil, err
 	}
-	state, entries := stateStream.Bytes(), entryStream.Bytes()
+	missed, err = parseEntries(entryStream.Bytes())
+	return stateStream.Bytes(), missed, err
+}
+
+// parseEntries decodes the stream with the missed entries.
+func parseEntries(entries []byte) (missed []missedEntry, _ error) {
 	for len(entries) > 0 {
 		if len(entries) < entryHeaderSize {
-			return nil, nil, fmt.Errorf("%w: truncated log entry", errSectionDamaged)
+			return nil, fmt.Errorf("%w: truncated log entry", errSectionDamaged)
 		}
 		index := binary.BigEndian.Uint64(entries)
 		length := binary.BigEndian.Uint32(entries[indexSize:])
 		entries = entries[entryHeaderSize:]
 		if uint64(len(entries)) < uint64(length) {
-			return nil, nil, fmt.Errorf("%w: truncated log entry", errSectionDamaged)
+			return nil, fmt.Errorf("%w: truncated log entry", errSectionDamaged)
 		}
 		missed = append(missed, missedEntry{index, entries[:length]})
 		entries = entries[length:]
 	}
-	return state, missed, nil
+	return missed, nil
 }
 
 // copySection copies the two streams of a section from r, and verifies the checksum. It reads nothing after that.

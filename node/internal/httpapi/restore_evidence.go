@@ -21,11 +21,12 @@ func restoreEvidenceEndpoints() map[string]endpoint {
 
 func showEvidence(ctx context.Context, r *request) (api.Evidence, error) {
 	s := r.server
+	host := s.describeHostForRestore(ctx) // first, because it catches up with a host's log
 	evidence, err := s.survivor.Evidence()
 	if err != nil {
 		return api.Evidence{}, err
 	}
-	evidence.Operators = s.pinnedOperators()
+	evidence.Operators, evidence.HostLog = s.pinnedOperators(), host
 
 	file, err := s.parts.Backups.OpenNewestFile()
 	if err != nil {
@@ -34,6 +35,9 @@ func showEvidence(ctx context.Context, r *request) (api.Evidence, error) {
 	if file != nil {
 		evidence.BackupFile = filepath.Base(file.Name())
 		file.Close()
+	}
+	if s.survivor.DivergedHostState() != nil {
+		evidence.BackupFile = divergedHostStateName
 	}
 
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout/4) // a hanging device must not prevent the restore
@@ -72,6 +76,12 @@ func serveNewestBackup(ctx context.Context, w http.ResponseWriter, r *request) e
 	}
 	if _, err := r.node.Membership(); err != nil && r.node.HeldErr() == nil {
 		return err // the node is still starting, and its audit sinks may not be running yet
+	}
+	if diverged := r.server.survivor.DivergedHostState(); diverged != nil { // the node writes no backup of it
+		if err := r.auditEvidence(ctx, diverged.State.Index()); err != nil {
+			return err
+		}
+		return r.streamBackup(w, r.stateAge(), diverged.WriteBackup)
 	}
 	file, err := r.server.parts.Backups.OpenNewestFile()
 	if file == nil && err == nil {

@@ -90,11 +90,6 @@ func switchToRestore(ctx context.Context, r *request, q *api.SignedRestore) (api
 
 // restoreRequest converts q, and adds the operators with whom a blank node was prepared.
 func (r *request) restoreRequest(q *api.SignedRestore) (request recovery.RestoreRequest, _ error) {
-	if r.server.parts.Replica != nil {
-		return request, &api.Error{Code: api.CodeUnsupported,
-			Message: "this restore replaces a node's own Raft log, but the node uses its host program's log",
-			Hint:    "see docs/repair/repair-host.md"}
-	}
 	if len(q.Approvals) == 0 {
 		return request, notAllowed("the restore has no approvals: enough operators must sign it")
 	}

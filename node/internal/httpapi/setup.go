@@ -154,7 +154,8 @@ func checkPrepared(ctx context.Context, r *request, q *api.SetupCheckRequest) (a
 	state := api.SetupState{
 		SetupPrepareRequest: p.SetupPrepareRequest, Time: r.node.Now(), DeviceSerial: r.server.device.Serial(),
 		SOState: r.server.device.SOPINState(ctx), Card: card,
-		APIAddress: r.node.APIAddress(), HostLog: r.server.describeHost(), Public: r.node.CurrentKey().SPKI,
+		APIAddress: r.node.APIAddress(), HostLog: r.server.describeHostForRestore(ctx),
+		Public: r.node.CurrentKey().SPKI,
 	}
 	r.server.addCapabilities(&state)
 	// An audit sink is a destination for audit records, and the node refuses most requests while a required one fails.

@@ -22,9 +22,9 @@ func (s *Server) describeHost() *api.HostLog {
 	if s.parts.Replica == nil {
 		return nil
 	}
-	h := &api.HostLog{Servers: []api.HostServer{}}
+	h := &api.HostLog{Servers: []api.HostServer{}, RolledBack: s.node.HostRestoredErr() != nil}
 	if cluster, ok := hostlog.ReplicaState(s.parts.Replica).Machine.State().Cluster(); ok {
-		h.Cluster = cluster.ID.String()
+		h.Cluster, h.Incarnation = cluster.ID.String(), cluster.Incarnation
 	}
 	if log := hostlog.AttachedLog(s.parts.Replica); log != nil {
 		h.Leader = log.Leader()

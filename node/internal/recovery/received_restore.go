@@ -19,6 +19,7 @@ import (
 func (in *Installer) Start(m *local.Membership) {
 	const retryInterval = time.Minute
 	n := in.Survivor.Node
+	handleRolledBack(n)
 	n.StartChangeLoop(m.State.Watch(fsm.TableCluster), retryInterval, func(context.Context) {
 		if err := in.finishReceivedRestore(); err != nil {
 			n.Logger().Warn("restore: cannot record that this node has the restored state, will retry", "error", err)
@@ -51,6 +52,9 @@ func (in *Installer) finishReceivedRestore() error {
 	accepted[i].Phase = phaseSwitched
 	if err := accepted.saveWith(n, accepted[i]); err != nil {
 		return err
+	}
+	if in.staged != nil && in.staged.statement == string(accepted[i].Signed.Statement) {
+		in.dropStagedLocked()
 	}
 	n.Unfence()
 	return nil

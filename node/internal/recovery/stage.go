@@ -225,6 +225,9 @@ func (in *Installer) checkIncarnationIsUnused(
 func (in *Installer) checkStateAgainstPins(
 	request RestoreRequest, statement *fsm.RestoreStatement, view *fsm.View,
 ) (*acceptedRestore, error) {
+	if err := in.checkSuitsLog(statement, view); err != nil {
+		return nil, err
+	}
 	// The request may omit the change that removed its signers, but the state has it.
 	cluster, _ := view.Cluster()
 	approvals := filterApprovals(cluster.Operators, request.Approvals)

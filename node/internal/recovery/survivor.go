@@ -11,6 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
+	"github.com/keycustodian/keycustodian/node/internal/hostlog"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/members"
 	"github.com/keycustodian/keycustodian/node/internal/replog"
@@ -28,6 +29,7 @@ type Survivor struct {
 
 	LogDir       string               // directory of the Raft stores; empty if they are in memory
 	MemoryStores *replog.MemoryStores // the Raft stores, if LogDir is empty
+	HostReplica  *hostlog.Replica     // nil unless the node uses a host program's log
 
 	mu      sync.Mutex   // guards heldLog, and serialises the replays of a held node's log
 	heldLog *ReplayedLog // caches the state of a held node, whose log does not change
@@ -98,6 +100,10 @@ func (s *Survivor) recordedPosition() (recorded api.EvidencePosition) {
 		applied = s.MemoryStores.Mark.Latest()
 	}
 	s.mu.Unlock()
+	if log, hosted := s.Node.HostLog(); hosted {
+		_, applied = log.Rollback()
+		recorded.Error = ""
+	}
 	if applied.Incarnation < fsm.MaxIncarnation {
 		recorded.Incarnation = applied.Incarnation
 	}
@@ -127,8 +133,8 @@ func (s *Survivor) offlineLog() *replog.OfflineLog {
 	}
 }
 
-// ReplayLog applies the node's whole log to a copy of its state. It fails if the node has no Raft log of its own, or is
-// still starting. A log that is missing or cannot be replayed is reported in the result instead.
+// ReplayLog applies the node's whole log to a copy of its state. It fails if the node is still starting. A log
+// that is missing or cannot be replayed is reported in the result instead.
 func (s *Survivor) ReplayLog() (*ReplayedLog, error) {
 	if s.Node.HeldErr() != nil {
 		return s.replayHeldLog(), nil
@@ -139,9 +145,7 @@ func (s *Survivor) ReplayLog() (*ReplayedLog, error) {
 	}
 	log, hasOwnRaft := m.Log.(*replog.Raft)
 	if !hasOwnRaft {
-		return nil, &api.Error{Code: api.CodeUnsupported,
-			Message: "this restore requires a cluster with its own Raft log, but the node uses its host program's log",
-			Hint:    "see docs/repair/repair-host.md"}
+		return s.describeHostLog(m.Log.(*hostlog.Log)), nil
 	}
 	stats := log.Stats()
 	machine := &tolerantMachine{State: &state.State{Machine: m.State.Fork()}}

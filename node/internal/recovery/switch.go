@@ -21,6 +21,8 @@ import (
 // files that must agree with the log are updated by the next start, because the components of the running node would
 // overwrite them. A crash therefore needs no other handling than the usual reopening.
 
+var errNotStaged = restoreRefusal(fsm.WrongState, "this node does not have the restored state: stage it first")
+
 // Switch replaces the node's log with the staged state, and stops the node with [local.ErrReopen]. On disk, the old
 // log is preserved next to the new one. The caller must prevent the node from entering a cluster or closing meanwhile.
 //
@@ -34,7 +36,7 @@ func (in *Installer) Switch(ctx context.Context, request RestoreRequest) (api.Re
 		return progress, err
 	}
 	if !progress.Staged {
-		return progress, restoreRefusal(fsm.WrongState, "this node does not have the restored state: stage it first")
+		return progress, errNotStaged
 	}
 	n, view := in.Survivor.Node, in.staged.view
 	restore, err := in.checkStateAgainstPins(request, statement, view) // the node may have pinned more since
@@ -45,9 +47,8 @@ func (in *Installer) Switch(ctx context.Context, request RestoreRequest) (api.Re
 		return progress, err
 	}
 	// The next start repeats this check, but can then no longer return to the old log.
-	if err := restore.FirstStart.checkOldClusterStopped(ctx, n, queryLogEndOfNonMember); err != nil {
-		return progress, restoreRefusal(fsm.WrongState, "the restore would create a second cluster: %v: "+
-			"stop that node or block its address, or start the restore again to include it", err)
+	if err := restore.checkNoSecondCluster(ctx, n); err != nil {
+		return progress, err
 	}
 	if err := ctx.Err(); err != nil {
 		return progress, err // the absence of responses proves nothing
@@ -71,6 +72,15 @@ func (in *Installer) Switch(ctx context.Context, request RestoreRequest) (api.Re
 	in.dropStagedLocked()
 	n.StopWithError(local.ErrReopen)
 	return api.RestoreProgress{Staged: true, Switched: true}, nil
+}
+
+// checkNoSecondCluster returns an error if a member that r gives up is running. It proves nothing if ctx is done.
+func (r *acceptedRestore) checkNoSecondCluster(ctx context.Context, n *local.Node) error {
+	if err := r.FirstStart.checkOldClusterStopped(ctx, n, queryLogEndOfNonMember); err != nil {
+		return restoreRefusal(fsm.WrongState, "the restore would create a second cluster: %v: "+
+			"stop that node or block its address, or start the restore again to include it", err)
+	}
+	return nil
 }
 
 // describeApprovers returns NAME:FINGERPRINT for each of approvals, which must be by operators in view.

@@ -225,12 +225,11 @@ func TestASurvivorRequiresTheOperatorsOfTheRestoredState(t *testing.T) {
 	})
 }
 
-func TestAHostedNodeRefusesARestoredState(t *testing.T) {
+func TestAHostedNodeRefusesAStateForAnotherKindOfLog(t *testing.T) {
 	t.Parallel()
 	runSwitchTest(t, nodetest.Options{Hosted: true}, func(f *switchFixture) {
-		r := &testRestore{f: f, author: f.Operators[0]}
-		_, err := r.send(f.a, api.RestoreStage, api.RestoreStageRequest{State: f.a.View().Snapshot()})
-		r.wantRefused(f.a, err, api.CodeUnsupported)
+		r := f.planRestore(f.a.View(), f.a)
+		r.wantRefused(f.a, r.stage(f.a), api.CodeWrongState)
 	})
 }
 

@@ -84,6 +84,8 @@ type targetCluster struct {
 	clockOffsets map[string]time.Duration // how far members are ahead of the local clock, by name
 	usesHostLog  bool                     // the cluster uses the replicated log of a host program
 	requireAudit bool
+
+	acceptsEitherLog bool // the cluster has no member left, so the new nodes determine the kind of log
 }
 
 // checkCanJoin implements [Drafter.checkPrepared]. It also returns what each node has reported, by name.
@@ -115,7 +117,7 @@ func (dr *Drafter) checkCanJoin(
 	}
 
 	problems = slices.Concat(problems,
-		dr.clockProblems(clockOffsets), dr.hostLogProblems(target.usesHostLog, codes, states))
+		dr.clockProblems(clockOffsets), dr.hostLogProblems(target, codes, states))
 	if len(problems) > 0 {
 		const hint = "the plan has not started: fix the problem, and run the same command again"
 		return nil, cmp.Or(ctx.Err(), hints.Wrap(hint, errors.New(strings.Join(problems, "; "))))

@@ -13,14 +13,15 @@ import (
 // hostLogProblems checks that either all nodes use a host log, or none does. A host log is the replicated log of a host
 // program, which embedded nodes can use instead of their own Raft log.
 //
-// usesHostLog reports whether the existing cluster uses a host log. A new cluster uses one if any of its nodes does.
+// A new cluster uses a host log if any of its nodes does, and so does one that is restored without a survivor.
 // codes identifies the new nodes, and states holds their responses, by name.
 func (dr *Drafter) hostLogProblems(
-	usesHostLog bool, codes []nodecode.Code, states map[string]api.SetupState,
+	target targetCluster, codes []nodecode.Code, states map[string]api.SetupState,
 ) (all []string) {
 	clusterID := dr.Trust.File.Cluster.ID // empty for a new cluster
+	usesHostLog, acceptsEitherLog := target.usesHostLog, clusterID == "" || target.acceptsEitherLog
 	for _, state := range states {
-		usesHostLog = usesHostLog || (clusterID == "" && state.HostLog != nil)
+		usesHostLog = usesHostLog || (acceptsEitherLog && state.HostLog != nil)
 	}
 	for name, state := range states {
 		switch hostLog := state.HostLog; {
@@ -34,7 +35,7 @@ func (dr *Drafter) hostLogProblems(
 				"all nodes must use the same kind of log")
 		case hostLog.Cluster != "" && hostLog.Cluster != clusterID:
 			all = append(all, fmt.Sprintf("the host program's Raft log already contains the cluster %.32q, "+
-				"and cannot hold a second one: see docs/repair/repair-host.md", hostLog.Cluster))
+				"and cannot hold a second one: use servers with empty logs (docs/repair/restore.md)", hostLog.Cluster))
 		case clusterID == "":
 			all = append(all, missingServerProblems(hostLog, codes)...)
 		}

@@ -56,6 +56,8 @@ type restorer struct {
 	devices  []api.Device     // of the remaining members, as far as they are known
 	nodes    []fsm.RestoreNode
 	joining  []fsm.NewMember
+	host     *api.HostLog // nil if the nodes have their own log
+	absent   []string     // the IDs of the members that stay although they do not respond
 }
 
 // PlanRestore returns the plan that restores the cluster as q specifies. Unless the plan is done, the engine
@@ -159,7 +161,10 @@ func (r *restorer) findBegunPlan(ctx context.Context) (*engine.ReviewedPlan, err
 			continue
 		}
 		status := r.QueryRestore(ctx, p)
-		if r.NewCluster != nil && !p.Approved && status.Switched > 0 {
+		if status.RolledBack {
+			continue // the cluster needs another restore
+		}
+		if r.NewCluster != nil && !p.Approved && status.HasBegun() {
 			if err := r.checkBegunNewCluster(ctx, p); err != nil {
 				return nil, fmt.Errorf("cannot join plan %.16s of %s, which has begun: %w", p.ID, p.Author, err)
 			}
@@ -170,7 +175,7 @@ func (r *restorer) findBegunPlan(ctx context.Context) (*engine.ReviewedPlan, err
 				r.warnOfLaterBackups(p)
 				return r.finishEndedPlan(ctx, p, status)
 			}
-		case status.Switched > 0, p.Approved && status.Silent > 0: // a node is silent while it reopens
+		case status.HasBegun(), p.Approved && status.Silent > 0: // a node is silent while it reopens
 			if r.hasFailedAgain(ctx, p, status) {
 				continue // the caller has only missed the end of the plan
 			}
@@ -316,7 +321,7 @@ func (r *restorer) checkRepeatsRequest(p *engine.ReviewedPlan, status engine.Res
 	switch {
 	case option == "":
 		return nil
-	case status.Switched == 0:
+	case !status.HasBegun():
 		return session.NewBlocked(session.GuardOrder,
 			fmt.Sprintf("cancel that plan with nodectl ceremony deny %.16s, and repeat the command", p.ID),
 			fmt.Errorf("you have approved a restore without %s, and a node that does not respond may have "+
@@ -421,6 +426,9 @@ func (r *restorer) compareWithPlan(ctx context.Context, p *engine.ReviewedPlan) 
 	}
 	if err := gate.CheckRestore(p.Plan, own.Restore.Statement, own.Restore.State); err != nil {
 		return nil, hints.Wrap(hint, err)
+	}
+	if terms := p.RestoreTerms(); terms.Hosted != (r.host != nil) || !slices.Equal(terms.Absent, r.absent) {
+		return nil, hints.Wrap(hint, errors.New("it has another kind of log or other absent members than you have found"))
 	}
 	isSameStep := func(planned *plan.Step, terms plan.Terms) bool { return reflect.DeepEqual(planned.Terms, terms) }
 	if !slices.EqualFunc(p.Steps[1:], own.Steps[1:], isSameStep) || !slices.Equal(p.Doc.NotLost, own.NotLost) {

@@ -126,7 +126,7 @@ func (r *restorer) readOriginalPins(ctx context.Context) (*trust.Store, error) {
 			"origin you have verified with --trust FILE",
 			session.Invalidf("an operator's cluster file of the original cluster is required to verify the backups"))
 	}
-	backup, err := backupfile.Verify(ctx, r.StartProgress, r.Options.Trust[0], r.Options.Trust[0])
+	backup, err := backupfile.VerifyAllowUnsigned(ctx, r.StartProgress, r.Options.Trust[0])
 	if err != nil {
 		return nil, err
 	}
@@ -170,6 +170,11 @@ func (r *restorer) checkBegunNewCluster(ctx context.Context, p *engine.ReviewedP
 		return err
 	}
 	late := &restorer{Drafter: r.Drafter, Restore: r.Restore, codes: r.codes, hasBegun: true}
+	if p.RestoreTerms().Hosted {
+		if late.host, err = r.QueryHostLog(ctx, joiningMember(r.codes[0]).Endpoint); err != nil {
+			return err
+		}
+	}
 	if late.evidence, err = restore.Collect(ctx, r.Session, r.Options); err != nil {
 		return err
 	}

@@ -47,13 +47,8 @@ func (r *restorer) collectEvidence(ctx context.Context) (err error) {
 	if r.evidence, err = restore.Collect(ctx, r.Session, r.Options); err != nil {
 		return err
 	}
-	for _, s := range r.evidence.Survivors {
-		if s.Report.HasLeader {
-			return session.NewBlocked(session.GuardObstacle,
-				"replace lost nodes with nodectl cluster change; "+
-					"to go back to an older state, first run nodectl node hold on each node",
-				fmt.Errorf("%s has a leader, so the cluster is working", s.Name))
-		}
+	if err := r.checkNeedsRestore(); err != nil {
+		return err
 	}
 	if err := r.checkSurvivorsAccepted(); err != nil {
 		return err
@@ -71,6 +66,12 @@ func (r *restorer) collectEvidence(ctx context.Context) (err error) {
 	if len(r.members) == 0 {
 		return session.Invalidf("no member responds: run nodectl node setup on new machines, and pass their codes")
 	}
+	if err := r.addAbsentMembers(); err != nil {
+		return err
+	}
+	if err := r.checkHostServers(); err != nil {
+		return err
+	}
 	return r.addLostMembers()
 }
 
@@ -78,7 +79,8 @@ func (r *restorer) collectEvidence(ctx context.Context) (err error) {
 // invented a member of the cluster file, and the plan would send the DKEK there although nobody has requested that.
 func (r *restorer) checkSurvivorsAccepted() error {
 	unaccepted := clusterfile.SubtractMembers(r.Trust.UnacceptedMembers(), r.Options.Nodes)
-	unaccepted = slices.DeleteFunc(unaccepted, func(m api.Endpoint) bool { return !r.isSurvivor(m.ID) })
+	isLost := func(m api.Endpoint) bool { return !r.isSurvivor(m.ID) && !r.isAbsent(m.ID) }
+	unaccepted = slices.DeleteFunc(unaccepted, isLost)
 	if len(unaccepted) > 0 {
 		return trust.UnacceptedError(unaccepted)
 	}
@@ -104,7 +106,10 @@ func operatorChain(state *fsm.View) (chain []api.GovernRecord) {
 // addSurvivors adds the members that stay, and returns what the new nodes must be checked against.
 func (r *restorer) addSurvivors(ctx context.Context) (targetCluster, error) {
 	cluster, _ := r.evidence.Merged.Cluster()
-	target := targetCluster{requireAudit: cluster.Policy.RequireAudit, clockOffsets: map[string]time.Duration{}}
+	target := targetCluster{
+		requireAudit: cluster.Policy.RequireAudit, clockOffsets: map[string]time.Duration{},
+		usesHostLog: r.host != nil, acceptsEitherLog: len(r.evidence.Survivors) == 0,
+	}
 	for _, s := range r.evidence.Survivors {
 		st, err := r.Client.ClusterStatus(client.WithMember(ctx, s.Endpoint))
 		if err != nil {
@@ -155,6 +160,7 @@ func (r *restorer) addNewNodes(ctx context.Context, target targetCluster) error 
 				"pass only the codes of blank nodes", code.Name)
 		}
 		r.addBlankNode(code, state)
+		r.host = cmp.Or(r.host, state.HostLog)
 	}
 	return nil
 }
@@ -259,6 +265,9 @@ func (r *restorer) draftRestore(ctx context.Context, choice authorChoice) (d eng
 	if err := r.checkDevices(d.Restore); err != nil {
 		return d, err
 	}
+	if err := r.checkHostDataKeys(d.Restore); err != nil {
+		return d, err
+	}
 
 	statement, err := fsm.EncodeRestoreStatement(d.Restore.Statement)
 	if err != nil {
@@ -266,6 +275,7 @@ func (r *restorer) draftRestore(ctx context.Context, choice authorChoice) (d eng
 	}
 	d.Steps = []plan.Terms{&plan.Restore{
 		Statement: statement, Heads: evidence.Heads, Reinstate: r.Options.Reinstate, Stolen: r.Options.Stolen,
+		Hosted: r.host != nil, Absent: r.absent,
 	}}
 	// The order is that of a change of members: only files can supply the DKEK before any device is provisioned.
 	if reshare != nil && reshare.From != nil {
@@ -302,6 +312,7 @@ func (r *restorer) computeRestore(evidence *restore.Result, choice authorChoice)
 	state, err := evidence.State(fsm.IncarnationTerms{
 		Time: choice.time, Incarnation: first.Incarnation, Index: first.Index,
 		Joining: r.joining, Lost: lost, Stolen: stolen, Reason: choice.reason,
+		Hosted: r.host != nil, Nonvoters: r.hostNonvoters(),
 	})
 	if err != nil {
 		return nil, err
@@ -372,7 +383,8 @@ func (r *restorer) hasEnoughShares(state *fsm.View) bool {
 }
 
 // countShares returns how many survivors report a usable share of sharing. The share of a sole node with hardware
-// counts, because the steps that need it supply the DKEK from the escrow files.
+// counts, because the steps that need it supply the DKEK from the escrow files. So does that of an absent member, for
+// which those steps wait.
 func (r *restorer) countShares(sharing *dkek.Plan) (count int) {
 	isUsable := func(s api.EvidenceSharing) bool {
 		return s.Epoch == sharing.Epoch && s.Attempt == sharing.Attempt && (s.Readable || s.Withheld)
@@ -382,7 +394,7 @@ func (r *restorer) countShares(sharing *dkek.Plan) (count int) {
 			count++
 		}
 	}
-	return count
+	return count + r.countAbsentHolders(sharing)
 }
 
 // chooseSource returns the files that supply the DKEK. An approver accepts the author's choice, which the review shows,

@@ -76,6 +76,12 @@ func (e *Engine) nodesOfRestore(p *ReviewedPlan) []api.Endpoint {
 	return append(survivors, joining...)
 }
 
+// presentNodesOfRestore is like [Engine.nodesOfRestore], but omits the members that the restore does not wait for.
+func (e *Engine) presentNodesOfRestore(p *ReviewedPlan) []api.Endpoint {
+	isAbsent := func(m api.Endpoint) bool { return slices.Contains(p.RestoreTerms().Absent, m.ID) }
+	return slices.DeleteFunc(e.nodesOfRestore(p), isAbsent)
+}
+
 // identifyWithoutRefresh returns the caller's fingerprint, and whether the caller can review plans. It serves only for
 // a restore that has yet to take effect, whose members may be held or lost, and then cannot refresh the pins.
 func (e *Engine) identifyWithoutRefresh(ctx context.Context) (own string, ok bool) {
@@ -185,11 +191,17 @@ type RestoreStatus struct {
 	Switched int  // nodes in the restore's incarnation
 	Silent   int  // nodes that cannot report their incarnation, for example because they are reopening
 	Quorum   bool // a node that has switched has a quorum
+
+	RolledBack  bool // a node that has switched reports that its host program's log has been rolled back since
+	isInHostLog bool // the host program's log has the restored state, even if all nodes are still blank
 }
+
+// HasBegun reports whether the restore can no longer be abandoned.
+func (s RestoreStatus) HasBegun() bool { return s.Switched > 0 || s.isInHostLog }
 
 // QueryRestore queries the nodes of the restore with which p begins.
 func (e *Engine) QueryRestore(ctx context.Context, p *ReviewedPlan) RestoreStatus {
-	nodes := e.nodesOfRestore(p)
+	nodes := e.presentNodesOfRestore(p)
 	responses := queryMembers(ctx, nodes, func(ctx context.Context) (api.Status, error) {
 		st, err := e.Client.ClusterStatus(ctx)
 		if apiErr, ok := errors.AsType[*api.Error](err); ok && apiErr.NoCluster { // the node is still blank
@@ -205,9 +217,22 @@ func (e *Engine) QueryRestore(ctx context.Context, p *ReviewedPlan) RestoreStatu
 		if st.Cluster.ID == p.Doc.Cluster && st.Cluster.Incarnation == p.Doc.Incarnation {
 			status.Switched++
 			status.Quorum = status.Quorum || st.Quorum
+			status.RolledBack = status.RolledBack || (st.HostLog != nil && st.HostLog.RolledBack)
 		}
 	}
+	if p.RestoreTerms().Hosted && status.Switched == 0 {
+		status.isInHostLog = slices.ContainsFunc(nodes, func(m api.Endpoint) bool {
+			host, _ := e.QueryHostLog(ctx, m) // a node that fails has already been counted as silent
+			return host != nil && host.Cluster == p.Doc.Cluster && host.Incarnation == p.Doc.Incarnation
+		})
+	}
 	return status
+}
+
+// QueryHostLog returns the description of the host program's log by m, which may be a member or a prepared node.
+func (e *Engine) QueryHostLog(ctx context.Context, m api.Endpoint) (*api.HostLog, error) {
+	state, err := e.QuerySetupState(ctx, m, nil /* peers */)
+	return state.HostLog, err
 }
 
 // PinRestore moves the cluster file into the incarnation of p, provided that a majority of its nodes has switched. The

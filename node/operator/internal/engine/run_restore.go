@@ -104,6 +104,9 @@ func (s *switchRunner) do(ctx context.Context, r *Run, step *plan.Step) (none ap
 		return none, plan.WaitingError(fmt.Sprintf(
 			"waiting for %s to report its device; check it with nodectl device info --node %[1]s", s.unreported))
 	}
+	if r.plan.RestoreTerms().Hosted {
+		return none, plan.WaitingError("waiting for the host program's log; its leader must be a node that responds")
+	}
 	return none, plan.WaitingError("waiting for the nodes to reopen and elect a leader")
 }
 
@@ -132,7 +135,7 @@ func (r *Run) collectRestoreApprovals(ctx context.Context, step *plan.Step) (api
 
 // stageEverywhere sends the state to each node that does not have it, and returns the nodes that have yet to switch.
 func (r *Run) stageEverywhere(ctx context.Context, signed api.SignedRestore) (unswitched []api.Endpoint, _ error) {
-	nodes := r.nodesOfRestore(r.plan)
+	nodes := r.presentNodesOfRestore(r.plan)
 	progress, errs := make([]api.RestoreProgress, len(nodes)), make([]error, len(nodes))
 	var staging sync.WaitGroup
 	for i, m := range nodes {

@@ -30,6 +30,10 @@ type Restore struct {
 	Stolen    []string `json:"stolen,omitempty"`
 	// NewCluster is the name of the cluster if the restore starts a new one, and is empty otherwise.
 	NewCluster string `json:"new_cluster,omitempty"`
+	// Hosted reports that the nodes use a host program's log. Absent then has the IDs of the members that stay although
+	// they do not respond, and that will receive the state through that log.
+	Hosted bool     `json:"hosted,omitempty"`
+	Absent []string `json:"absent,omitempty"`
 }
 
 // RestoreTerms returns the terms of the first step if it is a restore, and otherwise nil.
@@ -50,6 +54,9 @@ func (s *Restore) Describe(step *Step) (Facts, error) {
 		Irreversible: "the nodes' logs are replaced, and open ceremonies become void",
 		Pauses:       "the nodes reopen, and serve no keys until they have elected a leader",
 		Evidence:     ByCaller,
+	}
+	if s.Hosted {
+		facts.Irreversible, facts.Pauses = "the nodes' state is replaced, and open ceremonies become void", ""
 	}
 	lost := slices.DeleteFunc(slices.Clone(step.Plan.Doc.Members), func(m plandoc.Member) bool { return !m.Leaves })
 	if len(lost) > 0 {

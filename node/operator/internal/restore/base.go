@@ -179,6 +179,9 @@ func (c *collector) isKnownToBeOlder(header fsm.BackupStatement, states []state)
 
 // describeUncounted explains why the intact source s does not count.
 func (c *collector) describeUncounted(s *source) UnusableFile {
+	if s.statement.Unsigned() {
+		return UnusableFile{Name: s.name, Err: fmt.Errorf("%v: %w", s, fsm.ErrUnsignedBackup)}
+	}
 	reason := "is not an accepted member of your cluster file, and no trusted state lists it"
 	if c.stolen[s.signer.ID] {
 		reason = "is stolen"

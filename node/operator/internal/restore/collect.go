@@ -160,10 +160,6 @@ func (c *collector) mergeEvidence(ctx context.Context) (*Result, error) {
 		return nil, err
 	}
 	base := states[0]
-	if cluster, _ := base.view.Cluster(); cluster.Hosted {
-		return nil, hints.Wrap("see docs/repair/repair-host.md", session.Invalidf(
-			"this restore requires a cluster with its own Raft log, but the cluster uses its host program's log"))
-	}
 	if err := c.signed.checkInheritedRules(base); err != nil {
 		return nil, err
 	}

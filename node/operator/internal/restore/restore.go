@@ -27,7 +27,8 @@ type Options struct {
 	Reinstate  []string // subjects that are exempt from the restrictions of the other evidence, or "all"
 	AcceptLoss bool     // proceed although acknowledged changes or key versions are known to be lost
 
-	// Lost names the key versions, as NAME@N, whose loss AcceptLoss covers without a review. Other names are ignored.
+	// Lost names the key versions, as NAME@N, whose loss AcceptLoss covers without a review. It also names
+	// the members that are given up although they could stay as an [AbsentMember].
 	Lost []string
 
 	// Reviewed declares that a person reads the review. Otherwise what only the review would reveal is an error.
@@ -72,6 +73,7 @@ type Survivor struct {
 // A Result is the merged state, with the evidence from which it was computed.
 type Result struct {
 	Survivors []Survivor       // sorted by ID
+	Absent    []AbsentMember   // sorted by ID
 	Lost      []plandoc.Member // the members that are given up, sorted by ID
 
 	Merged *fsm.View // the base, merged with the evidence that it does not contain

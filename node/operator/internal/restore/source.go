@@ -56,7 +56,9 @@ type source struct {
 
 func (s *source) String() string {
 	signer := s.signer.Name
-	if !s.hasPinnedSigner {
+	if s.statement.Unsigned() {
+		signer = "nobody"
+	} else if !s.hasPinnedSigner {
 		signer = fmt.Sprintf("%.64q with a key that is not in your cluster file", signer)
 	}
 	return fmt.Sprintf("%s (%s, entry %d, signed by %s)", s.name, words.Time(s.head.Time), s.head.Index, signer)
@@ -186,7 +188,7 @@ func (c *collector) readSources(ctx context.Context) error {
 	var intact []*source
 	var foreign []string
 	for _, s := range c.sources {
-		summary, err := backupfile.Verify(ctx, c.session.StartProgress, s.name, s.path)
+		summary, err := c.verify(ctx, s)
 		switch {
 		case ctx.Err() != nil:
 			return ctx.Err()
@@ -219,6 +221,14 @@ func (c *collector) readSources(ctx context.Context) error {
 	return nil
 }
 
+// verify verifies s. Only a file of the user may be unsigned. Without a signer, it counts only if it is trusted.
+func (c *collector) verify(ctx context.Context, s *source) (*fsm.BackupSummary, error) {
+	if s.sender == "" {
+		return backupfile.VerifyAllowUnsigned(ctx, c.session.StartProgress, s.path)
+	}
+	return backupfile.Verify(ctx, c.session.StartProgress, s.name, s.path)
+}
+
 // peekStatement returns the unverified header of the backup at path, or zero if it is unreadable.
 func peekStatement(path string) (none fsm.BackupStatement) {
 	file, err := os.Open(path)
@@ -236,13 +246,14 @@ func peekStatement(path string) (none fsm.BackupStatement) {
 // summarise sets the fields that describe the verified backup b.
 func (s *source) summarise(b *fsm.BackupSummary) {
 	view := b.State
-	cluster, _ := view.Cluster() // a verified backup has a cluster, and lists its signer
-	signer, _ := view.Member(b.Node)
+	cluster, _ := view.Cluster() // a verified backup has a cluster
 	s.statement, s.head, s.epoch = b.BackupStatement, headOf(view), cluster.Epoch
 
 	// The signature was verified with the row's public key. A forger could put any fingerprint beside it.
-	s.signer = endpointOf(signer)
-	s.signer.Fingerprint = fsm.FingerprintOf(signer.Public).String()
+	if signer, ok := view.Member(b.Node); ok && !b.Unsigned() {
+		s.signer = endpointOf(signer)
+		s.signer.Fingerprint = fsm.FingerprintOf(signer.Public).String()
+	}
 
 	s.removed = map[string]bool{}
 	for removed := range view.RemovedMembers() {
@@ -273,7 +284,7 @@ func headOf(view *fsm.View) Head {
 // load reads the whole state of s.
 func (c *collector) load(ctx context.Context, s *source) (*fsm.View, error) {
 	read := func(file io.ReaderAt) (*fsm.Backup, error) {
-		return fsm.ReadBackup(io.NewSectionReader(file, 0, math.MaxInt64))
+		return fsm.ReadBackupOrUnsigned(io.NewSectionReader(file, 0, math.MaxInt64)) // see [collector.verify]
 	}
 	backup, closeFile, err := backupfile.Open(ctx, c.session.StartProgress, s.path, read)
 	if err != nil {

@@ -11,8 +11,10 @@ import (
 	"sync"
 	"time"
 
+	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/retry"
+	"github.com/keycustodian/keycustodian/internal/caller/trust"
 	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
@@ -223,6 +225,13 @@ func (c *collector) classifyMembers(result *Result, states []state) error {
 			reason = "it is not in your cluster file, and was not contacted"
 		case i < 0 && c.isRequested(m):
 			continue // a blank node, which an unfinished restore may have listed
+		case i < 0 && isListed && row.Fingerprint == m.Fingerprint && c.mayStayAbsent(row):
+			id, _ := trust.ParseClusterID(m.ID) // the two IDs have the same format, and this one is from a row
+			member, _ := result.Merged.Member(dkek.NodeID(id))
+			result.Absent = append(result.Absent, AbsentMember{Endpoint: m, Public: member.Public})
+			c.warn(labelEvidence, "%s does not respond, so a change that only it has applied is lost; it stays a "+
+				"member unless you name it with --lost", m.Name)
+			continue
 		case i < 0:
 			reason = "it does not respond"
 		case !isListed && (removed[m.ID] || c.wasOmittedByRestore(m, states)):
