@@ -37,7 +37,8 @@ var notFlipped = map[string]string{
 	"lock": "empty", "fenced": "empty", "held": "empty", "split": "empty",
 	"diverged.backup": "never read", "raft-before-N": "never read", "audit-before-N": "never read", "orphans": "never read",
 	"state": "a snapshot, on a host's log only", "put-back": "like mark, on a host's log only",
-	"inventory": "read only before the node enters a cluster",
+	"put-back-state": "a snapshot, on a host's log only",
+	"inventory":      "read only before the node enters a cluster",
 }
 
 // flipsPerFile is the number of trials for each file.

@@ -141,7 +141,7 @@ func (n *Node) checkInitUnderLeader(log HostLog, leader string) error {
 	switch {
 	case leader == n.local.Name() && hasCluster:
 		return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("the host program's Raft log already contains "+
-			"cluster %s: join this node to that cluster; if all its nodes are lost, see docs/repair/repair-host.md",
+			"cluster %s: join this node to that cluster; if all its nodes are lost, see docs/repair/restore.md",
 			cluster.ID)}
 	case leader == n.local.Name():
 		return nil

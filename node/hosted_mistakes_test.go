@@ -60,7 +60,7 @@ func TestTheLeadStaysIfAllMembersAreLost(t *testing.T) {
 			t.Fatalf("Ready returned %v, want ErrNoCluster", err)
 		}
 		advice := err.Error() + leader.Explain(err).(*api.Error).Hint
-		namesRepair := strings.Contains(advice, lost.ID.String()) && strings.Contains(advice, "repair-host.md")
+		namesRepair := strings.Contains(advice, lost.ID.String()) && strings.Contains(advice, "restore.md")
 		if !namesRepair || strings.Contains(advice, "init") {
 			t.Errorf("misleading advice: %s", advice)
 		}
@@ -133,7 +133,7 @@ func TestTheWayBackFromAnotherClustersSnapshot(t *testing.T) {
 				wantAdvice := func(err error) {
 					t.Helper()
 					text := fmt.Sprint(err)
-					if !strings.Contains(text, "repair-host.md") || strings.Contains(text, "empty") {
+					if !strings.Contains(text, "restore.md") || strings.Contains(text, "empty") {
 						t.Errorf("misleading advice: %s", text)
 					}
 				}

@@ -106,7 +106,7 @@ func TestAfterAPutBackAnEncryptionWithoutAFutureIsRefused(t *testing.T) {
 					t.Errorf("%s: %s encrypts: %v", m.Name, ref, err)
 					continue
 				}
-				if said := m.Explain(err).(*api.Error); said.Code != api.CodeWrongState || !strings.Contains(said.Hint, "cluster resume") {
+				if said := m.Explain(err).(*api.Error); said.Code != api.CodeWrongState || !strings.Contains(said.Hint, "cluster restore") {
 					t.Errorf("%s: %s: %+v", m.Name, ref, said)
 				}
 			}
@@ -193,7 +193,7 @@ func TestKeysAreUsedAfterAPutBack(t *testing.T) {
 		ahead.Store(int64(2 * time.Hour))
 		for _, m := range f.Members {
 			err := use(m, "before")
-			if said := m.Explain(err); !errors.Is(err, node.ErrStale) || !strings.Contains(said.(*api.Error).Hint, "cluster resume") {
+			if said := m.Explain(err); !errors.Is(err, node.ErrStale) || !strings.Contains(said.(*api.Error).Hint, "cluster restore") {
 				t.Errorf("%s uses keys for longer than without a majority: %v, %+v", m.Name, err, said)
 			}
 			if err := m.Ready(); err == nil || !strings.Contains(err.Error(), "rolled back") {
@@ -222,7 +222,7 @@ func TestStatusWarnsOfAPutBack(t *testing.T) {
 			t.Helper()
 			status := clustertest.Decode[api.Status](t, b.Get(m, "/v1/status"))
 			at := slices.Index(status.Topics, api.TopicRestored)
-			if at >= 0 && !strings.Contains(status.Warnings[at], "nodectl cluster resume") {
+			if at >= 0 && !strings.Contains(status.Warnings[at], "nodectl cluster restore") {
 				t.Errorf("%s does not say what to do: %s", m.Name, status.Warnings[at])
 			}
 			return at >= 0
@@ -294,7 +294,7 @@ func TestABackupFromBeforeTheClusterIsRefused(t *testing.T) {
 		status := clustertest.Decode[api.Status](t, b.Get(running, "/v1/status"))
 		at := slices.Index(status.Topics, api.TopicRestored)
 		if !status.Node.BackupTooOld || at < 0 || !strings.Contains(status.Warnings[at], "restore a later backup") ||
-			strings.Contains(strings.Join(status.Warnings, " "), "cluster resume") {
+			strings.Contains(strings.Join(status.Warnings, " "), "cluster restore") {
 			t.Errorf("too old: %v: %q", status.Node.BackupTooOld, status.Warnings)
 		}
 

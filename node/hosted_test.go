@@ -431,7 +431,7 @@ func TestAHostThatIsPutBack(t *testing.T) {
 		b := clustertest.NewBrowser(t, f.Cluster, operator.Key)
 		refused := b.Post(f.Members[1], "/v1/keys", api.KeyCreateRequest{Name: "new", Type: "ed25519"})
 		clustertest.WantCode(t, refused, api.CodeWrongState)
-		if said := refused.APIError(); !strings.Contains(said.Hint, "nodectl cluster resume") {
+		if said := refused.APIError(); !strings.Contains(said.Hint, "nodectl cluster restore") {
 			t.Errorf("the error does not say what to do: %+v", said)
 		}
 		file := clustertest.Decode[api.IncarnationPlan](t,

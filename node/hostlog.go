@@ -32,7 +32,7 @@ type (
 // Error types that concern a host's log, for use with errors.As.
 type (
 	// HostRestoredError is returned for every change after the host's log was restored to an earlier state,
-	// for example from a backup. Continue with [Node.PlanNewIncarnation]. It has one field:
+	// for example from a backup. The operators must then restore the cluster. It has one field:
 	//
 	//	Had uint64 // the index of the last entry that this node had applied
 	HostRestoredError = hostlog.HostRestoredError

@@ -37,7 +37,7 @@ func TestBackupExtract(t *testing.T) {
 		{"cluster backup extract @/one --out @/out", "which is unsigned", true},
 		{"cluster backup extract @/one --out @/out", "already exists", false},
 		{"cluster backup extract @/two --out @/first --offset 0", "KCV", true},
-		{"cluster backup inspect @/out", "--accept-unsigned", false},
+		{"cluster backup inspect @/out", "--trust", false},
 		{"key import-backup @/out", "the backup is unsigned", false},
 	} {
 		var output bytes.Buffer

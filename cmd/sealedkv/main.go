@@ -47,8 +47,8 @@ The API has these requests:
   curl -L           http://127.0.0.1:7200/values/        list the names
   curl -L -X POST   http://127.0.0.1:7200/rewrap         rewrap the data keys now, and wait for it
   curl -L -o FILE   http://127.0.0.1:7200/backup         back it up, with its custodians
-  curl -L -T FILE   http://127.0.0.1:7200/backup         restore it, then: nodectl cluster resume
-  curl -L -T FILE   http://127.0.0.1:7200/rows           restore only its values, as after a rebuild
+  curl -L -T FILE   http://127.0.0.1:7200/backup         restore it, then: nodectl cluster restore
+  curl -L -T FILE   http://127.0.0.1:7200/rows           restore only its values
 
 sealedkv is only an example. It has no access control (every local user can read
 and write), no TLS for the API or Raft (so it accepts only loopback addresses), and

@@ -1,7 +1,10 @@
 package main
 
 import (
+	"errors"
 	"fmt"
+	"os"
+	"strings"
 	"syscall"
 	"testing"
 
@@ -10,7 +13,7 @@ import (
 
 // The database is restored from a backup that has no key of today: no data key, no key for names,
 // and an older version of the custodians' key. What is put afterwards can be read at another
-// process, after the custodians went on, and after a restart.
+// process, after the cluster is restored, and after a restart.
 func TestARestoredDatabaseKeepsWhatIsPut(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
@@ -39,9 +42,7 @@ func TestARestoredDatabaseKeepsWhatIsPut(t *testing.T) {
 	at := c.leader()
 	check("at once", at)
 
-	c.mustNodectl(at, "cluster", "go-on", "--reason", "restored", "--plan", c.path("plan.json"))
-	c.mustNodectl(nil, "approve", c.path("plan.json"), "--out", c.path("alice.sig"), "--yes")
-	c.mustNodectl(at, "cluster", "go-on", "--plan", c.path("plan.json"), "--signature", c.path("alice.sig"), "--yes")
+	c.mustNodectl(nil, "cluster", "restore", "--yes", "--dir", c.dir)
 	c.mustNodectl(nil, "key", "create", "later", "--type", "aes-256") // changes are accepted again
 	at.end(syscall.SIGKILL)                                           // it sealed all of them
 	for _, p := range c.nodes {
@@ -57,4 +58,39 @@ func TestARestoredDatabaseKeepsWhatIsPut(t *testing.T) {
 		c.start(p, "sealed")
 	}
 	check("after a restart", at)
+}
+
+// The version that wraps the backup's data key has been destroyed since.
+func TestARestoreNamesTheVersionsThatOldDataNeeds(t *testing.T) {
+	testtier.Long(t)
+	t.Parallel()
+	c := startSealed(t, "a", "b", "c")
+	c.must(c.nodes[0], "PUT", "/values/old", []byte("old"))
+	backup := c.must(c.nodes[0], "GET", "/backup", nil)
+	c.mustNodectl(nil, "key", "rotate", custodianKey)
+	c.must(c.nodes[0], "POST", "/rewrap", nil)
+	c.mustNodectl(nil, "key", "delete", custodianKey+"@1", "--after", "0s", "--yes")
+	eventually(t, "the version is destroyed", func() error {
+		shown, err := c.nodectl(nil, "key", "show", custodianKey, "-o", "json")
+		if err == nil && !strings.Contains(shown, `"destroyed"`) {
+			err = errors.New(shown)
+		}
+		return err
+	})
+	c.must(c.leader(), "PUT", "/backup", backup)
+
+	restore := []string{"cluster", "restore", "--yes", "--dir", c.dir}
+	if _, err := c.nodectl(nil, restore...); !strings.Contains(fmt.Sprint(err), "needs "+custodianKey+"@1") {
+		t.Fatalf("the restore does not name the version: %v", err)
+	}
+	extracted := c.path("custodians.unsigned")
+	c.check(os.WriteFile(c.path("database.bak"), backup, 0o600))
+	c.mustNodectl(nil, "cluster", "backup", "extract", c.path("database.bak"), "--out", extracted)
+	c.mustNodectl(nil, append(restore, "--trust", extracted, "--base", extracted)...)
+	c.mustNodectl(nil, "key", "enable", custodianKey+"@1")
+	c.nodes[0].end(syscall.SIGTERM) // it has cached the data key
+	c.start(c.nodes[0], "sealed")
+	if got := c.must(c.nodes[0], "GET", "/values/old", nil); string(got) != "old" {
+		t.Errorf("the old value is %q", got)
+	}
 }

@@ -30,6 +30,6 @@ type RestoreStageRequest struct {
 type RestoreProgress struct {
 	// Staged is true if the node has the state. A node that restarts before the switch must be sent the state again.
 	Staged bool `json:"staged"`
-	// Switched is true if the node has replaced its log. It then reopens, and does not respond for a moment.
+	// Switched is true if the node has the restored log. If that is its own, it reopens, and is silent for a moment.
 	Switched bool `json:"switched"`
 }

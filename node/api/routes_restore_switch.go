@@ -16,6 +16,7 @@ func restoreSwitchRoutes() []Route {
 		{Name: RestoreSwitch, Method: post, Path: "/v1/restore/switch", Who: operatorRoles(),
 			Request: SignedRestore{}, Response: RestoreProgress{}, Doing: "switching to the restored state",
 			Doc: "Replaces the node's log with the staged state, and reopens the node. " +
-				"The node must have no leader, and its log must end where the statement specifies."},
+				"The node must have no leader, and its log must end where the statement specifies. " +
+				"On a host program's log, only the leader appends the state, and no node reopens."},
 	}
 }

@@ -220,8 +220,7 @@ type NodeStatus struct {
 	Version string `json:"version"`
 	// Embedded is true if the node runs inside a host program instead of nodectl.
 	Embedded bool `json:"embedded,omitempty"`
-	// BackupTooOld is true if the host program was restored from a backup that predates the cluster. The
-	// cluster cannot resume from such a backup.
+	// BackupTooOld is true if the host program was restored from a backup that predates the cluster.
 	BackupTooOld bool `json:"backup_too_old,omitempty"`
 	// LastBackupCurrent is true if the node has no quorum, and its backup directory has a backup with every change in
 	// its state.

@@ -910,7 +910,8 @@ func (c *Client) RestoreStage(ctx context.Context, request api.RestoreStageReque
 }
 
 // RestoreSwitch calls POST /v1/restore/switch. Replaces the node's log with the staged state, and reopens the node. The
-// node must have no leader, and its log must end where the statement specifies.
+// node must have no leader, and its log must end where the statement specifies. On a host program's log, only the
+// leader appends the state, and no node reopens.
 //
 // Allowed for: operator.
 func (c *Client) RestoreSwitch(ctx context.Context, request api.SignedRestore) (api.RestoreProgress, error) {

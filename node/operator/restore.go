@@ -15,7 +15,8 @@ type Restore struct {
 	// Nodes are the node codes of prepared machines, which join the cluster.
 	Nodes []string
 	// Lost names the members that do not respond. They are given up, and can never return. Every such member must be
-	// named, unless ReviewLost is set. So must each key version, as NAME@N, whose loss AcceptLoss is to cover.
+	// named, unless ReviewLost is set. So must each key version, as NAME@N, whose loss AcceptLoss is to cover. A member
+	// that still has a server in the surviving nodes' host program stays, unless Lost names it.
 	Lost []string
 	// ReviewLost declares that a person reads the plan's review, which names the members that are given up, and the
 	// changes that only one member vouches for. Without it, PlanRestore fails if such a change undoes a restriction in

@@ -34,7 +34,7 @@ const (
 // ErrOtherCluster is returned by [FSM.RestoreBackup] for a backup of another cluster of nodes, or for one that was
 // made before the present cluster was set up. [FSM.LoadBackup] loads the host's data from such a backup.
 var ErrOtherCluster = errors.New("the backup belongs to another cluster and cannot be restored into this one; " +
-	"if this cluster was rebuilt from that one, use LoadBackup (docs/repair/repair-host.md)")
+	"if this cluster replaces that one, use LoadBackup (docs/repair/restore.md)")
 
 var (
 	errDamaged          = errors.New("raftfsm: the file is damaged, or is not a backup; use another backup")
@@ -81,10 +81,10 @@ func (f *FSM) Backup(ctx context.Context, w io.Writer) error {
 
 // RestoreBackup replaces the whole state on all servers with a backup. Call it on the leader. The nodes' replicated
 // state is rolled back together with the host's. If the rollback discards any of the nodes' log entries, the nodes
-// refuse changes until operators resume the cluster. See docs/repair/repair-host.md.
+// refuse changes until operators restore the cluster. See docs/repair/restore.md.
 //
-// If the nodes' data directories are lost, rebuild the cluster and call [FSM.LoadBackup] instead. RestoreBackup
-// succeeds on blank servers, but only the original nodes can use the result, and it blocks a rebuild.
+// RestoreBackup also succeeds on blank servers, whose nodes the operators then restore. They cannot start a new cluster
+// there, however. For that, restore the cluster first, and then call [FSM.LoadBackup].
 //
 // A backup is the output of [FSM.Backup], or a snapshot of a [raft.FileSnapshotStore]: its file meta.json followed by
 // its file state.bin.
@@ -115,10 +115,10 @@ func (f *FSM) RestoreBackup(ctx context.Context, r io.Reader) error {
 	}
 	var noCluster dkek.ClusterID // the ID before a cluster has been set up
 	if ownCluster != noCluster && backupCluster != ownCluster {
-		if backupCluster == noCluster { // operators could not resume the cluster from that state
+		if backupCluster == noCluster {
 			// %.0w wraps the error without printing its text.
 			return fmt.Errorf("raftfsm: the backup is older than the cluster, so restoring it would discard every "+
-				"key; load only its data instead (docs/repair/repair-host.md)%.0w", ErrOtherCluster)
+				"key; load only its data instead (docs/repair/restore.md)%.0w", ErrOtherCluster)
 		}
 		return ErrOtherCluster
 	}
@@ -138,8 +138,8 @@ func (f *FSM) clusterID() (dkek.ClusterID, error) {
 }
 
 // LoadBackup replaces the host's state on all servers with that of a backup, and adds the backup's data keys. It
-// leaves the nodes' state as it is, so it accepts a backup of the former cluster after a rebuild, and operators need
-// not resume the cluster. Call it on the leader, while the host accepts no writes.
+// leaves the nodes' state as it is, so it accepts a backup of a former cluster, and operators need not restore the
+// cluster. Call it on the leader, while the host accepts no writes.
 //
 // It changes nothing if the backup is damaged, if this server's node is not ready, or if the cluster cannot unwrap one
 // of the data keys. If that error is [ErrVersionDestroyed], [FSM.LoadBackupWith] can load the rest. The notes on

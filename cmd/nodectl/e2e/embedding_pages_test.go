@@ -6,6 +6,7 @@ import (
 	"os"
 	"os/exec"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 
@@ -139,11 +140,16 @@ func TestTheExampleRunsAsPrinted(t *testing.T) {
 	embedding.end()
 }
 
-// One database is restored and resumed, and then lost and rebuilt, as docs/repair/repair-host.md describes.
+// isForHosts reports whether a block of docs/repair/restore.md is one that TestHostRepairsRunAsPrinted runs.
+func isForHosts(b *block) bool { return strings.HasPrefix(b.heading, "If a host program") }
+
+// One database is rolled back and then lost, and its nodes are restored each time, as docs/repair/restore.md describes.
 func TestHostRepairsRunAsPrinted(t *testing.T) {
 	testtier.Programs(t, "curl")
 	t.Parallel()
-	example, guide := readExampleHelp(t), readPage(t, "repair/repair-host.md")
+	example, guide := readExampleHelp(t), readPage(t, "repair/restore.md")
+	guide.blocks = slices.DeleteFunc(guide.blocks, func(b *block) bool { return !isForHosts(b) })
+	guide.skipOutput("restore-review") // TestRepairPages
 	d := startExampleDatabase(t, example.find("start a; start b; start c"))
 	alice, bob := d.site.at("alice"), d.site.at("bob")
 	send := func(files string) { d.run(fmt.Sprintf("cp %s %s; cp %[1]s %[3]s", files, alice.home, bob.home)) }
@@ -184,14 +190,14 @@ func TestHostRepairsRunAsPrinted(t *testing.T) {
 	d.exec(guide.next("-T database.bak"))
 	const allNoticed = `(?s)on 3 of 3 nodes, until.*as\s+\w,\s+\w,\s+\w\s+noticed`
 	alice.repeat("nodectl cluster diagnose", allNoticed)
-	wantOutput(d.exec(guide.next("--reason")), "client app has access, but was removed")
-	send("plan.json")
-	sign := guide.next("approve plan.json")
-	wantOutput(alice.run(sign), "client app has access, but was removed")
-	bob.run(renamed(sign, "alice", "bob"))
-	d.run("cp " + alice.path("alice.sig") + " " + bob.path("bob.sig") + " .")
-	wantOutput(d.exec(guide.next("--signature")), "nodectl client remove app")
-	wantOutput(alice.run("nodectl client remove app"), "removed app")
+	restoreWith := func(command string) (alicesOutput string) {
+		alicesRestore := alice.start(command).await(awaitsApprover)
+		bob.run(command)
+		return alicesRestore.wait()
+	}
+	restoreWith(guide.next("nodectl cluster restore"))
+	alice.repeat("nodectl client list > clients; grep -q app clients || echo removed", `^removed`)
+	alice.run("nodectl key rotate sealedkv")
 	alice.repeat("nodectl cluster status", `(?s)on 3 of 3 nodes\.\n.*newest backup +\S+ by [abc]\n`) // the nodes make their own
 
 	d.exec(backUp)
@@ -199,22 +205,12 @@ func TestHostRepairsRunAsPrinted(t *testing.T) {
 	d.restart("kill -9 $(cat ?.pid); wait; rm -r a b c ?.seal\nstart a; start b; start c\n")
 	d.run(prepare)
 	send("codes")
-	extract, rebuild := guide.next("backup extract"), guide.next("--accept-unsigned")
+	extract := guide.next("backup extract")
 	alice.run(extract)
 	bob.run(extract)
-	alicesRebuild := alice.start(rebuild)
-	bob.run(rebuild)
-	wantOutput(alicesRebuild.wait(), "you are accepting an UNSIGNED backup")
+	wantOutput(restoreWith(guide.next("--trust")), "signed by nobody")
 	d.exec(guide.next("/rows"))
 	wantOutput(d.readValue("curl -fsSL --retry 5 http://127.0.0.1:7200/values/greeting"), "hello")
-	d.exec("curl -fsSL --retry 5 -o rebuilt.bak http://127.0.0.1:7200/backup")
-	guide.end()
-
-	// The previous cluster's backup is refused, and the new cluster accepts changes.
-	refusal := d.exec("curl -sSL -w '%{http_code}' -T database.bak http://127.0.0.1:7200/backup")
-	if !strings.Contains(refusal, "belongs to another cluster") || !strings.HasSuffix(refusal, "409") {
-		t.Errorf("the previous cluster's backup was not refused: %s", refusal)
-	}
 	alice.run("nodectl key rotate sealedkv")
 	d.exec("curl -fsSL --retry 5 -X POST http://127.0.0.1:7200/rewrap")
 }

@@ -50,6 +50,7 @@ func TestRepairPages(t *testing.T) {
 	} {
 		restore.find(text)
 	}
+	restore.blocks = slices.DeleteFunc(restore.blocks, isForHosts)
 	restore.end()
 }
 

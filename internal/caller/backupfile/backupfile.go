@@ -143,7 +143,7 @@ func withBackupHint(err error) error {
 	}
 	if errors.Is(err, fsm.ErrUnsignedBackup) {
 		return hints.Wrap("an unsigned backup can only be used to rebuild the cluster: "+
-			"run nodectl cluster setup --from FILE --accept-unsigned", err)
+			"run nodectl cluster restore --trust FILE", err)
 	}
 	if !errors.Is(err, fsm.ErrBackup) {
 		return err

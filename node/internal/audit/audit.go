@@ -18,6 +18,7 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 	"time"
@@ -76,6 +77,7 @@ func (a *FileStore) maintain(ctx context.Context) {
 	}
 	tick := wait.AfterAligned(writeInterval)
 	var lastExpiry time.Time
+	incarnation := n.View().Incarnation()
 	for {
 		select {
 		case <-ctx.Done():
@@ -83,7 +85,17 @@ func (a *FileStore) maintain(ctx context.Context) {
 		case <-tick:
 			tick = wait.AfterAligned(writeInterval)
 		}
-		if err := a.writeSegments(n.View(), written); err != nil {
+		view := n.View()
+		var err error
+		if incarnation != 0 && view.Incarnation() > incarnation { // the log has delivered a restored state
+			err = ArchiveDiscardedRecords(n.Files(), view, view.Incarnation())
+			newestSeq, _ := view.AuditHead()
+			maps.DeleteFunc(written, func(name string, _ bool) bool { return name >= segmentFile(segmentOf(newestSeq+1)) })
+		}
+		if err == nil {
+			incarnation, err = view.Incarnation(), a.writeSegments(view, written)
+		}
+		if err != nil {
 			n.Logger().Error("audit: cannot write records to disk, will retry; "+
 				"check the data directory's free space and permissions", "reason", err)
 		}

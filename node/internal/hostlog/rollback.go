@@ -28,8 +28,8 @@ const rollbackFile = "put-back"
 // HostRestoredError indicates that the host's log was rolled back, for example to a backup. The node
 // refuses changes, because they could undo part of what the custodians have committed since the
 // backup. Keys remain usable as they would without a quorum, except that encryption under a key
-// version that is missing from the backup also fails with this error. Use Node.PlanNewIncarnation
-// to resume normal operation.
+// version that is missing from the backup also fails with this error. The operators continue
+// with nodectl cluster restore.
 //
 // The same error occurs if the host omits the custodians' section when it writes or restores a
 // snapshot. Correct that first. If other members still have the state, there was no rollback, and
@@ -50,7 +50,7 @@ func IncarnationBeforeRestore(err *HostRestoredError) uint64 { return err.incarn
 
 func (e *HostRestoredError) Error() string {
 	return fmt.Sprintf("the host program's log was rolled back to before entry %d, which this node had applied: "+
-		"the operators must approve resuming from the restored state "+
+		"the operators must restore the cluster "+
 		"(if the program omitted the keycustodian section from a snapshot, fix that first)", e.Had)
 }
 

@@ -57,7 +57,7 @@ func errorMappings() []errorMapping {
 		{local.ErrStale, api.CodeStale, "bring the other nodes back, then try again"},
 		{local.ErrBackupTooOld, api.CodeWrongState, hints.RestoreLaterBackup},
 		{replog.ErrHostRestored, api.CodeWrongState,
-			"run nodectl cluster resume at this node; existing keys can be used in the meantime"},
+			"the operators must run nodectl cluster restore; existing keys can be used in the meantime"},
 		{local.ErrCatchingUp, api.CodeNoQuorum, "try again in a moment"},
 		{device.ErrNotReported, api.CodeNoQuorum, "nothing was changed: try again in a moment"},
 		{local.ErrRebuilding, api.CodeUnavailable, hints.FinishRebuild},
@@ -240,7 +240,7 @@ func (s *Server) applyErrorMapping(apiErr *api.Error, err error) {
 	case blockedByRestore && s.node.IsHostBackupTooOld():
 		apiErr.Hint = "the host program's backup predates this cluster: " + hints.RestoreLaterBackup
 	case isStale && hostRestored:
-		apiErr.Hint = "run nodectl cluster resume at this node"
+		apiErr.Hint = "the operators must run nodectl cluster restore"
 	case apiErr.Hint == hints.Default(api.CodeNoQuorum) && s.node.IsCatchingUp():
 		apiErr.Hint = "this node is starting or catching up: " +
 			"wait with nodectl cluster status --wait and try again, or use another node"

@@ -90,7 +90,7 @@ func (s *Server) hostWarnings(w *warnings, view *fsm.View, h *api.HostLog) {
 	}
 }
 
-// restoredWarning warns if the host program was restored from a backup and the cluster has not been resumed.
+// restoredWarning warns if the host program was restored from a backup and the cluster has not been restored.
 func (s *Server) restoredWarning(w *warnings, view *fsm.View) {
 	err := s.node.HostRestoredErr()
 	if err == nil && s.node.StateMayBeIncomplete() {
@@ -104,7 +104,7 @@ func (s *Server) restoredWarning(w *warnings, view *fsm.View) {
 	cluster, _ := view.Cluster()
 	w.addf(api.TopicRestored,
 		"%v. Until then, changes are refused, and clients can use keys for %v at most. "+
-			"To accept the restored state, run nodectl cluster resume on this node",
+			"The operators must run nodectl cluster restore",
 		err, words.Duration(cluster.Policy.StaleTime()))
 }
 

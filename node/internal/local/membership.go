@@ -113,7 +113,7 @@ func (n *Node) NotJoinedError() error {
 		// The verb %.0w wraps ErrNoCluster but omits its text. That text advises creating a cluster, which
 		// cannot succeed in a log that already contains one.
 		err = fmt.Errorf("node: this node is in no cluster yet, but the host program's log has cluster %s: "+
-			"join it or, if all its nodes are lost, see docs/repair/repair-host.md%.0w", cluster.ID, ErrNoCluster)
+			"join it or, if all its nodes are lost, see docs/repair/restore.md%.0w", cluster.ID, ErrNoCluster)
 	}
 	if n.deviceHasDKEK {
 		return fmt.Errorf(

@@ -86,7 +86,7 @@ func (w *world) restoreHost() {
 	}
 }
 
-// resumeHost follows repair-host.md. If the custodians refuse the backup or warn of it, the host is restored again
+// resumeHost follows restore.md. If the custodians refuse the backup or warn of it, the host is restored again
 // from a later one, as they advise. It returns the backup with which they go on.
 func (w *world) resumeHost(b *backup) (*backup, *node.RecoveryPlan) {
 	var plan *node.RecoveryPlan

@@ -29,7 +29,7 @@ func backupExtract(a *cli.App) *cobra.Command {
 		Long: `Extracts the keycustodian state from a snapshot or backup of a program that embeds
 nodes, and writes it as an unsigned backup. The command works offline. Anyone with write
 access to the snapshot could have forged that state, so the backup can only be used with
-nodectl cluster setup --from FILE --accept-unsigned.`,
+nodectl cluster restore --trust FILE.`,
 		Example: "  nodectl cluster backup extract state.bin --out custodians.unsigned",
 		Args:    cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
@@ -39,9 +39,9 @@ nodectl cluster setup --from FILE --accept-unsigned.`,
 			if err != nil {
 				return err
 			}
-			a.Infof("wrote %s, which is unsigned: pass it to nodectl cluster setup --from, with --accept-unsigned", out)
+			a.Infof("wrote %s, which is unsigned: pass it to nodectl cluster restore --trust", out)
 			shown := describeBackup(b)
-			shown.Restore, shown.Rebuild = "not possible: it is unsigned", rebuildRequirements(b.State, shown)
+			shown.Restore, shown.Rebuild = "only with --trust: it is unsigned", rebuildRequirements(b.State, shown)
 			return a.PrintResult(shown, func(w io.Writer) {
 				cli.Row(w, "cluster", shown.Cluster+" "+shown.Name)
 				cli.Row(w, "last change", words.Time(shown.Time))

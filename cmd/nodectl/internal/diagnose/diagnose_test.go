@@ -332,7 +332,7 @@ func TestDiagnoseSaysHowToGoOn(t *testing.T) {
 	}
 	b := heard[1].status
 	b.Warnings, b.Topics = []string{"put back"}, []api.Topic{api.TopicRestored}
-	if worst := diagnose("ours", heard)[0]; !strings.HasPrefix(worst.Fix, "at b: nodectl --addr unix:SOCKET cluster resume") {
+	if worst := diagnose("ours", heard)[0]; !strings.HasPrefix(worst.Fix, "the operators run nodectl cluster restore") {
 		t.Errorf("%+v", worst)
 	}
 }

@@ -15,8 +15,8 @@ import (
 // e.bestStatus is the most reliable status that any node returned, and the Topics of a status are the categories of its
 // warnings. The arguments of e.report are the verdict, the node, the check's name, the problem and the advice.
 
-// hostRepairPage explains how to resume after the host program was restored from a backup.
-const hostRepairPage = "docs/repair/repair-host.md"
+// hostRepairPage explains how to continue after the host program was restored from a backup.
+const hostRepairPage = "docs/repair/restore.md"
 
 // leaderHasNoCustodian reports whether the host log's leader has no custodian that responds. The cluster then has no
 // quorum, even if enough nodes are running.
@@ -25,7 +25,7 @@ func (e *examination) leaderHasNoCustodian() bool {
 }
 
 // isRestored reports whether the member's host program was restored from a backup, and its custodian is waiting for
-// the operators to resume the cluster.
+// the operators to restore the cluster.
 func (p *memberInfo) isRestored() bool {
 	return p.hasStatus() && slices.Contains(p.probe.status.Topics, api.TopicRestored)
 }
@@ -37,13 +37,13 @@ func (e *examination) findRestored() {
 		e.report(localdevice.VerdictBroken, noNode, "restored",
 			"the host program was restored from a backup from before the custodians had a cluster, as "+
 				strings.Join(tooOld, ", ")+
-				" noticed: changes are refused, and the cluster cannot resume from that backup",
+				" noticed: changes are refused",
 			hints.RestoreLaterBackup+"; see "+hostRepairPage)
 	} else if names := e.memberNames((*memberInfo).isRestored); len(names) > 0 {
 		e.report(localdevice.VerdictBroken, noNode, "restored",
 			"the host program was restored from a backup, as "+strings.Join(names, ", ")+
 				" noticed: changes are refused",
-			"at "+names[0]+": "+atSocket+"cluster resume; see "+hostRepairPage)
+			"the operators run nodectl cluster restore; see "+hostRepairPage)
 	}
 }
 
