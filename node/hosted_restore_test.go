@@ -11,9 +11,11 @@ import (
 
 	"github.com/hashicorp/raft"
 
+	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/operator"
@@ -32,9 +34,7 @@ func withRollback(t *testing.T, since, test func(*testing.T, *clustertest.Fixtur
 			}
 			f.Create(f.Leader(), "since", hsm.Ed25519)
 			clustertest.Must(t, f.Leader().DisableKey(t.Context(), "disabled"))
-			virtualtime.Sleep(time.Second)
 		})
-		virtualtime.Sleep(10 * time.Second)
 		test(t, f)
 	})
 }
@@ -76,7 +76,6 @@ func TestARestoreUndoesAHostsRollback(t *testing.T) {
 		checkRollbackUndone(t, f, "restarted-")
 
 		f.RestoreHost(func() { f.Create(f.Leader(), "again", hsm.Ed25519) })
-		virtualtime.Sleep(10 * time.Second)
 		clustertest.RestoreHosted(t, f.Cluster, operator.Restore{})
 		checkRollbackUndone(t, f, "second-")
 		f.CheckSign(f.Leader(), "again")
@@ -140,5 +139,25 @@ func TestAHostedRestoreMergesWhatAnUnawareLeaderHasAdded(t *testing.T) {
 		clustertest.RestoreHosted(t, f.Cluster, operator.Restore{Base: aware.Name})
 		checkRollbackUndone(t, f, "new-")
 		f.CheckSign(aware, "diverged-2")
+	})
+}
+
+func TestAMemberThatWasRemovedAfterAHostsBackupStaysRemoved(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		f := clustertest.Start(t, 4, nodetest.Options{Hosted: true})
+		leader, removed := f.Leader(), f.Follower()
+		id := removed.ID()
+		f.RestoreHost(func() {
+			clustertest.Must(t, leader.Embedder.RemoveServer(clustertest.ServerOf(removed).ID, 0, 0).Error())
+			removed.Crash()
+			virtualtime.Sleep(time.Minute)
+			request := api.MemberRemoveRequest{Node: removed.Name, AcceptLoss: true}
+			clustertest.Call(f.Cluster, leader, api.MemberRemove, request, nil)
+		})
+		clustertest.RestoreHosted(t, f.Cluster, operator.Restore{})
+		if _, isRemoved := leader.View().Removed(id); !isRemoved || leader.View().Count(fsm.TableMembers) != 3 {
+			t.Errorf("%s has returned", removed.Name)
+		}
 	})
 }

@@ -48,7 +48,7 @@ func (in *Installer) SwitchOnHostLog(
 	if err != nil {
 		return progress, err
 	}
-	if !in.isInHostLog(statement) {
+	if !resultsFrom(in.hostState(), statement) {
 		if host := hostlog.AttachedLog(in.Survivor.HostReplica); host == nil || host.Leader() != n.Name() {
 			return progress, nil
 		}
@@ -77,24 +77,27 @@ func (in *Installer) hostState() *fsm.View {
 	return hostlog.ReplicaState(in.Survivor.HostReplica).Machine.State()
 }
 
-// isInHostLog reports whether this server has applied the restore that statement describes.
-func (in *Installer) isInHostLog(statement *fsm.RestoreStatement) bool {
-	cluster, ok := in.hostState().Cluster()
+// resultsFrom reports whether view, a state in the host's log, is in the incarnation that statement starts.
+func resultsFrom(view *fsm.View, statement *fsm.RestoreStatement) bool {
+	cluster, ok := view.Cluster()
 	return ok && cluster.ID == statement.Cluster && cluster.Incarnation == statement.Incarnation &&
 		cluster.IndexOffset == statement.Index
 }
 
-// checkSuitsLog returns an error unless view is for the kind of log that the node uses, and may replace the state there.
+// checkSuitsLog returns an error unless view is for the node's kind of log, and may replace the state there.
 func (in *Installer) checkSuitsLog(statement *fsm.RestoreStatement, view *fsm.View) error {
 	hosted := in.Survivor.HostReplica != nil
 	if cluster, _ := view.Cluster(); cluster.Hosted != hosted {
 		return restoreRefusal(fsm.WrongState, "the restored state is for another kind of log than this node uses: "+
 			"either all nodes of a restore or none must use a host program's Raft log")
 	}
-	if !hosted || in.isInHostLog(statement) {
+	if !hosted {
 		return nil
 	}
-	return in.checkContainsHostState(view, in.hostState())
+	if current := in.hostState(); !resultsFrom(current, statement) {
+		return in.checkContainsHostState(view, current)
+	}
+	return nil
 }
 
 // checkContainsHostState returns an error if the node is blank, and view would discard a part of current, the state in
@@ -114,7 +117,7 @@ func (in *Installer) appendToHostLog(ctx context.Context, restore *acceptedResto
 		return hostLogUnavailable(err)
 	}
 	current := in.hostState()
-	if in.isInHostLog(restore.statement) { // the previous leader has appended it
+	if resultsFrom(current, restore.statement) { // the previous leader has appended it
 		return nil
 	}
 	var err error

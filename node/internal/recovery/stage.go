@@ -137,6 +137,8 @@ func (in *Installer) verifyRequestLocked(
 	request RestoreRequest,
 ) (_ *fsm.RestoreStatement, progress api.RestoreProgress, _ error) {
 	n, accepted := in.Survivor.Node, in.readRestores()
+	// The position is read first, because the log can deliver the restored state at any time.
+	reached := in.Survivor.recordedPosition().Incarnation
 	if restore := accepted.find(request.Statement); restore != nil && in.hasSwitchedLocked(restore) {
 		return restore.statement, api.RestoreProgress{Staged: true, Switched: true}, nil
 	}
@@ -154,7 +156,7 @@ func (in *Installer) verifyRequestLocked(
 		return nil, progress, restoreRefusal(fsm.NotAllowed,
 			"the restore does not list this node with its current key: start the restore again")
 	}
-	if err := in.checkIncarnationIsUnused(statement, request.Statement, accepted); err != nil {
+	if err := checkIncarnationIsUnused(statement, request.Statement, accepted, reached); err != nil {
 		return nil, progress, err
 	}
 	progress.Staged = in.staged != nil && in.staged.statement == string(request.Statement)
@@ -199,10 +201,9 @@ func hasListedKey(n *local.Node, statement *fsm.RestoreStatement) bool {
 // checkIncarnationIsUnused returns an error if the node has reached the statement's incarnation, or has accepted
 // another statement for it. Two such statements may start at the same term and index, so Raft would mistake their
 // different states for the same one.
-func (in *Installer) checkIncarnationIsUnused(
-	statement *fsm.RestoreStatement, encoded []byte, accepted acceptedRestores,
+func checkIncarnationIsUnused(
+	statement *fsm.RestoreStatement, encoded []byte, accepted acceptedRestores, reached uint64,
 ) error {
-	reached := in.Survivor.recordedPosition().Incarnation
 	for _, other := range accepted {
 		if other.statement.Incarnation == statement.Incarnation && !slices.Equal(other.Signed.Statement, encoded) {
 			return restoreRefusal(fsm.Conflict, "this node has accepted another restore for incarnation %d: "+
