@@ -179,7 +179,8 @@ func TestHostRepairsRunAsPrinted(t *testing.T) {
 	const backUp = "curl -fsSL --retry 5 -o database.bak http://127.0.0.1:7200/backup"
 	d.exec(backUp)
 	alice.run("nodectl client remove app")
-	d.repeat("nodectl --addr unix:a/custodian/socket client list > clients; grep -q app clients || echo removed", `^removed`)
+	const findClient = "nodectl --addr unix:a/custodian/socket client list > clients; grep -q app clients || echo removed"
+	d.repeat(findClient, `^removed`)
 
 	wantOutput := func(output, want string) {
 		t.Helper()
@@ -196,7 +197,7 @@ func TestHostRepairsRunAsPrinted(t *testing.T) {
 		return alicesRestore.wait()
 	}
 	restoreWith(guide.next("nodectl cluster restore"))
-	alice.repeat("nodectl client list > clients; grep -q app clients || echo removed", `^removed`)
+	d.repeat(findClient, `^removed`)
 	alice.run("nodectl key rotate sealedkv")
 	alice.repeat("nodectl cluster status", `(?s)on 3 of 3 nodes\.\n.*newest backup +\S+ by [abc]\n`) // the nodes make their own
 
@@ -208,6 +209,7 @@ func TestHostRepairsRunAsPrinted(t *testing.T) {
 	extract := guide.next("backup extract")
 	alice.run(extract)
 	bob.run(extract)
+	alice.run(fmt.Sprintf("mkdir backups; cp *.backup backups; cp -r backups %s", bob.home))
 	wantOutput(restoreWith(guide.next("--trust")), "signed by nobody")
 	d.exec(guide.next("/rows"))
 	wantOutput(d.readValue("curl -fsSL --retry 5 http://127.0.0.1:7200/values/greeting"), "hello")

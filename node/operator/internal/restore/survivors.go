@@ -120,6 +120,9 @@ func (c *collector) queryMember(ctx context.Context, m api.Endpoint, dir string)
 	r := &response{Endpoint: m, Report: report}
 	if report.Log.HasState {
 		r.log = &source{name: "the log of " + m.Name, sender: m.Name}
+		if report.HostLog != nil {
+			r.log.name = "the state of " + m.Name
+		}
 		if r.log.path, err = download(ctx, dir, maxDownloadBytes, remote.RestoreLog); err != nil {
 			return nil, err
 		}
