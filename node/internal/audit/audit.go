@@ -77,7 +77,7 @@ func (a *FileStore) maintain(ctx context.Context) {
 	}
 	tick := wait.AfterAligned(writeInterval)
 	var lastExpiry time.Time
-	incarnation := n.View().Incarnation()
+	head := n.View().Head()
 	for {
 		select {
 		case <-ctx.Done():
@@ -87,13 +87,13 @@ func (a *FileStore) maintain(ctx context.Context) {
 		}
 		view := n.View()
 		var err error
-		if incarnation != 0 && view.Incarnation() > incarnation { // the log has delivered a restored state
+		if hasDiscarded(view, head) { // the log has delivered a restored state
 			err = ArchiveDiscardedRecords(n.Files(), view, view.Incarnation())
-			newestSeq, _ := view.AuditHead()
-			maps.DeleteFunc(written, func(name string, _ bool) bool { return name >= segmentFile(segmentOf(newestSeq+1)) })
+			firstDiscarded := segmentFile(segmentOf(view.Head().Seq + 1))
+			maps.DeleteFunc(written, func(name string, _ bool) bool { return name >= firstDiscarded })
 		}
 		if err == nil {
-			incarnation, err = view.Incarnation(), a.writeSegments(view, written)
+			head, err = view.Head(), a.writeSegments(view, written)
 		}
 		if err != nil {
 			n.Logger().Error("audit: cannot write records to disk, will retry; "+
@@ -109,6 +109,17 @@ func (a *FileStore) maintain(ctx context.Context) {
 			}
 		}
 	}
+}
+
+// hasDiscarded reports whether view is of a later incarnation than head, and does not continue its history.
+func hasDiscarded(view *fsm.View, head fsm.Head) bool {
+	if head.Seq == 0 || view.Incarnation() <= head.Incarnation {
+		return false
+	}
+	for record := range view.Audit(head.Seq) {
+		return record.Seq == head.Seq && record.Hash != head.Hash // an evicted record proves nothing
+	}
+	return true
 }
 
 // writeSegments writes each complete segment in view that is not in written, and adds its file name there.
