@@ -102,6 +102,16 @@ func TestARestoreThatExpiresAtItsLastStepStillWritesItsBackup(t *testing.T) {
 		if p := s.wantSteps("backup"); p.State != api.PlanDone {
 			t.Errorf("a repeated call returns a plan that is %s", p.State)
 		}
+
+		// The finished plan must not count as the backup of a later restore.
+		s.request.Nodes, s.request.Lost = nil, nil
+		s.holdAll(func(*nodetest.Member) {})
+		s.wantSteps("restore backup")
+		s.inTurn(s.restoreUntil(func(done int, _ string) bool { return done > 0 }))
+		virtualtime.Sleep(s.request.Expires)
+		if p := s.wantSteps("backup"); p.State == api.PlanDone {
+			t.Error("the second restore ends without a backup")
+		}
 	})
 }
 

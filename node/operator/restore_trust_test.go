@@ -53,7 +53,7 @@ func TestAStolenMemberThatKeepsRunningDoesNotPreventARestore(t *testing.T) {
 func TestARepeatedRestoreRefusesOptionsThatItsPlanDoesNotHave(t *testing.T) {
 	withRestore(t, func(t *testing.T, s *restoring) {
 		s.giveBackup("new.backup", 0, 1)
-		lost, stolen := s.nodes[0], s.nodes[1]
+		lost, stolen, survivor := s.nodes[0], s.nodes[1], s.nodes[2]
 		stolenID := stolen.ID().String()
 		s.replace(2)
 		s.request.Stolen = []string{stolen.Name}
@@ -65,6 +65,7 @@ func TestARepeatedRestoreRefusesOptionsThatItsPlanDoesNotHave(t *testing.T) {
 				"--stolen " + lost.Name: func(q *operator.Restore) { q.Stolen = []string{stolen.Name, lost.Name} },
 				"--reinstate gone":      func(q *operator.Restore) { q.Reinstate = []string{"gone"} },
 				"--base " + base:        func(q *operator.Restore) { q.Base = base },
+				"--base " + lost.Name:   func(q *operator.Restore) { q.Base = lost.Name },
 			} {
 				q := s.requestOf(s.people[0])
 				adjust(&q)
@@ -76,7 +77,7 @@ func TestARepeatedRestoreRefusesOptionsThatItsPlanDoesNotHave(t *testing.T) {
 			}
 			for _, name := range []string{stolen.Name, stolenID} {
 				q := s.requestOf(s.people[0])
-				q.Stolen = []string{name}
+				q.Stolen, q.Base = []string{name}, survivor.Name
 				if p, err := s.as(0).PlanRestore(t.Context(), q); err != nil || p.ID != begun.ID {
 					t.Errorf("with --stolen %s, the plan is not resumed: %v", name, err)
 				}

@@ -352,9 +352,9 @@ func (r *restorer) findMissingOption(p *engine.ReviewedPlan) (option, remedy str
 				"grant the access again with nodectl key enable, key set, client add or client set"
 		}
 	}
-	if restore.IsOtherBackup(r.Options.Base, terms.Heads) {
-		return "--base " + r.Options.Base,
-			"go back to that backup: hold the nodes with nodectl node hold, and restore again with that option"
+	if base := r.Options.Base; base != "" && !restore.IsBase(base, terms.Heads, terms.BaseMembers) {
+		return "--base " + base,
+			"to go back to a backup of that state, " + restoreAgainAdvice(p) + ", and restore again with --base FILE"
 	}
 	return "", ""
 }

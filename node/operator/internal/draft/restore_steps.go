@@ -274,8 +274,8 @@ func (r *restorer) draftRestore(ctx context.Context, choice authorChoice) (d eng
 		return d, err
 	}
 	d.Steps = []plan.Terms{&plan.Restore{
-		Statement: statement, Heads: evidence.Heads, Reinstate: r.Options.Reinstate, Stolen: r.Options.Stolen,
-		Hosted: r.host != nil, Absent: r.absent,
+		Statement: statement, Heads: evidence.Heads, Hosted: r.host != nil, Absent: r.absent,
+		Reinstate: r.Options.Reinstate, Stolen: r.Options.Stolen, BaseMembers: evidence.BaseMembers,
 	}}
 	// The order is that of a change of members: only files can supply the DKEK before any device is provisioned.
 	if reshare != nil && reshare.From != nil {

@@ -28,6 +28,8 @@ type Restore struct {
 	// from a new one.
 	Reinstate []string `json:"reinstate,omitempty"`
 	Stolen    []string `json:"stolen,omitempty"`
+	// BaseMembers is [restore.Result].BaseMembers, and serves the same purpose.
+	BaseMembers []string `json:"base_members,omitempty"`
 	// NewCluster is the name of the cluster if the restore starts a new one, and is empty otherwise.
 	NewCluster string `json:"new_cluster,omitempty"`
 	// Hosted reports that the nodes use a host program's log. Absent then has the IDs of the members that stay although

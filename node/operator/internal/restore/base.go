@@ -44,13 +44,14 @@ func (c *collector) resolveBase() (err error) {
 	return session.Invalidf("the base %q must be a backup file, or a member that responds with a state", name)
 }
 
-// IsOtherBackup reports whether path is a backup from another position than the base of a [Result] with these heads.
-func IsOtherBackup(path string, heads []Head) bool {
-	header := peekStatement(path)
-	if header == (fsm.BackupStatement{}) || len(heads) == 0 {
-		return false
+// IsBase reports whether name, a value of [Options.Base], denotes the base of a [Result] with these Heads and
+// BaseMembers. A file takes precedence over a member.
+func IsBase(name string, heads []Head, baseMembers []string) bool {
+	if _, err := os.Lstat(name); err != nil {
+		return slices.Contains(baseMembers, name)
 	}
-	return heads[0].Position != Position{header.Incarnation, header.Index}
+	header := peekStatement(name)
+	return len(heads) > 0 && heads[0].Position == Position{header.Incarnation, header.Index}
 }
 
 // loadUncontained calls found for each of sources that no state in *retained contains. found may add to *retained.

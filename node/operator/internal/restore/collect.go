@@ -194,6 +194,11 @@ func (c *collector) mergeEvidence(ctx context.Context) (*Result, error) {
 	for _, s := range states {
 		result.Heads = append(result.Heads, s.head)
 	}
+	for _, r := range c.responses {
+		if r.log != nil && r.log.head.Digest == states[0].head.Digest {
+			result.BaseMembers = append(result.BaseMembers, r.Name, r.ID)
+		}
+	}
 	for _, s := range states[1:] {
 		result.settled = append(result.settled, s.view.Head())
 	}

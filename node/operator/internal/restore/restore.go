@@ -80,6 +80,9 @@ type Result struct {
 	Report *fsm.MergeReport
 	Heads  []Head // the base first, and then the evidence that it does not contain
 
+	// BaseMembers lists the names and IDs of the members whose logs end at the base.
+	BaseMembers []string
+
 	// Known lists the positions of the evidence, the members and the cluster file, for [fsm.FirstPosition].
 	Known []fsm.LogPosition
 
