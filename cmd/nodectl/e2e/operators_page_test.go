@@ -158,7 +158,10 @@ func followAuditPage(d *deployment) {
 		collect += "cp " + d.at(name).path("audit.jsonl") + " " + name + ".jsonl\n"
 	}
 	// If a node is slow, the client also sends its request to the next one, and both record it.
-	signatures := alice.run(collect + guide.next("jq -r 'select"))
+	// The page's filter must skip the copy, which imitates the records of forwarded requests.
+	alice.run(collect + `jq -c '.via = "a" | .name = "forwarded"' a.jsonl b.jsonl c.jsonl d.jsonl >copy.jsonl`)
+	signatures := alice.run(guide.next("jq -r 'select"))
+	alice.run("rm copy.jsonl")
 	expectWords(d.t, signatures, `^(\S+ client app db/tables\S* \S+ ?)+$`)
 	expectWords(d.t, signatures, `client app db/tables@1 ok`)
 	verified := alice.repeat(collect+guide.next("audit verify"), `ok: no gap`)
