@@ -235,3 +235,15 @@ func TestAHostedRestoreIncludesEveryNewServer(t *testing.T) {
 		wantText(t, err, "may be unable to apply a restore")
 	})
 }
+
+// Raising the command version proves nothing about a server whose node is not a member.
+func TestAHostedRestoreIsRefusedWhileAServerHasNoMember(t *testing.T) {
+	withHostedRestore(t, func(t *testing.T, s *restoring) {
+		backup := s.backUpHost()
+		s.requireTwoCopies()
+		s.restoreHost(backup)
+		must(t, s.nodes[0].Embedder.AddNonvoter("other", "127.0.9.9:1", 0, 0).Error())
+		_, err := s.as(0).PlanRestore(t.Context(), s.requestOf(s.people[0]))
+		wantText(t, err, `server "other" may be unable to apply a restore`)
+	})
+}

@@ -188,7 +188,7 @@ func (l *Log) Stats() replog.Stats {
 		return stats
 	}
 	stats.Leader, _ = l.Leader()
-	stats.State, stats.LastIndex = "follower", host.LastIndex()+indexOffset(l.config.Replica.state.Machine.State())
+	stats.State, stats.LastIndex = "follower", host.LastIndex()
 	if l.HasLeaderRole() {
 		stats.State = "leader"
 	}

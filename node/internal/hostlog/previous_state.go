@@ -2,7 +2,6 @@ package hostlog
 
 import (
 	"bytes"
-	"cmp"
 	"context"
 	"errors"
 	"io/fs"
@@ -10,6 +9,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/internal/replog"
+	"github.com/keycustodian/keycustodian/node/internal/state"
 )
 
 // The state from before a rollback is the evidence with which a restore undoes that rollback. The stand-in view and the
@@ -42,7 +42,7 @@ func (l *Log) trackPreviousState(checkErr error) *fsm.View {
 	if p.view == nil {
 		p.view = l.readPreviousState()
 	}
-	served := cmp.Or(l.config.Replica.viewBeforeRollback.Load(), l.config.Replica.state.State())
+	served := l.config.Replica.newestViewBeforeRollback()
 	if p.view == nil || p.view.Incarnation() < served.Incarnation() {
 		p.view = served
 		if err := l.writePreviousState(served); err != nil {
@@ -51,6 +51,17 @@ func (l *Log) trackPreviousState(checkErr error) *fsm.View {
 		}
 	}
 	return p.view
+}
+
+// newestViewBeforeRollback returns the newest state in memory from before a rollback. A restarted replica can be rolled
+// back before the node has loaded its copy of the state, which is then the newer one.
+func (r *Replica) newestViewBeforeRollback() *fsm.View {
+	served, before := r.state.State(), r.viewBeforeRollback.Load()
+	isStandIn := r.state.LagsBehind(served) // otherwise it can include entries from after the rollback
+	if before == nil || (isStandIn && state.ViewPosition(before).Before(state.ViewPosition(served))) {
+		return served
+	}
+	return before
 }
 
 // readPreviousState returns the state in previousStateFile, or nil if there is none or it is unreadable.

@@ -124,6 +124,22 @@ func TestAnInvalidRestoreChangesNothing(t *testing.T) {
 	}
 }
 
+func TestACopyThatIsLoadedAfterARollbackIsThePreviousState(t *testing.T) {
+	var backup bytes.Buffer
+	_, err := begunReplica(t, 5).Snapshot().WriteTo(&backup)
+	check(t, err)
+	r := begunReplica(t, 50)
+	check(t, r.Restore(&backup))
+	r.state.SetStandInView(begunReplica(t, 100).state.State())
+	if index := r.newestViewBeforeRollback().Index(); index != 100 {
+		t.Errorf("with the node's copy, the previous state ends at entry %d", index)
+	}
+	applyAll(r, 200, nil)
+	if index := r.newestViewBeforeRollback().Index(); index == 200 {
+		t.Error("the previous state includes an entry from after the rollback")
+	}
+}
+
 // The operators in the log decide, and not those whom the new state names.
 func TestARestoreCannotBringItsOwnOperators(t *testing.T) {
 	init, err := fsm.Decode(initEntry(t))

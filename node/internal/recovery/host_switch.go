@@ -100,6 +100,21 @@ func (in *Installer) checkSuitsLog(statement *fsm.RestoreStatement, view *fsm.Vi
 	return nil
 }
 
+// checkLogKeysAreEnabled returns an error if view would lock the host out of its log, which it needs to enable a key.
+func (in *Installer) checkLogKeysAreEnabled(view *fsm.View) error {
+	for _, name := range in.HostLogKeys {
+		key, exists := view.Key(name)
+		if !exists {
+			continue
+		}
+		if version, ok := view.Version(key.ID, key.Newest); ok && version.State != fsm.Enabled {
+			return restoreRefusal(fsm.WrongState, "the host program needs %[1]s@%d for its Raft log, but that version "+
+				"would be %v: start the restore again with --reinstate %[1]s", name, key.Newest, version.State)
+		}
+	}
+	return nil
+}
+
 // checkContainsHostState returns an error if the node is blank, and view would discard a part of current, the state in
 // the host's log. A blank node cannot sign that state, so it was not among the operators' evidence.
 func (in *Installer) checkContainsHostState(view, current *fsm.View) error {

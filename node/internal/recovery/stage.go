@@ -24,6 +24,7 @@ import (
 type Installer struct {
 	Survivor        *Survivor // provides the node, its log and its pinned rules
 	PinnedOperators *approval.PinnedOperators
+	HostLogKeys     []string // the keys with which a host program encrypts its log
 
 	uploadMu sync.Mutex // held during an upload, so that only one unverified state is in memory
 
@@ -227,6 +228,9 @@ func (in *Installer) checkStateAgainstPins(
 	request RestoreRequest, statement *fsm.RestoreStatement, view *fsm.View,
 ) (*acceptedRestore, error) {
 	if err := in.checkSuitsLog(statement, view); err != nil {
+		return nil, err
+	}
+	if err := in.checkLogKeysAreEnabled(view); err != nil {
 		return nil, err
 	}
 	// The request may omit the change that removed its signers, but the state has it.

@@ -100,8 +100,9 @@ func (s *Survivor) recordedPosition() (recorded api.EvidencePosition) {
 		applied = s.MemoryStores.Mark.Latest()
 	}
 	s.mu.Unlock()
+	var beforeRollback *fsm.View
 	if log, hosted := s.Node.HostLog(); hosted {
-		_, applied = log.Rollback()
+		beforeRollback, applied = log.Rollback()
 		recorded.Error = ""
 	}
 	if applied.Incarnation < fsm.MaxIncarnation {
@@ -113,6 +114,9 @@ func (s *Survivor) recordedPosition() (recorded api.EvidencePosition) {
 		}
 	}
 	raiseIndex(applied.Index, "this node has applied")
+	if beforeRollback != nil {
+		return recorded // the other files may describe what was appended after the rollback
+	}
 	if memberList := s.Members.Directory.StartupList.Load(); memberList != nil {
 		raiseIndex(memberList.Index, "this node's member list was saved at")
 	}

@@ -215,7 +215,7 @@ func (r *restorer) warnOfLaterBackups(p *engine.ReviewedPlan) {
 	if err != nil {
 		r.Warnf("cannot compare your backups with the restore that has begun: %v", err)
 	}
-	remedy := "hold the nodes with nodectl node hold, and restore again with that file"
+	remedy := restoreAgainAdvice(p) + ", and restore again with that file"
 	if r.NewCluster != nil {
 		remedy = "run nodectl key import-backup with that file, and repeat the revocations that its output names"
 	}
@@ -258,8 +258,11 @@ func (r *restorer) finishEndedPlan(
 	}
 	// No ordinary step can admit a node that the cluster already lists, or replace the log of a held one.
 	if status.Switched+status.Silent < status.Nodes {
-		return nil, session.NewBlocked(session.GuardObstacle,
-			"hold the nodes that have switched with nodectl node hold, and restore again with the same node codes",
+		hint := "hold the nodes that have switched with nodectl node hold, and restore again with the same node codes"
+		if p.RestoreTerms().Hosted {
+			hint = blankServersHint
+		}
+		return nil, session.NewBlocked(session.GuardObstacle, hint,
 			fmt.Errorf("the restore has ended after only %d of its %d nodes had switched", status.Switched, status.Nodes))
 	}
 	if err := r.EndRestore(); err != nil {

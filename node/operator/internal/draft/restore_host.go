@@ -36,18 +36,33 @@ func (r *restorer) checkNeedsRestore() error {
 				fmt.Errorf("%s has a leader, so the cluster is working", s.Name))
 		}
 	}
-	if r.host != nil && !isRolledBack {
-		return session.NewBlocked(session.GuardObstacle,
-			"replace lost nodes with nodectl cluster change; if the host program has no quorum, repair that first; "+
-				"to go back to an older state, first restore the host program from its backup",
-			errors.New("no member has detected a rollback of the host program's log, so the cluster needs no restore"))
+	if r.host == nil || isRolledBack {
+		return nil
 	}
-	return nil
+	hint := "replace lost nodes with nodectl cluster change; if the host program has no quorum, repair that first; " +
+		"to go back to an older state, first restore the host program from its backup"
+	if len(r.codes) > 0 {
+		hint = blankServersHint
+	}
+	return session.NewBlocked(session.GuardObstacle, hint,
+		errors.New("no member has detected a rollback of the host program's log, so the cluster needs no restore"))
+}
+
+// blankServersHint is the advice if a restore on a host program's log has ended before all its blank nodes had entered
+// the cluster. Those have no DKEK yet, so nothing is lost with them.
+const blankServersHint = "add new nodes with nodectl cluster change, after removing any that an unfinished restore " +
+	"has listed; if all servers are new, start them again with empty logs and data directories, and restore again"
+
+// restoreAgainAdvice returns what makes the nodes of p accept another restore.
+func restoreAgainAdvice(p *engine.ReviewedPlan) string {
+	if p.RestoreTerms().Hosted {
+		return "restore the host program from a backup"
+	}
+	return "hold the nodes with nodectl node hold"
 }
 
 // addAbsentMembers adds the members that stay although they do not respond.
 func (r *restorer) addAbsentMembers() error {
-	responding := len(r.members)
 	for _, m := range r.evidence.Absent {
 		id, err := parseNodeID(m.ID)
 		if err != nil {
@@ -57,9 +72,10 @@ func (r *restorer) addAbsentMembers() error {
 		r.nodes = append(r.nodes, fsm.RestoreNode{ID: id, Public: m.Public})
 		r.absent = append(r.absent, m.ID)
 	}
-	if len(r.absent) > 0 && responding <= len(r.members)/2 {
+	responding := len(r.evidence.Survivors) // new nodes have no evidence
+	if total := responding + len(r.absent); len(r.absent) > 0 && responding <= total/2 {
 		return session.NewBlocked(session.GuardObstacle, "start more members, or give them up with --lost",
-			fmt.Errorf("only %d of %d members respond, so the newest keys may be missing", responding, len(r.members)))
+			fmt.Errorf("only %d of %d members respond, so the newest keys may be missing", responding, total))
 	}
 	return nil
 }
@@ -89,7 +105,7 @@ func (r *restorer) checkHostServers() error {
 	merged := r.evidence.Merged
 	for _, server := range r.host.Servers {
 		responds := func(m plandoc.Member) bool { return m.Name == server.Name && !slices.Contains(r.absent, m.ID) }
-		isUpgraded := merged.CommandVersion() >= hostRestoreSince
+		isUpgraded := false // even at a later command version, which only the members must support
 		for m := range merged.Members() {
 			isUpgraded = isUpgraded || (m.Name == server.Name && m.ReadsTo >= hostRestoreSince)
 		}

@@ -136,6 +136,7 @@ func (c *collector) findLostEntries(merged *fsm.View) (losses []string) {
 		losses = append(losses, fmt.Sprintf("the cluster file is from incarnation %d, but the evidence ends in %d",
 			incarnation, reached.Incarnation))
 	}
+	losses = append(losses, findEntriesLostInRollback(c.responses)...)
 	for _, r := range c.responses {
 		// Without the node's record of its incarnation, assume that its indexes are of the latest one.
 		recorded := Position{
