@@ -47,14 +47,14 @@ demo generate test stalls: export GOGC ?= 400
 .PHONY: help demo stalls build build-hardware packages packages-check deps test test-all test-rest plain plain-rest hardware faults modules etcdraft slowest
 .PHONY: generate oldest
 .PHONY: check race race-all hosted hosted-all fuzz release-check clients openbao-ca mutants model simulate simulate-seeded chaos performance released
-.PHONY: site vuln rig rig-up rig-rebuild rig-down rig-test rig-soak rig-speed
+.PHONY: site vuln rig rig-up rig-restore rig-down rig-test rig-soak rig-speed
 
 # `make help` prints these groups, with the description that follows each target. Add a new target to one of them.
 HELP_COMMON  := build demo test generate test-all check site help
 HELP_RELEASE := build-hardware packages packages-check vuln release-check released
 HELP_TESTS   := deps plain hardware faults modules etcdraft oldest race hosted slowest
 HELP_LONG    := race-all hosted-all clients openbao-ca fuzz chaos simulate simulate-seeded stalls model mutants performance
-HELP_RIG     := rig-up rig-down rig-rebuild rig-test rig-soak rig-speed rig
+HELP_RIG     := rig-up rig-down rig-restore rig-test rig-soak rig-speed rig
 
 help: ## List the targets.
 	@awk -F ':.*## ' ' \
@@ -265,14 +265,14 @@ fuzz: ## Run each fuzz target for FUZZTIME (default 5s).
 # With any of these variables, the run writes to bin/.performance and leaves the manual unchanged:
 #
 #   ROWS='Transit/^batch.*=32'  runs only the matching benchmarks, like go test -bench; the result files list their names
-#   ROWS=Rebuild                times only automatic backups, device replacements and rebuilds; this needs no OpenBao
+#   ROWS=Disaster               times only automatic backups, device replacements and restores; this needs no OpenBao
 #   SCALE=0.05                  reduces counts and durations, to test the benchmarks themselves
 #   AGAINST=FILE                compares with a nodectl from another `make build`; see this/against in the output
 #   PROFILES=DIRECTORY          profiles each node during each Transit and Audited benchmark
 BENCH := go test -vet=off -run '^$$' -timeout 0
 performance: deps build ## Run the benchmarks and update the manual's figures (takes about 21 minutes). Set KEYCUSTODIAN_OPENBAO to the path of bao.
 	@[ -n "$(KEYS)$(ROWS)" ] || [ -x "$$KEYCUSTODIAN_OPENBAO" ] || { echo "set KEYCUSTODIAN_OPENBAO to the path of bao" >&2; exit 1; }
-	{ $(BENCH) -benchtime 1x -bench '^Benchmark$(or $(ROWS),$(if $(KEYS),Size,(Transit|Audited|Compare|SlowDisk|Hung|Size|Rebuild)))' ./cmd/nodectl/e2e \
+	{ $(BENCH) -benchtime 1x -bench '^Benchmark$(or $(ROWS),$(if $(KEYS),Size,(Transit|Audited|Compare|SlowDisk|Hung|Size|Disaster)))' ./cmd/nodectl/e2e \
 		$(if $(KEYS),$(if $(ROWS),,-skip Size/repair) -keys $(KEYS)) \
 		-program $(CURDIR)/bin/nodectl -against '$(abspath $(AGAINST))' -profiles '$(abspath $(PROFILES))' -scale $(or $(SCALE),1); \
 	  [ -n "$(KEYS)$(ROWS)" ] || $(BENCH) -bench '^BenchmarkSignP256$$/=1$$' ./node; \
@@ -323,9 +323,9 @@ rig-up: build-hardware ## Start a five-node cluster with emulated cards. For oth
 		echo "the rig failed to start: fix the errors above, then run make rig-up again" >&2; exit 1; }; }
 	@ended=$$(docker wait custodian-setup); docker logs custodian-setup; exit $$ended
 
-rig-rebuild: FROM = operator
-rig-rebuild: ## Erase the rig's nodes, and rebuild the cluster from operator/rebuild.backup. Use the same DEVICE as for rig-up.
-	bin/nodectl --cluster "$(FROM)/cluster.json" cluster backup inspect "$(FROM)/rebuild.backup" \
+rig-restore: FROM = operator
+rig-restore: ## Erase the rig's nodes, and restore the cluster from operator/restore.backup. Use the same DEVICE as for rig-up.
+	bin/nodectl --cluster "$(FROM)/cluster.json" cluster backup inspect "$(FROM)/restore.backup" \
 		--escrow "$(FROM)" --identity "$(FROM)/alice.key"
 	$(COMPOSE) down -v -t 0
 	tar -c -C "$(FROM)" . | $(COMPOSE) run --rm -T --no-deps --entrypoint tar setup -x -C /operator

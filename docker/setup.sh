@@ -1,6 +1,6 @@
 #!/bin/sh
 # Makes a cluster of the nodes that are up, and an operator, an escrow and an application for it,
-# in /operator. If that has a rebuild.backup, its cluster is rebuilt. Running it again goes on where it was.
+# in /operator. If that has a restore.backup, its cluster is restored. Running it again goes on where it was.
 set -eu
 umask 077
 cd /operator
@@ -21,13 +21,13 @@ enter() {
 	done
 }
 
-if [ -e rebuild.backup ]; then
+if [ -e restore.backup ]; then
 	prepare
 	enter alice a &
 	enter bob b &
-	nodectl --timeout 4m cluster setup $codes alice.person bob.person carol.person \
-		--from rebuild.backup --escrow . --yes --retries 1 || { cat alice.log bob.log && exit 1; }
-	rm -r rebuild.backup alice.log bob.log
+	nodectl --timeout 4m cluster restore $codes --lost "$(ls /nodes | paste -s -d , -)" \
+		--from restore.backup --send-share=false --yes --retries 1 || { cat alice.log bob.log && exit 1; }
+	rm -r restore.backup alice.log bob.log
 elif [ ! -e app.pem ]; then
 	for person in alice bob carol; do
 		nodectl person new $person --no-passphrase

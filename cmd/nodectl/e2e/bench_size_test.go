@@ -249,15 +249,18 @@ func (p *benchCluster) restore(b *testing.B) {
 	}
 }
 
-// BenchmarkRestore compares a restore with a rebuild. By turns, each brings the same backup onto three new nodes. It
-// reports the seconds until every device has proven all keys. The seconds of the command alone are SIDE-command-s.
+// BenchmarkRestore brings a backup onto three new nodes. It reports the seconds until every device has proven all keys.
+// The seconds of the command alone are SIDE-command-s.
+//
+// The flag -against names an older program, which has cluster setup --from. That program then writes the backup, and
+// rebuilds the cluster from it, by turns with the restore.
 func BenchmarkRestore(b *testing.B) {
 	if *benchProgram == "" {
 		b.Skip("needs -program: use make performance ROWS=Restore")
 	}
-	lost := startEscrowedCluster(b, scaled(*benchKeys))
+	lost := startEscrowedCluster(b, cmp.Or(*benchAgainst, *benchProgram), scaled(*benchKeys))
 	keys, backup := lost.keys(b), lost.Path("last.backup")
-	lost.Nodectl(nil, "cluster", "backup", "--out", backup)
+	lost.runProgram(b, "cluster", "backup", "--out", backup)
 	clusterFile, err := os.ReadFile(lost.Path("cluster.json"))
 	must(b, err)
 	for _, n := range lost.Nodes {
@@ -266,13 +269,19 @@ func BenchmarkRestore(b *testing.B) {
 
 	row(b, "new-machines", func(b *testing.B) {
 		commandSeconds := map[string][]float64{}
-		byTurns(b, 2, map[string]string{"rebuild": "rebuild", "restore": "restore"}, func(side string) float64 {
-			next := startBenchNodes(b)
+		programs, sides := map[string]string{"restore": *benchProgram}, map[string]string{"restore": "restore"}
+		if *benchAgainst != "" {
+			programs["rebuild"], sides["rebuild"] = *benchAgainst, "rebuild"
+		}
+		byTurns(b, 2, sides, func(side string) float64 {
+			next := startBenchNodes(b, programs[side])
 			next.Key = lost.Key
 			must(b, os.WriteFile(next.Path("cluster.json"), clusterFile, 0o600))
-			args := next.setupCommand(lost)
+			var args []string
 			if side == "restore" {
 				args = next.restoreCommand(lost)
+			} else {
+				args = next.setupCommand(b, lost)
 			}
 			args = append(args, "--escrow", lost.Path("alice.escrow"), "--from", backup)
 			command, proven := next.timeWithEscrow(b, lost, args)

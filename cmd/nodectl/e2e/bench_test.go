@@ -27,7 +27,7 @@ var (
 	benchProgram = flag.String("program", "", "the nodectl that the benchmarks measure")
 	benchAgainst = flag.String("against", "", "another nodectl that they compare it with")
 	benchProfile = flag.String("profiles", "", "folder for CPU profiles of the nodes under the load of each Transit row")
-	benchKeys    = flag.Int("keys", 100_000, "keys of the large cluster in the benchmarks Size, Rebuild and Restore")
+	benchKeys    = flag.Int("keys", 100_000, "keys of the large cluster in the benchmarks Size, Disaster and Restore")
 	benchScale   = flag.Float64("scale", 1, "factor for the benchmarks' counts and durations")
 )
 

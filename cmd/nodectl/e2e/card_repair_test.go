@@ -10,9 +10,9 @@ import (
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
-// The routes for cards in docs/repair/repair-device.md and docs/repair/repair-everything.md. The commands differ from
+// The routes for cards in docs/repair/repair-device.md and docs/repair/restore.md. The commands differ from
 // those of the pages in that they enrol only one key type.
-func TestCardsAreReplacedAndRebuilt(t *testing.T) {
+func TestCardsAreReplacedAndRestored(t *testing.T) {
 	testtier.Root(t)
 	testtier.Programs(t, "pcscd")
 	t.Parallel()
@@ -53,7 +53,7 @@ func TestCardsAreReplacedAndRebuilt(t *testing.T) {
 	alice.repeat(`rm -f custodians.backup; nodectl cluster backup --out custodians.backup
 nodectl node commands --from custodians.backup 127.0.0.1 127.0.0.2 127.0.0.3`, "--scratch memory")
 
-	r := d.rebuildOn("a", "b", "c")
+	r := d.onNewMachines("a", "b", "c")
 	r.appSigns()
 	for _, name := range r.machines {
 		d.at(name).destroy()
@@ -61,13 +61,14 @@ nodectl node commands --from custodians.backup 127.0.0.1 127.0.0.2 127.0.0.3`, "
 	cardOfA, _ := d.at("a").cardReaders(1)()
 	cardOfB, _ := d.at("b").cardReaders(1)()
 	r.edits = []string{enrol, enrolOneType}
-	r.runPrintedCommands()
+	r.copyBackups(r.page)
+	r.prepareMachines()
 	for _, name := range []string{"a", "b"} { // the script is repeated if a later machine fails
 		command, err := os.ReadFile(d.at(name).path("command"))
 		d.must(err)
 		d.at(name).run(strings.NewReplacer(r.edits...).Replace(string(command)))
 	}
-	r.setUpWithSentShares()
+	r.restoreFromBackup()
 	wantReady(cardOfA)
 	wantReady(cardOfB)
 	r.says(d.at("b").run("grep ^scratch: /etc/keycustodian/config.yaml"), "memory")

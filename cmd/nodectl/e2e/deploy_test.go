@@ -258,14 +258,20 @@ echo 'backup-every: 2s' >> /etc/keycustodian/config.yaml; systemctl start keycus
 	alice.run("rm alice.escrow alice.key")
 	survivor.run("systemctl stop keycustodian") // so that its device has no part in what follows
 	survivor.carry(alice, "$(ls /var/backups/keycustodian/*.backup | tail -n 1)")
-	alice.run("mv *.backup custodians.backup; rm alice.person; nodectl person new alice") // for a new escrow key
-	alice.carry(bob, "alice.person")
-	bob.carry(alice, "bob.escrow")
+	alice.run("mv *.backup custodians.backup")
+	bob.carry(alice, "bob.escrow") // it identifies the escrow, and is not decrypted
 
-	r := d.rebuildOn("d", "e", "f")
+	r := d.onNewMachines("d", "e", "f")
+	r.copyBackups(r.page)
 	r.setUpMachines(nil)
-	r.hers = r.begin("alice", renamed(r.setUpCommand(0), "alice.escrow", "bob.escrow")+" --with bob,carol")
-	r.his = r.begin("bob", r.setUpCommand(1)+" --with bob,carol")
-	r.enterFiles("bob", "carol")
-	r.finish()
+	command := r.restoreCommand() + " --with bob,carol"
+	hers := alice.start(command).await(awaitsApprover)
+	his := bob.start(command)
+	hers.await(regexp.MustCompile(`(?s)on\s+e,\s+run:\s+nodectl.*--with\s+bob,carol\s`))
+	r.begin("e", "nodectl --addr unix:/run/keycustodian/socket dkek enter "+
+		"carol.escrow --identity carol.key --with bob,carol").wait()
+	r.says(his.wait(), "sent your share to d")
+	hers.wait()
+	alice.carry(r.at("app"), "cluster.json")
+	r.appSigns()
 }

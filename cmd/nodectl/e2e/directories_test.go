@@ -9,11 +9,12 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
+	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// One directory collects all backups and escrow files of a cluster, its rebuild and a rekey.
+// One directory collects all backups and escrow files of a cluster, a new cluster that replaces it, and a rekey.
 func TestCommandsPickFilesFromADirectory(t *testing.T) {
 	testtier.Long(t)
 	if !proctest.InOwnProcess(t) {
@@ -52,21 +53,27 @@ func TestCommandsPickFilesFromADirectory(t *testing.T) {
 	p.Nodes[0].Stop()
 
 	move("bob.escrow", "bob's file")
-	rebuild := setup + " --from . --escrow . --at a=2" + prepareNodes(p, "a", "b")
+	restore := "cluster restore alice.person bob.person --new-cluster new.json --from last.backup --escrow . --at a=2 " +
+		"--send-share=false --yes" + prepareNodes(p, "a", "b")
 	enter := strings.Fields(". --identity alice.key . --identity bob.key --with alice,bob")
-	expect(p.SetUpWithFiles(p.Nodes[1], enter, strings.Fields(rebuild)), "using the backup last.backup")
-	expect(run(rebuild), "using the backup last.backup", "using the escrow file alice.escrow")
+	expect(p.SetUpWithFiles(p.Nodes[1], enter, strings.Fields(restore)), "using the escrow file alice.escrow")
+	expect(run(restore), "already done")
+	// This is how a rebuild of an earlier release has left the cluster files.
+	former := clusterfile.FormerPath("cluster.json", p.ClientConfig().Cluster)
+	move("cluster.json", former)
+	move("cluster.json.plans", former+".plans")
+	move("new.json", "cluster.json")
+	move("new.json.plans", "cluster.json.plans")
 	expect(run("key import-backup ."), "using the backup last.backup", "1 was already present")
 	const check, rehearse = "dkek check --identity alice.key ", "cluster backup inspect --identity alice.key "
 	expect(run(check+"alice.escrow"), "newer set of escrow files for the same DKEK")
 
-	former, _ := filepath.Glob("cluster.json.former-*")
-	expect(p.MustFail(1, "--cluster", former[0], "cluster", "backup", "inspect", "."), "several clusters", "last.backup")
+	expect(p.MustFail(1, "--cluster", former, "cluster", "backup", "inspect", "."), "several clusters", "last.backup")
 	expect(p.MustFail(1, "--cluster", "none", "cluster", "backup", "inspect", "."), "several clusters", "last.backup")
-	expect(run(rehearse+"last.backup --escrow . --cluster "+former[0]), "using the escrow file alice.escrow",
+	expect(run(rehearse+"last.backup --escrow . --cluster "+former), "using the escrow file alice.escrow",
 		"is a backup of the rebuilt cluster", "its cluster was rebuilt as")
 
-	run("cluster backup --out rebuilt.backup")
+	run("cluster backup --out new.backup")
 	run("cluster change --rekey alice.person bob.person --yes")
 	var d api.DKEK
 	if err := json.Unmarshal([]byte(p.Nodectl(nil, "dkek", "status", "-o", "json")), &d); err != nil {
@@ -78,7 +85,7 @@ func TestCommandsPickFilesFromADirectory(t *testing.T) {
 	}
 	current, newerDKEK := named[0], " is for the newer DKEK "+d.KCV
 	expect(run(check+"alice.escrow --cluster none"), current+newerDKEK)
-	expect(run(rehearse+"rebuilt.backup --escrow alice.escrow"), "rebuilt.backup is outdated", current+newerDKEK)
+	expect(run(rehearse+"new.backup --escrow alice.escrow"), "new.backup is outdated", current+newerDKEK)
 	for _, output := range []string{run(check + "."), run(rehearse + ". --escrow .")} {
 		if expect(output, "using the escrow file "+current); strings.Contains(output, "outdated") {
 			t.Errorf("a current file is called outdated:\n%s", output)

@@ -46,8 +46,8 @@ func startFetcher(at *place) *job {
 	return at.start(fmt.Sprintf("%s %s", settings[1], settings[2])).await(regexp.MustCompile("backup stored.*\n"))
 }
 
-// A cluster is rebuilt from the fetcher's directory alone, and the same fetcher continues with the new cluster.
-func TestFetchContinuesAfterARebuild(t *testing.T) {
+// A cluster is restored from the fetcher's directory alone, and the same fetcher continues with the new members.
+func TestFetchContinuesAfterARestore(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
 	p, s, guide := proctest.StartCluster(t, 3), newSite(t), readPage(t, "tasks/backups.md")
@@ -76,19 +76,17 @@ func TestFetchContinuesAfterARebuild(t *testing.T) {
 	}
 	dir := offsite.path("data-backup/backups")
 	alice.run("cp " + dir + "/*-cluster.json " + p.Path("cluster.json"))
-	alice.run("nodectl person new alice --no-passphrase; cp alice.pem " + p.Path("alice.pem"))
-	p.LoadKey()
 	p.Nodes, p.Clients = nil, nil
-	setup := "nodectl cluster setup --no-escrow --no-dual-control --at new-1 --at new-2 --from " + dir
+	command := "nodectl cluster restore --at new-1 --at new-2 --from " + dir
 	for _, name := range []string{"new-1", "new-2", "new-3"} {
 		n := p.Add(name)
 		n.AwaitUnsealed()
 		p.Nodes = append(p.Nodes, n)
-		setup += " " + p.Prepare(n, alice.path("alice.person"))
+		command += " " + p.Prepare(n, p.Path("alice.person"))
 	}
-	rebuild := alice.start(setup + " alice.person").await(regexp.MustCompile(`(?s)yes\n.*dkek enter`))
+	restore := alice.start(command).await(regexp.MustCompile(`(?s)yes\n.*dkek enter`))
 	typeIn(p, "enter", p.Nodes[:2], shareFiles)
-	rebuild.wait()
+	restore.wait()
 	p.AwaitSignature(p.Nodes[0], "k", public)
 	alice.carry(offsite, p.Path("cluster.json"))
 	offsite.run(install)

@@ -40,7 +40,7 @@ bao write -field=certificate pki/root/rotate/kms external_key_ref=keycustodian:c
 )
 
 // The CA of docs/integration/agent-vault.md issues certificates through its PKI API and through ACME. It still does so
-// after a change of its token, a replaced device, a rebuild, a rotation of its key and the move to a new key.
+// after a change of its token, a replaced device, a restore, a rotation of its key and the move to a new key.
 func TestOpenBaoCAPage(t *testing.T) {
 	testtier.Release(t)
 	testtier.Programs(t, "curl", "nginx", "openssl")
@@ -62,7 +62,7 @@ func TestOpenBaoCAPage(t *testing.T) {
 	ca.extendExpiredToken()
 	ca.replaceToken()
 	ca.replaceLostDevice()
-	ca.rebuildCluster()
+	ca.restoreCluster()
 	ca.recoverFromRotation()
 	ca.moveToNewKey()
 	ca.page.end()
@@ -251,8 +251,8 @@ func (ca *openBaoCA) connectTo(address string) {
 	ca.admin.run("bao patch sys/external-keys/configs/keycustodian address=https://" + address)
 }
 
-// rebuildCluster destroys all nodes, and rebuilds the cluster at the same Transit ports. OpenBao is not changed.
-func (ca *openBaoCA) rebuildCluster() {
+// restoreCluster destroys all nodes, and restores the cluster at the same Transit ports. OpenBao is not changed.
+func (ca *openBaoCA) restoreCluster() {
 	ca.at("bob").run("rm -f custodians.backup")
 	ca.alice.run("nodectl cluster backup --out custodians.backup")
 	for _, name := range []string{"a", "b", "c"} {
@@ -267,16 +267,14 @@ func (ca *openBaoCA) rebuildCluster() {
 	ca.admin.run(`bao read -field=certificate pki/cert/crl > crl.pem
 openssl verify -CAfile ca-1.pem -crl_check -CRLfile crl.pem acme.pem`)
 
-	r := ca.rebuildOn("d", "e", "f")
+	r := ca.onNewMachines("d", "e", "f")
 	flags := map[string]string{}
 	for i, name := range r.machines {
 		flags[name] = fmt.Sprintf("--transit-listen %s --api-cert %[2]s --api-cert-key %[2]s",
 			ca.ports[i], ca.certificate.file)
 	}
 	r.setUpMachines(flags)
-	r.start()
-	r.enterFiles("alice", "bob")
-	r.finish()
+	r.restoreFromBackup()
 	ca.checkIssues()
 }
 

@@ -38,8 +38,8 @@ func TestReleasedSoloNodeStarts(t *testing.T) {
 	})
 }
 
-// One person rebuilds a release's cluster from a backup and the only file of an escrow.
-func TestReleasedSoleEscrowRebuildsTheCluster(t *testing.T) {
+// One person restores a release's cluster as a new one, from a backup and the only file of an escrow.
+func TestReleasedSoleEscrowStartsANewCluster(t *testing.T) {
 	testtier.Programs(t, "ip")
 	t.Parallel()
 	eachRelease(t, func(t *testing.T, r release) {
@@ -48,7 +48,7 @@ func TestReleasedSoleEscrowRebuildsTheCluster(t *testing.T) {
 		}
 		l := lostCluster{t, r, release{t, r.unpack("solo.tar.gz")}, "solo"}
 		named := []string{"--escrow", l.path("setup/alice.escrow"), "--with", "alice"}
-		p := l.rebuild("solo.backup", dkekFiles{named, append(named[1:], "--identity", l.path("alice.key"))})
+		p := l.restoreAsNewCluster("solo.backup", dkekFiles{named, append(named[1:], "--identity", l.path("alice.key"))})
 		key, err := p.Client().KeyShow(t.Context(), api.KeyQuery{Key: "imported"})
 		if err != nil || len(key.Versions) != 2 {
 			t.Errorf("got %+v and error %v, want two versions", key, err)

@@ -31,7 +31,6 @@ func TestRepairPages(t *testing.T) {
 		{restore, r.restoreWithoutLogs},
 		{restore, r.restoreAllMachines},
 		{readPage(t, "repair/repair-node.md"), r.diverged},
-		{readPage(t, "repair/repair-everything.md"), r.rebuildAllMachines},
 		{restore, r.restoreTwoMachines},
 		{restore, r.restoreAsNewCluster},
 	} {
@@ -76,7 +75,7 @@ func (r *repair) replaceDevice() {
 func (r *repair) device() {
 	r.replaceDevice()
 	r.diagnose()
-	r.page.next("--blank") // TestCardsAreReplacedAndRebuilt runs it
+	r.page.next("--blank") // TestCardsAreReplacedAndRestored runs it
 	r.paste(r.page.next("device replace") + "nodectl approve ID   # Bob\n")
 	r.follow("device info")
 	r.follow("device retire")

@@ -13,7 +13,7 @@ func (r *repair) restoreAsNewCluster() {
 export LOST_KEY=$NODECTL_KEY NODECTL_KEY=$PWD/new/bob.pem`)
 	defer bob.run("export NODECTL_KEY=$LOST_KEY") // the caller checks the original with it
 	bob.carry(alice, "bob.person")
-	b := &rebuild{repair: r, machines: []string{"f", "g", "h"}}
+	b := &newMachines{repair: r, machines: []string{"f", "g", "h"}}
 	b.setUpMachines(nil)
 
 	mkdir, command, _ := strings.Cut(b.withCodes(strings.TrimSpace(r.page.find("--new-cluster"))), "\n")

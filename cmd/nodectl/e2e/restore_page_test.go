@@ -85,15 +85,16 @@ func (r *repair) restoreAllMachines() {
 	checkUnchanged := r.recordConfiguration()
 	alice.run(`rm custodians.backup; nodectl cluster backup --out custodians.backup
 nodectl key create db/later --type ecdsa-p256; mkdir later; nodectl cluster backup --out later/diverged.backup`)
-	b := &rebuild{repair: r, machines: []string{"a", "b", "c"}}
+	b := &newMachines{repair: r, machines: []string{"a", "b", "c"}}
 	for _, name := range b.machines {
 		r.at(name).destroy()
 	}
 	r.diagnose()
+	r.rehearseOffline()
 
 	r.copyBackups(r.page)
-	b.prepareMachines(r.page)
-	r.restore(renamed(r.page.find("CODE-D CODE-E"), "CODE-D CODE-E", "CODE-A CODE-B CODE-C"))
+	b.prepareMachines()
+	r.restore(b.restoreCommand())
 	alice.carry(r.at("app"), "cluster.json")
 	b.checkAndRetire()
 	checkUnchanged()

@@ -142,10 +142,10 @@ func (r report) BesideLibrary(row string) string {
 	return fmt.Sprintf("%v | %v | %v", r.Get(row, "this"), r.lookup(row, "library"), r.lookup(row, "this/library"))
 }
 
-// BySize returns three table cells for a step of BenchmarkRebuild: the seconds in the small cluster, the seconds in the
-// large one, and their ratio.
+// BySize returns three table cells for a step of BenchmarkDisaster: the seconds in the small cluster, the seconds in
+// the large one, and their ratio.
 func (r report) BySize(step, metric string) string {
-	small, large := r.Get("Rebuild/small-"+step, metric), r.Get("Rebuild/large-"+step, metric)
+	small, large := r.Get("Disaster/small-"+step, metric), r.Get("Disaster/large-"+step, metric)
 	return fmt.Sprintf("%v | %v | %v", small, large, large/small)
 }
 

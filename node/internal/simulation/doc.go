@@ -26,8 +26,8 @@
 //
 // Escrow files, share files, backups, cluster files and stolen devices outlive the machines (kept_test.go). Whenever
 // the cluster has settled, its status is compared with them. If all machines are lost, the run continues in a cluster
-// that is rebuilt from these files alone, usually with a plan (rebuild_plan_test.go) and otherwise with individual
-// commands. Few seeds get that far, so the -rebuilds flag adds such a loss to every run.
+// that is restored from these files alone (new_cluster_test.go), or that imports the keys with individual
+// commands. Few seeds get that far, so the -all-lost flag adds such a loss to every run.
 //
 // A restore (restore_test.go) follows a hold, or the loss of a majority, of the logs or of all machines. Its evidence
 // is the survivors' logs and some of people's backups, which may be from a history that an earlier restore has lost.
@@ -59,9 +59,6 @@
 // after a change (served_test.go). A quarter end when a machine returns to an earlier disk image, or a log loses its
 // last write (disks_test.go). Those runs check that a copy of each key remains, but do not repair the cluster.
 // TestSingleFaults runs each of these faults with few other steps, and -rounds gives it more seeds.
-//
-// TestPrintedCommandsObeyTheRules has its own histories of grants, removals and rebuilds, and runs the commands that
-// each rebuild prints (advice_test.go).
 //
 // To confirm that the simulation detects bugs, make mutants reintroduces known ones. See TestKnownFaultsAreFound.
 //

@@ -49,7 +49,7 @@ func (w *world) restoreHost() {
 	b, plan := w.resumeHost(b)
 	for _, p := range bearers {
 		if w.grants[p].fingerprint != b.grants[p].fingerprint {
-			delete(present, p.Name) // the client of that name is another one now, as is a token added after a rebuild
+			delete(present, p.Name) // the client of that name is another one now, as is a token added in a new cluster
 		}
 	}
 	w.returnTo(b.model, b.at)

@@ -78,7 +78,7 @@ func (w *world) keepFiles() {
 func (w *world) checkKept(m *member) {
 	c := caller{w.cluster.Operators[0], m}
 	state, status := m.View(), w.status(c)
-	w.promisedRebuild(status)
+	w.promisedRestore(status)
 	w.checkOlder(c, status)
 	w.checkThefts(c, status)
 	if w.refute(status, state, byFiles()) != "" {
@@ -86,9 +86,9 @@ func (w *world) checkKept(m *member) {
 	}
 }
 
-// promisedRebuild returns the backup and the DKEK from which a status promises a rebuild, or nil. It checks that
+// promisedRestore returns the backup and the DKEK from which a status promises a restore, or nil. It checks that
 // people have files of that DKEK, and that it is the one of the backup's blobs.
-func (w *world) promisedRebuild(status api.Status) (*backup, string) {
+func (w *world) promisedRestore(status api.Status) (*backup, string) {
 	b, d := w.newestBackup(status), status.DKEK
 	if b == nil || d.Recovery == nil || !status.Quorum {
 		return nil, ""

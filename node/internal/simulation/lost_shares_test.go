@@ -46,9 +46,9 @@ func (w *world) followAdvice() {
 		w.refillAfterRestore(w.members[0])
 		w.compareKeys(w.members[:1])
 	case len(former) > 0 && strings.Contains(advice, "files of the former DKEK "+r.FormerKCV):
-		w.rebuildAsAdvised(pick(w, former), advice)
+		w.restoreAsAdvised(pick(w, former), advice)
 	case len(present) > 0 && strings.Contains(advice, "files of the new DKEK "+d.KCV):
-		w.rebuild(pick(w, present), w.storeBackup(w.operator()))
+		w.startNewCluster(pick(w, present), w.storeBackup(w.operator()))
 	default:
 		b := w.storeBackup(w.operator())
 		for _, c := range slices.Concat(present, former) {
@@ -62,18 +62,18 @@ func (w *world) followAdvice() {
 	}
 }
 
-func (w *world) rebuildAsAdvised(from *dkekCopy, advice string) {
+func (w *world) restoreAsAdvised(from *dkekCopy, advice string) {
 	if strings.Contains(advice, "make a backup now") {
 		b := w.storeBackup(w.operator())
 		_, lost := b.openedBy(from.kcv)
 		announced := strings.Contains(advice, fmt.Sprintf("leaves out %d key version", len(lost)))
 		statusHolds.require(len(lost) == 0 || announced, "%v are lost by the advice: %s", lost, advice)
-		w.rebuild(from, b)
+		w.startNewCluster(from, b)
 		return
 	}
 	for _, b := range slices.Backward(w.backups) { // "the last backup from before step 4"
 		if saved, _ := b.openedBy(from.kcv); len(saved) > 0 {
-			w.rebuild(from, b)
+			w.startNewCluster(from, b)
 			return
 		}
 	}

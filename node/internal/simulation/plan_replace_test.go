@@ -107,8 +107,8 @@ func (r *replacement) prepare(w *world) []*person {
 
 // stolenNamesake returns the ID of a member that makes the old member's name ambiguous, or "" if there is none.
 //
-// The simulation reuses names only in a rebuild. If the author has removed a stolen member of the same name, and has
-// retained the journal through the rebuild, the command may be a repetition, and must not remove the current member.
+// The simulation reuses names only in a new cluster. If the author has removed a stolen member of the same name, and has
+// retained the journal since the original, the command may be a repetition, and must not remove the current member.
 func (r *replacement) stolenNamesake(w *world) string {
 	if !r.Stolen || r.Retire || !slices.Contains(w.members, r.old) {
 		return ""

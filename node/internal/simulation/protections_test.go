@@ -156,7 +156,7 @@ func (w *world) refuteAccess(c claim) string {
 		for _, name := range slices.Sorted(maps.Keys(kept.combined)) {
 			left := slices.Contains(kept.operators, name) && !slices.Contains(names(w.cluster.Operators), name)
 			omitted := !listed || name != exportKeeper && !slices.Contains(c.Names, name)
-			// A rebuilt cluster cannot know the files of the former one, and must not call the row good.
+			// A cluster that has imported its DKEK cannot know the files of the former one, and must not call the row good.
 			if (left && good || omitted && (good || kept.cluster == w.cluster)) && opensAKey(kept.combined[name], c.state) {
 				return fmt.Sprintf("%s (has left: %v) opens a key with %v", name, left, kept)
 			}
@@ -196,7 +196,7 @@ func (w *world) refutePlans(c claim) string {
 	return "the last plan has stopped half way"
 }
 
-// Few seeds begin a rekey in a rebuilt cluster, whose keys the files of the former cluster still open.
+// Few seeds begin a rekey in a new cluster, whose keys the files of the former cluster still open.
 func TestFilesOfAnImportedDKEKCountUntilTheDrop(t *testing.T) {
 	testtier.Long(t)
 	rekeying := false
@@ -205,7 +205,7 @@ func TestFilesOfAnImportedDKEKCountUntilTheDrop(t *testing.T) {
 		w.ask(w.operator(), api.KeyCreate, api.KeyCreateRequest{Name: "ec-a", Type: string(typeOf("ec-a"))}, &key)
 		w.made(w.operator(), key)
 		w.makeEscrow()
-		w.rebuildByCommands(w.dkekCopies[0], w.storeBackup(w.operator()))
+		w.importIntoNewCluster(w.dkekCopies[0], w.storeBackup(w.operator()))
 		rekeying = w.carryOut(api.DKEKRekey, api.RekeyRequest{Step: api.RekeyDeal}) == ""
 		w.settle()
 	}

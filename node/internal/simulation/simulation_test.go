@@ -25,7 +25,7 @@ var (
 	onlyPort  = flag.Bool("transit", false, "skip the seeds that draw no tokens and logins")
 	onlyMixed = flag.Bool("mixed", false, "skip the seeds whose nodes are all alike")
 	onlyNodes = flag.Int("nodes", 0, "skip the seeds whose clusters start with another number of nodes")
-	rebuilds  = flag.Bool("rebuilds", false, "shorten each run, and end it with the loss of all machines and a few more steps")
+	allLost   = flag.Bool("all-lost", false, "shorten each run, and end it with the loss of all machines and a few more steps")
 	nodeLogs  = flag.Bool("logs", false, "print the logs of the nodes")
 )
 
@@ -96,7 +96,7 @@ func draw(seed uint64) script {
 // drawAll is draw with the features that only some seeds have.
 func drawAll(seed uint64) script {
 	s := draw(seed).withTransit().withMixed().withFewerNodes().withPlans().withSlowSyncs().withClocks()
-	return s.withLoneStarts().withClockJumps().withRebuild().withDiskFault()
+	return s.withLoneStarts().withClockJumps().withLossOfAll().withDiskFault()
 }
 
 // withInserted inserts a step for each action at a random position.
@@ -248,8 +248,8 @@ func simulate(t *testing.T, seeds iter.Seq[uint64]) {
 		first := len(o.taken)
 		o = s.shortened(t, o)
 		t.Errorf("seed %d fails at its step %d, after %d steps in all. Shortened to %d steps:\n%s\nThis does not hold: %s.\n%s\n"+
-			"Repeat it: %s ./node/internal/simulation -run Simulation -seed %[1]d -rebuilds=%[9]v",
-			seed, first, steps, len(o.taken), strings.Join(o.story, "\n"), o.failure.property, o.failure.detail, goTest, *rebuilds)
+			"Repeat it: %s ./node/internal/simulation -run Simulation -seed %[1]d -all-lost=%[9]v",
+			seed, first, steps, len(o.taken), strings.Join(o.story, "\n"), o.failure.property, o.failure.detail, goTest, *allLost)
 		if !*goOn {
 			return
 		}

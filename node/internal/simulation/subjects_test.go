@@ -18,7 +18,7 @@ func (w *world) checkSubjects() {
 			}
 			// The records of a restore cannot name its approvers, who sign a hash that covers them.
 			if r.Actor == (fsm.Actor{}) {
-				inRestore = r.Action != fsm.AuditActionRestore
+				inRestore = r.Action != fsm.AuditActionRestore && r.Action != "cluster init" // as in a new cluster
 				continue
 			}
 			explained.require(!inRestore, "%v: record %d has no actor, and is not part of a restore", m, r.Seq-1)

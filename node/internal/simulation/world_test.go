@@ -63,7 +63,7 @@ const (
 
 const usualNodes = 3
 
-// firstNodes returns the number of nodes with which a cluster starts, also after a rebuild.
+// firstNodes returns the number of nodes with which a cluster starts, also after the loss of all machines.
 func (s setup) firstNodes() int { return usualNodes - s.fewer }
 
 type person = nodetest.Operator

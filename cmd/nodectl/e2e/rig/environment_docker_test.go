@@ -41,9 +41,9 @@ func (c *containers) operator(folder string) {
 	c.docker("cp", "custodian-setup:/operator/.", folder)
 }
 
-func (c *containers) rebuild(_ []*proctest.Node, folder, device string) {
+func (c *containers) replaceAll(_ []*proctest.Node, folder, device string) {
 	c.t.Helper()
-	order(c.t, nil, "make", "-C", "../../../..", "rig-rebuild", "FROM="+folder, "DEVICE="+device)
+	order(c.t, nil, "make", "-C", "../../../..", "rig-restore", "FROM="+folder, "DEVICE="+device)
 }
 
 func (c *containers) kill(n *proctest.Node)   { c.docker("kill", "-s", "KILL", container(n)) }

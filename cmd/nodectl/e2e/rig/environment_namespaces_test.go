@@ -264,7 +264,7 @@ func (m *namespaces) disk(n *proctest.Node, own bool) string {
 	return m.path(site(n), "data")
 }
 
-func (m *namespaces) rebuild(nodes []*proctest.Node, folder, _ string) {
+func (m *namespaces) replaceAll(nodes []*proctest.Node, folder, _ string) {
 	m.t.Helper()
 	for _, n := range nodes {
 		m.kill(n)

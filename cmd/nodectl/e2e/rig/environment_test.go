@@ -24,8 +24,9 @@ type environment interface {
 	api(i int) string
 	// operator copies the files that docker/setup.sh has made to a folder.
 	operator(folder string)
-	// rebuild replaces all machines by blank ones with this kind of device. docker/setup.sh gets only the files of a folder.
-	rebuild(nodes []*proctest.Node, folder, device string)
+	// replaceAll replaces all machines by blank ones with this kind of device. docker/setup.sh gets only the files of
+	// a folder.
+	replaceAll(nodes []*proctest.Node, folder, device string)
 	// kill ends all processes of a machine at once, stop shuts them down, and start starts the
 	// machine again.
 	kill(n *proctest.Node)

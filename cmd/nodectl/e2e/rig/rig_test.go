@@ -82,7 +82,7 @@ func TestRig(t *testing.T) {
 	r := startRig(t, proctest.Seed(t), docker)
 	defer r.logs()
 	t.Logf("on %v, with devices %s", r.machines, r.device)
-	r.rebuilt()
+	r.restoreAllMachines()
 	plan := r.plan()
 	if len(plan) > 0 {
 		r.buildPrograms()

@@ -19,16 +19,16 @@ import (
 )
 
 const (
-	// allLost is the name by which rigOnly selects rebuilt.
-	allLost = "all machines lost and rebuilt"
+	// allLost is the name by which rigOnly selects restoreAllMachines.
+	allLost = "all machines lost and restored"
 	// offsiteDelay is the documented time within which a change reaches the fetcher's directory.
 	offsiteDelay = 2 * time.Minute
 )
 
-// rebuilt destroys all machines under load, with their disks and devices, and rebuilds the cluster from the directory
-// of a backup fetcher. Every change that is older than offsiteDelay must survive. It runs before the other faults,
-// whose checks allow no loss at all.
-func (r *rig) rebuilt() {
+// restoreAllMachines destroys all machines under load, with their disks and devices, and restores the cluster from the
+// directory of a backup fetcher. Every change that is older than offsiteDelay must survive. It runs before the other
+// faults, whose checks allow no loss at all.
+func (r *rig) restoreAllMachines() {
 	r.T.Helper()
 	if os.Getenv(rigTime) != "" || !r.selects(allLost) {
 		return
@@ -38,7 +38,7 @@ func (r *rig) rebuilt() {
 	}
 	prefix, message := "app/"+r.l.Folder, r.Path("alice.person")
 	valid, revoked := r.addToken("valid"), r.addToken("revoked")
-	stopFetcher := r.startFetcher(r.Path("rebuild.backup"))
+	stopFetcher := r.startFetcher(r.Path("restore.backup"))
 	defer stopFetcher()
 	stopLoad := r.startKeyChurn(prefix + "-load-")
 	defer stopLoad()
@@ -61,10 +61,10 @@ func (r *rig) rebuilt() {
 	}
 	stopLoad()
 	stopFetcher()
-	r.machines.rebuild(r.Nodes, r.Dir, r.device)
+	r.machines.replaceAll(r.Nodes, r.Dir, r.device)
 	r.machines.operator(r.Dir)
-	if r.ClientConfig().Cluster == former {
-		r.T.Fatal("the cluster is still the same")
+	if id := r.ClientConfig().Cluster; id != former {
+		r.T.Fatalf("the cluster is %s, and was %s", id, former)
 	}
 	r.meet()
 	r.awaitWell()

@@ -10,18 +10,23 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// observe makes the model that of the backup, with the differences that repair-everything.md lists, and compares.
-func (r *rebuilding) observe(w *world, _ bool) {
+// observe checks the new cluster against the backup, and then makes the model that of the backup.
+func (r *restoringAnew) observe(w *world, _ bool) {
 	w.repair()
-	b := r.backup
-	w.takeImported(b, slices.Concat(r.lost, r.From.WithoutKeys))
-	w.policy, w.governs, w.governBegun = b.policy, 1, 1
-	r.takeClients(w)
+	b, restored := r.backup, w.newestView()
+	r.requireMaterial(restored, r.base, true)
+	r.compareRecords(w)
+
+	w.enabled = true
+	w.returnTo(b.model, b.at)
+	w.dropLostVersions(restored)
+	w.policy, w.governs, w.governBegun = b.policy, 0, 0
 	for name, former := range b.rules {
 		w.rules[name] = former.among(w.cluster.Operators)
 	}
+	w.acceptDisabledVersions(restored, []evidence{r.base})
 	for _, t := range b.thefts {
-		t.reported = len(w.versions) > 0
+		t.reported = true
 	}
 	d, _ := w.rekey()
 	plansEnd.require(d.KCV == r.files.kcv && d.Escrow != nil, "the new cluster has %+v", d)
@@ -30,24 +35,43 @@ func (r *rebuilding) observe(w *world, _ bool) {
 	w.compareLimits()
 	w.compareRules()
 	r.compareRows(w)
-	r.compareRecords(w)
-	if w.comparePolicy(); hasDualControl(w.policy) {
-		w.denyLeftovers()
-		w.setDualControl(false)
-	}
+	w.comparePolicy()
+	w.checkDeletionsUnderLaterRules(nil /* the rules have lost their signatures */, b.at)
+
+	w.denyLeftovers()
+	w.setDualControl(false) // the other actions expect it off
+	requireForeignSignatures(w.newestView(), b.state())
+	requireForeignSignatures(b.state(), w.newestView())
+	r.rekeyIfDue(w)
 	w.settle()
 	w.compareKeys(w.members[:1])
 	w.compareClients()
 }
 
-// among returns the rule in a cluster with these operators. repair-everything.md: "the operator of the same name takes
-// that place. If too few are left, all operators become approvers. The number of approvals stays".
+// requireForeignSignatures checks that no operator set of other accepts a change that was signed in own, although the
+// two clusters have mostly the same operator keys.
+func requireForeignSignatures(own, other *fsm.View) {
+	for change := range own.OperatorChanges(0) {
+		for record := range other.OperatorChanges(0) {
+			_, err := fsm.VerifyOperatorChange(record.Set, change)
+			clustersDiffer.require(err != nil, "set %d of one cluster accepts change %d of the other",
+				record.Number, change.Number)
+		}
+	}
+}
+
+// among returns the rule in a cluster with these operators. restore.md: "an operator takes the place of the approver
+// with the same name". If too few are left, all operators become approvers.
 func (r *rule) among(operators []*person) *rule {
-	approvers := those(operators, func(p *person) bool { return slices.Contains(names(r.approvers), p.Name) })
+	approvers := r.approversAmong(operators)
 	if len(approvers) < r.needed {
 		approvers = slices.Clone(operators)
 	}
 	return &rule{r.needed, approvers, map[string]bool{}}
+}
+
+func (r *rule) approversAmong(operators []*person) []*person {
+	return those(operators, func(p *person) bool { return slices.Contains(names(r.approvers), p.Name) })
 }
 
 // users returns the clients that a node lists, without the approvers.
@@ -58,24 +82,6 @@ func (w *world) users() map[string]api.Client {
 		byName[c.Name] = c
 	}
 	return byName
-}
-
-// takeClients omits the clients that have ended. One that ended while the plan ran may have come back.
-func (r *rebuilding) takeClients(w *world) {
-	for name, l := range r.backup.clients {
-		if !slices.Contains(r.From.WithoutClients, name) {
-			w.clients[name] = &limits{count: l.count, from: l.from, until: l.until}
-		}
-	}
-	listed := w.users()
-	for p, g := range w.grants {
-		if _, back := listed[p.Name]; g.ends != nil && (g.ends.Before(r.began) || !back && g.ends.Before(w.now())) {
-			delete(w.clients, p.Name)
-		} else if back && p == byLogin { // a login that was changed comes back with another fingerprint
-			g.fingerprint = listed[p.Name].Fingerprint
-			w.grants[p] = g
-		}
-	}
 }
 
 func (w *world) compareLimits() {
@@ -119,17 +125,13 @@ func (w *world) comparePolicy() {
 }
 
 // compareRows compares with the backup itself what the model lacks, such as prefixes, and approvers who are clients.
-func (r *rebuilding) compareRows(w *world) {
+func (r *restoringAnew) compareRows(w *world) {
 	former, now := r.backup.state(), w.newestView()
 	terms := func(c *fsm.Client) fsm.Client {
 		return fsm.Client{Name: c.Name, Role: c.Role, Prefixes: c.Prefixes, Verbs: c.Verbs, Auth: c.Auth, Login: c.Login, Ends: c.Ends}
 	}
 	for was := range former.Clients() {
-		f := was.Fingerprint
-		if was.Login != nil {
-			f = was.Login.Fingerprint() // another one if the login was changed
-		}
-		if is, back := now.Client(f); w.clients[was.Name] != nil || was.Role == fsm.RoleApprover {
+		if is, back := now.Client(was.Fingerprint); w.clients[was.Name] != nil || was.Role == fsm.RoleApprover {
 			serviceStays.require(back && reflect.DeepEqual(terms(is), terms(was)), "the client %+v is now %+v", was, is)
 		}
 	}

@@ -17,14 +17,18 @@ func (p *Cluster) Prepare(n *Node, operators ...string) string {
 	return strings.TrimSpace(p.Nodectl(nil, args...))
 }
 
-// SetUpWithFiles runs each operator's cluster setup, and dkek enter with these arguments as soon as the node takes
-// them. It returns what the operators were told.
+// SetUpWithFiles runs each operator's cluster setup or cluster restore, and dkek enter with these arguments as soon as
+// the node takes them. It returns what the operators were told.
 func (p *Cluster) SetUpWithFiles(n *Node, files []string, commands ...[]string) string {
 	p.T.Helper()
 	ended, told := make(chan error, len(commands)), make([]string, len(commands))
 	for i, args := range commands {
 		go func() {
-			code, printed, said := p.Try(nil, append([]string{"--timeout", SettleTime.String()}, args...)...)
+			args := append([]string{"--timeout", SettleTime.String()}, args...)
+			code, printed, said := p.Try(nil, args...)
+			if code != 0 && strings.Contains(said, "again to join that plan") { // another operator was faster
+				code, printed, said = p.Try(nil, args...)
+			}
 			if told[i] = said + printed; code != 0 {
 				ended <- fmt.Errorf("nodectl %s: exit %d\n%s", strings.Join(args, " "), code, told[i])
 			} else {

@@ -5,7 +5,6 @@ package main
 import (
 	"fmt"
 	"os"
-	"slices"
 	"strconv"
 	"strings"
 	"testing"
@@ -15,7 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 )
 
-// A software cluster moves to SoftHSM2 tokens, as docs/repair/repair-everything.md says. They hold no Ed25519 keys.
+// A software cluster moves to SoftHSM2 tokens, as docs/tasks/pkcs11-token.md says. They hold no Ed25519 keys.
 func TestASoftwareClusterMovesToTokens(t *testing.T) {
 	if !proctest.InOwnProcess(t) {
 		return
@@ -32,20 +31,27 @@ func TestASoftwareClusterMovesToTokens(t *testing.T) {
 	m.run("key encrypt aes-256 --in bob.person --out ciphertext")
 	const mac = "key mac hmac-256 --in bob.person"
 	formerMAC, publics := m.run(mac), m.run("key public rsa-2048")+m.run("key public ecdsa-p256")
+	m.run("client new --out app.pem")
+	m.run("client add --name app --public app.pem.pub --role user --prefix ecdsa --verbs sign,list")
+	m.run("export --out cluster.yaml")
 	m.run("cluster backup --out last.backup")
 	m.Nodes[0].Stop()
 
-	setUp := "cluster setup alice.person bob.person --from last.backup --escrow alice.escrow --at a=2 --yes " +
-		m.prepare(m.addWithToken("a")) + " " + m.prepare(m.addWithToken("b"))
-	m.says(m.MustFail(1, strings.Fields(setUp)...), "no new device can import", "software device", "--accept-loss",
-		"aes-256@1", "hmac-256@1", "rsa-2048@1", "ecdsa-p256@1", "ed25519@1")
-	temp := m.Add("temp")
-	told := m.SetUpWithFiles(m.Nodes[1], bothEscrowFiles, strings.Fields(setUp+" "+m.prepare(temp)))
-	if m.says(told, "only temp can hold ed25519@1"); strings.Count(told, "only temp") != 1 {
-		t.Errorf("the tokens can hold all other keys:\n%s", told)
+	if err := os.Rename("cluster.json", "old.json"); err != nil {
+		t.Fatal(err)
 	}
+	m.Nodes = nil
+	setUp := "cluster setup alice.person bob.person --escrow alice.escrow --at a=2 --no-dual-control --yes " +
+		m.prepare(m.addWithToken("a")) + " " + m.prepare(m.addWithToken("b"))
+	temp := m.Add("temp")
+	setUp += " " + m.prepare(temp)
+	t.Log(m.SetUpWithFiles(m.Nodes[0], bothEscrowFiles, strings.Fields(setUp)))
+	m.says(m.MustFail(7, strings.Fields("apply cluster.yaml --skip-new-keys --yes")...), "key import-backup")
+	m.run("--addr " + temp.Addr + " key import-backup last.backup")
+	m.run("apply cluster.yaml --yes")
+	m.run("apply cluster.yaml --diff --prune")
+	m.AwaitAgreement()
 	m.run("key sign ed25519 --in bob.person")
-	m.run("cluster backup --out converted.backup")
 
 	const remove = "cluster change --remove temp --yes"
 	m.says(m.MustFail(1, strings.Fields(remove)...), "--accept-loss")
@@ -61,21 +67,11 @@ func TestASoftwareClusterMovesToTokens(t *testing.T) {
 			m.run("key sign " + key + " --in bob.person --out " + n.Name + key)
 			m.run("key verify " + key + " --in bob.person --sig " + n.Name + key)
 		}
+		m.run("--key app.pem key sign ecdsa-p256 --in bob.person")
 		m.Addresses = ""
 	}
+	check(m.Nodes[0])
 	check(m.Nodes[1])
-	check(m.Nodes[2])
-
-	// The converted keys need no software device in the next rebuild.
-	m.Nodes[1].Destroy()
-	m.Nodes[2].Destroy()
-	c := m.addWithToken("c")
-	again := strings.Fields("cluster setup alice.person --from converted.backup --escrow alice.escrow --yes " + m.prepare(c))
-	m.says(m.MustFail(1, again...), "no new device can import ed25519@1")
-	m.says(m.SetUpWithFiles(c, bothEscrowFiles, append(again, "--accept-loss")), "left out: no new device can import ed25519@1")
-	if check(c); slices.Contains(strings.Fields(m.run("key list")), "ed25519") {
-		t.Error("the key that was left out is listed")
-	}
 }
 
 var bothEscrowFiles = strings.Fields("alice.escrow --identity alice.key bob.escrow --identity bob.key --with alice,bob")

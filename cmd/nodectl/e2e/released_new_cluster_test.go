@@ -20,13 +20,13 @@ import (
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
-// cluster setup --from brings back the keys, clients and rules of each release's backups, with its files of the DKEK.
-func TestReleasedBackupsAreRebuilt(t *testing.T) {
+// A new cluster gets the keys, clients and rules of each release's backups, with that release's files of the DKEK.
+func TestReleasedBackupsAreRestoredAsNewClusters(t *testing.T) {
 	testtier.Programs(t, "ip")
 	t.Parallel()
 	eachRelease(t, func(t *testing.T, r release) {
 		t.Parallel()
-		if !proctest.InOwnNetwork(t) { // the command asks whether the former nodes still run
+		if !proctest.InOwnNetwork(t) { // the sample's nodes have fixed addresses
 			return
 		}
 		for archive, test := range map[string]func(lostCluster){
@@ -51,7 +51,7 @@ type lostCluster struct {
 
 func (l lostCluster) path(name string) string { return filepath.Join(l.files.folder, name) }
 
-// dkekFiles are arguments of cluster setup, and of dkek enter.
+// dkekFiles are arguments of cluster restore, and of dkek enter.
 type dkekFiles struct{ named, entered []string }
 
 func escrowFiles(dir, folder string) (f dkekFiles) {
@@ -69,18 +69,18 @@ func (l lostCluster) plain() {
 		files.named = []string{"--at", "node-1=2"}
 		files.entered = []string{l.path("share-1.pbe"), l.path("share-2.pbe"), "--password-source", "file:" + l.path("pw")}
 	}
-	p, keys := l.rebuild("custodians.backup", files), newExistingKeys(l.release, l.files.folder)
+	p, keys := l.restoreAsNewCluster("custodians.backup", files), newExistingKeys(l.release, l.files.folder)
 	keys.worksIn(l.t, p)
 	keys.clientMay(l.t, p)
 }
 
 func (l lostCluster) features() {
-	p := l.rebuild("features.backup", escrowFiles(l.release.unpack("cluster.tar.gz"), "escrow"))
+	p := l.restoreAsNewCluster("features.backup", escrowFiles(l.release.unpack("cluster.tar.gz"), "escrow"))
 	(&oldFeatures{release: l.files, p: p}).ruled(l.t)
 }
 
 func (l lostCluster) governed() {
-	p := l.rebuild(l.archive+".backup", escrowFiles(l.files.folder, "escrow"))
+	p := l.restoreAsNewCluster(l.archive+".backup", escrowFiles(l.files.folder, "escrow"))
 	newExistingKeys(l.files, l.files.folder).worksIn(l.t, p)
 	p.Nodectl(nil, "--key", l.path("app.pem"), "key", "sign", "released/named", "--in", l.path("message"))
 }
@@ -95,14 +95,14 @@ func (l lostCluster) planned() {
 	for _, n := range old.Nodes {
 		n.Kill()
 	}
-	p, certificate := l.rebuild("planned.backup", escrowFiles(l.files.folder, "stolen")), newServerCertificate(l.t)
+	p, certificate := l.restoreAsNewCluster("planned.backup", escrowFiles(l.files.folder, "stolen")), newServerCertificate(l.t)
 	line := sample{release: l.files}.line
 	web := certificate.client(l.t, openTransitPorts(p, certificate)[p.Nodes[0]], line("web.token"))
 	must(l.t, web.call(l.t.Context(), http.MethodPost, "transit/decrypt/data", map[string]string{"ciphertext": line("ciphertext")}, nil))
 }
 
-// rebuild returns a new cluster of one node. Its operators have their former keys and cluster file.
-func (l lostCluster) rebuild(backup string, files dkekFiles) *proctest.Cluster {
+// restoreAsNewCluster returns a new cluster of one node. Its operators have their former keys and cluster file.
+func (l lostCluster) restoreAsNewCluster(backup string, files dkekFiles) *proctest.Cluster {
 	t, p := l.t, proctest.StartNodes(l.t, 1)
 	former, err := client.ReadClusterFile(l.path("D/cluster.json"))
 	must(t, err)
@@ -115,19 +115,23 @@ func (l lostCluster) rebuild(backup string, files dkekFiles) *proctest.Cluster {
 			clusterFile = p.Path("cluster.json")
 			must(t, os.WriteFile(p.Path("alice.pem"), l.files.file(o.Name+".pem"), 0o600))
 		}
-		must(t, os.WriteFile(clusterFile, l.files.file("D/cluster.json"), 0o600))
 		p.Nodectl(nil, "person", "new", o.Name, "--dir", l.files.folder, "--no-passphrase") // keeps the keys that exist
 		people = append(people, l.path(o.Name+".person"))
-		commands = append(commands, []string{"--key", key, "--cluster", clusterFile})
+		commands = append(commands, []string{
+			"cluster", "restore", "--key", key, "--identity", l.path(o.Name + ".key"), "--new-cluster", clusterFile,
+		})
 	}
 	p.LoadKey()
-	setUp := []string{"cluster", "setup", p.Prepare(p.Nodes[0], people...), "--from", l.path(backup), "--dir", p.Dir, "--no-escrow", "--yes"}
+	common := []string{
+		p.Prepare(p.Nodes[0], people...), "--cluster", l.path("D/cluster.json"), "--from", l.path(backup),
+		"--threshold", "1", "--send-share=false", "--yes",
+	}
 	for i := range commands {
-		commands[i] = slices.Concat(commands[i], setUp, people, files.named)
+		commands[i] = slices.Concat(commands[i], common, []string{"--dir", t.TempDir()}, people, files.named)
 	}
 	t.Log(p.SetUpWithFiles(p.Nodes[0], files.entered, commands...))
-	p.Nodectl(nil, "cluster", "backup", "--out", l.path("rebuilt.backup"))
-	if was, is := l.access(backup), l.access("rebuilt.backup"); was != is {
+	p.Nodectl(nil, "cluster", "backup", "--out", l.path("restored.backup"))
+	if was, is := l.access(backup), l.access("restored.backup"); was != is {
 		t.Errorf("the cluster had\n%s\nand has\n%s", was, is)
 	}
 	return p

@@ -18,12 +18,12 @@ import (
 	"github.com/keycustodian/keycustodian/node/keybackup"
 )
 
-// loseAllMachines takes the cluster away as it is, with its faults and open ceremonies. People mostly rebuild it from
+// loseAllMachines takes the cluster away as it is, with its faults and open ceremonies. People mostly restore it from
 // the files that the last status named, and otherwise from any that they have.
 func (w *world) loseAllMachines() {
 	from, b := pick(w, w.dkekCopies), pick(w, w.backups)
 	if !w.oneIn(4) && len(w.running()) > 0 {
-		if named, kcv := w.promisedRebuild(w.status(w.operator())); named != nil && named.hasModel() {
+		if named, kcv := w.promisedRestore(w.status(w.operator())); named != nil && named.hasModel() {
 			from, b = pick(w, w.copiesOf(kcv)), named
 		}
 	}
@@ -33,7 +33,7 @@ func (w *world) loseAllMachines() {
 		b = w.storeBackup(w.operator())
 	}
 	w.say("all machines are lost")
-	w.rebuild(from, b)
+	w.startNewCluster(from, b)
 }
 
 // forgetCluster ends all nodes, and leaves only what exists outside the machines.
@@ -62,30 +62,31 @@ func (w *world) replaceCluster() {
 	w.story = story
 }
 
-// rebuild goes on in a new cluster with what a DKEK opens of a backup. The result of a plan can be checked only if the
-// rules of the backup are known.
-func (w *world) rebuild(from *dkekCopy, b *backup) {
+// startNewCluster goes on in a new cluster with what a DKEK opens of a backup. The result of a restore can be checked
+// only if the rules of the backup are known. A restore converts no key, so a mixed cluster imports them instead.
+func (w *world) startNewCluster(from *dkekCopy, b *backup) {
 	if fitting := those(w.dkekCopies, b.fits); !b.fits(from) && len(fitting) > 0 && !w.oneIn(3) {
-		from = pick(w, fitting) // a plan tries the others first
+		from = pick(w, fitting) // a restore tries the others first
 	}
-	if b.rules == nil || !b.fits(from) || !*rebuilds && w.oneIn(5) {
-		w.rebuildByCommands(from, b)
+	canRestore := b.rules != nil && b.fits(from) && !w.hosted && !w.mixed
+	if !canRestore || (!*allLost && w.oneIn(5)) {
+		w.importIntoNewCluster(from, b)
 	} else {
-		w.rebuildByPlan(from, b)
+		w.restoreAsNewCluster(from, b)
 	}
 	w.mayReportThefts()
 	w.resumeApplications()
 }
 
-// rebuildByCommands uses the released single commands. Each version that the DKEK opens must come back, and the import
+// importIntoNewCluster uses single commands. Each version that the DKEK opens must come back, and the import
 // must fail or name each other one.
-func (w *world) rebuildByCommands(from *dkekCopy, b *backup) {
+func (w *world) importIntoNewCluster(from *dkekCopy, b *backup) {
 	opened, closed := b.openedBy(from.kcv)
 	w.say("  a new cluster gets %v, which opens %v of %v, and not %v", from, opened, b, closed)
 	w.replaceCluster()
 	w.importDKEK(from)
 	report, err := w.importKeys(b)
-	// repair-everything.md: "A key that is refused does not stop the others, and the command fails at the end."
+	// A key that is refused does not stop the others, and the command fails at the end.
 	filesOpen.require(err == nil || len(opened) == 0 && len(closed) > 0, "%v", err)
 	for _, name := range closed {
 		named := func(item keybackup.Item) bool { return ref{item.Key, uint32(item.Version)}.String() == name }
@@ -96,7 +97,7 @@ func (w *world) rebuildByCommands(from *dkekCopy, b *backup) {
 		approvals.require(w.newest(name) == nil || w.rules[name] != nil, "%s is imported without its rule", name)
 	}
 	for _, t := range b.thefts {
-		// stolen.md: after a rebuild, the status shows "the lost devices of the backup".
+		// The import records the lost devices of the backup.
 		t.reported = len(opened) > 0
 	}
 	w.settle()
@@ -149,22 +150,14 @@ func (w *world) approveImport(id string) {
 	}
 }
 
-// rebuildHasInherited reports whether a plan has rebuilt the cluster. Single commands drop marks and destroyed versions.
-func (w *world) rebuildHasInherited() bool { return w.newestView().Count(fsm.TableInherited) > 0 }
-
 // takeImported makes the model that of an imported backup, without some versions.
 func (w *world) takeImported(b *backup, leftOut []string) {
 	clients, live := w.clients, wrappings(b.state())
 	w.model = b.model.clone()
 	w.clients = clients
-	if !w.rebuildHasInherited() {
-		w.clearMarks()
-	}
+	w.clearMarks()
 	for r, v := range w.versions {
 		destroyed := v.mayBeGone(b.at) && live[r] == nil
-		if destroyed && w.rebuildHasInherited() {
-			continue
-		}
 		if destroyed || slices.Contains(leftOut, r.String()) {
 			delete(w.versions, r)
 		} else if v.state == api.VersionPending {
@@ -187,9 +180,9 @@ func (w *world) takeImported(b *backup, leftOut []string) {
 	maps.DeleteFunc(w.labels, func(name, _ string) bool { return w.newest(name) == nil })
 }
 
-// withRebuild inserts files of the DKEK, a backup and the loss of all machines, if the flag asks for that.
-func (s script) withRebuild() script {
-	if !*rebuilds {
+// withLossOfAll inserts files of the DKEK, a backup and the loss of all machines, if the flag asks for that.
+func (s script) withLossOfAll() script {
+	if !*allLost {
 		return s
 	}
 	r, drawn := rand.New(rand.NewPCG(s.seed, 4)), s.steps
@@ -207,26 +200,26 @@ func (s script) withRebuild() script {
 	return s
 }
 
-// No seed has a legacy key, and few have all the rest in one backup, or a second rebuild.
-func TestAServiceIsRebuiltTwice(t *testing.T) {
+// No seed has a legacy key, and few have all the rest in one backup, or a second new cluster.
+func TestAServiceMovesToTwoNewClusters(t *testing.T) {
 	testtier.Long(t)
-	rebuilt := 0
-	rebuild := func(w *world) {
-		w.rebuildByPlan(w.dkekCopies[rebuilt], w.backups[len(w.backups)-1])
+	restored := 0
+	restore := func(w *world) {
+		w.restoreAsNewCluster(w.dkekCopies[restored], w.backups[len(w.backups)-1])
 		w.useAtPort(byToken, w.newest("transit/aes-a"))
 		w.ask(w.operator(), api.KeySign, api.SignRequest{Key: "legacy", Hash: api.SHA256, Inputs: [][]byte{make([]byte, 32)}}, nil)
-		rebuilt++
+		restored++
 	}
 	s := script{seed: 1, setup: setup{version: fsm.CommandVersion, transit: true}}
-	for i, do := range []func(*world){(*world).fillService, rebuild, rebuild} {
+	for i, do := range []func(*world){(*world).fillService, restore, restore} {
 		s.steps = append(s.steps, step{action{do: do}, uint64(i)})
 	}
-	if o := s.run(t); o.failure != nil || rebuilt != 2 {
+	if o := s.run(t); o.failure != nil || restored != 2 {
 		t.Error(strings.Join(o.transcript(), "\n"))
 	}
 }
 
-// fillService makes a backup with something of each kind that a plan restores.
+// fillService makes a backup with something of each kind that a restore retains.
 func (w *world) fillService() {
 	c, key := w.operator(), api.Key{}
 	w.policy.Legacy, w.policy.DeleteAfterSeconds = []string{string(hsm.RSA1024)}, 3600

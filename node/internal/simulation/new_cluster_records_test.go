@@ -8,12 +8,12 @@ import (
 )
 
 // compareRecords checks that whatever the backup records as destroyed, removed or exposed has stayed so, and that
-// nothing else counts as destroyed or removed.
-func (r *rebuilding) compareRecords(w *world) {
+// no other client counts as removed.
+func (r *restoringAnew) compareRecords(w *world) {
 	former, now := r.backup.state(), w.newestView()
 	recordsStay.require(now.OriginID() == former.OriginID(), "the origin is %v", now.OriginID())
 	compareDestroyed(former, now)
-	r.compareRevocations(former, now)
+	compareRevocations(former, now)
 
 	for was := range former.FormerDevices() {
 		same := func(d *fsm.FormerDevice) bool { return d.Serial == was.Serial && (was.Lost == "" || d.Lost != "") }
@@ -32,7 +32,7 @@ func (r *rebuilding) compareRecords(w *world) {
 }
 
 func compareDestroyed(former, now *fsm.View) {
-	recordsStay.require(now.Count(fsm.TableTombstones) == former.Count(fsm.TableTombstones),
+	recordsStay.require(now.Count(fsm.TableTombstones) >= former.Count(fsm.TableTombstones),
 		"%d versions were destroyed, and %d are", former.Count(fsm.TableTombstones), now.Count(fsm.TableTombstones))
 	for tombstone := range former.Tombstones() {
 		oldKey, _ := former.KeyByID(tombstone.Key)
@@ -45,20 +45,14 @@ func compareDestroyed(former, now *fsm.View) {
 	}
 }
 
-func (r *rebuilding) compareRevocations(former, now *fsm.View) {
-	removedNames := func(v *fsm.View, names ...string) []string {
+func compareRevocations(former, now *fsm.View) {
+	removedNames := func(v *fsm.View) (names []string) {
 		for _, c := range v.RemovedClients() {
 			names = append(names, c.Name)
 		}
 		return slices.Compact(slices.Sorted(slices.Values(names)))
 	}
-	leftOut := slices.Clone(r.From.WithoutClients)
-	for was := range former.Clients() {
-		if !slices.ContainsFunc(slices.Collect(now.Clients()), func(c *fsm.Client) bool { return c.Name == was.Name }) {
-			leftOut = append(leftOut, was.Name)
-		}
-	}
-	has, want := removedNames(now), removedNames(former, leftOut...)
+	has, want := removedNames(now), removedNames(former)
 	recordsStay.require(slices.Equal(has, want), "the removed clients are %v, and should be %v", has, want)
 	for was := range former.Clients() {
 		if is, back := now.Client(was.Fingerprint); back && was.Acts.Granted != nil {

@@ -15,17 +15,17 @@ import (
 	"github.com/keycustodian/keycustodian/internal/cluster/backuppolicy"
 )
 
-// BenchmarkRebuild times an automatic backup, a device replacement and a rebuild from the backups, in a large cluster
+// BenchmarkDisaster times an automatic backup, a device replacement and a restore from the backups, in a large cluster
 // and in one with a tenth of the keys. To save time, the small cluster is measured while the large one is idle, during
 // its pause between two backups.
-func BenchmarkRebuild(b *testing.B) {
+func BenchmarkDisaster(b *testing.B) {
 	if *benchProgram == "" {
-		b.Skip("needs -program: use make performance ROWS=Rebuild")
+		b.Skip("needs -program: use make performance ROWS=Disaster")
 	}
 	measure := func(size string, p *backedUpCluster) {
 		row(b, size+"-backup", p.measureBackup)
 		row(b, size+"-device", p.replaceDevice)
-		row(b, size+"-rebuild", p.rebuild)
+		row(b, size+"-restore", p.restore)
 	}
 	large := startBackedUpCluster(b, scaled(*benchKeys))
 	measure("small", startBackedUpCluster(b, scaled(*benchKeys/10)))
@@ -41,11 +41,11 @@ type backedUpCluster struct {
 
 // startEscrowedCluster sets up a cluster with an escrow for alice and bob, and fills it with equal numbers of AES and
 // ECDSA keys.
-func startEscrowedCluster(b *testing.B, keys int) *benchCluster {
-	p := startBenchNodes(b)
+func startEscrowedCluster(b *testing.B, program string, keys int) *benchCluster {
+	p := startBenchNodes(b, program)
 	p.Nodectl(nil, "person", "new", "bob", "--dir", p.Dir, "--no-passphrase")
 	p.Nodectl(nil, "person", "new", "alice", "--dir", p.Dir, "--no-passphrase")
-	p.Nodectl(nil, p.setupCommand(p)...)
+	p.runProgram(b, p.setupCommand(b, p)...)
 	proctest.ShortenEscrowNames(b, p.Dir)
 	p.withAES = true
 	p.fill(b, keys)
@@ -55,7 +55,7 @@ func startEscrowedCluster(b *testing.B, keys int) *benchCluster {
 // startBackedUpCluster is like startEscrowedCluster, and also enables backups. It creates one more key immediately
 // after the first backup, which is when a change has to wait longest.
 func startBackedUpCluster(b *testing.B, keys int) *backedUpCluster {
-	p := &backedUpCluster{benchCluster: startEscrowedCluster(b, keys)}
+	p := &backedUpCluster{benchCluster: startEscrowedCluster(b, *benchProgram, keys)}
 	for _, n := range slices.Backward(p.Nodes) { // the timed node is last, since it may write a backup at once
 		n.Stop()
 		n.Reconfigure("log-level:", "backup-dir: "+n.Dir+"/backups\nlog-level:")
@@ -104,24 +104,24 @@ func (p *backedUpCluster) measureBackup(b *testing.B) {
 	b.ReportMetric(verified.Sub(time.UnixMilli(second.Time)).Seconds(), "write-s")
 }
 
-// rebuild kills all nodes, and rebuilds the cluster from the first node's backups. It reports the seconds that cluster
-// setup --from takes, the nodes' processor time per key, and the seconds until every device has proven all keys.
-func (p *backedUpCluster) rebuild(b *testing.B) {
+// restore kills all nodes, and restores the cluster from the first node's backups. It reports the seconds that cluster
+// restore takes, the nodes' processor time per key, and the seconds until every device has proven all keys.
+func (p *backedUpCluster) restore(b *testing.B) {
 	p.awaitBackup(b, 1)
-	next, keys := startBenchNodes(b), p.keys(b)
+	next, keys := startBenchNodes(b, *benchProgram), p.keys(b)
 	for _, n := range p.Nodes {
 		n.Kill()
 	}
 
 	next.Key = p.Key
 	must(b, os.Rename(p.Path("cluster.json"), next.Path("cluster.json"))) // it verifies the backup
-	setup := append(next.setupCommand(p.benchCluster), "--escrow", p.Path("alice.escrow"),
+	command := append(next.restoreCommand(p.benchCluster), "--escrow", p.Path("alice.escrow"),
 		"--from", p.Nodes[0].Dir+"/backups")
 	for i, person := range []string{"alice", "bob"} {
 		go next.enterEscrow(b, next.Nodes[i], p.Path(person))
 	}
 	began := time.Now()
-	next.measureCommand(b, setup...)
+	next.measureCommand(b, command...)
 	next.awaitProven(b)
 	b.ReportMetric(time.Since(began).Seconds(), "proven-s")
 	b.ReportMetric(1000*clusterTime(b, next.Cluster).Seconds()/float64(keys), "cpu-ms/key")
@@ -131,18 +131,30 @@ func (p *backedUpCluster) rebuild(b *testing.B) {
 }
 
 // startBenchNodes starts three nodes that are in no cluster.
-func startBenchNodes(b *testing.B) *benchCluster {
-	return &benchCluster{Cluster: proctest.StartNodes(b, 3, func(p *proctest.Cluster) { p.Program = *benchProgram })}
+func startBenchNodes(b *testing.B, program string) *benchCluster {
+	return &benchCluster{Cluster: proctest.StartNodes(b, 3, func(p *proctest.Cluster) { p.Program = program })}
 }
 
 // setupCommand prepares the nodes, and returns the command with which the alice of another folder sets them up.
-func (p *benchCluster) setupCommand(people *benchCluster) []string {
+func (p *benchCluster) setupCommand(b *testing.B, people *benchCluster) []string {
 	args := []string{"--key", people.Path("alice.pem"), "cluster", "setup", "--dir", p.Dir, "--yes"}
 	for _, n := range p.Nodes {
-		code := p.Nodectl(nil, "node", "setup", "--config", n.Config(), "--operator", people.Path("alice.person"))
+		code := p.runProgram(b, "node", "setup", "--config", n.Config(), "--operator", people.Path("alice.person"))
 		args = append(args, strings.TrimSpace(code))
 	}
 	return append(args, people.Path("alice.person"), people.Path("bob.person"))
+}
+
+// runProgram runs the nodes' own nodectl, which may be an older one, and returns its standard output.
+func (p *benchCluster) runProgram(b *testing.B, args ...string) string {
+	var messages strings.Builder
+	c := p.command(b, args...)
+	c.Stderr = &messages
+	output, err := c.Output()
+	if err != nil {
+		b.Fatalf("nodectl %v: %v\n%s", args, err, &messages)
+	}
+	return string(output)
 }
 
 // enterEscrow enters a person's escrow file as soon as the node takes it.
