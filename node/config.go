@@ -154,7 +154,7 @@ type Config struct {
 // BackupSchedule specifies where and how often a node writes backups. The node verifies each file before giving it
 // its final name, NODE-CLUSTER-TIME.backup, where NODE is the node's member name.
 //
-// The node also writes a backup after every change that a rebuild from the previous backup would undo. With up to
+// The node also writes a backup after every change that a restore from the previous backup would undo. With up to
 // 10,000 keys, it does so within two minutes. If it cannot write a backup, its status shows a warning.
 type BackupSchedule struct {
 	// Dir is the backup directory. It is created with mode 0700 if it does not exist, and should not be on the same

@@ -7,7 +7,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/hostlog"
 )
 
-// ExtractBackup converts a Raft snapshot of a host program into an unsigned backup, from which operators can rebuild
+// ExtractBackup converts a Raft snapshot of a host program into an unsigned backup, from which operators can restore
 // the cluster. It streams the backup to w without holding the keys in memory. After an error, the caller must discard
 // the output.
 //
@@ -18,8 +18,8 @@ import (
 // the host's data includes another snapshot. The error then lists their offsets, and the caller must pass one of them.
 //
 // ExtractBackup verifies the checksums, and the approvals of each operator set and rule. That does not authenticate
-// the snapshot: rules, clients and key names may be forged. The operators of a rebuild must accept that risk: see
-// AcceptUnsigned in [github.com/keycustodian/keycustodian/node/operator.Rebuild].
+// the snapshot: rules, clients and key names may be forged. The operators of a restore must accept that risk: see
+// Trust in [github.com/keycustodian/keycustodian/node/operator.Restore].
 func ExtractBackup(w io.Writer, snapshot io.ReaderAt, offset int64) (*fsm.BackupSummary, error) {
 	return hostlog.ExtractBackup(w, snapshot, offset)
 }

@@ -73,3 +73,12 @@ func runWithoutCluster(t *testing.T, line string) (code int, output string) {
 	code = run(t.Context(), append([]string{}, strings.Fields(line)...), streams, func(string) string { return "" }, openIdle)
 	return code, both.String()
 }
+
+func TestTheFlagsOfARebuildNameTheirReplacement(t *testing.T) {
+	for _, flag := range []string{"--from backups", "--without-key db", "--accept-unsigned", "--send-share"} {
+		code, output := runWithoutCluster(t, "cluster setup CODE "+flag)
+		if code != 2 || !strings.Contains(output, "was removed: use nodectl cluster restore") {
+			t.Errorf("nodectl cluster setup %s: exit code %d\n%s", flag, code, output)
+		}
+	}
+}

@@ -71,7 +71,7 @@ func newHandler(c config, d *database, keys *raftfsm.FSM) http.Handler {
 		"PUT /backup": func(w http.ResponseWriter, r *http.Request) error {
 			return keys.RestoreBackup(r.Context(), r.Body)
 		},
-		// Unlike PUT /backup, this route does not restore the custodians' state, so it also works after a rebuild.
+		// Unlike PUT /backup, this route does not restore the custodians' state, so it also works in a new cluster.
 		"PUT /rows": func(w http.ResponseWriter, r *http.Request) error {
 			options := raftfsm.LoadOptions{SkipDestroyed: r.URL.Query().Get("skip") == "destroyed"}
 			skipped, err := keys.LoadBackupWith(r.Context(), r.Body, options)

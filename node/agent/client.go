@@ -47,7 +47,7 @@ func FromClient(c *client.Client) Custodian {
 }
 
 // FromClientFunc is like [FromClient], but calls current to get the client for each request. A program can thus replace
-// its client while it serves requests, for example after the cluster was rebuilt. current must be safe for concurrent
+// its client while it serves requests, for example after the cluster was restored. current must be safe for concurrent
 // use.
 func FromClientFunc(current func() *client.Client) Custodian {
 	return &remote{client: current, handles: map[handleID]*client.Key{}}

@@ -24,9 +24,6 @@ const (
 	SecretSeal           = "secret.seal"
 	SecretPIN            = "secret.pin"
 	SecretSOPIN          = "secret.so-pin"
-
-	ClusterInherit     = "cluster.inherit"
-	ClusterInheritance = "cluster.inheritance"
 )
 
 // clusterRoutes returns the routes for membership, backups, recovery and a node's secrets. See [Route] for the fields.
@@ -83,12 +80,6 @@ func clusterRoutes() []Route {
 		{Name: ClusterGoOn, Method: post, Path: "/v1/cluster/go-on", Who: []Who{Operator, Socket},
 			Request: IncarnationRequest{}, Response: Ack{}, Changes: true, Doing: "resuming the cluster",
 			Doc: "Resumes the cluster according to a recovery plan that enough operators have signed."},
-		{Name: ClusterInherit, Method: post, Path: "/v1/cluster/inherit", Who: operatorRoles(), Changes: true,
-			Request: InheritRequest{}, Response: Ack{}, Doing: "sending the records of the backup",
-			Doc: "During a rebuild, stores records of what the previous cluster had removed, destroyed or exposed."},
-		{Name: ClusterInheritance, Method: get, Path: "/v1/cluster/inheritance", Who: readerRoles(),
-			Response: Inheritance{}, Doing: "comparing the inherited records",
-			Doc: "Returns the digest of the records that the cluster inherited when it was rebuilt."},
 		{Name: ClusterUpgrade, Method: post, Path: "/v1/cluster/upgrade", Who: operatorRoles(),
 			Request: UpgradeRequest{}, Response: Upgrade{}, Changes: true, Doing: "upgrading the cluster",
 			Doc: "Completes an upgrade by enabling the newest command version that this node supports. " +

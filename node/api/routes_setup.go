@@ -35,8 +35,7 @@ func setupRoutes() []Route {
 				"Send the request to the node that writes the file."},
 		{Name: EscrowSend, Method: post, Path: "/v1/dkek/escrow/send", Who: operatorRoles(), Changes: true,
 			Request: EscrowSendRequest{}, Response: Ack{}, Doing: "sending the share",
-			Doc: "Delivers one encrypted share to a node that is waiting for it during the approved DKEK import " +
-				"of a rebuild, or during an approved reshare from files."},
+			Doc: "Delivers one encrypted share to a node that is waiting for it during an approved reshare from files."},
 		{Name: DKEKNeedsShow, Method: get, Path: "/v1/dkek/supply", Who: operatorRoles(),
 			Response: DKEKNeeds{}, Doing: "checking whether the node needs the DKEK",
 			Doc: "Lists the DKEKs that this node needs from the escrow. " +

@@ -154,7 +154,7 @@ type EscrowCollectRequest struct {
 	SHA256 []byte `json:"sha256,omitempty"`
 }
 
-// EscrowSendRequest delivers one person's part of the DKEK to a node during a rebuild or a reshare from files.
+// EscrowSendRequest delivers one person's part of the DKEK to a node during a reshare from files.
 type EscrowSendRequest struct {
 	// Sealed is that part, encrypted with HPKE (RFC 9180) to the node's recipient key for the ceremony.
 	Sealed []byte `json:"sealed"`

@@ -132,22 +132,6 @@ func (c *Client) ClusterGoOn(ctx context.Context, request api.IncarnationRequest
 	return do[api.Ack](ctx, c, api.ClusterGoOn, request)
 }
 
-// ClusterInherit calls POST /v1/cluster/inherit. During a rebuild, stores records of what the previous cluster had
-// removed, destroyed or exposed.
-//
-// Allowed for: operator.
-func (c *Client) ClusterInherit(ctx context.Context, request api.InheritRequest) (api.Ack, error) {
-	return do[api.Ack](ctx, c, api.ClusterInherit, request)
-}
-
-// ClusterInheritance calls GET /v1/cluster/inheritance. Returns the digest of the records that the cluster inherited
-// when it was rebuilt.
-//
-// Allowed for: operator, auditor, socket.
-func (c *Client) ClusterInheritance(ctx context.Context) (api.Inheritance, error) {
-	return do[api.Inheritance](ctx, c, api.ClusterInheritance, nil)
-}
-
 // ClusterUpgrade calls POST /v1/cluster/upgrade. Completes an upgrade by enabling the newest command version that this
 // node supports. Every member must support that version. Cannot be undone.
 //
@@ -876,8 +860,8 @@ func (c *Client) EscrowCollect(ctx context.Context, request api.EscrowCollectReq
 	return do[api.EscrowFile](ctx, c, api.EscrowCollect, request)
 }
 
-// EscrowSend calls POST /v1/dkek/escrow/send. Delivers one encrypted share to a node that is waiting for it during the
-// approved DKEK import of a rebuild, or during an approved reshare from files.
+// EscrowSend calls POST /v1/dkek/escrow/send. Delivers one encrypted share to a node that is waiting for it during an
+// approved reshare from files.
 //
 // Allowed for: operator.
 func (c *Client) EscrowSend(ctx context.Context, request api.EscrowSendRequest) (api.Ack, error) {

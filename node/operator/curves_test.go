@@ -10,7 +10,6 @@ import (
 	"encoding/asn1"
 	"fmt"
 	"math/big"
-	"os"
 	"strings"
 	"testing"
 	"time"
@@ -208,7 +207,7 @@ func TestKeysOnGenericCurvesOutliveTheirOnlyDevice(t *testing.T) {
 	})
 }
 
-func TestKeysOnGenericCurvesAreAdoptedAndRebuilt(t *testing.T) {
+func TestKeysOnGenericCurvesAreAdoptedAndRestored(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		ctx, pin, shares := t.Context(), clustertest.SecretOf(nodetest.PIN), clustertest.NewExistingCards(t, 2).Shares
 		cards := map[int]nodetest.Opener{1: newCurveCard(t), 9: newCurveCard(t)}
@@ -228,7 +227,10 @@ func TestKeysOnGenericCurvesAreAdoptedAndRebuilt(t *testing.T) {
 		}
 		must(t, d.Close())
 
-		options := nodetest.Options{Plug: func(i int) nodetest.Opener { return cards[i] }}
+		options := nodetest.Options{
+			Plug:      func(i int) nodetest.Opener { return cards[i] },
+			Configure: func(m *nodetest.Member) { configureScratchCard(t, m, "node-9") }, // it tests the new shares
+		}
 		s := &lostSite{site: newSite(t, options), escrows: map[string][]byte{}}
 		s.setup.DKEK = &operator.DKEKSource{At: []api.ImportPart{{Node: "node-1", Files: 1}, {Node: "node-2", Files: 1}}}
 		cardSite{site: s.site}.prepareCard()
@@ -248,29 +250,15 @@ func TestKeysOnGenericCurvesAreAdoptedAndRebuilt(t *testing.T) {
 		_, err = s.as(0).AdoptObject(ctx, "node-1", 1, "ecdsa-p192")
 		must(t, err)
 
-		for _, person := range s.people[:2] {
-			s.escrows[person.Name], err = os.ReadFile(escrowPath(person.folder, person.Name))
-			must(t, err)
-		}
-		s.setup.From = &operator.Rebuild{Backup: s.backUp()}
-		s.setup.DKEK = &operator.DKEKSource{Escrow: s.escrows["alice"]}
-
-		alice, old := s.as(0), s.nodes
-		s.withNodes() // with software devices
-		_, err = alice.PlanReplacement(ctx, operator.Replacement{Node: "node-1", With: s.setup.Nodes[0]})
+		original := &restoring{lostSite: s}
+		original.giveBackup("last.backup", 0, 1)
+		next := original.newCluster() // with software devices
+		_, err = s.as(0).PlanReplacement(ctx, operator.Replacement{Node: "node-1", With: next.setup.Nodes[0]})
 		wantText(t, err, "ecdsa-secp256k1")
-		for _, m := range old {
-			m.Crash()
-		}
-		_, err = s.as(0).PlanSetup(ctx, s.setup)
-		wantText(t, err, "no new device can import ecdsa-brainpoolp256r1@1")
-		if hint := operator.Hint(err); !strings.Contains(hint, "of the kind that wrapped the key") {
-			t.Errorf("a token cannot import a card's keys, but the hint is %q", hint)
-		}
+		_, err = next.plan()
+		wantText(t, err, "ecdsa-brainpoolp256r1")
 
-		s.loseNodes() // the last of the next three has a card
-		wantLine(t, s.reviewAs(0), "only node-9 can hold ecdsa-secp256k1@1")
-		s.rebuild(s.once)
+		s = s.loseToNewCluster().finish() // the last of the next three has a card
 		wantCurveSignatures(t, s.nodes[0], keys)
 	})
 }

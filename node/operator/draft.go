@@ -4,8 +4,6 @@ import (
 	"context"
 	"time"
 
-	"filippo.io/age"
-
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/draft"
 	"github.com/keycustodian/keycustodian/node/operator/internal/localfile"
@@ -29,10 +27,10 @@ type Setup struct {
 	// the plan.
 	People []api.OperatorKey
 	// Escrow lists the people who receive an escrow share. It must be empty if NoEscrow is set. Otherwise it is
-	// required, except as described for EscrowKeys.
+	// required.
 	Escrow []api.EscrowPerson
 	// Threshold and EscrowThreshold are the numbers of nodes and of people required to reconstruct the DKEK. Zero
-	// means a majority, except that a rebuild takes the previous thresholds into account.
+	// means a majority.
 	Threshold, EscrowThreshold int
 	// NoEscrow omits the escrow, and NoDualControl leaves dual control off.
 	NoEscrow, NoDualControl bool
@@ -46,46 +44,19 @@ type Setup struct {
 	NoWait bool
 	// DKEK, if set, imports the DKEK instead of generating one.
 	DKEK *DKEKSource
-	// From, if set, also restores the keys, rules, clients and policy of a backup. It requires DKEK. By default the
-	// cluster then has the backup's name, and dual control only if the backup has it.
-	From *Rebuild
 	// RequireAudit specifies whether the policy requires auditing. Every node must then have a required audit sink.
-	// If RequireAudit is nil, a rebuild retains the backup's setting, and the caller also accepts an existing plan
-	// that turns the requirement on.
+	// If RequireAudit is nil, the caller also accepts an existing plan that turns the requirement on.
 	RequireAudit *bool
 	// OfferAudit, if set, is called to decide on required auditing when RequireAudit is nil, the caller is about to
 	// create the plan for a new cluster, and every node has a required audit sink.
 	OfferAudit func(context.Context) (bool, error)
-	// EscrowKeys, if set, returns the caller's age keys, which identify their own escrow file in a rebuild.
-	//
-	// People and Escrow may then both be empty. People defaults to the operators that [Config].Cluster confirms, and
-	// Escrow to the people named in the caller's escrow file.
-	EscrowKeys func(context.Context) ([]*age.X25519Identity, error)
 }
 
-// Rebuild specifies the backup from which a [Setup] rebuilds a cluster. If [Config].Cluster describes the backup's
-// cluster, the backup is verified against it, and the plan retains the old cluster file under another name.
-type Rebuild struct {
-	// Backup is the path of the file, or of a directory whose newest backup is used. Each operator needs a copy.
-	Backup string
-	// WithoutKeys and WithoutClients list the keys and clients to omit. A key is NAME or NAME@VERSION.
-	WithoutKeys, WithoutClients []string
-	// AcceptLoss omits the keys that no new device can import, or that the DKEK cannot unwrap.
-	AcceptLoss bool
-	// Readmit names the people who are exempt from the check for removed operators. That check refuses an operator
-	// key or escrow key whose owner was removed, according to the backup or the cluster file.
-	Readmit []string
-	// AcceptUnsigned allows Backup to be an unsigned file that node.ExtractBackup has extracted from a snapshot.
-	// Anyone with write access to the snapshot could have forged the content, and the plan states this.
-	// Every approver must set the field, and [Setup] must name the people.
-	AcceptUnsigned bool
-}
-
-// RehearseRebuild checks that an escrow file matches the backup at the given path, and describes what a rebuild would
-// restore. It requires no client or signing key, and does not reconstruct the DKEK. It does not verify who created
+// RehearseRestore checks that an escrow file matches the backup at the given path, and describes what a restore would
+// bring back. It requires no client or signing key, and does not reconstruct the DKEK. It does not verify who created
 // the backup.
-func (op *Operator) RehearseRebuild(ctx context.Context, backup string, file EscrowFile) ([]Line, error) {
-	lines, err := op.drafter.RehearseRebuild(ctx, backup, localfile.EscrowFile(file))
+func (op *Operator) RehearseRestore(ctx context.Context, backup string, file EscrowFile) ([]Line, error) {
+	lines, err := op.drafter.RehearseRestore(ctx, backup, localfile.EscrowFile(file))
 	return publicLines(lines), err
 }
 
@@ -102,7 +73,7 @@ type DKEKSource struct {
 	// At specifies how many files are entered at each node. By default, escrow files are spread over the first nodes.
 	At []api.ImportPart
 	// EscrowPath is the path from which Escrow was read, so that printed commands can name the file. If Escrow is nil,
-	// EscrowPath is a directory, from which the escrow that matches the backup or the cluster is selected.
+	// EscrowPath is a directory, from which the escrow that matches the cluster is selected.
 	EscrowPath string
 }
 
@@ -116,8 +87,8 @@ func (op *Operator) PlanSetup(ctx context.Context, s Setup) (*Plan, error) {
 	return publicPlan(op.drafter.PlanSetup(ctx, draft.Setup{
 		Name: s.Name, Nodes: s.Nodes, People: s.People, Escrow: s.Escrow, Threshold: s.Threshold,
 		EscrowThreshold: s.EscrowThreshold, NoEscrow: s.NoEscrow, NoDualControl: s.NoDualControl, Reason: s.Reason,
-		Lifetime: s.Lifetime, NoWait: s.NoWait, DKEK: (*draft.DKEKSource)(s.DKEK), From: (*draft.Rebuild)(s.From),
-		RequireAudit: s.RequireAudit, OfferAudit: s.OfferAudit, EscrowKeys: s.EscrowKeys, NotLost: s.NotLost,
+		Lifetime: s.Lifetime, NoWait: s.NoWait, DKEK: (*draft.DKEKSource)(s.DKEK),
+		RequireAudit: s.RequireAudit, OfferAudit: s.OfferAudit, NotLost: s.NotLost,
 	}))
 }
 

@@ -220,7 +220,10 @@ func TestTheReviewOfAPlanShowsEverySignedField(t *testing.T) {
 		"shown as the order of several steps": `client.Sequence.Round key.Sequence.Round policy.Sequence.Round
 			rule.Sequence.Round`,
 		"only explains why an approver has another state": `restore.Heads.AuditHash restore.Heads.AuditSeq`,
-		"only identifies a repeated request":              `restore.BaseMembers restore.Reinstate restore.Stolen`,
+		"only in stored plans, which nobody can approve": `import.Backup import.Digest import.Records
+			import.Records.Clients import.Records.Destroyed import.Records.Devices import.Records.Digest
+			import.Records.Files import.Records.Keys import.Unsigned`,
+		"only identifies a repeated request": `restore.BaseMembers restore.Reinstate restore.Stolen`,
 		"verified details of a rule that is in force": `key.Rule.Approvers.Public key.Rule.Clients key.Rule.Number
 			rule.Before.Clients rule.Before.Number`,
 		"part of a type of the API, and without effect": `client.After.Limits.Used client.Before.Limits.Used

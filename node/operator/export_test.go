@@ -121,16 +121,6 @@ func (op *Operator) CheckAgainstStep(p *Plan, o *fsm.CeremonyRequest) (kind stri
 
 var TermsOf = Change.internal
 
-// WithoutRecords returns a rebuild plan as release 0.5.0 would write it.
-func (op *Operator) WithoutRecords(ctx context.Context, p *Plan) (*Plan, error) {
-	draft := engine.Draft{Intention: p.inner.Doc.Intention, Members: p.inner.Doc.Members, Backup: p.inner.Backup}
-	plan.FindTerms[*plan.Import](p.inner.Steps).Records = nil
-	for _, step := range p.inner.Steps {
-		draft.Steps = append(draft.Steps, step.Terms)
-	}
-	return publicPlan(op.engine.NewPlan(ctx, draft))
-}
-
 // SourceOfStep returns the files that a step reads, counted from 1.
 func (p *Plan) SourceOfStep(n int) *plan.Source { return plan.StepSource(p.inner.Steps[n-1]) }
 

@@ -79,7 +79,7 @@ func escrowFiles(t *testing.T, c *nodetest.Cluster) (files []operator.EscrowFile
 	return files
 }
 
-func TestAClusterIsRebuiltFromEscrowAndBackup(t *testing.T) {
+func TestANewClusterImportsFromEscrowAndBackup(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		ctx, lost := t.Context(), nodetest.Start(t, 3)

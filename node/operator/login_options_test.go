@@ -1,10 +1,7 @@
 package operator_test
 
 import (
-	"testing"
-
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator"
 )
@@ -22,15 +19,4 @@ func addingLogin(q api.ClientAddRequest) []operator.Change {
 		Name: q.Name, Fingerprint: (*fsm.LoginBinding)(q.Login).Fingerprint().String(), Role: q.Role, Auth: q.Auth,
 		Login: q.Login, After: &operator.Rights{Prefixes: q.Prefixes, Verbs: q.Verbs},
 	}}
-}
-
-func TestARebuildKeepsLoginOptions(t *testing.T) {
-	testtier.Long(t)
-	inLostSite(t, func(t *testing.T, s *lostSite) {
-		s.apply(addingLogin(loginWithOptions()))
-		s.former, s.setup.From.Backup = s.service(), s.backUp()
-		s.loseNodes()
-		s.rebuild(s.once)
-		s.checkService() // the fingerprint covers the whole binding
-	})
 }

@@ -68,7 +68,7 @@ const DefaultClockSkew = time.Hour + 5*time.Minute
 // Config specifies the identity of an [Operator], and what it trusts.
 type Config struct {
 	// Client connects to the cluster, or to one node's Unix socket. Only [Operator.ReviewRecovery],
-	// [Operator.ApproveRecovery] and [Operator.RehearseRebuild] work without one.
+	// [Operator.ApproveRecovery] and [Operator.RehearseRestore] work without one.
 	Client *client.Client
 	// Signer is the key of an operator, or of a client with the role approver.
 	Signer crypto.Signer

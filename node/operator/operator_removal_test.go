@@ -16,6 +16,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/dkek/escrow"
+	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
 	"github.com/keycustodian/keycustodian/internal/dev/testage"
@@ -154,7 +155,7 @@ func (l *leaverLab) rehearse(who int) error {
 	content, err := os.ReadFile(escrowPath(l.folder, name))
 	must(l.t, err)
 	keys := (&founder{identity: l.escrowKeys[name]}).keys
-	_, err = op.RehearseRebuild(l.ctx, backup, operator.EscrowFile{Name: name, Content: content, Identities: keys})
+	_, err = op.RehearseRestore(l.ctx, backup, operator.EscrowFile{Name: name, Content: content, Identities: keys})
 	return err
 }
 
@@ -476,7 +477,7 @@ func TestEitherOfTwoPeopleOpensTheirEscrow(t *testing.T) {
 			if got := fmt.Sprint(dkek.KCVOf(whole)); got != s.status().DKEK.KCV {
 				t.Errorf("the file of %s yields the DKEK %s", f.Name, got)
 			}
-			_, err = s.as(0).RehearseRebuild(t.Context(), backup, operator.EscrowFile{Content: content, Identities: f.keys})
+			_, err = s.as(0).RehearseRestore(t.Context(), backup, operator.EscrowFile{Content: content, Identities: f.keys})
 			must(t, err)
 		}
 
@@ -499,4 +500,24 @@ func TestEitherOfTwoPeopleOpensTheirEscrow(t *testing.T) {
 func removingOperator(fingerprint string, policy api.Policy) plandoc.Step {
 	encoded, _ := json.Marshal(policy)
 	return rawStep("operators", `"remove":[%q],"approvals":2,"policy":%s`, fingerprint, encoded)
+}
+
+func (s *lostSite) addAndRemoveCarol() {
+	carol := s.setup.People[2]
+	s.changeOperators(api.GovernRequest{Add: []api.OperatorKey{carol}})
+	s.changeOperators(api.GovernRequest{Remove: []string{fsm.FingerprintOf(carol.Public).String()}})
+}
+
+func TestAddingARemovedOperatorWarns(t *testing.T) {
+	testtier.Long(t)
+	inLostSite(t, func(t *testing.T, s *lostSite) {
+		s.addAndRemoveCarol()
+		opened, err := s.as(0).Govern(t.Context(), api.GovernRequest{Add: s.setup.People[2:]})
+		must(t, err)
+		review, err := s.as(1).Review(t.Context(), opened.ID)
+		must(t, err)
+		if got := strings.Join(review.Warnings, "; "); !strings.Contains(got, "key of carol was removed") {
+			t.Errorf("the warnings are %q", got)
+		}
+	})
 }

@@ -48,9 +48,6 @@ type Plan struct {
 	Refusal error `json:"-"`
 	// Headline, if set, repeats a warning from Lines that should be shown first.
 	Headline string `json:"headline,omitempty"`
-	// Commands are the nodectl commands to run after a rebuild. They repeat the changes that the backup is missing
-	// according to the caller's own files, and are not part of the signed plan.
-	Commands []string `json:"commands,omitempty"`
 
 	inner *engine.ReviewedPlan
 }
@@ -70,8 +67,7 @@ type PlanStep struct {
 	Warnings []string `json:"warnings,omitempty"`
 }
 
-// Brief returns a shorter review than Steps and Lines, in which only the summary states the risks. For a rebuild, it
-// omits what has been compared with the caller's own backup, and the predicted effects that are not warnings.
+// Brief returns a shorter review than Steps and Lines, in which only the summary states the risks.
 func (p *Plan) Brief() (steps, summary []Line) {
 	briefSteps, briefSummary := p.inner.BriefReview()
 	return publicLines(briefSteps), publicLines(briefSummary)
@@ -93,9 +89,6 @@ func (p *Plan) update(inner *engine.ReviewedPlan) *Plan {
 		Created: doc.Created, Deadline: doc.Deadline, Needed: doc.Operators.Approvals, Approved: inner.Approved,
 		State: inner.State, Done: inner.Done, Reports: inner.Reports, Refusal: inner.Refusal,
 		Lines: publicLines(inner.Lines), Steps: make([]PlanStep, len(inner.StepReviews)), inner: inner,
-	}
-	if inner.Backup != nil && plan.FindTerms[*plan.Import](inner.Steps) != nil {
-		p.Commands = inner.Backup.Commands
 	}
 	for i, stepReview := range inner.StepReviews {
 		p.Steps[i] = PlanStep(stepReview)
@@ -175,7 +168,7 @@ type PlanOptions struct {
 	Folder string
 	// EscrowKeys, if set, returns the caller's age keys, with which their own escrow file is checked.
 	EscrowKeys func(context.Context) ([]*age.X25519Identity, error)
-	// SendShare applies to a rebuild, and to a reshare from escrow files. It decrypts the caller's escrow file with
+	// SendShare applies to a restore, and to a reshare from escrow files. It decrypts the caller's escrow file with
 	// EscrowKeys, and sends the share, encrypted, to the node at which the plan expects it. It tries the escrow file
 	// in the caller's own [DKEKSource] first. It then searches that source's directory, or [PlanOptions.Folder] if the
 	// source names no directory. If the share cannot be sent, the result is only a warning.

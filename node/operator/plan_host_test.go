@@ -12,7 +12,6 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -221,36 +220,6 @@ func TestAStolenLeaderOfTheHostKeepsTheLead(t *testing.T) {
 		r.wantPlan("remove reshare deal rewrap refill refill drop backup")
 		if d := r.status().DKEK.FormerDevices; len(d) != 1 || d[0].Lost == "" {
 			t.Errorf("the device is not recorded as lost: %+v", d)
-		}
-	})
-}
-
-func TestAHostedClusterIsRebuilt(t *testing.T) {
-	testtier.Long(t)
-	inLostSiteOn(t, true, func(t *testing.T, s *lostSite) {
-		s.loseNodes()
-		var printed strings.Builder
-		s.rebuild(func(ctx context.Context, f *founder) error {
-			op := s.connect(f, func(e operator.Event) {
-				if f == s.people[0] {
-					fmt.Fprintln(&printed, e)
-				}
-			})
-			defer op.Close()
-			p, err := op.PlanSetup(ctx, s.setup)
-			if err != nil {
-				return err
-			}
-			if err := op.ApprovePlan(ctx, p); err != nil {
-				return err
-			}
-			return op.FollowPlan(ctx, p, operator.PlanOptions{Folder: f.folder, EscrowKeys: f.keys})
-		})
-		if !strings.Contains(printed.String(), "--addr unix:SOCKET dkek enter") {
-			t.Errorf("no command for an embedded node in:\n%s", &printed)
-		}
-		if now := s.service(); now != s.former {
-			t.Errorf("got %v, want %v", now, s.former)
 		}
 	})
 }

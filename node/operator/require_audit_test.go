@@ -76,7 +76,7 @@ func TestSetupOffersRequiredAuditing(t *testing.T) {
 	})
 }
 
-// requireAudit turns the policy on in the cluster that will be lost, and replaces its backup.
+// requireAudit turns the policy on in the cluster that will be lost.
 func (s *lostSite) requireAudit() {
 	setSinks(s.T, true, s.nodes...)
 	before, err := s.as(0).Client().PolicyShow(s.T.Context())
@@ -84,59 +84,22 @@ func (s *lostSite) requireAudit() {
 	after := before
 	after.RequireAudit = new(true)
 	s.apply([]operator.Change{&operator.PolicyChange{Before: before, After: after, ApprovalsBefore: 2, ApprovalsAfter: 2}})
-	s.former, s.setup.From.Backup = s.service(), s.backUp()
+	s.former = s.service()
 }
 
-func TestARebuildRetainsRequiredAuditing(t *testing.T) {
+func TestANewClusterRetainsRequiredAuditing(t *testing.T) {
 	testtier.Long(t)
-	inLostSite(t, func(t *testing.T, s *lostSite) {
-		s.requireAudit()
-		s.loseNodes()
-		wantText(t, s.once(t.Context(), s.people[0]), "auditing is required, but the node has no required audit sink")
-		s.checkUnchanged()
-
-		without := s.setup
-		without.RequireAudit = new(false)
-		p, err := s.as(0).PlanSetup(t.Context(), without)
-		must(t, err)
-		wantWarningLine(t, p, "turns required auditing off")
+	inLostSite(t, func(t *testing.T, original *lostSite) {
+		original.requireAudit()
+		s := original.loseToNewCluster()
+		_, err := s.plan()
+		wantText(t, err, "auditing is required, but the node has no required audit sink")
 
 		s.addSinks(s.nodes...)
-		s.rebuild(s.once)
-		s.checkService()
+		s.finish().checkService()
 		if !s.nodes[0].View().RequiresAudit() {
-			t.Error("the rebuilt cluster does not require auditing")
+			t.Error("the new cluster does not require auditing")
 		}
-	})
-}
-
-func TestRequiredAuditingIsTurnedOffDuringARebuild(t *testing.T) {
-	testtier.Long(t)
-	inLostSite(t, func(t *testing.T, s *lostSite) {
-		s.requireAudit()
-		s.loseNodes()
-		s.addSinks(s.nodes...)
-		s.rebuild(s.until(dkekStep))
-		setSinks(t, false, s.nodes...)
-
-		policy, err := s.as(0).Client().PolicyShow(t.Context())
-		must(t, err)
-		policy.RequireAudit = new(false)
-		opened, err := s.as(0).Govern(t.Context(), api.GovernRequest{Policy: &policy})
-		must(t, err)
-		o, err := fsm.ParseCeremonyRequest(opened.Open)
-		must(t, err)
-		virtualtime.Sleep(time.Second)
-		must(t, s.people[1].Approve(t.Context(), s.nodes[1].Node, o.Ceremony))
-		if v := s.nodes[1].View(); v.RequiresAudit() || !v.Rebuilding() {
-			t.Fatalf("auditing required: %t, rebuilding: %t", v.RequiresAudit(), v.Rebuilding())
-		}
-
-		wantText(t, s.once(t.Context(), s.people[0]), "auditing is required")
-		s.setup.RequireAudit = new(false)
-		s.rebuild(s.once)
-		s.former.policy = strings.Replace(s.former.policy, ", auditing required", "", 1)
-		s.checkService()
 	})
 }
 

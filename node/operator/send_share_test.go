@@ -3,8 +3,6 @@ package operator_test
 import (
 	"context"
 	"errors"
-	"os"
-	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
@@ -255,16 +253,14 @@ func TestNoShareIsSentOnTheWordOfANode(t *testing.T) {
 	})
 }
 
-func TestAnImportOutsideARebuildAcceptsNoSentShare(t *testing.T) {
+func TestAnImportInASetupAcceptsNoSentShare(t *testing.T) {
 	testtier.Long(t)
 	inLostSite(t, func(t *testing.T, s *lostSite) {
-		s.loseNodes()
-		s.setup.From = nil
+		s.startAgain()
 		s.both(func(ctx context.Context, f *founder) error {
-			must(t, os.Remove(filepath.Join(f.folder, "cluster.json")))
 			ctx, cancel := context.WithTimeout(ctx, time.Minute)
 			defer cancel()
-			wantText(t, s.sendingShare(ctx, f), "deadline")
+			wantText(t, s.once(ctx, f), "deadline")
 			return nil
 		})
 		_, req := s.openCeremony()

@@ -1,7 +1,6 @@
 package operator_test
 
 import (
-	"errors"
 	"os"
 	"slices"
 	"strings"
@@ -9,7 +8,6 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -135,32 +133,27 @@ func TestASoleOperatorRekeysToAnEscrowOfOne(t *testing.T) {
 	})
 }
 
-func TestAnEscrowOfOneRebuildsForATeam(t *testing.T) {
+func TestAnEscrowOfOneStartsANewClusterForATeam(t *testing.T) {
 	inSoleSite(t, func(t *testing.T, s *soleSite) {
-		ctx, alice := t.Context(), s.people[0]
 		s.setUp()
 		s.addColleagues()
 		s.status()
-		s.setup.From = &operator.Rebuild{Backup: s.backUp()}
-		s.operators = s.team.People
-		s.loseNodes()
-
-		wantText(t, s.sendingShare(ctx, alice), "whose .person file you did not pass")
 		s.setup.People = s.team.People
-		wantText(t, s.sendingShare(ctx, alice), "at least two people")
-		s.setup.People, s.setup.Escrow, s.setup.EscrowKeys = nil, nil, alice.keys
-		err := s.sendingShare(ctx, alice)
-		wantText(t, err, "alice was the only operator")
-		refusal, ok := errors.AsType[*hints.Error](err)
-		if !ok || !strings.Contains(refusal.Hint, "alice.person bob.person carol.person") {
-			t.Errorf("the refusal is %#v", refusal)
+		next := s.loseToNewCluster()
+		next.operators = s.team.People
+		for _, m := range next.nodes {
+			next.prepare(m, 1)
 		}
-		s.setup.People, s.setup.Escrow, s.setup.EscrowThreshold = s.team.People, s.team.Escrow, 1
-		wantText(t, s.sendingShare(ctx, alice), "threshold must be from 2")
-		s.checkUnchanged()
+		next.setup.People = s.team.People[:1]
+		_, err := next.plan()
+		wantText(t, err, "whose .person file you did not pass")
+		next.setup.People = s.team.People
+		_, err = next.plan()
+		wantText(t, err, "at least two people")
 
-		s.setup.EscrowThreshold = 0
-		must(t, s.sendingShare(ctx, alice))
+		next.setup.Escrow = s.team.Escrow
+		must(t, next.restoreOnce(t.Context(), next.people[0]))
+		s.lostSite = next.lostSite
 		s.wantOldEscrowWarning(true)
 	})
 }

@@ -118,9 +118,6 @@ func revokeStolenOperator(d *deployment) {
 	removal := alice.start(guide.find("operator remove")).approvedBy(d.at("bob"), "nodectl approve ID")
 	expectWords(d.t, removal, "carol will still have an escrow share .* 2 of 2 must approve")
 	awaitRevocation(carol)
-	// Carol still holds a share of the escrow, so a rebuild could not inherit the people.
-	expectWords(d.t, alice.run("nodectl cluster backup --out left.backup; nodectl node commands --from left.backup ::1"),
-		"warning: .* carol has an escrow share .* add alice.person bob.person to")
 	made := alice.repeat("nodectl operator made carol", `former\s+operator`)
 	expectWords(d.t, made, "disabled key db/tables .* key planted")
 	alice.run(guide.find("nodectl audit"))

@@ -71,7 +71,7 @@ func TestCommandsPickFilesFromADirectory(t *testing.T) {
 	expect(p.MustFail(1, "--cluster", former, "cluster", "backup", "inspect", "."), "several clusters", "last.backup")
 	expect(p.MustFail(1, "--cluster", "none", "cluster", "backup", "inspect", "."), "several clusters", "last.backup")
 	expect(run(rehearse+"last.backup --escrow . --cluster "+former), "using the escrow file alice.escrow",
-		"is a backup of the rebuilt cluster", "its cluster was rebuilt as")
+		"is a backup of a new cluster", "its cluster was rebuilt as")
 
 	run("cluster backup --out new.backup")
 	run("cluster change --rekey alice.person bob.person --yes")

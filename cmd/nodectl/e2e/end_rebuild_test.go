@@ -16,7 +16,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-func TestARebuildIsEndedByHand(t *testing.T) {
+// A cluster in which an earlier release has left a rebuild unfinished opens, and explains how it becomes usable.
+func TestAStoredRebuildIsEndedByHand(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
 	p := proctest.StartNodes(t, 1)
@@ -49,7 +50,7 @@ func TestARebuildIsEndedByHand(t *testing.T) {
 		}
 	}
 	p.Route(first, "init", "--name", "new", "--operator", p.Path("alice.person")) // writes the cluster file
-	const finish = "repeat nodectl cluster setup --from"
+	const finish = "--end-rebuild"
 	file := writeInput(p, "file.yaml", []byte("policy: {stale-for: 5m}\nkeys: {k: {type: aes-256}}\nversion: 1\n"))
 	says(finish, "apply", file, "--yes", "--create-keys")
 	p.Nodectl(nil, "person", "new", "bob", "--dir", p.Dir, "--no-passphrase")

@@ -2,7 +2,6 @@ package e2e
 
 import (
 	"context"
-	"encoding/json"
 	"errors"
 	"os"
 	"regexp"
@@ -138,102 +137,5 @@ func TestAnImportNamesWhatARestoreHasLost(t *testing.T) {
 	code, stdout, stderr := p.Try(nil, "key", "import-backup", p.Path("newer.backup"), "db/new")
 	if code != 1 || !strings.Contains(stdout+stderr, "was adopted from a device") {
 		t.Errorf("the import of an adopted key exits with %d:\n%s%s", code, stdout, stderr)
-	}
-}
-
-// The off-site backups predate a rekey. A rebuild from them names the newer DKEK, and calls for a rekey.
-func TestARebuildOntoASupersededDKEKCallsForARekey(t *testing.T) {
-	testtier.Long(t)
-	if !proctest.InOwnProcess(t) {
-		return
-	}
-	p := proctest.StartNodes(t, 0)
-	t.Chdir(p.Dir)
-	run := func(line string) string { return p.Nodectl(nil, strings.Fields(line)...) }
-	run("person new alice --no-passphrase")
-	run("person new bob --no-passphrase")
-	const setup = "cluster setup alice.person bob.person --no-dual-control --yes"
-	run(setup + prepareNodes(p, "old-a", "old-b"))
-	proctest.ShortenEscrowNames(t, ".")
-	run("key create orders --type aes-256")
-	if err := os.Mkdir("offsite", 0o700); err != nil {
-		t.Fatal(err)
-	}
-	run("cluster backup --out offsite/stale.backup")
-	run("key create before-rekey --type aes-256")
-	run("cluster change --rekey alice.person bob.person --yes")
-	var newer api.DKEK
-	if err := json.Unmarshal([]byte(run("dkek status -o json")), &newer); err != nil {
-		t.Fatal(err)
-	}
-	p.Nodes[0].Stop()
-	p.Nodes[1].Stop()
-
-	const rekey = "nodectl cluster change --rekey "
-	rehearsal := run("cluster backup inspect offsite --escrow . --identity alice.key")
-	rebuild := strings.Fields(setup + " --from offsite --escrow . --at a=2" + prepareNodes(p, "a", "b"))
-	enter := strings.Fields("alice.escrow --identity alice.key bob.escrow --identity bob.key " +
-		"--with alice,bob")
-	for name, output := range map[string]string{
-		"rehearsal": rehearsal, "rebuild": p.SetUpWithFiles(p.Nodes[2], enter, rebuild),
-	} {
-		if !strings.Contains(output, "has the newer DKEK "+newer.KCV) || !strings.Contains(output, rekey) {
-			t.Errorf("the %s does not call for a rekey:\n%s", name, output)
-		}
-		// The newest backup has the key only under the newer DKEK, but the rekey's first backup can restore it.
-		if !regexp.MustCompile(`missing \(before-rekey@1\).* run nodectl key import-backup`).MatchString(output) {
-			t.Errorf("the %s does not offer the key from before the rekey:\n%s", name, output)
-		}
-	}
-}
-
-// A rebuild's hint names the escrow holder who is not an operator. A key that the rebuild leaves out does not return
-// when the directory is imported after a later repair.
-func TestARebuildKeepsItsHoldersAndOmissions(t *testing.T) {
-	testtier.Long(t)
-	if !proctest.InOwnProcess(t) {
-		return
-	}
-	p := proctest.StartNodes(t, 0)
-	t.Chdir(p.Dir)
-	run := func(line string) string { return p.Nodectl(nil, strings.Fields(line)...) }
-	try := func(line string) (int, string) {
-		code, _, stderr := p.Try(nil, strings.Fields(line)...)
-		return code, stderr
-	}
-	run("person new alice --no-passphrase")
-	run("person new accountant --no-passphrase")
-	run("cluster setup alice.person accountant.person --no-dual-control --yes " + prepareNodes(p, "old"))
-	proctest.ShortenEscrowNames(t, ".")
-	run("key create orders --type aes-256")
-	run("key create leaked --type ecdsa-p256")
-	if err := os.Mkdir("offsite", 0o700); err != nil {
-		t.Fatal(err)
-	}
-	run("cluster backup --out offsite/old.backup")
-	p.Nodes[0].Stop()
-
-	const files = " alice.person accountant.person"
-	p.Nodes = nil // the old machine is lost
-	rebuild := "cluster setup --from offsite --escrow . --without-key leaked --yes " + prepareNodes(p, "a")
-	if _, stderr := try(rebuild); !strings.Contains(stderr, "add"+files+" to ") {
-		t.Fatalf("the hint does not name both holders:\n%s", stderr)
-	}
-	enter := strings.Fields("alice.escrow --identity alice.key accountant.escrow " +
-		"--identity accountant.key --with alice,accountant")
-	p.SetUpWithFiles(p.Nodes[0], enter, strings.Fields(rebuild+" --at a=2"+files))
-	run("cluster backup --out rebuilt.backup")
-	restoreAlone(p, "--from", p.Path("rebuilt.backup"))
-
-	if code, stderr := try("key import-backup offsite"); code == 0 {
-		t.Errorf("the previous cluster's backup was imported:\n%s", stderr)
-	}
-	run("cluster backup --out offsite/restored.backup")
-	code, stderr := try("key import-backup offsite")
-	if code != 0 || !strings.Contains(stderr, "leaked may be missing on purpose") || finalCommands(stderr) != nil {
-		t.Errorf("the omitted key is not merely named (exit %d):\n%s", code, stderr)
-	}
-	if code, _ := try("key show leaked"); code == 0 {
-		t.Error("the omitted key has returned")
 	}
 }

@@ -58,6 +58,25 @@ func TestReleasedRebuiltClusterMatchesItsFiles(t *testing.T) {
 	})
 }
 
+// The plan with which a release has rebuilt its cluster is listed, but cannot be run again.
+func TestReleasedPlanOfARebuildIsListed(t *testing.T) {
+	testtier.Long(t)
+	t.Parallel()
+	eachSample(t, "rebuilt.tar.gz", func(s sample) {
+		s.startPlanned(0)
+		plans, err := s.operator("D/cluster.json", "alice.pem").Plans(s.t.Context())
+		s.must(err)
+		isImport := func(step operator.PlanStep) bool { return step.Kind == "import" }
+		i := slices.IndexFunc(plans, func(p *operator.Plan) bool { return slices.ContainsFunc(p.Steps, isImport) })
+		if i < 0 {
+			s.t.Fatalf("none of %d plans is a rebuild", len(plans))
+		}
+		if p := plans[i]; p.State != api.PlanDone || !strings.Contains(operator.Hint(p.Refusal), "cluster restore") {
+			s.t.Errorf("the plan is %s, with the refusal %v", p.State, p.Refusal)
+		}
+	})
+}
+
 // Both operators finish a release's interrupted cluster change without a second review.
 func TestReleasedClusterChangeIsResumed(t *testing.T) {
 	testtier.Long(t)

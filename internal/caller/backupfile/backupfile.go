@@ -84,15 +84,6 @@ func Scan(
 	})
 }
 
-// ScanAllowUnsigned is like Scan, but also accepts an unsigned backup. Only a rebuild may use it.
-func ScanAllowUnsigned(
-	ctx context.Context, progress ProgressFunc, path string, key func(*fsm.Key), version func(*fsm.Version),
-) (*fsm.BackupSummary, error) {
-	return readBackup(ctx, progress, path, path, func(r io.Reader, _ int64) (*fsm.BackupSummary, error) {
-		return fsm.ScanBackupOrUnsigned(r, key, version)
-	})
-}
-
 // readBackup calls read with the backup in a file, and with the size that its header declares. It tolerates line ends
 // after the backup, which editors and some transfers append. Verification errors refer to the file as name.
 func readBackup[T any](
@@ -142,7 +133,7 @@ func withBackupHint(err error) error {
 		return hints.Wrap("read the backup with the version of nodectl that wrote it, or a later one", err)
 	}
 	if errors.Is(err, fsm.ErrUnsignedBackup) {
-		return hints.Wrap("an unsigned backup can only be used to rebuild the cluster: "+
+		return hints.Wrap("an unsigned backup can only be used in a restore: "+
 			"run nodectl cluster restore --trust FILE", err)
 	}
 	if !errors.Is(err, fsm.ErrBackup) {

@@ -88,7 +88,6 @@ func newestPerCluster(files []File) []File {
 type Query struct {
 	Match          func(File) bool // filters the files; ignored if no file matches, unless MustMatch is set
 	MustMatch      bool            // Match selects the backups of one cluster, and no others will do
-	IsExact        bool            // Match identifies one backup, so no other file matters once that is found
 	Cluster        string          // ID of the cluster to prefer to unrelated ones
 	SkipUnfinished bool            // ignore clusters whose newest backup was made during their rebuild
 }
@@ -97,7 +96,7 @@ type Query struct {
 // is not a directory, it is returned unchanged. SelectNewest verifies only each cluster's newest backup, and the
 // caller must still call [CheckOrigin] on the result.
 //
-// A rebuild creates a cluster with a new ID, the successor. It may be only a rehearsal, so its backups are preferred to
+// A restore with --new-cluster creates a successor. It may be only a rehearsal, so its backups are preferred to
 // those of the original cluster only if q.Cluster is the successor's ID.
 //
 // SelectNewest fails rather than return an older backup if the newest is damaged, or if a file that may be a backup has
@@ -166,7 +165,7 @@ func SelectNewest(ctx context.Context, out Reporter, path string, q Query) (stri
 	cluster, _ := candidates[chosen].State.Cluster() // every verified backup has one
 	if slices.ContainsFunc(cluster.RebuiltFrom, func(id dkek.ClusterID) bool { return id.String() == q.Cluster }) {
 		return "", hints.Wrap("specify the backup to use",
-			fmt.Errorf("%v belongs to a cluster that was rebuilt from yours, and may be from a rehearsal", chosen))
+			fmt.Errorf("%v belongs to a cluster that was created from yours, and may be from a rehearsal", chosen))
 	}
 	out.Infof("using the backup %v", chosen)
 	return chosen.Path, nil
@@ -197,9 +196,6 @@ func listMatching(dir string, q Query) (files, outside []File, err error) {
 		return files, outside, err
 	}
 	files = slices.DeleteFunc(files, func(f File) bool { return !q.Match(f) })
-	if q.IsExact {
-		return files, nil, nil
-	}
 	return files, outside, err
 }
 

@@ -136,7 +136,6 @@ func TestOnlyAFileThatMayBeNewerIsMentioned(t *testing.T) {
 	earlierForeign := edited(t, foreign, func(s *fsm.BackupStatement) { s.Time -= time.Hour.Milliseconds() })
 	laterForeign := edited(t, foreign, func(s *fsm.BackupStatement) { s.Time += time.Hour.Milliseconds() })
 	own := backupfile.Query{Cluster: cluster}
-	exact := backupfile.Query{Match: func(f backupfile.File) bool { return f.Path == "intact" }, IsExact: true}
 	const ignored, warning, refusal = "ignored", "warning", "refusal"
 	for _, row := range []struct {
 		intact, name, content string
@@ -146,7 +145,6 @@ func TestOnlyAFileThatMayBeNewerIsMentioned(t *testing.T) {
 		{newer, "old.backup.gz", gzipped(older), own, refusal},
 		{newer, ".old.backup", older, own, ignored},
 		{newer, "alice", "KCESCROW" + gzipped(older), own, ignored},
-		{older, "planned.backup", "", exact, ignored},
 		{older, "new.backup.enc", "Salted__", own, refusal},
 		{older, "new.backup.part", newer[:100], own, refusal},
 		{older, "download", newer[:100], own, refusal},

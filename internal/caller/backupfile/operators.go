@@ -14,7 +14,7 @@ import (
 func ConfirmedOperators(b *fsm.BackupSummary, known *client.ClusterFile) (none fsm.OperatorSet, _ error) {
 	if known == nil || known.Operators == nil {
 		return none, hints.Wrap(
-			"pass an operator's cluster file for the lost cluster with --cluster, or use .person files",
+			"pass an operator's cluster file for the lost cluster with --cluster",
 			errors.New("cannot verify the operators in the backup without a cluster file that lists them"))
 	}
 	checks, err := CheckOrigin(b, known)

@@ -22,7 +22,7 @@ const offsiteWarning = "the off-site backups may still need the old escrow files
 	"because no backup under the new DKEK is known to be in each off-site location: " + OffsiteAdvice
 
 // CheckBeforeRetirement returns an error if the caller, who is in the current escrow, cannot decrypt their file of it.
-// Once the former DKEK is retired, such files are all that a rebuild can use. The file is searched for in dir. loadKeys
+// Once the former DKEK is retired, such files are all that a restore can use. The file is searched for in dir. loadKeys
 // returns the caller's escrow keys, and is nil if there are none.
 //
 // The result is nil unless [safety.MayDelayRetirement] is true.
@@ -112,7 +112,7 @@ func RetirementAdvice(dir string, d api.DKEK, offsite *api.Offsite) []string {
 		offsiteAdvice,
 		"keep the old escrow files until everybody has checked a newer one; " +
 			"also keep them for as long as another cluster uses the former DKEK " +
-			"(the original cluster does after a rebuild drill)",
+			"(the original cluster does after a rehearsal)",
 		caution + ": keep the files if you need such a key",
 		fmt.Sprintf(
 			when+" destroy the escrow and share files of the DKEK %s, "+

@@ -43,7 +43,7 @@ func PreferEncryptedTo(keys []*age.X25519Identity) Preference {
 	}
 }
 
-// PreferencesForBackup returns the preferences for a rebuild from b. They first prefer the DKEK that can unwrap all
+// PreferencesForBackup returns the preferences for a restore from b. They first prefer the DKEK that can unwrap all
 // keys in b, and then an escrow that was completed, or at least is not known to have failed.
 func PreferencesForBackup(b *fsm.BackupSummary) []Preference {
 	isComplete := func(f File) bool {
@@ -105,7 +105,7 @@ func Select(logf func(format string, args ...any), dir string, preferences ...Pr
 func (f File) clusterID() string { return f.Sharing.Plan.Cluster.String() }
 
 // relatedClusters returns ids together with the IDs of all clusters that files connect to them through a common DKEK,
-// directly or indirectly. A rebuild changes the cluster ID but not the DKEK, and a rekey does the opposite, so the
+// directly or indirectly. A new cluster has another ID but the same DKEK, and a rekey does the opposite, so the
 // connections span any sequence of both.
 func relatedClusters(files []File, ids ...string) map[string]bool {
 	clusters, dkeks := map[string]bool{}, map[string]bool{}

@@ -9,7 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// FormerPath returns the path under which a rebuild preserves the old cluster file that was at path.
+// FormerPath returns the path under which a rebuild has preserved the old cluster file that was at path.
 // cluster is the ID of the old cluster.
 func FormerPath(path, cluster string) string { return fmt.Sprintf("%s.former-%.8s", path, cluster) }
 

@@ -33,8 +33,9 @@ func SocketCommand(embedded bool) string {
 	return "nodectl --addr unix:/run/keycustodian/socket"
 }
 
-// FinishRebuild is the hint for an operation that is blocked until a rebuild completes.
-const FinishRebuild = "to finish the rebuild, the operators must repeat nodectl cluster setup --from"
+// FinishRebuild is the hint for a cluster in which an earlier release has left a rebuild unfinished.
+const FinishRebuild = "restore the rebuild's backup onto blank nodes with nodectl cluster restore; or run nodectl " +
+	"apply --skip-new-keys and nodectl key import-backup, and then nodectl operator policy --end-rebuild --copies N"
 
 // FinishSetup is the hint for a cluster that has no DKEK yet.
 const FinishSetup = "the operators must run nodectl cluster setup; " +

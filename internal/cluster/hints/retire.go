@@ -47,8 +47,8 @@ func RetireOrKeep(kind, serial, onlyCopies string) string {
 	return caution + RetireDevice(serial) + "; to keep it instead, use --kept"
 }
 
-// BeforeWipingInherited must precede advice to wipe a device of the cluster that a rebuild has replaced.
-const BeforeWipingInherited = "a device from before the rebuild may hold keys that are newer than the backup, " +
+// BeforeWipingInherited must precede advice to wipe a device of the cluster that a new one has replaced.
+const BeforeWipingInherited = "a device of the previous cluster may hold keys that are newer than the backup, " +
 	"so first check that this cluster is not a rehearsal, and that no key is missing"
 
 // BeforeWiping returns the text that must precede any advice to wipe or destroy a device. onlyCopies describes the

@@ -114,7 +114,7 @@ type Init struct {
 	Name        string `json:"name"`
 	Node        string `json:"node"` // the node's ID
 	DualControl bool   `json:"dual_control"`
-	// RebuiltFrom, if not empty, starts the cluster as a rebuild of the clusters with these IDs, newest first.
+	// RebuiltFrom is set only in the stored plan of a rebuild, which nodes refuse.
 	RebuiltFrom []string `json:"rebuilt_from,omitempty"`
 	// Policy is the initial policy, or nil for the default. Its DualControl, Rebuilding and RequireAudit are ignored.
 	Policy *api.Policy `json:"policy,omitempty"`

@@ -54,7 +54,7 @@ func assessDKEKAccess(st *api.Status) (f finding) {
 
 	switch imported := d.Origin == string(dkek.Imported); {
 	case imported && len(st.RebuiltFrom) > 0:
-		f.missingFacts = "the DKEK is from before the rebuild, so share files may exist that the backup does not list"
+		f.missingFacts = "the DKEK is from the previous cluster, so share files may exist that the backup does not list"
 	case imported:
 		f.missingFacts = "the DKEK was imported, so others may have share files from before the import"
 	case d.FilesIncomplete:

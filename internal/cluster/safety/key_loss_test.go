@@ -43,12 +43,12 @@ func TestFormerDevicesAreKeptWhileTheSharesAreLost(t *testing.T) {
 	}
 }
 
-func TestTheDKEKOfARebuildIsNotCalledImported(t *testing.T) {
+func TestTheDKEKOfAPreviousClusterIsNotCalledImported(t *testing.T) {
 	st := healthy()
 	st.DKEK.Origin, st.RebuiltFrom = "imported", []string{"lost"}
 	for _, row := range safety.Protections(st) {
 		isAccess := row.Name == api.ProtectionDKEKAccess
-		if strings.Contains(row.Text, "import") || strings.Contains(row.Text, "before the rebuild") != isAccess {
+		if strings.Contains(row.Text, "import") || strings.Contains(row.Text, "the previous cluster") != isAccess {
 			t.Errorf("%s: %s", row.Name, row.Text)
 		}
 	}

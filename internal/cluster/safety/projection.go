@@ -25,7 +25,6 @@ type Projection struct {
 	adoptWarnings []string // warnings about adopted keys that have only one eligible device
 	dealsShares   bool     // whether the steps deal new shares
 	removesMember bool     // whether the steps remove a member
-	isRebuild     bool     // whether the steps are a rebuild, in which case before describes the backup
 
 	removedDevices []api.Device // the devices that leave the cluster with a DKEK
 }
@@ -230,7 +229,7 @@ type Effect struct {
 
 // Effects returns the rows of the table of protections that the steps make worse, or to which they add a caveat.
 // Steps that deal shares set up or repair a cluster, so for them it also returns the rows that remain bad or still
-// have a caveat. For a rebuild, it also returns the rows that are no longer bad.
+// have a caveat.
 func (p *Projection) Effects() (effects []Effect) {
 	for _, id := range p.provisioned {
 		if text := describeUnsupportedKeys(&p.after, id); text != "" {
@@ -265,12 +264,6 @@ func (p *Projection) rowEffects(name api.ProtectionName, before, after finding) 
 			", unless it has joined by then"
 	}
 
-	if p.isRebuild && before.remedy != "" && after.remedy == "" {
-		// New nodes can repair the other rows, but only a rekey withdraws access to the DKEK.
-		causeRemains := name == api.ProtectionDKEKAccess
-		effects = append(effects, Effect{Name: name, Text: noLongerWarns + before.text, Bad: causeRemains})
-	}
-
 	// Margins are a row's measures of safety, such as the number of nodes that can be lost. Higher is safer.
 	worse := after.margins.anyBelow(before.margins)
 	joinAddsUnknown := p.joined != nil && after.missingFacts != "" && after.missingFacts != before.missingFacts
@@ -281,11 +274,7 @@ func (p *Projection) rowEffects(name api.ProtectionName, before, after finding) 
 	case after.remedy != "" && (worse || p.dealsShares || mayRemoveLastDevice):
 		effects = append(effects, Effect{Name: name, Text: after.String() + ": " + after.remedy, Bad: true})
 	case worse && p.before.DKEK.Threshold > 0: // a cluster that has no DKEK yet is no basis for a comparison
-		baseline := "now"
-		if p.isRebuild {
-			baseline = "in the backup"
-		}
-		effects = append(effects, Effect{Name: name, Text: after.String() + " (" + baseline + ": " + before.text + ")"})
+		effects = append(effects, Effect{Name: name, Text: after.String() + " (now: " + before.text + ")"})
 	case joinAddsUnknown || reportCaveat:
 		effects = append(effects, Effect{Name: name, Text: after.String()})
 	}

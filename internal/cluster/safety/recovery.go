@@ -13,7 +13,7 @@ import (
 // recovery needs the share files that people hold from an escrow or export (DKEK.HasFiles):
 //
 //   - Files of the current DKEK allow a reshare, which deals new shares to the nodes of the existing cluster.
-//   - Files of the former DKEK, which a rekey replaced, allow only a rebuild: a new cluster is created from a backup.
+//   - Files of the former DKEK, which a rekey replaced, allow only a restore from a backup.
 //
 // The progress of a rekey determines which DKEK is needed (docs/tasks/rekey.md numbers its steps). Existing keys depend
 // on the former DKEK until step 2 rewraps them under the current one. Either DKEK then recovers them, until step 4
@@ -36,7 +36,7 @@ func (f Facts) fileRecoveryMethod(formerLost bool) api.RecoveryWay {
 	switch {
 	case f.Current.HasFiles && f.reshareSuffices(formerLost):
 		return api.ByReshare
-	case f.Former.HasFiles && f.rebuildAdvice() != "": // a rebuild would recover at least one key
+	case f.Former.HasFiles && f.restoreAdvice() != "": // a restore would recover at least one key
 		return api.ByRebuild
 	}
 	return api.ByNothingKnown
@@ -103,21 +103,21 @@ func (f Facts) filesAdvice(formerLost bool) string {
 	case api.ByReshare:
 		return reshare
 	case api.ByRebuild:
-		return f.rebuildAdvice()
+		return f.restoreAdvice()
 	}
 
 	var options []string
 	if f.reshareSuffices(formerLost) {
 		options = append(options, reshare)
 	}
-	if rebuild := f.rebuildAdvice(); rebuild != "" {
-		options = append(options, rebuild)
+	if restore := f.restoreAdvice(); restore != "" {
+		options = append(options, restore)
 	}
 	recoverable := f.countVersions(func(k KeyGroup) bool { return k.Under(f.Current.KCV) })
 	if recoverable > 0 && !f.reshareSuffices(formerLost) {
 		options = append(options, fmt.Sprintf(
-			"rebuild the cluster from the files of the new DKEK %v and a backup made now "+
-				"(nodectl cluster setup --from), which restores only the %s under that DKEK",
+			"restore a new cluster from the files of the new DKEK %v and a backup made now "+
+				"(nodectl cluster restore --new-cluster), which restores only the %s under that DKEK",
 			f.Current.KCV, words.Count(recoverable, "key version")))
 	}
 	return "if anyone has escrow or share files, " + strings.Join(options, "; or ") +
@@ -125,9 +125,9 @@ func (f Facts) filesAdvice(formerLost bool) string {
 		"while the devices still work"
 }
 
-// rebuildAdvice explains how to recover keys by rebuilding the cluster from files of the former DKEK. It returns "" if
+// restoreAdvice explains how to recover keys by restoring a new cluster from files of the former DKEK. It returns "" if
 // those files would recover no key.
-func (f Facts) rebuildAdvice() string {
+func (f Facts) restoreAdvice() string {
 	recoverable, backup := f.countUnderFormer(), "make a backup now (nodectl cluster backup)"
 	if recoverable == 0 {
 		// Only an older backup can still have keys under the former DKEK. Born is the check value of a version's first
@@ -138,8 +138,8 @@ func (f Facts) rebuildAdvice() string {
 	if recoverable == 0 || f.Former.KCV == (dkek.KCV{}) {
 		return ""
 	}
-	text := fmt.Sprintf("keep the escrow or share files of the former DKEK %v, %s, and rebuild the cluster from both "+
-		"(nodectl cluster setup --from, docs/repair/repair-everything.md)", f.Former.KCV, backup)
+	text := fmt.Sprintf("keep the escrow or share files of the former DKEK %v, %s, and restore a new cluster from both "+
+		"(nodectl cluster restore --new-cluster, docs/repair/restore.md)", f.Former.KCV, backup)
 	if omitted := f.countVersions(func(KeyGroup) bool { return true }) - recoverable; omitted > 0 {
 		text += fmt.Sprintf(", which leaves out %s created under the new DKEK", words.Count(omitted, "key version"))
 	}
@@ -147,7 +147,7 @@ func (f Facts) rebuildAdvice() string {
 }
 
 // BackupRecoveryKCV returns the check value of a DKEK that has known files and unwraps the keys in the newest backup.
-// A rebuild after the loss of all machines needs such a DKEK. The result is false if there is none.
+// A restore after the loss of all machines needs such a DKEK. The result is false if there is none.
 func (f Facts) BackupRecoveryKCV() (dkek.KCV, bool) {
 	switch {
 	case f.Current.HasFiles && f.Backup.UnderCurrent:
@@ -180,7 +180,7 @@ func (f Facts) FilesWarning() string {
 		"To distribute shares to people, run nodectl dkek escrow (docs/tasks/escrow.md)",
 		words.Count(len(d.Shares)-d.Threshold+1, "share"), len(d.Shares))
 	if f.EscrowDue() {
-		text += ". Keep the files of the former DKEK: you need them to rebuild the cluster " +
+		text += ". Keep the files of the former DKEK: you need them to restore the cluster " +
 			"from a backup made before step 4 of the rekey"
 	}
 	return text

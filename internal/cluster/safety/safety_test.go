@@ -58,7 +58,7 @@ func says(text, part string) bool {
 }
 
 func TestWay(t *testing.T) {
-	const reshare, rebuild, giveUp = "cluster change --escrow FILE or --at", "setup --from", "new keys"
+	const reshare, rebuild, giveUp = "cluster change --escrow FILE or --at", "--new-cluster", "new keys"
 	for _, row := range []struct {
 		step, present, former string
 		way                   api.RecoveryWay
@@ -86,7 +86,7 @@ func TestWay(t *testing.T) {
 	}
 }
 
-func TestARebuildNamesWhatItLeavesOut(t *testing.T) {
+func TestTheAdviceToRestoreNamesWhatItLeavesOut(t *testing.T) {
 	for _, step := range []string{api.RekeyRefill, api.RekeyRetire} {
 		f := at(step, "GRR", "GRR+")
 		f.Keys = append(f.Keys, safety.KeyGroup{VersionClass: fsm.VersionClass{State: fsm.Enabled, KCV: newKCV}, Count: 4})

@@ -12,16 +12,16 @@ func SpareSigners(view *fsm.View, now int64) api.CanLose {
 	canLose := api.CanLose{Operators: len(set.Operators) - set.Approvals}
 	for rule := range view.NewestRules() {
 		if rule.RequiresApproval() {
-			LimitByRule(&canLose, rule.Rule, view.ApproversAt(rule.Rule, set, now), set)
+			limitByRule(&canLose, rule.Rule, view.ApproversAt(rule.Rule, set, now), set)
 		}
 	}
 	return canLose
 }
 
-// LimitByRule lowers the numbers of operator keys and approver keys in canLose to what an approval rule can spare.
+// limitByRule lowers the numbers of operator keys and approver keys in canLose to what an approval rule can spare.
 // A rule's approvers are operators, clients with the role approver, or both. active lists those who can still sign.
 // canLose.Approvers remains nil until a rule lists such clients.
-func LimitByRule(canLose *api.CanLose, rule fsm.KeyRule, active []fsm.Operator, set fsm.OperatorSet) {
+func limitByRule(canLose *api.CanLose, rule fsm.KeyRule, active []fsm.Operator, set fsm.OperatorSet) {
 	spare := max(0, rule.Spare(active, set))
 	activeOperators := fsm.KeyRule{Approvers: active}.Among(set) // active without the clients
 	// A rule that can spare all of its operators sets no limit on operator keys.

@@ -15,7 +15,7 @@ func assessRequiredSinks(st *api.Status) finding {
 	with, without, _ := partitionBySetting(st.Members, hasRequiredSink)
 	if !st.RequireAudit {
 		if len(with) == len(st.Members) {
-			f.advice = "every member has a required audit sink, but a replaced or rebuilt node could run without one: " +
+			f.advice = "every member has a required audit sink, but a replaced node could run without one: " +
 				"to prevent that, run nodectl operator policy --require-audit"
 		}
 		return f

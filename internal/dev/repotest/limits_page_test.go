@@ -131,7 +131,7 @@ var limits = []limit{
 	{"fsm.MaxSessionSeconds", func(n int64) string { return duration(n * 1e9) }, "`--session-length` of a login (at least a minute)", badRequest},
 	{"fsm.MaxLoginKeys", count, "pinned keys of an issuer", badRequest},
 	{"fsm.MaxLoginKeySize", size, "one pinned key of an issuer", badRequest},
-	{"fsm.MaxRebuiltFrom", count, "former clusters whose tokens can work after rebuilds", badRequest},
+	{"fsm.MaxRebuiltFrom", count, "former clusters whose tokens can work in a new cluster", badRequest},
 	{"cmd/nodectl/internal/applyfile.MaxBytes", size, "[file of clients, keys and rules](../tasks/apply.md)", "it is refused"},
 	{"cmd/nodectl/internal/applyfile.MaxSeparators", count, "commas, colons, brackets and list items in that file", "it is refused"},
 	{"cmd/nodectl/internal/applyfile.MaxDepth", count, "levels of nesting in that file", "it is refused"},

@@ -43,7 +43,7 @@ type Config struct {
 	Custodian agent.Custodian
 	// Cluster is the cluster's ID, or any text that distinguishes the tokens of several
 	// clusters. The token's serial number is derived from Cluster and Prefix. Programs store that
-	// number, so pass the same text after a rebuild.
+	// number, so pass the same text in a new cluster.
 	Cluster string
 	// Prefix restricts the token to the keys whose names begin with it. The names of keys that programs
 	// generate also begin with it.

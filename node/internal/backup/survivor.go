@@ -11,7 +11,7 @@ import (
 )
 
 // writeSurvivorBackup writes a backup of the local state if the node has no quorum, and the state has changed since
-// the node's last backup. If the other members are lost for good, a rebuild then has the changes that were still
+// the node's last backup. If the other members are lost for good, a restore then has the changes that were still
 // waiting for the schedule. The state does not change without a quorum, so an outage causes one such backup.
 //
 // The caller must have checked that the node is not fenced, and that a quorum has confirmed its state since the start.

@@ -15,7 +15,7 @@ import (
 // The node generated that key for the ceremony, and has it only in memory.
 //
 // Shares are normally entered at the node's local socket, which requires access to its machine. A remote sender
-// must not be able to choose the DKEK, so this method works only for the import of a rebuild and for a reshare.
+// must not be able to choose the DKEK, so this method works only for a reshare.
 // There, a false share is detected: the DKEK must have the check value that the operators approved, and must unwrap
 // the existing keys.
 func (m *Manager) EnterSealedShare(ctx context.Context, sealed []byte) (fsm.CeremonyID, error) {
@@ -24,12 +24,9 @@ func (m *Manager) EnterSealedShare(ctx context.Context, sealed []byte) (fsm.Cere
 		return fsm.CeremonyID{}, err
 	}
 	row, req, err := m.findShareFileCeremony(view)
-	if err != nil && view.Rebuilding() {
-		return fsm.CeremonyID{}, err
-	}
-	if err != nil || !acceptsSentShares(view, req) {
+	if err != nil || !acceptsSentShares(req) {
 		return fsm.CeremonyID{}, &fsm.Error{Code: fsm.NotAllowed, Message: "shares must be entered at the node's " +
-			"socket; only a rebuild's import and a reshare from files accept them over the network"}
+			"socket; only a reshare from files accepts them over the network"}
 	}
 
 	recipientKey := m.recipientKeyFor(row.ID)
@@ -51,7 +48,6 @@ func (m *Manager) EnterSealedShare(ctx context.Context, sealed []byte) (fsm.Cere
 }
 
 // acceptsSentShares reports whether the shares for req, a ceremony that reads files, may arrive over the network.
-func acceptsSentShares(view *fsm.View, req *fsm.CeremonyRequest) bool {
-	isRebuildImport := req.Kind == fsm.CeremonyCreate && view.Rebuilding()
-	return (isRebuildImport || req.Kind == fsm.CeremonyReshare) && req.Plan.KCV != (dkek.KCV{})
+func acceptsSentShares(req *fsm.CeremonyRequest) bool {
+	return req.Kind == fsm.CeremonyReshare && req.Plan.KCV != (dkek.KCV{})
 }

@@ -44,8 +44,6 @@ func clusterEndpoints() map[string]endpoint {
 		api.ClusterBackupCheck:   withBody(checkBackup),
 		api.ClusterPlan:          withBody(planIncarnation),
 		api.ClusterGoOn:          withBody(beginIncarnation),
-		api.ClusterInherit:       withBody(inheritRecords),
-		api.ClusterInheritance:   withoutBody(showInheritance),
 		api.ClusterResetTime:     withBody(resetTime),
 		api.ClusterUpgrade:       withBody(upgradeCluster),
 		api.MemberList:           withoutBody(showMembers),

@@ -214,7 +214,7 @@ func isReadOnly(path string) bool {
 	return errors.Is(err, syscall.EROFS) || (errors.Is(err, syscall.ENOENT) && isReadOnly(filepath.Dir(path)))
 }
 
-// receiveEscrowShare accepts an encrypted share of the escrowed DKEK, which an operator sends for a rebuild or reshare.
+// receiveEscrowShare accepts an encrypted share of the escrowed DKEK, which an operator sends for a reshare.
 func receiveEscrowShare(ctx context.Context, r *request, q *api.EscrowSendRequest) (api.Ack, error) {
 	id, err := r.server.ceremonies.EnterSealedShare(ctx, q.Sealed)
 	if err == nil {

@@ -2,7 +2,6 @@ package httpapi
 
 import (
 	"context"
-	"encoding/hex"
 	"fmt"
 	"slices"
 
@@ -47,6 +46,9 @@ func enterByPlan(ctx context.Context, r *request, q *api.SetupEnterRequest) (api
 
 // initCluster creates the cluster with the terms of a plan's first step.
 func (p *preparation) initCluster(ctx context.Context, r *request, terms plandoc.Init) (err error) {
+	if len(terms.RebuiltFrom) > 0 { // ignoring the field would make the keys usable before their rules are back
+		return notAllowed("this node cannot begin a rebuild: upgrade nodectl, and run nodectl cluster restore")
+	}
 	var first fsm.Init
 	if terms.Policy != nil {
 		if first.Policy, err = policyFromWire(*terms.Policy); err != nil {
@@ -54,13 +56,6 @@ func (p *preparation) initCluster(ctx context.Context, r *request, terms plandoc
 		}
 	}
 	first.Policy.RequireAudit = terms.RequireAudit
-	for _, text := range terms.RebuiltFrom {
-		id, err := hex.DecodeString(text)
-		if err != nil || len(id) != len(dkek.ClusterID{}) {
-			return local.Malformed("rebuilt_from: %.40q is not a valid cluster ID", text)
-		}
-		first.RebuiltFrom = append(first.RebuiltFrom, dkek.ClusterID(id))
-	}
 	q := api.InitRequest{
 		Name: terms.Name, Operators: p.Operators, Approvals: p.Approvals, DualControl: terms.DualControl,
 	}

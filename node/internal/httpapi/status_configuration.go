@@ -38,7 +38,9 @@ func configurationWarnings(w *warnings, view *fsm.View, cluster *fsm.Cluster, st
 			"the cluster has only %d of the 3 nodes that it needs to tolerate losing one. "+
 				"To add nodes, see docs/tasks/members.md", memberCount)
 		proven, hasDKEK := view.ProvenSharing()
-		w.addIf(api.TopicWeakness, hasDKEK && proven.Plan.Origin == dkek.Single, safety.SingleHostWarning)
+		w.addIf(api.TopicWeakness, hasDKEK && proven.Plan.Origin == dkek.Single,
+			"a single machine has held the whole DKEK: once several nodes hold shares, "+
+				"replace the DKEK and generate new keys (docs/tasks/rekey.md)")
 	}
 	if !worksAlone {
 		soleEscrowWarning(w, status)

@@ -6,8 +6,8 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 )
 
-// A rebuild sets up a new cluster in place of a lost one, by importing the old DKEK and the old keys.
-// The cluster is created with [fsm.Policy.Rebuilding] set, and the operators clear that setting when
+// Earlier releases rebuilt a lost cluster by importing its DKEK and its keys into a new one, which may be unfinished.
+// The cluster was created with [fsm.Policy.Rebuilding] set, and the operators clear that setting when
 // they have finished. Until then, no key may be used or generated, and no DKEK may be generated.
 
 // ErrRebuilding is returned for an attempt to use or generate a key during a rebuild.

@@ -15,33 +15,33 @@ import (
 // recordOutcomes states whether a cluster has each kind of record after each procedure. A rehearsal changes nothing, so
 // its column states whether its report lists the record. An import is into a cluster that shares only the DKEK.
 const recordOutcomes = `
-| kind | record | restore | going back | resume | rebuild | rehearsal | import |
-|---|---|---|---|---|---|---|---|
-| cluster | the policy | kept | kept | kept | kept | listed | dropped |
-| members | a member that is not declared lost | kept | kept | kept | dropped | ignored | dropped |
-| removed | a removed member's node key | kept | kept | kept | kept | ignored | dropped |
-| changes | the history of the members | kept | kept | kept | dropped | ignored | dropped |
-| tokens | a join token | dropped | dropped | dropped | dropped | ignored | dropped |
-| clients | a client | kept | kept | kept | kept | listed | dropped |
-| governs | a removed operator's key | kept | kept | kept | kept | ignored | dropped |
-| sharings | a sharing of the DKEK | kept | kept | kept | dropped | ignored | dropped |
-| ceremonies | a closed ceremony | kept | kept | kept | dropped | ignored | dropped |
-| keys | a key | kept | kept | kept | kept | listed | kept |
-| versions | a live key version | kept | kept | kept | kept | listed | kept |
-| tombstones | that a key version was destroyed | kept | kept | kept | kept | ignored | dropped |
-| coverage | that a member's device holds a version | kept | kept | kept | dropped | ignored | dropped |
-| aborts | an object that a device has yet to delete | dropped | dropped | dropped | dropped | ignored | dropped |
-| requests | a result that a retry would receive | kept | kept | kept | dropped | ignored | dropped |
-| audit | an audit record | kept | kept | kept | dropped | ignored | dropped |
-| rules | an approval rule | kept | kept | kept | kept | listed | dropped |
-| former devices | a lost device | kept | kept | kept | kept | ignored | kept |
-| certificates | a key's certificate | kept | kept | kept | kept | ignored | kept |
-| issuers | the chain of that certificate | kept | kept | kept | kept | ignored | kept |
-| schedules | a rotation schedule | kept | kept | kept | kept | ignored | kept |
-| attestations | a device's statement about a key | kept | kept | kept | kept | ignored | kept |
-| removed clients | a removed client | kept | kept | kept | kept | ignored | dropped |
-| inherited | a record from an earlier rebuild | kept | kept | kept | kept | ignored | dropped |
-| encryptions | the count of a version's encryptions | kept | kept | kept | dropped | ignored | dropped |`
+| kind | record | restore | going back | resume | rehearsal | import |
+|---|---|---|---|---|---|---|
+| cluster | the policy | kept | kept | kept | listed | dropped |
+| members | a member that is not declared lost | kept | kept | kept | ignored | dropped |
+| removed | a removed member's node key | kept | kept | kept | ignored | dropped |
+| changes | the history of the members | kept | kept | kept | ignored | dropped |
+| tokens | a join token | dropped | dropped | dropped | ignored | dropped |
+| clients | a client | kept | kept | kept | listed | dropped |
+| governs | a removed operator's key | kept | kept | kept | ignored | dropped |
+| sharings | a sharing of the DKEK | kept | kept | kept | ignored | dropped |
+| ceremonies | a closed ceremony | kept | kept | kept | ignored | dropped |
+| keys | a key | kept | kept | kept | listed | kept |
+| versions | a live key version | kept | kept | kept | listed | kept |
+| tombstones | that a key version was destroyed | kept | kept | kept | ignored | dropped |
+| coverage | that a member's device holds a version | kept | kept | kept | ignored | dropped |
+| aborts | an object that a device has yet to delete | dropped | dropped | dropped | ignored | dropped |
+| requests | a result that a retry would receive | kept | kept | kept | ignored | dropped |
+| audit | an audit record | kept | kept | kept | ignored | dropped |
+| rules | an approval rule | kept | kept | kept | listed | dropped |
+| former devices | a lost device | kept | kept | kept | ignored | kept |
+| certificates | a key's certificate | kept | kept | kept | ignored | kept |
+| issuers | the chain of that certificate | kept | kept | kept | ignored | kept |
+| schedules | a rotation schedule | kept | kept | kept | ignored | kept |
+| attestations | a device's statement about a key | kept | kept | kept | ignored | kept |
+| removed clients | a removed client | kept | kept | kept | ignored | dropped |
+| inherited | a record from an earlier rebuild | kept | kept | kept | ignored | dropped |
+| encryptions | the count of a version's encryptions | kept | kept | kept | ignored | dropped |`
 
 // changeOutcomes states what each procedure does with a change that is only in a newer backup:
 //
@@ -50,28 +50,29 @@ const recordOutcomes = `
 //   - warned: the output only describes the change.
 //   - refused: the repair requires a later backup.
 //   - lost: the change is undone without a warning.
+//   - ignored: a rehearsal only names the newer backup.
 const changeOutcomes = `
-| later change | restore | going back | resume | rebuild | rehearsal | import |
-|---|---|---|---|---|---|---|
-| the policy is made stricter | holds | holds | refused | warned | warned | lost |
-| an operator is removed | holds | holds | refused | named | named | holds |
-| a member is removed | holds | holds | holds | holds | ignored | holds |
-| a node key is rotated | holds | holds | warned | holds | ignored | holds |
-| a join token is revoked | holds | holds | holds | holds | ignored | holds |
-| an open ceremony is denied | holds | holds | holds | holds | ignored | holds |
-| a client is removed | holds | holds | named | named | named | holds |
-| a client is restricted | holds | holds | named | named | named | holds |
-| a device is recorded as lost | holds | holds | named | named | named | warned |
-| a key is created | holds | holds | named | named | named | warned |
-| a key is rotated | holds | holds | named | named | named | warned |
-| a key is restricted to clients | holds | holds | named | named | named | warned |
-| a key gets an approval rule | holds | holds | holds | named | named | warned |
-| a key is disabled | holds | holds | named | named | named | warned |
-| a key is destroyed | holds | warned | named | named | named | warned |
-| a deletion is cancelled | holds | holds | warned | holds | ignored | holds |
-| a certificate is removed | holds | lost | lost | lost | ignored | lost |
-| a rotation is scheduled | holds | lost | lost | lost | ignored | lost |
-| the DKEK is replaced | holds | holds | holds | warned | warned | warned |`
+| later change | restore | going back | resume | rehearsal | import |
+|---|---|---|---|---|---|
+| the policy is made stricter | holds | holds | refused | ignored | lost |
+| an operator is removed | holds | holds | refused | ignored | holds |
+| a member is removed | holds | holds | holds | ignored | holds |
+| a node key is rotated | holds | holds | warned | ignored | holds |
+| a join token is revoked | holds | holds | holds | ignored | holds |
+| an open ceremony is denied | holds | holds | holds | ignored | holds |
+| a client is removed | holds | holds | named | ignored | holds |
+| a client is restricted | holds | holds | named | ignored | holds |
+| a device is recorded as lost | holds | holds | named | ignored | warned |
+| a key is created | holds | holds | named | ignored | warned |
+| a key is rotated | holds | holds | named | ignored | warned |
+| a key is restricted to clients | holds | holds | named | ignored | warned |
+| a key gets an approval rule | holds | holds | holds | ignored | warned |
+| a key is disabled | holds | holds | named | ignored | warned |
+| a key is destroyed | holds | warned | named | ignored | warned |
+| a deletion is cancelled | holds | holds | warned | ignored | holds |
+| a certificate is removed | holds | lost | lost | ignored | lost |
+| a rotation is scheduled | holds | lost | lost | ignored | lost |
+| the DKEK is replaced | holds | holds | holds | warned | warned |`
 
 // The words in the cells.
 const (

@@ -2,21 +2,15 @@ package repairtest
 
 import (
 	"bytes"
-	"context"
+	"fmt"
 	"os"
-	"path/filepath"
 	"slices"
 	"strings"
-	"time"
 
-	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/missing"
-	"github.com/keycustodian/keycustodian/internal/cluster/nodecode"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
-	"github.com/keycustodian/keycustodian/node/api"
-	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/keybackup"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -35,7 +29,6 @@ var procedures = []procedure{
 	{name: "restore", survivorIsDown: true, run: (*fixture).restore},
 	{name: "going back", run: (*fixture).goBack},
 	{name: "resume", isHosted: true, run: (*fixture).resume},
-	{name: "rebuild", run: (*fixture).rebuild},
 	{name: "rehearsal", run: (*fixture).rehearse},
 	{name: "import", run: (*fixture).importBackup},
 }
@@ -87,60 +80,13 @@ func (f *fixture) resume() (result, error) {
 	return f.resultOfPlan(plan), nil
 }
 
-// rebuild rebuilds the cluster on new nodes, with the operators of the backup. The cluster file is lost too.
-func (f *fixture) rebuild() (r result, _ error) {
-	f.CrashAll()
-	ctx, cancel := context.WithTimeout(f.t.Context(), 5*time.Minute)
-	defer cancel()
-	setup := operator.Setup{From: &operator.Rebuild{Backup: f.backup}, NoEscrow: true}
-	cluster, _ := f.earlier.Cluster()
-	for _, o := range cluster.Operators.Operators {
-		setup.People = append(setup.People, api.OperatorKey{Name: o.Name, Public: o.Public})
-	}
-	slices.SortFunc(setup.People, func(a, b api.OperatorKey) int { return strings.Compare(a.Name, b.Name) })
-	var first *nodetest.Member
-	for range 3 {
-		first = f.NewMember()
-		first.Start()
-		socket := f.Socket(first)
-		must(socket.SetupPrepare(ctx, api.SetupPrepareRequest{Operators: setup.People, Approvals: 1}))
-		device := must(socket.DeviceInfo(ctx, api.DeviceQuery{}))
-		setup.Nodes = slices.Insert(setup.Nodes, 0, nodecode.Code{
-			Name: first.Name, ID: first.ID(), Fingerprint: first.Fingerprint(), Address: first.Config.Listen,
-			DeviceKind: device.Kind, DeviceSerial: device.Serial,
-		}.String())
-	}
-	setup.DKEK = &operator.DKEKSource{KCV: f.cards.KCV.String(), At: []api.ImportPart{{Node: first.Name, Files: 1}}}
-
-	dir, key := f.t.TempDir(), f.Operators[0].Key
-	remote := must(client.New(client.Config{
-		Key: key, Dial: f.Network.Host(clustertest.ClientHost).Dial,
-		Addresses: []string{first.Config.Listen}, Members: []string{first.Fingerprint().String()},
-	}))
-	op := operator.New(operator.Config{
-		Client: remote, Signer: key, Path: filepath.Join(dir, "cluster.json"),
-		Confirm: func(context.Context, operator.Question) error { return nil },
-	})
-	defer op.Close()
-	plan, err := op.PlanSetup(ctx, setup)
-	if err != nil {
-		return r, err
-	}
-	r.output = slices.Concat(textsOf(plan.Lines), plan.Commands)
-	f.check(op.ApprovePlan(ctx, plan))
-	done := make(chan error, 1)
-	go func() { done <- op.FollowPlan(ctx, plan, operator.PlanOptions{Folder: dir}) }()
-	f.Eventually("the first node accepts the share", func() bool {
-		_, err := first.EnterShares(ctx, []*dkek.Secret{f.cards.Shares[0].Clone()})
-		return err == nil
-	})
-	err = <-done
-	r.state = first.View()
-	return r, err
-}
-
 func (f *fixture) rehearse() (result, error) {
-	lines, err := operator.New(operator.Config{}).RehearseRebuild(f.t.Context(), f.backup, f.escrow)
+	var events string
+	op := operator.New(operator.Config{Notify: func(e operator.Event) { events += fmt.Sprintln(e) }})
+	lines, err := op.RehearseRestore(f.t.Context(), f.backup, f.escrow)
+	if !strings.Contains(events, "is outdated") {
+		f.t.Errorf("the newer backup is not named:\n%s", events)
+	}
 	return result{output: textsOf(lines)}, err
 }
 

@@ -19,7 +19,7 @@ import (
 const fileCheckInterval = 5 * time.Second
 
 // A connection holds the agent's session with the cluster. It replaces the session if the user replaces the cluster
-// file, as is necessary after a rebuild. Requests in progress finish in the previous session.
+// file, as is necessary after a restore. Requests in progress finish in the previous session.
 type connection struct {
 	session atomic.Pointer[cli.Session]
 	log     *slog.Logger

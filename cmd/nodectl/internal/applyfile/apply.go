@@ -63,7 +63,7 @@ interrupted, run it again. docs/tasks/apply.md describes the file format.
 Anything that the file omits is left unchanged, except that --prune removes
 unlisted clients. The command never deletes, disables or replaces a key.
 
-During a rebuild, it skips keys that have yet to be imported, and exits with
+If the DKEK was imported, it skips keys that have yet to be imported, and exits with
 code 7. It rejects a file that would add a removed client again, unless you pass
 that client's name to --revive.`,
 		Example: `  nodectl apply custodian.yaml --diff
@@ -137,7 +137,7 @@ func (x *applyCommand) warnings(d *diff) []string {
 		warnings = append(warnings,
 			"because of --skip-new-keys, these keys are not created: "+summariseNames(d.toImport))
 	} else if len(d.toImport) > 0 {
-		warnings = append(warnings, "the DKEK was imported, as in a rebuild, so these keys are expected to come "+
+		warnings = append(warnings, "the DKEK was imported, so these keys are expected to come "+
 			"from a backup and are not created: "+summariseNames(d.toImport))
 	}
 	if len(d.foreignTokens) > 0 {
@@ -339,7 +339,7 @@ func (x *applyCommand) compare(ctx context.Context, s *cli.Session) (*diff, erro
 	if describe.IsRebuilding(d.policy) || x.skipNewKeys {
 		d.skipNewKeys(func(api.KeyCreateRequest) bool { return true })
 	} else if !x.createKeys && slices.ContainsFunc(d.changes, createsKey) {
-		// An imported DKEK may mean that the operators are rebuilding the cluster manually.
+		// An imported DKEK may mean that the operators have yet to import the keys of a backup.
 		imported, err := hasImportedDKEK(ctx, s.Client, dkek.Origin(d.status.DKEK.Origin))
 		if err != nil {
 			return nil, err

@@ -69,7 +69,7 @@ nodectl run).`,
 
 // backupInspect returns the "nodectl cluster backup inspect" command, which runs up to three checks. Verify checks
 // the file's own signatures. CheckOrigin compares the backup with the user's cluster file, if there is one. With
-// --escrow, a rehearsal checks that the user's escrowed share is suitable for a rebuild from this backup.
+// --escrow, a rehearsal checks that the user's escrowed share is suitable for a restore from this backup.
 func backupInspect(a *cli.App) *cobra.Command {
 	var flags rehearsalFlags
 	c := &cobra.Command{
@@ -89,8 +89,8 @@ A backup from before the last change of operators or policy can only be partly
 verified; nodectl cluster restore checks the rest. If its signer is not in the
 cluster file either, the command shows the backup and then fails.
 
-With --escrow, the command rehearses a rebuild without a cluster. It verifies your share
-and lists what a rebuild would restore. It fails unless the share belongs to the DKEK
+With --escrow, the command rehearses a restore without a cluster. It verifies your share
+and lists what the backup can restore. It fails unless the share belongs to the DKEK
 that wraps all keys in the backup. It does not reconstruct the DKEK, so it cannot prove
 that the keys can be unwrapped.`,
 		Example: `  nodectl cluster backup inspect custodians.backup
@@ -189,7 +189,7 @@ type memberOutput struct {
 // showBackup prints a backup's description, the results of its origin checks, and the rehearsal, if there was one.
 func showBackup(a *cli.App, b *fsm.BackupSummary, checks backupfile.OriginChecks, rehearsal []plancmd.Line) error {
 	shown := describeBackup(b)
-	shown.Rebuild, shown.Rehearsal = rebuildRequirements(b.State, shown), rehearsal
+	shown.Rebuild, shown.Rehearsal = describeRequiredFiles(b.State, shown), rehearsal
 	// The cluster file can fail to confirm a backup in two ways: the backup predates the file's pinned operators
 	// (Older), or the file does not list its signer (UnknownSigner). In JSON, either makes "verified" false. The
 	// table shows "no" only if both apply, which is when checks.Err returns an error.

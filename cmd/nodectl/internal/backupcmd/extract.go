@@ -41,7 +41,7 @@ nodectl cluster restore --trust FILE.`,
 			}
 			a.Infof("wrote %s, which is unsigned: pass it to nodectl cluster restore --trust", out)
 			shown := describeBackup(b)
-			shown.Restore, shown.Rebuild = "only with --trust: it is unsigned", rebuildRequirements(b.State, shown)
+			shown.Restore, shown.Rebuild = "only with --trust: it is unsigned", describeRequiredFiles(b.State, shown)
 			return a.PrintResult(shown, func(w io.Writer) {
 				cli.Row(w, "cluster", shown.Cluster+" "+shown.Name)
 				cli.Row(w, "last change", words.Time(shown.Time))

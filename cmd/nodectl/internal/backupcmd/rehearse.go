@@ -18,18 +18,18 @@ import (
 
 // rehearsalFlags holds the paths of a person's escrow file and age key.
 //
-// An escrow divides the DKEK among people, so that they can rebuild the cluster if all its machines are lost. Each
+// An escrow divides the DKEK among people, so that they can restore the cluster if all its machines are lost. Each
 // person's escrow file holds one share, encrypted to that person's key for the age encryption tool.
 type rehearsalFlags struct{ escrow, identity string }
 
 func (f *rehearsalFlags) register(c *cobra.Command) {
-	c.Flags().StringVar(&f.escrow, "escrow", "", "rehearse a rebuild with your escrow `FILE`, or its directory")
+	c.Flags().StringVar(&f.escrow, "escrow", "", "rehearse a restore with your escrow `FILE`, or its directory")
 	cli.RejectEmpty(c, "escrow")
 	c.Flags().StringVar(&f.identity, "identity", "",
 		"`KEYFILE` containing your escrow key; default: NAME.key next to your NAME.pem, or in the current directory")
 }
 
-// rehearse checks offline that the person's escrow file is suitable for rebuilding the cluster from a backup, and
+// rehearse checks offline that the person's escrow file is suitable for restoring the cluster from a backup, and
 // returns the lines of the report. It returns nil if neither flag is set.
 func (f *rehearsalFlags) rehearse(
 	ctx context.Context, a *cli.App, backupPath string, b *fsm.BackupSummary, clusterFile *client.ClusterFile,
@@ -40,14 +40,14 @@ func (f *rehearsalFlags) rehearse(
 	}
 	if f.escrow == "" || identity == "" {
 		return nil, cli.UsageErrorf(
-			"rehearsing a rebuild requires both your escrow file (--escrow) and your escrow key (--identity)")
+			"rehearsing a restore requires both your escrow file (--escrow) and your escrow key (--identity)")
 	}
 	file, err := a.PickEscrow(ctx, f.escrow, identity, escrowfile.PreferencesForBackup(b), filepath.Dir(backupPath))
 	if err != nil {
 		return nil, err
 	}
 	// The rehearsal is offline, so a session without a connection is enough.
-	lines, err := (&cli.Session{App: a, File: clusterFile}).Operator().RehearseRebuild(ctx, backupPath, file)
+	lines, err := (&cli.Session{App: a, File: clusterFile}).Operator().RehearseRestore(ctx, backupPath, file)
 	for _, l := range lines {
 		shown = append(shown, plancmd.Line{Label: l.Label, Text: l.Text, Warning: l.Warning})
 	}
@@ -62,9 +62,9 @@ func warnIfRebuilt(a *cli.App, path string, b *fsm.BackupSummary) {
 	}
 }
 
-// rebuildRequirements describes the files that are needed to rebuild a cluster from a backup. It names the newest
+// describeRequiredFiles describes the files that are needed to restore a cluster from a backup. It names the newest
 // escrow of the required DKEK, if the backup records one. It returns "" if the backup has no DKEK.
-func rebuildRequirements(view *fsm.View, shown backupOutput) string {
+func describeRequiredFiles(view *fsm.View, shown backupOutput) string {
 	kcv := shown.KCV
 	if kcv == "" {
 		return ""

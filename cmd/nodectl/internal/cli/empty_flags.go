@@ -24,7 +24,7 @@ func RejectEmpty(c *cobra.Command, names ...string) {
 var errEmptyValue = errors.New("empty value")
 
 // nonEmptyValue checks each occurrence of a flag while it is parsed. A later check would miss the empty value in
-// --without-key a --without-key "", which adds nothing to the list.
+// --stolen a --stolen "", which adds nothing to the list.
 type nonEmptyValue struct{ pflag.Value }
 
 func (v nonEmptyValue) Set(text string) error {

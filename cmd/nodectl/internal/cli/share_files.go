@@ -102,8 +102,8 @@ func (a *App) ClusterID(ctx context.Context) string {
 
 // SuccessorClusterID returns the ID of the cluster that was rebuilt from the cluster oldID, or "" if none is known.
 //
-// A rebuild replaces the cluster file PATH, and preserves the old one as PATH.former-ID. The existence of that file is
-// the evidence of a rebuild. --cluster may name either file.
+// The rebuild of earlier releases replaced the cluster file PATH, and preserved the old one as PATH.former-ID. The
+// existence of that file is the evidence of a rebuild. --cluster may name either file.
 func (a *App) SuccessorClusterID(oldID string) string {
 	formerSuffix := clusterfile.FormerPath("", oldID)
 	currentPath := strings.TrimSuffix(a.ClusterPath(), formerSuffix)

@@ -9,7 +9,6 @@ import (
 
 // rekeyAdvice returns at most one line of advice on replacing the DKEK (device key encryption key). If the status
 // shows that a removed person or a lost device can still obtain the DKEK, the line contains the command to run.
-// Otherwise, for a rebuilt cluster, it lists the reasons for a rekey that the status cannot detect.
 func rekeyAdvice(status api.Status) []string {
 	// A protection is the node's assessment of one safeguard, here of who has access to the DKEK.
 	isExposed := func(row api.Protection) bool {
@@ -17,11 +16,7 @@ func rekeyAdvice(status api.Status) []string {
 	}
 	const command = "nodectl cluster change --rekey"
 	if !slices.ContainsFunc(status.Protections, isExposed) {
-		if len(status.RebuiltFrom) == 0 {
-			return nil
-		}
-		return []string{"if a rekey was under way in the old cluster, replace the DKEK: " +
-			command + ". Do the same if an escrow file was lost or its owner has left"}
+		return nil
 	}
 
 	text := "a person who was removed, or anyone with a lost device, can still obtain the DKEK, so replace it: " + command

@@ -16,10 +16,6 @@ func TestARekeyIsAdvisedOnlyIfTheDKEKIsExposed(t *testing.T) {
 	if got := rekeyAdvice(status); got != nil {
 		t.Errorf("got %q, want no advice", got)
 	}
-	status.RebuiltFrom = []string{"lost"}
-	if got := rekeyAdvice(status); len(got) != 1 || !strings.HasPrefix(got[0], "if a rekey was under way") {
-		t.Errorf("got %q, want conditional advice", got)
-	}
 	status.Protections[0].State = api.ProtectionBad
 	const want = "nodectl cluster change --rekey alice.person bob.person"
 	if got := rekeyAdvice(status); len(got) != 1 || !strings.HasSuffix(got[0], want) {

@@ -12,9 +12,8 @@ import (
 func connectToNewCluster(
 	ctx context.Context, a *cli.App, args []string, q *operator.Restore, flags *plancmd.Flags,
 ) (*cli.Session, error) {
-	// From selects the advice for people who have both an old and a new escrow key.
-	setup := operator.Setup{Name: "keycustodian", From: &operator.Rebuild{}}
-	if err := parseSetupArgs(ctx, a, args, &setup, true /* the caller has checked for person files */); err != nil {
+	setup := operator.Setup{Name: "keycustodian"}
+	if err := parseSetupArgs(ctx, a, args, &setup); err != nil {
 		return nil, err
 	}
 	q.NewCluster.People, q.NewCluster.Escrow = setup.People, setup.Escrow
@@ -25,7 +24,8 @@ func connectToNewCluster(
 	person, err := findOwnEscrowEntry(ctx, s, setup)
 	if err == nil && person != nil {
 		flags.AddNewEscrowKey(a, *person)
-		err = checkEscrowKeys(ctx, a, setup, *person, flags)
+		err = checkEscrowKey(ctx, a, *person, flags, ". If you have new keys, put the new "+person.Name+
+			".key beside your operator key, and pass the old escrow key with --identity")
 	}
 	if err != nil {
 		s.Close()

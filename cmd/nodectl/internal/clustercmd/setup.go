@@ -6,11 +6,11 @@ import (
 	"fmt"
 	"io/fs"
 	"os"
-	"reflect"
 	"slices"
 
 	"filippo.io/age"
 	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/personcmd"
@@ -25,14 +25,12 @@ import (
 
 // auditOffer is the prompt that offers to make auditing part of the new cluster's policy.
 const auditOffer = "Every node has a required audit sink. If you also require auditing in the cluster's policy, " +
-	"a replaced or rebuilt node cannot use keys until it has such a sink.\nRequire auditing?"
+	"a replaced node cannot use keys until it has such a sink.\nRequire auditing?"
 
-// clusterSetup returns the "cluster setup" command, which creates a cluster, or rebuilds one from a backup, in a
-// single plan. Every operator runs the same command. The first operator creates and executes the plan, and the others
-// wait for the plan and approve it.
+// clusterSetup returns the "cluster setup" command, which creates a cluster in a single plan. Every operator runs the
+// same command. The first operator creates and executes the plan, and the others wait for the plan and approve it.
 func clusterSetup(a *cli.App) *cobra.Command {
 	var setup operator.Setup
-	var rebuild operator.Rebuild
 	var dkekSource plancmd.SourceFlags
 	var requireAudit bool
 	flags := plancmd.Flags{ApproverHint: "the other operators must run the same command, with their own keys"}
@@ -54,32 +52,16 @@ If every node has a required audit sink, the first operator is prompted on a ter
 make auditing part of the policy. --require-audit does so without a prompt.
 
 --escrow or --at imports an existing DKEK, and the plan shows when and where to enter the
-share files.
-
---from rebuilds a cluster under a new ID, with the keys, rules, clients and policy of a
-backup. Use it to move to tokens, or for a host program's nodes. After a loss of machines
-or operator keys, and for a rehearsal, use nodectl cluster restore. Your old cluster file is
-used to verify the backup, and is kept under another name. If you omit the person files,
-the operators and escrow holders stay the same. See docs/repair/repair-everything.md.`,
-		Example: `  nodectl --key alice.pem cluster setup CODE-A CODE-B CODE-C alice.person bob.person carol.person
-  nodectl cluster setup CODE-A CODE-B CODE-C --from backups --escrow . --send-share`,
-		Args: cobra.MinimumNArgs(1),
+share files.`,
+		Example: "  nodectl --key alice.pem cluster setup CODE-A CODE-B CODE-C alice.person bob.person carol.person",
+		Args:    cobra.MinimumNArgs(1),
 		RunE: func(c *cobra.Command, args []string) (err error) {
 			ctx, cancel := a.Context(c)
 			defer cancel()
 			// A dry run does not wait for the first operator's plan.
 			setup.Reason, setup.Lifetime, setup.NoWait = flags.Reason, flags.Expires, flags.DryRun
-			isRebuild := rebuild.Backup != ""
-			if err := parseSetupArgs(ctx, a, args, &setup, isRebuild); err != nil {
+			if err := parseSetupArgs(ctx, a, args, &setup); err != nil {
 				return err
-			}
-			if isRebuild {
-				setup.From = &rebuild
-				if !c.Flags().Changed("name") {
-					setup.Name = "" // use the name in the backup instead of the flag's default
-				}
-			} else if c.Flags().Changed("from") || !reflect.ValueOf(rebuild).IsZero() { // any rebuild flag is set
-				return cli.UsageErrorf("rebuilding a cluster requires a backup: pass --from FILE")
 			}
 
 			if c.Flags().Changed("require-audit") {
@@ -90,10 +72,6 @@ the operators and escrow holders stay the same. See docs/repair/repair-everythin
 
 			if setup.DKEK, err = dkekSource.Read(ctx, a, &flags); err != nil {
 				return err
-			}
-			setup.EscrowKeys = flags.EscrowKeyLoader(a)
-			if flags.Options.SendShare && !isRebuild {
-				return cli.UsageErrorf("--send-share requires --from")
 			}
 			return runSetup(ctx, a, setup, &flags)
 		},
@@ -110,27 +88,31 @@ the operators and escrow holders stay the same. See docs/repair/repair-everythin
 	f.BoolVar(&setup.NoDualControl, "no-dual-control", false,
 		"let one operator add clients and nodes, and destroy keys")
 	f.BoolVar(&requireAudit, "require-audit", false,
-		"require every node to have a required audit sink; a rebuild defaults to the backup's policy")
-	f.StringVar(&rebuild.Backup, "from", "", "rebuild a cluster from the backup in `FILE`")
-	f.StringSliceVar(&rebuild.WithoutKeys, "without-key", nil, "do not restore the keys or versions with these `NAMES`")
-	f.StringSliceVar(&rebuild.WithoutClients, "without-client", nil, "do not restore the clients with these `NAMES`")
-	cli.RejectEmpty(c, "without-key", "without-client")
-	f.BoolVar(&rebuild.AcceptLoss, "accept-loss", false, "skip keys in the backup that no new device can import")
-	f.BoolVar(&rebuild.AcceptUnsigned, "accept-unsigned", false, "accept a file from nodectl cluster backup extract")
-	f.StringSliceVar(&rebuild.Readmit, "readmit", nil,
-		"allow the people with these `NAMES`, although their keys belong to removed operators")
-	flags.RegisterSendShare(c, "in a rebuild")
+		"require every node to have a required audit sink")
 	dkekSource.Register(c)
 	flags.Register(a, c)
 	cli.AddNotLostFlag(c, &setup.NotLost)
 	flags.RegisterFileFlags(c)
+	c.SetFlagErrorFunc(explainRemovedSetupFlag)
 	return c
+}
+
+// explainRemovedSetupFlag names the replacement if err is due to a flag that rebuilt a cluster from a backup.
+func explainRemovedSetupFlag(c *cobra.Command, err error) error {
+	removed := []string{
+		"from", "without-key", "without-client", "accept-loss", "accept-unsigned", "readmit", "send-share",
+	}
+	unknown, ok := errors.AsType[*pflag.NotExistError](err)
+	if !ok || !slices.Contains(removed, unknown.GetSpecifiedName()) {
+		return c.Root().FlagErrorFunc()(c, err)
+	}
+	return cli.WithHint("add --new-cluster for a rehearsal or after the loss of operator keys: see docs/repair/restore.md",
+		cli.UsageErrorf("nodectl cluster setup --%s was removed: use nodectl cluster restore", unknown.GetSpecifiedName()))
 }
 
 // parseSetupArgs adds the positional arguments to setup and validates the result. Each argument is either a node
 // code, as printed by "nodectl node setup", or the path of a person file, which contains a person's public keys.
-// A rebuild may omit the person files, unless --no-escrow is set.
-func parseSetupArgs(ctx context.Context, a *cli.App, args []string, setup *operator.Setup, isRebuild bool) error {
+func parseSetupArgs(ctx context.Context, a *cli.App, args []string, setup *operator.Setup) error {
 	for _, arg := range args {
 		if nodecode.HasPrefix(arg) {
 			if _, err := nodecode.Parse(arg); err != nil {
@@ -149,9 +131,8 @@ func parseSetupArgs(ctx context.Context, a *cli.App, args []string, setup *opera
 		}
 	}
 
-	needsPeople := !isRebuild || setup.NoEscrow
 	switch {
-	case len(setup.Nodes) == 0 || (len(setup.People) == 0 && needsPeople):
+	case len(setup.Nodes) == 0 || len(setup.People) == 0:
 		return cli.UsageErrorf(
 			"cluster setup requires the codes from nodectl node setup and the .person files from nodectl person new")
 	case setup.NoEscrow && setup.EscrowThreshold != 0:
@@ -180,11 +161,8 @@ func runSetup(ctx context.Context, a *cli.App, setup operator.Setup, flags *plan
 	if err != nil {
 		return err
 	}
-	if person != nil && setup.From != nil {
-		flags.AddNewEscrowKey(a, *person)
-	}
 	if person != nil && plan.State != api.PlanDone {
-		if err := checkEscrowKeys(ctx, a, setup, *person, flags); err != nil {
+		if err := checkEscrowKey(ctx, a, *person, flags, "" /* no further advice */); err != nil {
 			return err
 		}
 	}
@@ -192,7 +170,7 @@ func runSetup(ctx context.Context, a *cli.App, setup operator.Setup, flags *plan
 	if err := flags.Follow(ctx, a, op, plan); err != nil {
 		return err
 	}
-	return printSetupResult(ctx, a, op.Client(), plan, flags.Options.SendShare)
+	return printSetupResult(ctx, a, op.Client(), plan)
 }
 
 // connectToNode opens a session using the cluster file. If that file does not exist yet, it connects to the address
@@ -233,16 +211,12 @@ func findOwnEscrowEntry(ctx context.Context, s *cli.Session, setup operator.Setu
 	return &setup.Escrow[i], nil // Escrow and People are in the same order
 }
 
-// checkEscrowKeys checks, before anything is changed, that the caller, who is person, has the key needed to verify
-// their new escrow file. With --send-share, they must also have the key of an old escrow file.
-func checkEscrowKeys(
-	ctx context.Context, a *cli.App, setup operator.Setup, person api.EscrowPerson, flags *plancmd.Flags,
+// checkEscrowKey checks, before anything is changed, that the caller, who is person, has the key needed to verify
+// their new escrow file. advice is appended to the hint.
+func checkEscrowKey(
+	ctx context.Context, a *cli.App, person api.EscrowPerson, flags *plancmd.Flags, advice string,
 ) error {
-	hint := fmt.Sprintf("pass --identity %s.key, the file written by nodectl person new", person.Name)
-	if setup.From != nil {
-		hint += fmt.Sprintf(". If you have new keys, put the new %s.key beside your operator key, "+
-			"and pass the old escrow key with --identity", person.Name)
-	}
+	hint := fmt.Sprintf("pass --identity %s.key, the file written by nodectl person new%s", person.Name, advice)
 	load := flags.EscrowKeyLoader(a)
 	if load == nil {
 		return cli.WithHint(hint, cli.UsageErrorf("your escrow key is needed to check your escrow file"))
@@ -255,9 +229,5 @@ func checkEscrowKeys(
 	if !slices.ContainsFunc(keys, matches) {
 		return cli.WithHint(hint, fmt.Errorf("your escrow key does not match the person file of %s", person.Name))
 	}
-
-	if !flags.Options.SendShare || setup.DKEK.Escrow != nil { // a named file was checked when it was read
-		return nil
-	}
-	return plancmd.CheckOwnEscrowFileIn(setup.DKEK.EscrowPath, keys)
+	return nil
 }

@@ -30,12 +30,10 @@ type setupResult struct {
 	Risks       []string    `json:"risks"`    // the losses that it does not tolerate
 	Warnings    []string    `json:"warnings"`
 	Next        []string    `json:"next,omitempty"`
-	Commands    []string    `json:"commands,omitempty"` // repeat the changes that a rebuild's backup is missing
 }
 
-// printSetupResult prints the summary of the completed plan p. sendsShare is the value of --send-share, with which
-// the caller does not have to copy an escrow file to a node.
-func printSetupResult(ctx context.Context, a *cli.App, c *client.Client, p *operator.Plan, sendsShare bool) error {
+// printSetupResult prints the summary of the completed plan p.
+func printSetupResult(ctx context.Context, a *cli.App, c *client.Client, p *operator.Plan) error {
 	status, err := c.ClusterStatus(ctx)
 	if err != nil {
 		return err
@@ -44,24 +42,9 @@ func printSetupResult(ctx context.Context, a *cli.App, c *client.Client, p *oper
 	r := setupResult{
 		Plan: p.ID, Cluster: status.Cluster, ClusterFile: a.ClusterPath(), KCV: status.DKEK.KCV,
 		Escrow: status.DKEK.Escrow, CanLose: status.CanLose, Warnings: append([]string{}, status.Warnings...),
-		Keep: safekeepingAdvice(status, p.Author), Survives: []string{}, Risks: []string{}, Commands: p.Commands,
+		Keep: safekeepingAdvice(status, p.Author), Survives: []string{}, Risks: []string{},
 	}
-	// A rebuilt cluster was created from another cluster's backup and escrow, and needs further steps to replace it.
-	isRebuild := len(status.RebuiltFrom) > 0
-	if isRebuild {
-		r.Next = []string{
-			"send the new cluster file to any other operators, clients with a key file and backup fetcher. " +
-				"Other clients need the new addresses, which the Transit port's certificate must cover",
-			"before you create or rotate a key, import the keys of any newer backup with nodectl key import-backup. " +
-				"Reapply later revocations, rules and limits, which your audit sinks list",
-			"once every key works, wipe the old devices as nodectl cluster status describes: they have the same " +
-				"DKEK. The status omits any device that was installed after the backup",
-		}
-		if !sendsShare {
-			r.Next = append(r.Next, "delete any escrow files and escrow keys that were copied to the nodes")
-		}
-	}
-	r.Next = append(r.Next, rekeyAdvice(status)...)
+	r.Next = rekeyAdvice(status)
 	r.addLossTolerance(status)
 	if r.Escrow != nil {
 		// The cluster prunes old ceremonies. If the one that created the escrow cannot be read, omit the hash.
@@ -69,7 +52,6 @@ func printSetupResult(ctx context.Context, a *cli.App, c *client.Client, p *oper
 		r.Sharing = causes.EscrowSharingHash(ceremony)
 	}
 
-	defer a.PrintCommands(r.Commands)
 	return a.PrintResult(r, func(w io.Writer) {
 		cli.Row(w, "cluster", r.Cluster.ID+" "+r.Cluster.Name)
 		cli.Row(w, "cluster file", r.ClusterFile)
@@ -86,18 +68,11 @@ func printSetupResult(ctx context.Context, a *cli.App, c *client.Client, p *oper
 		rows("keep", r.Keep)
 		rows("survives", r.Survives)
 		rows("risk", r.Risks)
-		showsDone := isRebuild && cli.IsBrief(w)
 		for i, text := range r.Warnings {
 			if i < len(status.Topics) {
-				if showsDone && status.Topics[i] == api.TopicFormerDevice {
-					continue // there is one for each old device, and one of the next steps covers them all
-				}
 				text = describe.Warning(status.Topics[i], text)
 			}
 			cli.Row(w, "warning", text)
-		}
-		if showsDone {
-			cli.Row(w, "done", "the cluster is rebuilt, with "+words.Count(status.Keys.Keys, "key"))
 		}
 		rows("next", r.Next)
 	})

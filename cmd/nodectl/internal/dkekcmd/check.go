@@ -31,7 +31,7 @@ Ctrl-D. The command contacts no node and writes no file.
 
 If FILE is a directory, the command checks your newest escrow file in it.
 
-The check proves that the file is consistent. Only combining enough files, as a rebuild
+The check proves that the file is consistent. Only combining enough files, as a restore
 does, proves that it holds a share of the DKEK. Compare the "sharing ID" line with that of
 the other people's files, and with nodectl ceremony show.
 

@@ -221,7 +221,7 @@ func (b *storedBackup) isSupersededByRestore(download *fsm.BackupSummary, truste
 const staleNodeAdvice = "; if this persists, ask an operator to check the nodes with nodectl cluster status"
 
 // verifyAndStore stores a download durably, if a trusted member signed it and it does not precede that member's
-// newest backup. It also writes a cluster file to the directory, with which a rebuild can verify the backup. If the
+// newest backup. It also writes a cluster file to the directory, with which a restore can verify the backup. If the
 // disk fails, the error wraps an [fs.PathError].
 func (d *directory) verifyAndStore(
 	ctx context.Context, body io.Reader, trusted client.ClusterFile,
@@ -275,7 +275,7 @@ func (d *directory) verifyAndStore(
 		// The download precedes a backup that another member signed, and either member may be malicious. Store it
 		// anyway, so that one backup with an inflated Raft index cannot block all later backups.
 		d.log.Warn("the backups of two members contradict each other: the new one has an older state, but is stored; "+
-			"either member may be compromised, so read docs/tasks/backups.md#if-the-fetcher-logs-a-warning before you rebuild from them",
+			"either member may be compromised, so read docs/tasks/backups.md#if-the-fetcher-logs-a-warning before you restore them",
 			"file", path, "older_than", stored.file.Name)
 	}
 

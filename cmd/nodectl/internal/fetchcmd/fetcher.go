@@ -78,7 +78,7 @@ func (f *fetcher) run(ctx context.Context) error {
 	return nil
 }
 
-// reloadClusterFile replaces the client if the cluster file has changed, as it does after a rebuild.
+// reloadClusterFile replaces the client if the cluster file has changed, as it does after a restore.
 func (f *fetcher) reloadClusterFile() error {
 	file, err := client.ReadClusterFile(f.clusterPath)
 	if err != nil || reflect.DeepEqual(file, f.file) {

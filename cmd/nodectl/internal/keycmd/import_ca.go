@@ -166,7 +166,7 @@ func (f *caImport) run(c *cobra.Command, a *cli.App, name, path string) error {
 }
 
 // warnIfNoBackupOrEscrow warns if the cluster has no record of a confirmed backup since the import, or of an
-// escrow of the DKEK. A rebuild needs both. The absence of a warning proves nothing: the status may be
+// escrow of the DKEK. A restore needs both. The absence of a warning proves nothing: the status may be
 // unavailable, and the nodes cannot know whether the files still exist.
 func warnIfNoBackupOrEscrow(ctx context.Context, s *cli.Session, imported time.Time) {
 	var status api.Status

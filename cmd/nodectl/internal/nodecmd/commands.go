@@ -128,10 +128,6 @@ func printSetupCommands(ctx context.Context, a *cli.App, path, sshUser string, a
 			"for its seal secret after each start: add --seal-source file:PATH for %s, which may have read a file",
 			api.OneLine(strings.Join(mayUseSealFile, ", ")))
 	}
-	if err := backupfile.CheckEscrowHolders(backup, backupfile.EscrowHolders(backup), operators); err != nil {
-		a.Infof("warning: a rebuild, unlike a restore, will require .person files, because %s: %s",
-			api.OneLine(err.Error()), backupfile.PersonFilesHint(backup, operators))
-	}
 	return a.PrintResult(map[string][]string{"commands": commands}, func(io.Writer) {
 		fmt.Fprintln(a.Out, strings.Join(commands, "\n")) // bypasses line wrapping
 	})

@@ -38,7 +38,7 @@ func TestMain(m *testing.M) {
 }
 
 func TestNodeSetup(t *testing.T) {
-	runScripts(t, "refusals", "rebuild_flags", "so_pin_placeholder", "again", "prompt", "replacement", "unmounted", "reseal")
+	runScripts(t, "refusals", "printed_flags", "so_pin_placeholder", "again", "prompt", "replacement", "unmounted", "reseal")
 }
 
 func TestNodeSetupDropsNoSetting(t *testing.T) { runScripts(t, "edited", "copied", "running") }
@@ -53,7 +53,7 @@ func TestNodeSetupAsksTheNodeAboutItsSink(t *testing.T) {
 
 func TestClusterSetup(t *testing.T) { runScripts(t, "cluster", "cluster_dry_run") }
 
-func TestARebuildAfterAForgottenPassphrase(t *testing.T) { runScripts(t, "rebuild_new_keys") }
+func TestSetupAfterAForgottenPassphrase(t *testing.T) { runScripts(t, "new_operator_keys") }
 
 func TestUsedCardHintForAnExistingCluster(t *testing.T) {
 	var s setup

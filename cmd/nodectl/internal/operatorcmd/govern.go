@@ -68,7 +68,7 @@ func runGovernCeremony(
 				"because nodectl cluster resume refuses earlier backups")
 		}
 		if ceremony.State == api.CeremonyDone {
-			// Pin the new operator set now, because "nodectl node setup" and a rebuild rely on the pinned set.
+			// Pin the new operator set now, because "nodectl node setup" and a restore rely on the pinned set.
 			if err := s.UpdatePinnedOperators(ctx); err != nil {
 				a.Infof("warning: the list of operators in the cluster file may be out of date: %s; "+
 					"an operator can update it with nodectl cluster refresh", api.Plain(err.Error()))

@@ -64,7 +64,8 @@ working sink, provided that the ceremony changes nothing else.`,
 	flags.BoolVar(&requireAudit, "require-audit", false,
 		"require every node to have a required audit sink; --require-audit=false turns it off")
 	flags.BoolVar(&endRebuild, "end-rebuild", false,
-		"end an unfinished rebuild (cluster setup --from) without comparing the keys with the backup")
+		"end a rebuild that an earlier release has left unfinished, without comparing the keys with the backup")
+	flags.Lookup("end-rebuild").Hidden = true // only the status of such a cluster names it
 	f.Register(c)
 	f.RegisterIfChanged(c)
 	c.RunE = func(c *cobra.Command, _ []string) error {

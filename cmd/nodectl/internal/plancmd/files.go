@@ -70,17 +70,6 @@ func (f *Flags) checkShareFiles(a *cli.App, flag, path string) error {
 		"or omit --send-share if your share is not needed or you will enter it at a node", err)
 }
 
-// CheckOwnEscrowFileIn returns an error unless dir has an escrow file that keys decrypt, as --send-share requires.
-func CheckOwnEscrowFileIn(dir string, keys []*age.X25519Identity) error {
-	files, _ := escrowfile.List(dir)
-	if slices.ContainsFunc(files, escrowfile.PreferEncryptedTo(keys)) {
-		return nil
-	}
-	return cli.WithHint("if you have new keys, pass the old escrow key with --identity KEYFILE, "+
-		"or type it with --identity -; if you have no share to send, omit --send-share",
-		fmt.Errorf("--send-share requires your own escrow file, but your escrow key decrypts none in %q", dir))
-}
-
 // describeSentShare returns the lines of the review that state where --send-share sends the caller's share, or ""
 // without that flag. It fails if the caller's escrow key, which checkShareFiles has found, cannot be read.
 func (f *Flags) describeSentShare(

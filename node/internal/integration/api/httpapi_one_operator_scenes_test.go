@@ -203,7 +203,6 @@ func (o *loner) tryCeremonies() {
 	}
 	o.try(api.SetupCheck, api.SetupCheckRequest{})
 	o.try(api.SetupEnter, api.SetupEnterRequest{})
-	o.try(api.ClusterInherit, api.InheritRequest{})
 	o.try(api.KeyExport, api.KeyExportRequest{Key: "aes"})
 
 	id, _ := opened(o.send(api.KeyExport, api.KeyExportRequest{Key: "aes"}))

@@ -47,7 +47,7 @@ var operatorOutcomes = []struct {
 		"cluster.backup", "cluster.backup-confirm", "cluster.backup-check", "cluster.plan",
 		"restore.evidence", "restore.log", "restore.backup",
 		"health.alive", "health.ready", "health.state", "openapi", "metrics", "whoami", "cluster.show",
-		"cluster.successions", "cluster.status", "cluster.inheritance", "setup.check", "member.list", "device.list",
+		"cluster.successions", "cluster.status", "setup.check", "member.list", "device.list",
 		"device.info", "dkek.status", "policy.show",
 		"operator.list", "operator.chain", "operator.made", "client.list", "client.removed", "token.list",
 		"audit.list", "key.list", "key.show", "key.last-uses", "key.public", "key.certificate", "key.attestation",
@@ -63,7 +63,7 @@ var operatorOutcomes = []struct {
 	}},
 	{[2]string{"no", "no"}, []string{
 		"key.fetch", "cluster.go-on",
-		"cluster.inherit", "restore.stage", "restore.switch",
+		"restore.stage", "restore.switch",
 		"setup.enter", "dkek.escrow-collect", "dkek.escrow-send", "dkek.supply",
 		"setup.prepare", "cluster.init", "cluster.join", "cluster.rotate-key", "cluster.reconnect", "secret.seal",
 		"secret.pin", "secret.so-pin", "secret.shares", "secret.share-key", "device.reseal", "device.reseal-prepare", "device.pin-change",

@@ -4,7 +4,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -159,7 +158,7 @@ func TestEscrowFilesGoOnlyToTheApproversOfAPlan(t *testing.T) {
 	})
 }
 
-func TestAPlanBeginsARebuildWithItsPolicy(t *testing.T) {
+func TestAPlanSetsTheFirstPolicyButBeginsNoRebuild(t *testing.T) {
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
 	synctest.Test(t, func(t *testing.T) {
@@ -169,25 +168,20 @@ func TestAPlanBeginsARebuildWithItsPolicy(t *testing.T) {
 		m.Start()
 		_, err := c.Socket(m).SetupPrepare(t.Context(), api.SetupPrepareRequest{Operators: set.Operators, Approvals: 2})
 		clustertest.Must(t, err)
-		begin := func(from string) error {
+		begin := func(from ...string) error {
 			terms, _ := json.Marshal(plandoc.Init{
-				Name: "new", Node: m.ID().String(), DualControl: true, RebuiltFrom: []string{from},
+				Name: "new", Node: m.ID().String(), DualControl: true, RebuiltFrom: from,
 				Policy: &api.Policy{Copies: 3, Threshold: 3, DeleteAfterSeconds: 1, Rebuilding: new(false)},
 			})
 			return enterWith(c, m, token, func(e *entry) { e.Cluster, e.Steps = "", []plandoc.Step{{Kind: plandoc.KindInit, Terms: terms}} })
 		}
-		if err := begin("00"); !errors.Is(err, &api.Error{Code: api.CodeBadRequest}) {
+		if err := begin(former.ID); !errors.Is(err, &api.Error{Code: api.CodeNotAllowed}) {
 			t.Fatal(err)
 		}
-		clustertest.Must(t, begin(former.ID))
+		clustertest.Must(t, begin())
 		got, _ := m.View().Cluster()
-		if p := got.Policy; !p.Rebuilding || !p.DualControl || p.Copies != 3 || p.Threshold != 3 || got.RebuiltFrom[0].String() != former.ID {
+		if p := got.Policy; p.Rebuilding || !p.DualControl || p.Copies != 3 || p.Threshold != 3 {
 			t.Errorf("got %+v", got)
-		}
-		records, err := clustertest.Dial(c, c.Operators[0], m).AuditList(t.Context(), api.AuditQuery{})
-		clustertest.Must(t, err)
-		if _, facts := records.Records[0].Subject(); !slices.Contains(facts, api.AuditFact{Name: "rebuilt_from", Value: former.ID}) {
-			t.Errorf("the first record has %v", facts)
 		}
 	})
 }

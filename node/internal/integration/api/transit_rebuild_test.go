@@ -70,7 +70,7 @@ func TestNoKeyIsUsedUntilTheRebuildEnds(t *testing.T) {
 	runRebuild(t, func(t *testing.T, f *transitFixture) {
 		ctx, remote := t.Context(), f.Client()
 		clustertest.Must(t, f.setRebuilding(nil))
-		f.want(503, f.owner, "PUT a/sign/ec", input, "being rebuilt", "setup --from")
+		f.want(503, f.owner, "PUT a/sign/ec", input, "being rebuilt", "--end-rebuild")
 		f.want(503, newToken(), "PUT a/sign/other", input, "being rebuilt")
 		f.want(503, "", "GET sys/health", "")
 		err := clustertest.ForgeUse(ctx, f.at.Node, f.Members[0].ID(), dkek.Fingerprint{}, "a/ec", make([]byte, 32))

@@ -26,7 +26,7 @@ import (
 // cards' key check value, and stores each card's warnings in warnings, by node ID.
 //
 // codes describes the nodes that "nodectl node setup" has prepared. s.DKEK is nil if the set-up generates a DKEK
-// instead of importing one. s.From is set only for a rebuild, which creates the cluster from a backup.
+// instead of importing one.
 func (dr *Drafter) draftAdoptions(
 	ctx context.Context, s *Setup, codes []nodecode.Code, warnings map[string][]string,
 ) (steps []plan.Terms, _ error) {
@@ -42,9 +42,6 @@ func (dr *Drafter) draftAdoptions(
 			// generates its DKEK adopts nothing, and leaves it to checkPrepared to report the node's failure.
 			return nil, err
 		case card == nil: // nothing to adopt
-		case s.From != nil: // in a rebuild, an adopted key could get a name to which its restored rule does not apply
-			return nil, fmt.Errorf("a rebuild cannot adopt a card's existing keys: set up node %s with a blank device",
-				code.Name)
 		case s.DKEK == nil:
 			return nil, hints.Wrap("pass --at with the node at which the card's DKEK share files will be entered "+
 				"(docs/tasks/existing-card.md)",

@@ -17,7 +17,6 @@ import (
 // the node's audit-required setting makes mandatory. This file adds that policy to a set-up, and checks the sinks.
 //
 // A set-up is the plan that turns prepared nodes into a cluster, and its draft lists the steps before they are signed.
-// A rebuild is a set-up that starts from a backup.
 
 // withRequiredAudit returns a copy of the draft of a set-up in which the cluster requires auditing from its start.
 func withRequiredAudit(d engine.Draft) engine.Draft {
@@ -32,10 +31,6 @@ func withRequiredAudit(d engine.Draft) engine.Draft {
 			create := *s
 			create.RequireAudit = true
 			d.Steps[i] = &create
-		case *plan.Resume: // completes a rebuild and sets its final policy
-			resume := *s
-			resume.Policy.RequireAudit = new(true)
-			d.Steps[i] = &resume
 		}
 	}
 	return d
@@ -43,8 +38,8 @@ func withRequiredAudit(d engine.Draft) engine.Draft {
 
 // planRequiresAudit reports whether the remaining steps of a set-up specify required auditing.
 func planRequiresAudit(p *engine.ReviewedPlan) bool {
-	create, resume := plan.FindTerms[*plan.Create](p.Steps), plan.FindTerms[*plan.Resume](p.Steps)
-	return (create != nil && create.RequireAudit) || (resume != nil && describe.RequiresAudit(resume.Policy))
+	create := plan.FindTerms[*plan.Create](p.Steps)
+	return create != nil && create.RequireAudit
 }
 
 // sinkProblem describes why a prepared node cannot be a member of a cluster that requires auditing, or returns "".
@@ -60,20 +55,19 @@ func sinkProblem(state api.SetupState) string {
 // s.RequireAudit is the operator's choice, or nil if they have made none.
 //
 //   - If there is a choice, d already reflects it. A choice that contradicts the policy of an existing cluster is an
-//     error, except that an unfinished rebuild can still turn auditing on.
+//     error.
 //   - Without a choice, an existing cluster retains its policy.
 //   - Without a choice or a cluster, s.OfferAudit prompts the operator, provided that every node has a required sink.
 func (dr *Drafter) chooseAudit(ctx context.Context, s Setup, d engine.Draft) (engine.Draft, error) {
 	if dr.Trust.File.Cluster.ID != "" { // an earlier run of the set-up has created the cluster
 		policy, err := dr.Client.PolicyShow(ctx)
 		on := describe.RequiresAudit(policy)
-		canTurnOn := !on && describe.IsRebuilding(policy) // the last step of a rebuild sets the policy
 		switch {
 		case err != nil:
 			return d, err
 		case s.RequireAudit == nil && on:
 			return withRequiredAudit(d), nil
-		case s.RequireAudit != nil && *s.RequireAudit != on && !canTurnOn:
+		case s.RequireAudit != nil && *s.RequireAudit != on:
 			return d, hints.Wrap(
 				fmt.Sprintf("first run nodectl operator policy --require-audit=%t", *s.RequireAudit),
 				session.Invalidf("the cluster already exists, and its policy has require-audit=%t", on))

@@ -281,7 +281,7 @@ func (r *changer) chooseSource(shares plan.ShareTerms) (err error) {
 	// Restore.Holders names the holders that could release their shares now.
 	enoughShares := len(r.status.Restore.Holders) >= d.Threshold
 	onlyReshares := d.KCV != "" && r.changesShares() && !r.changesMoreThanShares()
-	needsRebuild := d.Recovery != nil && d.Recovery.Way == api.ByRebuild
+	needsNewCluster := d.Recovery != nil && d.Recovery.Way == api.ByRebuild
 	switch {
 	case r.status.Restore.Possible: // the holders' shares can provision a device
 		if r.DKEK != nil && r.Previous == nil {
@@ -290,7 +290,7 @@ func (r *changer) chooseSource(shares plan.ShareTerms) (err error) {
 		return nil
 	case onlyReshares && enoughShares && r.status.Quorum:
 		return nil // unlike a provision, a reshare does not need the shares of the former DKEK
-	case r.DKEK == nil, enoughShares, formerLost, needsRebuild:
+	case r.DKEK == nil, enoughShares, formerLost, needsNewCluster:
 		return r.cannotProvisionErr() // no files were specified, or they would not help
 	}
 

@@ -1,5 +1,5 @@
 // Package draft turns an operator's command into a plan, which is a list of steps that the operators review and sign
-// once. It drafts plans that set up or rebuild a cluster, export keys, or change the members, the clients, the keys or
+// once. It drafts plans that set up or restore a cluster, export keys, or change the members, the clients, the keys or
 // the DKEK (device key encryption key).
 //
 // Start with the Plan methods of [Drafter], such as [Drafter.PlanSetup] and [Drafter.PlanClusterChange]. Each plan has

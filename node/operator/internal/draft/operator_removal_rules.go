@@ -8,6 +8,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/caller/trust"
+	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 )
@@ -94,4 +95,15 @@ func (r *remover) rewriteRule(rule fsm.KeyRule, remaining []fsm.Operator) fsm.Ke
 	}
 	trust.SortOperators(next.Approvers)
 	return next
+}
+
+func ruleToWire(rule fsm.KeyRule) api.KeyRule {
+	result := api.KeyRule{Approvals: rule.Approvals, ExcludesAsker: rule.ExcludesAsker}
+	for _, a := range rule.Named() {
+		result.Approvers = append(result.Approvers, api.OperatorKey{Name: a.Name, Public: a.Public})
+	}
+	for _, a := range rule.Clients {
+		result.Clients = append(result.Clients, a.Name)
+	}
+	return result
 }

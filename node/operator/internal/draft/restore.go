@@ -420,7 +420,7 @@ func (r *restorer) compareWithPlan(ctx context.Context, p *engine.ReviewedPlan) 
 	if reshare := plan.FindTerms[*plan.Reshare](p.Steps); reshare != nil {
 		choice.source = reshare.From
 	}
-	own, err := r.draftRestore(ctx, choice)
+	own, err := r.draftWithSettings(ctx, choice)
 	if err != nil {
 		return nil, err
 	}
@@ -444,7 +444,7 @@ func (r *restorer) compareWithPlan(ctx context.Context, p *engine.ReviewedPlan) 
 func (r *restorer) newPlan(ctx context.Context) (*engine.ReviewedPlan, error) {
 	now := time.Now()
 	choice := authorChoice{time: now.UnixMilli(), expires: now.Add(r.Expires).UnixMilli(), reason: r.Reason}
-	draft, err := r.draftRestore(ctx, choice)
+	draft, err := r.draftWithSettings(ctx, choice)
 	if err != nil {
 		return nil, err
 	}

@@ -17,7 +17,6 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/review"
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 	"github.com/keycustodian/keycustodian/node/operator/internal/verify"
-	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
 // This file checks that the devices of a restored cluster can hold its keys.
@@ -96,7 +95,10 @@ func describeHomelessVersions(state *fsm.View, devices []api.Device) string {
 	}
 	var homeless []string
 	for class, count := range counts {
-		if _, homes := wire.ChooseImportDevice(devices, string(class.keyType), class.blobKind); homes == nil {
+		canHold := func(d api.Device) bool {
+			return slices.Contains(d.Types, string(class.keyType)) && slices.Contains(d.BlobKinds, class.blobKind)
+		}
+		if !slices.ContainsFunc(devices, canHold) {
 			versions := words.Count(count, "key version")
 			homeless = append(homeless, fmt.Sprintf("%s of type %s (%s)", versions, class.keyType, class.blobKind))
 		}

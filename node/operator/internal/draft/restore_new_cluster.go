@@ -11,7 +11,6 @@ import (
 	"strings"
 	"time"
 
-	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/backupfile"
 	"github.com/keycustodian/keycustodian/internal/caller/retry"
@@ -27,6 +26,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/restore"
 	"github.com/keycustodian/keycustodian/node/operator/internal/review"
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
+	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 )
 
 // This file has what a restore does differently if it starts a new cluster. The session then belongs to the new
@@ -201,22 +201,18 @@ func (r *restorer) addNewClusterSteps(d *engine.Draft, threshold int) error {
 	merged, state := r.evidence.Merged, d.Restore.State
 	original, _ := merged.Cluster()
 	cluster, _ := state.Cluster()
-	comparer := &rebuilder{
-		backup: &fsm.BackupSummary{State: merged}, oldCluster: original, formerFile: r.Options.NewCluster.Original.File,
+	if err := r.checkRemovedKeys(cluster.Operators); err != nil {
+		return err
 	}
-	people := &Setup{People: r.NewCluster.People, Escrow: r.NewCluster.Escrow}
-	if err := comparer.checkRemovedKeys(people, cluster.Operators); err != nil {
-		return hints.Wrap("omit that person, or have them create new keys with nodectl person new; "+
-			"do the same in nodectl node setup", err)
-	}
-	comparer.warn("the original cluster %v is not stopped, and later revocations in one cluster do not reach the other",
+	var warnings warningList
+	warnings.add("the original cluster %v is not stopped, and later revocations in one cluster do not reach the other",
 		original.ID)
 	if differences := operatorDifferences(original.Operators, cluster.Operators); differences != nil {
-		comparer.warn("the operators differ from the original's: %s", strings.Join(differences, "; "))
+		warnings.add("the operators differ from the original's: %s", strings.Join(differences, "; "))
 	}
 	for c := range merged.Clients() {
 		if _, remains := state.Client(c.Fingerprint); !remains {
-			comparer.warn("left out: client %s, who is now an operator", c.Name)
+			warnings.add("left out: client %s, who is now an operator", c.Name)
 		}
 	}
 	for record := range state.NewestRules() {
@@ -229,27 +225,57 @@ func (r *restorer) addNewClusterSteps(d *engine.Draft, threshold int) error {
 					"add --accept-loss, and with --yes also --lost "+words.ShellQuote(record.Name),
 				fmt.Errorf("key %s requires approval by %s, but too few of them remain", old.Name, old.Rule))
 		}
-		comparer.warnIfRuleChanges(old, record.Rule)
+		warnings.addRuleChange(old, record.Rule)
 	}
 	if cluster.Policy.Copies > len(r.codes) {
-		comparer.warn("no key can be created until you add nodes, or lower the policy's %d copies", cluster.Policy.Copies)
+		warnings.add("no key can be created until you add nodes, or lower the policy's %d copies", cluster.Policy.Copies)
 	}
 
-	sharing, _ := state.ProvenSharing()                                      // StartNewCluster requires one
-	comparer.chooseThreshold("nodes", sharing.Plan, threshold, len(r.codes)) // warns if it is lower
-	var escrow dkek.Plan
+	sharing, _ := state.ProvenSharing() // StartNewCluster requires one
+	warnings.addLowerThreshold("nodes", sharing.Plan.Threshold, threshold)
+	var previous fsm.DKEKFiles
 	for _, files := range merged.DKEKFiles() { // oldest first
 		if len(files.People) > 0 && !files.Unfinished {
-			escrow = dkek.Plan{Threshold: files.Threshold, Holders: make([]dkek.Holder, len(files.People))}
+			previous = files
 		}
 	}
-	d.Steps = append(d.Steps, &plan.Escrow{
-		Threshold: comparer.chooseThreshold("people", escrow, 0 /* the default */, len(people.Escrow)),
-		People:    sortedPeople(people.Escrow), Writer: r.codes[0].ID.String(),
-	})
+	people := sortedPeople(r.NewCluster.Escrow)
+	escrow := &plan.Escrow{Threshold: len(people)/2 + 1, People: people, Writer: r.codes[0].ID.String()}
+	if len(people) >= len(previous.People) { // the operators may have raised the threshold on purpose
+		escrow.Threshold = max(escrow.Threshold, previous.Threshold)
+	}
+	warnings.addLowerThreshold("people", previous.Threshold, escrow.Threshold)
+	d.Steps = append(d.Steps, escrow)
 	d.Steps[0].(*plan.Restore).NewCluster = cluster.Name
-	d.Restore.Lines = append(review.WarningLines(comparer.local.Warnings), d.Restore.Lines...)
+	d.Restore.Lines = append(review.WarningLines(warnings), d.Restore.Lines...)
 	return nil
+}
+
+// A warningList collects the warnings of a review.
+type warningList []string
+
+func (w *warningList) add(format string, args ...any) { *w = append(*w, fmt.Sprintf(format, args...)) }
+
+// addLowerThreshold warns if fewer holders than before can reconstruct the DKEK. who is the word for the holders.
+func (w *warningList) addLowerThreshold(who string, previous, threshold int) {
+	if threshold < previous {
+		w.add("reconstructing the DKEK required %d %s, and will require only %d; "+
+			"approve only if you accept this weaker protection", previous, who, threshold)
+	}
+}
+
+// addRuleChange warns if rule, which replaces record in the new cluster, has other approvers.
+func (w *warningList) addRuleChange(record *fsm.RuleRecord, rule fsm.KeyRule) {
+	old := record.Rule
+	switch {
+	case wire.SameRule(rule, old): // no warning
+	case rule.String() == old.String():
+		w.add("key %s still requires approval by %s, but some of them have new keys: "+
+			"confirm those keys with their owners before you approve", record.Name, rule)
+	default:
+		w.add("key %s required approval by %s, and will require %s; check the new approvers before you approve",
+			record.Name, old, rule)
+	}
 }
 
 // hasAddedApprover reports whether rule has an approver who has neither the key nor the name of one in old.

@@ -10,24 +10,18 @@ import (
 	"slices"
 	"time"
 
-	"filippo.io/age"
-
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/caller/backupfile"
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/caller/retry"
 	"github.com/keycustodian/keycustodian/internal/caller/trust"
 	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/cluster/nodecode"
-	"github.com/keycustodian/keycustodian/internal/cluster/safety"
-	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/operator/internal/engine"
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
-	"github.com/keycustodian/keycustodian/node/operator/internal/verify"
 )
 
 // This file drafts the plan that sets up a cluster. A plan is a signed list of steps, which its author executes and the
@@ -47,14 +41,12 @@ type Setup struct {
 	Lifetime                   time.Duration
 	NoWait                     bool
 	DKEK                       *DKEKSource // nil generates a DKEK instead of importing one
-	From                       *Rebuild    // nil unless the set-up is a rebuild
 	RequireAudit               *bool       // nil if the operator has not decided
 	OfferAudit                 func(context.Context) (bool, error)
-	EscrowKeys                 func(context.Context) ([]*age.X25519Identity, error)
 }
 
 // PlanSetup checks the prepared nodes, and returns a plan that turns them into a cluster with a DKEK, an escrow (unless
-// s.NoEscrow is set) and a backup. If s.From is set, the plan rebuilds a lost cluster from its backup.
+// s.NoEscrow is set) and a backup.
 //
 // Every operator calls PlanSetup with an equivalent Setup. The first operator in s.People creates the plan. Unless
 // s.NoWait is set, the others block until a plan appears that matches their own draft.
@@ -65,22 +57,6 @@ func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.ReviewedPlan
 	}
 	codes = dr.withVoterFirst(ctx, codes)
 	firstNode := joiningMember(codes[0]).Endpoint
-	rebuild, err := dr.beginRebuild(ctx, s, firstNode) // nil unless s.From is set
-	if err != nil {
-		return nil, err
-	}
-	// A rebuild that names no people inherits the operators and the escrow holders of the lost cluster.
-	inheritsPeople := s.inheritsPeople()
-	var confirmed fsm.OperatorSet // the lost cluster's operators, verified against the caller's old cluster file
-	if inheritsPeople {
-		if confirmed, err = backupfile.ConfirmedOperators(rebuild.backup, rebuild.formerFile); err != nil {
-			return nil, err
-		}
-		s.People = trust.OperatorSetToWire(confirmed).Operators
-	}
-	if s.RequireAudit == nil && rebuild != nil && rebuild.oldCluster.Policy.RequireAudit {
-		s.RequireAudit = new(true)
-	}
 	requireAudit := s.RequireAudit != nil && *s.RequireAudit
 
 	// Pin the first node and the operators. The cluster file has a cluster ID only once the cluster exists.
@@ -99,16 +75,10 @@ func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.ReviewedPlan
 	}
 
 	// Draft the steps.
-	if s.DKEK, err = dr.pickSetupEscrow(ctx, s, firstNode, rebuild); err != nil {
+	if s.DKEK, err = dr.pickEscrow(ctx, s.DKEK, isSetupOf(firstNode)); err != nil {
 		return nil, err
 	}
-	if inheritsPeople {
-		prepared := plan.OperatorsWithoutClusterID(*dr.Trust.File.Operators)
-		if err := rebuild.fillEscrowHolders(ctx, &s, confirmed, prepared); err != nil {
-			return nil, err
-		}
-	}
-	draft, err := dr.draftSetup(ctx, s, codes, rebuild)
+	draft, err := dr.draftSetup(ctx, s, codes)
 	if err != nil {
 		return nil, err
 	}
@@ -141,7 +111,6 @@ func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.ReviewedPlan
 		}
 
 		if p != nil {
-			p.Backup = draft.Backup
 			dr.AddForecast(ctx, p)
 		} else if isAuthor {
 			if p, err = dr.newSetupPlan(ctx, s, draft); err != nil {
@@ -150,10 +119,7 @@ func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.ReviewedPlan
 		}
 		if p != nil {
 			dr.AddCardWarnings(p, draft.CardWarnings)
-			return p, dr.checkRebuildOmissions(s.From, p)
-		} else if firstTry && inheritsPeople {
-			dr.Infof("waiting for %s to run the same command; if they are away, list the people present in --with",
-				author.Name)
+			return p, nil
 		} else if firstTry {
 			dr.Infof("waiting for %s, who is listed first, to run the same command; if they are away, "+
 				"everybody must list another person first", author.Name)
@@ -168,7 +134,7 @@ func (dr *Drafter) PlanSetup(ctx context.Context, s Setup) (*engine.ReviewedPlan
 func (s Setup) parseNodeCodes() ([]nodecode.Code, error) {
 	if len(s.Nodes) == 0 || len(s.Nodes) > fsm.MaxVoters {
 		return nil, session.Invalidf("setting up a cluster requires 1 to %d nodes", fsm.MaxVoters)
-	} else if s.NoEscrow != (len(s.Escrow) == 0) && !s.inheritsPeople() {
+	} else if s.NoEscrow != (len(s.Escrow) == 0) {
 		return nil, session.Invalidf("exactly one of Escrow and NoEscrow must be set")
 	}
 	return parseDistinctCodes(s.Nodes)
@@ -196,10 +162,8 @@ func parseDistinctCodes(texts []string) (codes []nodecode.Code, _ error) {
 }
 
 // draftSetup returns a draft with all steps of a set-up, including any that are already done. Init starts the cluster
-// on the first node, the others join, and Create generates or imports the DKEK. rebuild is nil unless s.From is set.
-func (dr *Drafter) draftSetup(
-	ctx context.Context, s Setup, codes []nodecode.Code, rebuild *rebuilder,
-) (_ engine.Draft, err error) {
+// on the first node, the others join, and Create generates or imports the DKEK.
+func (dr *Drafter) draftSetup(ctx context.Context, s Setup, codes []nodecode.Code) (_ engine.Draft, err error) {
 	first := codes[0].ID.String()
 	d := engine.Draft{Intention: "cluster setup", Reason: s.Reason, NotLost: s.NotLost, Lifetime: s.Lifetime}
 	d.Steps = []plan.Terms{&plan.Init{Name: cmp.Or(s.Name, "keycustodian"), Node: first, DualControl: !s.NoDualControl}}
@@ -221,23 +185,10 @@ func (dr *Drafter) draftSetup(
 		return d, err
 	}
 	create := &plan.Create{Threshold: cmp.Or(s.Threshold, len(codes)/2+1), DualControl: !s.NoDualControl}
-	if create.From, err = s.DKEK.resolve(d.Members, dr.Trust.File.Operators.Operators, rebuild.kcv()); err != nil {
+	if create.From, err = s.DKEK.resolve(d.Members, dr.Trust.File.Operators.Operators, "" /* any DKEK */); err != nil {
 		return d, err
 	}
 	d.Steps = append(d.Steps, create)
-	if rebuild != nil {
-		// Check the new nodes' devices against those that the backup records as lost. The nodes cannot do so in time,
-		// because they import those records only after they have received the DKEK.
-		lost := safety.LostDevicesFromView(rebuild.backup.State)
-		for _, m := range d.Members {
-			if err := verify.DeviceNotLost(lost, m.Name, m.DeviceSerial, s.NotLost); err != nil {
-				return d, err
-			}
-		}
-		if err := dr.addRebuild(ctx, rebuild, &s, &d); err != nil {
-			return d, err
-		}
-	}
 
 	if !s.NoEscrow {
 		people := sortedPeople(s.Escrow)
@@ -313,23 +264,14 @@ func (dr *Drafter) findSetupPlan(
 			p.State, p.Done = api.PlanStopped, 0
 		}
 
-		// Ignore a plan that is not a set-up or cannot complete this one. A plan is superseded if it is a rebuild and
-		// the policy was changed outside it, so that its remaining ceremonies cannot be signed.
+		// Ignore a plan that is not a set-up or cannot complete this one.
 		notJoined := clusterfile.SubtractMembers(plan.MemberEndpoints(draft.Members), dr.Trust.Members())
 		skipsJoins := p.Doc.KCV != "" && len(notJoined) > 0 // a plan drafted after the DKEK exists has no Join steps
 		refused := p.Refusal != nil && p.State != api.PlanDone
-		if p.Doc.Intention != draft.Intention || skipsJoins || refused || dr.isSuperseded(ctx, p) {
+		if p.Doc.Intention != draft.Intention || skipsJoins || refused {
 			continue
 		}
 
-		// A rebuild must import the backup's records of what was removed, destroyed or exposed. A plan that release
-		// 0.5.0 drafted omits them.
-		if err := dr.checkHasRecords(p, draft); err != nil {
-			if p.State == api.PlanRunning && !p.Mine {
-				conflictErr = err
-			}
-			continue
-		}
 		expected := draft
 		if anyAudit && planRequiresAudit(p) {
 			expected = withRequiredAudit(draft)
@@ -352,15 +294,12 @@ func (dr *Drafter) findSetupPlan(
 
 // setupDifference describes the first difference between p and draft, or returns "" if they match.
 func setupDifference(p *engine.ReviewedPlan, draft engine.Draft) string {
-	steps := remainingSteps(draft, p.Doc.Cluster, p.Doc.KCV, plan.FindTerms[*plan.Resume](p.Steps) != nil)
+	steps := remainingSteps(draft, p.Doc.Cluster, p.Doc.KCV)
 	if !slices.Equal(p.Doc.Members, draft.Members) {
 		return "the nodes"
-	} else if s := plan.FindTerms[*plan.Import](p.Steps); s != nil && draft.Backup != nil &&
-		s.Backup != draft.Backup.Options.Hash.String() {
-		return "the backup, which was made at " + words.Time(s.Made)
 	}
 	for i, s := range steps[:min(len(steps), len(p.Steps))] {
-		if encoded, _ := plan.EncodeStep(stripRecordsIfOmitted(p, s)); !reflect.DeepEqual(encoded, p.Doc.Steps[i]) {
+		if encoded, _ := plan.EncodeStep(s); !reflect.DeepEqual(encoded, p.Doc.Steps[i]) {
 			return p.Steps[i].String()
 		}
 	}
@@ -371,20 +310,16 @@ func setupDifference(p *engine.ReviewedPlan, draft engine.Draft) string {
 }
 
 // remainingSteps returns the steps of draft without those that a cancelled or expired plan has already completed.
-// cluster is the cluster ID and kcv is the DKEK's check value; each is empty if it does not exist yet. rebuilding
-// reports whether a rebuild is still in progress.
+// cluster is the cluster ID and kcv is the DKEK's check value; each is empty if it does not exist yet.
 //
-// The steps begin with Init, a Join for each further member, and Create. The steps of a rebuild, if any, come next and
-// end with Resume. The escrow, the adoptions and the backup follow, and are never skipped here.
-func remainingSteps(draft engine.Draft, cluster, kcv string, rebuilding bool) []plan.Terms {
-	resume := slices.IndexFunc(draft.Steps, func(s plan.Terms) bool { _, ok := s.(*plan.Resume); return ok })
+// The steps begin with Init, a Join for each further member, and Create. The escrow, the adoptions and the backup
+// follow, and are never skipped here.
+func remainingSteps(draft engine.Draft, cluster, kcv string) []plan.Terms {
 	switch {
 	case cluster == "":
 		return draft.Steps
 	case kcv == "":
 		return draft.Steps[1:] // skip Init
-	case resume >= 0 && !rebuilding:
-		return draft.Steps[resume+1:] // skip the completed rebuild
 	}
 	return draft.Steps[len(draft.Members)+1:] // skip Init, the Join steps and Create
 }
@@ -415,10 +350,10 @@ func (dr *Drafter) newSetupPlan(ctx context.Context, s Setup, draft engine.Draft
 		policy, err := dr.Client.PolicyShow(ctx)
 		if err != nil {
 			return nil, err
-		} else if describe.IsRebuilding(policy) && draft.Backup == nil {
-			return nil, session.Invalidf("the cluster is being rebuilt: specify its backup with --from")
+		} else if describe.IsRebuilding(policy) {
+			return nil, hints.Wrap(hints.FinishRebuild, errors.New("the cluster is being rebuilt"))
 		}
-		draft.Steps = remainingSteps(draft, cluster.ID, sharing.KCV, describe.IsRebuilding(policy))
+		draft.Steps = remainingSteps(draft, cluster.ID, sharing.KCV)
 	}
 	return dr.NewPlan(ctx, draft)
 }

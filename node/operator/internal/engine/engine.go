@@ -40,11 +40,10 @@ import (
 // Engine reviews, approves and follows plans for one person.
 type Engine struct {
 	*session.Session
-	ReplacedClusterID string // the ID of a previous cluster whose cluster file a set-up may back up and replace
-	EscrowDir         string // the directory of the escrow file from which the caller has drafted a plan
-	EscrowContent     []byte // the content of that file
-	journals          journal.Store
-	restoreNodes      []api.Endpoint // see BeginRestore; nil otherwise
+	EscrowDir     string // the directory of the escrow file from which the caller has drafted a plan
+	EscrowContent []byte // the content of that file
+	journals      journal.Store
+	restoreNodes  []api.Endpoint // see BeginRestore; nil otherwise
 }
 
 // New returns an engine that uses the journals that belong to the session's cluster file.
@@ -67,7 +66,6 @@ type ReviewedPlan struct {
 	Reports     []api.PlanReport // each person's approval or cancellation, and their progress
 	Refusal     error            // why the plan cannot be approved or continued; nil if it can
 
-	Backup        *LocalBackup       // the backup for a rebuild; nil if the caller has not supplied it
 	Restore       *LocalRestore      // nil unless the caller has computed the restore with which the plan begins
 	After         *safety.Projection // the predicted state of the cluster after the plan; nil if unknown
 	forecast      []review.Line      // the review lines that AddForecast computes
@@ -87,13 +85,8 @@ func parseForReview(content []byte) (*ReviewedPlan, error) {
 		return nil, err
 	}
 	p := &ReviewedPlan{Plan: parsed}
-	rebuilds := plan.FindTerms[*plan.Import](p.Steps) != nil
 	for _, step := range p.Steps {
-		stepRunner := newRunner(step.Terms)
-		if rebuilds && step.IsBatchableChange() { // the step restores a client or a rule from the backup
-			stepRunner = restoreRunner{stepRunner}
-		}
-		p.runners = append(p.runners, stepRunner)
+		p.runners = append(p.runners, newRunner(step.Terms))
 	}
 	return p, nil
 }
@@ -107,7 +100,6 @@ type Draft struct {
 	Members   []plandoc.Member // NewPlan adds any other pinned members
 	Steps     []plan.Terms
 	Previous  *ReviewedPlan // the caller's last plan with the same intention, or nil
-	Backup    *LocalBackup
 	Restore   *LocalRestore // set if the first step is a restore, in which case Members must be complete
 
 	// CardWarnings are added to the review of each step that adopts the existing keys on a node's card, by node ID.
@@ -152,7 +144,7 @@ func (e *Engine) NewPlan(ctx context.Context, draft Draft) (*ReviewedPlan, error
 	if err != nil {
 		return nil, err
 	}
-	p.drafted, p.previous, p.Backup, p.Restore = true, draft.Previous, draft.Backup, draft.Restore
+	p.drafted, p.previous, p.Restore = true, draft.Previous, draft.Restore
 	if err := e.reviewPlan(p, own, nil); err != nil {
 		return p, err
 	}

@@ -55,20 +55,11 @@ func (e *Engine) AddForecast(ctx context.Context, p *ReviewedPlan) {
 		}
 	}
 
-	// Predict the protections. A rebuild is compared with its backup, and any other plan with the current status.
-	var effects []safety.Effect // the additional effects of a rebuild
-	isRebuild := p.Backup != nil && plan.FindTerms[*plan.Import](p.Steps) != nil
-	if isRebuild {
-		p.After, effects = e.projectRebuild(ctx, p, st)
-	} else {
-		p.After = e.projectProtections(ctx, st, p.Steps)
-	}
-	for _, effect := range append(effects, p.After.Effects()...) {
+	p.After = e.projectProtections(ctx, st, p.Steps)
+	for _, effect := range p.After.Effects() {
 		line := review.Line{Label: "afterwards", Text: effect.Text, Warning: effect.Bad, Unverified: true}
 		if effect.Bad {
 			line.Label, line.Text = "WARNING", "afterwards "+effect.Text
-		} else if isRebuild {
-			line.Code = review.LineRoutine
 		}
 		p.forecast = append(p.forecast, line)
 	}

@@ -128,10 +128,6 @@ func (e *Engine) AddCardWarnings(p *ReviewedPlan, warnings map[string][]string) 
 // explainPlan returns the lines of the plan's review.
 func (e *Engine) explainPlan(p *ReviewedPlan) []review.Line {
 	effects := p.forecast
-	// A plan with an Import step rebuilds a cluster from a backup. p.Backup is the caller's own copy, if supplied.
-	if p.Backup != nil && plan.FindTerms[*plan.Import](p.Steps) != nil {
-		effects = append(review.WarningLines(p.Backup.Warnings), effects...)
-	}
 	if p.Restore != nil {
 		effects = slices.Concat(p.Restore.Lines, effects)
 	}
@@ -143,9 +139,6 @@ func (e *Engine) explainPlan(p *ReviewedPlan) []review.Line {
 
 // BriefReview returns the steps and the summary of a shortened review. See [review.Shorten].
 func (p *ReviewedPlan) BriefReview() (steps, summary []review.Line) {
-	if p.Backup != nil && plan.FindTerms[*plan.Import](p.Steps) != nil {
-		return review.Shorten(p.ExplainRebuildBriefly(), p.Lines)
-	}
 	return review.Shorten(p.StepReviews, p.Lines)
 }
 
@@ -166,12 +159,10 @@ func (e *Engine) ApprovePlan(ctx context.Context, p *ReviewedPlan) error {
 	if err != nil {
 		return err
 	}
-	// A plan that imports a backup must also pass checkOwnBackup, which requires the caller's own copy of that backup.
-	// If both checks pass and the caller has already approved the plan, there is nothing to do and the result is nil.
 	if err := e.reviewPlan(p, own, p.Reports); err != nil || p.Refusal != nil {
 		return cmp.Or(err, p.Refusal)
-	} else if err := p.checkOwnBackup(); err != nil || p.Approved {
-		return err
+	} else if p.Approved {
+		return nil
 	}
 	if p.BeforeApproval != nil {
 		if err := p.BeforeApproval(ctx); err != nil {

@@ -161,10 +161,6 @@ func (e *Engine) StartPlan(ctx context.Context, p *ReviewedPlan, options Options
 		Session: e.Session, Plan: p.Plan, Env: r, Announce: r.announce,
 		IsAuthor: r.isAuthor(), IsOperator: r.isOperator,
 	}
-	if p.Backup != nil {
-		// The plan rebuilds a cluster from a backup. LeftOut holds the backup's key versions that it does not import.
-		r.Gate.LeftOut = p.Backup.Records.LeftOut
-	}
 	if err := e.reviewPlan(p, own, p.Reports); err != nil {
 		return nil, err
 	}
@@ -179,9 +175,6 @@ func (e *Engine) StartPlan(ctx context.Context, p *ReviewedPlan, options Options
 		return nil, p.Refusal
 	case !p.Approved:
 		return nil, session.Invalidf("you have not approved plan %.16s: review and approve it first", p.ID)
-	}
-	if err := p.checkOwnBackup(); err != nil {
-		return nil, err
 	}
 	r.shared.reports = p.ToPostedPlan().Reports
 	r.shared.progress.Signature = reportOf(p.Reports, own).Signature

@@ -290,7 +290,7 @@ func (r *Run) promptForFiles(ctx context.Context, step *plan.Step) error {
 				r.Infof("use the escrow files for which nodectl dkek check shows sharing %.16s; "+
 					"if you pass a directory, the right file is selected automatically", source.Sharing)
 			}
-			if !r.options.SendShare && r.plan.canSendShares(step) && len(source.People) == len(source.At) {
+			if !r.options.SendShare && canSendShares(step) && len(source.People) == len(source.At) {
 				r.Infof("an operator can instead send their share from their own machine, " +
 					"by repeating their command with --send-share, and with --identity KEYFILE for the escrow key")
 			}

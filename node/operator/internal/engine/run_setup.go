@@ -81,7 +81,7 @@ func (e *Engine) PinNewCluster(ctx context.Context) error {
 	set := trust.OperatorSetToWire(trust.NewOperatorSet(id, 1, file.Operators.Approvals, file.Operators.Operators))
 	file.Operators, file.Cluster.ID, file.Cluster.Name, file.Cluster.Incarnation = &set, id.String(), shown.Name, 1
 
-	// The cluster may already be past set 1, because each change of the policy, as at the end of a rebuild, creates
+	// The cluster may already be past set 1, because each change of the policy creates
 	// a new operator set. RefreshOperators follows such changes only if the operators have signed them. An unsigned
 	// change is therefore detected by the comparison of the digests. The store has no Path, so it updates file in
 	// memory only.
@@ -102,8 +102,8 @@ func (e *Engine) PinNewCluster(ctx context.Context) error {
 }
 
 // writeNewClusterFile writes the cluster file of a new cluster. An existing file for the same cluster is left
-// unchanged, because another operator who shares the path may have written it first. A file that belongs to the
-// cluster being replaced (e.ReplacedClusterID) is backed up and overwritten. Any other existing file causes an error.
+// unchanged, because another operator who shares the path may have written it first. Any other existing file
+// causes an error.
 func (e *Engine) writeNewClusterFile(path string, file *client.ClusterFile) error {
 	if path == "" { // the pins are only in memory
 		return nil
@@ -116,18 +116,21 @@ func (e *Engine) writeNewClusterFile(path string, file *client.ClusterFile) erro
 	existing, err := client.ReadClusterFile(path)
 	if err != nil {
 		return err
-	} else if existing.Cluster.ID == e.ReplacedClusterID {
-		former := clusterfile.FormerPath(path, e.ReplacedClusterID)
-		if err := existing.Write(former); err != nil {
-			return err
-		}
-		e.Infof("saved the old cluster file as %s", former)
-		return file.Write(path)
 	} else if existing.Cluster.ID != file.Cluster.ID {
 		return fmt.Errorf("%s belongs to another cluster, and will not be overwritten: "+
 			"specify a new file with --cluster or NODECTL_CLUSTER", path)
 	}
 	return nil
+}
+
+// howToApprove returns the instruction for the plan's other approvers, for use in a progress message.
+func (r *Run) howToApprove() string {
+	if r.plan.RestoreTerms() != nil {
+		return "run the same command"
+	} else if r.options.SendShare {
+		return fmt.Sprintf("run nodectl approve %.16s --send-share", r.plan.ID)
+	}
+	return fmt.Sprintf("run nodectl approve %.16s", r.plan.ID)
 }
 
 // enterRequest returns the request with which a prepared node creates or joins the cluster. It contains the plan and

@@ -43,10 +43,8 @@ func newRunner(terms plan.Terms) runner {
 		return &joinRunner{Join: s}
 	case *plan.Create:
 		return &createRunner{s}
-	case *plan.Import:
-		return &importRunner{s}
-	case *plan.Resume:
-		return &resumeRunner{s}
+	case *plan.Import, *plan.Resume:
+		return rebuildRunner{}
 	case *plan.Adopt:
 		return &adoptRunner{s}
 	case *plan.Export:
@@ -83,4 +81,15 @@ func newRunner(terms plan.Terms) runner {
 		return &ruleRunner{s}
 	}
 	return nil
+}
+
+// rebuildRunner stands for a step of a rebuild, whose stored plans can be listed, but not run.
+type rebuildRunner struct{}
+
+func (rebuildRunner) done(context.Context, *memberView, *plan.Step) (bool, error) {
+	return false, plan.ErrRebuild
+}
+
+func (rebuildRunner) do(context.Context, *Run, *plan.Step) (api.Ceremony, error) {
+	return api.Ceremony{}, plan.ErrRebuild
 }

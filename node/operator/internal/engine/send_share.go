@@ -19,23 +19,23 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
 )
 
-// A rebuild, and a reshare that replaces lost shares, obtain the DKEK from escrow files, each of which contains one
+// A reshare that replaces lost shares, as in a restore, obtains the DKEK from escrow files, each of which contains one
 // person's share. People can enter their files at the nodes. This file lets an operator send their share from their
 // own machine instead.
 
 // canSendShares reports whether nodes accept sent shares for step.
-func (p *ReviewedPlan) canSendShares(step *plan.Step) bool {
-	return plan.StepSource(step) != nil && (p.Backup != nil || step.Ceremony == fsm.CeremonyReshare)
+func canSendShares(step *plan.Step) bool {
+	return plan.StepSource(step) != nil && step.Ceremony == fsm.CeremonyReshare
 }
 
 // ShareRecipient returns the name of the node to which Options.SendShare sends the caller's share during p, or the
 // reason why no share can be sent. It verifies the caller's escrow file, and sends no request.
 func (e *Engine) ShareRecipient(ctx context.Context, p *ReviewedPlan, options Options) (string, error) {
-	i := slices.IndexFunc(p.Steps, p.canSendShares)
+	i := slices.IndexFunc(p.Steps, canSendShares)
 	if i < 0 {
 		return "", errors.New("the plan has no step that accepts a sent share")
 	}
-	share, member, err := e.findOwnShare(ctx, p, p.Steps[i], options)
+	share, member, err := e.findOwnShare(ctx, p.Steps[i], options)
 	if err == nil {
 		_, err = share.Verify(ctx)
 	}
@@ -45,7 +45,7 @@ func (e *Engine) ShareRecipient(ctx context.Context, p *ReviewedPlan, options Op
 // findOwnShare returns the caller's file of the escrow that step names, and the one member that the plan designates
 // for its share. It considers the file from which the caller has drafted a plan, and the files in their directory.
 func (e *Engine) findOwnShare(
-	ctx context.Context, p *ReviewedPlan, step *plan.Step, options Options,
+	ctx context.Context, step *plan.Step, options Options,
 ) (share localfile.EscrowFile, member plandoc.Member, _ error) {
 	source := plan.StepSource(step) // source.People[i] enters their file at the node source.At[i]
 	switch {
@@ -63,11 +63,7 @@ func (e *Engine) findOwnShare(
 
 	dir := cmp.Or(e.EscrowDir, options.Folder)
 	files, _ := escrowfile.List(dir)
-	content := e.EscrowContent
-	if p.Backup != nil {
-		content = p.Backup.Escrow
-	}
-	if drafted, err := escrowfile.Parse("your escrow file", content); err == nil {
+	if drafted, err := escrowfile.Parse("your escrow file", e.EscrowContent); err == nil {
 		files = slices.Insert(files, 0, drafted)
 	}
 	for _, f := range files {
@@ -99,7 +95,7 @@ func receivingMember(step *plan.Step, id string) (plandoc.Member, error) {
 // sent reports whether the node has a share. A permanent failure other than [gate.ErrPlanDiffers] only causes a
 // warning, because the file can still be entered at the node. After a [plan.WaitingError], the call must be repeated.
 func (r *Run) sendShareIfRequested(ctx context.Context, step *plan.Step, ceremony string) (sent bool, _ error) {
-	if !r.options.SendShare || !r.plan.canSendShares(step) {
+	if !r.options.SendShare || !canSendShares(step) {
 		return false, nil
 	}
 	switch node, err := r.sendShare(ctx, step, ceremony); {
@@ -122,7 +118,7 @@ func (r *Run) sendShareIfRequested(ctx context.Context, step *plan.Step, ceremon
 // sendShare encrypts the caller's share to the one node that the plan designates for it, sends it there, and returns
 // the node's name.
 func (r *Run) sendShare(ctx context.Context, step *plan.Step, ceremony string) (node string, _ error) {
-	share, member, err := r.findOwnShare(ctx, r.plan, step, r.options)
+	share, member, err := r.findOwnShare(ctx, step, r.options)
 	if err != nil {
 		return "", err
 	}

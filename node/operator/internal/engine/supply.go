@@ -29,7 +29,7 @@ func (e *Engine) useEscrowOptions(p *ReviewedPlan, options Options) (restore fun
 	e.Escrow.Dirs = slices.Compact(append(dirs, previous.Dirs...))
 	if create := plan.FindTerms[*plan.Create](p.Steps); create != nil && create.From != nil {
 		e.Escrow.ImportedKCV = create.From.KCV
-	} else if p.Backup != nil || p.RestoresNewCluster() { // the escrow files are those of the previous cluster
+	} else if p.RestoresNewCluster() { // the escrow files are those of the previous cluster
 		e.Escrow.ImportedKCV = p.Doc.KCV
 	}
 	if options.EscrowKeys != nil {

@@ -66,10 +66,6 @@ type Gate struct {
 	// Announce is called to tell the approver that a ceremony is about to be signed. It must not
 	// be nil.
 	Announce func(*plan.Step, api.Ceremony)
-	// LeftOut applies to a rebuild, whose plan may omit some key versions that the backup could restore. It is the
-	// set of those versions, by the hash in [api.KeyVersion.Imported]. An earlier plan may have imported them, so
-	// [Gate.diffKeys] tolerates them if they are pending deletion.
-	LeftOut map[string]bool
 
 	// precheckedAt holds the ceremonies that passed the most recent call to Precheck, each with
 	// the time at which its check started.
@@ -230,6 +226,8 @@ func CheckPlan(s *session.Session, p *plan.Plan, infeasibleErr error) (err error
 	notInFile := clusterfile.SubtractMembers(plan.MemberEndpoints(permanent), s.Trust.Members())
 
 	switch {
+	case plan.FindTerms[*plan.Import](p.Steps) != nil, plan.FindTerms[*plan.Resume](p.Steps) != nil:
+		return plan.ErrRebuild
 	case doc.Cluster != "" && !IsOfPinnedCluster(s, p): // a plan that creates the cluster has no ID
 		err = fmt.Errorf("the plan is for cluster %.32q, not for the cluster in your cluster file", doc.Cluster)
 	case doc.Incarnation != s.Trust.Incarnation() && !AwaitsRestore(s, p):

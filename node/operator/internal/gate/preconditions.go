@@ -40,15 +40,10 @@ import (
 func (g *Gate) CheckPreconditions(ctx context.Context, step *plan.Step, req *fsm.CeremonyRequest) error {
 	switch terms := step.Terms.(type) {
 	case *plan.Create: // gives a new cluster its DKEK
-		if err := g.checkRebuildMode(ctx); err != nil {
-			return err
-		}
 		if err := g.checkAuditRequired(ctx, terms); err != nil {
 			return err
 		}
 		return g.checkDualControl(ctx, terms)
-	case *plan.Resume: // ends a rebuild
-		return g.checkRebuildComplete(ctx, step)
 	case *plan.Provision:
 		return g.checkCanProvision(ctx, terms, step.Plan.Doc.NotLostSerials())
 	case *plan.Deal: // starts a rekey, which goes on to load the new DKEK into every member's device

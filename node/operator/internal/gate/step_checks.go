@@ -61,8 +61,6 @@ func CheckStepTerms(step *plan.Step, req *fsm.CeremonyRequest) error {
 		return checkReshareStep(terms.ShareTerms, step, req, verify.DKEKChange{RetiredKCV: terms.Former})
 	case *plan.Rewrap:
 		return checkRewrapStep(terms, step, req)
-	case *plan.Resume: // lets a cluster that was rebuilt from a backup start to use its keys
-		return checkResumeStep(terms, step, req)
 	case *plan.PolicyChange:
 		return checkPolicyStep(terms, step, req)
 	case *plan.OperatorChange:

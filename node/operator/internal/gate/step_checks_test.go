@@ -10,7 +10,7 @@ import (
 )
 
 func TestEveryStepWithACeremonyHasItsComparison(t *testing.T) {
-	withoutCeremony := []string{"init", "restore", "remove", "drop", "adopt", "import", "backup"}
+	withoutCeremony := []string{"init", "restore", "remove", "drop", "adopt", "import", "resume", "backup"}
 	isCompared := func(terms plan.Terms) (compared bool) {
 		defer func() { compared = recover() != nil || compared }() // a comparison reads what an empty ceremony request lacks
 		return !errors.Is(CheckStepTerms(&plan.Step{Terms: terms}, &fsm.CeremonyRequest{}), errStepHasNoCeremony)

@@ -80,11 +80,6 @@ func linkChanges(steps []*Step) {
 // ConflictError returns the error for a step whose subject has changed since the plan was created.
 func (step *Step) ConflictError(subject string) error {
 	hint := fmt.Sprintf("run nodectl ceremony deny %.16s, then run this command again", step.Plan.ID)
-	// A rebuild is a plan that creates a new cluster from a backup. It is recognised by its Import step.
-	isRebuild := FindTerms[*Import](step.Plan.Steps) != nil
-	if isRebuild { // cancelling would not help, because a new plan from the backup would have the same step
-		hint = "use the same backup and flags as when the rebuild started, or wipe the nodes and start again"
-	}
 	return hints.Wrap(hint, fmt.Errorf("%s has changed since the plan was made", subject))
 }
 

@@ -38,8 +38,6 @@ type stepProjection struct {
 //   - Deal generates the new DKEK and deals its shares.
 //   - Drop waits until no key is wrapped under the former DKEK.
 //   - Retire erases the shares of the former DKEK and reshares the new one, so it is projected like Reshare.
-//
-// Resume completes a rebuild, and sets the cluster's policy as it does so.
 
 func (s *Join) project(p stepProjection)      { p.join(s.Node) }
 func (s *Remove) project(p stepProjection)    { p.Remove(s.Node) }
@@ -49,11 +47,11 @@ func (s *Retire) project(p stepProjection)    { p.Deal(s.Holders, s.Threshold) }
 func (s *Drop) project(p stepProjection)      { p.Rekey(s.Former) }
 func (s *Escrow) project(p stepProjection)    { p.Escrow(s.People, s.Threshold) }
 func (*Backup) project(p stepProjection)      { p.Backup() }
-func (s *Resume) project(p stepProjection)    { p.SetRequireAudit(describe.RequiresAudit(s.Policy)) }
 
 // These steps have no effect on the projection.
 
 func (*Import) project(stepProjection)       {}
+func (*Resume) project(stepProjection)       {}
 func (*Export) project(stepProjection)       {}
 func (*Rewrap) project(stepProjection)       {}
 func (*Refill) project(stepProjection)       {}

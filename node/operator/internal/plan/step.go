@@ -24,7 +24,7 @@ var stepKinds = map[string]Terms{
 
 	"restore": (*Restore)(nil),
 
-	// Rebuild.
+	// Only in stored plans.
 	"import": (*Import)(nil),
 	"resume": (*Resume)(nil),
 
@@ -193,4 +193,14 @@ func (p *Plan) StepForListed(c api.Ceremony) *Step {
 		req.Kind = fsm.CeremonyPermit
 	}
 	return p.StepForRequest(req)
+}
+
+// FindTerms returns the terms of the first step whose terms have the type T, or nil if there is none.
+func FindTerms[T Terms](steps []*Step) (none T) {
+	for _, step := range steps {
+		if s, ok := step.Terms.(T); ok {
+			return s
+		}
+	}
+	return none
 }

@@ -31,9 +31,8 @@ const (
 		"one operator can then add clients and nodes, and destroy a key immediately"
 	RequireAuditOffWarning = "this change turns required auditing off: " +
 		"a node without a required audit sink can then use keys without an audit record"
-	EndRebuildWarning = "this change ends the rebuild, so keys can be used. Only nodectl cluster setup --from " +
-		"compares the keys with the backup first. Without that check, a key may be missing, or have a different " +
-		"name and no approval rule"
+	EndRebuildWarning = "this change ends the rebuild, so keys can be used. First compare the keys with the " +
+		"backup, because a key may be missing, or have a different name and no approval rule"
 )
 
 // FetcherAccessText tells approvers what a client with [fsm.RoleFetcher] can read.

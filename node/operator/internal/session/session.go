@@ -78,7 +78,7 @@ func (s *Session) PinnedOperators(ctx context.Context) (fsm.OperatorSet, error) 
 }
 
 // PinOperatorChange pins the operator set after a completed change of the operators or the policy. If the cluster is
-// later rebuilt from a backup, the pinned set reveals whether that backup predates the change. A failure is only a
+// later restored from a backup, the pinned set reveals whether that backup predates the change. A failure is only a
 // warning, because the change has taken effect.
 func (s *Session) PinOperatorChange(ctx context.Context) {
 	if _, err := s.Trust.RefreshOperators(s.WithTrace(ctx)); err != nil {

@@ -11,10 +11,10 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
-// A rebuild creates a new cluster with the DKEK (device key encryption key) of a lost one, and imports the keys from a
-// backup. Key names are never reused, so a key that apply creates during a rebuild blocks the import of the real key.
-// A cluster that is rebuilt manually has no record of the rebuild, so apply infers it from three signs: the DKEK was
-// imported, the cluster has generated no keys, and the file was written by nodectl export.
+// A new cluster can import the DKEK (device key encryption key) of another one, and then the keys of its backup, as
+// when the keys move to tokens. Key names are never reused, so a key that apply creates before that import blocks the
+// real key. The cluster has no record of the intention, so apply infers it from three signs: the DKEK was imported,
+// the cluster has generated no keys, and the file was written by nodectl export.
 
 // hasImportedDKEK reports whether the DKEK came from an escrow or from share files.
 func hasImportedDKEK(ctx context.Context, remote *client.Client, origin dkek.Origin) (imported bool, _ error) {
@@ -70,7 +70,7 @@ func (d *diff) skipKeysAwaitingImport() {
 		d.skipNewKeys(func(key api.KeyCreateRequest) bool {
 			if len(d.cluster.Keys) == 0 {
 				// Skip every key while the cluster is empty, even one whose entry was written by hand. The next apply
-				// would take that generated key as a sign that this is no rebuild, and create all the others.
+				// would take that generated key as a sign that no import is due, and create all the others.
 				return true
 			}
 			// The import has begun, or the cluster has generated a key. An exported entry is still skipped.
@@ -82,7 +82,7 @@ func (d *diff) skipKeysAwaitingImport() {
 			return entries[key.Name].looksExported() || (!hasGeneratedKey && importNeedsFile)
 		})
 	}
-	// The remaining new keys are created, but with a warning if this could still be a rebuild.
+	// The remaining new keys are created, but with a warning if an import could still be due.
 	d.mayBlockImport = !hasGeneratedKey && slices.ContainsFunc(d.changes, createsKey)
 }
 

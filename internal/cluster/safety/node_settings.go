@@ -62,7 +62,7 @@ func weakenedSettings(old, next *fsm.MemberSettings) (settings []string) {
 
 func settingsUnknown(s *fsm.MemberSettings) bool { return s == nil }
 
-// lostSettings describes the settings that a rebuild would lose, possibly with duplicates.
+// lostSettings describes the settings that the new nodes would lose, possibly with duplicates.
 //
 // Nodes are counted, not matched by name. A setting that is missing or weaker at a new node is lost in two cases:
 //
@@ -88,7 +88,7 @@ func lostSettings(previous, next SettingsByNode) (lost []string) {
 	return lost
 }
 
-// CompareSettings reports the settings of the previous nodes that a rebuild would lose, and those that are unknown.
+// CompareSettings reports the settings of the previous nodes that a restore would lose, and those that are unknown.
 // previous comes from the backup, and next from the new nodes.
 //
 // An effect is marked as Bad if a setting is lost or a new node has not reported its settings. Settings that the
@@ -96,7 +96,7 @@ func lostSettings(previous, next SettingsByNode) (lost []string) {
 func CompareSettings(previous, next SettingsByNode) (effects []Effect) {
 	if lost := lostSettings(previous, next); lost != nil {
 		effects = append(effects, Effect{Bad: true, Text: "settings of the previous nodes are missing or weaker: " +
-			strings.Join(distinct(lost), "; ") + ": " + ChangeSettingsAdvice})
+			strings.Join(distinct(lost), "; ") + ": " + changeSettingsAdvice})
 	}
 
 	const mayBeMissing = "audit sinks, schedules or ports may be missing, because "
@@ -116,9 +116,9 @@ func CompareSettings(previous, next SettingsByNode) (effects []Effect) {
 }
 
 // joinSettingsEffects reports the settings of the current members that are lost because a joining node does not have
-// them. It reports nothing for a rebuild, which has [CompareSettings].
+// them.
 func (p *Projection) joinSettingsEffects() []Effect {
-	if p.joined == nil || p.isRebuild {
+	if p.joined == nil {
 		return nil
 	}
 	lost := lostSettings(settingsOf(p.before.Members), settingsOf(p.after.Members))
@@ -154,6 +154,6 @@ func settingsOf(members []api.Member) SettingsByNode {
 	return nodes
 }
 
-// ChangeSettingsAdvice describes how to change the settings of a node that is prepared for a rebuild.
-const ChangeSettingsAdvice = "edit each node's configuration, restart the node, " +
+// changeSettingsAdvice describes how to change the settings of a node that is prepared for a restore.
+const changeSettingsAdvice = "edit each node's configuration, restart the node, " +
 	"and repeat nodectl node setup unless it has joined"
