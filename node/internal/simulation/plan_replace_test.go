@@ -2,11 +2,7 @@ package simulation_test
 
 import (
 	"context"
-	"encoding/json"
-	"errors"
 	"fmt"
-	"io/fs"
-	"os"
 	"path/filepath"
 	"regexp"
 	"slices"
@@ -15,6 +11,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/apiform"
 	"github.com/keycustodian/keycustodian/internal/cluster/nodecode"
 	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -107,26 +104,19 @@ func (r *replacement) prepare(w *world) []*person {
 
 // stolenNamesake returns the ID of a member that makes the old member's name ambiguous, or "" if there is none.
 //
-// The simulation reuses names only in a new cluster. If the author has removed a stolen member of the same name, and has
-// retained the journal since the original, the command may be a repetition, and must not remove the current member.
+// The simulation reuses names only in a new cluster, whose status lists the devices of the original's members. The
+// theft may refer to such a device, so the command must not remove the current member.
 func (r *replacement) stolenNamesake(w *world) string {
 	if !r.Stolen || r.Retire || !slices.Contains(w.members, r.old) {
 		return ""
 	}
-	_, path := w.ownClusterFile(r.author)
-	journal := filepath.Join(path+".plans", r.author.Public().Fingerprint().String()[:16], "removed")
-	content, err := os.ReadFile(filepath.Join(journal, "member-"+r.old.Name))
-	if errors.Is(err, fs.ErrNotExist) {
-		return ""
+	var last api.FormerDevice
+	for _, d := range apiform.FormerDevices(w.newestView()) {
+		if d.Name == r.old.Name && d.Node != r.oldID && d.Index > last.Index {
+			last = d
+		}
 	}
-	must(err)
-	var removed plandoc.Member
-	must(json.Unmarshal(content, &removed))
-	wasStolen := slices.ContainsFunc(w.thefts, func(t *theft) bool { return t.memberID == removed.ID })
-	if !removed.Stolen || !wasStolen || removed.ID == r.oldID {
-		return ""
-	}
-	return removed.ID
+	return last.Node
 }
 
 // hintNamesBothMembers reports whether the old member has a stolen namesake, and the hint of err offers both IDs.
