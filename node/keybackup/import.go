@@ -39,9 +39,10 @@ import (
 )
 
 var (
-	// ErrNeedsRule means that some keys were left out because they have an approval rule in the backup but none in
-	// the cluster. It is returned only if no other key failed. See [Options.WithoutRules].
-	ErrNeedsRule = errors.New("keys that required approvals were skipped: they have no approval rule in this cluster")
+	// ErrNeedsRule means that some keys were left out because they have an approval rule in the backup, but a weaker
+	// one or none in the cluster. It is returned only if no other key failed. See [Options.WithoutRules].
+	ErrNeedsRule = errors.New("keys that required approvals were skipped: " +
+		"they have no approval rule in this cluster, or a weaker one")
 	// ErrNeedsRestriction means that versions were left out because the cluster's key admits clients whom the
 	// backup's key excludes. It is returned only if no other key failed.
 	ErrNeedsRestriction = errors.New("versions of restricted keys were skipped: " +
@@ -73,8 +74,8 @@ type Options struct {
 	// cluster has under the original name are skipped, and the others retain their numbers. If the key had an
 	// approval rule, the cluster must have one for the new name, unless WithoutRules is set.
 	As string
-	// WithoutRules also imports keys that have an approval rule in the backup but none in the cluster.
-	// Those keys can then be used without approval.
+	// WithoutRules also imports keys that have an approval rule in the backup, but a weaker one or none in the
+	// cluster. Those keys can then be used without those approvals.
 	WithoutRules bool
 	// Skip, if not nil, reports whether to omit a live version. Skipped versions are not listed in the report, and
 	// their numbers remain reserved. If all live versions of a key are skipped, the key is omitted too.
@@ -188,6 +189,29 @@ func Open(file io.ReaderAt, options Options) (*File, error) {
 		}
 	}
 	return &File{b.State, parts, options}, nil
+}
+
+// Restrict makes the import treat each key as no more usable than it is in later, which are other states of the
+// backup's cluster. Their client lists, approval rules and lost devices then apply, and a version that they have
+// disabled or deleted is imported as disabled. It adds no version. See [fsm.Merge], whose report it returns.
+//
+// whole must be the backup's whole state, which f then holds in memory.
+func (f *File) Restrict(whole *fsm.View, later []*fsm.View) (*fsm.MergeReport, error) {
+	if whole.Digest() != f.view.Digest() {
+		return nil, fmt.Errorf("%w: it has changed since it was verified", fsm.ErrBackup)
+	}
+	var options fsm.MergeOptions
+	for _, state := range later {
+		for key := range state.Keys("" /* prefix */, "" /* after */) {
+			options.ExcludeKeys = append(options.ExcludeKeys, key.Name)
+		}
+	}
+	merged, report, err := fsm.Merge(whole, later, options)
+	if err != nil {
+		return nil, err
+	}
+	f.view, f.parts = merged, func(yield func(*fsm.View, error) bool) { yield(merged, nil) }
+	return report, nil
 }
 
 // Import is like the function [Import], but reads the keys in parts to limit memory use. If it finds that the file has

@@ -91,10 +91,8 @@ func (im *importer) importIntoKey(ctx context.Context, key *fsm.Key, versions []
 	if err := im.checkRule(ctx, key.Name, anyMissing); err != nil {
 		return err
 	}
-	if anyMissing {
-		if err := im.checkClients(key, target); err != nil {
-			return err
-		}
+	if err := im.checkClients(key, target, anyMissing); err != nil {
+		return err
 	}
 
 	complete := im.importVersions(ctx, key, versions, &target)
@@ -205,9 +203,9 @@ func (im *importer) importSettings(
 	return nil
 }
 
-// checkRule compares a key's approval rule in the backup with its rule in the cluster, and notes if fewer approvals
-// are required. It returns ErrNeedsRule if the rule is absent and there are versions to import (anyMissing), unless
-// [Options.WithoutRules] is set.
+// checkRule compares a key's approval rule in the backup with its rule in the cluster. It returns ErrNeedsRule if that
+// is absent or weaker and there are versions to import (anyMissing), unless [Options.WithoutRules] is set. The
+// approvers are not compared, because another cluster has other operators.
 func (im *importer) checkRule(ctx context.Context, name string, anyMissing bool) error {
 	old := im.backup.Rule(im.options.nameInBackup(name))
 	if !old.RequiresApproval() {
@@ -217,20 +215,24 @@ func (im *importer) checkRule(ctx context.Context, name string, anyMissing bool)
 	if err := im.call(ctx, api.KeyRuleList, api.KeyRuleQuery{Key: name}, &current); err != nil {
 		return fmt.Errorf("look up the approval rule of %s: %w", name, err)
 	}
-	switch {
-	case len(current.Rules) > 0 && current.Rules[0].Approvals < old.Rule.Approvals:
-		im.addNote(name, wholeKey, "the key required approval by %s, but requires only %d in this cluster: "+
-			"to require more, run nodectl key rule set",
-			old.Rule, current.Rules[0].Approvals)
-	case len(current.Rules) > 0: // the cluster requires at least as many approvals
-	case im.options.WithoutRules || !anyMissing:
-		im.addNote(name, wholeKey, "the key required approval by %s, but requires none in this cluster: "+
-			"to require approvals again, run nodectl key rule set", old.Rule)
-	default:
-		im.addLeftOut(name, wholeKey, "the key required approval by %s, but has no rule in this cluster", old.Rule)
-		return ErrNeedsRule
+	difference := "has no rule"
+	if len(current.Rules) > 0 {
+		switch rule := current.Rules[0]; {
+		case rule.Approvals < old.Rule.Approvals:
+			difference = fmt.Sprintf("requires only %d", rule.Approvals)
+		case rule.Approvals == old.Rule.Approvals && old.Rule.ExcludesAsker && !rule.ExcludesAsker:
+			difference = "counts the requester's own approval"
+		default:
+			return nil
+		}
 	}
-	return nil
+	if im.options.WithoutRules || !anyMissing {
+		im.addNote(name, wholeKey, "the key required approval by %s, but %s in this cluster: "+
+			"to require those approvals again, run nodectl key rule set", old.Rule, difference)
+		return nil
+	}
+	im.addLeftOut(name, wholeKey, "the key required approval by %s, but %s in this cluster", old.Rule, difference)
+	return ErrNeedsRule
 }
 
 // findVersion returns the version of target that corresponds to the backup's version v. It matches by blob hash or
@@ -287,6 +289,9 @@ func (im *importer) importVersion(
 ) error {
 	if stored, ok := findVersion(*target, v); ok {
 		im.report.Here++ // counts the versions that the cluster already had
+		if stored.State == api.VersionEnabled && v.State != fsm.Enabled && !im.isOwnBackup() {
+			im.addNote(key.Name, v.N, "this version was %s, but is enabled in this cluster", v.State)
+		}
 		im.noteExposure(key.Name, v, stored)
 		return checkMatchesBackup(v, stored)
 	}

@@ -8,7 +8,6 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/cluster/missing"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -71,14 +70,27 @@ func (im *importer) noteFewerCopies(key *fsm.Key, target api.Key) {
 	}
 }
 
-// checkClients returns [ErrNeedsRestriction] if target exists, and admits a client whom the backup's key excludes. The
-// list of clients applies to all versions of a key, so that client could use the imported ones.
-func (im *importer) checkClients(key *fsm.Key, target api.Key) error {
+// admitsMore reports whether a key with the client list current admits a caller whom the list restriction excludes.
+// An empty list admits everybody.
+func admitsMore(current, restriction []string) bool {
+	isExcluded := func(client string) bool { return !slices.Contains(restriction, client) }
+	return len(restriction) > 0 && (len(current) == 0 || slices.ContainsFunc(current, isExcluded))
+}
+
+// checkClients returns [ErrNeedsRestriction] if there are versions to import (anyMissing), and target admits a client
+// whom the backup's key excludes. The list of clients applies to all versions of a key, so that client could use them.
+func (im *importer) checkClients(key *fsm.Key, target api.Key, anyMissing bool) error {
 	var allowed []string
 	for _, fingerprint := range key.Policy.Clients {
 		allowed = append(allowed, fingerprint.String())
 	}
-	if len(target.Versions) == 0 || !missing.AdmitsMore(target.Clients, allowed) {
+	if len(target.Versions) == 0 || !admitsMore(target.Clients, allowed) {
+		return nil
+	}
+	if !anyMissing {
+		if !im.isOwnBackup() { // the cluster's own history shows whether the restriction was lifted on purpose
+			im.addNote(key.Name, wholeKey, "the key was restricted to specific clients, but admits others in this cluster")
+		}
 		return nil
 	}
 	im.addLeftOut(key.Name, wholeKey, "the key was restricted to specific clients, but admits others in this cluster: "+

@@ -14,7 +14,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/backupfile"
-	"github.com/keycustodian/keycustodian/internal/cluster/missing"
+	"github.com/keycustodian/keycustodian/internal/cluster/backupdiff"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -256,9 +256,9 @@ func (s *restoring) checkRehearsalIsNotPreferred() {
 	path := filepath.Join(dir, "newer.backup")
 	b, err := backupfile.Verify(ctx, silentReporter{}.StartProgress, path, path)
 	must(t, err)
-	report := missing.Find(ctx, missing.StateOfBackup(path, b), missing.Evidence{BackupDirs: []string{dir}})
-	if len(report) != 1 || report[0].Kind != missing.Outdated {
-		t.Errorf("the rehearsal counts as evidence: %q", report.Texts())
+	files, _ := backupdiff.List(dir)
+	if evidence, _ := backupdiff.LoadUncontained(ctx, b, files); len(evidence) > 0 {
+		t.Errorf("%s counts as evidence", evidence[0].Path)
 	}
 }
 

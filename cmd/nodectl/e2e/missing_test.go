@@ -2,7 +2,9 @@ package e2e
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
+	"fmt"
 	"os"
 	"regexp"
 	"slices"
@@ -13,18 +15,6 @@ import (
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/api"
 )
-
-// finalCommands returns the commands with which output ends.
-func finalCommands(output string) (commands []string) {
-	lines := strings.Split(strings.TrimSpace(output), "\n")
-	for _, line := range slices.Backward(lines) {
-		if !strings.HasPrefix(line, "  nodectl ") {
-			break
-		}
-		commands = slices.Insert(commands, 0, strings.TrimPrefix(line, "  nodectl "))
-	}
-	return commands
-}
 
 // restoreAlone restores a cluster of one node that has lost its log.
 func restoreAlone(p *proctest.Cluster, args ...string) {
@@ -117,7 +107,7 @@ func TestAnImportNamesWhatARestoreHasLost(t *testing.T) {
 	for _, names := range [][]string{{"db/new"}, nil} {
 		p.Eventually("an import from the directory names the missing key", func(context.Context) error {
 			_, _, messages = p.Try(nil, append([]string{"key", "import-backup", p.Dir}, names...)...)
-			if !strings.Contains(messages, p.Path("newer.backup")) || !strings.Contains(messages, "db/new@1 (clients: app)") {
+			if !strings.Contains(messages, p.Path("newer.backup")) || !strings.Contains(messages, "db/new@1 [disabled, restricted") {
 				return errors.New(messages)
 			}
 			return nil
@@ -128,14 +118,48 @@ func TestAnImportNamesWhatARestoreHasLost(t *testing.T) {
 			t.Errorf("the import does not name %s:\n%s", subject, messages)
 		}
 	}
-	p.run(finalCommands(messages)...)
-	p.run("key decrypt db/rotated@2 --in DIR/ciphertext")
+	p.run("device quarantine adopt db/rotated@2", "key decrypt db/rotated@2 --in DIR/ciphertext")
 
-	// The restricted key has no command, but a warning that describes these steps.
-	p.run("device quarantine adopt db/new@1", "key set db/new --client app")
+	// A device stores no restriction, so nobody may use a key that the cluster no longer knows.
+	if shown := p.run("device quarantine adopt db/new@1", "key show db/new"); !strings.Contains(shown, "version 1  disabled") {
+		t.Errorf("the adopted key is not disabled:\n%s", shown)
+	}
 	// An import cannot prove that an adopted AES key is the backup's, so it neither confirms nor denies that.
 	code, stdout, stderr := p.Try(nil, "key", "import-backup", p.Path("newer.backup"), "db/new")
 	if code != 1 || !strings.Contains(stdout+stderr, "was adopted from a device") {
 		t.Errorf("the import of an adopted key exits with %d:\n%s%s", code, stdout, stderr)
+	}
+}
+
+// The named backup has the keys before they were restricted, and a later one lies next to it.
+func TestAnImportAppliesTheRestrictionsOfALaterBackup(t *testing.T) {
+	testtier.Long(t)
+	t.Parallel()
+	p := changedCluster{proctest.StartCluster(t, 1)}
+	p.run("client new --out DIR/app.pem", "client add --name app --public DIR/app.pem.pub --prefix db/ --verbs sign",
+		"cluster backup --out DIR/empty.backup", "key create db/k --type ecdsa-p256",
+		"cluster backup --out DIR/open.backup", "key set db/k --client app", "key disable db/k",
+		"cluster backup --out DIR/closed.backup")
+	p.Nodes[0].Kill()
+	if err := os.RemoveAll(p.Nodes[0].File("backups")); err != nil {
+		t.Fatal(err)
+	}
+	restoreAlone(p.Cluster, "--from", p.Path("empty.backup"))
+	var device api.DeviceDetails
+	p.Eventually("the device's copy is quarantined", func(ctx context.Context) (err error) {
+		if device, err = p.Client().DeviceInfo(ctx, api.DeviceQuery{}); err == nil && len(device.Aside) == 0 {
+			return errors.New("nothing is quarantined")
+		}
+		return err
+	})
+	p.run(fmt.Sprintf("device quarantine delete %d --node %s --yes", device.Aside[0].Slot, p.Nodes[0].Name))
+
+	var key api.Key
+	shown := p.run("key import-backup DIR/open.backup", "key show db/k -o json")
+	if err := json.Unmarshal([]byte(shown), &key); err != nil {
+		t.Fatal(err)
+	}
+	if len(key.Clients) != 1 || key.Versions[0].State != api.VersionDisabled {
+		t.Errorf("the key is more usable than in the later backup:\n%s", shown)
 	}
 }

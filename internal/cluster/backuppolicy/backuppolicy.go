@@ -78,8 +78,8 @@ func (r Retention) IsDue(files []File, now time.Time) bool {
 	return len(positions) == 0 || r.isDueAfter(files[positions[len(positions)-1]].Time, now)
 }
 
-// Expired returns the files that the history no longer needs. It does not read them, so only those that missing.Pruner
-// returns may be deleted. The first of these rules that applies to a file decides:
+// Expired returns the files that the history no longer needs. It does not read them, so only those that a
+// backupdiff.Pruner returns may be deleted. The first of these rules that applies to a file decides:
 //
 //  1. The newest file and the last Keep scheduled backups are retained.
 //  2. Each member's last backup of an incarnation is retained, for that member's latest [MaxIncarnations]. A recovery

@@ -235,3 +235,17 @@ func scanBackup(
 	snapshot := io.LimitReader(file, int64(min(statement.Size, 1<<62))) // a forged size must not overflow
 	return fsm.ScanBackupOrUnsigned(io.MultiReader(&header, snapshot), onKey, onVersion)
 }
+
+// hasVersionsOf reports whether s has the row of each live version in the backup at path, with the same key material.
+// It requires a small fraction of the memory of a [keyComparison].
+func (s State) hasVersionsOf(ctx context.Context, path string) (hasAll bool, err error) {
+	rows, err := s.rows()
+	if err != nil {
+		return false, err
+	}
+	hasAll = true
+	_, err = scanBackup(ctx, path, func(*fsm.Key) {}, func(v *fsm.Version) {
+		hasAll = hasAll && (!v.State.Live() || rows[rowID(v)])
+	})
+	return hasAll, err
+}

@@ -2,7 +2,7 @@
 //
 // A later state does not always contain an earlier one. A recovery, restore, resume or rebuild discards changes, and
 // those can include new keys and revocations. Every command that adopts, merges or discards a state therefore calls
-// [Find], instead of comparing log positions or times. For the same reason, a [Pruner] selects the backups to delete.
+// [Find], instead of comparing log positions or times.
 //
 // One member can forge a backup, and the other evidence is not signed either. Find therefore changes nothing. It
 // describes each difference, with the commands by which the operators can repeat the change.

@@ -21,8 +21,8 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/backupdiff"
 	"github.com/keycustodian/keycustodian/internal/cluster/backuppolicy"
-	"github.com/keycustodian/keycustodian/internal/cluster/missing"
 	"github.com/keycustodian/keycustodian/internal/system/machine"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/exchange"
@@ -58,7 +58,7 @@ type Manager struct {
 	// dirLock protects the backup directory and the next two fields.
 	dirLock wait.Lock
 	last    lastFile // the scheduled backup that this node most recently wrote or verified
-	pruner  missing.Pruner
+	pruner  backupdiff.Pruner
 
 	published atomic.Pointer[lastFile] // a copy of last for other goroutines; nil before the schedule's first pass
 	// protectiveIndex is the index of a protective command whose backup must not wait for the usual delay. Only

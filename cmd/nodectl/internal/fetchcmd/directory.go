@@ -16,8 +16,8 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/backupfile"
 	"github.com/keycustodian/keycustodian/internal/caller/trust"
+	"github.com/keycustodian/keycustodian/internal/cluster/backupdiff"
 	"github.com/keycustodian/keycustodian/internal/cluster/backuppolicy"
-	"github.com/keycustodian/keycustodian/internal/cluster/missing"
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -53,7 +53,7 @@ type directory struct {
 	newestBySigner map[string]*storedBackup      // the backup with the highest log position, by signerOf
 
 	keyCheck keyCheck
-	pruner   missing.Pruner
+	pruner   backupdiff.Pruner
 }
 
 // fileVersion identifies a file's content well enough to avoid verifying it at every poll.

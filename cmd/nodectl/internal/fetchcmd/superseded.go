@@ -4,21 +4,20 @@ import (
 	"context"
 	"path/filepath"
 	"slices"
-	"strings"
 
-	"github.com/keycustodian/keycustodian/internal/cluster/missing"
+	"github.com/keycustodian/keycustodian/internal/cluster/backupdiff"
 	"github.com/keycustodian/keycustodian/node/client"
 )
 
 // A rollback or a repair can discard keys that the directory has already stored. This file reports them.
 
-// maxLogged limits the findings of one comparison that are logged, and the commands of each finding.
+// maxLogged limits the findings of one comparison that are logged.
 const maxLogged = 10
 
 // A keyCheck is the result of comparing the newest backup with the older ones.
 type keyCheck struct {
 	newest   *storedBackup // the backup that was compared, or nil before the first comparison
-	findings missing.Report
+	findings []backupdiff.Finding
 }
 
 // isKeyCheckDue reports whether the result of the last comparison may be outdated. A comparison reads several whole
@@ -49,14 +48,15 @@ func (d *directory) logMissingKeys(ctx context.Context, trusted client.ClusterFi
 	if err != nil {
 		return // the next scan reports a damaged file
 	}
-	report := missing.Find(ctx, missing.StateOfBackup(path, b), missing.Evidence{BackupDirs: []string{d.path}})
+	cluster, _ := b.State.Cluster()
+	files, _ := backupdiff.List(d.path) // a scan reports the damaged files, and retains them
+	files = backupdiff.OfClusters(files, append(slices.Clone(cluster.RebuiltFrom), cluster.ID)...)
+	files = slices.DeleteFunc(files, func(f backupdiff.File) bool { return f.Path == path })
+	findings, _ := backupdiff.VersionsOfFile(ctx, path).FindMissing(ctx, files, cluster.Proven.KCV)
 	if ctx.Err() != nil {
 		return
 	}
-	findings := slices.DeleteFunc(report, func(f missing.Difference) bool { return f.Kind != missing.KeyVersions })
-	isUnchanged := slices.EqualFunc(findings, d.keyCheck.findings, func(x, y missing.Difference) bool {
-		return x.Text == y.Text && slices.Equal(x.Commands, y.Commands)
-	})
+	isUnchanged := slices.Equal(findings, d.keyCheck.findings)
 	d.keyCheck = keyCheck{d.newest, findings}
 	if isUnchanged {
 		return
@@ -67,7 +67,6 @@ func (d *directory) logMissingKeys(ctx context.Context, trusted client.ClusterFi
 	}
 	for _, f := range findings[:min(len(findings), maxLogged)] {
 		d.log.Warn("an older backup has key versions that the cluster does not: keep that file, "+
-			"and ask an operator to read docs/tasks/backups.md#missing-key-versions",
-			"finding", f.Text, "commands", strings.Join(f.Commands[:min(len(f.Commands), maxLogged)], "; "))
+			"and ask an operator to read docs/tasks/backups.md#missing-key-versions", "finding", f.Text)
 	}
 }

@@ -47,8 +47,8 @@ func TestTheOnlyFileWithAKeySurvivesARestore(t *testing.T) {
 			t.Errorf("want %s and a backup of the restored cluster, got %v", file, s.files("*"))
 		}
 		path := filepath.Join(s.dir, file)
-		if strings.Count(log.String(), "payroll@1") != 1 || !strings.Contains(log.String(), "nodectl key import-backup "+path) {
-			t.Errorf("want one report of the key with its command, got:\n%s", &log)
+		if strings.Count(log.String(), "payroll@1") != 1 || !strings.Contains(log.String(), "(payroll@1), according to "+path) {
+			t.Errorf("want one report of the key with its file, got:\n%s", &log)
 		}
 		statusKnows := func() bool {
 			status, err := s.OperatorConfig(0).Client.ClusterStatus(t.Context())
@@ -171,8 +171,8 @@ func TestTheOnlyFilesWithAKeySurviveARollback(t *testing.T) {
 				t.Errorf("the status does not report the key in %s: %q", path, status.Warnings)
 			}
 		}
-		if !strings.Contains(log.String(), "nodectl key import-backup "+fetched) {
-			t.Errorf("the fetcher logs no command:\n%s", &log)
+		if !strings.Contains(log.String(), "(payroll@1), according to "+fetched) {
+			t.Errorf("the fetcher does not log the file:\n%s", &log)
 		}
 	})
 }

@@ -47,16 +47,16 @@ The command lists everything that it skips, such as destroyed versions. If a key
 rejected, the others are still imported, and the command fails at the end. If the
 command is interrupted, run it again to import the rest.
 
-A key that had an approval rule is rejected until it has one in this cluster. You can
-run nodectl key rule set before the key exists. Likewise, versions are not added to a
-key that admits more clients than it did in the backup.
+A key that had an approval rule is rejected until it requires as many approvals in this
+cluster. You can run nodectl key rule set before the key exists. Likewise, versions are
+not added to a key that admits more clients than it did in the backup. If a later backup
+in the same directory has restricted, disabled or deleted a key, that applies too.
 
 Under dual control, or if a key has an approval rule, each version that is added to an
 existing key requires approvals. With --no-wait, it is left out until they are given.
 
 Finally, the command compares the cluster with the backup and with the others in its
-directory. It names the keys and revocations that the cluster is still missing, and
-prints the commands that repeat them.
+directory. It names the keys and revocations that the cluster is still missing.
 
 Members, operators, clients and the policy are not imported, so add any clients to which
 the keys are restricted. The backup itself proves only that it is complete. To check it
@@ -92,22 +92,25 @@ against the old cluster's cluster file, use nodectl cluster backup inspect.`,
 				}
 				// A backup from before a recovery or restore may have the key.
 				return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
-					a.PrintCommands(reportMissing(ctx, s, path, options.Names))
+					reportMissing(ctx, s, path, options.Names)
 					return noKeyErr
 				})
 			} else if err != nil {
 				return err
 			}
 			defer closeFile()
+			if err := applyLaterRestrictions(ctx, a, backup, path); err != nil {
+				return err
+			}
 
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
-				compare := func() []string { return reportMissing(ctx, s, path, options.Names) }
+				compare := func() { reportMissing(ctx, s, path, options.Names) }
 				return importBackup(ctx, s, backup, progress, compare)
 			})
 		},
 	}
 	c.Flags().BoolVar(&options.WithoutRules, "without-rules", false,
-		"also import keys whose approval rule is missing in this cluster; they can then be used without approvals")
+		"also import keys whose approval rule is missing or weaker in this cluster, and so bypass that rule")
 	c.Flags().StringVar(&options.As, "as", "",
 		"import a single key under this new `NAME`, skipping versions that the cluster has under the original name")
 	return c
@@ -162,10 +165,10 @@ func (p *importProgress) call(ctx context.Context, s *cli.Session, route string,
 	return err
 }
 
-// importBackup imports the keys of backup. It reports what was imported and skipped even if the import fails, and ends
-// with the commands that compare returns.
+// importBackup imports the keys of backup. It reports what was imported and skipped even if the import fails, and then
+// calls compare.
 func importBackup(
-	ctx context.Context, s *cli.Session, backup *keybackup.File, progress *importProgress, compare func() []string,
+	ctx context.Context, s *cli.Session, backup *keybackup.File, progress *importProgress, compare func(),
 ) error {
 	call := func(ctx context.Context, route string, request, response any) error {
 		ctx, checkStale := retry.TrackStaleReads(ctx)
@@ -198,10 +201,8 @@ func importBackup(
 	for _, warning := range report.Warnings {
 		s.App.Infof("warning: %s", warning)
 	}
-	var commands []string
 	if err == nil || len(report.LeftOut) > 0 { // after another failure, the cluster is probably unreachable
-		commands = compare()
-		defer s.App.PrintCommands(commands)
+		compare()
 	}
 	s.App.Infof("imported %s; %s already present",
 		words.Count(report.Imported, "version"), words.Count(report.Here, "was", "were"))
@@ -220,9 +221,6 @@ func importBackup(
 			"and check the backup with nodectl cluster backup inspect", err)
 	case errors.Is(err, &api.Error{Code: api.CodeNoDKEK}): // this error already has a hint
 		return err
-	case err != nil && len(commands) > 0:
-		return cli.WithHint("run the commands above, or fix the error and run the same command again; "+
-			"keys already imported are kept", err)
 	case err != nil:
 		return cli.WithHint("fix the error and run the same command again; keys already imported are kept", err)
 	}

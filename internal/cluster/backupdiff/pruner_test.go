@@ -1,4 +1,4 @@
-package missing_test
+package backupdiff_test
 
 import (
 	"os"
@@ -10,8 +10,8 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cluster/backupdiff"
 	"github.com/keycustodian/keycustodian/internal/cluster/backuppolicy"
-	"github.com/keycustodian/keycustodian/internal/cluster/missing"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -57,7 +57,7 @@ func inForkedSite(t *testing.T, test func(*testing.T, *site)) {
 func TestPruningComparesKeyMaterial(t *testing.T) {
 	inForkedSite(t, func(t *testing.T, s *site) {
 		s.must(nil, os.WriteFile(filepath.Join(s.dir, "damaged"), s.read(filepath.Join(s.dir, "reused"))[:999], 0o600))
-		var pruner missing.Pruner // shared, so that it has results for the previous newest backup
+		var pruner backupdiff.Pruner // shared, so that it has results for the previous newest backup
 		for _, row := range []struct{ files, deletable, missing string }{
 			{"common lost continued", "common lost", ""},
 			{"common lost reused", "common", "(k@2), according to " + filepath.Join(s.dir, "lost")},
@@ -84,7 +84,7 @@ func TestPruningComparesKeyMaterial(t *testing.T) {
 func TestAKeyFromBeforeARollbackIsFound(t *testing.T) {
 	inForkedSite(t, func(t *testing.T, s *site) {
 		s.must(nil, os.Remove(filepath.Join(s.dir, "continued")))
-		texts := s.find(filepath.Join(s.dir, "destroyed")).Texts()
+		texts := s.find(filepath.Join(s.dir, "destroyed"))
 		if len(texts) != 1 || !strings.Contains(texts[0], "(k@2), according to "+filepath.Join(s.dir, "lost")) {
 			t.Errorf("got %q", texts)
 		}

@@ -1,4 +1,4 @@
-package missing
+package backupdiff
 
 import (
 	"cmp"
@@ -6,12 +6,11 @@ import (
 	"path/filepath"
 	"slices"
 
-	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/backuppolicy"
 )
 
-// A Pruner decides by their content which expired backups may be deleted. A later backup does not always contain an
-// earlier one: a node that is reverted to a disk image reuses the same log indexes, names and version numbers.
+// A Pruner decides by their content which expired backups may be deleted. Unlike [fsm.View.Contains], it makes no
+// exception for a state that a restore has settled, whose file may have the only copy of a version that was not merged.
 //
 // The zero value is ready for use. A Pruner serves one directory, and is not safe for concurrent use.
 type Pruner struct {
@@ -44,12 +43,14 @@ func (p *Pruner) Deletable(
 		return nil
 	}
 	newest := files[len(files)-1].Name
-	state := State{}.withKeys(scannerOf(ctx, filepath.Join(dir, newest)))
+	versions := VersionsOfFile(ctx, filepath.Join(dir, newest))
 	for _, f := range slices.Backward(files[:len(files)-1]) {
 		result, isExpired := previous[f.Name], slices.Contains(expired, f)
 		mustBeCurrent := isExpired || !result.isRedundant || p.Missing != ""
 		if mustBeCurrent && result.newest != newest {
-			missing, err := state.describeVersionsOnlyIn(ctx, filepath.Join(dir, f.Name))
+			path := filepath.Join(dir, f.Name)
+			onlyInFile, err := versions.findOnlyIn(ctx, path)
+			missing := describeMissing(path, onlyInFile)
 			result = pruneResult{newest: newest, isRedundant: err == nil && missing == "", missing: missing}
 		}
 		p.Missing, p.results[f.Name] = cmp.Or(p.Missing, result.missing), result
@@ -58,35 +59,4 @@ func (p *Pruner) Deletable(
 		}
 	}
 	return deletable
-}
-
-// describeVersionsOnlyIn describes the live versions that the backup at path has and s does not. It returns "" if
-// there are none. It uses only the keys of s.
-func (s State) describeVersionsOnlyIn(ctx context.Context, path string) (string, error) {
-	if hasAll, err := s.hasVersionsOf(ctx, path); hasAll || err != nil {
-		return "", err
-	}
-	// The state may have the others in new rows, because they were imported or adopted.
-	keys, err := s.newKeyComparison()
-	if err != nil {
-		return "", err
-	}
-	if _, err := scanBackup(ctx, path, keys.addKey, keys.addVersion); err != nil || keys.missing == nil {
-		return "", err
-	}
-	return describeMissing(path, keys.missing), nil
-}
-
-// hasVersionsOf reports whether s has the row of each live version in the backup at path, with the same key material.
-// It requires a small fraction of the memory of a [keyComparison].
-func (s State) hasVersionsOf(ctx context.Context, path string) (hasAll bool, err error) {
-	rows, err := s.rows()
-	if err != nil {
-		return false, err
-	}
-	hasAll = true
-	_, err = scanBackup(ctx, path, func(*fsm.Key) {}, func(v *fsm.Version) {
-		hasAll = hasAll && (!v.State.Live() || rows[rowID(v)])
-	})
-	return hasAll, err
 }
