@@ -171,9 +171,6 @@ func decodeMessage(encoded []byte) (commandMessage, Body, error) {
 	return message, body, nil
 }
 
-// IsRecover reports whether an encoded command is a [Recover]. It inspects only the kind byte.
-func IsRecover(encoded []byte) bool { return len(encoded) > 1 && Kind(encoded[1]) == KindRecover }
-
 // Stamp returns a copy of an encoded command in which [Header.Time] is set to now, replacing any
 // previous value. The leader calls it just before it appends the command to the log, so that all
 // nodes apply the command with the same time.

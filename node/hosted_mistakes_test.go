@@ -18,6 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 // backUpHost takes a snapshot of the hosts of f, and returns a function that restores it on the hosts of a cluster.
@@ -67,7 +68,7 @@ func TestTheLeadStaysIfAllMembersAreLost(t *testing.T) {
 	})
 }
 
-func TestAResumePlanSurvivesRefusedAttempts(t *testing.T) {
+func TestAHostedRestoreFollowsAnotherRollback(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := clustertest.Start(t, 3, nodetest.Options{Hosted: true})
@@ -77,26 +78,14 @@ func TestAResumePlanSurvivesRefusedAttempts(t *testing.T) {
 		restoreNewer := backUpHost(t, f)
 		f.Create(planner, "lost", hsm.Ed25519)
 		restoreOlder(f)
-		stale, err := planner.PlanNewIncarnation(t.Context(), "")
+		stale, err := clustertest.PlanHostedRestore(t, f.Cluster, operator.Restore{})
 		clustertest.Must(t, err)
 		restoreNewer(f)
-		plan, err := planner.PlanNewIncarnation(t.Context(), "")
-		clustertest.Must(t, err)
-		damaged := *plan
-		damaged.Sharing = []byte("damaged")
-
-		resume := func(m *nodetest.Member, plan *node.RecoveryPlan) error {
-			return m.BeginIncarnation(t.Context(), plan, clustertest.SignedBy(t, plan, f.Operators...))
+		if stale.Switch() == nil {
+			t.Error("a plan for the previous content of the host's log was accepted")
 		}
-		err = resume(other, plan)
-		if !errors.Is(other.Explain(err), &api.Error{Code: api.CodeNotAllowed}) ||
-			!strings.Contains(err.Error(), planner.Name) {
-			t.Errorf("the wrong node does not name the right one: %v", err)
-		}
-		if resume(planner, stale) == nil || resume(planner, &damaged) == nil {
-			t.Error("an invalid plan was accepted")
-		}
-		clustertest.Must(t, resume(planner, plan))
+		f.NewIncarnation(t)
+		f.CheckSign(other, "lost")
 		f.Create(other, "after", hsm.Ed25519)
 	})
 }

@@ -21,10 +21,11 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 // A host that is restored from before a rotation loses the newest version of the key. Nothing
-// more is encrypted under it, or that would be lost too.
+// more is encrypted under it until the cluster is restored, or that could be lost too.
 func TestAfterAPutBackNothingIsEncryptedUnderALostVersion(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
@@ -124,9 +125,9 @@ func TestAfterAPutBackAnEncryptionWithoutAFutureIsRefused(t *testing.T) {
 		}
 		f.NewIncarnation(t)
 		for _, m := range f.Members {
-			f.Eventually("everything is as in the backup", func() bool {
+			f.Eventually("everything is as before the rollback", func() bool {
 				made, err := m.Encrypt(t.Context(), "twice", []byte("text"), nil)
-				return err == nil && made.Version == 2
+				return err == nil && made.Version == 3
 			})
 			if _, err := m.Encrypt(t.Context(), "disabled", []byte("text"), nil); err != nil {
 				t.Errorf("%s: %v", m.Name, err)
@@ -278,17 +279,14 @@ func TestABackupFromBeforeTheClusterIsRefused(t *testing.T) {
 		restarted.Restart()
 		virtualtime.Sleep(time.Minute)
 		for _, m := range []*nodetest.Member{running, restarted} {
-			_, planned := m.PlanNewIncarnation(t.Context(), "restored")
-			_, created := m.CreateKey(t.Context(), node.KeySpec{Name: "new", Type: hsm.Ed25519})
-			for _, err := range []error{planned, created} {
-				if err == nil {
-					t.Fatalf("%s does not refuse", m.Name)
-				}
-				said := m.Explain(err).(*api.Error)
-				if said.Code != api.CodeWrongState || !strings.Contains(said.Message+said.Hint, "predates this cluster") ||
-					!strings.Contains(said.Hint, "made after the set-up") {
-					t.Errorf("%s: %#v", m.Name, said)
-				}
+			_, err := m.CreateKey(t.Context(), node.KeySpec{Name: "new", Type: hsm.Ed25519})
+			if err == nil {
+				t.Fatalf("%s does not refuse", m.Name)
+			}
+			said := m.Explain(err).(*api.Error)
+			if said.Code != api.CodeWrongState || !strings.Contains(said.Message+said.Hint, "predates this cluster") ||
+				!strings.Contains(said.Hint, "made after the set-up") {
+				t.Errorf("%s: %#v", m.Name, said)
 			}
 		}
 		status := clustertest.Decode[api.Status](t, b.Get(running, "/v1/status"))
@@ -389,31 +387,27 @@ func leadingHost(f *clustertest.Fixture) *nodetest.Member {
 	return f.Members[i]
 }
 
-// An Ed25519 card signs only the hash of a plan, and the command version cannot be raised before the cluster goes on.
-func TestAPrehashedPlanNeedsNewBuildsButNoNewVersion(t *testing.T) {
+// The command version cannot be raised before the restore, and a server with an older build would skip the restore.
+func TestAHostedRestoreNeedsNewBuildsButNoNewVersion(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
-	for _, upgraded := range []int{2, 3} {
-		synctest.Test(t, func(t *testing.T) {
-			f := clustertest.Start(t, 3, nodetest.Options{Hosted: true,
-				Configure: func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(10) }}) // before prehashed signatures
-			f.RestoreHost(func() { f.Create(f.Leader(), "lost", hsm.AES256) })
-			for _, m := range f.Members[:upgraded] {
-				clustertest.LocalOf(m.Node).SetMaxVersionForTest(fsm.MinLiveVersion)
-			}
-			virtualtime.Sleep(time.Minute)
-			m := f.Members[0]
-			plan, err := m.PlanNewIncarnation(t.Context(), "the host was restored")
-			clustertest.Must(t, err)
-			approvals := clustertest.SignedBy(t, plan, f.Operators...)
-			approvals[0].Signature, err = fsm.SignPrehashed(f.Operators[0].Key, fsm.DomainRecover, plan.Statement)
-			clustertest.Must(t, err)
-			err = m.BeginIncarnation(t.Context(), plan, approvals)
-			if upgraded == len(f.Members) {
-				clustertest.Must(t, err)
-			} else if !errors.Is(err, fsm.WrongState) || !strings.Contains(err.Error(), "too old to resume: "+f.Members[2].Name) {
-				t.Errorf("with an older member: %v", err)
-			}
-		})
-	}
+	synctest.Test(t, func(t *testing.T) {
+		f := clustertest.Start(t, 3, nodetest.Options{Hosted: true,
+			Configure: func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(fsm.MinLiveVersion) }})
+		f.RestoreHost(func() { f.Create(f.Leader(), "since", hsm.Ed25519) })
+		for _, m := range f.Members[:2] {
+			clustertest.LocalOf(m.Node).SetMaxVersionForTest(fsm.CommandVersion)
+		}
+		virtualtime.Sleep(time.Minute)
+		r, err := clustertest.PlanHostedRestore(t, f.Cluster, operator.Restore{})
+		if err == nil {
+			err = r.Switch()
+		}
+		if err == nil || !strings.Contains(err.Error(), f.Members[2].Name) {
+			t.Fatalf("with an older member: %v", err)
+		}
+		clustertest.LocalOf(f.Members[2].Node).SetMaxVersionForTest(fsm.CommandVersion)
+		f.NewIncarnation(t)
+		f.CheckSign(f.Members[2], "since")
+	})
 }

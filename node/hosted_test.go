@@ -411,8 +411,7 @@ func TestAHostThatIsPutBack(t *testing.T) {
 			f.CheckSign(m, "since-1") // the node still has it
 		}
 		f.Eventually("it has noticed that itself", func() bool {
-			_, err := f.Members[1].PlanNewIncarnation(t.Context(), "to see")
-			return err == nil
+			return clustertest.LocalOf(f.Members[1].Node).HostRestoredErr() != nil
 		})
 		// If a host ends before its leader has learned that the host has entries after
 		// the restored snapshot, the leader sends that snapshot forever: hashicorp/raft
@@ -434,23 +433,11 @@ func TestAHostThatIsPutBack(t *testing.T) {
 		if said := refused.APIError(); !strings.Contains(said.Hint, "nodectl cluster restore") {
 			t.Errorf("the error does not say what to do: %+v", said)
 		}
-		file := clustertest.Decode[api.IncarnationPlan](t,
-			b.Post(f.Members[1], "/v1/cluster/plan", api.IncarnationPlanRequest{Reason: "the host was restored"})).Plan
-		plan, _, err := node.ParseRecoveryPlan(file)
-		if err != nil {
-			t.Fatal(err)
-		}
-		clustertest.WantCode(t, b.Post(f.Members[1], "/v1/cluster/go-on", api.IncarnationRequest{Plan: file}), api.CodeNotAllowed)
-		signature, err := fsm.SignMessage(operator.Key, fsm.DomainRecover, plan.Statement)
-		if err != nil {
-			t.Fatal(err)
-		}
-		approvals := []api.Approval{{Operator: operator.Public().Fingerprint().String(), Signature: signature}}
-		clustertest.Decode[api.Ack](t, b.Post(f.Members[1], "/v1/cluster/go-on", api.IncarnationRequest{Plan: file, Approvals: approvals}))
+		f.NewIncarnation(t)
 		for _, m := range f.Members {
 			f.Create(m, "new-"+m.Name, hsm.Ed25519)
 			f.CheckSign(m, "before")
-			f.Eventually("what was made since is kept aside", func() bool { return len(clustertest.ObjectSummary(m.Node).Quarantined) > 0 })
+			f.CheckSign(m, "since-1")
 		}
 	})
 }

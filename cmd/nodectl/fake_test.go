@@ -22,7 +22,6 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/trust"
 	"github.com/keycustodian/keycustodian/internal/cluster/apiform"
-	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 )
@@ -258,23 +257,6 @@ func (f *fake) clusterHandlers() handlers {
 		api.ClusterRotate: func(api.Who, any, any) (any, error) {
 			return api.RotateNodeKeyResponse{Fingerprint: f.holder().Fingerprint.String()}, nil
 		},
-		api.ClusterPlan: func(_ api.Who, _, request any) (any, error) {
-			content, err := f.putBack(request.(*api.IncarnationPlanRequest).Reason)
-			return api.IncarnationPlan{Plan: content}, err
-		},
-		api.ClusterGoOn: func(_ api.Who, _, request any) (any, error) {
-			q := request.(*api.IncarnationRequest)
-			plan, _, err := node.ParseRecoveryPlan(q.Plan)
-			if err != nil {
-				return nil, err
-			}
-			approvals, err := trust.ApprovalsFromWire(q.Approvals)
-			if err != nil {
-				return nil, err
-			}
-			_, err = fsm.VerifyRecoverStatement(f.set_, plan.Statement, approvals)
-			return api.Ack{Index: 1}, err
-		},
 		api.ClusterShow: func(api.Who, any, any) (any, error) { return f.wire(), nil },
 		api.MemberList:  func(api.Who, any, any) (any, error) { return api.Members{Members: []api.Member{member}}, nil },
 		api.ClusterStatus: func(api.Who, any, any) (any, error) {
@@ -415,36 +397,4 @@ func (f *fake) chainAfter(_ api.Who, query, _ any) (any, error) {
 		chain.Records = []api.GovernRecord{{Number: 2, Open: []byte{0xA0}}}
 	}
 	return chain, nil
-}
-
-// putBack returns the plan of a node whose host program was restored from a backup.
-func (f *fake) putBack(reason string) ([]byte, error) {
-	entry, err := fsm.Encode(fsm.Command{
-		Header: fsm.Header{
-			Request: fsm.RequestID{1}, Time: 1, Actor: fsm.Actor{Who: fsm.FingerprintOf(f.spki()), Node: f.id},
-		},
-		Body: &fsm.Init{
-			Cluster: f.cluster, Name: "test", Operators: f.set_.Operators, Approvals: f.set_.Approvals,
-			Member: fsm.NewMember{ID: f.id, Name: "node-1", Public: f.spki(), Addr: "127.0.0.1:7400", ReadsTo: 1},
-		},
-	})
-	if err != nil {
-		return nil, err
-	}
-	machine := fsm.New()
-	if result := machine.Apply(1, entry); result.Err != nil {
-		return nil, result.Err
-	}
-	view := machine.State()
-	statement, err := fsm.EncodeRecoverStatement(&fsm.RecoverStatement{
-		Cluster: f.cluster, Incarnation: 2, Node: f.id, Reason: reason, Time: 1, Restore: &fsm.RestoreTerms{Loses: 7},
-		State: view.Digest(),
-	})
-	if err != nil {
-		return nil, err
-	}
-	return (&node.RecoveryPlan{
-		Format: 1, Kind: node.PlanRestore, Statement: statement, Proof: view.ProveCluster(),
-		Notes: []string{"the state ends at entry 3"},
-	}).Encode()
 }

@@ -15,7 +15,6 @@ import (
 // whoever adds one has to decide whether it can need approvals.
 var withoutWait = []string{
 	// Their approvals are files that are signed offline.
-	"cluster resume",
 	// It gives approvals.
 	"approve",
 	// They need none.

@@ -142,28 +142,6 @@ type Members struct {
 	Members []Member `json:"members"`
 }
 
-// IncarnationPlanRequest requests a recovery plan for embedded nodes that use the Raft log of their host program. If
-// that program restores its log to an earlier state, the cluster's state is rolled back too. To resume operation, the
-// operators sign the plan, which starts a new incarnation.
-type IncarnationPlanRequest struct {
-	// Reason is the reason to record.
-	Reason string `json:"reason,omitempty"`
-}
-
-// IncarnationPlan is a recovery plan for resuming operation after the host program has restored its log.
-type IncarnationPlan struct {
-	// Plan is the file that operators sign.
-	Plan []byte `json:"plan"`
-}
-
-// IncarnationRequest executes an IncarnationPlan.
-type IncarnationRequest struct {
-	// Plan is the unmodified file from the IncarnationPlan.
-	Plan []byte `json:"plan"`
-	// Approvals are the operators' signatures that approve the plan. Their Name and At fields are not set.
-	Approvals []Approval `json:"approvals"`
-}
-
 // MemberRemoveRequest removes a member.
 type MemberRemoveRequest struct {
 	// Node is the member's full name or ID.

@@ -43,6 +43,8 @@ type Evidence struct {
 	KnownClients []byte `json:"known_clients,omitempty"`
 	// KnownDevices is the content of the node's file known-devices. It is absent if the file cannot be read.
 	KnownDevices []byte `json:"known_devices,omitempty"`
+	// KnownRemovals has the IDs of the removed members in the file known-removals, which only older releases wrote.
+	KnownRemovals []string `json:"known_removals,omitempty"`
 	// Members has the IDs in the node's saved member list. It is absent if the node has no such list.
 	Members []string `json:"members,omitempty"`
 	// MembersIndex is the log index at which the node saved that list.

@@ -12,8 +12,6 @@ const (
 	ClusterBackup        = "cluster.backup"
 	ClusterBackupConfirm = "cluster.backup-confirm"
 	ClusterBackupCheck   = "cluster.backup-check"
-	ClusterPlan          = "cluster.plan"
-	ClusterGoOn          = "cluster.go-on"
 	ClusterUpgrade       = "cluster.upgrade"
 	ClusterResetTime     = "cluster.reset-time"
 	MemberList           = "member.list"
@@ -73,13 +71,6 @@ func clusterRoutes() []Route {
 			Doing: "comparing the backup with the cluster",
 			Doc: "Reports whether a backup is out of date, in which case the caller should fetch a new one. " +
 				"Requires a quorum."},
-		{Name: ClusterPlan, Method: post, Path: "/v1/cluster/plan", Who: []Who{Operator, Socket},
-			Request: IncarnationPlanRequest{}, Response: IncarnationPlan{}, Doing: "requesting a recovery plan",
-			Doc: "Returns a plan for resuming the cluster after the program that embeds the node has restored its " +
-				"log to an earlier state. Changes nothing."},
-		{Name: ClusterGoOn, Method: post, Path: "/v1/cluster/go-on", Who: []Who{Operator, Socket},
-			Request: IncarnationRequest{}, Response: Ack{}, Changes: true, Doing: "resuming the cluster",
-			Doc: "Resumes the cluster according to a recovery plan that enough operators have signed."},
 		{Name: ClusterUpgrade, Method: post, Path: "/v1/cluster/upgrade", Who: operatorRoles(),
 			Request: UpgradeRequest{}, Response: Upgrade{}, Changes: true, Doing: "upgrading the cluster",
 			Doc: "Completes an upgrade by enabling the newest command version that this node supports. " +

@@ -116,20 +116,6 @@ func (c *Client) ClusterBackupCheck(ctx context.Context, request api.BackupCheck
 	return do[api.BackupCheck](ctx, c, api.ClusterBackupCheck, request)
 }
 
-// ClusterPlan calls POST /v1/cluster/plan. Returns a plan for resuming the cluster after the program that embeds the
-// node has restored its log to an earlier state. Changes nothing.
-//
-// Allowed for: operator, socket.
-func (c *Client) ClusterPlan(ctx context.Context, request api.IncarnationPlanRequest) (api.IncarnationPlan, error) {
-	return do[api.IncarnationPlan](ctx, c, api.ClusterPlan, request)
-}
-
-// ClusterGoOn calls POST /v1/cluster/go-on. Resumes the cluster according to a recovery plan that enough operators have
-// signed.
-//
-// Allowed for: operator, socket.
-func (c *Client) ClusterGoOn(ctx context.Context, request api.IncarnationRequest) (api.Ack, error) {
-	return do[api.Ack](ctx, c, api.ClusterGoOn, request)
 }
 
 // ClusterUpgrade calls POST /v1/cluster/upgrade. Completes an upgrade by enabling the newest command version that this

@@ -19,15 +19,15 @@ func TestRecoveryIsReviewedAndSignedOffline(t *testing.T) {
 		file.Cluster.ID = id.String()
 		return New(Config{Signer: key, Cluster: file})
 	}
-	backup := &fsm.Backup{BackupStatement: fsm.BackupStatement{Hash: dkek.Hash{2}}}
-	terms := &fsm.RecoverStatement{Cluster: dkek.ClusterID{1}, Restore: &fsm.RestoreTerms{Backup: backup.Hash}}
+	terms := &fsm.RecoverStatement{Cluster: dkek.ClusterID{1}, LogKey: "log"}
 	statement, _ := fsm.EncodeRecoverStatement(terms)
 	op := pinning(terms.Cluster)
 	defer op.Close()
-	if _, err := op.ReviewRecovery(statement, new(fsm.Backup)); err == nil {
-		t.Error("a plan for another backup passed the review")
+	old, _ := fsm.EncodeRecoverStatement(&fsm.RecoverStatement{Cluster: terms.Cluster, Restore: &fsm.RestoreTerms{}})
+	if _, err := op.ReviewRecovery(old); err == nil {
+		t.Error("a plan that replaces the state passed the review")
 	}
-	r, err := op.ReviewRecovery(statement, backup)
+	r, err := op.ReviewRecovery(statement)
 	if err != nil {
 		t.Fatal(err)
 	}

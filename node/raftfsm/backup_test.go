@@ -85,7 +85,7 @@ func TestARefusedBackupsErrorNamesTheRemedy(t *testing.T) {
 	})
 }
 
-func TestARestoreThatKeepsTheNodesEntriesNeedsNoResume(t *testing.T) {
+func TestARestoreThatKeepsTheNodesEntriesNeedsNoOperators(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		a := startServers(t, 1)[0]
 		a.put("row", "old")
@@ -95,9 +95,5 @@ func TestARestoreThatKeepsTheNodesEntriesNeedsNoResume(t *testing.T) {
 		must(t, a.RestoreBackup(t.Context(), backup))
 		a.expect("row", "old")
 		must(t, a.createKey("later"))
-		_, err := a.node.PlanNewIncarnation(t.Context(), "restored")
-		if err == nil || !strings.Contains(err.Error(), "no resume is needed") {
-			t.Errorf("a plan to resume: %v", err)
-		}
 	})
 }

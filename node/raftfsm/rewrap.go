@@ -126,7 +126,7 @@ func (f *FSM) rewrapOldVersions(ctx context.Context) error {
 // version can unwrap its data keys. The cluster's status reports the others.
 func (f *FSM) versionsToRewrap() map[uint64]bool {
 	view := f.nodeState.State()
-	// The log lags behind view while it is replayed, and after a restore until the operators restore the cluster.
+	// The log lags behind view while it is replayed, and after a rollback until the operators restore the cluster.
 	// The newest version in view may then be about to be discarded.
 	if f.raft.State() != raft.Leader || f.nodeState.LagsBehind(view) {
 		return nil

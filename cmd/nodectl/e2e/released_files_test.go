@@ -20,7 +20,6 @@ import (
 	"filippo.io/age"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/operatorcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/dkek/escrow"
@@ -231,10 +230,16 @@ func (r release) plans(t *testing.T, dir string) {
 			t.Errorf("%s: %v", name, err)
 			continue
 		}
-		approval, err := operatorcmd.ParseSignature(r.file("files/" + name + ".sig"))
-		if err != nil {
-			t.Errorf("%s: %v", name, err)
-			continue
+		var signed struct {
+			Operator  string
+			Signature []byte
+		}
+		if err := json.Unmarshal(r.file("files/"+name+".sig"), &signed); err != nil {
+			t.Fatal(err)
+		}
+		approval := fsm.Approval{Signature: signed.Signature}
+		if _, err := hex.Decode(approval.Operator[:], []byte(signed.Operator)); err != nil {
+			t.Fatal(err)
 		}
 		statement, err := fsm.VerifyRecoverStatement(operators, plan.Statement, []fsm.Approval{approval})
 		if err != nil || plan.Kind != name || statement.Reason != "sample" || len(statement.Lost) != lost || (statement.Restore != nil) != (name == "restore") {

@@ -24,7 +24,7 @@ func TestReleasedNodeStartsAfterItsRecovery(t *testing.T) {
 	})
 }
 
-// A release's recovery plan has a proof and commands.
+// A release's recovery plan has a proof and commands, which are ignored.
 func TestReleasedFilesOfARecoveryAreRead(t *testing.T) {
 	t.Parallel()
 	eachRelease(t, func(t *testing.T, r release) {
@@ -34,13 +34,8 @@ func TestReleasedFilesOfARecoveryAreRead(t *testing.T) {
 		s := sample{release: release{t, r.unpack("undone.tar.gz")}}
 		plan, statement, err := node.ParseRecoveryPlan(s.file("later.json"))
 		s.must(err)
-		view, err := statement.VerifyCluster(plan.Proof)
-		s.must(err)
-		if cluster, _ := view.Cluster(); len(cluster.Operators.Operators) != 3 {
-			t.Errorf("the proof shows %d operators, want 3", len(cluster.Operators.Operators))
-		}
-		if len(plan.Commands) == 0 {
-			t.Error("the plan has no commands")
+		if plan.Kind == node.PlanLogKey || statement.Incarnation < 2 {
+			t.Errorf("got a plan of kind %s for incarnation %d", plan.Kind, statement.Incarnation)
 		}
 	})
 }

@@ -11,7 +11,7 @@ func Default(code api.Code) string { return byCode[code] }
 // RestoreLaterBackup is the hint for embedded nodes whose host program was restored from a backup that predates
 // their cluster.
 const RestoreLaterBackup = "restore the host program from a backup that was made after the set-up, " +
-	"then run nodectl cluster resume. " +
+	"then run nodectl cluster restore. " +
 	"Keep the nodes' data directories and devices, because a new cluster cannot decrypt data encrypted with " +
 	"the current keys. If there is no such backup and you accept the loss of all keys, stop all members, " +
 	"move those directories away, and create a new cluster with blank devices"

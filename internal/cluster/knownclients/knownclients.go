@@ -1,5 +1,5 @@
 // Package knownclients defines the record of the cluster's clients that each node stores outside its log. A restore
-// and a resume use it to find the clients that were removed or restricted after the state with which they continue.
+// uses it to find the clients that were removed or restricted after the state with which it continues.
 // Start with [Record.ChangesSince].
 package knownclients
 

@@ -114,13 +114,3 @@ func (m *generator) section() {
 func (m *generator) unsignedBackup() {
 	m.run(m.program, "cluster", "backup", "extract", m.path("files/section"), "--out", m.path("files/unsigned.backup"))
 }
-
-// knownRemovals saves the file in which an embedded node has recorded the removal of one member.
-func (m *generator) knownRemovals() {
-	cluster := nodetest.StartWith(nodetest.Outside(), 3, nodetest.Options{Hosted: true, Dir: m.work})
-	for _, member := range cluster.Members {
-		defer member.Close()
-	}
-	check(cluster.Members[2].Leave(context.Background(), "sample"))
-	m.writeFile("files/known-removals", awaitFile(filepath.Join(cluster.Members[0].Config.Dir, "known-removals")))
-}

@@ -69,7 +69,6 @@ func write(folder string) (err error) {
 		{"fenced.tar.gz", (*generator).fenced},
 		{"applying.tar.gz", (*generator).applying},
 		{"files/unsigned.backup", (*generator).unsignedBackup},
-		{"files/known-removals", (*generator).knownRemovals},
 		{"solo.tar.gz", (*generator).solo},
 		{"documented.txt", (*generator).documented},
 	}

@@ -11,6 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 // BackUpHost takes a backup of the host program, and returns a function that restores it.
@@ -34,27 +35,20 @@ func (f *Fixture) RestoreHost(since func()) {
 	time.Sleep(time.Minute)
 }
 
-// NewIncarnation begins a new incarnation.
-func (f *Fixture) NewIncarnation(t *testing.T) {
+// NewIncarnation restores the cluster after a rollback of the host, which must lose nothing. It returns the review.
+func (f *Fixture) NewIncarnation(t *testing.T) (review []string) {
 	t.Helper()
-	plan, err := f.Leader().PlanNewIncarnation(t.Context(), "the host was restored")
-	if err != nil {
-		t.Fatal(err)
-	}
-	checkProof(t, plan)
-	if err := f.Leader().BeginIncarnation(t.Context(), plan, SignedBy(t, plan, f.Operators...)); err != nil {
-		t.Fatal(err)
-	}
+	return RestoreHosted(t, f.Cluster, operator.Restore{})
 }
 
-// checkProof checks that a plan proves the operators of its state.
-func checkProof(t *testing.T, plan *node.RecoveryPlan) {
-	t.Helper()
-	var statement fsm.RecoverStatement
-	Must(t, fsm.Signed{Statement: plan.Statement}.DecodeUnverified(&statement))
-	if _, err := statement.VerifyCluster(plan.Proof); err != nil {
-		t.Error(err)
+// ForgetPreviousState restarts m without its state from before the host's rollback, and without the named files.
+func ForgetPreviousState(m *nodetest.Member, files ...string) {
+	m.Close()
+	ForgetCommits(m)
+	for _, name := range append(files, "put-back-state") {
+		RemoveFile(m.Config.Memory, name)
 	}
+	m.Start()
 }
 
 // SignedBy returns the signatures of operators over a plan.

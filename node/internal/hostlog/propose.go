@@ -12,19 +12,17 @@ import (
 )
 
 // Propose implements replog.Log. If this node has detected a rollback of the host, it refuses every
-// command except the one that starts a new incarnation, so that nothing it has applied is undone
-// and no share is released. It cannot leave that to the leader, which may not know of the rollback.
+// command, so that nothing it has applied is undone and no share is released. It cannot leave that to
+// the leader, which may not know of the rollback.
 func (l *Log) Propose(ctx context.Context, command []byte) (replog.AppliedCommand, error) {
-	if !fsm.IsRecover(command) {
-		current, rolledBackFrom := l.config.Replica.positions()
-		// Check only for a rollback that is already recorded, or that the running replica went through. The zero
-		// position disables the comparison with the furthest position that this node has ever applied: the
-		// replica may still be catching up, and its lag would look like a rollback.
-		if err := l.rollback.check(current, replog.Position{}, rolledBackFrom); err != nil {
-			// A new incarnation may already have been committed. ReadBarrier catches up and repeats the check.
-			if _, barrierErr := l.ReadBarrier(ctx); barrierErr != nil {
-				return replog.AppliedCommand{}, wrapStateError(barrierErr)
-			}
+	current, rolledBackFrom := l.config.Replica.positions()
+	// Check only for a rollback that is already recorded, or that the running replica went through. The zero
+	// position disables the comparison with the furthest position that this node has ever applied: the
+	// replica may still be catching up, and its lag would look like a rollback.
+	if err := l.rollback.check(current, replog.Position{}, rolledBackFrom); err != nil {
+		// A new incarnation may already have been committed. ReadBarrier catches up and repeats the check.
+		if _, barrierErr := l.ReadBarrier(ctx); barrierErr != nil {
+			return replog.AppliedCommand{}, wrapStateError(barrierErr)
 		}
 	}
 	applied, err := l.Router.Propose(ctx, command)
@@ -52,15 +50,12 @@ func (l *Log) AppendAsLeader(ctx context.Context, command []byte) (replog.Applie
 	if !l.isCaughtUp() {
 		return replog.AppliedCommand{}, replog.WrapNotAppended(replog.ErrTakingOver)
 	}
-	stamped := command
-	if !fsm.IsRecover(command) { // a Recover is not stamped, because the operators signed its time
-		err := l.checkNotRolledBack()
-		if err != nil {
-			return replog.AppliedCommand{}, wrapStateError(err)
-		}
-		if stamped, err = l.stamp(ctx, command); err != nil {
-			return replog.AppliedCommand{}, err
-		}
+	if err := l.checkNotRolledBack(); err != nil {
+		return replog.AppliedCommand{}, wrapStateError(err)
+	}
+	stamped, err := l.stamp(ctx, command)
+	if err != nil {
+		return replog.AppliedCommand{}, err
 	}
 	if len(stamped) > replog.MaxCommandSize {
 		return replog.AppliedCommand{}, &replog.RefusedError{

@@ -44,10 +44,6 @@ func newHostRestoredError(from replog.Position) error {
 	return &HostRestoredError{Had: from.Index, incarnation: from.Incarnation}
 }
 
-// IncarnationBeforeRestore returns the node's incarnation at the time of the rollback. The node
-// refuses changes until a later incarnation starts.
-func IncarnationBeforeRestore(err *HostRestoredError) uint64 { return err.incarnation }
-
 func (e *HostRestoredError) Error() string {
 	return fmt.Sprintf("the host program's log was rolled back to before entry %d, which this node had applied: "+
 		"the operators must restore the cluster "+

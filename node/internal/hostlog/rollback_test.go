@@ -106,7 +106,7 @@ func TestARestoreRightAfterANewIncarnation(t *testing.T) {
 	p, backup := &rollbackDetector{files: &datadir.Memory{}}, replog.Position{Incarnation: 1, Index: 5}
 	for _, had := range []replog.Position{{Incarnation: 1, Index: 9}, {Incarnation: 2, Index: 12}} {
 		back, ok := errors.AsType[*HostRestoredError](p.check(backup, had, had))
-		if !ok || IncarnationBeforeRestore(back) != had.Incarnation {
+		if !ok || back.incarnation != had.Incarnation {
 			t.Errorf("put back from %v: %v", had, back)
 		}
 	}

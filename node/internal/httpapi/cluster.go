@@ -42,8 +42,6 @@ func clusterEndpoints() map[string]endpoint {
 		api.ClusterBackup:        withRawResponse(serveBackup),
 		api.ClusterBackupConfirm: withBody(confirmBackup),
 		api.ClusterBackupCheck:   withBody(checkBackup),
-		api.ClusterPlan:          withBody(planIncarnation),
-		api.ClusterGoOn:          withBody(beginIncarnation),
 		api.ClusterResetTime:     withBody(resetTime),
 		api.ClusterUpgrade:       withBody(upgradeCluster),
 		api.MemberList:           withoutBody(showMembers),

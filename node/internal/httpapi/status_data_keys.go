@@ -19,7 +19,7 @@ func (s *Server) dataKeyWarnings(w *warnings, view *fsm.View) {
 	if !ok {
 		return
 	}
-	// While the log is replayed, and between a restore and the resumption, the data keys are older than view.
+	// While the log is replayed, and between a rollback and the restore, the data keys are older than view.
 	if membership, err := s.node.Membership(); err != nil || membership.State.LagsBehind(view) {
 		return
 	}

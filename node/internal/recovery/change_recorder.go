@@ -16,7 +16,7 @@ import (
 
 // Restoring a backup as it is would undo every later change, including the removal of an operator or the
 // replacement of a stolen node key. The log that contained those changes is usually gone by then. A running
-// node therefore records them in files outside its log, which are evidence for a restore or a resume.
+// node therefore records them in files outside its log, which are evidence for a restore.
 //
 // An operator set is one version of the list of operators and the policy. The sets are numbered, and each
 // change is signed by the operators of the preceding set. Package fsm calls these changes "governs".

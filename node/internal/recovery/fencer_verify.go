@@ -104,9 +104,9 @@ func (f *Fencer) checkStatementApplies(ctx context.Context, view *fsm.View, stat
 	case !slices.Contains(statement.Lost, f.node.ID()):
 		return noticeRefusedError("the recovery plan does not declare this node lost")
 	case statement.Index == 0:
-		// A statement without a log index resumes embedded nodes whose host program was restored from a backup
-		// (see PlanNewIncarnation). Those nodes continue in the host program's Raft log, and start no new log.
-		return noticeRefusedError("the plan is for nodectl cluster resume, which cannot create a second cluster, " +
+		// A statement without a log index resumed embedded nodes whose host program was restored from a backup
+		// under an older release. Those nodes continued in the host program's Raft log, and started no new log.
+		return noticeRefusedError("the plan is for a host program's log, which cannot create a second cluster, " +
 			"so this node ignores the notice that it is lost")
 	case statement.Incarnation <= view.Incarnation():
 		return noticeRefusedError("the recovery plan is out of date: it begins incarnation %d, "+

@@ -81,18 +81,3 @@ func trackClients(n *local.Node, membership *local.Membership) {
 		}
 	})
 }
-
-// clientChangesSince compares view with this node's record of the clients, for a resume. notes describes the changes
-// that this node cannot detect or cannot reproduce.
-func clientChangesSince(n *local.Node, view *fsm.View) (changes knownclients.Changes, notes []string) {
-	known, err := readKnownClients(n) // on error, known is empty and so is not newer than view
-	if err != nil && view.Count(fsm.TableClients) > 0 {
-		notes = []string{fmt.Sprintf("WARNING: this node cannot tell which clients were removed after the "+
-			"backup, so check nodectl client list afterwards: %v", err)}
-	}
-	changes = known.ChangesSince(view)
-	for _, warning := range changes.Warnings {
-		notes = append(notes, "WARNING: "+warning)
-	}
-	return changes, notes
-}

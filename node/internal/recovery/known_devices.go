@@ -17,7 +17,7 @@ import (
 //
 // Restoring a backup would forget the devices that were provisioned or stolen after the backup was made.
 // To prevent this, each node records the devices in a file outside its log. A restore adds the missing ones to the
-// state, and the plan for a resume names them.
+// state.
 
 // knownDevicesFile is the name of the file that holds an [fsm.KnownDevices].
 //
@@ -78,20 +78,4 @@ func trackDevices(n *local.Node, membership *local.Membership) {
 		stored = updated
 		alreadyFailing = false
 	})
-}
-
-// missingDevices returns the devices in this node's record that the cluster would forget if statement
-// restored it to view. If the record is unreadable, it returns no devices, and a warning in notes.
-func missingDevices(
-	n *local.Node, view *fsm.View, statement *fsm.RecoverStatement,
-) (missing []fsm.FormerDevice, notes []string) {
-	known, err := readKnownDevices(n)
-	if err != nil {
-		notes = []string{
-			fmt.Sprintf("WARNING: this node cannot tell which devices were removed or stolen after the backup, "+
-				"so record any stolen device again afterwards (see docs/repair/stolen.md): %v",
-				err),
-		}
-	}
-	return known.MissingAfterRestore(view, statement.Lost), notes
 }

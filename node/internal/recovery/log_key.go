@@ -12,10 +12,9 @@ import (
 // approval rule, the host program can no longer read or write its log. The change cannot be undone in the
 // usual way, because that would need a new entry in the same log.
 //
-// The way out is a plan of kind [PlanLogKey]. It is signed offline, like the plan of a recovery, and
+// The way out is a plan of kind [PlanLogKey]. It is signed offline, and
 // temporarily lets the host program use the key without approvals, and even if it is disabled.
-// The signatures cover the plan's statement, which names the key. It has the same type as the statement of a
-// recovery, [fsm.RecoverStatement].
+// The signatures cover the plan's statement, which names the key. Its type is [fsm.RecoverStatement].
 
 // PlanLogKeyUse returns an unsigned plan that lets the host program use the named key for its log. If
 // the key's rule requires approvals, its approvers must sign the plan. Otherwise the operators must.

@@ -4,7 +4,6 @@ import (
 	"path/filepath"
 	"testing"
 
-	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/node/internal/datadir"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
@@ -17,9 +16,8 @@ func TestReleasedKnownRemovalsAreRead(t *testing.T) {
 	}
 	for _, file := range files {
 		n := local.New(local.Config{Files: datadir.Dir(filepath.Dir(file))})
-		var ids []dkek.NodeID
-		if err := readCBORFile(n, removalsFile, &ids); err != nil || len(ids) != 1 {
-			t.Errorf("%s: got %v and error %v, want one node ID", file, ids, err)
+		if ids := readKnownRemovals(n); len(ids) != 1 {
+			t.Errorf("%s: got %v, want one node ID", file, ids)
 		}
 	}
 }

@@ -79,6 +79,10 @@ func (in *Installer) Stage(request RestoreRequest, snapshot io.Reader) (api.Rest
 	if err := statement.CheckState(view); err != nil {
 		return progress, err
 	}
+	if supported := in.Survivor.Node.MaxCommandVersion(); view.CommandVersion() > supported {
+		return progress, restoreRefusal(fsm.WrongState, "the restored state has command version %d, but this node "+
+			"supports only %d: upgrade it", view.CommandVersion(), supported)
+	}
 	restore, err := in.checkStateAgainstPins(request, statement, view)
 	if err != nil {
 		return progress, err

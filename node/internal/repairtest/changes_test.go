@@ -72,7 +72,6 @@ var changes = []change{{
 	holdsIn: func(f *fixture, v *fsm.View) bool {
 		return !found(v.MemberByFingerprint(f.earlierRow(f.rotated).Fingerprint))
 	},
-	warning: "the node key of node-1 was rotated",
 }, {
 	name:     "a join token is revoked",
 	make:     func(f *fixture) { f.propose(&fsm.TokenRemove{Fingerprint: f.joinToken}) },
@@ -106,7 +105,7 @@ var changes = []change{{
 		"nodectl key import-backup BACKUP new", "nodectl key import-backup BACKUP new to-rotate",
 		"nodectl device quarantine adopt new@1", "nodectl key enable new@1",
 	},
-	warning: "missing (new@1",
+	warning: "new@1",
 }, {
 	name:    "a key is rotated",
 	make:    func(f *fixture) { must(f.Leader().RotateKey(f.t.Context(), "to-rotate", node.RequestID{})) },
@@ -115,7 +114,7 @@ var changes = []change{{
 		"nodectl key import-backup BACKUP new to-rotate",
 		"nodectl device quarantine adopt to-rotate@2",
 	},
-	warning: "to-rotate@2), according to",
+	warning: "to-rotate@2",
 }, {
 	name: "a key is restricted to clients",
 	make: func(f *fixture) {
@@ -132,7 +131,7 @@ var changes = []change{{
 	},
 	holdsIn:  func(_ *fixture, v *fsm.View) bool { return v.Rule("to-guard").RequiresApproval() },
 	commands: []string{"nodectl key rule set to-guard --approvals 1 --approvers operator-0"},
-	warning:  "key to-guard has a weaker approval rule",
+	warning:  "have no approval rule",
 }, {
 	name:     "a key is disabled",
 	make:     func(f *fixture) { f.check(f.Leader().DisableKey(f.t.Context(), "to-disable")) },
@@ -151,7 +150,6 @@ var changes = []change{{
 		state := versionOf(v, "to-undelete", 1).State
 		return state == fsm.Enabled || state == fsm.Disabled
 	},
-	warning: "nodectl key undelete: to-undelete@1",
 }, {
 	name: "a certificate is removed",
 	make: func(f *fixture) { f.check(f.Leader().SetCertificate(f.t.Context(), "to-uncertify", nil)) },
@@ -174,5 +172,5 @@ var changes = []change{{
 		f.approve(f.Leader().OpenRewrap(f.t.Context(), healthy.Holders[0], healthy.Holders[1], node.CeremonyOptions{}))
 	},
 	holdsIn: func(f *fixture, v *fsm.View) bool { return v.IsFormer(f.cards.KCV) },
-	warning: "nodectl cluster change --rekey",
+	warning: "rekey",
 }}

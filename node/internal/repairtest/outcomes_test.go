@@ -15,7 +15,7 @@ import (
 // recordOutcomes states whether a cluster has each kind of record after each procedure. A rehearsal changes nothing, so
 // its column states whether its report lists the record. An import is into a cluster that shares only the DKEK.
 const recordOutcomes = `
-| kind | record | restore | going back | resume | rehearsal | import |
+| kind | record | restore | going back | host | rehearsal | import |
 |---|---|---|---|---|---|---|
 | cluster | the policy | kept | kept | kept | listed | dropped |
 | members | a member that is not declared lost | kept | kept | kept | ignored | dropped |
@@ -52,26 +52,26 @@ const recordOutcomes = `
 //   - lost: the change is undone without a warning.
 //   - ignored: a rehearsal only names the newer backup.
 const changeOutcomes = `
-| later change | restore | going back | resume | rehearsal | import |
+| later change | restore | going back | host | rehearsal | import |
 |---|---|---|---|---|---|
-| the policy is made stricter | holds | holds | refused | ignored | lost |
-| an operator is removed | holds | holds | refused | ignored | holds |
+| the policy is made stricter | holds | holds | holds | ignored | lost |
+| an operator is removed | holds | holds | holds | ignored | holds |
 | a member is removed | holds | holds | holds | ignored | holds |
-| a node key is rotated | holds | holds | warned | ignored | holds |
+| a node key is rotated | holds | holds | holds | ignored | holds |
 | a join token is revoked | holds | holds | holds | ignored | holds |
 | an open ceremony is denied | holds | holds | holds | ignored | holds |
-| a client is removed | holds | holds | named | ignored | holds |
-| a client is restricted | holds | holds | named | ignored | holds |
-| a device is recorded as lost | holds | holds | named | ignored | warned |
-| a key is created | holds | holds | named | ignored | warned |
-| a key is rotated | holds | holds | named | ignored | warned |
-| a key is restricted to clients | holds | holds | named | ignored | warned |
+| a client is removed | holds | holds | holds | ignored | holds |
+| a client is restricted | holds | holds | holds | ignored | holds |
+| a device is recorded as lost | holds | holds | holds | ignored | holds |
+| a key is created | holds | holds | holds | ignored | warned |
+| a key is rotated | holds | holds | holds | ignored | warned |
+| a key is restricted to clients | holds | holds | holds | ignored | holds |
 | a key gets an approval rule | holds | holds | holds | ignored | warned |
-| a key is disabled | holds | holds | named | ignored | warned |
-| a key is destroyed | holds | warned | named | ignored | warned |
-| a deletion is cancelled | holds | holds | warned | ignored | holds |
-| a certificate is removed | holds | lost | lost | ignored | lost |
-| a rotation is scheduled | holds | lost | lost | ignored | lost |
+| a key is disabled | holds | holds | holds | ignored | holds |
+| a key is destroyed | holds | warned | holds | ignored | warned |
+| a deletion is cancelled | holds | holds | holds | ignored | holds |
+| a certificate is removed | holds | lost | holds | ignored | lost |
+| a rotation is scheduled | holds | lost | holds | ignored | lost |
 | the DKEK is replaced | holds | holds | holds | warned | warned |`
 
 // The words in the cells.

@@ -8,9 +8,8 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/cluster/missing"
+	"github.com/keycustodian/keycustodian/internal/cluster/backupdiff"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
-	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/keybackup"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -28,7 +27,7 @@ type procedure struct {
 var procedures = []procedure{
 	{name: "restore", survivorIsDown: true, run: (*fixture).restore},
 	{name: "going back", run: (*fixture).goBack},
-	{name: "resume", isHosted: true, run: (*fixture).resume},
+	{name: "host", isHosted: true, run: (*fixture).restoreAfterRollback},
 	{name: "rehearsal", run: (*fixture).rehearse},
 	{name: "import", run: (*fixture).importBackup},
 }
@@ -41,11 +40,6 @@ type result struct {
 
 func (r result) mentions(text string) bool {
 	return slices.ContainsFunc(r.output, func(line string) bool { return strings.Contains(line, text) })
-}
-
-func (f *fixture) resultOfPlan(plan *node.RecoveryPlan) result {
-	virtualtime.Sleep(settleDelay)
-	return result{f.Leader().View(), slices.Concat(plan.Notes, plan.Commands)}
 }
 
 func (f *fixture) resultOfRestore(nodes []*nodetest.Member, request operator.Restore) result {
@@ -69,15 +63,13 @@ func (f *fixture) goBack() (result, error) {
 	return f.resultOfRestore(f.Members[:4], request), nil
 }
 
-func (f *fixture) resume() (result, error) {
+// restoreAfterRollback restores the cluster after the host program has returned to the earlier state.
+func (f *fixture) restoreAfterRollback() (result, error) {
 	f.restoreHost()
 	virtualtime.Sleep(settleDelay)
-	plan, err := f.survivor.PlanNewIncarnation(f.t.Context(), "")
-	if err != nil {
-		return result{}, err
-	}
-	f.check(f.survivor.BeginIncarnation(f.t.Context(), plan, clustertest.SignedBy(f.t, plan, f.Operators...)))
-	return f.resultOfPlan(plan), nil
+	review := f.NewIncarnation(f.t)
+	virtualtime.Sleep(settleDelay)
+	return result{f.Leader().View(), review}, nil
 }
 
 func (f *fixture) rehearse() (result, error) {
@@ -96,11 +88,31 @@ func (f *fixture) importBackup() (result, error) {
 	target := nodetest.StartWith(f.t, 3, nodetest.Options{Blank: true})
 	f.importDKEK(target)
 	backup := must(keybackup.Open(bytes.NewReader(must(os.ReadFile(f.backup))), keybackup.Options{}))
-	_, err := backup.Import(f.t.Context(), keybackup.Through(target.OperatorConfig(0).Client))
+	ctx, summary := f.t.Context(), must(fsm.VerifyBackup(bytes.NewReader(must(os.ReadFile(f.backup)))))
+	files, _ := backupdiff.List(f.backupDir)
+	states, _ := backupdiff.LoadUncontained(ctx, summary, files)
+	var later []*fsm.View
+	for _, state := range states {
+		later = append(later, state.View)
+	}
+	var r result
+	for _, effect := range must(backup.Restrict(f.earlier, later)).Effects {
+		r.output = append(r.output, string(effect.Kind))
+	}
+	_, err := backup.Import(ctx, keybackup.Through(target.OperatorConfig(0).Client))
+	if errors.Is(err, keybackup.ErrNeedsRule) {
+		r.output, err = append(r.output, err.Error()), nil
+	}
 
-	state := must(missing.ReadState("the cluster", bytes.NewReader(clustertest.Backup(f.t, target))))
-	report := missing.Find(f.t.Context(), state, missing.Evidence{Backups: []string{f.backup}, BackupDirs: []string{f.backupDir}})
-	return result{target.Leader().View(), slices.Concat(report.Texts(), report.Commands())}, err
+	versions, own, readErr := backupdiff.ReadVersions(bytes.NewReader(clustertest.Backup(f.t, target)))
+	f.check(readErr)
+	cluster, _ := own.State.Cluster()
+	findings, _ := versions.FindMissing(ctx, files, cluster.Proven.KCV)
+	for _, finding := range findings {
+		r.output = append(r.output, finding.Text)
+	}
+	r.state = target.Leader().View()
+	return r, err
 }
 
 func textsOf(lines []operator.Line) (texts []string) {

@@ -215,6 +215,9 @@ func (r *restoring) run(s *session) {
 	case 0:
 		r.crash.afterSwitches = 1 + s.rand.IntN(len(s.members))
 	case 1:
+		if r.disaster == hostRolledBack {
+			break // a member of a host's log has no switch of its own
+		}
 		m, point := pick(s.world, s.members), pick(s.world, []string{"restore checked", "restore recorded"})
 		r.crash.of, s.disturbed = m, true
 		network := s.cluster.Network

@@ -23,7 +23,7 @@ func restoreActions() []action {
 	return []action{
 		{"restore", 4, func(w *world) {
 			if w.hosted {
-				w.restoreHost()
+				w.restore(hostRolledBack)
 			} else {
 				w.restore(pick(w, []disaster{nodesHeld, logsLost, machinesLost}))
 			}
@@ -45,6 +45,8 @@ const (
 	nodesHeld    disaster = "the nodes are held"    // at least one retains its log, and people may go back to a backup
 	logsLost     disaster = "all logs are lost"     // the nodes' own backups may survive
 	machinesLost disaster = "all machines are lost" // only people's files are left
+
+	hostRolledBack disaster = "the host is rolled back" // all members continue to run
 )
 
 // restoring is the intention of nodectl cluster restore.
@@ -67,11 +69,12 @@ type restoring struct {
 	review string // of the plan
 }
 
-// restore follows a disaster in a cluster with its own log. If the restore is rightly refused, the disaster is undone.
+// restore follows a disaster. If the restore is rightly refused, the disaster is undone.
 func (w *world) restore(d disaster) {
 	need(d != majorityLost || len(w.members) > 1)
 	backups := w.restorableBackups(d)
 	need(len(backups) > 0 || d == majorityLost || d == nodesHeld)
+	need(d != hostRolledBack || len(w.hostBackups()) > 0)
 	w.prepareRestore()
 	r := w.newRestoring(d, backups)
 	c := &command{intention: r, author: pick(w, w.cluster.Operators), folder: w.t.TempDir()}
@@ -152,14 +155,14 @@ func (w *world) prepareRestore() {
 
 // newRestoring chooses the members that survive, and the backups that people find.
 func (w *world) newRestoring(d disaster, backups []*backup) *restoring {
-	r := &restoring{disaster: d, presentSurvives: d == majorityLost || d == nodesHeld, isRestorable: w.restorable()}
+	r := &restoring{disaster: d, presentSurvives: d != logsLost && d != machinesLost, isRestorable: w.restorable()}
 	order, surviving := shuffled(w, w.members), len(w.members)
 	switch {
 	case d == majorityLost:
 		surviving = 1 + w.rand.IntN(len(order)/2)
 	case d == machinesLost:
 		surviving = 0
-	case surviving > 1 && w.oneIn(3):
+	case d != hostRolledBack && surviving > 1 && w.oneIn(3):
 		surviving--
 	}
 	r.survivors, r.lost = order[:surviving], order[surviving:]
@@ -211,6 +214,10 @@ func (w *world) awaitScheduledBackup(m *member) {
 
 // strike causes the disaster, and prepares blank nodes in place of some lost members.
 func (r *restoring) strike(w *world) {
+	if r.disaster == hostRolledBack {
+		w.rollBackHost()
+		return
+	}
 	if r.disaster == majorityLost && w.oneIn(2) { // settle has waited for the ceremonies that earlier steps began
 		w.rekeyStep()
 		time.Sleep(pick(w, []time.Duration{0, 10 * time.Millisecond, 200 * time.Millisecond}))
@@ -310,11 +317,12 @@ func TestRestores(t *testing.T) {
 	testtier.Long(t)
 	changes := []string{"create", "rotate", "rotate", "disable", "delete", "remove a client", "limit a client"}
 	for name, d := range map[string]disaster{
-		"majority": majorityLost, "hold": nodesHeld, "logs": logsLost, "machines": machinesLost,
+		"majority": majorityLost, "hold": nodesHeld, "logs": logsLost, "machines": machinesLost, "host": hostRolledBack,
 	} {
 		for seed := range between(max(1, *firstSeed), max(1, *firstSeed)+*rounds-1) {
 			r := rand.New(rand.NewPCG(seed, uint64(len(d))))
 			s := script{seed: seed, setup: setup{version: fsm.CommandVersion, onDisk: seed%2 == 0, scheduled: seed%3 == 0}}
+			s.setup.hosted = d == hostRolledBack
 			add := func(names ...string) {
 				for _, name := range names {
 					s.steps = append(s.steps, step{actionNamed(name), r.Uint64()})

@@ -35,9 +35,8 @@ again or pass --retries; --yes is not enough.
 
 To approve a restore, run the same nodectl cluster restore as its author instead.
 
-You sign the plan of nodectl cluster resume with --out, which needs no network. The
-command warns if the plan undoes a change that your cluster file shows, or an escrow file
-next to it or in the current directory. Copy the signature file to the node.`
+A program with embedded nodes writes a recovery plan if it is locked out of the key of its
+own log. You sign that plan with --out, which needs no network.`
 
 // A flag that does not apply to the argument is an error, because the user relies on the check or file it requests.
 var (

@@ -1,4 +1,4 @@
-// Package backupcmd implements the "nodectl cluster" subcommands backup, restore and resume.
+// Package backupcmd implements the "nodectl cluster" subcommands backup and restore.
 package backupcmd
 
 import (

@@ -10,10 +10,12 @@ import (
 // CHANGELOG.md has the same table.
 var RemovedCommands = map[string][]string{
 	"ceremony approve":  {"approve"},
+	"cluster go-on":     {"cluster restore"},
 	"cluster init":      {"cluster setup"},
 	"cluster join":      {"cluster change --add"},
 	"cluster leave":     {"cluster change --remove"},
 	"cluster recover":   {"cluster restore"},
+	"cluster resume":    {"cluster restore"},
 	"cluster token":     {"cluster change --add"},
 	"device enter seal": {"seal enter"},
 	"dkek create":       {"cluster setup"},

@@ -34,7 +34,6 @@ func Command(a *cli.App) *cobra.Command {
 		clusterToken(a),
 		backupcmd.BackupCommand(a),
 		backupcmd.RestoreCommand(a, connectToNewCluster),
-		backupcmd.ResumeCommand(a),
 		clusterUpgrade(a),
 		clusterResetTime(a),
 	)

@@ -62,11 +62,6 @@ func runGovernCeremony(
 		}
 
 		printRemovalEffects(ctx, s, set, ceremony)
-		// HostLog is set if the nodes are embedded and store their state in the host program's log.
-		if status, err := s.Client.ClusterStatus(ctx); err == nil && status.HostLog != nil {
-			a.Infof("note: back up the host program's data once this change is done, " +
-				"because nodectl cluster resume refuses earlier backups")
-		}
 		if ceremony.State == api.CeremonyDone {
 			// Pin the new operator set now, because "nodectl node setup" and a restore rely on the pinned set.
 			if err := s.UpdatePinnedOperators(ctx); err != nil {

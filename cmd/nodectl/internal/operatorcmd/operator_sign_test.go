@@ -9,7 +9,6 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
-	"testing/synctest"
 
 	"github.com/spf13/cobra"
 
@@ -47,46 +46,21 @@ func signAs(t *testing.T, signer *nodetest.Operator, plan node.RecoveryPlan) (si
 	return statErr == nil, err
 }
 
-// The proof is not signed, so a node could otherwise evade the comparison with the signer's files by omitting it.
-func TestAPlanWithoutAValidProofIsNotSigned(t *testing.T) {
+// Nodes still apply the statement of an older release's repair, so nobody must sign one.
+func TestOnlyAPlanForALogKeyIsSigned(t *testing.T) {
 	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
-		c := nodetest.Start(t, 1)
-		view, otherProof := c.Leader().View(), nodetest.Start(t, 1).Leader().View().ProveCluster()
-		cluster, _ := view.Cluster()
-		proof := view.ProveCluster()
-		for _, row := range []struct {
-			name, kind string
-			proof      []byte
-			wantSigned bool
-		}{
-			{"valid", node.PlanRecover, proof, true},
-			{"missing", node.PlanRecover, nil, false},
-			{"truncated", node.PlanRecover, proof[:len(proof)-1], false},
-			{"of another state", node.PlanRecover, otherProof, false},
-			{"valid", node.PlanRestore, proof, true},
-			{"missing", node.PlanRestore, nil, false},
-			{"not needed", node.PlanLogKey, nil, true},
-		} {
-			statement := &fsm.RecoverStatement{
-				Cluster: cluster.ID, Incarnation: 2, Node: c.Leader().ID(), State: view.Digest(),
-				Index: 1, Term: 1, Time: 1,
-			}
-			switch row.kind {
-			case node.PlanRestore:
-				statement.Restore = &fsm.RestoreTerms{Backup: view.Digest()}
-			case node.PlanLogKey:
-				statement.LogKey = "log"
-			}
-			encoded, err := fsm.EncodeRecoverStatement(statement)
-			if err != nil {
-				t.Fatal(err)
-			}
-			plan := node.RecoveryPlan{Format: 1, Kind: row.kind, Statement: encoded, Proof: row.proof}
-			signed, err := signAs(t, c.Operators[0], plan)
-			if signed != row.wantSigned || (err == nil) != row.wantSigned {
-				t.Errorf("%s plan, proof %s: signed is %t, error %v", row.kind, row.name, signed, err)
-			}
+	for kind, statement := range map[string]*fsm.RecoverStatement{
+		node.PlanRecover: {Incarnation: 2},
+		node.PlanRestore: {Incarnation: 2, Restore: &fsm.RestoreTerms{}},
+		node.PlanLogKey:  {LogKey: "log"},
+	} {
+		encoded, err := fsm.EncodeRecoverStatement(statement)
+		if err != nil {
+			t.Fatal(err)
 		}
-	})
+		signed, err := signAs(t, nodetest.NewOperator("alice"), node.RecoveryPlan{Format: 1, Kind: kind, Statement: encoded})
+		if want := kind == node.PlanLogKey; signed != want || (err == nil) != want {
+			t.Errorf("%s plan: signed is %t, error %v", kind, signed, err)
+		}
+	}
 }

@@ -14,7 +14,6 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
-	"github.com/keycustodian/keycustodian/node/internal/recovery"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -56,15 +55,6 @@ var scenes = []func(*loner){
 		o.try(api.DKEKImport, api.ImportDKEKRequest{
 			KCV: "0123456789ABCDEF", At: []api.ImportPart{{Node: o.Members[0].Name, Files: 1}, {Node: o.Members[1].Name, Files: 1}},
 		})
-		o.RestoreHost(func() { o.together(api.ClientAdd, newUser("later")) })
-		o.at = o.Leader()
-		file := clustertest.Decode[api.IncarnationPlan](o.t, o.try(api.ClusterPlan, api.IncarnationPlanRequest{Reason: "restored"})).Plan
-		plan, _, err := recovery.ParsePlan(file)
-		clustertest.Must(o.t, err)
-		signature, err := fsm.SignMessage(o.Operators[0].Key, fsm.DomainRecover, plan.Statement)
-		clustertest.Must(o.t, err)
-		own := api.Approval{Operator: o.Operators[0].Public().Fingerprint().String(), Signature: signature}
-		o.try(api.ClusterGoOn, api.IncarnationRequest{Plan: file, Approvals: []api.Approval{own, own}})
 	},
 }
 

@@ -62,8 +62,7 @@ var operatorOutcomes = []struct {
 		"key.rotate ruled", "key.schedule ruled",
 	}},
 	{[2]string{"no", "no"}, []string{
-		"key.fetch", "cluster.go-on",
-		"restore.stage", "restore.switch",
+		"key.fetch", "restore.stage", "restore.switch",
 		"setup.enter", "dkek.escrow-collect", "dkek.escrow-send", "dkek.supply",
 		"setup.prepare", "cluster.init", "cluster.join", "cluster.rotate-key", "cluster.reconnect", "secret.seal",
 		"secret.pin", "secret.so-pin", "secret.shares", "secret.share-key", "device.reseal", "device.reseal-prepare", "device.pin-change",

@@ -184,18 +184,13 @@ func TestARestoreForgetsNoLostDevice(t *testing.T) {
 	})
 }
 
-func TestARestoredHostNamesALostDevice(t *testing.T) {
+func TestARestoredHostKeepsADeviceLost(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		r := startRekeying(t, 3, nodetest.Options{Hosted: true})
 		r.RestoreHost(func() { r.reportStolen() })
-		plan, err := r.Leader().PlanNewIncarnation(t.Context(), "the host was restored")
-		if err != nil || !strings.Contains(fmt.Sprint(plan.Commands), "nodectl device retire card --lost --kcv "+r.first.String()) {
-			t.Fatalf("%+v, %v", plan, err)
-		}
 		r.NewIncarnation(t)
-		r.reportStolen()
 		r.warnsOfLostDevice(true)
 	})
 }
@@ -296,7 +291,7 @@ func TestOneKeyDoesNotStopARebuild(t *testing.T) {
 	})
 }
 
-func TestARestoredHostNamesARemovedClient(t *testing.T) {
+func TestARestoredHostKeepsAClientRemoved(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -307,12 +302,10 @@ func TestARestoredHostNamesARemovedClient(t *testing.T) {
 			clustertest.Call(r.Cluster, r.Leader(), api.ClientRemove, api.ClientRemoveRequest{Client: "web"}, nil)
 		}
 		r.RestoreHost(remove)
-		plan, err := r.Leader().PlanNewIncarnation(t.Context(), "the host was restored")
-		if err != nil || !strings.Contains(fmt.Sprint(plan.Commands), "nodectl client remove web") {
-			t.Fatalf("%+v, %v", plan, err)
-		}
 		r.NewIncarnation(t)
-		remove()
+		if clients := r.Leader().View().Count(fsm.TableClients); clients != 0 {
+			t.Errorf("%d clients, want none", clients)
+		}
 	})
 }
 

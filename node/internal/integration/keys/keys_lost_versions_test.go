@@ -302,15 +302,13 @@ func TestLostNamesAndNumbersAreNotGivenAgain(t *testing.T) {
 	})
 }
 
-// Unlike a restore, a resume can give a lost number to another version.
+// A rotation skips the lost numbers, but a new key of the same name starts at 1.
 func TestALostVersionWhoseNumberIsTaken(t *testing.T) {
 	testtier.Long(t)
-	t.Parallel()
-	withResume(t, func(t *testing.T, r ruled, backUp func() func()) {
+	eachRollback(t, func(t *testing.T, r ruled, backUp func() func()) {
 		h := history(r)
-		h.create("k", hsm.AES256)
 		rollBack := backUp()
-		h.rotate("k")
+		h.create("k", hsm.AES256)
 		sealed := h.seal("k")
 		rollBack()
 		away := h.Follower()
@@ -323,13 +321,13 @@ func TestALostVersionWhoseNumberIsTaken(t *testing.T) {
 		h.must(h.Leader().CreateKey(t.Context(), node.KeySpec{Name: "other", Type: hsm.AES256}))
 		var starting sync.WaitGroup
 		starting.Go(func() { time.Sleep(3 * time.Second); away.Start() }) // the key wants three copies
-		h.rotate("k")
+		h.create("k", hsm.AES256)
 		starting.Wait()
-		if err := h.adopt(away, "k@2", ""); !errors.Is(err, fsm.Exists) {
+		if err := h.adopt(away, "k@1", ""); !errors.Is(err, fsm.Exists) {
 			t.Errorf("under a number that is taken: %v", err)
 		}
-		h.must(nil, h.adopt(away, "k@2", "k@3"))
-		h.opens("k@3", sealed)
+		h.must(nil, h.adopt(away, "k@1", "k@2"))
+		h.opens("k@2", sealed)
 	})
 }
 

@@ -68,16 +68,15 @@ func TestWaitsBeginAgainAfterAPutBack(t *testing.T) {
 				t.Fatal(err)
 			}
 		})
+		for _, m := range f.Members {
+			clustertest.ForgetPreviousState(m)
+		}
+		virtualtime.Sleep(15 * time.Second)
 		f.Follower().Crash()
-		plan, err := f.Leader().PlanNewIncarnation(t.Context(), "")
-		if err == nil {
-			err = f.Leader().BeginIncarnation(t.Context(), plan, clustertest.SignedBy(t, plan, f.Operators...))
-		}
-		if err != nil {
-			t.Fatal(err)
-		}
+		virtualtime.Sleep(15 * time.Second)
+		review := clustertest.RestoreHosted(t, f.Cluster, operator.Restore{AcceptLoss: true})
 		virtualtime.Sleep(45 * time.Second)
-		wantNewWait(t, f.Leader(), plan.Notes, "tables")
+		wantNewWait(t, f.Leader(), review, "tables")
 	})
 }
 
@@ -107,7 +106,12 @@ func TestAPinnedRuleHoldsForDeletionsAfterARestore(t *testing.T) {
 		}()
 		virtualtime.Sleep(5 * time.Second)
 		rollBack()
-		r.pending(r.Leader().DeleteKey(t.Context(), "root", time.Millisecond))
+		var err error
+		r.Eventually("the rule is not missing", func() bool {
+			err = r.Leader().DeleteKey(t.Context(), "root", time.Millisecond)
+			return !errors.Is(err, &api.Error{Code: api.CodeNoQuorum})
+		})
+		r.pending(err)
 		virtualtime.Sleep(30 * time.Second)
 		for name, want := range map[string]fsm.VersionState{"root": fsm.Enabled, "kept": fsm.Disabled} {
 			if state := clustertest.FirstVersion(r.Leader(), name).State; state != want {
@@ -115,7 +119,7 @@ func TestAPinnedRuleHoldsForDeletionsAfterARestore(t *testing.T) {
 			}
 		}
 		cancel()
-		// A node refuses all requests until its host has been resumed.
+		// A node refuses all requests between its host's rollback and the restore.
 		if err := <-ended; !errors.Is(err, context.Canceled) && r.Leader().Embedder == nil {
 			t.Errorf("the caller did not go on waiting: %v", err)
 		}
@@ -131,8 +135,13 @@ func TestAReinstatedRuleEnablesNoDeletedVersionDuringAnUpgrade(t *testing.T) {
 		f := clustertest.Start(t, 3, nodetest.Options{Hosted: true, Operators: 3, Configure: older})
 		f.Create(f.Leader(), "leaked", hsm.ECDSAP256)
 		clustertest.Must(t, f.Leader().DeleteKey(t.Context(), "leaked", time.Hour))
+		for _, m := range f.Members {
+			m.Config.Memory.ReadUpTo(0)
+			m.Restart()
+		}
+		virtualtime.Sleep(30 * time.Second)
 		f.RestoreHost(func() { ruled{f.Cluster, t}.setRule("leaked") })
-		f.NewIncarnation(t)
+		restoreWithout(t, f, f.Members[0])
 		f.Eventually("the rule is reinstated", func() bool { return f.Leader().View().Rule("leaked") != nil })
 		if state := clustertest.FirstVersion(f.Leader(), "leaked").State; state != fsm.Disabled {
 			t.Errorf("the deleted version is %s", state)
@@ -160,7 +169,7 @@ func TestAMemberWithoutThePinAsksTheOthers(t *testing.T) {
 	})
 }
 
-// The new incarnation has neither the caller's ceremony nor, at first, the rule.
+// The new incarnation does not have the caller's ceremony.
 func TestAProgramGoesOnWaitingAfterAPutBack(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
@@ -196,7 +205,7 @@ func TestAUseAsksForApprovalsRightAfterAPutBack(t *testing.T) {
 		f.Create(f.Leader(), "root", hsm.ECDSAP256)
 		r, far := ruled{f.Cluster, t}, f.Follower()
 		f.RestoreHost(func() {
-			for _, name := range []string{"a", "b", "c", "root"} { // they are put back in this order
+			for _, name := range []string{"a", "b", "c", "root"} {
 				r.setRule(name)
 			}
 		})
@@ -217,7 +226,7 @@ func TestARemovedRuleIsPutBackBeforeACeremonyOpens(t *testing.T) {
 		f.Create(f.Leader(), "k", hsm.ECDSAP256)
 		r, far := ruled{f.Cluster, t}, f.Follower()
 		f.RestoreHost(func() {
-			for _, name := range strings.Split("abcdefghijk", "") { // they are put back in this order
+			for _, name := range strings.Split("abcdefghijk", "") {
 				r.setRule(name)
 			}
 			removal, err := r.Leader().OpenKeyRule(t.Context(), "k", 0, nil, node.CeremonyOptions{})
@@ -268,8 +277,8 @@ func TestARuleReturnsWithABackupOfAnOlderCommandVersion(t *testing.T) {
 // stopped member.
 type rollbackTest func(t *testing.T, r ruled, backUp func() (rollBack func()))
 
-// eachRollback runs test once with a restore, which puts the pinned rules into its state, and once with a resume, after
-// which the nodes must reinstate them.
+// eachRollback runs test once with a restore that puts the pinned rules into its state, and once with one on a host's
+// log that misses them, so that a node must reinstate them.
 func eachRollback(t *testing.T, test rollbackTest) {
 	t.Parallel()
 	t.Run("restore", func(t *testing.T) {
@@ -285,15 +294,16 @@ func eachRollback(t *testing.T, test rollbackTest) {
 			})
 		})
 	})
-	t.Run("resume", func(t *testing.T) { withResume(t, test) })
+	t.Run("host", func(t *testing.T) { withHostedRestore(t, test) })
 }
 
-func withResume(t *testing.T, test rollbackTest) {
+func withHostedRestore(t *testing.T, test rollbackTest) {
 	synctest.Test(t, func(t *testing.T) {
 		f := clustertest.Start(t, 3, nodetest.Options{Operators: 4, Hosted: true})
 		test(t, ruled{f.Cluster, t}, func() func() {
 			restoreHost := f.BackUpHost()
 			return func() {
+				witness := f.Leader()
 				restoreHost()
 				for _, m := range f.Members {
 					if m.Node == nil {
@@ -301,8 +311,23 @@ func withResume(t *testing.T, test rollbackTest) {
 					}
 				}
 				virtualtime.Sleep(15 * time.Second)
-				f.NewIncarnation(t)
+				restoreWithout(t, f, witness)
 			}
 		})
+	})
+}
+
+// restoreWithout restores the cluster to the state in the host's log. Only witness knows of any later change, and it is
+// down meanwhile.
+func restoreWithout(t *testing.T, f *clustertest.Fixture, witness *nodetest.Member) {
+	witness.Crash()
+	for _, m := range clustertest.Others(f.Cluster, witness) {
+		clustertest.ForgetPreviousState(m, clustertest.FileNames(m.Config.Memory, "rules")...)
+	}
+	virtualtime.Sleep(15 * time.Second)
+	clustertest.RestoreHosted(t, f.Cluster, operator.Restore{AcceptLoss: true})
+	witness.Start()
+	f.Eventually("the witness has the restored state", func() bool {
+		return witness.View().Incarnation() == f.Leader().View().Incarnation()
 	})
 }

@@ -81,28 +81,28 @@ func TestAnUpgradeAsksTheMembersAgain(t *testing.T) {
 	})
 }
 
-func TestAResumeReturnsToTheEnabledVersion(t *testing.T) {
+func TestAHostedRestoreDoesNotLowerTheVersion(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
-	for _, want := range []uint64{fsm.MinLiveVersion, fsm.CommandVersion} {
+	for _, enabled := range []uint64{fsm.MinLiveVersion, fsm.CommandVersion} {
 		synctest.Test(t, func(t *testing.T) {
 			older := func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(fsm.MinLiveVersion) }
 			c := nodetest.StartWith(t, 3, nodetest.Options{Blank: true, Hosted: true, Configure: older})
 			installThisBuild(c.Members...)
 			restore := backUpHost(t, c)
-			c.Token() // a change that the resume discards
-			if want > fsm.MinLiveVersion {
+			c.Token() // a change that the rollback discards
+			if enabled > fsm.MinLiveVersion {
 				clustertest.Call(c, c.Leader(), api.ClusterUpgrade, api.UpgradeRequest{}, nil)
 			}
 			virtualtime.Sleep(time.Second)
 			for _, m := range c.Members {
-				m.Restart() // only the file remembers the version
+				m.Restart()
 			}
 			virtualtime.Sleep(30 * time.Second)
-			resume(t, c, restore)
+			rollBackAndRestore(t, c, restore)
 			virtualtime.Sleep(30 * time.Second)
-			if got := commandVersion(c.Leader()); got != want {
-				t.Errorf("after the resume the version is %d, want %d", got, want)
+			if got := commandVersion(c.Leader()); got != fsm.CommandVersion {
+				t.Errorf("version %d was enabled, and the restore has %d", enabled, got)
 			}
 		})
 	}

@@ -38,7 +38,7 @@ func startHosts(t *testing.T) (c *nodetest.Cluster, goOn func()) {
 	c = nodetest.StartWith(t, 3, nodetest.Options{Hosted: true})
 	createKey(t, c, "kept")
 	restore := backUpHost(t, c)
-	return c, func() { resume(t, c, restore) }
+	return c, func() { rollBackAndRestore(t, c, restore) }
 }
 
 func backUpHost(t *testing.T, c *nodetest.Cluster) (restore func()) {
@@ -54,14 +54,11 @@ func backUpHost(t *testing.T, c *nodetest.Cluster) (restore func()) {
 	}
 }
 
-// resume restores the host, and begins a new incarnation.
-func resume(t *testing.T, c *nodetest.Cluster, restore func()) *node.RecoveryPlan {
+// rollBackAndRestore rolls the host back, and restores the cluster.
+func rollBackAndRestore(t *testing.T, c *nodetest.Cluster, rollBack func()) {
 	t.Helper()
-	restore()
-	plan, err := c.Leader().PlanNewIncarnation(t.Context(), "")
-	clustertest.Must(t, err)
-	clustertest.Must(t, c.Leader().BeginIncarnation(t.Context(), plan, clustertest.SignedBy(t, plan, c.Operators...)))
-	return plan
+	rollBack()
+	clustertest.RestoreHosted(t, c, operator.Restore{})
 }
 
 // Each time begins an incarnation above the one before, and not above that of the backup.
@@ -151,25 +148,34 @@ func TestAHostsPlanCountsOnce(t *testing.T) {
 		virtualtime.Sleep(time.Minute)
 		restore := backUpHost(t, c)
 		createKey(t, c, "lost")
-		plan := resume(t, c, restore)
 		restore()
-		if c.Leader().BeginIncarnation(t.Context(), plan, clustertest.SignedBy(t, plan, c.Operators...)) == nil {
-			t.Error("incarnation 2 has begun twice")
+		r, err := clustertest.PlanHostedRestore(t, c, operator.Restore{})
+		clustertest.Must(t, err)
+		clustertest.Must(t, r.Switch())
+		createKey(t, c, "later")
+		restore()
+		_ = r.Switch() // it may report that the nodes have already switched
+		if _, err := c.Leader().CreateKey(t.Context(), node.KeySpec{Name: "new", Type: hsm.AES256}); err == nil {
+			t.Error("an incarnation has begun twice")
 		}
+		clustertest.RestoreHosted(t, c, operator.Restore{})
+		must(c.Leader().Key(t.Context(), "later"))
 	})
 }
 
-func TestAHostRemembersTheRemovalOfAClientThatCameBack(t *testing.T) {
+func TestAHostKeepsAClientRemoved(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, _ := startHosts(t)
 		addTokens(c, "gone")
 		with := backUpHost(t, c)
 		removeClients(c, "gone")
-		for _, restore := range []func(){with, backUpHost(t, c)} {
-			resume(t, c, restore)
+		for _, restore := range []func(){with, backUpHost(t, c), with} {
+			rollBackAndRestore(t, c, restore)
 			virtualtime.Sleep(time.Minute)
+			if c.Leader().View().Count(fsm.TableClients) > 0 {
+				t.Fatal("the removed client is back")
+			}
 		}
-		wantNote(t, resume(t, c, with).Commands, "nodectl client remove gone")
 	})
 }
 
@@ -184,17 +190,18 @@ func TestAHostKeepsAMemberRemoved(t *testing.T) {
 		virtualtime.Sleep(time.Minute)
 		clustertest.Call(c, c.Leader(), api.MemberRemove, api.MemberRemoveRequest{Node: stolen.Name}, nil)
 		clustertest.Reshare(t, c, node.CeremonyOptions{})
-		later := backUpHost(t, c)
-		for _, want := range []string{added.Name + " joined after the backup", "2 holders of DKEK shares (epoch 2) are left"} {
-			notes := resume(t, c, restore).Notes
-			wantNote(t, notes, stolen.Name+" was removed after the backup, and stays removed")
-			wantNote(t, notes, want)
-			if _, ok := c.Leader().View().Member(id); ok {
+		for _, restore := range []func(){restore, restore, backUpHost(t, c)} {
+			rollBackAndRestore(t, c, restore)
+			view := c.Leader().View()
+			if _, ok := view.Member(id); ok {
 				t.Fatal("the removed node is a member again")
+			}
+			sharing, _ := view.ProvenSharing()
+			if _, ok := view.Member(added.ID()); !ok || sharing.Plan.HolderIndex(added.ID()) < 0 {
+				t.Fatal("the node that joined after the backup has lost its membership or its share")
 			}
 			virtualtime.Sleep(time.Minute)
 		}
-		wantNote(t, resume(t, c, later).Notes, added.Name+" is a member again")
 	})
 }
 
@@ -205,35 +212,55 @@ func TestAHostsBackupFromBeforeAChangeOfPolicy(t *testing.T) {
 		clustertest.Call(c, m, api.OperatorGovern, api.GovernRequest{Number: 1, Policy: &api.Policy{Copies: 2, DeleteAfterSeconds: 60}}, nil)
 		c.Approve(m.Ceremonies()[0].ID, 1)
 		virtualtime.Sleep(time.Second)
-		later := backUpHost(t, c)
-		createKey(t, c, "lost")
-		restore()
-		if _, err := m.PlanNewIncarnation(t.Context(), ""); err == nil || !errors.Is(m.Explain(err), &api.Error{Code: api.CodeWrongState}) {
-			t.Errorf("want a refusal, and no internal error: %v", err)
+		rollBackAndRestore(t, c, restore)
+		if cluster, _ := m.View().Cluster(); cluster.Operators.Number != 2 {
+			t.Errorf("the cluster has returned to operator set %d", cluster.Operators.Number)
 		}
-		resume(t, c, later)
+		createKey(t, c, "after")
 	})
 }
 
-// The restore of the host has put a member back on a build that rejects a statement with Wait.
-func TestAResumeIsRefusedIfAMemberWasDowngraded(t *testing.T) {
+// The restore of the host has put a member back on a build that would skip the cluster's restore.
+func TestAHostedRestoreIsRefusedIfAMemberWasDowngraded(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c, _ := startHosts(t)
-		clustertest.Must(t, c.Leader().DeleteKey(t.Context(), "kept", time.Hour))
 		restore := backUpHost(t, c)
 		createKey(t, c, "lost")
 		restore()
 		downgraded := c.Follower()
-		clustertest.LocalOf(downgraded.Node).SetMaxVersionForTest(6)
-
-		plan := must(c.Leader().PlanNewIncarnation(t.Context(), ""))
-		approvals := clustertest.SignedBy(t, plan, c.Operators...)
-		err := c.Leader().BeginIncarnation(t.Context(), plan, approvals)
-		if !errors.Is(err, fsm.WrongState) || !strings.Contains(err.Error(), downgraded.Name) {
+		clustertest.LocalOf(downgraded.Node).SetMaxVersionForTest(fsm.MinLiveVersion)
+		r, err := clustertest.PlanHostedRestore(t, c, operator.Restore{})
+		if err == nil {
+			err = r.Switch()
+		}
+		if err == nil || !strings.Contains(err.Error(), downgraded.Name) {
 			t.Fatalf("want a refusal that names %s, got %v", downgraded.Name, err)
 		}
-		clustertest.LocalOf(downgraded.Node).SetMaxVersionForTest(fsm.MinLiveVersion)
-		clustertest.Must(t, c.Leader().BeginIncarnation(t.Context(), plan, approvals))
+		clustertest.LocalOf(downgraded.Node).SetMaxVersionForTest(fsm.CommandVersion)
+		clustertest.RestoreHosted(t, c, operator.Restore{})
+	})
+}
+
+// Each restore offsets the indexes. A member that starts before it has applied one must not seem to have lost entries.
+func TestAMemberRestartsAfterAHostedRestore(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c, _ := startHosts(t)
+		rollBack := backUpHost(t, c)
+		restartFollower := func() {
+			virtualtime.Sleep(time.Minute) // until the others have recorded its index
+			m := c.Follower()
+			m.Restart()
+			virtualtime.Sleep(time.Minute)
+			clustertest.Must(t, m.Err())
+		}
+		for _, name := range []string{"first", "second"} {
+			createKey(t, c, name)
+			rollBack()
+			restartFollower()
+			clustertest.RestoreHosted(t, c, operator.Restore{})
+			restartFollower()
+		}
 	})
 }

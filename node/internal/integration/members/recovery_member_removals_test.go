@@ -1,8 +1,7 @@
 package members_test
 
 import (
-	"context"
-	"slices"
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -13,27 +12,26 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
-	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/internal/local"
-	"github.com/keycustodian/keycustodian/node/internal/recovery"
 	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/operator"
 )
 
-// The plan is made at a member that was cut off during the removal, and that received only the restored state.
-func TestAResumeLearnsOfRemovalsFromOtherMembers(t *testing.T) {
+// One member was cut off during the removal, and has received only the host's restored state.
+func TestAHostedRestoreLearnsOfRemovalsFromOtherMembers(t *testing.T) {
 	testtier.Long(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.StartWith(t, 4, nodetest.Options{Hosted: true})
 		leader := c.Leader()
 		followers := clustertest.Others(c, leader)
-		planner, stolen, witness := followers[0], followers[1], followers[2]
+		unaware, stolen, witness := followers[0], followers[1], followers[2]
 		stolenID, restore := stolen.ID(), backUpHost(t, c)
 		createKey(t, c, "lost")
 		virtualtime.Sleep(5 * time.Second)
-		c.Network.Isolate(planner.Host)
+		c.Network.Isolate(unaware.Host)
 		clustertest.Must(t, leader.Embedder.Raft.RemoveServer(raft.ServerID(stolen.Name), 0, 0).Error())
 		stolen.Crash()
 		virtualtime.Sleep(time.Minute)
@@ -42,8 +40,8 @@ func TestAResumeLearnsOfRemovalsFromOtherMembers(t *testing.T) {
 		restore()
 		c.Network.HealAll()
 		virtualtime.Sleep(time.Minute)
-		if _, knows := planner.View().Removed(stolenID); knows {
-			t.Fatal("the planning member knows of the removal itself")
+		if _, knows := unaware.View().Removed(stolenID); knows {
+			t.Fatal("the member that was cut off knows of the removal itself")
 		}
 
 		// The witnesses also remember the removal without their copy of the state.
@@ -53,55 +51,50 @@ func TestAResumeLearnsOfRemovalsFromOtherMembers(t *testing.T) {
 			m.Start()
 			virtualtime.Sleep(time.Minute)
 		}
-		plan, err := planner.PlanNewIncarnation(t.Context(), "")
-		clustertest.Must(t, err)
-		_, statement, err := node.ParseRecoveryPlan(must(plan.Encode()))
-		clustertest.Must(t, err)
-		if !slices.Equal(statement.Lost, []dkek.NodeID{stolenID}) {
-			t.Fatalf("the plan declares %v lost: %q", statement.Lost, plan.Notes)
-		}
-		wantNote(t, plan.Notes, "according to")
-		clustertest.Must(t, planner.BeginIncarnation(t.Context(), plan, clustertest.SignedBy(t, plan, c.Operators...)))
-		if count := planner.View().Count(fsm.TableMembers); count != 3 {
-			t.Errorf("%d members after the resume", count)
+		clustertest.RestoreHosted(t, c, operator.Restore{})
+		if _, isRemoved := unaware.View().Removed(stolenID); !isRemoved || unaware.View().Count(fsm.TableMembers) != 3 {
+			t.Errorf("%d members after the restore", unaware.View().Count(fsm.TableMembers))
 		}
 	})
 }
 
-func TestAResumeWarnsIfNoMajorityReportsRemovals(t *testing.T) {
+// The members that do not respond may be the only ones that know of a removal.
+func TestAHostedRestoreRequiresAMajorityToRespond(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c, _ := startHosts(t)
 		restore := backUpHost(t, c)
 		createKey(t, c, "lost")
-		others := clustertest.Others(c, c.Leader())
-		refuseMethod(t, others[0], recovery.MethodRemovals)
-		notes := resume(t, c, restore).Notes
-		if !slices.Contains(notes, others[0].Name+" did not report which members were removed after the backup") {
-			t.Errorf("with a majority: %q", notes)
-		}
-		refuseMethod(t, others[1], recovery.MethodRemovals)
-		wantNote(t, resume(t, c, restore).Notes, "WARNING: "+others[0].Name+", "+others[1].Name+" did not report")
-		createKey(t, c, "after")
-	})
-}
-
-func TestAResumeWarnsOfARemovalThatOnlyAnotherMemberReports(t *testing.T) {
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
-		c, _ := startHosts(t)
-		restore := backUpHost(t, c)
-		createKey(t, c, "lost")
-		others := clustertest.Others(c, c.Leader())
-		liar, honest := others[0], others[1]
-		lie := func(context.Context, *fsm.Member, local.Empty) ([]dkek.NodeID, error) {
-			return []dkek.NodeID{honest.ID()}, nil
-		}
-		local.Handle(clustertest.LocalOf(liar.Node), recovery.MethodRemovals, lie)
-		planner := c.Leader()
 		restore()
-		plan, err := planner.PlanNewIncarnation(t.Context(), "")
+		others := clustertest.Others(c, c.Leader())
+		others[0].Crash()
+		r, err := clustertest.PlanHostedRestore(t, c, operator.Restore{})
 		clustertest.Must(t, err)
-		wantNote(t, plan.Notes, "WARNING: only "+liar.Name+" reports that "+honest.Name+" was removed")
+		wantNote(t, r.Review(), others[0].Name+" does not respond")
+		others[1].Crash()
+		_, err = clustertest.PlanHostedRestore(t, c, operator.Restore{})
+		if err == nil || !strings.Contains(err.Error(), "only 1 of 3 members respond") {
+			t.Errorf("without a majority: %v", err)
+		}
+	})
+}
+
+// The file is not signed, so it removes no member by itself.
+func TestARemovalInAnOldFileStopsARestore(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		c, _ := startHosts(t)
+		restore := backUpHost(t, c)
+		createKey(t, c, "lost")
+		reporter, accused := c.Members[0], c.Members[1]
+		content := must(local.WireEncoder.Marshal([]dkek.NodeID{accused.ID()}))
+		clustertest.WriteFile(reporter.Config.Memory, "known-removals", content)
+		restore()
+		_, err := clustertest.PlanHostedRestore(t, c, operator.Restore{})
+		if err == nil || !strings.Contains(err.Error(), reporter.Name) || !strings.Contains(err.Error(), accused.Name) {
+			t.Fatalf("want a refusal that names both members, got %v", err)
+		}
+		review := clustertest.RestoreHosted(t, c, operator.Restore{Reinstate: []string{accused.Name}})
+		wantNote(t, review, accused.Name+" is reinstated")
 	})
 }

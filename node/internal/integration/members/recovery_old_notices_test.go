@@ -96,7 +96,7 @@ func recoverAsRelease080(t *testing.T, c *nodetest.Cluster, m *nodetest.Member, 
 	if stored := clustertest.ReadFile(memory, "recovery-notices"); stored != nil {
 		clustertest.Must(t, local.WireDecoder.Unmarshal(stored, &notices))
 	}
-	notices = append(notices, oldNotice{Statement: before.ProveCluster()}, notice)
+	notices = append(notices, oldNotice{Statement: []byte("a proof")}, notice)
 	clustertest.WriteFile(memory, "recovery-notices", must(local.WireEncoder.Marshal(notices)))
 }
 
@@ -152,7 +152,7 @@ func TestAnAbandonedPlanFencesNobody(t *testing.T) {
 			"does not declare":       func(s *fsm.RecoverStatement) { s.Lost = []dkek.NodeID{c.Members[2].ID()} },
 			"already in incarnation": func(s *fsm.RecoverStatement) { s.Incarnation = 1 },
 			"is not a member":        func(s *fsm.RecoverStatement) { s.Node = dkek.NodeID{1} },
-			"cluster resume":         func(s *fsm.RecoverStatement) { s.Index = 0 },
+			"host program's log":     func(s *fsm.RecoverStatement) { s.Index = 0 },
 			"another cluster":        func(s *fsm.RecoverStatement) { s.Cluster = dkek.ClusterID{1} },
 			"only 1 of 2":            func(s *fsm.RecoverStatement) { s.Lost = []dkek.NodeID{victim.ID()} },
 		} {

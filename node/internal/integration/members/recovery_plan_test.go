@@ -3,12 +3,10 @@ package members_test
 import (
 	"bytes"
 	"testing"
-	"testing/synctest"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node"
-	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
 // A plan file may come from a machine that is not trusted. Every file that is accepted is
@@ -44,28 +42,6 @@ func FuzzParseRecoveryPlan(f *testing.F) {
 		again, err := fsm.EncodeRecoverStatement(statement)
 		if err != nil || !bytes.Equal(again, plan.Statement) {
 			t.Errorf("%x is read as %x, %v", plan.Statement, again, err)
-		}
-	})
-}
-
-func TestAProofShowsOnlyTheOperatorsOfItsState(t *testing.T) {
-	t.Parallel()
-	synctest.Test(t, func(t *testing.T) {
-		c := nodetest.StartWith(t, 1, nodetest.Options{Blank: true})
-		view := c.Leader().View()
-		cluster, _ := view.Cluster()
-		statement := fsm.RecoverStatement{Cluster: cluster.ID, State: view.Digest()}
-		must(statement.VerifyCluster(view.ProveCluster()))
-
-		c.Token() // changes the state
-		genuine, forged := c.Operators[0].Public().Public, nodetest.NewOperator("mallory").Public().Public
-		for name, proof := range map[string][]byte{
-			"another state":   c.Leader().View().ProveCluster(),
-			"other operators": bytes.Replace(view.ProveCluster(), genuine, forged, 1),
-		} {
-			if _, err := statement.VerifyCluster(proof); err == nil {
-				t.Errorf("a proof of %s was accepted", name)
-			}
 		}
 	})
 }

@@ -24,7 +24,8 @@ func (c *collector) mayStayAbsent(m api.Endpoint) bool {
 	}
 	isReplaced := slices.ContainsFunc(c.options.Nodes, func(node api.Endpoint) bool { return node.Name == m.Name })
 	isGivenUp := slices.Contains(c.options.Lost, m.Name) || slices.Contains(c.options.Lost, m.ID)
-	return slices.ContainsFunc(c.responses, hasServer) && !isReplaced && !isGivenUp
+	wasRemoved := c.findRecordedRemoval(m.ID) != nil
+	return slices.ContainsFunc(c.responses, hasServer) && !isReplaced && !isGivenUp && !wasRemoved
 }
 
 // findEntriesLostInRollback describes the entries that members had applied before a rollback of the host program, and

@@ -61,7 +61,10 @@ func (c *collector) checkMemberLists() (unused []string, err error) {
 	unused = slices.Clone(c.options.Reinstate)
 	for _, r := range c.responses {
 		other := c.findLaterMemberList(r)
-		if other == nil || slices.Contains(other.Report.Members, r.ID) || c.isRequested(r.Endpoint) {
+		if other == nil || slices.Contains(other.Report.Members, r.ID) {
+			other = c.findRecordedRemoval(r.ID)
+		}
+		if other == nil || c.isRequested(r.Endpoint) {
 			continue
 		}
 		if slices.Contains(c.options.Reinstate, r.Name) {
@@ -94,6 +97,16 @@ func (c *collector) findLaterMemberList(subject *response) (newest *response) {
 		}
 	}
 	return newest
+}
+
+// findRecordedRemoval returns a response whose file known-removals lists the member with the given ID, or nil.
+func (c *collector) findRecordedRemoval(id string) *response {
+	for _, r := range c.responses {
+		if slices.Contains(r.Report.KnownRemovals, id) && !c.isRemoved(r) {
+			return r
+		}
+	}
+	return nil
 }
 
 // isRemoved reports whether a state that counts has removed the sender of r.
