@@ -13,7 +13,7 @@ import (
 // The cluster's command version determines which formats may be written to the log. It rises only to a version that
 // every member supports, and builds that do not support it can then no longer run as members.
 //
-// The leader raises the version by itself as far as [Node.enabledVersion], which is at least [fsm.MinLiveVersion].
+// The leader raises the version by itself as far as [fsm.MinLiveVersion].
 // A cluster with older data is therefore below that floor only for seconds, unless a member is dead. Other packages
 // assume the floor, and [Node.Propose] refuses what a cluster below it cannot store.
 //
@@ -68,18 +68,15 @@ func (n *Node) raiseToFloorFor(ctx context.Context, command fsm.Command) error {
 	return n.RaiseToFloor(ctx)
 }
 
-// StartVersionRaiser starts a goroutine that raises the command version as far as is enabled whenever
-// this node is the leader. On every node, the goroutine also keeps [enabledVersionFile] up to date.
+// StartVersionRaiser starts a goroutine that raises the command version as far as [fsm.MinLiveVersion] whenever
+// this node is the leader.
 func (n *Node) StartVersionRaiser(membership *Membership) {
 	stateChanged := membership.State.Watch(fsm.TableMembers, fsm.TableCluster)
-	n.loadEnabledVersion(membership)
 	n.Go(func(ctx context.Context) {
 		for {
 			leaderChanged := membership.Log.LeaderChanged()
-			n.saveEnabledVersion(membership)
-
 			view := n.View()
-			if target := min(view.CommonVersion(), n.enabledVersion()); n.IsLeader() && view.CommandVersion() < target {
+			if target := min(view.CommonVersion(), fsm.MinLiveVersion); n.IsLeader() && view.CommandVersion() < target {
 				if err := n.raiseCommandVersion(ctx, n.SelfCaller(), target); err != nil && ctx.Err() == nil {
 					n.Logger().Info("cannot upgrade the cluster's command version yet, will retry", "reason", err)
 				}

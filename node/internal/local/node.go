@@ -104,7 +104,6 @@ type Node struct {
 	currentKey atomic.Pointer[NodeKey] // identity.Key, readable without identityMu
 
 	maxCommandVersion atomic.Uint64 // highest command version that the node supports; tests can override it
-	savedVersion      atomic.Uint64 // command version stored in enabledVersionFile; 0 if none
 	versionRaiseLock  wait.Lock     // held while this node proposes to raise the command version
 
 	clusterAtStart atomic.Pointer[dkek.ClusterID] // nil if the node was in no cluster when it started
