@@ -333,7 +333,7 @@ func TestABackupOutlivesTheVersionOfItsDataKeys(t *testing.T) {
 	})
 }
 
-// Until the cluster is resumed, the node serves its state from before the restore, in which the version is destroyed.
+// Until the cluster is restored, the node serves its state from before the rollback, in which the version is destroyed.
 func TestNoLossIsReportedBetweenARestoreAndTheResumption(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		a := startServers(t, 1)[0]

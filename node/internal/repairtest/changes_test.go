@@ -18,7 +18,6 @@ type change struct {
 
 	commands []string // the command lines that would repeat it, in the form of [fixture.commandsIn]
 	warning  string   // part of the warning of a procedure that has no command for it
-	refusal  string   // part of the error of a procedure that refuses to undo the change
 }
 
 func (c change) isRepeatedBy(command string) bool { return slices.Contains(c.commands, command) }
@@ -52,7 +51,6 @@ var changes = []change{{
 	},
 	holdsIn: func(_ *fixture, v *fsm.View) bool { return policyOf(v).DeleteTime() == 720*time.Hour },
 	warning: "nodectl operator policy --delete-after 720h0m0s",
-	refusal: "last change of operators or policy",
 }, {
 	name: "an operator is removed",
 	make: (*fixture).removeOperator,
@@ -61,7 +59,6 @@ var changes = []change{{
 		return !slices.ContainsFunc(cluster.Operators.Operators, func(o fsm.Operator) bool { return o.Name == "operator-1" })
 	},
 	commands: []string{"nodectl operator remove operator-1"},
-	refusal:  "last change of operators or policy",
 }, {
 	name:    "a member is removed",
 	make:    func(f *fixture) { f.removeMember(f.stolen) },

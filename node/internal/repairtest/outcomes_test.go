@@ -48,7 +48,6 @@ const recordOutcomes = `
 //   - holds: the change stays in effect.
 //   - named: the output ends with a command that repeats the change.
 //   - warned: the output only describes the change.
-//   - refused: the repair requires a later backup.
 //   - lost: the change is undone without a warning.
 //   - ignored: a rehearsal only names the newer backup.
 const changeOutcomes = `
@@ -76,9 +75,9 @@ const changeOutcomes = `
 
 // The words in the cells.
 const (
-	kept, dropped, listed  = "kept", "dropped", "listed"
-	holds, named, warned   = "holds", "named", "warned"
-	refused, lost, ignored = "refused", "lost", "ignored"
+	kept, dropped, listed = "kept", "dropped", "listed"
+	holds, named, warned  = "holds", "named", "warned"
+	lost, ignored         = "lost", "ignored"
 )
 
 // A outcomeTable has the cells of a table, by the row's first cell and then by the column's heading.
@@ -133,23 +132,8 @@ func TestProceduresDoWhatTheTablesState(t *testing.T) {
 	clustertest.NeedsOwnRaft(t)
 	recordTable, changeTable := parseTable(t, recordOutcomes), parseTable(t, changeOutcomes)
 	for _, p := range procedures {
-		// A refusal would hide every other outcome, so each change that causes one is tried in a cluster of its own.
-		var accepted []change
-		for _, c := range changes {
-			if changeTable[c.name][p.name] != refused {
-				accepted = append(accepted, c)
-				continue
-			}
-			runInBubble(t, p.name+" after "+c.name, func(t *testing.T) {
-				_, err := p.run(newFixture(t, p, []change{c}))
-				if err == nil || !strings.Contains(err.Error(), c.refusal) {
-					t.Errorf("got %v, want a refusal with %q", err, c.refusal)
-				}
-			})
-		}
-
 		runInBubble(t, p.name, func(t *testing.T) {
-			f := newFixture(t, p, accepted)
+			f := newFixture(t, p, changes)
 			r, err := p.run(f)
 			clustertest.Must(t, err)
 			t.Logf("output:\n%s", strings.Join(r.output, "\n"))
@@ -161,11 +145,11 @@ func TestProceduresDoWhatTheTablesState(t *testing.T) {
 			for _, kind := range allKinds() {
 				checkCell(recordTable, kind.String(), probes[kind].outcome(f, r))
 			}
-			for _, c := range accepted {
+			for _, c := range changes {
 				checkCell(changeTable, c.name, c.outcome(f, r))
 			}
 			for _, command := range f.commandsIn(r.output) {
-				if !slices.ContainsFunc(accepted, func(c change) bool { return c.isRepeatedBy(command) }) {
+				if !slices.ContainsFunc(changes, func(c change) bool { return c.isRepeatedBy(command) }) {
 					t.Errorf("no later change calls for the command %s", command)
 				}
 			}
