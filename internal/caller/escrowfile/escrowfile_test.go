@@ -98,8 +98,8 @@ func zipped(name string, content []byte) []byte {
 func TestAHiddenEscrowFileMattersUntilItIsCopied(t *testing.T) {
 	dir, content := t.TempDir(), sample(t, 1, 1, 10)
 	writeFile(t, dir+"/.a", content)
-	if got := Evidence(dkek.ClusterID{1}.String(), dir); len(got) != 1 || got[0].Path != dir+"/.a" {
-		t.Errorf("the evidence is %v", got)
+	if _, err := Select(t.Logf, dir); err == nil || !strings.Contains(err.Error(), dir+"/.a") {
+		t.Errorf("the error does not name the hidden file: %v", err)
 	}
 	writeFile(t, dir+"/a", content)
 	var output string

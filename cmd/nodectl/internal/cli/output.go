@@ -14,7 +14,6 @@ import (
 	"unicode/utf8"
 
 	"github.com/keycustodian/keycustodian/internal/caller/describe"
-	"github.com/keycustodian/keycustodian/internal/cluster/missing"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -89,13 +88,6 @@ func (a *App) Infof(format string, args ...any) {
 	message := ResolveManualPaths(api.OneLine(fmt.Sprintf(format, args...)))
 	a.recordAnnounced(message)
 	fmt.Fprintln(a.Err, message)
-}
-
-// PrintCommands writes the commands that repeat a state's missing changes to stderr, if there are any. Call it last.
-func (a *App) PrintCommands(commands []string) {
-	for _, line := range missing.CommandLines(commands) {
-		a.Infof("%s", line)
-	}
 }
 
 // YesNo formats b as "yes" or "no".
