@@ -39,6 +39,9 @@ type IncarnationTerms struct {
 	// Settled lists the heads of the states that the base does not contain, and that were merged or dismissed.
 	Settled []Head
 
+	// RekeyDue sets [Cluster.RekeyDue], for evidence of a later DKEK that is not a state.
+	RekeyDue bool
+
 	// Reason is an explanation for the audit record.
 	Reason string
 
@@ -83,6 +86,7 @@ func (v *View) StartIncarnation(terms IncarnationTerms) (*View, error) {
 	t.beginIncarnation(&RecoverStatement{Incarnation: terms.Incarnation, Reason: terms.Reason, Wait: wait}, lost)
 	t.applyRestoreTerms(sharingTerms, sharings)
 	t.updateCluster(func(c *Cluster) {
+		c.RekeyDue = c.RekeyDue || terms.RekeyDue
 		c.Hosted, c.IndexOffset = terms.Hosted, 0
 		if terms.Hosted {
 			c.IndexOffset = terms.Index

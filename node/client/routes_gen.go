@@ -116,8 +116,6 @@ func (c *Client) ClusterBackupCheck(ctx context.Context, request api.BackupCheck
 	return do[api.BackupCheck](ctx, c, api.ClusterBackupCheck, request)
 }
 
-}
-
 // ClusterUpgrade calls POST /v1/cluster/upgrade. Completes an upgrade by enabling the newest command version that this
 // node supports. Every member must support that version. Cannot be undone.
 //

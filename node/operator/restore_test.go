@@ -289,3 +289,28 @@ func TestRestoreGoesBackToABaseWithoutAStolenMember(t *testing.T) {
 		s.checkRestored()
 	})
 }
+
+// The backups predate a rekey, which only the operators' newer escrow files reveal.
+func TestARestoreOntoAReplacedDKEKCallsForARekey(t *testing.T) {
+	withRestore(t, func(t *testing.T, s *restoring) {
+		s.giveBackup("new.backup", 0, 1)
+		s.change(operator.ClusterChange{Rekey: true, Escrow: s.setup.Escrow})
+		for _, f := range s.people {
+			backups, err := filepath.Glob(filepath.Join(f.folder, "*.backup"))
+			must(t, err)
+			for _, path := range backups {
+				if filepath.Base(path) != "new.backup" {
+					must(t, os.Remove(path))
+				}
+			}
+		}
+		s.replace(3)
+		_, err := s.as(0).PlanRestore(t.Context(), s.requestOf(s.people[0]))
+		wantText(t, err, "is for a newer DKEK")
+
+		s.request.AcceptLoss = true
+		s.inTurn(s.restoreOnce)
+		_, err = s.as(0).Client().KeyRotate(t.Context(), api.KeyRequest{Key: "app/data"})
+		wantText(t, err, "rekey")
+	})
+}

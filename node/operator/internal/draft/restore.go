@@ -58,6 +58,8 @@ type restorer struct {
 	joining  []fsm.NewMember
 	host     *api.HostLog // nil if the nodes have their own log
 	absent   []string     // the IDs of the members that stay although they do not respond
+
+	laterEscrow string // describes the caller's escrow file of a DKEK that no evidence has, if any
 }
 
 // PlanRestore returns the plan that restores the cluster as q specifies. Unless the plan is done, the engine
@@ -417,6 +419,11 @@ func (r *restorer) compareWithPlan(ctx context.Context, p *engine.ReviewedPlan) 
 		return nil, err
 	}
 	choice := authorChoice{time: statement.Time, expires: statement.Expires, reason: statement.Reason}
+	choice.isRekeyDue = p.RestoreTerms().RekeyDue
+	if r.laterEscrow != "" && !choice.isRekeyDue {
+		return nil, hints.Wrap("have the author cancel the plan, and start the restore yourself",
+			fmt.Errorf("it continues with a DKEK that was replaced, as %s shows", r.laterEscrow))
+	}
 	if reshare := plan.FindTerms[*plan.Reshare](p.Steps); reshare != nil {
 		choice.source = reshare.From
 	}
@@ -444,6 +451,7 @@ func (r *restorer) compareWithPlan(ctx context.Context, p *engine.ReviewedPlan) 
 func (r *restorer) newPlan(ctx context.Context) (*engine.ReviewedPlan, error) {
 	now := time.Now()
 	choice := authorChoice{time: now.UnixMilli(), expires: now.Add(r.Expires).UnixMilli(), reason: r.Reason}
+	choice.isRekeyDue = r.laterEscrow != ""
 	draft, err := r.draftWithSettings(ctx, choice)
 	if err != nil {
 		return nil, err

@@ -39,6 +39,7 @@ const (
 type authorChoice struct {
 	time, expires int64 // in Unix milliseconds
 	reason        string
+	isRekeyDue    bool         // see [plan.Restore].RekeyDue
 	source        *plan.Source // the files that supply the DKEK; nil if they are not chosen yet
 }
 
@@ -65,6 +66,9 @@ func (r *restorer) collectEvidence(ctx context.Context) (err error) {
 	}
 	if len(r.members) == 0 {
 		return session.Invalidf("no member responds: run nodectl node setup on new machines, and pass their codes")
+	}
+	if err := r.checkNoLaterDKEK(); err != nil {
+		return err
 	}
 	if err := r.addAbsentMembers(); err != nil {
 		return err
@@ -275,6 +279,7 @@ func (r *restorer) draftRestore(ctx context.Context, choice authorChoice) (d eng
 	}
 	d.Steps = []plan.Terms{&plan.Restore{
 		Statement: statement, Heads: evidence.Heads, Hosted: r.host != nil, Absent: r.absent,
+		RekeyDue:  choice.isRekeyDue,
 		Reinstate: r.Options.Reinstate, Stolen: r.Options.Stolen, BaseMembers: evidence.BaseMembers,
 	}}
 	// The order is that of a change of members: only files can supply the DKEK before any device is provisioned.
@@ -311,7 +316,7 @@ func (r *restorer) computeRestore(evidence *restore.Result, choice authorChoice)
 	first := fsm.FirstPosition(choice.time, evidence.Known...)
 	state, err := evidence.State(fsm.IncarnationTerms{
 		Time: choice.time, Incarnation: first.Incarnation, Index: first.Index,
-		Joining: r.joining, Lost: lost, Stolen: stolen, Reason: choice.reason,
+		Joining: r.joining, Lost: lost, Stolen: stolen, Reason: choice.reason, RekeyDue: choice.isRekeyDue,
 		Hosted: r.host != nil, Nonvoters: r.hostNonvoters(),
 	})
 	if err != nil {

@@ -30,6 +30,8 @@ type Restore struct {
 	Stolen    []string `json:"stolen,omitempty"`
 	// BaseMembers is [restore.Result].BaseMembers, and serves the same purpose.
 	BaseMembers []string `json:"base_members,omitempty"`
+	// RekeyDue reports that the author has an escrow file of a DKEK that is later than all evidence.
+	RekeyDue bool `json:"rekey_due,omitempty"`
 	// NewCluster is the name of the cluster if the restore starts a new one, and is empty otherwise.
 	NewCluster string `json:"new_cluster,omitempty"`
 	// Hosted reports that the nodes use a host program's log. Absent then has the IDs of the members that stay although
@@ -65,6 +67,10 @@ func (s *Restore) Describe(step *Step) (Facts, error) {
 		facts.Headline = "these members are given up, and can never return: " +
 			describe.MemberNames(MemberEndpoints(lost))
 		facts.Warnings = []string{facts.Headline}
+	}
+	if s.RekeyDue {
+		facts.Warnings = append(facts.Warnings,
+			"an escrow file shows that the restored DKEK was replaced, so no key can be generated until a rekey")
 	}
 	for _, head := range s.Heads {
 		facts.Details = append(facts.Details, fmt.Sprintf("evidence: incarnation %d, entry %d, of %s, digest %.16s",
