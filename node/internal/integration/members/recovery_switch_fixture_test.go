@@ -121,7 +121,7 @@ func (f *switchFixture) planRestore(base *fsm.View, nodes ...*nodetest.Member) *
 	cluster, _ := base.Cluster()
 	s := fsm.RestoreStatement{Cluster: cluster.ID, Time: now, Expires: now + restoreTTL.Milliseconds()}
 	known := []fsm.LogPosition{{Incarnation: base.Incarnation(), Index: base.Index()}}
-	terms := fsm.IncarnationTerms{Time: now}
+	terms := fsm.IncarnationTerms{Time: now, Hosted: cluster.Hosted}
 	for _, m := range nodes {
 		listed := fsm.RestoreNode{ID: m.ID(), Public: clustertest.LocalOf(m.Node).CurrentKey().SPKI}
 		if _, isMember := base.Member(m.ID()); isMember {

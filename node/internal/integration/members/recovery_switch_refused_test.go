@@ -228,8 +228,22 @@ func TestASurvivorRequiresTheOperatorsOfTheRestoredState(t *testing.T) {
 func TestAHostedNodeRefusesAStateForAnotherKindOfLog(t *testing.T) {
 	t.Parallel()
 	runSwitchTest(t, nodetest.Options{Hosted: true}, func(f *switchFixture) {
-		r := f.planRestore(f.a.View(), f.a)
+		view := f.a.View()
+		terms := fsm.IncarnationTerms{Time: view.Time(), Incarnation: view.Incarnation() + 1, Index: view.Index() + 1}
+		withOwnLog, err := view.StartIncarnation(terms)
+		clustertest.Must(t, err)
+		r := f.planRestore(withOwnLog, f.a)
 		r.wantRefused(f.a, r.stage(f.a), api.CodeWrongState)
+	})
+}
+
+func TestAHostsLeaderAppendsNoRestoreWithoutARollback(t *testing.T) {
+	t.Parallel()
+	runSwitchTest(t, nodetest.Options{Hosted: true}, func(f *switchFixture) {
+		leader := f.Leader()
+		r := f.planRestore(leader.View(), f.Members...)
+		r.stageAll()
+		r.wantRefused(leader, r.switchAt(leader), api.CodeWrongState)
 	})
 }
 
