@@ -64,7 +64,7 @@ func (r release) hasSample(name string) bool {
 	case "planned.tar.gz", "attested.tar.gz":
 		return r.since("0.4.0")
 	case "rebuilt.tar.gz":
-		return r.since("0.5.0")
+		return r.since("0.5.0") && r.until("0.8.0")
 	case "applying.tar.gz", "fenced.tar.gz", "files/unsigned.backup":
 		return r.since("0.6.0")
 	case "undone.tar.gz":

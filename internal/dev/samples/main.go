@@ -64,7 +64,6 @@ func write(folder string) (err error) {
 		{"files/blob.json", (*generator).blob},
 		{"files/plain.json", (*generator).plain},
 		{"planned.tar.gz", (*generator).planned},
-		{"rebuilt.tar.gz", (*generator).rebuilt},
 		{"attested.tar.gz", (*generator).attested},
 		{"fenced.tar.gz", (*generator).fenced},
 		{"applying.tar.gz", (*generator).applying},

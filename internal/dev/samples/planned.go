@@ -20,8 +20,6 @@ var (
 	setupScript string
 	//go:embed planned.sh
 	plannedScript string
-	//go:embed rebuilt.sh
-	rebuiltScript string
 	//go:embed fenced.sh
 	fencedScript string
 	//go:embed applying.sh
@@ -32,10 +30,6 @@ var (
 
 // planned makes a small cluster by plans, with tokens and logins. Its last plan is interrupted during a rekey.
 func (m *generator) planned() { m.recordCluster("planned", setupScript+plannedScript) }
-
-// rebuilt creates a cluster that was rebuilt from a backup, with the names and logins of command version 12. Its last
-// plan, a cluster change, is interrupted.
-func (m *generator) rebuilt() { m.recordCluster("rebuilt", setupScript+rebuiltScript) }
 
 // fenced creates a cluster with required auditing, an off-site backup and a paper escrow. It was restored at one node,
 // which has fenced the other two.
