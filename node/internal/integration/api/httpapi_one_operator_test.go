@@ -44,7 +44,7 @@ var operatorOutcomes = []struct {
 		"cluster.upgrade", "cluster.reset-time",
 		"plan.post", "plan.list", "plan.show",
 		"ceremony.approve", "ceremony.deny",
-		"cluster.backup", "cluster.backup-confirm", "cluster.backup-check", "cluster.plan",
+		"cluster.backup", "cluster.backup-confirm", "cluster.backup-check",
 		"restore.evidence", "restore.log", "restore.backup",
 		"health.alive", "health.ready", "health.state", "openapi", "metrics", "whoami", "cluster.show",
 		"cluster.successions", "cluster.status", "setup.check", "member.list", "device.list",
