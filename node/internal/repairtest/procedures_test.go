@@ -2,6 +2,7 @@ package repairtest
 
 import (
 	"bytes"
+	"errors"
 	"fmt"
 	"os"
 	"slices"
