@@ -313,3 +313,13 @@ func TestARemovalAfterTheBackupCounts(t *testing.T) {
 		wantText(t, err, "operator carol was removed, and carol has the same operator key")
 	})
 }
+
+func TestARestoreRefusesANewCardWithoutAScratchDevice(t *testing.T) {
+	inBubble(t, func(t *testing.T) {
+		cards := map[int]nodetest.Opener{4: newCurveCard(t)}
+		s := &lostSite{site: newSite(t, nodetest.Options{Plug: func(i int) nodetest.Opener { return cards[i] }})}
+		s.both(s.once)
+		_, err := s.loseToNewCluster().plan()
+		wantText(t, err, "node-4 has no scratch device")
+	})
+}

@@ -39,7 +39,7 @@ func TestCardsAreReplacedAndRestored(t *testing.T) {
 		wantReady(serial)
 	}
 
-	// Cards replace the software devices of a and b. Then b's card breaks, and b checks new shares in memory.
+	// Cards replace the software devices of a and b. Then b's card breaks, and both check new shares in memory.
 	serial, _ := d.at("a").cardReaders(1)()
 	replace("a", serial)
 	plug := d.at("b").cardReaders(3)
@@ -49,9 +49,11 @@ func TestCardsAreReplacedAndRestored(t *testing.T) {
 	serial, _ = plug()
 	replace("b", serial)
 	alice.repeat("nodectl device info --node b", `(?s)state +ready\n.*keys +1 of 1`)
-	d.at("b").run("echo 'scratch: memory' >> /etc/keycustodian/config.yaml\nsystemctl restart keycustodian")
+	for _, name := range []string{"a", "b"} {
+		d.at(name).run("echo 'scratch: memory' >> /etc/keycustodian/config.yaml\nsystemctl restart keycustodian")
+	}
 	alice.repeat(`rm -f custodians.backup; nodectl cluster backup --out custodians.backup
-nodectl node commands --from custodians.backup 127.0.0.1 127.0.0.2 127.0.0.3`, "--scratch memory")
+nodectl node commands --from custodians.backup 127.0.0.1 127.0.0.2 127.0.0.3`, "(?s)--scratch memory.*--scratch memory")
 
 	r := d.onNewMachines("a", "b", "c")
 	r.appSigns()
