@@ -28,7 +28,7 @@ func (v *View) BackupDigest() dkek.Hash {
 		case TableRequests, TableAudit:
 			continue // only history: the results of recent requests, and the audit log
 		case TableCoverage, TableAborts:
-			continue // which keys and leftover objects the devices hold; a rebuild provisions devices anew
+			continue // which keys and leftover objects the devices hold; a restore provisions devices anew
 		case TableMembers:
 			// Recompute the checksum without Member.Share. That field is a report on the health of the
 			// member's share, which routine checks update.

@@ -14,7 +14,7 @@ import (
 
 // A backup file consists of a [BackupStatement], normally signed by a member, and a [Snapshot] of the
 // replicated state. The host program of embedded nodes also saves that state in snapshots of its own.
-// If only such a snapshot survives, operators can convert it to a backup and rebuild the cluster from
+// If only such a snapshot survives, operators can convert it to a backup and restore the cluster from
 // that. No member takes part in the conversion, so the backup is unsigned.
 
 // unsignedBackupFormat is the [BackupStatement.Format] of an unsigned backup. Releases up to 0.5.0 reject
@@ -31,7 +31,7 @@ func (s BackupStatement) Unsigned() bool { return s.Format == unsignedBackupForm
 // it is written. The snapshot is read several times, so each call of open must return a new reader of it.
 // After an error, the caller must discard the output.
 //
-// The output depends only on the snapshot, so operators who convert their own copies draft the same rebuild plan.
+// The output depends only on the snapshot, so operators who convert their own copies draft the same restore plan.
 func WriteUnsignedBackup(w io.Writer, open func() io.Reader) (*BackupSummary, error) {
 	snapshot, err := ReadSnapshotHeader(open())
 	if err != nil {

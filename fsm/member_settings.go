@@ -17,7 +17,7 @@ const SealSourceSince = 14
 // LoopbackPortsSince is the first command version that has [MemberSettings.LoopbackPorts].
 const LoopbackPortsSince = 15
 
-// MemberSettings is the part of a node's configuration that a backup records, so that the nodes of a rebuild can be
+// MemberSettings is the part of a node's configuration that a backup records, so that the nodes of a restore can be
 // set up like the lost ones and compared with them. No node ever applies these values. A zero field means that the
 // setting is absent.
 //

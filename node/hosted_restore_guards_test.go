@@ -56,10 +56,10 @@ func TestARestoreDoesNotDisableTheKeyOfTheHostsLog(t *testing.T) {
 		request := operator.Restore{Base: base, Stolen: []string{stolen.Name}}
 		r, err := clustertest.PlanHostedRestore(t, f.Cluster, request)
 		clustertest.Must(t, err)
-		if err := r.Switch(); err == nil || !strings.Contains(err.Error(), "--reinstate log") {
+		if err := r.Switch(); err == nil || !strings.Contains(err.Error(), "--reinstate log@2") {
 			t.Fatalf("going back to before the rotation: %v", err)
 		}
-		request.Reinstate = []string{"log"}
+		request.Reinstate = []string{"log@2"}
 		clustertest.RestoreHosted(t, f.Cluster, request)
 	})
 }

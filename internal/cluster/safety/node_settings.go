@@ -14,7 +14,7 @@ import (
 )
 
 // SettingsByNode maps the names of nodes to their settings, or to nil if those are unknown. Settings come from each
-// node's own configuration, so a rebuild cannot restore them. It can only compare them with those in the backup.
+// node's own configuration, so a restore cannot set them. It can only compare them with those in the backup.
 type SettingsByNode map[string]*fsm.MemberSettings
 
 // namesMissing returns the sorted names of the nodes at which a setting is known to be missing or weaker than in model.

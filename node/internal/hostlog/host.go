@@ -12,8 +12,8 @@
 //
 //   - An entry that this build cannot apply stops the node, but not the host.
 //   - A new leader appends no command until it has applied the entries of the previous leaders.
-//   - A node that has detected a rollback of the host's state proposes no command except the
-//     fsm.Recover with which the operators start a new incarnation. See [HostRestoredError].
+//   - A node that has detected a rollback of the host's state proposes no command until a restore has
+//     started a new incarnation. See [HostRestoredError].
 package hostlog
 
 import "github.com/keycustodian/keycustodian/node/host"

@@ -49,7 +49,7 @@ type Config struct {
 // ReadIndexAsLeader runs one on the leader, and ReadBarrier on any member.
 //
 // A rollback occurs when the host is restored from a backup, so that the state loses entries that the node
-// had applied. The Log then refuses every command except fsm.Recover, which starts a new incarnation.
+// had applied. The Log then refuses every command until a restore has started a new incarnation.
 // Rollbacks are detected by comparing positions. A position is an incarnation and a log index within it.
 type Log struct {
 	*replog.Router

@@ -108,8 +108,9 @@ func (in *Installer) checkLogKeysAreEnabled(view *fsm.View) error {
 			continue
 		}
 		if version, ok := view.Version(key.ID, key.Newest); ok && version.State != fsm.Enabled {
-			return restoreRefusal(fsm.WrongState, "the host program needs %[1]s@%d for its Raft log, but that version "+
-				"would be %v: start the restore again with --reinstate %[1]s", name, key.Newest, version.State)
+			return restoreRefusal(fsm.WrongState, "the host program needs %[1]s@%[2]d for its Raft log, but that "+
+				"version would be %v: start the restore again with --reinstate %[1]s@%[2]d, or with a --base in which "+
+				"it is enabled", name, key.Newest, version.State)
 		}
 	}
 	return nil

@@ -295,12 +295,11 @@ func TestEvidenceIsAudited(t *testing.T) {
 	})
 }
 
-func TestANodeOnAHostsLogRefusesThisRestore(t *testing.T) {
+func TestANodeOnAHostsLogCannotBeHeld(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		c := nodetest.StartWith(t, 1, nodetest.Options{Blank: true, Hosted: true})
 		m := c.Members[0]
-		clustertest.WantCode(t, clustertest.NewBrowser(t, c, c.Operators[0].Key).Get(m, evidencePath), api.CodeUnsupported)
 		m.Close()
 		if node.Hold(m.Config) == nil {
 			t.Error("the node was held")

@@ -9,9 +9,9 @@ import (
 )
 
 // checkNoLaterDKEK returns an error if one of the caller's escrow files shows a rekey after all evidence, unless the
-// request accepts that loss. It then sets r.laterEscrow, because the restored DKEK may have been replaced after a theft.
+// request accepts that loss. It then sets r.laterEscrow, because the DKEK may have been replaced after a theft.
 func (r *restorer) checkNoLaterDKEK() error {
-	if r.EscrowDir == "" {
+	if r.EscrowDir == "" || r.evidence.Sharing == nil {
 		return nil
 	}
 	files, skipped := escrowfile.List(r.EscrowDir)
@@ -25,8 +25,9 @@ func (r *restorer) checkNoLaterDKEK() error {
 	for _, file := range files {
 		sharing := file.Sharing.Plan
 		isKnown := sharing.KCV == r.evidence.KCV || sharing.KCV == cluster.Proven.KCV || merged.IsFormer(sharing.KCV)
-		// An older file of an unknown DKEK is from a retired one, or from a rekey that was abandoned.
-		if isKnown || sharing.Cluster != cluster.ID || file.Time <= merged.Time() {
+		// Any other unknown DKEK has been retired. The time alone is not enough, because a clock may have been wrong.
+		isLater := file.Time > merged.Time() || sharing.Epoch >= r.evidence.Sharing.Epoch
+		if isKnown || !isLater || sharing.Cluster != cluster.ID {
 			continue
 		}
 		if !r.Options.AcceptLoss {

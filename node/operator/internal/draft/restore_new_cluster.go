@@ -178,6 +178,9 @@ func (r *restorer) checkBegunNewCluster(ctx context.Context, p *engine.ReviewedP
 	if late.evidence, err = restore.Collect(ctx, r.Session, r.Options); err != nil {
 		return err
 	}
+	if err := late.checkNoLaterDKEK(); err != nil {
+		return err
+	}
 	for _, code := range r.codes {
 		hasKey := func(n fsm.RestoreNode) bool { return fsm.FingerprintOf(n.Public) == code.Fingerprint }
 		i := slices.IndexFunc(statement.Nodes, hasKey)

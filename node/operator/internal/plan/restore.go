@@ -61,12 +61,16 @@ func (s *Restore) Describe(step *Step) (Facts, error) {
 	}
 	if s.Hosted {
 		facts.Irreversible, facts.Pauses = "the nodes' state is replaced, and open ceremonies become void", ""
+		facts.Details = append(facts.Details, "the state is sent through the host program's log")
 	}
 	lost := slices.DeleteFunc(slices.Clone(step.Plan.Doc.Members), func(m plandoc.Member) bool { return !m.Leaves })
 	if len(lost) > 0 {
 		facts.Headline = "these members are given up, and can never return: " +
 			describe.MemberNames(MemberEndpoints(lost))
 		facts.Warnings = []string{facts.Headline}
+	}
+	for _, id := range s.Absent {
+		facts.Details = append(facts.Details, fmt.Sprintf("does not wait for the member %.32s", id))
 	}
 	if s.RekeyDue {
 		facts.Warnings = append(facts.Warnings,
