@@ -16,7 +16,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"fmt"
 	"io"
 	"os"
 	"slices"
@@ -42,7 +41,7 @@ func List(dir string) (files []File, unreadable []error) {
 		if s.Class == filescan.Hidden {
 			files = append(files, s.Value)
 		} else {
-			unreadable = append(unreadable, fmt.Errorf("%s: %w", s.Path, s.Err))
+			unreadable = append(unreadable, &readError{File{Path: s.Path}, s.Err, s.Class == filescan.Opaque})
 		}
 	}
 	files = slices.DeleteFunc(files, File.Unsigned)

@@ -2,6 +2,7 @@ package backupdiff
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 
@@ -25,7 +26,7 @@ func LoadUncontained(ctx context.Context, base *fsm.BackupSummary, files []File)
 		}
 		summary, err := readFile(ctx, file.Path, fsm.VerifyBackup)
 		if err != nil {
-			unreadable = append(unreadable, fmt.Errorf("%s: %w", file.Path, err))
+			unreadable = append(unreadable, &readError{File: file, err: err})
 			continue
 		}
 		// Only the same signer's file replaces another, so that a member cannot hide the others' behind a forged one.
@@ -37,7 +38,7 @@ func LoadUncontained(ctx context.Context, base *fsm.BackupSummary, files []File)
 		}
 		state, err := Load(ctx, file.Path)
 		if err != nil {
-			unreadable = append(unreadable, err)
+			unreadable = append(unreadable, &readError{File: file, err: errors.Unwrap(err)})
 			continue
 		}
 		known, states = append(known, summary), append(states, state)

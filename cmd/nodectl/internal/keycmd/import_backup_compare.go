@@ -21,19 +21,28 @@ import (
 // This file compares the imported backup, and then the cluster, with the other backups in the same directory.
 
 // applyLaterRestrictions makes the import of backup, the file at path, respect what later backups in its directory have
-// taken away from its keys.
+// taken away from its keys. It fails if it cannot read a file that may be such a backup, because repeating the import
+// would not restrict a version that is already in the cluster.
 func applyLaterRestrictions(ctx context.Context, a *cli.App, backup *keybackup.File, path string) error {
-	files, _ := listBackupsBeside(path) // reportMissing warns of the unreadable ones
-	if len(files) < 2 {
+	files, unreadable := listBackupsBeside(path)
+	if len(files) < 2 && len(unreadable) == 0 {
 		return nil
 	}
 	summary, err := backupfile.Verify(ctx, a.StartProgress, path, path)
 	if err != nil {
 		return err
 	}
-	later, _ := backupdiff.LoadUncontained(ctx, summary, files)
+	later, damaged := backupdiff.LoadUncontained(ctx, summary, files)
+	if err := ctx.Err(); err != nil {
+		return err
+	}
+	if err := backupdiff.CheckUnreadable(summary.BackupStatement, files, append(unreadable, damaged...)); err != nil {
+		return cli.WithHint("replace the file with a readable copy. If there is none, move it out of the directory, "+
+			"run this command again, and check that each imported key should still be usable",
+			fmt.Errorf("cannot read a file that may be a later backup, and may restrict the keys: %w", err))
+	}
 	if len(later) == 0 {
-		return ctx.Err()
+		return nil
 	}
 	whole, err := backupdiff.Load(ctx, path)
 	if err != nil {
