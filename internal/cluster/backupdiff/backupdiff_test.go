@@ -70,8 +70,8 @@ func (s *site) read(path string) []byte {
 	return content
 }
 
-// restore loses the log, and begins a new incarnation from the backup at path.
-func (s *site) restore(path string) {
+// restore loses the log, and begins a new incarnation from the backup at base and any other evidence.
+func (s *site) restore(base string, evidence ...string) {
 	ctx, m, op := s.t.Context(), s.Members[0], operator.New(s.OperatorConfig(0))
 	defer op.Close()
 	m.Close()
@@ -79,7 +79,9 @@ func (s *site) restore(path string) {
 	s.must(nil, os.RemoveAll(filepath.Join(m.Config.Dir, "backups")))
 	s.must(nil, node.Hold(m.Config))
 	m.Start()
-	plan, err := op.PlanRestore(ctx, operator.Restore{From: []string{path}, AcceptLoss: true})
+	plan, err := op.PlanRestore(ctx, operator.Restore{
+		From: append(evidence, base), Base: base, AcceptLoss: true, ReviewLost: true,
+	})
 	s.must(nil, err)
 	s.must(nil, op.ApprovePlan(ctx, plan))
 	s.must(nil, op.FollowPlan(ctx, plan, operator.PlanOptions{Folder: s.t.TempDir()}))
@@ -107,17 +109,18 @@ func (s *site) find(path string) (texts []string) {
 	return texts
 }
 
-func (s *site) wantUncontained(path string, want ...string) {
+func (s *site) wantUncontained(path string, want ...string) (views []*fsm.View) {
 	s.t.Helper()
 	files, _ := backupdiff.List(s.dir)
 	states, _ := backupdiff.LoadUncontained(s.t.Context(), s.summaryOf(path), files)
 	var got []string
 	for _, state := range states {
-		got = append(got, state.Path)
+		got, views = append(got, state.Path), append(views, state.View)
 	}
 	if !slices.Equal(got, want) {
 		s.t.Errorf("%s does not contain %q, want %q", path, got, want)
 	}
+	return views
 }
 
 func TestTheNewestBackupOfOneLogIsMissingNothing(t *testing.T) {
@@ -151,6 +154,31 @@ func TestWhatARestoreHasMissedIsFound(t *testing.T) {
 		want := "1 key version is missing (payroll@1 [disabled]), according to " + last
 		if texts := s.find(restored); !slices.Equal(texts, []string{want}) {
 			t.Errorf("got %q, want %q", texts, want)
+		}
+	})
+}
+
+// The restore settles the diverged history, but cannot merge its key, whose name is in use.
+func TestABackupWithoutAKeyDoesNotHideOneThatRestrictsIt(t *testing.T) {
+	inRevertibleSite(t, func(t *testing.T, s *site, revert func()) {
+		s.create("payroll")
+		enabled := s.backUp("enabled")
+		s.must(s.client.KeyDisable(t.Context(), api.KeyRequest{Key: "payroll"}))
+		disabled := s.backUp("disabled")
+		revert()
+		s.create("payroll")
+		reused := s.backUp("reused")
+		s.restore(reused, disabled)
+		restored := s.backUp("restored")
+
+		base, err := backupdiff.Load(t.Context(), enabled)
+		s.must(nil, err)
+		later := s.wantUncontained(enabled, restored, disabled)
+		merged, _, err := fsm.Merge(base.View, later, fsm.MergeOptions{ExcludeKeys: []string{"payroll"}})
+		s.must(nil, err)
+		key, _ := merged.Key("payroll")
+		if version, _ := merged.Version(key.ID, 1); version.State != fsm.Disabled {
+			t.Errorf("the key is %v", version.State)
 		}
 	})
 }

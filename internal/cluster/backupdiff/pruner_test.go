@@ -17,9 +17,8 @@ import (
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
-// inForkedSite writes the backups of a node whose disk is reverted after it has created k@2. The node then creates
-// another k@2, and destroys k.
-func inForkedSite(t *testing.T, test func(*testing.T, *site)) {
+// inRevertibleSite is like inSite. revert returns the node's disk to an image from before the test.
+func inRevertibleSite(t *testing.T, test func(t *testing.T, s *site, revert func())) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		disk, image := t.TempDir(), t.TempDir()
@@ -27,23 +26,34 @@ func inForkedSite(t *testing.T, test func(*testing.T, *site)) {
 		s.Cluster = nodetest.StartWith(t, 1, nodetest.Options{Dir: disk})
 		s.client = s.OperatorConfig(0).Client
 		m := s.Members[0]
-		rotate := func() { s.must(s.client.KeyRotate(t.Context(), api.KeyRequest{Key: "k"})) }
 		s.create("k")
 		s.backUp("common")
 		m.Close()
 		s.must(nil, os.CopyFS(image, os.DirFS(disk)))
 		m.Start()
 		s.Leader()
+		test(t, s, func() {
+			m.Close()
+			s.must(nil, os.RemoveAll(disk))
+			s.must(nil, os.Rename(image, disk))
+			m.Start()
+			s.Leader()
+		})
+	})
+}
+
+// inForkedSite writes the backups of a node whose disk is reverted after it has created k@2. The node then creates
+// another k@2, and destroys k.
+func inForkedSite(t *testing.T, test func(*testing.T, *site)) {
+	inRevertibleSite(t, func(t *testing.T, s *site, revert func()) {
+		m := s.Members[0]
+		rotate := func() { s.must(s.client.KeyRotate(t.Context(), api.KeyRequest{Key: "k"})) }
 		rotate()
 		s.backUp("lost")
 		s.create("other")
 		s.backUp("continued")
 
-		m.Close()
-		s.must(nil, os.RemoveAll(disk))
-		s.must(nil, os.Rename(image, disk))
-		m.Start()
-		s.Leader()
+		revert()
 		rotate()
 		s.backUp("reused")
 		s.must(nil, m.ProposeAs(t.Context(), s.Operators[0].Public().Fingerprint(), &fsm.KeyDelete{Name: "k", After: 1}))

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"slices"
 
 	"github.com/keycustodian/keycustodian/fsm"
@@ -15,25 +16,37 @@ type State struct {
 	View *fsm.View
 }
 
+// hasRow reports whether s has the row of v, with the same key material.
+func (s State) hasRow(v *fsm.Version) bool {
+	own, ok := s.View.Version(v.Key, v.N)
+	return ok && rowID(own) == rowID(v)
+}
+
 // LoadUncontained returns the states of those files that belong to the cluster of base, and whose history neither base
 // nor an earlier result contains. These are the evidence for [fsm.Merge], and normally there are none. files must be
 // sorted newest first. It returns an error for each file that it cannot read.
 func LoadUncontained(ctx context.Context, base *fsm.BackupSummary, files []File) (states []State, unreadable []error) {
-	known := []*fsm.BackupSummary{base}
+	summaries := map[State]*fsm.BackupSummary{}
 	for _, file := range OfClusters(files, base.Cluster) {
 		if file.Hash == base.Hash {
 			continue
 		}
-		summary, err := readFile(ctx, file.Path, fsm.VerifyBackup)
+		// A state cannot restrict a version that it does not have, even if a restore has settled the file's history.
+		withAllRows := slices.Clone(states)
+		summary, err := readFile(ctx, file.Path, func(r io.Reader) (*fsm.BackupSummary, error) {
+			return fsm.ScanBackup(r, func(*fsm.Key) {}, func(v *fsm.Version) {
+				withAllRows = slices.DeleteFunc(withAllRows, func(s State) bool { return !s.hasRow(v) })
+			})
+		})
 		if err != nil {
 			unreadable = append(unreadable, &readError{File: file, err: err})
 			continue
 		}
 		// Only the same signer's file replaces another, so that a member cannot hide the others' behind a forged one.
-		replacesFile := func(s *fsm.BackupSummary) bool {
-			return (s == base || s.Node == summary.Node) && containsHistory(s, summary)
+		replacesFile := func(s State) bool {
+			return summaries[s].Node == summary.Node && containsHistory(summaries[s], summary)
 		}
-		if slices.ContainsFunc(known, replacesFile) {
+		if containsHistory(base, summary) || slices.ContainsFunc(withAllRows, replacesFile) {
 			continue
 		}
 		state, err := Load(ctx, file.Path)
@@ -41,7 +54,7 @@ func LoadUncontained(ctx context.Context, base *fsm.BackupSummary, files []File)
 			unreadable = append(unreadable, &readError{File: file, err: errors.Unwrap(err)})
 			continue
 		}
-		known, states = append(known, summary), append(states, state)
+		summaries[state], states = summary, append(states, state)
 	}
 	return states, unreadable
 }
