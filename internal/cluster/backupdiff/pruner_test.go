@@ -75,16 +75,9 @@ func TestPruningComparesKeyMaterial(t *testing.T) {
 			{"common damaged reused", "common", ""},
 			{"common reused damaged", "", ""},
 		} {
-			var files []backuppolicy.File
-			for i, name := range strings.Fields(row.files) {
-				files = append(files, backuppolicy.File{Name: name, Time: time.Unix(int64(i), 0)})
-			}
-			var deletable []string
-			for _, f := range slices.Backward(pruner.Deletable(t.Context(), s.dir, files, backuppolicy.Retention{Interval: time.Second, Keep: 1})) {
-				deletable = append(deletable, f.Name)
-			}
+			deletable := s.findDeletable(&pruner, row.files)
 			hasReport := strings.HasSuffix(pruner.Missing, row.missing) && (pruner.Missing == "") == (row.missing == "")
-			if strings.Join(deletable, " ") != row.deletable || !hasReport {
+			if deletable != row.deletable || !hasReport {
 				t.Errorf("%+v: got %q and %q", row, deletable, pruner.Missing)
 			}
 		}
@@ -99,4 +92,48 @@ func TestAKeyFromBeforeARollbackIsFound(t *testing.T) {
 			t.Errorf("got %q", texts)
 		}
 	})
+}
+
+func TestPruningKeepsTheRecordOfADestructionWhileAFileHasTheVersion(t *testing.T) {
+	inRevertibleSite(t, func(t *testing.T, s *site, revert func()) {
+		m := s.Members[0]
+		s.create("payroll")
+		s.backUp("live")
+		s.must(nil, m.ProposeAs(t.Context(), s.Operators[0].Public().Fingerprint(), &fsm.KeyDelete{Name: "payroll", After: 1}))
+		s.Eventually("payroll is destroyed", func() bool { return m.View().Count(fsm.TableTombstones) == 1 })
+		s.backUp("destroyed")
+		s.backUp("repeated")
+		revert()
+		s.backUp("reverted")
+		s.backUp("newest")
+		s.must(nil, os.WriteFile(filepath.Join(s.dir, "damaged"), s.read(filepath.Join(s.dir, "live"))[:999], 0o600))
+
+		var pruner backupdiff.Pruner
+		for _, row := range []struct{ files, deletable string }{
+			{"common live destroyed repeated", "common live destroyed"},
+			{"common live destroyed repeated reverted", "common destroyed"},
+			{"live repeated reverted", ""},
+			{"live repeated reverted newest", "reverted"},
+			{"damaged repeated newest", ""},
+			{"common repeated newest", "common repeated"},
+		} {
+			if got := s.findDeletable(&pruner, row.files); got != row.deletable {
+				t.Errorf("%+v: got %q", row, got)
+			}
+		}
+	})
+}
+
+// findDeletable returns those of the space-separated names that may be deleted once all but the last have expired.
+func (s *site) findDeletable(pruner *backupdiff.Pruner, names string) string {
+	var files []backuppolicy.File
+	for i, name := range strings.Fields(names) {
+		files = append(files, backuppolicy.File{Name: name, Time: time.Unix(int64(i), 0)})
+	}
+	var deletable []string
+	retention := backuppolicy.Retention{Interval: time.Second, Keep: 1}
+	for _, f := range slices.Backward(pruner.Deletable(s.t.Context(), s.dir, files, retention)) {
+		deletable = append(deletable, f.Name)
+	}
+	return strings.Join(deletable, " ")
 }

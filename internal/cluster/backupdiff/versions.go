@@ -75,7 +75,7 @@ func (vs Versions) FindMissing(ctx context.Context, files []File, kcv dkek.KCV) 
 
 	underOtherDKEK := make([][]missingVersion, len(files))
 	for i, file := range files {
-		versions, err := vs.findOnlyIn(ctx, file.Path)
+		versions, _, err := vs.findOnlyIn(ctx, file.Path)
 		if err != nil {
 			errs = append(errs, fmt.Errorf("%s: %w", file.Path, err))
 		}
@@ -110,15 +110,17 @@ type missingVersion struct {
 	isRestricted, hasRule bool
 }
 
-// findOnlyIn returns the live versions of the backup at path that are not among vs, sorted by name and number.
-func (vs Versions) findOnlyIn(ctx context.Context, path string) ([]missingVersion, error) {
-	if hasAll, err := vs.hasRowsOf(ctx, path); hasAll || err != nil {
-		return nil, err
+// findOnlyIn returns the live versions of the backup at path that are not among vs, sorted by name and number,
+// and the rows that only the backup has.
+func (vs Versions) findOnlyIn(ctx context.Context, path string) ([]missingVersion, missingRows, error) {
+	rows, err := vs.findRowsOnlyIn(ctx, path)
+	if len(rows.live) == 0 || err != nil {
+		return nil, rows, err
 	}
 	// The state may have the others in new rows, because they were imported or adopted.
 	index, err := vs.index()
 	if err != nil {
-		return nil, err
+		return nil, rows, err
 	}
 	type keySummary struct {
 		name         string
@@ -142,7 +144,7 @@ func (vs Versions) findOnlyIn(ctx context.Context, path string) ([]missingVersio
 		missing = append(missing, found)
 	})
 	if err != nil {
-		return nil, err
+		return nil, rows, err
 	}
 	for i, v := range missing {
 		missing[i].hasRule = summary.State.Rule(v.key).RequiresApproval()
@@ -150,20 +152,28 @@ func (vs Versions) findOnlyIn(ctx context.Context, path string) ([]missingVersio
 	slices.SortFunc(missing, func(a, b missingVersion) int {
 		return cmp.Or(cmp.Compare(a.key, b.key), cmp.Compare(a.number, b.number))
 	})
-	return missing, nil
+	return missing, rows, nil
 }
 
-// hasRowsOf reports whether vs has the row of each live version in the backup at path, with the same key material.
-func (vs Versions) hasRowsOf(ctx context.Context, path string) (hasAll bool, err error) {
+// missingRows has the [rowID] of each version that a file has, and a state does not.
+type missingRows struct{ live, destroyed []versionID }
+
+// findRowsOnlyIn returns the rows of the backup at path that vs does not have with the same key material.
+func (vs Versions) findRowsOnlyIn(ctx context.Context, path string) (missing missingRows, err error) {
 	rows, err := vs.rows()
 	if err != nil {
-		return false, err
+		return missing, err
 	}
-	hasAll = true
 	_, err = scanFile(ctx, path, func(*fsm.Key) {}, func(v *fsm.Version) {
-		hasAll = hasAll && (!v.State.Live() || rows[rowID(v)])
+		switch id := rowID(v); {
+		case rows[id]:
+		case v.State.Live():
+			missing.live = append(missing.live, id)
+		default:
+			missing.destroyed = append(missing.destroyed, id)
+		}
 	})
-	return hasAll, err
+	return missing, err
 }
 
 // String returns NAME@NUMBER, and what limited the use of the version.
