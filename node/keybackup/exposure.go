@@ -18,6 +18,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -26,9 +27,10 @@ func (im *importer) warn(format string, args ...any) {
 }
 
 // importFormerDevices warns about the devices that left the backup's cluster and may be able to unwrap its keys, and
-// records the lost ones in the target cluster. It also warns if the target's DKEK was being replaced.
+// records in the target cluster those that are lost according to unrestricted, the state without any later backup's
+// changes. It also warns if the target's DKEK was being replaced.
 // It runs before the first key is imported, so that an interrupted import leaves no key without these warnings.
-func (im *importer) importFormerDevices(ctx context.Context) error {
+func (im *importer) importFormerDevices(ctx context.Context, unrestricted *fsm.View) error {
 	// This is true if the backup was taken during a rekey, and the target cluster has the DKEK from before that rekey.
 	hasFormerDKEK := im.backup.IsFormer(im.clusterKCV)
 	if hasFormerDKEK {
@@ -37,13 +39,24 @@ func (im *importer) importFormerDevices(ctx context.Context) error {
 			im.clusterKCV)
 	}
 
+	ownLosses := map[string]*fsm.FormerDevice{} // by serial number
+	for d := range unrestricted.FormerDevices() {
+		if d.Lost != "" {
+			ownLosses[d.Serial] = d
+		}
+	}
 	for d := range im.backup.FormerDevices() {
-		exposure := d.Exposure(im.backup)
+		source := im.backup
+		own, isOwnLoss := ownLosses[d.Serial]
+		if isOwnLoss {
+			d, source = own, unrestricted
+		}
+		exposure := d.Exposure(source)
 		if !exposure.OpensKeys {
 			continue // the device's DKEK unwraps no remaining key
 		}
 		name, deviceKCV := cmp.Or(d.Serial, "(unknown serial number)"), exposure.KCV
-		if hasFormerDKEK {
+		if source.IsFormer(im.clusterKCV) {
 			deviceKCV = im.clusterKCV // assume the worst: that the device has the target cluster's DKEK
 		}
 		// Kept and Lost are the reasons that an operator recorded, if any. Only a loss is carried over.
@@ -60,6 +73,11 @@ func (im *importer) importFormerDevices(ctx context.Context) error {
 		case d.Lost == "":
 			im.warn("device %s left the former cluster with the DKEK %v, and nobody recorded what became of it: "+
 				"%swipe it, or see docs/repair/stolen.md", name, deviceKCV, hints.BeforeWiping(d.Kind, d.OnlyCopies))
+			continue
+		case !isOwnLoss: // the later backup may be forged
+			im.warn("device %s is lost according to a later backup (%s): if that is true, run nodectl device retire "+
+				"%s --lost --kcv %v --reason REASON, and see docs/repair/stolen.md",
+				name, d.Lost, words.ShellQuote(d.Serial), deviceKCV)
 			continue
 		case deviceKCV == im.clusterKCV:
 			im.warn("device %s is lost and contains this cluster's DKEK (%s): "+

@@ -156,6 +156,8 @@ type File struct {
 	view    *fsm.View                   // the backup's state, possibly without its keys
 	parts   iter.Seq2[*fsm.View, error] // yields the keys in batches, called parts
 	options Options
+
+	unrestricted *fsm.View // view as it was before [File.Restrict], or nil
 }
 
 // Open verifies a backup file and validates the options as [Check] does. The file must remain open until the import
@@ -188,12 +190,15 @@ func Open(file io.ReaderAt, options Options) (*File, error) {
 			}
 		}
 	}
-	return &File{b.State, parts, options}, nil
+	return &File{view: b.State, parts: parts, options: options}, nil
 }
 
 // Restrict makes the import treat each key as no more usable than it is in later, which are other states of the
-// backup's cluster. Their client lists, approval rules and lost devices then apply, and a version that they have
+// backup's cluster. Their client lists and approval rules then apply, and a version that they have
 // disabled or deleted is imported as disabled. It adds no version. See [fsm.Merge], whose report it returns.
+//
+// Nothing authenticates the later states. The import therefore only warns of the devices that they record as lost,
+// and Restrict fails if they would use up most of the remaining version numbers of a key that is to be imported.
 //
 // whole must be the backup's whole state, which f then holds in memory.
 func (f *File) Restrict(whole *fsm.View, later []*fsm.View) (*fsm.MergeReport, error) {
@@ -210,6 +215,15 @@ func (f *File) Restrict(whole *fsm.View, later []*fsm.View) (*fsm.MergeReport, e
 	if err != nil {
 		return nil, err
 	}
+	for key := range whole.Keys("" /* prefix */, "" /* after */) {
+		isSelected := len(f.options.Names) == 0 || slices.Contains(f.options.Names, key.Name)
+		limit := (key.Next()+fsm.MaxKeyVersionNumber)/2 + 1
+		if restricted, ok := merged.Key(key.Name); ok && isSelected && restricted.Next() > limit {
+			return nil, fmt.Errorf("%w: a later state uses up most version numbers of the key %s, and may be forged",
+				fsm.ErrBackup, key.Name)
+		}
+	}
+	f.unrestricted = whole
 	f.view, f.parts = merged, func(yield func(*fsm.View, error) bool) { yield(merged, nil) }
 	return report, nil
 }
@@ -225,7 +239,7 @@ func (f *File) Import(ctx context.Context, call Call) (Report, error) {
 		im.options.Parallel = 1 // requests that queue for a hardware device would time out
 	}
 	if im.clusterKCV != (dkek.KCV{}) { // the cluster can unwrap keys of the backup
-		if err := im.importFormerDevices(ctx); err != nil {
+		if err := im.importFormerDevices(ctx, cmp.Or(f.unrestricted, f.view)); err != nil {
 			return im.report, err
 		}
 	}

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"errors"
 	"slices"
+	"strings"
 	"testing"
 	"testing/synctest"
 
@@ -65,6 +66,46 @@ func TestAnImportedKeyIsNoMoreUsableThanItWasLast(t *testing.T) {
 		}
 		if key, _ := view.Key("restricted"); !slices.Equal(key.Policy.Clients, alice) {
 			t.Errorf("the restricted key admits %v", key.Policy.Clients)
+		}
+	})
+}
+
+// openWithLater opens the rebuild's backup, restricted by the source's state after an operator has proposed change.
+func openWithLater(t *testing.T, r rebuild, change fsm.Body) (*keybackup.File, error) {
+	clustertest.Must(t, r.source.Leader().ProposeAs(t.Context(), r.source.Operators[0].Public().Fingerprint(), change))
+	file, err := keybackup.Open(bytes.NewReader(r.backup), keybackup.Options{})
+	clustertest.Must(t, err)
+	_, err = file.Restrict(clustertest.ReadBackup(t, r.backup).Machine.State(), []*fsm.View{r.source.Leader().View()})
+	return file, err
+}
+
+func TestALaterBackupCannotUseUpVersionNumbers(t *testing.T) {
+	withRebuild(t, node.Policy{}, func(t *testing.T, r rebuild) {
+		file, err := openWithLater(t, r, &fsm.KeyReserve{Name: "b", Through: 1_000_000})
+		clustertest.Must(t, err)
+		_, err = file.Import(t.Context(), r.call)
+		clustertest.Must(t, err)
+		if key, _ := r.Leader().View().Key("b"); key.Next() != 1_000_001 {
+			t.Errorf("the next version is %d, which the later backup has reserved", key.Next())
+		}
+		if _, err := openWithLater(t, r, &fsm.KeyReserve{Name: "b", Through: fsm.MaxKeyVersionNumber}); err == nil {
+			t.Error("a reservation of all numbers is accepted")
+		}
+	})
+}
+
+func TestALossThatOnlyALaterBackupRecordsIsOnlyReported(t *testing.T) {
+	withRebuild(t, node.Policy{}, func(t *testing.T, r rebuild) {
+		cluster, _ := r.source.Leader().View().Cluster()
+		file, err := openWithLater(t, r, &fsm.DeviceLost{Serial: "later", KCV: cluster.Proven.KCV, Reason: "stolen"})
+		clustertest.Must(t, err)
+		report, err := file.Import(t.Context(), r.call)
+		clustertest.Must(t, err)
+		if !strings.Contains(strings.Join(report.Warnings, "\n"), "nodectl device retire later --lost") {
+			t.Errorf("got the warnings %q", report.Warnings)
+		}
+		for d := range r.Leader().View().FormerDevices() {
+			t.Errorf("the cluster records %+v", d)
 		}
 	})
 }

@@ -61,7 +61,7 @@ const changeOutcomes = `
 | an open ceremony is denied | holds | holds | holds | ignored | holds |
 | a client is removed | holds | holds | holds | ignored | holds |
 | a client is restricted | holds | holds | holds | ignored | holds |
-| a device is recorded as lost | holds | holds | holds | ignored | holds |
+| a device is recorded as lost | holds | holds | holds | ignored | warned |
 | a key is created | holds | holds | holds | ignored | warned |
 | a key is rotated | holds | holds | holds | ignored | warned |
 | a key is restricted to clients | holds | holds | holds | ignored | holds |

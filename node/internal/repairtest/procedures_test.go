@@ -100,7 +100,8 @@ func (f *fixture) importBackup() (result, error) {
 	for _, effect := range must(backup.Restrict(f.earlier, later)).Effects {
 		r.output = append(r.output, string(effect.Kind))
 	}
-	_, err := backup.Import(ctx, keybackup.Through(target.OperatorConfig(0).Client))
+	report, err := backup.Import(ctx, keybackup.Through(target.OperatorConfig(0).Client))
+	r.output = append(r.output, report.Warnings...)
 	if errors.Is(err, keybackup.ErrNeedsRule) {
 		r.output, err = append(r.output, err.Error()), nil
 	}
