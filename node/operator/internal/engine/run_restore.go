@@ -188,7 +188,8 @@ func (e *Engine) ReportQuarantinedVersions(ctx context.Context) {
 		}
 		if labels != nil {
 			e.Warnf("the device of %s has key versions that the restored cluster does not: %s; "+
-				"to adopt them, run nodectl device quarantine --node %[1]s", m.Name, strings.Join(labels, ", "))
+				"to adopt one, run nodectl device quarantine adopt NAME@VERSION, and then nodectl key enable",
+				m.Name, strings.Join(labels, ", "))
 		}
 	}
 }
