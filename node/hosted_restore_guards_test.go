@@ -63,3 +63,22 @@ func TestARestoreDoesNotDisableTheKeyOfTheHostsLog(t *testing.T) {
 		clustertest.RestoreHosted(t, f.Cluster, request)
 	})
 }
+
+// Older releases recorded a rollback, but saved the previous state only in their copy of the state.
+func TestARestoreUndoesARollbackThatAnOlderReleaseHasDetected(t *testing.T) {
+	withRollback(t, nil, func(t *testing.T, f *clustertest.Fixture) {
+		for _, m := range f.Members {
+			files := clustertest.LocalOf(m.Node).Files()
+			m.Close()
+			_, err := files.Read("put-back-state")
+			clustertest.Must(t, err)
+			clustertest.Must(t, files.Remove("put-back-state"))
+		}
+		for _, m := range f.Members {
+			m.Start()
+		}
+		virtualtime.Sleep(time.Minute)
+		clustertest.RestoreHosted(t, f.Cluster, operator.Restore{})
+		checkRollbackUndone(t, f, "new-")
+	})
+}

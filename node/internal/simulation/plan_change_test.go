@@ -135,6 +135,7 @@ func (c *clusterChange) refuses(w *world, err error) bool {
 		"the rekey is unfinished|the backup .* does not exist":     c.Retire && (w.restored || otherRekey || awaitsProof(c.before)),
 		"needs an escrow":                                          c.Rekey && c.Escrow == nil && len(w.dkekCopies) > 0,
 		"is not in the new escrow":                                 c.Rekey && w.cards && (c.people.keys[c.author] == nil || rekeying),
+		"new escrow file could not be verified":                    c.Rekey && w.cards && c.Escrow == nil && rekeying,
 		"two different remaining members":                          n < 2 || w.cards && len(those(w.memberNames(), isHost)) < 2,
 		"is recorded as lost":                                      c.Rekey && slices.ContainsFunc(w.withLostDevices(), c.stays),
 		"last copy of quarantined keys":                            w.mayHaveQuarantine() && c.leaving != nil && !c.AcceptLoss,
