@@ -64,8 +64,8 @@ nodectl dkek check alice.escrow --identity alice.key --passphrase-file wrong.txt
 	expect(typing.output, prompt, 0)
 
 	// A key that was not found is not reported as the wrong key.
-	send := strings.TrimSpace(renamed(setUp, "alice.pem", "keys/bob.pem")) + " --escrow bob.escrow --send-share"
-	bob.carry(d.at("carol"), "bob.escrow", "alice.person", "bob.person")
+	const send = "nodectl --key keys/bob.pem cluster change --escrow bob.escrow --send-share"
+	bob.carry(d.at("carol"), "bob.escrow")
 	output, _ = d.at("carol").start(send).result()
 	expect(output, "your escrow key was not found", 1)
 
