@@ -65,7 +65,6 @@ working sink, provided that the ceremony changes nothing else.`,
 		"require every node to have a required audit sink; --require-audit=false turns it off")
 	flags.BoolVar(&endRebuild, "end-rebuild", false,
 		"end a rebuild that an earlier release has left unfinished, without comparing the keys with the backup")
-	flags.Lookup("end-rebuild").Hidden = true // only the status of such a cluster names it
 	f.Register(c)
 	f.RegisterIfChanged(c)
 	c.RunE = func(c *cobra.Command, _ []string) error {
