@@ -35,10 +35,9 @@ func wantLastCopy(t *testing.T, err error) {
 }
 
 // withLastCopy runs a test in a cluster in which only the member holder has payroll@1, in quarantine.
-func withLastCopy(t *testing.T, version uint64, test func(c *nodetest.Cluster, holder, other *nodetest.Member)) {
+func withLastCopy(t *testing.T, test func(c *nodetest.Cluster, holder, other *nodetest.Member)) {
 	synctest.Test(t, func(t *testing.T) {
-		readUpTo := func(m *nodetest.Member) { m.Config.Memory.ReadUpTo(version) }
-		c := nodetest.StartWith(t, 5, nodetest.Options{Configure: readUpTo})
+		c := nodetest.Start(t, 5)
 		clustertest.AwaitDevices(c)
 		clustertest.QuarantineAt(t, c, node.KeySpec{Name: "payroll", Type: hsm.AES256}, c.Members[:3]...)
 		clustertest.BlankDevice(c, c.Members[0])
@@ -54,11 +53,8 @@ func TestTheLastCopyOfAQuarantinedKeyIsRemovedOnlyIfThatIsAccepted(t *testing.T)
 	testtier.Long(t)
 	clustertest.NeedsOwnRaft(t)
 	t.Parallel()
-	for version, accepting := range map[uint64]api.MemberRemoveRequest{
-		12:                 {AcceptLoss: true},
-		fsm.CommandVersion: {AcceptLastCopy: true},
-	} {
-		withLastCopy(t, version, func(c *nodetest.Cluster, holder, other *nodetest.Member) {
+	for _, accepting := range []api.MemberRemoveRequest{{AcceptLoss: true}, {AcceptLastCopy: true}} {
+		withLastCopy(t, func(c *nodetest.Cluster, holder, other *nodetest.Member) {
 			t, request := c.T.(*testing.T), api.MemberRemoveRequest{Node: holder.Name}
 			wantLastCopy(t, removeAt(c, other, request))
 			wantLastCopy(t, removeAt(c, holder, request))
