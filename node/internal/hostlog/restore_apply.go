@@ -107,7 +107,7 @@ func (r *Replica) applyRestoreEntryLocked(header restoreHeader, entry missedEntr
 
 // verifyRestore returns the snapshot in payload if it may replace current. The operators of the new state must have
 // signed it, and they must be the operators of current or their signed successors. Like [fsm.Init], a restore into a
-// log without a cluster has nobody else to answer to.
+// log without a cluster is verified only against the operators that it names.
 //
 // Every release must reach the same result, so verifyRestore must not call [fsm.View.Validate]. The leader does that.
 func verifyRestore(current *fsm.View, payload []byte) (snapshot []byte, _ error) {

@@ -94,7 +94,7 @@ func (m *Manager) stopIfDiverged(ctx context.Context, machine *state.State) {
 		}
 
 		// The response also shows that the member has applied the entry at index. Record that for the
-		// rollback check, in which a starting member asks the others how far its log should reach. That check
+		// rollback check, in which a starting member queries the others for its last known index. That check
 		// needs the index in the log, because the starting member's state may not have the offset yet.
 		cluster, _ := view.Cluster() // a view with members has one
 		m.PeerIndexes.Advance(raft.ServerID(member.ID.String()), index-cluster.IndexOffset)
