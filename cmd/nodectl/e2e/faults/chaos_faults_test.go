@@ -144,8 +144,10 @@ func (f *chaos) clockSteps(n *proctest.Node) func() *proctest.Node {
 // diskFull fills a node's disk, until the node has noticed.
 func (f *chaos) diskFull(n *proctest.Node) func() *proctest.Node {
 	before := len(n.FullLog())
-	proctest.FillDisk(f.T, n.Dir)
-	f.until(n.Name+" finds its disk full", func() bool { return bytes.Contains(n.FullLog()[before:], []byte(syscall.ENOSPC.Error())) })
+	f.until(n.Name+" finds its disk full", func() bool {
+		proctest.FillDisk(f.T, n.Dir)
+		return bytes.Contains(n.FullLog()[before:], []byte(syscall.ENOSPC.Error()))
+	})
 	return func() *proctest.Node {
 		proctest.MountDisk(f.T, n.Dir)
 		return n

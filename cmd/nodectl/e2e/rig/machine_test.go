@@ -25,8 +25,8 @@ func (r *rig) diskFull(n *proctest.Node) func() {
 	r.machines.start(n)
 	r.awaitNode(n)
 	before := len(r.machines.said(n))
-	proctest.FillDisk(r.T, folder)
 	r.Eventually(n.Name+" finds its disk full", func(context.Context) error {
+		proctest.FillDisk(r.T, folder)
 		if !bytes.Contains(r.machines.said(n)[before:], []byte(syscall.ENOSPC.Error())) {
 			return errors.New("it has not said so")
 		}

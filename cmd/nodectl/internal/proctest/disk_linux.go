@@ -29,7 +29,8 @@ func MountDisk(t testing.TB, dir string) {
 	}
 }
 
-// FillDisk takes the free space away from a disk.
+// FillDisk takes the free space away from a disk, and never adds any. Call it repeatedly for a running node, which
+// regains space whenever it deletes an old snapshot.
 func FillDisk(t testing.TB, dir string) {
 	t.Helper()
 	var err error
@@ -37,6 +38,9 @@ func FillDisk(t testing.TB, dir string) {
 		var s syscall.Statfs_t
 		if err = syscall.Statfs(dir, &s); err != nil {
 			break
+		}
+		if s.Bfree*uint64(s.Bsize) <= diskLeft {
+			return
 		}
 		if err = SetDisk(dir, (s.Blocks-s.Bfree)*uint64(s.Bsize)+diskLeft, true); !errors.Is(err, syscall.EINVAL) {
 			break
