@@ -335,6 +335,43 @@ func TestANewClusterIsCheckedBeforeAnythingChanges(t *testing.T) {
 	})
 }
 
+// The nodes have no plan between their switch and the moment at which the author posts it again.
+func TestALateApproverWaitsForThePlanOfANewCluster(t *testing.T) {
+	withRestore(t, func(t *testing.T, original *restoring) {
+		original.giveBackup("new.backup", 0, 1)
+		s := original.newCluster()
+		s.operators = s.setup.People[:2]
+		for _, m := range s.nodes {
+			s.prepare(m, 1)
+		}
+		untilSwitched, interrupt := context.WithCancel(t.Context())
+		defer interrupt()
+		err := s.restore(untilSwitched, s.people[0], func(_ int, detail string) {
+			if strings.Contains(detail, "waiting for the nodes to reopen") {
+				interrupt()
+			}
+		})
+		if !errors.Is(err, context.Canceled) {
+			t.Fatalf("the restore was not interrupted: %v", err)
+		}
+		virtualtime.Sleep(15 * time.Second)
+		for _, m := range s.nodes {
+			m.Restart() // the interrupted command has posted the plan once more
+		}
+		s.both(func(ctx context.Context, f *founder) error {
+			virtualtime.Sleep(5 * time.Second)
+			if f == s.people[0] {
+				virtualtime.Sleep(10 * time.Second)
+			}
+			return s.restoreOnce(ctx, f)
+		})
+		s.Refresh()
+		s.cluster = s.fileOf(0).Cluster
+		s.cluster.Incarnation--
+		s.checkRestored()
+	})
+}
+
 // Alice's approval suffices to switch the nodes, so only Bob's own checks protect his escrow share.
 func TestALateApproverChecksANewCluster(t *testing.T) {
 	withRestore(t, func(t *testing.T, original *restoring) {

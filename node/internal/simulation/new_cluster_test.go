@@ -1,14 +1,11 @@
 package simulation_test
 
 import (
-	"context"
 	"os"
 	"path/filepath"
 	"slices"
 	"strings"
-	"time"
 
-	"github.com/keycustodian/keycustodian/internal/caller/retry"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/operator"
@@ -81,17 +78,6 @@ func (w *world) newRestoringAnew(from *dkekCopy, b *backup, codes []string) *res
 func (*restoringAnew) restart(w *world, m *member) {
 	w.restart(m)
 	w.setUpSpare(m, nil)
-}
-
-// follow is the program of the other operators. A node loses the posted plans when it switches, and until the author
-// posts them again, the command refuses it as a member of another cluster. People then repeat the command.
-func (r *restoringAnew) follow(ctx context.Context, op *operator.Operator) error {
-	err := r.restoring.follow(ctx, op)
-	if err == nil || !strings.Contains(err.Error(), "already belongs to cluster") {
-		return err
-	}
-	retry.Sleep(ctx, 10*time.Second)
-	return r.restoring.follow(ctx, op)
 }
 
 // tryRefusals gives the command without accepting its losses, and with the files of DKEKs that open nothing.

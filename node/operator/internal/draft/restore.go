@@ -121,7 +121,7 @@ func (r *restorer) selectPlan(ctx context.Context) (*engine.ReviewedPlan, error)
 	}
 	if err := r.collectEvidence(ctx); err != nil {
 		// The nodes may have begun to switch while their evidence was being collected.
-		if begun, _ := r.findBegunPlan(ctx); begun != nil {
+		if begun := r.awaitBegunPlan(ctx); begun != nil {
 			return begun, nil
 		}
 		return nil, err
@@ -189,6 +189,24 @@ func (r *restorer) findBegunPlan(ctx context.Context) (*engine.ReviewedPlan, err
 		}
 	}
 	return nil, err
+}
+
+// awaitBegunPlan is like [restorer.findBegunPlan], but waits if a node may have just switched to the new cluster. A node
+// loses the posted plans when it switches, until their author posts them again.
+func (r *restorer) awaitBegunPlan(ctx context.Context) *engine.ReviewedPlan {
+	isMember := func(code nodecode.Code) bool {
+		state, err := r.QuerySetupState(ctx, joiningMember(code).Endpoint, nil /* peers */)
+		return err == nil && state.Member
+	}
+	for deadline := time.Now().Add(electionTimeout); ; {
+		begun, _ := r.findBegunPlan(ctx) // the caller has a more specific error
+		if begun != nil || r.NewCluster == nil || time.Now().After(deadline) {
+			return begun
+		}
+		if !slices.ContainsFunc(r.codes, isMember) || retry.Sleep(ctx, time.Second) != nil {
+			return nil
+		}
+	}
 }
 
 // electionTimeout is how long nodes that have switched may need to reopen and elect a leader.
