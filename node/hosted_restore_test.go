@@ -97,7 +97,11 @@ func TestAMemberThatIsDownFollowsAHostedRestore(t *testing.T) {
 	withRollback(t, nil, func(t *testing.T, f *clustertest.Fixture) {
 		down := f.Follower()
 		down.Crash()
-		r, err := clustertest.PlanHostedRestore(t, f.Cluster, operator.Restore{})
+		_, err := clustertest.PlanHostedRestore(t, f.Cluster, operator.Restore{})
+		if !strings.Contains(fmt.Sprint(err), down.Name+" does not respond, and may have applied changes") {
+			t.Errorf("without AcceptLoss: %v", err)
+		}
+		r, err := clustertest.PlanHostedRestore(t, f.Cluster, operator.Restore{AcceptLoss: true})
 		clustertest.Must(t, err)
 		if !slices.ContainsFunc(r.Review(), func(line string) bool { return strings.Contains(line, "it stays a member") }) {
 			t.Errorf("the review does not name %s: %q", down.Name, r.Review())

@@ -45,6 +45,8 @@ type Evidence struct {
 	KnownDevices []byte `json:"known_devices,omitempty"`
 	// KnownRemovals has the IDs of the removed members in the file known-removals, which only older releases wrote.
 	KnownRemovals []string `json:"known_removals,omitempty"`
+	// KnownRemovalsError is set if that file exists, but cannot be read.
+	KnownRemovalsError string `json:"known_removals_error,omitempty"`
 	// Members has the IDs in the node's saved member list. It is absent if the node has no such list.
 	Members []string `json:"members,omitempty"`
 	// MembersIndex is the log index at which the node saved that list.

@@ -76,6 +76,7 @@ func TestAnAbsentMemberPinsTheOperatorsOfAHostedRestore(t *testing.T) {
 		s.nodes = all[:2]
 		s.requireTwoCopies()
 		s.restoreHost(backup)
+		s.request.AcceptLoss = true
 		s.inTurn(s.restoreOnce)
 
 		s.nodes = all

@@ -188,7 +188,8 @@ func (l *Log) Stats() replog.Stats {
 		return stats
 	}
 	stats.Leader, _ = l.Leader()
-	stats.State, stats.LastIndex = "follower", host.LastIndex()
+	stats.State = "follower"
+	stats.LastIndex = host.LastIndex() + indexOffset(l.config.Replica.state.State())
 	if l.HasLeaderRole() {
 		stats.State = "leader"
 	}

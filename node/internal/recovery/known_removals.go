@@ -9,14 +9,14 @@ import (
 // host program's log. It is no longer written, because a node now preserves its whole state from before a rollback.
 const knownRemovalsFile = "known-removals"
 
-// readKnownRemovals returns the IDs in [knownRemovalsFile], or none if the file is missing or unreadable.
-func readKnownRemovals(n *local.Node) (ids []string) {
+// readKnownRemovals returns the IDs in [knownRemovalsFile], or none if the file is missing.
+func readKnownRemovals(n *local.Node) (ids []string, err error) {
 	var removed []dkek.NodeID
 	if err := readCBORFile(n, knownRemovalsFile, &removed); err != nil {
-		return nil
+		return nil, err
 	}
 	for _, id := range removed {
 		ids = append(ids, id.String())
 	}
-	return ids
+	return ids, nil
 }

@@ -16,8 +16,18 @@ func TestReleasedKnownRemovalsAreRead(t *testing.T) {
 	}
 	for _, file := range files {
 		n := local.New(local.Config{Files: datadir.Dir(filepath.Dir(file))})
-		if ids := readKnownRemovals(n); len(ids) != 1 {
-			t.Errorf("%s: got %v, want one node ID", file, ids)
+		if ids, err := readKnownRemovals(n); err != nil || len(ids) != 1 {
+			t.Errorf("%s: got %v and %v, want one node ID", file, ids, err)
 		}
+	}
+}
+
+func TestDamagedKnownRemovalsAreReported(t *testing.T) {
+	n := local.New(local.Config{Files: datadir.Dir(t.TempDir())})
+	if err := n.Files().Write(knownRemovalsFile, []byte("damaged")); err != nil {
+		t.Fatal(err)
+	}
+	if ids, err := readKnownRemovals(n); err == nil {
+		t.Errorf("got %v, want an error", ids)
 	}
 }

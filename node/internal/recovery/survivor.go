@@ -72,7 +72,9 @@ func (s *Survivor) Evidence() (api.Evidence, error) {
 	// The operators' programs report a record that is missing or damaged.
 	evidence.KnownClients, _ = n.Files().Read(knownClientsFile)
 	evidence.KnownDevices, _ = n.Files().Read(knownDevicesFile)
-	evidence.KnownRemovals = readKnownRemovals(n)
+	if evidence.KnownRemovals, err = readKnownRemovals(n); err != nil {
+		evidence.KnownRemovalsError = api.Plain(err.Error())
+	}
 	if memberList != nil {
 		evidence.MembersIndex = memberList.Index
 		for _, m := range memberList.Members {

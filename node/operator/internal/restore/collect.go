@@ -186,9 +186,6 @@ func (c *collector) mergeEvidence(ctx context.Context) (*Result, error) {
 	if err := c.checkUnconfirmedChanges(ctx, states, merged, report); err != nil {
 		return nil, err
 	}
-	if err := c.acceptLosses(ctx, states, merged, report); err != nil {
-		return nil, err
-	}
 
 	result := &Result{Merged: merged, Report: report, Known: c.knownPositions(), start: merged.StartIncarnation}
 	for _, s := range states {
@@ -206,6 +203,9 @@ func (c *collector) mergeEvidence(ctx context.Context) (*Result, error) {
 		result.seen = append(result.seen, s.head)
 	}
 	if err := c.classifyMembers(result, states); err != nil {
+		return nil, err
+	}
+	if err := c.acceptLosses(ctx, states, result); err != nil {
 		return nil, err
 	}
 	if err := c.recordSharing(result, later); err != nil {

@@ -22,10 +22,13 @@ import (
 
 // acceptLosses adds the losses to the review, and ensures that a file remains with the blob of each version that was
 // not merged. It returns a [LossError] instead if there are losses that the user has not accepted.
-func (c *collector) acceptLosses(ctx context.Context, states []state, merged *fsm.View, report *fsm.MergeReport) error {
-	losses, versions := c.findLostEntries(merged), &lists{}
+func (c *collector) acceptLosses(ctx context.Context, states []state, result *Result) error {
+	losses, versions := c.findLostEntries(result.Merged), &lists{}
+	for _, m := range result.Absent {
+		losses = append(losses, m.Name+" does not respond, and may have applied changes that no other member has")
+	}
 	var holders []*source // the states that have the lost versions
-	for _, e := range report.Losses() {
+	for _, e := range result.Report.Losses() {
 		holder := states[max(0, slices.IndexFunc(states, func(s state) bool { return s.view.Digest() == e.Source }))]
 		versions.add(listKind{heading: fmt.Sprintf("%s in %s", e.Kind, holder.name)}, e.Subject())
 		if !slices.Contains(holders, holder.source) {

@@ -232,8 +232,7 @@ func (c *collector) classifyMembers(result *Result, states []state) error {
 			id, _ := trust.ParseClusterID(m.ID) // the two IDs have the same format, and this one is from a row
 			member, _ := result.Merged.Member(dkek.NodeID(id))
 			result.Absent = append(result.Absent, AbsentMember{Endpoint: m, Public: member.Public})
-			c.warn(labelEvidence, "%s does not respond, so a change that only it has applied is lost; it stays a "+
-				"member unless you name it with --lost", m.Name)
+			c.warn(labelEvidence, "%s is down; it stays a member unless you name it with --lost", m.Name)
 			continue
 		case i < 0:
 			reason = "it does not respond"
@@ -273,7 +272,8 @@ func (c *collector) wasOmittedByRestore(m api.Endpoint, states []state) bool {
 }
 
 func (c *collector) reportUnreadableFiles(s Survivor) {
-	for _, text := range []string{s.Report.Log.Error, s.Report.Recorded.Error, s.Report.LaterError} {
+	report := s.Report
+	for _, text := range []string{report.Log.Error, report.Recorded.Error, report.LaterError, report.KnownRemovalsError} {
 		if text != "" {
 			c.note(labelEvidence, "%s reports: %.300s", s.Name, text)
 		}
