@@ -13,12 +13,8 @@ type RecoveryPlan struct {
 	Notes     []string `json:"notes"`     // findings for the operators to read; not signed
 }
 
-// These are the values of [RecoveryPlan.Kind]. Only release 0.8.0 and older write or carry out the first two.
-const (
-	PlanRecover = recovery.PlanRecover // continue without lost members
-	PlanRestore = recovery.PlanRestore // continue from a backup, or from a host program's restored log
-	PlanLogKey  = recovery.PlanLogKey  // see [Node.PlanLogKey]
-)
+// PlanLogKey is the [RecoveryPlan.Kind] of the plan that [Node.PlanLogKey] returns.
+const PlanLogKey = recovery.PlanLogKey
 
 // ParseRecoveryPlan decodes a plan file and the statement that it contains.
 func ParseRecoveryPlan(content []byte) (*RecoveryPlan, *fsm.RecoverStatement, error) {

@@ -17,10 +17,8 @@ import (
 // clearIdentityInUse clears the PKCS #11 ID or label in q if another key of the cluster owns that value, and notes
 // this in the report. Keys that already shared a value in the backup continue to share it.
 func (im *importer) clearIdentityInUse(ctx context.Context, q *api.KeyImportRequest) error {
-	if im.options.Resume || im.status.Keys.Keys == 0 {
-		// Only this import has modified the cluster (Resume), or the cluster had no keys before it. All keys
-		// therefore come from the backup.
-		return nil
+	if im.status.Keys.Keys == 0 {
+		return nil // the cluster had no keys before this import, so all keys come from the backup
 	}
 	list := func(ctx context.Context, query api.KeyListQuery) (page api.Keys, err error) {
 		err = im.call(ctx, api.KeyList, query, &page)

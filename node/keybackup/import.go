@@ -77,25 +77,14 @@ type Options struct {
 	// WithoutRules also imports keys that have an approval rule in the backup, but a weaker one or none in the
 	// cluster. Those keys can then be used without those approvals.
 	WithoutRules bool
-	// Skip, if not nil, reports whether to omit a live version. Skipped versions are not listed in the report, and
-	// their numbers remain reserved. If all live versions of a key are skipped, the key is omitted too.
-	Skip func(key *fsm.Key, v *fsm.Version) bool
-	// Progress, if not nil, is called after each key with the number of live versions processed so far, excluding
-	// those that Skip selected.
+	// Progress, if not nil, is called after each key with the number of live versions processed so far.
 	Progress func(versions int)
-	// Resume asserts that nothing but this import has modified the cluster. Certificates and schedules that an
-	// interrupted import did not set are then added. Without Resume, their absence from an already imported key is
-	// only noted in the report, because they may have been removed deliberately.
-	Resume bool
 	// Parallel is the maximum number of keys to import concurrently. Zero means 1. Above 1, the [Call] must be safe
-	// for concurrent use. Skip and Progress are never called concurrently, and the report's order is unaffected.
+	// for concurrent use. Progress is never called concurrently, and the report's order is unaffected.
 	// Parallel is ignored if the cluster has a hardware device, because requests queued for it would time out.
 	Parallel int
 	// Hash, if not zero, is the expected [fsm.BackupStatement.Hash]. A mismatch is reported as [fsm.ErrBackup].
 	Hash dkek.Hash
-	// AcceptUnsigned lets [Open] read a backup that was extracted from a host's snapshot. No member vouches for
-	// the names and settings of its keys, and rules may have been removed from it.
-	AcceptUnsigned bool
 }
 
 func (o Options) checkHash(hash dkek.Hash) error {
@@ -166,12 +155,8 @@ func Open(file io.ReaderAt, options Options) (*File, error) {
 	if err := options.checkAs(); err != nil {
 		return nil, err
 	}
-	scan := fsm.ScanBackup
-	if options.AcceptUnsigned {
-		scan = fsm.ScanBackupOrUnsigned
-	}
 	// This scan only verifies the file, so the callbacks discard the keys and versions.
-	b, err := scan(io.NewSectionReader(file, 0, math.MaxInt64), func(*fsm.Key) {}, func(*fsm.Version) {})
+	b, err := fsm.ScanBackup(io.NewSectionReader(file, 0, math.MaxInt64), func(*fsm.Key) {}, func(*fsm.Version) {})
 	if err != nil {
 		return nil, err
 	}

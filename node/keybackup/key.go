@@ -111,8 +111,8 @@ func (im *importer) importIntoKey(ctx context.Context, key *fsm.Key, versions []
 	// because a scheduled rotation could take the number of the missing version.
 	//
 	// If this run imported no version, the key was already in the cluster, and someone may have removed a setting
-	// deliberately. Resume rules that out: it asserts that only this import has modified the cluster.
-	apply := complete && (im.options.Resume || im.report.Imported > 0)
+	// deliberately.
+	apply := complete && im.report.Imported > 0
 	return im.importSettings(ctx, key, versions, target, apply)
 }
 

@@ -70,33 +70,41 @@ func (r rebuild) run(call keybackup.Call, options keybackup.Options) (keybackup.
 	return file.Import(r.T.Context(), call)
 }
 
-func TestSkippedVersionsKeepTheirNumbersReserved(t *testing.T) {
+// importWithout runs an import in which the cluster refuses each version with the given number.
+func (r rebuild) importWithout(version uint32, options keybackup.Options) keybackup.Report {
+	r.T.Helper()
+	refusal := &api.Error{Code: api.CodeBadRequest, Message: "refused"}
+	report, err := r.run(func(ctx context.Context, route string, request, response any) error {
+		if q, ok := request.(api.KeyImportRequest); ok && q.Version == version {
+			return refusal
+		}
+		return r.call(ctx, route, request, response)
+	}, options)
+	if !errors.Is(err, refusal) {
+		r.T.Fatalf("got %v, want the refusal", err)
+	}
+	return report
+}
+
+func TestALaterImportAddsRefusedVersions(t *testing.T) {
 	withRebuild(t, node.Policy{}, func(t *testing.T, r rebuild) {
 		var progress []int
-		report, err := r.run(r.call, keybackup.Options{
-			Skip:     func(key *fsm.Key, v *fsm.Version) bool { return key.Name == "a" || key.Name == "b" && v.N == 2 },
-			Progress: func(versions int) { progress = append(progress, versions) },
-		})
-		if err != nil || report.Imported != 5 || report.LeftOut != nil || !slices.Equal(progress, []int{1, 3, 5}) {
-			t.Fatal(report, progress, err)
+		report := r.importWithout(2, keybackup.Options{Progress: func(versions int) { progress = append(progress, versions) }})
+		if report.Imported != 4 || len(report.LeftOut) != 4 || !slices.Equal(progress, []int{2, 4, 6, 8}) {
+			t.Fatal(report, progress)
 		}
-		if b, _ := r.Leader().View().Key("b"); b.Newest != 1 || b.Next() != 3 {
-			t.Errorf("%+v", b)
-		}
-
-		if report, err := r.run(r.call, keybackup.Options{}); err != nil || report.Imported != 3 {
-			t.Errorf("a later import must add the skipped versions: %+v, %v", report, err)
+		if report, err := r.run(r.call, keybackup.Options{}); err != nil || report.Imported != 4 {
+			t.Errorf("%+v, %v", report, err)
 		}
 	})
 }
 
 func TestAnImportDoesNotReviveADisabledKey(t *testing.T) {
 	withRebuild(t, node.Policy{}, func(t *testing.T, r rebuild) {
-		_, err := r.run(r.call, keybackup.Options{Skip: func(_ *fsm.Key, v *fsm.Version) bool { return v.N == 2 }})
-		clustertest.Must(t, err)
+		r.importWithout(2, keybackup.Options{})
 		clustertest.Must(t, r.Leader().DisableKey(t.Context(), "a"))
 
-		_, err = r.run(r.call, keybackup.Options{})
+		_, err := r.run(r.call, keybackup.Options{})
 		clustertest.Must(t, err)
 		view := r.Leader().View()
 		for name, want := range map[string]fsm.VersionState{"a": fsm.Disabled, "b": fsm.Enabled} {
@@ -108,7 +116,7 @@ func TestAnImportDoesNotReviveADisabledKey(t *testing.T) {
 	})
 }
 
-func TestAResumedImportSetsWhatIsMissing(t *testing.T) {
+func TestARepeatedImportNamesTheSettingsThatAreMissing(t *testing.T) {
 	withRebuild(t, node.Policy{}, func(t *testing.T, r rebuild) {
 		interrupted := func(ctx context.Context, route string, request, response any) error {
 			if route == api.KeySchedule {
@@ -119,10 +127,8 @@ func TestAResumedImportSetsWhatIsMissing(t *testing.T) {
 		if report, err := r.run(interrupted, keybackup.Options{Parallel: 2}); !errors.Is(err, io.EOF) || report.Imported != 4 {
 			t.Fatal(report, err)
 		}
-		for i, notes := range []int{2, 0, 0} {
-			if report, err := r.run(r.call, keybackup.Options{Resume: i == 1}); err != nil || len(report.Notes) != notes {
-				t.Fatal(i, report, err)
-			}
+		if report, err := r.run(r.call, keybackup.Options{}); err != nil || len(report.Notes) != 2 {
+			t.Fatal(report, err)
 		}
 	})
 }

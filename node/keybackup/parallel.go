@@ -22,16 +22,7 @@ func (im *importer) importPart(ctx context.Context, keysWithRule map[string]bool
 		if im.backup.Rule(key.Name).RequiresApproval() {
 			keysWithRule[key.Name] = true
 		}
-		versions := liveVersions(im.part, key)
-		// A key without live versions is never skipped, so that importKey reports it as destroyed.
-		if skip := im.options.Skip; skip != nil && len(versions) > 0 {
-			versions = slices.DeleteFunc(versions, func(v *fsm.Version) bool { return skip(key, v) })
-			if len(versions) == 0 {
-				continue
-			}
-		}
-
-		running = append(running, im.startImport(ctx, key, versions))
+		running = append(running, im.startImport(ctx, key, liveVersions(im.part, key)))
 		if len(running) >= im.options.Parallel {
 			im.mergeOutcome(<-running[0]) // wait for the oldest import before starting another
 			running = running[1:]

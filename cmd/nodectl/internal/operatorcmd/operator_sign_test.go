@@ -50,9 +50,9 @@ func signAs(t *testing.T, signer *nodetest.Operator, plan node.RecoveryPlan) (si
 func TestOnlyAPlanForALogKeyIsSigned(t *testing.T) {
 	t.Parallel()
 	for kind, statement := range map[string]*fsm.RecoverStatement{
-		node.PlanRecover: {Incarnation: 2},
-		node.PlanRestore: {Incarnation: 2, Restore: &fsm.RestoreTerms{}},
-		node.PlanLogKey:  {LogKey: "log"},
+		"recover":       {Incarnation: 2},
+		"restore":       {Incarnation: 2, Restore: &fsm.RestoreTerms{}},
+		node.PlanLogKey: {LogKey: "log"},
 	} {
 		encoded, err := fsm.EncodeRecoverStatement(statement)
 		if err != nil {
