@@ -118,7 +118,7 @@ func (p *backedUpCluster) restore(b *testing.B) {
 	command := append(next.restoreCommand(p.benchCluster), "--escrow", p.Path("alice.escrow"),
 		"--from", p.Nodes[0].Dir+"/backups")
 	for i, person := range []string{"alice", "bob"} {
-		go next.enterEscrow(b, next.Nodes[i], p.Path(person))
+		go next.enterEscrow(b, next.Nodes[i], p.Path(person), "enter")
 	}
 	began := time.Now()
 	next.measureCommand(b, command...)
@@ -157,11 +157,12 @@ func (p *benchCluster) runProgram(b *testing.B, args ...string) string {
 	return string(output)
 }
 
-// enterEscrow enters a person's escrow file as soon as the node takes it.
-func (p *benchCluster) enterEscrow(b *testing.B, n *proctest.Node, person string) {
+// enterEscrow enters a person's escrow file as soon as the node takes it, with nodectl dkek VERB FILE.
+func (p *benchCluster) enterEscrow(b *testing.B, n *proctest.Node, person, verb string) {
+	args := slices.Concat([]string{"--addr", n.Socket(), "dkek"}, strings.Fields(verb),
+		[]string{person + ".escrow", "--identity", person + ".key", "--with", "alice,bob"})
 	for b.Context().Err() == nil {
-		if p.command(b, "--addr", n.Socket(), "dkek", "enter",
-			person+".escrow", "--identity", person+".key", "--with", "alice,bob").Run() == nil {
+		if p.command(b, args...).Run() == nil {
 			return
 		}
 		time.Sleep(250 * time.Millisecond)

@@ -313,8 +313,12 @@ func (p *benchCluster) restoreCommand(lost *benchCluster) []string {
 // timeWithEscrow runs nodectl, and enters the escrow files of people when the nodes need them. It returns how long the
 // command took, and how long it took until every device had proven all keys.
 func (p *benchCluster) timeWithEscrow(b *testing.B, people *benchCluster, args []string) (command, proven time.Duration) {
+	verb := "enter"
+	if p.Program == *benchAgainst {
+		verb = "import --escrow"
+	}
 	for i, person := range []string{"alice", "bob"} {
-		go p.enterEscrow(b, p.Nodes[i], people.Path(person))
+		go p.enterEscrow(b, p.Nodes[i], people.Path(person), verb)
 	}
 	began := time.Now()
 	if output, err := p.command(b, args...).CombinedOutput(); err != nil {
