@@ -173,6 +173,9 @@ func (r *restorer) findBegunPlan(ctx context.Context) (*engine.ReviewedPlan, err
 		}
 		switch {
 		case p.State == api.PlanDone || p.Refusal != nil:
+			if !status.Quorum && status.Switched > status.Nodes/2 { // they may have just restarted
+				status = r.awaitQuorum(ctx, p, status)
+			}
 			if status.Quorum { // otherwise the cluster has failed again, or was never restored
 				r.warnOfLaterBackups(p)
 				return r.finishEndedPlan(ctx, p, status)
@@ -191,8 +194,8 @@ func (r *restorer) findBegunPlan(ctx context.Context) (*engine.ReviewedPlan, err
 	return nil, err
 }
 
-// awaitBegunPlan is like [restorer.findBegunPlan], but waits if a node may have just switched to the new cluster. A node
-// loses the posted plans when it switches, until their author posts them again.
+// awaitBegunPlan is like [restorer.findBegunPlan], but waits if a node may have just switched to the new cluster.
+// A node loses the posted plans when it switches, until their author posts them again.
 func (r *restorer) awaitBegunPlan(ctx context.Context) *engine.ReviewedPlan {
 	isMember := func(code nodecode.Code) bool {
 		state, err := r.QuerySetupState(ctx, joiningMember(code).Endpoint, nil /* peers */)
@@ -218,15 +221,20 @@ func (r *restorer) hasFailedAgain(ctx context.Context, p *engine.ReviewedPlan, s
 	if gate.AwaitsRestore(r.Session, p.Plan) {
 		return false
 	}
-	deadline := time.Now().Add(electionTimeout)
-	for !status.Quorum && ctx.Err() == nil {
-		if time.Now().After(deadline) {
-			return true
+	return !r.awaitQuorum(ctx, p, status).Quorum && ctx.Err() == nil
+}
+
+// awaitQuorum updates status until it shows a quorum, for at most electionTimeout.
+func (r *restorer) awaitQuorum(
+	ctx context.Context, p *engine.ReviewedPlan, status engine.RestoreStatus,
+) engine.RestoreStatus {
+	for deadline := time.Now().Add(electionTimeout); !status.Quorum && time.Now().Before(deadline); {
+		if retry.Sleep(ctx, time.Second) != nil {
+			break
 		}
-		retry.Sleep(ctx, time.Second)
 		status = r.QueryRestore(ctx, p)
 	}
-	return false
+	return status
 }
 
 // warnOfLaterBackups names the caller's backups that are too new for p, which has begun and can no longer include them.

@@ -272,8 +272,8 @@ func (c *collector) wasOmittedByRestore(m api.Endpoint, states []state) bool {
 }
 
 func (c *collector) reportUnreadableFiles(s Survivor) {
-	report := s.Report
-	for _, text := range []string{report.Log.Error, report.Recorded.Error, report.LaterError, report.KnownRemovalsError} {
+	r := s.Report
+	for _, text := range []string{r.Log.Error, r.Recorded.Error, r.LaterError, r.KnownRemovalsError} {
 		if text != "" {
 			c.note(labelEvidence, "%s reports: %.300s", s.Name, text)
 		}
