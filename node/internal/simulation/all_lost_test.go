@@ -130,7 +130,8 @@ func (w *world) importKeys(b *backup) (keybackup.Report, error) {
 	}
 	for _, item := range report.LeftOut {
 		if item.Version == 0 && slices.Contains(w.keyNames(), item.Key) {
-			w.setRule(item.Key)
+			needed := b.state().Rule(item.Key).Rule.Approvals // the import refuses a weaker rule
+			w.changeRule(item.Key, &rule{needed, slices.Clone(w.cluster.Operators), map[string]bool{}})
 		}
 	}
 	return keybackup.Import(w.ctx(), call, b.content, keybackup.Options{})

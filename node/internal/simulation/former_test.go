@@ -40,7 +40,8 @@ func (w *world) retireDevice() {
 	}
 	listed(func(warned bool) bool {
 		// A node that has just started shows its last snapshot, in which a restore may have listed the device.
-		return warned && entry.Index > index && entry.Open == 1 &&
+		isKnownLost := entry.Lost != "" // its theft was reported while it was in use, and has a warning of its own
+		return (warned || isKnownLost) && entry.Index > index && entry.Open == 1 &&
 			(cmp.Or(entry.ReportedKCV, entry.KCV) == before.Devices[at].KCV || refilled && entry.KCV == before.DKEK.KCV)
 	})
 	if entry.Lost == "" { // keeping a device does not end the warning of its DKEK, and it can still be retired

@@ -9,6 +9,7 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/retry"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -66,7 +67,7 @@ func (r *restoring) completeRequest(s *session) bool {
 	if r.disaster == majorityLost && s.oneIn(2) {
 		untried = nil // people do not find their files yet
 	}
-	r.at = pick(s.world, s.members)
+	r.at = pick(s.world, r.futureHolders(s.world))
 	tryNextFiles := func() {
 		r.files, r.DKEK = nil, nil
 		if len(untried) > 0 {
@@ -125,6 +126,21 @@ func (r *restoring) completeRequest(s *session) bool {
 			return false
 		}
 	}
+}
+
+// futureHolders returns the members at which files can be entered: those that are new or held a share, or else all.
+func (r *restoring) futureHolders(w *world) []*member {
+	isHolder := func(state *fsm.View, m *member) bool {
+		sharing, _ := state.ProvenSharing()
+		return slices.ContainsFunc(sharing.Plan.Holders, func(h dkek.Holder) bool { return h.Node == m.ID() })
+	}
+	holders := those(w.members, func(m *member) bool {
+		return slices.Contains(r.spares, m) || (isHolder(r.before.state, m) && isHolder(r.base.state, m))
+	})
+	if len(holders) == 0 {
+		return w.members
+	}
+	return holders
 }
 
 // missesOperatorChange reports whether the operators have changed after the backups, and no survivor can supply that.
