@@ -6,7 +6,6 @@ import (
 	"crypto"
 	"crypto/rand"
 	"crypto/sha256"
-	"crypto/x509"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -29,12 +28,6 @@ type draft struct {
 	Time   time.Time `json:"time"`
 	Serial []byte    `json:"serial"`
 	Digest []byte    `json:"sha256"` // the hash of the to-be-signed bytes
-
-	// legacyNames selects the encoding of release 0.3.0, which let package x509 choose the order of the alternative
-	// names and the authority key ID. It is normally nil. If a saved draft does not reproduce its Digest, that release
-	// may have saved it, so loadOrCreateDraft stores the certificate that it has just built here, and tries again.
-	// The buildFunc then takes the alternative names from that certificate, and lets package x509 encode them.
-	legacyNames *x509.Certificate
 }
 
 // A buildFunc creates a certificate or CRL from a draft, signs it with key, and returns it as DER. It is called
@@ -84,12 +77,9 @@ func loadDraft(ctx context.Context, out string) (saved draft, ok bool) {
 // fails if the saved draft now yields different bytes, because two certificates must not share its serial number.
 func loadOrCreateDraft(ctx context.Context, out string, key *signer, build buildFunc) (draft, []byte, error) {
 	if saved, ok := loadDraft(ctx, out); ok {
-		for range 2 { // The second attempt uses the encoding of release 0.3.0.
-			signed, err := captureTBS(saved, key, build)
-			if sum := sha256.Sum256(signed); err != nil || bytes.Equal(sum[:], saved.Digest) {
-				return saved, signed, err
-			}
-			saved.legacyNames, _ = parseUnsigned(signed) // nil for a CRL
+		signed, err := captureTBS(saved, key, build)
+		if sum := sha256.Sum256(signed); err != nil || bytes.Equal(sum[:], saved.Digest) {
+			return saved, signed, err
 		}
 		return saved, nil, cli.WithHint(
 			"repeat the earlier command exactly. To start again with new approvals, delete that file. Deleting it "+

@@ -115,9 +115,6 @@ func (f *issueFlags) validate(c *cobra.Command, self bool) error {
 //
 // The serial number and the time come from a [draft], which is saved while approvals are pending, so that a later run
 // of the command builds the bytes that were approved.
-//
-// Release 0.3.0 encoded the alternative names and the authority key ID differently. To resume a draft from that
-// release, the caller sets the draft's legacyNames to a certificate with the names. This selects the legacy encoding.
 func (f *issueFlags) builder(
 	issuer *x509.Certificate, request *x509.CertificateRequest, validFor time.Duration,
 ) (buildFunc, error) {
@@ -144,20 +141,12 @@ func (f *issueFlags) builder(
 		} else if !bytes.Equal(request.RawSubjectPublicKeyInfo, parent.RawSubjectPublicKeyInfo) {
 			// The issuer certifies a key other than its own, so the authority key ID must identify the issuer's key.
 			// Package x509 omits that ID if the two subjects are equal or the issuer's certificate has no key ID.
-			// The current encoding supplies it in both cases, and the legacy encoding only in the first.
-			if d.legacyNames == nil || bytes.Equal(c.RawSubject, parent.RawSubject) {
-				c.AuthorityKeyId = keyID(parent)
-			}
+			c.AuthorityKeyId = keyID(parent)
 		}
 		if c.NotAfter.After(parent.NotAfter) {
 			return nil, cli.WithHint("specify a shorter --valid-for, or renew the issuer's certificate with --renew",
 				fmt.Errorf("the certificate would expire at %s, after its issuer expires at %s",
 					words.Time(c.NotAfter), words.Time(parent.NotAfter)))
-		}
-		if n := d.legacyNames; n != nil && !f.allNames {
-			// In the legacy encoding, package x509 builds the extension with the alternative names.
-			c.DNSNames, c.EmailAddresses, c.IPAddresses, c.URIs = n.DNSNames, n.EmailAddresses, n.IPAddresses, n.URIs
-			c.ExtraExtensions = nil
 		}
 		return certs.Create(c, *parent, request.PublicKey, key)
 	}, nil

@@ -2,7 +2,6 @@ package certcmd
 
 import (
 	"bytes"
-	"crypto"
 	"crypto/ed25519"
 	"crypto/x509"
 	"crypto/x509/pkix"
@@ -122,31 +121,6 @@ func TestACrossCertificateOnlyNarrows(t *testing.T) {
 	for _, wider := range []issueFlags{{pathLength: 2}, {permittedDNS: []string{"anexample.org"}}} {
 		if _, said := reissued(t, theirs, ours, false, wider); !strings.Contains(said, "the original certificate's") {
 			t.Errorf("%+v: %s", wider, said)
-		}
-	}
-}
-
-// Release 0.3.0 left the authority key ID, and the order of names and extensions, to package x509.
-func TestAReleasedDraftGoesOn(t *testing.T) {
-	key, out, root := localSigner(), filepath.Join(t.TempDir(), "out.crt"), formerRoot(t, 0, x509.Certificate{})
-	root.SubjectKeyId = nil
-	f := issueFlags{nameFlags: nameFlags{subject: "CN=a"}, crlURLs: []string{"http://a.test"}}
-	d, want, err := loadOrCreateDraft(t.Context(), out, key, func(d draft, key crypto.Signer) ([]byte, error) {
-		return x509.CreateCertificate(nil, &x509.Certificate{
-			RawSubject: subjectDER("CN=a"), BasicConstraintsValid: true, KeyUsage: x509.KeyUsageDigitalSignature,
-			DNSNames: []string{"a"}, EmailAddresses: []string{"x@a"}, CRLDistributionPoints: f.crlURLs,
-			SerialNumber: d.serial(), NotBefore: d.Time.Add(-clockSkew), NotAfter: d.Time.Add(time.Minute),
-		}, root, key.Public(), key)
-	})
-	if err != nil || d.save(out) != nil {
-		t.Fatal("no such draft: ", err)
-	}
-	request := &x509.CertificateRequest{PublicKey: key.public}
-	request.Extensions = sketch("mail:x@a upn:u dns:a").ExtraExtensions
-	for _, f.allNames = range []bool{false, true} {
-		_, got, err := loadOrCreateDraft(t.Context(), out, key, orPanic(f.builder(root, request, time.Minute)))
-		if bytes.Equal(got, want) == f.allNames {
-			t.Errorf("--all-names=%v: %v", f.allNames, err)
 		}
 	}
 }
