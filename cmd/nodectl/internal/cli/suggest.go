@@ -32,6 +32,13 @@ var guessedCommands = map[string]string{
 	"nodectl device provision": "nodectl device replace",
 }
 
+// guessedTopics maps subjects that have no command of their own to the hint that leads to them.
+var guessedTopics = map[string]string{
+	"nodectl ca": "a CA is a key with a certificate: see nodectl key certificate --help and docs/tasks/root-ca.md",
+	"nodectl ssh": "ssh, git and ssh-keygen use keys through the agent: see nodectl agent --help and " +
+		"docs/integration/agent.md",
+}
+
 // checkHelpTopic returns an error if the user requested help for an unknown command. In that case cobra shows the help
 // of the parent command, and reports no error itself.
 func checkHelpTopic(c *cobra.Command) error {
@@ -48,10 +55,14 @@ func checkHelpTopic(c *cobra.Command) error {
 }
 
 // unknownVerbError returns the usage error for a word that is not a subcommand of noun, which may be the root. Its hint
-// suggests the first of these that exists: an entry of guessedCommands, synonyms, similar names under noun, the same
-// name anywhere in the command tree, or similar names anywhere.
+// suggests the first of these that exists: an entry of guessedTopics or guessedCommands, synonyms, similar names under
+// noun, the same name anywhere in the command tree, or similar names anywhere.
 func unknownVerbError(noun *cobra.Command, word string) error {
 	names, path := verbNames(noun), noun.CommandPath()
+	err := UsageErrorf("unknown command %.40q: must be one of %s", secret.RedactName(word), strings.Join(names, ", "))
+	if hint := guessedTopics[path+" "+word]; hint != "" {
+		return WithHint(hint, err)
+	}
 	var suggestions []string
 	for _, name := range names {
 		if slices.Contains(synonyms[word], name) {
@@ -73,7 +84,6 @@ func unknownVerbError(noun *cobra.Command, word string) error {
 		isSimilar := func(name string) bool { return len(similarNames(word, []string{name})) > 0 }
 		suggestions = findCommands(noun.Root(), isSimilar)
 	}
-	err := UsageErrorf("unknown command %.40q: must be one of %s", secret.RedactName(word), strings.Join(names, ", "))
 	if len(suggestions) == 0 {
 		return err
 	}
