@@ -3,7 +3,8 @@
 // supports only four kinds of subject alternative name (SAN) and normalises some of them.
 //
 // Start with [Name], which [ParseSANs] decodes, [SANExtension] encodes and [CheckConstraints] checks.
-// [ParseSubject] and [EqualDN] handle distinguished names (DN).
+// [ParseSubject] and [EqualDN] handle distinguished names (DN). [Name.Validate] and [ValidateSubject] decide what a
+// new certificate may contain, and [Restrict] encodes the constraints of a new CA.
 package certnames
 
 import (
@@ -114,6 +115,11 @@ func (n *Name) read(s *cryptobyte.String) bool {
 	return ok
 }
 
+// write appends the encoding of n to b.
+func (n Name) write(b *cryptobyte.Builder) {
+	b.AddASN1(n.Kind, func(b *cryptobyte.Builder) { b.AddBytes([]byte(n.Value)) })
+}
+
 // ParseSANs returns the subject alternative names in extensions, in their original order.
 func ParseSANs(extensions []pkix.Extension) (names []Name, err error) {
 	for _, e := range extensions {
@@ -151,11 +157,9 @@ type (
 )
 
 // text returns the value as UTF-8, or as "#" and its DER in hexadecimal if it is not a string.
-func (a attribute) text() (text string) {
-	if _, err := stdasn1.Unmarshal(a.Value.FullBytes, &text); err == nil {
+func (a attribute) text() string {
+	if text, ok := DecodeString(asn1.Tag(a.Value.FullBytes[0]), a.Value.Bytes); ok {
 		return text
-	} else if a.Value.Tag == stdasn1.TagPrintableString { // old CAs used the invalid characters _ and @
-		return string(a.Value.Bytes)
 	}
 	return fmt.Sprintf("#%x", a.Value.FullBytes)
 }

@@ -53,7 +53,7 @@ func SANExtension(names []Name, critical bool) (e pkix.Extension, err error) {
 		if text, valid := n.describe(); !valid {
 			return e, fmt.Errorf("the %s is malformed, or of a kind that is not supported", text)
 		}
-		list.AddASN1(n.Kind, func(b *cryptobyte.Builder) { b.AddBytes([]byte(n.Value)) })
+		n.write(&list)
 	}
 	e = pkix.Extension{Id: OIDSubjectAltName, Critical: critical}
 	e.Value, err = asn1.Marshal(asn1.RawValue{Tag: asn1.TagSequence, IsCompound: true, Bytes: list.BytesOrPanic()})

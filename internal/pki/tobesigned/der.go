@@ -17,6 +17,7 @@ import (
 	"golang.org/x/crypto/cryptobyte/asn1"
 
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
+	"github.com/keycustodian/keycustodian/internal/pki/certnames"
 )
 
 // der is unread input in the Distinguished Encoding Rules (DER) of ASN.1. As in package cryptobyte, a function that
@@ -151,8 +152,8 @@ func readName(s *der, name *string) bool {
 	return ok
 }
 
-// readValue reads a value of any type. It formats the common string types as quoted text, and any other value as #
-// followed by its DER in hexadecimal.
+// readValue reads a value of any type. It formats a string of any ASN.1 type as quoted text. Any other value, and a
+// malformed string, becomes # followed by its DER in hexadecimal.
 func readValue(s *der, text *string) bool {
 	var element der
 	var tag asn1.Tag
@@ -160,9 +161,9 @@ func readValue(s *der, text *string) bool {
 		return false
 	}
 	*text = fmt.Sprintf("#%x", []byte(element))
-	if tag == asn1.UTF8String || tag == asn1.PrintableString || tag == asn1.IA5String || tag == asn1.T61String {
-		content, _ := parseSingle(element, tag)
-		*text = quote(content)
+	content, _ := parseSingle(element, tag)
+	if decoded, ok := certnames.DecodeString(tag, content); ok {
+		*text = quote(decoded)
 	}
 	return true
 }
@@ -191,7 +192,7 @@ func (r *report) readGeneralName(s *der, label string, masked bool) bool {
 	case tag == ipAddressTag && !masked && (n == net.IPv4len || n == net.IPv6len):
 		r.add(label, "IP "+formatIP(content))
 	case tag == ipAddressTag && masked && (n == 2*net.IPv4len || n == 2*net.IPv6len):
-		r.add(label, "IP "+formatIP(content[:n/2])+"/"+formatIP(content[n/2:]))
+		r.add(label, formatNetwork(content[:n/2], content[n/2:]))
 	case tag == directoryNameTag && readName(&rest, &name) && rest.Empty():
 		r.add(label, "directory name "+name)
 	case tag == otherNameTag && readOID(&rest, &oid) && readOtherName(rest, &value):
@@ -205,6 +206,19 @@ func (r *report) readGeneralName(s *der, label string, masked bool) bool {
 func formatIP(raw []byte) string {
 	address, _ := netip.AddrFromSlice(raw)
 	return address.String()
+}
+
+// formatNetwork formats the IP addresses of a name constraint, in CIDR notation if the mask is a prefix.
+func formatNetwork(address, mask []byte) string {
+	switch ones, bits := net.IPMask(mask).Size(); {
+	case bits == 0:
+		return "IP " + formatIP(address) + "/" + formatIP(mask)
+	case ones > 0:
+		return fmt.Sprintf("IP %s/%d", formatIP(address), ones)
+	case len(address) == net.IPv4len:
+		return "every IPv4 address"
+	}
+	return "every IPv6 address"
 }
 
 // readOtherName reads the value of an otherName, a form of GeneralName whose meaning is defined by an OID.

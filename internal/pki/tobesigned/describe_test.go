@@ -90,7 +90,7 @@ func samples() map[string]sample {
 		}), []string{
 			`a CA certificate for CN="Issuing"`, "! CA: YES, it can issue certificates; path length 0 (critical)", `issuer: CN="Root"`,
 			"from 2026-01-01 00:00:00 UTC until 2026-04-01 00:00:00 UTC (90 days)", `permitted names: DNS ".example.com"`,
-			"excluded names: IP 10.0.0.0/255.0.0.0", "serial number: 0xff", `CRL at: URI "http://c"`, `OCSP at: URI "http://o"`,
+			"excluded names: IP 10.0.0.0/8", "serial number: 0xff", `CRL at: URI "http://c"`, `OCSP at: URI "http://o"`,
 			fmt.Sprintf("Ed25519, sha256 %x", sha256.Sum256(must(x509.MarshalPKIXPublicKey(key.Public())))),
 		}},
 		"server": {Certificate, certificate(x509.Certificate{
@@ -205,5 +205,26 @@ func TestOnlyBytesWithinTheLimitAreCarried(t *testing.T) {
 	sum := sha256.Sum256([]byte("a"))
 	if !MatchesDigest([]byte("a"), 0, sum[:]) || !MatchesDigest([]byte("a"), crypto.SHA256, sum[:]) || MatchesDigest([]byte("a"), crypto.SHA512_256, sum[:]) {
 		t.Error("a digest is not checked by its hash")
+	}
+}
+
+func TestEveryStringTypeIsShownAsText(t *testing.T) {
+	for _, row := range []struct {
+		tag           int
+		content, want string
+	}{
+		{12, "M\u00fc", `"M\u00fc"`}, {18, "12", `"12"`}, {19, "a_b", `"a_b"`}, {20, "M\xfc", `"M\u00fc"`},
+		{21, "a", `"a"`}, {22, "a\x1b", `"a\x1b"`}, {25, "a", `"a"`}, {26, "a", `"a"`}, {27, "a", `"a"`},
+		{28, "\x00\x00\x00a\x00\x00\x20\x2e", `"a\u202e"`},
+		{30, "\x00a\x20\x2e\x00\n\x00\x00", `"a\u202e\n\x00"`}, {30, "\xd8\x3d\xde\x00", `"\U0001f600"`},
+		// These are not text.
+		{12, "\xff", "#0c01ff"}, {30, "\x00a\x00", "#1e03006100"}, {30, "\xd8\x3d", "#1e02d83d"},
+		{28, "\xff\x00\x00a", "#1c04ff000061"}, {4, "a", "#040161"},
+	} {
+		value := asn1.RawValue{Tag: row.tag, Bytes: []byte(row.content)}
+		subject := must(asn1.Marshal(pkix.RDNSequence{{{Type: []int{2, 5, 4, 3}, Value: value}}}))
+		if got := Describe(certificate(x509.Certificate{RawSubject: subject})).Title; got != "a certificate for CN="+row.want {
+			t.Errorf("tag %d, %q: %s", row.tag, row.content, got)
+		}
 	}
 }
