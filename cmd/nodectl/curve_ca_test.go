@@ -27,7 +27,7 @@ func TestACAOnGenericCurves(t *testing.T) {
 	}
 	d := proctest.StartDev(t, program, filepath.Join(t.TempDir(), "d"), "--device", "soft,pkcs11")
 	for _, c := range []struct{ caCurve, otherCurve, hash string }{
-		{"brainpoolP256r1", "P-192", "SHA256"},
+		{"brainpoolP256r1", "P-224", "SHA256"},
 		{"brainpoolP384r1", "P-256", "SHA384"},
 		{"brainpoolP512r1", "secp256k1", "SHA512"},
 		{"secp256k1", "brainpoolP256r1", "SHA256"},

@@ -25,18 +25,24 @@ func (k *signer) isKeyOf(c *x509.Certificate) bool {
 }
 
 // certify signs the certificate that build creates, and calls write to store it in the file out. Before signing, it
-// checks that the certificate satisfies the constraints of chain and that out may be overwritten. chain is the
-// issuer's chain, and is empty for a self-signed certificate.
+// checks the certificate's content, that it satisfies the constraints of chain, and that out may be overwritten.
+// chain is the issuer's chain, and is empty for a self-signed certificate.
 func (k *signer) certify(
-	ctx context.Context, a *cli.App, out string, chain certs.Chain, build buildFunc, write func(der []byte) error,
+	ctx context.Context, a *cli.App, out string, chain certs.Chain, exempt exemptions,
+	build buildFunc, write func(der []byte) error,
 ) (*x509.Certificate, error) {
 	var next *x509.Certificate // the new certificate, without its signature
 	checkBeforeSigning := func(tbs []byte) error {
-		constraintWarnings, err := checkConstraints(tbs, chain)
-		if err != nil {
+		var err error
+		if next, err = parseUnsigned(tbs); err != nil {
+			return cli.WithHint("specify a different subject or alternative names",
+				fmt.Errorf("the new certificate would be malformed: %w", err))
+		}
+		if err := checkContent(next, exempt); err != nil {
 			return err
 		}
-		if next, err = parseUnsigned(tbs); err != nil {
+		constraintWarnings, err := checkConstraints(next, chain)
+		if err != nil {
 			return err
 		}
 		overwriteWarnings, _, err := checkOverwrite(ctx, out, next, chain)

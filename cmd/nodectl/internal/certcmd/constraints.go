@@ -35,17 +35,11 @@ var constraintChecks = []struct {
 	{check: checkUnsupported},
 }
 
-// checkConstraints checks the to-be-signed part of a certificate against the constraints of each certificate in its
-// issuer's chain. It returns an error if the certificate cannot verify under that chain. A self-signed certificate is
-// not constrained.
-func checkConstraints(tbs []byte, chain certs.Chain) (warnings []string, err error) {
+// checkConstraints checks the new certificate c against the constraints of each certificate in its issuer's chain. It
+// returns an error if c cannot verify under that chain. A self-signed certificate is not constrained.
+func checkConstraints(c *x509.Certificate, chain certs.Chain) (warnings []string, err error) {
 	if len(chain) == 0 {
 		return nil, nil
-	}
-	c, err := parseUnsigned(tbs)
-	if err != nil {
-		return nil, cli.WithHint("specify a different subject or alternative names",
-			fmt.Errorf("the new certificate would be malformed: %w", err))
 	}
 	if isSelfIssued(c) && bytes.Equal(c.RawSubjectPublicKeyInfo, chain[0].RawSubjectPublicKeyInfo) {
 		return nil, nil

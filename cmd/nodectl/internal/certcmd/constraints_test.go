@@ -177,7 +177,7 @@ var limitCases = map[string]string{
 func TestLimitsOfTheWholeChain(t *testing.T) {
 	for text, want := range limitCases {
 		chain := sketchChain(0, strings.Split(text, "|"))
-		warnings, err := checkConstraints(chain[0].RawTBSCertificate, chain[1:])
+		warnings, err := checkConstraints(chain[0], chain[1:])
 		want, refused := strings.CutPrefix(want, "!")
 		if got := fmt.Sprint(warnings, err); refused != (err != nil) || !strings.Contains(got, want) ||
 			want == "" && warnings != nil {
@@ -192,8 +192,9 @@ func FuzzLimits(f *testing.F) {
 		f.Add(chain[0].RawTBSCertificate, chain[len(chain)-1].Raw)
 	}
 	f.Fuzz(func(t *testing.T, tbs, issuer []byte) {
-		if ca, err := certs.ParseCertificate(issuer); err == nil {
-			if warnings, _ := checkConstraints(tbs, certs.Chain{ca}); strings.ContainsAny(fmt.Sprint(warnings), "\n\x1b") {
+		c, tbsErr := parseUnsigned(tbs)
+		if ca, err := certs.ParseCertificate(issuer); err == nil && tbsErr == nil {
+			if warnings, _ := checkConstraints(c, certs.Chain{ca}); strings.ContainsAny(fmt.Sprint(warnings), "\n\x1b") {
 				t.Errorf("%q", warnings)
 			}
 		}
@@ -272,7 +273,7 @@ func TestLimitsAgreeWithOpenSSL(t *testing.T) {
 	}
 	var refused, passed int
 	for i, chain := range chains {
-		warnings, err := checkConstraints(chain[0].RawTBSCertificate, chain[1:])
+		warnings, err := checkConstraints(chain[0], chain[1:])
 		if misreadURI.MatchString(fmt.Sprint(drawn[i], err)) {
 			continue
 		} else if err != nil {

@@ -5,9 +5,11 @@ import (
 	"crypto"
 	"crypto/rsa"
 	"crypto/x509"
+	"crypto/x509/pkix"
 	"errors"
 	"fmt"
 	"maps"
+	"net/netip"
 	"net/url"
 	"slices"
 	"strings"
@@ -16,6 +18,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/pki/certnames"
 	"github.com/keycustodian/keycustodian/internal/pki/certs"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
@@ -26,9 +29,6 @@ const clockSkew = time.Minute
 // noPathLimit is the path length that allows any number of CAs below a CA.
 const noPathLimit = -1
 
-// unconstrainedNames lists the kinds of name to which --permit-dns does not apply.
-const unconstrainedNames = "IP addresses, email addresses, URIs, subjects or other kinds of name"
-
 var (
 	emptySubject = []byte{0x30, 0} // an empty DER SEQUENCE
 
@@ -38,18 +38,20 @@ var (
 	}
 	// issueFlagNames lists the flags of [issueFlags], so that signFlags.validate can reject those that do not apply.
 	issueFlagNames = []string{
-		"subject", "dns", "ip", "email", "uri", "ca", "path-length", "permit-dns", "for", "crl-url", "all-names",
+		"subject", "dns", "ip", "email", "uri", "ca", "path-length", "permit-dns", "permit-ip", "for", "crl-url",
+		"all-names",
 	}
 )
 
 // issueFlags holds the flags that determine the content of a certificate.
 type issueFlags struct {
 	nameFlags
-	ca, allNames                    bool
-	pathLength                      int
-	permittedDNS, purposes, crlURLs []string
+	ca, allNames               bool
+	pathLength                 int
+	permittedDNS, permittedIPs []string
+	purposes, crlURLs          []string
 
-	// predecessor is not a flag. If an existing CA is certified again, it is that CA's stored certificate.
+	// predecessor is not a flag. If an existing CA is certified again, it is that CA's previous certificate.
 	predecessor *x509.Certificate
 }
 
@@ -62,10 +64,12 @@ func (f *issueFlags) register(c *cobra.Command) {
 	flags.IntVar(&f.pathLength, "path-length", noPathLimit,
 		"with --ca or --cross: `NUMBER` of CA levels allowed below the new CA; -1 means no limit")
 	flags.StringSliceVar(&f.permittedDNS, "permit-dns", nil,
-		"with --ca or --cross: restrict the CA's DNS names to these `DOMAINS`; does not restrict "+unconstrainedNames)
+		"with --ca or --cross: restrict the CA's host names, email addresses and URIs to these `DOMAINS`")
+	flags.StringSliceVar(&f.permittedIPs, "permit-ip", nil,
+		"with --permit-dns: `NETWORKS` such as 10.0.0.0/8 whose addresses the CA may certify; by default none")
 	flags.StringSliceVar(&f.purposes, "for", nil, "restrict the certificate to these `PURPOSES`: "+purposeNames())
 	flags.StringArrayVar(&f.crlURLs, "crl-url", nil, "`URL` of the issuer's CRL; repeatable")
-	cli.RejectEmpty(c, "subject", "dns", "permit-dns", "for")
+	cli.RejectEmpty(c, "subject", "dns", "permit-dns", "permit-ip", "for")
 }
 
 func purposeNames() string { return strings.Join(slices.Sorted(maps.Keys(purposes)), ", ") }
@@ -76,6 +80,8 @@ func (f *issueFlags) validate(c *cobra.Command, self bool) error {
 	switch {
 	case !f.ca && !c.Flags().Changed("cross") && (c.Flags().Changed("path-length") || len(f.permittedDNS) > 0):
 		return cli.UsageErrorf("--path-length and --permit-dns require --ca or --cross")
+	case len(f.permittedIPs) > 0 && len(f.permittedDNS) == 0:
+		return cli.UsageErrorf("--permit-ip requires --permit-dns, because the CA could otherwise certify any host")
 	case f.allNames && !c.Flags().Changed("csr"):
 		return cli.UsageErrorf("--all-names requires --csr")
 	case f.pathLength < noPathLimit:
@@ -95,11 +101,8 @@ func (f *issueFlags) validate(c *cobra.Command, self bool) error {
 			return cli.UsageErrorf("--for %.40q: must be one of %s", name, purposeNames())
 		}
 	}
-	for _, domain := range f.permittedDNS {
-		if !hostNamePattern.MatchString(strings.TrimPrefix(domain, ".")) || strings.Contains(domain, "*") {
-			return cli.UsageErrorf(
-				"--permit-dns %.80q is not a valid domain; use the form example.org, which includes subdomains", domain)
-		}
+	if _, err := f.nameConstraints(nil); err != nil {
+		return err
 	}
 	for _, text := range f.crlURLs {
 		if u, err := url.Parse(text); err != nil || !u.IsAbs() {
@@ -108,6 +111,38 @@ func (f *issueFlags) validate(c *cobra.Command, self bool) error {
 	}
 	_, err := f.parse()
 	return err
+}
+
+// nameConstraints returns the extension for --permit-dns and --permit-ip. With --cross, original holds the extensions
+// of the CA's certificate, whose constraints can only be narrowed.
+func (f *issueFlags) nameConstraints(original []pkix.Extension) (e pkix.Extension, err error) {
+	for _, domain := range f.permittedDNS {
+		if !certnames.IsHostName(strings.TrimPrefix(domain, ".")) {
+			return e, cli.UsageErrorf(
+				"--permit-dns %.80q is not a valid domain; use the form example.org, which includes subdomains", domain)
+		}
+	}
+	var networks []netip.Prefix
+	for _, text := range f.permittedIPs {
+		network, err := netip.ParsePrefix(text)
+		// 10.1.2.3/8 is refused, because its author may have meant a much smaller network.
+		if err != nil || network != network.Masked() || network.Addr().Is4In6() {
+			return e, cli.UsageErrorf(
+				"--permit-ip %.80q is not a valid network; use the form 10.0.0.0/8, or 10.1.2.3/32 for one address", text)
+		}
+		networks = append(networks, network)
+	}
+
+	e = pkix.Extension{Id: certnames.OIDNameConstraints, Critical: true}
+	for _, old := range original {
+		if old.Id.Equal(e.Id) {
+			e.Value = old.Value
+		}
+	}
+	if e.Value, err = certnames.Restrict(e.Value, f.permittedDNS, networks); err != nil {
+		return e, cli.UsageErrorf("cannot restrict the CA: %v", err)
+	}
+	return e, nil
 }
 
 // builder returns the function that builds the certificate for request. If issuer is nil, the certificate is
@@ -127,6 +162,11 @@ func (f *issueFlags) builder(
 	if f.ca && hasPathLimit && (f.pathLength < 0 || f.pathLength >= issuer.MaxPathLen) {
 		return nil, cli.WithHint("specify a smaller --path-length, or omit --ca",
 			fmt.Errorf("the issuer's certificate allows only %d CAs below it", issuer.MaxPathLen))
+	}
+	if issuer == nil && !f.ca {
+		// RFC 5280, section 4.2.1.1, allows only a CA's self-signed certificate to omit the authority key ID.
+		id := keyID(&x509.Certificate{RawSubjectPublicKeyInfo: request.RawSubjectPublicKeyInfo})
+		template.SubjectKeyId, template.AuthorityKeyId = id, id
 	}
 	if f.predecessor != nil {
 		// Certificates that the CA has already issued refer to this subject and key ID.
@@ -174,12 +214,20 @@ func (f *issueFlags) template(request *x509.CertificateRequest) (*x509.Certifica
 	for _, name := range f.purposes {
 		c.ExtKeyUsage = append(c.ExtKeyUsage, purposes[name])
 	}
+	// TLS clients and code signers only sign, so RFC 5280, section 4.2.1.12, does not allow them to encipher keys.
+	enciphers := len(f.purposes) == 0 || slices.Contains(f.purposes, "server") || slices.Contains(f.purposes, "email")
 	if f.ca {
 		c.IsCA, c.MaxPathLen, c.MaxPathLenZero = true, f.pathLength, f.pathLength == 0
 		c.KeyUsage |= x509.KeyUsageCertSign | x509.KeyUsageCRLSign
-		c.PermittedDNSDomains, c.PermittedDNSDomainsCritical = f.permittedDNS, len(f.permittedDNS) > 0
-	} else if _, isRSA := request.PublicKey.(*rsa.PublicKey); isRSA {
+	} else if _, isRSA := request.PublicKey.(*rsa.PublicKey); isRSA && enciphers {
 		c.KeyUsage |= x509.KeyUsageKeyEncipherment
+	}
+	if len(f.permittedDNS) > 0 {
+		constraints, err := f.nameConstraints(nil)
+		if err != nil {
+			return nil, err
+		}
+		c.ExtraExtensions = append(c.ExtraExtensions, constraints)
 	}
 	return c, nil
 }

@@ -4,9 +4,8 @@ import (
 	"bytes"
 	"crypto/x509/pkix"
 	"net"
-	"net/mail"
-	"net/url"
-	"regexp"
+	"slices"
+	"strings"
 
 	"github.com/spf13/cobra"
 
@@ -33,13 +32,47 @@ func (n *nameFlags) hasAlternatives() bool {
 	return len(n.dns)+len(n.ips)+len(n.emails)+len(n.uris) > 0
 }
 
-var hostNamePattern = regexp.MustCompile(`^(\*\.)?[A-Za-z0-9_-]{1,63}(\.[A-Za-z0-9_-]{1,63})*$`)
-
 // An identity holds the DER subject and the alternative names for a certificate or request, and warnings about them.
 type identity struct {
 	subject      []byte
 	alternatives []certnames.Name
 	warnings     []string
+}
+
+// validate returns an error if a name is not allowed in a certificate. It skips a nil subject.
+func (names *identity) validate() error {
+	for _, n := range names.alternatives {
+		if err := n.Validate(); err != nil {
+			return err
+		}
+	}
+	if names.subject == nil {
+		return nil
+	}
+	return certnames.ValidateSubject(names.subject)
+}
+
+// hasHost reports whether a TLS client can match an alternative name with a server's address.
+func (names *identity) hasHost() bool {
+	return certnames.HasKind(names.alternatives, certnames.DNS) || certnames.HasKind(names.alternatives, certnames.IP)
+}
+
+// addFromSubject copies names from the subject into the alternative names, where verifiers look for them. It copies
+// email addresses, as RFC 5280 requires. For a server without a host, it also copies a CN that is a host name.
+func (names *identity) addFromSubject(forServer bool) {
+	needsHost := forServer && !names.hasHost()
+	for _, n := range certnames.NamesInSubject(names.subject) {
+		if (n.Kind == certnames.Email || needsHost) && !slices.Contains(names.alternatives, n) {
+			names.alternatives = append(names.alternatives, n)
+		}
+	}
+}
+
+// hasDomainInCN reports whether a CN is a host name with a domain. Unlike a single word, that suggests a server.
+func (names *identity) hasDomainInCN() bool {
+	return slices.ContainsFunc(certnames.NamesInSubject(names.subject), func(n certnames.Name) bool {
+		return n.Kind == certnames.DNS && strings.Contains(n.Value, ".")
+	})
 }
 
 // extensions returns the subject alternative name (SAN) extension, or nil if there are no alternative names. The
@@ -76,16 +109,9 @@ func (n *nameFlags) parse() (*identity, error) {
 	}
 
 	for _, name := range n.dns {
-		if !hostNamePattern.MatchString(name) || net.ParseIP(name) != nil {
-			return nil, cli.UsageErrorf("--dns %.80q is not a valid ASCII host name; "+
-				"use --ip for an IP address, and Punycode (xn--) for an international name", name)
-		}
 		names.alternatives = append(names.alternatives, certnames.Name{Kind: certnames.DNS, Value: name})
 	}
 	for _, text := range n.emails {
-		if address, err := mail.ParseAddress(text); err != nil || address.Address != text {
-			return nil, cli.UsageErrorf("--email %.80q is not a valid email address", text)
-		}
 		names.alternatives = append(names.alternatives, certnames.Name{Kind: certnames.Email, Value: text})
 	}
 	for _, text := range n.ips {
@@ -98,11 +124,10 @@ func (n *nameFlags) parse() (*identity, error) {
 		names.alternatives = append(names.alternatives, certnames.Name{Kind: certnames.IP, Value: string(ip)})
 	}
 	for _, text := range n.uris {
-		uri, err := url.Parse(text)
-		if err != nil || !uri.IsAbs() {
-			return nil, cli.UsageErrorf("--uri %.80q is not a valid URI with a scheme", text)
-		}
-		names.alternatives = append(names.alternatives, certnames.Name{Kind: certnames.URI, Value: uri.String()})
+		names.alternatives = append(names.alternatives, certnames.Name{Kind: certnames.URI, Value: text})
+	}
+	if err := names.validate(); err != nil {
+		return nil, cli.UsageErrorf("%v", err)
 	}
 	return names, nil
 }

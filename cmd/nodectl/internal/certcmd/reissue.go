@@ -43,7 +43,7 @@ type extension struct {
 
 // The OID of each of these extensions is 2.5.29 followed by the constant.
 const (
-	extSubjectKeyID, extKeyUsage, extBasicConstraints               = 14, 15, 19
+	extSubjectKeyID, extKeyUsage, extAltNames, extBasicConstraints  = 14, 15, 17, 19
 	extNameConstraints, extCRLDistributionPoints, extAuthorityKeyID = 30, 31, 35
 )
 
@@ -122,6 +122,10 @@ func newReissue(original, subject, issuer *x509.Certificate, keepSerial bool) (*
 		r.setExtension(extAuthorityKeyID, "authority key ID", encodeDER(tags.SEQUENCE, identifier))
 	}
 
+	if err := r.repairNames(sameKey); err != nil {
+		return nil, err
+	}
+
 	r.addSerialRemark(sameKey, renewal)
 	if algorithm := certs.AlgorithmFor(issuer.PublicKey).DER; !bytes.Equal(algorithm, r.tbs.Algorithm.FullBytes) {
 		r.tbs.Algorithm.FullBytes = algorithm
@@ -145,6 +149,41 @@ func (r *reissue) adaptToNewIssuer() {
 		const unusedBits, caUsages = 1, 0x86 // digitalSignature, keyCertSign and cRLSign
 		r.setExtension(extKeyUsage, "key usage", encodeDER(tags.BIT_STRING, []byte{unusedBits, caUsages}))
 	}
+}
+
+// repairNames corrects the alternative names where that is safe. A CA loses its invalid ones, because no chain depends
+// on them and the CA could not be renewed otherwise. Any certificate but that of an existing CA gains those that its
+// subject implies. An existing CA gains none, because a root of X.509 version 1 stops being a CA if it has extensions.
+func (r *reissue) repairNames(sameKey bool) error {
+	original, err := certnames.ParseSANs(r.original.Extensions)
+	if err != nil {
+		return cli.WithHint("issue a new certificate with --csr or --self", err)
+	}
+	names := identity{subject: r.tbs.Subject.FullBytes}
+	for _, n := range original {
+		if isCA(r.original) && n.Validate() != nil {
+			r.addRemark("note: the invalid alternative %s is omitted", n)
+		} else {
+			names.alternatives = append(names.alternatives, n)
+		}
+	}
+	if !isCA(r.original) || !sameKey {
+		names.addFromSubject(isServer(r.original))
+	}
+	if slices.Equal(names.alternatives, original) {
+		return nil
+	}
+
+	extensions, err := names.extensions()
+	if err != nil {
+		return err
+	} else if len(extensions) == 0 {
+		isAltNames := func(e extension) bool { return e.ID.Equal(certnames.OIDSubjectAltName) }
+		r.tbs.Extensions = slices.DeleteFunc(r.tbs.Extensions, isAltNames)
+		return nil
+	}
+	r.setExtension(extAltNames, "subject alternative name", extensions[0].Value)
+	return nil
 }
 
 // hasStaleAuthorityKeyID reports whether the original's authority key ID would not identify issuer after a renewal.

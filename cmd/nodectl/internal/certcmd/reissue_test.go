@@ -108,7 +108,7 @@ func TestARenewedRootNamesNoOtherSerialNumber(t *testing.T) {
 func TestACrossCertificateOnlyNarrows(t *testing.T) {
 	ours, theirs := formerRoot(t, 0, x509.Certificate{}), formerRoot(t, 1, x509.Certificate{
 		MaxPathLen: 1, PermittedDNSDomains: []string{"example.org"}, ExcludedDNSDomains: []string{"x.a.example.org"},
-		PermittedEmailAddresses: []string{"example.org"}, OCSPServer: []string{"http://example.org"},
+		PermittedEmailAddresses: []string{"x@a.example.org"}, OCSPServer: []string{"http://example.org"},
 	})
 	f := issueFlags{permittedDNS: []string{"a.example.org"}, crlURLs: []string{"http://example.org/crl"}}
 	c, said := reissued(t, theirs, ours, false, f)

@@ -5,16 +5,15 @@ import (
 	"cmp"
 	"context"
 	"crypto/x509"
-	"encoding/asn1"
 	"errors"
 	"fmt"
+	"iter"
 	"slices"
 	"strings"
 
 	tags "golang.org/x/crypto/cryptobyte/asn1"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/internal/pki/certnames"
 	"github.com/keycustodian/keycustodian/internal/pki/certs"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -48,8 +47,11 @@ func (f *signFlags) renewOrCrossSign(ctx context.Context, s *cli.Session, key *s
 	if err := f.amend(r); err != nil {
 		return err
 	}
+	if isCA(original) {
+		f.predecessor = original
+	}
 	build := r.builder(s.App, f.validFor)
-	renewed, err := f.certify(ctx, s.App, key, chain, build)
+	renewed, err := f.certify(ctx, s, key, chain, build)
 	if err != nil || f.cross != "" {
 		return err // nil after --cross, which stores nothing in the cluster
 	}
@@ -117,8 +119,8 @@ func (f *signFlags) readOriginal(ctx context.Context, s *cli.Session, key *signe
 	return found[0], nil
 }
 
-// amend applies --crl-url, --path-length and --permit-dns to r. The last two can only narrow the original
-// constraints.
+// amend applies --crl-url, --path-length, --permit-dns and --permit-ip to r. The last three can only narrow the
+// original constraints.
 func (f *issueFlags) amend(r *reissue) error {
 	const tagDistributionPoint, tagFullName, tagURI = 0xa0, 0xa0, 0x86 // RFC 5280, section 4.2.1.13
 	var points [][]byte
@@ -137,78 +139,55 @@ func (f *issueFlags) amend(r *reissue) error {
 	} else if f.pathLength >= 0 {
 		r.setCA(f.pathLength)
 	}
-	return r.narrowPermittedDomains(f.permittedDNS)
-}
-
-// narrowPermittedDomains replaces the permitted DNS domains in the name constraints, unless domains is empty. It fails
-// if a domain is outside the original's permitted domains.
-func (r *reissue) narrowPermittedDomains(domains []string) error {
-	const tagPermittedSubtrees, tagDNSName = 0xa0, 0x82 // RFC 5280, section 4.2.1.10
-	var permitted [][]byte
-	for _, domain := range domains {
-		// A permitted domain, parent, covers itself and its subdomains. An empty one covers every domain.
-		covers := func(parent string) bool {
-			return parent == "" || strings.EqualFold(parent, domain) ||
-				strings.HasSuffix(strings.ToLower(domain), "."+strings.ToLower(strings.TrimPrefix(parent, ".")))
-		}
-		if allowed := r.original.PermittedDNSDomains; len(allowed) > 0 && !slices.ContainsFunc(allowed, covers) {
-			return cli.UsageErrorf("--permit-dns must be within the original certificate's domains %q", allowed)
-		}
-		permitted = append(permitted, encodeDER(tags.SEQUENCE, encodeDER(tagDNSName, []byte(domain))))
-	}
-	if permitted == nil {
+	if len(f.permittedDNS) == 0 {
 		return nil
 	}
-
-	// Preserve the excluded subtrees, and the permitted subtrees for other kinds of name.
-	var original struct {
-		Permitted []asn1.RawValue `asn1:"optional,tag:0"`
-		Excluded  asn1.RawValue   `asn1:"optional,tag:1"`
+	constraints, err := f.nameConstraints(r.original.Extensions)
+	if err != nil {
+		return err
 	}
-	for _, e := range r.original.Extensions {
-		if e.Id.Equal(certnames.OIDNameConstraints) {
-			if _, err := asn1.Unmarshal(e.Value, &original); err != nil {
-				return cli.UsageErrorf("--permit-dns: the certificate's name constraints cannot be read: %v; "+
-					"ask that CA for a well-formed certificate", err)
-			}
-		}
-	}
-	for _, subtree := range original.Permitted {
-		if !bytes.HasPrefix(subtree.Bytes, []byte{tagDNSName}) {
-			permitted = append(permitted, subtree.FullBytes)
-		}
-	}
-	r.setExtension(extNameConstraints, "name constraints",
-		encodeDER(tags.SEQUENCE, encodeDER(tagPermittedSubtrees, permitted...), original.Excluded.FullBytes))
+	r.setExtension(extNameConstraints, "name constraints", constraints.Value)
 	return nil
 }
 
 // findStored searches for a key version that has the given public key and a stored certificate. It returns the
-// version's ref and certificate, or "" and nil. Nodes have no index of public keys, so the search is best effort.
-// For a signing key named ca/root, it covers, in this order:
+// version's ref and certificate, or "" and nil.
+func findStored(ctx context.Context, s *cli.Session, key *signer, public []byte) (string, *x509.Certificate) {
+	for ref, v := range findVersions(ctx, s, key, public) {
+		if v.Certificate == nil {
+			continue
+		}
+		if _, chain, err := fetchChain(ctx, s, ref); err == nil {
+			return ref, chain[0]
+		}
+	}
+	return "", nil
+}
+
+// findVersions yields the key versions that have the given public key, with their refs. Nodes have no index of public
+// keys, so the search is best effort. For a signing key named ca/root, it covers, in this order:
 //
 //  1. The versions of ca/root. If public is the signer's own public key, the search ends here.
 //  2. The first page of the keys whose names begin with "ca/".
 //  3. The first page of all keys that the caller may list.
-func findStored(ctx context.Context, s *cli.Session, key *signer, public []byte) (string, *x509.Certificate) {
-	page := api.Keys{Keys: []api.Key{key.key}}
-	keyPrefix := key.key.Name[:strings.Index(key.key.Name, "/")+1]
-	// Each iteration searches page, and then fetches the page for the next prefix: for ca/root, "ca/" and then "".
-	for prefixes := slices.Compact([]string{keyPrefix, ""}); ; prefixes = prefixes[1:] {
-		for _, k := range page.Keys {
-			for _, v := range k.Versions {
-				if v.Certificate != nil && bytes.Equal(v.Public, public) {
-					ref := fmt.Sprintf("%s@%d", k.Name, v.Number)
-					if _, chain, err := fetchChain(ctx, s, ref); err == nil {
-						return ref, chain[0]
+func findVersions(ctx context.Context, s *cli.Session, key *signer, public []byte) iter.Seq2[string, api.KeyVersion] {
+	return func(yield func(string, api.KeyVersion) bool) {
+		page := api.Keys{Keys: []api.Key{key.key}}
+		keyPrefix := key.key.Name[:strings.Index(key.key.Name, "/")+1]
+		// Each iteration searches page, and then fetches the page for the next prefix: for ca/root, "ca/" and then "".
+		for prefixes := slices.Compact([]string{keyPrefix, ""}); ; prefixes = prefixes[1:] {
+			for _, k := range page.Keys {
+				for _, v := range k.Versions {
+					if bytes.Equal(v.Public, public) && !yield(fmt.Sprintf("%s@%d", k.Name, v.Number), v) {
+						return
 					}
 				}
 			}
-		}
-		page = api.Keys{}
-		if len(prefixes) == 0 || bytes.Equal(public, key.version.Public) ||
-			s.Call(ctx, api.KeyList, api.KeyListQuery{Prefix: prefixes[0], Limit: 1000}, &page) != nil {
-			return "", nil
+			page = api.Keys{}
+			if len(prefixes) == 0 || bytes.Equal(public, key.version.Public) ||
+				s.Call(ctx, api.KeyList, api.KeyListQuery{Prefix: prefixes[0], Limit: 1000}, &page) != nil {
+				return
+			}
 		}
 	}
 }

@@ -78,11 +78,8 @@ func (f *issueFlags) chooseNames(r *x509.CertificateRequest) (*identity, error) 
 			"for this name. If you need it, ask for a new request with all names in one list")
 	}
 
-	hasHost := certnames.HasKind(names.alternatives, certnames.DNS) ||
-		certnames.HasKind(names.alternatives, certnames.IP)
-	if slices.Contains(f.purposes, "server") && !f.ca && !hasHost {
-		names.warnings = append(names.warnings, "the certificate has no DNS name or IP address, "+
-			"and many TLS clients ignore the CN: pass --dns or --ip")
-	}
+	// Without --for, a certificate is valid for servers too.
+	looksLikeServer := len(f.purposes) == 0 && len(names.alternatives) == 0 && names.hasDomainInCN()
+	names.addFromSubject(!f.ca && (slices.Contains(f.purposes, "server") || looksLikeServer))
 	return names, nil
 }

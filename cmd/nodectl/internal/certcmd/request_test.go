@@ -47,7 +47,11 @@ func TestNamesOfARequestAreKeptOrNamed(t *testing.T) {
 		{issueFlags{nameFlags: ip}, "dns:a ip:0a000001", "", "ip:0a000001", []string{`"a" is omitted`}},
 		{issueFlags{nameFlags: ip, allNames: true}, otherNames, "", "ip:0a000001 " + otherNames, nil},
 		{issueFlags{nameFlags: nameFlags{subject: "other"}}, "", "", "", []string{`replaces the request's subject "CN=r"`}},
-		{issueFlags{purposes: []string{"server"}}, "", "", "", []string{"no DNS name"}},
+		{issueFlags{purposes: []string{"server"}}, "", "", "dns:r", nil},
+		{issueFlags{purposes: []string{"server"}}, "ip:0a000001", "", "ip:0a000001", nil},
+		{issueFlags{nameFlags: nameFlags{subject: "a.test"}}, "", "", "dns:a.test", []string{"replaces"}},
+		{issueFlags{nameFlags: nameFlags{subject: "a.test"}, purposes: []string{"client"}}, "", "", "", []string{"replaces"}},
+		{issueFlags{nameFlags: nameFlags{subject: "emailAddress=x@a"}}, "", "", "mail:x@a", []string{"replaces"}},
 	} {
 		request := orPanic(x509.ParseCertificateRequest(requestWith(subjectDER("r"), row.standard, row.microsoft)))
 		want := sketch(row.want).ExtraExtensions

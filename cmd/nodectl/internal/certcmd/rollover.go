@@ -252,7 +252,9 @@ func (f *rolloverFlags) loadOrCreate(
 		chain, r.maxNotAfter = certs.Chain{issuer}, minTime(subject.NotAfter, issuer.NotAfter)
 	}
 	a.Infof("signing %s with %s", path, key.ref())
-	return key.certify(ctx, a, path, chain, r.builder(a, f.validFor), func(der []byte) error {
+	// A rollover certifies only the keys of the two roots, which are both in the cluster.
+	exempt := exemptions{existingCA: original, isClusterKey: func([]byte) bool { return true }}
+	return key.certify(ctx, a, path, chain, exempt, r.builder(a, f.validFor), func(der []byte) error {
 		return a.WriteOutput(path, certs.EncodePEM([][]byte{der}), 0o644)
 	})
 }

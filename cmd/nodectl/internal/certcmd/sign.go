@@ -43,7 +43,9 @@ database of issued certificates, so keep the files.
 
 --csr issues a certificate for a request. It copies only the subject and the
 alternative names, unless flags override them. Names such as a UPN require
---all-names. Use --ca and --for to set what the certificate may do.
+--all-names. Use --ca and --for to set what the certificate may do. A server without
+a host name gets its CN as one. Invalid names are refused, and so are weak keys that
+are not in the cluster.
 
 --self creates a self-signed certificate, and stores it unless the key has one.
 
@@ -120,7 +122,7 @@ func (f *signFlags) validate(c *cobra.Command) error {
 	// The flags for a certificate's content do not apply to a CRL. --renew and --cross copy the content from the
 	// original certificate, but both accept --crl-url, and --cross can narrow the constraints.
 	for _, name := range issueFlagNames {
-		narrows := name == "path-length" || name == "permit-dns"
+		narrows := name == "path-length" || name == "permit-dns" || name == "permit-ip"
 		copiedFromOriginal := f.renew != "" || (f.cross != "" && !narrows)
 		disallowed[name] = f.crl || (name != "crl-url" && copiedFromOriginal)
 	}
@@ -164,7 +166,7 @@ func (f *signFlags) run(ctx context.Context, s *cli.Session, ref string) error {
 	if err != nil {
 		return err
 	}
-	c, err := f.certify(ctx, a, key, chain, build)
+	c, err := f.certify(ctx, s, key, chain, build)
 	if err != nil || !f.self {
 		return err
 	}
@@ -173,12 +175,16 @@ func (f *signFlags) run(ctx context.Context, s *cli.Session, ref string) error {
 
 // certify signs the certificate that build creates, and writes it to --out.
 func (f *signFlags) certify(
-	ctx context.Context, a *cli.App, key *signer, chain certs.Chain, build buildFunc,
+	ctx context.Context, s *cli.Session, key *signer, chain certs.Chain, build buildFunc,
 ) (*x509.Certificate, error) {
-	if len(f.permittedDNS) > 0 {
-		a.Infof("warning: --permit-dns applies only to DNS names: it does not restrict %s", unconstrainedNames)
+	a := s.App
+	isClusterKey := func(public []byte) bool {
+		for range findVersions(ctx, s, key, public) {
+			return true
+		}
+		return false
 	}
-	return key.certify(ctx, a, f.out, chain, build, func(der []byte) error {
+	return key.certify(ctx, a, f.out, chain, exemptions{f.predecessor, isClusterKey}, build, func(der []byte) error {
 		return key.writeResult(a, f.out, "certificate", "CERTIFICATE", der)
 	})
 }
