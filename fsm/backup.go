@@ -202,6 +202,8 @@ func isOmittedFromSummary(r row) bool {
 	switch r := r.(type) {
 	case *Key, *Version, *Coverage, *Tombstone, *Certificate, *IssuerChain, *Schedule, *Attestation, *requestRow:
 		return true
+	case *CA, caRow:
+		return true
 	case *AuditRecord:
 		// Below command version 13, View.RemovedClients derives its result from these audit records.
 		return r.Action != "client remove"

@@ -108,6 +108,8 @@ func (f *backupPartFilter) skip(r row) bool {
 		return !f.selected[r.Key]
 	case *EncryptionCount:
 		return !f.selected[r.Key]
+	case *Revocation:
+		return !f.selected[r.Key]
 	case *IssuerChain: // the CA certificates above a certificate; several keys can share them
 		return false
 	}

@@ -155,6 +155,16 @@ var (
 		stillApplies: targetVersionIn(Enabled, Disabled),
 		newestOnly:   true,
 	}
+	effectCertificateIssued = &lastingEffect{
+		name:         "issued certificate",
+		auditActions: []string{"certificate issue"},
+		advice:       "find it with nodectl key certificate list, and revoke it",
+	}
+	effectHoldReleased = &lastingEffect{
+		name:         "released certificate",
+		auditActions: []string{"certificate release"},
+		advice:       "revoke it again, see docs/tasks/root-ca.md",
+	}
 	effectKeyAttestation = &lastingEffect{
 		name:         "attestation",
 		auditActions: []string{"key attestation"},

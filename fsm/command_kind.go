@@ -87,6 +87,10 @@ const (
 	KindKeyRotateDue   Kind = 77 // perform a rotation that is due
 	KindKeyAttest      Kind = 85
 
+	// The records of certificate authorities.
+	KindCAIssue  Kind = 92
+	KindCARevoke Kind = 93
+
 	// Rewrapping keys after a rekey.
 	KindRewrapped  Kind = 78 // store keys that are wrapped under the current DKEK
 	KindDropFormer Kind = 79 // remove their copies that are wrapped under the former DKEK
@@ -187,6 +191,9 @@ var kindSpecs = map[Kind]kindSpec{
 	KindKeySchedule:    newKindSpec[KeySchedule](schedulesSince, auditRequired, noKeyRule, effectKeySchedule),
 	KindKeyRotateDue:   newKindSpec[KeyRotateDue](schedulesSince, auditRequired, noKeyRule, effectNone),
 	KindKeyAttest:      newKindSpec[KeyAttest](11, auditRequired, noKeyRule, effectKeyAttestation),
+
+	KindCAIssue:  newKindSpec[CAIssue](CARecordsSince, auditRequired, noKeyRule, effectCertificateIssued),
+	KindCARevoke: newKindSpec[CARevoke](CARecordsSince, auditRequired, noKeyRule, effectHoldReleased),
 
 	KindRewrapped:  newKindSpec[Rewrapped](rekeySince, auditRequired, noKeyRule, effectNone),
 	KindDropFormer: newKindSpec[DropFormer](rekeySince, exemptMaintenance, noKeyRule, effectNone),

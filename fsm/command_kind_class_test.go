@@ -15,7 +15,7 @@ func TestKindsThatAFailingSinkBlocks(t *testing.T) {
 		KindDeviceProof, KindCeremonyClose, KindFileWritten, KindKeyCreate, KindKeyRotate, KindKeyDelete, KindKeyLabels,
 		KindDestroy, KindDestroyExcept, KindKeyImport, KindRuleRestore, KindKeyUsed, KindKeyImportAt, KindKeyReserve,
 		KindPermitUsed, KindKeyCertificate, KindKeySchedule, KindKeyRotateDue, KindKeyAttest, KindRewrapped,
-		KindDeviceKeep, KindInherit,
+		KindDeviceKeep, KindInherit, KindCAIssue, KindCARevoke,
 	}
 	always := []Kind{KindTokenRemove, KindClientRemove, KindDeviceLost}
 	for kind, row := range kindSpecs {
@@ -34,7 +34,7 @@ func TestKindsThatNoRuleAppliesTo(t *testing.T) {
 	free := []Kind{
 		1, 2, 3, 4, 10, 11, 12, 13, 14, 15, 16, 17, 20, 21, 22, 23, 24, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39,
 		50, 51, 54, 55, 56, 57, 58, 59, 60, 61, 62, 63, 64, 65, 66, 67, 68, 70, 74, 75, 76, 77, 78, 79, 84, 85,
-		88, 90, 91,
+		88, 90, 91, 92, 93,
 	}
 	for kind, row := range kindSpecs {
 		if _, names := row.newBody().(ruleGuardedBody); names != (row.ruleClass == keyRuleApplies) || names == slices.Contains(free, kind) {

@@ -85,7 +85,7 @@ func TestCommandVersionsOfKinds(t *testing.T) {
 		10: {78, 79},
 		11: {84, 85},
 		13: {88, 90},
-		15: {4, 91},
+		15: {4, 91, 92, 93},
 	}
 	for kind, name := range kindConstants(t) {
 		if since := fsm.MinCommandVersion(kind); since > fsm.CommandVersion || !slices.Contains(introduced[since], kind) {

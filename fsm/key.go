@@ -36,6 +36,10 @@ type Key struct {
 	// the numbers of versions that are missing from the state, for example after a restore. See
 	// [KeyReserve]. Since command version 7.
 	Reserved uint64 `cbor:"10,keyasint,omitempty"`
+
+	// Recorded reports that the key is a key pair that the cluster generated while it kept the records of CAs, so that
+	// it has revoked nothing else. See [View.KnowsRevocations]. Since command version 15.
+	Recorded bool `cbor:"11,keyasint,omitempty"`
 }
 
 func (*Key) table() Table           { return TableKeys }

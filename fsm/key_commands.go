@@ -91,6 +91,8 @@ func (b *KeyCreate) apply(t *txn) (Value, *Error) {
 		Legacy:  b.Legacy,
 		Created: t.now,
 		Newest:  1,
+
+		Recorded: !b.Type.Symmetric() && t.clusterVersion() >= CARecordsSince,
 	}
 	t.putRow(key)
 	t.addNewestVersion(key, b.Material)

@@ -52,6 +52,11 @@ func story(t testing.TB) *lab {
 	l.now += hour
 	l.self(a, l.rotateDue("app/two"))
 	l.self(b, &fsm.KeyEncrypted{Version: fsm.VersionRef{Key: l.createAESKey("busy").ID, N: 1}, Count: fsm.WarnAtEncryptions})
+	l.must(l.alice, b, l.issuing("app/two", "1f", 90))
+	l.must(l.alice, b, l.revoking("app/two", "1f", "20?"))
+	release := l.revoking("app/two")
+	release.Released = []string{"20"}
+	l.must(l.alice, b, release)
 	l.self(a, l.openCommand(l.importing("brought", true), a))
 	l.self(b, &fsm.CoverReset{Node: b.id, Serial: "node-b-device"})
 	lost := l.requestID()

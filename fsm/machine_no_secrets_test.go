@@ -13,7 +13,8 @@ import (
 var rows = []any{fsm.Cluster{}, fsm.Member{}, fsm.Removed{}, fsm.MemberChange{}, fsm.Token{}, fsm.Client{}, fsm.OperatorSetRecord{}, fsm.SharingRow{},
 	fsm.Ceremony{}, fsm.Key{}, fsm.Version{}, fsm.Tombstone{}, fsm.Coverage{}, fsm.Aborted{},
 	fsm.AuditRecord{}, fsm.RuleRecord{}, fsm.FormerDevice{}, fsm.Certificate{}, fsm.IssuerChain{}, fsm.Schedule{},
-	fsm.Attestation{}, fsm.EncryptionCount{}, fsm.InheritedRecord{}, fsm.Result{}, fsm.SnapshotHeader{}}
+	fsm.Attestation{}, fsm.EncryptionCount{}, fsm.CA{}, fsm.IssuedCertificate{}, fsm.Revocation{}, fsm.LastCRL{},
+	fsm.InheritedRecord{}, fsm.Result{}, fsm.SnapshotHeader{}}
 
 var statements = []any{fsm.CeremonyRequest{}, fsm.RecipientStatement{}, fsm.JoinStatement{}, fsm.RotateStatement{}, fsm.DealingStatement{}, fsm.AckStatement{},
 	fsm.ReportStatement{}, fsm.CloseStatement{}, fsm.RecoverStatement{}, fsm.DeviceStatement{}, fsm.BackupStatement{}, fsm.FileStatement{},

@@ -142,6 +142,9 @@ func (m *merger) merge() *Error {
 	if err := m.mergeKeys(); err != nil {
 		return err
 	}
+	for _, state := range m.evidence {
+		m.mergeCAs(state)
+	}
 	for _, fork := range forkedRules {
 		m.disableKey(fork.name, "its approval rules have diverged", fork.source)
 	}

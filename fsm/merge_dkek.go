@@ -116,6 +116,7 @@ func (m *merger) removeUnreadableVersion(version *Version) {
 	}
 	if updated.Newest == 0 {
 		m.removeRow(&updated)
+		m.removeCA(key.ID)
 	}
 }
 

@@ -32,7 +32,7 @@ var mergeRules = map[reflect.Type]mergeRule{
 		"Status Proven"},
 	reflect.TypeFor[Ceremony](): {"adds", "ID Opened", "Kind Open Hash Signature Opener Time Expires Approvals Approved " +
 		"Cited Denials Releases Reports Outcome Detail Closed ClosedAt Recipients Holders Files Dealings Used Objections"},
-	reflect.TypeFor[Key](): {"adds", "ID Name Type Labels Created", "Usage Policy Legacy Newest Reserved"},
+	reflect.TypeFor[Key](): {"adds", "ID Name Type Labels Created Recorded", "Usage Policy Legacy Newest Reserved"},
 	// A destroyed version that is revived gets the whole row of the evidence. StartIncarnation clears Mark.
 	reflect.TypeFor[Version](): {"adds", "Key N",
 		"State Request Created DeleteAfter Before Material Imported Weak Adopted Mark Deleted Former Born DeleteWait"},
@@ -51,6 +51,11 @@ var mergeRules = map[reflect.Type]mergeRule{
 	reflect.TypeFor[RemovedClient]():   {"adds", "Fingerprint Name Index", ""},
 	reflect.TypeFor[inheritedBatch]():  {"base's", "Hash Records Final", ""},
 	reflect.TypeFor[EncryptionCount](): {"adds", "Key N", "Count CountedAt HeldUntil"},
+	// A key that is lost takes these rows with it, but only in a merge with an escrow's DKEK.
+	reflect.TypeFor[CA]():                {"adds", "Key Age AgedAt", "Revision NumIssued NumRevoked"},
+	reflect.TypeFor[IssuedCertificate](): {"adds", "Key", "N Facts DropAge"},
+	reflect.TypeFor[Revocation]():        {"adds", "Key N", "Entry"},
+	reflect.TypeFor[LastCRL]():           {"adds", "Key N", "Header"},
 
 	// Merge examines these structs field by field, and takes all others as a whole.
 	reflect.TypeFor[KeyPolicy](): {"", "Copies", "Clients"},
@@ -157,4 +162,11 @@ func DifferingTables(a, b *View) (tables []Table) {
 		}
 	}
 	return tables
+}
+
+// WithCA returns v with the given summary of a CA's records.
+func WithCA(v *View, ca CA) *View {
+	t := newTxn(v, v.Index(), Command{})
+	t.putRow(&ca)
+	return t.commit()
 }

@@ -96,6 +96,8 @@ func (l *lab) randomKeyStep(r *rand.Rand) {
 		l.attempt(&fsm.Destroy{Items: []fsm.VersionRef{version.Ref()}})
 	case 8:
 		l.attempt(l.certify(name, version.N, seed, oneOf(r, "ca", "other ca")))
+		l.attempt(l.issuing(name, oneOf(r, "1", "2", "3"), r.Int64N(9)))
+		l.attempt(l.revoking(name, oneOf(r, "1", "1?", "2", "2?")))
 		l.attempt(fsm.NewKeyAttest(version, hsm.Attestation{Format: "f", Statement: []byte(seed), Chain: []byte("card")}))
 	case 9:
 		l.attempt(&fsm.KeyEncrypted{Version: version.Ref(), Count: r.Uint64N(fsm.RotateAtEncryptions)})

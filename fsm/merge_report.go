@@ -112,6 +112,9 @@ const (
 	MergeKeyRestricted MergeEffectKind = "key restricted" // to fewer clients or operations
 	MergeKeyDisabled   MergeEffectKind = "key disabled"   // its rules fork, or no caller would remain
 
+	// A key's name, a space, and a serial number.
+	MergeCertificateRevoked MergeEffectKind = "certificate revoked"
+
 	// A key's name, with a version.
 	MergeVersionAdded       MergeEffectKind = "version added"
 	MergeVersionRevived     MergeEffectKind = "version revived"   // deleted in one state, and now disabled

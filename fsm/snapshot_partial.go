@@ -10,7 +10,8 @@ import (
 func ReadSnapshotWithoutKeys(r io.Reader) (*View, error) {
 	view, err := readSnapshot(r, func(r row) (skip bool) {
 		_, belongsToKey := owningKeyID(r)
-		return belongsToKey
+		_, isCARecord := r.(caRow)
+		return belongsToKey || isCARecord
 	})
 	if err != nil {
 		return nil, fmt.Errorf("fsm: read snapshot: %w", err)

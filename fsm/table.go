@@ -48,8 +48,12 @@ const (
 
 	// Since command version 15.
 	TableEncryptions Table = 25 // how many messages AES versions have encrypted
+	TableCAs         Table = 26 // the summaries of the following three tables, for each key
+	TableIssued      Table = 27 // the certificates that keys have issued
+	TableRevocations Table = 28 // the entries of the keys' certificate revocation lists (CRLs)
+	TableCRLs        Table = 29 // the last CRL of each key version
 
-	lastTable = TableEncryptions
+	lastTable = TableCRLs
 )
 
 // tableNames contains the name of each table, indexed by its number. "root" is a placeholder for
@@ -58,7 +62,7 @@ var tableNames = [lastTable + 1]string{
 	"root", "cluster", "members", "removed", "changes", "tokens", "clients", "governs", "sharings",
 	"ceremonies", "keys", "versions", "tombstones", "coverage", "aborts", "requests", "audit", "rules",
 	"former devices", "certificates", "issuers", "schedules", "attestations", "removed clients", "inherited",
-	"encryptions",
+	"encryptions", "CAs", "issued certificates", "revocations", "CRLs",
 }
 
 // String returns the name of the table, for use in messages.
@@ -122,6 +126,14 @@ func newRow(table Table) row {
 		return new(inheritedBatch)
 	case TableEncryptions:
 		return new(EncryptionCount)
+	case TableCAs:
+		return new(CA)
+	case TableIssued:
+		return new(IssuedCertificate)
+	case TableRevocations:
+		return new(Revocation)
+	case TableCRLs:
+		return new(LastCRL)
 	}
 	return nil
 }

@@ -92,6 +92,10 @@ func (u *rowUnpacker) readKey(k *Key) {
 	if u.acceptField(&fields, 10) {
 		k.Reserved = u.readNonZeroUint(math.MaxUint64)
 	}
+	if k.Recorded = u.acceptField(&fields, 11); k.Recorded {
+		const cborTrue = "\xf5"
+		u.require(string(u.consume(1)) == cborTrue)
+	}
 	u.endMap(fields)
 }
 

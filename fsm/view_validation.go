@@ -113,8 +113,22 @@ func (c *stateChecker) checkRow(r row) *Error {
 		return nil
 	case *EncryptionCount:
 		return cmp.Or(c.checkVersionExists(r.Key, r.N), expect(r.Count <= MaxEncryptions, "the count is too high"))
+	case *CA:
+		return c.checkCARow(r.Key, expect(r.Age >= 0 && r.NumIssued >= 0 && r.NumRevoked >= 0, "a count is negative"))
+	case *IssuedCertificate:
+		return c.checkCARow(r.Key, r.Facts.validate())
+	case *Revocation:
+		return c.checkCARow(r.Key, r.Entry.validate())
+	case *LastCRL:
+		return c.checkCARow(r.Key, r.Header.validate())
 	}
 	return refuse(BadRequest, "internal error: rows of type %T have no check", r)
+}
+
+// checkCARow checks that a record of a CA has its key. content is the result of the row's own validation.
+func (c *stateChecker) checkCARow(id KeyID, content *Error) *Error {
+	_, hasKey := c.KeyByID(id)
+	return cmp.Or(expect(hasKey, "the CA has no key"), content)
 }
 
 // expect returns a refusal that describes the problem, unless ok is true.

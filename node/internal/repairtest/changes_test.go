@@ -154,6 +154,11 @@ var changes = []change{{
 		return !found(v.Certificate(keyOf(v, "to-uncertify").ID, 1))
 	},
 }, {
+	name:    "a certificate is revoked",
+	make:    func(f *fixture) { f.revoke("2", 1) },
+	holdsIn: func(_ *fixture, v *fsm.View) bool { return found(v.Revocation(keyOf(v, "root").ID, "2")) },
+	warning: "revocations are not imported",
+}, {
 	name:    "a rotation is scheduled",
 	make:    func(f *fixture) { f.check(f.Leader().ScheduleRotation(f.t.Context(), "to-rotate", 1000*time.Hour)) },
 	holdsIn: func(_ *fixture, v *fsm.View) bool { return found(v.Schedule(keyOf(v, "to-rotate").ID)) },

@@ -41,7 +41,11 @@ const recordOutcomes = `
 | attestations | a device's statement about a key | kept | kept | kept | ignored | kept |
 | removed clients | a removed client | kept | kept | kept | ignored | dropped |
 | inherited | a record from an earlier rebuild | kept | kept | kept | ignored | dropped |
-| encryptions | the count of a version's encryptions | kept | kept | kept | ignored | dropped |`
+| encryptions | the count of a version's encryptions | kept | kept | kept | ignored | dropped |
+| CAs | the summary of a CA's records | kept | kept | kept | ignored | dropped |
+| issued certificates | a certificate that a CA has issued | kept | kept | kept | ignored | dropped |
+| revocations | a certificate's revocation | kept | kept | kept | ignored | dropped |
+| CRLs | the number of a CA's last CRL | kept | kept | kept | ignored | dropped |`
 
 // changeOutcomes states what each procedure does with a change that is only in a newer backup:
 //
@@ -70,6 +74,7 @@ const changeOutcomes = `
 | a key is destroyed | holds | warned | holds | ignored | warned |
 | a deletion is cancelled | holds | holds | holds | ignored | holds |
 | a certificate is removed | holds | lost | holds | ignored | lost |
+| a certificate is revoked | holds | holds | holds | ignored | warned |
 | a rotation is scheduled | holds | lost | holds | ignored | lost |
 | the DKEK is replaced | holds | holds | holds | warned | warned |`
 

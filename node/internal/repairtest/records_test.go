@@ -47,6 +47,8 @@ func (f *fixture) storeRecords() {
 	root := must(leader.CreateKey(ctx, node.KeySpec{Name: "root", Type: hsm.ECDSAP256, RequestID: createRequest}))
 	f.check(leader.SetCertificate(ctx, "root", clustertest.ChainFor(f.t, root.Public(), 1000*time.Hour)))
 	f.check(leader.ScheduleRotation(ctx, "root", 1000*time.Hour))
+	f.propose(&fsm.CAIssue{Name: "root", Version: 1, Facts: fsm.CertificateFacts{Serial: "1", NotAfter: 1 << 42}})
+	f.revoke("1", 0)
 	attestation := hsm.Attestation{Format: hsm.AttestationCVC, Statement: []byte("statement"), Chain: []byte("chain")}
 	version := clustertest.FirstVersion(leader, "root")
 	f.proposeAsMember(version.Material.Maker, fsm.NewKeyAttest(version, attestation))
@@ -67,6 +69,15 @@ func (f *fixture) storeRecords() {
 	f.survivor.Device.Plan(hsmtest.Plan{Times: -1, Err: hsm.ErrGone})
 	f.destroyKey("destroyed")
 	f.proposeAsMember(f.survivor.ID(), &fsm.Abort{Request: abortedRequest, Incarnation: 1, Node: f.survivor.ID()})
+}
+
+// revoke records a CRL of the key "root" that follows the given number of earlier ones.
+func (f *fixture) revoke(serial string, numEarlier byte) {
+	f.propose(&fsm.CARevoke{
+		Name: "root", Version: 1, Revision: uint64(numEarlier),
+		Header:  fsm.CRLHeader{Number: []byte{numEarlier + 1}, NextUpdate: 1 << 42},
+		Entries: []fsm.CRLEntry{{Serial: serial, DER: []byte("entry")}},
+	})
 }
 
 func (f *fixture) proposeAsMember(id dkek.NodeID, body fsm.Body) {
@@ -172,6 +183,14 @@ var probes = map[fsm.Table]probe{
 	fsm.TableEncryptions: {isIn: func(_ *fixture, v *fsm.View) bool {
 		return v.EncryptionCount(fsm.VersionRef{Key: keyOf(v, "busy").ID, N: 1}).Count > 0
 	}},
+	fsm.TableCAs: {isIn: func(_ *fixture, v *fsm.View) bool { return v.CA(keyOf(v, "root").ID).Revision > 0 }},
+	fsm.TableIssued: {isIn: func(_ *fixture, v *fsm.View) bool {
+		return slices.Collect(v.IssuedCertificates(keyOf(v, "root").ID, "")) != nil
+	}},
+	fsm.TableRevocations: {isIn: func(_ *fixture, v *fsm.View) bool {
+		return found(v.Revocation(keyOf(v, "root").ID, "1"))
+	}},
+	fsm.TableCRLs: {isIn: func(_ *fixture, v *fsm.View) bool { return v.NewestCRL(keyOf(v, "root").ID) != nil }},
 	fsm.TableInherited: {isIn: func(_ *fixture, v *fsm.View) bool {
 		return slices.Contains(v.RemovedNodeKeys(), inheritedNodeKey)
 	}},
