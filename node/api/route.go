@@ -75,3 +75,11 @@ func (r Route) Pattern() string { return r.Method + " " + r.Path }
 func (r Route) May(who Who) bool {
 	return slices.Contains(r.Who, who) || slices.Contains(r.Who, Anyone)
 }
+
+// MaxBodySize returns the maximum size of the route's JSON request body in bytes.
+func (r Route) MaxBodySize() int {
+	if r.Name == KeySigned {
+		return MaxSignedBody
+	}
+	return MaxBody
+}

@@ -24,6 +24,9 @@ const (
 	KeySet             = "key.set"
 	KeyCertificateShow = "key.certificate"
 	KeyCertificateSet  = "key.certificate-set"
+	KeySigned          = "key.signed"
+	KeyIssued          = "key.issued"
+	KeyRevocations     = "key.revocations"
 	KeyAttestationShow = "key.attestation"
 	KeyAttestationAdd  = "key.attestation-add"
 	KeyImportOpen      = "key.import-open"
@@ -88,6 +91,15 @@ func keyRoutes() []Route {
 			Request: KeyCertificateRequest{}, Response: Key{}, Changes: true, Doing: "storing the certificate",
 			Doc: "Replaces or removes the certificate chain of a key version. " +
 				"Fails if the chain is out of order or belongs to another key."},
+		{Name: KeySigned, Method: post, Path: "/v1/key/signed", Who: userRoles(), Verb: VerbSign,
+			Request: KeySignedRequest{}, Response: KeySignedResponse{}, Changes: true, Doing: "recording it",
+			Doc: "Records a certificate or a CRL that the key has signed. The body may have up to 64 MiB."},
+		{Name: KeyIssued, Method: get, Path: "/v1/key/issued", Who: keyListerRoles(), Verb: VerbList,
+			Query: CAQuery{}, Response: IssuedCertificates{}, Doing: "listing the certificates",
+			Doc: "Lists the recorded certificates that a key has issued."},
+		{Name: KeyRevocations, Method: get, Path: "/v1/key/revocations", Who: keyListerRoles(), Verb: VerbList,
+			Query: CAQuery{}, Response: Revocations{}, Doing: "fetching the revocations",
+			Doc: "Returns the recorded revocations of a key, from which its next CRL is built. It requires a quorum."},
 		{Name: KeyAttestationShow, Method: get, Path: "/v1/key/attestation", Who: keyListerRoles(), Verb: VerbList,
 			Query: KeyQuery{}, Response: Attestation{}, Doing: "fetching the attestation",
 			Doc: "Returns the attestation that a device signed when it generated a key version, " +

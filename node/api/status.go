@@ -192,7 +192,7 @@ const (
 	TopicDeletedInUse    Topic = "deleted_in_use"    // deleted keys are still requested, or wrap data keys
 	TopicDeletedByClient Topic = "deleted_by_client" // deletions that clients requested are pending
 
-	TopicKeyCertificate Topic = "key_certificate" // key certificates are expiring, or are missing after a rotation
+	TopicKeyCertificate Topic = "key_certificate" // certificates or CRLs are expiring, or a certificate is missing
 	TopicRotation       Topic = "rotation"        // scheduled key rotations, or rewraps of data keys, are overdue
 	TopicLimit          Topic = "limit"           // the cluster has reached at least 80 % of a limit
 	TopicRekey          Topic = "rekey"           // a step of a rekey is due

@@ -388,9 +388,9 @@ func newCall(ctx context.Context, route api.Route, request any) (*call, error) {
 		if err != nil {
 			return nil, fmt.Errorf("client: %s: %w", route.Name, err)
 		}
-		if len(body) > api.MaxBody {
+		if len(body) > route.MaxBodySize() {
 			return nil, &api.Error{Code: api.CodeTooLarge,
-				Message: fmt.Sprintf("request is longer than %d bytes", api.MaxBody)}
+				Message: fmt.Sprintf("request is longer than %d bytes", route.MaxBodySize())}
 		}
 		c.body = body
 	case request != nil:

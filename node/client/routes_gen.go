@@ -642,6 +642,29 @@ func (c *Client) KeyCertificateSet(ctx context.Context, request api.KeyCertifica
 	return do[api.Key](ctx, c, api.KeyCertificateSet, request)
 }
 
+// KeySigned calls POST /v1/key/signed. Records a certificate or a CRL that the key has signed. The body may have up to
+// 64 MiB.
+//
+// Allowed for: operator, user (sign).
+func (c *Client) KeySigned(ctx context.Context, request api.KeySignedRequest) (api.KeySignedResponse, error) {
+	return do[api.KeySignedResponse](ctx, c, api.KeySigned, request)
+}
+
+// KeyIssued calls GET /v1/key/issued. Lists the recorded certificates that a key has issued.
+//
+// Allowed for: operator, user (list), auditor, approver.
+func (c *Client) KeyIssued(ctx context.Context, query api.CAQuery) (api.IssuedCertificates, error) {
+	return do[api.IssuedCertificates](ctx, c, api.KeyIssued, query)
+}
+
+// KeyRevocations calls GET /v1/key/revocations. Returns the recorded revocations of a key, from which its next CRL is
+// built. It requires a quorum.
+//
+// Allowed for: operator, user (list), auditor, approver.
+func (c *Client) KeyRevocations(ctx context.Context, query api.CAQuery) (api.Revocations, error) {
+	return do[api.Revocations](ctx, c, api.KeyRevocations, query)
+}
+
 // KeyAttestationShow calls GET /v1/key/attestation. Returns the attestation that a device signed when it generated a
 // key version, with the device's certificates, or the reason why there is none.
 //

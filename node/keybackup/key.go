@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
@@ -196,11 +197,29 @@ func (im *importer) importSettings(
 			return err
 		}
 	}
+	im.noteRevocations(key)
 	if s, ok := im.part.Schedule(key.ID); ok && target.RotateEverySeconds == 0 {
 		return applyOrNote(wholeKey, "schedule", api.KeySchedule,
 			api.KeyScheduleRequest{Key: key.Name, RotateEverySeconds: s.Every / 1000}) // Every is in milliseconds
 	}
 	return nil
+}
+
+// noteRevocations names the certificates that key has revoked. Only a CRL that the key signs can add them to a cluster.
+func (im *importer) noteRevocations(key *fsm.Key) {
+	const maxListed = 100
+	var serials []string
+	for r := range im.part.Revocations(key.ID, "" /* start */) {
+		if len(serials) == maxListed {
+			serials = append(serials, "and more")
+			break
+		}
+		serials = append(serials, "0x"+r.Entry.Serial)
+	}
+	if serials != nil {
+		im.addNote(key.Name, wholeKey, "its revocations are not imported: unless this cluster has them, pass its last "+
+			"CRL to nodectl key certificate sign --crl --from, or --revoke each of %s", strings.Join(serials, ", "))
+	}
 }
 
 // checkRule compares a key's approval rule in the backup with its rule in the cluster. It returns ErrNeedsRule if that

@@ -73,13 +73,8 @@ func (l *caLife) live(origin caOrigin) {
 
 	newRoot := caFile{"next/new", "root@2", "root@2"}
 	forward, back := caFile{"next/new-with-old", "root@2", "root@1"}, caFile{"next/old-with-new", "root@1", "root@2"}
-	// GnuTLS keeps only the newest CRL of a name, so two roots of one name list each other's revocations.
-	fromOld, fromNew := "--merge root.crl", "--merge root2.crl"
-	if origin.rolloverFlags != "" {
-		fromOld, fromNew = "", ""
-	}
 	l.run("nodectl key certificate rollover $keys/root@1 --valid-for 7300d --dir next " + origin.rolloverFlags)
-	l.run("sign root@2 --crl --valid-for 30d --out root2.crl " + fromOld)
+	l.run("sign root@2 --crl --valid-for 30d --out root2.crl --no-revocations") // the key is imported
 	l.issue("root@2", "after-rollover", "after-rollover-stolen")
 	l.revoke("root@2", "root2.crl", "after-rollover-stolen")
 	l.judge("roll over", newRoot, back, renewed)
@@ -99,8 +94,8 @@ func (l *caLife) live(origin caOrigin) {
 	}
 
 	publish := `sign issuing --crl --from issuing.crl --valid-for 60d --out issuing.crl
-		sign root@2 --crl --from root2.crl --valid-for 60d --out root2.crl ` + fromOld + `
-		sign root@1 --crl --from root.crl --valid-for 60d --out root.crl ` + fromNew
+		sign root@2 --crl --valid-for 60d --out root2.crl
+		sign root@1 --crl --valid-for 60d --out root.crl`
 	l.run(publish)
 	l.judge("publish", newRoot, back, renewed)
 	l.judge("publish, for a verifier with the renewed root", renewedRoot, forward, renewed)
@@ -160,7 +155,7 @@ func (l *caLife) issue(by string, names ...string) {
 
 func (l *caLife) revoke(by, crl string, names ...string) {
 	l.t.Helper()
-	command := fmt.Sprintf("sign %s --crl --from %s --out %[2]s --valid-for 30d --revoke-reason keyCompromise", by, crl)
+	command := fmt.Sprintf("rm %[2]s; sign %[1]s --crl --out %[2]s --valid-for 30d --revoke-reason keyCompromise", by, crl)
 	for _, name := range names {
 		command += " --revoke " + name + ".crt"
 		l.revoked[name] = true

@@ -99,15 +99,12 @@ func (s *caSession) revoke() {
 	alice := s.at("alice")
 	revoke := s.page.next("--revoke")
 	const check = "openssl verify -CAfile root.crt -CRLfile root.crl -crl_check_all stolen.crt"
-	alice.run(opensslRequest + "-keyout stolen.key -subj /CN=Stolen -out stolen.csr")
+	alice.run(opensslRequest + "-keyout stolen.key -subj /CN=stolen.example.org -out stolen.csr")
 	s.sign("nodectl key certificate sign ca/root@1 --csr stolen.csr --valid-for 1d --out stolen.crt --wait")
 	alice.run(check)
 	s.sign(revoke, "key compromise")
-	refusal, _ := alice.start("nodectl key certificate sign ca/root@1 --crl --valid-for 1d --out root.crl").result()
-	if !strings.Contains(refusal, "--from") {
-		s.t.Errorf("a CRL without the revocation is not refused:\n%s", refusal)
-	}
-	withoutRevocation := strings.NewReplacer("--revoke stolen.crt", "", "--revoke-reason keyCompromise", "")
+	alice.run("rm root.crl")
+	withoutRevocation := strings.NewReplacer("--revoke stolen.example.org", "", "--revoke-reason keyCompromise", "")
 	s.sign(withoutRevocation.Replace(revoke), "key compromise")
 	if verdict, _ := alice.start(check).result(); !strings.Contains(verdict, "certificate revoked") {
 		s.t.Errorf("openssl does not report the revocation:\n%s", verdict)

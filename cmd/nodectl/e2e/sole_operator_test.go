@@ -53,11 +53,21 @@ func TestOnePersonWithOneCard(t *testing.T) {
 	a.repeat(sign, "Verified OK")
 	a.run(renamed(repairPage.find("device retire"), "b", "a"))
 
+	// The CA's files burn with the machine. Only the verifiers have the certificates.
+	const certify = "key certificate sign ca "
+	a.run(`nodectl key create ca --type ecdsa-p256
+		nodectl ` + certify + `--self --ca --subject CN=Root --valid-for 9d --out root.crt
+		nodectl key csr release --subject CN=x --out x.csr
+		for n in 1 2 3; do nodectl ` + certify + `--csr x.csr --dns $n.example --valid-for 1d --out $n.crt; done
+		mv *.crt ` + safe.home + `
+		nodectl ` + certify + `--crl --revoke 2.example --valid-for 1d
+		rm first.backup; nodectl cluster backup --out first.backup`)
+
 	a.carry(safe, "sam.pem", "sam.person", "cluster.json", "first.backup", "release.pub")
 	a.destroy()
 	b := s.at("b")
 	b.cardReaders(1)()
-	safe.carry(b, "sam.*", "sam-*.escrow", "cluster.json", "first.backup", "release.pub")
+	safe.carry(b, "sam.*", "sam-*.escrow", "cluster.json", "first.backup", "release.pub", "*.crt")
 	restore := readPage(t, "repair/restore.md")
 	b.run(edit.Replace(restore.find("device enroll")))
 	restored := b.run(restore.find("restore CODE-B"))
@@ -65,6 +75,10 @@ func TestOnePersonWithOneCard(t *testing.T) {
 		t.Errorf("the last screen does not show that the restore is done:\n%s", restored)
 	}
 	b.run(sign)
+	b.run(nodectl + certify + `--crl --valid-for 1d --out root.crl
+		verify="openssl verify -CAfile root.crt -CRLfile root.crl -crl_check"
+		$verify 1.crt 3.crt
+		{ $verify 2.crt 2>&1 || true; } | grep 'certificate revoked'`)
 	b.run(restore.find("sam.pem device retire"))
 	wantNoLastingWarning(t, b.run(status))
 	guide.skipOutput("deploy-person", "deploy-node", "deploy-review", "deploy-escrow")

@@ -5,6 +5,7 @@ import (
 	"encoding/hex"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"mime"
 	"net/http"
 	"net/url"
@@ -141,22 +142,35 @@ func (r *request) decodeInput(w http.ResponseWriter, q any, plain plainFields) e
 		return err
 	}
 
+	limit := int64(api.MaxBody)
+	if r.mayHaveLargeBody() {
+		limit = int64(r.route.MaxBodySize())
+		r.server.largeBodyMu.Lock()
+		defer r.server.largeBodyMu.Unlock()
+	}
 	body := getBuffer(r.http.ContentLength)
 	defer putBuffer(body)
-	_, err := body.ReadFrom(http.MaxBytesReader(w, r.http.Body, api.MaxBody))
+	_, err := body.ReadFrom(http.MaxBytesReader(w, r.http.Body, limit))
 	// plain.decode fills in q, or returns false if the body needs the general decoder.
 	if err == nil && !plain.decode(body.Bytes(), q) {
 		err = decodeBody(body.Bytes(), q)
 	}
 	var tooLarge *http.MaxBytesError
 	if errors.As(err, &tooLarge) {
-		return &api.Error{Code: api.CodeTooLarge, Message: "the request body exceeds the limit of 1 MiB",
-			Hint: "split the data into smaller requests"}
+		return &api.Error{Code: api.CodeTooLarge, Hint: "split the data into smaller requests",
+			Message: fmt.Sprintf("the request body exceeds the limit of %d MiB", tooLarge.Limit>>20)}
 	}
 	if err != nil {
 		return local.Malformed("invalid request body for %s: %v", r.route.Path, err)
 	}
 	return nil
+}
+
+// mayHaveLargeBody reports whether the request announces more than [api.MaxBody], and is allowed that. The key is not
+// known before the body is read, but the caller must be able to sign with some key.
+func (r *request) mayHaveLargeBody() bool {
+	maySign := r.caller.client == nil || r.caller.client.Verbs&fsm.Sign != 0
+	return r.http.ContentLength > api.MaxBody && r.route.MaxBodySize() > api.MaxBody && maySign
 }
 
 // checkContentType returns an error unless the body has the given media type. This prevents cross-site request

@@ -87,6 +87,7 @@ type Server struct {
 
 	prepared    atomic.Pointer[preparation] // the cluster that this node may create or join; set by prepareNode
 	transferMu  sync.Mutex                  // held during a leadership transfer
+	largeBodyMu sync.Mutex                  // held while a body above api.MaxBody may be read and decoded
 	fetchLimits sync.Map                    // maps a backup fetcher's fingerprint to its *fetchLimit
 }
 

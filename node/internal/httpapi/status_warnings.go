@@ -238,6 +238,7 @@ func (s *Server) keyWarnings(w *warnings, view *fsm.View, status *api.Status) {
 	s.dataKeyWarnings(w, view)
 	clientDeletionWarning(w, view)
 	certificateWarnings(w, view, s.node.AgreedTime(), &status.Keys)
+	crlWarning(w, view, s.node.AgreedTime())
 	uncertifiedWarning(w, view)
 	scheduleWarnings(w, view, s.node.AgreedTime(), &status.Keys)
 	encryptionCountWarning(w, view, s.node.AgreedTime())

@@ -10,7 +10,7 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/crl"
+	"github.com/keycustodian/keycustodian/internal/pki/crl"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/pki/tobesigned"
 	"github.com/keycustodian/keycustodian/internal/system/fipsmode"

@@ -2,8 +2,9 @@
 // with keys, and sign certificates, certificate signing requests (CSRs) and certificate revocation lists (CRLs).
 //
 // Start with [Command], and with signFlags.run, which dispatches the kinds of signature. nodectl builds the
-// to-be-signed (TBS) bytes locally, and the cluster signs them. If the key requires approvals, a draft file lets a
-// later run of the command reproduce the approved bytes. An existing output file is checked before it is overwritten,
+// to-be-signed (TBS) bytes locally, and the cluster signs and records them. If the key requires approvals, a draft file
+// lets a later run of the command reproduce the approved bytes.
+// An existing output file is checked before it is overwritten,
 // so that a wrong --out does not destroy a private key or a revocation.
 //
 // A ref is a key reference: NAME for the newest version of a key, or NAME@2 for a specific version.
@@ -30,8 +31,8 @@ import (
 
 // Command returns the command group nodectl key certificate.
 func Command(a *cli.App) *cobra.Command {
-	return cli.GroupCommand("certificate", "store, show and sign certificates",
-		a.WithRequestIDFlag(setCommand(a)), showCommand(a), a.WithApprovalFlags(signCommand(a)),
+	return cli.GroupCommand("certificate", "store, show, sign and revoke certificates",
+		a.WithRequestIDFlag(setCommand(a)), showCommand(a), listCommand(a), a.WithApprovalFlags(signCommand(a)),
 		a.WithApprovalFlags(rolloverCommand(a)), a.WithRequestIDFlag(removeCommand(a)))
 }
 

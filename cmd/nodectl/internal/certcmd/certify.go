@@ -17,6 +17,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/pki/certs"
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 	"github.com/keycustodian/keycustodian/internal/text/textfile"
+	"github.com/keycustodian/keycustodian/node/api"
 )
 
 // isKeyOf reports whether c certifies the signer's public key.
@@ -49,7 +50,7 @@ func (k *signer) certify(
 		printWarnings(a, append(constraintWarnings, overwriteWarnings...))
 		return err
 	}
-	der, err := k.signDraft(ctx, a, out, build, checkBeforeSigning)
+	der, err := k.signDraft(ctx, a, out, crlBasis{}, build, checkBeforeSigning)
 	if err != nil {
 		return nil, err
 	}
@@ -57,6 +58,9 @@ func (k *signer) certify(
 	// Check again, because the file may have changed during hours of waiting for approvals.
 	_, privateKeys, err := checkOverwrite(ctx, out, next, chain)
 	if err != nil {
+		return nil, err
+	}
+	if err := k.record(ctx, a, api.KeySignedRequest{Certificate: der}); err != nil {
 		return nil, err
 	}
 	if privateKeys != nil {
@@ -135,7 +139,7 @@ func checkOverwrite(
 	} else if replaced.SerialNumber.Cmp(next.SerialNumber) != 0 && replaced.NotAfter.After(next.NotBefore) {
 		// next renews a certificate whose validity overlaps its own.
 		warnings = append(warnings, "overwriting "+out+", whose certificate has not expired "+certs.Details(replaced)+
-			"; it is not revoked, so record its serial number in case you must revoke it later")
+			"; it is not revoked")
 	}
 	return warnings, keys, nil
 }

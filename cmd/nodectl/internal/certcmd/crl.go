@@ -11,156 +11,169 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
-	"github.com/spf13/pflag"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/crl"
 	"github.com/keycustodian/keycustodian/internal/pki/certnames"
 	"github.com/keycustodian/keycustodian/internal/pki/certs"
+	"github.com/keycustodian/keycustodian/internal/pki/crl"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// The cluster stores no revocations. Each certificate revocation list (CRL) is built from previous CRLs or OpenSSL's
-// index.txt database, plus the --revoke arguments. This file collects and checks those inputs.
+// Each certificate revocation list (CRL) is built from the revocations that the cluster has stored, any CRLs or OpenSSL
+// index.txt databases that the user passes, and the --revoke arguments. This file collects and checks those inputs.
 
 // crlFlags holds the flags that determine the content of a CRL.
 type crlFlags struct {
-	from       string        // the last --from: the file with the previous list
-	allFrom    recordingFlag // every --from, to warn about those that are ignored
-	mergeFiles []string      // --merge
-	revokeArgs []string      // --revoke: certificate files or serial numbers
-	reason     string        // --revoke-reason
-	forImport  bool          // suppresses the warning about a first CRL, for which import-ca has its own flag
-}
-
-// A recordingFlag wraps a single-valued flag and records every value to which it is set.
-type recordingFlag struct {
-	pflag.Value
-	values []string
-}
-
-func (r *recordingFlag) Set(value string) error {
-	r.values = append(r.values, value)
-	return r.Value.Set(value)
+	fromFiles, mergeFiles []string
+	noRevocations         bool
+	revokeArgs            []string // certificate files, names or serial numbers
+	reason                string   // --revoke-reason
 }
 
 func (f *crlFlags) register(c *cobra.Command) {
 	flags := c.Flags()
-	flags.StringVar(&f.from, "from", "",
-		"with --crl: `FILE` with the previous CRL or OpenSSL's index.txt, whose entries are carried over")
-	from := flags.Lookup("from")
-	f.allFrom.Value = from.Value
-	from.Value = &f.allFrom
-	flags.StringArrayVar(&f.mergeFiles, "merge", nil,
-		"with --crl: `FILE` with another CRL or index.txt of this CA, whose entries are added; repeatable")
+	flags.StringArrayVar(&f.fromFiles, "from", nil,
+		"with --crl: `FILE` with a CRL or OpenSSL's index.txt of this CA, whose entries are added; repeatable")
+	flags.StringArrayVar(&f.mergeFiles, "merge", nil, "with --crl: another `FILE` as for --from; repeatable")
 	cli.RejectEmpty(c, "merge")
+	flags.BoolVar(&f.noRevocations, "no-revocations", false,
+		"with --crl: confirm that the CA has revoked nothing that the cluster has not recorded")
 	flags.StringArrayVar(&f.revokeArgs, "revoke", nil,
-		"with --crl: `CERTIFICATE` to revoke, as a file or a hexadecimal serial number; repeatable")
+		"with --crl: `CERTIFICATE` to revoke, as a file, a recorded name, or a serial number such as 0x1f; repeatable")
 	flags.StringVar(&f.reason, "revoke-reason", "",
 		"with --revoke: `REASON`, such as keyCompromise or superseded; removeFromCRL lifts a certificateHold")
 }
 
-// Revocations holds the validated content of a CA's next CRL.
-type Revocations struct {
-	*crl.Builder
-	issuer    *x509.Certificate
-	versions  []api.KeyVersion // the versions of the CA's key
-	inputs    []*crl.List      // the lists read from --from and --merge
-	out       string           // where the new CRL will be written
-	oldOutput []byte           // the content of the file out before signing
+// files returns the paths of --from and --merge. A script may pass an empty variable for its first CRL.
+func (f *crlFlags) files() []string {
+	return slices.DeleteFunc(slices.Concat(f.fromFiles, f.mergeFiles), func(path string) bool { return path == "" })
 }
 
-// ReadRevocations reads and merges CRLs and index.txt files, and checks that the file out may be overwritten. It does
-// not contact a node.
+// signCRL signs the next CRL of key, whose chain is given, and writes it to out.
+func (f *crlFlags) signCRL(
+	ctx context.Context, a *cli.App, key *signer, chain certs.Chain, out string, validFor time.Duration,
+) (err error) {
+	r := &Revocations{issuer: chain[0], versions: key.key.Versions, out: out, noRevocations: f.noRevocations}
+	if r.reason, err = crl.ParseReason(f.reason); err != nil {
+		return cli.UsageErrorf("--revoke-reason: %v", err)
+	}
+	if err := r.readInputs(ctx, a, f.files()); err != nil {
+		return err
+	}
+	if r.revoked, err = resolveRevokeArgs(ctx, a, key, chain, f.revokeArgs); err != nil {
+		return err
+	}
+	return r.sign(ctx, a, key, validFor)
+}
+
+// Revocations holds the inputs of a CA's next CRL.
+type Revocations struct {
+	issuer        *x509.Certificate
+	versions      []api.KeyVersion // the versions of the CA's key, whose CRLs are also accepted as inputs; may be nil
+	inputs        []*crl.List
+	noRevocations bool
+	revoked       []*x509.Certificate // may have only their SerialNumber
+	reason        crl.Reason
+	out           string // where the new CRL will be written
+
+	// These fields are set by merge.
+	*crl.Builder
+	oldOutput []byte // the content of the file out
+}
+
+// ReadRevocations reads and checks the CRLs and index.txt files of a CA that is being imported, and checks that the
+// file out may be overwritten. Without files, the CA has revoked nothing. It does not contact a node.
 func ReadRevocations(
 	ctx context.Context, a *cli.App, issuer *x509.Certificate, files []string, out string,
 ) (*Revocations, error) {
-	return (&crlFlags{mergeFiles: files, forImport: true}).read(ctx, a, certs.Chain{issuer}, nil, out)
+	r := &Revocations{issuer: issuer, out: out, noRevocations: len(files) == 0}
+	if err := r.readInputs(ctx, a, files); err != nil {
+		return nil, err
+	}
+	return r, r.merge(ctx, r.inputs)
 }
 
-// read merges the input lists, the CRL already in out and the --revoke arguments into the next CRL of chain[0].
-// versions lists the versions of the CA's key, whose CRLs are also accepted as inputs, and may be nil.
-func (f *crlFlags) read(
-	ctx context.Context, a *cli.App, chain certs.Chain, versions []api.KeyVersion, out string,
-) (*Revocations, error) {
-	reason, err := crl.ParseReason(f.reason)
-	if err != nil {
-		return nil, cli.UsageErrorf("--revoke-reason: %v", err)
-	}
-
-	// Read the inputs.
-	r := &Revocations{issuer: chain[0], versions: versions, out: out}
-	for _, path := range f.allFrom.values {
-		if path != "" && path != f.from && !slices.Contains(f.mergeFiles, path) {
-			a.Infof("warning: only the last --from is read: pass --merge %s to keep that file's revocations",
-				words.ShellQuote(path))
-		}
-	}
-	for _, path := range append([]string{f.from}, f.mergeFiles...) {
+func (r *Revocations) readInputs(ctx context.Context, a *cli.App, files []string) error {
+	for _, path := range files {
 		found, err := r.readLists(ctx, a, path)
 		if err != nil {
-			return nil, err
+			return err
 		}
 		r.inputs = append(r.inputs, found...)
 	}
-	var revoked []*x509.Certificate
-	for _, arg := range f.revokeArgs {
-		found, err := resolveRevokeArg(ctx, a, arg, chain)
-		if err != nil {
-			return nil, err
-		}
-		revoked = append(revoked, found...)
-	}
+	return nil
+}
 
-	// Merge the previous lists, and add the new revocations.
-	lists, err := r.addOutputCRL(ctx, a, slices.Clone(r.inputs), revoked)
-	if err != nil {
-		return nil, err
+// mergeWithStored calls merge with the inputs and the stored revocations of key.
+func (r *Revocations) mergeWithStored(ctx context.Context, key *signer, stored api.Revocations) error {
+	// After a rollover, the new version continues the CRL of an earlier one.
+	coversPast := func(l *crl.List) bool { return !l.OtherKey || r.versionOf(l) < key.version.Number }
+	if !stored.Known && !r.noRevocations && !slices.ContainsFunc(r.inputs, coversPast) {
+		return cli.WithHint("pass its last CRL or its index.txt with --from FILE, or else --no-revocations",
+			fmt.Errorf("%s may have revoked certificates that the cluster has not recorded", key.ref()))
 	}
-	if len(lists) == 0 && !f.forImport {
-		a.Infof("warning: no previous CRL was specified, so earlier revocations are not included. " +
-			"If this CA has already issued a CRL, sign again and pass --from FILE")
+	oldOutput, err := r.readOutput(ctx)
+	if err != nil {
+		return err
+	}
+	hasInputCRL := slices.ContainsFunc(r.inputs, func(l *crl.List) bool { return !isIndex(l) })
+	if hasInputCRL || len(bytes.TrimSpace(oldOutput)) > 0 {
+		stored.Extensions = nil // a CA can have CRLs of several scopes, and the file selects one
+	}
+	list, err := storedList(&stored, key.version.Number)
+	if err != nil {
+		return err
+	}
+	if len(list.Entries) == 0 && list.Number.Sign() == 0 {
+		return r.merge(ctx, r.inputs)
+	}
+	return r.merge(ctx, slices.Concat(r.inputs, []*crl.List{list}))
+}
+
+// merge sets r.Builder to the union of lists, the CRL in the output file, and the new revocations.
+func (r *Revocations) merge(ctx context.Context, lists []*crl.List) error {
+	lists, warnings, err := r.addOutputCRL(ctx, slices.Clone(lists))
+	if err != nil {
+		return err
 	}
 	if r.Builder, err = crl.Merge(r.issuer, lists); err != nil {
-		return nil, cli.WithHint(
+		return cli.WithHint(
 			"specify this CA's complete CRL or its index.txt, and use a separate --out for each CRL scope", err)
 	}
-	for _, c := range revoked {
-		isFromFile := c.Raw != nil // otherwise only the serial number is known
+	r.Warnings = append(r.Warnings, warnings...)
+	wasRootRevoked := r.RevokesRoot(r.issuer)
+	if wasRootRevoked {
+		r.Warnings = append(r.Warnings, "the CRL lists its own root, "+certs.Describe(r.issuer))
+	}
+
+	for _, c := range r.revoked {
+		isFromFile := c.Raw != nil
 		if isFromFile && !r.Covers(c) {
-			return nil, cli.WithHint(
+			return cli.WithHint(
 				fmt.Sprintf("use the CRL that covers it, or pass --revoke=%#x to list it anyway", c.SerialNumber),
 				fmt.Errorf("the issuing distribution point of this CRL excludes the certificate of %s",
 					certs.QuotedSubject(c)))
 		}
-		if err := r.Revoke(c.SerialNumber, reason); err != nil {
-			return nil, cli.WithHint("issue a new certificate", err)
-		}
-		if isFromFile {
-			a.Infof("serial number %#x is the certificate of %s", c.SerialNumber, certs.QuotedSubject(c))
+		if err := r.Revoke(c.SerialNumber, r.reason); err != nil {
+			return cli.WithHint("issue a new certificate", err)
 		}
 	}
-
-	if r.RevokesRoot(r.issuer) {
-		a.Infof("warning: the CRL lists its own root, %s: the CA revokes itself; "+
-			"do not publish this CRL unless you intend that", certs.Describe(r.issuer))
+	if !wasRootRevoked && r.RevokesRoot(r.issuer) {
+		return cli.WithHint("to give up a root, remove it from the verifiers",
+			fmt.Errorf("refusing to revoke the CA's own root, %s", certs.Describe(r.issuer)))
 	}
-	printWarnings(a, r.Warnings)
-	return r, nil
+	return nil
 }
 
 // isIndex reports whether l was read from an index.txt rather than from a CRL.
 func isIndex(l *crl.List) bool { return l.Raw == nil }
 
 // readLists returns the lists in a file that belong to this CA. It skips the CRLs of other signers, and fails if no
-// list remains. An index.txt (a list whose Raw is nil) is unsigned, so it is accepted unless it appears to belong to
-// the parent CA.
+// list remains or if one of those has this CA's name. An index.txt is unsigned, so it is accepted unless it appears to
+// belong to the parent CA.
 func (r *Revocations) readLists(ctx context.Context, a *cli.App, path string) (own []*crl.List, _ error) {
 	const hint = "specify this key's latest CRL, in PEM or DER, or OpenSSL's index.txt"
-	if path == "" { // A script may pass an empty variable for the first CRL.
-		return nil, nil
-	}
 	content, err := a.ReadInput(ctx, path, crl.MaxFile, hint)
 	if err != nil {
 		return nil, err
@@ -181,9 +194,10 @@ func (r *Revocations) readLists(ctx context.Context, a *cli.App, path string) (o
 				"assuming that it belongs to this CA", path)
 			a.Infof("note: the index's last revoked subjects are %+.100q", l.Subjects[max(0, len(l.Subjects)-5):])
 		} else if err = r.checkAndMarkSigner(l); err != nil {
-			if len(lists) > 1 {
-				a.Infof("warning: %s: ignoring CRL %d: %v; its revocations are not carried over. "+
-					"This is harmless if that CRL belongs to another CA", path, i+1, err)
+			if r.hasIssuerName(l) && len(l.Entries) > 0 {
+				return nil, cli.WithHint(hint, fmt.Errorf("%s: %w", path, err))
+			} else if len(lists) > 1 {
+				a.Infof("note: %s: ignoring CRL %d: %v", path, i+1, err)
 			}
 			continue
 		}
@@ -221,23 +235,6 @@ func (r *Revocations) hasIssuerName(l *crl.List) bool {
 	return certnames.EqualDN(l.Issuer, r.issuer.RawSubject)
 }
 
-// warnOfOtherVersions warns about other versions of the key that have an unexpired certificate with the same CA name,
-// but whose CRLs are not among the inputs. GnuTLS's certtool uses only the newest CRL of each CA name, so the new CRL
-// would hide their revocations.
-func (r *Revocations) warnOfOtherVersions(ctx context.Context, s *cli.Session, key *signer) {
-	for _, v := range key.otherCertifiedVersions() {
-		ref := fmt.Sprintf("%s@%d", key.key.Name, v.Number)
-		_, chain, err := fetchChain(ctx, s, ref)
-		signed := func(l *crl.List) bool { return certs.CheckSignature(l.Raw, chain[0].PublicKey) == nil }
-		if err == nil && certnames.EqualDN(chain[0].RawSubject, r.issuer.RawSubject) &&
-			time.Now().Before(chain[0].NotAfter) && !slices.ContainsFunc(r.inputs, signed) {
-			s.App.Infof("warning: %s has the same CA name, and GnuTLS certtool uses only the newest CRL of each name. "+
-				"It may therefore accept certificates that %[1]s revoked. "+
-				"To prevent that, pass that version's CRL with --merge", ref)
-		}
-	}
-}
-
 // readOutput returns the current content of the output file, or nil if the output is a stream or does not exist.
 func (r *Revocations) readOutput(ctx context.Context) ([]byte, error) {
 	if !isFileOutput(r.out) {
@@ -251,9 +248,9 @@ func (r *Revocations) readOutput(ctx context.Context) ([]byte, error) {
 }
 
 // parseOldOutput returns the CRL in r.oldOutput, which must be a single CRL signed by this key version. As an
-// exception, it prints a warning and returns nil, nil for an empty CRL with the same CA name from an unrelated key,
+// exception, it returns nil, nil for an empty CRL with the same CA name from an unrelated key,
 // because overwriting that CRL loses no revocation.
-func (r *Revocations) parseOldOutput(a *cli.App) (*crl.List, error) {
+func (r *Revocations) parseOldOutput() (*crl.List, error) {
 	lists, err := crl.Read(r.oldOutput)
 	if err != nil {
 		return nil, err
@@ -264,8 +261,6 @@ func (r *Revocations) parseOldOutput(a *cli.App) (*crl.List, error) {
 	}
 	if err := r.checkAndMarkSigner(old); err != nil {
 		if r.hasIssuerName(old) && len(old.Entries) == 0 {
-			a.Infof("warning: overwriting %s, an empty CRL with the same CA name, although %v. "+
-				"No revocation is lost", r.out, err)
 			return nil, nil
 		}
 		return nil, err
@@ -278,27 +273,28 @@ func (r *Revocations) parseOldOutput(a *cli.App) (*crl.List, error) {
 }
 
 // addOutputCRL appends the CRL in the output file, if any, to lists, so that its number, times and extensions are
-// merged too. Every serial number in that CRL must also be in lists or revoked. If one is not, the user's inputs are
+// merged too. Every serial number in that CRL must also be in lists or in r.revoked. If one is not, the inputs are
 // missing a revocation, and addOutputCRL fails.
 //
 // It also records the file's content in r.oldOutput, and removes any draft file left by the run that wrote the CRL.
 func (r *Revocations) addOutputCRL(
-	ctx context.Context, a *cli.App, lists []*crl.List, revoked []*x509.Certificate,
-) (_ []*crl.List, err error) {
+	ctx context.Context, lists []*crl.List,
+) (_ []*crl.List, warnings []string, err error) {
 	r.oldOutput, err = r.readOutput(ctx)
 	if err != nil || len(bytes.TrimSpace(r.oldOutput)) == 0 {
-		return lists, err
+		return lists, nil, err
 	}
-	old, err := r.parseOldOutput(a)
+	old, err := r.parseOldOutput()
 	if err != nil {
-		return nil, cli.WithHint("specify a different --out", fmt.Errorf("refusing to overwrite %s: %w", r.out, err))
+		return nil, nil, cli.WithHint("specify a different --out",
+			fmt.Errorf("refusing to overwrite %s: %w", r.out, err))
 	}
 	if old == nil {
-		return lists, nil
+		return lists, []string{"overwriting " + r.out + ", an empty CRL of another key with the same CA name"}, nil
 	}
 
 	listed := map[string]bool{} // keyed by hexadecimal serial number
-	for _, c := range revoked {
+	for _, c := range r.revoked {
 		listed[c.SerialNumber.Text(16)] = true
 	}
 	for _, l := range lists {
@@ -307,16 +303,17 @@ func (r *Revocations) addOutputCRL(
 		}
 	}
 	if slices.ContainsFunc(old.Entries, func(e crl.Entry) bool { return !listed[e.Serial.Text(16)] }) {
-		return nil, cli.WithHint("pass --from "+words.ShellQuote(r.out)+" to keep them, or specify a different --out",
+		return nil, nil, cli.WithHint(
+			"pass --from "+words.ShellQuote(r.out)+" to keep them; if they are holds that were released, delete the file",
 			fmt.Errorf("%s has revocations that would be missing from the new CRL", r.out))
 	}
 
 	if !r.hasIssuerName(old) {
-		a.Infof("warning: %s was issued under a different CA name, whose certificates still need their own CRL: "+
-			"sign one with that name's CA certificate (--issuer) and a separate --out", r.out)
+		warnings = append(warnings, r.out+" was issued under a different CA name, whose certificates still need "+
+			"their own CRL: sign one with that name's CA certificate (--issuer) and a separate --out")
 	}
 	removeCompletedDraft(ctx, r.out, old.Raw)
 	// The output file is often an input too, and must be merged only once.
 	lists = slices.DeleteFunc(lists, func(l *crl.List) bool { return bytes.Equal(l.Raw, old.Raw) })
-	return append(lists, old), nil
+	return append(lists, old), warnings, nil
 }

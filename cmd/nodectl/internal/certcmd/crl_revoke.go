@@ -7,71 +7,116 @@ import (
 	"fmt"
 	"math/big"
 	"os"
-	"path/filepath"
 	"regexp"
 	"slices"
 	"strings"
+	"sync"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/internal/pki/certnames"
 	"github.com/keycustodian/keycustodian/internal/pki/certs"
+	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// serialPattern matches a hexadecimal serial number such as 1f2e, 0x1f2e, 1F:2E, Windows's "1f 2e" or OpenSSL's
-// serial=1F2E. The first group is the prefix, including any sign, and the second is the digits.
+// serialPattern matches a serial number whose spelling shows that it is hexadecimal, such as 0x1f2e, 1F:2E, Windows's
+// "1f 2e" or OpenSSL's serial=1F2E. The first group is the prefix, including any sign. The digits are in the second
+// group, or in the third if they are separated.
 var serialPattern = regexp.MustCompile(
-	`^(serial=-?|-?0x)?([0-9A-Fa-f]{1,40}|[0-9A-Fa-f]{2}([: ][0-9A-Fa-f]{2}){1,20})$`)
+	`^(?:(serial=-?|-?0[xX])([[:xdigit:]]{1,42})|([[:xdigit:]]{2}(?:[: ][[:xdigit:]]{2}){1,20}))$`)
 
-// minDecimalDigits is the length from which a number without a letter is almost certainly decimal: fewer than one in a
-// million random hexadecimal numbers of that length has none.
-const minDecimalDigits = 30
-
-// resolveRevokeArg returns the certificates that an argument of --revoke identifies. The argument is a file or a
-// serial number, and an existing file takes precedence. For a serial number, the result has only SerialNumber set.
-// chain is the certificate of the revoking CA, followed by those of its issuers.
-func resolveRevokeArg(ctx context.Context, a *cli.App, arg string, chain certs.Chain) ([]*x509.Certificate, error) {
-	if _, err := os.Lstat(arg); err == nil {
-		return readIssued(ctx, a, arg, chain)
-	}
-	number := strings.Trim(arg, " \u200e") // Windows copies an invisible direction mark with a serial number
-	decimal, mayBeDecimal := new(big.Int).SetString(number, 10)
-	if mayBeDecimal && len(number) >= minDecimalDigits {
-		return nil, cli.WithHint(
-			fmt.Sprintf("pass --revoke=%#x if it is decimal, or put 0x in front of it if it is hexadecimal", decimal),
-			fmt.Errorf("the serial number %s appears to be decimal, but --revoke requires hexadecimal", number))
-	}
-	parts := serialPattern.FindStringSubmatch(number)
+// parseSerial parses a serial number that matches serialPattern.
+func parseSerial(text string) (_ *big.Int, ok bool) {
+	parts := serialPattern.FindStringSubmatch(strings.Trim(text, " \u200e")) // Windows copies a direction mark too
 	if parts == nil {
-		return readIssued(ctx, a, arg, chain)
+		return nil, false
 	}
-	prefix, digits := parts[1], parts[2]
-	serial, _ := new(big.Int).SetString(strings.NewReplacer(":", "", " ", "").Replace(digits), 16)
-	if strings.Contains(prefix, "-") {
+	serial, _ := new(big.Int).SetString(strings.NewReplacer(":", "", " ", "").Replace(parts[2]+parts[3]), 16)
+	if strings.Contains(parts[1], "-") {
 		serial.Neg(serial)
 	}
+	return serial, true
+}
 
-	// A short bare number may be a file name without its extension: db01 is valid hexadecimal, but the user may mean
-	// db01.crt. Reject the argument if it starts with a letter from a to f, and the first certificate in a file ARG.*
-	// has a different serial number. Any other short bare number is accepted with a warning.
-	const minUnambiguousDigits = 8
-	if prefix == "" && !strings.ContainsAny(digits, ": ") && len(digits) < minUnambiguousDigits {
-		startsWithLowerCase := digits[0] >= 'a'
-		similar, _ := filepath.Glob(arg + ".*")
-		for _, path := range similar {
-			found, err := ReadCertificates(ctx, a, path)
-			if err == nil && startsWithLowerCase && found[0].SerialNumber.Cmp(serial) != 0 {
-				return nil, cli.WithHint("specify "+path+", or write 0x"+arg+" if you mean a serial number",
-					fmt.Errorf("there is no file %s", arg))
+// resolveRevokeArgs returns the certificates that the arguments of --revoke identify. Each argument is an existing
+// file, or else a hexadecimal serial number, or else it must match a record of key. Unless it is a file, the
+// certificate has only its SerialNumber. chain is the certificate of key, followed by those of its issuers.
+func resolveRevokeArgs(
+	ctx context.Context, a *cli.App, key *signer, chain certs.Chain, args []string,
+) (revoked []*x509.Certificate, _ error) {
+	fetchRecords := sync.OnceValues(func() ([]api.IssuedCertificate, error) {
+		return fetchIssued(ctx, key.call, key.ref())
+	})
+	for _, arg := range args {
+		if _, err := os.Lstat(arg); err == nil || arg == "-" {
+			found, err := readIssued(ctx, a, arg, chain)
+			if err != nil {
+				return nil, err
 			}
+			for _, c := range found {
+				a.Infof("serial number %#x is the certificate of %s", c.SerialNumber, certs.QuotedSubject(c))
+			}
+			revoked = append(revoked, found...)
+			continue
 		}
-		a.Infof("warning: there is no file %s, so it is read as the hexadecimal serial number %#x. "+
-			"If you meant a file, do not publish this CRL", arg, serial)
+		records, err := fetchRecords()
+		if err != nil {
+			return nil, err
+		}
+		serial, err := resolveSerial(a, key, records, arg)
+		if err != nil {
+			return nil, err
+		}
+		revoked = append(revoked, &x509.Certificate{SerialNumber: serial})
 	}
-	if mayBeDecimal && decimal.Cmp(serial) != 0 {
-		a.Infof("warning: the serial number %s is read as hexadecimal. If it is decimal, as step and cfssl print it, "+
-			"this CRL does not revoke the certificate: pass --revoke=%#x instead", number, decimal)
+	return revoked, nil
+}
+
+// resolveSerial returns the serial number that arg spells in hexadecimal, or that of the one record that it matches.
+// Expired certificates match only if no other does.
+func resolveSerial(a *cli.App, key *signer, records []api.IssuedCertificate, arg string) (*big.Int, error) {
+	spelt, isSpelt := parseSerial(arg)
+	var matches []api.IssuedCertificate
+	for _, r := range records {
+		serial, ok := parseSerial(r.Serial)
+		// A name such as a MAC address can look like a serial number.
+		if ok && ((isSpelt && serial.Cmp(spelt) == 0) || matchesRecord(arg, serial, r)) {
+			matches = append(matches, r)
+		}
 	}
-	return []*x509.Certificate{{SerialNumber: serial}}, nil
+	if unexpired := slices.DeleteFunc(slices.Clone(matches), hasExpired); len(unexpired) > 0 {
+		matches = unexpired
+	}
+
+	listCommand := "nodectl key certificate list " + key.key.Name
+	switch {
+	case len(matches) == 0 && isSpelt:
+		a.Infof("note: %s has no record of a certificate with the serial number %#x", key.key.Name, spelt)
+		return spelt, nil
+	case len(matches) == 0:
+		return nil, cli.WithHint("see "+listCommand+"; write any other serial number in hexadecimal, after 0x",
+			fmt.Errorf("--revoke %.200q: there is no such file, and %s has recorded no certificate with that name "+
+				"or serial number", arg, key.key.Name))
+	case len(matches) > 1:
+		return nil, cli.WithHint("pass each serial number that you want to revoke: see "+listCommand,
+			fmt.Errorf("--revoke %.200q matches %d certificates", arg, len(matches)))
+	}
+	match := matches[0]
+	// Verifiers such as OpenSSL check a certificate only against the CRL of the version that issued it.
+	isIssuer := func(v api.KeyVersion) bool { return v.Number == match.Version && v.State == api.VersionEnabled }
+	if match.Version != key.version.Number && slices.ContainsFunc(key.key.Versions, isIssuer) {
+		return nil, cli.WithHint(fmt.Sprintf("sign with %s@%d", key.key.Name, match.Version),
+			fmt.Errorf("--revoke %.200q: that certificate was issued by version %d", arg, match.Version))
+	}
+	serial, _ := parseSerial(match.Serial)
+	a.Infof("serial number %#x is the certificate of %.200q", serial, match.Subject)
+	return serial, nil
+}
+
+// matchesRecord reports whether arg is the subject or a name of r, or its serial number in either base.
+func matchesRecord(arg string, serial *big.Int, r api.IssuedCertificate) bool {
+	isArg := func(text string) bool { return text != "" && strings.EqualFold(text, arg) }
+	isSerial := arg == serial.String() || (arg != "" && strings.EqualFold(strings.TrimLeft(arg, "0"), serial.Text(16)))
+	return isSerial || isArg(r.Subject) || slices.ContainsFunc(r.Names, isArg)
 }
 
 // readIssued returns the certificates to revoke from the file at path. If the file has more than one certificate, those
@@ -110,7 +155,7 @@ func readIssued(ctx context.Context, a *cli.App, path string, chain certs.Chain)
 				"assuming that this CA issued it", path, certs.QuotedSubject(c), err)
 		} else if err != nil {
 			return nil, cli.WithHint(fmt.Sprintf("use the key that issued it, such as NAME@1 after a rollover. "+
-				"If you are sure that it belongs in this CRL, pass --revoke=%#x to skip this check", c.SerialNumber),
+				"If you are sure that it belongs in this key's CRL, pass --revoke=%#x", c.SerialNumber),
 				fmt.Errorf("%s: the certificate of %s does not verify with this key: %w",
 					path, certs.QuotedSubject(c), err))
 		}

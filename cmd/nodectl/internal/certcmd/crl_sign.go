@@ -6,15 +6,15 @@ import (
 	"crypto"
 	"crypto/sha256"
 	"encoding/pem"
+	"errors"
 	"fmt"
 	"os"
 	"time"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/crl"
 	"github.com/keycustodian/keycustodian/internal/pki/certs"
+	"github.com/keycustodian/keycustodian/internal/pki/crl"
 	"github.com/keycustodian/keycustodian/internal/pki/tobesigned"
-	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -28,12 +28,73 @@ func (r *Revocations) SignAndWrite(ctx context.Context, s *cli.Session, ref stri
 	return r.sign(ctx, s.App, key, validFor)
 }
 
-// sign signs and writes the CRL. The CRL number is the Unix time, unless a previous list has already reached that
-// number.
+// maxCRLAttempts limits how often a CRL is signed again because others have signed one in the meantime.
+const maxCRLAttempts = 20
+
+var errOutputChanged = errors.New("the output file has changed since it was read")
+
+// sign signs, records and writes the CRL. If someone else signs one first, sign starts again with their revocations.
+func (r *Revocations) sign(ctx context.Context, a *cli.App, key *signer, validFor time.Duration) error {
+	for attempt := 1; ; attempt++ {
+		stored, err := key.fetchRevocations(ctx)
+		if err != nil {
+			return err
+		}
+		if err := r.mergeWithStored(ctx, key, *stored); err != nil {
+			return err
+		}
+		printWarnings(a, r.Warnings)
+		basis := r.basis(stored.Revision)
+		if saved, ok := loadDraft(ctx, r.out); ok && basis.supersedes(saved.Basis) {
+			a.Infof("note: another CRL was signed after %s was saved, so this one needs new approvals", draftPath(r.out))
+			removeCRLDraft(r.out)
+		}
+
+		err = r.signOnce(ctx, a, key, basis, validFor)
+		if err == nil {
+			r.noteOtherVersions(a, key, stored)
+		}
+		isOvertaken := errors.Is(err, &api.Error{Code: api.CodeConflict}) || errors.Is(err, errOutputChanged)
+		if !isOvertaken || attempt == maxCRLAttempts {
+			return err
+		}
+		a.Infof("note: another CRL was signed in the meantime: starting again with its revocations")
+		removeCRLDraft(r.out)
+	}
+}
+
+func (r *Revocations) basis(revision uint64) crlBasis {
+	var serials []byte
+	for _, c := range r.revoked {
+		serials = fmt.Appendf(serials, "%x ", c.SerialNumber)
+	}
+	if serials == nil {
+		return crlBasis{Revision: revision}
+	}
+	return crlBasis{Revision: revision, Revoked: fmt.Sprintf("%x", sha256.Sum256(serials))}
+}
+
+// supersedes reports whether a draft with the basis old is outdated, and has no pending revocations that b omits.
+func (b crlBasis) supersedes(old crlBasis) bool {
+	return old.Revision != b.Revision && (old.Revoked == "" || old.Revoked == b.Revoked)
+}
+
+// noteOtherVersions names the other versions of key whose published CRLs do not have the new revocations.
+func (r *Revocations) noteOtherVersions(a *cli.App, key *signer, stored *api.Revocations) {
+	for _, version := range stored.Versions {
+		if version != key.version.Number && len(r.revoked) > 0 {
+			a.Infof("note: %s@%d has a CRL too: sign and publish that one again", key.key.Name, version)
+		}
+	}
+}
+
+// signOnce signs, records and writes the CRL in r.Builder. Its number is at least the Unix time.
 //
 // If the key has an approval rule, the signature requires a ceremony, which approves exact bytes. The time therefore
 // comes from a [draft], which is saved next to the output file so that a later run can build the same CRL.
-func (r *Revocations) sign(ctx context.Context, a *cli.App, key *signer, validFor time.Duration) error {
+func (r *Revocations) signOnce(
+	ctx context.Context, a *cli.App, key *signer, basis crlBasis, validFor time.Duration,
+) error {
 	algorithm := certs.AlgorithmFor(key.public)
 	signsWholeMessage := algorithm.Hash == 0 // Ed25519
 	build := func(d draft, key crypto.Signer) ([]byte, error) {
@@ -43,7 +104,8 @@ func (r *Revocations) sign(ctx context.Context, a *cli.App, key *signer, validFo
 			err = fmt.Errorf("the CRL is %d bytes long, but an Ed25519 key signs at most %d", len(tbs), api.MaxMessage)
 		}
 		if err != nil {
-			return nil, cli.WithHint("pass an index.txt without the expired certificates, and a new --out", err)
+			return nil, cli.WithHint("leave the expired certificates out of an index.txt that you pass; "+
+				"if the recorded revocations are too many, move the CA to another key", err)
 		}
 		return certs.Sign(key, tbs)
 	}
@@ -55,18 +117,18 @@ func (r *Revocations) sign(ctx context.Context, a *cli.App, key *signer, validFo
 		}
 		return r.writeForApprovers(a, crl.MarshalUnsigned(tbs, algorithm.DER))
 	}
-	der, err := key.signDraft(ctx, a, r.out, build, prepareReview)
+	der, err := key.signDraft(ctx, a, r.out, basis, build, prepareReview)
 	if err != nil {
 		return err
 	}
+	if err := key.record(ctx, a, api.KeySignedRequest{CRL: der, Revision: basis.Revision}); err != nil {
+		return err
+	}
 
-	// Another run may have added revocations to the file while this one waited for approvals.
 	if current, err := r.readOutput(ctx); err != nil {
 		return err
 	} else if !bytes.Equal(current, r.oldOutput) {
-		removeCRLDraft(r.out)
-		return cli.WithHint("run the command again, with --from "+words.ShellQuote(r.out),
-			fmt.Errorf("refusing to overwrite %s: it has changed since it was read", r.out))
+		return errOutputChanged
 	}
 	if err := key.writeResult(a, r.out, "crl", "X509 CRL", der); err != nil {
 		return err

@@ -2,6 +2,7 @@ package certcmd
 
 import (
 	"bytes"
+	"context"
 	"crypto"
 	"crypto/ecdsa"
 	"crypto/ed25519"
@@ -24,14 +25,15 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// revoker is a CA with the name Root, a local key and no key ID.
+// revoker is a CA with the name Root, a local key and no key ID. Its nodes keep no records, as before an upgrade.
 type revoker struct {
-	t       *testing.T
-	private crypto.Signer
-	root    *x509.Certificate
-	key     api.Key
-	reason  string
-	waiting func() // runs in place of the wait for approvals
+	t              *testing.T
+	private        crypto.Signer
+	root           *x509.Certificate
+	key            api.Key
+	reason         string
+	hasUnknownPast bool
+	waiting        func() // runs in place of the wait for approvals
 }
 
 func newRevoker(t *testing.T, private crypto.Signer) *revoker {
@@ -65,11 +67,14 @@ func (ca *revoker) expect(want, from, revoke, out string) (list *x509.Revocation
 		ca.waiting()
 		return crypto.SignMessage(ca.private, rand.Reader, m, hash)
 	}}
-	f := crlFlags{mergeFiles: strings.Fields(from), revokeArgs: strings.Fields(revoke), reason: ca.reason}
-	r, err := f.read(ca.t.Context(), a, certs.Chain{ca.root}, ca.key.Versions, out)
-	if err == nil {
-		err = r.sign(ca.t.Context(), a, key, time.Hour)
+	key.version.Number, key.call = 2, func(context.Context, string, any, any) error {
+		return &api.Error{Code: api.CodeNotFound, Cause: api.CauseUnknownRoute}
 	}
+	f := crlFlags{
+		fromFiles: strings.Fields(from), noRevocations: from == "" && !ca.hasUnknownPast,
+		revokeArgs: strings.Fields(revoke), reason: ca.reason,
+	}
+	err := f.signCRL(ca.t.Context(), a, key, certs.Chain{ca.root}, out, time.Hour)
 	got := fmt.Sprint(err)
 	if err == nil {
 		block, _ := pem.Decode(orPanic(os.ReadFile(out)))
@@ -108,26 +113,24 @@ func TestRevokeTakesAllOrRefuses(t *testing.T) {
 	ca.save("chain", certs.EncodePEM([][]byte{ca.root.Raw, ca.leaf(1), newRevoker(t, ca.private).root.Raw, ca.leaf(2)}))
 	ca.save("mixed", certs.EncodePEM([][]byte{ca.leaf(1), newRevoker(t, nil).leaf(2)}))
 	ca.save("db01.crt", ca.root.Raw)
-	ca.save("ab.pem", ca.leaf(0xab))
 	ca.save("own", certs.EncodePEM([][]byte{ca.root.Raw, ca.root.Raw}))
 	const ecdsaWith = "\xce\x3d\x04\x03"
 	ca.save("unknown-hash", bytes.ReplaceAll(ca.leaf(3), []byte(ecdsaWith+"\x02"), []byte(ecdsaWith+"\x09")))
 	for i, c := range [][2]string{
 		{"chain", "[1 2]"}, {"chain", "CN=leaf2"}, {"mixed", "does not verify"}, {"own", "only the CA's own"},
-		{"db01.crt", "revokes itself"}, {"unknown-hash", "[3]"}, {"a ab ca1", "[a ab ca1]"},
-		{"ca1", "warning: there is no file"}, {"db01", "no file db01"}, {"serial=-05 -0x5 ff 0xca1", "[-5 ff ca1]"},
-		{"1001 0x1001 10:01 00:10:01 serial=1001 0badc0de", "[1001 badc0de]"},
+		{"db01.crt", "refusing to revoke the CA's own root"}, {"unknown-hash", "[3]"},
+		{"db01", "no such file"}, {"ca1", "no such file"}, {"1001", "no such file"},
+		{"12345678901234567890", "no such file"}, {"serial=-05 -0x5 0XFF 0xca1", "[-5 ff ca1]"},
+		{"0x1001 10:01 00:10:01 serial=1001", "[1001]"},
 	} {
-		if list := ca.expect(c[1], "", c[0], fmt.Sprint("out", i)); list != nil && strings.HasPrefix(c[1], "no file") {
-			t.Errorf("%s is taken for a number", c[0])
-		}
+		ca.expect(c[1], "", c[0], fmt.Sprint("out", i))
 	}
 }
 
 func TestReplacingACRLLosesNothing(t *testing.T) {
 	t.Chdir(t.TempDir())
 	ca, next := newRevoker(t, nil), newRevoker(t, nil)
-	next.expect("no previous CRL", "", "", "older")
+	next.expect("records no certificates or CRLs", "", "", "older")
 	ca.expect("[1]", "", "0x1", "older")
 	first, again := ca.expect("[1 2]", "older", "0x2", "out"), ca.expect("[1 2]", "older", "0x2", "out")
 	if again.Number.Cmp(first.Number) <= 0 {
@@ -146,9 +149,9 @@ func TestReplacingACRLLosesNothing(t *testing.T) {
 		ca.save("file", content)
 		ca.expect("refusing to overwrite", "out", "", "file")
 	}
-	ca.expect("[1 2]", "file", "", "out")
+	ca.expect("not signed by this key", "file", "", "out") // its revocations would be dropped
 	ca.waiting = func() { ca.save("out", other) }
-	if ca.expect("has changed", "out", "", "out"); !bytes.Equal(orPanic(os.ReadFile("out")), other) {
+	if ca.expect("refusing to overwrite", "out", "", "out"); !bytes.Equal(orPanic(os.ReadFile("out")), other) {
 		t.Error("the changed file is replaced")
 	}
 }
@@ -190,11 +193,11 @@ func TestTheIndexOfTheCAAboveIsRefused(t *testing.T) {
 func TestARevokedLinkDoesNotRevokeItsRoot(t *testing.T) {
 	t.Chdir(t.TempDir())
 	old, next := newRevoker(t, nil), newRevoker(t, nil)
-	old.key.Versions = []api.KeyVersion{{Number: 2, Public: next.root.RawSubjectPublicKeyInfo}}
+	old.key.Versions = []api.KeyVersion{{Number: 1, Public: next.root.RawSubjectPublicKeyInfo}}
 	serial := fmt.Sprintf("%#x", old.root.SerialNumber)
 	next.expect(" 1]", "", serial+" 0x1", "next")
 	old.expect("[1]", "next", "", "old")
-	old.expect("revokes itself", "old", serial, "old")
+	old.expect("refusing to revoke", "old", serial, "old")
 }
 
 func TestAHoldThatReturnsIsNamed(t *testing.T) {
@@ -207,21 +210,17 @@ func TestAHoldThatReturnsIsNamed(t *testing.T) {
 	ca.expect("0x1 is on hold in only some", "released held", "", "out")
 }
 
-func TestADecimalSerialNumberIsNotSilentlyMisread(t *testing.T) {
+func TestAnUnknownPastRequiresAList(t *testing.T) {
 	t.Chdir(t.TempDir())
 	ca := newRevoker(t, nil)
-	for _, bits := range []uint{16, 63, 127, 159} {
-		serial := new(big.Int).Lsh(big.NewInt(1), bits)
-		list := ca.expect(fmt.Sprintf("serial number %d ", serial), "", serial.String(), fmt.Sprint("out", bits))
-		if isRefused := list == nil; isRefused != (bits > 64) {
-			t.Errorf("%d is refused: %v", serial, isRefused)
-		}
-		ca.expect(fmt.Sprintf("[%d]", serial.Uint64()|1), "", fmt.Sprintf("0x%d", serial.Uint64()|1), fmt.Sprint("hex", bits))
-	}
-	ca.expect("--revoke=0x499602d2", "", "1234567890", "hint")
+	ca.expect("[1]", "", "0x1", "first")
+	ca.hasUnknownPast = true
+	ca.expect("may have revoked certificates", "", "", "second")
+	ca.expect("[1]", "first", "", "second")
+}
 
-	found, err := resolveRevokeArg(t.Context(), &cli.App{}, "\u200e10 01 ab ", nil)
-	if err != nil || found[0].SerialNumber.Int64() != 0x1001ab {
-		t.Errorf("as Windows shows it: %v, %v", found, err)
+func TestSerialNumberAsWindowsShowsIt(t *testing.T) {
+	if serial, ok := parseSerial("\u200e10 01 ab "); !ok || serial.Int64() != 0x1001ab {
+		t.Errorf("got %x, %v", serial, ok)
 	}
 }

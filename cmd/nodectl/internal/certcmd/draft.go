@@ -28,6 +28,14 @@ type draft struct {
 	Time   time.Time `json:"time"`
 	Serial []byte    `json:"serial"`
 	Digest []byte    `json:"sha256"` // the hash of the to-be-signed bytes
+
+	Basis crlBasis `json:"basis,omitzero"`
+}
+
+// A crlBasis identifies what the draft of a CRL was built from. It is zero for a certificate.
+type crlBasis struct {
+	Revision uint64 `json:"revision,omitempty"` // of the stored revocations
+	Revoked  string `json:"revoked,omitempty"`  // a hash of the serial numbers of --revoke, if there are any
 }
 
 // A buildFunc creates a certificate or CRL from a draft, signs it with key, and returns it as DER. It is called
@@ -45,7 +53,7 @@ func isFileOutput(out string) bool { return out != "-" && !atomicfile.IsStream(o
 // approval rule and out is a file, it saves the draft first. prepare receives the to-be-signed bytes before any
 // signature or approval is requested, and can reject them.
 func (k *signer) signDraft(
-	ctx context.Context, a *cli.App, out string, build buildFunc, prepare func(tbs []byte) error,
+	ctx context.Context, a *cli.App, out string, basis crlBasis, build buildFunc, prepare func(tbs []byte) error,
 ) ([]byte, error) {
 	d, tbs, err := loadOrCreateDraft(ctx, out, k, build)
 	if err != nil {
@@ -58,6 +66,7 @@ func (k *signer) signDraft(
 		return nil, err
 	}
 	if k.key.Rule != nil && isFileOutput(out) {
+		d.Basis = basis
 		if err := d.save(out); err != nil {
 			return nil, err
 		}

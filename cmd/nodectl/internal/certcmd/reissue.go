@@ -16,9 +16,9 @@ import (
 	tags "golang.org/x/crypto/cryptobyte/asn1"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/crl"
 	"github.com/keycustodian/keycustodian/internal/pki/certnames"
 	"github.com/keycustodian/keycustodian/internal/pki/certs"
+	"github.com/keycustodian/keycustodian/internal/pki/crl"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 

@@ -15,6 +15,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/internal/pki/certs"
+	"github.com/keycustodian/keycustodian/internal/pki/crl"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -34,6 +35,12 @@ func (f *signFlags) renewOrCrossSign(ctx context.Context, s *cli.Session, key *s
 			return err
 		}
 		issuer = chain[0]
+	}
+
+	if !isOwnRoot && certs.CheckSignature(original.Raw, key.public) == nil { // also with --cross
+		if err := checkNotRevoked(ctx, key, original); err != nil {
+			return err
+		}
 	}
 
 	// If --keep-serial is absent (autoKeepSerial), the serial number is retained only for a CA whose issued
@@ -68,6 +75,23 @@ func (f *signFlags) renewOrCrossSign(ctx context.Context, s *cli.Session, key *s
 	if matchesStored && certs.IsIssuerOf(issuer, stored) {
 		s.App.Infof("note: %s still has an old certificate; store the new one with "+
 			"nodectl key certificate show %s | nodectl key certificate set %[1]s RENEWED.crt -", ref, key.ref())
+	}
+	return nil
+}
+
+// checkNotRevoked returns an error if key has revoked c. A renewal would certify a key that may have been stolen.
+func checkNotRevoked(ctx context.Context, key *signer, c *x509.Certificate) error {
+	stored, err := key.fetchRevocations(ctx)
+	if err != nil {
+		return err
+	}
+	list, err := storedList(stored, key.version.Number)
+	if err != nil {
+		return err
+	}
+	if slices.ContainsFunc(list.Entries, func(e crl.Entry) bool { return e.Serial.Cmp(c.SerialNumber) == 0 }) {
+		return cli.WithHint("issue a new certificate with --csr",
+			fmt.Errorf("cannot renew the certificate of %s: it is revoked", certs.Describe(c)))
 	}
 	return nil
 }

@@ -151,13 +151,10 @@ func (f *rolloverFlags) run(ctx context.Context, s *cli.Session, ref string, sub
 		return err
 	}
 
-	if certnames.EqualDN(subject, oldRoot.RawSubject) {
-		advice := "pass the other key's CRL with --merge whenever you sign a CRL"
-		if newKey.key.Name != oldKey.key.Name {
-			advice = "list each revoked serial number in both CRLs"
-		}
-		s.App.Infof("warning: both roots have the same name, and GnuTLS certtool uses only the newest CRL of each "+
-			"name. It may therefore accept revoked certificates. To prevent that, %s", advice)
+	if certnames.EqualDN(subject, oldRoot.RawSubject) && newKey.key.Name != oldKey.key.Name {
+		s.App.Infof("warning: both roots have the same name, and GnuTLS certtool uses only the newest CRL of each " +
+			"name. It may therefore accept revoked certificates. To prevent that, list each revoked serial number " +
+			"in both CRLs")
 	}
 	return s.App.ReportSuccess(
 		api.Certificate{Key: newKey.key.Name, Version: newKey.version.Number, Chain: [][]byte{newRoot.Raw}},

@@ -38,8 +38,8 @@ func signCommand(a *cli.App) *cobra.Command {
 		Use:   "sign NAME (--self | --csr FILE | --renew FILE | --cross FILE | --crl) --valid-for DURATION",
 		Short: "issue, renew or cross-sign a certificate, or sign a CRL",
 		Long: `Signs a certificate or a certificate revocation list (CRL) with the key's newest
-version, and writes it as PEM. To select a version, write NAME@2. There is no
-database of issued certificates, so keep the files.
+version, and writes it as PEM. To select a version, write NAME@2. The cluster
+first records the result: see nodectl key certificate list.
 
 --csr issues a certificate for a request. It copies only the subject and the
 alternative names, unless flags override them. Names such as a UPN require
@@ -49,7 +49,8 @@ are not in the cluster.
 
 --self creates a self-signed certificate, and stores it unless the key has one.
 
---crl signs a CRL that adds the --revoke entries to the previous CRL (--from).
+--crl signs a CRL with all of the key's recorded revocations, and those of --revoke.
+An imported or older key once requires its last CRL (--from), or --no-revocations.
 Both --csr and --crl require the key's stored certificate, or --issuer.
 
 --renew renews a certificate that the key issued, or renews and stores its own root.
@@ -63,7 +64,7 @@ command after an interruption or after --no-wait.`,
 		Example: `  nodectl key certificate sign ca/root --self --ca --subject "CN=Example Root" --valid-for 3650d --out root.crt
   nodectl key certificate sign ca/root --csr issuing.csr --ca --path-length 0 --valid-for 1825d --out issuing.crt
   nodectl key certificate sign ca/root --renew root.crt --valid-for 3650d --out renewed.crt
-  nodectl key certificate sign ca/root --crl --from root.crl --revoke issuing.crt --valid-for 180d --out root.crl`,
+  nodectl key certificate sign ca/root --crl --revoke nas.example.org --valid-for 180d --out root.crl`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
 			if err := cli.CheckKeyRef(args[0]); err != nil {
@@ -118,6 +119,7 @@ func (f *signFlags) validate(c *cobra.Command) error {
 	// disallowed maps a flag's name to true if that flag cannot be used with the selected mode and the other flags.
 	disallowed := map[string]bool{
 		"issuer": f.self, "revoke": !f.crl, "from": !f.crl, "merge": !f.crl, "revoke-reason": f.revokeArgs == nil,
+		"no-revocations": !f.crl || len(f.files()) > 0,
 	}
 	// The flags for a certificate's content do not apply to a CRL. --renew and --cross copy the content from the
 	// original certificate, but both accept --crl-url, and --cross can narrow the constraints.
@@ -154,12 +156,7 @@ func (f *signFlags) run(ctx context.Context, s *cli.Session, ref string) error {
 		}
 	}
 	if f.crl {
-		list, err := f.crlFlags.read(ctx, a, chain, key.key.Versions, f.out)
-		if err != nil {
-			return err
-		}
-		list.warnOfOtherVersions(ctx, s, key)
-		return list.sign(ctx, a, key, f.validFor)
+		return f.signCRL(ctx, a, key, chain, f.out, f.validFor)
 	}
 
 	build, err := f.builder(ctx, s, key, chain)

@@ -24,6 +24,7 @@ type signer struct {
 	version api.KeyVersion
 	public  crypto.PublicKey
 	sign    func(message []byte, hash crypto.Hash) ([]byte, error)
+	call    callFunc
 	asDER   bool // makes writeResult write DER instead of PEM
 }
 
@@ -44,7 +45,7 @@ func findSigner(ctx context.Context, s *cli.Session, ref string) (*signer, error
 			fmt.Errorf("key %s is of type %s: %w", key.Name, key.Type, certs.ErrMLDSA))
 	}
 
-	k := &signer{key: key, version: version}
+	k := &signer{key: key, version: version, call: s.Call}
 	k.sign = func(message []byte, hash crypto.Hash) ([]byte, error) {
 		request := api.SignRequest{
 			Key: k.ref(), Hash: api.HashName(hash), Inputs: [][]byte{tobesigned.SignerInput(hash, message)},

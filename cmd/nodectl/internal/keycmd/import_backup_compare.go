@@ -142,7 +142,7 @@ var (
 	revocations = []fsm.MergeEffectKind{
 		fsm.MergeOperatorsChanged, fsm.MergeOperatorsForked, fsm.MergeMemberRemoved, fsm.MergeMemberRotated,
 		fsm.MergeDeviceLost, fsm.MergeClientRemoved, fsm.MergeClientNarrowed, fsm.MergeVersionRevived,
-		fsm.MergeRekeyDue,
+		fsm.MergeRekeyDue, fsm.MergeCertificateRevoked,
 	}
 )
 

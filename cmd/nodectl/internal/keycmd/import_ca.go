@@ -36,8 +36,7 @@ func keyImportCA(a *cli.App) *cobra.Command {
 and signs a new CRL that lists its revocations. All files are checked before anything
 is changed. Keep the key file until the command reports that issuing and revoking work.
 
-The cluster does not store revocations. Publish the new CRL, and pass it as --from
-the next time you run nodectl key certificate sign --crl.
+Publish the new CRL. The cluster stores its revocations, and every later CRL has them.
 
 If NAME has an approval rule, the import and the CRL each require approval. To resume
 after an interruption or after --no-wait, run the same command again.`,
@@ -155,7 +154,7 @@ func (f *caImport) run(c *cobra.Command, a *cli.App, name, path string) error {
 			if err := certcmd.PrintIssuerStatus(ctx, s, ref, chain); err != nil {
 				return err
 			}
-			a.Infof("revoking works: %s has %s; publish this CRL, and pass it as --from when you sign the next one",
+			a.Infof("revoking works: %s has %s; publish this CRL",
 				f.out, words.Count(revocations.Count(), "revocation"))
 			a.Infof("destroy the key file and its copies only when you have a backup from after this import " +
 				"(nodectl cluster backup) and an escrow of the DKEK (nodectl dkek escrow)")

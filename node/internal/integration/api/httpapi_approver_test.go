@@ -74,7 +74,7 @@ func TestAnApproverHasNoOtherRoute(t *testing.T) {
 			api.HealthAlive, api.HealthReady, api.HealthState, api.OpenAPI, api.ClusterSuccessions, // anybody's
 			api.WhoAmI, api.ClusterShow, api.OperatorList, api.OperatorChain, api.KeyRuleList, api.KeyList, api.KeyShow, api.KeyPublic,
 			api.KeyCertificateShow, api.CeremonyList, api.CeremonyShow, api.CeremonyAttached, api.CeremonyApprove, api.CeremonyDeny,
-			api.KeyAttestationShow, api.PlanList, api.PlanShow, api.PlanPost,
+			api.KeyAttestationShow, api.KeyIssued, api.KeyRevocations, api.PlanList, api.PlanShow, api.PlanPost,
 		}
 		browser := clustertest.NewBrowser(t, c.Cluster, c.dana.Key)
 		for _, route := range api.Routes() {

@@ -268,7 +268,8 @@ func TestAClusterOverHTTP(t *testing.T) {
 			}
 			query := map[string]string{api.KeyShow: "?key=db/tables", api.KeyPublic: "?key=db/tables", api.CeremonyShow: "?id=" + opened.ID,
 				api.CeremonyAttached: "?id=" + opened.ID, api.Random: "?bytes=16", api.KeyCertificateShow: "?key=db/tables",
-				api.KeyLastUses: "?key=db/tables", api.KeyAttestationShow: "?key=db/tables", api.PlanShow: "?id=" + plan.ID}
+				api.KeyLastUses: "?key=db/tables", api.KeyAttestationShow: "?key=db/tables", api.PlanShow: "?id=" + plan.ID,
+				api.KeyIssued: "?key=db/tables", api.KeyRevocations: "?key=db/tables"}
 			clustertest.Decode[any](t, checked(route.Name, b.Get(m, route.Path+query[route.Name])))
 		}
 		status = clustertest.Decode[api.Status](t, b.Get(m, "/v1/status"))

@@ -18,21 +18,23 @@ import (
 
 // The kinds of difference between two states.
 var (
-	newClient       = listKind{heading: "a new client", grantsAccess: true, oneLineEach: true}
-	changedClient   = listKind{heading: "a changed client", grantsAccess: true, oneLineEach: true}
-	changedPolicy   = listKind{heading: "another policy", grantsAccess: true, oneLineEach: true}
-	changedRules    = listKind{heading: "keys with another approval rule", grantsAccess: true}
-	widenedKeys     = listKind{heading: "keys with more clients or operations", grantsAccess: true}
-	enabledVersions = listKind{heading: "versions that are enabled again", grantsAccess: true}
-	replacedKeys    = listKind{heading: "versions with other key material", grantsAccess: true}
-	deletedVersions = listKind{heading: "deleted or destroyed versions", isWarning: true}
-	missingVersions = listKind{heading: "missing versions", isWarning: true}
-	newKeys         = listKind{heading: "new keys"}
-	newVersions     = listKind{heading: "new versions"}
-	stoppedVersions = listKind{heading: "disabled versions"}
-	changedKeys     = listKind{heading: "keys with other settings, blobs or certificates"}
-	removedClients  = listKind{heading: "removed clients"}
-	changedRecords  = listKind{heading: "other changed records"}
+	newClient         = listKind{heading: "a new client", grantsAccess: true, oneLineEach: true}
+	changedClient     = listKind{heading: "a changed client", grantsAccess: true, oneLineEach: true}
+	changedPolicy     = listKind{heading: "another policy", grantsAccess: true, oneLineEach: true}
+	changedRules      = listKind{heading: "keys with another approval rule", grantsAccess: true}
+	widenedKeys       = listKind{heading: "keys with more clients or operations", grantsAccess: true}
+	enabledVersions   = listKind{heading: "versions that are enabled again", grantsAccess: true}
+	replacedKeys      = listKind{heading: "versions with other key material", grantsAccess: true}
+	liftedRevocations = listKind{heading: "CAs whose revoked certificates are valid again", grantsAccess: true}
+	addedRevocations  = listKind{heading: "CAs with further revocations"}
+	deletedVersions   = listKind{heading: "deleted or destroyed versions", isWarning: true}
+	missingVersions   = listKind{heading: "missing versions", isWarning: true}
+	newKeys           = listKind{heading: "new keys"}
+	newVersions       = listKind{heading: "new versions"}
+	stoppedVersions   = listKind{heading: "disabled versions"}
+	changedKeys       = listKind{heading: "keys with other settings, blobs or certificates"}
+	removedClients    = listKind{heading: "removed clients"}
+	changedRecords    = listKind{heading: "other changed records"}
 )
 
 // compareStates lists how after differs from before.
@@ -86,10 +88,18 @@ func (l *lists) compareKeys(before, after *fsm.View, previous, key *fsm.Key) {
 		l.add(widenedKeys, key.Name)
 	}
 
+	if hasOtherRevocation(before, previous, after, key) {
+		l.add(liftedRevocations, key.Name)
+	}
+	if hasOtherRevocation(after, key, before, previous) {
+		l.add(addedRevocations, key.Name)
+	}
+
 	settings := *key
 	settings.Newest = previous.Newest // new versions are listed separately
 	hasSameSchedule := rotationInterval(before, previous) == rotationInterval(after, key)
-	isChanged := !hasSameSchedule || !reflect.DeepEqual(&settings, previous)
+	isChanged := !hasSameSchedule || !reflect.DeepEqual(&settings, previous) ||
+		!hasSameCARecords(before, previous, after, key)
 	for version := range after.Versions(key.ID) {
 		old, ok := before.Version(previous.ID, version.N)
 		switch {
@@ -111,6 +121,29 @@ func (l *lists) compareKeys(before, after *fsm.View, previous, key *fsm.Key) {
 	if isChanged {
 		l.add(changedKeys, key.Name)
 	}
+}
+
+// hasOtherRevocation reports whether key has a revocation in view that its counterpart does not have, or has only as a
+// hold, in other.
+func hasOtherRevocation(view *fsm.View, key *fsm.Key, other *fsm.View, counterpart *fsm.Key) bool {
+	for r := range view.Revocations(key.ID, "" /* start */) {
+		if found, ok := other.Revocation(counterpart.ID, r.Entry.Serial); !ok || (found.Entry.Hold && !r.Entry.Hold) {
+			return true
+		}
+	}
+	return false
+}
+
+// hasSameCARecords reports whether previous, a key in before, has the same records as key has in after.
+func hasSameCARecords(before *fsm.View, previous *fsm.Key, after *fsm.View, key *fsm.Key) bool {
+	records := func(view *fsm.View, id fsm.KeyID) []any {
+		return []any{
+			view.CA(id), slices.Collect(view.LastCRLs(id)), slices.Collect(view.Revocations(id, "" /* start */)),
+			slices.Collect(view.IssuedCertificates(id, "" /* start */)),
+		}
+	}
+	hasNoCA := before.Count(fsm.TableCAs)+after.Count(fsm.TableCAs) == 0
+	return hasNoCA || reflect.DeepEqual(records(before, previous.ID), records(after, key.ID))
 }
 
 // isWider reports whether key admits a client or an operation that previous does not.

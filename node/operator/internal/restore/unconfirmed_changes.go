@@ -120,6 +120,9 @@ func (l *lists) addRiskyKeyChanges(before, after *fsm.View, reinstated map[strin
 		if isWider(key, previous) && !reinstated[key.Name] {
 			l.add(widenedKeys, key.Name)
 		}
+		if hasOtherRevocation(before, previous, after, key) {
+			l.add(liftedRevocations, key.Name)
+		}
 		for version := range after.Versions(key.ID) {
 			old, ok := before.Version(previous.ID, version.N)
 			if !ok || old.State == version.State {

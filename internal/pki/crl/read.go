@@ -2,9 +2,8 @@
 //
 // Parse each file with [Read], combine the lists with [Merge], add revocations with [Builder.Revoke], and encode the
 // result with [Builder.MarshalTBS]. Entries and extensions that are carried over retain their original encoding.
-// The package neither creates nor verifies the signature of a CRL.
-//
-// Only nodectl can import the package.
+// The package neither creates nor verifies the signature of a CRL. A cluster stores the parts of a CRL that
+// [ParseComplete] accepts, and [NewStored] turns them into a list again.
 package crl
 
 import (
@@ -48,10 +47,11 @@ type List struct {
 	OtherKey    bool     // set by the caller if another version of the CA's key signed the CRL
 	Subjects    []string // for an index.txt, the certificate subject of each entry
 
-	index      string    // the text of an index.txt
-	issued     time.Time // the CRL's thisUpdate
-	number     big.Int   // the CRL number, or 0 if there is none
-	base       *big.Int  // the number of the CRL that a delta CRL extends; nil for other lists
+	ThisUpdate, NextUpdate time.Time // zero if absent
+	Number                 big.Int   // 0 if absent
+
+	index      string   // the text of an index.txt
+	base       *big.Int // the number of the CRL that a delta CRL extends; nil for other lists
 	extensions extensions
 }
 
@@ -60,6 +60,7 @@ type Entry struct {
 	Serial     *big.Int
 	revokedAt  der // nil for an entry that Builder.Revoke added
 	extensions extensions
+	otherKey   bool // as List.OtherKey, for a stored entry
 }
 
 // Read parses a DER-encoded CRL, all the CRLs in a PEM file, or an index.txt. It detects the format from content.
@@ -108,14 +109,14 @@ func parse(s der) (*List, error) {
 		!body.SkipOptionalASN1(asn1.INTEGER) || // version
 		!body.SkipASN1(asn1.SEQUENCE) || // signature algorithm
 		!body.ReadASN1Element((*der)(&l.Issuer), asn1.SEQUENCE) || // issuer
-		!readTime(&body, &l.issued) || // thisUpdate
-		!body.SkipOptionalASN1(asn1.UTCTime) || !body.SkipOptionalASN1(asn1.GeneralizedTime) || // nextUpdate
+		!readTime(&body, &l.ThisUpdate) ||
+		!readOptionalTime(&body, &l.NextUpdate) ||
 		!body.ReadOptionalASN1(&entries, nil, asn1.SEQUENCE) || // revokedCertificates
 		!body.ReadOptionalASN1(&crlExts, nil, tag0) || // crlExtensions
 		!body.Empty() || !l.extensions.read(crlExts) {
 		return nil, errDamaged
 	}
-	if value := l.extensions.value(oidNumber); value != nil && !readNumber(&value, &l.number) {
+	if value := l.extensions.value(oidNumber); value != nil && !readNumber(&value, &l.Number) {
 		return nil, errDamaged
 	}
 	if value := l.extensions.value(oidDelta); value != nil {
@@ -124,20 +125,28 @@ func parse(s der) (*List, error) {
 		}
 	}
 
-	// Each entry consists of a serial number, a revocation time and optional extensions.
 	for !entries.Empty() {
-		e := Entry{Serial: new(big.Int)}
-		var tag asn1.Tag
-		if !entries.ReadASN1(&body, asn1.SEQUENCE) || !readNumber(&body, e.Serial) ||
-			!body.ReadAnyASN1Element(&e.revokedAt, &tag) || (tag != asn1.UTCTime && tag != asn1.GeneralizedTime) ||
-			!e.extensions.read(body) {
-			return nil, errDamaged
-		}
-		if l.Entries = append(l.Entries, e); len(l.Entries) > MaxEntries {
-			return nil, errTooLong
+		if err := l.readEntry(&entries); err != nil {
+			return nil, err
 		}
 	}
 	return l, nil
+}
+
+// readEntry appends the next entry in s, which consists of a serial number, a revocation time and optional extensions.
+func (l *List) readEntry(s *der) error {
+	e := Entry{Serial: new(big.Int)}
+	var body der
+	var tag asn1.Tag
+	if !s.ReadASN1(&body, asn1.SEQUENCE) || !readNumber(&body, e.Serial) ||
+		!body.ReadAnyASN1Element(&e.revokedAt, &tag) || (tag != asn1.UTCTime && tag != asn1.GeneralizedTime) ||
+		!e.extensions.read(body) {
+		return errDamaged
+	}
+	if l.Entries = append(l.Entries, e); len(l.Entries) > MaxEntries {
+		return errTooLong
+	}
+	return nil
 }
 
 func readNumber(s *der, n *big.Int) bool { return s.ReadASN1Integer(n) && n.BitLen() <= 8*maxNumberLen }
@@ -147,6 +156,13 @@ func readTime(s *der, t *time.Time) bool {
 		return s.ReadASN1UTCTime(t)
 	}
 	return s.ReadASN1GeneralizedTime(t)
+}
+
+// readOptionalTime skips a time if s begins with one, and stores it in t unless it is malformed.
+func readOptionalTime(s *der, t *time.Time) bool {
+	ahead := *s
+	readTime(&ahead, t)
+	return s.SkipOptionalASN1(asn1.UTCTime) && s.SkipOptionalASN1(asn1.GeneralizedTime)
 }
 
 type extension struct {

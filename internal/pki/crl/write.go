@@ -11,8 +11,10 @@ import (
 )
 
 // MarshalTBS returns the to-be-signed part of the CRL, a version 2 TBSCertList. New entries get thisUpdate as their
-// revocation time. The CRL number is minNumber, raised if necessary to exceed those of the previous CRLs that were
-// merged into b. The algorithm is a DER-encoded AlgorithmIdentifier.
+// revocation time. The algorithm is a DER-encoded AlgorithmIdentifier.
+//
+// The CRL number is at least minNumber. It exceeds the highest previous number by at least the seconds since that CRL,
+// so that it also exceeds the numbers of any CRLs in between that a restore has lost.
 func (b *Builder) MarshalTBS(
 	issuer *x509.Certificate, algorithm []byte, minNumber int64, thisUpdate, nextUpdate time.Time,
 ) ([]byte, error) {
@@ -22,7 +24,7 @@ func (b *Builder) MarshalTBS(
 			e.revokedAt = encodeTime(thisUpdate)
 		}
 		if e.reason() != removeFromCRL { // this reason marks a temporary revocation (a hold) that was lifted
-			entries = append(entries, e.encode()...)
+			entries = append(entries, e.Encode()...)
 		}
 	}
 	if entries != nil {
@@ -33,8 +35,9 @@ func (b *Builder) MarshalTBS(
 		crlExts = append(crlExts, newExtension(oidKeyID, authorityKeyID(issuer)))
 	}
 	next := big.NewInt(minNumber)
-	if b.number.Cmp(next) >= 0 {
-		next.Add(&b.number, big.NewInt(1))
+	if b.number.Sign() > 0 {
+		step := big.NewInt(max(1, thisUpdate.Unix()-b.numberedAt.Unix()))
+		next = slices.MaxFunc([]*big.Int{next, step.Add(step, &b.number)}, (*big.Int).Cmp)
 	}
 	crlExts = slices.Concat(crlExts, extensions{newExtension(oidNumber, encodeNumber(next))}, b.extensions)
 
@@ -58,7 +61,8 @@ func authorityKeyID(issuer *x509.Certificate) der {
 	return EncodeDER(asn1.SEQUENCE, EncodeDER(asn1.Tag(0).ContextSpecific(), issuer.SubjectKeyId))
 }
 
-func (e Entry) encode() der {
+// Encode returns the entry in DER.
+func (e Entry) Encode() []byte {
 	return EncodeDER(asn1.SEQUENCE, encodeNumber(e.Serial), e.revokedAt, e.extensions.encode())
 }
 

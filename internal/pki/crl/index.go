@@ -20,6 +20,7 @@ type Reason int
 // These reasons are treated specially when entries are parsed or merged.
 const (
 	NoReason        Reason = -1 // the entry has no known reason code
+	unspecified     Reason = 0
 	keyCompromise   Reason = 1
 	caCompromise    Reason = 2
 	certificateHold Reason = 6 // the revocation is temporary

@@ -134,6 +134,19 @@ func TestMerge(t *testing.T) {
 	}
 }
 
+func TestNumbersExceedThoseThatARestoreHasLost(t *testing.T) {
+	const number = 1 << 40 // above the Unix time
+	numberAfter := func(wait time.Duration) int64 {
+		stored := must(NewStored(big.NewInt(number).Bytes(), now, nil))
+		tbs := must(must(Merge(ca, []*List{stored})).MarshalTBS(ca, algorithm, 5, now.Add(wait), now))
+		return must(parse(MarshalUnsigned(tbs, algorithm))).Number.Int64()
+	}
+	if early, lost, next := numberAfter(-time.Hour), numberAfter(time.Hour), numberAfter(2*time.Hour); early <= number ||
+		lost <= early || next <= lost {
+		t.Errorf("%d, %d and %d follow %d", early, lost, next, number)
+	}
+}
+
 func index() string {
 	text := "V\t20600101000000Z\t\tAA\tunknown\t/CN=a b\nE\t200101000000Z\t\tAB\tunknown\t/CN=c\n"
 	for i, reason := range []string{
@@ -203,6 +216,14 @@ func continues(t *testing.T, content []byte) {
 	lists, err := Read(content)
 	if err != nil {
 		return
+	}
+	if complete, err := ParseComplete(content); err == nil {
+		stored := must(NewStored(complete.Number.Bytes(), complete.ThisUpdate, complete.Extensions()))
+		for i, e := range complete.Entries {
+			if err := stored.AddStored(e.Encode(), false); err != nil || !bytes.Equal(stored.Entries[i].Encode(), e.Encode()) {
+				t.Fatalf("%x changes when it is stored: %v", e.Encode(), err)
+			}
+		}
 	}
 	n, err := Merge(ca, lists)
 	if err != nil {

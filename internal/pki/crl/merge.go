@@ -50,6 +50,7 @@ type Builder struct {
 	entries    []Entry        // includes released holds, which MarshalTBS omits
 	bySerial   map[string]int // maps a hexadecimal serial number to its index in entries
 	number     big.Int        // the highest CRL number among the merged lists
+	numberedAt time.Time      // the thisUpdate of the list with that number
 	extensions extensions
 }
 
@@ -61,7 +62,7 @@ type Builder struct {
 // complete CRLs whose issuing distribution points differ.
 func Merge(issuer *x509.Certificate, lists []*List) (*Builder, error) {
 	lists = slices.SortedStableFunc(slices.Values(lists), func(a, b *List) int {
-		return cmp.Or(a.issued.Compare(b.issued), a.number.Cmp(&b.number))
+		return cmp.Or(a.ThisUpdate.Compare(b.ThisUpdate), a.Number.Cmp(&b.Number))
 	})
 	// Only a CRL has a raw encoding, and only a delta CRL has a base.
 	complete := slices.DeleteFunc(slices.Clone(lists), func(l *List) bool { return l.Raw == nil || l.base != nil })
@@ -70,19 +71,20 @@ func Merge(issuer *x509.Certificate, lists []*List) (*Builder, error) {
 
 	// Merge the entries, from the oldest list to the newest.
 	for _, l := range lists {
-		if l.base != nil && !slices.ContainsFunc(complete, func(c *List) bool { return c.number.Cmp(l.base) >= 0 }) {
+		if l.base != nil && !slices.ContainsFunc(complete, func(c *List) bool { return c.Number.Cmp(l.base) >= 0 }) {
 			return nil, fmt.Errorf("a delta CRL lists only the changes since CRL number %v: "+
 				"also pass that complete CRL or a later one", l.base)
 		}
-		if l.number.Cmp(&b.number) > 0 {
-			b.number.Set(&l.number)
+		if l.Number.Cmp(&b.number) > 0 {
+			b.number.Set(&l.Number)
+			b.numberedAt = l.ThisUpdate
 		}
 		for _, e := range l.Entries {
 			if e.extensions.value(oidEntryIssuer) != nil {
 				return nil, fmt.Errorf("indirect CRLs are not supported: entry %#x specifies its own issuer", e.Serial)
 			}
 			// A link certificate, in which one version of the key certifies another, may reuse the root's serial.
-			if l.OtherKey && isRootSerial(issuer, e.Serial) {
+			if (l.OtherKey || e.otherKey) && isRootSerial(issuer, e.Serial) {
 				b.warn("omitting serial %#x of another key version: it would revoke this root certificate", e.Serial)
 				continue
 			}
@@ -158,7 +160,7 @@ func (b *Builder) add(e Entry) {
 	if stored == nil {
 		b.bySerial[e.Serial.Text(16)] = len(b.entries)
 		b.entries = append(b.entries, e)
-	} else if !bytes.Equal(stored.encode(), e.encode()) {
+	} else if !bytes.Equal(stored.Encode(), e.Encode()) {
 		discarded := e
 		if !stored.reason().isPermanent() || (e.reason().isPermanent() && e.extensions != nil) {
 			discarded = *stored
@@ -176,10 +178,19 @@ func (b *Builder) find(serial *big.Int) *Entry {
 	return nil
 }
 
+// Lists reports whether the next CRL has an entry for serial.
+func (b *Builder) Lists(serial *big.Int) bool {
+	e := b.find(serial)
+	return e != nil && e.reason() != removeFromCRL
+}
+
 // Revoke adds an entry for serial or, if reason is removeFromCRL, releases its hold. An existing entry retains its
 // revocation time and gets the new reason. NoReason leaves a permanent revocation unchanged, and makes a hold
 // permanent. It is an error to put a permanently revoked certificate on hold, or to release it.
 func (b *Builder) Revoke(serial *big.Int, reason Reason) error {
+	if reason == unspecified {
+		reason = NoReason // RFC 5280 recommends omitting that code
+	}
 	switch old := b.find(serial); {
 	case old == nil && reason == removeFromCRL:
 		b.warn("serial %#x is not on hold, so removeFromCRL has no effect; check the serial number", serial)
@@ -207,8 +218,7 @@ func isRootSerial(issuer *x509.Certificate, serial *big.Int) bool {
 
 // RevokesRoot reports whether issuer is a root certificate that the next CRL would revoke.
 func (b *Builder) RevokesRoot(issuer *x509.Certificate) bool {
-	e := b.find(issuer.SerialNumber)
-	return e != nil && e.reason() != removeFromCRL && isRootSerial(issuer, e.Serial)
+	return b.Lists(issuer.SerialNumber) && isRootSerial(issuer, issuer.SerialNumber)
 }
 
 // Count returns the number of entries in the next CRL, which excludes released holds.
