@@ -138,12 +138,16 @@ func (b *CARevoke) apply(t *txn) (Value, *Error) {
 		return Value{}, refuse(BadRequest, "the CRL's number must exceed that of the last CRL of key %s", b.Name)
 	}
 
-	var revoked, released auditAttrs
+	var revoked, held, released []string
 	for _, entry := range b.Entries {
 		if err := t.addRevocation(ca, b.Version, entry); err != nil {
 			return Value{}, err
 		}
-		revoked = revoked.with("serial_number", "0x"+entry.Serial)
+		if entry.Hold {
+			held = append(held, "0x"+entry.Serial)
+		} else {
+			revoked = append(revoked, "0x"+entry.Serial)
+		}
 	}
 	for _, serial := range b.Released {
 		existing, ok := t.Revocation(ca.Key, serial)
@@ -152,7 +156,7 @@ func (b *CARevoke) apply(t *txn) (Value, *Error) {
 		}
 		t.removeRow(existing)
 		ca.NumRevoked--
-		released = released.with("serial_number", "0x"+serial)
+		released = append(released, "0x"+serial)
 	}
 	if ca.NumRevoked > MaxRevocations && len(b.Entries) > 0 {
 		return Value{}, refuse(TooMany, "a CRL can have at most %d entries", MaxRevocations)
@@ -161,17 +165,26 @@ func (b *CARevoke) apply(t *txn) (Value, *Error) {
 	t.putRow(ca)
 
 	target, number := versionName(b.Name, b.Version), newAttrs("crl_number", b.Header.number().String())
-	if revoked != nil {
-		t.audit("certificate revoke", target, "" /* detail */, number, revoked)
-	}
-	if released != nil {
-		t.audit("certificate release", target, "" /* detail */, number, released)
-	}
+	t.auditSerials("certificate revoke", target, number, revoked)
+	t.auditSerials("certificate hold", target, number, held)
+	t.auditSerials("certificate release", target, number, released)
 	if !b.Incomplete {
 		t.putRow(&LastCRL{Key: ca.Key, N: b.Version, Header: b.Header})
 		t.audit("crl issue", target, "" /* detail */, number.with("expires", formatUnixMilli(b.Header.NextUpdate)))
 	}
 	return Value{}, nil
+}
+
+// auditSerials adds one audit record for all the given serial numbers, unless there are none.
+func (t *txn) auditSerials(action, target string, attrs auditAttrs, serials []string) {
+	if len(serials) == 0 {
+		return
+	}
+	detail := serials[0]
+	if len(serials) > 1 {
+		detail += " and " + formatInt(len(serials)-1) + " more"
+	}
+	t.audit(action, target, detail, attrs, newAttrs("serial_number", serials...))
 }
 
 // addRevocation stores an entry of a CRL of version n, and counts it in ca if its serial number is new.

@@ -13,7 +13,7 @@ import (
 func TestEveryChangeByAnOperatorHasItsEffect(t *testing.T) {
 	notListed := []string{
 		"ceremony approve", "ceremony deny", "ceremony close", // all ceremonies end with the removal
-		"certificate revoke", "crl issue", // nobody can undo them
+		"certificate revoke", "certificate hold", "crl issue", // every CRL shows them
 		"key mac",         // a use changes nothing
 		"token remove",    // a token lasts only for a short time
 		"time reset",      // it only follows the clocks

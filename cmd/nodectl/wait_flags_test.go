@@ -28,7 +28,7 @@ var withoutWait = []string{
 	"device enter so-pin", "device info", "device init", "device list", "device mechanisms", "device objects",
 	"device pin change", "device pin unblock", "device quarantine", "device reseal", "device retire", "device speed",
 	"dkek check", "dkek status", "export", "help", "key attest", "key certificate remove", "key certificate set",
-	"key certificate show", "key destroy-except", "key disable", "key encrypt",
+	"key certificate list", "key certificate show", "key destroy-except", "key disable", "key encrypt",
 	"key labels", "key list", "key public", "key rule list", "key rule show",
 	"key show", "key undelete", "key verify", "manual", "node commands", "node hold",
 	"node prepare", "node profile", "node setup",

@@ -97,6 +97,6 @@ func crlWarning(w *warnings, view *fsm.View, now time.Time) {
 		})
 	}
 	w.addIf(api.TopicKeyCertificate, due.count > 0, "%s: %s. Verifiers then refuse all certificates of that CA. "+
-		"Sign a new CRL with nodectl key certificate sign NAME@VERSION --crl, and publish it",
+		"Sign a new CRL with nodectl key certificate sign NAME@VERSION --crl --valid-for DURATION, and publish it",
 		words.Count(due.count, "CRL expires soon or has expired", "CRLs expire soon or have expired"), due)
 }

@@ -68,7 +68,8 @@ func Describe(r api.AuditRecord, nodeName string, approvers Approvers) Sentence 
 		if _, err := fmt.Sscanf(text, "after %d ms", &millis); err == nil {
 			s.What += " after " + words.Duration(time.Duration(millis)*time.Millisecond)
 		}
-	case !known || facts == nil, r.Action == "token.remove", r.Action == "client.remove":
+	case !known || facts == nil, r.Action == "token.remove", r.Action == "client.remove",
+		strings.HasPrefix(r.Action, "certificate."):
 		s.Reason = cmp.Or(text, s.Reason) // only the text explains these records
 	case fact("ceremony_kind") != "": // "reason" is the requester's, and must not be attributed to the actor
 		s.Reason = fact("denial_reason")
@@ -125,6 +126,11 @@ var phrases = map[string]string{
 	"ceremony.deny":          "denied $",
 	"ceremony.follow":        "reapplied the change of operators from $",
 	"ceremony.open":          "requested $",
+	"certificate.hold":       "put certificates of key $ on hold",
+	"certificate.issue":      "issued a certificate with key $",
+	"certificate.release":    "lifted the hold on certificates of key $",
+	"certificate.revoke":     "revoked certificates of key $",
+	"crl.issue":              "signed a CRL with key $",
 	"client.accept":          "accepted client $",
 	"client.add":             "added client $",
 	"client.limit":           "limited client $",

@@ -28,8 +28,8 @@ type exemptions struct {
 // checkContent returns an error if c has an invalid name or a weak key, or is a server certificate without a host.
 // c is the finished certificate before it is signed, so the check covers flags, requests and copied certificates alike.
 func checkContent(c *x509.Certificate, exempt exemptions) error {
-	const hint = "specify valid names with --subject, --dns, --ip, --email or --uri. " +
-		"These flags require --csr or --self, so a certificate with such a fault cannot be renewed"
+	const hint = "specify valid names with --subject, --dns, --ip, --email or --uri, " +
+		"which require --csr or --self"
 	alternatives, err := certnames.ParseSANs(c.Extensions)
 	if err != nil {
 		return cli.WithHint(hint, err)

@@ -90,6 +90,10 @@ func resolveSerial(a *cli.App, key *signer, records []api.IssuedCertificate, arg
 	listCommand := "nodectl key certificate list " + key.key.Name
 	switch {
 	case len(matches) == 0 && isSpelt:
+		if i := slices.IndexFunc(records, func(r api.IssuedCertificate) bool { return isMistyped(spelt, r) }); i >= 0 {
+			return nil, cli.WithHint("correct the number, or pass the certificate's file",
+				fmt.Errorf("--revoke %#x is not recorded, but resembles %.64s", spelt, records[i].Serial))
+		}
 		a.Infof("note: %s has no record of a certificate with the serial number %#x", key.key.Name, spelt)
 		return spelt, nil
 	case len(matches) == 0:
@@ -110,6 +114,14 @@ func resolveSerial(a *cli.App, key *signer, records []api.IssuedCertificate, arg
 	serial, _ := parseSerial(match.Serial)
 	a.Infof("serial number %#x is the certificate of %.200q", serial, match.Subject)
 	return serial, nil
+}
+
+// isMistyped reports whether serial begins or ends like the random serial number of r, which is no coincidence.
+func isMistyped(serial *big.Int, r api.IssuedCertificate) bool {
+	const randomDigits, comparedDigits = 32, 12
+	typed, recorded := serial.Text(16), strings.TrimPrefix(r.Serial, "0x")
+	return len(recorded) == randomDigits && (strings.HasPrefix(typed, recorded[:comparedDigits]) ||
+		strings.HasSuffix(typed, recorded[randomDigits-comparedDigits:]))
 }
 
 // matchesRecord reports whether arg is the subject or a name of r, or its serial number in either base.
