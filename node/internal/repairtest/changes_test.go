@@ -157,7 +157,7 @@ var changes = []change{{
 	name:    "a certificate is revoked",
 	make:    func(f *fixture) { f.revoke("2", 1) },
 	holdsIn: func(_ *fixture, v *fsm.View) bool { return found(v.Revocation(keyOf(v, "root").ID, "2")) },
-	warning: "revocations are not imported",
+	warning: "certificate revoked",
 }, {
 	name:    "a rotation is scheduled",
 	make:    func(f *fixture) { f.check(f.Leader().ScheduleRotation(f.t.Context(), "to-rotate", 1000*time.Hour)) },
