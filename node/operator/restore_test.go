@@ -247,6 +247,24 @@ func TestRestoreFromABackupOfAnUnfinishedRekey(t *testing.T) {
 	})
 }
 
+// The survivor's shares are of the new DKEK, but the base has only blobs under the former one.
+func TestRestoreRefusesFilesOfADKEKThatIsLaterThanTheBase(t *testing.T) {
+	withRestore(t, func(t *testing.T, s *restoring) {
+		s.beginRekey()
+		later, _ := s.nodes[0].View().ProvenSharing()
+		s.replace(2)
+		q := s.requestOf(s.people[0])
+		q.Base = filepath.Join(s.people[0].folder, "old.backup")
+		q.DKEK = &operator.DKEKSource{KCV: later.KCV.String(), At: []api.ImportPart{{Node: s.nodes[0].Name, Files: 1}}}
+		_, err := s.as(0).PlanRestore(t.Context(), q)
+		blocked, ok := errors.AsType[*operator.Blocked](err)
+		if !ok || blocked.Guard != operator.GuardEscrow || operator.Hint(err) == "" {
+			t.Fatalf("got %v, want the escrow guard with a hint", err)
+		}
+		wantText(t, err, later.KCV.String())
+	})
+}
+
 // replaceInPlace destroys a node, and prepares a new one with its name and address.
 func (s *restoring) replaceInPlace(i int) {
 	old, m := s.nodes[i], s.NewMember()

@@ -168,6 +168,8 @@ func (c *collector) mergeEvidence(ctx context.Context) (*Result, error) {
 		if later, err = c.selectSharing(base.view); err != nil {
 			return nil, err
 		}
+	} else if err := checkEscrowCoversBase(c.options.EscrowDKEK, base.view); err != nil {
+		return nil, err
 	}
 	merged, report, err := fsm.Merge(base.view, viewsOf(states[1:]), c.mergeOptions(base.view, later))
 	if err != nil {

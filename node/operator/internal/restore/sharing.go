@@ -11,6 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/shareproof"
+	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 )
 
 // A restore takes the state back in time, but not the shares. If there was a reshare or a rekey after the base, the
@@ -67,6 +68,18 @@ func (c *collector) selectSharing(base *fsm.View) (*provenSharing, error) {
 		}
 	}
 	return newest, nil
+}
+
+// checkEscrowCoversBase returns an error unless base has the DKEK escrow. The members may have shares of a later DKEK,
+// whose files do not unwrap the keys in base.
+func checkEscrowCoversBase(escrow dkek.KCV, base *fsm.View) error {
+	cluster, _ := base.Cluster()
+	if escrow == cluster.Proven.KCV || base.IsFormer(escrow) {
+		return nil
+	}
+	return session.NewBlocked(session.GuardEscrow,
+		"specify another escrow file with --escrow, or use a backup from the time of this one as the base",
+		fmt.Errorf("the files are for the DKEK %v, but the keys in the base need %v", escrow, cluster.Proven.KCV))
 }
 
 // verifyProofs returns the distinct sharings that the responding members prove, from the epoch of base onwards.
