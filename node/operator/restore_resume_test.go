@@ -3,6 +3,7 @@ package operator_test
 import (
 	"context"
 	"errors"
+	"path/filepath"
 	"strings"
 	"testing"
 	"time"
@@ -173,5 +174,52 @@ func TestTwoOperatorsWhoStartARestoreAtOnceAgreeOnOnePlan(t *testing.T) {
 			return err
 		})
 		s.checkRestored()
+	})
+}
+
+// Nodes that have just restarted have no quorum, although their cluster needs no restore.
+func TestAFinishedRestoreIsNotPlannedAgainDuringAnElection(t *testing.T) {
+	withRestore(t, func(t *testing.T, s *restoring) {
+		s.holdAll(func(*nodetest.Member) {})
+		s.inTurn(s.restoreOnce)
+		s.CrashAll(s.nodes...)
+		for i, m := range s.nodes {
+			s.Network.Partition(m.Host, s.nodes[(i+1)%len(s.nodes)].Host) // delays the election
+		}
+		for _, m := range s.nodes {
+			m.Start()
+		}
+		time.AfterFunc(10*time.Second, s.Network.HealAll)
+		if p := s.wantSteps("restore backup"); p.State != api.PlanDone {
+			t.Errorf("a repeated call returns a plan that is %s", p.State)
+		}
+	})
+}
+
+// The nodes lose the signatures of a restore when they switch, and only each signer can post theirs again.
+func TestALateOperatorWaitsForTheSignaturesOfABegunRestore(t *testing.T) {
+	withRestore(t, func(t *testing.T, s *restoring) {
+		late := new(*s.people[1]) // Bob at another computer, whose journal has no approval
+		late.folder = t.TempDir()
+		must(t, s.fileOf(1).Write(filepath.Join(late.folder, "cluster.json")))
+		s.holdAll(func(m *nodetest.Member) {
+			if m == s.nodes[1] {
+				m.NewDevice() // the plan then needs a second operator after the switch
+			}
+		})
+		alice, bob := s.planAndApprove(0), s.planAndApprove(1)
+		finished := make(chan error, 1)
+		go func() { finished <- s.restoreOnce(t.Context(), s.people[0]) }()
+		virtualtime.Sleep(time.Minute)
+
+		err := s.restoreOnce(t.Context(), late)
+		wantText(t, err, "cannot join plan "+alice.plan.ID[:16])
+
+		joined := make(chan error, 1)
+		go func() { joined <- s.restoreOnce(t.Context(), late) }()
+		virtualtime.Sleep(5 * time.Second)
+		s.postPlan(bob)
+		must(t, <-joined)
+		must(t, <-finished)
 	})
 }

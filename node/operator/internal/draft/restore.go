@@ -160,7 +160,14 @@ func (r *restorer) findBegunPlan(ctx context.Context) (*engine.ReviewedPlan, err
 			continue
 		}
 		if !p.Approved && !p.IsRestoreSigned() {
-			continue
+			signed, err := r.awaitSignatures(ctx, p)
+			if err != nil {
+				return nil, err
+			}
+			if signed == nil {
+				continue
+			}
+			p = signed
 		}
 		status := r.QueryRestore(ctx, p)
 		if status.RolledBack {
@@ -192,6 +199,38 @@ func (r *restorer) findBegunPlan(ctx context.Context) (*engine.ReviewedPlan, err
 		}
 	}
 	return nil, err
+}
+
+// awaitSignatures handles a plan that the caller has not approved, and whose restore has too few signatures. The nodes
+// lose those when they switch or restart, until each signer posts theirs again. If the restore has begun, it therefore
+// waits, and returns the plan with its signatures. Without them, it returns an error if the restored cluster is working,
+// and otherwise nil, because an unsigned plan must not block a restore that is needed.
+func (r *restorer) awaitSignatures(ctx context.Context, p *engine.ReviewedPlan) (*engine.ReviewedPlan, error) {
+	isOpen := func(p *engine.ReviewedPlan) bool { return p.Refusal == nil && p.State != api.PlanDone }
+	if !isOpen(p) || !r.QueryRestore(ctx, p).HasBegun() {
+		return nil, nil
+	}
+	for deadline := time.Now().Add(electionTimeout); time.Now().Before(deadline); {
+		if err := retry.Sleep(ctx, engine.PostInterval); err != nil {
+			return nil, err
+		}
+		plans, err := r.ListPlans(ctx)
+		if err != nil {
+			return nil, err
+		}
+		if i := slices.IndexFunc(plans, func(o *engine.ReviewedPlan) bool { return o.ID == p.ID }); i >= 0 {
+			p = plans[i]
+		}
+		if p.IsRestoreSigned() {
+			return p, nil
+		}
+	}
+	if status := r.QueryRestore(ctx, p); !isOpen(p) || !status.Quorum || status.RolledBack {
+		return nil, nil
+	}
+	return nil, session.NewBlocked(session.GuardOrder,
+		"ask the operators who have approved that plan to run their command again, and then repeat yours",
+		fmt.Errorf("cannot join plan %.16s of %s, which has begun: the nodes no longer have its approvals", p.ID, p.Author))
 }
 
 // awaitBegunPlan is like [restorer.findBegunPlan], but waits if a node may have just switched to the new cluster.
