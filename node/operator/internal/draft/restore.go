@@ -203,8 +203,8 @@ func (r *restorer) findBegunPlan(ctx context.Context) (*engine.ReviewedPlan, err
 
 // awaitSignatures handles a plan that the caller has not approved, and whose restore has too few signatures. The nodes
 // lose those when they switch or restart, until each signer posts theirs again. If the restore has begun, it therefore
-// waits, and returns the plan with its signatures. Without them, it returns an error if the restored cluster is working,
-// and otherwise nil, because an unsigned plan must not block a restore that is needed.
+// waits, and returns the plan with its signatures. Without them, it returns an error if the restored cluster is
+// working, and otherwise nil, because an unsigned plan must not block a restore that is needed.
 func (r *restorer) awaitSignatures(ctx context.Context, p *engine.ReviewedPlan) (*engine.ReviewedPlan, error) {
 	isOpen := func(p *engine.ReviewedPlan) bool { return p.Refusal == nil && p.State != api.PlanDone }
 	if !isOpen(p) || !r.QueryRestore(ctx, p).HasBegun() {
