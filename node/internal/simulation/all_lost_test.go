@@ -130,7 +130,11 @@ func (w *world) importKeys(b *backup) (keybackup.Report, error) {
 	}
 	for _, item := range report.LeftOut {
 		if item.Version == 0 && slices.Contains(w.keyNames(), item.Key) {
-			needed := b.state().Rule(item.Key).Rule.Approvals // the import refuses a weaker rule
+			// The import refuses a weaker rule. If the backup has no record of one, choose the model's strongest.
+			needed := 2
+			if record := b.state().Rule(item.Key); record != nil && record.Rule.Approvals > 0 {
+				needed = record.Rule.Approvals
+			}
 			w.changeRule(item.Key, &rule{needed, slices.Clone(w.cluster.Operators), map[string]bool{}})
 		}
 	}

@@ -10,7 +10,7 @@ import (
 func (w *world) hostBackups() []*backup {
 	return those(w.backups, func(b *backup) bool { // the host's log retains the present servers
 		isUsable := b.snapshot != nil && w.isOwn(b) && slices.Equal(b.members, w.memberNames())
-		return isUsable && b.state().Digest() != w.members[0].View().Digest()
+		return isUsable && b.state().Digest() != w.newestView().Digest()
 	})
 }
 
