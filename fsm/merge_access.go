@@ -177,6 +177,7 @@ func (m *merger) mergeDevices(state *View) *Error {
 // listDevices adds those of devices that the result does not track yet. source is the state that has them, or nil.
 func (m *merger) listDevices(devices []FormerDevice, source *View) *Error {
 	for _, device := range devices {
+		m.settleLaterDKEK(&device, source)
 		if m.tracksDevice(&device) {
 			continue
 		}
@@ -192,6 +193,28 @@ func (m *merger) listDevices(devices []FormerDevice, source *View) *Error {
 		m.report(effect, source)
 	}
 	return nil
+}
+
+// settleLaterDKEK gives device and its row in the result the same DKEK, if either has one with which the restore
+// continues and which is later than the base. [View.dkekRank] would take such a DKEK for the oldest, so that a stolen
+// device would seem to have left before the rekey.
+func (m *merger) settleLaterDKEK(device *FormerDevice, source *View) {
+	laterRank := func(kcv dkek.KCV) int {
+		if i := slices.Index(m.dkeks, kcv); i >= 0 && m.dkekRank(kcv) == dkekRankOther {
+			return len(m.dkeks) - i // the current DKEK is first
+		}
+		return 0
+	}
+	switch listed, ok := m.formerDevice(device.Serial); {
+	case !ok:
+	case laterRank(device.KCV) > laterRank(listed.KCV):
+		updated := *listed
+		updated.KCV = device.KCV
+		m.putRow(&updated)
+		m.report(MergeEffect{Kind: MergeDeviceListed, Name: device.Serial, Detail: device.Name}, source)
+	case laterRank(listed.KCV) > 0:
+		device.KCV = listed.KCV
+	}
 }
 
 // tracksDevice reports whether v already shows the risk that d describes.

@@ -392,3 +392,21 @@ func BenchmarkMerge(b *testing.B) {
 		})
 	}
 }
+
+func TestAStolenDeviceKeepsADKEKThatIsLaterThanTheBase(t *testing.T) {
+	l := ready(t, 1)
+	l.must(l.alice, l.nodes[0], &fsm.DeviceLost{Serial: "stolen", KCV: labKCV, Reason: "stolen"})
+	base, later := l.machine.State(), dkek.KCV{9}
+	device := *slices.Collect(base.FormerDevices())[0]
+	withLater := device
+	withLater.KCV = later
+	for _, devices := range [][]fsm.FormerDevice{{withLater, device}, {device, withLater}} {
+		merged, _, err := fsm.Merge(base, nil, fsm.MergeOptions{Devices: devices, DKEKs: []dkek.KCV{later, labKCV}})
+		if err != nil {
+			t.Fatal(err)
+		}
+		if got := slices.Collect(merged.FormerDevices())[0].KCV; got != later {
+			t.Errorf("the device has the DKEK %v, want %v", got, later)
+		}
+	}
+}
