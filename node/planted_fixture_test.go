@@ -329,7 +329,7 @@ func (l *life) isAskedEverything() {
 		api.KeyShow: "?key=aes-256", api.KeyPublic: "?key=rsa-2048", api.Random: "?bytes=16", api.DeviceInfo: "?node=" + l.Leader().Name,
 		api.CeremonyShow: "?id=" + l.Leader().Ceremonies()[0].ID.String(), api.AuditList: "?limit=1000", api.CeremonyList: "?limit=100",
 		api.CeremonyAttached: "?id=" + l.Leader().Ceremonies()[0].ID.String(), api.KeyCertificateShow: "?key=rsa-2048", api.KeyLastUses: "?key=aes-256",
-		api.KeyAttestationShow: "?key=rsa-2048",
+		api.KeyAttestationShow: "?key=rsa-2048", api.KeyIssued: "?key=rsa-2048", api.KeyRevocations: "?key=rsa-2048",
 	}
 	plan := api.PlanPostRequest{Document: []byte("a plan"), PlanProgress: api.PlanProgress{State: api.PlanRunning}}
 	plan.ID = api.PlanID(plan.Document)

@@ -18,7 +18,7 @@ import (
 var notInTheRequest = map[string]string{
 	"Key.ID": ofTheCluster, "Version.Key": ofTheCluster, "Version.Request": ofTheCluster, "Schedule.Key": ofTheCluster,
 
-	"Key.Created": origin, "Version.Adopted": origin, "Version.Imported.Source": origin,
+	"Key.Created": origin, "Key.Recorded": origin, "Version.Adopted": origin, "Version.Imported.Source": origin,
 	"Version.Material.Maker": origin, "Version.Material.Serial": origin, "Version.Material.Incarnation": origin,
 
 	"Version.Material.BlobKind": fromTheBlob, "Version.Material.Check": fromTheBlob, "Version.Imported.Mark": fromTheBlob,

@@ -116,6 +116,12 @@ func (o *loner) tryKeys() {
 	clustertest.Must(o.t, err)
 	o.try(api.KeyCertificateSet, api.KeyCertificateRequest{Key: "ec", Chain: clustertest.ChainFor(o.t, key.Public(), time.Hour)})
 	o.try(api.KeyCertificateShow, api.KeyQuery{Key: "ec"})
+	o.try(api.KeyIssued, api.CAQuery{Key: "ec"})
+	o.try(api.KeyRevocations, api.CAQuery{Key: "ec"})
+	template := &x509.Certificate{NotBefore: time.Now(), NotAfter: time.Now()}
+	certificate, err := x509.CreateCertificate(rand.Reader, template, template, key.Public(), key)
+	clustertest.Must(o.t, err)
+	o.try(api.KeySigned, api.KeySignedRequest{Key: "ec", Certificate: certificate})
 	statement := api.AttestationStatement{Format: hsm.AttestationCVC, Statement: []byte{1}, Chain: []byte{2}}
 	o.try(api.KeyAttestationAdd, api.KeyAttestationRequest{Key: "old", Attestation: statement})
 	o.try(api.KeyAttestationShow, api.KeyQuery{Key: "old"})

@@ -35,7 +35,7 @@ var operatorOutcomes = []struct {
 	{[2]string{"yes", "yes"}, []string{
 		"key.sign", "key.verify", "key.encrypt", "key.decrypt", "key.derive", "key.mac", "random",
 		"key.create", "key.import", "device.aside", "key.rotate", "key.labels", "key.schedule",
-		"key.certificate-set", "key.attestation-add", "key.import-send",
+		"key.certificate-set", "key.signed", "key.attestation-add", "key.import-send",
 		"key.undelete",
 		"key.disable", "key.disable-marked", "key.enable", "key.enable-marked",
 		"client.remove", "client.set", "client.limit", "token.remove",
@@ -51,7 +51,7 @@ var operatorOutcomes = []struct {
 		"device.info", "dkek.status", "policy.show",
 		"operator.list", "operator.chain", "operator.made", "client.list", "client.removed", "token.list",
 		"audit.list", "key.list", "key.show", "key.last-uses", "key.public", "key.certificate", "key.attestation",
-		"key.rules", "ceremony.list", "ceremony.show", "ceremony.attached",
+		"key.issued", "key.revocations", "key.rules", "ceremony.list", "ceremony.show", "ceremony.attached",
 		"dkek.rekey-check", "dkek.needs",
 	}},
 	{[2]string{"asks", "asks"}, []string{

@@ -13,8 +13,8 @@ import (
 // written again as the same plan.
 func FuzzParseRecoveryPlan(f *testing.F) {
 	for kind, statement := range map[string]*fsm.RecoverStatement{
-		node.PlanRecover: {Incarnation: 2, Lost: []dkek.NodeID{{1}}},
-		node.PlanRestore: {Incarnation: 2, Restore: &fsm.RestoreTerms{Loses: 3, Sharing: &dkek.Hash{4}}},
+		"recover": {Incarnation: 2, Lost: []dkek.NodeID{{1}}},
+		"restore": {Incarnation: 2, Restore: &fsm.RestoreTerms{Loses: 3, Sharing: &dkek.Hash{4}}},
 	} {
 		encoded, err := fsm.EncodeRecoverStatement(statement)
 		if err != nil {
@@ -26,7 +26,7 @@ func FuzzParseRecoveryPlan(f *testing.F) {
 			f.Fatal(err)
 		}
 		f.Add(content)
-		plan.Kind = map[string]string{node.PlanRecover: node.PlanRestore, node.PlanRestore: node.PlanRecover}[kind]
+		plan.Kind = map[string]string{"recover": "restore", "restore": "recover"}[kind]
 		if content, err = plan.Encode(); err != nil {
 			f.Fatal(err)
 		}
