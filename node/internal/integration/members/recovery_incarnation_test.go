@@ -6,6 +6,7 @@ import (
 	"io"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -58,7 +59,8 @@ func backUpHost(t *testing.T, c *nodetest.Cluster) (restore func()) {
 func rollBackAndRestore(t *testing.T, c *nodetest.Cluster, rollBack func()) {
 	t.Helper()
 	rollBack()
-	clustertest.RestoreHosted(t, c, operator.Restore{})
+	isDown := func(m *nodetest.Member) bool { return m.Node == nil }
+	clustertest.RestoreHosted(t, c, operator.Restore{AcceptLoss: slices.ContainsFunc(c.Members, isDown)})
 }
 
 // Each time begins an incarnation above the one before, and not above that of the backup.

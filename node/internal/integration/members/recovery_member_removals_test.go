@@ -68,11 +68,11 @@ func TestAHostedRestoreRequiresAMajorityToRespond(t *testing.T) {
 		restore()
 		others := clustertest.Others(c, c.Leader())
 		others[0].Crash()
-		r, err := clustertest.PlanHostedRestore(t, c, operator.Restore{})
+		r, err := clustertest.PlanHostedRestore(t, c, operator.Restore{AcceptLoss: true})
 		clustertest.Must(t, err)
 		wantNote(t, r.Review(), others[0].Name+" does not respond")
 		others[1].Crash()
-		_, err = clustertest.PlanHostedRestore(t, c, operator.Restore{})
+		_, err = clustertest.PlanHostedRestore(t, c, operator.Restore{AcceptLoss: true})
 		if err == nil || !strings.Contains(err.Error(), "only 1 of 3 members respond") {
 			t.Errorf("without a majority: %v", err)
 		}
