@@ -98,6 +98,8 @@ KEYS = {
     19: lambda r: r[1] + integer(r[2]), 20: lambda r: r[1], 21: lambda r: r[1],
     22: lambda r: r[1] + integer(r[2]) + integer(r[3]),
     23: lambda r: r[1], 25: lambda r: r[1] + integer(r[2]),
+    26: lambda r: r[1], 27: lambda r: r[1] + r[3][1].encode(), 28: lambda r: r[1] + r[3][1].encode(),
+    29: lambda r: r[1] + integer(r[2]),
 }
 
 
