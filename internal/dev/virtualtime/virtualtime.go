@@ -7,8 +7,12 @@ import (
 	"time"
 )
 
-// InUse reports whether the caller runs in a bubble, whose clock starts at the beginning of the year 2000.
-func InUse() bool { return time.Now().Year() < 2020 }
+// InUse reports whether the caller runs in a bubble. The date does not show that, since a test can advance the clock
+// to any year. But only the real clock has a monotonic reading, which Round(0) strips.
+func InUse() bool {
+	now := time.Now()
+	return now == now.Round(0)
+}
 
 // Sleep is time.Sleep. In a bubble it then waits until all other goroutines are blocked. Timers that
 // end at the same instant run side by side, so the caller could otherwise see their work half done.

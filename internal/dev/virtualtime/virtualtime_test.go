@@ -37,3 +37,18 @@ func TestSeveralSleepAtOnce(t *testing.T) {
 		sleepers.Wait()
 	})
 }
+
+// A test may advance the clock of its bubble to the real date, and beyond it.
+func TestInUseAtAnyDate(t *testing.T) {
+	if virtualtime.InUse() {
+		t.Error("InUse is true outside a bubble")
+	}
+	synctest.Test(t, func(t *testing.T) {
+		for range 10 {
+			if !virtualtime.InUse() {
+				t.Errorf("InUse is false in a bubble at %v", time.Now())
+			}
+			time.Sleep(10 * 365 * 24 * time.Hour)
+		}
+	})
+}
