@@ -104,7 +104,7 @@ func Merge(issuer *x509.Certificate, lists []*List) (*Builder, error) {
 	for _, l := range slices.Backward(lists) {
 		b.carryExtensions(l, issuer)
 	}
-	if b.extensions.value(oidScope) != nil {
+	if b.HasScope() {
 		b.warn("the new CRL inherits an issuing distribution point, so it applies only to certificates that " +
 			"match it; revoke any others in a separate CRL")
 	}
@@ -230,6 +230,9 @@ func (b *Builder) Count() (count int) {
 	}
 	return count
 }
+
+// HasScope reports whether the CRL has an issuing distribution point, which can exclude certificates.
+func (b *Builder) HasScope() bool { return b.extensions.value(oidScope) != nil }
 
 // Covers reports whether c is within the scope of the CRL. The result is true unless the issuing distribution point
 // excludes c's kind (CA or end entity), or lists only URLs that are not among c's CRL distribution points.

@@ -73,7 +73,7 @@ type Revocations struct {
 	versions      []api.KeyVersion // the versions of the CA's key, whose CRLs are also accepted as inputs; may be nil
 	inputs        []*crl.List
 	noRevocations bool
-	revoked       []*x509.Certificate // may have only their SerialNumber
+	revoked       []revokeTarget
 	reason        crl.Reason
 	out           string // where the new CRL will be written
 
@@ -147,15 +147,11 @@ func (r *Revocations) merge(ctx context.Context, lists []*crl.List) error {
 		r.Warnings = append(r.Warnings, "the CRL lists its own root, "+certs.Describe(r.issuer))
 	}
 
-	for _, c := range r.revoked {
-		isFromFile := c.Raw != nil
-		if isFromFile && !r.Covers(c) {
-			return cli.WithHint(
-				fmt.Sprintf("use the CRL that covers it, or pass --revoke=%#x to list it anyway", c.SerialNumber),
-				fmt.Errorf("the issuing distribution point of this CRL excludes the certificate of %s",
-					certs.QuotedSubject(c)))
+	for _, target := range r.revoked {
+		if err := target.checkScope(r.Builder); err != nil {
+			return err
 		}
-		if err := r.Revoke(c.SerialNumber, r.reason); err != nil {
+		if err := r.Revoke(target.serial, r.reason); err != nil {
 			return cli.WithHint("issue a new certificate", err)
 		}
 	}
@@ -294,8 +290,8 @@ func (r *Revocations) addOutputCRL(
 	}
 
 	listed := map[string]bool{} // keyed by hexadecimal serial number
-	for _, c := range r.revoked {
-		listed[c.SerialNumber.Text(16)] = true
+	for _, target := range r.revoked {
+		listed[target.serial.Text(16)] = true
 	}
 	for _, l := range lists {
 		for _, e := range l.Entries {

@@ -15,6 +15,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/internal/pki/certnames"
 	"github.com/keycustodian/keycustodian/internal/pki/certs"
+	"github.com/keycustodian/keycustodian/internal/pki/crl"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -37,12 +38,36 @@ func parseSerial(text string) (_ *big.Int, ok bool) {
 	return serial, true
 }
 
+// A revokeTarget is a certificate that an argument of --revoke identifies.
+type revokeTarget struct {
+	serial      *big.Int
+	certificate *x509.Certificate // nil unless the argument is a file
+	isExplicit  bool              // the argument is the serial number, as matched by serialPattern
+}
+
+// checkScope returns an error unless the CRL of b is known to apply to the certificate, because verifiers would ignore
+// the entry. The cluster's records do not show which CRLs apply. An explicit serial number is always accepted.
+func (t revokeTarget) checkScope(b *crl.Builder) error {
+	switch {
+	case t.isExplicit || !b.HasScope():
+		return nil
+	case t.certificate == nil:
+		return cli.WithHint(fmt.Sprintf("pass the certificate's file, or --revoke=%#x to list it anyway", t.serial),
+			fmt.Errorf("this CRL covers only some certificates, and may exclude serial number %#x", t.serial))
+	case !b.Covers(t.certificate):
+		return cli.WithHint(fmt.Sprintf("use the CRL that covers it, or pass --revoke=%#x to list it anyway", t.serial),
+			fmt.Errorf("the issuing distribution point of this CRL excludes the certificate of %s",
+				certs.QuotedSubject(t.certificate)))
+	}
+	return nil
+}
+
 // resolveRevokeArgs returns the certificates that the arguments of --revoke identify. Each argument is an existing
-// file, or else a hexadecimal serial number, or else it must match a record of key. Unless it is a file, the
-// certificate has only its SerialNumber. chain is the certificate of key, followed by those of its issuers.
+// file, or else a hexadecimal serial number, or else it must match a record of key. chain is the certificate of key,
+// followed by those of its issuers.
 func resolveRevokeArgs(
 	ctx context.Context, a *cli.App, key *signer, chain certs.Chain, args []string,
-) (revoked []*x509.Certificate, _ error) {
+) (revoked []revokeTarget, _ error) {
 	fetchRecords := sync.OnceValues(func() ([]api.IssuedCertificate, error) {
 		return fetchIssued(ctx, key.call, key.ref())
 	})
@@ -54,8 +79,8 @@ func resolveRevokeArgs(
 			}
 			for _, c := range found {
 				a.Infof("serial number %#x is the certificate of %s", c.SerialNumber, certs.QuotedSubject(c))
+				revoked = append(revoked, revokeTarget{serial: c.SerialNumber, certificate: c})
 			}
-			revoked = append(revoked, found...)
 			continue
 		}
 		records, err := fetchRecords()
@@ -66,7 +91,8 @@ func resolveRevokeArgs(
 		if err != nil {
 			return nil, err
 		}
-		revoked = append(revoked, &x509.Certificate{SerialNumber: serial})
+		spelt, isSpelt := parseSerial(arg)
+		revoked = append(revoked, revokeTarget{serial: serial, isExplicit: isSpelt && spelt.Cmp(serial) == 0})
 	}
 	return revoked, nil
 }

@@ -66,7 +66,7 @@ func (r *Revocations) sign(ctx context.Context, a *cli.App, key *signer, validFo
 func (r *Revocations) basis(revision uint64) crlBasis {
 	var serials []byte
 	for _, c := range r.revoked {
-		serials = fmt.Appendf(serials, "%x ", c.SerialNumber)
+		serials = fmt.Appendf(serials, "%x ", c.serial)
 	}
 	if serials == nil {
 		return crlBasis{Revision: revision}

@@ -25,12 +25,13 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// revoker is a CA with the name Root, a local key and no key ID. Its nodes keep no records, as before an upgrade.
+// revoker is a CA with the name Root, a local key and no key ID. Its nodes record nothing, as before an upgrade.
 type revoker struct {
 	t              *testing.T
 	private        crypto.Signer
 	root           *x509.Certificate
 	key            api.Key
+	issued         []api.IssuedCertificate // if set, the nodes list these records
 	reason         string
 	hasUnknownPast bool
 	waiting        func() // runs in place of the wait for approvals
@@ -67,7 +68,11 @@ func (ca *revoker) expect(want, from, revoke, out string) (list *x509.Revocation
 		ca.waiting()
 		return crypto.SignMessage(ca.private, rand.Reader, m, hash)
 	}}
-	key.version.Number, key.call = 2, func(context.Context, string, any, any) error {
+	key.version.Number, key.call = 2, func(_ context.Context, route string, _, response any) error {
+		if route == api.KeyIssued && ca.issued != nil {
+			response.(*api.IssuedCertificates).Certificates = ca.issued
+			return nil
+		}
 		return &api.Error{Code: api.CodeNotFound, Cause: api.CauseUnknownRoute}
 	}
 	f := crlFlags{
@@ -217,6 +222,26 @@ func TestAnUnknownPastRequiresAList(t *testing.T) {
 	ca.hasUnknownPast = true
 	ca.expect("may have revoked certificates", "", "", "second")
 	ca.expect("[1]", "first", "", "second")
+}
+
+// Verifiers ignore an entry of a CRL whose issuing distribution point excludes the certificate.
+func TestAScopedCRLRevokesNothingOutsideItsScope(t *testing.T) {
+	t.Chdir(t.TempDir())
+	ca := newRevoker(t, nil)
+	ca.issued = []api.IssuedCertificate{{Serial: "0x1", Names: []string{"leaf1"}, ExpiresAt: time.Now().Add(time.Hour)}}
+	ca.save("leaf.crt", certs.EncodePEM([][]byte{ca.leaf(1)}))
+	issuer := *ca.root
+	issuer.KeyUsage, issuer.SubjectKeyId = x509.KeyUsageCRLSign, []byte{1}
+	onlyCAs := pkix.Extension{Id: []int{2, 5, 29, 28}, Critical: true, Value: []byte("\x30\x03\x82\x01\xff")}
+	ca.save("scoped", orPanic(x509.CreateRevocationList(rand.Reader, &x509.RevocationList{
+		Number: big.NewInt(1), ThisUpdate: time.Now(), NextUpdate: time.Now().Add(time.Hour),
+		ExtraExtensions: []pkix.Extension{onlyCAs},
+	}, &issuer, ca.private)))
+
+	ca.expect("excludes the certificate", "scoped", "leaf.crt", "out")
+	ca.expect("covers only some certificates", "scoped", "leaf1", "out")
+	ca.expect("[1]", "scoped", "0x1", "out")
+	ca.expect("[1]", "", "leaf1", "unscoped")
 }
 
 func TestSerialNumberAsWindowsShowsIt(t *testing.T) {
