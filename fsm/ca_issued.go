@@ -5,6 +5,8 @@ import (
 	"iter"
 	"strings"
 	"time"
+
+	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
 // IssuedRetention is how long the record of a certificate is retained at least after the certificate has expired.
@@ -90,8 +92,9 @@ func (b *CAIssue) apply(t *txn) (Value, *Error) {
 		Key: ca.Key, N: b.Version, Facts: facts, DropAge: ca.Age + lifetime + IssuedRetention.Milliseconds(),
 	})
 	t.putRow(ca)
-	t.audit("certificate issue", versionName(b.Name, b.Version), "0x"+facts.Serial,
-		newAttrs("serial_number", "0x"+facts.Serial).with("subject", facts.Subject).with("name", facts.Names...).
+	serial := words.Serial(facts.Serial)
+	t.audit("certificate issue", versionName(b.Name, b.Version), serial,
+		newAttrs("serial_number", serial).with("subject", facts.Subject).with("name", facts.Names...).
 			with("expires", formatUnixMilli(facts.NotAfter)))
 	return Value{Number: 1}, nil
 }

@@ -5,6 +5,7 @@ import (
 	"math/big"
 
 	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
 // A CRLEntry revokes one certificate.
@@ -144,19 +145,19 @@ func (b *CARevoke) apply(t *txn) (Value, *Error) {
 			return Value{}, err
 		}
 		if entry.Hold {
-			held = append(held, "0x"+entry.Serial)
+			held = append(held, words.Serial(entry.Serial))
 		} else {
-			revoked = append(revoked, "0x"+entry.Serial)
+			revoked = append(revoked, words.Serial(entry.Serial))
 		}
 	}
 	for _, serial := range b.Released {
 		existing, ok := t.Revocation(ca.Key, serial)
 		if !ok || !existing.Entry.Hold {
-			return Value{}, refuse(NotAllowed, "serial number 0x%.64s is not on hold", serial)
+			return Value{}, refuse(NotAllowed, "serial number %.64s is not on hold", words.Serial(serial))
 		}
 		t.removeRow(existing)
 		ca.NumRevoked--
-		released = append(released, "0x"+serial)
+		released = append(released, words.Serial(serial))
 	}
 	if ca.NumRevoked > MaxRevocations && len(b.Entries) > 0 {
 		return Value{}, refuse(TooMany, "a CRL can have at most %d entries", MaxRevocations)
@@ -197,7 +198,7 @@ func (t *txn) addRevocation(ca *CA, n uint64, entry CRLEntry) *Error {
 	case !ok:
 		ca.NumRevoked++
 	case entry.Hold && !existing.Entry.Hold:
-		return refuse(NotAllowed, "serial number 0x%.64s is permanently revoked", entry.Serial)
+		return refuse(NotAllowed, "serial number %.64s is permanently revoked", words.Serial(entry.Serial))
 	default:
 		n = existing.N
 	}

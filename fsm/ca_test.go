@@ -72,6 +72,24 @@ func TestOnlyHoldsLeaveTheRevocations(t *testing.T) {
 	wantRecords(t, l.machine.State(), "ca", "issued [], revoked [1 3]")
 }
 
+// Some CAs have issued negative serial numbers. The records spell them as --revoke accepts them.
+func TestTheAuditLogSpellsANegativeSerialNumber(t *testing.T) {
+	l := ready(t, 1)
+	l.createKey("ca")
+	records := l.recordsOf(func() {
+		l.self(l.nodes[0], l.issuing("ca", "-5", 1))
+		l.self(l.nodes[0], l.revoking("ca", "-5"))
+	})
+	if len(records) < 2 {
+		t.Fatalf("got %d records, want those of the certificate and of its revocation", len(records))
+	}
+	for _, r := range records[:2] {
+		if text := fmt.Sprintf("%+v", *r); !strings.Contains(text, "-0x5") || strings.Contains(text, "0x-5") {
+			t.Errorf("want -0x5 in %s", text)
+		}
+	}
+}
+
 func TestOnlySignersAddToTheRecords(t *testing.T) {
 	l := ready(t, 1)
 	a, manager := l.nodes[0], newPerson("manager")

@@ -14,6 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyfile"
+	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -214,7 +215,7 @@ func (im *importer) noteRevocations(key *fsm.Key) {
 			serials = append(serials, "and more")
 			break
 		}
-		serials = append(serials, "0x"+r.Entry.Serial)
+		serials = append(serials, words.Serial(r.Entry.Serial))
 	}
 	if serials != nil {
 		im.addNote(key.Name, wholeKey, "its revocations are not imported: unless this cluster has them, pass its last "+

@@ -1,6 +1,7 @@
 package words
 
 import (
+	"strings"
 	"time"
 )
 
@@ -18,4 +19,12 @@ func ShortID(id string) string {
 		return id[:12]
 	}
 	return id
+}
+
+// Serial formats a certificate's serial number, which is given in hexadecimal, as the verb %#x formats a big.Int.
+func Serial(hex string) string {
+	if digits, isNegative := strings.CutPrefix(hex, "-"); isNegative {
+		return "-0x" + digits
+	}
+	return "0x" + hex
 }

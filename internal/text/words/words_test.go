@@ -1,7 +1,9 @@
 package words_test
 
 import (
+	"fmt"
 	"math"
+	"math/big"
 	"testing"
 	"time"
 
@@ -27,6 +29,15 @@ func TestDuration(t *testing.T) {
 	} {
 		if got := words.Duration(d); got != want {
 			t.Errorf("Duration(%v) = %q, want %q", d, got, want)
+		}
+	}
+}
+
+func TestSerial(t *testing.T) {
+	for _, n := range []int64{0x1f, 0, -5} {
+		serial := big.NewInt(n)
+		if got, want := words.Serial(serial.Text(16)), fmt.Sprintf("%#x", serial); got != want {
+			t.Errorf("got %s, want %s", got, want)
 		}
 	}
 }

@@ -2,7 +2,6 @@ package httpapi
 
 import (
 	"context"
-	"strings"
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
@@ -27,7 +26,7 @@ func listIssued(ctx context.Context, r *request, q *api.CAQuery) (api.IssuedCert
 	for c := range r.view.IssuedCertificates(key.ID, q.Start) {
 		revocation, isRevoked := r.view.Revocation(key.ID, c.Facts.Serial)
 		record := api.IssuedCertificate{
-			Serial:  strings.Replace("0x"+c.Facts.Serial, "0x-", "-0x", 1),
+			Serial:  words.Serial(c.Facts.Serial),
 			Version: uint32(c.N), Subject: c.Facts.Subject, Names: c.Facts.Names,
 			ExpiresAt: local.FromLogTime(c.Facts.NotAfter),
 			Revoked:   isRevoked, OnHold: isRevoked && revocation.Entry.Hold,
@@ -77,7 +76,8 @@ func listRevocations(ctx context.Context, r *request, q *api.CAQuery) (api.Revoc
 }
 
 // crlWarning names the CAs whose last CRL has expired, or is in the last sixth of its validity period. It omits a
-// version that is not enabled or whose certificate has expired, because verifiers no longer need its CRL.
+// version that is not enabled, or whose certificate has expired and did so before the CRL, because verifiers no longer
+// need that CRL.
 func crlWarning(w *warnings, view *fsm.View, now time.Time) {
 	var due examples
 	for c := range view.AllLastCRLs() {
