@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -34,7 +35,7 @@ func TestOnlyARecentCRLOfTheKeyIsRecorded(t *testing.T) {
 		const numEntries = 3000 // several commands
 		newCRL := func(key crypto.Signer, number int64, age time.Duration) []byte {
 			list := &x509.RevocationList{
-				Number: big.NewInt(number), ThisUpdate: time.Now().Add(-age), NextUpdate: time.Now().Add(time.Hour),
+				Number: big.NewInt(number), ThisUpdate: time.Now().Add(-age), NextUpdate: time.Now().Add(time.Minute),
 			}
 			for serial := range int64(numEntries) {
 				list.RevokedCertificateEntries = append(list.RevokedCertificateEntries,
@@ -72,7 +73,7 @@ func TestOnlyARecentCRLOfTheKeyIsRecorded(t *testing.T) {
 		}
 
 		wantWarning("")
-		time.Sleep(51 * time.Minute)
+		virtualtime.Sleep(51 * time.Second)
 		wantWarning("1 CRL expires soon or has expired: ca@1")
 		clustertest.Must(t, f.Leader().DisableKey(t.Context(), "ca"))
 		wantWarning("")
