@@ -27,7 +27,8 @@ RECORD  := $(CURDIR)/bin/tests.jsonl
 TESTRUN := go run ./internal/dev/testrun -record $(RECORD)
 GOTEST  := -vet=off -p=3 -parallel=4 -timeout=40m
 # The tier of the tests that follow the first: see internal/dev/testtier.
-ALL     := KEYCUSTODIAN_TESTS=all
+TIER    ?= all
+ALL     := KEYCUSTODIAN_TESTS=$(TIER)
 SIDE_BY_SIDE := $(MAKE) --no-print-directory --output-sync=target
 
 # Without paths, checkouts in different folders share compiled packages. Without debug data, they compile sooner.
@@ -41,8 +42,8 @@ TESTING += chaos simulate simulate-seeded stalls mutants site
 $(TESTING): export GOFLAGS := $(SHARED) $(NO_INLINING) $(NEWEST)
 oldest modules etcdraft: export GOFLAGS := $(SHARED) $(NO_INLINING)
 rig: export GOFLAGS := $(SHARED) $(NEWEST)
-# The compiler and the linker are faster if they collect garbage less often.
-demo generate test stalls: export GOGC ?= 400
+# The compiler, the linker and the nodes under test are faster if they collect garbage less often.
+demo generate test plain-rest hardware faults hosted oldest stalls: export GOGC ?= 400
 
 .PHONY: help demo stalls build build-hardware packages packages-check deps test test-all test-rest plain plain-rest hardware faults modules etcdraft slowest
 .PHONY: generate oldest

@@ -75,7 +75,7 @@ func TestABackupIsTheState(t *testing.T) {
 
 // A backup with one changed bit, cut anywhere, or with anything after its end is refused.
 func TestADamagedBackupIsRefused(t *testing.T) {
-	testtier.Long(t)
+	testtier.Slowest(t)
 	l := newLab(t)
 	l.init(fsm.Policy{})
 	good := l.backedUp(l.nodes[0])

@@ -34,7 +34,7 @@ func TestModelWalks(t *testing.T) {
 }
 
 func TestModelWalksMore(t *testing.T) {
-	testtier.Long(t)
+	testtier.Slowest(t)
 	walkAll(t, 8)
 }
 

@@ -21,8 +21,11 @@ func TestLifeOfACA(t *testing.T) {
 	testtier.Files(t, easyRSA)
 	t.Parallel()
 	dev := proctest.StartDev(t, realBinary(t), t.TempDir(), "--nodes", "1")
-	for _, origin := range caOrigins {
+	for i, origin := range caOrigins {
 		t.Run(origin.name, func(t *testing.T) {
+			if i > 0 {
+				testtier.Slowest(t)
+			}
 			path := "PATH=" + filepath.Dir(dev.Program) + ":" + os.Getenv("PATH")
 			l := &caLife{t: t, dir: t.TempDir(), revoked: map[string]bool{}}
 			l.env = append(dev.Env(), path, "HOME="+l.dir, "keys="+origin.name)

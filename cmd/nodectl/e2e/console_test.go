@@ -198,6 +198,7 @@ func changesAKey(p *proctest.Cluster, b *proctest.Browser) {
 
 // Five nodes make the narrowest cards, and a stopped node has the longest badges.
 func TestConsoleLabelsFitWithFiveNodes(t *testing.T) {
+	testtier.Slowest(t)
 	testtier.Programs(t, "chromium", "ip")
 	t.Parallel()
 	if !proctest.InOwnNetwork(t) {

@@ -98,6 +98,7 @@ func (r *repair) stolenMachine() {
 // A repeated node setup restarts the unit of a waiting node with the forgotten flags, and adapts its sandbox.
 // This test runs on the oldest supported release of Debian.
 func TestAForgottenFlagUnderSystemd(t *testing.T) {
+	testtier.Slowest(t)
 	testtier.Programs(t, "mmdebstrap", "systemd-nspawn", "nsenter", "ip")
 	testtier.Root(t)
 	t.Parallel()

@@ -220,6 +220,7 @@ func (d *deployment) each(commands string, names ...string) (output string) {
 // The page shows the output of its commands. Its token encrypts as docs/getting-started/use-a-key.md describes, and also works at
 // the node that replaces b by docs/repair/repair-node.md.
 func TestTheFirstTokenWorksAtAReplacedNode(t *testing.T) {
+	testtier.Slowest(t)
 	t.Parallel()
 	s := newSite(t)
 	s.transit, s.realScrypt, s.narrow = true, true, true
@@ -246,6 +247,7 @@ func TestTheFirstTokenWorksAtAReplacedNode(t *testing.T) {
 // The cluster of docs/getting-started/deploy.md loses two of its three machines, and Alice her share of the escrow. The shares of Bob
 // and Carol and a scheduled backup of the third machine bring the application's key into new machines.
 func TestDeployedClusterSurvivesTwoMachines(t *testing.T) {
+	testtier.Slowest(t)
 	t.Parallel()
 	d := deploy(t)
 	alice, bob := d.at("alice"), d.at("bob")

@@ -16,7 +16,7 @@ import (
 
 // One directory collects all backups and escrow files of a cluster, a new cluster that replaces it, and a rekey.
 func TestCommandsPickFilesFromADirectory(t *testing.T) {
-	testtier.Long(t)
+	testtier.Slowest(t)
 	if !proctest.InOwnProcess(t) {
 		return
 	}

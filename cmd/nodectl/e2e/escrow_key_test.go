@@ -11,6 +11,7 @@ import (
 
 // Alice encrypts her escrow key, and Bob at first does not. Both keep their operator key in another directory.
 func TestEscrowKeyWithAPassphrase(t *testing.T) {
+	testtier.Slowest(t)
 	t.Parallel()
 	testtier.Programs(t, "age", "age-keygen")
 	d := newSite(t).withPeople()
@@ -92,6 +93,7 @@ nodectl dkek check alice.escrow --identity alice.key --passphrase-file wrong.txt
 
 // Bob stores his escrow key and his escrow file away, in different places.
 func TestSendShareNamesEverythingThatIsMissing(t *testing.T) {
+	testtier.Slowest(t)
 	t.Parallel()
 	d := newSite(t).withPeople()
 	alice, bob := d.at("alice"), d.at("bob")

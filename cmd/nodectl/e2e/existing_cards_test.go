@@ -15,7 +15,7 @@ import (
 // A DKEK is imported from two files at two nodes, makes a key, and is exported in two files of
 // two holders. None of it is found in the clear anywhere.
 func TestDKEKOfExistingCardsIsImportedAndExported(t *testing.T) {
-	testtier.Long(t)
+	testtier.Slowest(t)
 	t.Parallel()
 	p := proctest.StartNodes(t, 3)
 	p.Init(p.Nodes[0])

@@ -11,7 +11,7 @@ import (
 
 // Commands report what has not happened or what is at risk, and need no address for the local node.
 func TestCommandsNameWhatIsLeftToDo(t *testing.T) {
-	testtier.Long(t)
+	testtier.Slowest(t)
 	t.Parallel()
 	r := &repair{deployment: deploy(t)}
 	alice, bob, a := r.at("alice"), r.at("bob"), r.at("a")

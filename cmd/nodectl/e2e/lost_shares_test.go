@@ -37,7 +37,7 @@ func dkekStatus(p *proctest.Cluster) (d api.DKEK) {
 // Two of three nodes lose their share files, and another one its device. Nothing can fill that
 // device until the files of an export are typed in at two nodes. See docs/repair/repair-shares.md.
 func TestNoShareIsLeft(t *testing.T) {
-	testtier.Long(t)
+	testtier.Slowest(t)
 	t.Parallel()
 	p := proctest.StartCluster(t, 3)
 	public := p.CreateKey("k")
@@ -77,7 +77,7 @@ func TestNoShareIsLeft(t *testing.T) {
 // All machines are destroyed, but a backup and the files of an export are left. A new cluster
 // then gets the keys, with the same names and public keys.
 func TestAllMachinesBurn(t *testing.T) {
-	testtier.Long(t)
+	testtier.Slowest(t)
 	t.Parallel()
 	p := proctest.StartCluster(t, 3)
 	publics := map[string]crypto.PublicKey{"k": p.CreateKey("k"), "db/old": p.CreateKey("db/old")}

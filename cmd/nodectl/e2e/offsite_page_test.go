@@ -48,7 +48,7 @@ func startFetcher(at *place) *job {
 
 // A cluster is restored from the fetcher's directory alone, and the same fetcher continues with the new members.
 func TestFetchContinuesAfterARestore(t *testing.T) {
-	testtier.Long(t)
+	testtier.Slowest(t)
 	t.Parallel()
 	p, s, guide := proctest.StartCluster(t, 3), newSite(t), readPage(t, "tasks/backups.md")
 	public, shareFiles := p.CreateKey("k"), exportDKEK(p, p.Nodes[0], p.Nodes[1])

@@ -35,6 +35,7 @@ const (
 // The guests have no TPM, so the seal secret is on "another disk", as docs/tasks/seal-secret.md describes. LimitMEMLOCK is lower than in
 // the unit where this process may not raise its own limit.
 func TestPackagesUnderSystemd(t *testing.T) {
+	testtier.Slowest(t)
 	testtier.Programs(t, "git", "mmdebstrap", "systemd-nspawn", "nsenter", "ip", "openssl")
 	testtier.Root(t)
 	t.Parallel()

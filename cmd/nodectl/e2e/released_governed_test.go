@@ -46,6 +46,9 @@ func TestReleasedRekeyIsFinished(t *testing.T) {
 	t.Parallel()
 	for _, due := range []string{api.RekeyDeal, api.RekeyRewrap, api.RekeyRefill, api.RekeyDrop, api.RekeyRetire, api.RekeyDone} {
 		t.Run(due, func(t *testing.T) {
+			if due != api.RekeyDeal { // after which all other steps are due in turn
+				testtier.Slowest(t)
+			}
 			t.Parallel()
 			eachGoverned(t, "rekey-"+due, func(t *testing.T, g *governed) { g.finishRekey(t, due) })
 		})

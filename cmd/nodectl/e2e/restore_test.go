@@ -86,7 +86,7 @@ func TestRestoreByCommandLine(t *testing.T) {
 // Two of three machines are lost, and with them too many shares. Alice and Bob run the same command, which sends their
 // escrow shares without a flag for that.
 func TestTwoOperatorsRestoreWithTheirEscrowFiles(t *testing.T) {
-	testtier.Long(t)
+	testtier.Slowest(t)
 	t.Parallel()
 	p := planCluster{proctest.StartNodes(t, 3)}
 	bobDir := t.TempDir()

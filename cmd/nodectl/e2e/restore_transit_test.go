@@ -13,6 +13,7 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 // No person file, escrow file or certificate is copied to a machine, and the Transit port and a schedule return.
@@ -51,6 +52,7 @@ nodectl node commands --from custodians.backup 127.0.0.1 127.0.0.1 127.0.0.1`, "
 // Bob has lost his operator key, so the backup is restored as a new cluster, on nodes with a required audit sink.
 // Alice's command and a node are killed twice. Afterwards a Transit application needs only the new address.
 func TestANewClusterAfterALostOperatorKeySurvivesKills(t *testing.T) {
+	testtier.Slowest(t)
 	t.Parallel()
 	r := deploy(t).onNewMachines("d", "e", "f")
 	alice, bob, certificate := r.at("alice"), r.at("bob"), newServerCertificate(t)

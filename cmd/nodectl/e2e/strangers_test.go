@@ -57,7 +57,7 @@ type siege struct {
 // Without a member's key nobody gets access, changes the leader, or keeps clients from being
 // served.
 func TestSiege(t *testing.T) {
-	testtier.Long(t)
+	testtier.Slowest(t)
 	t.Parallel()
 	s := &siege{served: map[*proctest.Node]*atomic.Int64{}}
 	s.Cluster = proctest.StartCluster(t, 3, func(p *proctest.Cluster) {

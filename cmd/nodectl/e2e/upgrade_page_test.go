@@ -9,7 +9,7 @@ import (
 
 // A cluster is deployed with nodes of the previous release, which are then upgraded as the page describes.
 func TestReleasedNodesFollowTheUpgradePage(t *testing.T) {
-	testtier.Long(t)
+	testtier.Slowest(t)
 	testtier.Programs(t, "git", "tar")
 	t.Parallel()
 	released := releasetest.Previous().Nodectl(t)

@@ -76,7 +76,7 @@ var searches = []struct {
 func TestModelOfCeremonies(t *testing.T) { searchAll(t, small) }
 
 func TestModelOfMoreCeremonies(t *testing.T) {
-	testtier.Long(t)
+	testtier.Slowest(t)
 	searchAll(t, usual)
 }
 
@@ -127,7 +127,7 @@ func holds[S comparable, A fmt.Stringer](t *testing.T, m Model[S, A]) {
 
 // Each rule is needed: without it, a property is violated.
 func TestModelWithoutARule(t *testing.T) {
-	testtier.Long(t)
+	testtier.Slowest(t)
 	ceremonies := func(f Fault, change func(*Ceremonies)) func() []Property {
 		return func() []Property { return broken(as(reshares, func(m *Ceremonies) { m.Fault = f; change(m) })) }
 	}

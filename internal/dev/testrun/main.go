@@ -8,7 +8,7 @@
 //
 // With -rest it runs the tests that have not passed according to the record: those of a later tier,
 // see package testtier. With -tagged it runs the tests that a build without tags lacks. Both fail if
-// one of these tests is skipped. With -list it runs the tests that a file names, see [readList].
+// one of these tests is skipped in its own tier. With -list it runs the tests that a file names, see [readList].
 package main
 
 import (

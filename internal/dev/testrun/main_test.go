@@ -71,6 +71,25 @@ func TestRunsOfASampleModule(t *testing.T) {
 	}
 }
 
+func TestOnlyALowerTierMayOmitTheSlowestTests(t *testing.T) {
+	chosen := []test{{pkg: "p", name: "TestSlow"}}
+	for _, c := range []struct {
+		tier     string
+		outcome  outcome
+		accepted bool
+	}{
+		{testtier.Most, untilAll, true},
+		{testtier.Most, skipped, false},
+		{testtier.All, untilAll, false},
+	} {
+		t.Setenv(testtier.Variable, c.tier)
+		err := checkAllRan(chosen, []result{{Package: "p", Test: "TestSlow", Outcome: c.outcome}})
+		if (err == nil) != c.accepted {
+			t.Errorf("%q in the tier %q: got error %v", c.outcome, c.tier, err)
+		}
+	}
+}
+
 func TestSummaryHasTheFirstAndLastMessageOfEachLine(t *testing.T) {
 	var out strings.Builder
 	printSummary(&out, `    outer.go:81:     a_test.go:5: step 1

@@ -12,6 +12,8 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 // test is a top-level test or fuzz target.
@@ -84,10 +86,14 @@ func excludeByOutcome(tests []test, results []result, outcomes ...outcome) []tes
 	return slices.DeleteFunc(tests, func(t test) bool { return done[[2]string{t.pkg, t.name}] })
 }
 
-// checkAllRan fails if a chosen test has not passed, unless it runs only before a release.
+// checkAllRan fails if a chosen test has not passed, unless it belongs to a higher tier than the selected one.
 func checkAllRan(chosen []test, results []result) error {
+	accepted := []outcome{passed, untilRelease}
+	if os.Getenv(testtier.Variable) == testtier.Most {
+		accepted = append(accepted, untilAll)
+	}
 	var errs []error
-	for _, t := range excludeByOutcome(chosen, results, passed, untilRelease) {
+	for _, t := range excludeByOutcome(chosen, results, accepted...) {
 		errs = append(errs, fmt.Errorf("%s %s was skipped, so no run includes it", t.pkg, t.name))
 	}
 	return errors.Join(errs...)

@@ -1,7 +1,8 @@
 // Package testtier assigns tests to tiers, so that slow tests and those with external dependencies run only on request.
 //
 //	make test           tests that do not call this package, and require only Go
-//	make test-all       also those that call [Long], [Programs], [Files] or [Root]
+//	.ci/run             also those that call [Long], [Programs], [Files] or [Root]
+//	make test-all       also those that call [Slowest]
 //	make release-check  also those that call [Release]
 //
 // A test that belongs to a higher tier than the selected one is skipped. Otherwise a missing dependency fails the test.
@@ -14,15 +15,17 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 )
 
-// Variable is the environment variable that names the tier: empty, [All] or [BeforeRelease].
+// Variable is the environment variable that names the tier: empty, [Most], [All] or [BeforeRelease].
 const Variable = "KEYCUSTODIAN_TESTS"
 
 // The values of [Variable].
 const (
+	Most          = "most"
 	All           = "all"
 	BeforeRelease = "release"
 )
@@ -70,6 +73,15 @@ func Root(t testing.TB) {
 	}
 }
 
+// Slowest marks a test that a complete .ci/run omits, because that run must end within 90 minutes on two slow cores.
+// Use it for further seeds or rows of a test, or for a long scenario whose steps have shorter tests of their own.
+func Slowest(t testing.TB) {
+	t.Helper()
+	if tier := currentTier(t); tier == "" || tier == Most {
+		t.Skip(SkippedUntilAll + ": it is among the slowest")
+	}
+}
+
 // Release marks a test that takes many minutes, or programs that must be built first.
 func Release(t testing.TB) {
 	t.Helper()
@@ -88,8 +100,8 @@ func skipInDefaultTier(t testing.TB, why string) {
 func currentTier(t testing.TB) string {
 	t.Helper()
 	value := os.Getenv(Variable)
-	if value != "" && value != All && value != BeforeRelease {
-		t.Fatalf("%s is %q: want %q, %q or nothing", Variable, value, All, BeforeRelease)
+	if !slices.Contains([]string{"", Most, All, BeforeRelease}, value) {
+		t.Fatalf("%s is %q: want %q, %q, %q or nothing", Variable, value, Most, All, BeforeRelease)
 	}
 	return value
 }

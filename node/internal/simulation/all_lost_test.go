@@ -207,7 +207,7 @@ func (s script) withLossOfAll() script {
 
 // No seed has a legacy key, and few have all the rest in one backup, or a second new cluster.
 func TestAServiceMovesToTwoNewClusters(t *testing.T) {
-	testtier.Long(t)
+	testtier.Slowest(t)
 	restored := 0
 	restore := func(w *world) {
 		w.restoreAsNewCluster(w.dkekCopies[restored], w.backups[len(w.backups)-1])

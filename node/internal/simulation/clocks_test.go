@@ -14,7 +14,7 @@ import (
 const firstClockSeed = 1000
 
 func TestWrongClocks(t *testing.T) {
-	testtier.Long(t)
+	testtier.Slowest(t)
 	simulate(t, slices.Values([]uint64{1002, 1005, 1008}))
 }
 

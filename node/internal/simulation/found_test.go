@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/internal/dev/mutant"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 type knownFault struct {
@@ -55,6 +56,7 @@ const searchTime = 5 * time.Minute
 // Under a mutant, a subtest runs one seed after the other, and fails when its fault shows. Other failures do not count.
 // Without a mutant there is nothing to search for.
 func TestKnownFaultsAreFound(t *testing.T) {
+	testtier.Slowest(t)
 	for _, fault := range slices.Concat(knownFaults, mixedFaults) {
 		t.Run(fault.name, func(t *testing.T) {
 			shows, needed := regexp.MustCompile(fault.failure), func(a action) bool { return a.name == fault.action }

@@ -219,7 +219,7 @@ func TestSimulation(t *testing.T) {
 }
 
 func TestMoreSeeds(t *testing.T) {
-	testtier.Long(t)
+	testtier.Slowest(t)
 	simulate(t, between(fewSeeds+1, usualSeeds))
 }
 

@@ -15,7 +15,7 @@ var rounds = flag.Uint64("rounds", 2, "how many seeds TestSingleFaults runs for 
 
 // TestSingleFaults runs each fault that defeats a lone node in clusters of each size, with few other steps.
 func TestSingleFaults(t *testing.T) {
-	testtier.Long(t)
+	testtier.Slowest(t)
 	faults := map[string]action{
 		"revert": diskActions()[0], "lost_write": diskActions()[1], "lone_start": servedActions()[0], "clock": clockJumpActions()[0],
 	}

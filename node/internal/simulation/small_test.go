@@ -12,7 +12,7 @@ import (
 const firstSmallSeed = 10_000
 
 func TestSmallClusters(t *testing.T) {
-	testtier.Long(t)
+	testtier.Slowest(t)
 	simulate(t, slices.Values([]uint64{10294, 10296, 20093, 20174, 21043, 23235}))
 }
 
