@@ -34,8 +34,9 @@ func TestOnlyARecentCRLOfTheKeyIsRecorded(t *testing.T) {
 		issuer := &x509.Certificate{Subject: pkix.Name{CommonName: "CA"}, SubjectKeyId: []byte{1}, KeyUsage: x509.KeyUsageCRLSign}
 		const numEntries = 3000 // several commands
 		newCRL := func(key crypto.Signer, number int64, age time.Duration) []byte {
+			issued := time.Now().Add(-age)
 			list := &x509.RevocationList{
-				Number: big.NewInt(number), ThisUpdate: time.Now().Add(-age), NextUpdate: time.Now().Add(time.Minute),
+				Number: big.NewInt(number), ThisUpdate: issued, NextUpdate: issued.Add(time.Minute),
 			}
 			for serial := range int64(numEntries) {
 				list.RevokedCertificateEntries = append(list.RevokedCertificateEntries,
