@@ -19,6 +19,7 @@ var curveCAScript string
 
 // A CA whose key is in SoftHSM2 exchanges requests, certificates and CRLs with OpenSSL.
 func TestACAOnGenericCurves(t *testing.T) {
+	testtier.Slowest(t)
 	testtier.Programs(t, "openssl", "softhsm2-util")
 	t.Parallel()
 	program, err := exec.LookPath(realCommand)

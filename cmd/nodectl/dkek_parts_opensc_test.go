@@ -15,6 +15,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/hsm/applet"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
@@ -38,6 +39,7 @@ func (z *zeroFirst) Transmit(command []byte) []byte {
 // sc-hsm-tool divides the password of a share file among three custodians, and two of them import
 // the file. The password begins with a zero byte: sc-hsm-tool itself cannot open such a file.
 func TestImportByCustodiansOfOpenSC(t *testing.T) {
+	testtier.Slowest(t)
 	if !proctest.InOwnProcess(t) {
 		return
 	}

@@ -11,11 +11,13 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/demo"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node"
 )
 
 // A software cluster moves to SoftHSM2 tokens, as docs/tasks/pkcs11-token.md says. They hold no Ed25519 keys.
 func TestASoftwareClusterMovesToTokens(t *testing.T) {
+	testtier.Slowest(t)
 	if !proctest.InOwnProcess(t) {
 		return
 	}

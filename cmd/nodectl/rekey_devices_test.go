@@ -18,6 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/hsm/applet"
 	"github.com/keycustodian/keycustodian/hsm/pcsc/pcsctest"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -74,6 +75,7 @@ func startWithABlankCard(t *testing.T, nodes string) *proctest.Dev {
 }
 
 func TestAStolenNodeAmongMixedDevices(t *testing.T) {
+	testtier.Slowest(t)
 	if !proctest.InOwnProcess(t) {
 		return
 	}

@@ -7,11 +7,13 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
 // A cluster of SoftHSM2 tokens loses two of its three machines, and later all of them. Each restore fills blank tokens.
 func TestAClusterOfTokensIsRestored(t *testing.T) {
+	testtier.Slowest(t)
 	if !proctest.InOwnProcess(t) {
 		return
 	}

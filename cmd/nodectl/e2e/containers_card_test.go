@@ -17,6 +17,7 @@ import (
 // docs/getting-started/containers.md#use-cards runs as printed, with emulated cards and one enrolled type. Node a is the
 // only member, so no software device can have made the signature.
 func TestAContainerUsesACard(t *testing.T) {
+	testtier.Slowest(t)
 	requireDocker(t)
 	testtier.Programs(t, "pcscd", "jq")
 	t.Parallel()

@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/drivers"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/testyubihsm"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -114,6 +115,7 @@ func (p *yubiHSMCluster) drill(n *proctest.Node) {
 
 // A cluster of YubiHSMs is set up, runs drills, survives the troubles of its devices, and replaces a device and a node.
 func TestLifeOfAYubiHSMCluster(t *testing.T) {
+	testtier.Slowest(t)
 	if !proctest.InOwnProcess(t) {
 		return
 	}

@@ -14,6 +14,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/demo"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -64,6 +65,7 @@ type fault struct {
 // Counts decide when the test ends. KEYCUSTODIAN_SEED repeats which fault happens to which
 // node in which order, and what remains of torn files. The times depend on the machine.
 func TestChaos(t *testing.T) {
+	testtier.Slowest(t)
 	t.Parallel()
 	if testing.Short() {
 		t.Skip("takes long")

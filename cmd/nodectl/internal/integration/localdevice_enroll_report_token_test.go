@@ -7,10 +7,12 @@ import (
 	"os/exec"
 	"testing"
 
+	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/dev/testyubihsm"
 )
 
 func TestReportsOfTokensDiffer(t *testing.T) {
+	testtier.Slowest(t)
 	const pin, soPIN, label, owned = testyubihsm.PIN, "partition owner", "token of Alice", "&initialised=yes"
 	for module, v := range map[string]struct {
 		uri  string
