@@ -51,7 +51,7 @@ var namesRemedy = regexp.MustCompile(`nodectl |docs/repair/|replace this device|
 // Each trial flips one bit on the disk of one stopped node. That node must then work, or name a remedy. The other
 // nodes must work in any case.
 func TestBitFlipsInEveryKindOfFile(t *testing.T) {
-	testtier.Long(t)
+	testtier.Slowest(t)
 	clustertest.NeedsOwnRaft(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
@@ -257,7 +257,7 @@ func wantRestartWarning(t *testing.T, f *clustertest.Fixture, m *nodetest.Member
 }
 
 func TestRotAtEveryNodeIsRepairedBeforeAPowerCut(t *testing.T) {
-	testtier.Long(t)
+	testtier.Slowest(t)
 	clustertest.NeedsOwnRaft(t)
 	t.Parallel()
 	for _, requested := range []bool{true, false} {

@@ -19,7 +19,7 @@ type onlyHostLog struct{ node.HostLog }
 // Custodians that are idle for an hour add nothing to the host's log. If the log does not tell its
 // term, each custodian asks for a barrier once a minute.
 func TestIdleCustodiansAndTheHostsLog(t *testing.T) {
-	testtier.Long(t)
+	testtier.Slowest(t)
 	clustertest.SkipUnderRace(t)
 	t.Parallel()
 	for name, test := range clustertest.SampleCases(t, map[string]struct {
@@ -57,7 +57,7 @@ func TestIdleCustodiansAndTheHostsLog(t *testing.T) {
 // A custodian whose others do not answer needs barriers to know that its state is current. It asks
 // for few.
 func TestACustodianThatIsLeftAloneOnTheHostsLog(t *testing.T) {
-	testtier.Long(t)
+	testtier.Slowest(t)
 	clustertest.SkipUnderRace(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

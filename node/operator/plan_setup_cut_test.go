@@ -123,7 +123,7 @@ func setUpWithPowerCut(t *testing.T, writes int) (wasCut bool) {
 }
 
 func TestSetupResumesAfterAPowerCut(t *testing.T) {
-	testtier.Long(t)
+	testtier.Slowest(t)
 	t.Parallel()
 	clustertest.NeedsOwnRaft(t)
 	for writes, wasCut := 0, true; wasCut; writes++ {

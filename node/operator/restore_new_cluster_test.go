@@ -148,6 +148,7 @@ func (s *restoring) checkProtected() {
 }
 
 func TestANewClusterReplacesLostOperatorKeys(t *testing.T) {
+	testtier.Slowest(t)
 	withRestore(t, func(t *testing.T, original *restoring) {
 		original.protect()
 		original.CrashAll(original.nodes...)

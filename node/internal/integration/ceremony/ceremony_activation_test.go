@@ -287,7 +287,7 @@ func TestNoSuccessorBeforeTheEnd(t *testing.T) {
 // Status says which holder of staged shares does not answer and is needed. Meanwhile,
 // drills use the shares in force.
 func TestDrillBesideStagedShares(t *testing.T) {
-	testtier.Long(t)
+	testtier.Slowest(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s := startSlowProof(t, 5)

@@ -86,7 +86,7 @@ func clockWarnings(t *testing.T, m *nodetest.Member) string {
 // If the leader's clock is wrong by hours, every member still works with the defaults,
 // and the status of every member names the wrong clock.
 func TestTheLeadersClockIsWrong(t *testing.T) {
-	testtier.Long(t)
+	testtier.Slowest(t)
 	t.Parallel()
 	clustertest.SkipUnderRace(t)
 	for name, ahead := range clustertest.SampleCases(t,

@@ -22,7 +22,7 @@ import (
 
 // A backup of each step is restored at each later step. The rekey is never undone, and goes on from there.
 func TestRestoreDuringARekey(t *testing.T) {
-	testtier.Long(t)
+	testtier.Slowest(t)
 	clustertest.NeedsOwnRaft(t)
 	t.Parallel()
 	// The stages are: before, dealt, rewrapped, one and two devices refilled, dropped, retired.

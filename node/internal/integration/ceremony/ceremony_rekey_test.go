@@ -99,7 +99,7 @@ func (r *rekeying) load() (stop func()) {
 
 // A node dies at each point of each step. The step is opened again, and nothing is lost.
 func TestCrashInRekey(t *testing.T) {
-	testtier.Long(t)
+	testtier.Slowest(t)
 	t.Parallel()
 	type row struct {
 		step, point string

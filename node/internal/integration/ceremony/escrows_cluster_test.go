@@ -172,7 +172,7 @@ func TestEscrowOutlastsARestore(t *testing.T) {
 }
 
 func TestEscrowOutlastsItsCeremony(t *testing.T) {
-	testtier.Long(t)
+	testtier.Slowest(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		var ahead atomic.Int64

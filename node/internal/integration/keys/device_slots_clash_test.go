@@ -46,7 +46,7 @@ func (d *numbered) Unwrap(ctx context.Context, slot hsm.Slot, blob []byte, attri
 // A device that cannot hold two keys at once holds the one that was used last. Upkeep does not evict one
 // for the other.
 func TestKeysThatExcludeEachOther(t *testing.T) {
-	testtier.Long(t)
+	testtier.Slowest(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		devices := make([]*numbered, 2)

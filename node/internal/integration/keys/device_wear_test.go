@@ -249,7 +249,7 @@ func TestAFailedSignatureIsNoRefusedWrite(t *testing.T) {
 
 // A login that fails without costing a try is paused like any other write.
 func TestACardRefusesEveryLogin(t *testing.T) {
-	testtier.Long(t)
+	testtier.Slowest(t)
 	t.Parallel()
 	clustertest.SkipUnderRace(t)
 	synctest.Test(t, func(t *testing.T) {
@@ -405,7 +405,7 @@ func TestAScratchCardRefusesWrites(t *testing.T) {
 // If a scratch card with the DKEK refuses to be erased, the status warns, and the node seldom retries until the
 // card is replugged.
 func TestAScratchCardRefusesItsErasureForADay(t *testing.T) {
-	testtier.Long(t)
+	testtier.Slowest(t)
 	t.Parallel()
 	clustertest.SkipUnderRace(t)
 	synctest.Test(t, func(t *testing.T) {

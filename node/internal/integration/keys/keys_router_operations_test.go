@@ -37,7 +37,7 @@ func equalDevices(n int, takes time.Duration) (devices []*slowDevice) {
 // The other devices do all the work while one makes a key for 20 seconds or is gone. Later it does its
 // part again.
 func TestOthersWorkForADevice(t *testing.T) {
-	testtier.Long(t)
+	testtier.Slowest(t)
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		const takes = 30 * time.Millisecond

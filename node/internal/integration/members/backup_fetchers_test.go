@@ -44,7 +44,7 @@ func (f *fixture) wantFetchers(want ...api.OffsiteFetcher) {
 }
 
 func TestEachFetcherIsJudgedByItsOwnConfirmations(t *testing.T) {
-	testtier.Long(t)
+	testtier.Slowest(t)
 	withFixture(t, 3, nodetest.Options{}, func(f *fixture) {
 		m := f.Members[0]
 		time.Sleep(overdue)

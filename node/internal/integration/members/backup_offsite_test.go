@@ -101,7 +101,7 @@ func TestStatusReportsWhatALossOfAllNodesWouldLose(t *testing.T) {
 }
 
 func TestALateFetcherMakesTheProtectionBad(t *testing.T) {
-	testtier.Long(t)
+	testtier.Slowest(t)
 	withFixture(t, 2, nodetest.Options{}, func(f *fixture) {
 		m := f.Members[0]
 		clustertest.MakeKey(f.t, m, "any")

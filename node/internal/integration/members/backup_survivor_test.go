@@ -155,7 +155,7 @@ func (silentReporter) StartProgress(string) func() { return func() {} }
 
 // A node that was cut off writes its backup long after the others have written a newer one.
 func TestALaggingSurvivorsBackupIsNoDivergedCopy(t *testing.T) {
-	testtier.Long(t)
+	testtier.Slowest(t)
 	withFixture(t, 3, nodetest.Options{}, func(f *fixture) {
 		lagging, other := f.Members[0], f.Members[1]
 		f.schedule(lagging, 0)

@@ -16,7 +16,7 @@ import (
 // A configured address at which no member answers causes one warning. So does a node's
 // new address that the others do not accept. Both are tried again all the time.
 func TestAddressesThatLeadNowhereAreLoggedOnce(t *testing.T) {
-	testtier.Long(t)
+	testtier.Slowest(t)
 	t.Parallel()
 	noAddressRace(t)
 	synctest.Test(t, func(t *testing.T) {
