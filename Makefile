@@ -43,7 +43,7 @@ $(TESTING): export GOFLAGS := $(SHARED) $(NO_INLINING) $(NEWEST)
 oldest modules etcdraft: export GOFLAGS := $(SHARED) $(NO_INLINING)
 rig: export GOFLAGS := $(SHARED) $(NEWEST)
 # The compiler, the linker and the nodes under test are faster if they collect garbage less often.
-demo generate test plain-rest hardware faults hosted oldest stalls: export GOGC ?= 400
+demo generate test hardware faults hosted oldest stalls: export GOGC ?= 400
 
 .PHONY: help demo stalls build build-hardware packages packages-check deps test test-all test-rest plain plain-rest hardware faults modules etcdraft slowest
 .PHONY: generate oldest
