@@ -15,6 +15,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/internal/dev/testissuer"
 	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
 // docs/getting-started/use-a-key.md works as it is pasted. Then hvac runs the scenario that it runs at the agent, and logs in as the
@@ -35,8 +36,9 @@ func TestUseAKey(t *testing.T) {
 	goEnv, err := exec.Command("go", "env", "GOROOT", "GOCACHE").Output()   // so that go run compiles only the program
 	s.must(err)
 	goRoot, goCache, _ := strings.Cut(strings.TrimSpace(string(goEnv)), "\n")
-	second.run("export PATH='" + goRoot + "/bin':$PATH GOCACHE='" + goCache + "' GOFLAGS='" +
-		os.Getenv("GOFLAGS") + " " + proctest.Trimpath() + " -modfile='")
+	goFlags := os.Getenv("GOFLAGS") + " " + proctest.Trimpath() + " -modfile="
+	second.run("export PATH=" + words.ShellQuote(goRoot+"/bin") + ":$PATH GOCACHE=" + words.ShellQuote(goCache) +
+		" GOFLAGS=" + words.ShellQuote(goFlags))
 	second.run("go telemetry off")
 	program := regexp.MustCompile("(?s)`([\\w.]+)`:\n\n```python\n(.*?)```")
 	for _, file := range program.FindAllSubmatch(read(filepath.Join(docs, use.name)), -1) {
