@@ -20,13 +20,13 @@ GOVULNCHECK := golang.org/x/vuln/cmd/govulncheck@v1.11.0
 
 # Our own programs are built and tested with the module versions of this file. go.mod requires the oldest versions
 # that work, for programs that embed nodes: `make oldest` tests those.
-NEWEST := -modfile=$(CURDIR)/internal/dev/newest/newest.mod
+NEWEST := -modfile=$(CURDIR)/dev/newest/newest.mod
 
 # go test, with a record of each test's result and time. Tests that wait leave room for others.
 RECORD  := $(CURDIR)/bin/tests.jsonl
-TESTRUN := go run ./internal/dev/testrun -record $(RECORD)
+TESTRUN := go run ./dev/testrun -record $(RECORD)
 GOTEST  := -vet=off -p=3 -parallel=4 -timeout=40m
-# The tier of the tests that follow the first: see internal/dev/testtier.
+# The tier of the tests that follow the first: see dev/testtier.
 TIER    ?= all
 ALL     := KEYCUSTODIAN_TESTS=$(TIER)
 SIDE_BY_SIDE := $(MAKE) --no-print-directory --output-sync=target
@@ -101,7 +101,7 @@ packages-check: deps packages ## Build the packages, check the debs with lintian
 site: ## Build the manual as a website in bin/site, and check its links and code blocks. Requires mkdocs, mkdocs-material and python3-markdown-it.
 	rm -rf bin/.site-pages
 	go test -vet=off ./cmd/nodectl ./node/api -run '^TestReferenceOf(Commands|Routes)$$' -update
-	PYTHONDONTWRITEBYTECODE=1 mkdocs build -f internal/dev/site/mkdocs.yml
+	PYTHONDONTWRITEBYTECODE=1 mkdocs build -f dev/site/mkdocs.yml
 
 # With empty caches, the modules are downloaded while the standard library is compiled.
 test: ## Run the tests that require only Go (takes minutes).
@@ -110,7 +110,7 @@ test: ## Run the tests that require only Go (takes minutes).
 	$(TESTRUN) -- $(GOTEST) ./...
 
 generate: ## Rewrite the generated files.
-	internal/dev/generate.sh
+	dev/generate.sh
 
 test-all: deps test ## Run the fast and the slow tests, including those with other programs and emulated hardware. Requires root, and installs missing Debian packages.
 	@$(MAKE) --no-print-directory test-rest
@@ -125,7 +125,7 @@ plain: test plain-rest ## Run the fast and the slow tests that need no build tag
 # The tests with real processes run first. They keep two cores busy, and need more processor time beside other clusters.
 # The tests of fsm and the model use the cores that the first, sequential ones leave idle.
 plain-rest: deps
-	$(ALL) $(TESTRUN) -rest -- $(GOTEST) ./cmd/nodectl/e2e ./fsm ./internal/dev/model
+	$(ALL) $(TESTRUN) -rest -- $(GOTEST) ./cmd/nodectl/e2e ./fsm ./dev/model
 	$(ALL) $(TESTRUN) -rest -- $(GOTEST) $$(go list ./... | grep -v '/e2e$$')
 
 hardware: deps ## Test with emulated cards, SoftHSM2 and NSS. Requires root.
@@ -146,14 +146,14 @@ slowest: ## List the 20 slowest tests since `make test` last started.
 	@$(TESTRUN) -slowest 20
 
 race: deps ## Run selected tests under the race detector.
-	$(ALL) $(TESTRUN) -mode race -list internal/dev/testrun/race.txt -- $(GOTEST) -race -short
+	$(ALL) $(TESTRUN) -mode race -list dev/testrun/race.txt -- $(GOTEST) -race -short
 
 # Not the tests of the source tree, which run nothing of the product, nor the model, in which nothing is concurrent.
 race-all: deps ## Run all tests of the product under the race detector.
-	$(ALL) $(TESTRUN) -mode race -- $(GOTEST) -timeout=60m -race -short $$(go list ./... | grep -vE '/internal/dev/(model|mutant|repotest)$$')
+	$(ALL) $(TESTRUN) -mode race -- $(GOTEST) -timeout=60m -race -short $$(go list ./... | grep -vE '/dev/(model|mutant|repotest)$$')
 
 hosted: deps ## Run selected cluster tests with nodes that are embedded in a host program.
-	$(ALL) KEYCUSTODIAN_TEST_HOSTED=1 $(TESTRUN) -mode hosted -list internal/dev/testrun/hosted.txt -- $(GOTEST) -short
+	$(ALL) KEYCUSTODIAN_TEST_HOSTED=1 $(TESTRUN) -mode hosted -list dev/testrun/hosted.txt -- $(GOTEST) -short
 
 # Not the simulation, which draws for each run whether it has a host.
 hosted-all: deps ## Run all cluster tests with nodes that are embedded in a host program.
@@ -214,7 +214,7 @@ ERASING := ./internal/secret ./internal/caller/callerkey ./internal/keys/private
 
 # With all tags at once, every file is seen in one of two builds. The second has only the packages with such files.
 TAGS   := faults,rig,pkcs11
-TAGGED  = $$(grep -rlE --include='*.go' '^//go:build .*(faults|rig|pkcs11)' cmd hsm internal node | sed 's|^|./|; s|/[^/]*$$||' | sort -u)
+TAGGED  = $$(grep -rlE --include='*.go' '^//go:build .*(faults|rig|pkcs11)' cmd dev hsm internal node | sed 's|^|./|; s|/[^/]*$$||' | sort -u)
 
 # staticcheck fails with -modfile. An overlay selects the same versions, so it can reuse the packages of the tests.
 NEWEST_OVERLAY := $(CURDIR)/bin/newest.json
@@ -224,7 +224,7 @@ check: deps ## Run gofmt, go vet and staticcheck. Installs the same Debian packa
 	go vet ./...
 	go vet -tags $(TAGS) $(TAGGED)
 	GOFLAGS='$(SHARED)' GOBIN=$(CURDIR)/bin go install $(STATICCHECK)
-	echo '{"Replace": {"go.mod": "internal/dev/newest/newest.mod", "go.sum": "internal/dev/newest/newest.sum"}}' >$(NEWEST_OVERLAY)
+	echo '{"Replace": {"go.mod": "dev/newest/newest.mod", "go.sum": "dev/newest/newest.sum"}}' >$(NEWEST_OVERLAY)
 	GOFLAGS='$(SHARED) $(NO_INLINING) -overlay=$(NEWEST_OVERLAY)' bin/staticcheck ./...
 	GOFLAGS='$(SHARED) $(NO_INLINING) -overlay=$(NEWEST_OVERLAY)' bin/staticcheck -tags $(TAGS) $(TAGGED)
 	cd node/etcdraft && export GOFLAGS='$(SHARED) $(NO_INLINING)' && \
@@ -235,8 +235,8 @@ check: deps ## Run gofmt, go vet and staticcheck. Installs the same Debian packa
 # In a copy of the sources, because govulncheck fails with -modfile.
 vuln: ## Check the programs for known vulnerabilities. Requires the network, gcc, pkg-config and libpcsclite-dev.
 	GOBIN=$(CURDIR)/bin go install $(GOVULNCHECK)
-	copy=$$(mktemp -d) && trap 'rm -rf "$$copy"' EXIT && cp -R cmd dkek fsm hsm internal node transport "$$copy" && \
-		cd "$$copy" && cp internal/dev/newest/newest.mod go.mod && cp internal/dev/newest/newest.sum go.sum && \
+	copy=$$(mktemp -d) && trap 'rm -rf "$$copy"' EXIT && cp -R cmd dev dkek fsm hsm internal node transport "$$copy" && \
+		cd "$$copy" && cp dev/newest/newest.mod go.mod && cp dev/newest/newest.sum go.sum && \
 		GOEXPERIMENT=runtimesecret $(CURDIR)/bin/govulncheck $(if $(VULNDB),-db $(VULNDB)) \
 			-tags pkcs11 ./cmd/nodectl ./cmd/age-plugin-keycustodian
 
@@ -279,13 +279,13 @@ performance: deps build ## Run the benchmarks and update the manual's figures (t
 	  [ -n "$(KEYS)$(ROWS)" ] || $(BENCH) -bench '^BenchmarkSignP256$$/=1$$' ./node; \
 	  [ -n "$(KEYS)$(ROWS)" ] || $(BENCH) -bench '^BenchmarkValue$$' ./node/envelope; \
 	  echo "openbao: $$OPENBAO_VERSION"; echo "note: $$NOTE"; \
-	} | go run ./internal/dev/performance -record $(if $(KEYS),large,main) $(if $(ROWS)$(SCALE)$(AGAINST)$(PROFILES),-out bin/.performance)
+	} | go run ./dev/performance -record $(if $(KEYS),large,main) $(if $(ROWS)$(SCALE)$(AGAINST)$(PROFILES),-out bin/.performance)
 
 chaos: deps ## Inject every known fault into five nodes under load. Requires root.
 	$(ALL) KEYCUSTODIAN_CHAOS=full go test -timeout 60m -tags faults -run '^TestChaos$$' -v ./cmd/nodectl/e2e/faults
 
 model: ## Search the model of key sharing for forbidden states (takes over an hour and 4 GB of memory).
-	$(ALL) KEYCUSTODIAN_TESTS=release go test -count=1 -p 1 -parallel 1 -timeout 240m -run '^TestModel' -v ./internal/dev/model ./fsm
+	$(ALL) KEYCUSTODIAN_TESTS=release go test -count=1 -p 1 -parallel 1 -timeout 240m -run '^TestModel' -v ./dev/model ./fsm
 
 simulate: TIME ?= 10m
 simulate: ## Simulate random faults in the product, and then in its log, each for TIME (default 10m).
@@ -295,18 +295,18 @@ simulate: ## Simulate random faults in the product, and then in its log, each fo
 # It requires an installed Go toolchain, because go cannot apply an overlay to a toolchain in the module cache.
 simulate-seeded: TIME ?= 10m
 simulate-seeded: ## Run the simulation with reproducible goroutine scheduling for TIME (default 10m).
-	go run ./internal/dev/seeded -count=1 -timeout 0 -run '^TestSimulation$$' -v ./node/internal/simulation -for $(TIME)
+	go run ./dev/seeded -count=1 -timeout 0 -run '^TestSimulation$$' -v ./node/internal/simulation -for $(TIME)
 
 stalls: STALLED ?= ./node/... ./transport
 stalls: COUNT ?= 1
 stalls: ## Pause goroutines at random to expose flaky tests. Tests the packages in STALLED (default ./node/... ./transport) COUNT times (default 1).
-	$(ALL) go run ./internal/dev/seeded -stalls -count=$(COUNT) -p=6 -parallel=8 -timeout=60m $(STALLED)
+	$(ALL) go run ./dev/seeded -stalls -count=$(COUNT) -p=6 -parallel=8 -timeout=60m $(STALLED)
 
 mutants: deps ## Remove each safety check in turn, and verify that its test fails.
-	KEYCUSTODIAN_TESTS=release go test -vet=off -run '^TestMutantsAreSeen$$' -v -parallel 6 -timeout 180m ./internal/dev/repotest
+	KEYCUSTODIAN_TESTS=release go test -vet=off -run '^TestMutantsAreSeen$$' -v -parallel 6 -timeout 180m ./dev/repotest
 
 released: deps ## Record the stored data and the documented names of COMMIT (default HEAD) for the compatibility tests.
-	internal/dev/samples/record.sh $(or $(COMMIT),HEAD)
+	dev/samples/record.sh $(or $(COMMIT),HEAD)
 
 COMPOSE := $(shell docker compose version >/dev/null 2>&1 && echo docker compose || echo docker-compose) -f docker/compose.yaml
 # The stage of the rig's image that has only Debian's packages. With a name, Docker keeps it for the next build.

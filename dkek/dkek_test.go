@@ -7,8 +7,8 @@ import (
 	"github.com/hashicorp/vault/shamir"
 	"pgregory.net/rapid"
 
+	"github.com/keycustodian/keycustodian/dev/testtier"
 	"github.com/keycustodian/keycustodian/dkek"
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 

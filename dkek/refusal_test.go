@@ -6,8 +6,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/keycustodian/keycustodian/dev/testtier"
 	"github.com/keycustodian/keycustodian/dkek"
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 

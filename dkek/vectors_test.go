@@ -10,8 +10,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/keycustodian/keycustodian/dev/testtier"
 	"github.com/keycustodian/keycustodian/dkek"
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 // testdata/vectors.json was made by testdata/vectors.py, which is written from docs/format.md

@@ -29,10 +29,10 @@ FROM golang:1.27-bookworm AS build
 RUN apt-get update && apt-get install -y --no-install-recommends libpcsclite-dev pkg-config && rm -rf /var/lib/apt/lists/*
 WORKDIR /src
 COPY go.mod ./
-COPY internal/dev/newest ./internal/dev/newest
-RUN go mod download -modfile=internal/dev/newest/newest.mod
+COPY dev/newest ./dev/newest
+RUN go mod download -modfile=dev/newest/newest.mod
 COPY . .
-RUN GOEXPERIMENT=runtimesecret go build -modfile=internal/dev/newest/newest.mod -trimpath -tags pkcs11 -o /nodectl ./cmd/nodectl
+RUN GOEXPERIMENT=runtimesecret go build -modfile=dev/newest/newest.mod -trimpath -tags pkcs11 -o /nodectl ./cmd/nodectl
 
 FROM runtime AS release
 USER root

@@ -11,9 +11,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/keycustodian/keycustodian/dev/testtier"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/auditlog"
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 // The receiver docs/examples/call-approvers.py gets all records of a cluster, twice.

@@ -5,8 +5,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/keycustodian/keycustodian/dev/testtier"
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 func (l *lab) remembers(o *fsm.CeremonyRequest) bool { return l.row(o) != nil }

@@ -9,8 +9,8 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/keycustodian/keycustodian/dev/testtier"
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 // Another program, written from fsm/FORMAT.md alone, reads what this one wrote.

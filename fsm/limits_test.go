@@ -7,9 +7,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/keycustodian/keycustodian/dev/testtier"
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 func TestTimeNeverRunsBackwards(t *testing.T) {

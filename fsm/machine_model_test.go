@@ -10,10 +10,10 @@ import (
 	"testing"
 	"time"
 
+	"github.com/keycustodian/keycustodian/dev/model"
+	"github.com/keycustodian/keycustodian/dev/testtier"
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/dev/model"
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 // walked are the models that the random walks use.

@@ -9,9 +9,9 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/keycustodian/keycustodian/dev/testtier"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 // branch returns a lab that continues from the state of l on its own, with its own request IDs unless id is 0.

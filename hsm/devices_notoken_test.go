@@ -5,7 +5,7 @@ package hsm_test
 import (
 	"testing"
 
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+	"github.com/keycustodian/keycustodian/dev/testtier"
 )
 
 // The column for tokens is measured only with the tag pkcs11.

@@ -5,10 +5,10 @@ package hsm_test
 import (
 	"testing"
 
+	"github.com/keycustodian/keycustodian/dev/testtier"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/hsm/pkcs11"
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 func TestDevicesTableWithTokens(t *testing.T) {

@@ -64,7 +64,7 @@ func (b *build) goCommand(args ...string) *exec.Cmd {
 func (b *build) flags() []string {
 	// go.mod lists the oldest supported versions of the dependencies. Releases use the newest, from newest.mod.
 	// They are built without profile-guided optimisation, which made no measurable difference to the benchmarks.
-	flags := []string{"-modfile=internal/dev/newest/newest.mod", "-trimpath"}
+	flags := []string{"-modfile=dev/newest/newest.mod", "-trimpath"}
 	if b.hardware {
 		return append(flags, "-tags=pkcs11", "-buildmode=pie", "-ldflags=-s -extldflags=-Wl,-z,relro,-z,now")
 	}

@@ -14,7 +14,7 @@ import (
 )
 
 var (
-	notProduct = regexp.MustCompile(`^(\..+|internal/dev|packaging|clients)$|(test|testdata|/e2e|/simulation|_test\.go)$`)
+	notProduct = regexp.MustCompile(`^(\..+|dev|packaging|clients)$|(test|testdata|/e2e|/simulation|_test\.go)$`)
 	// namedFile matches a word that names a file of the source tree or of a package: a page, a file in one of the
 	// tree's directories, or a path below /usr/share.
 	namedFile = regexp.MustCompile(`(?:^|[\s("=])(` +

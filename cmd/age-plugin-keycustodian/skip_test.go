@@ -10,8 +10,8 @@ import (
 
 	"filippo.io/age/plugin"
 
-	"github.com/keycustodian/keycustodian/internal/dev/testage"
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+	"github.com/keycustodian/keycustodian/dev/testage"
+	"github.com/keycustodian/keycustodian/dev/testtier"
 	"github.com/keycustodian/keycustodian/node"
 	keyage "github.com/keycustodian/keycustodian/node/agent/age"
 	"github.com/keycustodian/keycustodian/node/api"

@@ -11,7 +11,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/help"
-	"github.com/keycustodian/keycustodian/internal/dev/testpage"
+	"github.com/keycustodian/keycustodian/dev/testpage"
 )
 
 // sharedFlags defines the groups of flags that the page describes only once. A group consists of the flags that two

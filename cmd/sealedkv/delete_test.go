@@ -6,7 +6,7 @@ import (
 	"syscall"
 	"testing"
 
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+	"github.com/keycustodian/keycustodian/dev/testtier"
 )
 
 // Nobody requests a rewrap between the rotation and the deletion.

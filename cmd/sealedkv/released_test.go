@@ -6,8 +6,8 @@ import (
 	"syscall"
 	"testing"
 
-	"github.com/keycustodian/keycustodian/internal/dev/releasetest"
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+	"github.com/keycustodian/keycustodian/dev/releasetest"
+	"github.com/keycustodian/keycustodian/dev/testtier"
 )
 
 // A release leaves a snapshot, later log entries and a backup. Each has a data key and a version of the cluster's key.

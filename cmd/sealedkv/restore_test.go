@@ -8,7 +8,7 @@ import (
 	"syscall"
 	"testing"
 
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+	"github.com/keycustodian/keycustodian/dev/testtier"
 )
 
 // The database is restored from a backup that has no key of today: no data key, no key for names,

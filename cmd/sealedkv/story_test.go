@@ -10,7 +10,7 @@ import (
 	"syscall"
 	"testing"
 
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+	"github.com/keycustodian/keycustodian/dev/testtier"
 	nodeapi "github.com/keycustodian/keycustodian/node/api"
 )
 

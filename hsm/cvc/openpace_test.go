@@ -8,8 +8,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/keycustodian/keycustodian/dev/testtier"
 	"github.com/keycustodian/keycustodian/hsm/cvc"
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 func runProgram(t *testing.T, line string) []byte {

@@ -12,13 +12,13 @@ import (
 	"testing"
 	"time"
 
+	"github.com/keycustodian/keycustodian/dev/testtier"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/applet"
 	"github.com/keycustodian/keycustodian/hsm/drivers"
 	"github.com/keycustodian/keycustodian/hsm/enrol"
 	"github.com/keycustodian/keycustodian/hsm/pcsc"
 	"github.com/keycustodian/keycustodian/hsm/pcsc/pcsctest"
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 // blankCard puts a blank card into the n-th reader, and waits until the driver finds it there.

@@ -21,8 +21,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/keycustodian/keycustodian/dev/testtier"
 	"github.com/keycustodian/keycustodian/hsm/helper"
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 // The requests that the tests' helpers know. Any other request is returned unchanged.

@@ -11,9 +11,9 @@ import (
 	"syscall"
 	"testing"
 
+	"github.com/keycustodian/keycustodian/dev/testtier"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/pkcs11"
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 // A token whose folder cannot be written is not called gone, and can be used again as soon as the folder

@@ -7,10 +7,10 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/keycustodian/keycustodian/dev/testyubihsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/hsm/pkcs11"
-	"github.com/keycustodian/keycustodian/internal/dev/testyubihsm"
 )
 
 // suitePINs translates the PINs of the conformance suite, which have six digits, into those of a YubiHSM.

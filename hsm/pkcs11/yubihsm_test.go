@@ -12,10 +12,10 @@ import (
 	"syscall"
 	"testing"
 
+	"github.com/keycustodian/keycustodian/dev/testyubihsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/hsm/pkcs11"
-	"github.com/keycustodian/keycustodian/internal/dev/testyubihsm"
 )
 
 // yubiHSM is a stand-in for a YubiHSM 2, which the driver reaches through Yubico's module.

@@ -10,8 +10,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/keycustodian/keycustodian/dev/testyubihsm"
 	"github.com/keycustodian/keycustodian/hsm"
-	"github.com/keycustodian/keycustodian/internal/dev/testyubihsm"
 )
 
 // usesOneSession checks that the driver has left none of the device's 16 sessions to expire.

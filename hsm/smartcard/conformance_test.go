@@ -5,11 +5,11 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/keycustodian/keycustodian/dev/testtier"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/applet"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/hsm/smartcard"
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 // emulated is an emulated card in a reader. The test must close its card.

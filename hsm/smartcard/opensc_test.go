@@ -13,11 +13,11 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/keycustodian/keycustodian/dev/testopensc"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/applet"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/hsm/smartcard"
-	"github.com/keycustodian/keycustodian/internal/dev/testopensc"
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 )
 

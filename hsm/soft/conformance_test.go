@@ -5,10 +5,10 @@ import (
 	"slices"
 	"testing"
 
+	"github.com/keycustodian/keycustodian/dev/testtier"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/hsm/soft"
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 // keyTypes returns either the types whose keys take seconds to make, or all others.

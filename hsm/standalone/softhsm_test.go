@@ -10,10 +10,10 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/keycustodian/keycustodian/dev/testtier"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/hsm/standalone"
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 // pinFile writes a PIN to a file, and returns the source for a URI.

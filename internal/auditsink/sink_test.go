@@ -22,7 +22,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+	"github.com/keycustodian/keycustodian/dev/testtier"
 )
 
 func must[T any](value T, err error) T {

@@ -8,7 +8,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/keycustodian/keycustodian/internal/dev/testpage"
+	"github.com/keycustodian/keycustodian/dev/testpage"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 

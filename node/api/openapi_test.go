@@ -13,7 +13,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/keycustodian/keycustodian/internal/dev/testpage"
+	"github.com/keycustodian/keycustodian/dev/testpage"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 

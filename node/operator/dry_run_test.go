@@ -4,8 +4,8 @@ import (
 	"os"
 	"testing"
 
+	"github.com/keycustodian/keycustodian/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/caller/trust"
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 func TestDryRunAfterASetupWritesNothing(t *testing.T) {

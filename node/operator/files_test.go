@@ -17,11 +17,11 @@ import (
 
 	"filippo.io/age"
 
+	"github.com/keycustodian/keycustodian/dev/testage"
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
-	"github.com/keycustodian/keycustodian/internal/dev/testage"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"

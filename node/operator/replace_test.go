@@ -12,10 +12,10 @@ import (
 
 	"filippo.io/age"
 
+	"github.com/keycustodian/keycustodian/dev/testage"
+	"github.com/keycustodian/keycustodian/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/cluster/nodecode"
-	"github.com/keycustodian/keycustodian/internal/dev/testage"
-	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"

@@ -12,11 +12,11 @@ import (
 	"testing"
 	"time"
 
+	"github.com/keycustodian/keycustodian/dev/testtier"
+	"github.com/keycustodian/keycustodian/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/caller/backupfile"
 	"github.com/keycustodian/keycustodian/internal/cluster/backupdiff"
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
-	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"

@@ -1,4 +1,4 @@
-// What 44a571163b5d requires of our modules. `KEYCUSTODIAN_TESTS=all go test -run TestHosts ./internal/dev/repotest -update` writes it anew.
+// What 44a571163b5d requires of our modules. `KEYCUSTODIAN_TESTS=all go test -run TestHosts ./dev/repotest -update` writes it anew.
 module github.com/otoolep/hraftd
 
 require (

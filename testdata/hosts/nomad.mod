@@ -1,4 +1,4 @@
-// What 0005469c6ba2 requires of our modules. `KEYCUSTODIAN_TESTS=all go test -run TestHosts ./internal/dev/repotest -update` writes it anew.
+// What 0005469c6ba2 requires of our modules. `KEYCUSTODIAN_TESTS=all go test -run TestHosts ./dev/repotest -update` writes it anew.
 module github.com/hashicorp/nomad
 
 require (

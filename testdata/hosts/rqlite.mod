@@ -1,4 +1,4 @@
-// What 005e33e30132 requires of our modules. `KEYCUSTODIAN_TESTS=all go test -run TestHosts ./internal/dev/repotest -update` writes it anew.
+// What 005e33e30132 requires of our modules. `KEYCUSTODIAN_TESTS=all go test -run TestHosts ./dev/repotest -update` writes it anew.
 module github.com/rqlite/rqlite/v10
 
 require (

@@ -6,8 +6,8 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/keycustodian/keycustodian/internal/dev/testissuer"
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+	"github.com/keycustodian/keycustodian/dev/testissuer"
+	"github.com/keycustodian/keycustodian/dev/testtier"
 )
 
 // The operators of docs/getting-started/deploy.md follow the pages that grant and revoke the access of programs.

@@ -6,7 +6,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+	"github.com/keycustodian/keycustodian/dev/testtier"
 )
 
 // The operators of docs/getting-started/deploy.md back up their cluster, test its recovery, add Dave to the escrow,

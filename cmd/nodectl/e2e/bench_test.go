@@ -21,7 +21,7 @@ import (
 
 // The benchmarks of make performance measure nodes as users run them: separate processes, asked over TLS on loopback.
 // Each row of the results is a sub-benchmark, so a failure loses no other row that can still run. The templates in
-// internal/dev/performance refer to rows and metrics by name.
+// dev/performance refer to rows and metrics by name.
 
 var (
 	benchProgram = flag.String("program", "", "the nodectl that the benchmarks measure")

@@ -7,9 +7,9 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/keycustodian/keycustodian/dev/testtier"
 	"github.com/keycustodian/keycustodian/hsm/applet"
 	"github.com/keycustodian/keycustodian/hsm/pcsc/pcsctest"
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 // exampleCard is the serial number of a node's card in the manual.

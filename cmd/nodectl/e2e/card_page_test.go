@@ -8,9 +8,9 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/keycustodian/keycustodian/dev/testtier"
 	"github.com/keycustodian/keycustodian/hsm/applet"
 	"github.com/keycustodian/keycustodian/hsm/pcsc/pcsctest"
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 // plugCard gives a place its own pcscd with a blank emulated card, and PINs for that.

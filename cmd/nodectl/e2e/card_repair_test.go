@@ -7,7 +7,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+	"github.com/keycustodian/keycustodian/dev/testtier"
 )
 
 // The routes for cards in docs/repair/repair-device.md and docs/repair/restore.md. The commands differ from

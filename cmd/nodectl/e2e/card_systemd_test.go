@@ -9,7 +9,7 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+	"github.com/keycustodian/keycustodian/dev/testtier"
 )
 
 // docs/tasks/smartcard-hsm.md runs on Debian 13, with the hardware package and emulated cards behind the real pcscd and

@@ -9,9 +9,9 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/keycustodian/keycustodian/dev/testtier"
 	"github.com/keycustodian/keycustodian/hsm/applet"
 	"github.com/keycustodian/keycustodian/hsm/pcsc/pcsctest"
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 // docs/getting-started/containers.md#use-cards runs as printed, with emulated cards and one enrolled type. Node a is the

@@ -13,7 +13,7 @@ import (
 	"filippo.io/age"
 	"filippo.io/age/armor"
 
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+	"github.com/keycustodian/keycustodian/dev/testtier"
 )
 
 // deployment is a site that was set up by docs/getting-started/deploy.md. Its places are the machines a, b and c, the

@@ -6,7 +6,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+	"github.com/keycustodian/keycustodian/dev/testtier"
 )
 
 // Alice encrypts her escrow key, and Bob at first does not. Both keep their operator key in another directory.

@@ -14,7 +14,7 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
-	"github.com/keycustodian/keycustodian/internal/dev/testcache"
+	"github.com/keycustodian/keycustodian/dev/testcache"
 )
 
 // The releases of Debian that guests run.

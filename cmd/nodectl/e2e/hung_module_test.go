@@ -14,7 +14,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+	"github.com/keycustodian/keycustodian/dev/testtier"
 )
 
 // hungModule is a copy of a PKCS #11 module with its own token, which can deadlock. See hsm/pkcs11/testdata/trouble.c.

@@ -5,7 +5,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+	"github.com/keycustodian/keycustodian/dev/testtier"
 )
 
 // The operators of docs/getting-started/deploy.md follow the pages on keys, certificates, imports and exports.

@@ -3,7 +3,7 @@ package e2e
 import (
 	"testing"
 
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+	"github.com/keycustodian/keycustodian/dev/testtier"
 )
 
 // manualSetup is a site whose nodes are configured without node setup.

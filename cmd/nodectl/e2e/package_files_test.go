@@ -8,8 +8,8 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
-	"github.com/keycustodian/keycustodian/internal/dev/releasetest"
-	"github.com/keycustodian/keycustodian/internal/dev/testcache"
+	"github.com/keycustodian/keycustodian/dev/releasetest"
+	"github.com/keycustodian/keycustodian/dev/testcache"
 )
 
 // releasedPackages returns a folder with the deb of the previous release, made by that release's own tool.

@@ -30,8 +30,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/keycustodian/keycustodian/internal/dev/testpage"
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+	"github.com/keycustodian/keycustodian/dev/testpage"
+	"github.com/keycustodian/keycustodian/dev/testtier"
 )
 
 // outputMarker matches one of these comments, and the text fence below it:

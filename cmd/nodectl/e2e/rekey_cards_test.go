@@ -7,7 +7,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+	"github.com/keycustodian/keycustodian/dev/testtier"
 )
 
 func TestThreeCardsReplaceTheDKEKInSixCommands(t *testing.T) {

@@ -6,7 +6,7 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+	"github.com/keycustodian/keycustodian/dev/testtier"
 )
 
 // A sole operator with one node and one card follows the section "A cluster of one node" of docs/tasks/rekey.md.

@@ -15,7 +15,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
-	"github.com/keycustodian/keycustodian/internal/dev/releasetest"
+	"github.com/keycustodian/keycustodian/dev/releasetest"
 )
 
 // release is a directory with data that a release has stored: either its directory in testdata/released, where

@@ -12,9 +12,9 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
+	"github.com/keycustodian/keycustodian/dev/releasetest"
+	"github.com/keycustodian/keycustodian/dev/testtier"
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/dev/releasetest"
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 // upgradeClients is how many clients use keys all the time, with upgradePause between their requests.

@@ -4,7 +4,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+	"github.com/keycustodian/keycustodian/dev/testtier"
 )
 
 // caSession follows docs/tasks/root-ca.md. Alice signs, and Bob and Carol approve.

@@ -8,7 +8,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+	"github.com/keycustodian/keycustodian/dev/testtier"
 )
 
 // The sections "If you work alone" of docs/getting-started/deploy.md and docs/repair/restore.md, and the replacement of

@@ -5,7 +5,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+	"github.com/keycustodian/keycustodian/dev/testtier"
 )
 
 // The cluster of docs/getting-started/deploy.md loses a machine and then a device to a thief, and follows

@@ -22,7 +22,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
-	"github.com/keycustodian/keycustodian/internal/dev/testissuer"
+	"github.com/keycustodian/keycustodian/dev/testissuer"
 )
 
 // transit is a client of Vault's API with one connection of its own. It repeats no POST that it has sent.

@@ -4,7 +4,7 @@ import (
 	"regexp"
 	"testing"
 
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+	"github.com/keycustodian/keycustodian/dev/testtier"
 )
 
 // docs/getting-started/tutorial.md works as it is pasted into three terminals.

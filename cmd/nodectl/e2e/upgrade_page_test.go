@@ -3,8 +3,8 @@ package e2e
 import (
 	"testing"
 
-	"github.com/keycustodian/keycustodian/internal/dev/releasetest"
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+	"github.com/keycustodian/keycustodian/dev/releasetest"
+	"github.com/keycustodian/keycustodian/dev/testtier"
 )
 
 // A cluster is deployed with nodes of the previous release, which are then upgraded as the page describes.

@@ -4,7 +4,7 @@ import (
 	"regexp"
 	"testing"
 
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+	"github.com/keycustodian/keycustodian/dev/testtier"
 )
 
 // A command that continues an earlier command's ceremony can start before the approval. It prints what the

@@ -10,7 +10,7 @@ import (
 
 	"filippo.io/age"
 
-	"github.com/keycustodian/keycustodian/internal/dev/testage"
+	"github.com/keycustodian/keycustodian/dev/testage"
 	"github.com/keycustodian/keycustodian/internal/text/textfile"
 )
 

@@ -9,7 +9,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/keycustodian/keycustodian/internal/dev/testage"
+	"github.com/keycustodian/keycustodian/dev/testage"
 )
 
 func example(t testing.TB) Person {

@@ -18,7 +18,7 @@ import (
 	"testing"
 	"unicode"
 
-	"github.com/keycustodian/keycustodian/internal/dev/testissuer"
+	"github.com/keycustodian/keycustodian/dev/testissuer"
 )
 
 func block(kind string, der []byte) string {

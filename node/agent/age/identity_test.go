@@ -11,8 +11,8 @@ import (
 	"filippo.io/age"
 	"filippo.io/age/tag"
 
-	"github.com/keycustodian/keycustodian/internal/dev/testage"
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+	"github.com/keycustodian/keycustodian/dev/testage"
+	"github.com/keycustodian/keycustodian/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/agent"
 	keyage "github.com/keycustodian/keycustodian/node/agent/age"
 	"github.com/keycustodian/keycustodian/node/api"

@@ -10,7 +10,7 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+	"github.com/keycustodian/keycustodian/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/agent/pkcs11"
 	"github.com/keycustodian/keycustodian/node/api"

@@ -14,7 +14,7 @@ import (
 
 	"golang.org/x/crypto/ssh"
 
-	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
+	"github.com/keycustodian/keycustodian/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node/agent"
 	keyssh "github.com/keycustodian/keycustodian/node/agent/ssh"
 	"github.com/keycustodian/keycustodian/node/api"

@@ -13,7 +13,7 @@ import (
 	"golang.org/x/crypto/ssh"
 	sshagent "golang.org/x/crypto/ssh/agent"
 
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+	"github.com/keycustodian/keycustodian/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/agent"
 	keyssh "github.com/keycustodian/keycustodian/node/agent/ssh"
 	"github.com/keycustodian/keycustodian/node/api"

@@ -7,8 +7,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/keycustodian/keycustodian/dev/testissuer"
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/dev/testissuer"
 	"github.com/keycustodian/keycustodian/node/internal/localtest"
 )
 

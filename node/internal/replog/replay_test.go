@@ -11,7 +11,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
+	"github.com/keycustodian/keycustodian/dev/virtualtime"
 )
 
 // A tightDisk can still overwrite a term when it is full, because bbolt reuses its pages for that.

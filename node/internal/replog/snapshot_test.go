@@ -9,7 +9,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
+	"github.com/keycustodian/keycustodian/dev/virtualtime"
 )
 
 // A snapshot may end with an entry of Raft's own, which no follower's state counts: the barrier of

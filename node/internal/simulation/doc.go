@@ -14,13 +14,13 @@
 //	go test ./node/internal/simulation -run Simulation -for 10m   # new seeds: make simulate
 //	go test ./node/internal/simulation -run Simulation -seed 42 -v
 //
-// Under internal/dev/seeded, the seed also determines the order of goroutines, select cases, timers and map iteration,
+// Under dev/seeded, the seed also determines the order of goroutines, select cases, timers and map iteration,
 // so nearly every run is reproducible while the code is unchanged. A goroutine then runs until it blocks, which means
 // that only plain go test finds races between two blocking points. The -twice flag runs each seed twice and counts the
 // seeds that produce the same output and result.
 //
-//	go run ./internal/dev/seeded ./node/internal/simulation -run Simulation -for 10m   # make simulate-seeded
-//	go run ./internal/dev/seeded ./node/internal/simulation -run Simulation -twice 40 -v
+//	go run ./dev/seeded ./node/internal/simulation -run Simulation -for 10m   # make simulate-seeded
+//	go run ./dev/seeded ./node/internal/simulation -run Simulation -twice 40 -v
 //
 // # Coverage
 //

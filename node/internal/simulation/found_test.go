@@ -8,8 +8,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/keycustodian/keycustodian/internal/dev/mutant"
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+	"github.com/keycustodian/keycustodian/dev/mutant"
+	"github.com/keycustodian/keycustodian/dev/testtier"
 )
 
 type knownFault struct {
@@ -19,7 +19,7 @@ type knownFault struct {
 	failure string // a regular expression for the detail
 }
 
-// knownFaults were in the product once. Each has a section in internal/dev/mutant/testdata that puts it back, within
+// knownFaults were in the product once. Each has a section in dev/mutant/testdata that puts it back, within
 // one function.
 var knownFaults = []knownFault{
 	{"last_card", 2474, "pull devices", "while no other one could serve"},

@@ -13,7 +13,7 @@ import (
 	"testing/cryptotest"
 )
 
-// seeded_test.go replaces these if internal/dev/seeded has built the test.
+// seeded_test.go replaces these if dev/seeded has built the test.
 var (
 	goTest      = "go test" // the command that repeats a run
 	seedRuntime = func(seed uint64) (undo func()) { return func() {} }

@@ -14,7 +14,7 @@ func init() {
 	runtime.GOMAXPROCS(1)
 	debug.SetGCPercent(-1)
 	debug.SetMemoryLimit(heapLimit)
-	goTest = "go run ./internal/dev/seeded"
+	goTest = "go run ./dev/seeded"
 	seedRuntime = func(seed uint64) func() {
 		runtime.GC()
 		runtime.GC() // the second one empties every sync.Pool

@@ -7,8 +7,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/keycustodian/keycustodian/dev/testtier"
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 var rounds = flag.Uint64("rounds", 2, "how many seeds TestSingleFaults runs for each fault and size of cluster")

@@ -5,7 +5,7 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+	"github.com/keycustodian/keycustodian/dev/testtier"
 )
 
 // firstSmallSeed is the first seed that may start with one or two nodes. Lower seeds are tied to known faults.

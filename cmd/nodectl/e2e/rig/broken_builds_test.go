@@ -11,7 +11,7 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
-	"github.com/keycustodian/keycustodian/internal/dev/mutant"
+	"github.com/keycustodian/keycustodian/dev/mutant"
 )
 
 // rigProgram is the environment variable for another program on the machines of namespaces.

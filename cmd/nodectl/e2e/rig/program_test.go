@@ -10,8 +10,8 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
+	"github.com/keycustodian/keycustodian/dev/mutant"
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/dev/mutant"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -67,7 +67,7 @@ func (r *rig) build(name string, version uint64, tags ...string) (program string
 // replaces a source file.
 func buildNode(t testing.TB, program, overlay string, tags ...string) string {
 	t.Helper()
-	order(t, nil, "env", "GOEXPERIMENT=runtimesecret", "go", "build", "-modfile=../../../../internal/dev/newest/newest.mod", "-trimpath", "-overlay", overlay,
+	order(t, nil, "env", "GOEXPERIMENT=runtimesecret", "go", "build", "-modfile=../../../../dev/newest/newest.mod", "-trimpath", "-overlay", overlay,
 		"-tags", strings.Join(append(tags, "pkcs11"), ","), "-o", program, "../..")
 	return program
 }

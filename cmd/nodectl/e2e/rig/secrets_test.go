@@ -9,9 +9,9 @@ import (
 	"filippo.io/age"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
+	"github.com/keycustodian/keycustodian/dev/testage"
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/dkek/escrow"
-	"github.com/keycustodian/keycustodian/internal/dev/testage"
 )
 
 // holdsNoSecret searches the nodes' disks and logs for every secret of the rig. It checks that

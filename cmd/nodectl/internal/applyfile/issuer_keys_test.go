@@ -4,7 +4,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/keycustodian/keycustodian/internal/dev/testissuer"
+	"github.com/keycustodian/keycustodian/dev/testissuer"
 )
 
 func TestSkippedKeysOfAnIssuerAreNamed(t *testing.T) {

@@ -9,10 +9,10 @@ import (
 	"syscall"
 	"testing"
 
+	"github.com/keycustodian/keycustodian/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/caller/trust"
 	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
 	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile/memberstest"
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 // linkIntoUnwritableDirectory makes f.path a symbolic link to the cluster file, whose directory the calling goroutine

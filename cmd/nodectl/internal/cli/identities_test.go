@@ -10,8 +10,8 @@ import (
 
 	"filippo.io/age"
 
+	"github.com/keycustodian/keycustodian/dev/testage"
 	"github.com/keycustodian/keycustodian/internal/caller/callerkey"
-	"github.com/keycustodian/keycustodian/internal/dev/testage"
 )
 
 // writeEscrowKey writes a new escrow key to path. A passphrase, if any, is applied with a cheap scrypt.

@@ -4,7 +4,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/keycustodian/keycustodian/internal/dev/testage"
+	"github.com/keycustodian/keycustodian/dev/testage"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 

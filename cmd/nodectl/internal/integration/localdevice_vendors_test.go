@@ -11,9 +11,9 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
+	"github.com/keycustodian/keycustodian/dev/testyubihsm"
 	"github.com/keycustodian/keycustodian/hsm/drivers"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
-	"github.com/keycustodian/keycustodian/internal/dev/testyubihsm"
 )
 
 // vendorModule compiles a module that behaves like that of a vendor, and returns its path.

@@ -15,8 +15,8 @@ import (
 
 	"golang.org/x/crypto/ssh"
 
+	"github.com/keycustodian/keycustodian/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/caller/callerkey"
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 // Imports and callers' keys get the same answer for one file.

@@ -7,9 +7,9 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/keycustodian/keycustodian/dev/testtier"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/caller/callerkey"
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 func TestOpenSSLKeysOnGenericCurves(t *testing.T) {

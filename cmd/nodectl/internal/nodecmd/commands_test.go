@@ -10,8 +10,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/keycustodian/keycustodian/dev/testtier"
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 func TestSetupCommandHasTheRecordedSettings(t *testing.T) {

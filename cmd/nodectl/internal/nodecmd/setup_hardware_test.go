@@ -5,7 +5,7 @@ package nodecmd
 import (
 	"testing"
 
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
+	"github.com/keycustodian/keycustodian/dev/testtier"
 )
 
 func TestNodeSetupWithACard(t *testing.T) {

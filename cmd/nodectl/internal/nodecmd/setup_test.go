@@ -22,8 +22,8 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/personcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/sealcmd"
+	"github.com/keycustodian/keycustodian/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/cluster/hints"
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
 )
 
 func TestMain(m *testing.M) {

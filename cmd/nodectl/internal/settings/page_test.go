@@ -3,7 +3,7 @@ package settings
 import (
 	"testing"
 
-	"github.com/keycustodian/keycustodian/internal/dev/testpage"
+	"github.com/keycustodian/keycustodian/dev/testpage"
 )
 
 func TestReferenceOfSettings(t *testing.T) {

@@ -7,10 +7,10 @@ import (
 	"testing"
 	"testing/synctest"
 
+	"github.com/keycustodian/keycustodian/dev/testage"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/internal/cluster/auditlog"
-	"github.com/keycustodian/keycustodian/internal/dev/testage"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/internal/text/subject"
 	"github.com/keycustodian/keycustodian/node"

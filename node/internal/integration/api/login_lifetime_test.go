@@ -5,9 +5,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/keycustodian/keycustodian/dev/testissuer"
+	"github.com/keycustodian/keycustodian/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/dev/testissuer"
-	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 )
 
 func TestALoginHasItsOwnSessionLength(t *testing.T) {

@@ -6,8 +6,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/keycustodian/keycustodian/internal/dev/testissuer"
-	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
+	"github.com/keycustodian/keycustodian/dev/testissuer"
+	"github.com/keycustodian/keycustodian/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 )

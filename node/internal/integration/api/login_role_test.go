@@ -4,8 +4,8 @@ import (
 	"fmt"
 	"testing"
 
+	"github.com/keycustodian/keycustodian/dev/testissuer"
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/dev/testissuer"
 )
 
 func TestARoleIsFoundByItsMount(t *testing.T) {

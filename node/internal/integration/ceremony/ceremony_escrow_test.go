@@ -14,12 +14,12 @@ import (
 
 	"filippo.io/age"
 
+	"github.com/keycustodian/keycustodian/dev/testage"
+	"github.com/keycustodian/keycustodian/dev/testtier"
+	"github.com/keycustodian/keycustodian/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/dkek/escrow"
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/dev/testage"
-	"github.com/keycustodian/keycustodian/internal/dev/testtier"
-	"github.com/keycustodian/keycustodian/internal/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/ceremony"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
