@@ -210,7 +210,7 @@ deps: ## Install the Debian packages that the tests require. Without root or apt
 
 # The packages that are also checked in a build that erases secrets from the heap. The others would
 # compile every node for that, or know no secret.
-ERASING := ./internal/secret ./internal/caller/callerkey ./internal/keys/privatekey ./internal/keys/passwordparts ./internal/auditsink
+ERASING := ./internal/secret ./node/client/callerkey ./internal/keys/privatekey ./internal/keys/passwordparts ./internal/auditsink
 
 # With all tags at once, every file is seen in one of two builds. The second has only the packages with such files.
 TAGS   := faults,rig,pkcs11

@@ -41,7 +41,7 @@ fi
 
 # This package comes first, because the others embed openapi.json and compile node/client/routes_gen.go.
 update ./node/api TestDocumentEqualsRoutes TestClientMethodsAreGenerated
-update ./internal/cluster/hints TestReferenceOfErrors
+update ./node/cluster/hints TestReferenceOfErrors
 update ./cmd/nodectl/internal/settings TestReferenceOfSettings
 update ./node/internal/integration/api TestAClusterOverHTTP
 update ./dev/repotest TestAPIIsAsNoted TestReferenceOfLimits

@@ -10,8 +10,8 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/cluster/auditlog"
 	"github.com/keycustodian/keycustodian/internal/text/subject"
+	"github.com/keycustodian/keycustodian/node/cluster/auditlog"
 )
 
 func (p person) named() string { return p.name + ":" + p.fingerprint().String() }

@@ -13,7 +13,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dev/testtier"
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/cluster/auditlog"
+	"github.com/keycustodian/keycustodian/node/cluster/auditlog"
 )
 
 // The receiver docs/examples/call-approvers.py gets all records of a cluster, twice.

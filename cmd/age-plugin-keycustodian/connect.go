@@ -13,9 +13,9 @@ import (
 	"strings"
 	"syscall"
 
-	"github.com/keycustodian/keycustodian/internal/caller/callerkey"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/client/callerkey"
 )
 
 // A passphraseFunc prompts for the passphrase of the client's key. It returns the passphrase, optionally followed by

@@ -12,9 +12,9 @@ import (
 
 	"filippo.io/age/armor"
 
-	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile/memberstest"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/cluster/clusterfile/memberstest"
 )
 
 // useCluster writes a cluster file and a client's key, and names them in the environment.

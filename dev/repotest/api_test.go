@@ -22,7 +22,7 @@ var published = []string{
 	"hsm", "hsm/drivers", "hsm/hsmtest", "hsm/standalone",
 	"node", "node/agent", "node/agent/age", "node/agent/embedded", "node/agent/kms",
 	"node/agent/pkcs11", "node/agent/ssh", "node/agent/vault", "node/api", "node/client", "node/envelope", "node/etcdraft",
-	"node/keybackup", "node/nodetest", "node/operator", "node/raftfsm",
+	"node/operator/keybackup", "node/nodetest", "node/operator", "node/raftfsm",
 }
 
 func TestAPIIsAsNoted(t *testing.T) {

@@ -19,13 +19,13 @@ const (
 
 // readsMessages lists the files, or the functions in them, that may look at the text of a message, and why.
 var readsMessages = map[string]string{
-	"internal/cluster/causes/causes.go":      "the one place for stored texts, which have no cause",
+	"node/cluster/causes/causes.go":          "the one place for stored texts, which have no cause",
 	"node/internal/httpapi/member_causes.go": "a member's report has no cause at command version 14",
 	"internal/text/marker/marker.go":         "the one parser of the markers in stored requests",
 	"fsm/key_clients.go IsClientNotListed":   "an fsm.Error is stored, so it cannot get a field",
 
 	"node/operator/internal/verbs/device.go findFormerDevice": "it matches a stored name, whose suffix is part of the format",
-	"internal/caller/describe/stored.go CeremonyDetail":       "it rewords a stored detail for display",
+	"node/operator/describe/stored.go CeremonyDetail":         "it rewords a stored detail for display",
 
 	"cmd/nodectl/internal/applyfile/syntax.go syntaxError": foreignError,
 	"hsm/keyfile/keyfile.go certificateKey":                foreignError,
@@ -43,7 +43,7 @@ var readsMessages = map[string]string{
 	"node/internal/ceremony/rekey_check.go checkRekeyReprovision": displayOnly,
 	"node/internal/httpapi/peer_handlers.go handleForwarded":      displayOnly,
 
-	"internal/cluster/safety/warnings.go WarningCauses":      ownConstant,
+	"node/cluster/safety/warnings.go WarningCauses":          ownConstant,
 	"node/internal/device/erase_check.go":                    ownConstant,
 	"node/internal/device/report.go summariseUnusableDevice": ownConstant,
 	"node/internal/httpapi/error.go applyErrorMapping":       ownConstant,

@@ -21,7 +21,7 @@ var oneReader = map[string]string{
 // readsFiles lists the folders whose programs read files that users name, and ownFiles the files in them
 // that read something else.
 var (
-	readsFiles = []string{"cmd/nodectl", "cmd/age-plugin-keycustodian", "node/client", "node/agent", "internal/pki/certfile", "internal/caller/callerkey"}
+	readsFiles = []string{"cmd/nodectl", "cmd/age-plugin-keycustodian", "node/client", "node/agent", "internal/pki/certfile", "node/client/callerkey"}
 	ownFiles   = map[string]string{
 		"cmd/nodectl/internal/cli/identities.go":             "textfile.Plain reads the text",
 		"cmd/nodectl/internal/cli/input_files.go":            "the reader for all commands",
@@ -46,7 +46,7 @@ var (
 		"cmd/nodectl/internal/relay/wire.go":                 "a message",
 		"cmd/nodectl/internal/settings/cards.go":             "Config.Parse reads the text",
 		"cmd/age-plugin-keycustodian/connect.go":             "callerkey.Parse reads the text",
-		"internal/caller/callerkey/callerkey.go":             "a decrypted key",
+		"node/client/callerkey/callerkey.go":                 "a decrypted key",
 		"internal/pki/certfile/load.go":                      "textfile.Blocks reads the text",
 		"node/agent/kms/grpc.go":                             "a message",
 		"node/agent/kms/state.go":                            "a file that it has written",

@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/node/api"
-	"github.com/keycustodian/keycustodian/node/internal/batch"
+	"github.com/keycustodian/keycustodian/node/cluster/batch"
 )
 
 // UseBatch implements [batch.Custodian]. It performs one key operation on each of items in a single request to the

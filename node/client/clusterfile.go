@@ -9,9 +9,9 @@ import (
 	"os"
 	"slices"
 
-	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
 	"github.com/keycustodian/keycustodian/internal/text/textfile"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/clusterfile"
 )
 
 // ClusterFormat is the format number of a cluster file.

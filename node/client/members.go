@@ -8,8 +8,8 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/clusterfile"
 )
 
 // This file maintains the list of members that a client trusts. A refresh polls the nodes for their lists. Since one

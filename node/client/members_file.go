@@ -8,8 +8,8 @@ import (
 	"slices"
 	"time"
 
-	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/clusterfile"
 )
 
 // This file synchronises a client's members with its cluster file, which several programs may share. A member list

@@ -4,9 +4,9 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
-	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/clusterfile"
+	"github.com/keycustodian/keycustodian/node/cluster/plandoc"
 )
 
 func TestAnAuthorCannotHideWhoGetsTheDKEKOrIsAccepted(t *testing.T) {

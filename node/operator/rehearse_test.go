@@ -11,11 +11,11 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/dev/testtier"
-	"github.com/keycustodian/keycustodian/internal/caller/backupfile"
-	"github.com/keycustodian/keycustodian/internal/caller/escrowfile"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/operator"
+	"github.com/keycustodian/keycustodian/node/operator/backupfile"
+	"github.com/keycustodian/keycustodian/node/operator/escrowfile"
 )
 
 func TestARehearsalSaysWhatComesBack(t *testing.T) {

@@ -8,8 +8,8 @@ import (
 
 	"github.com/keycustodian/keycustodian/dev/testtier"
 	"github.com/keycustodian/keycustodian/dkek"
-	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/plandoc"
 )
 
 func TestAPlanRevivesATokenOnlyIfItStatesThat(t *testing.T) {

@@ -12,7 +12,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/cluster/backuppolicy"
+	"github.com/keycustodian/keycustodian/node/cluster/backuppolicy"
 )
 
 // BenchmarkDisaster times an automatic backup, a device replacement and a restore from the backups, in a large cluster

@@ -8,8 +8,8 @@ import (
 	"testing"
 	"unicode"
 
-	"github.com/keycustodian/keycustodian/internal/cluster/auditlog"
 	"github.com/keycustodian/keycustodian/internal/text/subject"
+	"github.com/keycustodian/keycustodian/node/cluster/auditlog"
 )
 
 // check reads any text as a detail, and then writes it as a text and a value, as the state would.

@@ -8,9 +8,9 @@ import (
 	"io/fs"
 	"os"
 
-	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/agent"
+	"github.com/keycustodian/keycustodian/node/cluster/clusterfile"
 )
 
 // stateFormat is the format version of a state file.

@@ -6,11 +6,11 @@ import (
 	"maps"
 	"time"
 
-	"github.com/keycustodian/keycustodian/internal/caller/retry"
 	"github.com/keycustodian/keycustodian/internal/keys/keylabel"
 	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/agent/internal/stale"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client/retry"
 )
 
 // These key labels store Vault's per-key settings. See "Vault's ciphertexts and signatures" in docs/format.md.

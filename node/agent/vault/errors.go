@@ -9,8 +9,8 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/causes"
 )
 
 // explain converts an error from the custodian, the handler's connection to the cluster, into a refusal: an error with

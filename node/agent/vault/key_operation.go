@@ -16,7 +16,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/pki/tobesigned"
 	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/api"
-	"github.com/keycustodian/keycustodian/node/internal/batch"
+	"github.com/keycustodian/keycustodian/node/cluster/batch"
 )
 
 // keyOp specifies the key operation for an item. Items with equal values can be sent in one batch.

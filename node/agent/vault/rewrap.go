@@ -5,7 +5,7 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/node/agent/internal/stale"
-	"github.com/keycustodian/keycustodian/node/internal/batch"
+	"github.com/keycustodian/keycustodian/node/cluster/batch"
 )
 
 // rewrap decrypts a ciphertext and encrypts it again, by default with the newest key version. The plaintext passes

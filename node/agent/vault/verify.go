@@ -14,7 +14,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 	"github.com/keycustodian/keycustodian/node/api"
-	"github.com/keycustodian/keycustodian/node/internal/batch"
+	"github.com/keycustodian/keycustodian/node/cluster/batch"
 )
 
 // maxGenericBatch limits the signatures that one request may verify on a generic curve, which is one that the standard

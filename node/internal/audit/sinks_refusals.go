@@ -7,8 +7,8 @@ import (
 	"slices"
 	"time"
 
-	"github.com/keycustodian/keycustodian/internal/cluster/auditlog"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/auditlog"
 )
 
 const (

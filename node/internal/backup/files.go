@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/cluster/backuppolicy"
+	"github.com/keycustodian/keycustodian/node/cluster/backuppolicy"
 )
 
 // fileTimeLayout is the format of TIME in the name of a scheduled backup, MEMBER-CLUSTER-TIME.backup.

@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/cluster/backuppolicy"
+	"github.com/keycustodian/keycustodian/node/cluster/backuppolicy"
 )
 
 // writeSurvivorBackup writes a backup of the local state if the node has no quorum, and the state has changed since

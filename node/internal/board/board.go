@@ -19,8 +19,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/plandoc"
 )
 
 // Board holds the posted plans and their reports. It is safe for concurrent use. The zero value is an empty board.

@@ -13,12 +13,12 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/dev/virtualtime"
-	"github.com/keycustodian/keycustodian/internal/caller/trust"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/operator"
+	"github.com/keycustodian/keycustodian/node/operator/trust"
 )
 
 // TheBackup stands for the path of the backup in the fields Base and Trust of a request for [PlanRestore].

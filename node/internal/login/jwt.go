@@ -12,8 +12,8 @@ import (
 	"github.com/go-jose/go-jose/v4/jwt"
 
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/internal/keys/issuerkeys"
+	"github.com/keycustodian/keycustodian/node/cluster/safety"
 )
 
 // This file checks a JWT against a role, the client that a caller logs in as. The role's binding specifies the issuer,

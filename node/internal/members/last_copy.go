@@ -6,7 +6,7 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/cluster/safety"
+	"github.com/keycustodian/keycustodian/node/cluster/safety"
 )
 
 // A device can hold keys that the replicated state does not list, for example after the cluster was

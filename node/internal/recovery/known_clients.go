@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/cluster/knownclients"
+	"github.com/keycustodian/keycustodian/node/cluster/knownclients"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 

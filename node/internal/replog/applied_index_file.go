@@ -10,8 +10,8 @@ import (
 	"os"
 	"sync"
 
-	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
 
 // appliedIndexMagic is the prefix of an [AppliedIndexFile]. Its last byte is the format version.

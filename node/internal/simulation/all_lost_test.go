@@ -15,7 +15,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node/api"
-	"github.com/keycustodian/keycustodian/node/keybackup"
+	"github.com/keycustodian/keycustodian/node/operator/keybackup"
 )
 
 // loseAllMachines takes the cluster away as it is, with its faults and open ceremonies. People mostly restore it from

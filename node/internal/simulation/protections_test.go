@@ -19,7 +19,7 @@ type claim struct {
 	state  *fsm.View // of the same node, from just before
 }
 
-// A refutation returns what contradicts a claim, or "". None may ask internal/cluster/safety.
+// A refutation returns what contradicts a claim, or "". None may ask node/cluster/safety.
 type refutation func(*world, claim) string
 
 // byFiles are the rows whose trials touch no node. Every run checks them whenever it has settled.

@@ -9,7 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
-	"github.com/keycustodian/keycustodian/node/internal/batch"
+	"github.com/keycustodian/keycustodian/node/cluster/batch"
 	"github.com/keycustodian/keycustodian/node/internal/httpapi"
 )
 

@@ -8,10 +8,10 @@ import (
 	"testing/synctest"
 
 	"github.com/keycustodian/keycustodian/dkek"
-	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/operator/describe"
 )
 
 func TestARebuildLeavesKeysToTheirImport(t *testing.T) {

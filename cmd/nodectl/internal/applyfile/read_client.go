@@ -9,8 +9,8 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/clientcmd"
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/caller/callerkey"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client/callerkey"
 )
 
 // This file reads the sections "roles" and "clients" of the YAML file for nodectl apply. Each function receives a

@@ -13,8 +13,8 @@ import (
 	"go.yaml.in/yaml/v3"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/clientcmd"
-	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/describe"
 )
 
 // document is the layout of an exported file. It is always encoded as JSON, which toYAML can then convert. Version must

@@ -16,8 +16,8 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/fetchcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/plancmd"
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/caller/backupfile"
 	"github.com/keycustodian/keycustodian/internal/text/words"
+	"github.com/keycustodian/keycustodian/node/operator/backupfile"
 )
 
 // BackupCommand returns the "nodectl cluster backup" command.

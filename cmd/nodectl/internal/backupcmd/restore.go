@@ -11,12 +11,12 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/plancmd"
-	"github.com/keycustodian/keycustodian/internal/caller/describe"
-	"github.com/keycustodian/keycustodian/internal/caller/escrowfile"
-	"github.com/keycustodian/keycustodian/internal/cluster/nodecode"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/nodecode"
 	"github.com/keycustodian/keycustodian/node/operator"
+	"github.com/keycustodian/keycustodian/node/operator/describe"
+	"github.com/keycustodian/keycustodian/node/operator/escrowfile"
 )
 
 const restoreHelp = `Restores a cluster that has permanently lost its quorum, its logs or all its machines.

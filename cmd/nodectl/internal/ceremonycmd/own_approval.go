@@ -6,8 +6,8 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/internal/caller/retry"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client/retry"
 )
 
 // OfferApproval shows the review of the ceremony that the caller's request is waiting for, and prompts for the

@@ -9,10 +9,10 @@ import (
 	"sync"
 	"sync/atomic"
 
-	"github.com/keycustodian/keycustodian/internal/caller/callerkey"
-	"github.com/keycustodian/keycustodian/internal/caller/personfile"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/client/callerkey"
+	"github.com/keycustodian/keycustodian/node/operator/personfile"
 )
 
 // keyCache holds the caller's loaded keys, indexed by path or ssh-agent name. Copies of an App share the cache, so that

@@ -10,9 +10,9 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/dev/testtier"
-	"github.com/keycustodian/keycustodian/internal/caller/trust"
-	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
-	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile/memberstest"
+	"github.com/keycustodian/keycustodian/node/cluster/clusterfile"
+	"github.com/keycustodian/keycustodian/node/cluster/clusterfile/memberstest"
+	"github.com/keycustodian/keycustodian/node/operator/trust"
 )
 
 // linkIntoUnwritableDirectory makes f.path a symbolic link to the cluster file, whose directory the calling goroutine

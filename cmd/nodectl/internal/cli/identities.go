@@ -11,12 +11,12 @@ import (
 
 	"filippo.io/age"
 
-	"github.com/keycustodian/keycustodian/internal/caller/callerkey"
-	"github.com/keycustodian/keycustodian/internal/caller/escrowfile"
-	"github.com/keycustodian/keycustodian/internal/caller/personfile"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/internal/system/fipsmode"
 	"github.com/keycustodian/keycustodian/internal/text/textfile"
+	"github.com/keycustodian/keycustodian/node/client/callerkey"
+	"github.com/keycustodian/keycustodian/node/operator/escrowfile"
+	"github.com/keycustodian/keycustodian/node/operator/personfile"
 )
 
 // EscrowKeyPath returns the path of the age key that decrypts the caller's escrow file, or "" if there is none. If the

@@ -11,7 +11,7 @@ import (
 	"filippo.io/age"
 
 	"github.com/keycustodian/keycustodian/dev/testage"
-	"github.com/keycustodian/keycustodian/internal/caller/callerkey"
+	"github.com/keycustodian/keycustodian/node/client/callerkey"
 )
 
 // writeEscrowKey writes a new escrow key to path. A passphrase, if any, is applied with a cheap scrypt.

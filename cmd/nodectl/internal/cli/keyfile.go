@@ -18,13 +18,13 @@ import (
 	"filippo.io/age"
 	"filippo.io/age/armor"
 
-	"github.com/keycustodian/keycustodian/internal/caller/callerkey"
-	"github.com/keycustodian/keycustodian/internal/caller/personfile"
-	"github.com/keycustodian/keycustodian/internal/caller/userfile"
-	"github.com/keycustodian/keycustodian/internal/cluster/hints"
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/system/userfile"
 	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/client/callerkey"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
+	"github.com/keycustodian/keycustodian/node/operator/personfile"
 )
 
 // MaxKeyFile is the maximum size of a key file, in bytes.

@@ -9,7 +9,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/keycustodian/keycustodian/internal/caller/retry"
+	"github.com/keycustodian/keycustodian/node/client/retry"
 )
 
 // ErrLocked is returned by [LockFile] if another process holds the lock.

@@ -52,7 +52,7 @@ func TestOutputCannotReplaceAnEscrowFile(t *testing.T) {
 }
 
 func TestEscrowFileIsRecognisedUnderAnyName(t *testing.T) {
-	const dir = "../../../../internal/caller/escrowfile/testdata"
+	const dir = "../../../../node/operator/escrowfile/testdata"
 	if !isEscrowFile(dir + "/alice.txt") {
 		t.Error("the text form of an escrow file is not protected")
 	}

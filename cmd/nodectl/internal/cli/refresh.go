@@ -8,10 +8,10 @@ import (
 	"os"
 	"time"
 
-	"github.com/keycustodian/keycustodian/internal/caller/retry"
-	"github.com/keycustodian/keycustodian/internal/caller/trust"
-	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/client/retry"
+	"github.com/keycustodian/keycustodian/node/cluster/clusterfile"
+	"github.com/keycustodian/keycustodian/node/operator/trust"
 )
 
 // A cluster file is the caller's list of the members' addresses and fingerprints. It becomes outdated as members join

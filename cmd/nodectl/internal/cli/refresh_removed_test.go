@@ -4,10 +4,10 @@ import (
 	"errors"
 	"testing"
 
-	"github.com/keycustodian/keycustodian/internal/caller/trust"
-	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile/memberstest"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/cluster/clusterfile/memberstest"
+	"github.com/keycustodian/keycustodian/node/operator/trust"
 )
 
 // contact runs an operator's command while the file is recent, and checks the members in the file afterwards.

@@ -13,11 +13,11 @@ import (
 	"testing"
 	"time"
 
-	"github.com/keycustodian/keycustodian/internal/caller/trust"
-	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
-	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile/memberstest"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/cluster/clusterfile"
+	"github.com/keycustodian/keycustodian/node/cluster/clusterfile/memberstest"
+	"github.com/keycustodian/keycustodian/node/operator/trust"
 )
 
 // sharedFile is a cluster file with a, b and c, which "operator" and "client" both use.

@@ -10,9 +10,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile/memberstest"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/cluster/clusterfile/memberstest"
 )
 
 // The nodes a, b and c are reachable only through forwarded ports. The new member x is reachable directly.

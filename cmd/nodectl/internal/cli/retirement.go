@@ -7,11 +7,11 @@ import (
 
 	"filippo.io/age"
 
-	"github.com/keycustodian/keycustodian/internal/caller/escrowfile"
-	"github.com/keycustodian/keycustodian/internal/caller/trust"
-	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/cluster/safety"
+	"github.com/keycustodian/keycustodian/node/operator/escrowfile"
+	"github.com/keycustodian/keycustodian/node/operator/trust"
 )
 
 // CheckEscrowBeforeRetirement returns an error if the caller is in the escrow of the new DKEK, but cannot decrypt their

@@ -5,9 +5,9 @@ import (
 	"context"
 	"errors"
 
-	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/describe"
 )
 
 // SourceHelp is the part of a flag's help that lists the sources of a secret.

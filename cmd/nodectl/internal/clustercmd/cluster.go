@@ -15,7 +15,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/diagnose"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/replacecmd"
-	"github.com/keycustodian/keycustodian/internal/caller/describe"
+	"github.com/keycustodian/keycustodian/node/operator/describe"
 )
 
 // Command returns the "nodectl cluster" command with its subcommands.

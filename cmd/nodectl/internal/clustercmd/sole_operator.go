@@ -6,8 +6,8 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/internal/cluster/causes"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/causes"
 )
 
 // soleOperatorTolerance describes the losses that the cluster of somebody who works alone survives, and those that it

@@ -7,8 +7,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/safety"
 )
 
 func TestFindAvailability(t *testing.T) {

@@ -9,8 +9,8 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
-	"github.com/keycustodian/keycustodian/internal/caller/userfile"
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/internal/system/userfile"
 )
 
 // readShareFiles reads encrypted DKEK shares in the .pbe format of sc-hsm-tool. It rejects files in another format.

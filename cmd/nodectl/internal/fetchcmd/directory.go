@@ -14,13 +14,13 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/caller/backupfile"
-	"github.com/keycustodian/keycustodian/internal/caller/trust"
-	"github.com/keycustodian/keycustodian/internal/cluster/backupdiff"
-	"github.com/keycustodian/keycustodian/internal/cluster/backuppolicy"
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/cluster/backupdiff"
+	"github.com/keycustodian/keycustodian/node/cluster/backuppolicy"
+	"github.com/keycustodian/keycustodian/node/operator/backupfile"
+	"github.com/keycustodian/keycustodian/node/operator/trust"
 )
 
 // nameLayout is the time layout of a backup's name after [namePrefix]. The time in the name determines when the backup

@@ -7,7 +7,7 @@ import (
 	"os"
 	"path/filepath"
 
-	"github.com/keycustodian/keycustodian/internal/cluster/hints"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
 
 // If the directory belongs on a file system that is not mounted, backups would go to the disk below the mount point,

@@ -9,7 +9,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dev/testtier"
 	"github.com/keycustodian/keycustodian/hsm"
-	"github.com/keycustodian/keycustodian/internal/caller/callerkey"
+	"github.com/keycustodian/keycustodian/node/client/callerkey"
 )
 
 func TestOpenSSLKeysOnGenericCurves(t *testing.T) {

@@ -18,11 +18,11 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/hsm"
-	"github.com/keycustodian/keycustodian/internal/cluster/plainkey"
 	"github.com/keycustodian/keycustodian/internal/keys/privatekey"
 	"github.com/keycustodian/keycustodian/internal/pki/certs"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/internal/text/textfile"
+	"github.com/keycustodian/keycustodian/node/cluster/plainkey"
 )
 
 // MaxFile is the maximum size of a key file, in bytes. It is enough for a Vault export of 1,000 RSA-4096 keys.

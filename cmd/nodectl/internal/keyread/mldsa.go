@@ -9,7 +9,7 @@ import (
 	"fmt"
 
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
-	"github.com/keycustodian/keycustodian/internal/cluster/plainkey"
+	"github.com/keycustodian/keycustodian/node/cluster/plainkey"
 )
 
 // parameterSets maps object identifiers (RFC 9881) to the parameter sets of the ML-DSA signature scheme.

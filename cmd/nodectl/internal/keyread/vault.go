@@ -13,9 +13,9 @@ import (
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
-	"github.com/keycustodian/keycustodian/internal/cluster/plainkey"
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/node/cluster/plainkey"
 )
 
 // exportResponse is the response of Vault Transit's export/encryption-key, export/signing-key and export/hmac-key.

@@ -17,7 +17,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/service"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/applet"
-	"github.com/keycustodian/keycustodian/internal/caller/retry"
+	"github.com/keycustodian/keycustodian/node/client/retry"
 )
 
 // redialDelay is how long an emulated card waits before it connects to its reader again.

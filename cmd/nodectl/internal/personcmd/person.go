@@ -16,11 +16,11 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/dkek"
-	"github.com/keycustodian/keycustodian/internal/caller/callerkey"
-	"github.com/keycustodian/keycustodian/internal/caller/personfile"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 	"github.com/keycustodian/keycustodian/internal/system/fipsmode"
+	"github.com/keycustodian/keycustodian/node/client/callerkey"
+	"github.com/keycustodian/keycustodian/node/operator/personfile"
 )
 
 // Command returns the nodectl person command.

@@ -10,8 +10,8 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/personcmd"
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/dkek/escrow"
-	"github.com/keycustodian/keycustodian/internal/cluster/nodecode"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/nodecode"
 )
 
 // rekeyFlags holds the flags for a plan that replaces the DKEK. The plan can also create a new escrow, in which each of

@@ -5,9 +5,9 @@ import (
 	"strings"
 	"time"
 
-	"github.com/keycustodian/keycustodian/internal/caller/describe"
-	"github.com/keycustodian/keycustodian/internal/caller/escrowfile"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/describe"
+	"github.com/keycustodian/keycustodian/node/operator/escrowfile"
 )
 
 // A theft holds the cluster state from which to determine what a stolen node has exposed. The state is read after the

@@ -15,9 +15,9 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
-	"github.com/keycustodian/keycustodian/node/keybackup"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/operator"
+	"github.com/keycustodian/keycustodian/node/operator/keybackup"
 )
 
 // A backup of each step is restored at each later step. The rekey is never undone, and goes on from there.

@@ -5,9 +5,9 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/keycustodian/keycustodian/internal/cluster/nodecode"
-	"github.com/keycustodian/keycustodian/internal/cluster/safety"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/nodecode"
+	"github.com/keycustodian/keycustodian/node/cluster/safety"
 )
 
 // hostLogProblems checks that either all nodes use a host log, or none does. A host log is the replicated log of a host

@@ -3,8 +3,8 @@ package engine
 import (
 	"context"
 
-	"github.com/keycustodian/keycustodian/internal/caller/trust"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/operator/trust"
 )
 
 // pinRestoredCluster writes the first cluster file of the new cluster that the restore in p has started. The file has

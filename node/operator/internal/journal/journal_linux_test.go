@@ -5,7 +5,7 @@ import (
 	"testing"
 	"testing/synctest"
 
-	"github.com/keycustodian/keycustodian/internal/cluster/clusterfile"
+	"github.com/keycustodian/keycustodian/node/cluster/clusterfile"
 )
 
 func TestNothingIsRecordedWhileAnotherProgramHasTheLock(t *testing.T) {

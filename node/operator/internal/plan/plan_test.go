@@ -13,8 +13,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/plandoc"
 )
 
 func documentWith(steps ...Terms) plandoc.Document {

@@ -7,9 +7,9 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/caller/describe"
-	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/plandoc"
+	"github.com/keycustodian/keycustodian/node/operator/describe"
 )
 
 // Init is the step that creates a cluster whose only member is one prepared node.

@@ -7,8 +7,8 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/cluster/hints"
-	"github.com/keycustodian/keycustodian/internal/cluster/knownclients"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
+	"github.com/keycustodian/keycustodian/node/cluster/knownclients"
 )
 
 // Each node records the clients, the devices and the members outside its log. If the logs are lost and no node has

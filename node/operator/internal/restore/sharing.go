@@ -10,7 +10,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/cluster/shareproof"
+	"github.com/keycustodian/keycustodian/node/cluster/shareproof"
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 )
 

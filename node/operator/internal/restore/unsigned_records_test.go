@@ -6,12 +6,12 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/internal/caller/trust"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/operator/internal/restore"
+	"github.com/keycustodian/keycustodian/node/operator/trust"
 )
 
 // A cluster's first policy has no signatures, and neither have the rules with which a new cluster starts.

@@ -5,8 +5,8 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/keycustodian/keycustodian/internal/cluster/plandoc"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/plandoc"
 )
 
 // Shorten returns a plan's review without repetitions. overview must be the result of [ExplainPlan], which contains

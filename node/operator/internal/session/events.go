@@ -4,9 +4,9 @@ import (
 	"context"
 	"fmt"
 
-	"github.com/keycustodian/keycustodian/internal/caller/describe"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/operator/describe"
 )
 
 // EventKind determines how an event is displayed. An event is a line of text for the user, which a session passes
