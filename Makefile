@@ -184,7 +184,7 @@ clients: ## Test with third-party clients such as sops and cosign. Set KEYCUSTOD
 	for module in clients clients/kubernetes; do \
 		( cd $$module && go mod tidy -diff && go vet ./... && PATH=$(CURDIR)/bin/clients:$$PATH go test -vet=off -timeout 30m ./... ) || exit 1; \
 	done
-	KEYCUSTODIAN_TESTS=release go test -vet=off -run '^TestOpenBao$$' ./node/agent/vault
+	KEYCUSTODIAN_TESTS=release go test -vet=off -run '^TestOpenBao$$' ./node/transit
 	$(MAKE) openbao-ca
 
 # Without -v, go test would not report that the test was skipped, or why.

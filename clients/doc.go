@@ -4,7 +4,7 @@
 //
 // # Comparison with OpenBao
 //
-// TestOpenBao sends the requests in node/agent/vault/testdata/compare to both the agent and OpenBao 2.6.2. It fails
+// TestOpenBao sends the requests in node/transit/testdata/compare to both the agent and OpenBao 2.6.2. It fails
 // unless KEYCUSTODIAN_OPENBAO is the path of the bao program. "make test" uses recorded responses instead.
 //
 // TestOpenBaoCAPage runs the recipe for OpenBao's CA in docs/integration/agent-vault.md, which names a build with

@@ -21,16 +21,16 @@ import (
 	"syscall"
 	"testing"
 
-	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/agent/pkcs11"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/custodian"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
 // token serves a cluster's keys to p11-kit's client module, as nodectl agent does.
 type token struct {
 	*testing.T
-	custodian    agent.Custodian
+	custodian    custodian.Custodian
 	socket       string
 	certificates string // a folder
 	stop         func()
@@ -41,7 +41,7 @@ type token struct {
 
 func serveToken(t *testing.T, socket string) *token {
 	s := &token{
-		T: t, custodian: agent.FromClient(nodetest.Start(t, 1).Client()), socket: socket, certificates: t.TempDir(), stop: func() {}, offers: map[byte]bool{},
+		T: t, custodian: custodian.FromClient(nodetest.Start(t, 1).Client()), socket: socket, certificates: t.TempDir(), stop: func() {}, offers: map[byte]bool{},
 	}
 	t.Cleanup(func() { s.stop() })
 	s.restart()

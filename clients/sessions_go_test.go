@@ -11,8 +11,8 @@ import (
 
 	vaultapi "github.com/hashicorp/vault/api"
 
-	"github.com/keycustodian/keycustodian/node/agent/vault"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/transit"
 )
 
 func goClient(ctx context.Context, s *site, through *counter) {
@@ -64,13 +64,13 @@ func watchAndUse(ctx context.Context, through *counter, method string, credentia
 
 // oneToken stands in for a cluster, whose heartbeats would make a year take hours.
 type oneToken struct {
-	vault.Host
-	vault.Custodian
+	transit.Host
+	transit.Custodian
 	ends time.Time
 }
 
-func (h oneToken) Authenticate(*http.Request, string) (vault.Identity, error) {
-	return vault.Identity{Client: "app", Ends: h.ends, Custodian: h}, nil
+func (h oneToken) Authenticate(*http.Request, string) (transit.Identity, error) {
+	return transit.Identity{Client: "app", Ends: h.ends, Custodian: h}, nil
 }
 
 func (oneToken) Random(_ context.Context, n int) ([]byte, error) { return make([]byte, n), nil }
@@ -85,9 +85,9 @@ func TestSessionsOfAYear(t *testing.T) {
 			watchAndUse(ctx, counted, "approle", map[string]any{"role_id": "app", "secret_id": "token"}, day)
 			counted.atMost(t, name, logins, 50, 0)
 		}
-		observe("at the agent", vault.New(vault.Config{Custodian: oneToken{}, Token: "permanent"}), 1)
-		observe("without an end", vault.NewShared(oneToken{}), 1)
-		observe("up to its last second", vault.NewShared(oneToken{ends: time.Now().Add(year)}), 20)
+		observe("at the agent", transit.New(transit.Config{Custodian: oneToken{}, Token: "permanent"}), 1)
+		observe("without an end", transit.NewShared(oneToken{}), 1)
+		observe("up to its last second", transit.NewShared(oneToken{ends: time.Now().Add(year)}), 20)
 	})
 }
 
@@ -99,27 +99,27 @@ type longSessions struct {
 
 const firstSession = api.SessionPrefix + "first"
 
-func (h longSessions) Authenticate(r *http.Request, token string) (vault.Identity, error) {
+func (h longSessions) Authenticate(r *http.Request, token string) (transit.Identity, error) {
 	if token == firstSession && time.Now().After(h.removal) {
-		return vault.Identity{}, &api.Error{Code: api.CodeForbidden, Message: "its node was removed"}
+		return transit.Identity{}, &api.Error{Code: api.CodeForbidden, Message: "its node was removed"}
 	}
 	return h.oneToken.Authenticate(r, token)
 }
 
-func (h longSessions) Login(*http.Request, string, string) (string, vault.Identity, error) {
+func (h longSessions) Login(*http.Request, string, string) (string, transit.Identity, error) {
 	token := firstSession
 	if time.Now().After(h.removal) {
 		token = api.SessionPrefix + "second"
 	}
-	return token, vault.Identity{Client: "app", Ends: h.ends}, nil
+	return token, transit.Identity{Client: "app", Ends: h.ends}, nil
 }
 
-func (longSessions) Refused(*http.Request, vault.Refusal) {}
+func (longSessions) Refused(*http.Request, transit.Refusal) {}
 
 func TestSessionsOfAMonthThatEndEarly(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		host := longSessions{oneToken{ends: time.Now().AddDate(0, 0, 32)}, time.Now().Add(time.Hour)}
-		counted := countAt(vault.NewShared(host))
+		counted := countAt(transit.NewShared(host))
 		ctx, cancel := context.WithTimeout(t.Context(), 24*time.Hour)
 		defer cancel()
 		watchAndUse(ctx, counted, "jwt", map[string]any{"role": "app", "jwt": "jwt"}, time.Minute)

@@ -14,10 +14,10 @@ import (
 	vaultapi "github.com/hashicorp/vault/api"
 
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/node/agent"
-	"github.com/keycustodian/keycustodian/node/agent/vault"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/custodian"
 	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/transit"
 	"github.com/keycustodian/keycustodian/transport"
 )
 
@@ -43,8 +43,8 @@ func atEachServer(t *testing.T, scenario func(*testing.T, transitServer)) {
 func serveAgent(t *testing.T, network, address, token string) string {
 	listener, err := net.Listen(network, address)
 	check(t, err)
-	custodian := agent.FromClient(nodetest.Start(t, 1).Client())
-	server := &http.Server{Handler: vault.New(vault.Config{Custodian: custodian, Token: token})}
+	custodian := custodian.FromClient(nodetest.Start(t, 1).Client())
+	server := &http.Server{Handler: transit.New(transit.Config{Custodian: custodian, Token: token})}
 	go server.Serve(listener)
 	t.Cleanup(func() { server.Close() })
 	return listener.Addr().String()

@@ -20,9 +20,9 @@ import (
 	"k8s.io/apiserver/pkg/server/options/encryptionconfig"
 	"k8s.io/apiserver/pkg/storage/value"
 
-	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/agent/kms"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/custodian"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -100,7 +100,7 @@ func (a *apiserver) read(stored []byte, wantStale bool) {
 func under(stored []byte, keyID string) bool { return bytes.Contains(stored, []byte(keyID)) }
 
 // serve starts the plugin, and writes the configuration of kube-apiserver.
-func serve(t *testing.T, custodian agent.Custodian, folder string) (stop func() error) {
+func serve(t *testing.T, custodian custodian.Custodian, folder string) (stop func() error) {
 	t.Helper()
 	if err := os.WriteFile(filepath.Join(folder, "encryption.yaml"), fmt.Appendf(nil, configuration, folder), 0o600); err != nil {
 		t.Fatal(err)
@@ -123,7 +123,7 @@ func serve(t *testing.T, custodian agent.Custodian, folder string) (stop func() 
 func TestAPIServer(t *testing.T) {
 	t.Parallel()
 	cluster := nodetest.Start(t, 1)
-	custodian := agent.FromClient(cluster.Client())
+	custodian := custodian.FromClient(cluster.Client())
 	if _, err := custodian.CreateKey(t.Context(), api.KeyCreateRequest{Name: "k8s/etcd", Type: "aes-256"}); err != nil {
 		t.Fatal(err)
 	}
@@ -177,7 +177,7 @@ func TestProcedures(t *testing.T) {
 		}
 	}
 	ctx, folder, key := t.Context(), t.TempDir(), api.KeyCreateRequest{Name: "k8s/etcd", Type: "aes-256"}
-	custodian := agent.FromClient(nodetest.Start(t, 1).Client())
+	custodian := custodian.FromClient(nodetest.Start(t, 1).Client())
 	must(custodian.CreateKey(ctx, key))
 	stop := serve(t, custodian, folder)
 	a := start(t, folder)
@@ -189,7 +189,7 @@ func TestProcedures(t *testing.T) {
 	lost := a.write()
 
 	stop()
-	custodian = agent.FromClient(nodetest.Start(t, 1).Client()) // as after a restore from before the key was made
+	custodian = custodian.FromClient(nodetest.Start(t, 1).Client()) // as after a restore from before the key was made
 	serve(t, custodian, folder)
 	a.waitHealth("do not restart kube-apiserver")
 	must(custodian.CreateKey(ctx, key))
@@ -199,7 +199,7 @@ func TestProcedures(t *testing.T) {
 	saved := a.write()
 
 	must(custodian.RotateKey(ctx, key.Name))
-	must(custodian.(agent.Manager).DisableKey(ctx, "k8s/etcd@2"))
+	must(custodian.(custodian.Manager).DisableKey(ctx, "k8s/etcd@2"))
 	a.read(saved, false) // the cache hides the mistake
 	a.stop()
 	a = start(t, folder)
@@ -209,6 +209,6 @@ func TestProcedures(t *testing.T) {
 			t.Errorf("after a restart: %v, want %q", err, want)
 		}
 	}
-	must(custodian.(agent.Manager).EnableKey(ctx, "k8s/etcd@2"))
+	must(custodian.(custodian.Manager).EnableKey(ctx, "k8s/etcd@2"))
 	a.read(saved, true)
 }

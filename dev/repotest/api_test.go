@@ -20,9 +20,7 @@ import (
 // from there: see reached.
 var published = []string{
 	"hsm", "hsm/drivers", "hsm/hsmtest", "hsm/standalone",
-	"node", "node/agent", "node/agent/age", "node/agent/embedded", "node/agent/kms",
-	"node/agent/pkcs11", "node/agent/ssh", "node/agent/vault", "node/api", "node/client", "node/envelope", "node/etcdraft",
-	"node/operator/keybackup", "node/nodetest", "node/operator", "node/raftfsm",
+	"node", "node/api", "node/client", "node/envelope", "node/etcdraft", "node/nodetest", "node/operator", "node/raftfsm",
 }
 
 func TestAPIIsAsNoted(t *testing.T) {
@@ -211,7 +209,7 @@ func write(t types.Type) string { return types.TypeString(nameless(t), packageNa
 
 // packageName returns the name under which programs know a package's types. A
 // published package publishes the types of the packages below its folder internal as
-// its own, under the same names. Package node does the same with those of node/host.
+// its own, under the same names. Package node does the same with those of node/internal/host.
 func packageName(p *types.Package) string {
 	if p.Path() == module+"/node/host" {
 		return "node"

@@ -43,7 +43,7 @@ func TestMakeTestsTheShippedVersions(t *testing.T) {
 		probe := "probe: ; @echo $$GOFLAGS; false\n" + target + ": probe"
 		command := exec.Command("make", "--no-print-directory", "--old-file=deps", "--eval", probe, target)
 		command.Env = append(os.Environ(), "GOFLAGS=", "MAKEFLAGS=")
-		if out, _ := command.CombinedOutput(); !strings.Contains(string(out), "/internal/dev/newest/newest.mod") {
+		if out, _ := command.CombinedOutput(); !strings.Contains(string(out), "/dev/newest/newest.mod") {
 			t.Errorf("make %s does not use newest.mod: %s", target, out)
 		}
 	}

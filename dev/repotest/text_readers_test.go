@@ -21,7 +21,7 @@ var oneReader = map[string]string{
 // readsFiles lists the folders whose programs read files that users name, and ownFiles the files in them
 // that read something else.
 var (
-	readsFiles = []string{"cmd/nodectl", "cmd/age-plugin-keycustodian", "node/client", "node/agent", "internal/pki/certfile", "node/client/callerkey"}
+	readsFiles = []string{"cmd/nodectl", "cmd/age-plugin-keycustodian", "node/client", "node/custodian", "internal/pki/certfile", "node/client/callerkey"}
 	ownFiles   = map[string]string{
 		"cmd/nodectl/internal/cli/identities.go":             "textfile.Plain reads the text",
 		"cmd/nodectl/internal/cli/input_files.go":            "the reader for all commands",
@@ -43,7 +43,7 @@ var (
 		"cmd/nodectl/internal/nodecmd/setup_seal.go":         "a hash that it has written",
 		"cmd/nodectl/internal/secretstore/file.go":           "a systemd credential",
 		"cmd/nodectl/internal/nodecmd/setup_update.go":       "a node's identity, and a configuration that Load has read",
-		"cmd/nodectl/internal/relay/wire.go":                 "a message",
+		"node/agent/relay/wire.go":                           "a message",
 		"cmd/nodectl/internal/settings/cards.go":             "Config.Parse reads the text",
 		"cmd/age-plugin-keycustodian/connect.go":             "callerkey.Parse reads the text",
 		"node/client/callerkey/callerkey.go":                 "a decrypted key",
@@ -53,7 +53,7 @@ var (
 		"node/agent/pkcs11/certificate.go":                   "textfile.Blocks reads the text",
 		"node/agent/pkcs11/wire.go":                          "a message",
 		"node/agent/ssh/identities.go":                       "textfile.Plain reads the text",
-		"node/agent/vault/store.go":                          "a file that it has written",
+		"node/transit/store.go":                              "a file that it has written",
 		"node/client/attempt.go":                             "an answer",
 		"node/client/clusterfile.go":                         "textfile.JSON reads the text",
 	}

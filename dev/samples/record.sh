@@ -9,16 +9,16 @@ source=$(mktemp -d)
 trap 'rm -rf "$source"' EXIT
 git archive "$commit" | tar -x -C "$source"
 # The commit's own program may make fewer samples than this one.
-rm -rf "$source/internal/dev/samples"
-mkdir -p "$source/internal/dev"
-cp -r dev/samples "$source/internal/dev/"
+rm -rf "$source/dev/samples"
+mkdir -p "$source/dev"
+cp -r dev/samples "$source/dev/"
 cp cmd/nodectl/released_names_test.go "$source/cmd/nodectl/"
 mkdir -p "$into/files"
 cp -n "$source/testdata/api.txt" "$into/"
 cp -n "$source/fsm/testdata/commands.golden" "$into/files/"
 cd "$source"
 # The caller's GOFLAGS may name a module file of this checkout, so select the commit's own.
-modfile=$source/internal/dev/newest/newest.mod
+modfile=$source/dev/newest/newest.mod
 # With -trimpath, packages that were compiled in another folder can be reused.
 export GOFLAGS="${GOFLAGS:-} -trimpath -modfile=$modfile"
 go run ./dev/samples "$into"

@@ -15,7 +15,7 @@ from mkdocs.structure.files import File
 from mkdocs.structure.toc import get_toc
 
 REPOSITORY = "https://github.com/keycustodian/keycustodian/blob/main/"
-SITE_PAGES = Path(__file__).resolve().parents[3] / "bin/.site-pages"  # `make site` generates these pages first.
+SITE_PAGES = Path(__file__).resolve().parents[2] / "bin/.site-pages"  # `make site` generates these pages first.
 LONG_CELL = 60  # characters
 parser = MarkdownIt().enable(["table", "strikethrough"])
 log = logging.getLogger("mkdocs.site")  # In strict mode, a warning fails the build.
@@ -78,7 +78,7 @@ def on_page_content(_html, page, files, **_):
     """Renders a page with GitHub's anchors. Links to anything but a file of the manual lead to the repository."""
     tokens, headings, slugs = parser.parse(Path(page.file.abs_src_path).read_text()), [], []
     if page.file.src_uri == "reference/devices.md":  # Only the site shows the generated table of operations.
-        tokens += parser.parse((Path(__file__).resolve().parents[3] / "hsm/testdata/operations.md").read_text())
+        tokens += parser.parse((Path(__file__).resolve().parents[2] / "hsm/testdata/operations.md").read_text())
     for opening, inline in zip(tokens, tokens[1:]):
         if opening.type == "heading_open":
             title = "".join(child.content for child in inline.children if child.type != "html_inline")

@@ -9,7 +9,7 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/keycustodian/keycustodian/hsm/helper"
+	"github.com/keycustodian/keycustodian/hsm/internal/helper"
 	"github.com/keycustodian/keycustodian/hsm/smartcard"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/internal/text/words"

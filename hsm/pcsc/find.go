@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/hsm"
-	"github.com/keycustodian/keycustodian/hsm/helper"
+	"github.com/keycustodian/keycustodian/hsm/internal/helper"
 )
 
 // A card can be in any reader, and its serial can be read only by querying it. A search therefore lists the

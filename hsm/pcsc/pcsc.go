@@ -5,7 +5,7 @@
 // lists is stable, and the rest may change.
 //
 // PC/SC is the standard API for smart card readers. Its calls cannot be cancelled and a reader's driver
-// may crash, so each card has its own helper process (see hsm/helper) that makes all the calls.
+// may crash, so each card has its own helper process (see hsm/internal/helper) that makes all the calls.
 //
 // A [Card] sends its caller's commands only to the card with its serial. It recovers when a command
 // times out, the card is removed and reinserted (even in another reader), another program resets the

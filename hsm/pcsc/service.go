@@ -13,7 +13,7 @@ import (
 
 	"github.com/ebfe/scard"
 
-	"github.com/keycustodian/keycustodian/hsm/helper"
+	"github.com/keycustodian/keycustodian/hsm/internal/helper"
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 

@@ -15,7 +15,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/hsm"
-	"github.com/keycustodian/keycustodian/hsm/helper"
+	"github.com/keycustodian/keycustodian/hsm/internal/helper"
 	"github.com/keycustodian/keycustodian/hsm/pcsc"
 )
 

@@ -11,7 +11,7 @@
 //	object, err := device.Generate(ctx, 1, hsm.ECDSAP256, hsm.Attributes{Label: "tables"})
 //
 // A module is a vendor's shared library. A call into it cannot be cancelled and may crash, so the module
-// runs in a helper process (see package hsm/helper), one for each token. The methods of Device send
+// runs in a helper process (see package hsm/internal/helper), one for each token. The methods of Device send
 // requests to that helper. The program that uses the Device is called the host.
 //
 // The driver provides these guarantees:

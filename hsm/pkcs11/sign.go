@@ -20,7 +20,7 @@ import (
 	"github.com/miekg/pkcs11"
 
 	"github.com/keycustodian/keycustodian/hsm"
-	"github.com/keycustodian/keycustodian/hsm/rsapad"
+	"github.com/keycustodian/keycustodian/hsm/internal/rsapad"
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 

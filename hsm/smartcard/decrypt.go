@@ -8,7 +8,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/cvc"
-	"github.com/keycustodian/keycustodian/hsm/rsapad"
+	"github.com/keycustodian/keycustodian/hsm/internal/rsapad"
 )
 
 // Decrypt decrypts ciphertext with the RSA key in slot. The card performs the raw private key operation, and the

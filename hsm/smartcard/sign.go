@@ -14,7 +14,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/cvc"
-	"github.com/keycustodian/keycustodian/hsm/rsapad"
+	"github.com/keycustodian/keycustodian/hsm/internal/rsapad"
 )
 
 // These identifiers select the algorithm in parameter P2 of the SIGN and DECIPHER commands.

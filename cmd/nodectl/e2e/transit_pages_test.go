@@ -57,7 +57,7 @@ func TestUseAKey(t *testing.T) {
 	}
 	use.end()
 
-	save("hvac_client.py", read("../../../node/agent/vault/testdata/hvac_client.py"))
+	save("hvac_client.py", read("../../../node/transit/testdata/hvac_client.py"))
 	second.run(`. /tmp/tutorial/env
 		nodectl client add --name db --token --valid-for 1d --out db.token --prefix db/ --verbs all
 		VAULT_TOKEN=$(cat db.token) python3 hvac_client.py`)

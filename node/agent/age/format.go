@@ -5,7 +5,7 @@ import (
 
 	"filippo.io/age/plugin"
 
-	"github.com/keycustodian/keycustodian/node/agent/internal/keyname"
+	"github.com/keycustodian/keycustodian/node/custodian/keyname"
 )
 
 // PluginName is the NAME in age-plugin-NAME, the program that age runs for keycustodian identities.

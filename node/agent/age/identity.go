@@ -24,9 +24,9 @@ import (
 	"filippo.io/age/tag"
 
 	"github.com/keycustodian/keycustodian/internal/approvalwait"
-	"github.com/keycustodian/keycustodian/node/agent"
-	"github.com/keycustodian/keycustodian/node/agent/internal/keyname"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/custodian"
+	"github.com/keycustodian/keycustodian/node/custodian/keyname"
 )
 
 // timeout limits the time to connect and, separately, the time to unwrap a file key. Waiting for
@@ -39,7 +39,7 @@ type Identity struct {
 	Key string
 	// Connect returns a connection to the cluster. Recipient calls it, and so does Unwrap if the
 	// file may have been encrypted to a key in a cluster.
-	Connect func(context.Context) (agent.Custodian, error)
+	Connect func(context.Context) (custodian.Custodian, error)
 }
 
 // Unwrap returns the file key, given the stanzas of a file's header. Each stanza holds the file key, encrypted
@@ -77,7 +77,7 @@ func (e *UnusableError) Unwrap() []error { return []error{e.Err, age.ErrIncorrec
 func (i *Identity) unwrap(tagged []stanza) ([]byte, error) {
 	connectCtx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
-	custodian, err := i.Connect(connectCtx)
+	backend, err := i.Connect(connectCtx)
 	if err != nil {
 		return nil, err
 	}
@@ -85,14 +85,14 @@ func (i *Identity) unwrap(tagged []stanza) ([]byte, error) {
 	// Start a new timeout, because Connect may have waited a long time for a passphrase.
 	ctx, cancel := approvalwait.WithTimeout(context.Background(), timeout)
 	defer cancel()
-	key, err := i.lookupKey(ctx, custodian)
+	key, err := i.lookupKey(ctx, backend)
 	if err != nil {
 		return nil, err
 	}
 
 	var openErr, destroyedErr error
 	for _, version := range slices.Backward(key.Versions) {
-		ref := agent.Ref(key.Name, version.Number)
+		ref := custodian.Ref(key.Name, version.Number)
 		recipient, public, err := recipientOf(version)
 		if err != nil { // a destroyed version has no public key
 			destroyedErr = fmt.Errorf("age: cannot decrypt: the file was encrypted either to another key or to %s, "+
@@ -103,7 +103,7 @@ func (i *Identity) unwrap(tagged []stanza) ([]byte, error) {
 			if !s.isFor(recipient) {
 				continue
 			}
-			fileKey, err := s.open(&exchanger{ctx: ctx, custodian: custodian, ref: ref, public: public})
+			fileKey, err := s.open(&exchanger{ctx: ctx, custodian: backend, ref: ref, public: public})
 			if err == nil {
 				return fileKey, nil
 			}
@@ -122,27 +122,27 @@ func (i *Identity) Recipient(ctx context.Context) (*tag.Recipient, error) {
 		return nil, fmt.Errorf("age: invalid key name %.140q: specify the name without a version, "+
 			"because one identity decrypts files for all versions", i.Key)
 	}
-	custodian, err := i.Connect(ctx)
+	backend, err := i.Connect(ctx)
 	if err != nil {
 		return nil, err
 	}
-	key, err := i.lookupKey(ctx, custodian)
+	key, err := i.lookupKey(ctx, backend)
 	if err != nil {
 		return nil, err
 	}
 	const newestVersion = 0
-	version, usable := agent.Version(key, newestVersion)
+	version, usable := custodian.Version(key, newestVersion)
 	if !usable {
 		return nil, fmt.Errorf("age: cannot encrypt to the key's newest version: %s is %s; "+
 			"create a new version with nodectl key rotate",
-			agent.Ref(key.Name, key.Newest), version.State)
+			custodian.Ref(key.Name, key.Newest), version.State)
 	}
 	recipient, _, err := recipientOf(version)
 	return recipient, err
 }
 
 // lookupKey fetches the key's metadata, and checks that its type and usage are suitable for age.
-func (i *Identity) lookupKey(ctx context.Context, custodian agent.Custodian) (api.Key, error) {
+func (i *Identity) lookupKey(ctx context.Context, custodian custodian.Custodian) (api.Key, error) {
 	key, err := custodian.Key(ctx, i.Key)
 	if err != nil {
 		return key, err

@@ -13,10 +13,10 @@ import (
 
 	"github.com/keycustodian/keycustodian/dev/testage"
 	"github.com/keycustodian/keycustodian/dev/testtier"
-	"github.com/keycustodian/keycustodian/node/agent"
 	keyage "github.com/keycustodian/keycustodian/node/agent/age"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/custodian"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -28,7 +28,7 @@ func newIdentity(t *testing.T) (*keyage.Identity, *client.Client) {
 	if _, err := remote.CreateKey(t.Context(), spec); err != nil {
 		t.Fatal(err)
 	}
-	connect := func(context.Context) (agent.Custodian, error) { return agent.FromClient(remote), nil }
+	connect := func(context.Context) (custodian.Custodian, error) { return custodian.FromClient(remote), nil }
 	return &keyage.Identity{Key: "files/backup", Connect: connect}, remote
 }
 
@@ -102,7 +102,7 @@ func TestFilesOfOthers(t *testing.T) {
 	if plain, err := decrypt(encrypt(t, another), identity); !errors.As(err, new(*age.NoIdentityMatchError)) {
 		t.Errorf("the file of another cluster: %q, %v", plain, err)
 	}
-	identity.Connect = func(context.Context) (agent.Custodian, error) { return nil, errors.New("asked") }
+	identity.Connect = func(context.Context) (custodian.Custodian, error) { return nil, errors.New("asked") }
 	if _, err := identity.Unwrap([]*age.Stanza{{Type: "X25519", Args: []string{"a"}, Body: make([]byte, 32)}}); !errors.Is(err, age.ErrIncorrectIdentity) {
 		t.Errorf("a stanza of another type: %v", err)
 	}
@@ -123,7 +123,7 @@ func TestTheNextIdentityIsTried(t *testing.T) {
 	for reason, first := range map[string]*keyage.Identity{
 		"pending deletion": identity,
 		"files/none":       {Key: "files/none", Connect: identity.Connect},
-		"no cluster file":  {Key: identity.Key, Connect: func(context.Context) (agent.Custodian, error) { return nil, errors.New("no cluster file") }},
+		"no cluster file":  {Key: identity.Key, Connect: func(context.Context) (custodian.Custodian, error) { return nil, errors.New("no cluster file") }},
 	} {
 		var unusable *keyage.UnusableError
 		if _, err := decrypt(file, first); !errors.As(err, &unusable) || !strings.Contains(unusable.Error(), reason) {

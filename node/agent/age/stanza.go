@@ -14,7 +14,7 @@ import (
 	"filippo.io/age"
 	"filippo.io/age/tag"
 
-	"github.com/keycustodian/keycustodian/node/agent"
+	"github.com/keycustodian/keycustodian/node/custodian"
 )
 
 // wrappedSize is the length of a wrapped file key: 16 bytes of key and a 16-byte authentication tag.
@@ -98,7 +98,7 @@ func (s stanza) open(private *exchanger) ([]byte, error) {
 // An exchanger presents a key version as an ECDH private key, whose key agreement runs in the cluster.
 type exchanger struct {
 	ctx       context.Context
-	custodian agent.Custodian
+	custodian custodian.Custodian
 	ref       string // the key version, as NAME@VERSION
 	public    *ecdsa.PublicKey
 }

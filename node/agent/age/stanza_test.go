@@ -10,13 +10,13 @@ import (
 
 	"filippo.io/age"
 
-	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/custodian"
 )
 
 // fixedKey is a custodian with one known key.
 type fixedKey struct {
-	agent.Custodian
+	custodian.Custodian
 	private *ecdh.PrivateKey
 }
 
@@ -44,7 +44,7 @@ func TestStanzasOfEachVersionOfAge(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	connect := func(context.Context) (agent.Custodian, error) { return fixedKey{private: private}, nil }
+	connect := func(context.Context) (custodian.Custodian, error) { return fixedKey{private: private}, nil }
 	identity := Identity{Key: "files", Connect: connect}
 	for _, s := range []struct{ kind, tag, body, sender string }{
 		{"p256tag", "d06Clg", "6ede4bcbc82fc9b9ad8190bad0231b460f7e0082566dff6bbfcd4b3da223cc7d",
@@ -68,7 +68,7 @@ func TestNewFilesHaveTheTagThatDoesNotLinkThem(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	connect := func(context.Context) (agent.Custodian, error) { return fixedKey{private: private}, nil }
+	connect := func(context.Context) (custodian.Custodian, error) { return fixedKey{private: private}, nil }
 	identity := Identity{Key: "files", Connect: connect}
 	recipient, err := identity.Recipient(t.Context())
 	if err != nil {

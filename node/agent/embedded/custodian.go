@@ -1,4 +1,4 @@
-// Package embedded connects a node in the same process to the packages below node/agent. It is for
+// Package embedded connects a node in the same process to the packages below node/custodian. It is for
 // programs that embed a node and want to serve Vault's Transit API, PKCS #11, ssh-agent or Kubernetes KMS
 // themselves. Its API is stable.
 //
@@ -8,7 +8,7 @@
 // and delete every key in the cluster, and use any key that is not restricted to other clients. Any
 // program that can connect to a service backed by this custodian has the same permissions. To grant
 // fewer, register a cluster client that is limited to certain key prefixes and verbs, and use
-// [agent.FromClient].
+// [custodian.FromClient].
 package embedded
 
 import (
@@ -20,31 +20,31 @@ import (
 
 	"github.com/keycustodian/keycustodian/internal/approvalwait"
 	"github.com/keycustodian/keycustodian/node"
-	"github.com/keycustodian/keycustodian/node/agent"
-	"github.com/keycustodian/keycustodian/node/agent/internal/stale"
-	"github.com/keycustodian/keycustodian/node/agent/internal/unusable"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/custodian"
+	"github.com/keycustodian/keycustodian/node/custodian/stale"
+	"github.com/keycustodian/keycustodian/node/custodian/unusable"
 )
 
 // callTimeout limits the duration of a call, including one that generates a large key. The Transit port
 // has the same limit. Time spent waiting for approvals does not count.
 const callTimeout = 2 * time.Minute
 
-// custodian implements [agent.Custodian], the interface through which those services use keys, by calling a node
+// nodeCustodian implements [custodian.Custodian], the interface through which those services use keys, by calling a node
 // directly. The interfaces below document its methods.
-type custodian struct{ node *node.Node }
+type nodeCustodian struct{ node *node.Node }
 
 var (
-	_ agent.Custodian = custodian{}
-	_ agent.Marker    = custodian{}
-	_ agent.Certifier = custodian{}
-	_ agent.Scheduler = custodian{}
+	_ custodian.Custodian = nodeCustodian{}
+	_ custodian.Marker    = nodeCustodian{}
+	_ custodian.Certifier = nodeCustodian{}
+	_ custodian.Scheduler = nodeCustodian{}
 )
 
 // FromNode returns a custodian that calls n directly, with the permissions of the program that embeds
-// n. The custodian also implements [agent.Marker], [agent.Certifier] and [agent.Scheduler]. It
+// n. The custodian also implements [custodian.Marker], [custodian.Certifier] and [custodian.Scheduler]. It
 // generates keys in the device of n. The caller remains responsible for closing n.
-func FromNode(n *node.Node) agent.Custodian { return custodian{n} }
+func FromNode(n *node.Node) custodian.Custodian { return nodeCustodian{n} }
 
 // call runs do with callTimeout, and converts its error to the *api.Error that the HTTP API would
 // return. If do fails and ctx is done, the returned error wraps ctx.Err() instead.
@@ -62,11 +62,11 @@ func call[T any](ctx context.Context, n *node.Node, do func(context.Context) (T,
 	return none, n.Explain(err)
 }
 
-// Keys lists the keys whose names begin with prefix. It also applies any filter that [agent.WithNarrowing] has
+// Keys lists the keys whose names begin with prefix. It also applies any filter that [custodian.WithNarrowing] has
 // attached to ctx.
-func (c custodian) Keys(ctx context.Context, prefix string) iter.Seq2[api.Key, error] {
+func (c nodeCustodian) Keys(ctx context.Context, prefix string) iter.Seq2[api.Key, error] {
 	return func(yield func(api.Key, error) bool) {
-		filter := agent.NarrowingOf(ctx)
+		filter := custodian.NarrowingOf(ctx)
 		keys, err := call(ctx, c.node, func(ctx context.Context) (iter.Seq[api.Key], error) {
 			return c.node.SelectKeys(ctx, api.KeyListQuery{Prefix: prefix, Label: filter.Label, After: filter.After})
 		})
@@ -84,7 +84,7 @@ func (c custodian) Keys(ctx context.Context, prefix string) iter.Seq2[api.Key, e
 
 // Key describes a key. A node without a quorum responds from its local state, which may be stale. Key reports that
 // with [stale.Mark], which sets a flag that the caller may have attached to ctx.
-func (c custodian) Key(ctx context.Context, name string) (api.Key, error) {
+func (c nodeCustodian) Key(ctx context.Context, name string) (api.Key, error) {
 	start := time.Now()
 	key, err := call(ctx, c.node, func(ctx context.Context) (api.Key, error) { return c.node.ShowKey(ctx, name) })
 	if err == nil && c.node.StateAge() > time.Since(start) {
@@ -97,7 +97,7 @@ func (c custodian) Key(ctx context.Context, name string) (api.Key, error) {
 	return key, err
 }
 
-func (c custodian) Sign(ctx context.Context, ref string, digest []byte, options crypto.SignerOpts) ([]byte, error) {
+func (c nodeCustodian) Sign(ctx context.Context, ref string, digest []byte, options crypto.SignerOpts) ([]byte, error) {
 	return call(ctx, c.node, func(ctx context.Context) ([]byte, error) {
 		if err := checkSize(digest, api.MaxMessage, nil /* additional */); err != nil {
 			return nil, err
@@ -110,7 +110,7 @@ func (c custodian) Sign(ctx context.Context, ref string, digest []byte, options 
 	})
 }
 
-func (c custodian) DecryptRSA(
+func (c nodeCustodian) DecryptRSA(
 	ctx context.Context, ref string, ciphertext []byte, options crypto.DecrypterOpts,
 ) ([]byte, error) {
 	return call(ctx, c.node, func(ctx context.Context) ([]byte, error) {
@@ -130,7 +130,7 @@ func (c custodian) DecryptRSA(
 	})
 }
 
-func (c custodian) Encrypt(ctx context.Context, key string, plaintext, additional []byte) (api.EncryptResponse, error) {
+func (c nodeCustodian) Encrypt(ctx context.Context, key string, plaintext, additional []byte) (api.EncryptResponse, error) {
 	if stale.IsTracked(ctx) {
 		// The caller needs to know whether a newer version of the key may exist. c.Key brings the node's state
 		// up to date, or else sets the stale flag in ctx.
@@ -146,7 +146,7 @@ func (c custodian) Encrypt(ctx context.Context, key string, plaintext, additiona
 	})
 }
 
-func (c custodian) Decrypt(ctx context.Context, key string, ciphertext, additional []byte) ([]byte, error) {
+func (c nodeCustodian) Decrypt(ctx context.Context, key string, ciphertext, additional []byte) ([]byte, error) {
 	return call(ctx, c.node, func(ctx context.Context) ([]byte, error) {
 		if err := checkSize(ciphertext, api.MaxCiphertext, additional); err != nil {
 			return nil, err
@@ -156,18 +156,18 @@ func (c custodian) Decrypt(ctx context.Context, key string, ciphertext, addition
 }
 
 // HasCommandVersion reports whether the node's state has the given command version or a later one.
-func (c custodian) HasCommandVersion(_ context.Context, version uint64) (bool, error) {
+func (c nodeCustodian) HasCommandVersion(_ context.Context, version uint64) (bool, error) {
 	return c.node.View().CommandVersion() >= version, nil
 }
 
-func (c custodian) Derive(ctx context.Context, key string, peer []byte) ([]byte, error) {
+func (c nodeCustodian) Derive(ctx context.Context, key string, peer []byte) ([]byte, error) {
 	return call(ctx, c.node, func(ctx context.Context) ([]byte, error) {
 		result, err := c.node.UseKey(ctx, c.node.Self(), node.KeyUse{Key: key, Verb: node.Derive, Input: peer})
 		return result.Output, err
 	})
 }
 
-func (c custodian) HMAC(ctx context.Context, key string, hash crypto.Hash, message []byte) ([]byte, error) {
+func (c nodeCustodian) HMAC(ctx context.Context, key string, hash crypto.Hash, message []byte) ([]byte, error) {
 	return call(ctx, c.node, func(ctx context.Context) ([]byte, error) {
 		if err := checkSize(message, api.MaxMessage, nil /* additional */); err != nil {
 			return nil, err
@@ -182,7 +182,7 @@ func (c custodian) HMAC(ctx context.Context, key string, hash crypto.Hash, messa
 	})
 }
 
-func (c custodian) Random(ctx context.Context, n int) ([]byte, error) {
+func (c nodeCustodian) Random(ctx context.Context, n int) ([]byte, error) {
 	return call(ctx, c.node, func(ctx context.Context) ([]byte, error) { return c.node.Random(ctx, n) })
 }
 

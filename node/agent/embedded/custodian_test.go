@@ -25,16 +25,16 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 	"github.com/keycustodian/keycustodian/node"
-	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/agent/embedded"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/custodian"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
 // fixture is a cluster, with a custodian that uses either a client or an embedded node.
 type fixture struct {
 	*testing.T
-	agent.Custodian
+	custodian.Custodian
 	cluster *nodetest.Cluster
 }
 
@@ -42,9 +42,9 @@ type fixture struct {
 // cluster.
 func both(t *testing.T, members int, test func(*fixture)) {
 	t.Parallel()
-	for name, custodian := range map[string]func(*nodetest.Cluster) agent.Custodian{
-		"client": func(c *nodetest.Cluster) agent.Custodian { return agent.FromClient(c.Client()) },
-		"node":   func(c *nodetest.Cluster) agent.Custodian { return embedded.FromNode(c.Members[members-1].Node) },
+	for name, custodian := range map[string]func(*nodetest.Cluster) custodian.Custodian{
+		"client": func(c *nodetest.Cluster) custodian.Custodian { return custodian.FromClient(c.Client()) },
+		"node":   func(c *nodetest.Cluster) custodian.Custodian { return embedded.FromNode(c.Members[members-1].Node) },
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -67,7 +67,7 @@ func (f *fixture) create(name string, keyType hsm.KeyType, usage ...api.Verb) ap
 
 func (f *fixture) public(key api.Key, number uint32) crypto.PublicKey {
 	f.Helper()
-	version, usable := agent.Version(key, number)
+	version, usable := custodian.Version(key, number)
 	public, err := keytype.ParsePublic(version.Public)
 	if !usable || err != nil {
 		f.Fatalf("%s@%d: usable %v, %v", key.Name, number, usable, err)
@@ -111,7 +111,7 @@ func TestKeysOfEachType(t *testing.T) {
 			case keytype.ByName(keyType).Generic: // a software device refuses them
 			case keyType.Family() == hsm.FamilyHMAC:
 				f.create(name, keyType)
-				if mac, err := f.Custodian.(agent.HMACer).HMAC(f.Context(), name, crypto.SHA384, nil); err != nil || len(mac) != 48 {
+				if mac, err := f.Custodian.(custodian.HMACer).HMAC(f.Context(), name, crypto.SHA384, nil); err != nil || len(mac) != 48 {
 					f.Errorf("%s: %x, %v", name, mac, err)
 				}
 			case keyType.Symmetric():
@@ -120,7 +120,7 @@ func TestKeysOfEachType(t *testing.T) {
 				if err != nil {
 					f.Fatal(err)
 				}
-				if plain, err := f.Decrypt(f.Context(), agent.Ref(name, sealed.Version), sealed.Ciphertext, []byte("row")); err != nil ||
+				if plain, err := f.Decrypt(f.Context(), custodian.Ref(name, sealed.Version), sealed.Ciphertext, []byte("row")); err != nil ||
 					string(plain) != "secret" {
 					f.Errorf("%s: %q, %v", name, plain, err)
 				}
@@ -208,7 +208,7 @@ func TestVersions(t *testing.T) {
 func TestRefusals(t *testing.T) {
 	both(t, 1, func(f *fixture) {
 		ctx := f.Context()
-		manager := f.Custodian.(agent.Manager)
+		manager := f.Custodian.(custodian.Manager)
 		f.create("ec", hsm.ECDSAP256)
 		f.create("aes", hsm.AES256)
 		f.create("off", hsm.ECDSAP256)
@@ -281,7 +281,7 @@ func TestRefusals(t *testing.T) {
 func TestManage(t *testing.T) {
 	both(t, 1, func(f *fixture) {
 		ctx := f.Context()
-		manager := f.Custodian.(agent.Manager)
+		manager := f.Custodian.(custodian.Manager)
 		f.create("k", hsm.AES256)
 		state := func(key api.Key, err error) string {
 			f.Helper()
@@ -338,7 +338,7 @@ func TestKeysLookTheSame(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		cluster := nodetest.Start(t, 3)
-		remote, local := agent.FromClient(cluster.Client()), embedded.FromNode(cluster.Follower().Node)
+		remote, local := custodian.FromClient(cluster.Client()), embedded.FromNode(cluster.Follower().Node)
 		full := api.KeyCreateRequest{
 			Name: "a/full", Type: "ecdsa-p256", Usage: []api.Verb{api.VerbSign, api.VerbVerify}, Labels: map[string]string{"for": "rows"},
 			Copies: 2, Clients: []string{cluster.Follower().Fingerprint().String()}, Legacy: true,
@@ -358,7 +358,7 @@ func TestKeysLookTheSame(t *testing.T) {
 		}
 		synctest.Wait() // every device has every key
 		var listed [2][]byte
-		for i, custodian := range []agent.Custodian{remote, local} {
+		for i, custodian := range []custodian.Custodian{remote, local} {
 			var keys []api.Key
 			for key, err := range custodian.Keys(t.Context(), "a/") {
 				if err != nil {
@@ -431,8 +431,8 @@ func TestNodeIsNotReady(t *testing.T) {
 }
 
 // askAll calls every method and returns the errors.
-func askAll(ctx context.Context, c agent.Custodian) map[string]error {
-	m := c.(agent.Manager)
+func askAll(ctx context.Context, c custodian.Custodian) map[string]error {
+	m := c.(custodian.Manager)
 	errs := map[string]error{"keys": nil}
 	for _, err := range c.Keys(ctx, "") {
 		errs["keys"] = err

@@ -8,7 +8,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/agent/embedded"
-	"github.com/keycustodian/keycustodian/node/agent/vault"
+	"github.com/keycustodian/keycustodian/node/transit"
 )
 
 // A database that embeds a node offers the API of Vault's Transit engine on a unix socket, in a
@@ -26,5 +26,5 @@ func Example() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	log.Fatal(http.Serve(listener, vault.New(vault.Config{Custodian: embedded.FromNode(n)})))
+	log.Fatal(http.Serve(listener, transit.New(transit.Config{Custodian: embedded.FromNode(n)})))
 }

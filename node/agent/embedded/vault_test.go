@@ -10,15 +10,15 @@ import (
 	"testing/synctest"
 
 	"github.com/keycustodian/keycustodian/node/agent/embedded"
-	"github.com/keycustodian/keycustodian/node/agent/vault"
 	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/transit"
 )
 
 // Programs that speak Vault's API can make, use and rotate the keys of an embedded node.
 func TestServeVault(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		handler := vault.New(vault.Config{Custodian: embedded.FromNode(nodetest.Start(t, 1).Members[0].Node)})
+		handler := transit.New(transit.Config{Custodian: embedded.FromNode(nodetest.Start(t, 1).Members[0].Node)})
 		ask := func(path, body string, status int) map[string]any {
 			t.Helper()
 			w := httptest.NewRecorder()

@@ -15,8 +15,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/agent/kms"
+	"github.com/keycustodian/keycustodian/node/custodian"
 )
 
 // apiserver sends requests to a plugin as kube-apiserver does: gRPC over HTTP/2 at a unix
@@ -27,7 +27,7 @@ type apiserver struct {
 }
 
 // serve starts a plugin with a custodian's key k8s/etcd.
-func serve(t *testing.T, custodian agent.Custodian, state string) *apiserver {
+func serve(t *testing.T, custodian custodian.Custodian, state string) *apiserver {
 	t.Helper()
 	server, err := kms.New(custodian, kms.Config{Key: "k8s/etcd", State: state})
 	if err != nil {

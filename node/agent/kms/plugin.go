@@ -6,8 +6,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/custodian"
 )
 
 // statusTimeout leaves time to respond within kube-apiserver's default timeout of three seconds.
@@ -20,7 +20,7 @@ const statusTimeout = 2 * time.Second
 // version only after a self-test, in which the version encrypts and decrypts a random value. It never reverts to an
 // older version.
 type plugin struct {
-	custodian agent.Custodian
+	custodian custodian.Custodian
 	config    Config
 	selfTest  selfTestState
 
@@ -52,7 +52,7 @@ func (p *plugin) status(ctx context.Context) (health, keyID string, err error) {
 	default:
 		health = "ok"
 	}
-	return health, agent.Ref(p.config.Key, active.Number), nil
+	return health, custodian.Ref(p.config.Key, active.Number), nil
 }
 
 // refreshVersion activates the newest enabled version, or else checks that the active version is still usable.
@@ -135,7 +135,7 @@ func newestUsable(key api.Key) (newest version) {
 // encryptAndVerify encrypts plaintext and checks that the result decrypts correctly, because all the data in etcd
 // may depend on it.
 func (p *plugin) encryptAndVerify(ctx context.Context, v version, plaintext []byte) ([]byte, error) {
-	ref := agent.Ref(p.config.Key, v.Number)
+	ref := custodian.Ref(p.config.Key, v.Number)
 	encrypted, err := p.custodian.Encrypt(ctx, ref, plaintext, nil)
 	if err != nil {
 		return nil, err
@@ -174,13 +174,13 @@ func (p *plugin) encrypt(ctx context.Context, plaintext []byte) (ciphertext []by
 	active := p.activeVersion()
 	ciphertext, err = p.encryptAndVerify(ctx, active, plaintext)
 	p.selfTest.recordOutcome(err)
-	return ciphertext, agent.Ref(p.config.Key, active.Number), err
+	return ciphertext, custodian.Ref(p.config.Key, active.Number), err
 }
 
 // decrypt implements the Decrypt method. It accepts only versions of the configured key. keyID comes from etcd, and
 // whoever can write to etcd must not be able to select another key that the plugin has permission to use.
 func (p *plugin) decrypt(ctx context.Context, ciphertext []byte, keyID string) ([]byte, error) {
-	name, number, err := agent.ParseRef(keyID)
+	name, number, err := custodian.ParseRef(keyID)
 	if err != nil || number == 0 || name != p.config.Key {
 		return nil, statusErrorf(invalidArgument,
 			"the data was encrypted with key %.140q, but this plugin serves key %s: configure a provider for each key",

@@ -10,8 +10,8 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/internal/approvalwait"
-	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/custodian"
 )
 
 // The cluster can limit how many key operations a client performs, and an operation counts against that usage limit
@@ -93,7 +93,7 @@ func (p *plugin) runSelfTest(ctx context.Context, v version) error {
 		waitedForApprovals.Store(true)
 		return func() {}
 	})
-	err := p.tryRoundTrip(ctx, agent.Ref(p.config.Key, v.Number), &test.pending)
+	err := p.tryRoundTrip(ctx, custodian.Ref(p.config.Key, v.Number), &test.pending)
 	test.passed = err == nil
 	switch {
 	case err == nil:

@@ -12,13 +12,13 @@ import (
 
 	"github.com/keycustodian/keycustodian/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/internal/approvalwait"
-	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/custodian"
 )
 
 // metered is a custodian that counts uses as a limit does. Its ciphertexts are their plaintexts.
 type metered struct {
-	agent.Custodian
+	custodian.Custodian
 	versions    []api.KeyVersion
 	used, limit int
 	fails       error                               // of each use, which counts all the same

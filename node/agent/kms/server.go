@@ -24,7 +24,7 @@ import (
 	"net/http"
 	"time"
 
-	"github.com/keycustodian/keycustodian/node/agent"
+	"github.com/keycustodian/keycustodian/node/custodian"
 )
 
 // Config specifies the plugin's key and state file.
@@ -42,7 +42,7 @@ type Config struct {
 
 // New returns a server for the plugin, to be run on a Unix socket. The server uses HTTP/2 without TLS or
 // authentication, so any program that can connect to it can decrypt.
-func New(custodian agent.Custodian, config Config) (*http.Server, error) {
+func New(custodian custodian.Custodian, config Config) (*http.Server, error) {
 	p := &plugin{custodian: custodian, config: config}
 	if err := p.loadState(); err != nil {
 		return nil, err

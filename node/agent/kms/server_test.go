@@ -13,24 +13,24 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/node"
-	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/custodian"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
 // withKey starts a cluster with the key.
-func withKey(t *testing.T) (*nodetest.Cluster, *client.Client, agent.Custodian) {
+func withKey(t *testing.T) (*nodetest.Cluster, *client.Client, custodian.Custodian) {
 	t.Helper()
 	cluster := nodetest.Start(t, 1)
 	remote := cluster.Client()
 	if _, err := remote.CreateKey(t.Context(), api.KeyCreateRequest{Name: "k8s/etcd", Type: "aes-256"}); err != nil {
 		t.Fatal(err)
 	}
-	return cluster, remote, agent.FromClient(remote)
+	return cluster, remote, custodian.FromClient(remote)
 }
 
-func rotate(t *testing.T, custodian agent.Custodian) {
+func rotate(t *testing.T, custodian custodian.Custodian) {
 	t.Helper()
 	if _, err := custodian.RotateKey(t.Context(), "k8s/etcd"); err != nil {
 		t.Fatal(err)
@@ -147,7 +147,7 @@ func TestApprovedUsesLetKubernetesStart(t *testing.T) {
 // first version. anew: the last version is another one with the same number. broken:
 // encrypting fails. wrong: it encrypts other bytes.
 type behind struct {
-	agent.Custodian
+	custodian.Custodian
 	lags, anew, broken, wrong atomic.Bool
 }
 

@@ -9,8 +9,8 @@ import (
 	"os"
 
 	"github.com/keycustodian/keycustodian/internal/secret"
-	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/cluster/clusterfile"
+	"github.com/keycustodian/keycustodian/node/custodian"
 )
 
 // stateFormat is the format version of a state file.
@@ -77,7 +77,7 @@ func (p *plugin) saveState(v version) error {
 	}
 	if err := p.writeStateFiles(v); err != nil {
 		return statusErrorf(unavailable, "cannot start using %s, because the plugin failed to write its state file: %v",
-			agent.Ref(p.config.Key, v.Number), err)
+			custodian.Ref(p.config.Key, v.Number), err)
 	}
 	return nil
 }

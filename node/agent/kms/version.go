@@ -5,8 +5,8 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/custodian"
 )
 
 // version identifies a version of the key. A cluster that was restored from a backup may reuse a number for different
@@ -25,8 +25,8 @@ func (v version) checkUsable(key api.Key) error {
 	if v.isZero() {
 		return nil
 	}
-	ref := agent.Ref(key.Name, v.Number)
-	listed, usable := agent.Version(key, v.Number)
+	ref := custodian.Ref(key.Name, v.Number)
+	listed, usable := custodian.Version(key, v.Number)
 	switch {
 	case listed.Number == 0: // key has no such version
 		return statusErrorf(failedPrecondition,

@@ -16,8 +16,8 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/internal/pki/certs"
-	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/custodian"
 )
 
 // storedChain is the cached chain of one key version. It is valid for as long as the version's Certificate.Digest,
@@ -30,12 +30,12 @@ type storedChain struct {
 // fetchChains adds the chains of key's enabled versions to chains, from the cache where possible. A chain that
 // cannot be parsed is reported, but does not cause an error.
 func (t *token) fetchChains(ctx context.Context, key api.Key, chains map[string]storedChain) error {
-	certifier, storesChains := t.config.Custodian.(agent.Certifier)
+	certifier, storesChains := t.config.Custodian.(custodian.Certifier)
 	for _, v := range key.Versions {
 		if !storesChains || v.Certificate == nil || v.State != api.VersionEnabled {
 			continue
 		}
-		ref := agent.Ref(key.Name, v.Number)
+		ref := custodian.Ref(key.Name, v.Number)
 		t.mu.Lock()
 		cached := t.chains[ref]
 		t.mu.Unlock()
@@ -75,7 +75,7 @@ var changeReturnValues = map[api.Code]returnValue{
 // setChain replaces the chain of the version ref, or removes it if chain is nil. Whether or not the request
 // succeeds, it invalidates the token's cached lists of objects.
 func (a *application) setChain(ctx context.Context, ref string, chain certs.Chain) error {
-	certifier, ok := a.config.Custodian.(agent.Certifier)
+	certifier, ok := a.config.Custodian.(custodian.Certifier)
 	if !ok {
 		return refuse(ckrActionProhibited,
 			"this token cannot store certificates: put them in the agent's certificate directory")

@@ -13,8 +13,8 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/custodian"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -50,8 +50,8 @@ func (c *caller) destroy(session, object uint64) returnValue {
 func TestAProgramKeepsAnEntry(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		custodian := agent.FromClient(nodetest.Start(t, 1).Client())
-		c, session := connect(t, serverOf(t, Config{Custodian: custodian}), 2)
+		backend := custodian.FromClient(nodetest.Start(t, 1).Client())
+		c, session := connect(t, serverOf(t, Config{Custodian: backend}), 2)
 		made := c.must(59, "uMaAaA", func(e *encoder) {
 			e.uint64(session)
 			c.mechanismOf(e, ckmECKeyPairGen, nil)
@@ -64,7 +64,7 @@ func TestAProgramKeepsAnEntry(t *testing.T) {
 		id, alias, isCertificate := attribute{ckaID, []byte("mine")}, attribute{ckaLabel, []byte("mine")}, attribute{ckaClass, number(ckoCertificate)}
 		chainIs := func(want ...[]byte) {
 			t.Helper()
-			chain, _ := custodian.(agent.Certifier).Certificate(t.Context(), string(name))
+			chain, _ := backend.(custodian.Certifier).Certificate(t.Context(), string(name))
 			if !bytes.Equal(bytes.Join(chain, nil), bytes.Join(want, nil)) || len(c.find(session, isCertificate)) != len(want) {
 				t.Fatalf("%d certificates, want %d, or they are others", len(chain), len(want))
 			}
@@ -94,7 +94,7 @@ func TestAProgramKeepsAnEntry(t *testing.T) {
 			state  string
 		}{{public, api.VersionEnabled}, {private, api.VersionPending}} {
 			value := c.destroy(session, step.object)
-			if key, err := custodian.Key(t.Context(), string(name)); value != ckrOK || err != nil || key.Versions[0].State != step.state {
+			if key, err := backend.Key(t.Context(), string(name)); value != ckrOK || err != nil || key.Versions[0].State != step.state {
 				t.Errorf("%v, %+v, %v", value, key, err)
 			}
 		}
@@ -107,7 +107,7 @@ func TestAProgramKeepsAnEntry(t *testing.T) {
 func TestTokenThatKeepsKeys(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		custodian := agent.FromClient(nodetest.Start(t, 1).Client())
+		custodian := custodian.FromClient(nodetest.Start(t, 1).Client())
 		for _, keyType := range []string{"ecdsa-p256", "aes-256"} {
 			if _, err := custodian.CreateKey(t.Context(), api.KeyCreateRequest{Name: keyType, Type: keyType}); err != nil {
 				t.Fatal(err)
@@ -126,7 +126,7 @@ func TestTokenThatKeepsKeys(t *testing.T) {
 func TestARenewedIssuerReplacesTheOlderOne(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		custodian := agent.FromClient(nodetest.Start(t, 1).Client())
+		backend := custodian.FromClient(nodetest.Start(t, 1).Client())
 		caPublic, caKey, _ := ed25519.GenerateKey(nil)
 		issue := func(name string, public crypto.PublicKey, days int) []byte {
 			der, err := x509.CreateCertificate(rand.Reader, &x509.Certificate{Subject: pkix.Name{CommonName: name},
@@ -138,9 +138,9 @@ func TestARenewedIssuerReplacesTheOlderOne(t *testing.T) {
 			return der
 		}
 		older, renewed := issue("ca", caPublic, 2), issue("ca", caPublic, 900)
-		certifier, want := custodian.(agent.Certifier), map[string][][]byte{}
+		certifier, want := backend.(custodian.Certifier), map[string][][]byte{}
 		for name, issuer := range map[string][]byte{"foreign": older, "mail": renewed, "www": renewed} {
-			key, err := custodian.CreateKey(t.Context(), api.KeyCreateRequest{Name: name, Type: "ecdsa-p256"})
+			key, err := backend.CreateKey(t.Context(), api.KeyCreateRequest{Name: name, Type: "ecdsa-p256"})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -153,7 +153,7 @@ func TestARenewedIssuerReplacesTheOlderOne(t *testing.T) {
 				want[name][0] = issue(name, public, 50)
 			}
 		}
-		c, session := connect(t, serverOf(t, Config{Custodian: withForeignKey{custodian, certifier}}), 2)
+		c, session := connect(t, serverOf(t, Config{Custodian: withForeignKey{backend, certifier}}), 2)
 		for i, der := range [][]byte{want["www"][0], renewed, renewed} {
 			if value := c.write(session, der); value != ckrOK {
 				t.Fatal(i, value)
@@ -172,8 +172,8 @@ func TestARenewedIssuerReplacesTheOlderOne(t *testing.T) {
 
 // withForeignKey lacks the right to manage the key "foreign".
 type withForeignKey struct {
-	agent.Custodian
-	agent.Certifier
+	custodian.Custodian
+	custodian.Certifier
 }
 
 func (w withForeignKey) SetCertificate(ctx context.Context, ref string, chain [][]byte) (api.Key, error) {

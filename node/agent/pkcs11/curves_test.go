@@ -9,9 +9,9 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/soft"
 	"github.com/keycustodian/keycustodian/node"
-	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/agent/pkcs11"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/custodian"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -25,7 +25,7 @@ func TestGenericCurvesAgreeWithOpenSSL(t *testing.T) {
 	c := nodetest.StartWith(t, 1, nodetest.Options{
 		Policy: node.Policy{Legacy: []hsm.KeyType{hsm.ECDSAP192}}, Plug: func(int) nodetest.Opener { return open },
 	})
-	r := begin(t, pkcs11.Config{Custodian: agent.FromClient(c.Client())})
+	r := begin(t, pkcs11.Config{Custodian: custodian.FromClient(c.Client())})
 	openssl := func(line string) string { return r.run("openssl", strings.Fields(line)...) }
 	r.write("text", "text")
 	openssl("dgst -sha512 -binary -out digest text")

@@ -19,8 +19,8 @@ import (
 	"unicode/utf8"
 
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
-	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/custodian"
 )
 
 // The cluster limits the length of a key's name and of a label's value, in bytes.
@@ -151,7 +151,7 @@ func requestedUsage(kind keyType, private template) []api.Verb {
 
 // validateIDAndLabel validates the CKA_ID and CKA_LABEL that a program has chosen. Either may be empty.
 func validateIDAndLabel(id, label []byte) error {
-	if name, version, err := agent.ParseRef(string(id)); err == nil && version != 0 && agent.IsKeyName(name) {
+	if name, version, err := custodian.ParseRef(string(id)); err == nil && version != 0 && custodian.IsKeyName(name) {
 		return refuse(ckrAttributeValueInvalid,
 			"CKA_ID %q could conflict with another key's ID: it must not have the form NAME@VERSION", id)
 	}
@@ -177,7 +177,7 @@ func (c *Config) nameFor(id, label []byte) (string, error) {
 		name += "id-" + hex.EncodeToString(id)
 	case len(label) == 0:
 		name += "unnamed-" + strings.ToLower(rand.Text()[:26])
-	case agent.IsKeyName(string(label)):
+	case custodian.IsKeyName(string(label)):
 		name += string(label)
 	default:
 		sum := sha256.Sum256(label)

@@ -11,14 +11,14 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/dev/testtier"
-	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/agent/pkcs11"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/custodian"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
 // asImported lists version 1 of each key as imported.
-type asImported struct{ agent.Custodian }
+type asImported struct{ custodian.Custodian }
 
 func (c asImported) Keys(ctx context.Context, prefix string) iter.Seq2[api.Key, error] {
 	return func(yield func(api.Key, error) bool) {
@@ -37,7 +37,7 @@ func TestOpenSSLFindsAnImportedKey(t *testing.T) {
 	testtier.Programs(t, "openssl")
 	testtier.Files(t, modulePattern, enginePattern)
 	t.Parallel()
-	r := begin(t, pkcs11.Config{Custodian: asImported{agent.FromClient(nodetest.Start(t, 1).Client())}})
+	r := begin(t, pkcs11.Config{Custodian: asImported{custodian.FromClient(nodetest.Start(t, 1).Client())}})
 	r.write("openssl.cnf", engine)
 	for _, k := range [][3]string{{"grid-ca", "01", "Grid CA"}, {"old", "02", "Old"}, {"www", "03", ""}} {
 		labels := map[string]string{"pkcs11.id": k[1], "pkcs11.label": k[2]}
@@ -56,7 +56,7 @@ func TestOpenSSLFindsAnImportedKey(t *testing.T) {
 		"www@1":     {"id=%03;object=www", "id=www%401", "object=www%401"},
 		"www@2":     {"object=www"},
 	} {
-		name, version, _ := agent.ParseRef(ref)
+		name, version, _ := custodian.ParseRef(ref)
 		key, err := r.custodian.Key(t.Context(), name)
 		if err != nil {
 			t.Fatal(err)

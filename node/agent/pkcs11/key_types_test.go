@@ -6,8 +6,8 @@ import (
 
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 	"github.com/keycustodian/keycustodian/internal/keys/keytype/keytypetest"
-	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/custodian"
 )
 
 // Supported means that a key has objects.
@@ -40,7 +40,7 @@ func TestEveryKeyTypeIsMadeOrRefused(t *testing.T) {
 }
 
 // peerEcho returns the peer's public key as the shared secret.
-type peerEcho struct{ agent.Custodian }
+type peerEcho struct{ custodian.Custodian }
 
 func (peerEcho) Derive(_ context.Context, _ string, peer []byte) ([]byte, error) { return peer, nil }
 

@@ -5,8 +5,8 @@ import (
 	"cmp"
 	"slices"
 
-	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/custodian"
 )
 
 // versionLabels holds the CKA_LABEL values by which a search finds the objects of one key version.
@@ -28,7 +28,7 @@ type versionLabels struct {
 // labelsOf returns the labels of one version of key. key.Labels is a different kind of label: it holds the key's
 // metadata in the cluster, in which the entry storedCKALabel records the CKA_LABEL that a program has chosen.
 func labelsOf(key api.Key, version uint32) *versionLabels {
-	l := &versionLabels{keyName: key.Name, ref: agent.Ref(key.Name, version), ownsName: version == key.Newest}
+	l := &versionLabels{keyName: key.Name, ref: custodian.Ref(key.Name, version), ownsName: version == key.Newest}
 	if version == 1 {
 		l.override = key.Labels[storedCKALabel]
 	}
@@ -40,7 +40,9 @@ func labelsOf(key api.Key, version uint32) *versionLabels {
 
 // isNameReleased reports whether a key has released its name, in which case all its versions have the
 // label NAME@VERSION. releaseAttribute marks such a key by storing NAME@1 as its CKA_LABEL.
-func isNameReleased(key api.Key) bool { return key.Labels[storedCKALabel] == agent.Ref(key.Name, 1) }
+func isNameReleased(key api.Key) bool {
+	return key.Labels[storedCKALabel] == custodian.Ref(key.Name, 1)
+}
 
 // original returns the CKA_LABEL that the version would have if the key had not been rotated since.
 func (l *versionLabels) original() string { return cmp.Or(l.override, l.keyName) }

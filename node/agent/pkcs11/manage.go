@@ -17,11 +17,11 @@ import (
 	"maps"
 	"strings"
 
-	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/custodian"
 )
 
-// manager is the part of an [agent.Manager] that a token uses.
+// manager is the part of an [custodian.Manager] that a token uses.
 type manager interface {
 	DeleteKey(ctx context.Context, name string) (api.Key, error)
 	LabelKey(ctx context.Context, name string, labels map[string]string) (api.Key, error)
@@ -144,7 +144,7 @@ func (a *application) checkNoCertificate(x *exchange, key *object) error {
 // hasPlaceholderID reports whether a key was generated without an ID or label, and still has the default ID NAME@1.
 func (a *application) hasPlaceholderID(o *object) bool {
 	id, _ := o.value(ckaID)
-	return isRandomName(o.labels.keyName) && string(id) == agent.Ref(o.labels.keyName, 1)
+	return isRandomName(o.labels.keyName) && string(id) == custodian.Ref(o.labels.keyName, 1)
 }
 
 // adoptCertificateLabel copies the label of a new certificate, which is Java's alias, to its key.

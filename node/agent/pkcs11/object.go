@@ -21,8 +21,8 @@ import (
 
 	"github.com/keycustodian/keycustodian/internal/keys/keylabel"
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
-	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/custodian"
 )
 
 // These entries of api.Key.Labels (a key's cluster labels) store the attribute values that a program has chosen.
@@ -78,9 +78,9 @@ func (o *object) isSensitive(t attributeType) bool {
 // Ed25519 key, because no released version of p11-kit transmits its signatures.
 func keyObjects(key api.Key) []*object {
 	var objects []*object
-	_, newestUsable := agent.Version(key, 0) // version 0 means the newest
+	_, newestUsable := custodian.Version(key, 0) // version 0 means the newest
 	for _, v := range key.Versions {
-		if _, usable := agent.Version(key, v.Number); !usable {
+		if _, usable := custodian.Version(key, v.Number); !usable {
 			continue
 		}
 		added := versionObjects(key, v)
@@ -128,7 +128,7 @@ func importedWithIDOrLabel(key api.Key, v api.KeyVersion) bool {
 // versionObjects returns the objects of one key version: either an AES key, or a private key followed
 // by its public key. It returns nil if the type is unsupported or the public key is invalid.
 func versionObjects(key api.Key, v api.KeyVersion) []*object {
-	ref := agent.Ref(key.Name, v.Number)
+	ref := custodian.Ref(key.Name, v.Number)
 	id, labels := []byte(ref), labelsOf(key, v.Number)
 	if chosen, err := hex.DecodeString(key.Labels[storedCKAID]); v.Number == 1 && err == nil && len(chosen) > 0 {
 		id = chosen

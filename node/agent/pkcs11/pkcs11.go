@@ -17,8 +17,8 @@
 // Some programs list all private keys and compare them with a URI themselves. For these, a search by class
 // alone returns each older version a second time, under the label that it had before the rotation.
 //
-// The token also contains the certificates of its keys. If the custodian implements [agent.Certifier] and
-// [agent.Manager], programs can store and remove certificates, change a key's ID and label, and delete a
+// The token also contains the certificates of its keys. If the custodian implements [custodian.Certifier] and
+// [custodian.Manager], programs can store and remove certificates, change a key's ID and label, and delete a
 // key, subject to the usual waiting period.
 //
 // There is no PIN. Any program that can connect may use the keys.
@@ -31,7 +31,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/keycustodian/keycustodian/node/agent"
+	"github.com/keycustodian/keycustodian/node/custodian"
 )
 
 // maxRequests limits the concurrent requests of one connection. Further requests wait until one completes.
@@ -40,7 +40,7 @@ const maxRequests = 64
 // Config configures a [Server] and selects the keys of its token.
 type Config struct {
 	// Custodian lists the keys and performs the operations with them. It is required.
-	Custodian agent.Custodian
+	Custodian custodian.Custodian
 	// Cluster is the cluster's ID, or any text that distinguishes the tokens of several
 	// clusters. The token's serial number is derived from Cluster and Prefix. Programs store that
 	// number, so pass the same text in a new cluster.

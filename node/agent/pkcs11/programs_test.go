@@ -30,9 +30,9 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/dev/testtier"
-	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/agent/pkcs11"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/custodian"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -55,7 +55,7 @@ func installed(pattern string) string {
 // them.
 type rig struct {
 	*testing.T
-	custodian agent.Custodian
+	custodian custodian.Custodian
 	dir       string
 	socket    string
 
@@ -68,7 +68,7 @@ func begin(t *testing.T, config pkcs11.Config) *rig {
 	t.Helper()
 	r := &rig{T: t, custodian: config.Custodian}
 	if r.custodian == nil {
-		r.custodian = agent.FromClient(nodetest.Start(t, 1).Client())
+		r.custodian = custodian.FromClient(nodetest.Start(t, 1).Client())
 	}
 	var err error
 	if r.dir, err = os.MkdirTemp("", "p11"); err != nil { // a socket's path is short
@@ -193,7 +193,7 @@ func publicOf(t *testing.T, key api.Key, version uint32) crypto.PublicKey {
 // certify returns a certificate for the newest version of a key, which it signs itself, as PEM.
 func (r *rig) certify(key api.Key) string {
 	r.Helper()
-	by := signer{r, agent.Ref(key.Name, key.Newest), publicOf(r.T, key, key.Newest)}
+	by := signer{r, custodian.Ref(key.Name, key.Newest), publicOf(r.T, key, key.Newest)}
 	template := &x509.Certificate{
 		SerialNumber: big.NewInt(int64(key.Newest)), Subject: pkix.Name{CommonName: key.Name}, DNSNames: []string{"localhost"},
 		NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(time.Hour),

@@ -23,8 +23,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/custodian"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -212,7 +212,7 @@ func pssParameters(e *encoder) { e.uint64(uint64(ckmSHA256)); e.uint64(ckgMGF1SH
 // Each version of p11-kit encodes the same requests differently, and all of them work.
 func TestVersionsOfTheProtocol(t *testing.T) {
 	t.Parallel()
-	custodian := agent.FromClient(nodetest.Start(t, 1).Client())
+	custodian := custodian.FromClient(nodetest.Start(t, 1).Client())
 	for _, spec := range []api.KeyCreateRequest{
 		{Name: "rsa", Type: "rsa-2048"}, {Name: "dh", Type: "ecdsa-p256", Usage: []api.Verb{api.VerbDerive}}, {Name: "aes", Type: "aes-256"},
 	} {
@@ -234,7 +234,7 @@ func TestVersionsOfTheProtocol(t *testing.T) {
 	}
 }
 
-func (c *caller) signsAndDecrypts(session uint64, custodian agent.Custodian) {
+func (c *caller) signsAndDecrypts(session uint64, custodian custodian.Custodian) {
 	c.Helper()
 	key, err := custodian.Key(c.Context(), "rsa")
 	if err != nil {
@@ -374,7 +374,7 @@ func (c *caller) makesKeys(session uint64) {
 
 // fake is a custodian with one P-256 key, www. A test can replace its methods.
 type fake struct {
-	agent.Custodian
+	custodian.Custodian
 	key    *ecdsa.PrivateKey
 	sign   func(ctx context.Context) error
 	create func(api.KeyCreateRequest) (api.Key, error)

@@ -18,8 +18,8 @@ import (
 	"maps"
 	"slices"
 
-	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/custodian"
 )
 
 // ignoreForbidden returns nil if err is a permission error, and err otherwise. Generating a key requires only
@@ -34,11 +34,11 @@ func ignoreForbidden(err error) error {
 // findUnusedName returns the first of NAME, NAME.2, NAME.3 and so on that no key has ever had. It returns
 // NAME if the client is not permitted to list that key.
 func (t *token) findUnusedName(ctx context.Context, name string) (string, error) {
-	keys, err := t.fetchKeys(ctx, name, agent.Narrowing{Limit: 1})
+	keys, err := t.fetchKeys(ctx, name, custodian.Narrowing{Limit: 1})
 	if err != nil || len(keys) == 0 || keys[0].Name != name {
 		return name, ignoreForbidden(err)
 	}
-	if keys, err = t.fetchKeys(ctx, name+".", agent.Narrowing{}); err != nil {
+	if keys, err = t.fetchKeys(ctx, name+".", custodian.Narrowing{}); err != nil {
 		return "", err
 	}
 	used := map[string]bool{}
@@ -129,7 +129,7 @@ func (t *token) releaseAttribute(ctx context.Context, key api.Key, held attribut
 		labels[storedCKAID] = ""
 	case string(held.value) == key.Name:
 		// An empty label would default to the name. NAME@1 instead marks the name as released.
-		labels[storedCKALabel] = agent.Ref(key.Name, 1)
+		labels[storedCKALabel] = custodian.Ref(key.Name, 1)
 	default:
 		labels[storedCKALabel] = ""
 	}

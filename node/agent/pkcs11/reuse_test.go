@@ -7,9 +7,9 @@ import (
 	"testing"
 	"testing/synctest"
 
-	"github.com/keycustodian/keycustodian/node/agent"
-	"github.com/keycustodian/keycustodian/node/agent/internal/agenttest"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/custodian"
+	"github.com/keycustodian/keycustodian/node/custodian/agenttest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -51,7 +51,7 @@ func TestReuseAfterADeletion(t *testing.T) {
 			{"", "zone", template{label}}, {"a/", "a/zone", template{label}},
 			{"b/", "b/id-01", template{{ckaID, []byte{1}}, label}},
 		} {
-			server := serverOf(t, Config{Custodian: agent.FromClient(cluster), Prefix: row.prefix})
+			server := serverOf(t, Config{Custodian: custodian.FromClient(cluster), Prefix: row.prefix})
 			c, session := connect(t, server, 2)
 			newest := c.expectPair(session, ckrOK, row.chosen...)
 			for _, name := range []string{row.name, row.name + ".2"} {
@@ -80,7 +80,7 @@ func TestAnIDBelongsToOneKey(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		cluster := nodetest.Start(t, 1).Client()
-		custodian := agent.FromClient(cluster)
+		custodian := custodian.FromClient(cluster)
 		c, session := connect(t, serverOf(t, Config{Custodian: custodian}), 2)
 		one, two, shared := attribute{ckaID, []byte{1}}, attribute{ckaID, []byte{2}}, attribute{ckaLabel, []byte("x")}
 		c.set(session, c.expectPair(session, ckrOK, one, shared), two)
@@ -105,7 +105,7 @@ func TestAnIDBelongsToOneKey(t *testing.T) {
 
 // withoutManage is refused as a client is that lacks the verb manage.
 type withoutManage struct {
-	agent.Custodian
+	custodian.Custodian
 	manager
 }
 
@@ -115,7 +115,7 @@ func (withoutManage) LabelKey(context.Context, string, map[string]string) (api.K
 
 // interrupted calls before ahead of each list and creation, and loses the answer to a creation that succeeds.
 type interrupted struct {
-	agent.Custodian
+	custodian.Custodian
 	manager
 	before func()
 }
@@ -136,7 +136,7 @@ func (i interrupted) CreateKey(ctx context.Context, request api.KeyCreateRequest
 func TestRequestsForAReusedIDMakeOneKey(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		custodian, id := agent.FromClient(nodetest.Start(t, 1).Client()), attribute{ckaID, []byte{1}}
+		custodian, id := custodian.FromClient(nodetest.Start(t, 1).Client()), attribute{ckaID, []byte{1}}
 		other, otherSession := connect(t, serverOf(t, Config{Custodian: custodian}), 2)
 		made, left := other.expectPair(otherSession, ckrOK, id), 0
 		c, session := connect(t, serverOf(t, Config{Custodian: interrupted{custodian, custodian.(manager), func() {

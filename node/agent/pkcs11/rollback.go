@@ -14,7 +14,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/internal/pki/certs"
-	"github.com/keycustodian/keycustodian/node/agent"
+	"github.com/keycustodian/keycustodian/node/custodian"
 )
 
 // rollbackTTL is how long after the removal of a chain a failed change still causes the chain to be restored.
@@ -75,9 +75,9 @@ func (a *application) restoreChain(ctx context.Context, r *removedChain) error {
 		defer cancel()
 		ctx = detached
 	}
-	name, number, _ := agent.ParseRef(r.ref)
+	name, number, _ := custodian.ParseRef(r.ref)
 	key, err := a.config.Custodian.Key(ctx, name)
-	version, _ := agent.Version(key, number)
+	version, _ := custodian.Version(key, number)
 	if hasNewChain := version.Certificate != nil; err != nil || hasNewChain {
 		return err
 	}

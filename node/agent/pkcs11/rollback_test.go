@@ -11,18 +11,18 @@ import (
 
 	"github.com/keycustodian/keycustodian/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/internal/pki/certs"
-	"github.com/keycustodian/keycustodian/node/agent"
-	"github.com/keycustodian/keycustodian/node/agent/internal/agenttest"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/custodian"
+	"github.com/keycustodian/keycustodian/node/custodian/agenttest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
 func TestARefusalRestoresTheRemovedChain(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		custodian := agent.FromClient(nodetest.Start(t, 1).Client())
-		certifier := custodian.(agent.Certifier)
-		key, err := custodian.CreateKey(t.Context(), api.KeyCreateRequest{Name: "www", Type: "ecdsa-p256"})
+		backend := custodian.FromClient(nodetest.Start(t, 1).Client())
+		certifier := backend.(custodian.Certifier)
+		key, err := backend.CreateKey(t.Context(), api.KeyCreateRequest{Name: "www", Type: "ecdsa-p256"})
 		agenttest.Must(t, err)
 		own, issuer := certificatesFor(t, key.Versions[0].Public)
 		renewed, _ := certificatesFor(t, key.Versions[0].Public)
@@ -37,7 +37,7 @@ func TestARefusalRestoresTheRemovedChain(t *testing.T) {
 		} {
 			_, err := certifier.SetCertificate(t.Context(), "www", [][]byte{own, issuer})
 			agenttest.Must(t, err)
-			c, session := connect(t, serverOf(t, Config{Custodian: custodian}), 2)
+			c, session := connect(t, serverOf(t, Config{Custodian: backend}), 2)
 			destroyed := c.destroy(session, c.one(session, attribute{ckaValue, own}))
 			test.meanwhile()
 			written := c.write(session, []byte("rubbish"))
@@ -54,11 +54,11 @@ func TestARefusalRestoresTheRemovedChain(t *testing.T) {
 		agenttest.Must(t, err)
 		var log strings.Builder
 		report := func(_, _ string, err error) { fmt.Fprintln(&log, err) }
-		c, session := connect(t, serverOf(t, Config{Custodian: custodian, Report: report}), 2)
+		c, session := connect(t, serverOf(t, Config{Custodian: backend, Report: report}), 2)
 		c.destroy(session, c.one(session, attribute{ckaValue, own}))
 		c.destroy(session, c.one(session, attribute{ckaClass, number(ckoPrivateKey)}))
 		c.write(session, nil)
-		key, err = custodian.Key(t.Context(), "www")
+		key, err = backend.Key(t.Context(), "www")
 		if err != nil || key.Versions[0].Certificate == nil || !strings.Contains(log.String(), "key undelete www@1") {
 			t.Errorf("%+v, %v, with the log:\n%s", key, err, &log)
 		}
@@ -68,20 +68,20 @@ func TestARefusalRestoresTheRemovedChain(t *testing.T) {
 func TestRollbackAfterOtherFailures(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		custodian := agent.FromClient(nodetest.Start(t, 1).Client())
-		key, err := custodian.CreateKey(t.Context(), api.KeyCreateRequest{Name: "www", Type: "ecdsa-p256"})
+		backend := custodian.FromClient(nodetest.Start(t, 1).Client())
+		key, err := backend.CreateKey(t.Context(), api.KeyCreateRequest{Name: "www", Type: "ecdsa-p256"})
 		agenttest.Must(t, err)
 		own, _ := certificatesFor(t, key.Versions[0].Public)
 		chain, err := certs.ParseChain(key.Versions[0].Public, [][]byte{own})
 		agenttest.Must(t, err)
-		a := &application{Server: serverOf(t, Config{Custodian: custodian})}
+		a := &application{Server: serverOf(t, Config{Custodian: backend})}
 		remove := func() {
 			agenttest.Must(t, a.setChain(t.Context(), "www@1", nil))
 			a.recordRemoval("www@1", chain)
 		}
 		failCall := func(ctx context.Context, number uint32, scenario string) {
 			calls[number].handler(a, &exchange{Context: ctx}) // fails, because it has no session
-			if _, err := custodian.(agent.Certifier).Certificate(t.Context(), "www"); err != nil {
+			if _, err := backend.(custodian.Certifier).Certificate(t.Context(), "www"); err != nil {
 				t.Errorf("%s: the chain was not restored: %v", scenario, err)
 			}
 		}

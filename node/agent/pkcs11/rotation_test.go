@@ -14,8 +14,8 @@ import (
 	"sync"
 	"testing"
 
-	"github.com/keycustodian/keycustodian/node/agent/internal/newest"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/custodian/newest"
 )
 
 // rotating is a custodian whose key www has a version for each of its private keys.

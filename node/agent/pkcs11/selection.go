@@ -4,7 +4,7 @@ package pkcs11
 // keys. That list is slow to fetch for a large token, which looks keys up by ID or label where it can.
 //
 // By default, a key's CKA_ID and CKA_LABEL are NAME or NAME@VERSION. Values that a program has chosen are
-// stored in the key's cluster labels (the metadata in api.Key.Labels), by which an agent.Narrowing can filter.
+// stored in the key's cluster labels (the metadata in api.Key.Labels), by which an custodian.Narrowing can filter.
 
 import (
 	"context"
@@ -14,9 +14,9 @@ import (
 	"strings"
 	"unicode/utf8"
 
-	"github.com/keycustodian/keycustodian/node/agent"
-	"github.com/keycustodian/keycustodian/node/agent/internal/keyname"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/custodian"
+	"github.com/keycustodian/keycustodian/node/custodian/keyname"
 )
 
 // smallTokenLimit is the maximum number of keys in a small token.
@@ -51,7 +51,7 @@ func (t *token) fetchSelectedKeys(ctx context.Context, sel selection) ([]api.Key
 	if !sel.selectsAllKeys() {
 		return t.lookUpKeys(ctx, sel)
 	}
-	var narrowing agent.Narrowing
+	var narrowing custodian.Narrowing
 	if sel.onlyIfSmall {
 		narrowing.Limit = smallTokenLimit + 1
 	}
@@ -80,10 +80,10 @@ func (t *token) lookUpKeys(ctx context.Context, sel selection) ([]api.Key, error
 	// Query by name. The errors of both queries are evaluated together below.
 	var byName, byLabel []api.Key
 	var nameErr, labelErr error
-	name, _, err := agent.ParseRef(sel.value)
+	name, _, err := custodian.ParseRef(sel.value)
 	if err == nil && keyname.Valid(name) && strings.HasPrefix(name, config.Prefix) {
 		// A name sorts before all other names that have it as a prefix, so one result is enough.
-		byName, nameErr = t.fetchKeys(ctx, name, agent.Narrowing{Limit: 1})
+		byName, nameErr = t.fetchKeys(ctx, name, custodian.Narrowing{Limit: 1})
 		byName = slices.DeleteFunc(byName, func(key api.Key) bool { return key.Name != name })
 	}
 
@@ -116,13 +116,13 @@ func (t *token) lookUpKeys(ctx context.Context, sel selection) ([]api.Key, error
 // fetchKeysWithLabel returns the token's keys that have the cluster label label=value. It filters the result
 // because a custodian may ignore the narrowing.
 func (t *token) fetchKeysWithLabel(ctx context.Context, label, value string) ([]api.Key, error) {
-	keys, err := t.fetchKeys(ctx, t.config.Prefix, agent.Narrowing{Label: label + "=" + value})
+	keys, err := t.fetchKeys(ctx, t.config.Prefix, custodian.Narrowing{Label: label + "=" + value})
 	return slices.DeleteFunc(keys, func(key api.Key) bool { return key.Labels[label] != value }), err
 }
 
 // fetchKeys returns the keys whose names begin with prefix. It stops after narrowing.Limit keys, if that is set.
-func (t *token) fetchKeys(ctx context.Context, prefix string, narrowing agent.Narrowing) (keys []api.Key, err error) {
-	for key, err := range t.config.Custodian.Keys(agent.WithNarrowing(ctx, narrowing), prefix) {
+func (t *token) fetchKeys(ctx context.Context, prefix string, narrowing custodian.Narrowing) (keys []api.Key, err error) {
+	for key, err := range t.config.Custodian.Keys(custodian.WithNarrowing(ctx, narrowing), prefix) {
 		if err != nil {
 			return nil, err
 		}

@@ -9,8 +9,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/custodian"
 )
 
 // crowded is a custodian with many keys, which counts those that it gives out.
@@ -34,7 +34,7 @@ func newCrowded(t *testing.T) *crowded {
 
 func (c *crowded) Keys(ctx context.Context, prefix string) iter.Seq2[api.Key, error] {
 	return func(yield func(api.Key, error) bool) {
-		label, value, labelled := strings.Cut(agent.NarrowingOf(ctx).Label, "=")
+		label, value, labelled := strings.Cut(custodian.NarrowingOf(ctx).Label, "=")
 		none := true
 		for _, key := range c.keys {
 			if strings.HasPrefix(key.Name, prefix) && (c.ignores || !labelled || key.Labels[label] == value) {

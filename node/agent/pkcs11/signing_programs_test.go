@@ -16,10 +16,10 @@ import (
 
 	"github.com/keycustodian/keycustodian/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/pki/certs"
-	"github.com/keycustodian/keycustodian/node/agent"
-	"github.com/keycustodian/keycustodian/node/agent/internal/agenttest"
 	"github.com/keycustodian/keycustodian/node/agent/pkcs11"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/custodian"
+	"github.com/keycustodian/keycustodian/node/custodian/agenttest"
 )
 
 // issue returns a code signing certificate from ca for the newest version of key.
@@ -38,7 +38,7 @@ func (r *rig) issue(ca, key api.Key, days int) []byte {
 
 func (r *rig) setChain(ref string, chain ...[]byte) {
 	r.Helper()
-	_, err := r.custodian.(agent.Certifier).SetCertificate(r.Context(), ref, chain)
+	_, err := r.custodian.(custodian.Certifier).SetCertificate(r.Context(), ref, chain)
 	agenttest.Must(r.T, err)
 }
 
@@ -120,7 +120,7 @@ func TestKeytoolKeepsTheChain(t *testing.T) {
 		if (err == nil) != (step.refusal == "") || !strings.Contains(out, step.refusal) {
 			t.Errorf("%s: %v\n%s", step.arguments, err, out)
 		}
-		chain, err := r.custodian.(agent.Certifier).Certificate(t.Context(), "app/release@1")
+		chain, err := r.custodian.(custodian.Certifier).Certificate(t.Context(), "app/release@1")
 		if !slices.EqualFunc(chain, renewed, bytes.Equal) {
 			t.Errorf("after %s the key does not have the renewed chain: %v", step.arguments, err)
 		}
@@ -129,7 +129,7 @@ func TestKeytoolKeepsTheChain(t *testing.T) {
 
 // failingCustodian fails every signature and RSA decryption with one error code.
 type failingCustodian struct {
-	agent.Custodian
+	custodian.Custodian
 	code api.Code
 }
 

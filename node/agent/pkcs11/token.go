@@ -10,9 +10,9 @@ import (
 	"sync"
 	"time"
 
-	"github.com/keycustodian/keycustodian/node/agent/internal/newest"
-	"github.com/keycustodian/keycustodian/node/agent/internal/unusable"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/custodian/newest"
+	"github.com/keycustodian/keycustodian/node/custodian/unusable"
 )
 
 // listTTL is how long a list of objects is cached, because programs search many times in a row. A list that was

@@ -33,7 +33,7 @@ import (
 	"golang.org/x/crypto/ssh"
 	sshagent "golang.org/x/crypto/ssh/agent"
 
-	"github.com/keycustodian/keycustodian/node/agent"
+	"github.com/keycustodian/keycustodian/node/custodian"
 )
 
 // DefaultPrefix is used if [Config.Prefix] is empty.
@@ -66,7 +66,7 @@ type Config struct {
 // or identity, to which each public key belongs. That is safe because a version's public key never changes.
 type keyring struct {
 	ctx       context.Context
-	custodian agent.Custodian
+	custodian custodian.Custodian
 	config    Config
 
 	mu          sync.Mutex
@@ -78,8 +78,8 @@ type keyring struct {
 // of keys continues in the background for up to a minute, to update the [Memory].
 //
 // To let git sign with a key's older versions, create an agent for each connection, and store the name of the
-// connected process in ctx with [agent.WithProgram].
-func New(ctx context.Context, custodian agent.Custodian, config Config) sshagent.ExtendedAgent {
+// connected process in ctx with [custodian.WithProgram].
+func New(ctx context.Context, custodian custodian.Custodian, config Config) sshagent.ExtendedAgent {
 	if config.Prefix == "" {
 		config.Prefix = DefaultPrefix
 	}

@@ -18,8 +18,8 @@ import (
 	"github.com/keycustodian/keycustodian/internal/approvalwait"
 	"github.com/keycustodian/keycustodian/internal/pki/tobesigned"
 	"github.com/keycustodian/keycustodian/internal/text/textfile"
-	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/custodian"
 )
 
 // maxFileSize limits how many bytes are read from a file in Config.Folder.
@@ -73,7 +73,7 @@ func (k *keyring) list() ([]identity, error) {
 // The protocol does not reveal why a client lists the keys: ssh announces a login only from OpenSSH 8.9, and many other
 // clients never do. A false process name gains nothing, because versions that are not listed sign too.
 func (k *keyring) mayLogIn() bool {
-	return k.config.Authority == "" && agent.ProgramOf(k.ctx).Name != "ssh-keygen"
+	return k.config.Authority == "" && custodian.ProgramOf(k.ctx).Name != "ssh-keygen"
 }
 
 // load fetches all usable versions of the signing keys, and replaces the cache k.byPublicKey with them. The result is
@@ -108,7 +108,7 @@ func (k *keyring) fetchIdentities(ctx context.Context) (usable []identity, err e
 		return usable, nil
 	}
 
-	name, number, err := agent.ParseRef(k.config.Authority)
+	name, number, err := custodian.ParseRef(k.config.Authority)
 	if err != nil {
 		return nil, err
 	}
@@ -117,7 +117,7 @@ func (k *keyring) fetchIdentities(ctx context.Context) (usable []identity, err e
 		return nil, err
 	}
 	if number != 0 {
-		version, _ := agent.Version(key, number) // usableIdentities skips a version that is absent or not enabled
+		version, _ := custodian.Version(key, number) // usableIdentities skips a version that is absent or not enabled
 		key.Versions = []api.KeyVersion{version}
 	}
 	return usableIdentities(key), nil
@@ -142,7 +142,7 @@ func usableIdentities(key api.Key) []identity {
 		if err != nil {
 			continue
 		}
-		id := identity{ref: agent.Ref(key.Name, version.Number), comment: key.Name,
+		id := identity{ref: custodian.Ref(key.Name, version.Number), comment: key.Name,
 			public: public, cryptoKey: raw, newest: len(usable) == 0}
 		if !id.newest {
 			id.comment = id.ref

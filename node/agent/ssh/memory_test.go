@@ -15,14 +15,14 @@ import (
 	"golang.org/x/crypto/ssh"
 
 	"github.com/keycustodian/keycustodian/dev/virtualtime"
-	"github.com/keycustodian/keycustodian/node/agent"
 	keyssh "github.com/keycustodian/keycustodian/node/agent/ssh"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/custodian"
 )
 
 // distant is a custodian with one key. While it is away, a list fails after eight seconds.
 type distant struct {
-	agent.Custodian
+	custodian.Custodian
 	away, refuses atomic.Bool
 	asked         atomic.Int32
 }

@@ -14,10 +14,10 @@ import (
 	sshagent "golang.org/x/crypto/ssh/agent"
 
 	"github.com/keycustodian/keycustodian/dev/testtier"
-	"github.com/keycustodian/keycustodian/node/agent"
 	keyssh "github.com/keycustodian/keycustodian/node/agent/ssh"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/custodian"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
 
@@ -25,7 +25,7 @@ import (
 type user struct {
 	t         *testing.T
 	client    *client.Client
-	custodian agent.Custodian
+	custodian custodian.Custodian
 	agent     sshagent.ExtendedAgent
 	folder    string // for the user's files; also the agent's Config.Folder
 	socket    string
@@ -35,7 +35,7 @@ type user struct {
 func newUser(t *testing.T, keys ...api.KeyCreateRequest) *user {
 	t.Helper()
 	u := &user{t: t, client: nodetest.Start(t, 1).Client(), folder: t.TempDir()}
-	u.custodian = agent.FromClient(u.client)
+	u.custodian = custodian.FromClient(u.client)
 	for _, key := range keys {
 		if _, err := u.custodian.CreateKey(t.Context(), key); err != nil {
 			t.Fatal(err)
@@ -113,7 +113,7 @@ func (u *user) write(name, content string) {
 // public returns a version's public key as a line of authorized_keys.
 func (u *user) public(ref string) string {
 	u.t.Helper()
-	name, number, err := agent.ParseRef(ref)
+	name, number, err := custodian.ParseRef(ref)
 	if err != nil {
 		u.t.Fatal(err)
 	}
@@ -121,7 +121,7 @@ func (u *user) public(ref string) string {
 	if err != nil {
 		u.t.Fatal(err)
 	}
-	version, _ := agent.Version(key, number)
+	version, _ := custodian.Version(key, number)
 	public, err := ssh.NewPublicKey(parse(u.t, version.Public))
 	if err != nil {
 		u.t.Fatal(err)
@@ -256,7 +256,7 @@ func TestGit(t *testing.T) {
 	if _, err := u.custodian.RotateKey(t.Context(), "ssh/git"); err != nil {
 		t.Fatal(err)
 	}
-	ctx := agent.WithProgram(t.Context(), agent.Program{Name: "ssh-keygen"})
+	ctx := custodian.WithProgram(t.Context(), custodian.Program{Name: "ssh-keygen"})
 	u.socket = u.listen("keygen", keyssh.New(ctx, u.custodian, keyssh.Config{}))
 	if out, err := sign(); err != nil {
 		t.Fatalf("%v\n%s", err, out)

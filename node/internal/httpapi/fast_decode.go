@@ -4,7 +4,7 @@ import (
 	"reflect"
 	"strings"
 
-	"github.com/keycustodian/keycustodian/node/internal/plainjson"
+	"github.com/keycustodian/keycustodian/internal/text/plainjson"
 )
 
 // plainFields maps the JSON names of a request type's fields to their indexes in the struct. It supports a

@@ -21,11 +21,11 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/daemon"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/relay"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/service"
-	"github.com/keycustodian/keycustodian/node/agent"
+	"github.com/keycustodian/keycustodian/node/agent/relay"
 	"github.com/keycustodian/keycustodian/node/agent/ssh"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/custodian"
 )
 
 // agentOptions are the flags of nodectl agent.
@@ -260,7 +260,7 @@ func connectAgent(
 
 	slog.SetDefault(requests.logger) // golang.org/x/crypto/ssh/agent logs there
 	conn := newConnection(session, requests.logger)
-	custodian := agent.Recorded(agent.FromClientFunc(conn.client), requests.add)
+	custodian := custodian.Recorded(custodian.FromClientFunc(conn.client), requests.add)
 	server := &agentServer{custodian: custodian, options: o, stateDir: stateDir, requests: requests}
 	if server.vault, err = vaultConfig(a, o, custodian, session.Signer.Public()); err != nil {
 		session.Close()

@@ -18,9 +18,9 @@ import (
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/service"
-	"github.com/keycustodian/keycustodian/node/agent"
-	"github.com/keycustodian/keycustodian/node/agent/vault"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/custodian"
+	"github.com/keycustodian/keycustodian/node/transit"
 )
 
 const (
@@ -55,7 +55,7 @@ type series struct {
 
 // A requestKind identifies the requests that are summarised in one log line.
 type requestKind struct {
-	agent.Program
+	custodian.Program
 	operation, key, outcome string
 }
 
@@ -96,7 +96,7 @@ func (l *requestLog) metricsHandler() http.Handler {
 }
 
 // add records a request. The next flush writes it to the log.
-func (l *requestLog) add(u agent.Use) {
+func (l *requestLog) add(u custodian.Use) {
 	outcome, label := "done", "done"
 	if u.Err != nil {
 		outcome, label = api.OneLine(api.Plain(u.Err.Error())), "failed"
@@ -117,11 +117,11 @@ func (l *requestLog) add(u agent.Use) {
 }
 
 // addRefusal counts a Transit request that the agent itself has refused.
-func (l *requestLog) addRefusal(r *http.Request, refusal vault.Refusal) {
+func (l *requestLog) addRefusal(r *http.Request, refusal transit.Refusal) {
 	status := strconv.Itoa(refusal.Status)
 	l.refused.WithLabelValues(status, refusal.Reason).Inc()
 	outcome := strings.TrimSpace("refused with status " + status + ", reason: " + refusal.Reason + " " + refusal.Field)
-	l.count(requestKind{Program: agent.ProgramOf(r.Context()), operation: "request", outcome: outcome}, 0)
+	l.count(requestKind{Program: custodian.ProgramOf(r.Context()), operation: "request", outcome: outcome}, 0)
 }
 
 func (l *requestLog) count(kind requestKind, latency time.Duration) {
@@ -171,7 +171,7 @@ func (l *requestLog) flush() {
 // programAttrs returns the log attributes that identify a program. An ID that the kernel did not report is 0 in p,
 // and is logged as "unknown". That applies to both IDs of a TCP peer, and to the PID of a peer in another PID
 // namespace. UID 0 is therefore taken to mean root only if the PID is known.
-func programAttrs(p agent.Program) []any {
+func programAttrs(p custodian.Program) []any {
 	const unknown = "unknown"
 	var pid, uid any = p.PID, p.UID
 	if p.PID == 0 {

@@ -9,10 +9,10 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/keycustodian/keycustodian/node/agent"
-	"github.com/keycustodian/keycustodian/node/agent/vault"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/custodian"
+	"github.com/keycustodian/keycustodian/node/transit"
 )
 
 // A failure is logged only once. Nodes that do not answer, and refusals, are logged as a failed
@@ -29,11 +29,11 @@ func TestAFailureOfPKCS11IsLoggedOnce(t *testing.T) {
 		var log strings.Builder
 		s := &agentServer{requests: newRequestLog(&log, slog.LevelInfo)}
 		if test.asked {
-			if _, err := agent.Recorded(failingCustodian{err: test.err}, s.requests.add).Key(t.Context(), "www"); err == nil {
+			if _, err := custodian.Recorded(failingCustodian{err: test.err}, s.requests.add).Key(t.Context(), "www"); err == nil {
 				t.Fatal("no error")
 			}
 		}
-		s.pkcs11Reporter(agent.Program{})("C_Sign", "www", test.err)
+		s.pkcs11Reporter(custodian.Program{})("C_Sign", "www", test.err)
 		s.requests.flush()
 		if lines := strings.Count(log.String(), "\n"); lines != 1 {
 			t.Errorf("%v: %d lines:\n%s", test.err, lines, log.String())
@@ -42,7 +42,7 @@ func TestAFailureOfPKCS11IsLoggedOnce(t *testing.T) {
 }
 
 func TestTheLogDoesNotTakeUnknownForRoot(t *testing.T) {
-	for want, program := range map[string]agent.Program{
+	for want, program := range map[string]custodian.Program{
 		"program=nginx pid=7 uid=0 ":               {Name: "nginx", PID: 7},
 		"program=unknown pid=unknown uid=33 ":      {UID: 33},
 		"program=unknown pid=unknown uid=unknown ": {},
@@ -60,7 +60,7 @@ func TestRefusalsOfTransitAreCounted(t *testing.T) {
 	var log strings.Builder
 	uses := newRequestLog(&log, slog.LevelInfo)
 	custodian := failingCustodian{err: &api.Error{Code: api.CodeForbidden}} // its refusals are counted as uses
-	handler := vault.New(vault.Config{Custodian: custodian, Token: "secret", Refused: uses.addRefusal})
+	handler := transit.New(transit.Config{Custodian: custodian, Token: "secret", Refused: uses.addRefusal})
 	for i := range 3 {
 		for _, c := range [][2]string{
 			{fmt.Sprint("secret", i), "a/sign/k"}, {"secret", fmt.Sprint("secret/", i)},
@@ -89,7 +89,7 @@ func TestRefusalsOfTransitAreCounted(t *testing.T) {
 
 // failingCustodian is a custodian that only returns errors.
 type failingCustodian struct {
-	agent.Custodian
+	custodian.Custodian
 	err error
 }
 

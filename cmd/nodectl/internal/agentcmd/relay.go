@@ -21,9 +21,9 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/relay"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/service"
 	"github.com/keycustodian/keycustodian/node/agent/pkcs11"
+	"github.com/keycustodian/keycustodian/node/agent/relay"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 

@@ -19,28 +19,28 @@ import (
 	sshagent "golang.org/x/crypto/ssh/agent"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/relay"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/service"
 	"github.com/keycustodian/keycustodian/internal/approvalwait"
 	"github.com/keycustodian/keycustodian/internal/system/accept"
 	"github.com/keycustodian/keycustodian/internal/system/unixsocket"
-	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/agent/kms"
 	"github.com/keycustodian/keycustodian/node/agent/pkcs11"
+	"github.com/keycustodian/keycustodian/node/agent/relay"
 	"github.com/keycustodian/keycustodian/node/agent/ssh"
-	"github.com/keycustodian/keycustodian/node/agent/vault"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/custodian"
+	"github.com/keycustodian/keycustodian/node/transit"
 )
 
 // An agentServer serves the sockets through which local programs use the cluster's keys. Each socket has one protocol:
 // pkcs11, ssh, kms or vault. The agentServer holds the state that the sockets share.
 type agentServer struct {
-	custodian agent.Custodian // sends key operations to the cluster, and records them in the requests field
+	custodian custodian.Custodian // sends key operations to the cluster, and records them in the requests field
 	options   agentOptions
 	origin    tokenOrigin // supplies the cluster ID and key prefix of the PKCS #11 token
 	stateDir  string      // empty without --kms-key
-	vault     vault.Config
+	vault     transit.Config
 	requests  *requestLog // aggregates the programs' requests for the log and for metrics
 }
 
@@ -69,7 +69,7 @@ func (s *agentServer) checkOptions(ctx context.Context) error {
 	}
 	// Requests are attributed to the program in their context. This one is made by the agent's own process.
 	ctx, cancel := context.WithTimeout(
-		agent.WithProgram(ctx, lookupProgram("kms", os.Getpid(), os.Getuid())), kmsCheckTimeout)
+		custodian.WithProgram(ctx, lookupProgram("kms", os.Getpid(), os.Getuid())), kmsCheckTimeout)
 	defer cancel()
 	key, err := s.custodian.Key(ctx, s.options.kmsKey)
 	var apiErr *api.Error
@@ -111,7 +111,7 @@ func (s *agentServer) serve(ctx context.Context, socket agentSocket) error {
 	// The remaining protocol is vault. socket.token is the secret that TCP clients must send, not a PKCS #11 token.
 	config := s.vault
 	config.Token, config.Refused = socket.token, s.requests.addRefusal
-	return s.serveHTTP(ctx, socket, &http.Server{Handler: vault.New(config)})
+	return s.serveHTTP(ctx, socket, &http.Server{Handler: transit.New(config)})
 }
 
 // serveSSH serves the ssh-agent protocol until ctx is done, and then allows pending requests a grace period to finish.
@@ -167,7 +167,7 @@ func watchDisconnect(ctx context.Context, conn net.Conn) (_ context.Context, wat
 func (s *agentServer) newPKCS11Server() (*pkcs11.Server, error) {
 	return pkcs11.New(pkcs11.Config{
 		Custodian: s.custodian, Origin: &s.origin, Prefix: s.options.prefix, Certificates: s.options.certificates,
-		Report: s.pkcs11Reporter(agent.Program{Protocol: "pkcs11"}), KeepKeys: s.options.keepKeys,
+		Report: s.pkcs11Reporter(custodian.Program{Protocol: "pkcs11"}), KeepKeys: s.options.keepKeys,
 	})
 }
 
@@ -177,8 +177,8 @@ func (s *agentServer) pkcs11Handler(token *pkcs11.Server) func(context.Context, 
 	relays := &relay.Server{
 		Custodian: s.custodian, Cluster: s.origin.clusterID, Prefix: s.options.prefix,
 		Certificates: token.Certificates, DenyDelete: s.options.keepKeys,
-		Report: func(p agent.Program, key, text string) {
-			s.requests.add(agent.Use{Program: p, Operation: "relay", Key: key, Err: errors.New(text)})
+		Report: func(p custodian.Program, key, text string) {
+			s.requests.add(custodian.Use{Program: p, Operation: "relay", Key: key, Err: errors.New(text)})
 		},
 	}
 	return func(ctx context.Context, conn net.Conn) error {
@@ -196,10 +196,10 @@ func (s *agentServer) pkcs11Handler(token *pkcs11.Server) func(context.Context, 
 
 // pkcs11Reporter returns a function that records a program's PKCS #11 calls that failed locally. It skips an api.Error
 // or an UnreachableError, which results from a request to the cluster that s.custodian has already recorded.
-func (s *agentServer) pkcs11Reporter(program agent.Program) func(function, subject string, err error) {
+func (s *agentServer) pkcs11Reporter(program custodian.Program) func(function, subject string, err error) {
 	return func(function, subject string, err error) {
 		if err != nil && !errors.As(err, new(*api.Error)) && !errors.As(err, new(*client.UnreachableError)) {
-			s.requests.add(agent.Use{Program: program, Operation: function, Key: subject, Err: err})
+			s.requests.add(custodian.Use{Program: program, Operation: function, Key: subject, Err: err})
 		}
 	}
 }
@@ -223,7 +223,7 @@ func runStdioAgent(ctx context.Context, a *cli.App, o agentOptions) error {
 		return err
 	}
 	parent := lookupProgram("pkcs11", os.Getppid(), os.Getuid())
-	return serveStdio(agent.WithProgram(ctx, parent), token.WithReport(server.pkcs11Reporter(parent)))
+	return serveStdio(custodian.WithProgram(ctx, parent), token.WithReport(server.pkcs11Reporter(parent)))
 }
 
 // serveStdio serves token until stdin reaches EOF or ctx is done. In the latter case it does not wait for Serve to
@@ -266,7 +266,7 @@ func (s *agentServer) acceptLoop(
 			defer conn.Close()
 			defer s.recoverPanic(socket.name)
 			defer context.AfterFunc(ctx, func() { conn.Close() })()
-			err := handle(agent.WithProgram(ctx, peerProgram(conn, socket.name)), conn)
+			err := handle(custodian.WithProgram(ctx, peerProgram(conn, socket.name)), conn)
 			if err != nil && !errors.Is(err, io.EOF) && ctx.Err() == nil {
 				s.requests.logger.Warn("a program's connection failed; that program must reconnect to the agent",
 					"protocol", socket.name, "error", err)
@@ -294,22 +294,22 @@ func ignoreIfDone(ctx context.Context, err error) error {
 
 func (s *agentServer) serveHTTP(ctx context.Context, socket agentSocket, server *http.Server) error {
 	server.ConnContext = func(ctx context.Context, conn net.Conn) context.Context {
-		return agent.WithProgram(ctx, peerProgram(conn, socket.name))
+		return custodian.WithProgram(ctx, peerProgram(conn, socket.name))
 	}
 	return service.ServeHTTP(ctx, server, socket, s.requests.logger)
 }
 
 // peerProgram identifies the program at the other end of conn. Without peer credentials, only Protocol is set.
-func peerProgram(conn net.Conn, protocol string) agent.Program {
+func peerProgram(conn net.Conn, protocol string) custodian.Program {
 	if local, ok := conn.(*net.UnixConn); ok {
 		if peer, err := unixsocket.PeerCredentials(local); err == nil {
 			return lookupProgram(protocol, peer.PID, peer.UID)
 		}
 	}
-	return agent.Program{Protocol: protocol}
+	return custodian.Program{Protocol: protocol}
 }
 
-func lookupProgram(protocol string, pid, uid int) agent.Program {
+func lookupProgram(protocol string, pid, uid int) custodian.Program {
 	name, _ := os.ReadFile("/proc/" + strconv.Itoa(pid) + "/comm") // empty without /proc
-	return agent.Program{Protocol: protocol, PID: pid, UID: uid, Name: strings.TrimSpace(string(name))}
+	return custodian.Program{Protocol: protocol, PID: pid, UID: uid, Name: strings.TrimSpace(string(name))}
 }

@@ -14,8 +14,8 @@ import (
 	sshagent "golang.org/x/crypto/ssh/agent"
 
 	"github.com/keycustodian/keycustodian/internal/approvalwait"
-	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/custodian"
 )
 
 func TestOnlyAWaitForApprovalsEndsWithItsProgram(t *testing.T) {
@@ -37,7 +37,7 @@ func TestOnlyAWaitForApprovalsEndsWithItsProgram(t *testing.T) {
 
 // listing is a custodian without keys that calls a function before it says so.
 type listing struct {
-	agent.Custodian
+	custodian.Custodian
 	before func()
 }
 

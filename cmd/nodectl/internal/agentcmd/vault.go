@@ -9,9 +9,9 @@ import (
 	"syscall"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/node/agent"
-	"github.com/keycustodian/keycustodian/node/agent/vault"
 	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/custodian"
+	"github.com/keycustodian/keycustodian/node/transit"
 )
 
 // vaultConfig returns the configuration for the agent's imitation of Vault's API, which the vault socket and the
@@ -20,9 +20,9 @@ import (
 // Vault tokens and mounts are stored in the state directory, which is created only once there is state to store.
 // If --state is unset and the default directory cannot be created, as for a user without a home directory, they are
 // held in memory.
-func vaultConfig(a *cli.App, o agentOptions, custodian agent.Custodian, key crypto.PublicKey) (vault.Config, error) {
+func vaultConfig(a *cli.App, o agentOptions, custodian custodian.Custodian, key crypto.PublicKey) (transit.Config, error) {
 	fingerprint, err := client.KeyFingerprint(key)
-	config := vault.Config{Custodian: custodian, Client: fingerprint.String()}
+	config := transit.Config{Custodian: custodian, Client: fingerprint.String()}
 	if dir, dirErr := resolveStateDir(a, o.state); dirErr == nil && (o.state != "" || existsOrCanCreate(dir)) {
 		config.State = dir
 	}

@@ -6,7 +6,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/internal/keys/keylabel"
 	"github.com/keycustodian/keycustodian/node/api"
-	"github.com/keycustodian/keycustodian/node/operator/describe"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
 
 // printRotateNotes prints a note if a rotation has made a disabled key usable again, or has left the key's newest
@@ -24,7 +24,7 @@ func printRotateNotes(a *cli.App, key api.Key) {
 }
 
 func warnIfCertificateMissing(a *cli.App, key api.Key) {
-	if warning := describe.MissingCertificateWarning(key); warning != "" {
+	if warning := hints.MissingCertificate(key); warning != "" {
 		a.Infof("warning: %s", warning)
 	}
 }

@@ -21,14 +21,14 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
-	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/agent/kms"
 	keyssh "github.com/keycustodian/keycustodian/node/agent/ssh"
-	"github.com/keycustodian/keycustodian/node/agent/vault"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/custodian"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/transit"
 )
 
 // promptly is the time within which a call completes if it waits for no node.
@@ -68,7 +68,7 @@ var hungCallers = []hungCaller{
 	{"operator's lookup", true, 3 * time.Second, repeatable(showKey)},
 	// The PKCS #11 module makes these two calls.
 	{"list and signature", false, 3 * time.Second, repeatable(func(ctx context.Context, c *client.Client) error {
-		custodian := agent.FromClient(c)
+		custodian := custodian.FromClient(c)
 		for _, err := range custodian.Keys(ctx, "") {
 			if err != nil {
 				return err
@@ -93,7 +93,7 @@ var hungCallers = []hungCaller{
 		return c.ClusterBackup(ctx, readToEnd)
 	})},
 	{"agent's Transit", false, 3 * time.Second, func(_ *testing.T, c *client.Client) func() error {
-		handler := vault.New(vault.Config{Custodian: agent.FromClient(c)})
+		handler := transit.New(transit.Config{Custodian: custodian.FromClient(c)})
 		return func() error {
 			r := httptest.NewRequest("POST", "http://localhost/v1/app/sign/ec", strings.NewReader(`{"input":"YQ=="}`))
 			return serveOnce(handler, r, "vault:v1:")
@@ -101,7 +101,7 @@ var hungCallers = []hungCaller{
 	}},
 	{"ssh-agent", false, 3 * time.Second, func(t *testing.T, c *client.Client) func() error {
 		return func() error {
-			sshAgent := keyssh.New(t.Context(), agent.FromClient(c), keyssh.Config{Prefix: "app/"})
+			sshAgent := keyssh.New(t.Context(), custodian.FromClient(c), keyssh.Config{Prefix: "app/"})
 			keys, err := sshAgent.List()
 			if err != nil || len(keys) == 0 {
 				return fmt.Errorf("listed %d keys: %v", len(keys), err)
@@ -111,7 +111,7 @@ var hungCallers = []hungCaller{
 		}
 	}},
 	{"KMS Status", false, 10 * time.Second, func(t *testing.T, c *client.Client) func() error {
-		server, err := kms.New(agent.FromClient(c), kms.Config{Key: "app/aes"})
+		server, err := kms.New(custodian.FromClient(c), kms.Config{Key: "app/aes"})
 		clustertest.Must(t, err)
 		return func() (err error) {
 			for range 3 { // kube-apiserver repeats the call

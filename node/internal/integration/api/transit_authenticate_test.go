@@ -13,14 +13,14 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node"
-	"github.com/keycustodian/keycustodian/node/agent/vault"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/transit"
 )
 
 // example returns a request for a route, about the key a/k.
-func example(t *testing.T, route vault.Route) (request, body string) {
+func example(t *testing.T, route transit.Route) (request, body string) {
 	path := strings.NewReplacer("/v1/", "", "{mount}", "a", "{any}", "a", "{key}", "k", "{kind}", "plaintext",
 		"{hash}", "sha2-256", "{bytes}", "8", "{export}", "signing-key", "{type}", "public-key", "{version}", "1",
 		"{source}", "all").Replace(route.Path)
@@ -43,7 +43,7 @@ func TestEveryRouteRefusesInvalidTokens(t *testing.T) {
 		f.propose(&fsm.ClientRemove{Fingerprint: f.fingerprint(removed)})
 		virtualtime.Sleep(time.Minute + time.Second)
 		var open []string
-		for _, route := range vault.SharedRoutes() {
+		for _, route := range transit.SharedRoutes() {
 			request, body := example(t, route)
 			if route.Open {
 				open = append(open, request)
@@ -70,7 +70,7 @@ func TestEveryRouteRefusesInvalidTokens(t *testing.T) {
 func TestNoRouteShowsAnotherClientsKey(t *testing.T) {
 	run(t, 1, nodetest.Options{}, func(t *testing.T, f *transitFixture) {
 		other := f.token("other", "b/", fsm.AllVerbs&^fsm.Random, 0)
-		ask := func(route vault.Route) string {
+		ask := func(route transit.Route) string {
 			request, body := example(t, route)
 			answer, text := f.send(other, request, body)
 			if answer.StatusCode < 400 && strings.Contains(route.Path, "{key}") || strings.Contains(text, `"a/":`) {
@@ -81,8 +81,8 @@ func TestNoRouteShowsAnotherClientsKey(t *testing.T) {
 			}
 			return answer.Status + text
 		}
-		without := map[vault.Route]string{}
-		for _, route := range vault.SharedRoutes() {
+		without := map[transit.Route]string{}
+		for _, route := range transit.SharedRoutes() {
 			without[route] = ask(route)
 		}
 		f.Create(f.at, "a/k", hsm.ECDSAP256)

@@ -19,8 +19,8 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/node"
-	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/custodian"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
@@ -49,7 +49,7 @@ func TestABatchIsOneRequestWithARecordForEachItem(t *testing.T) {
 				var mu sync.Mutex
 				told := map[string]int{}
 				if via == "agent" {
-					custodian := agent.Recorded(agent.FromClient(f.Client()), func(u agent.Use) {
+					custodian := custodian.Recorded(custodian.FromClient(f.Client()), func(u custodian.Use) {
 						mu.Lock()
 						defer mu.Unlock()
 						told[u.Operation]++
@@ -142,7 +142,7 @@ func TestSlowDevicesShareABatch(t *testing.T) {
 			}, nil)
 		}
 		at := api.Endpoint{ID: f.at.ID().String(), Address: f.at.Addr(), Fingerprint: f.at.Fingerprint().String()}
-		f.http = &http.Client{Transport: viaAgent{agent.FromClient(f.Client()), at}}
+		f.http = &http.Client{Transport: viaAgent{custodian.FromClient(f.Client()), at}}
 		began := time.Now()
 		wantCount(t, f.want(200, f.owner, "PUT a/sign/ec", batchOf(count, input)), "vault:v1:", count)
 		if took := time.Since(began); took > count*takes/2 {

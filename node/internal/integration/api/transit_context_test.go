@@ -13,9 +13,9 @@ import (
 	"github.com/keycustodian/keycustodian/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node"
-	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/agent/embedded"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/custodian"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
@@ -35,7 +35,7 @@ func TestContextsAreBoundAfterTheUpgrade(t *testing.T) {
 	run(t, 1, nodetest.Options{Configure: previous}, func(t *testing.T, f *transitFixture) {
 		at := api.Endpoint{ID: f.at.ID().String(), Address: f.at.Addr(), Fingerprint: f.at.Fingerprint().String()}
 		port := f.http
-		running := agent.Recorded(agent.FromClient(f.Client()), func(agent.Use) {}) // outlives the upgrade
+		running := custodian.Recorded(custodian.FromClient(f.Client()), func(custodian.Use) {}) // outlives the upgrade
 		servers := func() []*http.Client {
 			return []*http.Client{port, {Transport: viaAgent{running, at}}, {Transport: viaAgent{embedded.FromNode(f.at.Node), at}}}
 		}

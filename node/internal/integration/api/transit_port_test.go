@@ -21,9 +21,9 @@ import (
 	"github.com/keycustodian/keycustodian/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
-	"github.com/keycustodian/keycustodian/node/agent/vault"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/transit"
 )
 
 func (f *transitFixture) dial() net.Conn {
@@ -85,7 +85,7 @@ func TestCallersWithoutATokenAreLimited(t *testing.T) {
 		}
 
 		f.finish(begin(f.dialTLS(0), strings.Repeat("x", 24<<10), 0), "", 431)
-		f.finish(begin(f.dialTLS(0), newToken(), vault.MaxBody), "", 403)
+		f.finish(begin(f.dialTLS(0), newToken(), transit.MaxBody), "", 403)
 		for i := range 200 {
 			f.want(403, newToken(), fmt.Sprintf("PUT m%d/sign/k", i), input)
 		}
@@ -98,12 +98,12 @@ func TestCallersWithoutATokenAreLimited(t *testing.T) {
 func TestLargeBodiesInFlightAreLimited(t *testing.T) {
 	run(t, 1, nodetest.Options{}, func(t *testing.T, f *transitFixture) {
 		var last net.Conn
-		large := input + strings.Repeat(" ", vault.MaxOpenBody)
+		large := input + strings.Repeat(" ", transit.MaxOpenBody)
 		second, third := f.token("second", "a/", fsm.Sign, 0), f.token("third", "a/", fsm.Sign, 0)
 		for _, token := range []string{f.owner, second} {
 			f.want(200, token, "PUT a/sign/ec", large)
 			for range 8 {
-				last = begin(f.dialTLS(0), token, vault.MaxBody)
+				last = begin(f.dialTLS(0), token, transit.MaxBody)
 			}
 			f.want(503, token, "PUT a/sign/ec", large, "too many requests")
 			f.want(200, token, "PUT a/sign/ec", input)

@@ -11,24 +11,24 @@ import (
 	"github.com/keycustodian/keycustodian/dev/testtier"
 	"github.com/keycustodian/keycustodian/dev/virtualtime"
 	"github.com/keycustodian/keycustodian/fsm"
-	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/agent/embedded"
-	"github.com/keycustodian/keycustodian/node/agent/vault"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/custodian"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/transit"
 )
 
 // viaAgent sends requests to an agent that reaches one member.
 type viaAgent struct {
-	custodian agent.Custodian
+	custodian custodian.Custodian
 	member    api.Endpoint
 }
 
 func (v viaAgent) RoundTrip(r *http.Request) (*http.Response, error) {
 	w := httptest.NewRecorder()
-	vault.New(vault.Config{Custodian: v.custodian}).ServeHTTP(w, r.WithContext(client.WithMember(r.Context(), v.member)))
+	transit.New(transit.Config{Custodian: v.custodian}).ServeHTTP(w, r.WithContext(client.WithMember(r.Context(), v.member)))
 	return w.Result(), nil
 }
 
@@ -42,7 +42,7 @@ func TestAStaleStateDecidesNothing(t *testing.T) {
 				at := api.Endpoint{ID: f.at.ID().String(), Address: f.at.Addr(), Fingerprint: f.at.Fingerprint().String()}
 				switch via {
 				case "agent":
-					f.http = &http.Client{Transport: viaAgent{agent.FromClient(f.Client()), at}}
+					f.http = &http.Client{Transport: viaAgent{custodian.FromClient(f.Client()), at}}
 				case "embedded":
 					f.http = &http.Client{Transport: viaAgent{embedded.FromNode(f.at.Node), at}}
 				}

@@ -8,12 +8,12 @@ import (
 	"testing/synctest"
 
 	"github.com/keycustodian/keycustodian/hsm"
-	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/agent/embedded"
-	"github.com/keycustodian/keycustodian/node/agent/vault"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/custodian"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/transit"
 )
 
 func TestTransitAtANodeThatIsCutOffSaysToTryAgain(t *testing.T) {
@@ -26,13 +26,13 @@ func TestTransitAtANodeThatIsCutOffSaysToTryAgain(t *testing.T) {
 		clustertest.Must(f.t, f.leader.DisableKey(t.Context(), "app/off"))
 		clustertest.Must(f.t, f.leader.DeleteKey(t.Context(), "app/gone", 0))
 		f.settle()
-		custodians := []agent.Custodian{agent.FromClient(clustertest.Dial(f.Cluster, f.app, f.follower)), embedded.FromNode(f.follower.Node)}
+		custodians := []custodian.Custodian{custodian.FromClient(clustertest.Dial(f.Cluster, f.app, f.follower)), embedded.FromNode(f.follower.Node)}
 		want := func(status int, key, more string) {
 			t.Helper()
 			for i, custodian := range custodians {
 				w := httptest.NewRecorder()
 				request := httptest.NewRequest(http.MethodPost, "/v1/app/sign/"+key, strings.NewReader(`{"input":"eA=="`+more+`}`))
-				if vault.New(vault.Config{Custodian: custodian}).ServeHTTP(w, request); w.Code != status {
+				if transit.New(transit.Config{Custodian: custodian}).ServeHTTP(w, request); w.Code != status {
 					t.Errorf("custodian %d, %s%s: %d, want %d: %s", i, key, more, w.Code, status, w.Body)
 				}
 			}

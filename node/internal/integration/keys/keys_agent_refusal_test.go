@@ -11,11 +11,11 @@ import (
 	"github.com/keycustodian/keycustodian/dev/testtier"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
-	"github.com/keycustodian/keycustodian/node/agent"
-	"github.com/keycustodian/keycustodian/node/agent/vault"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/custodian"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
+	"github.com/keycustodian/keycustodian/node/transit"
 )
 
 // A program behind the agent is refused for each cause in docs/integration/agent.md. When the cause is gone, it signs again
@@ -25,7 +25,7 @@ func TestARefusedProgramWorksAgain(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		f := startKeysFixture(t, nodetest.Options{})
-		transit := vault.New(vault.Config{Custodian: agent.FromClient(clustertest.Dial(f.Cluster, f.app, f.Members...))})
+		transit := transit.New(transit.Config{Custodian: custodian.FromClient(clustertest.Dial(f.Cluster, f.app, f.Members...))})
 		signs := func(key string, status int, says string) {
 			t.Helper()
 			time.Sleep(time.Minute)

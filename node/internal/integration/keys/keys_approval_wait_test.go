@@ -16,11 +16,11 @@ import (
 	"github.com/keycustodian/keycustodian/dev/testtier"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node"
-	"github.com/keycustodian/keycustodian/node/agent"
 	"github.com/keycustodian/keycustodian/node/agent/embedded"
 	agentssh "github.com/keycustodian/keycustodian/node/agent/ssh"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/custodian"
 	"github.com/keycustodian/keycustodian/node/envelope"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
@@ -77,7 +77,7 @@ func TestNoInnerTimeoutEndsAWaitForApprovals(t *testing.T) {
 		clustertest.Must(f.t, err)
 		app := clustertest.Dial(f.Cluster, f.app, f.follower)
 		var calls []func() error
-		for _, custodian := range []agent.Custodian{agent.FromClient(app), embedded.FromNode(f.follower.Node)} {
+		for _, custodian := range []custodian.Custodian{custodian.FromClient(app), embedded.FromNode(f.follower.Node)} {
 			calls = append(calls, func() error {
 				_, err := agentssh.New(ctx, custodian, agentssh.Config{}).Sign(public, []byte("text"))
 				return err
