@@ -2,6 +2,7 @@ package fsm
 
 import (
 	"slices"
+	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/hsm"
@@ -172,4 +173,137 @@ func (r *CeremonyRequest) keyImportAttrs() auditAttrs {
 	return newAttrs("key_type", string(r.Import.Type)).
 		with("versions", formatInt(keys[0].Version)+"-"+formatInt(keys[len(keys)-1].Version)).
 		with("host_has_dkek", valueIf(r.importNeedsShares(), "true"))
+}
+
+// A rebuild imports the key versions of the previous cluster into a new one. Programs that use the keys
+// rely on two properties of a version, its "history", which the import therefore preserves:
+//
+//   - The creation time, which would otherwise become the time of the import.
+//   - The mark, a tag that a program attaches to the versions that it disables, so that it can later
+//     enable only those versions (see KeyMarkedState).
+
+// importHistorySince is the first command version in which a rebuild preserves the creation times and marks of
+// key versions. See [Imported.Created] and [KeyImport.Mark].
+const importHistorySince = 13
+
+// maxJSONYear is the last year that the API's JSON encoding of a time can represent.
+const maxJSONYear = 9999
+
+// validateTime checks that the API can encode a time from a previous cluster, given in Unix milliseconds.
+func validateTime(millis int64) *Error {
+	if millis < 0 || time.UnixMilli(millis).UTC().Year() > maxJSONYear {
+		return refuse(BadRequest,
+			"invalid record from the previous cluster: the time must be between the years 1970 and %d", maxJSONYear)
+	}
+	return nil
+}
+
+// FirstCreated returns the creation time that callers see, in Unix milliseconds. Unlike v.Created, it is
+// preserved by a rebuild. Programs such as the KMS plugin store this time to recognise a version.
+func (v *Version) FirstCreated() int64 {
+	if v.Imported != nil && v.Imported.Created != 0 {
+		return v.Imported.Created
+	}
+	return v.Created
+}
+
+// hasHistory reports whether b specifies a creation time or a mark from before a rebuild.
+func (b *KeyImport) hasHistory() bool { return b.Import.Created != 0 || b.Mark != "" }
+
+// validateHistory checks the creation time and the mark. The time may be later than the log time, because
+// the old cluster's clock may have been ahead, and that must not prevent the import of a key.
+func (b *KeyImport) validateHistory(t *txn) *Error {
+	cluster, _ := t.Cluster()
+	isRebuilt := len(cluster.RebuiltFrom) > 0
+	switch {
+	case b.hasHistory() && !isRebuilt:
+		return refuse(WrongState,
+			"only a rebuilt cluster can import a version with its creation time or mark (the record of which program "+
+				"disabled it): omit both")
+	case b.Mark != "" && !b.Disabled:
+		return refuse(BadRequest,
+			"malformed request: a version with a mark must be imported as disabled (the mark records which program "+
+				"disabled it)")
+	}
+	if err := validateTime(b.Import.Created); err != nil {
+		return err
+	}
+	return validateText("mark", b.Mark, MaxMarkLen)
+}
+
+// A key whose versions were imported accepts further ones from outside, and after a rebuild that is true of
+// every key. Whoever supplies such a version may be able to use it elsewhere, for example in the previous
+// cluster, where neither dual control nor the key's approval rule applies. The import therefore needs the
+// same approvals as that of a plaintext key: those of the operators, and those that the rule requires.
+
+// importPermitSince is the first command version that has [Permit.Import], and requires it.
+const importPermitSince = 14
+
+// VersionTerms identifies the key version whose import a [Permit] allows.
+type VersionTerms struct {
+	Name    string `cbor:"1,keyasint"` // the name of the key
+	Version uint64 `cbor:"2,keyasint"` // the number that the version will have
+
+	// Source identifies the key material, and becomes the version's [Imported.Source]. It is the SHA-256 of
+	// the submitted blob. An object in a device has no fixed blob, so its Source is the SHA-256 of its
+	// public key, or of its [Imported.Mark] if it is symmetric.
+	Source dkek.Hash `cbor:"3,keyasint"`
+}
+
+func (v *VersionTerms) validate(commandVersion uint64) *Error {
+	if v.Version == 0 || v.Version > MaxKeyVersionNumber || v.Source == (dkek.Hash{}) {
+		return refuse(BadRequest, "malformed request: an import must have a source, and a version between 1 and %d",
+			MaxKeyVersionNumber)
+	}
+	return validateKeyName(commandVersion, v.Name)
+}
+
+// ImportNeedsApproval reports whether adding a foreign version (see [Version.Foreign]) to the named key
+// needs approvals. It returns false if the key does not exist, and during a rebuild, whose plan the
+// operators have approved.
+func (v *View) ImportNeedsApproval(name string) bool {
+	if v.CommandVersion() < importPermitSince || v.Rebuilding() {
+		return false
+	}
+	_, exists := v.Key(name)
+	return exists && !v.ImportsAlone(name)
+}
+
+// permitForImport returns the permit for the foreign version that the command has added to an existing key.
+// It returns nil if there is no such version, or if it needs no permit. It inspects the stored version and
+// not the kind of command, so that no way of importing can be overlooked.
+func (t *txn) permitForImport(caller dkek.Fingerprint) *Permit {
+	version, ok := t.VersionByRequest(t.command.Request)
+	if !ok || version.Imported == nil || version.Adopted {
+		return nil
+	}
+	if _, isRetry := t.before.VersionByRequest(t.command.Request); isRetry {
+		return nil
+	}
+	key, _ := t.KeyByID(version.Key)
+	terms := &VersionTerms{Name: key.Name, Version: version.N, Source: version.Imported.Source}
+	if !t.before.ImportNeedsApproval(key.Name) || t.hasApprovedPlaintextImport(caller, terms) {
+		return nil
+	}
+	return &Permit{By: caller, Import: terms}
+}
+
+// hasApprovedPlaintextImport reports whether a live [CeremonyKeyImport] lets caller import the version. Such
+// a ceremony has collected the approvals that a permit would need.
+func (t *txn) hasApprovedPlaintextImport(caller dkek.Fingerprint, version *VersionTerms) bool {
+	for ceremony := range t.OpenCeremonies() {
+		if ceremony.Kind != CeremonyKeyImport || !ceremony.Live(t.now) {
+			continue
+		}
+		request, err := parseCeremonyRequest(ceremony.Open)
+		if err != nil || request.Import.Alone {
+			continue
+		}
+		terms := request.Import
+		listsVersion := slices.Contains(terms.Keys, ImportedKey{Version: version.Version, Source: version.Source})
+		if terms.By == caller && terms.Name == version.Name && listsVersion {
+			return true
+		}
+	}
+	return false
 }

@@ -191,3 +191,110 @@ func validateIdentityKey(public []byte) (dkek.Fingerprint, *Error) {
 	}
 	return FingerprintOf(public), nil
 }
+
+// PublicIndex is an in-memory index of the public keys of all key versions in a [View], by the
+// request that created each version.
+//
+// A node tags each key that it creates in its device with the ID of the request. When the node lists
+// the device, it uses the index to find the key version for each tag. For that many lookups, building
+// the index is faster than calling [View.VersionByRequest] for each one.
+//
+// The index keeps the view's storage from being garbage collected, so it should not be retained for
+// longer than the view.
+type PublicIndex struct {
+	byRequest map[RequestID]int32 // positions in entries
+	entries   []publicIndexEntry
+}
+
+// publicIndexEntry describes one key version in a PublicIndex.
+type publicIndexEntry struct {
+	ref VersionRef
+
+	// publicKey is a DER SubjectPublicKeyInfo, or empty for a symmetric key. It may point into the
+	// view's storage, and must not be modified.
+	publicKey []byte
+}
+
+// PublicIndex builds a [PublicIndex] in a single pass over all versions.
+func (v *View) PublicIndex() *PublicIndex {
+	count := v.Count(TableVersions)
+	index := &PublicIndex{
+		byRequest: make(map[RequestID]int32, count),
+		entries:   make([]publicIndexEntry, 0, count),
+	}
+	scratch := new(Version)
+	for _, stored := range v.tables.scanFrom(TableVersions, byPrimaryKey, "" /* start */) {
+		// borrow decodes the row into scratch without copying its byte slices. They point into the
+		// view's storage, so the public key stays valid when scratch is reused.
+		version := stored.borrow(scratch).(*Version)
+		index.byRequest[version.Request] = int32(len(index.entries))
+		index.entries = append(index.entries, publicIndexEntry{ref: version.Ref(), publicKey: version.Material.Public})
+	}
+	return index
+}
+
+// Match returns the version that the given request created, provided that its encoded public key
+// ends with suffix. Comparing a suffix lets the caller omit the DER header. The boolean reports
+// whether there is such a version.
+func (x *PublicIndex) Match(request RequestID, suffix []byte) (VersionRef, bool) {
+	if i, ok := x.byRequest[request]; ok && bytes.HasSuffix(x.entries[i].publicKey, suffix) {
+		return x.entries[i].ref, true
+	}
+	return VersionRef{}, false
+}
+
+// KeyWeak is the command with which a node reports that its device has a flaw that makes the keys
+// it generates guessable. It stores the reason in [Version.Weak] of each listed version, so that
+// the record outlasts the device.
+//
+// The command fails unless every listed version originates in this device, according to the serial
+// number in its [Material]. It skips versions that the device imported rather than generated, and
+// those that are destroyed or already marked as weak.
+type KeyWeak struct {
+	Node   dkek.NodeID  `cbor:"1,keyasint"` // the proposing node
+	Serial string       `cbor:"2,keyasint"` // serial number of the node's device
+	Items  []VersionRef `cbor:"3,keyasint"` // versions to mark
+	Reason string       `cbor:"4,keyasint"` // description of the flaw; must not be empty
+}
+
+// Kind implements [Body].
+func (*KeyWeak) Kind() Kind { return KindKeyWeak }
+
+// apply marks the versions, and adds an audit record for each one that it marks.
+func (b *KeyWeak) apply(t *txn) (Value, *Error) {
+	if err := t.requireNode(b.Node); err != nil {
+		return Value{}, err
+	}
+	if err := validateVersionRefs(b.Items); err != nil {
+		return Value{}, err
+	}
+	if b.Reason == "" {
+		return Value{}, refuse(BadRequest, "malformed request: a reason is required to mark a key as weak")
+	}
+	if err := validateText("reason", b.Reason, MaxShortTextLen); err != nil {
+		return Value{}, err
+	}
+	if err := t.checkReportedDevice(b.Node, b.Serial); err != nil {
+		return Value{}, err
+	}
+
+	for _, ref := range b.Items {
+		version, ok := t.Version(ref.Key, ref.N)
+		if !ok {
+			return Value{}, refuse(NotFound, "version %d of key %v does not exist", ref.N, ref.Key)
+		}
+		if version.Material.Serial != b.Serial {
+			return Value{}, refuse(NotAllowed, "%s was created in device %.64s, not in %.64s",
+				t.versionNameOf(ref), version.Material.Serial, b.Serial)
+		}
+		if version.Weak != "" || version.Imported != nil || !version.State.Live() {
+			continue // already marked, imported or destroyed
+		}
+
+		updated := *version
+		updated.Weak = b.Reason
+		t.putRow(&updated)
+		t.audit("key weak", t.versionNameOf(ref), b.Reason, newAttrs("serial", b.Serial).with("reason", b.Reason))
+	}
+	return Value{}, nil
+}

@@ -3,6 +3,7 @@ package fsm
 import (
 	"bytes"
 	"crypto/sha256"
+	"slices"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/internal/text/words"
@@ -214,4 +215,94 @@ func verifyOperatorChange(
 		return pinned, nil, err
 	}
 	return next, request.Proposal, nil
+}
+
+// A change of the operators, the cluster's policy or a key's approval rule has a side effect: it
+// voids the open ceremonies that depend on the previous values. That happens even if the new values
+// are the same. The comparisons in this file let callers detect such a redundant change before
+// anybody signs it.
+
+// Changes reports whether p differs from the given operator set and policy. Renaming an operator
+// counts as a change. Setting a policy field to its default explicitly does not (see [Policy.equal]).
+func (p *Proposal) Changes(set OperatorSet, policy Policy) bool {
+	sameOperator := func(a, b Operator) bool { return sameOperatorKey(a, b) && a.Name == b.Name }
+	return p.Approvals != set.Approvals ||
+		!slices.EqualFunc(p.Operators, set.Operators, sameOperator) ||
+		!p.Policy.equal(policy)
+}
+
+// equal reports whether p and other have the same settings. In the fields Copies, StaleFor and
+// DeleteWait, zero stands for a default. They are therefore compared by their effective values, which
+// CopiesOrDefault, StaleTime and DeleteTime return.
+func (p Policy) equal(other Policy) bool {
+	return p.CopiesOrDefault() == other.CopiesOrDefault() &&
+		p.StaleTime() == other.StaleTime() &&
+		p.DeleteTime() == other.DeleteTime() &&
+		p.Threshold == other.Threshold &&
+		slices.Equal(p.Legacy, other.Legacy) &&
+		p.DualControl == other.DualControl &&
+		p.Rebuilding == other.Rebuilding &&
+		p.RequireAudit == other.RequireAudit
+}
+
+// Equal reports whether r and other require the same approvals. It compares approvers by their
+// public keys, and ignores their names.
+func (r KeyRule) Equal(other KeyRule) bool {
+	return r.Approvals == other.Approvals &&
+		r.ExcludesAsker == other.ExcludesAsker &&
+		slices.EqualFunc(r.Approvers, other.Approvers, sameOperatorKey) &&
+		slices.EqualFunc(r.Clients, other.Clients, sameOperatorKey)
+}
+
+// sameOperatorKey reports whether a and b have the same public key.
+func sameOperatorKey(a, b Operator) bool { return a.Fingerprint() == b.Fingerprint() }
+
+// checkOperatorChangeRequest checks a request to change the operators or the cluster's policy.
+func (t *txn) checkOperatorChangeRequest(req *CeremonyRequest, _ *Ceremony) *Error {
+	proposed := OperatorSet{
+		Cluster:   req.Cluster,
+		Number:    req.Govern.Number + 1,
+		Approvals: req.Proposal.Approvals,
+		Operators: req.Proposal.Operators,
+	}
+	if err := proposed.validate(); err != nil {
+		return err
+	}
+	if err := req.Proposal.Policy.validate(); err != nil {
+		return err
+	}
+	// A proposal that turns off dual control or required auditing must confirm this with a separate flag.
+	if err := t.checkEndsDualControl(req.Proposal); err != nil {
+		return err
+	}
+	if err := t.checkEndsRequireAudit(req.Proposal); err != nil {
+		return err
+	}
+	if err := t.checkOperatorsNotMembers(proposed.Operators); err != nil {
+		return err
+	}
+	if err := t.operatorChangeQuota().checkCapacity(); err != nil {
+		return err
+	}
+
+	for _, other := range t.listOpenCeremonies() {
+		if other.Kind == CeremonyOperatorChange && t.blocksOperatorChange(other, req) {
+			return ceremonyInProgressError(other, "a change of operators or policy is already pending")
+		}
+	}
+	return nil
+}
+
+// blocksOperatorChange reports whether the open operator change other prevents req from being opened.
+//
+// Before command version [vetoOverrideSince], only one change may be open at all, so an operator can
+// block their own removal by leaving a change open. From that version on, each operator may have one
+// change open. Requests that name no operator all have the name "", so only one of them may be open.
+// The first change to be approved voids the rest.
+func (t *txn) blocksOperatorChange(other *Ceremony, req *CeremonyRequest) bool {
+	otherReq, err := parseCeremonyRequest(other.Open)
+	if err != nil || t.clusterVersion() < vetoOverrideSince {
+		return true
+	}
+	return t.requestingOperatorName(otherReq) == t.requestingOperatorName(req)
 }

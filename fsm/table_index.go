@@ -46,7 +46,7 @@ const (
 	indexKeysByClient     = "c" // keys, by the fingerprint of each client that their policy names
 	indexImportedVersions = "i" // imported versions, by a short hash of each value that identifies them
 	indexMixedCaseNames   = "s" // keys and rules with capitals in their name, by table and lower-case name
-	indexUncertifiedKeys  = "x" // keys whose newest version needs a certificate, by ID; see key_uncertified.go
+	indexUncertifiedKeys  = "x" // keys whose newest version needs a certificate, by ID; see key_certificate.go
 
 	indexHighEncryptionCounts = "e" // counts of encryptions that have reached WarnAtEncryptions
 )
