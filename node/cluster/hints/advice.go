@@ -1,0 +1,47 @@
+package hints
+
+import (
+	"errors"
+	"fmt"
+	"maps"
+
+	"github.com/keycustodian/keycustodian/internal/cause"
+)
+
+// A table maps causes to their advice. The advice is a format for [fmt.Sprintf], whose arguments are the operands.
+type table map[cause.Kind]string
+
+// advice is the table of all causes. Each of its parts is in a file that is named after its subject.
+var advice = join(
+	nodeAdvice,
+
+	operatorAdvice,
+)
+
+func join(parts ...table) table {
+	all := table{}
+	for _, part := range parts {
+		maps.Copy(all, part)
+	}
+	return all
+}
+
+// For returns the advice for a cause with its operands.
+func For(kind cause.Kind, operands ...any) string { return fmt.Sprintf(advice[kind], operands...) }
+
+// ForError returns the advice for the outermost cause in the chain of err, or "" if there is none.
+func ForError(err error) string {
+	if e, ok := errors.AsType[*cause.Error](err); ok {
+		return For(e.Kind, e.Operands...)
+	}
+	return ""
+}
+
+// Explain returns the text of err, followed by its advice if it has any. It is for places that have no separate field
+// for a hint, such as a log line or a warning.
+func Explain(err error) string {
+	if hint := ForError(err); hint != "" {
+		return err.Error() + ": " + hint
+	}
+	return err.Error()
+}
