@@ -41,7 +41,8 @@ type token struct {
 
 func serveToken(t *testing.T, socket string) *token {
 	s := &token{
-		T: t, custodian: custodian.FromClient(nodetest.Start(t, 1).Client()), socket: socket, certificates: t.TempDir(), stop: func() {}, offers: map[byte]bool{},
+		T: t, custodian: custodian.FromClient(nodetest.Start(t, 1).Client()), socket: socket, certificates: t.TempDir(),
+		stop: func() {}, offers: map[byte]bool{},
 	}
 	t.Cleanup(func() { s.stop() })
 	s.restart()

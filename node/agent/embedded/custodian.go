@@ -30,21 +30,21 @@ import (
 // has the same limit. Time spent waiting for approvals does not count.
 const callTimeout = 2 * time.Minute
 
-// nodeCustodian implements [custodian.Custodian], the interface through which those services use keys, by calling a node
+// adapter implements [custodian.Custodian], the interface through which those services use keys, by calling a node
 // directly. The interfaces below document its methods.
-type nodeCustodian struct{ node *node.Node }
+type adapter struct{ node *node.Node }
 
 var (
-	_ custodian.Custodian = nodeCustodian{}
-	_ custodian.Marker    = nodeCustodian{}
-	_ custodian.Certifier = nodeCustodian{}
-	_ custodian.Scheduler = nodeCustodian{}
+	_ custodian.Custodian = adapter{}
+	_ custodian.Marker    = adapter{}
+	_ custodian.Certifier = adapter{}
+	_ custodian.Scheduler = adapter{}
 )
 
 // FromNode returns a custodian that calls n directly, with the permissions of the program that embeds
 // n. The custodian also implements [custodian.Marker], [custodian.Certifier] and [custodian.Scheduler]. It
 // generates keys in the device of n. The caller remains responsible for closing n.
-func FromNode(n *node.Node) custodian.Custodian { return nodeCustodian{n} }
+func FromNode(n *node.Node) custodian.Custodian { return adapter{n} }
 
 // call runs do with callTimeout, and converts its error to the *api.Error that the HTTP API would
 // return. If do fails and ctx is done, the returned error wraps ctx.Err() instead.
@@ -64,7 +64,7 @@ func call[T any](ctx context.Context, n *node.Node, do func(context.Context) (T,
 
 // Keys lists the keys whose names begin with prefix. It also applies any filter that [custodian.WithNarrowing] has
 // attached to ctx.
-func (c nodeCustodian) Keys(ctx context.Context, prefix string) iter.Seq2[api.Key, error] {
+func (c adapter) Keys(ctx context.Context, prefix string) iter.Seq2[api.Key, error] {
 	return func(yield func(api.Key, error) bool) {
 		filter := custodian.NarrowingOf(ctx)
 		keys, err := call(ctx, c.node, func(ctx context.Context) (iter.Seq[api.Key], error) {
@@ -84,7 +84,7 @@ func (c nodeCustodian) Keys(ctx context.Context, prefix string) iter.Seq2[api.Ke
 
 // Key describes a key. A node without a quorum responds from its local state, which may be stale. Key reports that
 // with [stale.Mark], which sets a flag that the caller may have attached to ctx.
-func (c nodeCustodian) Key(ctx context.Context, name string) (api.Key, error) {
+func (c adapter) Key(ctx context.Context, name string) (api.Key, error) {
 	start := time.Now()
 	key, err := call(ctx, c.node, func(ctx context.Context) (api.Key, error) { return c.node.ShowKey(ctx, name) })
 	if err == nil && c.node.StateAge() > time.Since(start) {
@@ -97,7 +97,7 @@ func (c nodeCustodian) Key(ctx context.Context, name string) (api.Key, error) {
 	return key, err
 }
 
-func (c nodeCustodian) Sign(ctx context.Context, ref string, digest []byte, options crypto.SignerOpts) ([]byte, error) {
+func (c adapter) Sign(ctx context.Context, ref string, digest []byte, options crypto.SignerOpts) ([]byte, error) {
 	return call(ctx, c.node, func(ctx context.Context) ([]byte, error) {
 		if err := checkSize(digest, api.MaxMessage, nil /* additional */); err != nil {
 			return nil, err
@@ -110,7 +110,7 @@ func (c nodeCustodian) Sign(ctx context.Context, ref string, digest []byte, opti
 	})
 }
 
-func (c nodeCustodian) DecryptRSA(
+func (c adapter) DecryptRSA(
 	ctx context.Context, ref string, ciphertext []byte, options crypto.DecrypterOpts,
 ) ([]byte, error) {
 	return call(ctx, c.node, func(ctx context.Context) ([]byte, error) {
@@ -130,7 +130,7 @@ func (c nodeCustodian) DecryptRSA(
 	})
 }
 
-func (c nodeCustodian) Encrypt(ctx context.Context, key string, plaintext, additional []byte) (api.EncryptResponse, error) {
+func (c adapter) Encrypt(ctx context.Context, key string, plaintext, additional []byte) (api.EncryptResponse, error) {
 	if stale.IsTracked(ctx) {
 		// The caller needs to know whether a newer version of the key may exist. c.Key brings the node's state
 		// up to date, or else sets the stale flag in ctx.
@@ -146,7 +146,7 @@ func (c nodeCustodian) Encrypt(ctx context.Context, key string, plaintext, addit
 	})
 }
 
-func (c nodeCustodian) Decrypt(ctx context.Context, key string, ciphertext, additional []byte) ([]byte, error) {
+func (c adapter) Decrypt(ctx context.Context, key string, ciphertext, additional []byte) ([]byte, error) {
 	return call(ctx, c.node, func(ctx context.Context) ([]byte, error) {
 		if err := checkSize(ciphertext, api.MaxCiphertext, additional); err != nil {
 			return nil, err
@@ -156,18 +156,18 @@ func (c nodeCustodian) Decrypt(ctx context.Context, key string, ciphertext, addi
 }
 
 // HasCommandVersion reports whether the node's state has the given command version or a later one.
-func (c nodeCustodian) HasCommandVersion(_ context.Context, version uint64) (bool, error) {
+func (c adapter) HasCommandVersion(_ context.Context, version uint64) (bool, error) {
 	return c.node.View().CommandVersion() >= version, nil
 }
 
-func (c nodeCustodian) Derive(ctx context.Context, key string, peer []byte) ([]byte, error) {
+func (c adapter) Derive(ctx context.Context, key string, peer []byte) ([]byte, error) {
 	return call(ctx, c.node, func(ctx context.Context) ([]byte, error) {
 		result, err := c.node.UseKey(ctx, c.node.Self(), node.KeyUse{Key: key, Verb: node.Derive, Input: peer})
 		return result.Output, err
 	})
 }
 
-func (c nodeCustodian) HMAC(ctx context.Context, key string, hash crypto.Hash, message []byte) ([]byte, error) {
+func (c adapter) HMAC(ctx context.Context, key string, hash crypto.Hash, message []byte) ([]byte, error) {
 	return call(ctx, c.node, func(ctx context.Context) ([]byte, error) {
 		if err := checkSize(message, api.MaxMessage, nil /* additional */); err != nil {
 			return nil, err
@@ -182,7 +182,7 @@ func (c nodeCustodian) HMAC(ctx context.Context, key string, hash crypto.Hash, m
 	})
 }
 
-func (c nodeCustodian) Random(ctx context.Context, n int) ([]byte, error) {
+func (c adapter) Random(ctx context.Context, n int) ([]byte, error) {
 	return call(ctx, c.node, func(ctx context.Context) ([]byte, error) { return c.node.Random(ctx, n) })
 }
 

@@ -121,7 +121,9 @@ func (t *token) fetchKeysWithLabel(ctx context.Context, label, value string) ([]
 }
 
 // fetchKeys returns the keys whose names begin with prefix. It stops after narrowing.Limit keys, if that is set.
-func (t *token) fetchKeys(ctx context.Context, prefix string, narrowing custodian.Narrowing) (keys []api.Key, err error) {
+func (t *token) fetchKeys(ctx context.Context, prefix string, narrowing custodian.Narrowing) (
+	keys []api.Key, err error,
+) {
 	for key, err := range t.config.Custodian.Keys(custodian.WithNarrowing(ctx, narrowing), prefix) {
 		if err != nil {
 			return nil, err

@@ -120,8 +120,8 @@ func (c *Client) Key(ctx context.Context, name string) (api.Key, error) {
 	return c.requestKey(ctx, request{Method: methodKey, Key: name})
 }
 
-// CreateKey implements custodian.Custodian. If the agent exits during the call, the outcome is unknown and the error has
-// the code api.CodeTimeout.
+// CreateKey implements custodian.Custodian. If the agent exits during the call, the outcome is unknown and the error
+// has the code api.CodeTimeout.
 func (c *Client) CreateKey(ctx context.Context, spec api.KeyCreateRequest) (api.Key, error) {
 	return c.requestChange(ctx, request{Method: methodCreate, Create: &spec})
 }

@@ -154,7 +154,8 @@ func (p *Port) Login(r *http.Request, role, jwt string) (string, transit.Identit
 	if err != nil {
 		return "", transit.Identity{}, err
 	}
-	s, err := p.Logins.Login(r.Context(), view, transit.AuthMountName(r.URL.Path), role, jwt, connectionOf(r).RemoteHost())
+	mount := transit.AuthMountName(r.URL.Path)
+	s, err := p.Logins.Login(r.Context(), view, mount, role, jwt, connectionOf(r).RemoteHost())
 	if err != nil {
 		return "", transit.Identity{}, p.API.ToAPIError(err)
 	}

@@ -1,4 +1,5 @@
-// Package transitport serves the API of Vault's Transit secrets engine on a separate port of a node. Start with [Serve].
+// Package transitport serves the API of Vault's Transit secrets engine on a separate port of a node.
+// Start with [Serve].
 //
 // Package node/transit implements the protocol. This package limits connections and memory, resolves each token
 // to a client, and supplies the protocol handler with a custodian (its interface to the cluster's keys) that acts as

@@ -20,7 +20,9 @@ import (
 // Vault tokens and mounts are stored in the state directory, which is created only once there is state to store.
 // If --state is unset and the default directory cannot be created, as for a user without a home directory, they are
 // held in memory.
-func vaultConfig(a *cli.App, o agentOptions, custodian custodian.Custodian, key crypto.PublicKey) (transit.Config, error) {
+func vaultConfig(
+	a *cli.App, o agentOptions, custodian custodian.Custodian, key crypto.PublicKey,
+) (transit.Config, error) {
 	fingerprint, err := client.KeyFingerprint(key)
 	config := transit.Config{Custodian: custodian, Client: fingerprint.String()}
 	if dir, dirErr := resolveStateDir(a, o.state); dirErr == nil && (o.state != "" || existsOrCanCreate(dir)) {
