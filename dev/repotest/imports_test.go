@@ -1,11 +1,9 @@
 package repotest
 
 import (
-	"cmp"
 	"os"
-	"os/exec"
 	"regexp"
-	"slices"
+	"strconv"
 	"strings"
 	"testing"
 )
@@ -15,117 +13,87 @@ const module = "github.com/keycustodian/keycustodian"
 // root is the root of the source tree. Tests make it their working directory.
 const root = "../.."
 
-// importsFile lists which package may import which other, ours and third-party.
-const importsFile = "dev/repotest/testdata/imports.txt"
-
 // devFolder has the tools for development.
 const devFolder = "dev/"
 
-// allowedImports reads importsFile.
-func allowedImports(t *testing.T) map[string][]string {
-	allowed, name := map[string][]string{}, ""
-	for line := range strings.Lines(read(t, importsFile)) {
-		switch entry := strings.TrimSpace(line); {
-		case entry == "" || entry[0] == '#':
-		case line[0] == '\t':
-			allowed[name] = append(allowed[name], entry)
-		default:
-			name, allowed[entry] = entry, nil
-		}
-	}
-	return allowed
+// A part is a line of the table of packages in CONTRIBUTING.md. Several parts can share a row.
+type part struct {
+	row         int
+	directories string
 }
 
-// Each package imports only what importsFile allows it.
-func TestArrows(t *testing.T) {
+// readParts returns the part of each directory that the table names.
+func readParts(t *testing.T) map[string]part {
+	parts := map[string]part{}
+	for _, line := range regexp.MustCompile(`(?m)^\| (\d+) \| (.*?) \|`).FindAllStringSubmatch(read(t, "CONTRIBUTING.md"), -1) {
+		row, _ := strconv.Atoi(line[1])
+		for directory := range strings.SplitSeq(line[2], ", ") {
+			parts[strings.Trim(directory, "`")] = part{row, line[2]}
+		}
+	}
+	return parts
+}
+
+// partOf returns the part of the longest directory that contains a package.
+func partOf(t *testing.T, parts map[string]part, name string) part {
+	for directory := name; ; {
+		if p, ok := parts[directory]; ok {
+			return p
+		}
+		var ok bool
+		if directory, _, ok = strings.CutLast(directory, "/"); !ok {
+			t.Fatalf("%s is in no row of the table in CONTRIBUTING.md", name)
+		}
+	}
+}
+
+// ownPackages returns the packages of this module among import paths that are separated by spaces.
+func ownPackages(paths string) (names []string) {
+	for path := range strings.FieldsSeq(paths) {
+		if name, ok := strings.CutPrefix(path, module+"/"); ok {
+			names = append(names, name)
+		}
+	}
+	return names
+}
+
+// Each package imports only from its own part and from earlier rows, and the daemon depends on no other part of the
+// server's row. Packages of test helpers, whose names end in "test", may import any package.
+func TestImportsFollowTheRows(t *testing.T) {
+	const daemon = "cmd/nodectl/internal/daemon"
 	t.Chdir(root)
 	t.Setenv("CGO_ENABLED", "1") // go list then sees all files, and needs no C compiler for that
-	allowed := allowedImports(t)
-	var all strings.Builder
-	for _, tags := range []string{"", "pkcs11"} {
-		out, err := exec.Command("go", "list", "-tags", tags, "-f", `{{.ImportPath}} {{join .Imports " "}}`, "./...").Output()
-		if err != nil {
-			t.Fatalf("go list: %v", err)
+	parts, checkedDaemon := readParts(t), false
+	const format = `{{.ImportPath}};{{join .Imports " "}};{{join .Deps " "}}`
+	list := goCommand(t, ".", "list", "-f", format, "./...") + goCommand(t, ".", "list", "-tags=faults,pkcs11", "-f", format, "./...")
+	for line := range strings.Lines(list) {
+		fields := strings.Split(line, ";")
+		name, isBelowRoot := strings.CutPrefix(fields[0], module+"/")
+		if !isBelowRoot || strings.HasSuffix(name, "test") {
+			continue
 		}
-		all.Write(out)
-	}
-	for line := range strings.Lines(all.String()) {
-		fields := strings.Fields(line)
-		name := strings.TrimPrefix(fields[0], module+"/")
 		dependOn(name)
-		list, known := allowed[name]
-		if !known {
-			t.Errorf("package %s is not in %s: add it", name, importsFile)
+		own := partOf(t, parts, name)
+		for _, imported := range ownPackages(fields[1]) {
+			if other := partOf(t, parts, imported); other != own && other.row >= own.row {
+				t.Errorf("%s (row %d) must not import %s (row %d): see CONTRIBUTING.md", name, own.row, imported, other.row)
+			}
+		}
+		if name != daemon {
 			continue
 		}
-		for _, imported := range fields[1:] {
-			if !mayImport(imported, list) {
-				t.Errorf("%s imports %s, which is not in its list in %s", name, imported, importsFile)
+		checkedDaemon = true
+		for _, dependency := range ownPackages(fields[2]) {
+			if other, server := partOf(t, parts, dependency), parts["node"]; other != server && other.row == server.row {
+				t.Errorf("%s must not depend on %s: see CONTRIBUTING.md", daemon, dependency)
 			}
 		}
 	}
-}
-
-// Apart from tests, only packages of test helpers, whose names end in "test", may import the tools for development.
-func TestTheProductImportsNoDevelopmentTool(t *testing.T) {
-	t.Chdir(root)
-	for name, imports := range allowedImports(t) {
-		if strings.HasPrefix(name, devFolder) || strings.HasSuffix(name, "test") {
-			continue
-		}
-		for _, imported := range imports {
-			if strings.HasPrefix(imported, devFolder) {
-				t.Errorf("%s lets %s import %s, which is only for development", importsFile, name, imported)
-			}
-		}
-	}
-}
-
-// The packages below internal import only what the table in its README allows.
-func TestInternalHasItsLayers(t *testing.T) {
-	t.Chdir(root)
-	layers, above := map[string][]string{}, []string{}
-	for line := range strings.Lines(read(t, "internal/README.md")) {
-		if !strings.HasPrefix(line, "| `") {
-			continue
-		}
-		cells := strings.Split(strings.NewReplacer("`", "", ",", "").Replace(line), "|")
-		above = append(above, strings.Fields(cells[3])...)
-		for folder := range strings.FieldsSeq(cells[1]) {
-			above = append(above, "internal/"+folder)
-			layers["internal/"+folder] = above
-		}
-	}
-	folderOf := regexp.MustCompile(`^internal/[^/]+`).FindString
-	for name, imports := range allowedImports(t) {
-		if folderOf(name) == "" || strings.HasPrefix(name, devFolder) {
-			continue
-		}
-		allowed, listed := layers[folderOf(name)]
-		if !listed {
-			t.Errorf("%s is in no row of internal/README.md", name)
-		}
-		for _, imported := range imports {
-			if !strings.Contains(imported, ".") && !slices.Contains(allowed, cmp.Or(folderOf(imported), imported)) {
-				t.Errorf("%s imports %s, which internal/README.md does not allow", name, imported)
-			}
-		}
+	if !checkedDaemon {
+		t.Errorf("%s was not found", daemon)
 	}
 }
 
 // dependOn makes go test run a test again when the files of a folder have changed. go
 // test notices what a test reads itself, but not what go list reads for the test.
 func dependOn(folder string) { os.ReadDir(folder) }
-
-func mayImport(imported string, list []string) bool {
-	if first, _, _ := strings.Cut(imported, "/"); !strings.Contains(first, ".") {
-		return true // the standard library
-	}
-	own, ours := strings.CutPrefix(imported, module+"/")
-	for _, entry := range list {
-		if ours && own == entry || !ours && (imported == entry || strings.HasPrefix(imported, entry+"/")) {
-			return true
-		}
-	}
-	return false
-}

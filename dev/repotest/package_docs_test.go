@@ -29,10 +29,11 @@ type packageDocs struct {
 	exports []string // the exported names at package level
 }
 
-// importablePackages returns the packages that other modules can import, including those of nested modules.
+// importablePackages returns the packages that other modules can import, including those of nested modules, but
+// not the tools for development.
 func importablePackages(t *testing.T) []packageDocs {
 	set, files := token.NewFileSet(), map[string][]*ast.File{}
-	hidden := regexp.MustCompile(`^(\..+|internal|testdata|bin)$`)
+	hidden := regexp.MustCompile(`^(\..+|internal|testdata|bin|dev)$`)
 	err := filepath.WalkDir(".", func(name string, entry fs.DirEntry, err error) error {
 		switch {
 		case err != nil:
@@ -118,10 +119,11 @@ func TestPackagesStateAudienceAndStability(t *testing.T) {
 		}
 		first, _, _ := strings.Cut(p.Doc, "\n\n")
 		first = joinLines(first)
-		if !strings.Contains(first, "It is for ") && !strings.Contains(first, "package is for ") {
+		want := p.stability(listed)
+		namesAudience := strings.Contains(first, "It is for ") || strings.Contains(first, "package is for ")
+		if want != unstableAPI && !namesAudience {
 			t.Errorf(`%s: the first paragraph must say who needs the package: "It is for ..."`, p.ImportPath)
 		}
-		want := p.stability(listed)
 		for _, sentence := range []string{stableAPI, partlyStableAPI, unstableAPI, vaultShamirAPI} {
 			if strings.Contains(first, sentence) != (sentence == want) {
 				t.Errorf("%s: the first paragraph must state its stability as %q", p.ImportPath, want)
@@ -136,7 +138,8 @@ func TestPackageCommentsExplainTheirReferences(t *testing.T) {
 	packages := importablePackages(t)
 	link := regexp.MustCompile(`\[` + regexp.QuoteMeta(module) + `/([\w/]+)`)
 	for _, p := range packages {
-		if strings.Contains(p.Doc, "DKEK") && !strings.Contains(joinLines(p.Doc), "device key encryption key") {
+		isForUsers := !strings.Contains(joinLines(p.Doc), unstableAPI)
+		if isForUsers && strings.Contains(p.Doc, "DKEK") && !strings.Contains(joinLines(p.Doc), "device key encryption key") {
 			t.Errorf("%s: the package comment must spell out DKEK (device key encryption key)", p.ImportPath)
 		}
 		for _, match := range link.FindAllStringSubmatch(p.Doc, -1) {

@@ -21,7 +21,7 @@ var oneReader = map[string]string{
 // readsFiles lists the folders whose programs read files that users name, and ownFiles the files in them
 // that read something else.
 var (
-	readsFiles = []string{"cmd/nodectl", "cmd/age-plugin-keycustodian", "node/client", "node/custodian", "internal/pki/certfile", "node/client/callerkey"}
+	readsFiles = []string{"cmd/nodectl", "cmd/age-plugin-keycustodian", "node/client", "node/agent", "node/custodian", "node/transit", "internal/pki/certfile"}
 	ownFiles   = map[string]string{
 		"cmd/nodectl/internal/cli/identities.go":             "textfile.Plain reads the text",
 		"cmd/nodectl/internal/cli/input_files.go":            "the reader for all commands",

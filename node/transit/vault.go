@@ -1,6 +1,5 @@
-// Package transit serves a cluster's keys through the API of Vault's Transit engine. Programs that use it
-// include SOPS, cosign, the auto-unseal of Vault and OpenBao, hvac, Ansible and Terraform. This package is
-// for programs that serve this protocol themselves, instead of running nodectl agent. Its API is stable.
+// Package transit serves a cluster's keys through the API of Vault's Transit engine. Programs that use it include SOPS,
+// cosign, the auto-unseal of Vault and OpenBao, hvac, Ansible and Terraform. Its API may change in any release.
 //
 // [New] returns a handler for a single client of the cluster, as used by the agent. [NewShared] returns a handler for
 // many clients, as used by a node. Both access keys through an [custodian.Custodian], their connection to the cluster.

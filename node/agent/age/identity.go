@@ -1,5 +1,5 @@
-// Package age decrypts age files (age-encryption.org) with a key in a cluster. It is for Go programs that
-// use the age library; the age command uses age-plugin-keycustodian instead. Its API is stable.
+// Package age decrypts age files (age-encryption.org) with a key in a cluster. The program age-plugin-keycustodian is
+// built on it. Its API may change in any release.
 //
 // The recipient of such a file is the public key of an ECDSA P-256 key whose usage includes
 // derive. It has the form age1tag1..., and age 1.4 or later can encrypt to it without a plugin.

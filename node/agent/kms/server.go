@@ -1,6 +1,5 @@
-// Package kms is a KMS v2 plugin for Kubernetes. With it, kube-apiserver encrypts its data in etcd under a
-// key of a custodian cluster. This package is for programs that serve this protocol themselves, instead of
-// running nodectl agent. Its API is stable.
+// Package kms is a KMS v2 plugin for Kubernetes. With it, kube-apiserver encrypts its data in etcd under a key of a
+// custodian cluster. Its API may change in any release.
 //
 // Start with [New]. kube-apiserver derives the keys for its objects from a seed. It has the plugin encrypt a seed at
 // startup and for each new version of the key, and polls the plugin every minute for the version to use.

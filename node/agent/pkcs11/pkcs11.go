@@ -1,5 +1,4 @@
-// Package pkcs11 serves a cluster's keys to applications that use PKCS #11. It is for programs that serve
-// this protocol themselves, instead of running nodectl agent. Its API is stable.
+// Package pkcs11 serves a cluster's keys to applications that use PKCS #11. Its API may change in any release.
 //
 // An application loads the client module of p11-kit, which distributions package. The module connects to
 // [Server.Serve] over a socket:

@@ -1,4 +1,4 @@
-// Package relay lets a program keep its PKCS #11 sessions while the agent restarts.
+// Package relay lets a program keep its PKCS #11 sessions while the agent restarts. Its API may change in any release.
 //
 // The p11-kit module that a program loads never reconnects to the agent. The module therefore starts a relay: a
 // process that holds the program's sessions and object handles, but no keys. The relay runs package pkcs11 on top of

@@ -1,6 +1,5 @@
-// Package ssh is an ssh-agent whose private keys stay in a cluster's devices. ssh, git, ssh-keygen when it
-// signs certificates, and sshd for its host keys can use it. This package is for programs that serve this
-// protocol themselves, instead of running nodectl agent. Its API is stable.
+// Package ssh is an ssh-agent whose private keys stay in a cluster's devices. ssh, git, ssh-keygen when it signs
+// certificates, and sshd for its host keys can use it. Its API may change in any release.
 //
 // Create an agent with [New], and serve it on a connection with ServeAgent from
 // golang.org/x/crypto/ssh/agent.

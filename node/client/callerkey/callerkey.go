@@ -1,6 +1,6 @@
 // Package callerkey reads the key files of callers, that is, of operators and clients. [Parse] reads a private key,
 // which may be encrypted with a passphrase, [ParsePublic] reads a public key, and [OpenAgentKey] opens a key in
-// ssh-agent. docs/format.md describes the files.
+// ssh-agent. docs/format.md describes the files. Its API may change in any release.
 package callerkey
 
 import (

@@ -1,6 +1,6 @@
 // Package retry provides helpers for code that polls a cluster or retries requests. They classify errors and detect
 // stale reads, which are responses from a node whose state no quorum has confirmed. Such a response has a non-zero
-// StateAge. Programs outside this module cannot import this package.
+// StateAge. Its API may change in any release.
 package retry
 
 import (

@@ -1,6 +1,5 @@
-// Package apiform converts values of the replicated state (package fsm) to their API types (package api). Nodes use
-// it to build responses, and their callers use it for ceremonies and backups. Programs outside this module cannot
-// import it.
+// Package apiform converts values of the replicated state (package fsm) to their API types (package api). Nodes use it
+// to build responses, and their callers use it for ceremonies and backups. Its API may change in any release.
 package apiform
 
 import (

@@ -1,5 +1,6 @@
 // Package auditlog defines the format of the audit records that a node sends to its sinks, such as files and syslog,
-// and verifies files of such records offline. docs/reference/audit-records.md describes both.
+// and verifies files of such records offline. docs/reference/audit-records.md describes both. Its API may change in any
+// release.
 //
 // Each [Record] contains the hash of its predecessor, so records form hash chains. The changes to a cluster's
 // replicated state form one chain. Key operations ("uses") form one chain for each run of a node, from start to stop.

@@ -1,4 +1,5 @@
-// Package backupdiff finds what backup files have that a state of the cluster is missing.
+// Package backupdiff finds what backup files have that a state of the cluster is missing. Its API may change in any
+// release.
 //
 // A later state does not always contain an earlier one. A restore can miss changes, and a node that is reverted to a
 // disk image reuses the same log indexes, names and version numbers. Files are therefore compared by their content.

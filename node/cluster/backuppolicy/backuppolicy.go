@@ -1,5 +1,5 @@
-// Package backuppolicy decides how soon one backup may follow another, and which backup files are
-// retained. Nodes apply it to their backup directory, and so does the command that fetches backups.
+// Package backuppolicy decides how soon one backup may follow another, and which backup files are retained. Nodes apply
+// it to their backup directory, and so does the command that fetches backups. Its API may change in any release.
 //
 // Start with [Delay] and [Retention]. Whether a backup is out of date is decided by
 // [fsm.View.BackupDigest].

@@ -1,5 +1,6 @@
-// Package batch supports requests that apply one key operation to many items. It is shared by the node, the handler
-// of the Vault Transit API, and the agent, which runs beside an application and forwards its requests to the cluster.
+// Package batch supports requests that apply one key operation to many items. It is shared by the node, the handler of
+// the Vault Transit API, and the agent, which runs beside an application and forwards its requests to the cluster. Its
+// API may change in any release.
 package batch
 
 import (

@@ -1,4 +1,5 @@
-// Package causes tells why a request failed, or why a node warns, without depending on the wording of a message.
+// Package causes tells why a request failed, or why a node warns, without depending on the wording of a message. Its
+// API may change in any release.
 //
 // A node sets an [api.Cause] where an error or a warning arises, and clients read only that cause. The exception is
 // text in the replicated state: the refusals of the state machine, the weaknesses of devices, and the details of

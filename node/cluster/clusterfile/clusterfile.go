@@ -1,4 +1,5 @@
-// Package clusterfile manages the sidecar files of a cluster file, for nodectl and node/client.
+// Package clusterfile manages the sidecar files of a cluster file, for nodectl and node/client. Its API may change in
+// any release.
 //
 // A cluster file is a caller's list of the members' addresses and fingerprints. Its sidecar files record which members
 // an operator has accepted ([ReadAccepted]) and which membership changes await confirmation ([Pending]). They are

@@ -1,5 +1,5 @@
 // Package hints provides the advice that nodes and nodectl show with an error. [Wrap] attaches a hint to an error, and
-// [Default] returns the fallback hint for an error code.
+// [Default] returns the fallback hint for an error code. Its API may change in any release.
 package hints
 
 import "github.com/keycustodian/keycustodian/node/api"

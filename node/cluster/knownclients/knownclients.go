@@ -1,6 +1,6 @@
 // Package knownclients defines the record of the cluster's clients that each node stores outside its log. A restore
-// uses it to find the clients that were removed or restricted after the state with which it continues.
-// Start with [Record.ChangesSince].
+// uses it to find the clients that were removed or restricted after the state with which it continues. Start with
+// [Record.ChangesSince]. Its API may change in any release.
 package knownclients
 
 import (

@@ -1,6 +1,6 @@
-// Package nodecode encodes and parses node codes. A node code is a string without spaces that identifies a new node
-// to the operators who will add it to a cluster. It contains no secret. Its checksum detects copying mistakes, but
-// does not protect against forgery. docs/format.md describes the format.
+// Package nodecode encodes and parses node codes. A node code is a string without spaces that identifies a new node to
+// the operators who will add it to a cluster. It contains no secret. Its checksum detects copying mistakes, but does
+// not protect against forgery. docs/format.md describes the format. Its API may change in any release.
 package nodecode
 
 import (

@@ -1,6 +1,6 @@
 // Package plainkey carries private keys that are not yet wrapped under a DKEK from an operator's machine to the node
 // that imports them. The sender creates each [Key] with [New] or [Borrow] and encrypts the keys with [Seal]. The node
-// decrypts them with [Open]. docs/format.md specifies the format.
+// decrypts them with [Open]. docs/format.md specifies the format. Its API may change in any release.
 package plainkey
 
 import (

@@ -1,5 +1,5 @@
 // Package plandoc parses plan documents and verifies their signatures, for package operator and for nodes that are
-// being set up. Programs outside this module cannot import it.
+// being set up. Its API may change in any release.
 //
 // A plan is a list of steps that each approver reviews and signs once. Start with [Parse], which accepts only
 // canonical JSON. [Init] is the only kind of step that this package interprets.

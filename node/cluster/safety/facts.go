@@ -1,6 +1,6 @@
 // Package safety determines whether and how a cluster's keys could be recovered, and what a change would put at risk.
 // The status, the checks before a rekey or a removal, the warnings for approvers and the hints in errors all use this
-// package, so that they agree with each other.
+// package, so that they agree with each other. Its API may change in any release.
 //
 // Start with [Facts], which combines shares, devices, escrows and backups, for both the current DKEK (device key
 // encryption key) and the former one. A node collects the facts with package node/internal/survey. [Protections]

@@ -1,5 +1,5 @@
 // Package shareproof defines the proof that a sharing of the DKEK works. Nodes store such proofs, and the operators'
-// programs verify them for a restore. Start with [Record]. Programs outside this module cannot import it.
+// programs verify them for a restore. Start with [Record]. Its API may change in any release.
 package shareproof
 
 import (

@@ -1,5 +1,5 @@
-// Package backupfile reads and verifies backup files, compares them with a cluster file, and picks the right one from
-// a directory. Programs outside this module cannot import it.
+// Package backupfile reads and verifies backup files, compares them with a cluster file, and picks the right one from a
+// directory. Its API may change in any release.
 //
 // Start with [Verify], which shows only that a backup is intact and consistent with itself. [CheckOrigin] then
 // compares it with the user's cluster file, which lists the trusted members and may pin the operators.

@@ -1,5 +1,5 @@
 // Package describe turns the responses of nodes into text for people, so that package operator and nodectl use the same
-// wording. Programs outside this module cannot import it.
+// wording. Its API may change in any release.
 //
 // Functions that accept a context query a node. The package does not verify what a node reports.
 package describe

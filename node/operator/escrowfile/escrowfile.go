@@ -1,5 +1,5 @@
-// Package escrowfile finds escrow files in a directory, selects one by its content, and detects outdated ones.
-// Programs outside this module cannot import it.
+// Package escrowfile finds escrow files in a directory, selects one by its content, and detects outdated ones. Its API
+// may change in any release.
 //
 // An escrow file holds one person's encrypted share of the DKEK, for use if the cluster is lost. Start with [List] or
 // [Select]. [File.PaperText] converts a file to a text form for printing. The package reads only the public part of a

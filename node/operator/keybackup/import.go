@@ -1,6 +1,5 @@
-// Package keybackup imports the keys of a backup into another cluster that has the same DKEK (device key
-// encryption key). It is for tools that move or restore individual keys without nodectl. Its API is
-// stable.
+// Package keybackup imports the keys of a backup into another cluster that has the same DKEK (device key encryption
+// key). Its API may change in any release.
 //
 //	backup, err := keybackup.Open(file, keybackup.Options{})
 //	...

@@ -1,11 +1,12 @@
-// Package keyidentity explains why a key that was brought into a cluster did not retain its PKCS #11 ID or label.
+// Package keyidentity explains why a key that was brought into a cluster did not retain its PKCS #11 ID or label. Its
+// API may change in any release.
 //
 // Applications find a key by these two PKCS #11 attributes, so the cluster preserves them when a key is imported, or
 // adopted from a device. It stores both in the key's Labels, a map of names to values that is not to be confused with
 // the PKCS #11 label. An attribute is not stored if it is invalid, or if another key already has it. That other key is
 // called the attribute's owner.
 //
-// Start with [Warnings]. Programs outside this module cannot import this package.
+// Start with [Warnings].
 package keyidentity
 
 import (

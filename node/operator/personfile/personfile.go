@@ -1,6 +1,6 @@
-// Package personfile encodes and parses NAME.person, the file that holds a person's name and public keys. The format
-// is that of an operator's .pub file with one additional comment line, so every command that accepts a .pub file also
-// accepts a .person file. docs/format.md describes the format.
+// Package personfile encodes and parses NAME.person, the file that holds a person's name and public keys. The format is
+// that of an operator's .pub file with one additional comment line, so every command that accepts a .pub file also
+// accepts a .person file. docs/format.md describes the format. Its API may change in any release.
 package personfile
 
 import (

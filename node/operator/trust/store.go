@@ -1,6 +1,6 @@
 // Package trust maintains what a caller knows about a cluster independently of any node's claims: the pinned members
 // and operators, and the accepted members. It also signs with the caller's key. Package operator and nodectl share it.
-// Programs outside this module cannot import it.
+// Its API may change in any release.
 //
 // Start with [Store]. Members and operators are pinned by storing their keys in the caller's cluster file.
 // A node may be malicious, so these rules apply to an operator's cluster file:

@@ -1,5 +1,5 @@
 // Package memberstest provides fake nodes for tests of member discovery. [Start] runs an HTTPS server on the loopback
-// interface, which responds with the member list that the test has set.
+// interface, which responds with the member list that the test has set. Its API may change in any release.
 package memberstest
 
 import (
