@@ -3,7 +3,7 @@ package node
 import (
 	"github.com/hashicorp/raft"
 
-	"github.com/keycustodian/keycustodian/node/internal/host"
+	"github.com/keycustodian/keycustodian/node/host"
 	"github.com/keycustodian/keycustodian/node/internal/hostlog"
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 )

@@ -209,7 +209,7 @@ func write(t types.Type) string { return types.TypeString(nameless(t), packageNa
 
 // packageName returns the name under which programs know a package's types. A
 // published package publishes the types of the packages below its folder internal as
-// its own, under the same names. Package node does the same with those of node/internal/host.
+// its own, under the same names. Package node does the same with those of node/host.
 func packageName(p *types.Package) string {
 	if p.Path() == module+"/node/host" {
 		return "node"

@@ -16,7 +16,7 @@
 //     started a new incarnation. See [HostRestoredError].
 package hostlog
 
-import "github.com/keycustodian/keycustodian/node/internal/host"
+import "github.com/keycustodian/keycustodian/node/host"
 
 // These types describe what the host provides. They are documented in package host.
 type (

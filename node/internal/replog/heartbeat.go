@@ -6,7 +6,7 @@ import (
 
 	"github.com/hashicorp/raft"
 
-	"github.com/keycustodian/keycustodian/node/internal/host"
+	"github.com/keycustodian/keycustodian/node/host"
 )
 
 // GuardHeartbeats wraps a hashicorp/raft transport so that only Raft's main loop changes the
