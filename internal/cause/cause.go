@@ -13,6 +13,9 @@ import (
 // A Kind identifies a situation that has a remedy. Kinds are not stored, and may change in any release.
 type Kind string
 
+// Other has one operand, which is the advice itself. It is for advice that names no command and is needed only once.
+const Other Kind = "other"
+
 // Wrap returns an error that has the text and the chain of err, and whose cause is k. It overrides any cause that err
 // already has. The operands are the names and values that the remedy requires. They must not include a secret.
 func (k Kind) Wrap(err error, operands ...any) error {

@@ -368,7 +368,7 @@ func TestKeptCardsProveNoWrongShare(t *testing.T) {
 		}
 		wrongErr := enter(first.shares[0], secret.Random(dkek.Size))
 		wantText(t, wrongErr, "wrong check value")
-		if hinted, ok := errors.AsType[*hints.Error](wrongErr); !ok || !strings.Contains(hinted.Hint, "come from one escrow") {
+		if !strings.Contains(hints.ForError(wrongErr), "come from one escrow") {
 			t.Errorf("the hint omits mixed escrows as a cause: %#v", wrongErr)
 		}
 		virtualtime.Sleep(time.Second)

@@ -11,6 +11,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/causes"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
 
 // explain converts an error from the custodian, the handler's connection to the cluster, into a refusal: an error with
@@ -31,7 +32,7 @@ func translate(err error) *refusal {
 	var apiErr *api.Error
 	if !errors.As(err, &apiErr) {
 		return refuse(http.StatusServiceUnavailable, "the keycustodian cluster is not responding: %s",
-			api.Plain(err.Error()))
+			api.Plain(hints.Explain(err)))
 	}
 	switch apiErr.Code {
 	case api.CodeNotAllowed, api.CodeForbidden, api.CodeUnauthenticated:

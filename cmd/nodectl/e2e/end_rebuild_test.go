@@ -11,6 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/drivers"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
@@ -45,7 +46,7 @@ func TestAStoredRebuildIsEndedByHand(t *testing.T) {
 	says := func(want string, args ...string) {
 		t.Helper()
 		_, printed, said := p.Try(nil, args...)
-		if said += printed; !strings.Contains(said, want) || strings.Contains(said, hints.FinishSetup) {
+		if said += printed; !strings.Contains(said, want) || strings.Contains(said, hints.For(cause.NoDKEK)) {
 			t.Fatalf("%q: %s", args, said)
 		}
 	}

@@ -1,6 +1,7 @@
 package kms
 
 import (
+	"cmp"
 	"context"
 	"encoding/binary"
 	"errors"
@@ -13,6 +14,7 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
 
 // This file implements the subset of gRPC and protobuf that the KMS v2 API needs: uncompressed unary calls whose
@@ -81,8 +83,8 @@ func toStatus(err error) *statusError {
 			c = internal
 		}
 		text := api.Plain(apiErr.Error()) // removes package prefixes and line breaks
-		if apiErr.Hint != "" {
-			text += " (" + apiErr.Hint + ")"
+		if hint := cmp.Or(hints.ForError(err), apiErr.Hint); hint != "" {
+			text += " (" + hint + ")"
 		}
 		if c == permissionDenied {
 			text += "; the plugin's client needs the encrypt, decrypt and list permissions for the key"
@@ -94,7 +96,7 @@ func toStatus(err error) *statusError {
 	case errors.Is(err, context.Canceled):
 		return &statusError{canceled, "the request was cancelled"}
 	}
-	return &statusError{unavailable, api.Plain(err.Error())}
+	return &statusError{unavailable, api.Plain(hints.Explain(err))}
 }
 
 // isTemporary reports whether the error can clear without a change to the key or to permissions. That includes

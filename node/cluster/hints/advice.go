@@ -13,9 +13,15 @@ type table map[cause.Kind]string
 
 // advice is the table of all causes. Each of its parts is in a file that is named after its subject.
 var advice = join(
+	table{cause.Other: "%s"},
+
 	nodeAdvice,
 
 	operatorAdvice,
+
+	requestAdvice,
+	statusAdvice,
+	keyAdvice,
 )
 
 func join(parts ...table) table {

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -17,8 +18,7 @@ func MissingCertificate(key api.Key) string {
 		}
 		if enabled && certified {
 			return fmt.Sprintf("%s@%d has no certificate, and the certificate of %[1]s@%[3]d does not match the new "+
-				"version: request one with nodectl key csr %[1]s, then store it with nodectl key certificate set %[1]s",
-				key.Name, key.Newest, v.Number)
+				"version: %s", key.Name, key.Newest, v.Number, For(cause.CertificateMissing, key.Name))
 		}
 	}
 	return ""

@@ -3,20 +3,15 @@ package hints
 import (
 	"errors"
 
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
-// Error is an error with a hint, which tells the user what to do.
-type Error struct {
-	Cause error
-	Hint  string
-}
-
-func (e *Error) Error() string { return e.Cause.Error() }
-func (e *Error) Unwrap() error { return e.Cause }
-
 // Wrap adds a hint to err. The new hint takes precedence over any hint that err already has.
-func Wrap(hint string, err error) error { return &Error{Cause: err, Hint: hint} }
+func Wrap(hint string, err error) error { return cause.Other.Wrap(err, hint) }
+
+// Has reports whether err has a cause, or a hint from [Wrap]. The hint of an [api.Error] does not count.
+func Has(err error) bool { return cause.Of(err) != "" }
 
 // WrapIfCode adds a hint if err is an [api.Error] with the given code and no hint. Otherwise it returns err unchanged.
 func WrapIfCode(code api.Code, hint string, err error) error {

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"strings"
 
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -25,26 +26,14 @@ const SecondCluster = `do not wipe any device, and see "If the lost nodes return
 // RescueFirst replaces the advice to wipe a device that may belong to such a second cluster.
 const RescueFirst = "first rescue the keys that exist in only one of the two clusters; until then, " + SecondCluster
 
-// KeepDeviceUntil replaces the advice to wipe a device that may be needed until the condition holds.
-func KeepDeviceUntil(condition string) string {
-	return "do not wipe it until " + condition + "; if somebody else may have it, run nodectl device retire with --lost"
-}
-
-// RetireDevice returns the hint for a device that left the cluster while it held the DKEK. device is the device's
-// serial number or the name of its node.
-func RetireDevice(device string) string {
-	return "wipe or destroy it, then run nodectl device retire " + words.ShellQuote(device) +
-		" --wiped --reason TEXT; if somebody else may have it, use --lost"
-}
-
-// RetireOrKeep is like [RetireDevice], for a device whose kind and serial number are known. If wiping the device could
-// lose data, the hint starts with the warning of [BeforeWiping], and also explains how to keep the device.
+// RetireOrKeep returns the advice for a former device. If wiping the device could lose data, the advice starts with
+// the warning of [BeforeWiping], and also explains how to keep the device.
 func RetireOrKeep(kind, serial, onlyCopies string) string {
 	caution := BeforeWiping(kind, onlyCopies)
 	if caution == "" {
-		return RetireDevice(serial)
+		return For(cause.DeviceLeft, words.ShellQuote(serial))
 	}
-	return caution + RetireDevice(serial) + "; to keep it instead, use --kept"
+	return caution + For(cause.DeviceLeftWithData, words.ShellQuote(serial))
 }
 
 // BeforeWipingInherited must precede advice to wipe a device of the cluster that a new one has replaced.
@@ -61,8 +50,7 @@ func BeforeWiping(kind, onlyCopies string) (caution string) {
 		caution = "at its node's last report, the device held " + onlyCopies + ", of which the cluster had no copy; "
 	}
 	if !devicekind.Named(kind).Software {
-		return caution + "save the keys, certificates and data that you need from it (nodectl device objects), " +
-			"and only then "
+		return caution + For(cause.DeviceMayHoldData) + ", and only then "
 	}
 	if caution != "" {
 		caution += "check that each object is saved or not needed, and only then "

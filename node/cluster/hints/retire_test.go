@@ -5,6 +5,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
@@ -31,7 +32,7 @@ func TestTheAdviceToWipeFollowsItsCaution(t *testing.T) {
 			t.Errorf("%s: %q does not contain %q", c.kind, caution, c.before)
 		}
 	}
-	if got := hints.RetireOrKeep("soft", "S", ""); got != hints.RetireDevice("S") {
+	if got := hints.RetireOrKeep("soft", "S", ""); got != hints.For(cause.DeviceLeft, "S") {
 		t.Errorf("a software device with nothing to lose: %s", got)
 	}
 }

@@ -5,6 +5,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
@@ -145,10 +146,10 @@ func unservedClasses(classes []api.KeyClass) (unserved []api.KeyClass) {
 // It applies whenever st warns against wiping devices because one of them may be the only way to use a key.
 func KeepDevicesAdvice(st *api.Status) string {
 	if unservedClasses(st.KeyClasses) != nil {
-		return hints.KeepDeviceUntil("every key has a working device")
+		return hints.For(cause.DeviceNeededForKeys)
 	}
 	if r := st.DKEK.Recovery; r != nil && r.Way != api.ByShares && r.Way != api.ByAbsentHolders {
-		return hints.KeepDeviceUntil("the nodes have enough DKEK shares again")
+		return hints.For(cause.DeviceNeededForDKEK)
 	}
 	return ""
 }

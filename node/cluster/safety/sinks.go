@@ -1,6 +1,7 @@
 package safety
 
 import (
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
@@ -27,7 +28,7 @@ func assessRequiredSinks(st *api.Status) finding {
 	if without != nil {
 		f.count, f.names, f.margins[marginMissing] = len(without), without, -len(without)
 		f.text = "key operations and changes are refused at " + list(without) + ", where no required audit sink is set"
-		f.remedy = hints.AddSink
+		f.remedy = hints.For(cause.SinkMissing)
 	}
 	f.text = "the policy requires auditing, and " + f.text
 	return f

@@ -34,6 +34,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/local"
@@ -109,7 +110,7 @@ func LoadPinnedOperators(node *local.Node, hooks Hooks) (*PinnedOperators, error
 	}
 	if err := p.loadSealed(content); err != nil {
 		return nil, fmt.Errorf("node: pins: the file %q is damaged, so this node has no list of trusted operators: "+
-			"restore it, or "+hints.Rejoin+": %w", OperatorsFile, err)
+			"restore it, or "+hints.For(cause.NodeUnusable)+": %w", OperatorsFile, err)
 	}
 	return p, nil
 }
@@ -120,7 +121,7 @@ func LoadPinnedOperators(node *local.Node, hooks Hooks) (*PinnedOperators, error
 func (p *PinnedOperators) CheckInitialised() error {
 	if p.Current().Number == 0 { // sets are numbered from 1
 		return fmt.Errorf("node: pins: the file %q is missing, so this node has no list of trusted operators: "+
-			"restore it, or "+hints.Rejoin, OperatorsFile)
+			"restore it, or "+hints.For(cause.NodeUnusable), OperatorsFile)
 	}
 	return nil
 }

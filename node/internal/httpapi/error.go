@@ -11,6 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/causes"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
@@ -44,24 +45,24 @@ func errorMappings() []errorMapping {
 	return []errorMapping{
 		{replog.ErrOutcomeUnknown, api.CodeTimeout,
 			"retry with the same " + api.HeaderRequest + " header, so that the change is applied only once"},
-		{local.ErrSinkMissing, api.CodeUnavailable, hints.AddSink},
+		{local.ErrSinkMissing, api.CodeUnavailable, hints.For(cause.SinkMissing)},
 		{local.ErrAuditSink, api.CodeUnavailable, "repair that node's audit sink; the node then resumes by itself"},
 		{local.ErrFenced, api.CodeUnavailable, "use the nodes of the recovered cluster; " + hints.SecondCluster},
 		{local.ErrHeld, api.CodeUnavailable, "use another node, or run nodectl cluster restore if none has a quorum"},
 		{local.ErrStarting, api.CodeSealed, "try again in a moment"},
 		{local.ErrSealed, api.CodeSealed, hints.Default(api.CodeSealed)},
 		{local.ErrNoCluster, api.CodeWrongState, "to create a cluster, see nodectl cluster setup --help; " +
-			"to add this node to one, " + hints.AddNode},
+			"to add this node to one, " + hints.For(cause.NotJoined)},
 		{local.ErrHasCluster, api.CodeExists, hintEmptyFolder},
 		{replog.ErrInitialised, api.CodeExists, hintEmptyFolder},
 		{local.ErrStale, api.CodeStale, "bring the other nodes back, then try again"},
-		{local.ErrBackupTooOld, api.CodeWrongState, hints.RestoreLaterBackup},
+		{local.ErrBackupTooOld, api.CodeWrongState, hints.For(cause.HostBackupTooOld)},
 		{replog.ErrHostRestored, api.CodeWrongState,
 			"the operators must run nodectl cluster restore; existing keys can be used in the meantime"},
 		{local.ErrCatchingUp, api.CodeNoQuorum, "try again in a moment"},
 		{device.ErrNotReported, api.CodeNoQuorum, "nothing was changed: try again in a moment"},
-		{local.ErrRebuilding, api.CodeUnavailable, hints.FinishRebuild},
-		{local.ErrDKEKNotImported, api.CodeNoDKEK, hints.FinishRebuild},
+		{local.ErrRebuilding, api.CodeUnavailable, hints.For(cause.RebuildUnfinished)},
+		{local.ErrDKEKNotImported, api.CodeNoDKEK, hints.For(cause.RebuildUnfinished)},
 		{local.ErrNoDKEK, api.CodeNoDKEK, hints.Default(api.CodeNoDKEK)},
 		{local.ErrUnchanged, api.CodeUnchanged, hints.Default(api.CodeUnchanged)},
 		{local.ErrTooFewShares, api.CodeWrongState,
@@ -125,6 +126,10 @@ func errorMappings() []errorMapping {
 // gets the code [api.CodeInternal]. The result is a new value, which the caller may modify.
 func (s *Server) ToAPIError(err error) *api.Error {
 	apiErr := s.classifyError(err)
+	// The error's own advice is the most specific, unless the caller must first find out whether the change was made.
+	if hints.Has(err) && !errors.Is(err, replog.ErrOutcomeUnknown) {
+		apiErr.Hint = hints.ForError(err)
+	}
 
 	// Identify the device, the share holder and the node that the error concerns.
 	var deviceErr *hsm.Error
@@ -227,7 +232,7 @@ func (s *Server) applyErrorMapping(apiErr *api.Error, err error) {
 	}
 	// The host's log may already record a cluster that this node has not joined. Do not suggest creating another.
 	if _, exists := s.node.HostCluster(); exists && apiErr.NoCluster {
-		apiErr.Hint = "if the cluster still has working nodes, add this one: " + hints.AddNode
+		apiErr.Hint = "if the cluster still has working nodes, add this one: " + hints.For(cause.NotJoined)
 	}
 	var hostLeaderErr *hostlog.HostLeaderError // the instance that leads the host's log has no working node
 	isStale := apiErr.Code == api.CodeStale
@@ -238,7 +243,7 @@ func (s *Server) applyErrorMapping(apiErr *api.Error, err error) {
 	case (isStale || apiErr.Code == api.CodeNoQuorum) && errors.As(err, &hostLeaderErr):
 		apiErr.Hint = hostLeaderHint(hostLeaderErr)
 	case blockedByRestore && s.node.IsHostBackupTooOld():
-		apiErr.Hint = "the host program's backup predates this cluster: " + hints.RestoreLaterBackup
+		apiErr.Hint = "the host program's backup predates this cluster: " + hints.For(cause.HostBackupTooOld)
 	case isStale && hostRestored:
 		apiErr.Hint = "the operators must run nodectl cluster restore"
 	case apiErr.Hint == hints.Default(api.CodeNoQuorum) && s.node.IsCatchingUp():

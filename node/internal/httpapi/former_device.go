@@ -7,6 +7,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
@@ -127,7 +128,7 @@ func (s *Server) wipeAdvice(d *fsm.FormerDevice, status *api.Status) string {
 		return advice
 	}
 	if unlisted {
-		return hints.RetireDevice(hints.UnlistedDevices)
+		return hints.For(cause.DeviceLeft, hints.UnlistedDevices)
 	}
 
 	// TableInherited has rows only in a cluster that was rebuilt from the backup of a previous one. If the

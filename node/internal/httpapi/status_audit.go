@@ -3,6 +3,7 @@ package httpapi
 import (
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
@@ -17,7 +18,7 @@ import (
 func (s *Server) sinkWarnings(w *warnings) {
 	if s.node.CheckRequiredSink() != nil {
 		w.addCause(api.TopicAudit, api.CauseSinkMissing, "key operations and changes are refused, "+
-			"because the policy requires auditing and the node has no required audit sink: %s", hints.AddSink)
+			"because the policy requires auditing and the node has no required audit sink: %s", hints.For(cause.SinkMissing))
 	}
 	for _, sink := range s.parts.Sinks.States() {
 		switch {

@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
@@ -86,7 +87,7 @@ func (s *Server) hostWarnings(w *warnings, view *fsm.View, h *api.HostLog) {
 			"these servers of the host program have not joined this cluster: %s. "+
 				"If one becomes the Raft leader, nothing can be changed. "+
 				"For each, %s",
-			strings.Join(h.WithoutCustodian, ", "), hints.AddNode)
+			strings.Join(h.WithoutCustodian, ", "), hints.For(cause.NotJoined))
 	}
 }
 
@@ -112,7 +113,7 @@ func (s *Server) restoredWarning(w *warnings, view *fsm.View) {
 func hostLeaderHint(leaderErr *hostlog.HostLeaderError) string {
 	const lead = "use the host program to transfer Raft leadership to another member"
 	if leaderErr.Cause == nil { // the leader has no custodian
-		return fmt.Sprintf("%s; then add %.63s: %s", lead, leaderErr.Leader, hints.AddNode)
+		return fmt.Sprintf("%s; then add %.63s: %s", lead, leaderErr.Leader, hints.For(cause.NotJoined))
 	}
 	return fmt.Sprintf("%s, or start the node on %.63s. If that node is sealed, run nodectl seal enter there",
 		lead, leaderErr.Leader)

@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
@@ -75,7 +76,7 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 	}
 	w.addIf(api.TopicQuorum, !status.Quorum && !isBlockedByDisk, "no quorum: changes are refused, and %s", effect)
 	w.addIf(api.TopicRebuild, view.Rebuilding(),
-		"the rebuild is unfinished, so no key can be used: %s", hints.FinishRebuild)
+		"the rebuild is unfinished, so no key can be used: %s", hints.For(cause.RebuildUnfinished))
 	w.addIf(api.TopicRekey, cluster.RekeyDue,
 		"no key can be created or rotated, because a restore returned to a replaced DKEK: "+
 			"run nodectl cluster change --rekey")

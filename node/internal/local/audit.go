@@ -5,6 +5,7 @@ import (
 	"errors"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/replog"
@@ -29,7 +30,7 @@ var ErrSinkMissing error = sinkMissingError{}
 type sinkMissingError struct{}
 
 func (sinkMissingError) Error() string {
-	return "node: the cluster's policy requires auditing, but this node has no required audit sink" + hints.SeeDiagnosis
+	return "node: the cluster's policy requires auditing, but this node has no required audit sink" + ": " + hints.For(cause.Undiagnosed)
 }
 
 func (sinkMissingError) Is(target error) bool { return target == ErrAuditSink }

@@ -11,6 +11,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/datadir"
@@ -110,7 +111,7 @@ func ReadIdentity(files datadir.Files, box *secret.Box) (Identity, error) {
 	var record identityRecord
 	if err := json.Unmarshal(content, &record); err != nil || record.Format != identityFormat {
 		return Identity{}, fmt.Errorf("node: identity: the file %q is damaged or has an unsupported format: "+
-			"restore it, or "+hints.Rejoin, IdentityFile)
+			"restore it, or "+hints.For(cause.NodeUnusable), IdentityFile)
 	}
 
 	identity := Identity{PastPublicKeys: record.PastPublicKeys}
@@ -120,7 +121,7 @@ func ReadIdentity(files datadir.Files, box *secret.Box) (Identity, error) {
 	}
 	if !validIDs {
 		return Identity{}, fmt.Errorf(
-			"node: identity: the file %q is damaged: restore it, or "+hints.Rejoin, IdentityFile)
+			"node: identity: the file %q is damaged: restore it, or "+hints.For(cause.NodeUnusable), IdentityFile)
 	}
 
 	if identity.Key, err = unsealNodeKey(box, record.SealedKey, identity.Node); err != nil {
@@ -144,7 +145,7 @@ func unsealNodeKey(box *secret.Box, sealed []byte, node dkek.NodeID) (*NodeKey, 
 	seed, err := box.Open(sealed, node[:])
 	if err != nil {
 		return nil, fmt.Errorf("%w: cannot decrypt the node key: "+
-			"the seal secret is wrong, or the file %q was modified. If the secret is right, "+hints.Rejoin,
+			"the seal secret is wrong, or the file %q was modified. If the secret is right, "+hints.For(cause.NodeUnusable),
 			ErrSealed, IdentityFile)
 	}
 	defer secret.Wipe(seed)

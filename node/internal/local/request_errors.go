@@ -10,6 +10,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/replog"
@@ -89,7 +90,7 @@ func NoResponseError(view *fsm.View, id dkek.NodeID, hasSideEffects bool, err er
 		// The address is served with a different node key. A member that has lost its data directory
 		// generates a new key when it starts, and must then rejoin the cluster.
 		apiErr.Hint = "a node with a different node key responds at this member's address; " +
-			hints.RejoinEmptiedNode(name) +
+			hints.For(cause.NodeEmptied, name) +
 			"; for other causes see nodectl cluster diagnose"
 	}
 	if replacement := ReplacementName(view, id); replacement != "" {

@@ -7,6 +7,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/transport"
@@ -49,7 +50,7 @@ func (e *RunningTwiceError) Error() string {
 	return fmt.Sprintf(
 		"node: another process with this node's key is running at %s%s: "+
 			"a data directory and its copy must not be used at the same time; "+
-			"stop that process, or "+hints.Rejoin, e.Addr, reportedBy)
+			"stop that process, or "+hints.For(cause.NodeUnusable), e.Addr, reportedBy)
 }
 
 // A bootIDResponse is the response of [MethodBootID].

@@ -11,6 +11,7 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/replog"
@@ -78,7 +79,7 @@ func (e *RolledBackError) Error() string {
 	return fmt.Sprintf(
 		"node: data directory was rolled back: its Raft log ends at index %d, "+
 			"but this node had confirmed to %s that it had entry %d: "+
-			"a node must not be started from a copy of its data directory; "+hints.Rejoin,
+			"a node must not be started from a copy of its data directory; "+hints.For(cause.NodeUnusable),
 		e.Last, e.Peer, e.Known)
 }
 

@@ -10,6 +10,7 @@ import (
 	"os"
 	"sync"
 
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
@@ -72,7 +73,7 @@ func readAppliedIndexFile(path string) (*AppliedIndexFile, error) {
 	}
 	p, err := ParsePosition(content)
 	if err != nil {
-		return nil, fmt.Errorf("node: read the last applied log index from %s: %w; "+hints.Rejoin, path, err)
+		return nil, fmt.Errorf("node: read the last applied log index from %s: %w; "+hints.For(cause.NodeUnusable), path, err)
 	}
 	return &AppliedIndexFile{path: path, persisted: p, latest: p}, nil
 }
@@ -181,7 +182,7 @@ func OpenAppliedIndexFile(path string, hasState bool, lastIndex uint64) (*Applie
 		return createAppliedIndexFile(path)
 	case errors.Is(err, fs.ErrNotExist):
 		return nil, fmt.Errorf("node: start refused: the Raft log has entries up to %d, but the file %s is missing, "+
-			"so a rollback could not be detected: put the file back, or "+hints.Rejoin,
+			"so a rollback could not be detected: put the file back, or "+hints.For(cause.NodeUnusable),
 			lastIndex, path)
 	case err != nil:
 		return nil, err

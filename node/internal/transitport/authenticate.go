@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/httpapi"
@@ -20,7 +21,7 @@ var errUnknownToken = &api.Error{
 }
 
 var errRebuilding = &api.Error{
-	Code: api.CodeUnavailable, Message: "the cluster is being rebuilt", Hint: hints.FinishRebuild,
+	Code: api.CodeUnavailable, Message: "the cluster is being rebuilt", Hint: hints.For(cause.RebuildUnfinished),
 }
 
 // A load balancer sets the header consistencyHeader to requireQuorum to avoid nodes that are cut off from the others.

@@ -142,7 +142,7 @@ func TestADocumentMustBeSavedAsPlainText(t *testing.T) {
 		"Word": zipped("word/document.xml", []byte(text)),
 	} {
 		_, err := Parse("typed", content)
-		if hinted, ok := errors.AsType[*hints.Error](err); !ok || !strings.Contains(hinted.Hint, "as plain text") {
+		if !strings.Contains(hints.ForError(err), "as plain text") {
 			t.Errorf("%s: %v", name, err)
 		}
 	}

@@ -2,7 +2,6 @@ package escrowfile
 
 import (
 	"bytes"
-	"errors"
 	"fmt"
 	"slices"
 
@@ -76,7 +75,7 @@ func Select(logf func(format string, args ...any), dir string, preferences ...Pr
 	}
 	if all == nil && unusable != nil {
 		err := fmt.Errorf("%s contains no usable escrow file: %w", dir, unusable[0])
-		if !errors.As(err, new(*hints.Error)) {
+		if !hints.Has(err) {
 			err = hints.Wrap("make that file usable and repeat the command, or specify another escrow file", err)
 		}
 		return File{}, err

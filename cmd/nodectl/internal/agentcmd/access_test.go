@@ -47,8 +47,7 @@ func TestSocketsOutOfReachAreNamed(t *testing.T) {
 	if err := first.open(a, "home/run", o); err != nil || !strings.Contains(said.String(), "no permission to enter home,") {
 		t.Errorf("says %q: %v", &said, err)
 	}
-	var hinted *hints.Error
-	if err := second.open(a, "home/run", o); !errors.As(err, &hinted) || !strings.Contains(hinted.Hint, "--env --dir home/run;") {
+	if err := second.open(a, "home/run", o); !strings.Contains(hints.ForError(err), "--env --dir home/run;") {
 		t.Errorf("a second agent: %v", err)
 	}
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/plancmd"
 	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client/retry"
@@ -245,7 +246,7 @@ func (r applyResult) skippedCount() int { return len(r.ToImport) + len(r.Foreign
 // import is pending, it first prints how to continue.
 func (r applyResult) reportDrift(a *cli.App) error {
 	if r.rebuilding {
-		a.Infof(hints.FinishRebuild)
+		a.Infof("%s", hints.For(cause.RebuildUnfinished))
 	} else if len(r.ToImport) > 0 {
 		a.Infof("%s missing: run nodectl key import-backup FILE, then apply the file again. "+
 			"If some keys are not in any backup, add --create-keys to create them",

@@ -37,7 +37,7 @@ func UsageErrorf(format string, args ...any) error {
 }
 
 // WithHint wraps err with a hint, which is advice for the user that is printed below the error message.
-func WithHint(hint string, err error) error { return &hints.Error{Cause: err, Hint: hint} }
+func WithHint(hint string, err error) error { return hints.Wrap(hint, err) }
 
 // ReportError prints err and its hint on stderr, and returns the exit code. If err is nil, it prints nothing.
 func (a *App) ReportError(err error) int {
@@ -97,7 +97,6 @@ func ExitCode(err error) int {
 // HintFor returns advice on what the user can do about err. The order of the cases matters, because one error can match
 // several. The result is empty if no advice is known to suit the error.
 func (a *App) HintFor(err error) string {
-	var hintErr *hints.Error
 	var usageErr *UsageError
 	var apiErr *api.Error
 	var unreachableErr *client.UnreachableError
@@ -113,8 +112,8 @@ func (a *App) HintFor(err error) string {
 		return "check whether the change was applied before you repeat the command"
 	case errors.Is(err, fipsmode.ErrForbidden): // other hints would blame a file or a setting
 		return fipsmode.Hint
-	case errors.As(err, &hintErr):
-		return hintErr.Hint
+	case hints.Has(err):
+		return hints.ForError(err)
 	case errors.As(err, &blockedErr):
 		return blockedErr.Hint
 	case errors.As(err, &agentErr):

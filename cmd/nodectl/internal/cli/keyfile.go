@@ -135,8 +135,7 @@ func unlockKeyFile[T any](
 		hint = "check the passphrase; if it was set from a file, pass that file with --passphrase-file"
 	}
 	err = fmt.Errorf("%s: %w", path, err)
-	var hintErr *hints.Error
-	if hint == "" || errors.As(err, &hintErr) {
+	if hint == "" || hints.Has(err) {
 		return key, err
 	}
 	return key, WithHint(hint, err)

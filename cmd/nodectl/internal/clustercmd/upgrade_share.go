@@ -35,7 +35,7 @@ func (e *shareEraser) run(ctx context.Context, s *cli.Session, status api.Status
 		return nil
 	}
 	err := e.erase(ctx, s, status.Node.Name)
-	if err == nil || errors.As(err, new(*hints.Error)) {
+	if err == nil || hints.Has(err) {
 		return err
 	}
 	return cli.WithHint("the cluster is upgraded, but the node still stores the DKEK: "+hint, err)

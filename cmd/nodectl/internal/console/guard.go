@@ -148,8 +148,8 @@ func newProblem(err error, hint func(error) string) *problem {
 	}
 	p := &problem{Message: api.OneLine(api.Plain(err.Error()))}
 	// The default hint for a usage error refers to the command's help, which does not apply to a web form.
-	// A hints.Error carries a specific hint, which does apply.
-	if !errors.As(err, new(*cli.UsageError)) || errors.As(err, new(*hints.Error)) {
+	// A hint that the error itself carries does apply.
+	if !errors.As(err, new(*cli.UsageError)) || hints.Has(err) {
 		p.Hint = api.OneLine(hint(err))
 	}
 	return p

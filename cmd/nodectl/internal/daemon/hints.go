@@ -23,11 +23,10 @@ func WithStartHint(cfg *settings.Config, err error) error {
 	}
 	err = fmt.Errorf("node %s: %w", cfg.Name, err)
 
-	hinted, hasHint := errors.AsType[*hints.Error](err)
 	_, isSocketError := errors.AsType[*node.SocketError](err)
 	switch osHint := localdevice.OSErrorHint(err); {
-	case hasHint:
-		return cli.WithHint(hinted.Hint, err)
+	case hints.Has(err):
+		return err
 	case errors.Is(err, node.ErrInUse):
 		return cli.WithHint("stop the other process that is using this data directory", err)
 	case errors.Is(err, syscall.EADDRINUSE):

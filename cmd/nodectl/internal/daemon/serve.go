@@ -102,7 +102,7 @@ func startError(err error) error {
 	if node.Final(err) { // a restart cannot help, for example because the node was removed from its cluster
 		err = &cli.PermanentError{Cause: err}
 	}
-	if _, hasHint := errors.AsType[*hints.Error](err); hasHint {
+	if hints.Has(err) {
 		return err
 	}
 	return cli.WithHint(

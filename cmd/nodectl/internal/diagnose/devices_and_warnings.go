@@ -8,6 +8,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
@@ -55,7 +56,7 @@ func (e *examination) findDevices() {
 	rebuilding := slices.Contains(e.bestStatus.Topics, api.TopicRebuild)
 	if e.bestStatus.DKEK.State == "none" && len(e.bestStatus.Members) > 0 && !rebuilding {
 		e.report(localdevice.VerdictBroken, noNode, "DKEK",
-			"the cluster has no DKEK yet, so it cannot create keys", hints.FinishSetup)
+			"the cluster has no DKEK yet, so it cannot create keys", hints.For(cause.NoDKEK))
 	}
 
 	for i := range e.members {
@@ -338,7 +339,7 @@ func SealSecretFix(cause api.Cause) string {
 // contain their own advice.
 func WarningFix(status *api.Status, topic api.Topic, text string) string {
 	if way := status.DKEK.Recovery; topic == api.TopicLost && way != nil && way.Way == api.ByReshare {
-		return hints.SendShares
+		return hints.For(cause.SharesOnlyInEscrow)
 	}
 	switch status.WarningCauses[text] {
 	case api.CauseBackupFails:

@@ -20,6 +20,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/cluster/safety"
@@ -224,7 +225,7 @@ const noNode = ""
 func (e *examination) report(verdict localdevice.Verdict, node, check, what, fix string) {
 	const maxLen = 2000 // in characters, so that a node's text cannot bury the other findings
 	// A node's text may advise running the diagnosis, which the user is already doing.
-	what = strings.ReplaceAll(what, hints.SeeDiagnosis, "")
+	what = strings.ReplaceAll(what, ": "+hints.For(cause.Undiagnosed), "")
 	if status := cmp.Or(e.bestStatus, selectBestStatus(e.outsiders)); status != nil && status.Node.Embedded {
 		fix = embeddedAdvice.Replace(fix)
 	}

@@ -5,6 +5,7 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
@@ -38,7 +39,7 @@ func (e *examination) findRestored() {
 			"the host program was restored from a backup from before the custodians had a cluster, as "+
 				strings.Join(tooOld, ", ")+
 				" noticed: changes are refused",
-			hints.RestoreLaterBackup+"; see "+hostRepairPage)
+			hints.For(cause.HostBackupTooOld)+"; see "+hostRepairPage)
 	} else if names := e.memberNames((*memberInfo).isRestored); len(names) > 0 {
 		e.report(localdevice.VerdictBroken, noNode, "restored",
 			"the host program was restored from a backup, as "+strings.Join(names, ", ")+
@@ -54,7 +55,7 @@ func (e *examination) findHostLog() {
 		return
 	}
 	const leaderAdvice = "use the host program to transfer leadership to another server"
-	const joinAdvice = "add its node: " + hints.AddNode
+	joinAdvice := "add its node: " + hints.For(cause.NotJoined)
 	leader, withoutCustodian := e.bestStatus.HostLog.Leader, e.bestStatus.HostLog.WithoutCustodian
 	// A leader that has no custodian at all is reported by the loop below, with different advice.
 	if e.leaderHasNoCustodian() && !slices.Contains(withoutCustodian, leader) {

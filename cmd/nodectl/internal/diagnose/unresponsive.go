@@ -15,6 +15,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
@@ -169,7 +170,7 @@ func (e *examination) reportNoResponse(member *memberInfo) {
 	// A PinError means that the server presented an unknown key. No other member reaches this one, so the node may
 	// have lost its data, including its key, and the advice also covers rejoining.
 	if probe := e.failedProbe(member.Member); probe != nil && errors.As(probe.Err, new(*client.PinError)) {
-		fix = ifRotated + "; " + hints.RejoinEmptiedNode(member.Name) + "; " + elseOtherHost
+		fix = ifRotated + "; " + hints.For(cause.NodeEmptied, member.Name) + "; " + elseOtherHost
 	} else if canProvision && e.bestStatus.HostLog == nil { // the nodes have their own Raft log
 		fix += "; if its machine is lost: nodectl node replace " + member.Name + " (docs/repair/repair-node.md)" +
 			". If you have no new machine for it: nodectl cluster change --remove " + member.Name
@@ -212,10 +213,10 @@ func (e *examination) findNonMembers() {
 		case id == "" && slices.ContainsFunc(e.members, isMissingNamesake):
 			e.report(localdevice.VerdictBroken, probe.Name, "cluster",
 				"the node is in no cluster, and has the name of a member that does not respond",
-				hints.RejoinEmptiedNode(probe.Name))
+				hints.For(cause.NodeEmptied, probe.Name))
 		case id == "":
 			e.report(localdevice.VerdictBroken, probe.Name, "cluster", "the node is in no cluster",
-				"to create a cluster, see nodectl cluster setup --help; to add the node to one, "+hints.AddNode)
+				"to create a cluster, see nodectl cluster setup --help; to add the node to one, "+hints.For(cause.NotJoined))
 		default:
 			e.report(localdevice.VerdictWarning, probe.Name, "cluster",
 				fmt.Sprintf("the node is in another cluster, %.32s", id),

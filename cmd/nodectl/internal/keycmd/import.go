@@ -343,8 +343,7 @@ func withImportHint(request api.KeyImportRequest, err error) error {
 			legacyHint(string(file.Type), "; you must also use an operator's key"), err)
 	}
 	// A hint that err already has, such as the one above, takes precedence over the general hints below.
-	var hinted *hints.Error
-	if errors.As(err, &hinted) {
+	if hints.Has(err) {
 		return err
 	}
 	err = hints.WrapIfCode(api.CodeNotAllowed, "use an operator's key: --key FILE", err)

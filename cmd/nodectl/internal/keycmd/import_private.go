@@ -121,7 +121,7 @@ func (p *privateImport) addFile(
 // withReadHint adds a hint to the error from parsing a key file, unless the error already has one.
 func withReadHint(err error) error {
 	switch {
-	case errors.As(err, new(*hints.Error)):
+	case hints.Has(err):
 		return err
 	case errors.Is(err, plainkey.ErrUnsupported):
 		return cli.WithHint(unsupportedHint, err)
@@ -165,7 +165,7 @@ func (p *privateImport) run(
 
 	key, pending, err := p.ceremony.Operator(s).ImportKey(ctx, q)
 	switch {
-	case errors.As(err, new(*hints.Error)): // the error already has a hint
+	case hints.Has(err): // the error already has a hint
 		return err
 	case err != nil:
 		if keyType.Legacy() {

@@ -5,6 +5,7 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
@@ -18,7 +19,7 @@ func TestAnImportWithoutADKEKSaysToImportOne(t *testing.T) {
 	a.ReportError(withImportHint(api.KeyImportRequest{},
 		&api.Error{Code: api.CodeNoDKEK, Cause: api.CauseDKEKNotCreated,
 			Message: node.ErrNoDKEK.Error(), Hint: hints.Default(api.CodeNoDKEK)}))
-	if text := said.String(); !strings.Contains(text, "nodectl cluster setup --at") || strings.Contains(text, hints.FinishSetup) {
+	if text := said.String(); !strings.Contains(text, "nodectl cluster setup --at") || strings.Contains(text, hints.For(cause.NoDKEK)) {
 		t.Error(text)
 	}
 }

@@ -150,9 +150,8 @@ func (l *Local) readSealSecret(ctx context.Context) (*secret.Bytes, error) {
 // WithHint adds a hint and the device's name to err. An error that already has a hint is returned
 // unchanged, as is an interruption.
 func (l *Local) WithHint(err error) error {
-	var hinted *hints.Error
 	var deviceErr *hsm.Error
-	if errors.As(err, &hinted) || errors.Is(err, context.Canceled) {
+	if hints.Has(err) || errors.Is(err, context.Canceled) {
 		return err
 	}
 	hint := DeviceHint(err)

@@ -58,7 +58,7 @@ func TestSetupAfterAForgottenPassphrase(t *testing.T) { runScripts(t, "new_opera
 func TestUsedCardHintForAnExistingCluster(t *testing.T) {
 	var s setup
 	s.request.Cluster = "existing"
-	hint := s.checkUnused("DENK0100000", true, 1).(*hints.Error).Hint
+	hint := hints.ForError(s.checkUnused("DENK0100000", true, 1))
 	if strings.Contains(hint, "add --adopt") || !strings.Contains(hint, "key-import.md") {
 		t.Errorf("the hint must recommend an import instead of --adopt: %s", hint)
 	}

@@ -30,9 +30,8 @@ func (c *Config) Load(ctx context.Context, command *cobra.Command, getenv func(s
 			return err
 		}
 		if file, err = c.Parse(content); err != nil {
-			var hinted *hints.Error
-			if errors.As(err, &hinted) {
-				hint = hinted.Hint
+			if hints.Has(err) {
+				hint = hints.ForError(err)
 			}
 			return cli.WithHint(hint, &cli.UsageError{Cause: fmt.Errorf("%s: %w", path, err)})
 		}

@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
@@ -34,7 +35,7 @@ func runRebuild(t *testing.T, test func(t *testing.T, f *transitFixture)) {
 		f.Fixture, f.at, f.http = &clustertest.Fixture{Cluster: c, T: t}, c.Members[1], c.TransitClient(source)
 		status, warning := clustertest.StatusOn(c, f.at, api.TopicRebuild)
 		_, err := c.Client().DKEKReshare(t.Context(), api.ReshareRequest{})
-		if said := fmt.Sprintf("%v %#v", status, err); strings.Contains(said, hints.FinishSetup) || warning == "" ||
+		if said := fmt.Sprintf("%v %#v", status, err); strings.Contains(said, hints.For(cause.NoDKEK)) || warning == "" ||
 			!slices.Equal(status.RebuiltFrom, []string{dkek.ClusterID{1}.String(), dkek.ClusterID{2}.String()}) {
 			t.Fatal(said)
 		}

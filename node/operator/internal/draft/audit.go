@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/operator/describe"
@@ -101,7 +102,7 @@ func (r *changer) checkMemberSinks() error {
 	for _, m := range r.status.Members {
 		noSink := m.Settings != nil && !m.Settings.RequiredSink
 		if r.status.RequireAudit && noSink && !r.isLeaving(m.ID) {
-			return session.NewBlocked(session.GuardObstacle, hints.AddSink,
+			return session.NewBlocked(session.GuardObstacle, hints.For(cause.SinkMissing),
 				fmt.Errorf("the policy requires auditing, but member %s has no required audit sink", m.Name))
 		}
 	}

@@ -9,6 +9,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/cluster/nodecode"
@@ -95,7 +96,7 @@ func (r *changer) cannotProvisionErr() error {
 	if way := r.status.DKEK.Recovery; way != nil && way.Way != api.ByShares {
 		advice = way.Advice
 		if way.Way == api.ByReshare {
-			advice += "; " + hints.SendShares
+			advice += "; " + hints.For(cause.SharesOnlyInEscrow)
 		}
 	}
 	return session.NewBlocked(session.GuardObstacle, advice,

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/client/retry"
@@ -351,7 +352,7 @@ func (dr *Drafter) newSetupPlan(ctx context.Context, s Setup, draft engine.Draft
 		if err != nil {
 			return nil, err
 		} else if describe.IsRebuilding(policy) {
-			return nil, hints.Wrap(hints.FinishRebuild, errors.New("the cluster is being rebuilt"))
+			return nil, cause.RebuildUnfinished.New("the cluster is being rebuilt")
 		}
 		draft.Steps = remainingSteps(draft, cluster.ID, sharing.KCV)
 	}

@@ -1,13 +1,12 @@
 package plan
 
 import (
-	"errors"
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
-	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/operator/describe"
 )
 
@@ -15,8 +14,7 @@ import (
 // plans, so they are decoded and described. They cannot be approved or run.
 
 // ErrRebuild is the refusal of a stored plan that rebuilds a cluster.
-var ErrRebuild = hints.Wrap(hints.FinishRebuild,
-	errors.New("the plan rebuilds a cluster, which this release cannot do"))
+var ErrRebuild = cause.RebuildUnfinished.New("the plan rebuilds a cluster, which this release cannot do")
 
 // Import is the step that imported the keys of the author's backup.
 type Import struct {

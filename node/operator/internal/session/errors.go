@@ -22,8 +22,8 @@ var (
 
 // Hint returns advice on how the user can resolve err, or "" if there is none.
 func Hint(err error) string {
-	if hintErr, ok := errors.AsType[*hints.Error](err); ok {
-		return hintErr.Hint
+	if hints.Has(err) {
+		return hints.ForError(err)
 	}
 	if apiErr, ok := errors.AsType[*api.Error](err); ok {
 		return cmp.Or(apiErr.Hint, hints.Default(apiErr.Code))

@@ -8,7 +8,6 @@ package session
 
 import (
 	"context"
-	"errors"
 	"reflect"
 	"slices"
 
@@ -107,7 +106,7 @@ func (s *Session) ConfirmNewMembers(ctx context.Context, req *fsm.CeremonyReques
 	}
 	text := "the ceremony involves new members that you have not accepted: " + describe.MemberNames(members)
 	err := s.AskToConfirm(ctx, TopicNewMembers, text)
-	if err == nil || errors.As(err, new(*hints.Error)) { // the program may have its own way to accept members
+	if err == nil || hints.Has(err) { // the program may have its own way to accept members
 		return err
 	}
 	return hints.Wrap("verify each member's fingerprint on its machine, call AcceptMembers, and try again", err)

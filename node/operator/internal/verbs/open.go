@@ -214,14 +214,13 @@ func (v *Verbs) withdraw(ctx context.Context, id fsm.CeremonyID, c api.Ceremony,
 	}
 	hint := "inspect the ceremony with nodectl ceremony show " + c.ID +
 		" and try again; if the next one also differs from your request, alert the other operators"
-	var hintErr *hints.Error
 	var expiryErr *verify.ExpiryError
 	switch {
 	case errors.As(cause, &expiryErr):
 		hint = expiryErr.Hint()
 		cause = fmt.Errorf("%w. Clocks differ: %s", cause, v.describeClocks(ctx))
-	case errors.As(cause, &hintErr):
-		hint = hintErr.Hint
+	case hints.Has(cause):
+		hint = hints.ForError(cause)
 	}
 	request, err := fsm.ParseCeremonyRequest(c.Open)
 	hasOwnID := err == nil && request.Ceremony == id && c.ID == id.String()
