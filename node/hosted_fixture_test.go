@@ -7,7 +7,6 @@ import (
 	"encoding/gob"
 	"fmt"
 	"io"
-	"net"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -22,6 +21,7 @@ import (
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
+	"github.com/keycustodian/keycustodian/node/internal/hosttest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/transport"
 )
@@ -38,7 +38,6 @@ type program struct {
 	sealed     *sealedLog // nil: the log is not encrypted
 
 	raft     *raft.Raft // nil while it is not running
-	streams  *streams
 	carrier  node.RaftTransport
 	replica  *node.Replica // nil in an old build
 	node     *node.Node    // likewise
@@ -135,16 +134,13 @@ func (g *programs) start(p *program, newBuild bool) {
 }
 
 func (p *program) begin(logs raft.LogStore) error {
-	listener, err := p.network.Listen(p.host + ":7300")
+	carrier, err := hosttest.NewTransport(p.network, p.host+":7300")
 	if err != nil {
 		return err
 	}
-	p.streams = &streams{Listener: listener, network: p.network}
 	config := raft.DefaultConfig()
 	config.LocalID, config.Logger, config.NoLegacyTelemetry = raft.ServerID(p.name), hclog.NewNullLogger(), true
 	config.TrailingLogs = 1 // so that who was away for some entries gets a snapshot
-	carrier := raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{Stream: p.streams, MaxPool: 3, Timeout: 2 * time.Second,
-		MaxRPCsInFlight: 1, Logger: hclog.NewNullLogger()})
 	p.carrier = node.GuardHeartbeats(carrier)
 	group, err := raft.NewRaft(config, p, logs, p.log, p.snapshots, p.carrier)
 	p.carrier.Attach(group)
@@ -187,7 +183,6 @@ func (g *programs) kill(members ...*program) {
 			clustertest.WriteFile(p.config.Memory, "state", kept) // Close has written a newer one
 		}
 		p.raft.Shutdown().Error()
-		p.streams.Close()
 		p.carrier.Close()
 		p.setRaft(nil)
 		if p.sealed != nil {
@@ -319,40 +314,4 @@ func (p *program) Restore(content io.ReadCloser) error {
 	defer p.mu.Unlock()
 	p.rows = rows
 	return nil
-}
-
-// streams carries the Raft of a program.
-type streams struct {
-	net.Listener
-	network  transport.Network
-	mu       sync.Mutex
-	accepted []net.Conn
-}
-
-// Accept implements net.Listener.
-func (s *streams) Accept() (net.Conn, error) {
-	conn, err := s.Listener.Accept()
-	if err == nil {
-		s.mu.Lock()
-		defer s.mu.Unlock()
-		s.accepted = append(s.accepted, conn)
-	}
-	return conn, err
-}
-
-// Close implements net.Listener. It also closes the connections that Raft's transport leaves open.
-func (s *streams) Close() error {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	for _, conn := range s.accepted {
-		conn.Close()
-	}
-	return s.Listener.Close()
-}
-
-// Dial implements raft.StreamLayer.
-func (s *streams) Dial(to raft.ServerAddress, timeout time.Duration) (net.Conn, error) {
-	ctx, cancel := context.WithTimeout(context.Background(), timeout)
-	defer cancel()
-	return s.network.Dial(ctx, string(to))
 }

@@ -1,17 +1,15 @@
 package nodetest
 
 import (
-	"context"
 	"encoding/binary"
 	"io"
-	"net"
-	"sync"
 	"time"
 
 	"github.com/hashicorp/go-hclog"
 	"github.com/hashicorp/raft"
 
 	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/internal/hosttest"
 	"github.com/keycustodian/keycustodian/transport"
 )
 
@@ -52,15 +50,11 @@ func newHost(name, host string, network transport.Network) *Host {
 
 // start starts the log. The replica must exist before.
 func (h *Host) start() error {
-	listener, err := h.network.Listen(h.addr)
+	carrier, err := hosttest.NewTransport(h.network, h.addr)
 	if err != nil {
 		return err
 	}
-	h.raftTransport = node.GuardHeartbeats(raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{
-		Stream:  &hostStream{Listener: listener, network: h.network, addr: h.addr},
-		MaxPool: 3, Timeout: 2 * time.Second, Logger: hclog.NewNullLogger(),
-		MaxRPCsInFlight: 1, // see node.OnRaft
-	}))
+	h.raftTransport = node.GuardHeartbeats(carrier)
 	config := raft.DefaultConfig()
 	config.LocalID = raft.ServerID(h.name)
 	config.Logger = hclog.NewNullLogger()
@@ -155,43 +149,4 @@ func (h *Host) Restore(content io.ReadCloser) error {
 		}
 	}
 	return nil
-}
-
-// hostStream carries the host's Raft.
-type hostStream struct {
-	net.Listener
-	network transport.Network
-	addr    string
-
-	mu       sync.Mutex
-	accepted []net.Conn
-}
-
-// Accept implements net.Listener.
-func (s *hostStream) Accept() (net.Conn, error) {
-	conn, err := s.Listener.Accept()
-	if err == nil {
-		s.mu.Lock()
-		defer s.mu.Unlock()
-		s.accepted = append(s.accepted, conn)
-	}
-	return conn, err
-}
-
-// Close implements net.Listener. It also closes the accepted connections, which Raft's
-// transport leaves open.
-func (s *hostStream) Close() error {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	for _, conn := range s.accepted {
-		conn.Close()
-	}
-	return s.Listener.Close()
-}
-
-// Dial implements raft.StreamLayer.
-func (s *hostStream) Dial(to raft.ServerAddress, timeout time.Duration) (net.Conn, error) {
-	ctx, cancel := context.WithTimeout(context.Background(), timeout)
-	defer cancel()
-	return s.network.Dial(ctx, string(to))
 }
