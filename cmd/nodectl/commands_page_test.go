@@ -10,7 +10,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/help"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/dev/testpage"
 )
 
@@ -176,7 +176,7 @@ func flagRows(c *cobra.Command) (rows []flagRow) {
 			name = "-" + f.Shorthand + ", " + name
 		}
 		usage = testpage.Text(usage)
-		if otherwise := help.FlagDefault(f); otherwise != "" {
+		if otherwise := cli.FlagDefault(f); otherwise != "" {
 			usage += " (default " + testpage.Code(otherwise) + ")"
 		}
 		rows = append(rows, flagRow{"--" + f.Name, name, usage})

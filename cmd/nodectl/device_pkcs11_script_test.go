@@ -10,8 +10,8 @@ import (
 
 	"github.com/rogpeppe/go-internal/testscript"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/demo"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/devcmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/devicecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 )
 
@@ -25,7 +25,7 @@ func withSoftHSM() testscript.Params {
 	return testscript.Params{
 		Dir: "testdata/pkcs11",
 		Setup: func(env *testscript.Env) error {
-			s, err := demo.OpenSoftHSM(filepath.Join(env.WorkDir, "softhsm"))
+			s, err := devcmd.OpenSoftHSM(filepath.Join(env.WorkDir, "softhsm"))
 			if err != nil {
 				return err
 			}
@@ -40,7 +40,7 @@ func withSoftHSM() testscript.Params {
 			// token.
 			"token": func(ts *testscript.TestScript, _ bool, args []string) {
 				ts.Check(ts.Exec("nodectl", "device", "list", "--local", "--module", ts.Getenv("MODULE"), "-o", "json"))
-				var list []localdevice.LocalToken
+				var list []devicecmd.LocalToken
 				ts.Check(json.Unmarshal([]byte(ts.ReadFile("stdout")), &list))
 				for _, t := range list {
 					if t.Token == args[0] {

@@ -11,7 +11,6 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cardtest"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/dev/testtier"
 	"github.com/keycustodian/keycustodian/dkek"
@@ -47,7 +46,7 @@ func TestImportByCustodiansOfOpenSC(t *testing.T) {
 	p.Init(p.Nodes[0])
 	p.AwaitVoters()
 
-	rig, card := cardtest.ReaderAndCard(t)
+	rig, card := proctest.ReaderAndCard(t)
 	chip := &zeroFirst{Chip: card}
 	pull, err := rig.Plug(context.Background(), 0, chip)
 	if err != nil {

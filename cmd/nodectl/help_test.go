@@ -13,7 +13,6 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/help"
 	"github.com/keycustodian/keycustodian/dev/testtier"
 )
 
@@ -45,10 +44,10 @@ func TestHelpOfEveryCommand(t *testing.T) {
 			}
 		})
 		var page bytes.Buffer
-		help.Print(&page, c)
+		cli.PrintHelp(&page, c)
 		for line := range strings.Lines(page.String()) {
-			if utf8.RuneCountInString(strings.TrimSuffix(line, "\n")) > help.Width {
-				t.Errorf("%s --help has a line of more than %d columns:\n%s", c.CommandPath(), help.Width, line)
+			if utf8.RuneCountInString(strings.TrimSuffix(line, "\n")) > cli.HelpWidth {
+				t.Errorf("%s --help has a line of more than %d columns:\n%s", c.CommandPath(), cli.HelpWidth, line)
 			}
 		}
 	})
@@ -58,7 +57,7 @@ func TestTheOverviewIsShortAndHasEveryCommand(t *testing.T) {
 	var page strings.Builder
 	eachCommand(func(c *cobra.Command) {
 		if !c.HasParent() {
-			help.Print(&page, c)
+			cli.PrintHelp(&page, c)
 		} else if c.Parent() == c.Root() && !strings.Contains(page.String(), "\n  "+c.Name()+"  ") {
 			t.Errorf("%s is in no group", c.Name())
 		}
@@ -145,7 +144,7 @@ func TestManual(t *testing.T) {
 		page := strings.Join(strings.Fields(string(out)), " ")
 		want := []string{c.Short, c.UseLine()}
 		for line := range strings.Lines(c.Long + "\n" + c.Example) {
-			if utf8.RuneCountInString(line) < help.Width {
+			if utf8.RuneCountInString(line) < cli.HelpWidth {
 				want = append(want, line)
 			}
 		}

@@ -26,26 +26,23 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/agentcmd"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/applyfile"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/applycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/approvecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/auditcmd"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/clientcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/clustercmd"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/collector"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/completion"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/console"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/daemon"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/demo"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/devcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/devicecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/dkekcmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/helpcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/keycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/nodecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/operatorcmd"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/personcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/sealcmd"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/versioncmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/service"
 )
 
 // releaseFile contains the release's version, such as 0.3.0, or 0.3.0-dev during its development. The distribution
@@ -62,11 +59,11 @@ func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	// Tune the garbage collector and the number of threads, unless the user has configured them.
 	if os.Getenv("GOGC") == "" {
-		go collector.Tune()
+		go service.TuneCollector()
 	}
 	p := program{start: daemon.Start, sockets: filepath.SplitList(localSockets)}
 	if os.Getenv("GOMAXPROCS") == "" {
-		p.tuneAgent = collector.LimitThreads
+		p.tuneAgent = service.LimitThreads
 	}
 	code := p.run(ctx, os.Args[1:], cli.Streams{In: os.Stdin, Out: os.Stdout, Err: os.Stderr}, os.Getenv)
 	stop()
@@ -87,7 +84,7 @@ type program struct {
 
 // commands adds the top-level commands to root, in the groups that nodectl help shows.
 func (p program) commands(a *cli.App, root *cobra.Command) {
-	a.OfferApproval = ceremonycmd.OfferApproval
+	a.OfferApproval = approvecmd.OfferApproval
 	group := func(title string, commands ...*cobra.Command) {
 		root.AddGroup(&cobra.Group{ID: title, Title: title})
 		for _, c := range commands {
@@ -95,20 +92,20 @@ func (p program) commands(a *cli.App, root *cobra.Command) {
 		}
 		root.AddCommand(commands...)
 	}
-	group("Try it", demo.DemoCommand(a), demo.DevCommand(a))
+	group("Try it", devcmd.DemoCommand(a), devcmd.DevCommand(a))
 	group("Set up, run and repair a cluster",
-		personcmd.Command(a), nodecmd.Command(a), clustercmd.Command(a), daemon.RunCommand(a, p.start),
+		operatorcmd.PersonCommand(a), nodecmd.Command(a), clustercmd.Command(a), daemon.RunCommand(a, p.start),
 		devicecmd.Command(a, nil), dkekcmd.Command(a), sealcmd.Command(a))
 	group("Use keys", keycmd.Command(a), keycmd.RandomCommand(a), agentcmd.Command(a, p.tuneAgent))
 	group("Manage access",
-		clientcmd.Command(a), operatorcmd.Command(a), applyfile.ApplyCommand(a), applyfile.ExportCommand(a))
+		clientcmd.Command(a), operatorcmd.Command(a), applycmd.ApplyCommand(a), applycmd.ExportCommand(a))
 	group("Approve and watch",
-		approvecmd.Command(a), ceremonycmd.Command(a), console.Command(a), auditcmd.Command(a))
+		approvecmd.Command(a), approvecmd.CeremonyCommand(a), console.Command(a), auditcmd.Command(a))
 	const about = "About nodectl"
-	group(about, cli.ConventionsCommand(), versioncmd.Command(a, releaseFile), versioncmd.ManualCommand(releaseFile))
+	group(about, cli.ConventionsCommand(), helpcmd.VersionCommand(a, releaseFile), helpcmd.ManualCommand(releaseFile))
 	root.SetHelpCommandGroupID(about)
 	root.SetCompletionCommandGroupID(about)
-	root.Version = versioncmd.Version(releaseFile)
+	root.Version = helpcmd.Version(releaseFile)
 	root.SetVersionTemplate("nodectl {{.Version}}\n")
-	completion.Register(a, root)
+	helpcmd.RegisterCompletion(a, root)
 }

@@ -9,7 +9,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/demo"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/devcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/dev/testtier"
 	"github.com/keycustodian/keycustodian/node"
@@ -109,7 +109,7 @@ func (m move) addWithToken(name string) *proctest.Node {
 			m.T.Fatal(err)
 		}
 	}
-	tokens, err := demo.OpenSoftHSM(m.Path(name + "-tokens"))
+	tokens, err := devcmd.OpenSoftHSM(m.Path(name + "-tokens"))
 	must(err)
 	m.T.Setenv("SOFTHSM2_CONF", tokens.ConfigPath())
 	device, err := tokens.CreateToken(m.T.Context(), name, name)

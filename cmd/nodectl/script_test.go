@@ -14,7 +14,6 @@ import (
 
 	"github.com/rogpeppe/go-internal/testscript"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cardtest"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/daemon"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
@@ -38,7 +37,7 @@ func TestMain(m *testing.M) {
 		ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 		a := &cli.App{
 			Streams: cli.Streams{In: os.Stdin, Out: os.Stdout, Err: os.Stderr}, Getenv: os.Getenv,
-			Commands: program{start: openIdle}.commands, Devices: cardtest.Open,
+			Commands: program{start: openIdle}.commands, Devices: proctest.OpenDevice,
 		}
 		code := a.Run(ctx, os.Args[1:])
 		stop()
@@ -154,7 +153,7 @@ func openIdle(_ context.Context, cfg *settings.Config, _ *slog.Logger) (daemon.D
 func oldCard(ts *testscript.TestScript, _ bool, args []string) {
 	card, err := applet.Open(applet.Options{Dir: ts.MkAbs(args[0])})
 	ts.Check(err)
-	device, err := smartcard.Open(context.Background(), cardtest.Reader{Card: card}, smartcard.Options{})
+	device, err := smartcard.Open(context.Background(), proctest.CardReader{Card: card}, smartcard.Options{})
 	ts.Check(err)
 	defer device.Close()
 	ctx := context.Background()

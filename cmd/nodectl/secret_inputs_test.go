@@ -20,7 +20,6 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cardtest"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
@@ -204,7 +203,7 @@ func (m *inputMachine) run(t *testing.T, line, value string) (code int, output s
 	var out, said strings.Builder
 	a := &cli.App{
 		Streams: cli.Streams{In: strings.NewReader(""), Out: &out, Err: &said}, Getenv: func(name string) string { return env[name] },
-		Commands: program{start: openIdle}.commands, Devices: cardtest.Open, ProgressDelay: proctest.SettleTime,
+		Commands: program{start: openIdle}.commands, Devices: proctest.OpenDevice, ProgressDelay: proctest.SettleTime,
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), proctest.SettleTime)
 	defer cancel()

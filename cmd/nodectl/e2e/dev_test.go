@@ -14,7 +14,7 @@ import (
 	"github.com/rogpeppe/go-internal/testscript"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/demo"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/devcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/dev/testtier"
 	"github.com/keycustodian/keycustodian/hsm"
@@ -63,7 +63,7 @@ func TestDev(t *testing.T) {
 // starts node-1 with the new secret.
 func resealed(t *testing.T, d *proctest.Dev) {
 	next := filepath.Join(t.TempDir(), "next")
-	if err := demo.GenerateSealFile(next); err != nil {
+	if err := devcmd.GenerateSealFile(next); err != nil {
 		t.Fatal(err)
 	}
 	d.Must("--addr", "unix:"+d.Path("node-1/socket"), "device", "reseal", "--present", "file:"+d.Path("seal/1"), "--new", "file:"+next)
@@ -275,7 +275,7 @@ func copied(t *testing.T, d *proctest.Dev) {
 	if err := cli.CopyLiveDir(filepath.Join(place, "data"), os.DirFS(d.Path("node-1/data"))); err != nil {
 		t.Fatal(err)
 	}
-	ports, err := demo.FreePorts(1)
+	ports, err := devcmd.FreePorts(1)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -12,8 +12,8 @@ import (
 	"sync"
 	"testing"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/diagnose"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/clustercmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/devicecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/dev/testtier"
 	"github.com/keycustodian/keycustodian/internal/secret"
@@ -21,7 +21,7 @@ import (
 )
 
 // runDiagnose runs cluster diagnose as alice, which also asks these nodes' sockets.
-func runDiagnose(p *proctest.Cluster, sockets ...*proctest.Node) (causes []diagnose.Cause, code int, err error) {
+func runDiagnose(p *proctest.Cluster, sockets ...*proctest.Node) (causes []clustercmd.Cause, code int, err error) {
 	args := []string{"cluster", "diagnose", "-o", "json"}
 	for _, n := range sockets {
 		args = append([]string{"--addr", n.Socket()}, args...)
@@ -35,14 +35,14 @@ func runDiagnose(p *proctest.Cluster, sockets ...*proctest.Node) (causes []diagn
 
 // awaitCause waits until the diagnosis has this finding, with all these words in it, and the
 // right exit code.
-func awaitCause(p *proctest.Cluster, v localdevice.Verdict, node, check string, words []string, sockets ...*proctest.Node) {
+func awaitCause(p *proctest.Cluster, v devicecmd.Verdict, node, check string, words []string, sockets ...*proctest.Node) {
 	p.T.Helper()
 	p.Eventually(fmt.Sprintf("%s, %s %s: %s", v, node, check, words), func(context.Context) error {
 		causes, code, err := runDiagnose(p, sockets...)
 		if err != nil {
 			return err
 		}
-		if slices.ContainsFunc(causes, func(c diagnose.Cause) bool { return c.Verdict == localdevice.VerdictBroken }) != (code == api.ExitFailed) {
+		if slices.ContainsFunc(causes, func(c clustercmd.Cause) bool { return c.Verdict == devicecmd.VerdictBroken }) != (code == api.ExitFailed) {
 			return fmt.Errorf("exit %d with %+v", code, causes)
 		}
 		for _, c := range causes {
@@ -63,32 +63,32 @@ func TestDiagnoseNamesCauses(t *testing.T) {
 	t.Parallel()
 	p := proctest.StartCluster(t, 3)
 	a, b, c := p.Nodes[0], p.Nodes[1], p.Nodes[2]
-	awaitCause(p, localdevice.VerdictOK, "", "cluster", []string{"3 of 3 members respond"})
+	awaitCause(p, devicecmd.VerdictOK, "", "cluster", []string{"3 of 3 members respond"})
 	if !secret.WipesTemporaries() {
-		awaitCause(p, localdevice.VerdictWarning, "", "weakness", []string{c.Name, "GOEXPERIMENT=runtimesecret"})
+		awaitCause(p, devicecmd.VerdictWarning, "", "weakness", []string{c.Name, "GOEXPERIMENT=runtimesecret"})
 	}
 
 	c.Pause()
-	awaitCause(p, localdevice.VerdictBroken, c.Name, "node",
+	awaitCause(p, devicecmd.VerdictBroken, c.Name, "node",
 		[]string{"the node is down", "appears to hang", "has not responded to " + a.Name + ", " + b.Name, "systemctl"})
-	awaitCause(p, localdevice.VerdictWarning, "", "margin", []string{"cannot tolerate the loss of another node"})
+	awaitCause(p, devicecmd.VerdictWarning, "", "margin", []string{"cannot tolerate the loss of another node"})
 	c.Resume()
-	awaitCause(p, localdevice.VerdictOK, "", "cluster", []string{"3 of 3 members respond"})
+	awaitCause(p, devicecmd.VerdictOK, "", "cluster", []string{"3 of 3 members respond"})
 
 	c.Stop()
 	if err := os.Remove(c.DevicePath()); err != nil {
 		t.Fatal(err)
 	}
 	c.Start()
-	awaitCause(p, localdevice.VerdictBroken, c.Name, "device", []string{"does not hold the DKEK", "nodectl device replace --node " + c.Name})
+	awaitCause(p, devicecmd.VerdictBroken, c.Name, "device", []string{"does not hold the DKEK", "nodectl device replace --node " + c.Name})
 
 	b.Stop()
 	if err := os.Rename(b.Seal, b.Seal+".away"); err != nil {
 		t.Fatal(err)
 	}
 	b.Start()
-	awaitCause(p, localdevice.VerdictBroken, b.Name, "node", []string{"nothing listens", "waiting for its seal secret"})
-	awaitCause(p, localdevice.VerdictBroken, b.Name, "sealed", []string{"seal enter"}, b)
+	awaitCause(p, devicecmd.VerdictBroken, b.Name, "node", []string{"nothing listens", "waiting for its seal secret"})
+	awaitCause(p, devicecmd.VerdictBroken, b.Name, "sealed", []string{"seal enter"}, b)
 	said := p.Nodectl(nil, "--addr", b.Socket(), "seal", "enter", "--source", "file:"+b.Seal+".away", "-o", "json")
 	if !strings.Contains(said, `"ready": true`) {
 		t.Errorf("a healthy node answers its unseal with %s", said)
@@ -97,9 +97,9 @@ func TestDiagnoseNamesCauses(t *testing.T) {
 	b.Start()
 
 	c.Kill()
-	awaitCause(p, localdevice.VerdictBroken, "", "quorum",
+	awaitCause(p, devicecmd.VerdictBroken, "", "quorum",
 		[]string{"1 of 3 voters are active, and 2 are needed", "Bring back at least 1 of: " + b.Name + ", " + c.Name})
-	awaitCause(p, localdevice.VerdictBroken, "", "shares", []string{"1 more must come back"})
+	awaitCause(p, devicecmd.VerdictBroken, "", "shares", []string{"1 more must come back"})
 	t.Log(p.Try(nil, "cluster", "diagnose"))
 }
 
@@ -169,8 +169,8 @@ func TestDiagnoseNamesACutNetwork(t *testing.T) {
 	}
 	c.Start()
 	p.AwaitReady()
-	awaitCause(p, localdevice.VerdictOK, "", "cluster", []string{"3 of 3 members respond"})
+	awaitCause(p, devicecmd.VerdictOK, "", "cluster", []string{"3 of 3 members respond"})
 	way.cut()
-	awaitCause(p, localdevice.VerdictBroken, c.Name, "network",
+	awaitCause(p, devicecmd.VerdictBroken, c.Name, "network",
 		[]string{"this node reaches " + p.Nodes[0].Name + ", " + p.Nodes[1].Name + ", but they do not reach it", "firewalls"})
 }

@@ -11,7 +11,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/demo"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/devcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/dev/testtier"
 )
@@ -75,7 +75,7 @@ func startDevOpenBao(t *testing.T, program string) transit {
 	server := exec.CommandContext(t.Context(), program, "server", "-dev", "-dev-no-store-token",
 		"-dev-root-token-id="+bao.token, "-dev-listen-address="+address)
 	var log strings.Builder
-	server.Env, server.Stderr, server.SysProcAttr = []string{"HOME=" + t.TempDir()}, &log, demo.ChildAttributes()
+	server.Env, server.Stderr, server.SysProcAttr = []string{"HOME=" + t.TempDir()}, &log, devcmd.ChildAttributes()
 	must(t, proctest.StartChild(server))
 	t.Cleanup(func() {
 		if server.Wait(); t.Failed() {

@@ -5,7 +5,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/devicecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -37,7 +37,7 @@ func TestNodesThatMovedAreBroughtTogether(t *testing.T) {
 		p.Nodectl(nil, "cluster", "refresh")
 		p.Addresses = ""
 		p.Nodectl(nil, "key", "create", name, "--type", "ecdsa-p256")
-		awaitCause(p, localdevice.VerdictOK, "", "cluster", []string{"3 of 3 members respond"})
+		awaitCause(p, devicecmd.VerdictOK, "", "cluster", []string{"3 of 3 members respond"})
 	}
 
 	for _, n := range p.Nodes {
@@ -47,12 +47,12 @@ func TestNodesThatMovedAreBroughtTogether(t *testing.T) {
 		moveTo(n, proctest.FreeAddress(t))
 	}
 	const command = "nodectl --addr unix:"
-	awaitCause(p, localdevice.VerdictBroken, a.Name, "address", []string{"addresses have changed", command, "cluster reconnect HOST:PORT"}, a)
+	awaitCause(p, devicecmd.VerdictBroken, a.Name, "address", []string{"addresses have changed", command, "cluster reconnect HOST:PORT"}, a)
 	if said := p.Nodectl(a, "cluster", "status"); !strings.Contains(said, "cluster reconnect HOST:PORT") {
 		t.Errorf("the status of a node without a quorum does not say what to do:\n%s", said)
 	}
 	p.Addresses = strings.Join([]string{a.Addr, b.Addr, c.Addr}, ",") // alice knows the new addresses
-	awaitCause(p, localdevice.VerdictBroken, "", "address",
+	awaitCause(p, devicecmd.VerdictBroken, "", "address",
 		[]string{"reach each other at old addresses", "on " + a.Name, "cluster reconnect " + b.Addr + " " + c.Addr})
 	if code, out, said := p.Try(a, "cluster", "reconnect", proctest.FreeAddress(t), a.Addr); code != api.ExitFailed ||
 		!strings.Contains(said, "no cluster member responded") {
@@ -70,7 +70,7 @@ func TestNodesThatMovedAreBroughtTogether(t *testing.T) {
 		}
 	}
 	moveTo(c, proctest.FreeAddress(t))
-	awaitCause(p, localdevice.VerdictBroken, c.Name, "address", []string{"cluster reconnect HOST:PORT"}, c)
+	awaitCause(p, devicecmd.VerdictBroken, c.Name, "address", []string{"cluster reconnect HOST:PORT"}, c)
 	if out := p.Nodectl(c, "cluster", "reconnect", a.Addr); !strings.Contains(out, a.Addr) {
 		t.Errorf("it does not say who answers: %s", out)
 	}

@@ -12,7 +12,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/applyfile"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/applycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/approvecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
@@ -55,7 +55,7 @@ func (s sample) nodectl(clusterFile, keyFile string, args ...string) []byte {
 		Getenv:  func(name string) string { return env[name] },
 		Dial:    s.dial,
 		Commands: func(a *cli.App, root *cobra.Command) {
-			root.AddCommand(applyfile.ApplyCommand(a), approvecmd.Command(a))
+			root.AddCommand(applycmd.ApplyCommand(a), approvecmd.Command(a))
 		},
 	}
 	if code := app.Run(s.t.Context(), append([]string{"--timeout", "5m"}, args...)); code != 0 {

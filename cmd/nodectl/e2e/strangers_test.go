@@ -21,7 +21,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/demo"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/devcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -109,7 +109,7 @@ func (s *siege) use(ctx context.Context, config client.Config, count *atomic.Int
 		}
 		select {
 		case <-ctx.Done():
-		case <-time.After(demo.PollInterval):
+		case <-time.After(devcmd.PollInterval):
 		}
 	}
 }
@@ -129,7 +129,7 @@ func (s *siege) signOnce(ctx context.Context, config client.Config) error {
 	if err != nil {
 		return err
 	}
-	return demo.VerifyWithLibrary(key.Public(), digest[:], signature)
+	return devcmd.VerifyWithLibrary(key.Public(), digest[:], signature)
 }
 
 // serve waits until every node has served connections that were opened after the call.

@@ -25,7 +25,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/demo"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/devcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/dev/testtier"
 )
@@ -224,7 +224,7 @@ func startBalancer(
 	}
 	var log bytes.Buffer
 	nginx := exec.CommandContext(t.Context(), "nginx", args...)
-	nginx.Stderr, nginx.SysProcAttr = &log, demo.ChildAttributes()
+	nginx.Stderr, nginx.SysProcAttr = &log, devcmd.ChildAttributes()
 	nginx.Cancel = func() error { return nginx.Process.Signal(syscall.SIGTERM) } // also stops any workers
 	must(t, proctest.StartChild(nginx))
 	t.Cleanup(func() {

@@ -12,7 +12,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/demo"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/devcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -186,7 +186,7 @@ func (f *chaos) until(what string, so func() bool) {
 // await waits for a condition. It returns false if that was not met within SettleTime, or the
 // test has ended.
 func (f *chaos) await(so func() bool) bool {
-	for began := time.Now(); !so(); time.Sleep(demo.PollInterval) {
+	for began := time.Now(); !so(); time.Sleep(devcmd.PollInterval) {
 		if time.Since(began) > proctest.SettleTime || f.T.Context().Err() != nil {
 			return false
 		}

@@ -18,7 +18,7 @@ import (
 	"github.com/fxamacker/cbor/v2"
 	"github.com/hashicorp/raft"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/demo"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/devcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
@@ -217,7 +217,7 @@ func (u *lyingLeader) reign(do func(term uint64)) {
 				select {
 				case <-done:
 					return
-				case <-time.After(demo.PollInterval):
+				case <-time.After(devcmd.PollInterval):
 				}
 			}
 			select {

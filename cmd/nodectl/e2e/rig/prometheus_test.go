@@ -21,7 +21,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/demo"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/devcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 )
 
@@ -58,7 +58,7 @@ scrape_configs:
 	cmd := exec.CommandContext(r.T.Context(), "prometheus", "--config.file", dir+"/prometheus.yml",
 		"--storage.tsdb.path", dir+"/data", "--web.listen-address", address)
 	cmd.Cancel = func() error { return cmd.Process.Signal(syscall.SIGTERM) }
-	cmd.SysProcAttr = demo.ChildAttributes()
+	cmd.SysProcAttr = devcmd.ChildAttributes()
 	runtime.LockOSThread() // a child is killed when the thread that started it ends, also if the test is killed
 	var said strings.Builder
 	cmd.Stdout, cmd.Stderr = &said, &said

@@ -1,5 +1,13 @@
-// Package approvecmd implements nodectl approve. It determines whether the argument refers to a ceremony, a plan or a
-// recovery plan, and delegates the review and signing to the corresponding package.
+// Package approvecmd implements nodectl approve and nodectl ceremony, and the steps by which every other command
+// obtains approvals: their flags, the review that an approver sees, and the wait for the result. Package operator
+// decides what a review contains, and verifies and signs it. Three things can be approved, and each names its files:
+//
+//   - A ceremony is an operation that runs only after enough people have signed it. A command opens one with
+//     [CeremonyFlags] and [RunCeremony].
+//   - A plan is a signed list of steps that each approver reviews once. The author's command then starts each step,
+//     and the approvers' commands sign the ceremonies that match the reviewed steps. A command that creates a plan
+//     calls [PlanFlags.Register] and [PlanFlags.Run].
+//   - A recovery plan lets embedded nodes use their host program's log key. Operators sign it offline.
 package approvecmd
 
 import (
@@ -10,10 +18,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/operatorcmd"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/plancmd"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -46,7 +51,7 @@ var (
 )
 
 type options struct {
-	plan          plancmd.Flags
+	plan          PlanFlags
 	inputPath     string // --file: the approver's own copy of the input of a key operation
 	signaturePath string // --out: where to write the signature of a recovery plan
 }
@@ -87,12 +92,12 @@ func listWaiting(a *cli.App, c *cobra.Command) (err error) {
 	if err != nil {
 		return err
 	}
-	return ceremonycmd.List(a, c, api.CeremonyListQuery{Open: true, Mine: true})
+	return listCeremonies(a, c, api.CeremonyListQuery{Open: true, Mine: true})
 }
 
 // run approves the ceremony, plan or recovery plan that name identifies. name is an ID, an ID prefix or a path.
 func (o *options) run(a *cli.App, c *cobra.Command, name string) error {
-	switch isID := plancmd.IsID(name); {
+	switch isID := isPlanID(name); {
 	case o.inputPath != "" && !isID:
 		return errFileNotApplicable
 	case o.signaturePath != "" && isID:
@@ -100,17 +105,17 @@ func (o *options) run(a *cli.App, c *cobra.Command, name string) error {
 	case o.signaturePath != "" && o.plan.Options.SendShare:
 		return errSendNotApplicable
 	case o.signaturePath != "": // a recovery plan is signed offline, so it needs no session
-		return operatorcmd.SignPlan(a, c, name, o.signaturePath)
+		return signRecoveryPlan(a, c, name, o.signaturePath)
 	case !isID && isRecoveryPlan(c.Context(), a, name):
 		return cli.UsageErrorf("this is a recovery plan, which is signed offline: add --out FILE for your signature")
-	case isID && a.Yes && len(name) < ceremonycmd.IDDigits: // a node could offer another ID with the same prefix
+	case isID && a.Yes && len(name) < idDigits: // a node could offer another ID with the same prefix
 		return cli.UsageErrorf("--yes requires the full ID, but %s is abbreviated", name)
 	}
 	return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
-		if plancmd.IsID(name) {
+		if isPlanID(name) {
 			name = strings.ToLower(name)
 		}
-		namesCeremony, err := ceremonycmd.IsCeremony(ctx, s, name)
+		namesCeremony, err := isCeremony(ctx, s, name)
 		switch {
 		case err != nil:
 			return err
@@ -119,7 +124,7 @@ func (o *options) run(a *cli.App, c *cobra.Command, name string) error {
 		case namesCeremony:
 			identity, _ := c.Flags().GetString("identity")
 			a.SetEscrowSource(o.plan.Options.Folder, identity)
-			return ceremonycmd.Approve(ctx, s, name, o.inputPath)
+			return approveCeremony(ctx, s, name, o.inputPath)
 		case o.inputPath != "":
 			return errFileNotApplicable
 		}
@@ -133,6 +138,6 @@ func isRecoveryPlan(ctx context.Context, a *cli.App, path string) bool {
 	if info, err := os.Stat(path); err != nil || !info.Mode().IsRegular() {
 		return false
 	}
-	_, _, err := operatorcmd.ReadPlan(ctx, a, path)
+	_, _, err := readRecoveryPlan(ctx, a, path)
 	return err == nil
 }

@@ -1,5 +1,5 @@
 // Package cli provides what the commands of nodectl share: global flags, connections to a cluster, key files, error
-// reporting and output formatting.
+// reporting, and the layout of output, help and man pages.
 //
 // Start with [App], which represents one invocation of nodectl. A typical command connects with [App.WithSession],
 // sends requests with [Session.Call], and prints the result with [App.PrintResult]. It returns any error to [App.Run],
@@ -29,7 +29,6 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/help"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/system/fipsmode"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -178,8 +177,8 @@ func (a *App) RootCommand() *cobra.Command {
 	flags.StringVarP(&a.Output, "output", "o", "text",
 		"output `FORMAT`: text, wide (tables are not fitted to the terminal) or json")
 	DurationVar(flags, &a.timeout, "timeout", 0, "give up after `DURATION`; 0 means no timeout")
-	root.SetHelpFunc(func(c *cobra.Command, _ []string) { help.Print(c.OutOrStdout(), c) })
-	root.SetUsageFunc(func(c *cobra.Command) error { help.PrintUsage(c.OutOrStderr(), c); return nil })
+	root.SetHelpFunc(func(c *cobra.Command, _ []string) { PrintHelp(c.OutOrStdout(), c) })
+	root.SetUsageFunc(func(c *cobra.Command) error { printUsage(c.OutOrStderr(), c); return nil })
 	root.SetOut(a.Out) // must precede addBuiltinCommands, because cobra's completion commands capture the writer
 	a.Commands(a, root)
 	installUsageErrors(root)

@@ -11,7 +11,6 @@ import (
 
 	"golang.org/x/term"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/help"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -121,11 +120,11 @@ func Height(render func(w io.Writer)) (lines int) {
 	render(&s)
 	var page strings.Builder
 	for _, t := range s.tables {
-		t.writeFitted(&page, help.Width)
+		t.writeFitted(&page, HelpWidth)
 	}
 	for line := range strings.Lines(page.String()) {
 		columns := displayWidth(strings.TrimSuffix(line, "\n"))
-		lines += max(1, (columns+help.Width-1)/help.Width) // the terminal wraps a longer line
+		lines += max(1, (columns+HelpWidth-1)/HelpWidth) // the terminal wraps a longer line
 	}
 	return lines
 }
@@ -137,7 +136,7 @@ func terminalWidth(out io.Writer) (int, bool) {
 		return 0, false
 	}
 	width, _, err := term.GetSize(int(file.Fd()))
-	return cmp.Or(width, help.Width), err == nil // a serial line reports 0
+	return cmp.Or(width, HelpWidth), err == nil // a serial line reports 0
 }
 
 // screen collects the output of a render function.

@@ -1,9 +1,11 @@
-// Package clustercmd implements "nodectl cluster", whose subcommands create a cluster, manage its members and
-// report its status.
+// Package clustercmd implements nodectl cluster, whose subcommands set up, inspect, change, back up and restore a
+// cluster. It also has the two other commands that run a plan to change members or shares: node replace, and the
+// plan of operator remove. Package operator drafts and executes the plans; an interrupted command resumes when it is
+// run again.
 //
-// Start with [Command], which lists the subcommands, including those that other packages implement. The reconnect and
-// rotate-key subcommands act on a single node through its Unix socket. Most others find the nodes in the cluster file,
-// which is the caller's list of the members' addresses and key fingerprints.
+// Start with [Command], which lists the subcommands. A file's name begins with its subcommand, and fetch.go implements
+// cluster backup fetch. The reconnect and rotate-key subcommands act on a single node through its Unix socket. Most
+// others find the nodes in the cluster file, which is the caller's list of the members' addresses and key fingerprints.
 package clustercmd
 
 import (
@@ -11,10 +13,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/backupcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/diagnose"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/replacecmd"
 	"github.com/keycustodian/keycustodian/node/operator/describe"
 )
 
@@ -22,18 +21,18 @@ import (
 func Command(a *cli.App) *cobra.Command {
 	return cli.GroupCommand("cluster", "set up, diagnose, change, back up and restore the cluster",
 		clusterSetup(a),
-		replacecmd.ChangeCommand(a),
+		clusterChange(a),
 		clusterMembers(a),
 		clusterRemove(a),
 		clusterRotateKey(a),
 		clusterReconnect(a),
 		clusterStatus(a),
-		diagnose.Command(a),
+		clusterDiagnose(a),
 		clusterRefresh(a),
 		clusterAccept(a),
 		clusterToken(a),
-		backupcmd.BackupCommand(a),
-		backupcmd.RestoreCommand(a, connectToNewCluster),
+		clusterBackup(a),
+		clusterRestore(a, connectToNewCluster),
 		clusterUpgrade(a),
 		clusterResetTime(a),
 	)

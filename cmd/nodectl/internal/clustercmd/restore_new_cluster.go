@@ -3,14 +3,14 @@ package clustercmd
 import (
 	"context"
 
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/approvecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/plancmd"
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
-// connectToNewCluster implements [backupcmd.NewClusterConnector] with the steps that begin "cluster setup".
+// connectToNewCluster implements [newClusterConnector] with the steps that begin "cluster setup".
 func connectToNewCluster(
-	ctx context.Context, a *cli.App, args []string, q *operator.Restore, flags *plancmd.Flags,
+	ctx context.Context, a *cli.App, args []string, q *operator.Restore, flags *approvecmd.PlanFlags,
 ) (*cli.Session, error) {
 	setup := operator.Setup{Name: "keycustodian"}
 	if err := parseSetupArgs(ctx, a, args, &setup); err != nil {

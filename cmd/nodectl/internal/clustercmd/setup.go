@@ -12,9 +12,8 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/approvecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/personcmd"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/plancmd"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -31,9 +30,9 @@ const auditOffer = "Every node has a required audit sink. If you also require au
 // same command. The first operator creates and executes the plan, and the others wait for the plan and approve it.
 func clusterSetup(a *cli.App) *cobra.Command {
 	var setup operator.Setup
-	var dkekSource plancmd.SourceFlags
+	var dkekSource approvecmd.SourceFlags
 	var requireAudit bool
-	flags := plancmd.Flags{ApproverHint: "the other operators must run the same command, with their own keys"}
+	flags := approvecmd.PlanFlags{ApproverHint: "the other operators must run the same command, with their own keys"}
 	c := &cobra.Command{
 		Use:   "setup CODE... [FILE.person...]",
 		Short: "create a cluster from prepared nodes, with an escrow and a backup",
@@ -121,7 +120,7 @@ func parseSetupArgs(ctx context.Context, a *cli.App, args []string, setup *opera
 			setup.Nodes = append(setup.Nodes, arg)
 			continue
 		}
-		p, err := personcmd.Read(ctx, a, arg)
+		p, err := a.ReadPerson(ctx, arg)
 		if err != nil {
 			return err
 		}
@@ -142,7 +141,7 @@ func parseSetupArgs(ctx context.Context, a *cli.App, args []string, setup *opera
 }
 
 // runSetup obtains the set-up plan, follows it to completion and prints the result. A dry run only shows the plan.
-func runSetup(ctx context.Context, a *cli.App, setup operator.Setup, flags *plancmd.Flags) error {
+func runSetup(ctx context.Context, a *cli.App, setup operator.Setup, flags *approvecmd.PlanFlags) error {
 	s, err := connectToNode(ctx, a, setup.Nodes[0])
 	if err != nil {
 		return err
@@ -214,7 +213,7 @@ func findOwnEscrowEntry(ctx context.Context, s *cli.Session, setup operator.Setu
 // checkEscrowKey checks, before anything is changed, that the caller, who is person, has the key needed to verify
 // their new escrow file. advice is appended to the hint.
 func checkEscrowKey(
-	ctx context.Context, a *cli.App, person api.EscrowPerson, flags *plancmd.Flags, advice string,
+	ctx context.Context, a *cli.App, person api.EscrowPerson, flags *approvecmd.PlanFlags, advice string,
 ) error {
 	hint := fmt.Sprintf("pass --identity %s.key, the file written by nodectl person new%s", person.Name, advice)
 	load := flags.EscrowKeyLoader(a)

@@ -14,7 +14,6 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/devicecmd"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/diagnose"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/dkekcmd"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/text/words"
@@ -89,7 +88,7 @@ func printStatusText(w io.Writer, st api.Status, onlyCopies []string) {
 		printOutage(w, st, problems)
 		return
 	}
-	diagnose.PrintAvailability(w, st.Availability)
+	printAvailability(w, st.Availability)
 	printProblems(w, problems)
 	if cli.IsBrief(w) {
 		printBriefStatus(w, st)

@@ -6,7 +6,6 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/diagnose"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -33,7 +32,7 @@ func printOutage(w io.Writer, st api.Status, problems []problem) {
 		shown++
 	}
 	render := func(w io.Writer) {
-		diagnose.PrintAvailability(w, st.Availability)
+		printAvailability(w, st.Availability)
 		printProblems(w, problems[:shown])
 		printRespondingNode(w, st)
 		if len(st.Members) > 0 {

@@ -7,7 +7,6 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/diagnose"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/describe"
@@ -40,7 +39,7 @@ func listProblems(st api.Status, onlyCopies []string) []problem {
 			problems = append(problems, problem{
 				text: fmt.Sprintf("%s is down or outdated, and keeps the cluster at command version %d: "+
 					"changes that require version %d are refused", m.Name, st.CommandVersion, fsm.MinLiveVersion),
-				fix: diagnose.OutdatedMemberFix(m.Name), rank: len(urgentTopics),
+				fix: outdatedMemberFix(m.Name), rank: len(urgentTopics),
 			})
 		}
 	}
@@ -48,7 +47,7 @@ func listProblems(st api.Status, onlyCopies []string) []problem {
 		p := problem{text: text, rank: len(urgentTopics)}
 		if len(st.Topics) == len(st.Warnings) {
 			p.text = describe.Warning(st.Topics[i], text)
-			p.fix = cmp.Or(diagnose.WarningFix(&st, st.Topics[i], text), diagnose.SealSecretFix(st.WarningCauses[text]))
+			p.fix = cmp.Or(warningFix(&st, st.Topics[i], text), sealSecretFix(st.WarningCauses[text]))
 			if rank := slices.Index(urgentTopics, st.Topics[i]); rank >= 0 {
 				p.rank = rank
 			}

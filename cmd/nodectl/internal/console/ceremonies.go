@@ -6,7 +6,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/approvecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/internal/text/marker"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -49,7 +49,7 @@ func (c *cluster) ceremonies(ctx context.Context, q ceremoniesRequest) (any, err
 		ceremony.Detail = describe.CeremonyDetail(ceremony)
 		plan, step, _ := marker.ParseStep(ceremony.Reason)
 		rows = append(rows, listedCeremony{Ceremony: ceremony, ClaimedPlan: plan, ClaimedStep: step,
-			Who: ceremonycmd.RequesterName(ceremony), What: operator.Purpose(ceremony), Mine: awaitsCaller[ceremony.ID],
+			Who: approvecmd.RequesterName(ceremony), What: operator.Purpose(ceremony), Mine: awaitsCaller[ceremony.ID],
 		})
 	}
 	return map[string]any{"ceremonies": rows}, nil
@@ -81,7 +81,7 @@ func (c *cluster) decide(approve bool) func(context.Context, decideRequest) (any
 	return func(ctx context.Context, q decideRequest) (any, error) {
 		var updated api.Ceremony
 		_, err := c.inSession(ctx, func(s *cli.Session) error {
-			found, err := ceremonycmd.FindCeremony(ctx, s, q.ID)
+			found, err := approvecmd.FindCeremony(ctx, s, q.ID)
 			if err != nil {
 				return err
 			}
@@ -98,14 +98,14 @@ func (c *cluster) decide(approve bool) func(context.Context, decideRequest) (any
 
 			if approve {
 				if updated, err = op.Approve(ctx, r); err != nil {
-					return ceremonycmd.WithRuleHint(found, err)
+					return approvecmd.WithRuleHint(found, err)
 				}
 				s.App.Infof("approved ceremony %s: %d of %d approvals",
 					updated.ID, len(updated.Approvals), updated.Needed)
 				return nil
 			}
 			if updated, err = op.Deny(ctx, r, q.Reason); err != nil {
-				return ceremonycmd.WithRuleHint(found, err)
+				return approvecmd.WithRuleHint(found, err)
 			}
 			s.App.Infof("denied ceremony %s", updated.ID)
 			return nil

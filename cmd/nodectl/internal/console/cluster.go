@@ -14,7 +14,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/diagnose"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/clustercmd"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/operator/describe"
@@ -208,10 +208,10 @@ func (c *cluster) state(ctx context.Context, _ empty) (any, error) {
 // diagnosis returns the findings of nodectl cluster diagnose. It omits ceremonies that await approval, because the
 // overview page shows those separately, with their buttons.
 func (c *cluster) diagnosis(ctx context.Context, _ empty) (any, error) {
-	causes, err := diagnose.FindCauses(ctx, c.app, c.key)
+	causes, err := clustercmd.FindCauses(ctx, c.app, c.key)
 	for i, cause := range causes {
 		causes[i].What = describe.Warning(api.Topic(cause.Check), cause.What)
 	}
 	// The copy is never nil, so that an empty result is encoded as [] and not as null.
-	return slices.DeleteFunc(append([]diagnose.Cause{}, causes...), diagnose.Cause.AwaitsApprovals), err
+	return slices.DeleteFunc(append([]clustercmd.Cause{}, causes...), clustercmd.Cause.AwaitsApprovals), err
 }

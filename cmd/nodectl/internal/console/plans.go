@@ -5,8 +5,8 @@ import (
 	"errors"
 	"slices"
 
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/approvecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/plancmd"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator"
 	"github.com/keycustodian/keycustodian/node/operator/describe"
@@ -26,7 +26,7 @@ type planRequest struct {
 
 // planView is a plan together with the state of this console's follower for it.
 type planView struct {
-	plancmd.Review
+	approvecmd.PlanReview
 	Status string        `json:"status"`
 	Total  int           `json:"total"` // number of steps
 	Here   followerState `json:"here"`
@@ -45,7 +45,7 @@ func checkConsoleCanApprove(p *operator.Plan) error {
 }
 
 func (c *cluster) newPlanView(p *operator.Plan) planView {
-	return planView{plancmd.NewReview(p), plancmd.DisplayState(p), len(p.Steps), c.followers.state(p.ID),
+	return planView{approvecmd.NewPlanReview(p), approvecmd.PlanDisplayState(p), len(p.Steps), c.followers.state(p.ID),
 		newProblem(checkConsoleCanApprove(p), c.app.HintFor)}
 }
 

@@ -6,7 +6,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/approvecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/text/words"
@@ -69,7 +69,7 @@ func (c *cluster) review(ctx context.Context, q reviewRequest) (any, error) {
 		result = review{Ceremony: r.Ceremony, Sentence: r.Summary, Digest: r.Digest, Unknown: r.UnknownKeys,
 			Refusal: newProblem(r.Refusal, c.app.HintFor), Lines: markLines(r.Lines, r.UnknownKeys)}
 		result.Ceremony.Detail = describe.CeremonyDetail(r.Ceremony)
-		if note := ceremonycmd.SelfApprovalNote(ctx, s, r.Ceremony); note != "" {
+		if note := approvecmd.SelfApprovalNote(ctx, s, r.Ceremony); note != "" {
 			result.Notes = []string{note}
 		}
 		if r.Input != nil {

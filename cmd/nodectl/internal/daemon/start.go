@@ -9,7 +9,6 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/secretstore"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/drivers"
@@ -52,12 +51,12 @@ func StartWithTiming(
 // secret, which encrypts the node's secrets on disk, so that the node can report any weakness. The secret is read and
 // the devices are opened only when the node calls the configuration's callbacks.
 func NodeConfig(cfg *settings.Config, logger *slog.Logger) (node.Config, error) {
-	weakness := secretstore.SealWeakness(cfg)
+	weakness := settings.SealWeakness(cfg)
 	c := node.Config{
 		Dir: cfg.Dir, Name: cfg.Name, Listen: cfg.Listen, Advertise: cfg.Advertise, Peers: cfg.PeerList(),
 		APIListen: cfg.APIListen, Socket: cfg.Socket,
 		APICertificateFile: cfg.APICert, APICertificateKeyFile: cfg.APICertKey, TransitListen: cfg.TransitListen,
-		Logger: logger, SealWeakness: weakness, SealCopyWanted: secretstore.NeedsSealCopy(cfg, weakness),
+		Logger: logger, SealWeakness: weakness, SealCopyWanted: settings.NeedsSealCopy(cfg, weakness),
 		SettingDigests: cfg.Digests(), HealthListen: cfg.HealthListen,
 	}
 

@@ -13,7 +13,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/approvecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -29,7 +29,7 @@ func Command(a *cli.App) *cobra.Command {
 
 func dkekDrill(a *cli.App) *cobra.Command {
 	var request api.DrillRequest
-	var ceremonyFlags ceremonycmd.CeremonyFlags
+	var ceremonyFlags approvecmd.CeremonyFlags
 	c := &cobra.Command{
 		Use: "drill", Short: "verify the shares and a sample of wrapped keys on a scratch device",
 		Long: `Opens the ceremony that provisions a scratch device as if it replaced a broken one,
@@ -39,7 +39,7 @@ that a failed device could be replaced.`,
 		Args:    cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
 			request.CeremonyTerms = ceremonyFlags.Terms()
-			return ceremonycmd.RunCeremony(a, c, ceremonyFlags, (*operator.Operator).Drill, request)
+			return approvecmd.RunCeremony(a, c, ceremonyFlags, (*operator.Operator).Drill, request)
 		},
 	}
 	c.Flags().StringVar(&request.Node, "node", "",

@@ -9,9 +9,8 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/approvecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/personcmd"
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/dkek/escrow"
 	"github.com/keycustodian/keycustodian/fsm"
@@ -22,7 +21,7 @@ import (
 func dkekEscrow(a *cli.App) *cobra.Command {
 	var request api.EscrowRequest
 	var people []string
-	ceremonyFlags := ceremonycmd.CeremonyFlags{NeedsFiles: true}
+	ceremonyFlags := approvecmd.CeremonyFlags{NeedsFiles: true}
 	c := &cobra.Command{
 		Use:   "escrow ([FILE.person...] [--person NAME=RECIPIENT...] --threshold NUMBER | DIR)",
 		Short: "split the DKEK among people, in files encrypted to their escrow keys",
@@ -60,7 +59,7 @@ expire, and a reshare does not invalidate them.`,
 						"directory, open the escrow with --person first. After approval, "+
 						"run nodectl dkek escrow DIR on the nodes, without --person or --threshold", i+1)
 				}
-				p, err := personcmd.Read(c.Context(), a, path)
+				p, err := a.ReadPerson(c.Context(), path)
 				if err != nil {
 					return err
 				}
@@ -70,7 +69,7 @@ expire, and a reshare does not invalidate them.`,
 				return err
 			}
 			request.CeremonyTerms = ceremonyFlags.Terms()
-			return ceremonycmd.RunCeremony(a, c, ceremonyFlags, (*operator.Operator).Escrow, request)
+			return approvecmd.RunCeremony(a, c, ceremonyFlags, (*operator.Operator).Escrow, request)
 		},
 	}
 	c.Flags().StringArrayVar(&people, "person", nil,

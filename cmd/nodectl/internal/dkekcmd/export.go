@@ -7,7 +7,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/approvecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
@@ -20,7 +20,7 @@ func dkekExport(a *cli.App) *cobra.Command {
 	var request api.ExportDKEKRequest
 	var holders []string
 	var passwordSource string
-	ceremonyFlags := ceremonycmd.CeremonyFlags{NeedsFiles: true}
+	ceremonyFlags := approvecmd.CeremonyFlags{NeedsFiles: true}
 	c := &cobra.Command{
 		Use: "export [FILE.pbe]", Short: "export the DKEK as share files, each written on a different node",
 		Long: `Exports the DKEK as share files (.pbe), from which sc-hsm-tool can provision a
@@ -52,7 +52,7 @@ expire, and a reshare does not invalidate them.`,
 			}
 			request.CeremonyTerms = ceremonyFlags.Terms()
 			request.Holders = holders
-			return ceremonycmd.RunCeremony(a, c, ceremonyFlags, (*operator.Operator).ExportDKEK, request)
+			return approvecmd.RunCeremony(a, c, ceremonyFlags, (*operator.Operator).ExportDKEK, request)
 		},
 	}
 	c.Flags().StringArrayVar(&holders, "holder", nil,

@@ -6,7 +6,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/approvecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -34,7 +34,7 @@ func withSocketSession(
 	case awaitsApproval && cli.HasNoWait(c):
 		return a.PrintCeremony(ceremony)
 	case awaitsApproval:
-		if _, err := ceremonycmd.AwaitApproval(ctx, s, ceremony); err != nil {
+		if _, err := approvecmd.AwaitApproval(ctx, s, ceremony); err != nil {
 			return err
 		}
 	}
@@ -55,7 +55,7 @@ func findFileCeremony(
 		if !hasKind || listed.Outcome != "" {
 			continue
 		}
-		ceremony, err := ceremonycmd.FindCeremony(ctx, s, listed.ID)
+		ceremony, err := approvecmd.FindCeremony(ctx, s, listed.ID)
 		if err != nil {
 			return api.Ceremony{}, nil, err
 		}

@@ -14,9 +14,9 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/clustercmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/daemon"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/demo"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/diagnose"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/devcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
@@ -170,12 +170,12 @@ func TestAFirstStartThatFailsLeavesNothing(t *testing.T) {
 // If a node's API has a separate address, a client that asks at the other one is told so.
 func TestAClientAtThePortForNodesIsToldSo(t *testing.T) {
 	m := newMachine(t)
-	separate, err := demo.FreeAddress()
+	separate, err := devcmd.FreeAddress()
 	if err != nil {
 		t.Fatal(err)
 	}
 	m.start("--seal-source", m.newSeal("seal"), "--api-listen", separate)
-	gone, err := demo.FreeAddress()
+	gone, err := devcmd.FreeAddress()
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -197,7 +197,7 @@ func TestAClientAtThePortForNodesIsToldSo(t *testing.T) {
 			t.Errorf("%v: %v, and the hint is %q", c.addresses, err, way)
 		}
 	}
-	w := diagnose.NodeProbe{Endpoint: api.Endpoint{Address: m.listen}, Err: ask(m.listen), Connects: true}
+	w := clustercmd.NodeProbe{Endpoint: api.Endpoint{Address: m.listen}, Err: ask(m.listen), Connects: true}
 	if s := w.ExplainFailure(); !strings.Contains(s.Fix, "api-listen") {
 		t.Errorf("cluster diagnose says %q, and to mend it %q", s.Seen, s.Fix)
 	}

@@ -12,9 +12,8 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/devicecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/dkekcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/keycmd"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/nodecmd"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/personcmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/operatorcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/sealcmd"
 )
@@ -25,14 +24,14 @@ func TestMain(m *testing.M) {
 }
 
 // commands adds nodectl run, device and seal, and the nouns that set up a cluster. A nil machine is the real one.
-func commands(machine *localdevice.HostEnv) func(*cli.App, *cobra.Command) {
+func commands(machine *devicecmd.HostEnv) func(*cli.App, *cobra.Command) {
 	return func(a *cli.App, root *cobra.Command) {
-		host := localdevice.HostEnvOrDefault(a, machine)
+		host := devicecmd.HostEnvOrDefault(a, machine)
 		if machine == nil {
 			host.RunAsNode = nil // it would start this test program, if the package is installed here
 		}
 		root.AddCommand(daemon.RunCommand(a, daemon.Start), devicecmd.Command(a, &host), sealcmd.Command(a),
-			personcmd.Command(a), clustercmd.Command(a), dkekcmd.Command(a), keycmd.Command(a), nodecmd.Command(a))
+			operatorcmd.PersonCommand(a), clustercmd.Command(a), dkekcmd.Command(a), keycmd.Command(a), nodecmd.Command(a))
 	}
 }
 

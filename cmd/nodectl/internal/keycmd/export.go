@@ -8,7 +8,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/approvecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm/keyfile"
@@ -20,7 +20,7 @@ import (
 
 func keyExport(a *cli.App) *cobra.Command {
 	var out, ceremonyID string
-	var f ceremonycmd.CeremonyFlags
+	var f approvecmd.CeremonyFlags
 	c := &cobra.Command{
 		Use: "export NAME --out FILE", Short: "export a key, wrapped under the DKEK, with operators' approvals",
 		Long: `Exports the newest version of a key, or NAME@VERSION. The command opens a ceremony,
@@ -48,7 +48,7 @@ else can, because the approvals are tied to your key. Each download is audited.`
 
 			if ceremonyID != "" { // resume an export that is already open
 				return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
-					opened, err := ceremonycmd.FindCeremony(ctx, s, ceremonyID)
+					opened, err := approvecmd.FindCeremony(ctx, s, ceremonyID)
 					if err != nil {
 						return err
 					}
@@ -61,7 +61,7 @@ else can, because the approvals are tied to your key. Each download is audited.`
 						if f.NoWait && opened.State == api.CeremonyOpen {
 							return a.PrintCeremony(opened)
 						}
-						if opened, err = ceremonycmd.AwaitApproval(ctx, s, opened); err != nil {
+						if opened, err = approvecmd.AwaitApproval(ctx, s, opened); err != nil {
 							return err
 						}
 					}
@@ -89,7 +89,7 @@ else can, because the approvals are tied to your key. Each download is audited.`
 
 // exportKey opens an export ceremony, waits for its approval and writes the wrapped key to out. With --no-wait, it
 // prints the command that fetches the key instead.
-func exportKey(ctx context.Context, s *cli.Session, ref, out string, f ceremonycmd.CeremonyFlags) error {
+func exportKey(ctx context.Context, s *cli.Session, ref, out string, f approvecmd.CeremonyFlags) error {
 	request := api.KeyExportRequest{Key: ref, CeremonyTerms: f.Terms()}
 	op := f.Operator(s)
 	opened, err := op.ExportKey(ctx, request)

@@ -7,14 +7,14 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/approvecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/plancmd"
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
 func keyExportAll(a *cli.App) *cobra.Command {
 	var prefix string
-	var flags plancmd.Flags
+	var flags approvecmd.PlanFlags
 	c := &cobra.Command{
 		Use: "export-all DIR", Short: "export keys for a SmartCard-HSM, with one review", Args: cobra.ExactArgs(1),
 		Long: `Exports every enabled key version in one plan, which each approver reviews once. The

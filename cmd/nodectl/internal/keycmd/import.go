@@ -10,7 +10,6 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/keyread"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/hsm/keyfile"
@@ -19,6 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/causes"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
+	"github.com/keycustodian/keycustodian/node/cluster/keyread"
 	"github.com/keycustodian/keycustodian/node/operator/keyidentity"
 )
 

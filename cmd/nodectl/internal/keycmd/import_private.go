@@ -9,10 +9,9 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/approvecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/certcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/keyread"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/pki/certs"
 	"github.com/keycustodian/keycustodian/internal/secret"
@@ -20,6 +19,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client/callerkey"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
+	"github.com/keycustodian/keycustodian/node/cluster/keyread"
 	"github.com/keycustodian/keycustodian/node/cluster/plainkey"
 	"github.com/keycustodian/keycustodian/node/operator"
 )
@@ -31,7 +31,7 @@ type privateImport struct {
 	node             string // the node that receives the keys; empty lets the cluster choose
 	passphraseSource string // such as "prompt" or "file:PATH"
 	encoding         string // of a symmetric key: one of keyread.Encodings, or empty
-	ceremony         ceremonycmd.CeremonyFlags
+	ceremony         approvecmd.CeremonyFlags
 	versions         []privateVersion    // in ascending order of version number
 	certificates     []*x509.Certificate // certificates supplied separately from the key file
 }

@@ -11,7 +11,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/approvecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -31,7 +31,7 @@ func keyRule(a *cli.App) *cobra.Command {
 
 func ruleSet(a *cli.App) *cobra.Command {
 	var request api.KeyRuleRequest
-	var f ceremonycmd.CeremonyFlags
+	var f approvecmd.CeremonyFlags
 	c := &cobra.Command{
 		Use: "set NAME [--approvals NUMBER]", Short: "set or change a key's rule", Args: cobra.ExactArgs(1),
 		Long: `Opens a ceremony that sets an M-of-N approval rule for a key. Every signature,
@@ -75,7 +75,7 @@ uses a second key is not recognised.`,
 }
 
 func ruleRemove(a *cli.App) *cobra.Command {
-	f := ceremonycmd.CeremonyFlags{IfChanged: true}
+	f := approvecmd.CeremonyFlags{IfChanged: true}
 	c := &cobra.Command{
 		Use: "remove NAME", Short: "remove a key's rule", Args: cobra.ExactArgs(1),
 		Long:    "Opens a ceremony that removes a key's approval rule. The rule's approvers must\napprove the removal.",
@@ -90,7 +90,7 @@ func ruleRemove(a *cli.App) *cobra.Command {
 
 // changeRule opens the ceremony that sets or removes a rule, and signs it if it matches the request. c is the command
 // "set" or "remove".
-func changeRule(a *cli.App, c *cobra.Command, request api.KeyRuleRequest, f ceremonycmd.CeremonyFlags) error {
+func changeRule(a *cli.App, c *cobra.Command, request api.KeyRuleRequest, f approvecmd.CeremonyFlags) error {
 	if err := CheckKeyName(request.Key); err != nil {
 		return err
 	}
@@ -106,7 +106,7 @@ func changeRule(a *cli.App, c *cobra.Command, request api.KeyRuleRequest, f cere
 		}
 		return op.SetKeyRule(ctx, q)
 	}
-	return ceremonycmd.RunCeremony(a, c, f, open, request)
+	return approvecmd.RunCeremony(a, c, f, open, request)
 }
 
 // withCurrentSettings returns q with each omitted setting taken from the key's current rule, if it has one.

@@ -8,7 +8,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/approvecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -18,7 +18,7 @@ import (
 func keySet(a *cli.App) *cobra.Command {
 	var request api.KeySetRequest
 	var copies int
-	var f ceremonycmd.CeremonyFlags
+	var f approvecmd.CeremonyFlags
 	c := &cobra.Command{
 		Use: "set NAME", Short: "change a key's allowed clients or its number of copies", Args: cobra.ExactArgs(1),
 		Long: `Opens a ceremony that changes who may use a key, or how many devices must hold a new
@@ -56,7 +56,7 @@ confirm the fingerprint. Pass --yes to skip the prompt.`,
 			}); err != nil {
 				return err
 			}
-			return ceremonycmd.RunCeremony(a, c, f, (*operator.Operator).SetKeyPolicy, request)
+			return approvecmd.RunCeremony(a, c, f, (*operator.Operator).SetKeyPolicy, request)
 		},
 	}
 	flags := c.Flags()

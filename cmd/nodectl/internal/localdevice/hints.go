@@ -9,9 +9,9 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/pkcs11"
 )
 
-// hardwareBuildHint explains how to get the hardware drivers. It does not suggest a plain "go build",
+// HardwareBuildHint explains how to get the hardware drivers. It does not suggest a plain "go build",
 // which produces a binary that does not wipe secrets.
-const hardwareBuildHint = "install the package keycustodian-hardware, or run make build-hardware"
+const HardwareBuildHint = "install the package keycustodian-hardware, or run make build-hardware"
 
 // deviceHints holds the hints for errors from a device that a command has opened directly. The first match
 // wins.
@@ -19,19 +19,19 @@ var deviceHints = []struct {
 	err  error
 	hint string
 }{
-	{drivers.ErrNoHardware, "use the build with the hardware drivers: " + hardwareBuildHint},
+	{drivers.ErrNoHardware, "use the build with the hardware drivers: " + HardwareBuildHint},
 	{pcsc.ErrNoService, "start pcscd: systemctl enable --now pcscd.socket; " +
 		"if it is not installed: apt-get install pcscd libccid"},
 	{pcsc.ErrRefused, "allow this user in a polkit rule; for the node's user, install or reinstall the package " +
 		"keycustodian-hardware, which provides /usr/share/polkit-1/rules.d/60-keycustodian.rules"},
-	{pcsc.ErrNoReader, noReaderHint},
+	{pcsc.ErrNoReader, NoReaderHint},
 	{pcsc.ErrSilent, "remove and reinsert the card, then try again; " +
 		"nodectl device info shows whether the operation took effect"},
 	{pkcs11.ErrModule, "check the PKCS#11 module: nodectl device doctor --module PATH"},
 	{pkcs11.ErrAmbiguous, "add the token's serial number to the URI; " +
 		"to find it, run nodectl device list --local --module PATH"},
 	{pkcs11.ErrNotInFolder, "compare the URI with the output of nodectl device list --local --module PATH; " +
-		"if the token is in another directory, " + otherTokenDirHint},
+		"if the token is in another directory, " + OtherTokenDirHint},
 	{pkcs11.ErrNoSerial, "initialise the token once with the vendor's tool, " +
 		"such as softhsm2-util --init-token --free --label NAME"},
 	{pkcs11.ErrSilent, "check that the token is connected: nodectl device doctor --module PATH; " +
@@ -66,19 +66,16 @@ var deviceHints = []struct {
 	{hsm.ErrGone, "plug in the device, then check it with nodectl device doctor"},
 }
 
-// replaceCommand erases a member's device, and loads the cluster's DKEK and keys into it.
-const replaceCommand = "nodectl device replace --node NODE --reason TEXT"
+// ReplaceCommand erases a member's device, and loads the cluster's DKEK and keys into it.
+const ReplaceCommand = "nodectl device replace --node NODE --reason TEXT"
 
 // reinitialiseHint is the hint for a device that must be erased, and that may be a member's.
-const reinitialiseHint = "to reinitialise a member's device, run " + replaceCommand +
+const reinitialiseHint = "to reinitialise a member's device, run " + ReplaceCommand +
 	"; for any other, run nodectl device init --device URI, which deletes its keys"
 
-// otherTokenDirHint is the hint for a SoftHSM2 token that is in a different token directory.
-const otherTokenDirHint = "select that directory's configuration file, " +
+// OtherTokenDirHint is the hint for a SoftHSM2 token that is in a different token directory.
+const OtherTokenDirHint = "select that directory's configuration file, " +
 	"both here and in the node's service: export SOFTHSM2_CONF=FILE"
-
-// restoreTriesHint is the hint for a PIN that has few tries left.
-const restoreTriesHint = "log in with the correct PIN to reset the retry counter: nodectl device objects --device URI"
 
 // DeviceHint returns the hint for a device's error, or "".
 func DeviceHint(err error) string {
@@ -96,3 +93,9 @@ func DeviceHint(err error) string {
 
 const wrongPINHint = "check how many tries are left before you try again: nodectl device info --device URI; " +
 	"a successful login restores PIN tries, but SO-PIN tries are never restored"
+
+// NoReaderHint is the hint for a machine without a card reader.
+const NoReaderHint = "plug in the token or card reader, check that lsusb lists it, then run systemctl restart pcscd"
+
+// MissingDirHint is the hint for a software device whose directory does not exist.
+const MissingDirHint = "create or mount the directory in the device's URI, or correct the URI"

@@ -62,7 +62,7 @@ func WithDeviceHint(cfg *settings.Config, err error) error {
 	case hint != "":
 		return cli.WithHint(hint, err)
 	case errors.Is(err, fs.ErrNotExist):
-		return cli.WithHint(missingDirHint, err)
+		return cli.WithHint(MissingDirHint, err)
 	case errors.Is(err, hsm.ErrStorage):
 		return cli.WithHint("restore the correct file, secret or version of this program. "+
 			"Only if that is impossible, move the file to a safe place and run "+

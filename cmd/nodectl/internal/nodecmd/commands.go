@@ -14,7 +14,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/devicecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
@@ -135,7 +135,7 @@ func printSetupCommands(ctx context.Context, a *cli.App, path, sshUser string, a
 
 // placeholder is the prefix of a value that the user must supply, because backups do not record it. node setup rejects
 // a setting that contains it.
-const placeholder = localdevice.Placeholder
+const placeholder = devicecmd.Placeholder
 
 // stickDir is where the manual mounts a machine's USB stick.
 const stickDir = "/media/usb"
@@ -165,7 +165,7 @@ func formatSetupCommand(m *fsm.Member, commandVersion uint64, operators fsm.Oper
 		}
 		return net.JoinHostPort(host, fmt.Sprint(port))
 	}
-	hasCard := m.Device != nil && m.Device.Kind == localdevice.SmartCardHSM
+	hasCard := m.Device != nil && m.Device.Kind == devicecmd.SmartCardHSM
 	hasToken := m.Device != nil && !hasCard && !devicekind.Named(m.Device.Kind).Software
 	hasTerminal := sshUser == "" && s.TransitPort == 0 // with a Transit port, stdin carries the certificate
 	// Base prevents a forged name from placing the file outside the stick.

@@ -12,7 +12,6 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/operatorcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -161,7 +160,7 @@ func (s *setup) readOperators(ctx context.Context, hasCluster bool) (err error) 
 	if r.Approvals < 1 || r.Approvals > count {
 		return cli.UsageErrorf("--approvals must be between 1 and %d, the number of operators", count)
 	}
-	if r.Operators, err = operatorcmd.ReadOperators(ctx, s.app, s.operatorFiles); err != nil {
+	if r.Operators, err = s.app.ReadOperators(ctx, s.operatorFiles); err != nil {
 		return err
 	}
 	for _, text := range s.operatorKeys {

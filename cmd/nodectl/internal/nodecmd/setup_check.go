@@ -14,7 +14,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/daemon"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/devicecmd"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/drivers"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
@@ -104,7 +104,7 @@ func (s *setup) runAsNode(ctx context.Context, args ...string) ([]byte, error) {
 }
 
 // inspectDevice describes a card or PKCS #11 token. It sends no PIN, because a wrong one would use up an attempt.
-func (s *setup) inspectDevice(ctx context.Context, uri string) (info localdevice.DeviceSummary, err error) {
+func (s *setup) inspectDevice(ctx context.Context, uri string) (info devicecmd.DeviceSummary, err error) {
 	out, err := s.runAsNode(ctx, "device", "info", "--device", uri)
 	if err != nil {
 		return info, err

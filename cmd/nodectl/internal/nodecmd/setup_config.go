@@ -13,7 +13,6 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/secretstore"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
@@ -124,7 +123,7 @@ func (s *setup) defaults() map[string]string {
 	}
 	if s.service.systemd {
 		defaults[variable("socket")] = serviceSocket
-		if secretstore.HasTPM() {
+		if settings.HasTPM() {
 			defaults[variable("seal-source")] = sealInTPM
 		}
 	}

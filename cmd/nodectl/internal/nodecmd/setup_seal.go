@@ -12,7 +12,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/sealcmd"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/secretstore"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
@@ -40,7 +40,7 @@ func (s *setup) sealCopyPath() string {
 }
 
 // machineSeal returns the file in which the machine stores the seal secret. Its path is empty if there is none.
-func (s *setup) machineSeal() secretstore.File { return secretstore.LocateSeal(&s.cfg, s.configPath) }
+func (s *setup) machineSeal() settings.SecretFile { return settings.LocateSeal(&s.cfg, s.configPath) }
 
 func (s *setup) sealPath() string { return s.machineSeal().Path }
 
@@ -93,7 +93,7 @@ func (s *setup) planSeal(ctx context.Context) (p sealPlan, err error) {
 		p.credential, err = stored.EncryptSeal(ctx, p.secret)
 	} else if stored.Path != "" {
 		p.writeFile = true
-		err = secretstore.CheckMounted("seal secret", stored.Path)
+		err = settings.CheckMounted("seal secret", stored.Path)
 	}
 	return p, err
 }
@@ -198,7 +198,7 @@ func (s *setup) checkSealPaths() error {
 }
 
 func readSeal(ctx context.Context, path string) (*secret.Bytes, error) {
-	return secretstore.File{Path: path}.ReadSeal(ctx)
+	return settings.SecretFile{Path: path}.ReadSeal(ctx)
 }
 
 // checkPrivateDir checks that a file that is not world-readable can be created in dir. If ownedByNode is set, it also

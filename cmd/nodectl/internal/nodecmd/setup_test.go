@@ -14,12 +14,12 @@ import (
 	"github.com/rogpeppe/go-internal/testscript"
 	"github.com/spf13/cobra"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/approvecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/clustercmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/daemon"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/devicecmd"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/personcmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/operatorcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/sealcmd"
 	"github.com/keycustodian/keycustodian/dev/testtier"
@@ -30,8 +30,8 @@ func TestMain(m *testing.M) {
 	testscript.Main(m, map[string]func(){"nodectl": func() {
 		a := &cli.App{Streams: cli.Streams{In: os.Stdin, Out: os.Stdout, Err: os.Stderr}, Getenv: os.Getenv}
 		a.Commands = func(a *cli.App, root *cobra.Command) {
-			root.AddCommand(Command(a), daemon.RunCommand(a, daemon.Start), personcmd.Command(a), sealcmd.Command(a),
-				clustercmd.Command(a), devicecmd.Command(a, nil), ceremonycmd.Command(a))
+			root.AddCommand(Command(a), daemon.RunCommand(a, daemon.Start), operatorcmd.PersonCommand(a), sealcmd.Command(a),
+				clustercmd.Command(a), devicecmd.Command(a, nil), approvecmd.CeremonyCommand(a))
 		}
 		os.Exit(a.Run(context.Background(), os.Args[1:]))
 	}, proctest.RouteCommand: proctest.RouteMain})

@@ -7,7 +7,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/approvecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -18,7 +18,7 @@ import (
 // runGovernCeremony opens a ceremony that changes the operators or the policy, waits for it unless f.NoWait is set, and
 // prints the result. If change is not nil, it is applied to the current policy to produce the proposed one.
 func runGovernCeremony(
-	a *cli.App, c *cobra.Command, request api.GovernRequest, f ceremonycmd.CeremonyFlags, change func(*api.Policy),
+	a *cli.App, c *cobra.Command, request api.GovernRequest, f approvecmd.CeremonyFlags, change func(*api.Policy),
 ) error {
 	if err := f.Validate(); err != nil {
 		return err
@@ -58,7 +58,7 @@ func runGovernCeremony(
 			ceremony, err = op.Wait(ctx, ceremony)
 		}
 		if err != nil {
-			return ceremonycmd.PrintOpenResult(a, ceremony, err) // treats operator.ErrUnchanged as a success
+			return approvecmd.PrintOpenResult(a, ceremony, err) // treats operator.ErrUnchanged as a success
 		}
 
 		printRemovalEffects(ctx, s, set, ceremony)
@@ -69,7 +69,7 @@ func runGovernCeremony(
 					"an operator can update it with nodectl cluster refresh", api.Plain(err.Error()))
 			}
 		}
-		return ceremonycmd.PrintOpenResult(a, ceremony, nil)
+		return approvecmd.PrintOpenResult(a, ceremony, nil)
 	})
 }
 

@@ -1,18 +1,18 @@
-// Package operatorcmd implements nodectl operator, which manages the operators (the people who approve ceremonies) and
-// the cluster's policy, and signs recovery plans offline. Start with [Command].
+// Package operatorcmd implements nodectl operator and nodectl person. Start with [Command], whose subcommands manage
+// the operators (the people who approve ceremonies) and the cluster's policy.
+//
+// [PersonCommand] creates a person's two keys: an operator key that signs approvals, and an age key that decrypts their
+// escrow file. The person file, NAME.person, holds the name and both public keys.
 package operatorcmd
 
 import (
-	"cmp"
-	"context"
 	"io"
 
 	"github.com/spf13/cobra"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/approvecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/node/api"
-	"github.com/keycustodian/keycustodian/node/client"
 )
 
 // Command returns the nodectl operator command.
@@ -22,52 +22,11 @@ func Command(a *cli.App) *cobra.Command {
 		a.WithRequestIDFlag(operatorAccept(a)))
 }
 
-// readOperator reads an operator's .pub file. The operator's name is nameOverride if that is set, or else the name
-// in the file, or else is derived from path.
-func readOperator(ctx context.Context, a *cli.App, path, nameOverride string) (api.OperatorKey, error) {
-	name, spki, err := a.ReadPublicKey(ctx, path, cli.PublicKeyHint)
-	if err != nil {
-		return api.OperatorKey{}, err
-	}
-	name = cmp.Or(nameOverride, name, cli.NameFromPath(path))
-	if err := cli.CheckName(name); err != nil {
-		return api.OperatorKey{}, err
-	}
-	fingerprint, err := spkiFingerprint(spki)
-	if err != nil {
-		return api.OperatorKey{}, err
-	}
-	return api.OperatorKey{Name: name, Public: spki, Fingerprint: fingerprint.String()}, nil
-}
-
-// ReadOperators reads operators' .pub files. If two files have the same key or operator name, the error names both.
-func ReadOperators(ctx context.Context, a *cli.App, paths []string) ([]api.OperatorKey, error) {
-	var list []api.OperatorKey
-	for _, path := range paths {
-		operator, err := readOperator(ctx, a, path, "")
-		if err != nil {
-			return nil, err
-		}
-		for j, other := range list {
-			if other.Fingerprint == operator.Fingerprint {
-				return nil, cli.WithHint("omit "+path+": each operator can be listed only once",
-					cli.UsageErrorf("%s and %s contain the same operator key", paths[j], path))
-			}
-			if other.Name == operator.Name {
-				return nil, cli.WithHint("change the name in the first line of "+path,
-					cli.UsageErrorf("%s and %s both use the operator name %s", paths[j], path, operator.Name))
-			}
-		}
-		list = append(list, operator)
-	}
-	return list, nil
-}
-
 func operatorAdd(a *cli.App) *cobra.Command {
 	var name string
 	var remove []string
 	var approvals int
-	f := ceremonycmd.CeremonyFlags{IfChanged: true}
+	f := approvecmd.CeremonyFlags{IfChanged: true}
 	c := &cobra.Command{
 		Use:   "add FILE...",
 		Short: "open a ceremony that adds or replaces operators",
@@ -89,7 +48,7 @@ nodectl operator remove --with.`,
 			}
 			request := api.GovernRequest{Approvals: approvals, Remove: remove, CeremonyTerms: f.Terms()}
 			for _, path := range args {
-				operator, err := readOperator(ctx, a, path, name)
+				operator, err := a.ReadOperator(ctx, path, name)
 				if err != nil {
 					return err
 				}
@@ -128,12 +87,4 @@ func operatorList(a *cli.App) *cobra.Command {
 			})
 		},
 	}
-}
-
-func spkiFingerprint(spki []byte) (client.Fingerprint, error) {
-	public, err := cli.ParseSPKI(spki)
-	if err != nil {
-		return client.Fingerprint{}, err
-	}
-	return client.KeyFingerprint(public)
 }

@@ -10,7 +10,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/approvecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -22,7 +22,7 @@ func operatorPolicy(a *cli.App) *cobra.Command {
 	var dualControl, endRebuild, requireAudit bool
 	var requested api.Policy
 	var staleFor, deleteAfter time.Duration
-	var f ceremonycmd.CeremonyFlags
+	var f approvecmd.CeremonyFlags
 	c := &cobra.Command{
 		Use:   "policy",
 		Short: "show the policy, or open a ceremony that changes it",

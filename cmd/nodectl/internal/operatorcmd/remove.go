@@ -6,9 +6,9 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/approvecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/replacecmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/clustercmd"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -27,13 +27,13 @@ must approve. But with --with and --rules, they can deny the earlier one that ad
 successor. In that case, omit --rules or pass --stolen.`
 
 type removeOptions struct {
-	replacecmd.OperatorRemoval
+	clustercmd.OperatorRemoval
 	successorPath string
-	ceremony      ceremonycmd.CeremonyFlags
+	ceremony      approvecmd.CeremonyFlags
 }
 
 func operatorRemove(a *cli.App) *cobra.Command {
-	o := removeOptions{ceremony: ceremonycmd.CeremonyFlags{IfChanged: true}}
+	o := removeOptions{ceremony: approvecmd.CeremonyFlags{IfChanged: true}}
 	c := &cobra.Command{
 		Use:   "remove NAME|FINGERPRINT... [FILE.person...]",
 		Short: "remove an operator, with their rules, clients and escrow share",
@@ -85,7 +85,7 @@ func (o *removeOptions) runPlan(a *cli.App, c *cobra.Command, args []string) err
 		o.Expires = time.Duration(o.ceremony.Terms().ExpiresSeconds) * time.Second
 	}
 	if o.successorPath != "" {
-		successor, err := readOperator(c.Context(), a, o.successorPath, "")
+		successor, err := a.ReadOperator(c.Context(), o.successorPath, "")
 		if err != nil {
 			return err
 		}

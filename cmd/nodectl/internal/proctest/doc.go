@@ -5,6 +5,7 @@
 //   - [Cluster.AwaitAgreement], [Cluster.CheckDevices] and [Cluster.CheckSecrets] check a cluster afterwards.
 //   - [Impostor] authenticates with a member's key and sends arbitrary requests.
 //   - [Browser] drives the web console in headless Chromium.
+//   - [OpenDevice] opens emulated smart cards.
 //
 // A test binary calls [Main] from its TestMain. Tests may run in parallel: each has its own ports and directories.
 package proctest

@@ -13,7 +13,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/demo"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/devcmd"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/client/retry"
@@ -127,7 +127,7 @@ func (l *Ledger) Run(
 		case dice < 0 || old == nil:
 			if !l.reserveVersion() {
 				// Otherwise it would only use keys, and keep the nodes too busy for anything else.
-				retry.Sleep(ctx, demo.PollInterval)
+				retry.Sleep(ctx, devcmd.PollInterval)
 				continue
 			}
 			name, typ := fmt.Sprintf("%s/%d-%05d", l.Folder, worker, n), l.KeyType(rng)
@@ -144,7 +144,7 @@ func (l *Ledger) Run(
 			if used := l.randomKey(rng); used != nil {
 				l.use(ctx, c, used)
 			} else {
-				retry.Sleep(ctx, demo.PollInterval)
+				retry.Sleep(ctx, devcmd.PollInterval)
 			}
 		}
 	}

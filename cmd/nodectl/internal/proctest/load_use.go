@@ -10,7 +10,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/demo"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/devcmd"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 )
@@ -89,7 +89,7 @@ var ErrWrongAnswer = errors.New("the answer is not that of the key that was ackn
 
 // Verifies reports whether a signature is good under a public key.
 func Verifies(public crypto.PublicKey, digest, signature []byte) bool {
-	return demo.VerifyWithLibrary(public, digest, signature) == nil
+	return devcmd.VerifyWithLibrary(public, digest, signature) == nil
 }
 
 // tolerateError reports whether a cluster with one node down may return this error. Other errors fail

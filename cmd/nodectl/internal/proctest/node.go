@@ -13,7 +13,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/demo"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/devcmd"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -84,7 +84,7 @@ func (n *Node) start(program string, args ...string) {
 	defer log.Close()
 	cmd := &exec.Cmd{
 		Path: program, Args: append([]string{NodeCommand}, args...), Env: append(os.Environ(), n.Env...),
-		Stdout: log, Stderr: log, SysProcAttr: demo.ChildAttributes(),
+		Stdout: log, Stderr: log, SysProcAttr: devcmd.ChildAttributes(),
 	}
 	if err := StartChild(cmd); err != nil {
 		n.T.Fatal(err)

@@ -10,7 +10,7 @@ import (
 	"fmt"
 	"strings"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/demo"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/devcmd"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -59,7 +59,7 @@ func (p *Cluster) AwaitSignature(n *Node, name string, public crypto.PublicKey) 
 		if err != nil {
 			return err
 		}
-		return demo.VerifyWithLibrary(public, digest[:], signature)
+		return devcmd.VerifyWithLibrary(public, digest[:], signature)
 	})
 }
 

@@ -23,7 +23,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/daemon"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/demo"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/devcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
 	"github.com/keycustodian/keycustodian/node"
 )
@@ -159,7 +159,7 @@ func runNodectl(t testing.TB, args []string, out, stderr io.Writer, env map[stri
 	}
 	cmd := exec.CommandContext(t.Context(), Program(t, "nodectl"), args...)
 	cmd.Cancel = func() error { return cmd.Process.Signal(os.Interrupt) }
-	cmd.Stdout, cmd.Stderr, cmd.SysProcAttr, cmd.WaitDelay = out, stderr, demo.ChildAttributes(), SettleTime
+	cmd.Stdout, cmd.Stderr, cmd.SysProcAttr, cmd.WaitDelay = out, stderr, devcmd.ChildAttributes(), SettleTime
 	cmd.Env = slices.DeleteFunc(os.Environ(), func(v string) bool { // the user's own settings and files
 		return strings.HasPrefix(v, "NODECTL_") || strings.HasPrefix(v, "XDG_") || strings.HasPrefix(v, "HOME=")
 	})

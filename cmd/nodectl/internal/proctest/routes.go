@@ -11,9 +11,8 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/approvecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/operatorcmd"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/operator"
@@ -33,7 +32,7 @@ func RouteMain() {
 // RunRoute runs a command line of [RouteCommand] in this process, and returns the exit code.
 func RunRoute(ctx context.Context, args []string, streams cli.Streams, getenv func(string) string) int {
 	a := &cli.App{Streams: streams, Getenv: getenv, Commands: func(a *cli.App, root *cobra.Command) {
-		a.OfferApproval = ceremonycmd.OfferApproval
+		a.OfferApproval = approvecmd.OfferApproval
 		root.AddCommand(initRoute(a), tokenRoute(a), joinRoute(a), createRoute(a))
 		root.AddCommand(importRoute(a), reshareRoute(a))
 	}}
@@ -66,7 +65,7 @@ func initRoute(a *cli.App) *cobra.Command {
 	var operators []string
 	var out string
 	c := &cobra.Command{Use: "init", Args: cobra.NoArgs, RunE: func(c *cobra.Command, _ []string) (err error) {
-		if request.Operators, err = operatorcmd.ReadOperators(c.Context(), a, operators); err != nil {
+		if request.Operators, err = a.ReadOperators(c.Context(), operators); err != nil {
 			return err
 		}
 		var response api.InitResponse
@@ -126,10 +125,10 @@ func joinRoute(a *cli.App) *cobra.Command {
 
 // createRoute opens the ceremony that generates the DKEK.
 func createRoute(a *cli.App) *cobra.Command {
-	var flags ceremonycmd.CeremonyFlags
+	var flags approvecmd.CeremonyFlags
 	c := &cobra.Command{Use: "create", Args: cobra.NoArgs, RunE: func(c *cobra.Command, _ []string) error {
 		request := api.CreateDKEKRequest{CeremonyTerms: flags.Terms()}
-		return ceremonycmd.RunCeremony(a, c, flags, (*operator.Operator).CreateDKEK, request)
+		return approvecmd.RunCeremony(a, c, flags, (*operator.Operator).CreateDKEK, request)
 	}}
 	flags.Register(c)
 	return c

@@ -3,7 +3,7 @@ package proctest
 import (
 	"github.com/spf13/cobra"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/ceremonycmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/approvecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator"
@@ -11,7 +11,7 @@ import (
 
 // reshareRoute opens a reshare. With --at, it waits only for the approvals, so that the test can enter the files.
 func reshareRoute(a *cli.App) *cobra.Command {
-	var flags ceremonycmd.CeremonyFlags
+	var flags approvecmd.CeremonyFlags
 	var request api.ReshareRequest
 	var at []string
 	c := &cobra.Command{Use: "reshare", Args: cobra.NoArgs, RunE: func(c *cobra.Command, _ []string) (err error) {
@@ -19,7 +19,7 @@ func reshareRoute(a *cli.App) *cobra.Command {
 			return err
 		}
 		request.CeremonyTerms, flags.NeedsFiles = flags.Terms(), len(at) > 0
-		return ceremonycmd.RunCeremony(a, c, flags, (*operator.Operator).Reshare, request)
+		return approvecmd.RunCeremony(a, c, flags, (*operator.Operator).Reshare, request)
 	}}
 	c.Flags().StringArrayVar(&at, "at", nil, "")
 	c.Flags().StringArrayVar(&request.Holders, "holder", nil, "")
@@ -30,7 +30,7 @@ func reshareRoute(a *cli.App) *cobra.Command {
 
 // importRoute opens the ceremony that imports a DKEK, and waits only for its approvals.
 func importRoute(a *cli.App) *cobra.Command {
-	flags := ceremonycmd.CeremonyFlags{NeedsFiles: true}
+	flags := approvecmd.CeremonyFlags{NeedsFiles: true}
 	var request api.ImportDKEKRequest
 	var at []string
 	c := &cobra.Command{Use: "import", Args: cobra.NoArgs, RunE: func(c *cobra.Command, _ []string) (err error) {
@@ -38,7 +38,7 @@ func importRoute(a *cli.App) *cobra.Command {
 			return err
 		}
 		request.CeremonyTerms = flags.Terms()
-		return ceremonycmd.RunCeremony(a, c, flags, (*operator.Operator).ImportDKEK, request)
+		return approvecmd.RunCeremony(a, c, flags, (*operator.Operator).ImportDKEK, request)
 	}}
 	c.Flags().StringArrayVar(&at, "at", nil, "")
 	c.Flags().StringVar(&request.KCV, "kcv", "", "")

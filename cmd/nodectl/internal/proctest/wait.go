@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/demo"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/devcmd"
 	"github.com/keycustodian/keycustodian/node/client/retry"
 )
 
@@ -53,7 +53,7 @@ func Eventually(t testing.TB, what string, check func(ctx context.Context) error
 // pauseAfter returns the pause after a check that took this long. A check that starts a process would otherwise take
 // the processor from the nodes for which it waits.
 func pauseAfter(took time.Duration) time.Duration {
-	return min(max(demo.PollInterval, 4*took), time.Second)
+	return min(max(devcmd.PollInterval, 4*took), time.Second)
 }
 
 func (p *Cluster) Eventually(what string, check func(ctx context.Context) error) {

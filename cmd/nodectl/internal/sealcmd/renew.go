@@ -7,7 +7,6 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/secretstore"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
 )
 
@@ -19,7 +18,7 @@ func RenewStoredSeal(ctx context.Context, a *cli.App, configPath, name, copyDir 
 	if err != nil {
 		return err
 	}
-	stored := secretstore.LocateSeal(&node.Config, node.Path)
+	stored := settings.LocateSeal(&node.Config, node.Path)
 	if node.Name != name || stored.Path == "" {
 		return cli.WithHint("on that node, pass its configuration with --config FILE; if you enter its seal secret "+
 			"at each start, run nodectl device reseal there before it restarts",

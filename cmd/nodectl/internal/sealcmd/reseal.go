@@ -8,7 +8,6 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/secretstore"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -68,7 +67,7 @@ const presentHint = "pass the node's current seal secret with --present"
 func reseal(
 	ctx context.Context, a *cli.App, node settings.LocalNode, present, next cli.SecretInput,
 ) (result string, err error) {
-	stored := secretstore.LocateSeal(&node.Config, node.Path)
+	stored := settings.LocateSeal(&node.Config, node.Path)
 	copyPath, hasCopy := strings.CutPrefix(next.Source, "file:")
 	if hasCopy && node.Path != "" && cli.IsMissingOrEmpty(copyPath) {
 		if err := generateCopy(a, copyPath, node, stored); err != nil {
@@ -100,7 +99,7 @@ func reseal(
 }
 
 // generateCopy writes a new seal secret for the node to path.
-func generateCopy(a *cli.App, path string, node settings.LocalNode, stored secretstore.File) error {
+func generateCopy(a *cli.App, path string, node settings.LocalNode, stored settings.SecretFile) error {
 	if err := CheckCopyPath(path, node.Dir, stored); err != nil {
 		return err
 	}
@@ -111,7 +110,7 @@ func generateCopy(a *cli.App, path string, node settings.LocalNode, stored secre
 }
 
 // prepareAndStore makes the node accept the next secret at start-up, and then replaces the stored secret with it.
-func prepareAndStore(ctx context.Context, a *cli.App, stored secretstore.File, present, next cli.SecretInput) error {
+func prepareAndStore(ctx context.Context, a *cli.App, stored settings.SecretFile, present, next cli.SecretInput) error {
 	current, storeErr := stored.ReadSeal(ctx)
 	defer current.Wipe()
 	switch {

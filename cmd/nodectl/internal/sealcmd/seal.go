@@ -14,7 +14,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/secretstore"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -99,7 +99,7 @@ func writeCopyAndReport(a *cli.App, seal *secret.Bytes, out, name string) error 
 	if err := cli.CheckName(name); err != nil {
 		return err
 	}
-	if err := secretstore.CheckMounted("seal secret", out); err != nil {
+	if err := settings.CheckMounted("seal secret", out); err != nil {
 		return err
 	}
 	if err := WriteCopy(a, seal, out, name); err != nil {
@@ -111,17 +111,17 @@ func writeCopyAndReport(a *cli.App, seal *secret.Bytes, out, name string) error 
 // CheckCopyPath returns an error if a new copy of the seal secret at path would be on the node's own disk. stored is
 // the file from which the node reads the secret. If that is unencrypted and on the same disk, as in a test cluster, the
 // copy reveals nothing more, and the node's status reports the weakness.
-func CheckCopyPath(path, dataDir string, stored secretstore.File) error {
+func CheckCopyPath(path, dataDir string, stored settings.SecretFile) error {
 	isPlainFile := stored.Path != "" && !stored.InTPM()
-	if isPlainFile && secretstore.SameDisk(stored.Path, path) && secretstore.SameDisk(stored.Path, dataDir) {
+	if isPlainFile && settings.SameDisk(stored.Path, path) && settings.SameDisk(stored.Path, dataDir) {
 		return nil
 	}
 	return checkCopyIsRemovable(path, dataDir)
 }
 
 func checkCopyIsRemovable(path string, nodePaths ...string) error {
-	if err := secretstore.CheckRemovable("copy of the seal secret", path, nodePaths...); err != nil {
-		return cli.WithHint(secretstore.MountHint+"; without one, "+
+	if err := settings.CheckRemovable("copy of the seal secret", path, nodePaths...); err != nil {
+		return cli.WithHint(settings.MountHint+"; without one, "+
 			"use a directory in /dev/shm, and move the file to another machine before the next reboot", err)
 	}
 	return nil

@@ -1,6 +1,8 @@
-// Package service provides signal handling, logging and HTTP serving for long-running commands: the node, the agent,
-// the console, nodectl dev and the emulated card. Other commands retain the default handling of SIGHUP and SIGPIPE, so
-// they exit quietly when their output pipe is closed.
+// Package service provides signal handling, logging, HTTP serving and the tuning of the Go runtime for long-running
+// commands: the node, the agent, the console, nodectl dev and the emulated card. Other commands retain the default
+// handling of SIGHUP and SIGPIPE, so they exit quietly when their output pipe is closed.
+//
+// [TuneCollector] and [LimitThreads] change process-wide settings.
 package service
 
 import (

@@ -1,7 +1,12 @@
-// Package settings loads and validates the configuration of nodectl run.
+// Package settings loads and validates a node's configuration, and accesses the secrets that the configuration names.
 //
 // Start with [Config.Settings], the table of all settings, and [Config.Load]. Values can contain secrets, so use
 // [Config.Redacted] to display them.
+//
+// A machine stores its node's seal secret and PINs in a plain file, or in a systemd credential that the TPM encrypts.
+// [LocateSecret] finds either. The package also finds the disks that hold a file, so that a copy of a secret is never
+// written to the machine's own disk ([CheckRemovable]), and so that a node can report a seal secret that is stored with
+// its data ([SealWeakness]).
 package settings
 
 import (

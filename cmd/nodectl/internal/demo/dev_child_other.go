@@ -1,8 +1,0 @@
-//go:build unix && !linux
-
-package demo
-
-import "syscall"
-
-// ChildAttributes returns attributes that start a child in its own process group.
-func ChildAttributes() *syscall.SysProcAttr { return &syscall.SysProcAttr{Setpgid: true} }
