@@ -5,6 +5,7 @@ import (
 	"strconv"
 
 	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/internal/cause"
 )
 
 // A ceremony is a sensitive action that requires signed approvals, such as loading the DKEK into a
@@ -230,9 +231,8 @@ func (t *txn) enactOperatorChange(_ *CeremonyRequest, c *Ceremony) *Error {
 func (t *txn) checkOperatorsNotMembers(operators []Operator) *Error {
 	for _, operator := range operators {
 		if member, ok := t.MemberByFingerprint(operator.Fingerprint()); ok {
-			return refuse(Exists, "member %s has the same key as operator %s: an operator must have a separate key; "+
-				"generate one with nodectl operator new",
-				member.Name, operator.Name)
+			return refuse(Exists, "member %s has the same key as operator %s: an operator must have a separate key",
+				member.Name, operator.Name).WithCause(cause.KeyNotSeparate)
 		}
 	}
 	return nil
@@ -274,8 +274,7 @@ func (t *txn) requireLiveCeremony(id CeremonyID) (*Ceremony, *Error) {
 		return nil, err
 	}
 	if c.Approved == 0 {
-		return nil, refuse(WrongState,
-			"ceremony %v is not approved yet: the approvers must run nodectl ceremony approve", id)
+		return nil, refuse(WrongState, "ceremony %v is not approved yet", id).WithCause(cause.CeremonyUnapproved, id)
 	}
 	if t.now > c.Expires {
 		return nil, refuse(Expired, "ceremony %v has expired", id)

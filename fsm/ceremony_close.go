@@ -140,7 +140,7 @@ func (t *txn) checkCloseOutcome(c *Ceremony, stmt *CloseStatement) *Error {
 	case OutcomeFailed, OutcomeLost:
 		if !c.MayGiveUp(stmt.Node) {
 			return refuse(NotAllowed, "node %v has no role in ceremony %v that lets it abort the ceremony: "+
-				"an operator can cancel it with nodectl ceremony deny", stmt.Node, c.ID)
+				"only an operator can cancel it", stmt.Node, c.ID)
 		}
 		if checkFailure := c.Kind.spec().checkFailure; checkFailure != nil {
 			if err := checkFailure(t, c); err != nil {
@@ -241,8 +241,7 @@ func (t *txn) checkSharingComplete(c *Ceremony) *Error {
 	}
 	if !sharing.hasProvingReports() {
 		return refuse(WrongState,
-			"the ceremony is incomplete: not all DKEK shares of set %d.%d have been verified in a device; "+
-				"wait, and check the devices with nodectl cluster status",
+			"the ceremony is incomplete: not all DKEK shares of set %d.%d have been verified in a device yet",
 			sharing.Plan.Epoch, sharing.Plan.Attempt)
 	}
 

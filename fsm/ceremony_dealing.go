@@ -4,6 +4,7 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/internal/cause"
 )
 
 // This file checks the requests for the two kinds of ceremony that deal a new sharing: create (which creates the
@@ -15,13 +16,12 @@ import (
 // prepareCreate checks a request to create the cluster's first DKEK, and starts its sharing.
 func (t *txn) prepareCreate(req *CeremonyRequest, c *Ceremony) *Error {
 	if _, ok := t.ProvenSharing(); ok {
-		return refuse(WrongState,
-			"the cluster already has a DKEK: use a reshare to replace its shares (nodectl dkek reshare)")
+		return refuse(WrongState, "the cluster already has a DKEK").WithCause(cause.DKEKExists)
 	}
 	if t.rowCount(TableKeys) > 0 {
 		return refuse(WrongState,
 			"cannot create a DKEK: the cluster already has keys that are wrapped under another DKEK, "+
-				"and a new one could not decrypt them; see nodectl dkek status")
+				"and a new one could not decrypt them")
 	}
 	if req.Source != (SharingRef{}) || req.Plan.Previous != (dkek.Hash{}) {
 		return refuse(BadRequest, "malformed ceremony request: the first DKEK cannot have a previous set of shares")
@@ -43,8 +43,7 @@ func (t *txn) prepareCreate(req *CeremonyRequest, c *Ceremony) *Error {
 func (t *txn) prepareReshare(req *CeremonyRequest, c *Ceremony) *Error {
 	current, ok := t.ProvenSharing()
 	if !ok {
-		return refuse(WrongState, "cannot reshare: the cluster has no verified DKEK shares yet; "+
-			"run nodectl dkek status to see whether a DKEK has been created")
+		return refuse(WrongState, "cannot reshare: the cluster has no verified DKEK shares yet")
 	}
 	if req.Source != current.Ref() {
 		return refuse(Conflict,

@@ -2,6 +2,7 @@ package fsm
 
 import (
 	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
@@ -113,7 +114,7 @@ func (t *txn) checkCeremonyRequest(req *CeremonyRequest, cmd *CeremonyOpen) *Err
 	}
 
 	if _, ok := t.Ceremony(req.Ceremony); ok {
-		return refuse(Exists, "ceremony %v already exists: check its state with nodectl ceremony show", req.Ceremony)
+		return refuse(Exists, "ceremony %v already exists", req.Ceremony)
 	}
 	if err := t.openCeremonyQuota().checkCapacity(); err != nil && !t.hasSeparateQuota(req.Kind) {
 		return err
@@ -137,7 +138,5 @@ func (v *View) hasSeparateQuota(kind CeremonyKind) bool {
 // ceremonyInProgressError returns the error for a request that conflicts with the open ceremony
 // other. activity describes what other is doing.
 func ceremonyInProgressError(other *Ceremony, activity string) *Error {
-	return refuse(WrongState,
-		"%s in ceremony %v: wait for it to finish, or cancel it (nodectl ceremony deny %v)",
-		activity, other.ID, other.ID)
+	return refuse(WrongState, "%s in ceremony %v", activity, other.ID).WithCause(cause.CeremonyConflicts, other.ID)
 }

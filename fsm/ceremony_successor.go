@@ -4,6 +4,7 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/internal/cause"
 )
 
 // A provision can announce a reshare, so that the operators approve both at once. The provision is then
@@ -19,8 +20,7 @@ func (t *txn) checkSuccessor(successor *Successor, source *SharingRow) *Error {
 	thresholdOK := successor.Threshold >= t.cluster().Policy.LeastThreshold(n) && successor.Threshold <= n
 	if !sizeOK || !thresholdOK {
 		return refuse(BadRequest,
-			"invalid reshare after provisioning: threshold %d with %d share holders is not allowed; "+
-				"check the minimum with nodectl operator policy",
+			"invalid reshare after provisioning: threshold %d with %d share holders is not allowed",
 			successor.Threshold, n)
 	}
 	for i, holder := range successor.Holders {
@@ -36,8 +36,7 @@ func (t *txn) checkSuccessor(successor *Successor, source *SharingRow) *Error {
 		}
 	}
 	if !isZeroNodeID(successor.Replaced) && !source.hasHolder(successor.Replaced) {
-		return refuse(BadRequest, "invalid reshare after provisioning: the node to replace, %v, holds no DKEK share; "+
-			"nodectl dkek status lists the share holders",
+		return refuse(BadRequest, "invalid reshare after provisioning: the node to replace, %v, holds no DKEK share",
 			successor.Replaced)
 	}
 	return nil
@@ -59,8 +58,8 @@ const parentMustSucceedSince = 3
 func (t *txn) checkParentProvision(req *CeremonyRequest) *Error {
 	parent, ok := t.Ceremony(req.Cites.Ceremony)
 	if !ok || parent.Kind != CeremonyProvision || parent.Hash != req.Cites.Hash {
-		return refuse(NotFound,
-			"the reshare relies on a provision ceremony that was not found: run nodectl dkek reshare instead")
+		return refuse(NotFound, "the reshare relies on a provision ceremony that was not found").
+			WithCause(cause.ReshareUnapproved)
 	}
 	parentReq, err := parseCeremonyRequest(parent.Open)
 	if err != nil {
@@ -71,25 +70,22 @@ func (t *txn) checkParentProvision(req *CeremonyRequest) *Error {
 	parentFailed := parent.Outcome != OutcomeOpen && parent.Outcome != OutcomeSuccess
 	switch {
 	case !parentApproved || parentFailed:
-		return refuse(NotAllowed, "the reshare relies on a provision ceremony that was not approved, or failed: "+
-			"run nodectl dkek reshare instead")
+		return refuse(NotAllowed, "the reshare relies on a provision ceremony that was not approved, or failed").
+			WithCause(cause.ReshareUnapproved)
 	case parentReq.Govern != req.Govern || parentReq.Incarnation != req.Incarnation:
-		return refuse(NotAllowed,
-			"the reshare relies on a provision ceremony whose approval is no longer valid: "+
-				"run nodectl dkek reshare instead")
+		return refuse(NotAllowed, "the reshare relies on a provision ceremony whose approval is no longer valid").
+			WithCause(cause.ReshareUnapproved)
 	case t.now > parent.Expires || req.Expires > parent.Expires:
-		return refuse(Expired,
-			"the reshare relies on a provision ceremony whose approval does not last long enough: "+
-				"run nodectl dkek reshare instead")
+		return refuse(Expired, "the reshare relies on a provision ceremony whose approval does not last long enough").
+			WithCause(cause.ReshareUnapproved)
 	case !parentReq.announcesSuccessor(req):
-		return refuse(NotAllowed, "the reshare relies on a provision ceremony whose approval does not cover it: "+
-			"run nodectl dkek reshare instead")
+		return refuse(NotAllowed, "the reshare relies on a provision ceremony whose approval does not cover it").
+			WithCause(cause.ReshareUnapproved)
 	}
 
 	if t.hasSuccessor(parent.ID) {
 		return refuse(NotAllowed,
-			"the reshare relies on a provision ceremony whose approval another reshare has already used: "+
-				"see nodectl dkek status")
+			"the reshare relies on a provision ceremony whose approval another reshare has already used")
 	}
 	if parent.Outcome != OutcomeSuccess && t.clusterVersion() >= parentMustSucceedSince {
 		return refuse(WrongState,

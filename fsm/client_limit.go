@@ -186,8 +186,7 @@ func (c *Client) setLimits(version uint64, changes ...UseLimit) *Error {
 		isRemoval := change.Count == 0 && change.Hours == nil
 		switch {
 		case isRemoval && !exists:
-			return refuse(NotFound, "client %s has no limit on %s: nodectl client list shows its limits",
-				c.Name, change.Keys)
+			return refuse(NotFound, "client %s has no limit on %s", c.Name, change.Keys)
 		case isRemoval:
 			limits = slices.Delete(limits, i, i+1)
 		case exists:

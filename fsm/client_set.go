@@ -180,8 +180,7 @@ func (b *ClientSet) updatePrefixesAndVerbs(updated *Client) *Error {
 
 	for _, prefix := range b.RemovePrefixes {
 		if !slices.Contains(updated.Prefixes, prefix) {
-			return refuse(NotFound, "client %s has no prefix %.128q: nodectl client list shows its prefixes",
-				updated.Name, prefix)
+			return refuse(NotFound, "client %s has no prefix %.128q", updated.Name, prefix)
 		}
 	}
 	prefixes := slices.DeleteFunc(slices.Clone(updated.Prefixes), func(prefix string) bool {

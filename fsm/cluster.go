@@ -5,6 +5,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
@@ -239,8 +240,8 @@ func (b *Init) apply(t *txn) (Value, *Error) {
 		return Value{}, refuse(NotAllowed, "malformed request: a cluster can be initialised only by its first member")
 	}
 	if _, isOperator := operators.Find(member.Fingerprint); isOperator {
-		return Value{}, refuse(NotAllowed,
-			"a node key cannot also be used as an operator key: generate one with nodectl operator new")
+		return Value{}, refuse(NotAllowed, "a node key cannot also be used as an operator key").
+			WithCause(cause.KeyNotSeparate)
 	}
 	member.Voter = true
 

@@ -5,6 +5,7 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/subject"
 )
 
@@ -19,8 +20,8 @@ type lastingEffect struct {
 	name string
 	// auditActions are the values of [AuditRecord.Action] that indicate the effect.
 	auditActions []string
-	// advice is shown to the user, and describes what to do if the change is unwanted.
-	advice string
+	// cause selects the advice on what to do if the change is unwanted.
+	cause cause.Kind
 	// stillApplies reports whether the change in an audit record may still be in effect. If it is nil,
 	// the change is assumed to be.
 	stillApplies func(*View, *AuditRecord) bool
@@ -50,18 +51,18 @@ var (
 	effectApprovedChange = &lastingEffect{
 		name:         "approved change",
 		auditActions: []string{"operator add", "operator remove", "policy change", "key rule", "key set"},
-		advice:       "check with those who approved the change, and revert it",
+		cause:        cause.UnwantedApprovedChange,
 	}
 	effectMemberRemoved = &lastingEffect{
 		name:         "removed member",
 		auditActions: []string{"member remove"},
-		advice:       "add a node, see docs/tasks/members.md#add-a-node",
+		cause:        cause.UnwantedMemberRemoval,
 	}
 	// effectDeviceRetired is an operator's claim that a device was wiped, is lost or is being kept.
 	effectDeviceRetired = &lastingEffect{
 		name:         "retired device",
 		auditActions: []string{"device erased", "device lost", "device kept"},
-		advice:       "verify for yourself what happened to the device",
+		cause:        cause.UnwantedDeviceRetirement,
 	}
 )
 
@@ -70,20 +71,20 @@ var (
 	effectClientRemoved = &lastingEffect{
 		name:         "removed client",
 		auditActions: []string{"client remove"},
-		advice:       "nodectl client add",
+		cause:        cause.UnwantedClientRemoval,
 		stillApplies: targetClientMissing,
 		newestOnly:   true,
 	}
 	effectClientPermissions = &lastingEffect{
 		name:         "rights",
 		auditActions: []string{"client set"},
-		advice:       "nodectl client set",
+		cause:        cause.UnwantedClientPermissions,
 		stillApplies: targetClientExists,
 	}
 	effectClientLimit = &lastingEffect{
 		name:         "limit",
 		auditActions: []string{"client limit", "client unlimit"},
-		advice:       "nodectl client limit",
+		cause:        cause.UnwantedClientLimit,
 		stillApplies: targetClientExists,
 	}
 )
@@ -93,37 +94,37 @@ var (
 	effectVersionCreated = &lastingEffect{
 		name:         "key",
 		auditActions: []string{"key create", "key rotate"},
-		advice:       "check it with nodectl key show",
+		cause:        cause.UnwantedKey,
 		stillApplies: targetVersionIn(Enabled, Disabled),
 	}
 	effectVersionImported = &lastingEffect{
 		name:         "import",
 		auditActions: []string{"key import"},
-		advice:       "delete it, because whoever imported it may have a copy of the key",
+		cause:        cause.UnwantedImport,
 		stillApplies: targetVersionIn(Enabled, Disabled),
 	}
 	effectVersionExported = &lastingEffect{
 		name:         "export",
 		auditActions: []string{"key export"},
-		advice:       "rotate the key, because anyone with the exported file and the DKEK can recover it",
+		cause:        cause.UnwantedExport,
 		stillApplies: targetVersionIn(Enabled, Disabled),
 	}
 	effectVersionDisabled = &lastingEffect{
 		name:         "disabled key",
 		auditActions: []string{"key disable"},
-		advice:       "nodectl key enable",
+		cause:        cause.UnwantedDisabling,
 		stillApplies: targetVersionIn(Disabled),
 	}
 	effectVersionEnabled = &lastingEffect{
 		name:         "enabled key",
 		auditActions: []string{"key enable"},
-		advice:       "nodectl key disable",
+		cause:        cause.UnwantedEnabling,
 		stillApplies: targetVersionIn(Enabled),
 	}
 	effectVersionUndeleted = &lastingEffect{
 		name:         "undeleted key",
 		auditActions: []string{"key undelete"},
-		advice:       "nodectl key delete",
+		cause:        cause.UnwantedUndeletion,
 		stillApplies: targetVersionIn(Enabled, Disabled),
 	}
 	// effectDeletedByClient is a key deletion that a client requested. It is an effect of the operator
@@ -131,7 +132,7 @@ var (
 	effectDeletedByClient = &lastingEffect{
 		name:         "deleted key",
 		auditActions: []string{"key delete"},
-		advice:       "nodectl key undelete",
+		cause:        cause.UnwantedDeletion,
 		stillApplies: isPendingClientDeletion,
 	}
 	// effectDestroyWaived is a destruction that was declared complete although some devices had not
@@ -139,42 +140,42 @@ var (
 	effectDestroyWaived = &lastingEffect{
 		name:         "waiver",
 		auditActions: []string{"key destroy except"},
-		advice:       "wipe the devices that may still hold it",
+		cause:        cause.UnwantedWaiver,
 		stillApplies: targetVersionIn(DestroyedExcept),
 	}
 	effectKeyLabels = &lastingEffect{
 		name:         "labels",
 		auditActions: []string{"key labels"},
-		advice:       "check them with nodectl key show",
+		cause:        cause.UnwantedKeyLabels,
 		stillApplies: targetVersionIn(Enabled, Disabled),
 	}
 	effectKeyCertificate = &lastingEffect{
 		name:         "certificate",
 		auditActions: []string{"key certificate", "key certificate remove"},
-		advice:       "store the correct certificate, see docs/tasks/keys.md#certificates",
+		cause:        cause.UnwantedKeyCertificate,
 		stillApplies: targetVersionIn(Enabled, Disabled),
 		newestOnly:   true,
 	}
 	effectCertificateIssued = &lastingEffect{
 		name:         "issued certificate",
 		auditActions: []string{"certificate issue"},
-		advice:       "find it with nodectl key certificate list, and revoke it",
+		cause:        cause.UnwantedIssuance,
 	}
 	effectHoldReleased = &lastingEffect{
 		name:         "released certificate",
 		auditActions: []string{"certificate release"},
-		advice:       "revoke it again, see docs/tasks/root-ca.md",
+		cause:        cause.UnwantedHoldRelease,
 	}
 	effectKeyAttestation = &lastingEffect{
 		name:         "attestation",
 		auditActions: []string{"key attestation"},
-		advice:       "verify it against the vendor's root certificate",
+		cause:        cause.UnwantedKeyAttestation,
 		stillApplies: targetVersionIn(Enabled, Disabled),
 	}
 	effectKeySchedule = &lastingEffect{
 		name:         "schedule",
 		auditActions: []string{"key schedule"},
-		advice:       "nodectl key schedule",
+		cause:        cause.UnwantedKeySchedule,
 		stillApplies: targetVersionIn(Enabled, Disabled, Pending), // a pending deletion can still be cancelled
 		newestOnly:   true,
 	}

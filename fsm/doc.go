@@ -78,6 +78,11 @@
 // every node. It depends on which check fails first. The order of a command's checks must therefore
 // not change within a command version.
 //
+// The recorded message is in no digest, and may be reworded. There are two exceptions: the parts that
+// come from package phrase, and the refusals of Client.narrowedTo and Client.intersectedWith, which a
+// restore copies into its plan and its audit records. A message names no command. If the user can do
+// something about a refusal, add a cause with [Error.WithCause].
+//
 // Most internal functions return *Error instead of error. An exported function that returns error
 // tests such a result for nil first, because a nil *Error would become a non-nil error.
 //

@@ -2,6 +2,8 @@ package fsm
 
 import (
 	"fmt"
+
+	"github.com/keycustodian/keycustodian/internal/cause"
 )
 
 // A Code classifies an [Error]. Codes are stored in the replicated state and sent between nodes, so
@@ -50,13 +52,27 @@ func (c Code) Error() string { return string(c) }
 type Error struct {
 	Code    Code   `cbor:"1,keyasint"`
 	Message string `cbor:"2,keyasint"`
+
+	cause error // wraps Code; nil unless set by WithCause
 }
 
 // Error returns the message, prefixed with the name of the package.
 func (e *Error) Error() string { return "fsm: " + e.Message }
 
-// Unwrap returns e.Code, so that [errors.Is] can match it.
-func (e *Error) Unwrap() error { return e.Code }
+// Unwrap returns e.Code or an error that wraps it, so that [errors.Is] can match the code.
+func (e *Error) Unwrap() error {
+	if e.cause != nil {
+		return e.cause
+	}
+	return e.Code
+}
+
+// WithCause sets the cause from which the advice to the user is derived, and returns e. The cause is not stored with
+// the refusal, so a retry that receives a stored result has none.
+func (e *Error) WithCause(kind cause.Kind, operands ...any) *Error {
+	e.cause = kind.Wrap(e.Code, operands...)
+	return e
+}
 
 // refuse returns a refusal with a formatted message. The message can quote untrusted input, is
 // stored with the request's result, and is shown in terminals. refuse therefore truncates it to

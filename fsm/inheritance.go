@@ -8,6 +8,7 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/internal/cause"
 )
 
 // A rebuilt cluster inherits the previous cluster's records of what was removed, destroyed or exposed.
@@ -216,7 +217,7 @@ func (b *Inherit) apply(t *txn) (Value, *Error) {
 	for c := range t.OpenCeremonies() {
 		if c.Kind == CeremonyOperatorChange {
 			return Value{}, refuse(WrongState, "cannot import the previous cluster's records while a policy change is "+
-				"open: to cancel that change, run nodectl ceremony deny %v", c.ID)
+				"open in ceremony %v", c.ID).WithCause(cause.CeremonyConflicts, c.ID)
 		}
 	}
 	if len(b.Batch) == 0 {
@@ -342,8 +343,7 @@ func (v *View) checkNotRebuilding() *Error {
 	if !v.Rebuilding() {
 		return nil
 	}
-	return refuse(WrongState,
-		"the cluster is being rebuilt: to finish, the operators must repeat nodectl cluster setup --from")
+	return refuse(WrongState, "the cluster is being rebuilt").WithCause(cause.RebuildUnfinished)
 }
 
 // checkRebuildRestrictions returns an error if a ceremony request:

@@ -4,6 +4,7 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 )
 
 // This file has the commands that create, rotate, enable, disable and label keys. Each command's
@@ -131,8 +132,8 @@ func (b *KeyCreate) validate(t *txn) *Error {
 			return refuse(NotAllowed, "%s is a weak key type, and must be allowed explicitly with --legacy", b.Type)
 		}
 		if !slices.Contains(t.cluster().Policy.Legacy, b.Type) {
-			return refuse(NotAllowed, "the cluster's policy does not allow keys of type %s: "+
-				"to allow them, use nodectl operator policy --legacy", b.Type)
+			return refuse(NotAllowed, "the cluster's policy does not allow keys of type %s", b.Type).
+				WithCause(cause.TypeNotInPolicy)
 		}
 	}
 
@@ -200,9 +201,7 @@ func (b *KeyRotate) apply(t *txn) (Value, *Error) {
 		return Value{}, err
 	}
 	if !t.TakesVersions(key) { // a deleted key accepts no new versions
-		return Value{}, refuse(WrongState,
-			"key %s is deleted: to rotate it, first run nodectl key undelete, which works until the key is destroyed",
-			b.Name)
+		return Value{}, refuse(WrongState, "key %s is deleted", b.Name).WithCause(cause.RotatesDeletedKey, b.Name)
 	}
 	if t.clusterVersion() >= KeyPermitsSince {
 		if err := t.CheckStaysDisabled(t.caller(), key); err != nil {

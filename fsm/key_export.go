@@ -5,6 +5,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 )
 
 // KeyExport is the part of a ceremony request that specifies which key version a
@@ -58,10 +59,8 @@ func (v *View) findExportVersion(export *KeyExport) (*Version, *Error) {
 	case !version.State.Live(): // destroyed
 		return nil, refuse(WrongState, "%s is %s", versionName(export.Name, export.N), version.State)
 	case v.awaitsRewrapCompletion(version):
-		return nil, refuse(WrongState,
-			"the DKEK is being replaced, and %s is not rewrapped yet: "+
-				"run nodectl dkek rekey",
-			versionName(export.Name, export.N))
+		return nil, refuse(WrongState, "the DKEK is being replaced, and %s is not rewrapped yet",
+			versionName(export.Name, export.N)).WithCause(cause.RekeyDue)
 	case sha256.Sum256(version.Material.Blob) != export.Blob:
 		return nil, refuse(Conflict,
 			"the wrapped key of %s differs from the one in the export request: request the export again",

@@ -76,8 +76,7 @@ func (e KeyPolicyEdit) Apply(policy KeyPolicy) (KeyPolicy, error) {
 
 	for _, client := range e.RemoveClients {
 		if !slices.Contains(policy.Clients, client) {
-			return policy, refuse(NotFound,
-				"client %v is not in the key's list of clients: run nodectl key show to see the list", client)
+			return policy, refuse(NotFound, "client %v is not in the key's list of clients", client)
 		}
 	}
 	policy.Clients = slices.Concat(policy.Clients, e.AddClients) // a copy, which can be modified

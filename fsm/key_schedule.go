@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
@@ -283,7 +284,6 @@ func (v *View) CheckStaysDisabled(caller dkek.Fingerprint, key *Key) *Error {
 			newestDisabled = version.N
 		}
 	}
-	return refuse(WrongState, "key %s is disabled, and rotating it would make it usable again: "+
-		"an operator must run nodectl key enable %s or nodectl key rotate %[1]s",
-		key.Name, versionName(key.Name, newestDisabled))
+	return refuse(WrongState, "key %s is disabled, and rotating it would make it usable again", key.Name).
+		WithCause(cause.RotatesDisabledKey, key.Name, versionName(key.Name, newestDisabled))
 }

@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/internal/cause"
 )
 
 // A txn is the transaction in which one command is applied. It embeds a private copy of the [View],
@@ -88,14 +89,13 @@ func (t *txn) checkAndApply() (Value, *Error) {
 	}
 	if t.command.Body.Kind() != KindInit {
 		if _, ok := t.Cluster(); !ok {
-			return Value{}, refuse(WrongState,
-				"the cluster is not initialised yet: initialise it first with nodectl cluster setup")
+			return Value{}, refuse(WrongState, "the cluster is not initialised yet").WithCause(cause.NotInitialised)
 		}
 	}
 	if minVersion := t.command.minVersion(); minVersion > t.clusterVersion() {
 		return Value{}, refuse(WrongState, "this feature is unavailable until the cluster is upgraded (command kind "+
-			"%d needs command version %d, the cluster is at %d): upgrade every node, then run nodectl cluster upgrade",
-			t.command.Body.Kind(), minVersion, t.clusterVersion())
+			"%d needs command version %d, the cluster is at %d)",
+			t.command.Body.Kind(), minVersion, t.clusterVersion()).WithCause(cause.CommandVersionTooLow)
 	}
 	if err := t.command.Workload.validate(); err != nil {
 		return Value{}, err

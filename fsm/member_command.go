@@ -4,6 +4,7 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
@@ -93,7 +94,7 @@ func (t *txn) checkRemainingHolders(m *Member) *Error {
 	holdsNeededFormerShare := ok && t.RewrapDue() && former.hasHolder(m.ID)
 	if holdsNeededFormerShare && t.countRemainingHolders(former, m.ID) < former.Plan.Threshold {
 		return refuse(WrongState, "removing %s would leave too few shares of the former DKEK: "+
-			"rewrap the keys first (nodectl dkek rekey)", m.Name)
+			"rewrap the keys first", m.Name).WithCause(cause.RekeyDue)
 	}
 
 	current, ok := t.ProvenSharing() // the current sharing, if the cluster has a DKEK
@@ -101,9 +102,9 @@ func (t *txn) checkRemainingHolders(m *Member) *Error {
 		return nil
 	}
 	if remaining := t.countRemainingHolders(current, m.ID); remaining < current.Plan.Threshold {
-		return refuse(WrongState, "removing %s would leave only %s of DKEK shares (epoch %d), but %d are needed: "+
-			"reshare to the other members first (nodectl dkek reshare)",
-			m.Name, words.Count(remaining, "holder"), current.Plan.Epoch, current.Plan.Threshold)
+		return refuse(WrongState, "removing %s would leave only %s of DKEK shares (epoch %d), but %d are needed",
+			m.Name, words.Count(remaining, "holder"), current.Plan.Epoch, current.Plan.Threshold).
+			WithCause(cause.HolderNeeded)
 	}
 	return nil
 }
@@ -126,9 +127,8 @@ func (t *txn) checkRemainingShares(m *Member) *Error {
 		}
 	}
 	if remaining < current.Plan.Threshold {
-		return refuse(WrongState,
-			"removing %s would leave only %s of the DKEK, but %d are needed: run nodectl dkek reshare first",
-			m.Name, words.Count(remaining, "readable share"), current.Plan.Threshold)
+		return refuse(WrongState, "removing %s would leave only %s of the DKEK, but %d are needed",
+			m.Name, words.Count(remaining, "readable share"), current.Plan.Threshold).WithCause(cause.ReshareDue)
 	}
 	return nil
 }

@@ -5,6 +5,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
+	"github.com/keycustodian/keycustodian/internal/cause"
 )
 
 // This file determines on which DKEKs the result of a merge depends, and selects the blobs accordingly.
@@ -152,8 +153,8 @@ func (m *merger) abandonsRekey(state *View, kcv dkek.KCV) bool {
 // checkNoRekeyDue refuses a newly generated version while [Cluster.RekeyDue] is set.
 func (v *View) checkNoRekeyDue() *Error {
 	if v.clusterRow.RekeyDue {
-		return refuse(WrongState, "cannot generate keys: the cluster was restored with a DKEK that had been replaced; "+
-			"replace it again with nodectl cluster change --rekey")
+		return refuse(WrongState, "cannot generate keys: the cluster was restored with a DKEK that had been replaced").
+			WithCause(cause.RekeyDue)
 	}
 	return nil
 }

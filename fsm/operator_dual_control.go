@@ -232,9 +232,7 @@ func (t *txn) checkOpenPermits(permit *Permit, isOperator bool) *Error {
 			continue
 		}
 		if other.Permit.Covers(permit) {
-			return refuse(Exists,
-				"ceremony %v is already open for the same change: wait for its approvals (see nodectl ceremony show)",
-				ceremony.ID)
+			return refuse(Exists, "ceremony %v is already open for the same change: wait for its approvals", ceremony.ID)
 		}
 		if other.Permit.By == permit.By {
 			byRequester++

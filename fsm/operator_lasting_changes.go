@@ -5,6 +5,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/subject"
 )
 
@@ -17,7 +18,7 @@ import (
 type LastingChange struct {
 	Effect string       // the name of the kind of change (see [lastingEffect]), such as "schedule"
 	Target string       // what was changed, such as the name of a key or a client
-	Advice string       // what to do if the change is unwanted
+	Cause  cause.Kind   // selects the advice on what to do if the change is unwanted
 	Record *AuditRecord // the audit record of the change, or nil if there is none
 	By     Author       // the operator or client that made the change; zero if Record is nil
 }
@@ -70,7 +71,7 @@ func LastingChanges(v *View, matches func(*Attribution) bool) iter.Seq[LastingCh
 			change := LastingChange{
 				Effect: effect.name,
 				Target: record.Target,
-				Advice: effect.advice,
+				Cause:  effect.cause,
 				Record: record,
 				By:     author,
 			}
@@ -96,7 +97,7 @@ func (v *View) yieldUnauditedSchedules(audited map[effectOnTarget]bool, yield fu
 		if !ok || audited[effectOnTarget{effectKeySchedule, key.Name}] {
 			continue
 		}
-		change := LastingChange{Effect: effectKeySchedule.name, Target: key.Name, Advice: effectKeySchedule.advice}
+		change := LastingChange{Effect: effectKeySchedule.name, Target: key.Name, Cause: effectKeySchedule.cause}
 		if !yield(change) {
 			return
 		}

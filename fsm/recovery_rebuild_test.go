@@ -2,11 +2,11 @@ package fsm_test
 
 import (
 	"errors"
-	"strings"
 	"testing"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 )
 
 func (l *lab) rebuildInit(rebuilding bool, from ...dkek.ClusterID) *fsm.Init {
@@ -40,7 +40,7 @@ func TestARebuildOnlyImports(t *testing.T) {
 	waits := func(body fsm.Body) {
 		t.Helper()
 		err := fsm.Validate(l.machine.State(), l.as(first, first, body))
-		if !errors.Is(err, fsm.WrongState) || !strings.Contains(err.Error(), "setup --from") {
+		if !errors.Is(err, fsm.WrongState) || cause.Of(err) != cause.RebuildUnfinished {
 			t.Errorf("%T: %v", body, err)
 		}
 	}

@@ -8,6 +8,7 @@ import (
 	"github.com/fxamacker/cbor/v2"
 
 	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/internal/cause"
 )
 
 // This file contains the parts of [Recover] that deal with discarded log entries, mainly for a restore
@@ -138,10 +139,8 @@ func (v *View) checkSharingCoversKeys(later *dkek.Plan, laterKCV dkek.KCV) *Erro
 		return refuse(Conflict,
 			"the shares do not belong to the DKEK that the backup uses: check that the backup is from this cluster")
 	}
-	return refuse(Conflict,
-		"the backup's keys need the DKEK %v, which was replaced and retired: use a backup from after the rekey; "+
-			"or import this one into a new cluster with share files of that DKEK (nodectl key import-backup)",
-		neededKCV)
+	return refuse(Conflict, "the backup's keys need the DKEK %v, which was replaced and retired", neededKCV).
+		WithCause(cause.BackupPredatesRekey)
 }
 
 // sharingsToRestore validates b.Sharing against the statement, and returns the sharings that the

@@ -4,6 +4,7 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
@@ -195,14 +196,14 @@ func (v *View) RekeyObstacles() (obstacles []*Error) {
 	former := current.Plan.Former
 	if former.RetainsShares() {
 		obstacles = append(obstacles, refuse(WrongState,
-			"the DKEK %v, which the previous rekey replaced, is not retired yet: run nodectl dkek reshare --retire",
-			former.KCV))
+			"the DKEK %v, which the previous rekey replaced, is not retired yet", former.KCV).
+			WithCause(cause.RetirementDue))
 	} else {
 		for member := range v.Members() {
 			if v.hasUnerasedFormerShare(member, former) {
-				obstacles = append(obstacles, refuse(WrongState, "member %s has not yet erased its share of the "+
-					"retired DKEK: bring it back online, remove it, or run nodectl dkek reshare --retire again",
-					member.Name))
+				obstacles = append(obstacles, refuse(WrongState,
+					"member %s has not yet erased its share of the retired DKEK", member.Name).
+					WithCause(cause.FormerShareUnerased))
 			}
 		}
 	}
@@ -267,9 +268,9 @@ func (v *View) checkCanRetireDKEK(plan *dkek.Plan) *Error {
 	counts := v.RekeyCounts()
 	switch {
 	case v.RewrapDue() || counts.NotRewrapped > 0:
-		return refuse(WrongState, "the keys are not rewrapped yet: run nodectl dkek rekey")
+		return refuse(WrongState, "the keys are not rewrapped yet").WithCause(cause.RekeyDue)
 	case counts.FormerBlobs > 0 || len(v.MembersWithFormerDKEK()) > 0:
-		return refuse(WrongState, "some devices or wrapped keys still use the former DKEK: run nodectl dkek rekey")
+		return refuse(WrongState, "some devices or wrapped keys still use the former DKEK").WithCause(cause.RekeyDue)
 	}
 	for member := range v.Members() {
 		if v.hasUnerasedFormerShare(member, plan.Former) && plan.HolderIndex(member.ID) < 0 {
@@ -294,8 +295,8 @@ func (v *View) checkRekeyActivation(sharing *SharingRow) *Error {
 	_, hasFormer := v.FormerSharing()
 	retires := hasFormer && hasRetiredFormer(&sharing.Plan)
 	if retires && (v.RewrapDue() || v.RekeyCounts().NotRewrapped > 0) {
-		return refuse(WrongState,
-			"cannot retire the former DKEK, because a key needs it again: run nodectl dkek rekey to rewrap the key")
+		return refuse(WrongState, "cannot retire the former DKEK, because a key needs it again").
+			WithCause(cause.RekeyDue)
 	}
 	return nil
 }

@@ -6,6 +6,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 )
 
@@ -72,9 +73,8 @@ func (t *txn) prepareRewrap(request *CeremonyRequest, ceremony *Ceremony) *Error
 		return refuse(WrongState, "no keys need to be rewrapped under a new DKEK")
 	case request.Source != t.cluster().Proven || request.Rewrap.Former != former.Ref():
 		// Proven refers to the current sharing.
-		return refuse(Conflict,
-			"the rewrap request does not match the shares of the current and former DKEKs: "+
-				"run nodectl dkek rekey again")
+		return refuse(Conflict, "the rewrap request does not match the shares of the current and former DKEKs").
+			WithCause(cause.RekeyDue)
 	case !slices.Contains(ceremony.Recipients, request.Rewrap.Writer):
 		return refuse(BadRequest,
 			"malformed rewrap request: the node that rewraps the keys must be a recipient of the shares")

@@ -70,8 +70,7 @@ func (r KeyRule) validate(set OperatorSet) *Error {
 	}
 	for _, approver := range r.Approvers {
 		if operator, ok := set.Find(approver.Fingerprint()); !ok || operator.Name != approver.Name {
-			return refuse(NotAllowed,
-				"approver %.63q is not an operator: check the name with nodectl operator list", approver.Name)
+			return refuse(NotAllowed, "approver %.63q is not an operator", approver.Name)
 		}
 	}
 	// Some operator must be able to get a change of the rule approved. Spare returns the number of

@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+
+	"github.com/keycustodian/keycustodian/internal/cause"
 )
 
 // This file checks ceremonies against the approval rule of their key ([KeyRule]), and changes that
@@ -53,15 +55,14 @@ func (t *txn) tooFewApproversError(rule KeyRule, set OperatorSet) *Error {
 	includingExpired := t.ApproversAt(rule, set, beforeAnyExpiry)
 	switch {
 	case len(includingExpired) >= rule.Approvals:
-		return refuse(WrongState, "too many of the key's approvers have expired (renew them with nodectl client set "+
-			"--valid-for): the key needs %s", rule)
+		return refuse(WrongState, "too many of the key's approvers have expired: the key needs %s", rule).
+			WithCause(cause.ApproversExpired)
 	case len(rule.Clients) > 0:
-		return refuse(WrongState, "too few approvers of the key are left (add them again with nodectl client add or "+
-			"operator add): the key needs %s", rule)
+		return refuse(WrongState, "too few approvers of the key are left: the key needs %s", rule).
+			WithCause(cause.ApproversRemoved)
 	}
-	return refuse(WrongState,
-		"too few approvers of the key are still operators (add them again with nodectl operator add): the key needs %s",
-		rule)
+	return refuse(WrongState, "too few approvers of the key are still operators: the key needs %s", rule).
+		WithCause(cause.ApproversRemoved)
 }
 
 // checkKeyRuleRequest checks whether a ceremony of kind [CeremonyKeyRule] may be opened. The proposed
@@ -76,9 +77,7 @@ func (t *txn) checkKeyRuleRequest(request *CeremonyRequest, _ *Ceremony) *Error 
 	for _, approver := range request.Change.Rule.Clients {
 		client, ok := t.Client(approver.Fingerprint())
 		if !ok || client.Role != RoleApprover || client.Name != approver.Name {
-			return refuse(NotAllowed,
-				"%s is not a client with the role %s: check the name and role with nodectl client list",
-				approver.Name, RoleApprover)
+			return refuse(NotAllowed, "%s is not a client with the role %s", approver.Name, RoleApprover)
 		}
 		if err := t.checkClientNotExpired(approver.Fingerprint()); err != nil {
 			return err

@@ -243,8 +243,7 @@ func (t *txn) checkOpenKeyUses(use *KeyUse) *Error {
 		}
 		if other.Use.Equal(use) {
 			return refuse(Exists,
-				"ceremony %v is already open for the same operation: "+
-					"wait for its approvals (see nodectl ceremony show)", ceremony.ID)
+				"ceremony %v is already open for the same operation: wait for its approvals", ceremony.ID)
 		}
 		total++
 		if other.Use.By == use.By {

@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/internal/cause"
 )
 
 // A faulty or malicious dealer can deal shares that do not yield the DKEK, so a new sharing must be
@@ -316,8 +317,8 @@ func VerifyReports(sharing *dkek.Sharing, kcv dkek.KCV, reports []Signed, keysOf
 	}
 	for _, holder := range sharing.Plan.Holders {
 		if !reporters[holder.Node] {
-			return refuse(WrongState,
-				"holder %v has not verified the shares itself: run nodectl dkek drill at that node", holder.Node)
+			return refuse(WrongState, "holder %v has not verified the shares itself", holder.Node).
+				WithCause(cause.SharesUntested, holder.Node)
 		}
 	}
 	return nil

@@ -1,12 +1,14 @@
 package fsm
 
+import "github.com/keycustodian/keycustodian/internal/cause"
+
 // A Quota is a cluster-wide limit on the number of items of one sort, together with their current
 // number. The same Quota produces both the refusal when the limit is reached and the warning in the
 // cluster's status shortly before, so the two agree.
 type Quota struct {
-	What         string // the name of the items, in the plural, such as "clients"
-	Count, Limit int    // the current and the maximum number of items
-	Remedy       string // advice for the operator on what to do when the limit is reached
+	What         string     // the name of the items, in the plural, such as "clients"
+	Count, Limit int        // the current and the maximum number of items
+	Cause        cause.Kind // selects the advice for when the limit is reached; it has no operands
 }
 
 // Quotas returns the quotas that a cluster can gradually use up. For the limit on the versions of
@@ -27,7 +29,7 @@ func (q Quota) checkCapacity() *Error {
 	if q.Count < q.Limit {
 		return nil
 	}
-	return refuse(TooMany, "the cluster has reached its limit of %d %s: %s", q.Limit, q.What, q.Remedy)
+	return refuse(TooMany, "the cluster has reached its limit of %d %s", q.Limit, q.What).WithCause(q.Cause)
 }
 
 // keyQuota returns the quota of keys. A destroyed key retains its row, so that its name is not reused.
@@ -37,10 +39,10 @@ func (v *View) keyQuota() Quota {
 	q := Quota{What: "keys", Limit: MaxKeys}
 	if v.clusterVersion() < liveOnlyLimitsSince {
 		q.Count = v.Count(TableKeys)
-		q.Remedy = "destroyed keys also count until all nodes are upgraded"
+		q.Cause = cause.TooManyKeyRows
 	} else {
 		q.Count = v.LiveKeys()
-		q.Remedy = "delete unused keys (nodectl key delete); a key counts until its deletion delay (--after) has passed"
+		q.Cause = cause.TooManyKeys
 	}
 	return q
 }
@@ -48,18 +50,17 @@ func (v *View) keyQuota() Quota {
 // clientQuota returns the quota of clients. An expired client counts until it is removed.
 func (v *View) clientQuota() Quota {
 	return Quota{
-		What:   "clients",
-		Count:  v.Count(TableClients),
-		Limit:  MaxClients,
-		Remedy: "remove unused clients (nodectl client remove), or let several programs share one client",
+		What:  "clients",
+		Count: v.Count(TableClients),
+		Limit: MaxClients,
+		Cause: cause.TooManyClients,
 	}
 }
 
 // joinTokenQuota returns the quota of the join tokens that have not expired at the log time now,
 // which is in Unix milliseconds.
 func (v *View) joinTokenQuota(now int64) Quota {
-	q := Quota{What: "tokens", Limit: MaxJoinTokens,
-		Remedy: "remove an unused join token (nodectl cluster token remove)"}
+	q := Quota{What: "tokens", Limit: MaxJoinTokens, Cause: cause.TooManyJoinTokens}
 	for token := range v.Tokens() {
 		if token.Expires >= now {
 			q.Count++
@@ -72,7 +73,7 @@ func (v *View) joinTokenQuota(now int64) Quota {
 // limits, such as requests to approve key operations. Otherwise one client could use up the quota,
 // and prevent the operators from opening a ceremony.
 func (v *View) openCeremonyQuota() Quota {
-	q := Quota{What: "open ceremonies", Limit: MaxOpenCeremonies, Remedy: "close or deny one (nodectl ceremony deny)"}
+	q := Quota{What: "open ceremonies", Limit: MaxOpenCeremonies, Cause: cause.TooManyCeremonies}
 	for c := range v.OpenCeremonies() {
 		if !v.hasSeparateQuota(c.Kind) {
 			q.Count++
@@ -81,27 +82,23 @@ func (v *View) openCeremonyQuota() Quota {
 	return q
 }
 
-// lifetimeQuotaRemedy is the advice for the quotas of tables from which rows are never removed.
-const lifetimeQuotaRemedy = "this limit applies to the cluster's whole lifetime; " +
-	"to exceed it, move the keys to a new cluster (nodectl key import-backup)"
-
 // operatorChangeQuota returns the quota of changes to the operator set or the cluster's policy. The
 // initial set counts as one change.
 func (v *View) operatorChangeQuota() Quota {
 	return Quota{
-		What:   "changes of operators",
-		Count:  v.Count(TableGoverns),
-		Limit:  MaxOperatorChanges,
-		Remedy: lifetimeQuotaRemedy,
+		What:  "changes of operators",
+		Count: v.Count(TableGoverns),
+		Limit: MaxOperatorChanges,
+		Cause: cause.TooManyChanges,
 	}
 }
 
 // ruleChangeQuota returns the quota of changes to the approval rules of all keys together.
 func (v *View) ruleChangeQuota() Quota {
 	return Quota{
-		What:   "changes of rules",
-		Count:  v.Count(TableRules),
-		Limit:  MaxRuleChanges,
-		Remedy: lifetimeQuotaRemedy,
+		What:  "changes of rules",
+		Count: v.Count(TableRules),
+		Limit: MaxRuleChanges,
+		Cause: cause.TooManyChanges,
 	}
 }

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
@@ -94,8 +95,7 @@ func checkUTF8(pin *Secret) (err error) {
 	}
 	pin.With(func(p []byte) {
 		if !secret.IsUTF8(p) {
-			err = fmt.Errorf("%w: the PIN must be UTF-8: keep its file unchanged, "+
-				"and pass it as the old PIN to nodectl device pin change", ErrBadPINFormat)
+			err = cause.PINNotUTF8.New("%w: the PIN must be UTF-8", ErrBadPINFormat)
 		}
 	})
 	return err

@@ -4,10 +4,10 @@ package drivers
 
 import (
 	"context"
-	"fmt"
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/enrol"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
@@ -42,8 +42,7 @@ func (e enrolment) check(ctx context.Context, device hsm.Device) error {
 		return err
 	}
 	if err := e.record.Check(info); err != nil {
-		return fmt.Errorf(
-			"%s: %w: enrol this device (nodectl device enroll) and specify the new file in the device URI", e.path, err)
+		return cause.EnrolmentMismatch.New("%s: %w", e.path, err)
 	}
 	return nil
 }

@@ -12,6 +12,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/pkcs11"
+	"github.com/keycustodian/keycustodian/internal/cause"
 )
 
 // openPKCS11 opens a token through its vendor's module. rest is the URI without its scheme. In
@@ -22,9 +23,8 @@ func openPKCS11(ctx context.Context, rest string, _ *hsm.Secret, mode openMode) 
 		return hsm.Token{}, err
 	}
 	if mode == modeWait && options.Serial == "" {
-		return hsm.Token{}, errors.New(
-			"a node's PKCS#11 URI must specify the token's serial, because provisioning changes its label: " +
-				"run nodectl device list --local --module PATH to find the URI")
+		return hsm.Token{}, cause.TokenSerialMissing.New(
+			"a node's PKCS#11 URI must specify the token's serial, because provisioning changes its label")
 	}
 	// A missing module is a configuration error, so report it immediately even in modeWait.
 	if _, err := os.Stat(options.Module); err != nil {

@@ -14,6 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/enrol"
 	"github.com/keycustodian/keycustodian/hsm/pcsc"
 	"github.com/keycustodian/keycustodian/hsm/smartcard"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/phrase"
 )
 
@@ -148,8 +149,8 @@ func parseSerial(path string) (serial string, err error) {
 	for attribute := range strings.SplitSeq(path, ";") {
 		name, value, _ := strings.Cut(attribute, "=")
 		if name != "serial" || value == "" || serial != "" {
-			return "", errors.New("the URI must identify the card by its serial alone, " +
-				"as in smartcard-hsm:serial=DENK0100000 (run nodectl device list --local to find it)")
+			return "", cause.CardSerialMissing.New(
+				"the URI must identify the card by its serial alone, as in smartcard-hsm:serial=DENK0100000")
 		}
 		serial = value
 	}

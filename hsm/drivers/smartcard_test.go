@@ -19,6 +19,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/enrol"
 	"github.com/keycustodian/keycustodian/hsm/pcsc"
 	"github.com/keycustodian/keycustodian/hsm/pcsc/pcsctest"
+	"github.com/keycustodian/keycustodian/internal/cause"
 )
 
 // blankCard puts a blank card into the n-th reader, and waits until the driver finds it there.
@@ -116,7 +117,7 @@ func enrolled(t *testing.T, uri, folder string) {
 	other.Firmware = "0.1"
 	must(t, enrol.NewRecord(other, time.Now(), results).Write(filepath.Join(folder, "other")))
 	_, err = drivers.Open(t.Context(), uri+"&enrolment="+folder+"/other")
-	if !errors.Is(err, enrol.ErrOtherDevice) || !strings.Contains(err.Error(), "nodectl device enroll") {
+	if !errors.Is(err, enrol.ErrOtherDevice) || cause.Of(err) != cause.EnrolmentMismatch {
 		t.Errorf("an enrolment of another firmware: %v", err)
 	}
 	if _, err = drivers.Open(t.Context(), uri+"&enrolment="+folder+"/none"); !errors.Is(err, os.ErrNotExist) {

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 	"github.com/keycustodian/keycustodian/internal/text/textfile"
 )
@@ -121,17 +122,14 @@ func Load(path string) (Record, error) {
 func Parse(content []byte) (Record, error) {
 	var r Record
 	if len(content) > maxRecordSize {
-		return r, fmt.Errorf(
-			"invalid enrolment file: longer than %d bytes; specify a file written by nodectl device enroll",
-			maxRecordSize)
+		return r, cause.EnrolmentInvalid.New("invalid enrolment file: longer than %d bytes", maxRecordSize)
 	}
 	if err := textfile.JSON(content, &r, false /* strict */); err != nil {
 		return Record{}, fmt.Errorf("invalid enrolment file: %w", err)
 	}
 	if r.Format != recordFormat || r.Kind == "" || r.Serial == "" {
-		return Record{}, errors.New(
-			"invalid enrolment file: format 1, a device kind and a serial are required; " +
-				"specify a file written by nodectl device enroll")
+		return Record{}, cause.EnrolmentInvalid.New(
+			"invalid enrolment file: format 1, a device kind and a serial are required")
 	}
 	switch r.PINExport {
 	case "":

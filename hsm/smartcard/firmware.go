@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 )
 
@@ -73,8 +74,7 @@ func (d *Device) checkCanGenerate(op string, t hsm.KeyType) error {
 		return d.fail(op, hsm.ErrUnsupported,
 			fmt.Sprintf("firmware %s cannot restore wrapped %s keys: %s", d.version, t, firmwareUpdateHint))
 	case len(d.options.Types) == 0:
-		return d.fail(op, hsm.ErrUnsupported,
-			"this card has no enrolled key types: run nodectl device enroll, and add enrolment=FILE to the card's URI")
+		return cause.NotEnrolled.Wrap(d.fail(op, hsm.ErrUnsupported, "this card has no enrolled key types"))
 	}
 	return d.fail(op, hsm.ErrUnsupported,
 		fmt.Sprintf("this card cannot generate and restore %s keys, only %v", t, c.Types))

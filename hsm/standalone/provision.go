@@ -7,6 +7,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 )
 
 // Provision initialises an empty device, loads key into it as its DKEK, and leaves it logged in. token is the device
@@ -64,9 +65,9 @@ func Provision(ctx context.Context, token hsm.Token, key *hsm.Secret) error {
 	// the driver cannot list.
 	mayHaveDomains := info.Kind == "smartcard-hsm" && info.State == hsm.NoBackup
 	if len(objects) > 0 || hasShares || mayHaveDomains {
-		return fmt.Errorf("standalone: provision: %w: the device may be in use, so nothing was erased. "+
-			"It contains keys, other objects or shares of a different DKEK, or another program has set it up. "+
-			"If you need nothing in it and want to erase it, run nodectl device init", hsm.ErrWrongState)
+		return cause.DeviceNotBlank.New("standalone: provision: %w: the device may be in use, so nothing was erased. "+
+			"It contains keys, other objects or shares of a different DKEK, or another program has set it up",
+			hsm.ErrWrongState)
 	}
 	return initialiseWithDKEK(ctx, token, info.Label, pin, key) // a URI may identify the device by its label
 }

@@ -102,5 +102,5 @@ func CardAdvice(maker string) string {
 	if !strings.Contains(maker, "CardContact") {
 		return ""
 	}
-	return "; for this card, use the URI smartcard-hsm:serial=SERIAL (see nodectl device list --local)"
+	return "; for this card, use the URI smartcard-hsm:serial=SERIAL"
 }

@@ -8,6 +8,8 @@ import (
 	"errors"
 	"fmt"
 	"time"
+
+	"github.com/keycustodian/keycustodian/internal/cause"
 )
 
 // maxWarningPeriod limits how long before its expiry a certificate causes a warning.
@@ -103,7 +105,7 @@ func TLSCertificate(key crypto.Signer, der [][]byte) (tls.Certificate, error) {
 		return tls.Certificate{}, err
 	}
 	if len(chain) == 0 {
-		return tls.Certificate{}, errors.New("the key has no certificate: store one with nodectl key certificate set")
+		return tls.Certificate{}, cause.NoCertificateStored.New("the key has no certificate")
 	}
 	return tls.Certificate{Certificate: der, PrivateKey: key, Leaf: chain[0]}, nil
 }

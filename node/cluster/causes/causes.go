@@ -57,6 +57,24 @@ func FromRefusal(code api.Code, message string) api.Cause {
 	return ""
 }
 
+// hintSeparator precedes the hint in the message of an error that one node sends to another. Their protocol has no
+// field for a hint, and a node that does not split the message shows all of it.
+const hintSeparator = "; hint: "
+
+// JoinHint returns the message under which an error is sent to another node. The hint may be empty.
+func JoinHint(message, hint string) string {
+	if hint == "" {
+		return message
+	}
+	return message + hintSeparator + hint
+}
+
+// SplitHint is the inverse of [JoinHint].
+func SplitHint(joined string) (message, hint string) {
+	message, hint, _ = strings.Cut(joined, hintSeparator)
+	return message, hint
+}
+
 // FromWeakness returns the cause of a device's weakness in the replicated state, or "" if it has none.
 func FromWeakness(weakness string) api.Cause {
 	if weakness == phrase.SealBesideDevice {

@@ -16,6 +16,11 @@ var advice = join(
 	table{cause.Other: "%s"},
 
 	nodeAdvice,
+	deviceAdvice,
+	changeAdvice,
+	shareAdvice,
+	ceremonyAdvice,
+	stateAdvice,
 
 	operatorAdvice,
 

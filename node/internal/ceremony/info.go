@@ -9,6 +9,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
@@ -92,7 +93,7 @@ func (m *Manager) buildInfo(view *fsm.View, row *fsm.Ceremony) (*Info, error) {
 		defer r.mu.Unlock()
 		info.Doing = r.activity
 		if r.lastErr != nil {
-			info.Trouble = r.lastErr.Error()
+			info.Trouble = hints.Explain(r.lastErr)
 		}
 	}
 	return info, nil

@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/cluster/plainkey"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/device"
@@ -168,7 +169,7 @@ func (m *Manager) handleImportKeys(ctx context.Context, _ *fsm.Member, call impo
 	// Decrypt the keys now only to reject wrong ones while the sender is still waiting.
 	keys, err := m.decryptImportKeys(row, request, call.Sealed)
 	if errors.Is(err, ErrLost) {
-		err = &fsm.Error{Code: fsm.WrongState, Message: api.Plain(err.Error())}
+		err = &fsm.Error{Code: fsm.WrongState, Message: api.Plain(hints.Explain(err))}
 	}
 	if err != nil {
 		return local.Empty{}, err
@@ -279,7 +280,7 @@ func (r *runner) commitImportKeysAndClose(ctx context.Context, terms *fsm.Import
 func abortIfPermanent(err error) error {
 	isRefusal := errors.As(err, new(*fsm.Error)) && !errors.Is(err, replog.ErrOutcomeUnknown)
 	if isRefusal || errors.Is(err, hsm.ErrUnsupported) {
-		return &approval.AbortError{Detail: api.Plain(err.Error())}
+		return &approval.AbortError{Detail: api.Plain(hints.Explain(err))}
 	}
 	return err
 }

@@ -10,6 +10,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/internal/local"
@@ -139,7 +140,7 @@ func (m *Manager) selectTargetDevice(ctx context.Context, req PrepareRequest) (h
 	if req.Scratch {
 		info, err := m.scratch.identifyDevice(ctx)
 		if errors.Is(err, errScratchBusy) {
-			err = &fsm.Error{Code: fsm.WrongState, Message: api.Plain(err.Error())}
+			err = &fsm.Error{Code: fsm.WrongState, Message: api.Plain(hints.Explain(err))}
 		}
 		return info, err
 	}
@@ -149,7 +150,7 @@ func (m *Manager) selectTargetDevice(ctx context.Context, req PrepareRequest) (h
 		name := m.node.Name()
 		return info, &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
 			"the device of %s does not respond: %s: repair or replace it; see nodectl device info --node %s",
-			name, api.Plain(err.Error()), name)}
+			name, api.Plain(hints.Explain(err)), name)}
 	}
 	if req.KeyImport {
 		return info, nil
@@ -199,7 +200,7 @@ func deviceRefusalError(ctx context.Context, err error) error {
 	case errors.As(err, &abortErr):
 		return &fsm.Error{Code: fsm.WrongState, Message: abortErr.Detail}
 	case device.IsPINError(err):
-		return &fsm.Error{Code: fsm.WrongState, Message: api.Plain(err.Error())}
+		return &fsm.Error{Code: fsm.WrongState, Message: api.Plain(hints.Explain(err))}
 	}
 	return ctx.Err()
 }
@@ -224,7 +225,7 @@ func (m *Manager) checkDeviceNeedsDKEK(ctx context.Context) error {
 				"Only if both PIN and SO-PIN are lost, stop the node, "+
 				"erase the device by hand (delete a software device's file, or reset a token with its own tool), "+
 				"start the node and try again (%.200s)",
-			m.node.Name(), api.Plain(err.Error()))}
+			m.node.Name(), api.Plain(hints.Explain(err)))}
 	}
 	if !m.device.HasDKEK(ctx, current.KCV) {
 		return nil

@@ -14,6 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/cluster/safety"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/device"
@@ -150,14 +151,14 @@ func (m *Manager) checkNextRekeyStep(
 		facts := m.survey.FactsWithKeyNames(view)
 		check.Warnings = append(facts.RekeyBlockers(), facts.RefillOutages()...)
 		if err := m.checkRewrapShares(ctx, view); err != nil {
-			check.Obstacles = []string{err.Message}
+			check.Obstacles = []string{api.Plain(hints.Explain(err))}
 		}
 	}
 
 	// The rewrap still lies ahead, so it needs a writer and a checker.
 	hosts, err := m.selectRewrapHosts(view, writer, checker) // the writer, then the checker
 	if err != nil {
-		check.Obstacles = append(check.Obstacles, err.Message)
+		check.Obstacles = append(check.Obstacles, api.Plain(hints.Explain(err)))
 	}
 	if len(hosts) > 0 {
 		check.Writer = hosts[0]
@@ -173,7 +174,7 @@ func (m *Manager) checkNextRekeyStep(
 func (m *Manager) checkRekeyReprovision(ctx context.Context, view *fsm.View) (check RekeyCheck) {
 	current, _ := view.ProvenSharing()
 	if err := m.checkSharesAvailable(ctx, current); err != nil {
-		return RekeyCheck{Obstacles: []string{err.Message}}
+		return RekeyCheck{Obstacles: []string{api.Plain(hints.Explain(err))}}
 	}
 
 	facts := m.survey.FactsWithKeyNames(view)
@@ -230,7 +231,7 @@ func (m *Manager) findRekeyObstacles(
 	ctx context.Context, view *fsm.View,
 ) (obstacles, missingShares, warnings []string) {
 	for _, err := range view.RekeyObstacles() {
-		obstacles = append(obstacles, err.Message)
+		obstacles = append(obstacles, api.Plain(hints.Explain(err)))
 	}
 	current, ok := view.ProvenSharing()
 	if !ok || current.Plan.Former.RetainsShares() {
@@ -368,7 +369,7 @@ func (m *Manager) queryRekeyCheck(
 		err = m.node.CallMember(ctx, member.ID, MethodRekeyCheck, request, &response)
 	}
 	if err != nil && (request.RunTrial || hasHardwareDevice(member)) {
-		response.Obstacle = "cannot query the node about its device: " + api.Plain(err.Error())
+		response.Obstacle = "cannot query the node about its device: " + api.Plain(hints.Explain(err))
 	}
 	// The text may come from another member, so sanitise it before operators see it.
 	response.Obstacle = api.OneLine(text.Truncate(response.Obstacle, fsm.MaxReasonLen))
@@ -427,7 +428,7 @@ func describeRekeyObstacle(err error) string {
 		obstacles = append(obstacles, "the same applies to "+copiesErr.Others)
 	}
 	if err != nil && obstacles == nil {
-		obstacles = append(obstacles, api.Plain(device.RedactPINPath(err).Error()))
+		obstacles = append(obstacles, api.Plain(hints.Explain(device.RedactPINPath(err))))
 	}
 	return strings.Join(obstacles, "; ")
 }

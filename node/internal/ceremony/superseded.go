@@ -69,6 +69,7 @@ func (m *Manager) explainConflict(ctx context.Context, view *fsm.View, req *fsm.
 	if _, superseded := m.latestViewIfSuperseded(ctx, view); !superseded {
 		return err
 	}
-	const advice = "; the DKEK shares were replaced in the meantime: open the ceremony again"
-	return &fsm.Error{Code: stateErr.Code, Message: stateErr.Message + advice}
+	extended := *stateErr
+	extended.Message += "; the DKEK shares were replaced in the meantime: open the ceremony again"
+	return &extended
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/internal/pki/certs"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/text"
 )
@@ -71,7 +72,7 @@ func (d *Device) TakeInventory(ctx context.Context) error {
 	}
 	if health.Err != nil {
 		return local.BadRequest("cannot adopt keys from device %s: %s",
-			health.Info.Serial, api.Plain(health.Err.Error()))
+			health.Info.Serial, api.Plain(hints.Explain(health.Err)))
 	}
 
 	objects, err := d.listObjects(ctx)

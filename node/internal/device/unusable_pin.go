@@ -7,6 +7,7 @@ import (
 	"syscall"
 
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
 
 // An UnusablePINError reports that a device cannot be initialised until an operator supplies or
@@ -86,7 +87,8 @@ func (e *UnusablePINError) Error() string {
 	case errors.Is(e.err, ErrNoPIN), errors.Is(e.err, ErrNoSOPIN):
 		return "its " + name + " is needed"
 	case errors.Is(e.err, hsm.ErrBadPINFormat):
-		return "its " + name + " does not fit: " + strings.TrimPrefix(e.err.Error(), hsm.ErrBadPINFormat.Error()+": ")
+		return "its " + name + " does not fit: " +
+			strings.TrimPrefix(hints.Explain(e.err), hsm.ErrBadPINFormat.Error()+": ")
 	case errors.Is(e.err, hsm.ErrDefaultPIN):
 		return "its " + name + " is the one in the manuals, which everybody knows"
 	case errors.Is(e.err, ErrPINRejected):

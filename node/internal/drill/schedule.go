@@ -10,6 +10,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/ceremony"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
@@ -103,7 +104,7 @@ func (d *Manager) runSchedule(ctx context.Context) {
 	current := schedule{interval: d.interval}
 	err := d.openIfDue(stepCtx)
 	if err != nil && ctx.Err() == nil { // ignore errors during shutdown
-		current.lastError = api.Plain(err.Error())
+		current.lastError = api.Plain(hints.Explain(err))
 	}
 	previous := d.setSchedule(d.node.ID(), current)
 	if current.lastError != "" && previous.lastError == "" {

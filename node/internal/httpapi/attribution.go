@@ -9,6 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/audit"
 	"github.com/keycustodian/keycustodian/node/internal/keys"
 	"github.com/keycustodian/keycustodian/node/internal/local"
@@ -145,7 +146,7 @@ func addLastingChanges(report *api.Made, view *fsm.View, matches func(*fsm.Attri
 			report.MoreChanges[lasting.Effect]++
 			continue
 		}
-		change := api.LastingChange{Kind: lasting.Effect, Target: lasting.Target, Advice: lasting.Advice}
+		change := api.LastingChange{Kind: lasting.Effect, Target: lasting.Target, Advice: hints.For(lasting.Cause)}
 		if lasting.Record != nil { // a rotation schedule is listed even if its audit record has been evicted
 			record := audit.RecordToWire(lasting.Record)
 			change.Made = attributionToWire(view, &fsm.Attribution{By: lasting.By})

@@ -9,6 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
 
 // limitWarnings warns about each limit of the replicated state that is nearly reached. Among the keys that are near
@@ -16,7 +17,7 @@ import (
 func limitWarnings(w *warnings, view *fsm.View) {
 	for _, q := range view.Quotas() {
 		w.addIf(api.TopicLimit, fsm.NearLimit(q.Count, q.Limit),
-			"the cluster has %d of at most %d %s: %s", q.Count, q.Limit, q.What, q.Remedy)
+			"the cluster has %d of at most %d %s: %s", q.Count, q.Limit, q.What, hints.For(q.Cause))
 	}
 	versionCounts := maps.Collect(view.ManyVersions()) // only the keys that are near the limit
 	mostVersionsFirst := func(a, b fsm.KeyID) int {

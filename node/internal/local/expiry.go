@@ -54,7 +54,9 @@ func (n *Node) addClockWarnings(err *fsm.Error) *fsm.Error {
 	if warnings == "" {
 		return err
 	}
-	return &fsm.Error{Code: fsm.Expired, Message: err.Message + ": " + warnings}
+	extended := *err
+	extended.Message += ": " + warnings
+	return &extended
 }
 
 // addFreshClockWarnings is like [Node.addClockWarnings], but for an [fsm.Expired] error it first polls the

@@ -11,7 +11,10 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/causes"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/operr"
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 	"github.com/keycustodian/keycustodian/transport"
@@ -93,21 +96,36 @@ func (e *PeerError) ErrorCode() string { return e.Code }
 
 // ToWireError prepares a handler's error for sending. It converts an [fsm.Error], or an error that
 // matches an entry of [wireErrorCodes], to a [PeerError] with the corresponding code. Any other
-// error is returned unchanged.
+// error retains its chain. The advice for the error is appended to its message.
 func ToWireError(err error) error {
 	if err == nil {
 		return nil
 	}
+	hint := hints.ForError(err)
 	var fsmErr *fsm.Error
 	if errors.As(err, &fsmErr) {
-		return &PeerError{Code: string(fsmErr.Code), Message: fsmErr.Message}
+		return &PeerError{Code: string(fsmErr.Code), Message: causes.JoinHint(fsmErr.Message, hint)}
 	}
 	for _, entry := range wireErrorCodes {
 		if errors.Is(err, entry.sentinel) {
-			return &PeerError{Code: entry.code, Message: err.Error()}
+			return &PeerError{Code: entry.code, Message: causes.JoinHint(err.Error(), hint)}
 		}
 	}
-	return err
+	if hint == "" {
+		return err
+	}
+	// The verb %.0w wraps err without printing its message.
+	return fmt.Errorf("%s%.0w", causes.JoinHint(err.Error(), hint), err)
+}
+
+// RelayedRefusal returns the refusal that another node has sent, with the advice that is appended to its message.
+func RelayedRefusal(code fsm.Code, joined string) *fsm.Error {
+	message, hint := causes.SplitHint(joined)
+	refusal := &fsm.Error{Code: code, Message: message}
+	if hint == "" {
+		return refusal
+	}
+	return refusal.WithCause(cause.Other, hint)
 }
 
 // FromWireError is the inverse of [ToWireError]. It converts an error response to an [fsm.Error] if
@@ -124,14 +142,18 @@ func FromWireError(err error) error {
 
 	for _, code := range fsm.Codes() {
 		if remoteErr.Code == string(code) {
-			return &fsm.Error{Code: code, Message: message}
+			return RelayedRefusal(code, message)
 		}
 	}
+	message, hint := causes.SplitHint(message)
 	peerErr := &PeerError{Code: remoteErr.Code, Message: message}
 	for _, entry := range wireErrorCodes {
 		if remoteErr.Code == entry.code {
 			peerErr.Sentinel = entry.sentinel
 		}
+	}
+	if hint != "" {
+		return hints.Wrap(hint, peerErr)
 	}
 	return peerErr
 }

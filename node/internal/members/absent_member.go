@@ -9,6 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/cluster/safety"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
@@ -132,7 +133,7 @@ func (m *Manager) RemovalBlocker(view *fsm.View, facts safety.Facts, member *fsm
 	command := m.node.NewCommand(m.node.SelfCaller(), fsm.RequestID{}, &fsm.MemberRemove{Node: member.ID})
 	command.Time = max(view.Time(), 1) // Validate requires a non-zero time
 	if err := fsm.Validate(view, command); err != nil {
-		return api.Plain(err.Error()) // the message on one line, without package prefixes
+		return api.Plain(hints.Explain(err)) // the message on one line, without package prefixes
 	}
 	if loss := facts.RemovalLoss(member.ID); loss != nil {
 		return "the member may still be needed: without it, " + loss.Description

@@ -10,6 +10,8 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/cluster/causes"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/hostlog"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/replog"
@@ -87,6 +89,9 @@ func (c PeerLogClient) ForwardProposal(ctx context.Context, leader replog.Peer,
 	}
 	if err != nil {
 		return replog.AppliedCommand{}, err
+	}
+	if response.Err != nil {
+		response.Err = local.RelayedRefusal(response.Err.Code, response.Err.Message)
 	}
 	return replog.AppliedCommand{
 		Index: response.Index,
@@ -221,6 +226,9 @@ func (m *Manager) serveProposal(ctx context.Context, log replog.Log, from *fsm.M
 		return ProposeResponse{}, err
 	}
 	result, _ := applied.Result.(fsm.Result)
+	if refusal := result.Err; refusal != nil {
+		result.Err = &fsm.Error{Code: refusal.Code, Message: causes.JoinHint(refusal.Message, hints.ForError(refusal))}
+	}
 	return ProposeResponse{applied.Index, result.Err, result.Value, result.Repeated}, nil
 }
 

@@ -10,6 +10,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/ceremony"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/replog"
@@ -67,7 +68,7 @@ func (m *Manager) RotateNodeKey(ctx context.Context) (dkek.Fingerprint, error) {
 			return dkek.Fingerprint{}, &fsm.Error{
 				Code: fsm.WrongState,
 				Message: "the previous rotation of the node key must first reach every member (start or remove any " +
-					"that are down): " + err.Error(),
+					"that are down): " + hints.Explain(err),
 			}
 		}
 	}

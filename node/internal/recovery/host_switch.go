@@ -8,6 +8,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/hostlog"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
@@ -160,7 +161,7 @@ func hostLogUnavailable(err error) error {
 		return err
 	}
 	return &api.Error{Code: api.CodeUnavailable,
-		Message: "cannot append the restored state to the host program's log: " + api.Plain(err.Error())}
+		Message: "cannot append the restored state to the host program's log: " + api.Plain(hints.Explain(err))}
 }
 
 // checkNewServers returns an error if a blank leader must not replace current with view.

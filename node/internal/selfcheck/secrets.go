@@ -10,6 +10,7 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
 
 // These keys of [Subjects.Secrets] have a special meaning. Any other is a seal secret of the device.
@@ -34,7 +35,7 @@ func (c *Checker) checkSecrets(ctx context.Context, report *Report) {
 		case errors.Is(err, errUntestedPIN):
 			report.Unchecked = append(report.Unchecked, setting+", because "+err.Error())
 		case err != nil:
-			report.Secrets = append(report.Secrets, err.Error())
+			report.Secrets = append(report.Secrets, hints.Explain(err))
 		}
 	}
 }

@@ -16,6 +16,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/datadir"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/replog"
@@ -179,7 +180,7 @@ func (c *Checker) check(ctx context.Context) {
 func describe(errs ...error) (texts []string) {
 	for _, err := range errs {
 		if err != nil {
-			texts = append(texts, err.Error())
+			texts = append(texts, hints.Explain(err))
 		}
 	}
 	return texts

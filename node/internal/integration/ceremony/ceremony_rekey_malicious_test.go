@@ -12,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 )
@@ -103,7 +104,7 @@ func TestAHolderThatHasNotCheckedTheRetire(t *testing.T) {
 		})
 		r.Done(id)
 		virtualtime.Sleep(time.Minute)
-		if _, err := m.OpenRekey(t.Context(), node.CeremonyOptions{}); !hasFirstShare(m) || err == nil || !strings.Contains(err.Error(), "retire again") {
+		if _, err := m.OpenRekey(t.Context(), node.CeremonyOptions{}); !hasFirstShare(m) || err == nil || !strings.Contains(hints.Explain(err), "retire again") {
 			t.Fatalf("its shares: %v; another rekey: %v", clustertest.FileNames(m.Config.Memory, "shares/"), err)
 		}
 		again, err := m.OpenRetire(t.Context(), r.first, node.CeremonyOptions{})

@@ -1,0 +1,23 @@
+package cause
+
+// Causes that concern the DKEK and its shares.
+const (
+	// The request would create a DKEK, but the cluster has one.
+	DKEKExists Kind = "dkek_exists"
+	// A reshare cannot rely on the approval of the provision that preceded it.
+	ReshareUnapproved Kind = "reshare_unapproved"
+	// The request must wait until a rekey has been run or finished.
+	RekeyDue Kind = "rekey_due"
+	// The request must wait until the DKEK has new shares.
+	ReshareDue Kind = "reshare_due"
+	// Without the member that is to be removed, too few shares would remain.
+	HolderNeeded Kind = "holder_needed"
+	// A backup's keys need a DKEK that has been retired.
+	BackupPredatesRekey Kind = "backup_predates_rekey"
+	// A former DKEK is yet to be retired.
+	RetirementDue Kind = "retirement_due"
+	// A member still has its share of a retired DKEK.
+	FormerShareUnerased Kind = "former_share_unerased"
+	// node: it has not verified the shares itself.
+	SharesUntested Kind = "shares_untested"
+)
