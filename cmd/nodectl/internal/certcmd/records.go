@@ -33,45 +33,47 @@ func (k *signer) record(ctx context.Context, a *cli.App, request api.KeySignedRe
 
 var errEndlessPages = errors.New("invalid response from the node: its pages do not advance")
 
+// fetchPages passes each page of a key's records to add, which returns the start of the next page, or "" at the end.
+func fetchPages[Page any](ctx context.Context, call callFunc, route, ref string, add func(*Page) (next string)) error {
+	for query := (api.CAQuery{Key: ref}); ; {
+		var page Page
+		if err := call(ctx, route, query, &page); err != nil && !retry.IsUnknownRoute(err) {
+			return err
+		}
+		next := add(&page)
+		if next == "" {
+			return nil
+		}
+		if next <= query.Start {
+			return errEndlessPages
+		}
+		query.Start = next
+	}
+}
+
 // fetchIssued returns the records of all certificates that any version of the key has issued.
 func fetchIssued(ctx context.Context, call callFunc, ref string) ([]api.IssuedCertificate, error) {
 	all := []api.IssuedCertificate{}
-	for query := (api.CAQuery{Key: ref}); ; {
-		var page api.IssuedCertificates
-		if err := call(ctx, api.KeyIssued, query, &page); err != nil && !retry.IsUnknownRoute(err) {
-			return nil, err
-		}
+	err := fetchPages(ctx, call, api.KeyIssued, ref, func(page *api.IssuedCertificates) string {
 		all = append(all, page.Certificates...)
-		if page.Next == "" {
-			return all, nil
-		} else if page.Next <= query.Start {
-			return nil, errEndlessPages
-		}
-		query.Start = page.Next
-	}
+		return page.Next
+	})
+	return all, err
 }
 
 // fetchRevocations returns the first page of the key's revocations, with the entries of all pages. If they change in
 // between, the first page's revision is outdated, so the cluster refuses a CRL that is built from the result.
 func (k *signer) fetchRevocations(ctx context.Context) (*api.Revocations, error) {
 	var all *api.Revocations
-	for query := (api.CAQuery{Key: k.ref()}); ; {
-		var page api.Revocations
-		if err := k.call(ctx, api.KeyRevocations, query, &page); err != nil && !retry.IsUnknownRoute(err) {
-			return nil, err
-		}
+	err := fetchPages(ctx, k.call, api.KeyRevocations, k.ref(), func(page *api.Revocations) string {
 		if all == nil {
-			all = &page
+			all = page
 		} else {
 			all.Entries = append(all.Entries, page.Entries...)
 		}
-		if page.Next == "" {
-			return all, nil
-		} else if page.Next <= query.Start {
-			return nil, errEndlessPages
-		}
-		query.Start = page.Next
-	}
+		return page.Next
+	})
+	return all, err
 }
 
 // storedList returns the revocations as a list for the CRL of the given version.
