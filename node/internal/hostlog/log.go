@@ -187,7 +187,6 @@ func (l *Log) Stats() replog.Stats {
 	if host == nil {
 		return stats
 	}
-	stats.Leader, _ = l.Leader()
 	stats.State = "follower"
 	stats.LastIndex = host.LastIndex() + indexOffset(l.config.Replica.state.State())
 	if l.HasLeaderRole() {

@@ -104,20 +104,14 @@ func (h heartbeatDuring) AppendEntries(_ raft.ServerID, _ raft.ServerAddress, re
 func TestGuard05ALeaderThatCannotTakeOverHandsOn(t *testing.T) {
 	t.Parallel()
 	onVirtualTime(t, func(t *testing.T) {
-		var broken, lost atomic.Value // IDs of the node that cannot take over, and of the one that lost leadership last
+		var broken atomic.Value // the ID of the node that cannot take over
 		cluster, a, b, c := threeNodes(t, func(config *RaftConfig) {
 			id := config.ID
-			config.OnLeadershipGained = func(context.Context, uint64) error {
-				if id == broken.Load() {
-					return errors.New("no duties today")
-				}
-				return nil
-			}
-			config.OnLeadershipLost = func() { lost.Store(id) }
+			config.failTakeover = func() bool { return id == broken.Load() }
 		})
 		broken.Store("b")
 		cluster.isolate(a)
-		cluster.until(func() bool { return lost.Load() == "a" })
+		cluster.until(func() bool { return !a.IsLeader() })
 		cluster.leader(c) // b may be elected first, but c ends up as the leader
 		if b.IsLeader() {
 			t.Error("a leader that could not take over says that it leads")

@@ -13,11 +13,8 @@ import (
 // This file tracks who the leader is, and prepares this node when it is elected.
 //
 // A newly elected leader is not ready for commands, because its state machine may not have applied
-// everything that earlier leaders committed. It first performs a takeover, in two steps:
-//
-//  1. It appends a barrier entry, and waits until all entries before the barrier are applied. From
-//     then on, [Raft.leaderTerm] is set.
-//  2. It calls [RaftConfig.OnLeadershipGained]. Once that succeeds, [Raft.IsLeader] returns true.
+// everything that earlier leaders committed. It first performs a takeover: it appends a barrier entry, and
+// waits until all entries before the barrier are applied. From then on, [Raft.leaderTerm] is set.
 
 // A leaderTerm describes a term in which this node is the leader and has passed its barrier.
 type leaderTerm struct {
@@ -40,13 +37,6 @@ func (t *leaderTerm) applyTarget(commitIndex uint64) uint64 {
 	}
 	return commitIndex
 }
-
-// takeoverKey is a context key that marks the context passed to [RaftConfig.OnLeadershipGained].
-// Proposals with that context are accepted although the takeover is not complete.
-type takeoverKey struct{}
-
-// isTakeoverContext reports whether ctx derives from the context of [RaftConfig.OnLeadershipGained].
-func isTakeoverContext(ctx context.Context) bool { return ctx.Value(takeoverKey{}) != nil }
 
 // leadershipLoop runs [Raft.runLeaderTerm] whenever this node is the leader, until l.stopLoops is
 // closed. Raft sends true on notify when the node becomes the leader, and false when it steps down.
@@ -133,42 +123,22 @@ func (l *Raft) runLeaderTerm(ctx context.Context) {
 			return
 		}
 	}
-	l.takeoverDone.Store(true)
 	l.leaderChanged.Broadcast()
 
 	<-ctx.Done()
-	l.takeoverDone.Store(false)
-	if l.config.OnLeadershipLost != nil {
-		l.config.OnLeadershipLost()
-	}
 }
 
-// tryTakeOver makes one attempt at the takeover, and reports whether it succeeded. It skips the
-// barrier if an earlier attempt has passed it, since [leaderTerm.applyTarget] relies on there being
-// no barrier after the recorded one.
+// tryTakeOver makes one attempt at the takeover, and reports whether it succeeded. It must not be repeated after a
+// success, since [leaderTerm.applyTarget] relies on there being no barrier after the recorded one.
 func (l *Raft) tryTakeOver(ctx context.Context, term uint64) bool {
-	if l.leaderTerm.Load() == nil {
-		leadership, ok := l.appendAndAwaitBarrier(ctx, term)
-		if !ok {
-			return false
-		}
-		l.leaderTerm.Store(leadership)
-	}
-
-	if l.config.OnLeadershipGained == nil {
-		return true
-	}
-	takeoverCtx := context.WithValue(ctx, takeoverKey{}, true)
-	if err := l.config.OnLeadershipGained(takeoverCtx, term); err != nil {
-		l.config.Logger.Warn("failed to take over as leader, will transfer leadership or retry",
-			"term", term, "error", err)
-		// Every call of OnLeadershipGained is paired with one of OnLeadershipLost, even a failed call.
-		if l.config.OnLeadershipLost != nil {
-			l.config.OnLeadershipLost()
-		}
+	if l.config.failTakeover != nil && l.config.failTakeover() {
 		return false
 	}
-	return true
+	leadership, ok := l.appendAndAwaitBarrier(ctx, term)
+	if ok {
+		l.leaderTerm.Store(leadership)
+	}
+	return ok
 }
 
 // appendAndAwaitBarrier appends a barrier entry, and waits until all earlier entries are applied. It
@@ -278,10 +248,10 @@ func (l *Raft) Leader() (Peer, bool) {
 // IsLeader reports whether this node is the leader and has completed its takeover.
 func (l *Raft) IsLeader() bool {
 	leadership := l.leaderTerm.Load()
-	if leadership == nil || !l.takeoverDone.Load() {
+	if leadership == nil {
 		return false
 	}
-	// leaderTerm and takeoverDone are cleared only some time after Raft has stepped down.
+	// leaderTerm is cleared only some time after Raft has stepped down.
 	return l.raft.State() == raft.Leader && l.raft.CurrentTerm() == leadership.term
 }
 

@@ -13,11 +13,8 @@ import (
 
 // This file appends commands on the leader.
 //
-// A newly elected leader first performs a takeover, in two steps:
-//
-//  1. It applies the entries of earlier terms. From then until its leadership ends, l.leaderTerm is set.
-//  2. It calls [RaftConfig.OnLeadershipGained]. That function may propose commands, which
-//     isTakeoverContext recognises by a value in their context.
+// A newly elected leader first performs a takeover, in which it applies the entries of earlier terms. From then until
+// its leadership ends, l.leaderTerm is set.
 
 // AppendAsLeader implements [RouterBackend]. It timestamps and validates the command, appends it to
 // the log, and waits until this node has applied it. This node must be the leader.
@@ -79,11 +76,7 @@ func (l *Raft) stampAndValidate(ctx context.Context, command []byte) ([]byte, er
 	if leadership == nil {
 		// This node's leadership has just ended, so its state may be stale and the caller should try
 		// the next leader.
-		if !isTakeoverContext(ctx) {
-			return nil, WrapNotAppended(l.notLeaderError())
-		}
-		// A command of the takeover is meant for this leader only, so it must not be retried.
-		return nil, &RefusedError{Cause: stampErr}
+		return nil, WrapNotAppended(l.notLeaderError())
 	}
 	// target is the applied index at which the state includes every entry up to commitIndex.
 	target := leadership.applyTarget(commitIndex)
@@ -109,7 +102,7 @@ func (l *Raft) submitToRaft(command []byte) raft.ApplyFuture {
 
 // checkMayAppend returns an error if the log has stopped, ctx is done, or this node is not a leader
 // that is ready for commands. A newly elected leader is not ready until it has completed its
-// takeover. Until then, only [RaftConfig.OnLeadershipGained] may append.
+// takeover.
 func (l *Raft) checkMayAppend(ctx context.Context) error {
 	if err := l.Err(); err != nil {
 		return err
@@ -121,7 +114,7 @@ func (l *Raft) checkMayAppend(ctx context.Context) error {
 		return l.notLeaderError()
 	}
 	// Unlike Raft's state, IsLeader is true only once the takeover is complete.
-	if !l.IsLeader() && !isTakeoverContext(ctx) {
+	if !l.IsLeader() {
 		return ErrTakingOver
 	}
 	return nil

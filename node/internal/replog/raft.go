@@ -57,10 +57,8 @@ type Raft struct {
 	batcher    commandBatcher[raft.ApplyFuture] // groups concurrent commands
 	futureGate wait.Gate                        // lets Close wait briefly for each pending [raft.Future]
 
-	// A newly elected leader first applies all earlier entries, and sets leaderTerm. It then calls
-	// config.OnLeadershipGained, and sets takeoverDone. Both are cleared when its leadership ends.
-	leaderTerm   atomic.Pointer[leaderTerm]
-	takeoverDone atomic.Bool
+	// A newly elected leader first applies all earlier entries, and then sets leaderTerm until its leadership ends.
+	leaderTerm atomic.Pointer[leaderTerm]
 
 	errMu     sync.Mutex    // guards stopErr
 	stopErr   error         // why the log has stopped; nil while it is running

@@ -54,17 +54,8 @@ type RaftConfig struct {
 	// It must not modify or retain its argument. If Stamp is nil, commands are appended unchanged.
 	Stamp func(command []byte, now time.Time) ([]byte, error)
 
-	// OnLeadershipGained, if not nil, is called when this node has become the leader and has applied
-	// everything that was committed before. ctx is cancelled when the leadership ends.
-	//
-	// Until the function succeeds, the leader appends only the commands that are proposed with ctx. If
-	// the function fails, the node tries to transfer leadership, and calls the function again for as
-	// long as the node remains the leader.
-	OnLeadershipGained func(ctx context.Context, term uint64) error
-
-	// OnLeadershipLost, if not nil, is called once after each call of OnLeadershipGained: immediately
-	// if that call failed, and otherwise when the leadership ends.
-	OnLeadershipLost func()
+	// failTakeover, which only tests set, is called before each attempt at a takeover, and returns true to fail it.
+	failTakeover func() bool
 
 	// BeforeStart, if not nil, is called with the last index in the log or its snapshot. Raft has not
 	// started yet, so this process has neither voted nor acknowledged an entry. If BeforeStart

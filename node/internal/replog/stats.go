@@ -4,7 +4,6 @@ import (
 	"os"
 	"strconv"
 	"strings"
-	"time"
 
 	"github.com/hashicorp/raft"
 )
@@ -17,13 +16,11 @@ import (
 type Stats struct {
 	State            string   // the Raft role: "follower", "candidate", "leader" or "shutdown"
 	Term             uint64   // the current Raft term
-	Leader           Peer     // zero if no leader is known
 	AppliedIndex     uint64   // the last entry that the state machine has applied
 	CommitIndex      uint64   // the commit index; can be below AppliedIndex after a snapshot is restored
 	LastIndex        uint64   // the last entry in the log or the newest snapshot
 	LastTerm         uint64   // the term of the log's last entry or of the newest snapshot, whichever is later
 	SnapshotIndex    uint64   // the last entry in the newest snapshot, or 0 if there is none
-	PendingBatches   int      // batches of committed entries that are waiting to be applied
 	SnapshotRestores uint64   // snapshots restored since the log was opened, including one at startup
 	StoreBytes       int64    // the size of the log's database file, or 0 if there is none
 	Members          []Member // Raft's latest configuration, which need not be committed yet
@@ -33,12 +30,6 @@ type Stats struct {
 type Member struct {
 	Peer
 	Voter bool
-	// LastContact is when the member last accepted a request, normally a heartbeat, from this node as
-	// leader. Requests in Raft's pipeline, which streams entries to the member, do not count.
-	//
-	// Only the leader sets LastContact, and only for the other members. It is zero if the member has
-	// accepted no such request since the log was opened.
-	LastContact time.Time
 }
 
 // Started implements [Log]. It returns a channel that is closed once the log is available. A [Raft] is
@@ -56,11 +47,9 @@ func (l *Raft) LastIndexAtOpen() uint64 { return l.lastIndexAtOpen }
 
 // Stats returns the current state of the log.
 func (l *Raft) Stats() Stats {
-	leader, _ := l.Leader()
 	stats := Stats{
 		State:            strings.ToLower(l.raft.State().String()),
 		Term:             l.raft.CurrentTerm(),
-		Leader:           leader,
 		AppliedIndex:     l.AppliedIndex(),
 		CommitIndex:      l.raft.CommitIndex(),
 		LastIndex:        l.raft.LastIndex(),
@@ -73,18 +62,13 @@ func (l *Raft) Stats() Stats {
 	snapshotTerm, _ := strconv.ParseUint(raftStats["last_snapshot_term"], 10, 64)
 	stats.LastTerm = max(logTerm, snapshotTerm) // the log may have no entries after the snapshot
 	stats.SnapshotIndex, _ = strconv.ParseUint(raftStats["last_snapshot_index"], 10, 64)
-	stats.PendingBatches, _ = strconv.Atoi(raftStats["fsm_pending"])
 
 	if info, err := os.Stat(l.stores.logPath); err == nil {
 		stats.StoreBytes = info.Size()
 	}
 
-	isLeader := l.raft.State() == raft.Leader
 	for _, server := range l.raft.GetConfiguration().Configuration().Servers {
 		member := Member{Peer: peerOfServer(server), Voter: server.Suffrage == raft.Voter}
-		if isLeader {
-			member.LastContact = l.tracker.lastContact(server.ID)
-		}
 		stats.Members = append(stats.Members, member)
 	}
 	return stats
