@@ -270,8 +270,5 @@ func OpenSubShare(
 	return &SubShare{dealer: dealing.Dealer, holder: holder, data: data}, nil
 }
 
-// Dealer returns the ID of the node that dealt the sub-share.
-func (s *SubShare) Dealer() NodeID { return s.dealer }
-
 // Wipe erases the sub-share from memory.
 func (s *SubShare) Wipe() { s.data.Wipe() }

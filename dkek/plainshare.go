@@ -109,15 +109,6 @@ func ReconstructPlain(shares []*PlainShare) (*Secret, error) {
 	return key, nil
 }
 
-// ShareSetID returns the ID of the set that the share belongs to.
-func (s *PlainShare) ShareSetID() SetID { return s.setID }
-
-// Threshold returns the number of shares needed to reconstruct the DKEK.
-func (s *PlainShare) Threshold() int { return s.threshold }
-
-// KCV returns the check value of the DKEK.
-func (s *PlainShare) KCV() KCV { return s.kcv }
-
 // X returns the share's x coordinate, a number from 1 to 255 that identifies it within its set. It
 // returns 0 if the share has been wiped.
 func (s *PlainShare) X() byte {

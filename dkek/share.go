@@ -122,12 +122,6 @@ func (s *Share) verifyCommitments(op string, sharing *Sharing) error {
 	return err
 }
 
-// Holder returns the ID of the share's holder.
-func (s *Share) Holder() NodeID { return s.holder }
-
-// SharingHash returns the hash of the sharing that the share belongs to.
-func (s *Share) SharingHash() Hash { return s.sharingHash }
-
 // Wipe erases the share from memory.
 func (s *Share) Wipe() { s.data.Wipe() }
 

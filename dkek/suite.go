@@ -1,7 +1,6 @@
 package dkek
 
 import (
-	"crypto/ecdh"
 	"crypto/hpke"
 	"fmt"
 
@@ -39,8 +38,7 @@ func HybridSuite() Suite { return suiteWithKEM(kemMLKEM768X25519) }
 // X25519Suite returns the suite whose KEM is DHKEM(X25519, HKDF-SHA256).
 func X25519Suite() Suite { return suiteWithKEM(kemX25519) }
 
-// P256Suite returns the suite whose KEM is DHKEM(P-256, HKDF-SHA256). It is intended for private keys
-// that are stored in a hardware token.
+// P256Suite returns the suite whose KEM is DHKEM(P-256, HKDF-SHA256).
 func P256Suite() Suite { return suiteWithKEM(kemP256) }
 
 // String returns the three identifiers in hexadecimal, for example "647a/0001/0002".
@@ -78,12 +76,6 @@ type PublicKey struct {
 	Bytes []byte `cbor:"2,keyasint"`
 }
 
-// Validate checks that the suite is supported and that Bytes is a valid public key for it.
-func (k PublicKey) Validate() error {
-	_, err := k.parse()
-	return err
-}
-
 // parse validates the key and converts it for use with crypto/hpke.
 func (k PublicKey) parse() (hpke.PublicKey, error) {
 	kem, _, _, err := k.Suite.hpkeAlgorithms()
@@ -101,18 +93,15 @@ func (k PublicKey) parse() (hpke.PublicKey, error) {
 }
 
 // A RecipientKey is an HPKE key pair with which a node receives shares during one attempt of one
-// ceremony. The private key is in locked memory or in a hardware token. It is never written to a file,
-// so a key in memory is lost when the node restarts.
+// ceremony. The private key is in locked memory. It is never written to a file, so it is lost when the
+// node restarts.
 //
 // A RecipientKey is safe for concurrent use.
 type RecipientKey struct {
 	redacted
 	suite  Suite
-	public []byte // the serialised public key
-
-	// Exactly one of seed and tokenKey is non-nil.
-	seed     *Secret         // the serialised private key
-	tokenKey hpke.PrivateKey // a handle to the private key in a hardware token
+	public []byte  // the serialised public key
+	seed   *Secret // the serialised private key
 }
 
 // NewRecipientKey generates a key pair in memory. The zero Suite selects [HybridSuite]. The caller
@@ -148,30 +137,13 @@ func NewRecipientKey(suite Suite) (*RecipientKey, error) {
 	return key, nil
 }
 
-// NewTokenRecipientKey returns a RecipientKey for a P-256 or X25519 private key that is stored in a
-// hardware token. exchanger performs ECDH with that key.
-func NewTokenRecipientKey(exchanger ecdh.KeyExchanger) (*RecipientKey, error) {
-	privateKey, err := hpke.NewDHKEMPrivateKey(exchanger)
-	if err != nil {
-		return nil, fmt.Errorf("dkek: token recipient key: %w", err)
-	}
-	suite := suiteWithKEM(privateKey.KEM().ID())
-	if err := suite.Validate(); err != nil {
-		return nil, err
-	}
-	return &RecipientKey{suite: suite, public: privateKey.PublicKey().Bytes(), tokenKey: privateKey}, nil
-}
-
 // Public returns a copy of the public key.
 func (k *RecipientKey) Public() PublicKey {
 	return PublicKey{Suite: k.suite, Bytes: append([]byte(nil), k.public...)}
 }
 
-// Wipe erases the private key, after which nothing that was encrypted to it can be decrypted. It has
-// no effect on a key in a hardware token.
-func (k *RecipientKey) Wipe() {
-	k.seed.Wipe() // does nothing if seed is nil
-}
+// Wipe erases the private key, after which nothing that was encrypted to it can be decrypted.
+func (k *RecipientKey) Wipe() { k.seed.Wipe() }
 
 // decrypt decrypts an HPKE ciphertext into locked memory. The caller must wipe the result.
 //
@@ -182,20 +154,17 @@ func (k *RecipientKey) decrypt(info, ciphertext []byte) (*Secret, error) {
 	if err != nil {
 		return nil, err
 	}
-	if k.tokenKey == nil && k.seed.Len() == 0 {
+	if k.seed.Len() == 0 {
 		return nil, Wiped
 	}
 
 	// With passes the bytes of the seed to the callback. In builds that support it, With also wipes the
-	// temporary copies that the callback leaves in memory. A key in a token has no seed, but its plaintext
-	// needs the same wiping, so With is called on the nil k.seed too, and passes an empty slice.
+	// temporary copies that the callback leaves in memory.
 	var plaintext *Secret
 	k.seed.With(func(seed []byte) {
-		privateKey := k.tokenKey
-		if privateKey == nil {
-			if privateKey, err = kem.NewPrivateKey(seed); err != nil {
-				return
-			}
+		var privateKey hpke.PrivateKey
+		if privateKey, err = kem.NewPrivateKey(seed); err != nil {
+			return
 		}
 		var decrypted []byte
 		decrypted, err = hpke.Open(privateKey, kdf, aead, info, ciphertext)

@@ -1,8 +1,6 @@
 package dkek_test
 
 import (
-	"crypto/ecdh"
-	"crypto/rand"
 	"errors"
 	"testing"
 
@@ -11,10 +9,6 @@ import (
 
 func TestSuites(t *testing.T) {
 	s := deal(t, firstPlan(2, 2), nil)
-	private, err := ecdh.P256().GenerateKey(rand.Reader)
-	check(t, err)
-	token, err := dkek.NewTokenRecipientKey(private)
-	check(t, err)
 	for _, c := range []struct {
 		name  string
 		key   *dkek.RecipientKey
@@ -24,7 +18,6 @@ func TestSuites(t *testing.T) {
 		{"default", newKey(t, dkek.Suite{}), dkek.HybridSuite(), 1216},
 		{"X25519", newKey(t, dkek.X25519Suite()), dkek.X25519Suite(), 32},
 		{"P-256", newKey(t, dkek.P256Suite()), dkek.P256Suite(), 65},
-		{"P-256 in a token", token, dkek.P256Suite(), 65},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			public := c.key.Public()
