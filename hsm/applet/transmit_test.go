@@ -8,9 +8,9 @@ import (
 	"math/big"
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 
-	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/applet"
 	"github.com/keycustodian/keycustodian/hsm/cvc"
 )
@@ -225,20 +225,19 @@ func FuzzTransmit(f *testing.F) {
 
 // A folder with other content, or with damaged files, is refused.
 func TestOpenRefuses(t *testing.T) {
-	dir := t.TempDir()
-	card, err := applet.Open(applet.Options{Dir: dir})
-	if err != nil {
-		t.Fatal(err)
-	}
-	card.Close()
-	if err := os.WriteFile(filepath.Join(dir, "identity"), []byte("no key"), 0o600); err != nil {
-		t.Fatal(err)
-	}
-	if _, err := applet.Open(applet.Options{Dir: dir}); err == nil {
-		t.Error("opened with a damaged identity")
-	}
-	if _, err := applet.Open(applet.Options{Dir: dir, Seal: hsm.NewSecret(make([]byte, 32))}); err == nil {
-		t.Error("opened under another seal secret")
+	for file, content := range map[string]string{"identity": "no key", "seal": strings.Repeat("0", 64)} {
+		dir := t.TempDir()
+		card, err := applet.Open(applet.Options{Dir: dir})
+		if err != nil {
+			t.Fatal(err)
+		}
+		card.Close()
+		if err := os.WriteFile(filepath.Join(dir, file), []byte(content), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		if _, err := applet.Open(applet.Options{Dir: dir}); err == nil {
+			t.Errorf("opened although its %s was replaced", file)
+		}
 	}
 }
 

@@ -13,6 +13,7 @@ import (
 	"testing"
 
 	"github.com/keycustodian/keycustodian/hsm/cvc"
+	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 )
 
 func ecSigner(t *testing.T, key *ecdsa.PrivateKey) cvc.Signer {
@@ -109,9 +110,9 @@ func TestLayout(t *testing.T) {
 // The standard library's generic code handles P-192: the base point is accepted as a
 // public key, and a changed point is not.
 func TestP192(t *testing.T) {
-	c := cvc.P192().Params()
+	c := keytype.P192.Params()
 	point := append(append([]byte{4}, c.Gx.Bytes()...), append([]byte{}, c.Gy.FillBytes(make([]byte, 24))...)...)
-	key, err := cvc.ParsePoint(cvc.P192(), point)
+	key, err := cvc.ParsePoint(keytype.P192, point)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -120,11 +121,11 @@ func TestP192(t *testing.T) {
 		t.Errorf("%x, %v", back, err)
 	}
 	point[48] ^= 1
-	if _, err := cvc.ParsePoint(cvc.P192(), point); err == nil {
+	if _, err := cvc.ParsePoint(keytype.P192, point); err == nil {
 		t.Error("a point off the curve is accepted")
 	}
-	curve, err := cvc.ParseRequestedCurve(cvc.RequestCurve(cvc.P192()))
-	if err != nil || curve != cvc.P192() {
+	curve, err := cvc.ParseRequestedCurve(cvc.RequestCurve(keytype.P192))
+	if err != nil || curve != keytype.P192 {
 		t.Errorf("%v, %v", curve, err)
 	}
 }

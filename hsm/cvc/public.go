@@ -29,11 +29,7 @@ const (
 	tagModulus  = 0x81
 	tagExponent = 0x82
 
-	tagPrime    = 0x81 // the prime of the curve's field
-	tagA        = 0x82 // the coefficient a
-	tagB        = 0x83 // the coefficient b
-	tagBase     = 0x84 // the generator, 04 || X || Y
-	tagOrder    = 0x85
+	tagPrime    = 0x81 // the prime of the curve's field; a, b, the generator and its order have the next four tags
 	tagPoint    = 0x86 // the public point, 04 || X || Y
 	tagCofactor = 0x87
 )

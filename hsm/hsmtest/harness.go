@@ -98,10 +98,7 @@ func (b *harness) createKey(
 	if dkek == nil {
 		dkek = random(hsm.ShareSize)
 	}
-	keys, err := keyblob.NewKeys(hsm.NewSecret(bytes.Clone(dkek)))
-	b.must(err, "NewKeys")
-	defer keys.Wipe()
-	blob, err := keys.Wrap(keyblob.AES{Key: random(keyType.Bits() / 8)})
+	blob, err := keyblob.Wrap(hsm.NewSecret(bytes.Clone(dkek)), keyblob.AES{Key: random(keyType.Bits() / 8)})
 	b.must(err, "wrapping a new key")
 	attributes.Type = keyType
 	return b.Unwrap(ctx, slot, blob, attributes)

@@ -180,9 +180,7 @@ func (b *harness) checkBlob(object hsm.Object, kind string, blob []byte) {
 	if kind == hsm.BlobYubiHSM { // only a YubiHSM can decrypt it
 		return
 	}
-	keys, err := keyblob.NewKeys(hsm.NewSecret(bytes.Clone(b.dkek)))
-	b.must(err, "NewKeys")
-	key, err := keys.Unwrap(blob)
+	key, err := keyblob.Unwrap(hsm.NewSecret(bytes.Clone(b.dkek)), blob)
 	b.must(err, "opening the blob under the DKEK")
 	if !keytype.PublicKeysEqual(key.Public(), object.Public) {
 		b.t.Error("the blob holds another key")

@@ -318,9 +318,7 @@ func (b *harness) checkAESInterop(slot hsm.Slot) {
 	if keyblob.IsYubiHSMBlob(blob) { // only a YubiHSM can decrypt it
 		return
 	}
-	keys, err := keyblob.NewKeys(hsm.NewSecret(bytes.Clone(b.dkek)))
-	b.must(err, "NewKeys")
-	key, err := keys.Unwrap(blob)
+	key, err := keyblob.Unwrap(hsm.NewSecret(bytes.Clone(b.dkek)), blob)
 	b.must(err, "opening the blob")
 	block, err := aes.NewCipher(key.(keyblob.AES).Key)
 	b.must(err, "NewCipher")

@@ -34,23 +34,18 @@ const (
 // the goroutine that started the derivation. A nil Progress is allowed.
 type Progress func(done, total int)
 
-// SealShare encrypts a DKEK share of [DKEKSize] bytes under a non-empty password. The result is a .pbe
-// file for sc-hsm-tool, of [ShareFile] bytes. The key derivation takes several seconds.
-func SealShare(ctx context.Context, password, share *secret.Bytes, progress Progress) ([]byte, error) {
-	return sealShare(ctx, password, share, progress, shareRounds)
-}
-
 // ShareKeySize is the length of a share key in bytes: salt (8) || key (32) || IV (16).
 const ShareKeySize = shareSaltSize + 3*md5.Size
 
 // NewShareKey derives the encryption key for one share file from a non-empty password and a new random
-// salt. It is for a caller that has the password but not the share; see [SealShareWith]. The derivation
-// takes several seconds. The caller must use the key for one file only, and then wipe it.
+// salt. Pass the key to [SealShareWith]. The derivation takes several seconds. The caller must use the
+// key for one file only, and then wipe it.
 func NewShareKey(ctx context.Context, password *secret.Bytes, progress Progress) (*secret.Bytes, error) {
 	return newShareKey(ctx, password, progress, shareRounds)
 }
 
-// SealShareWith is like [SealShare], but uses a key from [NewShareKey] and so skips the slow derivation.
+// SealShareWith encrypts a DKEK share of [DKEKSize] bytes under a key from [NewShareKey]. The result is a .pbe
+// file for sc-hsm-tool, of [ShareFile] bytes.
 func SealShareWith(key, share *secret.Bytes) ([]byte, error) {
 	switch {
 	case key.Len() != ShareKeySize:
@@ -105,22 +100,8 @@ func OpenShare(ctx context.Context, password *secret.Bytes, file []byte, progres
 	return openShare(ctx, password, file, progress, shareRounds)
 }
 
-// sealShare implements SealShare. Like newShareKey and openShare, it has a rounds parameter so that tests can
-// shorten the derivation.
-func sealShare(ctx context.Context, password, share *secret.Bytes, progress Progress, rounds int) ([]byte, error) {
-	share = share.Clone() // another goroutine may wipe the original during the slow derivation
-	defer share.Wipe()
-	if n := share.Len(); n != DKEKSize {
-		return nil, fmt.Errorf("keyblob: seal share: a share must be %d bytes, not %d", DKEKSize, n)
-	}
-	key, err := newShareKey(ctx, password, progress, rounds)
-	if err != nil {
-		return nil, err
-	}
-	defer key.Wipe()
-	return SealShareWith(key, share)
-}
-
+// newShareKey implements NewShareKey. Like openShare, it has a rounds parameter so that tests can shorten the
+// derivation.
 func newShareKey(ctx context.Context, password *secret.Bytes, progress Progress, rounds int) (*secret.Bytes, error) {
 	password = password.Clone() // another goroutine may wipe the original during the slow derivation
 	defer password.Wipe()

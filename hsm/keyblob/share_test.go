@@ -69,7 +69,7 @@ func TestOpenShareInFull(t *testing.T) {
 func TestOpenSSLOpensShare(t *testing.T) {
 	testtier.Programs(t, "openssl")
 	share := secret.Random(DKEKSize)
-	file, err := sealShare(t.Context(), secret.Take([]byte("pa55word")), share, nil, 1)
+	file, err := sealShare(t.Context(), secret.Take([]byte("pa55word")), share, 1)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -86,7 +86,7 @@ func TestOpenSSLOpensShare(t *testing.T) {
 
 func TestShareRefuses(t *testing.T) {
 	ctx, password, share := t.Context(), secret.Take([]byte("right")), secret.Random(DKEKSize)
-	file, err := sealShare(ctx, password, share, nil, 2)
+	file, err := sealShare(ctx, password, share, 2)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -114,10 +114,10 @@ func TestShareRefuses(t *testing.T) {
 	if _, err := openShare(ctx, password, changed, nil, 2); !errors.Is(err, ErrWrongPassword) {
 		t.Errorf("changed padding: %v", err)
 	}
-	if _, err := sealShare(ctx, password, secret.Random(31), nil, 2); err == nil {
+	if _, err := sealShare(ctx, password, secret.Random(31), 2); err == nil {
 		t.Error("sealed 31 bytes")
 	}
-	if _, err := sealShare(ctx, new(secret.Bytes), share, nil, 2); err == nil {
+	if _, err := sealShare(ctx, new(secret.Bytes), share, 2); err == nil {
 		t.Error("sealed under an empty password")
 	}
 }
@@ -127,14 +127,14 @@ func TestShareIsCancelled(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	reached, rounds := 0, 0
-	_, err := SealShare(ctx, secret.Take([]byte("pa55word")), secret.Random(DKEKSize), func(done, total int) { reached, rounds = done, total; cancel() })
+	_, err := NewShareKey(ctx, secret.Take([]byte("pa55word")), func(done, total int) { reached, rounds = done, total; cancel() })
 	if !errors.Is(err, context.Canceled) || reached != progressRounds || rounds != 30_000_000 {
 		t.Errorf("got %v at %d rounds of %d", err, reached, rounds)
 	}
 }
 
 func FuzzOpenShare(f *testing.F) {
-	file, err := sealShare(f.Context(), secret.Take([]byte("p")), secret.Random(DKEKSize), nil, 1)
+	file, err := sealShare(f.Context(), secret.Take([]byte("p")), secret.Random(DKEKSize), 1)
 	if err != nil {
 		f.Fatal(err)
 	}
@@ -215,4 +215,14 @@ func TestShareKey(t *testing.T) {
 	if _, err := SealShareWith(key, secret.Random(DKEKSize-1)); err == nil {
 		t.Error("sealed 31 bytes")
 	}
+}
+
+// sealShare returns a share file whose key derivation has the given number of rounds.
+func sealShare(ctx context.Context, password, share *secret.Bytes, rounds int) ([]byte, error) {
+	key, err := newShareKey(ctx, password, nil, rounds)
+	if err != nil {
+		return nil, err
+	}
+	defer key.Wipe()
+	return SealShareWith(key, share)
 }

@@ -34,9 +34,6 @@ import (
 	"github.com/keycustodian/keycustodian/internal/keys/publickey"
 )
 
-// MaxFile is the maximum size of a wrapped-key file, in bytes.
-const MaxFile = keyblob.MaxFile
-
 var (
 	// ErrMalformed means that the input is neither a wrapped-key file nor a bare blob, or that its
 	// parts contradict each other.

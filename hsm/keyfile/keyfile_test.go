@@ -210,7 +210,7 @@ func TestReadRefuses(t *testing.T) {
 	}{
 		"nothing":                        {nil, keyfile.ErrMalformed},
 		"text":                           {[]byte("-----BEGIN PRIVATE KEY-----"), keyfile.ErrMalformed},
-		"too large":                      {make([]byte, keyfile.MaxFile+1), keyfile.ErrMalformed},
+		"too large":                      {make([]byte, keyblob.MaxFile+1), keyfile.ErrMalformed},
 		"unknown type of blob":           {other, keyfile.ErrUnsupported},
 		"description of another family":  {mix(hsm.ECDSAP256, hsm.RSA2048, hsm.AES128), keyfile.ErrMalformed},
 		"certificate of another family":  {mix(hsm.ECDSAP256, hsm.ECDSAP256, hsm.RSA2048), keyfile.ErrMalformed},

@@ -94,16 +94,7 @@ func (s *session) callSign(h keyHandle, m []*pkcs11.Mechanism, input []byte) ([]
 // padding, so the token need not support the hash. Otherwise the token applies the padding.
 func (s *session) signRSA(op string, h keyHandle, public *rsa.PublicKey, input []byte,
 	o hsm.SignOptions) ([]byte, error) {
-	var padded []byte
-	var err error
-	switch {
-	case o.Scheme == hsm.PKCS1v15:
-		padded, err = rsapad.PKCS1(public.Size(), o.Hash, input)
-	case o.Scheme == hsm.PSS && o.Hash != 0:
-		padded, err = rsapad.PSS(public.N.BitLen(), o.Hash, input)
-	default:
-		return nil, s.fail(op, hsm.ErrBadInput, "RSA signing requires scheme pkcs1v15, or pss with a hash")
-	}
+	padded, err := rsapad.Pad(public, input, o)
 	if err != nil {
 		return nil, s.fail(op, hsm.ErrBadInput, err.Error())
 	}

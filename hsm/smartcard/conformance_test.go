@@ -116,7 +116,7 @@ func TestConformanceWithLargeKeys(t *testing.T) {
 	types := append(smartcard.DefaultTypes(), hsm.RSA4096)
 	for name, s := range map[string]hsmtest.Suite{
 		"extended lengths": suite(smartcard.Options{Types: types}, large),
-		"short commands":   suite(smartcard.Options{Types: types, ShortOnly: true}, large),
+		"short commands":   suite(smartcard.Options{Types: types, Answer: smartcard.ShortAnswer, Chains: true}, large),
 		"a small buffer":   suite(smartcard.Options{Buffer: 300, Chains: true}, []hsm.KeyType{hsm.RSA3072}), // its signature command needs a chain
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -130,7 +130,7 @@ func TestConformanceWithLargeKeys(t *testing.T) {
 // pieces.
 func TestConformanceInShortCommands(t *testing.T) {
 	t.Parallel()
-	hsmtest.Run(t, usualSuite(smartcard.Options{ShortOnly: true}))
+	hsmtest.Run(t, usualSuite(shortOnly))
 }
 
 // The suite passes with the smallest buffer.
@@ -210,3 +210,6 @@ func TestConformanceOfACardInAFolder(t *testing.T) {
 		},
 	})
 }
+
+// shortOnly describes a reader without extended-length APDUs, and a card that supports command chaining.
+var shortOnly = smartcard.Options{Answer: smartcard.ShortAnswer, Chains: true}

@@ -42,7 +42,7 @@ func TestPulled(t *testing.T) {
 		{hsm.ECDSAP256, smartcard.Options{}, applet.Quirks{}},
 		{hsm.RSA1024, smartcard.Options{}, applet.Quirks{}},
 		{hsm.AES256, smartcard.Options{}, applet.Quirks{}},
-		{hsm.ECDSAP256, smartcard.Options{ShortOnly: true}, applet.Quirks{}}, {hsm.RSA1024, smartcard.Options{ShortOnly: true}, applet.Quirks{}},
+		{hsm.ECDSAP256, shortOnly, applet.Quirks{}}, {hsm.RSA1024, shortOnly, applet.Quirks{}},
 		{hsm.ECDSAP256, smartcard.Options{}, describes}, {hsm.RSA1024, smartcard.Options{}, describes}, {hsm.AES256, smartcard.Options{}, describes},
 	} {
 		keyType := c.keyType
@@ -60,7 +60,7 @@ func TestPulled(t *testing.T) {
 			delete(acts, "unwrap") // see TestUnwrapPulledFromACardThatDescribes
 		}
 		for name, act := range acts {
-			t.Run(fmt.Sprintf("%s %s %v %v", name, keyType, c.options.ShortOnly, c.quirks.Describes), func(t *testing.T) {
+			t.Run(fmt.Sprintf("%s %s %v %v", name, keyType, c.options.Chains, c.quirks.Describes), func(t *testing.T) {
 				done := false
 				for n := 1; !done; n++ {
 					for _, after := range []bool{false, true} {
@@ -161,7 +161,7 @@ func TestPulledBetweenShares(t *testing.T) {
 // fetched, the command is not sent again.
 func TestResetBeforeTheRestOfTheAnswer(t *testing.T) {
 	card := newCard(t)
-	device := ready(t, card, smartcard.Options{ShortOnly: true})
+	device := ready(t, card, shortOnly)
 	made := 0
 	card.before = func(command []byte) ([]byte, error) {
 		switch {
@@ -196,7 +196,7 @@ func TestResetBeforeTheRestOfTheAnswer(t *testing.T) {
 		}
 		return nil, nil
 	}
-	open(t, card, smartcard.Options{ShortOnly: true})
+	open(t, card, shortOnly)
 	if !cut {
 		t.Error("nothing was cut off")
 	}

@@ -61,9 +61,6 @@ type Options struct {
 	// enrolment, which tests that the card can restore keys from a backup (see package enrol). If Types is nil,
 	// [DefaultTypes] is used.
 	Types []hsm.KeyType
-	// ShortOnly is for a reader that does not support extended-length APDUs, with a card that supports command
-	// chaining. It sets Chains, and sets Answer to [ShortAnswer], so that long responses are fetched in chunks.
-	ShortOnly bool
 	// Buffer is the maximum command size in bytes that both card and reader accept, from 261 to 65,535.
 	// If it is zero, [DefaultBuffer] is used.
 	Buffer int
@@ -77,9 +74,6 @@ type Options struct {
 
 // normalise fills in the defaults and validates the options.
 func (o *Options) normalise() error {
-	if o.ShortOnly {
-		o.Answer, o.Chains = ShortAnswer, true
-	}
 	if o.Buffer == 0 {
 		o.Buffer = DefaultBuffer
 	}

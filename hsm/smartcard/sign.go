@@ -82,16 +82,7 @@ func (d *Device) Sign(ctx context.Context, slot hsm.Slot, input []byte, o hsm.Si
 		}
 		return d.executeWithKey(ctx, op, slot, ecdsaCommand(slot, public, input))
 	case *rsa.PublicKey:
-		var padded []byte
-		var err error
-		switch {
-		case o.Scheme == hsm.PKCS1v15:
-			padded, err = rsapad.PKCS1(public.Size(), o.Hash, input)
-		case o.Scheme == hsm.PSS && o.Hash != 0:
-			padded, err = rsapad.PSS(public.N.BitLen(), o.Hash, input)
-		default:
-			return nil, d.fail(op, hsm.ErrBadInput, "RSA signing requires scheme pkcs1v15, or pss with a hash")
-		}
+		padded, err := rsapad.Pad(public, input, o)
 		if err != nil {
 			return nil, d.fail(op, hsm.ErrBadInput, err.Error())
 		}

@@ -34,7 +34,11 @@ func TestDKEKOfExistingCardsIsImportedAndExported(t *testing.T) {
 	for i, name := range []string{"one", "two"} {
 		f := typedFile{p.Path(name + ".pbe"), newPassword(p, name)}
 		addSecret(p, "share in "+f.name, shares[i])
-		file, err := keyblob.SealShare(t.Context(), fileContent(t, f.password), shares[i], nil)
+		key, err := keyblob.NewShareKey(t.Context(), fileContent(t, f.password), nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		file, err := keyblob.SealShareWith(key, shares[i])
 		if err == nil {
 			err = os.WriteFile(f.name, file, 0o600)
 		}

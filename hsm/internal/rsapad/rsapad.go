@@ -5,20 +5,20 @@
 // it nor how long the message is. They do not protect against a padding oracle attack by somebody who can observe
 // whether they succeed.
 //
-// [PKCS1] and [PSS] prepare the input for a signature:
-//
-//	padded, err := rsapad.PSS(public.N.BitLen(), crypto.SHA256, digest)
+// [Pad] prepares the input for a signature.
 package rsapad
 
 import (
 	"crypto"
 	"crypto/rand"
+	"crypto/rsa"
 	"crypto/subtle"
 	"encoding/asn1"
 	"encoding/binary"
 	"errors"
 	"fmt"
 
+	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/cvc"
 )
 
@@ -36,6 +36,17 @@ var hashOIDs = map[crypto.Hash]asn1.ObjectIdentifier{
 	crypto.SHA3_256:   {2, 16, 840, 1, 101, 3, 4, 2, 8},
 	crypto.SHA3_384:   {2, 16, 840, 1, 101, 3, 4, 2, 9},
 	crypto.SHA3_512:   {2, 16, 840, 1, 101, 3, 4, 2, 10},
+}
+
+// Pad pads the input of a signature with the scheme that o selects.
+func Pad(public *rsa.PublicKey, input []byte, o hsm.SignOptions) ([]byte, error) {
+	switch {
+	case o.Scheme == hsm.PKCS1v15:
+		return PKCS1(public.Size(), o.Hash, input)
+	case o.Scheme == hsm.PSS && o.Hash != 0:
+		return PSS(public.N.BitLen(), o.Hash, input)
+	}
+	return nil, errors.New("RSA signing requires scheme pkcs1v15, or pss with a hash")
 }
 
 // PKCS1 pads a digest for a PKCS #1 v1.5 signature (EMSA-PKCS1-v1_5, RFC 8017, section 9.2). size is the length of

@@ -19,7 +19,6 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/hsmtest"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
-	"github.com/keycustodian/keycustodian/hsm/keyfile"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
@@ -120,7 +119,7 @@ func TestImportRefuses(t *testing.T) {
 		}{
 			"nothing":   {clustertest.ImportSpec("k", nil), fsm.BadRequest, "neither an sc-hsm-tool key file"},
 			"text":      {clustertest.ImportSpec("k", []byte("hello")), fsm.BadRequest, "neither an sc-hsm-tool key file"},
-			"too large": {clustertest.ImportSpec("k", make([]byte, keyfile.MaxFile+1)), fsm.BadRequest, "neither an sc-hsm-tool key file"},
+			"too large": {clustertest.ImportSpec("k", make([]byte, keyblob.MaxFile+1)), fsm.BadRequest, "neither an sc-hsm-tool key file"},
 			"another DKEK": {typed(foreign, hsm.ECDSAP256), fsm.Conflict,
 				fmt.Sprintf("check value %X, but the cluster's is %X", foreign[:8], parts.Blob[:8])},
 			"damaged":                   {typed(damaged, hsm.ECDSAP256), fsm.BadRequest, "rejected the wrapped key"},
