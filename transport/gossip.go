@@ -155,35 +155,9 @@ func (g *Gossip) memberlistConfig(server *Server) *memberlist.Config {
 	return listConfig
 }
 
-// UpdateMeta replaces the metadata that this node publishes. It does not wait for other members to
-// receive the update.
-func (g *Gossip) UpdateMeta(meta []byte) error {
-	if len(meta) > MaxGossipMetaSize {
-		return fmt.Errorf("transport: gossip: metadata must be at most %d bytes, got %d", MaxGossipMetaSize, len(meta))
-	}
-	g.mu.Lock()
-	g.meta = bytes.Clone(meta)
-	g.mu.Unlock()
-
-	// UpdateNode queues a broadcast and waits for it to be sent. Its only error is a timeout, after
-	// which the broadcast is still sent. Zero would mean no timeout, so pass the smallest one.
-	_ = g.list.UpdateNode(time.Nanosecond)
-	return nil
-}
-
 // HealthScore returns memberlist's estimate of this node's own health. Zero is healthy. The score
 // rises when this node's probes go unanswered, or when other members suspect that it is dead.
 func (g *Gossip) HealthScore() int { return g.list.GetHealthScore() }
-
-// Leave announces that this node is leaving, so that the other members need not detect its absence
-// by probing. It waits until the announcement has been broadcast or the timeout expires. A timeout
-// of zero never expires. Leave panics if it is called after [Gossip.Close].
-func (g *Gossip) Leave(timeout time.Duration) error {
-	if err := g.list.Leave(timeout); err != nil {
-		return fmt.Errorf("transport: gossip: leave: %w", err)
-	}
-	return nil
-}
 
 // Close stops gossiping and waits for a running call of [GossipConfig.Notify] to return. It does
 // not notify the other members, which will detect that this node no longer responds.

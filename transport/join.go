@@ -64,8 +64,7 @@ func JoinTokenFingerprint(secret []byte) (Fingerprint, error) {
 // Anybody can invent a token and sign with it, so the handler must still check that
 // TokenFingerprint belongs to a token that the cluster issued, and that is unused and unexpired.
 type JoinRequest struct {
-	Peer             Fingerprint // fingerprint of PeerPublicKey
-	PeerPublicKey    []byte      // the joiner's node key, in DER SubjectPublicKeyInfo form
+	Peer             Fingerprint // fingerprint of the joiner's node key
 	TokenFingerprint Fingerprint // identifies the join token; see JoinTokenFingerprint
 	Body             []byte      // JoinAttempt.Body, at most MaxBodySize bytes
 }
@@ -276,14 +275,11 @@ func readJoinRequest(conn *tls.Conn, joiner Fingerprint) (JoinRequest, error) {
 	if err != nil {
 		return JoinRequest{}, err
 	}
-	request, err := verifyJoinRequest(frame, binding, joiner)
-	// The handshake of a join connection requires a client certificate.
-	request.PeerPublicKey = conn.ConnectionState().PeerCertificates[0].RawSubjectPublicKeyInfo
-	return request, err
+	return verifyJoinRequest(frame, binding, joiner)
 }
 
 // verifyJoinRequest decodes a join request and verifies that it was signed for this joiner and this
-// channel binding. The caller must fill in the PeerPublicKey of the result.
+// channel binding.
 func verifyJoinRequest(frame, binding []byte, joiner Fingerprint) (JoinRequest, error) {
 	var request wireJoinRequest
 	if err := strictDecMode().Unmarshal(frame, &request); err != nil {

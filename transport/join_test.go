@@ -102,7 +102,7 @@ func TestJoin(t *testing.T) {
 			t.Fatalf("join: %q, %v", answer, err)
 		}
 		last := a.seen[len(a.seen)-1]
-		if last.Peer != joiner.Fingerprint() || sha256.Sum256(last.PeerPublicKey) != joiner.Fingerprint() {
+		if last.Peer != joiner.Fingerprint() {
 			t.Error("the handler was told another joiner")
 		}
 		if _, err := transport.Join(t.Context(), attempt); code(err) != "no-token" {
