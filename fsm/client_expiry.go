@@ -20,10 +20,6 @@ const MaxClientTTL = 36500 * 24 * time.Hour
 // year 9999, the last year that RFC 3339 can represent.
 const expiryUpperBound = 253370764800000
 
-// Now returns the later of clock and the log time, in Unix milliseconds. Neither is sufficient alone: the log time
-// does not advance while the log is idle, and a clock can be set back.
-func (v *View) Now(clock time.Time) int64 { return max(clock.UnixMilli(), v.Time()) }
-
 // Expired reports whether the client has expired by now.
 func (c *Client) Expired(now int64) bool { return c.Ends != 0 && now >= c.Ends }
 

@@ -74,14 +74,8 @@ func (b *ClientSet) minVersion() uint64 {
 // Kind implements [Body].
 func (*ClientSet) Kind() Kind { return KindClientSet }
 
-// WidensAccess reports whether the command could grant the client access that it does not have in v.
-// It returns false if the change is invalid.
-//
-// The time at which the command will be applied is not known yet. WidensAccess therefore assumes a
-// time in the far future, so that any ValidFor counts as postponing an existing expiry.
-func (b *ClientSet) WidensAccess(v *View) bool { return b.widensAccessAt(v, expiryUpperBound) }
-
-// widensAccessAt is like WidensAccess for a command that is applied at the log time now.
+// widensAccessAt reports whether the command, if applied at the log time now, would grant the client access that it
+// does not have in v. It returns false if the change is invalid.
 func (b *ClientSet) widensAccessAt(v *View, now int64) bool {
 	before, after, err := b.computeUpdate(v, now)
 	return err == nil && (after.hasAccessBeyond(before) || !limitsAtLeastAsStrict(after.Limits, before.Limits))

@@ -26,7 +26,7 @@
 //
 // The package maintains these invariants:
 //
-//   - Nodes that have applied the same commands have the same [Machine.Digest].
+//   - Nodes that have applied the same commands have the same [View.Digest].
 //   - A retry of a request changes nothing and returns the first result, provided that the result
 //     was recorded and is among the latest [MaxRetainedRequests].
 //   - The log time ([View.Time]) never decreases, except at a [Recover] or a [TimeReset].

@@ -2,6 +2,7 @@ package fsm
 
 import (
 	"bytes"
+	"crypto/sha256"
 	"fmt"
 	"maps"
 	"slices"
@@ -137,4 +138,22 @@ func WithAuditRecords(v *View, n int) *View {
 		t.appendAuditRecord("key labels", "k", "")
 	}
 	return t.commit()
+}
+
+// Digest returns the digest of the current state. See [View.Digest].
+func (m *Machine) Digest() dkek.Hash { return m.State().Digest() }
+
+// WidensAccess assumes a time in the far future, so that any ValidFor counts as postponing an existing expiry.
+func (b *ClientSet) WidensAccess(v *View) bool { return b.widensAccessAt(v, expiryUpperBound) }
+
+// HasInheritedExactly reports whether a state has inherited these batches, and no others.
+func HasInheritedExactly(v *View, batches [][]byte) bool {
+	stored, want := map[dkek.Hash]bool{}, map[dkek.Hash]bool{}
+	for batch := range v.inheritedBatches() {
+		stored[batch.Hash] = true
+	}
+	for _, batch := range batches {
+		want[sha256.Sum256(batch)] = true
+	}
+	return maps.Equal(stored, want)
 }

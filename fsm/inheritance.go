@@ -1,7 +1,6 @@
 package fsm
 
 import (
-	"bytes"
 	"cmp"
 	"crypto/sha256"
 	"iter"
@@ -14,19 +13,12 @@ import (
 // A rebuilt cluster inherits the previous cluster's records of what was removed, destroyed or exposed.
 // Without them, a revoked token could be added again and a destroyed key could return.
 //
-// The records are transferred in three steps:
+// The state stores the records in batches. A restore as a new cluster writes them all at once. The logs of older
+// releases have them in Inherit commands, and the records then take effect only when the operators end the rebuild with
+// a ceremony that changes the policy. Until then, an operator can discard the batches and send others.
 //
-//  1. Each operator derives the same records from their own copy of the backup. NewInheritance divides the
-//     records into batches that each fit into one command, and computes a digest of the batches.
-//  2. One operator sends the batches in Inherit commands, and the state stores them.
-//  3. The operators end the rebuild with a ceremony that changes the policy. Each approves that ceremony only
-//     if View.InheritanceDigest equals their own digest. The stored records then take effect.
-//
-// Because the records take effect last, no command can undo them during the rebuild without changing the
-// digest. It also lets the operators discard the batches and send others, if they revise the rebuild's plan.
-//
-// Destroyed key versions are the exception. They can be numerous, so they are written to the key tables in
-// step 2, batch by batch, and cannot be discarded.
+// Destroyed key versions are the exception. They can be numerous, so they are written to the key tables batch by
+// batch, and cannot be discarded.
 
 // inheritanceBatchBytes limits the encoded records of one batch, leaving 4 KiB for the rest of the command.
 const inheritanceBatchBytes = MaxCommandBytes - (4 << 10)
@@ -98,28 +90,19 @@ func (r *InheritedRecord) displayedTexts() []string {
 	return texts
 }
 
-// An Inheritance is a list of records in the form in which a rebuild sends and compares them.
-type Inheritance struct {
-	Batches [][]byte  // each is the [Inherit.Batch] of one command
-	Digest  dkek.Hash // the [View.InheritanceDigest] of a cluster that has exactly these batches
-}
-
-// NewInheritance encodes the records, which must be distinct, in batches. Destroyed versions get batches of
-// their own. Such batches cannot be discarded, so they must stay the same if the other records are revised.
-func NewInheritance(records []InheritedRecord) (inheritance Inheritance, _ error) {
-	var hashes []dkek.Hash
+// EncodeInheritedBatches encodes the records, which must be distinct, in batches that each fit into an [Inherit]
+// command. Destroyed versions get batches of their own, because such batches cannot be discarded.
+func EncodeInheritedBatches(records []InheritedRecord) (batches [][]byte, _ error) {
 	for len(records) > 0 {
 		n := firstBatchLen(records)
 		batch, err := marshalCanonical(records[:n])
 		if err != nil {
-			return inheritance, err
+			return nil, err
 		}
-		inheritance.Batches = append(inheritance.Batches, batch)
-		hashes = append(hashes, sha256.Sum256(batch))
+		batches = append(batches, batch)
 		records = records[n:]
 	}
-	inheritance.Digest = digestOfBatches(hashes)
-	return inheritance, nil
+	return batches, nil
 }
 
 // firstBatchLen returns how many of the records form the first batch, which is at least one. The batch ends at
@@ -137,16 +120,6 @@ func firstBatchLen(records []InheritedRecord) int {
 	return len(records)
 }
 
-// digestOfBatches sorts the hashes and returns the SHA-256 of their concatenation.
-func digestOfBatches(hashes []dkek.Hash) dkek.Hash {
-	slices.SortFunc(hashes, func(a, b dkek.Hash) int { return bytes.Compare(a[:], b[:]) })
-	digest := sha256.New()
-	for _, hash := range hashes {
-		digest.Write(hash[:])
-	}
-	return dkek.Hash(digest.Sum(nil))
-}
-
 // An inheritedBatch is a row of [TableInherited]. Its primary key is the hash.
 type inheritedBatch struct {
 	Hash    dkek.Hash         `cbor:"1,keyasint"`           // SHA-256 of [Inherit.Batch]
@@ -159,15 +132,6 @@ func (b *inheritedBatch) primaryKey() string { return string(b.Hash[:]) }
 
 func (v *View) inheritedBatches() iter.Seq[*inheritedBatch] {
 	return scanRows[*inheritedBatch](v, TableInherited, byPrimaryKey, "")
-}
-
-// InheritanceDigest identifies the set of batches that the cluster has inherited.
-func (v *View) InheritanceDigest() dkek.Hash {
-	var hashes []dkek.Hash
-	for batch := range v.inheritedBatches() {
-		hashes = append(hashes, batch.Hash)
-	}
-	return digestOfBatches(hashes)
 }
 
 // inheritedRecords iterates over the records that took effect at the end of the rebuild. It yields nothing
@@ -197,7 +161,7 @@ func (v *View) OriginID() dkek.ClusterID {
 // Inherit is the command with which an operator passes records of the previous cluster to a cluster that is
 // being rebuilt. Repeating a batch has no effect. It requires command version 13.
 type Inherit struct {
-	// Batch is one of [Inheritance.Batches]. If it is empty, the command discards the earlier batches,
+	// Batch is from [EncodeInheritedBatches]. If it is empty, the command discards the earlier batches,
 	// except those with destroyed versions.
 	Batch []byte `cbor:"1,keyasint,omitempty"`
 }

@@ -22,16 +22,16 @@ func rebuildingLab(t testing.TB) *lab {
 	return l
 }
 
-func (l *lab) inheritance(records ...fsm.InheritedRecord) fsm.Inheritance {
-	inheritance, err := fsm.NewInheritance(records)
+func (l *lab) inheritance(records ...fsm.InheritedRecord) [][]byte {
+	batches, err := fsm.EncodeInheritedBatches(records)
 	if err != nil {
 		l.t.Fatal(err)
 	}
-	return inheritance
+	return batches
 }
 
 func (l *lab) inherit(records ...fsm.InheritedRecord) {
-	for _, batch := range l.inheritance(records...).Batches {
+	for _, batch := range l.inheritance(records...) {
 		l.must(l.alice, l.nodes[0], &fsm.Inherit{Batch: batch})
 	}
 }
@@ -127,7 +127,7 @@ func TestInheritRefusesInvalidRecords(t *testing.T) {
 		},
 	} {
 		for _, r := range records {
-			l.refused(code, l.alice, l.nodes[0], &fsm.Inherit{Batch: l.inheritance(r).Batches[0]})
+			l.refused(code, l.alice, l.nodes[0], &fsm.Inherit{Batch: l.inheritance(r)[0]})
 		}
 	}
 }
@@ -144,12 +144,12 @@ func TestInheritRefusesTimesThatTheAPICannotEncode(t *testing.T) {
 			key, version, imported,
 			{Files: &fsm.DKEKFiles{KCV: labKCV, Time: millis}}, {Device: &fsm.FormerDevice{KCV: labKCV, Time: millis}},
 		} {
-			l.refused(fsm.BadRequest, l.alice, l.nodes[0], &fsm.Inherit{Batch: l.inheritance(r).Batches[0]})
+			l.refused(fsm.BadRequest, l.alice, l.nodes[0], &fsm.Inherit{Batch: l.inheritance(r)[0]})
 		}
 	}
 }
 
-func TestTheInheritanceDigestDependsOnlyOnTheSetOfBatches(t *testing.T) {
+func TestBatchesAreInheritedInAnyOrder(t *testing.T) {
 	testtier.Long(t)
 	l, random := rebuildingLab(t), rand.New(rand.NewPCG(1, 2))
 	var destroyed []fsm.InheritedRecord
@@ -157,18 +157,18 @@ func TestTheInheritanceDigestDependsOnlyOnTheSetOfBatches(t *testing.T) {
 		destroyed = append(destroyed, destroyedRecord(fmt.Sprint("k", random.IntN(2)), n+1))
 	}
 	all := l.inheritance(append(destroyed, fsm.InheritedRecord{Origin: dkek.ClusterID{8}})...)
-	for sent := map[int]bool{}; len(sent) < len(all.Batches); {
-		i := random.IntN(len(all.Batches))
+	for sent := map[int]bool{}; len(sent) < len(all); {
+		i := random.IntN(len(all))
 		sent[i] = true
-		l.must(l.alice, l.nodes[0], &fsm.Inherit{Batch: all.Batches[i]})
-		if matches := l.machine.State().InheritanceDigest() == all.Digest; matches != (len(sent) == len(all.Batches)) {
-			t.Fatalf("after %d of %d batches, the digest matches: %t", len(sent), len(all.Batches), matches)
+		l.must(l.alice, l.nodes[0], &fsm.Inherit{Batch: all[i]})
+		if matches := fsm.HasInheritedExactly(l.machine.State(), all); matches != (len(sent) == len(all)) {
+			t.Fatalf("after %d of %d batches, the state has them all: %t", len(sent), len(all), matches)
 		}
 	}
 	l.must(l.alice, l.nodes[0], &fsm.Inherit{})
 	l.openApproved(l.endOfRebuild())
 	v := l.machine.State()
-	if v.InheritanceDigest() != l.inheritance(destroyed...).Digest || v.OriginID() != cluster {
+	if !fsm.HasInheritedExactly(v, l.inheritance(destroyed...)) || v.OriginID() != cluster {
 		t.Error("discarding must remove exactly the batches without destroyed versions")
 	}
 	if v.Count(fsm.TableTombstones) != len(destroyed) || v.LiveKeys() != 0 {
@@ -178,7 +178,7 @@ func TestTheInheritanceDigestDependsOnlyOnTheSetOfBatches(t *testing.T) {
 
 // No batch may prevent the end of the rebuild, or leave a state whose snapshot cannot be read.
 func FuzzInherit(f *testing.F) {
-	for _, batch := range newLab(f).inheritance(sampleRecords()...).Batches {
+	for _, batch := range newLab(f).inheritance(sampleRecords()...) {
 		f.Add(batch)
 	}
 	f.Fuzz(func(t *testing.T, batch []byte) {

@@ -5,8 +5,6 @@ import (
 	"fmt"
 	"sync"
 	"sync/atomic"
-
-	"github.com/keycustodian/keycustodian/dkek"
 )
 
 // A Machine is one node's copy of the replicated state. It applies the commands of the log, and
@@ -165,9 +163,6 @@ func (m *Machine) commitLocked(t *txn) {
 
 // State returns the current state. It returns the same View until the next Apply or Restore.
 func (m *Machine) State() *View { return m.view.Load() }
-
-// Digest returns the digest of the current state. See [View.Digest].
-func (m *Machine) Digest() dkek.Hash { return m.State().Digest() }
 
 // AppliedIndex returns the log index of the last entry that was applied.
 func (m *Machine) AppliedIndex() uint64 { return m.State().Index() }

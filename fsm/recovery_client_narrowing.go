@@ -19,7 +19,7 @@ import (
 // and its usage limits, which restrict how often and when it may use certain keys ([UseLimit]).
 //
 // Issuer keys and usage limits are not intersected in that way, but can be taken from the later row.
-// Narrowing can therefore also give a client new access, which [NarrowedClient.Widens] reports.
+// Narrowing can therefore also give a client new access.
 
 // Encode returns the deterministic CBOR encoding of the client's row, which is the form in which
 // [View.NarrowedClients] and [MergeOptions.ClientRows] take later rows.
@@ -28,35 +28,11 @@ func (c *Client) Encode() []byte {
 	return encoded
 }
 
-// NarrowedClient describes how narrowing changes one client.
-type NarrowedClient struct {
-	// Name is the client's name.
-	Name string
-	// Change is a description for the user. It lists the new and the previous values, or explains why
-	// the client is removed.
-	Change string
-	// Later is the encoded later row that caused the change.
-	Later []byte
-	// Result is the narrowed row, or nil if the client is removed.
-	Result *Client
-	// Widens is set if the client may gain access that it does not have in the backup. That happens if
-	// it gets different issuer keys, or if one of its usage limits is dropped or replaced by one that
-	// may allow more. Later is not signed, so the caller must then make sure that it comes from a
-	// trusted source.
-	Widens bool
-}
-
-// NarrowedClients returns the changes that would narrow each client in v to its row in laterRows. A login also gets
-// the issuer keys of its later row. It does not modify v.
+// NarrowedClients returns the name of each client in v that narrowing to its row in laterRows would change or remove.
+// It does not modify v.
 //
-// The rows must be encoded by [Client.Encode]. Rows that cannot be decoded, or whose client is not in
-// the backup, are skipped. A client is removed instead of narrowed if:
-//
-//   - its role has changed;
-//   - it has [RoleUser], and would have no permissions left;
-//   - the narrowed row is invalid; or
-//   - the backup's command version cannot represent the narrowed row.
-func (v *View) NarrowedClients(laterRows [][]byte) (narrowed []NarrowedClient) {
+// The rows must be encoded by [Client.Encode]. Rows that cannot be decoded, or whose client is not in v, are skipped.
+func (v *View) NarrowedClients(laterRows [][]byte) (names []string) {
 	t := newTxn(v, v.Index(), Command{}) // accumulates several rows for one client, and is discarded
 	for _, encoded := range laterRows {
 		var later Client
@@ -69,37 +45,28 @@ func (v *View) NarrowedClients(laterRows [][]byte) (narrowed []NarrowedClient) {
 		}
 
 		updated, err := client.narrowedTo(&t.View, &later)
-		if err != nil {
+		switch {
+		case err != nil:
 			t.removeClient(client, "it was changed after the backup")
-			narrowed = append(narrowed, NarrowedClient{
-				Name:   client.Name,
-				Change: "it is removed, because " + err.Message,
-				Later:  encoded,
-			})
-			continue
-		}
-		if updated == client {
+		case updated == client:
 			continue // the client needs no narrowing
+		default:
+			t.putRow(updated)
 		}
-
-		t.putRow(updated)
-		changesIssuerKeys := !client.Login.hasSameIssuerKeys(updated.Login)
-		relaxesLimits := !limitsAtLeastAsStrict(updated.Limits, client.Limits)
-		narrowed = append(narrowed, NarrowedClient{
-			Name:   client.Name,
-			Change: describeAttrChanges(client.auditAttrs(), updated.auditAttrs()),
-			Later:  encoded,
-			Result: updated,
-			Widens: changesIssuerKeys || relaxesLimits,
-		})
+		names = append(names, client.Name)
 	}
-	return narrowed
+	return names
 }
 
 // narrowedTo returns a copy of c with the permissions that c and later have in common, the earlier
 // expiry, the limits that [stricterLimits] selects, the shorter session length, and the issuer keys of
 // later. It returns c itself if that changes nothing. An error means that the client cannot be narrowed
-// and must be removed.
+// and must be removed, because:
+//
+//   - its role has changed;
+//   - it has [RoleUser], and would have no permissions left;
+//   - the narrowed row is invalid; or
+//   - the command version of v cannot represent the narrowed row.
 func (c *Client) narrowedTo(v *View, later *Client) (*Client, *Error) {
 	narrowed := *c
 	narrowed.Verbs &= later.Verbs

@@ -78,11 +78,11 @@ func (t *txn) inheritOwnHistory() error {
 	for _, files := range t.DKEKFiles()[len(t.InheritedFiles()):] {
 		records = append(records, InheritedRecord{Files: &files})
 	}
-	inheritance, err := NewInheritance(records)
+	batches, err := EncodeInheritedBatches(records)
 	if err != nil {
 		return err
 	}
-	for _, batch := range inheritance.Batches {
+	for _, batch := range batches {
 		if err := t.storeInheritedBatch(batch); err != nil {
 			return err
 		}

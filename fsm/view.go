@@ -2,7 +2,6 @@ package fsm
 
 import (
 	"iter"
-	"slices"
 	"strings"
 
 	"github.com/keycustodian/keycustodian/dkek"
@@ -268,25 +267,6 @@ func (v *View) AllVersions(after VersionRef) iter.Seq[*Version] {
 	return func(yield func(*Version) bool) {
 		for version := range scanRows[*Version](v, TableVersions, byPrimaryKey, start) {
 			if version.Ref() != after && !yield(version) {
-				return
-			}
-		}
-	}
-}
-
-// VersionsWith returns an iterator over the key versions in which a byte string or text field, such
-// as the public key, equals one of the given values. Empty values are ignored. The iterator can also
-// yield versions that do not match, so the caller must check each one.
-//
-// It scans all versions, but is much faster than [View.AllVersions] because it searches their
-// encodings and decodes only the candidates.
-func (v *View) VersionsWith(values ...[]byte) iter.Seq[*Version] {
-	return func(yield func(*Version) bool) {
-		for _, stored := range v.tables.scanFrom(TableVersions, byPrimaryKey, fromFirstRow) {
-			if !slices.ContainsFunc(values, stored.mayContain) {
-				continue
-			}
-			if !yield(stored.load(TableVersions).(*Version)) {
 				return
 			}
 		}

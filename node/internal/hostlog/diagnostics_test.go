@@ -35,7 +35,7 @@ func TestAnEntryThatIsNoCommand(t *testing.T) {
 		if !ok || result.Err == nil || (result.Err == ErrNotCommand) != c.tag {
 			t.Errorf("%s: %v", name, result.Err)
 		}
-		if r.state.Digest() != plain.Digest() {
+		if r.state.State().Digest() != plain.State().Digest() {
 			t.Errorf("%s: the state differs", name)
 		}
 	}

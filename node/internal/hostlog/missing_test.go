@@ -99,7 +99,7 @@ func TestWhyASectionCannotBeRestored(t *testing.T) {
 		"a disk that fails at last": {io.MultiReader(strings.NewReader(section[:len(section)-9]), iotest.ErrReader(broken)), broken, "does not answer"},
 	} {
 		r := begunReplica(t, 2)
-		before := r.state.Digest()
+		before := r.state.State().Digest()
 		err := r.Restore(c.from)
 		if err == nil || c.want != nil && !errors.Is(err, c.want) || !strings.Contains(err.Error(), c.says) {
 			t.Errorf("%s: %v", name, err)
@@ -113,7 +113,7 @@ func TestWhyASectionCannotBeRestored(t *testing.T) {
 				t.Errorf("%s: the error has %q: %v", name, bad, err)
 			}
 		}
-		if r.state.Digest() != before || r.rolledBackFrom.Index != 0 {
+		if r.state.State().Digest() != before || r.rolledBackFrom.Index != 0 {
 			t.Errorf("%s: the state has changed", name)
 		}
 	}
@@ -136,7 +136,7 @@ func TestASectionAfterADecoder(t *testing.T) {
 	if err := r.Restore(strings.NewReader("")); err != nil {
 		t.Errorf("with an empty reader: %v", err)
 	}
-	if err := r.Restore(io.MultiReader(decoder.Buffered(), snapshot)); err != nil || r.state.Digest() != want.state.Digest() {
+	if err := r.Restore(io.MultiReader(decoder.Buffered(), snapshot)); err != nil || r.state.State().Digest() != want.state.State().Digest() {
 		t.Errorf("with what it has buffered: %v", err)
 	}
 }

@@ -43,9 +43,9 @@ func FuzzSection(f *testing.F) {
 			}
 		}
 		r := begunReplica(t, 2)
-		before := r.state.Digest()
+		before := r.state.State().Digest()
 		from.Seek(0, 0)
-		if err := r.Restore(from); err != nil && (r.applyErr != nil || r.state.Digest() != before) {
+		if err := r.Restore(from); err != nil && (r.applyErr != nil || r.state.State().Digest() != before) {
 			t.Fatalf("refused (%v), and yet changed: %v", err, r.applyErr)
 		}
 		r.Apply(r.state.AppliedIndex()+1, nil)

@@ -24,7 +24,7 @@ var (
 // storeRecords gives the state a row in every table, and the subjects of the later changes.
 func (f *fixture) storeRecords() {
 	ctx, leader := f.t.Context(), f.Leader()
-	f.propose(&fsm.Inherit{Batch: must(fsm.NewInheritance([]fsm.InheritedRecord{{RemovedMember: inheritedNodeKey}})).Batches[0]})
+	f.propose(&fsm.Inherit{Batch: must(fsm.EncodeInheritedBatches([]fsm.InheritedRecord{{RemovedMember: inheritedNodeKey}}))[0]})
 	f.govern(func(p *fsm.Proposal) { p.Policy, p.EndsRebuild = fsm.Policy{Copies: 2, StaleFor: 7000}, true })
 	f.removeOperator()
 	f.retired = f.Members[5].Fingerprint()

@@ -33,7 +33,7 @@ type Import struct {
 // Records counts the records that the new cluster inherits from the backup. They preserve what the old cluster has
 // destroyed or removed, and who else has the DKEK. See [fsm.InheritedRecord].
 type Records struct {
-	Digest    string `json:"digest"`    // see [fsm.Inheritance]
+	Digest    string `json:"digest"`    // identifies the batches of the records
 	Destroyed int    `json:"destroyed"` // destroyed key versions
 	Clients   int    `json:"clients"`   // clients that were removed or are left out
 	Keys      int    `json:"keys"`      // keys of removed operators and members

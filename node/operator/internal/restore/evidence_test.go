@@ -239,7 +239,7 @@ func TestAConflictingVersionIsALoss(t *testing.T) {
 		}
 		content, err := os.ReadFile(saved[0])
 		clustertest.Must(t, err)
-		if clustertest.ReadBackup(t, content).Machine.Digest() != f.Leader().View().Digest() {
+		if clustertest.ReadBackup(t, content).Machine.State().Digest() != f.Leader().View().Digest() {
 			t.Error("the saved file does not have the members' state")
 		}
 	})

@@ -81,8 +81,8 @@ func (l *lists) addRegainedAccess(before, after *fsm.View, reinstated map[string
 			add("new clients", client.Name)
 		}
 	}
-	for _, client := range after.NarrowedClients(previousRows) {
-		add("clients with more access", client.Name)
+	for _, name := range after.NarrowedClients(previousRows) {
+		add("clients with more access", name)
 	}
 }
 
