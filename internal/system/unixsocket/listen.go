@@ -16,7 +16,7 @@ import (
 const maxPathLen = 107
 
 // Peer identifies the process at the other end of a connection. See [PeerCredentials].
-type Peer struct{ PID, UID, GID int }
+type Peer struct{ PID, UID int }
 
 // Listen listens on a new socket at path with the given file mode. It replaces a stale socket, such as one that a
 // crashed process left behind.

@@ -23,5 +23,5 @@ func PeerCredentials(conn *net.UnixConn) (Peer, error) {
 	if sockoptErr != nil {
 		return Peer{}, sockoptErr
 	}
-	return Peer{PID: int(credentials.Pid), UID: int(credentials.Uid), GID: int(credentials.Gid)}, nil
+	return Peer{PID: int(credentials.Pid), UID: int(credentials.Uid)}, nil
 }

@@ -8,7 +8,6 @@ import (
 	"errors"
 	"fmt"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -30,19 +29,6 @@ func (n *Node) Reconfigure(old, new string) {
 		err = os.WriteFile(n.Config(), bytes.Replace(content, []byte(old), []byte(new), 1), 0o600)
 	}
 	if err != nil {
-		n.T.Fatal(err)
-	}
-}
-
-// WithRollback runs act on a stopped node, and then restores the node's data folder.
-func (n *Node) WithRollback(act func()) {
-	n.T.Helper()
-	data, copied := n.File(""), n.Dir+"/copy"
-	if err := exec.Command("cp", "-a", data, copied).Run(); err != nil {
-		n.T.Fatal(err)
-	}
-	act()
-	if err := errors.Join(os.RemoveAll(data), os.Rename(copied, data)); err != nil {
 		n.T.Fatal(err)
 	}
 }
