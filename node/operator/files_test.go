@@ -28,6 +28,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/operator"
 	"github.com/keycustodian/keycustodian/node/operator/keybackup"
+	"github.com/keycustodian/keycustodian/node/operator/keybackup/keybackuptest"
 )
 
 func atNode(c *nodetest.Cluster, member int) *operator.Operator {
@@ -89,9 +90,9 @@ func TestANewClusterImportsFromEscrowAndBackup(t *testing.T) {
 		sealed, err := lost.Client().Encrypt(ctx, "k", []byte("kept"), nil)
 		must(t, err)
 		files := escrowFiles(t, lost)
-		var backup *fsm.Backup
+		var backup []byte
 		must(t, remote.ClusterBackup(ctx, func(r io.Reader) (err error) {
-			backup, err = fsm.ReadBackup(r)
+			backup, err = io.ReadAll(r)
 			return err
 		}))
 		stale := lost.Socket(lost.Members[0])
@@ -116,7 +117,7 @@ func TestANewClusterImportsFromEscrowAndBackup(t *testing.T) {
 		}
 		_, err = op.Wait(ctx, opened)
 		must(t, err)
-		_, err = keybackup.Import(ctx, keybackup.Through(op.Client()), backup, keybackup.Options{})
+		_, err = keybackuptest.Import(ctx, keybackuptest.Through(op.Client()), backup, keybackup.Options{})
 		must(t, err)
 		if plain, err := c.Client().Decrypt(ctx, "k", sealed.Ciphertext, nil); string(plain) != "kept" {
 			t.Fatalf("decrypted %q: %v", plain, err)

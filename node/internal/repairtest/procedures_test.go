@@ -15,6 +15,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/operator"
 	"github.com/keycustodian/keycustodian/node/operator/keybackup"
+	"github.com/keycustodian/keycustodian/node/operator/keybackup/keybackuptest"
 )
 
 // A procedure adopts the fixture's earlier state.
@@ -100,7 +101,7 @@ func (f *fixture) importBackup() (result, error) {
 	for _, effect := range must(backup.Restrict(f.earlier, later)).Effects {
 		r.output = append(r.output, string(effect.Kind))
 	}
-	report, err := backup.Import(ctx, keybackup.Through(target.OperatorConfig(0).Client))
+	report, err := backup.Import(ctx, keybackuptest.Through(target.OperatorConfig(0).Client))
 	r.output = append(r.output, report.Warnings...)
 	if errors.Is(err, keybackup.ErrNeedsRule) {
 		r.output, err = append(r.output, err.Error()), nil

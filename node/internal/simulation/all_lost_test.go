@@ -138,7 +138,7 @@ func (w *world) importKeys(b *backup) (keybackup.Report, error) {
 			w.changeRule(item.Key, &rule{needed, slices.Clone(w.cluster.Operators), map[string]bool{}})
 		}
 	}
-	return keybackup.Import(w.ctx(), call, b.content, keybackup.Options{})
+	return file.Import(w.ctx(), call)
 }
 
 // approveImport approves the import of a key version, as the approvers of the key and as enough operators.

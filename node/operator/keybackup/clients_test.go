@@ -12,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/operator"
 	"github.com/keycustodian/keycustodian/node/operator/keybackup"
+	"github.com/keycustodian/keycustodian/node/operator/keybackup/keybackuptest"
 )
 
 func TestAnImportAdmitsNoOtherClientToAVersion(t *testing.T) {
@@ -20,8 +21,8 @@ func TestAnImportAdmitsNoOtherClientToAVersion(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := clustertest.Start(t, 1, nodetest.Options{})
 		importFrom := func(file []byte) (keybackup.Report, error) {
-			call := keybackup.Through(clustertest.Dial(f.Cluster, f.Operators[0], f.Leader()))
-			return keybackup.Import(t.Context(), call, clustertest.ReadBackup(t, file), keybackup.Options{})
+			call := keybackuptest.Through(clustertest.Dial(f.Cluster, f.Operators[0], f.Leader()))
+			return keybackuptest.Import(t.Context(), call, file, keybackup.Options{})
 		}
 		alice := f.Operators[0].Public().Fingerprint().String()
 		restrict := func() {

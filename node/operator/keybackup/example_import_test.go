@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/operator/keybackup"
+	"github.com/keycustodian/keycustodian/node/operator/keybackup/keybackuptest"
 )
 
 // An operator imports one key from a cluster's backup into another cluster that has the same DKEK.
@@ -47,7 +48,7 @@ func ExampleFile_Import() {
 		log.Fatal(err)
 	}
 	for range 2 { // an import can safely be repeated
-		report, err := backup.Import(ctx, keybackup.Through(to))
+		report, err := backup.Import(ctx, keybackuptest.Through(to))
 		if err != nil {
 			log.Fatal(err)
 		}

@@ -1,9 +1,5 @@
 // Package keybackup imports the keys of a backup into another cluster that has the same DKEK (device key encryption
-// key). Its API may change in any release.
-//
-//	backup, err := keybackup.Open(file, keybackup.Options{})
-//	...
-//	report, err := backup.Import(ctx, keybackup.Through(op.Client()))
+// key). Start with [Open] and [File.Import]. Its API may change in any release.
 //
 // Keys retain their names and version numbers, so stored ciphertexts still refer to the right version.
 // They also retain their type, usage, labels, permitted clients, number of copies, certificates,
@@ -34,7 +30,6 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/node/api"
-	"github.com/keycustodian/keycustodian/node/client"
 )
 
 var (
@@ -57,14 +52,6 @@ var (
 // response. route is a route name such as [api.KeyImport].
 type Call func(ctx context.Context, route string, request, response any) error
 
-// Through returns a [Call] that sends its requests with c.
-func Through(c *client.Client) Call {
-	return func(ctx context.Context, route string, request, response any) error {
-		_, err := c.Do(ctx, route, request, response)
-		return err
-	}
-}
-
 // Options configures an import.
 type Options struct {
 	// Names lists the keys to import. If it is empty, all keys are imported.
@@ -82,15 +69,6 @@ type Options struct {
 	// for concurrent use. Progress is never called concurrently, and the report's order is unaffected.
 	// Parallel is ignored if the cluster has a hardware device, because requests queued for it would time out.
 	Parallel int
-	// Hash, if not zero, is the expected [fsm.BackupStatement.Hash]. A mismatch is reported as [fsm.ErrBackup].
-	Hash dkek.Hash
-}
-
-func (o Options) checkHash(hash dkek.Hash) error {
-	if o.Hash != (dkek.Hash{}) && o.Hash != hash {
-		return fmt.Errorf("the backup's hash is %v, expected %v: %w", hash, o.Hash, fsm.ErrBackup)
-	}
-	return nil
 }
 
 // Report describes the result of an import.
@@ -121,21 +99,6 @@ func (i Item) name() string {
 	return fmt.Sprintf("%s@%d", i.Key, i.Version)
 }
 
-// Import imports the keys of a backup that is held in memory. A version that was pending deletion is imported as
-// disabled.
-//
-// If the cluster refuses a key or version, Import continues with the others. The report lists each refusal, and one
-// of them is returned as the error. A failure that is not specific to one key, such as a lost connection, aborts the
-// import. After any error, the report describes what was done, and the call can be repeated to import the rest.
-func Import(ctx context.Context, call Call, b *fsm.Backup, options Options) (Report, error) {
-	if err := Check(b, options); err != nil {
-		return Report{}, err
-	}
-	view := b.Machine.State()
-	singlePart := func(yield func(*fsm.View, error) bool) { yield(view, nil) }
-	return (&File{view: view, parts: singlePart, options: options}).Import(ctx, call)
-}
-
 // versionsPerPart is roughly how many versions of a [File] are held in memory at once, unless the file is very large.
 const versionsPerPart = 10_000
 
@@ -148,8 +111,8 @@ type File struct {
 	unrestricted *fsm.View // view as it was before [File.Restrict], or nil
 }
 
-// Open verifies a backup file and validates the options as [Check] does. The file must remain open until the import
-// has finished.
+// Open verifies a backup file, validates [Options.As], and fails with [ErrNoKey] if a key in [Options.Names] cannot be
+// restored. The file must remain open until the import has finished.
 func Open(file io.ReaderAt, options Options) (*File, error) {
 	if err := options.checkAs(); err != nil {
 		return nil, err
@@ -157,9 +120,6 @@ func Open(file io.ReaderAt, options Options) (*File, error) {
 	// This scan only verifies the file, so the callbacks discard the keys and versions.
 	b, err := fsm.ScanBackup(io.NewSectionReader(file, 0, math.MaxInt64), func(*fsm.Key) {}, func(*fsm.Version) {})
 	if err != nil {
-		return nil, err
-	}
-	if err := options.checkHash(b.Hash); err != nil {
 		return nil, err
 	}
 
@@ -212,8 +172,13 @@ func (f *File) Restrict(whole *fsm.View, later []*fsm.View) (*fsm.MergeReport, e
 	return report, nil
 }
 
-// Import is like the function [Import], but reads the keys in parts to limit memory use. If it finds that the file has
-// changed since [Open], it imports none of the new content and fails with [fsm.ErrBackup].
+// Import imports the keys, which it reads in parts to limit memory use. A version that was pending deletion is imported
+// as disabled. If Import finds that the file has changed since [Open], it imports none of the new content and fails
+// with [fsm.ErrBackup].
+//
+// If the cluster refuses a key or version, Import continues with the others. The report lists each refusal, and one
+// of them is returned as the error. A failure that is not specific to one key, such as a lost connection, aborts the
+// import. After any error, the report describes what was done, and the call can be repeated to import the rest.
 func (f *File) Import(ctx context.Context, call Call) (Report, error) {
 	im := importer{send: call, backup: f.view, options: f.options, callers: new(atomic.Pointer[map[string]bool])}
 	if err := im.readCluster(ctx); err != nil {
@@ -248,18 +213,6 @@ func (f *File) Import(ctx context.Context, call Call) (Report, error) {
 		}
 	}
 	return im.report, cmp.Or(im.failure, im.skipErr)
-}
-
-// Check performs the checks of [Import] that require no cluster. It validates [Options.As] and [Options.Hash], and
-// fails with [ErrNoKey] if a key in [Options.Names] cannot be restored from b.
-func Check(b *fsm.Backup, options Options) error {
-	if err := options.checkAs(); err != nil {
-		return err
-	}
-	if err := options.checkHash(b.Hash); err != nil {
-		return err
-	}
-	return checkNames(b.Machine.State(), options)
 }
 
 func checkNames(view *fsm.View, options Options) error {

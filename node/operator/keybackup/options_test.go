@@ -1,7 +1,6 @@
 package keybackup_test
 
 import (
-	"bytes"
 	"context"
 	"errors"
 	"fmt"
@@ -21,6 +20,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/operator/keybackup"
+	"github.com/keycustodian/keycustodian/node/operator/keybackup/keybackuptest"
 )
 
 // rebuild is a backup of the keys a to d, each with two versions and a schedule, and an empty cluster with its DKEK.
@@ -57,17 +57,13 @@ func withRebuildInto(t *testing.T, target nodetest.Options, test func(*testing.T
 			_, err = first.Leader().RotateKey(t.Context(), name, node.RequestID{})
 			clustertest.Must(t, err)
 		}
-		call := keybackup.Through(clustertest.Dial(next, next.Operators[0], next.Leader()))
+		call := keybackuptest.Through(clustertest.Dial(next, next.Operators[0], next.Leader()))
 		test(t, rebuild{next, clustertest.Backup(t, first), call, first})
 	})
 }
 
 func (r rebuild) run(call keybackup.Call, options keybackup.Options) (keybackup.Report, error) {
-	file, err := keybackup.Open(bytes.NewReader(r.backup), options)
-	if err != nil {
-		return keybackup.Report{}, err
-	}
-	return file.Import(r.T.Context(), call)
+	return keybackuptest.Import(r.T.Context(), call, r.backup, options)
 }
 
 // importWithout runs an import in which the cluster refuses each version with the given number.
@@ -152,18 +148,6 @@ func TestAParallelImportReportsInOrder(t *testing.T) {
 		for i, note := range report.Notes {
 			if !strings.HasPrefix(note.String(), fmt.Sprintf("%c: the cluster's policy requires 2 copies, but the key has 1", 'a'+i)) {
 				t.Error(i, note)
-			}
-		}
-	})
-}
-
-func TestABackupWithAnotherHashIsRefused(t *testing.T) {
-	withRebuild(t, node.Policy{}, func(t *testing.T, r rebuild) {
-		backup := clustertest.ReadBackup(t, r.backup)
-		for hash, want := range map[dkek.Hash]error{{1}: fsm.ErrBackup, backup.Hash: nil} {
-			options := keybackup.Options{Hash: hash}
-			if _, err := r.run(r.call, options); !errors.Is(err, want) || !errors.Is(keybackup.Check(backup, options), want) {
-				t.Error(hash, err)
 			}
 		}
 	})

@@ -16,6 +16,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/operator"
 	"github.com/keycustodian/keycustodian/node/operator/keybackup"
+	"github.com/keycustodian/keycustodian/node/operator/keybackup/keybackuptest"
 )
 
 func TestAnImportedKeyIsNoMoreUsableThanItWasLast(t *testing.T) {
@@ -53,7 +54,7 @@ func TestAnImportedKeyIsNoMoreUsableThanItWasLast(t *testing.T) {
 		clustertest.Must(t, err)
 		_, err = file.Restrict(clustertest.ReadBackup(t, older).Machine.State(), []*fsm.View{later})
 		clustertest.Must(t, err)
-		report, err := file.Import(ctx, keybackup.Through(clustertest.Dial(f.Cluster, f.Operators[0], f.Leader())))
+		report, err := file.Import(ctx, keybackuptest.Through(clustertest.Dial(f.Cluster, f.Operators[0], f.Leader())))
 		if !errors.Is(err, keybackup.ErrNeedsRule) || report.Imported != 3 {
 			t.Fatalf("want all but the key with the weaker rule, got %+v, %v", report, err)
 		}

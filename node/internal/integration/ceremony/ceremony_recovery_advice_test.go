@@ -19,6 +19,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/operator"
 	"github.com/keycustodian/keycustodian/node/operator/keybackup"
+	"github.com/keycustodian/keycustodian/node/operator/keybackup/keybackuptest"
 )
 
 func wantText(t *testing.T, text string, parts ...string) {
@@ -58,8 +59,8 @@ func (r *rekeying) rebuild(files []*dkek.Secret, backup []byte) {
 	clustertest.EnterShares(next, m, files...)
 	next.Done(id)
 	clustertest.AwaitDevices(next)
-	call := keybackup.Through(clustertest.Dial(next, next.Operators[0], m))
-	_, err := keybackup.Import(r.t.Context(), call, clustertest.ReadBackup(r.t, backup), keybackup.Options{})
+	call := keybackuptest.Through(clustertest.Dial(next, next.Operators[0], m))
+	_, err := keybackuptest.Import(r.t.Context(), call, backup, keybackup.Options{})
 	clustertest.Must(r.t, errors.Join(err, r.use(m.Node)))
 }
 

@@ -18,6 +18,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/operator"
 	"github.com/keycustodian/keycustodian/node/operator/keybackup"
+	"github.com/keycustodian/keycustodian/node/operator/keybackup/keybackuptest"
 )
 
 // A backup of each step is restored at each later step. The rekey is never undone, and goes on from there.
@@ -267,7 +268,7 @@ func TestImportOfABackupFromARekey(t *testing.T) {
 		})
 		for share, want := range map[*dkek.Secret]int{former: 2, present: 3} {
 			next, call := rebuild(t, []*dkek.Secret{share})
-			report, err := keybackup.Import(t.Context(), call, clustertest.ReadBackup(t, file), keybackup.Options{})
+			report, err := keybackuptest.Import(t.Context(), call, file, keybackup.Options{})
 			if err != nil || report.Imported != want || len(report.LeftOut) != 3-want {
 				t.Errorf("%+v, %v, want %d keys", report, err, want)
 			}

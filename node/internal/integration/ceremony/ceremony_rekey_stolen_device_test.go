@@ -19,6 +19,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/operator"
 	"github.com/keycustodian/keycustodian/node/operator/keybackup"
+	"github.com/keycustodian/keycustodian/node/operator/keybackup/keybackuptest"
 )
 
 // retireAll records what became of all former devices that wait for that.
@@ -223,7 +224,7 @@ func rebuild(t *testing.T, shares []*dkek.Secret) (*nodetest.Cluster, keybackup.
 	clustertest.EnterShares(next, m, shares...)
 	next.Done(id)
 	clustertest.AwaitDevices(next)
-	return next, keybackup.Through(clustertest.Dial(next, next.Operators[0], m))
+	return next, keybackuptest.Through(clustertest.Dial(next, next.Operators[0], m))
 }
 
 func TestARebuildKeepsWhatIsExposed(t *testing.T) {
@@ -252,7 +253,7 @@ func TestARebuildKeepsWhatIsExposed(t *testing.T) {
 		} {
 			next, call := rebuild(t, test.shares)
 			for range 2 {
-				report, err := keybackup.Import(t.Context(), call, clustertest.ReadBackup(t, test.file), keybackup.Options{})
+				report, err := keybackuptest.Import(t.Context(), call, test.file, keybackup.Options{})
 				if older := next.Leader().View().RekeyCounts().Older; err != nil || older != test.older || !strings.Contains(fmt.Sprint(report), test.report) {
 					t.Errorf("%d older versions, %v, %v; want %d and %q", older, report, err, test.older, test.report)
 				}
@@ -276,7 +277,7 @@ func TestOneKeyDoesNotStopARebuild(t *testing.T) {
 		next, call := rebuild(t, r.exportDKEK())
 		_, err := next.Leader().CreateKey(t.Context(), node.KeySpec{Name: "aes", Type: hsm.AES256})
 		clustertest.Must(t, err)
-		report, err := keybackup.Import(t.Context(), call, clustertest.ReadBackup(t, clustertest.Backup(t, r.Cluster)), keybackup.Options{})
+		report, err := keybackuptest.Import(t.Context(), call, clustertest.Backup(t, r.Cluster), keybackup.Options{})
 		if !errors.Is(err, &api.Error{Code: api.CodeExists}) || report.Imported != 3 {
 			t.Fatalf("%+v, %v", report, err)
 		}

@@ -23,6 +23,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/operator"
 	"github.com/keycustodian/keycustodian/node/operator/keybackup"
+	"github.com/keycustodian/keycustodian/node/operator/keybackup/keybackuptest"
 )
 
 func attestationOf(c *nodetest.Cluster, ref string) (a api.Attestation) {
@@ -156,10 +157,10 @@ func TestARebuildKeepsAttestations(t *testing.T) {
 		_, err := first.Leader().CreateKey(t.Context(), node.KeySpec{Name: "k", Type: hsm.ECDSAP256, RotateEvery: time.Hour})
 		clustertest.Must(t, err)
 		virtualtime.Sleep(65 * time.Minute)
-		backup, next := clustertest.ReadBackup(t, clustertest.Backup(t, first)), start(nil)
-		call := keybackup.Through(clustertest.Dial(next, next.Operators[0], next.Leader()))
+		backup, next := clustertest.Backup(t, first), start(nil)
+		call := keybackuptest.Through(clustertest.Dial(next, next.Operators[0], next.Leader()))
 		for range 2 {
-			if report, err := keybackup.Import(t.Context(), call, backup, keybackup.Options{}); err != nil || report.Notes != nil {
+			if report, err := keybackuptest.Import(t.Context(), call, backup, keybackup.Options{}); err != nil || report.Notes != nil {
 				t.Fatal(report, err)
 			}
 			wantAttested(next, "k@1", "k@2")

@@ -24,6 +24,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/operator"
 	"github.com/keycustodian/keycustodian/node/operator/keybackup"
+	"github.com/keycustodian/keycustodian/node/operator/keybackup/keybackuptest"
 )
 
 // history is a cluster of three that is restored from its backups.
@@ -388,25 +389,25 @@ func TestAnImportedBackupKeepsNumbers(t *testing.T) {
 			h.must(nil, h.Leader().DeleteKey(ctx, ref, after))
 		}
 		virtualtime.Sleep(2 * time.Minute)
-		full := clustertest.ReadBackup(t, h.backup())
+		full := h.backup()
 		h.restore(empty) // a cluster with the same DKEK, and without the keys
 		h.deleteAside()
 
-		operator := keybackup.Through(h.operator())
+		operator := keybackuptest.Through(h.operator())
 		noRules := func(ctx context.Context, route string, request, response any) error {
 			if route == api.KeyRuleList {
 				return nil
 			}
 			return operator(ctx, route, request, response)
 		}
-		report, err := keybackup.Import(ctx, noRules, full, keybackup.Options{})
+		report, err := keybackuptest.Import(ctx, noRules, full, keybackup.Options{})
 		if said := fmt.Sprint(report.LeftOut); !errors.Is(err, keybackup.ErrNeedsRule) || report.Imported != 2 || len(report.LeftOut) != 4 ||
 			!strings.Contains(said, "gone:") || !strings.Contains(said, "k@4:") || !strings.Contains(said, "ruled:") ||
 			!strings.Contains(fmt.Sprint(report.Notes), "k@3:") {
 			t.Fatalf("%+v, %v", report, err)
 		}
 		renamed := keybackup.Options{Names: []string{"ruled"}, As: "unruled"}
-		if _, err := keybackup.Import(ctx, operator, full, renamed); !errors.Is(err, keybackup.ErrNeedsRule) {
+		if _, err := keybackuptest.Import(ctx, operator, full, renamed); !errors.Is(err, keybackup.ErrNeedsRule) {
 			t.Errorf("under a name without a rule: %v", err)
 		}
 		h.numbers("ruled")
@@ -414,7 +415,7 @@ func TestAnImportedBackupKeepsNumbers(t *testing.T) {
 		if _, err := h.operator().Encrypt(ctx, "k@3", []byte("a"), nil); err == nil {
 			t.Error("a version that waited for its deletion is enabled")
 		}
-		if report, err := keybackup.Import(ctx, operator, full, keybackup.Options{}); err != nil || report.Imported != 1 || report.Here != 2 {
+		if report, err := keybackuptest.Import(ctx, operator, full, keybackup.Options{}); err != nil || report.Imported != 1 || report.Here != 2 {
 			t.Errorf("with a rule: %+v, %v", report, err)
 		}
 		h.numbers("k", 2, 3, h.rotateAbove("k", 4))
@@ -429,17 +430,18 @@ func TestABackupIsImportedWithoutRules(t *testing.T) {
 		h.create("ruled", hsm.AES256)
 		sealed := h.seal("ruled")
 		h.setRule("ruled")
-		full := clustertest.ReadBackup(t, h.backup())
+		full := h.backup()
 		h.CrashAll()
 		for _, m := range h.Members { // a new cluster has no pins of rules
 			h.must(nil, os.RemoveAll(filepath.Join(m.Config.Dir, "rules")))
 		}
 		h.restore(empty)
 		h.deleteAside()
-		if _, err := keybackup.Import(t.Context(), keybackup.Through(h.operator()), full, keybackup.Options{}); !errors.Is(err, keybackup.ErrNeedsRule) {
+		operator := keybackuptest.Through(h.operator())
+		if _, err := keybackuptest.Import(t.Context(), operator, full, keybackup.Options{}); !errors.Is(err, keybackup.ErrNeedsRule) {
 			t.Fatalf("a key with a rule: %v", err)
 		}
-		h.must(keybackup.Import(t.Context(), keybackup.Through(h.operator()), full, keybackup.Options{WithoutRules: true}))
+		h.must(keybackuptest.Import(t.Context(), keybackuptest.Through(h.operator()), full, keybackup.Options{WithoutRules: true}))
 		h.opens("ruled", sealed)
 	})
 }

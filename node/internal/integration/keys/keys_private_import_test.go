@@ -17,6 +17,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/operator/keybackup"
+	"github.com/keycustodian/keycustodian/node/operator/keybackup/keybackuptest"
 )
 
 // onlyTokenBlobs is a device that reads only the blobs of tokens.
@@ -93,15 +94,15 @@ func TestASecondImportOfABackupKeepsWhatWasEnded(t *testing.T) {
 		for _, name := range []string{"deleted", "ended", "later"} {
 			h.must(h.Leader().CreateKey(ctx, node.KeySpec{Name: name, Type: hsm.AES256, RotateEvery: time.Hour}))
 		}
-		full := clustertest.ReadBackup(t, h.backup())
+		full := h.backup()
 		h.restore(empty)
 		h.deleteAside()
-		operator := keybackup.Through(h.operator())
-		h.must(keybackup.Import(ctx, operator, full, keybackup.Options{Names: []string{"deleted", "ended"}}))
+		operator := keybackuptest.Through(h.operator())
+		h.must(keybackuptest.Import(ctx, operator, full, keybackup.Options{Names: []string{"deleted", "ended"}}))
 		h.must(nil, h.Leader().ScheduleRotation(ctx, "ended", 0))
 		h.must(nil, h.Leader().DeleteKey(ctx, "deleted", time.Millisecond))
 		virtualtime.Sleep(2 * time.Minute)
-		h.must(keybackup.Import(ctx, operator, full, keybackup.Options{}))
+		h.must(keybackuptest.Import(ctx, operator, full, keybackup.Options{}))
 		for name, every := range map[string]int64{"ended": 0, "later": 3600} {
 			if key, err := h.Leader().ShowKey(ctx, name); err != nil || key.RotateEverySeconds != every {
 				t.Errorf("%+v, %v", key, err)

@@ -22,6 +22,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/operator/keybackup"
+	"github.com/keycustodian/keycustodian/node/operator/keybackup/keybackuptest"
 )
 
 // A node whose state differs from that of the others stops by itself, and the others continue.
@@ -107,9 +108,9 @@ func TestADivergedNodeIsReplacedWithoutLosingItsKeys(t *testing.T) {
 			t.Fatalf("the test needs a key that the majority does not have: %v", err)
 		}
 
-		backup := clustertest.ReadBackup(t, clustertest.ReadFile(diverged.Config.Memory, "diverged.backup"))
-		call := keybackup.Through(clustertest.Dial(f.Cluster, f.Operators[0], others[0]))
-		report, err := keybackup.Import(ctx, call, backup, keybackup.Options{})
+		backup := clustertest.ReadFile(diverged.Config.Memory, "diverged.backup")
+		call := keybackuptest.Through(clustertest.Dial(f.Cluster, f.Operators[0], others[0]))
+		report, err := keybackuptest.Import(ctx, call, backup, keybackup.Options{})
 		var leftOut []string
 		for _, item := range report.LeftOut {
 			leftOut = append(leftOut, item.Key)
@@ -120,7 +121,7 @@ func TestADivergedNodeIsReplacedWithoutLosingItsKeys(t *testing.T) {
 		for _, name := range leftOut {
 			options := keybackup.Options{Names: []string{name}, As: name + "-diverged"}
 			for _, want := range []int{1, 0} { // the second import changes nothing
-				if report, err := keybackup.Import(ctx, call, backup, options); err != nil || report.Imported != want {
+				if report, err := keybackuptest.Import(ctx, call, backup, options); err != nil || report.Imported != want {
 					t.Fatalf("%s: want %d imported versions: %+v, %v", name, want, report, err)
 				}
 			}

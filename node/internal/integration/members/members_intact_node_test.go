@@ -12,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/operator/keybackup"
+	"github.com/keycustodian/keycustodian/node/operator/keybackup/keybackuptest"
 )
 
 // Two nodes acknowledge a key. One of them returns to an earlier disk image, and forms a majority with the third.
@@ -47,9 +48,9 @@ func TestAnIntactNodeKeepsAKeyThatTheMajorityHasLost(t *testing.T) {
 			intact.Close()
 		}
 
-		backup := clustertest.ReadBackup(t, clustertest.ReadFile(intact.Config.Memory, "diverged.backup"))
-		call := keybackup.Through(clustertest.Dial(f.Cluster, f.Operators[0], absent))
-		_, err := keybackup.Import(t.Context(), call, backup, keybackup.Options{})
+		backup := clustertest.ReadFile(intact.Config.Memory, "diverged.backup")
+		call := keybackuptest.Through(clustertest.Dial(f.Cluster, f.Operators[0], absent))
+		_, err := keybackuptest.Import(t.Context(), call, backup, keybackup.Options{})
 		clustertest.Must(t, err)
 		f.CheckSign(absent, "payroll")
 	})

@@ -9,6 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/internal/clustertest"
 	"github.com/keycustodian/keycustodian/node/nodetest"
 	"github.com/keycustodian/keycustodian/node/operator/keybackup"
+	"github.com/keycustodian/keycustodian/node/operator/keybackup/keybackuptest"
 )
 
 func TestTheKeysOfAFencedMemberAreRescuedWithoutAMajority(t *testing.T) {
@@ -38,8 +39,8 @@ func TestTheKeysOfAFencedMemberAreRescuedWithoutAMajority(t *testing.T) {
 
 		remote := clustertest.Dial(c, c.Operators[0], recovered)
 		defer remote.Close()
-		backup := clustertest.ReadBackup(t, reply.Body)
-		_, err := keybackup.Import(t.Context(), keybackup.Through(remote), backup, keybackup.Options{})
+		backup := reply.Body
+		_, err := keybackuptest.Import(t.Context(), keybackuptest.Through(remote), backup, keybackup.Options{})
 		clustertest.Must(t, err)
 		clustertest.CheckSignAt(t, recovered, "second-0")
 	})

@@ -22,6 +22,7 @@ import (
 	"github.com/keycustodian/keycustodian/node/operator"
 	"github.com/keycustodian/keycustodian/node/operator/describe"
 	"github.com/keycustodian/keycustodian/node/operator/keybackup"
+	"github.com/keycustodian/keycustodian/node/operator/keybackup/keybackuptest"
 	"github.com/keycustodian/keycustodian/transport"
 )
 
@@ -156,8 +157,8 @@ func TestLostMembersAreFencedAndTheirKeysRescued(t *testing.T) {
 		}
 		remote := clustertest.Dial(c, c.Operators[0], recovered)
 		defer remote.Close()
-		backup := clustertest.ReadBackup(t, reply.Body)
-		_, err = keybackup.Import(t.Context(), keybackup.Through(remote), backup, keybackup.Options{})
+		backup := reply.Body
+		_, err = keybackuptest.Import(t.Context(), keybackuptest.Through(remote), backup, keybackup.Options{})
 		clustertest.Must(t, err)
 		clustertest.CheckSignAt(t, recovered, "second-0")
 
@@ -292,7 +293,7 @@ func TestOperatorsCanKeepTheFencedCluster(t *testing.T) {
 		clustertest.Call(c, c.Leader(), api.MemberRemove, api.MemberRemoveRequest{Node: recovered.Name}, nil)
 		remote := clustertest.Dial(c, c.Operators[0], c.Leader())
 		defer remote.Close()
-		report := must(keybackup.Import(t.Context(), keybackup.Through(remote), clustertest.ReadBackup(t, abandoned), keybackup.Options{}))
+		report := must(keybackuptest.Import(t.Context(), keybackuptest.Through(remote), abandoned, keybackup.Options{}))
 		if warnings := strings.Join(report.Warnings, "\n"); strings.Contains(warnings, "wipe") {
 			t.Errorf("the import advises wiping a member's device: %s", warnings)
 		}
