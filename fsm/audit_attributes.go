@@ -198,8 +198,7 @@ func (m *Material) auditAttrs() auditAttrs {
 // the cluster's policy. "legacy" marks a key that may use weak algorithms, such as SHA-1. "only_for"
 // lists the clients to which the key is restricted, if any.
 func (t *txn) keyAttrs(key *Key) auditAttrs {
-	attrs := newAttrs("usage", key.Usage.String()).
-		with("copies", valueIf(key.Policy.Copies != 0, formatInt(key.Policy.Copies))).
+	attrs := append(newAttrs("usage", key.Usage.String()), key.Policy.auditAttrs()...).
 		with("legacy", valueIf(key.Legacy, "true"))
 	for _, client := range key.Policy.Clients {
 		attrs = attrs.with("only_for", t.formatIdentity(client))

@@ -139,6 +139,12 @@ func (r *CeremonyRequest) minVersion() uint64 {
 	require(rekeySince, r.Retire != dkek.KCV{})                     // a reshare that retires the former DKEK
 	require(versionRangesSince, r.Use != nil && r.Use.Ranges != "") // Ranges selects versions of a key
 	require(workloadsSince, !r.workload().IsZero())
+	if r.KeyPolicy != nil {
+		version = max(version, r.KeyPolicy.minVersion())
+	}
+	if r.Import != nil {
+		version = max(version, r.Import.Policy.MinVersion())
+	}
 
 	if proposal := r.Proposal; proposal != nil {
 		require(dualControlSince, proposal.Policy.DualControl || proposal.EndsDualControl)

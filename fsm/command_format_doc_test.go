@@ -62,11 +62,24 @@ func appendTypes(order []reflect.Type, typ reflect.Type, seen map[reflect.Type]b
 		}
 		seen[typ] = true
 		order = append(order, typ)
-		for i := range typ.NumField() {
-			order = appendTypes(order, typ.Field(i).Type, seen)
+		for _, field := range encodedFields(typ) {
+			order = appendTypes(order, field.Type, seen)
 		}
 	}
 	return order
+}
+
+// encodedFields returns the fields of a struct as CBOR encodes them: those of an embedded struct are promoted, unless it
+// has a number of its own.
+func encodedFields(typ reflect.Type) (fields []reflect.StructField) {
+	for field := range typ.Fields() {
+		if field.Anonymous && field.Tag.Get("cbor") == "" {
+			fields = append(fields, encodedFields(field.Type)...)
+		} else {
+			fields = append(fields, field)
+		}
+	}
+	return fields
 }
 
 func typeName(typ reflect.Type) string { return strings.ToUpper(typ.Name()[:1]) + typ.Name()[1:] }
@@ -77,8 +90,7 @@ func describe(typ reflect.Type) string {
 		head = fmt.Sprintf("- **%s** (kind %d)", typeName(typ), body.Kind())
 	}
 	var fields []string
-	for i := range typ.NumField() {
-		field := typ.Field(i)
+	for _, field := range encodedFields(typ) {
 		tag := field.Tag.Get("cbor")
 		number, _, _ := strings.Cut(tag, ",")
 		optional := ""

@@ -67,6 +67,13 @@ var laterFields = []string{
 	"KeyImport.Mark", "Imported.Created", "Destroy.Deadline", "KeyUndelete.Disable",
 }
 
+func isLaterField(typ reflect.Type, name string) bool {
+	if typ == reflect.TypeFor[fsm.KeyOptions]() {
+		return name != "Copies" // the only option that the golden commands have
+	}
+	return slices.Contains(laterFields, name) || slices.Contains(laterFields, typ.Name()+"."+name)
+}
+
 // fill gives every field a different value: numbers count up, texts are the field's
 // name, byte strings repeat a number, lists have one element.
 func fill(v reflect.Value, name string, n *byte) {
@@ -75,7 +82,7 @@ func fill(v reflect.Value, name string, n *byte) {
 	case reflect.Struct:
 		*n--
 		for i := range v.NumField() {
-			if name := v.Type().Field(i).Name; slices.Contains(laterFields, name) || slices.Contains(laterFields, v.Type().Name()+"."+name) {
+			if isLaterField(v.Type(), v.Type().Field(i).Name) {
 				continue
 			}
 			fill(v.Field(i), strings.ToLower(v.Type().Field(i).Name), n)

@@ -31,6 +31,11 @@ func (d *DestroyedVersion) validate(t *txn) *Error {
 			"the destroyed version of key %.128q has an invalid state, number or type, "+
 				"so its record cannot be imported from the previous cluster", key.Name)
 	}
+	// The command Inherit does not declare the command version that its batch requires. An older build refuses a batch
+	// that it cannot decode, so this build must refuse it too.
+	if key.Policy.MinVersion() > t.clusterVersion() {
+		return refuse(BadRequest, "the options of key %.128q require a higher command version", key.Name)
+	}
 	if len(version.Material.Public) > 0 {
 		if err := validatePublicKey(version.Material.Public, key.Type); err != nil {
 			return err

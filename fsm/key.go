@@ -52,11 +52,10 @@ type Label struct {
 	Value string `cbor:"2,keyasint"`
 }
 
-// KeyPolicy specifies how many devices must hold a key, and who may use it.
+// KeyPolicy holds the settings of a key that a [CeremonyKeyPolicy] can change: its options, such as how many devices
+// must hold it, and who may use it.
 type KeyPolicy struct {
-	// Copies is the number of devices that must hold a new version before its creation is
-	// acknowledged to the caller. Zero selects the number in the cluster's [Policy].
-	Copies int `cbor:"1,keyasint,omitempty"`
+	KeyOptions
 
 	// Clients restricts the use of the key to the callers with these fingerprints, which are in
 	// ascending order. An empty list imposes no restriction.
@@ -302,8 +301,8 @@ func validateLabels(labels []Label) *Error {
 
 // validate checks that p is within the limits, and that its clients are strictly ascending.
 func (p KeyPolicy) validate() *Error {
-	if p.Copies < 0 || p.Copies > MaxVoters {
-		return refuse(BadRequest, "copies is %d, but must be between 1 and %d", p.Copies, MaxVoters)
+	if err := p.KeyOptions.validate(); err != nil {
+		return err
 	}
 	if len(p.Clients) > MaxKeyClients {
 		return refuse(TooMany, "a key can be restricted to at most %d clients", MaxKeyClients)

@@ -30,15 +30,34 @@ type KeyCreate struct {
 	RotateEvery int64 `cbor:"8,keyasint,omitempty"`
 }
 
+// NewKeyCreate returns the command that creates a key with the given settings. The caller must add the Material.
+func NewKeyCreate(name string, keyType hsm.KeyType, s KeySettings) KeyCreate {
+	return KeyCreate{Name: name, Type: keyType, Usage: s.Usage, Labels: s.Labels, Policy: s.Policy, Legacy: s.Legacy}
+}
+
+// NewKey returns the row of the key that b creates for the given request, without the time of its creation.
+func (b *KeyCreate) NewKey(request RequestID) *Key {
+	return &Key{
+		ID:     KeyID(request),
+		Name:   b.Name,
+		Type:   b.Type,
+		Usage:  b.Usage,
+		Labels: b.Labels,
+		Policy: b.Policy,
+		Legacy: b.Legacy,
+		Newest: 1,
+	}
+}
+
 // Kind implements [Body].
 func (*KeyCreate) Kind() Kind { return KindKeyCreate }
 
 // minVersion returns the lowest command version that supports the fields that are set.
 func (b *KeyCreate) minVersion() uint64 {
 	if b.RotateEvery != 0 {
-		return schedulesSince
+		return max(schedulesSince, b.Policy.MinVersion())
 	}
-	return 1
+	return b.Policy.MinVersion()
 }
 
 // apply creates the key, and returns the number of its first version.
@@ -82,19 +101,9 @@ func (b *KeyCreate) apply(t *txn) (Value, *Error) {
 		return Value{Number: 1}, nil
 	}
 
-	key := &Key{
-		ID:      KeyID(t.command.Request),
-		Name:    b.Name,
-		Type:    b.Type,
-		Usage:   b.Usage,
-		Labels:  b.Labels,
-		Policy:  b.Policy,
-		Legacy:  b.Legacy,
-		Created: t.now,
-		Newest:  1,
-
-		Recorded: !b.Type.Symmetric() && t.clusterVersion() >= CARecordsSince,
-	}
+	key := b.NewKey(t.command.Request)
+	key.Created = t.now
+	key.Recorded = !b.Type.Symmetric() && t.clusterVersion() >= CARecordsSince
 	t.putRow(key)
 	t.addNewestVersion(key, b.Material)
 	t.audit("key create", b.Name, string(b.Type), b.Material.auditAttrs(), t.keyAttrs(key))

@@ -35,12 +35,8 @@ type KeyImport struct {
 	Name string      `cbor:"1,keyasint"`
 	Type hsm.KeyType `cbor:"2,keyasint"`
 
-	// Usage, Labels, Policy and Legacy are the settings of a new key, as in [KeyCreate]. They must
-	// be zero if the import adds a version to an existing key.
-	Usage  Verbs     `cbor:"3,keyasint,omitempty"`
-	Labels []Label   `cbor:"4,keyasint,omitempty"`
-	Policy KeyPolicy `cbor:"5,keyasint"`
-	Legacy bool      `cbor:"6,keyasint,omitempty"`
+	// KeySettings are the settings of a new key. They must be zero if the import adds a version to an existing key.
+	KeySettings
 
 	// Material contains the blob and the public key, and identifies the importing node and its device.
 	Material Material `cbor:"7,keyasint"`
@@ -111,7 +107,10 @@ func ImportCheckMessage() []byte { return []byte("keycustodian v1 imported key\x
 func (*KeyImport) Kind() Kind { return KindKeyImport }
 
 // minVersion returns the command version that the optional fields require, or 1 if they require none.
-func (b *KeyImport) minVersion() uint64 {
+func (b *KeyImport) minVersion() uint64 { return max(b.originMinVersion(), b.Policy.MinVersion()) }
+
+// originMinVersion is like minVersion, but considers only the fields that describe the version's past.
+func (b *KeyImport) originMinVersion() uint64 {
 	if b.hasHistory() {
 		return importHistorySince
 	}
@@ -277,10 +276,8 @@ func (b *KeyImport) prepareKeyRow(t *txn) (*Key, *Error) {
 // checkMatchesKey checks that b has the type of the existing key to which it adds a version, and
 // carries none of the settings that are meant for a new key.
 func (b *KeyImport) checkMatchesKey(key *Key) *Error {
-	hasPolicy := b.Policy.Copies != 0 || len(b.Policy.Clients) > 0
-	hasKeySettings := b.Usage != 0 || len(b.Labels) > 0 || hasPolicy || b.Legacy
 	switch {
-	case hasKeySettings:
+	case b.HasSettings():
 		return refuse(BadRequest,
 			"usage, labels and policy cannot be specified when importing a version into an existing key")
 	case b.Type != key.Type:
@@ -307,15 +304,8 @@ func (v *View) checkImportAsNewest(key *Key) *Error {
 // prepareNewKeyRow checks the name, settings and material of a new key as [KeyCreate] does, and
 // returns the key's row. It does not store the row.
 func (b *KeyImport) prepareNewKeyRow(t *txn) (*Key, *Error) {
-	create := KeyCreate{
-		Name:     b.Name,
-		Type:     b.Type,
-		Usage:    b.Usage,
-		Labels:   b.Labels,
-		Policy:   b.Policy,
-		Legacy:   b.Legacy,
-		Material: b.Material,
-	}
+	create := NewKeyCreate(b.Name, b.Type, b.KeySettings)
+	create.Material = b.Material
 	if err := create.validate(t); err != nil {
 		return nil, err
 	}
@@ -326,17 +316,9 @@ func (b *KeyImport) prepareNewKeyRow(t *txn) (*Key, *Error) {
 	if err := t.keyQuota().checkCapacity(); err != nil {
 		return nil, err
 	}
-	return &Key{
-		ID:      KeyID(t.command.Request),
-		Name:    b.Name,
-		Type:    b.Type,
-		Usage:   b.Usage,
-		Labels:  b.Labels,
-		Policy:  b.Policy,
-		Legacy:  b.Legacy,
-		Created: cmp.Or(b.Import.Created, t.now),
-		Newest:  1,
-	}, nil
+	key := create.NewKey(t.command.Request)
+	key.Created = cmp.Or(b.Import.Created, t.now)
+	return key, nil
 }
 
 // validate checks that i has the fields that a key of the given type requires, with the right

@@ -26,12 +26,8 @@ type ImportTerms struct {
 	Name string      `cbor:"1,keyasint"`
 	Type hsm.KeyType `cbor:"2,keyasint"`
 
-	// Usage, Labels, Policy and Legacy are the settings of a new key, as in [KeyCreate]. They are
-	// zero if the ceremony adds versions to an existing key.
-	Usage  Verbs     `cbor:"3,keyasint,omitempty"`
-	Labels []Label   `cbor:"4,keyasint,omitempty"`
-	Policy KeyPolicy `cbor:"5,keyasint"`
-	Legacy bool      `cbor:"6,keyasint,omitempty"`
+	// KeySettings are the settings of a new key. They are zero if the ceremony adds versions to an existing key.
+	KeySettings
 
 	// Keys lists the versions to import, in ascending order of their numbers.
 	Keys []ImportedKey `cbor:"7,keyasint"`

@@ -30,9 +30,9 @@ type KeyPolicyChange struct {
 	After KeyPolicy `cbor:"4,keyasint"`
 }
 
-// Equal reports whether p and other have the same number of copies and the same clients.
+// Equal reports whether p and other have the same options and the same clients.
 func (p KeyPolicy) Equal(other KeyPolicy) bool {
-	return p.Copies == other.Copies && slices.Equal(p.Clients, other.Clients)
+	return p.KeyOptions == other.KeyOptions && slices.Equal(p.Clients, other.Clients)
 }
 
 // KeyPolicyEdit describes a modification of a [KeyPolicy]. Fields with zero values change nothing.
@@ -40,9 +40,7 @@ func (p KeyPolicy) Equal(other KeyPolicy) bool {
 // There are three mutually exclusive ways to edit the client list: replace it (Clients), amend it
 // (AddClients and RemoveClients), or remove it (AnyClient).
 type KeyPolicyEdit struct {
-	// Copies, if not nil, sets the number of devices that must hold a new version. A pointer to
-	// zero selects the number in the cluster's policy.
-	Copies *int
+	KeyOptionsEdit
 
 	// Clients, if not empty, replaces the client list.
 	Clients []dkek.Fingerprint
@@ -90,13 +88,16 @@ func (e KeyPolicyEdit) Apply(policy KeyPolicy) (KeyPolicy, error) {
 	slices.SortFunc(policy.Clients, func(a, b dkek.Fingerprint) int { return bytes.Compare(a[:], b[:]) })
 	policy.Clients = slices.Compact(policy.Clients)
 
-	if e.Copies != nil {
-		policy.Copies = *e.Copies
-	}
+	policy.KeyOptions = policy.Edited(e.KeyOptionsEdit)
 	if err := policy.validate(); err != nil {
 		return policy, err
 	}
 	return policy, nil
+}
+
+// minVersion returns the lowest command version that supports the options of both policies.
+func (c *KeyPolicyChange) minVersion() uint64 {
+	return max(c.Before.MinVersion(), c.After.MinVersion())
 }
 
 // validate checks that the key name and both policies are well formed.
@@ -184,7 +185,8 @@ func (t *txn) isVoidedByKeyPolicy(request *CeremonyRequest, key *Key) bool {
 
 // keyPolicyAttrs returns the audit attributes that describe policy.
 func (t *txn) keyPolicyAttrs(policy KeyPolicy) auditAttrs {
-	attrs := newAttrs("copies", formatInt(policy.Copies))
+	// Unlike the record of a new key, that of a ceremony has the attribute "copies" even if the number is zero.
+	attrs := append(newAttrs("copies", valueIf(policy.Copies == 0, "0")), policy.auditAttrs()...)
 	for _, client := range policy.Clients {
 		attrs = attrs.with("only_for", t.formatIdentity(client))
 	}

@@ -2,6 +2,7 @@ package fsm_test
 
 import (
 	"reflect"
+	"slices"
 	"strings"
 	"testing"
 
@@ -89,13 +90,17 @@ func searchSecrets(t *testing.T, typ reflect.Type, path string, seen map[reflect
 // Every field of every row and statement has an integer key of its own. So no field
 // is lost in a snapshot, and none depends on a name that could change.
 func TestEveryFieldHasANumber(t *testing.T) {
-	for _, v := range append(rows[:len(rows)-2], statements...) {
-		typ := reflect.TypeOf(v)
+	var types []reflect.Type
+	seen := map[reflect.Type]bool{}
+	for _, v := range slices.Concat(rows[:len(rows)-2], statements) {
+		types = appendTypes(types, reflect.TypeOf(v), seen)
+	}
+	for _, typ := range types {
 		numbers := map[string]bool{}
-		for i := range typ.NumField() {
-			tag, rest, _ := strings.Cut(typ.Field(i).Tag.Get("cbor"), ",")
+		for _, field := range encodedFields(typ) {
+			tag, rest, _ := strings.Cut(field.Tag.Get("cbor"), ",")
 			if tag == "" || !strings.Contains(rest, "keyasint") || numbers[tag] {
-				t.Errorf("%s.%s: cbor tag %q", typ, typ.Field(i).Name, typ.Field(i).Tag.Get("cbor"))
+				t.Errorf("%s.%s: cbor tag %q", typ, field.Name, field.Tag.Get("cbor"))
 			}
 			numbers[tag] = true
 		}

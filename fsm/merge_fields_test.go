@@ -58,7 +58,8 @@ var mergeRules = map[reflect.Type]mergeRule{
 	reflect.TypeFor[LastCRL]():           {"adds", "Key N", "Header"},
 
 	// Merge examines these structs field by field, and takes all others as a whole.
-	reflect.TypeFor[KeyPolicy](): {"", "Copies", "Clients"},
+	// For KeyOptions, the compiler requires a rule for each field in RestrictedBy.
+	reflect.TypeFor[KeyPolicy](): {"", "", "KeyOptions Clients"},
 	reflect.TypeFor[Material]():  {"", "Public BlobKind Check Maker Serial Incarnation", "Blob KCV"},
 	reflect.TypeFor[Imported]():  {"", "Source Mark Created", "Wrapped"},
 	reflect.TypeFor[UseLimit]():  {"", "Keys", "Count Seconds Hours"},

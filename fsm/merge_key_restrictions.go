@@ -111,7 +111,8 @@ func (m *merger) restrictDuplicate(key *Key, version, duplicate *Version, state 
 
 	escapesRule := own.Name != key.Name && state.Rule(key.Name).RequiresApproval()
 	escapesClients := len(key.Policy.Clients) > 0 && !slices.Equal(key.Policy.Clients, own.Policy.Clients)
-	escapes := escapesRule || escapesClients || !own.Usage.isSubsetOf(key.Usage)
+	escapesOptions := own.Policy.RestrictedBy(key.Policy.KeyOptions) != own.Policy.KeyOptions
+	escapes := escapesRule || escapesClients || escapesOptions || !own.Usage.isSubsetOf(key.Usage)
 	if escapes && duplicate.State == Enabled {
 		m.disableVersion(own, duplicate, "it is restricted as "+versionName(key.Name, version.N), state)
 	}
@@ -160,11 +161,12 @@ func (m *merger) restrictVersion(key *Key, existing, version *Version, state *Vi
 	}
 }
 
-// restrictKey reduces the clients and the usage of own to those that key, its row in state, also allows.
+// restrictKey reduces the clients, usage and options of own to those that key, its row in state, also allows.
 func (m *merger) restrictKey(own, key *Key, state *View) {
 	updated := *own
 	updated.Usage &= key.Usage
 	updated.Legacy = own.Legacy && key.Legacy
+	updated.Policy.KeyOptions = own.Policy.RestrictedBy(key.Policy.KeyOptions)
 	// An empty list admits every caller.
 	hasBothLists := len(own.Policy.Clients) > 0 && len(key.Policy.Clients) > 0
 	if hasBothLists {

@@ -15,7 +15,8 @@ func usualRows() []row {
 		Serial: "é", Incarnation: 24}
 	return []row{
 		&Key{ID: KeyID{1}, Name: "k", Type: "aes-256", Usage: Encrypt, Created: 1 << 40, Newest: 1},
-		&Key{Name: "all", Labels: []Label{{"a", ""}, {"b", "c"}}, Policy: KeyPolicy{2, []dkek.Fingerprint{{3}}}, Newest: 256, Reserved: 1 << 16},
+		&Key{Name: "all", Labels: []Label{{"a", ""}, {"b", "c"}}, Policy: KeyPolicy{Copies: 2, Clients: []dkek.Fingerprint{{3}}},
+			Newest: 256, Reserved: 1 << 16},
 		&Key{Name: "ca", Recorded: true},
 		&Version{Key: KeyID{1}, N: 1, State: Enabled, Request: RequestID{4}, Created: 1 << 32, Material: material},
 		&Version{N: 255, State: Disabled, Material: Material{Check: []byte{5}}, Imported: &Imported{dkek.Hash{6}, []byte{7}, []byte{8}, 9}},

@@ -12,8 +12,7 @@ type Key struct {
 	Usage []Verb `json:"usage"`
 	// Labels are user-defined metadata, by which keys can be filtered.
 	Labels map[string]string `json:"labels,omitempty"`
-	// Copies is how many devices must hold a version before it is acknowledged.
-	Copies int `json:"copies"`
+	KeyOptions
 	// Clients restricts cryptographic operations with the key to the callers with these fingerprints. Empty means every
 	// client whose permissions cover the key. A login is refused even if it is listed, because any member can create a
 	// session for a login.
@@ -210,18 +209,7 @@ type KeyImportRequest struct {
 	WrappedHash []byte `json:"wrapped_hash,omitempty"`
 	// Type is the key type. It may be omitted if the file specifies it.
 	Type string `json:"type,omitempty"`
-	// Usage lists the permitted operations. Empty means the default for a new key of this type.
-	Usage []Verb `json:"usage,omitempty"`
-	// Labels are user-defined metadata, by which keys can be filtered.
-	Labels map[string]string `json:"labels,omitempty"`
-	// Copies is how many devices must hold the key before it is acknowledged. Zero means the
-	// number in the cluster's policy.
-	Copies int `json:"copies,omitempty"`
-	// Clients restricts the key to the callers with these fingerprints. Empty means every client
-	// whose permissions cover the key.
-	Clients []string `json:"clients,omitempty"`
-	// Legacy permits weak types, SHA-1 and MD5.
-	Legacy bool `json:"legacy,omitempty"`
+	KeySettings
 }
 
 // KeyExportRequest opens the ceremony that exports one key version, wrapped under the DKEK.
@@ -250,19 +238,7 @@ type KeyCreateRequest struct {
 	Name string `json:"name"`
 	// Type is the key type, such as "ecdsa-p256".
 	Type string `json:"type"`
-	// Usage lists the permitted operations. Empty means all that the key type supports, except that
-	// a signing key permits key agreement only if "derive" is listed explicitly.
-	Usage []Verb `json:"usage,omitempty"`
-	// Labels are user-defined metadata, by which keys can be filtered.
-	Labels map[string]string `json:"labels,omitempty"`
-	// Copies is how many devices must hold the key before it is acknowledged. Zero means the
-	// number in the cluster's policy.
-	Copies int `json:"copies,omitempty"`
-	// Clients restricts the key to the callers with these fingerprints. Empty means every client
-	// whose permissions cover the key.
-	Clients []string `json:"clients,omitempty"`
-	// Legacy permits weak types, SHA-1 and MD5.
-	Legacy bool `json:"legacy,omitempty"`
+	KeySettings
 	// RotateEverySeconds sets a rotation schedule, as in a KeyScheduleRequest. A user must have the
 	// verb "rotate" to set it.
 	RotateEverySeconds int64 `json:"rotate_every_seconds,omitempty"`

@@ -6,8 +6,7 @@ type KeySetRequest struct {
 	CeremonyTerms
 	// Key is the name of the key.
 	Key string `json:"key"`
-	// Copies is how many devices must hold a new version. Zero means the number in the cluster's policy.
-	Copies *int `json:"copies,omitempty"`
+	KeyOptionsEdit
 	// Clients replaces the list of clients to which the key is restricted.
 	Clients []string `json:"clients,omitempty"`
 	// AddClients are added to the key's list of clients. The key must already have such a list.

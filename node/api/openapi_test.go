@@ -173,13 +173,14 @@ func (g *generator) define(t reflect.Type) {
 		schema := g.schema(f.Type)
 		owner := t
 		if len(f.Index) > 1 {
-			owner = t.Field(f.Index[0]).Type
+			owner = t.FieldByIndex(f.Index[:len(f.Index)-1]).Type
 		}
 		if doc := g.docs[owner.Name()+"."+f.Name]; doc != "" {
 			schema["description"] = doc
 		}
 		properties[name] = schema
-		if options == "" {
+		isNeverZero := t == reflect.TypeFor[api.Key]() && f.Name == "Copies" // only requests omit it
+		if options == "" || isNeverZero {
 			required = append(required, name)
 		}
 	}

@@ -4,7 +4,7 @@ package api
 // secret: the keys follow in a PrivateKeysRequest.
 type PrivateImportRequest struct {
 	// Name is the name of the key, which is created if it does not exist. If it exists, its oldest version must
-	// have been imported, and the request must omit Usage, Labels, Copies, Clients and Legacy.
+	// have been imported, and the request must omit the key's settings, such as Usage.
 	Name string `json:"name"`
 	// Type is the key type of all imported versions.
 	Type string `json:"type"`
@@ -13,18 +13,7 @@ type PrivateImportRequest struct {
 	// Node is the name or ID of the node that receives the keys. If it is empty, a node is chosen
 	// automatically, preferably one with a software device.
 	Node string `json:"node,omitempty"`
-	// Usage is what the key may be used for. Empty means the default for a new key of this type.
-	Usage []Verb `json:"usage,omitempty"`
-	// Labels are user-defined metadata, by which keys can be filtered.
-	Labels map[string]string `json:"labels,omitempty"`
-	// Copies is the number of devices that must hold the key before it is acknowledged. Zero means the number
-	// in the cluster's policy.
-	Copies int `json:"copies,omitempty"`
-	// Clients restricts the key to the callers with these fingerprints. Empty means every client whose
-	// permissions cover the key.
-	Clients []string `json:"clients,omitempty"`
-	// Legacy permits weak types, SHA-1 and MD5.
-	Legacy bool `json:"legacy,omitempty"`
+	KeySettings
 	CeremonyTerms
 }
 

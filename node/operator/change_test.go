@@ -130,7 +130,7 @@ func checkAlteredOpens(t *testing.T, remote *client.Client, p *operator.Plan, ce
 		must(t, err)
 		must(t, p.CheckTermsOfStep(o))
 		byState := map[string]bool{ // the state refuses wrong ones, and the gate waits for that
-			"KeyPolicy.Key": true, "KeyPolicy.Before.Copies": true, "Rule.Hash": true, "Rule": o.Rule == nil,
+			"KeyPolicy.Key": true, "KeyPolicy.Before.KeyOptions.Copies": true, "Rule.Hash": true, "Rule": o.Rule == nil,
 		}
 		if o.Permit != nil && o.Permit.Client != nil && o.Permit.Client.Auth == fsm.AuthToken {
 			o.Permit.Client.Auth = fsm.AuthKey

@@ -182,7 +182,8 @@ func TestTheGateKeepsTheDKEKFromTheHostOfAPlannedCard(t *testing.T) {
 // freeFields are those that a node chooses, or takes from the state, in at least one kind of step. The replicated
 // state checks them, so the gate asks a majority.
 var freeFields = []string{
-	"Ceremony", "Escrow.Plan.Dealers", "KeyPolicy.Before.Copies", "KeyPolicy.Key", "Plan.Cluster", "Plan.Dealers",
+	"Ceremony", "Escrow.Plan.Dealers",
+	"KeyPolicy.Before.KeyOptions.Copies", "KeyPolicy.Key", "Plan.Cluster", "Plan.Dealers",
 	"Plan.Former", "Plan.Former.Attempt", "Plan.Former.Epoch", "Plan.Former.Hash", "Plan.Former.Retired", "Plan.KCV",
 	"Plan.Origin", "Purpose", "Rewrap.Former.Attempt", "Rewrap.Former.Epoch", "Rewrap.Former.Hash", "Rule",
 	"Source.Attempt", "Source.Epoch", "Source.Hash", "Source.KCV",

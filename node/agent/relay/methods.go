@@ -170,7 +170,8 @@ func (s *Server) create(ctx context.Context, c *call) error {
 func isPKCS11KeySpec(spec *api.KeyCreateRequest) bool {
 	family := keytype.ByName(spec.Type).Family
 	isAcceptedType := family == keytype.RSA || family == keytype.EC || family == ""
-	hasDefaultOptions := !spec.Legacy && spec.Copies == 0 && len(spec.Clients) == 0 && spec.RotateEverySeconds == 0
+	hasDefaultPolicy := spec.KeyOptions == api.KeyOptions{} && len(spec.Clients) == 0
+	hasDefaultOptions := hasDefaultPolicy && !spec.Legacy && spec.RotateEverySeconds == 0
 	return isAcceptedType && hasDefaultOptions
 }
 

@@ -49,6 +49,23 @@ func Client(c *fsm.Client) api.Client {
 	return wire
 }
 
+// KeySettings converts the settings of a key. An unset usage or number of copies stays unset.
+func KeySettings(s fsm.KeySettings) api.KeySettings {
+	wire := api.KeySettings{
+		Labels: map[string]string{}, KeyOptions: api.KeyOptions(s.Policy.KeyOptions), Legacy: s.Legacy,
+	}
+	for _, name := range s.Usage.Names() {
+		wire.Usage = append(wire.Usage, api.Verb(name))
+	}
+	for _, label := range s.Labels {
+		wire.Labels[label.Key] = label.Value
+	}
+	for _, client := range s.Policy.Clients {
+		wire.Clients = append(wire.Clients, client.String())
+	}
+	return wire
+}
+
 // Limit converts a limit on key operations. It does not fill in the usage counters.
 func Limit(l fsm.UseLimit) api.Limit {
 	return api.Limit{Keys: l.Keys, Count: int64(l.Count), PerSeconds: int64(l.Seconds), Hours: Hours(l.Hours)}

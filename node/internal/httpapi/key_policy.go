@@ -12,7 +12,7 @@ import (
 const hintClientNotListed = "ask an operator to run nodectl key set NAME --add-client FINGERPRINT; " +
 	"nodectl key show lists the allowed clients"
 
-// openKeyPolicy opens a ceremony that changes a key's number of copies or its list of allowed clients.
+// openKeyPolicy opens a ceremony that changes a key's options or its list of allowed clients.
 func openKeyPolicy(ctx context.Context, r *request, q *api.KeySetRequest) (api.Ceremony, error) {
 	options, optionsErr := r.ceremonyOptions(q.CeremonyTerms)
 	clients, clientsErr := parseFingerprints(q.Clients)
@@ -21,8 +21,8 @@ func openKeyPolicy(ctx context.Context, r *request, q *api.KeySetRequest) (api.C
 	if err := cmp.Or(optionsErr, clientsErr, addErr, removeErr); err != nil {
 		return api.Ceremony{}, err
 	}
-	edit := fsm.KeyPolicyEdit{Copies: q.Copies, Clients: clients, AddClients: add, RemoveClients: remove,
-		AnyClient: q.AnyClient}
+	edit := fsm.KeyPolicyEdit{KeyOptionsEdit: fsm.KeyOptionsEdit(q.KeyOptionsEdit), Clients: clients, AddClients: add,
+		RemoveClients: remove, AnyClient: q.AnyClient}
 	terms, err := r.server.keys.PolicyTerms(ctx, q.Key, edit)
 	if err != nil {
 		return api.Ceremony{}, err

@@ -16,6 +16,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm/keyfile"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/apiform"
 )
 
 // This file imports a single key. Each key has its own copy of the importer, so im.report covers only that key.
@@ -382,16 +383,7 @@ func newImportRequest(key *fsm.Key, v *fsm.Version, wrapped []byte, createsKey b
 		Name: key.Name, File: wrapped, Version: uint32(v.N), Type: string(key.Type), Disabled: v.State != fsm.Enabled,
 	}
 	if createsKey {
-		q.Copies, q.Legacy, q.Labels = key.Policy.Copies, key.Legacy, map[string]string{}
-		for _, l := range key.Labels {
-			q.Labels[l.Key] = l.Value
-		}
-		for _, verb := range key.Usage.Names() {
-			q.Usage = append(q.Usage, api.Verb(verb))
-		}
-		for _, c := range key.Policy.Clients {
-			q.Clients = append(q.Clients, c.String())
-		}
+		q.KeySettings = apiform.KeySettings(key.Settings())
 	}
 
 	blob, err := keyfile.Read(q.File)

@@ -346,7 +346,7 @@ func (d *diff) makesUnusable(old api.Key, clients []string) bool {
 func (d *diff) compareKey(want Key) error {
 	old, exists := d.oldKeys[want.Name]
 	before := api.KeyCreateRequest{
-		Name: want.Name, Type: want.Type, Usage: old.Usage, Labels: old.Labels, Copies: old.Copies,
+		Name: want.Name, Type: want.Type, Usage: old.Usage, Labels: old.Labels, KeyOptions: old.KeyOptions,
 		Clients: old.Clients, Legacy: old.Legacy, RotateEverySeconds: old.RotateEverySeconds,
 	}
 	// Nodes do not report whether the number of copies is the key's own setting or the policy's. If it equals the
@@ -388,17 +388,18 @@ func (d *diff) compareKey(want Key) error {
 	d.changes = append(d.changes, &operator.KeyChange{
 		Before: &before, After: after, Tokens: tokens, Rule: oldRule, Rotated: newestVersion.CreatedAt,
 	})
-	if before.Copies == after.Copies && slices.Equal(before.Clients, after.Clients) {
+	if before.KeyOptions == after.KeyOptions && slices.Equal(before.Clients, after.Clients) {
 		return nil // only the labels or the rotation schedule change
 	}
-	// A change of clients or copies must be approvable under both the current rule and the new one.
+	// A change of clients or options must be approvable under both the current rule and the new one.
 	return cmp.Or(d.checkCopies(want.Place, old.Copies, after.Copies),
 		d.checkApprovable(want.Place, oldRule), d.checkApprovable(want.Place, d.newRules[want.Name]))
 }
 
 // appliedTo returns settings, with each field that the file specifies for k replaced by the file's value.
 func (k Key) appliedTo(settings api.KeyCreateRequest) api.KeyCreateRequest {
-	settings.Copies, settings.Legacy = valueOr(k.Copies, settings.Copies), valueOr(k.Legacy, settings.Legacy)
+	settings.KeyOptions = api.KeyOptions(fsm.KeyOptions(settings.KeyOptions).Edited(k.KeyOptionsEdit))
+	settings.Legacy = valueOr(k.Legacy, settings.Legacy)
 	settings.RotateEverySeconds = valueOr(k.RotateEverySeconds, settings.RotateEverySeconds)
 	if k.Usage != nil {
 		settings.Usage = k.Usage

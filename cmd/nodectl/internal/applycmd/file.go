@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/clientcmd"
+	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -72,11 +73,11 @@ type Limit struct {
 // Key holds the settings of a key, without its versions.
 type Key struct {
 	Place
-	Name, Type         string
-	Usage              []api.Verb // in the order of api.Verbs
-	Legacy             *bool
-	Labels             map[string]string
-	Copies             *int     // 0 means that the cluster's policy applies
+	Name, Type string
+	Usage      []api.Verb // in the order of api.Verbs
+	Legacy     *bool
+	Labels     map[string]string
+	fsm.KeyOptionsEdit
 	Clients            []string // sorted fingerprints; an empty list allows any client
 	RotateEverySeconds *int64   // 0 disables scheduled rotation
 }

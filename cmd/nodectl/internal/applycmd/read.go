@@ -3,6 +3,7 @@ package applycmd
 import (
 	"context"
 	"fmt"
+	"maps"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -137,15 +138,16 @@ func readPolicy(v value) (p Policy) {
 
 func (r *reader) readKey(v value) (k Key) {
 	v.checkFSMError(fsm.ValidateKeyName(v.name))
-	v.readObject(fieldReaders{
+	readers := fieldReaders{
 		"type":         func(v value) { k.Type = v.text() },
 		"usage":        func(v value) { k.Usage = readVerbs(v) },
 		"legacy":       func(v value) { k.Legacy = new(v.boolean()) },
 		"labels":       func(v value) { k.Labels = readLabels(v) },
-		"copies":       func(v value) { k.Copies = new(v.number(0, fsm.MaxVoters)) },
 		"clients":      func(v value) { k.Clients = r.readKeyClients(v) },
 		"rotate-every": func(v value) { k.RotateEverySeconds = new(readSchedule(v)) },
-	}, "type")
+	}
+	maps.Copy(readers, keyOptionReaders(&k.KeyOptionsEdit))
+	v.readObject(readers, "type")
 
 	keyType, err := hsm.ParseKeyType(k.Type)
 	v.at("type").check(err)

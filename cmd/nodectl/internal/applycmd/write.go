@@ -72,10 +72,10 @@ type limitEntry struct {
 // keyEntry is the entry of a key. Its labels, clients and rotation schedule are written even if there are none, so
 // that apply detects when the key acquires any.
 type keyEntry struct {
-	Type        string            `json:"type"`
-	Usage       []api.Verb        `json:"usage"`
-	Legacy      bool              `json:"legacy,omitempty"`
-	Copies      int               `json:"copies,omitempty"`
+	Type   string     `json:"type"`
+	Usage  []api.Verb `json:"usage"`
+	Legacy bool       `json:"legacy,omitempty"`
+	keyOptionsEntry
 	Clients     clientList        `json:"clients"`
 	RotateEvery string            `json:"rotate-every"`
 	Labels      map[string]string `json:"labels"`
@@ -200,8 +200,9 @@ func (c *Cluster) keyEntry(key api.Key, clientNames map[string]string) keyEntry 
 	if e.Labels == nil {
 		e.Labels = map[string]string{}
 	}
-	if key.Copies != c.Policy.Copies { // a node reports the policy's number for a key that has none of its own
-		e.Copies = key.Copies
+	e.keyOptionsEntry = keyOptionsEntry(key.KeyOptions)
+	if key.Copies == c.Policy.Copies { // a node reports the policy's number for a key that has none of its own
+		e.Copies = 0
 	}
 	if key.RotateEverySeconds > 0 {
 		e.RotateEvery = api.FormatSeconds(key.RotateEverySeconds)

@@ -105,7 +105,7 @@ func randomKey(r *rand.Rand, name string, policy api.Policy) (api.Key, Key) {
 	for range r.IntN(5) {
 		k.Labels[oddText(r, 1)] = oddText(r, 0)
 	}
-	want := Key{Place{}, name, k.Type, k.Usage, nil, k.Labels, nil, k.Clients, &k.RotateEverySeconds}
+	want := Key{Name: name, Type: k.Type, Usage: k.Usage, Labels: k.Labels, Clients: k.Clients, RotateEverySeconds: &k.RotateEverySeconds}
 	if k.Legacy {
 		want.Legacy = &k.Legacy
 	}

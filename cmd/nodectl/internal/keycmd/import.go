@@ -79,14 +79,14 @@ key show marks it as "imported", because copies of it may exist and be used else
 			ctx, cancel := a.Context(c)
 			defer cancel()
 			defer private.wipe()
-			request.Name, request.Copies, request.Legacy = args[0], settings.copies, settings.legacy
+			request.Name = args[0]
 			if err := validateImport(a, request, len(args)-1, settings, trustType); err != nil {
 				return err
 			}
 			if err := validateEncoding(private.encoding, hsm.KeyType(request.Type)); err != nil {
 				return err
 			}
-			if request.Labels, request.Usage, err = settings.parse(); err != nil {
+			if request.KeySettings, err = settings.parse(); err != nil {
 				return err
 			}
 			if err := private.ceremony.Validate(); err != nil {

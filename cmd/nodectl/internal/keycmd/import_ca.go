@@ -62,8 +62,8 @@ after an interruption or after --no-wait, run the same command again.`,
 
 // validate checks the flags and the key's name, and returns the import request that they describe.
 func (f *caImport) validate(name string) (request api.KeyImportRequest, err error) {
-	request = api.KeyImportRequest{Name: name, Version: 1, Copies: f.settings.copies, Legacy: f.settings.legacy}
-	if request.Labels, request.Usage, err = f.settings.parse(); err != nil {
+	request = api.KeyImportRequest{Name: name, Version: 1}
+	if request.KeySettings, err = f.settings.parse(); err != nil {
 		return request, err
 	}
 	bothOrNeither := f.noRevocations == (len(f.revocationFiles) > 0)

@@ -156,8 +156,7 @@ func (p *privateImport) run(
 ) error {
 	keyType := p.versions[0].Type
 	q := operator.KeyImport{NoWait: p.ceremony.NoWait, Request: api.PrivateImportRequest{
-		Name: request.Name, Usage: request.Usage, Labels: request.Labels, Copies: request.Copies,
-		Clients: request.Clients, Legacy: request.Legacy, Node: p.node, CeremonyTerms: p.ceremony.Terms(),
+		Name: request.Name, KeySettings: request.KeySettings, Node: p.node, CeremonyTerms: p.ceremony.Terms(),
 	}}
 	for _, v := range p.versions {
 		q.Versions = append(q.Versions, operator.PrivateVersion{Number: v.number, Key: v.Private, Chain: v.chain})

@@ -101,13 +101,12 @@ NAME must match [a-z0-9][A-Za-z0-9._/-]{0,127}, and can never be reused.`,
 				return &cli.UsageError{Cause: err}
 			}
 			var err error
-			if request.Labels, request.Usage, err = settings.parse(); err != nil {
+			if request.KeySettings, err = settings.parse(); err != nil {
 				return err
 			}
 			if request.RotateEverySeconds, err = rotationSeconds(interval); err != nil {
 				return err
 			}
-			request.Copies, request.Legacy = settings.copies, settings.legacy
 
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) (err error) {
 				if request.Clients, err = resolveFingerprints(ctx, s, settings.clients, rejectLoginClient); err != nil {
@@ -142,14 +141,13 @@ NAME must match [a-z0-9][A-Za-z0-9._/-]{0,127}, and can never be reused.`,
 // keySettings holds the flags that configure a new or imported key.
 type keySettings struct {
 	labels, usages, clients []string
-	copies                  int
+	options                 api.KeyOptions
 	legacy                  bool // permits SHA-1, MD5 and the legacy key types
 }
 
 func (k *keySettings) register(c *cobra.Command) {
 	f := c.Flags()
-	f.IntVar(&k.copies, "copies", 0,
-		"`NUMBER` of devices that must hold the key before it is acknowledged; 0 uses the cluster's policy")
+	addOptionFlags(c, &k.options)
 	f.StringArrayVar(&k.labels, "label", nil, "label to set, as `NAME=VALUE`; repeatable")
 	f.StringSliceVar(&k.usages, "usage", nil,
 		"operations (`VERBS`) that the key allows; by default all that its type supports, "+
@@ -160,17 +158,19 @@ func (k *keySettings) register(c *cobra.Command) {
 	f.BoolVar(&k.legacy, "legacy", false, "permit SHA-1, MD5 and the weak key types that the cluster's policy allows")
 }
 
-func (k *keySettings) parse() (labels map[string]string, usage []api.Verb, err error) {
-	if labels, err = ParseLabels(k.labels); err != nil {
-		return nil, nil, err
+// parse returns the settings that the flags specify, except for the clients, whose names only a node can resolve.
+func (k *keySettings) parse() (settings api.KeySettings, err error) {
+	settings.KeyOptions, settings.Legacy = k.options, k.legacy
+	if settings.Labels, err = ParseLabels(k.labels); err != nil {
+		return settings, err
 	}
-	usage, err = cli.ParseVerbs(k.usages)
-	return labels, usage, err
+	settings.Usage, err = cli.ParseVerbs(k.usages)
+	return settings, err
 }
 
 // anySet reports whether the flags specify any setting other than the defaults.
 func (k *keySettings) anySet() bool {
-	return len(k.labels)+len(k.usages)+len(k.clients)+k.copies > 0 || k.legacy
+	return len(k.labels)+len(k.usages)+len(k.clients) > 0 || k.options != api.KeyOptions{} || k.legacy
 }
 
 // legacyHint returns the hint for a legacy key type that the cluster has rejected. Such a type is so weak that it

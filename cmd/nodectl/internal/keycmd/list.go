@@ -39,7 +39,7 @@ func showKeyWithUses(a *cli.App, key api.Key, uses *api.LastUses) error {
 		if key.Rule != nil {
 			cli.Row(w, "approvals", FormatRule(key.Rule))
 		}
-		cli.Row(w, "copies", "at least "+words.Count(key.Copies, "device")+" must hold a new version")
+		showOptions(w, key.KeyOptions)
 		if text := formatSchedule(key); text != "" {
 			cli.Row(w, "rotated", text)
 		}

@@ -17,7 +17,7 @@ import (
 
 func keySet(a *cli.App) *cobra.Command {
 	var request api.KeySetRequest
-	var copies int
+	var options api.KeyOptions
 	var f approvecmd.CeremonyFlags
 	c := &cobra.Command{
 		Use: "set NAME", Short: "change a key's allowed clients or its number of copies", Args: cobra.ExactArgs(1),
@@ -43,9 +43,8 @@ confirm the fingerprint. Pass --yes to skip the prompt.`,
 				return cli.UsageErrorf("--client and --any-client replace the whole list of clients, and cannot be " +
 					"combined. To amend the list instead, omit them and pass --add-client or --remove-client")
 			}
-			if c.Flags().Changed("copies") {
-				request.Copies = &copies
-			} else if !request.AnyClient && !namesClients {
+			request.KeyOptionsEdit = specifiedOptions(c, options)
+			if request.KeyOptionsEdit == (api.KeyOptionsEdit{}) && !request.AnyClient && !namesClients {
 				return cli.UsageErrorf(
 					"key set requires --client, --add-client, --remove-client, --any-client or --copies")
 			}
@@ -68,7 +67,7 @@ confirm the fingerprint. Pass --yes to skip the prompt.`,
 		"`CLIENT` to remove from the key's allowed clients; repeatable")
 	flags.BoolVar(&request.AnyClient, "any-client", false,
 		"clear the list of allowed clients, so that any client with permission may use the key")
-	flags.IntVar(&copies, "copies", 0, "`NUMBER` of devices that must hold a new version; 0 uses the cluster's policy")
+	addOptionFlags(c, &options)
 	flags.BoolVar(&a.Yes, "yes", false, "do not prompt for confirmation")
 	f.Register(c)
 	return c

@@ -200,7 +200,8 @@ func keyMatches(key api.Key, a, b *api.KeyCreateRequest) bool {
 	clientsMatch := slices.Equal(key.Clients, a.Clients) || slices.Equal(key.Clients, b.Clients)
 	labelsMatch := maps.Equal(key.Labels, a.Labels) || maps.Equal(key.Labels, b.Labels)
 	scheduleMatches := key.RotateEverySeconds == a.RotateEverySeconds || key.RotateEverySeconds == b.RotateEverySeconds
-	return fixedMatch && clientsMatch && labelsMatch && scheduleMatches
+	optionsMatch := key.EqualExceptCopies(a.KeyOptions) || key.EqualExceptCopies(b.KeyOptions)
+	return fixedMatch && clientsMatch && optionsMatch && labelsMatch && scheduleMatches
 }
 
 func (c *keyRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.Ceremony, err error) {
@@ -225,7 +226,7 @@ func (c *keyRunner) do(ctx context.Context, r *Run, step *plan.Step) (none api.C
 	if key.RotateEverySeconds != want.RotateEverySeconds {
 		_, err = verbs.SendGuarded(ctx, r.verbsFor(step), r.Client.KeySchedule, c.ScheduleRequest())
 	}
-	if err != nil || !c.ChangesPolicy() { // a key's policy is its clients and copies, which need a ceremony
+	if err != nil || !c.ChangesPolicy() { // a key's policy is its clients and options, which need a ceremony
 		return none, err
 	}
 	return r.verbsFor(step).SetKeyPolicy(ctx, c.Request(r.termsFor(step)))

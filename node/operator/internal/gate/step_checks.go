@@ -189,15 +189,18 @@ func checkClientStep(change *plan.ClientChange, req *fsm.CeremonyRequest) error 
 	return nil
 }
 
-// checkKeyStep checks that req makes the planned change to a key's clients and copies, and that it
-// starts from the approval rule and the clients shown in the review. The previous number of copies
-// is left to [Gate.confirmPreviousKeySettings].
+// checkKeyStep checks that req makes the planned change to a key's clients and options, and that it
+// starts from the approval rule, the clients and the options shown in the review. The previous number
+// of copies is left to [Gate.confirmPreviousKeySettings].
 func checkKeyStep(change *plan.KeyChange, step *plan.Step, req *fsm.CeremonyRequest) error {
 	if req.Permit != nil { // the step gives a schedule to a key with an approval rule
 		if !verify.PermitMatches(req.Permit, change.ScheduleRequest()) {
 			return errors.New("the ceremony permits something other than the rotation schedule of this step")
 		}
 		return checkRuleMatchesReview(req, change.Rule)
+	}
+	if !change.Before.EqualExceptCopies(api.KeyOptions(req.KeyPolicy.Before.KeyOptions)) {
+		return errors.New("the ceremony starts from other options of the key than the review showed")
 	}
 	previousClients := wire.JoinFunc(req.KeyPolicy.Before.Clients, dkek.Fingerprint.String) // joined with "; "
 	return cmp.Or(

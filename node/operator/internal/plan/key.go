@@ -23,7 +23,7 @@ import (
 // A plan uses NoClient to block a key temporarily while both its approval rule and its clients change.
 var NoClient = strings.Repeat("f", 64)
 
-// KeyChange is the step that creates a key, or changes its labels, rotation schedule, clients or copies. Before and
+// KeyChange is the step that creates a key, or changes its labels, rotation schedule, clients or options. Before and
 // After each hold all settings of the key, in the form of the request that would create it.
 type KeyChange struct {
 	Sequence                       // the step's position in the plan
@@ -36,9 +36,12 @@ type KeyChange struct {
 
 func (c *KeyChange) Subject() string { return "key " + c.After.Name }
 
-// ChangesPolicy reports whether an existing key's clients or number of copies change, which requires a ceremony.
+// ChangesPolicy reports whether an existing key's clients or options change, which requires a ceremony.
 func (c *KeyChange) ChangesPolicy() bool {
-	return c.Before != nil && (c.Before.Copies != c.After.Copies || !slices.Equal(c.Before.Clients, c.After.Clients))
+	if c.Before == nil {
+		return false
+	}
+	return c.Before.KeyOptions != c.After.KeyOptions || !slices.Equal(c.Before.Clients, c.After.Clients)
 }
 
 // SetsSchedule reports whether the key gets a rotation schedule, or another interval. That needs a permit if the key
@@ -65,9 +68,9 @@ func (c *KeyChange) explain(deadline time.Time) review.Step {
 	if c.Before == nil {
 		s.Text = fmt.Sprintf("create key %s (%s, for %s)", next.Name, next.Type, EffectiveUsage(next))
 	}
-	before, after := keySettings(old), keySettings(next)
+	before, after, defaults := keySettings(old), keySettings(next), keySettings(new(api.KeyCreateRequest))
 	for _, name := range slices.Sorted(maps.Keys(after)) {
-		isCustomOnNewKey := c.Before == nil && after[name] != defaultKeySettings[name]
+		isCustomOnNewKey := c.Before == nil && after[name] != defaults[name]
 		if before[name] != after[name] || isCustomOnNewKey {
 			s.AddField(name, before[name], after[name])
 		}
@@ -91,21 +94,14 @@ func (c *KeyChange) explain(deadline time.Time) review.Step {
 	return s
 }
 
-// defaultKeySettings holds the display text of each setting for a key that does not specify it.
-var defaultKeySettings = map[string]string{
-	"clients": "any", "copies": "as in the policy", "labels": "", "legacy": "false", "rotate-every": "",
-}
-
 // keySettings returns the display text of each of a key's settings, by the setting's name.
 func keySettings(k *api.KeyCreateRequest) map[string]string {
-	texts := maps.Clone(defaultKeySettings)
-	texts["clients"] = cmp.Or(strings.Join(k.Clients, ", "), texts["clients"])
+	texts := k.KeyOptions.Texts()
+	texts["clients"] = cmp.Or(strings.Join(k.Clients, ", "), "any")
 	texts["legacy"] = fmt.Sprint(k.Legacy)
 	texts["labels"] = wire.JoinFunc(slices.Sorted(maps.Keys(k.Labels)),
 		func(name string) string { return fmt.Sprintf("%s=%q", name, k.Labels[name]) })
-	if k.Copies != 0 {
-		texts["copies"] = fmt.Sprint(k.Copies)
-	}
+	texts["rotate-every"] = ""
 	if k.RotateEverySeconds != 0 {
 		texts["rotate-every"] = describe.Seconds(k.RotateEverySeconds)
 	}
@@ -144,13 +140,12 @@ func (c *KeyChange) Describe(step *Step) (Facts, error) {
 	return facts, nil
 }
 
-// Request returns the API request that changes the key's clients and copies. c.Before must not be nil.
+// Request returns the API request that changes the key's clients and options. c.Before must not be nil.
 func (c *KeyChange) Request(terms api.CeremonyTerms) api.KeySetRequest {
 	q := api.KeySetRequest{CeremonyTerms: terms, Key: c.After.Name, Clients: c.After.Clients}
 	q.AnyClient = len(q.Clients) == 0
-	if c.Before.Copies != c.After.Copies {
-		q.Copies = &c.After.Copies
-	}
+	before, after := fsm.KeyOptions(c.Before.KeyOptions), fsm.KeyOptions(c.After.KeyOptions)
+	q.KeyOptionsEdit = api.KeyOptionsEdit(before.EditTo(after))
 	return q
 }
 

@@ -151,6 +151,9 @@ func isWider(key, previous *fsm.Key) bool {
 	if key.Usage&^previous.Usage != 0 || (key.Legacy && !previous.Legacy) {
 		return true
 	}
+	if key.Policy.RestrictedBy(previous.Policy.KeyOptions) != key.Policy.KeyOptions {
+		return true
+	}
 	if len(previous.Policy.Clients) == 0 { // an empty list admits everybody
 		return false
 	}

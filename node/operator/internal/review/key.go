@@ -3,8 +3,8 @@ package review
 import (
 	"context"
 	"fmt"
+	"maps"
 	"slices"
-	"strconv"
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
@@ -151,13 +151,13 @@ func (x *explainer) explainRule(context.Context) {
 	x.addRow("own requests", describe.SelfApproval(req.Change.Rule.ExcludesAsker))
 }
 
-// explainKeyPolicy shows how a key's permitted clients and its required number of copies would change.
+// explainKeyPolicy shows how a key's permitted clients and its options would change.
 func (x *explainer) explainKeyPolicy(ctx context.Context) {
 	change := x.request.KeyPolicy
 	before, after := change.Before, change.After
 	x.addRow("key", change.Name)
-	if before.Copies != after.Copies {
-		x.addRow("copies", fmt.Sprintf("%s (currently %s)", copiesText(after), copiesText(before)))
+	for _, option := range changedOptions(before.KeyOptions, after.KeyOptions) {
+		x.addRow(option.name, fmt.Sprintf("%s (currently %s)", option.after, option.before))
 	}
 	switch {
 	case slices.Equal(before.Clients, after.Clients):
@@ -190,11 +190,18 @@ func (x *explainer) explainKeyPolicy(ctx context.Context) {
 	}
 }
 
-func copiesText(p fsm.KeyPolicy) string {
-	if p.Copies == 0 {
-		return "the cluster's default"
+// An optionChange holds the name of a key's option, and the texts of its old and new values.
+type optionChange struct{ name, before, after string }
+
+// changedOptions returns the options that differ between before and after, sorted by name.
+func changedOptions(before, after fsm.KeyOptions) (changes []optionChange) {
+	old, next := api.KeyOptions(before).Texts(), api.KeyOptions(after).Texts()
+	for _, name := range slices.Sorted(maps.Keys(next)) {
+		if old[name] != next[name] {
+			changes = append(changes, optionChange{name, old[name], next[name]})
+		}
 	}
-	return strconv.Itoa(p.Copies)
+	return changes
 }
 
 // explainExport shows which wrapped key would leave the cluster, and who may fetch it.
@@ -276,8 +283,8 @@ func (x *explainer) explainImport(ctx context.Context) {
 	for _, client := range terms.Policy.Clients {
 		x.addRow("only for", client.String())
 	}
-	if terms.Policy.Copies != 0 {
-		x.addRow("copies", strconv.Itoa(terms.Policy.Copies))
+	for _, option := range changedOptions(fsm.KeyOptions{}, terms.Policy.KeyOptions) {
+		x.addRow(option.name, option.after)
 	}
 	if terms.Legacy {
 		x.addRow("legacy", "weak types, SHA-1 and MD5 are permitted")

@@ -12,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/cluster/apiform"
 	"github.com/keycustodian/keycustodian/node/operator/trust"
 )
 
@@ -20,7 +21,7 @@ import (
 // matching kind. The other arguments describe what the operator requested.
 
 // KeyPolicyChange checks that req makes exactly the requested change to a key's policy, that is, to
-// its list of clients and its number of copies.
+// its list of clients and its options.
 //
 // The expected policy is computed from the previous policy in req, which is not verified here. If
 // the node has misstated the previous policy, the state machine rejects the change.
@@ -36,11 +37,11 @@ func KeyPolicyChange(req *fsm.CeremonyRequest, want api.KeySetRequest) error {
 		return fingerprints
 	}
 	edit := fsm.KeyPolicyEdit{
-		Copies:        want.Copies,
-		AnyClient:     want.AnyClient,
-		Clients:       parse(want.Clients),
-		AddClients:    parse(want.AddClients),
-		RemoveClients: parse(want.RemoveClients),
+		KeyOptionsEdit: fsm.KeyOptionsEdit(want.KeyOptionsEdit),
+		AnyClient:      want.AnyClient,
+		Clients:        parse(want.Clients),
+		AddClients:     parse(want.AddClients),
+		RemoveClients:  parse(want.RemoveClients),
 	}
 	wantPolicy, err := edit.Apply(req.KeyPolicy.Before)
 	isValidEdit := parseErr == nil && err == nil
@@ -92,30 +93,17 @@ func KeyImport(req *fsm.CeremonyRequest, want api.PrivateImportRequest) error {
 }
 
 // importSettingsMatch reports whether an import gives the key the requested labels, clients, usage,
-// number of copies and permission to use legacy algorithms.
+// options and permission to use legacy algorithms.
 func importSettingsMatch(terms *fsm.ImportTerms, want api.PrivateImportRequest) bool {
-	// Convert the terms to the types that the API uses.
-	labels := map[string]string{}
-	for _, label := range terms.Labels {
-		labels[label.Key] = label.Value
-	}
-	var clients []string
-	for _, fingerprint := range terms.Policy.Clients {
-		clients = append(clients, fingerprint.String())
-	}
-	var usage []api.Verb
-	for _, verb := range terms.Usage.Names() {
-		usage = append(usage, api.Verb(verb))
-	}
-
-	if !maps.Equal(labels, want.Labels) || !sameSetFold(clients, want.Clients) {
+	got := apiform.KeySettings(terms.KeySettings)
+	if !maps.Equal(got.Labels, want.Labels) || !sameSetFold(got.Clients, want.Clients) {
 		return false
 	}
 	// The usage is the set of verbs that the key allows. If want specifies none,
 	// a new key gets the default for its type.
 	hasDefaultUsage := len(want.Usage) == 0 && terms.Usage == fsm.DefaultUsage(terms.Type)
-	usageMatches := hasDefaultUsage || sameSetFold(usage, want.Usage)
-	return usageMatches && terms.Policy.Copies == want.Copies && terms.Legacy == want.Legacy
+	usageMatches := hasDefaultUsage || sameSetFold(got.Usage, want.Usage)
+	return usageMatches && got.KeyOptions == want.KeyOptions && got.Legacy == want.Legacy
 }
 
 // sameSetFold reports whether a and b have the same elements, ignoring order, duplicates and case.
