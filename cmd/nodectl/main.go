@@ -41,6 +41,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/keycmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/nodecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/operatorcmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/runcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/sealcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/service"
 )
@@ -94,7 +95,7 @@ func (p program) commands(a *cli.App, root *cobra.Command) {
 	}
 	group("Try it", devcmd.DemoCommand(a), devcmd.DevCommand(a))
 	group("Set up, run and repair a cluster",
-		operatorcmd.PersonCommand(a), nodecmd.Command(a), clustercmd.Command(a), daemon.RunCommand(a, p.start),
+		operatorcmd.PersonCommand(a), nodecmd.Command(a), clustercmd.Command(a), runcmd.Command(a, p.start),
 		devicecmd.Command(a, nil), dkekcmd.Command(a), sealcmd.Command(a))
 	group("Use keys", keycmd.Command(a), keycmd.RandomCommand(a), agentcmd.Command(a, p.tuneAgent))
 	group("Manage access",

@@ -8,7 +8,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 )
 
 // withoutWait lists the commands that never wait for approvals. Any other command must have --wait, so
@@ -67,7 +67,7 @@ func TestPlansCannotBeToldNotToWait(t *testing.T) {
 			if err := c.ParseFlags([]string{"--plan-out=plan", flag}); err != nil {
 				t.Fatalf("%s: %v", c.CommandPath(), err)
 			}
-			if err := c.PreRunE(c, nil); errors.As(err, new(*cli.UsageError)) != wantRefusal {
+			if err := c.PreRunE(c, nil); errors.As(err, new(*usage.Error)) != wantRefusal {
 				t.Errorf("%s %s: %v", c.CommandPath(), flag, err)
 			}
 		}
@@ -84,7 +84,7 @@ func TestCommandsWithApprovalsTakeBothWaitFlags(t *testing.T) {
 		}
 		if err := c.ParseFlags([]string{"--wait", "--no-wait"}); err != nil {
 			t.Errorf("%s: %v", c.CommandPath(), err)
-		} else if c.PreRunE == nil || !errors.As(c.PreRunE(c, nil), new(*cli.UsageError)) {
+		} else if c.PreRunE == nil || !errors.As(c.PreRunE(c, nil), new(*usage.Error)) {
 			t.Errorf("%s takes both flags together", c.CommandPath())
 		}
 	})

@@ -22,6 +22,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/daemon"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/service"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/node/agent/relay"
 	"github.com/keycustodian/keycustodian/node/agent/ssh"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -246,7 +247,7 @@ func connectAgent(
 	if session.Signer == nil {
 		session.Close()
 		return nil, nil, cli.WithHint("omit --addr and unset NODECTL_ADDR. To select nodes, specify them as HOST:PORT",
-			cli.UsageErrorf("a node's local socket does not allow key operations: "+
+			usage.Errorf("a node's local socket does not allow key operations: "+
 				"the agent must connect with a client key"))
 	}
 

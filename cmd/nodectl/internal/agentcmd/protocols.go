@@ -4,7 +4,7 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 )
 
 // A protocol is an interface through which the agent offers keys. Its name is also the file name of its socket.
@@ -85,19 +85,19 @@ func (o agentOptions) checkProtocols() error {
 	switch {
 	case o.protocols == nil:
 	case len(o.protocols) == 0 || slices.ContainsFunc(o.protocols, unknown):
-		return cli.UsageErrorf("--protocols %.200q: must be a comma-separated list of pkcs11, vault, ssh or kms",
+		return usage.Errorf("--protocols %.200q: must be a comma-separated list of pkcs11, vault, ssh or kms",
 			strings.Join(o.protocols, ","))
 	case o.listen != "" && !o.allows("vault"):
-		return cli.UsageErrorf("--listen requires the vault protocol: add vault to --protocols")
+		return usage.Errorf("--listen requires the vault protocol: add vault to --protocols")
 	case o.sshAuthority != "" && !o.allows("ssh"):
-		return cli.UsageErrorf("--ssh-authority requires the ssh protocol: add ssh to --protocols")
+		return usage.Errorf("--ssh-authority requires the ssh protocol: add ssh to --protocols")
 	case o.kmsKey != "" && !o.allows("kms"):
-		return cli.UsageErrorf("--kms-key requires the kms protocol: add kms to --protocols")
+		return usage.Errorf("--kms-key requires the kms protocol: add kms to --protocols")
 	case o.stdio && slices.ContainsFunc(o.protocols, func(name string) bool { return name != "pkcs11" }):
-		return cli.UsageErrorf("--stdio supports only pkcs11: omit --protocols")
+		return usage.Errorf("--stdio supports only pkcs11: omit --protocols")
 	case o.kmsKey == "" && o.isRequested("kms") && !o.env:
 		// --env needs no key, because it only prints the variables of an agent that is already running.
-		return cli.UsageErrorf("the kms protocol requires --kms-key")
+		return usage.Errorf("the kms protocol requires --kms-key")
 	}
 	return nil
 }

@@ -22,6 +22,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/service"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/node/agent/pkcs11"
 	"github.com/keycustodian/keycustodian/node/agent/relay"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -45,20 +46,20 @@ const (
 func (o agentOptions) checkRelay(c *cobra.Command, command []string) (err error) {
 	switch {
 	case !o.relay && c.Flags().Changed("patience"):
-		return cli.UsageErrorf("--patience requires --relay")
+		return usage.Errorf("--patience requires --relay")
 	case !o.relay:
 		return nil
 	case o.reconnectTimeout <= 0 || o.reconnectTimeout > time.Hour:
-		return cli.UsageErrorf("--patience %v: must be greater than 0 and at most 1h", o.reconnectTimeout)
+		return usage.Errorf("--patience %v: must be greater than 0 and at most 1h", o.reconnectTimeout)
 	case len(command) > 0:
-		return cli.UsageErrorf("--relay cannot run a command: " +
+		return usage.Errorf("--relay cannot run a command: " +
 			"set the environment variable that --env --relay prints, then run the command yourself")
 	case slices.ContainsFunc(o.protocols, func(name string) bool { return name != "pkcs11" }):
-		return cli.UsageErrorf("--relay supports only pkcs11: omit --protocols")
+		return usage.Errorf("--relay supports only pkcs11: omit --protocols")
 	}
 	c.LocalFlags().VisitAll(func(f *pflag.Flag) {
 		if f.Changed && !slices.Contains([]string{"relay", "patience", "dir", "env", "protocols"}, f.Name) {
-			err = cli.UsageErrorf("--%s cannot be combined with --relay, which uses the settings of the agent "+
+			err = usage.Errorf("--%s cannot be combined with --relay, which uses the settings of the agent "+
 				"in --dir: omit --%[1]s", f.Name)
 		}
 	})
@@ -87,7 +88,7 @@ func printRelayAddress(a *cli.App, dir string, reconnectTimeout time.Duration) e
 	words := append([]string{executablePath()}, relayArguments(dir, reconnectTimeout)...)
 	for i, word := range words {
 		if strings.Contains(word, `\`) {
-			return cli.UsageErrorf("%s: a path in a relay address cannot contain a backslash; "+
+			return usage.Errorf("%s: a path in a relay address cannot contain a backslash; "+
 				"keep nodectl and the agent's --dir at paths without one", word)
 		}
 		if strings.ContainsAny(word, " \t\n\v\f\r'\"") {
@@ -160,7 +161,7 @@ func runRelay(ctx context.Context, a *cli.App, o agentOptions) error {
 func startDetachedRelay(a *cli.App, arguments []string) error {
 	in, _ := a.In.(*os.File)
 	if info, err := in.Stat(); err != nil || info.Mode()&(fs.ModeSocket|fs.ModeNamedPipe) == 0 {
-		return cli.UsageErrorf("a relay must be started by p11-kit: add --env to print the address that p11-kit needs")
+		return usage.Errorf("a relay must be started by p11-kit: add --env to print the address that p11-kit needs")
 	}
 	parent := lookupProgram("pkcs11", os.Getppid(), os.Getuid())
 	c := &exec.Cmd{

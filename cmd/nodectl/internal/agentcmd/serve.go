@@ -20,6 +20,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/service"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/internal/approvalwait"
 	"github.com/keycustodian/keycustodian/internal/system/accept"
 	"github.com/keycustodian/keycustodian/internal/system/unixsocket"
@@ -54,7 +55,7 @@ func (s *agentServer) checkOptions(ctx context.Context) error {
 		if info, err := os.Stat(dir); err != nil {
 			return fmt.Errorf("--certificates: %w", err)
 		} else if !info.IsDir() {
-			return cli.UsageErrorf("--certificates %s: must be a directory", dir)
+			return usage.Errorf("--certificates %s: must be a directory", dir)
 		}
 	}
 
@@ -75,7 +76,7 @@ func (s *agentServer) checkOptions(ctx context.Context) error {
 	var apiErr *api.Error
 	switch {
 	case err == nil && !strings.HasPrefix(key.Type, "aes-"):
-		return cli.UsageErrorf("--kms-key %s: must be an AES key, but its type is %s", key.Name, key.Type)
+		return usage.Errorf("--kms-key %s: must be an AES key, but its type is %s", key.Name, key.Type)
 	case errors.As(err, &apiErr) && apiErr.Code.Exit() != api.ExitRetry:
 		// A node rejected the request, and not for a temporary reason (ExitRetry) such as a missing quorum.
 		return fmt.Errorf("--kms-key: %w", err)

@@ -16,6 +16,7 @@ import (
 	"github.com/coreos/go-systemd/v22/activation"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/internal/system/machine"
 	"github.com/keycustodian/keycustodian/internal/system/unixsocket"
@@ -78,7 +79,7 @@ func openSockets(a *cli.App, o agentOptions, forCommand bool) (s *agentSockets, 
 	// The kms protocol serves Kubernetes' kube-apiserver with one key, which --kms-key must name.
 	hasKMSSocket := slices.ContainsFunc(s.list, func(socket agentSocket) bool { return socket.name == "kms" })
 	if hasKMSSocket && o.allows("kms") && o.kmsKey == "" {
-		return s, cli.UsageErrorf("systemd passed a kms socket, which requires --kms-key")
+		return s, usage.Errorf("systemd passed a kms socket, which requires --kms-key")
 	}
 	if o.listen != "" {
 		if err := listenTCP(a, s, o); err != nil {
@@ -88,7 +89,7 @@ func openSockets(a *cli.App, o agentOptions, forCommand bool) (s *agentSockets, 
 	if fromSystemd {
 		if name := o.missingProtocol(s.list); name != "" {
 			return s, cli.WithHint("add a ListenStream= line for that protocol to the socket unit",
-				cli.UsageErrorf("--protocols includes %s, but systemd passed no socket for it", name))
+				usage.Errorf("--protocols includes %s, but systemd passed no socket for it", name))
 		}
 		return s, nil
 	}
@@ -152,7 +153,7 @@ func (s *agentSockets) open(a *cli.App, dir string, o agentOptions) error {
 func listenTCP(a *cli.App, s *agentSockets, o agentOptions) error {
 	host, _, err := net.SplitHostPort(o.listen)
 	if err != nil || !machine.IsLoopback(host) {
-		return cli.UsageErrorf(
+		return usage.Errorf(
 			"--listen %.200q: must be a loopback address such as 127.0.0.1:8200, because requests are not encrypted",
 			o.listen)
 	}
@@ -222,7 +223,7 @@ func resolveDir(a *cli.App, flagValue, systemdVar, xdgVar, homeSubdir, flag stri
 	if home := a.Getenv("HOME"); home != "" && homeSubdir != "" {
 		return filepath.Join(home, homeSubdir, "keycustodian"), nil
 	}
-	return "", cli.UsageErrorf("there is no default directory because $%s is not set: specify one with %s",
+	return "", usage.Errorf("there is no default directory because $%s is not set: specify one with %s",
 		xdgVar, flag)
 }
 
@@ -235,7 +236,7 @@ func groupID(name string) (int, error) {
 	}
 	group, err := user.LookupGroup(name)
 	if err != nil {
-		return 0, &cli.UsageError{Cause: err}
+		return 0, &usage.Error{Cause: err}
 	}
 	return strconv.Atoi(group.Gid)
 }
@@ -255,7 +256,7 @@ func ensureSocketDir(path string, group int) error {
 	case err != nil:
 		return err
 	case !info.IsDir():
-		return cli.UsageErrorf("--dir %s: must be a directory", path)
+		return usage.Errorf("--dir %s: must be a directory", path)
 	case info.Mode().Perm()&0o022 != 0: // writable by the group or by others
 		return cli.WithHint("run chmod go-w "+words.ShellQuote(path)+", or choose another directory with --dir",
 			fmt.Errorf("%s: the socket directory must be writable only by its owner", path))

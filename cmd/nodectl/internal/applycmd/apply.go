@@ -12,6 +12,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/approvecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
@@ -73,17 +74,17 @@ that client's name to --revive.`,
 	}
 	c.RunE = func(c *cobra.Command, args []string) (err error) {
 		if x.onlyDiff && (x.planFlags.DryRun || c.Flags().Changed("plan-out")) {
-			return cli.UsageErrorf("--diff creates no plan, so it cannot be combined with --dry-run or --plan-out")
+			return usage.Errorf("--diff creates no plan, so it cannot be combined with --dry-run or --plan-out")
 		}
 		if x.createKeys && x.skipNewKeys {
-			return cli.UsageErrorf("--create-keys cannot be combined with --skip-new-keys")
+			return usage.Errorf("--create-keys cannot be combined with --skip-new-keys")
 		}
 		x.path = args[0]
 		if x.file, err = Load(c.Context(), a, x.path); err != nil {
 			return err
 		}
 		if x.prune && x.file.Clients == nil {
-			return cli.UsageErrorf("--prune requires a clients section in the file; " +
+			return usage.Errorf("--prune requires a clients section in the file; " +
 				"to remove all clients, write clients: {}")
 		}
 		return a.WithSession(c, x.run)

@@ -13,6 +13,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/keycmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
@@ -39,7 +40,7 @@ func Load(ctx context.Context, a *cli.App, path string) (*File, error) {
 		if !filepath.IsAbs(name) {
 			name = filepath.Join(filepath.Dir(path), name)
 		}
-		public, err := cli.ReadFile(ctx, name, cli.MaxKeyFile, cli.PublicKeyHint)
+		public, err := usage.ReadFile(ctx, name, cli.MaxKeyFile, cli.PublicKeyHint)
 		return public, secret.RedactPathError(err, secret.RedactKeyPath)
 	})
 	if err != nil {

@@ -9,7 +9,7 @@ import (
 
 	"go.yaml.in/yaml/v3"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/internal/text/words"
@@ -77,7 +77,7 @@ func (v value) boolean() bool {
 }
 
 func (v value) seconds(least, most time.Duration) int64 {
-	d, err := cli.ParseDuration(v.text())
+	d, err := usage.ParseDuration(v.text())
 	v.check(err)
 	v.require(least <= d && d <= most && d%time.Second == 0,
 		"must be from %s to %s, in whole seconds", words.Duration(least), words.Duration(most))
@@ -86,7 +86,7 @@ func (v value) seconds(least, most time.Duration) int64 {
 
 // retention is like seconds, but for the time until data is destroyed.
 func (v value) retention(least, most time.Duration) int64 {
-	_, err := cli.ParseRetention(v.text())
+	_, err := usage.ParseRetention(v.text())
 	v.check(err)
 	return v.seconds(least, most)
 }

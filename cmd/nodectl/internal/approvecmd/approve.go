@@ -19,6 +19,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -45,9 +46,9 @@ own log. You sign that plan with --out, which needs no network.`
 
 // A flag that does not apply to the argument is an error, because the user relies on the check or file it requests.
 var (
-	errFileNotApplicable = cli.UsageErrorf("--file can only be used with a ceremony ID")
-	errOutNotApplicable  = cli.UsageErrorf("--out can only be used with a recovery plan file")
-	errSendNotApplicable = cli.UsageErrorf("--send-share can only be used with a plan of nodectl cluster change")
+	errFileNotApplicable = usage.Errorf("--file can only be used with a ceremony ID")
+	errOutNotApplicable  = usage.Errorf("--out can only be used with a recovery plan file")
+	errSendNotApplicable = usage.Errorf("--send-share can only be used with a plan of nodectl cluster change")
 )
 
 type options struct {
@@ -86,7 +87,7 @@ func Command(a *cli.App) *cobra.Command {
 func listWaiting(a *cli.App, c *cobra.Command) (err error) {
 	c.LocalFlags().VisitAll(func(f *pflag.Flag) {
 		if f.Changed {
-			err = cli.UsageErrorf("--%s requires the ID or file to approve", f.Name)
+			err = usage.Errorf("--%s requires the ID or file to approve", f.Name)
 		}
 	})
 	if err != nil {
@@ -107,9 +108,9 @@ func (o *options) run(a *cli.App, c *cobra.Command, name string) error {
 	case o.signaturePath != "": // a recovery plan is signed offline, so it needs no session
 		return signRecoveryPlan(a, c, name, o.signaturePath)
 	case !isID && isRecoveryPlan(c.Context(), a, name):
-		return cli.UsageErrorf("this is a recovery plan, which is signed offline: add --out FILE for your signature")
+		return usage.Errorf("this is a recovery plan, which is signed offline: add --out FILE for your signature")
 	case isID && a.Yes && len(name) < idDigits: // a node could offer another ID with the same prefix
-		return cli.UsageErrorf("--yes requires the full ID, but %s is abbreviated", name)
+		return usage.Errorf("--yes requires the full ID, but %s is abbreviated", name)
 	}
 	return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 		if isPlanID(name) {

@@ -12,6 +12,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -57,10 +58,10 @@ func (f *CeremonyFlags) Validate() error {
 		return err
 	}
 	if f.IfChanged && f.force {
-		return cli.UsageErrorf("--if-changed and --force cannot be used together")
+		return usage.Errorf("--if-changed and --force cannot be used together")
 	}
 	if f.clockSkew < 0 || f.clockSkew > fsm.MaxCeremonyTTL {
-		return cli.UsageErrorf("--clocks-apart must be between 0 and %s", words.Duration(fsm.MaxCeremonyTTL))
+		return usage.Errorf("--clocks-apart must be between 0 and %s", words.Duration(fsm.MaxCeremonyTTL))
 	}
 	return nil
 }
@@ -127,7 +128,7 @@ func ceremonyShow(a *cli.App) *cobra.Command {
 				case err != nil:
 					return err
 				case !namesCeremony && savePath != "":
-					return cli.UsageErrorf("--save can only be used with a ceremony ID")
+					return usage.Errorf("--save can only be used with a ceremony ID")
 				case !namesCeremony:
 					return showPlan(ctx, s, args[0])
 				}
@@ -187,7 +188,7 @@ cancel a plan. A client with the approver role cancels only its own participatio
 		Example: `  nodectl ceremony deny 74415eeb --reason "not the file of the release"`,
 		RunE: func(c *cobra.Command, args []string) error {
 			if len(reason) > fsm.MaxReasonLen || !utf8.ValidString(reason) {
-				return cli.UsageErrorf("--reason must be valid UTF-8 of at most %d bytes", fsm.MaxReasonLen)
+				return usage.Errorf("--reason must be valid UTF-8 of at most %d bytes", fsm.MaxReasonLen)
 			}
 			err := a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 				switch namesCeremony, err := isCeremony(ctx, s, args[0]); {

@@ -14,6 +14,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -43,7 +44,7 @@ If they cannot be listed, the JSON output has no field "plans".`,
 		Example: "  nodectl ceremony list\n  nodectl ceremony list --all",
 		RunE: func(c *cobra.Command, _ []string) error {
 			if all && mine {
-				return cli.UsageErrorf("--mine lists only open ceremonies, and cannot be used with --all")
+				return usage.Errorf("--mine lists only open ceremonies, and cannot be used with --all")
 			}
 			return listCeremonies(a, c, api.CeremonyListQuery{Open: !all, Mine: mine})
 		},

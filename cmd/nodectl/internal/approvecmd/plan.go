@@ -11,6 +11,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator"
 )
@@ -27,7 +28,7 @@ func loadPlan(ctx context.Context, op *operator.Operator, name string) (*operato
 		return op.ReviewPlan(ctx, name)
 	}
 	const hint = "pass an ID from nodectl ceremony list, or a file written by --plan-out"
-	content, err := cli.ReadFile(ctx, name, 2*api.MaxPlan, hint) // allow for the overhead of the file's encoding
+	content, err := usage.ReadFile(ctx, name, 2*api.MaxPlan, hint) // allow for the overhead of the file's encoding
 	if err != nil {
 		return nil, cli.WithHint(hint, err)
 	}
@@ -81,17 +82,17 @@ func (f *PlanFlags) Approve(ctx context.Context, s *cli.Session, name string) er
 	}
 	if isRestore(p) {
 		return cli.WithHint("run nodectl cluster restore with the same arguments as "+p.Author,
-			cli.UsageErrorf("plan %.16s is a restore, which each approver computes from their own evidence", p.ID))
+			usage.Errorf("plan %.16s is a restore, which each approver computes from their own evidence", p.ID))
 	}
 	if p.Mine {
 		return cli.WithHint("to resume the plan, repeat the command that created it",
-			cli.UsageErrorf("you are the author of plan %.16s, so you do not need to approve it", p.ID))
+			usage.Errorf("you are the author of plan %.16s, so you do not need to approve it", p.ID))
 	}
 	// A malicious author can create two plans with the same ID prefix, and swap them after the approver has read one.
 	// A first approval with --yes therefore does not accept an abbreviated ID.
 	if s.App.Yes && !p.Approved && isPlanID(name) && len(name) < len(p.ID) {
 		return cli.WithHint("copy the full ID from the output of nodectl ceremony show that you reviewed",
-			cli.UsageErrorf("--yes requires the full ID of the plan"))
+			usage.Errorf("--yes requires the full ID of the plan"))
 	}
 	alreadyDone := p.State == api.PlanDone // read first, because Run updates p
 	if err := f.Run(ctx, s.App, op, p); err != nil || !alreadyDone {

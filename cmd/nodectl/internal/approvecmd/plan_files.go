@@ -13,6 +13,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/internal/system/userfile"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator"
@@ -64,7 +65,7 @@ func (f *PlanFlags) checkShareFiles(a *cli.App, flag, path string) error {
 	}
 	err := errors.New("--send-share requires your own escrow file and escrow key: " + strings.Join(missing, ", and "))
 	if path == "" || (!hasKeyPath && !isFile) {
-		err = &cli.UsageError{Cause: err}
+		err = &usage.Error{Cause: err}
 	}
 	return cli.WithHint("fetch what is missing and pass it with the flags shown, "+
 		"or omit --send-share if your share is not needed or you will enter it at a node", err)

@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -49,7 +50,7 @@ func isCeremony(ctx context.Context, s *cli.Session, name string) (bool, error) 
 	}
 	switch {
 	case err == nil && planErr == nil:
-		return false, cli.UsageErrorf("ID %s matches both a ceremony and a plan: specify more digits", name)
+		return false, usage.Errorf("ID %s matches both a ceremony and a plan: specify more digits", name)
 	case err == nil || planErr == nil:
 		return err == nil, nil
 	case !errors.Is(err, notFound):

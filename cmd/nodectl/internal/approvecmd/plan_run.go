@@ -14,6 +14,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/plandoc"
 	"github.com/keycustodian/keycustodian/node/operator"
@@ -52,7 +53,7 @@ func (f *PlanFlags) Register(a *cli.App, c *cobra.Command) {
 	wait := c.Flags().Bool("wait", false, "wait for approvals, and run the plan to its end (the default)")
 	c.PreRunE = func(c *cobra.Command, _ []string) error {
 		if c.Flags().Changed("wait") && !*wait {
-			return cli.UsageErrorf("--wait cannot be turned off, because a plan advances only while this command runs")
+			return usage.Errorf("--wait cannot be turned off, because a plan advances only while this command runs")
 		}
 		return nil
 	}
@@ -86,7 +87,7 @@ func (f *PlanFlags) Follow(ctx context.Context, a *cli.App, op *operator.Operato
 	case err != nil:
 		return err
 	case f.DryRun && f.planOutPath != "":
-		return cli.UsageErrorf("--plan-out cannot be used with --dry-run, which does not sign the plan")
+		return usage.Errorf("--plan-out cannot be used with --dry-run, which does not sign the plan")
 	case f.DryRun:
 		if err := f.checkEscrowFiles(ctx, a, op, p); err != nil {
 			return err

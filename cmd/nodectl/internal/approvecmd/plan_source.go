@@ -8,6 +8,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/dkek/escrow"
 	"github.com/keycustodian/keycustodian/internal/system/userfile"
@@ -53,7 +54,7 @@ func (f *SourceFlags) Read(ctx context.Context, a *cli.App, flags *PlanFlags) (_
 	if f.kcv != "" {
 		kcv, err := dkek.ParseKCV(f.kcv)
 		if err != nil {
-			return nil, cli.UsageErrorf("--kcv: %v", err)
+			return nil, usage.Errorf("--kcv: %v", err)
 		}
 		source.KCV = kcv.String()
 	}

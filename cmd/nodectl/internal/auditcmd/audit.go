@@ -15,6 +15,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -44,7 +45,7 @@ audit-required in nodectl run --help. Check a sink's files with nodectl audit ve
   nodectl audit --after 1000 -o json`,
 		RunE: func(c *cobra.Command, _ []string) (err error) {
 			if query.Limit < 0 {
-				return cli.UsageErrorf("--limit must be 0 or more")
+				return usage.Errorf("--limit must be 0 or more")
 			}
 			if query.Newest && !c.Flags().Changed("limit") {
 				query.Limit = defaultNewestLimit
@@ -109,9 +110,9 @@ func parseTime(flag, text string, now time.Time) (string, error) {
 			return at.UTC().Format(time.RFC3339Nano), nil
 		}
 	}
-	ago, err := cli.ParseDuration(strings.TrimSuffix(text, " ago"))
+	ago, err := usage.ParseDuration(strings.TrimSuffix(text, " ago"))
 	if err != nil {
-		return "", cli.UsageErrorf("%s %.40q must be a time such as 2026-01-05 or 2026-01-05T10:00:00Z, "+
+		return "", usage.Errorf("%s %.40q must be a time such as 2026-01-05 or 2026-01-05T10:00:00Z, "+
 			"or an age such as 2h or 7d", flag, text)
 	}
 	return now.Add(-ago.Abs()).UTC().Format(time.RFC3339Nano), nil

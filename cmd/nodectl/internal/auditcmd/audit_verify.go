@@ -12,6 +12,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/auditlog"
@@ -42,7 +43,7 @@ or the output of an earlier check.`,
 			for _, text := range heads {
 				head, ok := auditlog.ParseHash(strings.TrimSpace(text))
 				if !ok {
-					return cli.UsageErrorf("--head %.80q is not the hash of a record: expected 64 hex digits", text)
+					return usage.Errorf("--head %.80q is not the hash of a record: expected 64 hex digits", text)
 				}
 				expected.Heads = append(expected.Heads, head)
 			}

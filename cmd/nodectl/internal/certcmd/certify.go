@@ -14,6 +14,7 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/internal/pki/certs"
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 	"github.com/keycustodian/keycustodian/internal/text/textfile"
@@ -153,7 +154,7 @@ func readReplaceable[T x509.Certificate | x509.CertificateRequest](
 	if !isFileOutput(out) {
 		return nil, nil, nil
 	}
-	content, err := cli.ReadFile(ctx, out, certs.MaxFile, "specify a different --out")
+	content, err := usage.ReadFile(ctx, out, certs.MaxFile, "specify a different --out")
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, nil, nil
 	} else if err != nil || len(bytes.TrimSpace(content)) == 0 {

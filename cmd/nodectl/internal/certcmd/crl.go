@@ -13,6 +13,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/internal/pki/certnames"
 	"github.com/keycustodian/keycustodian/internal/pki/certs"
 	"github.com/keycustodian/keycustodian/internal/pki/crl"
@@ -56,7 +57,7 @@ func (f *crlFlags) signCRL(
 ) (err error) {
 	r := &Revocations{issuer: chain[0], versions: key.key.Versions, out: out, noRevocations: f.noRevocations}
 	if r.reason, err = crl.ParseReason(f.reason); err != nil {
-		return cli.UsageErrorf("--revoke-reason: %v", err)
+		return usage.Errorf("--revoke-reason: %v", err)
 	}
 	if err := r.readInputs(ctx, a, f.files()); err != nil {
 		return err
@@ -236,7 +237,7 @@ func (r *Revocations) readOutput(ctx context.Context) ([]byte, error) {
 	if !isFileOutput(r.out) {
 		return nil, nil
 	}
-	content, err := cli.ReadFile(ctx, r.out, crl.MaxFile, "specify a different --out")
+	content, err := usage.ReadFile(ctx, r.out, crl.MaxFile, "specify a different --out")
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, nil
 	}

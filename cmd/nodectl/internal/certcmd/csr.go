@@ -7,6 +7,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/internal/keys/publickey"
 	"github.com/keycustodian/keycustodian/internal/pki/certs"
 )
@@ -31,7 +32,7 @@ again after they have approved it.`,
 				return err
 			}
 			if flags.subject == "" && !flags.hasAlternatives() {
-				return cli.UsageErrorf("at least one of --subject, --dns, --ip, --email and --uri is required")
+				return usage.Errorf("at least one of --subject, --dns, --ip, --email and --uri is required")
 			}
 
 			names, err := flags.parse()

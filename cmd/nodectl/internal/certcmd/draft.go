@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 )
@@ -77,7 +78,7 @@ func (k *signer) signDraft(
 // loadDraft returns the draft that a previous run saved for out. ok is false if there is no readable draft, or if its
 // time differs from now by the maximum lifetime of a ceremony or more.
 func loadDraft(ctx context.Context, out string) (saved draft, ok bool) {
-	content, err := cli.ReadFile(ctx, draftPath(out), 1<<10, "")
+	content, err := usage.ReadFile(ctx, draftPath(out), 1<<10, "")
 	ok = isFileOutput(out) && err == nil && json.Unmarshal(content, &saved) == nil
 	return saved, ok && time.Since(saved.Time).Abs() < fsm.MaxCeremonyTTL
 }

@@ -18,6 +18,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/internal/pki/certnames"
 	"github.com/keycustodian/keycustodian/internal/pki/certs"
 	"github.com/keycustodian/keycustodian/internal/text/words"
@@ -79,15 +80,15 @@ func purposeNames() string { return strings.Join(slices.Sorted(maps.Keys(purpose
 func (f *issueFlags) validate(c *cobra.Command, self bool) error {
 	switch {
 	case !f.ca && !c.Flags().Changed("cross") && (c.Flags().Changed("path-length") || len(f.permittedDNS) > 0):
-		return cli.UsageErrorf("--path-length and --permit-dns require --ca or --cross")
+		return usage.Errorf("--path-length and --permit-dns require --ca or --cross")
 	case len(f.permittedIPs) > 0 && len(f.permittedDNS) == 0:
-		return cli.UsageErrorf("--permit-ip requires --permit-dns, because the CA could otherwise certify any host")
+		return usage.Errorf("--permit-ip requires --permit-dns, because the CA could otherwise certify any host")
 	case f.allNames && !c.Flags().Changed("csr"):
-		return cli.UsageErrorf("--all-names requires --csr")
+		return usage.Errorf("--all-names requires --csr")
 	case f.pathLength < noPathLimit:
-		return cli.UsageErrorf("--path-length must be 0 or more, or -1 for no limit")
+		return usage.Errorf("--path-length must be 0 or more, or -1 for no limit")
 	case self && f.subject == "":
-		return cli.UsageErrorf("--self requires --subject")
+		return usage.Errorf("--self requires --subject")
 	}
 	// If no flag specifies an alternative name, those that the requester chose are certified. Otherwise an empty
 	// --ip or --email is harmless.
@@ -98,7 +99,7 @@ func (f *issueFlags) validate(c *cobra.Command, self bool) error {
 	}
 	for _, name := range f.purposes {
 		if _, known := purposes[name]; !known {
-			return cli.UsageErrorf("--for %.40q: must be one of %s", name, purposeNames())
+			return usage.Errorf("--for %.40q: must be one of %s", name, purposeNames())
 		}
 	}
 	if _, err := f.nameConstraints(nil); err != nil {
@@ -106,7 +107,7 @@ func (f *issueFlags) validate(c *cobra.Command, self bool) error {
 	}
 	for _, text := range f.crlURLs {
 		if u, err := url.Parse(text); err != nil || !u.IsAbs() {
-			return cli.UsageErrorf("--crl-url %.80q is not an absolute URL", text)
+			return usage.Errorf("--crl-url %.80q is not an absolute URL", text)
 		}
 	}
 	_, err := f.parse()
@@ -118,7 +119,7 @@ func (f *issueFlags) validate(c *cobra.Command, self bool) error {
 func (f *issueFlags) nameConstraints(original []pkix.Extension) (e pkix.Extension, err error) {
 	for _, domain := range f.permittedDNS {
 		if !certnames.IsHostName(strings.TrimPrefix(domain, ".")) {
-			return e, cli.UsageErrorf(
+			return e, usage.Errorf(
 				"--permit-dns %.80q is not a valid domain; use the form example.org, which includes subdomains", domain)
 		}
 	}
@@ -127,7 +128,7 @@ func (f *issueFlags) nameConstraints(original []pkix.Extension) (e pkix.Extensio
 		network, err := netip.ParsePrefix(text)
 		// 10.1.2.3/8 is refused, because its author may have meant a much smaller network.
 		if err != nil || network != network.Masked() || network.Addr().Is4In6() {
-			return e, cli.UsageErrorf(
+			return e, usage.Errorf(
 				"--permit-ip %.80q is not a valid network; use the form 10.0.0.0/8, or 10.1.2.3/32 for one address", text)
 		}
 		networks = append(networks, network)
@@ -140,7 +141,7 @@ func (f *issueFlags) nameConstraints(original []pkix.Extension) (e pkix.Extensio
 		}
 	}
 	if e.Value, err = certnames.Restrict(e.Value, f.permittedDNS, networks); err != nil {
-		return e, cli.UsageErrorf("cannot restrict the CA: %v", err)
+		return e, usage.Errorf("cannot restrict the CA: %v", err)
 	}
 	return e, nil
 }

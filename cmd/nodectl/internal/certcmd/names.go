@@ -10,6 +10,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/internal/pki/certnames"
 )
 
@@ -100,7 +101,7 @@ func (n *nameFlags) parse() (*identity, error) {
 	if n.subject != "" {
 		subject, warning, err := certnames.ParseSubject(n.subject)
 		if err != nil {
-			return nil, cli.UsageErrorf("--subject: %v", err)
+			return nil, usage.Errorf("--subject: %v", err)
 		}
 		names.subject = subject
 		if warning != "" {
@@ -117,7 +118,7 @@ func (n *nameFlags) parse() (*identity, error) {
 	for _, text := range n.ips {
 		ip := net.ParseIP(text)
 		if ip == nil {
-			return nil, cli.UsageErrorf("--ip %.80q is not a valid IP address", text)
+			return nil, usage.Errorf("--ip %.80q is not a valid IP address", text)
 		} else if ip.To4() != nil {
 			ip = ip.To4()
 		}
@@ -127,7 +128,7 @@ func (n *nameFlags) parse() (*identity, error) {
 		names.alternatives = append(names.alternatives, certnames.Name{Kind: certnames.URI, Value: text})
 	}
 	if err := names.validate(); err != nil {
-		return nil, cli.UsageErrorf("%v", err)
+		return nil, usage.Errorf("%v", err)
 	}
 	return names, nil
 }

@@ -14,6 +14,7 @@ import (
 	tags "golang.org/x/crypto/cryptobyte/asn1"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/internal/pki/certs"
 	"github.com/keycustodian/keycustodian/internal/pki/crl"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -159,7 +160,7 @@ func (f *issueFlags) amend(r *reissue) error {
 	// A negative MaxPathLen means that the original has no limit. f.pathLength is negative by default, which leaves
 	// the original's limit unchanged.
 	if c := r.original; c.IsCA && c.MaxPathLen >= 0 && f.pathLength > c.MaxPathLen {
-		return cli.UsageErrorf("--path-length cannot exceed the original certificate's limit of %d", c.MaxPathLen)
+		return usage.Errorf("--path-length cannot exceed the original certificate's limit of %d", c.MaxPathLen)
 	} else if f.pathLength >= 0 {
 		r.setCA(f.pathLength)
 	}

@@ -15,6 +15,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/internal/pki/certnames"
 	"github.com/keycustodian/keycustodian/internal/pki/certs"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -55,7 +56,7 @@ is stored.`,
 				return err
 			}
 			if !strings.Contains(args[0], "@") || f.dir == "" || f.validFor < time.Minute {
-				return cli.UsageErrorf("rollover requires the old key version (such as ca/root@1), --dir, " +
+				return usage.Errorf("rollover requires the old key version (such as ca/root@1), --dir, " +
 					"and a --valid-for of at least 1 minute")
 			}
 			names, err := f.parse()
@@ -93,7 +94,7 @@ func (f *rolloverFlags) run(ctx context.Context, s *cli.Session, ref string, sub
 	newest := oldKey.key.Newest
 	isBetween := func(v api.KeyVersion) bool { return oldKey.version.Number < v.Number && v.Number < newest }
 	if f.to == "" && slices.ContainsFunc(oldKey.key.Versions, isBetween) {
-		return cli.UsageErrorf("%s has several later versions: specify the new one with --to", ref)
+		return usage.Errorf("%s has several later versions: specify the new one with --to", ref)
 	} else if f.to != "" || newest > oldKey.version.Number {
 		if newKey, newRoot, err = findRoot(ctx, s, cmp.Or(f.to, oldKey.key.Name)); err != nil {
 			return err
@@ -106,16 +107,16 @@ func (f *rolloverFlags) run(ctx context.Context, s *cli.Session, ref string, sub
 	}
 	switch sameName := certnames.EqualDN(subject, oldRoot.RawSubject); {
 	case newKey != nil && newKey.isKeyOf(oldRoot):
-		return cli.UsageErrorf("%s is the old key; to renew the root without changing its key, "+
+		return usage.Errorf("%s is the old key; to renew the root without changing its key, "+
 			"use nodectl key certificate sign --renew", newKey.ref())
 	case newRoot != nil && !certnames.EqualDN(subject, newRoot.RawSubject):
-		return cli.UsageErrorf("%s already has a root certificate whose subject differs from --subject: "+
+		return usage.Errorf("%s already has a root certificate whose subject differs from --subject: "+
 			"omit --subject to use that root, or specify another key with --to", newKey.ref())
 	case sameName && (len(oldRoot.SubjectKeyId) == 0 || (newRoot != nil && len(newRoot.SubjectKeyId) == 0)):
-		return cli.UsageErrorf("the old or new root has no key ID, so OpenSSL could not tell them apart: " +
+		return usage.Errorf("the old or new root has no key ID, so OpenSSL could not tell them apart: " +
 			"specify a new name with --subject")
 	case !sameName && (oldRoot.MaxPathLenZero || (newRoot != nil && newRoot.MaxPathLenZero)):
-		return cli.UsageErrorf("the new root must keep the subject of %s, because one of the roots has path length 0: "+
+		return usage.Errorf("the new root must keep the subject of %s, because one of the roots has path length 0: "+
 			"omit --subject. If the new key already has a root with another subject, choose a different key with --to",
 			ref)
 	}

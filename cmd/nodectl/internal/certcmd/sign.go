@@ -12,6 +12,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/internal/pki/certnames"
 	"github.com/keycustodian/keycustodian/internal/pki/certs"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -76,7 +77,7 @@ command after an interruption or after --no-wait.`,
 			// A later run can resume only from the draft, FILE.pending. Without an output file there is no draft, so
 			// this run must wait for the approvals.
 			if !a.Approval.Wait && !isFileOutput(f.out) {
-				return cli.UsageErrorf(
+				return usage.Errorf(
 					"--no-wait requires --out FILE, because the command resumes from FILE.pending")
 			}
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error { return f.run(ctx, s, args[0]) })
@@ -107,13 +108,13 @@ func (f *signFlags) validate(c *cobra.Command) error {
 	f.autoKeepSerial = !c.Flags().Changed("keep-serial")
 	modes := []bool{f.self, f.csr != "", f.renew != "", f.cross != "", f.crl}
 	if len(slices.DeleteFunc(modes, func(given bool) bool { return !given })) != 1 {
-		return cli.UsageErrorf("exactly one of --self, --csr FILE, --renew FILE, --cross FILE and --crl is required")
+		return usage.Errorf("exactly one of --self, --csr FILE, --renew FILE, --cross FILE and --crl is required")
 	}
 	if f.validFor < time.Minute {
-		return cli.UsageErrorf("--valid-for is required and must be at least 1 minute, for example 365d")
+		return usage.Errorf("--valid-for is required and must be at least 1 minute, for example 365d")
 	}
 	if f.out != "-" && slices.Contains(append([]string{f.csr, f.issuer, f.cross}, f.revokeArgs...), f.out) {
-		return cli.UsageErrorf("--out would overwrite the input file %s: specify another file", f.out)
+		return usage.Errorf("--out would overwrite the input file %s: specify another file", f.out)
 	}
 
 	// disallowed maps a flag's name to true if that flag cannot be used with the selected mode and the other flags.
@@ -131,7 +132,7 @@ func (f *signFlags) validate(c *cobra.Command) error {
 	disallowed["keep-serial"] = f.renew == ""
 	for _, name := range slices.Sorted(maps.Keys(disallowed)) {
 		if disallowed[name] && c.Flags().Changed(name) {
-			return cli.UsageErrorf("--%s cannot be used with this combination of flags: omit --%[1]s", name)
+			return usage.Errorf("--%s cannot be used with this combination of flags: omit --%[1]s", name)
 		}
 	}
 	return f.issueFlags.validate(c, f.self)

@@ -29,6 +29,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/system/fipsmode"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -111,11 +112,11 @@ func (a *App) Run(ctx context.Context, args []string) int {
 		a.ReportError(checkHelpTopic(c))
 	}
 	if errors.Is(err, operator.ErrInvalid) { // package operator rejected the command's arguments
-		err = &UsageError{Cause: err}
+		err = &usage.Error{Cause: err}
 	}
-	var usageErr *UsageError
-	if errors.As(err, &usageErr) && usageErr.command == "" {
-		usageErr.command = c.CommandPath()
+	var usageErr *usage.Error
+	if errors.As(err, &usageErr) && usageErr.Command == "" {
+		usageErr.Command = c.CommandPath()
 	}
 	return a.ReportError(a.withPasteHint(err, args))
 }
@@ -146,12 +147,12 @@ func (a *App) RootCommand() *cobra.Command {
 		SilenceErrors: true, SilenceUsage: true,
 		PersistentPreRunE: func(c *cobra.Command, _ []string) error {
 			trimListFlags(c.Flags())
-			// Cobra checks the required flags later, at a point where its error cannot be turned into a UsageError.
+			// Cobra checks the required flags later, at a point where its error cannot be turned into a usage.Error.
 			if err := c.ValidateRequiredFlags(); err != nil {
-				return &UsageError{Cause: err}
+				return &usage.Error{Cause: err}
 			}
 			if a.Output != "text" && a.Output != "wide" && a.Output != "json" {
-				return UsageErrorf("invalid output format %q: must be text, wide or json", a.Output)
+				return usage.Errorf("invalid output format %q: must be text, wide or json", a.Output)
 			}
 			if c.Flags().Lookup("identity") != nil { // the command may read an escrow key
 				a.SharePassphrase()
@@ -205,7 +206,7 @@ func GroupCommand(use, short string, verbs ...*cobra.Command) *cobra.Command {
 	return c
 }
 
-// installUsageErrors makes c and its descendants return a [UsageError] if their positional arguments are invalid, or
+// installUsageErrors makes c and its descendants return a [usage.Error] if their positional arguments are invalid, or
 // if a group's verb is missing or unknown.
 func installUsageErrors(c *cobra.Command) {
 	if validate := c.Args; validate != nil {
@@ -216,7 +217,7 @@ func installUsageErrors(c *cobra.Command) {
 			if c.HasSubCommands() && len(args) > 0 {
 				return unknownVerbError(c, args[0])
 			}
-			return UsageErrorf("usage: %s", strings.TrimSuffix(c.UseLine(), " [flags]"))
+			return usage.Errorf("usage: %s", strings.TrimSuffix(c.UseLine(), " [flags]"))
 		}
 	}
 	if c.HasSubCommands() && c.RunE == nil {
@@ -225,7 +226,7 @@ func installUsageErrors(c *cobra.Command) {
 			if len(args) > 0 {
 				return unknownVerbError(c, args[0])
 			}
-			return UsageErrorf("missing subcommand: specify one of %s", strings.Join(verbNames(c), ", "))
+			return usage.Errorf("missing subcommand: specify one of %s", strings.Join(verbNames(c), ", "))
 		}
 	}
 	for _, verb := range c.Commands() {
@@ -261,7 +262,7 @@ func (a *App) WithRequestIDFlag(c *cobra.Command) *cobra.Command {
 func ParseRequestID(text string) (id [16]byte, err error) {
 	raw, err := hex.DecodeString(text)
 	if err != nil || len(raw) != len(id) || [16]byte(raw) == [16]byte{} {
-		return id, UsageErrorf("invalid --request-id %.40q: must be 32 hexadecimal digits, not all zero", text)
+		return id, usage.Errorf("invalid --request-id %.40q: must be 32 hexadecimal digits, not all zero", text)
 	}
 	return [16]byte(raw), nil
 }

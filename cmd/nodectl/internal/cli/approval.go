@@ -14,6 +14,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -25,12 +26,12 @@ import (
 
 // AddWaitFlags adds the mutually exclusive flags --wait and --no-wait, and replaces c.PreRunE to validate them.
 // --wait=false is equivalent to --no-wait. If neither flag is given, both variables are false.
-func AddWaitFlags(c *cobra.Command, wait, noWait *bool, usage string) {
-	c.Flags().BoolVar(wait, "wait", false, usage)
+func AddWaitFlags(c *cobra.Command, wait, noWait *bool, help string) {
+	c.Flags().BoolVar(wait, "wait", false, help)
 	c.Flags().BoolVar(noWait, "no-wait", false, "do not wait for approvals, or for a ceremony to finish")
 	c.PreRunE = func(c *cobra.Command, _ []string) error {
 		if *wait && *noWait {
-			return UsageErrorf("--wait and --no-wait cannot be used together")
+			return usage.Errorf("--wait and --no-wait cannot be used together")
 		}
 		*noWait = HasNoWait(c)
 		return nil
@@ -56,10 +57,10 @@ func AddApprovalFlags(c *cobra.Command, reason *string, within *time.Duration, n
 // ValidateApprovalFlags returns a usage error if the value of --reason or --approve-within is invalid.
 func ValidateApprovalFlags(reason string, within time.Duration) error {
 	if within < time.Minute || within > fsm.MaxCeremonyTTL {
-		return UsageErrorf("--approve-within must be between 1 minute and %s", words.Duration(fsm.MaxCeremonyTTL))
+		return usage.Errorf("--approve-within must be between 1 minute and %s", words.Duration(fsm.MaxCeremonyTTL))
 	}
 	if len(reason) > fsm.MaxReasonLen || !utf8.ValidString(reason) {
-		return UsageErrorf("--reason must be valid UTF-8 of at most %d bytes", fsm.MaxReasonLen)
+		return usage.Errorf("--reason must be valid UTF-8 of at most %d bytes", fsm.MaxReasonLen)
 	}
 	return nil
 }

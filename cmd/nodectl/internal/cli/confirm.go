@@ -10,6 +10,7 @@ import (
 
 	"golang.org/x/term"
 
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -21,7 +22,7 @@ func (a *App) Confirm(ctx context.Context, action string) error {
 	}
 	if !a.IsInteractive() {
 		return WithHint("check the action described above, then pass --yes to confirm it",
-			UsageErrorf("%s: not done without --yes", action))
+			usage.Errorf("%s: not done without --yes", action))
 	}
 	var response string
 	select {

@@ -7,6 +7,8 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 )
 
 // RejectEmpty makes the named flags of c reject a value that is empty or only white space, and a comma-separated list
@@ -42,5 +44,5 @@ func (v nonEmptyValue) Set(text string) error {
 // harmless in some combinations of flags, but not in others.
 func EmptyFlagError(name string) error {
 	return WithHint("check for an unset shell variable or a stray comma; if you do not need --"+name+", omit it",
-		UsageErrorf("--%s requires a value that is not empty", name))
+		usage.Errorf("--%s requires a value that is not empty", name))
 }

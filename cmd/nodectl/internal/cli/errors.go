@@ -13,6 +13,8 @@ import (
 	"strings"
 	"syscall"
 
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/service"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 	"github.com/keycustodian/keycustodian/internal/system/fipsmode"
@@ -21,20 +23,6 @@ import (
 	"github.com/keycustodian/keycustodian/node/client/retry"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
-
-// UsageError reports an invalid command line. Its exit code is 2.
-type UsageError struct {
-	Cause   error
-	command string // the command whose help the hint refers to; empty means the root
-}
-
-func (e *UsageError) Error() string { return e.Cause.Error() }
-func (e *UsageError) Unwrap() error { return e.Cause }
-
-// UsageErrorf returns a [UsageError] with a formatted message.
-func UsageErrorf(format string, args ...any) error {
-	return &UsageError{Cause: fmt.Errorf(format, args...)}
-}
 
 // WithHint wraps err with a hint, which is advice for the user that is printed below the error message.
 func WithHint(hint string, err error) error { return hints.Wrap(hint, err) }
@@ -58,7 +46,7 @@ func (a *App) ReportError(err error) int {
 // printError prints message and hint as text or JSON, after removing recognisable secrets and control characters.
 func (a *App) printError(err error, message, hint string) {
 	message, hint = LowerFirst(api.OneLine(secret.Scrub(message))), api.OneLine(secret.Scrub(hint))
-	message, hint = ResolveManualPaths(message), ResolveManualPaths(hint)
+	message, hint = usage.ResolveManualPaths(message), usage.ResolveManualPaths(hint)
 	if a.Output == "json" {
 		a.printJSONError(err, message, hint)
 		return
@@ -72,12 +60,12 @@ func (a *App) printError(err error, message, hint string) {
 
 // ExitCode returns the exit code for a non-nil error. It does not recognise an [ExitError]; [App.ReportError] does.
 func ExitCode(err error) int {
-	var usageErr *UsageError
+	var usageErr *usage.Error
 	var apiErr *api.Error
 	var unreachableErr *client.UnreachableError
 	var untrustedKeyErr *client.PinError
 	var outcomeErr *client.OutcomeUnknownError
-	var permanentErr *PermanentError
+	var permanentErr *service.PermanentError
 	switch {
 	case errors.As(err, &usageErr):
 		return api.ExitUsage
@@ -97,7 +85,7 @@ func ExitCode(err error) int {
 // HintFor returns advice on what the user can do about err. The order of the cases matters, because one error can match
 // several. The result is empty if no advice is known to suit the error.
 func (a *App) HintFor(err error) string {
-	var usageErr *UsageError
+	var usageErr *usage.Error
 	var apiErr *api.Error
 	var unreachableErr *client.UnreachableError
 	var untrustedKeyErr *client.PinError
@@ -119,7 +107,7 @@ func (a *App) HintFor(err error) string {
 	case errors.As(err, &agentErr):
 		return agentErr.Hint
 	case errors.As(err, &usageErr):
-		command := usageErr.command
+		command := usageErr.Command
 		if command == "" {
 			command = "nodectl"
 		}
@@ -211,11 +199,3 @@ func (e *ExitError) Error() string {
 	}
 	return fmt.Sprintf("the command exited with code %d", e.Code)
 }
-
-// PermanentError reports that a node failed to start, and would fail in the same way again. Its exit code is 4, after
-// which systemd does not restart the node. A running node that stops for such a reason exits with 1, so systemd
-// restarts it once, and that attempt exits with 4.
-type PermanentError struct{ Cause error }
-
-func (e *PermanentError) Error() string { return e.Cause.Error() }
-func (e *PermanentError) Unwrap() error { return e.Cause }

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"slices"
 
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 )
@@ -33,7 +34,7 @@ func (a *App) printJSONError(err error, message, hint string) {
 		output.Error = *apiErr
 	}
 	switch {
-	case errors.As(err, new(*UsageError)):
+	case errors.As(err, new(*usage.Error)):
 		output.Code = CodeUsage
 	case errors.As(err, &outcomeErr):
 		output.Code, output.Request = CodeOutcomeUnknown, outcomeErr.Request

@@ -18,6 +18,7 @@ import (
 	"filippo.io/age"
 	"filippo.io/age/armor"
 
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/internal/system/userfile"
@@ -50,7 +51,7 @@ func readPrivateKeyFile(ctx context.Context, path string) ([]byte, error) {
 // is recognisably encrypted with a passphrase.
 func readKeyFile(ctx context.Context, path string) ([]byte, error) {
 	return userfile.Read(ctx, path, func(file *os.File) ([]byte, error) {
-		content, err := readLimited(file, path, MaxKeyFile, "check the path: the file is too large to be a key")
+		content, err := usage.ReadLimited(file, path, MaxKeyFile, "check the path: the file is too large to be a key")
 		if err != nil || callerkey.IsPublic(content) {
 			return content, err
 		}

@@ -6,6 +6,7 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -14,7 +15,7 @@ import (
 func CheckKeyRef(key string) error {
 	name, version, versioned := strings.Cut(key, "@")
 	if err := fsm.ValidateKeyName(name); err != nil {
-		return &UsageError{Cause: err}
+		return &usage.Error{Cause: err}
 	}
 	if !versioned {
 		return nil
@@ -23,7 +24,7 @@ func CheckKeyRef(key string) error {
 	if err == nil && n > 0 && strconv.FormatUint(n, 10) == version { // the round trip rejects leading zeros
 		return nil
 	}
-	usageErr := UsageErrorf("invalid version %.40q of key %s: must be a positive integer", version, name)
+	usageErr := usage.Errorf("invalid version %.40q of key %s: must be a positive integer", version, name)
 	if strings.IndexAny(version, "-,") > 0 { // a range or a list, such as 1-3 or 1,2
 		return WithHint("specify one version at a time: only key delete and key undelete accept several", usageErr)
 	}

@@ -6,6 +6,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
@@ -28,18 +29,18 @@ The private key never leaves this machine: nodes only receive signatures.`,
 		Args: cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
 			if out == "" {
-				return UsageErrorf("client new requires --out FILE")
+				return usage.Errorf("client new requires --out FILE")
 			}
 			if name == "" {
-				name = NameFromPath(out)
+				name = usage.NameFromPath(out)
 			}
 			if err := fsm.ValidateClientName(fsm.RoleUser, name); err != nil {
-				return &UsageError{Cause: err}
+				return &usage.Error{Cause: err}
 			}
 			// --passphrase accepts only the word "prompt", because other users can see a command line.
 			if passphraseFlag != "" && passphraseFlag != "prompt" {
 				return WithHint("use --passphrase prompt to type it, or --passphrase-file FILE",
-					UsageErrorf("a passphrase cannot be passed on the command line, where other users can see it"))
+					usage.Errorf("a passphrase cannot be passed on the command line, where other users can see it"))
 			}
 
 			// NODECTL_PASSPHRASE_FILE is ignored: it belongs to the caller's key, and this key is for someone else.

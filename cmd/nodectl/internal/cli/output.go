@@ -13,6 +13,7 @@ import (
 	"unicode/utf16"
 	"unicode/utf8"
 
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/describe"
@@ -85,7 +86,7 @@ func FormatFloat(x float64) string {
 
 // Infof prints a message on stderr, as one line without control characters.
 func (a *App) Infof(format string, args ...any) {
-	message := ResolveManualPaths(api.OneLine(fmt.Sprintf(format, args...)))
+	message := usage.ResolveManualPaths(api.OneLine(fmt.Sprintf(format, args...)))
 	a.recordAnnounced(message)
 	fmt.Fprintln(a.Err, message)
 }
@@ -140,7 +141,7 @@ func ParseVerbs(names []string) ([]api.Verb, error) {
 	var verbs []api.Verb
 	for _, name := range names {
 		if !slices.Contains(api.Verbs(), api.Verb(name)) {
-			return nil, UsageErrorf("unknown verb %.40q: must be one of %s", name, describe.JoinVerbs(api.Verbs()))
+			return nil, usage.Errorf("unknown verb %.40q: must be one of %s", name, describe.JoinVerbs(api.Verbs()))
 		}
 		verbs = append(verbs, api.Verb(name))
 	}

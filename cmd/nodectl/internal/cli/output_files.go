@@ -12,6 +12,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/dkek/escrow"
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 	"github.com/keycustodian/keycustodian/node/operator/escrowfile"
@@ -51,14 +52,14 @@ func (a *App) checkOutputs(flags *pflag.FlagSet) error {
 	})
 	for _, output := range outputs {
 		if isSameFile(output.Value.String(), a.EscrowKeyPath()) {
-			return UsageErrorf("--%s would overwrite your escrow key: specify another file", output.Name)
+			return usage.Errorf("--%s would overwrite your escrow key: specify another file", output.Name)
 		}
 		if isEscrowFile(output.Value.String()) {
-			return UsageErrorf("--%s would overwrite an escrow file: specify another file", output.Name)
+			return usage.Errorf("--%s would overwrite an escrow file: specify another file", output.Name)
 		}
 		for name, path := range inputs {
 			if isSameFile(output.Value.String(), path) {
-				return UsageErrorf("--%s would overwrite the --%s file: specify another file", output.Name, name)
+				return usage.Errorf("--%s would overwrite the --%s file: specify another file", output.Name, name)
 			}
 		}
 	}

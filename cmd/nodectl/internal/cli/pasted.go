@@ -7,6 +7,7 @@ import (
 	"regexp"
 	"strings"
 
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -57,5 +58,5 @@ func mayConcernArguments(err error) bool {
 	if apiErr, ok := errors.AsType[*api.Error](err); ok {
 		return apiErr.Code == api.CodeBadRequest || apiErr.Code == api.CodeNotFound
 	}
-	return errors.As(err, new(*UsageError)) || errors.Is(err, fs.ErrNotExist)
+	return errors.As(err, new(*usage.Error)) || errors.Is(err, fs.ErrNotExist)
 }

@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/operator/personfile"
@@ -17,8 +18,8 @@ func (a *App) ReadOperator(ctx context.Context, path, nameOverride string) (api.
 	if err != nil {
 		return api.OperatorKey{}, err
 	}
-	name = cmp.Or(nameOverride, name, NameFromPath(path))
-	if err := CheckName(name); err != nil {
+	name = cmp.Or(nameOverride, name, usage.NameFromPath(path))
+	if err := usage.CheckName(name); err != nil {
 		return api.OperatorKey{}, err
 	}
 	fingerprint, err := spkiFingerprint(spki)
@@ -39,11 +40,11 @@ func (a *App) ReadOperators(ctx context.Context, paths []string) ([]api.Operator
 		for j, other := range list {
 			if other.Fingerprint == operator.Fingerprint {
 				return nil, WithHint("omit "+path+": each operator can be listed only once",
-					UsageErrorf("%s and %s contain the same operator key", paths[j], path))
+					usage.Errorf("%s and %s contain the same operator key", paths[j], path))
 			}
 			if other.Name == operator.Name {
 				return nil, WithHint("change the name in the first line of "+path,
-					UsageErrorf("%s and %s both use the operator name %s", paths[j], path, operator.Name))
+					usage.Errorf("%s and %s both use the operator name %s", paths[j], path, operator.Name))
 			}
 		}
 		list = append(list, operator)

@@ -4,6 +4,8 @@ import (
 	"strings"
 
 	"github.com/spf13/cobra"
+
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 )
 
 // RemovedCommands maps each command of the previous release that no longer exists to the commands that replace it.
@@ -57,7 +59,7 @@ func removedCommandError(name string, replacements []string) error {
 	}
 	command, _, _ := strings.Cut(replacements[0], " --")
 	return WithHint("its flags may differ: see nodectl "+command+" --help",
-		UsageErrorf("nodectl %s was removed: use nodectl %s", name, strings.Join(replacements, " or nodectl ")))
+		usage.Errorf("nodectl %s was removed: use nodectl %s", name, strings.Join(replacements, " or nodectl ")))
 }
 
 // commandWords returns the words of args that precede the command's own flags, and whether help is requested.

@@ -9,6 +9,7 @@ import (
 
 	"golang.org/x/term"
 
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 )
 
@@ -44,7 +45,7 @@ func (a *App) WriteResult(out string, r Result) error {
 		fields[r.Field] = r.Bytes
 	default:
 		if file, ok := a.Out.(*os.File); ok && !r.Text && term.IsTerminal(int(file.Fd())) {
-			return UsageErrorf("cannot print binary data on a terminal: pass --out FILE. " +
+			return usage.Errorf("cannot print binary data on a terminal: pass --out FILE. " +
 				"You can also use -o json, or redirect stdout")
 		}
 		if _, err := a.Out.Write(r.Bytes); err != nil {

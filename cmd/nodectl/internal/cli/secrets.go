@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/describe"
@@ -25,7 +26,7 @@ type SecretInput struct {
 func (input SecretInput) Read(ctx context.Context) (s *secret.Bytes, err error) {
 	source, err := secret.ParseSource(input.Source, input.Name)
 	if err != nil {
-		return nil, &UsageError{Cause: err}
+		return nil, &usage.Error{Cause: err}
 	}
 	if input.IsSealSecret {
 		s, err = secret.ReadKey(ctx, source, input.Name)

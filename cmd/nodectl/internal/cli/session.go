@@ -13,6 +13,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/operator/describe"
@@ -122,7 +123,7 @@ func (a *App) connect(ctx context.Context, s *Session) (*Session, error) {
 		}
 	}
 	if s.Client, err = client.New(config); err != nil {
-		return nil, WithHint("specify addresses as host:port,host:port or unix:/path", &UsageError{Cause: err})
+		return nil, WithHint("specify addresses as host:port,host:port or unix:/path", &usage.Error{Cause: err})
 	}
 	s.TrustStore().ClientUpdatesFile = clientUpdatesFile
 	return s, nil
@@ -235,7 +236,7 @@ func (a *App) SocketClient() (*client.Client, error) {
 	c, err := client.New(client.Config{Addresses: []string{address}})
 	if err != nil {
 		return nil, WithHint("check that the node is running, or specify its socket with --addr unix:PATH",
-			UsageErrorf("this command must be run on the node itself, over its unix socket"))
+			usage.Errorf("this command must be run on the node itself, over its unix socket"))
 	}
 	return c, nil
 }

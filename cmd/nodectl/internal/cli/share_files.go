@@ -11,6 +11,7 @@ import (
 
 	"filippo.io/age"
 
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/dkek/escrow"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/secret"
@@ -32,7 +33,7 @@ func ParseAtFlag(values []string) (parts []api.ImportPart, err error) {
 		name, count, found := strings.Cut(text, "=")
 		n, err := strconv.Atoi(cmp.Or(count, "1"))
 		if err != nil || (found && count == "") || n < 1 || n > fsm.MaxShareFiles {
-			return nil, UsageErrorf("--at %.80q: must be NODE=COUNT, with a COUNT of 1 to %d files",
+			return nil, usage.Errorf("--at %.80q: must be NODE=COUNT, with a COUNT of 1 to %d files",
 				text, fsm.MaxShareFiles)
 		}
 		parts = append(parts, api.ImportPart{Node: name, Files: n})
@@ -49,7 +50,7 @@ func (a *App) ReadEscrow(ctx context.Context, path, keyPath string) (file operat
 	if userfile.IsDir(path) {
 		return file, nil
 	}
-	content, err := ReadFile(ctx, path, escrow.MaxFileSize,
+	content, err := usage.ReadFile(ctx, path, escrow.MaxFileSize,
 		"specify an escrow file written by nodectl dkek escrow, or save one paper share as plain text")
 	if err != nil {
 		return file, SecretFileError("FILE", err, secret.RedactKeyPath)

@@ -8,6 +8,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
@@ -59,7 +60,7 @@ func checkHelpTopic(c *cobra.Command) error {
 // noun, the same name anywhere in the command tree, or similar names anywhere.
 func unknownVerbError(noun *cobra.Command, word string) error {
 	names, path := verbNames(noun), noun.CommandPath()
-	err := UsageErrorf("unknown command %.40q: must be one of %s", secret.RedactName(word), strings.Join(names, ", "))
+	err := usage.Errorf("unknown command %.40q: must be one of %s", secret.RedactName(word), strings.Join(names, ", "))
 	if hint := guessedTopics[path+" "+word]; hint != "" {
 		return WithHint(hint, err)
 	}
@@ -121,7 +122,7 @@ func flagUsageError(c *cobra.Command, err error) error {
 	if invalid, ok := errors.AsType[*pflag.InvalidValueError](err); ok && errors.Is(err, errEmptyValue) {
 		return EmptyFlagError(invalid.GetFlag().Name)
 	}
-	usageErr := &UsageError{Cause: redactFlagError(err), command: c.CommandPath()}
+	usageErr := &usage.Error{Cause: redactFlagError(err), Command: c.CommandPath()}
 	var unknown *pflag.NotExistError
 	if !errors.As(err, &unknown) {
 		return usageErr

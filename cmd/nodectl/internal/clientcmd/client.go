@@ -18,6 +18,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/describe"
 )
@@ -46,7 +47,7 @@ func clientNew(a *cli.App) *cobra.Command {
 		out := c.Flag("out").Value.String()
 		hasKeyFlags := slices.ContainsFunc([]string{"name", "passphrase", "passphrase-file"}, c.Flags().Changed)
 		if out == "" || out == "-" || hasKeyFlags {
-			return cli.UsageErrorf("client new --token requires --out FILE, and does not accept a name or passphrase")
+			return usage.Errorf("client new --token requires --out FILE, and does not accept a name or passphrase")
 		}
 		return newToken(c.Context(), a, out)
 	}

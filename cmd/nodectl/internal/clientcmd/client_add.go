@@ -11,6 +11,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -57,7 +58,7 @@ Permissions: create sign verify encrypt decrypt derive mac rotate manage list ra
 		RunE: func(c *cobra.Command, args []string) error {
 			if len(args) == 1 { // like "operator add", accept the key file as an argument
 				if cmd.keyPath != "" {
-					return cli.UsageErrorf("specify only one public key file, and pass the client's name with --name")
+					return usage.Errorf("specify only one public key file, and pass the client's name with --name")
 				}
 				cmd.keyPath = args[0]
 			}
@@ -98,7 +99,7 @@ func addValidForFlag(c *cobra.Command, seconds *int64) {
 			if text == "forever" {
 				return nil
 			}
-			d, err := cli.ParseDuration(text)
+			d, err := usage.ParseDuration(text)
 			if err == nil && (d < time.Second || d > fsm.MaxClientTTL || d%time.Second != 0) {
 				err = errors.New("must be whole seconds, from 1 second to " + words.Duration(fsm.MaxClientTTL))
 			}
@@ -115,10 +116,10 @@ func addValidForFlag(c *cobra.Command, seconds *int64) {
 func (cmd *addCommand) parseFlags(isSet func(flag string) bool) (err error) {
 	req := &cmd.request
 	if req.Name == "" {
-		return cli.UsageErrorf("client add requires --name NAME")
+		return usage.Errorf("client add requires --name NAME")
 	}
 	if err := fsm.ValidateClientName(fsm.Role(req.Role), req.Name); err != nil {
-		return &cli.UsageError{Cause: err}
+		return &usage.Error{Cause: err}
 	}
 
 	loginFlagNames := []string{
@@ -133,29 +134,29 @@ func (cmd *addCommand) parseFlags(isSet func(flag string) bool) (err error) {
 
 	switch hasPermissions := len(cmd.verbs) > 0 || len(req.Prefixes) > 0; {
 	case req.Auth == api.AuthKey && cmd.keyPath == "":
-		return cli.UsageErrorf("client add requires --public FILE.pub, --token or --issuer")
+		return usage.Errorf("client add requires --public FILE.pub, --token or --issuer")
 	case req.Auth != api.AuthKey && cmd.keyPath != "", req.Auth == api.AuthLogin && cmd.token:
-		return cli.UsageErrorf("specify only one of --public, --token and the login flags (such as --issuer); " +
+		return usage.Errorf("specify only one of --public, --token and the login flags (such as --issuer); " +
 			"--token takes no value, so a word after it counts as --public")
 	case isSet("out") && (!cmd.token || cmd.tokenPath == ""):
-		return cli.UsageErrorf("--out requires --token and a file name")
+		return usage.Errorf("--out requires --token and a file name")
 	case !slices.Contains([]api.Who{api.User, api.Auditor, api.Approver, api.Fetcher}, req.Role):
-		return cli.UsageErrorf("unknown role %.40q: must be user, auditor, approver or fetcher", req.Role)
+		return usage.Errorf("unknown role %.40q: must be user, auditor, approver or fetcher", req.Role)
 	case req.Role == api.Fetcher && (hasPermissions || req.Auth != api.AuthKey):
-		return cli.UsageErrorf("a fetcher requires --public; it cannot have --verbs, --prefix, a token or a login")
+		return usage.Errorf("a fetcher requires --public; it cannot have --verbs, --prefix, a token or a login")
 	case req.Role != api.User && req.Auth != api.AuthKey:
-		return cli.UsageErrorf("a client with a %s must have the role user: an %s requires a key (--public)",
+		return usage.Errorf("a client with a %s must have the role user: an %s requires a key (--public)",
 			req.Auth, req.Role)
 	case cmd.token && !isSet("valid-for"):
-		return cli.UsageErrorf("--token requires --valid-for, such as 90d or forever")
+		return usage.Errorf("--token requires --valid-for, such as 90d or forever")
 	case req.Role == api.Approver && hasPermissions:
 		return cli.WithHint("to assign an approver to a key, use nodectl key rule set --approvers NAMES",
-			cli.UsageErrorf("an approver cannot have --verbs or --prefix"))
+			usage.Errorf("an approver cannot have --verbs or --prefix"))
 	case req.Role == api.Auditor && hasPermissions:
-		return cli.UsageErrorf("an auditor is read-only and cannot have --verbs or --prefix")
+		return usage.Errorf("an auditor is read-only and cannot have --verbs or --prefix")
 	case req.Role == api.User && (len(cmd.verbs) == 0 || len(req.Prefixes) == 0):
 		return cli.WithHint(`pass --prefix "" to allow all keys, and --verbs all to allow all operations`,
-			cli.UsageErrorf("a client with the role user requires --prefix and --verbs"))
+			usage.Errorf("a client with the role user requires --prefix and --verbs"))
 	}
 	req.Verbs, err = cli.ParseVerbs(cmd.verbs)
 	return err
@@ -168,7 +169,7 @@ func (cmd *addCommand) readLogin(ctx context.Context, a *cli.App) error {
 	identifiesJWTs := login.Issuer != "" && login.Audience != "" && hasClaims
 	if !identifiesJWTs || cmd.countKeySources() != 1 {
 		return cli.WithHint("--claim-pattern can replace --claim, and --discovery-url can replace --jwks-url",
-			cli.UsageErrorf("a login requires --issuer, --audience, --claim, and either --issuer-keys or --jwks-url"))
+			usage.Errorf("a login requires --issuer, --audience, --claim, and either --issuer-keys or --jwks-url"))
 	}
 	if err := cmd.readPatterns(a); err != nil {
 		return err
@@ -177,7 +178,7 @@ func (cmd *addCommand) readLogin(ctx context.Context, a *cli.App) error {
 	for _, claim := range cmd.claims {
 		name, value, _ := strings.Cut(claim, "=")
 		if value == "" || login.Claims[name] != "" {
-			return cli.UsageErrorf("--claim must be NAME=VALUE, and a name cannot be repeated")
+			return usage.Errorf("--claim must be NAME=VALUE, and a name cannot be repeated")
 		}
 		login.Claims[name] = value
 	}
@@ -195,7 +196,7 @@ func (cmd *addCommand) readPatterns(a *cli.App) error {
 	for _, arg := range slices.Compact(slices.Sorted(slices.Values(cmd.patterns))) {
 		name, pattern, _ := strings.Cut(arg, "=")
 		if pattern == "" {
-			return cli.UsageErrorf("--claim-pattern must be NAME=PATTERN")
+			return usage.Errorf("--claim-pattern must be NAME=PATTERN")
 		}
 		cmd.login.ClaimPatterns[name] = append(cmd.login.ClaimPatterns[name], pattern)
 	}

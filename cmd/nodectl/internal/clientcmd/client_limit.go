@@ -14,6 +14,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
@@ -45,7 +46,7 @@ docs/tasks/clients.md#rate-limits-and-hours.`,
 			}
 			if rate == "" && hours == "" && days == "" && zone == "" {
 				return cli.WithHint("to remove a limit, use nodectl client unlimit",
-					cli.UsageErrorf("client limit requires --rate, --hours or --days"))
+					usage.Errorf("client limit requires --rate, --hours or --days"))
 			}
 			if limit.Count, limit.PerSeconds, err = ParseRate(rate); err != nil {
 				return err
@@ -98,7 +99,7 @@ func MergeLimit(existing []api.Limit, change api.Limit, lifted Lifted) (api.Limi
 
 	if hours.From == "" && len(hours.Days) == 0 { // the limit does not depend on the time
 		if hours.Zone != "" && !lifted.AnyHours && !lifted.AnyDays {
-			return change, cli.UsageErrorf("--zone requires --hours or --days")
+			return change, usage.Errorf("--zone requires --hours or --days")
 		}
 		change.Hours = nil
 		return change, nil
@@ -106,7 +107,7 @@ func MergeLimit(existing []api.Limit, change api.Limit, lifted Lifted) (api.Limi
 	hours.From, hours.Until = cmp.Or(hours.From, dayStart), cmp.Or(hours.Until, dayEnd)
 	hours.Zone = cmp.Or(hours.Zone, oldHours.Zone)
 	if hours.Zone == "" {
-		return change, cli.UsageErrorf("--hours and --days require --zone, such as Europe/Berlin or UTC")
+		return change, usage.Errorf("--hours and --days require --zone, such as Europe/Berlin or UTC")
 	}
 	change.Hours = &hours
 	return change, nil
@@ -129,7 +130,7 @@ func setLimit(ctx context.Context, s *cli.Session, name string, change api.Limit
 	}
 	if limit.Count == 0 && limit.Hours == nil {
 		return cli.WithHint("to remove a limit, use nodectl client unlimit",
-			cli.UsageErrorf("a limit requires --rate, --hours or --days"))
+			usage.Errorf("a limit requires --rate, --hours or --days"))
 	}
 	if existing.Name != "" { // otherwise the node reports that the client does not exist
 		if err := checkLimitedKey(ctx, s, limit, before); err != nil {
@@ -216,7 +217,7 @@ func limitedKeys(c *cobra.Command, args []string, prefix string) (string, error)
 	switch hasKey, hasPrefix := len(args) == 2, c.Flags().Changed("prefix"); {
 	case hasKey == hasPrefix: // both or neither
 		return "", cli.WithHint(`pass --prefix "" to select all keys`,
-			cli.UsageErrorf("client %s requires either a key name after the client or --prefix, not both", c.Name()))
+			usage.Errorf("client %s requires either a key name after the client or --prefix, not both", c.Name()))
 	case hasKey:
 		return args[1], nil
 	}
@@ -253,18 +254,18 @@ func ParseRate(text string) (count, seconds int64, err error) {
 	number, per, _ := strings.Cut(text, "/")
 	count, err = strconv.ParseInt(strings.TrimSpace(number), 10, 64)
 	if per = strings.TrimSpace(per); err != nil || count < 1 || per == "" {
-		return 0, 0, cli.UsageErrorf(
+		return 0, 0, usage.Errorf(
 			"--rate %.40q: must be COUNT/TIME with a COUNT above 0, such as 100/h or 5/10m", text)
 	}
 	if startsWithUnit := per[0] > '9'; startsWithUnit { // "h" means "1h"; letters sort after digits
 		per = "1" + per
 	}
-	period, err := cli.ParseDuration(per)
+	period, err := usage.ParseDuration(per)
 	if err != nil {
-		return 0, 0, cli.UsageErrorf("--rate %.40q: %v", text, err)
+		return 0, 0, usage.Errorf("--rate %.40q: %v", text, err)
 	}
 	if period < time.Second || period%time.Second != 0 {
-		return 0, 0, cli.UsageErrorf("--rate %.40q: the time must be whole seconds, and at least 1s", text)
+		return 0, 0, usage.Errorf("--rate %.40q: the time must be whole seconds, and at least 1s", text)
 	}
 	return count, int64(period / time.Second), nil
 }
@@ -284,7 +285,7 @@ func ParseHours(span, days, zone string) (*api.Hours, error) {
 	}
 	from, until, ok := strings.Cut(span, "-")
 	if !ok {
-		return nil, cli.UsageErrorf("--hours %.40q: must be a time range, such as 08:00-18:00", span)
+		return nil, usage.Errorf("--hours %.40q: must be a time range, such as 08:00-18:00", span)
 	}
 	withMinutes := func(text string) string {
 		if text = strings.TrimSpace(text); !strings.Contains(text, ":") {
@@ -313,7 +314,7 @@ func parseDays(text string) (names []string, err error) {
 		}
 		first, last := index(from), index(until)
 		if first < 0 || last < 0 {
-			return nil, cli.UsageErrorf(
+			return nil, usage.Errorf(
 				"--days %.40q: each day must be mon, tue, wed, thu, fri, sat or sun, as in mon-fri or sat,sun", text)
 		}
 		for i := range (last-first+7)%7 + 1 { // the number of days from first to last, inclusive

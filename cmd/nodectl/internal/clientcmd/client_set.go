@@ -10,6 +10,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
@@ -47,9 +48,9 @@ stolen, remove the client.`,
 			request.Forever = setsExpiry && request.ValidForSeconds == 0 // "--valid-for forever" is parsed as 0
 			changesLogin := login.countKeySources() > 0 || c.Flags().Changed("session-length")
 			if login.countKeySources() > 1 {
-				return cli.UsageErrorf("specify only one of --issuer-keys, --jwks-url and --discovery-url")
+				return usage.Errorf("specify only one of --issuer-keys, --jwks-url and --discovery-url")
 			} else if len(permissionArgs) == 0 && !setsExpiry && !changesLogin {
-				return cli.UsageErrorf(
+				return usage.Errorf(
 					"client set requires at least one of --prefix, --verbs, their add and remove variants, " +
 						"--valid-for, --issuer-keys, --jwks-url, --discovery-url and --session-length")
 			}

@@ -12,6 +12,7 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -123,11 +124,11 @@ func addToken(ctx context.Context, s *cli.Session, request api.ClientAddRequest,
 func checkNoRerunNeeded(ctx context.Context, s *cli.Session) error {
 	if s.App.RequestID != "" {
 		return cli.WithHint("if nodectl client list shows the client, remove it; then add it without --request-id",
-			cli.UsageErrorf("--token with --request-id requires --out FILE, because a retry must use the same token"))
+			usage.Errorf("--token with --request-id requires --out FILE, because a retry must use the same token"))
 	}
 	policy, err := s.PolicyShow(ctx)
 	if err == nil && describe.HasDualControl(policy) {
-		return cli.UsageErrorf("under dual control, --token requires --out FILE, " +
+		return usage.Errorf("under dual control, --token requires --out FILE, " +
 			"to store the token until the operators have approved it")
 	}
 	return err
@@ -151,7 +152,7 @@ func loadOrStoreToken(ctx context.Context, path, generated string) (string, erro
 			fmt.Errorf("cannot keep the token in %s, which already exists with mode %s: "+
 				"a token requires a private, regular file", path, info.Mode()))
 	}
-	content, err := cli.ReadFile(ctx, path, cli.MaxKeyFile, hint)
+	content, err := usage.ReadFile(ctx, path, cli.MaxKeyFile, hint)
 	token := strings.TrimSpace(string(content))
 	if err == nil && !tokenPattern.MatchString(token) {
 		return "", cli.WithHint(hint, fmt.Errorf("%s already exists, and does not contain a token", path))

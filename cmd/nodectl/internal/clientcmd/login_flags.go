@@ -11,6 +11,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/internal/keys/issuerkeys"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/describe"
@@ -61,7 +62,7 @@ func (lf *loginFlags) completeLogin(ctx context.Context, a *cli.App) error {
 		return nil
 	}
 	if lf.keysFlag.count > 1 {
-		return cli.UsageErrorf("--issuer-keys cannot be repeated: to trust several keys, put them in one file")
+		return usage.Errorf("--issuer-keys cannot be repeated: to trust several keys, put them in one file")
 	}
 	const hint = "specify a file with the issuer's public keys or certificates as PEM, or its JWK set"
 	content, err := a.ReadInput(ctx, lf.issuerKeysPath, cli.MaxKeyFile, hint)

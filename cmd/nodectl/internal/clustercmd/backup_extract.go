@@ -11,6 +11,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 	"github.com/keycustodian/keycustodian/internal/system/userfile"
@@ -63,7 +64,7 @@ nodectl cluster restore --trust FILE.`,
 // must contain exactly one section.
 func extractToFile(ctx context.Context, snapshot string, offset int64, out string) (*fsm.BackupSummary, error) {
 	if info, err := os.Stat(snapshot); err == nil && !info.Mode().IsRegular() {
-		return nil, cli.UsageErrorf("%s must be a regular file, such as state.bin in a Raft snapshot's directory",
+		return nil, usage.Errorf("%s must be a regular file, such as state.bin in a Raft snapshot's directory",
 			snapshot)
 	}
 	if err := backupfile.CheckAbsent(out); err != nil {

@@ -10,6 +10,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/approvecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/cluster/safety"
@@ -39,7 +40,7 @@ func (f *rehearsalFlags) rehearse(
 		return nil, nil
 	}
 	if f.escrow == "" || identity == "" {
-		return nil, cli.UsageErrorf(
+		return nil, usage.Errorf(
 			"rehearsing a restore requires both your escrow file (--escrow) and your escrow key (--identity)")
 	}
 	file, err := a.PickEscrow(ctx, f.escrow, identity, escrowfile.PreferencesForBackup(b), filepath.Dir(backupPath))

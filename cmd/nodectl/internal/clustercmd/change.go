@@ -9,6 +9,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/approvecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/causes"
@@ -64,7 +65,7 @@ func clusterChange(a *cli.App) *cobra.Command {
   nodectl cluster change --retire`,
 		RunE: func(c *cobra.Command, args []string) error {
 			if o.Rekey && o.Retire && c.Flags().Changed("plan-out") {
-				return cli.UsageErrorf("--plan-out cannot be used with both --rekey and --retire, " +
+				return usage.Errorf("--plan-out cannot be used with both --rekey and --retire, " +
 					"which are separate plans: run one command for each")
 			}
 			if err := o.parseArgs(c.Context(), a, args); err != nil {
@@ -103,7 +104,7 @@ func (o *changeOptions) parseArgs(ctx context.Context, a *cli.App, args []string
 		return err
 	}
 	if len(args) > 0 && !o.Rekey {
-		return cli.UsageErrorf("unexpected argument: for several nodes, repeat --add or --remove; " +
+		return usage.Errorf("unexpected argument: for several nodes, repeat --add or --remove; " +
 			".person files require --rekey")
 	}
 	if o.Escrow, err = o.rekey.readPeople(ctx, a, args); err != nil {

@@ -7,6 +7,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/dkek/escrow"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -44,7 +45,7 @@ func (o *rekeyFlags) register(c *cobra.Command) {
 func (o *rekeyFlags) readPeople(ctx context.Context, a *cli.App, paths []string) (people []api.EscrowPerson, _ error) {
 	count := len(paths) + len(o.people) // 0 is valid, since not every plan creates an escrow
 	if o.threshold < 0 || o.threshold > count || (o.threshold == 1 && count > 2) {
-		return nil, cli.UsageErrorf("--escrow-threshold must be between 2 and the number of people (you specified %d), "+
+		return nil, usage.Errorf("--escrow-threshold must be between 2 and the number of people (you specified %d), "+
 			"or 1 for one or two people if the policy requires only one approval", count)
 	}
 
@@ -60,7 +61,7 @@ func (o *rekeyFlags) readPeople(ctx context.Context, a *cli.App, paths []string)
 	for i, text := range o.people {
 		name, recipient, found := strings.Cut(text, "=")
 		if !found || escrow.CheckRecipient(dkek.Person{Name: name, Recipient: recipient}) != nil {
-			return nil, cli.UsageErrorf(
+			return nil, usage.Errorf(
 				"--person number %d must be a name and a public escrow key, such as carol=age1...", i+1)
 		}
 		people = append(people, api.EscrowPerson{Name: name, Recipient: recipient})
@@ -73,7 +74,7 @@ func (o *rekeyFlags) readPeople(ctx context.Context, a *cli.App, paths []string)
 func validateNodeCodes(flag string, nodes ...string) error {
 	for _, text := range nodes {
 		if _, err := nodecode.Parse(text); err != nil && nodecode.HasPrefix(text) {
-			return cli.WithHint(nodecode.LineWrapHint, cli.UsageErrorf("%s: %v", flag, err))
+			return cli.WithHint(nodecode.LineWrapHint, usage.Errorf("%s: %v", flag, err))
 		}
 	}
 	return nil

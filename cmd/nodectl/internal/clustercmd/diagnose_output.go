@@ -9,6 +9,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/devicecmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/safety"
@@ -30,7 +31,7 @@ var conditionalClause = regexp.MustCompile(`([;.]) ((?i:if|only if) )`)
 // printFix writes a remedy, which begins with the advice for the most likely case. Unless the output is wide, the
 // advice for each other case starts a new line, so that the first stands out.
 func printFix(w io.Writer, fix string) {
-	fix = cli.ResolveManualPaths(fix)
+	fix = usage.ResolveManualPaths(fix)
 	if cli.IsBrief(w) {
 		label := "  fix: "
 		for line := range strings.Lines(conditionalClause.ReplaceAllString(api.OneLine(fix), "$1\n$2")) {

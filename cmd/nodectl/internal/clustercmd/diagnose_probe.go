@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/approvalwait"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -100,7 +101,7 @@ func newProber(ctx context.Context, a *cli.App, loadKey func(context.Context) (c
 				Addresses: []string{address}, Members: []string{strings.Repeat("0", 64)},
 			}); err != nil {
 				return nil, cli.WithHint("specify addresses as host:port or unix:/path, separated by commas",
-					&cli.UsageError{Cause: err})
+					&usage.Error{Cause: err})
 			}
 			p.seeds = append(p.seeds, api.Endpoint{Address: address})
 		}

@@ -8,6 +8,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/service"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/node/cluster/backuppolicy"
 )
 
@@ -45,7 +46,7 @@ has lost its file .fetcher, as it does if its file system is not mounted.`,
 		Args: cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) (err error) {
 			if dir.path == "" || dir.retention.Keep < 1 {
-				return cli.UsageErrorf("--dir is required, and --keep must be at least 1")
+				return usage.Errorf("--dir is required, and --keep must be at least 1")
 			}
 			ctx, cancel := a.Context(c)
 			defer cancel()

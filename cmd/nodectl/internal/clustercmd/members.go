@@ -9,6 +9,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/operator/describe"
@@ -78,7 +79,7 @@ the specified addresses.`,
 			}
 			defer s.Close()
 			if s.File == nil {
-				return cli.UsageErrorf("there is no cluster file to refresh: " +
+				return usage.Errorf("there is no cluster file to refresh: " +
 					"specify one with NODECTL_CLUSTER or --cluster")
 			}
 

@@ -9,6 +9,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/approvecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator"
@@ -87,12 +88,12 @@ func (o *replaceOptions) parseArgs(ctx context.Context, a *cli.App, args []strin
 	withConsumedFlag := strings.HasPrefix(o.With, "--") && len(args) > 1
 	switch {
 	case !o.Stolen && !withConsumedFlag && (o.Retire || hasRekeyArgs):
-		return cli.UsageErrorf("--retire, --writer, --checker, --person and .person files require --stolen")
+		return usage.Errorf("--retire, --writer, --checker, --person and .person files require --stolen")
 	case !o.Stolen && (o.With == "" || withConsumedFlag):
-		return cli.UsageErrorf("--with is required: pass the code that nodectl node setup printed on the new machine")
+		return usage.Errorf("--with is required: pass the code that nodectl node setup printed on the new machine")
 	}
 	if o.NoCompare && !o.Retire { // the plan would be refused only after the removal
-		return cli.UsageErrorf("--no-compare requires --retire")
+		return usage.Errorf("--no-compare requires --retire")
 	}
 	o.Escrow, err = o.rekey.readPeople(ctx, a, args[1:])
 	return err

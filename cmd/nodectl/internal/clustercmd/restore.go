@@ -11,6 +11,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/approvecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/nodecode"
@@ -120,7 +121,7 @@ func explainRemovedFlag(c *cobra.Command, err error) error {
 	}
 	return cli.WithHint("start the nodes, and run it on each approving operator's machine: "+
 		"see nodectl cluster restore --help",
-		cli.UsageErrorf("nodectl cluster restore FILE --%s was removed: use nodectl cluster restore --from FILE",
+		usage.Errorf("nodectl cluster restore FILE --%s was removed: use nodectl cluster restore --from FILE",
 			unknown.GetSpecifiedName()))
 }
 
@@ -134,10 +135,10 @@ func (o *restoreOptions) parseArgs(ctx context.Context, a *cli.App, codes []stri
 	for i, code := range codes {
 		if !nodecode.HasPrefix(code) {
 			return cli.WithHint("pass backups with --from, and lost members with --lost",
-				cli.UsageErrorf("argument %d must be a code from nodectl node setup", i+1))
+				usage.Errorf("argument %d must be a code from nodectl node setup", i+1))
 		}
 		if _, err := nodecode.Parse(code); err != nil {
-			return cli.WithHint(nodecode.LineWrapHint, cli.UsageErrorf("node %d: %v", i+1, err))
+			return cli.WithHint(nodecode.LineWrapHint, usage.Errorf("node %d: %v", i+1, err))
 		}
 	}
 	o.Nodes, o.Reason, o.Expires = codes, o.plan.Reason, o.plan.Expires

@@ -11,6 +11,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/approvecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/cluster/nodecode"
 	"github.com/keycustodian/keycustodian/node/operator"
@@ -50,11 +51,11 @@ func newClusterAdvice(a *cli.App, p *operator.Plan, id, dir string) []string {
 // From then on, the command uses the new cluster file in place of the original's.
 func (o *restoreOptions) parseNewClusterArgs(a *cli.App, args []string) (codes []string, _ error) {
 	if nodecode.HasPrefix(o.newClusterFile) {
-		return nil, cli.UsageErrorf("--new-cluster requires the name of the cluster file to create")
+		return nil, usage.Errorf("--new-cluster requires the name of the cluster file to create")
 	}
 	codes = slices.DeleteFunc(slices.Clone(args), func(arg string) bool { return !nodecode.HasPrefix(arg) })
 	if len(codes) == 0 || len(codes) == len(args) {
-		return nil, cli.UsageErrorf(
+		return nil, usage.Errorf(
 			"--new-cluster requires the codes from nodectl node setup and the .person files from nodectl person new")
 	}
 	o.NewCluster, o.args = &operator.NewCluster{Original: a.ClusterPath()}, args

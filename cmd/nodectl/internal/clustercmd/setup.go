@@ -14,6 +14,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/approvecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -106,7 +107,7 @@ func explainRemovedSetupFlag(c *cobra.Command, err error) error {
 		return c.Root().FlagErrorFunc()(c, err)
 	}
 	return cli.WithHint("add --new-cluster for a rehearsal or after the loss of operator keys: see docs/repair/restore.md",
-		cli.UsageErrorf("nodectl cluster setup --%s was removed: use nodectl cluster restore", unknown.GetSpecifiedName()))
+		usage.Errorf("nodectl cluster setup --%s was removed: use nodectl cluster restore", unknown.GetSpecifiedName()))
 }
 
 // parseSetupArgs adds the positional arguments to setup and validates the result. Each argument is either a node
@@ -115,7 +116,7 @@ func parseSetupArgs(ctx context.Context, a *cli.App, args []string, setup *opera
 	for _, arg := range args {
 		if nodecode.HasPrefix(arg) {
 			if _, err := nodecode.Parse(arg); err != nil {
-				return cli.WithHint(nodecode.LineWrapHint, cli.UsageErrorf("node %d: %v", len(setup.Nodes)+1, err))
+				return cli.WithHint(nodecode.LineWrapHint, usage.Errorf("node %d: %v", len(setup.Nodes)+1, err))
 			}
 			setup.Nodes = append(setup.Nodes, arg)
 			continue
@@ -132,12 +133,12 @@ func parseSetupArgs(ctx context.Context, a *cli.App, args []string, setup *opera
 
 	switch {
 	case len(setup.Nodes) == 0 || len(setup.People) == 0:
-		return cli.UsageErrorf(
+		return usage.Errorf(
 			"cluster setup requires the codes from nodectl node setup and the .person files from nodectl person new")
 	case setup.NoEscrow && setup.EscrowThreshold != 0:
-		return cli.UsageErrorf("specify --no-escrow or --escrow-threshold, not both")
+		return usage.Errorf("specify --no-escrow or --escrow-threshold, not both")
 	}
-	return cli.CheckName(setup.Name)
+	return usage.CheckName(setup.Name)
 }
 
 // runSetup obtains the set-up plan, follows it to completion and prints the result. A dry run only shows the plan.
@@ -218,7 +219,7 @@ func checkEscrowKey(
 	hint := fmt.Sprintf("pass --identity %s.key, the file written by nodectl person new%s", person.Name, advice)
 	load := flags.EscrowKeyLoader(a)
 	if load == nil {
-		return cli.WithHint(hint, cli.UsageErrorf("your escrow key is needed to check your escrow file"))
+		return cli.WithHint(hint, usage.Errorf("your escrow key is needed to check your escrow file"))
 	}
 	keys, err := load(ctx)
 	if err != nil {

@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -62,7 +63,7 @@ func printSetupResult(ctx context.Context, a *cli.App, c *client.Client, p *oper
 		}
 		rows := func(label string, texts []string) {
 			for _, text := range texts {
-				cli.Row(w, label, cli.ResolveManualPaths(text))
+				cli.Row(w, label, usage.ResolveManualPaths(text))
 			}
 		}
 		rows("keep", r.Keep)

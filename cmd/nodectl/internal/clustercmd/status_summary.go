@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/describe"
@@ -65,10 +66,10 @@ func listProblems(st api.Status, onlyCopies []string) []problem {
 
 func printProblems(w io.Writer, problems []problem) {
 	for i, p := range problems {
-		cli.Row(w, "warning", cli.ResolveManualPaths(p.text))
+		cli.Row(w, "warning", usage.ResolveManualPaths(p.text))
 		sharesNextFix := i+1 < len(problems) && problems[i+1].fix == p.fix
 		if p.fix != "" && !sharesNextFix {
-			cli.Row(w, "  fix", cli.ResolveManualPaths(p.fix))
+			cli.Row(w, "  fix", usage.ResolveManualPaths(p.fix))
 		}
 	}
 	if len(problems) > 0 {

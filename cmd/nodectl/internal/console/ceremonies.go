@@ -8,6 +8,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/approvecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/internal/text/marker"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator"
@@ -125,7 +126,7 @@ type replaceRequest struct {
 // another's ID.
 func (c *cluster) replaceDevice(ctx context.Context, q replaceRequest) (any, error) {
 	if strings.TrimSpace(q.Reason) == "" {
-		return nil, cli.UsageErrorf("a reason is required; it is shown to the other operators")
+		return nil, usage.Errorf("a reason is required; it is shown to the other operators")
 	}
 	var opened api.Ceremony
 	_, err := c.inSession(ctx, func(s *cli.Session) error {
@@ -147,7 +148,7 @@ func (c *cluster) replaceDevice(ctx context.Context, q replaceRequest) (any, err
 		if !slices.Contains(s.Members(), target) || slices.Contains(s.TrustStore().UnacceptedMembers(), target) {
 			return cli.WithHint(
 				"check that nodectl cluster status on that node shows the same key, then run nodectl cluster accept",
-				cli.UsageErrorf("you have not accepted node %s with the key %s as a member",
+				usage.Errorf("you have not accepted node %s with the key %s as a member",
 					target.Name, target.Fingerprint))
 		}
 		opened, err = s.Operator().ReplaceDevice(ctx, request)
@@ -160,7 +161,7 @@ func (c *cluster) replaceDevice(ctx context.Context, q replaceRequest) (any, err
 func findMemberByName(ctx context.Context, s *cli.Session, name string) (api.Endpoint, error) {
 	m, err := s.FindMember(ctx, name)
 	if err == nil && m.Name != name {
-		err = cli.UsageErrorf("no member is called %.80q: reload the page to see the current members", name)
+		err = usage.Errorf("no member is called %.80q: reload the page to see the current members", name)
 	}
 	return m, err
 }

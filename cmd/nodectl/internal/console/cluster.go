@@ -15,6 +15,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/clustercmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/operator/describe"
@@ -87,7 +88,7 @@ func (c *cluster) endpoints() map[string]endpoint {
 func connect(ctx context.Context, a *cli.App) (*cluster, error) {
 	if strings.HasPrefix(strings.TrimSpace(a.FlagOrEnv(a.Addr, "NODECTL_ADDR", "")), "unix:") {
 		return nil, cli.WithHint("pass --addr HOST:PORT, or omit the address to use those in the cluster file",
-			cli.UsageErrorf("the console cannot use a node's Unix socket, because it must authenticate with your key"))
+			usage.Errorf("the console cannot use a node's Unix socket, because it must authenticate with your key"))
 	}
 	if info, err := os.Stat(a.ClusterPath()); err == nil && !info.Mode().IsRegular() {
 		return nil, cli.WithHint("specify a regular file with NODECTL_CLUSTER or --cluster",

@@ -18,6 +18,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/service"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 )
 
 // Command returns the command nodectl console.
@@ -79,7 +80,7 @@ func parseLoopback(text string) (netip.AddrPort, error) {
 	if err != nil || !at.Addr().IsLoopback() {
 		return at, cli.WithHint(
 			"use 127.0.0.1:PORT or [::1]:PORT; to connect from another machine, forward the same port with ssh -L",
-			cli.UsageErrorf("--listen %.80q must be a loopback IP address with a port", text))
+			usage.Errorf("--listen %.80q must be a loopback IP address with a port", text))
 	}
 	return at, nil
 }

@@ -5,7 +5,7 @@ import (
 	"slices"
 	"sync"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/node/operator"
 )
 
@@ -96,7 +96,7 @@ func (all *followers) agree(id, question string) error {
 	defer all.mu.Unlock()
 	f := all.byPlan[id]
 	if f == nil || question == "" || f.state.Question != question {
-		return cli.UsageErrorf("the plan is no longer waiting for this confirmation: reload the page to see its state")
+		return usage.Errorf("the plan is no longer waiting for this confirmation: reload the page to see its state")
 	}
 	f.state.Question = ""
 	close(f.agreed)

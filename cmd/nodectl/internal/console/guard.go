@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
@@ -115,7 +116,7 @@ func jsonEndpoint[Request, Response any](handle func(context.Context, Request) (
 			err = errors.New("unexpected data after the JSON value")
 		}
 		if err != nil {
-			return nil, cli.WithHint("reload the page", cli.UsageErrorf("invalid request: %v", err))
+			return nil, cli.WithHint("reload the page", usage.Errorf("invalid request: %v", err))
 		}
 		return handle(ctx, request)
 	}
@@ -149,7 +150,7 @@ func newProblem(err error, hint func(error) string) *problem {
 	p := &problem{Message: api.OneLine(api.Plain(err.Error()))}
 	// The default hint for a usage error refers to the command's help, which does not apply to a web form.
 	// A hint that the error itself carries does apply.
-	if !errors.As(err, new(*cli.UsageError)) || hints.Has(err) {
+	if !errors.As(err, new(*usage.Error)) || hints.Has(err) {
 		p.Hint = api.OneLine(hint(err))
 	}
 	return p

@@ -10,6 +10,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/keycmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/text/words"
@@ -164,10 +165,10 @@ type deleteRequest struct {
 
 func (c *cluster) deleteKey(ctx context.Context, q deleteRequest) (any, error) {
 	if strings.TrimSpace(q.Typed) != q.Key {
-		return nil, cli.UsageErrorf("nothing was deleted: type %.140s to confirm", q.Key)
+		return nil, usage.Errorf("nothing was deleted: type %.140s to confirm", q.Key)
 	}
 	if q.AfterSeconds == nil || *q.AfterSeconds < 0 || *q.AfterSeconds > int64(fsm.MaxDeleteWait/time.Second) {
-		return nil, cli.UsageErrorf("the waiting period must be between 0 and %s", words.Duration(fsm.MaxDeleteWait))
+		return nil, usage.Errorf("the waiting period must be between 0 and %s", words.Duration(fsm.MaxDeleteWait))
 	}
 	return c.callKeyRoute(ctx, api.KeyDelete, q.Key, api.KeyDeleteRequest{Key: q.Key, AfterSeconds: q.AfterSeconds})
 }

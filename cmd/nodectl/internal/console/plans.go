@@ -7,6 +7,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/approvecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator"
 	"github.com/keycustodian/keycustodian/node/operator/describe"
@@ -106,7 +107,7 @@ func (c *cluster) withPlan(ctx context.Context, id string, work func(*cli.Sessio
 			return err
 		}
 		if p.ID != id {
-			return cli.UsageErrorf("malformed request: the full plan ID is required")
+			return usage.Errorf("malformed request: the full plan ID is required")
 		}
 		err = work(s, p)
 		view = c.newPlanView(p)
@@ -123,7 +124,7 @@ func (c *cluster) reviewPlan(ctx context.Context, q planRequest) (any, error) {
 func (c *cluster) approvePlan(ctx context.Context, q planRequest) (any, error) {
 	view, err := c.withPlan(ctx, q.ID, func(s *cli.Session, p *operator.Plan) error {
 		if p.Mine {
-			return cli.UsageErrorf("you are the author of this plan: to resume it, rerun the command that created it")
+			return usage.Errorf("you are the author of this plan: to resume it, rerun the command that created it")
 		}
 		if err := checkConsoleCanApprove(p); err != nil {
 			return err

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"io/fs"
 	"maps"
 	"os"
@@ -15,15 +14,16 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/hsm/drivers"
 	"github.com/keycustodian/keycustodian/internal/pki/certfile"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/internal/system/fipsmode"
 	"github.com/keycustodian/keycustodian/internal/system/unixsocket"
 	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
 
 // checker validates a configuration against this machine without changing anything. Every startup runs checkStartable.
@@ -49,12 +49,12 @@ func (c *checker) checkStartable() error {
 		return err
 	}
 	if err := drivers.Check(c.cfg.Device); errors.Is(err, drivers.ErrNoHardware) {
-		return cli.WithHint(localdevice.DeviceHint(err), fmt.Errorf("device %s: %w", drivers.Redact(c.cfg.Device), err))
+		return hints.Wrap(localdevice.DeviceHint(err), fmt.Errorf("device %s: %w", drivers.Redact(c.cfg.Device), err))
 	} else if err != nil { // report this now, because a node that starts sealed opens its device much later
 		return localdevice.WithDeviceHint(c.cfg, err)
 	}
 	if err := checkDirCreatable(c.cfg.Dir); err != nil {
-		return cli.WithHint("create the data directory, owned by the node's user, or change the dir setting",
+		return hints.Wrap("create the data directory, owned by the node's user, or change the dir setting",
 			fmt.Errorf("data directory: %w", err))
 	}
 	if err := c.checkAddresses(); err != nil {
@@ -64,7 +64,7 @@ func (c *checker) checkStartable() error {
 		c.warnRuntimeDirMissing("pid-file", path)
 	} else if path != "" {
 		if err := c.checkFileWritable(path); err != nil {
-			return cli.WithHint("specify a file that the node's user can write", fmt.Errorf("pid-file: %w", err))
+			return hints.Wrap("specify a file that the node's user can write", fmt.Errorf("pid-file: %w", err))
 		}
 	}
 	return nil
@@ -122,10 +122,10 @@ func (c *checker) warnRuntimeDirMissing(setting, path string) {
 		setting, dir, filepath.Base(dir))
 }
 
-// runCheck implements "nodectl run --check". It fails if the node would not start, and also if the node would run
-// but not behave as configured. On success it prints the configuration with its secrets redacted.
-func runCheck(ctx context.Context, a *cli.App, cfg *settings.Config) error {
-	c := &checker{cfg: cfg, warn: func(format string, args ...any) { a.Infof("warning: "+format, args...) }}
+// Check validates cfg against this machine, for "nodectl run --check". It fails if the node would not start, and also
+// if the node would run but not behave as configured. It reports lesser problems to warn.
+func Check(ctx context.Context, cfg *settings.Config, warn func(format string, args ...any)) error {
+	c := &checker{cfg: cfg, warn: warn}
 	if err := c.checkStartable(); err != nil {
 		return err
 	}
@@ -137,11 +137,7 @@ func runCheck(ctx context.Context, a *cli.App, cfg *settings.Config) error {
 	if info, err := os.Stat(cfg.Dir); err == nil && int(info.Sys().(*syscall.Stat_t).Uid) != os.Geteuid() {
 		c.warn("%s belongs to another user; run the check as that user to test their permissions", cfg.Dir)
 	}
-	return a.PrintResult(cfg.Redacted(), func(w io.Writer) {
-		for _, s := range cfg.Settings() {
-			cli.Row(w, s.Name+":", cfg.Redacted()[s.Name])
-		}
-	})
+	return nil
 }
 
 // checkSettings runs the checks that follow checkStartable. fatal reports whether one of the problems would keep the
@@ -200,11 +196,11 @@ func (c *checker) checkDataDir(ctx context.Context) error {
 	case err == nil, errors.Is(err, errSecretNotRead):
 		return nil
 	case errors.Is(err, node.ErrSealed):
-		return cli.WithHint(
+		return hints.Wrap(
 			"point seal-source at this node's seal secret, or set it to prompt to enter the secret at each start",
 			fmt.Errorf("seal-source: %w", err))
 	case errors.Is(err, node.ErrConfig):
-		return &cli.UsageError{Cause: err}
+		return &usage.Error{Cause: err}
 	default:
 		return WithStartHint(c.cfg, err)
 	}
@@ -219,7 +215,7 @@ func (c *checker) checkCertificate(context.Context) error {
 	pair := certfile.Open(c.cfg.APICert, c.cfg.APICertKey)
 	warning := pair.Warning(time.Now())
 	if pair.Current() == nil {
-		return cli.WithHint("api-cert and api-cert-key must be matching PEM files that the node's user can read",
+		return hints.Wrap("api-cert and api-cert-key must be matching PEM files that the node's user can read",
 			errors.New("api-cert: "+warning))
 	}
 	if warning != "" {
@@ -255,7 +251,7 @@ func (c *checker) checkAuditSinks(ctx context.Context, required bool) error {
 				sink.Name, err)
 		} else if err != nil {
 			errs = append(errs,
-				cli.WithHint("see docs/tasks/audit.md; while a required sink fails, the node refuses key operations",
+				hints.Wrap("see docs/tasks/audit.md; while a required sink fails, the node refuses key operations",
 					fmt.Errorf("audit sink %s: %w", sink.Name, err)))
 		}
 	}
@@ -268,7 +264,7 @@ func (c *checker) checkBackupDir(context.Context) error {
 		return nil
 	}
 	if err := checkDirCreatable(dir); err != nil {
-		return cli.WithHint("create the directory, owned by the node's user", fmt.Errorf("backup-dir: %w", err))
+		return hints.Wrap("create the directory, owned by the node's user", fmt.Errorf("backup-dir: %w", err))
 	}
 	if _, err := os.Stat(dir); err != nil {
 		c.warn("backup-dir: %v; check the path, and that its disk is mounted. "+

@@ -9,11 +9,11 @@ import (
 	"path/filepath"
 	"strings"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/hsm/drivers"
 	"github.com/keycustodian/keycustodian/hsm/enrol"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
 
 // checkDevice checks the files of the node's device. It does not open the device, because a wrong PIN would use up one
@@ -26,18 +26,18 @@ func (c *checker) checkDevice(ctx context.Context) error {
 func (c *checker) checkScratch(ctx context.Context) error {
 	if !c.cfg.HasScratchDevice() {
 		if c.cfg.DrillEvery != "" && !devicekind.OfURI(c.cfg.Device).Software {
-			return cli.WithHint("set scratch to a spare device's URI, or set drill-every on another node",
+			return hints.Wrap("set scratch to a spare device's URI, or set drill-every on another node",
 				errors.New("drill-every: drills on a node with a hardware device require a scratch device"))
 		}
 		return nil
 	}
 
 	if err := drivers.Check(c.cfg.Scratch); err != nil {
-		return cli.WithHint("correct the scratch device's URI", fmt.Errorf("scratch: %w", err))
+		return hints.Wrap("correct the scratch device's URI", fmt.Errorf("scratch: %w", err))
 	}
 	var errs []error
 	if err := checkScratchURI(c.cfg.Device, c.cfg.Scratch); err != nil {
-		errs = append(errs, cli.WithHint(ScratchHint, fmt.Errorf("scratch: %w", err)))
+		errs = append(errs, hints.Wrap(ScratchHint, fmt.Errorf("scratch: %w", err)))
 	}
 	return errors.Join(append(errs, c.checkDeviceFiles(ctx, "scratch", c.cfg.Scratch)...)...)
 }
@@ -74,7 +74,7 @@ func checkScratchURI(device, scratch string) error {
 func (c *checker) checkDeviceFiles(ctx context.Context, setting, uri string) (errs []error) {
 	addError := func(err error) {
 		if err != nil {
-			errs = append(errs, cli.WithHint("correct the device URI, or grant the node's user access to the file",
+			errs = append(errs, hints.Wrap("correct the device URI, or grant the node's user access to the file",
 				fmt.Errorf("%s: %w", setting, err)))
 		}
 	}

@@ -2,7 +2,6 @@ package daemon
 
 import (
 	"fmt"
-	"io"
 	"log/slog"
 	"net"
 	"os"
@@ -12,7 +11,6 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
 )
 
@@ -93,7 +91,7 @@ func goodConfig(t *testing.T) (*settings.Config, string) {
 }
 
 func quietCheck(t *testing.T, cfg *settings.Config) error {
-	return runCheck(t.Context(), &cli.App{Streams: cli.Streams{Out: io.Discard, Err: io.Discard}}, cfg)
+	return Check(t.Context(), cfg, func(string, ...any) {})
 }
 
 func must(t *testing.T, err error) {

@@ -8,7 +8,6 @@ import (
 	"strings"
 	"syscall"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
 	"github.com/keycustodian/keycustodian/node"
@@ -28,19 +27,19 @@ func WithStartHint(cfg *settings.Config, err error) error {
 	case hints.Has(err):
 		return err
 	case errors.Is(err, node.ErrInUse):
-		return cli.WithHint("stop the other process that is using this data directory", err)
+		return hints.Wrap("stop the other process that is using this data directory", err)
 	case errors.Is(err, syscall.EADDRINUSE):
-		return cli.WithHint("stop the program that is using this port, or choose another port in the "+
+		return hints.Wrap("stop the program that is using this port, or choose another port in the "+
 			failedListenSetting(cfg, err)+" setting", err)
 	case osHint != "":
-		return cli.WithHint(osHint, err)
+		return hints.Wrap(osHint, err)
 	case errors.Is(err, fs.ErrNotExist):
-		return cli.WithHint("create or mount the missing directory, or configure a different one", err)
+		return hints.Wrap("create or mount the missing directory, or configure a different one", err)
 	case isSocketError:
-		return cli.WithHint(
+		return hints.Wrap(
 			"change the socket setting to a path that is not used by another file or program", err)
 	}
-	return cli.WithHint(
+	return hints.Wrap(
 		"repair or restore what the error reports, and restart the node. "+
 			"Only if that is impossible, run nodectl cluster remove "+cfg.Name+" on another node. "+
 			"After the removal, start this node with an empty data directory"+hints.KeepDataDir+

@@ -12,10 +12,10 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/service"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
 
 // maxProbeConnections limits the connections to the health-listen address. At the limit, a new connection evicts
@@ -32,7 +32,7 @@ type probeServer struct {
 func listenForProbes(address string) (net.Listener, error) {
 	listener, err := net.Listen("tcp", address)
 	if err != nil {
-		return nil, cli.WithHint("set health-listen to a free local port", fmt.Errorf("health-listen: %w", err))
+		return nil, hints.Wrap("set health-listen to a free local port", fmt.Errorf("health-listen: %w", err))
 	}
 	return listener, nil
 }

@@ -12,7 +12,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
 	"github.com/keycustodian/keycustodian/node"
 )
@@ -33,9 +32,9 @@ func TestProbes(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	cfg := &settings.Config{LogLevel: "info", LogFormat: "text", HealthListen: taken.Addr().String()}
-	a := &cli.App{Streams: cli.Streams{Err: io.Discard}, Getenv: func(string) string { return "" }}
-	for _, err := range []error{Serve(t.Context(), a, cfg, nil), (&checker{cfg: cfg}).checkHealthPort(t.Context())} {
+	cfg := &settings.Config{HealthListen: taken.Addr().String()}
+	logger := slog.New(slog.DiscardHandler)
+	for _, err := range []error{Serve(t.Context(), cfg, logger, nil), (&checker{cfg: cfg}).checkHealthPort(t.Context())} {
 		if err == nil || !strings.HasPrefix(err.Error(), "health-listen: ") {
 			t.Errorf("with a port that is in use: %v", err)
 		}
@@ -90,7 +89,7 @@ func TestProbes(t *testing.T) {
 		}
 		expect("GET /health/ready", http.StatusOK, "ready\n")
 	}
-	err = Serve(ctx, a, cfg, func(context.Context, *settings.Config, *slog.Logger) (Daemon, error) {
+	err = Serve(ctx, cfg, logger, func(context.Context, *settings.Config, *slog.Logger) (Daemon, error) {
 		onlyAlive("unready")
 		return n, nil
 	})

@@ -1,3 +1,12 @@
+// Package daemon runs a node as a service, for "nodectl run". It imports nothing of the operator's program or of the
+// agents, and therefore not package cli.
+//
+// Start with [Serve], which manages the life of the process: health probes, systemd notifications and shutdown. [Start]
+// converts the settings and opens the node. [Check] instead validates the settings against this machine, without
+// changing anything or opening the device.
+//
+// A node encrypts its secrets on disk under its seal secret. While that secret or the device's PIN is missing, the
+// node is "sealed": it runs, but cannot use keys.
 package daemon
 
 import (
@@ -9,7 +18,6 @@ import (
 	"strconv"
 	"time"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/service"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
@@ -40,20 +48,8 @@ type Daemon interface {
 type Opener func(ctx context.Context, cfg *settings.Config, logger *slog.Logger) (Daemon, error)
 
 // Serve starts a node and runs it until ctx is cancelled, which is a normal shutdown, or until the node stops by
-// itself, which is an error. The error wraps a [cli.PermanentError] if a restart is known not to help.
-func Serve(ctx context.Context, a *cli.App, cfg *settings.Config, start Opener) error {
-	service.IgnoreHUPAndPIPE() // SIGHUP needs no action: the node notices changed files by itself
-
-	// logWriter buffers its output if stderr stalls, so that logging does not block the node.
-	logWriter := service.NewLog(a.Err)
-	logger, err := cfg.Logger(logWriter)
-	if err != nil {
-		return err
-	}
-	logWriter.Logger = logger // reports the lines that a full buffer dropped
-	a.Err = logWriter         // printing the final error must not block either
-	defer func() { a.Err = service.NewErrorWriter(logWriter) }()
-
+// itself, which is an error. The error wraps a [service.PermanentError] if a restart is known not to help.
+func Serve(ctx context.Context, cfg *settings.Config, logger *slog.Logger, start Opener) error {
 	notify := func(state string) { NotifyOrWarn(logger, state) } // notifies systemd
 
 	// Serve probes first, because starting the node can take minutes.
@@ -100,12 +96,12 @@ func Serve(ctx context.Context, a *cli.App, cfg *settings.Config, start Opener) 
 // startError adds a hint to the error with which a node failed to open, and marks the error if it is permanent.
 func startError(err error) error {
 	if node.Final(err) { // a restart cannot help, for example because the node was removed from its cluster
-		err = &cli.PermanentError{Cause: err}
+		err = &service.PermanentError{Cause: err}
 	}
 	if hints.Has(err) {
 		return err
 	}
-	return cli.WithHint(
+	return hints.Wrap(
 		"correct the configuration or the files that it refers to, test with nodectl run --check, and restart", err)
 }
 
@@ -118,21 +114,21 @@ func shutDown(ctx context.Context, n Daemon) error {
 	if err := n.Close(closeCtx); err != nil {
 		err = errors.Join(stopErr, fmt.Errorf("the node did not shut down properly: %w", err))
 		if hint := localdevice.OSErrorHint(err); hint != "" {
-			return cli.WithHint(hint, err)
+			return hints.Wrap(hint, err)
 		}
 		return err
 	}
 
 	if errors.Is(stopErr, fsm.ErrUnknownKind) { // this build is too old for the cluster's log
-		return cli.WithHint("upgrade this node to the other members' release or later; see docs/tasks/upgrade.md",
-			&cli.PermanentError{Cause: fmt.Errorf("the node stopped by itself: %w", stopErr)})
+		return hints.Wrap("upgrade this node to the other members' release or later; see docs/tasks/upgrade.md",
+			&service.PermanentError{Cause: fmt.Errorf("the node stopped by itself: %w", stopErr)})
 	}
 	if errors.Is(stopErr, node.ErrRestoreAbandoned) {
 		// The node restored a backup, but the majority continued without it. After a restart it would stop again.
-		stopErr = &cli.PermanentError{Cause: stopErr}
+		stopErr = &service.PermanentError{Cause: stopErr}
 	}
 	if stopErr != nil {
-		return cli.WithHint("see the log above; nodectl cluster status on another node shows the state of the cluster",
+		return hints.Wrap("see the log above; nodectl cluster status on another node shows the state of the cluster",
 			fmt.Errorf("the node stopped by itself: %w", stopErr))
 	}
 	return nil

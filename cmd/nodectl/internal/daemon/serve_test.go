@@ -58,29 +58,29 @@ func (*cramped) Close(context.Context) error { return fmt.Errorf("write mark: %w
 
 // A node that ends by itself is a failure, with its reason. A node that is told to end is not.
 func TestServeEnds(t *testing.T) {
-	cfg := &settings.Config{LogLevel: "info", LogFormat: "text"}
-	var log bytes.Buffer
+	cfg := &settings.Config{}
 	done := make(chan struct{})
 	close(done)
 	stopped := stub{done, errors.New("removed from the cluster")}
-	a := &cli.App{Streams: cli.Streams{Err: &log}, Getenv: func(string) string { return "" }}
+	a := &cli.App{}
+	logger := slog.New(slog.DiscardHandler)
 	start := Opener(func(context.Context, *settings.Config, *slog.Logger) (Daemon, error) {
 		return &stopped, nil
 	})
-	if err := Serve(t.Context(), a, cfg, start); err == nil || !strings.Contains(err.Error(), "removed from the cluster") {
+	if err := Serve(t.Context(), cfg, logger, start); err == nil || !strings.Contains(err.Error(), "removed from the cluster") {
 		t.Errorf("%v", err)
 	}
 	start = func(context.Context, *settings.Config, *slog.Logger) (Daemon, error) {
 		return &cramped{stopped}, nil
 	}
-	if err := Serve(t.Context(), a, cfg, start); err == nil || !strings.Contains(err.Error(), "removed from the cluster") ||
+	if err := Serve(t.Context(), cfg, logger, start); err == nil || !strings.Contains(err.Error(), "removed from the cluster") ||
 		!strings.Contains(a.HintFor(err), "free up space") {
 		t.Errorf("%v, and the way out is %q", err, a.HintFor(err))
 	}
 	start = func(context.Context, *settings.Config, *slog.Logger) (Daemon, error) {
 		return &stub{done, node.ErrRestoreAbandoned}, nil
 	}
-	if err := Serve(t.Context(), a, cfg, start); cli.ExitCode(err) != api.ExitFinal {
+	if err := Serve(t.Context(), cfg, logger, start); cli.ExitCode(err) != api.ExitFinal {
 		t.Errorf("systemd would start it again and again: %v", err)
 	}
 	for code, err := range map[int]error{
@@ -88,14 +88,14 @@ func TestServeEnds(t *testing.T) {
 		api.ExitFailed: &node.DamagedLogError{Cause: syscall.EIO}, // the disk may work again
 	} {
 		start = func(context.Context, *settings.Config, *slog.Logger) (Daemon, error) { return nil, err }
-		if got := Serve(t.Context(), a, cfg, start); cli.ExitCode(got) != code || !errors.Is(got, err) {
+		if got := Serve(t.Context(), cfg, logger, start); cli.ExitCode(got) != code || !errors.Is(got, err) {
 			t.Errorf("%v ends with %d", got, cli.ExitCode(got))
 		}
 	}
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	start = func(context.Context, *settings.Config, *slog.Logger) (Daemon, error) { return &stub{}, nil }
-	if err := Serve(ctx, a, cfg, start); err != nil {
+	if err := Serve(ctx, cfg, logger, start); err != nil {
 		t.Errorf("told to end: %v", err)
 	}
 }

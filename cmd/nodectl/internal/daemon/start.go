@@ -7,13 +7,14 @@ import (
 	"net"
 	"os"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/drivers"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
 
 // Start opens the device and the node that a configuration describes.
@@ -29,7 +30,7 @@ func StartWithTiming(
 		return nil, err
 	}
 	if err := os.MkdirAll(cfg.Dir, 0o700); err != nil {
-		return nil, cli.WithHint("create the data directory, or change the dir setting", err)
+		return nil, hints.Wrap("create the data directory, or change the dir setting", err)
 	}
 
 	c, err := NodeConfig(cfg, logger)
@@ -70,7 +71,7 @@ func NodeConfig(cfg *settings.Config, logger *slog.Logger) (node.Config, error) 
 	}
 	c.JWKS.Hosts = cfg.JWKSHostList()
 	if err := c.JWKS.Check(); err != nil {
-		return c, cli.UsageErrorf("%v", err)
+		return c, usage.Errorf("%v", err)
 	}
 	c.JWKS.CAFile = cfg.JWKSCA // set after Check, so that an unreadable file does not prevent startup
 
@@ -80,11 +81,11 @@ func NodeConfig(cfg *settings.Config, logger *slog.Logger) (node.Config, error) 
 		return c, err
 	}
 	if cfg.AuditKeep != "" {
-		if c.AuditKeep, err = cli.ParseRetention(cfg.AuditKeep); err != nil {
-			return c, cli.UsageErrorf("audit-keep %.40q: %v", cfg.AuditKeep, err)
+		if c.AuditKeep, err = usage.ParseRetention(cfg.AuditKeep); err != nil {
+			return c, usage.Errorf("audit-keep %.40q: %v", cfg.AuditKeep, err)
 		}
 		if c.AuditKeep < node.MinAuditKeep {
-			return c, cli.UsageErrorf("audit-keep %.40q must be at least one day; omit it to keep records indefinitely",
+			return c, usage.Errorf("audit-keep %.40q must be at least one day; omit it to keep records indefinitely",
 				cfg.AuditKeep)
 		}
 	}
@@ -136,11 +137,11 @@ func advertiseAddress(cfg *settings.Config) (string, error) {
 	}
 	host, _, err := net.SplitHostPort(cfg.Listen)
 	if err != nil {
-		return "", cli.UsageErrorf("listen %.80q must have the form host:port", cfg.Listen)
+		return "", usage.Errorf("listen %.80q must have the form host:port", cfg.Listen)
 	}
 	if ip := net.ParseIP(host); host == "" || (ip != nil && ip.IsUnspecified()) {
-		return "", cli.WithHint("set advertise to the HOST:PORT at which other machines reach this node",
-			cli.UsageErrorf("listen %.80q is a wildcard address, so the advertise setting is required", cfg.Listen))
+		return "", hints.Wrap("set advertise to the HOST:PORT at which other machines reach this node",
+			usage.Errorf("listen %.80q is a wildcard address, so the advertise setting is required", cfg.Listen))
 	}
 	return cfg.Listen, nil
 }

@@ -5,7 +5,7 @@ import (
 	"os"
 	"path/filepath"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
@@ -33,7 +33,7 @@ func newDemoDevices(ctx context.Context, kind, dir string) (demoDevices, error) 
 	case "pkcs11":
 		return newDemoTokens(dir)
 	}
-	return nil, cli.UsageErrorf("--device must be soft, smartcard-hsm or pkcs11, not %.40q", kind)
+	return nil, usage.Errorf("--device must be soft, smartcard-hsm or pkcs11, not %.40q", kind)
 }
 
 // hardwareTypes omits Ed25519, which neither cards nor SoftHSM2 can restore.

@@ -17,6 +17,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/service"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/hsm/pkcs11"
 	"github.com/keycustodian/keycustodian/internal/system/fipsmode"
 	"github.com/keycustodian/keycustodian/internal/text/words"
@@ -91,19 +92,19 @@ is on one disk. nodectl cluster status warns of this.`,
 				return err
 			}
 			if opts.dir == "" {
-				return cli.UsageErrorf("dev requires --dir, the directory for the cluster's files")
+				return usage.Errorf("dev requires --dir, the directory for the cluster's files")
 			}
 			if opts.nodeCount < 1 || opts.nodeCount > maxNodes {
-				return cli.UsageErrorf("--nodes must be between 1 and %d", maxNodes)
+				return usage.Errorf("--nodes must be between 1 and %d", maxNodes)
 			}
 			ctx, cancel := a.Context(c)
 			defer cancel()
 			if len(opts.deviceKinds) == 0 {
-				return cli.UsageErrorf("--device must be soft or pkcs11")
+				return usage.Errorf("--device must be soft or pkcs11")
 			}
 			for _, kind := range opts.deviceKinds {
 				if kind != "soft" && kind != pkcs11.Kind {
-					return cli.UsageErrorf("--device must be soft or pkcs11, not %.40q", kind)
+					return usage.Errorf("--device must be soft or pkcs11, not %.40q", kind)
 				}
 			}
 			opts.nodeCountSet = c.Flags().Changed("nodes")
@@ -212,7 +213,7 @@ func (d *devCluster) prepare(ctx context.Context, opts devOptions) (err error) {
 	if existing := len(configs); existing > 0 {
 		if opts.nodeCountSet && existing != count {
 			return cli.WithHint("omit --nodes to resume that cluster, or pass a different --dir",
-				cli.UsageErrorf("%s holds a cluster of %s, not %d", d.dir, words.Count(existing, "node"), count))
+				usage.Errorf("%s holds a cluster of %s, not %d", d.dir, words.Count(existing, "node"), count))
 		}
 		count = existing
 	}

@@ -12,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/drivers"
 	"github.com/keycustodian/keycustodian/hsm/pkcs11"
@@ -119,7 +120,7 @@ func (d *doctor) diagnoseSpecified(ctx context.Context) []Finding {
 // reportFindings prints the findings. It returns an error if any of them is broken.
 func reportFindings(a *cli.App, findings []Finding) error {
 	for i := range findings {
-		findings[i].Fix = cli.ResolveManualPaths(findings[i].Fix)
+		findings[i].Fix = usage.ResolveManualPaths(findings[i].Fix)
 	}
 	err := a.PrintResult(findings, func(w io.Writer) {
 		cli.Header(w, "VERDICT", "CHECK", "FOUND")

@@ -12,8 +12,8 @@ import (
 	"strings"
 	"syscall"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/drivers"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
@@ -85,7 +85,7 @@ func (s HostEnv) readNodeConfig(ctx context.Context) (map[string]string, error) 
 	if !exists(path) {
 		return nil, nil
 	}
-	content, err := cli.ReadFile(ctx, path, settings.MaxFile, "" /* hint */)
+	content, err := usage.ReadFile(ctx, path, settings.MaxFile, "" /* hint */)
 	if err != nil {
 		return nil, err
 	}

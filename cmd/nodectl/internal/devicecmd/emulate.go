@@ -15,6 +15,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/service"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/applet"
 	"github.com/keycustodian/keycustodian/node/client/retry"
@@ -74,7 +75,7 @@ nodectl key attest. Its private key is public, so the attestation proves nothing
 // the simulated duration of a key operation.
 func openEmulatedCard(dir string, latency time.Duration) (*applet.Card, error) {
 	if latency < 0 || latency > time.Minute {
-		return nil, cli.UsageErrorf("--takes must be between 0s and 1m, got %v", latency)
+		return nil, usage.Errorf("--takes must be between 0s and 1m, got %v", latency)
 	}
 	options := applet.Options{Dir: dir, UseTime: latency}
 	if dir == "" {

@@ -15,6 +15,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/enrol"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
@@ -101,10 +102,10 @@ exits at once, and leaves that key for the next enrolment to delete.`,
   nodectl device enroll --device smartcard-hsm:serial=DENK0100000 --out enrolment.json --scratch --report report.md`,
 		RunE: func(c *cobra.Command, args []string) error {
 			if len(args) > 0 {
-				return cli.UsageErrorf("--blank takes no separate argument: for a scratch card, write --blank=scratch")
+				return usage.Errorf("--blank takes no separate argument: for a scratch card, write --blank=scratch")
 			}
 			if e.role == "" && !c.Flags().Changed("out") { // --blank can derive the path from --config
-				return cli.UsageErrorf(`required flag(s) "out" not set`)
+				return usage.Errorf(`required flag(s) "out" not set`)
 			}
 			ctx, cancel := a.Context(c)
 			defer cancel()
@@ -241,7 +242,7 @@ func (e *enrollCmd) parseTypes() ([]hsm.KeyType, error) {
 	for _, name := range e.typeNames {
 		t, err := hsm.ParseKeyType(strings.TrimSpace(name))
 		if err != nil {
-			return nil, &cli.UsageError{Cause: err}
+			return nil, &usage.Error{Cause: err}
 		}
 		types = append(types, t)
 	}

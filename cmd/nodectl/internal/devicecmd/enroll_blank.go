@@ -9,6 +9,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/drivers"
 	"github.com/keycustodian/keycustodian/hsm/enrol"
@@ -100,27 +101,27 @@ func (b *blankCmd) checkFlags() error {
 	uri := b.cfg.Device
 	switch {
 	case b.role != roleDevice && b.role != roleScratch:
-		return cli.UsageErrorf("--blank must have no value, or be --blank=scratch")
+		return usage.Errorf("--blank must have no value, or be --blank=scratch")
 	case b.scratch || b.reportFile != "":
-		return cli.UsageErrorf(
+		return usage.Errorf(
 			"--blank cannot be used with --scratch or --report: for a scratch card, pass --blank=scratch")
 	case (b.configPath == "") == (b.recordPath == ""):
-		return cli.UsageErrorf("--blank requires either the node's --config FILE, or --out FILE for the enrolment")
+		return usage.Errorf("--blank requires either the node's --config FILE, or --out FILE for the enrolment")
 	case strings.Contains(uri, Placeholder):
 		return cli.WithHint("nodectl device list --local shows the cards' serial numbers",
-			cli.UsageErrorf("replace the placeholder %s in --device", Placeholder))
+			usage.Errorf("replace the placeholder %s in --device", Placeholder))
 	case uri != "" && !strings.HasPrefix(uri, cardURIPrefix):
 		return cli.WithHint(
 			"for a PKCS#11 token, see docs/tasks/pkcs11-token.md; a software device needs no preparation",
-			cli.UsageErrorf("--blank requires a card, with a URI of the form %sSERIAL", cardURIPrefix))
+			usage.Errorf("--blank requires a card, with a URI of the form %sSERIAL", cardURIPrefix))
 	case b.PIN != "" || strings.Contains(uri, "pin-source=") || strings.Contains(uri, "enrolment="):
-		return cli.UsageErrorf("--blank creates the PIN and the enrolment: " +
+		return usage.Errorf("--blank creates the PIN and the enrolment: " +
 			"omit --pin-source, and the URI's pin-source, so-pin-source and enrolment")
 	case b.role == roleDevice && b.soPINSource == "":
 		return cli.WithHint("name a new file on a removable disk, as in --so-pin-source file:/media/usb/node-a.so-pin",
-			cli.UsageErrorf("--blank requires --so-pin-source, because the SO-PIN must be stored away from the node"))
+			usage.Errorf("--blank requires --so-pin-source, because the SO-PIN must be stored away from the node"))
 	case b.role == roleScratch && b.soPINSource != "" && !strings.HasPrefix(b.soPINSource, "file:"):
-		return cli.UsageErrorf("--so-pin-source of a scratch card must be file:PATH, because the node reads it")
+		return usage.Errorf("--so-pin-source of a scratch card must be file:PATH, because the node reads it")
 	}
 	return nil
 }
@@ -231,7 +232,7 @@ func (b *blankCmd) prepareCard(ctx context.Context, token hsm.Token, card Device
 	}
 	// The node stores a spare's SO-PIN on its disk, so it must not be one that another card may have too.
 	if b.role == roleScratch && blank && b.soPINSource != "file:"+b.cardFile(card.Serial, ".so-pin") {
-		return cli.UsageErrorf("a blank spare gets its own SO-PIN: omit --so-pin-source")
+		return usage.Errorf("a blank spare gets its own SO-PIN: omit --so-pin-source")
 	}
 	if !blank && !isSpare { // the file of a spare's new SO-PIN need not exist yet
 		if err := b.checkPINFiles(ctx, card); err != nil {

@@ -17,6 +17,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/hsm/drivers"
 	"github.com/keycustodian/keycustodian/hsm/enrol"
 	"github.com/keycustodian/keycustodian/internal/secret"
@@ -40,7 +41,7 @@ func (b *blankCmd) readNodeConfig(ctx context.Context) error {
 		return nil
 	}
 	const hint = "correct the file, or pass the node's config.yaml with --config"
-	content, err := cli.ReadFile(ctx, path, settings.MaxFile, hint)
+	content, err := usage.ReadFile(ctx, path, settings.MaxFile, hint)
 	if err != nil {
 		return err
 	}

@@ -7,6 +7,7 @@ import (
 	"path/filepath"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/enrol"
 )
@@ -19,12 +20,12 @@ import (
 // fails, unless the device was refused because it is not empty.
 func (e *enrollCmd) enrolWithReport(ctx context.Context, wanted []hsm.KeyType) error {
 	if !e.scratch || !e.IsSpecified() {
-		return cli.UsageErrorf(
+		return usage.Errorf(
 			"--report requires --device URI and --scratch, because it tests an empty device with a throw-away DKEK")
 	}
 	out, _ := filepath.Abs(e.recordPath)
 	if report, _ := filepath.Abs(e.reportFile); report == out {
-		return cli.UsageErrorf("--report and --out must be different files")
+		return usage.Errorf("--report and --out must be different files")
 	}
 	if err := cli.CheckWritable(e.reportFile); err != nil {
 		return err

@@ -10,6 +10,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/internal/text/words"
@@ -97,11 +98,11 @@ initialise it again, with the PINs that its node uses.`,
 func (i *initCmd) checkOptions() error {
 	switch o := i.options; {
 	case len(o.Label) > 32:
-		return cli.UsageErrorf("--label must be at most 32 bytes, got %d", len(o.Label))
+		return usage.Errorf("--label must be at most 32 bytes, got %d", len(o.Label))
 	case o.Shares < 1 || o.Shares > 255:
-		return cli.UsageErrorf("--shares must be between 1 and 255, got %d", o.Shares)
+		return usage.Errorf("--shares must be between 1 and 255, got %d", o.Shares)
 	case o.Tries < 0 || o.Tries > 10: // 0 selects the default
-		return cli.UsageErrorf("--tries must be between 1 and 10, got %d", o.Tries)
+		return usage.Errorf("--tries must be between 1 and 10, got %d", o.Tries)
 	}
 	return nil
 }
@@ -147,7 +148,7 @@ func (i *initCmd) run(ctx context.Context, token hsm.Token) error {
 			return err
 		}
 	} else if i.newSOPINSource != "" {
-		return cli.UsageErrorf(
+		return usage.Errorf(
 			"--new-so-pin-source cannot be used with a blank device: set its first SO-PIN with --so-pin-source")
 	}
 	return i.wipeAndReport(ctx, token, summary, blank)
@@ -257,13 +258,13 @@ func (i *initCmd) confirm(ctx context.Context, summary DeviceSummary, effect str
 	case i.confirmedSerial == summary.Serial:
 		return nil
 	case i.confirmedSerial != "":
-		return cli.UsageErrorf("--yes %.40s does not match the device's serial number %s: nothing was changed",
+		return usage.Errorf("--yes %.40s does not match the device's serial number %s: nothing was changed",
 			i.confirmedSerial, summary.Serial)
 	}
 	what := fmt.Sprintf("%s %s %s, and %s", summary.Kind, summary.Serial, effect, summary.describeLoss())
 	if !i.App.IsInteractive() {
 		return cli.WithHint("check what will be lost, then pass --yes "+words.ShellQuote(summary.Serial),
-			cli.UsageErrorf("%s: not done without --yes %s", what, words.ShellQuote(summary.Serial)))
+			usage.Errorf("%s: not done without --yes %s", what, words.ShellQuote(summary.Serial)))
 	}
 	return i.App.Confirm(ctx, what)
 }

@@ -3,7 +3,7 @@ package devicecmd
 import (
 	"context"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
@@ -15,7 +15,7 @@ import (
 // the token hides its contents until then.
 func (i *initCmd) runPreinitialised(ctx context.Context, token hsm.Token) error {
 	if i.newSOPINSource != "" {
-		return cli.UsageErrorf("--new-so-pin-source cannot be used with initialised=yes in the URI: " +
+		return usage.Errorf("--new-so-pin-source cannot be used with initialised=yes in the URI: " +
 			"the token's owner manages its SO-PIN")
 	}
 	pin, err := i.readPINAndLogin(ctx, token, i.PIN, token.PIN, "PIN")

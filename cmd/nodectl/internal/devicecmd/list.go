@@ -9,6 +9,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/describe"
@@ -49,7 +50,7 @@ with nodectl device info.`,
 			case local:
 				return printReaders(ctx, a, machine)
 			case module != "":
-				return cli.UsageErrorf("--module requires --local")
+				return usage.Errorf("--module requires --local")
 			}
 			var list api.Devices
 			if err := a.Call(ctx, api.DeviceList, nil, &list); err != nil {

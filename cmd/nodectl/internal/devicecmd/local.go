@@ -12,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/drivers"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
@@ -65,7 +66,7 @@ func (l *Local) IsSpecified() bool { return l.cfg.Device != "" || l.configPath !
 // Open opens the device. The caller closes it.
 func (l *Local) Open(ctx context.Context) (hsm.Token, error) {
 	if !l.IsSpecified() {
-		return hsm.Token{}, cli.UsageErrorf("no device specified: pass --device URI, or the node's --config FILE")
+		return hsm.Token{}, usage.Errorf("no device specified: pass --device URI, or the node's --config FILE")
 	}
 	if err := l.loadConfig(ctx); err != nil {
 		return hsm.Token{}, err
@@ -119,7 +120,7 @@ func (l *Local) readSealSecret(ctx context.Context) (*secret.Bytes, error) {
 	const what = "seal secret"
 	source, err := secret.ParseSource(l.cfg.SealSource, what)
 	if err != nil {
-		return nil, &cli.UsageError{Cause: err}
+		return nil, &usage.Error{Cause: err}
 	}
 	seal, err := secret.ReadKey(ctx, source, what)
 	if err != nil {
@@ -251,7 +252,7 @@ func (l *Local) readPIN(ctx context.Context, spec string, fallback hsm.Source, w
 	if spec != "" || source == nil {
 		var err error
 		if source, err = secret.ParseSource(cmp.Or(spec, "prompt"), what); err != nil {
-			return nil, &cli.UsageError{Cause: err}
+			return nil, &usage.Error{Cause: err}
 		}
 	}
 	fetched, err := source(ctx)

@@ -9,7 +9,8 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/localdevice"
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/sealcmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -55,7 +56,7 @@ SO-PIN permanently uses up one try. The well-known default PIN and SO-PIN (64821
 					},
 				})
 			case changeSO:
-				return cli.UsageErrorf(
+				return usage.Errorf(
 					"--so requires direct access to the device: stop its node, and pass --device URI or --config FILE")
 			}
 			return setNodePIN(a, c, l.configPath, api.DevicePINChange,
@@ -124,7 +125,7 @@ func (l *Local) opensDirectly(ctx context.Context) bool {
 func setNodePIN(a *cli.App, c *cobra.Command, configFlag, route string, authPIN, newPIN cli.SecretInput) error {
 	ctx, cancel := a.Context(c)
 	defer cancel()
-	node, err := settings.LoadLocalNode(ctx, a, configFlag)
+	node, err := sealcmd.LoadLocalNode(ctx, a, configFlag)
 	if err != nil {
 		return err
 	}

@@ -15,6 +15,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/sealcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
@@ -31,7 +32,7 @@ type pinFile struct {
 // stagePINFile prepares to write pin to the source that the URI device names for this kind of PIN. If it names none,
 // that of the same device in the node's configuration is used.
 func stagePINFile(
-	ctx context.Context, node settings.LocalNode, device string, kind pinKind, pin *secret.Bytes,
+	ctx context.Context, node sealcmd.LocalNode, device string, kind pinKind, pin *secret.Bytes,
 ) (pinFile, error) {
 	source := pinSourceOf(device, kind)
 	var otherSources []string
@@ -65,14 +66,14 @@ func withoutQuery(uri string) string {
 
 // loadNode returns the configuration in --config, or else that of the installed node, regardless of --device. It is
 // empty if there is no such file or it cannot be read, as for a device that belongs to no node.
-func (l *Local) loadNode(ctx context.Context) settings.LocalNode {
-	var node settings.LocalNode
+func (l *Local) loadNode(ctx context.Context) sealcmd.LocalNode {
+	var node sealcmd.LocalNode
 	node.Path, _ = filepath.Abs(cmp.Or(l.configPath, settings.ServiceConfig))    // a failure is noticed below
 	if info, err := os.Stat(node.Path); err != nil || !info.Mode().IsRegular() { // a pipe can be read only once
-		return settings.LocalNode{}
+		return sealcmd.LocalNode{}
 	}
 	if node.Load(ctx, &cobra.Command{}, l.App.Getenv, node.Path) != nil {
-		return settings.LocalNode{}
+		return sealcmd.LocalNode{}
 	}
 	return node
 }

@@ -12,6 +12,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/text/words"
@@ -33,18 +34,18 @@ func deviceQuarantine(a *cli.App) *cobra.Command {
 			RunE: func(c *cobra.Command, args []string) error {
 				if act == fsm.ActAdopt && strings.Contains(args[0], "@") {
 					if node != "" || name != "" || deleteAfter {
-						return cli.UsageErrorf("--node, --name and --delete-object require a SLOT, not a key version")
+						return usage.Errorf("--node, --name and --delete-object require a SLOT, not a key version")
 					}
 					return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 						return adoptVersion(ctx, s, args[0])
 					})
 				}
 				if node == "" {
-					return cli.UsageErrorf("--node is required")
+					return usage.Errorf("--node is required")
 				}
 				slot, err := strconv.ParseUint(args[0], 10, 32)
 				if err != nil {
-					return cli.UsageErrorf("slot %.40q is not a number: nodectl device quarantine lists the slots",
+					return usage.Errorf("slot %.40q is not a number: nodectl device quarantine lists the slots",
 						args[0])
 				}
 				if act == fsm.ActAdopt {
@@ -163,7 +164,7 @@ func adoptObject(ctx context.Context, s *cli.Session, node string, slot uint32, 
 	if name == "" {
 		// keycustodian labels its objects NAME@VERSION, but a label of the maximum length may have been truncated.
 		if !isCustodianObject || len(object.Label) >= hsm.MaxLabel || !strings.Contains(object.Label, "@") {
-			return cli.UsageErrorf("--name is required: cannot determine a key name from slot %d of node %s",
+			return usage.Errorf("--name is required: cannot determine a key name from slot %d of node %s",
 				slot, node)
 		}
 		name = object.Label

@@ -5,6 +5,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/approvecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator"
 )
@@ -36,7 +37,7 @@ waits for both ceremonies.`,
 		Args: cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
 			if f.Reason == "" {
-				return cli.UsageErrorf("device replace requires --reason TEXT, which is shown to the other operators")
+				return usage.Errorf("device replace requires --reason TEXT, which is shown to the other operators")
 			}
 			request := api.ReplaceRequest{Node: node, Replaces: replaces, NewDKEK: newDKEK, CeremonyTerms: f.Terms()}
 			return approvecmd.RunCeremony(a, c, f, (*operator.Operator).ReplaceDevice, request)

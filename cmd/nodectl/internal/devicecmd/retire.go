@@ -7,6 +7,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/describe"
@@ -45,18 +46,18 @@ DEVICE must then be its serial number.`,
   nodectl device retire DENK0100000 --lost --reason "stolen from the rack"`,
 		RunE: func(c *cobra.Command, args []string) error {
 			if request.Kept && (wiped || request.Lost) {
-				return cli.UsageErrorf("--kept cannot be combined with --wiped or --lost")
+				return usage.Errorf("--kept cannot be combined with --wiped or --lost")
 			}
 			hasOneOutcome := request.Kept || wiped != request.Lost
 			if !hasOneOutcome || request.Reason == "" {
-				return cli.UsageErrorf("device retire requires --reason TEXT and one of --wiped, --lost or --kept")
+				return usage.Errorf("device retire requires --reason TEXT and one of --wiped, --lost or --kept")
 			}
 			if _, err := dkek.ParseKCV(request.KCV); request.KCV != "" && (err != nil || !request.Lost) {
-				return cli.UsageErrorf("--kcv requires --lost, and must be 16 hexadecimal digits, " +
+				return usage.Errorf("--kcv requires --lost, and must be 16 hexadecimal digits, " +
 					"as shown by nodectl dkek status")
 			}
 			if request.KCV != "" && len(args) > 1 { // a stray word would be recorded as a lost device, permanently
-				return cli.UsageErrorf("--kcv requires exactly one device")
+				return usage.Errorf("--kcv requires exactly one device")
 			}
 
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {

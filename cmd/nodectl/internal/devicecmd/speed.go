@@ -13,6 +13,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/hsm"
 )
 
@@ -52,13 +53,13 @@ cannot hold the key.`,
 			t, err := hsm.ParseKeyType(keyType)
 			switch {
 			case err != nil:
-				return &cli.UsageError{Cause: err}
+				return &usage.Error{Cause: err}
 			case t.Symmetric():
-				return cli.UsageErrorf("a key of type %s cannot sign: specify a different --type", t)
+				return usage.Errorf("a key of type %s cannot sign: specify a different --type", t)
 			case duration < minSpeedDuration || duration > maxSpeedDuration:
-				return cli.UsageErrorf("--for must be between 50ms and 10m (the duration of each measurement)")
+				return usage.Errorf("--for must be between 50ms and 10m (the duration of each measurement)")
 			case callers < 1 || callers > maxSpeedCallers:
-				return cli.UsageErrorf("--callers must be between 1 and %d", maxSpeedCallers)
+				return usage.Errorf("--callers must be between 1 and %d", maxSpeedCallers)
 			}
 
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {

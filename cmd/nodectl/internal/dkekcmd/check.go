@@ -8,6 +8,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/operator"
 	"github.com/keycustodian/keycustodian/node/operator/escrowfile"
@@ -47,7 +48,7 @@ compare its key check value (KCV) with nodectl dkek status.`,
 		Args: cobra.ExactArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
 			if identity == "" {
-				return cli.UsageErrorf("dkek check requires --identity KEYFILE, the escrow key that decrypts the file")
+				return usage.Errorf("dkek check requires --identity KEYFILE, the escrow key that decrypts the file")
 			}
 			ctx, cancel := a.Context(c)
 			defer cancel()

@@ -8,6 +8,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -50,7 +51,7 @@ func dkekEnter(a *cli.App) *cobra.Command {
 			case len(identities)+len(participants) == 0:
 				return enterShareFiles(a, c, files, passwords)
 			case passwords.anySet():
-				return cli.UsageErrorf("--password-source and --password-parts are for share files, " +
+				return usage.Errorf("--password-source and --password-parts are for share files, " +
 					"and cannot be combined with --identity or --with, which are for escrow files")
 			}
 			return enterEscrowFiles(a, c, files, identities, participants)
@@ -90,10 +91,10 @@ func enterShareFiles(a *cli.App, c *cobra.Command, files []string, passwords pas
 func enterEscrowFiles(a *cli.App, c *cobra.Command, paths, identities, participants []string) error {
 	switch {
 	case len(identities) != len(paths):
-		return cli.UsageErrorf("each escrow file requires its own escrow key: got %d --identity for %d FILE",
+		return usage.Errorf("each escrow file requires its own escrow key: got %d --identity for %d FILE",
 			len(identities), len(paths))
 	case len(participants) == 0:
-		return cli.UsageErrorf("--with must list everyone who enters an escrow file; " +
+		return usage.Errorf("--with must list everyone who enters an escrow file; " +
 			"nodectl dkek check shows their names")
 	}
 	enter := func(ctx context.Context, op *operator.Operator, kind fsm.CeremonyKind) (_ api.Ceremony, err error) {

@@ -11,6 +11,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/approvecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/dkek/escrow"
 	"github.com/keycustodian/keycustodian/fsm"
@@ -55,7 +56,7 @@ expire, and a reshare does not invalidate them.`,
 			}
 			for i, path := range args {
 				if filepath.Ext(path) != ".person" {
-					return cli.UsageErrorf("argument %d must be a NAME.person file. To write escrow files to a "+
+					return usage.Errorf("argument %d must be a NAME.person file. To write escrow files to a "+
 						"directory, open the escrow with --person first. After approval, "+
 						"run nodectl dkek escrow DIR on the nodes, without --person or --threshold", i+1)
 				}
@@ -92,12 +93,12 @@ func parsePersonFlags(request *api.EscrowRequest, people []string) error {
 	case len(people) == 1 && (request.Threshold == 0 || request.Threshold == 1):
 		request.Threshold = 1 // the nodes accept this only from a sole operator
 	case len(people) < 2 || len(people) > dkek.MaxHolders:
-		return cli.UsageErrorf("specify --person NAME=RECIPIENT for 2 to %d people to open the escrow (got %d). "+
+		return usage.Errorf("specify --person NAME=RECIPIENT for 2 to %d people to open the escrow (got %d). "+
 			"A sole operator can instead specify one person, without --threshold. "+
 			"To write the files of an approved escrow, pass only a directory", dkek.MaxHolders, len(people))
 	case len(people) == 2 && request.Threshold == 1: // the nodes accept this only if one approval is enough
 	case request.Threshold < 2 || request.Threshold > len(people):
-		return cli.UsageErrorf("--threshold must be between 2 and %d, the number of people", len(people))
+		return usage.Errorf("--threshold must be between 2 and %d, the number of people", len(people))
 	}
 
 	// Errors identify a value by its position, because the user may have passed a secret key as the recipient.
@@ -105,10 +106,10 @@ func parsePersonFlags(request *api.EscrowRequest, people []string) error {
 		name, rest, found := strings.Cut(text, "=")
 		recipient, node, hasNode := strings.Cut(rest, "@")
 		if !found || (hasNode && node == "") {
-			return cli.UsageErrorf("invalid --person number %d: must be NAME=RECIPIENT or NAME=RECIPIENT@NODE", i+1)
+			return usage.Errorf("invalid --person number %d: must be NAME=RECIPIENT or NAME=RECIPIENT@NODE", i+1)
 		}
 		if err := escrow.CheckRecipient(dkek.Person{Name: name, Recipient: recipient}); err != nil {
-			return cli.UsageErrorf("invalid --person number %d: %v", i+1, err)
+			return usage.Errorf("invalid --person number %d: %v", i+1, err)
 		}
 		request.People = append(request.People, api.EscrowPerson{Name: name, Recipient: recipient, Node: node})
 	}

@@ -9,6 +9,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/approvecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/internal/secret"
@@ -45,7 +46,7 @@ expire, and a reshare does not invalidate them.`,
 		RunE: func(c *cobra.Command, files []string) error {
 			if len(files) == 1 {
 				if len(holders) > 0 {
-					return cli.UsageErrorf("--holder cannot be combined with a file name: " +
+					return usage.Errorf("--holder cannot be combined with a file name: " +
 						"open the export with --holder first, and write the file on that node once it is approved")
 				}
 				return writeShareFile(a, c, files[0], passwordSource)

@@ -7,6 +7,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/internal/keys/passwordparts"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/internal/text/words"
@@ -33,7 +34,7 @@ func (f *passwordFlags) anySet() bool { return len(f.sources)+len(f.partCounts) 
 // each part. A flag with a single value applies to all files.
 func (f *passwordFlags) sourcesPerFile(count int) ([][]string, error) {
 	if len(f.partCounts) > 1 && len(f.partCounts) != count {
-		return nil, cli.UsageErrorf("--password-parts has %d values for %s: specify one for all, or one for each",
+		return nil, usage.Errorf("--password-parts has %d values for %s: specify one for all, or one for each",
 			len(f.partCounts), words.Count(count, "file"))
 	}
 	sources, total := make([][]string, count), 0
@@ -43,7 +44,7 @@ func (f *passwordFlags) sourcesPerFile(count int) ([][]string, error) {
 			parts = f.partCounts[min(i, len(f.partCounts)-1)]
 		}
 		if parts < 1 || parts > passwordparts.Max {
-			return nil, cli.UsageErrorf("--password-parts must be between 1 and %d, not %d", passwordparts.Max, parts)
+			return nil, usage.Errorf("--password-parts must be between 1 and %d, not %d", passwordparts.Max, parts)
 		}
 		for range parts {
 			source := "prompt"
@@ -55,7 +56,7 @@ func (f *passwordFlags) sourcesPerFile(count int) ([][]string, error) {
 		}
 	}
 	if len(f.sources) > 1 && len(f.sources) != total {
-		return nil, cli.UsageErrorf("--password-source has %d values for %d passwords or password parts: "+
+		return nil, usage.Errorf("--password-source has %d values for %d passwords or password parts: "+
 			"specify one for all, or one for each", len(f.sources), total)
 	}
 	return sources, nil
@@ -65,7 +66,7 @@ func (f *passwordFlags) sourcesPerFile(count int) ([][]string, error) {
 func readPassword(ctx context.Context, source, label string) (*secret.Bytes, error) {
 	fetch, err := secret.ParseSource(source, label)
 	if err != nil {
-		return nil, &cli.UsageError{Cause: err}
+		return nil, &usage.Error{Cause: err}
 	}
 	password, err := fetch(ctx)
 	if err != nil {
@@ -104,7 +105,7 @@ func readPasswordParts(ctx context.Context, files []string, sources [][]string) 
 func readPasswordPart(ctx context.Context, parts *passwordparts.Parts, source, label string) error {
 	fetch, err := secret.ParseSource(source, label)
 	if err != nil {
-		return &cli.UsageError{Cause: err}
+		return &usage.Error{Cause: err}
 	}
 	fetch = secret.WithMultilinePrompt(fetch, "type what sc-hsm-tool showed you", passwordparts.Labels, parts.Check)
 	text, err := fetch(ctx)

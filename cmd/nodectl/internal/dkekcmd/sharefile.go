@@ -8,6 +8,7 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/internal/system/userfile"
@@ -21,10 +22,10 @@ func readShareFiles(ctx context.Context, files []string) ([][]byte, error) {
 	var contents [][]byte
 	for _, name := range files {
 		if userfile.IsDir(name) {
-			return nil, cli.UsageErrorf("%s: is a directory; to select an escrow file from it, add --identity and --with",
+			return nil, usage.Errorf("%s: is a directory; to select an escrow file from it, add --identity and --with",
 				name)
 		}
-		content, err := cli.ReadFile(ctx, name, keyblob.ShareFile, hint)
+		content, err := usage.ReadFile(ctx, name, keyblob.ShareFile, hint)
 		if err != nil {
 			// Redact the name, in case the user passed the password or the share itself by mistake.
 			return nil, cli.SecretFileError("FILE", err, secret.RedactKeyPath)

@@ -2,12 +2,10 @@ package integration_test
 
 import (
 	"context"
-	"io"
 	"log/slog"
 	"testing"
 	"time"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/daemon"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
 	"github.com/keycustodian/keycustodian/dev/testtier"
@@ -37,9 +35,8 @@ func TestServeReopensARestoredNode(t *testing.T) {
 	ctx, stop := context.WithCancel(t.Context())
 	served := make(chan error)
 	go func() {
-		app := &cli.App{Streams: cli.Streams{Err: io.Discard}}
 		start := func(context.Context, *settings.Config, *slog.Logger) (daemon.Daemon, error) { return held, nil }
-		served <- daemon.Serve(ctx, app, &settings.Config{LogLevel: "info", LogFormat: "text"}, start)
+		served <- daemon.Serve(ctx, &settings.Config{}, slog.New(slog.DiscardHandler), start)
 	}()
 	defer func() {
 		stop()

@@ -15,6 +15,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/nodecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/operatorcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/runcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/sealcmd"
 )
 
@@ -30,7 +31,7 @@ func commands(machine *devicecmd.HostEnv) func(*cli.App, *cobra.Command) {
 		if machine == nil {
 			host.RunAsNode = nil // it would start this test program, if the package is installed here
 		}
-		root.AddCommand(daemon.RunCommand(a, daemon.Start), devicecmd.Command(a, &host), sealcmd.Command(a),
+		root.AddCommand(runcmd.Command(a, daemon.Start), devicecmd.Command(a, &host), sealcmd.Command(a),
 			operatorcmd.PersonCommand(a), clustercmd.Command(a), dkekcmd.Command(a), keycmd.Command(a), nodecmd.Command(a))
 	}
 }

@@ -6,6 +6,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -67,14 +68,14 @@ See docs/tasks/attestation.md.`,
 func (f attestFlags) validate(args []string) error {
 	switch {
 	case (len(args) == 0) == (f.bundle == ""):
-		return cli.UsageErrorf("specify either the NAME of a key or --bundle FILE")
+		return usage.Errorf("specify either the NAME of a key or --bundle FILE")
 	case f.root == "":
-		return cli.WithHint(rootHint, cli.UsageErrorf("key attest requires --root FILE"))
+		return cli.WithHint(rootHint, usage.Errorf("key attest requires --root FILE"))
 	case f.bundle != "" && f.public == "":
 		return cli.WithHint("pass your own copy of the public key, or its certificate",
-			cli.UsageErrorf("--bundle requires --public FILE, because a card does not sign the key's name"))
+			usage.Errorf("--bundle requires --public FILE, because a card does not sign the key's name"))
 	case f.out == "-":
-		return cli.UsageErrorf("--out must be a file, not -, because the result is printed on stdout")
+		return usage.Errorf("--out must be a file, not -, because the result is printed on stdout")
 	case len(args) == 1:
 		return cli.CheckKeyRef(args[0])
 	}

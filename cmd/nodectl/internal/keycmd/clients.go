@@ -9,6 +9,7 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -53,11 +54,11 @@ func resolveFingerprints(ctx context.Context, s *cli.Session, refs []string, che
 			fingerprint = fingerprintByName[ref]
 		case isName && listForbidden:
 			return nil, cli.WithHint("specify the client's fingerprint: only operators and auditors can look up names",
-				cli.UsageErrorf("--client %.80q is not a fingerprint", ref))
+				usage.Errorf("--client %.80q is not a fingerprint", ref))
 		case isName:
-			return nil, cli.WithHint(clientListHint, cli.UsageErrorf("no client is called %.80q", ref))
+			return nil, cli.WithHint(clientListHint, usage.Errorf("no client is called %.80q", ref))
 		case parsed == client.Fingerprint{}:
-			return nil, cli.WithHint(clientListHint, cli.UsageErrorf("no client can have the fingerprint %s", ref))
+			return nil, cli.WithHint(clientListHint, usage.Errorf("no client can have the fingerprint %s", ref))
 		case !listForbidden && byFingerprint[strings.ToLower(ref)] == nil:
 			const prefix = "no client has the fingerprint "
 			const suffix = ": its owner cannot use the key until added with nodectl client add"

@@ -13,6 +13,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -50,7 +51,7 @@ repeat the command.`,
 				return err
 			}
 			if after < 0 || after > fsm.MaxDeleteWait {
-				return cli.UsageErrorf("--after must be between 0 and %s", words.Duration(fsm.MaxDeleteWait))
+				return usage.Errorf("--after must be between 0 and %s", words.Duration(fsm.MaxDeleteWait))
 			}
 
 			waitSeconds := int64(after / time.Second)
@@ -146,7 +147,7 @@ func checkKeyOrRanges(ref string) error {
 	}
 	// The key's newest version is not known yet, so check only that the ranges are well formed.
 	if err := ranges.CheckBelow(math.MaxUint64); err != nil {
-		return cli.UsageErrorf("%s", err.Message)
+		return usage.Errorf("%s", err.Message)
 	}
 	return nil
 }

@@ -16,6 +16,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -209,7 +210,7 @@ as a key. The output file is created with mode 0600.`,
 				return err
 			}
 			if peer == "" {
-				return cli.UsageErrorf("key derive requires --peer FILE.pub")
+				return usage.Errorf("key derive requires --peer FILE.pub")
 			}
 			spki, err := a.ReadPeerKey(ctx, peer, "specify the peer's public key, as written by openssl pkey -pubout")
 			if err != nil {
@@ -241,7 +242,7 @@ func RandomCommand(a *cli.App) *cobra.Command {
 			defer cancel()
 			n, err := strconv.Atoi(args[0])
 			if err != nil || n < 1 || n > api.MaxRandom {
-				return cli.UsageErrorf("invalid number of bytes %.40q: must be from 1 to %d", args[0], api.MaxRandom)
+				return usage.Errorf("invalid number of bytes %.40q: must be from 1 to %d", args[0], api.MaxRandom)
 			}
 			var response api.RandomResponse
 			if err := a.Call(ctx, api.Random, api.RandomQuery{Bytes: n}, &response); err != nil {

@@ -10,6 +10,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/approvecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm/keyfile"
 	"github.com/keycustodian/keycustodian/internal/text/words"
@@ -39,7 +40,7 @@ else can, because the approvals are tied to your key. Each download is audited.`
 		Args: cobra.MaximumNArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
 			if (len(args) == 1) == (ceremonyID != "") { // both or neither
-				return cli.UsageErrorf("specify either a key name or --ceremony with the ID of an existing export")
+				return usage.Errorf("specify either a key name or --ceremony with the ID of an existing export")
 			}
 			if _, err := os.Lstat(out); err == nil {
 				return cli.WithHint("choose another --out file, or move the existing one",

@@ -10,6 +10,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/hsm/keyfile"
@@ -101,7 +102,7 @@ key show marks it as "imported", because copies of it may exist and be used else
 				private.configureApproval(a)
 			}
 			if request.Older && wrapped == nil {
-				return cli.UsageErrorf("--older applies only to a key that is wrapped under the DKEK")
+				return usage.Errorf("--older applies only to a key that is wrapped under the DKEK")
 			}
 
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) (err error) {
@@ -138,19 +139,19 @@ func validateImport(
 	}
 	switch {
 	case request.Version == 0 || int(request.Version)+numFiles >= math.MaxInt32:
-		return cli.UsageErrorf("--version must be between 1 and %d", math.MaxInt32-numFiles-1)
+		return usage.Errorf("--version must be between 1 and %d", math.MaxInt32-numFiles-1)
 	case request.Version > 1 && settings.anySet():
-		return cli.UsageErrorf("--usage, --label, --client, --copies and --legacy cannot be used with --version " +
+		return usage.Errorf("--usage, --label, --client, --copies and --legacy cannot be used with --version " +
 			"above 1: a new version inherits the key's settings")
 	case a.RequestID != "" && numFiles > 1:
-		return cli.UsageErrorf("--request-id requires a single file: pass only the file whose outcome was unknown")
+		return usage.Errorf("--request-id requires a single file: pass only the file whose outcome was unknown")
 	case trustType && request.Type == "":
-		return cli.UsageErrorf("--trust-type requires --type")
+		return usage.Errorf("--trust-type requires --type")
 	case request.Type == "":
 		return nil
 	}
 	if _, err := hsm.ParseKeyType(request.Type); err != nil {
-		return &cli.UsageError{Cause: err}
+		return &usage.Error{Cause: err}
 	}
 	return nil
 }
@@ -159,9 +160,9 @@ func validateEncoding(encoding string, keyType hsm.KeyType) error {
 	switch {
 	case encoding == "":
 	case !slices.Contains(keyread.Encodings, keyread.Encoding(encoding)):
-		return cli.UsageErrorf("--encoding must be raw, hex, base64 or text")
+		return usage.Errorf("--encoding must be raw, hex, base64 or text")
 	case !keyType.Symmetric():
-		return cli.UsageErrorf("--encoding requires the --type of an AES or HMAC key")
+		return usage.Errorf("--encoding requires the --type of an AES or HMAC key")
 	}
 	return nil
 }
@@ -205,20 +206,20 @@ func readKeys(
 			return nil, err
 		}
 		if hasVersionNumbers && (len(paths) > 1 || request.Version != 1) { // an export from Vault
-			return nil, cli.UsageErrorf(
+			return nil, usage.Errorf(
 				"%s has its own version numbers, so it must be imported alone and without --version", path)
 		}
 	}
 
 	switch {
 	case wrapped != nil && private.versions != nil:
-		return nil, cli.UsageErrorf(
+		return nil, usage.Errorf(
 			"cannot import wrapped and unwrapped key files together: import them separately, using --version")
 	case wrapped != nil && private.node != "":
-		return nil, cli.UsageErrorf("--node does not apply to a wrapped key; " +
+		return nil, usage.Errorf("--node does not apply to a wrapped key; " +
 			"use --addr to select the node that unwraps it")
 	case wrapped == nil && a.RequestID != "":
-		return nil, cli.UsageErrorf(
+		return nil, usage.Errorf(
 			"--request-id applies only to wrapped keys: to resume the import, run the command again without it")
 	}
 	return wrapped, nil
@@ -228,7 +229,7 @@ func readKeys(
 // it. It returns the content to send, which has passed through [embedKeyType] if trustType is set.
 func inspectWrapped(a *cli.App, path string, content []byte, typeFlag string, trustType bool) ([]byte, error) {
 	if path == "-" {
-		return nil, cli.UsageErrorf("a wrapped key must be read from a file, not from stdin")
+		return nil, usage.Errorf("a wrapped key must be read from a file, not from stdin")
 	}
 	key, err := keyfile.Read(content)
 	if errors.Is(err, keyfile.ErrUnsupported) {
@@ -244,11 +245,11 @@ func inspectWrapped(a *cli.App, path string, content []byte, typeFlag string, tr
 	switch {
 	case (keyType == "" || key.CurveAssumed) && typeFlag == "":
 		return nil, cli.WithHint("specify the key type with --type",
-			cli.UsageErrorf("cannot determine the exact type of the %s key in %s", key.Family, path))
+			usage.Errorf("cannot determine the exact type of the %s key in %s", key.Family, path))
 	case keyType == "" || key.MayHold(hsm.KeyType(typeFlag)):
 		keyType = typeFlag
 	case typeFlag != "" && typeFlag != keyType:
-		return nil, cli.UsageErrorf("%s holds a key of type %s, not %s: correct or omit --type",
+		return nil, usage.Errorf("%s holds a key of type %s, not %s: correct or omit --type",
 			path, keyType, typeFlag)
 	}
 

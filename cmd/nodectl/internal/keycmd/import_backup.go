@@ -13,6 +13,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/internal/system/userfile"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -67,7 +68,7 @@ against the old cluster's cluster file, use nodectl cluster backup inspect.`,
 		Args: cobra.MinimumNArgs(1),
 		RunE: func(c *cobra.Command, args []string) error {
 			if options.As != "" && len(args) != 2 {
-				return cli.UsageErrorf("--as requires the name of exactly one key of the backup")
+				return usage.Errorf("--as requires the name of exactly one key of the backup")
 			}
 			ctx, cancel := a.Context(c)
 			defer cancel()

@@ -11,6 +11,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/certcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/pki/certs"
 	"github.com/keycustodian/keycustodian/internal/text/words"
@@ -69,13 +70,13 @@ func (f *caImport) validate(name string) (request api.KeyImportRequest, err erro
 	bothOrNeither := f.noRevocations == (len(f.revocationFiles) > 0)
 	switch {
 	case bothOrNeither || slices.Contains(f.revocationFiles, ""):
-		return request, cli.UsageErrorf(
+		return request, usage.Errorf(
 			"specify either --revocations with the CA's last CRL or its index.txt, or --no-revocations")
 	case f.validFor < time.Minute || f.out == "" || f.out == "-":
-		return request, cli.UsageErrorf("the new CRL requires --out FILE and --valid-for DURATION; " +
+		return request, usage.Errorf("the new CRL requires --out FILE and --valid-for DURATION; " +
 			"the duration must be at least one minute")
 	case len(request.Usage) > 0 && !slices.Contains(request.Usage, api.VerbSign):
-		return request, cli.UsageErrorf("the --usage of a CA's key must include sign")
+		return request, usage.Errorf("the --usage of a CA's key must include sign")
 	}
 	if err := CheckKeyName(name); err != nil {
 		return request, err

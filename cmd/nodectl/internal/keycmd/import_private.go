@@ -12,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/approvecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/certcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/pki/certs"
 	"github.com/keycustodian/keycustodian/internal/secret"
@@ -102,7 +103,7 @@ func (p *privateImport) addFile(
 	}
 	last := &p.versions[len(p.versions)-1]
 	if last.Type != p.versions[0].Type {
-		return false, cli.UsageErrorf("all versions must have the same key type: %s has %s, but the first file has %s",
+		return false, usage.Errorf("all versions must have the same key type: %s has %s, but the first file has %s",
 			path, last.Type, p.versions[0].Type)
 	}
 

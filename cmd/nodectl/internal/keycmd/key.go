@@ -22,6 +22,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/certcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/keys/keylabel"
@@ -60,10 +61,10 @@ func Command(a *cli.App) *cobra.Command {
 // CheckKeyName returns a usage error if name is not a valid key name. It rejects NAME@VERSION.
 func CheckKeyName(name string) error {
 	if whole, _, versioned := strings.Cut(name, "@"); versioned && cli.CheckKeyRef(name) == nil {
-		return cli.UsageErrorf("this command applies to a whole key: specify %s without a version", whole)
+		return usage.Errorf("this command applies to a whole key: specify %s without a version", whole)
 	}
 	if err := fsm.ValidateKeyName(name); err != nil {
-		return &cli.UsageError{Cause: err}
+		return &usage.Error{Cause: err}
 	}
 	return nil
 }
@@ -98,7 +99,7 @@ NAME must match [a-z0-9][A-Za-z0-9._/-]{0,127}, and can never be reused.`,
 				return err
 			}
 			if _, err := hsm.ParseKeyType(request.Type); err != nil {
-				return &cli.UsageError{Cause: err}
+				return &usage.Error{Cause: err}
 			}
 			var err error
 			if request.KeySettings, err = settings.parse(); err != nil {
@@ -204,10 +205,10 @@ func ParseLabels(texts []string) (map[string]string, error) {
 	for _, text := range texts {
 		name, value, ok := strings.Cut(text, "=")
 		if !ok || name == "" {
-			return nil, cli.UsageErrorf("label %.80q must have the form NAME=VALUE", text)
+			return nil, usage.Errorf("label %.80q must have the form NAME=VALUE", text)
 		}
 		if _, duplicate := labels[name]; duplicate {
-			return nil, cli.UsageErrorf("label %.80q is specified twice", name)
+			return nil, usage.Errorf("label %.80q is specified twice", name)
 		}
 		if reason := InvalidLabelReason(name, value); reason != "" {
 			return nil, cli.WithHint("correct the label; nothing was sent", fmt.Errorf("label %.80q: %s", name, reason))
@@ -263,7 +264,7 @@ func keyChange(a *cli.App, verb, short, route string) *cobra.Command {
 				return err
 			}
 			if verb == "rotate" && strings.Contains(args[0], "@") {
-				return cli.UsageErrorf("cannot rotate a single version: specify the key name without @VERSION")
+				return usage.Errorf("cannot rotate a single version: specify the key name without @VERSION")
 			}
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 				var key api.Key

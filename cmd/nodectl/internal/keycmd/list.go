@@ -10,6 +10,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/operator/describe"
@@ -105,7 +106,7 @@ show reports which confirmations are missing, and why a version is weak.`,
   nodectl key list --limit 50 --after db/tables-2025`,
 		RunE: func(c *cobra.Command, _ []string) error {
 			if limit < 0 {
-				return cli.UsageErrorf("--limit must be 0 or more")
+				return usage.Errorf("--limit must be 0 or more")
 			}
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) (err error) {
 				if query.Client != "" {

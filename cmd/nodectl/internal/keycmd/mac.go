@@ -12,6 +12,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -41,10 +42,10 @@ Each version that is tried counts as one operation.`,
 			verify := c.Flags().Changed("verify")
 			expected, err := hex.DecodeString(expectedHex)
 			if verify && (err != nil || len(expected) == 0) {
-				return cli.UsageErrorf("--verify must be a MAC in hexadecimal")
+				return usage.Errorf("--verify must be a MAC in hexadecimal")
 			}
 			if verify && cli.HasNoWait(c) {
-				return cli.UsageErrorf("--verify cannot be combined with --no-wait, which exits 0 without a result")
+				return usage.Errorf("--verify cannot be combined with --no-wait, which exits 0 without a result")
 			}
 
 			request.Key = args[0]

@@ -12,6 +12,7 @@ import (
 	"golang.org/x/crypto/ssh"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -59,7 +60,7 @@ func printSSHKey(a *cli.App, key api.PublicKey) error {
 		public, err = ssh.NewPublicKey(parsed)
 	}
 	if _, isMLDSA := parsed.(*mldsa.PublicKey); err != nil || isMLDSA {
-		return cli.UsageErrorf("--ssh requires a key of type ed25519, ecdsa-p256, ecdsa-p384, ecdsa-p521 or RSA, "+
+		return usage.Errorf("--ssh requires a key of type ed25519, ecdsa-p256, ecdsa-p384, ecdsa-p521 or RSA, "+
 			"but %s has the type %s", key.Key, key.Type)
 	}
 	line := fmt.Sprintf("%s %s@%d", bytes.TrimSpace(ssh.MarshalAuthorizedKey(public)), key.Key, key.Version)

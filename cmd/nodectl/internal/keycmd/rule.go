@@ -13,6 +13,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/approvecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -57,7 +58,7 @@ uses a second key is not recognised.`,
 		RunE: func(c *cobra.Command, args []string) error {
 			if request.Approvals < 1 && c.Flags().Changed("approvals") {
 				return cli.WithHint("to remove a rule, run nodectl key rule remove NAME",
-					cli.UsageErrorf("--approvals must be 1 or more"))
+					usage.Errorf("--approvals must be 1 or more"))
 			}
 			request.Key = args[0]
 			return changeRule(a, c, request, f)
@@ -124,7 +125,7 @@ func withCurrentSettings(
 	}
 	q.Approvals = cmp.Or(q.Approvals, current.Approvals)
 	if q.Approvals == 0 { // the request would remove the rule
-		return q, cli.UsageErrorf("key %s has no rule yet, so --approvals is required", q.Key)
+		return q, usage.Errorf("key %s has no rule yet, so --approvals is required", q.Key)
 	}
 	if !setsExclusion {
 		q.ExcludesAsker = current.ExcludesAsker
@@ -133,7 +134,7 @@ func withCurrentSettings(
 		return q, nil
 	}
 	if len(current.Former) > 0 {
-		return q, cli.UsageErrorf("--approvers is required, because not all approvers of key %s remain: %s",
+		return q, usage.Errorf("--approvers is required, because not all approvers of key %s remain: %s",
 			q.Key, FormatRule(&current))
 	}
 	for _, approver := range current.Approvers { // the fingerprint prevents a name from selecting another key

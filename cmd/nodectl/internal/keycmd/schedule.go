@@ -8,6 +8,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -62,7 +63,7 @@ func addRotateEveryFlag(c *cobra.Command, interval *time.Duration) {
 // rotationSeconds validates the value of --rotate-every and converts it to seconds.
 func rotationSeconds(interval time.Duration) (int64, error) {
 	if err := fsm.ValidateRotationInterval(interval.Milliseconds()); err != nil {
-		return 0, cli.UsageErrorf("--rotate-every: %s", err.Message)
+		return 0, usage.Errorf("--rotate-every: %s", err.Message)
 	}
 	return int64(interval / time.Second), nil
 }

@@ -10,6 +10,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/approvecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/operator"
@@ -40,12 +41,12 @@ confirm the fingerprint. Pass --yes to skip the prompt.`,
 			amendsList := len(request.AddClients) > 0 || len(request.RemoveClients) > 0
 			namesClients := replacesList || amendsList
 			if (replacesList && amendsList) || (request.AnyClient && namesClients) {
-				return cli.UsageErrorf("--client and --any-client replace the whole list of clients, and cannot be " +
+				return usage.Errorf("--client and --any-client replace the whole list of clients, and cannot be " +
 					"combined. To amend the list instead, omit them and pass --add-client or --remove-client")
 			}
 			request.KeyOptionsEdit = specifiedOptions(c, options)
 			if request.KeyOptionsEdit == (api.KeyOptionsEdit{}) && !request.AnyClient && !namesClients {
-				return cli.UsageErrorf(
+				return usage.Errorf(
 					"key set requires --client, --add-client, --remove-client, --any-client or --copies")
 			}
 
@@ -108,7 +109,7 @@ func resolveListedClient(ctx context.Context, s *cli.Session, text string) (stri
 		return text, nil
 	}
 	found, err := resolveFingerprints(ctx, s, []string{text})
-	if errors.As(err, new(*cli.UsageError)) {
+	if errors.As(err, new(*usage.Error)) {
 		return "", cli.WithHint(
 			"specify the client's fingerprint; nodectl key show lists a key's clients, including removed ones", err)
 	}

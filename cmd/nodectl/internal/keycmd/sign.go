@@ -13,6 +13,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/pki/tobesigned"
 	"github.com/keycustodian/keycustodian/internal/system/fipsmode"
@@ -36,7 +37,7 @@ func (i *signInput) register(c *cobra.Command) {
 
 func (i *signInput) validate() error {
 	if (i.path == "") == (i.digestHex == "") {
-		return cli.UsageErrorf("specify exactly one of --in FILE and --digest HEX")
+		return usage.Errorf("specify exactly one of --in FILE and --digest HEX")
 	}
 	_, err := ParseHash(i.hash)
 	return err
@@ -46,7 +47,7 @@ func (i *signInput) validate() error {
 func ParseHash(name string) (crypto.Hash, error) {
 	hash, err := api.HashNamed(name)
 	if err != nil {
-		return 0, &cli.UsageError{Cause: err}
+		return 0, &usage.Error{Cause: err}
 	}
 	return hash, nil
 }
@@ -67,9 +68,9 @@ func readSignInput(
 	switch family := keyType.Family(); {
 	case keyType.Symmetric():
 		return nil, "", cli.WithHint("use nodectl key mac instead",
-			cli.UsageErrorf("an %s key cannot sign", strings.ToUpper(string(family))))
+			usage.Errorf("an %s key cannot sign", strings.ToUpper(string(family))))
 	case keyType.SignsMessages() && (input.hash != "" || input.digestHex != "" || input.pss):
-		return nil, "", cli.UsageErrorf(
+		return nil, "", usage.Errorf(
 			"a key of type %s signs the file itself, not a digest: pass --in without --hash, --digest or --pss",
 			keyType)
 	case keyType.SignsMessages():
@@ -78,7 +79,7 @@ func readSignInput(
 				"or use an RSA or ECDSA key, which can sign files of any length")
 		return data, "", err
 	case input.pss && family == hsm.FamilyEC:
-		return nil, "", cli.UsageErrorf("--pss requires an RSA key: omit it for a key of type %s", keyType)
+		return nil, "", usage.Errorf("--pss requires an RSA key: omit it for a key of type %s", keyType)
 	case input.digestHex != "":
 		return parseDigest(input.digestHex, input.hash)
 	}
@@ -104,7 +105,7 @@ func readSignInput(
 func parseDigest(text, hash string) ([]byte, string, error) {
 	digest, err := hex.DecodeString(text)
 	if err != nil {
-		return nil, "", cli.UsageErrorf("--digest must be hexadecimal")
+		return nil, "", usage.Errorf("--digest must be hexadecimal")
 	}
 	if hash == "" {
 		for _, name := range []string{api.SHA256, api.SHA384, api.SHA512} {
@@ -112,7 +113,7 @@ func parseDigest(text, hash string) ([]byte, string, error) {
 				return digest, name, nil
 			}
 		}
-		return nil, "", cli.UsageErrorf("cannot infer the hash from a --digest of %d bytes: "+
+		return nil, "", usage.Errorf("cannot infer the hash from a --digest of %d bytes: "+
 			"check the digest, or pass --hash", len(digest))
 	}
 	h, err := ParseHash(hash)
@@ -120,7 +121,7 @@ func parseDigest(text, hash string) ([]byte, string, error) {
 		return nil, "", err
 	}
 	if h.Size() != len(digest) {
-		return nil, "", cli.UsageErrorf("a --digest for %s must have %d bytes, not %d", hash, h.Size(), len(digest))
+		return nil, "", usage.Errorf("a --digest for %s must have %d bytes, not %d", hash, h.Size(), len(digest))
 	}
 	return digest, hash, nil
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/internal/keys/signature"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -38,7 +39,7 @@ otherwise. With -o json, the field "valid" is true or false.`,
 				return err
 			}
 			if sigPath == "" {
-				return cli.UsageErrorf("key verify requires --sig FILE")
+				return usage.Errorf("key verify requires --sig FILE")
 			}
 			content, err := a.ReadInput(ctx, sigPath, maxSignatureFileSize,
 				"the file is too large to be a signature; specify a file written by nodectl key sign")

@@ -7,10 +7,10 @@ import (
 	"net"
 	"syscall"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/drivers"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
 
 // osErrorHints holds the hints for operating system errors. These errors do not mean that the data of the
@@ -58,15 +58,15 @@ func WithDeviceHint(cfg *settings.Config, err error) error {
 	err = fmt.Errorf("device %s: %w", drivers.Redact(cfg.Device), err)
 	switch hint := OSErrorHint(err); {
 	case errors.Is(err, hsm.ErrInUse):
-		return cli.WithHint("only one process can use a device at a time: stop the other one", err)
+		return hints.Wrap("only one process can use a device at a time: stop the other one", err)
 	case hint != "":
-		return cli.WithHint(hint, err)
+		return hints.Wrap(hint, err)
 	case errors.Is(err, fs.ErrNotExist):
-		return cli.WithHint(MissingDirHint, err)
+		return hints.Wrap(MissingDirHint, err)
 	case errors.Is(err, hsm.ErrStorage):
-		return cli.WithHint("restore the correct file, secret or version of this program. "+
+		return hints.Wrap("restore the correct file, secret or version of this program. "+
 			"Only if that is impossible, move the file to a safe place and run "+
 			"nodectl device replace --node NODE --reason TEXT, which restores its keys from the cluster", err)
 	}
-	return cli.WithHint("correct the device's URI, or plug in the device", err)
+	return hints.Wrap("correct the device's URI, or plug in the device", err)
 }

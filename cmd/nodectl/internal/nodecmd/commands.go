@@ -16,6 +16,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/devicecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/internal/system/machine"
@@ -51,7 +52,7 @@ from a file, add --seal-source file:PATH to each command. A warning names those 
 		Args:    cobra.RangeArgs(1, fsm.MaxVoters),
 		RunE: func(c *cobra.Command, args []string) error {
 			if from == "" {
-				return cli.UsageErrorf("--from is required: specify the backup file, or a directory of backups")
+				return usage.Errorf("--from is required: specify the backup file, or a directory of backups")
 			}
 			var addresses []machineAddress
 			for _, arg := range args {
@@ -96,7 +97,7 @@ func printSetupCommands(ctx context.Context, a *cli.App, path, sshUser string, a
 	byName := func(a, b *fsm.Member) int { return cmp.Compare(a.Name, b.Name) }
 	members := slices.SortedFunc(backup.State.Members(), byName)
 	if len(addresses) > len(members) {
-		return cli.UsageErrorf("too many addresses: the backup has only %s; add more machines afterwards",
+		return usage.Errorf("too many addresses: the backup has only %s; add more machines afterwards",
 			words.Count(len(members), "node"))
 	}
 	var commands []string
@@ -107,7 +108,7 @@ func printSetupCommands(ctx context.Context, a *cli.App, path, sshUser string, a
 			_, address.port, _ = net.SplitHostPort(members[i].Addr)
 		}
 		if used[address.canonical()] {
-			return cli.UsageErrorf("address %.80q is specified twice: each node requires its own", address.canonical())
+			return usage.Errorf("address %.80q is specified twice: each node requires its own", address.canonical())
 		}
 		used[address.canonical()] = true
 		settings := members[i].ValidSettings()

@@ -7,7 +7,7 @@ import (
 	"strconv"
 	"strings"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 )
 
 // machineAddress is an argument of node commands. Its port is empty if the argument has none.
@@ -52,7 +52,7 @@ func parseMachineAddress(text string) (machineAddress, error) {
 	if at := strings.LastIndex(text, "@"); at >= 0 {
 		text = "..." + text[at:]
 	}
-	return machineAddress{}, cli.UsageErrorf("invalid address %.80q: %s", text, problem)
+	return machineAddress{}, usage.Errorf("invalid address %.80q: %s", text, problem)
 }
 
 // canonical returns the address in a form that is the same for all spellings of its host.

@@ -9,6 +9,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/node"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -32,7 +33,7 @@ older state. A node that has a leader refuses a restore. See docs/repair/restore
 			ctx, cancel := a.Context(c)
 			defer cancel()
 			if dir != "" && configPath != "" {
-				return cli.UsageErrorf("specify --config or --dir, not both")
+				return usage.Errorf("specify --config or --dir, not both")
 			}
 			if dir == "" {
 				if dir, err = findDataDir(ctx, a, configPath); err != nil {

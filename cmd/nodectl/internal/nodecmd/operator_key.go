@@ -5,7 +5,7 @@ import (
 	"encoding/base64"
 	"strings"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -18,7 +18,7 @@ func formatOperatorKey(o fsm.Operator) string {
 // parseOperatorKey is the inverse of formatOperatorKey. Its error omits the text, which could be a private key.
 func parseOperatorKey(text string) (api.OperatorKey, error) {
 	name, encoded, _ := strings.Cut(text, ":")
-	invalidErr := cli.UsageErrorf("--operator-key must be NAME:KEY, as printed by nodectl node commands")
+	invalidErr := usage.Errorf("--operator-key must be NAME:KEY, as printed by nodectl node commands")
 	public, err := base64.RawURLEncoding.DecodeString(encoded)
 	if err != nil {
 		return api.OperatorKey{}, invalidErr

@@ -8,6 +8,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -25,13 +26,13 @@ set to the node's Unix socket. It also works while the node is sealed.`,
 			request := api.ProfileRequest{Kind: api.ProfileCPU, Seconds: int(duration / time.Second)}
 			switch {
 			case out == "" || out == "-":
-				return cli.UsageErrorf("--out FILE is required; a profile cannot be written to stdout")
+				return usage.Errorf("--out FILE is required; a profile cannot be written to stdout")
 			case goroutines && c.Flags().Changed("for"):
-				return cli.UsageErrorf("--for cannot be used with --goroutines")
+				return usage.Errorf("--for cannot be used with --goroutines")
 			case goroutines:
 				request = api.ProfileRequest{Kind: api.ProfileGoroutine}
 			case request.Seconds < 1 || request.Seconds > api.MaxProfileSeconds:
-				return cli.UsageErrorf("--for must be between 1s and %ds", api.MaxProfileSeconds)
+				return usage.Errorf("--for must be between 1s and %ds", api.MaxProfileSeconds)
 			}
 			if err := checkProfilePath(out); err != nil {
 				return err
@@ -68,7 +69,7 @@ set to the node's Unix socket. It also works while the node is sealed.`,
 // be replaced only if its name ends in .pprof, because the node's machine has files that contain secrets.
 func checkProfilePath(path string) error {
 	if _, err := os.Stat(path); err == nil && filepath.Ext(path) != ".pprof" {
-		return cli.UsageErrorf("%s already exists, and only a file whose name ends in .pprof can be overwritten: "+
+		return usage.Errorf("%s already exists, and only a file whose name ends in .pprof can be overwritten: "+
 			"choose another --out file", path)
 	}
 	return cli.CheckWritable(path)

@@ -13,6 +13,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -89,7 +90,7 @@ Without systemd, or with a non-default --config, the node is started with
 			// The command lines that nodectl node commands prints have placeholders, which the user must replace.
 			for _, setting := range s.cfg.Settings() {
 				if strings.Contains(setting.Value(), placeholder) {
-					return cli.UsageErrorf("replace the placeholder %s in --%s", placeholder, setting.Name)
+					return usage.Errorf("replace the placeholder %s in --%s", placeholder, setting.Name)
 				}
 			}
 			if certificateOnStdin {
@@ -101,7 +102,7 @@ Without systemd, or with a non-default --config, the node is started with
 				return err
 			}
 			if s.needsSOPIN() && strings.Contains(s.soPINSource, placeholder) {
-				return cli.UsageErrorf("replace the placeholder %s in --so-pin-source, for example with file:PATH",
+				return usage.Errorf("replace the placeholder %s in --so-pin-source, for example with file:PATH",
 					placeholder)
 			}
 			a.Addr = "unix:" + s.cfg.Socket
@@ -136,11 +137,11 @@ func (s *setup) readOperators(ctx context.Context, hasCluster bool) (err error) 
 	r, count := &s.request, len(s.operatorFiles)+len(s.operatorKeys)
 	hasNewClusterFlags := count > 0 || r.Approvals != 0
 	if (hasCluster && hasNewClusterFlags) || (!hasCluster && count == 0) {
-		return cli.UsageErrorf("specify either --operator (and optionally --approvals) for a new cluster, " +
+		return usage.Errorf("specify either --operator (and optionally --approvals) for a new cluster, " +
 			"or --cluster for an existing one")
 	}
 	if hasCluster && r.Adopt {
-		return cli.UsageErrorf("--adopt requires a new cluster: pass --operator instead of --cluster")
+		return usage.Errorf("--adopt requires a new cluster: pass --operator instead of --cluster")
 	} else if hasCluster {
 		file, err := s.app.ReadClusterFile(ctx)
 		if err != nil {
@@ -158,7 +159,7 @@ func (s *setup) readOperators(ctx context.Context, hasCluster bool) (err error) 
 		r.Approvals = min(2, count)
 	}
 	if r.Approvals < 1 || r.Approvals > count {
-		return cli.UsageErrorf("--approvals must be between 1 and %d, the number of operators", count)
+		return usage.Errorf("--approvals must be between 1 and %d, the number of operators", count)
 	}
 	if r.Operators, err = s.app.ReadOperators(ctx, s.operatorFiles); err != nil {
 		return err

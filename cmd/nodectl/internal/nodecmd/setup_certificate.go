@@ -17,6 +17,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/internal/pki/certfile"
 	"github.com/keycustodian/keycustodian/internal/text/textfile"
 )
@@ -29,7 +30,7 @@ const maxCertificateSize = 1 << 20
 func (s *setup) readCertificate(ctx context.Context, flags *pflag.FlagSet) error {
 	const hint = "pipe in the certificate chain and its key: cat fullchain.pem privkey.pem | nodectl node setup ..."
 	if flags.Changed("api-cert") || flags.Changed("api-cert-key") {
-		return cli.UsageErrorf("--api-cert-stdin conflicts with --api-cert and --api-cert-key")
+		return usage.Errorf("--api-cert-stdin conflicts with --api-cert and --api-cert-key")
 	}
 	dir, err := filepath.Abs(filepath.Dir(s.configPath))
 	if err != nil {

@@ -15,6 +15,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/daemon"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/devicecmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/drivers"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
@@ -127,7 +128,7 @@ func (s *setup) checkHardware(ctx context.Context) error {
 	}
 	isPKCS11 := devicekind.Named(info.Kind).Module
 	if isPKCS11 && !strings.Contains(s.cfg.Device, "serial=") {
-		return cli.UsageErrorf("the --device URI must identify the token with serial=%s, "+
+		return usage.Errorf("the --device URI must identify the token with serial=%s, "+
 			"because its label changes when the DKEK is loaded", info.Serial)
 	}
 	// A card generates keys only with an enrolment, the file that nodectl device enroll writes.
@@ -210,7 +211,7 @@ func (s *setup) checkSOPIN(ctx context.Context) error {
 		return nil
 	}
 	if s.soPINSource == "prompt" && !s.app.IsInteractive() {
-		return cli.UsageErrorf("cannot prompt for the device's SO-PIN without a terminal: pass --so-pin-source")
+		return usage.Errorf("cannot prompt for the device's SO-PIN without a terminal: pass --so-pin-source")
 	}
 	source, err := secret.ParseSource(s.soPINSource, "SO-PIN")
 	if err == nil && daemon.IsRereadableSource(s.soPINSource) {

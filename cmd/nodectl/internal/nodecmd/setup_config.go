@@ -14,6 +14,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 )
@@ -52,7 +53,7 @@ func (s *setup) loadConfig(ctx context.Context, c *cobra.Command) (err error) {
 // readCards returns the settings of a configuration file that nodectl device enroll --blank has created, and nil for
 // any other file. A file that the environment makes valid may be that of an existing node, and also yields nil.
 func (s *setup) readCards(ctx context.Context) map[string]string {
-	content, err := cli.ReadFile(ctx, s.configPath, settings.MaxFile, "")
+	content, err := usage.ReadFile(ctx, s.configPath, settings.MaxFile, "")
 	if err != nil {
 		return nil
 	}

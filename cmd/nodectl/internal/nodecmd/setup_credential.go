@@ -7,6 +7,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 )
@@ -34,7 +35,7 @@ func (s *setup) restoreCredential(ctx context.Context, c *cobra.Command) error {
 	}
 	if !s.machineSeal().InTPM() {
 		return cli.WithHint("to unseal the node, run nodectl seal enter; see docs/tasks/seal-secret.md",
-			cli.UsageErrorf("this member does not store its seal secret in the TPM"))
+			usage.Errorf("this member does not store its seal secret in the TPM"))
 	}
 	if err := secret.SetNonDumpable(); err != nil {
 		return err

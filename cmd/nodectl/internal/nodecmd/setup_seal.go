@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/sealcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
@@ -175,13 +176,13 @@ func (s *setup) checkSealPaths() error {
 	source := s.cfg.SealSource
 	switch {
 	case s.sealCopyDir == "":
-		return cli.UsageErrorf(
+		return usage.Errorf(
 			"--seal-copy DIR is required: without a copy of its seal secret, the node cannot be repaired")
 	case source == sealInTPM && !s.service.systemd && s.startCommand == "":
-		return cli.UsageErrorf("seal-source %s requires the node to run as a systemd service; "+
+		return usage.Errorf("seal-source %s requires the node to run as a systemd service; "+
 			"without systemd, pass --seal-source prompt", sealInTPM)
 	case source != "prompt" && !filepath.IsAbs(s.sealPath()):
-		return cli.UsageErrorf("seal-source must be %s, prompt, or file: with an absolute path", sealInTPM)
+		return usage.Errorf("seal-source must be %s, prompt, or file: with an absolute path", sealInTPM)
 	}
 
 	copyPath, err := filepath.Abs(s.sealCopyPath())
@@ -190,7 +191,7 @@ func (s *setup) checkSealPaths() error {
 	}
 	for _, place := range []string{s.cfg.Dir, s.cfg.Backups.Dir, s.sealPath()} {
 		if rel, err := filepath.Rel(place, copyPath); err == nil && filepath.IsLocal(rel) {
-			return cli.UsageErrorf("--seal-copy: the copy of the seal secret must be stored separately from %s; "+
+			return usage.Errorf("--seal-copy: the copy of the seal secret must be stored separately from %s; "+
 				"specify a directory on a removable disk", place)
 		}
 	}

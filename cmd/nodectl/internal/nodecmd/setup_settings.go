@@ -11,6 +11,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -26,7 +27,7 @@ func (s *setup) readTemplate(ctx context.Context) (map[string]string, error) {
 		return nil, nil
 	}
 	const hint = "pass an unaltered copy of another node's config.yaml"
-	content, err := cli.ReadFile(ctx, s.settingsFrom, settings.MaxFile, hint)
+	content, err := usage.ReadFile(ctx, s.settingsFrom, settings.MaxFile, hint)
 	if err != nil {
 		return nil, err
 	}

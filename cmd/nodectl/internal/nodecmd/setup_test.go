@@ -21,6 +21,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/devicecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/operatorcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/proctest"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/runcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/sealcmd"
 	"github.com/keycustodian/keycustodian/dev/testtier"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
@@ -30,7 +31,7 @@ func TestMain(m *testing.M) {
 	testscript.Main(m, map[string]func(){"nodectl": func() {
 		a := &cli.App{Streams: cli.Streams{In: os.Stdin, Out: os.Stdout, Err: os.Stderr}, Getenv: os.Getenv}
 		a.Commands = func(a *cli.App, root *cobra.Command) {
-			root.AddCommand(Command(a), daemon.RunCommand(a, daemon.Start), operatorcmd.PersonCommand(a), sealcmd.Command(a),
+			root.AddCommand(Command(a), runcmd.Command(a, daemon.Start), operatorcmd.PersonCommand(a), sealcmd.Command(a),
 				clustercmd.Command(a), devicecmd.Command(a, nil), approvecmd.CeremonyCommand(a))
 		}
 		os.Exit(a.Run(context.Background(), os.Args[1:]))

@@ -7,6 +7,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/operator/describe"
@@ -70,7 +71,7 @@ Accept a client only if the former operator cannot have its private key.`,
 		Args: cobra.NoArgs,
 		RunE: func(c *cobra.Command, _ []string) error {
 			if (request.Client == "") == (request.Deletion == "") {
-				return cli.UsageErrorf("operator accept requires either --client or --deletion, but not both")
+				return usage.Errorf("operator accept requires either --client or --deletion, but not both")
 			}
 			return a.WithSession(c, func(ctx context.Context, s *cli.Session) error {
 				var ack api.Ack

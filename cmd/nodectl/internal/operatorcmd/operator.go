@@ -12,6 +12,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/approvecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -44,7 +45,7 @@ nodectl operator remove --with.`,
 			ctx, cancel := a.Context(c)
 			defer cancel()
 			if name != "" && len(args) > 1 {
-				return cli.UsageErrorf("--name cannot be used with more than one file")
+				return usage.Errorf("--name cannot be used with more than one file")
 			}
 			request := api.GovernRequest{Approvals: approvals, Remove: remove, CeremonyTerms: f.Terms()}
 			for _, path := range args {

@@ -13,6 +13,7 @@ import (
 	"golang.org/x/term"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
@@ -46,11 +47,11 @@ specified key is used instead of NAME.pem.`,
   nodectl person new bob --key ssh-agent:yubikey`,
 		RunE: func(c *cobra.Command, args []string) error {
 			name, base := args[0], filepath.Join(dir, args[0])
-			if err := cli.CheckName(name); err != nil {
+			if err := usage.CheckName(name); err != nil {
 				return err
 			}
 			if len(name) > dkek.MaxPersonNameLen {
-				return cli.UsageErrorf("a person's name must have at most %d characters", dkek.MaxPersonNameLen)
+				return usage.Errorf("a person's name must have at most %d characters", dkek.MaxPersonNameLen)
 			}
 			a.SharePassphrase()
 			path, keyPath := base+personfile.Extension, base+personfile.EscrowKeyExtension

@@ -9,6 +9,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/approvecmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/clustercmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/node/api"
 )
 
@@ -64,7 +65,7 @@ func operatorRemove(a *cli.App) *cobra.Command {
 	checkWaitFlags := c.PreRunE
 	c.PreRunE = func(c *cobra.Command, args []string) error {
 		if o.needsPlan(c) && cli.HasNoWait(c) {
-			return cli.UsageErrorf("--no-wait cannot be used with a plan, which advances only while this command runs")
+			return usage.Errorf("--no-wait cannot be used with a plan, which advances only while this command runs")
 		}
 		return checkWaitFlags(c, args)
 	}

@@ -24,6 +24,7 @@ import (
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/daemon"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/devcmd"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/runcmd"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
 	"github.com/keycustodian/keycustodian/node"
 )
@@ -85,7 +86,7 @@ func RunNode() {
 	}
 	a := &cli.App{
 		Streams: cli.Streams{In: os.Stdin, Out: os.Stdout, Err: os.Stderr}, Getenv: os.Getenv,
-		Commands: func(a *cli.App, root *cobra.Command) { root.AddCommand(daemon.RunCommand(a, start)) },
+		Commands: func(a *cli.App, root *cobra.Command) { root.AddCommand(runcmd.Command(a, start)) },
 	}
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	code := a.Run(ctx, os.Args[1:])

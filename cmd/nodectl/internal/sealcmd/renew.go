@@ -14,7 +14,7 @@ import (
 // copy to copyDir. configPath is the value of --config.
 func RenewStoredSeal(ctx context.Context, a *cli.App, configPath, name, copyDir string) error {
 	local := *a // LoadLocalNode directs the App to the node's socket
-	node, err := settings.LoadLocalNode(ctx, &local, configPath)
+	node, err := LoadLocalNode(ctx, &local, configPath)
 	if err != nil {
 		return err
 	}

@@ -33,7 +33,7 @@ node. An embedded node obtains its secret in a way that the command cannot know.
 		RunE: func(c *cobra.Command, _ []string) error {
 			ctx, cancel := a.Context(c)
 			defer cancel()
-			node, err := settings.LoadLocalNode(ctx, a, configPath)
+			node, err := LoadLocalNode(ctx, a, configPath)
 			if err != nil {
 				return err
 			}
@@ -65,7 +65,7 @@ const presentHint = "pass the node's current seal secret with --present"
 //  3. The machine's stored secret is replaced.
 //  4. The node re-encrypts its files, and from then on starts only with the new secret.
 func reseal(
-	ctx context.Context, a *cli.App, node settings.LocalNode, present, next cli.SecretInput,
+	ctx context.Context, a *cli.App, node LocalNode, present, next cli.SecretInput,
 ) (result string, err error) {
 	stored := settings.LocateSeal(&node.Config, node.Path)
 	copyPath, hasCopy := strings.CutPrefix(next.Source, "file:")
@@ -99,7 +99,7 @@ func reseal(
 }
 
 // generateCopy writes a new seal secret for the node to path.
-func generateCopy(a *cli.App, path string, node settings.LocalNode, stored settings.SecretFile) error {
+func generateCopy(a *cli.App, path string, node LocalNode, stored settings.SecretFile) error {
 	if err := CheckCopyPath(path, node.Dir, stored); err != nil {
 		return err
 	}

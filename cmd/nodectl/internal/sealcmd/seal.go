@@ -15,6 +15,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -64,7 +65,7 @@ func sealCopy(a *cli.App) *cobra.Command {
 			const what = "seal secret"
 			from, err := secret.ParseSource(source, what)
 			if err != nil {
-				return &cli.UsageError{Cause: err}
+				return &usage.Error{Cause: err}
 			}
 			seal, err := secret.ReadKey(ctx, from, what)
 			if err != nil {
@@ -91,12 +92,12 @@ func addCopyFlags(c *cobra.Command, out, name *string) {
 // writeCopyAndReport validates the values of --out and --name, writes the copy and prints the result.
 func writeCopyAndReport(a *cli.App, seal *secret.Bytes, out, name string) error {
 	if out == "" {
-		return cli.UsageErrorf("--out FILE is required")
+		return usage.Errorf("--out FILE is required")
 	}
 	if name == "" {
-		name = cli.NameFromPath(out)
+		name = usage.NameFromPath(out)
 	}
-	if err := cli.CheckName(name); err != nil {
+	if err := usage.CheckName(name); err != nil {
 		return err
 	}
 	if err := settings.CheckMounted("seal secret", out); err != nil {

@@ -54,3 +54,11 @@ func WithGracePeriod(ctx context.Context) (_ context.Context, cancel func()) {
 	}()
 	return requestCtx, cancel
 }
+
+// PermanentError reports that a node failed to start, and would fail in the same way again. Its exit code is 4, after
+// which systemd does not restart the node. A running node that stops for such a reason exits with 1, so systemd
+// restarts it once, and that attempt exits with 4.
+type PermanentError struct{ Cause error }
+
+func (e *PermanentError) Error() string { return e.Cause.Error() }
+func (e *PermanentError) Unwrap() error { return e.Cause }

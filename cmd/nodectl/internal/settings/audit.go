@@ -5,9 +5,10 @@ import (
 	"path/filepath"
 	"strings"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/internal/auditsink"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
 
 // These settings list audit sinks, the destinations of audit records. A required sink must record an operation
@@ -34,12 +35,12 @@ func (c *Config) Sinks() (sinks []*auditsink.Sink, err error) {
 	for _, required := range []bool{true, false} {
 		for _, sinkURL := range c.SinkURLs(required) {
 			if sinks, err = auditsink.ParseAndAppend(sinks, sinkURL, required, c.Name); err != nil {
-				return nil, cli.WithHint("see docs/tasks/audit.md; write a comma inside a URL as %2C",
-					cli.UsageErrorf("%s: %v", sinkSetting(required), err))
+				return nil, hints.Wrap("see docs/tasks/audit.md; write a comma inside a URL as %2C",
+					usage.Errorf("%s: %v", sinkSetting(required), err))
 			}
 			if path, isFile := strings.CutPrefix(sinks[len(sinks)-1].Name, "file:"); isFile && c.isNodeFile(path) {
-				return nil, cli.WithHint("specify another file, such as /var/log/keycustodian/audit.jsonl",
-					cli.UsageErrorf("%s: cannot write audit records to %s: the path is in the data directory, "+
+				return nil, hints.Wrap("specify another file, such as /var/log/keycustodian/audit.jsonl",
+					usage.Errorf("%s: cannot write audit records to %s: the path is in the data directory, "+
 						"or is used for the device or the seal secret",
 						sinkSetting(required), path))
 			}

@@ -13,7 +13,7 @@ import (
 	"github.com/spf13/cobra"
 	"go.yaml.in/yaml/v3"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/internal/text/textfile"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
@@ -25,7 +25,7 @@ func (c *Config) Load(ctx context.Context, command *cobra.Command, getenv func(s
 	file := map[string]string{}
 	if path != "" {
 		hint := "run nodectl run --help to list the settings; in the file, omit the leading dashes"
-		content, err := cli.ReadFile(ctx, path, MaxFile, hint)
+		content, err := usage.ReadFile(ctx, path, MaxFile, hint)
 		if err != nil {
 			return err
 		}
@@ -33,7 +33,7 @@ func (c *Config) Load(ctx context.Context, command *cobra.Command, getenv func(s
 			if hints.Has(err) {
 				hint = hints.ForError(err)
 			}
-			return cli.WithHint(hint, &cli.UsageError{Cause: fmt.Errorf("%s: %w", path, err)})
+			return hints.Wrap(hint, &usage.Error{Cause: fmt.Errorf("%s: %w", path, err)})
 		}
 		if err := checkNotRelocated(path, file["dir"]); err != nil {
 			return err
@@ -85,16 +85,16 @@ func checkNotRelocated(path, dir string) error {
 	if siblingErr != nil || (dirErr == nil && os.SameFile(siblingInfo, dirInfo)) {
 		return nil
 	}
-	return cli.WithHint(
+	return hints.Wrap(
 		"correct the paths in the file; for a development cluster, run nodectl dev --dir DIR, which corrects them",
-		cli.UsageErrorf(
+		usage.Errorf(
 			"%s appears to have been moved or copied: the data directory %s is next to it, but its dir setting is %s",
 			path, sibling, dir))
 }
 
 // emptySettingError returns the error for an explicitly empty setting, whose default was probably not intended.
 func emptySettingError(name string) error {
-	return cli.WithHint("specify a value, or omit the setting to use its default", cli.UsageErrorf("%s is empty", name))
+	return hints.Wrap("specify a value, or omit the setting to use its default", usage.Errorf("%s is empty", name))
 }
 
 // Parse returns the values in a configuration file by setting name, and does not modify c. The file must be a single

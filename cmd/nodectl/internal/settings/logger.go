@@ -4,8 +4,8 @@ import (
 	"io"
 	"log/slog"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/service"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 )
 
 // Logger returns a logger that writes to w, with the level and format of the configuration.
@@ -17,7 +17,7 @@ func (c *Config) Logger(w io.Writer) (*slog.Logger, error) {
 			return nil, err
 		}
 	default:
-		return nil, cli.UsageErrorf("log-level %.40q must be debug, info, warn or error", c.LogLevel)
+		return nil, usage.Errorf("log-level %.40q must be debug, info, warn or error", c.LogLevel)
 	}
 	options := slog.HandlerOptions{Level: level, ReplaceAttr: resolveManualPaths}
 	switch c.LogFormat {
@@ -26,16 +26,16 @@ func (c *Config) Logger(w io.Writer) (*slog.Logger, error) {
 	case "json":
 		return slog.New(slog.NewJSONHandler(w, &options)), nil
 	}
-	return nil, cli.UsageErrorf("log-format %.40q must be text or json", c.LogFormat)
+	return nil, usage.Errorf("log-format %.40q must be text or json", c.LogFormat)
 }
 
 // resolveManualPaths makes the message and the errors of a log record name the installed pages of the manual.
 func resolveManualPaths(_ []string, attr slog.Attr) slog.Attr {
 	if attr.Key == slog.MessageKey {
-		return slog.String(attr.Key, cli.ResolveManualPaths(attr.Value.String()))
+		return slog.String(attr.Key, usage.ResolveManualPaths(attr.Value.String()))
 	}
 	if err, ok := attr.Value.Any().(error); ok {
-		return slog.String(attr.Key, cli.ResolveManualPaths(err.Error()))
+		return slog.String(attr.Key, usage.ResolveManualPaths(err.Error()))
 	}
 	return attr
 }

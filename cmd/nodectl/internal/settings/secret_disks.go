@@ -9,8 +9,8 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
 
 // storage describes the disks that hold a file.
@@ -94,7 +94,7 @@ func CheckRemovable(what, path string, nodePaths ...string) error {
 	if !isOnSameDisk("/") && !slices.ContainsFunc(nodePaths, isOnSameDisk) {
 		return nil
 	}
-	return cli.WithHint(MountHint,
+	return hints.Wrap(MountHint,
 		fmt.Errorf("cannot store the %s in %s, which is on this machine's own disk", what, secret.RedactPath(path)))
 }
 

@@ -9,9 +9,9 @@ import (
 	"path/filepath"
 	"strings"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
 
 // A SecretFile is the file from which a node obtains a secret at each start.
@@ -176,7 +176,7 @@ func (f SecretFile) runSystemdCreds(ctx context.Context, input []byte, args ...s
 	c.Stdin, c.Stderr = bytes.NewReader(input), &stderr
 	out, err := c.Output()
 	if err != nil {
-		return nil, cli.WithHint("using the TPM requires systemd 250 or later and the TPM libraries "+
+		return nil, hints.Wrap("using the TPM requires systemd 250 or later and the TPM libraries "+
 			"(Debian: tpm2-tools); to run without the TPM, pass --seal-source prompt to nodectl node setup",
 			fmt.Errorf("%s: %w: %s", strings.Join(c.Args, " "), err, strings.TrimSpace(stderr.String())))
 	}

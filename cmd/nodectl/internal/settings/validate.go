@@ -7,9 +7,10 @@ import (
 	"path/filepath"
 	"strings"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
 
 // completeAndValidate computes the defaults of Name, Socket and Device, and returns the configuration's first error.
@@ -17,15 +18,15 @@ func (c *Config) completeAndValidate() error {
 	if c.Name == "" {
 		host, err := os.Hostname()
 		if err != nil {
-			return cli.UsageErrorf("cannot determine the hostname: specify --name")
+			return usage.Errorf("cannot determine the hostname: specify --name")
 		}
-		c.Name = cli.NameFromPath(host)
+		c.Name = usage.NameFromPath(host)
 	}
-	if err := cli.CheckName(c.Name); err != nil {
+	if err := usage.CheckName(c.Name); err != nil {
 		return err
 	}
 	if c.Dir == "" || !filepath.IsAbs(c.Dir) {
-		return cli.UsageErrorf("dir %.80q must be an absolute path", c.Dir)
+		return usage.Errorf("dir %.80q must be an absolute path", c.Dir)
 	}
 	if c.Socket == "" {
 		c.Socket = filepath.Join(c.Dir, "socket")
@@ -38,16 +39,16 @@ func (c *Config) completeAndValidate() error {
 	// sources of its PIN and its SO-PIN (security officer's PIN) in pin-source= and so-pin-source=, so "source="
 	// matches both. The sources fd:N and prompt are refused wherever the node must read a PIN more than once.
 	if c.Scratch == c.Device {
-		return cli.UsageErrorf("scratch must not be the node's own device: " +
+		return usage.Errorf("scratch must not be the node's own device: " +
 			"the scratch device is erased each time DKEK shares are verified")
 	}
 	if strings.Contains(c.Scratch, "source=fd:") || strings.Contains(c.Scratch, "source=prompt") {
-		return cli.UsageErrorf("scratch: PIN sources must be file:PATH or credential:NAME, " +
+		return usage.Errorf("scratch: PIN sources must be file:PATH or credential:NAME, " +
 			"because the PINs are read each time DKEK shares are verified")
 	}
 	if strings.Contains(c.Device, "so-pin-source=fd:") || strings.Contains(c.Device, "so-pin-source=prompt") {
-		return cli.WithHint("omit so-pin-source, and run nodectl device enter so-pin before a ceremony",
-			cli.UsageErrorf("device: so-pin-source must be file:PATH or credential:NAME, "+
+		return hints.Wrap("omit so-pin-source, and run nodectl device enter so-pin before a ceremony",
+			usage.Errorf("device: so-pin-source must be file:PATH or credential:NAME, "+
 				"because the SO-PIN is read more than once"))
 	}
 
@@ -58,7 +59,7 @@ func (c *Config) completeAndValidate() error {
 		return err
 	}
 	if _, err := secret.ParseSource(c.SealSource, "seal-source"); err != nil {
-		return &cli.UsageError{Cause: err}
+		return &usage.Error{Cause: err}
 	}
 	if err := c.validateNetwork(); err != nil {
 		return err
@@ -85,47 +86,47 @@ func (c *Config) validateNetwork() error {
 		}
 		host, port, err := net.SplitHostPort(s.address)
 		if err != nil || strings.ContainsAny(s.address, " \t") {
-			return cli.UsageErrorf("%s %.80q must have the form host:port", s.name, s.address)
+			return usage.Errorf("%s %.80q must have the form host:port", s.name, s.address)
 		}
 		if _, err := net.LookupPort("tcp", port); err != nil {
-			return cli.UsageErrorf("%s %.80q: invalid port %.40s: must be a number up to 65535",
+			return usage.Errorf("%s %.80q: invalid port %.40s: must be a number up to 65535",
 				s.name, s.address, port)
 		}
 		if s.name == "advertise" && isWildcardHost(host) {
-			return cli.UsageErrorf("%s %.80q is a wildcard address, which other nodes cannot connect to: "+
+			return usage.Errorf("%s %.80q is a wildcard address, which other nodes cannot connect to: "+
 				"specify this machine's hostname or IP address",
 				s.name, s.address)
 		}
 	}
 	if c.APIListen != "" && portsConflict(c.Listen, c.APIListen) {
-		return cli.WithHint("choose another port for api-listen, or omit it to serve the API on the listen address",
-			cli.UsageErrorf("api-listen %q and listen %q cannot use the same port", c.APIListen, c.Listen))
+		return hints.Wrap("choose another port for api-listen, or omit it to serve the API on the listen address",
+			usage.Errorf("api-listen %q and listen %q cannot use the same port", c.APIListen, c.Listen))
 	}
 	for _, address := range c.PeerList() {
 		if err := fsm.ValidateAddress(address); err != nil {
-			return cli.UsageErrorf("peers: %v", err)
+			return usage.Errorf("peers: %v", err)
 		}
 	}
 	if host, _, _ := net.SplitHostPort(c.Listen); c.Advertise == "" && isWildcardHost(host) {
-		return cli.UsageErrorf(
+		return usage.Errorf(
 			"listen %q is a wildcard address, which other nodes cannot connect to: specify --advertise HOST:PORT",
 			c.Listen)
 	}
 	if (c.APICert == "") != (c.APICertKey == "") {
-		return cli.UsageErrorf("api-cert and api-cert-key must be set together")
+		return usage.Errorf("api-cert and api-cert-key must be set together")
 	}
 	if c.TransitListen != "" &&
 		(portsConflict(c.Listen, c.TransitListen) || portsConflict(c.APIListen, c.TransitListen)) {
-		return cli.UsageErrorf("transit-listen %q cannot share a port with listen or api-listen", c.TransitListen)
+		return usage.Errorf("transit-listen %q cannot share a port with listen or api-listen", c.TransitListen)
 	}
 	for _, other := range []string{c.Listen, c.APIListen, c.TransitListen} {
 		if portsConflict(other, c.HealthListen) {
-			return cli.UsageErrorf("health-listen %q cannot share a port with listen, api-listen or transit-listen",
+			return usage.Errorf("health-listen %q cannot share a port with listen, api-listen or transit-listen",
 				c.HealthListen)
 		}
 	}
 	if c.TransitListen != "" && c.APICert == "" {
-		return cli.UsageErrorf("transit-listen requires api-cert and api-cert-key, " +
+		return usage.Errorf("transit-listen requires api-cert and api-cert-key, " +
 			"because Vault clients verify the server's TLS certificate")
 	}
 	return nil

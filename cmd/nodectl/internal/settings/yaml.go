@@ -11,8 +11,8 @@ import (
 
 	"go.yaml.in/yaml/v3"
 
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
 	"github.com/keycustodian/keycustodian/internal/secret"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
 
 // UpdateYAML returns the content of a configuration file with the setting's current value. It appends a line, or
@@ -63,7 +63,7 @@ func checkSpacesAroundNames(text []byte) error {
 		return nil
 	}
 	line := 1 + bytes.Count(text[:found[0]], []byte("\n"))
-	return cli.WithHint("type the line again, with ordinary spaces",
+	return hints.Wrap("type the line again, with ordinary spaces",
 		fmt.Errorf("line %d: there is a no-break space (U+00A0) next to the setting's name", line))
 }
 
@@ -75,10 +75,10 @@ func explainYAMLError(text []byte, err error) error {
 	for line := range strings.Lines(string(text)) {
 		number++
 		if !utf8.ValidString(line) {
-			return cli.WithHint("save the file in UTF-8", fmt.Errorf("line %d: invalid UTF-8", number))
+			return hints.Wrap("save the file in UTF-8", fmt.Errorf("line %d: invalid UTF-8", number))
 		}
 		if strings.HasPrefix(strings.TrimLeft(line, " "), "\t") {
-			return cli.WithHint("replace the tabs with spaces",
+			return hints.Wrap("replace the tabs with spaces",
 				fmt.Errorf("line %d: YAML does not allow tabs for indentation", number))
 		}
 		name, value, found := strings.Cut(line, ":")
@@ -88,7 +88,7 @@ func explainYAMLError(text []byte, err error) error {
 		}
 		isUnclosedList := value[0] == '[' && !strings.HasSuffix(value, "]")
 		if strings.ContainsAny(value[:1], "%@`&*!|>") || isUnclosedList {
-			return cli.WithHint(
+			return hints.Wrap(
 				fmt.Sprintf("put the value in quotes: %s: \"VALUE\"", secret.RedactName(strings.TrimSpace(name))),
 				fmt.Errorf("line %d: the value begins with %q, which is a special character in YAML",
 					number, value[:1]))

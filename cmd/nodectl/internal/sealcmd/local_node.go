@@ -1,4 +1,4 @@
-package settings
+package sealcmd
 
 import (
 	"context"
@@ -12,11 +12,13 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 )
 
 // A LocalNode is the configuration of a node on this machine. Its fields are empty if they are unknown.
 type LocalNode struct {
-	Config
+	settings.Config
 	Path string // the absolute path of the configuration file
 }
 
@@ -24,7 +26,7 @@ type LocalNode struct {
 // socket unless the user has specified an address. configFlag is the value of --config. Without that flag, the
 // service's configuration is used, provided that it exists and that the user has not addressed another node.
 func LoadLocalNode(ctx context.Context, a *cli.App, configFlag string) (LocalNode, error) {
-	n := LocalNode{Path: ServiceConfig}
+	n := LocalNode{Path: settings.ServiceConfig}
 	if configFlag != "" {
 		var err error
 		if n.Path, err = filepath.Abs(configFlag); err != nil {
@@ -32,7 +34,7 @@ func LoadLocalNode(ctx context.Context, a *cli.App, configFlag string) (LocalNod
 		}
 	} else if _, err := os.Stat(n.Path); errors.Is(err, fs.ErrNotExist) {
 		// A node in a container is configured by the environment, which the command shares.
-		return LocalNode{Config: Config{SealSource: a.Getenv("KEYCUSTODIAN_SEAL_SOURCE")}}, nil
+		return LocalNode{Config: settings.Config{SealSource: a.Getenv("KEYCUSTODIAN_SEAL_SOURCE")}}, nil
 	}
 	address := a.FlagOrEnv(a.Addr, "NODECTL_ADDR", "")
 	if err := n.Load(ctx, &cobra.Command{}, a.Getenv, n.Path); err != nil {
@@ -47,7 +49,7 @@ func LoadLocalNode(ctx context.Context, a *cli.App, configFlag string) (LocalNod
 		a.Addr = "unix:" + n.Socket
 	case isSocketAt(address, n.Socket):
 	case configFlag != "":
-		return LocalNode{}, cli.UsageErrorf("--addr or NODECTL_ADDR must be the socket of the node in --config, unix:%s",
+		return LocalNode{}, usage.Errorf("--addr or NODECTL_ADDR must be the socket of the node in --config, unix:%s",
 			n.Socket)
 	default:
 		return LocalNode{}, nil

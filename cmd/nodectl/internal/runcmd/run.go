@@ -1,26 +1,23 @@
-// Package daemon implements "nodectl run", which runs a node as a service.
-//
-// Start with [Serve], which manages the life of the process: logging, health probes, systemd notifications and
-// shutdown. [Start] converts the settings and opens the node. With --check, the command instead validates the
-// settings against this machine, without changing anything or opening the device.
-//
-// A node encrypts its secrets on disk under its seal secret. While that secret or the device's PIN is missing, the
-// node is "sealed": it runs, but cannot use keys.
-package daemon
+// Package runcmd implements nodectl run: its flags and help, and the output of --check. Package daemon runs the node.
+package runcmd
 
 import (
+	"context"
 	"fmt"
+	"io"
 
 	"github.com/spf13/cobra"
 	"golang.org/x/sys/unix"
 
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/daemon"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/service"
 	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/settings"
 	"github.com/keycustodian/keycustodian/internal/secret"
 )
 
-// RunCommand returns the "nodectl run" command, which opens the node by calling start.
-func RunCommand(a *cli.App, start Opener) *cobra.Command {
+// Command returns the "nodectl run" command, which opens the node by calling start.
+func Command(a *cli.App, start daemon.Opener) *cobra.Command {
 	var cfg settings.Config
 	var path string
 	var checkOnly bool
@@ -57,7 +54,7 @@ whose Raft log is missing or unusable runs, but is unready: see its status.`,
 				return fmt.Errorf("cannot protect secrets from core dumps: %w; "+
 					"check whether a sandbox blocks that system call", err)
 			}
-			return Serve(c.Context(), a, &cfg, start)
+			return serve(c.Context(), a, &cfg, start)
 		},
 	}
 	c.Flags().StringVar(&path, "config", "", "YAML configuration `FILE`")
@@ -65,4 +62,34 @@ whose Raft log is missing or unusable runs, but is unready: see its status.`,
 		"check the configuration and the files that it refers to, print it, and exit")
 	cfg.RegisterFlags(c)
 	return c
+}
+
+// runCheck implements --check. On success it prints the configuration with its secrets redacted.
+func runCheck(ctx context.Context, a *cli.App, cfg *settings.Config) error {
+	warn := func(format string, args ...any) { a.Infof("warning: "+format, args...) }
+	if err := daemon.Check(ctx, cfg, warn); err != nil {
+		return err
+	}
+	return a.PrintResult(cfg.Redacted(), func(w io.Writer) {
+		for _, s := range cfg.Settings() {
+			cli.Row(w, s.Name+":", cfg.Redacted()[s.Name])
+		}
+	})
+}
+
+// serve runs the node with its log on stderr.
+func serve(ctx context.Context, a *cli.App, cfg *settings.Config, start daemon.Opener) error {
+	service.IgnoreHUPAndPIPE() // SIGHUP needs no action: the node notices changed files by itself
+
+	// logWriter buffers its output if stderr stalls, so that logging does not block the node.
+	logWriter := service.NewLog(a.Err)
+	logger, err := cfg.Logger(logWriter)
+	if err != nil {
+		return err
+	}
+	logWriter.Logger = logger // reports the lines that a full buffer dropped
+	a.Err = logWriter         // printing the final error must not block either
+	defer func() { a.Err = service.NewErrorWriter(logWriter) }()
+
+	return daemon.Serve(ctx, cfg, logger, start)
 }

@@ -1,13 +1,11 @@
-package cli_test
+package usage_test
 
 import (
 	"math/rand/v2"
 	"testing"
 	"time"
 
-	"github.com/spf13/pflag"
-
-	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/cli"
+	"github.com/keycustodian/keycustodian/cmd/nodectl/internal/usage"
 )
 
 func TestParseDuration(t *testing.T) {
@@ -18,33 +16,21 @@ func TestParseDuration(t *testing.T) {
 		"720h": 30 * day, "-1h": -time.Hour, "900ms": 900 * time.Millisecond,
 		" 24h ": day, "15 minutes": 15 * time.Minute,
 	} {
-		if got, err := cli.ParseDuration(text); err != nil || got != want {
+		if got, err := usage.ParseDuration(text); err != nil || got != want {
 			t.Errorf("%q: %v, %v", text, got, err)
 		}
 	}
 	for _, text := range []string{"", " ", "30", "d", "1 month", "1y", "1,5d", "1d-", "--1d", ".d", "1..5d", "99999999w", "1dd", "1M", "6 M", "1M2d"} {
-		if got, err := cli.ParseDuration(text); err == nil {
+		if got, err := usage.ParseDuration(text); err == nil {
 			t.Errorf("%q: taken as %v", text, got)
 		}
 	}
 	random := rand.New(rand.NewPCG(1, 1))
 	for range 1000 { // whatever this program shows can be given to it
 		want := time.Duration(random.Int64N(int64(200 * day)))
-		if got, err := cli.ParseDuration(want.String()); err != nil || got != want {
+		if got, err := usage.ParseDuration(want.String()); err != nil || got != want {
 			t.Fatalf("%v: %v, %v", want, got, err)
 		}
-	}
-}
-
-func TestSecondsVar(t *testing.T) {
-	flags := pflag.NewFlagSet("", pflag.ContinueOnError)
-	var stale time.Duration
-	cli.SecondsVar(flags, &stale, "stale-for", time.Hour, "`DURATION`")
-	if err := flags.Parse([]string{"--stale-for", "900ms"}); err == nil || stale != time.Hour {
-		t.Errorf("900ms: %v, %v", stale, err)
-	}
-	if err := flags.Parse([]string{"--stale-for", "1w"}); err != nil || stale != 168*time.Hour {
-		t.Errorf("1w: %v, %v", stale, err)
 	}
 }
 
@@ -52,12 +38,12 @@ func TestParseRetention(t *testing.T) {
 	for text, want := range map[string]time.Duration{
 		"6min": 6 * time.Minute, "1h30m": 90 * time.Minute, "6m0s": 6 * time.Minute, "1.5d": 36 * time.Hour, "0s": 0,
 	} {
-		if got, err := cli.ParseRetention(text); err != nil || got != want {
+		if got, err := usage.ParseRetention(text); err != nil || got != want {
 			t.Errorf("%q: %v, %v", text, got, err)
 		}
 	}
 	for _, text := range []string{"6m", "+6m", " 6 m", "1.5m", "6M", "1.000d", "1.095 days"} {
-		if got, err := cli.ParseRetention(text); err == nil {
+		if got, err := usage.ParseRetention(text); err == nil {
 			t.Errorf("%q: taken as %v", text, got)
 		}
 	}

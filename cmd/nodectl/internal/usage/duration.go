@@ -1,4 +1,4 @@
-package cli
+package usage
 
 import (
 	"errors"
@@ -9,54 +9,7 @@ import (
 	"strings"
 	"time"
 	"unicode"
-
-	"github.com/spf13/pflag"
 )
-
-// durationFlag is a [pflag.Value] for a duration.
-type durationFlag struct {
-	value        *time.Duration
-	parse        func(string) (time.Duration, error)
-	wholeSeconds bool
-}
-
-// DurationVar defines a flag that accepts durations such as 90s, 36h, 30d, 1w and "2 days".
-func DurationVar(flags *pflag.FlagSet, value *time.Duration, name string, defaultValue time.Duration, help string) {
-	*value = defaultValue
-	flags.Var(durationFlag{value: value, parse: ParseDuration}, name, help)
-}
-
-// SecondsVar is like [DurationVar], but the flag rejects a duration that is not a whole number of seconds.
-func SecondsVar(flags *pflag.FlagSet, value *time.Duration, name string, defaultValue time.Duration, help string) {
-	*value = defaultValue
-	flags.Var(durationFlag{value: value, parse: ParseDuration, wholeSeconds: true}, name, help)
-}
-
-// RetentionVar is like [SecondsVar], but for the time until data is destroyed. See [ParseRetention].
-func RetentionVar(flags *pflag.FlagSet, value *time.Duration, name, help string) {
-	flags.Var(durationFlag{value: value, parse: ParseRetention, wholeSeconds: true}, name, help)
-}
-
-func (d durationFlag) Type() string { return "duration" }
-
-func (d durationFlag) String() string {
-	if d.value == nil {
-		return "0s"
-	}
-	return d.value.String()
-}
-
-func (d durationFlag) Set(text string) error {
-	parsed, err := d.parse(text)
-	if err != nil {
-		return err
-	}
-	if d.wholeSeconds && parsed%time.Second != 0 {
-		return errors.New("must be a whole number of seconds")
-	}
-	*d.value = parsed
-	return nil
-}
 
 var durationUnits = map[string]time.Duration{
 	"ns": time.Nanosecond,
@@ -77,13 +30,13 @@ func ParseDuration(text string) (time.Duration, error) {
 	if parsed, err := time.ParseDuration(text); err == nil {
 		return parsed, nil
 	}
-	const usage = "expected a number and a unit (w, d, h, m or s), such as 30d or 1h30m"
+	const expected = "expected a number and a unit (w, d, h, m or s), such as 30d or 1h30m"
 	rest := strings.ToLower(strings.TrimSpace(text))
 	if rest == "" {
-		return 0, errors.New(usage)
+		return 0, errors.New(expected)
 	}
 	if monthUnitPattern.MatchString(text) {
-		return 0, errors.New("the unit M could mean months or minutes: " + usage)
+		return 0, errors.New("the unit M could mean months or minutes: " + expected)
 	}
 
 	// Each iteration consumes one number and its unit.
@@ -92,7 +45,7 @@ func ParseDuration(text string) (time.Duration, error) {
 		digits := len(rest) - len(strings.TrimLeft(rest, "0123456789."))
 		number, err := strconv.ParseFloat(rest[:digits], 64)
 		if err != nil {
-			return 0, errors.New(usage)
+			return 0, errors.New(expected)
 		}
 		rest = strings.TrimSpace(rest[digits:])
 		end := strings.IndexFunc(rest, func(r rune) bool { return !unicode.IsLetter(r) })
@@ -104,10 +57,10 @@ func ParseDuration(text string) (time.Duration, error) {
 			unit, known = durationUnits[strings.TrimSuffix(rest[:end], "s")] // the unit may be a plural
 		}
 		if end == 0 {
-			return 0, errors.New("the unit is missing: " + usage)
+			return 0, errors.New("the unit is missing: " + expected)
 		}
 		if !known {
-			return 0, fmt.Errorf("unknown unit %.20q: %s", rest[:end], usage)
+			return 0, fmt.Errorf("unknown unit %.20q: %s", rest[:end], expected)
 		}
 		sum += number * float64(unit)
 		rest = strings.TrimSpace(rest[end:])
