@@ -5,7 +5,6 @@ import (
 	"errors"
 	"reflect"
 	"slices"
-	"sync/atomic"
 	"testing"
 	"time"
 
@@ -99,24 +98,6 @@ func (h heartbeatDuring) AppendEntries(_ raft.ServerID, _ raft.ServerAddress, re
 	h.during()
 	response.Success, response.Term = true, request.Term
 	return nil
-}
-
-func TestGuard05ALeaderThatCannotTakeOverHandsOn(t *testing.T) {
-	t.Parallel()
-	onVirtualTime(t, func(t *testing.T) {
-		var broken atomic.Value // the ID of the node that cannot take over
-		cluster, a, b, c := threeNodes(t, func(config *RaftConfig) {
-			id := config.ID
-			config.failTakeover = func() bool { return id == broken.Load() }
-		})
-		broken.Store("b")
-		cluster.isolate(a)
-		cluster.until(func() bool { return !a.IsLeader() })
-		cluster.leader(c) // b may be elected first, but c ends up as the leader
-		if b.IsLeader() {
-			t.Error("a leader that could not take over says that it leads")
-		}
-	})
 }
 
 func TestGuard06OneTransferATermAndOnlyToAPeerThatCaughtUp(t *testing.T) {

@@ -101,23 +101,17 @@ func drainLeaderNotifications(notify <-chan bool, done <-chan struct{}) (isLeade
 // runLeaderTerm performs the takeover, and then waits until ctx is cancelled at the end of this
 // node's leadership.
 //
-// If the takeover fails, it tries to transfer leadership to another member. Raft cannot step down
-// without a successor, so it also retries the takeover after each heartbeat timeout.
+// A failed takeover is retried after each heartbeat timeout. No barrier may follow the one that succeeds, because
+// [leaderTerm.applyTarget] relies on that.
 func (l *Raft) runLeaderTerm(ctx context.Context) {
 	defer l.leaderChanged.Broadcast()
 	defer l.leaderTerm.Store(nil)
 
 	term := l.raft.CurrentTerm()
 	for {
-		tookOver := l.tryTakeOver(ctx, term)
-		if tookOver {
+		if leadership, ok := l.appendAndAwaitBarrier(ctx, term); ok {
+			l.leaderTerm.Store(leadership)
 			break
-		}
-		if l.raft.State() == raft.Leader && l.Err() == nil {
-			if err := l.TransferLeadership(ctx); err != nil {
-				l.config.Logger.Warn("this node can neither take over as leader nor transfer leadership, will retry",
-					"error", err)
-			}
 		}
 		if !wait.Sleep(ctx, l.config.HeartbeatTimeout) {
 			return
@@ -126,19 +120,6 @@ func (l *Raft) runLeaderTerm(ctx context.Context) {
 	l.leaderChanged.Broadcast()
 
 	<-ctx.Done()
-}
-
-// tryTakeOver makes one attempt at the takeover, and reports whether it succeeded. It must not be repeated after a
-// success, since [leaderTerm.applyTarget] relies on there being no barrier after the recorded one.
-func (l *Raft) tryTakeOver(ctx context.Context, term uint64) bool {
-	if l.config.failTakeover != nil && l.config.failTakeover() {
-		return false
-	}
-	leadership, ok := l.appendAndAwaitBarrier(ctx, term)
-	if ok {
-		l.leaderTerm.Store(leadership)
-	}
-	return ok
 }
 
 // appendAndAwaitBarrier appends a barrier entry, and waits until all earlier entries are applied. It
@@ -150,8 +131,7 @@ func (l *Raft) appendAndAwaitBarrier(ctx context.Context, term uint64) (*leaderT
 	appendBarrier := func() raft.Future { return l.raft.Barrier(l.config.RequestTimeout) }
 	if err := waiter.StartAndWait(ctx, &l.futureGate, appendBarrier); err != nil {
 		if ctx.Err() == nil {
-			l.config.Logger.Warn("this node was elected leader, but failed to apply its pending Raft log entries; "+
-				"it will transfer leadership or retry",
+			l.config.Logger.Warn("this node was elected leader, but failed to apply its pending Raft log entries; will retry",
 				"error", err)
 		}
 		return nil, false

@@ -200,7 +200,7 @@ func (c *RaftConfig) prepareStores(stores *raftStores) (*AppliedIndexFile, uint6
 // l.restoreGuard must already be set. l.raft is not set until later.
 func (l *Raft) initComponents(alignedLog *snapshotAlignedLog) {
 	c := &l.config
-	l.Router = NewRouter(l, c.ID, c.Peers, c.HeartbeatTimeout, c.LeaderWaitTimeout, c.RequestTimeout)
+	l.Router = NewRouter(l, c.ID, c.Peers, c.HeartbeatTimeout, c.leaderWaitTimeout(), c.RequestTimeout)
 	l.Router.currentTerm = func() uint64 { return l.raft.CurrentTerm() }
 	l.batcher.apply = l.submitToRaft
 	l.fsm = &fsmAdapter{

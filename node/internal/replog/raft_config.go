@@ -54,9 +54,6 @@ type RaftConfig struct {
 	// It must not modify or retain its argument. If Stamp is nil, commands are appended unchanged.
 	Stamp func(command []byte, now time.Time) ([]byte, error)
 
-	// failTakeover, which only tests set, is called before each attempt at a takeover, and returns true to fail it.
-	failTakeover func() bool
-
 	// BeforeStart, if not nil, is called with the last index in the log or its snapshot. Raft has not
 	// started yet, so this process has neither voted nor acknowledged an entry. If BeforeStart
 	// returns an error, so does [OpenRaft].
@@ -95,14 +92,6 @@ type RaftConfig struct {
 	// start an election without waiting for HeartbeatTimeout.
 	ExitDetector peerExitDetector
 
-	// LeaderLeaseTimeout is how long a leader remains the leader without contact with a quorum. It
-	// must not exceed HeartbeatTimeout. The default is four fifths of HeartbeatTimeout.
-	LeaderLeaseTimeout time.Duration
-
-	// LeaderWaitTimeout is the longest time that a request waits for a leader. The default is four
-	// times HeartbeatTimeout.
-	LeaderWaitTimeout time.Duration
-
 	// RequestTimeout limits a request whose context has no deadline. Regardless of any deadline, it also
 	// limits the wait to enqueue an entry in Raft. For the default, see [DefaultRequestTimeout].
 	RequestTimeout time.Duration
@@ -121,12 +110,13 @@ type RaftConfig struct {
 	TrailingLogs uint64
 }
 
+// leaderWaitTimeout returns the longest time that a request waits for a leader.
+func (c *RaftConfig) leaderWaitTimeout() time.Duration { return 4 * c.HeartbeatTimeout }
+
 // setDefaultsAndValidate replaces zero values with their defaults, and returns an error if the
 // resulting configuration is invalid.
 func (c *RaftConfig) setDefaultsAndValidate() error {
 	setDefault(&c.HeartbeatTimeout, DefaultHeartbeatTimeout)
-	setDefault(&c.LeaderLeaseTimeout, c.HeartbeatTimeout*4/5)
-	setDefault(&c.LeaderWaitTimeout, 4*c.HeartbeatTimeout)
 	setDefault(&c.RequestTimeout, DefaultRequestTimeout(c.HeartbeatTimeout))
 	setDefault(&c.SnapshotInterval, 30*time.Second)
 	setDefault(&c.TrailingLogs, minTrailingLogs)
@@ -139,9 +129,6 @@ func (c *RaftConfig) setDefaultsAndValidate() error {
 		return errors.New("internal error: ID, Machine and Transport are required")
 	case c.TrailingLogs < minTrailingLogs:
 		return fmt.Errorf("TrailingLogs is %d, but must be at least %d", c.TrailingLogs, minTrailingLogs)
-	case c.LeaderLeaseTimeout > c.HeartbeatTimeout:
-		return fmt.Errorf("the Lease timeout (%v) must not exceed the Heartbeat timeout (%v)",
-			c.LeaderLeaseTimeout, c.HeartbeatTimeout)
 	}
 	return validateAdvertiseAddress(string(c.Transport.LocalAddr()))
 }
@@ -191,7 +178,7 @@ func (c *RaftConfig) hashicorpConfig(logger hclog.Logger, notify chan<- bool) *r
 	conf.NotifyCh = notify
 	conf.HeartbeatTimeout = c.HeartbeatTimeout
 	conf.ElectionTimeout = c.HeartbeatTimeout
-	conf.LeaderLeaseTimeout = c.LeaderLeaseTimeout
+	conf.LeaderLeaseTimeout = c.HeartbeatTimeout * 4 / 5
 
 	// Send up to 64 entries in one request. BatchApplyCh makes Raft also buffer that many commands, so
 	// that commandBatcher can submit a batch without waiting for Raft to receive each command.

@@ -78,7 +78,7 @@ func (g *restoreGuard) checkVoterRestored(id raft.ServerID, addr raft.ServerAddr
 	if !g.isPending() {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), g.log.config.LeaderWaitTimeout)
+	ctx, cancel := context.WithTimeout(context.Background(), g.log.config.leaderWaitTimeout())
 	defer cancel()
 	voterEnd, err := g.log.config.FetchLogEnd(ctx, Peer{ID: string(id), Addr: string(addr)})
 	if err != nil {
