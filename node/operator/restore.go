@@ -95,7 +95,7 @@ func (op *Operator) PlanRestore(ctx context.Context, q Restore) (*Plan, error) {
 			From: q.From, Trust: q.Trust, Stolen: q.Stolen, Base: q.Base, Reinstate: q.Reinstate,
 			AcceptLoss: q.AcceptLoss, Lost: q.Lost, Reviewed: q.ReviewLost,
 		},
-		Nodes: q.Nodes, Lost: q.Lost, ReviewLost: q.ReviewLost, DKEK: (*draft.DKEKSource)(q.DKEK),
+		Nodes: q.Nodes, DKEK: (*draft.DKEKSource)(q.DKEK),
 		Threshold: q.Threshold, Reason: q.Reason, NotLost: q.NotLost, Expires: q.Expires,
 		NewCluster: (*draft.NewCluster)(q.NewCluster),
 	}))

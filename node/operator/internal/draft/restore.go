@@ -31,15 +31,14 @@ import (
 
 // A Restore is the request for [Drafter.PlanRestore]. The fields are documented in package operator.
 type Restore struct {
-	Options     restore.Options
-	Nodes, Lost []string
-	ReviewLost  bool
-	DKEK        *DKEKSource
-	Threshold   int
-	Reason      string
-	NotLost     []string
-	Expires     time.Duration
-	NewCluster  *NewCluster
+	Options    restore.Options
+	Nodes      []string
+	DKEK       *DKEKSource
+	Threshold  int
+	Reason     string
+	NotLost    []string
+	Expires    time.Duration
+	NewCluster *NewCluster
 }
 
 // A restorer holds the working state of one call of [Drafter.PlanRestore].
@@ -305,7 +304,7 @@ func (r *restorer) hasRequestedNodes(p *engine.ReviewedPlan) bool {
 
 // isGivenUp reports whether the request names m as lost or stolen.
 func (r *restorer) isGivenUp(m api.Endpoint) bool {
-	names := slices.Concat(r.Lost, r.Options.Stolen)
+	names := slices.Concat(r.Options.Lost, r.Options.Stolen)
 	return slices.Contains(names, m.Name) || slices.Contains(names, m.ID)
 }
 

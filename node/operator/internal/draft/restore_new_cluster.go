@@ -148,9 +148,10 @@ func (r *restorer) followOperatorChanges(ctx context.Context) error {
 	return nil
 }
 
-// checkOnlyKeysAreLost returns an error if r.Lost names anything but key versions, and keys that have an approval rule.
+// checkOnlyKeysAreLost returns an error if r.Options.Lost names anything but key versions, and keys that have an
+// approval rule.
 func (r *restorer) checkOnlyKeysAreLost() error {
-	for _, name := range r.Lost {
+	for _, name := range r.Options.Lost {
 		if !strings.Contains(name, "@") && r.evidence.Merged.Rule(name) == nil {
 			return session.Invalidf("cannot give up %.80q: it is neither a key version nor a key with an approval "+
 				"rule, and a new cluster gives up no member of the original", name)
@@ -221,7 +222,7 @@ func (r *restorer) addNewClusterSteps(d *engine.Draft, threshold int) error {
 	for record := range state.NewestRules() {
 		old := merged.Rule(record.Name)
 		// A script that accepts the loss of later changes has not decided to replace any approvers.
-		isAccepted := r.Options.AcceptLoss && (r.Options.Reviewed || slices.Contains(r.Lost, record.Name))
+		isAccepted := r.Options.AcceptLoss && (r.Options.Reviewed || slices.Contains(r.Options.Lost, record.Name))
 		if hasAddedApprover(old.Rule, record.Rule) && !isAccepted {
 			return session.NewBlocked(session.GuardObstacle,
 				"set up the nodes with operators of those names; to make all operators its approvers instead, "+

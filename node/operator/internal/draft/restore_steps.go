@@ -192,7 +192,7 @@ func (r *restorer) addLostMembers() error {
 	for m := range r.evidence.Merged.RemovedMembers() {
 		gone = append(gone, api.Endpoint{ID: m.ID.String(), Name: m.Name})
 	}
-	for _, name := range r.Lost {
+	for _, name := range r.Options.Lost {
 		if strings.Contains(name, "@") {
 			continue // a key version: see [restore.Options]
 		}
@@ -214,7 +214,7 @@ func (r *restorer) addLostMembers() error {
 		}
 		r.members = append(r.members, m)
 	}
-	if len(unnamed) > 0 && !r.ReviewLost {
+	if len(unnamed) > 0 && !r.Options.Reviewed {
 		return session.NewBlocked(session.GuardObstacle, "start those members, or name each with --lost",
 			errors.New("the restore would give up members that do not respond: "+describe.MemberNames(unnamed)))
 	}
