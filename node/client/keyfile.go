@@ -13,6 +13,7 @@ import (
 	"fmt"
 	"strings"
 
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/textfile"
 )
 
@@ -62,8 +63,7 @@ func ParseKey(content []byte) (crypto.Signer, error) {
 	case *rsa.PrivateKey:
 		what = "RSA"
 	}
-	return nil, fmt.Errorf(
-		"client: an authentication key must be Ed25519 or ECDSA P-256, not %s: generate one with nodectl client new",
+	return nil, cause.AuthKeyUnsupported.New("client: an authentication key must be Ed25519 or ECDSA P-256, not %s",
 		what)
 }
 

@@ -8,8 +8,10 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/clusterfile"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
 
 // This file maintains the list of members that a client trusts. A refresh polls the nodes for their lists. Since one
@@ -246,6 +248,5 @@ func stillPinnedWarning(p Pins, list api.Cluster) error {
 		return nil
 	}
 	return fmt.Errorf("still trusting these node keys, because too few known members confirm their removal: %s; "+
-		"if they were removed, run nodectl cluster refresh",
-		strings.Join(names, ", "))
+		"if they were removed, %s", strings.Join(names, ", "), hints.For(cause.ClusterFileOutdated))
 }

@@ -3,10 +3,10 @@ package operator
 import (
 	"bytes"
 	"context"
-	"errors"
 	"fmt"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/operator/internal/review"
@@ -39,8 +39,8 @@ func (op *Operator) ReviewRecovery(statement []byte) (*RecoveryReview, error) {
 	}
 	// Nodes still apply such a statement from their logs, so a malicious member could use its signatures.
 	if terms.LogKey == "" {
-		return nil, hints.Wrap("run nodectl cluster restore instead",
-			errors.New("the plan is for a recovery, restore or resume of an older release, and cannot be signed"))
+		return nil, cause.OldRecoveryPlan.New(
+			"the plan is for a recovery, restore or resume of an older release, and cannot be signed")
 	}
 	summary := api.OneLine(review.DescribeLogKeyUse(terms))
 	return &RecoveryReview{Terms: terms, Summary: summary, reviewed: bytes.Clone(statement)}, nil

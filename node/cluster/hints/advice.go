@@ -23,6 +23,12 @@ var advice = join(
 	stateAdvice,
 
 	operatorAdvice,
+	approvalAdvice,
+	planAdvice,
+	rekeyAdvice,
+	escrowAdvice,
+	backupAdvice,
+	restoreAdvice,
 
 	requestAdvice,
 	statusAdvice,

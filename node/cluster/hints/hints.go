@@ -16,13 +16,16 @@ func Default(code api.Code) string { return For(byCode[code]) }
 // deleting all the directories would destroy the DKEK.
 const KeepDataDir = " (keep the old directory, which may hold a share of the DKEK)"
 
-// SocketCommand returns the start of a nodectl command that connects to a node's local socket. For an embedded node,
-// the path is a placeholder, because the host program chooses it.
-func SocketCommand(embedded bool) string {
+// SocketCommand returns the start of a nodectl command that connects to a node's local socket.
+func SocketCommand(embedded bool) string { return For(cause.SocketRequired, SocketPath(embedded)) }
+
+// SocketPath returns the path of a node's local socket. For an embedded node, the path is a placeholder, because the
+// host program chooses it.
+func SocketPath(embedded bool) string {
 	if embedded {
-		return For(cause.SocketRequired, "SOCKET")
+		return "SOCKET"
 	}
-	return For(cause.SocketRequired, "/run/keycustodian/socket")
+	return "/run/keycustodian/socket"
 }
 
 var byCode = map[api.Code]cause.Kind{

@@ -20,6 +20,7 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/system/userfile"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -121,20 +122,17 @@ const maxLineEnds = 16
 func readStatement(name string, file io.Reader, header *bytes.Buffer) (fsm.BackupStatement, error) {
 	statement, err := fsm.PeekBackup(io.TeeReader(file, header))
 	if err != nil {
-		err = hints.Wrap("if the file is compressed or encrypted, unpack it first; "+
-			"if it is a database's snapshot, run nodectl cluster backup extract; otherwise use another backup",
-			fmt.Errorf("%s: %w", name, err))
+		err = cause.NotABackup.New("%s: %w", name, err)
 	}
 	return statement, err
 }
 
 func withBackupHint(err error) error {
 	if errors.Is(err, fsm.ErrUnknownKind) {
-		return hints.Wrap("read the backup with the version of nodectl that wrote it, or a later one", err)
+		return hints.Wrap("read the backup with the release that wrote it, or a later one", err)
 	}
 	if errors.Is(err, fsm.ErrUnsignedBackup) {
-		return hints.Wrap("an unsigned backup can only be used in a restore: "+
-			"run nodectl cluster restore --trust FILE", err)
+		return cause.BackupUnsigned.Wrap(err)
 	}
 	if !errors.Is(err, fsm.ErrBackup) {
 		return err
@@ -194,10 +192,9 @@ func CheckOrigin(b *fsm.BackupSummary, known *client.ClusterFile) (OriginChecks,
 	switch last := b.Sets[len(b.Sets)-1].Number; {
 	case last < pinned.Number:
 		c.Older = true
-		c.Unchecked = append(c.Unchecked, fmt.Sprintf("whether the backup's operators were yours: "+
-			"its latest operator set is %d, but the cluster file records only set %d; "+
-			"nodectl cluster restore performs this check",
-			last, pinned.Number))
+		c.Unchecked = append(c.Unchecked,
+			fmt.Sprintf("whether the backup's operators were yours: its latest operator set is %d, "+
+				"but the cluster file records only set %d; %s", last, pinned.Number, hints.For(cause.BackupOfOlderSet)))
 	case b.HasSet(pinned):
 		c.Checked = append(c.Checked, fmt.Sprintf(
 			"the backup's operator set %d matches the cluster file", pinned.Number))
@@ -220,11 +217,8 @@ func (c OriginChecks) Err() error {
 	if !c.Older || !c.UnknownSigner {
 		return nil
 	}
-	return hints.Wrap("inspect the backup with a cluster file from the same period, "+
-		"or compare the fingerprints with your own records; "+
-		"nodectl cluster restore verifies the operators automatically",
-		errors.New("the cluster file confirms neither the backup's operators nor its signing key: "+
-			"either both have changed since the backup, or the backup is forged"))
+	return cause.BackupUnconfirmed.New("the cluster file confirms neither the backup's operators nor its " +
+		"signing key: either both have changed since the backup, or the backup is forged")
 }
 
 // RequiredKCV returns the key check value (KCV) of the DKEK that can unwrap all keys in a backup, or "" if the backup

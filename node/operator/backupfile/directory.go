@@ -14,6 +14,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/system/filescan"
 	"github.com/keycustodian/keycustodian/internal/system/userfile"
 	"github.com/keycustodian/keycustodian/internal/text/words"
@@ -152,9 +153,8 @@ func SelectNewest(ctx context.Context, out Reporter, path string, q Query) (stri
 		choices = append(choices, files[i])
 	}
 	if len(choices) > 1 {
-		return "", hints.Wrap("specify one of these files; nodectl cluster backup inspect shows what each contains",
-			fmt.Errorf(
-				"%s contains backups of several clusters, or of diverged copies of one cluster: %v", path, choices))
+		return "", cause.BackupsAmbiguous.New(
+			"%s contains backups of several clusters, or of diverged copies of one cluster: %v", path, choices)
 	}
 
 	if i := slices.IndexFunc(outside, chosen.mayPrecede); i >= 0 {

@@ -12,9 +12,11 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
 
 // RouteActivity returns a progress message for a pending request to the named API route.
@@ -51,7 +53,7 @@ func ResponseNotes(response client.Answer, inCluster bool) (notes []string) {
 			what = "the cluster has completed this step of the ceremony"
 		}
 		notes = append(notes, what+", but a required audit sink is failing: "+
-			"the audit record will be delivered when the sink recovers; run nodectl cluster diagnose to find the cause")
+			"the audit record will be delivered when the sink recovers; "+hints.For(cause.RecordUndelivered))
 	}
 	return notes
 }

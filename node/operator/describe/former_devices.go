@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
@@ -48,8 +49,7 @@ func RemovedMemberDevices(ctx context.Context, c *client.Client, m api.Endpoint)
 	}
 	advice := KeepDevicesAdvice(ctx, c)
 	if advice == "" {
-		advice = "wipe or destroy it; if it is a card or token, " +
-			"first save the keys, certificates and data that you need (nodectl device objects)"
+		advice = hints.For(cause.DeviceMayHoldDKEK)
 	}
 	return []string{"unless the device of " + m.Name + " is blank, it still contains the DKEK: " + advice}
 }

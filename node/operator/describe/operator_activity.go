@@ -7,9 +7,11 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
 
 // maxListedPerKind is the limit that [OperatorRemovalEffects] passes to [ActivityItems] for each operator.
@@ -41,7 +43,8 @@ func ActivityItems(activity api.Made, limit int) (items []ActivityItem) {
 	}
 	// Count the deletions beyond limit, and those that the node omitted from its response (MoreDeletions).
 	if more := len(activity.Deletions) - len(listed) + activity.MoreDeletions; more > 0 {
-		items = append(items, ActivityItem{"deletion", fmt.Sprintf("of %d more", more), "see nodectl key list"})
+		items = append(items,
+			ActivityItem{"deletion", fmt.Sprintf("of %d more", more), hints.For(cause.DeletionsOmitted)})
 	}
 	for _, m := range activity.Members {
 		items = append(items, ActivityItem{"member", m.Name, fmt.Sprintf("joined by a token of %v", m.Token)})
@@ -65,7 +68,7 @@ func changeItems(activity api.Made, limit int) (items []ActivityItem) {
 	}
 	for _, kind := range slices.Sorted(maps.Keys(counts)) {
 		if more := max(counts[kind]-limit, 0) + activity.MoreChanges[kind]; more > 0 {
-			items = append(items, ActivityItem{kind, fmt.Sprintf("and %d more", more), "see nodectl audit"})
+			items = append(items, ActivityItem{kind, fmt.Sprintf("and %d more", more), hints.For(cause.ChangesOmitted)})
 		}
 	}
 	return items
@@ -77,13 +80,12 @@ func ActivityGaps(activity api.Made) (notes []string) {
 	if activity.NotKnown > 0 {
 		notes = append(notes, words.Count(activity.NotKnown, "older client, join token or deletion does",
 			"older clients, join tokens or deletions do")+
-			" not have a recorded author: check nodectl client list, nodectl cluster token list and nodectl key list")
+			" not have a recorded author: "+hints.For(cause.AuthorsUnrecorded))
 	}
 	if activity.ChangesSince != nil {
 		notes = append(notes,
 			"for the period before "+words.Time(*activity.ChangesSince)+", only clients, join tokens, "+
-				"deletions, members and schedules are listed: "+
-				"look for other changes with nodectl audit --actor NAME")
+				"deletions, members and schedules are listed: "+hints.For(cause.ChangesUnrecorded))
 	}
 	return notes
 }
@@ -115,8 +117,7 @@ func OperatorRemovalEffects(
 		var err error
 		if activity, err = c.OperatorMade(ctx, api.MadeQuery{Operator: operator}); err != nil {
 			return append(rows, [2]string{"note",
-				"cannot list what the operator created or changed: check clients, join tokens and pending deletions " +
-					"with nodectl client list, nodectl cluster token list and nodectl key list"})
+				"cannot list what the operator created or changed: " + hints.For(cause.ActivityUnknown)})
 		}
 		activity.Clients = slices.DeleteFunc(activity.Clients, isRemoved)
 		for i, item := range ActivityItems(activity, maxListedPerKind) {

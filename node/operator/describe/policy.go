@@ -6,14 +6,15 @@ import (
 	"strings"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
 
 // SingleApprovalWarning is the warning for a cluster that has dual control and needs only one approval.
-const SingleApprovalWarning = "one operator can still act alone under dual control, " +
-	"because only one approval is required: once there are several operators, " +
-	"run nodectl operator policy --approvals 2"
+var SingleApprovalWarning = "one operator can still act alone under dual control, " +
+	"because only one approval is required: " + hints.For(cause.SingleApproval)
 
 // Policy describes a cluster's policy in one line.
 func Policy(p api.Policy) string {

@@ -7,8 +7,10 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/cluster/safety"
 )
 
@@ -63,8 +65,8 @@ func keepOldDeviceWarnings(ctx context.Context, c *client.Client, classes []api.
 	if len(versions) == 0 {
 		return nil
 	}
-	return []string{"no other node's device can hold " + api.OneLine(strings.Join(versions, ", ")) +
-		": keep the old device until you have moved their data to new versions (nodectl key rotate NAME)"}
+	return []string{"no other node's device can hold " + api.OneLine(strings.Join(versions, ", ")) + ": " +
+		hints.For(cause.VersionsStranded)}
 }
 
 // retainedShareWarnings returns a warning for each operator in set who is not in next but has an escrow share.

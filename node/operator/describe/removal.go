@@ -7,8 +7,10 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
 
 // Removing an operator or a client can make a key unusable in two ways: its approval rule may be left with too few
@@ -98,16 +100,15 @@ func ApproverRemovalWarnings(ctx context.Context, c *client.Client, removed stri
 		switch left := activeApproverCount(wire); {
 		case left < rule.Approvals:
 			warnings = append(warnings, fmt.Sprintf("key %s requires approval by %s, "+
-				"but too few approvers remain to use it or change its rule: "+
-				"add the removed approvers again with the same keys, "+
-				"using nodectl client add --role approver", wire.Key, rule))
+				"but too few approvers remain to use it or change its rule: %s",
+				wire.Key, rule, hints.For(cause.ApproversLost)))
 		case left == rule.Approvals:
-			warnings = append(warnings, fmt.Sprintf("key %s requires approval by %s, "+
-				"so every remaining approver must now approve: replace %s in its rule (nodectl key rule set)",
-				wire.Key, rule, name))
+			warnings = append(warnings,
+				fmt.Sprintf("key %s requires approval by %s, so every remaining approver must now approve: %s",
+					wire.Key, rule, hints.For(cause.ApproversAllNeeded, name)))
 		default:
-			warnings = append(warnings, fmt.Sprintf("the approval rule of key %s still lists %s: "+
-				"remove that approver (nodectl key rule set)", wire.Key, name))
+			warnings = append(warnings, fmt.Sprintf("the approval rule of key %s still lists %s: %s",
+				wire.Key, name, hints.For(cause.ApproverStillListed)))
 		}
 	}
 	return warnings
@@ -127,17 +128,17 @@ func approverShortageWarnings(rules []api.KeyRule, operators []fsm.Operator) (wa
 		switch left := len(active); {
 		case left < rule.Approvals:
 			warnings = append(warnings,
-				fmt.Sprintf("key %s requires approval by %s, and cannot be used after this change: "+
-					"change its rule first (nodectl key rule set)", wire.Key, rule))
+				fmt.Sprintf("key %s requires approval by %s, and cannot be used after this change: %s", wire.Key, rule,
+					hints.For(cause.ChangeLocksKey)))
 		case rule.Spare(active, set) < 0: // one too few, because the requester's own approval does not count
 			warnings = append(warnings,
-				fmt.Sprintf("key %s requires approval by %s, and after this change no operator can use it or change "+
-					"its rule: change its rule first (nodectl key rule set)", wire.Key, rule))
+				fmt.Sprintf("key %s requires approval by %s, "+
+					"and after this change no operator can use it or change its rule: %s", wire.Key, rule,
+					hints.For(cause.ChangeLocksKey)))
 		case left == rule.Approvals && left < activeApproverCount(wire):
 			warnings = append(warnings, fmt.Sprintf("key %s requires approval by %s, "+
 				"so after this change every remaining approver must approve: if one loses their private key, "+
-				"nobody can use this key or change its rule. Add more approvers (nodectl key rule set)",
-				wire.Key, rule))
+				"nobody can use this key or change its rule. %s", wire.Key, rule, hints.For(cause.ChangeLeavesNoSpare)))
 		}
 	}
 	return warnings
@@ -177,17 +178,17 @@ func RestrictedKeyWarnings(ctx context.Context, c *client.Client, name, fingerpr
 	listFirst := func(keys []string) string { return strings.Join(keys[:min(len(keys), maxKeysInWarning)], ", ") }
 	if locked != nil {
 		warnings = append(warnings,
-			fmt.Sprintf("without %s nobody can use key %s until operators allow another client: "+
-				"run nodectl key set NAME --client CLIENT", name, listFirst(locked)))
+			fmt.Sprintf("without %s nobody can use key %s until operators allow another client: %s", name,
+				listFirst(locked), hints.For(cause.KeyWithoutClient)))
 	}
 	if shared != nil {
 		warnings = append(warnings,
-			fmt.Sprintf("%s is still listed as a client of key %s: run nodectl key set NAME --remove-client %s",
-				name, listFirst(shared), fingerprint))
+			fmt.Sprintf("%s is still listed as a client of key %s: %s", name, listFirst(shared),
+				hints.For(cause.ClientStillListed, fingerprint)))
 	}
 	if page.Next != "" || max(len(locked), len(shared)) > maxKeysInWarning {
-		warnings = append(warnings, fmt.Sprintf(
-			"more keys list %s as a client: run nodectl key list --client %s", name, fingerprint))
+		warnings = append(warnings,
+			fmt.Sprintf("more keys list %s as a client: %s", name, hints.For(cause.ClientKeysOmitted, fingerprint)))
 	}
 	return warnings
 }

@@ -5,8 +5,10 @@ import (
 	"fmt"
 	"strings"
 
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/phrase"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/cluster/safety"
 )
 
@@ -59,7 +61,7 @@ func CeremonyDetail(c api.Ceremony) string {
 	case voidByRecovery:
 		return "cancelled by a recovery of the cluster"
 	case voidByRemoval:
-		return "a holder of the new shares was removed before they were verified; run nodectl cluster change --reshare"
+		return "a holder of the new shares was removed before they were verified; " + hints.For(cause.NewHolderRemoved)
 	}
 	var needed, current uint64
 	if _, err := fmt.Sscanf(c.Detail, voidByNewEpoch, &needed, &current); err == nil {

@@ -18,6 +18,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/dkek/escrow"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/system/filescan"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
@@ -71,7 +72,7 @@ func Parse(path string, content []byte) (File, error) {
 		}
 		return File{parsed, path, decoded}, nil
 	}
-	hint := "specify an escrow file that nodectl dkek escrow wrote; " + plainFileHint
+	hint := hints.For(cause.NotAnEscrowFile) + "; " + plainFileHint
 	if errors.Is(err, dkek.Damaged) || errors.Is(err, dkek.Truncated) {
 		hint = "use another copy of the file; if there is none, use other people's escrow files"
 	}

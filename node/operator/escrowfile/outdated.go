@@ -6,6 +6,8 @@ import (
 	"path/filepath"
 	"slices"
 
+	"github.com/keycustodian/keycustodian/internal/cause"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/operator/backupfile"
 )
 
@@ -58,9 +60,8 @@ func (f File) OutdatedWarning(
 			"but files from different sets cannot be combined, "+
 			"so everyone must use the same set in a recovery", newest, f.Path)
 	} else if successor != "" {
-		return fmt.Sprintf("%s may be outdated: your cluster files show that its cluster was rebuilt; "+
-			"compare its key check value (KCV) with the output of nodectl dkek status; if they differ, "+
-			"you need a newer escrow file", f.Path)
+		return fmt.Sprintf("%s may be outdated: your cluster files show that its cluster was rebuilt; %s", f.Path,
+			hints.For(cause.EscrowMayBeOutdated))
 	}
 	return ""
 }

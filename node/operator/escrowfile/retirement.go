@@ -9,8 +9,10 @@ import (
 	"filippo.io/age"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/cluster/safety"
 )
 
@@ -102,8 +104,6 @@ func RetirementAdvice(dir string, d api.DKEK, offsite *api.Offsite) []string {
 			destroy += entry
 		}
 	}
-	// identification ends a format whose arguments are a KCV, which it prints a second time, and a list of files.
-	const identification = `nodectl dkek check prints "KCV %[1]s" for those escrow files%s`
 	offsiteAdvice, when := OffsiteAdvice, "then"
 	if offsite != nil && offsite.MayNeedFormerDKEK {
 		offsiteAdvice, when = offsiteWarning, "only after each off-site location has a backup under the new DKEK,"
@@ -114,9 +114,10 @@ func RetirementAdvice(dir string, d api.DKEK, offsite *api.Offsite) []string {
 			"also keep them for as long as another cluster uses the former DKEK " +
 			"(the original cluster does after a rehearsal)",
 		caution + ": keep the files if you need such a key",
-		fmt.Sprintf(
-			when+" destroy the escrow and share files of the DKEK %s, "+
-				"which can still decrypt the keys in old backups: "+identification, d.Rekey.FormerKCV, destroy),
-		fmt.Sprintf("keep the files of the current DKEK %s, whatever their names: "+identification, d.KCV, keep),
+		fmt.Sprintf("%s destroy the escrow and share files of the DKEK %s, "+
+			"which can still decrypt the keys in old backups: %s%s",
+			when, d.Rekey.FormerKCV, hints.For(cause.EscrowOfDKEK, d.Rekey.FormerKCV), destroy),
+		fmt.Sprintf("keep the files of the current DKEK %s, whatever their names: %s%s",
+			d.KCV, hints.For(cause.EscrowOfDKEK, d.KCV), keep),
 	}
 }

@@ -8,6 +8,7 @@ import (
 	"filippo.io/age"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/operator/backupfile"
 )
@@ -94,8 +95,8 @@ func Select(logf func(format string, args ...any), dir string, preferences ...Pr
 	// List sorts the newest file first, so files[0] is the choice.
 	related := relatedClusters(all, files[0].clusterID())
 	if i := slices.IndexFunc(files, func(f File) bool { return !related[f.clusterID()] }); i >= 0 {
-		return File{}, hints.Wrap("specify the file to use; nodectl dkek check shows the cluster of each",
-			fmt.Errorf("%s has escrow files of several clusters, such as %v and %v", dir, files[0], files[i]))
+		return File{}, cause.EscrowsAmbiguous.New("%s has escrow files of several clusters, such as %v and %v",
+			dir, files[0], files[i])
 	}
 	logf("using the escrow file %v", files[0])
 	return files[0], nil

@@ -17,6 +17,7 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
@@ -35,8 +36,7 @@ func (im *importer) importFormerDevices(ctx context.Context, unrestricted *fsm.V
 	hasFormerDKEK := im.backup.IsFormer(im.clusterKCV)
 	if hasFormerDKEK {
 		im.warn("this cluster uses the DKEK %v, which the former cluster was replacing. If that DKEK was stolen, "+
-			"every key here is at risk, including new ones: first run nodectl cluster change --rekey, then rotate the keys",
-			im.clusterKCV)
+			"every key here is at risk, including new ones: %s", im.clusterKCV, hints.For(cause.ImportDKEKExposed))
 	}
 
 	ownLosses := map[string]*fsm.FormerDevice{} // by serial number
@@ -75,9 +75,8 @@ func (im *importer) importFormerDevices(ctx context.Context, unrestricted *fsm.V
 				"%swipe it, or see docs/repair/stolen.md", name, deviceKCV, hints.BeforeWiping(d.Kind, d.OnlyCopies))
 			continue
 		case !isOwnLoss: // the later backup may be forged
-			im.warn("device %s is lost according to a later backup (%s): if that is true, run nodectl device retire "+
-				"%s --lost --kcv %v --reason REASON, and see docs/repair/stolen.md",
-				name, d.Lost, words.ShellQuote(d.Serial), deviceKCV)
+			im.warn("device %s is lost according to a later backup (%s): %s", name, d.Lost,
+				hints.For(cause.LossInLaterBackup, words.ShellQuote(d.Serial), deviceKCV))
 			continue
 		case deviceKCV == im.clusterKCV:
 			im.warn("device %s is lost and contains this cluster's DKEK (%s): "+
@@ -150,7 +149,7 @@ func (im *importer) noteExposure(name string, v *fsm.Version, target api.KeyVers
 	} else if im.backup.IsOlder(v) {
 		// Only the backup marks the version as older, for example because the target could not yet record that
 		// when the version was imported.
-		im.addNote(name, v.N, "a former DKEK can decrypt this key from an old backup, although "+
-			"nodectl key list --older does not list it: if that DKEK was stolen, rotate the key")
+		im.addNote(name, v.N, "a former DKEK can decrypt this key from an old backup, %s",
+			hints.For(cause.ImportOlderUnmarked))
 	}
 }

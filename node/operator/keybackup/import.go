@@ -28,8 +28,10 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
 
 var (
@@ -209,7 +211,7 @@ func (f *File) Import(ctx context.Context, call Call) (Report, error) {
 	for rule := range im.backup.NewestRules() {
 		if !keysWithRule[rule.Name] && rule.RequiresApproval() && len(f.options.Names) == 0 {
 			im.addLeftOut(rule.Name, wholeKey, "the backup has an approval rule (%s) but no such key; "+
-				"if you still need the rule, run nodectl key rule set", rule.Rule)
+				"if you still need the rule, %s", rule.Rule, hints.For(cause.RuleNotImported))
 		}
 	}
 	return im.report, cmp.Or(im.failure, im.skipErr)

@@ -14,9 +14,11 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyfile"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/apiform"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
 
 // This file imports a single key. Each key has its own copy of the importer, so im.report covers only that key.
@@ -141,7 +143,7 @@ func (im *importer) importVersions(ctx context.Context, key *fsm.Key, selected [
 		default:
 			if _, isPresent := findVersion(*target, v); staysDisabled && !isPresent && v.State == fsm.Enabled {
 				im.addNote(key.Name, v.N, "the key is disabled or deleted in this cluster, so this version is imported "+
-					"as disabled: to use it, run nodectl key enable")
+					"as disabled: to use it, %s", hints.For(cause.ImportedDisabled))
 				v = new(*v)
 				v.State = fsm.Disabled
 			}
@@ -219,8 +221,8 @@ func (im *importer) noteRevocations(key *fsm.Key) {
 		serials = append(serials, words.Serial(r.Entry.Serial))
 	}
 	if serials != nil {
-		im.addNote(key.Name, wholeKey, "its revocations are not imported: unless this cluster has them, pass its last "+
-			"CRL to nodectl key certificate sign --crl --from, or --revoke each of %s", strings.Join(serials, ", "))
+		im.addNote(key.Name, wholeKey, "its revocations are not imported: %s",
+			hints.For(cause.RevocationsOmitted, strings.Join(serials, ", ")))
 	}
 }
 
@@ -249,7 +251,7 @@ func (im *importer) checkRule(ctx context.Context, name string, anyMissing bool)
 	}
 	if im.options.WithoutRules || !anyMissing {
 		im.addNote(name, wholeKey, "the key required approval by %s, but %s in this cluster: "+
-			"to require those approvals again, run nodectl key rule set", old.Rule, difference)
+			"to require those approvals again, %s", old.Rule, difference, hints.For(cause.RuleNotImported))
 		return nil
 	}
 	im.addLeftOut(name, wholeKey, "the key required approval by %s, but %s in this cluster", old.Rule, difference)
@@ -278,13 +280,13 @@ func findVersion(target api.Key, v *fsm.Version) (api.KeyVersion, bool) {
 
 // nameConflict returns the error for a key of the cluster that has no known version in common with the backup's key.
 func nameConflict(target api.Key) error {
-	message := "the cluster already has a different key with this name: import the backup's key"
+	message := "the cluster already has a different key with this name: "
 	// An adoption wraps a key again, which leaves nothing by which to recognise a symmetric version.
 	if slices.ContainsFunc(target.Versions, func(v api.KeyVersion) bool { return v.Adopted && len(v.Public) == 0 }) {
 		message = "the cluster's key with this name was adopted from a device, and cannot be compared with the " +
-			"backup's: only if it fails to process your old data, import the backup's key"
+			"backup's: only if it fails to process your old data, "
 	}
-	return &api.Error{Code: api.CodeExists, Message: message + " with key import-backup --as NEWNAME"}
+	return &api.Error{Code: api.CodeExists, Message: message + hints.For(cause.ImportNameTaken)}
 }
 
 // mayHaveReservedNumbers reports whether an earlier import may have skipped versions of target, the cluster's key, and
@@ -358,8 +360,8 @@ func (im *importer) importVersion(
 	if v.Mark != q.Mark {
 		im.addNote(key.Name, v.N,
 			"this version was disabled with the mark %q (a tag that a program sets), which was not imported, "+
-				"so the program that disabled it will not re-enable it: "+
-				"when you need the version, run nodectl key enable", v.Mark)
+				"so the program that disabled it will not re-enable it: when you need the version, %s", v.Mark,
+			hints.For(cause.ImportedDisabled))
 	}
 	stored, ok := findVersion(updated, v)
 	if !ok {

@@ -8,7 +8,9 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
 
 // A key's policy is its number of copies and the clients that may use it. Zero copies means the default in the
@@ -59,14 +61,11 @@ func countEligibleDevices(status *api.Status, keyType, importedKind string) (mos
 // requires.
 func (im *importer) noteFewerCopies(key *fsm.Key, target api.Key) {
 	if target.Copies < key.Policy.Copies {
-		im.addNote(key.Name, wholeKey,
-			"the key had %d copies, but has %d in this cluster: "+
-				"once there are enough devices, run nodectl key set %s --copies %d",
-			key.Policy.Copies, target.Copies, key.Name, key.Policy.Copies)
+		im.addNote(key.Name, wholeKey, "the key had %d copies, but has %d in this cluster: %s", key.Policy.Copies,
+			target.Copies, hints.For(cause.CopiesBelowBackup, key.Name, key.Policy.Copies))
 	} else if key.Policy.Copies == 0 && target.Copies < im.defaultCopies {
-		im.addNote(key.Name, wholeKey,
-			"the cluster's policy requires %d copies, but the key has %d: once enough devices can hold it, "+
-				"run nodectl key set with --copies 0", im.defaultCopies, target.Copies)
+		im.addNote(key.Name, wholeKey, "the cluster's policy requires %d copies, but the key has %d: %s",
+			im.defaultCopies, target.Copies, hints.For(cause.CopiesBelowPolicy))
 	}
 }
 
@@ -93,8 +92,9 @@ func (im *importer) checkClients(key *fsm.Key, target api.Key, anyMissing bool) 
 		}
 		return nil
 	}
-	im.addLeftOut(key.Name, wholeKey, "the key was restricted to specific clients, but admits others in this cluster: "+
-		"first run nodectl key set %s --client %s", key.Name, strings.Join(allowed, " --client "))
+	im.addLeftOut(key.Name, wholeKey,
+		"the key was restricted to specific clients, but admits others in this cluster: %s",
+		hints.For(cause.ImportUnrestricted, key.Name, strings.Join(allowed, " --client ")))
 	return ErrNeedsRestriction
 }
 
@@ -122,10 +122,8 @@ func (im *importer) noteUnknownClients(ctx context.Context, key *fsm.Key, target
 		unknown = append(unknown, name)
 	}
 	if len(unknown) > 0 {
-		im.addNote(key.Name, wholeKey, "the key is restricted to specific clients, and this cluster is missing %s: "+
-			"add the missing clients with the same public keys, but never a revoked one. "+
-			"To allow other clients instead, run nodectl key set",
-			strings.Join(unknown, ", "))
+		im.addNote(key.Name, wholeKey, "the key is restricted to specific clients, and this cluster is missing %s: %s",
+			strings.Join(unknown, ", "), hints.For(cause.ImportClientsMissing))
 	}
 	return nil
 }

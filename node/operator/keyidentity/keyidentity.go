@@ -15,11 +15,11 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/keys/keylabel"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
-
-const labelsCommand = "nodectl key labels (repeat the key's other labels)"
 
 // A Lister returns a page of a cluster's keys.
 type Lister func(context.Context, api.KeyListQuery) (api.Keys, error)
@@ -66,7 +66,7 @@ func Warnings(ctx context.Context, list Lister, key api.Key, wanted []keylabel.A
 		if key.Labels[attribute.Key] != "" {
 			continue
 		}
-		reason := cmp.Or(attribute.RejectionReason(), "set "+attribute.Key+" with "+labelsCommand)
+		reason := cmp.Or(attribute.RejectionReason(), hints.For(cause.LabelNotSet, attribute.Key))
 		if owner, _ := FindOwner(ctx, list, attribute, isSelf); owner != "" {
 			reason = "it is already used by key " + owner
 		}
@@ -85,6 +85,6 @@ func Warnings(ctx context.Context, list Lister, key api.Key, wanted []keylabel.A
 		return append(warnings, fmt.Sprintf("the %v is already used by key %s, so key %s has only the label %[3]s@1",
 			nameLabel, owner, key.Name))
 	}
-	return append(warnings, fmt.Sprintf("the %v now matches both key %s and key %s: change %s of %[2]s with "+
-		labelsCommand+", or select the keys by ID", nameLabel, owner, key.Name, keylabel.PKCS11Label))
+	return append(warnings, fmt.Sprintf("the %v now matches both key %s and key %s: %s",
+		nameLabel, owner, key.Name, hints.For(cause.LabelAmbiguous, keylabel.PKCS11Label, owner)))
 }

@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -77,8 +78,8 @@ func hasIDPrefix(m api.Endpoint, text string) bool {
 func (s *Store) Unpin(ctx context.Context, m api.Endpoint) {
 	s.removed = append(s.removed, m)
 	if err := s.Refresh(ctx); err != nil && !errors.Is(err, ErrMemberGone) {
-		s.Notef("the cluster file was not refreshed: %s; run nodectl cluster refresh afterwards",
-			api.Plain(err.Error()))
+		s.Notef("the cluster file was not refreshed: %s; %s afterwards", api.Plain(err.Error()),
+			hints.For(cause.ClusterFileOutdated))
 	}
 }
 
@@ -105,8 +106,7 @@ func FindMember(members []api.Endpoint, text string) (api.Endpoint, error) {
 	case 1:
 		return found[0], nil
 	case 0:
-		return api.Endpoint{}, hints.Wrap("run nodectl cluster members to list the members",
-			fmt.Errorf("no member is called %.80q", text))
+		return api.Endpoint{}, cause.MemberNotFound.New("no member is called %.80q", text)
 	}
 	return api.Endpoint{}, hints.Wrap("specify the full name or ID",
 		fmt.Errorf("%.80q is ambiguous: it matches %d members", text, len(found)))
@@ -177,16 +177,12 @@ func (s *Store) writeAccepted(members []api.Endpoint) error {
 // ReportUnaccepted tells the user how to accept the given members. It does nothing if there are none.
 func (s *Store) ReportUnaccepted(members []api.Endpoint) {
 	if len(members) > 0 {
-		s.Notef("you have not accepted %s yet: %s", describe.MemberNames(members), AcceptHint)
+		s.Notef("you have not accepted %s yet: %s", describe.MemberNames(members), hints.For(cause.MembersUnaccepted))
 	}
 }
 
-// AcceptHint explains how to accept new members.
-const AcceptHint = "compare each key with the fingerprint that nodectl node setup printed on that " +
-	"machine, then run nodectl cluster accept"
-
 // UnacceptedError returns the error for an approval that is refused because it involves these unaccepted members.
 func UnacceptedError(members []api.Endpoint) error {
-	return hints.Wrap(AcceptHint,
-		fmt.Errorf("nothing was approved, because you have not accepted %s yet", describe.MemberNames(members)))
+	return cause.MembersUnaccepted.New("nothing was approved, because you have not accepted %s yet",
+		describe.MemberNames(members))
 }

@@ -14,7 +14,6 @@ package trust
 import (
 	"context"
 	"errors"
-	"fmt"
 	"io/fs"
 	"os"
 	"reflect"
@@ -23,6 +22,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -97,8 +97,8 @@ func (s *Store) RefreshMembers(ctx context.Context) ([]api.Endpoint, error) {
 		return nil, hints.Wrap("try again when a quorum of nodes is reachable; if that does not help, "+
 			"get another copy of the cluster file from an operator whom you trust", err)
 	case errors.Is(err, client.ErrOlder):
-		s.Notef("the cluster file was left unchanged, because the responding nodes have an older list of members; " +
-			"if this persists, check the nodes with nodectl cluster status")
+		s.Notef("the cluster file was left unchanged, because the responding nodes have an older list of members; %s",
+			hints.For(cause.MemberListOlder))
 		cluster = s.File.Cluster // still run Save's checks, since a client may have dropped members from the file
 	case err != nil:
 		return nil, err
@@ -146,8 +146,7 @@ func (s *Store) Save(ctx context.Context, cluster api.Cluster) error {
 	if stored.Operators != nil && !s.TrustRemovals {
 		expected := s.Client.FollowKeys(ctx, clusterfile.SubtractMembers(before, s.removed), cluster.Members)
 		if _, gone := memberChanges(expected, cluster.Members); len(gone) > 0 {
-			return hints.Wrap("if you expected this change, run nodectl cluster refresh and repeat the command",
-				fmt.Errorf("the node reports that %s %w", strings.Join(gone, ", "), ErrMemberGone))
+			return cause.PinnedMemberGone.New("the node reports that %s %w", strings.Join(gone, ", "), ErrMemberGone)
 		}
 	}
 
@@ -223,8 +222,7 @@ func (s *Store) persist(write func() error) error {
 		return err
 	}
 	s.Infof("warning: replaced the symbolic link %s with a private copy, because you cannot update its target %s; "+
-		"later changes to the target will not reach your copy, "+
-		"so update it with nodectl cluster refresh", s.Path, target)
+		"later changes to the target will not reach your copy, so %s", s.Path, target, hints.For(cause.ClusterFileCopied))
 	return write()
 }
 

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/operator"
 	"github.com/keycustodian/keycustodian/node/operator/trust"
 )
@@ -44,7 +45,7 @@ func (s *Session) OperatorConfig() operator.Config {
 func (a *App) confirmQuestion(ctx context.Context, q operator.Question) error {
 	switch q.Topic {
 	case operator.TopicNewMembers: // a review prompts for new members itself, and shows their keys
-		return WithHint(trust.AcceptHint, errors.New(q.Text))
+		return cause.MembersUnaccepted.Wrap(errors.New(q.Text))
 	case operator.TopicRepeatStep:
 		return a.confirmRetry(ctx, q.Text)
 	case operator.TopicRetireDevice: // q.Text is also the success message, so it is worded as if already done

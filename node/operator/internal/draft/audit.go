@@ -46,8 +46,7 @@ func planRequiresAudit(p *engine.ReviewedPlan) bool {
 // sinkProblem describes why a prepared node cannot be a member of a cluster that requires auditing, or returns "".
 func sinkProblem(state api.SetupState) string {
 	if state.Settings == nil || !state.Settings.RequiredSink {
-		return "auditing is required, but the node has no required audit sink: set audit-required on the node, " +
-			"restart it, and run nodectl node setup again unless it has already joined (docs/tasks/audit.md)"
+		return "auditing is required, but the node has no required audit sink: " + hints.For(cause.NewNodeWithoutSink)
 	}
 	return ""
 }
@@ -69,9 +68,9 @@ func (dr *Drafter) chooseAudit(ctx context.Context, s Setup, d engine.Draft) (en
 		case s.RequireAudit == nil && on:
 			return withRequiredAudit(d), nil
 		case s.RequireAudit != nil && *s.RequireAudit != on:
-			return d, hints.Wrap(
-				fmt.Sprintf("first run nodectl operator policy --require-audit=%t", *s.RequireAudit),
-				session.Invalidf("the cluster already exists, and its policy has require-audit=%t", on))
+			return d, cause.AuditPolicyDiffers.Wrap(
+				session.Invalidf("the cluster already exists, and its policy has require-audit=%t", on),
+				*s.RequireAudit)
 		}
 		return d, nil
 	}

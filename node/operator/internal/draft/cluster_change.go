@@ -11,9 +11,11 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/clusterfile"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/cluster/plandoc"
 	"github.com/keycustodian/keycustodian/node/cluster/safety"
 	"github.com/keycustodian/keycustodian/node/operator/internal/engine"
@@ -172,7 +174,7 @@ func (r *changer) describeLostVersions(ctx context.Context, classes []api.KeyCla
 	var names []string
 	for key, err := range r.Client.Keys(ctx, api.KeyListQuery{Limit: api.MaxPage}) {
 		if err != nil || len(names) >= maxNames {
-			names = append(names, `... (nodectl key list -o json lists each key's eligible devices as "homes")`)
+			names = append(names, "... ("+hints.For(cause.LostVersionsOmitted)+")")
 			break
 		}
 		for _, v := range key.Versions {
@@ -300,8 +302,7 @@ func (r *changer) chooseSource(shares plan.ShareTerms) (err error) {
 	if r.source, err = r.DKEK.resolve(holders, r.Trust.File.Operators.Operators, d.KCV); err != nil {
 		return err
 	} else if r.source.KCV != d.KCV {
-		return session.NewBlocked(session.GuardEscrow,
-			"run nodectl dkek status to list the escrows and exports of the current DKEK",
+		return session.NewBlocked(session.GuardEscrow, hints.For(cause.FilesOfOtherDKEK),
 			fmt.Errorf("the files are for the DKEK %s, but the cluster uses %s", r.source.KCV, d.KCV))
 	}
 	return nil
@@ -386,13 +387,10 @@ func (r *changer) chooseRekey() error {
 		r.Warnf("this plan does not generate a new DKEK: it finishes the interrupted rekey of %s. "+
 			"If the wrong people or a lost device may have its DKEK, retire the former one and rekey again", when)
 	case dropDone:
-		return session.NewBlocked(session.GuardOrder,
-			"run nodectl cluster change --retire, then run this command again",
+		return session.NewBlocked(session.GuardOrder, hints.For(cause.RekeyNotRetired),
 			fmt.Errorf("the DKEK %s, which was replaced at %s, is not retired yet", rekey.FormerKCV, when))
 	default:
-		return session.NewBlocked(session.GuardOrder,
-			"finish that rekey with nodectl cluster change --rekey, and retire its former DKEK "+
-				"(docs/tasks/rekey.md). Then run the same command again",
+		return session.NewBlocked(session.GuardOrder, hints.For(cause.RekeyUntrusted),
 			errors.New("a previous rekey is unfinished, and other people or devices may have its new DKEK"))
 	}
 	r.newDKEKDealt = true

@@ -20,6 +20,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
@@ -104,7 +105,7 @@ func (dr *Drafter) checkCanJoin(
 		}
 		state, err := dr.QuerySetupState(ctx, joiningMember(code).Endpoint, others)
 		if err != nil {
-			problems = append(problems, api.Plain(err.Error()))
+			problems = append(problems, api.Plain(hints.Explain(err)))
 			continue
 		}
 		clockOffsets[code.Name], states[code.Name] = time.Until(state.Time), state
@@ -137,18 +138,16 @@ func (dr *Drafter) nodeProblems(code nodecode.Code, state api.SetupState) []stri
 	case state.Cluster != "" && state.Cluster != file.Cluster.ID:
 		return []string{"it already belongs to cluster " + state.Cluster + ": use a node that has not joined a cluster"}
 	case plan.OperatorsWithoutClusterID(prepared).Ref() != plan.OperatorsWithoutClusterID(*file.Operators).Ref():
-		problem := fmt.Sprintf("nodectl node setup was run with different operators or required approvals (%s) "+
-			"than on the other nodes (%s)", describeOperators(prepared), describeOperators(*file.Operators))
+		problem := fmt.Sprintf("it was set up with different operators or required approvals (%s) "+
+			"than the other nodes (%s)", describeOperators(prepared), describeOperators(*file.Operators))
 		if file.Cluster.ID != "" { // the cluster exists, so the file has been refreshed with its current operators
-			problem += ": copy your cluster file, which is now up to date, to that node, " +
-				"and run nodectl node setup --cluster FILE again"
+			problem += ": " + hints.For(cause.NodeSetupOutdated)
 		} else {
-			problem += ": on the machine that is wrong, run nodectl node setup again, " +
-				"with the same .person files (--operator) and --approvals as on the others"
+			problem += ": " + hints.For(cause.NodeSetupsDiffer)
 		}
 		return []string{problem}
 	case !state.Member && len(state.Problems) == 0 && deviceChanged:
-		return []string{"its device does not match its node code: run nodectl node setup there to get a new code"}
+		return []string{"its device does not match its node code: " + hints.For(cause.NodeCodeOutdated)}
 	}
 	return state.Problems
 }

@@ -14,6 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
 	"github.com/keycustodian/keycustodian/hsm/keyfile"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/keys/keytype"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
@@ -93,12 +94,12 @@ func (dr *Drafter) shouldExport(key api.Key, v api.KeyVersion, path string) (boo
 				"if in doubt, export to another directory", path)
 		}
 	case v.State != api.VersionEnabled:
-		dr.Warnf("skipping %s@%d: the version is not enabled; "+
-			"to export it, first run nodectl key enable", key.Name, v.Number)
+		dr.Warnf("skipping %s@%d: the version is not enabled; to export it, first %s",
+			key.Name, v.Number, hints.For(cause.ImportedDisabled))
 	case key.Rule != nil: // the key has an approval rule
-		dr.Warnf("skipping %s@%d: the key has an approval rule; use nodectl key export", key.Name, v.Number)
+		dr.Warnf("skipping %s@%d: the key has an approval rule; %s", key.Name, v.Number, hints.For(cause.ExportSkipped))
 	case v.Weak != "": // Weak explains why the key can be guessed
-		dr.Warnf("skipping %s@%d: the key is weak; use nodectl key export", key.Name, v.Number)
+		dr.Warnf("skipping %s@%d: the key is weak; %s", key.Name, v.Number, hints.For(cause.ExportSkipped))
 	default:
 		if v.Older { // the version predates a rekey, so a former DKEK can still unwrap it from an old backup
 			dr.Warnf("a former DKEK can decrypt %s@%d from an old backup; the exported file does not record this risk"+

@@ -5,7 +5,9 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/cluster/nodecode"
 	"github.com/keycustodian/keycustodian/node/cluster/safety"
 )
@@ -67,9 +69,8 @@ func (dr *Drafter) withVoterFirst(ctx context.Context, codes []nodecode.Code) []
 func missingServerProblems(h *api.HostLog, codes []nodecode.Code) (problems []string) {
 	for _, s := range h.Servers {
 		if !slices.ContainsFunc(codes, func(c nodecode.Code) bool { return c.Name == s.Name }) {
-			problems = append(problems, fmt.Sprintf(
-				"the host program's server %.63q must be included: "+
-					"run nodectl node prepare there, and add its node code to this command", s.Name))
+			problems = append(problems, fmt.Sprintf("the host program's server %.63q must be included: %s",
+				s.Name, hints.For(cause.HostServerOmitted)))
 		}
 	}
 	return problems

@@ -91,7 +91,7 @@ func (r *changer) isHolder(id string) bool {
 
 // cannotProvisionErr returns the error for a cluster that cannot provision a device (Restore.Possible is false).
 func (r *changer) cannotProvisionErr() error {
-	advice := "fix the problems that nodectl cluster diagnose reports, and run the same command again"
+	advice := hints.For(cause.CannotProvision)
 	// Recovery describes how the keys could be recovered now. If that is not through the shares, use its advice.
 	if way := r.status.DKEK.Recovery; way != nil && way.Way != api.ByShares {
 		advice = way.Advice
@@ -150,8 +150,8 @@ func (r *changer) draftNewHolders(ctx context.Context) error {
 		case i >= 0: // already a member, but shown as new in the review because approvers may not have pinned it
 			r.Members[i].Joins = true
 		case parseErr != nil:
-			return session.Invalidf("the new node must be a member's name or a code printed by nodectl node setup: %w",
-				parseErr)
+			return cause.NodeCodeMissing.Wrap(
+				session.Invalidf("the new node must be a member's name or a node code: %w", parseErr))
 		default:
 			i, codes = len(r.Members), append(codes, code)
 			r.Members = append(r.Members, joiningMember(code))

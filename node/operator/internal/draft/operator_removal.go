@@ -11,9 +11,9 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client/retry"
-	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/operator/internal/engine"
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
@@ -213,10 +213,9 @@ func (r *remover) resolveOperators(ctx context.Context) (err error) {
 			r.change.Remove = append(r.change.Remove, r.current.Operators[i].Fingerprint().String())
 		case r.previous != nil || (i < 0 && slices.Contains(r.status.DKEK.FormerOperators, who)): // already removed
 		case i >= 0:
-			return hints.Wrap("have the new operator generate their own keys with nodectl person new",
-				fmt.Errorf("cannot remove %s, because the successor has the same key", who))
+			return cause.SuccessorKeyReused.New("cannot remove %s, because the successor has the same key", who)
 		default:
-			return hints.Wrap("see nodectl operator list", fmt.Errorf("%.80q is not an operator", who))
+			return cause.OperatorNotFound.New("%.80q is not an operator", who)
 		}
 	}
 	if r.Successor != nil && !slices.ContainsFunc(r.current.Operators, r.isSuccessor) {
@@ -253,8 +252,7 @@ func (r *remover) resolveClients(ctx context.Context) error {
 	// After a typo, the leaver would retain access. But an earlier plan may have removed the client.
 	for _, who := range missing {
 		if r.previous == nil && r.change.Remove != nil {
-			return hints.Wrap("see nodectl client list, and omit a client that is already removed",
-				fmt.Errorf("%.80q is not a client", who))
+			return cause.ClientToRemoveAbsent.New("%.80q is not a client", who)
 		}
 		r.Notef("there is no client %.80q any more", who)
 	}
@@ -270,8 +268,8 @@ func (r *remover) appendRekey(ctx context.Context, d *engine.Draft) error {
 			return session.Invalidf("%s leaves, and must not receive a share of the new DKEK: omit that person", p.Name)
 		}
 		if r.isStolenEscrowKey(p.Recipient) {
-			return session.Invalidf("the escrow key for %s may have been stolen too, and must not receive a share of "+
-				"the new DKEK: pass a .person file with new keys from nodectl person new", p.Name)
+			return cause.EscrowKeyStolen.Wrap(session.Invalidf(
+				"the escrow key for %s may have been stolen too, and must not receive a share of the new DKEK", p.Name))
 		}
 	}
 	// A changer assumes that its previous plan performed the most recent rekey, so a plan without one is not passed.

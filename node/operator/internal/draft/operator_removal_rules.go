@@ -6,7 +6,9 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/operator/describe"
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
@@ -62,7 +64,7 @@ func (r *remover) draftRules(ctx context.Context) (steps []plan.Terms, _ error) 
 }
 
 func (r *remover) lockedRuleHint() string {
-	remedy := "change the rule first with nodectl key rule set"
+	remedy := hints.For(cause.RemovalLocksKey)
 	if !r.Rules || r.Successor == nil {
 		remedy = "pass --rules and name a successor with --with, or " + remedy
 	}

@@ -13,6 +13,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek/escrow"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/apiform"
@@ -162,7 +163,7 @@ func (r *rehearsal) warnIfExposed() {
 	}
 	if isExposed {
 		r.warnings.add("this DKEK may be exposed, because it was being replaced or is in a lost device: " +
-			"after a restore, run nodectl cluster change --rekey")
+			hints.For(cause.BackupDKEKExposed))
 	}
 }
 

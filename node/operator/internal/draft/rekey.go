@@ -9,6 +9,7 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
@@ -39,17 +40,14 @@ func (r *changer) draftRekey(ctx context.Context, shares plan.ShareTerms) error 
 	case progress.Step == api.RekeyDeal && len(progress.Ceremonies) > 0:
 		// Another operator may have started the same rekey. Finish the draft, so that preferWaitingPlan can compare
 		// the two plans. It returns this error if they differ.
-		r.joinOnlyErr = session.NewBlocked(session.GuardOrder,
-			"run nodectl ceremony deny "+progress.Ceremonies[0]+" to cancel it, then run the same command again",
+		r.joinOnlyErr = session.NewBlocked(session.GuardOrder, hints.For(cause.RekeyRequested, progress.Ceremonies[0]),
 			errors.New("another rekey has been requested, and its first ceremony is still open"))
 		r.Steps = append(r.Steps, deal)
 	case progress.Step != api.RekeyDone && !r.stolen: // another rekey's DKEK is dealt, but has yet to be proven
 		return session.NewBlocked(session.GuardOrder, progress.Todo, errors.New("a previous rekey is unfinished"))
 	case progress.Step != api.RekeyDone:
 		// As above, but the plan removes a stolen member (r.leaving), which may have taken part in that rekey.
-		return session.NewBlocked(session.GuardOrder,
-			"run nodectl cluster change --reshare now to invalidate the stolen share. Next, finish that rekey and "+
-				"retire its former DKEK (docs/tasks/rekey.md). Then run the same command again",
+		return session.NewBlocked(session.GuardOrder, hints.For(cause.RekeyOfStolenNode),
 			fmt.Errorf("a previous rekey is unfinished, and %s may have its new DKEK", r.leaving[0].Name))
 	default:
 		r.Steps = append(r.Steps, deal)
@@ -230,8 +228,8 @@ func (r *changer) escrowSteps(shares plan.ShareTerms, check api.RekeyCheck) ([]p
 	threshold := cmp.Or(r.EscrowThreshold, oldThreshold, len(r.Escrow)/2+1)
 	if threshold == 1 && len(r.Escrow) == 2 && r.status.CommandVersion < fsm.EitherEscrowSince {
 		// The nodes would refuse the escrow only after the new DKEK has been dealt.
-		return nil, session.Invalidf("an escrow for 1 of 2 people requires command version %d: "+
-			"run nodectl cluster upgrade first", fsm.EitherEscrowSince)
+		return nil, cause.CommandVersionTooLow.Wrap(
+			session.Invalidf("an escrow for 1 of 2 people requires command version %d", fsm.EitherEscrowSince))
 	}
 	// Any holder can write the escrow files. It need not be the writer of the rewrap.
 	return []plan.Terms{&plan.Escrow{Threshold: threshold, People: r.Escrow, Writer: shares.Holders[0]}}, nil
@@ -309,8 +307,7 @@ func (r *changer) draftRetire(shares plan.ShareTerms) error {
 		}
 		r.Steps = []plan.Terms{retire, &plan.Backup{}}
 	} else if progress.Step != api.RekeyDone {
-		return session.NewBlocked(session.GuardOrder,
-			"finish the rekey first: run nodectl cluster change --rekey FILE.person...",
+		return session.NewBlocked(session.GuardOrder, hints.For(cause.RetireBeforeRekey),
 			errors.New("cannot retire the former DKEK: the rekey is unfinished, and its next step is "+progress.Step))
 	}
 	return nil

@@ -8,7 +8,9 @@ import (
 	"slices"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/operator/internal/engine"
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
@@ -161,9 +163,7 @@ func (r *replacer) draft(ctx context.Context) error {
 	if err := r.draftMembers(ctx); err != nil {
 		return err
 	} else if r.successorAlreadyHolder() {
-		return session.NewBlocked(session.GuardObstacle,
-			"pass a new node, or a member without a share, to --with. To continue with one "+
-				"member fewer, use nodectl cluster change --remove. After a theft, use --stolen without --with",
+		return session.NewBlocked(session.GuardObstacle, hints.For(cause.SuccessorIsHolder),
 			fmt.Errorf("%s already holds a share of the DKEK, so it cannot replace %s",
 				r.newHolders[0].Name, r.old.Name))
 	}
@@ -183,8 +183,7 @@ func (r *replacer) draft(ctx context.Context) error {
 		}
 		return r.draftSteps(ctx, shares)
 	case !r.isStolenDKEKReplaced():
-		return session.NewBlocked(session.GuardOrder,
-			"check nodectl dkek status, and run the command without --retire first",
+		return session.NewBlocked(session.GuardOrder, hints.For(cause.StolenDKEKCurrent),
 			fmt.Errorf("the DKEK stolen with %s is not replaced yet, or a rekey is still in progress", r.old.Name))
 	}
 	return r.draftRetire(shares)

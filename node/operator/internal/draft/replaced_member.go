@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/cluster/nodecode"
@@ -95,12 +96,11 @@ func (dr *Drafter) findReplaced(
 	case former.ID != "":
 		return former, st, nil
 	case q.Retire:
-		return former, st, session.NewBlocked(session.GuardOrder, "run the command without --retire first. "+
-			"If that has already succeeded, run nodectl cluster change --retire",
+		return former, st, session.NewBlocked(session.GuardOrder, hints.For(cause.RemovalUnrecorded),
 			fmt.Errorf("cannot retire the stolen DKEK: there is no record that %s was removed", q.Node))
 	}
 	return former, st, &api.Error{Code: api.CodeNotFound, Message: fmt.Sprintf("no member is called %q", q.Node),
-		Hint: "specify the full name, as listed by nodectl cluster members"}
+		Hint: hints.For(cause.MemberNameInexact)}
 }
 
 // findFormer returns the most recent former member with the given name or ID, or the zero value. The boolean reports

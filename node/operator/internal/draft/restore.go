@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client/retry"
@@ -283,7 +284,7 @@ func (r *restorer) warnOfLaterBackups(p *engine.ReviewedPlan) {
 	}
 	remedy := restoreAgainAdvice(p) + ", and restore again with that file"
 	if r.NewCluster != nil {
-		remedy = "run nodectl key import-backup with that file, and repeat the revocations that its output names"
+		remedy = hints.For(cause.BackupMissedByNew)
 	}
 	for _, path := range paths {
 		r.Warnf("the restore has begun without %s, which is newer, so its keys and revocations are missing; to add "+
@@ -324,9 +325,9 @@ func (r *restorer) finishEndedPlan(
 	}
 	// No ordinary step can admit a node that the cluster already lists, or replace the log of a held one.
 	if status.Switched+status.Silent < status.Nodes {
-		hint := "hold the nodes that have switched with nodectl node hold, and restore again with the same node codes"
+		hint := hints.For(cause.RestoreCutShort)
 		if p.RestoreTerms().Hosted {
-			hint = blankServersHint
+			hint = hints.For(cause.HostRestoreCutShort)
 		}
 		return nil, session.NewBlocked(session.GuardObstacle, hint,
 			fmt.Errorf("the restore has ended after only %d of its %d nodes had switched", status.Switched, status.Nodes))
@@ -370,14 +371,12 @@ func (r *restorer) checkDeviceRow(ctx context.Context, m api.Endpoint) error {
 	if err != nil || wire.MemberDevice(st, m.ID).KCV == "" {
 		return err
 	}
-	hint := fmt.Sprintf("check the device with nodectl device info --node %s, repair it if necessary "+
-		"(docs/repair/repair-device.md), and run the same command again", m.Name)
 	live, err := r.Client.DeviceInfo(ctx, api.DeviceQuery{Node: m.ID})
 	if err != nil {
-		return hints.Wrap(hint, fmt.Errorf("cannot check the device of %s: %w", m.Name, err))
+		return cause.DeviceUnconfirmed.Wrap(fmt.Errorf("cannot check the device of %s: %w", m.Name, err), m.Name)
 	}
 	if !engine.IsDeviceUsable(live.Device) {
-		return session.NewBlocked(session.GuardObstacle, hint,
+		return session.NewBlocked(session.GuardObstacle, hints.For(cause.DeviceUnconfirmed, m.Name),
 			fmt.Errorf("the cluster lists the device of %s with a DKEK, but its state is %.32q", m.Name, live.State))
 	}
 	return nil
@@ -391,8 +390,7 @@ func (r *restorer) checkRepeatsRequest(p *engine.ReviewedPlan, status engine.Res
 	case option == "":
 		return nil
 	case !status.HasBegun():
-		return session.NewBlocked(session.GuardOrder,
-			fmt.Sprintf("cancel that plan with nodectl ceremony deny %.16s, and repeat the command", p.ID),
+		return session.NewBlocked(session.GuardOrder, hints.For(cause.OtherRestoreApproved, p.ID),
 			fmt.Errorf("you have approved a restore without %s, and a node that does not respond may have "+
 				"switched to it", option))
 	case p.State != api.PlanDone:
@@ -410,15 +408,12 @@ func (r *restorer) findMissingOption(p *engine.ReviewedPlan) (option, remedy str
 	terms := p.RestoreTerms()
 	for _, name := range r.Options.Stolen {
 		if !r.isStolenIn(p, name) {
-			return "--stolen " + name, "record the theft with nodectl device retire " + words.ShellQuote(name) +
-				" --lost --reason TEXT, and follow docs/repair/stolen.md; whatever that member has signed stays " +
-				"in effect, unless you go back to an older state (docs/repair/restore.md)"
+			return "--stolen " + name, hints.For(cause.TheftNotRestored, words.ShellQuote(name))
 		}
 	}
 	for _, name := range r.Options.Reinstate {
 		if !slices.Contains(terms.Reinstate, name) && !slices.Contains(terms.Reinstate, "all") {
-			return "--reinstate " + name,
-				"grant the access again with nodectl key enable, key set, client add or client set"
+			return "--reinstate " + name, hints.For(cause.AccessNotReinstated)
 		}
 	}
 	if base := r.Options.Base; base != "" && !restore.IsBase(base, terms.Heads, terms.BaseMembers) {

@@ -10,8 +10,10 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/cluster/safety"
 	"github.com/keycustodian/keycustodian/node/operator/internal/engine"
 	"github.com/keycustodian/keycustodian/node/operator/internal/review"
@@ -56,9 +58,9 @@ func (r *restorer) checkDevices(own *engine.LocalRestore) error {
 			usable = append(usable, d)
 			continue
 		}
-		warnings = append(warnings, fmt.Sprintf("the device of %s is unusable (%.32s), and the restore does not "+
-			"repair it: afterwards, check it with nodectl device info --node %[1]s, and follow "+
-			"docs/repair/repair-device.md", d.Name, cmp.Or(d.State, "it does not respond")))
+		warnings = append(warnings,
+			fmt.Sprintf("the device of %s is unusable (%.32s), and the restore does not repair it: %s", d.Name,
+				cmp.Or(d.State, "it does not respond"), hints.For(cause.DeviceNotRestored, d.Name)))
 	}
 	own.Lines = append(own.Lines, review.WarningLines(warnings)...)
 

@@ -9,7 +9,9 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/cluster/plandoc"
 	"github.com/keycustodian/keycustodian/node/cluster/safety"
 	"github.com/keycustodian/keycustodian/node/operator/internal/engine"
@@ -30,35 +32,27 @@ func (r *restorer) checkNeedsRestore() error {
 		if host := s.Report.HostLog; host != nil {
 			r.host, isRolledBack = host, isRolledBack || host.RolledBack
 		} else if s.Report.HasLeader {
-			return session.NewBlocked(session.GuardObstacle,
-				"replace lost nodes with nodectl cluster change; "+
-					"to go back to an older state, first run nodectl node hold on each node",
+			return session.NewBlocked(session.GuardObstacle, hints.For(cause.ClusterHasLeader),
 				fmt.Errorf("%s has a leader, so the cluster is working", s.Name))
 		}
 	}
 	if r.host == nil || isRolledBack {
 		return nil
 	}
-	hint := "replace lost nodes with nodectl cluster change; if the host program has no quorum, repair that first; " +
-		"to go back to an older state, first restore the host program from its backup"
+	hint := hints.For(cause.HostNotRolledBack)
 	if len(r.codes) > 0 {
-		hint = blankServersHint
+		hint = hints.For(cause.HostRestoreCutShort)
 	}
 	return session.NewBlocked(session.GuardObstacle, hint,
 		errors.New("no member has detected a rollback of the host program's log, so the cluster needs no restore"))
 }
-
-// blankServersHint is the advice if a restore on a host program's log has ended before all its blank nodes had entered
-// the cluster. Those have no DKEK yet, so nothing is lost with them.
-const blankServersHint = "add new nodes with nodectl cluster change, after removing any that an unfinished restore " +
-	"has listed; if all servers are new, start them again with empty logs and data directories, and restore again"
 
 // restoreAgainAdvice returns what makes the nodes of p accept another restore.
 func restoreAgainAdvice(p *engine.ReviewedPlan) string {
 	if p.RestoreTerms().Hosted {
 		return "restore the host program from a backup"
 	}
-	return "hold the nodes with nodectl node hold"
+	return hints.For(cause.NodesNotHeld)
 }
 
 // addAbsentMembers adds the members that stay although they do not respond.
@@ -143,14 +137,12 @@ func (r *restorer) checkHostDataKeys(own *engine.LocalRestore) error {
 		switch {
 		case exists && version.State == fsm.Enabled:
 		case exists && version.State != fsm.Destroyed:
-			warnings = append(warnings, problem+", which will be "+version.State.String()+
-				": afterwards, run nodectl key enable or key undelete")
+			warnings = append(warnings,
+				problem+", which will be "+version.State.String()+": "+hints.For(cause.HostKeyNotEnabled))
 		case r.Options.AcceptLoss:
 			warnings = append(warnings, problem+", which the restored cluster does not have, so that data is lost")
 		default:
-			return session.NewBlocked(session.GuardObstacle,
-				"restore a later backup of the host program; or run nodectl cluster backup extract on this one, and "+
-					"add --trust FILE --base FILE; to give up that data, add --accept-loss",
+			return session.NewBlocked(session.GuardObstacle, hints.For(cause.HostKeyMissing),
 				errors.New(problem+", which the restored cluster would not have"))
 		}
 	}

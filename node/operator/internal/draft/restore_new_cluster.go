@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -96,8 +97,8 @@ func (r *restorer) pinOperatorsOfAnyNode(ctx context.Context) error {
 				continue
 			}
 			if err == nil && !state.Member && state.Cluster != "" {
-				return hints.Wrap("run nodectl node setup again, with --operator FILE.person in place of --cluster",
-					fmt.Errorf("node %s was set up for the existing cluster %.32q", code.Name, state.Cluster))
+				return cause.NodeOfOldCluster.New("node %s was set up for the existing cluster %.32q",
+					code.Name, state.Cluster)
 			}
 			return err
 		}

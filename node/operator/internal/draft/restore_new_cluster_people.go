@@ -7,9 +7,9 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/apiform"
-	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
 )
 
@@ -73,9 +73,8 @@ func (r *restorer) checkRemovedKeys(set fsm.OperatorSet) error {
 	if problems == nil {
 		return nil
 	}
-	return hints.Wrap("omit that person, or have them create new keys with nodectl person new; "+
-		"do the same in nodectl node setup",
-		fmt.Errorf("a removed key would be trusted again: %s", api.OneLine(strings.Join(problems, "; "))))
+	return cause.RemovedKeyReturns.New("a removed key would be trusted again: %s",
+		api.OneLine(strings.Join(problems, "; ")))
 }
 
 // removedEscrowKeys maps the age recipients of removed operators to their names. last is the original's newest

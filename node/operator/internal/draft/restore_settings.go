@@ -7,7 +7,9 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/cluster/safety"
 	"github.com/keycustodian/keycustodian/node/operator/internal/engine"
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
@@ -42,8 +44,7 @@ func (r *restorer) checkScratchDevices(steps []plan.Terms, reported safety.Setti
 	}
 	for _, code := range r.codes {
 		if s := reported[code.Name]; s != nil && !s.Scratch && !devicekind.Named(code.DeviceKind).Software {
-			return session.NewBlocked(session.GuardObstacle,
-				"set its scratch to a spare device or to memory, restart it, and repeat nodectl node setup",
+			return session.NewBlocked(session.GuardObstacle, hints.For(cause.NewNodeNoScratch),
 				fmt.Errorf("node %s has no scratch device in which to test its new DKEK share", code.Name))
 		}
 	}

@@ -13,9 +13,11 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/cluster/clusterfile"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/cluster/nodecode"
 	"github.com/keycustodian/keycustodian/node/cluster/plandoc"
 	"github.com/keycustodian/keycustodian/node/operator/describe"
@@ -65,7 +67,7 @@ func (r *restorer) collectEvidence(ctx context.Context) (err error) {
 		return err
 	}
 	if len(r.members) == 0 {
-		return session.Invalidf("no member responds: run nodectl node setup on new machines, and pass their codes")
+		return cause.NodeCodeMissing.Wrap(session.Invalidf("no member responds"))
 	}
 	if err := r.checkNoLaterDKEK(); err != nil {
 		return err
@@ -241,8 +243,7 @@ func (r *restorer) draftRestore(ctx context.Context, choice authorChoice) (d eng
 		return d, session.NewBlocked(session.GuardEscrow, "specify your escrow file with --escrow",
 			errors.New("a new cluster requires the DKEK from escrow files or share files"))
 	case r.Options.AcceptLoss:
-		const warning = tooFewShares + ", so no device can be provisioned: " +
-			"do not wipe the devices, and afterwards follow the advice of nodectl cluster status"
+		warning := tooFewShares + ", so no device can be provisioned: " + hints.For(cause.RestoreWithoutShares)
 		d.Restore.Lines = append(d.Restore.Lines, review.WarningLines([]string{warning})...)
 	default:
 		return d, session.NewBlocked(session.GuardEscrow,

@@ -223,10 +223,9 @@ func (dr *Drafter) pinPreparedOperators(
 	for _, o := range set.Operators {
 		same := func(p api.OperatorKey) bool { return p.Name == o.Name && bytes.Equal(p.Public, o.Public) }
 		if !slices.ContainsFunc(people, same) {
-			return state, hints.Wrap("get each operator's .person file from its owner, "+
-				"or run nodectl node setup again without this operator",
-				fmt.Errorf("node %s was set up with operator %.63q (key %s), whose .person file you did not pass",
-					first.Name, o.Name, o.Fingerprint))
+			return state, cause.PersonFileMissing.New(
+				"node %s was set up with operator %.63q (key %s), whose .person file you did not pass", first.Name,
+				o.Name, o.Fingerprint)
 		}
 	}
 	members := []api.Endpoint{joiningMember(first).Endpoint}
@@ -282,9 +281,8 @@ func (dr *Drafter) findSetupPlan(
 				found = p
 			}
 		} else if p.State == api.PlanRunning && !p.Mine {
-			conflictErr = hints.Wrap("compare the node codes, files and flags with "+p.Author+
-				"; nodectl dkek check must show the same sharing for all escrow files",
-				fmt.Errorf("the plan of %s differs from your command in %s", p.Author, difference))
+			conflictErr = cause.SetupPlansDiffer.Wrap(
+				fmt.Errorf("the plan of %s differs from your command in %s", p.Author, difference), p.Author)
 		}
 	}
 	if found != nil {
@@ -341,7 +339,7 @@ func (dr *Drafter) newSetupPlan(ctx context.Context, s Setup, draft engine.Draft
 		named := plan.MemberEndpoints(draft.Members)
 		tooLateToJoin := sharing.KCV != "" && len(named) > len(cluster.Members)
 		if len(clusterfile.SubtractMembers(cluster.Members, named)) > 0 || tooLateToJoin {
-			hint := "list the members with nodectl cluster members, or add one with nodectl cluster change --add"
+			hint := hints.For(cause.ClusterHasOtherNodes)
 			if sharing.KCV == "" {
 				hint = "the cluster has no DKEK and no keys yet: " +
 					"wipe its nodes, move the cluster files away, and start again"

@@ -7,7 +7,9 @@ import (
 	"slices"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/cluster/plandoc"
 	"github.com/keycustodian/keycustodian/node/operator/internal/engine"
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
@@ -42,7 +44,7 @@ func (r *changer) preferWaitingPlan(ctx context.Context, own *engine.ReviewedPla
 		if waiting == nil {
 			return err
 		}
-		return session.NewBlocked(session.GuardOrder, fmt.Sprintf("join that plan: nodectl approve %.16s", waiting.ID),
+		return session.NewBlocked(session.GuardOrder, hints.For(cause.SamePlanStarted, waiting.ID),
 			fmt.Errorf("%s has started the same change in the meantime", waiting.Author))
 	}
 	return own, nil
@@ -70,8 +72,8 @@ func (r *changer) findWaitingPlan(ctx context.Context, own *engine.ReviewedPlan)
 		case expiresInTime && reflect.DeepEqual(r.remainingChanges(p), r.remainingChanges(own)):
 			return p, nil
 		case p.Doc.Intention == own.Doc.Intention:
-			r.Warnf("%s is already running a plan for this change, but its steps, reason or expiry differ; "+
-				"to review that plan instead of starting a second one, run: nodectl approve %.16s", p.Author, p.ID)
+			r.Warnf("%s is already running a plan for this change, but its steps, reason or expiry differ; %s",
+				p.Author, hints.For(cause.SimilarPlanRunning, p.ID))
 		}
 	}
 	return nil, nil

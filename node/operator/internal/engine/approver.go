@@ -9,8 +9,8 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
-	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
 	"github.com/keycustodian/keycustodian/node/operator/internal/verbs"
 )
@@ -95,8 +95,7 @@ func (a stepApprover) SendGuarded(
 	apiErr, ok := errors.AsType[*api.Error](sendErr)
 	if ok && apiErr.Code == api.CodeNotAllowed && r.wasDenied(ctx, a.step) {
 		// The node's hint suggests retrying with another reason, but the plan determines the reason.
-		const hint = "to request approval again, run nodectl ceremony deny %.16s, then run the same command again"
-		return hints.Wrap(fmt.Sprintf(hint, r.plan.ID), sendErr)
+		return cause.StepDenied.Wrap(sendErr, r.plan.ID)
 	} else if !ok || apiErr.Pending == nil {
 		return sendErr // the request succeeded or failed without a ceremony
 	}
@@ -106,11 +105,9 @@ func (a stepApprover) SendGuarded(
 	if err != nil {
 		return err
 	} else if c.Reason != a.step.CeremonyTerms().Reason {
-		const hint = "run nodectl approve %.32[1]s or nodectl ceremony deny %.32[1]s, " +
-			"then run the same command again"
 		id := api.OneLine(c.ID)
-		return hints.Wrap(fmt.Sprintf(hint, id),
-			fmt.Errorf("ceremony %.32s already requests the same change outside this plan", id))
+		return cause.StepOpenedElsewhere.Wrap(
+			fmt.Errorf("ceremony %.32s already requests the same change outside this plan", id), id)
 	}
 	if !r.hasSigned(c) {
 		_, err = r.verbsFor(a.step).ApproveOpened(ctx, c)

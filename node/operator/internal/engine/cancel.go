@@ -10,6 +10,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/approvalwait"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/operator/internal/gate"
@@ -114,7 +115,7 @@ func (e *Engine) denyStep(ctx context.Context, step *plan.Step, id, reason strin
 	if req, err := fsm.ParseCeremonyRequest(c.Open); err != nil || step.Plan.StepForRequest(req) != step {
 		return err // nil if the ceremony does not belong to step, in which case it is left alone
 	} else if c.State == api.CeremonyApproved && req.Permit == nil { // an approved permit can still be denied
-		e.Notef("%s is already approved, and will still run: see nodectl ceremony show %s", step, c.ID)
+		e.Notef("%s is already approved, and will still run: %s", step, hints.For(cause.CeremonyOfInterest, c.ID))
 		return nil
 	}
 	reason = strings.TrimSuffix(fmt.Sprintf("%v: %.200s", ErrPlanCancelled, reason), ": ")
@@ -192,7 +193,7 @@ func (e *Engine) cancelPreviousIfInfeasible(ctx context.Context, p *ReviewedPlan
 	if old := p.previous; old != nil && old.infeasibleErr != nil {
 		reason := fmt.Sprintf("%v; plan %.16s takes its place", old.infeasibleErr, p.ID)
 		if err := e.CancelPlan(ctx, old, reason); err != nil {
-			e.Warnf("%v; run nodectl ceremony deny %.16s", err, old.ID)
+			e.Warnf("%v; %s", err, hints.For(cause.CeremonyUnwanted, fmt.Sprintf("%.16s", old.ID)))
 		}
 	}
 }

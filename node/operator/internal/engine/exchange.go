@@ -13,6 +13,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/approvalwait"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
@@ -88,8 +89,7 @@ func (e *Engine) ReviewPlan(ctx context.Context, id string) (*ReviewedPlan, erro
 		return plans[0], nil
 	}
 	return nil, &api.Error{Code: api.CodeNotFound, Message: fmt.Sprintf("there is no plan %.64q", id),
-		Hint: "run nodectl ceremony list to check the ID. " +
-			"If the plan is not listed, ask its author to run their command again"}
+		Hint: hints.For(cause.PlanNotFound)}
 }
 
 // plansWithPrefix reviews the plans whose IDs begin with prefix, merging the journal's copies with the members'.
@@ -138,7 +138,7 @@ func (e *Engine) fetchPlans(ctx context.Context, own, prefix string) ([]*Reviewe
 	// operator's large plans can time out, and the other plans must still be listed.
 	for id, posted := range byID {
 		if posted.Document == nil {
-			e.Notef("skipping plan %.16q: no member sent it in time; try nodectl ceremony show with that ID", id)
+			e.Notef("skipping plan %.16q: no member sent it in time; %s", id, hints.For(cause.PlanNotReceived))
 			delete(byID, id)
 		}
 	}

@@ -9,8 +9,10 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/approvalwait"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/cluster/plandoc"
 	"github.com/keycustodian/keycustodian/node/cluster/safety"
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
@@ -140,7 +142,7 @@ func (e *Engine) forecastSOPINs(ctx context.Context, p *ReviewedPlan, st api.Sta
 			continue
 		}
 		warn := func(format string, args ...any) {
-			text := fmt.Sprintf(format, args...) + ": run nodectl device enter so-pin on that node"
+			text := fmt.Sprintf(format, args...) + ": " + hints.For(cause.SOPINNeeded)
 			lines = append(lines, unverifiedWarning(text))
 		}
 		state := e.setupStateOrZero(ctx, m).SOState

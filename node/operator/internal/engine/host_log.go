@@ -6,6 +6,7 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/cluster/plandoc"
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
 	"github.com/keycustodian/keycustodian/node/operator/internal/review"
@@ -95,7 +96,8 @@ func (r *Run) ensureFirstNodeLeads(ctx context.Context, first plandoc.Member, re
 	defer node.Close()
 	request.TransferLead = true // turns the request to create the cluster into one to transfer the leadership
 	if _, err := node.SetupEnter(ctx, request); err != nil {
-		return waitingForHost(fmt.Sprintf("%s (%s)", task, api.Plain(explainSetupErr(leader.Endpoint, err).Error())))
+		problem := hints.Explain(explainSetupErr(leader.Endpoint, err))
+		return waitingForHost(fmt.Sprintf("%s (%s)", task, api.Plain(problem)))
 	}
 	return plan.WaitingError("waiting until " + first.Name + " leads the host's Raft group")
 }

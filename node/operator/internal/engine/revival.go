@@ -6,8 +6,8 @@ import (
 	"slices"
 	"sync"
 
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
-	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/operator/describe"
 	"github.com/keycustodian/keycustodian/node/operator/internal/journal"
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
@@ -49,8 +49,8 @@ func (c *clientRunner) checkNotRemoved(ctx context.Context, r *Run) error {
 	if err != nil || !slices.ContainsFunc(list.Clients, isSame) {
 		return err
 	}
-	return hints.Wrap("cancel the plan. To give the client its access back, run nodectl apply FILE --revive "+c.Name,
-		fmt.Errorf("the plan would add client %s again, which was removed and may have been stolen", c.Name))
+	return cause.PlanRevivesClient.Wrap(
+		fmt.Errorf("the plan would add client %s again, which was removed and may have been stolen", c.Name), c.Name)
 }
 
 // forecastRevivals returns a warning for each step that adds a removed credential without declaring the revival.

@@ -2,13 +2,12 @@ package engine
 
 import (
 	"context"
-	"fmt"
 	"path/filepath"
 	"slices"
 
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 	"github.com/keycustodian/keycustodian/node/api"
-	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/operator/internal/localfile"
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
 )
@@ -52,8 +51,7 @@ func (s *exportRunner) participate(ctx context.Context, r *Run, step *plan.Step)
 	}
 	file, err := r.verbsFor(step).FetchKey(ctx, c)
 	if err != nil {
-		const hint = "run the same command again; if that fails too, run nodectl ceremony deny %.16s and retry"
-		return hints.Wrap(fmt.Sprintf(hint, r.plan.ID), err)
+		return cause.ExportNotFetched.Wrap(err, r.plan.ID)
 	}
 	return atomicfile.Write(path, file, 0o600)
 }

@@ -14,6 +14,7 @@ import (
 	"filippo.io/age"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -171,8 +172,7 @@ func (s *escrowRunner) collect(ctx context.Context, r *Run, req *fsm.CeremonyReq
 			return err
 		}
 	}
-	advice := fmt.Sprintf("give it to %s, who should run nodectl dkek check %s --identity %[1]s.key",
-		name, words.ShellQuote(filepath.Base(path)))
+	advice := hints.For(cause.EscrowForOther, name, words.ShellQuote(filepath.Base(path)))
 	if own && r.options.EscrowKeys != nil {
 		if err := r.checkOwnEscrow(ctx, req, name); err != nil {
 			return err
@@ -192,8 +192,8 @@ func (s *escrowRunner) collect(ctx context.Context, r *Run, req *fsm.CeremonyReq
 
 // uncheckedAdvice tells the owner of an escrow file that it has not been verified, and how to verify it.
 func uncheckedAdvice(path, name string) string {
-	return fmt.Sprintf("NOT checked, because your escrow key was not found: "+
-		"fetch the key, and run nodectl dkek check %s --identity %s.key", words.ShellQuote(path), name)
+	return "NOT checked, because your escrow key was not found: " +
+		hints.For(cause.EscrowKeyNotFound, words.ShellQuote(path), name)
 }
 
 // checkOwnRecipient rejects a plan that encrypts the caller's share to a key other than their escrow keys, if they have
@@ -213,9 +213,8 @@ func (r *Run) checkOwnRecipient(ctx context.Context) error {
 			if keys, err := r.options.EscrowKeys(ctx); err != nil {
 				return err
 			} else if !slices.ContainsFunc(keys, matches) {
-				return hints.Wrap("if you have that key, pass it with --identity; otherwise run nodectl ceremony deny",
-					fmt.Errorf("the plan encrypts the share of %s to %s, which is not your escrow key",
-						self, p.Recipient))
+				return cause.EscrowRecipientWrong.New(
+					"the plan encrypts the share of %s to %s, which is not your escrow key", self, p.Recipient)
 			}
 		}
 	}
@@ -251,7 +250,7 @@ func (r *Run) noteMissedEscrow(step *plan.Step) {
 }
 
 func (r *Run) noteAuthorHasEscrowFile() {
-	r.Notef("get your escrow file from %s, and verify it with nodectl dkek check", r.plan.Author)
+	r.Notef("%s", hints.For(cause.EscrowWithAuthor, r.plan.Author))
 }
 
 // promptForFiles prints how to enter the share files or escrow files from which a step obtains the DKEK. It does so
@@ -281,14 +280,13 @@ func (r *Run) promptForFiles(ctx context.Context, step *plan.Step) error {
 				continue // every other owner is an operator, whose own program prints the commands if necessary
 			}
 			status, _ := r.Client.ClusterStatus(ctx) // without a status, assume the packaged service
-			nodectl := hints.SocketCommand(status.Node.Embedded)
+			socket := hints.SocketPath(status.Node.Embedded)
 			fileNames, withNewKeys := r.findEscrowFiles(source.Sharing)
-			for _, line := range source.Commands(step, nodectl, fileNames, withNewKeys) {
+			for _, line := range source.Commands(step, socket, fileNames, withNewKeys) {
 				r.Infof("%s", line)
 			}
 			if source.Sharing != "" {
-				r.Infof("use the escrow files for which nodectl dkek check shows sharing %.16s; "+
-					"if you pass a directory, the right file is selected automatically", source.Sharing)
+				r.Infof("%s", hints.For(cause.EscrowOfSharing, source.Sharing))
 			}
 			if !r.options.SendShare && canSendShares(step) && len(source.People) == len(source.At) {
 				r.Infof("an operator can instead send their share from their own machine, " +
@@ -305,9 +303,8 @@ func (r *Run) printOtherShareHolders(source *plan.Source, ceremony string) {
 	self := reportOf(r.reports(), r.ownFingerprint).Name
 	others := slices.DeleteFunc(slices.Clone(source.People), func(name string) bool { return name == self })
 	if len(others) > 0 {
-		r.Infof("this step waits for the escrow share of %s; to choose other people, run nodectl ceremony deny %.16s "+
-			"and nodectl ceremony deny %s, then repeat the command that created the plan with --with NAMES",
-			strings.Join(others, " and of "), r.plan.ID, ceremony)
+		r.Infof("this step waits for the escrow share of %s; %s", strings.Join(others, " and of "),
+			hints.For(cause.EscrowShareAwaited, r.plan.ID, ceremony))
 	}
 }
 

@@ -6,8 +6,10 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/causes"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/cluster/plandoc"
 	"github.com/keycustodian/keycustodian/node/operator/internal/journal"
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
@@ -161,7 +163,7 @@ func (e *Engine) RemovedMembersJournal(ctx context.Context) (journal.Journal, er
 // disk must not delay the removal.
 func (e *Engine) RecordRemovedMember(ctx context.Context, m plandoc.Member) {
 	if err := e.writeRemovedMember(ctx, m); err != nil {
-		e.Warnf("%v; the other operators may have to run nodectl cluster refresh", err)
+		e.Warnf("%v; the other operators may have to %s", err, hints.For(cause.ClusterFileOutdated))
 	}
 }
 

@@ -11,9 +11,11 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/client/retry"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/operator/internal/journal"
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
@@ -101,8 +103,8 @@ func (s *switchRunner) do(ctx context.Context, r *Run, step *plan.Step) (none ap
 		}
 	}
 	if s.unreported != "" {
-		return none, plan.WaitingError(fmt.Sprintf(
-			"waiting for %s to report its device; check it with nodectl device info --node %[1]s", s.unreported))
+		return none, plan.WaitingError(fmt.Sprintf("waiting for %s to report its device; %s", s.unreported,
+			hints.For(cause.DeviceUnreported, s.unreported)))
 	}
 	if r.plan.RestoreTerms().Hosted {
 		return none, plan.WaitingError("waiting for the host program's log; its leader must be a node that responds")
@@ -174,8 +176,8 @@ func (e *Engine) ReportQuarantinedVersions(ctx context.Context) {
 	for _, m := range e.Trust.Members() {
 		device, err := e.awaitClassifiedDevice(ctx, m)
 		if err != nil {
-			e.Warnf("cannot check the device of %s for keys that the restored cluster does not have: %v; "+
-				"run nodectl device quarantine --node %[1]s", m.Name, err)
+			e.Warnf("cannot check the device of %s for keys that the restored cluster does not have: %v; %s", m.Name,
+				err, hints.For(cause.QuarantineUnchecked, m.Name))
 		}
 		var labels []string
 		for _, object := range device.Aside {
@@ -187,9 +189,8 @@ func (e *Engine) ReportQuarantinedVersions(ctx context.Context) {
 			labels = append(labels, fmt.Sprintf("up to %d more", device.MoreAside))
 		}
 		if labels != nil {
-			e.Warnf("the device of %s has key versions that the restored cluster does not: %s; "+
-				"to adopt one, run nodectl device quarantine adopt NAME@VERSION, and then nodectl key enable",
-				m.Name, strings.Join(labels, ", "))
+			e.Warnf("the device of %s has key versions that the restored cluster does not: %s; %s", m.Name,
+				strings.Join(labels, ", "), hints.For(cause.VersionsQuarantined))
 		}
 	}
 }

@@ -9,6 +9,7 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/client/retry"
@@ -128,9 +129,9 @@ func (r *Run) howToApprove() string {
 	if r.plan.RestoreTerms() != nil {
 		return "run the same command"
 	} else if r.options.SendShare {
-		return fmt.Sprintf("run nodectl approve %.16s --send-share", r.plan.ID)
+		return hints.For(cause.ApprovalAndShare, r.plan.ID)
 	}
-	return fmt.Sprintf("run nodectl approve %.16s", r.plan.ID)
+	return hints.For(cause.ApprovalNeeded, fmt.Sprintf("%.16s", r.plan.ID))
 }
 
 // enterRequest returns the request with which a prepared node creates or joins the cluster. It contains the plan and
@@ -238,9 +239,7 @@ func explainSetupErr(m api.Endpoint, err error) error {
 	case err == nil:
 		return nil
 	case errors.Is(err, &api.Error{Code: api.CodeWrongState}):
-		return fmt.Errorf("node %s does not recognise you as an operator, or was restarted: "+
-			"run nodectl node setup on its host again (nodectl node prepare for an embedded node). "+
-			"If you use --cluster there, pass a current copy of your cluster file", m.Name)
+		return cause.NodeRejectsOperator.New("node %s does not recognise you as an operator, or was restarted", m.Name)
 	case errors.Is(err, &api.Error{Code: api.CodeForbidden}):
 		return fmt.Errorf("node %s already belongs to a cluster in which you are not an operator: "+
 			"check that you passed the right node code and operator key", m.Name)

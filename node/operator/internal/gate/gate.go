@@ -27,6 +27,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/clusterfile"
@@ -186,9 +187,7 @@ func (g *Gate) checkAgainstPlan(c api.Ceremony, expected *plan.Step) (*plan.Step
 // planDiffersError returns an error that wraps [ErrPlanDiffers], includes the text of err, and has
 // a hint that tells the approver what to do.
 func (g *Gate) planDiffersError(c api.Ceremony, err error) error {
-	return hints.Wrap(fmt.Sprintf("tell the other operators, and run nodectl ceremony show %.32s; "+
-		"to cancel the plan, run nodectl ceremony deny %.16s", api.OneLine(c.ID), g.Plan.ID),
-		fmt.Errorf("%w: %v", ErrPlanDiffers, err))
+	return cause.CeremonyNotInPlan.Wrap(fmt.Errorf("%w: %v", ErrPlanDiffers, err), api.OneLine(c.ID), g.Plan.ID)
 }
 
 // recordIntentToSign records in the journal that c is about to be signed for step.
@@ -244,9 +243,8 @@ func CheckPlan(s *session.Session, p *plan.Plan, infeasibleErr error) (err error
 		err = infeasibleErr
 	case AwaitsRestore(s, p): // the restore replaces the members, which SignRestore compares with the evidence
 	case len(notInPlan) > 0:
-		return hints.Wrap(
-			"if that member was removed, run nodectl cluster refresh; otherwise ask the author for a new plan",
-			fmt.Errorf("your cluster file lists a member that is not in the plan: %s", describe.Member(notInPlan[0])))
+		return cause.MemberNotInPlan.New("your cluster file lists a member that is not in the plan: %s",
+			describe.Member(notInPlan[0]))
 	case len(notInFile) > 0:
 		err = fmt.Errorf("the plan lists a member that is not in your cluster file: %s", describe.Member(notInFile[0]))
 	default:

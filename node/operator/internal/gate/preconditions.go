@@ -8,6 +8,7 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/cluster/safety"
@@ -108,9 +109,7 @@ func (g *Gate) checkDualControl(ctx context.Context, terms *plan.Create) error {
 		return policy.DualControl != nil && *policy.DualControl, err
 	})
 	if err == nil && !enabled {
-		return hints.Wrap("if you created the cluster that way, run nodectl operator policy --dual-control, "+
-			"and then this command again",
-			fmt.Errorf("%w: the cluster was created without dual control", ErrPlanDiffers))
+		return cause.DualControlOff.New("%w: the cluster was created without dual control", ErrPlanDiffers)
 	}
 	return err
 }
@@ -127,8 +126,7 @@ func (g *Gate) checkAuditRequired(ctx context.Context, terms *plan.Create) error
 	if err != nil || required {
 		return err
 	}
-	return hints.Wrap("run nodectl operator policy --require-audit, and then this command again",
-		fmt.Errorf("%w: the cluster's policy does not require auditing", ErrPlanDiffers))
+	return cause.AuditNotRequired.New("%w: the cluster's policy does not require auditing", ErrPlanDiffers)
 }
 
 // checkCanProvision checks that the device to provision neither holds the former DKEK nor is
@@ -142,7 +140,7 @@ func (g *Gate) checkCanProvision(ctx context.Context, terms *plan.Provision, not
 		// During a rekey, NotRefilled names the members whose devices still have the former DKEK.
 		if rekey := status.DKEK.Rekey; rekey != nil && slices.Contains(rekey.NotRefilled, device.Name) {
 			// NewBlocked labels the error with the safeguard that refused, and adds a hint for the approver.
-			return session.NewBlocked(session.GuardOrder, "run nodectl cluster change --rekey to reprovision it",
+			return session.NewBlocked(session.GuardOrder, hints.For(cause.DeviceHasFormerDKEK),
 				fmt.Errorf("the device of %s still has the former DKEK, because a rekey is unfinished", device.Name))
 		}
 		return verify.NoLostDeviceGetsDKEK(status, notLost, func(id string) bool { return id == terms.Node })
@@ -163,7 +161,7 @@ func checkCanReprovision(terms *plan.Refill, status api.Status, notLost []string
 	// The planned rekey must have finished rewrapping the keys. terms.Former identifies that rekey by the
 	// check value of the DKEK that it replaces.
 	if !wire.IsRekeyStepDone(status, terms.Former, api.RekeyRewrap) {
-		return session.NewBlocked(session.GuardOrder, "run nodectl cluster change --rekey to rewrap the keys",
+		return session.NewBlocked(session.GuardOrder, hints.For(cause.KeysNotRewrapped),
 			errors.New("the keys must be rewrapped under the new DKEK before a device is reprovisioned"))
 	}
 	memberName := wire.MemberDevice(status, terms.Node).Name
@@ -180,8 +178,7 @@ func checkCanReprovision(terms *plan.Refill, status api.Status, notLost []string
 	case waitReason != "":
 		return plan.WaitingError(waitReason)
 	case !slices.ContainsFunc(allowed, func(d safety.Device) bool { return d.Name == memberName }):
-		return session.NewBlocked(session.GuardDevices,
-			"run nodectl cluster change --rekey --dry-run to see why, fix the problem, then run this command again",
+		return session.NewBlocked(session.GuardDevices, hints.For(cause.ReprovisionBlocked),
 			fmt.Errorf("the device of %s cannot be reprovisioned now", memberName))
 	}
 	return nil

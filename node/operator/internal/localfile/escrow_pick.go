@@ -7,9 +7,9 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/system/userfile"
 	"github.com/keycustodian/keycustodian/node/api"
-	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/cluster/plandoc"
 	"github.com/keycustodian/keycustodian/node/operator/escrowfile"
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
@@ -82,9 +82,7 @@ func resolveEscrowFiles(
 			err := fmt.Errorf("%v belongs to a different escrow of this DKEK: the plan uses the one with sharing %.16s",
 				parsed, sharing)
 			if isDirectory {
-				return nil, hints.Wrap("run nodectl dkek check on your escrow files, and use the one that shows that "+
-					"sharing. If none does, everybody must name "+
-					"a file from the same escrow as yours", err)
+				return nil, cause.EscrowNotPlanned.Wrap(err)
 			}
 			s.Warnf("%v; the ceremony will fail unless everybody uses the same escrow", err)
 		}

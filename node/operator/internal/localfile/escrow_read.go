@@ -11,6 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/dkek/escrow"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/operator/escrowfile"
@@ -110,9 +111,7 @@ func computePartials(
 		case first == nil:
 			first = file
 		case first.SharingHash() != file.SharingHash():
-			return partials, hints.Wrap("compare the files with nodectl dkek check: "+
-				"all files of one escrow show the same value for sharing",
-				fmt.Errorf("%s and %s belong to different escrows", name, files[0].Name))
+			return partials, cause.EscrowsMixed.New("%s and %s belong to different escrows", name, files[0].Name)
 		}
 		if other, isDuplicate := fileNameByPerson[file.PersonName]; isDuplicate {
 			return partials, hints.Wrap("pass each person's file only once",

@@ -15,6 +15,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek/escrow"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client/retry"
@@ -74,7 +75,7 @@ func WriteEscrowFiles(ctx context.Context, s *session.Session, dir string) (
 		if err != nil {
 			return c.Ceremony, paths, err
 		}
-		s.Infof("wrote %s: give it to %s, who should verify it with nodectl dkek check", path, name)
+		s.Infof("wrote %s: %s", path, hints.For(cause.EscrowWritten, name))
 		c.Ceremony = updated
 		paths = append(paths, path)
 	}
@@ -135,7 +136,6 @@ func SaveEscrowFile(req *fsm.CeremonyRequest, name, dir string, content []byte) 
 
 // noEscrowError returns the error to report when no escrow is open. It describes how the last one ended, if any.
 func noEscrowError(ctx context.Context, s *session.Session) error {
-	const openCommand = "nodectl dkek escrow --person NAME=RECIPIENT..."
 	list, err := s.ListCeremonies(ctx, api.CeremonyListQuery{})
 	if err != nil {
 		return err
@@ -145,7 +145,7 @@ func noEscrowError(ctx context.Context, s *session.Session) error {
 		return c.Kind == fsm.CeremonyEscrow.String() && c.EndedAt != nil
 	})
 	if last < 0 {
-		return hints.Wrap("an operator must first run "+openCommand, errors.New("no escrow ceremony is open"))
+		return cause.EscrowNotOpen.New("no escrow ceremony is open")
 	}
 	ended := words.Time(*list[last].EndedAt)
 	c, err := s.Client.CeremonyShow(s.WithTrace(ctx), api.CeremonyQuery{ID: list[last].ID})
@@ -157,9 +157,8 @@ func noEscrowError(ctx context.Context, s *session.Session) error {
 		return err
 	}
 	if c.State != api.CeremonyDone || req.Escrow == nil {
-		return hints.Wrap("destroy any files from that ceremony, and ask an operator to run "+openCommand,
-			fmt.Errorf("no escrow ceremony is open: the last one, %s, ended at %s: %s", c.ID, ended,
-				strings.TrimSpace(describe.CeremonyState(c)+" "+c.Detail)))
+		return cause.EscrowFailed.New("no escrow ceremony is open: the last one, %s, ended at %s: %s",
+			c.ID, ended, strings.TrimSpace(describe.CeremonyState(c)+" "+c.Detail))
 	}
 
 	// The last escrow succeeded, so report where its files are.
@@ -172,9 +171,9 @@ func noEscrowError(ctx context.Context, s *session.Session) error {
 		written = append(written, "on "+node+" for "+strings.Join(people, ", "))
 	}
 	slices.Sort(written)
-	return hints.Wrap("use those files or copies of them; if one is lost, ask an operator to run "+openCommand,
-		fmt.Errorf("no escrow ceremony is open: the last one, %s, completed at %s, and its files were written %s",
-			c.ID, ended, strings.Join(written, "; ")))
+	return cause.EscrowCompleted.New(
+		"no escrow ceremony is open: the last one, %s, completed at %s, and its files were written %s",
+		c.ID, ended, strings.Join(written, "; "))
 }
 
 // FindEscrowFile searches dir for the named person's file of the escrow req, whatever its name, and returns its path,

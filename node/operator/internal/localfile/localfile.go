@@ -23,6 +23,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -105,12 +106,11 @@ func (c *localCeremony) isLocal(id dkek.NodeID) bool { return id.String() == c.l
 // ceremonyName names the ceremony in messages, and uninvolvedMessage is the error's text if takesPart is false.
 func (c *localCeremony) checkReady(ceremonyName string, takesPart bool, uninvolvedMessage string) error {
 	if !takesPart {
-		return hints.Wrap("run nodectl ceremony show "+c.ID+" to see which nodes take part",
-			errors.New(uninvolvedMessage))
+		return cause.NodeNotInCeremony.Wrap(errors.New(uninvolvedMessage), c.ID)
 	}
 	if c.State == api.CeremonyOpen { // still collecting approvals
-		return hints.Wrap(fmt.Sprintf("%d of %d approvals; ask other operators to run nodectl approve %s",
-			len(c.Approvals), c.Needed, c.ID), fmt.Errorf("the %s is not approved yet", ceremonyName))
+		return cause.ApprovalsMissing.Wrap(fmt.Errorf("the %s is not approved yet", ceremonyName), len(c.Approvals),
+			c.Needed, c.ID)
 	}
 	return nil
 }
@@ -169,11 +169,10 @@ func sendSecrets[T any](
 func recordFile(ctx context.Context, s *session.Session, path string, req api.WrittenRequest, remedy string) (
 	api.Ceremony, error,
 ) {
-	notRecordedError := func(cause error) error {
-		hint := fmt.Sprintf("keep the file until the nodes respond: if nodectl audit -o wide then shows "+
-			"file.written with %x, the file was recorded; if not, %s", req.SHA256, remedy)
+	notRecordedError := func(err error) error {
+		hint := fmt.Sprintf("%s; if not, %s", hints.For(cause.FileMayBeUnrecorded, req.SHA256), remedy)
 		// Use %v rather than %w, or the generic hint for an unknown outcome would replace this one.
-		return hints.Wrap(hint, fmt.Errorf("wrote %s, but the cluster may not have recorded it: %v", path, cause))
+		return hints.Wrap(hint, fmt.Errorf("wrote %s, but the cluster may not have recorded it: %v", path, err))
 	}
 	for start := time.Now(); ; {
 		ceremony, err := s.Client.DKEKWritten(s.WithTrace(ctx), req)

@@ -11,6 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm/keyblob"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/causes"
@@ -33,9 +34,7 @@ func WriteShareFile(
 			s.Infof("%s was written before, and the cluster has recorded it: %s", path, advice)
 			return ceremony, nil
 		}
-		return api.Ceremony{}, hints.Wrap("specify another file name; a file left by an interrupted run contains a "+
-			"share, so destroy it unless nodectl audit -o wide shows file.written with its SHA-256",
-			fmt.Errorf("%s already exists, and will not be overwritten", path))
+		return api.Ceremony{}, cause.ShareFileExists.New("%s already exists, and will not be overwritten", path)
 	}
 
 	c, err := findFileCeremony(ctx, s, fsm.CeremonyExport)
@@ -43,8 +42,7 @@ func WriteShareFile(
 		return api.Ceremony{}, err
 	}
 	if c == nil {
-		return api.Ceremony{},
-			hints.Wrap("an operator must first run nodectl dkek export", errors.New("no export ceremony is open"))
+		return api.Ceremony{}, cause.ExportNotOpen.New("no export ceremony is open")
 	}
 	isWriter := slices.ContainsFunc(c.request.Quorum, c.isLocal) // Quorum lists the holders that write a file
 	if err := c.checkReady("export", isWriter, "the open export ceremony assigns no file to this node"); err != nil {
@@ -166,7 +164,7 @@ func findAwaitingShares(
 		return nil, err
 	}
 	if c == nil {
-		return nil, hints.Wrap(planHint+"; nodectl dkek status shows whether they were already entered",
+		return nil, hints.Wrap(planHint+"; "+hints.For(cause.FilesNotAwaited),
 			fmt.Errorf("no %s is in progress", kindName))
 	}
 

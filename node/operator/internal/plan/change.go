@@ -6,9 +6,9 @@ import (
 	"fmt"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
-	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/operator/describe"
 	"github.com/keycustodian/keycustodian/node/operator/internal/review"
 	"github.com/keycustodian/keycustodian/node/operator/internal/verify"
@@ -79,8 +79,8 @@ func linkChanges(steps []*Step) {
 
 // ConflictError returns the error for a step whose subject has changed since the plan was created.
 func (step *Step) ConflictError(subject string) error {
-	hint := fmt.Sprintf("run nodectl ceremony deny %.16s, then run this command again", step.Plan.ID)
-	return hints.Wrap(hint, fmt.Errorf("%s has changed since the plan was made", subject))
+	return cause.CeremonyMustEnd.Wrap(fmt.Errorf("%s has changed since the plan was made", subject),
+		fmt.Sprintf("%.16s", step.Plan.ID))
 }
 
 // PolicyChange changes the policy, or how many operators must approve.

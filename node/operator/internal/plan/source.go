@@ -9,8 +9,10 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/operator/internal/verify"
 )
 
@@ -93,11 +95,11 @@ func checkKCV(text string) error {
 	return verify.Equal("check value", text, kcv.String())
 }
 
-// Commands returns what people have to run on each node, once the ceremony is approved. commandPrefix is the program's
-// name and the address of the socket. fileNames maps people to their escrow files. withNewKeys lists the people
-// whose NAME.key no longer decrypts their file.
+// Commands returns what people have to run on each node, once the ceremony is approved. socket is the path of the
+// nodes' local socket. fileNames maps people to their escrow files. withNewKeys lists the people whose NAME.key no
+// longer decrypts their file.
 func (s *Source) Commands(
-	step *Step, commandPrefix string, fileNames map[string]string, withNewKeys []string,
+	step *Step, socket string, fileNames map[string]string, withNewKeys []string,
 ) (lines []string) {
 	remainingPeople := s.People
 	for _, part := range s.At {
@@ -107,7 +109,7 @@ func (s *Source) Commands(
 			remainingPeople = remainingPeople[part.Files:]
 		}
 		m, _ := step.Plan.Member(part.Node)
-		lines = append(lines, fmt.Sprintf("on %s, run: %s dkek enter%s", m.Name, commandPrefix, args))
+		lines = append(lines, hints.For(cause.FilesAwaited, m.Name, socket, args))
 	}
 	return lines
 }

@@ -12,6 +12,7 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/system/atomicfile"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -64,7 +65,7 @@ func (c *collector) acceptLosses(ctx context.Context, states []state, result *Re
 		if err != nil {
 			return err
 		}
-		c.warn(labelLost, "keep %s until you have imported those versions with nodectl key import-backup", path)
+		c.warn(labelLost, "%s", hints.For(cause.VersionsOnlyInFile, path))
 	}
 	return nil
 }

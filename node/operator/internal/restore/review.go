@@ -7,8 +7,10 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/operator/internal/review"
 )
 
@@ -109,8 +111,8 @@ func (c *collector) reportPendingDeletions(merged *fsm.View) {
 		}
 	}
 	if len(names) > 0 {
-		c.warn(labelDeletions, "unless you run nodectl key undelete, a new waiting period ends in the destruction of %s",
-			countAndList(names, "key version"))
+		c.warn(labelDeletions, "%s, a new waiting period ends in the destruction of %s",
+			hints.For(cause.DeletionsResume), countAndList(names, "key version"))
 	}
 }
 

@@ -14,9 +14,11 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/clusterfile"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/operator/describe"
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 )
@@ -47,7 +49,7 @@ func (x *explainer) explainReshare(context.Context) {
 	req := x.request
 	if len(req.Files) > 0 {
 		x.addRow("source", "shares from the files that people enter on the nodes below, not the nodes' shares")
-		x.addRow("the normal way", "nodectl cluster change --reshare, while enough holders have their shares")
+		x.addRow("the normal way", hints.For(cause.ReshareFromFiles))
 	}
 	switch {
 	case req.Plan.IsRekey():

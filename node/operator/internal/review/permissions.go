@@ -15,9 +15,11 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/apiform"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/operator/describe"
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
@@ -151,7 +153,7 @@ func (x *explainer) explainPermit(ctx context.Context) {
 		x.addRow("device", fmt.Sprintf("%s %s of node %s", device.Kind, device.Serial, x.session.NodeName(device.Node)))
 		if device.Act == fsm.ActDelete {
 			x.addRow("what is lost", "whatever is quarantined in that slot, which may be the last copy of a key: "+
-				"see nodectl device quarantine")
+				hints.For(cause.SlotMayBeLastCopy))
 		}
 		x.explainErasedObjects(ctx)
 	}

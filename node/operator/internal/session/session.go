@@ -20,6 +20,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
@@ -82,8 +83,8 @@ func (s *Session) PinnedOperators(ctx context.Context) (fsm.OperatorSet, error) 
 // warning, because the change has taken effect.
 func (s *Session) PinOperatorChange(ctx context.Context) {
 	if _, err := s.Trust.RefreshOperators(s.WithTrace(ctx)); err != nil {
-		s.Warnf("the change has taken effect, but your cluster file was not updated (run nodectl cluster refresh): %v",
-			err)
+		s.Warnf("the change has taken effect, but your cluster file was not updated (%s): %v",
+			hints.For(cause.ClusterFileOutdated), err)
 	}
 }
 
@@ -210,7 +211,10 @@ func CheckNotLostVersion(status api.Status, notLost []string) error {
 	if len(notLost) == 0 || status.CommandVersion >= fsm.PlainReasonSince {
 		return nil
 	}
-	return &api.Error{Code: api.CodeWrongState, Message: fmt.Sprintf(
-		"--not-lost requires command version %d, but the cluster is at %d: once all members have this build, "+
-			"run nodectl cluster upgrade", fsm.PlainReasonSince, status.CommandVersion)}
+	return &api.Error{
+		Code: api.CodeWrongState,
+		Message: fmt.Sprintf("--not-lost requires command version %d, but the cluster is at %d",
+			fsm.PlainReasonSince, status.CommandVersion),
+		Hint: hints.For(cause.CommandVersionTooLow),
+	}
 }

@@ -9,6 +9,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
@@ -61,7 +62,7 @@ func (v *Verbs) attach(
 		v.Infof("resuming ceremony %s (%s), which you opened earlier; it expires at %s",
 			c.ID, c.Kind, words.Time(c.ExpiresAt))
 		if err := v.verifyAndConfirm(ctx, operators, c, want); err != nil {
-			return c, nil, hints.Wrap(stillOpenHint(c), err)
+			return c, nil, cause.CeremonyLeftOpen.Wrap(err, c.ID)
 		}
 		if c.State != api.CeremonyOpen { // the ceremony already has enough approvals
 			return c, nil, nil
@@ -88,7 +89,7 @@ func (v *Verbs) checkReusable(
 	expires := time.UnixMilli(request.Expires)
 	switch lifetime := expires.Sub(c.OpenedAt); {
 	case request.Requester(operators).String() != caller:
-		return errors.New("someone else requested it; to approve it, run nodectl approve " + c.ID)
+		return errors.New("someone else requested it; to approve it, " + hints.For(cause.ApprovalNeeded, c.ID))
 	case wire.HasEnded(c) || time.Now().After(expires):
 		return errors.New("the ceremony has ended or expired")
 	case !v.Approver.AcceptsLifetime(lifetime, want.lifetime()):

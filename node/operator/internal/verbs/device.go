@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/cluster/safety"
@@ -117,7 +118,7 @@ func (v *Verbs) resumeReplacement(
 	case err != nil || !hasDKEK:
 		return none, cmp.Or(err, sendErr)
 	case stillHolder && !pending:
-		return none, hints.Wrap("run nodectl cluster change --holder NODE for each remaining node", &api.Error{
+		return none, cause.ReplacedNodeHolds.Wrap(&api.Error{
 			Code: api.CodeWrongState,
 			Message: fmt.Sprintf("the device of %s is provisioned, but the replaced node %s still holds a DKEK share",
 				target.Name, replaced.Name),
@@ -235,9 +236,8 @@ func (v *Verbs) deviceToRetire(ctx context.Context, params api.RetireRequest) (d
 	// KCV as that of a DKEK that was replaced long ago, and does not warn about such a device.
 	isFormer := status.Rekey != nil && strings.EqualFold(params.KCV, status.Rekey.FormerKCV)
 	if !isFormer && !strings.EqualFold(params.KCV, status.KCV) {
-		return d, hints.Wrap("run nodectl dkek status to see both values. "+
-			"Pass the current value if in doubt. If the device has an even older DKEK, pass the former value",
-			fmt.Errorf("key check value %s matches neither the current DKEK nor the former one", params.KCV))
+		return d, cause.KCVUnknown.New("key check value %s matches neither the current DKEK nor the former one",
+			params.KCV)
 	}
 	if params.Serial != hints.UnlistedDevices {
 		d.Serial = params.Serial
@@ -266,9 +266,7 @@ func findFormerDevice(all []api.FormerDevice, name string, index uint64) (found 
 	}
 	switch len(names) {
 	case 0:
-		return found, hints.Wrap("run nodectl cluster status to see which devices can be retired. "+
-			"If the device is still in use, remove it or its node first. For an unlisted lost device, pass --kcv",
-			fmt.Errorf("no device %q is waiting to be retired", name))
+		return found, cause.NoDeviceToRetire.New("no device %q is waiting to be retired", name)
 	case 1:
 		return found, nil
 	}

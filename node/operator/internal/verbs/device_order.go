@@ -12,6 +12,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/keys/keylabel"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -42,7 +43,7 @@ func (v *Verbs) WipeDevice(
 	prompt := fmt.Sprintf("device %s %s of node %s will be erased, including its DKEK and %s",
 		d.Kind, d.Serial, d.Name, words.Count(d.Keys, "key version"))
 	if acceptLoss {
-		prompt += "; keys that no other device holds will be unusable until you run nodectl device replace"
+		prompt += "; " + hints.For(cause.WipeStrandsKeys)
 	}
 	if n := len(d.Copies); n > 0 { // objects that other programs created
 		prompt += "; " + words.Count(n, "object created by another program", "objects created by other programs") +
@@ -50,7 +51,7 @@ func (v *Verbs) WipeDevice(
 	}
 	if len(d.Aside) > 0 {
 		prompt += "; the node refuses the wipe while the cluster has no copy of these quarantined objects: " +
-			describe.QuarantinedObjects(d) + " (see nodectl device quarantine --node " + d.Name + ")"
+			describe.QuarantinedObjects(d) + " (" + hints.For(cause.WipeHasQuarantine, d.Name) + ")"
 	}
 	v.warnOfLoweredProtections(ctx, (*safety.Projection).Wipe, d.Node)
 	if err := v.AskToConfirm(ctx, session.TopicWipeDevice, prompt); err != nil {
@@ -106,13 +107,12 @@ func (v *Verbs) AdoptObject(ctx context.Context, node string, slot uint32, name 
 		if label, _, _ := strings.Cut(d.Aside[i].Label, "@"); !strings.HasSuffix(key, label) {
 			usage = "the default usage of its type" // under another name it is an ordinary import
 		}
-		v.Warnf("key %[1]s was recreated without its settings, which a device does not store: it has %[2]s, "+
-			"no labels and no list of clients. Only client permissions and any approval rule restrict its use. "+
-			"Check it with nodectl key show %[1]s", key, usage)
+		v.Warnf("key %s was recreated without its settings, which a device does not store: it has %s, "+
+			"no labels and no list of clients. Only client permissions and any approval rule restrict its use. %s", key,
+			usage, hints.For(cause.AdoptedNoSettings, key))
 	}
 	if createdByNode && !hsm.KeyType(d.Aside[i].Type).Symmetric() {
-		v.Warnf("adopting a key does not restore its certificate; if the certificate of this version is missing, "+
-			"run nodectl key certificate set %s FILE", name)
+		v.Warnf("adopting a key does not restore its certificate; %s", hints.For(cause.AdoptedNoChain, name))
 	}
 	for _, object := range d.Aside {
 		if object.Slot == slot && object.Incarnation == 0 { // created by another program
@@ -126,8 +126,8 @@ func (v *Verbs) AdoptObject(ctx context.Context, node string, slot uint32, name 
 func (v *Verbs) warnOfLostIdentity(ctx context.Context, name, label string) {
 	key, err := v.Client.KeyShow(ctx, api.KeyQuery{Key: name})
 	if err != nil || key.Newest != 1 {
-		v.Warnf("only version 1 of a key retains the adopted object's PKCS #11 ID and label; "+
-			"check them with nodectl key show %s", name)
+		v.Warnf("only version 1 of a key retains the adopted object's PKCS #11 ID and label; %s",
+			hints.For(cause.AdoptedNoLabels, name))
 		return
 	}
 	// key.Labels is the key's metadata, in which a node stores the object's ID. An empty entry means that the node

@@ -10,6 +10,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/pki/certs"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
@@ -134,7 +135,7 @@ func (v *Verbs) sendKeys(ctx context.Context, q api.PrivateImportRequest, batch 
 		_, err = v.Client.KeyImportSend(v.WithTrace(ctx), api.PrivateKeysRequest{Ceremony: opened.ID, Sealed: sealed})
 	}
 	if err != nil {
-		err = hints.Wrap("cancel the import with nodectl ceremony deny "+opened.ID+", then run this command again", err)
+		err = cause.ImportNotSent.Wrap(err, opened.ID)
 	}
 	return opened, err
 }
@@ -153,21 +154,19 @@ func (v *Verbs) finishImport(ctx context.Context, name string, versions []plainV
 				fmt.Errorf("cannot confirm the import: the node reports %s as missing or as a different key", ref))
 		}
 		if stored.State != api.VersionEnabled && stored.State != api.VersionDisabled {
-			return key, hints.Wrap("keep the key file; to restore the version, run nodectl key undelete "+ref,
-				fmt.Errorf("this key was already imported as %s, but that version has been deleted", ref))
+			return key, cause.ImportDeleted.Wrap(
+				fmt.Errorf("this key was already imported as %s, but that version has been deleted", ref), ref)
 		}
 		if len(stored.HeldBy) < key.Copies {
-			v.Warnf("%s is stored in %s, but should be in %d; do not delete the key file yet: "+
-				"wait until nodectl key show %s lists enough copies",
-				ref, words.Count(len(stored.HeldBy), "device"), key.Copies, name)
+			v.Warnf("%s is stored in %s, but should be in %d; %s", ref, words.Count(len(stored.HeldBy), "device"),
+				key.Copies, hints.For(cause.ImportFewCopies, name))
 		}
 		if len(version.chain) == 0 || stored.Certificate != nil {
 			continue
 		}
 		request := api.KeyCertificateRequest{Key: ref, Chain: version.chain.DER()}
 		if key, err = v.Client.KeyCertificateSet(v.WithTrace(ctx), request); err != nil {
-			return key, hints.Wrap("the key was imported; "+
-				"store its certificate chain with nodectl key certificate set", err)
+			return key, cause.ChainNotImported.Wrap(err)
 		}
 	}
 	return key, nil

@@ -8,6 +8,7 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/causes"
@@ -126,9 +127,8 @@ func (v *Verbs) buildRule(ctx context.Context, set fsm.OperatorSet, request api.
 			}
 		}
 		if hasFingerprint && !strings.EqualFold(fingerprint, approver.Fingerprint().String()) {
-			return rule, hints.Wrap("no ceremony was opened; "+
-				"confirm the fingerprint with the approver, and compare it with nodectl client list",
-				fmt.Errorf("approver %s has the fingerprint %s, not %.64q", name, approver.Fingerprint(), fingerprint))
+			return rule, cause.ApproverKeyDiffers.New("approver %s has the fingerprint %s, not %.64q",
+				name, approver.Fingerprint(), fingerprint)
 		}
 	}
 	trust.SortOperators(rule.Approvers)
@@ -155,27 +155,23 @@ func (v *Verbs) findClientApprover(ctx context.Context, name string) (fsm.Operat
 			Message: fmt.Sprintf("approver %.80q not found, but the node has no quorum and may be out of date", name),
 		})
 	}
-	return fsm.Operator{}, hints.Wrap("check the name with nodectl operator list and nodectl client list, "+
-		"or add the approver with nodectl client add --role approver",
-		fmt.Errorf("%.80q is neither an operator nor a client with the approver role", name))
+	return fsm.Operator{}, cause.ApproverNotFound.New(
+		"%.80q is neither an operator nor a client with the approver role", name)
 }
 
 // reviewRule returns an error if rule cannot be satisfied. Otherwise it describes the rule and warns of its risks.
 func (v *Verbs) reviewRule(set fsm.OperatorSet, key string, rule fsm.KeyRule) error {
-	const hint = "specify more approvers; to add one, run nodectl client add --role approver"
 	named := rule.Named()
 	// spare is the number of approvers beyond those required. If the requester's own approval does not count
 	// (ExcludesAsker) and every operator is an approver, it is one less, because one of them has to make the request.
 	spare := rule.Spare(named, set)
 	switch {
 	case rule.Approvals > len(named):
-		return hints.Wrap(hint,
-			fmt.Errorf("the rule requires %d approvals, but has only %s",
-				rule.Approvals, words.Count(len(named), "approver")))
+		return cause.RuleUnsatisfiable.New("the rule requires %d approvals, but has only %s",
+			rule.Approvals, words.Count(len(named), "approver"))
 	case spare < 0:
-		return hints.Wrap(hint,
-			fmt.Errorf("the rule would lock out every operator: "+
-				"none could obtain approval from %s, even to change the rule", rule))
+		return cause.RuleUnsatisfiable.New("the rule would lock out every operator: "+
+			"none could obtain approval from %s, even to change the rule", rule)
 	}
 	v.Infof("new approval rule for key %s: %s", key, rule)
 	v.Infof("%s", describe.SelfApproval(rule.ExcludesAsker))
@@ -196,8 +192,8 @@ func (v *Verbs) reviewRule(set fsm.OperatorSet, key string, rule fsm.KeyRule) er
 	// The rule does not protect the DKEK, for which set.Approvals operators suffice. With the DKEK they could decrypt
 	// the wrapped key, and so bypass a rule that requires more approvals.
 	if rule.Approvals > set.Approvals {
-		v.Warnf("any %d of the operators can bypass this rule by approving an export of the DKEK; "+
-			"to prevent that, run nodectl operator policy --approvals %d", set.Approvals, rule.Approvals)
+		v.Warnf("any %d of the operators can bypass this rule by approving an export of the DKEK; %s", set.Approvals,
+			hints.For(cause.RuleBypassable, rule.Approvals))
 	}
 	return nil
 }

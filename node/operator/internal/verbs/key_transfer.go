@@ -11,6 +11,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm/keyfile"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/operator/internal/review"
@@ -82,12 +83,11 @@ func (v *Verbs) FetchKey(ctx context.Context, c api.Ceremony) ([]byte, error) {
 		return nil, err
 	}
 	if req.Export == nil {
-		return nil, fmt.Errorf("ceremony %s (%s) is not a key export; find the export's ID with nodectl ceremony list",
-			c.ID, req.Kind)
+		return nil, cause.NotAKeyExport.New("ceremony %s (%s) is not a key export", c.ID, req.Kind)
 	}
 	file, err := v.Client.KeyFetch(v.WithTrace(ctx), api.KeyFileRequest{Ceremony: c.ID})
 	if err != nil {
-		return nil, hints.WrapIfCode(api.CodeWrongState, "check the progress with nodectl ceremony show "+c.ID, err)
+		return nil, hints.WrapIfCode(api.CodeWrongState, hints.For(cause.ExportNotReady, c.ID), err)
 	}
 	// The approvals are signatures of c.Open, the encoded ceremony request.
 	approvals, err := trust.ApprovalsFromWire(c.Approvals)
@@ -115,15 +115,16 @@ func (v *Verbs) FetchKey(ctx context.Context, c api.Ceremony) ([]byte, error) {
 // warnOfOmittedCertificates warns if a version has certificates that are missing from its export file. The file
 // holds only the key's own certificate, and only if that is small enough for sc-hsm-tool.
 func (v *Verbs) warnOfOmittedCertificates(ctx context.Context, ref string, fileHasCertificate bool) {
-	const advice = "save the chain with nodectl key certificate show %[1]s"
+	advice := hints.For(cause.ChainNotExported, ref)
 	switch stored, err := v.Client.KeyCertificateShow(v.WithTrace(ctx), api.KeyQuery{Key: ref}); {
 	case err != nil && !errors.Is(err, &api.Error{Code: api.CodeNotFound}):
-		v.Warnf("cannot check whether the exported file of %s omits certificates: %v; if the key has any, "+advice,
-			ref, err)
+		v.Warnf("cannot check whether the exported file of %s omits certificates: %v; if the key has any, %s",
+			ref, err, advice)
 	case len(stored.Chain) > 0 && !fileHasCertificate:
-		v.Warnf("the exported file of %s omits the key's certificate of %d bytes: "+advice, ref, len(stored.Chain[0]))
+		v.Warnf("the exported file of %s omits the key's certificate of %d bytes: %s",
+			ref, len(stored.Chain[0]), advice)
 	case len(stored.Chain) > 1:
-		v.Warnf("the exported file of %s omits the issuers' certificates: "+advice, ref)
+		v.Warnf("the exported file of %s omits the issuers' certificates: %s", ref, advice)
 	}
 }
 

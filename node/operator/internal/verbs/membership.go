@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -105,8 +106,8 @@ func (v *Verbs) chooseSponsor(ctx context.Context, via string) (api.Endpoint, st
 	if row := member(m); row != nil {
 		return m, row.Address, nil
 	}
-	return m, "", fmt.Errorf("node %s is in your cluster file, but the cluster does not list it as a member; "+
-		"if it was removed, run nodectl cluster refresh", m.Name)
+	return m, "", cause.MemberNotListed.New(
+		"node %s is in your cluster file, but the cluster does not list it as a member", m.Name)
 }
 
 // RemoveMember permanently removes a member, and unpins only that member. params.Node is an ID or a whole name.
@@ -190,9 +191,9 @@ func (v *Verbs) RemoveStolen(ctx context.Context, m api.Endpoint, reason string)
 // [Verbs.RemoveStolen] would not find the serial number, so the error's hint contains it.
 func (v *Verbs) recordUnlistedLoss(ctx context.Context, kind string, lost api.RetireRequest) error {
 	if _, err := v.Client.DeviceRetire(v.WithTrace(ctx), lost); err != nil {
-		hint := fmt.Sprintf("resolve the error above, and run nodectl device retire %s --kcv %s --lost --reason %s",
+		return cause.LossUnrecorded.Wrap(
+			fmt.Errorf("the member was removed, but its device is not recorded as lost: %w", err),
 			words.ShellQuote(lost.Serial), words.ShellQuote(lost.KCV), words.ShellQuote(lost.Reason))
-		return hints.Wrap(hint, fmt.Errorf("the member was removed, but its device is not recorded as lost: %w", err))
 	}
 	v.Infof("recorded the device %s %s as lost", kind, lost.Serial)
 	return nil
@@ -237,10 +238,10 @@ const electionTimeout = 10 * time.Second
 // If there is none, the error's cause and remedy are derived from the last response.
 func (v *Verbs) StatusFromOtherMember(ctx context.Context, excluded api.Endpoint) (api.Status, api.Endpoint, error) {
 	const noMajority = "the cluster has no quorum"
-	const restore = "run nodectl cluster restore (docs/repair/restore.md)"
+	restore := hints.For(cause.MajorityLost)
 	remedy := "no other member responds: bring the others back online. " +
 		"If their logs or machines are lost, " + restore
-	cause := noMajority
+	problem := noMajority
 	for began := time.Now(); ; {
 		anyResponded := false
 		for _, m := range v.Trust.Members() {
@@ -254,12 +255,12 @@ func (v *Verbs) StatusFromOtherMember(ctx context.Context, excluded api.Endpoint
 				// The status warns that the server which leads the host program's Raft log has no embedded node
 				// (custodian) that responds. That blocks all changes, even if a majority is running.
 				anyResponded = true
-				cause = api.OneLine(status.HostLog.Leader) +
+				problem = api.OneLine(status.HostLog.Leader) +
 					" leads the host program's Raft group but has no working node"
 				remedy = "have the host program's administrator transfer leadership to another member, " +
 					"then run the same command again"
 			case err == nil:
-				anyResponded, cause = true, noMajority
+				anyResponded, problem = true, noMajority
 				remedy = "bring the other members back online; if they are lost, " + restore
 			case ctx.Err() != nil || (errors.As(err, new(*api.Error)) && !retry.IsTransient(err)):
 				return status, m, err // cancelled, or refused permanently
@@ -272,7 +273,7 @@ func (v *Verbs) StatusFromOtherMember(ctx context.Context, excluded api.Endpoint
 			return api.Status{}, api.Endpoint{}, err
 		}
 	}
-	return api.Status{}, api.Endpoint{}, hints.Wrap(remedy+"; run nodectl cluster diagnose for details", &api.Error{
-		Code: api.CodeNoQuorum, Message: cause + ", so nothing was changed",
+	return api.Status{}, api.Endpoint{}, hints.Wrap(remedy+"; "+hints.For(cause.QuorumUnavailable), &api.Error{
+		Code: api.CodeNoQuorum, Message: problem + ", so nothing was changed",
 	})
 }

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
@@ -117,13 +118,13 @@ func (v *Verbs) open(ctx context.Context, prepare func(fsm.OperatorSet) (intent,
 		// If an existing ceremony blocks the request, explain why it could not be reused.
 		for other, differenceErr := range differences {
 			if causes.MentionsCeremony(err, other) {
-				return opened, hints.Wrap("finish or deny that ceremony first; see nodectl ceremony show "+other,
-					fmt.Errorf("%w. That ceremony differs from your request: %v", err, differenceErr))
+				return opened, cause.OtherCeremonyOpen.Wrap(
+					fmt.Errorf("%w. That ceremony differs from your request: %v", err, differenceErr), other)
 			}
 		}
 		hint := "no ceremony was opened; resolve the error above"
 		if want.kind != fsm.CeremonyOperatorChange { // a change of the operators or the policy involves no device
-			hint += " (see nodectl device list and nodectl dkek status)"
+			hint += " (" + hints.For(cause.CeremonyNotOpened) + ")"
 		}
 		return opened, hints.WrapIfCode(api.CodeWrongState, hint, err)
 	}
@@ -146,7 +147,7 @@ func (v *Verbs) open(ctx context.Context, prepare func(fsm.OperatorSet) (intent,
 	if errors.Is(err, session.ErrNotConfirmed) && session.Hint(err) != "" { // its hint explains how to confirm
 		return opened, err
 	} else if err != nil {
-		return opened, hints.Wrap(stillOpenHint(opened), err)
+		return opened, cause.CeremonyLeftOpen.Wrap(err, opened.ID)
 	}
 	return approved, nil
 }
@@ -205,40 +206,33 @@ func (v *Verbs) verifyAndConfirm(ctx context.Context, operators fsm.OperatorSet,
 //
 // The ceremony stays open in two cases:
 //
-//   - cause is merely a failed query, which does not show that anything is wrong with the ceremony.
+//   - failure comes from a query, which does not show that anything is wrong with the ceremony.
 //   - c already has approvals, or its ID differs from id, which the caller generated. A malicious node may have
 //     returned another operator's ceremony to trick the caller into denying it.
-func (v *Verbs) withdraw(ctx context.Context, id fsm.CeremonyID, c api.Ceremony, cause error) error {
-	if session.IsQueryFailure(ctx, cause) {
-		return hints.Wrap(stillOpenHint(c), cause)
+func (v *Verbs) withdraw(ctx context.Context, id fsm.CeremonyID, c api.Ceremony, failure error) error {
+	if session.IsQueryFailure(ctx, failure) {
+		return cause.CeremonyLeftOpen.Wrap(failure, c.ID)
 	}
-	hint := "inspect the ceremony with nodectl ceremony show " + c.ID +
-		" and try again; if the next one also differs from your request, alert the other operators"
+	hint := hints.For(cause.CeremonyNotRequested, c.ID)
 	var expiryErr *verify.ExpiryError
 	switch {
-	case errors.As(cause, &expiryErr):
+	case errors.As(failure, &expiryErr):
 		hint = expiryErr.Hint()
-		cause = fmt.Errorf("%w. Clocks differ: %s", cause, v.describeClocks(ctx))
-	case hints.Has(cause):
-		hint = hints.ForError(cause)
+		failure = fmt.Errorf("%w. Clocks differ: %s", failure, v.describeClocks(ctx))
+	case hints.Has(failure):
+		hint = hints.ForError(failure)
 	}
 	request, err := fsm.ParseCeremonyRequest(c.Open)
 	hasOwnID := err == nil && request.Ceremony == id && c.ID == id.String()
 	if !hasOwnID || len(c.Approvals) > 0 {
-		return hints.Wrap(stillOpenHint(c), cause)
+		return cause.CeremonyLeftOpen.Wrap(failure, c.ID)
 	}
 	if _, err := v.SignDenial(ctx, c, ""); err != nil {
-		return hints.Wrap("run nodectl ceremony deny "+c.ID+"; then "+hint,
-			fmt.Errorf("%w. The ceremony stays open, because it could not be denied: %v", cause, err))
+		return hints.Wrap(hints.For(cause.CeremonyUnwanted, c.ID)+"; then "+hint,
+			fmt.Errorf("%w. The ceremony stays open, because it could not be denied: %v", failure, err))
 	}
 	return hints.Wrap(hint,
-		fmt.Errorf("%w. Nothing was approved, and ceremony %s was denied on your behalf", cause, c.ID))
-}
-
-// stillOpenHint returns the hint for an error that leaves c open.
-func stillOpenHint(c api.Ceremony) string {
-	return fmt.Sprintf("inspect the ceremony with nodectl ceremony show %s; if it is not what you requested, "+
-		"run nodectl ceremony deny %[1]s", c.ID)
+		fmt.Errorf("%w. Nothing was approved, and ceremony %s was denied on your behalf", failure, c.ID))
 }
 
 // ApproveOpened has the approver sign a ceremony that the caller opened, and reports who else must approve.
@@ -247,7 +241,7 @@ func (v *Verbs) ApproveOpened(ctx context.Context, opened api.Ceremony) (api.Cer
 	approved, err := v.Approver.Approve(ctx, opened)
 	// An operator may request a change to a rule without being one of its approvers.
 	if opened.Kind == fsm.CeremonyKeyRule.String() && errors.Is(err, &api.Error{Code: api.CodeNotAllowed}) {
-		v.Infof("%v; the key's approvers must run nodectl approve %s", err, opened.ID)
+		v.Infof("%v; the key's approvers must %s", err, hints.For(cause.ApprovalNeeded, opened.ID))
 		return opened, nil
 	}
 	if err != nil {
@@ -267,7 +261,8 @@ func (v *Verbs) reportMissingApprovals(c api.Ceremony) {
 		if o, err := fsm.ParseCeremonyRequest(c.Open); err == nil && o.Rule != nil && o.Rule.Approvals > 0 {
 			who = "other operators or the key's approvers"
 		}
-		v.Infof("%s needed: ask %s to run nodectl approve %s", words.Count(left, "more approval"), who, c.ID)
+		v.Infof("%s needed: ask %s to %s", words.Count(left, "more approval"), who,
+			hints.For(cause.ApprovalNeeded, c.ID))
 	}
 }
 

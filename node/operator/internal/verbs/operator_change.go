@@ -9,10 +9,10 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client/retry"
 	"github.com/keycustodian/keycustodian/node/cluster/causes"
-	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/operator/describe"
 	"github.com/keycustodian/keycustodian/node/operator/internal/review"
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
@@ -143,7 +143,7 @@ func prepareOperatorChange(set fsm.OperatorSet, request *api.GovernRequest) (fsm
 		at := slices.IndexFunc(set.Operators,
 			func(o fsm.Operator) bool { return o.Name == who || o.Fingerprint().String() == who })
 		if at < 0 {
-			return next, hints.Wrap("see nodectl operator list", fmt.Errorf("%.80q is not an operator", who))
+			return next, cause.OperatorNotFound.New("%.80q is not an operator", who)
 		}
 		remove[set.Operators[at].Fingerprint()] = true
 		request.Remove[i] = set.Operators[at].Fingerprint().String()

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
@@ -77,7 +78,7 @@ func (p interactiveApprover) SendGuarded(
 		lastSeen = pending.Ceremony
 		signed, err := NewInteractive(p.Session).approvePermit(ctx, matches, pending.Ceremony, options.Expires)
 		if err != nil {
-			p.Warnf("could not add your own approval: %v", err)
+			p.Warnf("could not add your own approval: %s", hints.Explain(err))
 		}
 		return signed
 	}
@@ -129,13 +130,13 @@ func (v *Verbs) approvePermit(
 		return false, err
 	}
 	if request.Permit == nil || request.Permit.By.String() != caller || !matches(request.Permit) {
-		return false, fmt.Errorf("ceremony %s could not be matched with your request: "+
-			"review it with nodectl approve %[1]s", c.ID)
+		return false, cause.CeremonyNeedsReview.Wrap(
+			fmt.Errorf("ceremony %s could not be matched with your request", c.ID), c.ID)
 	}
 	// A ceremony's default lifetime of one hour is always acceptable.
 	if time.Until(time.UnixMilli(request.Expires)) > max(lifetime, time.Hour)+v.ClockSkew {
-		return false, fmt.Errorf("ceremony %s expires later than you requested: "+
-			"review it with nodectl approve %[1]s", c.ID)
+		return false, cause.CeremonyNeedsReview.Wrap(
+			fmt.Errorf("ceremony %s expires later than you requested", c.ID), c.ID)
 	}
 	_, err = v.ApproveOpened(ctx, c)
 	return err == nil, err
@@ -153,8 +154,7 @@ func (v *Verbs) CheckApproval(ctx context.Context, c api.Ceremony) (*fsm.Ceremon
 	}
 	request, err := v.verifyRequest(ctx, operators, c)
 	if errors.Is(err, trust.ErrMemberGone) {
-		return nil, hints.Wrap("confirm the membership change with the other operators, "+
-			"then run nodectl cluster refresh and try again", err)
+		return nil, cause.ApprovalMemberGone.Wrap(err)
 	}
 	if err != nil {
 		return nil, hints.Wrap("do not approve this ceremony; check with the other operators", err)

@@ -10,9 +10,11 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client/retry"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/cluster/safety"
 	"github.com/keycustodian/keycustodian/node/operator/backupfile"
 	"github.com/keycustodian/keycustodian/node/operator/internal/localfile"
@@ -53,10 +55,10 @@ func (v *Verbs) RetireDKEK(ctx context.Context, p Retire) (none api.Ceremony, er
 		// have missed a recent rekey.
 		return none, retry.StaleReadError()
 	case rekey == nil:
-		return none, session.NewBlocked(session.GuardOrder, "to replace the DKEK, run nodectl cluster change --rekey",
+		return none, session.NewBlocked(session.GuardOrder, hints.For(cause.NoFormerDKEK),
 			errors.New("there is no former DKEK to retire"))
 	case rekey.Step != api.RekeyRetire && rekey.Step != api.RekeyDone:
-		return none, session.NewBlocked(session.GuardOrder, "run nodectl cluster change --rekey to finish the rekey",
+		return none, session.NewBlocked(session.GuardOrder, hints.For(cause.FormerDKEKNeeded),
 			fmt.Errorf("the former DKEK is still needed: the rekey is at step %d, %s", rekey.Number, rekey.Step))
 	case len(rekey.Ceremonies) > 0:
 		if err := r.checkOwnCeremony(ctx, rekey.Ceremonies[0]); err != nil {
@@ -85,7 +87,7 @@ func (r retirer) checkOwnCeremony(ctx context.Context, id string) error {
 	if err != nil || r.Approver.MayReuseCeremony(c.Reason) {
 		return err
 	}
-	return session.NewBlocked(session.GuardOrder, "run nodectl ceremony deny "+c.ID+", then run this command again",
+	return session.NewBlocked(session.GuardOrder, hints.For(cause.CeremonyMustEnd, c.ID),
 		errors.New("another ceremony that retires the former DKEK is open"))
 }
 

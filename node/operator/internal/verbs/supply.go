@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/cluster/safety"
@@ -41,8 +42,7 @@ func (v *Verbs) SupplyIfNeeded(ctx context.Context, c *api.Ceremony) error {
 	case status.Escrow != nil && len(status.Escrow.People) > 1:
 		return nil // the progress shows the command for the other people
 	}
-	return hints.Wrap(fmt.Sprintf("repeat the command in the directory of your escrow file, or run "+
-		"nodectl approve %s --dir DIR --identity KEYFILE", api.OneLine(c.ID)), err)
+	return cause.EscrowNotSupplied.Wrap(err, api.OneLine(c.ID))
 }
 
 // VerifyEscrowOfStoredDKEK supplies every DKEK that a node with hardware still stores, which shows the node that its

@@ -4,13 +4,13 @@ import (
 	"bytes"
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"slices"
 	"strings"
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client/retry"
 	"github.com/keycustodian/keycustodian/node/cluster/causes"
@@ -58,7 +58,7 @@ func (v *Verbs) WaitFor(ctx context.Context, c api.Ceremony, state string) (api.
 		next, err := v.Client.CeremonyShow(v.WithPollTrace(ctx), query)
 		if err != nil {
 			if !retry.IsTransient(err) || time.Since(lastResponse) > FollowTimeout {
-				return c, hints.Wrap("the ceremony continues in the cluster; run nodectl ceremony show "+c.ID, err)
+				return c, cause.CeremonyNotFollowed.Wrap(err, c.ID)
 			}
 			v.ShowProgress("waiting for a node to respond")
 			if err := retry.Sleep(ctx, time.Second); err != nil {
@@ -74,18 +74,15 @@ func (v *Verbs) WaitFor(ctx context.Context, c api.Ceremony, state string) (api.
 	}
 	v.ShowProgress(c.Kind + ": " + describe.CeremonyState(c))
 	if c.State == api.CeremonyFailed {
-		hint := "see nodectl ceremony show " + c.ID
+		hint := hints.For(cause.CeremonyOfInterest, c.ID)
 		// Extend the hint if share files yielded the wrong DKEK.
 		if r, err := fsm.ParseCeremonyRequest(c.Open); err == nil && len(r.Files) > 0 && causes.IsWrongKCV(c.Detail) {
-			hint += "; if you used escrow files, check that --with is the same on every node, and that the files " +
-				"come from one escrow: nodectl dkek check must print the same sharing for all of them"
+			hint += "; " + hints.For(cause.FilesGaveWrongDKEK)
 		}
 		return c, hints.Wrap(hint, fmt.Errorf("ceremony %s ended: %s: %s", c.ID, c.Outcome, describe.CeremonyDetail(c)))
 	}
 	if c.Outcome == string(fsm.OutcomeUnproven) {
-		return c, hints.Wrap("connect a scratch device to each of those nodes, and run nodectl dkek drill --node NODE; "+
-			"if you have no spare, first set scratch: memory there, and restart the node",
-			fmt.Errorf("the new DKEK shares are not yet verified in a device: %s", c.Detail))
+		return c, cause.NewSharesUnproven.New("the new DKEK shares are not yet verified in a device: %s", c.Detail)
 	}
 	return c, nil
 }
@@ -101,9 +98,8 @@ func (v *Verbs) awaitSuccessor(ctx context.Context, c api.Ceremony) error {
 	for since := time.Now(); c.Successor == ""; {
 		v.ShowProgress("waiting for the reshare that invalidates the replaced node's share")
 		if time.Since(since) > FollowTimeout {
-			return hints.Wrap("the old share stays usable until the reshare completes; "+
-				"see nodectl ceremony list and nodectl cluster status",
-				errors.New("the device is provisioned, but the reshare that invalidates the old share has not started"))
+			return cause.ReshareNotStarted.New(
+				"the device is provisioned, but the reshare that invalidates the old share has not started")
 		}
 		if err := retry.Sleep(ctx, time.Second); err != nil {
 			return err
@@ -164,8 +160,8 @@ func (v *Verbs) awaitReports(ctx context.Context, c api.Ceremony) {
 	}
 	done()
 	if len(missing) > 0 {
-		v.Notef("no status has been reported yet for %s; check later with nodectl cluster status",
-			strings.Join(missing, ", "))
+		v.Notef("no status has been reported yet for %s; %s", strings.Join(missing, ", "),
+			hints.For(cause.StatusUnreported))
 	}
 }
 

@@ -10,7 +10,9 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/cluster/safety"
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 )
@@ -82,8 +84,7 @@ func IsRekeyAwaitingEscrow(rekey *api.Rekey) bool {
 // operator has to act first, for example because a hardware device is blank or has failed to load a key.
 func NextToReprovision(status api.Status) (next []safety.Device, waitReason string, err error) {
 	if IsRekeyAwaitingEscrow(status.DKEK.Rekey) {
-		return nil, "", session.NewBlocked(session.GuardEscrow,
-			"run nodectl cluster change --rekey FILE.person..., with the people who are to receive an escrow file",
+		return nil, "", session.NewBlocked(session.GuardEscrow, hints.For(cause.NewDKEKNoEscrow),
 			errors.New("the new DKEK has no escrow or share files, and the old files cannot decrypt backups taken "+
 				"after the last device is reprovisioned. Keys cannot be created or rotated until the rekey resumes"))
 	}
@@ -97,9 +98,7 @@ func NextToReprovision(status api.Status) (next []safety.Device, waitReason stri
 			"resolve the problems above, then run this command again",
 			errors.New(strings.Join(remaining.Unavailable, "; ")))
 	case remaining.Failures != nil:
-		return nil, "", session.NewBlocked(session.GuardDevices,
-			"resolve the problems above, then run this command again; "+
-				"to reprovision another device anyway, run nodectl device replace --node NODE --reason TEXT",
+		return nil, "", session.NewBlocked(session.GuardDevices, hints.For(cause.RekeyDeviceFailed),
 			errors.New("the rekey stopped before erasing the next device: "+strings.Join(remaining.Failures, "; ")))
 	case remaining.Loading != nil:
 		return nil, strings.Join(remaining.Loading, "; "), nil
@@ -188,7 +187,7 @@ func NoKeyLost(projection *safety.Projection, memberName string) error {
 
 	err := fmt.Errorf("%s has the last working device for %s", memberName, projection.DescribeLostKeys())
 	if projection.AwaitsRewrap() { // some keys are still wrapped only under the former DKEK
-		return session.NewBlocked(session.GuardDevices, "run nodectl cluster change --rekey, and then this command again",
+		return session.NewBlocked(session.GuardDevices, hints.For(cause.LastDeviceOfKeys),
 			fmt.Errorf("%w, and a device with the new DKEK cannot load keys yet: rewrap the keys first", err))
 	}
 	return session.NewBlocked(session.GuardDevices,
@@ -203,9 +202,7 @@ func AuthorInEscrow(author string, people []string) error {
 	if slices.Contains(people, author) {
 		return nil
 	}
-	return session.NewBlocked(session.GuardEscrow,
-		"an operator who is in the escrow must run this command. To be in it yourself, add your own .person file, "+
-			"or run nodectl dkek escrow if the new DKEK already has an escrow",
+	return session.NewBlocked(session.GuardEscrow, hints.For(cause.AuthorNotInEscrow),
 		fmt.Errorf("a new escrow file must be decrypted before any card or token is erased, "+
 			"but %s is not in the new escrow (%s)", author, api.OneLine(strings.Join(people, ", "))))
 }

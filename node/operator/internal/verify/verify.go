@@ -24,9 +24,9 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek/escrow"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
-	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/operator/describe"
 	"github.com/keycustodian/keycustodian/node/operator/internal/wire"
 	"github.com/keycustodian/keycustodian/node/operator/trust"
@@ -90,8 +90,7 @@ func AgainstClusterFile(store *trust.Store, operators fsm.OperatorSet, id string
 // CeremonyNotEnded returns an error if a ceremony has completed or failed.
 func CeremonyNotEnded(c api.Ceremony) error {
 	if wire.HasEnded(c) {
-		return hints.Wrap("run nodectl ceremony list to see the open ceremonies",
-			fmt.Errorf("ceremony %s has ended: %s", c.ID, describe.CeremonyState(c)))
+		return cause.CeremonyHasEnded.New("ceremony %s has ended: %s", c.ID, describe.CeremonyState(c))
 	}
 	return nil
 }
