@@ -19,3 +19,30 @@ const (
 	DeviceNeededForKeys Kind = "device_needed_for_keys" // some key has no other working device
 	DeviceNeededForDKEK Kind = "device_needed_for_dkek" // the nodes have too few shares to recover the DKEK
 )
+
+// Causes of the warnings about a cluster's nodes, backups and audit records.
+const (
+	BackupMayNotExist  Kind = "backup_may_not_exist" // nobody has confirmed saving the backup
+	BackupOutdated     Kind = "backup_outdated"      // the newest backup predates a change
+	DKEKOnDisk         Kind = "dkek_on_disk"         // the only node's disk still has the DKEK
+	DevicesUnlisted    Kind = "devices_unlisted"     // the list of former devices was full
+	OldKeysExposed     Kind = "old_keys_exposed"     // a lost device has a replaced DKEK
+	ServerLeftHost     Kind = "server_left_host"     // node: its server has left the host's cluster
+	RecordsLost        Kind = "records_lost"         // audit records will never reach a sink
+	ChangesUnanchored  Kind = "changes_unanchored"   // no trusted hash covers some audit records
+	RestoreDue         Kind = "restore_due"          // changes are refused until a restore
+	HostLeaderNoNode   Kind = "host_leader_no_node"  // server: the host's leader has no node
+	HostLeaderDown     Kind = "host_leader_down"     // server: the host leader's node is not working
+	MemberSealed       Kind = "member_sealed"        // a member is waiting for a secret
+	MemberReplaced     Kind = "member_replaced"      // node: another node has replaced it
+	ReplacedButRunning Kind = "replaced_but_running" // node: it was replaced, but still responds
+	MemberLocked       Kind = "member_locked"        // a member's device is waiting for its PIN
+	MemberDeviceGone   Kind = "member_device_gone"   // node: its device does not respond
+	MemberLacksDKEK    Kind = "member_lacks_dkek"    // node: its device does not hold the DKEK
+	NodeFileDamaged    Kind = "node_file_damaged"    // a running node's file is damaged
+	DeviceFileDamaged  Kind = "device_file_damaged"  // node: its software device's file is damaged
+	SettingsFatal      Kind = "settings_fatal"       // a node would not start with its settings
+	SettingsIgnored    Kind = "settings_ignored"     // a node would not follow its settings
+	DiskFailing        Kind = "disk_failing"         // a node has had to repair its files
+	MembersUnreachable Kind = "members_unreachable"  // socket (quoted): no member responds
+)

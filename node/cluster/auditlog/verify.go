@@ -10,6 +10,8 @@ import (
 	"unicode/utf8"
 
 	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/internal/cause"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
 
 // maxListed limits the number of problems, and separately the number of notes, that a report lists.
@@ -262,7 +264,7 @@ func (v *Verifier) addCoverageNotes() {
 	if unanchored[KindChange] {
 		v.report.Notes = append(v.report.Notes,
 			"records of changes that no trusted hash covers could have been truncated or rewritten undetected. "+
-				"To verify them, pass --head with the head hash from nodectl audit -o json")
+				hints.For(cause.ChangesUnanchored))
 	}
 	if unanchored[KindUse] {
 		v.report.Notes = append(v.report.Notes,

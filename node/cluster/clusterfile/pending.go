@@ -2,11 +2,11 @@ package clusterfile
 
 import (
 	"errors"
-	"fmt"
 	"io/fs"
 	"os"
 	"slices"
 
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/textfile"
 	"github.com/keycustodian/keycustodian/node/api"
 )
@@ -53,8 +53,7 @@ func ReadPending(path string, cluster api.Cluster) (Pending, error) {
 	err = textfile.JSON(content, &file, true /* strict */)
 	switch {
 	case err != nil || file.Format != format:
-		return Pending{}, fmt.Errorf("%s is damaged: run nodectl cluster refresh to remove it",
-			sidecarPath(path, pendingSuffix))
+		return Pending{}, cause.PendingFileDamaged.New("%s is damaged", sidecarPath(path, pendingSuffix))
 	case file.Cluster != cluster.ID: // the sidecar is left over from a previous cluster
 		return Pending{}, nil
 	case file.ListVersion != cluster.Version():

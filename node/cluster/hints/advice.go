@@ -33,6 +33,8 @@ var advice = join(
 	requestAdvice,
 	statusAdvice,
 	keyAdvice,
+	protectionAdvice,
+	clientAdvice,
 )
 
 func join(parts ...table) table {

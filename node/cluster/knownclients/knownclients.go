@@ -12,6 +12,8 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
 
 // maxRemovedClients is the length to which [Record.UpdatedFrom] trims [Record.Removed]. The
@@ -201,8 +203,8 @@ func (k *Record) ChangesSince(view *fsm.View) (changes Changes) {
 		lastLoginHash := k.Logins[client.Fingerprint.String()]
 		if client.Login != nil && lastLoginHash != "" && lastLoginHash != client.Login.Fingerprint().String() {
 			changes.Warnings = append(changes.Warnings, fmt.Sprintf("login %s was changed after the backup, "+
-				"and will revert to its previous issuer keys and session length. To repeat the change afterwards, "+
-				"run nodectl client set %[1]s with the same flags as before", client.Name))
+				"and will revert to its previous issuer keys and session length. %s", client.Name,
+				hints.For(cause.LoginReverted, client.Name)))
 		}
 	}
 	for _, fingerprint := range k.Removed {

@@ -15,6 +15,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 )
 
 // Prefix is the start of every node code.
@@ -108,8 +109,7 @@ func (c Code) validate() error {
 	unprintable := func(r rune) bool { return !unicode.IsPrint(r) }
 	for _, text := range []string{c.DeviceKind, c.DeviceSerial} {
 		if text == "" || !utf8.ValidString(text) || strings.ContainsFunc(text, unprintable) {
-			return errors.New("the device's kind or serial number is empty or not printable: " +
-				"run nodectl node setup on that node to get a new code")
+			return cause.NodeCodeInvalid.New("the device's kind or serial number is empty or not printable")
 		}
 	}
 	return nil

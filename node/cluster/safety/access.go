@@ -8,12 +8,10 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
-
-// RevokeShareAdvice is the advice about an escrow share that its holder should no longer have.
-const RevokeShareAdvice = "to revoke a share, replace the DKEK with nodectl cluster change --rekey " +
-	"(docs/tasks/rekey.md); the old escrow files will still decrypt the keys in old backups"
 
 // assessDKEKAccess computes one row of the table that [Protections] returns. It lists the parties that are known to be
 // able to assemble a DKEK that still wraps keys: the nodes, people with share files, and whoever has a removed or lost
@@ -66,7 +64,7 @@ func assessDKEKAccess(st *api.Status) (f finding) {
 		f.text = fmt.Sprintf("the escrow share of %s still works, even though they were removed as operator "+
 			"or a newer escrow replaced it: %s",
 			list(unintended), f.text)
-		f.remedy = RevokeShareAdvice
+		f.remedy = hints.For(cause.ShareToRevoke)
 	}
 	f.count = len(f.names)
 	// Margins are measures of safety, in which higher is safer. They are compared before and after a planned change

@@ -8,9 +8,11 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
 
 // This file determines when a device can safely be erased. Step 3 of a rekey refills each device, that is, provisions
@@ -154,16 +156,13 @@ func (f Facts) DescribeRefillOutage(id dkek.NodeID) string {
 	return ""
 }
 
-// AcceptOutageCommand resumes a rekey despite an outage.
-const AcceptOutageCommand = "nodectl cluster change --rekey --accept-outage"
-
 // OutageRemedy returns the advice for a refill that would cause an outage.
 func (f Facts) OutageRemedy() string {
 	const remedy = "add or bring back a member with a device for those keys"
 	if f.Hosted {
 		return remedy + ", which the host's log may need"
 	}
-	return remedy + ", or accept the outage: " + AcceptOutageCommand
+	return remedy + ", or accept the outage: " + hints.For(cause.RefillOutage)
 }
 
 // OutageAcceptable reports whether operators may accept an outage. They may not if the nodes use a host program's Raft
@@ -215,7 +214,7 @@ func (f Facts) PendingRefills() (r Refills) {
 			unresponsive = append(unresponsive, d.Name)
 		case d.LogUnwritable || !d.isWorking():
 			r.Unavailable = append(r.Unavailable, d.describeProblem()+
-				", so it cannot receive the new DKEK: repair or replace it (nodectl device info --node "+d.Name+")")
+				", so it cannot receive the new DKEK: "+hints.For(cause.RefillDeviceBroken, d.Name))
 		case d.isHardware():
 			r.Hardware = append(r.Hardware, d)
 		default:
@@ -224,8 +223,7 @@ func (f Facts) PendingRefills() (r Refills) {
 	}
 	if unresponsive != nil {
 		r.Unavailable = append(r.Unavailable, "members whose devices still have the former DKEK are not responding: "+
-			strings.Join(unresponsive, ", ")+
-			"; bring each back online, or remove it (nodectl cluster remove NODE)")
+			strings.Join(unresponsive, ", ")+"; "+hints.For(cause.RefillMemberDown))
 	}
 	if r.Hardware != nil {
 		r.Failures, r.Loading = f.describeUnfinishedRefills()
@@ -253,19 +251,16 @@ func (f Facts) describeUnfinishedRefills() (failures, loading []string) {
 			// The device's refill erases nothing.
 		case d.Responsive && (d.State == string(hsm.Blank) || d.State == string(hsm.SharesMissing)):
 			failures = append(failures,
-				fmt.Sprintf("the device of %s has no DKEK: provision it first "+
-					`(nodectl device replace --node %[1]s --reason "rekey")`, d.Name))
+				fmt.Sprintf("the device of %s has no DKEK: %s", d.Name, hints.For(cause.RefillDeviceBlank, d.Name)))
 		case d.KCV != f.Current.KCV:
 			// The remaining cases concern only devices that have received the new DKEK.
 		case !d.isWorking():
 			loading = append(loading, fmt.Sprintf(
-				"no further device is erased while one with the new DKEK does not work (%s): "+
-					"bring it back, replace the device (nodectl device replace --node %s), "+
-					"or remove the member (nodectl cluster remove %[2]s)", d.describeProblem(), d.Name))
+				"no further device is erased while one with the new DKEK does not work (%s): %s", d.describeProblem(),
+				hints.For(cause.RefilledDeviceDown, d.Name)))
 		case d.Loaded.Failed > 0:
-			failures = append(failures, fmt.Sprintf(
-				"the device of %s has the new DKEK but could not load %s: run nodectl device info --node %[1]s",
-				d.Name, d.describeFailedKeys()))
+			failures = append(failures, fmt.Sprintf("the device of %s has the new DKEK but could not load %s: %s",
+				d.Name, d.describeFailedKeys(), hints.For(cause.KeysNotLoaded, d.Name)))
 		case d.isLoading():
 			loading = append(loading, fmt.Sprintf("%s is still loading its keys: %d of %d",
 				d.Name, d.Loaded.Done, d.Loaded.Total-d.Loaded.Unable))

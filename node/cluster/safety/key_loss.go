@@ -109,7 +109,7 @@ func (f Facts) DescribeRefillLoss(id dkek.NodeID) string {
 		return ""
 	}
 	return refusal + ", which a device with the new DKEK fails to load: " + LastDeviceRemedy +
-		". To erase the device anyway, run nodectl device wipe --node " + f.device(id).Name + " --accept-loss"
+		". " + hints.For(cause.RefillLosesKeys, f.device(id).Name)
 }
 
 // DescribeLastCopies returns [Projection.DescribeLastCopies] for the removal of a member.

@@ -8,9 +8,11 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
 
 // SettingsByNode maps the names of nodes to their settings, or to nil if those are unknown. Settings come from each
@@ -96,7 +98,7 @@ func lostSettings(previous, next SettingsByNode) (lost []string) {
 func CompareSettings(previous, next SettingsByNode) (effects []Effect) {
 	if lost := lostSettings(previous, next); lost != nil {
 		effects = append(effects, Effect{Bad: true, Text: "settings of the previous nodes are missing or weaker: " +
-			strings.Join(distinct(lost), "; ") + ": " + changeSettingsAdvice})
+			strings.Join(distinct(lost), "; ") + ": " + hints.For(cause.RestoredWeaker)})
 	}
 
 	const mayBeMissing = "audit sinks, schedules or ports may be missing, because "
@@ -126,8 +128,7 @@ func (p *Projection) joinSettingsEffects() []Effect {
 		return nil
 	}
 	return []Effect{{Bad: true, Text: "settings of the current nodes are missing or weaker: " +
-		strings.Join(distinct(lost), "; ") + ": repeat nodectl node setup on " + list(p.joined) +
-		" with --settings-from and a member's config.yaml"}}
+		strings.Join(distinct(lost), "; ") + ": " + hints.For(cause.JoinerWeaker, list(p.joined))}}
 }
 
 // softwareDeviceEffects reports the joining nodes that would put the keys into software for the first time. That is the
@@ -139,8 +140,8 @@ func (p *Projection) softwareDeviceEffects() (effects []Effect) {
 	}
 	for _, d := range p.after.Devices {
 		if isSoftware(d) && slices.Contains(p.joined, d.Name) {
-			effects = append(effects, Effect{Bad: true, Text: d.Name + " has a software device, although the current " +
-				"nodes have hardware: to use a card, run nodectl device enroll --blank there, and repeat node setup"})
+			effects = append(effects, Effect{Bad: true, Text: d.Name + " has a software device, although the " +
+				"current nodes have hardware: " + hints.For(cause.JoinerHasSoftware)})
 		}
 	}
 	return effects
@@ -153,7 +154,3 @@ func settingsOf(members []api.Member) SettingsByNode {
 	}
 	return nodes
 }
-
-// changeSettingsAdvice describes how to change the settings of a node that is prepared for a restore.
-const changeSettingsAdvice = "edit each node's configuration, restart the node, " +
-	"and repeat nodectl node setup unless it has joined"

@@ -5,7 +5,9 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
 
 // A Projection predicts how the steps of a plan would change a cluster's status. Call one method for each step, such as
@@ -241,7 +243,8 @@ func (p *Projection) Effects() (effects []Effect) {
 	}
 	// Warn of quarantined keys whose last copy may be in the device of a removed member.
 	if copies := p.DescribeLastCopies(); copies != "" {
-		text := "the cluster may lose " + copies + ": " + AdoptRemedy + ", and do not wipe any device until then"
+		text := "the cluster may lose " + copies + ": " + hints.For(cause.QuarantineAtRisk) +
+			", and do not wipe any device until then"
 		effects = append(effects, Effect{Name: api.ProtectionKeyDevices, Text: text, Bad: true})
 	}
 	effects = append(effects, p.sealSourceEffects()...)
@@ -260,8 +263,7 @@ func (p *Projection) rowEffects(name api.ProtectionName, before, after finding) 
 	affectedJoiners := slices.DeleteFunc(slices.Clone(p.joined),
 		func(n string) bool { return !slices.Contains(after.names, n) })
 	if after.needsRestart && len(affectedJoiners) > 0 {
-		after.remedy += "; then run nodectl node setup again on " + list(affectedJoiners) +
-			", unless it has joined by then"
+		after.remedy += "; then " + hints.For(cause.JoinerRestarts, list(affectedJoiners))
 	}
 
 	// Margins are a row's measures of safety, such as the number of nodes that can be lost. Higher is safer.

@@ -8,9 +8,11 @@ import (
 	"strings"
 	"time"
 
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
 
 // protections defines the table of protections, in which each row assesses one safeguard of the cluster. A row is
@@ -110,8 +112,7 @@ func assessStoppedPlans(st *api.Status) finding {
 		texts = append(texts,
 			fmt.Sprintf("plan %.16s of %s (%s) stopped after step %d of %d",
 				p.ID, p.Author, p.Intention, p.Done, p.Steps))
-		f.remedy = "before you follow other advice, ask the plan's author to run the same command again, " +
-			"or run nodectl ceremony deny ID"
+		f.remedy = hints.For(cause.PlanStopped)
 	}
 	f.text = cmp.Or(strings.Join(texts, "; "), "no plan is known to have stopped half way")
 	return f
@@ -241,13 +242,13 @@ func assessScratchDevices(st *api.Status) finding {
 // DrillAdvice explains how to finish the test of new shares, and names the holders that have yet to run it.
 func DrillAdvice(status api.DKEK) string {
 	if len(status.UnprovenAt) == 1 {
-		return fmt.Sprintf("plug in the spare at %s, and run nodectl dkek drill --node %[1]s", status.UnprovenAt[0])
+		return hints.For(cause.DrillDueAtNode, status.UnprovenAt[0])
 	}
 	holders := "each holder"
 	if len(status.UnprovenAt) > 0 {
 		holders = list(status.UnprovenAt)
 	}
-	return "plug in the spare at " + holders + " in turn, and run nodectl dkek drill --node NODE"
+	return hints.For(cause.DrillDueAtNodes, holders)
 }
 
 // partitionBySetting returns the names of the members with and without a setting. unknown is a message that names the
@@ -294,7 +295,7 @@ func assessBackups(st *api.Status) finding {
 		f.missingFacts = "the host program may have backups of its own, which the cluster cannot check"
 	case gap.Versions > 0 && age > backupGracePeriod(st):
 		f.text += ", and a backup is overdue"
-		f.remedy = "run nodectl cluster backup, and set backup-dir for scheduled backups"
+		f.remedy = hints.For(cause.BackupOverdue)
 	}
 	if st.Offsite != nil && st.Offsite.Overdue {
 		var problems []string
@@ -306,8 +307,7 @@ func assessBackups(st *api.Status) finding {
 			problems = append(problems, "no recent backup was stored by the fetcher "+strings.Join(late, ", nor by "))
 		}
 		f.text = strings.Join(append(problems, DescribeLoss(st.Offsite)), "; ")
-		f.remedy = "keep nodectl cluster backup fetch running on another machine (docs/tasks/backups.md#fetch-backups-to-another-site), " +
-			"or remove a fetcher that you no longer use with nodectl client remove NAME"
+		f.remedy = hints.For(cause.FetcherOverdue)
 	}
 	return f
 }

@@ -15,9 +15,6 @@ import (
 // maxLabels is the maximum number of quarantined keys that a message or an [api.QuarantinedKeys] names.
 const maxLabels = 10
 
-// AdoptRemedy is the advice for a step that would remove the last copy of a quarantined key.
-const AdoptRemedy = "adopt or delete those keys first (nodectl device quarantine --node NODE)"
-
 // Quarantine lists the key versions in one device that a node created, but that are missing from the replicated state,
 // for example after a restore. Members exchange these lists, so that a removal can be checked for taking away the last
 // copy of such a key. An operator can rescue a key by adopting it, which imports it from the device into the cluster.

@@ -5,8 +5,10 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/dkek"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
 
 // Every key is wrapped under a DKEK, which is reconstructed from the nodes' shares. If too few of those remain,
@@ -83,8 +85,7 @@ func (f Facts) DescribeShareLoss() string {
 func (f Facts) RecoveryAdvice() string {
 	switch f.RecoveryMethod() {
 	case api.ByShares:
-		return "to provision a blank device from the nodes' shares, " +
-			"run nodectl device replace --node NODE --reason TEXT"
+		return hints.For(cause.RecoverByShares)
 	case api.ByAbsentHolders:
 		// If the absent holders never return, a former DKEK that is unusable now is lost.
 		return "bring more share holders back online. If their shares are permanently lost: " +
@@ -97,8 +98,7 @@ func (f Facts) RecoveryAdvice() string {
 // filesAdvice returns instructions for the result of fileRecoveryMethod. If no suitable files are known, it describes
 // the files that would help, because people may have some of which the cluster has no record.
 func (f Facts) filesAdvice(formerLost bool) string {
-	const reshare = "create new shares from the escrow or share files of the current DKEK " +
-		"with nodectl cluster change --escrow FILE or --at NODE=COUNT"
+	reshare := hints.For(cause.RecoverByReshare)
 	switch f.fileRecoveryMethod(formerLost) {
 	case api.ByReshare:
 		return reshare
@@ -115,10 +115,8 @@ func (f Facts) filesAdvice(formerLost bool) string {
 	}
 	recoverable := f.countVersions(func(k KeyGroup) bool { return k.Under(f.Current.KCV) })
 	if recoverable > 0 && !f.reshareSuffices(formerLost) {
-		options = append(options, fmt.Sprintf(
-			"restore a new cluster from the files of the new DKEK %v and a backup made now "+
-				"(nodectl cluster restore --new-cluster), which restores only the %s under that DKEK",
-			f.Current.KCV, words.Count(recoverable, "key version")))
+		options = append(options,
+			hints.For(cause.RecoverNewKeys, f.Current.KCV, words.Count(recoverable, "key version")))
 	}
 	return "if anyone has escrow or share files, " + strings.Join(options, "; or ") +
 		". Otherwise, create a new cluster with new keys, and migrate everything that depends on the old keys " +
@@ -128,7 +126,7 @@ func (f Facts) filesAdvice(formerLost bool) string {
 // restoreAdvice explains how to recover keys by restoring a new cluster from files of the former DKEK. It returns "" if
 // those files would recover no key.
 func (f Facts) restoreAdvice() string {
-	recoverable, backup := f.countUnderFormer(), "make a backup now (nodectl cluster backup)"
+	recoverable, backup := f.countUnderFormer(), hints.For(cause.BackupNeeded)
 	if recoverable == 0 {
 		// Only an older backup can still have keys under the former DKEK. Born is the check value of a version's first
 		// DKEK, and is set only if a rekey has replaced that DKEK.
@@ -138,8 +136,8 @@ func (f Facts) restoreAdvice() string {
 	if recoverable == 0 || f.Former.KCV == (dkek.KCV{}) {
 		return ""
 	}
-	text := fmt.Sprintf("keep the escrow or share files of the former DKEK %v, %s, and restore a new cluster from both "+
-		"(nodectl cluster restore --new-cluster, docs/repair/restore.md)", f.Former.KCV, backup)
+	text := fmt.Sprintf("keep the escrow or share files of the former DKEK %v, %s, and %s", f.Former.KCV, backup,
+		hints.For(cause.RecoverOldKeys))
 	if omitted := f.countVersions(func(KeyGroup) bool { return true }) - recoverable; omitted > 0 {
 		text += fmt.Sprintf(", which leaves out %s created under the new DKEK", words.Count(omitted, "key version"))
 	}
@@ -176,9 +174,8 @@ func (f Facts) FilesWarning() string {
 		return f.staleBackupWarning()
 	}
 	text := fmt.Sprintf("no escrow or export of the DKEK is known: if the nodes lose %s of %d, "+
-		"no device can be replaced and no backup can recover the keys. "+
-		"To distribute shares to people, run nodectl dkek escrow (docs/tasks/escrow.md)",
-		words.Count(len(d.Shares)-d.Threshold+1, "share"), len(d.Shares))
+		"no device can be replaced and no backup can recover the keys. %s",
+		words.Count(len(d.Shares)-d.Threshold+1, "share"), len(d.Shares), hints.For(cause.NoEscrow))
 	if f.EscrowDue() {
 		text += ". Keep the files of the former DKEK: you need them to restore the cluster " +
 			"from a backup made before step 4 of the rekey"
@@ -192,9 +189,9 @@ func (f Facts) staleBackupWarning() string {
 	if f.Former.KCV == (dkek.KCV{}) || f.Backup.UnderCurrent || len(f.Keys) == 0 {
 		return ""
 	}
-	remedy := "make a backup now (nodectl cluster backup)"
+	remedy := hints.For(cause.BackupNeeded)
 	if f.RewrapDue {
-		remedy = "rewrap the keys (nodectl cluster change --rekey), then make a backup"
+		remedy = hints.For(cause.BackupNeedsRewrap)
 	}
 	return "no known backup can be restored with the new DKEK or its escrow or share files: " + remedy +
 		", and keep any files of the former DKEK until then"

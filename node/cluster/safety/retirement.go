@@ -4,15 +4,10 @@ import (
 	"errors"
 	"slices"
 
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
-
-// StolenDKEKAdvice explains how to lift a refusal that would otherwise delay the replacement of a stolen DKEK.
-func StolenDKEKAdvice(kcv string) string {
-	return "If the current DKEK was stolen, record that instead, with " +
-		"nodectl device retire SERIAL --lost --kcv " + kcv + " --reason TEXT (SERIAL may be any name for the stolen copy)"
-}
 
 // MayDelayRetirement reports whether the retirement of the former DKEK is due, and may wait for a precaution. It must
 // not wait if the current DKEK is recorded as stolen, because the next rekey cannot start before the retirement.
@@ -29,12 +24,11 @@ func CheckFetchersBeforeRetirement(st api.Status) error {
 	}
 	if text := MissingKeysWarning(st.Offsite); text != "" {
 		return hints.Wrap("if you no longer need those keys in this cluster, move that file out of the fetcher's "+
-			"directory, and let the fetcher run. "+StolenDKEKAdvice(st.DKEK.KCV),
+			"directory, and let the fetcher run. "+hints.For(cause.DKEKMayBeStolen, st.DKEK.KCV),
 			errors.New("cannot retire the former DKEK: "+text))
 	}
 	if st.Offsite.MayNeedFormerDKEK {
-		return hints.Wrap("run nodectl cluster backup fetch --once for each fetcher, and remove any that is gone "+
-			"with nodectl client remove. "+StolenDKEKAdvice(st.DKEK.KCV),
+		return hints.Wrap(hints.For(cause.FetcherBehind)+". "+hints.For(cause.DKEKMayBeStolen, st.DKEK.KCV),
 			errors.New("cannot retire the former DKEK: not every fetcher has stored a backup under the new DKEK"))
 	}
 	return nil

@@ -3,7 +3,9 @@ package safety
 import (
 	"slices"
 
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
 
 // needsPersonToStart reports whether somebody must enter the member's seal secret after each start.
@@ -27,7 +29,7 @@ func (p *Projection) sealSourceEffects() []Effect {
 	if len(names) == 0 || !slices.ContainsFunc(previous, mayStartUnattended) {
 		return nil
 	}
-	text := list(names) + " will not start unattended, because a person must enter the seal secret after each start: " +
-		"to change that, repeat nodectl node setup there with --seal-source file:PATH"
+	text := list(names) + " will not start unattended, because a person must enter the seal secret " +
+		"after each start: " + hints.For(cause.JoinerAttended)
 	return []Effect{{Text: text, Bad: slices.ContainsFunc(previous, startsUnattended)}}
 }

@@ -17,7 +17,7 @@ func assessRequiredSinks(st *api.Status) finding {
 	if !st.RequireAudit {
 		if len(with) == len(st.Members) {
 			f.advice = "every member has a required audit sink, but a replaced node could run without one: " +
-				"to prevent that, run nodectl operator policy --require-audit"
+				hints.For(cause.AuditOptional)
 		}
 		return f
 	}

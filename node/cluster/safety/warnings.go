@@ -7,7 +7,9 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
 
 // Many of these warnings concern a rekey, which replaces the DKEK. A rekey deals shares of the new DKEK (step 1),
@@ -40,13 +42,12 @@ func (f Facts) RemovalLoss(id dkek.NodeID) *Loss {
 	case holdsFormer && !after.Former.Usable():
 		loss.Description = "the former DKEK could not be reconstructed: " + after.Former.describeShortage()
 		if f.DescribeShareShortage() == "" {
-			loss.Remedy = "rewrap the keys first (nodectl cluster change --rekey)"
+			loss.Remedy = hints.For(cause.RemovalBeforeRewrap)
 		}
 	case holdsCurrent && !after.Current.Usable():
 		loss.Description = "no device could be provisioned: " + after.Current.describeShortage()
 		if f.Current.Usable() {
-			loss.Remedy = "bring the other share holders back online, or first distribute shares to other nodes " +
-				"(nodectl cluster change --holder NODE)"
+			loss.Remedy = hints.For(cause.TooFewHoldersLeft)
 		}
 	case after.DescribeShareShortage() != "" && lostKeys != "":
 		loss.Description = "no device would serve " + lostKeys +
@@ -59,10 +60,9 @@ func (f Facts) RemovalLoss(id dkek.NodeID) *Loss {
 
 // EscrowDueWarning is the warning that nodectl will stop a rekey, because share files are known for the former DKEK
 // but not yet for the new one. See [Facts.EscrowDue].
-const EscrowDueWarning = "people have files of the DKEK that is replaced, so a plan stops before step 3 " +
-	"of the rekey unless the new DKEK has an escrow or an export: " +
-	"pass each person's .person file to nodectl cluster change --rekey. " +
-	"Keys cannot be created or rotated while the rekey is stopped"
+var EscrowDueWarning = "people have files of the DKEK that is replaced, so a plan stops before step 3 of the rekey " +
+	"unless the new DKEK has an escrow or an export: " + hints.For(cause.EscrowDue) +
+	". Keys cannot be created or rotated while the rekey is stopped"
 
 // WarningCauses maps warnings to their machine-readable causes, for those that have one. It compares exact texts, so
 // the warnings must have been produced by this process.
@@ -105,10 +105,10 @@ func (f Facts) CeremonyWarnings(req *fsm.CeremonyRequest, recipients []dkek.Node
 			add(texts...)
 		}
 	}
-	const noBackup = "no backup from before the rekey is known, and only a backup can recover keys that are " +
-		"rewrapped incorrectly: run nodectl cluster backup"
-	const onlyFormerFiles = "only the former DKEK has escrow or share files, and they cannot restore a backup made " +
-		"after the last device is reprovisioned: run nodectl dkek escrow first"
+	noBackup := "no backup from before the rekey is known, and only a backup can recover keys that are rewrapped " +
+		"incorrectly: " + hints.For(cause.NoBackupBeforeRekey)
+	onlyFormerFiles := "only the former DKEK has escrow or share files, and they cannot restore a backup made after " +
+		"the last device is reprovisioned: " + hints.For(cause.OnlyFormerFiles)
 
 	for _, id := range recipients {
 		d := f.device(id)
@@ -147,7 +147,7 @@ func (f Facts) CeremonyWarnings(req *fsm.CeremonyRequest, recipients []dkek.Node
 	case req.Permit != nil && req.Permit.Remove != nil:
 		id := req.Permit.Remove.Node
 		if copies := f.DescribeLastCopies(id); copies != "" {
-			add("this member may have " + copies + ": " + AdoptRemedy)
+			add("this member may have " + copies + ": " + hints.For(cause.QuarantineAtRisk))
 		}
 		if keys := f.DescribeLostKeys(id); keys != "" {
 			add("without this member no working device can use " + keys + ": " + unusableKeys)

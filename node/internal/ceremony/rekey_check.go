@@ -12,6 +12,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
@@ -326,7 +327,7 @@ func splitMemberObstacles(view *fsm.View, split []dkek.NodeID) (obstacles []stri
 		obstacles = append(obstacles, fmt.Sprintf("%[1]s has diverged or was fenced, and may have keys that cannot "+
 			"be imported after a rekey: import its backup with nodectl key import-backup, remove the node if it is "+
 			"a member, and run nodectl device retire %[1]s --wiped (or --kept) --reason TEXT. %[2]s",
-			name, safety.StolenDKEKAdvice(current.KCV.String())))
+			name, hints.For(cause.DKEKMayBeStolen, current.KCV.String())))
 	}
 	return slices.Compact(slices.Sorted(slices.Values(obstacles)))
 }

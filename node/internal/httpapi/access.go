@@ -7,8 +7,10 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/apiform"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/cluster/safety"
 	"github.com/keycustodian/keycustodian/node/internal/audit"
 	"github.com/keycustodian/keycustodian/node/internal/local"
@@ -153,11 +155,13 @@ func addClient(ctx context.Context, r *request, q *api.ClientAddRequest) (api.Cl
 	}
 	client, ok := r.view.Client(body.Fingerprint)
 	if !ok {
-		return api.Client{}, &fsm.Error{Code: fsm.NotFound,
-			Message: "the change was applied, but another request has removed the client since: see nodectl audit"}
+		return api.Client{}, errClientRemovedSince
 	}
 	return r.clientToWire(client, newLogTimes(r.view)), nil
 }
+
+var errClientRemovedSince = cause.Overtaken.Wrap(
+	local.NotFound("the change was applied, but another request has removed the client since"))
 
 // clientAddFromWire converts q to a command.
 func clientAddFromWire(q *api.ClientAddRequest) (*fsm.ClientAdd, error) {
@@ -208,7 +212,7 @@ func (r *request) findClient(ctx context.Context, name string) (*fsm.Client, err
 		}
 	}
 	return nil, &api.Error{Code: api.CodeNotFound, Message: "no client matches " + local.QuoteInput(name),
-		Hint: "see nodectl client list"}
+		Hint: hints.For(cause.UnknownClient)}
 }
 
 // listAudit returns a page of audit records. Recent records come from the replicated state, and those that

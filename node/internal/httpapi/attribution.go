@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
@@ -69,7 +70,7 @@ func operatorMatcher(view *fsm.View, operator string) (func(*fsm.Attribution) bo
 	}
 	return nil, &api.Error{Code: api.CodeNotFound,
 		Message: "no current or former operator matches " + local.QuoteInput(operator),
-		Hint:    "see nodectl operator list"}
+		Hint:    hints.For(cause.UnknownOperator)}
 }
 
 // listChangesByOperator lists the changes that are still in effect and for which q.Operator is responsible
@@ -198,10 +199,9 @@ func formerOperatorWarnings(w *warnings, view *fsm.View, counts api.KeyCounts) {
 			clients = append(clients, c.Name)
 		}
 	}
-	w.addIf(api.TopicFormerOperator, len(clients) > 0,
-		"%s permissions granted by a former operator: %s. Review them with nodectl operator made, "+
-			"then run nodectl client remove NAME or nodectl operator accept --client NAME",
-		words.Count(len(clients), "client has", "clients have"), summariseNames(clients, len(clients)))
+	w.addIf(api.TopicFormerOperator, len(clients) > 0, "%s permissions granted by a former operator: %s. %s",
+		words.Count(len(clients), "client has", "clients have"), summariseNames(clients, len(clients)),
+		hints.For(cause.GrantedByFormer))
 
 	if counts.PendingByFormer == 0 {
 		return
@@ -214,10 +214,9 @@ func formerOperatorWarnings(w *warnings, view *fsm.View, counts api.KeyCounts) {
 			}
 		}
 	}
-	w.addIf(api.TopicFormerOperator, len(deletions) > 0,
-		"%s will be destroyed at a former operator's request: %s. Review the deletions with nodectl operator made, "+
-			"then run nodectl key undelete KEY or nodectl operator accept --deletion KEY",
-		words.Count(counts.PendingByFormer, "key version"), summariseNames(deletions, counts.PendingByFormer))
+	w.addIf(api.TopicFormerOperator, len(deletions) > 0, "%s will be destroyed at a former operator's request: %s. %s",
+		words.Count(counts.PendingByFormer, "key version"), summariseNames(deletions, counts.PendingByFormer),
+		hints.For(cause.DeletedByFormer))
 }
 
 // summariseNames sorts names in place and joins the first few. If total is larger than the number shown,

@@ -11,7 +11,9 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/backup"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
@@ -108,18 +110,14 @@ func (r *request) callerMachine() backup.Machine {
 // backups are failing or have missing keys. newest is nil if no backup is known.
 func (s *Server) backupWarnings(w *warnings, view *fsm.View, newest *api.Backup) {
 	w.addIf(api.TopicBackup, newest != nil && newest.Unconfirmed,
-		"the newest backup may not exist: the program that downloaded it has not confirmed saving the file. "+
-			"If that was a program such as curl, check its file with nodectl cluster backup inspect. "+
-			"Otherwise run nodectl cluster backup")
+		"the newest backup may not exist: the program that downloaded it has not confirmed saving the file. %s",
+		hints.For(cause.BackupMayNotExist))
 	if newest != nil && len(newest.Lacks) > 0 {
-		w.addf(api.TopicBackup,
-			"create a backup now (nodectl cluster backup): "+
-				"the newest one (%s) is from before these members joined: %s",
-			newest.At.Format(time.RFC3339), strings.Join(newest.Lacks, ", "))
+		w.addf(api.TopicBackup, "%s: the newest one (%s) is from before these members joined: %s",
+			hints.For(cause.BackupOutdated), newest.At.Format(time.RFC3339), strings.Join(newest.Lacks, ", "))
 	}
 	if newest != nil && len(newest.Before) > 0 { // Before lists changes since the backup, such as "a rule was changed"
-		w.addf(api.TopicBackup,
-			"create a backup now (nodectl cluster backup): the newest one (%s) is from before %s",
+		w.addf(api.TopicBackup, "%s: the newest one (%s) is from before %s", hints.For(cause.BackupOutdated),
 			newest.At.Format(time.RFC3339), strings.Join(newest.Before, ", and before "))
 	}
 	for _, m := range local.SortedMembers(view) {

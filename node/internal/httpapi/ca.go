@@ -5,8 +5,10 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/keys"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
@@ -96,7 +98,7 @@ func crlWarning(w *warnings, view *fsm.View, now time.Time) {
 				" (" + local.FromLogTime(expires).Format(time.RFC3339) + ")"
 		})
 	}
-	w.addIf(api.TopicKeyCertificate, due.count > 0, "%s: %s. Verifiers then refuse all certificates of that CA. "+
-		"Sign a new CRL with nodectl key certificate sign NAME@VERSION --crl --valid-for DURATION, and publish it",
-		words.Count(due.count, "CRL expires soon or has expired", "CRLs expire soon or have expired"), due)
+	w.addIf(api.TopicKeyCertificate, due.count > 0, "%s: %s. Verifiers then refuse all certificates of that CA. %s",
+		words.Count(due.count, "CRL expires soon or has expired", "CRLs expire soon or have expired"), due,
+		hints.For(cause.CRLExpiring))
 }

@@ -8,6 +8,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/apiform"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
@@ -130,7 +131,7 @@ func (r *request) checkAccess() error {
 		if expiryErr, expired := errors.AsType[*fsm.Error](c.CheckEnd(now)); expired {
 			if !r.route.May(api.Anyone) {
 				return &api.Error{Code: api.CodeForbidden, Message: expiryErr.Message,
-					Hint: "ask an operator to extend it: nodectl client set " + c.Name + " --valid-for DURATION"}
+					Hint: hints.For(cause.ClientExpired, c.Name)}
 			}
 			r.caller = Caller{Role: api.Anyone, Fingerprint: c.Fingerprint}
 		}
@@ -149,7 +150,7 @@ func (r *request) checkAccess() error {
 	}
 	return &api.Error{Code: api.CodeForbidden,
 		Message: "the key " + r.caller.Fingerprint.String() + " belongs to no client or operator of this cluster",
-		Hint:    "ask an operator to run nodectl client add, which also works for a key that was removed"}
+		Hint:    hints.For(cause.CallerUnknown)}
 }
 
 // admitPinnedOperator reports whether the caller may use a diagnostic route although the node has no

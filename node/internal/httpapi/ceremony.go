@@ -8,8 +8,10 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/subject"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/cluster/safety"
 	"github.com/keycustodian/keycustodian/node/internal/ceremony"
 	"github.com/keycustodian/keycustodian/node/internal/local"
@@ -148,7 +150,7 @@ func (r *request) findCeremony(text string) (*fsm.Ceremony, error) {
 		return found[0], nil
 	case 0:
 		return nil, &api.Error{Code: api.CodeNotFound, Message: "no ceremony matches " + local.QuoteInput(text),
-			Hint: "see nodectl ceremony list"}
+			Hint: hints.For(cause.UnknownCeremony)}
 	}
 	return nil, &api.Error{Code: api.CodeBadRequest, Message: local.QuoteInput(text) + " matches several ceremonies",
 		Hint: "specify the full ID"}

@@ -9,7 +9,9 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/ceremony"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
@@ -171,8 +173,7 @@ func (r *request) findHolder(text string) (dkek.NodeID, error) {
 	}
 	return dkek.NodeID{}, &api.Error{Code: api.CodeNotFound,
 		Message: local.QuoteInput(text) + " does not match exactly one node that holds a DKEK share",
-		Hint: "specify a full name from nodectl dkek status. " +
-			"For a dead member that holds no share, just run nodectl cluster remove"}
+		Hint:    hints.For(cause.UnknownHolder)}
 }
 
 // openOperatorChange opens a ceremony that changes the operators or the policy. The request specifies only
@@ -190,7 +191,7 @@ func openOperatorChange(ctx context.Context, r *request, q *api.GovernRequest) (
 		return api.Ceremony{}, local.ErrNoCluster
 	}
 	if q.Number != cluster.Operators.Number {
-		return api.Ceremony{}, &api.Error{Code: api.CodeConflict, Hint: "check nodectl operator list, then try again",
+		return api.Ceremony{}, &api.Error{Code: api.CodeConflict, Hint: hints.For(cause.OperatorsChanged),
 			Message: "the change is not based on the current version of the operators and policy: " +
 				"another change may have been applied first"}
 	}
@@ -239,7 +240,7 @@ func proposedOperators(current fsm.OperatorSet, q *api.GovernRequest) ([]fsm.Ope
 			return nil, err
 		}
 		if _, ok := current.Find(f); !ok {
-			return nil, local.NotFound("no operator has the fingerprint %s: see nodectl operator list", f)
+			return nil, cause.UnknownOperator.Wrap(local.NotFound("no operator has the fingerprint %s", f))
 		}
 	}
 	var operators []fsm.Operator

@@ -5,8 +5,10 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/keys"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
@@ -19,7 +21,7 @@ func showCertificate(ctx context.Context, r *request, q *api.KeyQuery) (api.Cert
 	chain, err := keys.CertificateChain(r.view, key, version.N)
 	if err != nil {
 		return api.Certificate{}, &api.Error{Code: api.CodeNotFound, Message: api.Plain(err.Error()),
-			Hint: "add a certificate with nodectl key certificate set; nodectl key show lists the versions with one"}
+			Hint: hints.For(cause.NoCertificate)}
 	}
 	return api.Certificate{Key: key.Name, Version: uint32(version.N), Chain: chain}, nil
 }
@@ -57,8 +59,7 @@ func certificateWarnings(w *warnings, view *fsm.View, now time.Time, counts *api
 	}
 
 	counts.Expired, counts.Expiring = expired.count, expiring.count
-	const remedy = "Renew with nodectl key csr and nodectl key certificate set, " +
-		"or remove unneeded certificates with nodectl key certificate remove"
+	remedy := hints.For(cause.CertificateExpiring)
 	w.addIf(api.TopicKeyCertificate, expired.count > 0, "%s expired: %s. %s",
 		words.Count(expired.count, "certificate has", "certificates have"), expired, remedy)
 	w.addIf(api.TopicKeyCertificate, expiring.count > 0, "%s soon: %s. %s",
@@ -76,7 +77,6 @@ func uncertifiedWarning(w *warnings, view *fsm.View) {
 		}
 	}
 	w.addIf(api.TopicKeyCertificate, found.count > 0,
-		"the newest version of a key has no certificate, although an older version has one: %s. "+
-			"Add one with nodectl key csr and nodectl key certificate set, or remove the old certificate with "+
-			"nodectl key certificate remove NAME@VERSION", found)
+		"the newest version of a key has no certificate, although an older version has one: %s. %s", found,
+		hints.For(cause.NewestUncertified))
 }

@@ -7,7 +7,9 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
@@ -51,11 +53,10 @@ func clientExpiryWarnings(w *warnings, view *fsm.View, n *local.Node) {
 		for i, c := range clients[:min(len(clients), maxExamples)] {
 			others := ""
 			if i == maxExamples-1 && len(clients) > maxExamples {
-				others = fmt.Sprintf(", and %d more after it (nodectl client list)", len(clients)-maxExamples)
+				others = fmt.Sprintf(", and %d more after it", len(clients)-maxExamples)
 			}
-			w.addf(api.TopicClientEnd, "client %s %s at %s%s. If it is still needed, run "+
-				"nodectl client set %[1]s --valid-for DURATION. Otherwise run nodectl client remove %[1]s",
-				c.Name, verb, local.FromLogTime(c.Ends).UTC().Format(time.RFC3339), others)
+			w.addf(api.TopicClientEnd, "client %s %s at %s%s. %s", c.Name, verb,
+				local.FromLogTime(c.Ends).UTC().Format(time.RFC3339), others, hints.For(cause.ClientExpiring, c.Name))
 		}
 	}
 	expiring, expired := clientsNearExpiry(view, n)

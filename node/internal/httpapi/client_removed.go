@@ -6,7 +6,9 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
 
 func listRemovedClients(ctx context.Context, r *request) (api.RemovedClients, error) {
@@ -34,7 +36,6 @@ func (r *request) checkTokenNotRemoved(ctx context.Context, add *fsm.ClientAdd) 
 	return &api.Error{
 		Code: api.CodeNotAllowed, Cause: api.CauseTokenRemoved,
 		Message: fmt.Sprintf("the token of client %s was removed, and may have been stolen", add.Name),
-		Hint: "give the client a new token. To make the removed one work again, run " +
-			"nodectl apply FILE --revive " + add.Name,
+		Hint:    hints.For(cause.TokenRemoved, add.Name),
 	}
 }

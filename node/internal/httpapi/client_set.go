@@ -31,8 +31,7 @@ func setClient(ctx context.Context, r *request, q *api.ClientSetRequest) (api.Cl
 	// propose has reloaded r.view, which now includes the change.
 	after, ok := r.view.Client(before.Fingerprint)
 	if !ok {
-		return api.ClientChange{}, &fsm.Error{Code: fsm.NotFound,
-			Message: "the change was applied, but another request has removed the client since: see nodectl audit"}
+		return api.ClientChange{}, errClientRemovedSince
 	}
 	at := newLogTimes(r.view)
 	return api.ClientChange{Before: r.clientToWire(before, at), After: r.clientToWire(after, at),

@@ -10,8 +10,10 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/members"
@@ -380,7 +382,7 @@ func findMember(view *fsm.View, text string) (*fsm.Member, error) {
 		return found[0], nil
 	case 0:
 		return nil, &api.Error{Code: api.CodeNotFound, Message: "no member matches " + local.QuoteInput(text),
-			Hint: "see nodectl cluster members"}
+			Hint: hints.For(cause.UnknownMember)}
 	}
 	return nil, &api.Error{Code: api.CodeBadRequest, Message: local.QuoteInput(text) + " matches several members",
 		Hint: "specify the full name or ID"}

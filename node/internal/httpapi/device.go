@@ -8,9 +8,11 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/secret"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/apiform"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/orders"
@@ -71,11 +73,9 @@ func unblockPIN(ctx context.Context, r *request, secrets []*secret.Bytes) (api.A
 	// advice to enter the correct one does not apply.
 	if d := r.server.device; d != nil && d.HasDerivedPINs() && device.IsPINError(err) {
 		apiErr := r.server.ToAPIError(err)
-		apiErr.Hint = "run nodectl device pin unblock without a PIN source: the node derives the SO-PIN itself"
+		apiErr.Hint = hints.For(cause.SOPINDerived)
 		if secrets[0].Len() == 0 { // the derived SO-PIN was used
-			apiErr.Hint = "the device's PINs do not match those derived from the seal secret: " +
-				"stop the node, delete the device's file, start the node, then run " +
-				"nodectl device replace --node NODE --reason TEXT to restore the keys from the cluster"
+			apiErr.Hint = hints.For(cause.DerivedPINsWrong)
 		}
 		return api.Ack{}, apiErr
 	}

@@ -2,13 +2,14 @@ package httpapi
 
 import (
 	"context"
-	"fmt"
 	"slices"
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/cluster/safety"
 	"github.com/keycustodian/keycustodian/node/internal/share"
 )
@@ -31,9 +32,8 @@ func receiveSuppliedShare(ctx context.Context, r *request, q *api.DKEKSupplyRequ
 func (s *Server) addDKEKNeed(wire *api.Ceremony, view *fsm.View, req *fsm.CeremonyRequest) {
 	if s.node.SealedErr() == nil && len(s.ceremonies.Shares().MissingDKEKs(view, req)) > 0 {
 		wire.NeedsDKEK = true
-		wire.Waiting = append(wire.Waiting, api.CeremonyWait{Node: s.node.Name(), Why: fmt.Sprintf(
-			"it does not store the DKEK: supply it from the escrow, with nodectl approve %s --dir DIR",
-			wire.ID)})
+		wire.Waiting = append(wire.Waiting, api.CeremonyWait{Node: s.node.Name(),
+			Why: "it does not store the DKEK: " + hints.For(cause.DKEKWithheld, wire.ID)})
 		return
 	}
 
@@ -58,7 +58,6 @@ func (s *Server) addDKEKNeed(wire *api.Ceremony, view *fsm.View, req *fsm.Ceremo
 // storedDKEKWarning warns if this node has hardware, but its disk still has the DKEK.
 func storedDKEKWarning(w *warnings, status *api.Status) {
 	w.addIf(api.TopicWeakness, status.DKEK.SoleShare == api.SoleShareStored,
-		"%s: its disk and seal secret reveal %s, even without the device. To erase it, run "+
-			"nodectl cluster upgrade --escrow DIR --seal-copy DIR as root on that node",
-		status.Node.Name, safety.DiskReveals(false /* software */, api.SoleShareStored))
+		"%s: its disk and seal secret reveal %s, even without the device. %s", status.Node.Name,
+		safety.DiskReveals(false /* software */, api.SoleShareStored), hints.For(cause.DKEKOnDisk))
 }

@@ -24,101 +24,71 @@ import (
 	"github.com/keycustodian/keycustodian/transport"
 )
 
-// An errorMapping assigns an API error code and a hint to the errors that wrap a sentinel error.
+// An errorMapping assigns an API error code and a cause to the errors that wrap a sentinel error.
 type errorMapping struct {
 	sentinel error
 	code     api.Code
-	hint     string
+	kind     cause.Kind // empty if no advice suits the error
 }
-
-const (
-	hintProvision   = "to load the DKEK into the device, run nodectl device replace --node NODE --reason TEXT"
-	hintDisk        = "nothing was changed: free disk space on that node, which then resumes by itself"
-	hintPIN         = "run nodectl device enter pin on that node, then try again"
-	hintHostProgram = "fix the program that embeds this node and restart it: see Replica in the Go package node"
-	hintEmptyFolder = "to join another cluster, start the node with an empty data directory" + hints.KeepDataDir
-)
 
 // errorMappings returns the mappings in order of priority. An error can wrap several sentinels, and the
 // first match is used. An unknown outcome comes first, so that it takes precedence over its cause.
 func errorMappings() []errorMapping {
 	return []errorMapping{
-		{replog.ErrOutcomeUnknown, api.CodeTimeout,
-			"retry with the same " + api.HeaderRequest + " header, so that the change is applied only once"},
-		{local.ErrSinkMissing, api.CodeUnavailable, hints.For(cause.SinkMissing)},
-		{local.ErrAuditSink, api.CodeUnavailable, "repair that node's audit sink; the node then resumes by itself"},
-		{local.ErrFenced, api.CodeUnavailable, "use the nodes of the recovered cluster; " + hints.SecondCluster},
-		{local.ErrHeld, api.CodeUnavailable, "use another node, or run nodectl cluster restore if none has a quorum"},
-		{local.ErrStarting, api.CodeSealed, "try again in a moment"},
-		{local.ErrSealed, api.CodeSealed, hints.Default(api.CodeSealed)},
-		{local.ErrNoCluster, api.CodeWrongState, "to create a cluster, see nodectl cluster setup --help; " +
-			"to add this node to one, " + hints.For(cause.NotJoined)},
-		{local.ErrHasCluster, api.CodeExists, hintEmptyFolder},
-		{replog.ErrInitialised, api.CodeExists, hintEmptyFolder},
-		{local.ErrStale, api.CodeStale, "bring the other nodes back, then try again"},
-		{local.ErrBackupTooOld, api.CodeWrongState, hints.For(cause.HostBackupTooOld)},
-		{replog.ErrHostRestored, api.CodeWrongState,
-			"the operators must run nodectl cluster restore; existing keys can be used in the meantime"},
-		{local.ErrCatchingUp, api.CodeNoQuorum, "try again in a moment"},
-		{device.ErrNotReported, api.CodeNoQuorum, "nothing was changed: try again in a moment"},
-		{local.ErrRebuilding, api.CodeUnavailable, hints.For(cause.RebuildUnfinished)},
-		{local.ErrDKEKNotImported, api.CodeNoDKEK, hints.For(cause.RebuildUnfinished)},
-		{local.ErrNoDKEK, api.CodeNoDKEK, hints.Default(api.CodeNoDKEK)},
-		{local.ErrUnchanged, api.CodeUnchanged, hints.Default(api.CodeUnchanged)},
-		{local.ErrTooFewShares, api.CodeWrongState,
-			"run nodectl dkek status to see which nodes have no readable share, and why"},
-		{device.ErrRekey, api.CodeUnavailable,
-			"nothing was changed: try again when the devices have the new DKEK; see nodectl dkek status for progress"},
-		{device.ErrDeviceBlank, api.CodeNoDKEK, hintProvision},
-		{device.ErrForeignDKEK, api.CodeNoDKEK,
-			"use the device that belongs to this node. If nothing on the connected device is needed, you can instead " +
-				"erase and provision it with nodectl device replace --node NODE --reason TEXT"},
-		{local.ErrNotHere, api.CodeUnavailable,
-			"no node that responds has a device that can use the key: see nodectl cluster status"},
-		{local.ErrForbidden, api.CodeForbidden, hints.Default(api.CodeForbidden)},
-		{replog.ErrRemoved, api.CodeUnavailable, "connect to a current member of the cluster"},
-		{replog.ErrClosed, api.CodeUnavailable, "try again when a node is running"},
-		{hostlog.ErrNotAttached, api.CodeNoQuorum,
-			"fix the program that embeds this node: it must call Replica.Attach after opening its log"},
-		{replog.ErrNoLeader, api.CodeNoQuorum, hints.Default(api.CodeNoQuorum)},
-		{replog.ErrMmapUnsupported, api.CodeUnsupported,
-			"stop the node, move its data directory to a local disk (ext4, xfs), update the dir setting, and restart"},
-		{replog.ErrDisk, api.CodeNoQuorum, hintDisk},
-		{device.ErrSlotReservation, api.CodeNoQuorum, hintDisk},
-		{replog.ErrNotLeader, api.CodeNoQuorum, "the leader has changed: try again"},
-		{replog.ErrNotAppended, api.CodeNoQuorum, "nothing was changed: try again"},
-		{replog.ErrTooLarge, api.CodeTooLarge, hints.Default(api.CodeTooLarge)},
-		{device.ErrSOPINRejected, api.CodeWrongPIN, "run nodectl device enter so-pin on that node"},
-		{device.ErrSOPINLastTry, api.CodePINBlocked,
-			"connect another device, then run nodectl device replace --node NODE --reason TEXT"},
-		{device.ErrPINRejected, api.CodeWrongPIN,
-			"enter the correct PIN, or reset it with the SO-PIN: run nodectl device pin unblock on that node"},
-		{device.ErrPINLastTry, api.CodePINBlocked, hints.Default(api.CodePINBlocked)},
-		{device.ErrPINDerived, api.CodeNotAllowed,
-			"to reset the device to its derived PIN, run nodectl device pin unblock without a PIN source. " +
-				"To use your own PIN, save it in a file and add pin-source=file:PATH to the device's URI. " +
-				"Then restart the node and run nodectl device pin unblock"},
-		{device.ErrNoSOPIN, api.CodeWrongState, "run nodectl device enter so-pin on that node, then try again"},
-		{device.ErrNoPIN, api.CodeSealed, hintPIN},
-		{hsm.ErrDefaultPIN, api.CodeNotAllowed,
-			"choose another PIN. If the device still has the default, stop the node, run nodectl device pin change " +
-				"--device URI (add --so for the SO-PIN), update the node's PIN sources, and start the node"},
-		{hsm.ErrPINBlocked, api.CodePINBlocked, hints.Default(api.CodePINBlocked)},
-		{hsm.ErrDecryption, api.CodeDecryption,
-			"the ciphertext was changed, or belongs to another key or additional data, " +
-				"or to a version that is not enabled or must be specified (NAME@2)"},
-		{hsm.ErrUnsupported, api.CodeUnsupported, "run nodectl device info --node NODE to see what a device supports"},
+		{replog.ErrOutcomeUnknown, api.CodeTimeout, cause.MayBeCommitted},
+		{local.ErrSinkMissing, api.CodeUnavailable, cause.SinkMissing},
+		{local.ErrAuditSink, api.CodeUnavailable, cause.SinkFails},
+		{local.ErrFenced, api.CodeUnavailable, cause.Fenced},
+		{local.ErrHeld, api.CodeUnavailable, cause.NodeHeld},
+		{local.ErrStarting, api.CodeSealed, cause.NotReady},
+		{local.ErrSealed, api.CodeSealed, cause.Sealed},
+		{local.ErrNoCluster, api.CodeWrongState, cause.NoCluster},
+		{local.ErrHasCluster, api.CodeExists, cause.HasCluster},
+		{replog.ErrInitialised, api.CodeExists, cause.HasCluster},
+		{local.ErrStale, api.CodeStale, cause.StateTooOld},
+		{local.ErrBackupTooOld, api.CodeWrongState, cause.HostBackupTooOld},
+		{replog.ErrHostRestored, api.CodeWrongState, cause.HostRestored},
+		{local.ErrCatchingUp, api.CodeNoQuorum, cause.NotReady},
+		{device.ErrNotReported, api.CodeNoQuorum, cause.DeviceNotReported},
+		{local.ErrRebuilding, api.CodeUnavailable, cause.RebuildUnfinished},
+		{local.ErrDKEKNotImported, api.CodeNoDKEK, cause.RebuildUnfinished},
+		{local.ErrNoDKEK, api.CodeNoDKEK, cause.NoDKEK},
+		{local.ErrUnchanged, api.CodeUnchanged, cause.Unchanged},
+		{local.ErrTooFewShares, api.CodeWrongState, cause.SharesUnreadable},
+		{device.ErrRekey, api.CodeUnavailable, cause.RekeyInProgress},
+		{device.ErrDeviceBlank, api.CodeNoDKEK, cause.DeviceBlank},
+		{device.ErrForeignDKEK, api.CodeNoDKEK, cause.ForeignDKEK},
+		{local.ErrNotHere, api.CodeUnavailable, cause.NoDeviceForKey},
+		{local.ErrForbidden, api.CodeForbidden, cause.Forbidden},
+		{replog.ErrRemoved, api.CodeUnavailable, cause.NodeRemoved},
+		{replog.ErrClosed, api.CodeUnavailable, cause.NodeStopped},
+		{hostlog.ErrNotAttached, api.CodeNoQuorum, cause.HostNotAttached},
+		{replog.ErrNoLeader, api.CodeNoQuorum, cause.NoQuorum},
+		{replog.ErrMmapUnsupported, api.CodeUnsupported, cause.MmapUnsupported},
+		{replog.ErrDisk, api.CodeNoQuorum, cause.DiskFull},
+		{device.ErrSlotReservation, api.CodeNoQuorum, cause.DiskFull},
+		{replog.ErrNotLeader, api.CodeNoQuorum, cause.LeaderChanged},
+		{replog.ErrNotAppended, api.CodeNoQuorum, cause.NotAppended},
+		{replog.ErrTooLarge, api.CodeTooLarge, cause.RequestTooLarge},
+		{device.ErrSOPINRejected, api.CodeWrongPIN, cause.SOPINRejected},
+		{device.ErrSOPINLastTry, api.CodePINBlocked, cause.SOPINLastTry},
+		{device.ErrPINRejected, api.CodeWrongPIN, cause.PINRejected},
+		{device.ErrPINLastTry, api.CodePINBlocked, cause.PINBlocked},
+		{device.ErrPINDerived, api.CodeNotAllowed, cause.PINDerived},
+		{device.ErrNoSOPIN, api.CodeWrongState, cause.NoSOPIN},
+		{device.ErrNoPIN, api.CodeSealed, cause.NoPIN},
+		{hsm.ErrDefaultPIN, api.CodeNotAllowed, cause.DefaultPIN},
+		{hsm.ErrPINBlocked, api.CodePINBlocked, cause.PINBlocked},
+		{hsm.ErrDecryption, api.CodeDecryption, cause.CiphertextRejected},
+		{hsm.ErrUnsupported, api.CodeUnsupported, cause.DeviceUnsupported},
 		{hsm.ErrBadInput, api.CodeBadRequest, ""},
-		{hsm.ErrTooLarge, api.CodeTooLarge,
-			"for sign or mac, pass a hash of the data. For encrypt, pass a random data key and encrypt the " +
-				"data locally with that key. For an HMAC, choose a hash that is as long as the key"},
+		{hsm.ErrTooLarge, api.CodeTooLarge, cause.InputTooLarge},
 		{hsm.ErrBadPINFormat, api.CodeBadRequest, ""},
-		{hsm.ErrSharesMissing, api.CodeNoDKEK, hintProvision},
-		{hsm.ErrNotInitialised, api.CodeNoDKEK, hintProvision},
-		{hsm.ErrNotLoggedIn, api.CodeSealed, hintPIN},
-		{context.DeadlineExceeded, api.CodeTimeout,
-			"check whether the request took effect; to retry a change, use the same " + api.HeaderRequest + " header"},
-		{context.Canceled, api.CodeUnavailable, "the node is stopping or the request was cancelled: try again"},
+		{hsm.ErrSharesMissing, api.CodeNoDKEK, cause.DeviceBlank},
+		{hsm.ErrNotInitialised, api.CodeNoDKEK, cause.DeviceBlank},
+		{hsm.ErrNotLoggedIn, api.CodeSealed, cause.NoPIN},
+		{context.DeadlineExceeded, api.CodeTimeout, cause.DeadlineExceeded},
+		{context.Canceled, api.CodeUnavailable, cause.Cancelled},
 	}
 }
 
@@ -189,7 +159,7 @@ func (s *Server) classifyError(err error) *api.Error {
 		apiErr.Code, apiErr.Message, apiErr.Hint = api.Code(stateErr.Code), stateErr.Message, ""
 		apiErr.Cause = causes.FromRefusal(apiErr.Code, stateErr.Message)
 		if fsm.IsClientNotListed(stateErr) {
-			apiErr.Hint = hintClientNotListed
+			apiErr.Hint = hints.For(cause.ClientNotListed)
 		}
 	case peerSentAPICode && !errors.Is(err, local.ErrNotHere):
 		// ErrNotHere means that no node with the key could serve the request. It wraps the errors of several
@@ -215,44 +185,45 @@ func (s *Server) classifyError(err error) *api.Error {
 // matches err. It then adapts the hint to the node's situation, and adds the leader's address if err has
 // it.
 func (s *Server) applyErrorMapping(apiErr *api.Error, err error) {
+	kind := cause.Internal
 	for _, m := range errorMappings() {
 		if errors.Is(err, m.sentinel) {
-			apiErr.Code, apiErr.Hint = m.code, m.hint
-			apiErr.NoCluster = m.sentinel == local.ErrNoCluster
+			apiErr.Code, kind = m.code, m.kind
 			break
 		}
 	}
-	if apiErr.Code == api.CodeInternal && device.IsDeviceError(err) {
-		apiErr.Code, apiErr.Hint = api.CodeDevice, "check the device with nodectl device info --node "+s.node.Name()
+	apiErr.Hint, apiErr.NoCluster = hints.For(kind), kind == cause.NoCluster
+	if kind == cause.Internal && device.IsDeviceError(err) {
+		apiErr.Code, apiErr.Hint = api.CodeDevice, hints.For(cause.NodeDeviceFailed, s.node.Name())
 	}
 
 	// Most of these hints concern an embedded node, which uses the Raft log of its host program.
 	if errors.As(err, new(*hostlog.ResultError)) { // the host's state machine did not pass on the command's result
-		apiErr.Hint = hintHostProgram
+		kind = cause.HostDropsResult
+		apiErr.Hint = hints.For(kind)
 	}
 	// The host's log may already record a cluster that this node has not joined. Do not suggest creating another.
 	if _, exists := s.node.HostCluster(); exists && apiErr.NoCluster {
-		apiErr.Hint = "if the cluster still has working nodes, add this one: " + hints.For(cause.NotJoined)
+		apiErr.Hint = hints.For(cause.HostHasCluster)
 	}
 	var hostLeaderErr *hostlog.HostLeaderError // the instance that leads the host's log has no working node
 	isStale := apiErr.Code == api.CodeStale
-	needsQuorum := isStale || apiErr.Hint == hints.Default(api.CodeNoQuorum)
+	needsQuorum := isStale || kind == cause.NoQuorum
 	hostRestored := errors.Is(err, replog.ErrHostRestored) // the host program was restored from its own backup
 	blockedByRestore := hostRestored && (isStale || apiErr.Code == api.CodeWrongState)
 	switch {
 	case (isStale || apiErr.Code == api.CodeNoQuorum) && errors.As(err, &hostLeaderErr):
 		apiErr.Hint = hostLeaderHint(hostLeaderErr)
 	case blockedByRestore && s.node.IsHostBackupTooOld():
-		apiErr.Hint = "the host program's backup predates this cluster: " + hints.For(cause.HostBackupTooOld)
+		apiErr.Hint = hints.For(cause.HostRestoredTooFar)
 	case isStale && hostRestored:
-		apiErr.Hint = "the operators must run nodectl cluster restore"
-	case apiErr.Hint == hints.Default(api.CodeNoQuorum) && s.node.IsCatchingUp():
-		apiErr.Hint = "this node is starting or catching up: " +
-			"wait with nodectl cluster status --wait and try again, or use another node"
+		apiErr.Hint = hints.For(cause.HostRestoredStale)
+	case kind == cause.NoQuorum && s.node.IsCatchingUp():
+		apiErr.Hint = hints.For(cause.CatchingUp)
 	case needsQuorum && s.node.DiskErr() != nil:
-		apiErr.Hint = hintDisk
+		apiErr.Hint = hints.For(cause.DiskFull)
 	case needsQuorum && s.node.View().Count(fsm.TableMembers) == 1:
-		apiErr.Hint = "try again in a moment; if that fails, see the log of this node, which is the only member"
+		apiErr.Hint = hints.For(cause.SoleMemberNoQuorum)
 	}
 
 	var notLeaderErr *replog.NotLeaderError

@@ -69,9 +69,8 @@ func (s *Server) formerDeviceWarnings(w *warnings, view *fsm.View, status *api.S
 		case d.Serial == "": // the overflow row
 			subject = "an unlisted device"
 			w.addIf(api.TopicFormerDevice, d.Open > 0,
-				"%s left the cluster with the DKEK while the list of former devices was full: "+
-					"see \"device unlisted\" in nodectl audit. For each, %s",
-				words.Count(int(d.Open), "more device"), s.wipeAdvice(d, status))
+				"%s left the cluster with the DKEK while the list of former devices was full: %s. For each, %s",
+				words.Count(int(d.Open), "more device"), hints.For(cause.DevicesUnlisted), s.wipeAdvice(d, status))
 		case d.Kept != "":
 			// Warn for as long as the device's DKEK is in use: either it has not been replaced, or it is the former
 			// DKEK of a rekey that has yet to wrap all keys under the new one.
@@ -94,10 +93,7 @@ func (s *Server) formerDeviceWarnings(w *warnings, view *fsm.View, status *api.S
 func lostDeviceRemedy(view *fsm.View, d *fsm.FormerDevice, exposure fsm.Exposure) string {
 	remedy := "replace the DKEK and rotate the keys, see docs/repair/stolen.md"
 	if exposure.Replaced {
-		remedy = "together with an old backup, it exposes the keys in nodectl key list --older. " +
-			"Rotate those whose newest version predates the current DKEK, re-encrypt stored data, " +
-			"and only then delete the old versions (docs/repair/stolen.md). " +
-			"This warning clears when they are destroyed, after the deletion's waiting period"
+		remedy = hints.For(cause.OldKeysExposed)
 	} else if exposure.KCV != d.KCV {
 		// The DKEK on record has been replaced, but the device may have received a newer one.
 		remedy = fmt.Sprintf("it last reported DKEK %v, but may have received a newer one since: "+

@@ -6,11 +6,10 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
-
-const hintClientNotListed = "ask an operator to run nodectl key set NAME --add-client FINGERPRINT; " +
-	"nodectl key show lists the allowed clients"
 
 // openKeyPolicy opens a ceremony that changes a key's options or its list of allowed clients.
 func openKeyPolicy(ctx context.Context, r *request, q *api.KeySetRequest) (api.Ceremony, error) {
@@ -57,11 +56,10 @@ func absentClientWarnings(w *warnings, view *fsm.View) {
 			pluralReason = "were removed or are logins, which cannot use a restricted key"
 			singularReason = "is a login, which cannot use a restricted key"
 		}
-		w.addIf(api.TopicKeyClients, unusable.count > 0, "nobody can use key %s: all allowed clients %s. "+
-			"Allow another with nodectl key set NAME --client CLIENT. List the keys with nodectl key list --client %v",
-			unusable, pluralReason, client)
-		w.addIf(api.TopicKeyClients, usable.count > 0, "an allowed client of key %s %s. "+
-			"Remove the entry with nodectl key set NAME --remove-client %v", usable, singularReason, client)
+		w.addIf(api.TopicKeyClients, unusable.count > 0, "nobody can use key %s: all allowed clients %s. %s", unusable,
+			pluralReason, hints.For(cause.NoUsableClient, client))
+		w.addIf(api.TopicKeyClients, usable.count > 0, "an allowed client of key %s %s. %s", usable, singularReason,
+			hints.For(cause.UnusableClient, client))
 		if unusable.count+usable.count > 0 {
 			warned++
 		}

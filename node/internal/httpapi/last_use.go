@@ -7,8 +7,10 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
@@ -49,8 +51,8 @@ func (s *Server) deletedInUseWarning(w *warnings, view *fsm.View) {
 		})
 	}
 	w.addIf(api.TopicDeletedInUse, requested.count > 0,
-		"keys that are scheduled for deletion are still being requested: %s. "+
-			"To keep a key, run nodectl key undelete KEY before its waiting period ends", requested)
+		"keys that are scheduled for deletion are still being requested: %s. %s", requested,
+		hints.For(cause.DeletedInUse))
 }
 
 // clientDeletionWarning warns of pending deletions that clients have requested, because a program may
@@ -72,7 +74,6 @@ func clientDeletionWarning(w *warnings, view *fsm.View) {
 				fmt.Sprintf("%s (deleted by %s)", nameOfVersion(view, v), v.Deleted.By.Name))
 		}
 	}
-	w.addIf(api.TopicDeletedByClient, deleted.count > 0,
-		"%s will be destroyed at a client's request: %s. If that is a mistake, run nodectl key undelete KEY",
-		words.Count(deleted.count, "key version"), deleted)
+	w.addIf(api.TopicDeletedByClient, deleted.count > 0, "%s will be destroyed at a client's request: %s. %s",
+		words.Count(deleted.count, "key version"), deleted, hints.For(cause.DeletedByClient))
 }

@@ -63,8 +63,7 @@ func (r *request) setLimit(ctx context.Context, name string, newLimit fsm.UseLim
 	// record of the change yet.
 	client, ok := r.view.Client(client.Fingerprint)
 	if !ok {
-		return api.Client{}, &fsm.Error{Code: fsm.NotFound,
-			Message: "the change was applied, but another request has removed the client since: see nodectl audit"}
+		return api.Client{}, errClientRemovedSince
 	}
 	wire := r.clientToWire(client, newLogTimes(r.view))
 	wire.AuditPending = r.auditPending

@@ -10,6 +10,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/phrase"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
@@ -113,7 +114,7 @@ func (s *Server) blockedCeremonies() (list []local.BlockedCeremony) {
 		apiErr := s.ToAPIError(device.RedactPINPath(err))
 		if errors.As(err, new(*ceremony.ScratchError)) && device.IsDeviceError(err) {
 			// The default hint would lead to the node's own device, which is healthy.
-			apiErr.Hint = "plug in the spare at " + s.node.Name() + ", and check it there with nodectl device doctor"
+			apiErr.Hint = hints.For(cause.SpareFailed, s.node.Name())
 		}
 		reason := api.Plain(apiErr.Message)
 		if apiErr.Hint != "" {

@@ -5,7 +5,9 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/orders"
 )
 
@@ -32,7 +34,7 @@ func sendDeviceOrder(
 		return api.Ack{}, &api.Error{
 			Code:    api.CodeBadRequest,
 			Message: "changing a device requires an order that an operator has signed",
-			Hint:    "use nodectl device wipe or nodectl device quarantine, which sign the order for you",
+			Hint:    hints.For(cause.OrderUnsigned),
 		}
 	}
 	q := orders.Request{Statement: order.Statement, AcceptLoss: acceptLoss,

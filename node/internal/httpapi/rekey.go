@@ -9,8 +9,10 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/cluster/safety"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
@@ -106,7 +108,7 @@ func rekeyStatus(view *fsm.View, facts safety.Facts, proven *fsm.SharingRow) *ap
 	case openDeals != nil: // r already describes an open deal
 	case hasStaged && staged.Plan.IsRekey():
 		r.Todo = "the shares of a new DKEK are distributed, and it takes effect once each holder has tested it: " +
-			"run nodectl dkek drill --node NODE"
+			hints.For(cause.NewDKEKUntested)
 	case proven.Plan.Former == nil: // the DKEK has never been replaced
 		return nil
 	default:
@@ -138,7 +140,7 @@ func rekeyStatusAfterDeal(view *fsm.View, facts safety.Facts, former *dkek.Forme
 			"in share and escrow files, and in copies of data directories"
 	case view.RewrapDue():
 		r.Step, r.Todo = api.RekeyRewrap, "the keys still depend on the former DKEK, "+
-			"and devices that have it cannot generate keys. To continue, run nodectl cluster change --rekey"
+			"and devices that have it cannot generate keys. "+hints.For(cause.RewrapDue)
 	case r.NotRefilled != nil:
 		r.Step, r.Todo = api.RekeyRefill, refillTodo(facts, r.NotRefilled)
 	case counts.FormerBlobs > 0:
@@ -147,10 +149,9 @@ func rekeyStatusAfterDeal(view *fsm.View, facts safety.Facts, former *dkek.Forme
 			"once enough share holders respond and no device is being provisioned",
 			words.Count(counts.FormerBlobs, "key version"))
 	default:
-		r.Step, r.Todo = api.RekeyRetire, fmt.Sprintf("the nodes still hold shares of the DKEK that was replaced "+
-			"on %s, and a reshare does not renew them. "+
-			"When you no longer need any backup from before the rewrap, run nodectl cluster change --retire",
-			r.ReplacedAt.UTC().Format(time.DateOnly))
+		r.Step, r.Todo = api.RekeyRetire, fmt.Sprintf(
+			"the nodes still hold shares of the DKEK that was replaced on %s, and a reshare does not renew them. %s",
+			r.ReplacedAt.UTC().Format(time.DateOnly), hints.For(cause.FormerDKEKHeld))
 	}
 	// If too many shares are lost during the rekey, advice on recovery replaces the advice for the step.
 	if lost := facts.DescribeShareLoss(); lost != "" && former.RetainsShares() {
@@ -176,7 +177,7 @@ func refillTodo(facts safety.Facts, notRefilled []string) string {
 	if len(blockers) > 0 {
 		text += ". First, " + strings.Join(blockers, "; ") + ". Then"
 	}
-	return text + ": nodectl cluster change --rekey"
+	return text + ": " + hints.For(cause.RefillDue)
 }
 
 // openCeremoniesOfStep returns the IDs of the open ceremonies that belong to a step of a rekey.

@@ -5,7 +5,9 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
 
 // An embedded node (a custodian) can share the Raft log of its host program. Each member then runs inside one of
@@ -35,5 +37,5 @@ func removalWarning(m api.Member) string {
 		when = " at " + r.At.Format(time.RFC3339)
 	}
 	return fmt.Sprintf("%s: its server has left the host program's Raft cluster. The node will be removed%s, "+
-		"unless the server rejoins. To remove it now, run nodectl cluster remove %[1]s", m.Name, when)
+		"unless the server rejoins. %s", m.Name, when, hints.For(cause.ServerLeftHost, m.Name))
 }

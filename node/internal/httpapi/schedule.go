@@ -7,8 +7,10 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/keys"
 )
 
@@ -38,17 +40,15 @@ func scheduleWarnings(w *warnings, view *fsm.View, now time.Time, counts *api.Ke
 		overdue.add(func() string { return key.Name })
 	}
 	counts.Overdue = overdue.count
-	w.addIf(api.TopicRotation, overdue.count > 0,
-		"the scheduled rotation of %s is overdue: %s. Run nodectl key rotate NAME to rotate now or see the error",
-		words.Count(overdue.count, "key"), overdue)
+	w.addIf(api.TopicRotation, overdue.count > 0, "the scheduled rotation of %s is overdue: %s. %s",
+		words.Count(overdue.count, "key"), overdue, hints.For(cause.RotationOverdue))
 	var stalled examples
 	for _, key := range view.StalledSchedules(now.UnixMilli()) {
 		stalled.add(func() string { return key.Name })
 	}
 	w.addIf(api.TopicRotation, stalled.count > 0,
-		"the scheduled rotation of %s is paused, because the newest version is deleted: %s. "+
-			"To resume it, run nodectl key rotate NAME",
-		words.Count(stalled.count, "key"), stalled)
+		"the scheduled rotation of %s is paused, because the newest version is deleted: %s. %s",
+		words.Count(stalled.count, "key"), stalled, hints.For(cause.RotationPaused))
 }
 
 // encryptionCountWarning warns of the AES key versions that approach or have reached their limit of encryptions, and
@@ -62,8 +62,7 @@ func encryptionCountWarning(w *warnings, view *fsm.View, now time.Time) {
 			})
 		}
 	}
-	w.addIf(api.TopicRotation, versions.count > 0,
-		"%s used much of the 2^32 encryptions that AES-GCM permits: %s. At 50%%, a key without an approval rule is "+
-			"rotated. At 100%%, the version only decrypts. Run nodectl key rotate NAME, and encrypt with the newest version",
-		words.Count(versions.count, "key version has", "key versions have"), versions)
+	w.addIf(api.TopicRotation, versions.count > 0, "%s used much of the 2^32 encryptions that AES-GCM permits: %s. "+
+		"At 50%%, a key without an approval rule is rotated. At 100%%, the version only decrypts. %s",
+		words.Count(versions.count, "key version has", "key versions have"), versions, hints.For(cause.ManyEncryptions))
 }

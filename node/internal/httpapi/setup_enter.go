@@ -7,6 +7,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/plandoc"
 	"github.com/keycustodian/keycustodian/node/internal/local"
@@ -47,7 +48,7 @@ func enterByPlan(ctx context.Context, r *request, q *api.SetupEnterRequest) (api
 // initCluster creates the cluster with the terms of a plan's first step.
 func (p *preparation) initCluster(ctx context.Context, r *request, terms plandoc.Init) (err error) {
 	if len(terms.RebuiltFrom) > 0 { // ignoring the field would make the keys usable before their rules are back
-		return notAllowed("this node cannot begin a rebuild: upgrade nodectl, and run nodectl cluster restore")
+		return cause.PlanRebuilds.Wrap(notAllowed("this node cannot begin a rebuild"))
 	}
 	var first fsm.Init
 	if terms.Policy != nil {
@@ -79,8 +80,8 @@ func (p *preparation) verifyPlan(r *request, q *api.SetupEnterRequest) (*plandoc
 		}
 	}
 	if signers < p.Approvals {
-		return nil, notAllowed("the plan has %d of the %d approvals that this node needs: "+
-			"more of the operators passed to nodectl node setup must run nodectl approve", signers, p.Approvals)
+		return nil, cause.SetupUnapproved.Wrap(
+			notAllowed("the plan has %d of the %d approvals that this node needs", signers, p.Approvals))
 	}
 	addsThisNode := func(m plandoc.Member) bool {
 		return m.Joins && m.ID == r.node.ID().String() && m.Fingerprint == r.node.Fingerprint().String()
@@ -89,13 +90,12 @@ func (p *preparation) verifyPlan(r *request, q *api.SetupEnterRequest) (*plandoc
 	case err != nil:
 		return nil, local.Malformed("%v", err)
 	case !slices.ContainsFunc(doc.Members, addsThisNode):
-		return nil, notAllowed("the plan does not add a node with this node's key: " +
-			"create a new plan with the code that nodectl node setup prints on this node")
+		return nil, cause.NodeNotInPlan.Wrap(notAllowed("the plan does not add a node with this node's key"))
 	case doc.Author != r.caller.Fingerprint.String():
 		return nil, notAllowed("only the author of the plan can carry it out: ask that operator to run the command")
 	case p.Cluster != "" && doc.Cluster != p.Cluster:
-		return nil, notAllowed("this node was prepared for cluster %s, but the plan is for another cluster: "+
-			"check which cluster file was passed to nodectl node setup", p.Cluster)
+		return nil, cause.SetupOtherCluster.Wrap(
+			notAllowed("this node was prepared for cluster %s, but the plan is for another cluster", p.Cluster))
 	case !r.node.Now().Before(doc.Deadline):
 		return nil, notAllowed("the plan has expired by this node's clock: " +
 			"correct the clock if it is wrong, or create a new plan")
@@ -123,8 +123,8 @@ func (p *preparation) checkToken(doc *plandoc.Document, text string) error {
 	}
 	switch {
 	case set.Digest() != token.Operators:
-		return notAllowed("the join token's operators differ from those passed to nodectl node setup: " +
-			"compare those with nodectl operator list")
+		return cause.SetupOtherOperators.Wrap(
+			notAllowed("the join token's operators differ from those for which this node was prepared"))
 	case doc.Cluster != "" && doc.Cluster != set.Cluster.String(), !slices.ContainsFunc(doc.Members, isSponsor):
 		return notAllowed("the join token was not issued by a trusted member of the plan's cluster: " +
 			"create the token at a member that the plan lists. A member that is listed as stolen does not count")

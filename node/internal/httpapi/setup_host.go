@@ -4,6 +4,7 @@ import (
 	"context"
 	"slices"
 
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/plandoc"
 	"github.com/keycustodian/keycustodian/node/internal/hostlog"
@@ -43,8 +44,8 @@ func (s *Server) transferLeadership(ctx context.Context, doc *plandoc.Document) 
 	host := s.describeHost()
 	hostAwaitsCluster := host != nil && host.Cluster == ""
 	if !createsCluster || creator < 0 || !hostAwaitsCluster {
-		return notAllowed("leadership can be transferred only to create a new cluster in a host program's Raft log: " +
-			"check with nodectl cluster status whether the host program already has a cluster")
+		return cause.HostMayHaveCluster.Wrap(
+			notAllowed("leadership can be transferred only to create a new cluster in a host program's Raft log"))
 	}
 	if host.Leader != s.node.Name() {
 		return nil

@@ -34,10 +34,8 @@ func (s *Server) sinkWarnings(w *warnings) {
 			w.addCause(api.TopicAudit, api.CauseSinkFails,
 				"the audit sink %s is still missing %s", sink.Name, sink.GapReason)
 		}
-		w.addIf(api.TopicAudit, sink.Lost > 0,
-			"%s since the node started will never reach the audit sink %s: "+
-				"to see which, run nodectl audit verify on the sink's files",
-			words.Count(sink.Lost, "record"), sink.Name)
+		w.addIf(api.TopicAudit, sink.Lost > 0, "%s since the node started will never reach the audit sink %s: %s",
+			words.Count(sink.Lost, "record"), sink.Name, hints.For(cause.RecordsLost))
 	}
 }
 

@@ -7,8 +7,10 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/causes"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/cluster/safety"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
@@ -73,16 +75,15 @@ func eitherEscrowWarning(w *warnings, cluster *fsm.Cluster, status *api.Status) 
 func operatorWarnings(w *warnings, cluster *fsm.Cluster) {
 	operators, approvals := len(cluster.Operators.Operators), cluster.Operators.Approvals
 	w.addIf(api.TopicWeakness, approvals == 1,
-		"a single operator can extract every key, because ceremonies require only one approval. "+
-			"Once there are three operators, run nodectl operator policy --approvals 2")
+		"a single operator can extract every key, because ceremonies require only one approval. %s",
+		hints.For(cause.OneApproval))
 	w.addIf(api.TopicWeakness, operators > 1 && !cluster.Policy.DualControl,
-		"dual control is off: one operator can add clients and nodes, and destroy a key immediately. "+
-			"To turn it on, run nodectl operator policy --dual-control")
+		"dual control is off: one operator can add clients and nodes, and destroy a key immediately. %s",
+		hints.For(cause.NoDualControl))
 	w.addIf(api.TopicWeakness, operators > 2 && approvals == 1 && cluster.Policy.DualControl,
-		"dual control does not restrain an operator while only one approval is required: "+
-			"run nodectl operator policy --approvals 2")
+		"dual control does not restrain an operator while only one approval is required: %s",
+		hints.For(cause.FewApprovals, 2))
 	w.addIf(api.TopicWeakness, approvals == operators,
-		"losing one operator key would block all ceremonies, because every operator (%d in total) must approve. "+
-			"Add a spare operator with nodectl operator add FILE.pub",
-		operators)
+		"losing one operator key would block all ceremonies, because every operator (%d in total) must approve. %s",
+		operators, hints.For(cause.NoSpareOperator))
 }

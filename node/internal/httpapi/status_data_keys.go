@@ -5,8 +5,10 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 )
 
 // rewrapGracePeriod is how long after a rotation the host program's data keys may remain under an old version
@@ -47,15 +49,13 @@ func (s *Server) dataKeyWarnings(w *warnings, view *fsm.View) {
 
 	w.addIf(api.TopicDeletedInUse, pending.count > 0,
 		"the deletion of key versions waits, because they wrap data keys of the host program: %s. "+
-			"Meanwhile, the values under those data keys may be unreadable. Run nodectl key undelete %s@VERSION, "+
-			"and delete the version again after the leader has rewrapped its data keys under a newer one",
-		pending, key.Name)
+			"Meanwhile, the values under those data keys may be unreadable. %s",
+		pending, hints.For(cause.WrapperDeleted, key.Name))
 	w.addIf(api.TopicDeletedInUse, destroyed.count > 0,
 		"destroyed key versions wrap data keys of the host program: %s. Any values under those data keys are lost, "+
 			"and loading a backup of the program requires an option: see docs/integration/embedding.md", destroyed)
-	w.addIf(api.TopicRotation, disabled.count > 0,
-		"disabled key versions wrap data keys of the host program: %s. Those data keys can be neither unwrapped nor "+
-			"rewrapped until you run nodectl key enable %s@VERSION", disabled, key.Name)
+	w.addIf(api.TopicRotation, disabled.count > 0, "disabled key versions wrap data keys of the host program: %s. %s",
+		disabled, hints.For(cause.WrapperDisabled, key.Name))
 	advice := "The leader retries while the newest version is enabled, and logs the cause of each failure"
 	if view.Rule(key.Name).RequiresApproval() {
 		advice = "The key requires approvals, so the program must call Rewrap itself"

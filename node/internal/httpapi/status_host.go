@@ -2,7 +2,6 @@ package httpapi
 
 import (
 	"errors"
-	"fmt"
 	"slices"
 	"strings"
 
@@ -103,18 +102,14 @@ func (s *Server) restoredWarning(w *warnings, view *fsm.View) {
 		return
 	}
 	cluster, _ := view.Cluster()
-	w.addf(api.TopicRestored,
-		"%v. Until then, changes are refused, and clients can use keys for %v at most. "+
-			"The operators must run nodectl cluster restore",
-		err, words.Duration(cluster.Policy.StaleTime()))
+	w.addf(api.TopicRestored, "%v. Until then, changes are refused, and clients can use keys for %v at most. %s", err,
+		words.Duration(cluster.Policy.StaleTime()), hints.For(cause.RestoreDue))
 }
 
 // hostLeaderHint returns advice on how to resolve leaderErr.
 func hostLeaderHint(leaderErr *hostlog.HostLeaderError) string {
-	const lead = "use the host program to transfer Raft leadership to another member"
 	if leaderErr.Cause == nil { // the leader has no custodian
-		return fmt.Sprintf("%s; then add %.63s: %s", lead, leaderErr.Leader, hints.For(cause.NotJoined))
+		return hints.For(cause.HostLeaderNoNode, leaderErr.Leader)
 	}
-	return fmt.Sprintf("%s, or start the node on %.63s. If that node is sealed, run nodectl seal enter there",
-		lead, leaderErr.Leader)
+	return hints.For(cause.HostLeaderDown, leaderErr.Leader)
 }

@@ -7,7 +7,9 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/device"
 )
 
@@ -30,7 +32,7 @@ func (e *examples) add(name func() string) {
 
 func (e examples) String() string {
 	if e.count > len(e.names) {
-		return strings.Join(e.names, ", ") + " and others, see nodectl key list"
+		return strings.Join(e.names, ", ") + " and others, " + hints.For(cause.MoreKeys)
 	}
 	return strings.Join(e.names, ", ")
 }

@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
@@ -29,7 +30,6 @@ func limitWarnings(w *warnings, view *fsm.View) {
 			keys.add(func() string { return fmt.Sprintf("%s (%d)", key.Name, versionCounts[id]) })
 		}
 	}
-	w.addIf(api.TopicLimit, keys.count > 0, "%s near the limit of %d versions: %s. "+
-		"Delete unneeded versions (nodectl key delete NAME@VERSION); each still counts until its waiting period ends",
-		words.Count(keys.count, "key is", "keys are"), fsm.MaxVersionsPerKey, keys)
+	w.addIf(api.TopicLimit, keys.count > 0, "%s near the limit of %d versions: %s. %s",
+		words.Count(keys.count, "key is", "keys are"), fsm.MaxVersionsPerKey, keys, hints.For(cause.ManyVersions))
 }

@@ -5,7 +5,9 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
@@ -29,9 +31,8 @@ func (s *Server) memberWarnings(w *warnings, view *fsm.View, status api.Status) 
 	proven, hasDKEK := view.ProvenSharing()
 	for _, m := range local.SortedMembers(view) {
 		report := s.node.MemberStatus(m.ID)
-		w.addIf(api.TopicSealed, report.State == api.StateSealed && s.node.IsReachable(m.ID),
-			"%s is %.300s: on that node, run nodectl seal enter (for a PIN, nodectl device enter pin)",
-			m.Name, report.Problem)
+		w.addIf(api.TopicSealed, report.State == api.StateSealed && s.node.IsReachable(m.ID), "%s is %.300s: %s",
+			m.Name, report.Problem, hints.For(cause.MemberSealed))
 		writeFailed := problemCause(report) == local.ProblemDisk
 		// StateOpen means that the node is operational. Its report can still contain a problem.
 		w.addIf(api.TopicDisk, report.State == api.StateOpen && s.node.IsReachable(m.ID) && writeFailed,
@@ -54,9 +55,9 @@ func (s *Server) memberWarnings(w *warnings, view *fsm.View, status api.Status) 
 
 // replacedWarning returns the warning for a member that another node has replaced.
 func replacedWarning(m api.Member) string {
-	text := fmt.Sprintf("%s was replaced by %s: run nodectl cluster remove %[1]s", m.Name, m.ReplacedBy)
+	text := fmt.Sprintf("%s was replaced by %s: %s", m.Name, m.ReplacedBy, hints.For(cause.MemberReplaced, m.Name))
 	if m.Reachable {
-		text += ". To keep it as a member instead, give it a new share with nodectl cluster change --add " + m.Name
+		text += ". " + hints.For(cause.ReplacedButRunning, m.Name)
 	}
 	return text
 }
@@ -68,10 +69,10 @@ func deviceWarning(name string, reported *fsm.Device) string {
 	case len(reported.BlobKinds) == 0:
 		return fmt.Sprintf("%s: its %s", name, device.CannotWrapMessage())
 	case state == device.StateLocked:
-		return fmt.Sprintf("%s: its device is locked: on that node, run nodectl device enter pin", name)
+		return fmt.Sprintf("%s: its device is locked: %s", name, hints.For(cause.MemberLocked))
 	case state == device.StateGone:
-		return fmt.Sprintf("%s: its device does not respond: see nodectl device info --node %s", name, name)
+		return fmt.Sprintf("%s: its device does not respond: %s", name, hints.For(cause.MemberDeviceGone, name))
 	}
-	return fmt.Sprintf("%s: its device (%s) does not hold the DKEK: run nodectl device replace --node %s --reason TEXT",
-		name, reported.State, name)
+	return fmt.Sprintf("%s: its device (%s) does not hold the DKEK: %s", name, reported.State,
+		hints.For(cause.MemberLacksDKEK, name))
 }

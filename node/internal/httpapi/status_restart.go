@@ -4,7 +4,9 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
@@ -13,31 +15,24 @@ func (s *Server) restartWarnings(w *warnings, view *fsm.View) {
 	for _, m := range local.SortedMembers(view) {
 		report := s.parts.Checker.Report(m.ID)
 		if len(report.Files) > 0 {
-			w.addCause(api.TopicRestart, api.CauseFileDamaged,
-				"%s may not work after a restart: %s. Do not restart it yet. If a file was moved or its permissions "+
-					"were changed, undo that, but never use an older copy. Otherwise run nodectl cluster backup, "+
-					"and replace the node while it still runs (docs/repair/repair-node.md)",
-				m.Name, strings.Join(report.Files, "; "))
+			w.addCause(api.TopicRestart, api.CauseFileDamaged, "%s may not work after a restart: %s. %s", m.Name,
+				strings.Join(report.Files, "; "), hints.For(cause.NodeFileDamaged))
 		}
 		if len(report.Device) > 0 {
-			w.addCause(api.TopicRestart, api.CauseFileDamaged,
-				"%s may have no working device after a restart: %s. Do not restart it yet. If the file was moved or "+
-					"its permissions were changed, undo that. Otherwise check the shares with nodectl dkek status, "+
-					"run nodectl cluster backup, and have the operators ready. Then stop only this node, move away "+
-					"what is left of the file, start the node, and run nodectl device replace --node %[1]s --reason TEXT",
-				m.Name, strings.Join(report.Device, "; "))
+			w.addCause(api.TopicRestart, api.CauseFileDamaged, "%s may have no working device after a restart: %s. %s",
+				m.Name, strings.Join(report.Device, "; "), hints.For(cause.DeviceFileDamaged, m.Name))
 		}
 		settings := api.OneLine(strings.Join(report.Settings, "; "))
 		if report.SettingsFatal {
-			w.addCause(api.TopicRestart, api.CauseFileDamaged, "%s may not work after a restart: %s. Do not restart "+
-				"it until nodectl run --check succeeds on its machine", m.Name, settings)
+			w.addCause(api.TopicRestart, api.CauseFileDamaged, "%s may not work after a restart: %s. %s", m.Name,
+				settings, hints.For(cause.SettingsFatal))
 		} else if settings != "" {
-			w.addf(api.TopicRestart, "%s would not behave as configured after a restart: %s. "+
-				"For advice, run nodectl run --check on its machine", m.Name, settings)
+			w.addf(api.TopicRestart, "%s would not behave as configured after a restart: %s. %s", m.Name, settings,
+				hints.For(cause.SettingsIgnored))
 		}
 		w.addIf(api.TopicRestart, report.Repaired != "",
-			"%s may have a failing disk: %s. The node has repaired that from its memory. Run nodectl cluster backup, "+
-				"and replace the node soon (docs/repair/repair-node.md)", m.Name, report.Repaired)
+			"%s may have a failing disk: %s. The node has repaired that from its memory. %s", m.Name, report.Repaired,
+			hints.For(cause.DiskFailing))
 		w.addIf(api.TopicRestart, len(report.Secrets) > 0,
 			"%s would be missing a secret or certificate after a restart: %s. "+
 				"Restore the file from your copy before you restart the node",

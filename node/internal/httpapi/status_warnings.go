@@ -78,8 +78,8 @@ func (s *Server) warnings(view *fsm.View, status *api.Status, drillDue string) w
 	w.addIf(api.TopicRebuild, view.Rebuilding(),
 		"the rebuild is unfinished, so no key can be used: %s", hints.For(cause.RebuildUnfinished))
 	w.addIf(api.TopicRekey, cluster.RekeyDue,
-		"no key can be created or rotated, because a restore returned to a replaced DKEK: "+
-			"run nodectl cluster change --rekey")
+		"no key can be created or rotated, because a restore returned to a replaced DKEK: %s",
+		hints.For(cause.RekeyDue))
 	facts := s.parts.Survey.Facts(view) // what the members last reported about their shares and devices
 	redundancyWarnings(&w, view, status, facts)
 	s.restartWarnings(&w, view)
@@ -118,11 +118,9 @@ func (s *Server) localWarnings(w *warnings, view *fsm.View, status *api.Status) 
 	}
 	s.snapshotWarnings(w, view)
 	_, unreachable := s.parts.Members.UnreachableMembers()
-	w.addIf(api.TopicAddress, len(unreachable) > 0,
-		"no quorum, and no member responds at %s: start the members that are down. "+
-			"If their addresses have changed, pass one member's new address to this node: "+
-			"nodectl --addr unix:%s cluster reconnect HOST:PORT",
-		strings.Join(unreachable, ", "), words.ShellQuote(cmp.Or(s.settings.Socket, "SOCKET")))
+	w.addIf(api.TopicAddress, len(unreachable) > 0, "no quorum, and no member responds at %s: %s",
+		strings.Join(unreachable, ", "),
+		hints.For(cause.MembersUnreachable, words.ShellQuote(cmp.Or(s.settings.Socket, "SOCKET"))))
 	w.addIf(api.TopicRestored, status.Node.BackupTooOld,
 		"changes are refused: %v. Do not erase the nodes' data directories or devices", local.ErrBackupTooOld)
 }
@@ -220,7 +218,7 @@ func (s *Server) ceremonyWarnings(w *warnings, view *fsm.View, status *api.Statu
 		return // the remaining warnings would repeat the one about lost shares
 	}
 	rekeyWarning(w, status.DKEK.Rekey)
-	reshare := "nodectl cluster change --reshare"
+	reshare := hints.For(cause.SharesOutdated)
 	if len(status.StoppedPlans) > 0 {
 		reshare = "first finish or cancel the stopped plan, which may include a reshare"
 	}
@@ -231,10 +229,9 @@ func (s *Server) ceremonyWarnings(w *warnings, view *fsm.View, status *api.Statu
 
 // keyWarnings adds the warnings about keys, and sets the counts in status.Keys that depend on the current time.
 func (s *Server) keyWarnings(w *warnings, view *fsm.View, status *api.Status) {
-	w.addIf(api.TopicWeakKeys, status.Keys.Weak > 0, "%s can be guessed: %s. For each key, "+
-		"run nodectl key rotate NAME, re-encrypt the data that the weak version protects, "+
-		"then run nodectl key delete NAME@VERSION",
-		words.Count(status.Keys.Weak, "key version"), weakVersionExamples(view, status.Keys.Weak))
+	w.addIf(api.TopicWeakKeys, status.Keys.Weak > 0, "%s can be guessed: %s. %s",
+		words.Count(status.Keys.Weak, "key version"), weakVersionExamples(view, status.Keys.Weak),
+		hints.For(cause.KeyGuessable))
 	s.deletedInUseWarning(w, view)
 	s.dataKeyWarnings(w, view)
 	clientDeletionWarning(w, view)
@@ -245,17 +242,13 @@ func (s *Server) keyWarnings(w *warnings, view *fsm.View, status *api.Status) {
 	encryptionCountWarning(w, view, s.node.AgreedTime())
 	limitWarnings(w, view)
 	w.addIf(api.TopicCopies, status.Keys.Short > 0,
-		"%s on fewer devices than the policy requires. If too few devices are left, such keys cannot be rotated: "+
-			"add a node. To require fewer copies of one key instead, use nodectl key set NAME --copies N. "+
-			"To change the default, use nodectl operator policy --copies N",
-		words.Count(status.Keys.Short, "key version is", "key versions are"))
+		"%s on fewer devices than the policy requires. If too few devices are left, such keys cannot be rotated: %s",
+		words.Count(status.Keys.Short, "key version is", "key versions are"), hints.For(cause.CopiesShort))
 	// A home of a key version is a device that could hold it. OneHome counts the versions with at most one.
 	w.addIf(api.TopicCopies, status.Keys.OneHome > 0 && view.Count(fsm.TableMembers) > 1,
 		"%s no second compatible device: if the only one fails, "+
-			"the version is unusable until another device of that kind is provisioned. "+
-			"Add a second device of that kind. Alternatively, rotate the key on a node with a more common kind of "+
-			"device (\"homes\" in nodectl key list -o json shows the compatible ones)",
-		words.Count(status.Keys.OneHome, "key version has", "key versions have"))
+			"the version is unusable until another device of that kind is provisioned. %s",
+		words.Count(status.Keys.OneHome, "key version has", "key versions have"), hints.For(cause.OneHome))
 }
 
 // unprovenWarning explains how to make a staged sharing current. The drill that proves it needs all its holders.
@@ -268,9 +261,8 @@ func (s *Server) unprovenWarning(view *fsm.View, staged *fsm.SharingRow, status 
 	}
 	if len(unreachable) > 0 {
 		return fmt.Sprintf("unproven: the new DKEK shares (epoch %d) must pass a drill, which needs every holder, "+
-			"but these do not respond: %s. Start them, or reshare among other nodes "+
-			"(nodectl cluster change --reshare --holder NODE)",
-			staged.Plan.Epoch, strings.Join(unreachable, ", "))
+			"but these do not respond: %s. %s", staged.Plan.Epoch, strings.Join(unreachable, ", "),
+			hints.For(cause.DrillHoldersDown))
 	}
 	return fmt.Sprintf("unproven: not every holder has tested the new DKEK shares (epoch %d) yet: %s",
 		staged.Plan.Epoch, safety.DrillAdvice(status))

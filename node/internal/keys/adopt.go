@@ -14,6 +14,7 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyfile"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/device"
@@ -81,7 +82,7 @@ func (k *Keys) Adopt(ctx context.Context, caller local.Caller, slot hsm.Slot, re
 	// The version is committed, so a failure to end the quarantine does not fail the adoption.
 	if err := k.device.FinishAdoption(ctx, object, version); err != nil {
 		k.node.Logger().Warn("device: the key was adopted, but could not be released from quarantine; "+
-			"the key is usable, but nodectl device quarantine may still list the original object",
+			"the key is usable, but the original object may still be listed as quarantined",
 			"slot", slot, "reason", err)
 	}
 	key, _ = k.node.View().KeyByID(version.Key)
@@ -445,12 +446,10 @@ func (k *Keys) explainWrapFailure(slot hsm.Slot, err error) error {
 	err = operr.Wrap(err, "adopt the object in slot %d", slot)
 	for _, permanent := range []error{hsm.ErrUnsupported, hsm.ErrWrongState, hsm.ErrNoBackup, device.ErrForeignDKEK} {
 		if errors.Is(err, permanent) {
-			return &fsm.Error{
-				Code: fsm.WrongState,
-				Message: fmt.Sprintf("%s: this key cannot be copied out of its device: leave it to the program "+
-					"that created it. If nobody needs it, delete it with nodectl device quarantine delete %d --node %s",
-					api.Plain(err.Error()), slot, k.node.Name()),
-			}
+			return cause.CannotAdopt.Wrap(&fsm.Error{
+				Code:    fsm.WrongState,
+				Message: api.Plain(err.Error()) + ": this key cannot be copied out of its device",
+			}, slot, k.node.Name())
 		}
 	}
 	return err

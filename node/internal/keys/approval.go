@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
@@ -179,11 +180,11 @@ func (k *Keys) acquireApproval(ctx context.Context, caller local.Caller, auth *a
 	}
 	covered := approved.Use != nil && approved.Use.Covers(requested)
 	if !covered || requested.Material != auth.version.Material.Fingerprint() {
-		return &fsm.Error{
+		return cause.OtherUseApproved.Wrap(&fsm.Error{
 			Code: fsm.NotAllowed,
-			Message: fmt.Sprintf("ceremony %v approved a different key operation, "+
-				"so this one was refused: compare them with nodectl ceremony show %[1]v", approved.Ceremony),
-		}
+			Message: fmt.Sprintf("ceremony %v approved a different key operation, so this one was refused",
+				approved.Ceremony),
+		}, approved.Ceremony)
 	}
 
 	// Record the input in the replicated state, unless an earlier attempt has done so.

@@ -10,8 +10,9 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/internal/approvalwait"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
-	"github.com/keycustodian/keycustodian/node/cluster/causes"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/replog"
 )
@@ -283,7 +284,7 @@ func (k *Keys) findRepeatedCeremony(view *fsm.View, requested *fsm.KeyUse,
 				"with key %s: %d of %d operations are left, until %s",
 				c.ID, request.Reason, requested.Name, requested.Uses()-len(c.Used), requested.Uses(),
 				local.FromLogTime(c.Expires).Format(time.RFC3339)),
-			Hint: fmt.Sprintf("before you make a new request, an operator must run nodectl ceremony deny %v", c.ID),
+			Hint: hints.For(cause.RequestAlreadyOpen, c.ID),
 		}
 	}
 	return id, false, nil
@@ -314,10 +315,9 @@ func (k *Keys) openKeyUseCeremony(ctx context.Context, options ApprovalOptions, 
 		request.Use = requested
 		request.Rule = view.Rule(requested.Name).Ref()
 		if request.Rule == nil {
-			return causes.Wrap(api.CauseKeyForbids, &fsm.Error{
-				Code: fsm.NotAllowed,
-				Message: fmt.Sprintf("key %s needs approvals, but its rule is missing from the cluster's state: "+
-					"see nodectl cluster status", requested.Name),
+			return cause.RuleUnavailable.Wrap(&fsm.Error{
+				Code:    fsm.NotAllowed,
+				Message: "key " + requested.Name + " needs approvals, but its rule is missing from the cluster's state",
 			})
 		}
 		return nil
@@ -364,8 +364,7 @@ func (k *Keys) approvalPendingError(view *fsm.View, ceremony *fsm.Ceremony, requ
 		Code: api.CodeUnapproved,
 		Message: fmt.Sprintf("to %s, key %s needs the approval of %s: ceremony %v has %d so far",
 			request.Use.Action, request.Use.Name, approvers, ceremony.ID, len(ceremony.Approvals)),
-		Hint: fmt.Sprintf("have the approvers run nodectl approve %v; then send the same request again",
-			ceremony.ID),
+		Hint: hints.For(cause.AwaitsApprovers, ceremony.ID),
 		Pending: &api.Pending{
 			Ceremony:     ceremony.ID.String(),
 			Approvals:    len(ceremony.Approvals),

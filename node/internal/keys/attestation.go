@@ -6,7 +6,9 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
@@ -60,8 +62,8 @@ func ExplainNoAttestation(view *fsm.View, version *fsm.Version) (code, reason st
 		return "device", fmt.Sprintf("the key was generated in device %s, and devices of kind %s do not attest keys",
 			serial, kind)
 	case view.CommandVersion() < fsm.MinLiveVersion:
-		return "upgrade", "the cluster has not been upgraded yet. If a card signed an attestation, its node keeps it " +
-			"until then: run nodectl cluster upgrade"
+		return "upgrade", "the cluster has not been upgraded yet. If a card signed an attestation, " +
+			"its node keeps it until then: " + hints.For(cause.NotUpgraded)
 	}
 	return "missing", "no node has stored an attestation. If the device's node is stopped, start it and try again. " +
 		"Other possible causes: the device does not attest keys; its card reader truncated the response; " +

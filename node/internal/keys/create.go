@@ -10,6 +10,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/operr"
 )
@@ -166,14 +167,13 @@ func newestDeletedError(view *fsm.View, key *fsm.Key, newest *fsm.Version) error
 	if view.KeyDeleted(key) {
 		return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf("key %s is %s", key.Name, newest.State)}
 	}
-	message := fmt.Sprintf(
-		"the newest version of key %s is %s, and the cluster's command version is too low to add another: "+
-			"run nodectl cluster upgrade",
-		key.Name, newest.State)
+	err := &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
+		"the newest version of key %s is %s, and the cluster's command version is too low to add another",
+		key.Name, newest.State)}
 	if newest.State == fsm.Pending {
-		message += fmt.Sprintf(", or first cancel the deletion with nodectl key undelete %s@%d", key.Name, newest.N)
+		return cause.NewestDeleted.Wrap(err, key.Name, newest.N)
 	}
-	return &fsm.Error{Code: fsm.WrongState, Message: message}
+	return cause.NotUpgraded.Wrap(err)
 }
 
 // planCreate returns the plan for a new key. It checks the caller's permissions and the spec first, so

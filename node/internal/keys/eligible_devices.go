@@ -8,6 +8,7 @@ import (
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/internal/local"
@@ -32,35 +33,35 @@ func (k *Keys) chooseBlobKind(view *fsm.View, plan *versionPlan) error {
 		return checkEnoughReprovisioned(view, plan, eligible, copies)
 	}
 
-	hint := "add a node, or require fewer copies: " + fewerCopiesCommand(view, plan, max(1, len(eligible)))
-	if alternatives := device.MembersThatCanGenerate(view, plan.key.Type, copies); len(alternatives) > 0 {
-		hint = "create the key on " + strings.Join(alternatives, " or ") + " with nodectl --addr"
-	}
-	return &fsm.Error{
+	err := &fsm.Error{
 		Code: fsm.WrongState,
 		Message: fmt.Sprintf("%d copies are required, but a key of type %s created on %s, wrapped as %q, "+
-			"can be loaded by %s: %s; %s",
+			"can be loaded by %s: %s",
 			copies, plan.key.Type, k.node.Name(), plan.blobKind, words.Count(len(eligible), "device"),
-			device.DescribeEligibility(view, plan.key.Type, plan.blobKind), hint),
+			device.DescribeEligibility(view, plan.key.Type, plan.blobKind)),
 	}
+	if alternatives := device.MembersThatCanGenerate(view, plan.key.Type, copies); len(alternatives) > 0 {
+		return cause.WrongNodeForKey.Wrap(err, strings.Join(alternatives, " or "))
+	}
+	return withCopiesCause(err, view, plan, max(1, len(eligible)))
 }
 
-// fewerCopiesCommand returns the nodectl command that lowers the required number of copies of the
-// planned version to copies. A key whose Policy.Copies is 0 follows the cluster's policy.
-func fewerCopiesCommand(view *fsm.View, plan *versionPlan, copies int) string {
+// withCopiesCause adds a cause to err that identifies the setting which requires more than copies copies of the
+// planned version. A key whose Policy.Copies is 0 follows the cluster's policy.
+func withCopiesCause(err error, view *fsm.View, plan *versionPlan, copies int) error {
 	_, keyExists := view.Key(plan.key.Name)
 	switch {
 	case keyExists && plan.key.Policy.Copies == 0:
-		return fmt.Sprintf("nodectl operator policy --copies %d", copies)
+		return cause.PolicyCopies.Wrap(err, copies)
 	case keyExists:
-		return fmt.Sprintf("nodectl key set %s --copies %d", plan.key.Name, copies)
+		return cause.KeyCopies.Wrap(err, plan.key.Name, copies)
 	case plan.source == nil: // the key is generated, not imported
-		return fmt.Sprintf("nodectl key create --copies %d", copies)
+		return cause.NewKeyCopies.Wrap(err, copies)
 	case plan.key.Policy.Copies == 0:
 		// This may be an adoption or an import from a backup, which have no --copies flag.
-		return fmt.Sprintf("nodectl operator policy --copies %d", copies)
+		return cause.PolicyCopies.Wrap(err, copies)
 	}
-	return fmt.Sprintf("nodectl key import --copies %d", copies)
+	return cause.ImportCopies.Wrap(err, copies)
 }
 
 // suggestOtherDevices adds to err, the error from creating the planned version, the names of the other

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
@@ -72,13 +73,13 @@ func (c *encryptionCounter) checkLimit(view *fsm.View, key *fsm.Key, version *fs
 	if view.EncryptionCount(version.Ref()).Count+uint64(c.counts()[version.Ref()]) < fsm.MaxEncryptions {
 		return nil
 	}
-	remedy := "run nodectl key rotate " + key.Name
+	err := &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
+		"%s@%d has encrypted 2^32 messages, the limit of AES-GCM, and now only decrypts", key.Name, version.N)}
 	if version.N < key.Newest {
-		remedy = fmt.Sprintf("encrypt with version %d", key.Newest)
+		err.Message += fmt.Sprintf(": encrypt with version %d", key.Newest)
+		return err
 	}
-	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
-		"%s@%d has encrypted 2^32 messages, the limit of AES-GCM, and now only decrypts: %s",
-		key.Name, version.N, remedy)}
+	return cause.NewestExhausted.Wrap(err, key.Name)
 }
 
 // commitEncryptions adds this node's samples to the replicated counts. The samples stay in memory until that

@@ -10,7 +10,9 @@ import (
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
 	"github.com/keycustodian/keycustodian/hsm/keyfile"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/devicekind"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/operr"
@@ -99,8 +101,7 @@ func (k *Keys) ImportKey(ctx context.Context, caller local.Caller, spec ImportSp
 	}
 	if err := k.storeImportedCertificate(ctx, caller, version, file.Certificate); err != nil {
 		k.node.Logger().Warn("keys: the key was imported, but its certificate could not be stored; "+
-			"store it with nodectl key certificate set",
-			"key", spec.Name, "reason", err)
+			hints.For(cause.NoCertificateStored), "key", spec.Name, "reason", err)
 	}
 	return version.N, nil
 }
@@ -112,8 +113,7 @@ func (k *Keys) planImport(
 	ctx context.Context, caller local.Caller, spec ImportSpec, source *importSource,
 ) (plan *versionPlan, err error) {
 	if spec.RotateEvery != 0 {
-		return nil, local.BadRequest("an import cannot set a rotation schedule: " +
-			"set it after the import, with nodectl key schedule")
+		return nil, cause.ImportWithSchedule.Wrap(local.BadRequest("an import cannot set a rotation schedule"))
 	}
 	file := source.file
 	if spec.Type, err = resolveImportType(file, spec.Type); err != nil {
@@ -421,8 +421,6 @@ func (k *Keys) checkAESSizeKnown(view *fsm.View, file *keyfile.Key) error {
 	if len(capable) == 0 {
 		return nil
 	}
-	return local.BadRequest(
-		"device %s cannot tell aes-192 from aes-256 in this wrapped key: import it on a node whose device can (%s). "+
-			"If none is available and you are certain of the type, use nodectl key import --trust-type",
-		k.device.Serial(), strings.Join(capable, ", "))
+	err := local.BadRequest("device %s cannot tell aes-192 from aes-256 in this wrapped key", k.device.Serial())
+	return cause.TypeUnverifiable.Wrap(err, strings.Join(capable, ", "))
 }

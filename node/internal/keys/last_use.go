@@ -3,10 +3,10 @@ package keys
 import (
 	"context"
 	"errors"
-	"fmt"
 	"strings"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
@@ -26,19 +26,15 @@ type notEnabledError struct {
 
 func (e *notEnabledError) Error() string { return e.refusal.Error() }
 
-// Unwrap returns the underlying refusal. If the version is pending deletion, it also returns an
-// [api.Error] with a hint on how to proceed, which is what callers of the API receive.
-func (e *notEnabledError) Unwrap() []error {
-	if e.version.State != fsm.Pending { // not pending deletion
-		return []error{e.refusal}
+// Unwrap returns the underlying refusal, which has a cause if the version is pending deletion.
+func (e *notEnabledError) Unwrap() error {
+	switch {
+	case e.version.State != fsm.Pending:
+		return e.refusal
+	case e.defaultedToNewest && e.version.N > 1:
+		return cause.DefaultDeleted.Wrap(e.refusal, e.keyName, e.version.N)
 	}
-	hint := fmt.Sprintf("if the key is still needed, an operator must run nodectl key undelete %s@%d before it is destroyed",
-		e.keyName, e.version.N)
-	if e.defaultedToNewest && e.version.N > 1 {
-		hint += fmt.Sprintf("; or, if an older version is enabled, specify it, as in %s@VERSION, "+
-			"or create a new version with nodectl key rotate %[1]s", e.keyName)
-	}
-	return []error{e.refusal, &api.Error{Code: api.CodeWrongState, Message: e.refusal.Message, Hint: hint}}
+	return cause.VersionDeleted.Wrap(e.refusal, e.keyName, e.version.N)
 }
 
 // recordLastUse records the outcome of an operation that caller requested from this node, regardless

@@ -9,6 +9,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
@@ -219,12 +220,11 @@ func (k *Keys) checkLostVersionConflict(
 	if conflict == nil {
 		return ctx.Err() // if ctx is done, the queries may have missed a conflict
 	}
-	return &fsm.Error{
+	return cause.NameQuarantined.Wrap(&fsm.Error{
 		Code: fsm.WrongState,
-		Message: fmt.Sprintf("%s@%d is a key from before a restore or recovery, and is quarantined on %s: "+
-			"adopt it, or delete it on each node to free the name; see nodectl device quarantine --node %[3]s",
+		Message: fmt.Sprintf("%s@%d is a key from before a restore or recovery, and is quarantined on %s",
 			plan.key.Name, conflict.Number, conflict.memberName),
-	}
+	}, conflict.memberName)
 }
 
 // reserveLostNumbers returns the version number that the next rotation of key is expected to get. If

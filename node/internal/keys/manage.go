@@ -11,8 +11,10 @@ import (
 
 	"github.com/keycustodian/keycustodian/dkek"
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 	"github.com/keycustodian/keycustodian/node/internal/text"
 )
@@ -104,7 +106,7 @@ func (k *Keys) withoutUnsupportedNote(ctx context.Context, ref string, command f
 		return command.Body, err
 	}
 	k.node.Logger().Warn("keys: the cluster cannot store the reason or mark of a requested change; "+
-		"run nodectl cluster upgrade", "key", ref, "caller", command.Actor.Who.String(), note)
+		hints.For(cause.NotUpgraded), "key", ref, "caller", command.Actor.Who.String(), note)
 	return innerKeyChange(command.Body), nil
 }
 
@@ -275,10 +277,9 @@ func (k *Keys) checkKeepsDataKeys(view *fsm.View, deletion *fsm.KeyDelete) error
 	if total == 0 {
 		return nil
 	}
-	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
-		"key %s wraps %s of the host program, whose values would all be lost without it: "+
-			"to replace a version, first run nodectl key rotate %[1]s; to stop its use, run nodectl key disable %[1]s",
-		key.Name, words.Count(total, "data key"))}
+	return cause.WrapsDataKeys.Wrap(&fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
+		"key %s wraps %s of the host program, whose values would all be lost without it",
+		key.Name, words.Count(total, "data key"))}, key.Name)
 }
 
 // DestroyExcept lets an operator stop waiting for the given nodes when a version is destroyed. Normally,

@@ -7,7 +7,9 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
@@ -178,9 +180,9 @@ func permitPendingError(view *fsm.View, ceremony *fsm.Ceremony, permit *fsm.Perm
 		return err
 	}
 	needed := view.Needed(ceremony, request, cluster.Operators)
-	approvers := "operators"
+	approvers, hint := "operators", hints.For(cause.AwaitsOperators, ceremony.ID)
 	if view.RuleOf(request).RequiresApproval() {
-		approvers = "operators and the key's approvers"
+		approvers, hint = "operators and the key's approvers", hints.For(cause.AwaitsBoth, ceremony.ID)
 	}
 	// Dual control is not always the reason: adding a client that fetches backups needs a permit regardless, and so
 	// does a new version of a key with an approval rule.
@@ -193,8 +195,7 @@ func permitPendingError(view *fsm.View, ceremony *fsm.Ceremony, permit *fsm.Perm
 		Message: prefix + fmt.Sprintf(
 			"%s must approve the request to %s: ceremony %v has %d of %d approvals",
 			approvers, permit, ceremony.ID, len(ceremony.Approvals), needed),
-		Hint: fmt.Sprintf("have the %s run nodectl approve %v; then send the same request again",
-			approvers, ceremony.ID),
+		Hint: hint,
 		Pending: &api.Pending{
 			Ceremony:    ceremony.ID.String(),
 			Approvals:   len(ceremony.Approvals),

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/internal/device"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
@@ -106,7 +107,8 @@ func (k *Keys) rotateDueKeys(ctx context.Context, failedAt map[fsm.KeyID]time.Ti
 		// example because another member has performed it.
 		if err != nil && ctx.Err() == nil && k.isRotationDue(k.node.View(), key) {
 			failedAt[key.ID] = time.Now()
-			k.node.Logger().Warn("keys: an automatic rotation failed, will retry", "key", key.Name, "reason", err)
+			k.node.Logger().Warn("keys: an automatic rotation failed, will retry",
+				"key", key.Name, "reason", hints.Explain(err))
 		}
 	}
 }

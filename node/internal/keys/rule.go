@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/internal/text/words"
 	"github.com/keycustodian/keycustodian/node/internal/approval"
 	"github.com/keycustodian/keycustodian/node/internal/local"
@@ -86,14 +87,13 @@ func checkPolicyBacksRule(view *fsm.View, name string, rule fsm.KeyRule) error {
 	if rule.Approvals > len(rule.Named()) {
 		return nil // the state machine refuses a rule with too few approvers, and reports that
 	}
-	remedy := fmt.Sprintf("run nodectl operator policy --approvals %d", rule.Approvals)
+	err := &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
+		"key %s cannot require %d approvals, because the policy lets %s export the DKEK and so bypass the rule",
+		name, rule.Approvals, words.Count(set.Approvals, "operator"))}
 	if missing := rule.Approvals - len(set.Operators); missing > 0 {
-		remedy = fmt.Sprintf("add %s with nodectl operator add, and %s", words.Count(missing, "more operator"), remedy)
+		return cause.RuleNeedsOperators.Wrap(err, set.Approvals, words.Count(missing, "more operator"), rule.Approvals)
 	}
-	return &fsm.Error{Code: fsm.WrongState, Message: fmt.Sprintf(
-		"key %s cannot require %d approvals, because the policy lets %s export the DKEK and so bypass the rule: "+
-			"set the rule with --approvals %d, or first %s",
-		name, rule.Approvals, words.Count(set.Approvals, "operator"), set.Approvals, remedy)}
+	return cause.RuleTooStrict.Wrap(err, set.Approvals, rule.Approvals)
 }
 
 // resolveRule returns the requested rule, with the approvers' names resolved to their public keys in

@@ -5,6 +5,7 @@ import (
 
 	"github.com/keycustodian/keycustodian/fsm"
 	"github.com/keycustodian/keycustodian/hsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/internal/local"
 )
 
@@ -40,13 +41,11 @@ func checkSecondPurpose(view *fsm.View, caller local.Caller, key *fsm.Key, op *O
 	if client, ok := view.Client(caller.Fingerprint); ok && client.Verbs&implied != 0 {
 		return nil
 	}
-	return &fsm.Error{
+	return cause.VerbImplied.Wrap(&fsm.Error{
 		Code: fsm.NotAllowed,
-		Message: fmt.Sprintf("client %[1]s also needs the permission to %[2]s for this operation with key %[3]s, "+
-			"because %[4]s: use a key that was created with --usage %[5]s, "+
-			"or have an operator run nodectl client set %[1]s --add-verbs %[2]s",
-			caller.Name, implied, key.Name, effect, singlePurposeUsage[op.Verb]),
-	}
+		Message: fmt.Sprintf("client %s also needs the permission to %s for this operation with key %s, because %s",
+			caller.Name, implied, key.Name, effect),
+	}, singlePurposeUsage[op.Verb], caller.Name, implied)
 }
 
 // singlePurposeUsage maps a verb to the usage of a key with which that verb implies no other.

@@ -6,6 +6,8 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/cluster/safety"
 )
 
@@ -45,7 +47,7 @@ func checkLastCopies(ctx context.Context, facts safety.Facts, leaving *fsm.Membe
 		reasons = append(reasons, lastDevice+": "+safety.LastDeviceRemedy)
 	}
 	if copies := facts.DescribeLastCopies(leaving.ID); copies != "" {
-		reasons = append(reasons, leaving.Name+" may have "+copies+": "+safety.AdoptRemedy)
+		reasons = append(reasons, leaving.Name+" may have "+copies+": "+hints.For(cause.QuarantineAtRisk))
 	}
 	lossAccepted := removal.AcceptLoss || ctx.Value(lastCopyContextKey{}) != nil
 	if reasons == nil || lossAccepted {

@@ -81,7 +81,7 @@ func retainedShareWarnings(
 		hasShare := func(files api.DKEKFiles) bool { return slices.Contains(files.People, o.Name) }
 		if slices.ContainsFunc(d.Files, hasShare) || (d.Escrow != nil && slices.Contains(d.Escrow.People, o.Name)) {
 			warnings = append(warnings, o.Name+" will still have an escrow share "+
-				"of the DKEK: "+safety.RevokeShareAdvice)
+				"of the DKEK: "+hints.For(cause.ShareToRevoke))
 		}
 	}
 	return warnings

@@ -7,8 +7,10 @@ import (
 
 	"filippo.io/age"
 
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/client"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/cluster/safety"
 	"github.com/keycustodian/keycustodian/node/operator/escrowfile"
 	"github.com/keycustodian/keycustodian/node/operator/trust"
@@ -44,7 +46,7 @@ func (a *App) CheckEscrowBeforeRetirement(ctx context.Context, remote *client.Cl
 	}
 	if err := escrowfile.CheckBeforeRetirement(ctx, dir, d, loadKeys); err != nil {
 		return WithHint("pass --dir DIR --identity KEYFILE, where DIR has your new escrow file. If the file or "+
-			"its key is lost, make another escrow (docs/tasks/escrow.md). "+safety.StolenDKEKAdvice(d.KCV), err)
+			"its key is lost, make another escrow (docs/tasks/escrow.md). "+hints.For(cause.DKEKMayBeStolen, d.KCV), err)
 	}
 	return nil
 }

@@ -14,7 +14,6 @@ import (
 	"github.com/keycustodian/keycustodian/node/api"
 	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/cluster/plandoc"
-	"github.com/keycustodian/keycustodian/node/cluster/safety"
 	"github.com/keycustodian/keycustodian/node/operator/describe"
 	"github.com/keycustodian/keycustodian/node/operator/internal/plan"
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
@@ -281,7 +280,7 @@ func (r *changer) warnOfObstacles(shares plan.ShareTerms, check api.RekeyCheck) 
 	for _, text := range slices.Concat(check.Obstacles, check.Warnings) {
 		if !reshares || !slices.Contains(check.MissingShares, text) {
 			// If an outage does block the rekey, that step's hint has the complete command.
-			r.Warnf("the rekey may be blocked: %s", strings.TrimSuffix(text, ": "+safety.AcceptOutageCommand))
+			r.Warnf("the rekey may be blocked: %s", strings.TrimSuffix(text, ": "+hints.For(cause.RefillOutage)))
 		}
 	}
 }

@@ -7,8 +7,9 @@ import (
 	"strings"
 
 	"github.com/keycustodian/keycustodian/fsm"
+	"github.com/keycustodian/keycustodian/internal/cause"
 	"github.com/keycustodian/keycustodian/node/api"
-	"github.com/keycustodian/keycustodian/node/cluster/safety"
+	"github.com/keycustodian/keycustodian/node/cluster/hints"
 	"github.com/keycustodian/keycustodian/node/operator/describe"
 	"github.com/keycustodian/keycustodian/node/operator/internal/session"
 	"github.com/keycustodian/keycustodian/node/operator/internal/verify"
@@ -32,7 +33,7 @@ func (r *rekeyer) preflight(ctx context.Context, status api.Status) (api.RekeyCh
 		hint += "; to accept the outage, add --accept-outage"
 	}
 	// The command that a node suggests omits the caller's other options, so the hint replaces it.
-	text := strings.ReplaceAll(strings.Join(found.Obstacles, "; "), ": "+safety.AcceptOutageCommand, "")
+	text := strings.ReplaceAll(strings.Join(found.Obstacles, "; "), ": "+hints.For(cause.RefillOutage), "")
 	return found, session.NewBlocked(session.GuardObstacle, hint, errors.New("the rekey is blocked: "+text))
 }
 

@@ -179,7 +179,8 @@ func NoKeyLost(projection *safety.Projection, memberName string) error {
 	// quarantined keys that might be lost. Each returns "" if there are no such keys.
 	if projection.DescribeLostKeys() == "" {
 		if lastCopies := projection.DescribeLastCopies(); lastCopies != "" {
-			return session.NewBlocked(session.GuardDevices, safety.AdoptRemedy+", or abandon them with --accept-loss",
+			return session.NewBlocked(session.GuardDevices,
+				hints.For(cause.QuarantineAtRisk)+", or abandon them with --accept-loss",
 				errors.New("the plan removes members that may have "+lastCopies))
 		}
 		return nil
