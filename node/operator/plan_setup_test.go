@@ -204,6 +204,14 @@ func wantText(t testing.TB, err error, text string) {
 	}
 }
 
+// wantTextOrHint is like wantText, but also searches the hint of err.
+func wantTextOrHint(t testing.TB, err error, text string) {
+	t.Helper()
+	if !strings.Contains(operator.Hint(err), text) {
+		wantText(t, err, text)
+	}
+}
+
 func TestSetupGoesOnAfterEveryInterruption(t *testing.T) {
 	inBubble(t, func(t *testing.T) {
 		s := newSite(t, nodetest.Options{})
@@ -351,7 +359,7 @@ func TestSetupChecksBeforeItChangesAnything(t *testing.T) {
 			}
 			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 			defer cancel()
-			wantText(t, s.run(ctx, s.people[0], s.setup, nil), want)
+			wantTextOrHint(t, s.run(ctx, s.people[0], s.setup, nil), want)
 			s.checkUnchanged()
 		})
 	}

@@ -1,7 +1,6 @@
 package operator_test
 
 import (
-	"fmt"
 	"os"
 	"path/filepath"
 	"strings"
@@ -86,7 +85,7 @@ func TestNotLostAtVersion14ChangesNothing(t *testing.T) {
 		_, rekeyErr := r.as(0).CheckRekey(t.Context(), *r.change)
 		theft := operator.Replacement{Node: r.old.Name, Stolen: true, NotLost: notLost}
 		for _, err := range []error{planErr, rekeyErr, r.as(0).RemoveStolen(t.Context(), theft)} {
-			if !strings.Contains(fmt.Sprint(err), "nodectl cluster upgrade") {
+			if !strings.Contains(operator.Hint(err), "nodectl cluster upgrade") {
 				t.Errorf("got %v", err)
 			}
 		}

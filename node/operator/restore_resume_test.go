@@ -124,7 +124,7 @@ func TestNoNodeSwitchesUntilAllHaveStaged(t *testing.T) {
 		s.nodes[2].Restart() // and so is no longer prepared
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
-		wantText(t, alice.FollowPlan(ctx, alice.plan, operator.PlanOptions{}), "nodectl node setup")
+		wantTextOrHint(t, alice.FollowPlan(ctx, alice.plan, operator.PlanOptions{}), "nodectl node setup")
 		virtualtime.Sleep(15 * time.Second)
 		if got := s.nodes[0].View().Incarnation(); got != s.cluster.Incarnation {
 			t.Fatalf("the survivor is in incarnation %d", got)
