@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"os"
 	"reflect"
+	"slices"
 	"strings"
 	"testing"
 
@@ -69,8 +70,8 @@ func appendTypes(order []reflect.Type, typ reflect.Type, seen map[reflect.Type]b
 	return order
 }
 
-// encodedFields returns the fields of a struct as CBOR encodes them: those of an embedded struct are promoted, unless it
-// has a number of its own.
+// encodedFields returns the fields of a struct in the order of their CBOR numbers. Those of an embedded struct are
+// promoted, unless it has a number of its own.
 func encodedFields(typ reflect.Type) (fields []reflect.StructField) {
 	for field := range typ.Fields() {
 		if field.Anonymous && field.Tag.Get("cbor") == "" {
@@ -79,6 +80,11 @@ func encodedFields(typ reflect.Type) (fields []reflect.StructField) {
 			fields = append(fields, field)
 		}
 	}
+	number := func(field reflect.StructField) (n int) {
+		fmt.Sscan(strings.Split(field.Tag.Get("cbor"), ",")[0], &n)
+		return n
+	}
+	slices.SortStableFunc(fields, func(a, b reflect.StructField) int { return number(a) - number(b) })
 	return fields
 }
 
